@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use netpipe::error::{Error, Result};
 use netpipe::ops::attachment::attach::batch::attach_all;
-use netpipe::ops::attachment::detach::{Which, detach};
-use netpipe::spec::{AddressSpec, Attachment, IfName, LinkSpec, Target};
+use netpipe::ops::attachment::detach::{InterfaceSelector, detach_interfaces};
+use netpipe::spec::{AddressSpec, AttachRequest, IfName, LinkSpec, Target};
 use netpipe::sys::netns::{self, Netns};
 use netpipe::sys::signal::Interrupt;
 
@@ -25,11 +25,11 @@ fn main() -> Result<()> {
     let count: usize = count.parse().map_err(|_| Error::usage("N is a number"))?;
     let state_dir =
         std::env::var_os("NETPIPE_STATE_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let settings = netpipe::ops::context::Settings {
+    let settings = netpipe::ops::context::HostSettings {
         state_dir,
         ..Default::default()
     };
-    let ctx = settings.context(netpipe::ops::Purpose::Claim, Interrupt::default())?;
+    let ctx = settings.build_context(netpipe::ops::StoreAccess::Claim, Interrupt::default())?;
     let namespaces = (0..count.div_ceil(EACH))
         .map(|_| without_ipv6())
         .collect::<Result<Vec<_>>>()?;
@@ -43,7 +43,7 @@ fn main() -> Result<()> {
         .into_iter()
         .try_for_each(|outcome| outcome.map(drop))?;
     for namespace in &namespaces {
-        detach(&ctx, &target(namespace), &Which::All)?;
+        detach_interfaces(&ctx, &target(namespace), &InterfaceSelector::All)?;
     }
     writeln!(std::io::stdout(), "{}", spent.as_micros() / count as u128).map_err(io)
 }
@@ -51,7 +51,7 @@ fn main() -> Result<()> {
 /// A namespace whose IPv6 multicasts do not flood the bridge.
 fn without_ipv6() -> Result<OwnedFd> {
     let fd = netns::create()?;
-    Netns::from_fd(fd.try_clone().map_err(io)?, "new")?.run(|| {
+    Netns::from_fd(fd.try_clone().map_err(io)?, "new")?.run_inside(|| {
         for of in ["all", "default"] {
             let path = format!("/proc/sys/net/ipv6/conf/{of}/disable_ipv6");
             // Where the kernel has no IPv6 there is nothing to turn off.
@@ -66,11 +66,11 @@ fn target(namespace: &OwnedFd) -> Target {
     Target::Path(path.into())
 }
 
-fn request(namespace: &OwnedFd, bridge: &str, i: usize) -> Result<Attachment> {
+fn request(namespace: &OwnedFd, bridge: &str, i: usize) -> Result<AttachRequest> {
     let (subnet, host) = (200 + i % EACH, 1 + i / EACH % 250);
     let address: AddressSpec = format!("10.{subnet}.{}.{host}/16", i / 2500).parse()?;
     let link: LinkSpec = bridge.parse()?;
-    let mut request = Attachment::new(target(namespace), link, vec![address]);
+    let mut request = AttachRequest::new(target(namespace), link, vec![address]);
     let ifname: IfName = format!("eth{}", 1 + i % EACH).parse()?;
     request.ifname = Some(ifname);
     // The floor announces nothing either: each frame would be flooded to every port.
@@ -79,5 +79,5 @@ fn request(namespace: &OwnedFd, bridge: &str, i: usize) -> Result<Attachment> {
 }
 
 fn io(error: std::io::Error) -> Error {
-    Error::failed("cannot copy a descriptor").because(error)
+    Error::failed("cannot copy a descriptor").with_cause(error)
 }

@@ -30,7 +30,7 @@ pub use netpipe_topology as topology;
 /// The operations on this host.
 pub mod ops {
     pub use netpipe_attach as attachment;
-    pub use netpipe_context::{self as context, Context, Purpose, hints, records, targets};
+    pub use netpipe_context::{self as context, Context, StoreAccess, hints, records, targets};
     pub use netpipe_dns as dns;
     pub use netpipe_host::{self as host, address, firewall, setup};
     pub use netpipe_tenants::{self as router, compose, ipam};

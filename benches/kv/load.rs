@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use netpipe::error::{Error, Result};
-use netpipe_base::Context as _;
+use netpipe_base::ResultExt as _;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use serde_json::{Value, json};
@@ -105,7 +105,7 @@ pub async fn run(kind: Kind, urls: &str, clients: usize, time: Duration) -> Resu
     let mut all = Vec::new();
     for task in tasks {
         let done = task.await;
-        all.extend(done.or_failed(|| "a client failed".into())??);
+        all.extend(done.or_fail_with(|| "a client failed".into())??);
     }
     Ok(summary(all, until - from))
 }
@@ -133,7 +133,7 @@ pub async fn fill(urls: &str, count: usize, keys: usize) -> Result<Value> {
     set.await;
     for task in tasks {
         let done = task.await;
-        done.or_failed(|| "a client failed".into())??;
+        done.or_fail_with(|| "a client failed".into())??;
     }
     Ok(json!({ "count": count, "seconds": begin.elapsed().as_secs_f64() }))
 }
@@ -143,7 +143,7 @@ pub async fn first(url: &str) -> Result<Value> {
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(60) {
         let endpoint = Endpoint::from_shared(url.to_owned());
-        let endpoint = endpoint.map_err(|error| Error::usage("no URL").because(error))?;
+        let endpoint = endpoint.map_err(|error| Error::usage("no URL").with_cause(error))?;
         if let Ok(channel) = endpoint.connect().await {
             let mut client = KvClient::new(channel);
             let request = client.put(put(b"first".to_vec()));

@@ -15,7 +15,7 @@ mod local;
 mod watch;
 mod wire;
 
-use netpipe_base::Context as _;
+use netpipe_base::ResultExt as _;
 use std::time::Duration;
 
 use netpipe::error::{Error, Result};
@@ -32,7 +32,7 @@ fn main() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .or_failed(|| "cannot start".into())?;
+        .or_fail_with(|| "cannot start".into())?;
     let told = match words.as_slice() {
         ["put", urls, clients, seconds] => runtime.block_on(load::run(
             load::Kind::Put,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use netpipe::error::{Error, Result};
-use netpipe_store::prefix_end;
+use netpipe_store::prefix_range_end;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
@@ -77,7 +77,7 @@ fn channels(urls: &str, clients: usize) -> Result<Vec<Channel>> {
     let urls: Vec<&str> = urls.split(',').collect();
     let connect = |url: &&str| {
         let endpoint = Endpoint::from_shared((*url).to_owned());
-        let endpoint = endpoint.map_err(|error| Error::usage("no URL").because(error))?;
+        let endpoint = endpoint.map_err(|error| Error::usage("no URL").with_cause(error))?;
         Ok(endpoint.tcp_nodelay(true).connect_lazy())
     };
     let count = connections(urls.len(), clients);
@@ -111,7 +111,7 @@ async fn stream(
     for _ in 0..count {
         let create = pb::WatchCreateRequest {
             key: PREFIX.into(),
-            range_end: prefix_end(PREFIX.as_bytes()),
+            range_end: prefix_range_end(PREFIX.as_bytes()),
             ..Default::default()
         };
         let request = pb::WatchRequest {

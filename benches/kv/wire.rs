@@ -77,5 +77,5 @@ fn check(trailers: &HeaderMap) -> Result<()> {
 }
 
 fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::failed("the connection failed").because(cause)
+    Error::failed("the connection failed").with_cause(cause)
 }

@@ -4,13 +4,13 @@
 fn main() {
     println!("cargo::rerun-if-changed=proto/interface.bin");
     #[cfg(feature = "etcd")]
-    if let Err(error) = interface() {
+    if let Err(error) = generate_grpc_code() {
         println!("cargo::error=cannot read proto/interface.bin: {error}");
     }
 }
 
 #[cfg(feature = "etcd")]
-fn interface() -> Result<(), Box<dyn std::error::Error>> {
+fn generate_grpc_code() -> Result<(), Box<dyn std::error::Error>> {
     use prost::Message;
     let files = std::fs::read("proto/interface.bin")?;
     let files = tonic_prost_build::FileDescriptorSet::decode(files.as_slice())?;

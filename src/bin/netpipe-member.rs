@@ -7,8 +7,8 @@ use netpipe_member::memory::{ALLOCATOR, Allocator};
 /// A member frees on one thread what it got on another, whole tables at a time: the C library's
 /// allocator has all others wait for that, and keeps twice the memory.
 #[global_allocator]
-static MEMORY: Allocator = ALLOCATOR;
+static GLOBAL_ALLOCATOR: Allocator = ALLOCATOR;
 
 fn main() -> ExitCode {
-    netpipe::cli::member()
+    netpipe::cli::kv_server_main()
 }

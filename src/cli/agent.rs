@@ -4,18 +4,18 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Run, metrics};
-use netpipe_agent::dns::{self, DnsIdentity, DnsMode};
-use netpipe_base::{Error, Result, now};
+use super::{RunCommand, metrics};
+use netpipe_agent::dns::{self, DnsLaunchConfig, DnsMode};
+use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, telemetry};
-use netpipe_context::agent::{Event, follow};
-use netpipe_context::pause::{self, Pause};
-use netpipe_context::{Context, Purpose, Settings};
+use netpipe_console::{GlobalOptions, telemetry};
+use netpipe_context::agent::{AgentEvent, follow_events};
+use netpipe_context::pause::{self, AgentPause};
+use netpipe_context::{Context, HostSettings, StoreAccess};
 use netpipe_engines::docker::server;
-use netpipe_host::dns::fallback::Fallbacks;
-use netpipe_reconcile::Kind;
-use netpipe_spec::{near_miss, shown};
+use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_reconcile::ObjectKind;
+use netpipe_spec::{escape_truncated, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{clock, inherited};
 
@@ -32,7 +32,7 @@ Examples:
   netpipe agent status
   netpipe agent pause br0 --for 30m
   netpipe events --json")]
-pub struct Agent {
+pub struct AgentCommand {
     /// The socket on which the agent serves Docker's network and IPAM driver `netpipe` [default:
     /// the socket that systemd passes; otherwise, with the default state directory,
     /// /run/docker/plugins/netpipe.sock]
@@ -50,9 +50,9 @@ pub struct Agent {
     #[arg(id = "proxy_socket", long = "kv-proxy", value_name = "PATH")]
     kv_proxy: Option<PathBuf>,
     #[command(flatten)]
-    metrics: metrics::Served,
+    metrics: metrics::MetricsServerArgs,
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<AgentSubcommand>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -62,7 +62,7 @@ enum LogFormat {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum AgentSubcommand {
     /// Show whether the agent is running, its container engines, failed repairs and pauses
     Status,
     /// Pause automatic repairs for one object or for the whole host
@@ -80,7 +80,7 @@ Examples:
         thing: Option<String>,
         /// The duration of the pause, such as 90s, 30m or 2h; at most 168h
         #[arg(long = "for", value_name = "TIME", default_value = "10m")]
-        #[arg(value_parser = netpipe_console::seconds::<u64>(1..=604_800))]
+        #[arg(value_parser = netpipe_console::seconds_parser::<u64>(1..=604_800))]
         seconds: u64,
     },
     /// Resume automatic repairs after a pause
@@ -93,33 +93,37 @@ Example:
     },
 }
 
-impl Agent {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl AgentCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         match self.command {
-            Some(Command::Status) => status(global, out),
-            Some(Command::Pause { thing, seconds }) => {
-                pause(global, out, thing.as_deref(), seconds)
+            Some(AgentSubcommand::Status) => print_status(global, out),
+            Some(AgentSubcommand::Pause { thing, seconds }) => {
+                pause_repairs(global, out, thing.as_deref(), seconds)
             }
-            Some(Command::Resume { thing }) => resume(global, out, thing.as_deref()),
+            Some(AgentSubcommand::Resume { thing }) => {
+                resume_repairs(global, out, thing.as_deref())
+            }
             None => {
-                let out = &start_log(self.log_format, global);
-                let settings = self.prepare(global, out).inspect_err(server::refuse)?;
-                let interrupt = Interrupt::install()?;
+                let out = &init_logging(self.log_format, global);
+                let settings = self
+                    .start_background_services(global, out)
+                    .inspect_err(server::fail_waiting_requests)?;
+                let interrupt = Interrupt::install_handlers()?;
                 let state_dir = settings.state_dir.clone();
                 let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
-                let log = move |event: &Event| say(event, "", &Output::new(is_json));
+                let log = move |event: &AgentEvent| print_event(event, "", &Output::new(is_json));
                 let mode = if self.no_dns {
                     DnsMode::Off
                 } else {
-                    DnsMode::On(is_json.then_some(Output::log_line as _))
+                    DnsMode::On(is_json.then_some(Output::print_json_log_line as _))
                 };
-                netpipe_agent::run(global, settings, plugin, &interrupt, log, mode)?;
+                netpipe_agent::run_agent(global, settings, plugin, &interrupt, log, mode)?;
                 // It ends without a signal when the settings have changed.
                 match interrupt
-                    .release()
-                    .inspect_err(|_| dns::stop_if_contained(&state_dir))
+                    .restore_default_handlers()
+                    .inspect_err(|_| dns::stop_server_if_in_container(&state_dir))
                 {
-                    Ok(()) => Err(inherited::begin_again()),
+                    Ok(()) => Err(inherited::reexec_with_stored_fds()),
                     #[cfg(feature = "cluster")]
                     Err(_) => netpipe_fabric::process::stop(&state_dir),
                     #[cfg(not(feature = "cluster"))]
@@ -131,29 +135,33 @@ impl Agent {
 
     /// Starts what comes before Docker is served.
     #[cfg_attr(not(feature = "cluster"), allow(unused_variables))]
-    fn prepare(&self, global: &Global, out: &Output) -> Result<Settings> {
-        let mut settings = global.settings()?;
+    fn start_background_services(
+        &self,
+        global: &GlobalOptions,
+        out: &Output,
+    ) -> Result<HostSettings> {
+        let mut settings = global.load_settings()?;
         #[cfg(feature = "cluster")]
         if let Some(socket) = &self.kv_proxy {
             netpipe_agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
         }
         settings.start_cache()?;
-        self.metrics.start(&settings)?;
-        if !self.no_dns && netpipe_context::agent::process(&settings.state_dir).is_none() {
-            Fallbacks::of(&settings.state_dir).take_charge()?;
+        self.metrics.start_server_if_requested(&settings)?;
+        if !self.no_dns && netpipe_context::agent::running_pid(&settings.state_dir).is_none() {
+            FallbackDnsBlocker::new(&settings.state_dir).create_state_dir()?;
         }
         Ok(settings)
     }
 }
 
-fn start_log(format: Option<LogFormat>, global: &Global) -> Output {
-    netpipe_sys::heap::keep_small();
+fn init_logging(format: Option<LogFormat>, global: &GlobalOptions) -> Output {
+    netpipe_sys::heap::tune_malloc_for_low_memory();
     let is_read = format.map_or_else(|| !Output::is_terminal(), |it| it == LogFormat::Json);
     let out = Output::new(global.json || is_read);
     if out.is_json() {
-        telemetry::collected("warn", Output::log_line);
+        telemetry::init_json_log("warn", Output::print_json_log_line);
     } else {
-        telemetry::start_server("warn", Output::log_line);
+        telemetry::init_server_log("warn", Output::print_json_log_line);
     }
     out
 }
@@ -163,142 +171,171 @@ fn start_log(format: Option<LogFormat>, global: &Global) -> Output {
 #[command(after_long_help = "\
 Example:
   netpipe dns-server")]
-pub struct DnsServer {
+pub struct DnsServerCommand {
     /// The log format
     #[arg(long, value_name = "FORMAT", env = "NETPIPE_LOG_FORMAT")]
     log_format: Option<LogFormat>,
 }
 
-impl DnsServer {
-    pub fn run(self, global: &Global) -> Result<()> {
-        start_log(self.log_format, global);
-        netpipe_sys::process::stay();
-        let served = global.settings().and_then(|settings| {
-            let identity = serde_json::json!(DnsIdentity::new(global, &settings)).to_string();
-            netpipe_dns::server::run(settings, identity.into(), &Interrupt::install()?)
+impl DnsServerCommand {
+    pub fn run(self, global: &GlobalOptions) -> Result<()> {
+        init_logging(self.log_format, global);
+        netpipe_sys::process::mark_long_running();
+        let served = global.load_settings().and_then(|settings| {
+            let identity = serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
+            netpipe_dns::server::run(settings, identity.into(), &Interrupt::install_handlers()?)
         });
         // systemd tries again at once, also after a mistake in the settings.
         let pause = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
-        served.inspect_err(pause).map_err(Error::as_failed)
+        served
+            .inspect_err(pause)
+            .map_err(Error::into_generic_failure)
     }
 }
 
-fn status(global: &Global, out: &Output) -> Result<()> {
-    let status = netpipe_context::agent::status(&global.completed()?.directory())?;
-    out.json(&status);
-    out.field("pid", status.pid);
-    out.field("since", ago(now().saturating_sub(status.since)));
-    out.field("version", &status.version);
+fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
+    let status = netpipe_context::agent::query_status(
+        &global.with_settings_file_defaults()?.state_dir_or_default(),
+    )?;
+    out.print_json(&status);
+    out.print_field("pid", status.pid);
+    out.print_field(
+        "since",
+        format_time_ago(unix_now_secs().saturating_sub(status.since)),
+    );
+    out.print_field("version", &status.version);
     if !status.store.is_empty() {
-        out.field("store", &status.store);
+        out.print_field("store", &status.store);
     }
     for engine in &status.engines {
         let state = match status.connected.contains(engine) {
             true => "connected",
             false => "waited for",
         };
-        out.field("engine", format!("{} {state}", engine.display()));
+        out.print_field("engine", format!("{} {state}", engine.display()));
     }
     for pause in &status.paused {
-        out.field("paused", described(pause));
+        out.print_field("paused", format_pause(pause));
     }
     for (word, all) in [("problem", &status.problems), ("warning", &status.warnings)] {
         for one in all {
-            let since = ago(now().saturating_sub(one.since));
-            out.field(word, format!("{}: {} ({since})", one.name, one.detail));
-            one.hint.iter().for_each(|hint| out.field("hint", hint));
+            let since = format_time_ago(unix_now_secs().saturating_sub(one.since));
+            out.print_field(word, format!("{}: {} ({since})", one.name, one.detail));
+            one.hint
+                .iter()
+                .for_each(|hint| out.print_field("hint", hint));
         }
     }
     Ok(())
 }
 
-fn described(pause: &Pause) -> String {
-    let name = pause.name.as_deref().map_or("this host".into(), shown);
-    format!("{name}, for {}", span(pause.until.saturating_sub(now())))
+fn format_pause(pause: &AgentPause) -> String {
+    let name = pause
+        .name
+        .as_deref()
+        .map_or("this host".into(), escape_truncated);
+    format!(
+        "{name}, for {}",
+        format_duration(pause.until.saturating_sub(unix_now_secs()))
+    )
 }
 
 /// The name that the records have for a thing; a container may be given by its id.
-fn recorded(ctx: &Context, thing: &str) -> Result<String> {
+fn resolve_object_name(ctx: &Context, thing: &str) -> Result<String> {
     let mut names = Vec::new();
-    for kind in Kind::ALL {
-        let objects = kind.objects(ctx)?;
+    for kind in ObjectKind::ALL {
+        let objects = kind.list_objects(ctx)?;
         names.extend(
             objects
                 .iter()
-                .flat_map(|one| netpipe_reconcile::names(ctx, &**one)),
+                .flat_map(|one| netpipe_reconcile::list_object_names(ctx, &**one)),
         );
     }
-    let as_target = || Some(ctx.recorded(&thing.parse().ok()?).ok()?.to_string());
+    let as_target = || {
+        Some(
+            ctx.recorded_target_name(&thing.parse().ok()?)
+                .ok()?
+                .to_string(),
+        )
+    };
     let known = |name: &String| names.contains(name);
     let found = Some(thing.to_owned()).filter(known);
     found.or_else(|| as_target().filter(known)).ok_or_else(|| {
         let error = Error::not_found(format!(
             "the agent does not manage an object named `{}`",
-            shown(thing)
+            escape_truncated(thing)
         ));
-        match near_miss(thing, names.iter().map(String::as_str)) {
-            Some(near) => error.hint(format!("did you mean `{near}`?")),
-            None => error.hint("`netpipe check` lists the objects that the agent repairs"),
+        match find_similar_name(thing, names.iter().map(String::as_str)) {
+            Some(near) => error.with_hint(format!("did you mean `{near}`?")),
+            None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
         }
     })
 }
 
-fn reader(global: &Global) -> Result<Context> {
-    global.context(Purpose::Report, Interrupt::default())
+fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
+    global.build_context(StoreAccess::Report, Interrupt::default())
 }
 
-fn pause(global: &Global, out: &Output, thing: Option<&str>, seconds: u64) -> Result<()> {
-    let name = thing.map(|thing| recorded(&reader(global)?, thing));
-    let pause = Pause {
+fn pause_repairs(
+    global: &GlobalOptions,
+    out: &Output,
+    thing: Option<&str>,
+    seconds: u64,
+) -> Result<()> {
+    let name = thing.map(|thing| resolve_object_name(&open_read_only_context(global)?, thing));
+    let pause = AgentPause {
         name: name.transpose()?,
-        until: now() + seconds,
+        until: unix_now_secs() + seconds,
     };
-    pause::change(&global.completed()?.directory(), |all| {
-        all.retain(|other| other.name != pause.name);
-        all.push(pause.clone());
-    })?;
-    out.json(&pause);
-    out.line(&format!("paused: {}", described(&pause)));
+    pause::update_pause_file(
+        &global.with_settings_file_defaults()?.state_dir_or_default(),
+        |all| {
+            all.retain(|other| other.name != pause.name);
+            all.push(pause.clone());
+        },
+    )?;
+    out.print_json(&pause);
+    out.print_line(&format!("paused: {}", format_pause(&pause)));
     Ok(())
 }
 
-fn resume(global: &Global, out: &Output, thing: Option<&str>) -> Result<()> {
-    let state_dir = global.completed()?.directory();
+fn resume_repairs(global: &GlobalOptions, out: &Output, thing: Option<&str>) -> Result<()> {
+    let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
     let is_paused = |thing: &str| {
-        let all = pause::list(&state_dir).unwrap_or_default();
+        let all = pause::list_active(&state_dir).unwrap_or_default();
         all.iter().any(|one| one.name.as_deref() == Some(thing))
     };
     // Its record may be gone by now.
     let name = thing.map(|thing| match is_paused(thing) {
         true => Ok(thing.to_owned()),
-        false => recorded(&reader(global)?, thing),
+        false => resolve_object_name(&open_read_only_context(global)?, thing),
     });
     let name = name.transpose()?;
-    let (ended, left) = pause::change(&state_dir, |all| {
+    let (ended, left) = pause::update_pause_file(&state_dir, |all| {
         let ended = all.extract_if(.., |one| name.is_none() || one.name == name);
         (ended.collect::<Vec<_>>(), all.clone())
     })?;
-    out.json(&serde_json::json!({ "resumed": ended, "paused": left }));
-    for Pause { name, .. } in &ended {
-        out.line(&format!(
+    out.print_json(&serde_json::json!({ "resumed": ended, "paused": left }));
+    for AgentPause { name, .. } in &ended {
+        out.print_line(&format!(
             "resumed: {}",
             name.as_deref().unwrap_or("this host")
         ));
     }
     if ended.is_empty() {
-        out.line("no such pause");
+        out.print_line("no such pause");
     }
     for pause in &left {
-        out.line(&format!("still paused: {}", described(pause)));
+        out.print_line(&format!("still paused: {}", format_pause(pause)));
     }
     Ok(())
 }
 
-pub(super) fn ago(seconds: u64) -> String {
-    format!("{} ago", span(seconds))
+pub(super) fn format_time_ago(seconds: u64) -> String {
+    format!("{} ago", format_duration(seconds))
 }
 
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60) {
         (0, 0, 0) => format!("{seconds} s"),
         (0, 0, minutes) => format!("{minutes} min"),
@@ -307,7 +344,7 @@ fn span(seconds: u64) -> String {
     }
 }
 
-fn say(event: &Event, before: &str, out: &Output) {
+fn print_event(event: &AgentEvent, before: &str, out: &Output) {
     let parts = [
         &event.host,
         &event.engine,
@@ -320,7 +357,7 @@ fn say(event: &Event, before: &str, out: &Output) {
     let is_planned = matches!(event.state.as_deref(), Some("drained" | "restarting"));
     let level = if is_planned { "info" } else { &event.event };
     let text = format!("{before}{}: {}", event.event, parts.join(" "));
-    out.event(level, event, &text);
+    out.print_event(level, event, &text);
 }
 
 /// Stream live events about containers, hosts, repairs and service backends
@@ -329,16 +366,16 @@ fn say(event: &Event, before: &str, out: &Output) {
 Examples:
   netpipe events
   netpipe events --json | jq 'select(.event == \"failed\")'")]
-pub struct Events {}
+pub struct EventsCommand {}
 
-impl Run for Events {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for EventsCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        follow(&ctx.state_dir, &|event| {
-            let time = clock::local(event.time).unwrap_or_default();
-            say(event, &format!("{time}  "), out);
-            out.check()
+        follow_events(&ctx.state_dir, &|event| {
+            let time = clock::format_local_time(event.time).unwrap_or_default();
+            print_event(event, &format!("{time}  "), out);
+            out.check_stdout_open()
         })
     }
 }

@@ -3,15 +3,17 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::topology::FileOptions;
-use super::{Run, attach, plan};
+use super::topology::TopologyFileArgs;
+use super::{RunCommand, attach, plan};
 use netpipe_attach::dhcp::hold;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, Tone};
-use netpipe_context::{Context, Purpose};
+use netpipe_console::output::{Output, StatusColour};
+use netpipe_context::{Context, StoreAccess};
 use netpipe_engines::docker::kept;
-use netpipe_topology::apply::{self, Action, Change, Fate, Report, Sort};
-use netpipe_topology::hooks::{self, ObjectRequest};
+use netpipe_topology::apply::{
+    self, ApplyReport, ChangeAction, ChangeResult, ResourceChange, ResourceKind,
+};
+use netpipe_topology::hooks::{self, HostObjectRequest};
 
 /// Create or update the networks, links and attachments that a topology file describes
 ///
@@ -51,26 +53,26 @@ Examples:
   netpipe apply -f topology.yaml
   netpipe apply -f topology.yaml --prune --wait
   netpipe export | netpipe apply -f -")]
-pub struct Apply {
+pub struct ApplyCommand {
     #[command(flatten)]
-    file: FileOptions,
+    file: TopologyFileArgs,
     /// Print the changes, as `netpipe plan` does, without applying them
     #[arg(long)]
     dry_run: bool,
 }
 
-impl Run for Apply {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(self.dry_run)
+impl RunCommand for ApplyCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let topology = self.file.read(ctx, out)?;
-        let options = self.file.options();
+        let topology = self.file.load_topology(ctx, out)?;
+        let options = self.file.to_apply_options();
         if self.dry_run {
-            return plan::show(&apply::plan(ctx, &topology, &options)?, out).map(drop);
+            return plan::print_plan(&apply::plan(ctx, &topology, &options)?, out).map(drop);
         }
-        let bar = out.progress(topology.attachments(), "attaching");
+        let bar = out.progress_bar(topology.attachment_count(), "attaching");
         let report = apply::apply(ctx, &topology, &options, &|done, total| {
             bar.set_length(total as u64);
             bar.set_position(done as u64);
@@ -78,83 +80,93 @@ impl Run for Apply {
         bar.finish_and_clear();
         let report = report?;
         let networks = report.changes.iter().filter_map(|(change, fate)| {
-            let is_done = change.sort == Sort::Network && matches!(fate, Fate::Done);
+            let is_done =
+                change.sort == ResourceKind::Network && matches!(fate, ChangeResult::Done);
             change.name.parse().ok().filter(|_| is_done)
         });
-        kept::follow(ctx, &networks.collect::<Vec<_>>());
-        show(&report, out);
+        kept::sync_changed_networks(ctx, &networks.collect::<Vec<_>>());
+        print_report(&report, out);
         let attached = report.changes.iter().filter_map(|(_, fate)| match fate {
-            Fate::Attached(outcome) => Some(&outcome.record),
+            ChangeResult::Attached(outcome) => Some(&outcome.record),
             _ => None,
         });
-        hold::warn_of_end(ctx, attached);
+        hold::warn_if_leases_will_expire(ctx, attached);
         hooks::disown_objects(
             ctx,
-            &ObjectRequest::list_objects_of_file(topology.topology()),
+            &HostObjectRequest::list_objects_of_file(topology.topology()),
         )?;
-        outcome(&report)
+        require_all_applied(&report)
     }
 }
 
-fn show(report: &Report, out: &Output) {
-    let views: Vec<_> = report.changes.iter().map(view).collect();
-    let count = |action: Action| {
-        let done = |(change, fate): &&(Change, Fate)| {
-            change.action == action && matches!(fate, Fate::Done | Fate::Attached(_))
+fn print_report(report: &ApplyReport, out: &Output) {
+    let views: Vec<_> = report.changes.iter().map(change_to_json).collect();
+    let count = |action: ChangeAction| {
+        let done = |(change, fate): &&(ResourceChange, ChangeResult)| {
+            change.action == action
+                && matches!(fate, ChangeResult::Done | ChangeResult::Attached(_))
         };
         report.changes.iter().filter(done).count()
     };
-    let [added, changed, removed] = [Action::Add, Action::Change, Action::Remove].map(count);
-    out.json(&json!({
+    let [added, changed, removed] = [
+        ChangeAction::Add,
+        ChangeAction::Change,
+        ChangeAction::Remove,
+    ]
+    .map(count);
+    out.print_json(&json!({
         "added": added, "changed": changed, "removed": removed,
         "unchanged": report.unchanged, "changes": views,
     }));
     for (change, fate) in &report.changes {
         let word = match (fate, change.action) {
-            (Fate::Attached(outcome), _) => {
-                attach::line(outcome, out);
+            (ChangeResult::Attached(outcome), _) => {
+                attach::print_outcome(outcome, out);
                 continue;
             }
-            (Fate::Done, Action::Add) => "created".into(),
-            (Fate::Done, Action::Change) => "changed".into(),
-            (Fate::Done, Action::Remove) => "removed".into(),
-            (Fate::Failed(_), _) => out.toned(Tone::Bad, "failed"),
-            (Fate::TakenBack, _) => out.toned(Tone::Warn, fate.word()),
-            (Fate::NotBegun, _) => out.toned(Tone::Warn, "not started"),
+            (ChangeResult::Done, ChangeAction::Add) => "created".into(),
+            (ChangeResult::Done, ChangeAction::Change) => "changed".into(),
+            (ChangeResult::Done, ChangeAction::Remove) => "removed".into(),
+            (ChangeResult::Failed(_), _) => out.colourize(StatusColour::Bad, "failed"),
+            (ChangeResult::TakenBack, _) => out.colourize(StatusColour::Warn, fate.status_text()),
+            (ChangeResult::NotBegun, _) => out.colourize(StatusColour::Warn, "not started"),
         };
-        out.line(&format!("{word}: {}", named(change)));
-        if let Fate::Failed(error) = fate {
-            out.error(error);
+        out.print_line(&format!("{word}: {}", format_change_subject(change)));
+        if let ChangeResult::Failed(error) = fate {
+            out.print_error(error);
         }
     }
-    out.line(&format!(
+    out.print_line(&format!(
         "{added} added, {changed} changed, {removed} removed, {} unchanged",
         report.unchanged
     ));
 }
 
-fn named(change: &Change) -> String {
-    let word = change.sort.section().trim_end_matches('s');
+fn format_change_subject(change: &ResourceChange) -> String {
+    let word = change.sort.section_name().trim_end_matches('s');
     let text = format!("{word} {} {}", change.name, change.what);
     text.trim_end().to_owned()
 }
 
-fn view((change, fate): &(Change, Fate)) -> Value {
+fn change_to_json((change, fate): &(ResourceChange, ChangeResult)) -> Value {
     let mut view = json!(change);
-    view["result"] = fate.word().into();
+    view["result"] = fate.status_text().into();
     match fate {
-        Fate::Failed(error) => view["error"] = error.to_string().into(),
-        Fate::Attached(outcome) => view["attachment"] = json!(attach::Report::from(&**outcome)),
+        ChangeResult::Failed(error) => view["error"] = error.to_string().into(),
+        ChangeResult::Attached(outcome) => {
+            view["attachment"] = json!(attach::Report::from(&**outcome));
+        }
         _ => {}
     }
     view
 }
 
-fn outcome(report: &Report) -> Result<()> {
+fn require_all_applied(report: &ApplyReport) -> Result<()> {
     let total = report.changes.len();
-    let done = report.count(|fate| matches!(fate, Fate::Done | Fate::Attached(_)));
+    let done = report
+        .count_matching(|fate| matches!(fate, ChangeResult::Done | ChangeResult::Attached(_)));
     if let Some(signal) = report.signal {
-        return Err(Error::interrupted(signal).hint(format!(
+        return Err(Error::interrupted(signal).with_hint(format!(
             "{done} of {total} changes were applied and remain in effect; run the same command \
              again to continue"
         )));
@@ -162,7 +174,7 @@ fn outcome(report: &Report) -> Result<()> {
     match total - done {
         0 => Ok(()),
         failed => Err(
-            Error::failed(format!("{failed} of {total} changes were not applied")).hint(
+            Error::failed(format!("{failed} of {total} changes were not applied")).with_hint(
                 "the other changes remain in effect; run the same command again to retry the \
                      failed ones",
             ),

@@ -5,23 +5,25 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::view::{AttachmentView, view};
-use super::{Run, dhcp, exact, typed};
-use netpipe_attach::attach::{self, Change, Outcome};
+use super::view::{AttachmentView, define_json_view};
+use super::{RunCommand, dhcp, exact, typed};
+use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome};
 use netpipe_attach::check;
-use netpipe_attach::dhcp::hold as holding;
+use netpipe_attach::dhcp::hold as renewer_process;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_console::seconds;
-use netpipe_context::{Context, Origin, Purpose};
+use netpipe_console::seconds_parser;
+use netpipe_context::{Context, RequestOrigin, StoreAccess};
 use netpipe_registry::hooks::{AttachHook, HookRequest, HookTarget};
 use netpipe_registry::lease::LeaseKind;
-use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg, commas};
-use netpipe_topology::apply::ExactObject;
-use netpipe_topology::hooks::HookEffect;
+use netpipe_spec::{
+    AttachLinkArgs, AttachRequest, LinkKind, ServiceName, Target, TargetArg, comma_list_or_dash,
+};
+use netpipe_topology::apply::ExactRequest;
+use netpipe_topology::hooks::HookOutcome;
 
 /// How long `--wait` waits without a number, in seconds.
-const USUAL_WAIT: &str = "60";
+const DEFAULT_WAIT_SECS: &str = "60";
 
 /// Connect a container to a network, a bridge, a network interface or another container
 ///
@@ -94,24 +96,24 @@ VLANs and host access on a network interface:
   --svlan 100, the interface is eth0.100.10 (QinQ). The host and the macvlans and ipvlans
   on its interface cannot reach each other. --host-shim adds an interface and routes that
   connect them.")]
-pub struct Attach {
+pub struct AttachCommand {
     /// The container's name or ID, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
     /// a path. `host` means this host, unless a container has that name
     target: TargetArg,
     #[command(flatten)]
-    args: AttachArgs,
+    args: AttachLinkArgs,
     /// Remove the container from its services, but keep its interface
     #[arg(long, conflicts_with = "services")]
     no_service: bool,
     /// Wait until the container is running, for at most SECONDS (60 if omitted)
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = USUAL_WAIT, value_parser = seconds::<u64>(1..=86_400))]
+    #[arg(default_missing_value = DEFAULT_WAIT_SECS, value_parser = seconds_parser::<u64>(1..=86_400))]
     wait: Option<u64>,
     /// Keep running and renew the DHCP leases until the container stops; `--hold=background` uses a
     /// background process (see netpipe-dhcp(1))
     #[arg(long, value_name = "WHERE", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "foreground", hide_possible_values = true)]
-    hold: Option<dhcp::Manner>,
+    hold: Option<dhcp::RenewerProcessMode>,
     /// Change an existing attachment to match this command, and remove the settings that the command
     /// omits
     #[arg(long)]
@@ -121,18 +123,18 @@ pub struct Attach {
     dry_run: bool,
 }
 
-view! {
-    pub Report of outcome: Outcome {
-        change: Change = outcome.change,
+define_json_view! {
+    pub Report of outcome: AttachOutcome {
+        change: AttachChangeKind = outcome.change,
         #[serde(flatten)]
         attachment: AttachmentView<'a> = (&outcome.record).into(),
         warnings: &'a [String] = &outcome.warnings,
     }
 }
 
-impl Run for Attach {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(self.dry_run)
+impl RunCommand for AttachCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -140,61 +142,64 @@ impl Run for Attach {
         let dry_run = self.dry_run;
         let hold = self.hold;
         let is_exact = self.exact;
-        self.check_hold()?;
-        let request = self.request(ctx)?;
-        let ctx = &ctx.for_origin(Origin::Typed(typed::of_process));
+        self.validate_hold_option()?;
+        let request = self.into_request(ctx)?;
+        let ctx = &ctx.for_origin(RequestOrigin::Typed(typed::scan_process_args));
 
         if dry_run && is_exact {
-            let object = ExactObject::for_attachment(ctx, request, wait)?;
-            return exact::print_preview(ctx, &object, out);
+            let object = ExactRequest::for_attachment(ctx, request, wait)?;
+            return exact::print_dry_run(ctx, &object, out);
         }
         if dry_run {
-            let commands = attach::dry_run(ctx, &request, wait)?;
-            netpipe_attach::publish::foresee(ctx, &request)?;
-            warn_of_repair(ctx, &request);
-            return out.commands(Ok(commands));
+            let commands = attach::dry_run_attach(ctx, &request, wait)?;
+            netpipe_attach::publish::dry_run_port_checks(ctx, &request)?;
+            warn_of_unshown_changes(ctx, &request);
+            return out.print_dry_run_commands(Ok(commands));
         }
 
         let outcome = if is_exact {
-            apply_attachment(ctx, ExactObject::for_attachment(ctx, request, wait)?, out)?
+            apply_exact_attachment(ctx, ExactRequest::for_attachment(ctx, request, wait)?, out)?
         } else {
-            let outcome = attach::attach(ctx, &request, wait)?;
-            out.json(&Report::from(&outcome));
-            line(&outcome, out);
+            let outcome = attach::attach_target(ctx, &request, wait)?;
+            out.print_json(&Report::from(&outcome));
+            print_outcome(&outcome, out);
             outcome
         };
 
-        renew_leases(ctx, &outcome, hold, out)
+        start_renewer_or_warn(ctx, &outcome, hold, out)
     }
 }
 
-impl Attach {
-    fn check_hold(&self) -> Result<()> {
+impl AttachCommand {
+    fn validate_hold_option(&self) -> Result<()> {
         if self.hold.is_some()
             && self
                 .args
                 .addresses
                 .iter()
-                .all(|address| LeaseKind::of(address).is_none())
+                .all(|address| LeaseKind::from_address_spec(address).is_none())
         {
             return Err(Error::usage("--hold needs an address with a lease")
-                .hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
+                .with_hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }
         Ok(())
     }
 
     /// The command as a Compose hook. `--wait` waits here, before the project is locked.
-    pub fn describe_hook(
+    pub fn build_hook_request(
         &self,
         ctx: &Context,
         words: Vec<String>,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
     ) -> Result<HookRequest> {
-        self.check_hold()?;
+        self.validate_hold_option()?;
         if let Some(seconds) = self.wait {
-            let target = self.target.clone().or_container();
-            for container in ctx.expand_service(&target).unwrap_or_else(|| vec![target]) {
-                ctx.place(&container, Some(Duration::from_secs(seconds)))?;
+            let target = self.target.clone().into_target_as_container();
+            for container in ctx
+                .compose_service_containers(&target)
+                .unwrap_or_else(|| vec![target])
+            {
+                ctx.resolve_target(&container, Some(Duration::from_secs(seconds)))?;
             }
         }
 
@@ -206,19 +211,24 @@ impl Attach {
         }))
     }
 
-    pub fn report_hook(&self, ctx: &Context, effects: &[HookEffect], out: &Output) -> Result<()> {
+    pub fn print_hook_and_renew_leases(
+        &self,
+        ctx: &Context,
+        effects: &[HookOutcome],
+        out: &Output,
+    ) -> Result<()> {
         for effect in effects {
-            if let HookEffect::Attached(outcome) = effect {
-                out.json(&Report::from(&**outcome));
-                line(outcome, out);
-                renew_leases(ctx, outcome, self.hold, out)?;
+            if let HookOutcome::Attached(outcome) = effect {
+                out.print_json(&Report::from(&**outcome));
+                print_outcome(outcome, out);
+                start_renewer_or_warn(ctx, outcome, self.hold, out)?;
             }
         }
         Ok(())
     }
 
     /// The option that only an attachment by itself can have, if there is one.
-    pub fn special(&self) -> Option<&'static str> {
+    pub fn find_unbatchable_option(&self) -> Option<&'static str> {
         let given = [
             ("--dry-run", self.dry_run),
             ("--exact", self.exact),
@@ -228,121 +238,137 @@ impl Attach {
         given.iter().find(|(_, is)| *is).map(|(option, _)| *option)
     }
 
-    pub fn request(self, ctx: &Context) -> Result<Attachment> {
+    pub fn into_request(self, ctx: &Context) -> Result<AttachRequest> {
         let is_word = self.target == TargetArg::HostWord;
         // Only a container can be waited for.
         let target = match self.wait {
-            Some(_) => self.target.or_container(),
-            None => ctx.meant(&self.target)?,
+            Some(_) => self.target.into_target_as_container(),
+            None => ctx.resolve_target_arg(&self.target)?,
         };
-        let args = attach::resolve_network_name(ctx, self.args)?;
-        let mut request = attach::request(ctx, target, args)?;
+        let args = attach::resolve_link_arg_as_network(ctx, self.args)?;
+        let mut request = attach::build_request(ctx, target, args)?;
         request.no_service = self.no_service;
         let is_container = is_word && request.target != Target::Host;
         if is_container && request.link.kind == Some(LinkKind::Routed) {
-            ctx.warn_of_host_word();
+            ctx.warn_container_named_host();
         }
         Ok(request)
     }
 }
 
-fn renew_leases(
+fn start_renewer_or_warn(
     ctx: &Context,
-    outcome: &Outcome,
-    hold: Option<dhcp::Manner>,
+    outcome: &AttachOutcome,
+    hold: Option<dhcp::RenewerProcessMode>,
     out: &Output,
 ) -> Result<()> {
     match hold {
         Some(manner) => {
-            ctx.warnings().iter().for_each(|warning| out.warn(warning));
-            if outcome.outlives_holder() {
-                holding::await_nobody(ctx, &outcome.record.owner)?;
+            ctx.take_warnings()
+                .iter()
+                .for_each(|warning| out.print_warning(warning));
+            if outcome.may_have_stale_renewer() {
+                renewer_process::wait_for_exit(ctx, &outcome.record.owner)?;
             }
-            dhcp::keep(ctx, out, &outcome.record.owner, manner)
+            dhcp::start_lease_renewer(ctx, out, &outcome.record.owner, manner)
         }
         None => {
-            holding::warn_of_end(ctx, [&outcome.record]);
+            renewer_process::warn_if_leases_will_expire(ctx, [&outcome.record]);
             Ok(())
         }
     }
 }
 
-fn apply_attachment(ctx: &Context, object: ExactObject, out: &Output) -> Result<Outcome> {
+fn apply_exact_attachment(
+    ctx: &Context,
+    object: ExactRequest,
+    out: &Output,
+) -> Result<AttachOutcome> {
     let result = object.apply(ctx)?;
     let mut outcome = result.attachment.ok_or_else(|| {
-        Error::conflict("another command has attached the container meanwhile").hint("try again")
+        Error::conflict("another command has attached the container meanwhile")
+            .with_hint("try again")
     })?;
 
     // `apply` says `replaced` here, as it always has.
-    if outcome.change == Change::Replaced && outcome.changed_in_place.is_some() {
-        outcome.change = Change::Updated;
+    if outcome.change == AttachChangeKind::Replaced && outcome.changed_in_place.is_some() {
+        outcome.change = AttachChangeKind::Updated;
     }
 
     let mut view = json!(Report::from(&outcome));
     view["changes"] = json!(result.differences);
-    out.json(&view);
-    line(&outcome, out);
+    out.print_json(&view);
+    print_outcome(&outcome, out);
     exact::print_differences(&result.differences, out);
     Ok(outcome)
 }
 
-pub fn line(outcome: &Outcome, out: &Output) {
+pub fn print_outcome(outcome: &AttachOutcome, out: &Output) {
     let record = &outcome.record;
     let far = record.peer.as_ref().map(|peer| {
-        let addresses = commas(&peer.addresses);
+        let addresses = comma_list_or_dash(&peer.addresses);
         format!(", other end with {addresses}")
     });
     let warnings = outcome.warnings.iter();
-    warnings.for_each(|warning| out.warn(warning));
+    warnings.for_each(|warning| out.print_warning(warning));
     let verb = match outcome.change {
-        Change::Attached => "attached",
-        Change::Extended => "extended",
-        Change::Repaired => "repaired",
-        Change::Replaced => "replaced",
-        Change::Reshaped => "reshaped",
-        Change::Updated => "updated",
-        Change::Unchanged => "unchanged",
+        AttachChangeKind::Attached => "attached",
+        AttachChangeKind::Extended => "extended",
+        AttachChangeKind::Repaired => "repaired",
+        AttachChangeKind::Replaced => "replaced",
+        AttachChangeKind::Reshaped => "reshaped",
+        AttachChangeKind::Updated => "updated",
+        AttachChangeKind::Unchanged => "unchanged",
     };
-    let (target, ifname, link) = (&record.owner.target, &record.owner.ifname, record.plug());
+    let (target, ifname, link) = (
+        &record.owner.target,
+        &record.owner.ifname,
+        record.link_label(),
+    );
     let freed = match outcome.freed.is_empty() {
         true => String::new(),
-        false => format!(", freed {}", commas(&outcome.freed)),
+        false => format!(", freed {}", comma_list_or_dash(&outcome.freed)),
     };
-    let lists = record.lists().options().into_iter();
+    let lists = record.own_access_lists().to_shell_options().into_iter();
     let lists: String = lists.flat_map(|option| [" ".to_owned(), option]).collect();
     let services = record.services().map(|service| {
-        let addresses = commas(&service.addresses);
+        let addresses = comma_list_or_dash(&service.addresses);
         format!(", backend of {} at {addresses}", service.name)
     });
     let services: String = Vec::from_iter(services).concat();
-    out.line(&format!(
+    out.print_line(&format!(
         "{verb}: {target} {ifname} in {link} with {}{}{freed}{services}{lists}",
-        commas(record.own_addresses()),
+        comma_list_or_dash(record.static_and_leased_addresses()),
         far.unwrap_or_default()
     ));
 }
 
 /// A dry run has no commands for a repair, access lists or services, so its silence must not pass for "unchanged".
-fn warn_of_repair(ctx: &Context, request: &Attachment) {
-    let all = check::show(ctx, &request.target, request.ifname.as_ref()).unwrap_or_default();
+fn warn_of_unshown_changes(ctx: &Context, request: &AttachRequest) {
+    let all = check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())
+        .unwrap_or_default();
     for one in all {
-        let found = attach::compare::counterpart(request, std::slice::from_ref(&one.record));
+        let found =
+            attach::compare::find_matching_attachment(request, std::slice::from_ref(&one.record));
         let Some((record, difference)) = found else {
             continue;
         };
         let ifname = &record.owner.ifname;
         if let Some(lists) = &difference.lists {
-            let why = record.lists().differences(lists).join("; ");
+            let why = record
+                .own_access_lists()
+                .describe_differences(lists)
+                .join("; ");
             ctx.warn(format!("`{ifname}` would be updated: {why}"));
         }
         let services = difference.services.as_ref();
-        if let Some(why) =
-            services.and_then(|it| ServiceName::difference(&record.service_names(), it))
+        if let Some(why) = services
+            .and_then(|it| ServiceName::describe_list_difference(&record.service_names(), it))
         {
             ctx.warn(format!("`{ifname}` would be updated: {why}"));
         }
-        if difference.is_same_link() && !one.drift.is_empty() {
-            let drift = commas(&one.drift);
+        if difference.leaves_link_unchanged() && !one.drift.is_empty() {
+            let drift = comma_list_or_dash(&one.drift);
             ctx.warn(format!("`{ifname}` would be repaired: {drift}"));
         }
     }

@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser};
 
-use super::attach::{self, Attach, Report};
-use super::{Cli, Command, Run, topology};
+use super::attach::{self, AttachCommand, Report};
+use super::{Cli, Command, RunCommand, topology};
 use netpipe_attach::attach::batch;
 use netpipe_attach::dhcp::hold;
-use netpipe_base::{Context as _, Error, Result, command_lines};
+use netpipe_base::{Error, Result, ResultExt as _, non_comment_lines};
 use netpipe_console::output::Output;
 use netpipe_context::Context;
 
 /// The most bytes a file may have.
-const LONGEST: u64 = 64 << 20;
+const MAX_BATCH_FILE_BYTES: u64 = 64 << 20;
 
 /// Attach many containers from a file of attach commands
 ///
@@ -21,20 +21,20 @@ const LONGEST: u64 = 64 << 20;
 /// blank lines and lines that start with #, and reads the whole file before it changes anything. If
 /// an attachment fails, netpipe rolls it back and continues with the others.
 #[derive(Debug, Args)]
-pub struct Batch {
+pub struct BatchCommand {
     /// The file with the attach commands; use - for standard input
     file: PathBuf,
 }
 
-impl Run for Batch {
+impl RunCommand for BatchCommand {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let lines = parse(&self.read()?)?;
+        let lines = parse_batch_file(&self.read_file()?)?;
         let mut requests = Vec::with_capacity(lines.len());
         for (number, attach) in &lines {
-            let request = attach.clone().request(ctx);
-            requests.push(request.map_err(|error| error.while_doing(&format!("line {number}")))?);
+            let request = attach.clone().into_request(ctx);
+            requests.push(request.map_err(|error| error.with_prefix(&format!("line {number}")))?);
         }
-        let bar = out.progress(requests.len(), "attaching");
+        let bar = out.progress_bar(requests.len(), "attaching");
         let outcomes = batch::attach_all(ctx, &requests, |done| bar.set_position(done as u64));
         bar.finish_and_clear();
         let (mut errors, mut done) = (Vec::new(), Vec::new());
@@ -44,39 +44,45 @@ impl Run for Batch {
                 Err(error) => errors.push((*number, error)),
             }
         }
-        out.json(&done.iter().map(Report::from).collect::<Vec<_>>());
-        done.iter().for_each(|outcome| attach::line(outcome, out));
-        hold::warn_of_end(ctx, done.iter().map(|outcome| &outcome.record));
-        batch::failures(errors, lines.len())
+        out.print_json(&done.iter().map(Report::from).collect::<Vec<_>>());
+        done.iter()
+            .for_each(|outcome| attach::print_outcome(outcome, out));
+        hold::warn_if_leases_will_expire(ctx, done.iter().map(|outcome| &outcome.record));
+        batch::combine_line_errors(errors, lines.len())
     }
 }
 
-impl Batch {
-    fn read(&self) -> Result<String> {
-        let bytes = topology::read(&self.file, LONGEST).or_cannot("read", &self.file)?;
-        if bytes.len() as u64 > LONGEST {
-            let why = format!("`{}` is longer than {LONGEST} bytes", self.file.display());
+impl BatchCommand {
+    fn read_file(&self) -> Result<String> {
+        let bytes = topology::read_file_or_stdin(&self.file, MAX_BATCH_FILE_BYTES)
+            .or_file_error("read", &self.file)?;
+        if bytes.len() as u64 > MAX_BATCH_FILE_BYTES {
+            let why = format!(
+                "`{}` is longer than {MAX_BATCH_FILE_BYTES} bytes",
+                self.file.display()
+            );
             return Err(Error::usage(why));
         }
-        String::from_utf8(bytes).or_cannot("read", &self.file)
+        String::from_utf8(bytes).or_file_error("read", &self.file)
     }
 }
 
-fn parse(text: &str) -> Result<Vec<(usize, Attach)>> {
-    let commands = command_lines(text).map(|(number, line)| Ok((number, command(number, line)?)));
+fn parse_batch_file(text: &str) -> Result<Vec<(usize, AttachCommand)>> {
+    let commands = non_comment_lines(text)
+        .map(|(number, line)| Ok((number, parse_attach_line(number, line)?)));
     commands.collect()
 }
 
-fn command(number: usize, line: &str) -> Result<Attach> {
+fn parse_attach_line(number: usize, line: &str) -> Result<AttachCommand> {
     let refuse = |why: &str| {
         Error::usage(format!("line {number}: {why}"))
-            .hint("each line is an attach command such as: attach web br0 10.0.0.5/24")
+            .with_hint("each line is an attach command such as: attach web br0 10.0.0.5/24")
     };
     let words = shlex::split(line).ok_or_else(|| refuse("a quote is not closed"))?;
     let cli = Cli::try_parse_from(std::iter::once("netpipe".to_owned()).chain(words))
         .map_err(|error| refuse(error.to_string().trim_start_matches("error: ").trim()))?;
     match cli.command {
-        Command::Attach(attach) => match attach.special() {
+        Command::Attach(attach) => match attach.find_unbatchable_option() {
             None => Ok(*attach),
             Some(option) => Err(refuse(&format!("{option} cannot be used in a batch"))),
         },
@@ -86,13 +92,13 @@ fn command(number: usize, line: &str) -> Result<Attach> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::parse_batch_file;
 
     #[test]
     fn reads_commands_and_skips_the_rest() {
         let text =
             "# two\nattach web br0 10.0.0.5/24\n\n  attach 'db' br0 auto --subnet 10.0.0.0/24\n";
-        let numbers: Vec<_> = parse(text)
+        let numbers: Vec<_> = parse_batch_file(text)
             .unwrap()
             .iter()
             .map(|(number, _)| *number)
@@ -104,7 +110,10 @@ mod tests {
     fn a_comment_ends_at_each_kind_of_line_end() {
         for end in ["\n", "\r\n", "\r"] {
             let text = ["\u{feff}# one", "", "attach web br0 10.0.0.5/24", ""].join(end);
-            assert!(matches!(parse(&text).unwrap()[..], [(3, _)]), "{text:?}");
+            assert!(
+                matches!(parse_batch_file(&text).unwrap()[..], [(3, _)]),
+                "{text:?}"
+            );
         }
     }
 
@@ -117,7 +126,7 @@ mod tests {
             "\nattach web br0 none --dry-run",
             "\nnonsense",
         ] {
-            let error = parse(bad).unwrap_err().to_string();
+            let error = parse_batch_file(bad).unwrap_err().to_string();
             assert!(error.starts_with("line 2: "), "{error}");
         }
     }

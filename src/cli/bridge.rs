@@ -5,45 +5,46 @@ use ipnetwork::IpNetwork;
 use serde::Serialize;
 use serde_json::json;
 
-use super::port::Port;
-use super::view::view;
-use super::{Run, exact};
+use super::port::BridgePortCommand;
+use super::view::define_json_view;
+use super::{RunCommand, exact};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
-use netpipe_host::bridge::ovs_owner::{PortOwner, is_ours};
-use netpipe_host::bridge::{self, Added, LinuxBridge, NewBridge, ovs_bridge};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_host::bridge::ovs_owner::{OvsPortOwner, is_netpipe_bridge};
+use netpipe_host::bridge::{self, BridgeAddOutcome, BridgeRequest, LinuxBridge, ovs_bridge};
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
-    BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, commas, shown,
+    BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,
+    escape_truncated,
 };
 use netpipe_sys::ovsdb;
-use netpipe_tenants::follow_host_routing;
+use netpipe_tenants::sync_nat_with_host_routing;
 use netpipe_tenants::users::{SharedObject, claim_objects};
-use netpipe_topology::apply::ExactObject;
-use netpipe_topology::hooks::ObjectRequest;
+use netpipe_topology::apply::ExactRequest;
+use netpipe_topology::hooks::HostObjectRequest;
 
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
-pub enum Bridge {
+pub enum BridgeCommand {
     /// Create or change a persistent bridge
     #[command(visible_alias = "create")]
-    Add(Add),
+    Add(BridgeAddArgs),
     /// Remove a bridge that netpipe created; the interfaces that were its ports stay on the host
     #[command(visible_alias = "rm")]
-    Del(Name),
+    Del(BridgeNameArg),
     /// List the bridges of this host
     #[command(visible_alias = "ls")]
     List,
     /// Show a bridge and its ports
     #[command(visible_alias = "inspect")]
-    Show(Name),
+    Show(BridgeNameArg),
     #[command(subcommand)]
-    Port(Port),
+    Port(BridgePortCommand),
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct BridgeNameArg {
     /// The name of the bridge
     name: IfName,
 }
@@ -57,7 +58,7 @@ Examples:
   netpipe bridge add lan --vlan-filtering --port eth0
   netpipe bridge add ovs0
   netpipe bridge add ovs:lan --datapath netdev")]
-pub struct Add {
+pub struct BridgeAddArgs {
     /// The name of the bridge; `ovs…` and `ovs:NAME` are Open vSwitch bridges
     name: LinkSpec,
     #[command(flatten)]
@@ -71,7 +72,7 @@ pub struct Add {
     dry_run: bool,
 }
 
-view! {
+define_json_view! {
     View of found: LinuxBridge {
         name: &'a str = &found.link.name,
         kind: LinkKind = LinkKind::Bridge,
@@ -79,7 +80,7 @@ view! {
         mtu: u32 = found.link.mtu,
         up: bool = found.link.up,
         stp: bool = found.link.stp,
-        owned: bool = found.is_ours(),
+        owned: bool = found.is_owned_by_netpipe(),
         vlan_filtering: bool = found.link.vlan_filtering,
         vlan_protocol: VlanProtocol = found.link.vlan_protocol,
         default_pvid: Option<VlanId> = found.link.default_pvid,
@@ -100,7 +101,7 @@ impl<'a> From<&'a ovs_bridge::OvsBridgeState> for View<'a> {
             mtu: link.map_or(0, |link| link.mtu),
             up: link.is_some_and(|link| link.up),
             stp: found.bridge.stp,
-            owned: is_ours(&found.bridge),
+            owned: is_netpipe_bridge(&found.bridge),
             // It always does.
             vlan_filtering: true,
             vlan_protocol: VlanProtocol::Dot1q,
@@ -108,7 +109,7 @@ impl<'a> From<&'a ovs_bridge::OvsBridgeState> for View<'a> {
             addresses: found.addresses.iter().map(|address| address.ip).collect(),
             ports: found
                 .bridge
-                .others()
+                .ports_except_local()
                 .map(|port| port.name.as_str())
                 .collect(),
             switch: Some(found.into()),
@@ -117,8 +118,8 @@ impl<'a> From<&'a ovs_bridge::OvsBridgeState> for View<'a> {
 }
 
 /// The bridges of Open vSwitch. One that does not answer hides none of the kernel's.
-fn switched(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
-    if !ctx.has_switch() {
+fn list_ovs_bridges(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
+    if !ctx.has_ovs() {
         return Vec::new();
     }
     ovs_bridge::list(ctx).unwrap_or_else(|error| {
@@ -127,22 +128,24 @@ fn switched(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
     })
 }
 
-const HEAD: &str = "BRIDGE KIND MAC MTU STATE OWNER VLANS ADDRESSES PORTS";
+const TABLE_HEADER: &str = "BRIDGE KIND MAC MTU STATE OWNER VLANS ADDRESSES PORTS";
 
-impl Run for Bridge {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(match self {
+impl RunCommand for BridgeCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del(_) => false,
-            Self::Port(port) => port.only_reads(),
+            Self::Port(port) => port.is_read_only(),
         })
     }
 
-    fn describe_objects(&self, ctx: &Context) -> Option<ObjectRequest> {
+    fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
         match self {
-            Self::Add(add) => Some(ObjectRequest::Bridge(Box::new(add.to_item(ctx).ok()?))),
-            Self::Port(port) => port.describe_added_port(ctx).map(ObjectRequest::Part),
+            Self::Add(add) => Some(HostObjectRequest::Bridge(Box::new(
+                add.to_topology_item(ctx).ok()?,
+            ))),
+            Self::Port(port) => port.requested_port(ctx).map(HostObjectRequest::Part),
             _ => None,
         }
     }
@@ -150,22 +153,22 @@ impl Run for Bridge {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
-            Self::Del(Name { name }) => {
-                let name = ctx.link_name(&name)?;
-                let removed = bridge::del(ctx, &name, ovs_bridge::has(ctx, &name)?)?;
-                follow_host_routing(ctx);
-                out.done_named("removed", removed, "bridge", name.as_str());
+            Self::Del(BridgeNameArg { name }) => {
+                let name = ctx.canonical_link_name(&name)?;
+                let removed = bridge::delete(ctx, &name, ovs_bridge::exists(ctx, &name)?)?;
+                sync_nat_with_host_routing(ctx);
+                out.print_named_change("removed", removed, "bridge", name.as_str());
             }
             Self::List => {
                 let all = bridge::list(ctx)?;
-                let switched = switched(ctx);
+                let switched = list_ovs_bridges(ctx);
                 let mut views: Vec<View<'_>> = all.iter().map(Into::into).collect();
                 views.extend(switched.iter().map(View::from));
-                out.list(HEAD, views.into_iter(), row);
+                out.print_json_or_table(TABLE_HEADER, views.into_iter(), format_table_row);
             }
-            Self::Show(Name { name }) => match ovs_bridge::has(ctx, &name)? {
-                true => show_ovs(ctx, &name, out)?,
-                false => show(ctx, &name, out)?,
+            Self::Show(BridgeNameArg { name }) => match ovs_bridge::exists(ctx, &name)? {
+                true => print_ovs_bridge(ctx, &name, out)?,
+                false => print_linux_bridge(ctx, &name, out)?,
             },
             Self::Port(port) => port.run(ctx, out)?,
         }
@@ -173,22 +176,22 @@ impl Run for Bridge {
     }
 }
 
-impl Add {
-    fn to_item(&self, ctx: &Context) -> Result<BridgeItem> {
-        let mut item = self.options.clone().into_item(&self.name)?;
-        item.name = ctx.link_name(&item.name)?;
+impl BridgeAddArgs {
+    fn to_topology_item(&self, ctx: &Context) -> Result<BridgeItem> {
+        let mut item = self.options.clone().into_bridge_item(&self.name)?;
+        item.name = ctx.canonical_link_name(&item.name)?;
         Ok(item)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let item = self.to_item(ctx)?;
-        let wanted = NewBridge::from(&item);
+        let item = self.to_topology_item(ctx)?;
+        let wanted = BridgeRequest::from(&item);
 
         if self.exact {
             let name = &wanted.name;
-            let object = ExactObject::for_bridge(ctx, item)?;
+            let object = ExactRequest::for_bridge(ctx, item)?;
             if self.dry_run {
-                return exact::print_preview(ctx, &object, out);
+                return exact::print_dry_run(ctx, &object, out);
             }
             let view = json!({ "name": name });
             exact::print_result(&object.apply(ctx)?, view, &format!("bridge {name}"), out);
@@ -196,79 +199,81 @@ impl Add {
         }
 
         if self.dry_run {
-            return out.commands(bridge::dry_run(ctx, &wanted));
+            return out.print_dry_run_commands(bridge::dry_run_add(ctx, &wanted));
         }
-        let Added { made, changes } = bridge::add(ctx, &wanted)?;
-        follow_host_routing(ctx);
+        let BridgeAddOutcome { made, changes } = bridge::add(ctx, &wanted)?;
+        sync_nat_with_host_routing(ctx);
         bridge::change::warn_of_kept_options(ctx, &wanted)?;
         claim_objects(ctx, &[SharedObject::Bridge(wanted.name.clone())])?;
         let name = &wanted.name;
         if changes.is_empty() {
-            out.done_named("made", made, "bridge", name.as_str());
+            out.print_named_change("made", made, "bridge", name.as_str());
             return Ok(());
         }
-        out.both(
+        out.print_json_or_line(
             &json!({ "name": name, "made": made, "changes": changes }),
             &format!("changed: bridge {name}"),
         );
-        changes.iter().for_each(|one| out.line(&format!("  {one}")));
+        changes
+            .iter()
+            .for_each(|one| out.print_line(&format!("  {one}")));
         Ok(())
     }
 }
 
-fn row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &View<'_>) -> Vec<String> {
     vec![
         view.name.to_owned(),
         view.kind.to_string(),
-        commas(view.mac),
+        comma_list_or_dash(view.mac),
         view.mtu.to_string(),
         if view.up { "up" } else { "down" }.to_owned(),
         if view.owned { "netpipe" } else { "-" }.to_owned(),
-        vlans(view),
-        commas(&view.addresses),
-        commas(&view.ports),
+        format_vlan_protocol(view),
+        comma_list_or_dash(&view.addresses),
+        comma_list_or_dash(&view.ports),
     ]
 }
 
-fn vlans(view: &View<'_>) -> String {
-    commas(view.vlan_filtering.then_some(view.vlan_protocol))
+fn format_vlan_protocol(view: &View<'_>) -> String {
+    comma_list_or_dash(view.vlan_filtering.then_some(view.vlan_protocol))
 }
 
-fn missing(name: &IfName) -> Error {
-    Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
+fn not_found_error(name: &IfName) -> Error {
+    Error::not_found(format!("there is no bridge `{name}`")).with_hint("see `netpipe bridge list`")
 }
 
-fn show(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
-    let found = bridge::find(ctx, name)?.ok_or_else(|| missing(name))?;
+fn print_linux_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
+    let found = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = View::from(&found);
-    out.json(&view);
-    out.line(view.name);
+    out.print_json(&view);
+    out.print_line(view.name);
     let state = if view.up { "up" } else { "down" };
     let tree = if view.stp { ", spanning tree" } else { "" };
-    out.field("state", format!("{state}{tree}"));
-    out.field("mac", commas(view.mac));
-    out.field("mtu", view.mtu);
-    out.field("owner", if view.owned { "netpipe" } else { "-" });
-    out.field("vlans", vlans(&view));
-    out.field("addresses", commas(&view.addresses));
+    out.print_field("state", format!("{state}{tree}"));
+    out.print_field("mac", comma_list_or_dash(view.mac));
+    out.print_field("mtu", view.mtu);
+    out.print_field("owner", if view.owned { "netpipe" } else { "-" });
+    out.print_field("vlans", format_vlan_protocol(&view));
+    out.print_field("addresses", comma_list_or_dash(&view.addresses));
     for port in &found.ports {
-        let alias = port.alias.as_deref().map(netpipe_spec::shown);
+        let alias = port.alias.as_deref().map(netpipe_spec::escape_truncated);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
-        out.field("port", format!("{}{alias}", port.name));
+        out.print_field("port", format!("{}{alias}", port.name));
     }
     Ok(())
 }
 
-view! {
+define_json_view! {
     OvsDetails of found: ovs_bridge::OvsBridgeState {
-        datapath: &'a str = if found.bridge.is_userspace() { "netdev" } else { "system" },
-        port_details: Vec<OvsPort<'a>> =
-            found.bridge.others().zip(&found.owners).map(|(port, owner)| ovs_port(port, owner)).collect(),
+        datapath: &'a str = if found.bridge.has_userspace_datapath() { "netdev" } else { "system" },
+        port_details: Vec<OvsPortView<'a>> =
+            found.bridge.ports_except_local().zip(&found.owners).map(|(port, owner)| build_ovs_port_view(port, owner)).collect(),
     }
 }
 
 #[derive(Debug, Serialize)]
-struct OvsPort<'a> {
+struct OvsPortView<'a> {
     name: &'a str,
     #[serde(rename = "type")]
     kind: &'a str,
@@ -282,24 +287,27 @@ struct OvsPort<'a> {
     error: Option<&'a str>,
 }
 
-fn ovs_port<'a>(port: &'a ovsdb::Port, (owner, gone): &(PortOwner, bool)) -> OvsPort<'a> {
-    let interface = port.interface();
-    OvsPort {
+fn build_ovs_port_view<'a>(
+    port: &'a ovsdb::OvsPortRow,
+    (owner, gone): &(OvsPortOwner, bool),
+) -> OvsPortView<'a> {
+    let interface = port.first_interface();
+    OvsPortView {
         name: &port.name,
         kind: interface.map_or("", |interface| interface.kind.as_str()),
         tag: port.tag,
         trunks: &port.trunks,
         owner: owner.to_string(),
-        tool: owner.tool(),
+        tool: owner.foreign_tool_name(),
         gone: *gone,
         error: interface.and_then(|interface| interface.error.as_deref()),
     }
 }
 
-fn show_ovs(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
-    let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| missing(name))?;
+fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
+    let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = View::from(&found);
-    out.json(&view);
+    out.print_json(&view);
     let details = OvsDetails::from(&found);
     let link = found.link.as_ref();
     let state = match link {
@@ -307,27 +315,27 @@ fn show_ovs(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
         Some(link) if link.up => "up",
         Some(_) => "down",
     };
-    out.line(view.name);
+    out.print_line(view.name);
     let kind = format!("Open vSwitch, datapath {}", details.datapath);
-    out.field("kind", kind);
-    out.field("state", state);
-    out.field("mac", commas(view.mac));
-    out.field("mtu", commas(link.map(|link| link.mtu)));
-    out.field("owner", if view.owned { "netpipe" } else { "-" });
-    out.field("addresses", commas(&view.addresses));
+    out.print_field("kind", kind);
+    out.print_field("state", state);
+    out.print_field("mac", comma_list_or_dash(view.mac));
+    out.print_field("mtu", comma_list_or_dash(link.map(|link| link.mtu)));
+    out.print_field("owner", if view.owned { "netpipe" } else { "-" });
+    out.print_field("addresses", comma_list_or_dash(&view.addresses));
     let ports = details.port_details.iter();
-    ports.for_each(|port| out.field("port", ovs_port_line(port)));
+    ports.for_each(|port| out.print_field("port", format_ovs_port(port)));
     Ok(())
 }
 
-fn ovs_port_line(port: &OvsPort<'_>) -> String {
+fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     let mut parts = Vec::new();
     if !port.kind.is_empty() {
-        parts.push(shown(port.kind));
+        parts.push(escape_truncated(port.kind));
     }
     parts.extend(port.tag.map(|tag| format!("VLAN {tag}")));
     if !port.trunks.is_empty() {
-        parts.push(format!("trunk {}", commas(port.trunks)));
+        parts.push(format!("trunk {}", comma_list_or_dash(port.trunks)));
     }
     if port.owner != "-" {
         parts.push(port.owner.clone());
@@ -335,9 +343,12 @@ fn ovs_port_line(port: &OvsPort<'_>) -> String {
     if port.gone {
         parts.push("its link no longer exists".into());
     }
-    parts.extend(port.error.map(|error| format!("error: {}", shown(error))));
+    parts.extend(
+        port.error
+            .map(|error| format!("error: {}", escape_truncated(error))),
+    );
     match parts.is_empty() {
-        true => shown(port.name),
-        false => format!("{} ({})", shown(port.name), parts.join("; ")),
+        true => escape_truncated(port.name),
+        false => format!("{} ({})", escape_truncated(port.name), parts.join("; ")),
     }
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::Run;
+use super::RunCommand;
 use super::view::AttachmentView;
 use netpipe_attach::{access, check};
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, Tone};
-use netpipe_context::{Context, Origin, Purpose};
-use netpipe_observe::health::Health;
-use netpipe_reconcile::{Compared, Kind, Remedy, Scope};
+use netpipe_console::output::{Output, StatusColour};
+use netpipe_context::{Context, RequestOrigin, StoreAccess};
+use netpipe_observe::health::HealthReport;
+use netpipe_reconcile::{DriftRemedy, ObjectKind, ReconcileResult, ReconcileScope};
 use netpipe_spec::TargetArg;
 use netpipe_tenants::exit::faults;
 
@@ -38,7 +38,7 @@ Examples:
   netpipe check
   netpipe check web --repair
   netpipe check --host --repair")]
-pub struct Check {
+pub struct CheckCommand {
     /// Check only the attachments of this target
     target: Option<TargetArg>,
     /// Check only the host's bridges, ports, tunnels and direct routes, and the host's own
@@ -50,129 +50,150 @@ pub struct Check {
     repair: bool,
 }
 
-impl Run for Check {
-    fn purpose(&self) -> Purpose {
+impl RunCommand for CheckCommand {
+    fn store_access(&self) -> StoreAccess {
         match (self.repair, self.host) {
-            (false, _) => Purpose::Read,
-            (true, false) => Purpose::RESTORE,
+            (false, _) => StoreAccess::Read,
+            (true, false) => StoreAccess::RESTORE,
             // A boot waits for the host's repair, when the network or the members may not be up yet.
-            (true, true) => Purpose::restore_within(netpipe_context::records::BOOT_TIMEOUT),
+            (true, true) => {
+                StoreAccess::restore_with_timeout(netpipe_context::records::STORE_TIMEOUT_AT_BOOT)
+            }
         }
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let here = |arg| ctx.target_here(&ctx.meant(arg)?);
+        let here = |arg| ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?);
         let target = self.target.as_ref().map(here).transpose()?;
         let scope = match &target {
-            Some(target) => Scope::Target(target),
-            None if self.host => Scope::Host,
-            None => Scope::All,
+            Some(target) => ReconcileScope::Target(target),
+            None if self.host => ReconcileScope::Host,
+            None => ReconcileScope::All,
         };
         let bar = std::cell::OnceCell::new();
         let progress = |nth, total| {
-            let bar = bar.get_or_init(|| out.progress(total, "checking"));
+            let bar = bar.get_or_init(|| out.progress_bar(total, "checking"));
             bar.set_position(nth as u64);
         };
-        let checking = ctx.for_origin(Origin::Check);
-        let look = || netpipe_reconcile::check(&checking, scope, self.repair, progress);
+        let checking = ctx.for_origin(RequestOrigin::Check);
+        let look = || netpipe_reconcile::check_or_repair(&checking, scope, self.repair, progress);
         // Containers get time to start or stop, unless another look would hide a repair.
-        let is_repaired = |one: &Compared| matches!(one.repair, Some(Ok(())));
-        let waits =
-            |all: &[_]| all.iter().any(Compared::is_passing) && !all.iter().any(is_repaired);
+        let is_repaired = |one: &ReconcileResult| matches!(one.repair, Some(Ok(())));
+        let waits = |all: &[_]| {
+            all.iter()
+                .any(ReconcileResult::is_docker_starting_or_stopping)
+                && !all.iter().any(is_repaired)
+        };
         let mut found = look();
-        let deadline = (ctx.interrupt).deadline(Duration::from_secs(3), Duration::from_millis(200));
-        while found.as_deref().is_ok_and(waits) && deadline.wait()? {
+        let deadline =
+            (ctx.interrupt).retry_deadline(Duration::from_secs(3), Duration::from_millis(200));
+        while found.as_deref().is_ok_and(waits) && deadline.sleep_before_retry()? {
             found = look();
         }
         bar.get().inspect(|bar| bar.finish_and_clear());
         let mut found = found?;
         // What was not asked about is shown only if it differs.
         found.retain(|one| match (one.kind, scope) {
-            (Kind::Devices, _) | (Kind::Bridge | Kind::Nat | Kind::Router, Scope::Target(_)) => {
-                one.diff.remedy.is_some()
-            }
-            (Kind::Records, _) => one.diff.remedy.is_some(),
+            (ObjectKind::Devices, _)
+            | (
+                ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router,
+                ReconcileScope::Target(_),
+            ) => one.diff.remedy.is_some(),
+            (ObjectKind::Records, _) => one.diff.remedy.is_some(),
             _ => true,
         });
         found.sort_by_key(|one| match one.kind {
-            Kind::Attachment => 0,
-            Kind::Port | Kind::Route => 2,
+            ObjectKind::Attachment => 0,
+            ObjectKind::Port | ObjectKind::Route => 2,
             _ => 1,
         });
-        let rows: Vec<Value> = found.iter().map(|one| self.json(ctx, one)).collect();
-        out.json(&rows);
-        found.iter().for_each(|one| print(one, out));
-        self.warn_of_self_managed(ctx, &found, out);
+        let rows: Vec<Value> = found
+            .iter()
+            .map(|one| self.comparison_to_json(ctx, one))
+            .collect();
+        out.print_json(&rows);
+        found.iter().for_each(|one| print_comparison(one, out));
+        self.warn_of_net_admin_targets(ctx, &found, out);
         if !self.host {
-            let unknown = access::unknown_clients(ctx, target.as_ref());
-            unknown.iter().flatten().for_each(|one| out.warn(&one.text));
+            let unknown = access::unknown_client_warnings(ctx, target.as_ref());
+            unknown
+                .iter()
+                .flatten()
+                .for_each(|one| out.print_warning(&one.text));
         }
-        if matches!(scope, Scope::All) {
+        if matches!(scope, ReconcileScope::All) {
             // This host's links can all be in order while a firewall is closed or another host is down.
-            Health::warnings(ctx).iter().for_each(|text| out.warn(text));
+            HealthReport::collect_problem_messages(ctx)
+                .iter()
+                .for_each(|text| out.print_warning(text));
         }
         if target.is_none() {
-            let reports = faults::reports(ctx, None).unwrap_or_default();
+            let reports = faults::build_exit_reports(ctx, None).unwrap_or_default();
             let faults = reports.iter().flat_map(|report| &report.faults);
-            faults.for_each(|fault| out.warn(&fault.line()));
+            faults.for_each(|fault| out.print_warning(&fault.format_warning()));
         }
-        let hooks = if self.repair && matches!(scope, Scope::All) {
-            apply_hooks(ctx, out)
+        let hooks = if self.repair && matches!(scope, ReconcileScope::All) {
+            apply_compose_hooks(ctx, out)
         } else {
             Ok(())
         };
-        self.verdict(&found).and(hooks)
+        self.require_no_drift(&found).and(hooks)
     }
 }
 
 /// Does the agent's work for the containers that have started since their project's hooks ran.
-fn apply_hooks(ctx: &Context, out: &Output) -> Result<()> {
+fn apply_compose_hooks(ctx: &Context, out: &Output) -> Result<()> {
     let report = netpipe_topology::hooks::sync_projects(ctx)?;
     for change in &report.changes {
-        out.line(change);
+        out.print_line(change);
     }
     if report.errors.is_empty() {
         Ok(())
     } else {
-        Err(netpipe_context::undo::collected(report.errors))
+        Err(netpipe_context::undo::combine_errors(report.errors))
     }
 }
 
-fn is_unreadable(one: &Compared) -> bool {
-    one.diff.remedy == Some(Remedy::Unreadable)
+fn is_record_unreadable(one: &ReconcileResult) -> bool {
+    one.diff.remedy == Some(DriftRemedy::Unreadable)
 }
 
-fn print(one: &Compared, out: &Output) {
+fn print_comparison(one: &ReconcileResult, out: &Output) {
     let (tone, word) = match (&one.repair, one.diff.lines.is_empty()) {
-        _ if is_unreadable(one) && one.kind == Kind::Attachment => (Tone::Bad, "unreadable"),
-        (Some(Ok(())), _) => (Tone::Warn, "repaired"),
-        (Some(Err(_)), _) => (Tone::Bad, "not repaired"),
-        (None, true) => (Tone::Good, "ok"),
-        (None, false) => (Tone::Bad, "drift"),
+        _ if is_record_unreadable(one) && one.kind == ObjectKind::Attachment => {
+            (StatusColour::Bad, "unreadable")
+        }
+        (Some(Ok(())), _) => (StatusColour::Warn, "repaired"),
+        (Some(Err(_)), _) => (StatusColour::Bad, "not repaired"),
+        (None, true) => (StatusColour::Good, "ok"),
+        (None, false) => (StatusColour::Bad, "drift"),
     };
     let label = one.object.label();
-    out.line(&format!("{label}: {}", out.toned(tone, word)));
+    out.print_line(&format!("{label}: {}", out.colourize(tone, word)));
     for line in &one.diff.lines {
-        out.line(&format!("  {line}"));
+        out.print_line(&format!("  {line}"));
     }
     if let Some(Err(error)) = &one.repair
         && !one.diff.lines.contains(&error.to_string())
     {
-        out.line(&format!("  {error}"));
+        out.print_line(&format!("  {error}"));
     }
 }
 
 /// The kinds of things that were compared, in words.
-fn looked_at(found: &[Compared]) -> String {
-    let has = |kinds: &[Kind]| found.iter().any(|one| kinds.contains(&one.kind));
+fn format_checked_kinds(found: &[ReconcileResult]) -> String {
+    let has = |kinds: &[ObjectKind]| found.iter().any(|one| kinds.contains(&one.kind));
     let kinds = [
         (true, "attachments"),
-        (has(&[Kind::Bridge]), "bridges"),
-        (has(&[Kind::Tunnel, Kind::SwitchTunnel]), "tunnels"),
-        (has(&[Kind::Port, Kind::Route]), "ports"),
-        (has(&[Kind::Port, Kind::Route]), "routes"),
-        (has(&[Kind::Nat, Kind::Router]), "gateways"),
-        (has(&[Kind::Devices]), "files"),
+        (has(&[ObjectKind::Bridge]), "bridges"),
+        (
+            has(&[ObjectKind::Tunnel, ObjectKind::SwitchTunnel]),
+            "tunnels",
+        ),
+        (has(&[ObjectKind::Port, ObjectKind::Route]), "ports"),
+        (has(&[ObjectKind::Port, ObjectKind::Route]), "routes"),
+        (has(&[ObjectKind::Nat, ObjectKind::Router]), "gateways"),
+        (has(&[ObjectKind::Devices]), "files"),
     ];
     let kinds = kinds.into_iter().filter(|(is_there, _)| *is_there);
     let mut words: Vec<&str> = kinds.map(|(_, word)| word).collect();
@@ -183,14 +204,15 @@ fn looked_at(found: &[Compared]) -> String {
     }
 }
 
-impl Check {
-    fn warn_of_self_managed(&self, ctx: &Context, found: &[Compared], out: &Output) {
-        let is_due =
-            |one: &&Compared| one.diff.remedy == Some(Remedy::Repair) && !one.diff.restarted;
+impl CheckCommand {
+    fn warn_of_net_admin_targets(&self, ctx: &Context, found: &[ReconcileResult], out: &Output) {
+        let is_due = |one: &&ReconcileResult| {
+            one.diff.remedy == Some(DriftRemedy::Repair) && !one.diff.restarted
+        };
         let records = found
             .iter()
             .filter(is_due)
-            .filter_map(|one| one.object.attachment());
+            .filter_map(|one| one.object.attachment_record());
         let records = records.filter(|record| check::has_net_admin(ctx, record));
         for target in BTreeSet::from_iter(records.map(|record| record.owner.target.to_string())) {
             let advice = if self.repair {
@@ -198,40 +220,41 @@ impl Check {
             } else {
                 "--repair would undo that, even a VPN's default route, and --host leaves it alone"
             };
-            out.warn(&format!(
+            out.print_warning(&format!(
                 "`{target}` has NET_ADMIN, and may have changed its network itself; {advice}"
             ));
         }
     }
 
-    fn json(&self, ctx: &Context, one: &Compared) -> Value {
-        let fields = match one.object.attachment() {
+    fn comparison_to_json(&self, ctx: &Context, one: &ReconcileResult) -> Value {
+        let fields = match one.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
-            None => one.object.fields(),
+            None => one.object.json_id_fields(),
         };
         let mut row = json!({ "host": ctx.host });
         for (name, value) in fields.as_object().into_iter().flatten() {
             row[name] = value.clone();
         }
-        let refused = (self.repair && is_unreadable(one)).then_some(false);
+        let refused = (self.repair && is_record_unreadable(one)).then_some(false);
         row["drift"] = json!(one.diff.lines);
         row["repaired"] = json!(one.repair.as_ref().map(Result::is_ok).or(refused));
         row
     }
 
-    fn verdict(&self, found: &[Compared]) -> Result<()> {
-        let is_wrong =
-            |one: &&Compared| !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())));
+    fn require_no_drift(&self, found: &[ReconcileResult]) -> Result<()> {
+        let is_wrong = |one: &&ReconcileResult| {
+            !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())))
+        };
         let wrong = || found.iter().filter(is_wrong);
-        let (count, total, what) = (wrong().count(), found.len(), looked_at(found));
+        let (count, total, what) = (wrong().count(), found.len(), format_checked_kinds(found));
         if count == 0 {
             return Ok(());
         }
         let mut error = Error::failed(format!("{count} of {total} {what} differ from the records"));
         let remedies: BTreeSet<_> = wrong().filter_map(|one| one.diff.remedy.as_ref()).collect();
-        if remedies.contains(&Remedy::Repair) {
-            error = error.hint(match self.repair {
-                true if wrong().any(|one| one.kind == Kind::Attachment) => {
+        if remedies.contains(&DriftRemedy::Repair) {
+            error = error.with_hint(match self.repair {
+                true if wrong().any(|one| one.kind == ObjectKind::Attachment) => {
                     "fix the problem reported for each item, or remove the attachment with \
                      `netpipe detach`"
                 }
@@ -240,15 +263,15 @@ impl Check {
             });
         }
         let stopped = remedies.iter().filter_map(|remedy| match remedy {
-            Remedy::Start(name) => name.as_deref(),
+            DriftRemedy::Start(name) => name.as_deref(),
             _ => None,
         });
         let stopped = stopped.collect::<Vec<_>>().join(" ");
-        let start = (!stopped.is_empty()).then_some(Remedy::Start(Some(stopped)));
+        let start = (!stopped.is_empty()).then_some(DriftRemedy::Start(Some(stopped)));
         let others = remedies
             .into_iter()
-            .filter(|it| !matches!(it, Remedy::Repair | Remedy::Start(Some(_))));
-        let hints = start.iter().chain(others).filter_map(Remedy::hint);
-        Err(hints.fold(error, Error::hint))
+            .filter(|it| !matches!(it, DriftRemedy::Repair | DriftRemedy::Start(Some(_))));
+        let hints = start.iter().chain(others).filter_map(DriftRemedy::hint);
+        Err(hints.fold(error, Error::with_hint))
     }
 }

@@ -9,17 +9,17 @@ use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCan
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{overview, quick};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
 use netpipe_context::hints::complete;
-use netpipe_context::{Context, Purpose};
-use netpipe_dns::Directory;
-use netpipe_host::setup::manual::ASKED;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_dns::NameDirectory;
+use netpipe_host::setup::manual::COMPLETION_ENV_VAR;
 use netpipe_sys::signal::Interrupt;
 
 /// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
 /// clap's function, and takes what stays from its answers.
-const JOINING: &str = r#"_netpipe() {
+const BASH_WORD_JOIN_SCRIPT: &str = r#"_netpipe() {
     local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
     for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
         [[ ${#joined[@]} != 0 && $rest != [[:space:]]* ]] || joined+=("")
@@ -44,47 +44,56 @@ Examples:
   netpipe completions bash > /usr/share/bash-completion/completions/netpipe
   netpipe completions zsh > /usr/share/zsh/vendor-completions/_netpipe
   netpipe completions fish > /usr/share/fish/vendor_completions.d/netpipe.fish")]
-pub struct Completions {
+pub struct CompletionsCommand {
     /// The shell to print completions for
     #[arg(value_parser = PossibleValuesParser::new(["bash", "zsh", "fish"]))]
     shell: String,
 }
 
-impl Completions {
+impl CompletionsCommand {
     pub fn run(self, out: &Output) -> Result<()> {
-        out.raw(script(&self.shell)?.as_bytes());
+        out.write_raw(generate_script(&self.shell)?.as_bytes());
         Ok(())
     }
 }
 
-pub(super) fn script(name: &str) -> Result<String> {
+pub(super) fn generate_script(name: &str) -> Result<String> {
     let shells = Shells::builtins();
     let shell = shells.completer(name);
     let shell = shell.ok_or_else(|| Error::usage("no such shell"))?;
     let mut script = Vec::new();
     shell
-        .write_registration(ASKED, "netpipe", "netpipe", "netpipe", &mut script)
-        .or_failed(|| "cannot write the script".into())?;
+        .write_registration(
+            COMPLETION_ENV_VAR,
+            "netpipe",
+            "netpipe",
+            "netpipe",
+            &mut script,
+        )
+        .or_fail_with(|| "cannot write the script".into())?;
     let own = String::from_utf8_lossy(&script);
     Ok(match name {
-        "bash" => JOINING.to_owned() + &own.replace("-F _clap_complete_netpipe", "-F _netpipe"),
+        "bash" => {
+            BASH_WORD_JOIN_SCRIPT.to_owned()
+                + &own.replace("-F _clap_complete_netpipe", "-F _netpipe")
+        }
         _ => own.into(),
     })
 }
 
 /// Answers a shell, if one asks; whether it did.
-pub fn answer(words: &[OsString]) -> bool {
-    let asked = std::env::var_os(ASKED).is_some();
+pub fn print_if_requested(words: &[OsString]) -> bool {
+    let asked = std::env::var_os(COMPLETION_ENV_VAR).is_some();
     let here = std::env::current_dir().ok();
-    let all = CompleteEnv::with_factory(offered).var(ASKED);
+    let all = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
     asked && all.try_complete(words, here.as_deref()).unwrap_or(true)
 }
 
 /// All commands, also those that clap does not parse.
-fn offered() -> clap::Command {
-    let root = named(super::command(), "").disable_help_subcommand(true);
+fn build_completion_command() -> clap::Command {
+    let root = add_name_completers(super::build_clap_command(), "").disable_help_subcommand(true);
     let commands = root.get_subcommands().map(clap::Command::get_name);
-    let all = commands.chain(overview::TOPICS.map(|(topic, _)| topic));
+    let all = commands.chain(overview::HELP_TOPICS.map(|(topic, _)| topic));
     let all: Vec<_> = all.map(str::to_owned).collect();
     let topics =
         ArgValueCandidates::new(move || all.iter().map(CompletionCandidate::new).collect());
@@ -93,62 +102,67 @@ fn offered() -> clap::Command {
 }
 
 /// Reads names from this host.
-type Names = fn(&Context) -> Vec<String>;
+type ListNamesFn = fn(&Context) -> Vec<String>;
 
 /// The command with the names that its arguments may have.
-fn named(command: clap::Command, parent: &str) -> clap::Command {
+fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
-    let command = command.mut_args(|arg| match names(parent, arg.get_id().as_str()) {
-        // A new interface has no name yet.
-        Some(_) if name == "attach" && arg.get_id() == "ifname" => arg,
-        Some(_) if arg.get_id() == "link" => arg.add(ArgValueCompleter::new(links)),
-        Some(names) => arg.add(ArgValueCandidates::new(move || candidates(names))),
-        None => arg,
-    });
-    command.mut_subcommands(|below| named(below, &name))
+    let command =
+        command.mut_args(
+            |arg| match name_lister_for_arg(parent, arg.get_id().as_str()) {
+                // A new interface has no name yet.
+                Some(_) if name == "attach" && arg.get_id() == "ifname" => arg,
+                Some(_) if arg.get_id() == "link" => {
+                    arg.add(ArgValueCompleter::new(complete_link_arg))
+                }
+                Some(names) => arg.add(ArgValueCandidates::new(move || list_candidates(names))),
+                None => arg,
+            },
+        );
+    command.mut_subcommands(|below| add_name_completers(below, &name))
 }
 
-fn names(parent: &str, argument: &str) -> Option<Names> {
+fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
     Some(match (parent, argument) {
-        (_, "target" | "targets") => complete::targets,
-        ("netpipe", "from" | "to") => complete::ends,
-        ("netns", "name") => complete::namespaces,
-        ("tunnel" | "peer", "name") => complete::tunnels,
-        (_, "nic" | "dev" | "ports") => complete::interfaces,
-        (_, "link") => complete::plugs,
-        (_, "bridge") | ("bridge", "name") => complete::bridges,
-        (_, "network") | ("network", "name") => complete::networks,
-        (_, "ifname") => complete::attached,
-        ("host", "name") => complete::hosts,
-        ("service", "name") => complete::services,
-        ("netpipe", "name") => dns_names,
-        (_, "thing") => complete::things,
-        (_, "tenant") => complete::tenants,
+        (_, "target" | "targets") => complete::list_targets,
+        ("netpipe", "from" | "to") => complete::list_trace_endpoints,
+        ("netns", "name") => complete::list_namespaces,
+        ("tunnel" | "peer", "name") => complete::list_tunnels,
+        (_, "nic" | "dev" | "ports") => complete::list_host_interfaces,
+        (_, "link") => complete::list_attachable_links,
+        (_, "bridge") | ("bridge", "name") => complete::list_bridges,
+        (_, "network") | ("network", "name") => complete::list_networks,
+        (_, "ifname") => complete::list_attached_ifnames,
+        ("host", "name") => complete::list_hosts,
+        ("service", "name") => complete::list_services,
+        ("netpipe", "name") => list_dns_names,
+        (_, "thing") => complete::list_pausable_objects,
+        (_, "tenant") => complete::list_tenants,
         _ => return None,
     })
 }
 
-fn dns_names(ctx: &Context) -> Vec<String> {
-    let found = Directory::read(ctx);
-    let all = found.iter().flat_map(Directory::all);
+fn list_dns_names(ctx: &Context) -> Vec<String> {
+    let found = NameDirectory::read(ctx);
+    let all = found.iter().flat_map(NameDirectory::all_name_tables);
     let names = all
-        .flat_map(netpipe_dns::Names::all)
+        .flat_map(netpipe_dns::NameTable::all_records)
         .map(|one| one.name.clone());
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
 /// Completes LINK, also behind a kind such as `macvlan:`.
-fn links(typed: &OsStr) -> Vec<CompletionCandidate> {
+fn complete_link_arg(typed: &OsStr) -> Vec<CompletionCandidate> {
     let typed = typed.to_str().unwrap_or_default();
     let (kind, start) = typed.split_at(typed.find(':').map_or(0, |colon| colon + 1));
-    let names: Names = match kind {
-        "" => complete::plugs,
-        "net:" => complete::networks,
-        "veth:" => complete::targets,
-        "bridge:" | "ovs:" => complete::bridges,
-        _ => complete::interfaces,
+    let names: ListNamesFn = match kind {
+        "" => complete::list_attachable_links,
+        "net:" => complete::list_networks,
+        "veth:" => complete::list_targets,
+        "bridge:" | "ovs:" => complete::list_bridges,
+        _ => complete::list_host_interfaces,
     };
-    let fitting = read(names)
+    let fitting = read_candidate_names(names)
         .into_iter()
         .filter(|name| name.starts_with(start));
     fitting
@@ -156,16 +170,20 @@ fn links(typed: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-fn candidates(names: Names) -> Vec<CompletionCandidate> {
-    read(names)
+fn list_candidates(names: ListNamesFn) -> Vec<CompletionCandidate> {
+    read_candidate_names(names)
         .into_iter()
         .map(CompletionCandidate::new)
         .collect()
 }
 
-fn read(names: Names) -> Vec<String> {
+fn read_candidate_names(names: ListNamesFn) -> Vec<String> {
     // With the variables that give options their defaults.
-    let cli = quick::parse(&["netpipe", "list"].map(OsString::from));
-    let ctx = cli.and_then(|cli| cli.global.context(Purpose::Read, Interrupt::default()).ok());
+    let cli = quick::try_parse_args(&["netpipe", "list"].map(OsString::from));
+    let ctx = cli.and_then(|cli| {
+        cli.global
+            .build_context(StoreAccess::Read, Interrupt::default())
+            .ok()
+    });
     ctx.map(|ctx| names(&ctx)).unwrap_or_default()
 }

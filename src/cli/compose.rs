@@ -4,15 +4,15 @@ use std::ffi::{OsStr, OsString};
 
 use clap::{Args, Subcommand};
 
-use super::Run;
-use super::view::view;
+use super::RunCommand;
+use super::view::define_json_view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
-use netpipe_engines::compose::options::{self, Options};
-use netpipe_engines::compose::{self as provider, Message, metadata};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_engines::compose::options::{self, ProviderOptions};
+use netpipe_engines::compose::{self as provider, ProviderMessage, metadata};
 use netpipe_registry::compose::ComposeRecord;
-use netpipe_spec::{ComposeName, commas};
+use netpipe_spec::{ComposeName, comma_list_or_dash};
 use netpipe_tenants::compose;
 
 /// Provide bridges, networks and tunnels to Docker Compose
@@ -43,39 +43,39 @@ Examples:
   netpipe compose --project-name=lamp up --bridge=br-lamp --dry-run net
   netpipe compose list
   netpipe compose --project-name=lamp down net")]
-pub struct Compose {
+pub struct ComposeCommand {
     /// The name of the Compose project
     #[arg(long, value_name = "PROJECT")]
     project_name: Option<ComposeName>,
     #[command(subcommand)]
-    command: Command,
+    command: ComposeSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ComposeSubcommand {
     /// Print the options of `up` in the format that Compose reads
     Metadata,
     /// Create or change the bridge, network and tunnel of a Compose service with netpipe as provider
-    Up(Box<Wanted>),
+    Up(Box<ComposeUpArgs>),
     /// Remove the objects of a Compose service that no other one uses
-    Down(Service),
+    Down(ComposeServiceArgs),
     /// Do nothing; Compose calls this command, but networks cannot be stopped
-    Stop(Service),
+    Stop(ComposeServiceArgs),
     /// List the Compose services on this host that have netpipe as provider
     #[command(visible_alias = "ls")]
     List,
 }
 
 #[derive(Debug, Args)]
-struct Wanted {
+struct ComposeUpArgs {
     #[command(flatten)]
-    options: Options,
+    options: ProviderOptions,
     #[command(flatten)]
-    service: Service,
+    service: ComposeServiceArgs,
 }
 
 #[derive(Debug, Args)]
-struct Service {
+struct ComposeServiceArgs {
     /// The name of the Compose service
     service: ComposeName,
     /// Print the equivalent netpipe commands and change nothing
@@ -83,7 +83,7 @@ struct Service {
     dry_run: bool,
 }
 
-view! {
+define_json_view! {
     View of record: ComposeRecord where
         bridge = record.bridge.as_ref(),
         network = record.network.as_ref(),
@@ -91,7 +91,7 @@ view! {
     {
         project: &'a ComposeName = &record.project,
         service: &'a ComposeName = &record.service,
-        state: &'static str = record.state_word(),
+        state: &'static str = record.state_label(),
         bridge: Option<&'a str> = bridge.map(|claim| claim.name.as_str()),
         network: Option<&'a str> = network.map(|claim| claim.name.as_str()),
         tunnel: Option<&'a str> = tunnel.map(|claim| claim.name.as_str()),
@@ -106,7 +106,7 @@ view! {
 
 /// The words for clap, and whether Compose is the caller. If it is, options without a value are dropped:
 /// a variable in compose.yaml left them empty.
-pub fn heard(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
+pub fn normalize_args(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
     let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
     let is_verb = |word: &OsString| ["up", "down", "stop"].iter().any(|verb| word == verb);
     let listens = word(1) == Some("compose") && words.iter().any(is_verb);
@@ -121,7 +121,7 @@ pub fn heard(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
 }
 
 /// Reports a refused command line as a message, because Compose hides stderr.
-pub fn refuse(out: &Output, error: &clap::Error) {
+pub fn print_usage_error(out: &Output, error: &clap::Error) {
     let text = error.to_string();
     let mut told = text
         .lines()
@@ -131,85 +131,107 @@ pub fn refuse(out: &Output, error: &clap::Error) {
         .map(|line| line.trim_start_matches("error: "));
     let first = told.next().unwrap_or("the command line cannot be read");
     let hints: Vec<_> = told.map(Into::into).collect();
-    print(out, &Message::error(first, &hints));
+    print_provider_message(out, &ProviderMessage::error(first, &hints));
 }
 
-fn print(out: &Output, message: &Message) {
-    let (kind, text) = message.fields();
-    out.message(kind, text);
+fn print_provider_message(out: &Output, message: &ProviderMessage) {
+    let (kind, text) = message.type_and_text();
+    out.print_compose_message(kind, text);
 }
 
-impl Run for Compose {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(match &self.command {
-            Command::Metadata | Command::List => true,
-            Command::Up(wanted) => wanted.service.dry_run,
-            Command::Down(service) | Command::Stop(service) => service.dry_run,
+impl RunCommand for ComposeCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(match &self.command {
+            ComposeSubcommand::Metadata | ComposeSubcommand::List => true,
+            ComposeSubcommand::Up(wanted) => wanted.service.dry_run,
+            ComposeSubcommand::Down(service) | ComposeSubcommand::Stop(service) => service.dry_run,
         })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let project = self.project_name;
-        let send = |all: Vec<Message>| all.iter().for_each(|message| print(out, message));
+        let send = |all: Vec<ProviderMessage>| {
+            all.iter()
+                .for_each(|message| print_provider_message(out, message));
+        };
         let work = || match self.command {
-            Command::Metadata => {
-                out.raw(format!("{}\n", metadata::text()).as_bytes());
+            ComposeSubcommand::Metadata => {
+                out.write_raw(format!("{}\n", metadata::build_json()).as_bytes());
                 Ok(())
             }
-            Command::List => list(ctx, project.as_ref(), out),
-            Command::Up(wanted) => {
-                let project = named(project)?;
-                let segment = wanted.options.segment()?;
+            ComposeSubcommand::List => print_provider_services(ctx, project.as_ref(), out),
+            ComposeSubcommand::Up(wanted) => {
+                let project = require_project_name(project)?;
+                let segment = wanted.options.to_validated_request()?;
                 if wanted.service.dry_run {
-                    out.commands(Ok(options::commands(&wanted.options, &segment)))
+                    out.print_dry_run_commands(Ok(options::dry_run_up(&wanted.options, &segment)))
                 } else {
-                    provider::up(ctx, &project, &wanted.service.service, &segment).map(send)
+                    provider::handle_up(ctx, &project, &wanted.service.service, &segment).map(send)
                 }
             }
-            Command::Down(Service { service, dry_run }) => match dry_run {
-                true => out.commands(removal(ctx, &named(project)?, &service)),
-                false => provider::down(ctx, &named(project)?, &service).map(send),
+            ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => match dry_run {
+                true => out.print_dry_run_commands(dry_run_down(
+                    ctx,
+                    &require_project_name(project)?,
+                    &service,
+                )),
+                false => {
+                    provider::handle_down(ctx, &require_project_name(project)?, &service).map(send)
+                }
             },
-            Command::Stop(Service { service, .. }) => {
-                provider::stop(ctx, &named(project)?, &service).map(send)
+            ComposeSubcommand::Stop(ComposeServiceArgs { service, .. }) => {
+                provider::build_stop_reply(ctx, &require_project_name(project)?, &service).map(send)
             }
         };
         let outcome = work();
-        for warning in ctx.warnings() {
-            print(out, &Message::Info(format!("warning: {warning}")));
+        for warning in ctx.take_warnings() {
+            print_provider_message(out, &ProviderMessage::Info(format!("warning: {warning}")));
         }
-        outcome.inspect_err(|error| print(out, &Message::error(&error.to_string(), error.hints())))
+        outcome.inspect_err(|error| {
+            print_provider_message(
+                out,
+                &ProviderMessage::error(&error.to_string(), error.hints()),
+            );
+        })
     }
 }
 
-fn named(project: Option<ComposeName>) -> Result<ComposeName> {
+fn require_project_name(project: Option<ComposeName>) -> Result<ComposeName> {
     project.ok_or_else(|| {
-        Error::usage("no project is specified").hint("pass --project-name, as Compose does")
+        Error::usage("no project is specified").with_hint("pass --project-name, as Compose does")
     })
 }
 
-fn removal(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<String>> {
-    Ok(match compose::find(ctx, project, service)? {
-        Some(record) => provider::removal_commands(ctx, &record)?,
+fn dry_run_down(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+) -> Result<Vec<String>> {
+    Ok(match compose::find_service_record(ctx, project, service)? {
+        Some(record) => provider::dry_run_down(ctx, &record)?,
         None => Vec::new(),
     })
 }
 
-fn list(ctx: &Context, project: Option<&ComposeName>, out: &Output) -> Result<()> {
-    let mut all = compose::list(ctx)?;
+fn print_provider_services(
+    ctx: &Context,
+    project: Option<&ComposeName>,
+    out: &Output,
+) -> Result<()> {
+    let mut all = compose::list_service_records(ctx)?;
     all.retain(|record| project.is_none_or(|project| *project == record.project));
     let row = |view: &View<'_>| {
         vec![
             view.project.to_string(),
             view.service.to_string(),
             view.state.to_owned(),
-            commas(view.bridge),
-            commas(view.network),
-            commas(view.tunnel),
-            commas(&view.made),
+            comma_list_or_dash(view.bridge),
+            comma_list_or_dash(view.network),
+            comma_list_or_dash(view.tunnel),
+            comma_list_or_dash(&view.made),
         ]
     };
     let head = "PROJECT SERVICE STATE BRIDGE NETWORK TUNNEL MADE";
-    out.list(head, all.iter().map(View::from), row);
+    out.print_json_or_table(head, all.iter().map(View::from), row);
     Ok(())
 }

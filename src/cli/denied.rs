@@ -3,16 +3,16 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::Run;
+use super::RunCommand;
 use netpipe_base::Result;
-use netpipe_console::output::{Output, Tone};
-use netpipe_context::{Context, Purpose};
-use netpipe_observe::access::rows::Row;
-use netpipe_observe::access::suggest::Suggestion;
-use netpipe_observe::access::{State, Survey};
-use netpipe_spec::options::grammar;
-use netpipe_spec::{Target, TargetArg, listed};
-use netpipe_tenants::access::wanted::NOTED_FOR;
+use netpipe_console::output::{Output, StatusColour};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_observe::access::rows::DeniedRow;
+use netpipe_observe::access::suggest::AccessListSuggestion;
+use netpipe_observe::access::{AccessVerdict, DeniedTraffic};
+use netpipe_spec::options::parse_for_clap;
+use netpipe_spec::{Target, TargetArg, join_with_commas};
+use netpipe_tenants::access::wanted::DENY_LOG_TIMEOUT;
 
 /// Show the connections that access lists have denied, on all hosts
 ///
@@ -37,10 +37,10 @@ Examples:
   netpipe denied
   netpipe denied db
   netpipe denied --suggest shop > compose.override.yaml")]
-pub struct Denied {
+pub struct DeniedCommand {
     /// Show only the rows whose client or destination is this container, Compose service or Compose
     /// project, on any host
-    #[arg(value_parser = grammar::<TargetArg>)]
+    #[arg(value_parser = parse_for_clap::<TargetArg>)]
     target: Option<TargetArg>,
     /// Print Compose labels that would allow all observed traffic, as one override file for each
     /// project; with TARGET, print only the labels of that target
@@ -48,48 +48,50 @@ pub struct Denied {
     suggest: bool,
 }
 
-const MASQUERADED: &str = "the host has masqueraded a client of a published port, so no list can name it; let a \
+const MASQUERADED_CLIENT_WARNING: &str = "the host has masqueraded a client of a published port, so no list can name it; let a \
     container connect by name, and for other clients exempt the interfaces `npr*` from the MASQUERADE rule of your VPN or firewall";
 
-impl Run for Denied {
-    const PURPOSE: Purpose = Purpose::Report;
+impl RunCommand for DeniedCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let target = self.target.map(TargetArg::or_container);
-        let (survey, target) = (Survey::take(ctx)?, target.as_ref());
-        let rows = survey.rows(target);
+        let target = self.target.map(TargetArg::into_target_as_container);
+        let (survey, target) = (DeniedTraffic::collect_from_all_hosts(ctx)?, target.as_ref());
+        let rows = survey.build_denied_rows(target);
         // Without the store, the containers of other hosts are not known.
         if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {
-            survey.require(target)?;
+            survey.require_known_target(target)?;
         }
         if rows.iter().any(|row| row.is_masqueraded) {
-            ctx.warn(MASQUERADED.to_owned());
+            ctx.warn(MASQUERADED_CLIENT_WARNING.to_owned());
         }
         if self.suggest {
-            let all = survey.suggestions(target);
+            let all = survey.suggest_access_lists(target);
             let changed = Vec::from_iter(all.iter().filter(|it| !it.is_repeated));
-            out.json(&json!({ "suggestions": changed, "gaps": survey.gaps }));
+            out.print_json(&json!({ "suggestions": changed, "gaps": survey.gaps }));
             let gaps = survey.gaps.iter();
-            gaps.for_each(|gap| out.line(&format!("# incomplete: {}", gap.why)));
-            yaml(&all).iter().for_each(|line| out.line(line));
+            gaps.for_each(|gap| out.print_line(&format!("# incomplete: {}", gap.why)));
+            suggestions_to_yaml(&all)
+                .iter()
+                .for_each(|line| out.print_line(line));
             return Ok(());
         }
-        out.json(&json!({ "traffic": rows, "gaps": survey.gaps }));
+        out.print_json(&json!({ "traffic": rows, "gaps": survey.gaps }));
         if rows.is_empty() {
-            out.line(&nothing(&survey, target));
+            out.print_line(&format_nothing_denied(&survey, target));
         } else {
-            table(&rows, ctx.records.is_shared(), out);
+            print_table(&rows, ctx.records.is_shared(), out);
         }
         Ok(())
     }
 }
 
-fn nothing(survey: &Survey, target: Option<&Target>) -> String {
+fn format_nothing_denied(survey: &DeniedTraffic, target: Option<&Target>) -> String {
     let of = target.map(|target| format!(" from or to {target}"));
-    let (of, hours) = (of.unwrap_or_default(), NOTED_FOR.as_secs() / 3600);
+    let (of, hours) = (of.unwrap_or_default(), DENY_LOG_TIMEOUT.as_secs() / 3600);
     if !survey.gaps.is_empty() {
         format!("nothing{of} was denied on the hosts that have answered")
-    } else if survey.has_lists(target) {
+    } else if survey.has_access_lists(target) {
         format!("nothing{of} was denied in the last {hours} hours that the lists do not allow now")
     } else {
         format!(
@@ -99,40 +101,44 @@ fn nothing(survey: &Survey, target: Option<&Target>) -> String {
     }
 }
 
-fn table(rows: &[Row], has_hosts: bool, out: &Output) {
+fn print_table(rows: &[DeniedRow], has_hosts: bool, out: &Output) {
     let has_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
     let mut head = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
     head.extend(has_tenants.then_some("TENANT"));
     head.extend(has_hosts.then_some("HOST"));
     head.extend(["LIST", "ALLOW WITH"]);
-    let cells = |row: &Row| {
-        let is_denied = row.state == State::Denied;
-        let tone = if is_denied { Tone::Bad } else { Tone::Warn };
+    let cells = |row: &DeniedRow| {
+        let is_denied = row.state == AccessVerdict::Denied;
+        let tone = if is_denied {
+            StatusColour::Bad
+        } else {
+            StatusColour::Warn
+        };
         let trace = if row.only_trace { " (trace)" } else { "" };
         let mut cells = vec![
             row.from.clone(),
             row.to.clone(),
             row.traffic.to_string(),
             row.packets.to_string(),
-            out.toned(tone, row.state.word()) + trace,
+            out.colourize(tone, row.state.as_str()) + trace,
         ];
         cells.extend(has_tenants.then(|| row.tenant.to_string()));
-        cells.extend(has_hosts.then(|| listed(&row.hosts)));
-        cells.push(format!("{} of {}", row.list.word(), row.of));
+        cells.extend(has_hosts.then(|| join_with_commas(&row.hosts)));
+        cells.push(format!("{} of {}", row.list.as_str(), row.of));
         let hidden = row.is_masqueraded.then_some("(masqueraded)");
         cells.push(hidden.unwrap_or(&row.entry).to_owned());
         cells
     };
-    out.table_sparing(&head, &["HOST"], rows.iter().map(cells));
+    out.print_table_to_fit(&head, &["HOST"], rows.iter().map(cells));
 }
 
 /// The lines of one document for each Compose project, and of one for each tenant's other containers.
-fn yaml(all: &[Suggestion]) -> Vec<String> {
+fn suggestions_to_yaml(all: &[AccessListSuggestion]) -> Vec<String> {
     if all.is_empty() {
         return vec!["# nothing to suggest: these containers' lists have no `watch`, and have denied nothing".into()];
     }
     let mut lines = Vec::new();
-    let title = |one: &Suggestion| match &one.project {
+    let title = |one: &AccessListSuggestion| match &one.project {
         Some(project) => format!("# project {project}"),
         None => format!("# tenant {}", one.tenant),
     };
@@ -140,7 +146,9 @@ fn yaml(all: &[Suggestion]) -> Vec<String> {
         lines.extend((!lines.is_empty()).then(|| "---".to_owned()));
         lines.push(title(&own[0]));
         lines.push("services:".into());
-        let name = |one: &Suggestion| one.compose_service.as_ref().unwrap_or(&one.service).clone();
+        let name = |one: &AccessListSuggestion| {
+            one.compose_service.as_ref().unwrap_or(&one.service).clone()
+        };
         for one in own
             .chunk_by(|one, other| name(one) == name(other))
             .map(|same| &same[0])
@@ -150,7 +158,7 @@ fn yaml(all: &[Suggestion]) -> Vec<String> {
                 lines.extend(all.map(|line| format!("  # {}: {line}", one.service)));
                 continue;
             }
-            lines.push(format!("  {}:", key(&name(one))));
+            lines.push(format!("  {}:", quote_yaml_key(&name(one))));
             lines.push("    labels:".into());
             lines.extend(one.notes.iter().map(|note| format!("      # {note}")));
             // No list has a character that needs an escape in double quotes.
@@ -164,7 +172,7 @@ fn yaml(all: &[Suggestion]) -> Vec<String> {
 }
 
 /// A service's name, in quotes if YAML would read it as something else.
-fn key(name: &str) -> String {
+fn quote_yaml_key(name: &str) -> String {
     let words = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name
@@ -180,11 +188,11 @@ fn key(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Suggestion, yaml};
+    use super::{AccessListSuggestion, suggestions_to_yaml};
 
     #[test]
     fn each_tenant_is_a_document_whose_names_stay_text() {
-        let one = |tenant: &str, service: &str| Suggestion {
+        let one = |tenant: &str, service: &str| AccessListSuggestion {
             project: None,
             compose_service: None,
             tenant: tenant.parse().unwrap(),
@@ -200,7 +208,7 @@ mod tests {
             "# tenant a\nservices:\n  web:\n{labels}\n---\n# tenant b\nservices:\n  \"no\":\n{labels}"
         );
         assert_eq!(
-            yaml(&[one("a", "web"), one("b", "no")]).join("\n"),
+            suggestions_to_yaml(&[one("a", "web"), one("b", "no")]).join("\n"),
             expected
         );
     }

@@ -2,14 +2,14 @@
 
 use clap::Args;
 
-use super::Run;
+use super::RunCommand;
 use super::view::AttachmentView;
-use netpipe_attach::detach::{self, Outcome, Which, preview, select};
+use netpipe_attach::detach::{self, DetachOutcome, InterfaceSelector, preview, select};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::hints::spelling;
-use netpipe_context::{Context, Purpose};
-use netpipe_spec::{ListedName, Target, TargetArg, TargetOrName, commas};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_spec::{ListedName, Target, TargetArg, TargetOrName, comma_list_or_dash};
 
 /// Disconnect a container from a network
 ///
@@ -26,7 +26,7 @@ Examples:
   netpipe detach 10.0.0.5
   netpipe detach web --all
   netpipe detach host")]
-pub struct Detach {
+pub struct DetachCommand {
     /// The container or other target, as in `netpipe attach`, or the address of an attachment
     target: TargetOrName,
     /// The interface in the container, or its link, network or address; required if the container
@@ -43,59 +43,63 @@ pub struct Detach {
 
 /// What the arguments select.
 enum DetachScope {
-    Interfaces(Target, Which),
+    Interfaces(Target, InterfaceSelector),
     NoInterface(Target),
     NoTarget(ListedName),
 }
 
-impl Detach {
+impl DetachCommand {
     fn select_attachments(&self, ctx: &Context, target: &TargetOrName) -> Result<DetachScope> {
         let target = match target {
-            TargetOrName::Target(arg) => ctx.meant(arg)?,
+            TargetOrName::Target(arg) => ctx.resolve_target_arg(arg)?,
             TargetOrName::Name(name) => {
                 let scope = self.select_by_name(ctx, name)?;
                 return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(name.clone())));
             }
         };
-        if let Some(name) = ctx.reinterpret_target(&target)?
+        if let Some(name) = ctx.unknown_target_as_listed_name(&target)?
             && let Some(scope) = self.select_by_name(ctx, &name)?
         {
             return Ok(scope);
         }
 
         let which = match &self.ifname {
-            Some(name) => select::select_interface(ctx, &target, name)?.map(Which::Named),
-            None if self.all => Some(Which::All),
-            None => Some(Which::Only),
+            Some(name) => {
+                select::select_interface(ctx, &target, name)?.map(InterfaceSelector::Named)
+            }
+            None if self.all => Some(InterfaceSelector::All),
+            None => Some(InterfaceSelector::Only),
         };
         let Some(which) = which else {
-            spelling::refuse_typo(ctx, &target)?;
+            spelling::reject_misspelled_target(ctx, &target)?;
             return Ok(DetachScope::NoInterface(target));
         };
         Ok(DetachScope::Interfaces(target, which))
     }
 
     fn select_by_name(&self, ctx: &Context, name: &ListedName) -> Result<Option<DetachScope>> {
-        let owner = select::select_owner(ctx, name, self.ifname.as_ref())?;
+        let owner = select::select_attachment_by_name(ctx, name, self.ifname.as_ref())?;
         Ok(owner.map(|owner| {
             let which = if self.all {
-                Which::All
+                InterfaceSelector::All
             } else {
-                Which::Named(owner.ifname)
+                InterfaceSelector::Named(owner.ifname)
             };
             DetachScope::Interfaces(owner.target, which)
         }))
     }
 }
 
-impl Run for Detach {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(self.dry_run)
+impl RunCommand for DetachCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let containers = match &self.target {
-            TargetOrName::Target(TargetArg::Exact(target)) => ctx.expand_service(target),
+            TargetOrName::Target(TargetArg::Exact(target)) => {
+                ctx.compose_service_containers(target)
+            }
             _ => None,
         };
         let Some(containers) = containers else {
@@ -109,40 +113,45 @@ impl Run for Detach {
     }
 }
 
-impl Detach {
+impl DetachCommand {
     fn detach_target(&self, ctx: &Context, target: &TargetOrName, out: &Output) -> Result<()> {
         let (target, outcome) = match self.select_attachments(ctx, target)? {
             DetachScope::Interfaces(target, which) if self.dry_run => {
-                return out.commands(preview::commands(ctx, &target, &which));
+                return out
+                    .print_dry_run_commands(preview::plan_detach_commands(ctx, &target, &which));
             }
-            _ if self.dry_run => return out.commands(Ok(Vec::new())),
-            DetachScope::Interfaces(target, which) => {
-                (target.to_string(), detach::detach(ctx, &target, &which)?)
-            }
+            _ if self.dry_run => return out.print_dry_run_commands(Ok(Vec::new())),
+            DetachScope::Interfaces(target, which) => (
+                target.to_string(),
+                detach::detach_interfaces(ctx, &target, &which)?,
+            ),
             DetachScope::NoInterface(target) => {
-                let outcome = Outcome {
+                let outcome = DetachOutcome {
                     removed: Vec::new(),
                     others: detach::list_ifnames(ctx, &target)?,
                 };
                 (target.to_string(), outcome)
             }
-            DetachScope::NoTarget(name) => (name.to_string(), Outcome::default()),
+            DetachScope::NoTarget(name) => (name.to_string(), DetachOutcome::default()),
         };
 
         let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
-        out.json(&serde_json::json!({ "removed": views }));
+        out.print_json(&serde_json::json!({ "removed": views }));
         for record in &outcome.removed {
             let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-            let (link, freed) = (record.plug(), commas(record.all_addresses()));
+            let (link, freed) = (
+                record.link_label(),
+                comma_list_or_dash(record.all_addresses()),
+            );
             let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
-            out.line(&line);
+            out.print_line(&line);
         }
         if outcome.removed.is_empty() {
             let others = match outcome.others.is_empty() {
                 true => String::new(),
-                false => format!(", which has {}", commas(&outcome.others)),
+                false => format!(", which has {}", comma_list_or_dash(&outcome.others)),
             };
-            out.line(&format!("nothing to detach: {target}{others}"));
+            out.print_line(&format!("nothing to detach: {target}{others}"));
         }
         Ok(())
     }

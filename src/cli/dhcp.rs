@@ -4,16 +4,16 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
 
-use super::Run;
+use super::RunCommand;
 use super::view::AttachmentView;
-use netpipe_attach::dhcp::holding::End;
+use netpipe_attach::dhcp::holding::RenewerExitReason;
 use netpipe_attach::dhcp::{self, hold};
-use netpipe_base::{Result, now};
-use netpipe_console::output::{Output, Tone, columns};
-use netpipe_context::{Context, Purpose};
-use netpipe_registry::lease::{FOREVER, Lease, LeaseKind};
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{IfName, Target, commas};
+use netpipe_base::{Result, unix_now_secs};
+use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_spec::{IfName, Target, comma_list_or_dash};
 
 /// List, renew and release DHCP leases
 ///
@@ -31,7 +31,7 @@ Examples:
   netpipe dhcp hold --background web eth1
   netpipe dhcp renew web
   netpipe dhcp release web")]
-pub enum Dhcp {
+pub enum DhcpCommand {
     /// List the DHCP leases, their remaining time, and the process that renews them
     #[command(visible_alias = "ls")]
     List {
@@ -41,20 +41,20 @@ pub enum Dhcp {
     /// Keep renewing the leases of an attachment until its container stops
     Hold {
         #[command(flatten)]
-        which: Which,
+        which: DhcpAttachmentArgs,
         /// Continue in a background process
         #[arg(long)]
         background: bool,
     },
     /// Renew the leases now, keeping the same addresses if possible
-    Renew(Which),
+    Renew(DhcpAttachmentArgs),
     /// Release the leases and remove their addresses, but keep the attachment
-    Release(Which),
+    Release(DhcpAttachmentArgs),
 }
 
 /// The attachment.
 #[derive(Debug, Args)]
-pub struct Which {
+pub struct DhcpAttachmentArgs {
     /// The container or other target, as in `netpipe attach`
     target: Target,
     /// The interface in the container [default: the only interface with leases]
@@ -63,7 +63,7 @@ pub struct Which {
 
 /// Where the leases of a new attachment are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Manner {
+pub enum RenewerProcessMode {
     /// Renew the leases in this process, until the target stops
     Foreground,
     /// Renew the leases in a background process
@@ -71,127 +71,138 @@ pub enum Manner {
 }
 
 #[derive(Serialize)]
-struct Row<'a> {
+struct LeaseView<'a> {
     target: String,
     ifname: &'a str,
     #[serde(flatten)]
-    lease: &'a Lease,
+    lease: &'a AddressLease,
     left: Option<u32>,
     holder: Option<u32>,
 }
 
-impl Run for Dhcp {
-    fn purpose(&self) -> Purpose {
+impl RunCommand for DhcpCommand {
+    fn store_access(&self) -> StoreAccess {
         match self {
-            Self::List { .. } => Purpose::Read,
+            Self::List { .. } => StoreAccess::Read,
             // A link that was repaired during an outage needs a process that renews its leases.
-            Self::Hold { .. } => Purpose::RESTORE,
-            _ => Purpose::Claim,
+            Self::Hold { .. } => StoreAccess::RESTORE,
+            _ => StoreAccess::Claim,
         }
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
-            Self::List { target } => list(ctx, out, target.as_ref()),
+            Self::List { target } => print_leases(ctx, out, target.as_ref()),
             Self::Hold { which, background } => {
                 let manner = match background {
-                    true => Manner::Background,
-                    false => Manner::Foreground,
+                    true => RenewerProcessMode::Background,
+                    false => RenewerProcessMode::Foreground,
                 };
-                keep(ctx, out, &which.owner(ctx)?, manner)
+                start_lease_renewer(ctx, out, &which.resolve_attachment_id(ctx)?, manner)
             }
-            Self::Renew(which) => report(dhcp::renew(ctx, &which.owner(ctx)?), "renewed", out),
-            Self::Release(which) => {
-                report(dhcp::release_all(ctx, &which.owner(ctx)?), "released", out)
-            }
+            Self::Renew(which) => print_lease_result(
+                dhcp::renew_leases(ctx, &which.resolve_attachment_id(ctx)?),
+                "renewed",
+                out,
+            ),
+            Self::Release(which) => print_lease_result(
+                dhcp::release_leases(ctx, &which.resolve_attachment_id(ctx)?),
+                "released",
+                out,
+            ),
         }
     }
 }
 
-impl Which {
-    fn owner(&self, ctx: &Context) -> Result<Owner> {
-        dhcp::owner(
+impl DhcpAttachmentArgs {
+    fn resolve_attachment_id(&self, ctx: &Context) -> Result<AttachmentId> {
+        dhcp::select_attachment(
             ctx,
-            &ctx.resolve_service(&self.target)?,
+            &ctx.resolve_compose_service(&self.target)?,
             self.ifname.as_ref(),
         )
     }
 }
 
-fn report(record: Result<AttachmentRecord>, verb: &str, out: &Output) -> Result<()> {
+fn print_lease_result(record: Result<AttachmentRecord>, verb: &str, out: &Output) -> Result<()> {
     let record = record?;
     let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-    let addresses = commas(record.leasing.addresses());
+    let addresses = comma_list_or_dash(record.leasing.addresses());
     let line = format!("{verb}: {target} {ifname} with {addresses}");
-    out.both(&AttachmentView::from(&record), &line);
+    out.print_json_or_line(&AttachmentView::from(&record), &line);
     Ok(())
 }
 
-pub fn keep(ctx: &Context, out: &Output, owner: &Owner, manner: Manner) -> Result<()> {
+pub fn start_lease_renewer(
+    ctx: &Context,
+    out: &Output,
+    owner: &AttachmentId,
+    manner: RenewerProcessMode,
+) -> Result<()> {
     let (target, ifname) = (&owner.target, &owner.ifname);
-    if manner == Manner::Background {
-        let pid = hold::background(ctx, owner)?;
+    if manner == RenewerProcessMode::Background {
+        let pid = hold::start_in_background(ctx, owner)?;
         let shown = json!({ "target": target.to_string(), "ifname": ifname, "holder": pid });
         let line = format!("holding: {target} {ifname} by process {pid}");
-        out.both(&shown, &line);
+        out.print_json_or_line(&shown, &line);
         return Ok(());
     }
-    let end = hold::hold(ctx, owner, &|text| out.line(text))?;
+    let end = hold::run_in_foreground(ctx, owner, &|text| out.print_line(text))?;
     let shown = json!({ "target": target.to_string(), "ifname": ifname, "end": end });
     let why = match end {
-        End::Gone => "its target no longer exists",
-        End::Detached => "it was detached",
-        End::Stopped => "stopped",
+        RenewerExitReason::Gone => "its target no longer exists",
+        RenewerExitReason::Detached => "it was detached",
+        RenewerExitReason::Stopped => "stopped",
     };
-    out.both(&shown, &format!("ended: {target} {ifname}: {why}"));
+    out.print_json_or_line(&shown, &format!("ended: {target} {ifname}: {why}"));
     Ok(())
 }
 
-const HEAD: &str = "TARGET IFNAME KIND ADDRESS SERVER LEFT HOLDER";
+const TABLE_HEADER: &str = "TARGET IFNAME KIND ADDRESS SERVER LEFT HOLDER";
 
-fn left(seconds: u32, out: &Output) -> String {
+fn format_time_left(seconds: u32, out: &Output) -> String {
     match seconds {
-        FOREVER => "forever".to_owned(),
-        0 => out.toned(Tone::Bad, "over"),
+        INFINITE_LEASE_SECS => "forever".to_owned(),
+        0 => out.colourize(StatusColour::Bad, "over"),
         left => format!("{left} s"),
     }
 }
 
-fn list(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
-    let records = dhcp::list(ctx, target)?;
-    let at = now();
+fn print_leases(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
+    let records = dhcp::list_leased_attachments(ctx, target)?;
+    let at = unix_now_secs();
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for record in &records {
-        let holder = hold::renewer(ctx, record);
+        let holder = hold::find_renewer_or_agent_pid(ctx, record);
         let (target, ifname) = (record.owner.target.to_string(), &record.owner.ifname);
-        let line = |kind: LeaseKind, lease: Option<&Lease>| {
-            let left = lease.map(|lease| left(lease.left(at), out));
+        let line = |kind: LeaseKind, lease: Option<&AddressLease>| {
+            let left = lease.map(|lease| format_time_left(lease.remaining_secs(at), out));
             vec![
                 target.clone(),
                 ifname.to_string(),
                 kind.to_string(),
-                commas(lease.map(|lease| lease.address)),
-                commas(lease.and_then(|lease| lease.server)),
-                commas(left),
-                commas(holder),
+                comma_list_or_dash(lease.map(|lease| lease.address)),
+                comma_list_or_dash(lease.and_then(|lease| lease.server)),
+                comma_list_or_dash(left),
+                comma_list_or_dash(holder),
             ]
         };
         for kind in &record.leasing.asks {
-            let mut leases = record.leasing.of(*kind).peekable();
+            let mut leases = record.leasing.leases_of_kind(*kind).peekable();
             if leases.peek().is_none() {
                 lines.push(line(*kind, None));
             }
             lines.extend(leases.map(|lease| line(*kind, Some(lease))));
         }
-        rows.extend(record.leasing.leases.iter().map(|lease| Row {
+        rows.extend(record.leasing.leases.iter().map(|lease| LeaseView {
             target: target.clone(),
             ifname: ifname.as_str(),
-            left: Some(lease.left(at)).filter(|left| *left != FOREVER),
+            left: Some(lease.remaining_secs(at)).filter(|left| *left != INFINITE_LEASE_SECS),
             holder,
             lease,
         }));
     }
-    out.json(&rows);
-    out.table(&columns(HEAD), lines);
+    out.print_json(&rows);
+    out.print_table(&split_column_names(TABLE_HEADER), lines);
     Ok(())
 }

@@ -6,17 +6,17 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::Run;
-use super::view::view;
+use super::RunCommand;
+use super::view::define_json_view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
-use netpipe_host::direct_route::{self, Request};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_host::direct_route::{self, DirectRouteRequest};
 use netpipe_registry::port::DirectRouteRecord;
-use netpipe_spec::options::grammar;
-use netpipe_spec::{IfName, RouteSpec, commas, shown};
-use netpipe_tenants::follow_host_routing;
-use netpipe_topology::hooks::ObjectRequest;
+use netpipe_spec::options::parse_for_clap;
+use netpipe_spec::{IfName, RouteSpec, comma_list_or_dash, escape_truncated};
+use netpipe_tenants::sync_nat_with_host_routing;
+use netpipe_topology::hooks::HostObjectRequest;
 
 /// Route to containers on other hosts of the LAN, without a tunnel
 ///
@@ -24,15 +24,15 @@ use netpipe_topology::hooks::ObjectRequest;
 /// hosts and forwards packets. If the host's firewall drops forwarded packets, netpipe adds rules
 /// that allow this traffic.
 #[derive(Debug, Subcommand)]
-pub enum DirectRoute {
+pub enum DirectRouteCommand {
     /// Add a route to the container subnet of another host
     #[command(visible_alias = "create")]
-    Add(Add),
+    Add(DirectRouteAddArgs),
     /// Remove a route; removing the last route also restores the forwarding and firewall settings
     #[command(visible_alias = "rm")]
     Del {
         /// The container subnet of the other host
-        #[arg(value_parser = subnet)]
+        #[arg(value_parser = parse_container_subnet)]
         subnet: IpNetwork,
         /// Print the equivalent commands and change nothing
         #[arg(long)]
@@ -50,15 +50,15 @@ Examples:
   netpipe direct-route add 10.2.0.0/24 via 192.168.7.2
   # on 192.168.7.2, with containers in 10.2.0.0/24
   netpipe direct-route add 10.1.0.0/24 via 192.168.7.1")]
-pub struct Add {
+pub struct DirectRouteAddArgs {
     /// The container subnet of the other host
-    #[arg(value_parser = subnet)]
+    #[arg(value_parser = parse_container_subnet)]
     subnet: IpNetwork,
     /// The word `via`
     #[arg(value_parser = ["via"], hide_possible_values = true)]
     via: String,
     /// The other host's address on the LAN
-    #[arg(value_parser = host)]
+    #[arg(value_parser = parse_next_hop)]
     host: IpAddr,
     /// The metric of the route
     #[arg(long, value_name = "N")]
@@ -75,9 +75,9 @@ pub struct Add {
 }
 
 /// A subnet that another host can have, with the grammar of routes.
-fn subnet(text: &str) -> std::result::Result<IpNetwork, String> {
+fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> {
     let refuse = |why: &str| {
-        let text = shown(text);
+        let text = escape_truncated(text);
         Err(format!(
             "`{text}` is not a container subnet: {why}\nhint: write one such as 10.2.0.0/24"
         ))
@@ -85,7 +85,7 @@ fn subnet(text: &str) -> std::result::Result<IpNetwork, String> {
     if text.contains(',') {
         return refuse("it is not an address with a prefix length");
     }
-    let destination = grammar::<RouteSpec>(text)?.destination;
+    let destination = parse_for_clap::<RouteSpec>(text)?.destination;
     match destination.ip() {
         _ if destination.prefix() == 0 => refuse("it includes all addresses"),
         ip if ip.is_loopback() => refuse("it is a loopback address"),
@@ -96,8 +96,8 @@ fn subnet(text: &str) -> std::result::Result<IpNetwork, String> {
     }
 }
 
-fn host(text: &str) -> std::result::Result<IpAddr, String> {
-    let shown = shown(text);
+fn parse_next_hop(text: &str) -> std::result::Result<IpAddr, String> {
+    let shown = escape_truncated(text);
     let refuse = |why: &str| {
         Err(format!(
             "`{shown}` is not a host's address: {why}\nhint: write one such as 192.168.7.2"
@@ -113,7 +113,7 @@ fn host(text: &str) -> std::result::Result<IpAddr, String> {
     }
 }
 
-view! {
+define_json_view! {
     View of record: DirectRouteRecord {
         subnet: IpNetwork = record.subnet,
         via: IpAddr = record.via,
@@ -124,20 +124,20 @@ view! {
     }
 }
 
-const HEAD: &str = "SUBNET VIA DEV METRIC STATE RULES";
+const TABLE_HEADER: &str = "SUBNET VIA DEV METRIC STATE RULES";
 
-impl Run for DirectRoute {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(match self {
+impl RunCommand for DirectRouteCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(match self {
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
             Self::List => true,
         })
     }
 
-    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+    fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         let Self::Add(add) = self else { return None };
-        Some(ObjectRequest::DirectRoute(add.to_request()))
+        Some(HostObjectRequest::DirectRoute(add.to_request()))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -145,25 +145,25 @@ impl Run for DirectRoute {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del { subnet, dry_run } => {
                 if dry_run {
-                    return out.commands(direct_route::preview_del(ctx, subnet));
+                    return out.print_dry_run_commands(direct_route::dry_run_delete(ctx, subnet));
                 }
-                let removed = direct_route::del(ctx, subnet)?;
-                follow_host_routing(ctx);
+                let removed = direct_route::delete(ctx, subnet)?;
+                sync_nat_with_host_routing(ctx);
                 let what = format!("direct route {subnet}");
-                out.done("removed", removed, json!({ "subnet": subnet }), &what);
+                out.print_change("removed", removed, json!({ "subnet": subnet }), &what);
             }
             Self::List => {
-                let all = direct_route::records(ctx)?;
-                out.list(HEAD, all.iter().map(View::from), row);
+                let all = direct_route::list_records(ctx)?;
+                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
             }
         }
         Ok(())
     }
 }
 
-impl Add {
-    fn to_request(&self) -> Request {
-        Request {
+impl DirectRouteAddArgs {
+    fn to_request(&self) -> DirectRouteRequest {
+        DirectRouteRequest {
             subnet: self.subnet,
             via: self.host,
             metric: self.metric,
@@ -178,31 +178,31 @@ impl Add {
                 "{} and `{}` belong to different address families",
                 self.subnet, self.host
             ))
-            .hint("specify a host address of the same family as the subnet"));
+            .with_hint("specify a host address of the same family as the subnet"));
         }
         if self.subnet.is_ipv6() && self.metric == Some(0) {
             return Err(Error::usage("0 is not a valid metric for an IPv6 route")
-                .hint("the kernel treats 0 as 1024; omit --metric"));
+                .with_hint("the kernel treats 0 as 1024; omit --metric"));
         }
         let request = self.to_request();
         if self.dry_run {
-            return out.commands(direct_route::preview(ctx, &request));
+            return out.print_dry_run_commands(direct_route::dry_run_add(ctx, &request));
         }
         let (made, record) = direct_route::add(ctx, &request)?;
-        follow_host_routing(ctx);
+        sync_nat_with_host_routing(ctx);
         let (subnet, via, dev) = (record.subnet, record.via, &record.dev);
         let what = format!("direct route {subnet} via {via} dev {dev}");
-        out.done("made", made, json!(View::from(&record)), &what);
+        out.print_change("made", made, json!(View::from(&record)), &what);
         Ok(())
     }
 }
 
-fn row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &View<'_>) -> Vec<String> {
     vec![
         view.subnet.to_string(),
         view.via.to_string(),
         view.dev.to_owned(),
-        commas(view.metric),
+        comma_list_or_dash(view.metric),
         view.state.to_owned(),
         view.rules.to_string(),
     ]

@@ -2,13 +2,13 @@
 
 use clap::Args;
 
-use super::Run;
+use super::RunCommand;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose, agent};
-use netpipe_dns::{Directory, Named, Names, is_served, servers};
+use netpipe_context::{Context, StoreAccess, agent};
+use netpipe_dns::{NameDirectory, NameRecord, NameTable, is_netpipe_dns_at, list_listen_addresses};
 use netpipe_host::dns::server;
-use netpipe_spec::{TenantName, listed};
+use netpipe_spec::{TenantName, join_with_commas};
 
 /// Show the DNS records of containers and services
 ///
@@ -28,7 +28,7 @@ Examples:
   netpipe dns web
   netpipe dns web --tenant acme
   netpipe dns 10.0.0.5")]
-pub struct Dns {
+pub struct DnsCommand {
     /// Show only the records with this DNS name or IP address
     name: Option<String>,
 
@@ -37,33 +37,33 @@ pub struct Dns {
     tenant: Option<TenantName>,
 }
 
-impl Run for Dns {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for DnsCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let all = Directory::read(ctx)?;
+        let all = NameDirectory::read(ctx)?;
         let is_asked =
-            |names: &&Names| self.tenant.is_none() || names.tenant() == self.tenant.as_ref();
-        let asked: Vec<_> = all.all().filter(is_asked).collect();
+            |names: &&NameTable| self.tenant.is_none() || names.tenant() == self.tenant.as_ref();
+        let asked: Vec<_> = all.all_name_tables().filter(is_asked).collect();
         if let (Some(tenant), true) = (&self.tenant, asked.is_empty()) {
             let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
-            return Err(missing.hint("list the tenants with: netpipe tenant list"));
+            return Err(missing.with_hint("list the tenants with: netpipe tenant list"));
         }
         let found: Vec<_> = asked
             .iter()
-            .flat_map(|names| self.find(&all, names))
+            .flat_map(|names| self.find_matching_records(&all, names))
             .collect();
         if let (Some(name), true) = (&self.name, found.is_empty()) {
-            let name = netpipe_spec::shown(name);
+            let name = netpipe_spec::escape_truncated(name);
             let missing = Error::not_found(format!("there is no DNS record for `{name}`"));
-            return Err(missing.hint("list the DNS records with: netpipe dns"));
+            return Err(missing.with_hint("list the DNS records with: netpipe dns"));
         }
         let has_tenants = found.iter().any(|one| one.tenant.is_some());
         let columns = match has_tenants {
             true => "NAME NETWORK ADDRESS HOST TENANT",
             false => "NAME NETWORK ADDRESS HOST",
         };
-        out.list(columns, found.into_iter(), |one| {
+        out.print_json_or_table(columns, found.into_iter(), |one| {
             let network = one.network.clone().unwrap_or_default();
             let mut row = vec![
                 one.name.clone(),
@@ -80,29 +80,33 @@ impl Run for Dns {
         });
         if self.name.is_none() && !out.is_json() {
             let tenants: Vec<_> = asked.iter().filter_map(|names| names.tenant()).collect();
-            let is_answered = !tenants.is_empty() && server::serves_dns(ctx);
+            let is_answered = !tenants.is_empty() && server::is_dns_enabled(ctx);
             for tenant in tenants.into_iter().filter(|_| is_answered) {
-                out.line(&format!(
+                out.print_line(&format!(
                     "DNS is served for {tenant} at {}",
-                    listed(all.gateways(tenant))
+                    join_with_commas(all.tenant_gateways(tenant))
                 ));
             }
             if self.tenant.is_none() || !is_answered {
-                print_servers(ctx, out, is_answered)?;
+                print_listen_addresses(ctx, out, is_answered)?;
             }
         }
         Ok(())
     }
 }
 
-impl Dns {
-    fn find<'n>(&self, all: &Directory, names: &'n Names) -> Vec<&'n Named> {
+impl DnsCommand {
+    fn find_matching_records<'n>(
+        &self,
+        all: &NameDirectory,
+        names: &'n NameTable,
+    ) -> Vec<&'n NameRecord> {
         match &self.name {
-            None => names.all().collect(),
+            None => names.all_records().collect(),
             Some(name) => match name.parse() {
-                Ok(ip) => names.holder_for(ip, None).into_iter().collect(),
+                Ok(ip) => names.reverse_lookup(ip, None).into_iter().collect(),
                 Err(_) => {
-                    let tasks = || all.withheld.tasks(names, name);
+                    let tasks = || all.withheld.resolve_tasks_name(names, name);
                     names.find(name, None).or_else(tasks).unwrap_or_default()
                 }
             },
@@ -110,26 +114,31 @@ impl Dns {
     }
 }
 
-fn print_servers(ctx: &Context, out: &Output, answers_tenants: bool) -> Result<()> {
-    let all: Vec<_> = servers(ctx)?.into_iter().map(|(_, ip)| ip).collect();
+fn print_listen_addresses(ctx: &Context, out: &Output, answers_tenants: bool) -> Result<()> {
+    let all: Vec<_> = list_listen_addresses(ctx)?
+        .into_iter()
+        .map(|(_, ip)| ip)
+        .collect();
     let mut served = all
         .iter()
-        .filter(|server| is_served(server.ip()))
+        .filter(|server| is_netpipe_dns_at(server.ip()))
         .peekable();
     if served.peek().is_none() && !answers_tenants {
-        out.line(match (agent::status(&ctx.state_dir), all.is_empty()) {
-            (Err(_), _) => {
-                "DNS is not served: the agent is not running; start it with: netpipe agent"
-            }
-            (_, true) => {
-                "DNS is not served: no bridge has an address; add one with: netpipe bridge add \
+        out.print_line(
+            match (agent::query_status(&ctx.state_dir), all.is_empty()) {
+                (Err(_), _) => {
+                    "DNS is not served: the agent is not running; start it with: netpipe agent"
+                }
+                (_, true) => {
+                    "DNS is not served: no bridge has an address; add one with: netpipe bridge add \
                  BRIDGE --address ADDRESS/LENGTH"
-            }
-            _ => "DNS is not served: see the agent's log",
-        });
+                }
+                _ => "DNS is not served: see the agent's log",
+            },
+        );
     }
     for server in served {
-        out.line(&format!("DNS is served at {}", server.ip()));
+        out.print_line(&format!("DNS is served at {}", server.ip()));
     }
     Ok(())
 }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 
 use netpipe_base::{Error, Result};
-use netpipe_console::Global;
-use netpipe_console::output::{Output, Tone, columns};
+use netpipe_console::GlobalOptions;
+use netpipe_console::output::{Output, StatusColour, split_column_names};
 use netpipe_observe::doctor;
-use netpipe_observe::finding::{Finding, Status};
+use netpipe_observe::finding::{Finding, FindingStatus};
 use netpipe_sys::signal::Interrupt;
 
 /// Check that this host can run netpipe, and suggest fixes
@@ -19,7 +19,7 @@ use netpipe_sys::signal::Interrupt;
 /// with a summary. The command changes nothing. The exit status is 1 if a check fails; a warning
 /// affects only some features.
 #[derive(Debug, Args)]
-pub struct Doctor {
+pub struct DoctorCommand {
     /// Show every check, including unused features and the source of each setting; --json shows all, and marks the others with `matters`
     #[arg(long)]
     all: bool,
@@ -33,26 +33,26 @@ pub struct Doctor {
     root: PathBuf,
 }
 
-impl Doctor {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
-        let all = doctor::examine(global, &self.root, Interrupt::install()?)?;
-        out.json(&all);
+impl DoctorCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        let all = doctor::run_all_checks(global, &self.root, Interrupt::install_handlers()?)?;
+        out.print_json(&all);
         let shown = all.iter().filter(|check| self.all || check.matters);
-        let rows: Vec<_> = shown.map(|check| cells(check, out)).collect();
+        let rows: Vec<_> = shown.map(|check| format_table_row(check, out)).collect();
         let hidden = all.len() - rows.len();
-        out.table(&columns("CHECK STATUS DETAIL"), rows);
-        out.line("");
+        out.print_table(&split_column_names("CHECK STATUS DETAIL"), rows);
+        out.print_line("");
         if hidden > 0 {
-            out.line(&format!(
+            out.print_line(&format!(
                 "`netpipe doctor --all` shows {hidden} more checks"
             ));
         }
-        let [bad, warnings] = [Status::Bad, Status::Warn].map(|status| {
+        let [bad, warnings] = [FindingStatus::Bad, FindingStatus::Warn].map(|status| {
             let found = all.iter().filter(|it| it.status == status && it.matters);
             Vec::from_iter(found.map(|check| check.check.as_str()))
         });
-        let (tone, verdict) = verdict(bad.len(), warnings.len());
-        out.line(&format!("verdict: {}", out.toned(tone, &verdict)));
+        let (tone, verdict) = format_verdict(bad.len(), warnings.len());
+        out.print_line(&format!("verdict: {}", out.colourize(tone, &verdict)));
         if bad.is_empty() {
             return Ok(());
         }
@@ -63,22 +63,25 @@ impl Doctor {
     }
 }
 
-fn verdict(bad: usize, warnings: usize) -> (Tone, String) {
+fn format_verdict(bad: usize, warnings: usize) -> (StatusColour, String) {
     match (bad, warnings) {
-        (0, 0) => (Tone::Good, "no problems found".into()),
-        (0, 1) => (Tone::Warn, "1 warning needs attention".into()),
-        (0, _) => (Tone::Warn, format!("{warnings} warnings need attention")),
-        (1, _) => (Tone::Bad, "1 check has failed".into()),
-        _ => (Tone::Bad, format!("{bad} checks have failed")),
+        (0, 0) => (StatusColour::Good, "no problems found".into()),
+        (0, 1) => (StatusColour::Warn, "1 warning needs attention".into()),
+        (0, _) => (
+            StatusColour::Warn,
+            format!("{warnings} warnings need attention"),
+        ),
+        (1, _) => (StatusColour::Bad, "1 check has failed".into()),
+        _ => (StatusColour::Bad, format!("{bad} checks have failed")),
     }
 }
 
-fn cells(check: &Finding, out: &Output) -> Vec<String> {
+fn format_table_row(check: &Finding, out: &Output) -> Vec<String> {
     let status = match check.status {
-        Status::Ok => out.toned(Tone::Good, "ok"),
-        Status::Warn => out.toned(Tone::Warn, "warn"),
-        Status::Bad => out.toned(Tone::Bad, "bad"),
-        Status::Info => "info".into(),
+        FindingStatus::Ok => out.colourize(StatusColour::Good, "ok"),
+        FindingStatus::Warn => out.colourize(StatusColour::Warn, "warn"),
+        FindingStatus::Bad => out.colourize(StatusColour::Bad, "bad"),
+        FindingStatus::Info => "info".into(),
     };
     let mut detail = check.detail.clone();
     if let Some(fix) = &check.fix {

@@ -6,24 +6,27 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_console::output::Output;
-use netpipe_console::seconds;
+use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
-use netpipe_spec::{near_miss, shown};
-use netpipe_sys::boot::{self, Phase};
-use netpipe_tenants::drain::{Impact, Left, PROXIES, TIMEOUT, Wait, close};
+use netpipe_spec::{escape_truncated, find_similar_name};
+use netpipe_sys::boot::{self, BootPhase};
+use netpipe_tenants::drain::{
+    DEFAULT_DRAIN_TIMEOUT, DrainImpact, DrainWaiter, PROXY_GRACE_PERIOD, RemainingConnections,
+    close_remaining_connections,
+};
 use netpipe_tenants::{drain, mesh};
 
 #[derive(Debug, Args)]
-pub struct Drain {
+pub struct DrainArgs {
     /// The name of the host, as `netpipe host list` shows it [default: this host]
     #[arg(value_name = "HOST")]
     name: Option<String>,
     /// The maximum time to wait for open connections to close [default: 60]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000))]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=31_536_000))]
     timeout: Option<u64>,
     /// At the timeout, close the TCP connections that are still open, instead of failing; this cuts off their
     /// requests, and needs the kernel option CONFIG_INET_DIAG_DESTROY
@@ -40,58 +43,65 @@ pub struct Drain {
     shutdown: bool,
 }
 
-impl Drain {
+impl DrainArgs {
     pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let host = self.name.as_deref().unwrap_or(&ctx.host);
         let (name, undo) = (
-            shown(host),
-            format!("netpipe host drain {} --undo", shown(host)),
+            escape_truncated(host),
+            format!("netpipe host drain {} --undo", escape_truncated(host)),
         );
-        let timeout = self.timeout.map_or(TIMEOUT, Duration::from_secs);
-        let wait = Wait {
+        let timeout = self
+            .timeout
+            .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
+        let wait = DrainWaiter {
             // A proxy that has not noticed the drain would only connect again.
-            timeout: timeout.max(PROXIES * u32::from(self.close)),
-            progress: &Output::notice,
+            timeout: timeout.max(PROXY_GRACE_PERIOD * u32::from(self.close)),
+            progress: &Output::print_notice,
         };
         if self.shutdown {
-            return at_shutdown(ctx, out, wait);
+            return drain_for_shutdown(ctx, out, wait);
         }
-        refuse_unknown(ctx, host)?;
+        require_known_host(ctx, host)?;
         if self.undo {
             let changed = drain::end(ctx, host, |_| true)?;
             let line = match changed {
                 true => format!("undone: the drain of host {name}"),
                 false => format!("unchanged: host {name} is not drained"),
             };
-            out.both(
+            out.print_json_or_line(
                 &json!({ "host": host, "drained": false, "changed": changed }),
                 &line,
             );
             return Ok(());
         }
-        let impact = Impact::read(ctx, host)?;
+        let impact = DrainImpact::read(ctx, host)?;
         let changed = drain::begin(ctx, host, None)?;
-        impact.warnings().for_each(|text| out.warn(&text));
+        impact.warnings().for_each(|text| out.print_warning(&text));
         if self.no_wait {
-            out.json(&view(host, changed, &impact, &Left(None)));
-            out.line(&format!("draining: host {name}"));
+            out.print_json(&drain_result_to_json(
+                host,
+                changed,
+                &impact,
+                &RemainingConnections(None),
+            ));
+            out.print_line(&format!("draining: host {name}"));
             return Ok(());
         }
         let stays = format!(
             "the host stays drained; repeat the command to wait again, or end the drain: {undo}"
         );
-        let left = wait.run(ctx, host, &impact.awaited);
-        let (mut left, mut closed) = (left.map_err(|error| error.hint(&stays))?, 0);
-        refuse_undone(ctx, host)?;
+        let left = wait.wait_until_drained(ctx, host, &impact.awaited);
+        let (mut left, mut closed) = (left.map_err(|error| error.with_hint(&stays))?, 0);
+        require_still_drained(ctx, host)?;
         if self.close && left.count() != Some(0) {
-            let done = close(ctx, host, &impact.awaited);
-            (closed, left) = done.map_err(|error| error.hint(&stays))?;
+            let done = close_remaining_connections(ctx, host, &impact.awaited);
+            (closed, left) = done.map_err(|error| error.with_hint(&stays))?;
             let plural = if closed == 1 { "" } else { "s" };
-            Output::notice(&format!("closed: {closed} connection{plural}"));
+            Output::print_notice(&format!("closed: {closed} connection{plural}"));
         }
-        let mut view = view(host, changed, &impact, &left);
+        let mut view = drain_result_to_json(host, changed, &impact, &left);
         view["closed"] = closed.into();
-        out.json(&view);
+        out.print_json(&view);
         if left.count() != Some(0) {
             let (seconds, open) = (wait.timeout.as_secs(), left.describe());
             let text =
@@ -101,16 +111,23 @@ impl Drain {
                 false => "to close such connections at the timeout, pass --close",
             };
             let remedy = left.count().map(|_| remedy.to_owned());
-            let hints = left.explain(ctx).into_iter().chain(remedy);
-            return Err(hints.chain([stays]).fold(Error::failed(text), Error::hint));
+            let hints = left.describe_clients(ctx).into_iter().chain(remedy);
+            return Err(hints
+                .chain([stays])
+                .fold(Error::failed(text), Error::with_hint));
         }
-        out.line(&format!("drained: host {name}"));
-        out.line(&format!("next: after the maintenance, run: {undo}"));
+        out.print_line(&format!("drained: host {name}"));
+        out.print_line(&format!("next: after the maintenance, run: {undo}"));
         Ok(())
     }
 }
 
-fn view(host: &str, changed: bool, impact: &Impact, left: &Left) -> serde_json::Value {
+fn drain_result_to_json(
+    host: &str,
+    changed: bool,
+    impact: &DrainImpact,
+    left: &RemainingConnections,
+) -> serde_json::Value {
     let unserved = impact.unserved.iter();
     let unserved = unserved.map(|(tenant, name)| json!({ "tenant": tenant, "service": name }));
     json!({
@@ -124,67 +141,77 @@ fn view(host: &str, changed: bool, impact: &Impact, left: &Left) -> serde_json::
     })
 }
 
-fn refuse_unknown(ctx: &Context, host: &str) -> Result<()> {
+fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
     if host == ctx.host {
         return Ok(());
     }
-    let mut all = BTreeSet::from_iter(host_list::list(ctx)?.into_keys());
-    all.extend(mesh::hosts(ctx)?.0.into_keys());
+    let mut all = BTreeSet::from_iter(host_list::list_with_agents(ctx)?.into_keys());
+    all.extend(mesh::read_hosts(ctx)?.0.into_keys());
     if all.contains(host) {
         return Ok(());
     }
-    let hint = match near_miss(host, all.iter().map(String::as_str)) {
-        Some(near) => format!("did you mean `{}`?", shown(near)),
+    let hint = match find_similar_name(host, all.iter().map(String::as_str)) {
+        Some(near) => format!("did you mean `{}`?", escape_truncated(near)),
         None => "see `netpipe host list`".into(),
     };
-    Err(Error::not_found(format!("there is no host `{}`", shown(host))).hint(hint))
+    Err(Error::not_found(format!("there is no host `{}`", escape_truncated(host))).with_hint(hint))
 }
 
 /// A moment without connections proves nothing if the backends get new ones again.
-fn refuse_undone(ctx: &Context, host: &str) -> Result<()> {
-    match drain::all(ctx) {
+fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
+    match drain::list_drained_hosts(ctx) {
         Ok(all) if !all.contains_key(host) => Err(Error::conflict(format!(
             "the drain of host `{}` was undone while this command waited",
-            shown(host)
+            escape_truncated(host)
         ))),
-        Err(error) if error.kind() != Kind::Unreachable => Err(error),
+        Err(error) if error.kind() != ErrorKind::Unreachable => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Holds up a shutdown only for backends whose work another host can take over.
-fn at_shutdown(ctx: &Context, out: &Output, wait: Wait<'_>) -> Result<()> {
+fn drain_for_shutdown(ctx: &Context, out: &Output, wait: DrainWaiter<'_>) -> Result<()> {
     let unchanged = |why: &str| {
         let view = json!({ "host": ctx.host, "changed": false });
-        out.both(&view, &format!("unchanged: {why}"));
+        out.print_json_or_line(&view, &format!("unchanged: {why}"));
         Ok(())
     };
-    if matches!(boot::phase(), Some(Phase::Starting | Phase::Running)) {
+    if matches!(
+        boot::query_systemd_phase(),
+        Some(BootPhase::Starting | BootPhase::Running)
+    ) {
         return unchanged("this host is not shutting down");
     }
-    let impact =
-        (ctx.membership.is_some() && may_have_backends(ctx)).then(|| Impact::read(ctx, &ctx.host));
+    let impact = (ctx.membership.is_some() && may_have_backends(ctx))
+        .then(|| DrainImpact::read(ctx, &ctx.host));
     let impact = impact.transpose()?.unwrap_or_default();
     let replaced = &impact.replaced;
     if replaced.is_empty() {
         return unchanged("this host has no backend that another host can replace");
     }
     let changed = drain::begin(ctx, &ctx.host, Some(ctx.boot_id()?))?;
-    let left = wait.run(ctx, &ctx.host, replaced)?;
+    let left = wait.wait_until_drained(ctx, &ctx.host, replaced)?;
     if left.count() != Some(0) {
-        out.warn(&format!(
+        out.print_warning(&format!(
             "the shutdown continues, although {}",
             left.describe()
         ));
     }
-    let line = format!("drained: host {}", shown(&ctx.host));
-    out.both(&view(&ctx.host, changed, &impact, &left), &line);
+    let line = format!("drained: host {}", escape_truncated(&ctx.host));
+    out.print_json_or_line(
+        &drain_result_to_json(&ctx.host, changed, &impact, &left),
+        &line,
+    );
     Ok(())
 }
 
 /// Asks the local copy, so that a host without backends does not wait for a store that has already shut down.
 fn may_have_backends(ctx: &Context) -> bool {
-    let copy = ctx.records.copy();
-    let own = copy.and_then(|kv| Registry::new(&kv, &ctx.host).own_followed().ok());
+    let copy = ctx.records.open_local_copy();
+    let own = copy.and_then(|kv| {
+        Registry::new(&kv, &ctx.host)
+            .health_tracked_attachments()
+            .ok()
+    });
     own.is_none_or(|all| !all.is_empty())
 }

@@ -5,39 +5,39 @@ use serde_json::{Value, json};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
-use netpipe_topology::apply::{Action, ExactObject, ExactResult};
+use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactRequest};
 
 /// Prints the differences as comments, so that the output is still a shell script.
-pub fn print_preview(ctx: &Context, object: &ExactObject, out: &Output) -> Result<()> {
-    let preview = object.preview(ctx)?;
+pub fn print_dry_run(ctx: &Context, object: &ExactRequest, out: &Output) -> Result<()> {
+    let preview = object.dry_run(ctx)?;
     if !preview.differences.is_empty() {
-        out.line("# would correct these differences:");
+        out.print_line("# would correct these differences:");
     }
     for difference in &preview.differences {
-        out.line(&format!("#   {difference}"));
+        out.print_line(&format!("#   {difference}"));
     }
-    out.commands(Ok(preview.commands))
+    out.print_dry_run_commands(Ok(preview.commands))
 }
 
 /// Prints the result for a bridge or a tunnel. `view` has the object's JSON fields.
-pub fn print_result(result: &ExactResult, mut view: Value, object: &str, out: &Output) {
+pub fn print_result(result: &ExactApplyOutcome, mut view: Value, object: &str, out: &Output) {
     let word = match result.action {
-        Some(Action::Add) => "created",
+        Some(ChangeAction::Add) => "created",
         Some(_) => "changed",
         None => "there already",
     };
-    view["made"] = json!(result.action == Some(Action::Add));
+    view["made"] = json!(result.action == Some(ChangeAction::Add));
     view["changes"] = json!(result.differences);
 
-    out.both(&view, &format!("{word}: {object}"));
+    out.print_json_or_line(&view, &format!("{word}: {object}"));
     print_differences(&result.differences, out);
 }
 
 pub fn print_differences(differences: &[String], out: &Output) {
     if !differences.is_empty() {
-        out.line("  these differences are now corrected:");
+        out.print_line("  these differences are now corrected:");
     }
     for difference in differences {
-        out.line(&format!("    {difference}"));
+        out.print_line(&format!("    {difference}"));
     }
 }

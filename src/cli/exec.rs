@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-use super::Run;
+use super::RunCommand;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
@@ -21,7 +21,7 @@ use netpipe_spec::Target;
 Examples:
   netpipe exec web -- tcpdump -ni eth1
   netpipe exec netns:blue -- ip -br address")]
-pub struct Exec {
+pub struct ExecCommand {
     /// The container's name or ID, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
     /// a path
     target: Target,
@@ -30,20 +30,22 @@ pub struct Exec {
     command: Vec<OsString>,
 }
 
-impl Run for Exec {
+impl RunCommand for ExecCommand {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        become_program(ctx, out, &self.target, &self.command)
+        exec_in_target_netns(ctx, out, &self.target, &self.command)
     }
 }
 
 /// Becomes a program in the target's network namespace; returns only if that fails.
-pub fn become_program(
+pub fn exec_in_target_netns(
     ctx: &Context,
     out: &Output,
     target: &Target,
     command: &[OsString],
 ) -> Result<()> {
-    let warnings = enter::enter(ctx, &ctx.resolve_service(target)?)?;
-    warnings.iter().for_each(|warning| out.warn(warning));
-    Err(enter::become_program(command))
+    let warnings = enter::enter_target_netns(ctx, &ctx.resolve_compose_service(target)?)?;
+    warnings
+        .iter()
+        .for_each(|warning| out.print_warning(warning));
+    Err(enter::exec_program(command))
 }

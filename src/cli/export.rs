@@ -2,10 +2,10 @@
 
 use clap::Args;
 
-use super::Run;
+use super::RunCommand;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
+use netpipe_context::{Context, StoreAccess};
 use netpipe_spec::TopologyName;
 use netpipe_topology::export;
 
@@ -19,20 +19,20 @@ use netpipe_topology::export;
 Examples:
   netpipe export > topology.yaml
   netpipe export --name shop | netpipe plan -f -")]
-pub struct Export {
+pub struct ExportCommand {
     /// Export only the objects of this topology
     #[arg(long, value_name = "NAME")]
     name: Option<TopologyName>,
 }
 
-impl Run for Export {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for ExportCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let file = export::export(ctx, self.name.as_ref())?;
-        out.json(&file);
+        out.print_json(&file);
         if !out.is_json() {
-            out.raw(file.to_yaml().as_bytes());
+            out.write_raw(file.to_yaml().as_bytes());
         }
         Ok(())
     }

@@ -10,24 +10,25 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::{deploy, fabric_status, setup, trust};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, seconds, telemetry};
-use netpipe_context::{Context, Purpose, agent};
+use netpipe_console::{GlobalOptions, seconds_parser, telemetry};
+use netpipe_context::{Context, StoreAccess, agent};
 use netpipe_fabric::{
-    Admin, Entered, FabricOptions, Requirements, Token, UnderlayOptions, no_fabric,
+    EnrolmentOutcome, FabricAdmin, FabricOptions, FabricRequirements, JoinToken, UnderlayOptions,
+    not_in_fabric_error,
 };
 use netpipe_host::firewall;
-use netpipe_host::setup::{Places, systemd};
-use netpipe_observe::{fabric as observed, finding::Finding};
-use netpipe_spec::{Transport, listed};
+use netpipe_host::setup::{SetupPaths, systemd};
+use netpipe_observe::{fabric as fabric_view, finding::Finding};
+use netpipe_spec::{Transport, join_with_commas};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::drain::{self, Wait};
+use netpipe_tenants::drain::{self, DrainWaiter};
 
-const DAY: u64 = 24 * 60 * 60;
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
 /// The hosts that a new one probes, and the time that they have to hear of it.
-const PROBED: (usize, Duration) = (16, Duration::from_secs(3));
+const JOIN_PROBE_COUNT_AND_TIMEOUT: (usize, Duration) = (16, Duration::from_secs(3));
 
 /// Manage a fabric: a cluster of hosts that share all tenant networks
 #[derive(Debug, Subcommand)]
@@ -36,7 +37,7 @@ Example:
   h1# netpipe fabric add root@h2 root@h3
   h1# netpipe network add shop --tenant acme
   h2# docker run -d --name db --network shop postgres")]
-pub enum Fabric {
+pub enum FabricCommand {
     /// Install netpipe on other hosts through SSH, and add them to the fabric
     ///
     /// Copies this host's programs with your own `ssh`, sets each host up, and joins it with a one-use token. If this
@@ -50,7 +51,7 @@ Examples:
   netpipe fabric add root@192.0.2.2 root@192.0.2.3
   netpipe fabric add --transport wireguard root@203.0.113.2
   netpipe fabric add pi@raspberrypi --from netpipe-0.5.0-linux-arm64.tar.gz")]
-    Add(deploy::Add),
+    Add(deploy::FabricAddArgs),
     /// Upgrade all hosts to this program's version through SSH, one at a time
     ///
     /// Unpack the new release, and run its program. The command checks all hosts, and then upgrades each one and waits
@@ -61,7 +62,7 @@ Examples:
   netpipe fabric upgrade
   netpipe fabric upgrade --user admin --ssh h3=root@203.0.113.3
   netpipe fabric upgrade --from netpipe-0.5.0-linux-arm64.tar.gz")]
-    Upgrade(deploy::Upgrade),
+    Upgrade(deploy::FabricUpgradeArgs),
     /// Create a fabric with this host as its first manager, and print the join command
     ///
     /// Creates the certificates and a shared store with this host's records, and sets the host up
@@ -75,7 +76,7 @@ Examples:
   netpipe fabric init --kv https://10.0.0.9:2379 --kv-cacert ca.crt")]
     Init {
         #[command(flatten)]
-        own: Own,
+        own: UnderlayArgs,
         /// The tunnel protocol between hosts: vxlan, gre, or wireguard (encrypted) [default: vxlan]
         #[arg(long, value_name = "TRANSPORT")]
         transport: Option<Transport>,
@@ -96,7 +97,7 @@ Examples:
   netpipe fabric token
   netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -
   netpipe fabric token list")]
-    Token(trust::Tokens),
+    Token(trust::JoinTokenCommand),
     /// Join this host to a fabric, together with its networks and containers
     ///
     /// netpipe verifies the fabric's certificate authority (CA) before sending the token's secret,
@@ -111,7 +112,7 @@ Examples:
         /// input
         token: String,
         #[command(flatten)]
-        own: Own,
+        own: UnderlayArgs,
         /// This host's UDP port for WireGuard [default: the fabric's port, or the next free port]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
@@ -134,7 +135,7 @@ Example:
         yes: bool,
         /// The maximum time to wait for connections to this host's backends to close before leaving
         /// [default: 60]
-        #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000), conflicts_with = "force")]
+        #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=31_536_000), conflicts_with = "force")]
         timeout: Option<u64>,
     },
     /// Replace the fabric's certificate authority (CA) and all certificates (run on a manager)
@@ -174,7 +175,7 @@ Examples:
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
         #[command(flatten)]
-        own: Own,
+        own: UnderlayArgs,
     },
     /// Show the hosts of the fabric, test the connection to each, and suggest fixes
     ///
@@ -195,7 +196,7 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub struct Own {
+pub struct UnderlayArgs {
     /// The fixed address at which other hosts reach this host [default: the source address of the
     /// route to the other hosts]
     #[arg(long, value_name = "ADDRESS")]
@@ -205,8 +206,8 @@ pub struct Own {
     mtu: Option<u32>,
 }
 
-impl From<Own> for UnderlayOptions {
-    fn from(Own { advertise, mtu }: Own) -> Self {
+impl From<UnderlayArgs> for UnderlayOptions {
+    fn from(UnderlayArgs { advertise, mtu }: UnderlayArgs) -> Self {
         Self {
             advertise,
             mtu,
@@ -215,13 +216,15 @@ impl From<Own> for UnderlayOptions {
     }
 }
 
-impl Fabric {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl FabricCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         match self {
             Self::Add(add) => add.run(global, out),
             Self::Upgrade(upgrade) => upgrade.run(global, out),
             Self::Installer => {
-                netpipe_install::deploy::installer::run(global, &|it| out.raw(it.as_bytes()))
+                netpipe_install::deploy::installer::serve_stdin_requests(global, &|it| {
+                    out.write_raw(it.as_bytes());
+                })
             }
             Self::Init {
                 own,
@@ -237,76 +240,95 @@ impl Fabric {
                     recover,
                 };
                 let changes_mtu = own.mtu.is_some();
-                let entered = enter(out, |it| {
+                let entered = join_and_install_man_pages(out, |it| {
                     netpipe_fabric::init(global, fixed, own.into(), it)
                 })?;
                 if entered.is_new {
-                    warn_of_paths(&entered.ctx);
+                    warn_of_exposure_and_firewall(&entered.ctx);
                 }
                 // `status` suggests `--mtu`, and people paste the output of a remedy into reports.
                 let wants_token = entered.is_new || recover || !changes_mtu || out.is_json();
-                let admin = wants_token.then(|| Admin::for_command(&entered.ctx, "create a token"));
+                let admin = wants_token
+                    .then(|| FabricAdmin::open_for_command(&entered.ctx, "create a token"));
                 let admin = admin.and_then(Result::ok);
-                let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
+                let token = admin
+                    .map(|admin| admin.create_token(SECONDS_PER_DAY, None))
+                    .transpose()?;
                 let verb = if recover { "recovered" } else { "created" };
                 let is_new = entered.is_new || recover;
-                tell(out, &Entered { is_new, ..entered }, verb, token.as_ref())
+                probe_and_print_join_result(
+                    out,
+                    &EnrolmentOutcome { is_new, ..entered },
+                    verb,
+                    token.as_ref(),
+                )
             }
             Self::Token(tokens) => tokens.run(global, out),
             Self::RotateCa => trust::rotate_ca(global, out),
             Self::Join { token, own, port } => {
-                let (token, own) = (read_token(&token)?, UnderlayOptions { port, ..own.into() });
-                let entered = enter(out, |it| netpipe_fabric::join(global, &token, own, it))?;
-                tell(out, &entered, "joined", None)
+                let (token, own) = (
+                    read_join_token(&token)?,
+                    UnderlayOptions { port, ..own.into() },
+                );
+                let entered = join_and_install_man_pages(out, |it| {
+                    netpipe_fabric::join(global, &token, own, it)
+                })?;
+                probe_and_print_join_result(out, &entered, "joined", None)
             }
             Self::Leave {
                 force,
                 yes,
                 timeout,
             } => {
-                if !force && !yes && out.can_ask() {
+                if !force && !yes && out.is_interactive() {
                     confirm_leave(global)?;
                 }
-                let wait = Wait {
-                    timeout: timeout.map_or(drain::TIMEOUT, Duration::from_secs),
-                    progress: &Output::notice,
+                let wait = DrainWaiter {
+                    timeout: timeout.map_or(drain::DEFAULT_DRAIN_TIMEOUT, Duration::from_secs),
+                    progress: &Output::print_notice,
                 };
                 let (was_in, warnings) =
-                    netpipe_fabric::leave(global, force, wait, &Interrupt::install()?)?;
-                warnings.iter().for_each(|text| out.warn(text));
+                    netpipe_fabric::leave(global, force, wait, &Interrupt::install_handlers()?)?;
+                warnings.iter().for_each(|text| out.print_warning(text));
                 let line = if was_in {
                     "left: the fabric"
                 } else {
                     "unchanged: this host is not in a fabric"
                 };
-                out.both(&json!({ "left": was_in }), line);
+                out.print_json_or_line(&json!({ "left": was_in }), line);
                 Ok(())
             }
-            Self::Backup { file } => backup(global, out, &file),
-            Self::Restore { file, own } => restore(global, out, &file, own.into()),
-            Self::Status => fabric_status::run(global, out),
+            Self::Backup { file } => save_backup(global, out, &file),
+            Self::Restore { file, own } => restore_from_backup(global, out, &file, own.into()),
+            Self::Status => fabric_status::print_status(global, out),
             Self::Controller => {
-                netpipe_sys::heap::keep_small();
+                netpipe_sys::heap::tune_malloc_for_low_memory();
                 match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
-                    Ok("text") => telemetry::start_server("warn", Output::log_line),
-                    _ => telemetry::collected("warn", Output::log_line),
+                    Ok("text") => telemetry::init_server_log("warn", Output::print_json_log_line),
+                    _ => telemetry::init_json_log("warn", Output::print_json_log_line),
                 }
-                netpipe_fabric::controller::run(global, &Interrupt::install()?)
+                netpipe_fabric::controller::run(global, &Interrupt::install_handlers()?)
             }
         }
     }
 }
 
 /// Warns about a new fabric's public address, and about a firewall that keeps the hosts out which are yet to join.
-fn warn_of_paths(ctx: &Context) {
+fn warn_of_exposure_and_firewall(ctx: &Context) {
     let Some(own) = &ctx.membership else { return };
-    if let Some(why) = own.fabric.transport.exposure(&[own.address]) {
+    if let Some(why) = own
+        .fabric
+        .transport
+        .unencrypted_traffic_warning(&[own.address])
+    {
         ctx.warn(format!(
             "{why}; to encrypt it, run `netpipe fabric leave`, and pass --transport wireguard"
         ));
     }
-    let anybody = firewall::anybody(own.address.is_ipv6());
-    let rules = Requirements::of(own).check_firewall(ctx, &[anybody]).rules;
+    let anybody = firewall::sample_address(own.address.is_ipv6());
+    let rules = FabricRequirements::from_membership(own)
+        .check_firewall(ctx, &[anybody])
+        .rules;
     if !rules.is_empty() {
         let rules = rules.join("\n  ");
         ctx.warn(format!(
@@ -316,124 +338,153 @@ fn warn_of_paths(ctx: &Context) {
 }
 
 /// Enters a fabric. The manual that `setup` brings is made meanwhile.
-fn enter(out: &Output, work: impl FnOnce(&Interrupt) -> Result<Entered>) -> Result<Entered> {
-    let (interrupt, host) = (Interrupt::install()?, Places::of_host);
-    let manual = systemd::runs().then(|| std::thread::spawn(move || setup::manual(&host())));
+fn join_and_install_man_pages(
+    out: &Output,
+    work: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
+) -> Result<EnrolmentOutcome> {
+    let (interrupt, host) = (Interrupt::install_handlers()?, SetupPaths::for_this_host);
+    let manual = systemd::is_init_system()
+        .then(|| std::thread::spawn(move || setup::render_man_and_completions(&host())));
     let entered = work(&interrupt)?;
     if let Some(Ok(manual)) = manual.filter(|_| entered.has_units).map(JoinHandle::join) {
-        setup::bring(manual, &host(), false, out);
+        setup::sync_man_and_completions(manual, &host(), false, out);
     }
     Ok(entered)
 }
 
-fn backup(global: &Global, out: &Output, file: &Path) -> Result<()> {
+fn save_backup(global: &GlobalOptions, out: &Output, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         return Err(
-            Error::usage("a backup cannot be written to stdout").hint("specify a file name")
+            Error::usage("a backup cannot be written to stdout").with_hint("specify a file name")
         );
     }
-    let ctx = global.context(Purpose::Read, Interrupt::default())?;
+    let ctx = global.build_context(StoreAccess::Read, Interrupt::default())?;
     let saved = netpipe_fabric::backup::save(&ctx, file)?;
-    ctx.warnings().iter().for_each(|text| out.warn(text));
+    ctx.take_warnings()
+        .iter()
+        .for_each(|text| out.print_warning(text));
     let line = format!(
         "saved: {}, with the CA and {} keys of the store",
         file.display(),
         saved.keys
     );
-    out.both(&saved, &line);
+    out.print_json_or_line(&saved, &line);
     Ok(())
 }
 
-fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -> Result<()> {
+fn restore_from_backup(
+    global: &GlobalOptions,
+    out: &Output,
+    file: &Path,
+    asked: UnderlayOptions,
+) -> Result<()> {
     let (mut backup_at, mut missing) = (0, Vec::new());
-    let Entered { ctx, has_units, .. } = enter(out, |interrupt| {
+    let EnrolmentOutcome { ctx, has_units, .. } = join_and_install_man_pages(out, |interrupt| {
         let restored = netpipe_fabric::backup::restore(global, file, asked, interrupt)?;
         (backup_at, missing) = (restored.backup_at, restored.missing);
         Ok(restored.entered)
     })?;
-    let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
-    ctx.warnings().iter().for_each(|text| out.warn(text));
-    out.both(
+    let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
+    ctx.take_warnings()
+        .iter()
+        .for_each(|text| out.print_warning(text));
+    out.print_json_or_line(
         &json!({ "host": own.name, "address": own.address, "backup_at": backup_at, "missing": missing }),
         &format!("restored: the fabric, with {} at {} as its manager", own.name, own.address),
     );
     if !missing.is_empty() {
-        out.warn(&format!(
+        out.print_warning(&format!(
             "these hosts have not reconnected yet: {}. A host reconnects automatically when its \
              agent is running; a host that is behind NAT or has a new address may need `netpipe \
              fabric join TOKEN` again. Remove a permanently lost host with `netpipe host del \
              HOST`",
-            listed(&missing)
+            join_with_commas(&missing)
         ));
     }
-    if !has_units && agent::process(&ctx.state_dir).is_none() {
-        out.line("next: keep `netpipe agent` running on this host");
+    if !has_units && agent::running_pid(&ctx.state_dir).is_none() {
+        out.print_line("next: keep `netpipe agent` running on this host");
     }
     Ok(())
 }
 
 /// Asks whether containers are to lose the other hosts, if there are both.
-fn confirm_leave(global: &Global) -> Result<()> {
+fn confirm_leave(global: &GlobalOptions) -> Result<()> {
     // Whatever fails here is for the command itself to report.
-    let count = netpipe_fabric::connected_containers(global).unwrap_or(0);
+    let count = netpipe_fabric::count_connected_containers(global).unwrap_or(0);
     let question = format!(
         "Containers on this host ({count}) will no longer reach the other hosts. Leave the fabric?"
     );
-    if count == 0 || Output::confirm(&question) {
+    if count == 0 || Output::prompt_yes_no(&question) {
         return Ok(());
     }
     Err(Error::failed("this host stays in the fabric")
-        .hint("pass --yes to leave without confirmation"))
+        .with_hint("pass --yes to leave without confirmation"))
 }
 
-fn read_token(word: &str) -> Result<Token> {
+fn read_join_token(word: &str) -> Result<JoinToken> {
     let mut text = String::new();
     if word == "-" {
         let read = std::io::stdin().take(4096).read_to_string(&mut text);
-        read.or_failed(|| "cannot read the token".into())?;
+        read.or_fail_with(|| "cannot read the token".into())?;
     }
     if word == "-" { &text } else { word }.parse()
 }
 
-fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> Result<()> {
-    let Entered {
+fn probe_and_print_join_result(
+    out: &Output,
+    entered: &EnrolmentOutcome,
+    verb: &str,
+    token: Option<&JoinToken>,
+) -> Result<()> {
+    let EnrolmentOutcome {
         ctx,
         is_new,
         brought,
         has_units,
     } = entered;
-    let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
+    let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
     // It has joined, whatever the probes find.
-    let probed = observed::status(ctx, own, Some(PROBED.0), PROBED.1);
+    let probed = fabric_view::collect_status(
+        ctx,
+        own,
+        Some(JOIN_PROBE_COUNT_AND_TIMEOUT.0),
+        JOIN_PROBE_COUNT_AND_TIMEOUT.1,
+    );
     let mut faults = probed.map(|it| it.faults).unwrap_or_default();
     faults.retain(|it| it.host.as_ref() != Some(&own.name));
-    ctx.warnings().iter().for_each(|text| out.warn(text));
+    ctx.take_warnings()
+        .iter()
+        .for_each(|text| out.print_warning(text));
     for it in &faults {
-        out.warn(&format!("{}; {}", it.seen_from(&own.name), it.remedy()));
+        out.print_warning(&format!(
+            "{}; {}",
+            it.detail_with_remote_host(&own.name),
+            it.fix_hint()
+        ));
     }
     let faults = Vec::from_iter(faults.iter().map(Finding::to_brief_json));
-    let (transport, mtu) = (own.fabric.transport, own.overlay().inner_mtu());
-    out.json(&json!({
-        "host": own.name, "address": own.address, "transport": transport, "port": own.overlay().port, "mtu": mtu,
-        "changed": is_new, "brought": brought, "token": token.map(Token::to_string), "faults": faults,
+    let (transport, mtu) = (own.fabric.transport, own.overlay_config().inner_mtu());
+    out.print_json(&json!({
+        "host": own.name, "address": own.address, "transport": transport, "port": own.overlay_config().port, "mtu": mtu,
+        "changed": is_new, "brought": brought, "token": token.map(JoinToken::to_string), "faults": faults,
     }));
     let verb = if *is_new { verb } else { "there already" };
-    out.line(&format!(
+    out.print_line(&format!(
         "{verb}: fabric over {transport}, with {} at {} and MTU {mtu}",
         own.name, own.address
     ));
     if let Some(port) = own.fixed.port {
-        out.line(&format!(
+        out.print_line(&format!(
             "port: this host has UDP port {port} for WireGuard"
         ));
     }
     if *brought > 0 {
-        out.line(&format!(
+        out.print_line(&format!(
             "imported: {brought} of this host's networks and attachments"
         ));
     }
-    if !has_units && agent::process(&ctx.state_dir).is_none() {
-        out.line("next: keep `netpipe agent` running on this host");
+    if !has_units && agent::running_pid(&ctx.state_dir).is_none() {
+        out.print_line("next: keep `netpipe agent` running on this host");
     }
     if let Some(token) = token {
         let hosts = if verb == "recovered" {
@@ -442,7 +493,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         } else {
             "on each other host"
         };
-        out.line(&format!(
+        out.print_line(&format!(
             "{hosts}, within 24 hours:\nnetpipe fabric join {token}"
         ));
     }

@@ -1,40 +1,42 @@
 //! `netpipe fabric status`
 
 use netpipe_base::{Error, Result};
-use netpipe_console::Global;
-use netpipe_console::output::{Output, Tone, columns};
-use netpipe_context::Purpose;
-use netpipe_fabric::no_fabric;
-use netpipe_host::setup::Places;
-use netpipe_observe::fabric::{self as observed, Host, Status};
-use netpipe_observe::health::Health;
-use netpipe_spec::shown;
+use netpipe_console::GlobalOptions;
+use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_context::StoreAccess;
+use netpipe_fabric::not_in_fabric_error;
+use netpipe_host::setup::SetupPaths;
+use netpipe_observe::fabric::{self as fabric_view, FabricHostStatus, FabricStatus};
+use netpipe_observe::health::HealthReport;
+use netpipe_spec::escape_truncated;
 use netpipe_sys::signal::Interrupt;
 
-pub fn run(global: &Global, out: &Output) -> Result<()> {
-    let mut ctx = global.context(Purpose::Report, Interrupt::default())?;
-    let own = &*ctx.membership.clone().ok_or_else(no_fabric)?;
-    let found = Health::settled(global, &mut ctx, &Places::of_host()).and_then(|health| {
-        let mut others = health.causes();
-        let mut status = health.fabric.ok_or_else(no_fabric)??;
-        others.retain(|one| one.is_problem() && !status.faults.contains(one));
-        for mut one in others {
-            one.detail = one.seen_from(&own.name);
-            status.warnings.push(one.of_host(&own.name));
-        }
-        Ok(status)
-    });
-    let status =
-        found.map_err(|error| netpipe_fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;
+pub fn print_status(global: &GlobalOptions, out: &Output) -> Result<()> {
+    let mut ctx = global.build_context(StoreAccess::Report, Interrupt::default())?;
+    let own = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
+    let found = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
+        .and_then(|health| {
+            let mut others = health.root_causes();
+            let mut status = health.fabric.ok_or_else(not_in_fabric_error)??;
+            others.retain(|one| one.is_problem() && !status.faults.contains(one));
+            for mut one in others {
+                one.detail = one.detail_with_remote_host(&own.name);
+                status.warnings.push(one.with_default_host(&own.name));
+            }
+            Ok(status)
+        });
+    let status = found.map_err(|error| {
+        netpipe_fabric::query_removal_via_renewal(&ctx.state_dir, own).unwrap_or(error)
+    })?;
     // The store closes the connections of a removed host, which looks like an outage.
     if let Some(removal) = (!status.store_answers)
-        .then(|| netpipe_fabric::told_removal(&ctx.state_dir, own))
+        .then(|| netpipe_fabric::refresh_removal_status(&ctx.state_dir, own))
         .flatten()
     {
         return Err(removal);
     }
-    out.json(&status);
-    let Status {
+    out.print_json(&status);
+    let FabricStatus {
         transport,
         port,
         mtu,
@@ -46,17 +48,17 @@ pub fn run(global: &Global, out: &Output) -> Result<()> {
     let port = port
         .map(|port| format!(" at UDP port {port}"))
         .unwrap_or_default();
-    out.line(&format!(
+    out.print_line(&format!(
         "fabric over {transport}{port}, MTU {mtu}; store: {store}"
     ));
-    let head = columns("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
-    out.table(&head, hosts.iter().map(|host| row(out, host)));
+    let head = split_column_names("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
+    out.print_table(&head, hosts.iter().map(|host| format_host_row(out, host)));
     for it in faults {
-        let host = shown(it.host.as_ref().unwrap_or(&own.name));
-        out.line(&format!("{host}: {}\n  hint: {}", it.detail, it.remedy()));
+        let host = escape_truncated(it.host.as_ref().unwrap_or(&own.name));
+        out.print_line(&format!("{host}: {}\n  hint: {}", it.detail, it.fix_hint()));
     }
     for it in &status.warnings {
-        out.warn(&format!("{}; {}", it.detail, it.remedy()));
+        out.print_warning(&format!("{}; {}", it.detail, it.fix_hint()));
     }
     match faults.len() {
         0 => Ok(()),
@@ -65,31 +67,32 @@ pub fn run(global: &Global, out: &Output) -> Result<()> {
     }
 }
 
-fn row(out: &Output, host: &Host) -> Vec<String> {
+fn format_host_row(out: &Output, host: &FabricHostStatus) -> Vec<String> {
     let told = |is: Option<bool>, yes, no| match is {
-        Some(true) => out.toned(Tone::Good, yes),
-        Some(false) => out.toned(Tone::Bad, no),
+        Some(true) => out.colourize(StatusColour::Good, yes),
+        Some(false) => out.colourize(StatusColour::Bad, no),
         None => "-".into(),
     };
-    let passed = |part: fn(observed::Probe) -> bool| told(host.probe.map(part), "ok", "lost");
+    let passed =
+        |part: fn(fabric_view::HostProbeResult) -> bool| told(host.probe.map(part), "ok", "lost");
     let time = host.probe.and_then(|it| it.round_trip_ms);
     vec![
-        shown(&host.name),
+        escape_truncated(&host.name),
         format!(
             "{}{}",
             host.address,
             match &host.relay {
-                Some(relay) => format!(" (NAT, through {})", shown(relay)),
+                Some(relay) => format!(" (NAT, through {})", escape_truncated(relay)),
                 None => if host.behind_nat { " (NAT)" } else { "" }.into(),
             }
         ),
         match host.drained {
             true => format!(
                 "{} ({})",
-                host.role.word(),
-                out.toned(Tone::Warn, "drained")
+                host.role.as_str(),
+                out.colourize(StatusColour::Warn, "drained")
             ),
-            false => host.role.word().into(),
+            false => host.role.as_str().into(),
         },
         told(host.agent, "running", "none"),
         passed(|it| it.small),

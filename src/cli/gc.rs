@@ -3,11 +3,11 @@
 use clap::Args;
 use serde_json::json;
 
-use super::Run;
+use super::RunCommand;
 use netpipe_attach::detach;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
+use netpipe_context::{Context, StoreAccess};
 use netpipe_engines::docker::holder;
 use netpipe_exec::pretend;
 
@@ -18,7 +18,7 @@ use netpipe_exec::pretend;
 /// a container uses is kept even if it has no record; `netpipe check --repair` records such a link.
 /// Services that have no backend on any host are removed, and their addresses are freed.
 #[derive(Debug, Args)]
-pub struct Gc {
+pub struct GcCommand {
     /// Print what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -27,43 +27,48 @@ pub struct Gc {
     force: bool,
 }
 
-impl Run for Gc {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(self.dry_run)
+impl RunCommand for GcCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if self.dry_run {
-            pretend::start();
+            pretend::enable();
         }
-        let bar = out.progress(usize::MAX, "collecting");
-        let mut outcome = netpipe_reconcile::gc(ctx, self.force, holder::gc, |nth, total| {
-            bar.set_length(total as u64);
-            bar.set_position(nth as u64);
-        })?;
+        let bar = out.progress_bar(usize::MAX, "collecting");
+        let mut outcome = netpipe_reconcile::gc(
+            ctx,
+            self.force,
+            holder::gc_removed_container_addresses,
+            |nth, total| {
+                bar.set_length(total as u64);
+                bar.set_position(nth as u64);
+            },
+        )?;
         bar.finish_and_clear();
         if !self.dry_run {
-            let report = netpipe_topology::hooks::forget_removed_projects(ctx)?;
+            let report = netpipe_topology::hooks::clean_up_removed_projects(ctx)?;
             outcome.done.extend(report.changes);
             outcome.errors.extend(report.errors);
-            netpipe_tenants::follow_host_routing(ctx);
+            netpipe_tenants::sync_nat_with_host_routing(ctx);
         }
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let done = &outcome.done;
-        out.json(&match self.dry_run {
+        out.print_json(&match self.dry_run {
             true => json!({ "done": [], "errors": errors, "would": done }),
             false => json!({ "done": done, "errors": errors }),
         });
         let prefix = if self.dry_run { "would be done: " } else { "" };
         for one in done {
-            out.line(&format!("{prefix}{one}"));
+            out.print_line(&format!("{prefix}{one}"));
         }
         if done.is_empty() && outcome.errors.is_empty() {
-            out.line("nothing to collect");
+            out.print_line("nothing to collect");
         }
         match outcome.errors.is_empty() {
             true => Ok(()),
-            false => Err(detach::collected(outcome.errors)),
+            false => Err(detach::combine_errors(outcome.errors)),
         }
     }
 }

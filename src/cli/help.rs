@@ -9,12 +9,12 @@ use clap::Command;
 use clap::error::ErrorKind;
 
 /// As clap's own, but with `before_help`, the examples, between the usage and the options.
-const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
+const HELP_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
                         {before-help}{all-args}{after-help}";
 
 /// The headings of long lists of options: subcommand, heading, options. The other options stand
 /// under "Options".
-const GROUPS: &str = "\
+const OPTION_GROUP_HEADINGS: &str = "\
 attach: Addresses and routes: reserved network subnet gateway default-route metric route
 attach: Interface: ifname host-ifname mac mtu sysctl port-security no-port-security
 attach: VLAN: vlan trunk svlan vlan-filtering
@@ -37,8 +37,8 @@ compose-up: Network: network subnet gateway range exclude address port-security 
 compose-up: Tunnel: tunnel kind local remote group key vni dev
 compose-up: Tunnel: ttl tos port mtu learning tunnel-address route";
 
-fn heading(subcommand: &str, option: &str) -> Option<&'static str> {
-    GROUPS.lines().find_map(|line| {
+fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
+    OPTION_GROUP_HEADINGS.lines().find_map(|line| {
         let (name, group) = line.split_once(": ")?;
         let (heading, options) = group.split_once(": ")?;
         let has = name == subcommand && options.split(' ').any(|one| one == option);
@@ -48,16 +48,16 @@ fn heading(subcommand: &str, option: &str) -> Option<&'static str> {
 
 /// Arranges a definition for people: examples first, long lists of options in groups, and the
 /// options of a shared store only on netpipe's own page.
-pub fn arranged(mut root: Command) -> Command {
+pub fn apply_help_layout(mut root: Command) -> Command {
     root.build();
-    examples_first(root).mut_subcommands(subcommand)
+    move_examples_before_options(root).mut_subcommands(apply_subcommand_layout)
 }
 
-fn subcommand(command: Command) -> Command {
+fn apply_subcommand_layout(command: Command) -> Command {
     let name = command.get_display_name().unwrap_or_default();
     let name = name.trim_start_matches("netpipe-").to_owned();
     let command = command.mut_args(|arg| {
-        if let Some(heading) = heading(&name, arg.get_long().unwrap_or_default()) {
+        if let Some(heading) = find_option_heading(&name, arg.get_long().unwrap_or_default()) {
             return arg.help_heading(heading);
         }
         match arg.get_id().as_str() {
@@ -70,11 +70,11 @@ fn subcommand(command: Command) -> Command {
             _ => arg,
         }
     });
-    examples_first(command).mut_subcommands(subcommand)
+    move_examples_before_options(command).mut_subcommands(apply_subcommand_layout)
 }
 
 /// Moves the examples of `after_long_help` to `before_long_help`.
-fn examples_first(command: Command) -> Command {
+fn move_examples_before_options(command: Command) -> Command {
     let text = command.get_after_long_help().map(ToString::to_string);
     let text = text.unwrap_or_default();
     let is_example = |block: &&str| block.starts_with("Example");
@@ -83,7 +83,7 @@ fn examples_first(command: Command) -> Command {
         return command;
     }
     let command = command
-        .help_template(TEMPLATE)
+        .help_template(HELP_TEMPLATE)
         .before_long_help(examples.join("\n\n"));
     match rest.is_empty() {
         true => command.after_long_help(None::<&str>),
@@ -92,15 +92,16 @@ fn examples_first(command: Command) -> Command {
 }
 
 /// The help that was asked for, or the refusal of a command line, as people should see it.
-pub fn told(words: &[OsString], error: clap::Error) -> clap::Error {
+pub fn improve_clap_error(words: &[OsString], error: clap::Error) -> clap::Error {
     let command = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            arranged(super::command()).override_help(super::overview::MAP)
+            apply_help_layout(super::build_clap_command())
+                .override_help(super::overview::TOP_LEVEL_HELP)
         }
         // clap takes a global option that a variable sets for one that was given, and puts it
         // into the usage line, unless it is hidden.
         ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict => {
-            super::command().mut_args(|arg| arg.hide(true))
+            super::build_clap_command().mut_args(|arg| arg.hide(true))
         }
         _ => return error,
     };
@@ -112,12 +113,12 @@ pub fn told(words: &[OsString], error: clap::Error) -> clap::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{GROUPS, arranged};
+    use super::{OPTION_GROUP_HEADINGS, apply_help_layout};
 
     #[test]
     fn every_option_in_a_group_exists() {
-        let root = arranged(crate::cli::command());
-        for line in GROUPS.lines() {
+        let root = apply_help_layout(crate::cli::build_clap_command());
+        for line in OPTION_GROUP_HEADINGS.lines() {
             let (name, group) = line.split_once(": ").unwrap();
             let (_, options) = group.split_once(": ").unwrap();
             let mut words = name.split('-');
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn examples_stand_before_the_options() {
-        let mut root = arranged(crate::cli::command());
+        let mut root = apply_help_layout(crate::cli::build_clap_command());
         let attach = root.find_subcommand_mut("attach").unwrap();
         let help = attach.render_long_help().to_string();
         let at = |text: &str| {

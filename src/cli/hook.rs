@@ -8,10 +8,10 @@ use clap::Args;
 
 use super::attach;
 use netpipe_base::Result;
-use netpipe_console::Global;
+use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
 use netpipe_engines::hook;
-use netpipe_engines::hook::dns::Listing;
+use netpipe_engines::hook::dns::ResolvConfEdit;
 use netpipe_spec::NetworkName;
 
 /// Connect a container while it starts (called by container engines)
@@ -42,31 +42,33 @@ Examples:
   docker run --device netpipe/net=lan IMAGE
   docker run --device netpipe/net=label --label netpipe.attach='br0 10.0.0.5/24' IMAGE
   podman run --annotation netpipe.attach='br0 10.0.0.5/24' IMAGE")]
-pub struct Hook {
+pub struct OciHookCommand {
     /// The network of the container's netpipe/net device
     network: Option<NetworkName>,
-    #[arg(long = Listing::OPTION, hide = true)]
+    #[arg(long = ResolvConfEdit::CLI_OPTION_NAME, hide = true)]
     listing: Option<String>,
 }
 
 /// The exit status for a failure of the program: none for a hook that nobody has asked for.
-pub fn status(words: &[OsString], error: &dyn Display, status: u8) -> ExitCode {
+pub fn exit_code_for_failure(words: &[OsString], error: &dyn Display, status: u8) -> ExitCode {
     let is_hook = words.get(1).is_some_and(|word| word == "hook");
-    match is_hook && hook::is_excused(&error.to_string()) {
+    match is_hook && hook::log_error_if_ignorable(&error.to_string()) {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(status),
     }
 }
 
-impl Hook {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl OciHookCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         if let Some(json) = &self.listing {
-            return hook::list_agent(json);
+            return hook::run_deferred_resolv_conf_edit(json);
         }
-        let outcomes = hook::run(global, self.network.as_ref(), &|text| out.warn(text))?;
+        let outcomes = hook::connect_starting_container(global, self.network.as_ref(), &|text| {
+            out.print_warning(text);
+        })?;
         outcomes
             .iter()
-            .for_each(|outcome| attach::line(outcome, out));
+            .for_each(|outcome| attach::print_outcome(outcome, out));
         Ok(())
     }
 }

@@ -3,24 +3,24 @@
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::Run;
-use super::agent::ago;
-use super::drain::Drain;
-use netpipe_base::{Error, Result, now};
-use netpipe_console::output::{Output, Tone, columns};
-use netpipe_context::{Context, Purpose};
-use netpipe_host::tunnel::{self, PeerRemoval};
+use super::RunCommand;
+use super::agent::format_time_ago;
+use super::drain::DrainArgs;
+use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_host::tunnel::{self, PeerRemovalCommand};
 use netpipe_observe::host_list;
-use netpipe_registry::fabric::Hosts;
-use netpipe_registry::retire::Estate;
-use netpipe_registry::trust::Removed;
-use netpipe_spec::shown;
+use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::retire::HostRecords;
+use netpipe_registry::trust::RemovedHosts;
+use netpipe_spec::escape_truncated;
 use netpipe_tenants::drain;
 use netpipe_tenants::mesh::unreachable;
 
 /// List, drain and remove the hosts of a fabric or shared store
 #[derive(Debug, Subcommand)]
-pub enum Host {
+pub enum HostCommand {
     /// List the hosts, and show whether each host's agent is running
     ///
     /// A host is listed if it has records in the store or a running agent. If a host fails, its
@@ -52,7 +52,7 @@ Examples:
   netpipe host drain node3 --timeout 5m
   netpipe host drain node3 --timeout 30 --close
   netpipe host drain node3 --undo")]
-    Drain(Drain),
+    Drain(DrainArgs),
     /// Remove a host that will not return, and free its addresses
     ///
     /// Removes the host's records and its name from the store, and frees the addresses of its
@@ -87,66 +87,70 @@ Examples:
     },
 }
 
-impl Run for Host {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(matches!(self, Self::List | Self::Del { dry_run: true, .. }))
+impl RunCommand for HostCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(matches!(
+            self,
+            Self::List | Self::Del { dry_run: true, .. }
+        ))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
-            Self::List => list(ctx, out),
+            Self::List => print_hosts(ctx, out),
             Self::Drain(command) => command.run(ctx, out),
             Self::Del {
                 name,
                 dry_run,
                 force,
-            } => del(ctx, out, &name, dry_run, force),
+            } => delete_host(ctx, out, &name, dry_run, force),
         }
     }
 }
 
-fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> Result<()> {
+fn delete_host(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> Result<()> {
     let registry = ctx.registry()?;
-    let (mut node, mut removed) = (None, Removed::default());
+    let (mut node, mut removed) = (None, RemovedHosts::default());
     if ctx.membership.is_some() {
-        node = Hosts::read(ctx.records.kv()?)?.0.remove(host);
-        removed = Removed::read(ctx.records.kv()?)?;
+        node = FabricHosts::read(ctx.records.kv()?)?.0.remove(host);
+        removed = RemovedHosts::read(ctx.records.kv()?)?;
     }
     // An interrupted removal has already revoked the host, so an agent that has returned since is no reason to refuse.
     let is_begun = (node.as_ref()).is_some_and(|(node, _)| removed.0.contains_key(&node.key));
     let may_run = is_begun || force && ctx.membership.is_some();
     let estate = match may_run {
-        true => registry.estate_of_running(host)?,
-        false => registry.estate(host)?,
+        true => registry.records_of_other_host(host)?,
+        false => registry.records_of_stopped_host(host)?,
     };
     let is_there = !estate.is_empty() || node.is_some();
     // A repeated command finishes a removal. Any other unknown name is a mistake, and must not look like success.
     if may_run && !is_there && removed.0.values().all(|record| record.name != host) {
-        return Err(
-            Error::not_found(format!("the fabric has no host `{}`", shown(host)))
-                .hint("see `netpipe fabric status`"),
-        );
+        return Err(Error::not_found(format!(
+            "the fabric has no host `{}`",
+            escape_truncated(host)
+        ))
+        .with_hint("see `netpipe fabric status`"));
     }
     let in_fabric = node.as_ref().map(|(_, vtep)| vtep.address);
-    let peers = tunnel::list_peer_removals(ctx, host, in_fabric)?;
+    let peers = tunnel::list_peer_removal_commands(ctx, host, in_fabric)?;
     let tell = || {
-        let mut report = report(out, host, &estate, is_there, dry_run);
+        let mut report = print_removal_report(out, host, &estate, is_there, dry_run);
         if !peers.is_empty() {
-            report["peers"] = report_peers(out, &peers);
+            report["peers"] = print_peer_removal_commands(out, &peers);
         }
         report
     };
     match &ctx.membership {
         #[cfg(feature = "cluster")]
         Some(own) if !dry_run && (is_there || force) => {
-            let admin = netpipe_fabric::Admin::for_command(ctx, "remove a host")?;
+            let admin = netpipe_fabric::FabricAdmin::open_for_command(ctx, "remove a host")?;
             let silent = match may_run {
-                true => admin.expel(ctx, host)?,
-                false => admin.remove_stopped(ctx, host, &estate)?,
+                true => admin.force_remove_host(ctx, host)?,
+                false => admin.remove_stopped_host(ctx, host, &estate)?,
             };
             if is_there && !silent.is_empty() {
-                let silent = netpipe_spec::listed(&silent);
-                out.warn(&format!(
+                let silent = netpipe_spec::join_with_commas(&silent);
+                out.print_warning(&format!(
                     "these hosts accept the removed host's packets until their agents run: \
                      {silent}"
                 ));
@@ -154,21 +158,21 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
             let mut report = tell();
             if let Some(etcd) = ctx
                 .records
-                .remote()
+                .shared_store_config()
                 .filter(|_| own.etcd.is_some() && is_there)
             {
-                out.warn(&netpipe_fabric::credentials_to_change(etcd));
+                out.print_warning(&netpipe_fabric::change_etcd_credentials_hint(etcd));
             }
-            let ca = follow_up(ctx, out, &admin, host, force);
+            let ca = rotate_ca_or_warn(ctx, out, &admin, host, force);
             report["ca"] = ca.as_ref().ok().cloned().into();
-            out.json(&report);
+            out.print_json(&report);
             ca.map(drop)
         }
         _ => {
             if is_there && !dry_run {
-                registry.retire(host, &estate)?;
+                registry.delete_host_records(host, &estate)?;
             }
-            out.json(&tell());
+            out.print_json(&tell());
             Ok(())
         }
     }
@@ -176,16 +180,16 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
 
 /// Deals with the CA's key on a removed host. Returns the new CA as JSON, or null.
 #[cfg(feature = "cluster")]
-fn follow_up(
+fn rotate_ca_or_warn(
     ctx: &Context,
     out: &Output,
-    admin: &netpipe_fabric::Admin,
+    admin: &netpipe_fabric::FabricAdmin,
     host: &str,
     force: bool,
 ) -> Result<Value> {
     if !force {
-        if admin.has_lost_ca_to(ctx, host)? {
-            out.warn(
+        if admin.sync_removals_and_check_ca_leak(ctx, host)? {
+            out.print_warning(
                 "the removed host was a manager, so its disk has the key of the fabric's CA; if \
                  others can read that disk, run: netpipe fabric rotate-ca",
             );
@@ -194,29 +198,38 @@ fn follow_up(
     }
     let still = format!(
         "`{}` is removed, but it still has the key of the CA",
-        shown(host)
+        escape_truncated(host)
     );
     let rotated = admin
-        .take_ca_from(ctx, host)
-        .map_err(|error| error.while_doing(&still))?;
+        .rotate_ca_if_exposed_to(ctx, host)
+        .map_err(|error| error.with_prefix(&still))?;
     Ok(rotated
-        .map(|rotated| super::trust::tell_rotated(out, &rotated))
+        .map(|rotated| super::trust::print_ca_rotation(out, &rotated))
         .into())
 }
 
 /// Prints what was removed, and returns it as JSON.
-fn report(out: &Output, host: &str, estate: &Estate, is_there: bool, dry_run: bool) -> Value {
+fn print_removal_report(
+    out: &Output,
+    host: &str,
+    estate: &HostRecords,
+    is_there: bool,
+    dry_run: bool,
+) -> Value {
     let (removed, freed) = match dry_run {
         true => ("would be removed", "would be freed"),
         false => ("removed", "freed"),
     };
     let (mut records, mut addresses) = (Vec::new(), Vec::new());
     for (kind, name) in &estate.records {
-        out.line(&format!("{removed} from {kind}: {}", shown(name)));
+        out.print_line(&format!(
+            "{removed} from {kind}: {}",
+            escape_truncated(name)
+        ));
         records.push(json!({ "kind": kind, "name": name }));
     }
     for (network, ip) in &estate.addresses {
-        out.line(&format!("{freed}: {ip} of {network}"));
+        out.print_line(&format!("{freed}: {ip} of {network}"));
         addresses.push(json!({ "network": network, "address": ip }));
     }
     let report = json!({
@@ -226,25 +239,28 @@ fn report(out: &Output, host: &str, estate: &Estate, is_there: bool, dry_run: bo
         "addresses": addresses,
     });
     let word = if is_there { removed } else { "not there" };
-    out.line(&format!("{word}: host {}", shown(host)));
+    out.print_line(&format!("{word}: host {}", escape_truncated(host)));
     report
 }
 
 /// Prints the commands that remove the host from tunnels, and returns them as JSON.
-fn report_peers(out: &Output, removals: &[PeerRemoval]) -> Value {
-    out.line(
+fn print_peer_removal_commands(out: &Output, removals: &[PeerRemovalCommand]) -> Value {
+    out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
-    let report_one = |PeerRemoval { host, command }: &PeerRemoval| {
-        out.line(&format!("  {command}  # on {}", shown(host)));
+    let report_one = |PeerRemovalCommand { host, command }: &PeerRemovalCommand| {
+        out.print_line(&format!("  {command}  # on {}", escape_truncated(host)));
         json!({ "host": host, "command": command })
     };
     removals.iter().map(report_one).collect()
 }
 
-fn list(ctx: &Context, out: &Output) -> Result<()> {
-    let all = host_list::list(ctx)?;
-    let (drained, unreachable) = (drain::all(ctx)?, unreachable::read(&ctx.state_dir));
+fn print_hosts(ctx: &Context, out: &Output) -> Result<()> {
+    let all = host_list::list_with_agents(ctx)?;
+    let (drained, unreachable) = (
+        drain::list_drained_hosts(ctx)?,
+        unreachable::read(&ctx.state_dir),
+    );
     let view = all.iter().map(|(host, agent)| {
         let agent = agent.as_ref();
         json!({
@@ -256,38 +272,43 @@ fn list(ctx: &Context, out: &Output) -> Result<()> {
             "unreachable": unreachable.contains(host),
         })
     });
-    out.json(&view.collect::<Vec<_>>());
+    out.print_json(&view.collect::<Vec<_>>());
     let has_states = !drained.is_empty() || !unreachable.is_empty();
     let state_of = |host: &String| {
         let drain = drained.get(host).map(|it| match it.boot {
-            Some(_) => out.toned(Tone::Warn, "drained for a reboot"),
-            None => out.toned(Tone::Warn, "drained"),
+            Some(_) => out.colourize(StatusColour::Warn, "drained for a reboot"),
+            None => out.colourize(StatusColour::Warn, "drained"),
         });
-        let lost = (unreachable.contains(host)).then(|| out.toned(Tone::Bad, "unreachable"));
+        let lost =
+            (unreachable.contains(host)).then(|| out.colourize(StatusColour::Bad, "unreachable"));
         Vec::from_iter(drain.into_iter().chain(lost)).join(", ")
     };
     let rows = all.iter().map(|(host, agent)| {
         let [state, since, release] = match agent {
             Some(agent) => [
-                out.toned(Tone::Good, "running"),
+                out.colourize(StatusColour::Good, "running"),
                 match agent.since {
                     0 => String::new(),
-                    since => ago(now().saturating_sub(since)),
+                    since => format_time_ago(unix_now_secs().saturating_sub(since)),
                 },
                 agent.release.clone(),
             ],
-            None => [out.toned(Tone::Warn, "none"), String::new(), String::new()],
+            None => [
+                out.colourize(StatusColour::Warn, "none"),
+                String::new(),
+                String::new(),
+            ],
         };
         let mut row = vec![host.clone(), state, since, release];
         row.extend(has_states.then(|| state_of(host)));
         row
     });
-    let mut head = columns("HOST AGENT SINCE VERSION");
+    let mut head = split_column_names("HOST AGENT SINCE VERSION");
     head.extend(has_states.then_some("STATE"));
-    out.table(&head, rows);
+    out.print_table(&head, rows);
     let mut others = all.iter().filter(|(host, _)| **host != ctx.host);
     if others.any(|(_, agent)| agent.is_none()) && !out.is_json() {
-        Output::notice(
+        Output::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
              del HOST",
         );

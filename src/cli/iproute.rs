@@ -4,14 +4,14 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-use super::Run;
-use super::exec::become_program;
+use super::RunCommand;
+use super::exec::exec_in_target_netns;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
 use netpipe_spec::Target;
 
-macro_rules! subcommand {
+macro_rules! define_passthrough_command {
     ($name:ident, $words:literal, $about:literal, $examples:literal) => {
         #[doc = $about]
         ///
@@ -29,17 +29,17 @@ macro_rules! subcommand {
             arguments: Vec<OsString>,
         }
 
-        impl Run for $name {
+        impl RunCommand for $name {
             fn run(self, ctx: &Context, out: &Output) -> Result<()> {
                 let mut command: Vec<OsString> = $words.split(' ').map(Into::into).collect();
                 command.extend(self.arguments);
-                become_program(ctx, out, &self.target, &command)
+                exec_in_target_netns(ctx, out, &self.target, &command)
             }
         }
     };
 }
 
-subcommand!(
+define_passthrough_command!(
     Route,
     "ip route",
     "Run `ip route` in a container's network namespace",
@@ -48,7 +48,7 @@ Examples:
   netpipe route web show
   netpipe route web add 10.9.0.0/24 via 10.0.0.1"
 );
-subcommand!(
+define_passthrough_command!(
     Rule,
     "ip rule",
     "Run `ip rule` in a container's network namespace",
@@ -57,7 +57,7 @@ Examples:
   netpipe rule web show
   netpipe rule web add from 10.0.0.5 table 77"
 );
-subcommand!(
+define_passthrough_command!(
     Tc,
     "tc",
     "Run `tc` in a container's network namespace",

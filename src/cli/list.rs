@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde_json::Value;
 
-use super::Run;
-use super::view::Surroundings;
-use netpipe_base::{Kind, Result, now};
-use netpipe_console::output::{Output, Tone, columns};
-use netpipe_context::{Context, Purpose};
-use netpipe_observe::list::{self, Kernel, Listed};
+use super::RunCommand;
+use super::view::NetworkAndServiceInfo;
+use netpipe_base::{ErrorKind, Result, unix_now_secs};
+use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_observe::list::{self, KernelLinkState, ListedAttachment};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{LinkKind, TargetArg, TenantName, commas, listed, shown};
+use netpipe_spec::{
+    LinkKind, TargetArg, TenantName, comma_list_or_dash, escape_truncated, join_with_commas,
+};
 use netpipe_tenants::ipam::tenant;
 
 /// List the attachments (container interfaces) of this host and their state
@@ -30,7 +32,7 @@ use netpipe_tenants::ipam::tenant;
 Examples:
   netpipe ls
   netpipe ls --all-hosts --tenant acme")]
-pub struct List {
+pub struct ListCommand {
     /// List only the attachments of this target
     target: Option<TargetArg>,
     /// List only the attachments to the networks of this tenant
@@ -42,67 +44,74 @@ pub struct List {
     all_hosts: bool,
 }
 
-fn view(one: &Listed, around: &Surroundings) -> Value {
-    let mut view = around.view(&one.record);
-    view["kernel"] = one.kernel.word().into();
+fn attachment_to_json(one: &ListedAttachment, around: &NetworkAndServiceInfo) -> Value {
+    let mut view = around.attachment_to_json(&one.record);
+    view["kernel"] = one.kernel.as_str().into();
     if let Some((_, kernel)) = &one.far {
-        view["peer_kernel"] = kernel.word().into();
+        view["peer_kernel"] = kernel.as_str().into();
     }
     view
 }
 
-const HEAD: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
+const TABLE_HEADER: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
 
-type Column = (&'static str, fn(&AttachmentRecord) -> String);
+type ColumnSpec = (&'static str, fn(&AttachmentRecord) -> String);
 
 /// The columns that are left out while they are empty.
-const OPTIONAL: [Column; 4] = [
-    ("TENANT", |record| commas(&record.tenant)),
-    ("PORTS", |record| commas(&record.publish)),
+const OPTIONAL_COLUMNS: [ColumnSpec; 4] = [
+    ("TENANT", |record| comma_list_or_dash(&record.tenant)),
+    ("PORTS", |record| comma_list_or_dash(&record.publish)),
     ("SERVICES", |record| {
-        commas(record.services().map(|it| &it.name))
+        comma_list_or_dash(record.services().map(|it| &it.name))
     }),
     ("ALIASES", |record| {
-        commas(record.aliases.iter().chain(&record.service))
+        comma_list_or_dash(record.aliases.iter().chain(&record.service))
     }),
 ];
 
 /// A line of the table: one end of an attachment.
-type Line<'a> = (&'a AttachmentRecord, Kernel);
+type AttachmentRow<'a> = (&'a AttachmentRecord, KernelLinkState);
 
-impl List {
-    fn found(&self, ctx: &Context) -> Result<Vec<Listed>> {
+impl ListCommand {
+    fn find_attachments(&self, ctx: &Context) -> Result<Vec<ListedAttachment>> {
         if let Some(name) = &self.tenant {
             tenant::find(ctx, name)?;
         }
         let is_chosen = |it: &AttachmentRecord| self.tenant.is_none() || it.tenant == self.tenant;
-        let target = self.target.as_ref().map(|it| ctx.meant(it)).transpose()?;
+        let target = self
+            .target
+            .as_ref()
+            .map(|it| ctx.resolve_target_arg(it))
+            .transpose()?;
         let target = target.as_ref();
         let name = self.target.clone().filter(|it| *it != TargetArg::HostWord);
-        let mut called = name.map_or(Ok(Vec::new()), |it| ctx.called(&it.or_container()))?;
+        let mut called = name.map_or(Ok(Vec::new()), |it| {
+            ctx.find_by_alias_if_no_target(&it.into_target_as_container())
+        })?;
         if !called.is_empty() {
             called.retain(is_chosen);
             let (here, far): (_, Vec<_>) =
                 called.into_iter().partition(|it| it.owner.host == ctx.host);
-            let mut all = list::compared(ctx, here)?;
+            let mut all = list::read_kernel_states(ctx, here)?;
             if self.all_hosts {
-                all.extend(list::of_other_hosts(ctx, None, |it| far.contains(it))?);
+                all.extend(list::remote_attachments(ctx, None, |it| far.contains(it))?);
             } else if !far.is_empty() {
-                let hosts = BTreeSet::from_iter(far.iter().map(|it| shown(&it.owner.host)));
+                let hosts =
+                    BTreeSet::from_iter(far.iter().map(|it| escape_truncated(&it.owner.host)));
                 ctx.warn(format!(
                     "to list those on {}, add --all-hosts",
-                    listed(hosts)
+                    join_with_commas(hosts)
                 ));
             }
             return Ok(all);
         }
         let mut all = match self.all_hosts {
-            true => list::of_other_hosts(ctx, target, is_chosen)?,
+            true => list::remote_attachments(ctx, target, is_chosen)?,
             false => Vec::new(),
         };
-        match list::list(ctx, target) {
+        match list::local_attachments(ctx, target) {
             // A name that another host has is not misspelt.
-            Err(error) if error.kind() == Kind::NotFound && !all.is_empty() => {}
+            Err(error) if error.kind() == ErrorKind::NotFound && !all.is_empty() => {}
             own => all.extend(own?.into_iter().filter(|one| is_chosen(&one.record))),
         }
         all.sort_by(|one, other| one.record.owner.host.cmp(&other.record.owner.host));
@@ -110,45 +119,54 @@ impl List {
     }
 }
 
-impl Run for List {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for ListCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let all = self.found(ctx)?;
-        let around = Surroundings::read(ctx, all.iter().map(|one| &one.record))?;
-        out.json(&Vec::from_iter(all.iter().map(|one| view(one, &around))));
-        let is_used = |(_, cell): &Column| all.iter().any(|one| cell(&one.record) != "-");
-        let more: Vec<Column> = OPTIONAL.into_iter().filter(is_used).collect();
+        let all = self.find_attachments(ctx)?;
+        let around = NetworkAndServiceInfo::read(ctx, all.iter().map(|one| &one.record))?;
+        out.print_json(&Vec::from_iter(
+            all.iter().map(|one| attachment_to_json(one, &around)),
+        ));
+        let is_used = |(_, cell): &ColumnSpec| all.iter().any(|one| cell(&one.record) != "-");
+        let more: Vec<ColumnSpec> = OPTIONAL_COLUMNS.into_iter().filter(is_used).collect();
         let lines = all.iter().flat_map(|one| {
             let far = one.far.as_ref().map(|(record, kernel)| (record, *kernel));
             std::iter::once((&one.record, one.kernel)).chain(far)
         });
-        let lines: Vec<Line<'_>> = lines.collect();
-        let row = |&(record, kernel): &Line<'_>| {
+        let lines: Vec<AttachmentRow<'_>> = lines.collect();
+        let row = |&(record, kernel): &AttachmentRow<'_>| {
             let is_here = record.owner.host == ctx.host;
-            let mut row = cells(record, is_here.then_some(kernel), out);
+            let mut row = format_table_row(record, is_here.then_some(kernel), out);
             row.extend(more.iter().map(|(_, cell)| cell(record)));
             if self.all_hosts {
                 row.insert(1, record.owner.host.clone());
             }
             row
         };
-        let mut head = columns(HEAD);
+        let mut head = split_column_names(TABLE_HEADER);
         head.extend(more.iter().map(|(name, _)| *name));
         if self.all_hosts {
             head.insert(1, "HOST");
         }
-        out.table_sparing(&head, &spare(&lines, &ctx.host), lines.iter().map(row));
+        out.print_table_to_fit(
+            &head,
+            &hideable_columns(&lines, &ctx.host),
+            lines.iter().map(row),
+        );
         Ok(())
     }
 }
 
 /// The columns that a narrow terminal does without, the least useful first. A column that shows a fault stays.
-fn spare(lines: &[Line<'_>], host: &str) -> Vec<&'static str> {
+fn hideable_columns(lines: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
     let all = |holds: fn(&AttachmentRecord) -> bool| lines.iter().all(|(record, _)| holds(record));
-    let is_up = |(record, kernel): &Line<'_>| *kernel == Kernel::Up || record.owner.host != host;
+    let is_up = |(record, kernel): &AttachmentRow<'_>| {
+        *kernel == KernelLinkState::Up || record.owner.host != host
+    };
     let repeats_network = |record: &AttachmentRecord| {
-        record.kind == LinkKind::Routed || record.plug() == commas(&record.network)
+        record.kind == LinkKind::Routed
+            || record.link_label() == comma_list_or_dash(&record.network)
     };
     let columns = [
         ("LINK", all(repeats_network)),
@@ -156,7 +174,7 @@ fn spare(lines: &[Line<'_>], host: &str) -> Vec<&'static str> {
         ("KERNEL", lines.iter().all(is_up)),
         (
             "TENANT",
-            all(|it| commas(&it.tenant) == commas(&it.network)),
+            all(|it| comma_list_or_dash(&it.tenant) == comma_list_or_dash(&it.network)),
         ),
         ("ALIASES", true),
         ("IFNAME", true),
@@ -166,28 +184,35 @@ fn spare(lines: &[Line<'_>], host: &str) -> Vec<&'static str> {
     spare.map(|(name, _)| name).collect()
 }
 
-fn cells(record: &AttachmentRecord, kernel: Option<Kernel>, out: &Output) -> Vec<String> {
+fn format_table_row(
+    record: &AttachmentRecord,
+    kernel: Option<KernelLinkState>,
+    out: &Output,
+) -> Vec<String> {
     let tone = match record.is_unfinished() {
-        true => Tone::Warn,
-        false => Tone::Good,
+        true => StatusColour::Warn,
+        false => StatusColour::Good,
     };
-    let state = out.toned(tone, record.state_word());
+    let state = out.colourize(tone, record.state_label());
     let kernel = kernel.map(|kernel| match kernel {
-        Kernel::Up => out.toned(Tone::Good, kernel.word()),
-        _ => out.toned(Tone::Bad, kernel.word()),
+        KernelLinkState::Up => out.colourize(StatusColour::Good, kernel.as_str()),
+        _ => out.colourize(StatusColour::Bad, kernel.as_str()),
     });
-    let addresses = record.own_addresses().into_iter();
-    let addresses = addresses.map(|ip| match record.leasing.has_ended(&ip, now()) {
-        true => out.toned(Tone::Bad, &format!("{ip}(expired)")),
-        false => ip.to_string(),
-    });
+    let addresses = record.static_and_leased_addresses().into_iter();
+    let addresses =
+        addresses.map(
+            |ip| match record.leasing.is_address_expired(&ip, unix_now_secs()) {
+                true => out.colourize(StatusColour::Bad, &format!("{ip}(expired)")),
+                false => ip.to_string(),
+            },
+        );
     vec![
         record.owner.target.to_string(),
         record.owner.ifname.to_string(),
-        record.plug(),
-        commas(addresses),
-        commas(&record.network),
+        record.link_label(),
+        comma_list_or_dash(addresses),
+        comma_list_or_dash(&record.network),
         state,
-        commas(kernel),
+        comma_list_or_dash(kernel),
     ]
 }

@@ -8,15 +8,16 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::typed;
 use netpipe_base::Error;
-use netpipe_context::Typed;
-use netpipe_spec::pipework::{self, Line};
+use netpipe_context::AttachCommandLine;
+use netpipe_spec::pipework::{self, PipeworkAction};
 use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
 /// Adds working command lines to the error for a command line in pipework's order, and for an attach
 /// command whose words are in another order.
-pub fn told(words: &[OsString], mut error: clap::Error) -> clap::Error {
+pub fn add_usage_hint(words: &[OsString], mut error: clap::Error) -> clap::Error {
     if error.kind() == ErrorKind::ValueValidation
-        && let Some((says, hint)) = typed::of(words).and_then(|typed| mistaken(&typed))
+        && let Some((says, hint)) =
+            typed::scan_positional_args(words).and_then(|typed| diagnose_attach_args(&typed))
     {
         let text = format!("{says}\nhint: {hint}\n");
         return clap::Error::raw(ErrorKind::ValueValidation, text);
@@ -24,7 +25,7 @@ pub fn told(words: &[OsString], mut error: clap::Error) -> clap::Error {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
     }
-    let lines = lines(words.get(1..).unwrap_or_default());
+    let lines = unknown_subcommand_hints(words.get(1..).unwrap_or_default());
     if !lines.is_empty() {
         let lines = lines.into_iter().map(StyledStr::from).collect();
         error.remove(ContextKind::SuggestedSubcommand);
@@ -39,7 +40,7 @@ fn is_address(word: &str) -> bool {
 }
 
 /// Whether a word among the addresses is the name of a link, and no misspelt `dhcp`.
-fn is_link(word: &str) -> bool {
+fn looks_like_link_name(word: &str) -> bool {
     let refused = word.parse::<AddressSpec>().err();
     let is_misspelt = |error: &Error| {
         error
@@ -51,34 +52,39 @@ fn is_link(word: &str) -> bool {
 }
 
 /// The mistake in the words of an attach command, and the right command line.
-fn mistaken(typed: &Typed) -> Option<(String, String)> {
-    if let Some(found) = value_apart(typed) {
+fn diagnose_attach_args(typed: &AttachCommandLine) -> Option<(String, String)> {
+    if let Some(found) = diagnose_missing_equals(typed) {
         return Some(found);
     }
-    let [target, link, third] = [typed.at(0)?, typed.at(1)?, typed.at(2)?];
+    let [target, link, third] = [
+        typed.positional_arg(0)?,
+        typed.positional_arg(1)?,
+        typed.positional_arg(2)?,
+    ];
     if is_address(link) && link.contains('/') && !is_address(third) {
-        let line = typed.with(&[(1, third), (2, link)]);
+        let line = typed.format_with_replacements(&[(1, third), (2, link)]);
         return Some((
             format!("`{link}` is an address, but the link must come before the address"),
             line,
         ));
     }
-    if is_link(third) && typed.at(3).is_some_and(is_address) {
-        let line = typed.with(&[(1, third), (2, "")]);
+    if looks_like_link_name(third) && typed.positional_arg(3).is_some_and(is_address) {
+        let line = typed.format_with_replacements(&[(1, third), (2, "")]);
         return Some((
             format!("`{third}` is not an address: each command attaches one container to one link"),
             format!("{line}, and the same for `{link}`; `netpipe batch` attaches many at once"),
         ));
     }
-    let mut places = (2..).map_while(|place| Some((place, typed.at(place)?)));
+    let mut places = (2..).map_while(|place| Some((place, typed.positional_arg(place)?)));
     let (place, router) = places.find(|(_, word)| word.parse::<IpAddr>().is_ok())?;
-    let before = typed.at(place - 1)?;
+    let before = typed.positional_arg(place - 1)?;
     let own: StaticAddress = before.parse().ok()?;
     let ip: IpAddr = router.parse().ok()?;
     if own.gateway.is_some() || !own.ip.contains(ip) || own.ip.ip() == ip {
         return None;
     }
-    let line = typed.with(&[(place - 1, &format!("{before}@{router}")), (place, "")]);
+    let line =
+        typed.format_with_replacements(&[(place - 1, &format!("{before}@{router}")), (place, "")]);
     Some((
         format!("`{router}` has no prefix length, so it cannot be an address of `{target}`"),
         format!("if it is the default gateway: {line}"),
@@ -86,13 +92,13 @@ fn mistaken(typed: &Typed) -> Option<(String, String)> {
 }
 
 /// An option that takes its value behind an equals sign alone, with one that stands apart.
-fn value_apart(typed: &Typed) -> Option<(String, String)> {
+fn diagnose_missing_equals(typed: &AttachCommandLine) -> Option<(String, String)> {
     let mut places = typed.places.iter().filter(|at| **at > 0);
     places.find_map(|at| {
         let (option, value) = (typed.words[at - 1].as_str(), typed.words[*at].as_str());
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
-            "--wait" => netpipe_spec::seconds(value).is_some(),
+            "--wait" => netpipe_spec::parse_seconds(value).is_some(),
             _ => false,
         };
         is_value.then(|| {
@@ -104,7 +110,7 @@ fn value_apart(typed: &Typed) -> Option<(String, String)> {
     })
 }
 
-fn lines(words: &[OsString]) -> Vec<String> {
+fn unknown_subcommand_hints(words: &[OsString]) -> Vec<String> {
     let texts: Option<Vec<&str>> = words.iter().map(|word| word.to_str()).collect();
     let texts = texts.unwrap_or_default();
     let parsed = pipework::parse(words.to_vec());
@@ -112,7 +118,9 @@ fn lines(words: &[OsString]) -> Vec<String> {
     match texts.as_slice() {
         ["network", "connect" | "disconnect", ..] => return vec![dockers.into()],
         ["help", _] => return vec!["`netpipe --help` lists the commands and the topics".into()],
-        _ if !parsed.is_ok_and(|parsed| matches!(parsed.line, Line::Plug(_))) => return Vec::new(),
+        _ if !parsed.is_ok_and(|parsed| matches!(parsed.line, PipeworkAction::Plug(_))) => {
+            return Vec::new();
+        }
         _ => {}
     }
     let is_bridge = |name: &str| name.starts_with("br") || name.starts_with("ovs");
@@ -134,7 +142,7 @@ fn lines(words: &[OsString]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::lines;
+    use super::unknown_subcommand_hints;
 
     #[test]
     fn pipeworks_words_are_known() {
@@ -153,11 +161,11 @@ mod tests {
             ),
         ] {
             let words: Vec<_> = text.split(' ').map(Into::into).collect();
-            assert_eq!(lines(&words)[0], first);
+            assert_eq!(unknown_subcommand_hints(&words)[0], first);
         }
         for text in ["lists", "attch web br0 10.0.0.5/24", "route web show"] {
             let words: Vec<_> = text.split(' ').map(Into::into).collect();
-            assert!(lines(&words).is_empty(), "{text}");
+            assert!(unknown_subcommand_hints(&words).is_empty(), "{text}");
         }
     }
 }

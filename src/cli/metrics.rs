@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::Run;
+use super::RunCommand;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose, Settings};
-use netpipe_host::setup::Places;
-use netpipe_observe::health::{Extent, Health};
+use netpipe_context::{Context, HostSettings, StoreAccess};
+use netpipe_host::setup::SetupPaths;
+use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::metrics;
 
 /// Print metrics for Prometheus
@@ -25,7 +25,7 @@ use netpipe_observe::metrics;
 Examples:
   netpipe metrics
   netpipe metrics --output /var/lib/prometheus/node-exporter/netpipe.prom")]
-pub struct Metrics {
+pub struct MetricsCommand {
     /// Write the metrics to this file, replacing it atomically
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -34,18 +34,19 @@ pub struct Metrics {
     cadvisor: bool,
 }
 
-impl Run for Metrics {
-    const PURPOSE: Purpose = Purpose::Report;
+impl RunCommand for MetricsCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let mut text = metrics::write(ctx, &Arc::default(), self.cadvisor)?;
-        let health = Health::judge(ctx, &Places::of_host(), Extent::OwnView);
-        text += &metrics::write_findings(&health.causes());
+        let mut text = metrics::render_all(ctx, &Arc::default(), self.cadvisor)?;
+        let health =
+            HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView);
+        text += &metrics::render_finding_metrics(&health.root_causes());
         let Some(path) = self.output else {
-            out.raw(text.as_bytes());
+            out.write_raw(text.as_bytes());
             return Ok(());
         };
-        file::replace(
+        file::write_atomically(
             &path,
             text.as_bytes(),
             FileMode::Public,
@@ -55,7 +56,7 @@ impl Run for Metrics {
 }
 
 /// An address with its port; a port alone is one of this host for itself.
-fn address(text: &str) -> std::result::Result<SocketAddr, String> {
+fn parse_listen_address(text: &str) -> std::result::Result<SocketAddr, String> {
     let port = text.strip_prefix(':').unwrap_or(text).parse::<u16>();
     let alone = port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let known = text.parse().or(alone);
@@ -64,10 +65,10 @@ fn address(text: &str) -> std::result::Result<SocketAddr, String> {
 
 /// The options by which the agent serves metrics.
 #[derive(Debug, Clone, Args)]
-pub struct Served {
+pub struct MetricsServerArgs {
     /// Serve Prometheus metrics on this address, such as 127.0.0.1:9273
     #[arg(long, value_name = "ADDRESS:PORT")]
-    #[arg(value_parser = address)]
+    #[arg(value_parser = parse_listen_address)]
     metrics: Option<SocketAddr>,
     /// Also export cAdvisor's metrics, under cAdvisor's metric names
     #[arg(long, requires = "metrics")]
@@ -77,17 +78,18 @@ pub struct Served {
     insecure: bool,
 }
 
-impl Served {
+impl MetricsServerArgs {
     /// Begins to serve, if that was asked for.
-    pub fn start(&self, settings: &Settings) -> Result<()> {
+    pub fn start_server_if_requested(&self, settings: &HostSettings) -> Result<()> {
         let Some(address) = self.metrics else {
             return Ok(());
         };
         if !address.ip().is_loopback() && !self.insecure {
             let open = format!("anyone who can reach {address} could read the metrics");
-            return Err(Error::usage(open)
-                .hint("listen on 127.0.0.1, or add --insecure if a firewall guards the port"));
+            return Err(Error::usage(open).with_hint(
+                "listen on 127.0.0.1, or add --insecure if a firewall guards the port",
+            ));
         }
-        netpipe_agent::metrics::start(settings, address, self.cadvisor)
+        netpipe_agent::metrics::start_server(settings, address, self.cadvisor)
     }
 }

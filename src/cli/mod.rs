@@ -70,15 +70,15 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_console::{Global, finish, telemetry};
-use netpipe_context::{Context, Purpose};
+use netpipe_console::{GlobalOptions, run_and_print_warnings, telemetry};
+use netpipe_context::{Context, StoreAccess};
 use netpipe_host::setup::runtime;
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, patience};
-use netpipe_topology::hooks::{self, ObjectRequest};
+use netpipe_topology::hooks::{self, HostObjectRequest};
 
-macro_rules! after_help {
+macro_rules! help_footer {
     () => {
         "\
 Example:
@@ -104,7 +104,7 @@ Exit status:
 #[derive(Debug, Parser)]
 #[command(name = "netpipe", version)]
 #[command(arg_required_else_help = true, subcommand_required = true)]
-#[command(after_help = after_help!(), after_long_help = concat!(after_help!(), "\n\n\
+#[command(after_help = help_footer!(), after_long_help = concat!(help_footer!(), "\n\n\
 Files:
   /etc/netpipe/netpipe.toml
                             the settings of this host: see `netpipe setup --help`
@@ -129,30 +129,30 @@ Environment:
   NO_COLOR                  disables colours"))]
 pub struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
 /// A subcommand that works with the records of this host.
-trait Run: Sized {
-    const PURPOSE: Purpose = Purpose::Claim;
+trait RunCommand: Sized {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Claim;
 
     /// What it opens the records for.
-    fn purpose(&self) -> Purpose {
-        Self::PURPOSE
+    fn store_access(&self) -> StoreAccess {
+        Self::STORE_ACCESS
     }
 
     /// The objects that it adds to the host, which a Compose hook removes again. None if `run` refuses the arguments.
-    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+    fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         None
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()>;
 }
 
-/// Makes the subcommands: first those that are [`Run`], then the others.
-macro_rules! subcommands {
+/// Makes the subcommands: first those that are [`RunCommand`], then the others.
+macro_rules! define_subcommands {
     ($($(#[$attribute:meta])* $name:ident($($arguments:tt)*),)* ; $($others:tt)*) => {
         #[derive(Debug, Subcommand)]
         pub(crate) enum Command {
@@ -160,18 +160,18 @@ macro_rules! subcommands {
             $($others)*
         }
 
-        impl Run for Command {
-            fn purpose(&self) -> Purpose {
+        impl RunCommand for Command {
+            fn store_access(&self) -> StoreAccess {
                 match self {
-                    $(Self::$name(command) => command.purpose(),)*
-                    _ => Self::PURPOSE,
+                    $(Self::$name(command) => command.store_access(),)*
+                    _ => Self::STORE_ACCESS,
                 }
             }
 
-            fn describe_objects(&self, ctx: &Context) -> Option<ObjectRequest> {
+            fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
                 match self {
-                    _ if self.purpose().is_read_only() => None,
-                    $(Self::$name(command) => command.describe_objects(ctx),)*
+                    _ if self.store_access().is_read_only() => None,
+                    $(Self::$name(command) => command.requested_objects(ctx),)*
                     _ => None,
                 }
             }
@@ -186,79 +186,79 @@ macro_rules! subcommands {
     };
 }
 
-subcommands! {
-    Attach(Box<attach::Attach>),
-    Batch(batch::Batch),
-    Apply(apply::Apply),
-    Plan(plan::Plan),
-    Export(export::Export),
+define_subcommands! {
+    Attach(Box<attach::AttachCommand>),
+    Batch(batch::BatchCommand),
+    Apply(apply::ApplyCommand),
+    Plan(plan::PlanCommand),
+    Export(export::ExportCommand),
     #[command(visible_alias = "rm")]
-    Detach(detach::Detach),
+    Detach(detach::DetachCommand),
     #[command(subcommand)]
-    Dhcp(dhcp::Dhcp),
+    Dhcp(dhcp::DhcpCommand),
     #[command(visible_aliases = ["ls", "ps"])]
-    List(list::List),
+    List(list::ListCommand),
     #[command(visible_alias = "inspect")]
-    Show(show::Show),
-    Stats(stats::Stats),
-    Top(top::Top),
-    Metrics(metrics::Metrics),
-    Trace(trace::Trace),
-    Denied(denied::Denied),
-    Dns(dns::Dns),
-    Check(check::Check),
-    Gc(gc::Gc),
-    Graph(graph::Graph),
-    Exec(exec::Exec),
+    Show(show::ShowCommand),
+    Stats(stats::StatsCommand),
+    Top(top::TopCommand),
+    Metrics(metrics::MetricsCommand),
+    Trace(trace::TraceCommand),
+    Denied(denied::DeniedCommand),
+    Dns(dns::DnsCommand),
+    Check(check::CheckCommand),
+    Gc(gc::GcCommand),
+    Graph(graph::GraphCommand),
+    Exec(exec::ExecCommand),
     Route(iproute::Route),
     Rule(iproute::Rule),
     Tc(iproute::Tc),
-    Shape(Box<shape::Shape>),
+    Shape(Box<shape::ShapeCommand>),
     #[command(subcommand)]
-    Bridge(bridge::Bridge),
+    Bridge(bridge::BridgeCommand),
     #[command(subcommand)]
-    DirectRoute(direct_route::DirectRoute),
+    DirectRoute(direct_route::DirectRouteCommand),
     #[command(subcommand)]
-    Tunnel(tunnel::Tunnel),
+    Tunnel(tunnel::TunnelCommand),
     #[command(subcommand)]
-    Vlan(vlan::Vlan),
+    Vlan(vlan::VlanCommand),
     #[command(subcommand)]
-    Network(network::Network),
+    Network(network::NetworkCommand),
     #[command(subcommand)]
-    Tenant(tenant::Tenant),
+    Tenant(tenant::TenantCommand),
     #[command(subcommand)]
-    Host(host::Host),
+    Host(host::HostCommand),
     #[command(subcommand)]
-    Netns(netns::Netns),
-    Compose(compose::Compose),
-    Events(agent::Events),
+    Netns(netns::NetnsCommand),
+    Compose(compose::ComposeCommand),
+    Events(agent::EventsCommand),
     #[command(subcommand)]
-    Ip(ip::Ip),
+    Ip(ip::IpCommand),
     ;
     #[cfg(feature = "cluster")]
     #[command(subcommand)]
-    Fabric(fabric::Fabric),
-    Status(status::Status),
-    Doctor(doctor::Doctor),
-    Setup(setup::Setup),
-    Wait(wait::Wait),
-    Hook(hook::Hook),
-    Agent(agent::Agent),
-    DnsServer(agent::DnsServer),
-    Pipework(pipework::Pipework),
+    Fabric(fabric::FabricCommand),
+    Status(status::StatusCommand),
+    Doctor(doctor::DoctorCommand),
+    Setup(setup::SetupCommand),
+    Wait(wait::WaitCommand),
+    Hook(hook::OciHookCommand),
+    Agent(agent::AgentCommand),
+    DnsServer(agent::DnsServerCommand),
+    Pipework(pipework::PipeworkCompatCommand),
     #[cfg(feature = "etcd")]
-    Service(netpipe_kv::Service),
+    Service(netpipe_kv::ServiceArgs),
     #[cfg(feature = "etcd")]
-    Kv(netpipe_kv::Kv),
-    Completions(completions::Completions),
-    Man(man::Man),
+    Kv(netpipe_kv::LazyKvArgs),
+    Completions(completions::CompletionsCommand),
+    Man(man::ManCommand),
 }
 
 impl Command {
-    fn start(self, global: &Global, out: &Output) -> Result<()> {
+    fn dispatch(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         let interrupt = match self {
             Self::Wait(_) if sidecar::is_main_process() => {
-                return sidecar::supervise_hooks(global, out);
+                return sidecar::wait_for_hooks_then_prune(global, out);
             }
             Self::Completions(command) => return command.run(out),
             Self::Man(command) => return command.run(out),
@@ -275,22 +275,24 @@ impl Command {
             Self::Pipework(command) => return command.run(global, out),
             // It changes nothing but keys, and knows itself what signals mean to it.
             #[cfg(feature = "etcd")]
-            Self::Kv(command) => return command.run(global, out, &service::OfTenants),
+            Self::Kv(command) => return command.run(global, out, &service::TenantServicePrinter),
             #[cfg(feature = "etcd")]
-            Self::Service(command) => return command.run(global, out, &service::OfTenants),
+            Self::Service(command) => {
+                return command.run(global, out, &service::TenantServicePrinter);
+            }
             // Nothing to undo: signals do what they do to any program.
             Self::Events(_) | Self::Exec(_) | Self::Route(_) | Self::Rule(_) | Self::Tc(_) => {
                 Interrupt::default()
             }
-            _ => Interrupt::install()?,
+            _ => Interrupt::install_handlers()?,
         };
-        if sidecar::is_hook() {
-            return sidecar::run_hook(self, global, interrupt, out);
+        if sidecar::is_compose_hook() {
+            return sidecar::run_compose_hook(self, global, interrupt, out);
         }
 
-        let ctx = global.context(self.purpose(), interrupt)?;
-        finish(ctx, out, |ctx| {
-            let request = self.describe_objects(ctx);
+        let ctx = global.build_context(self.store_access(), interrupt)?;
+        run_and_print_warnings(ctx, out, |ctx| {
+            let request = self.requested_objects(ctx);
             self.run(ctx, out)?;
             request.map_or(Ok(()), |request| {
                 hooks::disown_objects(ctx, &request.list_objects())
@@ -299,12 +301,12 @@ impl Command {
     }
 }
 
-pub fn command() -> clap::Command {
+pub fn build_clap_command() -> clap::Command {
     Cli::command()
 }
 
 /// The same refusal with hostile text in it quoted: no control characters, nothing long.
-fn quoted(mut error: clap::Error) -> clap::Error {
+fn sanitize_clap_error(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue, ErrorKind};
     let mut hostile = vec![ContextKind::InvalidValue, ContextKind::InvalidSubcommand];
     if error.kind() == ErrorKind::UnknownArgument {
@@ -314,7 +316,7 @@ fn quoted(mut error: clap::Error) -> clap::Error {
         let Some(ContextValue::String(text)) = error.get(kind) else {
             continue;
         };
-        let quoted = shown(text);
+        let quoted = escape_truncated(text);
         if quoted != *text {
             error.insert(kind, ContextValue::String(quoted));
             // The suggestions repeat it.
@@ -325,46 +327,47 @@ fn quoted(mut error: clap::Error) -> clap::Error {
 }
 
 /// The command line: called by the name of a subcommand, the program is that one.
-fn arguments() -> impl Iterator<Item = OsString> {
+fn args_with_implied_subcommand() -> impl Iterator<Item = OsString> {
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
-    let by_name = Path::new(&name).file_name() == Some(pipework::NAME.as_ref());
-    let subcommand = by_name.then(|| pipework::NAME.into());
+    let by_name = Path::new(&name).file_name() == Some(pipework::PROGRAM_NAME.as_ref());
+    let subcommand = by_name.then(|| pipework::PROGRAM_NAME.into());
     std::iter::once(name).chain(subcommand).chain(words)
 }
 
 /// Under this name the program is an OCI runtime for engines that know no CDI devices. It adds
 /// netpipe's hook to a container that is created, and becomes runc.
-const RUNTIME: &str = "netpipe-runc";
+const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 
 pub fn main() -> ExitCode {
-    nss::use_built_in();
-    let words: Vec<OsString> = arguments().collect();
-    if completions::answer(&words) {
+    nss::restrict_to_builtin_sources();
+    let words: Vec<OsString> = args_with_implied_subcommand().collect();
+    if completions::print_if_requested(&words) {
         return ExitCode::SUCCESS;
     }
-    if words.first().and_then(|it| Path::new(it).file_name()) == Some(RUNTIME.as_ref()) {
+    if words.first().and_then(|it| Path::new(it).file_name()) == Some(RUNC_WRAPPER_NAME.as_ref()) {
         // It returns only if it fails.
-        let error = runtime::become_runc(&words[1..]);
-        Output::new(false).error(&error);
+        let error = runtime::add_hook_and_exec_runc(&words[1..]);
+        Output::new(false).print_error(&error);
         return ExitCode::FAILURE;
     }
-    plugin(&words).unwrap_or_else(|| {
-        run(words, |mut cli, out| {
-            sidecar::use_host_files(&mut cli.global.host)?;
-            cli.command.start(&cli.global, out)
+    run_if_network_plugin(&words).unwrap_or_else(|| {
+        parse_args_and_run(words, |mut cli, out| {
+            sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
+            cli.command.dispatch(&cli.global, out)
         })
     })
 }
 
 /// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.
-fn plugin(words: &[OsString]) -> Option<ExitCode> {
-    let reply = netpipe_engines::answer(words, &|text| Output::new(false).warn(text))?;
+fn run_if_network_plugin(words: &[OsString]) -> Option<ExitCode> {
+    let reply =
+        netpipe_engines::handle_plugin_call(words, &|text| Output::new(false).print_warning(text))?;
     let out = Output::new(false);
     if let Some(text) = reply.text {
-        out.raw(format!("{text}\n").as_bytes());
+        out.write_raw(format!("{text}\n").as_bytes());
     }
-    Some(match out.finish().is_ok() && !reply.is_error {
+    Some(match out.take_write_error().is_ok() && !reply.is_error {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
     })
@@ -372,45 +375,64 @@ fn plugin(words: &[OsString]) -> Option<ExitCode> {
 
 /// The same for the program that members run in, which is built without the networking code.
 #[cfg(feature = "cluster")]
-pub fn member() -> ExitCode {
-    nss::use_built_in();
-    run(arguments().collect(), |cli, out| match cli.command {
-        Command::Kv(kv) => kv.run_as_member(&cli.global, out, &service::OfTenants),
-        _ => Err(netpipe_base::Error::usage(
-            "this program only runs members of the store; use netpipe instead",
-        )),
-    })
+pub fn kv_server_main() -> ExitCode {
+    nss::restrict_to_builtin_sources();
+    parse_args_and_run(
+        args_with_implied_subcommand().collect(),
+        |cli, out| match cli.command {
+            Command::Kv(kv) => {
+                kv.run_in_member_binary(&cli.global, out, &service::TenantServicePrinter)
+            }
+            _ => Err(netpipe_base::Error::usage(
+                "this program only runs members of the store; use netpipe instead",
+            )),
+        },
+    )
 }
 
-fn run(words: Vec<OsString>, command: impl FnOnce(Cli, &Output) -> Result<()>) -> ExitCode {
+fn parse_args_and_run(
+    words: Vec<OsString>,
+    command: impl FnOnce(Cli, &Output) -> Result<()>,
+) -> ExitCode {
     #[cfg(feature = "cluster")]
-    let words = netpipe_kv::member::heard(words);
-    let (words, for_compose) = compose::heard(words);
-    if let Some(text) = overview::asked(&words) {
-        Output::new(false).raw(text.as_bytes());
+    let words = netpipe_kv::member::normalize_etcd_args(words);
+    let (words, for_compose) = compose::normalize_args(words);
+    if let Some(text) = overview::format_version_or_help_topic(&words) {
+        Output::new(false).write_raw(text.as_bytes());
         return ExitCode::SUCCESS;
     }
-    let cli = match quick::parse(&words).map_or_else(|| Cli::try_parse_from(&words), Ok) {
+    let cli = match quick::try_parse_args(&words).map_or_else(|| Cli::try_parse_from(&words), Ok) {
         Ok(cli) => cli,
         Err(error) => {
-            let error = meant::told(&words, quoted(help::told(&words, error)));
+            let error = meant::add_usage_hint(
+                &words,
+                sanitize_clap_error(help::improve_clap_error(&words, error)),
+            );
             if for_compose && error.use_stderr() {
-                compose::refuse(&Output::new(false), &error);
+                compose::print_usage_error(&Output::new(false), &error);
             }
             // Help and version go to stdout with status 0, errors to stderr with 2.
             let _ = error.print();
-            return hook::status(&words, &error, u8::try_from(error.exit_code()).unwrap_or(2));
+            return hook::exit_code_for_failure(
+                &words,
+                &error,
+                u8::try_from(error.exit_code()).unwrap_or(2),
+            );
         }
     };
-    telemetry::start(cli.global.verbose);
-    patience::told_by(Output::notice);
+    telemetry::init_cli_log(cli.global.verbose);
+    patience::set_printer(Output::print_notice);
     let out = Output::new(cli.global.json);
     let outcome = command(cli, &out);
-    match outcome.and_then(|()| out.finish()) {
-        Ok(()) => ExitCode::from(out.status()),
+    match outcome.and_then(|()| out.take_write_error()) {
+        Ok(()) => ExitCode::from(out.exit_status()),
         Err(error) => {
-            out.error(&error);
-            hook::status(&words, &error, u8::try_from(error.exit_code()).unwrap_or(1))
+            out.print_error(&error);
+            hook::exit_code_for_failure(
+                &words,
+                &error,
+                u8::try_from(error.exit_code()).unwrap_or(1),
+            )
         }
     }
 }

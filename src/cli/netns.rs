@@ -2,40 +2,40 @@
 
 use clap::{Args, Subcommand};
 
-use super::Run;
-use super::view::view;
+use super::RunCommand;
+use super::view::define_json_view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
-use netpipe_host::netns::{self, Named};
-use netpipe_spec::options::grammar;
-use netpipe_spec::{Target, commas};
+use netpipe_host::netns::{self, NamedNetns};
+use netpipe_spec::options::parse_for_clap;
+use netpipe_spec::{Target, comma_list_or_dash};
 
 /// Create, remove and list named network namespaces
 ///
 /// `ip netns` shows and uses the same namespaces.
 #[derive(Debug, Subcommand)]
-pub enum Netns {
+pub enum NetnsCommand {
     /// Create a network namespace, which other commands accept as the target netns:NAME
     #[command(visible_alias = "create")]
-    Add(Name),
+    Add(NetnsNameArg),
     /// Remove a network namespace that has no attachments
     #[command(visible_alias = "rm")]
-    Del(Name),
+    Del(NetnsNameArg),
     /// List the network namespaces of this host and their attachments
     #[command(visible_alias = "ls")]
     List,
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct NetnsNameArg {
     /// The name of the namespace, without netns:
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_netns_name)]
     name: String,
 }
 
-view! {
-    Row of named: Named {
+define_json_view! {
+    Row of named: NamedNetns {
         name: &'a str = &named.name,
         namespace: bool = named.namespace,
         attachments: Vec<&'a str> =
@@ -44,37 +44,41 @@ view! {
 }
 
 /// A name by the grammar of TARGET.
-fn name(text: &str) -> std::result::Result<String, String> {
-    match grammar::<Target>(&format!("netns:{text}"))? {
+fn parse_netns_name(text: &str) -> std::result::Result<String, String> {
+    match parse_for_clap::<Target>(&format!("netns:{text}"))? {
         Target::Netns(name) => Ok(name),
         other => Err(format!("`{other}` is not a valid name")),
     }
 }
 
-impl Run for Netns {
+impl RunCommand for NetnsCommand {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
-            Self::Add(Name { name }) => {
+            Self::Add(NetnsNameArg { name }) => {
                 netns::add(ctx, &name)?;
-                out.done_named("made", true, "netns", &name);
+                out.print_named_change("made", true, "netns", &name);
             }
-            Self::Del(Name { name }) => {
-                netns::del(ctx, &name)?;
-                out.done_named("removed", true, "netns", &name);
+            Self::Del(NetnsNameArg { name }) => {
+                netns::delete(ctx, &name)?;
+                out.print_named_change("removed", true, "netns", &name);
             }
             Self::List => {
                 let all = netns::list(ctx)?;
-                out.list("NETNS ATTACHED", all.iter().map(Row::from), cells);
+                out.print_json_or_table(
+                    "NETNS ATTACHED",
+                    all.iter().map(Row::from),
+                    format_table_row,
+                );
             }
         }
         Ok(())
     }
 }
 
-fn cells(row: &Row<'_>) -> Vec<String> {
+fn format_table_row(row: &Row<'_>) -> Vec<String> {
     let attached = match row.namespace {
-        true => commas(&row.attachments),
+        true => comma_list_or_dash(&row.attachments),
         false => "(no namespace behind the name)".into(),
     };
-    vec![netpipe_spec::shown(row.name), attached]
+    vec![netpipe_spec::escape_truncated(row.name), attached]
 }

@@ -3,26 +3,27 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::view::view;
-use super::{Run, exact, ip};
+use super::view::define_json_view;
+use super::{RunCommand, exact, ip};
 use netpipe_attach::network_change;
 use netpipe_attach::stray;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, columns};
-use netpipe_context::{Context, Purpose};
+use netpipe_console::output::{Output, split_column_names};
+use netpipe_context::{Context, StoreAccess};
 use netpipe_engines::docker::kept;
 use netpipe_spec::{
-    Lists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName, commas,
+    AccessLists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+    comma_list_or_dash,
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{defaults, network};
 use netpipe_tenants::users::{SharedObject, claim_objects};
-use netpipe_topology::apply::{Action, ExactObject};
-use netpipe_topology::hooks::ObjectRequest;
+use netpipe_topology::apply::{ChangeAction, ExactRequest};
+use netpipe_topology::hooks::HostObjectRequest;
 
 /// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
-pub enum Network {
+pub enum NetworkCommand {
     /// Create or change a network
     ///
     /// With --tenant or --nat, netpipe also creates the network's gateway. Without --tenant,
@@ -40,20 +41,20 @@ pub enum Network {
     /// --ipv6 adds IPv6 to an existing network. Stop its Docker containers first, and start them
     /// afterwards: Docker cannot change a network that is in use.
     #[command(visible_alias = "create")]
-    Add(Box<Add>),
+    Add(Box<NetworkAddArgs>),
     /// Remove a network that has no registered addresses
     #[command(visible_alias = "rm")]
-    Del(Name),
+    Del(NetworkNameArg),
     /// List the networks
     #[command(visible_alias = "ls")]
     List,
     /// Show a network, and the owners of its addresses
     #[command(visible_alias = "inspect")]
-    Show(Name),
+    Show(NetworkNameArg),
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct NetworkNameArg {
     /// The name of the network
     name: NetworkName,
 }
@@ -74,7 +75,7 @@ Examples:
       --exclude 10.1.0.50
   netpipe network add lab --subnet 10.1.0.0/23 --gateway 10.1.0.1 --exact
   netpipe network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")]
-pub struct Add {
+pub struct NetworkAddArgs {
     /// The name of the network; an attachment that specifies no network uses the network named
     /// after its link
     name: NetworkName,
@@ -98,7 +99,7 @@ pub struct Add {
     dry_run: bool,
 }
 
-view! {
+define_json_view! {
     pub View of network: (NetworkName, NetworkSpec) {
         name: &'a NetworkName = &network.0,
         #[serde(flatten)]
@@ -106,46 +107,51 @@ view! {
     }
 }
 
-impl Run for Network {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(match self {
+impl RunCommand for NetworkCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del(_) => false,
         })
     }
 
-    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+    fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         let Self::Add(add) = self else { return None };
         let mut request = add.options.clone().into_request().ok()?;
-        request.spec.tenant = add.tenant().ok()?;
-        Some(ObjectRequest::Network(add.name.clone(), Box::new(request)))
+        request.spec.tenant = add.effective_tenant().ok()?;
+        Some(HostObjectRequest::Network(
+            add.name.clone(),
+            Box::new(request),
+        ))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
-            Self::Del(Name { name }) => {
-                stray::refuse_in(ctx, |other, _| *other == name)?;
+            Self::Del(NetworkNameArg { name }) => {
+                stray::reject_strays_in_networks(ctx, |other, _| *other == name)?;
                 let was_served = network::find(ctx, &name)
-                    .is_ok_and(|found| found.is_some_and(|it| it.is_served()));
-                let removed = network::del(ctx, &name)?;
+                    .is_ok_and(|found| found.is_some_and(|it| it.is_managed()));
+                let removed = network::delete(ctx, &name)?;
                 if was_served {
-                    kept::follow(ctx, std::slice::from_ref(&name));
+                    kept::sync_changed_networks(ctx, std::slice::from_ref(&name));
                 }
-                out.done_named("removed", removed, "network", name.as_str());
+                out.print_named_change("removed", removed, "network", name.as_str());
             }
             Self::List => {
                 let all = network::list(ctx)?;
-                let is_wide = all.iter().any(|(_, spec)| spec.is_served());
-                out.list(&head(is_wide), all.iter().map(View::from), |view| {
-                    row(view, is_wide)
-                });
+                let is_wide = all.iter().any(|(_, spec)| spec.is_managed());
+                out.print_json_or_table(
+                    &format_table_header(is_wide),
+                    all.iter().map(View::from),
+                    |view| format_table_row(view, is_wide),
+                );
             }
-            Self::Show(Name { name }) => {
+            Self::Show(NetworkNameArg { name }) => {
                 let spec = network::find(ctx, &name)?.ok_or_else(|| {
                     Error::not_found(format!("there is no network `{name}`"))
-                        .hint("see `netpipe network list`")
+                        .with_hint("see `netpipe network list`")
                 })?;
                 let taken = ip::list_addresses(ctx, Some(&name))?;
                 let addresses: Vec<_> = taken.iter().map(ip::View::from).collect();
@@ -153,21 +159,24 @@ impl Run for Network {
                 let view = View::from(&network);
                 let mut all = json!(view);
                 all["addresses"] = json!(addresses);
-                out.json(&all);
-                let is_wide = view.spec.is_served();
-                out.table(&columns(&head(is_wide)), [row(&view, is_wide)]);
-                if view.spec.has_lists() || view.spec.port_security {
-                    out.line("");
+                out.print_json(&all);
+                let is_wide = view.spec.is_managed();
+                out.print_table(
+                    &split_column_names(&format_table_header(is_wide)),
+                    [format_table_row(&view, is_wide)],
+                );
+                if view.spec.has_access_lists() || view.spec.port_security {
+                    out.print_line("");
                 }
                 if view.spec.port_security {
-                    out.field("security", "port security by default");
+                    out.print_field("security", "port security by default");
                 }
-                for (key, text) in view.spec.lists().texts() {
-                    text.into_iter().for_each(|text| out.field(key, text));
+                for (key, text) in view.spec.default_access_lists().text_by_direction() {
+                    text.into_iter().for_each(|text| out.print_field(key, text));
                 }
                 if !addresses.is_empty() {
-                    out.line("");
-                    ip::table(&addresses, out);
+                    out.print_line("");
+                    ip::print_address_table(&addresses, out);
                 }
             }
         }
@@ -175,55 +184,76 @@ impl Run for Network {
     }
 }
 
-impl Add {
-    fn tenant(&self) -> Result<Option<TenantName>> {
+impl NetworkAddArgs {
+    fn effective_tenant(&self) -> Result<Option<TenantName>> {
         if self.options.tenant.is_some() || self.options.nat || !self.options.subnets.is_empty() {
             return Ok(self.options.tenant.clone());
         }
         if self.options.bridge.is_some() {
             let error = Error::usage("a network on a bridge needs --subnet");
-            return Err(error
-                .hint("specify a subnet, or pass --nat or --tenant to choose one automatically"));
+            return Err(error.with_hint(
+                "specify a subnet, or pass --nat or --tenant to choose one automatically",
+            ));
         }
         let own = self.name.as_str().parse::<TenantName>();
         own.map(Some)
-            .map_err(|error| error.hint("or specify the network's tenant: --tenant NAME"))
+            .map_err(|error| error.with_hint("or specify the network's tenant: --tenant NAME"))
     }
 
     /// Whether the command names a setting that changes without `--exact`.
-    fn names_update(&self, asked: &NetworkSpec) -> bool {
-        asked.is_restricted() || self.no_in || self.no_out || self.no_exit || self.options.ipv6
+    fn requests_in_place_update(&self, asked: &NetworkSpec) -> bool {
+        asked.has_access_lists_or_exit()
+            || self.no_in
+            || self.no_out
+            || self.no_exit
+            || self.options.ipv6
     }
 
     /// Changes the defaults, the exit or IPv6 of an existing network, and returns whether it differs. Returns none if
     /// the command names none of them, or describes another network.
-    fn change(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
-        if !self.names_update(&request.spec) {
+    fn update_existing_network(
+        &self,
+        ctx: &Context,
+        request: &NetworkRequest,
+    ) -> Result<Option<bool>> {
+        if !self.requests_in_place_update(&request.spec) {
             return Ok(None);
         }
         let known = ctx.registry()?.network_record(&self.name)?;
-        let Some(known) = known.filter(|known| request.is_part_of(&known.spec)) else {
+        let Some(known) = known.filter(|known| request.is_satisfied_by(&known.spec)) else {
             return Ok(None);
         };
-        let kept = Lists {
+        let kept = AccessLists {
             inbound: known.spec.inbound.clone().filter(|_| !self.no_in),
             outbound: known.spec.outbound.clone().filter(|_| !self.no_out),
         };
         let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
-        let lists = request.spec.lists().or(kept);
+        let lists = request.spec.default_access_lists().with_defaults(kept);
         let exit = request.spec.exit.clone().or(kept_exit);
-        network_change::set_defaults(ctx, &self.name, &known, lists, exit, self.options.ipv6)
-            .map(Some)
+        network_change::set_network_defaults(
+            ctx,
+            &self.name,
+            &known,
+            lists,
+            exit,
+            self.options.ipv6,
+        )
+        .map(Some)
     }
 
     /// Adds the network, and returns whether it is new.
-    fn add(&self, ctx: &Context, mut request: NetworkRequest, out: &Output) -> Result<bool> {
-        request.spec.tenant = self.tenant()?;
+    fn create_network(
+        &self,
+        ctx: &Context,
+        mut request: NetworkRequest,
+        out: &Output,
+    ) -> Result<bool> {
+        request.spec.tenant = self.effective_tenant()?;
         if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
-            exit::admit::refuse_other(ctx, tenant, None)?;
+            exit::admit::reject_conflicting_exit(ctx, tenant, None)?;
         }
-        let has_no_link = !request.spec.is_served() && request.spec.bridge.is_none();
-        let subnets = commas(&request.spec.subnets);
+        let has_no_link = !request.spec.is_managed() && request.spec.bridge.is_none();
+        let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
         if !is_new {
             claim_objects(ctx, &[SharedObject::Network(self.name.clone())])?;
@@ -233,7 +263,7 @@ impl Add {
         let is_for_link =
             || name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists();
         if is_new && has_no_link && !is_for_link() {
-            out.warn(&format!(
+            out.print_warning(&format!(
                 "a network with only --subnet just manages addresses, and Docker cannot use it; for `docker run \
                  --network`, run: netpipe network add {name} --tenant {name} --subnet {subnets} --exact"
             ));
@@ -247,32 +277,34 @@ impl Add {
         let asked = request.spec.clone();
         let mut differences = Vec::new();
         let action = if self.exact {
-            request.spec.tenant = self.tenant()?;
+            request.spec.tenant = self.effective_tenant()?;
             if self.no_exit {
-                defaults::refuse_shared_exit(ctx, &self.name, &request.spec)?;
+                defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
             }
-            let object = ExactObject::for_network(ctx, self.name.clone(), request)?;
+            let object = ExactRequest::for_network(ctx, self.name.clone(), request)?;
             if self.dry_run {
-                return exact::print_preview(ctx, &object, out);
+                return exact::print_dry_run(ctx, &object, out);
             }
             let result = object.apply(ctx)?;
             differences = result.differences;
             result.action
-        } else if let Some(is_updated) = self.change(ctx, &request)? {
-            is_updated.then_some(Action::Change)
+        } else if let Some(is_updated) = self.update_existing_network(ctx, &request)? {
+            is_updated.then_some(ChangeAction::Change)
         } else {
-            self.add(ctx, request, out)?.then_some(Action::Add)
+            self.create_network(ctx, request, out)?
+                .then_some(ChangeAction::Add)
         };
-        let made = action == Some(Action::Add);
-        let updated = action == Some(Action::Change);
+        let made = action == Some(ChangeAction::Add);
+        let updated = action == Some(ChangeAction::Change);
 
         let spec = network::find(ctx, &self.name)?;
-        if updated || spec.as_ref().is_some_and(NetworkSpec::is_served) {
-            kept::follow(ctx, std::slice::from_ref(&self.name));
+        if updated || spec.as_ref().is_some_and(NetworkSpec::is_managed) {
+            kept::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
         }
         // A command with only a list or an exit is meant to leave the rest alone.
-        let is_partial =
-            self.names_update(&asked) && !self.exact && asked.is_like(&NetworkSpec::default());
+        let is_partial = self.requests_in_place_update(&asked)
+            && !self.exact
+            && asked.eq_ignoring_access_and_exit(&NetworkSpec::default());
         if let Some(stored) = spec.as_ref().filter(|_| !made && !is_partial) {
             defaults::warn_of_kept_settings(ctx, &self.name, &asked, stored)?;
         }
@@ -283,7 +315,7 @@ impl Add {
         };
         let mut line = format!("{word}: network {}", self.name);
         let mut shown = json!({ "name": self.name });
-        if let Some(spec) = spec.filter(|spec| auto_vlan || spec.is_served()) {
+        if let Some(spec) = spec.filter(|spec| auto_vlan || spec.is_managed()) {
             line.extend(
                 spec.tenant
                     .iter()
@@ -291,7 +323,7 @@ impl Add {
             );
             line.extend(spec.vlan.map(|id| format!(" in VLAN {id}")));
             line.extend(spec.subnets.iter().map(|subnet| format!(", {subnet}")));
-            let lists = spec.lists().options();
+            let lists = spec.default_access_lists().to_shell_options();
             line.extend(lists.iter().map(|option| format!(" {option}")));
             line.extend(spec.exit.iter().map(|exit| format!(" --exit {exit}")));
             shown = json!(View::from(&(self.name, spec)));
@@ -303,20 +335,20 @@ impl Add {
         if self.exact {
             shown["changes"] = json!(differences);
         }
-        out.both(&shown, &line);
+        out.print_json_or_line(&shown, &line);
         exact::print_differences(&differences, out);
         Ok(())
     }
 }
 
 /// The last two columns are there only if a network has something to say in them.
-fn head(is_wide: bool) -> String {
+fn format_table_header(is_wide: bool) -> String {
     let more = if is_wide { " TENANT OUTSIDE" } else { "" };
     format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{more}")
 }
 
-pub(super) fn way_out(spec: &NetworkSpec) -> String {
-    match (spec.has_way_out(), &spec.exit) {
+pub(super) fn format_outbound_access(spec: &NetworkSpec) -> String {
+    match (spec.has_outbound_nat(), &spec.exit) {
         (true, Some(exit)) => format!("exit {exit}"),
         (true, None) => "NAT".into(),
         _ if spec.internal => "internal".into(),
@@ -324,23 +356,26 @@ pub(super) fn way_out(spec: &NetworkSpec) -> String {
     }
 }
 
-fn row(view: &View<'_>, is_wide: bool) -> Vec<String> {
+fn format_table_row(view: &View<'_>, is_wide: bool) -> Vec<String> {
     let mut cells = vec![
         view.name.to_string(),
-        commas(&view.spec.bridge),
-        commas(view.spec.vlan),
-        commas(&view.spec.subnets),
-        commas(&view.spec.gateways)
+        comma_list_or_dash(&view.spec.bridge),
+        comma_list_or_dash(view.spec.vlan),
+        comma_list_or_dash(&view.spec.subnets),
+        comma_list_or_dash(&view.spec.gateways)
             + if view.spec.default_route {
                 " (default route)"
             } else {
                 ""
             },
-        commas(&view.spec.ranges),
-        commas(&view.spec.exclude),
+        comma_list_or_dash(&view.spec.ranges),
+        comma_list_or_dash(&view.spec.exclude),
     ];
     if is_wide {
-        cells.extend([commas(&view.spec.tenant), way_out(view.spec)]);
+        cells.extend([
+            comma_list_or_dash(&view.spec.tenant),
+            format_outbound_access(view.spec),
+        ]);
     }
     cells
 }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-pub(super) const MAP: &str = "\
+pub(super) const TOP_LEVEL_HELP: &str = "\
 Connect containers to networks: tenants, bridges, VLANs, the LAN, other hosts
 
 Usage: netpipe [OPTIONS] <COMMAND>
@@ -43,7 +43,7 @@ Every command accepts --json, and -v to print each step.
 ";
 
 /// Each topic, and its heading in the full help.
-pub(super) const TOPICS: [(&str, &str); 6] = [
+pub(super) const HELP_TOPICS: [(&str, &str); 6] = [
     ("commands", "Commands"),
     ("options", "Global options"),
     ("store", "Shared store"),
@@ -53,7 +53,7 @@ pub(super) const TOPICS: [(&str, &str); 6] = [
 ];
 
 /// The text for `netpipe help TOPIC`, or for `netpipe version`.
-pub(super) fn asked(words: &[OsString]) -> Option<String> {
+pub(super) fn format_version_or_help_topic(words: &[OsString]) -> Option<String> {
     match words {
         [_, word] if word == "version" || word == "--version" || word == "-V" => {
             Some(concat!("netpipe ", env!("CARGO_PKG_VERSION"), "\n").into())
@@ -63,15 +63,15 @@ pub(super) fn asked(words: &[OsString]) -> Option<String> {
             Some(format!("{all:#}\n"))
         }
         [_, help, name] if help == "help" => {
-            let (_, heading) = TOPICS.into_iter().find(|(topic, _)| name == topic)?;
-            section(super::command(), heading)
+            let (_, heading) = HELP_TOPICS.into_iter().find(|(topic, _)| name == topic)?;
+            extract_help_section(super::build_clap_command(), heading)
         }
         _ => None,
     }
 }
 
 /// A heading of the full help, with what is indented below it.
-fn section(mut root: Command, heading: &str) -> Option<String> {
+fn extract_help_section(mut root: Command, heading: &str) -> Option<String> {
     let all = root.render_long_help().to_string();
     let mut lines = all.lines();
     let first = lines.find(|line| line.strip_suffix(':') == Some(heading))?;
@@ -82,19 +82,19 @@ fn section(mut root: Command, heading: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAP, TOPICS, section};
-    use crate::cli::command;
+    use super::{HELP_TOPICS, TOP_LEVEL_HELP, extract_help_section};
+    use crate::cli::build_clap_command;
 
     #[test]
     fn the_map_fits_a_screen_and_the_list_has_every_command() {
-        assert!(MAP.lines().count() <= 36);
-        assert!(MAP.lines().all(|line| line.len() <= 80));
-        let all = section(command(), "Commands").unwrap();
+        assert!(TOP_LEVEL_HELP.lines().count() <= 36);
+        assert!(TOP_LEVEL_HELP.lines().all(|line| line.len() <= 80));
+        let all = extract_help_section(build_clap_command(), "Commands").unwrap();
         let names = Vec::from_iter(
             all.lines()
                 .filter_map(|line| line.split_whitespace().next()),
         );
-        for one in command().get_subcommands() {
+        for one in build_clap_command().get_subcommands() {
             assert!(names.contains(&one.get_name()), "{one}");
         }
     }
@@ -110,9 +110,9 @@ mod tests {
             "NO_COLOR",
             "130",
         ];
-        for ((topic, heading), own) in TOPICS.into_iter().zip(words) {
-            let text = section(command(), heading).unwrap();
-            assert!(MAP.contains(topic));
+        for ((topic, heading), own) in HELP_TOPICS.into_iter().zip(words) {
+            let text = extract_help_section(build_clap_command(), heading).unwrap();
+            assert!(TOP_LEVEL_HELP.contains(topic));
             assert_eq!(
                 Vec::from_iter(words.into_iter().filter(|it| text.contains(it))),
                 [own]

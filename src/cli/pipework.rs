@@ -5,18 +5,18 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::attach::Report;
-use netpipe_attach::attach::{self, Outcome, pipework};
+use netpipe_attach::attach::{self, AttachOutcome, pipework};
 use netpipe_attach::dhcp::hold;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, finish};
+use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_context::targets::{enter, wait};
-use netpipe_context::{Context, Purpose};
-use netpipe_spec::pipework::{Line, Plug, Run, parse};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_spec::pipework::{GuestIprouteCommand, PipeworkAction, PipeworkAttachArgs, parse};
 use netpipe_sys::signal::Interrupt;
 
 /// The name by which the program is this subcommand alone.
-pub const NAME: &str = "pipework";
+pub const PROGRAM_NAME: &str = "pipework";
 
 /// Accept the command line of the shell script pipework
 ///
@@ -57,7 +57,7 @@ Examples:
   netpipe pipework route web add 10.0.5.0/24 via 192.168.2.1
   netpipe pipework --wait -i ib0"
 )]
-pub struct Pipework {
+pub struct PipeworkCompatCommand {
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -67,84 +67,106 @@ pub struct Pipework {
     words: Vec<OsString>,
 }
 
-impl Pipework {
+impl PipeworkCompatCommand {
     /// Runs the command line. Every failure has the script's exit status.
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
-        self.run_inner(global, out)
-            .map_err(|error| in_these_words(error).as_failed())
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        self.parse_and_run(global, out)
+            .map_err(|error| add_conflict_hint(error).into_generic_failure())
     }
 
-    fn run_inner(self, global: &Global, out: &Output) -> Result<()> {
+    fn parse_and_run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         let parsed = parse(self.words)?;
-        parsed.warnings.iter().for_each(|warning| out.warn(warning));
+        parsed
+            .warnings
+            .iter()
+            .for_each(|warning| out.print_warning(warning));
         let open_context = |purpose, interrupt| {
-            super::sidecar::add_services(global, global.context(purpose, interrupt)?)
+            super::sidecar::with_services_if_hook(global, global.build_context(purpose, interrupt)?)
         };
         match parsed.line {
             // Inside a container there is no state to have a context of.
-            Line::Wait(ifname) => wait::wait(&[ifname], None, &Interrupt::install()?).map(|_| ()),
+            PipeworkAction::Wait(ifname) => {
+                wait::wait_until_any_ready(&[ifname], None, &Interrupt::install_handlers()?)
+                    .map(|_| ())
+            }
             // Nothing to undo: signals do what they do to any program.
-            Line::Run(run) => become_program(
-                &open_context(Purpose::Claim, Interrupt::default())?,
+            PipeworkAction::Run(run) => exec_in_guest_netns(
+                &open_context(StoreAccess::Claim, Interrupt::default())?,
                 out,
                 &run,
             ),
-            Line::Plug(plug) => {
-                let purpose = Purpose::read_if(self.dry_run);
-                let ctx = open_context(purpose, Interrupt::install()?)?;
-                finish(ctx, out, |ctx| plug_in(ctx, out, *plug, self.dry_run))
+            PipeworkAction::Plug(plug) => {
+                let purpose = StoreAccess::from_read_only_flag(self.dry_run);
+                let ctx = open_context(purpose, Interrupt::install_handlers()?)?;
+                run_and_print_warnings(ctx, out, |ctx| attach_guest(ctx, out, *plug, self.dry_run))
             }
         }
     }
 }
 
 /// A conflict's hints are about the options of `netpipe attach`: says what pipework has.
-fn in_these_words(error: Error) -> Error {
-    if error.kind() != Kind::Conflict {
+fn add_conflict_hint(error: Error) -> Error {
+    if error.kind() != ErrorKind::Conflict {
         return error;
     }
-    error.hint(
+    error.with_hint(
         "-i specifies another interface, and `netpipe detach` removes the existing one; options \
          with two hyphens belong to `netpipe attach`, which accepts the same TARGET, LINK and \
          ADDRESS",
     )
 }
 
-fn become_program(ctx: &Context, out: &Output, run: &Run) -> Result<()> {
-    let warnings = pipework::with_guest(ctx, &run.guest, |guest, _| enter::enter(ctx, guest))?;
-    warnings.iter().for_each(|warning| out.warn(warning));
-    Err(enter::become_program(&run.command))
+fn exec_in_guest_netns(ctx: &Context, out: &Output, run: &GuestIprouteCommand) -> Result<()> {
+    let warnings = pipework::with_container_or_cgroup(ctx, &run.guest, |guest, _| {
+        enter::enter_target_netns(ctx, guest)
+    })?;
+    warnings
+        .iter()
+        .for_each(|warning| out.print_warning(warning));
+    Err(enter::exec_program(&run.command))
 }
 
-fn plug_in(ctx: &Context, out: &Output, plug: Plug, dry_run: bool) -> Result<()> {
-    let meant = pipework::meaning(ctx, plug)?;
-    meant.warnings.iter().for_each(|warning| out.warn(warning));
+fn attach_guest(
+    ctx: &Context,
+    out: &Output,
+    plug: PipeworkAttachArgs,
+    dry_run: bool,
+) -> Result<()> {
+    let meant = pipework::resolve_link_arg(ctx, plug)?;
+    meant
+        .warnings
+        .iter()
+        .for_each(|warning| out.print_warning(warning));
     let guest = meant.request.target.clone();
     let mut request = meant.request;
     if dry_run {
-        return out.commands(pipework::with_guest(ctx, &guest, |guest, wait| {
-            request.target.clone_from(guest);
-            attach::dry_run(ctx, &request, wait)
-        }));
+        return out.print_dry_run_commands(pipework::with_container_or_cgroup(
+            ctx,
+            &guest,
+            |guest, wait| {
+                request.target.clone_from(guest);
+                attach::dry_run_attach(ctx, &request, wait)
+            },
+        ));
     }
-    let outcome: Outcome = pipework::with_guest(ctx, &guest, |guest, wait| {
+    let outcome: AttachOutcome = pipework::with_container_or_cgroup(ctx, &guest, |guest, wait| {
         request.target.clone_from(guest);
-        attach::attach(ctx, &request, wait)
+        attach::attach_target(ctx, &request, wait)
     })?;
     let warnings = outcome.warnings.iter();
-    warnings.for_each(|warning| out.warn(warning));
-    out.json(&Report::from(&outcome));
+    warnings.for_each(|warning| out.print_warning(warning));
+    out.print_json(&Report::from(&outcome));
     let owner = &outcome.record.owner;
     // One that stays from an earlier time goes on, unless its link is gone.
     if !meant.stays {
         return Ok(());
     }
-    let nobody = match outcome.outlives_holder() {
-        true => hold::await_nobody(ctx, owner)?,
-        false => hold::holder(ctx, owner).is_none(),
+    let nobody = match outcome.may_have_stale_renewer() {
+        true => hold::wait_for_exit(ctx, owner)?,
+        false => hold::find_renewer_pid(ctx, owner).is_none(),
     };
     match nobody {
-        true => hold::background(ctx, owner).map(drop),
+        true => hold::start_in_background(ctx, owner).map(drop),
         false => Ok(()),
     }
 }

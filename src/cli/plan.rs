@@ -3,15 +3,15 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::Run;
-use super::topology::FileOptions;
+use super::RunCommand;
+use super::topology::TopologyFileArgs;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, Tone};
-use netpipe_context::{Context, Purpose};
-use netpipe_topology::apply::{self, Action, Change};
+use netpipe_console::output::{Output, StatusColour};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_topology::apply::{self, ChangeAction, ResourceChange};
 
 /// The exit status with --exit-code if there are changes.
-pub const DIFFERS: u8 = 5;
+pub const EXIT_CODE_HAS_CHANGES: u8 = 5;
 
 /// Show the changes that `apply` would make
 ///
@@ -24,74 +24,79 @@ pub const DIFFERS: u8 = 5;
 Examples:
   netpipe plan -f topology.yaml
   netpipe plan -f topology.yaml --prune --exit-code || echo differs")]
-pub struct Plan {
+pub struct PlanCommand {
     #[command(flatten)]
-    file: FileOptions,
+    file: TopologyFileArgs,
     /// Exit with status 5 if there are changes
     #[arg(long)]
     exit_code: bool,
 }
 
-impl Run for Plan {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for PlanCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let topology = self.file.read(ctx, out)?;
-        let plan = apply::plan(ctx, &topology, &self.file.options())?;
-        let differs = show(&plan, out)?;
+        let topology = self.file.load_topology(ctx, out)?;
+        let plan = apply::plan(ctx, &topology, &self.file.to_apply_options())?;
+        let differs = print_plan(&plan, out)?;
         if differs && self.exit_code {
-            out.exit_with(DIFFERS);
+            out.set_exit_status(EXIT_CODE_HAS_CHANGES);
         }
         Ok(())
     }
 }
 
-fn print(change: &Change, commands: &Result<Vec<String>>, out: &Output) {
+fn print_change(change: &ResourceChange, commands: &Result<Vec<String>>, out: &Output) {
     let tone = match change.action {
-        Action::Add => Tone::Good,
-        Action::Change => Tone::Warn,
-        Action::Remove => Tone::Bad,
+        ChangeAction::Add => StatusColour::Good,
+        ChangeAction::Change => StatusColour::Warn,
+        ChangeAction::Remove => StatusColour::Bad,
     };
-    let sign = out.toned(tone, &change.action.sign().to_string());
+    let sign = out.colourize(tone, &change.action.diff_symbol().to_string());
     let text = format!("  {sign} {} {}", change.name, change.what);
-    out.line(text.trim_end());
+    out.print_line(text.trim_end());
     for reason in &change.reasons {
-        out.line(&format!("      # {reason}"));
+        out.print_line(&format!("      # {reason}"));
     }
     match commands {
         Ok(commands) => {
             let lines = commands.iter().flat_map(|command| command.lines());
-            lines.for_each(|line| out.line(&format!("      {line}")));
+            lines.for_each(|line| out.print_line(&format!("      {line}")));
         }
-        Err(error) => out.error(error),
+        Err(error) => out.print_error(error),
     }
 }
 
-pub fn show(plan: &apply::Plan, out: &Output) -> Result<bool> {
-    let views: Vec<_> = plan.changes.iter().map(view).collect();
-    let [add, change, remove] = [Action::Add, Action::Change, Action::Remove].map(|action| {
+pub fn print_plan(plan: &apply::ApplyPlan, out: &Output) -> Result<bool> {
+    let views: Vec<_> = plan.changes.iter().map(change_to_json).collect();
+    let [add, change, remove] = [
+        ChangeAction::Add,
+        ChangeAction::Change,
+        ChangeAction::Remove,
+    ]
+    .map(|action| {
         let of = plan.changes.iter().filter(|(one, _)| one.action == action);
         of.count()
     });
-    out.json(&json!({
+    out.print_json(&json!({
         "add": add, "change": change, "remove": remove,
         "unchanged": plan.unchanged, "changes": views, "kept": plan.kept,
     }));
     let mut section = None;
     for (change, commands) in &plan.changes {
-        let head = (change.sort, change.action == Action::Remove);
+        let head = (change.sort, change.action == ChangeAction::Remove);
         if section != Some(head) {
-            out.line(change.sort.section());
+            out.print_line(change.sort.section_name());
             section = Some(head);
         }
-        print(change, commands, out);
+        print_change(change, commands, out);
     }
     if !plan.kept.is_empty() {
-        out.line("not in the file, and kept without --prune");
+        out.print_line("not in the file, and kept without --prune");
         let kept = plan.kept.iter();
-        kept.for_each(|what| out.line(&format!("  {what}")));
+        kept.for_each(|what| out.print_line(&format!("  {what}")));
     }
-    out.line(&format!(
+    out.print_line(&format!(
         "{add} to add, {change} to change, {remove} to remove, {} unchanged",
         plan.unchanged
     ));
@@ -106,7 +111,7 @@ pub fn show(plan: &apply::Plan, out: &Output) -> Result<bool> {
     }
 }
 
-fn view((change, commands): &(Change, Result<Vec<String>>)) -> Value {
+fn change_to_json((change, commands): &(ResourceChange, Result<Vec<String>>)) -> Value {
     let mut view = json!(change);
     view["commands"] = json!(commands.as_deref().unwrap_or_default());
     if let Err(error) = commands {

@@ -4,28 +4,28 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::view::view;
+use super::view::define_json_view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_console::seconds;
+use netpipe_console::seconds_parser;
 use netpipe_context::Context;
-use netpipe_host::bridge::port::{self, Request};
-use netpipe_registry::hooks::HostObject;
-use netpipe_registry::port::MovedConfig;
-use netpipe_spec::{IfName, Mac, commas};
-use netpipe_sys::link::FORWARDING;
+use netpipe_host::bridge::port::{self, BridgePortRequest};
+use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::port::MovedNicConfig;
+use netpipe_spec::{IfName, Mac, comma_list_or_dash};
+use netpipe_sys::link::BR_STATE_FORWARDING;
 
 /// Manage the host interfaces that connect a bridge to the LAN
 #[derive(Debug, Subcommand)]
-pub enum Port {
+pub enum BridgePortCommand {
     /// Add a host interface to a bridge
     #[command(visible_alias = "create")]
-    Add(Add),
+    Add(BridgePortAddArgs),
     /// Remove an interface from a bridge, and restore its addresses and routes
     #[command(visible_alias = "rm")]
     Del {
         #[command(flatten)]
-        place: Place,
+        place: BridgeAndNicArgs,
         /// Print the equivalent iproute2 commands and change nothing
         #[arg(long)]
         dry_run: bool,
@@ -39,7 +39,7 @@ pub enum Port {
 }
 
 #[derive(Debug, Args)]
-pub struct Place {
+pub struct BridgeAndNicArgs {
     /// The name of the bridge
     bridge: IfName,
     /// The network interface
@@ -58,16 +58,16 @@ Moving addresses:
 Examples:
   netpipe bridge port add br0 eth0 --take-address --confirm 10
   netpipe bridge port add br0 eth1")]
-pub struct Add {
+pub struct BridgePortAddArgs {
     #[command(flatten)]
-    place: Place,
+    place: BridgeAndNicArgs,
     /// Move the interface's addresses and routes to the bridge, without an interruption
     #[arg(long)]
     take_address: bool,
     /// Roll back unless every gateway that responded before the change responds again within
     /// SECONDS
     #[arg(long, value_name = "SECONDS", requires = "take_address")]
-    #[arg(value_parser = seconds::<u32>(1..=3600))]
+    #[arg(value_parser = seconds_parser::<u32>(1..=3600))]
     confirm: Option<u32>,
     /// Move the addresses even if the firewall treats the bridge and the interface differently
     #[arg(long, requires = "take_address")]
@@ -77,32 +77,32 @@ pub struct Add {
     dry_run: bool,
 }
 
-view! {
-    View of port: port::Port where
+define_json_view! {
+    View of port: port::HostBridgePort where
         record = port.record.as_ref();
     {
         name: &'a str = &port.link.name,
         mac: Option<Mac> = port.link.mac,
         mtu: u32 = port.link.mtu,
         up: bool = port.link.up,
-        forwarding: bool = port.link.port_state == Some(FORWARDING),
+        forwarding: bool = port.link.port_state == Some(BR_STATE_FORWARDING),
         owner: Option<&'static str> = match record {
             Some(_) => Some("netpipe"),
             None => port.is_attachment().then_some("attachment"),
         },
-        taken: Vec<IpNetwork> = addresses(record.and_then(|record| record.moved.as_ref())),
+        taken: Vec<IpNetwork> = moved_addresses(record.and_then(|record| record.moved.as_ref())),
     }
 }
 
-fn addresses(moved: Option<&MovedConfig>) -> Vec<IpNetwork> {
+fn moved_addresses(moved: Option<&MovedNicConfig>) -> Vec<IpNetwork> {
     let all = moved.into_iter().flat_map(|moved| &moved.addresses);
     all.map(|address| address.ip).collect()
 }
 
-const HEAD: &str = "PORT MAC MTU STATE OWNER TAKEN";
+const TABLE_HEADER: &str = "PORT MAC MTU STATE OWNER TAKEN";
 
-impl Port {
-    pub fn only_reads(&self) -> bool {
+impl BridgePortCommand {
+    pub fn is_read_only(&self) -> bool {
         match self {
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
@@ -110,29 +110,30 @@ impl Port {
         }
     }
 
-    pub fn describe_added_port(&self, ctx: &Context) -> Option<HostObject> {
-        let Self::Add(Add { place, .. }) = self else {
+    pub fn requested_port(&self, ctx: &Context) -> Option<HookHostObject> {
+        let Self::Add(BridgePortAddArgs { place, .. }) = self else {
             return None;
         };
-        let (bridge, nic) = port::names(ctx, &place.bridge, &place.nic).ok()?;
-        Some(HostObject::Port { bridge, nic })
+        let (bridge, nic) =
+            port::resolve_bridge_and_nic_names(ctx, &place.bridge, &place.nic).ok()?;
+        Some(HookHostObject::Port { bridge, nic })
     }
 
     pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del {
-                place: Place { bridge, nic },
+                place: BridgeAndNicArgs { bridge, nic },
                 dry_run,
             } => {
-                let (bridge, nic) = port::names(ctx, &bridge, &nic)?;
+                let (bridge, nic) = port::resolve_bridge_and_nic_names(ctx, &bridge, &nic)?;
                 if dry_run {
-                    return out.commands(port::preview_del(ctx, &bridge, &nic));
+                    return out.print_dry_run_commands(port::dry_run_delete(ctx, &bridge, &nic));
                 }
-                let removed = port::del(ctx, &bridge, &nic)?;
-                netpipe_tenants::follow_host_routing(ctx);
+                let removed = port::delete(ctx, &bridge, &nic)?;
+                netpipe_tenants::sync_nat_with_host_routing(ctx);
                 let what = format!("port {nic} of {bridge}");
-                out.done(
+                out.print_change(
                     "removed",
                     removed,
                     json!({ "bridge": bridge, "name": nic }),
@@ -140,18 +141,19 @@ impl Port {
                 );
             }
             Self::List { bridge } => {
-                let all = port::list(ctx, &ctx.link_name(&bridge)?)?;
-                out.list(HEAD, all.iter().map(View::from), row);
+                let all = port::list(ctx, &ctx.canonical_link_name(&bridge)?)?;
+                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
             }
         }
         Ok(())
     }
 }
 
-impl Add {
+impl BridgePortAddArgs {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let (bridge, nic) = port::names(ctx, &self.place.bridge, &self.place.nic)?;
-        let request = Request {
+        let (bridge, nic) =
+            port::resolve_bridge_and_nic_names(ctx, &self.place.bridge, &self.place.nic)?;
+        let request = BridgePortRequest {
             bridge,
             nic,
             take: self.take_address,
@@ -159,36 +161,36 @@ impl Add {
             firewall: !self.no_firewall,
         };
         if self.dry_run {
-            return out.commands(port::preview(ctx, &request));
+            return out.print_dry_run_commands(port::dry_run_add(ctx, &request));
         }
         let added = port::add(ctx, &request)?;
-        netpipe_tenants::follow_host_routing(ctx);
-        let Request { bridge, nic, .. } = &request;
-        let taken = addresses(added.moved.as_ref());
+        netpipe_tenants::sync_nat_with_host_routing(ctx);
+        let BridgePortRequest { bridge, nic, .. } = &request;
+        let taken = moved_addresses(added.moved.as_ref());
         let routes = added.moved.iter().flat_map(|moved| &moved.routes);
         let routes: Vec<_> = routes.map(ToString::to_string).collect();
         let thing = json!({
             "bridge": bridge, "name": nic, "taken": taken,
             "routes": routes, "confirmed": added.confirmed,
         });
-        out.done(
+        out.print_change(
             "made",
             added.made,
             thing,
             &format!("port {nic} of {bridge}"),
         );
         if added.made && !taken.is_empty() {
-            out.field("taken", commas(&taken));
-            out.field("routes", routes.len());
+            out.print_field("taken", comma_list_or_dash(&taken));
+            out.print_field("routes", routes.len());
         }
         if !added.confirmed.is_empty() {
-            out.field("confirmed", commas(&added.confirmed));
+            out.print_field("confirmed", comma_list_or_dash(&added.confirmed));
         }
         Ok(())
     }
 }
 
-fn row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &View<'_>) -> Vec<String> {
     let state = match (view.up, view.forwarding) {
         (false, _) => "down",
         (true, true) => "forwarding",
@@ -196,10 +198,10 @@ fn row(view: &View<'_>) -> Vec<String> {
     };
     vec![
         view.name.to_owned(),
-        commas(view.mac),
+        comma_list_or_dash(view.mac),
         view.mtu.to_string(),
         state.to_owned(),
         view.owner.unwrap_or("-").to_owned(),
-        commas(&view.taken),
+        comma_list_or_dash(&view.taken),
     ]
 }

@@ -6,94 +6,97 @@ use std::ffi::OsString;
 use clap::{Args, FromArgMatches, Subcommand};
 
 use super::{Cli, Command, pipework};
-use netpipe_console::Global;
+use netpipe_console::GlobalOptions;
 
 /// Parses a command line. None where clap must see the whole: help, and whatever is wrong.
-pub(crate) fn parse(words: &[OsString]) -> Option<Cli> {
+pub(crate) fn try_parse_args(words: &[OsString]) -> Option<Cli> {
     let words = words.get(1..)?;
     match words.first()?.to_str()? {
-        "attach" => alone(words, Command::Attach),
-        "batch" => alone(words, Command::Batch),
-        "apply" => alone(words, Command::Apply),
-        "plan" => alone(words, Command::Plan),
-        "export" => alone(words, Command::Export),
-        "detach" => alone(words, Command::Detach),
-        "dhcp" => group(words, Command::Dhcp),
-        "list" => alone(words, Command::List),
-        "show" => alone(words, Command::Show),
-        "check" => alone(words, Command::Check),
-        "gc" => alone(words, Command::Gc),
-        "stats" => alone(words, Command::Stats),
-        "top" => alone(words, Command::Top),
-        "metrics" => alone(words, Command::Metrics),
-        "trace" => alone(words, Command::Trace),
-        "denied" => alone(words, Command::Denied),
-        "dns" => alone(words, Command::Dns),
-        "graph" => alone(words, Command::Graph),
-        "exec" => alone(words, Command::Exec),
-        "route" => alone(words, Command::Route),
-        "rule" => alone(words, Command::Rule),
-        "tc" => alone(words, Command::Tc),
-        "shape" => alone(words, Command::Shape),
-        "bridge" => group(words, Command::Bridge),
-        "direct-route" => group(words, Command::DirectRoute),
-        "tunnel" => group(words, Command::Tunnel),
-        "vlan" => group(words, Command::Vlan),
-        "network" => group(words, Command::Network),
-        "tenant" => group(words, Command::Tenant),
-        "host" => group(words, Command::Host),
-        "netns" => group(words, Command::Netns),
-        "compose" => alone(words, Command::Compose),
+        "attach" => parse_leaf_command(words, Command::Attach),
+        "batch" => parse_leaf_command(words, Command::Batch),
+        "apply" => parse_leaf_command(words, Command::Apply),
+        "plan" => parse_leaf_command(words, Command::Plan),
+        "export" => parse_leaf_command(words, Command::Export),
+        "detach" => parse_leaf_command(words, Command::Detach),
+        "dhcp" => parse_command_group(words, Command::Dhcp),
+        "list" => parse_leaf_command(words, Command::List),
+        "show" => parse_leaf_command(words, Command::Show),
+        "check" => parse_leaf_command(words, Command::Check),
+        "gc" => parse_leaf_command(words, Command::Gc),
+        "stats" => parse_leaf_command(words, Command::Stats),
+        "top" => parse_leaf_command(words, Command::Top),
+        "metrics" => parse_leaf_command(words, Command::Metrics),
+        "trace" => parse_leaf_command(words, Command::Trace),
+        "denied" => parse_leaf_command(words, Command::Denied),
+        "dns" => parse_leaf_command(words, Command::Dns),
+        "graph" => parse_leaf_command(words, Command::Graph),
+        "exec" => parse_leaf_command(words, Command::Exec),
+        "route" => parse_leaf_command(words, Command::Route),
+        "rule" => parse_leaf_command(words, Command::Rule),
+        "tc" => parse_leaf_command(words, Command::Tc),
+        "shape" => parse_leaf_command(words, Command::Shape),
+        "bridge" => parse_command_group(words, Command::Bridge),
+        "direct-route" => parse_command_group(words, Command::DirectRoute),
+        "tunnel" => parse_command_group(words, Command::Tunnel),
+        "vlan" => parse_command_group(words, Command::Vlan),
+        "network" => parse_command_group(words, Command::Network),
+        "tenant" => parse_command_group(words, Command::Tenant),
+        "host" => parse_command_group(words, Command::Host),
+        "netns" => parse_command_group(words, Command::Netns),
+        "compose" => parse_leaf_command(words, Command::Compose),
         #[cfg(feature = "cluster")]
-        "fabric" => group(words, Command::Fabric),
-        "status" => alone(words, Command::Status),
-        "doctor" => alone(words, Command::Doctor),
-        "ip" => group(words, Command::Ip),
-        "wait" => alone(words, Command::Wait),
-        "agent" => alone(words, Command::Agent),
-        "dns-server" => alone(words, Command::DnsServer),
-        "events" => alone(words, Command::Events),
-        "setup" => alone(words, Command::Setup),
-        "hook" => alone(words, Command::Hook),
-        pipework::NAME => alone(words, Command::Pipework),
+        "fabric" => parse_command_group(words, Command::Fabric),
+        "status" => parse_leaf_command(words, Command::Status),
+        "doctor" => parse_leaf_command(words, Command::Doctor),
+        "ip" => parse_command_group(words, Command::Ip),
+        "wait" => parse_leaf_command(words, Command::Wait),
+        "agent" => parse_leaf_command(words, Command::Agent),
+        "dns-server" => parse_leaf_command(words, Command::DnsServer),
+        "events" => parse_leaf_command(words, Command::Events),
+        "setup" => parse_leaf_command(words, Command::Setup),
+        "hook" => parse_leaf_command(words, Command::Hook),
+        pipework::PROGRAM_NAME => parse_leaf_command(words, Command::Pipework),
         #[cfg(feature = "etcd")]
-        "kv" => alone(words, Command::Kv),
+        "kv" => parse_leaf_command(words, Command::Kv),
         #[cfg(feature = "etcd")]
-        "service" => alone(words, Command::Service),
-        "completions" => alone(words, Command::Completions),
-        "man" => alone(words, Command::Man),
+        "service" => parse_leaf_command(words, Command::Service),
+        "completions" => parse_leaf_command(words, Command::Completions),
+        "man" => parse_leaf_command(words, Command::Man),
         _ => None,
     }
 }
 
-fn alone<A: Args>(words: &[OsString], command: fn(A) -> Command) -> Option<Cli> {
-    described(words, A::augment_args, command)
+fn parse_leaf_command<A: Args>(words: &[OsString], command: fn(A) -> Command) -> Option<Cli> {
+    parse_with_definition(words, A::augment_args, command)
 }
 
 /// The same for a subcommand that has others below it.
-fn group<S: Subcommand>(words: &[OsString], command: fn(S) -> Command) -> Option<Cli> {
-    described(words, S::augment_subcommands, command)
+fn parse_command_group<S: Subcommand>(
+    words: &[OsString],
+    command: fn(S) -> Command,
+) -> Option<Cli> {
+    parse_with_definition(words, S::augment_subcommands, command)
 }
 
-fn described<T: FromArgMatches>(
+fn parse_with_definition<T: FromArgMatches>(
     words: &[OsString],
     describe: fn(clap::Command) -> clap::Command,
     command: fn(T) -> Command,
 ) -> Option<Cli> {
-    let all = describe(Global::augment_args(clap::Command::new("netpipe")));
+    let all = describe(GlobalOptions::augment_args(clap::Command::new("netpipe")));
     let mut found = all.try_get_matches_from(words).ok()?;
     Some(Cli {
-        global: Global::from_arg_matches_mut(&mut found).ok()?,
+        global: GlobalOptions::from_arg_matches_mut(&mut found).ok()?,
         command: command(T::from_arg_matches_mut(&mut found).ok()?),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Cli, parse};
+    use super::{Cli, try_parse_args};
     use clap::{CommandFactory, Parser};
 
-    const LINES: &[&str] = &[
+    const SAMPLE_COMMAND_LINES: &[&str] = &[
         "netpipe attach web br0 10.0.0.5/24@10.0.0.1 fd00::5/64 -i eth1 --json -vv",
         "netpipe attach web br0 none --wait --state-dir /x --route 10.9.0.0/16,via=10.0.0.9",
         "netpipe batch - --json",
@@ -143,7 +146,7 @@ mod tests {
         "netpipe man bridge add",
     ];
 
-    const OF_THE_STORE: &[&str] = if cfg!(feature = "etcd") {
+    const ETCD_COMMAND_LINES: &[&str] = if cfg!(feature = "etcd") {
         &[
             "netpipe kv get a --prefix --endpoints a:1,b:2 -w json --state-dir /x",
             "netpipe service list --tenant shop --endpoints a:1",
@@ -154,7 +157,7 @@ mod tests {
         &[]
     };
 
-    const OF_THE_FABRIC: &[&str] = if cfg!(feature = "cluster") {
+    const FABRIC_COMMAND_LINES: &[&str] = if cfg!(feature = "cluster") {
         &["netpipe fabric init --transport gre --advertise 192.0.2.1 --json"]
     } else {
         &[]
@@ -163,10 +166,14 @@ mod tests {
     #[test]
     fn quick_parsing_reads_what_whole_parsing_reads() {
         let mut lines = Vec::new();
-        for line in LINES.iter().chain(OF_THE_STORE).chain(OF_THE_FABRIC) {
+        for line in SAMPLE_COMMAND_LINES
+            .iter()
+            .chain(ETCD_COMMAND_LINES)
+            .chain(FABRIC_COMMAND_LINES)
+        {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
             let whole = Cli::try_parse_from(&words).unwrap();
-            let quick = parse(&words).unwrap_or_else(|| panic!("{line}"));
+            let quick = try_parse_args(&words).unwrap_or_else(|| panic!("{line}"));
             assert_eq!(format!("{quick:?}"), format!("{whole:?}"), "{line}");
             lines.push(words[1].clone());
         }
@@ -183,7 +190,7 @@ mod tests {
             "netpipe lists",
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
-            assert!(parse(&words).is_none(), "{line}");
+            assert!(try_parse_args(&words).is_none(), "{line}");
         }
     }
 }

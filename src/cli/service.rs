@@ -1,18 +1,18 @@
 //! The tenants' services in `netpipe service list` and `show`. The crate `kv` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
-use super::view::toned_state;
+use super::view::format_backend_state;
 use netpipe_base::Result;
-use netpipe_console::output::{Output, Tone, columns};
+use netpipe_console::output::{Output, StatusColour, split_column_names};
 use netpipe_context::Context;
 use netpipe_kv::{ServiceList, TenantServices};
-use netpipe_observe::service::{Backend, Service, Services};
-use netpipe_spec::{TenantName, commas, shown};
+use netpipe_observe::service::{BackendView, ServiceOverview, ServiceView};
+use netpipe_spec::{TenantName, comma_list_or_dash, escape_truncated};
 use netpipe_tenants::ipam::tenant;
 
-pub struct OfTenants;
+pub struct TenantServicePrinter;
 
-impl TenantServices for OfTenants {
+impl TenantServices for TenantServicePrinter {
     fn list(
         &self,
         ctx: &Context,
@@ -22,76 +22,90 @@ impl TenantServices for OfTenants {
         if let Some(tenant) = tenant {
             tenant::find(ctx, tenant)?;
         }
-        let mut services = Services::read(ctx)?;
+        let mut services = ServiceOverview::read(ctx)?;
         services.all.retain(|one| {
-            name.is_none_or(|it| one.is_called(it)) && tenant.is_none_or(|it| *it == one.tenant)
+            name.is_none_or(|it| one.matches_name(it)) && tenant.is_none_or(|it| *it == one.tenant)
         });
-        let all = completed(ctx, services)?;
+        let all = fetch_connections_and_ports(ctx, services)?;
         Ok(ServiceList {
             json: all.iter().map(|one| serde_json::json!(one)).collect(),
-            print_table: Box::new(move |out| table(&all, out)),
+            print_table: Box::new(move |out| print_table(&all, out)),
         })
     }
 
-    fn show(
+    fn print_details(
         &self,
         ctx: &Context,
         name: &str,
         tenant: Option<&TenantName>,
         out: &Output,
     ) -> Result<()> {
-        let mut services = Services::read(ctx)?;
-        if let Err(error) = services.choose(name, tenant) {
+        let mut services = ServiceOverview::read(ctx)?;
+        if let Err(error) = services.retain_named_service(name, tenant) {
             let is_unknown = services.all.is_empty();
-            return Err(ctx.records.outage().filter(|_| is_unknown).unwrap_or(error));
+            return Err(ctx
+                .records
+                .outage_error()
+                .filter(|_| is_unknown)
+                .unwrap_or(error));
         }
-        for service in completed(ctx, services)? {
-            out.json(&service);
-            out.line(service.name.as_str());
-            out.field("tenant", &service.tenant);
-            out.field("network", commas(&service.network));
-            out.field("addresses", commas(&service.addresses));
+        for service in fetch_connections_and_ports(ctx, services)? {
+            out.print_json(&service);
+            out.print_line(service.name.as_str());
+            out.print_field("tenant", &service.tenant);
+            out.print_field("network", comma_list_or_dash(&service.network));
+            out.print_field("addresses", comma_list_or_dash(&service.addresses));
             if !service.ports.is_empty() {
-                out.field("ports", commas(&service.ports));
+                out.print_field("ports", comma_list_or_dash(&service.ports));
             }
-            conflicts(&service).for_each(|text| out.field("conflict", out.toned(Tone::Bad, &text)));
-            out.field("backends", service.health());
+            format_port_conflicts(&service).for_each(|text| {
+                out.print_field("conflict", out.colourize(StatusColour::Bad, &text));
+            });
+            out.print_field("backends", service.format_healthy_count());
             if service.backends.is_empty() {
                 continue;
             }
-            let row = |backend: &Backend| {
-                let mut row = cells(backend, out).to_vec();
-                row.insert(2, commas(&backend.addresses));
+            let row = |backend: &BackendView| {
+                let mut row = format_backend_cells(backend, out).to_vec();
+                row.insert(2, comma_list_or_dash(&backend.addresses));
                 row
             };
-            out.line("");
-            let head = columns("BACKEND HOST ADDRESSES STATE CONNECTIONS PORTS");
-            out.table_sparing(&head, &["PORTS"], service.backends.iter().map(row));
+            out.print_line("");
+            let head = split_column_names("BACKEND HOST ADDRESSES STATE CONNECTIONS PORTS");
+            out.print_table_to_fit(&head, &["PORTS"], service.backends.iter().map(row));
         }
         Ok(())
     }
 }
 
-fn completed(ctx: &Context, mut services: Services) -> Result<Vec<Service>> {
+fn fetch_connections_and_ports(
+    ctx: &Context,
+    mut services: ServiceOverview,
+) -> Result<Vec<ServiceView>> {
     if ctx.records.is_offline() {
         ctx.warn(
             "the store is not responding, so other hosts' backends may be missing or out of date"
                 .into(),
         );
     }
-    services.ask(ctx)?;
+    services.fetch_host_reports(ctx)?;
     Ok(services.all)
 }
 
-const HEAD: &str = "SERVICE ADDRESS TENANT BACKEND HOST STATE CONNECTIONS PORTS";
+const TABLE_HEADER: &str = "SERVICE ADDRESS TENANT BACKEND HOST STATE CONNECTIONS PORTS";
 
 /// A row for each backend, and one for a service without any.
-fn rows(all: &[Service], out: &Output) -> Vec<Vec<String>> {
+fn format_table_rows(all: &[ServiceView], out: &Output) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for service in all {
         let (name, tenant) = (service.name.to_string(), service.tenant.to_string());
-        let start = [name, commas(&service.addresses), tenant];
-        let mut ends = Vec::from_iter(service.backends.iter().map(|one| cells(one, out)));
+        let start = [name, comma_list_or_dash(&service.addresses), tenant];
+        let mut ends = Vec::from_iter(
+            service
+                .backends
+                .iter()
+                .map(|one| format_backend_cells(one, out)),
+        );
         if ends.is_empty() {
             ends.push(["-"; 5].map(String::from));
         }
@@ -100,35 +114,39 @@ fn rows(all: &[Service], out: &Output) -> Vec<Vec<String>> {
     rows
 }
 
-fn cells(backend: &Backend, out: &Output) -> [String; 5] {
+fn format_backend_cells(backend: &BackendView, out: &Output) -> [String; 5] {
     let connections = backend.connections.map(|count| count.to_string());
     [
         backend.target.clone(),
         backend.host.clone(),
-        toned_state(backend.state, out),
+        format_backend_state(backend.state, out),
         connections.unwrap_or_else(|| "unknown".into()),
-        commas(&backend.ports),
+        comma_list_or_dash(&backend.ports),
     ]
 }
 
-fn table(all: &[Service], out: &Output) {
+fn print_table(all: &[ServiceView], out: &Output) {
     let mut spare = vec!["PORTS"];
     spare.extend(
         all.windows(2)
             .all(|it| it[0].tenant == it[1].tenant)
             .then_some("TENANT"),
     );
-    out.table_sparing(&columns(HEAD), &spare, rows(all, out));
+    out.print_table_to_fit(
+        &split_column_names(TABLE_HEADER),
+        &spare,
+        format_table_rows(all, out),
+    );
     for service in all {
-        for text in conflicts(service) {
-            out.warn(&format!("service `{}`: {text}", service.name));
+        for text in format_port_conflicts(service) {
+            out.print_warning(&format!("service `{}`: {text}", service.name));
         }
     }
 }
 
-fn conflicts(service: &Service) -> impl Iterator<Item = String> {
+fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> {
     service.conflicts.iter().map(|one| {
-        let (port, protocol, host) = (one.port, one.protocol, shown(&one.host));
+        let (port, protocol, host) = (one.port, one.protocol, escape_truncated(&one.host));
         format!(
             "port {port}/{protocol} is taken on host `{host}` by {}",
             one.holder

@@ -6,17 +6,20 @@ use clap::Args;
 use serde_json::json;
 
 use netpipe_base::{Error, Result};
-use netpipe_console::Global;
+use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
-use netpipe_context::records::Records;
-use netpipe_context::settings_file::MemberSettings;
-use netpipe_context::{Context, Purpose};
+use netpipe_context::records::RecordStore;
+use netpipe_context::settings_file::KvServeSettings;
+use netpipe_context::{Context, StoreAccess};
 use netpipe_engines::docker::kept;
-use netpipe_host::setup::manual::{self, Manual, SHELLS};
-use netpipe_host::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
-use netpipe_install::uninstall::Uninstall;
+use netpipe_host::setup::manual::{self, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
+use netpipe_host::setup::{
+    self, DockerRuntimeEntry, SetupFileChange, SetupFileStep, SetupPaths, SetupPlan, runtime,
+    systemd,
+};
+use netpipe_install::uninstall::Uninstaller;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::Scope;
+use netpipe_tenants::ConvergeScope;
 
 /// Set up this host: install the settings, container engine hooks and systemd units
 ///
@@ -50,7 +53,7 @@ Examples:
   netpipe setup --docker-runtime
   netpipe setup --undo
   netpipe setup --undo --all")]
-pub struct Setup {
+pub struct SetupCommand {
     /// Stop the units and remove the files that setup wrote, but keep the settings; containers with a netpipe device then
     /// no longer start
     #[arg(long)]
@@ -89,27 +92,33 @@ pub struct Setup {
     options: Vec<String>,
 }
 
-impl Setup {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl SetupCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         if self.all {
             return self.uninstall(global, out);
         }
-        let (places, interrupt) = (Places::below(&self.root), Interrupt::install()?);
+        let (places, interrupt) = (
+            SetupPaths::under_root(&self.root),
+            Interrupt::install_handlers()?,
+        );
         let manages = places.is_host && !self.no_start && !self.dry_run;
         let mut _suspended = None;
         let plan = if self.undo {
-            let plan = || Plan::undo(global, places.clone(), interrupt.clone());
-            if manages && systemd::runs() {
+            let plan = || SetupPlan::plan_undo(global, places.clone(), interrupt.clone());
+            if manages && systemd::is_init_system() {
                 // A Docker that fails must not prevent the undo, which names the networks that are left.
-                _suspended = kept::remove_idle(&plan()?.ctx).ok();
+                _suspended = kept::suspend_and_remove_unused(&plan()?.ctx).ok();
             }
             plan()?
         } else {
             if self.docker_runtime {
-                has_runtime()?;
+                require_runc_wrapper()?;
             }
-            let member = self.member.then(|| member(&self.options)).transpose()?;
-            Plan::new(
+            let member = self
+                .member
+                .then(|| parse_member_settings(&self.options))
+                .transpose()?;
+            SetupPlan::new(
                 global,
                 member.as_ref(),
                 self.docker_runtime,
@@ -118,52 +127,55 @@ impl Setup {
             )?
         };
         if self.undo
-            && !netpipe_host::dns::fallback::Fallbacks::of(&plan.ctx.state_dir)
-                .cookies()
+            && !netpipe_host::dns::fallback::FallbackDnsBlocker::new(&plan.ctx.state_dir)
+                .tracked_netns_cookies()
                 .is_empty()
         {
-            out.warn("running containers get their engines' DNS back, which asks public servers for netpipe's names");
+            out.print_warning("running containers get their engines' DNS back, which asks public servers for netpipe's names");
         }
         let units = match self.dry_run {
             true => Ok(Vec::new()),
-            false => plan.run(manages && systemd::runs()),
+            false => plan.run(manages && systemd::is_init_system()),
         };
-        plan.ctx.warnings().iter().for_each(|text| out.warn(text));
+        plan.ctx
+            .take_warnings()
+            .iter()
+            .for_each(|text| out.print_warning(text));
         let units = units?;
         let wanted = match self.undo {
-            true => Ok(Manual::default()),
-            false => manual(&places),
+            true => Ok(ManPagesAndCompletions::default()),
+            false => render_man_and_completions(&places),
         };
-        let manual = bring(wanted, &places, self.dry_run, out);
+        let manual = sync_man_and_completions(wanted, &places, self.dry_run, out);
         let steps = || plan.steps.iter().chain(&manual);
-        out.json(&steps().collect::<Vec<_>>());
-        steps().for_each(|step| self.tell(out, step));
-        self.finish_move(&plan, out);
+        out.print_json(&steps().collect::<Vec<_>>());
+        steps().for_each(|step| self.print_file_change(out, step));
+        self.converge_after_store_move(&plan, out);
         if !units.is_empty() {
             let state = if self.undo { "stopped" } else { "running" };
-            out.line(&format!("{state}: {}", units.join(" ")));
+            out.print_line(&format!("{state}: {}", units.join(" ")));
         }
-        if manages && !self.undo && !systemd::runs() {
+        if manages && !self.undo && !systemd::is_init_system() {
             let member = if plan.has_member {
                 "`netpipe kv serve` and "
             } else {
                 ""
             };
-            out.line(&format!(
+            out.print_line(&format!(
                 "next: without systemd, keep {member}`netpipe agent --docker-plugin \
                  {}` running, from before the engines start",
-                systemd::PLUGIN
+                systemd::DOCKER_PLUGIN_SOCKET
             ));
         }
         if !self.dry_run {
-            next(out, &plan.steps);
+            print_next_steps(out, &plan.steps);
         }
         // JSON has no place for it, and packages are made without an engine.
         if !self.undo && !out.is_json() {
-            offered(&plan.ctx, out);
+            print_engine_cdi_support(&plan.ctx, out);
         }
         if manages && !self.undo {
-            out.line(match plan.has_networks {
+            out.print_line(match plan.has_networks {
                 true => "next: check this host with `netpipe doctor`",
                 false => "next: netpipe network add shop, and then docker run --network shop IMAGE",
             });
@@ -171,82 +183,88 @@ impl Setup {
         Ok(())
     }
 
-    fn finish_move(&self, plan: &Plan, out: &Output) {
+    fn converge_after_store_move(&self, plan: &SetupPlan, out: &Output) {
         let Some(count) = plan.count_moving_records() else {
             return;
         };
         if self.dry_run {
-            return out.line(&format!(
+            return out.print_line(&format!(
                 "to move: this host's records ({count}), to the new store"
             ));
         }
-        out.line(&format!(
+        out.print_line(&format!(
             "moved: this host's records ({count}), to the new store"
         ));
 
         // Tenants may have other numbers in the new store.
-        let records = Records::open(plan.ctx.records.config().clone(), Purpose::Claim);
-        let ctx = plan.ctx.with_records(records, Interrupt::default());
-        let followed = netpipe_tenants::converge(&ctx, Scope::Host);
-        ctx.records.refresh_copy(&followed);
-        ctx.warnings().iter().for_each(|text| out.warn(text));
+        let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccess::Claim);
+        let ctx = plan.ctx.with_record_store(records, Interrupt::default());
+        let followed = netpipe_tenants::converge(&ctx, ConvergeScope::Host);
+        ctx.records.refresh_local_copy(&followed);
+        ctx.take_warnings()
+            .iter()
+            .for_each(|text| out.print_warning(text));
         if let Err(error) = followed {
-            out.warn(&format!(
+            out.print_warning(&format!(
                 "the host did not follow: {error}; run `netpipe check --repair`"
             ));
         }
     }
 
     /// `--undo --all`
-    fn uninstall(&self, global: &Global, out: &Output) -> Result<()> {
-        let (places, warn) = (Places::below(&self.root), |text: &str| out.warn(text));
-        let uninstall = Uninstall::new(global, places.clone())?;
-        let mut all = uninstall.list(&warn)?;
-        if !bring(Ok(Manual::default()), &places, true, out).is_empty() {
+    fn uninstall(&self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        let (places, warn) = (SetupPaths::under_root(&self.root), |text: &str| {
+            out.print_warning(text);
+        });
+        let uninstall = Uninstaller::new(global, places.clone())?;
+        let mut all = uninstall.describe_removals(&warn)?;
+        if !sync_man_and_completions(Ok(ManPagesAndCompletions::default()), &places, true, out)
+            .is_empty()
+        {
             all.push("the manual pages and completions".into());
         }
         all.iter()
-            .for_each(|one| out.line(&format!("to remove: {one}")));
+            .for_each(|one| out.print_line(&format!("to remove: {one}")));
         if self.dry_run {
-            out.json(&json!({ "done": [], "would": all }));
+            out.print_json(&json!({ "done": [], "would": all }));
             return Ok(());
         }
-        if !self.yes && !out.can_ask() {
+        if !self.yes && !out.is_interactive() {
             let why = "nothing was removed, because there is no terminal to ask for confirmation";
-            return Err(
-                Error::usage(why).hint("to remove all of it: netpipe setup --undo --all --yes")
-            );
+            return Err(Error::usage(why)
+                .with_hint("to remove all of it: netpipe setup --undo --all --yes"));
         }
-        if !self.yes && !Output::confirm("This cannot be undone. Remove all of it?") {
+        if !self.yes && !Output::prompt_yes_no("This cannot be undone. Remove all of it?") {
             return Err(Error::failed("nothing was removed"));
         }
-        let steps = uninstall.run(&Interrupt::install()?, &warn)?;
-        bring(Ok(Manual::default()), &places, false, out);
+        let steps = uninstall.run(&Interrupt::install_handlers()?, &warn)?;
+        sync_man_and_completions(Ok(ManPagesAndCompletions::default()), &places, false, out);
         let report = json!({ "done": all, "would": [] });
-        out.both(&report, "removed: everything but netpipe's programs");
-        next(out, &steps);
-        if manual::is_packaged(&places) {
-            out.line("next: apt purge netpipe");
+        out.print_json_or_line(&report, "removed: everything but netpipe's programs");
+        print_next_steps(out, &steps);
+        if manual::is_installed_by_package(&places) {
+            out.print_line("next: apt purge netpipe");
         } else if let Ok(program) = std::env::current_exe() {
-            out.line(&format!("next: rm {0} {0}-member", program.display()));
+            out.print_line(&format!("next: rm {0} {0}-member", program.display()));
         }
         Ok(())
     }
 
-    fn tell(&self, out: &Output, step: &Step) {
+    fn print_file_change(&self, out: &Output, step: &SetupFileStep) {
         let word = match (step.change, self.dry_run) {
-            (Change::Written, true) => "to write",
-            (Change::Written, false) => "written",
-            (Change::Removed, true) => "to remove",
-            (Change::Removed, false) => "removed",
-            (Change::Unchanged, _) => "unchanged",
-            (Change::Kept, _) => "kept",
+            (SetupFileChange::Written, true) => "to write",
+            (SetupFileChange::Written, false) => "written",
+            (SetupFileChange::Removed, true) => "to remove",
+            (SetupFileChange::Removed, false) => "removed",
+            (SetupFileChange::Unchanged, _) => "unchanged",
+            (SetupFileChange::Kept, _) => "kept",
         };
         let path = step.path.display();
-        out.line(&format!("{word}: {path}"));
+        out.print_line(&format!("{word}: {path}"));
         let is_unit = step.path.iter().any(|part| part == "systemd");
-        if step.change == Change::Kept && is_unit && !self.undo && !step.path.is_symlink() {
-            out.warn(&format!(
+        if step.change == SetupFileChange::Kept && is_unit && !self.undo && !step.path.is_symlink()
+        {
+            out.print_warning(&format!(
                 "`{path}` was edited, so it was not updated: move the changes into `systemctl \
                  edit`, delete the file, and run `netpipe setup` again"
             ));
@@ -255,89 +273,92 @@ impl Setup {
 }
 
 /// The manual pages and completions that a host is to have.
-pub(super) fn manual(places: &Places) -> Result<Manual> {
-    if manual::is_packaged(places) {
-        return Ok(Manual::default());
+pub(super) fn render_man_and_completions(places: &SetupPaths) -> Result<ManPagesAndCompletions> {
+    if manual::is_installed_by_package(places) {
+        return Ok(ManPagesAndCompletions::default());
     }
-    let script = |(shell, path)| Ok((path, super::completions::script(shell)?));
-    Ok(Manual {
-        pages: super::man::pages()?,
-        scripts: SHELLS.into_iter().map(script).collect::<Result<_>>()?,
+    let script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
+    Ok(ManPagesAndCompletions {
+        pages: super::man::render_all_pages()?,
+        scripts: SHELL_COMPLETION_PATHS
+            .into_iter()
+            .map(script)
+            .collect::<Result<_>>()?,
     })
 }
 
 /// Installs them. The host works without them, so a failure is a warning.
-pub(super) fn bring(
-    wanted: Result<Manual>,
-    places: &Places,
+pub(super) fn sync_man_and_completions(
+    wanted: Result<ManPagesAndCompletions>,
+    places: &SetupPaths,
     dry_run: bool,
     out: &Output,
-) -> Vec<Step> {
+) -> Vec<SetupFileStep> {
     let done = wanted.and_then(|wanted| wanted.install(places, dry_run));
     done.unwrap_or_else(|error| {
-        out.warn(&format!("{error}; `netpipe man` shows the manual pages"));
+        out.print_warning(&format!("{error}; `netpipe man` shows the manual pages"));
         Vec::new()
     })
 }
 
 /// The settings for a member with these options of `netpipe kv serve`.
 #[cfg(feature = "cluster")]
-fn member(words: &[String]) -> Result<MemberSettings> {
-    use netpipe_context::settings_file::{is_path, member_option};
+fn parse_member_settings(words: &[String]) -> Result<KvServeSettings> {
+    use netpipe_context::settings_file::{is_path_option, parse_member_option};
 
-    let given = netpipe_kv::member::flags(words)?.into_iter();
+    let given = netpipe_kv::member::parse_serve_flags(words)?.into_iter();
     let full = given.map(|(key, value)| match std::path::absolute(&value) {
-        Ok(path) if is_path(key) => member_option(key, &path.to_string_lossy().into()),
-        _ => member_option(key, &value.into()),
+        Ok(path) if is_path_option(key) => parse_member_option(key, &path.to_string_lossy().into()),
+        _ => parse_member_option(key, &value.into()),
     });
     full.collect()
 }
 
 #[cfg(not(feature = "cluster"))]
-fn member(_words: &[String]) -> Result<MemberSettings> {
+fn parse_member_settings(_words: &[String]) -> Result<KvServeSettings> {
     Err(Error::usage("this netpipe was built without members"))
 }
 
 /// Refuses to name a runtime in Docker's settings that is not there.
-fn has_runtime() -> Result<()> {
-    let runtime = Runtime::beside(&runtime::program()?);
+fn require_runc_wrapper() -> Result<()> {
+    let runtime = DockerRuntimeEntry::next_to_program(&runtime::current_exe_path()?);
     if runtime.path().exists() {
         return Ok(());
     }
     let path = runtime.path().display();
     Err(
-        Error::not_found(format!("there is no `{path}`")).hint(format!(
+        Error::not_found(format!("there is no `{path}`")).with_hint(format!(
             "make it a link to this program: ln -s netpipe {path}"
         )),
     )
 }
 
 /// The support of this host's container engine for the devices, if there is an engine.
-fn offered(ctx: &Context, out: &Output) {
-    let engine = ctx.engine();
-    let Ok(engine) = engine.and_then(|mut engine| engine.abilities(&ctx.interrupt)) else {
+fn print_engine_cdi_support(ctx: &Context, out: &Output) {
+    let engine = ctx.connect_engine();
+    let Ok(engine) = engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) else {
         return;
     };
-    let (offer, more) = setup::offered(&engine);
-    out.line(&match more {
+    let (offer, more) = setup::describe_engine_cdi_support(&engine);
+    out.print_line(&match more {
         Some(more) => format!("{offer}: {more}"),
         None => offer,
     });
 }
 
 /// The remaining steps by hand.
-fn next(out: &Output, steps: &[Step]) {
+fn print_next_steps(out: &Output, steps: &[SetupFileStep]) {
     let change = |end: &str| {
         let step = steps.iter().find(|step| step.path.ends_with(end));
         step.map(|step| step.change)
     };
-    if change("cdi/netpipe.json") == Some(Change::Removed) {
-        out.line(
+    if change("cdi/netpipe.json") == Some(SetupFileChange::Removed) {
+        out.print_line(
             "containers with `--device netpipe/net=…` can no longer start (`unresolvable CDI \
              devices`): recreate them without that option, or run `netpipe setup` again",
         );
     }
-    if change("docker/daemon.json") == Some(Change::Written) {
-        out.line("next: systemctl reload docker");
+    if change("docker/daemon.json") == Some(SetupFileChange::Written) {
+        out.print_line("next: systemctl reload docker");
     }
 }

@@ -2,16 +2,16 @@
 
 use clap::Args;
 
-use super::Run;
-use super::view::view;
+use super::RunCommand;
+use super::view::define_json_view;
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, Tone};
-use netpipe_context::{Context, Purpose};
+use netpipe_console::output::{Output, StatusColour};
+use netpipe_context::{Context, StoreAccess};
 use netpipe_registry::hooks::{HookRequest, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, Shape as Wanted, Target, TargetArg, commas};
-use netpipe_topology::hooks::HookEffect;
+use netpipe_spec::{IfName, Target, TargetArg, TrafficShape, comma_list_or_dash};
+use netpipe_topology::hooks::HookOutcome;
 
 /// Limit bandwidth, or add delay or packet loss, on a container's interface
 ///
@@ -45,7 +45,7 @@ Examples:
   netpipe shape web eth1
   netpipe shape web eth1 --clear
   netpipe shape")]
-pub struct Shape {
+pub struct ShapeCommand {
     /// The container or other target, as in `netpipe attach`
     target: Option<TargetArg>,
     /// The interface in the container [default for a change: the only interface that netpipe
@@ -53,54 +53,54 @@ pub struct Shape {
     #[arg(value_name = "IFNAME")]
     ifname: Option<IfName>,
     #[command(flatten)]
-    shape: Wanted,
+    shape: TrafficShape,
     /// Remove all traffic shaping from the interface
-    #[arg(long, conflicts_with_all = Wanted::names())]
+    #[arg(long, conflicts_with_all = TrafficShape::option_names())]
     clear: bool,
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
 }
 
-view! {
+define_json_view! {
     View of record: AttachmentRecord {
         host: &'a str = &record.owner.host,
         target: String = record.owner.target.to_string(),
         ifname: &'a str = record.owner.ifname.as_str(),
-        shape: Option<&'a Wanted> = record.shape.as_ref(),
+        shape: Option<&'a TrafficShape> = record.shape.as_ref(),
     }
 }
 
-impl Run for Shape {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(self.dry_run || !self.clear && self.shape.is_empty())
+impl RunCommand for ShapeCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(self.dry_run || !self.clear && self.shape.is_empty())
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let wanted = self.shape;
         let changes = self.clear || !wanted.is_empty();
-        let here = |arg| ctx.target_here(&ctx.meant(arg)?);
+        let here = |arg| ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?);
         let target = self.target.as_ref().map(here).transpose()?;
         match (&target, &self.ifname) {
             (Some(target), ifname) if changes => {
                 let shape = (!self.clear).then(|| wanted.validated()).transpose()?;
-                let only = || shape::only_interface(ctx, target);
+                let only = || shape::require_single_interface(ctx, target);
                 let ifname = ifname.clone().map_or_else(only, Ok)?;
-                self.set(ctx, out, target, &ifname, shape)
+                self.apply_shaping(ctx, out, target, &ifname, shape)
             }
-            _ if changes => Err(Error::usage("no target is specified").hint(
+            _ if changes => Err(Error::usage("no target is specified").with_hint(
                 "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
             )),
             _ if self.dry_run => Err(Error::usage("--dry-run needs a change to show")
-                .hint("add an option such as --rate 10mbit, or --clear")),
-            (Some(target), Some(ifname)) => show(ctx, out, target, ifname),
-            (target, _) => list(ctx, out, target.as_ref()),
+                .with_hint("add an option such as --rate 10mbit, or --clear")),
+            (Some(target), Some(ifname)) => print_interface_shaping(ctx, out, target, ifname),
+            (target, _) => print_shaping_table(ctx, out, target.as_ref()),
         }
     }
 }
 
-impl Shape {
-    pub fn describe_hook(
+impl ShapeCommand {
+    pub fn build_hook_request(
         &self,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
     ) -> Result<Option<HookRequest>> {
@@ -114,23 +114,26 @@ impl Shape {
         })))
     }
 
-    fn set(
+    fn apply_shaping(
         &self,
         ctx: &Context,
         out: &Output,
         target: &Target,
         ifname: &IfName,
-        shape: Option<Wanted>,
+        shape: Option<TrafficShape>,
     ) -> Result<()> {
         if self.dry_run {
-            return out.commands(shape::dry_run(ctx, target, ifname, shape));
+            return out.print_dry_run_commands(shape::dry_run_shaping(ctx, target, ifname, shape));
         }
-        print_outcome(&shape::set(ctx, target, ifname, shape)?, out);
+        print_outcome(
+            &shape::set_or_clear_shaping(ctx, target, ifname, shape)?,
+            out,
+        );
         Ok(())
     }
 }
 
-fn print_outcome(done: &shape::Outcome, out: &Output) {
+fn print_outcome(done: &shape::ShapingOutcome, out: &Output) {
     let view = View::from(&done.record);
     let verb = match (done.changed, view.shape) {
         (false, _) => "unchanged",
@@ -138,7 +141,7 @@ fn print_outcome(done: &shape::Outcome, out: &Output) {
         (true, None) => "cleared",
     };
     let what = view.shape.map(|shape| format!(": {shape}"));
-    out.line(&format!(
+    out.print_line(&format!(
         "{verb}: {} {}{}",
         view.target,
         view.ifname,
@@ -146,37 +149,42 @@ fn print_outcome(done: &shape::Outcome, out: &Output) {
     ));
     let mut shown = serde_json::json!(view);
     shown["changed"] = done.changed.into();
-    out.json(&shown);
+    out.print_json(&shown);
 }
 
-pub fn report_hook(effects: &[HookEffect], out: &Output) {
+pub fn print_hook_outcomes(effects: &[HookOutcome], out: &Output) {
     for effect in effects {
-        if let HookEffect::Shaped(outcome) = effect {
+        if let HookOutcome::Shaped(outcome) = effect {
             print_outcome(outcome, out);
         }
     }
 }
 
-fn show(ctx: &Context, out: &Output, target: &Target, ifname: &IfName) -> Result<()> {
-    let (record, drift) = shape::show(ctx, target, ifname)?;
+fn print_interface_shaping(
+    ctx: &Context,
+    out: &Output,
+    target: &Target,
+    ifname: &IfName,
+) -> Result<()> {
+    let (record, drift) = shape::read_shaping_with_drift(ctx, target, ifname)?;
     let view = View::from(&record);
-    let shape = commas(view.shape);
-    out.line(&format!("{} {}: {shape}", view.target, view.ifname));
+    let shape = comma_list_or_dash(view.shape);
+    out.print_line(&format!("{} {}: {shape}", view.target, view.ifname));
     if let Some(drift) = &drift {
-        out.field("drift", out.toned(Tone::Bad, drift));
+        out.print_field("drift", out.colourize(StatusColour::Bad, drift));
     }
     let mut shown = serde_json::json!(view);
     shown["drift"] = drift.into();
-    out.json(&shown);
+    out.print_json(&shown);
     Ok(())
 }
 
-fn list(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
-    let all = shape::list(ctx, target)?;
+fn print_shaping_table(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
+    let all = shape::list_shaped_interfaces(ctx, target)?;
     let row = |view: &View<'_>| {
-        let shape = commas(view.shape);
+        let shape = comma_list_or_dash(view.shape);
         vec![view.target.clone(), view.ifname.to_owned(), shape]
     };
-    out.list("TARGET IFNAME SHAPE", all.iter().map(View::from), row);
+    out.print_json_or_table("TARGET IFNAME SHAPE", all.iter().map(View::from), row);
     Ok(())
 }

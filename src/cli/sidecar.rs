@@ -7,28 +7,28 @@ use std::sync::LazyLock;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, CommandFactory as _};
 
-use super::{Cli, Command, Run as _, arguments};
+use super::{Cli, Command, RunCommand as _, args_with_implied_subcommand};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, finish};
+use netpipe_console::{GlobalOptions, run_and_print_warnings};
 use netpipe_containers::endpoint;
-use netpipe_context::{Context, HostOptions, Purpose};
+use netpipe_context::{Context, HostOptions, StoreAccess};
 use netpipe_registry::hooks::{HookRequest, HookTarget};
-use netpipe_spec::{AttachArgs, OvsdbRemote, TargetArg};
+use netpipe_spec::{AttachLinkArgs, OvsdbRemote, TargetArg};
 use netpipe_sys::host_mounts;
 use netpipe_sys::signal::Interrupt;
-use netpipe_topology::hooks::{HookSession, ObjectRequest};
+use netpipe_topology::hooks::{HookSession, HostObjectRequest};
 
 /// The sidecar's files set this to `hook`, `main` or `command`. Those of 0.5.0 do not, so their hooks stay plain
-/// commands. [`use_host_files`] reads it before any thread starts.
-static ROLE: LazyLock<Option<OsString>> =
-    LazyLock::new(|| host_mounts::take_container_variable("NETPIPE_SIDECAR"));
+/// commands. [`enter_host_mount_namespace`] reads it before any thread starts.
+static SIDECAR_ROLE: LazyLock<Option<OsString>> =
+    LazyLock::new(|| host_mounts::read_and_unset_env_var("NETPIPE_SIDECAR"));
 
 fn has_role(role: &str) -> bool {
-    ROLE.as_ref().is_some_and(|value| value == role)
+    SIDECAR_ROLE.as_ref().is_some_and(|value| value == role)
 }
 
-pub fn is_hook() -> bool {
+pub fn is_compose_hook() -> bool {
     has_role("hook")
 }
 
@@ -38,13 +38,13 @@ pub fn is_main_process() -> bool {
 
 /// In a sidecar, switches to the host's files, which include tenants' routers, containers' resolv.conf and the store's
 /// certificates. Options that name a volume of the sidecar get that volume's path on the host.
-pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
-    if ROLE.is_none() {
+pub fn enter_host_mount_namespace(options: &mut HostOptions) -> Result<()> {
+    if SIDECAR_ROLE.is_none() {
         return Ok(());
     }
 
     let engine = endpoint::find(options.engine.as_deref()).ok();
-    let state_dir = options.directory();
+    let state_dir = options.state_dir_or_default();
     let remote = &mut options.remote;
     let credentials = [
         &mut remote.kv_cacert,
@@ -62,10 +62,16 @@ pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
         .map(|path| &**path)
         .chain(&engine)
         .chain([&state_dir]);
-    let moved = host_mounts::enter_host(Path::new("/etc/netpipe"), files.cloned().collect()).map_err(|error| {
+    let moved = host_mounts::enter_host_mount_namespace(
+        Path::new("/etc/netpipe"),
+        files.cloned().collect(),
+    )
+    .map_err(|error| {
         Error::failed("the sidecar cannot use the host's files")
-            .because(error)
-            .hint("extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`")
+            .with_cause(error)
+            .with_hint(
+                "extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`",
+            )
     })?;
     let Some(moved) = moved else { return Ok(()) };
 
@@ -86,98 +92,110 @@ pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
 }
 
 /// The sidecar's own command: waits for the last hook, and then removes what no hook has requested.
-pub fn supervise_hooks(global: &Global, out: &Output) -> Result<()> {
-    let ctx = global.context(Purpose::RESTORE, Interrupt::install()?)?;
-    let Some(session) = HookSession::find(&ctx)? else {
+pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &Output) -> Result<()> {
+    let ctx = global.build_context(StoreAccess::RESTORE, Interrupt::install_handlers()?)?;
+    let Some(session) = HookSession::find_for_own_container(&ctx)? else {
         return Ok(());
     };
-    if !session.await_last_hook(&ctx)? {
-        return finish(ctx, out, |_| Ok(()));
+    if !session.wait_for_last_hook(&ctx)? {
+        return run_and_print_warnings(ctx, out, |_| Ok(()));
     }
 
     // The settings may have changed during the wait.
-    finish(
-        global.context(Purpose::RESTORE, ctx.interrupt)?,
+    run_and_print_warnings(
+        global.build_context(StoreAccess::RESTORE, ctx.interrupt)?,
         out,
         |ctx| {
-            let report = session.finish_run(ctx)?;
+            let report = session.finish_run_and_prune(ctx)?;
             for change in &report.changes {
-                out.line(change);
+                out.print_line(change);
             }
             for error in &report.errors {
-                out.warn(&format!("{error}; see `netpipe check --repair`"));
+                out.print_warning(&format!("{error}; see `netpipe check --repair`"));
             }
-            out.line("done: all hooks have run");
+            out.print_line("done: all hooks have run");
             Ok(())
         },
     )
 }
 
 /// The context in which a hook's targets are first the services of its project.
-pub fn add_services(global: &Global, ctx: Context) -> Result<Context> {
-    if is_hook()
-        && let Some(session) = HookSession::find(&ctx)?
+pub fn with_services_if_hook(global: &GlobalOptions, ctx: Context) -> Result<Context> {
+    if is_compose_hook()
+        && let Some(session) = HookSession::find_for_own_container(&ctx)?
     {
-        let reader = global.context(Purpose::Report, ctx.interrupt.clone())?;
-        return with_services(&session, &reader, &ctx);
+        let reader = global.build_context(StoreAccess::Report, ctx.interrupt.clone())?;
+        return with_project_services(&session, &reader, &ctx);
     }
     Ok(ctx)
 }
 
-fn with_services(session: &HookSession, reader: &Context, ctx: &Context) -> Result<Context> {
+fn with_project_services(
+    session: &HookSession,
+    reader: &Context,
+    ctx: &Context,
+) -> Result<Context> {
     let mut services = session.list_services(reader)?;
-    services.retain(|name, _| arguments().all(|word| word != *format!("docker:{name}")));
-    Ok(ctx.with_services(services))
+    services.retain(|name, _| {
+        args_with_implied_subcommand().all(|word| word != *format!("docker:{name}"))
+    });
+    Ok(ctx.with_compose_services(services))
 }
 
-pub fn run_hook(
+pub fn run_compose_hook(
     command: Command,
-    global: &Global,
+    global: &GlobalOptions,
     interrupt: Interrupt,
     out: &Output,
 ) -> Result<()> {
-    let ctx = global.context(command.purpose(), interrupt.clone())?;
-    let Some(session) = HookSession::find(&ctx)? else {
-        return finish(ctx, out, |ctx| command.run(ctx, out));
+    let ctx = global.build_context(command.store_access(), interrupt.clone())?;
+    let Some(session) = HookSession::find_for_own_container(&ctx)? else {
+        return run_and_print_warnings(ctx, out, |ctx| command.run(ctx, out));
     };
 
     // An unchanged hook only restores, so it works while a shared store is unreachable.
-    let is_read_only = command.purpose().is_read_only();
-    let restoring = global.context(
+    let is_read_only = command.store_access().is_read_only();
+    let restoring = global.build_context(
         if is_read_only {
-            Purpose::Report
+            StoreAccess::Report
         } else {
-            Purpose::RESTORE
+            StoreAccess::RESTORE
         },
         interrupt,
     )?;
-    let restoring = with_services(&session, &restoring, &restoring)?;
-    let objects = command.describe_objects(&restoring);
+    let restoring = with_project_services(&session, &restoring, &restoring)?;
+    let objects = command.requested_objects(&restoring);
     let request = if is_read_only {
         None
     } else {
-        describe_hook(&command, objects.as_ref(), &session, &restoring)?
+        build_hook_request(&command, objects.as_ref(), &session, &restoring)?
     };
     let is_recorded = request
         .as_ref()
-        .map(|it| session.is_recorded(&restoring, it))
+        .map(|it| session.is_hook_recorded(&restoring, it))
         .transpose()?;
     let ctx = if is_recorded == Some(true) {
         restoring
     } else {
-        with_services(&session, &restoring, &ctx)?
+        with_project_services(&session, &restoring, &ctx)?
     };
 
-    finish(ctx, out, |ctx| match (command, request, objects) {
-        (Command::Attach(attach), Some(request), _) => {
-            attach.report_hook(ctx, &session.declare_link(ctx, request)?, out)
-        }
+    run_and_print_warnings(ctx, out, |ctx| match (command, request, objects) {
+        (Command::Attach(attach), Some(request), _) => attach.print_hook_and_renew_leases(
+            ctx,
+            &session.apply_and_record_link_hook(ctx, request)?,
+            out,
+        ),
         (Command::Shape(_), Some(request), _) => {
-            super::shape::report_hook(&session.declare_link(ctx, request)?, out);
+            super::shape::print_hook_outcomes(
+                &session.apply_and_record_link_hook(ctx, request)?,
+                out,
+            );
             Ok(())
         }
         (command, Some(request), Some(objects)) => {
-            session.declare_objects(ctx, request, &objects, |ctx| command.run(ctx, out))
+            session
+                .apply_and_record_object_hook(ctx, request, &objects, |ctx| command.run(ctx, out))
         }
         (command, ..) => {
             let may_undo_hooks = matches!(
@@ -191,7 +209,7 @@ pub fn run_hook(
             );
             command.run(ctx, out)?;
             if may_undo_hooks && !is_read_only {
-                session.forget_undone_hooks(ctx)
+                session.delete_undone_hook_records(ctx)
             } else {
                 Ok(())
             }
@@ -200,33 +218,38 @@ pub fn run_hook(
 }
 
 /// None for a command that only runs, and is not recorded.
-fn describe_hook(
+fn build_hook_request(
     command: &Command,
-    objects: Option<&ObjectRequest>,
+    objects: Option<&HostObjectRequest>,
     session: &HookSession,
     ctx: &Context,
 ) -> Result<Option<HookRequest>> {
     let resolve_target = |arg: &TargetArg| {
-        let target = arg.clone().or_container();
-        if ctx.expand_service(&target).is_some() {
+        let target = arg.clone().into_target_as_container();
+        if ctx.compose_service_containers(&target).is_some() {
             return Ok(HookTarget::Service(target.to_string().parse()?));
         }
-        let target = ctx.meant(arg)?;
-        session.refuse_id_prefix(ctx, &target)?;
+        let target = ctx.resolve_target_arg(arg)?;
+        session.reject_container_id_prefix(ctx, &target)?;
         Ok(HookTarget::Single(target))
     };
 
     match (command, objects) {
         (Command::Attach(attach), _) => {
-            let grammar = AttachArgs::augment_args(clap::Command::new("attach"));
-            let words = list_words(&grammar, &parse_subcommand(arguments())?.1);
-            attach.describe_hook(ctx, words, resolve_target).map(Some)
+            let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
+            let words = matches_to_canonical_args(
+                &grammar,
+                &parse_subcommand(args_with_implied_subcommand())?.1,
+            );
+            attach
+                .build_hook_request(ctx, words, resolve_target)
+                .map(Some)
         }
-        (Command::Shape(shape), _) => shape.describe_hook(resolve_target),
+        (Command::Shape(shape), _) => shape.build_hook_request(resolve_target),
         (_, Some(objects)) => {
-            let (grammar, matches) = parse_subcommand(arguments())?;
+            let (grammar, matches) = parse_subcommand(args_with_implied_subcommand())?;
             Ok(Some(HookRequest::Host {
-                words: list_words(&grammar, &matches),
+                words: matches_to_canonical_args(&grammar, &matches),
                 objects: objects.list_objects(),
             }))
         }
@@ -248,7 +271,7 @@ fn parse_subcommand(words: impl Iterator<Item = OsString>) -> Result<(clap::Comm
 }
 
 /// The typed arguments of `grammar` in one fixed spelling. Global options are left out, because they may be secret.
-fn list_words(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
+fn matches_to_canonical_args(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
     let mut options = Vec::new();
     let mut positionals = vec!["--".to_owned()];
 
@@ -279,7 +302,7 @@ fn list_words(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
 mod tests {
     use clap::Args as _;
 
-    use super::{AttachArgs, list_words, parse_subcommand};
+    use super::{AttachLinkArgs, matches_to_canonical_args, parse_subcommand};
 
     #[test]
     fn a_hook_is_recorded_in_one_spelling_without_global_options() {
@@ -288,16 +311,16 @@ mod tests {
         let (_, matches) = parse(
             "netpipe attach --wait -i lan web --kv-user a:secret br0 auto,fd00::5/64 --reserved",
         );
-        let grammar = AttachArgs::augment_args(clap::Command::new("attach"));
+        let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
         assert_eq!(
-            list_words(&grammar, &matches).join(" "),
+            matches_to_canonical_args(&grammar, &matches).join(" "),
             "--reserved --ifname=lan -- br0 auto fd00::5/64"
         );
 
         let (grammar, matches) =
             parse("netpipe --kv-user a:secret tunnel create gre --key 7 wan --json");
         assert_eq!(
-            list_words(&grammar, &matches).join(" "),
+            matches_to_canonical_args(&grammar, &matches).join(" "),
             "--key=7 -- gre wan"
         );
     }

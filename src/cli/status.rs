@@ -4,21 +4,21 @@ use std::io::IsTerminal as _;
 
 use clap::Args;
 
-use netpipe_base::{Error, Result, now};
-use netpipe_console::Global;
-use netpipe_console::output::{Output, Tone, columns};
-use netpipe_context::Purpose;
-use netpipe_host::setup::Places;
+use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_console::GlobalOptions;
+use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_context::StoreAccess;
+use netpipe_host::setup::SetupPaths;
 use netpipe_observe::fabric;
 use netpipe_observe::finding::Finding;
-use netpipe_observe::health::{Extent, Health};
-use netpipe_observe::summary::{Host, Network, Summary};
-use netpipe_spec::{commas, listed, shown};
+use netpipe_observe::health::{HealthCheckScope, HealthReport};
+use netpipe_observe::summary::{HostSummary, NetworkSummary, StatusSummary};
+use netpipe_spec::{comma_list_or_dash, escape_truncated, join_with_commas};
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
 
 /// The most networks, and the most services, that are named.
-const MOST: usize = 8;
+const MAX_LISTED_ITEMS: usize = 8;
 
 /// Show whether all is well on all hosts, and how to fix each problem
 ///
@@ -42,36 +42,54 @@ JSON:
 Examples:
   netpipe status
   netpipe status --json | jq '.problems'")]
-pub struct Status {}
+pub struct StatusCommand {}
 
-impl Status {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl StatusCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         capability::require_root()?;
-        netpipe_registry::found::cache_decoding();
-        let mut settings = global.settings()?;
-        fabric::limit_wait_for_store(&mut settings);
-        let mut ctx = settings.context(Purpose::Report, Interrupt::default())?;
-        let health = Health::settled(global, &mut ctx, &Places::of_host())?;
+        netpipe_registry::found::enable_decode_cache();
+        let mut settings = global.load_settings()?;
+        fabric::shorten_timeout_if_no_quorum(&mut settings);
+        let mut ctx = settings.build_context(StoreAccess::Report, Interrupt::default())?;
+        let health =
+            HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())?;
         // Cron would mail this line.
         if std::io::stderr().is_terminal() && health.findings.iter().any(Finding::is_problem) {
-            Output::notice("checking whether the problems last");
+            Output::print_notice("checking whether the problems last");
         }
-        let health = health.confirm(&mut ctx, Extent::Full)?;
-        let summary = Summary::read(&ctx, &health);
-        out.json(&summary);
-        let rows = summary.hosts.iter().map(|host| row(host, &summary, out));
-        out.table(&columns("HOST ADDRESS ROLE CONTAINERS STATE"), rows);
-        out.line("");
-        for (name, text) in facts(&summary) {
-            out.line(&format!("{:<9} {text}", format!("{name}:")));
+        let health = health.recheck_until_confirmed(&mut ctx, HealthCheckScope::Full)?;
+        let summary = StatusSummary::read(&ctx, &health);
+        out.print_json(&summary);
+        let rows = summary
+            .hosts
+            .iter()
+            .map(|host| format_host_row(host, &summary, out));
+        out.print_table(
+            &split_column_names("HOST ADDRESS ROLE CONTAINERS STATE"),
+            rows,
+        );
+        out.print_line("");
+        for (name, text) in format_summary_fields(&summary) {
+            out.print_line(&format!("{:<9} {text}", format!("{name}:")));
         }
-        out.line("");
-        print(&summary.problems, &out.toned(Tone::Bad, "problem"), out);
-        print(&summary.warnings, &out.toned(Tone::Warn, "warning"), out);
-        let ok = out.toned(Tone::Good, "ok");
+        out.print_line("");
+        print_findings(
+            &summary.problems,
+            &out.colourize(StatusColour::Bad, "problem"),
+            out,
+        );
+        print_findings(
+            &summary.warnings,
+            &out.colourize(StatusColour::Warn, "warning"),
+            out,
+        );
+        let ok = out.colourize(StatusColour::Good, "ok");
         match (summary.problems.len(), summary.warnings.len()) {
-            (0, 0) => out.line(&format!("{ok}: all is well")),
-            (0, count) => out.line(&format!("{ok}: no problems, {}", counted(count, "warning"))),
+            (0, 0) => out.print_line(&format!("{ok}: all is well")),
+            (0, count) => out.print_line(&format!(
+                "{ok}: no problems, {}",
+                format_count_with_noun(count, "warning")
+            )),
             (1, _) => return Err(Error::failed("there is 1 problem")),
             (count, _) => return Err(Error::failed(format!("there are {count} problems"))),
         }
@@ -79,82 +97,102 @@ impl Status {
     }
 }
 
-pub(super) fn counted(count: usize, noun: &str) -> String {
+pub(super) fn format_count_with_noun(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-fn row(host: &Host, summary: &Summary, out: &Output) -> Vec<String> {
+fn format_host_row(host: &HostSummary, summary: &StatusSummary, out: &Output) -> Vec<String> {
     // Without the store, only this host is examined, and only its containers are known.
     let is_known = summary.store.answers || host.reachable.is_none();
     let state = match host.problems {
-        _ if host.reachable == Some(false) => out.toned(Tone::Bad, "unreachable"),
+        _ if host.reachable == Some(false) => out.colourize(StatusColour::Bad, "unreachable"),
         0 if !is_known => "reachable".into(),
-        0 if host.drained => out.toned(Tone::Warn, "drained"),
-        0 => out.toned(Tone::Good, "ok"),
-        count => out.toned(Tone::Bad, &counted(count, "problem")),
+        0 if host.drained => out.colourize(StatusColour::Warn, "drained"),
+        0 => out.colourize(StatusColour::Good, "ok"),
+        count => out.colourize(StatusColour::Bad, &format_count_with_noun(count, "problem")),
     };
     let role = if host.manager { "manager" } else { "host" };
-    let containers = commas(is_known.then_some(host.containers));
+    let containers = comma_list_or_dash(is_known.then_some(host.containers));
     vec![
-        shown(&host.name),
-        commas(host.address),
+        escape_truncated(&host.name),
+        comma_list_or_dash(host.address),
         role.into(),
         containers,
         state,
     ]
 }
 
-fn facts(summary: &Summary) -> Vec<(&'static str, String)> {
+fn format_summary_fields(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
     let place = match &store.copies[..] {
         _ if !store.answers => return vec![("store", "does not answer".into())],
         [] => store.place.clone(),
-        copies => format!("on {}", listed(copies.iter().map(|it| shown(it)))),
+        copies => format!(
+            "on {}",
+            join_with_commas(copies.iter().map(|it| escape_truncated(it)))
+        ),
     };
     let mut all = vec![("store", place)];
     if let Some(backups) = &summary.backup {
-        let mut text = format!("last `fabric backup`: {}", ago(backups.saved_at));
+        let mut text = format!(
+            "last `fabric backup`: {}",
+            format_time_ago(backups.saved_at)
+        );
         if backups.daily_at.is_some() {
-            text = format!("{text}; this host's daily one: {}", ago(backups.daily_at));
+            text = format!(
+                "{text}; this host's daily one: {}",
+                format_time_ago(backups.daily_at)
+            );
         }
         all.push(("backup", text));
     }
-    let network = |it: &Network| format!("{} ({})", it.name, counted(it.containers, "container"));
-    all.push(("networks", some(summary.networks.iter().map(network))));
+    let network = |it: &NetworkSummary| {
+        format!(
+            "{} ({})",
+            it.name,
+            format_count_with_noun(it.containers, "container")
+        )
+    };
+    all.push((
+        "networks",
+        format_truncated_list(summary.networks.iter().map(network)),
+    ));
     let mut services = Vec::from_iter(&summary.services);
     services.sort_by_key(|it| it.healthy == it.backends);
     let services = services.iter().map(|it| {
         let (name, tenant, healthy) = (&it.name, &it.tenant, it.healthy);
         format!("{name} in {tenant} ({healthy} of {} healthy)", it.backends)
     });
-    all.push(("services", some(services)));
+    all.push(("services", format_truncated_list(services)));
     all
 }
 
-fn some(all: impl ExactSizeIterator<Item = String>) -> String {
+fn format_truncated_list(all: impl ExactSizeIterator<Item = String>) -> String {
     let count = all.len();
-    let named = Vec::from_iter(all.take(MOST)).join(", ");
+    let named = Vec::from_iter(all.take(MAX_LISTED_ITEMS)).join(", ");
     match count {
         0 => "none".into(),
-        1..=MOST => named,
-        _ => format!("{named}, and {} more", count - MOST),
+        1..=MAX_LISTED_ITEMS => named,
+        _ => format!("{named}, and {} more", count - MAX_LISTED_ITEMS),
     }
 }
 
-fn ago(at: Option<u64>) -> String {
-    match at.map(|at| now().saturating_sub(at) / 60) {
+fn format_time_ago(at: Option<u64>) -> String {
+    match at.map(|at| unix_now_secs().saturating_sub(at) / 60) {
         None => "none".into(),
-        Some(minutes @ ..120) => format!("{} ago", counted(minutes as usize, "minute")),
+        Some(minutes @ ..120) => {
+            format!("{} ago", format_count_with_noun(minutes as usize, "minute"))
+        }
         Some(minutes @ ..2880) => format!("{} hours ago", minutes / 60),
         Some(minutes) => format!("{} days ago", minutes / 1440),
     }
 }
 
-fn print(all: &[Finding], word: &str, out: &Output) {
+fn print_findings(all: &[Finding], word: &str, out: &Output) {
     for one in all {
-        let host = String::from_iter(one.host.iter().map(|it| shown(it) + ": "));
-        out.line(&format!("{word}: {host}{}", one.detail));
-        let fix = one.remedy().replace('\n', "\n       ");
-        out.line(&format!("  fix: {fix}"));
+        let host = String::from_iter(one.host.iter().map(|it| escape_truncated(it) + ": "));
+        out.print_line(&format!("{word}: {host}{}", one.detail));
+        let fix = one.fix_hint().replace('\n', "\n       ");
+        out.print_line(&format!("  fix: {fix}"));
     }
 }

@@ -6,14 +6,14 @@ use std::str::FromStr;
 
 use clap::Args;
 
-use super::Run;
-use super::view::toned_state;
+use super::RunCommand;
+use super::view::format_backend_state;
 use netpipe_base::{Error, Result};
-use netpipe_console::output::{Output, Tone, columns};
-use netpipe_context::{Context, Purpose};
-use netpipe_observe::trace::{self, Spot};
-use netpipe_spec::options::grammar;
-use netpipe_spec::shown;
+use netpipe_console::output::{Output, StatusColour, split_column_names};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_observe::trace::{self, TraceEndpointArg};
+use netpipe_spec::escape_truncated;
+use netpipe_spec::options::parse_for_clap;
 
 /// Trace the path between two containers, hosts or addresses, and find where packets stop
 ///
@@ -35,15 +35,15 @@ Examples:
   netpipe trace host web
   netpipe trace web host:8080
   netpipe trace web example.org:443")]
-pub struct Trace {
+pub struct TraceCommand {
     /// The source: a container, another target, `host`, or the address of one of these
-    #[arg(value_parser = grammar::<Spot>)]
-    from: Spot,
+    #[arg(value_parser = parse_for_clap::<TraceEndpointArg>)]
+    from: TraceEndpointArg,
     /// The destination: anything that FROM accepts, a service, a DNS name or any IP address,
     /// optionally with `:PORT`. For a tenant's container, an address refers to that tenant's
     /// networks
-    #[arg(value_parser = grammar::<Destination>)]
-    to: Destination,
+    #[arg(value_parser = parse_for_clap::<DestinationArg>)]
+    to: DestinationArg,
     /// Also check whether a program listens on this TCP port
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -55,17 +55,17 @@ pub struct Trace {
 
 /// The readings of a word that may end with a port. It has at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Destination {
-    whole: Option<Spot>,
-    split: Option<(Spot, u16)>,
+struct DestinationArg {
+    whole: Option<TraceEndpointArg>,
+    split: Option<(TraceEndpointArg, u16)>,
 }
 
-impl FromStr for Destination {
+impl FromStr for DestinationArg {
     type Err = Error;
 
     /// An address of IPv6 needs brackets before a port. `pid:80` is a target, and `netns:vrf:80` may be one.
     fn from_str(text: &str) -> Result<Self> {
-        let whole = text.parse::<Spot>();
+        let whole = text.parse::<TraceEndpointArg>();
         let split = text.rsplit_once(':').and_then(|(before, port)| {
             let has_kind = before.contains(':') && text.parse::<IpAddr>().is_err();
             let port = port.parse().ok().filter(|port| *port > 0);
@@ -81,32 +81,35 @@ impl FromStr for Destination {
     }
 }
 
-impl Destination {
-    fn chosen(self, exists: impl Fn(&Spot) -> bool) -> Option<(Spot, Option<u16>)> {
+impl DestinationArg {
+    fn into_endpoint_and_port(
+        self,
+        exists: impl Fn(&TraceEndpointArg) -> bool,
+    ) -> Option<(TraceEndpointArg, Option<u16>)> {
         let whole = self.whole.filter(|it| self.split.is_none() || exists(it));
         let split = self.split.map(|(spot, port)| (spot, Some(port)));
         whole.map(|spot| (spot, None)).or(split)
     }
 }
 
-impl Run for Trace {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for TraceCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let exists = |spot: &Spot| matches!(spot, Spot::Target(it) if ctx.place(it, None).is_ok());
-        let chosen = self.to.chosen(exists);
+        let exists = |spot: &TraceEndpointArg| matches!(spot, TraceEndpointArg::Target(it) if ctx.resolve_target(it, None).is_ok());
+        let chosen = self.to.into_endpoint_and_port(exists);
         let (to, own) = chosen.ok_or_else(|| Error::usage("no destination is given"))?;
         let apart = self.port.or(self.named_port);
         if own.zip(apart).is_some_and(|(own, apart)| own != apart) {
-            return Err(Error::usage("two ports are given").hint("specify only one port"));
+            return Err(Error::usage("two ports are given").with_hint("specify only one port"));
         }
         let port = own.or(apart);
-        let found = trace::trace(ctx, &self.from, &to, port)?;
-        out.json(&found);
+        let found = trace::trace_path(ctx, &self.from, &to, port)?;
+        out.print_json(&found);
         let hops = found.way.iter();
         let rows = hops.map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
         if !found.way.is_empty() {
-            out.table(&columns("AT LINK DETAIL"), rows);
+            out.print_table(&split_column_names("AT LINK DETAIL"), rows);
         }
         let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
         let all: Vec<_> = std::iter::once(&found).chain(&found.others).collect();
@@ -114,53 +117,67 @@ impl Run for Trace {
         for one in &all {
             let host = one.host.as_deref().filter(|_| hosts.len() > 1);
             let host = host
-                .map(|it| format!(" on {}", shown(it)))
+                .map(|it| format!(" on {}", escape_truncated(it)))
                 .unwrap_or_default();
             let ends = format!("{} to {} ({}{port}){host}", one.from, one.to, one.address);
-            outcome(one, &ends, all.len() > 1, out);
+            print_trace_result(one, &ends, all.len() > 1, out);
         }
         let backends = found.service.iter().flat_map(|service| &service.backends);
         for one in backends.filter(|one| !one.is_healthy()) {
-            let state = toned_state(one.state, out);
-            out.line(&format!(
+            let state = format_backend_state(one.state, out);
+            out.print_line(&format!(
                 "left out: {} on {} is {state}",
                 one.target, one.host
             ));
         }
         let notes = BTreeSet::from_iter(all.iter().flat_map(|one| &one.notes));
         for note in notes {
-            out.line(&format!("{}: {note}", out.toned(Tone::Warn, "note")));
+            out.print_line(&format!(
+                "{}: {note}",
+                out.colourize(StatusColour::Warn, "note")
+            ));
         }
         if all.len() > 1 {
             let (reached, total) = (all.iter().filter(|one| one.reached).count(), all.len());
-            out.line(&format!("reached: {reached} of {total} addresses"));
+            out.print_line(&format!("reached: {reached} of {total} addresses"));
         }
         if !found.reached {
-            out.exit_with(1);
+            out.set_exit_status(1);
         }
         Ok(())
     }
 }
 
-fn outcome(found: &trace::Trace, ends: &str, is_one_of_several: bool, out: &Output) {
+fn print_trace_result(
+    found: &trace::TraceResult,
+    ends: &str,
+    is_one_of_several: bool,
+    out: &Output,
+) {
     let Some(stop) = &found.stop else {
-        return out.line(&format!("{}: {ends}", out.toned(Tone::Good, "reaches")));
+        return out.print_line(&format!(
+            "{}: {ends}",
+            out.colourize(StatusColour::Good, "reaches")
+        ));
     };
     if is_one_of_several {
-        out.line(&format!("{}: {ends}", out.toned(Tone::Bad, "fails")));
+        out.print_line(&format!(
+            "{}: {ends}",
+            out.colourize(StatusColour::Bad, "fails")
+        ));
     }
     let indent = if is_one_of_several { "  " } else { "" };
-    let word = out.toned(Tone::Bad, "ends");
-    out.line(&format!("{indent}{word} at {}: {}", stop.at, stop.why));
+    let word = out.colourize(StatusColour::Bad, "ends");
+    out.print_line(&format!("{indent}{word} at {}: {}", stop.at, stop.why));
     if let Some(proof) = &stop.proof {
-        out.line(&format!("{indent}proof: {proof}"));
+        out.print_line(&format!("{indent}proof: {proof}"));
     }
-    out.line(&format!("{indent}hint: {}", stop.hint));
+    out.print_line(&format!("{indent}hint: {}", stop.hint));
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Destination;
+    use super::DestinationArg;
 
     #[test]
     fn a_port_is_told_from_the_colons_of_targets_and_addresses() {
@@ -175,11 +192,14 @@ mod tests {
             ("pid:80:81", "pid:80", Some(81)),
             ("netns:blue:80", "netns:blue", Some(80)),
         ] {
-            let found = text.parse::<Destination>().unwrap().chosen(|_| false);
+            let found = text
+                .parse::<DestinationArg>()
+                .unwrap()
+                .into_endpoint_and_port(|_| false);
             assert_eq!(found, Some((spot.parse().unwrap(), port)), "{text}");
         }
         for text in ["db:0", "db:65536", "db:", ":80"] {
-            assert!(text.parse::<Destination>().is_err(), "{text}");
+            assert!(text.parse::<DestinationArg>().is_err(), "{text}");
         }
     }
 }

@@ -3,22 +3,22 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use netpipe_base::{Result, now};
-use netpipe_console::Global;
-use netpipe_console::output::{Output, columns};
-use netpipe_context::Purpose;
-use netpipe_fabric::{Admin, Rotated, TokenId};
-use netpipe_spec::listed;
+use netpipe_base::{Result, unix_now_secs};
+use netpipe_console::GlobalOptions;
+use netpipe_console::output::{Output, split_column_names};
+use netpipe_context::StoreAccess;
+use netpipe_fabric::{CaRotationOutcome, FabricAdmin, TokenId};
+use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Tokens {
+pub struct JoinTokenCommand {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    verb: Option<JoinTokenSubcommand>,
     /// The lifetime of the token, such as 90s, 30m or 2h; at most 8760h
     #[arg(long, value_name = "TIME", default_value = "24h")]
-    #[arg(value_parser = netpipe_console::seconds::<u64>(1..=31_536_000))]
+    #[arg(value_parser = netpipe_console::seconds_parser::<u64>(1..=31_536_000))]
     ttl: u64,
     /// The number of hosts that can join with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -26,7 +26,7 @@ pub struct Tokens {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum JoinTokenSubcommand {
     /// List the IDs of the valid join tokens
     #[command(after_long_help = "\
 Example:
@@ -48,37 +48,37 @@ Examples:
     },
 }
 
-impl Tokens {
-    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl JoinTokenCommand {
+    pub fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         let admin = |what| {
-            let ctx = global.context(Purpose::Read, Interrupt::default())?;
-            Admin::for_command(&ctx, what)
+            let ctx = global.build_context(StoreAccess::Read, Interrupt::default())?;
+            FabricAdmin::open_for_command(&ctx, what)
         };
         match self.verb {
             None => {
-                let token = admin("create a token")?.token(self.ttl, self.uses)?;
+                let token = admin("create a token")?.create_token(self.ttl, self.uses)?;
                 let shown = json!({
                     "token": token.to_string(), "expires": token.expires, "uses": self.uses,
                     "id": token.id().to_string(),
                 });
-                out.both(&shown, &token.to_string());
+                out.print_json_or_line(&shown, &token.to_string());
                 Ok(())
             }
-            Some(Verb::List) => list(&admin("list the tokens")?, out),
-            Some(Verb::Revoke { token, .. }) => {
+            Some(JoinTokenSubcommand::List) => print_join_tokens(&admin("list the tokens")?, out),
+            Some(JoinTokenSubcommand::Revoke { token, .. }) => {
                 // Not clap's work, because its errors quote the word, which may be a secret.
                 let id: Option<TokenId> = token.map(|word| word.parse()).transpose()?;
                 let admin = admin("revoke a token")?;
                 let ids = match id {
                     Some(id) => admin.revoke_token(id).map(|()| vec![id])?,
-                    None => admin.revoke_tokens()?,
+                    None => admin.revoke_all_tokens()?,
                 };
                 let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
-                out.json(&json!({ "revoked": ids }));
+                out.print_json(&json!({ "revoked": ids }));
                 ids.iter()
-                    .for_each(|id| out.line(&format!("revoked: token {id}")));
+                    .for_each(|id| out.print_line(&format!("revoked: token {id}")));
                 if ids.is_empty() {
-                    out.line("unchanged: the fabric has no token");
+                    out.print_line("unchanged: the fabric has no token");
                 }
                 Ok(())
             }
@@ -86,41 +86,44 @@ impl Tokens {
     }
 }
 
-fn list(admin: &Admin, out: &Output) -> Result<()> {
-    let all = admin.tokens()?;
+fn print_join_tokens(admin: &FabricAdmin, out: &Output) -> Result<()> {
+    let all = admin.list_valid_tokens()?;
     let view = all.iter().map(
         |(id, token)| json!({ "id": id.to_string(), "expires": token.expires, "uses": token.uses }),
     );
-    out.json(&view.collect::<Vec<_>>());
+    out.print_json(&view.collect::<Vec<_>>());
     let rows = all.iter().map(|(id, token)| {
-        let minutes = token.expires.saturating_sub(now()).div_ceil(60);
+        let minutes = token.expires.saturating_sub(unix_now_secs()).div_ceil(60);
         vec![
             id.to_string(),
             format!("in {}h{:02}m", minutes / 60, minutes % 60),
             token.uses.map_or("any".into(), |left| left.to_string()),
         ]
     });
-    out.table(&columns("ID EXPIRES USES"), rows);
+    out.print_table(&split_column_names("ID EXPIRES USES"), rows);
     Ok(())
 }
 
-pub fn rotate_ca(global: &Global, out: &Output) -> Result<()> {
-    let ctx = global.context(Purpose::Read, Interrupt::default())?;
-    let rotated = Admin::for_command(&ctx, "replace the CA")?.rotate_ca(&ctx)?;
-    out.json(&tell_rotated(out, &rotated));
+pub fn rotate_ca(global: &GlobalOptions, out: &Output) -> Result<()> {
+    let ctx = global.build_context(StoreAccess::Read, Interrupt::default())?;
+    let rotated = FabricAdmin::open_for_command(&ctx, "replace the CA")?.rotate_ca(&ctx)?;
+    out.print_json(&print_ca_rotation(out, &rotated));
     Ok(())
 }
 
 /// Prints the outcome for people, and returns it as JSON.
-pub fn tell_rotated(out: &Output, Rotated { ca, behind }: &Rotated) -> Value {
-    out.line("replaced: the fabric's CA; all tokens are revoked");
+pub fn print_ca_rotation(
+    out: &Output,
+    CaRotationOutcome { ca, behind }: &CaRotationOutcome,
+) -> Value {
+    out.print_line("replaced: the fabric's CA; all tokens are revoked");
     if !behind.is_empty() {
-        out.warn(&format!(
+        out.print_warning(&format!(
             "these hosts trust the old CA until their agents reach a manager: {}",
-            listed(behind)
+            join_with_commas(behind)
         ));
     }
-    out.line(
+    out.print_line(
         "next: earlier backups have the old CA, so create a new backup on a manager: netpipe \
          fabric backup FILE",
     );

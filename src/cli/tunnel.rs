@@ -6,21 +6,21 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::view::view;
-use super::{Run, exact};
+use super::view::define_json_view;
+use super::{RunCommand, exact};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
-use netpipe_host::tunnel::{self, Listed};
-use netpipe_registry::hooks::HostObject;
-use netpipe_spec::options::by;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_host::tunnel::{self, TunnelListEntry};
+use netpipe_registry::hooks::HookHostObject;
+use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{
     Encap, IfName, Mac, Trunk, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanId,
-    commas,
+    comma_list_or_dash,
 };
 use netpipe_tenants::users::{SharedObject, claim_objects};
-use netpipe_topology::apply::ExactObject;
-use netpipe_topology::hooks::ObjectRequest;
+use netpipe_topology::apply::ExactRequest;
+use netpipe_topology::hooks::HostObjectRequest;
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
 ///
@@ -29,9 +29,9 @@ use netpipe_topology::hooks::ObjectRequest;
 /// path to the other host. A bridge that netpipe created adopts this MTU, and so do the containers
 /// on that bridge.
 #[derive(Debug, Subcommand)]
-pub enum Tunnel {
+pub enum TunnelCommand {
     #[command(visible_alias = "create")]
-    Add(Box<Add>),
+    Add(Box<TunnelAddArgs>),
     /// Remove a tunnel that netpipe created
     #[command(visible_alias = "rm")]
     Del {
@@ -46,36 +46,38 @@ pub enum Tunnel {
     List,
     /// Show the details of a tunnel
     #[command(visible_alias = "inspect")]
-    Show(Name),
+    Show(TunnelNameArg),
     #[command(subcommand)]
-    Peer(Peer),
+    Peer(TunnelPeerCommand),
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct TunnelNameArg {
     /// The name of the tunnel
     name: IfName,
 }
 
-const HEAD: &str = "TUNNEL KIND LOCAL REMOTE ID MTU BRIDGE STATE OWNER";
+const TABLE_HEADER: &str = "TUNNEL KIND LOCAL REMOTE ID MTU BRIDGE STATE OWNER";
 
-impl Run for Tunnel {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(match self {
+impl RunCommand for TunnelCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
-            Self::Peer(peer) => matches!(peer, Peer::List(_)),
+            Self::Peer(peer) => matches!(peer, TunnelPeerCommand::List(_)),
         })
     }
 
-    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+    fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         match self {
-            Self::Add(add) => Some(ObjectRequest::Tunnel(Box::new(add.to_spec()))),
-            Self::Peer(Peer::Add(peer)) => Some(ObjectRequest::Part(HostObject::Peer {
-                tunnel: peer.name.clone(),
-                address: peer.host,
-            })),
+            Self::Add(add) => Some(HostObjectRequest::Tunnel(Box::new(add.to_spec()))),
+            Self::Peer(TunnelPeerCommand::Add(peer)) => {
+                Some(HostObjectRequest::Part(HookHostObject::Peer {
+                    tunnel: peer.name.clone(),
+                    address: peer.host,
+                }))
+            }
             _ => None,
         }
     }
@@ -85,20 +87,20 @@ impl Run for Tunnel {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del { name, dry_run } => {
                 if dry_run {
-                    return out.commands(tunnel::dry_run_del(ctx, &name));
+                    return out.print_dry_run_commands(tunnel::dry_run_delete(ctx, &name));
                 }
-                let removed = netpipe_tenants::tunnel::del(ctx, &name)?;
-                out.done_named("removed", removed, "tunnel", name.as_str());
+                let removed = netpipe_tenants::tunnel::delete(ctx, &name)?;
+                out.print_named_change("removed", removed, "tunnel", name.as_str());
             }
             Self::List => {
                 let all = tunnel::list(ctx)?;
-                out.list(HEAD, all.iter().map(View::from), row);
+                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
             }
-            Self::Show(Name { name }) => {
-                let listed = tunnel::show(ctx, &name)?;
+            Self::Show(TunnelNameArg { name }) => {
+                let listed = tunnel::require_list_entry(ctx, &name)?;
                 let view = View::from(&listed);
-                out.json(&view);
-                view.show(out);
+                out.print_json(&view);
+                view.print_details(out);
             }
             Self::Peer(peer) => peer.run(ctx, out)?,
         }
@@ -136,7 +138,7 @@ Examples:
   # two tenants, each with a key and a VLAN
   netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 --bridge br0 --vlan 10
   netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 --bridge br0 --vlan 20")]
-pub struct Add {
+pub struct TunnelAddArgs {
     /// The kind of tunnel: gre, gretap, ip6gretap, vxlan or geneve
     kind: TunnelKind,
     /// The name of the tunnel's interface on this host
@@ -154,11 +156,11 @@ pub struct Add {
     dry_run: bool,
 }
 
-impl Add {
+impl TunnelAddArgs {
     fn to_spec(&self) -> TunnelSpec {
         self.link
             .clone()
-            .add_to(self.ends.clone().spec(self.kind, self.name.clone()))
+            .merge_into_spec(self.ends.clone().into_spec(self.kind, self.name.clone()))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -166,19 +168,19 @@ impl Add {
         let spec = self.to_spec();
         if self.exact {
             let name = spec.name.clone();
-            let object = ExactObject::for_tunnel(ctx, spec)?;
+            let object = ExactRequest::for_tunnel(ctx, spec)?;
             if dry_run {
-                return exact::print_preview(ctx, &object, out);
+                return exact::print_dry_run(ctx, &object, out);
             }
             let result = object.apply(ctx)?;
-            let view = json!(View::from(&tunnel::show(ctx, &name)?));
+            let view = json!(View::from(&tunnel::require_list_entry(ctx, &name)?));
             let what = format!("tunnel {name}, MTU {}", view["mtu"]);
             exact::print_result(&result, view, &what, out);
             return Ok(());
         }
 
         if dry_run {
-            return out.commands(tunnel::preview(ctx, &spec, false));
+            return out.print_dry_run_commands(tunnel::dry_run_add(ctx, &spec, false));
         }
         let existed = ctx
             .registry()?
@@ -189,7 +191,7 @@ impl Add {
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
         claim_objects(ctx, &[SharedObject::Tunnel(spec.name.clone())])?;
-        let listed = Listed {
+        let listed = TunnelListEntry {
             record: Some(added.record),
             found: None,
             port: None,
@@ -197,7 +199,7 @@ impl Add {
         let mut view = json!(View::from(&listed));
         view["state"] = "active".into();
         let what = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
-        out.done("made", added.made, view, &what);
+        out.print_change("made", added.made, view, &what);
         Ok(())
     }
 }
@@ -208,7 +210,7 @@ impl Add {
 /// tunnel sends a copy of each broadcast, and of each frame to an unknown MAC address, to every
 /// listed host.
 #[derive(Debug, Subcommand)]
-pub enum Peer {
+pub enum TunnelPeerCommand {
     /// Add a remote host to a tunnel
     #[command(after_long_help = "\
 Example:
@@ -216,45 +218,45 @@ Example:
   netpipe tunnel peer add vx10 192.0.2.2
   netpipe tunnel peer add vx10 192.0.2.3")]
     #[command(visible_alias = "create")]
-    Add(Host),
+    Add(TunnelPeerArgs),
     /// Remove a remote host from a tunnel
     #[command(visible_alias = "rm")]
-    Del(Host),
+    Del(TunnelPeerArgs),
     /// List the remote hosts of a tunnel
     #[command(visible_alias = "ls")]
-    List(Name),
+    List(TunnelNameArg),
 }
 
 #[derive(Debug, Args)]
-pub struct Host {
+pub struct TunnelPeerArgs {
     /// The name of the tunnel
     name: IfName,
     /// The remote host's address on the underlying network
-    #[arg(value_name = "IP", value_parser = by(netpipe_spec::ip))]
+    #[arg(value_name = "IP", value_parser = clap_parser_from(netpipe_spec::parse_ip))]
     host: IpAddr,
 }
 
-impl Peer {
+impl TunnelPeerCommand {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
-            Self::Add(Host { name, host }) => {
+            Self::Add(TunnelPeerArgs { name, host }) => {
                 let added = netpipe_tenants::tunnel::add_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
-                out.done("added", added, peer, &format!("peer {host} of {name}"));
+                out.print_change("added", added, peer, &format!("peer {host} of {name}"));
             }
-            Self::Del(Host { name, host }) => {
-                let removed = netpipe_tenants::tunnel::del_peer(ctx, &name, host)?;
+            Self::Del(TunnelPeerArgs { name, host }) => {
+                let removed = netpipe_tenants::tunnel::delete_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
-                out.done("removed", removed, peer, &format!("peer {host} of {name}"));
+                out.print_change("removed", removed, peer, &format!("peer {host} of {name}"));
             }
-            Self::List(Name { name }) => {
-                let peers = tunnel::peers(ctx, &name)?;
+            Self::List(TunnelNameArg { name }) => {
+                let peers = tunnel::list_peers(ctx, &name)?;
                 let views = peers.iter().map(|peer| {
                     json!({
                         "peer": peer.host, "remote": peer.is_default, "there": peer.is_there
                     })
                 });
-                out.json(&views.collect::<Vec<_>>());
+                out.print_json(&views.collect::<Vec<_>>());
                 let rows = peers.iter().map(|peer| {
                     vec![
                         peer.host.to_string(),
@@ -262,19 +264,19 @@ impl Peer {
                         if peer.is_there { "active" } else { "missing" }.to_owned(),
                     ]
                 });
-                out.table(&["PEER", "KIND", "STATE"], rows);
+                out.print_table(&["PEER", "KIND", "STATE"], rows);
             }
         }
         Ok(())
     }
 }
 
-view! {
-    View of listed: Listed where
+define_json_view! {
+    View of listed: TunnelListEntry where
         port = listed.port.as_ref(),
         record = listed.record.as_ref(),
         link = listed.found.as_ref().map(|found| &found.link),
-        encap = encap(listed),
+        encap = effective_encapsulation(listed),
         gre = encap.kind.is_gre();
     {
         name: &'a str = listed.name(),
@@ -309,7 +311,7 @@ view! {
         /// `active`, `pending`, `removing`, or `missing` if it is recorded and not there; of
         /// others' and Open vSwitch's `up` or `down`.
         state: &'static str = match (record, link) {
-            (Some(record), _) if link.is_some() || record.is_unfinished() => record.state_word(),
+            (Some(record), _) if link.is_some() || record.is_unfinished() => record.state_label(),
             (Some(_), _) if port.is_none() => "missing",
             (_, Some(link)) if link.up => "up",
             _ if port.is_some_and(|port| port.error.is_none()) => "up",
@@ -320,68 +322,68 @@ view! {
     }
 }
 
-fn encap(listed: &Listed) -> &Encap {
+fn effective_encapsulation(listed: &TunnelListEntry) -> &Encap {
     match (&listed.record, &listed.found, &listed.port) {
         (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,
         (None, Some(found), _) => &found.encap,
-        (None, None, None) => &UNKNOWN,
+        (None, None, None) => &PLACEHOLDER_ENCAP,
     }
 }
 
-const UNKNOWN: Encap = netpipe_sys::tunnel::empty(TunnelKind::Gre);
+const PLACEHOLDER_ENCAP: Encap = netpipe_sys::tunnel::empty_encap(TunnelKind::Gre);
 
 impl View<'_> {
-    fn show(&self, out: &Output) {
+    fn print_details(&self, out: &Output) {
         let inherited = |number: u8, inherit: u8| match number == inherit {
             true => "inherit".to_owned(),
             false => number.to_string(),
         };
-        out.line(self.name);
-        out.field("kind", self.kind);
-        out.field("state", self.state);
-        out.field("local", commas(self.local));
-        out.field("remote", commas(self.remote));
+        out.print_line(self.name);
+        out.print_field("kind", self.kind);
+        out.print_field("state", self.state);
+        out.print_field("local", comma_list_or_dash(self.local));
+        out.print_field("remote", comma_list_or_dash(self.remote));
         match self.kind.is_gre() {
-            true => out.field("key", commas(self.key)),
+            true => out.print_field("key", comma_list_or_dash(self.key)),
             false => {
-                out.field("vni", commas(self.vni));
-                out.field("port", commas(self.port));
+                out.print_field("vni", comma_list_or_dash(self.vni));
+                out.print_field("port", comma_list_or_dash(self.port));
             }
         }
-        out.field("dev", commas(self.dev));
-        out.field("ttl", inherited(self.ttl, 0));
-        out.field("tos", inherited(self.tos, 1));
+        out.print_field("dev", comma_list_or_dash(self.dev));
+        out.print_field("ttl", inherited(self.ttl, 0));
+        out.print_field("tos", inherited(self.tos, 1));
         if self.kind == TunnelKind::Vxlan {
-            out.field("learning", if self.learning { "on" } else { "off" });
+            out.print_field("learning", if self.learning { "on" } else { "off" });
         }
         if self.kind == TunnelKind::Vxlan || !self.peers.is_empty() {
-            out.field("peers", commas(self.peers));
+            out.print_field("peers", comma_list_or_dash(self.peers));
         }
-        out.field("mtu", self.mtu);
-        out.field("mac", commas(self.mac));
-        out.field("bridge", commas(self.bridge));
-        out.field("vlan", commas(self.vlan));
-        out.field("trunk", commas(&self.trunk));
-        out.field("addresses", commas(self.addresses));
-        out.field("routes", commas(self.routes));
-        out.field("owner", if self.owned { "netpipe" } else { "-" });
+        out.print_field("mtu", self.mtu);
+        out.print_field("mac", comma_list_or_dash(self.mac));
+        out.print_field("bridge", comma_list_or_dash(self.bridge));
+        out.print_field("vlan", comma_list_or_dash(self.vlan));
+        out.print_field("trunk", comma_list_or_dash(&self.trunk));
+        out.print_field("addresses", comma_list_or_dash(self.addresses));
+        out.print_field("routes", comma_list_or_dash(self.routes));
+        out.print_field("owner", if self.owned { "netpipe" } else { "-" });
     }
 }
 
-fn row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &View<'_>) -> Vec<String> {
     vec![
         view.name.to_owned(),
         view.kind.to_string(),
-        commas(view.local),
-        commas(
+        comma_list_or_dash(view.local),
+        comma_list_or_dash(
             view.remote
                 .iter()
                 .chain(view.peers.iter().filter(|_| view.kind != TunnelKind::Vxlan)),
         ),
-        commas(view.key.or(view.vni)),
+        comma_list_or_dash(view.key.or(view.vni)),
         view.mtu.to_string(),
-        commas(view.bridge),
+        comma_list_or_dash(view.bridge),
         view.state.to_owned(),
         if view.owned { "netpipe" } else { "-" }.to_owned(),
     ]

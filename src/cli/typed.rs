@@ -4,24 +4,24 @@ use std::ffi::OsString;
 
 use clap::{Args, Command};
 
-use super::attach::Attach;
-use netpipe_console::Global;
-use netpipe_context::Typed;
+use super::attach::AttachCommand;
+use netpipe_console::GlobalOptions;
+use netpipe_context::AttachCommandLine;
 
 /// The command line of this process, if it is an attach command.
-pub fn of_process() -> Option<Typed> {
-    of(&super::arguments().collect::<Vec<_>>())
+pub fn scan_process_args() -> Option<AttachCommandLine> {
+    scan_positional_args(&super::args_with_implied_subcommand().collect::<Vec<_>>())
 }
 
 /// None if it is no such command, or has a password in it.
-pub fn of(words: &[OsString]) -> Option<Typed> {
+pub fn scan_positional_args(words: &[OsString]) -> Option<AttachCommandLine> {
     let words = words.get(1..)?.iter();
     let words: Option<Vec<String>> = words.map(|word| Some(word.to_str()?.to_owned())).collect();
     let words = words.filter(|words| words.first().is_some_and(|word| word == "attach"))?;
     if words.iter().any(|word| word.starts_with("--kv-user")) {
         return None;
     }
-    let options = Attach::augment_args(Global::augment_args(Command::new("netpipe")));
+    let options = AttachCommand::augment_args(GlobalOptions::augment_args(Command::new("netpipe")));
     let mut places = Vec::new();
     let (mut is_value, mut are_all_places) = (false, false);
     for (at, word) in words.iter().enumerate().skip(1) {
@@ -30,15 +30,15 @@ pub fn of(words: &[OsString]) -> Option<Typed> {
         }
         match word.strip_prefix('-').filter(|_| !are_all_places) {
             Some("-") => are_all_places = true,
-            Some(option) => is_value = takes_next(&options, option),
+            Some(option) => is_value = option_takes_next_arg(&options, option),
             None => places.push(at),
         }
     }
-    Some(Typed { words, places })
+    Some(AttachCommandLine { words, places })
 }
 
 /// Whether the value of an option, without its first dash, is the next word.
-fn takes_next(options: &Command, option: &str) -> bool {
+fn option_takes_next_arg(options: &Command, option: &str) -> bool {
     let mut all = options.get_arguments();
     let found = all.find(|arg| match option.strip_prefix('-') {
         Some(long) => arg.get_long() == Some(long),
@@ -50,16 +50,16 @@ fn takes_next(options: &Command, option: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::of;
+    use super::scan_positional_args;
 
     #[test]
     fn options_and_their_values_are_told_apart() {
         let line = "netpipe attach --mtu 1400 -i eth1 br0 --hold web --json --route=10.9.0.0/16 \
                     10.0.0.5/24,fd00::5/64 --default-route -vv fd00::6/64";
         let words: Vec<_> = line.split_whitespace().map(Into::into).collect();
-        let typed = of(&words).unwrap();
+        let typed = scan_positional_args(&words).unwrap();
         assert_eq!(
-            [0, 1, 2, 3, 4].map(|place| typed.at(place)),
+            [0, 1, 2, 3, 4].map(|place| typed.positional_arg(place)),
             [
                 Some("br0"),
                 Some("web"),
@@ -69,7 +69,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            typed.with(&[(0, "web"), (1, "br0"), (3, "")]),
+            typed.format_with_replacements(&[(0, "web"), (1, "br0"), (3, "")]),
             line.replace("br0 --hold web", "web --hold br0")
                 .replace(" fd00::6/64", "")
         );
@@ -78,7 +78,7 @@ mod tests {
             "netpipe attach web br0 none --kv-user root:secret",
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
-            assert_eq!(of(&words), None);
+            assert_eq!(scan_positional_args(&words), None);
         }
     }
 }

@@ -3,15 +3,15 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::Run;
-use super::view::view;
+use super::RunCommand;
+use super::view::define_json_view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
-use netpipe_host::vlan::{self, Change, Listed, Way};
-use netpipe_registry::hooks::HostObject;
-use netpipe_spec::{IfName, VlanId, VlanSet, commas};
-use netpipe_topology::hooks::ObjectRequest;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_host::vlan::{self, VlanChangeRequest, VlanListEntry, VlanOp};
+use netpipe_registry::hooks::HookHostObject;
+use netpipe_spec::{IfName, VlanId, VlanSet, comma_list_or_dash};
+use netpipe_topology::hooks::HostObjectRequest;
 
 /// Manage the VLANs of bridge ports
 ///
@@ -21,13 +21,13 @@ use netpipe_topology::hooks::ObjectRequest;
 /// other bridges, VLAN filtering must already be enabled. netpipe records the VLANs, and restores
 /// them after a reboot.
 #[derive(Debug, Subcommand)]
-pub enum Vlan {
+pub enum VlanCommand {
     /// Add VLANs to a bridge port
     #[command(visible_alias = "create")]
-    Add(Add),
+    Add(VlanAddArgs),
     /// Remove VLANs from a bridge port
     #[command(visible_alias = "rm")]
-    Del(Del),
+    Del(VlanDelArgs),
     /// List the VLANs of bridge ports
     #[command(visible_alias = "ls")]
     List {
@@ -37,7 +37,7 @@ pub enum Vlan {
 }
 
 #[derive(Debug, Args)]
-pub struct Port {
+pub struct VlanPortArgs {
     /// The name of the bridge
     bridge: IfName,
     /// The port, or the bridge's own name for the host itself
@@ -56,9 +56,9 @@ Examples:
   netpipe vlan add br0 eth0 10,20-29
   netpipe vlan add br0 eth0 5 --pvid --untagged
   netpipe vlan add br0 br0 10")]
-pub struct Add {
+pub struct VlanAddArgs {
     #[command(flatten)]
-    port: Port,
+    port: VlanPortArgs,
     /// Put untagged frames from the port into this VLAN (PVID)
     #[arg(long)]
     pvid: bool,
@@ -68,16 +68,16 @@ pub struct Add {
 }
 
 #[derive(Debug, Args)]
-pub struct Del {
+pub struct VlanDelArgs {
     #[command(flatten)]
-    port: Port,
+    port: VlanPortArgs,
     /// Remove the PVID too, on a bridge that netpipe did not create
     #[arg(long)]
     pvid: bool,
 }
 
-view! {
-    View of one: Listed where
+define_json_view! {
+    View of one: VlanListEntry where
         vlans = &one.member.vlans,
         owner = one.attachment.as_ref().map(|record| &record.owner);
     {
@@ -85,8 +85,8 @@ view! {
         filtering: bool = one.bridge.vlan_filtering,
         port: &'a str = &one.member.name,
         /// Whether this is the host itself and no port.
-        own: bool = one.member.is_own(),
-        vlans: VlanSet = vlans.all(),
+        own: bool = one.member.is_bridge_itself(),
+        vlans: VlanSet = vlans.all_vlans(),
         pvid: Option<VlanId> = vlans.pvid,
         untagged: &'a VlanSet = &vlans.untagged,
         /// The attachment whose port it is.
@@ -95,24 +95,24 @@ view! {
     }
 }
 
-const HEAD: &str = "BRIDGE PORT VLANS PVID UNTAGGED TARGET IFNAME";
+const TABLE_HEADER: &str = "BRIDGE PORT VLANS PVID UNTAGGED TARGET IFNAME";
 
-impl Run for Vlan {
-    fn purpose(&self) -> Purpose {
-        Purpose::read_if(match self {
+impl RunCommand for VlanCommand {
+    fn store_access(&self) -> StoreAccess {
+        StoreAccess::from_read_only_flag(match self {
             Self::Add(add) => add.port.dry_run,
             Self::Del(del) => del.port.dry_run,
             Self::List { .. } => true,
         })
     }
 
-    fn describe_objects(&self, ctx: &Context) -> Option<ObjectRequest> {
-        let Self::Add(Add { port, .. }) = self else {
+    fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
+        let Self::Add(VlanAddArgs { port, .. }) = self else {
             return None;
         };
-        Some(ObjectRequest::Part(HostObject::Vlans {
-            bridge: ctx.link_name(&port.bridge).ok()?,
-            port: ctx.link_name(&port.port).ok()?,
+        Some(HostObjectRequest::Part(HookHostObject::Vlans {
+            bridge: ctx.canonical_link_name(&port.bridge).ok()?,
+            port: ctx.canonical_link_name(&port.port).ok()?,
             ids: port.vlans.clone(),
         }))
     }
@@ -122,52 +122,52 @@ impl Run for Vlan {
             Self::Add(add) => {
                 if add.pvid && add.port.vlans.ids().nth(1).is_some() {
                     return Err(Error::usage("--pvid accepts only one VLAN")
-                        .hint("add the other VLANs with a second command"));
+                        .with_hint("add the other VLANs with a second command"));
                 }
-                change(ctx, out, Way::Add, add.port, add.pvid, add.untagged)
+                change_port_vlans(ctx, out, VlanOp::Add, add.port, add.pvid, add.untagged)
             }
-            Self::Del(del) => change(ctx, out, Way::Del, del.port, del.pvid, false),
+            Self::Del(del) => change_port_vlans(ctx, out, VlanOp::Del, del.port, del.pvid, false),
             Self::List { bridge } => {
                 let all = vlan::list(ctx, bridge.as_ref())?;
-                out.list(HEAD, all.iter().map(View::from), row);
+                out.print_json_or_table(TABLE_HEADER, all.iter().map(View::from), format_table_row);
                 Ok(())
             }
         }
     }
 }
 
-fn change(
+fn change_port_vlans(
     ctx: &Context,
     out: &Output,
-    way: Way,
-    port: Port,
+    way: VlanOp,
+    port: VlanPortArgs,
     pvid: bool,
     untagged: bool,
 ) -> Result<()> {
-    let wanted = &Change {
-        bridge: ctx.link_name(&port.bridge)?,
-        port: ctx.link_name(&port.port)?,
+    let wanted = &VlanChangeRequest {
+        bridge: ctx.canonical_link_name(&port.bridge)?,
+        port: ctx.canonical_link_name(&port.port)?,
         vlans: port.vlans,
         pvid,
         untagged,
     };
     if port.dry_run {
-        return out.commands(vlan::change(ctx, way, wanted, true));
+        return out.print_dry_run_commands(vlan::change_port_vlans(ctx, way, wanted, true));
     }
-    let changed = !vlan::change(ctx, way, wanted, false)?.is_empty();
+    let changed = !vlan::change_port_vlans(ctx, way, wanted, false)?.is_empty();
     let (bridge, port, vlans) = (&wanted.bridge, &wanted.port, &wanted.vlans);
     let verb = match (way, changed) {
         (_, false) => "unchanged",
-        (Way::Add, true) => "added",
-        (Way::Del, true) => "removed",
+        (VlanOp::Add, true) => "added",
+        (VlanOp::Del, true) => "removed",
     };
     let line = format!("{verb}: {port} of {bridge}, VLANs {vlans}");
     let shown = json!({ "bridge": bridge, "port": port, "vlans": vlans, "changed": changed });
-    out.both(&shown, &line);
+    out.print_json_or_line(&shown, &line);
     Ok(())
 }
 
-fn row(view: &View<'_>) -> Vec<String> {
+fn format_table_row(view: &View<'_>) -> Vec<String> {
     let set = |vlans: &VlanSet| match vlans.is_empty() {
         true => "-".to_owned(),
         false => vlans.to_string(),
@@ -176,9 +176,9 @@ fn row(view: &View<'_>) -> Vec<String> {
         view.bridge.to_owned(),
         view.port.to_owned(),
         set(&view.vlans),
-        commas(view.pvid),
+        comma_list_or_dash(view.pvid),
         set(view.untagged),
-        commas(view.target.as_ref()),
-        commas(view.ifname),
+        comma_list_or_dash(view.target.as_ref()),
+        comma_list_or_dash(view.ifname),
     ]
 }

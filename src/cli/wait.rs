@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_console::seconds;
+use netpipe_console::seconds_parser;
 use netpipe_context::targets::wait;
 use netpipe_spec::IfName;
 use netpipe_sys::signal::Interrupt;
@@ -19,27 +19,27 @@ use netpipe_sys::signal::Interrupt;
 #[command(after_long_help = "\
 Examples:
   sh -c 'netpipe wait --timeout 30 && exec my-server'")]
-pub struct Wait {
+pub struct WaitCommand {
     /// The interface to wait for [default: np0 or eth1, the first names that `netpipe attach`
     /// assigns]
     #[arg(short = 'i', long, value_name = "NAME")]
     ifname: Option<IfName>,
     /// The maximum time to wait; 0 checks once [default: no limit]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000))]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=31_536_000))]
     timeout: Option<u64>,
 }
 
-impl Wait {
+impl WaitCommand {
     /// Waits; says nothing to people, for the output is the container's.
     pub fn run(self, out: &Output) -> Result<()> {
-        let interrupt = Interrupt::install()?;
+        let interrupt = Interrupt::install_handlers()?;
         let timeout = self.timeout.map(Duration::from_secs);
         let names = match self.ifname {
             Some(name) => vec![name],
-            None => vec![IfName::np(0), IfName::eth(1)],
+            None => vec![IfName::np_numbered(0), IfName::eth_numbered(1)],
         };
-        let ready = wait::wait(&names, timeout, &interrupt)?;
-        out.json(&serde_json::json!({ "ifname": ready, "ready": true }));
+        let ready = wait::wait_until_any_ready(&names, timeout, &interrupt)?;
+        out.print_json(&serde_json::json!({ "ifname": ready, "ready": true }));
         Ok(())
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! The first address of each network is free by then, so a container that has lost its own shows it.
 
-use crate::machine::{Addressing, Machine, Manager};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 
 /// Sets netpipe up with the network `lan`, and runs lines while its first address is reserved.
 fn with_containers(lines: &str) -> Machine {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     machine.sh(&format!(
         "netpipe setup
         netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1
@@ -67,7 +67,7 @@ fn dockers_containers_keep_their_addresses() {
         .stdout_lacks("Force shutdown")
         // It has waited in vain for the end of the agent's stream of events.
         .stdout_lacks("Error shutting down http server");
-    machine.power_cut();
+    machine.power_cycle();
     is_as_before();
 
     // Docker has released the addresses, and netpipe's records do not have that.
@@ -78,9 +78,9 @@ fn dockers_containers_keep_their_addresses() {
         systemctl stop netpipe-agent.socket netpipe-agent
         rm -r /var/lib/netpipe
         mv /root/records /var/lib/netpipe");
-    machine.power_cut();
+    machine.power_cycle();
     is_as_before();
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 /// Between the agent and the containers, it holds up the boot and the shutdown for longer than a
@@ -139,8 +139,8 @@ fn services_that_remove_their_containers_keep_their_addresses() {
     assert_eq!(addresses(&machine, all), before);
     // The service that has not come back loses its address when the boot is over.
     await_taken(&machine, 3);
-    machine.power_cut();
+    machine.power_cycle();
     assert_eq!(addresses(&machine, all), before);
     machine.until("netpipe check");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::fabric::Router;
+use crate::fabric::RouterNetns;
 use crate::machine::Machine;
 use crate::readme::sh_blocks;
-use crate::run::Run;
-use crate::tutorial::{PAGE, start_site};
+use crate::run::RunOutput;
+use crate::tutorial::{TUTORIAL_PAGE, start_site};
 
 /// Lines for either host, of whose Compose services `$all` has all, and `$one` one. Each leaves the site whole.
 const WORK: [&str; 9] = [
@@ -87,7 +87,7 @@ fn ordinary_work_raises_none() {
 
 /// Does each kind of work once, and goes on until `status` has run `least` times.
 fn work(h1: &Machine, seed: usize, least: usize, progress: &Progress) {
-    let blocks = sh_blocks(PAGE).concat();
+    let blocks = sh_blocks(TUTORIAL_PAGE).concat();
     let (_, update) = blocks.split_once("update() {").unwrap();
     let (update, _) = update.split_once("\n}").unwrap();
     let mut random = fastrand::Rng::with_seed(seed as u64);
@@ -127,7 +127,7 @@ fn is_quiet(host: &Machine, name: &str, progress: &Progress) -> bool {
 }
 
 /// Some of the work takes the site down on purpose, so failed visits only help to judge an alarm.
-fn site_works(router: &Router, h2: &Machine, progress: &Progress) -> bool {
+fn site_works(router: &RouterNetns, h2: &Machine, progress: &Progress) -> bool {
     let what = format!("failed visit during `{}`", progress.step());
     let fetch = format!(
         "nsenter -t {} -n curl -ksSf -m 5 --noproxy '*' --resolve shop.localhost:443:198.18.1.10 https://shop.localhost",
@@ -136,10 +136,10 @@ fn site_works(router: &Router, h2: &Machine, progress: &Progress) -> bool {
     // A replica that ends meanwhile says nothing about the database.
     let query = "app=$(pgrep -nf '^nginx: master') || exit 0
         nsenter -t $app -m -n pg_isready -h db || test ! -e /proc/$app";
-    passed(&h2.lan(&fetch), &what) && passed(&h2.run(query), &what)
+    passed(&h2.run_on_router(&fetch), &what) && passed(&h2.run(query), &what)
 }
 
-fn passed(run: &Run, failure: &str) -> bool {
+fn passed(run: &RunOutput, failure: &str) -> bool {
     let passed = run.code() == Some(0);
     if !passed {
         eprint!("{failure}:\n{}{}", run.out, run.err);

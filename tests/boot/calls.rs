@@ -1,6 +1,6 @@
 //! What waits for the next agent or the next store: the calls of engines, and the requests of discovery.
 
-use crate::machine::{Addressing, Machine, Manager};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 
 const AGENT: &str = "$(systemctl show -P MainPID netpipe-agent)";
 const KEPT: &str = "$(systemctl show -P NFileDescriptorStore netpipe-agent)";
@@ -9,7 +9,7 @@ const RESTARTS: &str = "$(systemctl show -P NRestarts netpipe-agent)";
 /// The only manager of a fabric, with a container in the network `shop`. The agent reads variables from /run/fault.
 fn manager() -> Machine {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     machine.sh(
         "images; mkdir -p /run/systemd/system/netpipe-agent.service.d
         printf '[Service]\nEnvironmentFile=-/run/fault\n' >/run/systemd/system/netpipe-agent.service.d/fault.conf

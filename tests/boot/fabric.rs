@@ -4,22 +4,22 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use crate::machine::Machine;
-use crate::readme::example;
+use crate::readme::install_compose_example;
 use crate::release::Release;
 use crate::{checkout, lists, ssh};
 
-pub const PAGE: &str = include_str!("../../docs/hosts.md");
+pub const HOSTS_PAGE: &str = include_str!("../../docs/hosts.md");
 
 /// A network namespace, which ends with this or with the test.
-pub struct Router(Child);
+pub struct RouterNetns(Child);
 
-impl Router {
+impl RouterNetns {
     pub fn pid(&self) -> u32 {
         self.0.id()
     }
 }
 
-impl Drop for Router {
+impl Drop for RouterNetns {
     fn drop(&mut self) {
         // This closes its standard input first.
         let _ = self.0.wait();
@@ -27,9 +27,9 @@ impl Drop for Router {
 }
 
 /// Connects a host's LAN to the router. Packets for a host that is not connected vanish.
-pub fn plug(machine: &Machine, number: usize, router: u32) {
+pub fn connect_to_router(machine: &Machine, number: usize, router: u32) {
     machine
-        .lan(&format!(
+        .run_on_router(&format!(
             "until [ $(cat /proc/{router}/comm) = cat ]; do sleep 0.02; done
             ip link add uplink master lan up type veth peer h{number} netns {router}
             nsenter -t {router} -n sh -ec 'ip address add 198.18.{number}.1/24 dev h{number}
@@ -42,10 +42,10 @@ pub fn plug(machine: &Machine, number: usize, router: u32) {
 /// Host N is at 198.18.N.10. The third has Podman too.
 fn host(program: Option<&str>, number: usize, router: u32) -> Machine {
     let machine = match program {
-        Some(program) => Machine::with(&[program, &format!("{program}-member")]),
-        None => Machine::with(&[]),
+        Some(program) => Machine::start_with_programs(&[program, &format!("{program}-member")]),
+        None => Machine::start_with_programs(&[]),
     };
-    plug(&machine, number, router);
+    connect_to_router(&machine, number, router);
     let eth0 = format!("address 198.18.{number}.10/24\n gateway 198.18.{number}.1");
     machine.write(
         "/etc/network/interfaces",
@@ -64,32 +64,32 @@ fn host(program: Option<&str>, number: usize, router: u32) -> Machine {
 
 /// The two ways in which the page joins hosts.
 #[derive(Clone, Copy)]
-pub enum Joining {
-    /// `fabric add`, which needs [`ssh::connect`].
+pub enum JoinMethod {
+    /// `fabric add`, which needs [`ssh::set_up_ssh`].
     Ssh,
     /// `fabric init` and `fabric join`, which need netpipe on each host.
     Token,
 }
 
 /// The lines that begin with `hN# `, in the first block of `text` that contains `piece`.
-pub fn block<'t>(text: &'t str, piece: &str) -> Vec<(usize, &'t str)> {
+pub fn find_block_commands<'t>(text: &'t str, piece: &str) -> Vec<(usize, &'t str)> {
     let mut blocks = text.split("```").skip(1).step_by(2);
     let block = blocks.find(|block| block.contains(piece)).unwrap();
-    block.lines().filter_map(on_host).collect()
+    block.lines().filter_map(parse_prompt_line).collect()
 }
 
 /// Joins the hosts, and runs the rest of the page's first block.
-pub fn follow_the_page(hosts: &[Machine], joining: Joining) {
-    let first = block(PAGE, "h1# ");
+pub fn run_hosts_page(hosts: &[Machine], joining: JoinMethod) {
+    let first = find_block_commands(HOSTS_PAGE, "h1# ");
     let [(0, add), rest @ ..] = first.as_slice() else {
         panic!("{first:?}");
     };
     match joining {
-        Joining::Ssh => {
+        JoinMethod::Ssh => {
             let added = hosts[0].run(add).status(0).stdout_has("created: fabric");
             assert_eq!(added.out.matches("\nadded: ").count(), 2, "{added:?}");
         }
-        Joining::Token => join_with_a_token(hosts),
+        JoinMethod::Token => join_with_a_token(hosts),
     }
     assert_eq!(rest.len(), 3);
     for &(number, line) in rest {
@@ -103,7 +103,7 @@ pub fn follow_the_page(hosts: &[Machine], joining: Joining) {
 }
 
 fn join_with_a_token(hosts: &[Machine]) {
-    let lines = block(PAGE, "h2# netpipe fabric join TOKEN");
+    let lines = find_block_commands(HOSTS_PAGE, "h2# netpipe fabric join TOKEN");
     let [(0, init), joins @ ..] = lines.as_slice() else {
         panic!("{lines:?}");
     };
@@ -116,18 +116,18 @@ fn join_with_a_token(hosts: &[Machine]) {
 }
 
 /// The place of a line's host among all, and its command.
-pub fn on_host(line: &str) -> Option<(usize, &str)> {
+pub fn parse_prompt_line(line: &str) -> Option<(usize, &str)> {
     let (number, command) = line.strip_prefix('h')?.split_once("# ")?;
     Some((number.parse::<usize>().ok()? - 1, command))
 }
 
 fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
-    example(&hosts[1], "two-hosts");
+    install_compose_example(&hosts[1], "two-hosts");
     let run = |line: String| {
-        let (nth, line) = on_host(&line).unwrap();
+        let (nth, line) = parse_prompt_line(&line).unwrap();
         hosts[nth].until(&format!("cd /two-hosts; {line} </dev/null"))
     };
-    let said: Vec<_> = example(&hosts[0], "two-hosts")
+    let said: Vec<_> = install_compose_example(&hosts[0], "two-hosts")
         .into_iter()
         .map(run)
         .collect();
@@ -135,14 +135,14 @@ fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
 }
 
 /// Three hosts that start with this `netpipe`, and their router.
-pub fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
-    hosts_with([Some(program); 3])
+pub fn boot_three_hosts(program: &str) -> (RouterNetns, [Machine; 3]) {
+    boot_hosts([Some(program); 3])
 }
 
 /// Hosts that start with these programs as `netpipe`, or with none, and their router.
-pub fn hosts_with<const N: usize>(programs: [Option<&str>; N]) -> (Router, [Machine; N]) {
+pub fn boot_hosts<const N: usize>(programs: [Option<&str>; N]) -> (RouterNetns, [Machine; N]) {
     let mut unshare = Command::new("unshare");
-    let router = Router(
+    let router = RouterNetns(
         unshare
             .args(["--net", "cat"])
             .stdin(Stdio::piped())
@@ -160,9 +160,9 @@ pub fn hosts_with<const N: usize>(programs: [Option<&str>; N]) -> (Router, [Mach
 #[test]
 fn one_command_adds_hosts_and_containers_move_and_keep_their_lists() {
     let release = Release::current();
-    let (router, hosts) = hosts_with([Some(&release.program()), None, None]);
-    ssh::connect(&hosts);
-    follow_the_page(&hosts, Joining::Ssh);
+    let (router, hosts) = boot_hosts([Some(&release.program_path()), None, None]);
+    ssh::set_up_ssh(&hosts);
+    run_hosts_page(&hosts, JoinMethod::Ssh);
     let [h1, h2, h3] = &hosts;
     h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
     h3.until("podman run --rm --cap-add NET_RAW --network shop busybox ping -c 1 -W 2 db");
@@ -190,19 +190,19 @@ fn one_command_adds_hosts_and_containers_move_and_keep_their_lists() {
     h3.until("curl -fsS --noproxy '*' -m 2 198.18.1.10:8080");
     for host in &hosts {
         host.until("netpipe fabric status && netpipe check && netpipe doctor");
-        host.no_unit_has_failed();
+        host.assert_no_failed_units();
         // A busy machine may cause timeouts, but none of these.
         host.sh("! journalctl -u 'netpipe*' -p warning | grep -E 'settings have changed|handshake failed: Connection reset'");
     }
     // This saves the boots of three more machines.
-    lists::packets_agree_with_the_model(&hosts, router.pid());
+    lists::assert_access_matrix(&hosts, router.pid());
 }
 
 #[test]
 #[ignore = "it tries NETPIPE_TEST_SEED on the access lists alone"]
 fn explore_lists() {
-    let (router, hosts) = three_hosts(checkout::program());
-    follow_the_page(&hosts, Joining::Token);
+    let (router, hosts) = boot_three_hosts(checkout::netpipe_binary());
+    run_hosts_page(&hosts, JoinMethod::Token);
     hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
-    lists::packets_agree_with_the_model(&hosts, router.pid());
+    lists::assert_access_matrix(&hosts, router.pid());
 }

@@ -1,7 +1,7 @@
 //! Beside each firewall, the commands say what to allow. Once that is done they are silent, and traffic
 //! flows over a reload and a reboot.
 
-use crate::machine::{ADDRESS, Addressing, Machine, Manager, ROUTER};
+use crate::machine::{Addressing, LAN_ADDRESS, Machine, NetworkConfigTool, ROUTER_ADDRESS};
 
 const NFTABLES: &str = "flush ruleset
 table inet filter {
@@ -39,34 +39,38 @@ fn all_flows(machine: &Machine) {
     machine.until("docker exec web nc -w 1 10.4.0.1 53");
     let db = machine
         .sh("docker exec db ip -4 -o address show scope global | grep -o '10[.0-9]*' | head -n 1");
-    machine.until_on_lan(&format!("timeout 1 bash -c ': </dev/tcp/{db}/80'"));
-    machine.until_on_lan("ping -c 1 -W 1 10.7.0.2");
+    machine.until_on_router(&format!("timeout 1 bash -c ': </dev/tcp/{db}/80'"));
+    machine.until_on_router("ping -c 1 -W 1 10.7.0.2");
     assert_eq!(objections(machine), "");
 }
 
 /// `expected` is the number of obstacles for the bridge, the tunnel, and the route.
 fn beside(start: &str, reload: &str, expected: [usize; 3]) {
     let machine = Machine::start();
-    machine.configure(Manager::Ifupdown, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Ifupdown, Addressing::Static);
     machine.write("/etc/nftables.conf", NFTABLES);
     machine.sh(&format!("images docker; netpipe setup; {start}"));
     machine.until("netpipe agent status");
     let lan = format!(
-        "ip link add vx7 type vxlan id 7 remote {ADDRESS} dstport 4789
+        "ip link add vx7 type vxlan id 7 remote {LAN_ADDRESS} dstport 4789
         ip address add 10.7.0.1/24 dev vx7; ip link set vx7 up
-        ip address add 10.4.0.1/32 dev lan; ip route add 10.1.0.0/24 via {ADDRESS} src 10.4.0.1"
+        ip address add 10.4.0.1/32 dev lan; ip route add 10.1.0.0/24 via {LAN_ADDRESS} src 10.4.0.1"
     );
-    machine.lan(&lan).status(0);
+    machine.run_on_router(&lan).status(0);
 
-    let vxlan =
-        format!("netpipe tunnel add vxlan vx7 --vni 7 --address 10.7.0.2/24 --remote {ROUTER}");
+    let vxlan = format!(
+        "netpipe tunnel add vxlan vx7 --vni 7 --address 10.7.0.2/24 --remote {ROUTER_ADDRESS}"
+    );
     machine.sh(&vxlan);
     assert!(objections(&machine).contains("tunnel `vx7`"));
-    assert_ne!(machine.lan("ping -c 1 -W 0.5 10.7.0.2").code(), Some(0));
+    assert_ne!(
+        machine.run_on_router("ping -c 1 -W 0.5 10.7.0.2").code(),
+        Some(0)
+    );
     let commands = [
         "netpipe bridge add br0 --address 10.1.0.1/24".to_owned(),
         vxlan,
-        format!("netpipe direct-route add 10.4.0.0/24 via {ROUTER}"),
+        format!("netpipe direct-route add 10.4.0.0/24 via {ROUTER_ADDRESS}"),
     ];
     assert_eq!(
         commands.each_ref().map(|command| follow(&machine, command)),
@@ -84,7 +88,7 @@ fn beside(start: &str, reload: &str, expected: [usize; 3]) {
     all_flows(&machine);
     machine.reboot();
     all_flows(&machine);
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 
     // Docker has set its policy although the route was there first, and keeps its forwarding.
     assert_eq!(
@@ -131,11 +135,11 @@ fn nftables() {
 /// `start` closes the firewall, and has the administrator keep everybody from 10.4.0.2.
 fn a_tenant_beside(start: &str, reload: &str) {
     let machine = Machine::start();
-    machine.configure(Manager::Ifupdown, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Ifupdown, Addressing::Static);
     machine.write("/etc/nftables.conf", NFTABLES);
     machine.sh(&format!("images docker; netpipe setup; {start}"));
     machine
-        .lan("ip address add 10.4.0.1/32 dev lan; ip address add 10.4.0.2/32 dev lan")
+        .run_on_router("ip address add 10.4.0.1/32 dev lan; ip address add 10.4.0.2/32 dev lan")
         .status(0);
     assert_ne!(follow(&machine, "netpipe network add shop"), 0);
     machine.until("docker network inspect shop");
@@ -146,7 +150,9 @@ fn a_tenant_beside(start: &str, reload: &str) {
     for step in ["true", reload] {
         machine.sh(step);
         machine.until("docker exec web nc -w 1 10.4.0.1 53");
-        machine.until_on_lan(&format!("timeout 1 bash -c ': </dev/tcp/{ADDRESS}/8080'"));
+        machine.until_on_router(&format!(
+            "timeout 1 bash -c ': </dev/tcp/{LAN_ADDRESS}/8080'"
+        ));
         for closed in ["10.4.0.2 53", "172.17.0.2 80"] {
             machine.until(&format!("busybox nc -w 1 {closed} </dev/null"));
             machine

@@ -3,18 +3,18 @@
 use std::fs;
 use std::process::Command;
 
-use crate::machine::{ADDRESS, Addressing, Machine, Manager};
+use crate::machine::{Addressing, LAN_ADDRESS, Machine, NetworkConfigTool};
 
 #[test]
 fn a_machine_keeps_its_disk_over_boots_and_leaves_nothing() {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Dhcp);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Dhcp);
     let boot = || machine.sh("netpipe --version >&2; cat /proc/sys/kernel/random/boot_id");
     let first = boot();
-    machine.power_cut();
+    machine.power_cycle();
     assert_ne!(boot(), first);
-    machine.until_on_lan(&format!("ping -c 1 -W 1 {ADDRESS}"));
-    machine.no_unit_has_failed();
+    machine.until_on_router(&format!("ping -c 1 -W 1 {LAN_ADDRESS}"));
+    machine.assert_no_failed_units();
     let name = machine.name().to_owned();
     drop(machine);
     let mut left = Command::new("grep");

@@ -11,8 +11,8 @@ use std::process::Command;
 use crate::machine::Machine;
 use crate::namespaces::Namespaces;
 use crate::poll::until_within;
-use crate::run::Run;
-use matrix::{Guest, NETWORKS, Site, Twins};
+use crate::run::RunOutput;
+use matrix::{DualStackIps, MatrixContainer, MatrixFabric, NETWORKS};
 
 struct Machines<'m> {
     hosts: &'m [Machine],
@@ -23,7 +23,7 @@ struct Machines<'m> {
 }
 
 /// Podman has one of the three containers of each host.
-fn engine(guest: &Guest) -> &'static str {
+fn engine(guest: &MatrixContainer) -> &'static str {
     match guest.published.0 % 4 {
         0 => "podman",
         _ => "docker",
@@ -31,7 +31,7 @@ fn engine(guest: &Guest) -> &'static str {
 }
 
 impl Machines<'_> {
-    fn find(&self, guest: &Guest) {
+    fn find(&self, guest: &MatrixContainer) {
         let (host, engine, name) = (&self.hosts[guest.host], engine(guest), &guest.name);
         let pid = host.until(&format!(
             "{engine} inspect -f '{{{{.State.Pid}}}}' {name} | grep -vx 0"
@@ -41,8 +41,8 @@ impl Machines<'_> {
     }
 }
 
-impl Site for Machines<'_> {
-    fn addresses(&self, host: usize) -> Twins {
+impl MatrixFabric for Machines<'_> {
+    fn addresses(&self, host: usize) -> DualStackIps {
         let number = host + 1;
         [
             format!("198.18.{number}.10"),
@@ -51,7 +51,7 @@ impl Site for Machines<'_> {
         .map(|it| it.parse().unwrap())
     }
 
-    fn run(&self, host: usize, line: &str) -> Run {
+    fn run(&self, host: usize, line: &str) -> RunOutput {
         self.hosts[host].run(line)
     }
 
@@ -69,12 +69,12 @@ impl Site for Machines<'_> {
         Namespaces::open(&format!("/proc/{}/ns/net", self.hosts[host].pid()))
     }
 
-    fn container(&self, guest: &Guest) -> Namespaces {
+    fn container(&self, guest: &MatrixContainer) -> Namespaces {
         Namespaces::open(&self.containers.borrow()[&guest.name])
     }
 
-    fn start(&self, guest: &Guest) {
-        let Guest {
+    fn start(&self, guest: &MatrixContainer) {
+        let MatrixContainer {
             name,
             ips: [four, six],
             published: (outer, inner),
@@ -94,7 +94,9 @@ impl Site for Machines<'_> {
             "{engine} run -d --name {name} --network {network} {own} --network-alias {} \
                -p {outer}:{inner} -p {outer}:{inner}/udp{} busybox",
             guest.aliases.join(" --network-alias "),
-            guest.lists.options(|key| format!("--label netpipe.{key}=")),
+            guest
+                .lists
+                .format_options(|key| format!("--label netpipe.{key}=")),
         ));
         self.find(guest);
     }
@@ -108,7 +110,7 @@ impl Site for Machines<'_> {
         self.hosts[host].sh("systemctl start netpipe-agent.{socket,service}");
     }
 
-    fn reboot(&self, host: usize, guests: &[&Guest]) {
+    fn reboot(&self, host: usize, guests: &[&MatrixContainer]) {
         self.hosts[host].reboot();
         for guest in guests {
             if engine(guest) == "podman" {
@@ -120,7 +122,7 @@ impl Site for Machines<'_> {
 }
 
 /// Runs the matrix on a fabric of three voters at 198.18.N.10, which first get IPv6.
-pub fn packets_agree_with_the_model(hosts: &[Machine], router: u32) {
+pub fn assert_access_matrix(hosts: &[Machine], router: u32) {
     let site = Machines {
         hosts,
         router,
@@ -143,5 +145,5 @@ pub fn packets_agree_with_the_model(hosts: &[Machine], router: u32) {
             lines.join("' '")
         ));
     }
-    matrix::prove(&site, 9);
+    matrix::run_access_matrix(&site, 9);
 }

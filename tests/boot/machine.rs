@@ -5,14 +5,14 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use crate::checkout::{self, provided};
+use crate::checkout::{self, require_env_var};
 use crate::poll::until_within;
-use crate::run::Run;
+use crate::run::RunOutput;
 
 /// The machine's address on the LAN, static or leased.
-pub const ADDRESS: &str = "192.0.2.10";
+pub const LAN_ADDRESS: &str = "192.0.2.10";
 /// The LAN's router, DHCP server and name server.
-pub const ROUTER: &str = "192.0.2.1";
+pub const ROUTER_ADDRESS: &str = "192.0.2.1";
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/boot");
 /// Longer than the script's own limit, which comes with a reason.
@@ -22,13 +22,13 @@ const LONGEST_WAIT: Duration = Duration::from_secs(120);
 /// The program that configures eth0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::enum_variant_names, reason = "the program has that name")]
-pub enum Manager {
+pub enum NetworkConfigTool {
     Networkd,
     NetworkManager,
     Ifupdown,
 }
 
-/// How eth0 gets [`ADDRESS`].
+/// How eth0 gets [`LAN_ADDRESS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Addressing {
     Static,
@@ -49,16 +49,16 @@ impl Machine {
     /// and the engines have no image: the command `images [docker] [podman]` makes `busybox`.
     #[track_caller]
     pub fn start() -> Self {
-        Self::with(&[
-            checkout::program(),
-            &format!("{}-member", checkout::program()),
+        Self::start_with_programs(&[
+            checkout::netpipe_binary(),
+            &format!("{}-member", checkout::netpipe_binary()),
         ])
     }
 
     /// Boots with just these programs in /usr/local/bin.
     #[track_caller]
-    pub fn with(programs: &[&str]) -> Self {
-        provided("BOOT_DIR");
+    pub fn start_with_programs(programs: &[&str]) -> Self {
+        require_env_var("BOOT_DIR");
         // Its cgroup has this name too, so no machine of another run may have it.
         let name = format!("test-{:08x}", fastrand::u32(..));
         let mut guard = Command::new(SCRIPT);
@@ -91,23 +91,23 @@ impl Machine {
     }
 
     #[track_caller]
-    fn script(&self, verb: &str, arguments: &[&str]) -> Run {
+    fn script(&self, verb: &str, arguments: &[&str]) -> RunOutput {
         let line = format!("{verb}: {}", arguments.last().unwrap_or(&""));
         let child = self.command(verb, arguments).spawn().unwrap();
-        Run::wait(child, &line, LONGEST_COMMAND)
+        RunOutput::wait(child, &line, LONGEST_COMMAND)
     }
 
     /// Runs lines of `bash -e` in the machine.
     #[track_caller]
-    pub fn run(&self, lines: &str) -> Run {
+    pub fn run(&self, lines: &str) -> RunOutput {
         self.script("exec", &["bash", "-ec", lines])
     }
 
     /// The same for lines that may take several minutes on a busy machine.
     #[track_caller]
-    pub fn run_slow(&self, lines: &str) -> Run {
+    pub fn run_slow(&self, lines: &str) -> RunOutput {
         let child = self.command("exec", &["bash", "-ec", lines]).spawn();
-        Run::wait(child.unwrap(), lines, 3 * LONGEST_COMMAND)
+        RunOutput::wait(child.unwrap(), lines, 3 * LONGEST_COMMAND)
     }
 
     /// The output of lines that must succeed, without the last newline.
@@ -118,7 +118,7 @@ impl Machine {
 
     /// Runs lines of `bash -e` on the router, with the programs and files of the test's own machine.
     #[track_caller]
-    pub fn lan(&self, lines: &str) -> Run {
+    pub fn run_on_router(&self, lines: &str) -> RunOutput {
         self.script("lan", &["bash", "-ec", lines])
     }
 
@@ -132,10 +132,10 @@ impl Machine {
 
     /// Copies a file of the test's own machine into this one, with mode 755.
     #[track_caller]
-    pub fn copy(&self, from: impl AsRef<std::path::Path>, to: &str) {
+    pub fn copy_in(&self, from: impl AsRef<std::path::Path>, to: &str) {
         let mut install = self.command("exec", &["install", "-D", "/dev/stdin", to]);
         install.stdin(std::fs::File::open(from).unwrap());
-        Run::wait(install.spawn().unwrap(), to, LONGEST_COMMAND).status(0);
+        RunOutput::wait(install.spawn().unwrap(), to, LONGEST_COMMAND).status(0);
     }
 
     /// Repeats lines in the machine until they succeed, and returns their output.
@@ -146,8 +146,8 @@ impl Machine {
 
     /// Repeats lines on the router until they succeed, and returns their output.
     #[track_caller]
-    pub fn until_on_lan(&self, lines: &str) -> String {
-        first_success(lines, || self.lan(lines))
+    pub fn until_on_router(&self, lines: &str) -> String {
+        first_success(lines, || self.run_on_router(lines))
     }
 
     /// Shuts down in order, and waits for the end of the next boot.
@@ -158,14 +158,14 @@ impl Machine {
 
     /// Kills all of its processes at once, and waits for the end of the next boot. The LAN is new too.
     #[track_caller]
-    pub fn power_cut(&self) {
-        self.cut();
+    pub fn power_cycle(&self) {
+        self.power_off();
         self.power_on();
     }
 
-    /// The first half of a [`Self::power_cut`].
+    /// The first half of a [`Self::power_cycle`].
     #[track_caller]
-    pub fn cut(&self) {
+    pub fn power_off(&self) {
         self.script("cut", &[]).status(0);
     }
 
@@ -178,15 +178,15 @@ impl Machine {
     /// Enables and starts a manager for eth0, and waits for the address and the default route. The
     /// files are /etc/systemd/network/50-eth0.network, the connection `eth0`, and /etc/network/interfaces.
     #[track_caller]
-    pub fn configure(&self, manager: Manager, addressing: Addressing) {
+    pub fn configure_eth0(&self, manager: NetworkConfigTool, addressing: Addressing) {
         let by = |fixed: String, leased: &str| match addressing {
             Addressing::Static => fixed,
             Addressing::Dhcp | Addressing::Late => leased.to_owned(),
         };
         match manager {
-            Manager::Networkd => {
+            NetworkConfigTool::Networkd => {
                 let lines = by(
-                    format!("Address={ADDRESS}/24\nGateway={ROUTER}"),
+                    format!("Address={LAN_ADDRESS}/24\nGateway={ROUTER_ADDRESS}"),
                     "DHCP=ipv4",
                 );
                 let text = format!("[Match]\nName=eth0\n[Network]\n{lines}\n");
@@ -194,8 +194,11 @@ impl Machine {
                 self.sh("systemctl -q enable systemd-networkd-wait-online
                     systemctl -q enable --now systemd-networkd");
             }
-            Manager::NetworkManager => {
-                let method = by(format!("manual ip4 {ADDRESS}/24 gw4 {ROUTER}"), "auto");
+            NetworkConfigTool::NetworkManager => {
+                let method = by(
+                    format!("manual ip4 {LAN_ADDRESS}/24 gw4 {ROUTER_ADDRESS}"),
+                    "auto",
+                );
                 self.sh(&format!(
                     "umask 077
                     nmcli --offline connection add type ethernet con-name eth0 ifname eth0 \
@@ -204,9 +207,9 @@ impl Machine {
                     systemctl -q enable --now NetworkManager"
                 ));
             }
-            Manager::Ifupdown => {
+            NetworkConfigTool::Ifupdown => {
                 let method = by(
-                    format!("static\n  address {ADDRESS}/24\n  gateway {ROUTER}"),
+                    format!("static\n  address {LAN_ADDRESS}/24\n  gateway {ROUTER_ADDRESS}"),
                     "dhcp",
                 );
                 let text = format!("auto eth0\niface eth0 inet {method}\n");
@@ -218,13 +221,13 @@ impl Machine {
             self.script("late", &["cable", "3"]).status(0);
         }
         self.until(&format!(
-            "ip route get 198.51.100.1 | grep 'via {ROUTER} .*src {ADDRESS} '"
+            "ip route get 198.51.100.1 | grep 'via {ROUTER_ADDRESS} .*src {LAN_ADDRESS} '"
         ));
     }
 
     /// Claims that no unit has failed.
     #[track_caller]
-    pub fn no_unit_has_failed(&self) {
+    pub fn assert_no_failed_units(&self) {
         self.run("systemctl --failed --no-legend --plain")
             .status(0)
             .stdout("");
@@ -233,11 +236,11 @@ impl Machine {
 
 /// The output of the first successful run of `lines`.
 #[track_caller]
-fn first_success(lines: &str, run: impl Fn() -> Run) -> String {
+fn first_success(lines: &str, run: impl Fn() -> RunOutput) -> String {
     until_within(LONGEST_WAIT, lines, || {
         let run = run();
         let output = run.out.trim_end().to_owned();
-        run.succeeded().map(|()| output)
+        run.into_result().map(|()| output)
     })
 }
 

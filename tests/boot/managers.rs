@@ -1,14 +1,14 @@
 //! A bridged interface beside systemd-networkd, NetworkManager and ifupdown.
 
-use crate::machine::{ADDRESS, Addressing, Machine, Manager, ROUTER};
+use crate::machine::{Addressing, LAN_ADDRESS, Machine, NetworkConfigTool, ROUTER_ADDRESS};
 
 const TAKE: &str = "netpipe bridge add br0; netpipe bridge port add br0 eth0 --take-address";
 
 /// A machine with netpipe's units and without engines, which only take time.
-fn machine(manager: Manager, addressing: Addressing) -> Machine {
+fn machine(manager: NetworkConfigTool, addressing: Addressing) -> Machine {
     let machine = Machine::start();
     machine.sh("systemctl -q mask --now docker.socket docker containerd");
-    machine.configure(manager, addressing);
+    machine.configure_eth0(manager, addressing);
     machine.sh("netpipe setup");
     machine
 }
@@ -24,22 +24,24 @@ fn proposed(warning: &str) -> &str {
 fn is_on_the_lan(machine: &Machine) {
     machine.until(&format!(
         "ip link show eth0 | grep 'master br0 '
-        ip route get 198.51.100.1 | grep 'via {ROUTER} dev br0 src {ADDRESS} '
+        ip route get 198.51.100.1 | grep 'via {ROUTER_ADDRESS} dev br0 src {LAN_ADDRESS} '
         netpipe check"
     ));
-    machine.until_on_lan(&format!("ping -c 1 -W 1 {ADDRESS}"));
+    machine.until_on_router(&format!("ping -c 1 -W 1 {LAN_ADDRESS}"));
 }
 
-fn restart(manager: Manager) -> &'static str {
+fn restart(manager: NetworkConfigTool) -> &'static str {
     match manager {
-        Manager::Networkd => "systemctl restart systemd-networkd; networkctl reconfigure eth0",
-        Manager::NetworkManager => "systemctl restart NetworkManager; nm-online -s",
-        Manager::Ifupdown => "systemctl restart networking",
+        NetworkConfigTool::Networkd => {
+            "systemctl restart systemd-networkd; networkctl reconfigure eth0"
+        }
+        NetworkConfigTool::NetworkManager => "systemctl restart NetworkManager; nm-online -s",
+        NetworkConfigTool::Ifupdown => "systemctl restart networking",
     }
 }
 
 /// The user ignores the warning for one boot, and then runs the commands that `doctor` shows.
-fn ignored_and_then_followed(manager: Manager, addressing: Addressing, name: &str) {
+fn ignored_and_then_followed(manager: NetworkConfigTool, addressing: Addressing, name: &str) {
     let machine = machine(manager, addressing);
     machine
         .run(TAKE)
@@ -47,7 +49,7 @@ fn ignored_and_then_followed(manager: Manager, addressing: Addressing, name: &st
         .stderr_has(&format!("{name} still configures `eth0`"));
     machine.reboot();
     is_on_the_lan(&machine);
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 
     let advice = "netpipe doctor --json | jq -r '.[] | select(.check == \"network manager\").fix'";
     let commands = machine.until(&format!("{advice} | grep ."));
@@ -57,13 +59,13 @@ fn ignored_and_then_followed(manager: Manager, addressing: Addressing, name: &st
     is_on_the_lan(&machine);
     machine.sh(restart(manager));
     is_on_the_lan(&machine);
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
     assert_eq!(machine.sh(advice), "");
     machine
         .run("netpipe bridge port del br0 eth0")
         .status(3)
         .stderr_has("the host would be off the LAN");
-    if manager == Manager::NetworkManager {
+    if manager == NetworkConfigTool::NetworkManager {
         // It deletes the bridge, and the agent makes it again.
         machine.sh("nmcli networking off");
         machine.until("ip link show master br0 | grep eth0");
@@ -74,29 +76,37 @@ fn ignored_and_then_followed(manager: Manager, addressing: Addressing, name: &st
 
 #[test]
 fn networkd_with_a_static_address() {
-    ignored_and_then_followed(Manager::Networkd, Addressing::Static, "systemd-networkd");
+    ignored_and_then_followed(
+        NetworkConfigTool::Networkd,
+        Addressing::Static,
+        "systemd-networkd",
+    );
 }
 
 #[test]
 fn network_manager_with_a_lease() {
-    ignored_and_then_followed(Manager::NetworkManager, Addressing::Dhcp, "NetworkManager");
+    ignored_and_then_followed(
+        NetworkConfigTool::NetworkManager,
+        Addressing::Dhcp,
+        "NetworkManager",
+    );
 }
 
 #[test]
 fn ifupdown_with_a_static_address() {
-    ignored_and_then_followed(Manager::Ifupdown, Addressing::Static, "ifupdown");
+    ignored_and_then_followed(NetworkConfigTool::Ifupdown, Addressing::Static, "ifupdown");
 }
 
 #[test]
 fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() {
-    let machine = machine(Manager::Networkd, Addressing::Dhcp);
+    let machine = machine(NetworkConfigTool::Networkd, Addressing::Dhcp);
     let file = "{version: 1, bridges: {br0: {port: [{name: eth0, take-address: true}]}}}";
     machine.write("/root/lan.yaml", file);
     let warned = machine.run("netpipe apply -f /root/lan.yaml").status(0).err;
     assert_eq!(warned.matches("still configures").count(), 1, "{warned}");
     // The end of the lease, for the kernel and for the client.
     machine.sh(&format!(
-        "ip address del {ADDRESS}/24 dev br0
+        "ip address del {LAN_ADDRESS}/24 dev br0
         networkctl reconfigure eth0"
     ));
     is_on_the_lan(&machine);
@@ -104,13 +114,13 @@ fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() 
     machine.sh("sed -i s/eth0/br0/ /etc/systemd/network/50-eth0.network");
     machine.reboot();
     is_on_the_lan(&machine);
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
     machine.sh("netpipe apply -f /root/lan.yaml");
 }
 
 #[test]
 fn a_file_of_networkd_that_matches_every_link_is_warned_of() {
-    let machine = machine(Manager::Networkd, Addressing::Static);
+    let machine = machine(NetworkConfigTool::Networkd, Addressing::Static);
     let file = "/etc/systemd/network/99-all.network";
     machine.write(
         file,
@@ -124,7 +134,7 @@ fn a_file_of_networkd_that_matches_every_link_is_warned_of() {
         .run("netpipe netns add blue; netpipe attach netns:blue br1 10.1.0.2/24")
         .status(0)
         .stderr("");
-    machine.sh(restart(Manager::Networkd));
+    machine.sh(restart(NetworkConfigTool::Networkd));
     machine.until("/usr/lib/systemd/systemd-networkd-wait-online --timeout 5");
     machine.until("netpipe check; ping -c 1 -W 1 10.1.0.2");
 }

@@ -4,7 +4,7 @@
 
 use crate::machine::Addressing::{self, Dhcp, Late, Static};
 use crate::machine::Machine;
-use crate::machine::Manager::{self, Ifupdown, NetworkManager, Networkd};
+use crate::machine::NetworkConfigTool::{self, Ifupdown, NetworkManager, Networkd};
 
 const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/boot/scene.sh");
 
@@ -12,19 +12,19 @@ const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/boot/scene.sh");
 type End = (&'static str, fn(&Machine));
 
 const REBOOT: End = ("a reboot", Machine::reboot);
-const CUT: End = ("a power cut", Machine::power_cut);
+const CUT: End = ("a power cut", Machine::power_cycle);
 
-fn comes_back(manager: Manager, addressing: Addressing, alone: End, as_member: End) {
+fn comes_back(manager: NetworkConfigTool, addressing: Addressing, alone: End, as_member: End) {
     let machine = Machine::start();
-    machine.configure(manager, addressing);
-    machine.copy(SCENE, "/usr/local/bin/scene");
+    machine.configure_eth0(manager, addressing);
+    machine.copy_in(SCENE, "/usr/local/bin/scene");
     machine.sh("scene make");
     let state = machine.until("scene state");
     let is_whole = |when: &str| {
         assert_eq!(machine.until("scene state"), state, "{when}");
-        machine.until_on_lan(&format!("'{SCENE}' reach '{state}' # {when}"));
+        machine.until_on_router(&format!("'{SCENE}' reach '{state}' # {when}"));
         machine.until(&format!("scene check # {when}"));
-        machine.no_unit_has_failed();
+        machine.assert_no_failed_units();
     };
     is_whole("at first");
     let survives = |(name, end): End, role: &str| {

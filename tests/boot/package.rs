@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::checkout;
-use crate::machine::{Addressing, Machine, Manager};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 use crate::release::{Release, VERSION};
 
 const UNITS: &str = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
@@ -18,20 +18,20 @@ const LOG_FORMAT: &str = "systemctl show -P Environment netpipe-agent";
 
 /// A machine with today's package in /new.deb, on which the old one is installed.
 fn with_old_package() -> Machine {
-    let program = Path::new(checkout::program()).with_file_name("examples/static");
+    let program = Path::new(checkout::netpipe_binary()).with_file_name("examples/static");
     assert!(
         program.exists(),
         "build it: scripts/cargo build --workspace --example static"
     );
-    let release = Release::of(program);
+    let release = Release::from_program(program);
     release.sh(
         "readelf -h bin/netpipe | grep -q DYN; if ldd bin/netpipe | grep libc; then exit 1; fi",
     );
 
-    let machine = Machine::with(&[]);
-    machine.configure(Manager::Networkd, Addressing::Static);
-    machine.copy(release.package(), "/new.deb");
-    machine.copy(Release::previous().package(), "/old.deb");
+    let machine = Machine::start_with_programs(&[]);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
+    machine.copy_in(release.build_deb_package(), "/new.deb");
+    machine.copy_in(Release::previous().build_deb_package(), "/old.deb");
     machine.sh(&format!(
         "images docker; dpkg -i /old.deb; {}",
         all_are("active")
@@ -108,7 +108,7 @@ fn upgrade(machine: &Machine) {
         all_are("active"),
         all_are("enabled"),
     ));
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[track_caller]
@@ -160,7 +160,7 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
         .run("journalctl -q -b -u docker")
         .stdout_has("netpipe is not set up")
         .stdout_lacks("retrying in");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn running_containers_resolve_names_after_an_upgrade_a_downgrade_and_a_removal()
         machine.sh("systemctl stop netpipe-agent.socket netpipe-agent");
         resolves("web");
         machine.sh("systemctl start netpipe-agent.socket netpipe-agent");
-        machine.no_unit_has_failed();
+        machine.assert_no_failed_units();
     }
     machine.sh("dpkg --remove netpipe");
     nothing_runs(&machine);
@@ -234,16 +234,19 @@ fn a_host_of_a_shared_store_keeps_that_store() {
     nothing_runs(&machine);
     let left = "find /etc /var/lib -xdev -path '*netpipe*' -not -path '/var/lib/docker/*'";
     assert_eq!(machine.sh(left), "/etc/netpipe\n/etc/netpipe/host.key");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[test]
 fn an_archive_and_setup_upgrade_a_single_host() {
-    let machine = Machine::with(&[]);
-    machine.configure(Manager::Networkd, Addressing::Static);
+    let machine = Machine::start_with_programs(&[]);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     Release::previous().install(&machine);
-    machine.copy(Release::current().archive(), "/new.tar.gz");
-    machine.copy(checkout::root().join("scripts/install.sh"), "/install.sh");
+    machine.copy_in(Release::current().build_archive(), "/new.tar.gz");
+    machine.copy_in(
+        checkout::repo_root().join("scripts/install.sh"),
+        "/install.sh",
+    );
     machine.sh("images docker; netpipe setup; netpipe network add shop
         docker run -d --name db --network shop -p 8080:80 busybox sh -c 'echo kept >index.html; exec httpd -f'");
     start_containers(&machine);
@@ -259,18 +262,18 @@ fn an_archive_and_setup_upgrade_a_single_host() {
     });
     assert_eq!(machine.sh(LINKS), before);
     machine.until("docker run --rm --network shop busybox wget -T 2 -qO- db | grep -x kept");
-    machine.until_on_lan("curl -fsS --noproxy '*' -m 2 192.0.2.10:8080 | grep -x kept");
+    machine.until_on_router("curl -fsS --noproxy '*' -m 2 192.0.2.10:8080 | grep -x kept");
     machine.sh(&format!("docker restart -t 2 {CONTAINERS}"));
     machine.until("netpipe check && netpipe doctor");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 /// The machine has another C library than the one in the program, and modules for it.
 #[test]
 fn the_static_program_finds_a_stores_name_whatever_nsswitch_says() {
-    let program = Path::new(checkout::program()).with_file_name("examples/static");
+    let program = Path::new(checkout::netpipe_binary()).with_file_name("examples/static");
     let machine = Machine::start();
-    machine.copy(&program, "/static");
+    machine.copy_in(&program, "/static");
     machine.sh("ls /usr/lib/*/libnss_compat.so.2
         echo 127.0.0.9 store.example.test >>/etc/hosts
         echo 'hosts: compat mdns4_minimal [NOTFOUND=return] resolve [!UNAVAIL=return] dns' >/etc/nsswitch.conf

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use crate::checkout::{provided, root};
-use crate::machine::{Addressing, Machine, Manager};
+use crate::checkout::{repo_root, require_env_var};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 use crate::release::{Release, VERSION};
 
 /// The parts of the repository that the scenes read.
@@ -14,45 +14,45 @@ fn scene(machine: &Machine, name: &str) {
     let archive = tempfile::NamedTempFile::new().unwrap();
     let mut tar = Command::new("tar");
     tar.arg("-cf").arg(archive.path()).args(FILES.split(' '));
-    assert!(tar.current_dir(root()).status().unwrap().success());
-    machine.copy(archive.path(), "/repository/files.tar");
+    assert!(tar.current_dir(repo_root()).status().unwrap().success());
+    machine.copy_in(archive.path(), "/repository/files.tar");
     machine.sh(&format!(
         "cd /repository; tar -xf files.tar; DISPOSABLE_HOST=yes tests/pages/{name}"
     ));
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[test]
 fn sh_blocks_for_tenants() {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     scene(&machine, "tenants.sh");
 }
 
 #[test]
 fn sh_blocks_for_bridges_and_the_lan() {
     let machine = Machine::start();
-    machine.configure(Manager::NetworkManager, Addressing::Dhcp);
+    machine.configure_eth0(NetworkConfigTool::NetworkManager, Addressing::Dhcp);
     scene(&machine, "lan.sh");
 }
 
 #[test]
 fn sh_blocks_for_a_shared_store() {
     let machine = Machine::start();
-    let etcd = provided("NETPIPE_TEST_ETCD35");
+    let etcd = require_env_var("NETPIPE_TEST_ETCD35");
     for name in ["etcd", "etcdctl"] {
-        machine.copy(format!("{etcd}/{name}"), &format!("/usr/local/bin/{name}"));
+        machine.copy_in(format!("{etcd}/{name}"), &format!("/usr/local/bin/{name}"));
     }
     scene(&machine, "store.sh");
 }
 
 #[test]
 fn sh_blocks_for_installing_and_removing() {
-    let (machine, release) = (Machine::with(&[]), Release::current());
-    machine.configure(Manager::Networkd, Addressing::Static);
+    let (machine, release) = (Machine::start_with_programs(&[]), Release::current());
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     let archive = format!("/release/netpipe-{VERSION}-linux-amd64.tar.gz");
-    machine.copy(release.archive(), &archive);
+    machine.copy_in(release.build_archive(), &archive);
     let package = format!("/release/netpipe_{VERSION}_amd64.deb");
-    machine.copy(release.package(), &package);
+    machine.copy_in(release.build_deb_package(), &package);
     scene(&machine, "install.sh");
 }

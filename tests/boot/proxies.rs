@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Instant;
 
-use crate::checkout::{self, provided};
-use crate::fabric::{Joining, follow_the_page, plug, three_hosts};
+use crate::checkout::{self, require_env_var};
+use crate::fabric::{JoinMethod, boot_three_hosts, connect_to_router, run_hosts_page};
 use crate::machine::Machine;
 use crate::poll::until_within;
 use crate::readme::install_compose;
-use crate::services::load::{Client, Load, PATIENT};
-use crate::services::{LONGEST_LOSS, PRIORITY, UPDATE};
+use crate::services::load::{LONG_CONNECT_TIMEOUT, LoadClient, LoadGenerator};
+use crate::services::{MAX_OUTAGE, RAISE_PRIORITY_SCRIPT, ROLLING_UPDATE_SCRIPT};
 
 const PAGE: &str = include_str!("../../docs/proxy.md");
 
@@ -59,7 +59,7 @@ fn save_examples(host: &Machine) {
         host.write(&format!("/{path}"), &text);
     }
     install_compose(host);
-    host.copy(provided("NETPIPE_TEST_APPS"), "/apps.tar");
+    host.copy_in(require_env_var("NETPIPE_TEST_APPS"), "/apps.tar");
     host.sh("docker import /apps.tar apps:1; docker tag apps:1 apps:2; rm /apps.tar");
     host.until("docker network inspect shop blog edge");
 }
@@ -72,9 +72,12 @@ fn start_application(host: &Machine) {
 
 fn start_proxies(host: &Machine) {
     save_examples(host);
-    host.copy(provided("NETPIPE_TEST_TRAEFIK"), "/usr/local/bin/traefik");
-    let prometheus = format!("{}/prometheus", provided("NETPIPE_TEST_MONITORING"));
-    host.copy(prometheus, "/usr/local/bin/prometheus");
+    host.copy_in(
+        require_env_var("NETPIPE_TEST_TRAEFIK"),
+        "/usr/local/bin/traefik",
+    );
+    let prometheus = format!("{}/prometheus", require_env_var("NETPIPE_TEST_MONITORING"));
+    host.copy_in(prometheus, "/usr/local/bin/prometheus");
     host.sh("mkdir /certs; cp /caddy/compose.yaml /nginx; cp /caddy/compose.yaml /haproxy
         echo COMPOSE_FILE=compose.yaml:shared.yaml:compose.override.yaml >/traefik/.env
         touch /nginx/Caddyfile /haproxy/Caddyfile
@@ -109,28 +112,28 @@ struct Scene {
 
 impl Scene {
     /// A client of each of the first proxies.
-    fn load(&self, proxies: usize) -> Load {
-        let clients = (1..=proxies).map(|nth| Client {
+    fn load(&self, proxies: usize) -> LoadGenerator {
+        let clients = (1..=proxies).map(|nth| LoadClient {
             netns: format!("/proc/{}/ns/net", self.router),
             root: "/".into(),
             server: format!("198.18.3.10:800{nth}"),
             kept: Some(Default::default()),
         });
-        Load::start(&Vec::from_iter(clients), PATIENT)
+        LoadGenerator::start(&Vec::from_iter(clients), LONG_CONNECT_TIMEOUT)
     }
 
     #[track_caller]
-    fn is_whole(&self, load: &Load) {
-        load.reaches(&[&replica(&self.hosts[0]), &replica(&self.hosts[1])]);
+    fn is_whole(&self, load: &LoadGenerator) {
+        load.wait_for_backends(&[&replica(&self.hosts[0]), &replica(&self.hosts[1])]);
     }
 
-    fn loses_nothing(&self, what: &str, proxies: usize, work: impl FnOnce(&Load)) {
+    fn loses_nothing(&self, what: &str, proxies: usize, work: impl FnOnce(&LoadGenerator)) {
         let mut load = self.load(proxies);
         self.is_whole(&load);
         let began = Instant::now();
         work(&load);
         self.is_whole(&load);
-        load.loses_none_after(began, what);
+        load.stop_and_assert_no_loss(began, what);
     }
 
     /// The replicas that Docker's client lists as the first instruction of a new container.
@@ -146,7 +149,7 @@ impl Scene {
     fn are_found(&self, hosts: &[Machine]) {
         let wanted = BTreeSet::from_iter(hosts.iter().map(replica));
         assert_eq!(self.listed(), wanted);
-        until_within(12 * LONGEST_LOSS, "Prometheus has other targets", || {
+        until_within(12 * MAX_OUTAGE, "Prometheus has other targets", || {
             let line = "docker exec prometheus curl -s localhost:9090/api/v1/targets |
                 jq -r '.data.activeTargets[].discoveredLabels |
                   select(.__address__ | endswith(\":8000\")).__meta_docker_container_id[:12]'";
@@ -182,7 +185,7 @@ impl Scene {
         let (drained, other) = (replica(h1), replica(h2));
         self.loses_nothing("a drain", 4, |load| {
             h3.sh(&format!("netpipe host drain {}", h1.name()));
-            load.has_left(&drained, &other);
+            load.assert_drained(&drained, &other);
             self.are_found(&self.hosts[1..2]);
             h3.sh(&format!("netpipe host drain {} --undo", h1.name()));
         });
@@ -238,35 +241,35 @@ impl Scene {
         let mut load = self.load(4);
         self.is_whole(&load);
         // The kernel would still close the connections of the killed processes.
-        h1.lan("ip link del uplink").status(0);
+        h1.run_on_router("ip link del uplink").status(0);
         let cut = Instant::now();
-        h1.cut();
-        load.reaches(&[&replica(h2)]);
-        until_within(6 * LONGEST_LOSS, "too few requests", || {
-            load.since(cut + LONGEST_LOSS).len() >= 200
+        h1.power_off();
+        load.wait_for_backends(&[&replica(h2)]);
+        until_within(6 * MAX_OUTAGE, "too few requests", || {
+            load.requests_since(cut + MAX_OUTAGE).len() >= 200
         });
         self.are_found(&self.hosts[1..2]);
-        let mut all = load.since(cut).into_iter();
+        let mut all = load.requests_since(cut).into_iter();
         let last =
-            all.rfind(|it| !matches!(it.outcome, Some(Ok(_))) && it.began < cut + LONGEST_LOSS);
+            all.rfind(|it| !matches!(it.outcome, Some(Ok(_))) && it.began < cut + MAX_OUTAGE);
         eprintln!(
             "a power cut: losses for {:.1?}",
             last.expect("nothing is lost").began - cut
         );
         thread::scope(|scope| {
             scope.spawn(|| h1.power_on());
-            h1.until_on_lan("ip link show lan");
-            plug(h1, 1, self.router);
+            h1.until_on_router("ip link show lan");
+            connect_to_router(h1, 1, self.router);
         });
         self.is_whole(&load);
-        load.loses_none_after(cut + LONGEST_LOSS, "10 s after a power cut");
+        load.stop_and_assert_no_loss(cut + MAX_OUTAGE, "10 s after a power cut");
     }
 }
 
 #[test]
 fn behind_each_proxy_only_a_power_cut_loses_requests() {
-    let (router, hosts) = three_hosts(checkout::program());
-    follow_the_page(&hosts, Joining::Token);
+    let (router, hosts) = boot_three_hosts(checkout::netpipe_binary());
+    run_hosts_page(&hosts, JoinMethod::Token);
     hosts[0].until("netpipe network add blog --tenant globex");
     hosts[0].until("netpipe network add edge --ipv6");
     hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
@@ -278,7 +281,7 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
         start_proxies(&hosts[2]);
     });
     for host in &hosts {
-        host.sh(PRIORITY);
+        host.sh(RAISE_PRIORITY_SCRIPT);
     }
     let router = router.pid();
     let scene = Scene { hosts, router };
@@ -286,7 +289,9 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
     scene.are_found(&scene.hosts[..2]);
     scene.second_tenant();
     scene.loses_nothing("a rolling update", 4, |_| {
-        let update = UPDATE.replace("api=6", "web=2").replace("api", "web");
+        let update = ROLLING_UPDATE_SCRIPT
+            .replace("api=6", "web=2")
+            .replace("api", "web");
         for host in &scene.hosts[..2] {
             host.sh(&format!("cd /shop; echo VERSION=2 >.env\n{update}"));
         }
@@ -299,6 +304,6 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
     scene.are_found(&scene.hosts[..2]);
     for host in &scene.hosts {
         host.until("netpipe fabric status && netpipe check");
-        host.no_unit_has_failed();
+        host.assert_no_failed_units();
     }
 }

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::checkout::{self, provided};
-use crate::machine::{Addressing, Machine, Manager};
+use crate::checkout::{self, require_env_var};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 use crate::release::{Release, VERSION};
 
 const README: &str = include_str!("../../README.md");
@@ -20,13 +20,13 @@ fn install_from_a_server(machine: &Machine) {
         Release::current(),
         format!("netpipe-{VERSION}-linux-amd64.tar.gz"),
     );
-    let archive = release.archive();
+    let archive = release.build_archive();
     release.sh(&format!(
         "ln netpipe.tar.gz {name}; echo other >netpipe-{VERSION}-linux-arm64.tar.gz
         '{}/scripts/installer' . http://127.0.0.1:8099/v1/ >install.sh",
-        checkout::ROOT
+        checkout::REPO_ROOT
     ));
-    machine.copy(archive.with_file_name("install.sh"), "/srv/v1/install.sh");
+    machine.copy_in(archive.with_file_name("install.sh"), "/srv/v1/install.sh");
     machine.sh("systemd-run -q -u files busybox httpd -f -p 127.0.0.1:8099 -h /srv");
     machine.until("curl -fs 127.0.0.1:8099/v1/install.sh");
     let install = |before: &str| {
@@ -35,7 +35,7 @@ fn install_from_a_server(machine: &Machine) {
         ))
     };
     install("").status(1).stderr_has("cannot download");
-    machine.copy(&archive, &format!("/srv/v1/{name}"));
+    machine.copy_in(&archive, &format!("/srv/v1/{name}"));
     install("runuser -u nobody --")
         .status(1)
         .stderr_has("as root");
@@ -55,8 +55,8 @@ fn install_from_a_server(machine: &Machine) {
 
 /// Brings Compose and a project to a machine. Returns the commands at the top of its file, each for the
 /// project's directory and with the image that the machine has.
-pub fn example(machine: &Machine, name: &str) -> Vec<String> {
-    let root = checkout::ROOT;
+pub fn install_compose_example(machine: &Machine, name: &str) -> Vec<String> {
+    let root = checkout::REPO_ROOT;
     let text = fs::read_to_string(format!("{root}/examples/compose/{name}/compose.yaml")).unwrap();
     install_compose(machine);
     machine.write(&format!("/{name}/compose.yaml"), &text);
@@ -67,13 +67,13 @@ pub fn example(machine: &Machine, name: &str) -> Vec<String> {
 
 pub fn install_compose(machine: &Machine) {
     let plugin = "/usr/local/lib/docker/cli-plugins/docker-compose";
-    machine.copy(provided("NETPIPE_TEST_COMPOSE"), plugin);
+    machine.copy_in(require_env_var("NETPIPE_TEST_COMPOSE"), plugin);
 }
 
 /// Runs a project's commands, and returns what the last one prints.
 fn follow(machine: &Machine, name: &str) -> String {
     let run = |line: String| machine.sh(&format!("cd /{name}; {line}"));
-    let mut lines = example(machine, name);
+    let mut lines = install_compose_example(machine, name);
     let last = lines.pop().unwrap();
     lines.into_iter().for_each(|line| drop(run(line)));
     // Its servers may still be starting.
@@ -83,8 +83,8 @@ fn follow(machine: &Machine, name: &str) -> String {
 
 #[test]
 fn the_quick_start_and_the_projects_for_one_host_work() {
-    let machine = Machine::with(&[]);
-    machine.configure(Manager::Networkd, Addressing::Static);
+    let machine = Machine::start_with_programs(&[]);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     machine.sh("images docker; echo 192.0.2.1 example.org >>/etc/hosts");
     install_compose(&machine);
     install_from_a_server(&machine);
@@ -119,7 +119,7 @@ fn the_quick_start_and_the_projects_for_one_host_work() {
     assert!(follow(&machine, "pihole").contains("192.0.2."));
     let inside = "docker exec pihole ip -o -4 address | grep -o '192.0.2.[0-9]*' | head -n 1";
     let address = machine.sh(inside);
-    machine.until_on_lan(&format!("ping -c 1 -W 1 {address}"));
+    machine.until_on_router(&format!("ping -c 1 -W 1 {address}"));
     machine.until(&format!("ping -c 1 -W 1 {address}"));
     machine.sh("docker exec pihole ip route | grep 'default via 192.0.2.1 '
         cd /pihole; docker compose up -d --force-recreate -t 0");

@@ -17,16 +17,16 @@ pub struct Release(TempDir);
 impl Release {
     /// Today's programs. They are stripped, because the tests copy and compress them.
     pub fn current() -> Self {
-        Self::of(checkout::program())
+        Self::from_program(checkout::netpipe_binary())
     }
 
     /// The same, with this program as `netpipe`.
-    pub fn of(program: impl AsRef<Path>) -> Self {
+    pub fn from_program(program: impl AsRef<Path>) -> Self {
         let release = Self::empty();
         release.sh(&format!(
             "strip -o bin/netpipe '{}'; strip -o bin/netpipe-member '{}-member'",
             program.as_ref().display(),
-            checkout::program()
+            checkout::netpipe_binary()
         ));
         release
     }
@@ -62,7 +62,7 @@ impl Release {
     }
 
     /// The path of `netpipe`. `netpipe-member` is beside it.
-    pub fn program(&self) -> String {
+    pub fn program_path(&self) -> String {
         format!("{}/bin/netpipe", self.0.path().display())
     }
 
@@ -70,25 +70,25 @@ impl Release {
     pub fn install(&self, machine: &Machine) {
         for suffix in ["", "-member"] {
             let to = format!("/usr/local/bin/netpipe{suffix}");
-            machine.copy(self.program() + suffix, &to);
+            machine.copy_in(self.program_path() + suffix, &to);
         }
     }
 
     /// An archive with the programs where those of `scripts/release` have them.
-    pub fn archive(&self) -> PathBuf {
+    pub fn build_archive(&self) -> PathBuf {
         self.sh("tar -c -I 'gzip -1' -f netpipe.tar.gz bin/netpipe bin/netpipe-member");
         self.0.path().join("netpipe.tar.gz")
     }
 
     /// The Debian package.
-    pub fn package(&self) -> PathBuf {
+    pub fn build_deb_package(&self) -> PathBuf {
         let package = self.0.path().join("netpipe.deb");
         if !package.is_symlink() {
-            checkout::provided("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
+            checkout::require_env_var("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
             self.sh(&format!(
                 "NETPIPE_PACKAGE_BIN=bin/netpipe DPKG_DEB_COMPRESSOR_TYPE=none '{}/scripts/package' .
                 mv netpipe_*.deb netpipe.deb",
-                checkout::ROOT
+                checkout::REPO_ROOT
             ));
         }
         package

@@ -1,7 +1,7 @@
 //! A recent nft loads each of netpipe's tables from its own listing. It loads a file in full or not at all, so one
 //! unreadable rule would leave a host without its firewall. `it::links::vlan_tracking` has the table that needs VLANs.
 
-use crate::machine::{Addressing, Machine, Manager};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 
 const TABLES: &str = "access dns dns-guard docker-dns exit fabric host host-gateway ingress nat neighbours no-fallback \
     port-end0 resolver router services";
@@ -9,7 +9,7 @@ const TABLES: &str = "access dns dns-guard docker-dns exit fabric host host-gate
 #[test]
 fn every_table_can_be_saved_and_loaded() {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     machine.sh("images && netpipe setup");
     machine.write("/run/saved_rules.sh", include_str!("saved_rules.sh"));
 

@@ -1,7 +1,7 @@
 //! Three tenants with one subnet, each with a server `web`: by Docker, by Compose and by Podman.
 
-use crate::checkout::provided;
-use crate::machine::{ADDRESS, Addressing, Machine, Manager, ROUTER};
+use crate::checkout::require_env_var;
+use crate::machine::{Addressing, LAN_ADDRESS, Machine, NetworkConfigTool, ROUTER_ADDRESS};
 
 /// Each tenant with its network, and the port that its server has on the host.
 const TENANTS: [(&str, &str, u16); 3] = [
@@ -39,8 +39,8 @@ WantedBy=multi-user.target
 ";
 
 fn make(machine: &Machine) {
-    let compose = provided("NETPIPE_TEST_COMPOSE");
-    machine.copy(compose, "/usr/local/lib/docker/cli-plugins/docker-compose");
+    let compose = require_env_var("NETPIPE_TEST_COMPOSE");
+    machine.copy_in(compose, "/usr/local/lib/docker/cli-plugins/docker-compose");
     machine.write("/srv/emca/compose.yaml", COMPOSE);
     machine.write("/etc/containers/systemd/web.container", QUADLET);
     machine.sh("images; netpipe setup");
@@ -64,7 +64,7 @@ fn make(machine: &Machine) {
 fn all_is_there(machine: &Machine, when: &str) {
     for (tenant, _, port) in TENANTS {
         let get = |host: &str| format!("curl -fsS --noproxy '*' -m 2 {host}:{port} # {when}");
-        assert_eq!(machine.until_on_lan(&get(ADDRESS)), tenant, "{when}");
+        assert_eq!(machine.until_on_router(&get(LAN_ADDRESS)), tenant, "{when}");
         assert_eq!(machine.until(&get("127.0.0.1")), tenant, "{when}");
     }
     machine.until(&format!("netpipe check # {when}"));
@@ -86,7 +86,7 @@ fn all_is_there(machine: &Machine, when: &str) {
         ("podman run --network blog", "diary", "emca"),
     ] {
         // A name and the way out serve its first instruction.
-        let lines = format!("wget -qO- {name} && nc -w 20 {ROUTER} 53 -e true");
+        let lines = format!("wget -qO- {name} && nc -w 20 {ROUTER_ADDRESS} 53 -e true");
         let got = machine.sh(&format!("{client} --rm busybox sh -c '{lines}' # {when}"));
         assert_eq!(got, tenant, "{client}, {when}");
     }
@@ -98,13 +98,13 @@ fn all_is_there(machine: &Machine, when: &str) {
         .run("docker network ls")
         .status(0)
         .stdout_lacks("docker_gwbridge");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[test]
 fn tenants_of_docker_compose_and_podman_outlive_a_reboot() {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     make(&machine);
     all_is_there(&machine, "at first");
     machine.reboot();

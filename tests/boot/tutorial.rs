@@ -1,14 +1,14 @@
 //! docs/tutorial.md on two machines, and then faults that `netpipe status` must name from the other one.
 
-use crate::checkout::provided;
-use crate::fabric::{Router, hosts_with};
+use crate::checkout::require_env_var;
+use crate::fabric::{RouterNetns, boot_hosts};
 use crate::machine::Machine;
 use crate::readme::{install_compose, sh_blocks};
 use crate::release::Release;
-use crate::services::PRIORITY;
-use crate::ssh::{connect, on_each, rename};
+use crate::services::RAISE_PRIORITY_SCRIPT;
+use crate::ssh::{on_each_host, set_hostnames, set_up_ssh};
 
-pub const PAGE: &str = include_str!("../../docs/tutorial.md");
+pub const TUTORIAL_PAGE: &str = include_str!("../../docs/tutorial.md");
 
 /// Writes each answer of the site, or each failure, as a line.
 const VISITOR: &str = "systemd-run -q -u visitor sh -c \
@@ -82,18 +82,18 @@ const FAULTS: [[&str; 3]; 11] = [
 ];
 
 /// Follows the page until the site runs.
-pub fn start_site() -> (Router, [Machine; 2]) {
+pub fn start_site() -> (RouterNetns, [Machine; 2]) {
     let release = Release::current();
-    let (router, hosts) = hosts_with([Some(&release.program()), None]);
+    let (router, hosts) = boot_hosts([Some(&release.program_path()), None]);
     let [h1, _] = &hosts;
-    rename(&hosts);
-    connect(&hosts);
-    on_each(&hosts, |host| {
+    set_hostnames(&hosts);
+    set_up_ssh(&hosts);
+    on_each_host(&hosts, |host| {
         install_compose(host);
-        host.copy(provided("NETPIPE_TEST_APPS"), "/apps.tar");
+        host.copy_in(require_env_var("NETPIPE_TEST_APPS"), "/apps.tar");
         host.sh(include_str!("tutorial-images.sh"));
     });
-    let [join, describe, proxy, start, ..] = sh_blocks(PAGE)[..] else {
+    let [join, describe, proxy, start, ..] = sh_blocks(TUTORIAL_PAGE)[..] else {
         panic!("the page has other blocks");
     };
     let run = |block: &str| h1.run(&format!("cd ~/shop; {block}"));
@@ -117,7 +117,7 @@ pub fn start_site() -> (Router, [Machine; 2]) {
 fn the_site_runs_is_updated_and_backed_up() {
     let (_router, hosts) = start_site();
     let [h1, _] = &hosts;
-    let [_, _, _, _, check, update, backup] = sh_blocks(PAGE)[..] else {
+    let [_, _, _, _, check, update, backup] = sh_blocks(TUTORIAL_PAGE)[..] else {
         panic!("the page has other blocks");
     };
     let run = |block: &str| h1.run(&format!("cd ~/shop; {block}"));
@@ -126,7 +126,7 @@ fn the_site_runs_is_updated_and_backed_up() {
         .stdout_has("reaches: shop-app-1 to shop-db-1")
         .stdout_has("has no entry for port 5432 from `proxy`");
 
-    on_each(&hosts, |host| host.sh(PRIORITY));
+    on_each_host(&hosts, |host| host.sh(RAISE_PRIORITY_SCRIPT));
     h1.sh(VISITOR);
     h1.until("test $(sort -u /run/answers | grep -c 'version 1') = 4");
     run(update).status(0).stdout_has("version 2 from");
@@ -188,7 +188,7 @@ fn status_names_the_faults_of_the_other_host() {
     h2.run("netpipe show app.shop")
         .status(0)
         .stdout_has("shop-app-");
-    h1.cut();
+    h1.power_off();
     h2.run("netpipe status")
         .status(1)
         .stdout_has("the store does not answer")

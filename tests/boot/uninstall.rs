@@ -1,6 +1,6 @@
 //! `netpipe setup --undo`, and `--all`, which leaves a host as it was before netpipe.
 
-use crate::machine::{Addressing, Machine, Manager};
+use crate::machine::{Addressing, Machine, NetworkConfigTool};
 
 /// Prints everything that netpipe could have changed. Counters and lifetimes are left out.
 const STATE: &str = r"ip -br link; ip -br address; ip route show table all; ip -6 route show table all
@@ -15,7 +15,7 @@ const STATE: &str = r"ip -br link; ip -br address; ip route show table all; ip -
 #[test]
 fn one_command_leaves_the_host_as_it_was() {
     let machine = Machine::start();
-    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     // The engines create some of their own files and rules with their first container.
     machine.sh("images; ip link add nic1 up type veth peer name nic2; ip address add 198.51.100.9/24 dev nic1
         docker run --rm --network none busybox true; podman run --rm --network none busybox true");
@@ -64,7 +64,7 @@ fn one_command_leaves_the_host_as_it_was() {
     machine.until(&is_as_before);
     machine.sh("netpipe setup --undo --all --yes");
     machine.sh(&is_as_before);
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 
     // This comes last, because Docker reorders its own rules at a restart.
     machine.sh("netpipe setup; netpipe network add shop");

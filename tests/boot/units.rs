@@ -25,7 +25,7 @@ fn all_run(machine: &Machine, units: &str) {
     machine.sh(&format!(
         "for unit in {units}; do systemctl is-active $unit; systemctl is-enabled $unit; done"
     ));
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 fn doctor(machine: &Machine, check: &str) -> String {
@@ -151,7 +151,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     machine
         .run("pgrep -a netpipe; find /etc /run/docker/plugins -name '*netpipe*'")
         .stdout("");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn queries_wait_for_the_next_dns_server_and_an_undo_brings_dockers_back() {
         .status(0)
         .stderr_has("their engines' DNS back");
     machine.until("docker exec web nslookup -type=a web. | grep 'Address: 10.2.0.'");
-    machine.no_unit_has_failed();
+    machine.assert_no_failed_units();
 }
 
 #[test]

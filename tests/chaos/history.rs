@@ -3,14 +3,14 @@
 use serde::Serialize;
 
 /// Nanoseconds since the run began, on one clock.
-pub type Time = u64;
+pub type RunNanos = u64;
 
 /// A revision of the store.
 pub type Revision = i64;
 
 /// One key as an answer or an event shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Pair {
+pub struct ObservedKeyValue {
     /// The key.
     pub key: String,
     /// The value.
@@ -27,16 +27,16 @@ pub struct Pair {
 
 /// What an operation asks first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub enum When {
+pub enum TxnCondition {
     /// The key has this value, or is not there.
     Value(String, Option<String>),
     /// The key was created at this revision.
     Created(String, Revision),
 }
 
-impl When {
+impl TxnCondition {
     /// Whether it holds for the key as it is.
-    pub fn holds(&self, found: Option<&Pair>) -> bool {
+    pub fn holds(&self, found: Option<&ObservedKeyValue>) -> bool {
         match self {
             Self::Value(_, value) => found.map(|pair| &pair.value) == value.as_ref(),
             Self::Created(_, revision) => found.map_or(0, |pair| pair.create) == *revision,
@@ -52,7 +52,7 @@ impl When {
 
 /// One step of an operation. Those that read come before those that write.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
-pub enum Step {
+pub enum TxnStep {
     /// Reads one key.
     Get(String),
     /// Reads all keys that begin so.
@@ -65,24 +65,24 @@ pub enum Step {
 
 /// What came of a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub enum Outcome {
+pub enum TxnStepResult {
     /// The keys that were found.
-    Got(Vec<Pair>),
+    Got(Vec<ObservedKeyValue>),
     /// Written.
     Put,
     /// Deleted, and what was there.
-    Deleted(Vec<Pair>),
+    Deleted(Vec<ObservedKeyValue>),
 }
 
 /// What the server said.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Answer {
+pub struct ObservedResponse {
     /// The revision in its header.
     pub revision: Revision,
     /// Whether the conditions held.
     pub succeeded: bool,
     /// What came of each step of the branch that ran.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<TxnStepResult>,
 }
 
 /// One operation: a transaction, or a call that equals one.
@@ -91,25 +91,25 @@ pub struct Op {
     /// Who asked; does one operation at a time.
     pub client: usize,
     /// When it was asked for.
-    pub call: Time,
+    pub call: RunNanos,
     /// When it was answered; none if the outcome is not known: then it may have happened at any
     /// time after the call, or never.
-    pub back: Option<Time>,
+    pub back: Option<RunNanos>,
     /// A serializable read, which may be answered from the past.
     pub stale: bool,
     /// The conditions.
-    pub when: Vec<When>,
+    pub when: Vec<TxnCondition>,
     /// What is done if they hold.
-    pub then: Vec<Step>,
+    pub then: Vec<TxnStep>,
     /// What is done if they do not: reads alone.
-    pub other: Vec<Step>,
+    pub other: Vec<TxnStep>,
     /// The answer, if there was one.
-    pub answer: Option<Answer>,
+    pub answer: Option<ObservedResponse>,
 }
 
 impl Op {
     /// An operation without conditions that is about to be asked for.
-    pub fn new(client: usize, then: Vec<Step>) -> Self {
+    pub fn new(client: usize, then: Vec<TxnStep>) -> Self {
         Self {
             client,
             call: 0,
@@ -123,7 +123,7 @@ impl Op {
     }
 
     /// The steps that ran, with what came of them; none if that is not known.
-    pub fn ran(&self) -> Option<impl Iterator<Item = (&Step, &Outcome)>> {
+    pub fn executed_steps(&self) -> Option<impl Iterator<Item = (&TxnStep, &TxnStepResult)>> {
         let answer = self.answer.as_ref()?;
         let steps = if answer.succeeded {
             &self.then
@@ -134,13 +134,14 @@ impl Op {
     }
 
     /// Whether it is known to have changed something.
-    pub fn changed(&self) -> bool {
-        let changes = |(step, outcome): (&Step, &Outcome)| match (step, outcome) {
-            (Step::Put(..), _) => true,
-            (Step::Delete(_), Outcome::Deleted(gone)) => !gone.is_empty(),
+    pub fn has_written(&self) -> bool {
+        let changes = |(step, outcome): (&TxnStep, &TxnStepResult)| match (step, outcome) {
+            (TxnStep::Put(..), _) => true,
+            (TxnStep::Delete(_), TxnStepResult::Deleted(gone)) => !gone.is_empty(),
             _ => false,
         };
-        self.ran().is_some_and(|mut ran| ran.any(changes))
+        self.executed_steps()
+            .is_some_and(|mut ran| ran.any(changes))
     }
 }
 
@@ -152,25 +153,25 @@ pub struct Event {
     /// The key.
     pub key: String,
     /// What it became; none if it was deleted.
-    pub now: Option<Pair>,
+    pub now: Option<ObservedKeyValue>,
 }
 
 /// One answer on a watch.
 #[derive(Debug, Clone, Serialize)]
-pub struct Batch {
+pub struct ObservedWatchResponse {
     /// When it came.
-    pub at: Time,
+    pub at: RunNanos,
     /// The revision in its header.
     pub revision: Revision,
     /// The changes; none if it only tells how far the watch is.
     pub events: Vec<Event>,
     /// What each key was before, if that was asked for.
-    pub before: Option<Vec<Option<Pair>>>,
+    pub before: Option<Vec<Option<ObservedKeyValue>>>,
 }
 
 /// Everything that one watcher was told, over all its connections.
 #[derive(Debug, Clone, Serialize)]
-pub struct Watched {
+pub struct WatchHistory {
     /// Its name in reports.
     pub name: String,
     /// What it watches.
@@ -178,14 +179,14 @@ pub struct Watched {
     /// The revision it began at.
     pub from: Revision,
     /// What it was told.
-    pub batches: Vec<Batch>,
+    pub batches: Vec<ObservedWatchResponse>,
     /// Revisions that it could not get, for they were compacted: first and last.
     pub gaps: Vec<(Revision, Revision)>,
 }
 
 /// A lock that a client was given.
 #[derive(Debug, Clone, Serialize)]
-pub struct Hold {
+pub struct LockHold {
     /// Who got it.
     pub client: usize,
     /// The lock.
@@ -195,28 +196,28 @@ pub struct Hold {
     /// The revision in the header of the answer.
     pub revision: Revision,
     /// When the client was told.
-    pub from: Time,
+    pub from: RunNanos,
     /// Until when nobody else may get it: until the client gave it back, or until its lease may
     /// have ended.
-    pub until: Time,
+    pub until: RunNanos,
 }
 
 /// A lease with one key.
 #[derive(Debug, Clone, Serialize)]
-pub struct Leased {
+pub struct LeaseHistory {
     /// The key that ends with it.
     pub key: String,
     /// When the last renewal that was answered, or the grant, was asked for.
-    pub renewed: Time,
+    pub renewed: RunNanos,
     /// The TTL that was granted, in seconds.
     pub ttl: i64,
     /// When the client asked to revoke it.
-    pub revoked: Option<Time>,
+    pub revoked: Option<RunNanos>,
 }
 
 /// A reservation of an address by one client.
 #[derive(Debug, Clone, Serialize)]
-pub struct Claim {
+pub struct ReservationAttempt {
     /// The address.
     pub address: String,
     /// The note that tells this reservation from all others.
@@ -224,9 +225,9 @@ pub struct Claim {
     /// Whether the client was told that it did not get the address.
     pub refused: bool,
     /// When the client was told that it has the address.
-    pub from: Option<Time>,
+    pub from: Option<RunNanos>,
     /// When the client asked to give it back.
-    pub until: Option<Time>,
+    pub until: Option<RunNanos>,
     /// Whether that was answered.
     pub freed: bool,
 }
@@ -237,11 +238,11 @@ pub struct History {
     /// Operations on keys.
     pub ops: Vec<Op>,
     /// Watches.
-    pub watched: Vec<Watched>,
+    pub watched: Vec<WatchHistory>,
     /// Locks.
-    pub holds: Vec<Hold>,
+    pub holds: Vec<LockHold>,
     /// Leases.
-    pub leases: Vec<Leased>,
+    pub leases: Vec<LeaseHistory>,
     /// Addresses.
-    pub claims: Vec<Claim>,
+    pub claims: Vec<ReservationAttempt>,
 }

@@ -9,13 +9,13 @@ use tokio::task::JoinSet;
 
 use crate::check;
 use crate::clients::connection::Connection;
-use crate::clients::watch::Wish;
-use crate::clients::{Stage, address, keys, lease, lock};
-use crate::cluster::member::Server;
-use crate::cluster::nemesis::{KINDS, Nemesis};
+use crate::clients::watch::WatcherConfig;
+use crate::clients::{SharedRunState, address, keys, lease, lock};
+use crate::cluster::member::ServerUnderTest;
+use crate::cluster::nemesis::{FAULT_KINDS, Nemesis};
 use crate::cluster::proxy::Proxy;
-use crate::cluster::{Admin, Cluster};
-use crate::history::{Op, Outcome, Revision, Step};
+use crate::cluster::{AdminClient, Cluster};
+use crate::history::{Op, Revision, TxnStep, TxnStepResult};
 
 /// How long leases may take to end, and watchers to be told of the end.
 const LONGEST: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ struct Wanted {
     seconds: u64,
     seed: u64,
     members: usize,
-    server: Server,
+    server: ServerUnderTest,
     dir: PathBuf,
     only: Vec<String>,
     /// The program of a proxy that all clients go through, if they do.
@@ -46,7 +46,7 @@ impl Wanted {
             .map(Into::into)
             .collect();
         for name in &only {
-            let known = name == "none" || KINDS.iter().any(|(kind, _)| kind == name);
+            let known = name == "none" || FAULT_KINDS.iter().any(|(kind, _)| kind == name);
             assert!(known, "no kind of fault is called {name}");
         }
         let server = word("SERVER").expect("NETPIPE_CHAOS_SERVER, which scripts/chaos sets");
@@ -54,7 +54,7 @@ impl Wanted {
             seconds: number("SECONDS", 60),
             seed: number("SEED", 1),
             members: usize::try_from(number("MEMBERS", 3)).unwrap(),
-            server: Server {
+            server: ServerUnderTest {
                 words: server.split_whitespace().map(Into::into).collect(),
                 clock: word("CLOCK").map(Into::into),
                 // etcd makes files of 64 MiB for its log, two at first.
@@ -92,13 +92,13 @@ fn run() {
 async fn chaos(wanted: &Wanted) -> Vec<String> {
     let mut cluster =
         Cluster::start(wanted.members, &wanted.server, &wanted.dir, wanted.seed).await;
-    let mut urls = cluster.urls();
+    let mut urls = cluster.client_urls();
     let mut proxy = None;
     if let Some(words) = &wanted.proxy {
         proxy = Some(Proxy::start(words, &urls, &wanted.dir).await);
         urls = vec![Proxy::url(); urls.len()];
     }
-    let stage = Stage::new(urls, wanted.seed);
+    let stage = SharedRunState::new(urls, wanted.seed);
     let (last, known) = watch::channel(None);
     let mut clients = start_clients(&stage);
     let mut watchers = start_watchers(&stage, &known, wanted);
@@ -116,7 +116,7 @@ async fn chaos(wanted: &Wanted) -> Vec<String> {
         .await;
     let mended = cluster.wait_for_all(Duration::from_secs(60)).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    stage.end();
+    stage.stop_clients();
     while clients.join_next().await.is_some() {}
     for thread in threads {
         thread.join().unwrap();
@@ -126,14 +126,17 @@ async fn chaos(wanted: &Wanted) -> Vec<String> {
     faults.extend(finish(&stage, &cluster, &last, &known, &mut watchers).await);
     faults.extend(judge(&stage, &wanted.dir, wanted.seconds));
     if !faults.is_empty() {
-        cluster.members.iter_mut().for_each(|member| member.keep());
+        cluster
+            .members
+            .iter_mut()
+            .for_each(|member| member.kill_and_save_data());
     }
     eprintln!("faults made: {:?}", nemesis.made);
     drop(proxy);
     faults
 }
 
-fn start_clients(stage: &Arc<Stage>) -> JoinSet<()> {
+fn start_clients(stage: &Arc<SharedRunState>) -> JoinSet<()> {
     let mut clients = JoinSet::new();
     for client in 0..8 {
         clients.spawn(keys::run(Arc::clone(stage), client));
@@ -149,7 +152,7 @@ fn start_clients(stage: &Arc<Stage>) -> JoinSet<()> {
 
 /// Two watchers for each member, and one that comes late and wants all from the beginning.
 fn start_watchers(
-    stage: &Arc<Stage>,
+    stage: &Arc<SharedRunState>,
     known: &watch::Receiver<Option<Revision>>,
     wanted: &Wanted,
 ) -> JoinSet<()> {
@@ -157,7 +160,7 @@ fn start_watchers(
     let late = Duration::from_secs(wanted.seconds / 2);
     for member in 0..=wanted.members {
         let is_late = member == wanted.members;
-        let all = Wish {
+        let all = WatcherConfig {
             name: match is_late {
                 true => "late".into(),
                 false => format!("all at {}", member + 1),
@@ -169,7 +172,7 @@ fn start_watchers(
             progress: false,
             from: 2,
         };
-        let some = Wish {
+        let some = WatcherConfig {
             name: format!("keys from {}", member + 1),
             stays: false,
             prefix: "r/".into(),
@@ -195,7 +198,7 @@ fn start_watchers(
 /// Lets leases end, writes the last key, reads all keys from each member, and waits until the
 /// watchers were told of everything; gives what is wrong with the end.
 async fn finish(
-    stage: &Arc<Stage>,
+    stage: &Arc<SharedRunState>,
     cluster: &Cluster,
     last: &watch::Sender<Option<Revision>>,
     known: &watch::Receiver<Option<Revision>>,
@@ -206,25 +209,31 @@ async fn finish(
     let begin = Instant::now();
     while begin.elapsed() < LONGEST {
         // The keys that go with a lease: no watcher waits for what changes after the last write.
-        let looks = ["lease/", "lock/"].map(|prefix| Step::Prefix(prefix.into()));
-        let answer = connection.run(stage, Op::new(40, looks.into())).await;
-        let is_gone = |left: &Outcome| matches!(left, Outcome::Got(left) if left.is_empty());
+        let looks = ["lease/", "lock/"].map(|prefix| TxnStep::Prefix(prefix.into()));
+        let answer = connection
+            .run_and_record(stage, Op::new(40, looks.into()))
+            .await;
+        let is_gone =
+            |left: &TxnStepResult| matches!(left, TxnStepResult::Got(left) if left.is_empty());
         if answer.is_some_and(|answer| answer.outcomes.iter().all(is_gone)) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    let end = Op::new(40, vec![Step::Put("r/end".into(), stage.value(), 0)]);
-    let Some(end) = connection.run(stage, end).await else {
+    let end = Op::new(
+        40,
+        vec![TxnStep::Put("r/end".into(), stage.next_unique_value(), 0)],
+    );
+    let Some(end) = connection.run_and_record(stage, end).await else {
         return vec!["the last write was not answered".into()];
     };
     for member in 0..cluster.members.len() {
         let mut connection = Connection::new(stage, member);
-        let read = Op::new(40, vec![Step::Prefix("r/".into())]);
-        if connection.run(stage, read).await.is_none() {
+        let read = Op::new(40, vec![TxnStep::Prefix("r/".into())]);
+        if connection.run_and_record(stage, read).await.is_none() {
             faults.push(format!("member {} does not answer at the end", member + 1));
         }
-        let fresh = Wish {
+        let fresh = WatcherConfig {
             name: format!("afterwards at {}", member + 1),
             member,
             stays: true,
@@ -253,7 +262,7 @@ async fn finish(
 async fn hashes(cluster: &Cluster, revision: Revision) -> Option<String> {
     let mut all = Vec::new();
     for member in &cluster.members {
-        all.push(Admin::new(&member.client_url()).hash(revision).await);
+        all.push(AdminClient::new(&member.client_url()).hash(revision).await);
     }
     // A member that has not compacted yet has another hash, and that is right.
     let agree = all.iter().flatten().all(|(hash, compacted)| {
@@ -265,14 +274,14 @@ async fn hashes(cluster: &Cluster, revision: Revision) -> Option<String> {
 }
 
 /// Checks the history, says what was checked, and writes it down if something is wrong.
-fn judge(stage: &Stage, dir: &Path, seconds: u64) -> Vec<String> {
+fn judge(stage: &SharedRunState, dir: &Path, seconds: u64) -> Vec<String> {
     let history = stage.history();
     let answered = history.ops.iter().filter(|op| op.answer.is_some()).count();
     eprintln!(
         "{answered} operations answered, {} not",
         history.ops.len() - answered
     );
-    let (found, said) = check::all(&history);
+    let (found, said) = check::run_all_checkers(&history);
     eprintln!("checked: {said}");
     let mut faults = Vec::new();
     for (checker, found) in found {

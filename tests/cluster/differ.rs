@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::stream;
-use netpipe_member::machine::{Machine, MachineOptions};
+use netpipe_member::machine::{StateMachine, StateMachineOptions};
 use netpipe_member::openraft::alias::EntryOf;
 use netpipe_member::openraft::entry::RaftEntry as _;
 use netpipe_member::openraft::storage::RaftStateMachine as _;
-use netpipe_member::{Change, Command, TypeConfig};
+use netpipe_member::{RaftCommand, StateChange, TypeConfig};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Op, PutRequest, Txn};
 
@@ -16,15 +16,15 @@ use crate::support::{Cluster, until};
 
 /// Has the state in a directory of a member that is not running say what no other does.
 async fn tamper(data: &Path) {
-    let machine = Machine::open(data, &MachineOptions::default()).unwrap();
+    let machine = StateMachine::open(data, &StateMachineOptions::default()).unwrap();
     // In the place of what the others have there.
-    let mut next = machine.position().applied.unwrap();
+    let mut next = machine.applied_position().applied.unwrap();
     next.index += 1;
     let put = Op::Put(PutRequest {
         key: "nobody else's".into(),
         ..PutRequest::default()
     });
-    let command = Command::own(Change::Txn(Txn::all([put])));
+    let command = RaftCommand::with_internal_identity(StateChange::Txn(Txn::unconditional([put])));
     let entry = EntryOf::<TypeConfig>::new_normal(next, command);
     let entries = stream::iter([Ok((entry, None))]);
     machine.clone().apply(entries).await.unwrap();
@@ -36,19 +36,19 @@ async fn the_leader_finds_it_and_nothing_more_is_written() {
     let mut cluster = Cluster::new(3);
     cluster.flags.push("--corrupt-check-time=100ms".into());
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let odd = (cluster.leader().await + 1) % 3;
     let (id, here) = (cluster.members[odd].id().await, (odd + 1) % 3);
     cluster.members[here].put("a", "v").await.unwrap();
     // If it were behind, the difference would be found before the next write.
     assert!(cluster.members[odd].get("a").await.unwrap().is_some());
-    let mut maintenance = cluster.members[odd].maintenance();
+    let mut maintenance = cluster.members[odd].maintenance_client();
     let all_written = maintenance.defragment(pb::DefragmentRequest::default());
     all_written.await.unwrap();
     cluster.members[odd].stop();
     tamper(&cluster.members[odd].data).await;
-    cluster.start(odd, &[]);
-    cluster.ready().await;
+    cluster.start_member(odd, &[]);
+    cluster.wait_ready().await;
     cluster.members[here].put("b", "v").await.unwrap();
     let alarms = until("nobody finds it", || async {
         let status = cluster.members[here].status().await.unwrap();
@@ -59,9 +59,9 @@ async fn the_leader_finds_it_and_nothing_more_is_written() {
     assert_eq!(refused.message(), "etcdserver: corrupt cluster");
 
     cluster.members[odd].stop();
-    cluster.start(odd, &["--initial-corrupt-check"]);
-    assert_eq!(cluster.members[odd].wait().code(), Some(3));
-    let log = cluster.members[odd].log();
+    cluster.start_member(odd, &["--initial-corrupt-check"]);
+    assert_eq!(cluster.members[odd].wait_for_exit().code(), Some(3));
+    let log = cluster.members[odd].read_log();
     assert!(log.contains("found data inconsistency with peers"), "{log}");
 }
 
@@ -71,7 +71,7 @@ async fn members_that_are_alike_work_on() {
     let flags = ["--corrupt-check-time=10ms", "--initial-corrupt-check"];
     cluster.flags.extend(flags.map(Into::into));
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let end = tokio::time::Instant::now() + Duration::from_secs(2);
     for number in 0.. {
         let member = &cluster.members[number % 3];
@@ -82,14 +82,14 @@ async fn members_that_are_alike_work_on() {
                 revision: revision - 10,
                 physical: false,
             };
-            member.kv().compact(compaction).await.unwrap();
+            member.kv_client().compact(compaction).await.unwrap();
         }
         if tokio::time::Instant::now() > end {
             break;
         }
     }
     cluster.members[0].stop();
-    cluster.start(0, &[]);
-    cluster.ready().await;
+    cluster.start_member(0, &[]);
+    cluster.wait_ready().await;
     assert_eq!(cluster.members[0].status().await.unwrap().errors, [""; 0]);
 }

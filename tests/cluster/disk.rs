@@ -17,7 +17,11 @@ fn shrink(member: &mut Member) {
         "mount -t tmpfs -o size=32m none '{}' && exec \"$@\"",
         member.data.display()
     );
-    let around = [checkout::with_own_mounts(), &["sh", "-c", &mount, "sh"]].concat();
+    let around = [
+        checkout::unshare_mounts_prefix(),
+        &["sh", "-c", &mount, "sh"],
+    ]
+    .concat();
     member.prefix = around.into_iter().map(Into::into).collect();
 }
 
@@ -41,7 +45,7 @@ async fn a_full_disk_refuses_writes_and_answers_reads() {
     let mut cluster = Cluster::new(1);
     shrink(&mut cluster.members[0]);
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let member = &cluster.members[0];
     let filler = fill(member);
     let value = "v".repeat(64 << 10);
@@ -59,9 +63,9 @@ async fn a_full_disk_refuses_writes_and_answers_reads() {
         "etcdserver: mvcc: database space exceeded"
     );
     assert!(
-        member.log().contains("the disk is full"),
+        member.read_log().contains("the disk is full"),
         "{}",
-        member.log()
+        member.read_log()
     );
     assert_eq!(member.get("k0").await.unwrap(), Some(value.clone()));
     // What makes room is taken.
@@ -69,7 +73,7 @@ async fn a_full_disk_refuses_writes_and_answers_reads() {
         key: "k0".into(),
         ..Default::default()
     };
-    member.kv().delete_range(request).await.unwrap();
+    member.kv_client().delete_range(request).await.unwrap();
     assert_eq!(member.get("k0").await.unwrap(), None);
     assert!(member.put("k0", &value).await.is_err());
     fs::remove_file(filler).unwrap();
@@ -85,7 +89,7 @@ async fn reads_go_on_where_most_disks_are_full() {
     let mut cluster = Cluster::new(3);
     cluster.members.iter_mut().for_each(shrink);
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let followers = [1, 2].map(|next| &cluster.members[(leader + next) % 3]);
     let leader = &cluster.members[leader];
@@ -116,7 +120,7 @@ async fn a_member_with_a_full_disk_holds_nobody_up() {
     let mut cluster = Cluster::new(3);
     cluster.members.iter_mut().for_each(shrink);
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let full = &cluster.members[(leader + 1) % 3];
     let leader = &cluster.members[leader];
@@ -129,7 +133,7 @@ async fn a_member_with_a_full_disk_holds_nobody_up() {
         leader.put(&format!("k{number}"), &value).await.unwrap();
     }
     until("it says that its disk is full", || async {
-        full.log().contains("the disk is full").then_some(())
+        full.read_log().contains("the disk is full").then_some(())
     })
     .await;
     let request = pb::RangeRequest {
@@ -137,7 +141,7 @@ async fn a_member_with_a_full_disk_holds_nobody_up() {
         serializable: true,
         ..Default::default()
     };
-    let found = full.kv().range(request).await.unwrap().into_inner();
+    let found = full.kv_client().range(request).await.unwrap().into_inner();
     assert_eq!(found.kvs[0].value, b"first");
     fs::remove_file(filler).unwrap();
     until("it has what it missed", || async {

@@ -21,8 +21,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::checkout;
-use crate::server::addresses;
-use crate::support::{Cluster, PATIENCE, until};
+use crate::server::free_loopback_addresses;
+use crate::support::{Cluster, WAIT_TIMEOUT, until};
 
 /// So many connections that say nothing; fewer if no more get in.
 fn silent(url: &str, count: usize) -> Vec<TcpStream> {
@@ -89,7 +89,7 @@ async fn clients_never_take_the_last_descriptors() {
     let mut cluster = Cluster::new(1);
     cluster.members[0].prefix = ["prlimit", "--nofile=300"].map(Into::into).into();
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let url = cluster.members[0].client.clone();
     let mut kv = KvClient::new(connected(&url).await);
     let idle = silent(&url, 400);
@@ -98,7 +98,7 @@ async fn clients_never_take_the_last_descriptors() {
         kv.put(put(&format!("k{number}"), 1 << 20)).await.unwrap();
     }
     drop(idle);
-    assert_eq!(cluster.members[0].count().await.unwrap(), 8);
+    assert_eq!(cluster.members[0].count_keys().await.unwrap(), 8);
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn handshakes_that_never_end_hold_up_nobody() {
     let certs = cluster.path("certs");
     let url = cluster.members[0].client.replace("http:", "https:");
     let host = url["https://".len()..].split(':').next().unwrap();
-    let made = Command::new(checkout::program())
+    let made = Command::new(checkout::netpipe_binary())
         .args(["kv", "certs", certs.to_str().unwrap(), "--host", host])
         .output()
         .unwrap();
@@ -118,8 +118,8 @@ async fn handshakes_that_never_end_hold_up_nobody() {
     let file = |name: &str| certs.join(name).display().to_string();
     let (cert, key) = (file("server.crt"), file("server.key"));
     cluster.members[0].client = url.clone();
-    cluster.start(0, &["--cert-file", &cert, "--key-file", &key]);
-    cluster.ready().await;
+    cluster.start_member(0, &["--cert-file", &cert, "--key-file", &key]);
+    cluster.wait_ready().await;
     let silent = silent(&url, 1500);
     assert_eq!(silent.len(), 1500);
     let ca = Certificate::from_pem(std::fs::read(certs.join("ca.crt")).unwrap());
@@ -137,7 +137,7 @@ async fn handshakes_that_never_end_hold_up_nobody() {
 
 #[tokio::test]
 async fn streams_that_need_a_leader_end_without_one() {
-    let cluster = Cluster::impatient().await;
+    let cluster = Cluster::start_with_fast_elections().await;
     let channel = connected(&cluster.members[0].client).await;
     let mut needs = watch(&channel, true).await;
     let mut other = watch(&channel, false).await;
@@ -149,7 +149,7 @@ async fn streams_that_need_a_leader_end_without_one() {
         .into_inner();
     assert_eq!(leases.message().await.unwrap().unwrap().ttl, 0);
     for member in &cluster.members[1..] {
-        member.signal(Signal::SIGSTOP);
+        member.send_signal(Signal::SIGSTOP);
     }
     let ended = |status: Status| {
         assert_eq!(
@@ -158,27 +158,27 @@ async fn streams_that_need_a_leader_end_without_one() {
         );
     };
     ended(
-        timeout(PATIENCE, needs.message())
+        timeout(WAIT_TIMEOUT, needs.message())
             .await
             .unwrap()
             .unwrap_err(),
     );
     ended(
-        timeout(PATIENCE, leases.message())
+        timeout(WAIT_TIMEOUT, leases.message())
             .await
             .unwrap()
             .unwrap_err(),
     );
     // Whoever did not ask for it waits for the next one.
     for member in &cluster.members[1..] {
-        member.signal(Signal::SIGCONT);
+        member.send_signal(Signal::SIGCONT);
     }
     cluster.leader().await;
     until("a change", || async {
         cluster.members[0].put("k", "v").await.ok()
     })
     .await;
-    let next = timeout(PATIENCE, other.message()).await.unwrap();
+    let next = timeout(WAIT_TIMEOUT, other.message()).await.unwrap();
     assert_eq!(next.unwrap().unwrap().events.len(), 1);
 }
 
@@ -188,8 +188,8 @@ async fn the_data_of_etcd_is_not_taken_for_none() {
     let data = cluster.members[0].data.clone();
     std::fs::create_dir_all(data.join("member/snap")).unwrap();
     cluster.start_all();
-    assert!(!cluster.members[0].wait().success());
-    let log = cluster.members[0].log();
+    assert!(!cluster.members[0].wait_for_exit().success());
+    let log = cluster.members[0].read_log();
     assert!(log.contains("is etcd's"), "{log}");
     assert!(log.contains("netpipe kv snapshot restore"), "{log}");
     assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1);
@@ -198,9 +198,9 @@ async fn the_data_of_etcd_is_not_taken_for_none() {
 #[tokio::test]
 async fn metrics_and_health_have_a_port_of_their_own() {
     let mut cluster = Cluster::new(1);
-    let metrics = addresses(1)[0].to_string();
-    cluster.start(0, &["--listen-metrics", &format!("http://{metrics}")]);
-    cluster.ready().await;
+    let metrics = free_loopback_addresses(1)[0].to_string();
+    cluster.start_member(0, &["--listen-metrics", &format!("http://{metrics}")]);
+    cluster.wait_ready().await;
     let ask = |path: &str| {
         let mut stream = TcpStream::connect(&metrics).unwrap();
         write!(
@@ -222,7 +222,7 @@ async fn metrics_and_health_have_a_port_of_their_own() {
 
 #[tokio::test]
 async fn nonsense_is_refused_and_others_go_on() {
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
     let mut kv = KvClient::new(connected(url).await);
     for (body, code) in [
@@ -256,7 +256,7 @@ async fn nonsense_is_refused_and_others_go_on() {
 
 #[tokio::test]
 async fn fields_that_are_not_known_are_left_out() {
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
     // The key `k`, and a fifteenth field.
     let body = "\0\0\0\0\u{5}\n\u{1}kx\u{1}".to_owned();
@@ -281,19 +281,19 @@ async fn fields_that_are_not_known_are_left_out() {
 async fn ten_thousand_idle_connections_are_in_nobodys_way() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
     let idle = silent(url, 10_000);
     assert_eq!(idle.len(), 10_000);
     let mut kv = KvClient::new(connected(url).await);
     kv.put(put("k", 1)).await.unwrap();
-    assert_eq!(cluster.members[0].count().await.unwrap(), 1);
+    assert_eq!(cluster.members[0].count_keys().await.unwrap(), 1);
 }
 
 #[tokio::test]
 async fn who_does_not_read_his_watch_holds_up_nobody() {
     const CHANGES: usize = 12;
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
     let mut deaf = watch(&connected(url).await, false).await;
     let mut other = watch(&connected(url).await, false).await;
@@ -301,13 +301,13 @@ async fn who_does_not_read_his_watch_holds_up_nobody() {
     // More than goes into the buffers on the way.
     for number in 0..CHANGES {
         kv.put(put(&format!("k{number}"), 1 << 20)).await.unwrap();
-        let next = timeout(PATIENCE, other.message()).await.unwrap();
+        let next = timeout(WAIT_TIMEOUT, other.message()).await.unwrap();
         assert_eq!(next.unwrap().unwrap().events.len(), 1);
     }
     // Nothing is lost to him.
     let mut events = 0;
     while events < CHANGES {
-        let next = timeout(PATIENCE, deaf.message()).await.unwrap();
+        let next = timeout(WAIT_TIMEOUT, deaf.message()).await.unwrap();
         events += next.unwrap().unwrap().events.len();
     }
     assert_eq!(events, CHANGES);
@@ -321,13 +321,13 @@ async fn a_flag_has_an_effect_or_is_said_to_have_none() {
         command.env_remove("NETPIPE_LOG");
         command.args(["--log-level=info", "--warning-apply-duration=1h"])
     });
-    member.ready().await;
+    member.wait_ready().await;
     let note = "--warning-apply-duration has no effect here";
-    assert!(member.log().contains(note), "{}", member.log());
+    assert!(member.read_log().contains(note), "{}", member.read_log());
     let mut stranger = silent(&member.peer, 1).remove(0);
     stranger.write_all(&[0xff; 4096]).unwrap();
     until("what is traced", || async {
-        let log = member.log();
+        let log = member.read_log();
         log.contains("a connection of a member ended").then_some(())
     })
     .await;

@@ -16,7 +16,7 @@ use crate::support::{Cluster, until};
 #[tokio::test]
 async fn one_three_and_five_members_begin_a_cluster() {
     for count in [1, 3, 5] {
-        let cluster = Cluster::started(count).await;
+        let cluster = Cluster::start_new(count).await;
         for (number, member) in cluster.members.iter().enumerate() {
             member.put(&format!("k{number}"), "v").await.unwrap();
             for other in &cluster.members {
@@ -30,11 +30,11 @@ async fn one_three_and_five_members_begin_a_cluster() {
 
 #[tokio::test]
 async fn no_acknowledged_write_is_lost_with_its_leader() {
-    let mut cluster = Cluster::impatient().await;
+    let mut cluster = Cluster::start_with_fast_elections().await;
     let leader = cluster.leader().await;
     let (next, after) = ((leader + 1) % 3, (leader + 2) % 3);
     let going = Arc::new(AtomicBool::new(true));
-    let (kv, goes_on) = (cluster.members[next].kv(), going.clone());
+    let (kv, goes_on) = (cluster.members[next].kv_client(), going.clone());
     let writer = tokio::spawn(async move {
         let mut done = Vec::new();
         for number in 0.. {
@@ -53,15 +53,15 @@ async fn no_acknowledged_write_is_lost_with_its_leader() {
         done
     });
     until("writes", || async {
-        (cluster.members[next].count().await.ok()? > 20).then_some(())
+        (cluster.members[next].count_keys().await.ok()? > 20).then_some(())
     })
     .await;
     cluster.members[leader].kill();
     let new = cluster.leader().await;
     assert_ne!(new, leader);
-    let before = cluster.members[next].count().await.unwrap();
+    let before = cluster.members[next].count_keys().await.unwrap();
     until("writes under the new leader", || async {
-        (cluster.members[next].count().await.ok()? > before + 20).then_some(())
+        (cluster.members[next].count_keys().await.ok()? > before + 20).then_some(())
     })
     .await;
     going.store(false, Ordering::Relaxed);
@@ -69,10 +69,10 @@ async fn no_acknowledged_write_is_lost_with_its_leader() {
         let found = cluster.members[after].get(&key).await.unwrap();
         assert!(found.is_some(), "{key} was acknowledged");
     }
-    cluster.start(leader, &[]);
-    cluster.ready().await;
-    let all = cluster.members[next].count().await.unwrap();
-    assert_eq!(cluster.members[leader].count().await.unwrap(), all);
+    cluster.start_member(leader, &[]);
+    cluster.wait_ready().await;
+    let all = cluster.members[next].count_keys().await.unwrap();
+    assert_eq!(cluster.members[leader].count_keys().await.unwrap(), all);
 }
 
 #[tokio::test]
@@ -82,12 +82,12 @@ async fn a_leader_that_is_told_to_end_hands_over() {
         .map(Into::into)
         .into();
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let next = (leader + 1) % 3;
     cluster.members[next].put("k", "1").await.unwrap();
     let lease = pb::LeaseGrantRequest { ttl: 1000, id: 7 };
-    let mut leases = cluster.members[next].leases();
+    let mut leases = cluster.members[next].lease_client();
     leases.lease_grant(lease).await.unwrap();
     // An election would hold a call up for ten seconds at the least.
     let soon = Duration::from_secs(9);
@@ -98,7 +98,7 @@ async fn a_leader_that_is_told_to_end_hands_over() {
         let key = format!("k{client}");
         for round in 1..=10 {
             if (client, round) == (0, 3) {
-                members[leader].signal(Signal::SIGTERM);
+                members[leader].send_signal(Signal::SIGTERM);
             }
             let since = Instant::now();
             member.put(&key, "v").await.unwrap();
@@ -106,16 +106,20 @@ async fn a_leader_that_is_told_to_end_hands_over() {
                 key: key.clone().into(),
                 ..Default::default()
             };
-            let read = member.kv().range(read).await.unwrap().into_inner();
+            let read = member.kv_client().range(read).await.unwrap().into_inner();
             assert_eq!(read.kvs[0].version, round, "each write is made once");
             let left = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
-            let left = member.leases().lease_time_to_live(left).await.unwrap();
+            let left = member
+                .lease_client()
+                .lease_time_to_live(left)
+                .await
+                .unwrap();
             assert!(left.into_inner().ttl > 0);
             assert!(since.elapsed() < soon, "{:?}", since.elapsed());
         }
     });
     futures_util::future::join_all(clients).await;
-    assert!(cluster.members[leader].wait().success());
+    assert!(cluster.members[leader].wait_for_exit().success());
     let since = Instant::now();
     cluster.members[next].put("k", "2").await.unwrap();
     assert!(since.elapsed() < soon, "{:?}", since.elapsed());
@@ -123,7 +127,7 @@ async fn a_leader_that_is_told_to_end_hands_over() {
 
 #[tokio::test]
 async fn a_restart_keeps_everything() {
-    let mut cluster = Cluster::started(1).await;
+    let mut cluster = Cluster::start_new(1).await;
     for number in 0..30 {
         cluster.members[0]
             .put(&format!("k{number}"), "v")
@@ -136,26 +140,26 @@ async fn a_restart_keeps_everything() {
             0 => cluster.members[0].kill(),
             _ => cluster.members[0].stop(),
         }
-        cluster.start(0, &[]);
-        cluster.ready().await;
-        assert_eq!(cluster.members[0].count().await.unwrap(), 30);
+        cluster.start_member(0, &[]);
+        cluster.wait_ready().await;
+        assert_eq!(cluster.members[0].count_keys().await.unwrap(), 30);
         assert_eq!(cluster.members[0].id().await, id);
     }
 }
 
 #[tokio::test]
 async fn every_member_tells_what_is_left_of_a_lease() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::start_new(3).await;
     let granted = pb::LeaseGrantRequest { ttl: 1000, id: 7 };
     cluster.members[0]
-        .leases()
+        .lease_client()
         .lease_grant(granted)
         .await
         .unwrap();
     for member in &cluster.members {
         until("the time runs", || async {
             let asked = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
-            let told = member.leases().lease_time_to_live(asked).await;
+            let told = member.lease_client().lease_time_to_live(asked).await;
             let told = told.unwrap().into_inner();
             assert_eq!(told.granted_ttl, 1000);
             (told.ttl < 1000).then_some(())
@@ -169,7 +173,7 @@ async fn what_is_older_than_is_to_be_kept_is_compacted() {
     let mut cluster = Cluster::new(3);
     cluster.flags.push("--auto-compaction-retention=1s".into());
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let member = &cluster.members[0];
     member.put("k", "1").await.unwrap();
     member.put("k", "2").await.unwrap();
@@ -179,7 +183,7 @@ async fn what_is_older_than_is_to_be_kept_is_compacted() {
         ..Default::default()
     };
     let refused = until("the first value is gone", || async {
-        member.kv().range(old.clone()).await.err()
+        member.kv_client().range(old.clone()).await.err()
     })
     .await;
     assert!(refused.message().contains("compacted"), "{refused}");
@@ -188,7 +192,7 @@ async fn what_is_older_than_is_to_be_kept_is_compacted() {
 
 #[tokio::test]
 async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
-    let mut cluster = Cluster::started(1).await;
+    let mut cluster = Cluster::start_new(1).await;
     let peer = cluster.members[0].peer.clone();
     let mut other = Cluster::new(1);
     let initial = format!("m0={},x={peer}", other.members[0].peer);
@@ -200,8 +204,8 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
             &initial,
         ])
     });
-    assert!(!other.members[0].wait().success());
-    let log = other.members[0].log();
+    assert!(!other.members[0].wait_for_exit().success());
+    let log = other.members[0].read_log();
     assert!(log.contains("cluster ID mismatch"), "{log}");
     // Bytes that are no frames, a frame that never ends, and one that is far too long.
     let address = peer.strip_prefix("http://").unwrap();
@@ -219,11 +223,11 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
     cluster.members[0].put("k", "v").await.unwrap();
     // The data of one member does not make another.
     cluster.members[0].stop();
-    let thief = cluster.prepare("thief");
+    let thief = cluster.add_unstarted_member("thief");
     cluster.members[thief].data = cluster.members[0].data.clone();
-    cluster.start(thief, &[]);
-    assert!(!cluster.members[thief].wait().success());
-    let log = cluster.members[thief].log();
+    cluster.start_member(thief, &[]);
+    assert!(!cluster.members[thief].wait_for_exit().success());
+    let log = cluster.members[thief].read_log();
     assert!(log.contains("is of the member m0"), "{log}");
 }
 
@@ -242,12 +246,12 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
         member.start_on_host(state.path());
     };
     serve(member);
-    member.ready().await;
+    member.wait_ready().await;
     assert_eq!(member.get("local").await.unwrap().as_deref(), Some("1"));
     member.put("shared", "2").await.unwrap();
     // Commands of this host ask the member now, without a flag; a second store is not made.
     assert!(LocalKv::open(state.path()).map_or(true, |kv| kv.get(b"local").is_err()));
-    let asked = std::process::Command::new(checkout::program())
+    let asked = std::process::Command::new(checkout::netpipe_binary())
         .args(["kv", "get", "--print-value-only", "shared", "--state-dir"])
         .arg(state.path())
         .output()
@@ -258,7 +262,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
         "{asked:?}"
     );
     // A server that is named is the one that is asked.
-    let elsewhere = std::process::Command::new(checkout::program())
+    let elsewhere = std::process::Command::new(checkout::netpipe_binary())
         .args([
             "kv",
             "get",
@@ -273,10 +277,10 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
     assert!(!elsewhere.status.success(), "{elsewhere:?}");
     member.kill();
     serve(member);
-    member.ready().await;
+    member.wait_ready().await;
     assert_eq!(member.get("shared").await.unwrap().as_deref(), Some("2"));
     member.stop();
-    let back = std::process::Command::new(checkout::program())
+    let back = std::process::Command::new(checkout::netpipe_binary())
         .args(["kv", "take-back", "--state-dir"])
         .arg(state.path())
         .output()
@@ -297,7 +301,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     let path = cluster.path("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     socket
-        .set_read_timeout(Some(crate::support::PATIENCE))
+        .set_read_timeout(Some(crate::support::WAIT_TIMEOUT))
         .unwrap();
     let heard = || {
         let mut text = [0; 100];
@@ -322,8 +326,12 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     assert_ne!(newer, text);
     std::fs::write(&identity, newer).unwrap();
     member.start(|command| command);
-    assert!(!member.wait().success());
-    assert!(member.log().contains("is of format 2"), "{}", member.log());
+    assert!(!member.wait_for_exit().success());
+    assert!(
+        member.read_log().contains("is of format 2"),
+        "{}",
+        member.read_log()
+    );
 }
 
 #[tokio::test]
@@ -331,21 +339,25 @@ async fn a_log_on_a_disk_of_its_own_is_found_or_missed() {
     let mut cluster = Cluster::new(1);
     let disk = cluster.path("disk");
     let flag = format!("--wal-dir={}", disk.display());
-    cluster.start(0, &[&flag]);
-    cluster.ready().await;
+    cluster.start_member(0, &[&flag]);
+    cluster.wait_ready().await;
     cluster.members[0].put("key", "value").await.unwrap();
     cluster.members[0].kill();
     // Whether it is named again or not.
-    cluster.start(0, &[]);
-    cluster.ready().await;
+    cluster.start_member(0, &[]);
+    cluster.wait_ready().await;
     let found = cluster.members[0].get("key").await.unwrap();
     assert_eq!(found.as_deref(), Some("value"));
     cluster.members[0].kill();
     std::fs::rename(&disk, cluster.path("away")).unwrap();
-    cluster.start(0, &[&flag]);
+    cluster.start_member(0, &[&flag]);
     let member = &mut cluster.members[0];
-    assert!(!member.wait().success());
-    assert!(member.log().contains("is mounted"), "{}", member.log());
+    assert!(!member.wait_for_exit().success());
+    assert!(
+        member.read_log().contains("is mounted"),
+        "{}",
+        member.read_log()
+    );
 }
 
 #[test]
@@ -357,7 +369,7 @@ fn a_server_that_is_refused_leaves_the_store_of_its_host() {
     drop(store);
     let taken = state.path().join("disk");
     std::fs::create_dir_all(taken.join("log/1")).unwrap();
-    let refused = std::process::Command::new(checkout::program())
+    let refused = std::process::Command::new(checkout::netpipe_binary())
         .args(["kv", "serve", "--listen-client", "http://127.0.0.1:0"])
         .args(["--listen-peer", "http://127.0.0.1:0", "--state-dir"])
         .arg(state.path())

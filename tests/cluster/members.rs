@@ -7,38 +7,41 @@ use crate::support::{Cluster, until};
 
 #[tokio::test]
 async fn a_learner_is_promoted_once_it_has_caught_up() {
-    let mut cluster = Cluster::started(1).await;
+    let mut cluster = Cluster::start_new(1).await;
     for number in 0..50 {
         cluster.members[0]
             .put(&format!("k{number}"), "v")
             .await
             .unwrap();
     }
-    let new = cluster.prepare("late");
+    let new = cluster.add_unstarted_member("late");
     let peer = cluster.members[new].peer.clone();
-    let id = cluster.members[0].add(&peer, true).await.unwrap();
-    let again = cluster.members[0].add(&peer, true).await.unwrap_err();
+    let id = cluster.members[0].add_member(&peer, true).await.unwrap();
+    let again = cluster.members[0]
+        .add_member(&peer, true)
+        .await
+        .unwrap_err();
     assert_eq!(again.message(), "etcdserver: Peer URLs already exists");
-    let early = cluster.members[0].promote(id).await.unwrap_err();
+    let early = cluster.members[0].promote_member(id).await.unwrap_err();
     assert_eq!(
         early.message(),
         "etcdserver: can only promote a learner member which is in sync with leader"
     );
-    cluster.start(new, &["--initial-cluster-state", "existing"]);
-    cluster.ready().await;
+    cluster.start_member(new, &["--initial-cluster-state", "existing"]);
+    cluster.wait_ready().await;
     until("it can be promoted", || async {
-        cluster.members[0].promote(id).await.ok()
+        cluster.members[0].promote_member(id).await.ok()
     })
     .await;
-    let twice = cluster.members[0].promote(id).await.unwrap_err();
+    let twice = cluster.members[0].promote_member(id).await.unwrap_err();
     assert_eq!(twice.code(), Code::FailedPrecondition);
     assert_eq!(
         twice.message(),
         "etcdserver: can only promote a learner member"
     );
     assert_eq!(cluster.members[new].id().await, id);
-    assert_eq!(cluster.members[new].count().await.unwrap(), 50);
-    let listed = cluster.members[new].list().await.unwrap();
+    assert_eq!(cluster.members[new].count_keys().await.unwrap(), 50);
+    let listed = cluster.members[new].list_members().await.unwrap();
     assert!(listed.iter().all(|member| !member.is_learner));
     assert_eq!(listed.len(), 2);
 }
@@ -51,7 +54,7 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
         "--snapshot-catchup-entries=5".into(),
     ]);
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let lost = (leader + 1) % 3;
     let old = cluster.members[lost].id().await;
@@ -64,25 +67,28 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
             .unwrap();
     }
     // As the same one it would break what it promised.
-    cluster.start(lost, &[]);
-    assert!(!cluster.members[lost].wait().success());
-    let log = cluster.members[lost].log();
+    cluster.start_member(lost, &[]);
+    assert!(!cluster.members[lost].wait_for_exit().success());
+    let log = cluster.members[lost].read_log();
     assert!(log.contains("has already been bootstrapped"), "{log}");
     let _ = std::fs::remove_dir_all(&cluster.members[lost].data);
 
-    cluster.members[leader].remove(old).await.unwrap();
-    let unknown = cluster.members[leader].remove(old).await.unwrap_err();
+    cluster.members[leader].remove_member(old).await.unwrap();
+    let unknown = cluster.members[leader]
+        .remove_member(old)
+        .await
+        .unwrap_err();
     assert_eq!(unknown.message(), "etcdserver: member not found");
     let peer = cluster.members[lost].peer.clone();
     let new = until("the others are healthy", || async {
-        cluster.members[leader].add(&peer, false).await.ok()
+        cluster.members[leader].add_member(&peer, false).await.ok()
     })
     .await;
     assert_ne!(new, old);
-    cluster.start(lost, &["--initial-cluster-state", "existing"]);
-    cluster.ready().await;
+    cluster.start_member(lost, &["--initial-cluster-state", "existing"]);
+    cluster.wait_ready().await;
     assert_eq!(cluster.members[lost].id().await, new);
-    assert_eq!(cluster.members[lost].count().await.unwrap(), 100);
+    assert_eq!(cluster.members[lost].count_keys().await.unwrap(), 100);
     // It votes: the cluster goes on without another one.
     until("it votes", || async {
         let status = cluster.members[lost].status().await.ok()?;
@@ -98,16 +104,16 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
 
 #[tokio::test]
 async fn a_member_that_was_removed_ends() {
-    let mut cluster = Cluster::impatient().await;
+    let mut cluster = Cluster::start_with_fast_elections().await;
     let leader = cluster.leader().await;
     let gone = (leader + 1) % 3;
     let id = cluster.members[gone].id().await;
     until("all are healthy", || async {
-        cluster.members[leader].remove(id).await.ok()
+        cluster.members[leader].remove_member(id).await.ok()
     })
     .await;
-    assert!(cluster.members[gone].wait().success());
-    let log = cluster.members[gone].log();
+    assert!(cluster.members[gone].wait_for_exit().success());
+    let log = cluster.members[gone].read_log();
     assert!(
         log.contains("the member has been permanently removed from the cluster"),
         "{log}"
@@ -117,18 +123,18 @@ async fn a_member_that_was_removed_ends() {
     })
     .await;
     // A start finds it out anew.
-    cluster.start(gone, &[]);
-    assert!(cluster.members[gone].wait().success());
+    cluster.start_member(gone, &[]);
+    assert!(cluster.members[gone].wait_for_exit().success());
     // The leader can go too. It answers for its own removal, and may end before that arrives.
     let id = cluster.members[leader].id().await;
     until("the leader is removed", || async {
         let last = &cluster.members[(leader + 2) % 3];
-        let _ = last.remove(id).await;
-        let all = last.list().await.ok()?;
+        let _ = last.remove_member(id).await;
+        let all = last.list_members().await.ok()?;
         all.iter().all(|member| member.id != id).then_some(())
     })
     .await;
-    assert!(cluster.members[leader].wait().success());
+    assert!(cluster.members[leader].wait_for_exit().success());
     until("one is left", || async {
         cluster.members[(leader + 2) % 3].put("k", "w").await.ok()
     })
@@ -137,26 +143,26 @@ async fn a_member_that_was_removed_ends() {
 
 #[tokio::test]
 async fn the_lead_moves_where_it_is_wanted() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::start_new(3).await;
     let leader = cluster.leader().await;
     let to = (leader + 1) % 3;
     let target_id = cluster.members[to].id().await;
     let request = || pb::MoveLeaderRequest { target_id };
     let elsewhere = cluster.members[to]
-        .maintenance()
+        .maintenance_client()
         .move_leader(request())
         .await;
     assert_eq!(elsewhere.unwrap_err().message(), "etcdserver: not leader");
     let nobody = pb::MoveLeaderRequest { target_id: 1 };
     let bad = cluster.members[leader]
-        .maintenance()
+        .maintenance_client()
         .move_leader(nobody)
         .await;
     assert_eq!(
         bad.unwrap_err().message(),
         "etcdserver: bad leader transferee"
     );
-    let mut leading = cluster.members[leader].maintenance();
+    let mut leading = cluster.members[leader].maintenance_client();
     leading.move_leader(request()).await.unwrap();
     assert_eq!(cluster.leader().await, to);
 }

@@ -11,7 +11,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request};
 
 use crate::support::{Cluster, Member, until};
-use crate::watches::{Watches, seen};
+use crate::watches::{TestWatchStream, summarize_event};
 
 async fn revision(member: &Member) -> i64 {
     member.status().await.unwrap().header.unwrap().revision
@@ -22,7 +22,7 @@ async fn delete(member: &Member, key: &str) -> i64 {
         key: key.into(),
         ..Default::default()
     };
-    let deleted = member.kv().delete_range(request).await.unwrap();
+    let deleted = member.kv_client().delete_range(request).await.unwrap();
     deleted.into_inner().header.unwrap().revision
 }
 
@@ -31,7 +31,7 @@ async fn compact(member: &Member, revision: i64) {
         revision,
         physical: true,
     };
-    member.kv().compact(request).await.unwrap();
+    member.kv_client().compact(request).await.unwrap();
 }
 
 fn put_op(key: &str) -> pb::RequestOp {
@@ -52,7 +52,7 @@ async fn txn(
         success,
         ..Default::default()
     };
-    Ok(member.kv().txn(request).await?.into_inner())
+    Ok(member.kv_client().txn(request).await?.into_inner())
 }
 
 /// Claims that all members come to have the same.
@@ -62,7 +62,7 @@ async fn alike(cluster: &Cluster) {
     for member in &cluster.members {
         let hash = until("a member stays behind", || async {
             let request = pb::HashKvRequest { revision: newest };
-            let hash = member.maintenance().hash_kv(request).await;
+            let hash = member.maintenance_client().hash_kv(request).await;
             hash.ok().map(tonic::Response::into_inner)
         });
         let hash = hash.await;
@@ -79,7 +79,7 @@ fn load(
     tries: usize,
 ) -> Vec<tokio::task::JoinHandle<Vec<String>>> {
     let write = |client| {
-        let mut kv = member.kv();
+        let mut kv = member.kv_client();
         tokio::spawn(async move {
             let (mut acknowledged, mut tries) = (Vec::new(), tries);
             for number in 0.. {
@@ -116,15 +116,15 @@ async fn written(member: &Member, more: i64) {
 /// 13766: a state that was written without the index up to which it was applied.
 #[tokio::test]
 async fn a_crash_under_load_leaves_members_alike() {
-    let mut cluster = Cluster::started(3).await;
+    let mut cluster = Cluster::start_new(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let writers = load(&cluster.members[leader], 8, usize::MAX);
     for _ in 0..3 {
         written(&cluster.members[leader], 100).await;
         cluster.members[follower].kill();
-        cluster.start(follower, &[]);
-        cluster.ready().await;
+        cluster.start_member(follower, &[]);
+        cluster.wait_ready().await;
     }
     writers.iter().for_each(tokio::task::JoinHandle::abort);
     alike(&cluster).await;
@@ -133,15 +133,15 @@ async fn a_crash_under_load_leaves_members_alike() {
 /// 14370: an answer before the write was on disk, when there is nobody else to have it.
 #[tokio::test]
 async fn one_member_keeps_what_it_acknowledged() {
-    let mut cluster = Cluster::started(1).await;
+    let mut cluster = Cluster::start_new(1).await;
     for _ in 0..3 {
         let writers = load(&cluster.members[0], 8, 1);
         written(&cluster.members[0], 100).await;
         cluster.members[0].kill();
         // Before the start: a writer that reached the next process would never end.
         let written = futures_util::future::join_all(writers).await;
-        cluster.start(0, &[]);
-        cluster.ready().await;
+        cluster.start_member(0, &[]);
+        cluster.wait_ready().await;
         let lasts = written.into_iter().filter_map(|keys| keys.unwrap().pop());
         let lasts: Vec<_> = lasts.collect();
         assert!(!lasts.is_empty());
@@ -169,7 +169,7 @@ async fn as_root<T>(member: &Member, message: T) -> Request<T> {
 /// 14571: members that do not agree on who may do what after authentication was turned on.
 #[tokio::test]
 async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
-    let mut cluster = Cluster::started(3).await;
+    let mut cluster = Cluster::start_new(3).await;
     let away = (cluster.leader().await + 1) % 3;
     cluster.members[away].kill();
     let here = &cluster.members[(away + 1) % 3];
@@ -190,9 +190,12 @@ async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
         key: "a".into(),
         ..Default::default()
     };
-    here.kv().put(as_root(here, put).await).await.unwrap();
-    cluster.start(away, &[]);
-    cluster.ready().await;
+    here.kv_client()
+        .put(as_root(here, put).await)
+        .await
+        .unwrap();
+    cluster.start_member(away, &[]);
+    cluster.wait_ready().await;
     let late = &cluster.members[away];
     let read = pb::RangeRequest {
         key: "a".into(),
@@ -200,17 +203,21 @@ async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
         ..Default::default()
     };
     let refused = until("it tells everybody", || async {
-        late.kv().range(read.clone()).await.err()
+        late.kv_client().range(read.clone()).await.err()
     });
     assert_eq!(refused.await.message(), "etcdserver: user name is empty");
-    let known = late.kv().range(as_root(late, read).await).await.unwrap();
+    let known = late
+        .kv_client()
+        .range(as_root(late, read).await)
+        .await
+        .unwrap();
     assert_eq!(known.into_inner().count, 1);
 }
 
 /// 14685: a crash while the state is written anew.
 #[tokio::test]
 async fn a_crash_during_defragmentation_loses_nothing() {
-    let mut cluster = Cluster::started(1).await;
+    let mut cluster = Cluster::start_new(1).await;
     for number in 0..200 {
         let key = format!("k{number}");
         cluster.members[0]
@@ -220,7 +227,7 @@ async fn a_crash_during_defragmentation_loses_nothing() {
     }
     let before = revision(&cluster.members[0]).await;
     for pause in [0, 2, 5, 10, 20] {
-        let mut maintenance = cluster.members[0].maintenance();
+        let mut maintenance = cluster.members[0].maintenance_client();
         let asked = tokio::spawn(async move {
             let _ = maintenance
                 .defragment(pb::DefragmentRequest::default())
@@ -229,22 +236,22 @@ async fn a_crash_during_defragmentation_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(pause)).await;
         cluster.members[0].kill();
         asked.await.unwrap();
-        cluster.start(0, &[]);
-        cluster.ready().await;
+        cluster.start_member(0, &[]);
+        cluster.wait_ready().await;
         assert_eq!(revision(&cluster.members[0]).await, before);
-        assert_eq!(cluster.members[0].count().await.unwrap(), 200);
+        assert_eq!(cluster.members[0].count_keys().await.unwrap(), 200);
     }
 }
 
 /// The state is longer than one commit of its copy.
 #[tokio::test]
 async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let (member, value) = (&cluster.members[0], "v".repeat(250_000));
     for number in 0..40 {
         member.put(&format!("k{number}"), &value).await.unwrap();
     }
-    let mut calls = member.maintenance();
+    let mut calls = member.maintenance_client();
     let before = calls.hash(pb::HashRequest {}).await.unwrap().into_inner();
     calls.defragment(pb::DefragmentRequest {}).await.unwrap();
     let after = calls.hash(pb::HashRequest {}).await.unwrap().into_inner();
@@ -263,21 +270,21 @@ async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
 /// 15220: a watch that is told how far it is before it has the events up to there.
 #[tokio::test]
 async fn progress_is_told_behind_the_events() {
-    let mut cluster = Cluster::started(1).await;
-    let mut watches = Watches::from(&cluster.members[0], 1).await;
+    let mut cluster = Cluster::start_new(1).await;
+    let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
     let writers = load(&cluster.members[0], 8, 1);
     let (mut last, mut told) = (1, 0);
     while told < 200 {
         let progress = pb::WatchProgressRequest {};
-        watches.ask(RequestUnion::ProgressRequest(progress)).await;
-        let mut response = watches.next().await;
+        watches.send(RequestUnion::ProgressRequest(progress)).await;
+        let mut response = watches.next_response().await;
         while !response.events.is_empty() {
             for event in response.events {
-                let (revision, ..) = seen(event);
+                let (revision, ..) = summarize_event(event);
                 assert_eq!(revision, last + 1, "each one, in order");
                 last = revision;
             }
-            response = watches.next().await;
+            response = watches.next_response().await;
         }
         assert_eq!(response.header.unwrap().revision, last);
         told += 1;
@@ -289,13 +296,13 @@ async fn progress_is_told_behind_the_events() {
 /// 15247: a leader that was away, and ends leases that were renewed at the next one.
 #[tokio::test]
 async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
-    let cluster = Cluster::impatient().await;
+    let cluster = Cluster::start_with_fast_elections().await;
     let old = cluster.leader().await;
     let here = &cluster.members[(old + 1) % 3];
     let lease = pb::LeaseGrantRequest { ttl: 5, id: 7 };
-    here.leases().lease_grant(lease).await.unwrap();
+    here.lease_client().lease_grant(lease).await.unwrap();
     let (asks, asked) = mpsc::channel(1);
-    let mut leases = here.leases();
+    let mut leases = here.lease_client();
     let renewing = tokio::spawn(async move {
         let mut answers = leases.lease_keep_alive(ReceiverStream::new(asked)).await?;
         while let Some(answer) = answers.get_mut().message().await? {
@@ -307,8 +314,8 @@ async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
     });
     for moment in 0..120 {
         match moment {
-            10 => cluster.members[old].signal(nix::sys::signal::Signal::SIGSTOP),
-            85 => cluster.members[old].signal(nix::sys::signal::Signal::SIGCONT),
+            10 => cluster.members[old].send_signal(nix::sys::signal::Signal::SIGSTOP),
+            85 => cluster.members[old].send_signal(nix::sys::signal::Signal::SIGCONT),
             _ => {}
         }
         let ask = pb::LeaseKeepAliveRequest { id: 7 };
@@ -330,10 +337,10 @@ async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
         .flags
         .extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    cluster.members[follower].signal(nix::sys::signal::Signal::SIGSTOP);
+    cluster.members[follower].send_signal(nix::sys::signal::Signal::SIGSTOP);
     for number in 0..1000 {
         let put = cluster.members[leader]
             .put(&format!("k{number}"), "v")
@@ -341,30 +348,30 @@ async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
         put.unwrap();
     }
     let start = revision(&cluster.members[leader]).await + 1;
-    cluster.members[follower].signal(nix::sys::signal::Signal::SIGCONT);
-    let mut watches = Watches::from(&cluster.members[follower], start).await;
+    cluster.members[follower].send_signal(nix::sys::signal::Signal::SIGCONT);
+    let mut watches = TestWatchStream::watch_all_from(&cluster.members[follower], start).await;
     cluster.members[leader].put("new", "v").await.unwrap();
-    assert_eq!(watches.events(1).await, [(start, "new".into(), false)]);
+    assert_eq!(watches.next_events(1).await, [(start, "new".into(), false)]);
 }
 
 /// 17247: the events of a transaction come twice.
 #[tokio::test]
 async fn a_transaction_tells_each_event_once() {
-    let cluster = Cluster::started(1).await;
-    let mut watches = Watches::from(&cluster.members[0], 1).await;
+    let cluster = Cluster::start_new(1).await;
+    let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
     txn(&cluster.members[0], vec![put_op("a"), put_op("b")])
         .await
         .unwrap();
     cluster.members[0].put("c", "v").await.unwrap();
     let told = [(2, "a"), (2, "b"), (3, "c")].map(|(at, key)| (at, key.to_owned(), false));
-    assert_eq!(watches.events(3).await, told);
+    assert_eq!(watches.next_events(3).await, told);
 }
 
 /// 17529: events that are lost when a client reads too slowly.
 #[tokio::test]
 async fn a_slow_watch_gets_all_events() {
-    let cluster = Cluster::started(1).await;
-    let mut watches = Watches::from(&cluster.members[0], 1).await;
+    let cluster = Cluster::start_new(1).await;
+    let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
     let value = "v".repeat(100_000);
     for number in 0..500 {
         cluster.members[0]
@@ -372,20 +379,24 @@ async fn a_slow_watch_gets_all_events() {
             .await
             .unwrap();
     }
-    let revisions = watches.events(500).await.into_iter().map(|(at, ..)| at);
+    let revisions = watches
+        .next_events(500)
+        .await
+        .into_iter()
+        .map(|(at, ..)| at);
     assert!(revisions.eq(2..502));
 }
 
 /// 17780: a compaction that takes the last tombstone along, and with it the revision.
 #[tokio::test]
 async fn a_crash_after_a_compaction_keeps_the_revision() {
-    let mut cluster = Cluster::started(1).await;
+    let mut cluster = Cluster::start_new(1).await;
     cluster.members[0].put("a", "v").await.unwrap();
     let last = delete(&cluster.members[0], "a").await;
     compact(&cluster.members[0], last).await;
     cluster.members[0].kill();
-    cluster.start(0, &[]);
-    cluster.ready().await;
+    cluster.start_member(0, &[]);
+    cluster.wait_ready().await;
     assert_eq!(revision(&cluster.members[0]).await, last);
     cluster.members[0].put("b", "v").await.unwrap();
     assert_eq!(revision(&cluster.members[0]).await, last + 1);
@@ -394,22 +405,22 @@ async fn a_crash_after_a_compaction_keeps_the_revision() {
 /// 18089, 19179: a deletion at the very revision of a compaction, that a watch from there misses.
 #[tokio::test]
 async fn a_watch_from_the_compacted_revision_sees_what_was_deleted_there() {
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let member = &cluster.members[0];
     member.put("a", "v").await.unwrap();
     member.put("b", "v").await.unwrap();
     let last = delete(member, "a").await;
     compact(member, last).await;
     member.put("a", "again").await.unwrap();
-    let mut watches = Watches::from(member, last).await;
+    let mut watches = TestWatchStream::watch_all_from(member, last).await;
     let told = [(last, "a".into(), true), (last + 1, "a".into(), false)];
-    assert_eq!(watches.events(2).await, told);
+    assert_eq!(watches.next_events(2).await, told);
 }
 
 /// 18667: a transaction that reads a compacted revision, and leaves half of itself behind.
 #[tokio::test]
 async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::start_new(3).await;
     let member = &cluster.members[0];
     member.put("a", "v").await.unwrap();
     member.put("a", "w").await.unwrap();
@@ -432,14 +443,14 @@ async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
 /// 20221: a watch that is to begin later, and hears of what is before.
 #[tokio::test]
 async fn a_watch_of_the_future_hears_nothing_before_it() {
-    let cluster = Cluster::started(3).await;
-    let mut watches = Watches::from(&cluster.members[1], 12).await;
+    let cluster = Cluster::start_new(3).await;
+    let mut watches = TestWatchStream::watch_all_from(&cluster.members[1], 12).await;
     for number in 0..12 {
         let member = &cluster.members[number % 3];
         member.put(&format!("k{number}"), "v").await.unwrap();
     }
     let told = [(12, "k10".into(), false), (13, "k11".into(), false)];
-    assert_eq!(watches.events(2).await, told);
+    assert_eq!(watches.next_events(2).await, told);
 }
 
 /// A member that is sent the state needs what follows it in the log, which others write on.
@@ -450,7 +461,7 @@ async fn a_member_that_is_sent_the_state_catches_up_with_writers() {
         .flags
         .extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let late = (leader + 1) % 3;
     cluster.members[late].kill();
@@ -461,8 +472,8 @@ async fn a_member_that_is_sent_the_state_catches_up_with_writers() {
     }
     let writers = load(&cluster.members[leader], 4, usize::MAX);
     written(&cluster.members[leader], 1000).await;
-    cluster.start(late, &[]);
-    cluster.ready().await;
+    cluster.start_member(late, &[]);
+    cluster.wait_ready().await;
     written(&cluster.members[late], 1000).await;
     writers.iter().for_each(tokio::task::JoinHandle::abort);
     alike(&cluster).await;

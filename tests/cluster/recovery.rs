@@ -11,7 +11,7 @@ use crate::support::Cluster;
 
 #[tokio::test]
 async fn a_cluster_is_forced_out_of_one_member() {
-    let mut cluster = Cluster::started(3).await;
+    let mut cluster = Cluster::start_new(3).await;
     for number in 0..20 {
         cluster.members[0]
             .put(&format!("k{number}"), "v")
@@ -19,27 +19,27 @@ async fn a_cluster_is_forced_out_of_one_member() {
             .unwrap();
     }
     // The other two are a majority without it.
-    assert_eq!(cluster.members[1].count().await.unwrap(), 20);
+    assert_eq!(cluster.members[1].count_keys().await.unwrap(), 20);
     for member in &mut cluster.members {
         member.kill();
     }
-    cluster.start(1, &["--force-new-cluster"]);
-    cluster.ready().await;
-    assert_eq!(cluster.members[1].count().await.unwrap(), 20);
-    assert_eq!(cluster.members[1].list().await.unwrap().len(), 1);
+    cluster.start_member(1, &["--force-new-cluster"]);
+    cluster.wait_ready().await;
+    assert_eq!(cluster.members[1].count_keys().await.unwrap(), 20);
+    assert_eq!(cluster.members[1].list_members().await.unwrap().len(), 1);
     cluster.members[1].put("after", "v").await.unwrap();
     // It grows again, and who joins gets what was before.
-    let new = cluster.prepare("new");
+    let new = cluster.add_unstarted_member("new");
     let peer = cluster.members[new].peer.clone();
-    cluster.members[1].add(&peer, false).await.unwrap();
-    cluster.start(new, &["--initial-cluster-state", "existing"]);
-    cluster.ready().await;
-    assert_eq!(cluster.members[new].count().await.unwrap(), 21);
+    cluster.members[1].add_member(&peer, false).await.unwrap();
+    cluster.start_member(new, &["--initial-cluster-state", "existing"]);
+    cluster.wait_ready().await;
+    assert_eq!(cluster.members[new].count_keys().await.unwrap(), 21);
 }
 
 #[tokio::test]
 async fn a_snapshot_makes_a_cluster() {
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     for number in 0..20 {
         cluster.members[0]
             .put(&format!("k{number}"), "v")
@@ -47,7 +47,7 @@ async fn a_snapshot_makes_a_cluster() {
             .unwrap();
     }
     let file = cluster.path("saved");
-    let mut maintenance = cluster.members[0].maintenance();
+    let mut maintenance = cluster.members[0].maintenance_client();
     let pieces = maintenance.snapshot(pb::SnapshotRequest::default()).await;
     let mut pieces = pieces.unwrap().into_inner();
     let mut out = std::fs::File::create(&file).unwrap();
@@ -60,10 +60,15 @@ async fn a_snapshot_makes_a_cluster() {
     let mut made = Cluster::new(3);
     let restore_from = |file: &Path, made: &Cluster, number: usize| {
         let member = &made.members[number];
-        Command::new(checkout::program())
+        Command::new(checkout::netpipe_binary())
             .args(["kv", "snapshot", "restore", "--skip-hash-check"])
             .arg(file)
-            .args(["--name", &member.name, "--initial-cluster", &made.initial()])
+            .args([
+                "--name",
+                &member.name,
+                "--initial-cluster",
+                &made.initial_cluster_arg(),
+            ])
             .args(["--initial-advertise-peer-urls", &member.peer])
             .args(["--initial-cluster-token", "restored", "--data-dir"])
             .arg(&member.data)
@@ -94,9 +99,9 @@ async fn a_snapshot_makes_a_cluster() {
     let twice = restore(&made, 0);
     assert_eq!(twice.status.code(), Some(3), "{twice:?}");
     made.start_all();
-    made.ready().await;
+    made.wait_ready().await;
     for member in &made.members {
-        assert_eq!(member.count().await.unwrap(), 20);
+        assert_eq!(member.count_keys().await.unwrap(), 20);
         assert_ne!(member.id().await, old);
     }
     made.members[2].put("after", "v").await.unwrap();

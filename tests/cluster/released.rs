@@ -24,7 +24,7 @@ fn sh(line: &str) {
 fn assert_whole(cluster: &Cluster, commit: &str) {
     let ask = |words: &[&str]| {
         let url = &cluster.members[0].client;
-        let mut netpipe = Command::new(checkout::program());
+        let mut netpipe = Command::new(checkout::netpipe_binary());
         let run = netpipe.args(["kv", "--endpoints", url]).args(words);
         let run = run.output().unwrap();
         assert!(run.status.success(), "{words:?}: {run:?}");
@@ -47,7 +47,7 @@ async fn data_opens(commit: &str) {
     cluster.members[0].name = "m1".into();
     cluster.members[0].data = data.join("m1");
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     assert_whole(&cluster, commit);
     cluster.members[0].put("after", "v").await.unwrap();
 }
@@ -60,14 +60,14 @@ async fn snapshot_is_restored(commit: &str) {
         file.display()
     ));
     let member = &cluster.members[0];
-    let run = Command::new(checkout::program())
+    let run = Command::new(checkout::netpipe_binary())
         .args(["kv", "snapshot", "restore"])
         .arg(&file)
         .args([
             "--name",
             &member.name,
             "--initial-cluster",
-            &cluster.initial(),
+            &cluster.initial_cluster_arg(),
         ])
         .args(["--initial-advertise-peer-urls", &member.peer, "--data-dir"])
         .arg(&member.data)
@@ -75,7 +75,7 @@ async fn snapshot_is_restored(commit: &str) {
         .unwrap();
     assert!(run.status.success(), "{run:?}");
     cluster.start_all();
-    cluster.ready().await;
+    cluster.wait_ready().await;
     assert_whole(&cluster, commit);
 }
 

@@ -14,10 +14,10 @@ use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::server::{Netpipe, Server, addresses};
+use crate::server::{Netpipe, TestKvServer, free_loopback_addresses};
 
 /// How long anything may take, on a machine that has much else to do.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Members that know of each other, each with an address of its own: nothing else listens there,
 /// so a port that the kernel chose stays free until the member takes it.
@@ -30,18 +30,18 @@ pub struct Cluster {
 }
 
 /// A server, and the requests that a client sends to it.
-pub struct Member(Server);
+pub struct Member(TestKvServer);
 
 impl Deref for Member {
-    type Target = Server;
+    type Target = TestKvServer;
 
-    fn deref(&self) -> &Server {
+    fn deref(&self) -> &TestKvServer {
         &self.0
     }
 }
 
 impl DerefMut for Member {
-    fn deref_mut(&mut self) -> &mut Server {
+    fn deref_mut(&mut self) -> &mut TestKvServer {
         &mut self.0
     }
 }
@@ -60,32 +60,32 @@ impl Cluster {
                 .into(),
         };
         for number in 0..count {
-            cluster.prepare(&format!("m{number}"));
+            cluster.add_unstarted_member(&format!("m{number}"));
         }
         cluster
     }
 
     /// So many members that serve.
-    pub async fn started(count: usize) -> Self {
+    pub async fn start_new(count: usize) -> Self {
         let mut cluster = Self::new(count);
         cluster.start_all();
-        cluster.ready().await;
+        cluster.wait_ready().await;
         cluster
     }
 
     /// Three members that serve, and soon notice a silence: for tests that wait for that.
-    pub async fn impatient() -> Self {
+    pub async fn start_with_fast_elections() -> Self {
         let mut cluster = Self::new(3);
         cluster.flags = vec!["--election-timeout=1000".into()];
         cluster.start_all();
-        cluster.ready().await;
+        cluster.wait_ready().await;
         cluster
     }
 
     /// One more member, which is not started; returns which one.
-    pub fn prepare(&mut self, name: &str) -> usize {
-        let url = || format!("http://{}", addresses(1)[0]);
-        let server = Server::new(Netpipe, &url()).member(name, &url());
+    pub fn add_unstarted_member(&mut self, name: &str) -> usize {
+        let url = || format!("http://{}", free_loopback_addresses(1)[0]);
+        let server = TestKvServer::new(Netpipe, &url()).with_name_and_peer(name, &url());
         self.members.push(Member(server));
         self.members.len() - 1
     }
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// `NAME=URL,…` of all members that there are now.
-    pub fn initial(&self) -> String {
+    pub fn initial_cluster_arg(&self) -> String {
         let named = self
             .members
             .iter()
@@ -105,13 +105,13 @@ impl Cluster {
 
     pub fn start_all(&mut self) {
         for number in 0..self.members.len() {
-            self.start(number, &[]);
+            self.start_member(number, &[]);
         }
     }
 
     /// Starts a member with more flags.
-    pub fn start(&mut self, number: usize, more: &[&str]) {
-        let initial = self.initial();
+    pub fn start_member(&mut self, number: usize, more: &[&str]) {
+        let initial = self.initial_cluster_arg();
         self.members[number].start(|command| {
             command.args(["--initial-cluster-token", &self.token]);
             command.args(["--initial-cluster", &initial]);
@@ -120,15 +120,15 @@ impl Cluster {
     }
 
     /// Waits until all that were started serve.
-    pub async fn ready(&mut self) {
+    pub async fn wait_ready(&mut self) {
         for member in self.members.iter_mut().filter(|m| m.is_started()) {
-            member.ready().await;
+            member.wait_ready().await;
         }
     }
 
     /// The member that leads, of those that run.
     pub async fn leader(&self) -> usize {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         loop {
             for (number, member) in self.members.iter().enumerate() {
                 if !member.is_started() {
@@ -149,7 +149,7 @@ impl Cluster {
         let logs = self
             .members
             .iter()
-            .map(|m| format!("{}: {}", m.name, m.log()));
+            .map(|m| format!("{}: {}", m.name, m.read_log()));
         logs.collect()
     }
 }
@@ -168,15 +168,19 @@ impl Member {
 
     /// Asks it to end, and waits.
     pub fn stop(&mut self) {
-        self.signal(nix::sys::signal::Signal::SIGTERM);
-        assert!(self.wait().success(), "{}", self.log());
+        self.send_signal(nix::sys::signal::Signal::SIGTERM);
+        assert!(self.wait_for_exit().success(), "{}", self.read_log());
     }
 
     /// Waits until it serves, while the test's other tasks go on.
-    pub async fn ready(&mut self) {
-        let end = Instant::now() + PATIENCE;
+    pub async fn wait_ready(&mut self) {
+        let end = Instant::now() + WAIT_TIMEOUT;
         while !self.is_serving() {
-            assert!(Instant::now() < end, "it does not serve: {}", self.log());
+            assert!(
+                Instant::now() < end,
+                "it does not serve: {}",
+                self.read_log()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -186,25 +190,25 @@ impl Member {
         endpoint.timeout(Duration::from_secs(20)).connect_lazy()
     }
 
-    pub fn members(&self) -> ClusterClient<Channel> {
+    pub fn cluster_client(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel())
     }
 
-    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+    pub fn maintenance_client(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel())
     }
 
-    pub fn kv(&self) -> KvClient<Channel> {
+    pub fn kv_client(&self) -> KvClient<Channel> {
         KvClient::new(self.channel())
     }
 
-    pub fn leases(&self) -> LeaseClient<Channel> {
+    pub fn lease_client(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel())
     }
 
     pub async fn status(&self) -> Result<pb::StatusResponse, Status> {
         let asked = self
-            .maintenance()
+            .maintenance_client()
             .status(pb::StatusRequest::default())
             .await;
         asked.map(tonic::Response::into_inner)
@@ -220,7 +224,7 @@ impl Member {
             value: value.into(),
             ..Default::default()
         };
-        self.kv().put(request).await.map(drop)
+        self.kv_client().put(request).await.map(drop)
     }
 
     /// The value of a key, after all that was acknowledged.
@@ -229,51 +233,58 @@ impl Member {
             key: key.into(),
             ..Default::default()
         };
-        let response = self.kv().range(request).await?.into_inner();
+        let response = self.kv_client().range(request).await?.into_inner();
         let value = response.kvs.into_iter().next();
         Ok(value.map(|kv| String::from_utf8(kv.value).unwrap()))
     }
 
     /// How many keys there are.
-    pub async fn count(&self) -> Result<i64, Status> {
+    pub async fn count_keys(&self) -> Result<i64, Status> {
         let request = pb::RangeRequest {
             key: vec![0],
             range_end: vec![0],
             count_only: true,
             ..Default::default()
         };
-        Ok(self.kv().range(request).await?.into_inner().count)
+        Ok(self.kv_client().range(request).await?.into_inner().count)
     }
 
-    pub async fn add(&self, peer: &str, learner: bool) -> Result<u64, Status> {
+    pub async fn add_member(&self, peer: &str, learner: bool) -> Result<u64, Status> {
         let request = pb::MemberAddRequest {
             peer_ur_ls: vec![peer.into()],
             is_learner: learner,
         };
-        let added = self.members().member_add(request).await?.into_inner();
+        let added = self
+            .cluster_client()
+            .member_add(request)
+            .await?
+            .into_inner();
         Ok(added.member.unwrap().id)
     }
 
-    pub async fn remove(&self, id: u64) -> Result<(), Status> {
+    pub async fn remove_member(&self, id: u64) -> Result<(), Status> {
         let request = pb::MemberRemoveRequest { id };
-        self.members().member_remove(request).await.map(drop)
+        self.cluster_client().member_remove(request).await.map(drop)
     }
 
-    pub async fn promote(&self, id: u64) -> Result<(), Status> {
+    pub async fn promote_member(&self, id: u64) -> Result<(), Status> {
         let request = pb::MemberPromoteRequest { id };
-        self.members().member_promote(request).await.map(drop)
+        self.cluster_client()
+            .member_promote(request)
+            .await
+            .map(drop)
     }
 
-    pub async fn list(&self) -> Result<Vec<pb::Member>, Status> {
+    pub async fn list_members(&self) -> Result<Vec<pb::Member>, Status> {
         let request = pb::MemberListRequest { linearizable: true };
-        let listed = self.members().member_list(request).await?;
+        let listed = self.cluster_client().member_list(request).await?;
         Ok(listed.into_inner().members)
     }
 }
 
 /// Asks until it is answered as wanted.
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, ask: impl Fn() -> F) -> T {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(answer) = ask().await {
             return answer;

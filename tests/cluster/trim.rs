@@ -13,7 +13,7 @@ fn size(cluster: &Cluster) -> u64 {
 #[tokio::test]
 async fn few_large_entries_are_cut_off_as_many_small_ones_are() {
     const MIB: u64 = 1 << 20;
-    let cluster = Cluster::started(1).await;
+    let cluster = Cluster::start_new(1).await;
     let value = "x".repeat(MIB.try_into().unwrap());
     for _ in 0..90 {
         cluster.members[0].put("k", &value).await.unwrap();

@@ -8,15 +8,15 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
-use crate::support::{Member, PATIENCE};
+use crate::support::{Member, WAIT_TIMEOUT};
 
 /// A stream of watches.
-pub struct Watches {
+pub struct TestWatchStream {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
 }
 
-impl Watches {
+impl TestWatchStream {
     pub async fn open(member: &Member) -> Self {
         let (requests, asked) = mpsc::channel(16);
         let stream = ReceiverStream::new(asked);
@@ -29,7 +29,7 @@ impl Watches {
         }
     }
 
-    pub async fn ask(&self, union: RequestUnion) {
+    pub async fn send(&self, union: RequestUnion) {
         let request = pb::WatchRequest {
             request_union: Some(union),
         };
@@ -37,7 +37,7 @@ impl Watches {
     }
 
     /// Watches all keys from a revision on.
-    pub async fn from(member: &Member, revision: i64) -> Self {
+    pub async fn watch_all_from(member: &Member, revision: i64) -> Self {
         let mut watches = Self::open(member).await;
         let create = pb::WatchCreateRequest {
             key: vec![0],
@@ -45,28 +45,34 @@ impl Watches {
             start_revision: revision,
             ..Default::default()
         };
-        watches.ask(RequestUnion::CreateRequest(create)).await;
-        assert!(watches.next().await.created);
+        watches.send(RequestUnion::CreateRequest(create)).await;
+        assert!(watches.next_response().await.created);
         watches
     }
 
-    pub async fn next(&mut self) -> pb::WatchResponse {
-        let next = tokio::time::timeout(PATIENCE, self.responses.message());
+    pub async fn next_response(&mut self) -> pb::WatchResponse {
+        let next = tokio::time::timeout(WAIT_TIMEOUT, self.responses.message());
         next.await.expect("it says nothing").unwrap().unwrap()
     }
 
     /// The next so many events, as (revision, key, whether it was deleted).
-    pub async fn events(&mut self, count: usize) -> Vec<(i64, String, bool)> {
+    pub async fn next_events(&mut self, count: usize) -> Vec<(i64, String, bool)> {
         let mut events = Vec::new();
         while events.len() < count {
-            events.extend(self.next().await.events.into_iter().map(seen));
+            events.extend(
+                self.next_response()
+                    .await
+                    .events
+                    .into_iter()
+                    .map(summarize_event),
+            );
         }
         events
     }
 }
 
 /// What an event says: its revision, the key, and whether that was deleted.
-pub fn seen(event: Event) -> (i64, String, bool) {
+pub fn summarize_event(event: Event) -> (i64, String, bool) {
     let deleted = event.r#type() == EventType::Delete;
     let kv = event.kv.unwrap();
     (kv.mod_revision, String::from_utf8(kv.key).unwrap(), deleted)

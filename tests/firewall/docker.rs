@@ -2,28 +2,29 @@
 
 use std::slice::from_ref;
 
-use netpipe::sys::firewall::{Backend, Chain, Family, owned};
+use netpipe::sys::firewall::{FirewallBackend, IpFamily, IptablesChain, list_own_bridge_rules};
 
 use crate::host::{
-    add, docker_chains, needed, on_a_new_host, present, remove, rule, saved_rules,
-    set_bridge_netfilter, sh,
+    add_docker_chains, add_rule, bridge_rule, dump_rules, is_rule_present, needed_rules,
+    remove_rule, run_in_new_netns, set_bridge_netfilter, sh,
 };
 
 const LISTED: &str = "-A FORWARD -i br0 -o br0 -m comment --comment \"netpipe:br0\" -j ACCEPT";
 
 #[test]
 fn the_rule_goes_to_the_end_of_forward_in_both_families() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
-        let wanted = Family::ALL.map(|f| rule(f, Backend::Nft, Chain::Forward, "br0"));
-        assert_eq!(needed("br0").unwrap(), wanted);
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
+        let wanted = IpFamily::ALL
+            .map(|f| bridge_rule(f, FirewallBackend::Nft, IptablesChain::Forward, "br0"));
+        assert_eq!(needed_rules("br0").unwrap(), wanted);
         for rule in &wanted {
-            assert!(!present(rule).unwrap());
-            add(rule).unwrap();
-            assert!(present(rule).unwrap());
+            assert!(!is_rule_present(rule).unwrap());
+            add_rule(rule).unwrap();
+            assert!(is_rule_present(rule).unwrap());
         }
-        assert!(needed("br0").unwrap().is_empty());
-        assert_eq!(needed("br1").unwrap().len(), 2);
+        assert!(needed_rules("br0").unwrap().is_empty());
+        assert_eq!(needed_rules("br1").unwrap().len(), 2);
         for program in ["iptables-nft", "ip6tables-nft"] {
             let chain = sh(&format!("{program} -S FORWARD"));
             let lines: Vec<_> = chain.lines().collect();
@@ -35,10 +36,15 @@ fn the_rule_goes_to_the_end_of_forward_in_both_families() {
 
 #[test]
 fn iptables_and_nft_go_on_working_on_the_table() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
-        let ours = rule(Family::V4, Backend::Nft, Chain::Forward, "br0");
-        add(&ours).unwrap();
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
+        let ours = bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        add_rule(&ours).unwrap();
         let listing = sh("iptables-nft -nvL");
         assert!(listing.contains("ACCEPT"), "{listing}");
         assert!(listing.contains("/* netpipe:br0 */"), "{listing}");
@@ -50,7 +56,7 @@ fn iptables_and_nft_go_on_working_on_the_table() {
         assert!(sh("iptables-nft-save").contains(LISTED));
         // The command that netpipe shows, the other way round, takes the rule out again.
         sh(&ours.to_string().replace("iptables -A", "iptables-nft -D"));
-        assert!(!present(&ours).unwrap());
+        assert!(!is_rule_present(&ours).unwrap());
         // And the shown command makes the same rule.
         sh(&ours.to_string().replace("iptables ", "iptables-nft "));
         assert!(sh("iptables-nft -S").contains(LISTED));
@@ -59,80 +65,105 @@ fn iptables_and_nft_go_on_working_on_the_table() {
 
 #[test]
 fn a_saved_and_restored_table_keeps_the_mark() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
-        let before = saved_rules();
-        let ours = rule(Family::V4, Backend::Nft, Chain::Forward, "br0");
-        add(&ours).unwrap();
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
+        let before = dump_rules();
+        let ours = bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        add_rule(&ours).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().display();
         sh(&format!("iptables-nft-save -f {path}"));
         sh(&format!("iptables-nft-restore {path}"));
-        assert_eq!(owned(None).unwrap(), from_ref(&ours));
+        assert_eq!(list_own_bridge_rules(None).unwrap(), from_ref(&ours));
         // `--noflush` doubles the rule; all copies are netpipe's.
         sh(&format!("iptables-nft-restore --noflush {path}"));
-        remove(&ours).unwrap();
-        assert!(owned(None).unwrap().is_empty());
-        assert!(!saved_rules().contains("br0"));
+        remove_rule(&ours).unwrap();
+        assert!(list_own_bridge_rules(None).unwrap().is_empty());
+        assert!(!dump_rules().contains("br0"));
         assert!(before.contains("DOCKER-USER"));
     });
 }
 
 #[test]
 fn only_a_policy_of_drop_is_answered() {
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         set_bridge_netfilter(true);
         sh("iptables-nft -A FORWARD -i eth7 -j DROP");
-        assert!(needed("br0").unwrap().is_empty());
+        assert!(needed_rules("br0").unwrap().is_empty());
         sh("iptables-nft -P FORWARD DROP");
-        let wanted = rule(Family::V4, Backend::Nft, Chain::Forward, "br0");
-        assert_eq!(needed("br0").unwrap(), from_ref(&wanted));
-        add(&wanted).unwrap();
+        let wanted = bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        assert_eq!(needed_rules("br0").unwrap(), from_ref(&wanted));
+        add_rule(&wanted).unwrap();
         let chain = sh("iptables-nft -S FORWARD");
         assert_eq!(chain.lines().last(), Some(LISTED));
         // Docker that starts later does not make netpipe add a second rule.
         sh("iptables-nft -N DOCKER-USER");
         sh("iptables-nft -I FORWARD -j DOCKER-USER");
-        assert!(needed("br0").unwrap().is_empty());
+        assert!(needed_rules("br0").unwrap().is_empty());
         // Whatever is in DOCKER-USER must come first.
         sh("iptables-nft -D FORWARD -j DOCKER-USER");
         sh("iptables-nft -A FORWARD -j DOCKER-USER");
-        assert_eq!(needed("br0").unwrap(), from_ref(&wanted));
-        add(&wanted).unwrap();
-        assert!(needed("br0").unwrap().is_empty());
+        assert_eq!(needed_rules("br0").unwrap(), from_ref(&wanted));
+        add_rule(&wanted).unwrap();
+        assert!(needed_rules("br0").unwrap().is_empty());
         sh("iptables-nft -P FORWARD ACCEPT");
-        assert!(needed("br1").unwrap().is_empty());
+        assert!(needed_rules("br1").unwrap().is_empty());
     });
 }
 
 #[test]
 fn without_br_netfilter_or_chains_nothing_is_needed() {
-    on_a_new_host(|| {
-        assert!(needed("br0").unwrap().is_empty());
-        docker_chains(Backend::Nft);
+    run_in_new_netns(|| {
+        assert!(needed_rules("br0").unwrap().is_empty());
+        add_docker_chains(FirewallBackend::Nft);
         set_bridge_netfilter(false);
-        assert!(needed("br0").unwrap().is_empty());
+        assert!(needed_rules("br0").unwrap().is_empty());
         // A name that no rule could hold matters only where a rule is needed.
-        assert!(needed("br+").unwrap().is_empty());
+        assert!(needed_rules("br+").unwrap().is_empty());
         std::fs::write("/proc/sys/net/bridge/bridge-nf-call-ip6tables", "1").unwrap();
-        let wanted = rule(Family::V6, Backend::Nft, Chain::Forward, "br0");
-        assert_eq!(needed("br0").unwrap(), [wanted]);
-        assert!(needed("br+").unwrap_err().to_string().contains("wildcard"));
+        let wanted = bridge_rule(
+            IpFamily::V6,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        assert_eq!(needed_rules("br0").unwrap(), [wanted]);
+        assert!(
+            needed_rules("br+")
+                .unwrap_err()
+                .to_string()
+                .contains("wildcard")
+        );
     });
 }
 
 #[test]
 fn names_at_the_edge_of_what_the_kernel_takes() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
-        let before = saved_rules();
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
+        let before = dump_rules();
         for name in ["b", "a23456789012345", "br-é", "a\"b", "x'y\\z"] {
-            let ours = rule(Family::V6, Backend::Nft, Chain::Forward, name);
-            add(&ours).unwrap();
-            assert_eq!(owned(Some(name)).unwrap(), from_ref(&ours));
+            let ours = bridge_rule(
+                IpFamily::V6,
+                FirewallBackend::Nft,
+                IptablesChain::Forward,
+                name,
+            );
+            add_rule(&ours).unwrap();
+            assert_eq!(list_own_bridge_rules(Some(name)).unwrap(), from_ref(&ours));
             assert!(!sh("ip6tables-nft -S").contains("incompatible"));
-            remove(&ours).unwrap();
+            remove_rule(&ours).unwrap();
         }
-        assert_eq!(saved_rules(), before);
+        assert_eq!(dump_rules(), before);
     });
 }

@@ -7,19 +7,21 @@ use std::slice::from_ref;
 use std::thread;
 
 use netpipe::error::Result;
-use netpipe::sys::firewall::{self, Backend, Bridge, BridgeRule, Chain, Family, Table};
-use netpipe::sys::link::NfCall;
+use netpipe::sys::firewall::{
+    self, BridgeAcceptRule, FirewallBackend, IpFamily, IptablesChain, IptablesTable, RuleBridgeName,
+};
+use netpipe::sys::link::BridgeNfCall;
 use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::settings;
 
 /// Runs a test as root of a new network namespace, on a thread of its own: the thread's
 /// end is the namespace's.
-pub fn on_a_new_host(test: impl FnOnce() + Send) {
+pub fn run_in_new_netns(test: impl FnOnce() + Send) {
     thread::scope(|scope| {
         let host = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("these tests need root");
-            settings::reset();
+            settings::reset_to_defaults();
             sh("ip link set lo up");
             test();
         });
@@ -30,12 +32,12 @@ pub fn on_a_new_host(test: impl FnOnce() + Send) {
 }
 
 /// The calling thread's network namespace, held open.
-pub fn this_namespace() -> File {
+pub fn open_current_netns() -> File {
     File::open("/proc/thread-self/ns/net").unwrap()
 }
 
 /// Runs `work` on a new thread inside a namespace.
-pub fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> T {
+pub fn run_in_netns<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let thread = scope.spawn(|| {
             setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
@@ -69,7 +71,7 @@ pub fn sh(line: &str) -> String {
     text.concat()
 }
 
-pub fn shell(script: &str) {
+pub fn run_shell_script(script: &str) {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
 }
@@ -79,8 +81,8 @@ fn behind(link: &str) -> File {
     let namespace = thread::scope(|scope| {
         let made = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            settings::reset();
-            this_namespace()
+            settings::reset_to_defaults();
+            open_current_netns()
         });
         made.join().unwrap()
     });
@@ -91,7 +93,7 @@ fn behind(link: &str) -> File {
 }
 
 /// A namespace at 10.N.0.2 and fd0N::2, for which the host, at .1 and ::1 on `link`, is the router.
-pub fn routed(link: &str, n: u8) -> File {
+pub fn create_routed_netns(link: &str, n: u8) -> File {
     let end = |link: &str, own: u8| {
         format!(
             "echo 0 >/proc/sys/net/ipv6/conf/{link}/accept_dad; ip link set {link} up; \
@@ -99,10 +101,10 @@ pub fn routed(link: &str, n: u8) -> File {
         )
     };
     let namespace = behind(link);
-    shell(&end(link, 1));
-    inside(&namespace, || {
-        shell(&end("eth0", 2));
-        shell(&format!(
+    run_shell_script(&end(link, 1));
+    run_in_netns(&namespace, || {
+        run_shell_script(&end("eth0", 2));
+        run_shell_script(&format!(
             "ip route add default via 10.{n}.0.1; ip route add default via fd0{n}::1"
         ));
     });
@@ -121,7 +123,11 @@ pub fn assert_pings(from: &File, peers: &[&str], expected: bool) {
                 .status
                 .success()
         };
-        assert_eq!(inside(from, || (0..tries).any(ping)), expected, "{peer}");
+        assert_eq!(
+            run_in_netns(from, || (0..tries).any(ping)),
+            expected,
+            "{peer}"
+        );
     }
 }
 
@@ -132,7 +138,7 @@ impl Container {
     pub fn new(bridge: &str, number: u8) -> Self {
         let namespace = behind(&format!("v{number}"));
         sh(&format!("ip link set v{number} master {bridge} up"));
-        inside(&namespace, || {
+        run_in_netns(&namespace, || {
             sh(&format!("ip addr add 10.9.0.{number}/24 dev eth0"));
             sh(&format!("ip -6 addr add fd09::{number}/64 dev eth0 nodad"));
             sh("ip link set eth0 up");
@@ -141,13 +147,13 @@ impl Container {
     }
 
     /// Whether an echo request comes back: tried for 3 s if it should, for 0.3 s if not.
-    pub fn reaches(&self, family: Family, number: u8, expected: bool) -> bool {
+    pub fn reaches(&self, family: IpFamily, number: u8, expected: bool) -> bool {
         let peer = match family {
-            Family::V4 => format!("10.9.0.{number}"),
-            Family::V6 => format!("fd09::{number}"),
+            IpFamily::V4 => format!("10.9.0.{number}"),
+            IpFamily::V6 => format!("fd09::{number}"),
         };
         let patience = if expected { "-i 0.05 -w 3" } else { "-W 0.3" };
-        inside(&self.0, || {
+        run_in_netns(&self.0, || {
             try_sh(&format!("ping -n -q -c 1 {patience} {peer}"))
                 .status
                 .success()
@@ -164,17 +170,17 @@ pub fn set_bridge_netfilter(on: bool) {
 }
 
 /// Both families' programs of one flavour.
-pub fn programs(backend: Backend) -> [&'static str; 2] {
+pub fn iptables_programs(backend: FirewallBackend) -> [&'static str; 2] {
     match backend {
-        Backend::Nft => ["iptables-nft", "ip6tables-nft"],
-        Backend::Legacy => ["iptables-legacy", "ip6tables-legacy"],
+        FirewallBackend::Nft => ["iptables-nft", "ip6tables-nft"],
+        FirewallBackend::Legacy => ["iptables-legacy", "ip6tables-legacy"],
     }
 }
 
 /// Sets up the chains as dockerd 28 leaves them.
-pub fn docker_chains(backend: Backend) {
+pub fn add_docker_chains(backend: FirewallBackend) {
     set_bridge_netfilter(true);
-    for program in programs(backend) {
+    for program in iptables_programs(backend) {
         for args in [
             "-N DOCKER-USER",
             "-A DOCKER-USER -j RETURN",
@@ -191,7 +197,7 @@ pub fn docker_chains(backend: Backend) {
 
 /// The rules of every table and family as both flavours of programs save them, without
 /// counters and dates.
-pub fn saved_rules() -> String {
+pub fn dump_rules() -> String {
     let mut text = sh("nft list ruleset");
     for program in ["iptables-nft-save", "ip6tables-nft-save"] {
         text += &sh(program);
@@ -213,31 +219,36 @@ pub fn saved_rules() -> String {
 }
 
 /// A rule as netpipe would make it.
-pub fn rule(family: Family, backend: Backend, chain: Chain, bridge: &str) -> BridgeRule {
-    let bridge = Bridge::new(bridge).unwrap();
-    BridgeRule {
+pub fn bridge_rule(
+    family: IpFamily,
+    backend: FirewallBackend,
+    chain: IptablesChain,
+    bridge: &str,
+) -> BridgeAcceptRule {
+    let bridge = RuleBridgeName::new(bridge).unwrap();
+    BridgeAcceptRule {
         family,
         backend,
-        table: Table::Filter,
+        table: IptablesTable::Filter,
         chain,
         bridge,
     }
 }
 
 /// What a bridge needs that asks for nothing itself.
-pub fn needed(bridge: &str) -> Result<Vec<BridgeRule>> {
-    firewall::needed(bridge, NfCall::default())
+pub fn needed_rules(bridge: &str) -> Result<Vec<BridgeAcceptRule>> {
+    firewall::missing_bridge_rules(bridge, BridgeNfCall::default())
 }
 
-pub fn add(rule: &BridgeRule) -> Result<()> {
-    firewall::add_all(from_ref(rule))
+pub fn add_rule(rule: &BridgeAcceptRule) -> Result<()> {
+    firewall::add_accept_rules(from_ref(rule))
 }
 
-pub fn remove(rule: &BridgeRule) -> Result<()> {
-    firewall::remove_all(from_ref(rule))
+pub fn remove_rule(rule: &BridgeAcceptRule) -> Result<()> {
+    firewall::remove_accept_rules(from_ref(rule))
 }
 
 /// Whether the rule is there, with netpipe's mark.
-pub fn present(rule: &BridgeRule) -> Result<bool> {
-    Ok(firewall::owned(None)?.contains(rule))
+pub fn is_rule_present(rule: &BridgeAcceptRule) -> Result<bool> {
+    Ok(firewall::list_own_bridge_rules(None)?.contains(rule))
 }

@@ -5,19 +5,22 @@ use std::fs::File;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use netpipe::router::{Forward, PortMap};
-use netpipe::sys::conntrack::{self, Flow};
+use netpipe::router::{DnatPortMap, PortForward};
+use netpipe::sys::conntrack::{self, ConntrackFlow};
 use netpipe::sys::firewall::{
-    At, Difference, Edit, Element, End, Family, Field, Layer, NftChain, NftRule, NftTable,
-    SeenTable, Set, Term, Transport, Type, Value, Verdict, has_other_tables,
+    IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet,
+    NftTable, NftTableDiff, NftTableSnapshot, NftValue, NftVerdict, PacketSide, SetElement,
+    SetElementChanges, SetKeyField, has_third_party_tables,
 };
 
-use crate::host::{assert_pings, inside, on_a_new_host, routed, sh, shell};
+use crate::host::{
+    assert_pings, create_routed_netns, run_in_netns, run_in_new_netns, run_shell_script, sh,
+};
 
 const NAME: &str = "netpipe-test";
 const PATIENCE: Duration = Duration::from_secs(30);
 
-fn chain(name: &'static str, hook: Option<(At, i32)>, rules: Vec<Vec<Term>>) -> NftChain {
+fn chain(name: &'static str, hook: Option<(NfHook, i32)>, rules: Vec<Vec<NftExpr>>) -> NftChain {
     let rule = |terms| NftRule {
         why: "a reason",
         terms,
@@ -32,50 +35,57 @@ fn chain(name: &'static str, hook: Option<(At, i32)>, rules: Vec<Vec<Term>>) -> 
 
 /// `in0` is behind NAT with some ports open. It has every kind of term.
 fn table() -> NftTable {
-    use End::{Destination, Source};
-    use Term::{Accept, Drop, Jump, Link, NotLink, Within};
-    let publish = |family, by_address| vec![PortMap { family, by_address }.dnat()];
-    let ports = Family::ALL.map(|family| [publish(family, true), publish(family, false)]);
+    use NftExpr::{Accept, Drop, Jump, Link, NotLink, Within};
+    use PacketSide::{Destination, Source};
+    let publish = |family, by_address| vec![DnatPortMap { family, by_address }.dnat_expr()];
+    let ports = IpFamily::ALL.map(|family| [publish(family, true), publish(family, false)]);
     let within = |end, subnet: &str| Within(end, subnet.parse().unwrap());
     let hide = |subnet| {
         vec![
             within(Source, subnet),
             NotLink(Destination, "in*".into()),
-            Term::Masquerade,
+            NftExpr::Masquerade,
         ]
     };
     let early = vec![
-        vec![Term::Icmp6(135), Term::NoTrack, Accept],
+        vec![NftExpr::Icmp6(135), NftExpr::NoTrack, Accept],
         vec![
             Link(Source, "in*".into()),
-            Term::IsFamily(Family::V4),
-            Term::WrongWay,
+            NftExpr::IsFamily(IpFamily::V4),
+            NftExpr::WrongWay,
             Drop,
         ],
     ];
     let forward = vec![
-        vec![Term::Established, Accept],
-        vec![Term::Invalid, Drop],
-        vec![Term::Translated, Accept],
+        vec![NftExpr::Established, Accept],
+        vec![NftExpr::Invalid, Drop],
+        vec![NftExpr::Translated, Accept],
         vec![within(Destination, "10.2.0.9/32"), Drop],
         vec![Link(Destination, "in0".into()), Drop],
     ];
-    let to_ports = vec![vec![Term::ToLocal, Jump("published")]];
+    let to_ports = vec![vec![NftExpr::ToLocal, Jump("published")]];
     NftTable {
-        layer: Layer::Inet,
+        layer: NftFamily::Inet,
         is_patched: false,
-        sets: PortMap::sets(),
-        elements: some_forwards().iter().map(Forward::element).collect(),
+        sets: DnatPortMap::build_all_nft_maps(),
+        elements: some_forwards()
+            .iter()
+            .map(PortForward::nft_map_element)
+            .collect(),
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![
-            chain("early", Some((At::Prerouting, -300)), early),
-            chain("arriving", Some((At::Prerouting, -101)), to_ports.clone()),
-            chain("own", Some((At::Output, -101)), to_ports),
-            chain("forward", Some((At::Forward, 0)), forward),
+            chain("early", Some((NfHook::Prerouting, -300)), early),
+            chain(
+                "arriving",
+                Some((NfHook::Prerouting, -101)),
+                to_ports.clone(),
+            ),
+            chain("own", Some((NfHook::Output, -101)), to_ports),
+            chain("forward", Some((NfHook::Forward, 0)), forward),
             chain(
                 "leaving",
-                Some((At::Postrouting, 101)),
+                Some((NfHook::Postrouting, 101)),
                 vec![hide("10.1.0.0/22"), hide("fd01::/64")],
             ),
             chain("published", None, ports.into_iter().flatten().collect()),
@@ -84,8 +94,8 @@ fn table() -> NftTable {
     }
 }
 
-fn forward(address: Option<&str>, transport: Transport, port: u16, to: &str) -> Forward {
-    Forward {
+fn forward(address: Option<&str>, transport: L4Protocol, port: u16, to: &str) -> PortForward {
+    PortForward {
         address: address.map(|address| address.parse().unwrap()),
         transport,
         port,
@@ -93,49 +103,52 @@ fn forward(address: Option<&str>, transport: Transport, port: u16, to: &str) -> 
     }
 }
 
-fn some_forwards() -> BTreeSet<Forward> {
+fn some_forwards() -> BTreeSet<PortForward> {
     BTreeSet::from([
-        forward(None, Transport::Tcp, 8080, "10.1.0.2:80"),
-        forward(None, Transport::Tcp, 8080, "[fd01::2]:80"),
-        forward(Some("10.2.0.1"), Transport::Tcp, 8081, "10.1.0.2:80"),
-        forward(Some("fd02::1"), Transport::Tcp, 8081, "[fd01::2]:80"),
-        forward(None, Transport::Udp, 5000, "10.1.0.2:5001"),
+        forward(None, L4Protocol::Tcp, 8080, "10.1.0.2:80"),
+        forward(None, L4Protocol::Tcp, 8080, "[fd01::2]:80"),
+        forward(Some("10.2.0.1"), L4Protocol::Tcp, 8081, "10.1.0.2:80"),
+        forward(Some("fd02::1"), L4Protocol::Tcp, 8081, "[fd01::2]:80"),
+        forward(None, L4Protocol::Udp, 5000, "10.1.0.2:5001"),
     ])
 }
 
 fn is_there(table: &NftTable) -> bool {
-    SeenTable::read(Layer::Inet, NAME, true)
+    NftTableSnapshot::read(NftFamily::Inet, NAME, true)
         .unwrap()
-        .is_some_and(|found| found.difference(table).is_none())
+        .is_some_and(|found| found.diff_against_desired(table).is_none())
 }
 
-fn published() -> BTreeSet<Forward> {
-    let elements = SeenTable::read(Layer::Inet, NAME, true)
+fn published() -> BTreeSet<PortForward> {
+    let elements = NftTableSnapshot::read(NftFamily::Inet, NAME, true)
         .unwrap()
         .unwrap_or_default()
         .elements;
     elements
         .iter()
-        .map(|element| Forward::from_element(element).unwrap())
+        .map(|element| PortForward::from_element(element).unwrap())
         .collect()
 }
 
-fn edit(gone: &[Forward], new: &[Forward]) -> Edit {
-    let [gone, new] = [gone, new].map(|all| all.iter().map(Forward::element).collect());
-    Edit { gone, new }
+fn edit(gone: &[PortForward], new: &[PortForward]) -> SetElementChanges {
+    let [gone, new] = [gone, new].map(|all| all.iter().map(PortForward::nft_map_element).collect());
+    SetElementChanges { gone, new }
 }
 
 const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#;
 
 #[test]
 fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         let (table, forwards) = (table(), some_forwards());
-        assert_eq!(SeenTable::read(Layer::Inet, NAME, false), Ok(None));
+        assert_eq!(
+            NftTableSnapshot::read(NftFamily::Inet, NAME, false),
+            Ok(None)
+        );
         assert_eq!(published(), BTreeSet::new());
         assert_eq!(NftTable::delete(NAME), Ok(false));
-        table.write().unwrap();
-        assert!(is_there(&table) && !has_other_tables().unwrap());
+        table.create_or_replace().unwrap();
+        assert!(is_there(&table) && !has_third_party_tables().unwrap());
         let listed = sh("nft list ruleset");
         for line in [
             "tcp . 8080 : 10.1.0.2 . 80",
@@ -146,11 +159,11 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         ] {
             assert!(listed.contains(line), "{line}: {listed}");
         }
-        shell(RELOAD);
+        run_shell_script(RELOAD);
         assert_eq!(sh("nft list ruleset"), listed);
         assert!(is_there(&table));
         assert_eq!(
-            SeenTable::read(Layer::Inet, NAME, false)
+            NftTableSnapshot::read(NftFamily::Inet, NAME, false)
                 .unwrap()
                 .unwrap()
                 .owner,
@@ -166,11 +179,11 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         ] {
             sh(&format!("nft {change}"));
             assert!(!is_there(&table), "{change}");
-            table.write().unwrap();
+            table.create_or_replace().unwrap();
             assert!(is_there(&table), "{change}");
         }
         let (mut later, mut wider) = (table.clone(), table);
-        later.chains[3].hook = Some((At::Forward, 1));
+        later.chains[3].hook = Some((NfHook::Forward, 1));
         wider.chains[3].rules[0].terms.remove(0);
         assert!(!is_there(&later) && !is_there(&wider));
         assert_eq!(NftTable::delete(NAME), Ok(true));
@@ -180,107 +193,131 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
 
 #[test]
 fn large_changes_apply_as_a_whole_or_not_at_all() {
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         let mut table = table();
-        let rules = (0..600).map(|n| vec![Term::Link(End::Source, format!("l{n}")), Term::Drop]);
+        let rules = (0..600).map(|n| {
+            vec![
+                NftExpr::Link(PacketSide::Source, format!("l{n}")),
+                NftExpr::Drop,
+            ]
+        });
         table.chains.push(chain("many", None, rules.collect()));
-        let first = forward(Some("fd02::1"), Transport::Udp, 1, "[fd01::2]:1");
-        let many: Vec<_> = (1..=20_000).map(|port| Forward { port, ..first }).collect();
+        let first = forward(Some("fd02::1"), L4Protocol::Udp, 1, "[fd01::2]:1");
+        let many: Vec<_> = (1..=20_000)
+            .map(|port| PortForward { port, ..first })
+            .collect();
         let all: BTreeSet<_> = many.iter().copied().collect();
-        table.elements = all.iter().map(Forward::element).collect();
-        table.write().unwrap();
+        table.elements = all.iter().map(PortForward::nft_map_element).collect();
+        table.create_or_replace().unwrap();
         assert!(is_there(&table));
 
         let mut broken = table.clone();
-        let rules = vec![vec![Term::Jump("nowhere")]; 600];
+        let rules = vec![vec![NftExpr::Jump("nowhere")]; 600];
         broken.chains.push(chain("broken", None, rules));
         broken.elements.clear();
-        let refused = broken.write().unwrap_err();
+        let refused = broken.create_or_replace().unwrap_err();
         assert_eq!(refused.errno, libc::ENOENT);
-        let absent = Forward { port: 0, ..first };
+        let absent = PortForward { port: 0, ..first };
         assert!(
             edit(&[first, absent], &[])
                 .apply(NAME, false)
                 .unwrap_err()
-                .is_absent()
+                .is_not_found()
         );
         assert!(is_there(&table));
         assert!(published() == all);
 
-        let moved = forward(Some("fd02::1"), Transport::Udp, 1, "[fd01::3]:7");
+        let moved = forward(Some("fd02::1"), L4Protocol::Udp, 1, "[fd01::3]:7");
         edit(&many, &[moved]).apply(NAME, false).unwrap();
-        Edit::default().apply(NAME, false).unwrap();
+        SetElementChanges::default().apply(NAME, false).unwrap();
         assert_eq!(published(), BTreeSet::from([moved]));
     });
 }
 
 /// Sets and maps of every type. The rules stop `blocked`, and drop what `by_link` sends to `stop`.
 fn table_of_sets() -> NftTable {
-    use End::{Destination, Source};
-    let (v4, v6) = (Type::Address(Family::V4), Type::Address(Family::V6));
-    let (ip, link) = (
-        |text: &str| Value::Address(text.parse().unwrap()),
-        |name: &str| Value::Link(name.into()),
+    use PacketSide::{Destination, Source};
+    let (v4, v6) = (
+        NftDataType::Address(IpFamily::V4),
+        NftDataType::Address(IpFamily::V6),
     );
-    let pair = vec![Field::Address(Family::V4, Source), Field::Link(Destination)];
+    let (ip, link) = (
+        |text: &str| NftValue::Address(text.parse().unwrap()),
+        |name: &str| NftValue::Link(name.into()),
+    );
+    let pair = vec![
+        SetKeyField::Address(IpFamily::V4, Source),
+        SetKeyField::Link(Destination),
+    ];
     let forward = vec![
-        vec![Term::In("blocked".into(), pair), Term::Drop],
-        vec![Term::VerdictMap(
+        vec![NftExpr::In("blocked".into(), pair), NftExpr::Drop],
+        vec![NftExpr::VerdictMap(
             "by_link".into(),
-            vec![Field::Link(Source)],
+            vec![SetKeyField::Link(Source)],
         )],
     ];
     NftTable {
-        layer: Layer::Inet,
+        layer: NftFamily::Inet,
         is_patched: false,
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![
-            chain("forward", Some((At::Forward, 0)), forward),
-            chain("stop", None, vec![vec![Term::Drop]]),
+            chain("forward", Some((NfHook::Forward, 0)), forward),
+            chain("stop", None, vec![vec![NftExpr::Drop]]),
         ],
         sets: vec![
-            Set::new("blocked", &[v4, Type::Link], &[]),
-            Set::new("by_link", &[Type::Link], &[Type::Verdict]),
-            Set::new("flows", &[v6, v6, Type::Protocol, Type::Port], &[]),
-            Set::new("by_port", &[Type::Port], &[v6]),
-            Set::new("by_protocol", &[Type::Protocol], &[Type::Link]),
+            NftSet::new("blocked", &[v4, NftDataType::Link], &[]),
+            NftSet::new("by_link", &[NftDataType::Link], &[NftDataType::Verdict]),
+            NftSet::new(
+                "flows",
+                &[v6, v6, NftDataType::Protocol, NftDataType::Port],
+                &[],
+            ),
+            NftSet::new("by_port", &[NftDataType::Port], &[v6]),
+            NftSet::new(
+                "by_protocol",
+                &[NftDataType::Protocol],
+                &[NftDataType::Link],
+            ),
         ],
         elements: BTreeSet::from([
-            Element::new("blocked", &[ip("10.1.0.2"), link("out0")], &[]),
-            Element::new("blocked", &[ip("10.1.0.3"), link("out0")], &[]),
-            Element::new(
+            SetElement::new("blocked", &[ip("10.1.0.2"), link("out0")], &[]),
+            SetElement::new("blocked", &[ip("10.1.0.3"), link("out0")], &[]),
+            SetElement::new(
                 "by_link",
                 &[link("in0")],
-                &[Value::Verdict(Verdict::Accept)],
+                &[NftValue::Verdict(NftVerdict::Accept)],
             ),
-            Element::new(
+            SetElement::new(
                 "by_link",
                 &[link("in1")],
-                &[Value::Verdict(Verdict::Goto("stop".into()))],
+                &[NftValue::Verdict(NftVerdict::Goto("stop".into()))],
             ),
-            Element::new(
+            SetElement::new(
                 "flows",
                 &[
                     ip("fd01::2"),
                     ip("fd02::2"),
-                    Value::Protocol(6),
-                    Value::Port(443),
+                    NftValue::Protocol(6),
+                    NftValue::Port(443),
                 ],
                 &[],
             ),
-            Element::new("by_port", &[Value::Port(8080)], &[ip("fd01::2")]),
-            Element::new("by_protocol", &[Value::Protocol(17)], &[link("out0")]),
+            SetElement::new("by_port", &[NftValue::Port(8080)], &[ip("fd01::2")]),
+            SetElement::new("by_protocol", &[NftValue::Protocol(17)], &[link("out0")]),
         ]),
     }
 }
 
 #[test]
 fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
-    on_a_new_host(|| {
-        let (near, _far) = (routed("in0", 1), routed("out0", 2));
+    run_in_new_netns(|| {
+        let (near, _far) = (
+            create_routed_netns("in0", 1),
+            create_routed_netns("out0", 2),
+        );
         let before = table_of_sets();
-        before.write().unwrap();
+        before.create_or_replace().unwrap();
         assert!(is_there(&before));
         let listed = sh("nft list ruleset");
         for line in [
@@ -292,7 +329,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         ] {
             assert!(listed.contains(line), "{line}: {listed}");
         }
-        shell(RELOAD);
+        run_shell_script(RELOAD);
         assert!(is_there(&before));
         assert_pings(&near, &["10.2.0.2"], false);
         assert_pings(&near, &["fd02::2"], true);
@@ -302,17 +339,21 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         let counted = rules();
         assert!(!counted.contains("packets 0 "), "{counted}");
         let verdict = |verdict| {
-            Element::new(
+            SetElement::new(
                 "by_link",
-                &[Value::Link("in0".into())],
-                &[Value::Verdict(verdict)],
+                &[NftValue::Link("in0".into())],
+                &[NftValue::Verdict(verdict)],
             )
         };
         let mut after = before.clone();
-        after.elements.remove(&verdict(Verdict::Accept));
-        after.elements.insert(verdict(Verdict::Jump("stop".into())));
-        let found = SeenTable::read(Layer::Inet, NAME, true).unwrap().unwrap();
-        let Some(Difference::Elements(edit)) = found.difference(&after) else {
+        after.elements.remove(&verdict(NftVerdict::Accept));
+        after
+            .elements
+            .insert(verdict(NftVerdict::Jump("stop".into())));
+        let found = NftTableSnapshot::read(NftFamily::Inet, NAME, true)
+            .unwrap()
+            .unwrap();
+        let Some(NftTableDiff::Elements(edit)) = found.diff_against_desired(&after) else {
             panic!("more than elements differs");
         };
         assert_eq!((edit.gone.len(), edit.new.len()), (1, 1));
@@ -320,31 +361,39 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         assert!(is_there(&after));
         assert_pings(&near, &["fd02::2"], false);
         let (gone, new) = (edit.new, edit.gone);
-        Edit { gone, new }.apply(NAME, false).unwrap();
+        SetElementChanges { gone, new }.apply(NAME, false).unwrap();
         assert!(is_there(&before));
         assert_pings(&near, &["fd02::2"], true);
         assert_eq!(rules(), counted);
 
         sh("nft delete set inet netpipe-test flows");
-        let found = SeenTable::read(Layer::Inet, NAME, true).unwrap().unwrap();
-        assert_eq!(found.difference(&before), Some(Difference::Definition));
+        let found = NftTableSnapshot::read(NftFamily::Inet, NAME, true)
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            found.diff_against_desired(&before),
+            Some(NftTableDiff::Definition)
+        );
     });
 }
 
 /// The address from which the listener sees a connection come.
 fn seen(from: &File, to: &str, listener: &TcpListener) -> String {
     let to = to.parse().unwrap();
-    let _client = inside(from, || TcpStream::connect_timeout(&to, PATIENCE).unwrap());
+    let _client = run_in_netns(from, || TcpStream::connect_timeout(&to, PATIENCE).unwrap());
     listener.accept().unwrap().1.ip().to_canonical().to_string()
 }
 
 #[test]
 fn packets_are_translated_and_stopped_and_follow_a_change() {
-    on_a_new_host(|| {
-        let (near, far) = (routed("in0", 1), routed("out0", 2));
+    run_in_new_netns(|| {
+        let (near, far) = (
+            create_routed_netns("in0", 1),
+            create_routed_netns("out0", 2),
+        );
         assert_pings(&far, &["10.1.0.2", "fd01::2"], true);
-        table().write().unwrap();
-        let listen = |namespace| inside(namespace, || TcpListener::bind("[::]:80").unwrap());
+        table().create_or_replace().unwrap();
+        let listen = |namespace| run_in_netns(namespace, || TcpListener::bind("[::]:80").unwrap());
         let (inner, outer) = (listen(&near), listen(&far));
         assert_eq!(seen(&near, "10.2.0.2:80", &outer), "10.2.0.1");
         assert_eq!(seen(&near, "[fd02::2]:80", &outer), "fd02::1");
@@ -352,14 +401,14 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
             assert_eq!(seen(&far, &format!("10.2.0.1:{port}"), &inner), "10.2.0.2");
             assert_eq!(seen(&far, &format!("[fd02::1]:{port}"), &inner), "fd02::2");
         }
-        assert!(inside(&far, || TcpStream::connect("10.1.0.1:8081")).is_err());
+        assert!(run_in_netns(&far, || TcpStream::connect("10.1.0.1:8081")).is_err());
         assert_pings(&far, &["10.1.0.2", "fd01::2"], false);
-        inside(&near, || sh("ip addr add 10.2.0.77/32 dev eth0"));
+        run_in_netns(&near, || sh("ip addr add 10.2.0.77/32 dev eth0"));
         assert_pings(&near, &["-I 10.2.0.77 10.1.0.1"], false);
         let early = sh("nft list chain inet netpipe-test early");
         assert!(!early.contains("packets 0 "), "{early}");
 
-        let bind = |namespace, at: &str| inside(namespace, || UdpSocket::bind(at).unwrap());
+        let bind = |namespace, at: &str| run_in_netns(namespace, || UdpSocket::bind(at).unwrap());
         let client = bind(&far, "10.2.0.2:4000");
         let arrives_at = |server: &UdpSocket| {
             server.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -371,36 +420,37 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
         let [gone, next] = [&old, &new].map(|server| {
             forward(
                 None,
-                Transport::Udp,
+                L4Protocol::Udp,
                 5000,
                 &server.local_addr().unwrap().to_string(),
             )
         });
         edit(&[gone], &[next]).apply(NAME, false).unwrap();
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let is_stale = |flow: &Flow| {
+        let is_stale = |flow: &ConntrackFlow| {
             (flow.transport, flow.source, flow.destination, flow.answerer)
                 == (
-                    Transport::Udp,
+                    L4Protocol::Udp,
                     at("10.2.0.2:4000"),
                     at("10.2.0.1:5000"),
                     gone.to,
                 )
                 && !flow.is_source_translated
         };
-        assert_eq!(conntrack::forget(is_stale), Ok(1));
+        assert_eq!(conntrack::delete_stale_flows(is_stale), Ok(1));
         arrives_at(&new);
 
         // Open connections are tracked for days, however slowly this test runs.
         let _open = ["10.2.0.2:81", "[fd02::2]:81"].map(|to| {
-            let server = inside(&far, || TcpListener::bind(to).unwrap());
+            let server = run_in_netns(&far, || TcpListener::bind(to).unwrap());
             (
-                inside(&near, || TcpStream::connect(to).unwrap()),
+                run_in_netns(&near, || TcpStream::connect(to).unwrap()),
                 server.accept().unwrap(),
             )
         });
-        let is_hidden = |flow: &Flow| flow.is_source_translated && flow.destination.port() == 81;
-        assert_eq!(conntrack::forget(is_hidden), Ok(2));
-        assert_eq!(conntrack::forget(is_hidden), Ok(0));
+        let is_hidden =
+            |flow: &ConntrackFlow| flow.is_source_translated && flow.destination.port() == 81;
+        assert_eq!(conntrack::delete_stale_flows(is_hidden), Ok(2));
+        assert_eq!(conntrack::delete_stale_flows(is_hidden), Ok(0));
     });
 }

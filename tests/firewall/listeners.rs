@@ -2,17 +2,17 @@
 
 use std::net::{TcpListener, TcpStream, UdpSocket};
 
-use netpipe::sys::firewall::Transport::{Tcp, Udp};
-use netpipe::sys::listeners::holder;
+use netpipe::sys::firewall::L4Protocol::{Tcp, Udp};
+use netpipe::sys::listeners::find_port_owner;
 
-use crate::host::{on_a_new_host, shell};
+use crate::host::{run_in_new_netns, run_shell_script};
 
 #[test]
 fn a_socket_holds_its_port_for_the_addresses_that_it_hears() {
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         let listen = |at| TcpListener::bind(at).unwrap();
         let _some = ["127.0.0.1:1", "0.0.0.0:2", "[::1]:3", "[::]:4"].map(listen);
-        shell("echo 1 >/proc/sys/net/ipv6/bindv6only");
+        run_shell_script("echo 1 >/proc/sys/net/ipv6/bindv6only");
         let _only_ipv6 = listen("[::]:5");
         let server = listen("127.0.0.1:6");
         let _connection = (
@@ -35,14 +35,15 @@ fn a_socket_holds_its_port_for_the_addresses_that_it_hears() {
             (Udp, Some("::"), &[]),
         ] {
             let address = address.map(|address| address.parse().unwrap());
-            let held = (1..=9).filter(|port| holder(transport, address, *port..=*port).is_some());
+            let held =
+                (1..=9).filter(|port| find_port_owner(transport, address, *port..=*port).is_some());
             assert_eq!(
                 held.collect::<Vec<u16>>(),
                 ports,
                 "{transport:?} {address:?}"
             );
         }
-        let (port, words) = holder(Tcp, None, 2..=100).unwrap();
+        let (port, words) = find_port_owner(Tcp, None, 2..=100).unwrap();
         assert_eq!(port, 2);
         assert!(
             words.starts_with("process `") && words.contains("` (pid "),

@@ -1,15 +1,19 @@
 //! The rules that let subnets behind NAT pass a FORWARD chain whose policy drops.
 
 use netpipe::sys::firewall::{
-    Backend, Direction, NatFlow, add_all, missing_for_nat, new_among, owned, owned_for_nat,
-    owned_for_routes, remove_all,
+    FirewallBackend, MatchDirection, NatSubnetMatch, add_accept_rules, list_own_bridge_rules,
+    list_own_nat_rules, list_own_route_rules, missing_nat_accept_rules, remove_accept_rules,
+    rules_not_yet_installed,
 };
 
-use crate::host::{assert_pings, docker_chains, on_a_new_host, programs, routed, sh, shell};
+use crate::host::{
+    add_docker_chains, assert_pings, create_routed_netns, iptables_programs, run_in_new_netns,
+    run_shell_script, sh,
+};
 
-fn flows() -> Vec<NatFlow> {
+fn flows() -> Vec<NatSubnetMatch> {
     let both = |(link, subnet): (&str, &str)| {
-        Direction::BOTH.map(|direction| NatFlow {
+        MatchDirection::BOTH.map(|direction| NatSubnetMatch {
             link: link.to_owned(),
             subnet: subnet.parse().unwrap(),
             direction,
@@ -23,28 +27,40 @@ fn flows() -> Vec<NatFlow> {
     all.into_iter().flat_map(both).collect()
 }
 
-fn round(backend: Backend) {
-    let (near, _far) = (routed("npr7", 1), routed("out0", 2));
+fn round(backend: FirewallBackend) {
+    let (near, _far) = (
+        create_routed_netns("npr7", 1),
+        create_routed_netns("out0", 2),
+    );
     let reach = |expected| assert_pings(&near, &["10.2.0.2", "fd02::2"], expected);
-    let missing = || missing_for_nat(&flows()).unwrap();
+    let missing = || missing_nat_accept_rules(&flows()).unwrap();
     assert_eq!(missing(), []);
-    docker_chains(backend);
+    add_docker_chains(backend);
     reach(false);
     let rules = missing();
-    assert_eq!((rules.len(), &new_among(&rules).unwrap()), (6, &rules));
-    add_all(&rules).unwrap();
+    assert_eq!(
+        (rules.len(), &rules_not_yet_installed(&rules).unwrap()),
+        (6, &rules)
+    );
+    add_accept_rules(&rules).unwrap();
     reach(true);
 
-    let [v4, v6] = programs(backend);
+    let [v4, v6] = iptables_programs(backend);
     let own = "-s 10.1.0.0/18 -i npr+ -m comment --comment \"netpipe:nat:10.1.0.0/18\" -j ACCEPT";
     assert!(sh(&format!("{v4} -w 10 -S FORWARD")).contains(own));
     for program in [v4, v6] {
-        shell(&format!(
+        run_shell_script(&format!(
             r#"saved=$({program}-save); echo "$saved" | {program}-restore -w 10"#
         ));
     }
-    assert_eq!((missing(), &owned_for_nat().unwrap()), (vec![], &rules));
-    assert!(owned(None).unwrap().is_empty() && owned_for_routes(None).unwrap().is_empty());
+    assert_eq!(
+        (missing(), &list_own_nat_rules().unwrap()),
+        (vec![], &rules)
+    );
+    assert!(
+        list_own_bridge_rules(None).unwrap().is_empty()
+            && list_own_route_rules(None).unwrap().is_empty()
+    );
 
     // A later drop for other links is not in the way; one for these must come first.
     sh(&format!("{v4} -w 10 -A FORWARD -i eth+ -o eth+ -j DROP"));
@@ -53,26 +69,32 @@ fn round(backend: Backend) {
     sh(&format!("{v6} -w 10 -A FORWARD -i np+ -o out0 -j DROP"));
     let misplaced = missing();
     assert_eq!(
-        (misplaced.len(), new_among(&misplaced).unwrap()),
+        (
+            misplaced.len(),
+            rules_not_yet_installed(&misplaced).unwrap()
+        ),
         (2, vec![])
     );
-    add_all(&misplaced).unwrap();
-    assert_eq!((missing(), &owned_for_nat().unwrap()), (vec![], &rules));
+    add_accept_rules(&misplaced).unwrap();
+    assert_eq!(
+        (missing(), &list_own_nat_rules().unwrap()),
+        (vec![], &rules)
+    );
     reach(false);
-    remove_all(&rules).unwrap();
-    assert_eq!(owned_for_nat().unwrap(), []);
+    remove_accept_rules(&rules).unwrap();
+    assert_eq!(list_own_nat_rules().unwrap(), []);
 
     let mut bad = flows();
     bad[0].link = "-j".into();
-    assert!(missing_for_nat(&bad).is_err());
+    assert!(missing_nat_accept_rules(&bad).is_err());
 }
 
 #[test]
 fn on_nf_tables() {
-    on_a_new_host(|| round(Backend::Nft));
+    run_in_new_netns(|| round(FirewallBackend::Nft));
 }
 
 #[test]
 fn on_legacy_tables() {
-    on_a_new_host(|| round(Backend::Legacy));
+    run_in_new_netns(|| round(FirewallBackend::Legacy));
 }

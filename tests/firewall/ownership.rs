@@ -4,56 +4,69 @@ use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use netpipe::sys::firewall::{Backend, Chain, Family, add_all, owned, remove_all};
+use netpipe::sys::firewall::{
+    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_rules,
+    remove_accept_rules,
+};
 
 use crate::host::{
-    add, docker_chains, inside, needed, on_a_new_host, present, programs, remove, rule,
-    saved_rules, sh, this_namespace,
+    add_docker_chains, add_rule, bridge_rule, dump_rules, iptables_programs, is_rule_present,
+    needed_rules, open_current_netns, remove_rule, run_in_netns, run_in_new_netns, sh,
 };
 
 #[test]
 fn removing_leaves_the_rules_as_they_were() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
         sh("nft add table inet mine");
         sh("iptables-nft -I DOCKER-USER -i br0 -o eth0 -j DROP");
-        let before = saved_rules();
+        let before = dump_rules();
         let rules: Vec<_> = ["br0", "br1"]
             .iter()
-            .flat_map(|b| needed(b).unwrap())
+            .flat_map(|b| needed_rules(b).unwrap())
             .collect();
         assert_eq!(rules.len(), 4);
-        add_all(&[rules.clone(), rules.clone()].concat()).unwrap();
-        assert_ne!(saved_rules(), before);
-        assert_eq!(owned(Some("br1")).unwrap().len(), 2);
-        assert_eq!(owned(None).unwrap().len(), 4);
-        remove_all(&rules).unwrap();
-        assert_eq!(saved_rules(), before);
+        add_accept_rules(&[rules.clone(), rules.clone()].concat()).unwrap();
+        assert_ne!(dump_rules(), before);
+        assert_eq!(list_own_bridge_rules(Some("br1")).unwrap().len(), 2);
+        assert_eq!(list_own_bridge_rules(None).unwrap().len(), 4);
+        remove_accept_rules(&rules).unwrap();
+        assert_eq!(dump_rules(), before);
     });
 }
 
 #[test]
 fn adding_twice_makes_one_rule() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
-        let ours = rule(Family::V4, Backend::Nft, Chain::Forward, "br0");
-        add(&ours).unwrap();
-        let once = saved_rules();
-        add(&ours).unwrap();
-        assert_eq!(saved_rules(), once);
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
+        let ours = bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        add_rule(&ours).unwrap();
+        let once = dump_rules();
+        add_rule(&ours).unwrap();
+        assert_eq!(dump_rules(), once);
     });
 }
 
 #[test]
 fn eight_that_add_at_one_time_make_one_rule() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
-        let ours = rule(Family::V4, Backend::Nft, Chain::Forward, "br0");
-        let (host, busy) = (this_namespace(), AtomicBool::new(true));
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
+        let ours = bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        let (host, busy) = (open_current_netns(), AtomicBool::new(true));
         thread::scope(|scope| {
             // Somebody else changes the rules all the while.
             let other = scope.spawn(|| {
-                inside(&host, || {
+                run_in_netns(&host, || {
                     while busy.load(Ordering::Relaxed) {
                         sh("iptables-nft -A DOCKER-FORWARD -i eth7 -j DROP");
                     }
@@ -62,13 +75,13 @@ fn eight_that_add_at_one_time_make_one_rule() {
             for _ in 0..20 {
                 thread::scope(|adders| {
                     for _ in 0..8 {
-                        adders.spawn(|| inside(&host, || add(&ours).unwrap()));
+                        adders.spawn(|| run_in_netns(&host, || add_rule(&ours).unwrap()));
                     }
                 });
                 let chain = sh("iptables-nft -S FORWARD");
                 assert_eq!(chain.matches("netpipe:br0").count(), 1, "{chain}");
-                remove(&ours).unwrap();
-                assert!(!present(&ours).unwrap());
+                remove_rule(&ours).unwrap();
+                assert!(!is_rule_present(&ours).unwrap());
             }
             busy.store(false, Ordering::Relaxed);
             other.join().unwrap();
@@ -78,11 +91,11 @@ fn eight_that_add_at_one_time_make_one_rule() {
 
 #[test]
 fn rules_that_only_look_like_netpipes_stay() {
-    on_a_new_host(|| {
-        for backend in [Backend::Nft, Backend::Legacy] {
-            docker_chains(backend);
-            let [program, _] = programs(backend);
-            let ours = rule(Family::V4, backend, Chain::Forward, "br0");
+    run_in_new_netns(|| {
+        for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
+            add_docker_chains(backend);
+            let [program, _] = iptables_programs(backend);
+            let ours = bridge_rule(IpFamily::V4, backend, IptablesChain::Forward, "br0");
             for foreign in [
                 "-i br0 -o br0 -j ACCEPT",
                 "-i br0 -o br0 -m comment --comment mine -j ACCEPT",
@@ -103,12 +116,12 @@ fn rules_that_only_look_like_netpipes_stay() {
                 "{program} -w 10 -I FORWARD -i br0 -o br0 -j ACCEPT"
             ));
             let before = sh(&format!("{program} -w 10 -S"));
-            assert!(owned(None).unwrap().is_empty());
-            remove(&ours).unwrap();
-            assert!(needed("br0").unwrap().contains(&ours));
-            add(&ours).unwrap();
-            assert_eq!(owned(None).unwrap(), from_ref(&ours));
-            remove(&ours).unwrap();
+            assert!(list_own_bridge_rules(None).unwrap().is_empty());
+            remove_rule(&ours).unwrap();
+            assert!(needed_rules("br0").unwrap().contains(&ours));
+            add_rule(&ours).unwrap();
+            assert_eq!(list_own_bridge_rules(None).unwrap(), from_ref(&ours));
+            remove_rule(&ours).unwrap();
             assert_eq!(sh(&format!("{program} -w 10 -S")), before);
         }
     });
@@ -116,30 +129,35 @@ fn rules_that_only_look_like_netpipes_stay() {
 
 #[test]
 fn removing_what_is_not_there_is_no_error() {
-    on_a_new_host(|| {
-        let everywhere = |check: &dyn Fn(&netpipe::sys::firewall::BridgeRule)| {
-            for backend in [Backend::Nft, Backend::Legacy] {
-                for (family, chain) in Family::ALL.into_iter().zip(Chain::ALL) {
-                    check(&rule(family, backend, chain, "br0"));
+    run_in_new_netns(|| {
+        let everywhere = |check: &dyn Fn(&netpipe::sys::firewall::BridgeAcceptRule)| {
+            for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
+                for (family, chain) in IpFamily::ALL.into_iter().zip(IptablesChain::ALL) {
+                    check(&bridge_rule(family, backend, chain, "br0"));
                 }
             }
         };
         everywhere(&|rule| {
-            remove(rule).unwrap();
-            assert!(!present(rule).unwrap());
+            remove_rule(rule).unwrap();
+            assert!(!is_rule_present(rule).unwrap());
         });
         sh("iptables-nft -P FORWARD DROP");
-        everywhere(&|rule| remove(rule).unwrap());
-        docker_chains(Backend::Legacy);
-        everywhere(&|rule| remove(rule).unwrap());
+        everywhere(&|rule| remove_rule(rule).unwrap());
+        add_docker_chains(FirewallBackend::Legacy);
+        everywhere(&|rule| remove_rule(rule).unwrap());
     });
 }
 
 #[test]
 fn adding_to_a_chain_that_is_gone_says_so() {
-    on_a_new_host(|| {
-        let ours = rule(Family::V4, Backend::Nft, Chain::Forward, "br0");
-        let error = add(&ours).unwrap_err();
+    run_in_new_netns(|| {
+        let ours = bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::Forward,
+            "br0",
+        );
+        let error = add_rule(&ours).unwrap_err();
         assert!(
             error.to_string().contains("iptables -A FORWARD -i br0"),
             "{error}"

@@ -1,13 +1,15 @@
 //! The probe's verdicts equal what the kernel does to packets, and its advice works.
 
-use netpipe::sys::firewall::{Family, Flow, Obstacle, Probe, Service};
-use netpipe::sys::link::NfCall;
+use netpipe::sys::firewall::{
+    FirewallBlocker, FirewallSimulator, FlowProtocol, IpFamily, SimulatedFlow,
+};
+use netpipe::sys::link::BridgeNfCall;
 
-use crate::host::{Container, on_a_new_host, set_bridge_netfilter, sh, shell};
+use crate::host::{Container, run_in_new_netns, run_shell_script, set_bridge_netfilter, sh};
 
-fn obstacles(flow: &Flow) -> Vec<Obstacle> {
-    let mut probe = Probe::open().unwrap();
-    probe.obstacles(flow, NfCall::default()).unwrap()
+fn obstacles(flow: &SimulatedFlow) -> Vec<FirewallBlocker> {
+    let mut probe = FirewallSimulator::open().unwrap();
+    probe.find_blockers(flow, BridgeNfCall::default()).unwrap()
 }
 
 const CLEAR: &str = "nft flush ruleset; iptables-legacy -w 10 -F; iptables-legacy -w 10 -X; \
@@ -67,28 +69,28 @@ fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
             (rules("-i br+ -s 10.0.0.0/8"), false),
         ]);
     }
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         sh("ip link add br0 type bridge");
         sh("ip link set br0 up");
         set_bridge_netfilter(true);
         let (one, _two) = (Container::new("br0", 1), Container::new("br0", 2));
         let ends = ["10.9.0.1", "10.9.0.2"].map(|ip| ip.parse().unwrap());
-        let flow = Flow {
-            service: Service::Ping,
-            ..Flow::bridged("br0", ends[0], ends[1])
+        let flow = SimulatedFlow {
+            service: FlowProtocol::Ping,
+            ..SimulatedFlow::new_bridged("br0", ends[0], ends[1])
         };
         for (rules, stops) in &cases {
-            shell(&format!("{CLEAR}; {rules}"));
+            run_shell_script(&format!("{CLEAR}; {rules}"));
             let found = obstacles(&flow);
             assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
-            assert_eq!(one.reaches(Family::V4, 2, !stops), !stops, "{rules}");
+            assert_eq!(one.reaches(IpFamily::V4, 2, !stops), !stops, "{rules}");
             for obstacle in found.iter().filter(|it| it.is_command) {
-                shell(&obstacle.fix);
+                run_shell_script(&obstacle.fix);
                 assert_eq!(obstacles(&flow), [], "{rules}");
-                assert!(one.reaches(Family::V4, 2, true), "{rules}");
+                assert!(one.reaches(IpFamily::V4, 2, true), "{rules}");
             }
         }
-        shell(&format!("{CLEAR}; {}", cases[0].0));
+        run_shell_script(&format!("{CLEAR}; {}", cases[0].0));
         set_bridge_netfilter(false);
         assert_eq!(obstacles(&flow), []);
     });
@@ -116,14 +118,16 @@ fn ports_of_the_host_are_judged_by_all_spellings() {
             (rules("-m addrtype --dst-type BROADCAST"), true),
         ]);
     }
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         let (from, to) = ("10.0.0.2".parse().unwrap(), "10.0.0.1".parse().unwrap());
-        let flow = Flow::to_host("DNS".into(), "br0", from, to, Service::Dns);
+        let flow = SimulatedFlow::new_to_host("DNS".into(), "br0", from, to, FlowProtocol::Dns);
         for (rules, stops) in &cases {
-            shell(&format!("{CLEAR}; {rules}"));
+            run_shell_script(&format!("{CLEAR}; {rules}"));
             let found = obstacles(&flow);
             assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
-            found.iter().for_each(|obstacle| shell(&obstacle.fix));
+            found
+                .iter()
+                .for_each(|obstacle| run_shell_script(&obstacle.fix));
             assert_eq!(obstacles(&flow), [], "{rules}");
         }
     });
@@ -200,10 +204,12 @@ fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
             ),
         ]);
     }
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         for (rules, is_stateful) in &cases {
-            shell(&format!("{CLEAR}; {rules}"));
-            let found = Probe::open().unwrap().has_stateful_rules("br0", Family::V4);
+            run_shell_script(&format!("{CLEAR}; {rules}"));
+            let found = FirewallSimulator::open()
+                .unwrap()
+                .has_stateful_rules("br0", IpFamily::V4);
             assert_eq!(found.unwrap(), *is_stateful, "{rules}");
         }
     });

@@ -1,16 +1,18 @@
 //! What `netpipe doctor` is told.
 
-use netpipe::sys::firewall::{Backend, Family, Filter, ForwardState, Policy};
+use netpipe::sys::firewall::{
+    ChainPolicy, FilterTableState, FirewallBackend, ForwardFilterState, IpFamily,
+};
 
-use crate::host::{docker_chains, on_a_new_host, set_bridge_netfilter, sh};
+use crate::host::{add_docker_chains, run_in_new_netns, set_bridge_netfilter, sh};
 
 #[test]
 fn an_empty_host_has_nothing_to_tell() {
-    on_a_new_host(|| {
+    run_in_new_netns(|| {
         set_bridge_netfilter(false);
-        let state = ForwardState::read().unwrap();
+        let state = ForwardFilterState::read().unwrap();
         let families: Vec<_> = state.families.iter().map(|state| state.family).collect();
-        assert_eq!(families, Family::ALL);
+        assert_eq!(families, IpFamily::ALL);
         for family in &state.families {
             assert!(!family.bridge_netfilter);
             assert!(family.filters.is_empty());
@@ -21,18 +23,18 @@ fn an_empty_host_has_nothing_to_tell() {
 
 #[test]
 fn dockers_chains_are_told_per_backend() {
-    on_a_new_host(|| {
-        docker_chains(Backend::Nft);
+    run_in_new_netns(|| {
+        add_docker_chains(FirewallBackend::Nft);
         sh("iptables-legacy -w 10 -P FORWARD ACCEPT");
-        let state = ForwardState::read().unwrap();
-        let nft = Filter {
-            backend: Backend::Nft,
-            forward_policy: Some(Policy::Drop),
+        let state = ForwardFilterState::read().unwrap();
+        let nft = FilterTableState {
+            backend: FirewallBackend::Nft,
+            forward_policy: Some(ChainPolicy::Drop),
             docker_user: true,
         };
-        let legacy = Filter {
-            backend: Backend::Legacy,
-            forward_policy: Some(Policy::Accept),
+        let legacy = FilterTableState {
+            backend: FirewallBackend::Legacy,
+            forward_policy: Some(ChainPolicy::Accept),
             docker_user: false,
         };
         assert_eq!(state.families[0].filters, [nft.clone(), legacy]);

@@ -1,19 +1,23 @@
 //! Two containers on one bridge, real packets.
 
-use netpipe::sys::firewall::{Backend, Chain, Family, add_all, owned, remove_all};
+use netpipe::sys::firewall::{
+    FirewallBackend, IpFamily, IptablesChain, add_accept_rules, list_own_bridge_rules,
+    remove_accept_rules,
+};
 
 use crate::host::{
-    Container, docker_chains, needed, on_a_new_host, programs, set_bridge_netfilter, sh,
+    Container, add_docker_chains, iptables_programs, needed_rules, run_in_new_netns,
+    set_bridge_netfilter, sh,
 };
 
 /// Dropped before the rule, passed with it, dropped after; in both families.
-fn round(backends: &[Backend]) {
+fn round(backends: &[FirewallBackend]) {
     sh("ip link add br0 type bridge");
     sh("ip link set br0 up");
     set_bridge_netfilter(true);
     let (one, _two) = (Container::new("br0", 1), Container::new("br0", 2));
     let check = |expected: bool| {
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             assert_eq!(
                 one.reaches(family, 2, expected),
                 expected,
@@ -22,46 +26,46 @@ fn round(backends: &[Backend]) {
         }
     };
     check(true);
-    backends.iter().copied().for_each(docker_chains);
+    backends.iter().copied().for_each(add_docker_chains);
     check(false);
-    let rules = needed("br0").unwrap();
+    let rules = needed_rules("br0").unwrap();
     assert_eq!(rules.len(), 2 * backends.len());
-    add_all(&rules).unwrap();
+    add_accept_rules(&rules).unwrap();
     check(true);
-    remove_all(&rules).unwrap();
+    remove_accept_rules(&rules).unwrap();
     check(false);
 }
 
 #[test]
 fn docker_on_nf_tables() {
-    on_a_new_host(|| round(&[Backend::Nft]));
+    run_in_new_netns(|| round(&[FirewallBackend::Nft]));
 }
 
 #[test]
 fn docker_on_legacy_tables() {
-    on_a_new_host(|| round(&[Backend::Legacy]));
+    run_in_new_netns(|| round(&[FirewallBackend::Legacy]));
 }
 
 #[test]
 fn both_filters_at_once_need_a_rule_each() {
-    on_a_new_host(|| round(&[Backend::Nft, Backend::Legacy]));
+    run_in_new_netns(|| round(&[FirewallBackend::Nft, FirewallBackend::Legacy]));
 }
 
 /// Adds what is missing, as an attach or a repair does.
 fn settle() {
-    add_all(&needed("br0").unwrap()).unwrap();
-    assert!(needed("br0").unwrap().is_empty());
+    add_accept_rules(&needed_rules("br0").unwrap()).unwrap();
+    assert!(needed_rules("br0").unwrap().is_empty());
 }
 
-fn what_an_administrator_drops_stays_dropped(backend: Backend) {
+fn what_an_administrator_drops_stays_dropped(backend: FirewallBackend) {
     sh("ip link add br0 type bridge");
     sh("ip link set br0 up");
     let (one, _two) = (Container::new("br0", 1), Container::new("br0", 2));
-    docker_chains(backend);
+    add_docker_chains(backend);
     settle();
-    let [v4, v6] = programs(backend);
+    let [v4, v6] = iptables_programs(backend);
     let reach = |expected: bool| {
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             assert_eq!(one.reaches(family, 2, expected), expected, "{family}");
         }
     };
@@ -73,7 +77,7 @@ fn what_an_administrator_drops_stays_dropped(backend: Backend) {
     ] {
         sh(&format!("{v4} -w 10 -I {rule} -p icmp -j DROP"));
         sh(&format!("{v6} -w 10 -I {rule} -j DROP"));
-        assert!(needed("br0").unwrap().is_empty(), "{rule}");
+        assert!(needed_rules("br0").unwrap().is_empty(), "{rule}");
         reach(false);
         let deleted = rule.replacen(" 1", "", 1).replacen(" 3", "", 1);
         sh(&format!("{v4} -w 10 -D {deleted} -p icmp -j DROP"));
@@ -83,44 +87,48 @@ fn what_an_administrator_drops_stays_dropped(backend: Backend) {
     // One that comes behind netpipe's rule does once this is last again.
     sh(&format!("{v4} -w 10 -A FORWARD -s 10.9.0.0/24 -j DROP"));
     sh(&format!("{v6} -w 10 -A FORWARD -s fd09::/64 -j REJECT"));
-    assert_eq!(needed("br0").unwrap().len(), 2);
+    assert_eq!(needed_rules("br0").unwrap().len(), 2);
     settle();
-    assert_eq!(owned(None).unwrap().len(), 2);
+    assert_eq!(list_own_bridge_rules(None).unwrap().len(), 2);
     reach(false);
 }
 
 #[test]
 fn an_administrators_drops_on_nf_tables() {
-    on_a_new_host(|| what_an_administrator_drops_stays_dropped(Backend::Nft));
+    run_in_new_netns(|| what_an_administrator_drops_stays_dropped(FirewallBackend::Nft));
 }
 
 #[test]
 fn an_administrators_drops_on_legacy_tables() {
-    on_a_new_host(|| what_an_administrator_drops_stays_dropped(Backend::Legacy));
+    run_in_new_netns(|| what_an_administrator_drops_stays_dropped(FirewallBackend::Legacy));
 }
 
 #[test]
 fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
-    on_a_new_host(|| {
-        for backend in [Backend::Nft, Backend::Legacy] {
-            docker_chains(backend);
+    run_in_new_netns(|| {
+        for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
+            add_docker_chains(backend);
             let earlier = "-i br0 -o br0 -m comment --comment netpipe:br0 -j ACCEPT";
-            for program in programs(backend) {
+            for program in iptables_programs(backend) {
                 sh(&format!("{program} -w 10 -I DOCKER-USER {earlier}"));
             }
         }
         // Nothing comes behind it that would stop its packets.
-        assert!(needed("br0").unwrap().is_empty());
-        for backend in [Backend::Nft, Backend::Legacy] {
-            for program in programs(backend) {
+        assert!(needed_rules("br0").unwrap().is_empty());
+        for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
+            for program in iptables_programs(backend) {
                 sh(&format!("{program} -w 10 -I DOCKER-USER 2 -i br0 -j DROP"));
             }
         }
         settle();
-        let rules = owned(None).unwrap();
+        let rules = list_own_bridge_rules(None).unwrap();
         assert_eq!(rules.len(), 4);
-        assert!(rules.iter().all(|rule| rule.chain == Chain::Forward));
-        remove_all(&rules).unwrap();
-        assert!(owned(None).unwrap().is_empty());
+        assert!(
+            rules
+                .iter()
+                .all(|rule| rule.chain == IptablesChain::Forward)
+        );
+        remove_accept_rules(&rules).unwrap();
+        assert!(list_own_bridge_rules(None).unwrap().is_empty());
     });
 }

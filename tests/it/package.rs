@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::checkout;
-use crate::support::{Host, Run, root};
+use crate::support::{Host, RunOutput, root};
 
 const DEVICES: &str = "etc/cdi/netpipe.json";
 const SETTINGS: &str = "etc/netpipe/netpipe.toml";
@@ -27,9 +27,9 @@ struct System {
 
 impl System {
     fn new() -> Self {
-        checkout::provided("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
+        checkout::require_env_var("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
         let host = Host::new();
-        let root = root::make(&host, &host.directory().join("system"));
+        let root = root::create(&host, &host.directory().join("system"));
         host.sh(&format!(
             "set -e; cd {root}; mkdir -p var/lib/dpkg/info var/lib/dpkg/updates usr/bin; \
              touch var/lib/dpkg/status; mount --bind /proc proc",
@@ -39,7 +39,7 @@ impl System {
         host.sh(&format!(
             "NETPIPE_PACKAGE_BIN={}/programs/netpipe DPKG_DEB_COMPRESSOR_TYPE=none {}/scripts/package {}",
             root.display(),
-            checkout::ROOT,
+            checkout::REPO_ROOT,
             packages.display()
         ));
         let mut made = fs::read_dir(&packages).unwrap();
@@ -53,7 +53,7 @@ impl System {
 
     /// The libraries of the debug program are there without their packages.
     #[track_caller]
-    fn dpkg(&self, words: &str) -> Run {
+    fn dpkg(&self, words: &str) -> RunOutput {
         let root = self.root.display();
         let line = format!(
             "PATH=$PATH:/usr/sbin:/sbin dpkg --root={root} --force-depends,unsafe-io {words}"
@@ -64,7 +64,7 @@ impl System {
     }
 
     #[track_caller]
-    fn netpipe(&self, line: &str) -> Run {
+    fn netpipe(&self, line: &str) -> RunOutput {
         let root = self.root.display();
         let line = format!("unset NETPIPE_SETUP_ROOT; chroot {root} netpipe {line}");
         self.host.try_sh(&line).status(0)

@@ -34,7 +34,7 @@ fn without_kernel(value: &mut Value) {
 }
 
 fn folder(commit: &str) -> PathBuf {
-    let all = checkout::root().join("tests/released");
+    let all = checkout::repo_root().join("tests/released");
     all.join(commit)
 }
 
@@ -150,7 +150,7 @@ fn trunks_and_a_gre_mesh_of_0a6f5ee0_are_restored() {
         .status(0)
         .stdout(&said("kv.json"));
 
-    host.container("web");
+    host.add_container("web");
     host.sh(
         "ip link add eth0 up type veth peer name far0; ip link set far0 up; \
         ip address add 192.0.2.1/24 dev eth0; ip link add trunk0 up type veth peer name far1",
@@ -170,10 +170,10 @@ fn the_bridges_of_47bf2135_get_their_entries_and_nothing_else_changes() {
         state.display(),
         folder.display()
     ));
-    let before = host.store();
+    let before = host.dump_store();
     // The first command that changes the store adds the entries.
     host.netpipe("ip reserve lan 10.0.0.1").status(0);
-    let mut new = host.store();
+    let mut new = host.dump_store();
     assert!(before.iter().all(|pair| new.contains(pair)));
     new.retain(|pair| !before.contains(pair));
     let keys: Vec<_> = new.iter().map(|(key, _)| key.as_str()).collect();

@@ -1,18 +1,22 @@
 //! The scenes of tests/lan and tests/guards. Each test is the function of the same name.
 
 use crate::checkout;
-use crate::compose_hooks::ScenePrograms;
-use crate::docker::compose::project::{COMPOSE_2, COMPOSE_5};
+use crate::compose_hooks::ScenarioPrograms;
+use crate::docker::compose::project::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR};
 use crate::support::needs;
 
 const PODMAN: &str = "NETPIPE_TEST_PODMAN5";
 const ROUTERS: &str = "NETPIPE_TEST_ROUTERS";
 
 fn run_scene(script: &str, function: &str, downloads: &'static [&'static str], features: &[&str]) {
-    let has_compose_5 = downloads.contains(&COMPOSE_5);
-    let programs = ScenePrograms {
-        netpipe: checkout::program().into(),
-        compose: if has_compose_5 { COMPOSE_5 } else { COMPOSE_2 },
+    let has_compose_5 = downloads.contains(&COMPOSE_5_ENV_VAR);
+    let programs = ScenarioPrograms {
+        netpipe: checkout::netpipe_binary().into(),
+        compose: if has_compose_5 {
+            COMPOSE_5_ENV_VAR
+        } else {
+            COMPOSE_2_ENV_VAR
+        },
         downloads,
     };
     if needs("bridge") && features.iter().all(|feature| needs(feature)) {
@@ -90,7 +94,7 @@ scene_tests! { engines = "tests/guards/engines.sh" needs "nftables":
 scene_tests! { guards = "tests/guards/cases.sh" needs "nftables" "vxlan":
     a_tenant_reaches_no_network_of_a_docker_without_rules,
     docker_28_decides_what_its_own_networks_allow,
-    a_pre_start_hook_has_the_lists_of_its_service with COMPOSE_5,
+    a_pre_start_hook_has_the_lists_of_its_service with COMPOSE_5_ENV_VAR,
     a_list_that_dockers_bridge_bypasses_is_reported,
     a_killed_detach_leaves_no_way_into_the_next_container,
     a_killed_change_of_a_service_leaves_no_flow_at_the_old_backend,

@@ -7,23 +7,23 @@ use std::path::PathBuf;
 use crate::checkout;
 
 /// A question and its answer.
-pub type Answer = (String, String);
+pub type Exchange = (String, String);
 
 const BEFORE: &str = "    ";
 const RENEW: &str = "if the test asks something new, run it once with NETPIPE_TEST_RENEW=1";
 
 /// One conversation with etcd.
-pub struct Answers {
+pub struct EtcdTranscript {
     path: PathBuf,
     /// Those that the file has, from the next on.
-    known: Option<std::vec::IntoIter<Answer>>,
-    new: Vec<Answer>,
+    known: Option<std::vec::IntoIter<Exchange>>,
+    new: Vec<Exchange>,
 }
 
-impl Answers {
+impl EtcdTranscript {
     /// The conversation of that name.
-    pub fn of(name: &str) -> Self {
-        let directory = checkout::root().join("tests/kv/answers");
+    pub fn load(name: &str) -> Self {
+        let directory = checkout::repo_root().join("tests/kv/answers");
         let path = directory.join(format!("{name}.txt"));
         let renew = std::env::var_os("NETPIPE_TEST_RENEW").is_some_and(|value| value == "1");
         let text = std::fs::read_to_string(&path).ok().filter(|_| !renew);
@@ -35,12 +35,12 @@ impl Answers {
     }
 
     /// Whether etcd itself has to be asked.
-    pub fn are_missing(&self) -> bool {
+    pub fn needs_recording(&self) -> bool {
         self.known.is_none()
     }
 
     /// The answer to the next question, if the file has it.
-    pub fn next(&mut self, question: &str) -> Option<String> {
+    pub fn next_response(&mut self, question: &str) -> Option<String> {
         let (asked, answer) = self.known.as_mut()?.next().unwrap_or_default();
         let question = on_a_line(question);
         let path = self.path.display();
@@ -49,12 +49,12 @@ impl Answers {
     }
 
     /// Keeps what etcd answered.
-    pub fn add(&mut self, question: &str, answer: &str) {
+    pub fn record(&mut self, question: &str, answer: &str) {
         self.new.push((on_a_line(question), answer.to_owned()));
     }
 
     /// Ends the conversation, and writes the file if etcd was asked.
-    pub fn end(mut self) {
+    pub fn finish(mut self) {
         let Some(rest) = &mut self.known else {
             return self.write();
         };
@@ -81,7 +81,7 @@ fn on_a_line(question: &str) -> String {
     question.replace('\n', "\\n")
 }
 
-fn read(text: &str) -> Vec<Answer> {
+fn read(text: &str) -> Vec<Exchange> {
     let mut all: Vec<(&str, Vec<&str>)> = Vec::new();
     for line in text.split_terminator('\n') {
         let part = line.strip_prefix(BEFORE);
@@ -96,16 +96,16 @@ fn read(text: &str) -> Vec<Answer> {
 }
 
 /// Claims that netpipe answers more than `least` questions as etcd does, whose answers have that name.
-pub fn assert_alike(
+pub fn assert_same_as_etcd(
     name: &str,
     least: usize,
-    etcd: impl FnOnce() -> Vec<Answer>,
-    netpipe: impl FnOnce() -> Vec<Answer>,
+    etcd: impl FnOnce() -> Vec<Exchange>,
+    netpipe: impl FnOnce() -> Vec<Exchange>,
 ) {
-    let mut answers = Answers::of(name);
-    if answers.are_missing() {
+    let mut answers = EtcdTranscript::load(name);
+    if answers.needs_recording() {
         for (question, answer) in etcd() {
-            answers.add(&question, &answer);
+            answers.record(&question, &answer);
         }
         answers.write();
         answers.known = Some(std::mem::take(&mut answers.new).into_iter());
@@ -114,12 +114,12 @@ pub fn assert_alike(
     assert!(ours.len() > least, "{}", ours.len());
     let mut different = Vec::new();
     for (question, ours) in &ours {
-        let theirs = answers.next(question).unwrap();
+        let theirs = answers.next_response(question).unwrap();
         if theirs != *ours {
             different.push(format!("{question}\n  etcd: {theirs}\n  netpipe: {ours}"));
         }
     }
-    answers.end();
+    answers.finish();
     let count = different.len();
     assert!(count == 0, "{count} differ:\n{}", different.join("\n"));
 }

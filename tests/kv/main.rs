@@ -14,4 +14,4 @@ mod etcd;
 mod security;
 mod service;
 
-use netpipe_test_support::{Process, checkout, poll, server};
+use netpipe_test_support::{ChildGuard, checkout, poll, server};

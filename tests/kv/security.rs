@@ -9,7 +9,7 @@ mod waiting;
 
 use std::process::Output;
 
-use crate::server::{Etcd35, Program, Server, free_port};
+use crate::server::{Etcd35, ServerProgram, TestKvServer, free_port};
 
 fn etcdctl(arguments: &[&str]) -> Output {
     let mut command = Etcd35.etcdctl();
@@ -18,15 +18,15 @@ fn etcdctl(arguments: &[&str]) -> Output {
 }
 
 /// Two members that use TLS with clients and with each other, and their ports for clients.
-fn pair_with_tls(program: Program, flags: &[String]) -> (Vec<Server>, [u16; 2]) {
+fn pair_with_tls(program: ServerProgram, flags: &[String]) -> (Vec<TestKvServer>, [u16; 2]) {
     let url = || format!("https://127.0.0.1:{}", free_port());
-    let mut members = Server::cluster(program, &[[url(), url()], [url(), url()]]);
+    let mut members = TestKvServer::new_cluster(program, &[[url(), url()], [url(), url()]]);
     for member in &mut members {
         member.spawn_with(|command| command.args(flags));
     }
     // They serve once they have agreed, so that peers have met.
     for member in &mut members {
-        member.await_line("ready to serve client requests");
+        member.await_log_line("ready to serve client requests");
     }
     let ports = [0, 1].map(|nth| members[nth].address().port());
     (members, ports)

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use crate::checkout::root;
+use crate::checkout::repo_root;
 
 /// The `netpipe` commands in the `sh` blocks of a page, as words.
 fn commands(page: &str) -> Vec<Vec<String>> {
@@ -24,7 +24,7 @@ fn commands(page: &str) -> Vec<Vec<String>> {
 }
 
 fn errors(commands: &[Vec<String>]) -> Vec<String> {
-    let mut parser = netpipe::cli::command();
+    let mut parser = netpipe::cli::build_clap_command();
     let error = |words: &Vec<String>| {
         let mut words = words.clone();
         // The program reads `netpipe service` as `netpipe kv service`.
@@ -41,10 +41,10 @@ fn errors(commands: &[Vec<String>]) -> Vec<String> {
 
 #[test]
 fn the_commands_of_sh_blocks_parse() {
-    let entries = fs::read_dir(root().join("docs")).unwrap();
+    let entries = fs::read_dir(repo_root().join("docs")).unwrap();
     let pages = entries
         .map(|entry| entry.unwrap().path())
-        .chain([root().join("README.md")]);
+        .chain([repo_root().join("README.md")]);
     let pages = pages.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
     let all: Vec<_> = pages
         .flat_map(|path| commands(&fs::read_to_string(path).unwrap()))

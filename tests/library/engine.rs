@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::thread;
 
-use netpipe::containers::Engine;
-use netpipe::containers::events::{Event, follow};
+use netpipe::containers::EngineClient;
+use netpipe::containers::events::{EngineEvent, watch_events};
 use netpipe::sys::signal::Interrupt;
 use serde_json::json;
 
 use crate::support::Host;
-use crate::support::canned_engine::engine;
+use crate::support::canned_engine::start;
 
 #[test]
 fn a_list_keeps_the_states_that_only_podman_has() {
@@ -20,9 +20,9 @@ fn a_list_keeps_the_states_that_only_podman_has() {
         "Id": "5e".repeat(32), "Names": ["/web"], "State": "stopped",
         "Health": { "Status": "reset" }, "Labels": { "tier": "front" },
     });
-    let (url, _told) = engine(&host, version, web);
-    let mut engine = Engine::connect(Some(&url)).unwrap();
-    let all = engine.list(&[], &Interrupt::default()).unwrap();
+    let (url, _told) = start(&host, version, web);
+    let mut engine = EngineClient::from_url(Some(&url)).unwrap();
+    let all = engine.list_containers(&[], &Interrupt::default()).unwrap();
     let [web] = all.as_slice() else {
         panic!("{all:?}")
     };
@@ -31,7 +31,7 @@ fn a_list_keeps_the_states_that_only_podman_has() {
 }
 
 /// An engine that answers a request for events with these bytes, and keeps the connection open.
-fn events_of(host: &Host, body: String) -> Vec<Event> {
+fn events_of(host: &Host, body: String) -> Vec<EngineEvent> {
     let path = host.directory().join("events.sock");
     let listener = UnixListener::bind(&path).unwrap();
     thread::spawn(move || {
@@ -49,9 +49,9 @@ fn events_of(host: &Host, body: String) -> Vec<Event> {
     let mut all = Vec::new();
     let mut keep = |event| {
         all.push(event);
-        all.last() != Some(&Event::Gone)
+        all.last() != Some(&EngineEvent::Gone)
     };
-    follow(&path, &mut keep).unwrap();
+    watch_events(&path, &mut keep).unwrap();
     all
 }
 
@@ -64,15 +64,15 @@ fn the_size_of_each_event_is_bounded_and_not_that_of_the_stream() {
     let endless = format!("{{\"Action\":\"{}", label.repeat(30));
     let body = format!("{event}\n").repeat(30) + &endless;
     let expected = [
-        vec![Event::Connected],
+        vec![EngineEvent::Connected],
         vec![
-            Event::Stopped {
+            EngineEvent::Stopped {
                 id: String::new(),
                 project: None
             };
             30
         ],
-        vec![Event::Gone],
+        vec![EngineEvent::Gone],
     ];
     assert_eq!(events_of(&Host::new(), body), expected.concat());
 }

@@ -2,7 +2,7 @@
 
 use netpipe::exec::Executor;
 use netpipe::plan::Step;
-use netpipe::plan::step::VethPair;
+use netpipe::plan::step::HostVethPair;
 use netpipe::spec::Mac;
 use netpipe::sys::netlink::NetlinkSocket;
 use netpipe::sys::netns::{Netns, create};
@@ -17,7 +17,7 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
     host.sh("ip link add br0 index 77 type bridge");
     let target = Netns::from_fd(create().unwrap(), "target").unwrap();
     let pair = |n: u8, master, bridge: &str| {
-        Step::AddVeth(VethPair {
+        Step::AddVeth(HostVethPair {
             up: true,
             host_ifname: format!("port{n}").parse().unwrap(),
             host_mac: Mac([2, 0, 0, 0, 0, n]),
@@ -29,8 +29,8 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
             mac: Mac([2, 0, 0, 0, 1, n]),
         })
     };
-    host.place().run(|| {
-        let mut inside = target.run(NetlinkSocket::open).unwrap().unwrap();
+    host.namespaces().run(|| {
+        let mut inside = target.run_inside(NetlinkSocket::open).unwrap().unwrap();
         let mut outside = NetlinkSocket::open().unwrap();
         let none = Interrupt::default();
         let mut executor = Executor::new(&mut outside, Some((&target, &mut inside)), &none);
@@ -39,8 +39,8 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
             pair(2, Some(77), "br0"),
             pair(3, None, "br0"),
         ];
-        executor.run(&steps).unwrap();
-        let gone = executor.run(&[pair(4, Some(70), "br1")]).unwrap_err();
+        executor.run_steps(&steps).unwrap();
+        let gone = executor.run_steps(&[pair(4, Some(70), "br1")]).unwrap_err();
         assert!(
             gone.to_string()
                 .starts_with("bridge `br1` no longer exists"),

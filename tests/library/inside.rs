@@ -1,24 +1,24 @@
 //! The kernel deletes interfaces whenever it likes, as when the namespace at their other end dies.
 
-use netpipe::resolve::Inside;
+use netpipe::resolve::NetnsSnapshot;
 use netpipe::sys::netns::Netns;
 
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 #[test]
 fn an_interface_that_goes_while_it_is_read_leaves_no_route() {
     let host = Host::new();
-    let blue = host.container("blue");
-    let netns = Netns::open(blue.path().as_ref()).unwrap();
+    let blue = host.add_container("blue");
+    let netns = Netns::open(blue.netns_path().as_ref()).unwrap();
     let script = "set -e; for i in $(seq 30); do ip link add near type veth peer name far; \
                   ip address add 10.0.0.1/30 dev near; ip link set near up; ip link del near; done";
-    let mut changes = Call::new(blue.place(), "sh", ["-c", script]).spawn();
+    let mut changes = TestCommand::new(blue.namespaces(), "sh", ["-c", script]).spawn();
     let mut seen = 0;
     while changes.try_wait().unwrap().is_none() {
-        let (inside, _) = Inside::read(&netns, |_| Vec::new()).unwrap();
+        let (inside, _) = NetnsSnapshot::read(&netns, |_| Vec::new()).unwrap();
         let routes = inside.routes.iter().map(|route| route.link);
         for index in routes.chain(inside.addresses.iter().map(|address| address.link)) {
-            assert!(inside.name_of(index).is_some(), "{inside:?}");
+            assert!(inside.link_name(index).is_some(), "{inside:?}");
             seen += 1;
         }
     }

@@ -4,13 +4,13 @@
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use netpipe::spec::Ipoib;
+use netpipe::spec::IpoibOptions;
 use netpipe::sys::link;
 use netpipe::sys::netlink::NetlinkSocket;
 use netpipe::sys::netns::Netns;
-use netpipe::sys::new_link::{New, add_ipoib};
+use netpipe::sys::new_link::{NewLinkParams, add_ipoib};
 
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 /// What the test below asks the sender for: namespace, partition, mode.
 const ASKED: &str = "IPOIB_ASKED";
@@ -22,12 +22,12 @@ fn sender() {
     let asked = std::env::var(ASKED).unwrap();
     let words: Vec<_> = asked.split(' ').collect();
     let netns = Netns::open(Path::new(words[0])).unwrap();
-    let ipoib = Ipoib {
+    let ipoib = IpoibOptions {
         pkey: words[1].parse().ok(),
         mode: words[2].parse().ok(),
     };
     let name = "eth1".parse().unwrap();
-    let child = New {
+    let child = NewLinkParams {
         netns: Some(netns.as_fd()),
         name: &name,
         mtu: Some(2044),
@@ -35,7 +35,7 @@ fn sender() {
         birth: None,
     };
     let mut netlink = NetlinkSocket::open().unwrap();
-    let parent = link::index(&mut netlink, "nic0").unwrap();
+    let parent = link::require_index(&mut netlink, "nic0").unwrap();
     let error = add_ipoib(&mut netlink, &child, parent, ipoib).unwrap_err();
     println!("errno {}", error.errno);
 }
@@ -73,7 +73,7 @@ fn comparable(mut message: Vec<u8>) -> Vec<u8> {
 #[test]
 fn the_message_is_that_of_iproute2() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1");
     let trace = host.directory().join("trace");
     let trace = trace.to_str().unwrap();
@@ -86,7 +86,7 @@ fn the_message_is_that_of_iproute2() {
         "-e",
         "write=all",
     ];
-    let netns = blue.path();
+    let netns = blue.netns_path();
     for (pkey, mode) in [
         ("0x8001", "datagram"),
         ("0xffff", "connected"),
@@ -103,7 +103,7 @@ fn the_message_is_that_of_iproute2() {
         }
         let mut words = strace.to_vec();
         words.extend(line.split(' '));
-        let theirs = Call::new(host.place(), "strace", words.as_slice()).run();
+        let theirs = TestCommand::new(host.namespaces(), "strace", words.as_slice()).run();
         let refused = theirs.status(2).err;
         let their_bytes = newlink(&std::fs::read_to_string(trace).unwrap());
 
@@ -111,7 +111,7 @@ fn the_message_is_that_of_iproute2() {
         let mut words = strace.to_vec();
         words.push(program.to_str().unwrap());
         words.extend(["--exact", "ipoib::sender", "--ignored", "--nocapture"]);
-        let ours = Call::new(host.place(), "strace", words.as_slice())
+        let ours = TestCommand::new(host.namespaces(), "strace", words.as_slice())
             .env(ASKED, format!("{netns} {pkey} {mode}"))
             .run()
             .status(0);

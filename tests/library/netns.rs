@@ -8,16 +8,16 @@ use crate::support::Host;
 fn a_visit_ends_where_it_began() {
     let other = |name| Netns::from_fd(create().unwrap(), name).unwrap();
     let (first, second) = (other("first"), other("second"));
-    Host::new().place().run(|| {
-        assert!(!first.is_here().unwrap());
+    Host::new().namespaces().run(|| {
+        assert!(!first.is_current().unwrap());
         for _ in 0..2 {
-            let all_inside = first.run(|| {
+            let all_inside = first.run_inside(|| {
                 // The second one goes by what the first one remembers.
-                let visits = [(); 2].map(|()| second.run(|| second.is_here().unwrap()));
-                visits.iter().all(|inside| *inside.as_ref().unwrap()) && first.is_here().unwrap()
+                let visits = [(); 2].map(|()| second.run_inside(|| second.is_current().unwrap()));
+                visits.iter().all(|inside| *inside.as_ref().unwrap()) && first.is_current().unwrap()
             });
             assert!(all_inside.unwrap());
-            assert!(!first.is_here().unwrap() && !second.is_here().unwrap());
+            assert!(!first.is_current().unwrap() && !second.is_current().unwrap());
         }
     });
 }
@@ -25,10 +25,10 @@ fn a_visit_ends_where_it_began() {
 #[test]
 fn a_visit_that_panics_ends_where_it_began() {
     let other = Netns::from_fd(create().unwrap(), "other").unwrap();
-    Host::new().place().run(|| {
-        let visit = std::panic::AssertUnwindSafe(|| other.run(|| panic!("on purpose")));
+    Host::new().namespaces().run(|| {
+        let visit = std::panic::AssertUnwindSafe(|| other.run_inside(|| panic!("on purpose")));
         assert!(std::panic::catch_unwind(visit).is_err());
-        assert!(!other.is_here().unwrap());
-        assert!(other.run(|| other.is_here().unwrap()).unwrap());
+        assert!(!other.is_current().unwrap());
+        assert!(other.run_inside(|| other.is_current().unwrap()).unwrap());
     });
 }

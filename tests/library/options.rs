@@ -17,7 +17,7 @@ fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
 
 #[test]
 fn every_released_option_is_still_taken() {
-    let mut command = netpipe::cli::command();
+    let mut command = netpipe::cli::build_clap_command();
     command.build();
     let mut now = BTreeSet::new();
     options(&command, "", &mut now);
@@ -27,7 +27,10 @@ fn every_released_option_is_still_taken() {
     for commit in [
         "3004e55", "47bf2135", "da17702c", "0012020a", "0ed9fc3d", "0a6f5ee0",
     ] {
-        let file = format!("{}/tests/released/{commit}/options.txt", checkout::ROOT);
+        let file = format!(
+            "{}/tests/released/{commit}/options.txt",
+            checkout::REPO_ROOT
+        );
         let then = std::fs::read_to_string(file).unwrap();
         let then = then.lines().skip(1);
         let gone: Vec<_> = then.filter(|line| !now.contains(*line)).collect();

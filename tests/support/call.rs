@@ -10,57 +10,59 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::unistd::{setgid, setgroups, setuid};
 
-use super::{Namespaces, Run};
+use super::{Namespaces, RunOutput};
 
 /// No command of a test runs longer than this: a hang is a failure, not a wait.
-const LONGEST: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What can be the arguments of a command: a line of words, or the words themselves.
-pub trait Args {
+pub trait IntoArgs {
     /// The words.
-    fn words(self) -> Vec<OsString>;
+    fn into_args(self) -> Vec<OsString>;
 }
 
-impl Args for &str {
-    fn words(self) -> Vec<OsString> {
+impl IntoArgs for &str {
+    fn into_args(self) -> Vec<OsString> {
         self.split_whitespace().map(Into::into).collect()
     }
 }
 
-impl Args for &String {
-    fn words(self) -> Vec<OsString> {
-        self.as_str().words()
+impl IntoArgs for &String {
+    fn into_args(self) -> Vec<OsString> {
+        self.as_str().into_args()
     }
 }
 
-impl Args for String {
-    fn words(self) -> Vec<OsString> {
-        self.as_str().words()
+impl IntoArgs for String {
+    fn into_args(self) -> Vec<OsString> {
+        self.as_str().into_args()
     }
 }
 
-impl<T: AsRef<OsStr>, const N: usize> Args for [T; N] {
-    fn words(self) -> Vec<OsString> {
+impl<T: AsRef<OsStr>, const N: usize> IntoArgs for [T; N] {
+    fn into_args(self) -> Vec<OsString> {
         self.iter().map(|word| word.as_ref().to_owned()).collect()
     }
 }
 
-impl<T: AsRef<OsStr>> Args for &[T] {
-    fn words(self) -> Vec<OsString> {
+impl<T: AsRef<OsStr>> IntoArgs for &[T] {
+    fn into_args(self) -> Vec<OsString> {
         self.iter().map(|word| word.as_ref().to_owned()).collect()
     }
 }
 
 /// Docker's client. Today's takes 90 ms to start and that of 20.10 a third of it, so that one gets the verbs
 /// that only pass a name on to the engine.
-fn docker(words: &[OsString]) -> Command {
-    const PLAIN: &str = "exec inspect kill logs ps rename restart rm start stop wait";
+fn docker_command(words: &[OsString]) -> Command {
+    const OLD_CLIENT_SUBCOMMANDS: &str =
+        "exec inspect kill logs ps rename restart rm start stop wait";
     let verb = words.get(if words.first().is_some_and(|first| first == "-H") {
         2
     } else {
         0
     });
-    let is_plain = verb.is_some_and(|verb| PLAIN.split(' ').any(|plain| verb == plain));
+    let is_plain =
+        verb.is_some_and(|verb| OLD_CLIENT_SUBCOMMANDS.split(' ').any(|plain| verb == plain));
     let older = std::env::var_os("NETPIPE_TEST_DOCKER20").filter(|_| is_plain);
     let mut command = Command::new(Path::new(&older.unwrap_or_default()).join("docker"));
     // Go's collector and threads take a third of a start.
@@ -81,17 +83,17 @@ pub(crate) fn clean_environment(command: &mut Command) {
 }
 
 /// A command that has not started yet.
-pub struct Call<'a> {
+pub struct TestCommand<'a> {
     place: &'a Namespaces,
     command: Command,
 }
 
-impl<'a> Call<'a> {
+impl<'a> TestCommand<'a> {
     /// A program in a namespace. It inherits no setting of netpipe's or Docker's.
-    pub fn new(place: &'a Namespaces, program: impl AsRef<OsStr>, args: impl Args) -> Self {
-        let words = args.words();
+    pub fn new(place: &'a Namespaces, program: impl AsRef<OsStr>, args: impl IntoArgs) -> Self {
+        let words = args.into_args();
         let mut command = match program.as_ref() == "docker" {
-            true => docker(&words),
+            true => docker_command(&words),
             false => Command::new(program),
         };
         command.args(words).stdin(Stdio::null());
@@ -118,7 +120,7 @@ impl<'a> Call<'a> {
 
     /// Gives it a few lines to read.
     #[must_use]
-    pub fn input(self, text: &str) -> Self {
+    pub fn stdin_text(self, text: &str) -> Self {
         let (reader, mut writer) = std::io::pipe().unwrap();
         writer.write_all(text.as_bytes()).unwrap();
         self.stdin(reader)
@@ -132,7 +134,7 @@ impl<'a> Call<'a> {
 
     /// Arms a fault: `fail:3`, `kill:1`, `int:2`.
     #[must_use]
-    pub fn fault(self, fault: &str) -> Self {
+    pub fn inject_fault(self, fault: &str) -> Self {
         self.env("NETPIPE_FAULT", fault)
     }
 
@@ -142,7 +144,7 @@ impl<'a> Call<'a> {
         unsafe_code,
         reason = "std changes the user before it looks for the program"
     )]
-    pub fn user(mut self, id: u32) -> Self {
+    pub fn with_uid(mut self, id: u32) -> Self {
         // The capabilities stay until the program starts, because it may be below a closed home directory.
         let become_user = move || {
             let keep = libc::c_ulong::try_from(libc::SECBIT_NO_SETUID_FIXUP).unwrap();
@@ -159,7 +161,7 @@ impl<'a> Call<'a> {
 
     /// Runs it in another directory.
     #[must_use]
-    pub fn directory(mut self, path: impl AsRef<Path>) -> Self {
+    pub fn current_dir(mut self, path: impl AsRef<Path>) -> Self {
         self.command.current_dir(path);
         self
     }
@@ -180,8 +182,8 @@ impl<'a> Call<'a> {
 
     /// Runs it to its end.
     #[track_caller]
-    pub fn run(self) -> Run {
+    pub fn run(self) -> RunOutput {
         let line = format!("{:?}", self.command);
-        Run::wait(self.spawn_piped(), &line, LONGEST)
+        RunOutput::wait(self.spawn_piped(), &line, COMMAND_TIMEOUT)
     }
 }

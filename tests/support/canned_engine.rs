@@ -10,20 +10,20 @@ use serde_json::{Value, json};
 use super::Host;
 
 /// An engine with one container, `web`; gives its address, and each question that it is asked.
-pub fn engine(host: &Host, version: Value, web: Value) -> (String, Receiver<String>) {
+pub fn start(host: &Host, version: Value, web: Value) -> (String, Receiver<String>) {
     let path = host.directory().join("engine.sock");
     let listener = UnixListener::bind(&path).unwrap();
     let (tell, told) = channel();
     // It ends with the test's process.
     thread::spawn(move || {
         for client in listener.incoming() {
-            answer(&client.unwrap(), &version, &web, &tell);
+            handle_request(&client.unwrap(), &version, &web, &tell);
         }
     });
     (format!("unix://{}", path.display()), told)
 }
 
-fn answer(mut client: &UnixStream, version: &Value, web: &Value, tell: &Sender<String>) {
+fn handle_request(mut client: &UnixStream, version: &Value, web: &Value, tell: &Sender<String>) {
     let mut lines = BufReader::new(client).lines().map_while(Result::ok);
     let question = lines.next().unwrap_or_default();
     // Up to the empty line, or closing the connection would reset it.

@@ -12,44 +12,44 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 /// The top directory of the repository.
-pub const ROOT: &str = {
+pub const REPO_ROOT: &str = {
     let package = env!("CARGO_MANIFEST_DIR");
     package.split_at(package.len() - "/tests/support".len()).0
 };
 
-pub fn root() -> &'static Path {
-    Path::new(ROOT)
+pub fn repo_root() -> &'static Path {
+    Path::new(REPO_ROOT)
 }
 
 /// The path of `netpipe`. `netpipe-member` is in the same directory.
-pub fn program() -> &'static str {
-    static PROGRAM: LazyLock<String> = LazyLock::new(|| {
+pub fn netpipe_binary() -> &'static str {
+    static NETPIPE_BINARY: LazyLock<String> = LazyLock::new(|| {
         // This test is TARGET/PROFILE/deps/NAME-HASH.
         let test = env::current_exe().unwrap();
         let directory = test.ancestors().nth(2).unwrap();
         if env::var_os("NETPIPE_TEST_BUILT").is_none() {
             let name = test.file_name().unwrap().to_str().unwrap();
-            build(directory, name.split('-').next().unwrap());
+            build_binaries(directory, name.split('-').next().unwrap());
         }
         format!("{}/netpipe", directory.display())
     });
-    &PROGRAM
+    &NETPIPE_BINARY
 }
 
 /// The path that `scripts/test` has put into a variable: of a download, or of a part of its engine.
 /// Without it the test ends here, and the runner names it as not run.
 #[track_caller]
-pub fn provided(variable: &str) -> String {
+pub fn require_env_var(variable: &str) -> String {
     if let Ok(path) = env::var(variable) {
         return path;
     }
-    report_lack("variable", variable);
+    record_skip_reason("variable", variable);
     panic!("{variable} is not set: run this test with scripts/test");
 }
 
 /// The start of a command line whose program has mounts of its own, also without root. Root takes no user
 /// namespace, in which another user's home, and so the checkout, would be closed to it.
-pub fn with_own_mounts() -> &'static [&'static str] {
+pub fn unshare_mounts_prefix() -> &'static [&'static str] {
     match nix::unistd::geteuid().is_root() {
         true => &["unshare", "--mount"],
         false => &["unshare", "--mount", "--map-root-user"],
@@ -57,7 +57,7 @@ pub fn with_own_mounts() -> &'static [&'static str] {
 }
 
 /// Adds a line to the file that NETPIPE_TEST_SKIPS names, which tells the runner what a test lacks.
-pub fn report_lack(subject: &str, lacking: &str) {
+pub fn record_skip_reason(subject: &str, lacking: &str) {
     let Some(path) = env::var_os("NETPIPE_TEST_SKIPS") else {
         return;
     };
@@ -68,11 +68,11 @@ pub fn report_lack(subject: &str, lacking: &str) {
 }
 
 /// Brings the programs in a profile's directory up to date.
-fn build(directory: &Path, suite: &str) {
+fn build_binaries(directory: &Path, suite: &str) {
     let profile = directory.file_name().unwrap().to_str().unwrap();
     let mut cargo = Command::new(env!("CARGO"));
     cargo
-        .current_dir(ROOT)
+        .current_dir(REPO_ROOT)
         .args(["build", "--workspace", "--bins"]);
     // With a test among the targets, dependencies have the same features as in `cargo test`.
     cargo.args(["--test", suite]);

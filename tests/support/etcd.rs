@@ -10,36 +10,39 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use super::server::{Etcd35, Server};
-use super::{Call, Namespaces};
+use super::server::{Etcd35, TestKvServer};
+use super::{Namespaces, TestCommand};
 
 /// It ends with the value.
-pub struct Etcd {
+pub struct TestEtcd {
     place: Namespaces,
-    server: Server,
+    server: TestKvServer,
     pub url: String,
 }
 
 /// Another address of an etcd, which counts what clients read there.
-pub struct Meter {
+pub struct ByteCountingProxy {
     pub url: String,
     bytes: Arc<AtomicUsize>,
 }
 
-impl Etcd {
+impl TestEtcd {
     pub fn start(place: &Namespaces) -> Self {
-        let url = format!("http://{}", listener(place).local_addr().unwrap());
-        let place = Namespaces::open(&place.path());
-        let server = Server::new(Etcd35, &url).within(&place);
-        let server = server.options("--listen-peer-urls unix://peer:0");
+        let url = format!(
+            "http://{}",
+            bind_loopback_listener(place).local_addr().unwrap()
+        );
+        let place = Namespaces::open(&place.netns_path());
+        let server = TestKvServer::new(Etcd35, &url).in_namespaces(&place);
+        let server = server.with_options("--listen-peer-urls unix://peer:0");
         let mut etcd = Self { place, server, url };
         etcd.start_again();
         etcd
     }
 
-    pub fn etcdctl(&self, line: &str) -> Call<'_> {
+    pub fn etcdctl(&self, line: &str) -> TestCommand<'_> {
         let line = format!("--endpoints {} {line}", self.url);
-        Call::new(&self.place, Etcd35.tool("etcdctl"), line)
+        TestCommand::new(&self.place, Etcd35.tool_path("etcdctl"), line)
     }
 
     /// Starts it with the keys that it had.
@@ -55,8 +58,8 @@ impl Etcd {
     }
 
     /// Sends it a signal: after SIGSTOP it takes connections and says nothing.
-    pub fn signal(&self, signal: Signal) {
-        self.server.signal(signal);
+    pub fn send_signal(&self, signal: Signal) {
+        self.server.send_signal(signal);
     }
 
     /// Writes keys and values of ASCII text.
@@ -74,9 +77,9 @@ impl Etcd {
         }
     }
 
-    pub fn meter(&self) -> Meter {
-        let (listener, behind) = (listener(&self.place), self.server.address());
-        let meter = Meter {
+    pub fn start_counting_proxy(&self) -> ByteCountingProxy {
+        let (listener, behind) = (bind_loopback_listener(&self.place), self.server.address());
+        let meter = ByteCountingProxy {
             url: format!("http://{}", listener.local_addr().unwrap()),
             bytes: Arc::default(),
         };
@@ -89,8 +92,8 @@ impl Etcd {
                 };
                 let (back, forth) = (client.try_clone().unwrap(), server.try_clone().unwrap());
                 let bytes = Arc::clone(&bytes);
-                thread::spawn(move || pass(&server, &back, &bytes));
-                thread::spawn(move || pass(&client, &forth, &AtomicUsize::new(0)));
+                thread::spawn(move || relay_and_count(&server, &back, &bytes));
+                thread::spawn(move || relay_and_count(&client, &forth, &AtomicUsize::new(0)));
             }
         };
         self.place.run(|| drop(thread::spawn(relay)));
@@ -98,29 +101,29 @@ impl Etcd {
     }
 }
 
-impl Meter {
+impl ByteCountingProxy {
     /// Waits until a client has read no more in half a second than the renewal of a lease takes.
     #[track_caller]
-    pub fn calms_down(&self) {
+    pub fn wait_until_idle(&self) {
         let end = Instant::now() + Duration::from_secs(60);
-        while self.read_by(|| thread::sleep(Duration::from_millis(500))) > 200 {
+        while self.bytes_read_during(|| thread::sleep(Duration::from_millis(500))) > 200 {
             assert!(Instant::now() < end, "it reads all the time");
         }
     }
 
     /// The bytes that etcd sends while some work is done.
-    pub fn read_by(&self, work: impl FnOnce()) -> usize {
+    pub fn bytes_read_during(&self, work: impl FnOnce()) -> usize {
         let before = self.bytes.load(Ordering::SeqCst);
         work();
         self.bytes.load(Ordering::SeqCst) - before
     }
 }
 
-fn listener(place: &Namespaces) -> TcpListener {
+fn bind_loopback_listener(place: &Namespaces) -> TcpListener {
     place.run(|| TcpListener::bind("127.0.0.1:0")).unwrap()
 }
 
-fn pass(mut from: &TcpStream, mut to: &TcpStream, bytes: &AtomicUsize) {
+fn relay_and_count(mut from: &TcpStream, mut to: &TcpStream, bytes: &AtomicUsize) {
     let _ = to.set_nodelay(true);
     let mut buffer = [0; 16 * 1024];
     while let Ok(length @ 1..) = from.read(&mut buffer) {

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use netpipe_store::{Kv, LocalKv};
 use tempfile::TempDir;
 
-use super::{Args, Call, Namespaces, Ovs, Run, Snapshot};
+use super::{IntoArgs, Namespaces, RunOutput, Snapshot, TestCommand, TestOvs};
 use crate::checkout;
 
 /// The name every host has in its records, unless a test gives it another.
-pub const NAME: &str = "h1";
+pub const DEFAULT_HOST_NAME: &str = "h1";
 
 /// A host of the test's own: a network namespace, an empty /run, and an empty state
 /// directory. All of it is gone when the value is.
 pub struct Host {
     /// First, for it ends its daemons by files in the directory.
-    ovs: RefCell<Option<Ovs>>,
+    ovs: RefCell<Option<TestOvs>>,
     place: Namespaces,
     directory: TempDir,
     containers: RefCell<Vec<Container>>,
@@ -35,11 +35,11 @@ pub struct Container {
 impl Host {
     /// A host with nothing on it.
     pub fn new() -> Self {
-        Self::within(Namespaces::host()).with_loopback()
+        Self::in_namespaces(Namespaces::new_host()).with_loopback()
     }
 
     /// A host in namespaces that are there already.
-    pub fn within(place: Namespaces) -> Self {
+    pub fn in_namespaces(place: Namespaces) -> Self {
         Self {
             place,
             directory: TempDir::with_prefix("netpipe-it-").unwrap(),
@@ -61,22 +61,22 @@ impl Host {
     /// Starts an Open vSwitch on this host, which every command then finds.
     pub fn start_ovs(&self) {
         let directory = self.directory.path().join("ovs");
-        *self.ovs.borrow_mut() = Some(Ovs::start(&self.place, &directory, true));
+        *self.ovs.borrow_mut() = Some(TestOvs::start(&self.place, &directory, true));
     }
 
     /// Starts only its database.
     pub fn start_ovsdb(&self) {
         let directory = self.directory.path().join("ovs");
-        *self.ovs.borrow_mut() = Some(Ovs::start(&self.place, &directory, false));
+        *self.ovs.borrow_mut() = Some(TestOvs::start(&self.place, &directory, false));
     }
 
     /// Starts or kills the daemon beside the database.
-    pub fn switch_runs(&self, runs: bool) {
+    pub fn set_vswitchd_running(&self, runs: bool) {
         let mut ovs = self.ovs.borrow_mut();
         let ovs = ovs.as_mut().expect("a database was started");
         match runs {
-            true => ovs.start_switch(&self.place),
-            false => ovs.stop_switch(),
+            true => ovs.start_vswitchd(&self.place),
+            false => ovs.stop_vswitchd(),
         }
     }
 
@@ -100,17 +100,17 @@ impl Host {
     }
 
     /// The namespaces, to run code in.
-    pub fn place(&self) -> &Namespaces {
+    pub fn namespaces(&self) -> &Namespaces {
         &self.place
     }
 
     /// A new container, which netpipe finds as `netns:NAME`.
-    pub fn container(&self, name: &str) -> Container {
+    pub fn add_container(&self, name: &str) -> Container {
         let container = Container {
             name: name.to_owned(),
-            place: Arc::new(Namespaces::container().seen_from(&self.place)),
+            place: Arc::new(Namespaces::new_container().with_mounts_of(&self.place)),
         };
-        self.name(name, Some(&container.place.path()));
+        self.set_netns_symlink(name, Some(&container.place.netns_path()));
         let mut all = self.containers.borrow_mut();
         all.retain(|other| other.name != name);
         all.push(container.clone());
@@ -119,21 +119,21 @@ impl Host {
 
     /// A container that is there already.
     #[track_caller]
-    pub fn known(&self, name: &str) -> Container {
+    pub fn get_container(&self, name: &str) -> Container {
         let all = self.containers.borrow();
         all.iter().find(|one| one.name == name).unwrap().clone()
     }
 
     /// Takes a container's name away; the namespace ends with the last value of it.
-    pub fn remove(&self, container: Container) {
-        self.name(&container.name, None);
+    pub fn remove_container(&self, container: Container) {
+        self.set_netns_symlink(&container.name, None);
         self.containers
             .borrow_mut()
             .retain(|other| other.name != container.name);
         drop(container);
     }
 
-    fn name(&self, name: &str, target: Option<&str>) {
+    fn set_netns_symlink(&self, name: &str, target: Option<&str>) {
         let path = format!("/run/netns/{name}");
         self.place.run(|| {
             let _ = std::fs::remove_file(&path);
@@ -146,29 +146,29 @@ impl Host {
     }
 
     /// A command line of netpipe on this host, to be changed before it runs.
-    pub fn call(&self, args: impl Args) -> Call<'_> {
-        self.call_as(checkout::program(), args)
+    pub fn command(&self, args: impl IntoArgs) -> TestCommand<'_> {
+        self.command_as(checkout::netpipe_binary(), args)
     }
 
     /// The same by another name of the program.
-    pub fn call_as(&self, program: impl AsRef<OsStr>, args: impl Args) -> Call<'_> {
-        Call::new(&self.place, program, args)
+    pub fn command_as(&self, program: impl AsRef<OsStr>, args: impl IntoArgs) -> TestCommand<'_> {
+        TestCommand::new(&self.place, program, args)
             .env("NETPIPE_STATE_DIR", self.state_dir())
-            .env("NETPIPE_HOST", NAME)
+            .env("NETPIPE_HOST", DEFAULT_HOST_NAME)
             .env("HOME", self.directory())
             .envs(self.ovs_rundir().map(|path| ("OVS_RUNDIR", path)))
     }
 
     /// Runs netpipe on this host.
     #[track_caller]
-    pub fn netpipe(&self, args: impl Args) -> Run {
-        self.call(args).run()
+    pub fn netpipe(&self, args: impl IntoArgs) -> RunOutput {
+        self.command(args).run()
     }
 
     /// Runs a shell command on this host, however it ends.
     #[track_caller]
-    pub fn try_sh(&self, command: &str) -> Run {
-        Call::new(&self.place, "sh", ["-c", command]).run()
+    pub fn try_sh(&self, command: &str) -> RunOutput {
+        TestCommand::new(&self.place, "sh", ["-c", command]).run()
     }
 
     /// Runs a shell command on this host that must succeed; gives what it printed.
@@ -180,55 +180,55 @@ impl Host {
     /// Everything that netpipe could have changed on this host and in its containers.
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
-        let mut snapshot = self.kernel();
+        let mut snapshot = self.kernel_snapshot();
         snapshot.add_store(&self.state_dir());
         snapshot
     }
 
     /// The same without the store.
     #[track_caller]
-    pub fn kernel(&self) -> Snapshot {
+    pub fn kernel_snapshot(&self) -> Snapshot {
         let mut snapshot = Snapshot::default();
         snapshot.add_namespace("host", &self.place);
         for container in self.containers.borrow().iter() {
             snapshot.add_namespace(&container.name, &container.place);
         }
         if let Some(ovs) = &*self.ovs.borrow() {
-            snapshot.add_lines("Open vSwitch", ovs.rows(&self.place));
+            snapshot.add_lines("Open vSwitch", ovs.dump_database(&self.place));
         }
         snapshot
     }
 
     /// Rewrites the values of the store.
-    pub fn rewrite(&self, change: impl Fn(&str) -> String) {
+    pub fn rewrite_store_values(&self, change: impl Fn(&str) -> String) {
         let store = LocalKv::open(&self.state_dir()).unwrap();
-        for (key, value) in self.store() {
+        for (key, value) in self.dump_store() {
             let value = change(&value);
             store.put(key.as_bytes(), value.as_bytes()).unwrap();
         }
     }
 
     /// The keys and values of the store.
-    pub fn store(&self) -> Vec<(String, String)> {
-        super::snapshot::store(&self.state_dir()).unwrap_or_default()
+    pub fn dump_store(&self) -> Vec<(String, String)> {
+        super::snapshot::dump_store(&self.state_dir()).unwrap_or_default()
     }
 }
 
 impl Container {
     /// A path of the namespace.
-    pub fn path(&self) -> String {
-        self.place.path()
+    pub fn netns_path(&self) -> String {
+        self.place.netns_path()
     }
 
     /// The namespace, to run code in.
-    pub fn place(&self) -> &Namespaces {
+    pub fn namespaces(&self) -> &Namespaces {
         &self.place
     }
 
     /// Runs a shell command in the container, however it ends.
     #[track_caller]
-    pub fn try_sh(&self, command: &str) -> Run {
-        Call::new(&self.place, "sh", ["-c", command]).run()
+    pub fn try_sh(&self, command: &str) -> RunOutput {
+        TestCommand::new(&self.place, "sh", ["-c", command]).run()
     }
 
     /// Runs a shell command in the container that must succeed; gives what it printed.
@@ -241,7 +241,7 @@ impl Container {
     /// asked for again only a second after the last time, a link-local address takes one to
     /// be checked for duplicates, and a route may be advertised only after the address is given.
     #[track_caller]
-    pub fn comes_to_reach(&self, address: &str) -> bool {
+    pub fn eventually_reaches(&self, address: &str) -> bool {
         self.try_sh(&format!(
             "end=$(($(date +%s) + 8)); until ping -n -q -c 1 -W 1 {address}; do \
              [ $(date +%s) -lt $end ] || exit 1; done"

@@ -42,30 +42,30 @@ pub mod stream;
 pub mod tables;
 pub mod wan;
 
-pub use call::{Args, Call};
-pub use etcd::{Etcd, Meter};
+pub use call::{IntoArgs, TestCommand};
+pub use etcd::{ByteCountingProxy, TestEtcd};
 pub use host::{Container, Host};
 pub use namespaces::Namespaces;
-pub use ovs::Ovs;
-pub use process::Process;
-pub use run::Run;
-pub use skip::{has, needs, needs_no};
-pub use snapshot::{Snapshot, store};
+pub use ovs::TestOvs;
+pub use process::ChildGuard;
+pub use run::RunOutput;
+pub use skip::{has_feature, needs, needs_no};
+pub use snapshot::{Snapshot, dump_store};
 
 /// Waits until no other test has that file, and has it as long as the value lives.
-pub fn locked(path: impl AsRef<std::path::Path>) -> std::fs::File {
+pub fn lock_file(path: impl AsRef<std::path::Path>) -> std::fs::File {
     let file = std::fs::File::open(path).unwrap();
     file.lock().unwrap();
     file
 }
 
 /// Seconds since 1970.
-pub fn now() -> u64 {
+pub fn unix_now() -> u64 {
     std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()
 }
 
 /// The number in a variable that changes a seeded test.
-pub fn setting(name: &str) -> Option<u64> {
+pub fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}: no number")))
 }

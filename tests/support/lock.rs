@@ -8,22 +8,22 @@ use md5::{Digest, Md5};
 use super::Host;
 
 /// The file of a lock, relative to the state directory.
-pub fn file(class: &str, name: &str) -> String {
+pub fn lock_file_path(class: &str, name: &str) -> String {
     format!("locks/{class}-{:02x}", Md5::digest(name)[0])
 }
 
 /// Holds a lock until the value is dropped.
-pub fn take(host: &Host, class: &str, name: &str) -> Held {
-    let path = host.state_dir().join(file(class, name));
+pub fn acquire(host: &Host, class: &str, name: &str) -> TestLockGuard {
+    let path = host.state_dir().join(lock_file_path(class, name));
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let file = File::create(path).unwrap();
     file.lock().unwrap();
-    Held(file)
+    TestLockGuard(file)
 }
 
-pub struct Held(File);
+pub struct TestLockGuard(File);
 
-impl Drop for Held {
+impl Drop for TestLockGuard {
     /// Closing is not enough: a child that another test has just forked still has the descriptor.
     fn drop(&mut self) {
         self.0.unlock().unwrap();

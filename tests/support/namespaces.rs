@@ -7,45 +7,45 @@ use std::thread;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
-use super::settings::{self, Settings};
+use super::settings::{self, SysctlReader};
 
 /// A network namespace, and perhaps a mount namespace, that work can be done in.
 #[derive(Debug)]
 pub struct Namespaces {
     net: File,
     mnt: Option<File>,
-    pub(super) settings: Settings,
+    pub(super) settings: SysctlReader,
 }
 
 impl Namespaces {
     /// A new host: a network namespace with its loopback up, and a view of the file
     /// system in which /run is empty and private.
-    pub fn host() -> Self {
-        on_a_thread(|| {
+    pub fn new_host() -> Self {
+        run_on_new_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
                 .expect("these tests need root");
-            settings::reset();
+            settings::reset_to_defaults();
             let none: Option<&str> = None;
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
             mount(Some("run"), "/run", Some("tmpfs"), MsFlags::empty(), none).unwrap();
             std::fs::create_dir("/run/netns").unwrap();
             Self {
-                net: this("net"),
-                mnt: Some(this("mnt")),
-                settings: Settings::default(),
+                net: open_current_namespace("net"),
+                mnt: Some(open_current_namespace("mnt")),
+                settings: SysctlReader::default(),
             }
         })
     }
 
     /// A new container: a network namespace as the kernel makes it, loopback down.
-    pub fn container() -> Self {
-        on_a_thread(|| {
+    pub fn new_container() -> Self {
+        run_on_new_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            settings::reset();
+            settings::reset_to_defaults();
             Self {
-                net: this("net"),
+                net: open_current_namespace("net"),
                 mnt: None,
-                settings: Settings::default(),
+                settings: SysctlReader::default(),
             }
         })
     }
@@ -55,7 +55,7 @@ impl Namespaces {
         Self {
             net: File::open(path).unwrap(),
             mnt: None,
-            settings: Settings::default(),
+            settings: SysctlReader::default(),
         }
     }
 
@@ -68,22 +68,22 @@ impl Namespaces {
     }
 
     /// A container's network in this host's view of the file system.
-    pub fn seen_from(&self, host: &Self) -> Self {
+    pub fn with_mounts_of(&self, host: &Self) -> Self {
         Self {
             net: self.net.try_clone().unwrap(),
             mnt: host.mnt.as_ref().map(|mnt| mnt.try_clone().unwrap()),
-            settings: Settings::default(),
+            settings: SysctlReader::default(),
         }
     }
 
     /// A path of the network namespace that any process can open while this value lives.
-    pub fn path(&self) -> String {
+    pub fn netns_path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.net.as_raw_fd())
     }
 
     /// Runs work in here, on a thread of its own that ends afterwards.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        on_a_thread(|| {
+        run_on_new_thread(|| {
             setns(&self.net, CloneFlags::CLONE_NEWNET).unwrap();
             if let Some(mnt) = &self.mnt {
                 let here = std::env::current_dir().unwrap();
@@ -97,11 +97,11 @@ impl Namespaces {
     }
 }
 
-fn this(kind: &str) -> File {
+fn open_current_namespace(kind: &str) -> File {
     File::open(format!("/proc/thread-self/ns/{kind}")).unwrap()
 }
 
-fn on_a_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+fn run_on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| match scope.spawn(work).join() {
         Ok(value) => value,
         Err(panic) => std::panic::resume_unwind(panic),

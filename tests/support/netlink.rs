@@ -6,21 +6,21 @@ use std::io::{Error, ErrorKind, Result};
 use netlink_sys::{Socket, SocketAddr};
 
 /// The length of a message's header (`NLMSG_HDRLEN` in linux/netlink.h).
-const HEADER: usize = 16;
+const NLMSG_HDRLEN: usize = 16;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 /// `NLM_F_REQUEST | NLM_F_DUMP`.
-const DUMP: u16 = 0x301;
+const DUMP_FLAGS: u16 = 0x301;
 /// `NLM_F_REQUEST | NLM_F_ACK`.
-const GET: u16 = 0x5;
+const GET_FLAGS: u16 = 0x5;
 
 /// The bodies of all messages that answer a question; asked again if the table changed meanwhile.
 pub fn dump(protocol: isize, question: u16, body: &[u8]) -> Result<Vec<Vec<u8>>> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     for _ in 0..100 {
-        if let Some(answers) = ask(&socket, (question, DUMP), body)? {
+        if let Some(answers) = send_request(&socket, (question, DUMP_FLAGS), body)? {
             return Ok(answers);
         }
     }
@@ -31,16 +31,16 @@ pub fn dump(protocol: isize, question: u16, body: &[u8]) -> Result<Vec<Vec<u8>>>
 pub fn get(protocol: isize, question: u16, body: &[u8]) -> Result<Vec<u8>> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
-    let answers = ask(&socket, (question, GET), body)?;
+    let answers = send_request(&socket, (question, GET_FLAGS), body)?;
     Ok(answers.unwrap_or_default().concat())
 }
 
-fn ask(
+fn send_request(
     socket: &Socket,
     (question, flags): (u16, u16),
     body: &[u8],
 ) -> Result<Option<Vec<Vec<u8>>>> {
-    let length = u32::try_from(HEADER + body.len()).unwrap();
+    let length = u32::try_from(NLMSG_HDRLEN + body.len()).unwrap();
     let mut request = length.to_ne_bytes().to_vec();
     request.extend(question.to_ne_bytes());
     request.extend(flags.to_ne_bytes());
@@ -56,14 +56,14 @@ fn ask(
             received => received?,
         };
         let mut rest = &buffer[..];
-        while rest.len() >= HEADER {
-            let length = number(rest) as usize;
-            let (message, kind) = (&rest[HEADER..length], short(&rest[4..]));
-            whole &= short(&rest[6..]) & NLM_F_DUMP_INTR == 0;
+        while rest.len() >= NLMSG_HDRLEN {
+            let length = parse_u32(rest) as usize;
+            let (message, kind) = (&rest[NLMSG_HDRLEN..length], parse_u16(&rest[4..]));
+            whole &= parse_u16(&rest[6..]) & NLM_F_DUMP_INTR == 0;
             match kind {
                 // Both begin with an error's number, or zero.
                 NLMSG_ERROR | NLMSG_DONE => {
-                    return match number(message).cast_signed() {
+                    return match parse_u32(message).cast_signed() {
                         0 => Ok(whole.then_some(answers)),
                         error => Err(Error::from_raw_os_error(-error)),
                     };
@@ -76,35 +76,35 @@ fn ask(
 }
 
 /// The attributes of a message, each with its type (`struct nlattr` in linux/netlink.h).
-pub fn attributes(all: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub fn iter_attributes(all: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     /// The upper two bits say how the value is written.
     const NLA_TYPE_MASK: u16 = 0x3fff;
     let mut rest = all;
     std::iter::from_fn(move || {
-        let length = usize::from(short(rest.get(..4)?));
-        let (kind, value) = (short(&rest[2..]) & NLA_TYPE_MASK, rest.get(4..length)?);
+        let length = usize::from(parse_u16(rest.get(..4)?));
+        let (kind, value) = (parse_u16(&rest[2..]) & NLA_TYPE_MASK, rest.get(4..length)?);
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some((kind, value))
     })
 }
 
 /// The first attribute of that type.
-pub fn attribute(all: &[u8], wanted: u16) -> Option<&[u8]> {
-    attributes(all).find_map(|(kind, value)| (kind == wanted).then_some(value))
+pub fn find_attribute(all: &[u8], wanted: u16) -> Option<&[u8]> {
+    iter_attributes(all).find_map(|(kind, value)| (kind == wanted).then_some(value))
 }
 
 /// The two bytes at the start, as this machine writes numbers.
-pub fn short(bytes: &[u8]) -> u16 {
+pub fn parse_u16(bytes: &[u8]) -> u16 {
     u16::from_ne_bytes([bytes[0], bytes[1]])
 }
 
 /// The four bytes at the start, as this machine writes numbers.
-pub fn number(bytes: &[u8]) -> u32 {
+pub fn parse_u32(bytes: &[u8]) -> u32 {
     u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])
 }
 
 /// A text that may end with a zero.
-pub fn text(bytes: &[u8]) -> String {
+pub fn parse_string(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.trim_end_matches('\0').to_owned()
 }

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{Args, Call, Namespaces, Run, locked};
+use super::{IntoArgs, Namespaces, RunOutput, TestCommand, lock_file};
 
 /// A running ovsdb-server and, beside it, ovs-vswitchd. Both end with the value.
-pub struct Ovs {
+pub struct TestOvs {
     directory: PathBuf,
     switches: bool,
     /// Two daemons in one network namespace, such as the engine's, would want the same links.
@@ -18,11 +18,11 @@ pub struct Ovs {
 }
 
 /// Whether the kernel itself can switch for Open vSwitch. What it cannot do the daemon does.
-pub fn in_kernel() -> bool {
+pub fn has_kernel_datapath() -> bool {
     Path::new("/sys/module/openvswitch").exists()
 }
 
-impl Ovs {
+impl TestOvs {
     /// Starts a database in that directory, and with `switches` the daemon that does what it
     /// says. Both have started when it returns.
     pub fn start(place: &Namespaces, directory: &Path, switches: bool) -> Self {
@@ -30,16 +30,16 @@ impl Ovs {
         let ovs = Self {
             directory: directory.to_owned(),
             switches: false,
-            _alone: locked(place.path()),
+            _alone: lock_file(place.netns_path()),
         };
         let path = |name: &str| directory.join(name).display().to_string();
         let database = path("conf.db");
         let schema = "/usr/share/openvswitch/vswitch.ovsschema";
         if !Path::new(&database).exists() {
-            ovs.run(place, "ovsdb-tool", ["create", &database, schema]);
+            ovs.run_ovs_program(place, "ovsdb-tool", ["create", &database, schema]);
         }
         let socket = format!("--remote=punix:{}", path("db.sock"));
-        ovs.run(
+        ovs.run_ovs_program(
             place,
             "ovsdb-server",
             [
@@ -52,16 +52,16 @@ impl Ovs {
                 "--no-chdir",
             ],
         );
-        ovs.run(place, "ovs-vsctl", [&*ovs.db_option(), "--no-wait", "init"]);
+        ovs.run_ovs_program(place, "ovs-vsctl", [&*ovs.db_option(), "--no-wait", "init"]);
         let mut ovs = ovs;
         if switches {
-            ovs.start_switch(place);
+            ovs.start_vswitchd(place);
         }
         ovs
     }
 
     /// Starts the daemon.
-    pub fn start_switch(&mut self, place: &Namespaces) {
+    pub fn start_vswitchd(&mut self, place: &Namespaces) {
         let path = |name: &str| self.directory.join(name).display().to_string();
         let mut words = vec![
             format!("unix:{}", path("db.sock")),
@@ -71,7 +71,7 @@ impl Ovs {
             "--detach".to_owned(),
             "--no-chdir".to_owned(),
         ];
-        if in_kernel() {
+        if has_kernel_datapath() {
             // Open vSwitch 3.1 starts no threads for packets in the first ten seconds after a boot.
             super::poll::until_within(std::time::Duration::from_secs(20), "the boot ends", || {
                 let uptime = std::fs::read_to_string("/proc/uptime").unwrap();
@@ -80,18 +80,18 @@ impl Ovs {
         } else {
             words.push("--disable-system".into());
         }
-        self.run(place, "ovs-vswitchd", words.as_slice());
+        self.run_ovs_program(place, "ovs-vswitchd", words.as_slice());
         self.switches = true;
     }
 
     /// Kills the daemon.
-    pub fn stop_switch(&mut self) {
-        end(&self.directory.join("switch.pid"));
+    pub fn stop_vswitchd(&mut self) {
+        kill_by_pidfile(&self.directory.join("switch.pid"));
         self.switches = false;
     }
 
-    fn run(&self, place: &Namespaces, program: &str, args: impl Args) -> String {
-        let call = Call::new(place, program, args).env("OVS_RUNDIR", &self.directory);
+    fn run_ovs_program(&self, place: &Namespaces, program: &str, args: impl IntoArgs) -> String {
+        let call = TestCommand::new(place, program, args).env("OVS_RUNDIR", &self.directory);
         call.run().status(0).out
     }
 
@@ -111,18 +111,18 @@ impl Ovs {
 
     /// Runs a line of ovs-vsctl, however it ends. It does not wait for a daemon that is not
     /// there.
-    pub fn try_vsctl(&self, place: &Namespaces, line: &str) -> Run {
+    pub fn try_vsctl(&self, place: &Namespaces, line: &str) -> RunOutput {
         let mut words = vec![self.db_option()];
         if !self.switches {
             words.push("--no-wait".into());
         }
         words.extend(shlex::split(line).unwrap());
-        let call = Call::new(place, "ovs-vsctl", words.as_slice());
+        let call = TestCommand::new(place, "ovs-vsctl", words.as_slice());
         call.env("OVS_RUNDIR", &self.directory).run()
     }
 
     /// What netpipe could have changed in the database, a line a row.
-    pub fn rows(&self, place: &Namespaces) -> Vec<String> {
+    pub fn dump_database(&self, place: &Namespaces) -> Vec<String> {
         let mut lines = Vec::new();
         for (table, columns) in [
             (
@@ -141,17 +141,17 @@ impl Ovs {
     }
 }
 
-impl Drop for Ovs {
+impl Drop for TestOvs {
     fn drop(&mut self) {
         // The daemon first: without its database it would wait for it.
-        end(&self.directory.join("switch.pid"));
-        end(&self.directory.join("server.pid"));
+        kill_by_pidfile(&self.directory.join("switch.pid"));
+        kill_by_pidfile(&self.directory.join("server.pid"));
     }
 }
 
 /// Kills the process that a file names. Nothing of it runs on, so its end is not waited for. If it has
 /// ended, another test's process may have its id by now.
-fn end(pidfile: &Path) {
+fn kill_by_pidfile(pidfile: &Path) {
     if let Ok(text) = fs::read_to_string(pidfile) {
         let pid: i32 = text.trim().parse().unwrap();
         let name = fs::read_to_string(format!("/proc/{pid}/comm"));

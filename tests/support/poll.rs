@@ -5,19 +5,19 @@ use std::time::{Duration, Instant};
 
 /// Long enough for a repair on a busy machine, and shorter than the time between two full passes of the agent,
 /// so that only an event can have caused the repair.
-pub const REPAIR: Duration = Duration::from_secs(30);
+pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Long enough for a shared store to start, and for its clients to reconnect.
-pub const RECONNECT: Duration = Duration::from_secs(60);
+pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of one attempt: a `bool`, or a `Result` whose error explains a timeout.
-pub trait Attempt {
+pub trait PollResult {
     type Value;
 
     fn into_result(self) -> Result<Self::Value, impl Debug>;
 }
 
-impl Attempt for bool {
+impl PollResult for bool {
     type Value = ();
 
     fn into_result(self) -> Result<(), impl Debug> {
@@ -25,7 +25,7 @@ impl Attempt for bool {
     }
 }
 
-impl<T, E: Debug> Attempt for Result<T, E> {
+impl<T, E: Debug> PollResult for Result<T, E> {
     type Value = T;
 
     fn into_result(self) -> Result<T, impl Debug> {
@@ -33,15 +33,15 @@ impl<T, E: Debug> Attempt for Result<T, E> {
     }
 }
 
-/// [`until_within`] the time of a [`REPAIR`].
+/// [`until_within`] the time of a [`REPAIR_TIMEOUT`].
 #[track_caller]
-pub fn until<A: Attempt>(what: &str, attempt: impl FnMut() -> A) -> A::Value {
-    until_within(REPAIR, what, attempt)
+pub fn until<A: PollResult>(what: &str, attempt: impl FnMut() -> A) -> A::Value {
+    until_within(REPAIR_TIMEOUT, what, attempt)
 }
 
 /// Repeats `attempt` until it succeeds. After `limit`, the test fails with `what` and the last error.
 #[track_caller]
-pub fn until_within<A: Attempt>(
+pub fn until_within<A: PollResult>(
     limit: Duration,
     what: &str,
     mut attempt: impl FnMut() -> A,

@@ -7,16 +7,16 @@ use nix::unistd::Pid;
 
 /// The process is killed when the value is dropped.
 #[derive(Debug)]
-pub struct Process(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Process {
+impl ChildGuard {
     #[track_caller]
-    pub fn signal(&self, signal: Signal) {
+    pub fn send_signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.0.id().cast_signed()), signal).unwrap();
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

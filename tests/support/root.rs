@@ -9,7 +9,7 @@ use crate::checkout;
 /// itself is in `/programs`, without its symbols. The one for members is a word in its place: it is as
 /// large, and no test of these needs it.
 #[track_caller]
-pub fn make(host: &Host, directory: &Path) -> PathBuf {
+pub fn create(host: &Host, directory: &Path) -> PathBuf {
     std::fs::create_dir_all(directory).unwrap();
     host.sh(&format!(
         "set -e; cd {directory}; {scripts}/engine image . >/dev/null; cd root; mkdir programs; \
@@ -20,8 +20,8 @@ pub fn make(host: &Host, directory: &Path) -> PathBuf {
            mkdir -p .${{lib%/*}}; cp -L $lib .$lib; \
          done",
         directory = directory.display(),
-        scripts = format_args!("{}/scripts", checkout::ROOT),
-        netpipe = checkout::program(),
+        scripts = format_args!("{}/scripts", checkout::REPO_ROOT),
+        netpipe = checkout::netpipe_binary(),
     ));
     directory.join("root")
 }

@@ -7,19 +7,19 @@ use nix::sched::{CloneFlags, setns};
 use super::{Host, Namespaces, Snapshot};
 
 /// A router lives as long as this value, so none is kept beyond one look.
-pub struct Router {
+pub struct TestRouter {
     pub tenant: String,
     pub place: Namespaces,
 }
 
 /// One that is going, or is only a file yet, is left out.
-pub fn all(host: &Host) -> Vec<Router> {
-    host.place().run(|| {
+pub fn list(host: &Host) -> Vec<TestRouter> {
+    host.namespaces().run(|| {
         let router = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok()?;
             let (tenant, _store) = name.strip_prefix("netpipe-")?.rsplit_once('-')?;
             setns(File::open(entry.path()).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
-            Some(Router {
+            Some(TestRouter {
                 tenant: tenant.to_owned(),
                 place: Namespaces::open("/proc/thread-self/ns/net"),
             })
@@ -31,8 +31,8 @@ pub fn all(host: &Host) -> Vec<Router> {
 
 /// Adds the host's routers to its snapshot.
 #[track_caller]
-pub fn beside(mut snapshot: Snapshot, host: &Host) -> Snapshot {
-    for Router { tenant, place } in all(host) {
+pub fn add_to_snapshot(mut snapshot: Snapshot, host: &Host) -> Snapshot {
+    for TestRouter { tenant, place } in list(host) {
         snapshot.add_namespace(&format!("router of {tenant}"), &place);
     }
     snapshot

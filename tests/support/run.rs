@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 
 /// A command that has ended.
 #[derive(Debug)]
-pub struct Run {
+pub struct RunOutput {
     line: String,
     ended: ExitStatus,
     /// What it wrote to stdout.
@@ -21,7 +21,7 @@ pub struct Run {
     pub err: String,
 }
 
-impl Run {
+impl RunOutput {
     /// Waits for a command, and fails if it takes longer than `longest`.
     #[track_caller]
     pub fn wait(mut child: Child, line: &str, longest: Duration) -> Self {
@@ -35,8 +35,8 @@ impl Run {
             late
         });
         let mut stderr = child.stderr.take().unwrap();
-        let errors = thread::spawn(move || read(&mut stderr));
-        let out = read(&mut child.stdout.take().unwrap());
+        let errors = thread::spawn(move || read_to_string_lossy(&mut stderr));
+        let out = read_to_string_lossy(&mut child.stdout.take().unwrap());
         let err = errors.join().unwrap();
         let ended = child.wait().unwrap();
         drop(done);
@@ -56,7 +56,7 @@ impl Run {
     }
 
     /// Its output as an error, unless its status is 0.
-    pub fn succeeded(self) -> Result<(), String> {
+    pub fn into_result(self) -> Result<(), String> {
         match self.ended.success() {
             true => Ok(()),
             false => Err(format!("{}: {}{}", self.ended, self.out, self.err)),
@@ -69,7 +69,7 @@ impl Run {
     }
 
     #[track_caller]
-    fn claim(&self, holds: bool, what: &str) {
+    fn assert_that(&self, holds: bool, what: &str) {
         let Self { line, ended, .. } = self;
         assert!(
             holds,
@@ -81,7 +81,7 @@ impl Run {
     /// Claims this exit status.
     #[track_caller]
     pub fn status(self, code: i32) -> Self {
-        self.claim(
+        self.assert_that(
             self.code() == Some(code),
             &format!("exit status {code} expected"),
         );
@@ -90,43 +90,43 @@ impl Run {
 
     /// Claims that SIGKILL ended it.
     #[track_caller]
-    pub fn killed(self) -> Self {
-        self.claim(self.signal() == Some(9), "SIGKILL expected");
+    pub fn assert_killed(self) -> Self {
+        self.assert_that(self.signal() == Some(9), "SIGKILL expected");
         self
     }
 
     /// Claims just this text on stdout.
     #[track_caller]
     pub fn stdout(self, text: &str) -> Self {
-        self.claim(self.out == text, &format!("stdout expected:\n{text}"));
+        self.assert_that(self.out == text, &format!("stdout expected:\n{text}"));
         self
     }
 
     /// Claims just this text on stderr.
     #[track_caller]
     pub fn stderr(self, text: &str) -> Self {
-        self.claim(self.err == text, &format!("stderr expected:\n{text}"));
+        self.assert_that(self.err == text, &format!("stderr expected:\n{text}"));
         self
     }
 
     /// Claims that stdout has this piece.
     #[track_caller]
     pub fn stdout_has(self, piece: &str) -> Self {
-        self.claim(self.out.contains(piece), &format!("stdout lacks: {piece}"));
+        self.assert_that(self.out.contains(piece), &format!("stdout lacks: {piece}"));
         self
     }
 
     /// Claims that stdout does not have this piece.
     #[track_caller]
     pub fn stdout_lacks(self, piece: &str) -> Self {
-        self.claim(!self.out.contains(piece), &format!("stdout has: {piece}"));
+        self.assert_that(!self.out.contains(piece), &format!("stdout has: {piece}"));
         self
     }
 
     /// Claims that stderr has this piece.
     #[track_caller]
     pub fn stderr_has(self, piece: &str) -> Self {
-        self.claim(self.err.contains(piece), &format!("stderr lacks: {piece}"));
+        self.assert_that(self.err.contains(piece), &format!("stderr lacks: {piece}"));
         self
     }
 
@@ -136,14 +136,14 @@ impl Run {
         match serde_json::from_str(&self.out) {
             Ok(value) => value,
             Err(error) => {
-                self.claim(false, &format!("stdout is no JSON: {error}"));
+                self.assert_that(false, &format!("stdout is no JSON: {error}"));
                 serde_json::Value::Null
             }
         }
     }
 }
 
-fn read(from: &mut impl Read) -> String {
+fn read_to_string_lossy(from: &mut impl Read) -> String {
     let mut bytes = Vec::new();
     from.read_to_end(&mut bytes).unwrap();
     String::from_utf8_lossy(&bytes).into_owned()

@@ -4,7 +4,7 @@ use super::{Container, Host};
 
 /// Sets up the host's firewall as dockerd leaves it: bridged packets are filtered, and
 /// what is forwarded is dropped unless DOCKER-USER says otherwise.
-pub fn docker_firewall(host: &Host) {
+pub fn add_docker_firewall(host: &Host) {
     host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
     host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-ip6tables");
     for program in ["iptables", "ip6tables"] {
@@ -15,9 +15,9 @@ pub fn docker_firewall(host: &Host) {
     }
 }
 
-/// Adds Docker's rules for its bridge to [`docker_firewall`], with UDP port 9 published. They turn connection tracking on.
-pub fn docker_with_nat(host: &Host) {
-    docker_firewall(host);
+/// Adds Docker's rules for its bridge to [`add_docker_firewall`], with UDP port 9 published. They turn connection tracking on.
+pub fn add_docker_firewall_and_nat(host: &Host) {
+    add_docker_firewall(host);
     for (program, subnet, container) in [
         ("iptables", "172.17.0.0/16", "172.17.0.2"),
         ("ip6tables", "fd17::/64", "fd17::2"),
@@ -32,7 +32,7 @@ pub fn docker_with_nat(host: &Host) {
 
 /// Gives a container a link that was there before netpipe came, with the default routes
 /// of both families.
-pub fn uplink(container: &Container) {
+pub fn add_default_uplink(container: &Container) {
     container.sh(
         "ip link add up0 type veth peer name up1 && ip link set up1 up && \
          ip link set up0 up && \
@@ -43,11 +43,11 @@ pub fn uplink(container: &Container) {
 
 /// Wires the host's `eth0` to a LAN: a switch, a `gateway` with something beyond it, and an
 /// `other` host. Each but the switch has addresses of both families.
-pub fn lan(host: &Host) {
-    let switch = host.container("switch");
+pub fn create_lan(host: &Host) {
+    let switch = host.add_container("switch");
     switch.sh("ip link set lo up && ip link add sw0 type bridge && ip link set sw0 up");
     for (name, number) in [("gateway", 1), ("other", 9)] {
-        let end = host.container(name);
+        let end = host.add_container(name);
         host.sh(&format!(
             "ip link add {name} netns switch type veth peer name eth0 netns {name}"
         ));
@@ -76,8 +76,8 @@ pub fn lan(host: &Host) {
 }
 
 /// Makes the records those of an earlier boot.
-pub fn reboot(host: &Host) {
+pub fn simulate_reboot(host: &Host) {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let boot = boot.trim();
-    host.rewrite(|value| value.replace(boot, "11111111-2222-3333-4444-555555555555"));
+    host.rewrite_store_values(|value| value.replace(boot, "11111111-2222-3333-4444-555555555555"));
 }

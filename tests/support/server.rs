@@ -13,16 +13,16 @@ use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use crate::call::clean_environment;
-use crate::checkout::{self, provided};
-use crate::poll::RECONNECT;
-use crate::{Args, Namespaces, Process};
-pub use Program::{Etcd34, Etcd35, Netpipe, NetpipeAsEtcd};
+use crate::checkout::{self, require_env_var};
+use crate::poll::RECONNECT_TIMEOUT;
+use crate::{ChildGuard, IntoArgs, Namespaces};
+pub use ServerProgram::{Etcd34, Etcd35, Netpipe, NetpipeAsEtcd};
 
 /// The kernel chooses the port.
-pub const ANY_PORT: &str = "http://127.0.0.1:0";
+pub const ANY_PORT_URL: &str = "http://127.0.0.1:0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Program {
+pub enum ServerProgram {
     Etcd34,
     Etcd35,
     /// `netpipe kv serve`.
@@ -33,18 +33,18 @@ pub enum Program {
     Other,
 }
 
-impl Program {
+impl ServerProgram {
     /// The newest etcd, and netpipe in its place.
-    pub const NEWEST: &[Self] = &[Etcd35, NetpipeAsEtcd];
+    pub const NEWEST_ETCD_AND_NETPIPE: &[Self] = &[Etcd35, NetpipeAsEtcd];
 
     /// The path of `etcd` or `etcdctl` of this release. netpipe goes with the newest.
-    pub fn tool(self, name: &str) -> String {
+    pub fn tool_path(self, name: &str) -> String {
         let release = if self == Etcd34 { 34 } else { 35 };
-        provided(&format!("NETPIPE_TEST_ETCD{release}")) + "/" + name
+        require_env_var(&format!("NETPIPE_TEST_ETCD{release}")) + "/" + name
     }
 
     pub fn etcdctl(self) -> Command {
-        let mut command = Command::new(self.tool("etcdctl"));
+        let mut command = Command::new(self.tool_path("etcdctl"));
         command.env("ETCDCTL_API", "3");
         command
     }
@@ -53,9 +53,9 @@ impl Program {
     pub fn command(self, prefix: &[String]) -> Command {
         let mut words = prefix.to_vec();
         match self {
-            Etcd34 | Etcd35 => words.push(self.tool("etcd")),
-            Netpipe => words.extend([checkout::program(), "kv", "serve"].map(Into::into)),
-            NetpipeAsEtcd => words.push(checkout::program().into()),
+            Etcd34 | Etcd35 => words.push(self.tool_path("etcd")),
+            Netpipe => words.extend([checkout::netpipe_binary(), "kv", "serve"].map(Into::into)),
+            NetpipeAsEtcd => words.push(checkout::netpipe_binary().into()),
             Self::Other => {}
         }
         let mut command = Command::new(&words[0]);
@@ -71,7 +71,7 @@ impl Program {
 /// A server that can be stopped and started again, and is killed when the value is dropped.
 /// The public fields apply to the next start. An empty field adds no option.
 #[derive(Debug)]
-pub struct Server {
+pub struct TestKvServer {
     pub name: String,
     /// The URL for clients.
     pub client: String,
@@ -83,16 +83,16 @@ pub struct Server {
     pub log_file: PathBuf,
     /// Where the last start begins in the log file.
     log_offset: usize,
-    program: Program,
+    program: ServerProgram,
     options: Vec<OsString>,
     place: Option<Namespaces>,
-    process: Option<Process>,
+    process: Option<ChildGuard>,
     directory: TempDir,
 }
 
-impl Server {
+impl TestKvServer {
     /// A server that is not started yet.
-    pub fn new(program: Program, client: &str) -> Self {
+    pub fn new(program: ServerProgram, client: &str) -> Self {
         let directory = TempDir::new().unwrap();
         Self {
             name: String::new(),
@@ -111,55 +111,60 @@ impl Server {
     }
 
     /// The members m0, m1… of a new cluster, from their client and peer URLs. None is started.
-    pub fn cluster(program: Program, urls: &[[String; 2]]) -> Vec<Self> {
+    pub fn new_cluster(program: ServerProgram, urls: &[[String; 2]]) -> Vec<Self> {
         let entry = |nth: usize| format!("m{nth}={}", urls[nth][1]);
         let initial = Vec::from_iter((0..urls.len()).map(entry)).join(",");
         let members = urls.iter().enumerate().map(|(nth, [client, peer])| {
-            let member = Self::new(program, client).member(&format!("m{nth}"), peer);
-            member.options(["--initial-cluster", &initial])
+            let member = Self::new(program, client).with_name_and_peer(&format!("m{nth}"), peer);
+            member.with_options(["--initial-cluster", &initial])
         });
         members.collect()
     }
 
     /// A cluster of one that is not started yet. Its IDs are the same each time.
-    pub fn alone(program: Program) -> Self {
+    pub fn new_single_member(program: ServerProgram) -> Self {
         let client = match program {
             // etcd's JSON gateway connects to this very URL, so it needs the real port.
             Etcd34 | Etcd35 => &format!("http://127.0.0.1:{}", free_port()),
-            _ => ANY_PORT,
+            _ => ANY_PORT_URL,
         };
-        let server = Self::new(program, client).member("a", ANY_PORT);
-        server.options(format!("--initial-cluster a={}", advertised(ANY_PORT)))
+        let server = Self::new(program, client).with_name_and_peer("a", ANY_PORT_URL);
+        server.with_options(format!(
+            "--initial-cluster a={}",
+            advertised_url(ANY_PORT_URL)
+        ))
     }
 
     /// A cluster of one that serves.
-    pub fn start(program: Program) -> Self {
-        Self::alone(program).started()
+    pub fn start(program: ServerProgram) -> Self {
+        Self::new_single_member(program).spawn_and_await_serving()
     }
 
-    /// [`Server::start`] with more options.
-    pub fn with(program: Program, options: impl Args) -> Self {
-        Self::alone(program).options(options).started()
+    /// [`TestKvServer::start`] with more options.
+    pub fn start_with_options(program: ServerProgram, options: impl IntoArgs) -> Self {
+        Self::new_single_member(program)
+            .with_options(options)
+            .spawn_and_await_serving()
     }
 
-    pub fn member(mut self, name: &str, peer: &str) -> Self {
+    pub fn with_name_and_peer(mut self, name: &str, peer: &str) -> Self {
         (self.name, self.peer) = (name.into(), peer.into());
         self
     }
 
-    pub fn options(mut self, more: impl Args) -> Self {
-        self.options.extend(more.words());
+    pub fn with_options(mut self, more: impl IntoArgs) -> Self {
+        self.options.extend(more.into_args());
         self
     }
 
-    /// Runs the server in these namespaces, with the environment of a [`crate::Call`].
-    pub fn within(mut self, place: &Namespaces) -> Self {
-        self.place = Some(place.seen_from(place));
+    /// Runs the server in these namespaces, with the environment of a [`crate::TestCommand`].
+    pub fn in_namespaces(mut self, place: &Namespaces) -> Self {
+        self.place = Some(place.with_mounts_of(place));
         self
     }
 
     /// Starts the server and waits until it serves.
-    pub fn started(mut self) -> Self {
+    pub fn spawn_and_await_serving(mut self) -> Self {
         self.spawn();
         self.await_serving();
         self
@@ -170,13 +175,13 @@ impl Server {
         self.spawn_with(|command| command);
     }
 
-    /// [`Server::spawn`] with a change of the command, for this start only.
+    /// [`TestKvServer::spawn`] with a change of the command, for this start only.
     pub fn spawn_with(&mut self, change: impl FnOnce(&mut Command) -> &mut Command) {
         let mut command = self.program.command(&self.prefix);
         if self.place.is_some() {
             clean_environment(&mut command);
         }
-        for (option, value) in self.field_options() {
+        for (option, value) in self.options_from_fields() {
             if !value.is_empty() {
                 command.args([option, &value]);
             }
@@ -191,10 +196,10 @@ impl Server {
             Some(place) => place.run(|| command.spawn()),
             None => command.spawn(),
         };
-        self.process = Some(Process(child.unwrap()));
+        self.process = Some(ChildGuard(child.unwrap()));
     }
 
-    fn field_options(&self) -> Vec<(&str, String)> {
+    fn options_from_fields(&self) -> Vec<(&str, String)> {
         let (client, peer) = (&self.client, &self.peer);
         let data = self.data.display().to_string();
         let mut all = vec![("--name", self.name.clone()), ("--data-dir", data)];
@@ -202,12 +207,12 @@ impl Server {
             // By default, netpipe advertises the URLs that it listens at.
             all.push(("--listen-client", client.clone()));
             all.push(("--listen-peer", peer.clone()));
-            all.extend((peer == ANY_PORT).then(|| ("--advertise-peer", advertised(peer))));
+            all.extend((peer == ANY_PORT_URL).then(|| ("--advertise-peer", advertised_url(peer))));
         } else {
             all.push(("--listen-client-urls", client.clone()));
-            all.push(("--advertise-client-urls", advertised(client)));
+            all.push(("--advertise-client-urls", advertised_url(client)));
             all.push(("--listen-peer-urls", peer.clone()));
-            all.push(("--initial-advertise-peer-urls", advertised(peer)));
+            all.push(("--initial-advertise-peer-urls", advertised_url(peer)));
         }
         all
     }
@@ -219,7 +224,7 @@ impl Server {
             Etcd34 => "serving insecure client requests",
             _ => "serving client traffic",
         };
-        let Some(line) = self.line_with(text) else {
+        let Some(line) = self.find_log_line(text) else {
             return false;
         };
         if let Some(start) = self.client.strip_suffix(":0") {
@@ -231,25 +236,25 @@ impl Server {
     }
 
     pub fn await_serving(&mut self) {
-        self.poll("it serves", |server| server.is_serving().then_some(()));
+        self.poll_until("it serves", |server| server.is_serving().then_some(()));
     }
 
     /// Waits for a line of the log that has this text.
-    pub fn await_line(&mut self, text: &str) -> String {
-        self.poll(text, |server| server.line_with(text))
+    pub fn await_log_line(&mut self, text: &str) -> String {
+        self.poll_until(text, |server| server.find_log_line(text))
     }
 
     /// Fails if the server has exited without such a line.
-    fn line_with(&mut self, text: &str) -> Option<String> {
-        let (exit, log) = (self.exit_status(), self.log());
+    fn find_log_line(&mut self, text: &str) -> Option<String> {
+        let (exit, log) = (self.exit_status(), self.read_log());
         let mut lines = log.split_inclusive('\n');
         let found = lines.find(|line| line.ends_with('\n') && line.contains(text));
         assert!(found.is_some() || exit.is_none(), "{exit:?}: {log}");
         found.map(Into::into)
     }
 
-    fn poll<T>(&mut self, what: &str, attempt: impl Fn(&mut Self) -> Option<T>) -> T {
-        let end = Instant::now() + RECONNECT;
+    fn poll_until<T>(&mut self, what: &str, attempt: impl Fn(&mut Self) -> Option<T>) -> T {
+        let end = Instant::now() + RECONNECT_TIMEOUT;
         loop {
             if let Some(value) = attempt(self) {
                 return value;
@@ -260,7 +265,7 @@ impl Server {
     }
 
     /// What the server has written to stderr since its last start.
-    pub fn log(&self) -> String {
+    pub fn read_log(&self) -> String {
         let all = fs::read(&self.log_file).unwrap_or_default();
         String::from_utf8_lossy(all.get(self.log_offset..).unwrap_or_default()).into_owned()
     }
@@ -281,10 +286,10 @@ impl Server {
 
     /// The newest etcdctl, for this server. Older ones lack commands, and crash at some.
     pub fn etcdctl(&self) -> Command {
-        self.etcdctl_of(Etcd35)
+        self.etcdctl_of_release(Etcd35)
     }
 
-    pub fn etcdctl_of(&self, release: Program) -> Command {
+    pub fn etcdctl_of_release(&self, release: ServerProgram) -> Command {
         let mut command = release.etcdctl();
         command.args(["--endpoints", self.endpoint()]);
         command
@@ -299,8 +304,8 @@ impl Server {
         self.process.as_ref().unwrap().0.id()
     }
 
-    pub fn signal(&self, signal: Signal) {
-        self.process.as_ref().unwrap().signal(signal);
+    pub fn send_signal(&self, signal: Signal) {
+        self.process.as_ref().unwrap().send_signal(signal);
     }
 
     /// Ends the server as a power cut would.
@@ -314,17 +319,17 @@ impl Server {
     }
 
     /// Waits until the server has exited by itself.
-    pub fn wait(&mut self) -> ExitStatus {
-        let status = self.poll("it exits", Self::exit_status);
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        let status = self.poll_until("it exits", Self::exit_status);
         self.process = None;
         status
     }
 }
 
-impl Drop for Server {
+impl Drop for TestKvServer {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let log = self.log();
+            let log = self.read_log();
             let lines = Vec::from_iter(log.lines());
             let last = lines[lines.len().saturating_sub(20)..].join("\n");
             eprintln!("--- {:?} at {}\n{last}", self.program, self.client);
@@ -333,8 +338,8 @@ impl Drop for Server {
 }
 
 /// Port 0 cannot be advertised. A fixed port in its place keeps IDs and member lists the same in each run.
-fn advertised(url: &str) -> String {
-    url.replace(ANY_PORT, "http://127.0.0.1:1")
+fn advertised_url(url: &str) -> String {
+    url.replace(ANY_PORT_URL, "http://127.0.0.1:1")
 }
 
 /// A port of 127.0.0.1 for a server to listen on. A closed connection keeps it in TIME-WAIT, so for
@@ -348,9 +353,12 @@ pub fn free_port() -> u16 {
 }
 
 /// Ports of a loopback address that no other test has, so they stay free until a server takes them.
-pub fn addresses(count: usize) -> Vec<SocketAddr> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let (pid, next) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+pub fn free_loopback_addresses(count: usize) -> Vec<SocketAddr> {
+    static NEXT_ADDRESS_INDEX: AtomicU32 = AtomicU32::new(0);
+    let (pid, next) = (
+        std::process::id(),
+        NEXT_ADDRESS_INDEX.fetch_add(1, Ordering::Relaxed),
+    );
     let (a, b, c) = (64 + (pid >> 8 & 63), pid & 255, 1 + next % 250);
     let bind = |_| TcpListener::bind(format!("127.{a}.{b}.{c}:0")).unwrap();
     let listeners = Vec::from_iter((0..count).map(bind));

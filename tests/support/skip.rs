@@ -1,6 +1,6 @@
 //! What the running kernel lacks.
 
-use super::{Call, Host, Namespaces};
+use super::{Host, Namespaces, TestCommand};
 use crate::checkout;
 
 /// Whether the kernel has a feature: `br_netfilter`, `iptables`, `nftables`, `vlan_filtering`,
@@ -8,29 +8,29 @@ use crate::checkout;
 /// A test that gets `false` returns at once; that it did is written to the file that
 /// NETPIPE_TEST_SKIPS names, for the test has to run elsewhere then.
 pub fn needs(feature: &str) -> bool {
-    let has = has(feature);
+    let has = has_feature(feature);
     if !has {
-        note(feature);
+        record_skipped_test(feature);
     }
     has
 }
 
 /// The opposite of [`needs`], for a test of the message about a missing feature.
 pub fn needs_no(feature: &str) -> bool {
-    let has = has(feature);
+    let has = has_feature(feature);
     if has {
-        checkout::report_lack("absence", feature);
+        checkout::record_skip_reason("absence", feature);
     }
     !has
 }
 
 /// Whether the kernel has a feature, for a test that proves the same thing either way.
-pub fn has(feature: &str) -> bool {
+pub fn has_feature(feature: &str) -> bool {
     // NICs that a test may move about are the emulated machine's alone.
     if feature == "spare_cards" {
         let has = std::env::var_os("NETPIPE_TEST_CARDS").is_some();
         if !has {
-            note(feature);
+            record_skipped_test(feature);
         }
         return has;
     }
@@ -43,9 +43,9 @@ pub fn has(feature: &str) -> bool {
         let mount = "mkdir /run/devices && mount -t cgroup -o devices none /run/devices";
         return host.try_sh(mount).code() == Some(0);
     }
-    let place = Namespaces::container();
+    let place = Namespaces::new_container();
     let question = match feature {
-        "iptables" => RULES.into(),
+        "iptables" => IPTABLES_PROBE_COMMAND.into(),
         "nftables" => "nft add table inet probe0".into(),
         "nftables_netdev" => {
             "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'"
@@ -53,7 +53,9 @@ pub fn has(feature: &str) -> bool {
         }
         // Without rules it has nothing to do.
         "br_netfilter" => {
-            format!("test -e /proc/sys/net/bridge/bridge-nf-call-iptables && {RULES}")
+            format!(
+                "test -e /proc/sys/net/bridge/bridge-nf-call-iptables && {IPTABLES_PROBE_COMMAND}"
+            )
         }
         // What the kernel lacks of it the daemon does.
         "ovs" => "command -v ovs-vswitchd".into(),
@@ -66,11 +68,17 @@ pub fn has(feature: &str) -> bool {
         // Some are made on another link, and tunnels have to lead somewhere: without an end
         // they would be the kernel's own.
         "macvlan" | "ipvlan" => {
-            format!("{PARENT} && ip link add link parent0 name probe0 type {feature}")
+            format!(
+                "{CREATE_PARENT_COMMAND} && ip link add link parent0 name probe0 type {feature}"
+            )
         }
-        "vlan" => format!("{PARENT} && ip link add link parent0 name probe0 type vlan id 2"),
+        "vlan" => format!(
+            "{CREATE_PARENT_COMMAND} && ip link add link parent0 name probe0 type vlan id 2"
+        ),
         "802.1ad" => {
-            format!("{PARENT} && ip link add link parent0 name probe0 type vlan proto 802.1ad id 2")
+            format!(
+                "{CREATE_PARENT_COMMAND} && ip link add link parent0 name probe0 type vlan proto 802.1ad id 2"
+            )
         }
         "gre" | "gretap" => format!("ip link add probe0 type {feature} remote 127.0.0.1"),
         "ip6gre" | "ip6gretap" => format!("ip link add probe0 type {feature} remote ::1"),
@@ -84,17 +92,17 @@ pub fn has(feature: &str) -> bool {
         "netem" => "tc qdisc add dev lo root netem delay 1ms".into(),
         kind => format!("ip link add probe0 type {kind}"),
     };
-    let answer = Call::new(&place, "sh", ["-c", question.as_str()]).run();
+    let answer = TestCommand::new(&place, "sh", ["-c", question.as_str()]).run();
     answer.code() == Some(0)
 }
 
-const PARENT: &str = "ip link add parent0 type veth peer name parent1";
+const CREATE_PARENT_COMMAND: &str = "ip link add parent0 type veth peer name parent1";
 
-const RULES: &str = "iptables -N probe0 && ip6tables -N probe0";
+const IPTABLES_PROBE_COMMAND: &str = "iptables -N probe0 && ip6tables -N probe0";
 
-fn note(feature: &str) {
+fn record_skipped_test(feature: &str) {
     let thread = std::thread::current();
     let test = thread.name().expect("a test's thread has its name");
     eprintln!("skipped: {test} needs {feature}");
-    checkout::report_lack(test, feature);
+    checkout::record_skip_reason(test, feature);
 }

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use netpipe_store::{Kv, LocalKv};
 
-use super::tables::Tables;
-use super::{Call, Namespaces};
+use super::tables::KernelTableDump;
+use super::{Namespaces, TestCommand};
 
 /// One moment: lines by what they are of, such as `blue routes`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -24,18 +24,19 @@ impl Snapshot {
                 self.0.insert(format!("{name} {what}"), lines);
             }
         };
-        let (tables, settings) = place.run(|| (Tables::read(), place.settings.read()));
+        let (tables, settings) = place.run(|| (KernelTableDump::read(), place.settings.read()));
         for (what, lines) in tables.lines {
             put(what, lines);
         }
         if tables.has_queues {
-            let mut all = text(place, "tc", "qdisc show");
+            let mut all = run_and_collect_lines(place, "tc", "qdisc show");
             // The kernel's default has no handle, and comes when a link is first up.
             all.retain(|line| line.split(' ').nth(2) != Some("0:"));
             put("queues", all);
         }
         if tables.has_nftables {
-            let mut all = with_tables(text(place, "nft", "-s list ruleset"));
+            let mut all =
+                prefix_with_nft_table(run_and_collect_lines(place, "nft", "-s list ruleset"));
             // It comes and goes with the agent, as its sockets do.
             all.retain(|line| !line.starts_with("table inet netpipe-dns "));
             put("nftables", all);
@@ -50,10 +51,10 @@ impl Snapshot {
 
     /// Adds the keys and values of a store.
     pub fn add_store(&mut self, state_dir: &Path) {
-        let lines = match store(state_dir) {
+        let lines = match dump_store(state_dir) {
             Ok(pairs) => pairs
                 .iter()
-                .map(|(key, value)| format!("{key} {}", without_index(&timeless(value))))
+                .map(|(key, value)| format!("{key} {}", mask_ifindex(&mask_lease_times(value))))
                 .collect(),
             Err(unreadable) => vec![unreadable],
         };
@@ -81,7 +82,7 @@ impl Snapshot {
     }
 
     /// The same without the lines that have this piece.
-    pub fn without(&self, piece: &str) -> Self {
+    pub fn without_lines_containing(&self, piece: &str) -> Self {
         let mut kept = self.clone();
         for lines in kept.0.values_mut() {
             lines.retain(|line| !line.contains(piece));
@@ -113,13 +114,13 @@ impl Snapshot {
 }
 
 #[track_caller]
-fn text(place: &Namespaces, program: &str, args: &str) -> Vec<String> {
-    let run = Call::new(place, program, args).run().status(0);
+fn run_and_collect_lines(place: &Namespaces, program: &str, args: &str) -> Vec<String> {
+    let run = TestCommand::new(place, program, args).run().status(0);
     run.out.lines().map(str::to_owned).collect()
 }
 
 /// Each line of a ruleset behind its table's: the rule of one family must not stand in for that of the other.
-fn with_tables(lines: Vec<String>) -> Vec<String> {
+fn prefix_with_nft_table(lines: Vec<String>) -> Vec<String> {
     let mut table = String::new();
     let named = lines.into_iter().map(|line| {
         if line.starts_with("table ") {
@@ -131,18 +132,18 @@ fn with_tables(lines: Vec<String>) -> Vec<String> {
 }
 
 /// A record without the moments that leases were obtained at.
-fn timeless(value: &str) -> String {
-    const FIELD: &str = "\"obtained\":";
-    let mut parts = value.split(FIELD);
+fn mask_lease_times(value: &str) -> String {
+    const OBTAINED_FIELD: &str = "\"obtained\":";
+    let mut parts = value.split(OBTAINED_FIELD);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |all, part| {
         let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
-        format!("{all}{FIELD}0{rest}")
+        format!("{all}{OBTAINED_FIELD}0{rest}")
     })
 }
 
 /// A record without a link's index, which no other link gets again.
-fn without_index(value: &str) -> String {
+fn mask_ifindex(value: &str) -> String {
     let Some((before, rest)) = value.split_once("\"index\":") else {
         return value.to_owned();
     };
@@ -151,9 +152,9 @@ fn without_index(value: &str) -> String {
 }
 
 /// The keys and values of a store, or why they cannot be read.
-pub fn store(state_dir: &Path) -> Result<Vec<(String, String)>, String> {
+pub fn dump_store(state_dir: &Path) -> Result<Vec<(String, String)>, String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let pairs = LocalKv::open_read_only(state_dir).prefix(b"");
+    let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"");
     let pairs = pairs.map_err(|error| format!("unreadable: {error}"))?;
     Ok(pairs
         .iter()

@@ -8,20 +8,25 @@ use std::time::{Duration, Instant};
 use super::Namespaces;
 
 /// What is sent: 10 MB and some.
-const SIZE: usize = 10 * 1024 * 1024 + 7;
+const TRANSFER_BYTES: usize = 10 * 1024 * 1024 + 7;
 
 /// The longest that the connection may be silent.
-const LONGEST: Duration = Duration::from_secs(50);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Sends 10 MB from one namespace to an address in another one.
 #[track_caller]
-pub fn carries(from: &Namespaces, to: &Namespaces, address: &str) {
-    time_of(from, to, address, SIZE);
+pub fn assert_transfers(from: &Namespaces, to: &Namespaces, address: &str) {
+    measure_transfer_time(from, to, address, TRANSFER_BYTES);
 }
 
 /// The time that so many bytes take from one namespace to an address in another one.
 #[track_caller]
-pub fn time_of(from: &Namespaces, to: &Namespaces, address: &str, length: usize) -> Duration {
+pub fn measure_transfer_time(
+    from: &Namespaces,
+    to: &Namespaces,
+    address: &str,
+    length: usize,
+) -> Duration {
     let ip: IpAddr = address.parse().unwrap();
     let listener = to.run(|| TcpListener::bind((ip, 0))).unwrap();
     let end = listener.local_addr().unwrap();
@@ -32,11 +37,11 @@ pub fn time_of(from: &Namespaces, to: &Namespaces, address: &str, length: usize)
     let mut received = Vec::with_capacity(length);
     let start = Instant::now();
     // A socket stays in the namespace that it was made in.
-    let sender = from.run(|| TcpStream::connect_timeout(&end, LONGEST));
+    let sender = from.run(|| TcpStream::connect_timeout(&end, SOCKET_TIMEOUT));
     let mut sender = sender.unwrap_or_else(|error| panic!("cannot reach {address}: {error}"));
     let (mut receiver, _) = listener.accept().unwrap();
-    receiver.set_read_timeout(Some(LONGEST)).unwrap();
-    sender.set_write_timeout(Some(LONGEST)).unwrap();
+    receiver.set_read_timeout(Some(SOCKET_TIMEOUT)).unwrap();
+    sender.set_write_timeout(Some(SOCKET_TIMEOUT)).unwrap();
     let ended = thread::scope(|scope| {
         scope.spawn(move || sender.write_all(sent));
         receiver.read_to_end(&mut received)

@@ -5,21 +5,21 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use super::{Args, Container, Host, Namespaces, Run};
+use super::{Container, Host, IntoArgs, Namespaces, RunOutput};
 
 /// Long enough for an emulated machine.
-const PATIENCE: Duration = Duration::from_secs(50);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// A router, and hosts that have a network each behind it: host N is 192.0.N.2 and
 /// fd00:N::2, on its link `up0`.
 pub struct Wan {
     router: Host,
     /// The hosts; the first is host 1.
-    pub hosts: Vec<Site>,
+    pub hosts: Vec<WanHost>,
 }
 
 /// One host with a name of its own.
-pub struct Site {
+pub struct WanHost {
     /// The host.
     pub host: Host,
     number: usize,
@@ -31,30 +31,33 @@ impl Wan {
         let router = Host::new();
         router.sh("echo 1 > /proc/sys/net/ipv4/ip_forward && \
              echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
-        let hosts = (1..=hosts).map(|number| join(&router, number, mtu));
+        let hosts = (1..=hosts).map(|number| create_host_behind_router(&router, number, mtu));
         let hosts = hosts.collect();
         Self { router, hosts }
     }
 
     /// Puts an empty host in the place of `hosts[nth]`, and returns the old one.
-    pub fn replace(&mut self, nth: usize, mtu: u32) -> Site {
-        self.router(&format!("ip link del to{}", nth + 1));
-        std::mem::replace(&mut self.hosts[nth], join(&self.router, nth + 1, mtu))
+    pub fn replace_host(&mut self, nth: usize, mtu: u32) -> WanHost {
+        self.router_sh(&format!("ip link del to{}", nth + 1));
+        std::mem::replace(
+            &mut self.hosts[nth],
+            create_host_behind_router(&self.router, nth + 1, mtu),
+        )
     }
 
     /// The router's namespaces.
-    pub fn place(&self) -> &Namespaces {
-        self.router.place()
+    pub fn router_namespaces(&self) -> &Namespaces {
+        self.router.namespaces()
     }
 
     /// Runs a shell command on the router.
     #[track_caller]
-    pub fn router(&self, command: &str) -> String {
+    pub fn router_sh(&self, command: &str) -> String {
         self.router.sh(command)
     }
 }
 
-fn join(router: &Host, number: usize, mtu: u32) -> Site {
+fn create_host_behind_router(router: &Host, number: usize, mtu: u32) -> WanHost {
     let host = Host::new();
     // Neighbour discovery waits for the link-local addresses.
     for one in [router, &host] {
@@ -65,7 +68,7 @@ fn join(router: &Host, number: usize, mtu: u32) -> Site {
          ip address add 192.0.{number}.1/24 dev to{number} && \
          ip -6 address add fd00:{number}::1/64 dev to{number} nodad && \
          ip link set to{number} up",
-        host.place().path()
+        host.namespaces().netns_path()
     ));
     host.sh(&format!(
         "ip address add 192.0.{number}.2/24 dev up0 && \
@@ -73,19 +76,19 @@ fn join(router: &Host, number: usize, mtu: u32) -> Site {
          ip route add default via 192.0.{number}.1 && \
          ip -6 route add default via fd00:{number}::1"
     ));
-    Site { host, number }
+    WanHost { host, number }
 }
 
-impl Site {
+impl WanHost {
     /// Runs netpipe on this host.
     #[track_caller]
-    pub fn netpipe(&self, args: impl Args) -> Run {
+    pub fn netpipe(&self, args: impl IntoArgs) -> RunOutput {
         let name = format!("h{}", self.number);
-        self.host.call(args).env("NETPIPE_HOST", name).run()
+        self.host.command(args).env("NETPIPE_HOST", name).run()
     }
 
     /// Its address in the underlay.
-    pub fn ip(&self, over_ipv6: bool) -> String {
+    pub fn underlay_ip(&self, over_ipv6: bool) -> String {
         match over_ipv6 {
             true => format!("fd00:{}::2", self.number),
             false => format!("192.0.{}.2", self.number),
@@ -93,8 +96,8 @@ impl Site {
     }
 
     /// The options that lead a tunnel from here to another host.
-    pub fn ends(&self, other: &Self, over_ipv6: bool) -> String {
-        let (local, remote) = (self.ip(over_ipv6), other.ip(over_ipv6));
+    pub fn tunnel_endpoint_args(&self, other: &Self, over_ipv6: bool) -> String {
+        let (local, remote) = (self.underlay_ip(over_ipv6), other.underlay_ip(over_ipv6));
         format!("--local {local} --remote {remote}")
     }
 }
@@ -102,7 +105,7 @@ impl Site {
 /// Claims that packets of just this size pass from one to the other and back, and that no
 /// larger one is sent in one piece.
 #[track_caller]
-pub fn fits(from: &Container, address: &str, mtu: u32) {
+pub fn assert_path_mtu(from: &Container, address: &str, mtu: u32) {
     // The headers of IP and ICMP.
     let headers = if address.contains(':') { 48 } else { 28 };
     let ping = |size: u32, times: &str| {
@@ -120,17 +123,17 @@ pub fn fits(from: &Container, address: &str, mtu: u32) {
 
 /// Sends 10 MB over TCP, which a wrong MTU or checksum stalls.
 #[track_caller]
-pub fn transfers(from: &Container, to: &Container, address: &str) {
-    const BYTES: usize = 10_000_000;
+pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
+    const TRANSFER_BYTES: usize = 10_000_000;
     let ip = address.parse().unwrap();
     let listener = to
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind(SocketAddr::new(ip, 0)))
         .unwrap();
     let port = listener.local_addr().unwrap().port();
     let receiver = thread::spawn(move || {
         let (mut stream, _) = listener.accept()?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
         let mut block = vec![0; 1 << 16];
         let (mut count, mut wrong) = (0, 0);
         loop {
@@ -143,15 +146,15 @@ pub fn transfers(from: &Container, to: &Container, address: &str) {
             }
         }
     });
-    let sent = from.place().run(|| {
-        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(ip, port), PATIENCE)?;
-        stream.set_write_timeout(Some(PATIENCE))?;
-        stream.write_all(&vec![0x5a; BYTES])
+    let sent = from.namespaces().run(|| {
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(ip, port), SOCKET_TIMEOUT)?;
+        stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
+        stream.write_all(&vec![0x5a; TRANSFER_BYTES])
     });
     sent.unwrap_or_else(|error| panic!("to {address}: {error}"));
     assert_eq!(
         receiver.join().unwrap().unwrap(),
-        (BYTES, 0),
+        (TRANSFER_BYTES, 0),
         "to {address}"
     );
 }
@@ -159,11 +162,11 @@ pub fn transfers(from: &Container, to: &Container, address: &str) {
 /// Claims that two containers reach each other both ways, with packets as large as their
 /// links take, and 10 MB of TCP both ways.
 #[track_caller]
-pub fn talk(one: (&Container, &str), other: (&Container, &str), mtu: u32) {
+pub fn assert_connected(one: (&Container, &str), other: (&Container, &str), mtu: u32) {
     for ((from, _), (to, address)) in [(one, other), (other, one)] {
         // The first packet may wait for an answer to ARP through a bridge that learns.
-        assert!(from.comes_to_reach(address), "no answer from {address}");
-        fits(from, address, mtu);
-        transfers(from, to, address);
+        assert!(from.eventually_reaches(address), "no answer from {address}");
+        assert_path_mtu(from, address, mtu);
+        assert_tcp_transfer(from, to, address);
     }
 }

@@ -13,22 +13,22 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::work::Origin;
-use netpipe_context::agent::{self, DnsRequest};
-use netpipe_context::{HostOptions, Settings};
-use netpipe_host::dns::fallback::retire_server;
-use netpipe_host::setup::{Places, systemd, units};
+use crate::work::SettingsFingerprint;
+use netpipe_context::agent::{self, DnsControlRequest};
+use netpipe_context::{HostOptions, HostSettings};
+use netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks;
+use netpipe_host::setup::{SetupPaths, systemd, units};
 use netpipe_sys::mounts::is_same_file;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch, watchdog};
 
 /// The least time between two starts of the server.
-const AGAIN: Duration = Duration::from_secs(1);
+const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a DNS server was started with.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct DnsIdentity {
+pub struct DnsLaunchConfig {
     program: PathBuf,
     /// The options that say where the records are.
     options: Vec<String>,
@@ -39,8 +39,8 @@ pub struct DnsIdentity {
     settings: Vec<u8>,
 }
 
-impl DnsIdentity {
-    pub fn new(options: &HostOptions, settings: &Settings) -> Self {
+impl DnsLaunchConfig {
+    pub fn new(options: &HostOptions, settings: &HostSettings) -> Self {
         let word = |(key, value): (_, Option<serde_json::Value>)| {
             let value = value.filter(|_| !["engine", "ovs-db", "kv-user"].contains(&key))?;
             let all = value.as_array().cloned().unwrap_or_else(|| vec![value]);
@@ -50,18 +50,18 @@ impl DnsIdentity {
             Some(format!("--{key}={}", all.collect::<Vec<_>>().join(",")))
         };
         let (engine, ovs_db) = (None, None);
-        let words = Vec::from_iter(options.entries().into_iter().filter_map(word));
-        let has_unit = Places::below("/".as_ref())
-            .unit_in_use(units::DNS)
+        let words = Vec::from_iter(options.name_value_pairs().into_iter().filter_map(word));
+        let has_unit = SetupPaths::under_root("/".as_ref())
+            .effective_unit_file(units::DNS_UNIT)
             .is_file();
         Self {
             program: env::current_exe().unwrap_or_default(),
             is_unit: env::var_os("NOTIFY_SOCKET").is_some() && has_unit && words.is_empty(),
             options: words,
             inode: std::fs::metadata("/proc/self/exe").map_or(0, |it| it.ino()),
-            settings: Origin::new(
+            settings: SettingsFingerprint::new(
                 options,
-                &Settings {
+                &HostSettings {
                     engine,
                     ovs_db,
                     ..settings.clone()
@@ -73,66 +73,67 @@ impl DnsIdentity {
 }
 
 /// Writes a line of the log to stdout; none if the log is text, which goes to stderr.
-type JsonLog = Option<fn(&serde_json::Value)>;
+type JsonLogWriter = Option<fn(&serde_json::Value)>;
 
 /// Whether the host is to have the server.
 #[derive(Clone, Copy)]
 pub enum DnsMode {
     Off,
-    On(JsonLog),
+    On(JsonLogWriter),
 }
 
 /// Starts or retires the server in the background. The channel ends when that is done.
-pub(crate) fn start(
+pub(crate) fn start_or_stop_server(
     mode: DnsMode,
     options: &HostOptions,
-    settings: &Settings,
+    settings: &HostSettings,
     interrupt: Interrupt,
 ) -> mpsc::Receiver<()> {
     let (options, settings, (done, is_done)) = (options.clone(), settings.clone(), mpsc::channel());
     thread::spawn(move || {
         let _done = done;
         let DnsMode::On(json_log) = mode else {
-            return retire_server(&settings.state_dir);
+            return stop_dns_and_unblock_fallbacks(&settings.state_dir);
         };
-        ensure_server(&options, &settings, json_log, interrupt);
-        ask_identity(&settings.state_dir);
+        ensure_server_running(&options, &settings, json_log, interrupt);
+        query_launch_config(&settings.state_dir);
     });
     is_done
 }
 
 /// In a container, the server cannot outlast the agent, so the engines' servers must take over.
-pub fn stop_if_contained(state_dir: &Path) {
+pub fn stop_server_if_in_container(state_dir: &Path) {
     if !is_same_file("/".as_ref(), "/proc/1/root".as_ref()) && Path::new("/proc/1/root").exists() {
-        retire_server(state_dir);
+        stop_dns_and_unblock_fallbacks(state_dir);
     }
 }
 
 /// Has a DNS server run with this agent's program and settings. One that has them already is not disturbed.
-fn ensure_server(
+fn ensure_server_running(
     options: &HostOptions,
-    settings: &Settings,
-    json_log: JsonLog,
+    settings: &HostSettings,
+    json_log: JsonLogWriter,
     interrupt: Interrupt,
 ) {
-    let own = DnsIdentity::new(options, settings);
+    let own = DnsLaunchConfig::new(options, settings);
     let state_dir = settings.state_dir.clone();
-    let running = agent::dns_process(&state_dir).and_then(|_| ask_identity(&state_dir));
+    let running = agent::dns_server_pid(&state_dir).and_then(|_| query_launch_config(&state_dir));
     if let Some(its) = running.filter(|its| *its != own) {
         let is_alike =
             (&its.program, &its.options, its.is_unit) == (&own.program, &own.options, own.is_unit);
-        let order = is_alike.then_some(DnsRequest::Restart);
-        agent::ask_dns(&state_dir, &order.unwrap_or(DnsRequest::Stop));
-        let _ = is_alike.then(|| ask_identity(&state_dir));
+        let order = is_alike.then_some(DnsControlRequest::Restart);
+        agent::call_dns_server(&state_dir, &order.unwrap_or(DnsControlRequest::Stop));
+        let _ = is_alike.then(|| query_launch_config(&state_dir));
     }
     // A unit that has just been told to stop may still count as active.
-    let start_unit = || systemd::systemctl(&["restart", "--no-block"], &[units::DNS]).is_ok();
-    if own.is_unit && (agent::dns_process(&state_dir).is_some() || start_unit()) {
+    let start_unit =
+        || systemd::run_systemctl(&["restart", "--no-block"], &[units::DNS_UNIT]).is_ok();
+    if own.is_unit && (agent::dns_server_pid(&state_dir).is_some() || start_unit()) {
         return;
     }
     let user = options.remote.kv_user.clone();
     let spawn = move || {
-        let mut command = process::again(process::Tie::None)?;
+        let mut command = process::self_command(process::ParentDeathPolicy::None)?;
         command
             .arg("dns-server")
             .args(&own.options)
@@ -140,29 +141,31 @@ fn ensure_server(
         command.envs(user.iter().map(|it| ("NETPIPE_KV_USER", it)));
         command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
         command
-            .stdout(relay(1, move |line| {
+            .stdout(forward_server_output(1, move |line| {
                 if let (Some(log), Ok(line)) = (json_log, line.parse()) {
                     log(&line);
                 }
             })?)
-            .stderr(relay(2, |line| drop(writeln!(io::stderr(), "{line}")))?);
+            .stderr(forward_server_output(2, |line| {
+                drop(writeln!(io::stderr(), "{line}"));
+            })?);
         command.spawn().map(|it| it.id())
     };
     thread::spawn(move || {
-        while state_dir.exists() && interrupt.check().is_ok() {
-            let pid = agent::dns_process(&state_dir).map_or_else(&spawn, Ok);
+        while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
+            let pid = agent::dns_server_pid(&state_dir).map_or_else(&spawn, Ok);
             let began = std::time::Instant::now();
-            match pid.and_then(await_end) {
+            match pid.and_then(supervise_until_exit) {
                 Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
                 Err(error) => tracing::warn!(%error, "cannot start the DNS server"),
             }
-            thread::sleep(AGAIN.saturating_sub(began.elapsed()));
+            thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(began.elapsed()));
         }
     });
 }
 
 /// One of the agent's outputs, for the server. A pipe must end with the agent, because its reader may wait for that.
-fn relay(number: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
+fn forward_server_output(number: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
     if !std::fs::metadata(format!("/proc/self/fd/{number}"))?
         .file_type()
         .is_fifo()
@@ -176,12 +179,12 @@ fn relay(number: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdi
 }
 
 /// Waits for a server that is starting.
-fn ask_identity(state_dir: &Path) -> Option<DnsIdentity> {
-    agent::insist_on_dns(state_dir, &DnsRequest::Identity)
+fn query_launch_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
+    agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }
 
-fn await_end(pid: u32) -> io::Result<()> {
-    watchdog::guard(pid, &watch::process(pid)?);
+fn supervise_until_exit(pid: u32) -> io::Result<()> {
+    watchdog::watch_process_and_kill_if_hung(pid, &watch::open_pidfd(pid)?);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
     Ok(())
 }

@@ -8,35 +8,35 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::queue::{GATHER, Priority, Ranked};
-use crate::run::Message;
-use netpipe_base::{Result, locked};
-use netpipe_context::records::question::Subject;
-use netpipe_engines::docker::Cleanup;
-use netpipe_reconcile::{Id, Kind, Topic};
-use netpipe_registry::record::Owner;
+use crate::queue::{EVENT_COALESCE_DELAY, RankedKey, WorkPriority};
+use crate::run::WorkQueueMessage;
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_context::records::question::HostQueryKind;
+use netpipe_engines::docker::DockerCleanupTask;
+use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
+use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{ComposeName, NetworkName, TenantName};
 
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
-pub const GRACE: Duration = Duration::from_secs(10);
+pub const REMOVED_CONTAINER_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a router stays after its last container, which may be restarting.
-pub const IDLE: Duration = Duration::from_secs(5);
+pub const IDLE_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Something to look at. A key never says what has happened.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
+pub enum WorkKey {
     /// The full pass: it adds the keys of everything.
     All,
     /// Adds the keys of the objects of one kind.
-    Kind(Kind),
-    Object(Id),
+    Kind(ObjectKind),
+    Object(ObjectId),
     /// Whether the settings are still those that the agent started with.
     Settings,
     /// The thread that renews the DHCP leases of an attachment.
-    Leases(Id),
+    Leases(ObjectId),
     /// Whether the router has the access lists and names of an attachment whose record has changed.
-    Lists(Owner),
+    Lists(AttachmentId),
     /// One link of a router: the tenant, the cookie of the namespace, and the link's index.
     RouterPort(TenantName, u64, u32),
     /// Whether the store answers, and has what was changed while it did not; then the copy and
@@ -57,7 +57,7 @@ pub enum Key {
     /// Whether the containers of a Compose project have the links that its hooks request.
     Hooks(ComposeName),
     /// A removal that failed when Docker asked for it.
-    Cleanup(Cleanup),
+    Cleanup(DockerCleanupTask),
     /// Adds the keys of the kept networks that differ.
     KeptNetworks,
     /// Docker's network of the same name as a served one.
@@ -87,10 +87,10 @@ pub enum Key {
     /// The lease under which other hosts see this one and its announced addresses.
     Presence,
     /// The answer to another host that asks about this one.
-    Answer(Subject),
+    Answer(HostQueryKind),
 }
 
-impl Ranked for Key {
+impl RankedKey for WorkKey {
     fn rank(&self) -> Option<u8> {
         match self {
             Self::Object(id) => Some(id.kind as u8),
@@ -101,7 +101,7 @@ impl Ranked for Key {
 
 /// What [`Key::Endpoints`] may assume of its container, to save questions to the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Hint {
+pub enum ContainerStateHint {
     /// It runs, and has left no network.
     Started,
     /// It has no new link unless the records say so, and may not run yet.
@@ -109,19 +109,19 @@ pub enum Hint {
     Nothing,
 }
 
-pub struct Inbox {
-    queue: UnboundedSender<Message<Key>>,
-    subscriptions: Mutex<BTreeMap<Key, Vec<Topic>>>,
-    hints: Mutex<BTreeMap<String, Hint>>,
+pub struct WorkInbox {
+    queue: UnboundedSender<WorkQueueMessage<WorkKey>>,
+    subscriptions: Mutex<BTreeMap<WorkKey, Vec<WatchKey>>>,
+    hints: Mutex<BTreeMap<String, ContainerStateHint>>,
     /// The routers whose next look compares all access lists. The events of links and routes, which every start
     /// causes, do not ask for that.
-    thorough: Mutex<BTreeSet<Id>>,
+    thorough: Mutex<BTreeSet<ObjectId>>,
     /// Notified when the agent is to end without a failure.
     pub stopped: Notify,
 }
 
-impl Inbox {
-    pub fn new(queue: UnboundedSender<Message<Key>>) -> Self {
+impl WorkInbox {
+    pub fn new(queue: UnboundedSender<WorkQueueMessage<WorkKey>>) -> Self {
         Self {
             queue,
             subscriptions: Mutex::default(),
@@ -132,85 +132,91 @@ impl Inbox {
     }
 
     // A send fails only when the loop has ended.
-    pub fn add(&self, key: Key, delay: Duration) {
-        self.ask_for_thorough(&key);
-        let _ = self.queue.send(Message::Add(key, delay, Priority::Event));
+    pub fn add(&self, key: WorkKey, delay: Duration) {
+        self.request_full_router_check(&key);
+        let _ = self
+            .queue
+            .send(WorkQueueMessage::Add(key, delay, WorkPriority::Event));
     }
 
-    pub fn add_in_background(&self, key: Key) {
-        let message = Message::Add(key, Duration::ZERO, Priority::Background);
+    pub fn add_in_background(&self, key: WorkKey) {
+        let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Background);
         let _ = self.queue.send(message);
     }
 
     /// Runs a key at once, however often it has run lately.
-    pub fn add_urgent(&self, key: Key) {
-        let message = Message::Add(key, Duration::ZERO, Priority::Engine);
+    pub fn add_urgent(&self, key: WorkKey) {
+        let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Engine);
         let _ = self.queue.send(message);
     }
 
     /// If the key is a router's, has its next look compare all access lists.
-    pub fn ask_for_thorough(&self, key: &Key) {
-        if let Key::Object(id) = key
-            && id.kind == Kind::Router
+    pub fn request_full_router_check(&self, key: &WorkKey) {
+        if let WorkKey::Object(id) = key
+            && id.kind == ObjectKind::Router
         {
-            locked(&self.thorough).insert(id.clone());
+            lock_ignoring_poison(&self.thorough).insert(id.clone());
         }
     }
 
-    pub fn take_thorough(&self, id: &Id) -> bool {
-        locked(&self.thorough).remove(id)
+    pub fn take_full_check_request(&self, id: &ObjectId) -> bool {
+        lock_ignoring_poison(&self.thorough).remove(id)
     }
 
     /// Notes a hint for a container; of two, the one that assumes less counts.
-    pub fn hint(&self, container: &str, hint: Hint) {
-        let mut hints = locked(&self.hints);
+    pub fn set_container_hint(&self, container: &str, hint: ContainerStateHint) {
+        let mut hints = lock_ignoring_poison(&self.hints);
         let known = hints.entry(container.to_owned()).or_insert(hint);
         *known = hint.max(*known);
     }
 
-    pub fn take_hint(&self, container: &str) -> Hint {
-        let hint = locked(&self.hints).remove(container);
-        hint.unwrap_or(Hint::Nothing)
+    pub fn take_container_hint(&self, container: &str) -> ContainerStateHint {
+        let hint = lock_ignoring_poison(&self.hints).remove(container);
+        hint.unwrap_or(ContainerStateHint::Nothing)
     }
 
-    pub fn stop(&self, end: Result<()>) {
+    pub fn request_shutdown(&self, end: Result<()>) {
         if end.is_ok() {
             self.stopped.notify_one();
         }
-        let _ = self.queue.send(Message::Stop(end));
+        let _ = self.queue.send(WorkQueueMessage::Stop(end));
     }
 
     /// Replaces the topics of a key, and tells whether they differ. It subscribes before it looks, to miss no event.
-    pub fn subscribe(&self, key: Key, topics: Vec<Topic>) -> bool {
-        locked(&self.subscriptions).insert(key, topics.clone()) != Some(topics)
+    pub fn subscribe(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
+        lock_ignoring_poison(&self.subscriptions).insert(key, topics.clone()) != Some(topics)
     }
 
-    pub fn unsubscribe(&self, key: &Key) {
-        locked(&self.subscriptions).remove(key);
+    pub fn unsubscribe(&self, key: &WorkKey) {
+        lock_ignoring_poison(&self.subscriptions).remove(key);
     }
 
     /// The objects of a kind that were there when they were last looked at.
-    pub fn known(&self, kind: Kind) -> Vec<Key> {
-        let all = locked(&self.subscriptions);
-        let is_of_kind = |key: &&Key| matches!(key, Key::Object(id) if id.kind == kind);
+    pub fn subscribed_keys_of_kind(&self, kind: ObjectKind) -> Vec<WorkKey> {
+        let all = lock_ignoring_poison(&self.subscriptions);
+        let is_of_kind = |key: &&WorkKey| matches!(key, WorkKey::Object(id) if id.kind == kind);
         all.keys().filter(is_of_kind).cloned().collect()
     }
 
     /// Adds the keys that subscribe to one of these topics.
-    pub fn publish(&self, changed: &BTreeSet<Topic>) {
-        for (key, topics) in locked(&self.subscriptions).iter() {
+    pub fn enqueue_subscribers(&self, changed: &BTreeSet<WatchKey>) {
+        for (key, topics) in lock_ignoring_poison(&self.subscriptions).iter() {
             let (delay, priority) = match topics.iter().find(|topic| changed.contains(topic)) {
                 None => continue,
-                Some(Topic::Container(_) | Topic::Target(_)) => (Duration::ZERO, Priority::Engine),
-                Some(_) => (GATHER, Priority::Event),
+                Some(WatchKey::Container(_) | WatchKey::Target(_)) => {
+                    (Duration::ZERO, WorkPriority::Engine)
+                }
+                Some(_) => (EVENT_COALESCE_DELAY, WorkPriority::Event),
             };
             let may_change_lists =
-                |topic: &&Topic| matches!(topic, Topic::FirewallOf(_) | Topic::File(_));
+                |topic: &&WatchKey| matches!(topic, WatchKey::FirewallOf(_) | WatchKey::File(_));
             let mut of_lists = topics.iter().filter(may_change_lists);
             if of_lists.any(|it| changed.contains(it)) {
-                self.ask_for_thorough(key);
+                self.request_full_router_check(key);
             }
-            let _ = self.queue.send(Message::Add(key.clone(), delay, priority));
+            let _ = self
+                .queue
+                .send(WorkQueueMessage::Add(key.clone(), delay, priority));
         }
     }
 }

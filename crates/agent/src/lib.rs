@@ -27,76 +27,81 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
-use discovery::Discovery;
-use inbox::{GRACE, Inbox, Key};
+use discovery::DiscoveryServer;
+use inbox::{REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
 use netpipe_base::{Error, Result};
 use netpipe_containers::endpoint;
-use netpipe_context::agent::{self, Event};
-use netpipe_context::records::BOOT_TIMEOUT;
-use netpipe_context::{HostOptions, Purpose, Settings};
-use netpipe_engines::docker::{Cleanup, server};
+use netpipe_context::agent::{self, AgentEvent};
+use netpipe_context::records::STORE_TIMEOUT_AT_BOOT;
+use netpipe_context::{HostOptions, HostSettings, StoreAccess};
+use netpipe_engines::docker::{DockerCleanupTask, server};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watchdog};
-use status::Reporter;
-use work::Work;
+use status::AgentReporter;
+use work::AgentContext;
 
 /// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
 /// `log` gets each event.
-pub fn run(
+pub fn run_agent(
     options: &HostOptions,
-    mut settings: Settings,
+    mut settings: HostSettings,
     docker_plugin: Option<&Path>,
     interrupt: &Interrupt,
-    log: impl Fn(&Event) + Send + Sync + 'static,
+    log: impl Fn(&AgentEvent) + Send + Sync + 'static,
     dns: dns::DnsMode,
 ) -> Result<()> {
-    let pulse = watchdog::start();
+    let pulse = watchdog::start_if_systemd_enabled();
     settings
-        .context(Purpose::Read, Interrupt::default())?
-        .require_kernel()?;
+        .build_context(StoreAccess::Read, Interrupt::default())?
+        .require_supported_kernel()?;
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
-    let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
+    let (inbox, reporter) = (
+        Arc::new(WorkInbox::new(queue)),
+        Arc::new(AgentReporter::new(log)),
+    );
     let (retries, warnings) = (inbox.clone(), reporter.clone());
-    let _ports = netpipe_tenants::ports::bound::PortBinder::start();
+    let _ports = netpipe_tenants::ports::bound::PortBinder::enable_for_process();
     let plugin = server::start(
         options,
         &settings,
         docker_plugin,
         move |cleanup| match cleanup {
             // Docker's list still shows the address while Docker releases it.
-            Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
-            _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
+            DockerCleanupTask::Addresses => {
+                retries.add(WorkKey::Cleanup(cleanup), REMOVED_CONTAINER_GRACE);
+            }
+            _ => retries.add(WorkKey::Cleanup(cleanup), Duration::ZERO),
         },
         move |text| warnings.warn(text),
     )?;
     let docker = &plugin.driver;
-    let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
-        Error::conflict("another agent runs on this host").hint("netpipe agent status")
+    let _only = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
+        Error::conflict("another agent runs on this host").with_hint("netpipe agent status")
     })?;
-    process::stay();
-    let has_dns = dns::start(dns, options, &settings, interrupt.clone());
+    process::mark_long_running();
+    let has_dns = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
     netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
-    let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
+    let ctx = settings.build_context(StoreAccess::Claim, Interrupt::default())?;
     let (routers, saver) = follower::start(&ctx, &settings, &cache, &inbox).unzip();
-    let discovery = Discovery::start(&ctx, &cache, &inbox)?;
-    discovery.follow_driver(docker);
+    let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
+    discovery.register_with_docker_driver(docker);
     if let Some(routers) = routers {
         probes::start(&ctx, &cache, routers, &discovery, reporter.clone())?;
     }
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
-    let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));
-    let engines = endpoint::all(engine)?;
-    let watches = sources::kernel::start(inbox.clone())?;
-    let _socket = reporter.listen(&settings, &engines, docker.is_serving)?;
+    let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_default_socket(url));
+    let engines = endpoint::sockets_to_watch(engine)?;
+    let watches = sources::kernel::spawn_watcher(inbox.clone())?;
+    let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
-    sources::store::start(&cache, ctx.host, engines.clone(), to_inbox, to_reporter);
-    stop_at_signal(interrupt.clone(), inbox.clone());
-    let work = Arc::new(Work {
+    sources::store::subscribe_to_cache(&cache, ctx.host, engines.clone(), to_inbox, to_reporter);
+    spawn_stop_on_signal(interrupt.clone(), inbox.clone());
+    let work = Arc::new(AgentContext {
         started: Instant::now(),
-        origin: work::Origin::new(options, &settings),
+        origin: work::SettingsFingerprint::new(options, &settings),
         settings,
         cache,
         interrupt: interrupt.clone(),
@@ -107,42 +112,42 @@ pub fn run(
         docker: docker.clone(),
         discovery,
         switches: Default::default(),
-        memory: work::Memory::default(),
+        memory: work::AgentState::default(),
     });
     // A failure is reported by the full pass, which tries again.
-    let _ = work.catch_up(BOOT_TIMEOUT);
+    let _ = work.resync_with_store(STORE_TIMEOUT_AT_BOOT);
     let _ = has_dns.recv_timeout(Duration::from_secs(3));
-    follow_engines(&work)?;
-    inbox.add(Key::All, Duration::ZERO);
-    inbox.add(Key::Connections, Duration::ZERO);
-    let runtime = netpipe_sys::watch::runtime()?;
+    start_engine_watchers(&work)?;
+    inbox.add(WorkKey::All, Duration::ZERO);
+    inbox.add(WorkKey::Connections, Duration::ZERO);
+    let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(pulse);
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let end = runtime.block_on(async {
         tokio::select! {
-            end = run::run(messages, &work) => end,
-            () = stuck(&work) => Ok(()),
+            end = run::run_until_stopped(messages, &work) => end,
+            () = wait_for_stuck_shutdown(&work) => Ok(()),
         }
     });
     // The latest changes may be unsaved, and the next start may have no store to tell them.
-    let _ = saver.map(|it| it.save());
-    work.leave();
+    let _ = saver.map(|it| it.save_if_changed());
+    work.revoke_heartbeat();
     end
 }
 
-fn follow_engines(work: &Arc<Work>) -> Result<()> {
-    let follower = health::start(work.clone())?;
+fn start_engine_watchers(work: &Arc<AgentContext>) -> Result<()> {
+    let follower = health::start_tracker(work.clone())?;
     for socket in &work.engines {
         let (docker, follower) = (work.docker.clone(), follower.clone());
         let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
         let state_dir = work.settings.state_dir.clone();
-        sources::engine::start(
+        sources::engine::spawn_watcher(
             socket.clone(),
             docker,
             inbox,
             reporter,
             move |socket, event| {
-                follower.hear(socket, event);
+                follower.handle_engine_event(socket, event);
                 name_claims::claim_compose_names(&state_dir, socket, event);
             },
         );
@@ -150,23 +155,25 @@ fn follow_engines(work: &Arc<Work>) -> Result<()> {
     Ok(())
 }
 
-fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) {
+fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
     thread::spawn(move || {
-        while interrupt.check().is_ok() && interrupt.sleep(&[], None).is_ok() {}
-        inbox.stop(Ok(()));
+        while interrupt.fail_if_interrupted().is_ok()
+            && interrupt.wait_any_readable(&[], None).is_ok()
+        {}
+        inbox.request_shutdown(Ok(()));
     });
 }
 
 /// How long work may go on after the agent was told to stop, while the store is unreachable.
-const LAST: Duration = Duration::from_millis(500);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
 /// shutdown or the change to another store, and the next start settles what is cut off.
-async fn stuck(work: &Work) {
+async fn wait_for_stuck_shutdown(work: &AgentContext) {
     work.inbox.stopped.notified().await;
     loop {
-        tokio::time::sleep(LAST).await;
-        if work.is_stuck() {
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
+        if work.is_blocked_on_store() {
             return;
         }
     }

@@ -13,44 +13,45 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 
-use netpipe_base::{Context as _, Result, locked};
-use netpipe_context::{Purpose, Settings};
-use netpipe_dns::quota::Quota;
-use netpipe_observe::health::{Extent, Health};
+use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
+use netpipe_context::{HostSettings, StoreAccess};
+use netpipe_dns::quota::PerClientQuota;
+use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::metrics;
-use netpipe_sys::procfile::Files;
+use netpipe_sys::procfile::OpenFileCache;
 use netpipe_sys::signal::Interrupt;
 
 /// The scrapes at once; others wait.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_SCRAPES: usize = 2;
 
 /// The time in which a request must have come.
-const SOON: Duration = Duration::from_secs(10);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The metrics of the latest judgement of health. A judgement can take longer than a scrape may, so it has its own thread.
-static FINDINGS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
-const JUDGED_EVERY: Duration = Duration::from_secs(20);
+static CACHED_FINDING_METRICS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Begins to serve beside the agent's other work; with `cadvisor`, also cAdvisor's metrics.
-pub fn start(settings: &Settings, address: SocketAddr, cadvisor: bool) -> Result<()> {
+pub fn start_server(settings: &HostSettings, address: SocketAddr, cadvisor: bool) -> Result<()> {
     let cannot = || format!("cannot serve metrics at {address}");
-    let listener = TcpListener::bind(address).or_failed(cannot)?;
-    listener.set_nonblocking(true).or_failed(cannot)?;
+    let listener = TcpListener::bind(address).or_fail_with(cannot)?;
+    listener.set_nonblocking(true).or_fail_with(cannot)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(AT_ONCE)
+        .max_blocking_threads(MAX_CONCURRENT_SCRAPES)
         .build()
-        .or_failed(cannot)?;
+        .or_fail_with(cannot)?;
     let (settings, own) = (settings.clone(), settings.clone());
     std::thread::spawn(move || {
         // The agent does not answer yet.
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_DELAY);
         loop {
-            let all = Health::find_lasting(&own, Extent::OwnView);
-            *locked(&FINDINGS) = Some((Instant::now(), metrics::write_findings(&all)));
-            std::thread::sleep(JUDGED_EVERY);
+            let all = HealthReport::collect_confirmed_findings(&own, HealthCheckScope::OwnView);
+            *lock_ignoring_poison(&CACHED_FINDING_METRICS) =
+                Some((Instant::now(), metrics::render_finding_metrics(&all)));
+            std::thread::sleep(HEALTH_CHECK_INTERVAL);
         }
     });
     std::thread::spawn(move || {
@@ -62,41 +63,45 @@ pub fn start(settings: &Settings, address: SocketAddr, cadvisor: bool) -> Result
 }
 
 /// The most connections of one address, and of all.
-const CONNECTIONS: (usize, usize) = (16, 64);
+const CONNECTION_LIMITS: (usize, usize) = (16, 64);
 
-async fn serve(listener: TcpListener, settings: Settings, cadvisor: bool) -> std::io::Result<()> {
+async fn serve(
+    listener: TcpListener,
+    settings: HostSettings,
+    cadvisor: bool,
+) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let connections = Quota::new(CONNECTIONS.0, CONNECTIONS.1);
-    let turns = Arc::new(Semaphore::new(AT_ONCE));
-    let files = Arc::new(Files::keeping());
+    let connections = PerClientQuota::new(CONNECTION_LIMITS.0, CONNECTION_LIMITS.1);
+    let turns = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
+    let files = Arc::new(OpenFileCache::new_with_raised_fd_limit());
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             // There are too many descriptors, which takes a while to change.
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let place = connections.take(from.ip()).await;
+        let place = connections.acquire(from.ip()).await;
         let (settings, files, turns) = (settings.clone(), Arc::clone(&files), Arc::clone(&turns));
         let service = service_fn(move |request| {
             let (files, turns) = (Arc::clone(&files), Arc::clone(&turns));
-            answer(request, settings.clone(), files, turns, cadvisor)
+            handle_http_request(request, settings.clone(), files, turns, cadvisor)
         });
         tokio::spawn(async move {
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
-                .header_read_timeout(SOON)
+                .header_read_timeout(HEADER_READ_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), service);
-            if let Some(Err(error)) = place.hold(connection).await {
+            if let Some(Err(error)) = place.run_until_evicted(connection).await {
                 tracing::debug!(%error, "a connection of Prometheus");
             }
         });
     }
 }
 
-async fn answer(
+async fn handle_http_request(
     request: Request<Incoming>,
-    settings: Settings,
-    files: Arc<Files>,
+    settings: HostSettings,
+    files: Arc<OpenFileCache>,
     turns: Arc<Semaphore>,
     cadvisor: bool,
 ) -> hyper::Result<Response<Full<Bytes>>> {
@@ -106,17 +111,17 @@ async fn answer(
             let turn = turns.acquire_owned().await;
             let work = tokio::task::spawn_blocking(move || {
                 let _turn = turn;
-                let ctx = settings.context(Purpose::Read, Interrupt::default())?;
-                ctx.records.await_cache();
-                let text = metrics::write(&ctx, &files, cadvisor);
-                for warning in ctx.warnings() {
+                let ctx = settings.build_context(StoreAccess::Read, Interrupt::default())?;
+                ctx.records.wait_for_cache_sync();
+                let text = metrics::render_all(&ctx, &files, cadvisor);
+                for warning in ctx.take_warnings() {
                     tracing::warn!(%warning, "cannot collect all metrics");
                 }
                 text
             });
             // A judgement that hangs must not leave an old verdict.
-            let latest = locked(&FINDINGS).clone();
-            let latest = latest.filter(|it| it.0.elapsed() < 6 * JUDGED_EVERY);
+            let latest = lock_ignoring_poison(&CACHED_FINDING_METRICS).clone();
+            let latest = latest.filter(|it| it.0.elapsed() < 6 * HEALTH_CHECK_INTERVAL);
             let findings = latest.map(|it| it.1).unwrap_or_default();
             match work.await {
                 Ok(Ok(text)) => (StatusCode::OK, text + &findings),

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use netpipe_containers::Engine;
-use netpipe_containers::events::Event as EngineEvent;
-use netpipe_context::agent::{self, DnsRequest};
-use netpipe_spec::labels::{COMPOSE_SERVICE, compose_alias, compose_names};
+use netpipe_containers::EngineClient;
+use netpipe_containers::events::EngineEvent;
+use netpipe_context::agent::{self, DnsControlRequest};
+use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, compose_dns_alias, compose_project_and_service};
 use netpipe_sys::signal::Interrupt;
 
 /// Tells the DNS server the names of Compose's containers before they start. Compose creates all containers of a project
@@ -16,29 +16,32 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
             compose: Some((project, service)),
             ..
         } => {
-            agent::tell_dns(
+            agent::send_dns_control_request(
                 state_dir,
-                &DnsRequest::Claim(project.clone(), service.clone()),
+                &DnsControlRequest::Claim(project.clone(), service.clone()),
             );
         }
-        EngineEvent::Connected => claim_stopped_services(state_dir, socket),
+        EngineEvent::Connected => claim_stopped_service_names(state_dir, socket),
         _ => {}
     }
 }
 
 /// Does the same for the stopped containers, whose names the server keeps only while they are claimed again.
-pub fn claim_stopped_services(state_dir: &Path, socket: &Path) {
+pub fn claim_stopped_service_names(state_dir: &Path, socket: &Path) {
     let (state_dir, engine) = (state_dir.to_owned(), socket.display().to_string());
     std::thread::spawn(move || {
-        let only = [("label", &[COMPOSE_SERVICE][..])];
-        let all =
-            Engine::connect(Some(&engine)).and_then(|mut it| it.list(&only, &Interrupt::default()));
+        let only = [("label", &[COMPOSE_SERVICE_LABEL][..])];
+        let all = EngineClient::from_url(Some(&engine))
+            .and_then(|mut it| it.list_containers(&only, &Interrupt::default()));
         let stopped = all
             .iter()
             .flatten()
-            .filter(|it| it.state != "running" && compose_alias(&it.labels).is_some());
-        for (project, service) in stopped.filter_map(|it| compose_names(&it.labels)) {
-            agent::insist_on_dns::<()>(&state_dir, &DnsRequest::Claim(project, service));
+            .filter(|it| it.state != "running" && compose_dns_alias(&it.labels).is_some());
+        for (project, service) in stopped.filter_map(|it| compose_project_and_service(&it.labels)) {
+            agent::call_dns_server_with_retries::<()>(
+                &state_dir,
+                &DnsControlRequest::Claim(project, service),
+            );
         }
     });
 }

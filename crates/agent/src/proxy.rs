@@ -5,30 +5,33 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::records::remote::Remote;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::records::remote::SharedStoreConfig;
 use netpipe_store::KvUrl;
 
 /// The pause before a proxy that has ended is started again.
-const AGAIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Has a proxy listen at a socket for as long as this process runs.
-pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<()> {
+pub fn start(shared: Option<SharedStoreConfig>, socket: &Path, logs_json: bool) -> Result<()> {
     let shared = shared.ok_or_else(|| {
         Error::usage("--kv-proxy needs a shared store")
-            .hint("specify its members with --kv (NETPIPE_KV)")
+            .with_hint("specify its members with --kv (NETPIPE_KV)")
     })?;
-    let url = KvUrl::socket(socket)
+    let url = KvUrl::from_socket_path(socket)
         .ok_or_else(|| Error::usage("--kv-proxy needs the absolute path of a socket"))?;
     if !socket.parent().is_some_and(Path::is_dir) {
         let text = format!(
             "there is no directory for the socket `{}`",
             socket.display()
         );
-        return Err(Error::not_found(text).hint("create it, or pass another path to --kv-proxy"));
+        return Err(
+            Error::not_found(text).with_hint("create it, or pass another path to --kv-proxy")
+        );
     }
-    let program = std::env::current_exe().or_failed(|| "cannot find this program's file".into())?;
-    let mut words = shared.words()?;
+    let program =
+        std::env::current_exe().or_fail_with(|| "cannot find this program's file".into())?;
+    let mut words = shared.to_cli_args()?;
     words.extend(["kv", "proxy", "--with-parent", "--listen-addr"].map(Into::into));
     words.push(url.to_string().into());
     thread::spawn(move || {
@@ -43,7 +46,7 @@ pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<(
                 Err(error) => tracing::error!("cannot start the store's proxy: {error}"),
             }
             // At the end of both, nobody is left to say so.
-            thread::sleep(AGAIN);
+            thread::sleep(RESTART_DELAY);
             tracing::warn!("the store's proxy has stopped, and is being restarted");
         }
     });

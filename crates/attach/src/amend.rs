@@ -2,14 +2,14 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_sys::lock::Lock;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_sys::lock::FileLock;
 
 /// Locks the target, and edits its current record without changing the host. Returns the new record, or none if the
 /// attachment no longer exists.
-pub fn record_only(
+pub fn write_without_applying(
     ctx: &Context,
-    owner: &Owner,
+    owner: &AttachmentId,
     change: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<Option<AttachmentRecord>> {
     let _target = ctx.lock_target(&owner.target)?;
@@ -20,7 +20,7 @@ pub fn record_only(
     let mut after = before.clone();
     change(&mut after);
     if after != before {
-        registry.update(&before, &after)?;
+        registry.update_attachment(&before, &after)?;
     }
     Ok(Some(after))
 }
@@ -29,11 +29,11 @@ pub fn record_only(
 ///
 /// `change` may return a lock, which is held until the record is written. `follow` brings the host from one record to
 /// the other, and is called with the two swapped after a failure. `subject` names the changed things in the hint.
-pub(super) fn run(
+pub(super) fn write_and_apply(
     ctx: &Context,
-    owner: &Owner,
+    owner: &AttachmentId,
     subject: &str,
-    change: impl FnOnce(&AttachmentRecord, &mut AttachmentRecord) -> Result<Option<Lock>>,
+    change: impl FnOnce(&AttachmentRecord, &mut AttachmentRecord) -> Result<Option<FileLock>>,
     follow: impl Fn(&Context, &AttachmentRecord, &AttachmentRecord) -> Result<()>,
 ) -> Result<AttachmentRecord> {
     let _target = ctx.lock_target(&owner.target)?;
@@ -46,19 +46,19 @@ pub(super) fn run(
     if after == before {
         return Ok(before);
     }
-    registry.update(&before, &after)?;
+    registry.update_attachment(&before, &after)?;
     drop(lock);
     let Err(error) = follow(ctx, &before, &after) else {
         return Ok(after);
     };
-    let ctx = ctx.uninterruptible();
+    let ctx = ctx.to_uninterruptible();
     let undone = ctx.registry().and_then(|registry| {
-        registry.update(&after, &before)?;
+        registry.update_attachment(&after, &before)?;
         follow(&ctx, &after, &before)
     });
     Err(match undone {
-        Ok(()) => error.hint(format!("{subject} have not changed")),
-        Err(why) => error.hint(format!(
+        Ok(()) => error.with_hint(format!("{subject} have not changed")),
+        Err(why) => error.with_hint(format!(
             "not all was taken back ({why}): netpipe check --repair"
         )),
     })

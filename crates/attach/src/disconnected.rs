@@ -8,15 +8,15 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, agent};
-use netpipe_registry::query::Having;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, Target};
 use netpipe_sys::elsewhere;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Disconnected {
+pub struct DisconnectedTarget {
     pub target: Target,
     pub network: NetworkName,
     pub reason: String,
@@ -25,19 +25,23 @@ pub struct Disconnected {
     engine: Option<String>,
 }
 
-impl Disconnected {
+impl DisconnectedTarget {
     /// The command that connects the container again, if its engine does that.
-    pub fn restart_command(&self) -> Option<String> {
+    pub fn format_restart_command(&self) -> Option<String> {
         Some(format!("{} restart {}", self.engine.as_ref()?, self.target))
     }
 }
 
-fn locate_notes(ctx: &Context) -> PathBuf {
-    agent::notes(&ctx.state_dir, "disconnected")
+fn state_dir_path(ctx: &Context) -> PathBuf {
+    agent::runtime_dir_path(&ctx.state_dir, "disconnected")
 }
 
 /// Call this before the attachment is removed, so that no crash loses the note.
-pub(crate) fn write_note(ctx: &Context, record: &AttachmentRecord, reason: String) -> Result<()> {
+pub(crate) fn write_state_file(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    reason: String,
+) -> Result<()> {
     let Some(network) = record.network.clone() else {
         return Ok(());
     };
@@ -53,7 +57,7 @@ pub(crate) fn write_note(ctx: &Context, record: &AttachmentRecord, reason: Strin
         .at_start
         .as_ref()
         .map(|_| if is_podman { "podman" } else { "docker" });
-    let note = Disconnected {
+    let note = DisconnectedTarget {
         target: record.owner.target.clone(),
         network,
         reason,
@@ -64,15 +68,15 @@ pub(crate) fn write_note(ctx: &Context, record: &AttachmentRecord, reason: Strin
             .map(str::to_owned),
     };
 
-    let directory = locate_notes(ctx);
-    file::create_private_dir(&directory).or_cannot("create", &directory)?;
+    let directory = state_dir_path(ctx);
+    file::create_private_dir(&directory).or_file_error("create", &directory)?;
     let path = directory.join(format!("{}-{}", note.netns_cookie, record.mac));
-    let text = serde_json::to_vec(&note).or_failed(|| "cannot write a note".into())?;
-    file::replace(&path, &text, FileMode::Private, Durability::Unsynced)
+    let text = serde_json::to_vec(&note).or_fail_with(|| "cannot write a note".into())?;
+    file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 
-fn read_notes(ctx: &Context) -> Vec<(PathBuf, Disconnected)> {
-    let entries = fs::read_dir(locate_notes(ctx))
+fn read_state_files(ctx: &Context) -> Vec<(PathBuf, DisconnectedTarget)> {
+    let entries = fs::read_dir(state_dir_path(ctx))
         .into_iter()
         .flatten()
         .flatten();
@@ -84,16 +88,16 @@ fn read_notes(ctx: &Context) -> Vec<(PathBuf, Disconnected)> {
 }
 
 /// The notes whose network namespace still exists, and has no link in that network.
-pub fn list(ctx: &Context) -> Result<Vec<Disconnected>> {
+pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<DisconnectedTarget>> {
     let since = Instant::now();
     let mut all = Vec::new();
-    for (_, note) in read_notes(ctx) {
-        let in_netns = Having::Netns(ctx.boot_id()?, note.netns_cookie);
-        let links = ctx.registry()?.select(&[in_netns])?;
+    for (_, note) in read_state_files(ctx) {
+        let in_netns = AttachmentFilter::Netns(ctx.boot_id()?, note.netns_cookie);
+        let links = ctx.registry()?.find_attachments(&[in_netns])?;
         let is_connected = links
             .iter()
             .any(|it| it.network.as_ref() == Some(&note.network));
-        if !is_connected && elsewhere::by_cookie(note.netns_cookie, since).is_some() {
+        if !is_connected && elsewhere::find_path_by_cookie(note.netns_cookie, since).is_some() {
             all.push(note);
         }
     }
@@ -101,10 +105,10 @@ pub fn list(ctx: &Context) -> Result<Vec<Disconnected>> {
 }
 
 /// Deletes a target's notes, because the user wants it detached.
-pub(crate) fn forget(ctx: &Context, target: &Target) -> Result<()> {
-    for (path, note) in read_notes(ctx) {
+pub(crate) fn delete_state_files(ctx: &Context, target: &Target) -> Result<()> {
+    for (path, note) in read_state_files(ctx) {
         if note.target == *target {
-            file::remove(&path)?;
+            file::remove_if_exists(&path)?;
         }
     }
     Ok(())

@@ -7,25 +7,25 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec};
-use netpipe_sys::lock::{self, Lock};
+use netpipe_sys::lock::{self, FileLock};
 use netpipe_tenants::ipam::{change, network};
 
 /// Keeps a network from being removed between its registration and its first address.
-pub fn lock(ctx: &Context) -> Result<Lock> {
-    lock::take(&ctx.state_dir, "cni", "ipMasq", &ctx.interrupt)
+pub fn lock_ipmasq_networks(ctx: &Context) -> Result<FileLock> {
+    lock::acquire_exclusive(&ctx.state_dir, "cni", "ipMasq", &ctx.interrupt)
 }
 
 /// Whether a network was registered for `ipMasq`.
-pub fn is_for_cni(ctx: &Context, name: &NetworkName) -> Result<bool> {
+pub fn is_ipmasq_network(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let record = ctx.registry()?.network_record(name)?;
     Ok(record.as_ref().is_some_and(NetworkRecord::is_for_cni))
 }
 
-/// Sees to it that a network translates the subnets of these gateways. The caller has the [`lock()`].
+/// Sees to it that a network translates the subnets of these gateways. The caller has the [`lock_ipmasq_networks()`].
 ///
 /// # Errors
 /// A conflict if someone has registered the network, and it does not.
-pub fn ensure(
+pub fn create_or_extend_network(
     ctx: &Context,
     name: &NetworkName,
     bridge: &IfName,
@@ -46,20 +46,21 @@ pub fn ensure(
         }
     }
     let Some(before) = before else {
-        if ctx.records.knows_other_hosts() {
+        if ctx.records.has_other_hosts_records() {
             let why = format!("network `{name}` would get its gateway on every host of the store");
-            return Err(Error::conflict(why).hint(format!(
+            return Err(Error::conflict(why).with_hint(format!(
                 "if that is meant: netpipe network add {name} --bridge {bridge} --nat --subnet SUBNET"
             )));
         }
-        return network::add_for(ctx, name, spec, &[NetworkRecord::CNI]).map(drop);
+        return network::add_for_engine_networks(ctx, name, spec, &[NetworkRecord::CNI_USER])
+            .map(drop);
     };
-    if spec == before.spec && spec.has_way_out() {
+    if spec == before.spec && spec.has_outbound_nat() {
         return Ok(());
     }
     if !before.is_for_cni() {
         let why = format!("network `{name}` is registered without NAT for these addresses");
-        return Err(Error::conflict(why).hint(format!(
+        return Err(Error::conflict(why).with_hint(format!(
             "write false, or register it with --nat: see `netpipe network show {name}`"
         )));
     }
@@ -71,24 +72,24 @@ pub fn ensure(
 }
 
 /// Removes those without an address or another user.
-pub fn sweep(ctx: &Context) -> Result<()> {
+pub fn delete_unused_networks(ctx: &Context) -> Result<()> {
     // The copy of a shared store does not show the addresses of other hosts.
-    let Some(registry) = ctx.records.current()? else {
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
-    let mut own = registry.each_network()?;
+    let mut own = registry.network_record_results()?;
     own.retain(|(_, record)| {
         record
             .as_ref()
-            .is_ok_and(|it| it.users == [NetworkRecord::CNI])
+            .is_ok_and(|it| it.users == [NetworkRecord::CNI_USER])
     });
     if own.is_empty() {
         return Ok(());
     }
-    let _lock = lock(ctx)?;
+    let _lock = lock_ipmasq_networks(ctx)?;
     for (name, _) in own {
-        if registry.taken(Some(&name))?.is_empty() {
-            network::del(ctx, &name)?;
+        if registry.used_addresses(Some(&name))?.is_empty() {
+            network::delete(ctx, &name)?;
         }
     }
     Ok(())

@@ -2,36 +2,45 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::attach::{self, Outcome};
-use crate::detach::{self, Which};
+use crate::attach::{self, AttachOutcome};
+use crate::detach::{self, InterfaceSelector};
 use crate::inspect::drift::Drift;
 use crate::{check, inspect};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_containers::created::SHORT;
-use netpipe_context::targets::site::Site;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_containers::created::SHORT_ID_LEN;
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::collected;
-use netpipe_context::{Context, DriverCall, Origin};
-use netpipe_plan::{Side, Step};
+use netpipe_context::undo::combine_errors;
+use netpipe_context::{Context, DriverCall, RequestOrigin};
+use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::keys;
-use netpipe_registry::query::Having;
-use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
-use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
-use netpipe_tenants::{Scope, converge};
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::{
+    AttachmentId, AttachmentRecord, EngineNetwork, EngineNetworkName, decode,
+};
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
+use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
+use netpipe_tenants::{ConvergeScope, converge};
 
 /// Refuses to connect a container that already has the interface. A call that has lost the store leaves a record
 /// without a link, which must not stop its repetition.
-fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let _lock = ctx.lock_target(target)?;
-    let Some(there) = ctx.registry()?.attachment(&ctx.owner(target, ifname))? else {
+    let Some(there) = ctx
+        .registry()?
+        .attachment(&ctx.attachment_id(target, ifname))?
+    else {
         return Ok(());
     };
-    if there.is_unfinished() && inside(ctx, target)?.link(ifname).is_none() {
+    if there.is_unfinished()
+        && read_container_netns_snapshot(ctx, target)?
+            .link(ifname)
+            .is_none()
+    {
         return Ok(());
     }
-    let cookie = ctx.place(target, None)?.netns.cookie()?;
-    match there.is_of(ctx.boot_id()?, cookie) {
+    let cookie = ctx.resolve_target(target, None)?.netns.cookie()?;
+    match there.is_in_netns(ctx.boot_id()?, cookie) {
         true => Err(Error::conflict(format!(
             "`{target}` has `{ifname}` already"
         ))),
@@ -40,14 +49,17 @@ fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<(
 }
 
 /// The links, addresses and routes that the call's container has now.
-pub fn inside(ctx: &Context, target: &Target) -> Result<Inside> {
-    let place = ctx.place(target, None)?;
-    Ok(Inside::read(&place.netns, |_| Vec::new())?.0)
+pub fn read_container_netns_snapshot(ctx: &Context, target: &Target) -> Result<NetnsSnapshot> {
+    let place = ctx.resolve_target(target, None)?;
+    Ok(NetnsSnapshot::read(&place.netns, |_| Vec::new())?.0)
 }
 
 /// Gives a link that was connected without addresses those of `request`, and its routes. The link
 /// stays, because a DHCP client may be listening on it.
-pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord> {
+pub fn add_addresses_and_routes(
+    ctx: &Context,
+    request: &AttachRequest,
+) -> Result<AttachmentRecord> {
     let _lock = ctx.lock_target(&request.target)?;
     let mut addressed = request.clone();
     addressed.gateways.clear();
@@ -55,7 +67,7 @@ pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord>
     addressed.metric = None;
     addressed.routes.clear();
     addressed.aliases.clear();
-    let record = attach::attach(ctx, &addressed, None)?.record;
+    let record = attach::attach_target(ctx, &addressed, None)?.record;
     let routed = AttachmentRecord {
         gateways: request.gateways.clone(),
         default_route: request.default_route,
@@ -65,20 +77,31 @@ pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord>
         ..record.clone()
     };
     if routed != record {
-        attach::addresses::check_parts(&routed)?;
-        ctx.registry()?.update(&record, &routed)?;
-        attach::put_back(ctx, &ctx.place(&request.target, None)?, &routed)?;
+        attach::addresses::check_gateways_and_mtu(&routed)?;
+        ctx.registry()?.update_attachment(&record, &routed)?;
+        attach::restore_from_record(ctx, &ctx.resolve_target(&request.target, None)?, &routed)?;
     }
     Ok(routed)
 }
 
 /// The recorded namespace of an engine's container, whatever its name is.
-pub fn sandbox_of(ctx: &Context, container: &str, ifname: &IfName) -> Result<Option<Target>> {
-    Ok(by_engine_id(ctx, container, ifname)?.and_then(|own| own.sandbox))
+pub fn find_recorded_sandbox(
+    ctx: &Context,
+    container: &str,
+    ifname: &IfName,
+) -> Result<Option<Target>> {
+    Ok(find_record_by_engine_id(ctx, container, ifname)?.and_then(|own| own.sandbox))
 }
 
-fn by_engine_id(ctx: &Context, id: &str, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
-    let mut all = ctx.registry()?.select(&[Having::EngineId(id)])?.into_iter();
+fn find_record_by_engine_id(
+    ctx: &Context,
+    id: &str,
+    ifname: &IfName,
+) -> Result<Option<AttachmentRecord>> {
+    let mut all = ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::EngineId(id)])?
+        .into_iter();
     Ok(all.find(|record| record.owner.ifname == *ifname))
 }
 
@@ -86,197 +109,235 @@ fn by_engine_id(ctx: &Context, id: &str, ifname: &IfName) -> Result<Option<Attac
 ///
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
-pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
+pub fn connect_container(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
     let Some(ifname) = &request.ifname else {
-        return attach::attach(ctx, request, None);
+        return attach::attach_target(ctx, request, None);
     };
-    refuse_connected(ctx, &request.target, ifname)?;
-    let owner = ctx.owner(&request.target, ifname);
+    check_not_connected(ctx, &request.target, ifname)?;
+    let owner = ctx.attachment_id(&request.target, ifname);
     let before = match ctx.registry()?.attachment(&owner)? {
-        Some(named) if is_called(ctx, &named) => Some(named),
-        Some(former) => match (renamed(ctx, ifname)?, make_way(ctx, &former)?) {
+        Some(named) if belongs_to_requested_container(ctx, &named) => Some(named),
+        Some(former) => match (
+            find_renamed_record(ctx, ifname)?,
+            rename_record_to_id_if_running(ctx, &former)?,
+        ) {
             (None, false) => Some(former),
             (own, true) => own,
             (own, false) => {
                 // Both containers were renamed before a reboot; each must find its own record.
-                match by_id(&former)? {
-                    Some(target) => under(ctx, &former, target).map(drop)?,
-                    None => remove(ctx, &former)?,
+                match record_to_container_id_target(&former)? {
+                    Some(target) => rename_record(ctx, &former, target).map(drop)?,
+                    None => detach_by_record(ctx, &former)?,
                 }
                 own
             }
         },
-        None => renamed(ctx, ifname)?,
+        None => find_renamed_record(ctx, ifname)?,
     };
     match before {
-        Some(before) => again(ctx, request, &before),
-        None => match disconnected(ctx, &owner)? {
-            Some(before) => with_addresses_of(ctx, request, &before, false),
-            None => attach::attach(ctx, request, None),
+        Some(before) => reconnect_container(ctx, request, &before),
+        None => match find_pre_outage_record(ctx, &owner)? {
+            Some(before) => attach_with_previous_addresses(ctx, request, &before, false),
+            None => attach::attach_target(ctx, request, None),
         },
     }
 }
 
 /// The record of a container that was disconnected while the shared store is unreachable. Its addresses are
 /// the only ones that it can get until the store answers.
-fn disconnected(ctx: &Context, owner: &Owner) -> Result<Option<AttachmentRecord>> {
-    let key = keys::attachment(owner);
-    let value = ctx.records.before_outage(&key)?.remove(&key);
+fn find_pre_outage_record(ctx: &Context, owner: &AttachmentId) -> Result<Option<AttachmentRecord>> {
+    let key = keys::attachment_key(owner);
+    let value = ctx.records.read_pre_outage_values(&key)?.remove(&key);
     value.map(|value| decode(&key, &value)).transpose()
 }
 
 /// Whether a record belongs to the call's container.
-fn is_called(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let called = ctx.origin.network();
+fn belongs_to_requested_container(ctx: &Context, record: &AttachmentRecord) -> bool {
+    let called = ctx.origin.engine_network();
     let own = record.engine_network.as_ref();
     called.is_some_and(|called| own.is_some_and(|own| own.container == called.container))
 }
 
 /// The record of the call's container under its previous name.
-fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
-    let network = ctx.origin.network();
-    network.map_or(Ok(None), |it| by_engine_id(ctx, &it.container, ifname))
+fn find_renamed_record(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
+    let network = ctx.origin.engine_network();
+    network.map_or(Ok(None), |it| {
+        find_record_by_engine_id(ctx, &it.container, ifname)
+    })
 }
 
 /// Frees a name that another container's record has. Returns whether that container is still
 /// running, in which case its record is renamed to its id.
-fn make_way(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
-    match (target_state::of(ctx, former)?, &former.engine_network) {
-        (TargetState::Here(place), Some(_)) if let Some(target) = by_id(former)? => {
-            rename_running(ctx, former, &place, target).map(|()| true)
+fn rename_record_to_id_if_running(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
+    match (
+        target_state::query_for_record(ctx, former)?,
+        &former.engine_network,
+    ) {
+        (TargetState::Here(place), Some(_))
+            if let Some(target) = record_to_container_id_target(former)? =>
+        {
+            rename_running_attachment(ctx, former, &place, target).map(|()| true)
         }
-        (TargetState::Here(_) | TargetState::Stopped, _) => Err(another_has(&former.owner)),
+        (TargetState::Here(_) | TargetState::Stopped, _) => Err(name_conflict_error(&former.owner)),
         _ => Ok(false),
     }
 }
 
 /// Records a running container under its id, because one of Docker's has the same name. DNS keeps the name.
-pub fn set_aside(ctx: &Context, former: &AttachmentRecord, place: &Place) -> Result<()> {
-    let target = by_id(former)?.filter(|id| *id != former.owner.target);
-    let target = target.ok_or_else(|| another_has(&former.owner))?;
+pub fn rename_record_to_id_with_alias(
+    ctx: &Context,
+    former: &AttachmentRecord,
+    place: &ResolvedTarget,
+) -> Result<()> {
+    let target = record_to_container_id_target(former)?.filter(|id| *id != former.owner.target);
+    let target = target.ok_or_else(|| name_conflict_error(&former.owner))?;
     let mut named = former.clone();
     let name = former.owner.target.to_string().parse().ok();
     named
         .aliases
         .extend(name.filter(|name| !former.aliases.contains(name)));
-    ctx.registry()?.update(former, &named)?;
-    rename_running(ctx, &named, place, target)
+    ctx.registry()?.update_attachment(former, &named)?;
+    rename_running_attachment(ctx, &named, place, target)
 }
 
 /// The record's container, named by its id.
-fn by_id(record: &AttachmentRecord) -> Result<Option<Target>> {
+fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Target>> {
     let network = record.engine_network.as_ref();
     let id = network.map(|network| {
         let id = network.container.as_str();
-        id.get(..SHORT).filter(|_| id.len() == LONG).unwrap_or(id)
+        id.get(..SHORT_ID_LEN)
+            .filter(|_| id.len() == FULL_CONTAINER_ID_LEN)
+            .unwrap_or(id)
     });
     id.map(str::parse).transpose()
 }
 
 /// The length of a full container id.
-const LONG: usize = 64;
+const FULL_CONTAINER_ID_LEN: usize = 64;
 
-pub fn another_has(Owner { ifname, target, .. }: &Owner) -> Error {
+pub fn name_conflict_error(AttachmentId { ifname, target, .. }: &AttachmentId) -> Error {
     Error::conflict(format!("`{ifname}` of `{target}` is another container's"))
 }
 
 /// Moves a record to another target name.
-fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<AttachmentRecord> {
+fn rename_record(
+    ctx: &Context,
+    former: &AttachmentRecord,
+    target: Target,
+) -> Result<AttachmentRecord> {
     let mut aside = former.clone();
     aside.owner.target = target;
-    ctx.registry()?.rename(former, &aside)?;
-    converge(ctx, Scope::Renamed(former, &aside))?;
+    ctx.registry()?.rename_attachment(former, &aside)?;
+    converge(ctx, ConvergeScope::Renamed(former, &aside))?;
     Ok(aside)
 }
 
 /// Moves a running container's record to another name, and updates its link's mark.
-pub fn rename_running(
+pub fn rename_running_attachment(
     ctx: &Context,
     former: &AttachmentRecord,
-    place: &Place,
+    place: &ResolvedTarget,
     target: Target,
 ) -> Result<()> {
-    let aside = under(ctx, former, target)?;
-    let mut site = Site::open(ctx, place, |_| inspect::settings(former))?;
-    site.executor(ctx).run(&[marked(former, &aside)])
+    let aside = rename_record(ctx, former, target)?;
+    let mut site = OpenTarget::open(ctx, place, |_| inspect::list_sysctl_keys(former))?;
+    site.executor(ctx)
+        .run_steps(&[build_owner_mark_step(former, &aside)])
 }
 
 /// The step that updates a link's mark to its renamed record.
-pub fn marked(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
+pub fn build_owner_mark_step(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
     let (side, name) = match &after.host_ifname {
-        Some(name) => (Side::Host, name),
-        None => (Side::Target, &after.owner.ifname),
+        Some(name) => (NetnsSide::Host, name),
+        None => (NetnsSide::Target, &after.owner.ifname),
     };
     Step::SetAlias {
         side,
         name: name.clone(),
-        alias: after.mark(),
-        before: before.mark(),
+        alias: after.owner_mark(),
+        before: before.owner_mark(),
     }
 }
 
 /// Reconnects a container that has a record from an earlier run, with the same addresses.
-fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Result<Outcome> {
-    remove(ctx, before)?;
-    with_addresses_of(ctx, request, before, true)
+fn reconnect_container(
+    ctx: &Context,
+    request: &AttachRequest,
+    before: &AttachmentRecord,
+) -> Result<AttachOutcome> {
+    detach_by_record(ctx, before)?;
+    attach_with_previous_addresses(ctx, request, before, true)
 }
 
 /// `has_leases` is false after a disconnect, which has returned them.
-fn with_addresses_of(
+fn attach_with_previous_addresses(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     before: &AttachmentRecord,
     has_leases: bool,
-) -> Result<Outcome> {
+) -> Result<AttachOutcome> {
     let mut request = request.clone();
     let network = |own: &EngineNetwork| own.name.clone();
-    let called = ctx.origin.network().map(network);
+    let called = ctx.origin.engine_network().map(network);
     let is_same =
         before.link == request.link.name && before.engine_network.as_ref().map(network) == called;
     let had = |address: &StaticAddress| before.addresses.contains(&address.ip);
-    let is_free = request.wants_auto() && request.static_addresses().all(had);
+    let is_free = request.wants_auto_address() && request.static_addresses().all(had);
     let keeps = is_same && is_free && !before.addresses.is_empty();
     let any = request.addresses.clone();
     if keeps {
-        request.addresses = before.addresses.iter().copied().map(fixed).collect();
+        request.addresses = before
+            .addresses
+            .iter()
+            .copied()
+            .map(ip_to_static_address_spec)
+            .collect();
     }
     let earlier =
         Some(before).filter(|_| has_leases && is_same && before.vlan == request.port_vlan());
-    match attach::after(ctx, &request, earlier) {
+    match attach::attach_with_previous_leases(ctx, &request, earlier) {
         // Another container that starts concurrently has taken the address.
-        Err(error) if keeps && error.kind() == Kind::Conflict => {
+        Err(error) if keeps && error.kind() == ErrorKind::Conflict => {
             request.addresses = any;
-            attach::after(ctx, &request, earlier)
+            attach::attach_with_previous_leases(ctx, &request, earlier)
         }
         outcome => outcome,
     }
 }
 
-fn fixed(ip: IpNetwork) -> AddressSpec {
+fn ip_to_static_address_spec(ip: IpNetwork) -> AddressSpec {
     AddressSpec::Static(StaticAddress { ip, gateway: None })
 }
 
 /// Disconnects the call's container, and succeeds if it is not connected. Its name may belong to
 /// another container by now, since engines rename containers and clean up late.
-pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
-    let named = ctx.registry()?.attachment(&ctx.owner(target, ifname))?;
-    let named = named.filter(|named| is_called(ctx, named));
-    if let Some(own) = named.map_or_else(|| renamed(ctx, ifname), |it| Ok(Some(it)))? {
-        return remove(ctx, &own);
+pub fn disconnect_container(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    let named = ctx
+        .registry()?
+        .attachment(&ctx.attachment_id(target, ifname))?;
+    let named = named.filter(|named| belongs_to_requested_container(ctx, named));
+    if let Some(own) = named.map_or_else(|| find_renamed_record(ctx, ifname), |it| Ok(Some(it)))? {
+        return detach_by_record(ctx, &own);
     }
     // Without a journal, the local copy may lack a record that was written just before the outage.
-    let has_link = |it: Inside| it.links.iter().any(|link| link.name == ifname.as_str());
-    match ctx.records.outage() {
-        Some(outage) if inside(ctx, target).is_ok_and(has_link) => Err(outage),
+    let has_link = |it: NetnsSnapshot| it.links.iter().any(|link| link.name == ifname.as_str());
+    match ctx.records.outage_error() {
+        Some(outage) if read_container_netns_snapshot(ctx, target).is_ok_and(has_link) => {
+            Err(outage)
+        }
         _ => Ok(()),
     }
 }
 
 /// Detaches a container under the name in its record.
-fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let Owner { target, ifname, .. } = &record.owner;
-    let ctx = &match ctx.origin.call().filter(|call| call.target != *target) {
-        Some(call) => ctx.for_origin(Origin::Driver(DriverCall {
+fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let AttachmentId { target, ifname, .. } = &record.owner;
+    let ctx = &match ctx
+        .origin
+        .driver_call()
+        .filter(|call| call.target != *target)
+    {
+        Some(call) => ctx.for_origin(RequestOrigin::Driver(DriverCall {
             target: target.clone(),
             sandbox: record.sandbox.clone(),
             ..call.clone()
@@ -284,39 +345,41 @@ fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         None => ctx.clone(),
     };
     let _lock = ctx.lock_target(target)?;
-    unchanged(ctx, record)?;
-    detach::detach(ctx, target, &Which::Named(ifname.clone())).map(drop)
+    check_same_container(ctx, record)?;
+    detach::detach_interfaces(ctx, target, &InterfaceSelector::Named(ifname.clone())).map(drop)
 }
 
 /// Fails if another process has given the name to another container meanwhile.
-fn unchanged(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
-        Some(now) if now.engine_network != record.engine_network => Err(another_has(&now.owner)),
+        Some(now) if now.engine_network != record.engine_network => {
+            Err(name_conflict_error(&now.owner))
+        }
         _ => Ok(()),
     }
 }
 
 /// The link's addresses and the destinations of the routes, as the last plugin of a chain told them.
 #[derive(Debug)]
-pub struct Listed {
+pub struct CniPrevResult {
     pub addresses: Vec<IpNetwork>,
     pub routes: Vec<IpNetwork>,
 }
 
 /// Fails if the container is not connected as its record says, or lacks a listed address. A route
 /// that is not listed was removed on purpose.
-pub fn verify(
+pub fn verify_container_connected(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
-    listed: Option<&Listed>,
+    listed: Option<&CniPrevResult>,
 ) -> Result<()> {
-    let checked = check::show(ctx, target, Some(ifname))?.into_iter();
+    let checked = check::list_attachments_with_drift(ctx, target, Some(ifname))?.into_iter();
     let mut drift: Vec<_> = checked.flat_map(|one| one.drift).collect();
     if let Some(listed) = listed {
         drift.retain(|one| !matches!(one, Drift::NoRoute(to, _) if !listed.routes.contains(to)));
         if drift.is_empty() {
-            let held = inside(ctx, target)?.addresses;
+            let held = read_container_netns_snapshot(ctx, target)?.addresses;
             let lacks = |ip: &&IpNetwork| held.iter().all(|held| held.ip != **ip);
             let missing = listed.addresses.iter().filter(lacks);
             drift.extend(missing.map(|ip| Drift::NoAddress(*ip)));
@@ -331,7 +394,7 @@ pub fn verify(
 
 /// Disconnects a network's containers that its engine no longer has. One failure does not stop the
 /// others.
-pub fn collect(
+pub fn disconnect_stale_containers(
     ctx: &Context,
     network: &EngineNetworkName,
     is_valid: impl Fn(&EngineNetwork, &IfName) -> bool,
@@ -346,16 +409,16 @@ pub fn collect(
         if own.name != *network || is_valid(own, ifname) {
             continue;
         }
-        let ctx = &ctx.for_origin(Origin::Driver(DriverCall {
+        let ctx = &ctx.for_origin(RequestOrigin::Driver(DriverCall {
             target: target.clone(),
             sandbox: Some(sandbox.clone()),
             network: own.clone(),
             binds_ports: false,
         }));
-        errors.extend(disconnect(ctx, target, ifname).err());
+        errors.extend(disconnect_container(ctx, target, ifname).err());
     }
     match errors.is_empty() {
         true => Ok(()),
-        false => Err(collected(errors)),
+        false => Err(combine_errors(errors)),
     }
 }

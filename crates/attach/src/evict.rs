@@ -5,21 +5,21 @@ use crate::change::remove;
 use crate::disconnected;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::target_state::{self, Presence, TargetState};
+use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_plan::router::names;
-use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::LinkKind;
 
 /// Says why an attachment with a disputed address must go; none if it may stay.
-pub fn reason(ctx: &Context, owner: &Owner) -> Result<Option<String>> {
-    if ctx.overlay().is_none() || owner.host != ctx.host || ctx.records.is_offline() {
+pub fn find_eviction_reason(ctx: &Context, owner: &AttachmentId) -> Result<Option<String>> {
+    if ctx.fabric_overlay().is_none() || owner.host != ctx.host || ctx.records.is_offline() {
         return Ok(None);
     }
     let record = ctx.registry()?.attachment(owner)?;
-    record.map_or(Ok(None), |record| judged(ctx, &record))
+    record.map_or(Ok(None), |record| find_reason_for_record(ctx, &record))
 }
 
-fn judged(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
+fn find_reason_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
     let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
         return Ok(None);
     };
@@ -27,7 +27,9 @@ fn judged(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
     let network = registry.network_record(name)?;
     let number = network.filter(|it| it.spec.tenant.as_ref() == Some(tenant));
     // A later tenant of the same name has another number.
-    let is_its = |number| record.kind != LinkKind::Routed || names::uplink(number) == record.link;
+    let is_its = |number| {
+        record.kind != LinkKind::Routed || names::host_uplink_ifname(number) == record.link
+    };
     if !number
         .and_then(|network| network.router)
         .is_some_and(is_its)
@@ -36,32 +38,32 @@ fn judged(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
         return Ok(Some(why));
     }
     for address in &record.addresses {
-        if let Some(held) = registry.holder(name, address.ip())?
-            && held.host().is_some_and(|host| host != ctx.host)
-            && !held.is_of_stopped()
+        if let Some(held) = registry.address_record(name, address.ip())?
+            && held.owner_host().is_some_and(|host| host != ctx.host)
+            && !held.is_for_stopped_container()
         {
-            return Ok(Some(format!("it belongs to {}", held.described())));
+            return Ok(Some(format!("it belongs to {}", held.describe_owner())));
         }
     }
     Ok(None)
 }
 
-/// Removes the attachment if there is still a [`reason`].
-pub fn run(ctx: &Context, owner: &Owner) -> Result<()> {
+/// Removes the attachment if there is still a [`find_eviction_reason`].
+pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let seen = ctx.registry()?.attachment(owner)?;
-    let locked = seen.map(|seen| target_state::locked(ctx, &seen));
+    let locked = seen.map(|seen| target_state::query_and_lock(ctx, &seen));
     let Some(locked) = locked.transpose()?.flatten() else {
         return Ok(());
     };
-    let Some(reason) = judged(ctx, &locked.record)? else {
+    let Some(reason) = find_reason_for_record(ctx, &locked.record)? else {
         return Ok(());
     };
     if matches!(locked.target_state, TargetState::Here(_)) {
-        disconnected::write_note(ctx, &locked.record, reason)?;
+        disconnected::write_state_file(ctx, &locked.record, reason)?;
     }
     let presence = match &locked.target_state {
-        TargetState::Here(place) => Presence::Here(place),
-        _ => Presence::Gone,
+        TargetState::Here(place) => TargetPresence::Here(place),
+        _ => TargetPresence::Gone,
     };
-    remove::record(ctx, presence, &locked.record)
+    remove::remove_attachment(ctx, presence, &locked.record)
 }

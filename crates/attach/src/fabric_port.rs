@@ -5,16 +5,16 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::dns::port;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::service::{Claims, ServiceId};
-use netpipe_spec::{Protocol, Publish};
+use netpipe_registry::service::{FabricPortClaims, ServiceId};
+use netpipe_spec::{PortMapping, Protocol};
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::{Part, Scope, converge, lookup, mesh};
+use netpipe_tenants::{ConvergeComponent, ConvergeScope, converge, lookup, mesh};
 
 /// Whether two attachments may both have a port of the host: they are backends of one service, and publish it alike.
-pub fn may_share(
-    one: &Publish,
+pub fn may_share_host_port(
+    one: &PortMapping,
     service: Option<&ServiceId>,
-    other: &Publish,
+    other: &PortMapping,
     its_service: Option<&ServiceId>,
 ) -> bool {
     service.is_some()
@@ -23,68 +23,72 @@ pub fn may_share(
 }
 
 /// Refuses a port on every host without a service.
-pub fn check(ports: &[Publish], service: Option<&ServiceId>) -> Result<()> {
+pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>) -> Result<()> {
     match (ports.iter().find(|one| one.fabric), service) {
         (Some(port), None) => Err(Error::usage(format!(
             "port {port} cannot be published: a port on every host needs a service"
         ))
-        .hint("specify one with --service or the label netpipe.service, or leave `fabric:` out")),
-        (_, Some(service)) => port_claims::check_count(&Claims::of_ports(service, ports)),
+        .with_hint(
+            "specify one with --service or the label netpipe.service, or leave `fabric:` out",
+        )),
+        (_, Some(service)) => {
+            port_claims::check_port_limit(&FabricPortClaims::from_published_ports(service, ports))
+        }
         (None, None) => Ok(()),
     }
 }
 
 /// Refuses ports that clash with those of other hosts, or that netpipe uses itself. Returns those that are not open
 /// for the service yet. Other hosts' attachments are read only for a new port on every host, or after a clash.
-pub fn refuse_elsewhere(
+pub fn check_remote_conflicts(
     ctx: &Context,
-    ports: &[Publish],
+    ports: &[PortMapping],
     service: Option<&ServiceId>,
-) -> Result<Vec<Publish>> {
+) -> Result<Vec<PortMapping>> {
     if ports.is_empty() {
         return Ok(Vec::new());
     }
     let claims = port_claims::read(ctx)?;
-    let lacking = |ports: &[Publish]| {
-        let wanted = service.map(|service| Claims::of_ports(service, ports));
-        wanted.unwrap_or_default().without(&claims)
+    let lacking = |ports: &[PortMapping]| {
+        let wanted = service.map(|service| FabricPortClaims::from_published_ports(service, ports));
+        wanted.unwrap_or_default().difference(&claims)
     };
     let mut new = ports.to_vec();
     new.retain(|one| !one.fabric || !lacking(&[*one]).is_empty());
-    refuse_own(ctx, &new)?;
-    let doubtful = Vec::from_iter(new.iter().filter(|one| one.fabric || claims.meets(one)));
-    let Some(first) = doubtful.first().filter(|_| ctx.overlay().is_some()) else {
+    reject_reserved_ports(ctx, &new)?;
+    let doubtful = Vec::from_iter(new.iter().filter(|one| one.fabric || claims.overlaps(one)));
+    let Some(first) = doubtful.first().filter(|_| ctx.fabric_overlay().is_some()) else {
         return Ok(new);
     };
-    if let Some(outage) = ctx.records.outage() {
-        return Err(outage.while_doing(&format!("cannot publish port {first}")));
+    if let Some(outage) = ctx.records.outage_error() {
+        return Err(outage.with_prefix(&format!("cannot publish port {first}")));
     }
-    let all = ctx.registry()?.published_anywhere()?.records;
+    let all = ctx.registry()?.port_publishers_on_all_hosts()?.records;
     for record in all.iter().filter(|record| record.owner.host != ctx.host) {
-        let its = record.sharer();
+        let its = record.published_ports_service_id();
         for (one, other) in record.publish.iter().flat_map(|other| {
             let each = doubtful.iter();
             each.map(move |one| (*one, other))
         }) {
-            let matters =
-                (one.fabric || other.fabric) && !may_share(one, service, other, its.as_ref());
-            if let Some(port) = one.clash(other).filter(|_| matters) {
-                return Err(port_claims::taken(one.protocol, port, record));
+            let matters = (one.fabric || other.fabric)
+                && !may_share_host_port(one, service, other, its.as_ref());
+            if let Some(port) = one.conflicting_host_port(other).filter(|_| matters) {
+                return Err(port_claims::port_in_use_error(one.protocol, port, record));
             }
         }
     }
     let mut all = lacking(&new);
-    all.fill(claims);
-    port_claims::check_count(&all)?;
+    all.add_unclaimed(claims);
+    port_claims::check_port_limit(&all)?;
     Ok(new)
 }
 
 /// Refuses netpipe's own ports for every host. Only some hosts have sockets at them, and that changes.
-fn refuse_own(ctx: &Context, ports: &[Publish]) -> Result<()> {
+fn reject_reserved_ports(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
     if !ports.iter().any(|one| one.fabric) {
         return Ok(());
     }
-    let dns = |protocol| (protocol, port::OWN, "netpipe's DNS server");
+    let dns = |protocol| (protocol, port::NETPIPE_DNS_PORT, "netpipe's DNS server");
     let mut own = Vec::from(Protocol::ALL.map(dns));
     if let Some(membership) = &ctx.membership {
         let fabric = &membership.fabric;
@@ -93,87 +97,91 @@ fn refuse_own(ctx: &Context, ports: &[Publish]) -> Result<()> {
             let store = [fabric.client_port(), fabric.peer_port()];
             own.extend(store.map(|port| (Protocol::Tcp, port, "the fabric's store")));
         }
-        let hosts = mesh::hosts(ctx)?.0.into_values();
+        let hosts = mesh::read_hosts(ctx)?.0.into_values();
         let tunnels = hosts.filter_map(|(_, vtep)| vtep.port).chain(fabric.port);
         own.extend(tunnels.map(|port| (Protocol::Udp, port, "the fabric's tunnels")));
     }
     for (protocol, port, holder) in own {
-        let has_it = |one: &Publish| {
+        let has_it = |one: &PortMapping| {
             one.fabric && one.protocol == protocol && one.host_ports().contains(&port)
         };
         if ports.iter().any(has_it) {
             let why = format!("port {port}/{protocol} is taken by {holder}");
-            return Err(Error::conflict(why).hint("publish another port"));
+            return Err(Error::conflict(why).with_hint("publish another port"));
         }
     }
     Ok(())
 }
 
 /// Has the record of the ports follow an attachment that was changed in place. The caller converges it afterwards.
-pub(super) fn follow(
+pub(super) fn update_claims(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
-    let [had, has] = [before, after].map(|record| Claims::of_backends([record]));
+    let [had, has] = [before, after].map(|record| FabricPortClaims::from_backends([record]));
     if had == has {
         return Ok(());
     }
-    port_claims::claim(ctx, after)?;
-    if had.without(&has).is_empty() {
+    port_claims::claim_fabric_ports(ctx, after)?;
+    if had.difference(&has).is_empty() {
         return Ok(());
     }
-    release(ctx)
+    release_unused_claims(ctx)
 }
 
 /// Takes back the claims of attachments that have failed. The caller converges them afterwards.
-pub(super) fn take_back(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
+pub(super) fn roll_back_claims(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
     if !records.iter().any(|record| record.has_fabric_ports()) {
         return Ok(());
     }
-    release(ctx).and_then(|()| port_claims::claim_again(ctx))
+    release_unused_claims(ctx).and_then(|()| port_claims::restore_missing_claims(ctx))
 }
 
-fn release(ctx: &Context) -> Result<()> {
-    if !port_claims::prune(ctx)?.is_empty() {
-        converge(ctx, Scope::Services)?;
+fn release_unused_claims(ctx: &Context) -> Result<()> {
+    if !port_claims::delete_unused_claims(ctx)?.is_empty() {
+        converge(ctx, ConvergeScope::Services)?;
     }
     Ok(())
 }
 
 /// Removes the ports that no backend has any more, closes them on this host, and returns them. The caller holds no
 /// lock of a link.
-pub fn remove_unused(ctx: &Context) -> Result<Claims> {
-    let unused = port_claims::prune(ctx)?;
+pub fn remove_unused_ports(ctx: &Context) -> Result<FabricPortClaims> {
+    let unused = port_claims::delete_unused_claims(ctx)?;
     if !unused.is_empty() {
-        converge_tenants(ctx, &unused)?;
+        converge_affected_tenants(ctx, &unused)?;
     }
     Ok(unused)
 }
 
 /// Claims the ports of local backends that the store has lost.
-pub fn give_back(ctx: &Context) -> Result<()> {
-    let lost = Claims::of_backends(&port_claims::unclaimed(ctx)?);
-    let claimed = port_claims::claim_again(ctx);
-    converge_tenants(ctx, &lost).and(claimed)
+pub fn republish_claims(ctx: &Context) -> Result<()> {
+    let lost = FabricPortClaims::from_backends(&port_claims::find_backends_missing_claims(ctx)?);
+    let claimed = port_claims::restore_missing_claims(ctx);
+    converge_affected_tenants(ctx, &lost).and(claimed)
 }
 
-fn converge_tenants(ctx: &Context, changed: &Claims) -> Result<()> {
-    let mut routers = lookup::routers(ctx)?;
+fn converge_affected_tenants(ctx: &Context, changed: &FabricPortClaims) -> Result<()> {
+    let mut routers = lookup::list_tenants_with_router(ctx)?;
     routers.retain(|tenant| changed.has_tenant(tenant));
-    for part in routers.into_iter().map(Part::Router).chain([Part::Nat]) {
-        converge(ctx, Scope::Part(&part))?;
+    for part in routers
+        .into_iter()
+        .map(ConvergeComponent::Router)
+        .chain([ConvergeComponent::Nat])
+    {
+        converge(ctx, ConvergeScope::Part(&part))?;
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Publish, ServiceId, may_share};
+    use super::{PortMapping, ServiceId, may_share_host_port};
 
     #[test]
     fn only_backends_of_one_service_share_a_port_that_they_publish_alike() {
-        let side = |text: &str| -> (Publish, Option<ServiceId>) {
+        let side = |text: &str| -> (PortMapping, Option<ServiceId>) {
             let (port, service) = text.split_once(' ').unwrap();
             let service = service.split_once('/');
             let parse =
@@ -190,7 +198,7 @@ mod tests {
             ("80:80 -", "80:80 -", false),
         ] {
             let (left, right) = (side(one), side(other));
-            let found = may_share(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
+            let found = may_share_host_port(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
             assert_eq!(found, shares, "{one} and {other}");
         }
     }

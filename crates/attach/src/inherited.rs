@@ -10,11 +10,11 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::address::{self, neighbours, occupied};
 use netpipe_plan::update::find_freed_addresses;
-use netpipe_registry::inherited::MemberSettings;
-use netpipe_registry::pool::Pool;
+use netpipe_registry::inherited::InheritedSettings;
+use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
-use netpipe_spec::{LinkKind, NetworkSpec, listed};
+use netpipe_spec::{LinkKind, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::{members, network};
 
 /// An attachment's registered network. One that a newer release has written does not stop a repair.
@@ -25,48 +25,57 @@ pub(crate) fn read_network(ctx: &Context, record: &AttachmentRecord) -> Option<N
 
 /// The record that a member of `network` should have, or none if it is up to date. A new subnet stands in for the
 /// address that `auto` will choose in it.
-pub(crate) fn plan_update(
+pub(crate) fn plan_record_update(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    plan_with_addresses(ctx, record, network, &list_missing_subnets(record, network))
+    plan_record_with_addresses(
+        ctx,
+        record,
+        network,
+        &list_subnets_needing_address(record, network),
+    )
 }
 
-pub(crate) fn list_missing_subnets(
+pub(crate) fn list_subnets_needing_address(
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Vec<IpNetwork> {
-    let inherited = members::find_inheritance(record, network.original.as_deref());
+    let inherited = members::find_inherited_settings(record, network.original.as_deref());
     inherited.map_or_else(Vec::new, |it| {
-        members::list_missing_subnets(record, &it, &network.spec)
+        members::list_subnets_needing_address(record, &it, &network.spec)
     })
 }
 
-fn plan_with_addresses(
+fn plan_record_with_addresses(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
     added: &[IpNetwork],
 ) -> Result<Option<AttachmentRecord>> {
     let spec = &network.spec;
-    let settings = MemberSettings::from(spec);
-    let inherited = members::find_inheritance(record, network.original.as_deref());
+    let settings = InheritedSettings::from(spec);
+    let inherited = members::find_inherited_settings(record, network.original.as_deref());
     let Some(mut inherited) = inherited.filter(|it| it.settings != settings) else {
         return Ok(None);
     };
-    if is_left_behind(ctx, record, network)? {
+    if is_on_old_bridge_or_vlan(ctx, record, network)? {
         return Ok(None);
     }
 
-    let mut updated = members::inherit_settings(record, &inherited, spec, added);
+    let mut updated = members::build_updated_record(record, &inherited, spec, added);
     if record.has_port_security() && !updated.has_port_security() {
         // Another network in the same bridge and VLAN may still ask for it.
         let all = ctx.registry()?.readable_networks()?;
         let mut others = all
             .iter()
             .filter(|(name, _)| Some(name) != record.network.as_ref());
-        if others.any(|(_, other)| ctx.records.link_names.is_secured_by(record, other)) {
+        if others.any(|(_, other)| {
+            ctx.records
+                .link_names
+                .is_on_port_security_network(record, other)
+        }) {
             updated.port_security = record.port_security;
         }
     }
@@ -78,18 +87,26 @@ fn plan_with_addresses(
     }
 
     if updated.gateways.is_empty() {
-        updated.metric.take_if(|it| *it == multihomed::BEHIND);
+        updated
+            .metric
+            .take_if(|it| *it == multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
     } else if record.gateways.is_empty() {
-        let others = ctx.registry()?.of_target(&record.owner.target)?;
+        let others = ctx
+            .registry()?
+            .attachments_of_target(&record.owner.target)?;
         // Taking the default route from another interface would cut that one's connections.
         if others
             .iter()
             .any(|it| it.default_route || !it.gateways.is_empty())
         {
-            updated.metric.get_or_insert(multihomed::BEHIND);
+            updated
+                .metric
+                .get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
         }
     } else if !added.is_empty() {
-        let others = ctx.registry()?.of_target(&record.owner.target)?;
+        let others = ctx
+            .registry()?
+            .attachments_of_target(&record.owner.target)?;
         updated
             .gateways
             .retain(|gateway| !displaces_default_route(record, *gateway, &others));
@@ -120,7 +137,7 @@ fn displaces_default_route(
 
 /// How `auto` chooses a member's addresses in a new family.
 #[derive(Default)]
-pub(crate) struct AddressChoice<'a> {
+pub(crate) struct AutoAddressOptions<'a> {
     /// The addresses that it had before a change that is being undone.
     pub former: &'a [IpNetwork],
     /// How often another process was faster.
@@ -131,31 +148,34 @@ pub(crate) struct AddressChoice<'a> {
 ///
 /// # Errors
 /// Also while probes are due: the caller has them sent, and tries again.
-pub(crate) fn update_record(
+pub(crate) fn merge_network_into_record(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    choice: &AddressChoice<'_>,
+    choice: &AutoAddressOptions<'_>,
 ) -> Result<()> {
     let Some(network) = read_network(ctx, record) else {
         return Ok(());
     };
     let mut pool = network.spec.clone();
-    pool.subnets = list_missing_subnets(record, &network);
+    pool.subnets = list_subnets_needing_address(record, &network);
 
     let added = choose_addresses(ctx, record, &pool, choice)?;
-    if let Some(updated) = plan_with_addresses(ctx, record, &network, &added)? {
+    if let Some(updated) = plan_record_with_addresses(ctx, record, &network, &added)? {
         *record = updated;
     }
     Ok(())
 }
 
 /// The same for a link that is recreated. A container starts without the shared store too, but gets no new address.
-pub(crate) fn update_for_rebuild(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
-    let needs_address = |network| !list_missing_subnets(record, &network).is_empty();
+pub(crate) fn merge_network_for_link_rebuild(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+) -> Result<()> {
+    let needs_address = |network| !list_subnets_needing_address(record, &network).is_empty();
     if ctx.records.is_offline() && read_network(ctx, record).is_some_and(needs_address) {
         return Ok(());
     }
-    update_record(ctx, record, &AddressChoice::default())
+    merge_network_into_record(ctx, record, &AutoAddressOptions::default())
 }
 
 /// A free address in each subnet of `network`.
@@ -163,7 +183,7 @@ fn choose_addresses(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkSpec,
-    choice: &AddressChoice<'_>,
+    choice: &AutoAddressOptions<'_>,
 ) -> Result<Vec<IpNetwork>> {
     let Some(name) = record
         .network
@@ -180,29 +200,34 @@ fn choose_addresses(
 
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut beside = address::spaces(ctx, &networks, Segment::of(record).as_ref(), None)?;
+    let mut beside = address::list_address_spaces(
+        ctx,
+        &networks,
+        Segment::from_attachment(record).as_ref(),
+        None,
+    )?;
     beside.retain(|space| space != name);
 
-    let mut host = ctx.host_netlink()?;
+    let mut host = ctx.open_host_netlink()?;
     let mut used = record.gateways.clone();
-    used.extend(ctx.probes.taken());
+    used.extend(ctx.probes.addresses_in_use());
     for (_, other) in networks.iter().filter(|(name, _)| beside.contains(name)) {
         used.extend(&other.gateways);
     }
     if record.kind != LinkKind::Routed {
-        used.extend(occupied::of_host(ctx, &mut host)?);
+        used.extend(occupied::list_host_and_gateway_ips(ctx, &mut host)?);
     }
 
-    let pool = Pool {
+    let pool = AddressPool {
         beside: &beside,
-        from_top: ctx.records.awaits_hosts()?,
-        ..Pool::new(name, network, &used)
+        from_top: ctx.records.is_awaiting_hosts_after_restore()?,
+        ..AddressPool::new(name, network, &used)
     };
-    let chosen = pool.choose(&registry, choice.lost)?;
+    let chosen = pool.find_free_addresses(&registry, choice.lost)?;
 
     // A NIC that is not on the host cannot probe.
-    if let Ok(link) = nic::attach_point_of_record(ctx, &mut host, record) {
-        neighbours::check_again(
+    if let Ok(link) = nic::resolve_recorded_attach_point(ctx, &mut host, record) {
+        neighbours::check_before_restore(
             ctx,
             &mut host,
             record,
@@ -214,18 +239,19 @@ fn choose_addresses(
 }
 
 /// Whether the network has moved to another bridge or VLAN without this member, as after a killed `apply`.
-pub(crate) fn is_left_behind(
+pub(crate) fn is_on_old_bridge_or_vlan(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<bool> {
-    let inherited = members::find_inheritance(record, network.original.as_deref());
+    let inherited = members::find_inherited_settings(record, network.original.as_deref());
     let has_left = |spec: &NetworkSpec| {
         let inherited = inherited.as_ref();
-        inherited.is_some_and(|it| members::is_left_behind(record, &it.settings, spec))
+        inherited.is_some_and(|it| members::is_on_old_bridge_or_vlan(record, &it.settings, spec))
     };
     // The network may only have another name for the same bridge.
-    Ok(has_left(&network.spec) && has_left(&network::with_link_name(ctx, network.spec.clone())?))
+    Ok(has_left(&network.spec)
+        && has_left(&network::resolve_bridge_altname(ctx, network.spec.clone())?))
 }
 
 /// What a member gets by following its network, such as `the gateway 10.0.0.2`.
@@ -257,5 +283,5 @@ pub(crate) fn describe_update(before: &AttachmentRecord, after: &AttachmentRecor
     if parts.is_empty() {
         return "the new gateway".into();
     }
-    listed(parts)
+    join_with_commas(parts)
 }

@@ -7,36 +7,38 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use crate::attach::member::admit_subnets;
-use crate::change::update::edit_attachment;
-use crate::inherited::{self, AddressChoice, describe_update, plan_update};
+use crate::attach::member::check_subnet_overlaps;
+use crate::change::update::lock_and_update_attachment;
+use crate::inherited::{self, AutoAddressOptions, describe_update, plan_record_update};
 use crate::inspect::self_managed::is_self_managed;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_host::address::neighbours;
-use netpipe_registry::TRIES;
-use netpipe_registry::query::Having;
-use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner};
-use netpipe_resolve::Inside;
-use netpipe_spec::{Exit, Lists, NetworkName, listed, shown};
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_spec::{AccessLists, NetworkName, TenantExit, escape_truncated, join_with_commas};
 use netpipe_tenants::ipam::{change, defaults, members};
 
 /// Replaces a network that is still as the caller saw it, and changes its members in place: all or nothing. The
 /// caller itself moves the members in `moving` to the network's new bridge or VLAN, and holds no lock.
-pub fn change_network(
+pub fn update_network_and_members(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
     after: &NetworkRecord,
-    moving: &[Owner],
+    moving: &[AttachmentId],
 ) -> Result<()> {
-    let former = ctx.registry()?.select(&[Having::Network(name)])?;
+    let former = ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::Network(name)])?;
     let update = |ctx: &Context| update_or_restore_members(ctx, name, &former);
     change::replace_network(ctx, name, before, after, moving, &update)?;
-    netpipe_host::setup::refresh(ctx);
+    netpipe_host::setup::sync_devices_or_warn(ctx);
 
-    if before.spec.is_served() && !after.spec.is_served() {
+    if before.spec.is_managed() && !after.spec.is_managed() {
         ctx.warn(format!(
             "without a tenant or NAT, `docker run --network {name}` no longer works"
         ));
@@ -44,18 +46,18 @@ pub fn change_network(
     if before.spec.subnets != after.spec.subnets
         || change::affects_members(&before.spec, &after.spec)
     {
-        warn_of_members(ctx, name, before);
+        warn_of_outdated_members(ctx, name, before);
     }
     Ok(())
 }
 
-/// Like [`defaults::set`], and with `ipv6` the members get their addresses.
-pub fn set_defaults(
+/// Like [`defaults::set_access_lists_exit_and_ipv6`], and with `ipv6` the members get their addresses.
+pub fn set_network_defaults(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
-    lists: Lists,
-    exit: Option<Exit>,
+    lists: AccessLists,
+    exit: Option<TenantExit>,
     ipv6: bool,
 ) -> Result<bool> {
     let update = |ctx: &Context| {
@@ -65,9 +67,10 @@ pub fn set_defaults(
             Ok(())
         }
     };
-    let has_changed = defaults::set(ctx, name, before, lists, exit, ipv6, &update)?;
+    let has_changed =
+        defaults::set_access_lists_exit_and_ipv6(ctx, name, before, lists, exit, ipv6, &update)?;
     if ipv6 && has_changed {
-        warn_of_members(ctx, name, before);
+        warn_of_outdated_members(ctx, name, before);
     }
     Ok(has_changed)
 }
@@ -79,12 +82,15 @@ pub fn describe_member_updates(
     network: &NetworkRecord,
 ) -> Result<Vec<String>> {
     let mut lines = Vec::new();
-    for member in ctx.registry()?.select(&[Having::Network(name)])? {
-        let Owner { target, ifname, .. } = &member.owner;
-        if let Some(updated) = plan_update(ctx, &member, network)? {
+    for member in ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::Network(name)])?
+    {
+        let AttachmentId { target, ifname, .. } = &member.owner;
+        if let Some(updated) = plan_record_update(ctx, &member, network)? {
             let what = describe_update(&member, &updated);
             lines.push(format!("`{ifname}` of `{target}` follows, and gets {what}"));
-        } else if is_half_updated(&member) {
+        } else if is_member_update_unfinished(&member) {
             lines.push(format!(
                 "the change of `{ifname}` of `{target}` is unfinished"
             ));
@@ -94,7 +100,7 @@ pub fn describe_member_updates(
 }
 
 /// Whether a process was killed, or is still at work, while it changed what the member takes from its network.
-fn is_half_updated(member: &AttachmentRecord) -> bool {
+fn is_member_update_unfinished(member: &AttachmentRecord) -> bool {
     let earlier = member.replaces.as_ref();
     earlier.is_some_and(|it| it.network == member.network && it.inherited != member.inherited)
 }
@@ -116,16 +122,16 @@ fn update_or_restore_members(
     };
 
     // New addresses come in the order of the existing ones.
-    let mut members = registry.select(&[Having::Network(name)])?;
+    let mut members = registry.find_attachments(&[AttachmentFilter::Network(name)])?;
     members.sort_by_key(|it| it.addresses.first().map(IpNetwork::ip));
     for member in members {
         let former = former
             .iter()
             .find(|it| it.owner == member.owner)
             .unwrap_or(&member);
-        let Owner { target, ifname, .. } = &member.owner;
+        let AttachmentId { target, ifname, .. } = &member.owner;
         update_member(ctx, &member, &network, &former.addresses).map_err(|error| {
-            error.while_doing(&format!("`{ifname}` of `{target}` cannot follow"))
+            error.with_prefix(&format!("`{ifname}` of `{target}` cannot follow"))
         })?;
     }
     Ok(())
@@ -137,19 +143,19 @@ fn update_member(
     network: &NetworkRecord,
     former: &[IpNetwork],
 ) -> Result<()> {
-    let updated = plan_update(ctx, member, network)?;
+    let updated = plan_record_update(ctx, member, network)?;
     if let Some(updated) = &updated {
-        refuse_route_conflicts(ctx, member, updated)?;
+        reject_route_conflicts(ctx, member, updated)?;
     }
-    if !is_half_updated(member) && updated.is_none() {
+    if !is_member_update_unfinished(member) && updated.is_none() {
         return Ok(());
     }
 
-    let mut choice = AddressChoice { former, lost: 0 };
+    let mut choice = AutoAddressOptions { former, lost: 0 };
     loop {
         let mut chosen = Vec::new();
-        let edited = edit_attachment(ctx, &member.owner, |record| {
-            inherited::update_record(ctx, record, &choice)?;
+        let edited = lock_and_update_attachment(ctx, &member.owner, |record| {
+            inherited::merge_network_into_record(ctx, record, &choice)?;
             chosen.clone_from(&record.addresses);
             Ok(())
         });
@@ -158,26 +164,26 @@ fn update_member(
         };
 
         // The agents of all hosts choose at the same moment.
-        if error.kind() == Kind::Conflict
-            && choice.lost < TRIES
-            && is_taken_by_other(ctx, member, &chosen)?
+        if error.kind() == ErrorKind::Conflict
+            && choice.lost < MAX_CAS_ATTEMPTS
+            && is_any_ip_taken_by_other(ctx, member, &chosen)?
         {
             choice.lost += 1;
-        } else if !neighbours::ask(ctx)? {
+        } else if !neighbours::send_probes(ctx)? {
             return Err(error);
         }
     }
 }
 
-fn is_taken_by_other(
+fn is_any_ip_taken_by_other(
     ctx: &Context,
     member: &AttachmentRecord,
     addresses: &[IpNetwork],
 ) -> Result<bool> {
     for ip in addresses.iter().map(IpNetwork::ip) {
         if let Some(name) = &member.network
-            && !member.holds(Some(name), ip)
-            && ctx.registry()?.is_taken(name, ip)?
+            && !member.has_address(Some(name), ip)
+            && ctx.registry()?.is_address_used(name, ip)?
         {
             return Ok(true);
         }
@@ -186,7 +192,7 @@ fn is_taken_by_other(
 }
 
 /// Refuses a new or larger subnet that the target already routes elsewhere, as a new attachment would.
-fn refuse_route_conflicts(
+fn reject_route_conflicts(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -197,23 +203,24 @@ fn refuse_route_conflicts(
     if grown.is_empty() {
         return Ok(());
     }
-    if member.is_host() {
-        return admit_subnets(ctx, updated).map(drop);
+    if member.is_host_target() {
+        return check_subnet_overlaps(ctx, updated).map(drop);
     }
-    let TargetState::Here(place) = target_state::of(ctx, member)? else {
+    let TargetState::Here(place) = target_state::query_for_record(ctx, member)? else {
         return Ok(());
     };
 
-    let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+    let (inside, _) = NetnsSnapshot::read(&place.netns, |_| Vec::new())?;
     if is_self_managed(ctx, place.container_processes().as_ref(), member, &inside)? {
         return Ok(());
     }
-    let check = |address| inside.check_free(address, &member.owner.ifname, member.same_subnet);
+    let check =
+        |address| inside.check_address_free(address, &member.owner.ifname, member.same_subnet);
     // A later interface may share the subnet on purpose.
     grown.retain(|new| find_old(*new).is_none_or(|old| check(*old).is_ok()));
     for new in grown {
         check(new)
-            .map_err(|error| error.hint_instead("remove that route, or detach the container"))?;
+            .map_err(|error| error.replace_hints("remove that route, or detach the container"))?;
     }
     Ok(())
 }
@@ -225,9 +232,9 @@ pub(crate) fn repair_member(ctx: &Context, member: &AttachmentRecord) -> Result<
         return Ok(());
     };
 
-    if inherited::is_left_behind(ctx, member, &network)? {
-        let Owner { target, ifname, .. } = &member.owner;
-        return Err(Error::failed(format!("network `{name}` has left `{}`", member.link)).hint(format!(
+    if inherited::is_on_old_bridge_or_vlan(ctx, member, &network)? {
+        let AttachmentId { target, ifname, .. } = &member.owner;
+        return Err(Error::failed(format!("network `{name}` has left `{}`", member.link)).with_hint(format!(
             "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} --exact"
         )));
     }
@@ -235,13 +242,17 @@ pub(crate) fn repair_member(ctx: &Context, member: &AttachmentRecord) -> Result<
 }
 
 /// Tells of the members that this process has not brought fully up to date.
-fn warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
-    if let Err(error) = try_warn_of_members(ctx, name, before) {
+fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
+    if let Err(error) = try_warn_of_outdated_members(ctx, name, before) {
         ctx.warn(format!("cannot check the members of `{name}`: {error}"));
     }
 }
 
-fn try_warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) -> Result<()> {
+fn try_warn_of_outdated_members(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(network) = registry.network_record(name)? else {
         return Ok(());
@@ -261,9 +272,9 @@ fn try_warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord
             new_resolver.insert(member.owner.target.to_string());
         }
 
-        let updated = plan_update(ctx, &member, &network)?;
+        let updated = plan_record_update(ctx, &member, &network)?;
         if updated.is_some() {
-            hosts.insert(shown(&member.owner.host));
+            hosts.insert(escape_truncated(&member.owner.host));
         }
 
         let member = updated.unwrap_or(member);
@@ -275,7 +286,7 @@ fn try_warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord
             {
                 other_prefix.insert(member.owner.target.to_string());
             }
-            if member.auto && !members::has_family_of(addresses, subnet.ip()) {
+            if member.auto && !members::has_same_ip_family(addresses, subnet.ip()) {
                 missing_family.insert(member.owner.target.to_string());
             }
         }
@@ -300,7 +311,10 @@ fn try_warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord
         ),
     ] {
         if !names.is_empty() {
-            ctx.warn(format!("members of `{name}` {what} {}", listed(names)));
+            ctx.warn(format!(
+                "members of `{name}` {what} {}",
+                join_with_commas(names)
+            ));
         }
     }
     Ok(())

@@ -3,39 +3,39 @@
 use crate::change::recover;
 use crate::inspect::drift::Drift;
 use crate::{check, inspect};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::{commands, while_doing};
-use netpipe_context::targets::site::{Far, Site};
+use netpipe_context::messages::{steps_to_commands, with_error_context};
+use netpipe_context::targets::site::{OpenPeer, OpenTarget};
 use netpipe_context::targets::target_state;
-use netpipe_context::undo::commit_or_undo;
+use netpipe_context::undo::commit_or_roll_back;
 use netpipe_exec::fault;
-use netpipe_exec::shape::foreign;
-use netpipe_plan::shape::{difference, step, wanted};
+use netpipe_exec::shape::foreign_qdisc_error;
+use netpipe_plan::shape::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step};
 use netpipe_plan::{Step, veth_step};
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{IfName, Shape, Target};
-use netpipe_sys::qdisc::Root;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
+use netpipe_spec::{IfName, Target, TrafficShape};
+use netpipe_sys::qdisc::RootQdisc;
 
 /// An attachment, seen from one of its ends.
 #[derive(Debug, Clone)]
-struct End {
+struct AttachmentEnd {
     record: AttachmentRecord,
     far: bool,
 }
 
-impl End {
-    fn view(&self) -> Result<AttachmentRecord> {
+impl AttachmentEnd {
+    fn to_record(&self) -> Result<AttachmentRecord> {
         let view = if self.far {
-            self.record.far()
+            self.record.peer_view()
         } else {
             Some(self.record.clone())
         };
         view.ok_or_else(|| Error::failed("its record names no other end"))
     }
 
-    fn shaped(&self, shape: Option<Shape>) -> Self {
+    fn with_shape(&self, shape: Option<TrafficShape>) -> Self {
         let mut end = self.clone();
         match &mut end.record.peer {
             Some(peer) if self.far => peer.shape = shape,
@@ -45,186 +45,209 @@ impl End {
     }
 }
 
-fn find(ctx: &Context, target: &Target, ifname: &IfName) -> Result<End> {
+fn find_attachment_end(ctx: &Context, target: &Target, ifname: &IfName) -> Result<AttachmentEnd> {
     let registry = ctx.registry()?;
-    let name = ctx.recorded(target)?;
-    if let Some(record) = registry.attachment(&ctx.owner(&name, ifname))? {
-        return Ok(End { record, far: false });
+    let name = ctx.recorded_target_name(target)?;
+    if let Some(record) = registry.attachment(&ctx.attachment_id(&name, ifname))? {
+        return Ok(AttachmentEnd { record, far: false });
     }
     let is_end = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.ifname == *ifname)
     };
-    let veth = registry.veth_records_to(&name)?.into_iter().find(is_end);
-    veth.map(|record| End { record, far: true }).ok_or_else(|| {
-        let what = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
-        Error::not_found(what).hint(format!(
-            "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
+    let veth = registry
+        .attachments_with_peer_in(&name)?
+        .into_iter()
+        .find(is_end);
+    veth.map(|record| AttachmentEnd { record, far: true })
+        .ok_or_else(|| {
+            let what = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
+            Error::not_found(what).with_hint(format!(
+                "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
              qdisc add dev {ifname} …"
-        ))
-    })
+            ))
+        })
 }
 
 /// The result of a change.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct ShapingOutcome {
     pub record: AttachmentRecord,
     pub changed: bool,
 }
 
 /// A planned change: the new record, and the steps.
-struct Change {
-    end: End,
-    after: End,
+struct PlannedChange {
+    end: AttachmentEnd,
+    after: AttachmentEnd,
     steps: Vec<Step>,
 }
 
 /// Shapes an attachment's outgoing traffic, or clears the shape if it is none.
-pub fn set(
+pub fn set_or_clear_shaping(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
-    shape: Option<Shape>,
-) -> Result<Outcome> {
-    while_doing(&doing(target, ifname), || {
-        let seen = find(ctx, target, ifname)?;
+    shape: Option<TrafficShape>,
+) -> Result<ShapingOutcome> {
+    with_error_context(&format_error_context(target, ifname), || {
+        let seen = find_attachment_end(ctx, target, ifname)?;
         // Keep the same end, even if the record has changed by the time it is locked.
-        let locked = target_state::locked(ctx, &seen.record)?;
+        let locked = target_state::query_and_lock(ctx, &seen.record)?;
         let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
         let (record, _locks) = (locked.record, locked.locks);
-        let place = locked.target_state.or_refuse(&record.owner.target)?;
-        let end = End { record, ..seen };
-        let end = recovered(ctx, &place, end)?;
-        let (mut site, change) = plan(ctx, &place, end, shape)?;
-        run(ctx, &mut site, change)
+        let place = locked
+            .target_state
+            .into_resolved_or_error(&record.owner.target)?;
+        let end = AttachmentEnd { record, ..seen };
+        let end = recover_if_unfinished(ctx, &place, end)?;
+        let (mut site, change) = plan_change(ctx, &place, end, shape)?;
+        apply_change(ctx, &mut site, change)
     })
 }
 
-fn doing(target: &Target, ifname: &IfName) -> String {
+fn format_error_context(target: &Target, ifname: &IfName) -> String {
     format!("cannot shape `{ifname}` of `{target}`")
 }
 
-/// The steps [`set`] would run, as commands. Nothing is changed.
-pub fn dry_run(
+/// The steps [`set_or_clear_shaping`] would run, as commands. Nothing is changed.
+pub fn dry_run_shaping(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
-    shape: Option<Shape>,
+    shape: Option<TrafficShape>,
 ) -> Result<Vec<String>> {
-    while_doing(&doing(target, ifname), || {
-        let end = find(ctx, target, ifname)?;
-        let target_state = target_state::of(ctx, &end.record)?;
-        let place = target_state.or_refuse(&end.record.owner.target)?;
-        let (_, change) = plan(ctx, &place, end, shape)?;
-        Ok(commands(&change.steps, &place.enter()))
+    with_error_context(&format_error_context(target, ifname), || {
+        let end = find_attachment_end(ctx, target, ifname)?;
+        let target_state = target_state::query_for_record(ctx, &end.record)?;
+        let place = target_state.into_resolved_or_error(&end.record.owner.target)?;
+        let (_, change) = plan_change(ctx, &place, end, shape)?;
+        Ok(steps_to_commands(&change.steps, &place.nsenter_command()))
     })
 }
 
 /// Recovers the record first if a crash left it unfinished.
-fn recovered(ctx: &Context, place: &Place, end: End) -> Result<End> {
+fn recover_if_unfinished(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    end: AttachmentEnd,
+) -> Result<AttachmentEnd> {
     if !end.record.is_unfinished() {
         return Ok(end);
     }
-    match recover::recover(ctx, Some(place), &end.record)?.remaining() {
-        Some(record) => Ok(End { record, ..end }),
+    match recover::complete_or_roll_back(ctx, Some(place), &end.record)?.into_remaining_record() {
+        Some(record) => Ok(AttachmentEnd { record, ..end }),
         None => Err(Error::not_found(
             "the command that created or removed it did not finish, and now it no longer exists",
         )),
     }
 }
 
-fn missing(Owner { target, ifname, .. }: &Owner) -> Error {
+fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Error {
     Error::failed(format!("`{ifname}` is missing in the target"))
-        .hint(format!("repair it: netpipe check {target} --repair"))
+        .with_hint(format!("repair it: netpipe check {target} --repair"))
 }
 
-fn plan<'p>(
+fn plan_change<'p>(
     ctx: &Context,
-    place: &'p Place,
-    end: End,
-    shape: Option<Shape>,
-) -> Result<(Site<'p>, Change)> {
-    let mut site = Site::recorded(ctx, place, &end.record)?;
-    site.far = Far::recorded(ctx, &end.record)?;
-    let after = end.shaped(shape);
-    let view = after.view()?;
-    let wanted = wanted(&view)?;
+    place: &'p ResolvedTarget,
+    end: AttachmentEnd,
+    shape: Option<TrafficShape>,
+) -> Result<(OpenTarget<'p>, PlannedChange)> {
+    let mut site = OpenTarget::open_for_record(ctx, place, &end.record)?;
+    site.far = OpenPeer::open_for_record(ctx, &end.record)?;
+    let after = end.with_shape(shape);
+    let view = after.to_record()?;
+    let wanted = desired_qdiscs(&view)?;
     let far = site.far.as_ref().filter(|_| end.far);
     let inside = far.map_or(&site.inside, |far| &far.inside);
     let dev = &view.owner.ifname;
-    let is_same = view.is_of(ctx.boot_id()?, inside.cookie);
+    let is_same = view.is_in_netns(ctx.boot_id()?, inside.cookie);
     let link = inside.link(dev);
-    let link = link.filter(|link| is_same && inspect::is_its(&view, link));
-    let link = link.ok_or_else(|| missing(&view.owner))?;
-    let root = inside.root(link.index);
-    if matches!(root, Root::Foreign(..)) && !wanted.is_empty() {
-        return Err(foreign(dev, &root));
+    let link = link.filter(|link| is_same && inspect::is_attachment_link(&view, link));
+    let link = link.ok_or_else(|| missing_link_error(&view.owner))?;
+    let root = inside.root_qdisc(link.index);
+    if matches!(root, RootQdisc::Foreign(..)) && !wanted.is_empty() {
+        return Err(foreign_qdisc_error(dev, &root));
     }
     let mut steps = Vec::new();
-    if !wanted.has_become(&root.ours()) {
-        let step = step(dev, wanted, root.ours());
+    if !wanted.matches_within_rounding(&root.netpipe_shaping()) {
+        let step = set_qdiscs_step(dev, wanted, root.netpipe_shaping());
         steps.push(match far {
-            Some(far) => veth_step::far(&far.enter, step),
+            Some(far) => veth_step::step_in_peer_netns(&far.enter, step),
             None => step,
         });
     }
-    Ok((site, Change { end, after, steps }))
+    Ok((site, PlannedChange { end, after, steps }))
 }
 
 /// Writes the record, then runs the steps. A crash in between leaves drift, which the same command
 /// or a repair fixes.
-fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
-    let Change { end, after, steps } = change;
+fn apply_change(
+    ctx: &Context,
+    site: &mut OpenTarget<'_>,
+    change: PlannedChange,
+) -> Result<ShapingOutcome> {
+    let PlannedChange { end, after, steps } = change;
     let registry = ctx.registry()?;
     let recorded = after.record != end.record;
     if recorded {
-        ctx.interrupt.check()?;
-        registry.update(&end.record, &after.record)?;
+        ctx.interrupt.fail_if_interrupted()?;
+        registry.update_attachment(&end.record, &after.record)?;
     }
     let mut executor = site.executor(ctx);
-    let outcome = fault::point("the record").and_then(|()| executor.run(&steps));
-    commit_or_undo(executor, outcome, || match recorded {
-        true => registry.update(&after.record, &end.record),
+    let outcome = fault::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
+    commit_or_roll_back(executor, outcome, || match recorded {
+        true => registry.update_attachment(&after.record, &end.record),
         false => Ok(()),
     })?;
     let changed = recorded || !steps.is_empty();
-    let record = after.view()?;
-    Ok(Outcome { record, changed })
+    let record = after.to_record()?;
+    Ok(ShapingOutcome { record, changed })
 }
 
 /// The interface of a target that has one attachment.
-pub fn only_interface(ctx: &Context, target: &Target) -> Result<IfName> {
-    let (found, name) = (check::records(ctx, Some(target))?, ctx.recorded(target)?);
+pub fn require_single_interface(ctx: &Context, target: &Target) -> Result<IfName> {
+    let (found, name) = (
+        check::load_records(ctx, Some(target))?,
+        ctx.recorded_target_name(target)?,
+    );
     let ends = found.records.into_iter();
     let ends = ends
-        .flat_map(|record| [record.far(), Some(record)])
+        .flat_map(|record| [record.peer_view(), Some(record)])
         .flatten();
     let own = ends.map(|end| end.owner).filter(|end| end.target == name);
     match &own.map(|end| end.ifname).collect::<Vec<_>>()[..] {
         [only] => Ok(only.clone()),
         [] => Err(Error::not_found(format!("`{target}` has no attachment"))
-            .hint("`netpipe list` shows those that can be shaped")),
+            .with_hint("`netpipe list` shows those that can be shaped")),
         all @ [first, ..] => {
             let why = format!(
                 "`{target}` has several interfaces: {}",
-                netpipe_spec::listed(all)
+                netpipe_spec::join_with_commas(all)
             );
-            Err(Error::usage(why).hint(format!("specify one: netpipe shape {target} {first} …")))
+            Err(Error::usage(why)
+                .with_hint(format!("specify one: netpipe shape {target} {first} …")))
         }
     }
 }
 
 /// The shaped ends of this host's attachments, or of one target's, each as seen from that end.
 /// Warns about unreadable records.
-pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {
-    let found = check::records(ctx, target)?;
-    let name = target.map(|target| ctx.recorded(target)).transpose()?;
+pub fn list_shaped_interfaces(
+    ctx: &Context,
+    target: Option<&Target>,
+) -> Result<Vec<AttachmentRecord>> {
+    let found = check::load_records(ctx, target)?;
+    let name = target
+        .map(|target| ctx.recorded_target_name(target))
+        .transpose()?;
     for broken in &found.broken {
         ctx.warn(broken.to_string());
     }
     let mut ends = Vec::new();
     for record in found.records {
-        ends.extend(record.far());
+        ends.extend(record.peer_view());
         ends.push(record);
     }
     let is_asked = |end: &AttachmentRecord| {
@@ -237,25 +260,25 @@ pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentReco
 }
 
 /// One end of an attachment, with a description of its shape's drift, if any.
-pub fn show(
+pub fn read_shaping_with_drift(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
 ) -> Result<(AttachmentRecord, Option<String>)> {
-    let view = find(ctx, target, ifname)?.view()?;
-    let found = match target_state::of(ctx, &view) {
-        Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
+    let view = find_attachment_end(ctx, target, ifname)?.to_record()?;
+    let found = match target_state::query_for_record(ctx, &view) {
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
         Err(error) => Err(error.to_string()),
-        Ok(target_state) => target_state.or_why(&view.owner.target),
+        Ok(target_state) => target_state.into_resolved_or_reason(&view.owner.target),
     };
     let place = match found {
         Ok(place) => place,
         Err(why) => return Ok((view, Some(why))),
     };
-    let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+    let (inside, _) = NetnsSnapshot::read(&place.netns, |_| Vec::new())?;
     let missing = || Some(format!("`{}` is missing in the target", view.owner.ifname));
     let differs = match inside.link(&view.owner.ifname) {
-        Some(link) => difference(&view, link, &inside)
+        Some(link) => find_qdisc_mismatch(&view, link, &inside)
             .map(|differ| Drift::Shape(view.owner.ifname.clone(), differ).to_string()),
         None => missing(),
     };

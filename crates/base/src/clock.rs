@@ -7,6 +7,6 @@ pub fn since_epoch() -> Duration {
 }
 
 /// Seconds since 1970, as records keep a time.
-pub fn now() -> u64 {
+pub fn unix_now_secs() -> u64 {
     since_epoch().as_secs()
 }

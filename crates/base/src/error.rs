@@ -6,7 +6,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The kind of a failure; decides the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ErrorKind {
     /// The operation failed; nothing changed unless the message says so. Exit 1.
     Failed,
     /// The request itself is wrong. Exit 2.
@@ -29,14 +29,14 @@ pub enum Kind {
 /// so that the command line can print each on a line of its own.
 #[derive(Debug)]
 pub struct Error {
-    kind: Kind,
+    kind: ErrorKind,
     message: String,
     cause: Option<anyhow::Error>,
     hints: Vec<String>,
 }
 
 impl Error {
-    fn new(kind: Kind, message: impl Into<String>) -> Self {
+    fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
             message: message.into(),
@@ -46,58 +46,58 @@ impl Error {
     }
 
     pub fn failed(message: impl Into<String>) -> Self {
-        Self::new(Kind::Failed, message)
+        Self::new(ErrorKind::Failed, message)
     }
 
     pub fn usage(message: impl Into<String>) -> Self {
-        Self::new(Kind::Usage, message)
+        Self::new(ErrorKind::Usage, message)
     }
 
     pub fn conflict(message: impl Into<String>) -> Self {
-        Self::new(Kind::Conflict, message)
+        Self::new(ErrorKind::Conflict, message)
     }
 
     pub fn not_found(message: impl Into<String>) -> Self {
-        Self::new(Kind::NotFound, message)
+        Self::new(ErrorKind::NotFound, message)
     }
 
     pub fn unreachable(message: impl Into<String>) -> Self {
-        Self::new(Kind::Unreachable, message)
+        Self::new(ErrorKind::Unreachable, message)
     }
 
     /// A program that could not be run; `status` is the shell's for the case, 126 or 127.
-    pub fn not_run(status: i32, message: impl Into<String>) -> Self {
-        Self::new(Kind::NotRun(status), message)
+    pub fn exec_failed(status: i32, message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::NotRun(status), message)
     }
 
     /// A signal that stopped the operation; what was done has been undone.
     pub fn interrupted(signal: i32) -> Self {
-        Self::new(Kind::Interrupted(signal), "interrupted")
+        Self::new(ErrorKind::Interrupted(signal), "interrupted")
     }
 
     #[must_use]
-    pub fn because(mut self, cause: impl Into<anyhow::Error>) -> Self {
+    pub fn with_cause(mut self, cause: impl Into<anyhow::Error>) -> Self {
         self.cause = Some(cause.into());
         self
     }
 
     /// Adds a line that says what to do next.
     #[must_use]
-    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hints.push(hint.into());
         self
     }
 
     /// The same with this line in place of its hints, by who knows better what to do next.
     #[must_use]
-    pub fn hint_instead(mut self, hint: impl Into<String>) -> Self {
+    pub fn replace_hints(mut self, hint: impl Into<String>) -> Self {
         self.hints = vec![hint.into()];
         self
     }
 
     /// Puts what was being done in front: `cannot attach …: <this error>`.
     #[must_use]
-    pub fn while_doing(mut self, what: &str) -> Self {
+    pub fn with_prefix(mut self, what: &str) -> Self {
         self.message = format!("{what}: {}", self.message);
         self
     }
@@ -105,14 +105,14 @@ impl Error {
     /// The same as a failure like any other, for a command line with one status for all:
     /// exit code 1. Signals and programs that could not be run keep theirs.
     #[must_use]
-    pub fn as_failed(mut self) -> Self {
-        if !matches!(self.kind, Kind::NotRun(_) | Kind::Interrupted(_)) {
-            self.kind = Kind::Failed;
+    pub fn into_generic_failure(mut self) -> Self {
+        if !matches!(self.kind, ErrorKind::NotRun(_) | ErrorKind::Interrupted(_)) {
+            self.kind = ErrorKind::Failed;
         }
         self
     }
 
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
@@ -124,12 +124,12 @@ impl Error {
     /// The process exit code this failure maps to.
     pub fn exit_code(&self) -> i32 {
         match self.kind {
-            Kind::Failed | Kind::Unreachable => 1,
-            Kind::Usage => 2,
-            Kind::Conflict => 3,
-            Kind::NotFound => 4,
-            Kind::NotRun(status) => status,
-            Kind::Interrupted(signal) => 128 + signal,
+            ErrorKind::Failed | ErrorKind::Unreachable => 1,
+            ErrorKind::Usage => 2,
+            ErrorKind::Conflict => 3,
+            ErrorKind::NotFound => 4,
+            ErrorKind::NotRun(status) => status,
+            ErrorKind::Interrupted(signal) => 128 + signal,
         }
     }
 }
@@ -153,18 +153,18 @@ impl std::error::Error for Error {
 }
 
 /// Adds the message of a failed operation to any error.
-pub trait Context<T>: Sized {
+pub trait ResultExt<T>: Sized {
     /// Turns an error into a [`Kind::Failed`] that says what could not be done.
-    fn or_failed(self, message: impl FnOnce() -> String) -> Result<T>;
+    fn or_fail_with(self, message: impl FnOnce() -> String) -> Result<T>;
 
     /// The same for an operation on a file: "cannot VERB `PATH`".
-    fn or_cannot(self, verb: &str, path: &std::path::Path) -> Result<T> {
-        self.or_failed(|| format!("cannot {verb} `{}`", path.display()))
+    fn or_file_error(self, verb: &str, path: &std::path::Path) -> Result<T> {
+        self.or_fail_with(|| format!("cannot {verb} `{}`", path.display()))
     }
 }
 
-impl<T, E: Into<anyhow::Error>> Context<T> for Result<T, E> {
-    fn or_failed(self, message: impl FnOnce() -> String) -> Result<T> {
-        self.map_err(|cause| Error::failed(message()).because(cause))
+impl<T, E: Into<anyhow::Error>> ResultExt<T> for Result<T, E> {
+    fn or_fail_with(self, message: impl FnOnce() -> String) -> Result<T> {
+        self.map_err(|cause| Error::failed(message()).with_cause(cause))
     }
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::error::{Context as _, Result};
+use crate::error::{Result, ResultExt as _};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
@@ -29,43 +29,43 @@ pub enum Durability {
 
 /// The next content of a path, in a hidden file beside it. That file is removed unless it is committed.
 #[derive(Debug)]
-pub struct NewFile {
+pub struct AtomicFile {
     pub file: File,
-    temporary: TemporaryName,
+    temporary: TempFileGuard,
     path: PathBuf,
 }
 
 /// The lock tells other writers that the file is in use.
 #[derive(Debug)]
-struct TemporaryName {
+struct TempFileGuard {
     path: PathBuf,
     _lock: Option<File>,
 }
 
-impl Drop for TemporaryName {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
 /// Removes a temporary file whose writer was killed.
-fn remove_abandoned(path: &Path) -> Option<()> {
+fn remove_abandoned_temp_file(path: &Path) -> Option<()> {
     path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     let file = File::open(path).ok().filter(|it| it.try_lock().is_ok())?;
     // The writer may just have committed the file, and the name be that of the next writer.
-    is_named(&file, path).then(|| drop(fs::remove_file(path)))
+    is_file_at_path(&file, path).then(|| drop(fs::remove_file(path)))
 }
 
-fn is_named(file: &File, path: &Path) -> bool {
+fn is_file_at_path(file: &File, path: &Path) -> bool {
     matches!((file.metadata(), path.symlink_metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino())
 }
 
-impl NewFile {
+impl AtomicFile {
     pub fn create(path: &Path, mode: FileMode) -> io::Result<Self> {
         if path.metadata().is_ok_and(|it| !it.is_file()) {
             return Err(io::Error::other("it is no regular file"));
         }
-        let (name, mut options) = (path.file_name().unwrap_or_default(), private_file());
+        let (name, mut options) = (path.file_name().unwrap_or_default(), private_open_options());
         if mode == FileMode::Public {
             options.mode(0o644);
         }
@@ -73,17 +73,17 @@ impl NewFile {
         let (file, temporary) = loop {
             nth += 1;
             let path = path.with_file_name(format!(".{}.{nth}.new", name.display()));
-            remove_abandoned(&path);
+            remove_abandoned_temp_file(&path);
             // A file that exists may belong to another writer or another user, or be a link.
             let file = match options.create_new(true).open(&path) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 file => file?,
             };
             // Until the file is locked, another writer may take it for abandoned.
-            let lock = optional(File::open(&path))?;
+            let lock = none_if_not_found(File::open(&path))?;
             let is_busy = |it: &File| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock));
-            if !lock.as_ref().is_none_or(is_busy) && is_named(&file, &path) {
-                break (file, TemporaryName { path, _lock: lock });
+            if !lock.as_ref().is_none_or(is_busy) && is_file_at_path(&file, &path) {
+                break (file, TempFileGuard { path, _lock: lock });
             }
         };
         if let FileMode::Exact(mode) = mode {
@@ -113,26 +113,31 @@ impl NewFile {
 }
 
 /// Creates or replaces a file atomically. A symbolic link is replaced, and not followed.
-pub fn replace(path: &Path, bytes: &[u8], mode: FileMode, durability: Durability) -> Result<()> {
-    let mut new = NewFile::create(path, mode).or_cannot("write", path)?;
-    new.file.write_all(bytes).or_cannot("write", path)?;
-    new.commit(durability).or_cannot("write", path)
+pub fn write_atomically(
+    path: &Path,
+    bytes: &[u8],
+    mode: FileMode,
+    durability: Durability,
+) -> Result<()> {
+    let mut new = AtomicFile::create(path, mode).or_file_error("write", path)?;
+    new.file.write_all(bytes).or_file_error("write", path)?;
+    new.commit(durability).or_file_error("write", path)
 }
 
 /// Creates or replaces a symbolic link atomically. Such a link holds a short text, and is never torn.
-pub fn replace_link(path: &Path, text: impl AsRef<Path>) -> Result<()> {
+pub fn replace_symlink(path: &Path, text: impl AsRef<Path>) -> Result<()> {
     // Threads and processes that replace the same link each need a temporary name of their own.
-    static COUNT: AtomicU64 = AtomicU64::new(0);
-    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    static TEMP_NAME_COUNTER: AtomicU64 = AtomicU64::new(0);
+    let count = TEMP_NAME_COUNTER.fetch_add(1, Ordering::Relaxed);
     let name = path.file_name().unwrap_or_default().display();
     let temporary = path.with_file_name(format!(".{name}.{}-{count}.new", std::process::id()));
 
     let _ = fs::remove_file(&temporary);
-    symlink(text, &temporary).or_cannot("write", path)?;
+    symlink(text, &temporary).or_file_error("write", path)?;
     let renamed = fs::rename(&temporary, path);
     renamed
         .inspect_err(|_| _ = fs::remove_file(&temporary))
-        .or_cannot("write", path)
+        .or_file_error("write", path)
 }
 
 /// Makes the names in a directory survive a power cut, unless its permissions or its file system rule that out.
@@ -151,12 +156,12 @@ pub fn read_up_to(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
 }
 
 /// The first `limit` bytes of a file.
-pub fn read_start(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
+pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
     read_up_to(File::open(path)?, limit)
 }
 
 /// The result of an operation on a file that may be missing.
-pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -164,13 +169,13 @@ pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Removes a file, if it exists.
-pub fn remove(path: &Path) -> Result<()> {
-    optional(fs::remove_file(path)).or_cannot("remove", path)?;
+pub fn remove_if_exists(path: &Path) -> Result<()> {
+    none_if_not_found(fs::remove_file(path)).or_file_error("remove", path)?;
     Ok(())
 }
 
 /// The options to read and write a file. If they create it, only its owner can open it.
-pub fn private_file() -> OpenOptions {
+pub fn private_open_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     options
@@ -193,15 +198,15 @@ mod tests {
     fn the_old_file_stays_until_the_commit_and_a_failure_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let [path, folder] = ["file", "folder"].map(|it| directory.path().join(it));
-        replace(&path, b"old", FileMode::Exact(0o666), Durability::Synced).unwrap();
+        write_atomically(&path, b"old", FileMode::Exact(0o666), Durability::Synced).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode(), 0o100666);
-        let mut new = NewFile::create(&path, FileMode::Private).unwrap();
+        let mut new = AtomicFile::create(&path, FileMode::Private).unwrap();
         assert_eq!(new.file.metadata().unwrap().permissions().mode(), 0o100600);
         new.file.write_all(b"new").unwrap();
         drop(new);
         assert_eq!(fs::read(&path).unwrap(), b"old");
         fs::create_dir(&folder).unwrap();
-        replace(&folder, b"new", FileMode::Public, Durability::Synced).unwrap_err();
+        write_atomically(&folder, b"new", FileMode::Public, Durability::Synced).unwrap_err();
         assert_eq!(count_files(directory.path()), 2);
     }
 
@@ -211,7 +216,8 @@ mod tests {
         let path = &directory.path().join("file");
         let write = |byte| {
             for _ in 0..100 {
-                replace(path, &[byte; 9000], FileMode::Private, Durability::Unsynced).unwrap();
+                write_atomically(path, &[byte; 9000], FileMode::Private, Durability::Unsynced)
+                    .unwrap();
                 let found = fs::read(path).unwrap();
                 assert_eq!(found, [found[0]; 9000]);
             }
@@ -224,11 +230,11 @@ mod tests {
     fn a_link_that_is_being_replaced_is_never_missing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("link");
-        replace_link(&path, "0").unwrap();
+        replace_symlink(&path, "0").unwrap();
         std::thread::scope(|threads| {
             let writer = threads.spawn(|| {
                 for number in 1..=500 {
-                    replace_link(&path, number.to_string()).unwrap();
+                    replace_symlink(&path, number.to_string()).unwrap();
                 }
             });
             while !writer.is_finished() {
@@ -246,7 +252,7 @@ mod tests {
             ["file", "victim", ".file.1.new", ".file.2.new"].map(|it| directory.path().join(it));
         std::os::unix::fs::symlink(&victim, link).unwrap();
         fs::write(&left, "half").unwrap();
-        replace(&path, b"new", FileMode::Private, Durability::Synced).unwrap();
+        write_atomically(&path, b"new", FileMode::Private, Durability::Synced).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert!(!victim.exists() && !left.exists());
     }

@@ -9,8 +9,8 @@ pub mod lock_holder;
 mod mutex;
 mod text;
 
-pub use clock::{now, since_epoch};
-pub use error::{Context, Error, Kind, Result};
-pub use file::{create_private_dir, private_file};
-pub use mutex::locked;
-pub use text::{command_lines, shown, without_mark};
+pub use clock::{since_epoch, unix_now_secs};
+pub use error::{Error, ErrorKind, Result, ResultExt};
+pub use file::{create_private_dir, private_open_options};
+pub use mutex::lock_ignoring_poison;
+pub use text::{escape_truncated, non_comment_lines, strip_bom};

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
 /// The process that has a lock of flock(2) on the file with that inode, if the kernel tells.
-pub fn lock_holder(inode: u64) -> Option<u32> {
+pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
     // `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`. A waiting process has `->` in the second place.
     let holder = |line: String| {
         let [_, "FLOCK", _, _, pid, place, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
@@ -33,10 +33,10 @@ mod tests {
     fn the_holder_is_found_while_other_locks_come_and_go() {
         let [held, other] = [(); 2].map(|()| tempfile::tempfile().unwrap());
         let inode = held.metadata().unwrap().ino();
-        assert_eq!(lock_holder(inode), None);
+        assert_eq!(find_lock_holder_pid(inode), None);
         held.lock().unwrap();
         thread::scope(|scope| {
-            let is_found = move |_| lock_holder(inode) == Some(std::process::id());
+            let is_found = move |_| find_lock_holder_pid(inode) == Some(std::process::id());
             let reader = scope.spawn(move || (0..3000).all(is_found));
             while !reader.is_finished() {
                 other.lock().unwrap();

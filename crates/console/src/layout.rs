@@ -1,17 +1,17 @@
 //! Fits a table into a width without cutting any word. No I/O.
 
-use tabled::grid::util::string::get_line_width as width_of;
+use tabled::grid::util::string::get_line_width;
 
 /// The blanks between two columns, and before a word that does not fit at its column.
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 
 /// A column of sentences or lists gets no narrower than this while another column can give way.
-const READABLE: usize = 24;
+const MIN_READABLE_WIDTH: usize = 24;
 
 /// The first row is the head, and all rows have its length.
-pub(super) struct Layout(Vec<Vec<String>>);
+pub(super) struct TableLayout(Vec<Vec<String>>);
 
-impl Layout {
+impl TableLayout {
     pub fn new(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
         let first = head.iter().map(|name| (*name).to_owned()).collect();
         let mut all: Vec<Vec<String>> = std::iter::once(first).chain(rows).collect();
@@ -26,7 +26,7 @@ impl Layout {
     }
 
     /// Leaves out empty columns, and then the `spare` ones in their order, while the table is too wide.
-    pub fn drop_columns(&mut self, spare: &[&str], most: usize) {
+    pub fn drop_columns_to_fit(&mut self, spare: &[&str], most: usize) {
         let head = self.0[0].clone();
         let is_empty = |nth: &usize| {
             let mut cells = self.0[1..].iter().map(|row| row[*nth].as_str());
@@ -36,7 +36,9 @@ impl Layout {
         let empty = empty.iter().map(|nth| head[*nth].as_str());
         for name in empty.chain(spare.iter().copied()) {
             let nth = self.0[0].iter().position(|one| one == name);
-            if let Some(nth) = nth.filter(|_| total(&self.measured(width_of)) > most) {
+            if let Some(nth) =
+                nth.filter(|_| total_table_width(&self.measure_columns(get_line_width)) > most)
+            {
                 self.0.iter_mut().for_each(|row| drop(row.remove(nth)));
             }
         }
@@ -44,19 +46,25 @@ impl Layout {
 
     /// The table's lines. Sentences and lists continue below their cell. After a word that is wider than its
     /// column, the row continues on the next line, as in df(1).
-    pub fn lines(&self, most: usize) -> Vec<String> {
-        let mut widths = self.measured(width_of);
-        let longest_word = |cell: &str| words(cell).map(|it| width_of(it.trim_end())).max();
-        let readable = self.measured(|cell| longest_word(cell).unwrap_or(0).max(READABLE));
-        shrink(&mut widths, &readable, most);
-        let names: Vec<_> = self.0[0].iter().map(|name| width_of(name)).collect();
-        shrink(&mut widths, &names, most);
+    pub fn render_lines(&self, most: usize) -> Vec<String> {
+        let mut widths = self.measure_columns(get_line_width);
+        let longest_word = |cell: &str| {
+            split_words(cell)
+                .map(|it| get_line_width(it.trim_end()))
+                .max()
+        };
+        let readable =
+            self.measure_columns(|cell| longest_word(cell).unwrap_or(0).max(MIN_READABLE_WIDTH));
+        shrink_column_widths(&mut widths, &readable, most);
+        let names: Vec<_> = self.0[0].iter().map(|name| get_line_width(name)).collect();
+        shrink_column_widths(&mut widths, &names, most);
         let rows = self.0.iter();
-        rows.flat_map(|row| lines_of(row, &widths, most)).collect()
+        rows.flat_map(|row| render_row_lines(row, &widths, most))
+            .collect()
     }
 
     /// The largest measure in each column, of the first lines of its cells.
-    fn measured(&self, measure: impl Fn(&str) -> usize) -> Vec<usize> {
+    fn measure_columns(&self, measure: impl Fn(&str) -> usize) -> Vec<usize> {
         let of_column = |nth: usize| {
             let firsts = self.0.iter().filter_map(|row| row[nth].lines().next());
             firsts.map(&measure).max().unwrap_or(0)
@@ -65,22 +73,22 @@ impl Layout {
     }
 }
 
-fn total(widths: &[usize]) -> usize {
-    widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1)
+fn total_table_width(widths: &[usize]) -> usize {
+    widths.iter().sum::<usize>() + COLUMN_GAP * widths.len().saturating_sub(1)
 }
 
 /// Narrows the columns that have the most to give, so that few of them are affected.
-fn shrink(widths: &mut [usize], least: &[usize], most: usize) {
+fn shrink_column_widths(widths: &mut [usize], least: &[usize], most: usize) {
     let mut order: Vec<_> = (0..widths.len()).collect();
     order.sort_by_key(|nth| std::cmp::Reverse(widths[*nth].saturating_sub(least[*nth])));
     for nth in order {
-        let excess = total(widths).saturating_sub(most);
+        let excess = total_table_width(widths).saturating_sub(most);
         widths[nth] -= excess.min(widths[nth].saturating_sub(least[nth]));
     }
 }
 
 /// The parts of a text, each with the blank or comma that ends it. A coloured text stays in one part.
-fn words(text: &str) -> impl Iterator<Item = &str> {
+fn split_words(text: &str) -> impl Iterator<Item = &str> {
     let mut is_coloured = false;
     text.split_inclusive(move |c| {
         is_coloured ^= c == '\x1b';
@@ -89,12 +97,14 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Wraps the first line of a cell. Further lines are commands, which stay whole so that they can be copied.
-fn wrapped(cell: &str, width: usize) -> Vec<String> {
+fn wrap_cell(cell: &str, width: usize) -> Vec<String> {
     let mut lines = cell.lines();
     let mut all: Vec<String> = Vec::new();
-    for word in words(lines.next().unwrap_or_default()) {
+    for word in split_words(lines.next().unwrap_or_default()) {
         match all.last_mut() {
-            Some(line) if width_of(line) + width_of(word.trim_end()) <= width => *line += word,
+            Some(line) if get_line_width(line) + get_line_width(word.trim_end()) <= width => {
+                *line += word;
+            }
             _ => all.push(word.to_owned()),
         }
     }
@@ -102,9 +112,9 @@ fn wrapped(cell: &str, width: usize) -> Vec<String> {
     all.chain(lines).map(str::to_owned).collect()
 }
 
-fn lines_of(row: &[String], widths: &[usize], most: usize) -> Vec<String> {
+fn render_row_lines(row: &[String], widths: &[usize], most: usize) -> Vec<String> {
     let cells = row.iter().zip(widths);
-    let cells: Vec<_> = cells.map(|(cell, width)| wrapped(cell, *width)).collect();
+    let cells: Vec<_> = cells.map(|(cell, width)| wrap_cell(cell, *width)).collect();
     let mut lines = Vec::new();
     for level in 0..cells.iter().map(Vec::len).max().unwrap_or(0) {
         let mut line = String::new();
@@ -112,13 +122,13 @@ fn lines_of(row: &[String], widths: &[usize], most: usize) -> Vec<String> {
             let Some(text) = cell.get(level) else {
                 continue;
             };
-            let own = widths[..nth].iter().sum::<usize>() + GAP * nth;
-            let fits = own + width_of(text) <= most || total(widths) > most;
-            let start = if fits { own } else { own.min(GAP) };
-            if !line.is_empty() && width_of(&line) + GAP > start {
+            let own = widths[..nth].iter().sum::<usize>() + COLUMN_GAP * nth;
+            let fits = own + get_line_width(text) <= most || total_table_width(widths) > most;
+            let start = if fits { own } else { own.min(COLUMN_GAP) };
+            if !line.is_empty() && get_line_width(&line) + COLUMN_GAP > start {
                 lines.push(std::mem::take(&mut line));
             }
-            line += &" ".repeat(start - width_of(&line));
+            line += &" ".repeat(start - get_line_width(&line));
             line += text;
         }
         lines.push(line);
@@ -128,19 +138,19 @@ fn lines_of(row: &[String], widths: &[usize], most: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Layout, width_of, words};
+    use super::{TableLayout, get_line_width, split_words};
 
-    const ROWS: [&str; 2] = [
+    const SAMPLE_ROWS: [&str; 2] = [
         "customer-portal-background-worker-1|eth0|10.64.0.2/22,fd00::2/64|-|8080:80/tcp",
         "db|eth0|10.64.0.3/22|-|-",
     ];
 
-    fn shown(rows: &[&str], most: usize) -> String {
+    fn render_table(rows: &[&str], most: usize) -> String {
         let head = ["TARGET", "IFNAME", "ADDRESSES", "VLAN", "PORTS"];
         let cells = |row: &&str| row.split('|').map(Into::into).collect();
-        let mut layout = Layout::new(&head, rows.iter().map(cells));
-        layout.drop_columns(&["IFNAME"], most);
-        layout.lines(most).join("\n")
+        let mut layout = TableLayout::new(&head, rows.iter().map(cells));
+        layout.drop_columns_to_fit(&["IFNAME"], most);
+        layout.render_lines(most).join("\n")
     }
 
     #[test]
@@ -150,7 +160,7 @@ mod tests {
             (86, "TARGET IFNAME ADDRESSES PORTS"),
             (80, "TARGET ADDRESSES PORTS"),
         ] {
-            let text = shown(&ROWS, most);
+            let text = render_table(&SAMPLE_ROWS, most);
             let first = text.lines().next().unwrap().split_whitespace();
             assert_eq!(Vec::from_iter(first).join(" "), head);
             assert_eq!(text.lines().count(), 3, "{text}");
@@ -164,18 +174,18 @@ TARGET        ADDRESSES                PORTS
 customer-portal-background-worker-1
               10.64.0.2/22,fd00::2/64  8080:80/tcp
 db            10.64.0.3/22             -";
-        assert_eq!(shown(&ROWS, 50), expected);
+        assert_eq!(render_table(&SAMPLE_ROWS, 50), expected);
     }
 
     #[test]
     fn no_width_cuts_a_word() {
         for most in 1..100 {
-            let text = shown(&ROWS, most);
-            let cells = ROWS.iter().flat_map(|row| row.split(['|', ',']));
+            let text = render_table(&SAMPLE_ROWS, most);
+            let cells = SAMPLE_ROWS.iter().flat_map(|row| row.split(['|', ',']));
             for word in cells.filter(|word| !["eth0", "-"].contains(word)) {
                 assert!(text.contains(word), "{text}");
             }
-            let fits = text.lines().all(|line| width_of(line) <= most);
+            let fits = text.lines().all(|line| get_line_width(line) <= most);
             assert!(fits || most < 35, "{most}\n{text}");
         }
     }
@@ -184,14 +194,14 @@ db            10.64.0.3/22             -";
     fn a_command_and_a_coloured_text_stay_whole() {
         let command = "fix: sysctl -w net.ipv4.conf.all.rp_filter=2";
         let detail = format!("strict on all links: some packets are dropped\n{command}");
-        let layout = Layout::new(&["CHECK", "DETAIL"], [vec!["rp_filter".into(), detail]]);
+        let layout = TableLayout::new(&["CHECK", "DETAIL"], [vec!["rp_filter".into(), detail]]);
         let expected = [
             "CHECK      DETAIL",
             "rp_filter  strict on all links: some packets are",
             "           dropped",
             &format!("  {command}"),
         ];
-        assert_eq!(layout.lines(50), expected);
-        assert_eq!(words("a \x1b[31mnot up\x1b[0m,b").count(), 3);
+        assert_eq!(layout.render_lines(50), expected);
+        assert_eq!(split_words("a \x1b[31mnot up\x1b[0m,b").count(), 3);
     }
 }

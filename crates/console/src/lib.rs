@@ -16,7 +16,7 @@ use netpipe_context::{Context, HostOptions};
 /// Options of every subcommand.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
+pub struct GlobalOptions {
     /// Print JSON with stable field names
     #[arg(long, global = true)]
     pub json: bool,
@@ -27,7 +27,7 @@ pub struct Global {
     pub host: HostOptions,
 }
 
-impl Deref for Global {
+impl Deref for GlobalOptions {
     type Target = HostOptions;
 
     fn deref(&self) -> &HostOptions {
@@ -36,15 +36,19 @@ impl Deref for Global {
 }
 
 /// Runs `work`, and prints the warnings that it has left in the context.
-pub fn finish(ctx: Context, out: &Output, work: impl FnOnce(&Context) -> Result<()>) -> Result<()> {
-    ctx.finish(&|warning| out.warn(warning), work)
+pub fn run_and_print_warnings(
+    ctx: Context,
+    out: &Output,
+    work: impl FnOnce(&Context) -> Result<()>,
+) -> Result<()> {
+    ctx.run_final_operation(&|warning| out.print_warning(warning), work)
 }
 
 /// Parses a time in whole seconds: `90`, `90s` or `1m30s`.
-pub fn seconds<T: From<u32>>(
+pub fn seconds_parser<T: From<u32>>(
     bounds: RangeInclusive<u32>,
 ) -> impl Fn(&str) -> std::result::Result<T, String> + Clone {
-    move |text| match netpipe_spec::seconds(text) {
+    move |text| match netpipe_spec::parse_seconds(text) {
         Some(seconds) if bounds.contains(&seconds) => Ok(seconds.into()),
         Some(seconds) => Err(format!("{seconds} is not in {bounds:?}")),
         None => Err("write a number of seconds, such as 90 or 1m30s".into()),

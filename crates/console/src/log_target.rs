@@ -9,10 +9,10 @@ use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::output::with_priority;
+use crate::output::prefix_journal_priority;
 
 /// The start of a module's path, and that of its target. The first row that fits counts.
-const TARGETS: [(&str, &str); 14] = [
+const MODULE_LOG_TARGETS: [(&str, &str); 14] = [
     ("netpipe_attach", "netpipe::ops::attachment"),
     ("netpipe_containers", "netpipe::resolve"),
     ("netpipe_context", "netpipe::ops"),
@@ -32,23 +32,27 @@ const TARGETS: [(&str, &str); 14] = [
     ("netpipe_", "netpipe::"),
 ];
 
-fn target(module: &str) -> String {
-    let mut rows = TARGETS.iter();
+fn module_to_log_target(module: &str) -> String {
+    let mut rows = MODULE_LOG_TARGETS.iter();
     let found =
         rows.find_map(|(start, target)| Some([target, module.strip_prefix(start)?].concat()));
     found.unwrap_or_else(|| module.to_owned())
 }
 
 /// The filter for `TARGET=LEVEL,…`.
-pub(super) fn by_target(filter: &str) -> FilterFn<impl Fn(&Metadata<'_>) -> bool + use<>> {
+pub(super) fn build_target_filter(
+    filter: &str,
+) -> FilterFn<impl Fn(&Metadata<'_>) -> bool + use<>> {
     let filter: Targets = filter.parse().unwrap_or_default();
-    FilterFn::new(move |site| filter.would_enable(&target(site.target()), site.level()))
+    FilterFn::new(move |site| {
+        filter.would_enable(&module_to_log_target(site.target()), site.level())
+    })
 }
 
 /// Writes an event as `LEVEL TARGET: MESSAGE`.
-pub(super) struct Line;
+pub(super) struct LogLineFormatter;
 
-impl<S, N> FormatEvent<S, N> for Line
+impl<S, N> FormatEvent<S, N> for LogLineFormatter
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -59,7 +63,10 @@ where
         mut line: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (level, target) = (*event.metadata().level(), target(event.metadata().target()));
+        let (level, target) = (
+            *event.metadata().level(),
+            module_to_log_target(event.metadata().target()),
+        );
         let colour = match level {
             Level::ERROR => AnsiColor::Red,
             Level::WARN => AnsiColor::Yellow,
@@ -75,7 +82,7 @@ where
         rest.with_ansi(has_colours)
             .format_event(ctx, Writer::new(&mut text), event)?;
         let level = level.as_str().to_ascii_lowercase();
-        line.write_str(&with_priority(std::io::stderr(), &level, text))
+        line.write_str(&prefix_journal_priority(std::io::stderr(), &level, text))
     }
 }
 
@@ -98,7 +105,7 @@ mod tests {
             ("netpipe_member::node", "netpipe_member::node"),
             ("h2::codec", "h2::codec"),
         ] {
-            assert_eq!(super::target(module), target);
+            assert_eq!(super::module_to_log_target(module), target);
         }
     }
 }

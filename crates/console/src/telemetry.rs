@@ -9,36 +9,36 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 
-use crate::log_target::{Line, by_target};
+use crate::log_target::{LogLineFormatter, build_target_filter};
 
 /// Starts tracing if `-v` was given (once: the steps, twice: all details) or NETPIPE_LOG is
 /// set (`TARGET=LEVEL,…`). Else it costs nothing.
-pub fn start(verbose: u8) {
+pub fn init_cli_log(verbose: u8) {
     let filter = match (std::env::var("NETPIPE_LOG"), verbose) {
         (Ok(filter), _) => filter,
         (Err(_), 0) => return,
         (Err(_), 1) => "netpipe=info,netpipe::exec=debug".into(),
         (Err(_), _) => "netpipe=debug".into(),
     };
-    trace(&filter);
+    init_stderr_log(&filter);
 }
 
-/// Starts the log of a server at a level, unless [`start`] has started it. With NETPIPE_LOG_FORMAT=json
-/// it is [`collected`].
-pub fn start_server(level: &str, write: fn(&Value)) {
+/// Starts the log of a server at a level, unless [`init_cli_log`] has started it. With NETPIPE_LOG_FORMAT=json
+/// it is [`init_json_log`].
+pub fn init_server_log(level: &str, write: fn(&Value)) {
     match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
-        Ok("json") => collected(level, write),
-        _ => trace(&format!("netpipe={level}")),
+        Ok("json") => init_json_log(level, write),
+        _ => init_stderr_log(&format!("netpipe={level}")),
     }
 }
 
-fn trace(filter: &str) {
+fn init_stderr_log(filter: &str) {
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
-        .event_format(Line);
+        .event_format(LogLineFormatter);
     let subscriber = tracing_subscriber::registry()
-        .with(by_target(filter))
+        .with(build_target_filter(filter))
         .with(lines);
     // Fails only if a subscriber is set already, and then that one serves.
     let _ = tracing::subscriber::set_global_default(subscriber);
@@ -46,16 +46,16 @@ fn trace(filter: &str) {
 
 /// Hands warnings and errors on as objects with the fields of the agent's events, for programs that
 /// collect them. Serves only where the log has not been started for a person.
-pub fn collected(level: &str, write: fn(&Value)) {
+pub fn init_json_log(level: &str, write: fn(&Value)) {
     let subscriber = tracing_subscriber::registry()
-        .with(by_target(&format!("netpipe={level}")))
-        .with(Collected(write));
+        .with(build_target_filter(&format!("netpipe={level}")))
+        .with(JsonLogLayer(write));
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
 
-struct Collected(fn(&Value));
+struct JsonLogLayer(fn(&Value));
 
-impl<S: Subscriber> Layer<S> for Collected {
+impl<S: Subscriber> Layer<S> for JsonLogLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut fields = Map::new();
         event.record(&mut |field: &Field, value: &dyn Debug| {
@@ -64,7 +64,7 @@ impl<S: Subscriber> Layer<S> for Collected {
         let message = fields.remove("message").unwrap_or_else(|| "".into());
         let level = event.metadata().level().as_str().to_ascii_lowercase();
         let mut line = json!({
-            "time": netpipe_base::now(), "event": level, "detail": message,
+            "time": netpipe_base::unix_now_secs(), "event": level, "detail": message,
         });
         if !fields.is_empty() {
             line["fields"] = fields.into();

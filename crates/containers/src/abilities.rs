@@ -6,18 +6,18 @@ use bollard::models::SystemInfo;
 use ipnetwork::IpNetwork;
 
 /// Where Podman looks for devices.
-const OF_PODMAN: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+const PODMAN_CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 /// An engine's answer to `/info`.
 #[derive(Debug, Default, Clone)]
-pub struct Abilities {
+pub struct EngineInfo {
     pub(super) info: SystemInfo,
     pub(super) is_podman: bool,
 }
 
 /// An engine's support for CDI devices.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Devices {
+pub enum CdiSupport {
     /// It reads them in these directories.
     In(Vec<PathBuf>),
     /// It would if its settings said so.
@@ -25,13 +25,13 @@ pub enum Devices {
     Unknown,
 }
 
-impl Abilities {
+impl EngineInfo {
     pub fn is_podman(&self) -> bool {
         self.is_podman
     }
 
     /// Whether it has neither an image nor a container.
-    pub fn is_blank(&self) -> bool {
+    pub fn has_no_images_or_containers(&self) -> bool {
         (self.info.images, self.info.containers) == (Some(0), Some(0))
     }
 
@@ -65,26 +65,26 @@ impl Abilities {
     }
 
     /// The engine with its version.
-    pub fn name(&self) -> String {
+    pub fn name_with_version(&self) -> String {
         let name = if self.is_podman() { "Podman" } else { "Docker" };
         format!("{name} {}", self.version()).trim().to_owned()
     }
 
-    pub fn devices(&self) -> Devices {
+    pub fn cdi_support(&self) -> CdiSupport {
         let read = self.info.cdi_spec_dirs.iter().flatten();
         let read: Vec<_> = read.map(PathBuf::from).collect();
         let major = self.version().split('.').next();
         let major: u32 = major.and_then(|text| text.parse().ok()).unwrap_or_default();
         match (self.is_podman(), read.is_empty()) {
-            (true, _) => Devices::In(OF_PODMAN.map(PathBuf::from).to_vec()),
-            (false, false) => Devices::In(read),
-            (false, true) if major >= 25 => Devices::Off,
-            (false, true) => Devices::Unknown,
+            (true, _) => CdiSupport::In(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec()),
+            (false, false) => CdiSupport::In(read),
+            (false, true) if major >= 25 => CdiSupport::Off,
+            (false, true) => CdiSupport::Unknown,
         }
     }
 
     /// The program of a runtime in the engine's settings.
-    pub fn runtime(&self, name: &str) -> Option<&Path> {
+    pub fn runtime_path(&self, name: &str) -> Option<&Path> {
         let found = self.info.runtimes.as_ref()?.get(name)?;
         Some(found.path.as_deref().unwrap_or_default().as_ref())
     }
@@ -92,12 +92,12 @@ impl Abilities {
 
 #[cfg(test)]
 mod tests {
-    use super::{Abilities, Devices};
+    use super::{CdiSupport, EngineInfo};
 
     #[test]
     fn engines_differ_in_what_they_do_with_devices() {
-        let etc = || Devices::In(vec!["/etc/cdi".into()]);
-        let podman = || Devices::In(vec!["/etc/cdi".into(), "/var/run/cdi".into()]);
+        let etc = || CdiSupport::In(vec!["/etc/cdi".into()]);
+        let podman = || CdiSupport::In(vec!["/etc/cdi".into(), "/var/run/cdi".into()]);
         for (text, name, devices) in [
             (
                 r#"{"ServerVersion": "28.5.1", "CDISpecDirs": ["/etc/cdi"]}"#,
@@ -107,30 +107,33 @@ mod tests {
             (
                 r#"{"ServerVersion": "26.1.5+dfsg1", "CDISpecDirs": []}"#,
                 "Docker 26.1.5+dfsg1",
-                Devices::Off,
+                CdiSupport::Off,
             ),
             (
                 r#"{"ServerVersion": "20.10.24", "Runtimes": null}"#,
                 "Docker 20.10.24",
-                Devices::Unknown,
+                CdiSupport::Unknown,
             ),
             (r#"{"ServerVersion": "4.3.1"}"#, "Podman 4.3.1", podman()),
         ] {
             let info = serde_json::from_str(text).unwrap();
             let is_podman = name.starts_with("Podman");
-            let told = Abilities { info, is_podman };
-            assert_eq!((told.name().as_str(), told.devices()), (name, devices));
+            let told = EngineInfo { info, is_podman };
+            assert_eq!(
+                (told.name_with_version().as_str(), told.cdi_support()),
+                (name, devices)
+            );
         }
     }
 
     #[test]
     fn a_runtime_is_found_by_its_name() {
         let text = r#"{"Runtimes": {"runc": {"path": "runc"}, "io.containerd.runc.v2": {}}}"#;
-        let told = Abilities {
+        let told = EngineInfo {
             info: serde_json::from_str(text).unwrap(),
             is_podman: false,
         };
-        assert_eq!(told.runtime("runc"), Some("runc".as_ref()));
-        assert_eq!(told.runtime("netpipe"), None);
+        assert_eq!(told.runtime_path("runc"), Some("runc".as_ref()));
+        assert_eq!(told.runtime_path("netpipe"), None);
     }
 }

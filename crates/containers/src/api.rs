@@ -33,21 +33,21 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::Notify;
 
 /// The newest version of Docker's API whose answers are known to be read right.
-const NEWEST: ClientVersion = ClientVersion {
+const MAX_API_VERSION: ClientVersion = ClientVersion {
     major_version: 1,
     minor_version: 52,
 };
 
-pub(super) const DEADLINE: Duration = Duration::from_secs(8);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The most bytes of an answer; that about one container has some 10 KiB.
-const LONGEST: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The most bytes of an event, which includes all labels.
-const LONGEST_EVENT: usize = 1 << 20;
+const MAX_EVENT_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum EngineApiError {
     /// The engine answered with an error.
     Refused {
         status: u16,
@@ -57,17 +57,17 @@ pub(super) enum Fault {
     Broken(anyhow::Error),
 }
 
-impl Fault {
-    pub(super) fn is_missing(&self) -> bool {
+impl EngineApiError {
+    pub(super) fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: 404, .. })
     }
 
-    pub(super) fn broken(error: impl Into<anyhow::Error>) -> Self {
+    pub(super) fn from_cause(error: impl Into<anyhow::Error>) -> Self {
         Self::Broken(error.into())
     }
 }
 
-impl From<Error> for Fault {
+impl From<Error> for EngineApiError {
     fn from(error: Error) -> Self {
         match error {
             Error::DockerResponseServerError {
@@ -79,16 +79,16 @@ impl From<Error> for Fault {
             }
             Error::RequestTimeoutError => Self::Silent,
             // Callers look for the system's error among the causes.
-            Error::IOError { err } => Self::broken(err),
-            other => Self::broken(other),
+            Error::IOError { err } => Self::from_cause(err),
+            other => Self::from_cause(other),
         }
     }
 }
 
-pub(super) type Answer<T> = Result<T, Fault>;
+pub(super) type EngineApiResult<T> = Result<T, EngineApiError>;
 
 /// A container in an engine's list.
-pub(super) struct ContainerRow {
+pub(super) struct ContainerListEntry {
     pub summary: ContainerSummary,
     /// The engine's own word for the state, which bollard's model may lack.
     pub state: String,
@@ -96,20 +96,20 @@ pub(super) struct ContainerRow {
 
 /// The result of the first request.
 #[derive(Debug, Default, Clone, Copy)]
-struct Dialect {
+struct NegotiatedApi {
     /// None if a proxy hides it.
     version: Option<ClientVersion>,
     is_podman: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Api {
+pub(super) struct EngineApiClient {
     socket: PathBuf,
     version: Option<SystemVersion>,
-    dialect: Option<Dialect>,
+    dialect: Option<NegotiatedApi>,
 }
 
-impl Api {
+impl EngineApiClient {
     pub(super) fn new(socket: &Path) -> Self {
         Self {
             socket: socket.to_owned(),
@@ -119,50 +119,66 @@ impl Api {
     }
 
     /// The engine's version, asked once.
-    pub(super) async fn version(&mut self) -> Answer<&SystemVersion> {
+    pub(super) async fn version(&mut self) -> EngineApiResult<&SystemVersion> {
         if self.version.is_none() {
-            let client = Exchange::new(&self.socket, None, LONGEST).client()?;
-            self.version = Some(within(DEADLINE, lenient(client.version())).await?);
+            let client =
+                HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES).bollard_client()?;
+            self.version = Some(
+                with_timeout(
+                    REQUEST_TIMEOUT,
+                    request_with_lenient_parsing(client.version()),
+                )
+                .await?,
+            );
         }
         Ok(self.version.get_or_insert_default())
     }
 
-    pub(super) async fn major_version(&mut self) -> Answer<Option<u32>> {
+    pub(super) async fn major_version(&mut self) -> EngineApiResult<Option<u32>> {
         let version = self.version().await?.version.as_deref();
         Ok(version.and_then(|text| text.split('.').next()?.parse().ok()))
     }
 
-    pub(super) async fn is_podman(&mut self) -> Answer<bool> {
-        Ok(self.dialect().await?.is_podman)
+    pub(super) async fn is_podman(&mut self) -> EngineApiResult<bool> {
+        Ok(self.negotiated_api().await?.is_podman)
     }
 
     /// Makes a request whose answer is one object.
-    pub(super) async fn get<T: DeserializeOwned>(
+    pub(super) async fn request_object<T: DeserializeOwned>(
         &mut self,
         request: impl AsyncFnOnce(Docker) -> Result<T, Error>,
-    ) -> Answer<T> {
-        let client = self.client().await?;
-        within(DEADLINE, lenient(request(client))).await
+    ) -> EngineApiResult<T> {
+        let client = self.bollard_client().await?;
+        with_timeout(
+            REQUEST_TIMEOUT,
+            request_with_lenient_parsing(request(client)),
+        )
+        .await
     }
 
-    pub(super) async fn inspect(&mut self, name: &str) -> Answer<ContainerInspectResponse> {
+    pub(super) async fn inspect_container(
+        &mut self,
+        name: &str,
+    ) -> EngineApiResult<ContainerInspectResponse> {
         let request = async |client: Docker| client.inspect_container(name, None).await;
-        match self.get(request).await? {
+        match self.request_object(request).await? {
             found @ ContainerInspectResponse {
                 id: Some(_),
                 name: Some(_),
                 state: Some(_),
                 ..
             } => Ok(found),
-            _ => Err(Fault::broken(anyhow::anyhow!("no container in the answer"))),
+            _ => Err(EngineApiError::from_cause(anyhow::anyhow!(
+                "no container in the answer"
+            ))),
         }
     }
 
     /// The containers that pass the filters, running or not.
-    pub(super) async fn containers(
+    pub(super) async fn list_all_containers(
         &mut self,
         only: &[(&str, &[&str])],
-    ) -> Answer<Vec<ContainerRow>> {
+    ) -> EngineApiResult<Vec<ContainerListEntry>> {
         self.list_containers(true, only).await
     }
 
@@ -171,35 +187,35 @@ impl Api {
         &mut self,
         all: bool,
         only: &[(&str, &[&str])],
-    ) -> Answer<Vec<ContainerRow>> {
+    ) -> EngineApiResult<Vec<ContainerListEntry>> {
         let options = ListContainersOptions {
             all,
-            filters: filters(only),
+            filters: build_filters(only),
             ..Default::default()
         };
-        let client = self.client().await?;
-        let typed = |summary: ContainerSummary| ContainerRow {
+        let client = self.bollard_client().await?;
+        let typed = |summary: ContainerSummary| ContainerListEntry {
             state: summary.state.map(|it| it.to_string()).unwrap_or_default(),
             summary,
         };
         let untyped = |one: Value| {
             let state = one["State"].as_str().unwrap_or_default().to_owned();
-            fitted(one).map(|summary| ContainerRow { summary, state })
+            parse_skipping_invalid_fields(one).map(|summary| ContainerListEntry { summary, state })
         };
         let request = async {
             match client.list_containers(Some(options)).await {
                 Ok(all) => Ok(all.into_iter().map(typed).collect()),
-                Err(error) => rejected::<Vec<_>>(error)?
+                Err(error) => reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
                     .map(untyped)
                     .collect(),
             }
         };
-        within(DEADLINE, request).await
+        with_timeout(REQUEST_TIMEOUT, request).await
     }
 
-    pub(super) async fn images(&mut self) -> Answer<Vec<ImageSummary>> {
-        let client = self.client().await?;
+    pub(super) async fn list_images(&mut self) -> EngineApiResult<Vec<ImageSummary>> {
+        let client = self.bollard_client().await?;
         // The model requires fields that Podman 3 leaves out when they are empty.
         let untyped = |mut one: Value| ImageSummary {
             id: one["Id"].as_str().unwrap_or_default().to_owned(),
@@ -212,24 +228,24 @@ impl Api {
         let request = async {
             let all = client.list_images(None::<ListImagesOptions>).await;
             all.or_else(|error| {
-                Ok(rejected::<Vec<_>>(error)?
+                Ok(reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
                     .map(untyped)
                     .collect())
             })
         };
-        within(DEADLINE, request).await
+        with_timeout(REQUEST_TIMEOUT, request).await
     }
 
     /// Returns once the engine has accepted the request. The stream has no deadline.
-    pub(super) async fn events(
+    pub(super) async fn stream_events(
         &mut self,
         options: EventsOptions,
-    ) -> Answer<impl Stream<Item = Answer<EventMessage>> + Unpin + use<>> {
-        let version = self.dialect().await?.version;
-        let exchange = Exchange::new(&self.socket, version, LONGEST_EVENT);
+    ) -> EngineApiResult<impl Stream<Item = EngineApiResult<EventMessage>> + Unpin + use<>> {
+        let version = self.negotiated_api().await?.version;
+        let exchange = HttpTransport::new(&self.socket, version, MAX_EVENT_BYTES);
         // The stream sends its request when it is first polled.
-        let mut events = Box::pin(exchange.client()?.events(Some(options)).peekable());
+        let mut events = Box::pin(exchange.bollard_client()?.events(Some(options)).peekable());
         let accepted = async {
             tokio::select! {
                 () = exchange.accepted.notified() => Ok(()),
@@ -239,35 +255,35 @@ impl Api {
                 },
             }
         };
-        within(DEADLINE, accepted).await?;
+        with_timeout(REQUEST_TIMEOUT, accepted).await?;
         Ok(events.map(move |event| {
-            exchange.allow(LONGEST_EVENT);
+            exchange.set_read_limit(MAX_EVENT_BYTES);
             Ok(event?)
         }))
     }
 
-    async fn client(&mut self) -> Answer<Docker> {
-        let version = self.dialect().await?.version;
-        Ok(Exchange::new(&self.socket, version, LONGEST).client()?)
+    async fn bollard_client(&mut self) -> EngineApiResult<Docker> {
+        let version = self.negotiated_api().await?.version;
+        Ok(HttpTransport::new(&self.socket, version, MAX_RESPONSE_BYTES).bollard_client()?)
     }
 
-    async fn dialect(&mut self) -> Answer<Dialect> {
+    async fn negotiated_api(&mut self) -> EngineApiResult<NegotiatedApi> {
         if self.dialect.is_none() {
-            self.dialect = Some(self.negotiate().await?);
+            self.dialect = Some(self.negotiate_api_version().await?);
         }
         Ok(self.dialect.unwrap_or_default())
     }
 
     /// Tries the headers of a ping first: to answer `/version`, Docker runs other programs.
-    async fn negotiate(&mut self) -> Answer<Dialect> {
-        let exchange = Exchange::new(&self.socket, None, LONGEST);
-        let ping = async { Ok(exchange.client()?.ping().await?) };
-        if let Err(Fault::Silent) = within(DEADLINE, ping).await {
-            return Err(Fault::Silent);
+    async fn negotiate_api_version(&mut self) -> EngineApiResult<NegotiatedApi> {
+        let exchange = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
+        let ping = async { Ok(exchange.bollard_client()?.ping().await?) };
+        if let Err(EngineApiError::Silent) = with_timeout(REQUEST_TIMEOUT, ping).await {
+            return Err(EngineApiError::Silent);
         }
         let header = |name| exchange.headers.get()?.get(name)?.to_str().ok();
-        let mut dialect = Dialect {
-            version: header("api-version").and_then(common_version),
+        let mut dialect = NegotiatedApi {
+            version: header("api-version").and_then(newest_common_api_version),
             is_podman: header("libpod-api-version").is_some(),
         };
         if dialect.version.is_none() {
@@ -275,9 +291,12 @@ impl Api {
                 Ok(found) => {
                     let mut parts = found.components.iter().flatten();
                     dialect.is_podman |= parts.any(|part| part.name == "Podman Engine");
-                    dialect.version = found.api_version.as_deref().and_then(common_version);
+                    dialect.version = found
+                        .api_version
+                        .as_deref()
+                        .and_then(newest_common_api_version);
                 }
-                Err(Fault::Silent) => return Err(Fault::Silent),
+                Err(EngineApiError::Silent) => return Err(EngineApiError::Silent),
                 Err(_) => {}
             }
         }
@@ -286,16 +305,20 @@ impl Api {
 }
 
 /// The newest version that both know, given the engine's newest.
-fn common_version(text: &str) -> Option<ClientVersion> {
+fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
     let (major, minor) = text.split_once('.')?;
     let version = ClientVersion {
         major_version: major.parse().ok()?,
         minor_version: minor.parse().ok()?,
     };
-    Some(if version < NEWEST { version } else { NEWEST })
+    Some(if version < MAX_API_VERSION {
+        version
+    } else {
+        MAX_API_VERSION
+    })
 }
 
-pub(super) fn filters(all: &[(&str, &[&str])]) -> Option<HashMap<String, Vec<String>>> {
+pub(super) fn build_filters(all: &[(&str, &[&str])]) -> Option<HashMap<String, Vec<String>>> {
     let owned = |values: &[&str]| values.iter().map(ToString::to_string).collect();
     let all = all
         .iter()
@@ -304,55 +327,59 @@ pub(super) fn filters(all: &[(&str, &[&str])]) -> Option<HashMap<String, Vec<Str
 }
 
 /// A time since 1970, as `since` and `until` take it.
-pub(super) fn timestamp(time: Duration) -> String {
+pub(super) fn format_timestamp(time: Duration) -> String {
     format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     time: Duration,
-    request: impl Future<Output = Answer<T>>,
-) -> Answer<T> {
+    request: impl Future<Output = EngineApiResult<T>>,
+) -> EngineApiResult<T> {
     let answer = tokio::time::timeout(time, request).await;
-    answer.unwrap_or(Err(Fault::Silent))
+    answer.unwrap_or(Err(EngineApiError::Silent))
 }
 
-async fn lenient<T: DeserializeOwned>(
+async fn request_with_lenient_parsing<T: DeserializeOwned>(
     request: impl Future<Output = Result<T, Error>>,
-) -> Answer<T> {
-    request.await.or_else(|error| fitted(rejected(error)?))
+) -> EngineApiResult<T> {
+    request
+        .await
+        .or_else(|error| parse_skipping_invalid_fields(reparse_rejected_json(error)?))
 }
 
 /// The answer that a model has rejected, if that is the error.
-fn rejected<T: DeserializeOwned>(error: Error) -> Answer<T> {
+fn reparse_rejected_json<T: DeserializeOwned>(error: Error) -> EngineApiResult<T> {
     match error {
         Error::JsonDataError { contents, .. } => {
-            serde_json::from_str(&contents).map_err(Fault::broken)
+            serde_json::from_str(&contents).map_err(EngineApiError::from_cause)
         }
         other => Err(other.into()),
     }
 }
 
 /// Reads an object without the fields that the model rejects. All of the model's are optional.
-pub(super) fn fitted<T: DeserializeOwned>(mut answer: Value) -> Answer<T> {
+pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
+    mut answer: Value,
+) -> EngineApiResult<T> {
     // From bytes, as bollard does: `from_value` would compile each model a second time.
     let read = |value: &Value| serde_json::from_slice::<T>(value.to_string().as_bytes());
     read(&answer).or_else(|_| {
         if let Value::Object(fields) = &mut answer {
-            prune(fields, &|value| read(value).is_ok());
+            remove_invalid_fields(fields, &|value| read(value).is_ok());
         }
-        read(&answer).map_err(Fault::broken)
+        read(&answer).map_err(EngineApiError::from_cause)
     })
 }
 
 /// Removes the innermost fields that do not fit.
-fn prune(fields: &mut Map<String, Value>, fits: &dyn Fn(&Value) -> bool) {
+fn remove_invalid_fields(fields: &mut Map<String, Value>, fits: &dyn Fn(&Value) -> bool) {
     fields.retain(|name, value| {
         let fits = |value: &Value| fits(&json!({ name: value }));
         if fits(value) {
             return true;
         }
         if let Value::Object(inner) = value {
-            prune(inner, &fits);
+            remove_invalid_fields(inner, &fits);
         }
         fits(value)
     });
@@ -362,7 +389,7 @@ fn prune(fields: &mut Map<String, Value>, fits: &dyn Fn(&Value) -> bool) {
 /// version of the API, and shows no headers.
 ///
 /// One request and its answer.
-struct Exchange {
+struct HttpTransport {
     socket: PathBuf,
     /// Without one, an engine takes its own newest.
     version: Option<ClientVersion>,
@@ -373,7 +400,7 @@ struct Exchange {
     accepted: Notify,
 }
 
-impl Exchange {
+impl HttpTransport {
     fn new(socket: &Path, version: Option<ClientVersion>, limit: usize) -> Arc<Self> {
         Arc::new(Self {
             socket: socket.to_owned(),
@@ -385,21 +412,21 @@ impl Exchange {
     }
 
     /// Sets how many bytes may be read from now on.
-    fn allow(&self, bytes: usize) {
+    fn set_read_limit(&self, bytes: usize) {
         self.allowance.store(bytes, Relaxed);
     }
 
-    fn client(self: &Arc<Self>) -> Result<Docker, Error> {
+    fn bollard_client(self: &Arc<Self>) -> Result<Docker, Error> {
         let exchange = Arc::clone(self);
         Docker::connect_with_custom_transport(
-            move |request| Arc::clone(&exchange).send(request),
+            move |request| Arc::clone(&exchange).send_request(request),
             Some("http://docker"),
-            DEADLINE.as_secs(),
+            REQUEST_TIMEOUT.as_secs(),
             bollard::API_DEFAULT_VERSION,
         )
     }
 
-    async fn send(
+    async fn send_request(
         self: Arc<Self>,
         mut request: BollardRequest,
     ) -> Result<Response<Incoming>, Error> {
@@ -419,7 +446,7 @@ impl Exchange {
             }
             stream => stream?.into_split(),
         };
-        let stream = tokio::io::join(Bounded(read, Arc::clone(&self)), write);
+        let stream = tokio::io::join(SizeLimitedReader(read, Arc::clone(&self)), write);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
         let answer = sender.send_request(request).await?;
@@ -432,9 +459,9 @@ impl Exchange {
 }
 
 /// Fails once the allowance is used up.
-struct Bounded(OwnedReadHalf, Arc<Exchange>);
+struct SizeLimitedReader(OwnedReadHalf, Arc<HttpTransport>);
 
-impl AsyncRead for Bounded {
+impl AsyncRead for SizeLimitedReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -447,7 +474,7 @@ impl AsyncRead for Bounded {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
         let read = buffer.filled().len() - before;
-        self.1.allow(allowance.saturating_sub(read));
+        self.1.set_read_limit(allowance.saturating_sub(read));
         Poll::Ready(Ok(()))
     }
 }
@@ -457,11 +484,11 @@ mod tests {
     use bollard::models::ContainerInspectResponse;
     use serde_json::json;
 
-    use super::{common_version, fitted};
+    use super::{newest_common_api_version, parse_skipping_invalid_fields};
 
     #[test]
     fn the_older_version_is_used() {
-        let common = |text| common_version(text).map(|version| version.to_string());
+        let common = |text| newest_common_api_version(text).map(|version| version.to_string());
         for (engine, used) in [("1.9", "1.9"), ("1.41", "1.41"), ("1.100", "1.52")] {
             assert_eq!(common(engine).as_deref(), Some(used));
         }
@@ -476,11 +503,11 @@ mod tests {
             "Config": { "Entrypoint": "sh", "StopSignal": 15, "Labels": { "a": "b" } },
             "HostConfig": { "RestartPolicy": { "Name": "never" }, "Dns": ["10.0.0.1"] },
         });
-        let found: ContainerInspectResponse = fitted(answer).unwrap();
+        let found: ContainerInspectResponse = parse_skipping_invalid_fields(answer).unwrap();
         let state = found.state.unwrap();
         assert_eq!((state.status, state.pid), (None, Some(7)));
         assert_eq!(found.config.unwrap().labels.unwrap()["a"], "b");
         assert_eq!(found.host_config.unwrap().dns.unwrap(), ["10.0.0.1"]);
-        assert!(fitted::<ContainerInspectResponse>(json!("text")).is_err());
+        assert!(parse_skipping_invalid_fields::<ContainerInspectResponse>(json!("text")).is_err());
     }
 }

@@ -11,22 +11,26 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::{Answer, Api, Fault, filters, timestamp};
-use crate::created::is_id;
-use crate::docker::Engine;
+use crate::api::{
+    EngineApiClient, EngineApiError, EngineApiResult, build_filters, format_timestamp,
+};
+use crate::created::is_full_container_id;
+use crate::docker::EngineClient;
 use netpipe_base::{Error, Result};
 use netpipe_spec::ComposeName;
 use netpipe_spec::Mac;
-use netpipe_spec::labels::{COMPOSE_HASH, COMPOSE_PROJECT, compose_names, is_one_off};
+use netpipe_spec::labels::{
+    COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL, compose_project_and_service, is_one_off,
+};
 use netpipe_spec::topology::find_mac_address;
 use netpipe_sys::host_mounts;
 use netpipe_sys::signal::Interrupt;
 
 /// Lists entries such as `web:service_started:false`, with commas between them.
-const DEPENDS_ON: &str = "com.docker.compose.depends_on";
+const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 
 /// Lists the absolute paths of the project's files, with commas between them.
-const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
+const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 
 /// A container that Compose has created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +61,7 @@ pub struct ComposeSidecar {
 
 /// How a sidecar's list of hooks has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HooksEnd {
+pub enum HooksOutcome {
     NoneRan,
     /// No more than `commands` hooks have run. Health checks count too, because a hook may look like one.
     Succeeded {
@@ -68,7 +72,7 @@ pub enum HooksEnd {
 }
 
 /// Engines mount these files from a directory that is named after the container.
-fn find_own_id() -> Option<String> {
+fn find_own_container_id() -> Option<String> {
     let files = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].map(Path::new);
     let mut all = host_mounts::list_container_mounts().ok()?;
     all.retain(|mount| files.contains(&mount.point.as_path()));
@@ -76,36 +80,36 @@ fn find_own_id() -> Option<String> {
     let parts = all.iter().flat_map(|mount| mount.root.iter().rev());
     parts
         .filter_map(|part| part.to_str())
-        .find(|part| is_id(part))
+        .find(|part| is_full_container_id(part))
         .map(Into::into)
 }
 
 /// Compose creates a replacement under the name `OLDID_NAME`, and renames it before its start.
-fn strip_temporary_prefix(name: &str) -> &str {
+fn strip_old_id_name_prefix(name: &str) -> &str {
     match name.split_once('_') {
         Some((id, rest)) if id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()) => rest,
         _ => name,
     }
 }
 
-impl Engine {
+impl EngineClient {
     /// The containers of a project, running or not: replicas in the order of their numbers, then one-off jobs.
-    pub fn list_project(
+    pub fn list_project_containers(
         &mut self,
         project: &ComposeName,
         interrupt: &Interrupt,
     ) -> Result<Vec<ProjectContainer>> {
-        let label = format!("{COMPOSE_PROJECT}={project}");
+        let label = format!("{COMPOSE_PROJECT_LABEL}={project}");
         let mut containers = Vec::new();
-        for mut listed in self.list(&[("label", &[&label])], interrupt)? {
+        for mut listed in self.list_containers(&[("label", &[&label])], interrupt)? {
             // An image can carry any of Compose's labels.
             self.remove_image_labels(&mut listed.labels, interrupt)?;
-            let names =
-                compose_names(&listed.labels).filter(|_| listed.labels.contains_key(COMPOSE_HASH));
+            let names = compose_project_and_service(&listed.labels)
+                .filter(|_| listed.labels.contains_key(COMPOSE_HASH_LABEL));
             let Some((_, service)) = names else { continue };
 
             if listed.state == "created" {
-                listed.name = strip_temporary_prefix(&listed.name).to_owned();
+                listed.name = strip_old_id_name_prefix(&listed.name).to_owned();
             }
             containers.push(ProjectContainer {
                 is_running: matches!(listed.state.as_str(), "running" | "paused"),
@@ -129,14 +133,16 @@ impl Engine {
 
     /// None if Compose has not created this process's container.
     pub fn find_own_sidecar(&mut self, interrupt: &Interrupt) -> Result<Option<ComposeSidecar>> {
-        let id = find_own_id().ok_or_else(|| {
+        let id = find_own_container_id().ok_or_else(|| {
             Error::failed("cannot determine the ID of the sidecar's container")
-                .hint("do not mount a file at /etc/hostname in the sidecar")
+                .with_hint("do not mount a file at /etc/hostname in the sidecar")
         })?;
-        let found = self.ask(&id, interrupt, async |api| api.inspect(&id).await)?;
+        let found =
+            self.run_request(&id, interrupt, async |api| api.inspect_container(&id).await)?;
         let config = found.config.unwrap_or_default();
         let labels = BTreeMap::from_iter(config.labels.unwrap_or_default());
-        let Some(((project, service), hash)) = compose_names(&labels).zip(labels.get(COMPOSE_HASH))
+        let Some(((project, service), hash)) =
+            compose_project_and_service(&labels).zip(labels.get(COMPOSE_HASH_LABEL))
         else {
             return Ok(None);
         };
@@ -146,7 +152,7 @@ impl Engine {
             time.unix_timestamp_nanos().try_into().ok()
         });
         let dependencies = labels
-            .get(DEPENDS_ON)
+            .get(DEPENDS_ON_LABEL)
             .into_iter()
             .flat_map(|text| text.split(','));
         let health_check = config
@@ -164,7 +170,7 @@ impl Engine {
                 .filter_map(|entry| entry.split(':').next()?.parse().ok())
                 .collect(),
             files: labels
-                .get(CONFIG_FILES)
+                .get(CONFIG_FILES_LABEL)
                 .into_iter()
                 .flat_map(|text| text.split(','))
                 .map(Into::into)
@@ -174,31 +180,31 @@ impl Engine {
     }
 
     /// Waits until a hook fails, or none has run for the time `quiet`. Compose does not mark the last hook.
-    pub fn await_hooks(
+    pub fn wait_for_compose_hooks(
         &mut self,
         sidecar: &ComposeSidecar,
         quiet: Duration,
         interrupt: &Interrupt,
         on_hook: &dyn Fn(),
-    ) -> Result<HooksEnd> {
-        self.ask(&sidecar.id, interrupt, async |api| {
-            follow_hooks(api, sidecar, quiet, on_hook).await
+    ) -> Result<HooksOutcome> {
+        self.run_request(&sidecar.id, interrupt, async |api| {
+            wait_for_hook_execs(api, sidecar, quiet, on_hook).await
         })
     }
 }
 
-async fn follow_hooks(
-    api: &mut Api,
+async fn wait_for_hook_execs(
+    api: &mut EngineApiClient,
     sidecar: &ComposeSidecar,
     quiet: Duration,
     on_hook: &dyn Fn(),
-) -> Answer<HooksEnd> {
+) -> EngineApiResult<HooksOutcome> {
     let options = EventsOptions {
-        since: Some(timestamp(Duration::from_nanos(sidecar.started))),
+        since: Some(format_timestamp(Duration::from_nanos(sidecar.started))),
         until: None,
-        filters: filters(&[("type", &["container"]), ("container", &[&sidecar.id])]),
+        filters: build_filters(&[("type", &["container"]), ("container", &[&sidecar.id])]),
     };
-    let mut messages = api.events(options).await?;
+    let mut messages = api.stream_events(options).await?;
     // The commands of the hooks that have not ended, by their exec IDs.
     let mut running = BTreeMap::<String, String>::new();
     let mut has_hooks = false;
@@ -209,9 +215,9 @@ async fn follow_hooks(
         let Ok(message) = timeout_at(deadline, messages.next()).await else {
             if running.is_empty() {
                 return Ok(if has_hooks {
-                    HooksEnd::Succeeded { commands }
+                    HooksOutcome::Succeeded { commands }
                 } else {
-                    HooksEnd::NoneRan
+                    HooksOutcome::NoneRan
                 });
             }
             // A command that could not start has no `exec_die`.
@@ -220,14 +226,14 @@ async fn follow_hooks(
                 if exec.running == Some(true) {
                     running.insert(id, command);
                 } else if exec.exit_code != Some(0) {
-                    return Ok(HooksEnd::Failed(command));
+                    return Ok(HooksOutcome::Failed(command));
                 }
             }
             deadline = Instant::now() + quiet;
             continue;
         };
 
-        let message = message.ok_or(Fault::Silent)??;
+        let message = message.ok_or(EngineApiError::Silent)??;
         let action = message.action.unwrap_or_default();
         let mut attributes = message
             .actor
@@ -257,7 +263,7 @@ async fn follow_hooks(
                 continue;
             };
             if attributes.get("exitCode").is_none_or(|code| code != "0") {
-                return Ok(HooksEnd::Failed(command));
+                return Ok(HooksOutcome::Failed(command));
             }
         } else if !matches!(action.as_str(), "exec" | "exec_died") {
             // Those two are Podman's, which name no command and only prolong the wait.
@@ -268,33 +274,43 @@ async fn follow_hooks(
 }
 
 /// All fields are empty if the engine has forgotten the command.
-async fn inspect_exec(api: &mut Api, id: &str) -> Answer<ExecInspectResponse> {
-    match api.get(async |client| client.inspect_exec(id).await).await {
-        Err(fault) if fault.is_missing() => Ok(ExecInspectResponse::default()),
+async fn inspect_exec(api: &mut EngineApiClient, id: &str) -> EngineApiResult<ExecInspectResponse> {
+    match api
+        .request_object(async |client| client.inspect_exec(id).await)
+        .await
+    {
+        Err(fault) if fault.is_not_found() => Ok(ExecInspectResponse::default()),
         answer => answer,
     }
 }
 
 /// The `mac_address` in the files of a container's Compose project, if they are on this host.
-pub fn read_mac_address(labels: &BTreeMap<String, String>) -> Option<Mac> {
-    const LONGEST: u64 = 1 << 20;
-    let (_, service) = netpipe_spec::labels::compose_names(labels)?;
-    let paths = labels.get(CONFIG_FILES)?.split(',').take(16).map(Path::new);
+pub fn read_mac_from_compose_files(labels: &BTreeMap<String, String>) -> Option<Mac> {
+    const MAX_COMPOSE_FILE_BYTES: u64 = 1 << 20;
+    let (_, service) = netpipe_spec::labels::compose_project_and_service(labels)?;
+    let paths = labels
+        .get(CONFIG_FILES_LABEL)?
+        .split(',')
+        .take(16)
+        .map(Path::new);
     let files = paths.filter(|path| path.is_absolute() && path.is_file());
-    let read = |path| String::from_utf8(netpipe_base::file::read_start(path, LONGEST).ok()?).ok();
+    let read = |path| {
+        String::from_utf8(netpipe_base::file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?)
+            .ok()
+    };
     find_mac_address(&Vec::from_iter(files.filter_map(read)), &service)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::strip_temporary_prefix;
+    use super::strip_old_id_name_prefix;
 
     #[test]
     fn a_replacement_has_the_name_that_it_will_get() {
         assert_eq!(
-            strip_temporary_prefix("0123456789ab_shop-web-1"),
+            strip_old_id_name_prefix("0123456789ab_shop-web-1"),
             "shop-web-1"
         );
-        assert_eq!(strip_temporary_prefix("beef_web_1"), "beef_web_1");
+        assert_eq!(strip_old_id_name_prefix("beef_web_1"), "beef_web_1");
     }
 }

@@ -7,16 +7,16 @@ use bollard::models::EventMessage;
 use bollard::query_parameters::EventsOptions;
 use futures_util::TryStreamExt as _;
 
-use crate::api::{DEADLINE, filters, timestamp, within};
+use crate::api::{REQUEST_TIMEOUT, build_filters, format_timestamp, with_timeout};
 use crate::compose::ProjectContainer;
-use crate::docker::Engine;
+use crate::docker::EngineClient;
 use netpipe_base::Result;
 use netpipe_spec::ComposeName;
-use netpipe_spec::labels::COMPOSE_PROJECT;
+use netpipe_spec::labels::COMPOSE_PROJECT_LABEL;
 use netpipe_sys::signal::Interrupt;
 
 /// The time that `down` may take from the sidecar, which it removes first, to the project's last container.
-const DOWN_TIME: Duration = Duration::from_secs(120);
+const MAX_COMPOSE_DOWN_DURATION: Duration = Duration::from_secs(120);
 
 /// An event with the ID of a project's container, or the end of `docker container prune`.
 enum ProjectEvent {
@@ -30,7 +30,7 @@ impl ProjectEvent {
         let actor = message.actor.unwrap_or_default();
         let attributes = actor.attributes.unwrap_or_default();
         let is_member = attributes
-            .get(COMPOSE_PROJECT)
+            .get(COMPOSE_PROJECT_LABEL)
             .is_some_and(|name| name == project.as_str());
         match message.action?.as_str() {
             "prune" => Some(Self::Pruned),
@@ -42,7 +42,7 @@ impl ProjectEvent {
 }
 
 /// Whether the sidecar has been removed, but not pruned, and the project has then been empty.
-fn shows_down(events: &[ProjectEvent], sidecar: &str, current: &[&str]) -> bool {
+fn events_indicate_compose_down(events: &[ProjectEvent], sidecar: &str, current: &[&str]) -> bool {
     let is_removal =
         |event: &ProjectEvent| matches!(event, ProjectEvent::Removed(id) if id == sidecar);
     let Some(start) = events.iter().position(is_removal) else {
@@ -61,10 +61,10 @@ fn shows_down(events: &[ProjectEvent], sidecar: &str, current: &[&str]) -> bool 
     current.iter().all(|id| created.contains(id))
 }
 
-impl Engine {
+impl EngineClient {
     /// Whether a project has just been taken down with this sidecar, even if it has new `containers` by now. Docker
     /// keeps only its last 256 events, and none across a restart.
-    pub fn was_taken_down(
+    pub fn was_project_taken_down(
         &mut self,
         project: &ComposeName,
         sidecar: &str,
@@ -73,15 +73,21 @@ impl Engine {
     ) -> Result<bool> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let options = EventsOptions {
-            since: Some(timestamp(now.saturating_sub(DOWN_TIME))),
-            until: Some(timestamp(now)),
-            filters: filters(&[
+            since: Some(format_timestamp(
+                now.saturating_sub(MAX_COMPOSE_DOWN_DURATION),
+            )),
+            until: Some(format_timestamp(now)),
+            filters: build_filters(&[
                 ("type", &["container"]),
                 ("event", &["create", "destroy", "prune"]),
             ]),
         };
-        let messages: Vec<_> = self.ask(sidecar, interrupt, async |api| {
-            within(DEADLINE, api.events(options).await?.try_collect()).await
+        let messages: Vec<_> = self.run_request(sidecar, interrupt, async |api| {
+            with_timeout(
+                REQUEST_TIMEOUT,
+                api.stream_events(options).await?.try_collect(),
+            )
+            .await
         })?;
 
         let events = Vec::from_iter(
@@ -90,13 +96,13 @@ impl Engine {
                 .filter_map(|message| ProjectEvent::parse(message, project)),
         );
         let current = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
-        Ok(shows_down(&events, sidecar, &current))
+        Ok(events_indicate_compose_down(&events, sidecar, &current))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ProjectEvent, shows_down};
+    use super::{ProjectEvent, events_indicate_compose_down};
 
     #[test]
     fn only_a_project_that_was_empty_after_its_sidecars_removal_is_down() {
@@ -118,7 +124,7 @@ mod tests {
             }));
             let current = Vec::from_iter(current.split_whitespace());
             assert_eq!(
-                shows_down(&events, "sidecar", &current),
+                events_indicate_compose_down(&events, "sidecar", &current),
                 is_down,
                 "{history}"
             );

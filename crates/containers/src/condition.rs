@@ -5,19 +5,19 @@ use std::path::Path;
 use bollard::models::{ContainerInspectResponse, RestartPolicyNameEnum as Policy};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use crate::{Container, Engine};
+use crate::{Container, EngineClient};
 use netpipe_base::Result;
-use netpipe_spec::{Health, labels::is_one_off};
+use netpipe_spec::{BackendHealth, labels::is_one_off};
 use netpipe_sys::signal::Interrupt;
 
 /// The seconds after which Docker counts a start as successful (restartmanager.go in moby).
-const STEADY: i64 = 10;
+const MIN_STABLE_UPTIME_SECS: i64 = 10;
 
 /// The seconds that a server without a health check gets to open its ports.
-const STARTING: i64 = 20;
+const STARTUP_GRACE_SECS: i64 = 20;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Condition {
+pub enum ContainerRunState {
     /// It is a job, or has not finished its start.
     Passing,
     /// With the number of its restarts, if the last one is recent.
@@ -33,9 +33,13 @@ pub enum Condition {
     Stopped,
 }
 
-impl Engine {
-    pub fn condition(&mut self, id: &str, interrupt: &Interrupt) -> Result<Condition> {
-        let found = self.ask(id, interrupt, async |api| api.inspect(id).await)?;
+impl EngineClient {
+    pub fn query_run_state(
+        &mut self,
+        id: &str,
+        interrupt: &Interrupt,
+    ) -> Result<ContainerRunState> {
+        let found = self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?;
         // Only Docker's file tells whether a person has stopped a container.
         let is_stopped = || {
             let all = Path::new(found.hostname_path.as_ref()?)
@@ -45,15 +49,19 @@ impl Engine {
             let file: serde_json::Value = serde_json::from_slice(&file).ok()?;
             file["HasBeenManuallyStopped"].as_bool()
         };
-        Ok(judge_state(&found, is_stopped(), OffsetDateTime::now_utc()))
+        Ok(classify_run_state(
+            &found,
+            is_stopped(),
+            OffsetDateTime::now_utc(),
+        ))
     }
 }
 
-fn judge_state(
+fn classify_run_state(
     found: &ContainerInspectResponse,
     is_stopped: Option<bool>,
     now: OffsetDateTime,
-) -> Condition {
+) -> ContainerRunState {
     let (own, state) = (Container::from(found.clone()), found.state.clone());
     let (state, options) = (state.unwrap_or_default(), found.host_config.as_ref());
     let policy = options.and_then(|it| it.restart_policy.as_ref()?.name);
@@ -63,29 +71,33 @@ fn judge_state(
     let [restarts, code] = [found.restart_count, state.exit_code].map(Option::unwrap_or_default);
     let is_signalled = [0, 137, 143].contains(&code) && state.oom_killed != Some(true);
     // Anything else may be a job, whose failure the person who has started it sees.
-    let serves = !own.ports.is_empty() || own.labels.has_offer();
+    let serves = !own.ports.is_empty() || own.labels.has_services_or_ports();
     let is_server = serves || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
     let has_failed = is_server || code > 128 || code != 0 && (own.check.is_some() || restarts > 0);
     // After `docker unpause`, a container is called unhealthy until its next check.
     let failures = state.health.and_then(|it| it.failing_streak);
-    let is_unhealthy = own.check == Some(Health::Unhealthy) && failures != Some(0);
+    let is_unhealthy = own.check == Some(BackendHealth::Unhealthy) && failures != Some(0);
     match (own.pid, state.error.filter(|it| !it.is_empty())) {
-        _ if is_one_off(&own.labels) => Condition::Passing,
+        _ if is_one_off(&own.labels) => ContainerRunState::Passing,
         // A worker may end after each batch.
-        _ if state.restarting == Some(true) && code == 0 && !serves => Condition::Passing,
-        _ if state.restarting == Some(true) => Condition::Crashing(restarts),
-        _ if state.paused == Some(true) => Condition::Paused,
-        (Some(_), _) if restarts > 0 && age < STEADY => Condition::Crashing(restarts),
-        (Some(_), _) if is_unhealthy => Condition::Unhealthy,
-        (Some(_), _) if restarts > 1 && age < 60 => Condition::Running(Some(restarts)),
-        (Some(_), _) if own.check == Some(Health::Starting) || age < STARTING => Condition::Passing,
-        (Some(_), _) => Condition::Running(None),
-        (None, Some(why)) if has_failed => Condition::CannotStart(why),
-        (None, _) if started.is_none() => Condition::Passing,
-        (None, _) if is_stopped.unwrap_or(is_signalled) => Condition::Stopped,
-        (None, _) if has_failed => Condition::Ended(code),
-        (None, _) if code == 0 => Condition::Passing,
-        (None, _) => Condition::Stopped,
+        _ if state.restarting == Some(true) && code == 0 && !serves => ContainerRunState::Passing,
+        _ if state.restarting == Some(true) => ContainerRunState::Crashing(restarts),
+        _ if state.paused == Some(true) => ContainerRunState::Paused,
+        (Some(_), _) if restarts > 0 && age < MIN_STABLE_UPTIME_SECS => {
+            ContainerRunState::Crashing(restarts)
+        }
+        (Some(_), _) if is_unhealthy => ContainerRunState::Unhealthy,
+        (Some(_), _) if restarts > 1 && age < 60 => ContainerRunState::Running(Some(restarts)),
+        (Some(_), _) if own.check == Some(BackendHealth::Starting) || age < STARTUP_GRACE_SECS => {
+            ContainerRunState::Passing
+        }
+        (Some(_), _) => ContainerRunState::Running(None),
+        (None, Some(why)) if has_failed => ContainerRunState::CannotStart(why),
+        (None, _) if started.is_none() => ContainerRunState::Passing,
+        (None, _) if is_stopped.unwrap_or(is_signalled) => ContainerRunState::Stopped,
+        (None, _) if has_failed => ContainerRunState::Ended(code),
+        (None, _) if code == 0 => ContainerRunState::Passing,
+        (None, _) => ContainerRunState::Stopped,
     }
 }
 
@@ -93,7 +105,7 @@ fn judge_state(
 mod tests {
     use serde_json::json;
 
-    use super::Condition::*;
+    use super::ContainerRunState::*;
     use super::*;
 
     #[test]
@@ -128,7 +140,11 @@ mod tests {
             let found = json!({"State": state, "RestartCount": restarts, "HostConfig": {"RestartPolicy": {"Name": policy}}});
             let now = OffsetDateTime::from_unix_timestamp(age).unwrap();
             let parsed = serde_json::from_value(found.clone()).unwrap();
-            assert_eq!(judge_state(&parsed, is_stopped, now), wanted, "{found}");
+            assert_eq!(
+                classify_run_state(&parsed, is_stopped, now),
+                wanted,
+                "{found}"
+            );
         }
     }
 }

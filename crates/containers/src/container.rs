@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use bollard::models::ContainerInspectResponse;
 
-use crate::connected::{self, Endpoint, dns_servers};
-use crate::created::is_id;
-use crate::health::check_of;
+use crate::connected::{self, ContainerEndpoint, parse_dns_servers};
+use crate::created::is_full_container_id;
+use crate::health::healthcheck_status;
 use crate::labels::EngineLabels;
-use crate::ports::{self, Binding};
+use crate::ports::{self, DockerPortBinding};
 use netpipe_spec::labels::is_one_off;
-use netpipe_spec::{ComposeRole, Health, Mac};
+use netpipe_spec::{BackendHealth, ComposeIdentity, Mac};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Container {
@@ -28,7 +28,7 @@ pub struct Container {
     /// The value of `--mac-address`. Only Docker's files tell it.
     pub requested_mac: Option<Mac>,
     /// The result of its health check; none if it has no check.
-    pub check: Option<Health>,
+    pub check: Option<BackendHealth>,
     /// How many networks the engine itself connects it to, as `eth0`, `eth1` and so on.
     pub networks: u32,
     /// The DNS servers that it was given (`--dns`).
@@ -36,19 +36,19 @@ pub struct Container {
     /// The resolv.conf that the engine has made for it; none if it has a user's file or another container's.
     pub resolv_conf: Option<PathBuf>,
     /// Its links in the engine's networks. Only the API tells these, their addresses and the ports.
-    pub endpoints: Vec<Endpoint>,
+    pub endpoints: Vec<ContainerEndpoint>,
     pub addresses: Vec<IpAddr>,
-    pub ports: Vec<Binding>,
+    pub ports: Vec<DockerPortBinding>,
     pub(super) has_volume: bool,
 }
 
 /// A container's name without the slash that Docker puts before it.
-pub(super) fn bare(name: &str) -> String {
+pub(super) fn strip_leading_slash(name: &str) -> String {
     name.trim_start_matches('/').to_owned()
 }
 
 /// Whether a writable mount at this path is likely to hold data, and not settings or a socket.
-pub(super) fn holds_data(path: &Path) -> bool {
+pub(super) fn is_data_mount_path(path: &Path) -> bool {
     let others = [
         "/etc", "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
     ];
@@ -61,7 +61,7 @@ impl Container {
         let pid = u32::try_from(pid).ok().filter(|pid| *pid > 0);
         Self {
             id,
-            name: bare(name),
+            name: strip_leading_slash(name),
             pid,
             ..Self::default()
         }
@@ -69,9 +69,9 @@ impl Container {
 
     /// A container that is in none of its engine's files. A step of `podman build` has an id of another form, and no
     /// labels.
-    pub fn unreadable(id: &str) -> Self {
+    pub fn placeholder_for_unreadable(id: &str) -> Self {
         Self {
-            labels_unknown: is_id(id),
+            labels_unknown: is_full_container_id(id),
             ..Self::default()
         }
     }
@@ -85,9 +85,10 @@ impl Container {
     }
 
     /// A one-off job gets rights by its role, so it has none while the labels may be its image's.
-    pub fn compose_role(&self) -> Option<Box<ComposeRole>> {
-        let is_doubtful = is_one_off(&self.labels) && self.labels.unchecked_image().is_some();
-        ComposeRole::parse(&self.labels, self.has_volume)
+    pub fn compose_role(&self) -> Option<Box<ComposeIdentity>> {
+        let is_doubtful =
+            is_one_off(&self.labels) && self.labels.image_needing_label_check().is_some();
+        ComposeIdentity::parse(&self.labels, self.has_volume)
             .filter(|_| !is_doubtful)
             .map(Box::new)
     }
@@ -95,7 +96,10 @@ impl Container {
 
 impl From<ContainerInspectResponse> for Container {
     fn from(found: ContainerInspectResponse) -> Self {
-        let (ports, check) = (ports::of(&found), check_of(&found));
+        let (ports, check) = (
+            ports::list_port_bindings(&found),
+            healthcheck_status(&found),
+        );
         let (id, state) = (
             found.id.unwrap_or_default(),
             found.state.unwrap_or_default(),
@@ -104,8 +108,9 @@ impl From<ContainerInspectResponse> for Container {
         let pid = state.pid.filter(|_| runs).unwrap_or_default();
         let config = found.config.unwrap_or_default();
         let options = found.host_config.unwrap_or_default();
-        let (endpoints, addresses) =
-            connected::links(found.network_settings.and_then(|all| all.networks));
+        let (endpoints, addresses) = connected::parse_endpoints_and_addresses(
+            found.network_settings.and_then(|all| all.networks),
+        );
         // Docker's, and Podman's.
         let own = ["", "/userdata"].map(|below| format!("{id}{below}/resolv.conf"));
         let file = found.resolv_conf_path.map(PathBuf::from);
@@ -116,17 +121,19 @@ impl From<ContainerInspectResponse> for Container {
         });
         Self {
             hostname: config.hostname,
-            labels: EngineLabels::of_api(config.labels, options.annotations, found.image),
+            labels: EngineLabels::from_api(config.labels, options.annotations, found.image),
             volumes_from: options.volumes_from.unwrap_or_default(),
             check,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
-            dns: dns_servers(options.dns),
+            dns: parse_dns_servers(options.dns),
             resolv_conf: file.filter(|path| own.iter().any(|own| path.ends_with(own))),
             endpoints,
             addresses: if runs { addresses } else { Vec::new() },
             ports,
-            has_volume: mounts
-                .any(|it| it.destination.is_some_and(|path| holds_data(path.as_ref()))),
+            has_volume: mounts.any(|it| {
+                it.destination
+                    .is_some_and(|path| is_data_mount_path(path.as_ref()))
+            }),
             ..Self::new(id, &found.name.unwrap_or_default(), pid)
         }
     }
@@ -137,14 +144,14 @@ mod tests {
     #[test]
     fn settings_and_sockets_are_no_data() {
         for path in ["/var/lib/postgresql/data", "/data", "/runtime"] {
-            assert!(super::holds_data(path.as_ref()), "{path}");
+            assert!(super::is_data_mount_path(path.as_ref()), "{path}");
         }
         for path in [
             "/etc/caddy/Caddyfile",
             "/var/run/docker.sock",
             "/app/config.yaml",
         ] {
-            assert!(!super::holds_data(path.as_ref()), "{path}");
+            assert!(!super::is_data_mount_path(path.as_ref()), "{path}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Containers that runc has created, and whose first program has not started yet. Their engine tells
 //! nobody which one it is about to connect.
 
-use netpipe_base::locked;
+use netpipe_base::lock_ignoring_poison;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
@@ -11,32 +11,32 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 /// The name of runc's process in such a container.
-const WAITING: &[u8] = b"runc:[2:INIT]";
+const RUNC_INIT_PROCESS_NAME: &[u8] = b"runc:[2:INIT]";
 
 /// The length of an id as people know it.
-pub const SHORT: usize = 12;
+pub const SHORT_ID_LEN: usize = 12;
 
 /// Whether a text is the full id of a container.
-pub(super) fn is_id(text: &str) -> bool {
+pub(super) fn is_full_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The processes that are not runc's. None of them becomes a waiting one, which is born with the name
 /// `runc:[1:CHILD]`. A later process with the same id has another inode in /proc.
-static OTHERS: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
+static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
 
 /// The short ids of these containers, in the order in which Docker connects them.
-pub fn ids() -> Vec<String> {
-    let mut others = locked(&OTHERS);
+pub fn list_starting_container_ids() -> Vec<String> {
+    let mut others = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = all.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, one.ino())));
     let mut all: BTreeSet<(u32, u64)> = all.collect();
     let mut waiting = Vec::new();
     all.retain(|process @ &(pid, _)| {
         others.contains(process)
-            || name_of(pid).is_some_and(|name| {
-                if name == WAITING {
-                    waiting.extend(container_of(pid).map(|id| (pid, id)));
+            || read_process_name(pid).is_some_and(|name| {
+                if name == RUNC_INIT_PROCESS_NAME {
+                    waiting.extend(container_id_of_pid(pid).map(|id| (pid, id)));
                 }
                 !name.starts_with(b"runc")
             })
@@ -44,7 +44,7 @@ pub fn ids() -> Vec<String> {
     *others = all;
     waiting.dedup_by(|(_, one), (_, other)| one == other);
     waiting.sort_by_cached_key(|(pid, _)| {
-        let since = ready_since(Path::new(&format!("/proc/{pid}/root")));
+        let since = network_setup_start_time(Path::new(&format!("/proc/{pid}/root")));
         (since.is_none(), since)
     });
     waiting.into_iter().map(|(_, id)| id).collect()
@@ -54,13 +54,13 @@ pub fn ids() -> Vec<String> {
 ///
 /// Docker 28 writes the container's /etc/hosts before runc makes its /dev, and again as the last step
 /// before it queues for an address (`Sandbox.SetKey` in moby's libnetwork).
-fn ready_since(root: &Path) -> Option<SystemTime> {
+fn network_setup_start_time(root: &Path) -> Option<SystemTime> {
     let written = |name| fs::symlink_metadata(root.join(name)).ok()?.modified().ok();
     let (hosts, made) = (written("etc/hosts")?, written("dev")?);
     (hosts >= made).then_some(hosts)
 }
 
-fn name_of(pid: u32) -> Option<Vec<u8>> {
+fn read_process_name(pid: u32) -> Option<Vec<u8>> {
     // A name has 15 bytes at most, and a line break.
     let mut name = [0; 16];
     let mut file = File::open(format!("/proc/{pid}/comm")).ok()?;
@@ -69,9 +69,9 @@ fn name_of(pid: u32) -> Option<Vec<u8>> {
 }
 
 /// The short id of the container that a process is in.
-fn container_of(pid: u32) -> Option<String> {
+fn container_id_of_pid(pid: u32) -> Option<String> {
     let cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let mut words = cgroup.split(|c: char| !c.is_ascii_hexdigit());
     let id = words.find(|word| word.len() == 64)?;
-    id.get(..SHORT).map(Into::into)
+    id.get(..SHORT_ID_LEN).map(Into::into)
 }

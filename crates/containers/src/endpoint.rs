@@ -9,51 +9,54 @@ use serde_json::Value;
 
 use crate::awake;
 use netpipe_base::{Error, Result};
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 use netpipe_sys::mounts;
 
-pub(super) const DOCKER: &str = "/var/run/docker.sock";
-pub(super) const PODMAN: &str = "/run/podman/podman.sock";
+pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+pub(super) const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 
 /// Sockets tried when nothing names one.
-const USUAL: [&str; 2] = [DOCKER, PODMAN];
+const DEFAULT_SOCKETS: [&str; 2] = [DOCKER_SOCKET, PODMAN_SOCKET];
 
 /// The socket that the user's settings of Docker name, if it is not a usual one.
-pub fn chosen() -> Option<PathBuf> {
+pub fn find_non_default_socket() -> Option<PathBuf> {
     let found = find(None).ok()?;
-    (!USUAL.iter().any(|usual| found == Path::new(usual))).then_some(found)
+    (!DEFAULT_SOCKETS
+        .iter()
+        .any(|usual| found == Path::new(usual)))
+    .then_some(found)
 }
 
 /// Whether netpipe finds the engine at this URL without being told.
-pub fn is_usual(url: &str) -> bool {
-    USUAL.contains(&url.trim_start_matches("unix://"))
+pub fn is_default_socket(url: &str) -> bool {
+    DEFAULT_SOCKETS.contains(&url.trim_start_matches("unix://"))
 }
 
 /// The path of a socket as records have it. It is the host's, because a sidecar may mount the socket anywhere.
-pub(super) fn recorded(socket: &Path) -> PathBuf {
+pub(super) fn socket_path_on_host(socket: &Path) -> PathBuf {
     let found = mounts::path_on_host(socket).or_else(|| socket.canonicalize().ok());
     found.unwrap_or_else(|| socket.into())
 }
 
 /// Whether two paths, each of this process or of a record, lead to one engine.
-pub fn is_same(one: impl AsRef<Path>, other: impl AsRef<Path>) -> bool {
+pub fn is_same_socket(one: impl AsRef<Path>, other: impl AsRef<Path>) -> bool {
     let (one, other) = (one.as_ref(), other.as_ref());
     if one == other {
         return true;
     }
     match one.exists() && other.exists() {
         true => mounts::is_same_file(one, other),
-        false => recorded(one) == recorded(other),
+        false => socket_path_on_host(one) == socket_path_on_host(other),
     }
 }
 
 /// Whether this is Podman's usual socket.
-pub fn is_podmans(socket: &Path) -> bool {
-    socket == Path::new(PODMAN)
+pub fn is_podman_socket(socket: &Path) -> bool {
+    socket == Path::new(PODMAN_SOCKET)
 }
 
 /// Whether Docker's variables name an engine.
-pub fn is_named_by_variable() -> bool {
+pub fn is_set_in_environment() -> bool {
     let mut values = ["DOCKER_HOST", "DOCKER_CONTEXT"]
         .into_iter()
         .filter_map(env::var_os);
@@ -61,10 +64,10 @@ pub fn is_named_by_variable() -> bool {
 }
 
 /// The sockets to follow: the one that was named, or those that engines usually have.
-pub fn all(given: Option<&str>) -> Result<Vec<PathBuf>> {
+pub fn sockets_to_watch(given: Option<&str>) -> Result<Vec<PathBuf>> {
     match given {
         Some(_) => find(given).map(|socket| vec![socket]),
-        None => Ok(USUAL.map(PathBuf::from).to_vec()),
+        None => Ok(DEFAULT_SOCKETS.map(PathBuf::from).to_vec()),
     }
 }
 
@@ -73,45 +76,47 @@ pub fn all(given: Option<&str>) -> Result<Vec<PathBuf>> {
 /// Podman's.
 pub fn find(given: Option<&str>) -> Result<PathBuf> {
     if let Some(url) = given {
-        return socket_of(url);
+        return url_to_socket_path(url);
     }
     if let Some(url) = env::var("DOCKER_HOST").ok().filter(|url| !url.is_empty()) {
-        return socket_of(&url);
+        return url_to_socket_path(&url);
     }
-    if let Some(url) = context_url()? {
-        return socket_of(&url);
+    if let Some(url) = active_docker_context_url()? {
+        return url_to_socket_path(&url);
     }
     let is_socket =
         |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
-    if USUAL.into_iter().all(is_socket) && awake::is_dead(Path::new(DOCKER)) {
-        return Ok(PODMAN.into());
+    if DEFAULT_SOCKETS.into_iter().all(is_socket)
+        && awake::is_stale_socket(Path::new(DOCKER_SOCKET))
+    {
+        return Ok(PODMAN_SOCKET.into());
     }
-    USUAL
+    DEFAULT_SOCKETS
         .iter()
         .find(|path| is_socket(path))
         .map(PathBuf::from)
         .ok_or_else(|| {
             Error::unreachable(format!(
                 "no container engine: there is no socket at {}",
-                USUAL.join(" or ")
+                DEFAULT_SOCKETS.join(" or ")
             ))
-            .hint("start Docker or Podman, or pass its socket with --engine unix:///PATH")
-            .hint("a namespace needs no engine: use `pid:N`, `netns:NAME` or a path as TARGET")
+            .with_hint("start Docker or Podman, or pass its socket with --engine unix:///PATH")
+            .with_hint("a namespace needs no engine: use `pid:N`, `netns:NAME` or a path as TARGET")
         })
 }
 
 /// The path in `unix:///path`. Engines of other hosts are refused: the namespaces of
 /// their containers cannot be reached from here.
-fn socket_of(url: &str) -> Result<PathBuf> {
+fn url_to_socket_path(url: &str) -> Result<PathBuf> {
     let path = url.strip_prefix("unix://").unwrap_or(url);
     if path.starts_with('/') && path.len() <= 4095 && !path.contains('\0') {
         return Ok(path.into());
     }
     Err(Error::usage(format!(
         "engine `{}` is not a unix socket of this host",
-        shown(url)
+        escape_truncated(url)
     ))
-    .hint("netpipe enters namespaces, so it runs where the engine runs: unix:///PATH"))
+    .with_hint("netpipe enters namespaces, so it runs where the engine runs: unix:///PATH"))
 }
 
 /// A file of docker's in JSON.
@@ -119,7 +124,7 @@ fn read_json(path: &Path) -> Option<Value> {
     serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
 }
 
-fn context_url() -> Result<Option<String>> {
+fn active_docker_context_url() -> Result<Option<String>> {
     // As Docker's own tools take it, an empty one is none (docker/cli, cli/config).
     let Some(config) = env::var_os("DOCKER_CONFIG")
         .filter(|directory| !directory.is_empty())
@@ -137,17 +142,19 @@ fn context_url() -> Result<Option<String>> {
         });
     match chosen.as_deref() {
         None | Some("default") => Ok(None),
-        Some(name) => url_of_context(&config, name).map(Some).ok_or_else(|| {
-            Error::not_found(format!(
-                "docker context `{}` has no docker endpoint",
-                shown(name)
-            ))
-            .hint("see `docker context ls`, or give the socket with --engine")
-        }),
+        Some(name) => read_docker_context_url(&config, name)
+            .map(Some)
+            .ok_or_else(|| {
+                Error::not_found(format!(
+                    "docker context `{}` has no docker endpoint",
+                    escape_truncated(name)
+                ))
+                .with_hint("see `docker context ls`, or give the socket with --engine")
+            }),
     }
 }
 
-fn url_of_context(config: &Path, name: &str) -> Option<String> {
+fn read_docker_context_url(config: &Path, name: &str) -> Option<String> {
     let entries = fs::read_dir(config.join("contexts/meta")).ok()?.flatten();
     let mut contexts = entries.filter_map(|entry| read_json(&entry.path().join("meta.json")));
     let context = contexts.find(|context| context["Name"] == name)?;
@@ -157,7 +164,7 @@ fn url_of_context(config: &Path, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{find, url_of_context};
+    use super::{find, read_docker_context_url};
 
     #[test]
     fn only_unix_sockets_will_do() {
@@ -179,9 +186,9 @@ mod tests {
             r#"{"Name":"lab","Metadata":{},"Endpoints":{"docker":{"Host":"unix:///lab.sock"}}}"#;
         std::fs::write(meta.join("meta.json"), text).unwrap();
         assert_eq!(
-            url_of_context(dir.path(), "lab").as_deref(),
+            read_docker_context_url(dir.path(), "lab").as_deref(),
             Some("unix:///lab.sock")
         );
-        assert_eq!(url_of_context(dir.path(), "other"), None);
+        assert_eq!(read_docker_context_url(dir.path(), "other"), None);
     }
 }

@@ -9,19 +9,23 @@ use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::EventsOptions;
 use futures_util::StreamExt;
 
-use crate::api::{Answer, Api, Fault, filters, timestamp};
+use crate::api::{
+    EngineApiClient, EngineApiError, EngineApiResult, build_filters, format_timestamp,
+};
 use crate::awake;
-use crate::container::{Container, bare};
-use crate::health::verdict;
-use netpipe_base::{Context, Result};
+use crate::container::{Container, strip_leading_slash};
+use crate::health::parse_health_status;
+use netpipe_base::{Result, ResultExt};
+use netpipe_spec::BackendHealth;
 use netpipe_spec::ComposeName;
-use netpipe_spec::Health;
-use netpipe_spec::labels::{COMPOSE_PROJECT, DISCOVERY, compose_alias, compose_names};
+use netpipe_spec::labels::{
+    COMPOSE_PROJECT_LABEL, DISCOVERY_LABEL, compose_dns_alias, compose_project_and_service,
+};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 
 /// Podman says `died` and `remove` where Docker says `die` and `destroy`.
-const ACTIONS: [&str; 13] = [
+const WATCHED_ACTIONS: [&str; 13] = [
     "create",
     "start",
     "pause",
@@ -39,7 +43,7 @@ const ACTIONS: [&str; 13] = [
 
 /// An event of a container, or of the engine itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum EngineEvent {
     /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
     /// [`Event::Gone`].
     Connected,
@@ -60,7 +64,7 @@ pub enum Event {
     /// Something has happened to a running container that may change its health.
     Health {
         id: String,
-        sign: Sign,
+        sign: HealthEvent,
     },
     /// A container has ended; it may start again.
     Stopped {
@@ -93,55 +97,56 @@ pub enum Event {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sign {
+pub enum HealthEvent {
     /// The engine has sent it this signal.
     Signal(i32),
     Paused,
     /// Its health check has a new result.
-    Checked(Health),
+    Checked(BackendHealth),
     /// Only the engine can tell. Podman's events have no signal, and no result in a field that Docker's API has.
     Unclear,
 }
 
 /// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
 /// that is not there, and never starts one that systemd keeps a socket for.
-pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> {
+pub fn watch_events(socket: &Path, tell: &mut dyn FnMut(EngineEvent) -> bool) -> Result<()> {
     loop {
         // From here on no new socket is missed.
-        let directory = existing_parent(socket);
-        let watch = watch::directory(&directory).or_cannot("watch", &directory)?;
-        let mut left = ATTEMPTS;
-        while left > 0 && socket.exists() && !awake::is_asleep(socket) {
+        let directory = nearest_existing_parent_dir(socket);
+        let watch = watch::open_directory_watch(&directory).or_file_error("watch", &directory)?;
+        let mut left = MAX_CONNECT_ATTEMPTS;
+        while left > 0 && socket.exists() && !awake::is_only_systemd_listening(socket) {
             left -= 1;
             let mut was_connected = false;
             let mut forward = |event| {
-                (left, was_connected) = (ATTEMPTS, true);
+                (left, was_connected) = (MAX_CONNECT_ATTEMPTS, true);
                 tell(event)
             };
             // The connection is a task, which ends only with its runtime.
-            let streamed = watch::runtime()?.block_on(stream(socket, &mut forward));
+            let streamed = watch::new_current_thread_runtime()?
+                .block_on(forward_event_stream(socket, &mut forward));
             match streamed {
                 Ok(()) => return Ok(()),
                 Err(fault) => tracing::debug!(?fault, "no events"),
             }
-            if was_connected && !tell(Event::Gone) {
+            if was_connected && !tell(EngineEvent::Gone) {
                 return Ok(());
             }
             // The engine is about to listen, or to remove its socket.
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RECONNECT_INTERVAL);
         }
-        let slept = Interrupt::default().sleep(&[watch.as_fd()], None);
-        slept.or_cannot("watch", &directory)?;
+        let slept = Interrupt::default().wait_any_readable(&[watch.as_fd()], None);
+        slept.or_file_error("watch", &directory)?;
     }
 }
 
 /// How often a socket that does not answer is tried, and the pause in between. After that, only a change
 /// in its directory causes another try.
-const ATTEMPTS: u32 = 50;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_CONNECT_ATTEMPTS: u32 = 50;
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The nearest directory above a socket that exists.
-fn existing_parent(socket: &Path) -> PathBuf {
+fn nearest_existing_parent_dir(socket: &Path) -> PathBuf {
     let mut above = socket.ancestors().skip(1);
     let found = above.find(|directory| directory.is_dir());
     found.unwrap_or(Path::new("/")).to_owned()
@@ -149,32 +154,35 @@ fn existing_parent(socket: &Path) -> PathBuf {
 
 /// Asks for events from now on. Docker and Podman send the head of their answer before they subscribe;
 /// `since` makes them repeat what falls in between.
-fn from_now(types: &[&str], actions: &[&str]) -> EventsOptions {
+fn event_options_since_now(types: &[&str], actions: &[&str]) -> EventsOptions {
     EventsOptions {
-        since: UNIX_EPOCH.elapsed().ok().map(timestamp),
+        since: UNIX_EPOCH.elapsed().ok().map(format_timestamp),
         until: None,
-        filters: filters(&[("type", types), ("event", actions)]),
+        filters: build_filters(&[("type", types), ("event", actions)]),
     }
 }
 
 /// Follows one connection. Returns `Ok` when `tell` wants no more.
-async fn stream(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Answer<()> {
-    let mut api = Api::new(socket);
+async fn forward_event_stream(
+    socket: &Path,
+    tell: &mut dyn FnMut(EngineEvent) -> bool,
+) -> EngineApiResult<()> {
+    let mut api = EngineApiClient::new(socket);
     let is_podman = api.is_podman().await?;
     // Podman applies `since` to new events too: after the clock is set back, it would drop them.
-    let clock = watch::clock().map_err(Fault::broken)?;
-    let clock = watch::readable(clock.as_fd()).map_err(Fault::broken)?;
+    let clock = watch::open_clock_change_watch().map_err(EngineApiError::from_cause)?;
+    let clock = watch::register_async_fd(clock.as_fd()).map_err(EngineApiError::from_cause)?;
     // Other types, such as Podman's `pod`, are not in bollard's model and would end the stream.
-    let options = from_now(&["container", "network"], &ACTIONS);
-    let mut messages = api.events(options).await?;
-    let mut event = Some(Event::Connected);
-    let mut stops = pin!(awake::falls_asleep(socket));
+    let options = event_options_since_now(&["container", "network"], &WATCHED_ACTIONS);
+    let mut messages = api.stream_events(options).await?;
+    let mut event = Some(EngineEvent::Connected);
+    let mut stops = pin!(awake::wait_for_docker_shutdown(socket));
     while event.is_none_or(&mut *tell) {
         event = tokio::select! {
-            message = messages.next() => Event::of(message.ok_or(Fault::Silent)??),
-            () = &mut stops => return Err(Fault::Silent),
+            message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::Silent)??),
+            () = &mut stops => return Err(EngineApiError::Silent),
             _ = clock.readable(), if is_podman => {
-                return Err(Fault::broken(anyhow::anyhow!("the clock was set")));
+                return Err(EngineApiError::from_cause(anyhow::anyhow!("the clock was set")));
             }
         };
     }
@@ -182,34 +190,37 @@ async fn stream(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Answer<()
 }
 
 /// Waits until the container of that name, id or id prefix runs.
-pub(super) async fn until_running(api: &mut Api, name: &str) -> Answer<Container> {
+pub(super) async fn wait_until_running(
+    api: &mut EngineApiClient,
+    name: &str,
+) -> EngineApiResult<Container> {
     // Taken before the first look, so that a start between it and the subscription is repeated.
-    let options = from_now(&["container"], &["start", "unpause"]);
+    let options = event_options_since_now(&["container"], &["start", "unpause"]);
     let mut messages = None;
     loop {
-        match api.inspect(name).await.map(Container::from) {
+        match api.inspect_container(name).await.map(Container::from) {
             Ok(container) if container.pid.is_some() => return Ok(container),
-            Err(fault) if !fault.is_missing() => return Err(fault),
+            Err(fault) if !fault.is_not_found() => return Err(fault),
             _ => {}
         }
         let messages = match &mut messages {
             Some(messages) => messages,
-            none => none.insert(api.events(options.clone()).await?),
+            none => none.insert(api.stream_events(options.clone()).await?),
         };
-        while !may_concern(messages.next().await.ok_or(Fault::Silent)??, name) {}
+        while !may_concern_container(messages.next().await.ok_or(EngineApiError::Silent)??, name) {}
     }
 }
 
 /// False only if the message names another container.
-fn may_concern(message: EventMessage, name: &str) -> bool {
+fn may_concern_container(message: EventMessage, name: &str) -> bool {
     let actor = message.actor.unwrap_or_default();
     let named = actor.attributes.and_then(|mut all| all.remove("name"));
     actor.id.is_some_and(|id| id.starts_with(name))
-        || named.is_none_or(|named| bare(&named) == name)
+        || named.is_none_or(|named| strip_leading_slash(&named) == name)
 }
 
-impl Event {
-    fn of(message: EventMessage) -> Option<Self> {
+impl EngineEvent {
+    fn from_message(message: EventMessage) -> Option<Self> {
         let (action, actor) = (message.action?, message.actor?);
         let mut attributes = actor.attributes.unwrap_or_default();
         if message.typ == Some(EventMessageTypeEnum::NETWORK) {
@@ -230,9 +241,9 @@ impl Event {
             };
         }
         let id = actor.id.unwrap_or_default();
-        let name = bare(attributes.get("name").map_or("", String::as_str));
+        let name = strip_leading_slash(attributes.get("name").map_or("", String::as_str));
         let project = attributes
-            .get(COMPOSE_PROJECT)
+            .get(COMPOSE_PROJECT_LABEL)
             .and_then(|name| name.parse().ok());
         let (action, result) = action.split_once(": ").unwrap_or((action.as_str(), ""));
         let sign = match action {
@@ -246,20 +257,22 @@ impl Event {
                 });
             }
             "create" => {
-                let asks = attributes.contains_key(DISCOVERY);
+                let asks = attributes.contains_key(DISCOVERY_LABEL);
                 let labels = attributes.into_iter().collect();
-                let compose = compose_alias(&labels).and(compose_names(&labels));
+                let compose = compose_dns_alias(&labels).and(compose_project_and_service(&labels));
                 return (asks || compose.is_some()).then_some(Self::Created { asks, compose });
             }
             "die" | "died" => return Some(Self::Stopped { id, project }),
             "destroy" | "remove" => return Some(Self::Removed { id, project }),
             "rename" => return Some(Self::Changed { id }),
-            "pause" => Some(Sign::Paused),
-            "kill" => (attributes.get("signal")).and_then(|it| it.parse().ok().map(Sign::Signal)),
-            "health_status" => verdict(result).map(Sign::Checked),
+            "pause" => Some(HealthEvent::Paused),
+            "kill" => {
+                (attributes.get("signal")).and_then(|it| it.parse().ok().map(HealthEvent::Signal))
+            }
+            "health_status" => parse_health_status(result).map(HealthEvent::Checked),
             _ => return None,
         };
-        let sign = sign.unwrap_or(Sign::Unclear);
+        let sign = sign.unwrap_or(HealthEvent::Unclear);
         Some(Self::Health { id, sign })
     }
 }

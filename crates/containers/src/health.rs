@@ -9,59 +9,62 @@ use futures_util::StreamExt;
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 
-use crate::api::{Answer, Api, DEADLINE, filters, timestamp, within};
+use crate::api::{
+    EngineApiClient, EngineApiResult, REQUEST_TIMEOUT, build_filters, format_timestamp,
+    with_timeout,
+};
 use crate::described;
-use crate::docker::Engine;
+use crate::docker::EngineClient;
 use netpipe_base::Result;
-use netpipe_registry::listing::Description;
-use netpipe_spec::Health;
+use netpipe_registry::listing::ContainerDescription;
+use netpipe_spec::BackendHealth;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
 
 /// A container's health check in an engine's files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Check {
+pub(super) struct HealthcheckConfig {
     test: Option<Vec<String>>,
 }
 
-impl Check {
+impl HealthcheckConfig {
     /// Its result at the container's start; none if it is turned off.
-    pub(super) fn at_start(&self) -> Option<Health> {
-        is_check(self.test.as_deref()).then_some(Health::Starting)
+    pub(super) fn initial_health(&self) -> Option<BackendHealth> {
+        is_healthcheck_enabled(self.test.as_deref()).then_some(BackendHealth::Starting)
     }
 }
 
-fn is_check(test: Option<&[String]>) -> bool {
+fn is_healthcheck_enabled(test: Option<&[String]>) -> bool {
     let kind = test.and_then(<[String]>::first);
     kind.is_some_and(|kind| kind != "NONE")
 }
 
 /// The result of a health check, from the engine's word for it.
-pub(super) fn verdict(word: &str) -> Option<Health> {
+pub(super) fn parse_health_status(word: &str) -> Option<BackendHealth> {
     match word {
-        "starting" => Some(Health::Starting),
-        "healthy" => Some(Health::Healthy),
-        "unhealthy" => Some(Health::Unhealthy),
+        "starting" => Some(BackendHealth::Starting),
+        "healthy" => Some(BackendHealth::Healthy),
+        "unhealthy" => Some(BackendHealth::Unhealthy),
         _ => None,
     }
 }
 
 /// The result of a container's health check; none if it has no check.
-pub(super) fn check_of(found: &ContainerInspectResponse) -> Option<Health> {
+pub(super) fn healthcheck_status(found: &ContainerInspectResponse) -> Option<BackendHealth> {
     let status = || found.state.as_ref()?.health.as_ref()?.status.as_ref();
     let test = || found.config.as_ref()?.healthcheck.as_ref()?.test.as_deref();
-    let result = status().and_then(|status| verdict(status.as_ref()));
-    result.or_else(|| is_check(test()).then_some(Health::Starting))
+    let result = status().and_then(|status| parse_health_status(status.as_ref()));
+    result.or_else(|| is_healthcheck_enabled(test()).then_some(BackendHealth::Starting))
 }
 
 /// The number of a signal, which Docker takes as `SIGQUIT`, `quit`, `3` or `RTMIN+3`.
-fn signal(text: &str) -> Option<i32> {
+fn parse_signal(text: &str) -> Option<i32> {
     // The real-time signals as glibc numbers them, and Docker too (moby/sys, signal_linux.go).
-    const REAL_TIME: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
+    const REALTIME_SIGNAL_NUMBERS: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
     let text = text.to_ascii_uppercase();
     let name = text.strip_prefix("SIG").unwrap_or(&text);
-    for (word, number) in REAL_TIME {
+    for (word, number) in REALTIME_SIGNAL_NUMBERS {
         match name.strip_prefix(word) {
             Some("") => return Some(number),
             Some(offset) => return number.checked_add(offset.parse().ok()?),
@@ -74,14 +77,14 @@ fn signal(text: &str) -> Option<i32> {
 
 /// The signals that an engine has sent to a container since its start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Signals {
+pub struct SentSignals {
     pub sent: Vec<i32>,
     /// Whether the start itself is known, so that no signal is missing.
     pub is_complete: bool,
 }
 
-impl Signals {
-    pub fn of_new_start() -> Self {
+impl SentSignals {
+    pub fn empty_since_start() -> Self {
         Self {
             sent: Vec::new(),
             is_complete: true,
@@ -97,34 +100,38 @@ impl Signals {
 
 /// An engine's answer about one container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vitals {
+pub struct ContainerStatus {
     /// Docker has no state between running and stopped, so only `signals` tell that it stops the container.
-    pub health: Health,
-    /// The signals that end it, besides those of [`Self::ENDING`].
+    pub health: BackendHealth,
+    /// The signals that end it, besides those of [`Self::TERMINATION_SIGNALS`].
     pub stop_signals: Vec<i32>,
-    pub signals: Signals,
+    pub signals: SentSignals,
     /// The cookie of its network namespace, if it runs.
     pub cookie: Option<u64>,
     /// Its first process, if it runs.
     pub process: Option<u32>,
     pub is_podmans: bool,
-    pub description: Arc<Description>,
+    pub description: Arc<ContainerDescription>,
 }
 
-impl Vitals {
+impl ContainerStatus {
     /// The signals that ask any program to end. Docker reports `docker stop --signal` like `docker kill`.
-    pub const ENDING: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
+    pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
 
-    fn of(found: &ContainerInspectResponse, signals: Signals, is_podmans: bool) -> Self {
+    fn from_inspect_response(
+        found: &ContainerInspectResponse,
+        signals: SentSignals,
+        is_podmans: bool,
+    ) -> Self {
         let state = found.state.clone().unwrap_or_default();
         let health = match state.status {
-            Some(Status::STOPPING) => Health::Stopping,
-            Some(Status::CREATED) => Health::Starting,
-            Some(Status::PAUSED) => Health::Paused,
-            Some(Status::RUNNING) => check_of(found).unwrap_or(Health::Healthy),
-            _ => Health::Stopped,
+            Some(Status::STOPPING) => BackendHealth::Stopping,
+            Some(Status::CREATED) => BackendHealth::Starting,
+            Some(Status::PAUSED) => BackendHealth::Paused,
+            Some(Status::RUNNING) => healthcheck_status(found).unwrap_or(BackendHealth::Healthy),
+            _ => BackendHealth::Stopped,
         };
-        let given = || signal(found.config.as_ref()?.stop_signal.as_deref()?);
+        let given = || parse_signal(found.config.as_ref()?.stop_signal.as_deref()?);
         // Java prints its threads at SIGQUIT, and goes on.
         let variables = found.config.iter().flat_map(|it| it.env.iter().flatten());
         let is_java = variables
@@ -147,25 +154,28 @@ impl Vitals {
                 .filter(|pid| *pid > 0)
                 .and_then(|pid| pid.try_into().ok()),
             is_podmans,
-            description: Arc::new(described::description(found)),
+            description: Arc::new(described::build_container_description(found)),
         }
     }
 }
 
 /// Reads a container's signals from the last 256 events, which Docker keeps (daemon/events/events.go).
-async fn past_signals(api: &mut Api, id: &str) -> Answer<Signals> {
+async fn query_signals_since_start(
+    api: &mut EngineApiClient,
+    id: &str,
+) -> EngineApiResult<SentSignals> {
     let events = ["start", "kill"];
     let options = EventsOptions {
         since: Some("1".into()),
-        until: UNIX_EPOCH.elapsed().ok().map(timestamp),
-        filters: filters(&[("container", &[id]), ("event", &events)]),
+        until: UNIX_EPOCH.elapsed().ok().map(format_timestamp),
+        filters: build_filters(&[("container", &[id]), ("event", &events)]),
     };
-    let (mut messages, mut signals) = (api.events(options).await?, Signals::default());
+    let (mut messages, mut signals) = (api.stream_events(options).await?, SentSignals::default());
     while let Some(message) = messages.next().await.transpose()? {
         let actor = message.actor.unwrap_or_default();
         let number = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
         match (message.action.as_deref(), number()) {
-            (Some("start"), _) => signals = Signals::of_new_start(),
+            (Some("start"), _) => signals = SentSignals::empty_since_start(),
             (_, Some(number)) => signals.add(number),
             _ => {}
         }
@@ -173,31 +183,45 @@ async fn past_signals(api: &mut Api, id: &str) -> Answer<Signals> {
     Ok(signals)
 }
 
-impl Engine {
+impl EngineClient {
     /// The answer waits while the engine has locked the container, as during its start.
-    pub fn vitals(&mut self, id: &str, interrupt: &Interrupt) -> Result<Vitals> {
-        let (found, signals, is_podmans) = self.ask(id, interrupt, async |api| {
-            let (found, is_podmans) = (api.inspect(id).await?, api.is_podman().await?);
+    pub fn query_container_status(
+        &mut self,
+        id: &str,
+        interrupt: &Interrupt,
+    ) -> Result<ContainerStatus> {
+        let (found, signals, is_podmans) = self.run_request(id, interrupt, async |api| {
+            let (found, is_podmans) = (api.inspect_container(id).await?, api.is_podman().await?);
             let signals = match is_podmans {
-                true => Signals::of_new_start(),
+                true => SentSignals::empty_since_start(),
                 // A proxy before the socket may refuse this request.
-                false => (within(DEADLINE, past_signals(api, id)).await).unwrap_or_default(),
+                false => (with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await)
+                    .unwrap_or_default(),
             };
             Ok((found, signals, is_podmans))
         })?;
-        let mut vitals = Vitals::of(&found, signals, is_podmans);
-        if is_podmans && vitals.cookie.is_some() && !self.stopping(&[id], interrupt)?.is_empty() {
-            vitals.health = Health::Stopping;
+        let mut vitals = ContainerStatus::from_inspect_response(&found, signals, is_podmans);
+        if is_podmans
+            && vitals.cookie.is_some()
+            && !self.find_stopping_containers(&[id], interrupt)?.is_empty()
+        {
+            vitals.health = BackendHealth::Stopping;
         }
         Ok(vitals)
     }
 
     /// Those of these containers that Podman is stopping. `podman stop` sends no event until the container has
     /// ended (`stop` in libpod/container_internal.go).
-    pub fn stopping(&mut self, ids: &[&str], interrupt: &Interrupt) -> Result<Vec<String>> {
+    pub fn find_stopping_containers(
+        &mut self,
+        ids: &[&str],
+        interrupt: &Interrupt,
+    ) -> Result<Vec<String>> {
         // The filter `status` does not know this state.
         let only = [("id", ids)];
-        let all = self.ask("", interrupt, async |api| api.containers(&only).await)?;
+        let all = self.run_request("", interrupt, async |api| {
+            api.list_all_containers(&only).await
+        })?;
         // From Podman 5.6 on, the state of such a container is `running`, and only its status differs.
         let stopping = all.into_iter().filter(|row| {
             row.state == "stopping" || row.summary.status.as_deref() == Some("Stopping")
@@ -208,7 +232,7 @@ impl Engine {
 
 #[cfg(test)]
 mod tests {
-    use super::signal;
+    use super::parse_signal;
 
     #[test]
     fn a_signal_is_read_as_docker_takes_it() {
@@ -219,8 +243,8 @@ mod tests {
             ("SIGRTMIN+3", 37),
             ("RTMAX-1", 63),
         ] {
-            assert_eq!(signal(text), Some(number), "{text}");
+            assert_eq!(parse_signal(text), Some(number), "{text}");
         }
-        assert_eq!(signal(""), None);
+        assert_eq!(parse_signal(""), None);
     }
 }

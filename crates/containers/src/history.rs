@@ -7,64 +7,77 @@ use bollard::query_parameters::EventsOptions;
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{DEADLINE, timestamp, within};
-use crate::docker::Engine;
+use crate::api::{REQUEST_TIMEOUT, format_timestamp, with_timeout};
+use crate::docker::EngineClient;
 use netpipe_sys::signal::Interrupt;
 
 /// Docker logs some events just before its lists show them.
-const SETTLES: Duration = Duration::from_secs(1);
+const EVENT_SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The time of an event, in nanoseconds since 1970. While Docker still has that event, it has all later
 /// ones, and was not restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bookmark(u64);
+pub struct EventBookmark(u64);
 
-struct Past {
+struct PastEvent {
     action: String,
-    at: Bookmark,
+    at: EventBookmark,
 }
 
-impl Past {
+impl PastEvent {
     /// Health checks are most of all events.
-    fn changes_nothing(&self) -> bool {
+    fn is_exec_or_health_event(&self) -> bool {
         self.action.starts_with("exec_") || self.action.starts_with("health_status")
     }
 }
 
-impl Engine {
+impl EngineClient {
     /// The bookmark for lists that were asked for at a time; none if something changed about then.
-    pub fn bookmark(&mut self, asked: SystemTime, interrupt: &Interrupt) -> Option<Bookmark> {
-        let settled = asked.checked_sub(SETTLES)?;
-        let is_old = |one: &Past| UNIX_EPOCH + Duration::from_nanos(one.at.0) < settled;
-        let all = self.since(Bookmark(1), interrupt)?;
+    pub fn find_event_bookmark(
+        &mut self,
+        asked: SystemTime,
+        interrupt: &Interrupt,
+    ) -> Option<EventBookmark> {
+        let settled = asked.checked_sub(EVENT_SETTLE_TIME)?;
+        let is_old = |one: &PastEvent| UNIX_EPOCH + Duration::from_nanos(one.at.0) < settled;
+        let all = self.query_events_since(EventBookmark(1), interrupt)?;
         let recent = &all[all.iter().rposition(is_old)? + 1..];
         let last = all.last()?.at;
-        recent.iter().all(Past::changes_nothing).then_some(last)
+        recent
+            .iter()
+            .all(PastEvent::is_exec_or_health_event)
+            .then_some(last)
     }
 
-    pub fn is_unchanged_since(&mut self, bookmark: Bookmark, interrupt: &Interrupt) -> bool {
-        let all = self.since(bookmark, interrupt).unwrap_or_default();
+    pub fn is_unchanged_since(&mut self, bookmark: EventBookmark, interrupt: &Interrupt) -> bool {
+        let all = self
+            .query_events_since(bookmark, interrupt)
+            .unwrap_or_default();
         all.split_first().is_some_and(|(first, later)| {
-            first.at == bookmark && later.iter().all(Past::changes_nothing)
+            first.at == bookmark && later.iter().all(PastEvent::is_exec_or_health_event)
         })
     }
 
-    fn since(&mut self, first: Bookmark, interrupt: &Interrupt) -> Option<Vec<Past>> {
+    fn query_events_since(
+        &mut self,
+        first: EventBookmark,
+        interrupt: &Interrupt,
+    ) -> Option<Vec<PastEvent>> {
         let options = EventsOptions {
-            since: Some(timestamp(Duration::from_nanos(first.0))),
-            until: Some(timestamp(UNIX_EPOCH.elapsed().ok()?)),
+            since: Some(format_timestamp(Duration::from_nanos(first.0))),
+            until: Some(format_timestamp(UNIX_EPOCH.elapsed().ok()?)),
             filters: None,
         };
-        let all = self.ask("", interrupt, async |api| {
+        let all = self.run_request("", interrupt, async |api| {
             // Podman would read its whole journal.
             if api.is_podman().await? {
                 return Ok(Vec::new());
             }
-            let all = api.events(options).await?.map_ok(|event| Past {
+            let all = api.stream_events(options).await?.map_ok(|event| PastEvent {
                 action: event.action.unwrap_or_default(),
-                at: Bookmark(event.time_nano.unwrap_or_default().cast_unsigned()),
+                at: EventBookmark(event.time_nano.unwrap_or_default().cast_unsigned()),
             });
-            within(DEADLINE, all.try_collect()).await
+            with_timeout(REQUEST_TIMEOUT, all.try_collect()).await
         });
         all.ok()
     }

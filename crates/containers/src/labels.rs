@@ -5,16 +5,17 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::created::is_id;
+use crate::created::is_full_container_id;
 use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
-    COMPOSE_HASH, COMPOSE_HOOK, COMPOSE_ONE_OFF, PUBLISH, SERVICE, compose_names, depends_on_image,
-    is_backend, is_list, is_netpipes, is_one_off, is_set_aside, set_aside,
+    COMPOSE_HASH_LABEL, COMPOSE_HOOK_LABEL, COMPOSE_ONE_OFF_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
+    compose_project_and_service, declares_service_backend, has_image_prefix, is_access_list_label,
+    is_distrusted_from_image, is_netpipe_label, is_one_off, strip_image_labels,
 };
 use netpipe_spec::{ContainerLabels, ServicesAndPorts};
 
 /// An engine's API merges a container's labels with those of its image, and
-/// [`Engine::remove_image_labels`](crate::Engine::remove_image_labels) separates them again.
+/// [`EngineClient::remove_image_labels`](crate::EngineClient::remove_image_labels) separates them again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLabels {
     all: BTreeMap<String, String>,
@@ -32,25 +33,29 @@ impl Deref for EngineLabels {
     }
 }
 
-type Given = Option<HashMap<String, String>>;
+type ApiLabelMap = Option<HashMap<String, String>>;
 
 impl EngineLabels {
-    pub(super) fn of_api(labels: Given, annotations: Given, image: Option<String>) -> Self {
+    pub(super) fn from_api(
+        labels: ApiLabelMap,
+        annotations: ApiLabelMap,
+        image: Option<String>,
+    ) -> Self {
         let [labels, annotations] =
             [labels, annotations].map(|it| it.into_iter().flatten().collect());
         let image = image.filter(|id| !id.is_empty());
         Self {
             image,
-            ..Self::of_own(labels, annotations)
+            ..Self::from_container_labels(labels, annotations)
         }
     }
 
     /// For labels from which the image's have been removed already.
-    pub(super) fn of_own(
+    pub(super) fn from_container_labels(
         mut all: BTreeMap<String, String>,
         mut annotations: BTreeMap<String, String>,
     ) -> Self {
-        annotations.retain(|name, _| is_netpipes(name));
+        annotations.retain(|name, _| is_netpipe_label(name));
         let names = annotations.keys().cloned().collect();
         all.append(&mut annotations);
         Self {
@@ -65,13 +70,13 @@ impl EngineLabels {
     }
 
     /// The image that has to be looked at before these labels can be trusted.
-    pub fn unchecked_image(&self) -> Option<&str> {
-        let matters = |name: &String| depends_on_image(name) && !self.is_annotation(name);
+    pub fn image_needing_label_check(&self) -> Option<&str> {
+        let matters = |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
         self.image.as_deref().filter(|_| self.keys().any(matters))
     }
 
-    pub(super) fn set_aside(&mut self, of_image: &BTreeMap<String, String>) {
-        set_aside(&mut self.all, |name, value| {
+    pub(super) fn separate_image_labels(&mut self, of_image: &BTreeMap<String, String>) {
+        strip_image_labels(&mut self.all, |name, value| {
             of_image.get(name).is_some_and(|it| it == value)
                 && !self.annotations.iter().any(|it| it == name)
         });
@@ -83,54 +88,62 @@ impl EngineLabels {
     ///
     /// # Errors
     /// It is certainly a hook, but its service's container is unknown.
-    pub fn find_hooked_container<'a>(&self, volumes_from: &'a [String]) -> Result<Option<&'a str>> {
-        if compose_names(self).is_none() || self.contains_key(COMPOSE_HASH) {
+    pub fn find_hook_service_container<'a>(
+        &self,
+        volumes_from: &'a [String],
+    ) -> Result<Option<&'a str>> {
+        if compose_project_and_service(self).is_none() || self.contains_key(COMPOSE_HASH_LABEL) {
             return Ok(None);
         }
         match volumes_from {
-            [only] if is_id(only) => Ok(Some(only)),
-            _ if self.get(COMPOSE_HOOK).is_some_and(|it| it == "pre_start") => Err(Error::failed(
+            [only] if is_full_container_id(only) => Ok(Some(only)),
+            _ if self.get(COMPOSE_HOOK_LABEL).is_some_and(|it| it == "pre_start") => Err(Error::failed(
                 "cannot find the service of this `pre_start` hook, so its access lists are unknown",
             )
-            .hint("run the hook's command with `docker compose run` instead")),
+            .with_hint("run the hook's command with `docker compose run` instead")),
             _ => Ok(None),
         }
     }
 
     /// Makes a hook a one-off job of its service, as `docker compose run` does. Both sets of labels must be free of
     /// their images' labels. Nothing changes if `service` is not the container of the same Compose service.
-    pub fn inherit_from_service(&mut self, service: &Self) {
+    pub fn inherit_compose_service_labels(&mut self, service: &Self) {
         // A hook has no lists of its own, so this is a container of `docker run --volumes-from`.
-        if self.keys().any(|name| is_list(name) && !is_set_aside(name)) {
+        if self
+            .keys()
+            .any(|name| is_access_list_label(name) && !has_image_prefix(name))
+        {
             return;
         }
-        if !service.contains_key(COMPOSE_HASH) || compose_names(service) != compose_names(self) {
+        if !service.contains_key(COMPOSE_HASH_LABEL)
+            || compose_project_and_service(service) != compose_project_and_service(self)
+        {
             return;
         }
         for (name, value) in service.iter() {
-            if is_list(name) || name == SERVICE {
+            if is_access_list_label(name) || name == SERVICE_LABEL {
                 self.all.insert(name.clone(), value.clone());
             }
         }
-        self.all.insert(COMPOSE_ONE_OFF.into(), "True".into());
+        self.all.insert(COMPOSE_ONE_OFF_LABEL.into(), "True".into());
         self.image = None;
     }
 
-    pub fn has_lists(&self) -> bool {
-        self.keys().any(|name| is_list(name))
+    pub fn has_access_lists(&self) -> bool {
+        self.keys().any(|name| is_access_list_label(name))
     }
 
     /// A one-off job has the lists of its Compose service, and not its services and ports.
-    pub fn has_offer(&self) -> bool {
-        !is_one_off(self) && (is_backend(self) || self.contains_key(PUBLISH))
+    pub fn has_services_or_ports(&self) -> bool {
+        !is_one_off(self) && (declares_service_backend(self) || self.contains_key(PUBLISH_LABEL))
     }
 
     pub fn parse(&self) -> ContainerLabels {
         // The agent reports a mistake in an announcement, which must not cost the container its ports.
         let mut all = self.all.clone();
-        all.retain(|name, _| name != SERVICE || is_backend(self));
+        all.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
         let mut parsed = ContainerLabels::parse(&all);
-        if !self.has_offer() {
+        if !self.has_services_or_ports() {
             parsed.offer = Ok(ServicesAndPorts::default());
         }
         parsed
@@ -141,29 +154,30 @@ impl EngineLabels {
 mod tests {
     use super::EngineLabels;
 
-    const HOOK: &str = "com.docker.compose.project=shop com.docker.compose.service=app";
+    const SAMPLE_HOOK_LABELS: &str =
+        "com.docker.compose.project=shop com.docker.compose.service=app";
 
-    fn labels(text: &str) -> EngineLabels {
+    fn parse_labels(text: &str) -> EngineLabels {
         let pairs = text.split(' ').filter_map(|label| label.split_once('='));
         let all = pairs.map(|(name, value)| (name.into(), value.into()));
-        EngineLabels::of_own(all.collect(), [].into())
+        EngineLabels::from_container_labels(all.collect(), [].into())
     }
 
     #[test]
     fn a_hook_gets_the_lists_of_its_own_service_and_none_of_its_ports() {
         let service = format!(
-            "{HOOK} com.docker.compose.config-hash=1 netpipe.out=none netpipe.service=api netpipe.publish=80:80"
+            "{SAMPLE_HOOK_LABELS} com.docker.compose.config-hash=1 netpipe.out=none netpipe.service=api netpipe.publish=80:80"
         );
-        let mut hook = labels(HOOK);
-        hook.inherit_from_service(&labels(&service.replace("=app", "=db")));
-        assert_eq!(hook, labels(HOOK));
+        let mut hook = parse_labels(SAMPLE_HOOK_LABELS);
+        hook.inherit_compose_service_labels(&parse_labels(&service.replace("=app", "=db")));
+        assert_eq!(hook, parse_labels(SAMPLE_HOOK_LABELS));
 
-        let listed = labels(&format!("{HOOK} netpipe.out=53"));
+        let listed = parse_labels(&format!("{SAMPLE_HOOK_LABELS} netpipe.out=53"));
         let mut job = listed.clone();
-        job.inherit_from_service(&labels(&service));
+        job.inherit_compose_service_labels(&parse_labels(&service));
         assert_eq!(job, listed);
 
-        hook.inherit_from_service(&labels(&service));
+        hook.inherit_compose_service_labels(&parse_labels(&service));
         let parsed = hook.parse();
         assert_eq!(parsed.lists.unwrap().outbound.unwrap().to_string(), "none");
         assert!(parsed.offer.unwrap().is_empty());
@@ -172,11 +186,28 @@ mod tests {
     #[test]
     fn a_hook_without_a_known_service_is_refused() {
         let id = ["a".repeat(64)];
-        assert!(labels(HOOK).find_hooked_container(&id).unwrap().is_some());
-        assert!(labels(HOOK).find_hooked_container(&[]).unwrap().is_none());
-        assert!(labels("a=b").find_hooked_container(&id).unwrap().is_none());
+        assert!(
+            parse_labels(SAMPLE_HOOK_LABELS)
+                .find_hook_service_container(&id)
+                .unwrap()
+                .is_some()
+        );
+        assert!(
+            parse_labels(SAMPLE_HOOK_LABELS)
+                .find_hook_service_container(&[])
+                .unwrap()
+                .is_none()
+        );
+        assert!(
+            parse_labels("a=b")
+                .find_hook_service_container(&id)
+                .unwrap()
+                .is_none()
+        );
 
-        let marked = labels(&format!("{HOOK} com.docker.compose.hook=pre_start"));
-        assert!(marked.find_hooked_container(&[]).is_err());
+        let marked = parse_labels(&format!(
+            "{SAMPLE_HOOK_LABELS} com.docker.compose.hook=pre_start"
+        ));
+        assert!(marked.find_hook_service_container(&[]).is_err());
     }
 }

@@ -24,9 +24,9 @@ pub mod podman_database;
 pub mod ports;
 pub mod starting;
 
-pub use abilities::Abilities;
+pub use abilities::EngineInfo;
 pub use container::Container;
-pub use docker::Engine;
+pub use docker::EngineClient;
 pub use labels::EngineLabels;
 pub use listed::ListedContainer;
-pub use starting::{Starting, about_to_start};
+pub use starting::{StartingContainer, read_starting_container_labels};

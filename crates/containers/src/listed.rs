@@ -7,19 +7,19 @@ use std::sync::Mutex;
 use bollard::models::{ImageSummary, PortSummary};
 use serde::{Deserialize, Serialize};
 
-use crate::api::ContainerRow;
-use crate::connected::{Endpoint, links};
-use crate::container::{Container, bare};
-use crate::docker::Engine;
+use crate::api::ContainerListEntry;
+use crate::connected::{ContainerEndpoint, parse_endpoints_and_addresses};
+use crate::container::{Container, strip_leading_slash};
+use crate::docker::EngineClient;
 use crate::labels::EngineLabels;
-use netpipe_base::{Kind, Result, locked};
-use netpipe_spec::labels::depends_on_image;
+use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
+use netpipe_spec::labels::is_distrusted_from_image;
 use netpipe_sys::signal::Interrupt;
 
-/// The labels of up to [`IMAGES`] images, by their ids. An image never changes.
-static IMAGE_LABELS: Mutex<BTreeMap<String, BTreeMap<String, String>>> =
+/// The labels of up to [`MAX_CACHED_IMAGES`] images, by their ids. An image never changes.
+static IMAGE_LABEL_CACHE: Mutex<BTreeMap<String, BTreeMap<String, String>>> =
     Mutex::new(BTreeMap::new());
-const IMAGES: usize = 256;
+const MAX_CACHED_IMAGES: usize = 256;
 
 /// A container in an engine's list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -42,19 +42,19 @@ pub struct ListedContainer {
     /// Such as `host` or `container:ID`.
     pub network_mode: String,
     /// Its links in the engine's networks, and their addresses.
-    pub endpoints: Vec<Endpoint>,
+    pub endpoints: Vec<ContainerEndpoint>,
     pub addresses: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Image {
+pub struct ListedImage {
     pub id: String,
     /// None for one that has lost its name to a newer one.
     pub names: Vec<String>,
     pub size: u64,
 }
 
-fn port_text(port: PortSummary) -> String {
+fn format_port_mapping(port: PortSummary) -> String {
     let protocol = port.typ.map(|name| name.to_string()).unwrap_or_default();
     let inner = format!("{}/{protocol}", port.private_port);
     let ip = port.ip.unwrap_or_default();
@@ -66,12 +66,16 @@ fn port_text(port: PortSummary) -> String {
 }
 
 impl ListedContainer {
-    pub(super) fn of(row: ContainerRow) -> Option<Self> {
+    pub(super) fn from_list_entry(row: ContainerListEntry) -> Option<Self> {
         let found = row.summary;
         let options = found.host_config.unwrap_or_default();
-        let (endpoints, addresses) = links(found.network_settings.and_then(|all| all.networks));
+        let (endpoints, addresses) =
+            parse_endpoints_and_addresses(found.network_settings.and_then(|all| all.networks));
         // Docker adds `/app/db` for each `--link` to a container.
-        let names = found.names?.into_iter().map(|name| bare(&name));
+        let names = found
+            .names?
+            .into_iter()
+            .map(|name| strip_leading_slash(&name));
         Some(Self {
             id: found.id?,
             name: names.min_by_key(|name| name.contains('/'))?,
@@ -81,8 +85,13 @@ impl ListedContainer {
             created: found.created.unwrap_or_default(),
             state: row.state,
             status: found.status.unwrap_or_default(),
-            ports: found.ports.into_iter().flatten().map(port_text).collect(),
-            labels: EngineLabels::of_api(found.labels, options.annotations, found.image_id),
+            ports: found
+                .ports
+                .into_iter()
+                .flatten()
+                .map(format_port_mapping)
+                .collect(),
+            labels: EngineLabels::from_api(found.labels, options.annotations, found.image_id),
             network_mode: options.network_mode.unwrap_or_default(),
             endpoints,
             addresses,
@@ -90,8 +99,8 @@ impl ListedContainer {
     }
 }
 
-impl Image {
-    fn of(mut found: ImageSummary) -> Self {
+impl ListedImage {
+    fn from_summary(mut found: ImageSummary) -> Self {
         found.repo_tags.retain(|name| name != "<none>:<none>");
         Self {
             id: found.id,
@@ -101,20 +110,23 @@ impl Image {
     }
 }
 
-impl Engine {
+impl EngineClient {
     /// The containers that pass these filters, running or not. This is answered also while the engine starts one.
-    pub fn list(
+    pub fn list_containers(
         &mut self,
         only: &[(&str, &[&str])],
         stop: &Interrupt,
     ) -> Result<Vec<ListedContainer>> {
-        let all = self.ask("", stop, async |api| api.containers(only).await)?;
-        Ok(all.into_iter().filter_map(ListedContainer::of).collect())
+        let all = self.run_request("", stop, async |api| api.list_all_containers(only).await)?;
+        Ok(all
+            .into_iter()
+            .filter_map(ListedContainer::from_list_entry)
+            .collect())
     }
 
-    pub fn images(&mut self, interrupt: &Interrupt) -> Result<Vec<Image>> {
-        let all = self.ask("", interrupt, async |api| api.images().await)?;
-        Ok(all.into_iter().map(Image::of).collect())
+    pub fn list_images(&mut self, interrupt: &Interrupt) -> Result<Vec<ListedImage>> {
+        let all = self.run_request("", interrupt, async |api| api.list_images().await)?;
+        Ok(all.into_iter().map(ListedImage::from_summary).collect())
     }
 
     /// Leaves the labels that take effect. An image's lists only narrow, and its other labels are removed.
@@ -123,9 +135,9 @@ impl Engine {
         labels: &mut EngineLabels,
         stop: &Interrupt,
     ) -> Result<()> {
-        if let Some(id) = labels.unchecked_image() {
+        if let Some(id) = labels.image_needing_label_check() {
             let of_image = self.image_labels(id, stop)?;
-            labels.set_aside(&of_image.unwrap_or_default());
+            labels.separate_image_labels(&of_image.unwrap_or_default());
         }
         Ok(())
     }
@@ -138,14 +150,14 @@ impl Engine {
     ) -> Result<EngineLabels> {
         let mut labels = container.labels.clone();
         self.remove_image_labels(&mut labels, stop)?;
-        if let Some(id) = labels.find_hooked_container(&container.volumes_from)? {
-            let mut service = match self.container(id, stop) {
+        if let Some(id) = labels.find_hook_service_container(&container.volumes_from)? {
+            let mut service = match self.find_container(id, stop) {
                 // A container that was started with `--volumes-from` may outlive that container.
-                Err(error) if error.kind() == Kind::NotFound => return Ok(labels),
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(labels),
                 found => found?.labels,
             };
             self.remove_image_labels(&mut service, stop)?;
-            labels.inherit_from_service(&service);
+            labels.inherit_compose_service_labels(&service);
         }
         Ok(labels)
     }
@@ -160,22 +172,23 @@ impl Engine {
         if !id.chars().all(is_plain) {
             return Ok(None);
         }
-        if let Some(known) = locked(&IMAGE_LABELS).get(id) {
+        if let Some(known) = lock_ignoring_poison(&IMAGE_LABEL_CACHE).get(id) {
             return Ok(Some(known.clone()));
         }
-        let image = self.ask("", interrupt, async |api| {
-            api.get(async |client| client.inspect_image(id).await).await
+        let image = self.run_request("", interrupt, async |api| {
+            api.request_object(async |client| client.inspect_image(id).await)
+                .await
         });
         let labels = match image {
-            Err(error) if error.kind() == Kind::NotFound => return Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             image => image?.config.and_then(|config| config.labels),
         };
         let labels = labels
             .into_iter()
             .flatten()
-            .filter(|(name, _)| depends_on_image(name));
-        let mut known = locked(&IMAGE_LABELS);
-        if known.len() >= IMAGES {
+            .filter(|(name, _)| is_distrusted_from_image(name));
+        let mut known = lock_ignoring_poison(&IMAGE_LABEL_CACHE);
+        if known.len() >= MAX_CACHED_IMAGES {
             known.pop_first();
         }
         Ok(Some(
@@ -195,7 +208,8 @@ mod tests {
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;
         let (summary, state) = (serde_json::from_str(text).unwrap(), "running".into());
-        let shown = ListedContainer::of(super::ContainerRow { summary, state }).unwrap();
+        let shown =
+            ListedContainer::from_list_entry(super::ContainerListEntry { summary, state }).unwrap();
         assert_eq!(shown.name, "web");
         let ports = ["443/tcp", "0.0.0.0:8080->80/tcp", "[::]:8080->80/tcp"];
         assert_eq!(shown.ports, ports);

@@ -10,22 +10,22 @@ use bollard::models::{
 use bollard::query_parameters::{ListNetworksOptions, PruneNetworksOptions};
 use ipnetwork::IpNetwork;
 
-use crate::Engine;
-use crate::api::{Answer, Api, Fault, filters, within};
-use crate::connected::given_gateways;
-use crate::docker::SOON;
+use crate::EngineClient;
+use crate::api::{EngineApiClient, EngineApiError, EngineApiResult, build_filters, with_timeout};
+use crate::connected::explicit_gateways;
+use crate::docker::SHORT_REQUEST_TIMEOUT;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::signal::Interrupt;
 
 /// The name of netpipe's drivers for networks and addresses.
-pub const DRIVER: &str = "netpipe";
+pub const DRIVER_NAME: &str = "netpipe";
 
 /// The option of both drivers that names a registered network.
-const NETWORK: &str = "network";
+const NETWORK_OPTION: &str = "network";
 
 /// The option by which a Docker network leads to the tenant's network of its own name.
-pub const TENANT: &str = "tenant";
+pub const TENANT_OPTION: &str = "tenant";
 
 /// A network in an engine's list.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub struct ListedNetwork {
 
 /// The gateways that Docker lists for a network.
 #[derive(Debug)]
-pub struct Gateways {
+pub struct DockerNetworkGateways {
     pub listed: Vec<IpAddr>,
     /// Whether those that Docker has made up are among them, as from Docker 29 on (`buildIPAMResources` in
     /// moby's daemon/network.go).
@@ -48,11 +48,11 @@ pub struct Gateways {
 }
 
 impl ListedNetwork {
-    fn of(found: Network) -> Option<Self> {
-        let is_own = found.driver.as_deref() == Some(DRIVER);
+    fn from_api(found: Network) -> Option<Self> {
+        let is_own = found.driver.as_deref() == Some(DRIVER_NAME);
         let mut options = found.options.filter(|_| is_own).unwrap_or_default();
         let name = found.name?;
-        let own = options.contains_key(TENANT).then(|| name.clone());
+        let own = options.contains_key(TENANT_OPTION).then(|| name.clone());
         let pools = found
             .ipam
             .and_then(|ipam| ipam.config)
@@ -62,24 +62,27 @@ impl ListedNetwork {
             id: found.id?,
             name,
             labels: found.labels.unwrap_or_default(),
-            leads_to: options.remove(NETWORK).or(own),
+            leads_to: options.remove(NETWORK_OPTION).or(own),
             subnets: pools.filter_map(|pool| pool.subnet?.parse().ok()).collect(),
         })
     }
 }
 
-async fn list(api: &mut Api, only: &[(&str, &[&str])]) -> Answer<Vec<Network>> {
+async fn list_networks(
+    api: &mut EngineApiClient,
+    only: &[(&str, &[&str])],
+) -> EngineApiResult<Vec<Network>> {
     let options = ListNetworksOptions {
-        filters: filters(only),
+        filters: build_filters(only),
     };
-    api.get(async |client| client.list_networks(Some(options)).await)
+    api.request_object(async |client| client.list_networks(Some(options)).await)
         .await
 }
 
 /// Separates the engine's refusal, which it words for people, from a failure to talk to it.
-fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
+fn separate_rejection_from_io_error<T>(answer: EngineApiResult<T>) -> EngineApiResult<Result<()>> {
     match answer {
-        Err(Fault::Refused { message, .. }) => {
+        Err(EngineApiError::Refused { message, .. }) => {
             let plain = message.chars().filter(|c| !c.is_control());
             Ok(Err(Error::failed(plain.take(500).collect::<String>())))
         }
@@ -87,13 +90,13 @@ fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
     }
 }
 
-fn request(
+fn build_create_network_request(
     name: &NetworkName,
     spec: &NetworkSpec,
     labels: &[(&str, &str)],
 ) -> NetworkCreateRequest {
     let owned = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
-    let options = HashMap::from([(NETWORK.to_owned(), name.to_string())]);
+    let options = HashMap::from([(NETWORK_OPTION.to_owned(), name.to_string())]);
     let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
         subnet: Some(subnet.to_string()),
         gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
@@ -102,14 +105,14 @@ fn request(
     let has = |v4: bool| Some(spec.subnets.iter().any(|one| one.is_ipv4() == v4));
     NetworkCreateRequest {
         name: name.to_string(),
-        driver: Some(DRIVER.into()),
+        driver: Some(DRIVER_NAME.into()),
         options: Some(options.clone()),
         labels: Some(labels.iter().map(owned).collect()),
         internal: Some(spec.internal),
         enable_ipv4: has(true),
         enable_ipv6: has(false),
         ipam: Some(Ipam {
-            driver: Some(DRIVER.into()),
+            driver: Some(DRIVER_NAME.into()),
             config: Some(subnets.collect()),
             options: Some(options),
         }),
@@ -118,16 +121,20 @@ fn request(
 }
 
 /// The MAC that a stopped container has asked for in a network. Only its file has that.
-fn fixed_mac(file: &std::path::Path, network: &str) -> Option<String> {
+fn read_requested_mac(file: &std::path::Path, network: &str) -> Option<String> {
     let all: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
     let mac = &all["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
     mac.as_str().map(Into::into)
 }
 
-impl Engine {
+impl EngineClient {
     /// The names of the networks that have their links or addresses from a plugin.
-    pub fn networks_of(&mut self, plugin: &str, interrupt: &Interrupt) -> Option<Vec<String>> {
-        let all = self.ask("", interrupt, async |api| list(api, &[]).await);
+    pub fn list_networks_using_plugin(
+        &mut self,
+        plugin: &str,
+        interrupt: &Interrupt,
+    ) -> Option<Vec<String>> {
+        let all = self.run_request("", interrupt, async |api| list_networks(api, &[]).await);
         let mut all = all.ok()?;
         all.retain(|one| {
             let ipam = one.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
@@ -137,15 +144,19 @@ impl Engine {
     }
 
     /// The gateways of the network with this id, if the engine says them soon.
-    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Gateways> {
-        let answer = self.ask("", interrupt, async |api| {
-            let all = within(3 * SOON, list(api, &[])).await?;
+    pub fn query_network_gateways(
+        &mut self,
+        id: &str,
+        interrupt: &Interrupt,
+    ) -> Option<DockerNetworkGateways> {
+        let answer = self.run_request("", interrupt, async |api| {
+            let all = with_timeout(3 * SHORT_REQUEST_TIMEOUT, list_networks(api, &[])).await?;
             Ok((all, api.major_version().await?))
         });
         let (all, major) = answer.ok()?;
         let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
-        Some(Gateways {
-            listed: given_gateways(&found.ipam?.config?),
+        Some(DockerNetworkGateways {
+            listed: explicit_gateways(&found.ipam?.config?),
             may_be_made_up: major.is_none_or(|major| major >= 29),
         })
     }
@@ -153,13 +164,13 @@ impl Engine {
     /// Whether a network with IPv6 and outbound access is among those of the container with this id, or among
     /// all. None unless the engine says so soon. Docker answers both requests while it starts the container.
     pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
-        let question = async |api: &mut Api| {
-            let mut all = list(api, &[]).await?;
+        let question = async |api: &mut EngineApiClient| {
+            let mut all = list_networks(api, &[]).await?;
             all.retain(|one| one.enable_ipv6 == Some(true) && one.internal != Some(true));
             let Some(id) = id.filter(|_| !all.is_empty()) else {
                 return Ok(!all.is_empty());
             };
-            let found = api.containers(&[("id", &[id])]).await?.into_iter();
+            let found = api.list_all_containers(&[("id", &[id])]).await?.into_iter();
             let own = found.filter_map(|row| row.summary.network_settings?.networks);
             // A network that was named by its id has that id here until it is connected.
             let is_it = |one: &Network, name: &str| {
@@ -169,20 +180,20 @@ impl Engine {
             let mut names = own.flat_map(HashMap::into_keys);
             Ok(names.any(|name| all.iter().any(|one| is_it(one, &name))))
         };
-        let answer = self.ask("", interrupt, async |api| {
-            within(3 * SOON, question(api)).await
+        let answer = self.run_request("", interrupt, async |api| {
+            with_timeout(3 * SHORT_REQUEST_TIMEOUT, question(api)).await
         });
         answer.ok()
     }
 
     /// The addresses that containers have asked for in a network, if the engine says them soon.
-    pub fn fixed_addresses(
+    pub fn list_static_addresses(
         &mut self,
         name: &NetworkName,
         interrupt: &Interrupt,
     ) -> Option<Vec<IpAddr>> {
-        let all = self.ask("", interrupt, async |api| {
-            within(3 * SOON, api.containers(&[])).await
+        let all = self.run_request("", interrupt, async |api| {
+            with_timeout(3 * SHORT_REQUEST_TIMEOUT, api.list_all_containers(&[])).await
         });
         let asked = all.ok()?.into_iter().filter_map(|row| {
             let mut networks = row.summary.network_settings?.networks?;
@@ -193,20 +204,22 @@ impl Engine {
     }
 
     /// Docker's networks of that name, or all of them; none if the engine is Podman.
-    pub fn docker_networks(
+    pub fn list_docker_networks(
         &mut self,
         name: Option<&NetworkName>,
         interrupt: &Interrupt,
     ) -> Result<Option<Vec<ListedNetwork>>> {
         // The filter is a regular expression, and no name has a backslash.
         let exactly = name.map_or_else(String::new, |name| format!("^\\Q{name}\\E$"));
-        self.ask("networks", interrupt, async |api| {
+        self.run_request("networks", interrupt, async |api| {
             if api.is_podman().await? {
                 return Ok(None);
             }
-            let all = list(api, &[("name", &[exactly.as_str()])]).await?;
+            let all = list_networks(api, &[("name", &[exactly.as_str()])]).await?;
             Ok(Some(
-                all.into_iter().filter_map(ListedNetwork::of).collect(),
+                all.into_iter()
+                    .filter_map(ListedNetwork::from_api)
+                    .collect(),
             ))
         })
     }
@@ -219,17 +232,21 @@ impl Engine {
         labels: &[(&str, &str)],
         interrupt: &Interrupt,
     ) -> Result<()> {
-        let request = request(name, spec, labels);
-        self.ask("", interrupt, async |api| {
-            let made = api.get(async |client| client.create_network(request).await);
-            verdict(made.await)
+        let request = build_create_network_request(name, spec, labels);
+        self.run_request("", interrupt, async |api| {
+            let made = api.request_object(async |client| client.create_network(request).await);
+            separate_rejection_from_io_error(made.await)
         })?
     }
 
     /// The names of a network's containers, also of the stopped ones.
-    pub fn containers_in(&mut self, network: &str, interrupt: &Interrupt) -> Result<Vec<String>> {
-        let all = self.ask("containers", interrupt, async |api| {
-            api.containers(&[]).await
+    pub fn list_containers_in_network(
+        &mut self,
+        network: &str,
+        interrupt: &Interrupt,
+    ) -> Result<Vec<String>> {
+        let all = self.run_request("containers", interrupt, async |api| {
+            api.list_all_containers(&[]).await
         })?;
         let names = all.into_iter().filter_map(|row| {
             row.summary.network_settings?.networks?.get(network)?;
@@ -241,7 +258,7 @@ impl Engine {
         Ok(names.collect())
     }
 
-    pub fn disconnect(
+    pub fn disconnect_container(
         &mut self,
         network: &str,
         container: &str,
@@ -251,36 +268,49 @@ impl Engine {
             container: container.into(),
             force: Some(true),
         };
-        self.ask("", interrupt, async |api| {
-            let done = api.get(async |client| client.disconnect_network(network, request).await);
-            verdict(done.await)
+        self.run_request("", interrupt, async |api| {
+            let done = api
+                .request_object(async |client| client.disconnect_network(network, request).await);
+            separate_rejection_from_io_error(done.await)
         })?
     }
 
     /// Whether Docker is pruning. It refuses a second prune before it reads the filters (moby's daemon/prune.go), and
     /// these are invalid and match nothing.
     pub fn is_pruning(&mut self, interrupt: &Interrupt) -> Result<bool> {
-        let filters = filters(&[("until", &["never"]), ("label", &["no such label"])]);
+        let filters = build_filters(&[("until", &["never"]), ("label", &["no such label"])]);
         let options = Some(PruneNetworksOptions { filters });
-        self.ask("", interrupt, async |api| {
-            let answer = api.get(async |it| it.prune_networks(options).await).await;
-            Ok(matches!(answer, Err(Fault::Refused { status: 409, .. })))
+        self.run_request("", interrupt, async |api| {
+            let answer = api
+                .request_object(async |it| it.prune_networks(options).await)
+                .await;
+            Ok(matches!(
+                answer,
+                Err(EngineApiError::Refused { status: 409, .. })
+            ))
         })
     }
 
     /// Has the stopped containers of a removed network start in the next one of its name. Docker would look for its
     /// id. `connect` replaces such a container's settings (`ConnectToNetwork` in moby).
-    pub fn carry_over(&mut self, name: &str, id: &str, interrupt: &Interrupt) -> Result<()> {
+    pub fn reconnect_stopped_containers(
+        &mut self,
+        name: &str,
+        id: &str,
+        interrupt: &Interrupt,
+    ) -> Result<()> {
         let only = [("network", &[id][..])];
-        let rows = self.ask("", interrupt, async |api| api.containers(&only).await)?;
+        let rows = self.run_request("", interrupt, async |api| {
+            api.list_all_containers(&only).await
+        })?;
         let mut outcome = Ok(());
         for container in rows.into_iter().filter_map(|row| row.summary.id) {
-            let root = self.abilities(interrupt)?.data_root().unwrap_or_default();
+            let root = self.query_info(interrupt)?.data_root().unwrap_or_default();
             let file = root.join(format!("containers/{container}/config.v2.json"));
-            let mac = fixed_mac(&file, name);
+            let mac = read_requested_mac(&file, name);
             let lost = format!("Docker drops the MAC of {container:.12}, so recreate it");
-            let moved = self.ask("", interrupt, async |api| {
-                let all = api.inspect(&container).await?.network_settings;
+            let moved = self.run_request("", interrupt, async |api| {
+                let all = api.inspect_container(&container).await?.network_settings;
                 let Some(mut own) = all.and_then(|it| it.networks?.remove(name)) else {
                     return Ok(Ok(()));
                 };
@@ -289,13 +319,13 @@ impl Engine {
                     container,
                     endpoint_config: Some(own),
                 };
-                verdict(
-                    api.get(async |it| it.connect_network(name, request).await)
+                separate_rejection_from_io_error(
+                    api.request_object(async |it| it.connect_network(name, request).await)
                         .await,
                 )
             });
             // Docker 25 to 29.2 ignore the MAC of a stopped container.
-            let kept = (fixed_mac(&file, name) == mac).then_some(());
+            let kept = (read_requested_mac(&file, name) == mac).then_some(());
             outcome = outcome
                 .and(moved.flatten())
                 .and(kept.ok_or(Error::failed(lost)));
@@ -305,13 +335,13 @@ impl Engine {
 
     /// Has Docker remove a network, and succeeds if it has none of that id.
     pub fn remove_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<()> {
-        self.ask("", interrupt, async |api| {
+        self.run_request("", interrupt, async |api| {
             match api
-                .get(async |client| client.remove_network(id).await)
+                .request_object(async |client| client.remove_network(id).await)
                 .await
             {
-                Err(fault) if fault.is_missing() => Ok(Ok(())),
-                answer => verdict(answer),
+                Err(fault) if fault.is_not_found() => Ok(Ok(())),
+                answer => separate_rejection_from_io_error(answer),
             }
         })?
     }

@@ -6,7 +6,7 @@ use serde::Deserialize;
 /// One port of a container, as Docker passes it to a driver (`PortBinding` of moby's libnetwork/types).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Binding {
+pub struct DockerPortBinding {
     /// The number of the protocol in IP.
     pub proto: u8,
     pub port: u16,
@@ -17,7 +17,7 @@ pub struct Binding {
     pub host_port_end: u16,
 }
 
-impl Binding {
+impl DockerPortBinding {
     /// From the API's form, in which the container's port is a text such as `80/tcp`.
     fn parse(inside: &str, outside: &PortBinding) -> Option<Self> {
         let (port, protocol) = inside.split_once('/').unwrap_or((inside, "tcp"));
@@ -39,7 +39,7 @@ impl Binding {
 }
 
 /// The TCP and UDP ports that Docker would pass to a driver for this container.
-pub(super) fn of(container: &ContainerInspectResponse) -> Vec<Binding> {
+pub(super) fn list_port_bindings(container: &ContainerInspectResponse) -> Vec<DockerPortBinding> {
     let Some(options) = &container.host_config else {
         return Vec::new();
     };
@@ -47,13 +47,15 @@ pub(super) fn of(container: &ContainerInspectResponse) -> Vec<Binding> {
     let mut all = Vec::new();
     for (inside, outside) in options.port_bindings.iter().flatten() {
         let outside = outside.iter().flatten();
-        all.extend(outside.filter_map(|one| Binding::parse(inside, one)));
+        all.extend(outside.filter_map(|one| DockerPortBinding::parse(inside, one)));
     }
     if options.publish_all_ports == Some(true) {
         let exposed = container.config.iter();
         let exposed = exposed.flat_map(|config| config.exposed_ports.iter().flatten());
         let unnamed = exposed.filter(|inside| named(inside).is_none_or(Vec::is_empty));
-        all.extend(unnamed.filter_map(|inside| Binding::parse(inside, &PortBinding::default())));
+        all.extend(
+            unnamed.filter_map(|inside| DockerPortBinding::parse(inside, &PortBinding::default())),
+        );
     }
     all
 }

@@ -13,23 +13,23 @@ use ipnetwork::IpNetwork;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::pause::Pause;
+use crate::pause::AgentPause;
 use crate::records::journal;
-use netpipe_base::{Context, Error, Result, locked, now};
-use netpipe_registry::record::Owner;
-use netpipe_spec::{ComposeName, OutList, TenantName};
-use netpipe_sys::lock::{self, OwnLock};
+use netpipe_base::{Error, Result, ResultExt, lock_ignoring_poison, unix_now_secs};
+use netpipe_registry::record::AttachmentId;
+use netpipe_spec::{ComposeName, OutboundList, TenantName};
+use netpipe_sys::lock::{self, PidFileLock};
 use netpipe_sys::signal::Interrupt;
 
 /// An agent of an earlier release sends fewer fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct AgentStatus {
     pub pid: u32,
     /// Seconds since 1970, as all times here.
     pub since: u64,
     pub version: String,
-    /// As [`crate::Settings::store`] names it.
+    /// As [`crate::HostSettings::describe_store`] names it.
     pub store: String,
     /// The sockets of the engines that it follows.
     pub engines: Vec<PathBuf>,
@@ -41,15 +41,15 @@ pub struct Status {
     pub dns_pid: Option<u32>,
     /// Whether it answers Docker's calls to the drivers `netpipe`.
     pub docker_plugin: bool,
-    pub problems: Vec<Problem>,
+    pub problems: Vec<AgentProblem>,
     /// The conditions that it or its DNS server has warned of, and that still hold.
-    pub warnings: Vec<Problem>,
-    pub paused: Vec<Pause>,
+    pub warnings: Vec<AgentProblem>,
+    pub paused: Vec<AgentPause>,
 }
 
 /// Something that the agent cannot repair.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Problem {
+pub struct AgentProblem {
     pub kind: String,
     pub name: String,
     pub detail: String,
@@ -58,24 +58,27 @@ pub struct Problem {
     pub hint: Option<String>,
 }
 
-impl Problem {
+impl AgentProblem {
     pub fn new(kind: &str, name: impl Display, detail: String, hint: &str) -> Self {
         Self {
             kind: kind.into(),
             name: name.to_string(),
             detail,
-            since: now(),
+            since: unix_now_secs(),
             hint: (!hint.is_empty()).then(|| hint.into()),
         }
     }
 }
 
 /// The lasting warnings of this process, by the work that has found them.
-static WARNINGS: Mutex<BTreeMap<String, Vec<Problem>>> = Mutex::new(BTreeMap::new());
+static ACTIVE_WARNINGS: Mutex<BTreeMap<String, Vec<AgentProblem>>> = Mutex::new(BTreeMap::new());
 
 /// Replaces the warnings that some work found at its last run. Returns the text to log, if any are new.
-pub fn set_warnings(work: &str, found: impl IntoIterator<Item = Problem>) -> Option<String> {
-    let (mut all, mut new) = (locked(&WARNINGS), Vec::new());
+pub fn replace_active_warnings(
+    work: &str,
+    found: impl IntoIterator<Item = AgentProblem>,
+) -> Option<String> {
+    let (mut all, mut new) = (lock_ignoring_poison(&ACTIVE_WARNINGS), Vec::new());
     let before = all.remove(work).unwrap_or_default();
     for mut one in found {
         match before.iter().find(|it| it.name == one.name) {
@@ -88,20 +91,26 @@ pub fn set_warnings(work: &str, found: impl IntoIterator<Item = Problem>) -> Opt
 }
 
 /// The same for an operation of the agent itself, which `what` describes as failed.
-pub fn set_failure(what: &str, error: Option<impl Display>, hint: &str) -> Option<String> {
-    let problem = |error| Problem::new("agent", "agent", format!("{what}: {error}"), hint);
-    set_warnings(what, error.map(problem))
+pub fn set_failure_warning(what: &str, error: Option<impl Display>, hint: &str) -> Option<String> {
+    let problem = |error| AgentProblem::new("agent", "agent", format!("{what}: {error}"), hint);
+    replace_active_warnings(what, error.map(problem))
 }
 
 /// At most 100, because one cause may affect every container.
-pub fn warnings() -> Vec<Problem> {
-    Vec::from_iter(locked(&WARNINGS).values().flatten().take(100).cloned())
+pub fn list_active_warnings() -> Vec<AgentProblem> {
+    Vec::from_iter(
+        lock_ignoring_poison(&ACTIVE_WARNINGS)
+            .values()
+            .flatten()
+            .take(100)
+            .cloned(),
+    )
 }
 
 /// The events that this release sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum What {
+pub enum AgentEventKind {
     Connected,
     Attached,
     Detached,
@@ -121,9 +130,9 @@ pub enum What {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Event {
+pub struct AgentEvent {
     pub time: u64,
-    /// A [`What`], or the event of a later release.
+    /// A [`AgentEventKind`], or the event of a later release.
     pub event: String,
     /// Another host of the shared store.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -145,19 +154,19 @@ pub struct Event {
     pub detail: Option<String>,
 }
 
-impl Event {
+impl AgentEvent {
     /// An empty `detail` is left out.
-    pub fn new(what: What, detail: &str) -> Self {
+    pub fn new(what: AgentEventKind, detail: &str) -> Self {
         let name = serde_json::to_value(what).unwrap_or_default();
         Self {
-            time: now(),
+            time: unix_now_secs(),
             event: name.as_str().unwrap_or_default().to_owned(),
             detail: (!detail.is_empty()).then(|| detail.to_owned()),
             ..Self::default()
         }
     }
 
-    pub fn of_attachment(what: What, owner: &Owner, detail: &str) -> Self {
+    pub fn for_attachment(what: AgentEventKind, owner: &AttachmentId, detail: &str) -> Self {
         Self {
             target: Some(owner.target.to_string()),
             ifname: Some(owner.ifname.to_string()),
@@ -167,19 +176,19 @@ impl Event {
 }
 
 /// The class and the name of the agent's lock.
-const LOCK: &str = "agent";
+const AGENT_LOCK: &str = "agent";
 
 /// The name of a second lock, which an agent of version 0.2.0 or earlier does not take.
-const RECENT: &str = "recent";
+const NEWER_THAN_0_2_LOCK: &str = "recent";
 
 /// The name of a third lock, which an agent of version 0.4.0 or earlier does not take.
-const WITHOUT_DNS: &str = "without-dns";
+const NO_BUILTIN_DNS_LOCK: &str = "without-dns";
 
 /// Takes the locks that the agent has while it runs; none if another one has them.
-pub fn claim(state_dir: &Path) -> Result<Option<[OwnLock; 3]>> {
+pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 3]>> {
     let mut all = Vec::new();
-    for name in [WITHOUT_DNS, LOCK, RECENT] {
-        let Some(lock) = lock::try_take_own(state_dir, LOCK, name)? else {
+    for name in [NO_BUILTIN_DNS_LOCK, AGENT_LOCK, NEWER_THAN_0_2_LOCK] {
+        let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
         // They are released in the reverse order, so that this agent never seems to be an older one.
@@ -190,8 +199,8 @@ pub fn claim(state_dir: &Path) -> Result<Option<[OwnLock; 3]>> {
 
 /// Whether an agent of version 0.4.0 or earlier runs, which is its own DNS server.
 pub fn has_builtin_dns(state_dir: &Path) -> bool {
-    let is_held = |name| lock::holder(state_dir, LOCK, name).is_some();
-    let is_older = || is_held(LOCK) && !is_held(WITHOUT_DNS);
+    let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
+    let is_older = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
     // The locks of a killed agent go one by one.
     is_older() && {
         std::thread::sleep(Duration::from_millis(5));
@@ -200,24 +209,27 @@ pub fn has_builtin_dns(state_dir: &Path) -> bool {
 }
 
 /// Whether an agent of version 0.2.0 or earlier runs, as it does in the middle of an upgrade.
-pub fn is_outdated(state_dir: &Path) -> bool {
-    let is_held = |name| lock::holder(state_dir, LOCK, name).is_some();
-    !is_held(RECENT) && is_held(LOCK)
+pub fn is_legacy_agent_running(state_dir: &Path) -> bool {
+    let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
+    !is_held(NEWER_THAN_0_2_LOCK) && is_held(AGENT_LOCK)
 }
 
 /// The process id of the running agent. The agent is not asked, so this never waits.
-pub fn process(state_dir: &Path) -> Option<u32> {
-    lock::holder(state_dir, LOCK, LOCK)?.trim().parse().ok()
+pub fn running_pid(state_dir: &Path) -> Option<u32> {
+    lock::read_pid_lock_holder(state_dir, AGENT_LOCK, AGENT_LOCK)?
+        .trim()
+        .parse()
+        .ok()
 }
 
-pub fn socket(state_dir: &Path) -> PathBuf {
+pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("agent.sock")
 }
 
 /// A request to the DNS server, which first reads the records that have just been written.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum DnsRequest {
+pub enum DnsControlRequest {
     /// For the names that containers have looked up.
     Lookups,
     /// The last records of this host's addresses that are free now.
@@ -226,7 +238,7 @@ pub enum DnsRequest {
     Prepare {
         tenant: TenantName,
         clients: Vec<IpNetwork>,
-        list: OutList,
+        list: OutboundList,
     },
     /// To follow a change of the container with this cookie. The answer says whether the server listens there.
     Follow(u64),
@@ -250,93 +262,104 @@ pub enum DnsRequest {
 /// The class of the DNS server's lock.
 pub const DNS_LOCK: &str = "dns";
 
-pub fn dns_process(state_dir: &Path) -> Option<u32> {
-    lock::holder(state_dir, DNS_LOCK, "")?.trim().parse().ok()
+pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
+    lock::read_pid_lock_holder(state_dir, DNS_LOCK, "")?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// A directory for notes that last until a reboot, and need no room on the disk.
-pub fn notes(state_dir: &Path, kind: &str) -> PathBuf {
-    let journal = journal::path(state_dir, "", netpipe_sys::netns::cookie_here());
+pub fn runtime_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
+    let journal = journal::file_path(state_dir, "", netpipe_sys::netns::current_netns_cookie());
     let host = journal.file_name().unwrap_or_default().display();
     format!("/run/netpipe/{kind}-{host}").into()
 }
 
-pub fn dns_socket(state_dir: &Path) -> PathBuf {
+pub fn dns_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("dns.sock")
 }
 
 /// How long a suspended DNS server is waited for.
-const DNS_PATIENCE: Duration = Duration::from_secs(5);
+const DNS_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a request to the DNS server, and returns the connection; none if no server runs.
-pub fn tell_dns(state_dir: &Path, request: &DnsRequest) -> Option<UnixStream> {
-    let mut stream = UnixStream::connect(dns_socket(state_dir)).ok()?;
-    stream.set_read_timeout(Some(DNS_PATIENCE)).ok()?;
+pub fn send_dns_control_request(
+    state_dir: &Path,
+    request: &DnsControlRequest,
+) -> Option<UnixStream> {
+    let mut stream = UnixStream::connect(dns_socket_path(state_dir)).ok()?;
+    stream.set_read_timeout(Some(DNS_CONTROL_TIMEOUT)).ok()?;
     stream.write_all(&serde_json::to_vec(request).ok()?).ok()?;
     stream.shutdown(Shutdown::Write).ok().map(|()| stream)
 }
 
 /// The DNS server's answer; none if no server runs.
-pub fn ask_dns(state_dir: &Path, request: &DnsRequest) -> Option<Vec<u8>> {
-    let mut stream = tell_dns(state_dir, request)?;
+pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
+    let mut stream = send_dns_control_request(state_dir, request)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok().map(|_| answer)
 }
 
 /// The same for a server that may be restarting, and is asked until it answers.
-pub fn insist_on_dns<T: DeserializeOwned>(state_dir: &Path, request: &DnsRequest) -> Option<T> {
-    let deadline = Interrupt::default().deadline(2 * DNS_PATIENCE, Duration::from_millis(10));
+pub fn call_dns_server_with_retries<T: DeserializeOwned>(
+    state_dir: &Path,
+    request: &DnsControlRequest,
+) -> Option<T> {
+    let deadline =
+        Interrupt::default().retry_deadline(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
     loop {
-        let answer = ask_dns(state_dir, request).and_then(|it| serde_json::from_slice(&it).ok());
-        if answer.is_some() || !deadline.wait().ok()? {
+        let answer =
+            call_dns_server(state_dir, request).and_then(|it| serde_json::from_slice(&it).ok());
+        if answer.is_some() || !deadline.sleep_before_retry().ok()? {
             return answer;
         }
     }
 }
 
 /// Waits until a running DNS server answers a container's queries by its current lists.
-pub fn await_dns(state_dir: &Path, cookie: u64) {
-    ask_dns(state_dir, &DnsRequest::Follow(cookie));
+pub fn sync_dns_for_container(state_dir: &Path, cookie: u64) {
+    call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
 }
 
 /// The time in which an agent that is not stopped tells its status.
-const SOON: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn lines(
+fn connect_and_read_lines(
     state_dir: &Path,
     patience: Option<Duration>,
 ) -> Result<impl Iterator<Item = std::io::Result<String>>> {
-    let stream = UnixStream::connect(socket(state_dir)).map_err(|error| {
+    let stream = UnixStream::connect(socket_path(state_dir)).map_err(|error| {
         if error.kind() == std::io::ErrorKind::PermissionDenied {
-            let refused = Error::unreachable("cannot ask the agent").because(error);
-            return refused.hint("run it as root");
+            let refused = Error::unreachable("cannot ask the agent").with_cause(error);
+            return refused.with_hint("run it as root");
         }
         Error::unreachable("no agent runs on this host")
-            .because(error)
-            .hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
+            .with_cause(error)
+            .with_hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
     })?;
     let limited = stream.set_read_timeout(patience);
-    limited.or_failed(|| "cannot ask the agent".into())?;
+    limited.or_fail_with(|| "cannot ask the agent".into())?;
     Ok(BufReader::new(stream).lines())
 }
 
-pub fn status(state_dir: &Path) -> Result<Status> {
-    status_within(state_dir, SOON)
+pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
+    query_status_with_timeout(state_dir, STATUS_TIMEOUT)
 }
 
-pub fn status_within(state_dir: &Path, patience: Duration) -> Result<Status> {
+pub fn query_status_with_timeout(state_dir: &Path, patience: Duration) -> Result<AgentStatus> {
     let cannot = || "the agent did not answer".to_owned();
-    let line = lines(state_dir, Some(patience))?.next();
+    let line = connect_and_read_lines(state_dir, Some(patience))?.next();
     let line = line.ok_or_else(|| Error::unreachable(cannot()))?;
-    serde_json::from_str(&line.or_failed(cannot)?).or_failed(cannot)
+    serde_json::from_str(&line.or_fail_with(cannot)?).or_fail_with(cannot)
 }
 
 /// Passes on the events until the agent ends or `each` fails.
-pub fn follow(state_dir: &Path, each: &dyn Fn(&Event) -> Result<()>) -> Result<()> {
-    for line in lines(state_dir, None)?.skip(1) {
-        let line = line.or_failed(|| "the connection to the agent broke".into())?;
+pub fn follow_events(state_dir: &Path, each: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
+    for line in connect_and_read_lines(state_dir, None)?.skip(1) {
+        let line = line.or_fail_with(|| "the connection to the agent broke".into())?;
         let event = serde_json::from_str(&line);
-        each(&event.or_failed(|| "the agent sent something unknown".into())?)?;
+        each(&event.or_fail_with(|| "the agent sent something unknown".into())?)?;
     }
     Err(Error::unreachable("the agent has ended"))
 }

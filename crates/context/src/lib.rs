@@ -19,12 +19,12 @@ pub mod typed;
 pub mod undo;
 pub mod uplink_range;
 
-pub use options::{EMBEDDED, HostOptions};
-pub use origin::{DriverCall, Origin};
-pub use records::Purpose;
-pub use records::remote::{PASSWORD, Remote};
-pub use settings::Settings;
-pub use typed::Typed;
+pub use options::{EMBEDDED_STORE_KEYWORD, HostOptions};
+pub use origin::{DriverCall, RequestOrigin};
+pub use records::StoreAccess;
+pub use records::remote::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
+pub use settings::HostSettings;
+pub use typed::AttachCommandLine;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -33,29 +33,29 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use locks::Held;
-use netpipe_base::{Context as _, Error, Kind, Result};
+use locks::HeldTargetLocks;
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_containers::Container;
-use netpipe_plan::router::Overlay;
+use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::Registry;
 use netpipe_resolve::ovs;
 use netpipe_spec::{OvsdbRemote, StoreId};
 use netpipe_sys::elsewhere;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::Client;
+use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
-use probes::Probes;
-use records::membership::Membership;
-use records::{RESTART_TIMEOUT, Records};
+use probes::AddressProbes;
+use records::membership::FabricMembership;
+use records::{RecordStore, STORE_RESTART_TIMEOUT};
 
 /// Shows a warning.
-pub type Warn<'a> = &'a dyn Fn(&str);
+pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 
 /// The engines' last answers, for use under a lock, by the engine's address and the requested name or
 /// id; none if there is no such container.
-type EngineAnswers = HashMap<(String, String), Option<Container>>;
+type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
-/// One request's view of this host. [`Settings::context`] creates it, and nothing changes it later.
+/// One request's view of this host. [`HostSettings::build_context`] creates it, and nothing changes it later.
 /// A clone shares the open records, locks and warnings.
 #[derive(Clone)]
 pub struct Context {
@@ -66,23 +66,23 @@ pub struct Context {
     pub engine: Option<String>,
     pub ovs_db: Option<OvsdbRemote>,
     /// The fabric that this host is in.
-    pub membership: Option<Arc<Membership>>,
+    pub membership: Option<Arc<FabricMembership>>,
     /// The settings that it was made from, by which another thread can make its own.
-    pub settings: Arc<Settings>,
-    pub origin: Origin,
-    pub records: Rc<Records>,
+    pub settings: Arc<HostSettings>,
+    pub origin: RequestOrigin,
+    pub records: Rc<RecordStore>,
     /// The signals that cancel and roll back the operation.
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
-    held: Rc<Held>,
+    held: Rc<HeldTargetLocks>,
     services: Rc<targets::services::ServiceContainers>,
     first_scan: Rc<OnceCell<Instant>>,
-    pub probes: Rc<Probes>,
-    pub engine_answers: Rc<RefCell<EngineAnswers>>,
+    pub probes: Rc<AddressProbes>,
+    pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
 }
 
 impl Context {
-    fn new(settings: &Settings, records: Records, interrupt: Interrupt) -> Self {
+    fn new(settings: &HostSettings, records: RecordStore, interrupt: Interrupt) -> Self {
         Self {
             state_dir: settings.state_dir.clone(),
             host: records.config().host.clone(),
@@ -91,7 +91,7 @@ impl Context {
             ovs_db: settings.ovs_db.clone(),
             membership: settings.membership.clone(),
             settings: Arc::new(settings.clone()),
-            origin: Origin::default(),
+            origin: RequestOrigin::default(),
             records: Rc::new(records),
             interrupt,
             warnings: Rc::default(),
@@ -105,7 +105,7 @@ impl Context {
 
     /// The context for a request from `origin`. It shares this one's records, locks and warnings.
     #[must_use]
-    pub fn for_origin(&self, origin: Origin) -> Self {
+    pub fn for_origin(&self, origin: RequestOrigin) -> Self {
         Self {
             origin,
             ..self.clone()
@@ -115,13 +115,13 @@ impl Context {
     /// A context with the same settings that shares nothing with this one, not even its locks. It keeps
     /// the origin, which the rollback of a driver's call needs to find its link.
     #[must_use]
-    pub fn with_records(&self, records: Records, interrupt: Interrupt) -> Self {
-        let settings = Settings {
+    pub fn with_record_store(&self, records: RecordStore, interrupt: Interrupt) -> Self {
+        let settings = HostSettings {
             state_dir: self.state_dir.clone(),
             engine: self.engine.clone(),
             ovs_db: self.ovs_db.clone(),
             membership: self.membership.clone(),
-            ..Settings::clone(&self.settings)
+            ..HostSettings::clone(&self.settings)
         };
         Self {
             origin: self.origin.clone(),
@@ -129,17 +129,17 @@ impl Context {
         }
     }
 
-    /// A context as from [`Context::with_records`], with a new connection to the same store.
+    /// A context as from [`Context::with_record_store`], with a new connection to the same store.
     #[must_use]
-    pub fn reopen(&self, interrupt: Interrupt) -> Self {
-        let records = Records::open(self.records.config().clone(), self.records.purpose());
-        self.with_records(records, interrupt)
+    pub fn with_new_store_connection(&self, interrupt: Interrupt) -> Self {
+        let records = RecordStore::open(self.records.config().clone(), self.records.purpose());
+        self.with_record_store(records, interrupt)
     }
 
     /// A context for work that must finish, which no signal interrupts.
     #[must_use]
-    pub fn uninterruptible(&self) -> Self {
-        self.reopen(Interrupt::default())
+    pub fn to_uninterruptible(&self) -> Self {
+        self.with_new_store_connection(Interrupt::default())
     }
 
     /// Adds a warning for the user.
@@ -155,53 +155,67 @@ impl Context {
     }
 
     /// Takes the warnings collected since the last call.
-    pub fn warnings(&self) -> Vec<String> {
-        [self.records.warnings(), self.warnings.take()].concat()
+    pub fn take_warnings(&self) -> Vec<String> {
+        [self.records.take_warnings(), self.warnings.take()].concat()
     }
 
     /// Does the last work of the process, and passes on the warnings. Nothing is written when the store
     /// closes, so freeing its memory would only take time.
-    pub fn finish<T>(self, warn: Warn<'_>, work: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
+    pub fn run_final_operation<T>(
+        self,
+        warn: WarningPrinter<'_>,
+        work: impl FnOnce(&Self) -> Result<T>,
+    ) -> Result<T> {
         let outcome = work(&self);
-        self.records.refresh_copy(&outcome);
-        self.warnings().iter().for_each(|warning| warn(warning));
+        self.records.refresh_local_copy(&outcome);
+        self.take_warnings()
+            .iter()
+            .for_each(|warning| warn(warning));
         std::mem::forget(self);
         outcome
     }
 
     /// Does work that an engine would not ask for again. If it fails for want of a store that has only just gone
     /// away, it is repeated when the store is back.
-    pub fn patiently<T>(&self, mut work: impl FnMut(&Self) -> Result<T>) -> Result<T> {
+    pub fn retry_after_store_outage<T>(
+        &self,
+        mut work: impl FnMut(&Self) -> Result<T>,
+    ) -> Result<T> {
         let (mut outcome, mut again) = (work(self), self.clone());
-        let waits = self.records.purpose() == Purpose::RESTORE;
-        let is_back = || waits && self.records.await_store(RESTART_TIMEOUT, &self.interrupt);
+        let waits = self.records.purpose() == StoreAccess::RESTORE;
+        let is_back = || {
+            waits
+                && self
+                    .records
+                    .wait_for_store(STORE_RESTART_TIMEOUT, &self.interrupt)
+        };
         for _ in 0..2 {
             let kind = outcome.as_ref().err().map(Error::kind);
             // The copy lacks a change whose answer was lost, and other hosts' latest changes.
-            let is_stale = kind == Some(Kind::Conflict) && again.records.is_offline();
-            if !((is_stale || kind == Some(Kind::Unreachable)) && is_back()) {
+            let is_stale = kind == Some(ErrorKind::Conflict) && again.records.is_offline();
+            if !((is_stale || kind == Some(ErrorKind::Unreachable)) && is_back()) {
                 break;
             }
-            let purpose = Purpose::restore_within(records::ELECTION_TIMEOUT);
-            again.records = Rc::new(Records::open(self.records.config().clone(), purpose));
+            let purpose = StoreAccess::restore_with_timeout(records::ELECTION_TIMEOUT);
+            again.records = Rc::new(RecordStore::open(self.records.config().clone(), purpose));
             outcome = work(&again);
-            again.records.refresh_copy(&outcome);
+            again.records.refresh_local_copy(&outcome);
         }
         outcome
     }
 
     /// Runs `work` unless a signal has arrived.
-    pub fn unless_stopped<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.interrupt.check()?;
+    pub fn run_unless_interrupted<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.interrupt.fail_if_interrupted()?;
         work()
     }
 
     /// A file of the network namespace with this cookie. The answer may be as old as the first call.
-    pub fn namespace(&self, cookie: u64) -> Option<PathBuf> {
-        elsewhere::by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
+    pub fn find_netns_path(&self, cookie: u64) -> Option<PathBuf> {
+        elsewhere::find_path_by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
     }
 
-    /// The records, which may be stale: see [`Records::registry`].
+    /// The records, which may be stale: see [`RecordStore::registry`].
     pub fn registry(&self) -> Result<Registry<'_>> {
         self.records.registry()
     }
@@ -212,7 +226,7 @@ impl Context {
 
     /// Whether a record of this boot and host cookie was made in another host namespace of the current boot, whose
     /// links are not visible here. A cookie of zero is unknown.
-    pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> Result<bool> {
+    pub fn is_other_host_netns(&self, boot_id: &str, host_cookie: u64) -> Result<bool> {
         let are_known = host_cookie != 0 && self.host_cookie != 0;
         Ok(boot_id == self.boot_id()? && are_known && host_cookie != self.host_cookie)
     }
@@ -222,43 +236,45 @@ impl Context {
     }
 
     /// Refuses a kernel that cannot tell a namespace from a later one, where every link would look lost.
-    pub fn require_kernel(&self) -> Result<()> {
+    pub fn require_supported_kernel(&self) -> Result<()> {
         if self.host_cookie == 0 {
             return Err(
                 Error::failed("the kernel is too old: it does not have SO_NETNS_COOKIE")
-                    .hint("use Linux 5.14 or later"),
+                    .with_hint("use Linux 5.14 or later"),
             );
         }
         Ok(())
     }
 
     /// This host's end of its fabric.
-    pub fn overlay(&self) -> Option<Overlay> {
-        self.membership.as_deref().map(Membership::overlay)
+    pub fn fabric_overlay(&self) -> Option<LocalOverlayConfig> {
+        self.membership
+            .as_deref()
+            .map(FabricMembership::overlay_config)
     }
 
-    pub fn ovs(&self) -> ovs::Access<'_> {
-        ovs::Access {
+    pub fn ovs_connect_options(&self) -> ovs::OvsConnectOptions<'_> {
+        ovs::OvsConnectOptions {
             given: self.ovs_db.as_ref(),
             interrupt: &self.interrupt,
         }
     }
 
     /// The address of this host's Open vSwitch database, whether it exists or not.
-    pub fn ovs_db(&self) -> OvsdbRemote {
-        ovs::find(self.ovs_db.as_ref())
+    pub fn ovsdb_address(&self) -> OvsdbRemote {
+        ovs::resolve_db_address(self.ovs_db.as_ref())
     }
 
     /// Whether this host shows any sign of Open vSwitch.
-    pub fn has_switch(&self) -> bool {
-        ovs::is_there(self.ovs_db.as_ref())
+    pub fn has_ovs(&self) -> bool {
+        ovs::is_db_present(self.ovs_db.as_ref())
     }
 
-    pub fn switch(&self) -> Result<Client> {
-        Client::connect(&self.ovs_db(), &self.interrupt)
+    pub fn connect_ovsdb(&self) -> Result<OvsdbClient> {
+        OvsdbClient::connect(&self.ovsdb_address(), &self.interrupt)
     }
 
-    pub fn host_netlink(&self) -> Result<NetlinkSocket> {
-        NetlinkSocket::open().or_failed(|| "cannot open netlink".into())
+    pub fn open_host_netlink(&self) -> Result<NetlinkSocket> {
+        NetlinkSocket::open().or_fail_with(|| "cannot open netlink".into())
     }
 }

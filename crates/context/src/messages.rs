@@ -1,25 +1,31 @@
 //! Helpers for messages: error context, and steps as commands or in words.
 
 use netpipe_base::Result;
-use netpipe_plan::{LanStep, OvsStep, Step, TunnelStep, VlanStep};
+use netpipe_plan::{HostNetworkStep, OvsStep, Step, TunnelStep, VlanStep};
 
 /// Runs `work`, and prefixes its error with `what`.
-pub fn while_doing<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    work().map_err(|error| error.while_doing(what))
+pub fn with_error_context<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    work().map_err(|error| error.with_prefix(what))
 }
 
 /// The commands equivalent to the steps. `enter` is the prefix that runs one in the target.
-pub fn commands(steps: &[Step], enter: &str) -> Vec<String> {
-    steps.iter().map(|step| step.command(enter)).collect()
+pub fn steps_to_commands(steps: &[Step], enter: &str) -> Vec<String> {
+    steps
+        .iter()
+        .map(|step| step.to_shell_command(enter))
+        .collect()
 }
 
 /// The commands equivalent to a plan; its error is prefixed with `what`.
-pub fn planned(what: &str, plan: impl FnOnce() -> Result<Vec<Step>>) -> Result<Vec<String>> {
-    while_doing(what, || Ok(commands(&plan()?, "")))
+pub fn plan_to_commands(
+    what: &str,
+    plan: impl FnOnce() -> Result<Vec<Step>>,
+) -> Result<Vec<String>> {
+    with_error_context(what, || Ok(steps_to_commands(&plan()?, "")))
 }
 
 /// The difference between kernel and record that a step would repair.
-pub fn not_so(step: &Step) -> String {
+pub fn describe_drift_fixed_by_step(step: &Step) -> String {
     match step {
         Step::AddBridge { name, .. } => format!("bridge `{name}` is missing"),
         Step::SetMaster {
@@ -30,7 +36,7 @@ pub fn not_so(step: &Step) -> String {
         Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
         Step::SetUp { name, .. } => format!("`{name}` is down"),
         Step::AddAddress { ip, .. } => format!("address {ip} is missing"),
-        Step::Lan(LanStep::AddRoute { route, .. }) => format!("route `{route}` is missing"),
+        Step::Lan(HostNetworkStep::AddRoute { route, .. }) => format!("route `{route}` is missing"),
         Step::SetStp { name, .. } => format!("`{name}` runs no spanning tree"),
         Step::SetAlias { name, .. } => format!("`{name}` has lost its mark"),
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
@@ -42,7 +48,7 @@ pub fn not_so(step: &Step) -> String {
             before,
             ..
         }) => match wanted.pvid {
-            Some(id) if wanted.all() == [id].into_iter().collect() => {
+            Some(id) if wanted.all_vlans() == [id].into_iter().collect() => {
                 format!("port `{port}` is not in VLAN {id} alone")
             }
             _ => format!("the VLANs of port `{port}` are ({before}), not ({wanted})"),
@@ -60,6 +66,6 @@ pub fn not_so(step: &Step) -> String {
         }) => format!("the MTU of bridge `{bridge}` is {before}, the tunnel's {mtu}"),
         Step::Tunnel(TunnelStep::AddRoute { to, .. }) => format!("the route to {to} is missing"),
         Step::Tunnel(TunnelStep::AddPeer { host, .. }) => format!("peer {host} is missing"),
-        other => format!("`{}` was not done", other.command("")),
+        other => format!("`{}` was not done", other.to_shell_command("")),
     }
 }

@@ -7,38 +7,38 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::records::remote::{PASSWORD, Remote};
-use netpipe_base::{Context as _, Error, Result, file, without_mark};
+use crate::records::remote::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
+use netpipe_base::{Error, Result, ResultExt as _, file, strip_bom};
 use netpipe_containers::endpoint;
-use netpipe_spec::options;
-use netpipe_spec::options::parse;
-use netpipe_spec::{OvsdbRemote, is_name};
+use netpipe_spec::define_options;
+use netpipe_spec::options::parse_option_value;
+use netpipe_spec::{OvsdbRemote, is_valid_name};
 use netpipe_store::KvUrl;
-use netpipe_store::access::{Access, Tls, User};
+use netpipe_store::access::{ClientTlsFiles, KvClientConfig, UserCredentials};
 
 /// The longest password file that is read, in bytes.
-const LONGEST_PASSWORD: u64 = 4096;
+const MAX_PASSWORD_FILE_BYTES: u64 = 4096;
 
-const STATE_DIR: &str = "/var/lib/netpipe";
+const DEFAULT_STATE_DIR: &str = "/var/lib/netpipe";
 
 /// The word of `--kv` for the store in the state directory.
-pub const EMBEDDED: &str = "embedded";
+pub const EMBEDDED_STORE_KEYWORD: &str = "embedded";
 
 /// A value of `--kv`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Store {
+pub enum KvOptionValue {
     Embedded,
     Member(KvUrl),
 }
 
-fn store(text: &str) -> Result<Store> {
+fn parse_kv_option(text: &str) -> Result<KvOptionValue> {
     match text {
-        EMBEDDED => Ok(Store::Embedded),
-        url => KvUrl::from_str(url).map(Store::Member),
+        EMBEDDED_STORE_KEYWORD => Ok(KvOptionValue::Embedded),
+        url => KvUrl::from_str(url).map(KvOptionValue::Member),
     }
 }
 
-options! {
+define_options! {
     #[derive(Default)]
     pub struct HostOptions {
         /// The directory for netpipe's records and locks [default: /var/lib/netpipe]
@@ -52,15 +52,15 @@ options! {
         ovs_db: Option<OvsdbRemote>,
         /// The name of this host in the records [default: the kernel's host name]
         #[arg(long, global = true, value_name = "NAME", env = "NETPIPE_HOST")]
-        host_name: Option<String> = host_name,
-        ..remote: RemoteOptions,
+        host_name: Option<String> = parse_host_name,
+        ..remote: SharedStoreOptions,
     }
 }
 
-options! {
+define_options! {
     #[derive(Default)]
     #[command(next_help_heading = "Shared store")]
-    pub struct RemoteOptions {
+    pub struct SharedStoreOptions {
         /// Keep records in a shared store: netpipe's own servers or any etcd v3
         ///
         /// Separate several members of one cluster with commas; any of them may answer. The state
@@ -68,7 +68,7 @@ options! {
         /// the local store in the state directory, even on a host that has used a shared store.
         #[arg(long, global = true, value_name = "URL", env = "NETPIPE_KV")]
         #[arg(value_delimiter = ',')]
-        kv: Vec<Store> = store,
+        kv: Vec<KvOptionValue> = parse_kv_option,
         /// The CA certificates that sign the servers' certificates [default: the system's]
         ///
         /// A PEM file. netpipe refuses servers with other certificates.
@@ -118,12 +118,12 @@ options! {
         /// times the timeout.
         #[arg(long, global = true, value_name = "SECONDS")]
         #[arg(env = "NETPIPE_KV_TIMEOUT", hide_short_help = true)]
-        kv_timeout: Option<u64> = timeout,
+        kv_timeout: Option<u64> = parse_timeout_seconds,
     }
 }
 
-fn host_name(text: &str) -> Result<String> {
-    match is_name(text, 253, "._-", "._-") {
+fn parse_host_name(text: &str) -> Result<String> {
+    match is_valid_name(text, 253, "._-", "._-") {
         true => Ok(text.to_owned()),
         false => Err(Error::usage(
             "a host name has letters, digits, '.', '-' and '_'",
@@ -131,40 +131,42 @@ fn host_name(text: &str) -> Result<String> {
     }
 }
 
-fn timeout(text: &str) -> Result<u64> {
-    match parse(text)? {
+fn parse_timeout_seconds(text: &str) -> Result<u64> {
+    match parse_option_value(text)? {
         seconds @ 1..=600 => Ok(seconds),
         seconds => Err(Error::usage(format!("{seconds} is not in 1..=600"))),
     }
 }
 
 impl HostOptions {
-    pub fn directory(&self) -> PathBuf {
-        self.state_dir.clone().unwrap_or_else(|| STATE_DIR.into())
+    pub fn state_dir_or_default(&self) -> PathBuf {
+        self.state_dir
+            .clone()
+            .unwrap_or_else(|| DEFAULT_STATE_DIR.into())
     }
 
     /// The state directory, unless it is the default one.
-    pub fn own_directory(&self) -> Option<&Path> {
+    pub fn custom_state_dir(&self) -> Option<&Path> {
         self.state_dir
             .as_deref()
-            .filter(|it| *it != Path::new(STATE_DIR))
+            .filter(|it| *it != Path::new(DEFAULT_STATE_DIR))
     }
 
     /// These options, with those of the settings where they have none.
-    pub fn over(&self, below: &Self) -> Self {
+    pub fn with_defaults_from(&self, below: &Self) -> Self {
         let engine = below.engine.clone();
-        let engine = engine.filter(|_| !endpoint::is_named_by_variable());
+        let engine = engine.filter(|_| !endpoint::is_set_in_environment());
         Self {
-            state_dir: or(&self.state_dir, &below.state_dir),
-            engine: or(&self.engine, &engine),
-            ovs_db: or(&self.ovs_db, &below.ovs_db),
-            host_name: or(&self.host_name, &below.host_name),
-            remote: self.remote.over(&below.remote),
+            state_dir: first_some_cloned(&self.state_dir, &below.state_dir),
+            engine: first_some_cloned(&self.engine, &engine),
+            ovs_db: first_some_cloned(&self.ovs_db, &below.ovs_db),
+            host_name: first_some_cloned(&self.host_name, &below.host_name),
+            remote: self.remote.with_defaults_from(&below.remote),
         }
     }
 
     /// The same options for a process in any other directory.
-    pub fn absolute(mut self) -> Result<Self> {
+    pub fn with_absolute_paths(mut self) -> Result<Self> {
         let remote = &mut self.remote;
         let paths = [
             &mut self.state_dir,
@@ -180,16 +182,16 @@ impl HostOptions {
             let refused = || Error::usage(format!("`{}` is no path in UTF-8", path.display()));
             *path = full.ok_or_else(refused)?;
         }
-        self.state_dir = self.own_directory().map(Into::into);
+        self.state_dir = self.custom_state_dir().map(Into::into);
         Ok(self)
     }
 
     /// Each option's name and its value, if it has one; without passwords.
-    pub fn entries(&self) -> Vec<(&'static str, Option<Value>)> {
+    pub fn name_value_pairs(&self) -> Vec<(&'static str, Option<Value>)> {
         let remote = &self.remote;
-        let word = |store: &Store| match store {
-            Store::Embedded => EMBEDDED.to_owned(),
-            Store::Member(url) => url.to_string(),
+        let word = |store: &KvOptionValue| match store {
+            KvOptionValue::Embedded => EMBEDDED_STORE_KEYWORD.to_owned(),
+            KvOptionValue::Member(url) => url.to_string(),
         };
         let kv: Vec<_> = remote.kv.iter().map(word).collect();
         let path = |path: &Option<PathBuf>| json!(path.as_ref().map(|it| it.to_string_lossy()));
@@ -220,47 +222,49 @@ impl HostOptions {
     }
 }
 
-fn or<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<T> {
+fn first_some_cloned<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<T> {
     first.as_ref().or(second.as_ref()).cloned()
 }
 
-impl RemoteOptions {
+impl SharedStoreOptions {
     /// Certificates, user and prefix belong to one store, and are never shown to another.
-    fn over(&self, below: &Self) -> Self {
-        if !self.kv.is_empty() && !self.is_same(below) {
+    fn with_defaults_from(&self, below: &Self) -> Self {
+        if !self.kv.is_empty() && !self.is_same_store(below) {
             return self.clone();
         }
-        let has_password = std::env::var_os(PASSWORD).is_some();
+        let has_password = std::env::var_os(KV_PASSWORD_ENV_VAR).is_some();
         let is_its_user = self.kv_user.is_none() || self.kv_user == below.kv_user;
         let password_file = below.kv_password_file.clone();
         let password_file = password_file.filter(|_| is_its_user && !has_password);
         let store = if self.kv.is_empty() { below } else { self };
         Self {
             kv: store.kv.clone(),
-            kv_cacert: or(&self.kv_cacert, &below.kv_cacert),
-            kv_cert: or(&self.kv_cert, &below.kv_cert),
-            kv_key: or(&self.kv_key, &below.kv_key),
-            kv_server_name: or(&self.kv_server_name, &below.kv_server_name),
-            kv_user: or(&self.kv_user, &below.kv_user),
-            kv_password_file: or(&self.kv_password_file, &password_file),
-            kv_prefix: or(&self.kv_prefix, &below.kv_prefix),
+            kv_cacert: first_some_cloned(&self.kv_cacert, &below.kv_cacert),
+            kv_cert: first_some_cloned(&self.kv_cert, &below.kv_cert),
+            kv_key: first_some_cloned(&self.kv_key, &below.kv_key),
+            kv_server_name: first_some_cloned(&self.kv_server_name, &below.kv_server_name),
+            kv_user: first_some_cloned(&self.kv_user, &below.kv_user),
+            kv_password_file: first_some_cloned(&self.kv_password_file, &password_file),
+            kv_prefix: first_some_cloned(&self.kv_prefix, &below.kv_prefix),
             kv_timeout: self.kv_timeout.or(below.kv_timeout),
         }
     }
 
     /// Whether both name the same store, as far as its members' addresses tell.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same_store(&self, other: &Self) -> bool {
         self.kv == other.kv || self.kv.iter().any(|one| other.kv.contains(one))
     }
 
     pub fn is_embedded(&self) -> bool {
-        self.kv == [Store::Embedded]
+        self.kv == [KvOptionValue::Embedded]
     }
 
-    pub(super) fn members(&self) -> Result<Vec<KvUrl>> {
-        let url = |store: &Store| match store {
-            Store::Member(url) => Ok(url.clone()),
-            Store::Embedded => Err(Error::usage("`embedded` stands alone: it is no member")),
+    pub(super) fn member_urls(&self) -> Result<Vec<KvUrl>> {
+        let url = |store: &KvOptionValue| match store {
+            KvOptionValue::Member(url) => Ok(url.clone()),
+            KvOptionValue::Embedded => {
+                Err(Error::usage("`embedded` stands alone: it is no member"))
+            }
         };
         match self.is_embedded() {
             true => Ok(Vec::new()),
@@ -269,41 +273,43 @@ impl RemoteOptions {
     }
 
     /// Refuses a password that only this process has.
-    pub fn refuse_password(&self) -> Result<()> {
+    pub fn require_password_in_file(&self) -> Result<()> {
         match &self.kv_user {
             Some(user) if user.contains(':') || self.kv_password_file.is_none() => {
                 Err(Error::usage(
                     "engines and services cannot get the store's password from this command",
                 )
-                .hint("pass --kv-user NAME with --kv-password-file, or --kv-cert and --kv-key"))
+                .with_hint(
+                    "pass --kv-user NAME with --kv-password-file, or --kv-cert and --kv-key",
+                ))
             }
             _ => Ok(()),
         }
     }
 
-    pub fn remote(&self) -> Result<Option<Remote>> {
-        let members = self.members()?;
+    pub fn shared_store_config(&self) -> Result<Option<SharedStoreConfig>> {
+        let members = self.member_urls()?;
         if members.is_empty() {
-            return self.nothing_without();
+            return self.reject_options_without_kv();
         }
-        let mut access = Access::new(members);
-        access.tls = Tls {
+        let mut access = KvClientConfig::new(members);
+        access.tls = ClientTlsFiles {
             ca: self.kv_cacert.clone(),
             cert: self.kv_cert.clone(),
             key: self.kv_key.clone(),
             server_name: self.kv_server_name.clone(),
         };
-        access.user = self.user()?;
+        access.user = self.load_credentials()?;
         if let Some(seconds) = self.kv_timeout {
             access.request_timeout = Duration::from_secs(seconds);
             access.dial_timeout = access.dial_timeout.min(access.request_timeout);
         }
         let prefix = self.kv_prefix.clone().unwrap_or_default();
-        Ok(Some(Remote { access, prefix }))
+        Ok(Some(SharedStoreConfig { access, prefix }))
     }
 
     /// Refuses options that would be silently without effect.
-    fn nothing_without(&self) -> Result<Option<Remote>> {
+    fn reject_options_without_kv(&self) -> Result<Option<SharedStoreConfig>> {
         let given = [
             ("--kv-cacert", self.kv_cacert.is_some()),
             ("--kv-cert", self.kv_cert.is_some()),
@@ -315,14 +321,16 @@ impl RemoteOptions {
             ("--kv-timeout", self.kv_timeout.is_some()),
         ];
         match given.into_iter().find(|(_, given)| *given) {
-            Some((name, _)) => Err(Error::usage(format!("{name} says how to use --kv")).hint(
-                "pass --kv URL or set NETPIPE_KV, or leave it out (see also the environment)",
-            )),
+            Some((name, _)) => Err(
+                Error::usage(format!("{name} says how to use --kv")).with_hint(
+                    "pass --kv URL or set NETPIPE_KV, or leave it out (see also the environment)",
+                ),
+            ),
             None => Ok(None),
         }
     }
 
-    fn user(&self) -> Result<Option<User>> {
+    fn load_credentials(&self) -> Result<Option<UserCredentials>> {
         let Some(text) = &self.kv_user else {
             return Ok(None);
         };
@@ -331,21 +339,22 @@ impl RemoteOptions {
             None => (text.as_str(), None),
         };
         let file = self.kv_password_file.as_deref();
-        let from_file = file.map(password_in).transpose()?;
-        let from_environment = || std::env::var(PASSWORD).ok();
+        let from_file = file.map(read_password_file).transpose()?;
+        let from_environment = || std::env::var(KV_PASSWORD_ENV_VAR).ok();
         let password = given.or(from_file).or_else(from_environment);
         let password = password.ok_or_else(|| {
             Error::usage(format!("the password of `{name}` is missing"))
-                .hint("set NETPIPE_KV_PASSWORD, or pass --kv-password-file")
+                .with_hint("set NETPIPE_KV_PASSWORD, or pass --kv-password-file")
         })?;
         let name = name.to_owned();
-        Ok(Some(User { name, password }))
+        Ok(Some(UserCredentials { name, password }))
     }
 }
 
-fn password_in(path: &Path) -> Result<String> {
-    let bytes = file::read_start(path, LONGEST_PASSWORD).or_cannot("read", path)?;
-    let text = String::from_utf8(without_mark(bytes)).or_cannot("read", path)?;
+fn read_password_file(path: &Path) -> Result<String> {
+    let bytes =
+        file::read_first_bytes(path, MAX_PASSWORD_FILE_BYTES).or_file_error("read", path)?;
+    let text = String::from_utf8(strip_bom(bytes)).or_file_error("read", path)?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
@@ -355,26 +364,26 @@ mod tests {
 
     use clap::Parser;
 
-    use super::RemoteOptions;
+    use super::SharedStoreOptions;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        options: RemoteOptions,
+        options: SharedStoreOptions,
     }
 
-    fn words(line: &[OsString]) -> Vec<OsString> {
+    fn round_trip_args(line: &[OsString]) -> Vec<OsString> {
         let name = std::iter::once("netpipe".into());
-        let parsed = Line::try_parse_from(name.chain(line.iter().cloned())).unwrap();
-        let remote = parsed.options.remote().unwrap().unwrap();
-        remote.words().unwrap()
+        let parsed = TestCli::try_parse_from(name.chain(line.iter().cloned())).unwrap();
+        let remote = parsed.options.shared_store_config().unwrap().unwrap();
+        remote.to_cli_args().unwrap()
     }
 
     #[test]
     fn the_settings_of_a_store_count_for_no_other() {
-        let parse = |line: &str| Line::parse_from(format!("netpipe {line}").split_whitespace());
+        let parse = |line: &str| TestCli::parse_from(format!("netpipe {line}").split_whitespace());
         let file = parse("--kv a:1,b:1 --kv-prefix /lab --kv-timeout 7").options;
-        let prefix = |line: &str| parse(line).options.over(&file).kv_prefix;
+        let prefix = |line: &str| parse(line).options.with_defaults_from(&file).kv_prefix;
         assert_eq!(prefix("").as_deref(), Some("/lab"));
         assert_eq!(prefix("--kv b:1").as_deref(), Some("/lab"));
         assert_eq!(prefix("--kv-prefix /new").as_deref(), Some("/new"));
@@ -390,7 +399,7 @@ mod tests {
             .get_arguments()
             .filter_map(|it| it.get_long())
             .collect();
-        let entries = super::HostOptions::default().entries();
+        let entries = super::HostOptions::default().name_value_pairs();
         assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
     }
 
@@ -398,7 +407,7 @@ mod tests {
     fn a_password_is_a_files_first_line_without_marks() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "\u{feff}secret\r\n").unwrap();
-        assert_eq!(super::password_in(file.path()).unwrap(), "secret");
+        assert_eq!(super::read_password_file(file.path()).unwrap(), "secret");
     }
 
     #[test]
@@ -406,9 +415,9 @@ mod tests {
         let line = "--kv https://a:1,b:2379 --kv-cacert /ca --kv-cert /cert --kv-key /key \
                     --kv-server-name c --kv-prefix /lab --kv-timeout 7";
         let line: Vec<OsString> = line.split_whitespace().map(Into::into).collect();
-        assert_eq!(words(&line), line);
+        assert_eq!(round_trip_args(&line), line);
         let line = ["--kv", "http://a:1", "--kv-user", "root:secret"].map(OsString::from);
-        let shown = words(&line);
+        let shown = round_trip_args(&line);
         let user = shown.iter().position(|word| word == "--kv-user").unwrap();
         assert_eq!(shown[user + 1], "root");
     }

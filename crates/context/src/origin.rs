@@ -5,23 +5,23 @@ use std::rc::Rc;
 
 use crate::typed;
 use netpipe_base::{Error, Result};
-use netpipe_containers::Starting;
+use netpipe_containers::StartingContainer;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork};
-use netpipe_spec::{Target, TopologyName, shown};
+use netpipe_spec::{Target, TopologyName, escape_truncated};
 
 #[derive(Clone, Default)]
-pub enum Origin {
+pub enum RequestOrigin {
     /// A command or the agent.
     #[default]
     Netpipe,
     /// The `attach` command, whose words hints can quote and correct.
-    Typed(typed::Find),
+    Typed(typed::AttachCommandGetter),
     /// The `check` command.
     Check,
     /// A named topology. Everything that the request creates is recorded as belonging to it.
     Topology(TopologyName),
     /// An engine's hook, for a container that is starting.
-    Hook(Rc<Starting>),
+    Hook(Rc<StartingContainer>),
     /// An engine's call to its network driver.
     Driver(DriverCall),
 }
@@ -38,22 +38,22 @@ pub struct DriverCall {
     pub binds_ports: bool,
 }
 
-impl Origin {
-    pub fn topology(&self) -> Option<&TopologyName> {
+impl RequestOrigin {
+    pub fn topology_name(&self) -> Option<&TopologyName> {
         match self {
             Self::Topology(name) => Some(name),
             _ => None,
         }
     }
 
-    pub fn starting(&self) -> Option<&Rc<Starting>> {
+    pub fn starting_container(&self) -> Option<&Rc<StartingContainer>> {
         match self {
             Self::Hook(starting) => Some(starting),
             _ => None,
         }
     }
 
-    pub fn call(&self) -> Option<&DriverCall> {
+    pub fn driver_call(&self) -> Option<&DriverCall> {
         match self {
             Self::Driver(call) => Some(call),
             _ => None,
@@ -61,48 +61,52 @@ impl Origin {
     }
 
     /// The engine's network that the request's link belongs to.
-    pub fn network(&self) -> Option<&EngineNetwork> {
-        self.call().map(|call| &call.network)
+    pub fn engine_network(&self) -> Option<&EngineNetwork> {
+        self.driver_call().map(|call| &call.network)
     }
 
     /// Whether an engine waits for this request. It keeps the container locked meanwhile, and may run
     /// netpipe with other mounts than the host's.
-    pub fn is_engine(&self) -> bool {
+    pub fn is_from_engine(&self) -> bool {
         matches!(self, Self::Hook(_) | Self::Driver(_))
     }
 
     /// Whether the request compares and repairs the inside even of a container with `NET_ADMIN`. `check` does, because
     /// a user asks for it. An engine's request does, because the container's programs have not started.
-    pub fn restores_inside(&self) -> bool {
-        matches!(self, Self::Check) || self.is_engine()
+    pub fn forces_netns_repair(&self) -> bool {
+        matches!(self, Self::Check) || self.is_from_engine()
     }
 
     /// Whether the engine's API cannot answer until this request has ended.
-    pub fn blocks_engine(&self) -> bool {
+    pub fn blocks_engine_api(&self) -> bool {
         matches!(self, Self::Hook(_))
     }
 
     /// Whether the link is only created, and left on the host for the engine to move.
     pub fn leaves_link_on_host(&self) -> bool {
-        self.call().is_some_and(|call| call.sandbox.is_none())
+        self.driver_call()
+            .is_some_and(|call| call.sandbox.is_none())
     }
 
     /// Refuses to change an engine's link except on that engine's call.
-    pub fn may_change(&self, record: &AttachmentRecord) -> Result<()> {
+    pub fn reject_engine_managed_link(&self, record: &AttachmentRecord) -> Result<()> {
         let Some(network) = record
             .engine_network
             .as_ref()
-            .filter(|_| self.call().is_none())
+            .filter(|_| self.driver_call().is_none())
         else {
             return Ok(());
         };
         let (target, ifname) = (&record.owner.target, &record.owner.ifname);
         Err(Error::conflict(format!(
             "`{ifname}` of `{target}` is in the {}, whose engine manages it",
-            shown(&network.name.to_string())
+            escape_truncated(&network.name.to_string())
         ))
-        .hint(match network.engine_and_name() {
-            Some((engine, name)) => format!("{engine} network disconnect {} {target}", shown(name)),
+        .with_hint(match network.engine_and_name() {
+            Some((engine, name)) => format!(
+                "{engine} network disconnect {} {target}",
+                escape_truncated(name)
+            ),
             None => "disconnect the container with its engine".into(),
         }))
     }

@@ -3,31 +3,31 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::records::managers::CurrentManagers;
-use crate::records::membership::{File, Membership};
-use crate::records::remote::Remote;
-use crate::records::{self, Purpose, Records, StoreConfig};
+use crate::records::managers::ManagerEndpointSource;
+use crate::records::membership::{FabricFile, FabricMembership};
+use crate::records::remote::SharedStoreConfig;
+use crate::records::{self, RecordStore, StoreAccess, StoreConfig};
 use crate::settings_file::{self, SettingsFile};
 use crate::{Context, HostOptions};
 use netpipe_base::Result;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
 use netpipe_spec::OvsdbRemote;
-use netpipe_store::Location;
+use netpipe_store::StoreLocation;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{boot, netns};
 
 /// The global options, checked. Servers keep them, and make a context for each piece of work.
 #[derive(Debug, Clone, Default)]
-pub struct Settings {
+pub struct HostSettings {
     pub state_dir: PathBuf,
     pub engine: Option<String>,
     pub ovs_db: Option<OvsdbRemote>,
     pub host_name: Option<String>,
     /// The shared store, if one was given.
-    pub remote: Option<Remote>,
+    pub remote: Option<SharedStoreConfig>,
     /// The fabric that the host is in.
-    pub membership: Option<Arc<Membership>>,
+    pub membership: Option<Arc<FabricMembership>>,
     /// Whether the embedded store was asked for by name.
     pub is_embedded: bool,
     pub cache: Option<RecordCache>,
@@ -36,14 +36,16 @@ pub struct Settings {
 impl HostOptions {
     /// The host's file of settings. It is about one state directory: another one is another registry,
     /// with the same host name but other links, and gets no settings.
-    pub fn file(&self) -> Result<SettingsFile> {
-        let file = SettingsFile::below(&settings_file::root(self.own_directory()))?;
+    pub fn read_settings_file(&self) -> Result<SettingsFile> {
+        let file = SettingsFile::load_from_root(&settings_file::resolve_setup_root(
+            self.custom_state_dir(),
+        ))?;
         let real = |path: &Path| {
             path.canonicalize()
                 .or_else(|_| std::path::absolute(path))
                 .ok()
         };
-        let its = file.options.directory();
+        let its = file.options.state_dir_or_default();
         Ok(match &self.state_dir {
             Some(given) if *given != its && real(given) != real(&its) => SettingsFile {
                 path: file.path,
@@ -54,38 +56,42 @@ impl HostOptions {
     }
 
     /// These options, and the host's settings for those that are not given.
-    pub fn completed(&self) -> Result<Self> {
-        Ok(self.over(&self.file()?.options))
+    pub fn with_settings_file_defaults(&self) -> Result<Self> {
+        Ok(self.with_defaults_from(&self.read_settings_file()?.options))
     }
 
-    pub fn settings(&self) -> Result<Settings> {
-        self.completed()?.checked()
+    pub fn load_settings(&self) -> Result<HostSettings> {
+        self.with_settings_file_defaults()?
+            .to_settings_with_fabric()
     }
 
-    pub fn context(&self, purpose: Purpose, interrupt: Interrupt) -> Result<Context> {
-        self.settings()?.context(purpose, interrupt)
+    pub fn build_context(&self, purpose: StoreAccess, interrupt: Interrupt) -> Result<Context> {
+        self.load_settings()?.build_context(purpose, interrupt)
     }
 
     /// The settings of these options alone, and of the fabric that their state directory is in.
-    pub fn checked(&self) -> Result<Settings> {
-        let mut settings = self.without_fabric()?;
-        let Some(membership) = Membership::read(&settings.state_dir)? else {
+    pub fn to_settings_with_fabric(&self) -> Result<HostSettings> {
+        let mut settings = self.to_settings_without_fabric()?;
+        let Some(membership) = FabricMembership::read(&settings.state_dir)? else {
             return Ok(settings);
         };
-        let mut its = membership.remote(&settings.state_dir, File::Certificate)?;
+        let mut its =
+            membership.shared_store_config(&settings.state_dir, FabricFile::Certificate)?;
         if membership.etcd.is_none() {
             let (state_dir, first) = (settings.state_dir.clone(), membership.clone());
-            its.access.directory = Some(Arc::new(CurrentManagers { state_dir, first }));
+            its.access.directory = Some(Arc::new(ManagerEndpointSource { state_dir, first }));
         }
         match &mut settings.remote {
             // The settings may have newer credentials for the fabric's etcd.
-            Some(given) if given.is_same(&its) => given.access.directory = its.access.directory,
+            Some(given) if given.is_same_store(&its) => {
+                given.access.directory = its.access.directory;
+            }
             Some(given) => {
                 return Err(netpipe_base::Error::conflict(format!(
                     "this host is in a fabric, whose store is not the one at {}",
-                    given.members()
+                    given.format_member_urls()
                 ))
-                .hint("leave --kv and NETPIPE_KV out, or name the fabric's own URLs too"));
+                .with_hint("leave --kv and NETPIPE_KV out, or name the fabric's own URLs too"));
             }
             None => settings.remote = Some(its),
         }
@@ -95,13 +101,13 @@ impl HostOptions {
     }
 
     /// The settings as they are before a host joins a fabric, and after it has left.
-    pub fn without_fabric(&self) -> Result<Settings> {
-        Ok(Settings {
-            state_dir: self.directory(),
+    pub fn to_settings_without_fabric(&self) -> Result<HostSettings> {
+        Ok(HostSettings {
+            state_dir: self.state_dir_or_default(),
             engine: self.engine.clone(),
             ovs_db: self.ovs_db.clone(),
             host_name: self.host_name.clone(),
-            remote: self.remote.remote()?,
+            remote: self.remote.shared_store_config()?,
             membership: None,
             is_embedded: self.remote.is_embedded(),
             cache: None,
@@ -109,11 +115,11 @@ impl HostOptions {
     }
 }
 
-impl Settings {
+impl HostSettings {
     /// The store in words: `embedded`, or its members and its prefix.
-    pub fn store(&self) -> String {
+    pub fn describe_store(&self) -> String {
         let Some(remote) = &self.remote else {
-            return crate::EMBEDDED.into();
+            return crate::EMBEDDED_STORE_KEYWORD.into();
         };
         let words = format!("{} {}", remote.urls().join(","), remote.prefix);
         words.trim_end().to_owned()
@@ -125,40 +131,40 @@ impl Settings {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());
         }
-        let ctx = self.context(Purpose::Read, Interrupt::default())?;
-        ctx.records.refuse_second_registry()?;
+        let ctx = self.build_context(StoreAccess::Read, Interrupt::default())?;
+        ctx.records.check_embedded_store_allowed()?;
         let host = ctx.host;
-        let (state_dir, mark) = (self.state_dir.clone(), keys::mark(&host));
+        let (state_dir, mark) = (self.state_dir.clone(), keys::write_marker_key(&host));
         let location = match &self.remote {
-            Some(remote) => remote.location(mark),
-            None => Location::Host { state_dir, mark },
+            Some(remote) => remote.to_store_location(mark),
+            None => StoreLocation::Host { state_dir, mark },
         };
         let cache = RecordCache::start(location, &host)?;
         Ok(self.cache.insert(cache).clone())
     }
 
     /// The context for one request. It connects to the store on first use.
-    pub fn context(&self, purpose: Purpose, interrupt: Interrupt) -> Result<Context> {
+    pub fn build_context(&self, purpose: StoreAccess, interrupt: Interrupt) -> Result<Context> {
         let (host, saves_host_name) = match (&self.host_name, &self.remote) {
             (Some(given), _) => (given.clone(), false),
             // In a shared store, a host always uses its current name.
-            (None, Some(_)) => (boot::host()?, false),
-            (None, None) => records::host_name(&self.state_dir)?,
+            (None, Some(_)) => (boot::read_hostname()?, false),
+            (None, None) => records::resolve_host_name(&self.state_dir)?,
         };
-        let own_member = || Remote::of_host(&self.state_dir);
+        let own_member = || SharedStoreConfig::for_local_member(&self.state_dir);
         let config = StoreConfig {
             state_dir: self.state_dir.clone(),
             host,
             host_cookie: interrupt
-                .stream()
-                .map_or_else(netns::cookie_here, netns::cookie_of),
+                .wakeup_socket()
+                .map_or_else(netns::current_netns_cookie, netns::socket_netns_cookie),
             remote: self.remote.clone().or_else(own_member),
             fabric: self.membership.as_ref().map(|own| own.fabric.id),
             is_embedded: self.is_embedded,
             saves_host_name,
             cache: self.cache.clone(),
         };
-        let records = Records::open(config, purpose);
+        let records = RecordStore::open(config, purpose);
         Ok(Context::new(self, records, interrupt))
     }
 }

@@ -12,29 +12,29 @@ use serde_json::Value;
 use toml_edit::{Document, Item, Key};
 
 use crate::options::HostOptions;
-use netpipe_base::{Context as _, Error, Result, file};
+use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_containers::endpoint;
-use netpipe_spec::options::{Entry, Options as _};
-use netpipe_spec::{near_miss, shown};
-use netpipe_store::server_flags::{FLAGS, Kind, find};
+use netpipe_spec::options::{JsonOptionValue, SettableOptions as _};
+use netpipe_spec::{escape_truncated, find_similar_name};
+use netpipe_store::server_flags::{FLAGS, FlagValueKind, find_flag};
 
 /// Its path below a system's root.
-pub const PATH: &str = "etc/netpipe/netpipe.toml";
+pub const SETTINGS_FILE: &str = "etc/netpipe/netpipe.toml";
 
 /// The file of CDI devices below a system's root.
-pub const DEVICES: &str = "etc/cdi/netpipe.json";
+pub const CDI_SPEC_FILE: &str = "etc/cdi/netpipe.json";
 
 /// A symbolic link in the state directory to the file of devices that was set up for it.
-pub const NOTE: &str = "devices";
+pub const CDI_SPEC_SYMLINK: &str = "devices";
 
 /// The table with the options of `netpipe kv serve`.
-pub const MEMBER: &str = "member";
+pub const MEMBER_TOML_TABLE: &str = "member";
 
 /// The longest file that is read, in bytes.
-const LONGEST: u64 = 64 << 10;
+const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// A member's options by their names in netpipe's help.
-pub type MemberSettings = BTreeMap<&'static str, String>;
+pub type KvServeSettings = BTreeMap<&'static str, String>;
 
 #[derive(Debug, Clone, Default)]
 pub struct SettingsFile {
@@ -42,29 +42,29 @@ pub struct SettingsFile {
     /// None if there is no file.
     pub text: Option<String>,
     pub options: HostOptions,
-    pub member: Option<MemberSettings>,
+    pub member: Option<KvServeSettings>,
     /// Where each option was found, as `FILE:LINE` or `FILE`.
     pub places: BTreeMap<String, String>,
 }
 
 /// The root whose settings count. A state directory that `setup --root` has set up keeps to that root,
 /// because engines call hooks without the caller's variables.
-pub fn root(state_dir: Option<&Path>) -> PathBuf {
+pub fn resolve_setup_root(state_dir: Option<&Path>) -> PathBuf {
     let given = std::env::var_os("NETPIPE_SETUP_ROOT").filter(|root| !root.is_empty());
-    let noted = || noted_root(state_dir?);
+    let noted = || read_saved_setup_root(state_dir?);
     let root = given.map(PathBuf::from).or_else(noted);
     root.unwrap_or_else(|| "/".into())
 }
 
 /// The root below which a state directory was set up, while that is there.
-pub fn noted_root(state_dir: &Path) -> Option<PathBuf> {
-    let devices = fs::read_link(state_dir.join(NOTE)).ok()?;
+pub fn read_saved_setup_root(state_dir: &Path) -> Option<PathBuf> {
+    let devices = fs::read_link(state_dir.join(CDI_SPEC_SYMLINK)).ok()?;
     let root = devices.ancestors().nth(3)?;
     root.join("etc").is_dir().then(|| root.to_owned())
 }
 
 /// Whether an option names a file or a directory.
-pub fn is_path(key: &str) -> bool {
+pub fn is_path_option(key: &str) -> bool {
     ["-dir", "-file", "-cacert", "kv-cert", "kv-key"]
         .iter()
         .any(|end| key.ends_with(end))
@@ -73,27 +73,29 @@ pub fn is_path(key: &str) -> bool {
 impl SettingsFile {
     /// Reads the file. Without one, the options are those that the devices' hook has: releases that knew
     /// no file kept them there.
-    pub fn below(root: &Path) -> Result<Self> {
-        let path = root.join(PATH);
-        match read(&path)? {
+    pub fn load_from_root(root: &Path) -> Result<Self> {
+        let path = root.join(SETTINGS_FILE);
+        match read_settings_text(&path)? {
             Some(text) => Self::parse(path, text),
-            None => Ok(Self::of_devices(path, &root.join(DEVICES))),
+            None => Ok(Self::from_cdi_spec(path, &root.join(CDI_SPEC_FILE))),
         }
     }
 
-    fn of_devices(path: PathBuf, devices: &Path) -> Self {
+    fn from_cdi_spec(path: PathBuf, devices: &Path) -> Self {
         let mut file = Self {
             path,
             ..Self::default()
         };
         let text = fs::read_to_string(devices).unwrap_or_default();
-        let words = hook_in(&text).map(|(_, words)| words).unwrap_or_default();
+        let words = parse_cdi_hook_command(&text)
+            .map(|(_, words)| words)
+            .unwrap_or_default();
         for pair in words.chunks_exact(2) {
             let (key, value) = (pair[0].trim_start_matches('-'), pair[1].as_str());
-            let is_default = key == "engine" && endpoint::is_usual(value);
+            let is_default = key == "engine" && endpoint::is_default_socket(value);
             // A container may have the host's state directory at the default path.
             let is_elsewhere = key == "state-dir" && !Path::new(value).exists();
-            if !is_default && !is_elsewhere && file.set(key, &value.into()).is_ok() {
+            if !is_default && !is_elsewhere && file.set_option(key, &value.into()).is_ok() {
                 let place = devices.display().to_string();
                 file.places.insert(key.into(), place);
             }
@@ -114,8 +116,8 @@ impl SettingsFile {
         let refused = |error: Error, line: usize| {
             let refused = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
             let hints = error.hints().iter();
-            let refused = hints.fold(refused, |refused, hint| refused.hint(hint));
-            refused.hint("mend the file; nothing was changed")
+            let refused = hints.fold(refused, |refused, hint| refused.with_hint(hint));
+            refused.with_hint("mend the file; nothing was changed")
         };
         let document = Document::parse(text.as_str()).map_err(|error| {
             let why = error.message().lines().collect::<Vec<_>>().join(", ");
@@ -124,23 +126,29 @@ impl SettingsFile {
         let mut lines = BTreeMap::new();
         for (key, item) in document.iter() {
             let at = line(document.key(key).and_then(Key::span));
-            let Some(table) = item.as_table_like().filter(|_| key == MEMBER) else {
-                let set = file.value(key, item).and_then(|it| file.set(key, &it));
+            let Some(table) = item.as_table_like().filter(|_| key == MEMBER_TOML_TABLE) else {
+                let set = file
+                    .toml_item_to_json(key, item)
+                    .and_then(|it| file.set_option(key, &it));
                 set.map_err(|error| refused(error, at))?;
                 file.places.insert(key.into(), format!("{shown_path}:{at}"));
                 lines.insert(key, at);
                 continue;
             };
-            let mut member = MemberSettings::new();
+            let mut member = KvServeSettings::new();
             for (key, item) in table.iter() {
-                let option = file.value(key, item).and_then(|it| member_option(key, &it));
+                let option = file
+                    .toml_item_to_json(key, item)
+                    .and_then(|it| parse_member_option(key, &it));
                 let at = line(table.key(key).and_then(Key::span));
                 member.extend([option.map_err(|error| refused(error, at))?]);
             }
             file.member = Some(member);
         }
         for (key, at) in &lines {
-            if let Some(other) = needs(key).find(|other| !lines.contains_key(other)) {
+            if let Some(other) =
+                list_prerequisite_keys(key).find(|other| !lines.contains_key(other))
+            {
                 return Err(refused(
                     Error::usage(format!("`{key}` needs `{other}`")),
                     *at,
@@ -153,10 +161,10 @@ impl SettingsFile {
 
     /// A value as engines' options have it. A relative path begins at the file's directory, since
     /// hooks and services run in other ones.
-    fn value(&self, key: &str, item: &Item) -> Result<Value> {
+    fn toml_item_to_json(&self, key: &str, item: &Item) -> Result<Value> {
         let directory = self.path.parent().unwrap_or(Path::new("/"));
         let plain = |value: &toml_edit::Value| match value.as_str() {
-            Some(text) if is_path(key) && !text.is_empty() => {
+            Some(text) if is_path_option(key) && !text.is_empty() => {
                 directory.join(text).to_str().map(Value::from)
             }
             Some(text) => Some(text.into()),
@@ -167,33 +175,37 @@ impl SettingsFile {
             None => item.as_value().and_then(plain),
         };
         value.ok_or_else(|| {
-            Error::usage(format!("`{}` is no text, number or list", shown(key)))
-                .hint(format!("the only table is `[{MEMBER}]`"))
+            Error::usage(format!(
+                "`{}` is no text, number or list",
+                escape_truncated(key)
+            ))
+            .with_hint(format!("the only table is `[{MEMBER_TOML_TABLE}]`"))
         })
     }
 
-    fn set(&mut self, key: &str, value: &Value) -> Result<()> {
+    fn set_option(&mut self, key: &str, value: &Value) -> Result<()> {
         let command = HostOptions::augment_args(Command::new("netpipe"));
         let mut all = command.get_arguments();
         let Some(arg) = all.find(|arg| arg.get_long() == Some(key)) else {
             let known = command.get_arguments().filter_map(|arg| arg.get_long());
-            return Err(unknown(key, known));
+            return Err(unknown_setting_error(key, known));
         };
-        self.options.set(arg, &mut Entry { arg, key, value })?;
+        self.options
+            .set_option(arg, &mut JsonOptionValue { arg, key, value })?;
         match (key, value.as_str()) {
             ("engine", Some(url)) => endpoint::find(Some(url)).map(drop),
-            ("kv", _) => self.options.remote.members().map(drop),
+            ("kv", _) => self.options.remote.member_urls().map(drop),
             ("kv-user", Some(user)) if user.contains(':') => Err(Error::usage(
                 "a password is not for this file, which everybody may read",
             )
-            .hint("put it into a file of root's, and name that in `kv-password-file`")),
+            .with_hint("put it into a file of root's, and name that in `kv-password-file`")),
             _ => Ok(()),
         }
     }
 }
 
 /// The settings without which this one has no effect.
-fn needs(key: &str) -> impl Iterator<Item = &'static str> {
+fn list_prerequisite_keys(key: &str) -> impl Iterator<Item = &'static str> {
     let partner = match key {
         "kv-cert" => Some("kv-key"),
         "kv-key" => Some("kv-cert"),
@@ -206,34 +218,37 @@ fn needs(key: &str) -> impl Iterator<Item = &'static str> {
         .chain(partner)
 }
 
-fn unknown<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Error {
-    let error = Error::usage(format!("there is no setting `{}`", shown(key)));
-    match near_miss(key, known) {
-        Some(near) => error.hint(format!("did you mean `{near}`?")),
-        None => error.hint("the settings have the names of the options, without the dashes"),
+fn unknown_setting_error<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Error {
+    let error = Error::usage(format!("there is no setting `{}`", escape_truncated(key)));
+    match find_similar_name(key, known) {
+        Some(near) => error.with_hint(format!("did you mean `{near}`?")),
+        None => error.with_hint("the settings have the names of the options, without the dashes"),
     }
 }
 
 /// An option of `netpipe kv serve` that may hold for every start of a member.
-pub fn member_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
-    let flag = find(key).ok_or_else(|| unknown(key, FLAGS.iter().map(|flag| flag.shown())))?;
+pub fn parse_member_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
+    let flag = find_flag(key)
+        .ok_or_else(|| unknown_setting_error(key, FLAGS.iter().map(|flag| flag.display_name())))?;
     let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
     let text = match value {
         Value::Array(all) => all.iter().map(word).collect::<Vec<_>>().join(","),
         value => word(value),
     };
-    if flag.kind == Kind::Switch && text.parse::<bool>().is_err() {
+    if flag.kind == FlagValueKind::Switch && text.parse::<bool>().is_err() {
         return Err(Error::usage(format!("`{key}` is true or false")));
     }
     if flag.name == "force-new-cluster" && text == "true" {
         let why = "`force-new-cluster` would drop the other members at every start";
-        return Err(Error::usage(why).hint("give it once: netpipe kv serve --force-new-cluster"));
+        return Err(
+            Error::usage(why).with_hint("give it once: netpipe kv serve --force-new-cluster")
+        );
     }
-    Ok((flag.shown(), text))
+    Ok((flag.display_name(), text))
 }
 
 /// The program and the options that a file of devices calls.
-pub fn hook_in(devices: &str) -> Option<(PathBuf, Vec<String>)> {
+pub fn parse_cdi_hook_command(devices: &str) -> Option<(PathBuf, Vec<String>)> {
     let known: Value = serde_json::from_str(devices).ok()?;
     let hook = &known["devices"][0]["containerEdits"]["hooks"][0];
     let words = hook["args"].as_array()?.iter().skip(2);
@@ -241,7 +256,7 @@ pub fn hook_in(devices: &str) -> Option<(PathBuf, Vec<String>)> {
     Some((hook["path"].as_str()?.into(), options.collect()))
 }
 
-fn read(path: &Path) -> Result<Option<String>> {
+fn read_settings_text(path: &Path) -> Result<Option<String>> {
     let name = path.display();
     let cannot = || format!("cannot read `{name}`");
     let file = match fs::File::open(path) {
@@ -252,25 +267,26 @@ fn read(path: &Path) -> Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && !geteuid().is_root() => {
             return Ok(None);
         }
-        file => file.or_failed(cannot)?,
+        file => file.or_fail_with(cannot)?,
     };
-    let about = file.metadata().or_failed(cannot)?;
+    let about = file.metadata().or_fail_with(cannot)?;
     if about.is_file() && about.permissions().mode() & 0o002 != 0 {
         let why = format!("`{name}` is refused, because everybody can write it");
-        return Err(Error::usage(why).hint(format!("read it, and then: chmod go-w {name}")));
+        return Err(Error::usage(why).with_hint(format!("read it, and then: chmod go-w {name}")));
     }
-    let bytes = file::read_up_to(file, LONGEST + 1).or_failed(cannot)?;
-    if bytes.len() as u64 > LONGEST {
-        let why = format!("`{name}` is longer than {} KiB", LONGEST >> 10);
+    let bytes = file::read_up_to(file, MAX_FILE_BYTES + 1).or_fail_with(cannot)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        let why = format!("`{name}` is longer than {} KiB", MAX_FILE_BYTES >> 10);
         return Err(Error::usage(why));
     }
-    decoded(&bytes).map(Some).map_err(|line| {
-        Error::usage(format!("`{name}`, line {line}: this is not UTF-8")).hint("save it as UTF-8")
+    decode_text_with_bom(&bytes).map(Some).map_err(|line| {
+        Error::usage(format!("`{name}`, line {line}: this is not UTF-8"))
+            .with_hint("save it as UTF-8")
     })
 }
 
 /// The text without its byte-order mark, or the line that is none.
-fn decoded(bytes: &[u8]) -> Result<String, usize> {
+fn decode_text_with_bom(bytes: &[u8]) -> Result<String, usize> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
         Ok(String::from_utf16_lossy(&units))
@@ -290,7 +306,7 @@ mod properties;
 
 #[cfg(test)]
 mod tests {
-    use super::{SettingsFile, decoded};
+    use super::{SettingsFile, decode_text_with_bom};
 
     fn parse(text: &str) -> Result<SettingsFile, String> {
         SettingsFile::parse("/etc/n/n.toml".into(), text.into()).map_err(|error| {
@@ -303,7 +319,7 @@ mod tests {
     fn the_keys_are_the_global_options() {
         let text = "kv = ['a:1', 'b:2']\r\nkv-cacert = 'tls/ca.crt'\r\nkv-timeout = 7\r\n";
         let file = parse(text).unwrap();
-        let remote = file.options.remote.remote().unwrap().unwrap();
+        let remote = file.options.remote.shared_store_config().unwrap().unwrap();
         assert_eq!(remote.access.endpoints.len(), 2);
         assert_eq!(remote.access.tls.ca, Some("/etc/n/tls/ca.crt".into()));
         assert_eq!(remote.access.request_timeout.as_secs(), 7);
@@ -398,8 +414,8 @@ mod tests {
     #[test]
     fn byte_order_marks_are_left_out() {
         for bytes in [&b"\xef\xbb\xbfa"[..], b"\xff\xfea\0", b"\xfe\xff\0a", b"a"] {
-            assert_eq!(decoded(bytes).as_deref(), Ok("a"));
+            assert_eq!(decode_text_with_bom(bytes).as_deref(), Ok("a"));
         }
-        assert_eq!(decoded(b"a\n# \xe4\n"), Err(2));
+        assert_eq!(decode_text_with_bom(b"a\n# \xe4\n"), Err(2));
     }
 }

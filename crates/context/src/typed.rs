@@ -3,24 +3,24 @@
 use std::borrow::Cow;
 
 /// Finds the attach command of this process, if it is one.
-pub type Find = fn() -> Option<Typed>;
+pub type AttachCommandGetter = fn() -> Option<AttachCommandLine>;
 
 /// The words of an attach command, from `attach` on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Typed {
+pub struct AttachCommandLine {
     pub words: Vec<String>,
     /// The positions of target, link and addresses in `words`.
     pub places: Vec<usize>,
 }
 
-impl Typed {
+impl AttachCommandLine {
     /// A positional argument: 0 is the target, 1 the link, and addresses follow.
-    pub fn at(&self, place: usize) -> Option<&str> {
+    pub fn positional_arg(&self, place: usize) -> Option<&str> {
         self.places.get(place).map(|at| self.words[*at].as_str())
     }
 
     /// The command with some positional arguments replaced. An empty one is left out.
-    pub fn with(&self, others: &[(usize, &str)]) -> String {
+    pub fn format_with_replacements(&self, others: &[(usize, &str)]) -> String {
         let mut words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         for (place, word) in others {
             if let Some(at) = self.places.get(*place) {
@@ -28,13 +28,13 @@ impl Typed {
             }
         }
         words.retain(|word| !word.is_empty());
-        let words: Vec<Cow<'_, str>> = words.into_iter().map(quoted).collect();
+        let words: Vec<Cow<'_, str>> = words.into_iter().map(shell_quote).collect();
         format!("netpipe {}", words.join(" "))
     }
 }
 
 /// Quotes a word for the shell. Commas and the like stay unquoted, as users type them.
-pub fn quoted(word: &str) -> Cow<'_, str> {
+pub fn shell_quote(word: &str) -> Cow<'_, str> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
     match word.chars().all(is_plain) {
         true => word.into(),

@@ -11,29 +11,33 @@ use netpipe_exec::pretend;
 use netpipe_plan::router::uplinks::UplinkRange;
 
 /// A symbolic link whose text is the range.
-pub fn file(ctx: &Context) -> PathBuf {
+pub fn state_file_path(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("uplinks")
 }
 
-pub fn stored(ctx: &Context) -> Option<UplinkRange> {
-    std::fs::read_link(file(ctx)).ok()?.to_str()?.parse().ok()
+pub fn read_saved(ctx: &Context) -> Option<UplinkRange> {
+    std::fs::read_link(state_file_path(ctx))
+        .ok()?
+        .to_str()?
+        .parse()
+        .ok()
 }
 
 /// The range in use: the link-local one until another is chosen.
-pub fn current(ctx: &Context) -> UplinkRange {
-    stored(ctx).unwrap_or_default()
+pub fn read_or_default(ctx: &Context) -> UplinkRange {
+    read_saved(ctx).unwrap_or_default()
 }
 
-pub fn store(ctx: &Context, range: UplinkRange) -> Result<()> {
-    if pretend::is_on() {
+pub fn save(ctx: &Context, range: UplinkRange) -> Result<()> {
+    if pretend::is_enabled() {
         return Ok(());
     }
-    file::replace_link(&file(ctx), range.subnet(false).to_string())
+    file::replace_symlink(&state_file_path(ctx), range.subnet(false).to_string())
 }
 
-pub fn forget(ctx: &Context) -> Result<()> {
-    match pretend::is_on() {
+pub fn delete_saved(ctx: &Context) -> Result<()> {
+    match pretend::is_enabled() {
         true => Ok(()),
-        false => file::remove(&file(ctx)),
+        false => file::remove_if_exists(&state_file_path(ctx)),
     }
 }

@@ -4,64 +4,76 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::newest::Newest;
-use crate::policy::host_of;
-use netpipe_spec::{Alias, OutList};
+use crate::newest::BoundedMap;
+use crate::policy::strip_srv_prefix;
+use netpipe_spec::{Alias, OutboundList};
 
 /// The most refused names and resolved addresses of a link. docs/access.md states these numbers.
-const REFUSED: usize = 256;
-const RESOLVED: usize = 1024;
+const MAX_REFUSED_NAMES: usize = 256;
+const MAX_RESOLVED_ADDRESSES: usize = 1024;
 
 /// The names of the last queries that are kept, and for how long, to recognise a resolver's search list.
-const RECENT: usize = 16;
-const SEARCH: Duration = Duration::from_secs(2);
+const MAX_RECENT_QUERIES: usize = 16;
+const SEARCH_LIST_DETECTION_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct DnsQueryHistory {
     /// The names that a list has refused or watched, each with the number of its queries.
-    pub refused: Newest<Alias, u64>,
-    pub resolved: Newest<(IpAddr, Alias), ()>,
+    pub refused: BoundedMap<Alias, u64>,
+    pub resolved: BoundedMap<(IpAddr, Alias), ()>,
     /// Those of `refused` that a resolver has made from a name without a dot and a search domain.
-    pub searched: Newest<Alias, ()>,
+    pub searched: BoundedMap<Alias, ()>,
     /// The targets of CNAME, SRV and MX records, each with the name that the client has asked for first.
-    origins: Newest<String, Alias>,
+    origins: BoundedMap<String, Alias>,
     recent: VecDeque<(Instant, String, bool)>,
 }
 
 /// The name, if it can stand in a list `out`. The client chooses it, so it may be anything.
-fn entry(name: &str) -> Option<Alias> {
+fn parse_as_access_list_domain(name: &str) -> Option<Alias> {
     let alias: Alias = name.parse().ok()?;
-    let list: OutList = name.parse().ok()?;
+    let list: OutboundList = name.parse().ok()?;
     let is_name = list.domains().any(|domain| domain.name == alias);
     (is_name && !name.ends_with(".arpa")).then_some(alias)
 }
 
 /// Whether `long` is `short` with a domain of a search list. The container's own list is not known. A short name
 /// without a dot, such as `api`, may be the start of an unrelated name, so only the host's domains count for it.
-fn is_searched(long: &str, short: &str, hosts_domains: &dyn Fn() -> Vec<String>) -> bool {
+fn is_search_domain_expansion(
+    long: &str,
+    short: &str,
+    hosts_domains: &dyn Fn() -> Vec<String>,
+) -> bool {
     let domain = long.strip_prefix(short).and_then(|it| it.strip_prefix('.'));
     domain
         .is_some_and(|domain| short.contains('.') || hosts_domains().iter().any(|it| it == domain))
 }
 
-impl History {
+impl DnsQueryHistory {
     /// Notes a query for a name in lower case. Resolvers try a search list before or after the name itself, and
     /// nobody wants those names in a list.
-    pub fn note(&mut self, name: &str, is_refused: bool, hosts_domains: &dyn Fn() -> Vec<String>) {
-        let name = host_of(name);
-        self.recent.retain(|(time, ..)| time.elapsed() < SEARCH);
+    pub fn record_query(
+        &mut self,
+        name: &str,
+        is_refused: bool,
+        hosts_domains: &dyn Fn() -> Vec<String>,
+    ) {
+        let name = strip_srv_prefix(name);
+        self.recent
+            .retain(|(time, ..)| time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
         // A refused `nas` says nothing, whereas `nas.example.com` is the entry to add.
         let is_bare = is_refused && !name.contains('.');
         let mut is_original = true;
         for (_, earlier, was_bare) in &self.recent {
             let (long, short_is_bare) = match () {
-                () if is_searched(name, earlier, hosts_domains) => (name, *was_bare),
-                () if is_searched(earlier, name, hosts_domains) => (earlier.as_str(), is_bare),
+                () if is_search_domain_expansion(name, earlier, hosts_domains) => (name, *was_bare),
+                () if is_search_domain_expansion(earlier, name, hosts_domains) => {
+                    (earlier.as_str(), is_bare)
+                }
                 () => continue,
             };
             let Ok(alias) = long.parse() else { continue };
             if short_is_bare {
-                self.searched.insert(alias, (), REFUSED);
+                self.searched.insert(alias, (), MAX_REFUSED_NAMES);
             } else if long == name {
                 is_original = false;
             } else {
@@ -71,29 +83,30 @@ impl History {
         if is_refused
             && is_original
             && !is_bare
-            && let Some(name) = entry(name)
+            && let Some(name) = parse_as_access_list_domain(name)
         {
             let count = self.refused.remove(&name).unwrap_or_default();
-            self.refused.insert(name, count + 1, REFUSED);
+            self.refused.insert(name, count + 1, MAX_REFUSED_NAMES);
         }
-        self.recent.truncate(RECENT - 1);
+        self.recent.truncate(MAX_RECENT_QUERIES - 1);
         self.recent
             .push_front((Instant::now(), name.to_owned(), is_bare));
     }
 
     /// The addresses of a target belong to its origin too, without which the client would not find it.
-    pub fn note_answer(&mut self, name: &str, targets: &[String], addresses: &[IpAddr]) {
-        let Some(own) = entry(host_of(name)) else {
+    pub fn record_response(&mut self, name: &str, targets: &[String], addresses: &[IpAddr]) {
+        let Some(own) = parse_as_access_list_domain(strip_srv_prefix(name)) else {
             return;
         };
         let origin = self.origins.get(&name.to_owned()).unwrap_or(&own).clone();
         for target in targets {
             self.origins
-                .insert(target.clone(), origin.clone(), RESOLVED);
+                .insert(target.clone(), origin.clone(), MAX_RESOLVED_ADDRESSES);
         }
         for address in addresses {
             for name in [&own, &origin] {
-                self.resolved.insert((*address, name.clone()), (), RESOLVED);
+                self.resolved
+                    .insert((*address, name.clone()), (), MAX_RESOLVED_ADDRESSES);
             }
         }
     }
@@ -118,10 +131,10 @@ mod tests {
                 "",
             ),
         ] {
-            let mut history = History::default();
+            let mut history = DnsQueryHistory::default();
             for name in queries.split(' ') {
                 let hosts = || vec!["corp.lan".to_owned()];
-                history.note(name.trim_start_matches('+'), !name.starts_with('+'), &hosts);
+                history.record_query(name.trim_start_matches('+'), !name.starts_with('+'), &hosts);
             }
             let kept = Vec::from_iter(history.refused.iter().map(|(name, _)| name.as_str()));
             assert_eq!(kept.join(" "), wanted, "{queries}");

@@ -6,46 +6,48 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 
-const FILE: &str = "/etc/hosts";
+const HOSTS_FILE: &str = "/etc/hosts";
 
 /// The most bytes that are read of the file. Lists of blocked names have some millions.
-const LONGEST: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// The device, inode, size and time of change of a file.
-type Version = (u64, u64, u64, i64, i64);
+type FileChangeStamp = (u64, u64, u64, i64, i64);
 
 #[derive(Debug, Default)]
-pub struct Hosts {
-    version: Option<Version>,
+pub struct HostsFileCache {
+    version: Option<FileChangeStamp>,
     /// By the name in lower case.
     addresses: HashMap<String, Vec<IpAddr>>,
     names: HashMap<IpAddr, String>,
 }
 
-impl Hosts {
+impl HostsFileCache {
     /// Reads the file if it has changed.
-    pub fn follow(&mut self) {
-        let version = fs::metadata(FILE).ok();
+    pub fn reload_if_changed(&mut self) {
+        let version = fs::metadata(HOSTS_FILE).ok();
         let version = version.map(|it| (it.dev(), it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
         if version == self.version {
             return;
         }
         *self = Self::default();
         // Without a version, the next question tries again.
-        let Ok(file) = File::open(FILE) else { return };
+        let Ok(file) = File::open(HOSTS_FILE) else {
+            return;
+        };
         self.version = version;
-        let lines = BufReader::new(file.take(LONGEST)).split(b'\n');
+        let lines = BufReader::new(file.take(MAX_FILE_BYTES)).split(b'\n');
         for line in lines.map_while(Result::ok) {
-            self.add(&String::from_utf8_lossy(&line));
+            self.load_line(&String::from_utf8_lossy(&line));
         }
     }
 
-    fn add(&mut self, line: &str) {
+    fn load_line(&mut self, line: &str) {
         let before_comment = line.split('#').next().unwrap_or_default();
         let mut words = before_comment.split_ascii_whitespace();
         let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
         let address = address.map(|address| address.to_canonical());
-        let Some(address) = address.filter(is_same_in_containers) else {
+        let Some(address) = address.filter(is_address_usable_in_containers) else {
             return;
         };
         for name in words.map(|name| name.trim_end_matches('.')) {
@@ -57,19 +59,19 @@ impl Hosts {
         }
     }
 
-    pub(super) fn addresses(&self, name: &str) -> Option<&[IpAddr]> {
+    pub(super) fn addresses_for_name(&self, name: &str) -> Option<&[IpAddr]> {
         let all = self.addresses.get(&name.to_ascii_lowercase());
         all.map(Vec::as_slice)
     }
 
     /// The first name of the first line with this address.
-    pub(super) fn name(&self, address: IpAddr) -> Option<&str> {
+    pub(super) fn name_for_address(&self, address: IpAddr) -> Option<&str> {
         self.names.get(&address).map(String::as_str)
     }
 }
 
 /// Whether an address means in a container what it means on the host.
-fn is_same_in_containers(address: &IpAddr) -> bool {
+fn is_address_usable_in_containers(address: &IpAddr) -> bool {
     let is_of_link = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !(address.is_loopback() || address.is_unspecified() || is_of_link)
 }

@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 
 /// A map with several values for a key; equal ones count each.
 #[derive(Debug)]
-pub(super) struct Index<K, V>(pub(super) BTreeMap<K, Vec<V>>);
+pub(super) struct MultiMap<K, V>(pub(super) BTreeMap<K, Vec<V>>);
 
-impl<K, V> Default for Index<K, V> {
+impl<K, V> Default for MultiMap<K, V> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Edit {
+pub enum MapEditKind {
     Add,
     Remove,
 }
 
-impl<K: Ord + Clone, V: PartialEq> Index<K, V> {
-    pub(super) fn edit(&mut self, edit: Edit, key: &K, value: V) {
+impl<K: Ord + Clone, V: PartialEq> MultiMap<K, V> {
+    pub(super) fn add_or_remove(&mut self, edit: MapEditKind, key: &K, value: V) {
         let values = self.0.entry(key.clone()).or_default();
         match edit {
-            Edit::Add => values.push(value),
-            Edit::Remove => {
+            MapEditKind::Add => values.push(value),
+            MapEditKind::Remove => {
                 if let Some(at) = values.iter().position(|one| *one == value) {
                     values.remove(at);
                 }

@@ -31,52 +31,59 @@ mod tasks;
 mod view;
 mod wire;
 
-pub use directory::Directory;
-pub use liveness::Liveness;
-pub use named::Named;
-pub use names::Names;
-pub use netpipe_host::dns::server::{is_served, needs_netpipe_dns, server_for, servers};
-pub use sandboxes::Sandboxes;
+pub use directory::NameDirectory;
+pub use liveness::HostLiveness;
+pub use named::NameRecord;
+pub use names::NameTable;
+pub use netpipe_host::dns::server::{
+    choose_nameserver, is_netpipe_dns_at, list_listen_addresses, needs_netpipe_dns,
+};
+pub use sandboxes::DockerEndpointFiles;
 
 use std::net::IpAddr;
 
-use container::{Container, Containers};
-use history::History;
-use hosts::Hosts;
-use index::Edit;
-use joined::{JoinedLinks, Notice};
-use message::{DATAGRAM, Message, SMALLEST, Verdict};
-use names::Account;
-use netpipe_host::dns::server::asks_itself;
-use netpipe_host::dns::upstream::Upstream;
-use netpipe_sys::netlink::attribute::octets;
+use container::{AttachmentsByNetns, DnsContainer};
+use history::DnsQueryHistory;
+use hosts::HostsFileCache;
+use index::MapEditKind;
+use joined::{ContainerChangeNotice, JoinedDockerEndpoints};
+use message::{DnsMessage, DnsResponseStatus, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES};
+use names::ClientQuotaKey;
+use netpipe_host::dns::server::build_probe_query;
+use netpipe_host::dns::upstream::UpstreamDnsConfig;
+use netpipe_sys::netlink::attribute::ip_to_bytes;
 use netpipe_sys::procfile;
-use newest::Newest;
-use policy::{Policy, Resolves};
-use rationed::Rationed;
-use tasks::Withheld;
-use view::View;
+use newest::BoundedMap;
+use policy::{NamePolicyVerdict, OutboundDnsPolicy};
+use rationed::ThrottledCache;
+use tasks::ExcludedBackendHosts;
+use view::ClientNameView;
 use wire::{
-    Asker, Reply, Subject, addresses, answer, failure, for_ipv4, from_hosts, is_probe, name,
-    refusal, subject,
+    DnsClient, DnsQueryKind, LocalLookupOutcome, answer_from_local_names,
+    build_blocked_name_response, build_hosts_file_response, build_servfail_response,
+    classify_query, copy_as_type_a_query, extract_answer_addresses, is_netpipe_probe_query,
+    lowercase_qname,
 };
 
 /// Whether a socket of this host has port 53 at one of netpipe's addresses, or at all addresses.
-fn is_shared(server: IpAddr) -> bool {
+fn is_port_53_bound_on_host(server: IpAddr) -> bool {
     // proc_net(5) has an address as words in the machine's order.
-    let bytes = octets(server);
+    let bytes = ip_to_bytes(server);
     let words = bytes.as_chunks().0.iter();
     let own = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
     let own = own.collect::<Vec<_>>().concat();
     let is_it = |local: &String| *local == own || local.bytes().all(|digit| digit == b'0');
-    AT_PORT_53.get(at_port_53).iter().any(is_it)
+    PORT_53_LISTENER_CACHE
+        .get_or_compute(read_port_53_listeners)
+        .iter()
+        .any(is_it)
 }
 
 /// The list of sockets grows with the open questions, and is read for each that finds nothing.
-static AT_PORT_53: Rationed<Vec<String>> = Rationed::new();
+static PORT_53_LISTENER_CACHE: ThrottledCache<Vec<String>> = ThrottledCache::new();
 
 /// The addresses of this host's UDP sockets with port 53.
-fn at_port_53() -> Vec<String> {
+fn read_port_53_listeners() -> Vec<String> {
     let read = |file| procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
     let all = ["udp", "udp6"].map(read).concat();
     let lines = all.lines();

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// How long an agent's key may be missing, as during a restart. The lease adds 10 s after a power cut.
-const GRACE: Duration = Duration::from_secs(4);
+const AGENT_ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default, Clone)]
-pub struct Liveness {
+pub struct HostLiveness {
     host: String,
     agents: BTreeSet<String>,
     /// The hosts whose key has recently gone, and when.
@@ -17,7 +17,7 @@ pub struct Liveness {
     since: Option<Instant>,
 }
 
-impl Liveness {
+impl HostLiveness {
     pub fn new(host: &str) -> Self {
         Self {
             host: host.into(),
@@ -26,11 +26,12 @@ impl Liveness {
     }
 
     /// Notes that a host's agent has its key, or has lost it.
-    pub fn set(&mut self, host: &str, has_key: bool, now: Instant) {
+    pub fn set_agent_present(&mut self, host: &str, has_key: bool, now: Instant) {
         if host == self.host {
             self.since = has_key.then(|| self.since.unwrap_or(now));
         }
-        self.left.retain(|_, since| now < *since + GRACE);
+        self.left
+            .retain(|_, since| now < *since + AGENT_ABSENCE_GRACE_PERIOD);
         if has_key {
             self.agents.insert(host.into());
         } else if self.agents.remove(host) {
@@ -39,20 +40,24 @@ impl Liveness {
     }
 
     /// Replaces the list of hosts with a key.
-    pub fn set_all(&mut self, hosts: &BTreeSet<String>, now: Instant) {
+    pub fn set_present_agents(&mut self, hosts: &BTreeSet<String>, now: Instant) {
         for host in self.agents.clone().symmetric_difference(hosts) {
-            self.set(host, hosts.contains(host), now);
+            self.set_agent_present(host, hosts.contains(host), now);
         }
     }
 
     /// The time after which a host may count as dead although no key has changed.
-    pub fn next_verdict(&self, now: Instant) -> Option<Duration> {
-        let ends = self.left.values().chain(&self.since).map(|it| *it + GRACE);
+    pub fn time_until_next_grace_expiry(&self, now: Instant) -> Option<Duration> {
+        let ends = self
+            .left
+            .values()
+            .chain(&self.since)
+            .map(|it| *it + AGENT_ABSENCE_GRACE_PERIOD);
         ends.filter_map(|it| it.checked_duration_since(now)).min()
     }
 
     pub fn is_dead(&self, host: &str, now: Instant) -> bool {
-        let is_over = |since: &Instant| *since + GRACE <= now;
+        let is_over = |since: &Instant| *since + AGENT_ABSENCE_GRACE_PERIOD <= now;
         self.since.as_ref().is_some_and(is_over)
             && !self.agents.contains(host)
             && self.left.get(host).is_none_or(is_over)
@@ -61,30 +66,30 @@ impl Liveness {
 
 #[cfg(test)]
 mod tests {
-    use super::{GRACE, Instant, Liveness};
+    use super::{AGENT_ABSENCE_GRACE_PERIOD, HostLiveness, Instant};
 
     #[test]
     fn a_host_is_dead_once_its_key_has_been_missing_for_a_while() {
-        let (mut hosts, start) = (Liveness::new("h1"), Instant::now());
-        let at = |graces: u32| start + GRACE * graces;
+        let (mut hosts, start) = (HostLiveness::new("h1"), Instant::now());
+        let at = |graces: u32| start + AGENT_ABSENCE_GRACE_PERIOD * graces;
         assert!(!hosts.is_dead("h2", at(9)), "no key at all");
-        hosts.set_all(&["h1".into(), "h2".into()].into(), at(0));
+        hosts.set_present_agents(&["h1".into(), "h2".into()].into(), at(0));
         assert!(!hosts.is_dead("h2", at(9)));
         assert!(!hosts.is_dead("h3", at(0)) && hosts.is_dead("h3", at(1)));
-        hosts.set("h2", false, at(2));
+        hosts.set_agent_present("h2", false, at(2));
         assert!(!hosts.is_dead("h2", at(2)) && hosts.is_dead("h2", at(3)));
-        hosts.set("h2", true, at(4));
+        hosts.set_agent_present("h2", true, at(4));
         assert!(!hosts.is_dead("h2", at(9)));
     }
 
     #[test]
     fn leases_that_expire_together_remove_nothing() {
-        let (mut hosts, start) = (Liveness::new("h1"), Instant::now());
-        let at = |graces: u32| start + GRACE * graces;
-        hosts.set_all(&["h1".into(), "h2".into()].into(), at(0));
-        hosts.set_all(&[].into(), at(2));
+        let (mut hosts, start) = (HostLiveness::new("h1"), Instant::now());
+        let at = |graces: u32| start + AGENT_ABSENCE_GRACE_PERIOD * graces;
+        hosts.set_present_agents(&["h1".into(), "h2".into()].into(), at(0));
+        hosts.set_present_agents(&[].into(), at(2));
         assert!(!hosts.is_dead("h1", at(9)) && !hosts.is_dead("h2", at(9)));
-        hosts.set("h1", true, at(9));
+        hosts.set_agent_present("h1", true, at(9));
         assert!(!hosts.is_dead("h2", at(9)) && hosts.is_dead("h2", at(10)));
     }
 }

@@ -7,13 +7,13 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use netpipe_context::agent::{self, DnsRequest};
+use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Alias, TenantName};
 
 /// The lookups of one link of a container. Each name is in lower case, and is valid in a list `out`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lookups {
+pub struct DnsLookupReport {
     pub tenant: TenantName,
     /// The link's own addresses.
     pub clients: Vec<IpAddr>,
@@ -30,13 +30,13 @@ pub struct Lookups {
 }
 
 /// The last records of this host's addresses that are free now, as far as the DNS server remembers them.
-pub fn ended(state_dir: &Path) -> Vec<AttachmentRecord> {
-    let answer = agent::ask_dns(state_dir, &DnsRequest::Ended).unwrap_or_default();
+pub fn query_removed_attachments(state_dir: &Path) -> Vec<AttachmentRecord> {
+    let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Ended).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }
 
 /// Asks this host's DNS server. The list is empty if none runs.
-pub fn read(state_dir: &Path) -> Vec<Lookups> {
-    let answer = agent::ask_dns(state_dir, &DnsRequest::Lookups).unwrap_or_default();
+pub fn query_lookup_reports(state_dir: &Path) -> Vec<DnsLookupReport> {
+    let answer = agent::call_dns_server(state_dir, &DnsControlRequest::Lookups).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }

@@ -4,39 +4,39 @@
 use std::ops::Range;
 
 /// The length of the header.
-pub(super) const HEAD: usize = 12;
+pub(super) const HEADER_BYTES: usize = 12;
 
 /// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
-pub const DATAGRAM: usize = 4096;
+pub const MAX_EDNS_UDP_BYTES: usize = 4096;
 
 /// The datagram that every client and server takes.
-pub const SMALLEST: usize = 512;
+pub const MAX_PLAIN_UDP_BYTES: usize = 512;
 
 /// The most bytes of a label and of a name (RFC 1035 section 2.3.4).
-const LABEL: usize = 63;
-const NAME: usize = 255;
+const MAX_LABEL_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 255;
 
 /// The type of the record that holds EDNS (RFC 6891), and its length without options.
-const OPT: u16 = 41;
-const BARE_OPT: usize = 11;
+const TYPE_OPT: u16 = 41;
+const EMPTY_OPT_RECORD_BYTES: usize = 11;
 
 /// The type of an alias, and the longest chain of aliases that is followed.
-const CNAME: u16 = 5;
-const MOST_ALIASES: usize = 32;
+const TYPE_CNAME: u16 = 5;
+const MAX_CNAME_CHAIN: usize = 32;
 
 /// The types MX, SRV, SVCB and HTTPS, each with the place in its data where it names another host.
-const POINTING: [(u16, usize); 4] = [(15, 2), (33, 6), (64, 2), (65, 2)];
+const RDATA_TARGET_NAME_OFFSETS: [(u16, usize); 4] = [(15, 2), (33, 6), (64, 2), (65, 2)];
 
 /// The bits of the header's second word.
 pub(super) mod flag {
     pub const RESPONSE: u16 = 0x8000;
-    pub const OPCODE: u16 = 0x7800;
+    pub const OPCODE_MASK: u16 = 0x7800;
     pub const AUTHORITATIVE: u16 = 0x0400;
     pub const TRUNCATED: u16 = 0x0200;
     pub const RECURSION_DESIRED: u16 = 0x0100;
     pub const RECURSION_AVAILABLE: u16 = 0x0080;
     pub const CHECKING_DISABLED: u16 = 0x0010;
-    pub const CODE: u16 = 0x000f;
+    pub const RCODE_MASK: u16 = 0x000f;
 }
 
 /// Response codes.
@@ -60,7 +60,7 @@ enum Section {
 const SECTIONS: [Section; 3] = [Section::Answer, Section::Authority, Section::Additional];
 
 #[derive(Debug)]
-struct Record {
+struct ResourceRecordSpan {
     section: Section,
     kind: u16,
     span: Range<usize>,
@@ -68,18 +68,18 @@ struct Record {
 
 /// A message with one question.
 #[derive(Debug)]
-pub struct Message<'m> {
+pub struct DnsMessage<'m> {
     bytes: &'m [u8],
     /// Where the question ends.
     asked: usize,
-    records: Vec<Record>,
+    records: Vec<ResourceRecordSpan>,
     /// Whether it has all records that its header counts.
     is_whole: bool,
 }
 
 /// What a server's answer is worth, from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum DnsResponseStatus {
     /// The server does not understand the question, perhaps for its EDNS.
     Misread,
     /// The server cannot or will not say.
@@ -90,22 +90,22 @@ pub enum Verdict {
     Found,
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u16> {
+fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 /// The flags of what is long enough for a header.
-pub(super) fn flags(bytes: &[u8]) -> Option<u16> {
-    word(bytes, 2).filter(|_| bytes.len() >= HEAD)
+pub(super) fn read_header_flags(bytes: &[u8]) -> Option<u16> {
+    read_u16(bytes, 2).filter(|_| bytes.len() >= HEADER_BYTES)
 }
 
 /// Where the name at `start` ends. Pointers are not followed.
-fn name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
+fn find_name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
     let mut at = start;
-    while at - start < NAME {
+    while at - start < MAX_NAME_BYTES {
         match usize::from(*bytes.get(at)?) {
             0 => return Some(at + 1),
-            length @ 1..=LABEL => at += 1 + length,
+            length @ 1..=MAX_LABEL_BYTES => at += 1 + length,
             0xc0.. if may_point => return Some(at + 2),
             _ => return None,
         }
@@ -114,13 +114,13 @@ fn name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
 }
 
 /// The name at `start` in wire format and in lower case, with its pointers followed (RFC 1035 section 4.1.4).
-fn whole_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
+fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
     let (mut name, mut at) = (Vec::new(), start);
     // Pointers may form a circle.
-    for _ in 0..NAME {
+    for _ in 0..MAX_NAME_BYTES {
         match usize::from(*bytes.get(at)?) {
-            0xc0.. => at = usize::from(word(bytes, at)? & 0x3fff),
-            length @ 0..=LABEL if name.len() < NAME => {
+            0xc0.. => at = usize::from(read_u16(bytes, at)? & 0x3fff),
+            length @ 0..=MAX_LABEL_BYTES if name.len() < MAX_NAME_BYTES => {
                 name.extend(bytes.get(at..=at + length)?.to_ascii_lowercase());
                 if length == 0 {
                     return Some(name);
@@ -134,7 +134,7 @@ fn whole_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
 }
 
 /// A name in wire format as text; none if that would stand for another name.
-fn text_of(mut rest: &[u8]) -> Option<String> {
+fn wire_name_to_text(mut rest: &[u8]) -> Option<String> {
     let mut labels = Vec::new();
     while let [length @ 1..=u8::MAX, tail @ ..] = rest {
         let (label, next) = tail.split_at_checked(usize::from(*length))?;
@@ -145,58 +145,58 @@ fn text_of(mut rest: &[u8]) -> Option<String> {
 }
 
 /// A name in wire format; none if DNS cannot hold it.
-pub(super) fn encoded(name: &str) -> Option<Vec<u8>> {
+pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in name.split('.') {
         let length = u8::try_from(label.len()).ok();
-        bytes.push(length.filter(|_| (1..=LABEL).contains(&label.len()))?);
+        bytes.push(length.filter(|_| (1..=MAX_LABEL_BYTES).contains(&label.len()))?);
         bytes.extend(label.as_bytes());
     }
     bytes.push(0);
-    (bytes.len() <= NAME).then_some(bytes)
+    (bytes.len() <= MAX_NAME_BYTES).then_some(bytes)
 }
 
-fn header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
+fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
     let counts = counts.map(|count| u16::try_from(count).unwrap_or(u16::MAX));
     let words = [id, flags].into_iter().chain(counts);
     words.flat_map(u16::to_be_bytes).collect()
 }
 
 /// The flags of a response to a query with these.
-fn responding(asked: u16, code: u16) -> u16 {
-    let kept = flag::OPCODE | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
-    flag::RESPONSE | flag::RECURSION_AVAILABLE | asked & kept | code & flag::CODE
+fn response_flags(asked: u16, code: u16) -> u16 {
+    let kept = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
+    flag::RESPONSE | flag::RECURSION_AVAILABLE | asked & kept | code & flag::RCODE_MASK
 }
 
 /// The response to a query whose question cannot be read.
-pub(super) fn bare_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
-    let flags = responding(flags(query)?, code);
-    Some(header(word(query, 0)?, flags, [0; 4]))
+pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
+    let flags = response_flags(read_header_flags(query)?, code);
+    Some(encode_header(read_u16(query, 0)?, flags, [0; 4]))
 }
 
-impl<'m> Message<'m> {
+impl<'m> DnsMessage<'m> {
     pub fn parse(bytes: &'m [u8]) -> Option<Self> {
-        word(bytes, 4).filter(|questions| *questions == 1)?;
-        let asked = name_end(bytes, HEAD, false)? + 4;
+        read_u16(bytes, 4).filter(|questions| *questions == 1)?;
+        let asked = find_name_end(bytes, HEADER_BYTES, false)? + 4;
         let mut message = Self {
             bytes,
             asked: (asked <= bytes.len()).then_some(asked)?,
             records: Vec::new(),
             is_whole: false,
         };
-        message.is_whole = message.read_records().is_some();
+        message.is_whole = message.parse_records().is_some();
         Some(message)
     }
 
-    fn read_records(&mut self) -> Option<()> {
+    fn parse_records(&mut self) -> Option<()> {
         for (section, count_at) in SECTIONS.into_iter().zip([6, 8, 10]) {
-            for _ in 0..word(self.bytes, count_at)? {
-                let start = self.end();
-                let fixed = name_end(self.bytes, start, true)?;
-                let end = fixed + 10 + usize::from(word(self.bytes, fixed + 8)?);
-                self.records.push(Record {
+            for _ in 0..read_u16(self.bytes, count_at)? {
+                let start = self.end_offset();
+                let fixed = find_name_end(self.bytes, start, true)?;
+                let end = fixed + 10 + usize::from(read_u16(self.bytes, fixed + 8)?);
+                self.records.push(ResourceRecordSpan {
                     section,
-                    kind: word(self.bytes, fixed)?,
+                    kind: read_u16(self.bytes, fixed)?,
                     span: start..(end <= self.bytes.len()).then_some(end)?,
                 });
             }
@@ -204,56 +204,56 @@ impl<'m> Message<'m> {
         Some(())
     }
 
-    fn end(&self) -> usize {
+    fn end_offset(&self) -> usize {
         self.records.last().map_or(self.asked, |last| last.span.end)
     }
 
     /// The message without what follows its last whole record.
     pub fn bytes(&self) -> &'m [u8] {
-        &self.bytes[..self.end()]
+        &self.bytes[..self.end_offset()]
     }
 
-    fn word(&self, at: usize) -> u16 {
-        word(self.bytes, at).unwrap_or_default()
+    fn u16_at(&self, at: usize) -> u16 {
+        read_u16(self.bytes, at).unwrap_or_default()
     }
 
     pub fn id(&self) -> u16 {
-        self.word(0)
+        self.u16_at(0)
     }
 
-    fn has(&self, flags: u16) -> bool {
-        self.word(2) & flags != 0
+    fn has_flag(&self, flags: u16) -> bool {
+        self.u16_at(2) & flags != 0
     }
 
-    fn question(&self) -> &'m [u8] {
-        &self.bytes[HEAD..self.asked]
+    fn question_bytes(&self) -> &'m [u8] {
+        &self.bytes[HEADER_BYTES..self.asked]
     }
 
-    fn raw_name(&self) -> &'m [u8] {
-        &self.bytes[HEAD..self.asked - 4]
+    fn qname_bytes(&self) -> &'m [u8] {
+        &self.bytes[HEADER_BYTES..self.asked - 4]
     }
 
     /// The question's name; none if its text would stand for another one.
-    pub(super) fn name(&self) -> Option<String> {
-        text_of(self.raw_name())
+    pub(super) fn qname(&self) -> Option<String> {
+        wire_name_to_text(self.qname_bytes())
     }
 
-    pub(super) fn kind(&self) -> u16 {
-        self.word(self.asked - 4)
+    pub(super) fn qtype(&self) -> u16 {
+        self.u16_at(self.asked - 4)
     }
 
-    pub(super) fn class(&self) -> u16 {
-        self.word(self.asked - 2)
+    pub(super) fn qclass(&self) -> u16 {
+        self.u16_at(self.asked - 2)
     }
 
     /// The names that an answer leads to, by a chain of CNAMEs and by the records at its end, and the data of the
     /// records of one type that those names have. A server may send records of other names too, and those must open
     /// no address.
-    pub(super) fn answers(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
-        let read = |it: &Record| {
-            let fixed = name_end(self.bytes, it.span.start, true)?;
-            let owner = whole_name(self.bytes, it.span.start)
-                .filter(|_| self.word(fixed + 2) == self.class())?;
+    pub(super) fn answer_targets_and_rdata(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
+        let read = |it: &ResourceRecordSpan| {
+            let fixed = find_name_end(self.bytes, it.span.start, true)?;
+            let owner = decompress_name(self.bytes, it.span.start)
+                .filter(|_| self.u16_at(fixed + 2) == self.qclass())?;
             Some((owner, it.kind, fixed + 10..it.span.end))
         };
         let section = |section| {
@@ -265,10 +265,11 @@ impl<'m> Message<'m> {
             )
         };
         let (all, more) = (section(Section::Answer), section(Section::Additional));
-        let (mut name, mut names) = (self.raw_name().to_ascii_lowercase(), Vec::new());
-        for _ in 0..MOST_ALIASES {
-            let alias = all.iter().find(|it| it.1 == CNAME && it.0 == name);
-            let Some(next) = alias.and_then(|(.., data)| whole_name(self.bytes, data.start)) else {
+        let (mut name, mut names) = (self.qname_bytes().to_ascii_lowercase(), Vec::new());
+        for _ in 0..MAX_CNAME_CHAIN {
+            let alias = all.iter().find(|it| it.1 == TYPE_CNAME && it.0 == name);
+            let Some(next) = alias.and_then(|(.., data)| decompress_name(self.bytes, data.start))
+            else {
                 break;
             };
             names.push(next.clone());
@@ -276,168 +277,182 @@ impl<'m> Message<'m> {
         }
         let own = || all.iter().filter(|it| it.0 == name);
         let targets = Vec::from_iter(own().filter_map(|(_, kind, data)| {
-            let (_, at) = POINTING
+            let (_, at) = RDATA_TARGET_NAME_OFFSETS
                 .into_iter()
-                .find(|it| it.0 == *kind && *kind == self.kind())?;
-            whole_name(self.bytes, data.start + at)
+                .find(|it| it.0 == *kind && *kind == self.qtype())?;
+            decompress_name(self.bytes, data.start + at)
         }));
         let meant = own().chain(more.iter().filter(|it| targets.contains(&it.0)));
         let data = meant
             .filter(|it| it.1 == kind)
             .filter_map(|it| self.bytes.get(it.2.clone()));
-        let names = names.iter().chain(&targets).filter_map(|it| text_of(it));
+        let names = names
+            .iter()
+            .chain(&targets)
+            .filter_map(|it| wire_name_to_text(it));
         (names.filter(|it| !it.is_empty()).collect(), data.collect())
     }
 
     /// Whether it says that the name exists, with or without records of the type.
-    pub(super) fn has_name(&self) -> bool {
-        self.word(2) & flag::CODE == code::NOERROR
+    pub(super) fn is_noerror(&self) -> bool {
+        self.u16_at(2) & flag::RCODE_MASK == code::NOERROR
     }
 
     pub(super) fn has_edns(&self) -> bool {
-        self.opt().is_some()
+        self.opt_record_without_options().is_some()
     }
 
-    fn opts(&self) -> impl Iterator<Item = &'m [u8]> {
-        let all = self.records.iter().filter(|record| record.kind == OPT);
+    fn opt_records(&self) -> impl Iterator<Item = &'m [u8]> {
+        let all = self.records.iter().filter(|record| record.kind == TYPE_OPT);
         all.map(|record| &self.bytes[record.span.clone()])
     }
 
     /// The OPT record without its options.
-    fn opt(&self) -> Option<[u8; BARE_OPT]> {
-        let mut bare = *self.opts().find(|opt| opt[0] == 0)?.first_chunk()?;
+    fn opt_record_without_options(&self) -> Option<[u8; EMPTY_OPT_RECORD_BYTES]> {
+        let mut bare = *self.opt_records().find(|opt| opt[0] == 0)?.first_chunk()?;
         (bare[9], bare[10]) = (0, 0);
         Some(bare)
     }
 
     /// The code that refuses a query for its form (RFC 6891 sections 6.1.1 and 6.1.3).
-    pub(super) fn flaw(&self) -> Option<u16> {
-        let opt = self.opt();
-        if !self.is_whole || self.opts().count() != usize::from(opt.is_some()) {
+    pub(super) fn malformed_query_rcode(&self) -> Option<u16> {
+        let opt = self.opt_record_without_options();
+        if !self.is_whole || self.opt_records().count() != usize::from(opt.is_some()) {
             return Some(code::FORMERR);
         }
         opt.filter(|opt| opt[6] != 0).map(|_| code::BADVERS)
     }
 
-    fn with_word(&self, at: usize, word: u16) -> Vec<u8> {
+    fn copy_with_u16_at(&self, at: usize, word: u16) -> Vec<u8> {
         let mut bytes = self.bytes().to_vec();
         bytes[at..at + 2].copy_from_slice(&word.to_be_bytes());
         bytes
     }
 
-    pub fn with_id(&self, id: u16) -> Vec<u8> {
-        self.with_word(0, id)
+    pub fn copy_with_id(&self, id: u16) -> Vec<u8> {
+        self.copy_with_u16_at(0, id)
     }
 
-    pub(super) fn with_kind(&self, kind: u16) -> Vec<u8> {
-        self.with_word(self.asked - 4, kind)
+    pub(super) fn copy_with_qtype(&self, kind: u16) -> Vec<u8> {
+        self.copy_with_u16_at(self.asked - 4, kind)
     }
 
     /// The query for a server that does not know EDNS; none if it has none.
-    pub fn without_edns(&self) -> Option<Vec<u8>> {
-        self.opt()?;
-        let head = header(self.id(), self.word(2), [1, 0, 0, 0]);
-        Some([&head, self.question()].concat())
+    pub fn copy_without_edns(&self) -> Option<Vec<u8>> {
+        self.opt_record_without_options()?;
+        let head = encode_header(self.id(), self.u16_at(2), [1, 0, 0, 0]);
+        Some([&head, self.question_bytes()].concat())
     }
 
     /// What queries that get the same answer have in common.
-    pub fn key(&self) -> Vec<u8> {
-        let mut key = self.with_id(0);
-        key[HEAD..self.asked - 4].make_ascii_lowercase();
+    pub fn deduplication_key(&self) -> Vec<u8> {
+        let mut key = self.copy_with_id(0);
+        key[HEADER_BYTES..self.asked - 4].make_ascii_lowercase();
         key
     }
 
     /// The response to this query with these records, and these flags besides the usual ones.
-    pub(super) fn response(
+    pub(super) fn build_response(
         &self,
         code: u16,
         flags: u16,
         answers: &[Vec<u8>],
         authority: &[Vec<u8>],
     ) -> Vec<u8> {
-        let opt = self.opt().map(|asked| {
-            let ([_, kind], [high, low]) = (OPT.to_be_bytes(), (DATAGRAM as u16).to_be_bytes());
+        let opt = self.opt_record_without_options().map(|asked| {
+            let ([_, kind], [high, low]) = (
+                TYPE_OPT.to_be_bytes(),
+                (MAX_EDNS_UDP_BYTES as u16).to_be_bytes(),
+            );
             let (extended, dnssec_ok) = ((code >> 4) as u8, asked[7] & 0x80);
             [0, 0, kind, high, low, extended, 0, dnssec_ok, 0, 0, 0]
         });
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
-        let mut bytes = header(self.id(), responding(self.word(2), code) | flags, counts);
-        bytes.extend(self.question());
+        let mut bytes = encode_header(
+            self.id(),
+            response_flags(self.u16_at(2), code) | flags,
+            counts,
+        );
+        bytes.extend(self.question_bytes());
         bytes.extend(answers.iter().chain(authority).flatten());
         bytes.extend(opt.iter().flatten());
         bytes
     }
 
     /// What a server has sent, if it answers this query (RFC 5452 section 9.1).
-    pub fn accept(&self, received: &[u8]) -> Option<(Verdict, Vec<u8>)> {
-        let flags = flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
-        word(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE == 0)?;
-        let (code, truncated) = (flags & flag::CODE, flags & flag::TRUNCATED);
+    pub fn validate_response(&self, received: &[u8]) -> Option<(DnsResponseStatus, Vec<u8>)> {
+        let flags = read_header_flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
+        read_u16(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE_MASK == 0)?;
+        let (code, truncated) = (flags & flag::RCODE_MASK, flags & flag::TRUNCATED);
         // Servers leave the question out when they say nothing about the name.
         let says_nothing = truncated != 0 || !matches!(code, code::NOERROR | code::NXDOMAIN);
-        let bytes = match word(received, 4)? {
-            0 if says_nothing => self.response(code, truncated, &[], &[]),
+        let bytes = match read_u16(received, 4)? {
+            0 if says_nothing => self.build_response(code, truncated, &[], &[]),
             _ => received.to_vec(),
         };
-        let answer = Message::parse(&bytes).filter(|answer| answer.asks_as(self))?;
-        Some((answer.verdict(), bytes))
+        let answer = DnsMessage::parse(&bytes).filter(|answer| answer.has_same_question(self))?;
+        Some((answer.classify_response(), bytes))
     }
 
-    fn asks_as(&self, other: &Message<'_>) -> bool {
-        self.raw_name().eq_ignore_ascii_case(other.raw_name())
-            && (self.kind(), self.class()) == (other.kind(), other.class())
+    fn has_same_question(&self, other: &DnsMessage<'_>) -> bool {
+        self.qname_bytes().eq_ignore_ascii_case(other.qname_bytes())
+            && (self.qtype(), self.qclass()) == (other.qtype(), other.qclass())
     }
 
-    pub fn verdict(&self) -> Verdict {
+    pub fn classify_response(&self) -> DnsResponseStatus {
         let has_in = |section| self.records.iter().any(|one| one.section == section);
-        match self.word(2) & flag::CODE {
-            code::NOERROR | code::NXDOMAIN if self.has(flag::TRUNCATED) || !self.is_whole => {
-                Verdict::Truncated
+        match self.u16_at(2) & flag::RCODE_MASK {
+            code::NOERROR | code::NXDOMAIN if self.has_flag(flag::TRUNCATED) || !self.is_whole => {
+                DnsResponseStatus::Truncated
             }
-            code::NOERROR if has_in(Section::Answer) => Verdict::Found,
+            code::NOERROR if has_in(Section::Answer) => DnsResponseStatus::Found,
             // Without these it is the referral of a server that resolves nothing for this host.
-            code::NOERROR if self.has(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
-                Verdict::Absent
+            code::NOERROR if self.has_flag(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
+                DnsResponseStatus::Absent
             }
-            code::NXDOMAIN => Verdict::Absent,
-            code::FORMERR | code::NOTIMP => Verdict::Misread,
-            _ => Verdict::Failed,
+            code::NXDOMAIN => DnsResponseStatus::Absent,
+            code::FORMERR | code::NOTIMP => DnsResponseStatus::Misread,
+            _ => DnsResponseStatus::Failed,
         }
     }
 
     /// An answer as this query's client takes it: with its id, its spelling and its size.
-    pub fn fitted(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
-        let answer = Message::parse(answer).filter(|answer| answer.asks_as(self))?;
-        let room = match (by_tcp, self.opt()) {
+    pub fn adapt_response_to_query(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
+        let answer = DnsMessage::parse(answer).filter(|answer| answer.has_same_question(self))?;
+        let room = match (by_tcp, self.opt_record_without_options()) {
             (true, _) => u16::MAX.into(),
-            (false, Some(opt)) => usize::from(word(&opt, 3)?).clamp(SMALLEST, DATAGRAM),
-            (false, None) => SMALLEST,
+            (false, Some(opt)) => {
+                usize::from(read_u16(&opt, 3)?).clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES)
+            }
+            (false, None) => MAX_PLAIN_UDP_BYTES,
         };
-        let mut bytes = match answer.is_whole && answer.end() <= room {
+        let mut bytes = match answer.is_whole && answer.end_offset() <= room {
             true => answer.bytes().to_vec(),
-            false => answer.cut(room),
+            false => answer.truncated_copy(room),
         };
         bytes[..2].copy_from_slice(&self.bytes[..2]);
-        bytes[HEAD..self.asked].copy_from_slice(self.question());
+        bytes[HEADER_BYTES..self.asked].copy_from_slice(self.question_bytes());
         Some(bytes)
     }
 
     /// The records that fit, for clients that use them and do not ask again by TCP, as musl before
     /// 1.2.4. Missing additional records are no truncation (RFC 2181 section 9).
-    fn cut(&self, room: usize) -> Vec<u8> {
-        let opt = self.opt();
+    fn truncated_copy(&self, room: usize) -> Vec<u8> {
+        let opt = self.opt_record_without_options();
         let room = room - opt.map_or(0, |opt| opt.len());
         let needed = (self.records).partition_point(|one| one.section != Section::Additional);
         let fits = self.records[..needed].partition_point(|one| one.span.end <= room);
         let kept = &self.records[..fits];
         let answers = kept.partition_point(|one| one.section == Section::Answer);
         let flags = match fits < needed || !self.is_whole {
-            true => self.word(2) | flag::TRUNCATED,
-            false => self.word(2),
+            true => self.u16_at(2) | flag::TRUNCATED,
+            false => self.u16_at(2),
         };
         let counts = [1, answers, fits - answers, opt.iter().len()];
-        let mut bytes = header(self.id(), flags, counts);
-        bytes.extend(&self.bytes[HEAD..kept.last().map_or(self.asked, |last| last.span.end)]);
+        let mut bytes = encode_header(self.id(), flags, counts);
+        bytes.extend(
+            &self.bytes[HEADER_BYTES..kept.last().map_or(self.asked, |last| last.span.end)],
+        );
         bytes.extend(opt.iter().flatten());
         bytes
     }
@@ -445,13 +460,15 @@ impl<'m> Message<'m> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{HEAD, Message, Verdict, code, encoded, flag, header};
+    use super::{
+        DnsMessage, DnsResponseStatus, HEADER_BYTES, code, encode_header, encode_name, flag,
+    };
     use simple_dns::{Packet, PacketFlag};
 
     /// A query of class IN, with EDNS if it has a size.
-    pub fn query(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
-        let mut bytes = header(7, flag::RECURSION_DESIRED, [1, 0, 0, size.iter().len()]);
-        bytes.extend(encoded(name).unwrap());
+    pub fn build_query(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
+        let mut bytes = encode_header(7, flag::RECURSION_DESIRED, [1, 0, 0, size.iter().len()]);
+        bytes.extend(encode_name(name).unwrap());
         bytes.extend([kind, 1].map(u16::to_be_bytes).concat());
         if let Some([high, low]) = size.map(u16::to_be_bytes) {
             bytes.extend([0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
@@ -459,31 +476,33 @@ pub(super) mod tests {
         bytes
     }
 
-    fn addresses(count: u8) -> Vec<Vec<u8>> {
+    fn sample_a_records(count: u8) -> Vec<Vec<u8>> {
         let record = |last| vec![0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 192, 0, 2, last];
         (0..count).map(record).collect()
     }
 
     #[test]
     fn only_records_that_the_question_leads_to_are_answers() {
-        let bytes = query("api.test", 1, None);
+        let bytes = build_query("api.test", 1, None);
         let record = |owner: &[u8], kind: u8, data: &[u8]| {
             let length = u8::try_from(data.len()).unwrap();
             [owner, &[0, kind, 0, 1, 0, 0, 0, 5, 0, length], data].concat()
         };
-        let [edge, other] = ["Edge.test", "other.test"].map(|name| encoded(name).unwrap());
+        let [edge, other] = ["Edge.test", "other.test"].map(|name| encode_name(name).unwrap());
         let records = [
             record(&other, 1, &[10, 0, 0, 5]),
             record(&edge, 1, &[192, 0, 2, 1]),
             // Both names point into the question.
             record(&[0xc0, 12], 5, b"\x04edge\xc0\x10"),
         ];
-        let sent = Message::parse(&bytes).unwrap();
-        let response = sent.response(code::NOERROR, 0, &records, &[]);
-        let answers = Message::parse(&response).unwrap().answers(1);
+        let sent = DnsMessage::parse(&bytes).unwrap();
+        let response = sent.build_response(code::NOERROR, 0, &records, &[]);
+        let answers = DnsMessage::parse(&response)
+            .unwrap()
+            .answer_targets_and_rdata(1);
         assert_eq!(answers.1, [[192, 0, 2, 1]]);
         assert!(answers.0.len() == 1 && answers.0[0].starts_with("edge."));
-        assert_eq!(super::whole_name(&[0xc0, 0], 0), None);
+        assert_eq!(super::decompress_name(&[0xc0, 0], 0), None);
     }
 
     #[test]
@@ -497,45 +516,57 @@ pub(super) mod tests {
             "a.",
             "",
         ] {
-            assert_eq!(encoded(bad), None, "{bad}");
+            assert_eq!(encode_name(bad), None, "{bad}");
         }
-        let mut bytes = query(&longest, 1, None);
-        assert_eq!(Message::parse(&bytes).unwrap().name(), Some(longest));
-        bytes[HEAD + 3 * 64] += 1;
-        bytes.insert(HEAD + 3 * 64 + 1, b'a');
-        assert!(Message::parse(&bytes).is_none());
-        let mut dotted = query("web-lab", 1, None);
-        dotted[HEAD + 4] = b'.';
-        assert_eq!(Message::parse(&dotted).unwrap().name(), None);
+        let mut bytes = build_query(&longest, 1, None);
+        assert_eq!(DnsMessage::parse(&bytes).unwrap().qname(), Some(longest));
+        bytes[HEADER_BYTES + 3 * 64] += 1;
+        bytes.insert(HEADER_BYTES + 3 * 64 + 1, b'a');
+        assert!(DnsMessage::parse(&bytes).is_none());
+        let mut dotted = build_query("web-lab", 1, None);
+        dotted[HEADER_BYTES + 4] = b'.';
+        assert_eq!(DnsMessage::parse(&dotted).unwrap().qname(), None);
     }
 
     #[test]
     fn only_the_answer_to_the_question_is_accepted() {
-        let bytes = query("example.test", 1, None);
-        let sent = Message::parse(&bytes).unwrap();
-        let right = sent.response(code::NOERROR, 0, &addresses(1), &[]);
+        let bytes = build_query("example.test", 1, None);
+        let sent = DnsMessage::parse(&bytes).unwrap();
+        let right = sent.build_response(code::NOERROR, 0, &sample_a_records(1), &[]);
         let changed = |at: usize, bits: u8| {
             let mut other = right.clone();
             other[at] ^= bits;
-            sent.accept(&other).map(|(verdict, _)| verdict)
+            sent.validate_response(&other).map(|(verdict, _)| verdict)
         };
-        assert_eq!(changed(HEAD + 1, 0x20), Some(Verdict::Found), "case");
+        assert_eq!(
+            changed(HEADER_BYTES + 1, 0x20),
+            Some(DnsResponseStatus::Found),
+            "case"
+        );
         let end = bytes.len();
         // The id, the bit of responses, the opcode, the count, the name, the type and the class.
-        let others = [(1, 1), (2, 0x80), (2, 8), (5, 1), (HEAD + 1, 1)];
+        let others = [(1, 1), (2, 0x80), (2, 8), (5, 1), (HEADER_BYTES + 1, 1)];
         for (at, bits) in others.into_iter().chain([(end - 3, 2), (end - 1, 2)]) {
             assert_eq!(changed(at, bits), None, "{at}");
         }
-        let verdict = |received: &[u8]| sent.accept(received).map(|(verdict, _)| verdict);
-        assert_eq!(verdict(&right[..right.len() - 1]), Some(Verdict::Truncated));
-        let bare = |code| verdict(&header(7, flag::RESPONSE | code, [0; 4]));
-        assert_eq!(bare(code::REFUSED), Some(Verdict::Failed));
-        assert_eq!(bare(code::FORMERR), Some(Verdict::Misread));
+        let verdict =
+            |received: &[u8]| sent.validate_response(received).map(|(verdict, _)| verdict);
+        assert_eq!(
+            verdict(&right[..right.len() - 1]),
+            Some(DnsResponseStatus::Truncated)
+        );
+        let bare = |code| verdict(&encode_header(7, flag::RESPONSE | code, [0; 4]));
+        assert_eq!(bare(code::REFUSED), Some(DnsResponseStatus::Failed));
+        assert_eq!(bare(code::FORMERR), Some(DnsResponseStatus::Misread));
         assert_eq!(bare(code::NXDOMAIN), None);
-        let mut empty = sent.response(code::NOERROR, 0, &[], &[]);
-        assert_eq!(verdict(&empty), Some(Verdict::Absent));
+        let mut empty = sent.build_response(code::NOERROR, 0, &[], &[]);
+        assert_eq!(verdict(&empty), Some(DnsResponseStatus::Absent));
         empty[3] = 0;
-        assert_eq!(verdict(&empty), Some(Verdict::Failed), "a referral");
+        assert_eq!(
+            verdict(&empty),
+            Some(DnsResponseStatus::Failed),
+            "a referral"
+        );
     }
 
     #[test]
@@ -547,10 +578,10 @@ pub(super) mod tests {
             (Some(u16::MAX), false, 253),
             (None, true, 255),
         ] {
-            let bytes = query("example.test", 1, size);
-            let asked = Message::parse(&bytes).unwrap();
-            let whole = asked.response(code::NOERROR, 0, &addresses(255), &[]);
-            let fitted = asked.fitted(&whole, by_tcp).unwrap();
+            let bytes = build_query("example.test", 1, size);
+            let asked = DnsMessage::parse(&bytes).unwrap();
+            let whole = asked.build_response(code::NOERROR, 0, &sample_a_records(255), &[]);
+            let fitted = asked.adapt_response_to_query(&whole, by_tcp).unwrap();
             let told = Packet::parse(&fitted).unwrap();
             assert_eq!(told.answers.len(), count, "{size:?}");
             assert_eq!(told.has_flags(PacketFlag::TRUNCATION), !by_tcp);

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
-use crate::seat::Seat;
+use crate::seat::SegmentId;
 use netpipe_registry::service::ServiceId;
 use netpipe_spec::{NetworkName, TenantName};
 
 /// The address of a container or a service, with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Named {
+pub struct NameRecord {
     pub name: String,
     pub network: Option<String>,
     pub address: IpAddr,
@@ -24,17 +24,17 @@ pub struct Named {
     #[serde(rename = "service", skip_serializing_if = "std::ops::Not::not")]
     pub is_service: bool,
     #[serde(skip)]
-    pub(super) interface: Interface,
+    pub(super) interface: InterfaceIdentity,
     /// With all addresses of the interface.
     #[serde(skip)]
-    pub(super) seat: Option<Arc<(Seat, Vec<IpNetwork>)>>,
+    pub(super) seat: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
     /// The target's own name as it is written, if that has capital letters.
     #[serde(skip)]
     pub(super) written: Option<Box<str>>,
 }
 
-impl Named {
-    pub(super) fn of_service(
+impl NameRecord {
+    pub(super) fn for_service(
         (tenant, name): &ServiceId,
         network: &NetworkName,
         address: IpAddr,
@@ -47,21 +47,21 @@ impl Named {
             tenant: Some(tenant.clone()),
             alias_of: None,
             is_service: true,
-            interface: Interface::default(),
+            interface: InterfaceIdentity::default(),
             seat: None,
             written: None,
         }
     }
 
     /// The name in a PTR record, which keeps its case as in Docker.
-    pub(super) fn as_written(&self) -> &str {
+    pub(super) fn name_in_original_case(&self) -> &str {
         self.written.as_deref().unwrap_or(&self.name)
     }
 }
 
 /// The interface that has an address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Interface {
+pub(super) struct InterfaceIdentity {
     /// The hash of its host and target.
     pub container: u64,
     /// The hash of its [owner](crate::owners).

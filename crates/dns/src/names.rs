@@ -7,51 +7,51 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
-use crate::container::Link;
-use crate::index::{Edit, Index};
-use crate::joined::JoinedLinks;
-use crate::named::{Interface, Named};
-use crate::owners::owner_of;
-use crate::seat::Seat;
-use crate::services::Services;
+use crate::container::DnsAttachment;
+use crate::index::{MapEditKind, MultiMap};
+use crate::joined::JoinedDockerEndpoints;
+use crate::named::{InterfaceIdentity, NameRecord};
+use crate::owners::project_or_container_name;
+use crate::seat::SegmentId;
+use crate::services::ServiceNameTable;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
 /// The names by which Docker and Podman let containers find their host.
-const HOST: &str = "host.docker.internal";
-const PODMANS_HOST: &str = "host.containers.internal";
+const DOCKER_HOST_DNS_NAME: &str = "host.docker.internal";
+const PODMAN_HOST_DNS_NAME: &str = "host.containers.internal";
 
-pub(super) fn hash(value: impl Hash) -> u64 {
+pub(super) fn hash_to_u64(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
 /// The names of one tenant, or of all networks without one, on all hosts that share a store. Records are
 /// added and removed one by one.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct NameTable {
     tenant: Option<TenantName>,
     /// The tenant's networks.
     pub(super) networks: BTreeMap<NetworkName, NetworkSpec>,
-    pub(super) services: Services,
+    pub(super) services: ServiceNameTable,
     /// The addresses of each container of the tenant.
-    by_container: Index<u64, Arc<Named>>,
+    by_container: MultiMap<u64, Arc<NameRecord>>,
     /// The interfaces of each, whose default route a later attachment has taken.
-    displaced: Index<u64, u64>,
-    by_name: Index<String, Arc<Named>>,
-    by_address: Index<IpAddr, Arc<Named>>,
+    displaced: MultiMap<u64, u64>,
+    by_name: MultiMap<String, Arc<NameRecord>>,
+    by_address: MultiMap<IpAddr, Arc<NameRecord>>,
     /// netpipe's networks by the names that this host's engines have for them. Another host may mean
     /// other networks by these names.
-    of_engines: Index<String, String>,
+    of_engines: MultiMap<String, String>,
     /// The attachments of this host.
-    clients: Index<IpAddr, Client>,
-    seats: Index<Seat, ()>,
+    clients: MultiMap<IpAddr, LocalClient>,
+    seats: MultiMap<SegmentId, ()>,
     /// The addresses at which netpipe answers, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
 }
 
 /// The one that a question or a connection counts against. More addresses give nobody more of these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Account {
+pub enum ClientQuotaKey {
     Host,
     /// A container on one of this host's bridges or routers, by the hash of its tenant and target.
     Container(u64),
@@ -65,35 +65,35 @@ pub enum Account {
 
 /// An attachment of this host, as one who asks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Client {
+struct LocalClient {
     link: IfName,
     is_tagged: bool,
-    account: Account,
+    account: ClientQuotaKey,
     is_internal: bool,
     /// That of its namespace; none until Docker has reported it.
     cookie: Option<u64>,
     /// Docker's id of the link.
     endpoint: Option<String>,
     /// Only in a tenant, where it may have a list.
-    own: Option<Arc<Link>>,
+    own: Option<Arc<DnsAttachment>>,
 }
 
 /// The engine's name for the network of an attachment, and netpipe's.
-fn names_of_network(record: &AttachmentRecord) -> Option<(String, String)> {
+fn engine_and_netpipe_network_names(record: &AttachmentRecord) -> Option<(String, String)> {
     let (_, engines) = record.engine_network.as_ref()?.engine_and_name()?;
     let own = record.network.as_ref()?.as_str();
     Some((engines.to_ascii_lowercase(), own.to_ascii_lowercase()))
 }
 
-fn is_in(network: &NetworkSpec, address: IpAddr) -> bool {
+fn network_contains(network: &NetworkSpec, address: IpAddr) -> bool {
     network
         .subnets
         .iter()
         .any(|subnet| subnet.contains(address))
 }
 
-impl Names {
-    pub(super) fn of_tenant(tenant: TenantName) -> Self {
+impl NameTable {
+    pub(super) fn new_for_tenant(tenant: TenantName) -> Self {
         Self {
             tenant: Some(tenant),
             ..Self::default()
@@ -112,66 +112,81 @@ impl Names {
     }
 
     /// The tenant's network that has an address.
-    pub fn network_at(&self, address: IpAddr) -> Option<&NetworkSpec> {
+    pub fn network_containing(&self, address: IpAddr) -> Option<&NetworkSpec> {
         self.networks
             .values()
-            .find(|network| is_in(network, address))
+            .find(|network| network_contains(network, address))
     }
 
     /// Adds or removes the names of an attachment; `host` is this host.
-    pub(super) fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
-        if let Some(mut far) = record.far() {
+    pub(super) fn add_or_remove_attachment(
+        &mut self,
+        edit: MapEditKind,
+        record: &AttachmentRecord,
+        host: &str,
+    ) {
+        if let Some(mut far) = record.peer_view() {
             far.aliases.clear();
             (far.service, far.dns, far.compose) = (None, None, None);
-            self.edit_end(edit, &far, host);
+            self.add_or_remove_interface_names(edit, &far, host);
         }
-        self.edit_end(edit, record, host);
-        self.services.edit_backend(edit, record);
+        self.add_or_remove_interface_names(edit, record, host);
+        self.services.add_or_remove_backend(edit, record);
         if record.owner.host != host {
             return;
         }
-        if let Some((engines, own)) = names_of_network(record) {
-            self.of_engines.edit(edit, &engines, own);
+        if let Some((engines, own)) = engine_and_netpipe_network_names(record) {
+            self.of_engines.add_or_remove(edit, &engines, own);
         }
-        let seat = Seat::of(record);
+        let seat = SegmentId::from_record(record);
         if let Some(seat) = &seat {
-            self.seats.edit(edit, seat, ());
+            self.seats.add_or_remove(edit, seat, ());
         }
         let of_engine = record.engine_network.as_ref();
-        let client = Client {
+        let client = LocalClient {
             link: record.link.clone(),
             is_tagged: seat.is_some_and(|it| it.segment.vlan.is_some()),
-            account: Account::Container(hash((&self.tenant, &record.owner.target))),
+            account: ClientQuotaKey::Container(hash_to_u64((&self.tenant, &record.owner.target))),
             is_internal: of_engine.is_some_and(|it| it.internal),
-            cookie: (!record.awaits_engine()).then_some(record.netns_cookie),
+            cookie: (!record.awaits_engine_move()).then_some(record.netns_cookie),
             endpoint: of_engine.map(|it| it.container.clone()),
-            own: self.tenant.is_some().then(|| Arc::new(Link::of(record))),
+            own: self
+                .tenant
+                .is_some()
+                .then(|| Arc::new(DnsAttachment::from_record(record))),
         };
-        for address in record.own_addresses() {
-            self.clients.edit(edit, &address.ip(), client.clone());
+        for address in record.static_and_leased_addresses() {
+            self.clients
+                .add_or_remove(edit, &address.ip(), client.clone());
         }
     }
 
-    fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord, host: &str) {
-        let (mut written, mut names) = (end.own_name(), end.dns_names());
-        if end.is_host() && end.owner.host == host {
-            written = Some(HOST);
-            names.extend([HOST, PODMANS_HOST].map(String::from));
+    fn add_or_remove_interface_names(
+        &mut self,
+        edit: MapEditKind,
+        end: &AttachmentRecord,
+        host: &str,
+    ) {
+        let (mut written, mut names) = (end.target_dns_name(), end.dns_names());
+        if end.is_host_target() && end.owner.host == host {
+            written = Some(DOCKER_HOST_DNS_NAME);
+            names.extend([DOCKER_HOST_DNS_NAME, PODMAN_HOST_DNS_NAME].map(String::from));
         }
         let own = written.map(str::to_ascii_lowercase);
         let has_default = end.default_route || !end.gateways.is_empty();
-        let interface = Interface {
-            container: hash((&end.owner.host, &end.owner.target)),
-            owner: hash(owner_of(end)),
-            name: hash(&end.owner.ifname),
+        let interface = InterfaceIdentity {
+            container: hash_to_u64((&end.owner.host, &end.owner.target)),
+            owner: hash_to_u64(project_or_container_name(end)),
+            name: hash_to_u64(&end.owner.ifname),
             metric: has_default.then(|| end.metric.unwrap_or_default()),
         };
         let network = end.network.as_ref();
-        let seat = Seat::of(end).map(|seat| Arc::new((seat, end.own_addresses())));
-        for address in end.own_addresses() {
+        let seat = SegmentId::from_record(end)
+            .map(|seat| Arc::new((seat, end.static_and_leased_addresses())));
+        for address in end.static_and_leased_addresses() {
             for name in &names {
                 let is_alias = Some(name) != own.as_ref();
-                let named = Named {
+                let named = NameRecord {
                     name: name.clone(),
                     network: network.map(|network| network.as_str().to_ascii_lowercase()),
                     address: address.ip(),
@@ -183,64 +198,82 @@ impl Names {
                     seat: seat.clone(),
                     written: written.filter(|it| !is_alias && it != name).map(Into::into),
                 };
-                self.edit_one(edit, named);
+                self.add_or_remove_record(edit, named);
             }
         }
         if self.tenant.is_some() {
             for taken in &end.saved.routes {
                 self.displaced
-                    .edit(edit, &interface.container, hash(&taken.dev));
+                    .add_or_remove(edit, &interface.container, hash_to_u64(&taken.dev));
             }
         }
     }
 
-    pub(super) fn edit_one(&mut self, edit: Edit, named: Named) {
+    pub(super) fn add_or_remove_record(&mut self, edit: MapEditKind, named: NameRecord) {
         let named = Arc::new(named);
         if self.tenant.is_some() {
             let container = &named.interface.container;
-            self.by_container.edit(edit, container, Arc::clone(&named));
+            self.by_container
+                .add_or_remove(edit, container, Arc::clone(&named));
         }
-        self.by_name.edit(edit, &named.name, Arc::clone(&named));
+        self.by_name
+            .add_or_remove(edit, &named.name, Arc::clone(&named));
         self.by_address
-            .edit(edit, &named.address, Arc::clone(&named));
+            .add_or_remove(edit, &named.address, Arc::clone(&named));
     }
 
     /// All names that are answered: those of services, and those of containers that no service hides.
-    pub fn all(&self) -> impl Iterator<Item = &Named> {
-        let services = self.services.names().filter_map(|name| self.service(name));
+    pub fn all_records(&self) -> impl Iterator<Item = &NameRecord> {
+        let services = self
+            .services
+            .names()
+            .filter_map(|name| self.find_service_records(name));
         let containers = self.by_name.0.values().flatten().map(Arc::as_ref);
-        let containers = containers.filter(|one| self.service(&one.name).is_none());
+        let containers = containers.filter(|one| self.find_service_records(&one.name).is_none());
         services.flatten().chain(containers)
     }
 
     /// The addresses of the service that answers to a name in lower case, without a network.
-    pub(super) fn service(&self, name: &str) -> Option<Vec<&Named>> {
-        Some(self.services.find(name, self.has(name))?.iter().collect())
+    pub(super) fn find_service_records(&self, name: &str) -> Option<Vec<&NameRecord>> {
+        Some(
+            self.services
+                .find(name, self.has_container_name(name))?
+                .iter()
+                .collect(),
+        )
     }
 
     /// Whether a container is on another segment, although a client would look for it on its own.
-    pub(super) fn misleads(&self, one: &Named, client: Option<&Link>) -> bool {
+    pub(super) fn is_same_subnet_other_segment(
+        &self,
+        one: &NameRecord,
+        client: Option<&DnsAttachment>,
+    ) -> bool {
         let all = client.and_then(|link| Some((link, link.seat.as_ref()?, one.seat.as_deref()?)));
         all.is_some_and(|(link, own, (its, addresses))| {
             let mut subnets = link.addresses.iter();
             subnets.any(|own| addresses.iter().any(|it| own.contains(it.ip())))
-                && own.is_apart(its, self.seats.0.contains_key(its))
+                && own.is_different_segment(its, self.seats.0.contains_key(its))
         })
     }
 
     /// Separate segments may have the same address: the client's has it then, or else the first by host and name.
-    pub fn holder_for(&self, address: IpAddr, client: Option<&Link>) -> Option<&Named> {
+    pub fn reverse_lookup(
+        &self,
+        address: IpAddr,
+        client: Option<&DnsAttachment>,
+    ) -> Option<&NameRecord> {
         let Some(all) = self.by_address.0.get(&address) else {
-            return self.services.of_address(address);
+            return self.services.reverse_lookup(address);
         };
         let all = all.iter().map(Arc::as_ref);
-        let all = all.filter(|one| !self.misleads(one, client));
+        let all = all.filter(|one| !self.is_same_subnet_other_segment(one, client));
         all.min_by_key(|named| (named.alias_of.is_some(), &named.host, &named.name))
     }
 
     /// Only a container that reaches a server on its own bridge counts: on a bridge without an
     /// address, or in a VLAN, another container may have the same one.
-    fn client_at(&self, address: IpAddr) -> Option<&Client> {
+    fn local_client_by_address(&self, address: IpAddr) -> Option<&LocalClient> {
         let all = self.clients.0.get(&address)?.iter().filter(|client| {
             let mut servers = self.servers.iter();
             self.tenant.is_some()
@@ -250,51 +283,58 @@ impl Names {
         all.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
-    pub fn account(&self, address: IpAddr) -> Account {
-        match self.client_at(address) {
-            _ if self.servers.iter().any(|(_, own)| own.ip() == address) => Account::Host,
+    pub fn quota_key_for(&self, address: IpAddr) -> ClientQuotaKey {
+        match self.local_client_by_address(address) {
+            _ if self.servers.iter().any(|(_, own)| own.ip() == address) => ClientQuotaKey::Host,
             Some(client) => client.account,
-            None if self.tenant.is_some() => Account::Tenant(hash(&self.tenant)),
-            None if self.by_address.0.contains_key(&address) => Account::Elsewhere,
-            None => Account::Stranger,
+            None if self.tenant.is_some() => ClientQuotaKey::Tenant(hash_to_u64(&self.tenant)),
+            None if self.by_address.0.contains_key(&address) => ClientQuotaKey::Elsewhere,
+            None => ClientQuotaKey::Stranger,
         }
     }
 
     /// Whether this host's attachment with an address is in an engine's internal network.
-    pub fn is_internal(&self, address: IpAddr) -> bool {
-        self.client_at(address).is_some_and(|it| it.is_internal)
+    pub fn is_client_on_internal_network(&self, address: IpAddr) -> bool {
+        self.local_client_by_address(address)
+            .is_some_and(|it| it.is_internal)
     }
 
     /// This host's link of the tenant that has an address.
-    pub(super) fn link_at(&self, address: IpAddr) -> Option<&Link> {
-        self.client_at(address)?.own.as_deref()
+    pub(super) fn local_attachment_by_address(&self, address: IpAddr) -> Option<&DnsAttachment> {
+        self.local_client_by_address(address)?.own.as_deref()
     }
 
     /// The cookie of the container of this host that has an address.
-    pub fn cookie_at(&self, address: IpAddr, joined: &JoinedLinks) -> Option<u64> {
-        let client = self.client_at(address)?;
+    pub fn netns_cookie_by_address(
+        &self,
+        address: IpAddr,
+        joined: &JoinedDockerEndpoints,
+    ) -> Option<u64> {
+        let client = self.local_client_by_address(address)?;
         client
             .cookie
-            .or_else(|| joined.cookie(client.endpoint.as_ref()?))
+            .or_else(|| joined.netns_cookie(client.endpoint.as_ref()?))
     }
 
     /// The addresses of this host's containers that reach netpipe on their bridge.
-    pub fn clients(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn local_client_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let all = self.clients.0.keys().copied();
-        all.filter(|address| self.client_at(*address).is_some())
+        all.filter(|address| self.local_client_by_address(*address).is_some())
     }
 
     /// Whether a container has this name or alias, in lower case and without a network.
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn has_container_name(&self, name: &str) -> bool {
         self.by_name.0.contains_key(name)
     }
 
     /// The addresses that a name in lower case has in the network of a client's subnet, of both families.
-    pub(super) fn find_near(&self, name: &str, near: IpNetwork) -> Vec<&Named> {
+    pub(super) fn find_in_client_network(&self, name: &str, near: IpNetwork) -> Vec<&NameRecord> {
         let all = self.by_name.0.get(name).into_iter().flatten();
         let all = all.map(Arc::as_ref);
-        if let Some(own) = self.network_at(near.ip()) {
-            return all.filter(|one| is_in(own, one.address)).collect();
+        if let Some(own) = self.network_containing(near.ip()) {
+            return all
+                .filter(|one| network_contains(own, one.address))
+                .collect();
         }
         let is_near = all.clone().filter(|one| near.contains(one.address));
         let networks: BTreeSet<_> = is_near.map(|one| &one.network).collect();
@@ -303,17 +343,17 @@ impl Names {
 
     /// The addresses of a name; `None` if it is unknown. If the name has an address in the client's
     /// subnet, returns only that network's: another network may be unreachable, or another project's.
-    pub fn find(&self, name: &str, near: Option<IpNetwork>) -> Option<Vec<&Named>> {
+    pub fn find(&self, name: &str, near: Option<IpNetwork>) -> Option<Vec<&NameRecord>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        if let Some(service) = self.service(&name) {
+        if let Some(service) = self.find_service_records(&name) {
             return Some(service);
         }
         let Some(all) = self.by_name.0.get(&name) else {
             // Names of containers and of networks may both have dots.
             let mut dots = name.match_indices('.');
-            return dots.find_map(|(at, _)| self.in_network(&name[..at], &name[at + 1..]));
+            return dots.find_map(|(at, _)| self.find_in_network(&name[..at], &name[at + 1..]));
         };
-        let own = near.map(|near| self.find_near(&name, near));
+        let own = near.map(|near| self.find_in_client_network(&name, near));
         if let Some(own) = own.filter(|own| !own.is_empty()) {
             return Some(own);
         }
@@ -321,19 +361,26 @@ impl Names {
             return Some(all.iter().map(Arc::as_ref).collect());
         };
         let containers: BTreeSet<_> = all.iter().map(|one| one.interface.container).collect();
-        let (own, each) = (self.network_at(near.ip()), containers.into_iter());
-        Some(each.flat_map(|one| self.answering(one, own)).collect())
+        let (own, each) = (self.network_containing(near.ip()), containers.into_iter());
+        Some(
+            each.flat_map(|one| self.reachable_container_addresses(one, own))
+                .collect(),
+        )
     }
 
     /// The addresses at which a tenant's container answers clients of a network: its own there, or else those
     /// of the interface with its default route. The router drops a reply that leaves by another interface.
-    fn answering(&self, container: u64, clients: Option<&NetworkSpec>) -> Vec<&Named> {
+    fn reachable_container_addresses(
+        &self,
+        container: u64,
+        clients: Option<&NetworkSpec>,
+    ) -> Vec<&NameRecord> {
         let all = self.by_container.0.get(&container).into_iter().flatten();
         let mut all: Vec<_> = all.map(Arc::as_ref).collect();
         let displaced = self.displaced.0.get(&container);
         let best = all.iter().min_by_key(|one| {
-            let is_near = clients.is_some_and(|network| is_in(network, one.address));
-            let Interface { name, metric, .. } = one.interface;
+            let is_near = clients.is_some_and(|network| network_contains(network, one.address));
+            let InterfaceIdentity { name, metric, .. } = one.interface;
             let metric = metric.filter(|_| !displaced.is_some_and(|all| all.contains(&name)));
             // Docker gives the default route to the first network by name.
             (!is_near, metric.is_none(), metric, one.network.as_deref())
@@ -345,15 +392,15 @@ impl Names {
         all
     }
 
-    fn in_network(&self, name: &str, network: &str) -> Option<Vec<&Named>> {
+    fn find_in_network(&self, name: &str, network: &str) -> Option<Vec<&NameRecord>> {
         let all = self.by_name.0.get(name).into_iter().flatten();
         let all = all.map(Arc::as_ref);
         let within = |is_meant: &dyn Fn(&String) -> bool| {
-            let service = self.service(name);
-            if service.is_some() && self.services.is_in(name, is_meant) {
+            let service = self.find_service_records(name);
+            if service.is_some() && self.services.is_service_in_network(name, is_meant) {
                 return service;
             }
-            let is_in = |one: &&Named| one.network.as_ref().is_some_and(is_meant);
+            let is_in = |one: &&NameRecord| one.network.as_ref().is_some_and(is_meant);
             Some(all.clone().filter(is_in).collect::<Vec<_>>()).filter(|found| !found.is_empty())
         };
         let of_engine = self.of_engines.0.get(network);
@@ -364,9 +411,9 @@ impl Names {
 
 #[cfg(test)]
 mod tests {
-    use super::{Edit, Named, Names};
+    use super::{MapEditKind, NameRecord, NameTable};
 
-    impl Named {
+    impl NameRecord {
         pub fn sample(name: &str, network: &str, address: std::net::IpAddr) -> Self {
             Self {
                 name: name.into(),
@@ -376,44 +423,52 @@ mod tests {
                 tenant: None,
                 alias_of: None,
                 is_service: false,
-                interface: super::Interface::default(),
+                interface: super::InterfaceIdentity::default(),
                 seat: None,
                 written: None,
             }
         }
     }
 
-    fn named(name: &str, network: &str, address: &str) -> Named {
-        Named::sample(name, network, address.parse().unwrap())
+    fn sample_record(name: &str, network: &str, address: &str) -> NameRecord {
+        NameRecord::sample(name, network, address.parse().unwrap())
     }
 
-    fn names() -> Names {
-        let mut names = Names::default();
-        names.edit_one(Edit::Add, named("web", "lab", "10.0.0.5"));
-        names.edit_one(Edit::Add, named("web", "br0.10", "10.1.0.5"));
-        names.edit_one(Edit::Add, named("db", "lab", "fd00::6"));
-        names.edit_one(Edit::Add, named("my.app", "br0.10", "10.1.0.7"));
+    fn sample_name_table() -> NameTable {
+        let mut names = NameTable::default();
+        names.add_or_remove_record(MapEditKind::Add, sample_record("web", "lab", "10.0.0.5"));
+        names.add_or_remove_record(MapEditKind::Add, sample_record("web", "br0.10", "10.1.0.5"));
+        names.add_or_remove_record(MapEditKind::Add, sample_record("db", "lab", "fd00::6"));
+        names.add_or_remove_record(
+            MapEditKind::Add,
+            sample_record("my.app", "br0.10", "10.1.0.7"),
+        );
         let (engines, own) = ("lan".into(), "br0.10".into());
-        names.of_engines.edit(Edit::Add, &engines, own);
+        names
+            .of_engines
+            .add_or_remove(MapEditKind::Add, &engines, own);
         names
     }
 
     #[test]
     fn an_address_that_two_have_stays_with_the_one_that_is_left() {
-        let mut names = names();
+        let mut names = sample_name_table();
         let address = "10.0.0.5".parse().unwrap();
-        names.edit_one(Edit::Add, named("app", "blue", "10.0.0.5"));
-        assert_eq!(names.holder_for(address, None).unwrap().name, "app");
-        names.edit_one(Edit::Remove, named("app", "blue", "10.0.0.5"));
-        assert_eq!(names.holder_for(address, None).unwrap().name, "web");
+        names.add_or_remove_record(MapEditKind::Add, sample_record("app", "blue", "10.0.0.5"));
+        assert_eq!(names.reverse_lookup(address, None).unwrap().name, "app");
+        names.add_or_remove_record(
+            MapEditKind::Remove,
+            sample_record("app", "blue", "10.0.0.5"),
+        );
+        assert_eq!(names.reverse_lookup(address, None).unwrap().name, "web");
         assert_eq!(names.find("app", None), None);
-        names.edit_one(Edit::Remove, named("web", "lab", "10.0.0.5"));
-        assert_eq!(names.holder_for(address, None), None);
+        names.add_or_remove_record(MapEditKind::Remove, sample_record("web", "lab", "10.0.0.5"));
+        assert_eq!(names.reverse_lookup(address, None), None);
     }
 
     #[test]
     fn a_name_is_found_with_its_network_or_without() {
-        let names = names();
+        let names = sample_name_table();
         let found = |name: &str, near: Option<&str>| {
             let near = near.map(|near| near.parse().unwrap());
             let all = names.find(name, near)?;

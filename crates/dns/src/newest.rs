@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 #[derive(Debug)]
-pub struct Newest<K, V> {
+pub struct BoundedMap<K, V> {
     entries: BTreeMap<K, (u64, V)>,
     by_age: BTreeMap<u64, K>,
 }
 
-impl<K, V> Default for Newest<K, V> {
+impl<K, V> Default for BoundedMap<K, V> {
     fn default() -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -17,7 +17,7 @@ impl<K, V> Default for Newest<K, V> {
     }
 }
 
-impl<K: Ord + Clone, V> Newest<K, V> {
+impl<K: Ord + Clone, V> BoundedMap<K, V> {
     /// Writes an entry, and returns the key that had to go to keep `most` entries.
     pub fn insert(&mut self, key: K, value: V, most: usize) -> Option<K> {
         self.remove(&key);
@@ -38,7 +38,7 @@ impl<K: Ord + Clone, V> Newest<K, V> {
         self.entries.len()
     }
 
-    pub fn oldest(&self) -> Option<&K> {
+    pub fn oldest_key(&self) -> Option<&K> {
         self.by_age.values().next()
     }
 
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn the_entry_that_was_written_longest_ago_goes() {
-        let mut all = Newest::default();
+        let mut all = BoundedMap::default();
         let gone = ["a", "b", "a", "c", "d"].map(|key| all.insert(key, (), 2));
         assert_eq!(gone, [None, None, None, Some("b"), Some("a")]);
     }

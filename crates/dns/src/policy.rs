@@ -2,49 +2,49 @@
 
 use std::net::IpAddr;
 
-use crate::container::{Container, Link};
-use crate::directory::Directory;
-use crate::names::Names;
+use crate::container::{DnsAttachment, DnsContainer};
+use crate::directory::NameDirectory;
+use crate::names::NameTable;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::access::{Domain, Where};
-use netpipe_spec::{OutList, TenantName};
-use netpipe_tenants::access::wanted::{Learnt, Told};
+use netpipe_spec::access::{DomainPattern, OutboundDestination};
+use netpipe_spec::{OutboundList, TenantName};
+use netpipe_tenants::access::wanted::{DnsAllowlistEntry, DnsAnswerValue};
 
 /// A link with a list `out`, its own or its network's.
 #[derive(Debug, Clone)]
-pub struct Exit {
+pub struct RestrictedLink {
     pub tenant: TenantName,
     pub clients: Vec<IpAddr>,
-    pub list: OutList,
+    pub list: OutboundList,
     is_internal: bool,
 }
 
 /// The host that a query for a service is about: `example.com` for `_http._tcp.example.com` (RFC 2782).
-pub fn host_of(name: &str) -> &str {
+pub fn strip_srv_prefix(name: &str) -> &str {
     match Vec::from_iter(name.splitn(3, '.'))[..] {
         [service, "_tcp" | "_udp" | "_tls", host] if service.starts_with('_') => host,
         _ => name,
     }
 }
 
-pub fn covers(domain: &Domain, name: &str) -> bool {
-    domain.covers(name) || domain.covers(host_of(name))
+pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
+    domain.matches_name(name) || domain.matches_name(strip_srv_prefix(name))
 }
 
 /// The elements that note for these domains what an answer has told a link with these `clients` addresses.
-pub fn to_learn<'d>(
-    domains: impl IntoIterator<Item = &'d Domain>,
+pub fn build_allowlist_entries<'d>(
+    domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
-    told: &[Told],
-) -> Vec<Learnt> {
+    told: &[DnsAnswerValue],
+) -> Vec<DnsAllowlistEntry> {
     let mut all = Vec::new();
     for domain in domains {
         for told in told {
             let own = clients.iter().filter(|client| match told {
-                Told::Address(address) => client.is_ipv4() == address.is_ipv4(),
-                Told::Name(_) => clients.first() == Some(client),
+                DnsAnswerValue::Address(address) => client.is_ipv4() == address.is_ipv4(),
+                DnsAnswerValue::Name(_) => clients.first() == Some(client),
             });
-            all.extend(own.map(|&client| Learnt {
+            all.extend(own.map(|&client| DnsAllowlistEntry {
                 domain: domain.clone(),
                 client,
                 told: told.clone(),
@@ -54,21 +54,31 @@ pub fn to_learn<'d>(
     all
 }
 
-impl Exit {
-    fn resolves(&self, name: &str) -> Resolves {
-        if !self.list.restricts_names() || self.list.domains().any(|domain| covers(domain, name)) {
-            Resolves::Yes
-        } else if self.list.entries.iter().any(|entry| entry.to == Where::Lan) {
-            Resolves::InLan
+impl RestrictedLink {
+    fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
+        if !self.list.restricts_dns_lookups()
+            || self
+                .list
+                .domains()
+                .any(|domain| domain_matches_query(domain, name))
+        {
+            NamePolicyVerdict::Yes
+        } else if self
+            .list
+            .entries
+            .iter()
+            .any(|entry| entry.to == OutboundDestination::Lan)
+        {
+            NamePolicyVerdict::InLan
         } else {
-            Resolves::No
+            NamePolicyVerdict::No
         }
     }
 }
 
 /// Whether a name resolves, from the strictest answer to the most lenient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Resolves {
+pub enum NamePolicyVerdict {
     No,
     /// Only if all its addresses are in `lan`.
     InLan,
@@ -77,59 +87,67 @@ pub enum Resolves {
 
 /// The lists of all links of a container.
 #[derive(Debug, Clone, Default)]
-pub struct Policy {
-    pub exits: Vec<Exit>,
+pub struct OutboundDnsPolicy {
+    pub exits: Vec<RestrictedLink>,
     /// Whether a link without a list may lead outside.
     has_open_link: bool,
     /// The tenant whose exit the container's queries have to take.
     pub by_exit_of: Option<TenantName>,
 }
 
-fn has_exit(names: &Names) -> bool {
+fn tenant_has_exit(names: &NameTable) -> bool {
     names.networks.values().any(|it| it.exit.is_some())
 }
 
-impl Policy {
-    pub fn of(directory: &Directory, container: &Container) -> Self {
+impl OutboundDnsPolicy {
+    pub fn for_container(directory: &NameDirectory, container: &DnsContainer) -> Self {
         let mut policy = Self::default();
         for link in &container.links {
-            policy.add(directory, link);
+            policy.add_attachment(directory, link);
         }
         policy
     }
 
     /// The policy of the one link with an address, for a container whose namespace is not known yet.
-    pub fn at(directory: &Directory, tenant: Option<&TenantName>, client: IpAddr) -> Self {
+    pub fn for_client_address(
+        directory: &NameDirectory,
+        tenant: Option<&TenantName>,
+        client: IpAddr,
+    ) -> Self {
         let mut policy = Self::default();
-        let names = directory.of(tenant);
-        match names.and_then(|names| names.link_at(client)) {
-            Some(link) => policy.add(directory, link),
+        let names = directory.names_for_tenant(tenant);
+        match names.and_then(|names| names.local_attachment_by_address(client)) {
+            Some(link) => policy.add_attachment(directory, link),
             // A machine in a VLAN has no record.
-            None => policy.by_exit_of = tenant.filter(|_| names.is_some_and(has_exit)).cloned(),
+            None => {
+                policy.by_exit_of = tenant
+                    .filter(|_| names.is_some_and(tenant_has_exit))
+                    .cloned();
+            }
         }
         policy
     }
 
     /// The policy that a link had before it was removed.
-    pub fn of_ended(directory: &Directory, record: &AttachmentRecord) -> Self {
+    pub fn for_removed_attachment(directory: &NameDirectory, record: &AttachmentRecord) -> Self {
         let mut policy = Self::default();
-        policy.add(directory, &Link::of(record));
+        policy.add_attachment(directory, &DnsAttachment::from_record(record));
         policy
     }
 
-    fn add(&mut self, directory: &Directory, link: &Link) {
-        let names = directory.of(link.tenant.as_ref());
+    fn add_attachment(&mut self, directory: &NameDirectory, link: &DnsAttachment) {
+        let names = directory.names_for_tenant(link.tenant.as_ref());
         let network = names.and_then(|names| names.networks.get(link.network.as_ref()?));
         let is_internal = link.is_internal || network.is_some_and(|it| it.internal);
-        if self.by_exit_of.is_none() && !is_internal && names.is_some_and(has_exit) {
+        if self.by_exit_of.is_none() && !is_internal && names.is_some_and(tenant_has_exit) {
             self.by_exit_of.clone_from(&link.tenant);
         }
-        let list = OutList::over(
+        let list = OutboundList::effective_list(
             link.outbound.as_ref(),
             network.and_then(|it| it.outbound.as_ref()),
         );
         match link.tenant.as_ref().zip(list) {
-            Some((tenant, list)) => self.exits.push(Exit {
+            Some((tenant, list)) => self.exits.push(RestrictedLink {
                 tenant: tenant.clone(),
                 clients: link.addresses.iter().map(|own| own.ip()).collect(),
                 list,
@@ -140,25 +158,29 @@ impl Policy {
     }
 
     /// `name` is in lower case. An internal link opens nothing that another link's list closes.
-    pub fn resolves(&self, name: &str) -> Resolves {
+    pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
         let best = |is_internal: bool| {
             let exits = self.exits.iter().filter(|it| it.is_internal == is_internal);
-            exits.map(|exit| exit.resolves(name)).max()
+            exits.map(|exit| exit.verdict_for_name(name)).max()
         };
         let listed = best(false).or_else(|| best(true));
         listed
             .filter(|_| !self.has_open_link)
-            .unwrap_or(Resolves::Yes)
+            .unwrap_or(NamePolicyVerdict::Yes)
     }
 
     /// Whether a list lets names resolve only because it has `watch`.
-    pub fn is_watched(&self) -> bool {
+    pub fn has_watch_mode_list(&self) -> bool {
         self.exits.iter().any(|exit| exit.list.watch)
     }
 
     /// Whether Docker's server is closed in the container, to netpipe too.
-    pub fn closes_docker(&self) -> bool {
-        self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.restricts_names())
+    pub fn blocks_docker_dns(&self) -> bool {
+        self.by_exit_of.is_some()
+            || self
+                .exits
+                .iter()
+                .any(|exit| exit.list.restricts_dns_lookups())
     }
 
     /// Whether netpipe has to answer in the container, whatever `netpipe.dns` says.
@@ -167,10 +189,10 @@ impl Policy {
     }
 
     /// Whether the router may stop or note the queries that Docker's server sends from the container's address.
-    pub fn judges_queries(&self) -> bool {
-        let allows_all = |exit: &Exit| {
+    pub fn may_filter_docker_dns_traffic(&self) -> bool {
+        let allows_all = |exit: &RestrictedLink| {
             let mut entries = exit.list.entries.iter();
-            entries.any(|entry| entry.to == Where::Any && entry.ports.is_none())
+            entries.any(|entry| entry.to == OutboundDestination::Any && entry.ports.is_none())
         };
         !self.exits.iter().all(allows_all)
     }
@@ -181,50 +203,57 @@ mod tests {
     use super::*;
 
     /// A list that starts with `!` is that of an internal link.
-    fn policy(lists: &[&str]) -> Policy {
-        let exit = |list: &&str| Exit {
+    fn policy_from_lists(lists: &[&str]) -> OutboundDnsPolicy {
+        let exit = |list: &&str| RestrictedLink {
             tenant: "acme".parse().unwrap(),
             clients: vec![[10, 0, 0, 2].into(), "fd00::2".parse().unwrap()],
             list: list.trim_start_matches('!').parse().unwrap(),
             is_internal: list.starts_with('!'),
         };
-        Policy {
+        OutboundDnsPolicy {
             exits: lists.iter().map(exit).collect(),
-            ..Policy::default()
+            ..OutboundDnsPolicy::default()
         }
     }
 
     #[test]
     fn a_name_resolves_if_a_link_that_leads_outside_allows_it() {
         for (lists, wanted) in [
-            (&[][..], Resolves::Yes),
-            (&["none"], Resolves::No),
-            (&["watch"], Resolves::Yes),
-            (&["internet:443"], Resolves::Yes),
-            (&["api.test:443"], Resolves::Yes),
-            (&["*.api.test, 0.0.0.0/0"], Resolves::No),
-            (&["lan:22"], Resolves::InLan),
-            (&["none", "*.test"], Resolves::Yes),
-            (&["none", "!any"], Resolves::No),
-            (&["!none"], Resolves::No),
+            (&[][..], NamePolicyVerdict::Yes),
+            (&["none"], NamePolicyVerdict::No),
+            (&["watch"], NamePolicyVerdict::Yes),
+            (&["internet:443"], NamePolicyVerdict::Yes),
+            (&["api.test:443"], NamePolicyVerdict::Yes),
+            (&["*.api.test, 0.0.0.0/0"], NamePolicyVerdict::No),
+            (&["lan:22"], NamePolicyVerdict::InLan),
+            (&["none", "*.test"], NamePolicyVerdict::Yes),
+            (&["none", "!any"], NamePolicyVerdict::No),
+            (&["!none"], NamePolicyVerdict::No),
         ] {
-            assert_eq!(policy(lists).resolves("api.test"), wanted, "{lists:?}");
+            assert_eq!(
+                policy_from_lists(lists).verdict_for_name("api.test"),
+                wanted,
+                "{lists:?}"
+            );
         }
-        let mut open = policy(&["none"]);
+        let mut open = policy_from_lists(&["none"]);
         open.has_open_link = true;
-        assert_eq!(open.resolves("api.test"), Resolves::Yes);
+        assert_eq!(open.verdict_for_name("api.test"), NamePolicyVerdict::Yes);
     }
 
     #[test]
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
-        let exit = &policy(&["api.test:443, *.test:80, other.test"]).exits[0];
-        let (told, domains) = (Told::Address([192, 0, 2, 7].into()), exit.list.domains());
-        let all = to_learn(
-            domains.filter(|it| covers(it, "api.test")),
+        let exit = &policy_from_lists(&["api.test:443, *.test:80, other.test"]).exits[0];
+        let (told, domains) = (
+            DnsAnswerValue::Address([192, 0, 2, 7].into()),
+            exit.list.domains(),
+        );
+        let all = build_allowlist_entries(
+            domains.filter(|it| domain_matches_query(it, "api.test")),
             &exit.clients,
             &[told],
         );
-        let text = |it: &Learnt| format!("{} {}", it.domain, it.client);
+        let text = |it: &DnsAllowlistEntry| format!("{} {}", it.domain, it.client);
         assert_eq!(
             Vec::from_iter(all.iter().map(text)),
             ["api.test 10.0.0.2", "*.test 10.0.0.2"]
@@ -233,7 +262,9 @@ mod tests {
 
     #[test]
     fn a_name_covers_the_queries_for_its_services() {
-        let resolves = |name| policy(&["api.test:80"]).resolves(name) == Resolves::Yes;
+        let resolves = |name| {
+            policy_from_lists(&["api.test:80"]).verdict_for_name(name) == NamePolicyVerdict::Yes
+        };
         assert!(resolves("_http._tcp.api.test"));
         assert!(
             !["secret._tcp.api.test", "_a._b.api.test", "_http._tcp.test"]

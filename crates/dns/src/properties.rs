@@ -5,74 +5,82 @@ use std::net::{IpAddr, Ipv4Addr};
 use simple_dns::rdata::{A, CNAME, OPT, RData, TXT};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
-use crate::{Asker, DATAGRAM, Edit, Message, Named, Names, Reply, SMALLEST, Upstream, answer};
-use netpipe_fuzz::Draw;
+use crate::{
+    DnsClient, DnsMessage, LocalLookupOutcome, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES,
+    MapEditKind, NameRecord, NameTable, UpstreamDnsConfig, answer_from_local_names,
+};
+use netpipe_fuzz::ValueGenerator;
 
-const KNOWN: [(&str, u8); 3] = [("web", 1), ("replica", 40), ("many", 250)];
+const SAMPLE_NAMES_AND_COUNTS: [(&str, u8); 3] = [("web", 1), ("replica", 40), ("many", 250)];
 
-fn names() -> Names {
-    let mut names = Names::default();
-    for (subnet, (name, count)) in (0..).zip(KNOWN) {
+fn sample_name_table() -> NameTable {
+    let mut names = NameTable::default();
+    for (subnet, (name, count)) in (0..).zip(SAMPLE_NAMES_AND_COUNTS) {
         for last in 1..=count {
-            let named = Named::sample(name, "lan", [10, 0, subnet, last].into());
-            names.edit_one(Edit::Add, named);
+            let named = NameRecord::sample(name, "lan", [10, 0, subnet, last].into());
+            names.add_or_remove_record(MapEditKind::Add, named);
         }
     }
     names
 }
 
-fn asked(names: &Names, query: &[u8], by_tcp: bool) -> Reply {
-    let asker = Asker {
+fn answer_for_sample_client(names: &NameTable, query: &[u8], by_tcp: bool) -> LocalLookupOutcome {
+    let asker = DnsClient {
         address: [10, 0, 9, 2].into(),
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,
     };
-    let view = crate::View::of_address(names, asker.address, asker.server);
-    answer(&view, query, asker)
+    let view = crate::ClientNameView::for_address(names, asker.address, asker.server);
+    answer_from_local_names(&view, query, asker)
 }
 
-fn query<'n>(name: &'n str, kind: TYPE, draw: &mut Draw<'_>) -> Packet<'n> {
-    let mut packet = Packet::new_query(draw.number() as u16);
+fn generate_query<'n>(name: &'n str, kind: TYPE, draw: &mut ValueGenerator<'_>) -> Packet<'n> {
+    let mut packet = Packet::new_query(draw.gen_u32() as u16);
     let (name, kind) = (Name::new_unchecked(name), QTYPE::TYPE(kind));
     packet.questions = vec![Question::new(name, kind, CLASS::IN.into(), false)];
-    *packet.opt_mut() = draw.maybe(|draw| OPT {
+    *packet.opt_mut() = draw.gen_option(|draw| OPT {
         opt_codes: Vec::new(),
-        udp_packet_size: draw.pick(&[0, 512, 700, 1232, 4096, u16::MAX]),
+        udp_packet_size: draw.pick_one(&[0, 512, 700, 1232, 4096, u16::MAX]),
         version: 0,
     });
     packet
 }
 
 /// The size of the largest answer that an asker takes (RFC 6891 section 6.2.3).
-fn room(query: &Packet<'_>, by_tcp: bool) -> usize {
+fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
     let offered: usize = query.opt().map_or(0, |opt| opt.udp_packet_size.into());
     match by_tcp {
         true => u16::MAX.into(),
-        false => offered.clamp(SMALLEST, DATAGRAM),
+        false => offered.clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES),
     }
 }
 
 /// An answer has all addresses of the name in any spelling, or says that it lacks some.
 #[test]
 fn known_names() {
-    let names = names();
-    netpipe_fuzz::choices(200, &|draw| {
-        let (name, count) = draw.pick(&KNOWN);
-        let name = format!("{name}{}", draw.pick(&["", ".lan"]));
+    let names = sample_name_table();
+    netpipe_fuzz::fuzz_generated(200, &|draw| {
+        let (name, count) = draw.pick_one(&SAMPLE_NAMES_AND_COUNTS);
+        let name = format!("{name}{}", draw.pick_one(&["", ".lan"]));
         let spelled = |c: char| {
-            if draw.flag() {
+            if draw.gen_bool() {
                 c.to_ascii_uppercase()
             } else {
                 c
             }
         };
         let name: String = name.chars().map(spelled).collect();
-        let (kind, by_tcp) = (draw.pick(&[TYPE::A, TYPE::A, TYPE::MX]), draw.flag());
-        let query = query(&name, kind, draw);
-        let Reply::Answer(bytes) = asked(&names, &query.build_bytes_vec().unwrap(), by_tcp) else {
+        let (kind, by_tcp) = (
+            draw.pick_one(&[TYPE::A, TYPE::A, TYPE::MX]),
+            draw.gen_bool(),
+        );
+        let query = generate_query(&name, kind, draw);
+        let LocalLookupOutcome::Answer(bytes) =
+            answer_for_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
+        else {
             panic!("{name} is known");
         };
-        assert!(bytes.len() <= room(&query, by_tcp));
+        assert!(bytes.len() <= max_response_size(&query, by_tcp));
         let told = Packet::parse(&bytes).unwrap();
         assert_eq!((told.id(), told.rcode()), (query.id(), RCODE::NoError));
         assert_eq!(told.questions[0].qname.to_string(), name);
@@ -80,65 +88,72 @@ fn known_names() {
         let all: usize = if kind == TYPE::A { count.into() } else { 0 };
         let is_cut = told.has_flags(PacketFlag::TRUNCATION);
         assert!(told.answers.len() <= all && is_cut == (told.answers.len() < all));
-        assert!(!is_cut || bytes.len() + 16 > room(&query, by_tcp));
+        assert!(!is_cut || bytes.len() + 16 > max_response_size(&query, by_tcp));
         for record in &told.answers {
             let RData::A(A { address }) = record.rdata else {
                 panic!("{record:?}");
             };
-            let holder = names.holder_for(IpAddr::V4(Ipv4Addr::from(address)), None);
+            let holder = names.reverse_lookup(IpAddr::V4(Ipv4Addr::from(address)), None);
             assert!(name.to_lowercase().starts_with(&holder.unwrap().name));
         }
     });
 }
 
-fn some_query(draw: &mut Draw<'_>) -> Vec<u8> {
+fn generate_query_bytes(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let v6 = format!("{}ip6.arpa", "0.".repeat(32));
-    let name = draw.pick(&["web", "replica.lan", "1.0.0.10.in-addr.arpa", &v6, "a.test"]);
-    let kind = draw.pick(&[TYPE::A, TYPE::AAAA, TYPE::PTR, TYPE::SOA]);
-    query(name, kind, draw).build_bytes_vec().unwrap()
+    let name = draw.pick_one(&["web", "replica.lan", "1.0.0.10.in-addr.arpa", &v6, "a.test"]);
+    let kind = draw.pick_one(&[TYPE::A, TYPE::AAAA, TYPE::PTR, TYPE::SOA]);
+    generate_query(name, kind, draw).build_bytes_vec().unwrap()
 }
 
 /// Every query gets an answer or is passed on; a response gets none, or two servers would never stop.
 #[test]
 fn damaged_queries() {
-    let names = names();
-    netpipe_fuzz::bytes(1500, &netpipe_fuzz::drawn(24, &some_query), &|query| {
-        let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
-        let bytes = match asked(&names, query, false) {
-            Reply::Nothing => return assert!(!is_query),
-            Reply::Forward => crate::failure(query).unwrap(),
-            Reply::Answer(bytes) | Reply::AfterDocker(bytes) | Reply::UnlessDocker(bytes, _) => {
-                bytes
+    let names = sample_name_table();
+    netpipe_fuzz::fuzz_bytes(
+        1500,
+        &netpipe_fuzz::generate_samples(24, &generate_query_bytes),
+        &|query| {
+            let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
+            let bytes = match answer_for_sample_client(&names, query, false) {
+                LocalLookupOutcome::Nothing => return assert!(!is_query),
+                LocalLookupOutcome::Forward => crate::build_servfail_response(query).unwrap(),
+                LocalLookupOutcome::Answer(bytes)
+                | LocalLookupOutcome::AfterDocker(bytes)
+                | LocalLookupOutcome::UnlessDocker(bytes, _) => bytes,
+            };
+            assert!(is_query && bytes.len() <= MAX_EDNS_UDP_BYTES && bytes[..2] == query[..2]);
+            assert_eq!(
+                answer_for_sample_client(&names, &bytes, false),
+                LocalLookupOutcome::Nothing
+            );
+            // The library knows only some types and classes, so it judges the queries that it reads.
+            if let Ok(query) = Packet::parse(query) {
+                assert!(bytes.len() <= max_response_size(&query, false));
+                let told = Packet::parse(&bytes).unwrap();
+                assert!(told.has_flags(PacketFlag::RESPONSE));
             }
-        };
-        assert!(is_query && bytes.len() <= DATAGRAM && bytes[..2] == query[..2]);
-        assert_eq!(asked(&names, &bytes, false), Reply::Nothing);
-        // The library knows only some types and classes, so it judges the queries that it reads.
-        if let Ok(query) = Packet::parse(query) {
-            assert!(bytes.len() <= room(&query, false));
-            let told = Packet::parse(&bytes).unwrap();
-            assert!(told.has_flags(PacketFlag::RESPONSE));
-        }
-    });
+        },
+    );
 }
 
 /// Another server's answer to a query, with records in all sections.
-fn response(query: &Packet<'_>, draw: &mut Draw<'_>) -> Vec<u8> {
+fn generate_upstream_response(query: &Packet<'_>, draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let long = "x".repeat(200);
     let mut packet = Packet::new_reply(query.id());
-    let record = |draw: &mut Draw<'_>| {
-        let data = match draw.below(3) {
+    let record = |draw: &mut ValueGenerator<'_>| {
+        let data = match draw.gen_below(3) {
             0 => RData::A(A { address: 7 }),
             1 => RData::CNAME(CNAME(Name::new_unchecked("b.a.test"))),
             _ => RData::TXT(TXT::new().with_string(&long).unwrap()),
         };
-        let name = Name::new_unchecked(draw.pick(&["a.test", "b.a.test"]));
+        let name = Name::new_unchecked(draw.pick_one(&["a.test", "b.a.test"]));
         ResourceRecord::new(name, CLASS::IN, 60, data)
     };
     packet.questions.clone_from(&query.questions);
-    packet.answers = draw.up_to(12, record);
-    packet.name_servers = draw.up_to(3, record);
-    packet.additional_records = draw.up_to(3, record);
+    packet.answers = draw.gen_vec(12, record);
+    packet.name_servers = draw.gen_vec(3, record);
+    packet.additional_records = draw.gen_vec(3, record);
     *packet.opt_mut() = query.opt().cloned();
     packet.build_bytes_vec_compressed().unwrap()
 }
@@ -146,14 +161,17 @@ fn response(query: &Packet<'_>, draw: &mut Draw<'_>) -> Vec<u8> {
 /// An answer that is passed on is whole, or is cut between records and says so.
 #[test]
 fn forwarded_answers() {
-    netpipe_fuzz::choices(200, &|draw| {
-        let (query, by_tcp) = (query("a.test", TYPE::A, draw), draw.flag());
-        let (sent, received) = (query.build_bytes_vec().unwrap(), response(&query, draw));
-        let message = Message::parse(&sent).unwrap();
-        let (_, accepted) = message.accept(&received).unwrap();
-        let fitted = message.fitted(&accepted, by_tcp).unwrap();
-        assert!(fitted.len() <= room(&query, by_tcp));
-        assert!(fitted == received || received.len() > room(&query, by_tcp));
+    netpipe_fuzz::fuzz_generated(200, &|draw| {
+        let (query, by_tcp) = (generate_query("a.test", TYPE::A, draw), draw.gen_bool());
+        let (sent, received) = (
+            query.build_bytes_vec().unwrap(),
+            generate_upstream_response(&query, draw),
+        );
+        let message = DnsMessage::parse(&sent).unwrap();
+        let (_, accepted) = message.validate_response(&received).unwrap();
+        let fitted = message.adapt_response_to_query(&accepted, by_tcp).unwrap();
+        assert!(fitted.len() <= max_response_size(&query, by_tcp));
+        assert!(fitted == received || received.len() > max_response_size(&query, by_tcp));
         let [whole, told] = [&received, &fitted].map(|bytes| Packet::parse(bytes).unwrap());
         assert!(whole.answers.starts_with(&told.answers));
         let needed = |packet: &Packet<'_>| packet.answers.len() + packet.name_servers.len();
@@ -166,18 +184,22 @@ fn forwarded_answers() {
 /// Only an answer to the question that was asked is passed on, in a size that the asker takes.
 #[test]
 fn damaged_answers() {
-    let query = query("a.test", TYPE::A, &mut Draw::default());
+    let query = generate_query("a.test", TYPE::A, &mut ValueGenerator::default());
     let sent = query.build_bytes_vec().unwrap();
-    let message = Message::parse(&sent).unwrap();
-    let samples = netpipe_fuzz::drawn(12, &|draw| response(&query, draw));
-    netpipe_fuzz::bytes(1500, &samples, &|received| {
-        let Some((_, accepted)) = message.accept(received) else {
+    let message = DnsMessage::parse(&sent).unwrap();
+    let samples =
+        netpipe_fuzz::generate_samples(12, &|draw| generate_upstream_response(&query, draw));
+    netpipe_fuzz::fuzz_bytes(1500, &samples, &|received| {
+        let Some((_, accepted)) = message.validate_response(received) else {
             return;
         };
         assert!(received[..2] == sent[..2] && received[2] & 0x80 != 0);
-        let fitted = message.fitted(&accepted, false).unwrap();
-        assert!(fitted.len() <= SMALLEST && fitted[12..].starts_with(&sent[12..]));
-        assert_eq!(message.fitted(&fitted, false).as_ref(), Some(&fitted));
+        let fitted = message.adapt_response_to_query(&accepted, false).unwrap();
+        assert!(fitted.len() <= MAX_PLAIN_UDP_BYTES && fitted[12..].starts_with(&sent[12..]));
+        assert_eq!(
+            message.adapt_response_to_query(&fitted, false).as_ref(),
+            Some(&fitted)
+        );
     });
 }
 
@@ -186,12 +208,12 @@ fn damaged_answers() {
 fn resolv_conf() {
     let sample = "# a\nnameserver 10.0.0.1\nnameserver\tfe80::1%2 x\nnameserver 0x7f.1\n\
                   search a b\noptions timeout:3 attempts:4 use-vc\n";
-    netpipe_fuzz::texts(500, &[sample], &|text| {
-        let read = Upstream::parse(text, |_| None);
+    netpipe_fuzz::fuzz_text(500, &[sample], &|text| {
+        let read = UpstreamDnsConfig::parse(text, |_| None);
         assert!((1..=3).contains(&read.servers.len()) && (1..=5).contains(&read.attempts));
         assert!((1..=30).contains(&read.timeout.as_secs()));
         for server in read.servers {
-            let again = Upstream::parse(&format!("nameserver {}", server.ip()), |_| None);
+            let again = UpstreamDnsConfig::parse(&format!("nameserver {}", server.ip()), |_| None);
             assert_eq!(again.servers[0].ip(), server.ip());
         }
     });

@@ -3,43 +3,47 @@
 
 use std::path::PathBuf;
 
-use crate::saved_lines::SavedLines;
-use crate::wire::below_domain;
-use crate::{Names, View};
-use netpipe_exec::dns::resolver::DOMAIN;
+use crate::saved_lines::PersistentLineSet;
+use crate::wire::strip_netpipe_domain;
+use crate::{ClientNameView, NameTable};
+use netpipe_exec::dns::resolver::INTERNAL_DOMAIN;
 
 /// `tasks.NAME` is a host's name in these domains and in the private ones, until a service has that name.
-const PUBLIC_DOMAINS: &str = "com net org";
-const PRIVATE_DOMAINS: &str = "lan local localdomain home corp internal intranet private test";
+const PUBLIC_TLDS: &str = "com net org";
+const PRIVATE_TLDS: &str = "lan local localdomain home corp internal intranet private test";
 
-fn is_listed(domains: &str, domain: &str) -> bool {
+fn is_in_domain_list(domains: &str, domain: &str) -> bool {
     domains.split(' ').any(|it| it == domain)
 }
 
 /// The names that the server has answered. Their file has a line `TENANT/NAME` for each.
 pub struct ReservedNames {
-    answered: SavedLines,
+    answered: PersistentLineSet,
 }
 
-fn line(names: &Names, name: &str) -> String {
+fn format_file_line(names: &NameTable, name: &str) -> String {
     format!("{}/{name}\n", names.tenant().map_or("", |it| it.as_str()))
 }
 
 impl ReservedNames {
-    pub fn read(file: PathBuf) -> Self {
+    pub fn load(file: PathBuf) -> Self {
         Self {
-            answered: SavedLines::read(file),
+            answered: PersistentLineSet::load(file),
         }
     }
 
     /// Remembers a name that a client has got, also with its network. An alias such as `example.com` is public again
     /// when its container goes.
-    pub fn remember(&mut self, view: &View<'_>, name: &str) {
-        let name = below_domain(name).unwrap_or(name);
+    pub fn record_answered_name(&mut self, view: &ClientNameView<'_>, name: &str) {
+        let name = strip_netpipe_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
-        for names in view.names() {
-            let is_new =
-                self.answered.all.get(&line(names, name)).is_none() && !view.is_domain(name);
+        for names in view.name_tables() {
+            let is_new = self
+                .answered
+                .all
+                .get(&format_file_line(names, name))
+                .is_none()
+                && !view.is_dotted_container_name(name);
             for one in is_new
                 .then(|| names.find(name, None))
                 .flatten()
@@ -47,23 +51,28 @@ impl ReservedNames {
             {
                 let full = one.network.as_ref().map(|it| format!("{}.{it}", one.name));
                 for form in [name].into_iter().chain(full.as_deref()) {
-                    self.answered.add(line(names, form));
+                    self.answered.add(format_file_line(names, form));
                 }
-                self.answered.trim(|_| false);
+                self.answered.evict_oldest_unused(|_| false);
             }
         }
     }
 
     /// Whether a name is reserved for a client. After an empty answer, the client tries its `search` domains.
-    pub fn has(&self, view: &View<'_>, name: &str, search: impl Fn() -> Vec<String>) -> bool {
+    pub fn is_reserved_for_client(
+        &self,
+        view: &ClientNameView<'_>,
+        name: &str,
+        search: impl Fn() -> Vec<String>,
+    ) -> bool {
         // The LAN's own server may know `nas.lan`, although a container `nas` has been in the network `lan`.
         let is_in_local_domain = |name: &str| {
             let domain = name.split_once('.').map_or("", |(_, domain)| domain);
-            is_listed(PRIVATE_DOMAINS, domain) || search().iter().any(|it| it == domain)
+            is_in_domain_list(PRIVATE_TLDS, domain) || search().iter().any(|it| it == domain)
         };
         let is_reserved = |name: &str| {
-            view.names_outside_lans().any(|names| {
-                self.is_reserved_in(names, name)
+            view.name_tables_excluding_lans().any(|names| {
+                self.is_reserved_in_tenant(names, name)
                     && (names.tenant().is_some() || !is_in_local_domain(name))
             })
         };
@@ -71,17 +80,20 @@ impl ReservedNames {
         let is_searched = |(at, _): (usize, _)| {
             is_reserved(&name[..at]) && search().iter().any(|it| *it == name[at + 1..])
         };
-        name.contains(&format!(".{DOMAIN}."))
+        name.contains(&format!(".{INTERNAL_DOMAIN}."))
             || is_reserved(name)
             || name.match_indices('.').skip(1).take(2).any(is_searched)
     }
 
-    fn is_reserved_in(&self, names: &Names, name: &str) -> bool {
+    fn is_reserved_in_tenant(&self, names: &NameTable, name: &str) -> bool {
         let service = name
             .strip_prefix("tasks.")
             .filter(|_| names.tenant().is_some());
         let may_be_service = |service: &str| match service.split_once('.') {
-            None => !is_listed(PUBLIC_DOMAINS, service) && !is_listed(PRIVATE_DOMAINS, service),
+            None => {
+                !is_in_domain_list(PUBLIC_TLDS, service)
+                    && !is_in_domain_list(PRIVATE_TLDS, service)
+            }
             Some((_, network)) => names
                 .networks
                 .keys()
@@ -89,13 +101,13 @@ impl ReservedNames {
         };
         self.answered
             .all
-            .get(&line(names, service.unwrap_or(name)))
+            .get(&format_file_line(names, service.unwrap_or(name)))
             .is_some()
             || service.is_some_and(may_be_service)
     }
 
     /// The same for a server that cannot read the records, and so does not know the client's tenant.
-    pub fn may_have(&self, name: &str) -> bool {
+    pub fn may_be_reserved(&self, name: &str) -> bool {
         let end = format!("/{name}\n");
         name.starts_with("tasks.")
             || self

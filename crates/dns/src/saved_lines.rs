@@ -4,23 +4,23 @@ use std::fs;
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use crate::newest::Newest;
+use crate::newest::BoundedMap;
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Result, private_file};
+use netpipe_base::{Result, ResultExt as _, private_open_options};
 
-/// The number of lines that [`SavedLines::trim`] leaves. docs/dns.md states this number.
-const USUAL: usize = 10_000;
+/// The number of lines that [`PersistentLineSet::evict_oldest_unused`] leaves. docs/dns.md states this number.
+const SOFT_MAX_LINES: usize = 10_000;
 
 /// The most lines, even if all of them are in use.
-const MOST: usize = 100_000;
+const HARD_MAX_LINES: usize = 100_000;
 
-/// The most lines that one call of [`SavedLines::trim`] examines, because queries wait meanwhile.
-const AT_ONCE: usize = 1024;
+/// The most lines that one call of [`PersistentLineSet::evict_oldest_unused`] examines, because queries wait meanwhile.
+const MAX_LINES_PER_TRIM: usize = 1024;
 
 #[derive(Default)]
-pub struct SavedLines {
+pub struct PersistentLineSet {
     /// Each with its line end.
-    pub all: Newest<String, ()>,
+    pub all: BoundedMap<String, ()>,
     file: PathBuf,
     /// The number of lines in the file.
     written: usize,
@@ -30,9 +30,9 @@ pub struct SavedLines {
     is_torn: bool,
 }
 
-impl SavedLines {
-    pub fn read(file: PathBuf) -> Self {
-        let read = file::optional(fs::read(&file));
+impl PersistentLineSet {
+    pub fn load(file: PathBuf) -> Self {
+        let read = file::none_if_not_found(fs::read(&file));
         if let Err(error) = &read {
             tracing::warn!(%error, "cannot read `{}`, so earlier names are unknown", file.display());
         }
@@ -47,7 +47,9 @@ impl SavedLines {
             lines.written += 1;
             lines.is_torn = !line.ends_with('\n');
             // An editor may leave the end of the last line out.
-            lines.all.insert(format!("{}\n", line.trim_end()), (), MOST);
+            lines
+                .all
+                .insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
         }
         lines
     }
@@ -55,33 +57,36 @@ impl SavedLines {
     /// Makes a line the newest. If the file cannot be written, the line lasts until the server ends.
     pub fn add(&mut self, line: String) {
         let new = self.all.get(&line).is_none().then(|| line.clone());
-        self.all.insert(line, (), MOST);
+        self.all.insert(line, (), HARD_MAX_LINES);
         if let Some(line) = new {
-            self.is_torn = self.save(&line).is_err();
+            self.is_torn = self.append_or_compact_file(&line).is_err();
         }
     }
 
     /// Drops the oldest lines beyond the usual number. A line that is in use becomes the newest instead.
-    pub fn trim(&mut self, is_in_use: impl Fn(&str) -> bool) {
-        for _ in 0..AT_ONCE {
-            let oldest = self.all.oldest().filter(|_| self.all.len() > USUAL);
+    pub fn evict_oldest_unused(&mut self, is_in_use: impl Fn(&str) -> bool) {
+        for _ in 0..MAX_LINES_PER_TRIM {
+            let oldest = self
+                .all
+                .oldest_key()
+                .filter(|_| self.all.len() > SOFT_MAX_LINES);
             let Some(line) = oldest.cloned() else {
                 return;
             };
             self.all.remove(&line);
             if is_in_use(&line) {
-                self.all.insert(line, (), MOST);
+                self.all.insert(line, (), HARD_MAX_LINES);
             }
         }
     }
 
-    fn save(&mut self, line: &str) -> Result<()> {
+    fn append_or_compact_file(&mut self, line: &str) -> Result<()> {
         self.written += 1;
-        if self.written > 2 * self.all.len().max(USUAL) && !self.is_unread {
+        if self.written > 2 * self.all.len().max(SOFT_MAX_LINES) && !self.is_unread {
             let newest = Vec::from_iter(self.all.iter().map(|(line, ())| line.as_str()));
             let text: String = newest.into_iter().rev().collect();
             self.written = self.all.len();
-            return file::replace(
+            return file::write_atomically(
                 &self.file,
                 text.as_bytes(),
                 FileMode::Private,
@@ -90,17 +95,20 @@ impl SavedLines {
         }
 
         let text = format!("{}{line}", if self.is_torn { "\n" } else { "" });
-        let opened = private_file().create(true).append(true).open(&self.file);
+        let opened = private_open_options()
+            .create(true)
+            .append(true)
+            .open(&self.file);
         let appended = opened.and_then(|mut file| file.write_all(text.as_bytes()));
-        appended.or_cannot("write", &self.file)
+        appended.or_file_error("write", &self.file)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{SavedLines, USUAL};
+    use super::{PersistentLineSet, SOFT_MAX_LINES};
 
-    fn has(lines: &SavedLines, line: &str) -> bool {
+    fn contains_line(lines: &PersistentLineSet, line: &str) -> bool {
         lines.all.get(&format!("{line}\n")).is_some()
     }
 
@@ -108,17 +116,17 @@ mod tests {
     fn a_line_in_use_outlasts_any_number_of_others_and_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lines");
-        let mut lines = SavedLines::read(path.clone());
+        let mut lines = PersistentLineSet::load(path.clone());
         lines.add("db\n".into());
-        for number in 0..3 * USUAL {
+        for number in 0..3 * SOFT_MAX_LINES {
             lines.add(format!("job{number}\n"));
-            lines.trim(|line| line == "db\n");
+            lines.evict_oldest_unused(|line| line == "db\n");
         }
-        assert_eq!(lines.all.len(), USUAL);
+        assert_eq!(lines.all.len(), SOFT_MAX_LINES);
 
-        let lines = SavedLines::read(path);
-        assert!(has(&lines, "db") && !has(&lines, "job0"));
-        assert!(lines.written <= 2 * USUAL + 2);
+        let lines = PersistentLineSet::load(path);
+        assert!(contains_line(&lines, "db") && !contains_line(&lines, "job0"));
+        assert!(lines.written <= 2 * SOFT_MAX_LINES + 2);
     }
 
     #[test]
@@ -126,9 +134,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lines");
         std::fs::write(&path, b"db\n\xff\xfe\nweb\nhal").unwrap();
-        SavedLines::read(path.clone()).add("api\n".into());
+        PersistentLineSet::load(path.clone()).add("api\n".into());
 
-        let lines = SavedLines::read(path);
-        assert!(["db", "web", "api"].iter().all(|line| has(&lines, line)));
+        let lines = PersistentLineSet::load(path);
+        assert!(
+            ["db", "web", "api"]
+                .iter()
+                .all(|line| contains_line(&lines, line))
+        );
     }
 }

@@ -7,29 +7,30 @@ use netpipe_spec::NetworkName;
 
 /// The segment and network of an attachment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Seat {
+pub(super) struct SegmentId {
     pub segment: Segment,
     network: NetworkName,
     is_dockers: bool,
 }
 
-impl Seat {
+impl SegmentId {
     /// None in a tenant, whose subnets do not overlap, and on a trunk, which is in several segments.
-    pub fn of(record: &AttachmentRecord) -> Option<Self> {
+    pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let is_trunk = record.vlan.is_some() && record.access_vlan().is_none();
-        let mut segment = Segment::of(record).filter(|_| record.tenant.is_none() && !is_trunk)?;
+        let mut segment =
+            Segment::from_attachment(record).filter(|_| record.tenant.is_none() && !is_trunk)?;
         // Ports without a VLAN are in this one.
         segment.vlan.take_if(|id| id.get() == 1);
         Some(Self {
             segment,
             network: record.network.clone()?,
-            is_dockers: record.is_dockers(),
+            is_dockers: record.is_docker_endpoint(),
         })
     }
 
     /// Hosts may have different names for one segment, and only some may tag it. So another spelling alone proves
     /// nothing, unless this host has a Docker network on each (`has_both`).
-    pub fn is_apart(&self, other: &Self, has_both: bool) -> bool {
+    pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
         let (own, its) = (&self.segment, &other.segment);
         own != its
             && (own.vlan.zip(its.vlan).is_some_and(|(own, its)| own != its)
@@ -45,7 +46,7 @@ mod tests {
 
     #[test]
     fn another_spelling_is_not_always_another_segment() {
-        let seat = |(link, vlan, network): (&str, u16, &str)| Seat {
+        let seat = |(link, vlan, network): (&str, u16, &str)| SegmentId {
             segment: Segment::new(&link.parse().unwrap(), VlanId::new(vlan)),
             network: network.parse().unwrap(),
             is_dockers: true,
@@ -60,7 +61,7 @@ mod tests {
             (("br0", 0, "pool"), true, true),
             (("br0", 0, "br0"), false, true),
         ] {
-            let found = seat(("br0", 10, "pool")).is_apart(&seat(other), has_both);
+            let found = seat(("br0", 10, "pool")).is_different_segment(&seat(other), has_both);
             assert_eq!(found, is_apart, "{other:?}, {has_both}");
         }
     }

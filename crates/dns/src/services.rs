@@ -2,41 +2,46 @@
 
 use std::net::IpAddr;
 
-use crate::index::{Edit, Index};
-use crate::named::{Interface, Named};
+use crate::index::{MapEditKind, MultiMap};
+use crate::named::{InterfaceIdentity, NameRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 
 #[derive(Debug, Default)]
-pub(super) struct Services {
-    by_name: Index<String, Named>,
-    by_address: Index<IpAddr, Named>,
+pub(super) struct ServiceNameTable {
+    by_name: MultiMap<String, NameRecord>,
+    by_address: MultiMap<IpAddr, NameRecord>,
     /// The network of each backend, by the name of its service. Health does not count: the address stays.
-    backends: Index<String, String>,
+    backends: MultiMap<String, String>,
     /// The addresses of the backends that their records call healthy, by the name of their service.
-    healthy: Index<String, Named>,
+    healthy: MultiMap<String, NameRecord>,
 }
 
-impl Services {
+impl ServiceNameTable {
     pub(super) fn is_empty(&self) -> bool {
         self.by_name.0.is_empty() && self.backends.0.is_empty()
     }
 
-    pub(super) fn edit(&mut self, edit: Edit, id: &ServiceId, record: &ServiceRecord) {
+    pub(super) fn add_or_remove_service(
+        &mut self,
+        edit: MapEditKind,
+        id: &ServiceId,
+        record: &ServiceRecord,
+    ) {
         for address in &record.addresses {
-            let named = Named::of_service(id, &record.network, *address);
-            self.by_address.edit(edit, address, named.clone());
-            self.by_name.edit(edit, &id.1.to_string(), named);
+            let named = NameRecord::for_service(id, &record.network, *address);
+            self.by_address.add_or_remove(edit, address, named.clone());
+            self.by_name.add_or_remove(edit, &id.1.to_string(), named);
         }
     }
 
-    pub(super) fn edit_backend(&mut self, edit: Edit, record: &AttachmentRecord) {
+    pub(super) fn add_or_remove_backend(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         for (service, network) in record.services().zip(record.network.iter().cycle()) {
             let network = network.as_str().to_ascii_lowercase();
             let name = service.name.to_string();
             let is_healthy = record.is_healthy_backend();
             for address in record.addresses.iter().filter(|_| is_healthy) {
-                let named = Named {
+                let named = NameRecord {
                     name: format!("tasks.{name}"),
                     network: Some(network.clone()),
                     address: address.ip(),
@@ -44,17 +49,20 @@ impl Services {
                     tenant: record.tenant.clone(),
                     alias_of: Some(record.owner.target.to_string()),
                     is_service: false,
-                    interface: Interface::default(),
+                    interface: InterfaceIdentity::default(),
                     seat: None,
                     written: None,
                 };
-                self.healthy.edit(edit, &name, named);
+                self.healthy.add_or_remove(edit, &name, named);
             }
-            self.backends.edit(edit, &name, network);
+            self.backends.add_or_remove(edit, &name, network);
         }
     }
 
-    pub(super) fn healthy(&self, name: &str) -> impl Iterator<Item = &Named> + use<'_> {
+    pub(super) fn healthy_backends(
+        &self,
+        name: &str,
+    ) -> impl Iterator<Item = &NameRecord> + use<'_> {
         self.healthy.0.get(name).into_iter().flatten()
     }
 
@@ -62,19 +70,23 @@ impl Services {
         self.by_name.0.keys().map(String::as_str)
     }
 
-    pub(super) fn of_address(&self, address: IpAddr) -> Option<&Named> {
+    pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<&NameRecord> {
         self.by_address.0.get(&address)?.first()
     }
 
     /// The addresses of a service. One without backends yields if a container has its name, because it may be left
     /// over from a label that the container no longer has.
-    pub(super) fn find(&self, name: &str, is_containers: bool) -> Option<&[Named]> {
+    pub(super) fn find(&self, name: &str, is_containers: bool) -> Option<&[NameRecord]> {
         let all = self.by_name.0.get(name)?;
         (!is_containers || self.backends.0.contains_key(name)).then_some(all.as_slice())
     }
 
     /// Whether a service has its address or a backend in a network.
-    pub(super) fn is_in(&self, name: &str, is_meant: &dyn Fn(&String) -> bool) -> bool {
+    pub(super) fn is_service_in_network(
+        &self,
+        name: &str,
+        is_meant: &dyn Fn(&String) -> bool,
+    ) -> bool {
         let own = self.by_name.0.get(name).into_iter().flatten();
         let of_backends = self.backends.0.get(name).into_iter().flatten();
         own.flat_map(|one| &one.network)

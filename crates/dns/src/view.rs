@@ -6,26 +6,26 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 
-use crate::container::{Container, Link};
-use crate::names::hash;
-use crate::owners::NameOwners;
-use crate::{Directory, Liveness, Named, Names, Withheld};
+use crate::container::{DnsAttachment, DnsContainer};
+use crate::names::hash_to_u64;
+use crate::owners::NameOwnerHistory;
+use crate::{ExcludedBackendHosts, HostLiveness, NameDirectory, NameRecord, NameTable};
 
-pub struct View<'v> {
+pub struct ClientNameView<'v> {
     /// In the order in which they are searched.
-    scopes: Vec<Scope<'v>>,
-    container: Option<&'v Container>,
-    liveness: Option<&'v Liveness>,
-    withheld: Option<&'v Withheld>,
-    owners: Option<&'v NameOwners>,
+    scopes: Vec<NetworkScope<'v>>,
+    container: Option<&'v DnsContainer>,
+    liveness: Option<&'v HostLiveness>,
+    withheld: Option<&'v ExcludedBackendHosts>,
+    owners: Option<&'v NameOwnerHistory>,
 }
 
 /// The names that a client has through one of its networks.
-struct Scope<'v> {
-    names: &'v Names,
+struct NetworkScope<'v> {
+    names: &'v NameTable,
     /// The client's subnet, or in a tenant its address.
     near: IpNetwork,
-    link: Option<&'v Link>,
+    link: Option<&'v DnsAttachment>,
     /// Whether it has the names of the other networks too: all of its tenant's, or all without a tenant if the
     /// host is in its subnet and may route.
     is_wide: bool,
@@ -34,31 +34,33 @@ struct Scope<'v> {
 
 /// The addresses of a name.
 pub(super) struct NameMatch<'v> {
-    pub(super) all: Vec<&'v Named>,
+    pub(super) all: Vec<&'v NameRecord>,
     /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
     pub(super) is_far: bool,
     /// Whether it is a name on one of the client's networks of Docker's, where Docker's order of networks decides.
     is_dockers: bool,
 }
 
-impl<'v> Scope<'v> {
-    fn at(names: &'v Names, near: IpNetwork) -> Self {
+impl<'v> NetworkScope<'v> {
+    fn for_subnet(names: &'v NameTable, near: IpNetwork) -> Self {
         Self {
             names,
             near,
             link: None,
             is_wide: true,
-            is_internal: names.network_at(near.ip()).is_some_and(|it| it.internal),
+            is_internal: names
+                .network_containing(near.ip())
+                .is_some_and(|it| it.internal),
         }
     }
 
-    fn of(directory: &'v Directory, link: &'v Link) -> Option<Self> {
-        let names = directory.of(link.tenant.as_ref())?;
+    fn for_attachment(directory: &'v NameDirectory, link: &'v DnsAttachment) -> Option<Self> {
+        let names = directory.names_for_tenant(link.tenant.as_ref())?;
         let is_own = |server: &IpNetwork| link.addresses.iter().any(|it| server.contains(it.ip()));
         let mut servers = names.servers.iter();
         let server = servers.find(|(bridge, server)| *bridge == link.bridge && is_own(server));
         let near = server.map(|(_, server)| server).or(link.addresses.first());
-        let scope = Self::at(names, *near?);
+        let scope = Self::for_subnet(names, *near?);
         Some(Self {
             link: Some(link),
             is_wide: link.tenant.is_some() || server.is_some(),
@@ -67,25 +69,25 @@ impl<'v> Scope<'v> {
         })
     }
 
-    fn is_own_network(&self, one: &Named) -> bool {
+    fn is_in_client_network(&self, one: &NameRecord) -> bool {
         let own = self.link.and_then(|link| link.network.as_ref());
         let both = own.zip(one.network.as_ref());
         both.is_some_and(|(own, its)| own.as_str().eq_ignore_ascii_case(its))
     }
 
-    fn visible(&self, mut all: Vec<&'v Named>) -> Option<Vec<&'v Named>> {
-        all.retain(|one| self.is_wide || self.is_own_network(one));
-        all.retain(|one| !self.names.misleads(one, self.link));
+    fn filter_visible_records(&self, mut all: Vec<&'v NameRecord>) -> Option<Vec<&'v NameRecord>> {
+        all.retain(|one| self.is_wide || self.is_in_client_network(one));
+        all.retain(|one| !self.names.is_same_subnet_other_segment(one, self.link));
         (!all.is_empty()).then_some(all)
     }
 }
 
-impl<'v> View<'v> {
+impl<'v> ClientNameView<'v> {
     /// The view of a client that is no container of this host, such as a machine of a tenant's VLAN.
-    pub fn of_address(names: &'v Names, client: IpAddr, server: IpNetwork) -> Self {
+    pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
         let near = names.tenant().map_or(server, |_| client.into());
         Self {
-            scopes: vec![Scope::at(names, near)],
+            scopes: vec![NetworkScope::for_subnet(names, near)],
             container: None,
             liveness: None,
             withheld: None,
@@ -93,10 +95,10 @@ impl<'v> View<'v> {
         }
     }
 
-    pub fn of_container(directory: &'v Directory, container: &'v Container) -> Self {
+    pub fn for_container(directory: &'v NameDirectory, container: &'v DnsContainer) -> Self {
         let links = container.links.iter();
         let mut scopes: Vec<_> = links
-            .filter_map(|link| Scope::of(directory, link))
+            .filter_map(|link| NetworkScope::for_attachment(directory, link))
             .collect();
         // Docker's order (`Endpoint.Less` in libnetwork/sandbox.go).
         scopes.sort_by_key(|scope| {
@@ -119,22 +121,28 @@ impl<'v> View<'v> {
 
     /// Leaves the replicas of dead hosts out, and adds the names `tasks.SERVICE`.
     #[must_use]
-    pub fn with_hosts(mut self, liveness: &'v Liveness, withheld: &'v Withheld) -> Self {
+    pub fn with_host_liveness(
+        mut self,
+        liveness: &'v HostLiveness,
+        withheld: &'v ExcludedBackendHosts,
+    ) -> Self {
         (self.liveness, self.withheld) = (Some(liveness), Some(withheld));
         self
     }
 
     /// Keeps the names of the client's networks and project from leading to other owners.
     #[must_use]
-    pub fn with_owners(mut self, owners: &'v NameOwners) -> Self {
+    pub fn with_name_owners(mut self, owners: &'v NameOwnerHistory) -> Self {
         self.owners = Some(owners);
         self
     }
 
     /// The hashes of the owners that a name has had in the client's networks or project.
-    fn owners_of(&self, name: &str) -> Vec<u64> {
+    fn owner_hashes_for_name(&self, name: &str) -> Vec<u64> {
         let each = self.scopes.iter().filter_map(|scope| {
-            let link = scope.link.or_else(|| scope.names.link_at(scope.near.ip()));
+            let link = scope
+                .link
+                .or_else(|| scope.names.local_attachment_by_address(scope.near.ip()));
             let mut all = scope.names.networks.iter();
             let around =
                 all.find(|(_, it)| it.subnets.iter().any(|it| it.contains(scope.near.ip())));
@@ -142,10 +150,12 @@ impl<'v> View<'v> {
                 .and_then(|it| it.network.as_ref())
                 .or(around.map(|it| it.0))?;
             let project = link.and_then(|it| it.project.as_deref());
-            Some(
-                self.owners?
-                    .find(name, scope.names.tenant(), network.as_str(), project),
-            )
+            Some(self.owners?.find_owners_of_name(
+                name,
+                scope.names.tenant(),
+                network.as_str(),
+                project,
+            ))
         });
         let mut all = Vec::from_iter(each.flatten());
         // A name of the client's project does not follow a former neighbour.
@@ -156,68 +166,73 @@ impl<'v> View<'v> {
         if let Some(own) = projects.find(|it| all.contains(it)) {
             all.retain(|it| it == own);
         }
-        all.into_iter().map(hash).collect()
+        all.into_iter().map(hash_to_u64).collect()
     }
 
     /// The first of the client's tenants that has the service answers.
-    pub(super) fn tasks(&self, name: &str) -> Option<NameMatch<'v>> {
+    pub(super) fn resolve_tasks_name(&self, name: &str) -> Option<NameMatch<'v>> {
         let mut scopes = self.scopes.iter();
         Some(NameMatch {
-            all: scopes.find_map(|scope| self.withheld?.tasks(scope.names, name))?,
+            all: scopes.find_map(|scope| self.withheld?.resolve_tasks_name(scope.names, name))?,
             is_far: false,
             is_dockers: false,
         })
     }
 
     /// Whether all of the client's networks are internal.
-    pub fn is_internal(&self) -> bool {
+    pub fn has_only_internal_networks(&self) -> bool {
         !self.scopes.is_empty() && self.scopes.iter().all(|scope| scope.is_internal)
     }
 
     /// Whether one of the client's networks leads outside through this host. On any other network, a firewall
     /// may keep the client from DNS, and the host's servers would be a way around it.
-    pub fn may_ask_host(&self) -> bool {
+    pub fn may_use_host_resolvers(&self) -> bool {
         self.scopes
             .iter()
             .any(|scope| scope.is_wide && !scope.is_internal)
     }
 
     /// The names of each of the client's networks.
-    pub(super) fn names(&self) -> impl Iterator<Item = &'v Names> {
+    pub(super) fn name_tables(&self) -> impl Iterator<Item = &'v NameTable> {
         self.scopes.iter().map(|scope| scope.names)
     }
 
     /// The same without the names that the client has through somebody else's LAN, which has its own DNS server.
-    pub(super) fn names_outside_lans(&self) -> impl Iterator<Item = &'v Names> {
+    pub(super) fn name_tables_excluding_lans(&self) -> impl Iterator<Item = &'v NameTable> {
         let scopes = self.scopes.iter();
         let outside = scopes.filter(|it| {
             !it.link
-                .is_some_and(|link| link.is_in_lan(&it.names.servers))
+                .is_some_and(|link| link.has_external_router_or_dhcp(&it.names.servers))
         });
         outside.map(|scope| scope.names)
     }
 
-    pub fn has_tenant(&self) -> bool {
+    pub fn has_tenant_network(&self) -> bool {
         let mut scopes = self.scopes.iter();
         scopes.any(|scope| scope.names.tenant().is_some())
     }
 
     /// netpipe's address on a bridge of the client's.
-    pub fn bridge_server(&self) -> Option<IpAddr> {
+    pub fn bridge_listen_address(&self) -> Option<IpAddr> {
         let mut scopes = self.scopes.iter();
         let plain = scopes.find(|scope| scope.is_wide && scope.names.tenant().is_none());
         plain.map(|scope| scope.near.ip())
     }
 
     /// Whether the client's engine has a server, or the client has servers of its own.
-    pub(super) fn has_other_server(&self) -> bool {
-        self.container.is_some_and(|it| it.sandbox().is_some())
+    pub(super) fn has_engine_or_custom_dns(&self) -> bool {
+        self.container
+            .is_some_and(|it| it.forwarding_sandbox().is_some())
     }
 
     /// Whether a container's name or alias has a dot, so that it may be a public domain too.
-    pub(super) fn is_domain(&self, name: &str) -> bool {
+    pub(super) fn is_dotted_container_name(&self, name: &str) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        name.contains('.') && self.scopes.iter().any(|scope| scope.names.has(&name))
+        name.contains('.')
+            && self
+                .scopes
+                .iter()
+                .any(|scope| scope.names.has_container_name(&name))
     }
 
     /// As in Docker, the first of the client's networks that has the name answers alone.
@@ -225,10 +240,11 @@ impl<'v> View<'v> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let near = self.scopes.iter().filter_map(|scope| {
             // A service is in all networks of its tenant, and comes before any answer of Docker's.
-            let service = scope.names.service(&name);
+            let service = scope.names.find_service_records(&name);
             let is_dockers = service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
-            let all =
-                service.or_else(|| scope.visible(scope.names.find_near(&name, scope.near)))?;
+            let all = service.or_else(|| {
+                scope.filter_visible_records(scope.names.find_in_client_network(&name, scope.near))
+            })?;
             Some(NameMatch {
                 all,
                 is_far: false,
@@ -237,37 +253,42 @@ impl<'v> View<'v> {
         });
         let others = self.scopes.iter().filter_map(|scope| {
             let mut all = scope.names.find(&name, Some(scope.near))?;
-            let owners = self.owners_of(&name);
+            let owners = self.owner_hashes_for_name(&name);
             all.retain(|one| owners.is_empty() || owners.contains(&one.interface.owner));
-            let all = scope.visible(all)?;
+            let all = scope.filter_visible_records(all)?;
             // The networks of a tenant reach each other, so only a network of Docker's own can be nearer.
-            let is_far = scope.names.has(&name)
+            let is_far = scope.names.has_container_name(&name)
                 && (scope.names.tenant().is_none()
                     || self
                         .container
-                        .is_some_and(|it| !it.foreign_subnets().is_empty()));
+                        .is_some_and(|it| !it.read_foreign_docker_subnets().is_empty()));
             Some(NameMatch {
                 all,
                 is_far,
                 is_dockers: false,
             })
         });
-        self.best(near).or_else(|| self.best(others))
+        self.choose_best_live_match(near)
+            .or_else(|| self.choose_best_live_match(others))
     }
 
     /// The subnets of the client's other networks of Docker's. A container there may have the same name, and come first.
-    pub(super) fn rivals(&self, found: &NameMatch<'_>) -> Vec<IpNetwork> {
+    pub(super) fn competing_docker_subnets(&self, found: &NameMatch<'_>) -> Vec<IpNetwork> {
         let container = self.container.filter(|_| found.is_dockers);
         container
-            .map(Container::recent_foreign_subnets)
+            .map(DnsContainer::cached_foreign_subnets)
             .unwrap_or_default()
     }
 
     /// The first, without its dead containers. If all seem dead, they may yet answer, and the same name in a later
     /// network is another service.
-    fn best(&self, candidates: impl Iterator<Item = NameMatch<'v>>) -> Option<NameMatch<'v>> {
+    fn choose_best_live_match(
+        &self,
+        candidates: impl Iterator<Item = NameMatch<'v>>,
+    ) -> Option<NameMatch<'v>> {
         let now = Instant::now();
-        let is_live = |one: &&Named| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
+        let is_live =
+            |one: &&NameRecord| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
         let may_be_unreachable = |found: &NameMatch<'_>| {
             found.is_far && found.all.iter().all(|one| one.tenant.is_none())
         };
@@ -279,38 +300,41 @@ impl<'v> View<'v> {
     }
 
     /// The container with an address, and its network as the client calls it.
-    pub(super) fn holder(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
+    pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
         let all = self.scopes.iter().filter_map(|scope| {
-            let one = scope.names.holder_for(address, scope.link)?;
-            let link = scope.link.filter(|_| scope.is_own_network(one));
+            let one = scope.names.reverse_lookup(address, scope.link)?;
+            let link = scope.link.filter(|_| scope.is_in_client_network(one));
             (scope.is_wide || link.is_some()).then_some((one, link))
         });
         let (one, link) = all.min_by_key(|(_, link)| link.is_none())?;
         let engines = link.and_then(|link| link.engines_name.as_deref());
-        Some((one.as_written(), engines.or(one.network.as_deref())))
+        Some((
+            one.name_in_original_case(),
+            engines.or(one.network.as_deref()),
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Edit;
+    use crate::MapEditKind;
 
     #[test]
     fn a_name_stays_in_its_network_when_its_host_seems_dead() {
-        let mut names = Names::default();
+        let mut names = NameTable::default();
         for (network, third, host) in [("a", 1, "h2"), ("b", 2, "h1")] {
-            let mut named = Named::sample("db", network, [10, 0, third, 5].into());
+            let mut named = NameRecord::sample("db", network, [10, 0, third, 5].into());
             named.host = host.into();
-            names.edit_one(Edit::Add, named);
+            names.add_or_remove_record(MapEditKind::Add, named);
         }
-        let (mut liveness, now) = (Liveness::new("h1"), Instant::now());
+        let (mut liveness, now) = (HostLiveness::new("h1"), Instant::now());
         let earlier = now.checked_sub(std::time::Duration::from_secs(5));
-        liveness.set("h1", true, earlier.unwrap());
+        liveness.set_agent_present("h1", true, earlier.unwrap());
         assert!(liveness.is_dead("h2", now));
-        let scopes =
-            ["10.0.1.1/24", "10.0.2.1/24"].map(|it| Scope::at(&names, it.parse().unwrap()));
-        let view = View {
+        let scopes = ["10.0.1.1/24", "10.0.2.1/24"]
+            .map(|it| NetworkScope::for_subnet(&names, it.parse().unwrap()));
+        let view = ClientNameView {
             scopes: scopes.into(),
             container: None,
             liveness: Some(&liveness),
@@ -322,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_container_without_links_does_not_ask_the_host() {
-        let (directory, container) = (Directory::default(), Container::default());
-        assert!(!View::of_container(&directory, &container).may_ask_host());
+        let (directory, container) = (NameDirectory::default(), DnsContainer::default());
+        assert!(!ClientNameView::for_container(&directory, &container).may_use_host_resolvers());
     }
 }

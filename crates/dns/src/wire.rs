@@ -5,42 +5,42 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::message::{self, Message, code, flag};
-use crate::{Hosts, View};
-use netpipe_exec::dns::resolver::DOMAIN;
-use netpipe_host::dns::server::{ITSELF, asks_itself};
+use crate::message::{self, DnsMessage, code, flag};
+use crate::{ClientNameView, HostsFileCache};
+use netpipe_exec::dns::resolver::INTERNAL_DOMAIN;
+use netpipe_host::dns::server::{PROBE_QUERY_NAME, build_probe_query};
 
 /// A short TTL in seconds, since a replaced container may get another address.
-const TTL: u32 = 5;
+const DEFAULT_TTL_SECS: u32 = 5;
 
 /// That of `tasks.SERVICE`. A backend that stops goes on accepting connections only for a moment.
-const OF_TASKS: u32 = 1;
+const SHORT_TTL_SECS: u32 = 1;
 
 /// The most records of an answer, which fit into a message by TCP.
-const MOST: usize = 2000;
+const MAX_ANSWER_RECORDS: usize = 2000;
 
 /// Types of records and questions, and classes (RFC 1035 section 3.2).
-const A: u16 = 1;
-const SOA: u16 = 6;
-const PTR: u16 = 12;
-const MX: u16 = 15;
-const AAAA: u16 = 28;
-const IXFR: u16 = 251;
-const AXFR: u16 = 252;
-const ANY: u16 = 255;
-const IN: u16 = 1;
+const TYPE_A: u16 = 1;
+const TYPE_SOA: u16 = 6;
+const TYPE_PTR: u16 = 12;
+const TYPE_MX: u16 = 15;
+const TYPE_AAAA: u16 = 28;
+const TYPE_IXFR: u16 = 251;
+const TYPE_AXFR: u16 = 252;
+const ANY_TYPE_OR_CLASS: u16 = 255;
+const CLASS_IN: u16 = 1;
 
 /// The EDNS option that gives the reason of a response, and the reason of a refusal (RFC 8914).
-const EXTENDED_ERROR: u16 = 15;
-const PROHIBITED: u16 = 18;
+const EDNS_OPTION_EXTENDED_ERROR: u16 = 15;
+const EXTENDED_ERROR_PROHIBITED: u16 = 18;
 
 /// The owners of records: a pointer to the question's name, and the root.
-const ASKED: &[u8] = &[0xc0, message::HEAD as u8];
-const ROOT: &[u8] = &[0];
+const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
+const ROOT_NAME: &[u8] = &[0];
 
 /// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Reply {
+pub enum LocalLookupOutcome {
     Answer(Vec<u8>),
     /// Answer only if Docker has no answer: `db` of another network must not hide a service or
     /// alias `db`.
@@ -55,149 +55,199 @@ pub enum Reply {
 
 /// A DNS client.
 #[derive(Debug, Clone, Copy)]
-pub struct Asker {
+pub struct DnsClient {
     pub address: IpAddr,
     /// The address that it queried, with that subnet's prefix.
     pub server: IpNetwork,
     pub by_tcp: bool,
 }
 
-pub fn answer(view: &View<'_>, question: &[u8], asker: Asker) -> Reply {
+pub fn answer_from_local_names(
+    view: &ClientNameView<'_>,
+    question: &[u8],
+    asker: DnsClient,
+) -> LocalLookupOutcome {
     // An answer to a response could be answered in turn, for ever.
-    let Some(flags) = message::flags(question).filter(|flags| flags & flag::RESPONSE == 0) else {
-        return Reply::Nothing;
+    let Some(flags) =
+        message::read_header_flags(question).filter(|flags| flags & flag::RESPONSE == 0)
+    else {
+        return LocalLookupOutcome::Nothing;
     };
-    let other_opcode = (flags & flag::OPCODE != 0).then_some(code::NOTIMP);
-    let Some(query) = Message::parse(question) else {
-        let refusal = message::bare_response(question, other_opcode.unwrap_or(code::FORMERR));
-        return refusal.map_or(Reply::Nothing, Reply::Answer);
+    let other_opcode = (flags & flag::OPCODE_MASK != 0).then_some(code::NOTIMP);
+    let Some(query) = DnsMessage::parse(question) else {
+        let refusal =
+            message::build_header_only_response(question, other_opcode.unwrap_or(code::FORMERR));
+        return refusal.map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer);
     };
     // A transfer of a zone has many messages.
-    let is_served = matches!(query.class(), IN | ANY) && !matches!(query.kind(), IXFR | AXFR);
+    let is_served = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
+        && !matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
     let unserved = (!is_served).then_some(code::REFUSED);
-    match other_opcode.or(query.flaw()).or(unserved) {
-        Some(code) => Reply::Answer(query.response(code, 0, &[], &[])),
-        None => reply(view, &query, asker),
+    match other_opcode.or(query.malformed_query_rcode()).or(unserved) {
+        Some(code) => LocalLookupOutcome::Answer(query.build_response(code, 0, &[], &[])),
+        None => resolve_valid_query(view, &query, asker),
     }
 }
 
-fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
-    let name = query.name().unwrap_or_default();
-    let short = below_domain(&name);
+fn resolve_valid_query(
+    view: &ClientNameView<'_>,
+    query: &DnsMessage<'_>,
+    asker: DnsClient,
+) -> LocalLookupOutcome {
+    let name = query.qname().unwrap_or_default();
+    let short = strip_netpipe_domain(&name);
     // The engine's server knows more names, also on an internal network.
-    let may_forward = short.is_none() && (!view.is_internal() || view.has_other_server());
+    let may_forward =
+        short.is_none() && (!view.has_only_internal_networks() || view.has_engine_or_custom_dns());
     // As in Docker, the hostname `example.com` leaves that domain its other records.
-    if may_forward && !matches!(query.kind(), A | AAAA | MX | ANY) && view.is_domain(&name) {
-        return Reply::Forward;
+    if may_forward
+        && !matches!(
+            query.qtype(),
+            TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS
+        )
+        && view.is_dotted_container_name(&name)
+    {
+        return LocalLookupOutcome::Forward;
     }
-    let found = find(view, short.unwrap_or(&name), asker);
-    let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_other_server();
+    let found = find_records(view, short.unwrap_or(&name), asker);
+    let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_engine_or_custom_dns();
     // From netpipe's domain the client goes on to the bare name, for which Docker's server comes first.
-    let ttl = found.as_ref().and_then(|it| it.ttl).unwrap_or(TTL);
-    let Some(Records { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none()) else {
+    let ttl = found
+        .as_ref()
+        .and_then(|it| it.ttl)
+        .unwrap_or(DEFAULT_TTL_SECS);
+    let Some(FoundRecords { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none())
+    else {
         if may_forward {
-            return Reply::Forward;
+            return LocalLookupOutcome::Forward;
         }
-        return Reply::Answer(match short.is_none() && view.has_tenant() {
+        return LocalLookupOutcome::Answer(match short.is_none() && view.has_tenant_network() {
             // The container may have outbound access that netpipe knows nothing of, and a next server there.
-            true => query.response(code::REFUSED, 0, &[], &[]),
-            false => query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT, TTL)]),
+            true => query.build_response(code::REFUSED, 0, &[], &[]),
+            false => query.build_response(
+                code::NXDOMAIN,
+                0,
+                &[],
+                &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+            ),
         });
     };
-    match told(query, &all, asker, ttl) {
-        Some(answer) if is_dockers => Reply::AfterDocker(answer),
+    match build_authoritative_response(query, &all, asker, ttl) {
+        Some(answer) if is_dockers => LocalLookupOutcome::AfterDocker(answer),
         Some(answer) if short.is_none() && !rivals.is_empty() => {
-            Reply::UnlessDocker(answer, rivals)
+            LocalLookupOutcome::UnlessDocker(answer, rivals)
         }
-        fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
+        fitted => fitted.map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer),
     }
 }
 
 /// The answer for a name that has these records.
-fn told(query: &Message<'_>, all: &[Data], asker: Asker, ttl: u32) -> Option<Vec<u8>> {
-    let is_wanted = |(kind, _): &&Data| [*kind, ANY].contains(&query.kind());
-    let wanted = all.iter().filter(is_wanted).take(MOST);
+fn build_authoritative_response(
+    query: &DnsMessage<'_>,
+    all: &[TypeAndRdata],
+    asker: DnsClient,
+    ttl: u32,
+) -> Option<Vec<u8>> {
+    let is_wanted = |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
+    let wanted = all.iter().filter(is_wanted).take(MAX_ANSWER_RECORDS);
     let wanted: Vec<_> = wanted
-        .map(|(kind, data)| record(ASKED, *kind, data, ttl))
+        .map(|(kind, data)| encode_record(QNAME_POINTER, *kind, data, ttl))
         .collect();
     let respond = |answers: &[_], authority: &[_]| {
-        query.response(code::NOERROR, flag::AUTHORITATIVE, answers, authority)
+        query.build_response(code::NOERROR, flag::AUTHORITATIVE, answers, authority)
     };
-    let whole = match (query.kind(), wanted.is_empty()) {
-        (SOA, _) => respond(&[soa(ASKED, ttl)], &[]),
-        (_, true) => respond(&[], &[soa(ASKED, ttl)]),
+    let whole = match (query.qtype(), wanted.is_empty()) {
+        (TYPE_SOA, _) => respond(&[encode_soa_record(QNAME_POINTER, ttl)], &[]),
+        (_, true) => respond(&[], &[encode_soa_record(QNAME_POINTER, ttl)]),
         (_, false) => respond(&wanted, &[]),
     };
-    query.fitted(&whole, asker.by_tcp)
+    query.adapt_response_to_query(&whole, asker.by_tcp)
 }
 
 /// The answer from the host's own file. As for libc, a name there has no addresses beside those, of
 /// either family, and its other records are the servers' business.
-pub fn from_hosts(hosts: &Hosts, query: &Message<'_>, asker: Asker) -> Option<Vec<u8>> {
-    let name = query.name()?;
-    let all: Vec<Data> = match query.kind() {
-        A | AAAA => hosts.addresses(&name)?.iter().copied().map(data).collect(),
-        PTR => vec![(PTR, message::encoded(hosts.name(reversed(&name)?)?)?)],
+pub fn build_hosts_file_response(
+    hosts: &HostsFileCache,
+    query: &DnsMessage<'_>,
+    asker: DnsClient,
+) -> Option<Vec<u8>> {
+    let name = query.qname()?;
+    let all: Vec<TypeAndRdata> = match query.qtype() {
+        TYPE_A | TYPE_AAAA => hosts
+            .addresses_for_name(&name)?
+            .iter()
+            .copied()
+            .map(address_to_rdata)
+            .collect(),
+        TYPE_PTR => vec![(
+            TYPE_PTR,
+            message::encode_name(hosts.name_for_address(parse_reverse_dns_name(&name)?)?)?,
+        )],
         _ => return None,
     };
-    told(query, &all, asker, TTL)
+    build_authoritative_response(query, &all, asker, DEFAULT_TTL_SECS)
 }
 
 /// A name without netpipe's own domain; none if it is in another.
-pub fn below_domain(name: &str) -> Option<&str> {
-    let (short, domain) = name.split_at_checked(name.len().checked_sub(DOMAIN.len())?)?;
+pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
+    let (short, domain) = name.split_at_checked(name.len().checked_sub(INTERNAL_DOMAIN.len())?)?;
     short
         .strip_suffix('.')
-        .filter(|_| domain.eq_ignore_ascii_case(DOMAIN))
+        .filter(|_| domain.eq_ignore_ascii_case(INTERNAL_DOMAIN))
 }
 
 /// The type and the data of a record.
-type Data = (u16, Vec<u8>);
+type TypeAndRdata = (u16, Vec<u8>);
 
-fn record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
-    let (kind, class) = (kind.to_be_bytes(), IN.to_be_bytes());
+fn encode_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
+    let (kind, class) = (kind.to_be_bytes(), CLASS_IN.to_be_bytes());
     let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
     [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
 }
 
 /// Tells caches how long an empty answer holds (RFC 2308 section 3). Each name is a zone of its own.
-fn soa(zone: &[u8], ttl: u32) -> Vec<u8> {
-    let server = message::encoded(ITSELF).unwrap_or_default();
+fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
+    let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
     let serial_and_times = [1, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
-    record(zone, SOA, &[&server, ROOT, &serial_and_times].concat(), ttl)
+    encode_record(
+        zone,
+        TYPE_SOA,
+        &[&server, ROOT_NAME, &serial_and_times].concat(),
+        ttl,
+    )
 }
 
 /// The same query with type A; none if it has that type.
-pub fn for_ipv4(query: &Message<'_>) -> Option<Vec<u8>> {
-    (query.kind() != A).then(|| query.with_kind(A))
+pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
+    (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
 }
 
 /// The names that a response leads its client to.
-pub fn targets(response: &[u8]) -> Vec<String> {
-    Message::parse(response).map_or_else(Vec::new, |it| it.answers(A).0)
+pub fn extract_target_names(response: &[u8]) -> Vec<String> {
+    DnsMessage::parse(response).map_or_else(Vec::new, |it| it.answer_targets_and_rdata(TYPE_A).0)
 }
 
-/// The addresses that a response gives for the question's name, or for one of its [`targets`].
-pub fn addresses(response: &[u8]) -> Vec<IpAddr> {
-    let Some(response) = Message::parse(response) else {
+/// The addresses that a response gives for the question's name, or for one of its [`extract_target_names`].
+pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
+    let Some(response) = DnsMessage::parse(response) else {
         return Vec::new();
     };
-    let ipv4 = response.answers(A).1.into_iter();
+    let ipv4 = response.answer_targets_and_rdata(TYPE_A).1.into_iter();
     let ipv4 = ipv4.filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = response.answers(AAAA).1.into_iter();
+    let ipv6 = response.answer_targets_and_rdata(TYPE_AAAA).1.into_iter();
     let ipv6 = ipv6.filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
     ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
 }
 
 /// The name of a query in lower case; empty if it is no plain text.
-pub fn name(question: &[u8]) -> String {
-    let name = Message::parse(question).and_then(|query| query.name());
+pub fn lowercase_qname(question: &[u8]) -> String {
+    let name = DnsMessage::parse(question).and_then(|query| query.qname());
     name.unwrap_or_default().to_ascii_lowercase()
 }
 
 /// The kind of record that a query asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Subject {
+pub enum DnsQueryKind {
     Ipv4,
     Ipv6,
     /// The name of this address.
@@ -205,105 +255,116 @@ pub enum Subject {
     Other,
 }
 
-pub fn subject(query: &Message<'_>) -> Subject {
-    match query.kind() {
-        A => Subject::Ipv4,
-        AAAA => Subject::Ipv6,
-        PTR => {
-            (query.name().as_deref().and_then(reversed)).map_or(Subject::Other, Subject::Reverse)
-        }
-        _ => Subject::Other,
+pub fn classify_query(query: &DnsMessage<'_>) -> DnsQueryKind {
+    match query.qtype() {
+        TYPE_A => DnsQueryKind::Ipv4,
+        TYPE_AAAA => DnsQueryKind::Ipv6,
+        TYPE_PTR => (query.qname().as_deref().and_then(parse_reverse_dns_name))
+            .map_or(DnsQueryKind::Other, DnsQueryKind::Reverse),
+        _ => DnsQueryKind::Other,
     }
 }
 
 /// The response for a name that a list `out` does not allow: "no such name", or "no such record" if the name
 /// `may_exist`. It is not REFUSED, which musl ignores until its timeout, and at which both libcs end their search list.
-pub fn refusal(query: &Message<'_>, may_exist: bool) -> Vec<u8> {
+pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
     let code = if may_exist {
         code::NOERROR
     } else {
         code::NXDOMAIN
     };
-    let mut response = query.response(code, 0, &[], &[soa(ROOT, TTL)]);
+    let mut response = query.build_response(
+        code,
+        0,
+        &[],
+        &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+    );
     if query.has_edns() {
         // The response ends with the length of its EDNS options.
         response.truncate(response.len() - 2);
-        let option = [6, EXTENDED_ERROR, 2, PROHIBITED];
+        let option = [6, EDNS_OPTION_EXTENDED_ERROR, 2, EXTENDED_ERROR_PROHIBITED];
         response.extend(option.map(u16::to_be_bytes).concat());
     }
     response
 }
 
 /// Whether a query is the probe for netpipe.
-pub fn is_probe(question: &[u8]) -> bool {
-    question == asks_itself()
+pub fn is_netpipe_probe_query(question: &[u8]) -> bool {
+    question == build_probe_query()
 }
 
 /// All records of a name.
 #[derive(Default)]
-struct Records {
-    all: Vec<Data>,
+struct FoundRecords {
+    all: Vec<TypeAndRdata>,
     /// See [`crate::view::NameMatch::is_far`].
     is_far: bool,
-    /// See [`View::rivals`].
+    /// See [`ClientNameView::competing_docker_subnets`].
     rivals: Vec<IpNetwork>,
     /// None for the usual one.
     ttl: Option<u32>,
 }
 
-fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
+fn find_records(view: &ClientNameView<'_>, name: &str, asker: DnsClient) -> Option<FoundRecords> {
     let only = |all| {
-        Some(Records {
+        Some(FoundRecords {
             all,
-            ..Records::default()
+            ..FoundRecords::default()
         })
     };
-    if let Some(address) = reversed(name) {
-        return only(Vec::from_iter(pointer(view.holder(address)?)));
+    if let Some(address) = parse_reverse_dns_name(name) {
+        return only(Vec::from_iter(build_ptr_rdata(
+            view.reverse_lookup(address)?,
+        )));
     }
     // Nobody probes netpipe inside a container.
-    if name.eq_ignore_ascii_case(ITSELF) && !asker.server.ip().is_loopback() {
-        return only(vec![data(asker.server.ip())]);
+    if name.eq_ignore_ascii_case(PROBE_QUERY_NAME) && !asker.server.ip().is_loopback() {
+        return only(vec![address_to_rdata(asker.server.ip())]);
     }
-    let tasks = || Some((view.tasks(name)?, Some(OF_TASKS)));
+    let tasks = || Some((view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)));
     let (mut found, ttl) = view.find(name).map(|it| (it, None)).or_else(tasks)?;
     // Most clients take the first address, so a random order spreads them over the replicas.
     let order = RandomState::new();
     (found.all).sort_by_cached_key(|one| order.hash_one(one.address));
-    let all = found.all.iter().map(|one| data(one.address));
-    Some(Records {
+    let all = found.all.iter().map(|one| address_to_rdata(one.address));
+    Some(FoundRecords {
         all: all.collect(),
         is_far: found.is_far,
-        rivals: view.rivals(&found),
+        rivals: view.competing_docker_subnets(&found),
         ttl,
     })
 }
 
 /// An NXDOMAIN response, which caches keep only for a moment.
-pub fn absence(query: &Message<'_>) -> Vec<u8> {
-    query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT, OF_TASKS)])
+pub fn build_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
+    query.build_response(
+        code::NXDOMAIN,
+        0,
+        &[],
+        &[encode_soa_record(ROOT_NAME, SHORT_TTL_SECS)],
+    )
 }
 
 /// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
-pub fn failure(question: &[u8]) -> Option<Vec<u8>> {
-    Some(Message::parse(question)?.response(code::SERVFAIL, 0, &[], &[]))
+pub fn build_servfail_response(question: &[u8]) -> Option<Vec<u8>> {
+    Some(DnsMessage::parse(question)?.build_response(code::SERVFAIL, 0, &[], &[]))
 }
 
-fn data(address: IpAddr) -> Data {
+fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
     match address {
-        IpAddr::V4(ip) => (A, ip.octets().into()),
-        IpAddr::V6(ip) => (AAAA, ip.octets().into()),
+        IpAddr::V4(ip) => (TYPE_A, ip.octets().into()),
+        IpAddr::V6(ip) => (TYPE_AAAA, ip.octets().into()),
     }
 }
 
 /// The longest name of a container that DNS can hold; an id of 64 digits is none.
-fn pointer((name, network): (&str, Option<&str>)) -> Option<Data> {
-    let full = network.and_then(|network| message::encoded(&format!("{name}.{network}")));
-    Some((PTR, full.or_else(|| message::encoded(name))?))
+fn build_ptr_rdata((name, network): (&str, Option<&str>)) -> Option<TypeAndRdata> {
+    let full = network.and_then(|network| message::encode_name(&format!("{name}.{network}")));
+    Some((TYPE_PTR, full.or_else(|| message::encode_name(name))?))
 }
 
 /// The address that a name under `in-addr.arpa` or `ip6.arpa` stands for.
-fn reversed(name: &str) -> Option<IpAddr> {
+fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
         let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
@@ -322,20 +383,27 @@ fn reversed(name: &str) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::tests::query;
-    use super::super::message::{HEAD, code};
-    use super::super::{Edit, Named, Names, View};
-    use super::{A, AAAA, AXFR, PTR, Reply, SOA, asks_itself, reversed};
+    use super::super::message::tests::build_query;
+    use super::super::message::{HEADER_BYTES, code};
+    use super::super::{ClientNameView, MapEditKind, NameRecord, NameTable};
+    use super::{
+        LocalLookupOutcome, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA, build_probe_query,
+        parse_reverse_dns_name,
+    };
     use simple_dns::rdata::RData;
     use simple_dns::{Packet, PacketFlag};
 
-    fn answer(names: &Names, question: &[u8], asker: super::Asker) -> Reply {
-        let view = View::of_address(names, asker.address, asker.server);
-        super::answer(&view, question, asker)
+    fn answer_from_table(
+        names: &NameTable,
+        question: &[u8],
+        asker: super::DnsClient,
+    ) -> LocalLookupOutcome {
+        let view = ClientNameView::for_address(names, asker.address, asker.server);
+        super::answer_from_local_names(&view, question, asker)
     }
 
-    fn asker(by_tcp: bool) -> super::Asker {
-        super::Asker {
+    fn sample_client(by_tcp: bool) -> super::DnsClient {
+        super::DnsClient {
             address: [10, 0, 0, 2].into(),
             server: "10.0.0.1/24".parse().unwrap(),
             by_tcp,
@@ -344,8 +412,11 @@ mod tests {
 
     #[test]
     fn a_refusal_says_no_such_name_and_gives_its_reason() {
-        let question = query("example.test", A, Some(1232));
-        let refusal = super::refusal(&super::Message::parse(&question).unwrap(), false);
+        let question = build_query("example.test", TYPE_A, Some(1232));
+        let refusal = super::build_blocked_name_response(
+            &super::DnsMessage::parse(&question).unwrap(),
+            false,
+        );
         let refusal = Packet::parse(&refusal).unwrap();
         assert_eq!(refusal.rcode(), simple_dns::RCODE::NameError);
         let option = &refusal.opt().unwrap().opt_codes[0];
@@ -355,50 +426,61 @@ mod tests {
     #[test]
     fn names_of_addresses_are_read() {
         let ip = |text: &str| Some(text.parse().unwrap());
-        assert_eq!(reversed("5.0.0.10.in-addr.arpa."), ip("10.0.0.5"));
+        assert_eq!(
+            parse_reverse_dns_name("5.0.0.10.in-addr.arpa."),
+            ip("10.0.0.5")
+        );
         let v6 = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
-        assert_eq!(reversed(v6), ip("fd00::6"));
+        assert_eq!(parse_reverse_dns_name(v6), ip("fd00::6"));
         for no in [
             "5.0.0.in-addr.arpa",
             "x.0.0.10.in-addr.arpa",
             "6.ip6.arpa",
             "web",
         ] {
-            assert_eq!(reversed(no), None, "{no}");
+            assert_eq!(parse_reverse_dns_name(no), None, "{no}");
         }
     }
 
     #[track_caller]
-    fn told(names: &Names, question: &[u8], by_tcp: bool) -> Vec<u8> {
-        match answer(names, question, asker(by_tcp)) {
-            Reply::Answer(told) => told,
+    fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
+        match answer_from_table(names, question, sample_client(by_tcp)) {
+            LocalLookupOutcome::Answer(told) => told,
             other => panic!("{other:?}"),
         }
     }
 
-    fn add(names: &mut Names, name: &str, network: &str, last: u8) {
-        let named = Named::sample(name, network, [10, 0, 0, last].into());
-        names.edit_one(Edit::Add, named);
+    fn add_sample_record(names: &mut NameTable, name: &str, network: &str, last: u8) {
+        let named = NameRecord::sample(name, network, [10, 0, 0, last].into());
+        names.add_or_remove_record(MapEditKind::Add, named);
     }
 
     #[test]
     fn an_empty_answer_has_the_start_of_its_zone() {
-        let names = Names::default();
-        let empty = told(&names, &query("netpipe", AAAA, None), false);
+        let names = NameTable::default();
+        let empty = expect_response(&names, &build_query("netpipe", TYPE_AAAA, None), false);
         let zone = &Packet::parse(&empty).unwrap().name_servers[0];
         assert!(matches!(&zone.rdata, RData::SOA(soa) if soa.minimum == 5));
         // The code, and the counts of answers and authorities. 44 is SSHFP, of RFC 4255.
-        for (kind, head) in [(AAAA, [0, 0, 1]), (44, [0, 0, 1]), (SOA, [0, 1, 0])] {
-            let told = told(&names, &query("netpipe", kind, None), false);
+        for (kind, head) in [
+            (TYPE_AAAA, [0, 0, 1]),
+            (44, [0, 0, 1]),
+            (TYPE_SOA, [0, 1, 0]),
+        ] {
+            let told = expect_response(&names, &build_query("netpipe", kind, None), false);
             assert_eq!([told[3] & 15, told[7], told[9]], head, "{kind}");
-            let other = answer(&names, &query("other", kind, None), asker(false));
-            assert_eq!(other, Reply::Forward);
+            let other = answer_from_table(
+                &names,
+                &build_query("other", kind, None),
+                sample_client(false),
+            );
+            assert_eq!(other, LocalLookupOutcome::Forward);
         }
     }
 
     #[test]
     fn what_is_not_served_gets_its_code() {
-        let good = query("netpipe", A, Some(1232));
+        let good = build_query("netpipe", TYPE_A, Some(1232));
         let (opt, end) = (good.len() - 11, good.len());
         let changed = |at: usize, value: u8| {
             let mut question = good.clone();
@@ -409,16 +491,20 @@ mod tests {
         for (what, question, code) in [
             ("EDNS 1", changed(opt + 6, 1), code::BADVERS),
             ("class CH", changed(opt - 1, 3), code::REFUSED),
-            ("a transfer", query("netpipe", AXFR, None), code::REFUSED),
+            (
+                "a transfer",
+                build_query("netpipe", TYPE_AXFR, None),
+                code::REFUSED,
+            ),
             ("an update", changed(2, 5 << 3), code::NOTIMP),
             ("no question", changed(5, 0), code::FORMERR),
             ("two questions", changed(5, 2), code::FORMERR),
-            ("a label of 64", changed(HEAD, 64), code::FORMERR),
-            ("a pointer", changed(HEAD, 0xc0), code::FORMERR),
+            ("a label of 64", changed(HEADER_BYTES, 64), code::FORMERR),
+            ("a pointer", changed(HEADER_BYTES, 0xc0), code::FORMERR),
             ("two OPT records", two_opts, code::FORMERR),
             ("half a record", good[..end - 1].to_vec(), code::FORMERR),
         ] {
-            let told = told(&Names::default(), &question, false);
+            let told = expect_response(&NameTable::default(), &question, false);
             let extended = (told[11] == 1).then(|| told[told.len() - 6]);
             let whole = u16::from(extended.unwrap_or(0) << 4 | told[3] & 15);
             assert_eq!((whole, told[7]), (code, 0), "{what}");
@@ -428,7 +514,7 @@ mod tests {
 
     #[test]
     fn a_pointer_has_only_what_a_name_can_hold() {
-        let (mut names, long) = (Names::default(), "ab".repeat(32));
+        let (mut names, long) = (NameTable::default(), "ab".repeat(32));
         let many = [&long[1..]; 4].join(".");
         for (last, name, network, pointer) in [
             (1, "web", "lab", Some("web.lab")),
@@ -437,9 +523,9 @@ mod tests {
             (4, &many, "lab", None),
             (5, "a..b", "lab", None),
         ] {
-            add(&mut names, name, network, last);
-            let question = query(&format!("{last}.0.0.10.in-addr.arpa"), PTR, None);
-            let told = told(&names, &question, false);
+            add_sample_record(&mut names, name, network, last);
+            let question = build_query(&format!("{last}.0.0.10.in-addr.arpa"), TYPE_PTR, None);
+            let told = expect_response(&names, &question, false);
             let told = Packet::parse(&told).unwrap();
             let found = told.answers.first().map(|record| match &record.rdata {
                 RData::PTR(name) => name.0.to_string(),
@@ -451,11 +537,11 @@ mod tests {
 
     #[test]
     fn many_addresses_are_all_told_where_they_fit() {
-        let mut names = Names::default();
-        (1..=40).for_each(|last| add(&mut names, "many", "lab", last));
+        let mut names = NameTable::default();
+        (1..=40).for_each(|last| add_sample_record(&mut names, "many", "lab", last));
         for (size, by_tcp, count) in [(None, false, 30), (Some(1232), false, 40), (None, true, 40)]
         {
-            let told = told(&names, &query("many", A, size), by_tcp);
+            let told = expect_response(&names, &build_query("many", TYPE_A, size), by_tcp);
             let told = Packet::parse(&told).unwrap();
             assert_eq!(told.answers.len(), count);
             assert_eq!(told.has_flags(PacketFlag::TRUNCATION), count < 40);
@@ -465,31 +551,37 @@ mod tests {
 
     #[test]
     fn each_replica_comes_first_about_equally_often() {
-        let (mut names, mut firsts) = (Names::default(), [0; 3]);
-        (0..3).for_each(|last| add(&mut names, "app", "lab", last));
-        let question = query("app", A, None);
+        let (mut names, mut firsts) = (NameTable::default(), [0; 3]);
+        (0..3).for_each(|last| add_sample_record(&mut names, "app", "lab", last));
+        let question = build_query("app", TYPE_A, None);
         for _ in 0..3000 {
-            firsts[usize::from(told(&names, &question, false)[question.len() + 15])] += 1;
+            firsts[usize::from(expect_response(&names, &question, false)[question.len() + 15])] +=
+                1;
         }
         assert!(firsts.iter().all(|count| *count > 800), "{firsts:?}");
     }
 
     #[test]
     fn no_bytes_make_it_panic() {
-        let names = Names::default();
-        let question = asks_itself();
-        let Reply::Answer(told) = answer(&names, &question, asker(false)) else {
+        let names = NameTable::default();
+        let question = build_probe_query();
+        let LocalLookupOutcome::Answer(told) =
+            answer_from_table(&names, &question, sample_client(false))
+        else {
             panic!("it knows itself");
         };
         assert_eq!(Packet::parse(&told).unwrap().answers.len(), 1);
         // A response is not treated as a query.
-        assert_eq!(answer(&names, &told, asker(false)), Reply::Nothing);
+        assert_eq!(
+            answer_from_table(&names, &told, sample_client(false)),
+            LocalLookupOutcome::Nothing
+        );
         for at in 0..question.len() {
             for value in [0, 1, 63, 64, 192, 255] {
                 let mut bad = question.clone();
                 bad[at] = value;
-                let _ = answer(&names, &bad, asker(false));
-                let _ = answer(&names, &bad[..at], asker(true));
+                let _ = answer_from_table(&names, &bad, sample_client(false));
+                let _ = answer_from_table(&names, &bad[..at], sample_client(true));
             }
         }
     }

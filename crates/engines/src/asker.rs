@@ -5,45 +5,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use netpipe_attach::amend;
-use netpipe_attach::services::health::is_followed;
+use netpipe_attach::services::health::agent_watches_engine;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_exec::dns::divert::DISCOVERY;
-use netpipe_registry::listing::{Description, Listing};
+use netpipe_exec::dns::divert::DISCOVERY_API_ADDR;
+use netpipe_registry::listing::{ContainerDescription, DiscoveryListing};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::Health;
-use netpipe_sys::firewall::Transport;
+use netpipe_spec::BackendHealth;
+use netpipe_sys::firewall::L4Protocol;
 use netpipe_sys::{listeners, syslog};
 
 /// How long the start waits for the port, and the pause between two looks. No event tells of a new listener.
-const OPENS: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(2);
+const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Records that the container with this id asks. The agent then opens the port, and later completes the listing.
-pub(crate) fn announce(ctx: &Context, id: &str, record: &AttachmentRecord) {
-    if let Some(Err(error)) = record.may_be_listed().then(|| open(ctx, id, record)) {
+pub(crate) fn register_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
+    if let Some(Err(error)) = record
+        .is_discovery_candidate()
+        .then(|| register_and_await_port(ctx, id, record))
+    {
         // The link is there, so the start goes on. Engines show the output of a hook or a plugin only if it fails.
         syslog::warn(&format!("{} has no discovery yet: {error}", record.owner));
     }
 }
 
-fn open(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
-    let mut container = Description::default();
+fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
+    let mut container = ContainerDescription::default();
     id.clone_into(&mut container.id);
-    let listing = Listing {
+    let listing = DiscoveryListing {
         container: Arc::new(container),
-        health: Health::Starting,
+        health: BackendHealth::Starting,
         asks: true,
         sidecars: Vec::new(),
     };
-    amend::record_only(ctx, &record.owner, |it| it.listing = Some(listing))?;
-    if !is_followed(ctx, record.engine.as_deref()) {
+    amend::write_without_applying(ctx, &record.owner, |it| it.listing = Some(listing))?;
+    if !agent_watches_engine(ctx, record.engine.as_deref()) {
         let remedy = "start netpipe-agent.service, and for Podman also podman.socket";
         return Err(Error::failed(remedy));
     }
-    let place = ctx.place(&record.owner.target, None)?;
-    let deadline = ctx.interrupt.deadline(OPENS, PAUSE);
-    let is_open = || listeners::get_ports(Transport::Tcp).contains(&DISCOVERY.port());
-    while !place.netns.run(is_open)? && deadline.wait()? {}
+    let place = ctx.resolve_target(&record.owner.target, None)?;
+    let deadline = ctx
+        .interrupt
+        .retry_deadline(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
+    let is_open =
+        || listeners::list_bound_ports(L4Protocol::Tcp).contains(&DISCOVERY_API_ADDR.port());
+    while !place.netns.run_inside(is_open)? && deadline.sleep_before_retry()? {}
     Ok(())
 }

@@ -5,42 +5,42 @@ use ipnetwork::IpNetwork;
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{self, NewBridge};
+use netpipe_host::bridge::{self, BridgeRequest};
 use netpipe_spec::{IfName, LinkConfig, VlanProtocol};
 
 /// The name for the bridge of a network that names no link, made of the engine's id of the network.
-pub fn name_for(id: &str) -> Option<IfName> {
+pub fn name_for_network_id(id: &str) -> Option<IfName> {
     format!("npb{}", id.get(..12)?).parse().ok()
 }
 
 /// Creates the bridge from a network's options, unless it exists.
-pub fn make(
+pub fn create_if_missing(
     ctx: &Context,
     name: &IfName,
     options: &LinkConfig,
     addresses: &[IpNetwork],
 ) -> Result<()> {
-    if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
+    if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(());
     }
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
-    let wanted = NewBridge {
+    let wanted = BridgeRequest {
         addresses: addresses.to_vec(),
         mtu: options
             .mtu
             .map(|mtu| mtu.0)
             .filter(|_| !addresses.is_empty()),
         vlans: has_vlans.then_some(VlanProtocol::Dot1q),
-        ..NewBridge::plain(name)
+        ..BridgeRequest::with_defaults(name)
     };
     bridge::add(ctx, &wanted).map(drop)
 }
 
 /// Removes the bridge after its last network, unless it is still in use. It was made with the
 /// addresses `own`.
-pub fn remove(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<()> {
+pub fn delete_if_unused(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<()> {
     if !is_in_use(ctx, name, own)? {
-        bridge::del(ctx, name, false)?;
+        bridge::delete(ctx, name, false)?;
     }
     Ok(())
 }

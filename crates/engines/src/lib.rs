@@ -14,24 +14,24 @@ mod options;
 use std::ffi::OsString;
 
 use netpipe_base::Error;
-use netpipe_context::Warn;
+use netpipe_context::WarningPrinter;
 
 /// A plugin's answer for standard output.
-pub struct Reply {
+pub struct PluginReply {
     pub text: Option<String>,
     pub is_error: bool,
 }
 
 /// Answers an engine that runs the program as its plugin; none if the call is not an engine's.
-pub fn answer(words: &[OsString], warn: Warn<'_>) -> Option<Reply> {
-    if cni::is_called(words) {
-        return Some(cni::run(warn));
+pub fn handle_plugin_call(words: &[OsString], warn: WarningPrinter<'_>) -> Option<PluginReply> {
+    if cni::is_cni_invocation(words) {
+        return Some(cni::run_plugin(warn));
     }
-    netavark::is_called(words).then(|| netavark::run(words, warn))
+    netavark::is_netavark_invocation(words).then(|| netavark::run_plugin(words, warn))
 }
 
 /// An error with its hints, for engines that show one line.
-fn one_line(error: &Error) -> String {
+fn format_error_line(error: &Error) -> String {
     let hints = error.hints().iter().map(|hint| format!("; {hint}"));
     format!("{error}{}", hints.collect::<String>())
 }

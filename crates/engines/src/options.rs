@@ -6,13 +6,14 @@ use serde_json::Value;
 
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, HostOptions};
-use netpipe_spec::options::Given;
+use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AddressSpec, Alias, AttachArgs, LinkArg, LinkConfig, NicMode, TunnelOptions, shown,
+    AddressSpec, Alias, AttachLinkArgs, LinkArg, LinkConfig, NicMode, TunnelOptions,
+    escape_truncated,
 };
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
-const LINKS: [(&str, &str); 4] = [
+const LINK_KEY_PREFIXES: [(&str, &str); 4] = [
     ("bridge", "bridge:"),
     ("link", ""),
     ("ovs", "ovs:"),
@@ -20,71 +21,81 @@ const LINKS: [(&str, &str); 4] = [
 ];
 
 /// The options of `netpipe attach` that only a command can have.
-pub(super) const OF_COMMANDS: [&str; 3] = ["dry-run", "wait", "hold"];
+pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 
 /// A network of CNI or netavark. No agent serves it, so it has the global options too.
 #[derive(Debug)]
-pub(super) struct NetworkOptions {
+pub(super) struct PluginNetworkOptions {
     pub link: Option<LinkArg>,
     pub attach: LinkConfig,
     pub host: HostOptions,
 }
 
-impl NetworkOptions {
-    pub fn of(all: BTreeMap<String, Value>) -> Result<Self> {
-        let mut given = Given::new(all);
-        let link = take_link(&mut given)?;
+impl PluginNetworkOptions {
+    pub fn parse(all: BTreeMap<String, Value>) -> Result<Self> {
+        let mut given = DriverOptions::new(all);
+        let link = take_link_option(&mut given)?;
         let options = Self {
             link: link.as_deref().map(str::parse).transpose()?,
-            attach: take_attach(&mut given)?,
-            host: given.take()?,
+            attach: take_attach_options(&mut given)?,
+            host: given.take_options()?,
         };
         // These change what a command prints, and mean nothing here.
-        given.take_switch("json")?;
-        given.take_switch("verbose")?;
-        if let Some(key) = given.any_of::<TunnelOptions>() {
+        given.take_flag("json")?;
+        given.take_flag("verbose")?;
+        if let Some(key) = given.first_present_key::<TunnelOptions>() {
             let why = format!("`{key}` is for a tunnel, which this engine's networks do not have");
             let hint = "create it first, with the network's bridge: netpipe tunnel add";
-            return Err(Error::usage(why).hint(hint));
+            return Err(Error::usage(why).with_hint(hint));
         }
-        given.finish().map(|()| options)
+        given.reject_unknown().map(|()| options)
     }
 
     /// The request for a container with these addresses; `hint` says how to name a missing link.
-    pub fn args(&self, addresses: Vec<AddressSpec>, hint: &str) -> Result<AttachArgs> {
+    pub fn build_attach_args(
+        &self,
+        addresses: Vec<AddressSpec>,
+        hint: &str,
+    ) -> Result<AttachLinkArgs> {
         let link = self.link.clone();
-        Ok(AttachArgs {
-            link: link.ok_or_else(|| Error::usage("the network names no link").hint(hint))?,
+        Ok(AttachLinkArgs {
+            link: link.ok_or_else(|| Error::usage("the network names no link").with_hint(hint))?,
             addresses,
             options: self.attach.clone(),
         })
     }
 }
 
-pub(super) fn names_link(all: &BTreeMap<String, Value>) -> bool {
-    LINKS.iter().any(|(key, _)| all.contains_key(*key)) || all.contains_key("network")
+pub(super) fn has_link_option(all: &BTreeMap<String, Value>) -> bool {
+    LINK_KEY_PREFIXES
+        .iter()
+        .any(|(key, _)| all.contains_key(*key))
+        || all.contains_key("network")
 }
 
 /// Takes the link, as a LINK argument. `network` is the link only if no other key names one. The mode
 /// tells whether a `parent` carries a macvlan or an ipvlan.
-pub(super) fn take_link(given: &mut Given) -> Result<Option<String>> {
+pub(super) fn take_link_option(given: &mut DriverOptions) -> Result<Option<String>> {
     let mode = given
-        .text("mode")
+        .peek_text("mode")
         .and_then(|mode| mode.parse::<NicMode>().ok());
     let mut link = None;
-    for (key, prefix) in LINKS {
+    for (key, prefix) in LINK_KEY_PREFIXES {
         let Some(name) = given.take_text(key)? else {
             continue;
         };
         let named = match mode {
             Some(mode) if key == "parent" && !name.contains(':') => {
-                format!("{}:{name}", mode.kind())
+                format!("{}:{name}", mode.link_kind())
             }
             _ => format!("{prefix}{name}"),
         };
         if let Some(other) = link.replace(named) {
-            let why = format!("`{key}` names a second link beside `{}`", shown(&other));
-            return Err(Error::usage(why).hint("leave one of the two out"));
+            let why = format!(
+                "`{key}` names a second link beside `{}`",
+                escape_truncated(&other)
+            );
+            return Err(Error::usage(why).with_hint("leave one of the two out"));
         }
     }
     match link {
@@ -95,40 +106,43 @@ pub(super) fn take_link(given: &mut Given) -> Result<Option<String>> {
     }
 }
 
-pub(super) fn take_attach(given: &mut Given) -> Result<LinkConfig> {
+pub(super) fn take_attach_options(given: &mut DriverOptions) -> Result<LinkConfig> {
     // `dry-run=false` is harmless.
-    if given.take_switch("dry-run")? {
-        return Err(only_for_commands("dry-run"));
+    if given.take_flag("dry-run")? {
+        return Err(cli_only_option_error("dry-run"));
     }
-    match OF_COMMANDS.into_iter().find(|key| given.has(key)) {
-        Some(key) => Err(only_for_commands(key)),
-        None => given.take(),
+    match CLI_ONLY_OPTIONS.into_iter().find(|key| given.has(key)) {
+        Some(key) => Err(cli_only_option_error(key)),
+        None => given.take_options(),
     }
 }
 
-pub(super) fn only_for_commands(key: &str) -> Error {
+pub(super) fn cli_only_option_error(key: &str) -> Error {
     Error::usage(format!("--{key} is not for a container that starts"))
 }
 
 /// Sets an option to the engine's value for one container, unless the network has set it for all.
-pub(super) fn set_once<T>(key: &str, option: &mut Option<T>, value: T) -> Result<()> {
+pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value: T) -> Result<()> {
     match option.replace(value) {
         None => Ok(()),
         Some(_) => Err(
             Error::usage(format!("the engine gives the container its `{key}`"))
-                .hint(format!("leave the option `{key}` out of the network")),
+                .with_hint(format!("leave the option `{key}` out of the network")),
         ),
     }
 }
 
 /// Adds an engine's further names for a container. Engines take names that DNS cannot have, so these
 /// must not stop its start.
-pub(super) fn add_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names: &[String]) {
+pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names: &[String]) {
     for name in names {
         match name.parse() {
             Ok(alias) if aliases.contains(&alias) => {}
             Ok(alias) => aliases.push(alias),
-            Err(_) => ctx.warn(format!("the alias `{}` is no DNS name", shown(name))),
+            Err(_) => ctx.warn(format!(
+                "the alias `{}` is no DNS name",
+                escape_truncated(name)
+            )),
         }
     }
 }
@@ -137,11 +151,12 @@ pub(super) fn add_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names: &[Stri
 mod tests {
     use serde_json::json;
 
-    use super::NetworkOptions;
+    use super::PluginNetworkOptions;
 
-    fn options(json: serde_json::Value) -> Result<NetworkOptions, String> {
+    fn parse_json_options(json: serde_json::Value) -> Result<PluginNetworkOptions, String> {
         let all = serde_json::from_value(json).unwrap();
-        NetworkOptions::of(all).map_err(|error| format!("{error}; {}", error.hints().join("; ")))
+        PluginNetworkOptions::parse(all)
+            .map_err(|error| format!("{error}; {}", error.hints().join("; ")))
     }
 
     #[test]
@@ -152,13 +167,13 @@ mod tests {
             "state-dir": "/x", "host-name": "h1", "verbose": true, "kv": "http://a:1,b:2",
             "kv-prefix": "/lab",
         });
-        let NetworkOptions { link, attach, host } = options(all).unwrap();
+        let PluginNetworkOptions { link, attach, host } = parse_json_options(all).unwrap();
         assert_eq!(link, "bridge:br0".parse().ok());
         assert_eq!((attach.vlan, attach.mtu), ("10".parse().ok(), None));
         assert!(attach.default_route && !attach.no_probe);
         let routes = ["10.9.0.0/16,via=10.0.0.9", "10.8.0.0/16"];
         assert_eq!(attach.routes, routes.map(|route| route.parse().unwrap()));
-        let settings = host.settings().unwrap();
+        let settings = host.load_settings().unwrap();
         assert_eq!(settings.state_dir.to_str(), Some("/x"));
         assert_eq!(settings.host_name.as_deref(), Some("h1"));
         assert_eq!(settings.remote.unwrap().prefix, "/lab");
@@ -166,9 +181,9 @@ mod tests {
 
     #[test]
     fn a_network_is_the_link_or_has_the_addresses() {
-        let found = options(json!({ "network": "lan" })).unwrap();
+        let found = parse_json_options(json!({ "network": "lan" })).unwrap();
         assert_eq!(found.link, "net:lan".parse().ok());
-        let found = options(json!({ "network": "lan", "parent": "eth0" })).unwrap();
+        let found = parse_json_options(json!({ "network": "lan", "parent": "eth0" })).unwrap();
         assert_eq!(found.link, "eth0".parse().ok());
         assert_eq!(found.attach.network, "lan".parse().ok());
     }
@@ -209,9 +224,9 @@ mod tests {
                 "--wait is not for a container that starts; ",
             ),
         ] {
-            assert_eq!(options(json).unwrap_err(), why);
+            assert_eq!(parse_json_options(json).unwrap_err(), why);
         }
-        let why = options(json!({ "vni": 5 })).unwrap_err();
+        let why = parse_json_options(json!({ "vni": 5 })).unwrap_err();
         assert!(why.starts_with("`vni` is for a tunnel"), "{why}");
     }
 }

@@ -3,45 +3,51 @@
 use std::time::{Duration, Instant};
 
 use crate::Executor;
-use crate::refusal::vanished;
-use netpipe_base::{Context, Result};
-use netpipe_plan::Side;
+use crate::refusal::add_link_vanished_hint;
+use netpipe_base::{Result, ResultExt};
+use netpipe_plan::NetnsSide;
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::link::Link;
-use netpipe_sys::monitor::LinkEvents;
+use netpipe_sys::monitor::LinkMonitor;
 use netpipe_sys::{announce, link};
 
 /// Twice the longest forward delay a bridge can have (`BR_MAX_FORWARD_DELAY` in
 /// net/bridge/br_private_stp.h), and some.
-pub(super) const LONGEST_LEARNING: Duration = Duration::from_secs(65);
+pub(super) const STP_FORWARDING_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// The longest that the kernel's link watch leaves a change of carrier lying, and some.
-const LINK_WATCH: Duration = Duration::from_secs(3);
+const LINK_RUNNING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Executor<'_> {
     /// Waits until the port forwards. One that does not within the longest the protocol takes is
     /// left alone: the announcement may be lost, the attachment is good all the same.
-    pub(super) fn await_forwarding(&mut self, port: &IfName) -> Result<bool> {
-        self.forwards_by(port, Instant::now() + LONGEST_LEARNING)?;
+    pub(super) fn wait_for_port_forwarding(&mut self, port: &IfName) -> Result<bool> {
+        self.wait_for_forwarding_until(port, Instant::now() + STP_FORWARDING_TIMEOUT)?;
         Ok(false)
     }
 
     /// Sleeps on the kernel's events until a port of a bridge forwards; whether it came to that
     /// in time. A link that is no port has nothing to wait for.
-    pub(super) fn forwards_by(&mut self, port: &IfName, end: Instant) -> Result<bool> {
+    pub(super) fn wait_for_forwarding_until(
+        &mut self,
+        port: &IfName,
+        end: Instant,
+    ) -> Result<bool> {
         let cannot = || format!("cannot wait for `{port}` to forward");
-        let events = LinkEvents::subscribe().or_failed(cannot)?;
+        let events = LinkMonitor::subscribe().or_fail_with(cannot)?;
         loop {
-            self.interrupt.check()?;
-            let found = link::find(self.host, port.as_str()).or_failed(cannot)?;
+            self.interrupt.fail_if_interrupted()?;
+            let found = link::find(self.host, port.as_str()).or_fail_with(cannot)?;
             let waits = found.is_some_and(|link| {
                 link.port_state
-                    .is_some_and(|state| state != link::FORWARDING)
+                    .is_some_and(|state| state != link::BR_STATE_FORWARDING)
             });
             if !waits || Instant::now() >= end {
                 return Ok(!waits);
             }
-            events.sleep(self.interrupt, Some(end)).or_failed(cannot)?;
+            events
+                .wait_for_change(self.interrupt, Some(end))
+                .or_fail_with(cannot)?;
         }
     }
 
@@ -50,16 +56,17 @@ impl Executor<'_> {
     ///
     /// Its message is made under the lock that the link watch holds while it looks after all
     /// links that changed: once one end of a pair is ready, the other is.
-    pub fn await_running(&mut self, side: Side, name: &IfName) -> Result<()> {
+    pub fn wait_for_link_running(&mut self, side: NetnsSide, name: &IfName) -> Result<()> {
         let cannot = || format!("cannot wait for `{name}`");
-        let end = Instant::now() + LINK_WATCH;
+        let end = Instant::now() + LINK_RUNNING_TIMEOUT;
         let interrupt = self.interrupt;
         let mut events = None;
         loop {
-            interrupt.check()?;
-            let found = link::find(self.netlink(side)?, name.as_str()).or_failed(cannot)?;
+            interrupt.fail_if_interrupted()?;
+            let found =
+                link::find(self.netlink_for_side(side)?, name.as_str()).or_fail_with(cannot)?;
             let waits = |link: Link| {
-                let is_disabled = link.port_state == Some(link::DISABLED);
+                let is_disabled = link.port_state == Some(link::BR_STATE_DISABLED);
                 link.carrier && (!link.running || is_disabled)
             };
             if !found.is_some_and(waits) || Instant::now() >= end {
@@ -67,22 +74,23 @@ impl Executor<'_> {
             }
             match &events {
                 // The port may have changed before the subscription, so look once more.
-                None => events = Some(self.link_events(side)?.or_failed(cannot)?),
+                None => events = Some(self.subscribe_link_events(side)?.or_fail_with(cannot)?),
                 Some(events) => {
-                    LinkEvents::sleep(events, interrupt, Some(end)).or_failed(cannot)?;
+                    LinkMonitor::wait_for_change(events, interrupt, Some(end))
+                        .or_fail_with(cannot)?;
                 }
             }
         }
     }
 
-    fn link_events(&self, side: Side) -> Result<std::io::Result<LinkEvents>> {
+    fn subscribe_link_events(&self, side: NetnsSide) -> Result<std::io::Result<LinkMonitor>> {
         match (side, &self.target) {
-            (Side::Target, Some((netns, _))) => netns.run(LinkEvents::subscribe),
-            _ => Ok(LinkEvents::subscribe()),
+            (NetnsSide::Target, Some((netns, _))) => netns.run_inside(LinkMonitor::subscribe),
+            _ => Ok(LinkMonitor::subscribe()),
         }
     }
 
-    pub(super) fn announce(
+    pub(super) fn announce_addresses(
         &mut self,
         dev: &IfName,
         port: Option<&IfName>,
@@ -91,17 +99,17 @@ impl Executor<'_> {
     ) -> Result<bool> {
         let cannot = || format!("cannot announce the addresses of `{dev}`");
         match port {
-            Some(port) => self.await_running(Side::Host, port)?,
-            None => self.await_running(Side::Target, dev)?,
+            Some(port) => self.wait_for_link_running(NetnsSide::Host, port)?,
+            None => self.wait_for_link_running(NetnsSide::Target, dev)?,
         }
         let index = self
-            .index(Side::Target, dev)?
-            .or_failed(cannot)
-            .map_err(vanished)?;
-        let netns = self.netns()?;
+            .cached_ifindex(NetnsSide::Target, dev)?
+            .or_fail_with(cannot)
+            .map_err(add_link_vanished_hint)?;
+        let netns = self.target_netns()?;
         let socket = netns
-            .run(|| announce::send(index, mac, addresses))?
-            .or_failed(cannot)?;
+            .run_inside(|| announce::send_garp_and_na(index, mac, addresses))?
+            .or_fail_with(cannot)?;
         self.spent.push(socket);
         Ok(true)
     }

@@ -3,24 +3,24 @@
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use crate::dhcp::Unanswered;
+use crate::dhcp::NoResponseOutcome;
 use crate::{fault, pretend, vlan_tracking};
-use netpipe_base::{Context, Error, Result};
-use netpipe_plan::nic_step::NicStep;
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_plan::nic_step::NicSubinterfaceStep;
 use netpipe_plan::port_security::SecuredPort;
-use netpipe_plan::{LanStep, Side, Step, teardown};
+use netpipe_plan::{HostNetworkStep, NetnsSide, Step, teardown};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::dhcp::Given;
-use netpipe_sys::firewall::{PortTable, Rule};
+use netpipe_sys::dhcp::AcquiredLease;
+use netpipe_sys::firewall::{ForwardAcceptRule, PortIngressTable};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
-use netpipe_sys::ovsdb::Client;
+use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{firewall, link, netns_file, process, qdisc, sysctl};
 
 /// The steps that could not be done or undone, each with the reason.
-pub type Leftover = Vec<(Step, Error)>;
+pub type FailedSteps = Vec<(Step, Error)>;
 
 #[derive(Debug)]
 pub struct Executor<'a> {
@@ -30,12 +30,12 @@ pub struct Executor<'a> {
     pub(super) interrupt: &'a Interrupt,
     undo: Vec<Step>,
     pub(super) spent: Vec<OwnedFd>,
-    pub(super) indices: Vec<(Side, IfName, u32)>,
-    pub(super) switch: Option<Client>,
+    pub(super) indices: Vec<(NetnsSide, IfName, u32)>,
+    pub(super) switch: Option<OvsdbClient>,
     /// The router of the last step that was in one, with its name.
     pub(super) router: Option<(String, OpenRouter)>,
-    pub(super) given: Vec<Given>,
-    pub(super) unanswered: Vec<Unanswered>,
+    pub(super) given: Vec<AcquiredLease>,
+    pub(super) unanswered: Vec<NoResponseOutcome>,
     /// Until when servers may take to answer, once one was asked.
     pub(super) patient_until: Option<Instant>,
 }
@@ -63,7 +63,7 @@ impl<'a> Executor<'a> {
     }
 
     #[must_use]
-    pub fn with_far(mut self, far: Option<(&'a Netns, &'a mut NetlinkSocket)>) -> Self {
+    pub fn with_peer_netns(mut self, far: Option<(&'a Netns, &'a mut NetlinkSocket)>) -> Self {
         self.far = far;
         self
     }
@@ -72,49 +72,52 @@ impl<'a> Executor<'a> {
     ///
     /// # Errors
     /// The first step's failure, or the signal that arrived. Nothing is undone yet.
-    pub fn run(&mut self, steps: &[Step]) -> Result<()> {
+    pub fn run_steps(&mut self, steps: &[Step]) -> Result<()> {
         for step in steps {
-            self.interrupt.check()?;
-            tracing::debug!(command = step.command("@target"), "step");
-            let undo = undo_of(step)?;
-            if self.apply(step)? {
+            self.interrupt.fail_if_interrupted()?;
+            tracing::debug!(command = step.to_shell_command("@target"), "step");
+            let undo = build_undo_step(step)?;
+            if self.apply_step(step)? {
                 self.undo.extend(undo);
             }
-            fault::point("a step")?;
+            fault::inject_if_due("a step")?;
         }
-        vlan_tracking::follow_steps(self.host, steps);
-        self.interrupt.check()
+        vlan_tracking::update_table_after_steps(self.host, steps);
+        self.interrupt.fail_if_interrupted()
     }
 
     /// Runs every step whatever the others do, for teardown. Gives what failed.
-    pub fn run_all(&mut self, steps: &[Step]) -> Leftover {
-        let mut failed = Leftover::new();
+    pub fn run_steps_best_effort(&mut self, steps: &[Step]) -> FailedSteps {
+        let mut failed = FailedSteps::new();
         for step in steps {
-            if let Err(error) = self.apply(step).and_then(|_| fault::point("a step")) {
+            if let Err(error) = self
+                .apply_step(step)
+                .and_then(|_| fault::inject_if_due("a step"))
+            {
                 failed.push((step.clone(), error));
             }
         }
-        vlan_tracking::follow_steps(self.host, steps);
+        vlan_tracking::update_table_after_steps(self.host, steps);
         failed
     }
 
     /// Runs a step that deletes something if that is what it is taken for; whether it did.
-    pub fn run_one(&mut self, step: &Step) -> Result<bool> {
-        let done = self.apply(step)?;
-        vlan_tracking::follow_steps(self.host, std::slice::from_ref(step));
-        fault::point("a step").map(|()| done)
+    pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
+        let done = self.apply_step(step)?;
+        vlan_tracking::update_table_after_steps(self.host, std::slice::from_ref(step));
+        fault::inject_if_due("a step").map(|()| done)
     }
 
-    pub fn roll_back(&mut self) -> Leftover {
-        let mut failed = Leftover::new();
+    pub fn roll_back(&mut self) -> FailedSteps {
+        let mut failed = FailedSteps::new();
         let steps = std::mem::take(&mut self.undo);
         for step in steps.iter().rev() {
-            tracing::debug!(command = step.command("@target"), "undo");
-            if let Err(error) = self.apply(step) {
+            tracing::debug!(command = step.to_shell_command("@target"), "undo");
+            if let Err(error) = self.apply_step(step) {
                 failed.push((step.clone(), error));
             }
         }
-        vlan_tracking::follow_steps(self.host, &steps);
+        vlan_tracking::update_table_after_steps(self.host, &steps);
         failed
     }
 
@@ -123,30 +126,30 @@ impl<'a> Executor<'a> {
     }
 
     /// The target's namespace, for as long as the executor's own borrow of it.
-    pub(super) fn netns(&self) -> Result<&'a Netns> {
+    pub(super) fn target_netns(&self) -> Result<&'a Netns> {
         match &self.target {
             Some((netns, _)) => Ok(*netns),
             None => Err(Error::failed("the target's namespace no longer exists")),
         }
     }
 
-    pub(super) fn target(&mut self) -> Result<(&Netns, &mut NetlinkSocket)> {
+    pub(super) fn target_netns_and_netlink(&mut self) -> Result<(&Netns, &mut NetlinkSocket)> {
         match &mut self.target {
             Some((netns, netlink)) => Ok((netns, netlink)),
             None => Err(Error::failed("the target's namespace no longer exists")),
         }
     }
 
-    fn set(&mut self, side: Side, setting: &Sysctl) -> Result<()> {
+    fn set_sysctl(&mut self, side: NetnsSide, setting: &Sysctl) -> Result<()> {
         let set = || sysctl::set(&setting.key, &setting.value);
         let done = match side {
-            Side::Host => set(),
-            Side::Target => self.netns()?.run(set)?,
+            NetnsSide::Host => set(),
+            NetnsSide::Target => self.target_netns()?.run_inside(set)?,
         };
-        done.or_failed(|| format!("cannot set `{setting}`"))
+        done.or_fail_with(|| format!("cannot set `{setting}`"))
     }
 
-    fn secure(&mut self, port: &SecuredPort) -> Result<()> {
+    fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
         // Frames that tc sends through an ifb skip the table (`skb_skip_tc_classify`). CNI's `bandwidth` would do
         // that, but fails if this qdisc exists. A link that is up drops frames while its qdiscs change
         // (`dev_deactivate` in `qdisc_graft`, net/sched/sch_api.c), so only a new port gets one, and keeps it.
@@ -155,54 +158,54 @@ impl<'a> Executor<'a> {
             && !matches!(link::find(self.host, name.as_str()), Ok(Some(link)) if link.up)
         {
             // An error means that it exists already, or that the kernel has none.
-            let _ = self.with_link(Side::Host, name, qdisc::set_ingress)?;
+            let _ = self.with_netlink_and_ifindex(NetnsSide::Host, name, qdisc::set_ingress)?;
         }
 
-        let written = PortTable(name).write(&port.chains());
-        let written = written.or_failed(|| format!("cannot enforce port security on `{name}`"));
-        written.map_err(|error| error.hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
+        let written = PortIngressTable(name).create_or_replace(&port.build_nft_chains());
+        let written = written.or_fail_with(|| format!("cannot enforce port security on `{name}`"));
+        written.map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
     }
 
     /// Does one step; whether it changed anything, so that undo takes back no more than
     /// was done.
-    pub(super) fn apply(&mut self, step: &Step) -> Result<bool> {
-        if pretend::is_on() && !judges(step) {
+    pub(super) fn apply_step(&mut self, step: &Step) -> Result<bool> {
+        if pretend::is_enabled() && !step_handles_dry_run(step) {
             return Ok(true);
         }
         match step {
-            Step::AddVeth(pair) => self.add_veth(pair),
+            Step::AddVeth(pair) => self.create_host_veth_pair(pair),
             Step::DelUnusedBridge { name, mac, mark } => {
-                self.del_unused("bridge", name, |bridge, links, addresses| {
-                    teardown::is_unused(bridge, *mac, mark, links, addresses)
+                self.delete_link_if_unused("bridge", name, |bridge, links, addresses| {
+                    teardown::is_unused_auto_bridge(bridge, *mac, mark, links, addresses)
                 })
             }
-            Step::AddLink(link) => self.add_link(link),
+            Step::AddLink(link) => self.create_link_in_target(link),
             Step::DelLink {
                 side,
                 name,
                 mac,
                 mark,
-            } => self.del_link(*side, name, *mac, mark.as_deref()),
-            Step::DelLinks { names } => self.del_links(names),
+            } => self.delete_link_if_owned(*side, name, *mac, mark.as_deref()),
+            Step::DelLinks { names } => self.delete_host_links(names),
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
-            Step::AddStandIn { dev, ip } => self.add_stand_in(dev, *ip),
-            Step::DelStandIn { dev, ip } => self.delete_stand_in(dev, *ip),
-            Step::AddRoute(wanted) => self.route(wanted, true),
-            Step::DelRoute(wanted) => self.route(wanted, false),
-            Step::SetSysctl { side, setting, .. } => self.set(*side, setting).map(|()| true),
-            Step::AddRules(rules) => add_rules(rules).map(|()| true),
-            Step::DelRules(rules) => firewall::remove_all(rules).map(|()| true),
-            Step::SecurePort { port, .. } => self.secure(port).map(|()| true),
-            Step::UnsecurePort(port) => PortTable(&port.name)
+            Step::AddStandIn { dev, ip } => self.add_temporary_address(dev, *ip),
+            Step::DelStandIn { dev, ip } => self.delete_temporary_address(dev, *ip),
+            Step::AddRoute(wanted) => self.add_or_delete_route(wanted, true),
+            Step::DelRoute(wanted) => self.add_or_delete_route(wanted, false),
+            Step::SetSysctl { side, setting, .. } => self.set_sysctl(*side, setting).map(|()| true),
+            Step::AddRules(rules) => add_firewall_rules(rules).map(|()| true),
+            Step::DelRules(rules) => firewall::remove_accept_rules(rules).map(|()| true),
+            Step::SecurePort { port, .. } => self.apply_port_security(port).map(|()| true),
+            Step::UnsecurePort(port) => PortIngressTable(&port.name)
                 .delete()
                 .map(|()| true)
-                .or_failed(|| format!("cannot remove the port security of `{}`", port.name)),
+                .or_fail_with(|| format!("cannot remove the port security of `{}`", port.name)),
             // Its undo is needed even if there was no table yet.
-            Step::DelUnusedPortTable(port) => PortTable(port)
-                .delete_unused(self.host)
+            Step::DelUnusedPortTable(port) => PortIngressTable(port)
+                .delete_if_port_gone(self.host)
                 .map(|()| true)
-                .or_failed(|| format!("cannot remove the port security of `{port}`")),
-            Step::AwaitForwarding { port } => self.await_forwarding(port),
+                .or_fail_with(|| format!("cannot remove the port security of `{port}`")),
+            Step::AwaitForwarding { port } => self.wait_for_port_forwarding(port),
             Step::AddNetns { name } => netns_file::add(name).map(|()| true),
             Step::DelNetns { name } => netns_file::delete(name),
             Step::Announce {
@@ -210,19 +213,19 @@ impl<'a> Executor<'a> {
                 port,
                 mac,
                 addresses,
-            } => self.announce(dev, port.as_ref(), *mac, addresses),
-            Step::Router(within, step) => self.router(within, step),
-            Step::Lan(step) => self.lan(step),
-            Step::Ovs(step) => self.ovs(step),
-            Step::Tunnel(step) => self.tunnel(step),
-            Step::Vlan(step) => self.vlan(step),
-            Step::Nic(step) => self.nic(step),
-            Step::Veth(step) => self.veth(step),
-            Step::Phys(step) => self.phys(step),
-            Step::Ipoib(step) => self.ipoib(step),
-            Step::Shape(step) => self.shape(step),
-            Step::Dhcp(step) => self.dhcp(step),
-            Step::Policy(step) => self.policy(step),
+            } => self.announce_addresses(dev, port.as_ref(), *mac, addresses),
+            Step::Router(within, step) => self.apply_router_step(within, step),
+            Step::Lan(step) => self.apply_host_network_step(step),
+            Step::Ovs(step) => self.apply_ovs_step(step),
+            Step::Tunnel(step) => self.apply_tunnel_step(step),
+            Step::Vlan(step) => self.apply_vlan_step(step),
+            Step::Nic(step) => self.apply_nic_subinterface_step(step),
+            Step::Veth(step) => self.apply_veth_step(step),
+            Step::Phys(step) => self.apply_physical_nic_step(step),
+            Step::Ipoib(step) => self.apply_ipoib_step(step),
+            Step::Shape(step) => self.apply_shaping_step(step),
+            Step::Dhcp(step) => self.apply_dhcp_step(step),
+            Step::Policy(step) => self.apply_policy_routing_step(step),
             Step::AddBridge { .. }
             | Step::SetAlias { .. }
             | Step::SetUp { .. }
@@ -233,17 +236,21 @@ impl<'a> Executor<'a> {
             | Step::SetFlag { .. }
             | Step::SetMac { .. }
             | Step::AddAddress { .. }
-            | Step::DelAddress { .. } => self.link(step),
+            | Step::DelAddress { .. } => self.apply_link_step(step),
         }
     }
 
     /// The index of a link, looked up once: a name means the same link until one is deleted.
-    pub(super) fn index(&mut self, side: Side, name: &IfName) -> Result<KernelResult<u32>> {
+    pub(super) fn cached_ifindex(
+        &mut self,
+        side: NetnsSide,
+        name: &IfName,
+    ) -> Result<KernelResult<u32>> {
         let mut known = self.indices.iter();
         if let Some((_, _, index)) = known.find(|(of, held, _)| *of == side && held == name) {
             return Ok(Ok(*index));
         }
-        let index = link::index(self.netlink(side)?, name.as_str());
+        let index = link::require_index(self.netlink_for_side(side)?, name.as_str());
         if let Ok(index) = index {
             self.indices.push((side, name.clone(), index));
         }
@@ -251,62 +258,62 @@ impl<'a> Executor<'a> {
     }
 
     /// Runs `work` with a socket in the link's namespace and the link's index.
-    pub(super) fn with_link<T>(
+    pub(super) fn with_netlink_and_ifindex<T>(
         &mut self,
-        side: Side,
+        side: NetnsSide,
         name: &IfName,
         work: impl FnOnce(&mut NetlinkSocket, u32) -> KernelResult<T>,
     ) -> Result<KernelResult<T>> {
-        let index = self.index(side, name)?;
-        let netlink = self.netlink(side)?;
+        let index = self.cached_ifindex(side, name)?;
+        let netlink = self.netlink_for_side(side)?;
         Ok(index.and_then(|index| work(netlink, index)))
     }
 
-    pub(super) fn netlink(&mut self, side: Side) -> Result<&mut NetlinkSocket> {
+    pub(super) fn netlink_for_side(&mut self, side: NetnsSide) -> Result<&mut NetlinkSocket> {
         match side {
-            Side::Host => Ok(self.host),
-            Side::Target => self.target().map(|(_, netlink)| netlink),
+            NetnsSide::Host => Ok(self.host),
+            NetnsSide::Target => self.target_netns_and_netlink().map(|(_, netlink)| netlink),
         }
     }
 }
 
 /// The inverse of a step that is about to run. A rule that is only moved has none, because others
 /// rely on it.
-fn undo_of(step: &Step) -> Result<Option<Step>> {
+fn build_undo_step(step: &Step) -> Result<Option<Step>> {
     Ok(match step {
-        Step::AddRules(rules) => Some(Step::DelRules(firewall::new_among(rules)?)),
-        Step::Lan(LanStep::AddRules(rules)) => {
-            let new = firewall::new_among(rules)?;
-            Some(Step::Lan(LanStep::DelRules(new)))
+        Step::AddRules(rules) => Some(Step::DelRules(firewall::rules_not_yet_installed(rules)?)),
+        Step::Lan(HostNetworkStep::AddRules(rules)) => {
+            let new = firewall::rules_not_yet_installed(rules)?;
+            Some(Step::Lan(HostNetworkStep::DelRules(new)))
         }
         _ => step.inverse(),
     })
 }
 
 /// Adds firewall rules, all or none: those of one backend may be there when another refuses.
-pub(super) fn add_rules<R: Clone>(rules: &[R]) -> Result<()>
+pub(super) fn add_firewall_rules<R: Clone>(rules: &[R]) -> Result<()>
 where
-    for<'r> Rule: From<&'r R>,
+    for<'r> ForwardAcceptRule: From<&'r R>,
 {
-    let new = firewall::new_among(rules)?;
-    firewall::add_all(rules).inspect_err(|_| {
+    let new = firewall::rules_not_yet_installed(rules)?;
+    firewall::add_accept_rules(rules).inspect_err(|_| {
         // Rules that cannot be removed again carry netpipe's mark, by which `gc` finds them.
-        let _ = firewall::remove_all(&new);
+        let _ = firewall::remove_accept_rules(&new);
     })
 }
 
 impl Drop for Executor<'_> {
     fn drop(&mut self) {
-        process::close_in_background(std::mem::take(&mut self.spent));
+        process::close_sockets_in_background(std::mem::take(&mut self.spent));
     }
 }
 
 /// Whether a step knows itself whether there is anything to delete.
-fn judges(step: &Step) -> bool {
+fn step_handles_dry_run(step: &Step) -> bool {
     matches!(
         step,
         Step::DelUnusedBridge { .. }
             | Step::DelLink { .. }
-            | Step::Nic(NicStep::DelUnusedVlan { .. })
+            | Step::Nic(NicSubinterfaceStep::DelUnusedVlan { .. })
     )
 }

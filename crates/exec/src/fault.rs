@@ -8,48 +8,52 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::signal::{Signal, raise};
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum FaultKind {
     Fail,
     Signal(Signal),
 }
 
-static ARMED: OnceLock<Option<(Kind, u32)>> = OnceLock::new();
-static PASSED: AtomicU32 = AtomicU32::new(0);
+static CONFIGURED_FAULT: OnceLock<Option<(FaultKind, u32)>> = OnceLock::new();
+static FAULT_POINTS_PASSED: AtomicU32 = AtomicU32::new(0);
 
-fn armed() -> Option<(Kind, u32)> {
+fn parse_fault_env() -> Option<(FaultKind, u32)> {
     let text = std::env::var("NETPIPE_FAULT").ok()?;
     let (kind, nth) = text.split_once(':')?;
     let kind = match kind {
-        "fail" => Kind::Fail,
-        "kill" => Kind::Signal(Signal::SIGKILL),
-        "int" => Kind::Signal(Signal::SIGINT),
-        "stop" => Kind::Signal(Signal::SIGSTOP),
+        "fail" => FaultKind::Fail,
+        "kill" => FaultKind::Signal(Signal::SIGKILL),
+        "int" => FaultKind::Signal(Signal::SIGINT),
+        "stop" => FaultKind::Signal(Signal::SIGSTOP),
         _ => return None,
     };
     Some((kind, nth.parse().ok()?))
 }
 
 /// Whether an error is one of these faults and not the kernel's word.
-pub fn is_injected(error: &Error) -> bool {
-    error.to_string().starts_with(INJECTED)
+pub fn is_injected_error(error: &Error) -> bool {
+    error.to_string().starts_with(INJECTED_ERROR_PREFIX)
 }
 
-const INJECTED: &str = "fault injected";
+const INJECTED_ERROR_PREFIX: &str = "fault injected";
 
 /// A place where an operation may break, after the effect named.
-pub fn point(after: &str) -> Result<()> {
-    let Some((kind, nth)) = *ARMED.get_or_init(armed) else {
+pub fn inject_if_due(after: &str) -> Result<()> {
+    let Some((kind, nth)) = *CONFIGURED_FAULT.get_or_init(parse_fault_env) else {
         return Ok(());
     };
-    if PASSED.fetch_add(1, Ordering::Relaxed) + 1 != nth {
+    if FAULT_POINTS_PASSED.fetch_add(1, Ordering::Relaxed) + 1 != nth {
         return Ok(());
     }
     let sent = match kind {
-        Kind::Fail => return Err(Error::failed(format!("{INJECTED} after {after}"))),
-        Kind::Signal(signal) => raise(signal),
+        FaultKind::Fail => {
+            return Err(Error::failed(format!(
+                "{INJECTED_ERROR_PREFIX} after {after}"
+            )));
+        }
+        FaultKind::Signal(signal) => raise(signal),
     };
-    sent.or_failed(|| "cannot inject a fault".into())
+    sent.or_fail_with(|| "cannot inject a fault".into())
 }

@@ -1,4 +1,4 @@
-//! Runs the steps of [`LanStep`] in the kernel.
+//! Runs the steps of [`HostNetworkStep`] in the kernel.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -6,87 +6,104 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 
 use crate::Executor;
-use crate::apply::add_rules;
-use crate::new_link::outlast;
-use crate::refusal::{absent_is_done, added, refused};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::{LanStep, Side};
+use crate::apply::add_firewall_rules;
+use crate::new_link::retry_on_errno;
+use crate::refusal::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_plan::{HostNetworkStep, NetnsSide};
 use netpipe_spec::{IfName, Mac};
-use netpipe_sys::neighbour::{self, Question};
+use netpipe_sys::neighbour::{self, NeighbourQuery};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::verbatim::{self, VerbatimAddress};
+use netpipe_sys::verbatim::{self, RawAddress};
 use netpipe_sys::{addr, announce, firewall, link, route_source};
 
 impl Executor<'_> {
     /// Adding an address or route that exists, or deleting one that is missing, is no change, so
     /// undo leaves it.
-    pub(super) fn lan(&mut self, step: &LanStep) -> Result<bool> {
+    pub(super) fn apply_host_network_step(&mut self, step: &HostNetworkStep) -> Result<bool> {
         let done = match step {
-            LanStep::AddAddress { dev, address } => {
-                self.with_link(Side::Host, dev, |host, index| {
-                    added(verbatim::add_address(host, index, address))
+            HostNetworkStep::AddAddress { dev, address } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    ignore_already_exists(verbatim::add_address(host, index, address))
                 })?
             }
-            LanStep::DelAddress { dev, address } => {
-                absent_is_done(self.with_link(Side::Host, dev, |host, index| {
+            HostNetworkStep::DelAddress { dev, address } => ignore_not_found(
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
                     delete_address(host, index, address)
-                })?)
-            }
-            LanStep::AddRoute { dev, route } => {
-                self.with_link(Side::Host, dev, |host, index| {
-                    added(verbatim::add_route_first(host, index, route))
+                })?,
+            ),
+            HostNetworkStep::AddRoute { dev, route } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    ignore_already_exists(verbatim::prepend_route(host, index, route))
                 })?
             }
-            LanStep::DelRoute { dev, route } => {
-                absent_is_done(self.with_link(Side::Host, dev, |host, index| {
+            HostNetworkStep::DelRoute { dev, route } => ignore_not_found(
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
                     verbatim::delete_route(host, index, route)
-                })?)
-            }
-            LanStep::RenewAddress { dev, address } => {
-                self.with_link(Side::Host, dev, |host, index| {
+                })?,
+            ),
+            HostNetworkStep::RenewAddress { dev, address } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
                     verbatim::replace_address(host, index, address).map(|()| true)
                 })?
             }
-            LanStep::SetPrefix { dev, ip, before } => {
-                self.with_link(Side::Host, dev, |host, index| {
-                    set_prefix(host, index, *ip, *before).map(|()| true)
+            HostNetworkStep::SetPrefix { dev, ip, before } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    set_ipv6_prefix_length(host, index, *ip, *before).map(|()| true)
                 })?
             }
-            LanStep::SetMac { name, mac, .. } => {
+            HostNetworkStep::SetMac { name, mac, .. } => {
                 link::set_mac(self.host, name, *mac).map(|()| true)
             }
-            LanStep::SetAdmin { name, up: true } => link::set_up(self.host, name).map(|()| true),
-            LanStep::SetAdmin { name, up: false } => link::set_down(self.host, name).map(|()| true),
-            LanStep::LimitMtu { bridge, mtu, .. } => {
-                self.change_mtu(bridge, |now| now > *mtu, *mtu)
+            HostNetworkStep::SetAdmin { name, up: true } => {
+                link::set_up(self.host, name).map(|()| true)
             }
-            LanStep::RestoreMtu {
+            HostNetworkStep::SetAdmin { name, up: false } => {
+                link::set_down(self.host, name).map(|()| true)
+            }
+            HostNetworkStep::LimitMtu { bridge, mtu, .. } => {
+                self.set_bridge_mtu_if(bridge, |now| now > *mtu, *mtu)
+            }
+            HostNetworkStep::RestoreMtu {
                 bridge,
                 limited,
                 before,
-            } => self.change_mtu(bridge, |now| now == *limited, *before),
-            LanStep::Confirm {
+            } => self.set_bridge_mtu_if(bridge, |now| now == *limited, *before),
+            HostNetworkStep::Confirm {
                 dev,
                 mac,
                 questions,
                 seconds,
-            } => return self.confirm(dev, *mac, questions, *seconds),
-            LanStep::Announce {
+            } => return self.probe_gateways(dev, *mac, questions, *seconds),
+            HostNetworkStep::Announce {
                 dev,
                 mac,
                 addresses,
-            } => return self.announce_on_host(dev, *mac, addresses).map(|()| true),
-            LanStep::AddRules(rules) => return add_rules(rules).map(|()| true),
-            LanStep::DelRules(rules) => return firewall::remove_all(rules).map(|()| true),
+            } => {
+                return self
+                    .announce_host_addresses(dev, *mac, addresses)
+                    .map(|()| true);
+            }
+            HostNetworkStep::AddRules(rules) => return add_firewall_rules(rules).map(|()| true),
+            HostNetworkStep::DelRules(rules) => {
+                return firewall::remove_accept_rules(rules).map(|()| true);
+            }
         };
-        done.map_err(|error| explain(step, error))
+        done.map_err(|error| host_network_step_error(step, error))
     }
 
-    fn announce_on_host(&mut self, dev: &IfName, mac: Mac, addresses: &[IpAddr]) -> Result<()> {
+    fn announce_host_addresses(
+        &mut self,
+        dev: &IfName,
+        mac: Mac,
+        addresses: &[IpAddr],
+    ) -> Result<()> {
         let cannot = || format!("cannot announce the addresses of `{dev}`");
-        let index = self.index(Side::Host, dev)?.or_failed(cannot)?;
-        let socket = announce::send(index, mac, addresses).or_failed(cannot)?;
+        let index = self
+            .cached_ifindex(NetnsSide::Host, dev)?
+            .or_fail_with(cannot)?;
+        let socket = announce::send_garp_and_na(index, mac, addresses).or_fail_with(cannot)?;
         self.spent.push(socket);
         Ok(())
     }
@@ -94,7 +111,7 @@ impl Executor<'_> {
     /// Sets the MTU of a bridge if `needed` says so of what it has now: the kernel adapts the MTU
     /// of a bridge to its ports unless the MTU was set (`br_mtu_auto_adjust` in
     /// net/bridge/br_if.c), and does not tell which those are.
-    fn change_mtu(
+    fn set_bridge_mtu_if(
         &mut self,
         bridge: &IfName,
         needed: impl Fn(u32) -> bool,
@@ -107,19 +124,19 @@ impl Executor<'_> {
         link::set_mtu(self.host, bridge, mtu).map(|()| true)
     }
 
-    fn confirm(
+    fn probe_gateways(
         &mut self,
         dev: &IfName,
         mac: Mac,
-        questions: &[Question],
+        questions: &[NeighbourQuery],
         seconds: u32,
     ) -> Result<bool> {
         let index = self
-            .index(Side::Host, dev)?
-            .or_failed(|| format!("cannot ask neighbours on `{dev}`"))?;
+            .cached_ifindex(NetnsSide::Host, dev)?
+            .or_fail_with(|| format!("cannot ask neighbours on `{dev}`"))?;
         let end = Instant::now() + Duration::from_secs(seconds.into());
-        let by = neighbour::AskingLink::new(index, mac);
-        let answers = neighbour::ask(by, questions, end, self.interrupt)?;
+        let by = neighbour::ProbeLink::new(index, mac);
+        let answers = neighbour::query_neighbours(by, questions, end, self.interrupt)?;
         self.spent.extend(answers.spent);
         let silent: Vec<_> = questions
             .iter()
@@ -134,7 +151,7 @@ impl Executor<'_> {
             "gateway {} does not answer through `{dev}` within {seconds} seconds",
             silent.join(" and ")
         ))
-        .hint(
+        .with_hint(
             "the network may allow only one MAC a port, or a switch or a firewall of the bridge \
              drops the frames; netpipe has restored everything",
         ))
@@ -146,13 +163,13 @@ impl Executor<'_> {
 fn delete_address(
     netlink: &mut NetlinkSocket,
     link: u32,
-    address: &VerbatimAddress,
+    address: &RawAddress,
 ) -> KernelResult<bool> {
     let deleted = verbatim::delete_address(netlink, link, address)?;
-    if let Some(route) = address.orphaned_route().filter(|_| deleted) {
-        let held = verbatim::addresses(netlink)?;
+    if let Some(route) = address.prefix_route_left_on_delete().filter(|_| deleted) {
+        let held = verbatim::list_addresses(netlink)?;
         let mut held = held.iter().filter(|(of, _)| *of == link);
-        if !held.any(|(_, other)| other.makes_route(route.destination)) {
+        if !held.any(|(_, other)| other.implies_prefix_route(route.destination)) {
             verbatim::delete_route(netlink, link, &route)?;
         }
     }
@@ -160,19 +177,19 @@ fn delete_address(
 }
 
 /// The kernel cannot change the prefix length of an IPv6 address, so the address is deleted and added again.
-fn set_prefix(
+fn set_ipv6_prefix_length(
     netlink: &mut NetlinkSocket,
     link: u32,
     ip: IpNetwork,
     before: IpNetwork,
 ) -> KernelResult<()> {
-    let routes = route_source::list_routes(netlink, ip.ip())?;
+    let routes = route_source::list_routes_with_source(netlink, ip.ip())?;
     let mut replace_address = |old, new| {
         addr::delete(netlink, link, old)?;
         addr::add(netlink, link, new)?;
         // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
         routes.iter().try_for_each(|route| {
-            outlast(&Interrupt::default(), libc::EINVAL, || {
+            retry_on_errno(&Interrupt::default(), libc::EINVAL, || {
                 route_source::restore_source(netlink, route)
             })
         })
@@ -182,31 +199,38 @@ fn set_prefix(
     replace_address(before, ip).or_else(|error| replace_address(ip, before).and(Err(error)))
 }
 
-fn explain(step: &LanStep, error: KernelError) -> Error {
+fn host_network_step_error(step: &HostNetworkStep, error: KernelError) -> Error {
     let what = match step {
-        LanStep::AddAddress { dev, address } => {
+        HostNetworkStep::AddAddress { dev, address } => {
             format!("cannot give `{dev}` the address {}", address.ip)
         }
-        LanStep::DelAddress { dev, address } => {
+        HostNetworkStep::DelAddress { dev, address } => {
             format!("cannot take the address {} from `{dev}`", address.ip)
         }
-        LanStep::SetPrefix { dev, ip, before } => {
+        HostNetworkStep::SetPrefix { dev, ip, before } => {
             format!("cannot change the address {before} of `{dev}` to {ip}")
         }
-        LanStep::AddRoute { dev, route } => format!("cannot add the route `{route} dev {dev}`"),
-        LanStep::DelRoute { dev, route } => format!("cannot delete the route `{route} dev {dev}`"),
-        LanStep::SetMac { name, mac, .. } => format!("cannot set the MAC of `{name}` to {mac}"),
-        LanStep::SetAdmin { name, up: true } => format!("cannot set `{name}` up"),
-        LanStep::SetAdmin { name, up: false } => format!("cannot set `{name}` down"),
-        other => format!("cannot run `{}`", other.command()),
+        HostNetworkStep::AddRoute { dev, route } => {
+            format!("cannot add the route `{route} dev {dev}`")
+        }
+        HostNetworkStep::DelRoute { dev, route } => {
+            format!("cannot delete the route `{route} dev {dev}`")
+        }
+        HostNetworkStep::SetMac { name, mac, .. } => {
+            format!("cannot set the MAC of `{name}` to {mac}")
+        }
+        HostNetworkStep::SetAdmin { name, up: true } => format!("cannot set `{name}` up"),
+        HostNetworkStep::SetAdmin { name, up: false } => format!("cannot set `{name}` down"),
+        other => format!("cannot run `{}`", other.to_shell_command()),
     };
     let errno = error.errno;
-    let failed = refused(what, error);
+    let failed = wrap_kernel_error(what, error);
     match (errno, step) {
-        (libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL, LanStep::AddRoute { .. }) => {
-            failed.hint("its next hop must be in a subnet of this interface")
-        }
-        (libc::EHOSTUNREACH, LanStep::SetPrefix { ip, .. }) => failed.hint(format!(
+        (
+            libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL,
+            HostNetworkStep::AddRoute { .. },
+        ) => failed.with_hint("its next hop must be in a subnet of this interface"),
+        (libc::EHOSTUNREACH, HostNetworkStep::SetPrefix { ip, .. }) => failed.with_hint(format!(
             "a route's gateway is outside the new subnet; see `ip -6 route show table all src {}`",
             ip.ip()
         )),

@@ -32,4 +32,4 @@ mod veth;
 mod vlan;
 pub mod vlan_tracking;
 
-pub use apply::{Executor, Leftover};
+pub use apply::{Executor, FailedSteps};

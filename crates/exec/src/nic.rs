@@ -1,67 +1,78 @@
 //! Changes on a NIC of the host and to links on it.
 
 use crate::Executor;
-use crate::refusal::refused;
+use crate::refusal::wrap_kernel_error;
 use netpipe_base::{Error, Result};
-use netpipe_plan::nic_step::{HostRoute, NicStep};
-use netpipe_plan::{Side, teardown};
+use netpipe_plan::nic_step::{HostRouteToContainer, NicSubinterfaceStep};
+use netpipe_plan::{NetnsSide, teardown};
 use netpipe_spec::{IfName, Mac, VlanProtocol};
 use netpipe_sys::neigh;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
-use netpipe_sys::new_link::{self, New};
+use netpipe_sys::new_link::{self, NewLinkParams};
 use netpipe_sys::route::{self, Route};
 
 impl Executor<'_> {
-    pub(super) fn nic(&mut self, step: &NicStep) -> Result<bool> {
+    pub(super) fn apply_nic_subinterface_step(
+        &mut self,
+        step: &NicSubinterfaceStep,
+    ) -> Result<bool> {
         let done = match step {
-            NicStep::DelUnusedVlan { name, mark } => {
-                return self.del_unused("the VLAN", name, |vlan, links, addresses| {
-                    teardown::is_unused_vlan(vlan, mark, links, addresses)
+            NicSubinterfaceStep::DelUnusedVlan { name, mark } => {
+                return self.delete_link_if_unused("the VLAN", name, |vlan, links, addresses| {
+                    teardown::is_unused_auto_vlan(vlan, mark, links, addresses)
                 });
             }
-            NicStep::AddVlan(vlan) => {
-                self.with_link(Side::Host, &vlan.parent, |host, parent| {
-                    let link = on_host(&vlan.name, None, &vlan.mark);
+            NicSubinterfaceStep::AddVlan(vlan) => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, &vlan.parent, |host, parent| {
+                    let link = build_host_link_params(&vlan.name, None, &vlan.mark);
                     new_link::add_vlan(host, &link, parent, vlan.id, vlan.protocol)
                 })?
             }
-            NicStep::AddShim { shim } => {
-                self.with_link(Side::Host, &shim.parent, |host, parent| {
-                    let link = on_host(&shim.name, shim.mac, &shim.mark);
-                    new_link::add_on_nic(host, &link, parent, shim.mode, &[])
+            NicSubinterfaceStep::AddShim { shim } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, &shim.parent, |host, parent| {
+                    let link = build_host_link_params(&shim.name, shim.mac, &shim.mark);
+                    new_link::add_macvlan_or_ipvlan(host, &link, parent, shim.mode, &[])
                 })?
             }
-            NicStep::Mark { side, name, mark } | NicStep::Unmark { side, name, mark } => {
-                let on = matches!(step, NicStep::Mark { .. });
-                new_link::set_marked(self.netlink(*side)?, name, mark, on)
+            NicSubinterfaceStep::Mark { side, name, mark }
+            | NicSubinterfaceStep::Unmark { side, name, mark } => {
+                let on = matches!(step, NicSubinterfaceStep::Mark { .. });
+                new_link::set_or_clear_owner_mark(self.netlink_for_side(*side)?, name, mark, on)
             }
-            NicStep::SetManner { name, wanted, .. } => {
-                let netlink = self.netlink(Side::Target)?;
-                new_link::set_mode(netlink, name, wanted.mode, &wanted.sources)
+            NicSubinterfaceStep::SetManner { name, wanted, .. } => {
+                let netlink = self.netlink_for_side(NetnsSide::Target)?;
+                new_link::set_macvlan_or_ipvlan_mode(netlink, name, wanted.mode, &wanted.sources)
             }
-            NicStep::AddHostRoute(route) => {
-                self.with_link(Side::Host, &route.dev, |host, index| {
+            NicSubinterfaceStep::AddHostRoute(route) => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, &route.dev, |host, index| {
                     add_host_route(host, index, route)
                 })?
             }
-            NicStep::DelHostRoute(route) => {
-                let deleted = match self.index(Side::Host, &route.dev)? {
+            NicSubinterfaceStep::DelHostRoute(route) => {
+                let deleted = match self.cached_ifindex(NetnsSide::Host, &route.dev)? {
                     // The route and its neighbour entry went with the link.
-                    Err(error) if error.is_absent() => Ok(false),
-                    index => index.and_then(|index| del_host_route(self.host, index, route)),
+                    Err(error) if error.is_not_found() => Ok(false),
+                    index => index.and_then(|index| delete_host_route(self.host, index, route)),
                 };
-                return deleted.map_err(|error| explain(step, error));
+                return deleted.map_err(|error| nic_step_error(step, error));
             }
-            NicStep::AddProxy { dev, ip } => self.with_link(Side::Host, dev, |host, index| {
-                neigh::add_proxy(host, index, *ip)
-            })?,
+            NicSubinterfaceStep::AddProxy { dev, ip } => {
+                self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
+                    neigh::add_proxy(host, index, *ip)
+                })?
+            }
         };
-        done.map(|()| true).map_err(|error| explain(step, error))
+        done.map(|()| true)
+            .map_err(|error| nic_step_error(step, error))
     }
 }
 
-fn on_host<'a>(name: &'a IfName, mac: Option<Mac>, mark: &'a str) -> New<'a> {
-    New {
+fn build_host_link_params<'a>(
+    name: &'a IfName,
+    mac: Option<Mac>,
+    mark: &'a str,
+) -> NewLinkParams<'a> {
+    NewLinkParams {
         netns: None,
         name,
         mtu: None,
@@ -71,26 +82,34 @@ fn on_host<'a>(name: &'a IfName, mac: Option<Mac>, mark: &'a str) -> New<'a> {
 }
 
 /// Adds the route and its neighbour entry, both or neither.
-fn add_host_route(host: &mut NetlinkSocket, index: u32, wanted: &HostRoute) -> KernelResult<()> {
+fn add_host_route(
+    host: &mut NetlinkSocket,
+    index: u32,
+    wanted: &HostRouteToContainer,
+) -> KernelResult<()> {
     if let Some(mac) = wanted.mac {
-        neigh::set(host, index, wanted.ip, mac)?;
+        neigh::set_permanent(host, index, wanted.ip, mac)?;
     }
-    let added = route::add(host, &host_route(wanted, index));
+    let added = route::add(host, &build_kernel_route(wanted, index));
     if added.is_err() && wanted.mac.is_some() {
         let _ = neigh::delete(host, index, wanted.ip);
     }
     added
 }
 
-fn del_host_route(host: &mut NetlinkSocket, index: u32, wanted: &HostRoute) -> KernelResult<bool> {
-    let deleted = route::delete(host, &host_route(wanted, index));
+fn delete_host_route(
+    host: &mut NetlinkSocket,
+    index: u32,
+    wanted: &HostRouteToContainer,
+) -> KernelResult<bool> {
+    let deleted = route::delete(host, &build_kernel_route(wanted, index));
     if wanted.mac.is_some() {
         neigh::delete(host, index, wanted.ip)?;
     }
     deleted
 }
 
-fn host_route(wanted: &HostRoute, link: u32) -> Route {
+fn build_kernel_route(wanted: &HostRouteToContainer, link: u32) -> Route {
     Route {
         source: wanted.source,
         ..Route::new(wanted.ip.into(), None, link, None)
@@ -98,54 +117,54 @@ fn host_route(wanted: &HostRoute, link: u32) -> Route {
 }
 
 /// The operation that failed.
-fn cannot(step: &NicStep) -> String {
+fn format_step_failure(step: &NicSubinterfaceStep) -> String {
     match step {
-        NicStep::AddVlan(vlan) => {
+        NicSubinterfaceStep::AddVlan(vlan) => {
             format!("cannot create VLAN {} of `{}`", vlan.id, vlan.parent)
         }
-        NicStep::AddShim { shim } => {
+        NicSubinterfaceStep::AddShim { shim } => {
             format!("cannot create the host shim on `{}`", shim.parent)
         }
-        NicStep::Mark { name, .. } | NicStep::Unmark { name, .. } => {
+        NicSubinterfaceStep::Mark { name, .. } | NicSubinterfaceStep::Unmark { name, .. } => {
             format!("cannot mark `{name}`")
         }
-        NicStep::SetManner { name, wanted, .. } => {
+        NicSubinterfaceStep::SetManner { name, wanted, .. } => {
             format!("cannot set the mode of `{name}` to `{}`", wanted.mode)
         }
-        NicStep::AddHostRoute(route) | NicStep::DelHostRoute(route) => {
+        NicSubinterfaceStep::AddHostRoute(route) | NicSubinterfaceStep::DelHostRoute(route) => {
             format!("cannot change the host's route to {}", route.ip)
         }
-        other => format!("cannot run `{}`", other.command("")),
+        other => format!("cannot run `{}`", other.to_shell_command("")),
     }
 }
 
-fn explain(step: &NicStep, error: KernelError) -> Error {
+fn nic_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Error {
     let errno = error.errno;
-    let what = cannot(step);
-    if let (libc::EOPNOTSUPP, NicStep::AddVlan(vlan)) = (errno, step) {
+    let what = format_step_failure(step);
+    if let (libc::EOPNOTSUPP, NicSubinterfaceStep::AddVlan(vlan)) = (errno, step) {
         return Error::failed(format!("{what}: kernel has no {} support", vlan.protocol))
-            .hint("modprobe 8021q");
+            .with_hint("modprobe 8021q");
     }
-    let failed = refused(what, error);
+    let failed = wrap_kernel_error(what, error);
     match (errno, step) {
-        (libc::EEXIST, NicStep::AddVlan(vlan)) => {
+        (libc::EEXIST, NicSubinterfaceStep::AddVlan(vlan)) => {
             let proto = match vlan.protocol {
                 VlanProtocol::Dot1q => "",
                 VlanProtocol::Dot1ad => "802.1ad ",
             };
-            failed.hint(format!(
+            failed.with_hint(format!(
                 "another program created {proto}VLAN {} of `{}` meanwhile, or moved it into a \
                  container",
                 vlan.id, vlan.parent
             ))
         }
-        (libc::EEXIST, NicStep::AddHostRoute(route)) => failed.hint(format!(
+        (libc::EEXIST, NicSubinterfaceStep::AddHostRoute(route)) => failed.with_hint(format!(
             "remove the existing route, or leave --host-shim out; to see it: ip route show {}",
             route.ip
         )),
-        (libc::EOPNOTSUPP, NicStep::AddShim { shim }) => {
-            let kind = shim.mode.kind();
-            failed.hint(format!("kernel has no {kind} support: modprobe {kind}"))
+        (libc::EOPNOTSUPP, NicSubinterfaceStep::AddShim { shim }) => {
+            let kind = shim.mode.link_kind();
+            failed.with_hint(format!("kernel has no {kind} support: modprobe {kind}"))
         }
         _ => failed,
     }

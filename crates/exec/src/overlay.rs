@@ -4,37 +4,45 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use crate::refusal::{absent_is_done, refused};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::router::{Tunnel, names};
+use crate::refusal::{ignore_not_found, wrap_kernel_error};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_plan::router::{OverlayTunnel, names};
 use netpipe_resolve::router::{self, OpenRouter};
-use netpipe_spec::{Hex32, IfName};
-use netpipe_sys::events::FOLLOWER;
+use netpipe_spec::{HexBytes32, IfName};
+use netpipe_sys::events::MESH_SYNC_NETLINK_PORT_ID;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::static_route::{self, StaticRoute};
-use netpipe_sys::wireguard::{self, Peer};
+use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 
 /// Makes a tunnel in a namespace. The kernel keeps its socket where the request comes from.
-pub(super) fn add(host: &mut NetlinkSocket, wanted: &Tunnel, netns: &Netns) -> Result<()> {
+pub(super) fn create_tunnel(
+    host: &mut NetlinkSocket,
+    wanted: &OverlayTunnel,
+    netns: &Netns,
+) -> Result<()> {
     let open = |name: &String| {
         OpenRouter::open(name)?
             .ok_or_else(|| Error::failed(format!("the hub `{name}` no longer exists")))
     };
     let mut hub = wanted.below.as_ref().map(open).transpose()?;
     let below = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
-    make(below, wanted, netns).map_err(|error| not_made(wanted, error))
+    create_tunnel_link(below, wanted, netns).map_err(|error| tunnel_creation_error(wanted, error))
 }
 
-fn make(below: &mut NetlinkSocket, wanted: &Tunnel, netns: &Netns) -> KernelResult<()> {
-    let Tunnel { name, mac, mtu, .. } = wanted;
+fn create_tunnel_link(
+    below: &mut NetlinkSocket,
+    wanted: &OverlayTunnel,
+    netns: &Netns,
+) -> KernelResult<()> {
+    let OverlayTunnel { name, mac, mtu, .. } = wanted;
     let Some(encap) = &wanted.encap else {
-        return wireguard::add(below, name, *mtu, netns.as_fd());
+        return wireguard::add_link(below, name, *mtu, netns.as_fd());
     };
     // Before Linux 6.15, GRE sends from the namespace that it is made in, so it is moved.
     let moves = encap.kind.is_gre();
-    let new = tunnel::NewTunnel {
+    let new = tunnel::NewTunnelParams {
         fragments: false,
         name,
         encap,
@@ -51,73 +59,87 @@ fn make(below: &mut NetlinkSocket, wanted: &Tunnel, netns: &Netns) -> KernelResu
         link::delete(below, name)?;
     }
     tunnel::add(below, &new)?;
-    let index = link::index(below, name.as_str())?;
+    let index = link::require_index(below, name.as_str())?;
     link::set_netns(below, index, netns.as_fd(), name)
 }
 
-fn not_made(wanted: &Tunnel, error: KernelError) -> Error {
+fn tunnel_creation_error(wanted: &OverlayTunnel, error: KernelError) -> Error {
     let (errno, encap) = (error.errno, wanted.encap.as_ref());
-    let module = encap.map_or("wireguard", |it| it.kind.module(it.is_over_ipv6()));
-    let failed = refused(format!("cannot create the tunnel `{}`", wanted.name), error);
+    let module = encap.map_or("wireguard", |it| it.kind.kernel_module(it.is_over_ipv6()));
+    let failed = wrap_kernel_error(format!("cannot create the tunnel `{}`", wanted.name), error);
     match (errno, encap) {
-        (libc::EOPNOTSUPP, _) => failed.hint(format!("the kernel needs the module `{module}`")),
-        (libc::EEXIST, Some(encap)) => failed.hint(format!(
+        (libc::EOPNOTSUPP, _) => {
+            failed.with_hint(format!("the kernel needs the module `{module}`"))
+        }
+        (libc::EEXIST, Some(encap)) => failed.with_hint(format!(
             "another link has {}: see `ip -d link`",
-            encap.identity()
+            encap.describe_key_or_vni()
         )),
         _ => failed,
     }
 }
 
 /// In the namespace of the calling thread.
-pub(super) fn set_wireguard(
+pub(super) fn configure_wireguard(
     key_file: &Path,
     port: u16,
-    gone: &[Hex32],
-    new: &[Peer],
+    gone: &[HexBytes32],
+    new: &[KernelWireguardPeer],
 ) -> Result<()> {
     let key = std::fs::read_to_string(key_file);
-    let key = key.or_cannot("read", key_file)?;
+    let key = key.or_file_error("read", key_file)?;
     let key = key.trim().parse();
     let key = key.map_err(|_| Error::failed(format!("`{}` has no key", key_file.display())))?;
-    wireguard::set(&names::wireguard(), key, port, gone, new)
-        .or_failed(|| "cannot set the keys of the WireGuard link".into())
+    wireguard::configure_device(&names::wireguard_ifname(), key, port, gone, new)
+        .or_fail_with(|| "cannot set the keys of the WireGuard link".into())
 }
 
 /// Makes a tunnel between two namespaces that end at once, to see that the kernel can. For WireGuard it
 /// returns the public key to a private one, which the kernel computes.
-pub fn attempt(wanted: &Tunnel, private_key: Hex32) -> Result<Option<Hex32>> {
+pub fn try_tunnel_in_scratch_netns(
+    wanted: &OverlayTunnel,
+    private_key: HexBytes32,
+) -> Result<Option<HexBytes32>> {
     let new = || Netns::from_fd(netns::create()?, "a trial");
     let (below, above) = (new()?, new()?);
-    let made = below.run(|| make(&mut NetlinkSocket::open()?, wanted, &above))?;
-    made.map_err(|error| not_made(wanted, error))?;
+    let made =
+        below.run_inside(|| create_tunnel_link(&mut NetlinkSocket::open()?, wanted, &above))?;
+    made.map_err(|error| tunnel_creation_error(wanted, error))?;
     if wanted.encap.is_some() {
         return Ok(None);
     }
-    let derived = above.run(|| {
-        wireguard::set(&wanted.name, private_key, 0, &[], &[])?;
-        wireguard::get(&wanted.name)
+    let derived = above.run_inside(|| {
+        wireguard::configure_device(&wanted.name, private_key, 0, &[], &[])?;
+        wireguard::get_device(&wanted.name)
     })?;
     Ok(derived
-        .or_failed(|| "cannot create a key for WireGuard".into())?
+        .or_fail_with(|| "cannot create a key for WireGuard".into())?
         .public_key)
 }
 
 /// Gives a router its route to an address on another host, or takes that away. Nothing is read but the
 /// index of a link, and the agent hears no event of it.
-pub fn follow(netns: &str, ip: IpAddr, route: Option<&StaticRoute<IfName>>) -> Result<()> {
-    let Some(router) = router::find(netns)? else {
+pub fn update_remote_container_route(
+    netns: &str,
+    ip: IpAddr,
+    route: Option<&StaticRoute<IfName>>,
+) -> Result<()> {
+    let Some(router) = router::find_netns(netns)? else {
         return Ok(());
     };
-    let done = router.run(|| {
-        let mut netlink = NetlinkSocket::open_as(FOLLOWER)?;
-        let link = Some(link::index(&mut netlink, names::overlay().as_str())?);
+    let done = router.run_inside(|| {
+        let mut netlink = NetlinkSocket::open_with_port_id(MESH_SYNC_NETLINK_PORT_ID)?;
+        let link = Some(link::require_index(
+            &mut netlink,
+            names::routed_vxlan_ifname().as_str(),
+        )?);
         // The news may be old, so a route to a container of this host stays.
-        let was_there = static_route::delete_by(&mut netlink, ip.into(), link)?;
-        let added = route.map(|route| static_route::add(&mut netlink, &route.on(link)));
+        let was_there = static_route::delete_by_dest_and_link(&mut netlink, ip.into(), link)?;
+        let added =
+            route.map(|route| static_route::add_if_absent(&mut netlink, &route.with_link(link)));
         added.transpose().map(|_| was_there)
     })?;
-    absent_is_done(done)
+    ignore_not_found(done)
         .map(drop)
-        .or_failed(|| format!("cannot route {ip} in `{netns}`"))
+        .or_fail_with(|| format!("cannot route {ip} in `{netns}`"))
 }

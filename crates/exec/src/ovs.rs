@@ -1,21 +1,21 @@
 //! Runs the steps for Open vSwitch.
 
 use crate::Executor;
-use netpipe_base::{Context, Result};
+use netpipe_base::{Result, ResultExt};
 use netpipe_plan::OvsStep;
 use netpipe_spec::{IfName, OvsdbRemote};
-use netpipe_sys::ovsdb::{self, Client};
+use netpipe_sys::ovsdb::{self, OvsdbClient};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, ethtool, link};
 
 impl Executor<'_> {
-    pub(super) fn ovs(&mut self, step: &OvsStep) -> Result<bool> {
+    pub(super) fn apply_ovs_step(&mut self, step: &OvsStep) -> Result<bool> {
         // Undo is not interrupted.
         let (hears, uninterrupted) = (self.interrupt, Interrupt::default());
         match step {
             OvsStep::AddBridge { db, bridge } => {
                 self.indices.clear();
-                self.switch(hears, db, |client| ovsdb::add_bridge(client, bridge))
+                self.with_ovsdb_client(hears, db, |client| ovsdb::add_bridge(client, bridge))
                     .map(|()| true)
             }
             OvsStep::DelBridge {
@@ -24,17 +24,17 @@ impl Executor<'_> {
                 mark,
                 only_unused,
             } => {
-                if *only_unused && self.has_address(name)? {
+                if *only_unused && self.host_link_has_address(name)? {
                     return Ok(false);
                 }
                 self.indices.clear();
-                self.switch(&uninterrupted, db, |client| {
+                self.with_ovsdb_client(&uninterrupted, db, |client| {
                     ovsdb::delete_bridge(client, name, mark, *only_unused)
                 })
             }
             OvsStep::MarkBridge { db, name, mark, .. } => self
-                .switch(&uninterrupted, db, |client| {
-                    ovsdb::set_mark(client, name, mark)
+                .with_ovsdb_client(&uninterrupted, db, |client| {
+                    ovsdb::set_bridge_owner_mark(client, name, mark)
                 })
                 .map(|()| true),
             OvsStep::SetBridge {
@@ -43,59 +43,61 @@ impl Executor<'_> {
                 setting,
                 before,
             } => self
-                .switch(&uninterrupted, db, |client| {
-                    ovsdb::set_bridge(client, name, *setting, *before)
+                .with_ovsdb_client(&uninterrupted, db, |client| {
+                    ovsdb::update_bridge(client, name, *setting, *before)
                 })
                 .map(|()| true),
             OvsStep::AddPort { db, port } => self
-                .switch(hears, db, |client| ovsdb::add_port(client, port))
+                .with_ovsdb_client(hears, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),
             OvsStep::SetPort { db, port, before } => self
-                .switch(&uninterrupted, db, |client| {
-                    ovsdb::set_port(client, port, before)
+                .with_ovsdb_client(&uninterrupted, db, |client| {
+                    ovsdb::update_port(client, port, before)
                 })
                 .map(|()| true),
-            OvsStep::DelPort { db, name, mark } => self.switch(&uninterrupted, db, |client| {
-                ovsdb::delete_port(client, name, mark)
-            }),
-            OvsStep::WholeChecksums { dev } => self.whole_checksums(dev).map(|()| true),
+            OvsStep::DelPort { db, name, mark } => {
+                self.with_ovsdb_client(&uninterrupted, db, |client| {
+                    ovsdb::delete_port(client, name, mark)
+                })
+            }
+            OvsStep::WholeChecksums { dev } => self.disable_tx_checksum_offload(dev).map(|()| true),
         }
     }
 
-    fn whole_checksums(&mut self, dev: &IfName) -> Result<()> {
-        let netns = self.netns()?;
+    fn disable_tx_checksum_offload(&mut self, dev: &IfName) -> Result<()> {
+        let netns = self.target_netns()?;
         netns
-            .run(|| ethtool::set_tx_checksum(dev, false))?
-            .or_failed(|| format!("cannot turn off the checksum offload of `{dev}`"))
+            .run_inside(|| ethtool::set_tx_checksum(dev, false))?
+            .or_fail_with(|| format!("cannot turn off the checksum offload of `{dev}`"))
     }
 
     /// Uses the connection that the steps before have opened; `interrupt` ends the waits for the
     /// switch. One on which something failed may be out of step, and is not used again.
-    fn switch<T>(
+    fn with_ovsdb_client<T>(
         &mut self,
         interrupt: &Interrupt,
         db: &OvsdbRemote,
-        work: impl FnOnce(&mut Client) -> Result<T>,
+        work: impl FnOnce(&mut OvsdbClient) -> Result<T>,
     ) -> Result<T> {
         let kept = self.switch.take().filter(|client| client.remote() == db);
         let mut client = match kept {
             Some(client) => client,
-            None => Client::connect(db, interrupt)?,
+            None => OvsdbClient::connect(db, interrupt)?,
         };
-        client.listen_to(interrupt);
+        client.set_interrupt(interrupt);
         let done = work(&mut client)?;
         self.switch = Some(client);
         Ok(done)
     }
 
-    fn has_address(&mut self, name: &IfName) -> Result<bool> {
+    fn host_link_has_address(&mut self, name: &IfName) -> Result<bool> {
         let cannot = || format!("cannot read the addresses of `{name}`");
-        let Some(found) = link::find(self.host, name.as_str()).or_failed(cannot)? else {
+        let Some(found) = link::find(self.host, name.as_str()).or_fail_with(cannot)? else {
             return Ok(false);
         };
-        let addresses = addr::list(self.host).or_failed(cannot)?;
+        let addresses = addr::list(self.host).or_fail_with(cannot)?;
         Ok(addresses
             .iter()
-            .any(|address| address.link == found.index && !address.is_automatic()))
+            .any(|address| address.link == found.index && !address.is_ipv6_link_local()))
     }
 }

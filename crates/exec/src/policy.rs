@@ -1,50 +1,56 @@
-//! Runs the steps of [`PolicyStep`] in the target.
+//! Runs the steps of [`PolicyRoutingStep`] in the target.
 
 use crate::Executor;
-use crate::refusal::{absent_is_done, added, refused};
+use crate::refusal::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use netpipe_base::{Error, Result};
-use netpipe_plan::{PolicyStep, Side};
+use netpipe_plan::{NetnsSide, PolicyRoutingStep};
 use netpipe_sys::netlink::KernelError;
-use netpipe_sys::policy::{self, TableRoute};
+use netpipe_sys::policy::{self, NonMainTableRoute};
 
 impl Executor<'_> {
     /// An existing rule was not added by this step: undo leaves it.
-    pub(super) fn policy(&mut self, step: &PolicyStep) -> Result<bool> {
+    pub(super) fn apply_policy_routing_step(&mut self, step: &PolicyRoutingStep) -> Result<bool> {
         let outcome = match step {
-            PolicyStep::AddRoute { dev, route } => {
-                self.with_link(Side::Target, dev, |netlink, link| {
-                    added(policy::add_route(netlink, &on_link(route, link)))
+            PolicyRoutingStep::AddRoute { dev, route } => {
+                self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
+                    ignore_already_exists(policy::add_route(
+                        netlink,
+                        &route_with_ifindex(route, link),
+                    ))
                 })?
             }
-            PolicyStep::DelRoute { dev, route } => {
-                absent_is_done(self.with_link(Side::Target, dev, |netlink, link| {
-                    policy::delete_route(netlink, &on_link(route, link))
-                })?)
+            PolicyRoutingStep::DelRoute { dev, route } => ignore_not_found(
+                self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
+                    policy::delete_route(netlink, &route_with_ifindex(route, link))
+                })?,
+            ),
+            PolicyRoutingStep::AddRule(rule) => {
+                policy::add_rule(self.netlink_for_side(NetnsSide::Target)?, *rule)
             }
-            PolicyStep::AddRule(rule) => policy::add_rule(self.netlink(Side::Target)?, *rule),
-            PolicyStep::DelRule(rule) => {
-                absent_is_done(policy::delete_rule(self.netlink(Side::Target)?, *rule))
-            }
+            PolicyRoutingStep::DelRule(rule) => ignore_not_found(policy::delete_rule(
+                self.netlink_for_side(NetnsSide::Target)?,
+                *rule,
+            )),
         };
-        outcome.map_err(|error| explain(step, error))
+        outcome.map_err(|error| policy_routing_step_error(step, error))
     }
 }
 
-fn on_link(route: &TableRoute, link: u32) -> TableRoute {
+fn route_with_ifindex(route: &NonMainTableRoute, link: u32) -> NonMainTableRoute {
     let mut route = route.clone();
     route.route.link = link;
     route
 }
 
-fn explain(step: &PolicyStep, error: KernelError) -> Error {
+fn policy_routing_step_error(step: &PolicyRoutingStep, error: KernelError) -> Error {
     let errno = error.errno;
-    let failed = refused(format!("`{}` failed", step.command("")), error);
+    let failed = wrap_kernel_error(format!("`{}` failed", step.to_shell_command("")), error);
     match errno {
         libc::EOPNOTSUPP | libc::EAFNOSUPPORT => {
-            failed.hint("use a kernel built with CONFIG_IP_MULTIPLE_TABLES")
+            failed.with_hint("use a kernel built with CONFIG_IP_MULTIPLE_TABLES")
         }
         libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
-            failed.hint("the gateway must be in a subnet of this link")
+            failed.with_hint("the gateway must be in a subnet of this link")
         }
         _ => failed,
     }

@@ -3,13 +3,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static PRETENDS: AtomicBool = AtomicBool::new(false);
+static DRY_RUN_ENABLED: AtomicBool = AtomicBool::new(false);
 
 /// From now on, no step of this process changes anything.
-pub fn start() {
-    PRETENDS.store(true, Ordering::Relaxed);
+pub fn enable() {
+    DRY_RUN_ENABLED.store(true, Ordering::Relaxed);
 }
 
-pub fn is_on() -> bool {
-    PRETENDS.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    DRY_RUN_ENABLED.load(Ordering::Relaxed)
 }

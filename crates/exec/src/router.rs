@@ -3,31 +3,36 @@
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 
-use crate::apply::add_rules;
-use crate::refusal::{absent_is_done, added, refused};
+use crate::apply::add_firewall_rules;
+use crate::refusal::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use crate::stale_flows::FlowFilter;
 use crate::{Executor, access, exit, overlay};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::router::stale::Stale;
-use netpipe_plan::router::{Item, names};
-use netpipe_plan::{RouterStep, Side, Within};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_plan::router::stale::StaleFirewallState;
+use netpipe_plan::router::{NetnsObject, names};
+use netpipe_plan::{NetnsSide, RouterStep, StepNetns};
 use netpipe_resolve::router::OpenRouter;
-use netpipe_spec::{IfName, birth_group};
-use netpipe_sys::firewall::{self, Layer, NftTable};
-use netpipe_sys::link::{self, NewVeth};
+use netpipe_spec::{IfName, creation_group_for_mark};
+use netpipe_sys::firewall::{self, NftFamily, NftTable};
+use netpipe_sys::link::{self, NewVethParams};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::{addr, ethtool, fdb, marked_route, neigh, static_route, sysctl};
 
 impl Executor<'_> {
-    pub(super) fn router(&mut self, within: &Within, step: &RouterStep) -> Result<bool> {
+    pub(super) fn apply_router_step(
+        &mut self,
+        within: &StepNetns,
+        step: &RouterStep,
+    ) -> Result<bool> {
         let here;
         let peer = match step {
             RouterStep::AddPort {
-                side: Side::Target, ..
-            } => Some(self.netns()?),
+                side: NetnsSide::Target,
+                ..
+            } => Some(self.target_netns()?),
             RouterStep::AddPort { .. } => {
-                here = Netns::here()?;
+                here = Netns::current()?;
                 Some(&here)
             }
             _ => None,
@@ -35,8 +40,8 @@ impl Executor<'_> {
         if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
             self.indices.clear();
         }
-        let Within::Router(name) = within else {
-            return run_and_clean_up(self.host, within, step, peer);
+        let StepNetns::Router(name) = within else {
+            return apply_and_delete_stale_flows(self.host, within, step, peer);
         };
         if self.router.as_ref().is_none_or(|(open, _)| open != name) {
             self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
@@ -44,36 +49,42 @@ impl Executor<'_> {
         let Some((_, OpenRouter { netns, netlink })) = &mut self.router else {
             return Err(
                 Error::failed(format!("the router `{name}` no longer exists"))
-                    .hint("create it again: netpipe check --repair"),
+                    .with_hint("create it again: netpipe check --repair"),
             );
         };
         let done = match step {
-            RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
-            _ => netns.run(|| run_and_clean_up(netlink, within, step, peer))?,
+            RouterStep::AddTunnel(tunnel) => {
+                overlay::create_tunnel(self.host, tunnel, netns).map(|()| true)
+            }
+            _ => netns.run_inside(|| apply_and_delete_stale_flows(netlink, within, step, peer))?,
         };
-        done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
+        done.map_err(|error| error.with_prefix(&format!("in router `{name}`")))
     }
 }
 
-fn run_and_clean_up(
+fn apply_and_delete_stale_flows(
     netlink: &mut NetlinkSocket,
-    within: &Within,
+    within: &StepNetns,
     step: &RouterStep,
     peer: Option<&Netns>,
 ) -> Result<bool> {
-    let changed = run(netlink, step, peer)?;
+    let changed = apply_step_in_current_netns(netlink, step, peer)?;
     let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
     if changed
         && !is_cleanup_itself
-        && let Some(stale) = FlowFilter::after(within, step)
+        && let Some(stale) = FlowFilter::for_step(within, step)
     {
-        stale.delete(netlink)?;
+        stale.delete_matching_flows(netlink)?;
     }
     Ok(changed)
 }
 
 /// Runs a step in the namespace of this thread, which `netlink` belongs to.
-fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> Result<bool> {
+fn apply_step_in_current_netns(
+    netlink: &mut NetlinkSocket,
+    step: &RouterStep,
+    peer: Option<&Netns>,
+) -> Result<bool> {
     match step {
         RouterStep::AddPort {
             port,
@@ -84,9 +95,9 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             ..
         } => {
             let peer = peer.ok_or_else(|| Error::failed("the other end has no namespace"))?;
-            let veth = NewVeth {
+            let veth = NewVethParams {
                 name: port,
-                index: Some(index_of(port)),
+                index: Some(derive_ifindex_from_name(port)),
                 master: None,
                 up: true,
                 mac: *port_mac,
@@ -96,11 +107,11 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
                 peer_mac: *mac,
                 peer_netns: peer.as_fd(),
             };
-            add_port(netlink, &veth)?;
+            create_veth_port(netlink, &veth)?;
         }
         RouterStep::DelPort(port) => {
             return link::delete(netlink, port)
-                .or_failed(|| format!("cannot delete link `{port}`"));
+                .or_fail_with(|| format!("cannot delete link `{port}`"));
         }
         RouterStep::AddTunnel(_) => return Err(Error::failed("the tunnel has no namespace")),
         RouterStep::SetWireguard {
@@ -108,20 +119,20 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             port,
             gone,
             new,
-        } => overlay::set_wireguard(key_file, *port, gone, new)?,
+        } => overlay::configure_wireguard(key_file, *port, gone, new)?,
         RouterStep::Add(item) => {
-            return add(netlink, item)
-                .map_err(|error| refused(format!("cannot set {item}"), error));
+            return add_netns_object(netlink, item)
+                .map_err(|error| wrap_kernel_error(format!("cannot set {item}"), error));
         }
         RouterStep::Del(item) => {
-            return absent_is_done(delete(netlink, item))
-                .or_failed(|| format!("cannot delete {item}"));
+            return ignore_not_found(delete_netns_object(netlink, item))
+                .or_fail_with(|| format!("cannot delete {item}"));
         }
         RouterStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
-            .or_failed(|| format!("cannot turn off the checksum offload of `{port}`"))?,
-        RouterStep::WriteTable { table, .. } => return write_table(table),
+            .or_fail_with(|| format!("cannot turn off the checksum offload of `{port}`"))?,
+        RouterStep::WriteTable { table, .. } => return write_nft_table(table),
         RouterStep::DelTable(name, _) => {
-            NftTable::delete(name).map_err(|error| no_table(name, error))?;
+            NftTable::delete(name).map_err(|error| nft_table_error(name, error))?;
         }
         RouterStep::EditTable {
             name,
@@ -129,52 +140,55 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             is_quiet,
         } => {
             edit.apply(name, *is_quiet)
-                .map_err(|error| no_table(name, error))?;
+                .map_err(|error| nft_table_error(name, error))?;
         }
-        RouterStep::PatchTable(patch, Stale::Flows(_)) => {
+        RouterStep::PatchTable(patch, StaleFirewallState::Flows(_)) => {
             patch
                 .apply()
-                .map_err(|error| no_table(patch.table(), error))?;
+                .map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
-        RouterStep::PatchTable(patch, Stale::Holders(stale)) => access::patch(patch, stale)?,
-        RouterStep::Exit(step) => return exit::run(netlink, step),
-        RouterStep::AddRules(rules) => add_rules(rules)?,
-        RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
+        RouterStep::PatchTable(patch, StaleFirewallState::Holders(stale)) => {
+            access::apply_table_patch(patch, stale)?;
+        }
+        RouterStep::Exit(step) => return exit::apply_exit_routing_step(netlink, step),
+        RouterStep::AddRules(rules) => add_firewall_rules(rules)?,
+        RouterStep::DelRules(rules) => firewall::remove_accept_rules(rules)?,
     }
     Ok(true)
 }
 
 /// Returns false if the kernel lacks the table's family.
-fn write_table(table: &NftTable) -> Result<bool> {
-    match table.write() {
+fn write_nft_table(table: &NftTable) -> Result<bool> {
+    match table.create_or_replace() {
         Ok(()) => Ok(true),
-        Err(_) if table.layer != Layer::Inet && !table.layer.is_supported() => Ok(false),
-        Err(error) => Err(no_table(table.name, error)),
+        Err(_) if table.layer != NftFamily::Inet && !table.layer.is_supported() => Ok(false),
+        Err(error) => Err(nft_table_error(table.name, error)),
     }
 }
 
 /// Replaces a port of the same name that an earlier attempt has left.
-fn add_port(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> Result<()> {
+fn create_veth_port(netlink: &mut NetlinkSocket, veth: &NewVethParams<'_>) -> Result<()> {
     let (port, name) = (veth.name, veth.peer_name);
     let made = match link::add_veth(netlink, veth) {
-        Err(error) if error.is_exists() => {
+        Err(error) if error.is_already_exists() => {
             link::delete(netlink, port).and_then(|_| link::add_veth(netlink, veth))
         }
         made => made,
     };
     let what = || format!("cannot create `{port}` and its peer `{name}`");
-    made.map(drop).map_err(|error| refused(what(), error))
+    made.map(drop)
+        .map_err(|error| wrap_kernel_error(what(), error))
 }
 
-fn no_table(name: &str, error: KernelError) -> Error {
+fn nft_table_error(name: &str, error: KernelError) -> Error {
     let errno = error.errno;
-    let failed = refused(format!("cannot write the nftables table `{name}`"), error);
+    let failed = wrap_kernel_error(format!("cannot write the nftables table `{name}`"), error);
     match errno {
         libc::EOPNOTSUPP
         | libc::ENOENT
         | libc::EINVAL
         | libc::EPROTONOSUPPORT
-        | libc::EAFNOSUPPORT => failed.hint(
+        | libc::EAFNOSUPPORT => failed.with_hint(
             "the kernel needs nftables with NAT, connection tracking and fib: see `netpipe doctor`",
         ),
         _ => failed,
@@ -183,65 +197,72 @@ fn no_table(name: &str, error: KernelError) -> Error {
 
 /// An index that the other end will not have. With equal ones the kernel takes up to a second to notice the
 /// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
-fn index_of(port: &IfName) -> u32 {
-    birth_group(port.as_str()) >> 1
+fn derive_ifindex_from_name(port: &IfName) -> u32 {
+    creation_group_for_mark(port.as_str()) >> 1
 }
 
 /// Whether it changed anything.
-fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
-    added(match item {
-        Item::Setting { key, value, .. } => match sysctl::set(key, value) {
-            Err(error) if error.kind() == ErrorKind::NotFound && Item::is_optional(key) => {
+fn add_netns_object(netlink: &mut NetlinkSocket, item: &NetnsObject) -> KernelResult<bool> {
+    ignore_already_exists(match item {
+        NetnsObject::Setting { key, value, .. } => match sysctl::set(key, value) {
+            Err(error)
+                if error.kind() == ErrorKind::NotFound && NetnsObject::is_optional_sysctl(key) =>
+            {
                 return Ok(false);
             }
             done => done.map_err(KernelError::from),
         },
-        Item::Bridge(name) => {
-            let bridge = link::NewBridge {
+        NetnsObject::Bridge(name) => {
+            let bridge = link::NewBridgeParams {
                 name,
-                mac: names::PORT_MAC,
+                mac: names::ROUTER_PORT_MAC,
                 mtu: None,
                 stp: false,
                 birth: None,
             };
             link::add_bridge(netlink, &bridge)
         }
-        Item::Master(name, bridge) => link::index(netlink, bridge.as_str())
+        NetnsObject::Master(name, bridge) => link::require_index(netlink, bridge.as_str())
             .and_then(|index| link::set_master(netlink, name, index)),
-        Item::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
-        Item::NoSnooping(name) => link::set_snooping(netlink, name, false),
-        Item::Up(name) => link::set_up(netlink, name),
-        Item::Fdb(name, mac, to) => link::index(netlink, name.as_str())
-            .and_then(|index| fdb::set(netlink, index, *mac, *to)),
-        Item::Neighbour(name, ip, mac) => link::index(netlink, name.as_str())
-            .and_then(|index| neigh::set(netlink, index, *ip, *mac)),
-        Item::Address(name, ip) => {
-            link::index(netlink, name.as_str()).and_then(|index| addr::add(netlink, index, *ip))
-        }
-        Item::Route(route) | Item::MarkedRoute(_, route) => {
+        NetnsObject::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
+        NetnsObject::NoSnooping(name) => link::set_multicast_snooping(netlink, name, false),
+        NetnsObject::Up(name) => link::set_up(netlink, name),
+        NetnsObject::Fdb(name, mac, to) => link::require_index(netlink, name.as_str())
+            .and_then(|index| fdb::set_vxlan_entry(netlink, index, *mac, *to)),
+        NetnsObject::Neighbour(name, ip, mac) => link::require_index(netlink, name.as_str())
+            .and_then(|index| neigh::set_permanent(netlink, index, *ip, *mac)),
+        NetnsObject::Address(name, ip) => link::require_index(netlink, name.as_str())
+            .and_then(|index| addr::add(netlink, index, *ip)),
+        NetnsObject::Route(route) | NetnsObject::MarkedRoute(_, route) => {
             let link = route
                 .link
                 .as_ref()
-                .map(|name| link::index(netlink, name.as_str()));
-            let route = route.on(link.transpose()?);
+                .map(|name| link::require_index(netlink, name.as_str()));
+            let route = route.with_link(link.transpose()?);
             match item {
-                Item::MarkedRoute(mark, _) => marked_route::replace(netlink, *mark, &route),
+                NetnsObject::MarkedRoute(mark, _) => marked_route::replace(netlink, *mark, &route),
                 _ => static_route::replace(netlink, &route),
             }
         }
     })
 }
 
-fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
-    let link = item.link().map(|name| link::index(netlink, name.as_str()));
+fn delete_netns_object(netlink: &mut NetlinkSocket, item: &NetnsObject) -> KernelResult<bool> {
+    let link = item
+        .link_name()
+        .map(|name| link::require_index(netlink, name.as_str()));
     match (item, link.transpose()?) {
-        (Item::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
-        (Item::Master(name, _), _) => link::set_master(netlink, name, 0).map(|()| true),
-        (Item::Fdb(_, mac, to), Some(index)) => fdb::unset(netlink, index, *mac, *to),
-        (Item::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
-        (Item::Route(route), index) => static_route::delete(netlink, &route.on(index)),
-        (Item::MarkedRoute(mark, route), index) => {
-            marked_route::delete(netlink, *mark, &route.on(index))
+        (NetnsObject::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
+        (NetnsObject::Master(name, _), _) => link::set_master(netlink, name, 0).map(|()| true),
+        (NetnsObject::Fdb(_, mac, to), Some(index)) => {
+            fdb::delete_vxlan_entry(netlink, index, *mac, *to)
+        }
+        (NetnsObject::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
+        (NetnsObject::Route(route), index) => {
+            static_route::delete(netlink, &route.with_link(index))
+        }
+        (NetnsObject::MarkedRoute(mark, route), index) => {
+            marked_route::delete(netlink, *mark, &route.with_link(index))
         }
         _ => Ok(false),
     }

@@ -1,7 +1,7 @@
 //! Deletes the tracked connections that a change of a table or a route has made stale.
 //!
 //! The kernel translates a flow by its first packet, and UDP has no end, so a client would keep a backend or an exit
-//! that has gone. Only the step that makes the change knows which flows those are. [`Cleanup`] carries that knowledge,
+//! that has gone. Only the step that makes the change knows which flows those are. [`ConntrackCleanup`] carries that knowledge,
 //! so that another process can finish the work if this one is killed.
 
 use std::collections::BTreeSet;
@@ -10,45 +10,45 @@ use std::net::{IpAddr, SocketAddr};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use netpipe_base::{Context as _, Result};
-use netpipe_plan::router::stale::{Stale, StaleFlows};
-use netpipe_plan::router::{Forward, Item};
-use netpipe_plan::{ExitStep, RouterStep, Step, Within};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_plan::router::stale::{StaleFirewallState, StaleServiceFlows};
+use netpipe_plan::router::{NetnsObject, PortForward};
+use netpipe_plan::{ExitRoutingStep, RouterStep, Step, StepNetns};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_sys::addr;
-use netpipe_sys::conntrack::{self, Flow};
-use netpipe_sys::firewall::{Element, Family, Transport};
+use netpipe_sys::conntrack::{self, ConntrackFlow};
+use netpipe_sys::firewall::{IpFamily, L4Protocol, SetElement};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// The flows to delete after a step. Deleting them again, or without the step, only has the kernel translate them anew.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Cleanup {
+pub struct ConntrackCleanup {
     /// The namespace of the router; none for the host's.
     router: Option<String>,
     flows: FlowFilter,
 }
 
-impl Cleanup {
+impl ConntrackCleanup {
     /// None if the step makes no flow stale.
-    pub fn after(step: &Step) -> Option<Self> {
+    pub fn for_step(step: &Step) -> Option<Self> {
         let Step::Router(within, step) = step else {
             return None;
         };
         let router = match within {
-            Within::Router(name) => Some(name.clone()),
-            Within::Host => None,
+            StepNetns::Router(name) => Some(name.clone()),
+            StepNetns::Host => None,
         };
-        let flows = FlowFilter::after(within, step)?;
+        let flows = FlowFilter::for_step(within, step)?;
         Some(Self { router, flows })
     }
 
-    pub fn run(&self, host: &mut NetlinkSocket) -> Result<()> {
+    pub fn delete_flows(&self, host: &mut NetlinkSocket) -> Result<()> {
         let Some(name) = &self.router else {
-            return self.flows.delete(host);
+            return self.flows.delete_matching_flows(host);
         };
         match OpenRouter::open(name)? {
             Some(OpenRouter { netns, mut netlink }) => {
-                netns.run(|| self.flows.delete(&mut netlink))?
+                netns.run_inside(|| self.flows.delete_matching_flows(&mut netlink))?
             }
             // Its flows have ended with it.
             None => Ok(()),
@@ -58,8 +58,8 @@ impl Cleanup {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum FlowFilter {
-    Ports(PortChange),
-    Services(StaleFlows),
+    Ports(PublishedPortChange),
+    Services(StaleServiceFlows),
     /// The outbound UDP flows to a subnet that the tenant has just got.
     Rerouted(IpNetwork),
     /// As [`ExitStep::Forget`].
@@ -67,33 +67,36 @@ pub(super) enum FlowFilter {
 }
 
 impl FlowFilter {
-    pub(super) fn after(within: &Within, step: &RouterStep) -> Option<Self> {
+    pub(super) fn for_step(within: &StepNetns, step: &RouterStep) -> Option<Self> {
         match step {
             RouterStep::WriteTable {
                 table,
                 before,
                 translated,
-            } => PortChange::between(
+            } => PublishedPortChange::from_element_changes(
                 before.difference(&table.elements),
                 &table.elements,
                 translated,
             )
             .map(Self::Ports),
             RouterStep::DelTable(_, before) => {
-                PortChange::between(before, [], &[]).map(Self::Ports)
+                PublishedPortChange::from_element_changes(before, [], &[]).map(Self::Ports)
             }
             RouterStep::EditTable { edit, .. } => {
-                PortChange::between(&edit.gone, &edit.new, &[]).map(Self::Ports)
+                PublishedPortChange::from_element_changes(&edit.gone, &edit.new, &[])
+                    .map(Self::Ports)
             }
-            RouterStep::PatchTable(_, Stale::Flows(stale)) if *stale != StaleFlows::default() => {
+            RouterStep::PatchTable(_, StaleFirewallState::Flows(stale))
+                if *stale != StaleServiceFlows::default() =>
+            {
                 Some(Self::Services(stale.clone()))
             }
-            RouterStep::Add(Item::Route(route)) if *within != Within::Host => {
+            RouterStep::Add(NetnsObject::Route(route)) if *within != StepNetns::Host => {
                 // The search takes milliseconds, which a container's own route must not cost.
                 let is_subnet = route.to.prefix() > 0 && route.to != route.to.ip().into();
                 is_subnet.then_some(Self::Rerouted(route.to))
             }
-            RouterStep::Exit(ExitStep::Forget(all)) => {
+            RouterStep::Exit(ExitRoutingStep::Forget(all)) => {
                 Some(Self::Outbound(all.clone().into_iter().collect()))
             }
             _ => None,
@@ -101,34 +104,39 @@ impl FlowFilter {
     }
 
     /// Deletes the flows in the namespace of this thread, which `netlink` belongs to.
-    pub(super) fn delete(&self, netlink: &mut NetlinkSocket) -> Result<()> {
+    pub(super) fn delete_matching_flows(&self, netlink: &mut NetlinkSocket) -> Result<()> {
         let cannot = || "cannot delete stale entries of connection tracking".to_owned();
         match self {
             Self::Ports(change) => {
-                let held = addr::list(netlink).or_failed(cannot)?;
+                let held = addr::list(netlink).or_fail_with(cannot)?;
                 let own = BTreeSet::from_iter(held.iter().map(|held| held.ip.ip()));
-                conntrack::forget(|flow| change.makes_stale(flow, &own)).or_failed(cannot)?;
+                conntrack::delete_stale_flows(|flow| change.is_flow_stale(flow, &own))
+                    .or_fail_with(cannot)?;
             }
             Self::Services(stale) => {
-                let is_stale =
-                    |flow: &Flow| stale.has(flow.transport, flow.destination, flow.answerer);
-                for family in stale.families() {
-                    conntrack::forget_udp(family, is_stale).or_failed(cannot)?;
+                let is_stale = |flow: &ConntrackFlow| {
+                    stale.contains_flow(flow.transport, flow.destination, flow.answerer)
+                };
+                for family in stale.affected_ip_families() {
+                    conntrack::delete_stale_udp_flows(family, is_stale).or_fail_with(cannot)?;
                     // An unanswered TCP connection stays for two minutes, and would lead each new connection from
                     // its client's port to the dead backend.
-                    conntrack::forget_unanswered(family, is_stale).or_failed(cannot)?;
+                    conntrack::delete_unreplied_tcp_flows(family, is_stale).or_fail_with(cannot)?;
                 }
             }
             // A new router has no flows.
-            Self::Rerouted(_) if conntrack::usage().is_none_or(|it| it.entries == 0) => {}
+            Self::Rerouted(_) if conntrack::read_table_usage().is_none_or(|it| it.entries == 0) => {
+            }
             Self::Rerouted(subnet) => {
-                let is_stale = |flow: &Flow| {
+                let is_stale = |flow: &ConntrackFlow| {
                     flow.is_source_translated && subnet.contains(flow.destination.ip())
                 };
-                conntrack::forget_udp(Family::of(subnet.ip()), is_stale).or_failed(cannot)?;
+                conntrack::delete_stale_udp_flows(IpFamily::from_ip(subnet.ip()), is_stale)
+                    .or_fail_with(cannot)?;
             }
             Self::Outbound(all) => {
-                conntrack::forget_outbound(&all.iter().copied().collect()).or_failed(cannot)?;
+                conntrack::delete_stale_outbound_flows(&all.iter().copied().collect())
+                    .or_fail_with(cannot)?;
             }
         }
         Ok(())
@@ -137,27 +145,27 @@ impl FlowFilter {
 
 /// A change of a table's published ports, or of the subnets that it masquerades.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct PortChange {
+pub(super) struct PublishedPortChange {
     /// Each removed port with its destination.
-    gone: BTreeSet<(Transport, u16, SocketAddr)>,
-    new_udp: Vec<Forward>,
+    gone: BTreeSet<(L4Protocol, u16, SocketAddr)>,
+    new_udp: Vec<PortForward>,
     translated: Vec<IpNetwork>,
 }
 
-impl PortChange {
-    fn between<'e>(
-        gone: impl IntoIterator<Item = &'e Element>,
-        new: impl IntoIterator<Item = &'e Element>,
+impl PublishedPortChange {
+    fn from_element_changes<'e>(
+        gone: impl IntoIterator<Item = &'e SetElement>,
+        new: impl IntoIterator<Item = &'e SetElement>,
         translated: &[IpNetwork],
     ) -> Option<Self> {
-        let mut new = Vec::from_iter(new.into_iter().filter_map(Forward::from_element));
+        let mut new = Vec::from_iter(new.into_iter().filter_map(PortForward::from_element));
         // A port whose tenant has only got a private address keeps its connections to the link-local one.
-        let kept = BTreeSet::from_iter(new.iter().filter_map(|port| port.link_local()));
-        let gone = gone.into_iter().filter_map(Forward::from_element);
+        let kept = BTreeSet::from_iter(new.iter().filter_map(|port| port.with_link_local_target()));
+        let gone = gone.into_iter().filter_map(PortForward::from_element);
         let gone = gone.filter(|port| !kept.contains(port));
-        let gone = gone.flat_map(|port| port.link_local().into_iter().chain([port]));
+        let gone = gone.flat_map(|port| port.with_link_local_target().into_iter().chain([port]));
         let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
-        new.retain(|port| port.transport == Transport::Udp);
+        new.retain(|port| port.transport == L4Protocol::Udp);
 
         let is_empty = gone.is_empty() && new.is_empty() && translated.is_empty();
         (!is_empty).then(|| Self {
@@ -169,7 +177,7 @@ impl PortChange {
 
     /// Whether a flow goes through a port that is gone, or is one of UDP that a new port or `translated` should have
     /// had. `own` has the addresses of the namespace.
-    fn makes_stale(&self, flow: &Flow, own: &BTreeSet<IpAddr>) -> bool {
+    fn is_flow_stale(&self, flow: &ConntrackFlow, own: &BTreeSet<IpAddr>) -> bool {
         let to = flow.destination;
         if self
             .gone
@@ -179,19 +187,21 @@ impl PortChange {
         }
 
         let is_to_own = to.ip().is_loopback() || own.contains(&to.ip());
-        let should_lead = |forward: &Forward| {
+        let should_lead = |forward: &PortForward| {
             forward.port == to.port()
                 && forward.to.is_ipv6() == to.is_ipv6()
                 && forward
                     .address
                     .map_or(is_to_own, |address| address == to.ip())
                 && flow.answerer != forward.to
-                && forward.link_local().is_none_or(|it| it.to != flow.answerer)
+                && forward
+                    .with_link_local_target()
+                    .is_none_or(|it| it.to != flow.answerer)
         };
         let is_inside = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
         let is_outbound =
             is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_to_own;
-        flow.transport == Transport::Udp
+        flow.transport == L4Protocol::Udp
             && (self.new_udp.iter().any(should_lead) || is_outbound && !flow.is_source_translated)
     }
 }

@@ -5,34 +5,38 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::Executor;
-use crate::refusal::refused;
-use netpipe_base::{Context, Error, Result};
-use netpipe_plan::Side;
-use netpipe_plan::kind::bridge::is_ours;
-use netpipe_plan::tunnel_step::{LinkIdentity, NewTunnel, TunnelStep};
+use crate::refusal::wrap_kernel_error;
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_plan::NetnsSide;
+use netpipe_plan::kind::bridge::is_created_by_netpipe;
+use netpipe_plan::tunnel_step::{MeshLinkIdentity, NewTunnelLink, TunnelStep};
 use netpipe_spec::{IfName, TunnelKind};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
-use netpipe_sys::tunnel::SeenTunnel;
+use netpipe_sys::tunnel::KernelTunnel;
 use netpipe_sys::{fdb, link, new_link, route, tunnel, way};
 
 impl Executor<'_> {
-    pub(super) fn tunnel(&mut self, step: &TunnelStep) -> Result<bool> {
+    pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
         match step {
             TunnelStep::Add(new) => self.add_tunnel(new).map(|()| true),
-            TunnelStep::Mark { name, alias } => new_link::set_marked(self.host, name, alias, true)
-                .or_failed(|| format!("cannot mark `{name}`"))
-                .map(|()| true),
-            TunnelStep::Del { name, mark, group } => self.del_tunnel(name, mark.as_deref(), *group),
+            TunnelStep::Mark { name, alias } => {
+                new_link::set_or_clear_owner_mark(self.host, name, alias, true)
+                    .or_fail_with(|| format!("cannot mark `{name}`"))
+                    .map(|()| true)
+            }
+            TunnelStep::Del { name, mark, group } => {
+                self.delete_tunnel_if_owned(name, mark.as_deref(), *group)
+            }
             TunnelStep::SetRemote { name, remote, .. } => {
-                self.set_remote(name, *remote).map(|()| true)
+                self.set_tunnel_remote(name, *remote).map(|()| true)
             }
             TunnelStep::TakeOverPeer {
                 name, from, remote, ..
             } => {
                 let taker = self.read_tunnel(name)?;
                 let giver = self.read_tunnel(from)?;
-                take_over_peer(self.host, &taker, giver, *remote)
-                    .or_failed(|| {
+                move_peer_between_gre_links(self.host, &taker, giver, *remote)
+                    .or_fail_with(|| {
                         format!("cannot move the peer {remote} from `{from}` to `{name}`")
                     })
                     .map(|()| true)
@@ -45,23 +49,23 @@ impl Executor<'_> {
                 bridge,
                 mtu,
                 before,
-            } => self.bridge_mtu(bridge, name, *mtu, *before),
-            TunnelStep::AddRoute { name, to } => self.tunnel_route(name, *to, true),
-            TunnelStep::DelRoute { name, to } => self.tunnel_route(name, *to, false),
-            TunnelStep::AddPeer { name, host } => self.peer(name, *host, true),
-            TunnelStep::DelPeer { name, host } => self.peer(name, *host, false),
+            } => self.adjust_bridge_mtu(bridge, name, *mtu, *before),
+            TunnelStep::AddRoute { name, to } => self.add_or_delete_tunnel_route(name, *to, true),
+            TunnelStep::DelRoute { name, to } => self.add_or_delete_tunnel_route(name, *to, false),
+            TunnelStep::AddPeer { name, host } => self.add_or_delete_vxlan_peer(name, *host, true),
+            TunnelStep::DelPeer { name, host } => self.add_or_delete_vxlan_peer(name, *host, false),
         }
     }
 
-    fn add_tunnel(&mut self, new: &NewTunnel) -> Result<()> {
+    fn add_tunnel(&mut self, new: &NewTunnelLink) -> Result<()> {
         let dev = match &new.dev {
             None => None,
             Some(dev) => Some(
-                self.index(Side::Host, dev)?
-                    .or_failed(|| format!("the underlay `{dev}` no longer exists"))?,
+                self.cached_ifindex(NetnsSide::Host, dev)?
+                    .or_fail_with(|| format!("the underlay `{dev}` no longer exists"))?,
             ),
         };
-        let wanted = tunnel::NewTunnel {
+        let wanted = tunnel::NewTunnelParams {
             netns: None,
             name: &new.name,
             encap: &new.encap,
@@ -71,12 +75,17 @@ impl Executor<'_> {
             fragments: new.fragments,
             group: new.group,
         };
-        tunnel::add(self.host, &wanted).map_err(|error| explain(new, error))
+        tunnel::add(self.host, &wanted).map_err(|error| tunnel_creation_error(new, error))
     }
 
-    fn del_tunnel(&mut self, name: &IfName, mark: Option<&str>, group: u32) -> Result<bool> {
+    fn delete_tunnel_if_owned(
+        &mut self,
+        name: &IfName,
+        mark: Option<&str>,
+        group: u32,
+    ) -> Result<bool> {
         let cannot = || format!("cannot delete tunnel `{name}`");
-        let Some(found) = link::find(self.host, name.as_str()).or_failed(cannot)? else {
+        let Some(found) = link::find(self.host, name.as_str()).or_fail_with(cannot)? else {
             return Ok(false);
         };
         let proven = match found.alias.as_deref() {
@@ -88,16 +97,16 @@ impl Executor<'_> {
             return Ok(false);
         }
         self.indices.clear();
-        link::delete(self.host, name).or_failed(cannot)
+        link::delete(self.host, name).or_fail_with(cannot)
     }
 
-    fn read_tunnel(&mut self, name: &IfName) -> Result<SeenTunnel> {
+    fn read_tunnel(&mut self, name: &IfName) -> Result<KernelTunnel> {
         tunnel::find(self.host, name.as_str())
-            .or_failed(|| format!("cannot look up the tunnel `{name}`"))?
+            .or_fail_with(|| format!("cannot look up the tunnel `{name}`"))?
             .ok_or_else(|| Error::failed(format!("the tunnel `{name}` no longer exists")))
     }
 
-    fn set_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
+    fn set_tunnel_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
         let cannot = || format!("cannot point the tunnel `{name}` at {remote}");
         let found = self.read_tunnel(name)?;
 
@@ -107,27 +116,28 @@ impl Executor<'_> {
             }
             _ => tunnel::set_remote(self.host, &found, remote),
         }
-        .or_failed(cannot)
+        .or_fail_with(cannot)
     }
 
-    fn rename_tunnel(&mut self, before: &IfName, wanted: &LinkIdentity) -> Result<()> {
-        let LinkIdentity { name, alias, mac } = wanted;
-        let renamed = self.with_link(Side::Host, before, |netlink, index| {
-            match link::set_identity(netlink, index, name, alias, *mac) {
-                // Kernels before 6.2 rename only links that are down.
-                Err(error) if error.errno == libc::EBUSY => {
-                    link::set_down_by_index(netlink, index)?;
-                    link::set_identity(netlink, index, name, alias, *mac)?;
-                    link::set_up(netlink, name)
+    fn rename_tunnel(&mut self, before: &IfName, wanted: &MeshLinkIdentity) -> Result<()> {
+        let MeshLinkIdentity { name, alias, mac } = wanted;
+        let renamed =
+            self.with_netlink_and_ifindex(NetnsSide::Host, before, |netlink, index| {
+                match link::set_name_alias_and_mac(netlink, index, name, alias, *mac) {
+                    // Kernels before 6.2 rename only links that are down.
+                    Err(error) if error.errno == libc::EBUSY => {
+                        link::set_down_by_index(netlink, index)?;
+                        link::set_name_alias_and_mac(netlink, index, name, alias, *mac)?;
+                        link::set_up(netlink, name)
+                    }
+                    renamed => renamed,
                 }
-                renamed => renamed,
-            }
-        })?;
+            })?;
         self.indices.clear();
-        renamed.or_failed(|| format!("cannot rename `{before}` to `{name}`"))
+        renamed.or_fail_with(|| format!("cannot rename `{before}` to `{name}`"))
     }
 
-    fn bridge_mtu(
+    fn adjust_bridge_mtu(
         &mut self,
         name: &IfName,
         tunnel: &IfName,
@@ -135,13 +145,13 @@ impl Executor<'_> {
         before: u32,
     ) -> Result<bool> {
         let cannot = || format!("cannot set the MTU of bridge `{name}` to {mtu}");
-        let Some(bridge) = link::find(self.host, name.as_str()).or_failed(cannot)? else {
+        let Some(bridge) = link::find(self.host, name.as_str()).or_fail_with(cannot)? else {
             return Ok(false);
         };
-        if bridge.mtu != before || !is_ours(&bridge) {
+        if bridge.mtu != before || !is_created_by_netpipe(&bridge) {
             return Ok(false);
         }
-        let ports = link::ports(self.host, bridge.index).or_failed(cannot)?;
+        let ports = link::list_bridge_ports(self.host, bridge.index).or_fail_with(cannot)?;
         let others = ports.iter().filter(|port| port.name != tunnel.as_str());
         let lowest = others.map(|port| port.mtu).min();
         let mtu = match lowest {
@@ -152,12 +162,17 @@ impl Executor<'_> {
             return Ok(false);
         }
         link::set_mtu(self.host, name, mtu)
-            .or_failed(cannot)
+            .or_fail_with(cannot)
             .map(|()| true)
     }
 
-    fn tunnel_route(&mut self, name: &IfName, to: IpNetwork, add: bool) -> Result<bool> {
-        let done = self.with_link(Side::Host, name, |host, index| {
+    fn add_or_delete_tunnel_route(
+        &mut self,
+        name: &IfName,
+        to: IpNetwork,
+        add: bool,
+    ) -> Result<bool> {
+        let done = self.with_netlink_and_ifindex(NetnsSide::Host, name, |host, index| {
             let route = route::Route::new(to, None, index, None);
             match add {
                 true => route::add(host, &route).map(|()| true),
@@ -165,30 +180,30 @@ impl Executor<'_> {
             }
         })?;
         match done {
-            Err(error) if !add && error.is_absent() => Ok(false),
-            Err(error) if error.is_exists() => Err(Error::conflict(format!(
+            Err(error) if !add && error.is_not_found() => Ok(false),
+            Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
                 "the host has a route to {to} already"
             ))
-            .hint(format!("see `ip route show {to}`"))),
-            done => done.or_failed(|| format!("cannot change the route to {to} by `{name}`")),
+            .with_hint(format!("see `ip route show {to}`"))),
+            done => done.or_fail_with(|| format!("cannot change the route to {to} by `{name}`")),
         }
     }
 
-    fn peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
-        let done = self.with_link(Side::Host, name, |netlink, index| {
+    fn add_or_delete_vxlan_peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
+        let done = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
             let is_changed = if add {
-                fdb::add(netlink, index, host)?;
+                fdb::add_flood_entry(netlink, index, host)?;
                 true
             } else {
-                fdb::delete_learnt(netlink, index, host)?;
-                fdb::delete(netlink, index, host)?
+                fdb::delete_learned_from_remote(netlink, index, host)?;
+                fdb::delete_flood_entry(netlink, index, host)?
             };
             // A killed `set_vxlan_remote` may have left one.
-            fdb::delete_spare(netlink, index, host).map(|_| is_changed)
+            fdb::delete_backup_flood_entry(netlink, index, host).map(|_| is_changed)
         })?;
         match done {
-            Err(error) if !add && error.is_absent() => Ok(false),
-            done => done.or_failed(|| {
+            Err(error) if !add && error.is_not_found() => Ok(false),
+            done => done.or_fail_with(|| {
                 let verb = if add { "add" } else { "delete" };
                 format!("cannot {verb} the peer {host} of `{name}`")
             }),
@@ -200,20 +215,20 @@ impl Executor<'_> {
 /// drivers/net/vxlan/vxlan_core.c), so a spare one covers the gap.
 fn set_vxlan_remote(
     netlink: &mut NetlinkSocket,
-    found: &SeenTunnel,
+    found: &KernelTunnel,
     remote: IpAddr,
     before: IpAddr,
 ) -> KernelResult<()> {
     let index = found.link.index;
-    fdb::add_spare(netlink, index, before)?;
-    let outcome =
-        tunnel::set_remote(netlink, found, remote).and_then(|()| fdb::add(netlink, index, before));
-    fdb::delete_spare(netlink, index, before)?;
+    fdb::add_backup_flood_entry(netlink, index, before)?;
+    let outcome = tunnel::set_remote(netlink, found, remote)
+        .and_then(|()| fdb::add_flood_entry(netlink, index, before));
+    fdb::delete_backup_flood_entry(netlink, index, before)?;
     outcome?;
 
     // The kernel's new entry names the device, so the host's entry as a further peer would stay beside it.
     if found.dev.is_some() {
-        fdb::delete(netlink, index, remote)?;
+        fdb::delete_flood_entry(netlink, index, remote)?;
     }
     Ok(())
 }
@@ -221,16 +236,18 @@ fn set_vxlan_remote(
 /// The kernel refuses two GRE links with the same ends and device, but gives a packet to the closest match
 /// (`ip_tunnel_find` and `ip_tunnel_lookup` in net/ipv4/ip_tunnel.c). So the links pass through inexact settings, and
 /// one receives while the other changes.
-fn take_over_peer(
+fn move_peer_between_gre_links(
     netlink: &mut NetlinkSocket,
-    taker: &SeenTunnel,
-    mut giver: SeenTunnel,
+    taker: &KernelTunnel,
+    mut giver: KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
     let mut interim = taker.clone();
     interim.dev = match taker.dev {
         Some(_) => None,
-        None => way::get(netlink, remote, None).ok().map(|way| way.link),
+        None => way::find_route(netlink, remote, None)
+            .ok()
+            .map(|way| way.link),
     };
     // Without a route to the peer, there is no traffic to keep.
     if interim.dev != taker.dev {
@@ -246,7 +263,7 @@ fn take_over_peer(
     fdb::flush_port(netlink, giver.link.index)
 }
 
-fn explain(new: &NewTunnel, error: KernelError) -> Error {
+fn tunnel_creation_error(new: &NewTunnelLink, error: KernelError) -> Error {
     let encap = &new.encap;
     let kind = encap.link_kind();
     let what = format!("cannot create {kind} tunnel `{}`", new.name);
@@ -255,16 +272,18 @@ fn explain(new: &NewTunnel, error: KernelError) -> Error {
         libc::EEXIST | libc::EBUSY => Error::conflict(format!(
             "{what}: the kernel has `{}` or {} already",
             new.name,
-            encap.identity()
+            encap.describe_key_or_vni()
         ))
-        .because(error),
-        libc::EOPNOTSUPP => Error::failed(format!("kernel has no {kind} support")).hint(format!(
-            "modprobe {}",
-            encap.kind.module(encap.is_over_ipv6())
-        )),
-        libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT if encap.kind == TunnelKind::Vxlan => {
-            refused(what, error).hint("the host needs IPv6 for a tunnel over IPv6")
+        .with_cause(error),
+        libc::EOPNOTSUPP => {
+            Error::failed(format!("kernel has no {kind} support")).with_hint(format!(
+                "modprobe {}",
+                encap.kind.kernel_module(encap.is_over_ipv6())
+            ))
         }
-        _ => refused(what, error),
+        libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT if encap.kind == TunnelKind::Vxlan => {
+            wrap_kernel_error(what, error).with_hint("the host needs IPv6 for a tunnel over IPv6")
+        }
+        _ => wrap_kernel_error(what, error),
     }
 }

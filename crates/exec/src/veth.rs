@@ -3,28 +3,28 @@
 use std::os::fd::AsFd;
 
 use crate::Executor;
-use crate::refusal::refused;
+use crate::refusal::wrap_kernel_error;
 use netpipe_base::{Error, Result};
-use netpipe_plan::{Side, VethPair, VethStep};
-use netpipe_sys::link::{self, NewVeth};
+use netpipe_plan::{NetnsSide, TargetToTargetVeth, VethStep};
+use netpipe_sys::link::{self, NewVethParams};
 use netpipe_sys::netlink::KernelError;
 
 impl Executor<'_> {
-    pub(super) fn veth(&mut self, step: &VethStep) -> Result<bool> {
+    pub(super) fn apply_veth_step(&mut self, step: &VethStep) -> Result<bool> {
         match step {
-            VethStep::Add(pair) => self.add_veth_pair(pair),
-            VethStep::Far { step, .. } => self.other_way_round(|other| other.apply(step)),
+            VethStep::Add(pair) => self.create_veth_between_targets(pair),
+            VethStep::Far { step, .. } => self.with_peer_as_target(|other| other.apply_step(step)),
             VethStep::AwaitCarrier { ifname, .. } => self
-                .other_way_round(|other| other.await_running(Side::Target, ifname))
+                .with_peer_as_target(|other| other.wait_for_link_running(NetnsSide::Target, ifname))
                 .map(|()| false),
         }
     }
 
-    fn add_veth_pair(&mut self, pair: &VethPair) -> Result<bool> {
+    fn create_veth_between_targets(&mut self, pair: &TargetToTargetVeth) -> Result<bool> {
         let (Some((far, _)), Some((_, netlink))) = (&self.far, &mut self.target) else {
-            return Err(gone());
+            return Err(peer_netns_gone_error());
         };
-        let veth = NewVeth {
+        let veth = NewVethParams {
             name: &pair.ifname,
             index: None,
             master: None,
@@ -37,12 +37,13 @@ impl Executor<'_> {
             peer_netns: far.as_fd(),
         };
         let made = link::add_veth(netlink, &veth);
-        made.map(|_| true).map_err(|error| explain(pair, error))
+        made.map(|_| true)
+            .map_err(|error| veth_creation_error(pair, error))
     }
 
-    fn other_way_round<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    fn with_peer_as_target<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         if self.far.is_none() {
-            return Err(gone());
+            return Err(peer_netns_gone_error());
         }
         std::mem::swap(&mut self.target, &mut self.far);
         let indices = std::mem::take(&mut self.indices);
@@ -53,25 +54,25 @@ impl Executor<'_> {
     }
 }
 
-fn gone() -> Error {
+fn peer_netns_gone_error() -> Error {
     Error::failed("the namespace of the other end no longer exists")
 }
 
-fn explain(pair: &VethPair, error: KernelError) -> Error {
-    let VethPair {
+fn veth_creation_error(pair: &TargetToTargetVeth, error: KernelError) -> Error {
+    let TargetToTargetVeth {
         ifname,
         peer_ifname,
         ..
     } = pair;
     let errno = error.errno;
     let cannot = format!("cannot create the veth pair `{ifname}` and `{peer_ifname}`");
-    let failed = refused(cannot, error);
+    let failed = wrap_kernel_error(cannot, error);
     match errno {
-        libc::EEXIST => failed.hint(format!(
+        libc::EEXIST => failed.with_hint(format!(
             "`{ifname}` or, at the other end, `{peer_ifname}` already exists; specify another name \
              with --ifname or --peer-ifname"
         )),
-        libc::EOPNOTSUPP => failed.hint("kernel has no veth support: modprobe veth"),
+        libc::EOPNOTSUPP => failed.with_hint("kernel has no veth support: modprobe veth"),
         _ => failed,
     }
 }

@@ -3,41 +3,41 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::pki::{self, ROOT};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::records::membership::{File, Membership};
-use netpipe_context::records::{removed, with_way_back};
-use netpipe_context::{Context, Remote};
-use netpipe_registry::fabric::{self, FabricRecord, Hosts};
+use crate::pki::{self, STORE_ROOT_USER};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::records::{add_fabric_status_hint, removed};
+use netpipe_context::{Context, SharedStoreConfig};
+use netpipe_registry::fabric::{self, FabricHosts, FabricRecord};
 use netpipe_registry::record::{decode, encode};
-use netpipe_registry::{Registry, announced, keys, trust::Removed};
-use netpipe_spec::{Hex32, listed};
+use netpipe_registry::{Registry, announced, keys, trust::RemovedHosts};
+use netpipe_spec::{HexBytes32, join_with_commas};
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::proto::authpb::permission::Type;
 use netpipe_store::proto::authpb::{Permission, UserAddOptions};
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::{Compare, Kv as _, Op, Txn, prefix_end};
+use netpipe_store::{Compare, Kv as _, Op, Txn, prefix_range_end};
 
 /// The role with the permissions that every host has.
-const HOSTS: &str = "hosts";
+const HOSTS_ROLE: &str = "hosts";
 
 /// The request timeout for one member. A refused membership change is retried for three times as long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of attempts at a compare-and-swap.
-pub(super) const TRIES: usize = 16;
+pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
-pub struct Admin {
+pub struct FabricAdmin {
     pub(super) kv: EtcdKv,
     /// Whether the fabric runs the store. In an external etcd, netpipe manages no users or members.
     pub(super) has_members: bool,
 }
 
 /// Calls a gRPC method of the store.
-macro_rules! call {
+macro_rules! call_store_rpc {
     ($admin:expr, $service:ident.$method:ident($request:expr)) => {{
         let request = $request;
-        let done = $admin.kv.call(|to| {
+        let done = $admin.kv.blocking_call_with_retries(|to| {
             let request = request.clone();
             async move { to.$service().$method(request).await }
         });
@@ -46,7 +46,7 @@ macro_rules! call {
 }
 
 /// Ignores etcd's errors for creating what exists and deleting what does not.
-fn idempotent<T>(done: Result<T>) -> Result<()> {
+fn ignore_exists_or_not_found<T>(done: Result<T>) -> Result<()> {
     let harmless = ["already exists", "name not found"];
     match done {
         Err(error) if !harmless.iter().any(|it| error.to_string().contains(it)) => Err(error),
@@ -55,71 +55,79 @@ fn idempotent<T>(done: Result<T>) -> Result<()> {
 }
 
 /// The connection settings for the store, with a manager's permissions. `etcd` comes from the host's settings.
-pub(super) fn remote(state_dir: &Path, own: &Membership, etcd: Option<&Remote>) -> Result<Remote> {
+pub(super) fn manager_store_config(
+    state_dir: &Path,
+    own: &FabricMembership,
+    etcd: Option<&SharedStoreConfig>,
+) -> Result<SharedStoreConfig> {
     match etcd.filter(|_| own.etcd.is_some()) {
         Some(remote) => Ok(remote.clone()),
-        None => own.remote(state_dir, File::ManagerCertificate),
+        None => own.shared_store_config(state_dir, FabricFile::ManagerCertificate),
     }
 }
 
-impl Admin {
-    pub(super) fn open(remote: &Remote, has_members: bool) -> Result<Self> {
+impl FabricAdmin {
+    pub(super) fn open(remote: &SharedStoreConfig, has_members: bool) -> Result<Self> {
         let mut access = remote.access.clone();
         access.request_timeout = access.request_timeout.min(REQUEST_TIMEOUT);
-        let kv = EtcdKv::open(&access)?.within(remote.prefix.as_str());
+        let kv = EtcdKv::open(&access)?.with_key_prefix(remote.prefix.as_str());
         // No host has this name, so these writes move no host's mark.
-        let kv = kv.marked(keys::mark("@managers"));
+        let kv = kv.with_marker_key(keys::write_marker_key("@managers"));
         Ok(Self { kv, has_members })
     }
 
     /// Opens the store for a command. `what` names the action in the error on a host that is no manager.
-    pub fn for_command(ctx: &Context, what: &str) -> Result<Self> {
-        let own = ctx.membership.as_ref().ok_or_else(crate::no_fabric)?;
-        if ctx.records.is_removed() {
-            return Err(removed::error().as_failed());
+    pub fn open_for_command(ctx: &Context, what: &str) -> Result<Self> {
+        let own = ctx
+            .membership
+            .as_ref()
+            .ok_or_else(crate::not_in_fabric_error)?;
+        if ctx.records.is_host_removed() {
+            return Err(removed::host_removed_error().into_generic_failure());
         }
-        if !File::ManagerCertificate.path(&ctx.state_dir).exists() {
-            let hosts = Hosts::read(ctx.records.kv()?)?;
+        if !FabricFile::ManagerCertificate.path(&ctx.state_dir).exists() {
+            let hosts = FabricHosts::read(ctx.records.kv()?)?;
             let managers = Vec::from_iter(hosts.managers());
             return Err(Error::failed(format!(
                 "only a manager may {what}, and this host is not a manager"
             ))
-            .hint(format!("run this on: {}", listed(&managers))));
+            .with_hint(format!("run this on: {}", join_with_commas(&managers))));
         }
-        let remote = remote(&ctx.state_dir, own, ctx.records.remote())?;
-        let admin = Self::open(&remote, own.etcd.is_none()).map_err(with_way_back)?;
+        let remote = manager_store_config(&ctx.state_dir, own, ctx.records.shared_store_config())?;
+        let admin = Self::open(&remote, own.etcd.is_none()).map_err(add_fabric_status_hint)?;
         // A manager's credentials still open the store after its removal.
-        let removal = removed::own_key(&ctx.state_dir).map(|key| admin.kv.get(&keys::removal(key)));
+        let removal = removed::read_host_key_digest(&ctx.state_dir)
+            .map(|key| admin.kv.get(&keys::removed_host_key(key)));
         match removal.transpose()?.flatten() {
-            Some(_) => Err(removed::error().as_failed()),
+            Some(_) => Err(removed::host_removed_error().into_generic_failure()),
             None => Ok(admin),
         }
     }
 
-    pub(super) fn fabric(&self) -> Result<FabricRecord> {
-        fabric::record(&self.kv)?
+    pub(super) fn read_fabric_record(&self) -> Result<FabricRecord> {
+        fabric::read_fabric_record(&self.kv)?
             .ok_or_else(|| Error::failed("the store has lost the fabric's records"))
     }
 
-    pub(super) fn hosts(&self) -> Result<Hosts> {
-        Hosts::read(&self.kv)
+    pub(super) fn read_hosts(&self) -> Result<FabricHosts> {
+        FabricHosts::read(&self.kv)
     }
 
     /// Changes a record by compare-and-swap, if it is there.
-    pub(super) fn change<T>(&self, key: &[u8], change: impl Fn(&mut T)) -> Result<()>
+    pub(super) fn update_record<T>(&self, key: &[u8], change: impl Fn(&mut T)) -> Result<()>
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
-        change_in(&self.kv, key, change)
+        update_record_with_cas(&self.kv, key, change)
     }
 
     /// Adds a role with these permissions, each for a single key or a prefix.
     fn add_role(&self, name: &str, permissions: Vec<(Type, Vec<u8>, bool)>) -> Result<()> {
         let role = pb::AuthRoleAddRequest { name: name.into() };
-        idempotent(call!(self, auth.role_add(role)))?;
+        ignore_exists_or_not_found(call_store_rpc!(self, auth.role_add(role)))?;
         for (kind, key, is_prefix) in permissions {
             let range_end = if is_prefix {
-                prefix_end(&key)
+                prefix_range_end(&key)
             } else {
                 Vec::new()
             };
@@ -130,7 +138,7 @@ impl Admin {
             };
             let (name, perm) = (name.into(), Some(permission));
             let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
-            call!(self, auth.role_grant_permission(grant))?;
+            call_store_rpc!(self, auth.role_grant_permission(grant))?;
         }
         Ok(())
     }
@@ -141,11 +149,11 @@ impl Admin {
             options: Some(UserAddOptions { no_password: true }),
             ..Default::default()
         };
-        idempotent(call!(self, auth.user_add(user)))?;
+        ignore_exists_or_not_found(call_store_rpc!(self, auth.user_add(user)))?;
         for role in roles {
             let (user, role) = (name.into(), (*role).into());
             let grant = pb::AuthUserGrantRoleRequest { user, role };
-            call!(self, auth.user_grant_role(grant))?;
+            call_store_rpc!(self, auth.user_grant_role(grant))?;
         }
         Ok(())
     }
@@ -153,111 +161,114 @@ impl Admin {
     /// Enables authentication in a new store.
     pub(super) fn enable_auth(&self) -> Result<()> {
         let shared = [
-            keys::all_addresses(),
-            keys::networks(),
-            announced::ADDRESSES.into(),
+            keys::all_addresses_prefix(),
+            keys::networks_prefix(),
+            announced::SERVICES_KEY_PREFIX.into(),
         ];
-        let mut permissions = vec![(Type::Read, keys::all(), true)];
+        let mut permissions = vec![(Type::Read, keys::root_prefix(), true)];
         permissions.extend(shared.map(|prefix| (Type::Readwrite, prefix, true)));
-        self.add_role(HOSTS, permissions)?;
-        self.add_role(ROOT, Vec::new())?;
-        self.add_user(ROOT, &[ROOT])?;
-        call!(self, auth.auth_enable(pb::AuthEnableRequest {})).map(drop)
+        self.add_role(HOSTS_ROLE, permissions)?;
+        self.add_role(STORE_ROOT_USER, Vec::new())?;
+        self.add_user(STORE_ROOT_USER, &[STORE_ROOT_USER])?;
+        call_store_rpc!(self, auth.auth_enable(pb::AuthEnableRequest {})).map(drop)
     }
 
     /// Lets the host with that key write its own records.
-    pub(super) fn grant(&self, host: &str, key: Hex32) -> Result<()> {
+    pub(super) fn grant_host_access(&self, host: &str, key: HexBytes32) -> Result<()> {
         if !self.has_members {
             return Ok(());
         }
-        let (user, (singles, prefixes)) = (pki::user(key), keys::written_by(host));
+        let (user, (singles, prefixes)) =
+            (pki::store_user_name(key), keys::keys_writable_by_host(host));
         let singles = singles.map(|key| (Type::Write, key, false));
         let prefixes = prefixes.into_iter().map(|key| (Type::Write, key, true));
         self.add_role(&user, prefixes.chain(singles).collect())?;
-        self.add_user(&user, &[HOSTS, &user])?;
+        self.add_user(&user, &[HOSTS_ROLE, &user])?;
         // A removal deletes the node and then the user, so one of the two sides sees the other's work.
-        let node: Option<fabric::NodeRecord> = fabric::one(&self.kv, &keys::node(host))?;
+        let node: Option<fabric::NodeRecord> =
+            fabric::read_record(&self.kv, &keys::node_key(host))?;
         if node.is_some_and(|node| node.key == key) {
             return Ok(());
         }
-        self.revoke(key).and(Err(removed::error()))
+        self.revoke_host_access(key)
+            .and(Err(removed::host_removed_error()))
     }
 
     /// Deletes the user of the host with that key. The members then close the host's connections.
-    pub(super) fn revoke(&self, key: Hex32) -> Result<()> {
+    pub(super) fn revoke_host_access(&self, key: HexBytes32) -> Result<()> {
         if !self.has_members {
             return Ok(());
         }
-        let name = pki::user(key);
+        let name = pki::store_user_name(key);
         let role = pb::AuthRoleDeleteRequest { role: name.clone() };
         let user = pb::AuthUserDeleteRequest { name };
-        idempotent(call!(self, auth.user_delete(user)))?;
-        idempotent(call!(self, auth.role_delete(role)))
+        ignore_exists_or_not_found(call_store_rpc!(self, auth.user_delete(user)))?;
+        ignore_exists_or_not_found(call_store_rpc!(self, auth.role_delete(role)))
     }
 
     /// Has the members refuse those of these removed hosts that may have a manager's certificate.
-    pub(super) fn revoke_managers(&self, removed: &Removed) -> Result<()> {
-        let holders = self.ca()?.holders;
+    pub(super) fn revoke_removed_managers(&self, removed: &RemovedHosts) -> Result<()> {
+        let holders = self.read_ca_record()?.holders;
         let mut keys = removed
             .0
             .keys()
             .filter(|key| self.has_members && holders.contains(key));
         keys.try_for_each(|key| {
             self.add_role(
-                &netpipe_store::own_member::revocation(&key.to_string()),
+                &netpipe_store::own_member::revocation_role_name(&key.to_string()),
                 Vec::new(),
             )
         })
     }
 
     /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.
-    pub(super) fn retire(&self, registry: &Registry<'_>, host: &str) -> Result<()> {
+    pub(super) fn delete_host_records(&self, registry: &Registry<'_>, host: &str) -> Result<()> {
         let retire = || {
-            self.kv.delete(&keys::agent(host))?;
-            registry.retire(host, &registry.estate(host)?)
+            self.kv.delete(&keys::agent_key(host))?;
+            registry.delete_host_records(host, &registry.records_of_stopped_host(host)?)
         };
-        for _ in 0..TRIES {
+        for _ in 0..MAX_CAS_ATTEMPTS {
             match retire() {
-                Err(error) if error.kind() == Kind::Conflict => {}
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
                 done => return done,
             }
         }
         retire()
     }
 
-    pub(super) fn members(&self) -> Result<Vec<pb::Member>> {
+    pub(super) fn list_members(&self) -> Result<Vec<pb::Member>> {
         let request = pb::MemberListRequest { linearizable: true };
-        Ok(call!(self, cluster.member_list(request))?.members)
+        Ok(call_store_rpc!(self, cluster.member_list(request))?.members)
     }
 
     /// Adds a learner, and returns its id.
-    pub(super) fn add_member(&self, url: String) -> Result<Option<u64>> {
+    pub(super) fn add_learner(&self, url: String) -> Result<Option<u64>> {
         let request = pb::MemberAddRequest {
             peer_ur_ls: vec![url],
             is_learner: true,
         };
-        let added = call!(self, cluster.member_add(request))?;
+        let added = call_store_rpc!(self, cluster.member_add(request))?;
         Ok(added.member.map(|member| member.id))
     }
 
     pub(super) fn promote_member(&self, id: u64) -> Result<()> {
         let request = pb::MemberPromoteRequest { id };
-        call!(self, cluster.member_promote(request)).map(drop)
+        call_store_rpc!(self, cluster.member_promote(request)).map(drop)
     }
 
-    pub(super) fn move_member(&self, id: u64, url: String) -> Result<()> {
+    pub(super) fn update_member_url(&self, id: u64, url: String) -> Result<()> {
         let peer_ur_ls = vec![url];
         let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-        call!(self, cluster.member_update(request)).map(drop)
+        call_store_rpc!(self, cluster.member_update(request)).map(drop)
     }
 
     pub(super) fn remove_member(&self, id: u64) -> Result<()> {
-        call!(self, cluster.member_remove(pb::MemberRemoveRequest { id })).map(drop)
+        call_store_rpc!(self, cluster.member_remove(pb::MemberRemoveRequest { id })).map(drop)
     }
 }
 
 /// Changes a record by compare-and-swap, if it is there.
-pub(super) fn change_in<T>(
+pub(super) fn update_record_with_cas<T>(
     kv: &dyn netpipe_store::Kv,
     key: &[u8],
     change: impl Fn(&mut T),
@@ -265,21 +276,21 @@ pub(super) fn change_in<T>(
 where
     T: serde::Serialize + serde::de::DeserializeOwned,
 {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let Some(pair) = kv.get(key)? else {
             return Ok(());
         };
         let mut record = decode(key, &pair.value)?;
         change(&mut record);
         let value = encode(&record)?;
-        let same = Txn::when([Compare::mod_revision(key, pair.mod_revision)]);
+        let same = Txn::when([Compare::mod_revision_equals(key, pair.mod_revision)]);
         if value == pair.value || kv.txn(&same.then([Op::put(key, value)]))?.succeeded {
             return Ok(());
         }
     }
-    Err(too_many_conflicts())
+    Err(too_many_conflicts_error())
 }
 
-pub(super) fn too_many_conflicts() -> Error {
-    Error::failed("other hosts keep changing the fabric's records").hint("try again")
+pub(super) fn too_many_conflicts_error() -> Error {
+    Error::failed("other hosts keep changing the fabric's records").with_hint("try again")
 }

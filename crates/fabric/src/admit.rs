@@ -2,40 +2,40 @@
 
 use std::sync::Mutex;
 
-use crate::admin::{Admin, TRIES, too_many_conflicts};
-use crate::tls::wrong_clock;
-use crate::wire::{Application, Hello};
+use crate::admin::{FabricAdmin, MAX_CAS_ATTEMPTS, too_many_conflicts_error};
+use crate::tls::clock_skew_error;
+use crate::wire::{JoinHello, JoinRequest};
 use netpipe_base::{Error, Result};
-use netpipe_host::transfer::import::{ImportLog, import_records, read_counterparts};
-use netpipe_host::transfer::merge::{merge, restricted_network};
+use netpipe_host::transfer::import::{ImportUndoLog, import_records, read_destination_records};
+use netpipe_host::transfer::merge::{find_restricted_network, plan_merge};
 use netpipe_host::transfer::services;
-use netpipe_plan::router::names::MOST_HOSTS;
-use netpipe_registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
-use netpipe_registry::own::Pairs;
-use netpipe_registry::record::{VERSION, decode, encode};
-use netpipe_registry::{Registry, keys, restored, unchanged_since};
-use netpipe_spec::{Hex32, is_name, shown};
+use netpipe_plan::router::names::MAX_HOSTS;
+use netpipe_registry::fabric::{self, FabricHosts, NodeRecord, TokenRecord, VtepRecord};
+use netpipe_registry::own::KeyValueMap;
+use netpipe_registry::record::{RECORD_VERSION, decode, encode};
+use netpipe_registry::{Registry, keys, restored, unchanged_since_guard};
+use netpipe_spec::{HexBytes32, escape_truncated, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
 
 /// How conflicts name the store.
-const FABRIC: &str = "the fabric";
+const STORE_LABEL_IN_ERRORS: &str = "the fabric";
 
 /// The allowed clock skew between two hosts, in seconds.
-pub const MAX_SKEW: u64 = 5 * 60;
+pub const MAX_CLOCK_SKEW_SECS: u64 = 5 * 60;
 
 /// A host that asks to join.
-pub struct Applicant<'a> {
+pub struct JoiningHost<'a> {
     pub name: &'a str,
-    pub key: Hex32,
+    pub key: HexBytes32,
     /// The key of its token; none for the first host.
     pub token: Option<Vec<u8>>,
 }
 
 /// What an admission has changed.
-pub struct Admitted {
+pub struct AdmissionChanges {
     pub number: u16,
     is_new: bool,
-    imported: ImportLog,
+    imported: ImportUndoLog,
 }
 
 fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
@@ -45,44 +45,53 @@ fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Resul
         Some(token) if token.uses == Some(0) => "the token has no uses left",
         Some(_) => return Ok(()),
     };
-    Err(Error::failed(why).hint("get a new one on a manager: netpipe fabric token"))
+    Err(Error::failed(why).with_hint("get a new one on a manager: netpipe fabric token"))
 }
 
-fn check_clock(theirs: u64, now: u64) -> Result<()> {
+fn check_clock_skew(theirs: u64, now: u64) -> Result<()> {
     let how = if theirs < now { "behind" } else { "ahead of" };
     match theirs.abs_diff(now) {
-        ..=MAX_SKEW => Ok(()),
-        seconds => Err(wrong_clock(&format!("{} minutes {how}", seconds / 60))),
+        ..=MAX_CLOCK_SKEW_SECS => Ok(()),
+        seconds => Err(clock_skew_error(&format!("{} minutes {how}", seconds / 60))),
     }
 }
 
 /// The host's number if it has joined before, or `None` if its name and key are both unused.
-fn known(hosts: &Hosts, name: &str, key: Hex32) -> Result<Option<u16>> {
-    if !is_name(name, 253, "._-", "._-") {
-        return Err(
-            Error::usage(format!("`{}` is not a valid host name", shown(name)))
-                .hint("pass --host-name, with letters, digits, '.', '-' and '_'"),
-        );
+fn find_rejoining_host_number(
+    hosts: &FabricHosts,
+    name: &str,
+    key: HexBytes32,
+) -> Result<Option<u16>> {
+    if !is_valid_name(name, 253, "._-", "._-") {
+        return Err(Error::usage(format!(
+            "`{}` is not a valid host name",
+            escape_truncated(name)
+        ))
+        .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
     }
-    match (hosts.0.get(name), hosts.with_key(key)) {
+    match (hosts.0.get(name), hosts.find_by_key_digest(key)) {
         (Some((node, _)), _) if node.key == key => Ok(Some(node.number)),
         (Some((_, vtep)), _) => Err(Error::conflict(format!(
             "the fabric has another host with the name `{name}`, at {}",
             vtep.address
         ))
-        .hint("give this host another name: --host-name NAME")
-        .hint(format!(
+        .with_hint("give this host another name: --host-name NAME")
+        .with_hint(format!(
             "or, if that host is permanently lost, run this on a manager: netpipe host del {name}"
         ))),
         (None, Some((other, _))) => Err(Error::conflict(format!(
             "this host has the key of `{other}`, and may be a clone of it"
         ))
-        .hint("give it an empty state directory")),
+        .with_hint("give it an empty state directory")),
         (None, None) => Ok(None),
     }
 }
 
-pub(super) fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Result<()> {
+pub(super) fn reject_duplicate_address(
+    hosts: &FabricHosts,
+    name: &str,
+    own: &VtepRecord,
+) -> Result<()> {
     let mut others = hosts.0.iter().filter(|(other, _)| *other != name);
     let clashes = |theirs: &VtepRecord| {
         theirs.address == own.address && !own.behind_nat && !theirs.behind_nat
@@ -92,7 +101,7 @@ pub(super) fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Res
             "host `{other}` has the address {} too",
             own.address
         ))
-        .hint(format!(
+        .with_hint(format!(
             "pass another --advertise; if that host no longer exists, run this on a manager: \
              netpipe host del {other}"
         ))),
@@ -102,69 +111,85 @@ pub(super) fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Res
 
 /// The number for a new host. A restored store may lack hosts that joined after its backup, and those return with
 /// their numbers. So each restore continues in a range that follows from its time.
-pub(super) fn free_number(used: &std::collections::BTreeSet<u16>, restored_at: u64) -> Option<u16> {
+pub(super) fn pick_free_host_number(
+    used: &std::collections::BTreeSet<u16>,
+    restored_at: u64,
+) -> Option<u16> {
     let first = match restored_at {
         0 => 1,
         at => 2000 + 100 * (at % 300) as u16,
     };
-    (first..=MOST_HOSTS)
+    (first..=MAX_HOSTS)
         .chain(1..first)
         .find(|number| !used.contains(number))
 }
 
-impl Admin {
+impl FabricAdmin {
     /// Checks the first message of a join. A host that resumes an interrupted join needs no valid token.
-    pub(super) fn check_hello(&self, hello: &Hello, key: Hex32, now: u64) -> Result<Hosts> {
-        let token = fabric::one(&self.kv, &keys::token(Hex32::digest(&hello.secret)))?;
-        let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(&hello.name))?;
+    pub(super) fn validate_join_hello(
+        &self,
+        hello: &JoinHello,
+        key: HexBytes32,
+        now: u64,
+    ) -> Result<FabricHosts> {
+        let token = fabric::read_record(
+            &self.kv,
+            &keys::token_key(HexBytes32::sha256(&hello.secret)),
+        )?;
+        let node: Option<NodeRecord> = fabric::read_record(&self.kv, &keys::node_key(&hello.name))?;
         if node.is_none_or(|node| node.key != key) {
             check_token(token.as_ref(), hello.expires, now)?;
         }
-        if self.kv.get(&keys::removal(key))?.is_some() {
-            return Err(netpipe_context::records::removed::error());
+        if self.kv.get(&keys::removed_host_key(key))?.is_some() {
+            return Err(netpipe_context::records::removed::host_removed_error());
         }
-        check_clock(hello.clock, now)?;
-        let hosts = self.hosts()?;
-        known(&hosts, &hello.name, key).map(|_| hosts)
+        check_clock_skew(hello.clock, now)?;
+        let hosts = self.read_hosts()?;
+        find_rejoining_host_number(&hosts, &hello.name, key).map(|_| hosts)
     }
 
-    pub(super) fn admit(
+    pub(super) fn add_joining_host(
         &self,
-        applicant: &Applicant<'_>,
-        application: &Application,
-    ) -> Result<Admitted> {
+        applicant: &JoiningHost<'_>,
+        application: &JoinRequest,
+    ) -> Result<AdmissionChanges> {
         let own = application.records.iter();
-        let own: Pairs = own
+        let own: KeyValueMap = own
             .map(|(key, value)| (key.clone().into(), value.clone().into()))
             .collect();
         // Report conflicts before anything changes.
-        let stored = read_counterparts(&self.kv, &own)?;
-        merge(applicant.name, &own, &stored, FABRIC)?;
+        let stored = read_destination_records(&self.kv, &own)?;
+        plan_merge(applicant.name, &own, &stored, STORE_LABEL_IN_ERRORS)?;
         if let Some(network) =
-            restricted_network(&stored).filter(|_| !application.vtep.knows_lists())
+            find_restricted_network(&stored).filter(|_| !application.vtep.supports_access_lists())
         {
-            Hosts::refuse_defaults(&[applicant.name.to_owned()], &network)?;
+            FabricHosts::require_access_list_support(&[applicant.name.to_owned()], &network)?;
         }
-        if let Some(network) = restricted_network(&own) {
-            Hosts::refuse_defaults(&self.hosts()?.of_earlier_release(), &network)?;
+        if let Some(network) = find_restricted_network(&own) {
+            FabricHosts::require_access_list_support(
+                &self.read_hosts()?.hosts_on_old_release(),
+                &network,
+            )?;
         }
-        self.refuse_services(applicant, &application.vtep, &own)?;
-        let mut admitted = self.register(applicant, &application.vtep)?;
-        let done = self.grant(applicant.name, applicant.key).and_then(|()| {
-            import_records(
-                &self.kv,
-                applicant.name,
-                &own,
-                FABRIC,
-                &mut admitted.imported,
-            )
-        });
+        self.require_service_support(applicant, &application.vtep, &own)?;
+        let mut admitted = self.register_host(applicant, &application.vtep)?;
+        let done = self
+            .grant_host_access(applicant.name, applicant.key)
+            .and_then(|()| {
+                import_records(
+                    &self.kv,
+                    applicant.name,
+                    &own,
+                    STORE_LABEL_IN_ERRORS,
+                    &mut admitted.imported,
+                )
+            });
         let Err(error) = done else {
             return Ok(admitted);
         };
-        Err(match self.roll_back(applicant, &admitted) {
+        Err(match self.roll_back_admission(applicant, &admitted) {
             Ok(()) => error,
-            Err(why) => error.hint(format!(
+            Err(why) => error.with_hint(format!(
                 "not all was taken back ({why}); on a manager: netpipe host del {}",
                 applicant.name
             )),
@@ -172,75 +197,91 @@ impl Admin {
     }
 
     /// Refuses a join after which the fabric would have both services and a host that does not know them.
-    fn refuse_services(
+    fn require_service_support(
         &self,
-        applicant: &Applicant<'_>,
+        applicant: &JoiningHost<'_>,
         vtep: &VtepRecord,
-        own: &Pairs,
+        own: &KeyValueMap,
     ) -> Result<()> {
-        if let Some(service) = services::first(own.keys()) {
-            Hosts::refuse_services(&self.hosts()?.of_earlier_release(), &service)?;
+        if let Some(service) = services::find_first_service_name(own.keys()) {
+            FabricHosts::require_service_support(
+                &self.read_hosts()?.hosts_on_old_release(),
+                &service,
+            )?;
         }
-        if vtep.knows_lists() {
+        if vtep.supports_access_lists() {
             return Ok(());
         }
-        let stored = self.kv.prefix(&keys::of_services())?;
+        let stored = self.kv.get_prefix(&keys::service_data_prefix())?;
         let all = stored.iter().map(|pair| &pair.key).chain(own.keys());
         let older = [applicant.name.to_owned()];
-        services::first(all).map_or(Ok(()), |service| Hosts::refuse_services(&older, &service))
+        services::find_first_service_name(all).map_or(Ok(()), |service| {
+            FabricHosts::require_service_support(&older, &service)
+        })
     }
 
     /// Gives the host a number, and counts the use of its token, in one transaction.
-    fn register(&self, applicant: &Applicant<'_>, vtep: &VtepRecord) -> Result<Admitted> {
+    fn register_host(
+        &self,
+        applicant: &JoiningHost<'_>,
+        vtep: &VtepRecord,
+    ) -> Result<AdmissionChanges> {
         // Only one of several concurrent transactions would succeed, so serialize this manager's.
-        static LOCK: Mutex<()> = Mutex::new(());
-        let _guard = LOCK.lock();
-        for _ in 0..TRIES {
-            let read = self.kv.range(&RangeRequest::prefix(keys::of_fabric()))?;
-            let hosts = Hosts::of(read.kvs.iter().map(|pair| (&pair.key[..], &pair.value)));
-            let known = known(&hosts, applicant.name, applicant.key)?;
-            refuse_address(&hosts, applicant.name, vtep)?;
+        static REGISTRATION_LOCK: Mutex<()> = Mutex::new(());
+        let _guard = REGISTRATION_LOCK.lock();
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            let read = self
+                .kv
+                .range(&RangeRequest::for_prefix(keys::fabric_prefix()))?;
+            let hosts = FabricHosts::from_key_values(
+                read.kvs.iter().map(|pair| (&pair.key[..], &pair.value)),
+            );
+            let known = find_rejoining_host_number(&hosts, applicant.name, applicant.key)?;
+            reject_duplicate_address(&hosts, applicant.name, vtep)?;
             let used: std::collections::BTreeSet<_> =
                 hosts.0.values().map(|(node, _)| node.number).collect();
-            let restored = read.kvs.iter().find(|pair| pair.key == keys::restored());
-            let restored_at = restored::time(restored.map(|pair| &pair.value));
-            let number = known.or_else(|| free_number(&used, restored_at));
+            let restored = read
+                .kvs
+                .iter()
+                .find(|pair| pair.key == keys::last_restore_key());
+            let restored_at = restored::decode_restore_time(restored.map(|pair| &pair.value));
+            let number = known.or_else(|| pick_free_host_number(&used, restored_at));
             let full = || {
                 Error::conflict(format!(
-                    "the fabric has {MOST_HOSTS} hosts, which is the maximum"
+                    "the fabric has {MAX_HOSTS} hosts, which is the maximum"
                 ))
             };
             let number = number.ok_or_else(full)?;
-            let mut txn = Txn::when([unchanged_since(keys::nodes(), read.revision)]);
+            let mut txn = Txn::when([unchanged_since_guard(keys::nodes_prefix(), read.revision)]);
             txn.success
-                .push(Op::put(keys::vtep(applicant.name), encode(vtep)?));
+                .push(Op::put(keys::vtep_key(applicant.name), encode(vtep)?));
             if known.is_none() {
                 let node = NodeRecord {
-                    version: VERSION,
+                    version: RECORD_VERSION,
                     number,
                     key: applicant.key,
                     manager: applicant.token.is_none(),
                     member: None,
                 };
                 txn.success
-                    .push(Op::put(keys::node(applicant.name), encode(&node)?));
+                    .push(Op::put(keys::node_key(applicant.name), encode(&node)?));
                 if let Some(key) = &applicant.token {
-                    self.use_token(key, &mut txn)?;
+                    self.add_token_use_to_txn(key, &mut txn)?;
                 }
             }
             if self.kv.txn(&txn)?.succeeded {
-                return Ok(Admitted {
+                return Ok(AdmissionChanges {
                     number,
                     is_new: known.is_none(),
-                    imported: ImportLog::default(),
+                    imported: ImportUndoLog::default(),
                 });
             }
         }
-        Err(too_many_conflicts())
+        Err(too_many_conflicts_error())
     }
 
-    fn use_token(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
-        let now = netpipe_base::now;
+    fn add_token_use_to_txn(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
+        let now = netpipe_base::unix_now_secs;
         let Some(pair) = self.kv.get(key)? else {
             return check_token(None, u64::MAX, now());
         };
@@ -248,24 +289,28 @@ impl Admin {
         check_token(Some(&token), u64::MAX, now())?;
         token.uses = token.uses.map(|left| left - 1);
         txn.compares
-            .push(Compare::mod_revision(key, pair.mod_revision));
+            .push(Compare::mod_revision_equals(key, pair.mod_revision));
         txn.success.push(Op::put(key, encode(&token)?));
         Ok(())
     }
 
     /// Rolls an admission back. Records that the host already had in an external etcd stay.
-    pub(super) fn roll_back(&self, applicant: &Applicant<'_>, admitted: &Admitted) -> Result<()> {
+    pub(super) fn roll_back_admission(
+        &self,
+        applicant: &JoiningHost<'_>,
+        admitted: &AdmissionChanges,
+    ) -> Result<()> {
         let free = |registry: &Registry<'_>| {
             if self.has_members || admitted.imported.has_only_new_keys() {
-                self.retire(registry, applicant.name)?;
+                self.delete_host_records(registry, applicant.name)?;
             }
             admitted.imported.undo(&self.kv)
         };
         // The host may try again with the same key.
-        self.deregister(applicant.name, free)?;
+        self.deregister_host(applicant.name, free)?;
         let token = applicant.token.as_ref().filter(|_| admitted.is_new);
         token.map_or(Ok(()), |key| {
-            self.change(key, |token: &mut TokenRecord| {
+            self.update_record(key, |token: &mut TokenRecord| {
                 token.uses = token.uses.map(|left| left + 1);
             })
         })
@@ -280,18 +325,18 @@ mod tests {
     fn a_host_that_joins_after_a_restore_leaves_the_low_numbers_free() {
         let used = [1, 3, 2700].into();
         assert_eq!(
-            [0, 307].map(|at| free_number(&used, at)),
+            [0, 307].map(|at| pick_free_host_number(&used, at)),
             [Some(2), Some(2701)]
         );
-        let all_high = (2000..=MOST_HOSTS).collect();
-        assert_eq!(free_number(&all_high, 299), Some(1));
+        let all_high = (2000..=MAX_HOSTS).collect();
+        assert_eq!(pick_free_host_number(&all_high, 299), Some(1));
     }
 
     #[test]
     fn each_refusal_of_a_token_or_a_clock_names_its_cause() {
         let token = |expires, uses| {
             Some(TokenRecord {
-                version: VERSION,
+                version: RECORD_VERSION,
                 expires,
                 uses,
             })
@@ -314,8 +359,8 @@ mod tests {
             check(token(2000, Some(0)), 2000),
             Err("the token has no uses left".into())
         );
-        assert!(check_clock(700, 1000).is_ok() && check_clock(1300, 1000).is_ok());
-        let late = check_clock(100, 1000).unwrap_err().to_string();
+        assert!(check_clock_skew(700, 1000).is_ok() && check_clock_skew(1300, 1000).is_ok());
+        let late = check_clock_skew(100, 1000).unwrap_err().to_string();
         assert_eq!(late, "this host's clock is 15 minutes behind the manager's");
     }
 }

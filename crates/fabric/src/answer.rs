@@ -3,137 +3,183 @@
 use std::net::TcpStream;
 use std::path::PathBuf;
 
-use crate::admin::{self, Admin};
-use crate::admit::Applicant;
-use crate::backup::survey::Knowledge;
-use crate::ca::{self, Ca, History};
-use crate::credentials::Credentials;
-use crate::pki::{Authority, PublicKey};
+use crate::admin::{self, FabricAdmin};
+use crate::admit::JoiningHost;
+use crate::backup::survey::HostListSnapshot;
+use crate::ca::{self, CaRotationHistory, FabricCa};
+use crate::credentials::EtcdCredentials;
+use crate::pki::{CaSigner, PublicKey};
 use crate::tls;
-use crate::wire::{self, Channel, Hello, JoinOffer, Renewal, Request, Standing, Verdict, Welcome};
-use netpipe_base::{Context as _, Error, Result, now};
-use netpipe_context::Remote;
-use netpipe_context::records::membership::Membership;
+use crate::wire::{
+    self, CertRenewalResponse, ControlChannel, ControlRequest, JoinConfirmation, JoinHello,
+    JoinOffer, JoinResponse, MembershipStatus,
+};
+use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
+use netpipe_context::SharedStoreConfig;
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed;
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::{Registry, keys};
-use netpipe_spec::Hex32;
+use netpipe_spec::HexBytes32;
 
 /// The maximum number of hosts to which a new host measures the path MTU.
 const MAX_PROBED_PEERS: usize = 32;
 
-pub struct Handler {
+pub struct ControlRequestHandler {
     pub state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
-    pub etcd: Option<Remote>,
+    pub etcd: Option<SharedStoreConfig>,
     /// Called when the host's membership has changed.
     pub wake: Box<dyn Fn() + Send + Sync>,
 }
 
 /// This host's credentials as a manager, and the client's public key.
-struct Manager {
-    authority: Authority,
-    history: History,
-    remote: Remote,
-    admin: Admin,
+struct ManagerSession {
+    authority: CaSigner,
+    history: CaRotationHistory,
+    remote: SharedStoreConfig,
+    admin: FabricAdmin,
     caller: PublicKey,
 }
 
-impl Handler {
-    pub fn answer(&self, tcp: TcpStream) {
+impl ControlRequestHandler {
+    pub fn serve_connection(&self, tcp: TcpStream) {
         // Unauthenticated clients must not be able to fill the log.
-        if let Err(error) = self.handle(tcp) {
+        if let Err(error) = self.handle_request(tcp) {
             tracing::debug!(%error, "a caller was refused");
         }
     }
 
-    fn handle(&self, tcp: TcpStream) -> Result<()> {
-        let own = Membership::read(&self.state_dir)?.ok_or_else(crate::no_fabric)?;
-        let channel = Channel::new(tcp, wire::identity(&self.state_dir)?.server()?);
-        let mut channel = channel.or_failed(|| "no handshake".into())?;
-        let request: Request = channel.receive()?;
+    fn handle_request(&self, tcp: TcpStream) -> Result<()> {
+        let own =
+            FabricMembership::read(&self.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+        let channel = ControlChannel::handshake(
+            tcp,
+            wire::read_tls_identity(&self.state_dir)?.new_server_connection()?,
+        );
+        let mut channel = channel.or_fail_with(|| "no handshake".into())?;
+        let request: ControlRequest = channel.receive()?;
         // A removed voter is told too, so that it stops its member.
-        if let Request::Fabric = request {
+        if let ControlRequest::Fabric = request {
             return channel.reply(Ok(&own.fabric)).map(drop);
         }
-        let caller = channel.chain().first().and_then(PublicKey::in_certificate);
+        let caller = channel
+            .peer_certificate_chain()
+            .first()
+            .and_then(PublicKey::from_certificate);
         let Some(caller) = caller else {
             return channel.reply(Err(Error::usage("a host's key must be a P-256 key")));
         };
         // A damaged file is replaced in the controller's next round, and the store knows the removals too.
-        let removals = removed::read(&self.state_dir).unwrap_or_default();
+        let removals = removed::read_removals(&self.state_dir).unwrap_or_default();
         match (removals.0.get(&caller.digest()), &request) {
-            (Some(record), Request::Standing { .. }) => {
+            (Some(record), ControlRequest::Standing { .. }) => {
                 return channel
-                    .reply(Ok(Standing::Removed(record.clone())))
+                    .reply(Ok(MembershipStatus::Removed(record.clone())))
                     .map(drop);
             }
             (None, _) => {}
-            (Some(_), _) => return channel.reply(Err(removed::error())),
+            (Some(_), _) => return channel.reply(Err(removed::host_removed_error())),
         }
-        if let Request::Managers(fabric) = request {
-            let verified =
-                tls::require_manager(&channel.chain(), ca::trusted(&self.state_dir)?, now());
-            return channel.reply(verified.and_then(|()| self.update_managers(fabric)));
+        if let ControlRequest::Managers(fabric) = request {
+            let verified = tls::verify_manager_chain(
+                &channel.peer_certificate_chain(),
+                ca::read_trusted_digest(&self.state_dir)?,
+                unix_now_secs(),
+            );
+            return channel.reply(verified.and_then(|()| self.save_manager_list(fabric)));
         }
-        if let Request::Knowledge = request {
-            let verified =
-                tls::require_manager(&channel.chain(), ca::trusted(&self.state_dir)?, now());
-            let knowledge = verified.map(|()| Knowledge::read(&self.state_dir, &own));
+        if let ControlRequest::Knowledge = request {
+            let verified = tls::verify_manager_chain(
+                &channel.peer_certificate_chain(),
+                ca::read_trusted_digest(&self.state_dir)?,
+                unix_now_secs(),
+            );
+            let knowledge = verified.map(|()| HostListSnapshot::read(&self.state_dir, &own));
             return channel.reply(knowledge).map(drop);
         }
         // Waiting for the store must not count against the client's deadline.
         channel.extend_deadline();
-        if let Request::Standing { ca } = request {
-            return channel.reply(self.standing(&own, caller, ca)).map(drop);
+        if let ControlRequest::Standing { ca } = request {
+            return channel
+                .reply(self.build_membership_status(&own, caller, ca))
+                .map(drop);
         }
-        let manager = match self.manager(&own, caller) {
+        let manager = match self.open_manager_session(&own, caller) {
             Ok(manager) => manager,
             Err(error) => return channel.reply(Err(error)),
         };
         match request {
-            Request::Join(hello) => manager.join(&mut channel, &hello),
-            Request::Renew => channel.reply(manager.renew()).map(drop),
-            Request::AuthorityKey => channel.reply(manager.authority_key()).map(drop),
-            Request::Leave { keeps_records } => channel.reply(manager.leave(keeps_records)),
-            Request::Return(name, records) => {
-                let (chain, ca) = (channel.chain(), &manager.authority.certificate);
-                channel.reply(manager.admin.readmit(&chain, ca, &name, &records))
+            ControlRequest::Join(hello) => manager.handle_join(&mut channel, &hello),
+            ControlRequest::Renew => channel.reply(manager.renew_caller_certificate()).map(drop),
+            ControlRequest::AuthorityKey => channel.reply(manager.ca_key_for_manager()).map(drop),
+            ControlRequest::Leave { keeps_records } => {
+                channel.reply(manager.handle_leave(keeps_records))
             }
-            Request::Knowledge
-            | Request::Managers(_)
-            | Request::Fabric
-            | Request::Standing { .. } => Ok(()),
+            ControlRequest::Return(name, records) => {
+                let (chain, ca) = (
+                    channel.peer_certificate_chain(),
+                    &manager.authority.certificate,
+                );
+                channel.reply(
+                    manager
+                        .admin
+                        .readmit_host_after_restore(&chain, ca, &name, &records),
+                )
+            }
+            ControlRequest::Knowledge
+            | ControlRequest::Managers(_)
+            | ControlRequest::Fabric
+            | ControlRequest::Standing { .. } => Ok(()),
         }
     }
 
-    fn update_managers(&self, fabric: FabricRecord) -> Result<()> {
-        Membership::change(&self.state_dir, |own| own.follow(fabric))?;
+    fn save_manager_list(&self, fabric: FabricRecord) -> Result<()> {
+        FabricMembership::update_file(&self.state_dir, |own| {
+            own.adopt_newer_fabric_record(fabric);
+        })?;
         (self.wake)();
         Ok(())
     }
 
     /// The standing of a caller that is not removed, and trusts the CA `theirs`.
-    fn standing(&self, own: &Membership, caller: PublicKey, theirs: Hex32) -> Result<Standing> {
-        let mut ca = Ca::read(&self.state_dir)?;
-        let Some(authority) = ca.authority()?.filter(|_| ca.succeeds(theirs)) else {
-            return Ok(Standing::Unchanged);
+    fn build_membership_status(
+        &self,
+        own: &FabricMembership,
+        caller: PublicKey,
+        theirs: HexBytes32,
+    ) -> Result<MembershipStatus> {
+        let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
+        let Some(authority) = ca.signer()?.filter(|_| ca.is_successor_of(theirs)) else {
+            return Ok(MembershipStatus::Unchanged);
         };
-        let certificate = authority.for_host(&caller)?;
-        if !ca.was_made_for(caller.digest()) && !self.manager(own, caller)?.node()?.1.manager {
+        let certificate = authority.issue_host_certificate(&caller)?;
+        if !ca.was_manager_at_rotation(caller.digest())
+            && !self
+                .open_manager_session(own, caller)?
+                .find_calling_host()?
+                .1
+                .manager
+        {
             ca.key = None;
         }
-        Ok(Standing::Replaced { ca, certificate })
+        Ok(MembershipStatus::Replaced { ca, certificate })
     }
 
-    fn manager(&self, own: &Membership, caller: PublicKey) -> Result<Manager> {
-        let ca = Ca::read(&self.state_dir)?;
-        let authority = ca.authority()?.filter(|_| !removed::own(&self.state_dir));
+    fn open_manager_session(
+        &self,
+        own: &FabricMembership,
+        caller: PublicKey,
+    ) -> Result<ManagerSession> {
+        let ca = FabricCa::recover_and_read(&self.state_dir)?;
+        let authority = ca
+            .signer()?
+            .filter(|_| !removed::is_this_host_removed(&self.state_dir));
         let authority =
             authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
-        let remote = admin::remote(&self.state_dir, own, self.etcd.as_ref())?;
-        let admin = Admin::open(&remote, own.etcd.is_none())?;
-        Ok(Manager {
+        let remote = admin::manager_store_config(&self.state_dir, own, self.etcd.as_ref())?;
+        let admin = FabricAdmin::open(&remote, own.etcd.is_none())?;
+        Ok(ManagerSession {
             authority,
             history: ca.history,
             remote,
@@ -143,78 +189,85 @@ impl Handler {
     }
 }
 
-impl Manager {
+impl ManagerSession {
     /// The calling host, identified by its key. Its certificate may have expired.
-    fn node(&self) -> Result<(String, NodeRecord)> {
-        let hosts = self.admin.hosts()?;
-        let found = hosts.with_key(self.caller.digest());
-        let (name, node) = found.ok_or_else(removed::error)?;
+    fn find_calling_host(&self) -> Result<(String, NodeRecord)> {
+        let hosts = self.admin.read_hosts()?;
+        let found = hosts.find_by_key_digest(self.caller.digest());
+        let (name, node) = found.ok_or_else(removed::host_removed_error)?;
         Ok((name.into(), node.clone()))
     }
 
-    fn renew(&self) -> Result<Renewal> {
-        self.node()?;
-        Ok(Renewal {
-            certificate: self.authority.for_host(&self.caller)?,
-            fabric: self.admin.fabric()?,
+    fn renew_caller_certificate(&self) -> Result<CertRenewalResponse> {
+        self.find_calling_host()?;
+        Ok(CertRenewalResponse {
+            certificate: self.authority.issue_host_certificate(&self.caller)?,
+            fabric: self.admin.read_fabric_record()?,
         })
     }
 
-    fn authority_key(&self) -> Result<String> {
-        if self.node()?.1.manager {
-            Ok(self.authority.key())
+    fn ca_key_for_manager(&self) -> Result<String> {
+        if self.find_calling_host()?.1.manager {
+            Ok(self.authority.private_key_pem())
         } else {
             Err(Error::failed("only a manager gets the CA's key"))
         }
     }
 
-    fn leave(&self, keeps_records: bool) -> Result<()> {
-        let (name, _) = self.node()?;
+    fn handle_leave(&self, keeps_records: bool) -> Result<()> {
+        let (name, _) = self.find_calling_host()?;
         let free = |registry: &Registry<'_>| {
             if keeps_records && !self.admin.has_members {
                 Ok(())
             } else {
-                self.admin.retire(registry, &name)
+                self.admin.delete_host_records(registry, &name)
             }
         };
         self.admin.remove_host(&name, free).map(drop)
     }
 
-    fn join(&self, channel: &mut Channel, hello: &Hello) -> Result<()> {
+    fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
         let (key, seen) = (self.caller.digest(), channel.remote.ip());
-        let offer = self.admin.check_hello(hello, key, now()).and_then(|hosts| {
-            let peers = hosts
-                .0
-                .into_values()
-                .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
-            Ok(JoinOffer {
-                fabric: self.admin.fabric()?,
-                ca: self.authority.certificate.clone(),
-                ca_history: self.history.clone(),
-                seen,
-                knows_lists: true,
-                peers: peers
-                    .map(|(_, vtep)| (vtep.address, vtep.mtu))
-                    .take(MAX_PROBED_PEERS)
-                    .collect(),
-            })
-        });
+        let offer = self
+            .admin
+            .validate_join_hello(hello, key, unix_now_secs())
+            .and_then(|hosts| {
+                let peers = hosts
+                    .0
+                    .into_values()
+                    .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
+                Ok(JoinOffer {
+                    fabric: self.admin.read_fabric_record()?,
+                    ca: self.authority.certificate.clone(),
+                    ca_history: self.history.clone(),
+                    seen,
+                    knows_lists: true,
+                    peers: peers
+                        .map(|(_, vtep)| (vtep.address, vtep.mtu))
+                        .take(MAX_PROBED_PEERS)
+                        .collect(),
+                })
+            });
         channel.reply(offer)?;
-        channel.trust();
+        channel.use_authenticated_limits();
         let application = channel.receive()?;
-        let applicant = Applicant {
+        let applicant = JoiningHost {
             name: &hello.name,
             key,
-            token: Some(keys::token(Hex32::digest(&hello.secret))),
+            token: Some(keys::token_key(HexBytes32::sha256(&hello.secret))),
         };
         let mut admitted = None;
         let mut welcome = || {
-            let etcd = (!self.admin.has_members).then(|| Credentials::from_remote(&self.remote));
-            let (etcd, certificate) = (etcd.transpose()?, self.authority.for_host(&self.caller)?);
+            let etcd =
+                (!self.admin.has_members).then(|| EtcdCredentials::from_store_config(&self.remote));
+            let (etcd, certificate) = (
+                etcd.transpose()?,
+                self.authority.issue_host_certificate(&self.caller)?,
+            );
             let number = admitted
-                .insert(self.admin.admit(&applicant, &application)?)
+                .insert(self.admin.add_joining_host(&applicant, &application)?)
                 .number;
-            Ok(Welcome {
+            Ok(JoinResponse {
                 number,
                 certificate,
                 etcd,
@@ -224,8 +277,8 @@ impl Manager {
         // Without a verdict the host may have joined, so it stays. If it has not, it can repeat the join with the
         // same key.
         match (channel.receive()?, admitted) {
-            (Verdict::Undo, Some(admitted)) => {
-                channel.reply(self.admin.roll_back(&applicant, &admitted))
+            (JoinConfirmation::Undo, Some(admitted)) => {
+                channel.reply(self.admin.roll_back_admission(&applicant, &admitted))
             }
             _ => Ok(()),
         }

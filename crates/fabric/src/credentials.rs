@@ -4,21 +4,23 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::Remote;
-use netpipe_context::records::membership::{Etcd, File, Membership, TlsSources};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::SharedStoreConfig;
+use netpipe_context::records::membership::{
+    ExternalEtcdConfig, FabricFile, FabricMembership, TlsSourcePaths,
+};
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Credentials {
-    pub etcd: Etcd,
+pub struct EtcdCredentials {
+    pub etcd: ExternalEtcdConfig,
     ca: Option<String>,
     certificate: Option<String>,
     key: Option<String>,
     password: Option<String>,
 }
 
-impl Credentials {
-    pub fn from_remote(remote: &Remote) -> Result<Self> {
+impl EtcdCredentials {
+    pub fn from_store_config(remote: &SharedStoreConfig) -> Result<Self> {
         let (access, tls) = (&remote.access, &remote.access.tls);
         let urls = remote.urls();
         let is_local = |url: &&String| {
@@ -29,25 +31,29 @@ impl Credentials {
         if let Some(url) = urls.iter().find(is_local) {
             return Err(
                 Error::usage(format!("other hosts cannot reach the store at {url}"))
-                    .hint("pass addresses that all hosts can reach to --kv"),
+                    .with_hint("pass addresses that all hosts can reach to --kv"),
             );
         }
         let read = |path: &Option<PathBuf>| {
-            let read = |path: &PathBuf| std::fs::read_to_string(path).or_cannot("read", path);
+            let read = |path: &PathBuf| std::fs::read_to_string(path).or_file_error("read", path);
             path.as_ref().map(read).transpose()
         };
         Ok(Self {
-            etcd: Etcd {
+            etcd: ExternalEtcdConfig {
                 urls: urls.join(","),
                 prefix: remote.prefix.clone(),
                 server_name: tls.server_name.clone(),
                 user: access.user.as_ref().map(|user| user.name.clone()),
-                sources: TlsSources {
-                    ca: find_source(tls.ca.as_deref(), File::EtcdCa, |it| it.ca),
-                    certificate: find_source(tls.cert.as_deref(), File::EtcdCertificate, |it| {
-                        it.certificate
+                sources: TlsSourcePaths {
+                    ca: find_original_tls_path(tls.ca.as_deref(), FabricFile::EtcdCa, |it| it.ca),
+                    certificate: find_original_tls_path(
+                        tls.cert.as_deref(),
+                        FabricFile::EtcdCertificate,
+                        |it| it.certificate,
+                    ),
+                    key: find_original_tls_path(tls.key.as_deref(), FabricFile::EtcdKey, |it| {
+                        it.key
                     }),
-                    key: find_source(tls.key.as_deref(), File::EtcdKey, |it| it.key),
                 },
             },
             ca: read(&tls.ca)?,
@@ -57,12 +63,12 @@ impl Credentials {
         })
     }
 
-    pub fn save(self, state_dir: &Path) -> Result<Etcd> {
+    pub fn save(self, state_dir: &Path) -> Result<ExternalEtcdConfig> {
         for (file, text) in [
-            (File::EtcdCa, self.ca),
-            (File::EtcdCertificate, self.certificate),
-            (File::EtcdKey, self.key),
-            (File::EtcdPassword, self.password),
+            (FabricFile::EtcdCa, self.ca),
+            (FabricFile::EtcdCertificate, self.certificate),
+            (FabricFile::EtcdKey, self.key),
+            (FabricFile::EtcdPassword, self.password),
         ] {
             text.map_or_else(
                 || file.remove(state_dir),
@@ -74,14 +80,14 @@ impl Credentials {
 }
 
 /// The administrator's file behind a path, which may be a fabric's `copy` of that file.
-fn find_source(
+fn find_original_tls_path(
     path: Option<&Path>,
-    copy: File,
-    select: fn(TlsSources) -> Option<PathBuf>,
+    copy: FabricFile,
+    select: fn(TlsSourcePaths) -> Option<PathBuf>,
 ) -> Option<PathBuf> {
     let path = std::path::absolute(path?).ok()?;
     let state_dir = path.ancestors().nth(2).filter(|it| copy.path(it) == path);
-    match state_dir.and_then(|it| Membership::read(it).ok()?) {
+    match state_dir.and_then(|it| FabricMembership::read(it).ok()?) {
         Some(own) => select(own.etcd?.sources),
         // JSON has no other paths than those in UTF-8.
         None => path.to_str().map(PathBuf::from),

@@ -7,27 +7,27 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::{listener, pki, process, underlay};
-use netpipe_base::{Context as _, Error, Kind, Result};
-use netpipe_context::records::membership::{self, File, Fixed, Membership};
-use netpipe_context::{Context, HostOptions, Purpose, agent, settings_file};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_context::records::membership::{self, FabricFile, FabricMembership, PinnedUnderlay};
+use netpipe_context::{Context, HostOptions, StoreAccess, agent, settings_file};
 use netpipe_exec::{fault, overlay};
 use netpipe_host::firewall;
-use netpipe_host::setup::{self, Places, Plan, systemd};
-use netpipe_host::transfer::merge::is_imported;
-use netpipe_registry::fabric::{FabricRecord, Hosts, NodeRecord, VtepRecord};
-use netpipe_registry::record::VERSION;
+use netpipe_host::setup::{self, SetupPaths, SetupPlan, systemd};
+use netpipe_host::transfer::merge::is_transferable_key;
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord, VtepRecord};
+use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::{host, keys};
-use netpipe_spec::{Hex32, shown};
-use netpipe_store::local::taken::was_taken;
+use netpipe_spec::{HexBytes32, escape_truncated};
+use netpipe_store::local::taken::is_taken_over_by_member;
 use netpipe_store::{Kv as _, LocalKv};
 use netpipe_sys::capability::{self, Capability};
-use netpipe_sys::lock::{self, Lock};
+use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::hub::peers;
-use netpipe_tenants::{Part, Scope, lookup, mesh};
+use netpipe_tenants::{ConvergeComponent, ConvergeScope, lookup, mesh};
 
 /// How long to wait for a store that was just started.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options `--advertise` and `--mtu`, and `--port` for this host alone.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +37,7 @@ pub struct UnderlayOptions {
     pub port: Option<u16>,
 }
 
-pub struct Entered {
+pub struct EnrolmentOutcome {
     /// A context on the fabric's store.
     pub ctx: Context,
     /// Whether the host was in no fabric before.
@@ -49,46 +49,50 @@ pub struct Entered {
 }
 
 /// A host that is entering or leaving a fabric. Its lock excludes any other `init`, `join` or `leave`.
-pub(super) struct Host<'o> {
+pub(super) struct LockedLocalHost<'o> {
     pub options: &'o HostOptions,
     /// A context that ignores the fabric.
     pub alone: Context,
-    pub membership: Option<Membership>,
-    _lock: Lock,
+    pub membership: Option<FabricMembership>,
+    _lock: FileLock,
 }
 
-impl<'o> Host<'o> {
+impl<'o> LockedLocalHost<'o> {
     /// Opens a host that is to enter a fabric, after finishing a `leave` that was killed.
-    pub fn open(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
-        let host = Self::as_it_is(options, interrupt)?;
-        if host.membership.is_none() && crate::leave::finish(&host)? {
-            host.forget()?;
+    pub fn open_with_recovery(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
+        let host = Self::open_without_recovery(options, interrupt)?;
+        if host.membership.is_none() && crate::leave::finish_interrupted_leave(&host)? {
+            host.delete_membership()?;
         }
         Ok(host)
     }
 
-    pub fn as_it_is(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
-        if !capability::effective()?.contains(&Capability::NetAdmin) {
+    pub fn open_without_recovery(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
+        if !capability::read_effective_set()?.contains(&Capability::NetAdmin) {
             return Err(
-                Error::failed("no permission to set up this host for a fabric").hint("run as root"),
+                Error::failed("no permission to set up this host for a fabric")
+                    .with_hint("run as root"),
             );
         }
-        let mut settings = options.completed()?.without_fabric()?;
+        let mut settings = options
+            .with_settings_file_defaults()?
+            .to_settings_without_fabric()?;
         settings.state_dir = std::path::absolute(&settings.state_dir)
-            .or_failed(|| "cannot find the state directory".into())?;
-        let _lock = lock::take(&settings.state_dir, "fabric", "", interrupt)?;
-        let membership = Membership::read(&settings.state_dir)?;
+            .or_fail_with(|| "cannot find the state directory".into())?;
+        let _lock = lock::acquire_exclusive(&settings.state_dir, "fabric", "", interrupt)?;
+        let membership = FabricMembership::read(&settings.state_dir)?;
         if let Some(own) = &membership {
             settings.host_name = Some(own.name.clone());
-        } else if settings.remote.is_none() && was_taken(&settings.state_dir) {
+        } else if settings.remote.is_none() && is_taken_over_by_member(&settings.state_dir) {
             return Err(
-                Error::conflict("a member of `netpipe kv serve` has this host's records").hint(
-                    "specify that store with --kv, or stop the member and run: netpipe kv \
+                Error::conflict("a member of `netpipe kv serve` has this host's records")
+                    .with_hint(
+                        "specify that store with --kv, or stop the member and run: netpipe kv \
                      take-back",
-                ),
+                    ),
             );
         }
-        let alone = settings.context(Purpose::Claim, interrupt.clone())?;
+        let alone = settings.build_context(StoreAccess::Claim, interrupt.clone())?;
         Ok(Self {
             options,
             alone,
@@ -102,50 +106,56 @@ impl<'o> Host<'o> {
     }
 
     /// A new context that, unlike `alone`, uses the fabric's store if the host is a member.
-    pub fn context(&self, purpose: Purpose) -> Result<Context> {
-        self.options.context(purpose, self.alone.interrupt.clone())
+    pub fn open_context(&self, purpose: StoreAccess) -> Result<Context> {
+        self.options
+            .build_context(purpose, self.alone.interrupt.clone())
     }
 
     /// The records in the host's local store; none if the host has moved to a shared store.
-    pub fn records(&self) -> Result<Vec<(String, String)>> {
-        self.alone.records.refuse_second_registry()?;
-        if was_taken(self.state_dir()) || self.alone.records.copy().is_some() {
+    pub fn read_local_records(&self) -> Result<Vec<(String, String)>> {
+        self.alone.records.check_embedded_store_allowed()?;
+        if is_taken_over_by_member(self.state_dir())
+            || self.alone.records.open_local_copy().is_some()
+        {
             return Ok(Vec::new());
         }
         let (kv, name) = (LocalKv::open_read_only(self.state_dir()), &self.alone.host);
-        if let Some(other) = host::names(&kv)?.into_iter().find(|other| other != name) {
-            let other = shown(&other);
+        if let Some(other) = host::list_host_names(&kv)?
+            .into_iter()
+            .find(|other| other != name)
+        {
+            let other = escape_truncated(&other);
             return Err(Error::conflict(format!(
                 "this host's records have the name `{other}`, and it would join as `{name}`"
             ))
-            .hint(format!(
+            .with_hint(format!(
                 "pass --host-name {other}, or remove those records: netpipe host del {other}"
             )));
         }
         let all = kv
-            .prefix(&keys::all())?
+            .get_prefix(&keys::root_prefix())?
             .into_iter()
-            .filter(|pair| is_imported(name, &pair.key));
+            .filter(|pair| is_transferable_key(name, &pair.key));
         let text = |bytes| {
             String::from_utf8(bytes)
-                .or_failed(|| "a record is not valid text: see `netpipe check`".into())
+                .or_fail_with(|| "a record is not valid text: see `netpipe check`".into())
         };
         all.map(|pair| Ok((text(pair.key)?, text(pair.value)?)))
             .collect()
     }
 
     /// The host's key from an interrupted join, or a new one.
-    pub fn key(&self) -> Result<rcgen::KeyPair> {
-        pki::read_key(File::Key, self.state_dir()).or_else(|_| pki::new_key())
+    pub fn load_or_generate_key(&self) -> Result<rcgen::KeyPair> {
+        pki::read_key(FabricFile::Key, self.state_dir()).or_else(|_| pki::generate_key())
     }
 
     /// The plan of `netpipe setup`. `None` if the host's settings name another state directory.
-    pub fn setup(&self) -> Result<Option<Plan>> {
-        let root = settings_file::root(self.options.own_directory());
-        let places = Places::below(&root);
-        let configured = settings_file::SettingsFile::below(&root)?
+    pub fn plan_setup(&self) -> Result<Option<SetupPlan>> {
+        let root = settings_file::resolve_setup_root(self.options.custom_state_dir());
+        let places = SetupPaths::under_root(&root);
+        let configured = settings_file::SettingsFile::load_from_root(&root)?
             .options
-            .directory();
+            .state_dir_or_default();
         if places.is_host
             && self
                 .options
@@ -161,47 +171,53 @@ impl<'o> Host<'o> {
             ..self.options.clone()
         };
 
-        Plan::new(&options, None, false, places, self.alone.interrupt.clone()).map(Some)
+        SetupPlan::new(&options, None, false, places, self.alone.interrupt.clone()).map(Some)
     }
 
-    /// Switches this host to the fabric's store. After a failure, [`Host::forget`] undoes that.
-    pub fn switch(&self, own: &Membership, setup: Option<Plan>, brought: usize) -> Result<Entered> {
+    /// Switches this host to the fabric's store. After a failure, [`LockedLocalHost::delete_membership`] undoes that.
+    pub fn switch_to_fabric_store(
+        &self,
+        own: &FabricMembership,
+        setup: Option<SetupPlan>,
+        brought: usize,
+    ) -> Result<EnrolmentOutcome> {
         let state_dir = self.state_dir();
-        self.alone.interrupt.check()?;
+        self.alone.interrupt.fail_if_interrupted()?;
         if self.membership.is_none() {
             own.write(state_dir)?;
         }
-        fault::point("the membership")?;
-        let ctx = self.context(Purpose::Claim)?;
-        let has_units = setup.as_ref().is_some_and(|it| it.places.is_host) && systemd::runs();
-        if agent::process(state_dir).is_none() || !has_units {
+        fault::inject_if_due("the membership")?;
+        let ctx = self.open_context(StoreAccess::Claim)?;
+        let has_units =
+            setup.as_ref().is_some_and(|it| it.places.is_host) && systemd::is_init_system();
+        if agent::running_pid(state_dir).is_none() || !has_units {
             process::start(state_dir)?;
         }
-        let ctx = await_store(&ctx)?;
-        netpipe_tenants::converge(&ctx, Scope::Part(&Part::Hub))?;
+        let ctx = wait_for_store(&ctx)?;
+        netpipe_tenants::converge(&ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?;
         if let Some(plan) = setup {
-            let was_running = agent::process(state_dir).is_some();
+            let was_running = agent::running_pid(state_dir).is_some();
             plan.run(has_units)?;
-            for text in plan.ctx.warnings() {
+            for text in plan.ctx.take_warnings() {
                 ctx.warn(text);
             }
             if has_units && !was_running {
                 // The agent restarts the controller in its own unit, where a logout does not kill it.
                 process::stop(state_dir)?;
-                await_store(&ctx)?;
+                wait_for_store(&ctx)?;
             }
         }
-        follow(&ctx);
+        converge_host_or_warn(&ctx);
         underlay::warn_of_older_hosts(&ctx, own);
-        firewall::warn(&ctx, |survey| {
-            survey.fabric(mesh::hosts(&ctx)?)?;
-            let served = lookup::networks(&ctx)?;
+        firewall::warn_of_blocking_rules(&ctx, |survey| {
+            survey.check_fabric(mesh::read_hosts(&ctx)?)?;
+            let served = lookup::read_managed_networks(&ctx)?;
             let mut names = served.networks.keys();
             names.try_for_each(|name| {
-                netpipe_tenants::firewall::outbound_access(survey, &served, name)
+                netpipe_tenants::firewall::check_outbound_access(survey, &served, name)
             })
         });
-        Ok(Entered {
+        Ok(EnrolmentOutcome {
             ctx,
             is_new: self.membership.is_none(),
             brought,
@@ -210,19 +226,20 @@ impl<'o> Host<'o> {
     }
 
     /// Removes the membership from this host, and switches back to the local store.
-    pub fn forget(&self) -> Result<()> {
+    pub fn delete_membership(&self) -> Result<()> {
         let state_dir = self.state_dir();
-        let had_membership = self.membership.is_some() || File::Membership.path(state_dir).exists();
+        let had_membership =
+            self.membership.is_some() || FabricFile::Membership.path(state_dir).exists();
         if had_membership {
-            self.alone.records.end_membership()?;
+            self.alone.records.delete_fabric_membership()?;
         }
         process::stop(state_dir)?;
-        membership::remove_all(&membership::directory(state_dir))?;
+        membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
         // A command that was killed may have left the hub.
-        if had_membership || lookup::has_hub(&self.alone)? {
-            let ctx = self.alone.uninterruptible();
-            follow(&ctx);
-            ctx.warnings()
+        if had_membership || lookup::has_or_needs_hub(&self.alone)? {
+            let ctx = self.alone.to_uninterruptible();
+            converge_host_or_warn(&ctx);
+            ctx.take_warnings()
                 .into_iter()
                 .for_each(|text| self.alone.warn(text));
         }
@@ -230,19 +247,22 @@ impl<'o> Host<'o> {
     }
 
     /// Undoes the local changes, and adds a hint on whether that and the remote rollback succeeded.
-    pub fn undone(&self, error: Error, remote_rollback: Result<()>) -> Error {
-        match remote_rollback.and(self.forget()) {
+    pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
+        match remote_rollback.and(self.delete_membership()) {
             Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
-            Ok(()) => error.hint("nothing has changed"),
-            Err(why) => error.hint(format!("not all was taken back: {why}")),
+            Ok(()) => error.with_hint("nothing has changed"),
+            Err(why) => error.with_hint(format!("not all was taken back: {why}")),
         }
     }
 }
 
 /// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
 /// WireGuard key.
-pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
-    ctx.require_kernel()?;
+pub(super) fn check_host_and_build_vtep(
+    ctx: &Context,
+    own: &FabricMembership,
+) -> Result<(VtepRecord, Option<HexBytes32>)> {
+    ctx.require_supported_kernel()?;
     let control_port = own.fabric.control_port;
     let last_port = match own.etcd {
         None => own.fabric.peer_port(),
@@ -251,58 +271,63 @@ pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Optio
     for port in control_port..=last_port {
         listener::bind(own.local, port)?;
     }
-    let private = peers::new_key()?;
+    let private = peers::generate_private_key()?;
     let mut vtep = VtepRecord {
-        version: VERSION,
+        version: RECORD_VERSION,
         address: own.address,
         mtu: own.mtu,
         wireguard: None,
         behind_nat: own.behind_nat,
         leaving: false,
         member_fails: false,
-        subnets: underlay::subnets()?,
-        addresses: underlay::own_addresses()?,
+        subnets: underlay::subnets_to_publish()?,
+        addresses: underlay::addresses_to_publish()?,
         // The controller corrects this if the CA has been replaced.
         ca: Some(own.fabric.id),
         port: underlay::wireguard_port(own),
-        local: underlay::translated(own),
+        local: underlay::local_address_behind_nat(own),
         hears: BTreeSet::new(),
     };
     let dummy_peer = NodeRecord {
-        version: VERSION,
+        version: RECORD_VERSION,
         number: own.number + 1,
         key: private,
         manager: false,
         member: None,
     };
-    let hub = netpipe_tenants::hub::wanted::hub(
-        &own.overlay(),
-        &Hosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
+    let hub = netpipe_tenants::hub::wanted::build_desired_hub(
+        &own.overlay_config(),
+        &FabricHosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
         netpipe_spec::StoreId::random(),
     );
     for tunnel in &hub.tunnels {
-        vtep.wireguard = overlay::attempt(tunnel, private)?.or(vtep.wireguard);
+        vtep.wireguard = overlay::try_tunnel_in_scratch_netns(tunnel, private)?.or(vtep.wireguard);
     }
     let private = vtep.wireguard.map(|_| private);
     Ok((vtep, private))
 }
 
 /// Waits until the store responds, and returns a context for it.
-pub(super) fn await_store(like: &Context) -> Result<Context> {
+pub(super) fn wait_for_store(like: &Context) -> Result<Context> {
     // A voter's own member may still be starting. Other hosts only wait for an election or a busy manager.
     let votes = like.membership.as_ref().is_some_and(|own| own.votes);
-    let timeout = START_TIMEOUT / if votes { 1 } else { 4 };
-    let deadline = like.interrupt.deadline(timeout, Duration::from_millis(20));
+    let timeout = STORE_START_TIMEOUT / if votes { 1 } else { 4 };
+    let deadline = like
+        .interrupt
+        .retry_deadline(timeout, Duration::from_millis(20));
     loop {
-        let ctx = like.reopen(like.interrupt.clone());
+        let ctx = like.with_new_store_connection(like.interrupt.clone());
         // A starting member refuses connections at once, so a short timeout is enough.
         let asked = match &ctx.records.config().remote {
-            Some(remote) => remote.open(&ctx.host, Some(START_TIMEOUT / 10)).map(drop),
+            Some(remote) => remote
+                .connect(&ctx.host, Some(STORE_START_TIMEOUT / 10))
+                .map(drop),
             None => Ok(()),
         };
-        match asked.and_then(|()| Hosts::read(ctx.records.kv()?)) {
+        match asked.and_then(|()| FabricHosts::read(ctx.records.kv()?)) {
             Ok(_) => return Ok(ctx),
-            Err(error) if error.kind() == Kind::Unreachable && deadline.wait()? => {}
+            Err(error)
+                if error.kind() == ErrorKind::Unreachable && deadline.sleep_before_retry()? => {}
             Err(error) => return Err(with_port_hint(&ctx, error)),
         }
     }
@@ -310,8 +335,8 @@ pub(super) fn await_store(like: &Context) -> Result<Context> {
 
 fn with_port_hint(ctx: &Context, error: Error) -> Error {
     let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
-    match own.filter(|_| error.kind() == Kind::Unreachable) {
-        Some(own) if !own.votes => error.hint_instead(format!(
+    match own.filter(|_| error.kind() == ErrorKind::Unreachable) {
+        Some(own) if !own.votes => error.replace_hints(format!(
             "open TCP ports {} and {} on the managers",
             own.fabric.client_port(),
             own.fabric.peer_port()
@@ -322,18 +347,18 @@ fn with_port_hint(ctx: &Context, error: Error) -> Error {
 
 /// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
 /// what fails here.
-pub(super) fn follow(ctx: &Context) {
-    if let Err(error) = netpipe_tenants::converge(ctx, Scope::Host) {
+pub(super) fn converge_host_or_warn(ctx: &Context) {
+    if let Err(error) = netpipe_tenants::converge(ctx, ConvergeScope::Host) {
         ctx.warn(format!(
             "the host did not follow: {error}; see `netpipe check`"
         ));
     }
-    setup::refresh(ctx);
-    ctx.records.refresh_copy(&Ok(()));
+    setup::sync_devices_or_warn(ctx);
+    ctx.records.refresh_local_copy(&Ok(()));
 }
 
 /// The number of attachments and networks among records.
-pub(super) fn count(records: &[(String, String)]) -> usize {
+pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> usize {
     let keys = records.iter().map(|(key, _)| key.as_bytes());
     keys.filter(|key| keys::parse_attachment(key).is_some() || keys::parse_network(key).is_some())
         .count()
@@ -341,18 +366,18 @@ pub(super) fn count(records: &[(String, String)]) -> usize {
 
 impl UnderlayOptions {
     /// Returns the local source address and the advertised address. `source` gives the kernel's choice.
-    pub(super) fn addresses(
+    pub(super) fn local_and_advertised_addresses(
         &self,
         source: impl FnOnce() -> Result<IpAddr>,
     ) -> Result<(IpAddr, IpAddr)> {
         let Some(address) = self.advertise else {
             return source().map(|local| (local, local));
         };
-        if !underlay::is_usable(address) {
+        if !underlay::is_routable_unicast(address) {
             return Err(Error::usage(format!("other hosts cannot reach {address}"))
-                .hint("pass an address that they can reach to --advertise"));
+                .with_hint("pass an address that they can reach to --advertise"));
         }
-        let local = if underlay::is_own(address)? {
+        let local = if underlay::is_local_address(address)? {
             address
         } else {
             source()?
@@ -367,24 +392,28 @@ impl UnderlayOptions {
     }
 
     /// What a new host with the source address `local` keeps to.
-    pub(super) fn fixed(
+    pub(super) fn choose_pinned_underlay(
         &self,
-        host: &Host<'_>,
+        host: &LockedLocalHost<'_>,
         fabric: &FabricRecord,
         local: IpAddr,
-    ) -> Result<Fixed> {
-        Ok(Fixed {
+    ) -> Result<PinnedUnderlay> {
+        Ok(PinnedUnderlay {
             is_given: self.advertise == Some(local),
             link: None,
-            port: underlay::own_port(&host.alone, fabric, self.port)?,
+            port: underlay::choose_wireguard_port(&host.alone, fabric, self.port)?,
         })
     }
 
     /// Applies the options of a repeated `init` or `join`.
-    pub(super) fn apply(&self, state_dir: &Path, own: &Membership) -> Result<()> {
+    pub(super) fn save_to_membership(
+        &self,
+        state_dir: &Path,
+        own: &FabricMembership,
+    ) -> Result<()> {
         let given = self
             .advertise
-            .map(|_| self.addresses(|| Ok(own.local)))
+            .map(|_| self.local_and_advertised_addresses(|| Ok(own.local)))
             .transpose()?;
         if given.is_some_and(|(local, _)| local.is_ipv6() != own.local.is_ipv6()) {
             return Err(Error::usage(format!(
@@ -392,7 +421,7 @@ impl UnderlayOptions {
                 own.address
             )));
         }
-        let changed = Membership::change(state_dir, |own| {
+        let changed = FabricMembership::update_file(state_dir, |own| {
             if let Some((local, address)) = given {
                 (own.local, own.chosen.0, own.address) = (local, local, address);
                 own.behind_nat = false;

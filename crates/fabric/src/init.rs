@@ -4,29 +4,29 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::admin::{self, Admin};
-use crate::admit::{Admitted, Applicant};
-use crate::ca::Ca;
-use crate::credentials::Credentials;
-use crate::enter::{self, Entered, Host, UnderlayOptions};
+use crate::admin::{self, FabricAdmin};
+use crate::admit::{AdmissionChanges, JoiningHost};
+use crate::ca::FabricCa;
+use crate::credentials::EtcdCredentials;
+use crate::enter::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
 use crate::member::MemberProcess;
-use crate::pki::{Authority, PublicKey};
-use crate::wire::Application;
+use crate::pki::{CaSigner, PublicKey};
+use crate::wire::JoinRequest;
 use crate::{process, underlay};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::HostOptions;
-use netpipe_context::records::membership::{File, Membership};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
-use netpipe_registry::record::{VERSION, encode};
-use netpipe_spec::{Hex32, Transport};
+use netpipe_registry::record::{RECORD_VERSION, encode};
+use netpipe_spec::{HexBytes32, Transport};
 use netpipe_store::{Compare, Kv as _, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
-const CONTROL_PORT: u16 = 7471;
+const DEFAULT_CONTROL_PORT: u16 = 7471;
 
 /// How long to wait for a new member to respond.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options that are fixed when a fabric is created.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,30 +39,34 @@ pub struct FabricOptions {
 }
 
 impl FabricOptions {
-    pub(super) fn record(&self, id: Hex32, first: IpAddr) -> Result<FabricRecord> {
+    pub(super) fn build_fabric_record(
+        &self,
+        id: HexBytes32,
+        first: IpAddr,
+    ) -> Result<FabricRecord> {
         let transport = self.transport.unwrap_or(Transport::Vxlan);
-        if self.port.is_some() && transport.usual_port().is_none() {
-            return Err(Error::usage("GRE has no port").hint("omit --port"));
+        if self.port.is_some() && transport.default_udp_port().is_none() {
+            return Err(Error::usage("GRE has no port").with_hint("omit --port"));
         }
         Ok(FabricRecord {
-            version: VERSION,
+            version: RECORD_VERSION,
             id,
             transport,
-            port: self.port.or(transport.usual_port()),
-            control_port: self.control_port.unwrap_or(CONTROL_PORT),
+            port: self.port.or(transport.default_udp_port()),
+            control_port: self.control_port.unwrap_or(DEFAULT_CONTROL_PORT),
             managers: vec![first],
             generation: 1,
         })
     }
 
     /// A WireGuard port that was given is also this host's, and no free one replaces it.
-    fn for_host(&self, asked: UnderlayOptions) -> UnderlayOptions {
+    fn underlay_with_wireguard_port(&self, asked: UnderlayOptions) -> UnderlayOptions {
         let is_own = self.transport == Some(Transport::Wireguard);
         let port = self.port.filter(|_| is_own);
         UnderlayOptions { port, ..asked }
     }
 
-    fn refuse_other(&self, fabric: &FabricRecord) -> Result<()> {
+    fn require_match_with_fabric(&self, fabric: &FabricRecord) -> Result<()> {
         let is_same = self
             .transport
             .is_none_or(|transport| transport == fabric.transport)
@@ -74,7 +78,7 @@ impl FabricOptions {
             Ok(())
         } else {
             Err(Error::conflict("this host is in a fabric with another transport or other ports")
-                .hint("see `netpipe fabric status`; to start again, run `netpipe fabric leave` on each host"))
+                .with_hint("see `netpipe fabric status`; to start again, run `netpipe fabric leave` on each host"))
         }
     }
 }
@@ -84,35 +88,46 @@ pub fn init(
     fixed: FabricOptions,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
-) -> Result<Entered> {
-    let host = Host::open(options, interrupt)?;
+) -> Result<EnrolmentOutcome> {
+    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     if let Some(own) = &host.membership {
-        fixed.refuse_other(&own.fabric)?;
+        fixed.require_match_with_fabric(&own.fabric)?;
         if fixed.recover {
-            crate::recover::recover(&host, own)?;
+            crate::recover::recover_as_sole_voter(&host, own)?;
         }
-        return crate::join::resume(&host, own, asked);
+        return crate::join::resume_enrolment(&host, own, asked);
     }
     if fixed.recover {
-        return Err(crate::no_fabric());
+        return Err(crate::not_in_fabric_error());
     }
-    let (authority, records) = (Authority::generate()?, host.records()?);
-    let (local, address) = asked.addresses(underlay::first_address)?;
-    let remote = host.alone.records.remote();
-    let etcd = remote.map(Credentials::from_remote).transpose()?;
-    let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
-    let fabric = fixed.record(authority.id()?, address)?;
-    let own = Membership {
-        fixed: fixed.for_host(asked).fixed(&host, &fabric, local)?,
+    let (authority, records) = (CaSigner::generate()?, host.read_local_records()?);
+    let (local, address) =
+        asked.local_and_advertised_addresses(underlay::choose_default_address)?;
+    let remote = host.alone.records.shared_store_config();
+    let etcd = remote.map(EtcdCredentials::from_store_config).transpose()?;
+    let mtu = asked
+        .mtu
+        .map_or_else(|| underlay::link_mtu_or_default(local), Ok)?;
+    let fabric = fixed.build_fabric_record(authority.certificate_digest()?, address)?;
+    let own = FabricMembership {
+        fixed: fixed
+            .underlay_with_wireguard_port(asked)
+            .choose_pinned_underlay(&host, &fabric, local)?,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         address,
         votes: etcd.is_none(),
-        ..Membership::new(fabric, &host.alone.host, local, mtu)
+        ..FabricMembership::new(fabric, &host.alone.host, local, mtu)
     };
-    let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
-    let (brought, key) = (enter::count(&records), host.key()?);
+    let ((vtep, wireguard), setup) = (
+        enter::check_host_and_build_vtep(&host.alone, &own)?,
+        host.plan_setup()?,
+    );
+    let (brought, key) = (
+        enter::count_attachments_and_networks(&records),
+        host.load_or_generate_key()?,
+    );
     let public = PublicKey::from_pair(&key);
-    let applicant = Applicant {
+    let applicant = JoiningHost {
         name: &own.name,
         key: public.digest(),
         token: None,
@@ -121,62 +136,82 @@ pub fn init(
     let work = || {
         let state_dir = host.state_dir();
         // An earlier attempt that was killed may have left a member's data.
-        crate::member::set_aside(state_dir)?;
-        File::Key.write(state_dir, key.serialize_pem())?;
-        Ca::first(&authority).install(state_dir)?;
-        File::Certificate.write(state_dir, authority.for_host(&public)?)?;
-        File::ManagerCertificate.write(state_dir, authority.for_manager(&public, address)?)?;
+        crate::member::archive_data_dir(state_dir)?;
+        FabricFile::Key.write(state_dir, key.serialize_pem())?;
+        FabricCa::from_initial_signer(&authority).install(state_dir)?;
+        FabricFile::Certificate.write(state_dir, authority.issue_host_certificate(&public)?)?;
+        FabricFile::ManagerCertificate.write(
+            state_dir,
+            authority.issue_manager_certificate(&public, address)?,
+        )?;
         wireguard
             .iter()
-            .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
+            .try_for_each(|key| FabricFile::WireguardKey.write(state_dir, key.to_string()))?;
         etcd.map(|credentials| credentials.save(state_dir))
             .transpose()?;
-        let application = Application { vtep, records };
-        create_records(&host, &own, &applicant, &application, &mut created)?;
-        host.switch(&own, setup, brought)
+        let application = JoinRequest { vtep, records };
+        create_initial_records(&host, &own, &applicant, &application, &mut created)?;
+        host.switch_to_fabric_store(&own, setup, brought)
     };
     work().map_err(|error| {
         // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
         let in_etcd = created.filter(|_| own.etcd.is_some());
-        let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
-            admitted
-                .iter()
-                .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
-            Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
-        });
-        undo(&host, &own, error, undone)
+        let undone = in_etcd.map_or(
+            Ok(()),
+            |(admin, admitted): (FabricAdmin, Option<AdmissionChanges>)| {
+                admitted
+                    .iter()
+                    .try_for_each(|admitted| admin.roll_back_admission(&applicant, admitted))?;
+                Ok(admin.kv.delete(&keys::fabric_key()).map(drop)?)
+            },
+        );
+        roll_back_init(&host, &own, error, undone)
     })
 }
 
 /// Also deletes the first daily backup, which the controller may have made of a fabric that now never was.
-fn undo(host: &Host<'_>, own: &Membership, error: Error, in_etcd: Result<()>) -> Error {
-    let error = host.undone(error, in_etcd);
+fn roll_back_init(
+    host: &LockedLocalHost<'_>,
+    own: &FabricMembership,
+    error: Error,
+    in_etcd: Result<()>,
+) -> Error {
+    let error = host.roll_back_after_error(error, in_etcd);
     let _ = crate::backup::daily::remove_all(host.state_dir(), own);
     error
 }
 
 /// Opens the external etcd, or starts a first member in `state_dir` and waits until it answers.
-pub(super) fn open_new_store(
-    host: &Host<'_>,
+pub(super) fn start_or_open_store(
+    host: &LockedLocalHost<'_>,
     state_dir: &Path,
-    own: &Membership,
-) -> Result<(Admin, Option<MemberProcess>)> {
-    let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
-    let start = || MemberProcess::start(state_dir, own, &[], process::log(state_dir)?);
+    own: &FabricMembership,
+) -> Result<(FabricAdmin, Option<MemberProcess>)> {
+    let remote =
+        admin::manager_store_config(state_dir, own, host.alone.records.shared_store_config())?;
+    let start = || MemberProcess::start(state_dir, own, &[], process::open_log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
-    let deadline = (host.alone.interrupt).deadline(START_TIMEOUT, Duration::from_millis(10));
+    let deadline =
+        (host.alone.interrupt).retry_deadline(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     let admin = loop {
-        let asked = remote.open(&own.name, member.as_ref().map(|_| START_TIMEOUT / 30));
+        let asked = remote.connect(
+            &own.name,
+            member.as_ref().map(|_| MEMBER_START_TIMEOUT / 30),
+        );
         let is_starting = member
             .as_mut()
             .is_some_and(|member| member.0.try_wait().is_ok_and(|ended| ended.is_none()));
         match asked {
-            Ok(_) => break Admin::open(&remote, member.is_some())?,
+            Ok(_) => break FabricAdmin::open(&remote, member.is_some())?,
             Err(error)
-                if error.kind() == Kind::Unreachable && is_starting && deadline.wait()? => {}
+                if error.kind() == ErrorKind::Unreachable
+                    && is_starting
+                    && deadline.sleep_before_retry()? => {}
             Err(error) if member.is_none() => return Err(error),
             Err(error) => {
-                let log = File::Log.find(state_dir)?.unwrap_or_default();
+                let log = FabricFile::Log
+                    .read_if_exists(state_dir)?
+                    .unwrap_or_default();
                 let why = log.lines().find_map(|line| line.strip_prefix("error: "));
                 return Err(Error::failed(format!(
                     "the member of the store does not start: {}",
@@ -189,29 +224,29 @@ pub(super) fn open_new_store(
 }
 
 /// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
-fn create_records(
-    host: &Host<'_>,
-    own: &Membership,
-    applicant: &Applicant<'_>,
-    application: &Application,
-    created: &mut Option<(Admin, Option<Admitted>)>,
+fn create_initial_records(
+    host: &LockedLocalHost<'_>,
+    own: &FabricMembership,
+    applicant: &JoiningHost<'_>,
+    application: &JoinRequest,
+    created: &mut Option<(FabricAdmin, Option<AdmissionChanges>)>,
 ) -> Result<()> {
-    let (admin, _member) = open_new_store(host, host.state_dir(), own)?;
-    let first = Txn::when([Compare::missing(keys::fabric())]);
-    let put = Op::put(keys::fabric(), encode(&own.fabric)?);
+    let (admin, _member) = start_or_open_store(host, host.state_dir(), own)?;
+    let first = Txn::when([Compare::key_missing(keys::fabric_key())]);
+    let put = Op::put(keys::fabric_key(), encode(&own.fabric)?);
     if !admin.kv.txn(&first.then([put]))?.succeeded {
         return Err(Error::conflict("this store has a fabric already")
-            .hint("join it with a token from one of its managers, or pass another --kv-prefix")
-            .hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
+            .with_hint("join it with a token from one of its managers, or pass another --kv-prefix")
+            .with_hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }
     let (admin, admitted) = created.insert((admin, None));
     if admin.has_members {
         admin.enable_auth()?;
     }
-    *admitted = Some(admin.admit(applicant, application)?);
+    *admitted = Some(admin.add_joining_host(applicant, application)?);
     if admin.has_members {
-        let id = admin.members()?.first().map(|member| member.id);
-        admin.change(&keys::node(&own.name), |node: &mut NodeRecord| {
+        let id = admin.list_members()?.first().map(|member| member.id);
+        admin.update_record(&keys::node_key(&own.name), |node: &mut NodeRecord| {
             node.member = id;
         })?;
     }

@@ -3,136 +3,167 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::enter::{self, Entered, Host, UnderlayOptions};
-use crate::tls::Identity;
-use crate::token::Token;
-use crate::wire::{self, Application, Hello, JoinOffer, Renewal, Request, Verdict, Welcome};
+use crate::enter::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
+use crate::tls::HostTlsIdentity;
+use crate::token::JoinToken;
+use crate::wire::{
+    self, CertRenewalResponse, ControlRequest, JoinConfirmation, JoinHello, JoinOffer, JoinRequest,
+    JoinResponse,
+};
 use crate::{pki, standing, underlay};
-use netpipe_base::{Error, Result, now};
-use netpipe_context::records::membership::{File, Membership};
-use netpipe_context::{HostOptions, Purpose};
+use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::{HostOptions, StoreAccess};
 use netpipe_registry::fabric;
-use netpipe_registry::own::Pairs;
+use netpipe_registry::own::KeyValueMap;
 use netpipe_spec::Transport;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
 
 /// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
-fn refuse_older_manager(records: &Pairs) -> Result<()> {
-    let what = if let Some(network) = netpipe_host::transfer::merge::restricted_network(records) {
-        format!("network `{network}` has default access lists or an exit")
-    } else if let Some(service) = netpipe_host::transfer::services::first(records.keys()) {
-        format!("this host has the service `{service}`")
-    } else {
-        return Ok(());
-    };
+fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
+    let what =
+        if let Some(network) = netpipe_host::transfer::merge::find_restricted_network(records) {
+            format!("network `{network}` has default access lists or an exit")
+        } else if let Some(service) =
+            netpipe_host::transfer::services::find_first_service_name(records.keys())
+        {
+            format!("this host has the service `{service}`")
+        } else {
+            return Ok(());
+        };
     let why = format!("{what}, and the fabric's manager runs an earlier release");
-    Err(Error::conflict(why).hint("upgrade netpipe on all hosts of the fabric first"))
+    Err(Error::conflict(why).with_hint("upgrade netpipe on all hosts of the fabric first"))
 }
 
 pub fn join(
     options: &HostOptions,
-    token: &Token,
+    token: &JoinToken,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
-) -> Result<Entered> {
-    let host = Host::open(options, interrupt)?;
+) -> Result<EnrolmentOutcome> {
+    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     let state_dir = host.state_dir();
     if let Some(own) = &host.membership {
-        find_managers(state_dir, own, token)?;
-        return resume(&host, own, asked);
+        update_managers_from_token(state_dir, own, token)?;
+        return resume_enrolment(&host, own, asked);
     }
-    let (key, records) = (host.key()?, host.records()?);
-    let identity = Identity {
-        chain: vec![pki::self_signed(&key)?],
+    let (key, records) = (host.load_or_generate_key()?, host.read_local_records()?);
+    let identity = HostTlsIdentity {
+        chain: vec![pki::self_signed_certificate(&key)?],
         key,
     };
-    let hello = Request::Join(Hello {
+    let hello = ControlRequest::Join(JoinHello {
         secret: token.secret,
         expires: token.expires,
         name: host.alone.host.clone(),
-        clock: now(),
+        clock: unix_now_secs(),
     });
-    let (mut channel, offer): (_, JoinOffer) =
-        wire::ask_any(&token.addresses(), &identity, token.fabric, &hello)?;
-    offer.check_ca(&channel.chain())?;
+    let (mut channel, offer): (_, JoinOffer) = wire::call_first_reachable_manager(
+        &token.manager_addresses(),
+        &identity,
+        token.fabric,
+        &hello,
+    )?;
+    offer.check_ca(&channel.peer_certificate_chain())?;
     let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
     let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
-    refuse_older_manager(&pairs.collect())?;
-    let mut own = membership(&host, &offer, channel.local, asked)?;
-    let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
-    let (brought, mut is_admitted) = (enter::count(&records), false);
+    check_older_manager_can_import(&pairs.collect())?;
+    let mut own = build_membership_from_offer(&host, &offer, channel.local, asked)?;
+    let ((vtep, wireguard), setup) = (
+        enter::check_host_and_build_vtep(&host.alone, &own)?,
+        host.plan_setup()?,
+    );
+    let (brought, mut is_admitted) = (enter::count_attachments_and_networks(&records), false);
     let work = || {
-        interrupt.check()?;
-        File::Key.write(state_dir, identity.key.serialize_pem())?;
-        let welcome: Welcome = channel.ask(&Application { vtep, records })?;
+        interrupt.fail_if_interrupted()?;
+        FabricFile::Key.write(state_dir, identity.key.serialize_pem())?;
+        let welcome: JoinResponse = channel.send_and_receive(&JoinRequest { vtep, records })?;
         is_admitted = true;
-        File::Ca.write(state_dir, &offer.ca)?;
+        FabricFile::Ca.write(state_dir, &offer.ca)?;
         offer.ca_history.write(state_dir)?;
-        File::Certificate.write(state_dir, &welcome.certificate)?;
+        FabricFile::Certificate.write(state_dir, &welcome.certificate)?;
         wireguard
             .iter()
-            .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
+            .try_for_each(|key| FabricFile::WireguardKey.write(state_dir, key.to_string()))?;
         own.etcd = welcome
             .etcd
             .map(|credentials| credentials.save(state_dir))
             .transpose()?;
         own.number = welcome.number;
-        refuse_other_store(&host, &own)?;
-        host.switch(&own, setup, brought)
+        require_same_store(&host, &own)?;
+        host.switch_to_fabric_store(&own, setup, brought)
     };
     match work() {
         Ok(entered) => {
             // The manager also keeps the host if this message is lost.
-            let _ = channel.send(&Verdict::Done);
+            let _ = channel.send(&JoinConfirmation::Done);
             Ok(entered)
         }
         // The manager may have admitted this key, so keep it for the next attempt.
-        Err(error) if !is_admitted && error.kind() == netpipe_base::Kind::Unreachable => {
-            Err(error.hint("run the same command again"))
+        Err(error) if !is_admitted && error.kind() == netpipe_base::ErrorKind::Unreachable => {
+            Err(error.with_hint("run the same command again"))
         }
-        Err(error) if is_admitted => Err(host.undone(error, channel.ask(&Verdict::Undo))),
-        Err(error) => Err(host.undone(error, Ok(()))),
+        Err(error) if is_admitted => {
+            Err(host
+                .roll_back_after_error(error, channel.send_and_receive(&JoinConfirmation::Undo)))
+        }
+        Err(error) => Err(host.roll_back_after_error(error, Ok(()))),
     }
 }
 
 /// Lets a host of the fabric learn from a token where the managers are now.
-fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()> {
-    if !standing::is_of_own_fabric(state_dir, token)? {
+fn update_managers_from_token(
+    state_dir: &Path,
+    own: &FabricMembership,
+    token: &JoinToken,
+) -> Result<()> {
+    if !standing::sync_ca_and_match_token(state_dir, token)? {
         return Err(Error::conflict("this host is in another fabric")
-            .hint("leave that fabric first: netpipe fabric leave"));
+            .with_hint("leave that fabric first: netpipe fabric leave"));
     }
     // The token may list managers that this host does not know.
-    let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
-    let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
-    let renew = || wire::ask_as_host::<Renewal>(state_dir, &managers, &Request::Renew);
+    let known = own
+        .manager_addresses()
+        .into_iter()
+        .map(|ip| (ip, token.port).into());
+    let managers: Vec<_> = token.manager_addresses().into_iter().chain(known).collect();
+    let renew = || {
+        wire::call_managers_as_host::<CertRenewalResponse>(
+            state_dir,
+            &managers,
+            &ControlRequest::Renew,
+        )
+    };
     let renewal = match renew() {
-        Err(error) if error.kind() == netpipe_base::Kind::NotFound => {
-            crate::seek::ask_to_return(state_dir, own, &managers).map_err(|_| error)?;
+        Err(error) if error.kind() == netpipe_base::ErrorKind::NotFound => {
+            crate::seek::request_readmission(state_dir, own, &managers).map_err(|_| error)?;
             renew()?
         }
         renewed => renewed?,
     };
-    if pki::is_due(File::Certificate, state_dir, None) {
-        File::Certificate.write(state_dir, &renewal.certificate)?;
+    if pki::needs_renewal(FabricFile::Certificate, state_dir, None) {
+        FabricFile::Certificate.write(state_dir, &renewal.certificate)?;
     }
-    Membership::change(state_dir, |own| own.follow(renewal.fabric))?;
+    FabricMembership::update_file(state_dir, |own| {
+        own.adopt_newer_fabric_record(renewal.fabric);
+    })?;
     Ok(())
 }
 
 /// Builds the membership from a manager's offer. The host's number is assigned later.
-fn membership(
-    host: &Host<'_>,
+fn build_membership_from_offer(
+    host: &LockedLocalHost<'_>,
     offer: &JoinOffer,
     source: IpAddr,
     asked: UnderlayOptions,
-) -> Result<Membership> {
-    let (local, mut address) = asked.addresses(|| Ok(source))?;
+) -> Result<FabricMembership> {
+    let (local, mut address) = asked.local_and_advertised_addresses(|| Ok(source))?;
     if local.is_ipv6() != source.is_ipv6() {
         return Err(Error::usage(format!(
             "the fabric uses addresses of the same IP version as {source}"
         ))
-        .hint("pass such an address to --advertise, or omit the option"));
+        .with_hint("pass such an address to --advertise, or omit the option"));
     }
     let behind_nat = asked.advertise.is_none() && offer.seen != source;
     if behind_nat && offer.fabric.transport != Transport::Wireguard {
@@ -140,62 +171,72 @@ fn membership(
         return Err(Error::failed(format!(
             "this host is behind NAT: it has {source}, and the manager sees {seen}"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "if {seen} leads to this host alone, repeat the command with --advertise {seen}"
         ))
-        .hint("otherwise it can join only a fabric that is created with --transport wireguard"));
+        .with_hint(
+            "otherwise it can join only a fabric that is created with --transport wireguard",
+        ));
     }
     if behind_nat {
         address = offer.seen;
     }
-    if let Some(remote) = host.alone.records.remote() {
-        let stored = fabric::record(&*remote.open(&host.alone.host, None)?)?;
+    if let Some(remote) = host.alone.records.shared_store_config() {
+        let stored = fabric::read_fabric_record(&*remote.connect(&host.alone.host, None)?)?;
         if stored.is_none_or(|fabric| fabric.id != offer.fabric.id) {
-            return Err(other_store());
+            return Err(store_mismatch_error());
         }
     }
     let mtu = asked
         .mtu
-        .map_or_else(|| underlay::mtu(local, &offer.peers), Ok)?;
-    Ok(Membership {
+        .map_or_else(|| underlay::probe_path_mtu(local, &offer.peers), Ok)?;
+    Ok(FabricMembership {
         address,
         behind_nat,
-        fixed: asked.fixed(host, &offer.fabric, local)?,
-        ..Membership::new(offer.fabric.clone(), &host.alone.host, local, mtu)
+        fixed: asked.choose_pinned_underlay(host, &offer.fabric, local)?,
+        ..FabricMembership::new(offer.fabric.clone(), &host.alone.host, local, mtu)
     })
 }
 
-fn other_store() -> Error {
-    Error::conflict("this host is set to another shared store than the fabric's").hint(
+fn store_mismatch_error() -> Error {
+    Error::conflict("this host is set to another shared store than the fabric's").with_hint(
         "pass the fabric's own URLs to --kv, or leave that store: netpipe setup --kv embedded",
     )
 }
 
 /// The host's settings override the fabric's files, so both must name the same store.
-pub(super) fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
-    let fabric_store = own.remote(host.state_dir(), File::Certificate)?;
-    match host.alone.records.remote() {
-        Some(given) if !given.is_same(&fabric_store) => Err(other_store()),
+pub(super) fn require_same_store(host: &LockedLocalHost<'_>, own: &FabricMembership) -> Result<()> {
+    let fabric_store = own.shared_store_config(host.state_dir(), FabricFile::Certificate)?;
+    match host.alone.records.shared_store_config() {
+        Some(given) if !given.is_same_store(&fabric_store) => Err(store_mismatch_error()),
         _ => Ok(()),
     }
 }
 
 /// The checks that a manager makes of a new host, for the options of a host that is in the fabric already.
-fn refuse_conflicts(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -> Result<()> {
+fn check_rejoin_conflicts(
+    host: &LockedLocalHost<'_>,
+    own: &FabricMembership,
+    asked: UnderlayOptions,
+) -> Result<()> {
     let name = host.options.host_name.as_ref();
     if name.is_some_and(|name| *name != own.name) {
         return Err(
             Error::conflict(format!("this host is in the fabric as `{}`", own.name))
-                .hint("omit --host-name; for another name, first run: netpipe fabric leave"),
+                .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"),
         );
     }
     let Some(address) = asked.advertise.filter(|address| *address != own.address) else {
         return Ok(());
     };
     // A host may need the new address to reach the store, so the hosts that it last knew will do.
-    let ctx = host.context(Purpose::Report)?;
-    let saved = |_| mesh::saved(host.state_dir()).unwrap_or_default().hosts;
-    let hosts = mesh::hosts(&ctx).unwrap_or_else(saved);
+    let ctx = host.open_context(StoreAccess::Report)?;
+    let saved = |_| {
+        mesh::read_saved_mesh(host.state_dir())
+            .unwrap_or_default()
+            .hosts
+    };
+    let hosts = mesh::read_hosts(&ctx).unwrap_or_else(saved);
     let Some((_, vtep)) = hosts.0.get(&own.name) else {
         return Ok(());
     };
@@ -204,20 +245,24 @@ fn refuse_conflicts(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -
         behind_nat: false,
         ..vtep.clone()
     };
-    crate::admit::refuse_address(&hosts, &own.name, &wanted)
+    crate::admit::reject_duplicate_address(&hosts, &own.name, &wanted)
 }
 
 /// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
-pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -> Result<Entered> {
-    refuse_other_store(host, own)?;
-    refuse_conflicts(host, own, asked)?;
+pub(super) fn resume_enrolment(
+    host: &LockedLocalHost<'_>,
+    own: &FabricMembership,
+    asked: UnderlayOptions,
+) -> Result<EnrolmentOutcome> {
+    require_same_store(host, own)?;
+    check_rejoin_conflicts(host, own, asked)?;
     let mut port = own.fixed.port;
     if asked.port.is_some() && asked.port != underlay::wireguard_port(own) {
-        let ctx = host.context(Purpose::Report)?;
-        port = underlay::own_port(&ctx, &own.fabric, asked.port)?;
+        let ctx = host.open_context(StoreAccess::Report)?;
+        port = underlay::choose_wireguard_port(&ctx, &own.fabric, asked.port)?;
     }
-    asked.apply(host.state_dir(), own)?;
-    Membership::change(host.state_dir(), |own| own.fixed.port = port)?;
-    let own = Membership::read(host.state_dir())?.ok_or_else(crate::no_fabric)?;
-    host.switch(&own, host.setup()?, 0)
+    asked.save_to_membership(host.state_dir(), own)?;
+    FabricMembership::update_file(host.state_dir(), |own| own.fixed.port = port)?;
+    let own = FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
+    host.switch_to_fabric_store(&own, host.plan_setup()?, 0)
 }

@@ -35,42 +35,51 @@ mod tokens;
 mod underlay;
 mod wire;
 
-pub use admin::Admin;
-pub use enter::{Entered, UnderlayOptions};
+pub use admin::FabricAdmin;
+pub use enter::{EnrolmentOutcome, UnderlayOptions};
 pub use init::{FabricOptions, init};
 pub use join::join;
-pub use leave::{connected_containers, leave};
-pub use remove::credentials_to_change;
-pub use requirements::{Closed, Requirements};
-pub use rotate::Rotated;
-pub use token::{Token, TokenId};
+pub use leave::{count_connected_containers, leave};
+pub use remove::change_etcd_credentials_hint;
+pub use requirements::{FabricRequirements, MissingFirewallRules};
+pub use rotate::CaRotationOutcome;
+pub use token::{JoinToken, TokenId};
 
 use std::path::Path;
 
-use netpipe_base::{Error, Kind};
-use netpipe_context::records::membership::Membership;
+use netpipe_base::{Error, ErrorKind};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed;
 
 /// Asks the managers whether this host was removed, and returns their error if it was.
-pub fn removal(state_dir: &Path, own: &Membership) -> Option<Error> {
-    if removed::own(state_dir) {
-        return Some(removed::error());
+pub fn query_removal_via_renewal(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
+    if removed::is_this_host_removed(state_dir) {
+        return Some(removed::host_removed_error());
     }
-    let asked = wire::ask_managers::<wire::Renewal>(state_dir, own, &wire::Request::Renew);
-    asked.err().filter(|error| error.kind() == Kind::NotFound)
+    let asked = wire::call_known_managers::<wire::CertRenewalResponse>(
+        state_dir,
+        own,
+        &wire::ControlRequest::Renew,
+    );
+    asked
+        .err()
+        .filter(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Like [`removal`], but the managers answer without the store, so an outage causes no long wait.
-pub fn told_removal(state_dir: &Path, own: &Membership) -> Option<Error> {
-    if !removed::own(state_dir) {
-        standing::ask(state_dir, &standing::others(own, std::iter::empty()));
+/// Like [`query_removal_via_renewal`], but the managers answer without the store, so an outage causes no long wait.
+pub fn refresh_removal_status(state_dir: &Path, own: &FabricMembership) -> Option<Error> {
+    if !removed::is_this_host_removed(state_dir) {
+        standing::sync_from_managers(
+            state_dir,
+            &standing::other_manager_addresses(own, std::iter::empty()),
+        );
     }
-    removed::own(state_dir).then(removed::error)
+    removed::is_this_host_removed(state_dir).then(removed::host_removed_error)
 }
 
 /// The error of a command that needs a fabric.
-pub fn no_fabric() -> Error {
-    Error::not_found("this host is in no fabric").hint(
+pub fn not_in_fabric_error() -> Error {
+    Error::not_found("this host is in no fabric").with_hint(
         "create one with `netpipe fabric add HOST` or `netpipe fabric init`, or join one \
             with `netpipe fabric join TOKEN`",
     )

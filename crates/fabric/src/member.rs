@@ -8,61 +8,68 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::listener::MAX_SEGMENT;
-use crate::pki::ROOT;
-use netpipe_base::{Context as _, Result, create_private_dir, now};
-use netpipe_context::records::membership::{self, File, Membership};
+use crate::listener::TCP_MSS_BYTES;
+use crate::pki::STORE_ROOT_USER;
+use netpipe_base::{Result, ResultExt as _, create_private_dir, unix_now_secs};
+use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
 use netpipe_registry::fabric::FabricRecord;
-use netpipe_spec::everywhere;
+use netpipe_spec::default_route_prefix;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
 
 /// How long a member may take to exit. A leader first transfers its leadership.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn url(ip: IpAddr, port: u16) -> String {
+fn https_url(ip: IpAddr, port: u16) -> String {
     format!("https://{}", SocketAddr::new(ip, port))
 }
 
 pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
-    url(address, fabric.peer_port())
+    https_url(address, fabric.peer_port())
 }
 
 /// Whether this host has a member's data, and so must run the member until it is removed.
 pub fn has_data(state_dir: &Path) -> bool {
-    File::Member.path(state_dir).join("member.json").exists()
+    FabricFile::Member
+        .path(state_dir)
+        .join("member.json")
+        .exists()
 }
 
 /// The member id in the data directory.
-pub fn id(state_dir: &Path) -> Option<u64> {
-    let text = std::fs::read(File::Member.path(state_dir).join("member.json")).ok()?;
+pub fn read_member_id(state_dir: &Path) -> Option<u64> {
+    let text = std::fs::read(FabricFile::Member.path(state_dir).join("member.json")).ok()?;
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
 }
 
 /// Moves the member's data out of the fabric's directory, and returns its new path. The data may be the last copy of
 /// the store, so only the administrator deletes it.
-pub fn set_aside(state_dir: &Path) -> Result<Option<PathBuf>> {
-    let from = File::Member.path(state_dir);
+pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
+    let from = FabricFile::Member.path(state_dir);
     if !has_data(state_dir) {
         // A member that never got its identity has never stored anything.
-        return File::Member.remove(state_dir).map(|()| None);
+        return FabricFile::Member.remove(state_dir).map(|()| None);
     }
-    let directory = membership::backups(state_dir);
-    let to = directory.join(format!("member-{}-{:x}", now(), id(state_dir).unwrap_or(0)));
+    let directory = membership::backup_dir_path(state_dir);
+    let to = directory.join(format!(
+        "member-{}-{:x}",
+        unix_now_secs(),
+        read_member_id(state_dir).unwrap_or(0)
+    ));
     create_private_dir(&directory)
         .and_then(|()| std::fs::rename(&from, &to))
-        .or_failed(|| format!("cannot move `{}` aside", from.display()))?;
+        .or_fail_with(|| format!("cannot move `{}` aside", from.display()))?;
     Ok(Some(to))
 }
 
 /// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
-pub fn take_restored(state_dir: &Path) -> Result<()> {
-    let from = File::RestoredMember.path(state_dir);
-    let to = File::Member.path(state_dir);
+pub fn install_restored_data(state_dir: &Path) -> Result<()> {
+    let from = FabricFile::RestoredMember.path(state_dir);
+    let to = FabricFile::Member.path(state_dir);
     if !from.exists() {
         return Ok(());
     }
-    std::fs::rename(&from, to).or_cannot("move", &from)
+    std::fs::rename(&from, to).or_file_error("move", &from)
 }
 
 /// The member's process. Dropping it stops the process.
@@ -73,12 +80,12 @@ impl MemberProcess {
     /// none.
     pub fn start(
         state_dir: &Path,
-        own: &Membership,
+        own: &FabricMembership,
         others: &[String],
         log: Stdio,
     ) -> Result<Self> {
-        let path = |file: File| file.path(state_dir).display().to_string();
-        let (fabric, any) = (&own.fabric, everywhere(own.local).ip());
+        let path = |file: FabricFile| file.path(state_dir).display().to_string();
+        let (fabric, any) = (&own.fabric, default_route_prefix(own.local).ip());
         let own_url = peer_url(fabric, own.address);
         let others = others
             .iter()
@@ -90,34 +97,38 @@ impl MemberProcess {
             ("state-dir", state_dir.display().to_string()),
             ("initial-cluster-state", state.into()),
             ("name", own.name.clone()),
-            ("data-dir", path(File::Member)),
-            ("listen-client", url(any, fabric.client_port())),
-            ("advertise-client", url(own.address, fabric.client_port())),
-            ("listen-peer", url(any, fabric.peer_port())),
+            ("data-dir", path(FabricFile::Member)),
+            ("listen-client", https_url(any, fabric.client_port())),
+            (
+                "advertise-client",
+                https_url(own.address, fabric.client_port()),
+            ),
+            ("listen-peer", https_url(any, fabric.peer_port())),
             ("advertise-peer", own_url),
             ("initial-cluster", cluster.join(",")),
             ("initial-cluster-token", fabric.id.to_string()),
-            ("peer-cert-allowed-cn", ROOT.into()),
+            ("peer-cert-allowed-cn", STORE_ROOT_USER.into()),
             ("known-users-only", "true".into()),
             ("max-learners", "2".into()),
-            ("max-segment-size", MAX_SEGMENT.to_string()),
+            ("max-segment-size", TCP_MSS_BYTES.to_string()),
             (
                 "force-new-cluster",
-                File::Recover.path(state_dir).exists().to_string(),
+                FabricFile::Recover.path(state_dir).exists().to_string(),
             ),
             ("auto-compaction-retention", "1h".into()),
         ];
         let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
         for side in ["", "peer-"] {
             flags.extend([
-                format!("--{side}cert-file={}", path(File::ManagerCertificate)),
-                format!("--{side}key-file={}", path(File::Key)),
-                format!("--{side}trusted-ca-file={}", path(File::Ca)),
+                format!("--{side}cert-file={}", path(FabricFile::ManagerCertificate)),
+                format!("--{side}key-file={}", path(FabricFile::Key)),
+                format!("--{side}trusted-ca-file={}", path(FabricFile::Ca)),
                 format!("--{side}client-cert-auth=true"),
             ]);
         }
         let cannot = || "cannot start the member of the store".to_owned();
-        let mut command = process::again(process::Tie::Parent).or_failed(cannot)?;
+        let mut command =
+            process::self_command(process::ParentDeathPolicy::Parent).or_fail_with(cannot)?;
         command.args(["kv", "serve"]).args(flags);
         command.stdout(Stdio::null()).stderr(log);
         for (name, _) in std::env::vars_os() {
@@ -125,16 +136,17 @@ impl MemberProcess {
                 command.env_remove(name);
             }
         }
-        command.spawn().map(Self).or_failed(cannot)
+        command.spawn().map(Self).or_fail_with(cannot)
     }
 }
 
 impl Drop for MemberProcess {
     fn drop(&mut self) {
         if let Ok(None) = self.0.try_wait() {
-            let ended = watch::process(self.0.id());
+            let ended = watch::open_pidfd(self.0.id());
             let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
-            let waited = ended.map(|ended| Interrupt::default().wait_for(&ended, STOP_TIMEOUT));
+            let waited =
+                ended.map(|ended| Interrupt::default().wait_readable(&ended, STOP_TIMEOUT));
             // A member that is frozen never handles the signal.
             if matches!(waited, Ok(Ok(false))) {
                 let _ = self.0.kill();

@@ -10,13 +10,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::records::membership::File;
-use netpipe_sys::lock::{self, OwnLock};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::records::membership::FabricFile;
+use netpipe_sys::lock::{self, PidFileLock};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch, watchdog};
 
-const CLASS: &str = "controller";
+const LOCK_CLASS: &str = "controller";
 
 /// How long the controller may take to exit. A Raft leader first transfers its leadership.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -25,56 +25,62 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// A larger log file is deleted when the controller starts.
-const MAX_LOG_SIZE: u64 = 1 << 20;
+const MAX_LOG_BYTES: u64 = 1 << 20;
 
-pub(super) fn claim(state_dir: &Path) -> Result<Option<OwnLock>> {
-    lock::try_take_own(state_dir, CLASS, "")
+pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>> {
+    lock::try_acquire_pid_lock(state_dir, LOCK_CLASS, "")
 }
 
 /// The process id of the running controller.
-pub fn running(state_dir: &Path) -> Option<u32> {
-    lock::holder(state_dir, CLASS, "")?.trim().parse().ok()
+pub fn running_pid(state_dir: &Path) -> Option<u32> {
+    lock::read_pid_lock_holder(state_dir, LOCK_CLASS, "")?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// The log of the controller and the member: the journal if this process logs there, and otherwise a file.
-pub(super) fn log(state_dir: &Path) -> Result<Stdio> {
+pub(super) fn open_log(state_dir: &Path) -> Result<Stdio> {
     if std::env::var_os("JOURNAL_STREAM").is_some() {
         return Ok(Stdio::inherit());
     }
-    let path = File::Log.path(state_dir);
+    let path = FabricFile::Log.path(state_dir);
     if path
         .metadata()
-        .is_ok_and(|about| about.len() > MAX_LOG_SIZE)
+        .is_ok_and(|about| about.len() > MAX_LOG_BYTES)
     {
-        File::Log.remove(state_dir)?;
+        FabricFile::Log.remove(state_dir)?;
     }
     let file = std::fs::File::options()
         .append(true)
         .create(true)
         .mode(0o600)
         .open(&path);
-    file.map(Into::into).or_cannot("write", &path)
+    file.map(Into::into).or_file_error("write", &path)
 }
 
 /// Starts the controller unless it is running, and returns its process id. If two start at once, one exits.
 pub fn start(state_dir: &Path) -> Result<u32> {
-    if let Some(pid) = running(state_dir) {
+    if let Some(pid) = running_pid(state_dir) {
         return Ok(pid);
     }
     let cannot = || "cannot start the fabric's controller".to_owned();
-    let state_dir = std::path::absolute(state_dir).or_failed(cannot)?;
-    let mut command = process::again(process::Tie::None).or_failed(cannot)?;
+    let state_dir = std::path::absolute(state_dir).or_fail_with(cannot)?;
+    let mut command =
+        process::self_command(process::ParentDeathPolicy::None).or_fail_with(cannot)?;
     command
         .args(["fabric", "controller", "--state-dir"])
         .arg(&state_dir);
-    command.stdout(log(&state_dir)?).stderr(log(&state_dir)?);
-    Ok(command.spawn().or_failed(cannot)?.id())
+    command
+        .stdout(open_log(&state_dir)?)
+        .stderr(open_log(&state_dir)?);
+    Ok(command.spawn().or_fail_with(cannot)?.id())
 }
 
 /// Waits for the process to exit, and reaps it if it is a child of this one.
-fn await_exit(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
+fn wait_for_exit(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
     let has_ended = Interrupt::default()
-        .wait_for(ended, timeout)
+        .wait_readable(ended, timeout)
         .unwrap_or(false);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
     has_ended
@@ -83,16 +89,16 @@ fn await_exit(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
 /// Stops the controller, and with it the member.
 pub fn stop(state_dir: &Path) -> Result<()> {
     let Some((pid, ended)) =
-        running(state_dir).and_then(|pid| Some((pid, watch::process(pid).ok()?)))
+        running_pid(state_dir).and_then(|pid| Some((pid, watch::open_pidfd(pid).ok()?)))
     else {
         return Ok(());
     };
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         // While the controller holds the lock, its process id has not been reused.
-        if running(state_dir) == Some(pid) {
+        if running_pid(state_dir) == Some(pid) {
             let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
         }
-        if await_exit(pid, &ended, STOP_TIMEOUT) {
+        if wait_for_exit(pid, &ended, STOP_TIMEOUT) {
             return Ok(());
         }
     }
@@ -104,12 +110,14 @@ pub fn stop(state_dir: &Path) -> Result<()> {
 /// Keeps the controller running while the host is in a fabric, until this process gets a signal.
 pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
     std::thread::spawn(move || {
-        while interrupt.check().is_ok() && File::Membership.path(&state_dir).exists() {
+        while interrupt.fail_if_interrupted().is_ok()
+            && FabricFile::Membership.path(&state_dir).exists()
+        {
             let started = Instant::now();
-            match start(&state_dir).map(|pid| (pid, watch::process(pid))) {
+            match start(&state_dir).map(|pid| (pid, watch::open_pidfd(pid))) {
                 Ok((pid, Ok(ended))) => {
-                    watchdog::guard(pid, &ended);
-                    await_exit(pid, &ended, Duration::ZERO);
+                    watchdog::watch_process_and_kill_if_hung(pid, &ended);
+                    wait_for_exit(pid, &ended, Duration::ZERO);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),

@@ -3,53 +3,64 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::enter::Host;
+use crate::enter::LockedLocalHost;
 use crate::{member, process};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{File, Membership, restore_hint};
-use netpipe_spec::listed;
+use netpipe_context::records::membership::{FabricFile, FabricMembership, format_restore_hint};
+use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
 /// How long a store must stay silent to count as down: longer than an election. A controller that was just started
 /// gets twice as long, because its member starts too.
-const SILENCE: Duration = Duration::from_secs(4);
+const STORE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long the member may take to come back alone.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether a member of the fabric's own store answers. The membership is read again each time, because the controller
 /// may find that the store has moved.
-pub(super) fn is_store_up(host: &Host<'_>) -> Result<bool> {
+pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Result<bool> {
     let state_dir = host.state_dir();
-    let was_running = process::running(state_dir).is_some();
+    let was_running = process::running_pid(state_dir).is_some();
     process::start(state_dir)?;
-    let timeout = if was_running { SILENCE } else { 2 * SILENCE };
-    let deadline = host.alone.interrupt.deadline(timeout, PAUSE);
+    let timeout = if was_running {
+        STORE_DOWN_TIMEOUT
+    } else {
+        2 * STORE_DOWN_TIMEOUT
+    };
+    let deadline = host.alone.interrupt.retry_deadline(timeout, POLL_INTERVAL);
     loop {
-        let own = Membership::read(state_dir)?.ok_or_else(crate::no_fabric)?;
-        let answers = own.members_answer(state_dir, File::Certificate, &own.managers());
+        let own = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+        let answers =
+            own.probe_store_members(state_dir, FabricFile::Certificate, &own.manager_addresses());
         let is_up = answers.contains(&true);
-        if is_up || !deadline.wait()? {
+        if is_up || !deadline.sleep_before_retry()? {
             return Ok(is_up);
         }
     }
 }
 
-pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
+pub(super) fn recover_as_sole_voter(
+    host: &LockedLocalHost<'_>,
+    own: &FabricMembership,
+) -> Result<()> {
     let state_dir = host.state_dir();
     if own.etcd.is_some() {
         return Err(
             Error::failed("this fabric is in an etcd, so no host has a copy of the store")
-                .hint("bring the etcd back: see `netpipe kv status`")
-                .hint(restore_hint(state_dir, "if the etcd has lost its data")),
+                .with_hint("bring the etcd back: see `netpipe kv status`")
+                .with_hint(format_restore_hint(
+                    state_dir,
+                    "if the etcd has lost its data",
+                )),
         );
     }
-    if is_store_up(host)? {
+    if start_controller_and_probe_store(host)? {
         return Err(
             Error::conflict("the store has its majority, so there is nothing to recover")
-                .hint("to remove a host that no longer exists: netpipe host del HOST"),
+                .with_hint("to remove a host that no longer exists: netpipe host del HOST"),
         );
     }
     if !own.votes || !member::has_data(state_dir) {
@@ -58,37 +69,37 @@ pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
         } else {
             "this host is not a manager with a copy of the store"
         });
-        return Err(with_other_ways(error, state_dir, own));
+        return Err(add_recovery_hints(error, state_dir, own));
     }
-    File::Recover.write(state_dir, "")?;
+    FabricFile::Recover.write(state_dir, "")?;
     // The member may be the only one already, so a signal cannot take the request back.
-    let deadline = Interrupt::default().deadline(TIMEOUT, PAUSE);
+    let deadline = Interrupt::default().retry_deadline(RECOVERY_TIMEOUT, POLL_INTERVAL);
     // The controller removes the request when the member is the store.
-    while File::Recover.path(state_dir).exists() {
-        if !deadline.wait()? {
+    while FabricFile::Recover.path(state_dir).exists() {
+        if !deadline.sleep_before_retry()? {
             // The request stays: a member that is merely slow must still tell the former voters to stop.
             let error = Error::failed(
                 "this host's member of the store has not started yet, and the agent keeps trying",
             )
-            .hint("see why: `journalctl -u netpipe-agent`, or the agent's output");
-            return Err(with_other_ways(error, state_dir, own));
+            .with_hint("see why: `journalctl -u netpipe-agent`, or the agent's output");
+            return Err(add_recovery_hints(error, state_dir, own));
         }
     }
     Ok(())
 }
 
-fn with_other_ways(error: Error, state_dir: &Path, own: &Membership) -> Error {
-    let others: Vec<_> = own.other_managers().collect();
+fn add_recovery_hints(error: Error, state_dir: &Path, own: &FabricMembership) -> Error {
+    let others: Vec<_> = own.other_manager_addresses().collect();
     if others.is_empty() {
-        return error.hint(restore_hint(
+        return error.with_hint(format_restore_hint(
             state_dir,
             "no other host has one, so use a backup",
         ));
     }
     error
-        .hint(format!(
+        .with_hint(format!(
             "run this on a manager that still has its data: {}",
-            listed(&others)
+            join_with_commas(&others)
         ))
-        .hint(restore_hint(state_dir, "if no manager has its data"))
+        .with_hint(format_restore_hint(state_dir, "if no manager has its data"))
 }

@@ -5,86 +5,91 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::enter::{self, Entered, UnderlayOptions};
+use crate::enter::{self, EnrolmentOutcome, UnderlayOptions};
 use crate::init::{FabricOptions, init};
 use crate::{listener, underlay};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{Etcd, Membership};
+use netpipe_context::records::membership::{ExternalEtcdConfig, FabricMembership};
 use netpipe_context::{Context, HostOptions};
-use netpipe_host::firewall::{Survey, anybody};
+use netpipe_host::firewall::{FirewallCheck, sample_address};
 use netpipe_registry::fabric::FabricRecord;
-use netpipe_spec::{Hex32, Transport, listed};
-use netpipe_sys::reach::{self, Connection};
+use netpipe_spec::{HexBytes32, Transport, join_with_commas};
+use netpipe_sys::reach::{self, TcpProbeResult};
 use netpipe_sys::signal::Interrupt;
 
 /// The attempts to connect to a manager.
-const ATTEMPTS: usize = 3;
+const CONNECT_ATTEMPTS: usize = 3;
 
 /// The settings of a fabric that decide which ports and kernel modules its hosts need. They contain no secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Requirements {
+pub struct FabricRequirements {
     fabric: FabricRecord,
-    etcd: Option<Etcd>,
+    etcd: Option<ExternalEtcdConfig>,
 }
 
 /// The rules that a host's firewall lacks.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Closed {
+pub struct MissingFirewallRules {
     /// The commands that add them.
     pub rules: Vec<String>,
     /// The hosts from which no packet of the tunnel can pass. WireGuard and GRE may pass a closed firewall as answers.
     pub blocked: Vec<IpAddr>,
 }
 
-fn usual_options(transport: Option<Transport>) -> FabricOptions {
+fn default_fabric_options(transport: Option<Transport>) -> FabricOptions {
     FabricOptions {
         transport,
         ..FabricOptions::default()
     }
 }
 
-impl Requirements {
-    pub fn of(own: &Membership) -> Self {
+impl FabricRequirements {
+    pub fn from_membership(own: &FabricMembership) -> Self {
         let (fabric, etcd) = (own.fabric.clone(), own.etcd.clone());
         Self { fabric, etcd }
     }
 
     /// Plans a new fabric on this host, at the source address of its route to `peer`, and checks this host. The
     /// listener stands in for the manager while other hosts check that they reach it.
-    pub fn plan(
+    pub fn plan_fabric_and_listen(
         ctx: &Context,
         peer: Option<IpAddr>,
         transport: Option<Transport>,
     ) -> Result<(Self, TcpListener)> {
         let peer = peer.map(|ip| ip.to_canonical());
-        let source = peer.map(|ip| underlay::source_towards(&[ip], ip.is_ipv6()));
+        let source = peer.map(|ip| underlay::source_address_towards(&[ip], ip.is_ipv6()));
         let source = source.transpose()?.flatten();
-        let address = source.map_or_else(underlay::first_address, Ok);
+        let address = source.map_or_else(underlay::choose_default_address, Ok);
         let option = String::from_iter(transport.map(|it| format!(" --transport {it}")));
         let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
-        let address = address.map_err(|error| error.hint_instead(hint))?;
-        let fabric = usual_options(transport).record(Hex32([0; 32]), address)?;
+        let address = address.map_err(|error| error.replace_hints(hint))?;
+        let fabric =
+            default_fabric_options(transport).build_fabric_record(HexBytes32([0; 32]), address)?;
         let planned = Self { fabric, etcd: None };
-        planned.check_at(ctx, address)?;
+        planned.check_host_with_address(ctx, address)?;
         let listener = listener::bind(address, planned.fabric.control_port)?;
         Ok((planned, listener))
     }
 
     /// Plans the manager at another address, which NAT leads to this host.
-    pub fn advertise(&mut self, address: IpAddr) {
+    pub fn set_manager_address(&mut self, address: IpAddr) {
         self.fabric.managers = vec![address];
     }
 
     /// Creates the planned fabric.
-    pub fn create(&self, options: &HostOptions, interrupt: &Interrupt) -> Result<Entered> {
+    pub fn create_fabric(
+        &self,
+        options: &HostOptions,
+        interrupt: &Interrupt,
+    ) -> Result<EnrolmentOutcome> {
         // A host may replace an address that it has chosen, but not one that it was given.
-        let usual = underlay::first_address().ok();
+        let usual = underlay::choose_default_address().ok();
         let planned = self.fabric.managers.first().copied();
         let asked = UnderlayOptions {
             advertise: planned.filter(|_| planned != usual),
             ..UnderlayOptions::default()
         };
-        let fabric = usual_options(Some(self.transport()));
+        let fabric = default_fabric_options(Some(self.transport()));
         init(options, fabric, asked, interrupt)
     }
 
@@ -97,70 +102,75 @@ impl Requirements {
     }
 
     /// Checks this host's kernel and ports, and returns the address that it would have.
-    pub fn check_host(&self, ctx: &Context) -> Result<IpAddr> {
-        let local = self.local()?;
-        self.check_at(ctx, local).map(|()| local)
+    pub fn check_kernel_and_ports(&self, ctx: &Context) -> Result<IpAddr> {
+        let local = self.source_address_to_managers()?;
+        self.check_host_with_address(ctx, local).map(|()| local)
     }
 
-    fn local(&self) -> Result<IpAddr> {
+    fn source_address_to_managers(&self) -> Result<IpAddr> {
         let ipv6 = self.managers().iter().any(IpAddr::is_ipv6);
-        underlay::source_towards(self.managers(), ipv6)?.ok_or_else(|| self.unreachable())
+        underlay::source_address_towards(self.managers(), ipv6)?
+            .ok_or_else(|| self.manager_unreachable_error())
     }
 
-    fn membership(&self, ctx: &Context, local: IpAddr) -> Result<Membership> {
-        let mtu = underlay::link_mtu(local)?;
-        Ok(Membership {
+    fn build_trial_membership(&self, ctx: &Context, local: IpAddr) -> Result<FabricMembership> {
+        let mtu = underlay::link_mtu_or_default(local)?;
+        Ok(FabricMembership {
             etcd: self.etcd.clone(),
-            ..Membership::new(self.fabric.clone(), &ctx.host, local, mtu)
+            ..FabricMembership::new(self.fabric.clone(), &ctx.host, local, mtu)
         })
     }
 
-    fn check_at(&self, ctx: &Context, local: IpAddr) -> Result<()> {
-        enter::vtep(ctx, &self.membership(ctx, local)?).map(drop)
+    fn check_host_with_address(&self, ctx: &Context, local: IpAddr) -> Result<()> {
+        enter::check_host_and_build_vtep(ctx, &self.build_trial_membership(ctx, local)?).map(drop)
     }
 
     /// Compares this host's firewall with the traffic from these hosts. A firewall that cannot be read counts as open.
-    /// The address of [`anybody`] stands for one that is not known, and is `ADDRESS` in the rules.
-    pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> Closed {
+    /// The address of [`sample_address`] stands for one that is not known, and is `ADDRESS` in the rules.
+    pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> MissingFirewallRules {
         let look = || {
             let mut joined = ctx.clone();
             if joined.membership.is_none() {
-                let local = underlay::source_towards(peers, peers.iter().any(IpAddr::is_ipv6))?;
-                let local = local.ok_or_else(|| self.unreachable())?;
-                joined.membership = Some(Arc::new(self.membership(ctx, local)?));
+                let local =
+                    underlay::source_address_towards(peers, peers.iter().any(IpAddr::is_ipv6))?;
+                let local = local.ok_or_else(|| self.manager_unreachable_error())?;
+                joined.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
             }
-            let (mut survey, mut blocked) = (Survey::new(&joined)?, Vec::new());
+            let (mut survey, mut blocked) = (FirewallCheck::new(&joined)?, Vec::new());
             for &peer in peers {
                 let is_vxlan = self.transport() == Transport::Vxlan;
-                blocked.extend((survey.fabric_from(peer, true)? && is_vxlan).then_some(peer));
+                blocked.extend((survey.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));
             }
-            let unknown = anybody(peers.iter().any(IpAddr::is_ipv6)).to_string();
+            let unknown = sample_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
             let rules = survey
                 .found
                 .iter()
                 .map(|it| it.fix.replace(&unknown, "ADDRESS"))
                 .collect();
-            Ok::<_, Error>(Closed { rules, blocked })
+            Ok::<_, Error>(MissingFirewallRules { rules, blocked })
         };
         look().unwrap_or_default()
     }
 
     /// Checks that this host reaches a manager.
-    pub fn check_managers(&self) -> Result<()> {
+    pub fn check_manager_reachable(&self) -> Result<()> {
         let accepts = |ip: &IpAddr| {
-            reach::connect(SocketAddr::new(*ip, self.fabric.control_port)) == Connection::Accepted
+            reach::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))
+                == TcpProbeResult::Accepted
         };
-        let is_reached = (0..ATTEMPTS).any(|_| self.fabric.managers.iter().any(accepts));
-        is_reached.then_some(()).ok_or_else(|| self.unreachable())
+        let is_reached = (0..CONNECT_ATTEMPTS).any(|_| self.fabric.managers.iter().any(accepts));
+        is_reached
+            .then_some(())
+            .ok_or_else(|| self.manager_unreachable_error())
     }
 
-    fn unreachable(&self) -> Error {
+    fn manager_unreachable_error(&self) -> Error {
         let (first, last) = (self.fabric.control_port, self.fabric.peer_port());
-        let managers = listed(&self.fabric.managers);
+        let managers = join_with_commas(&self.fabric.managers);
         Error::unreachable(format!(
             "it cannot connect to TCP port {first} of the manager at {managers}"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "allow TCP ports {first} to {last} between the hosts, also in the provider's firewall"
         ))
     }

@@ -2,10 +2,10 @@
 
 /// The number of managers in a fabric with at least that many hosts. A smaller fabric has one, because two voters
 /// would both be needed for every write.
-const MANAGERS: usize = 3;
+const DESIRED_MANAGER_COUNT: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Host {
+pub struct HostRoleState {
     pub name: String,
     pub number: u16,
     pub is_manager: bool,
@@ -33,7 +33,7 @@ pub struct MemberStatus {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum RoleStep {
     Appoint(Vec<String>),
     Dismiss(String),
     /// Clears a member id that no longer exists from this host's record.
@@ -45,18 +45,22 @@ pub enum Step {
 }
 
 /// The next step, or `None` if there is nothing to do for now. `members` is `None` in an external etcd.
-pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
+pub fn plan_next_step(
+    hosts: &[HostRoleState],
+    members: Option<&[MemberStatus]>,
+) -> Option<RoleStep> {
     let all = members.unwrap_or_default();
-    let member_of = |host: &Host| all.iter().find(|member| Some(member.id) == host.member);
-    let votes =
-        |host: &Host| members.is_none() || member_of(host).is_some_and(|member| member.votes);
+    let member_of = |host: &HostRoleState| all.iter().find(|member| Some(member.id) == host.member);
+    let votes = |host: &HostRoleState| {
+        members.is_none() || member_of(host).is_some_and(|member| member.votes)
+    };
     let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
-    if let Some(step) = sync_members(hosts, all) {
+    if let Some(step) = plan_member_sync_step(hosts, all) {
         return Some(step);
     }
     let eligible = hosts.iter().filter(|host| host.is_eligible);
-    let wanted = if eligible.clone().count() >= MANAGERS {
-        MANAGERS
+    let wanted = if eligible.clone().count() >= DESIRED_MANAGER_COUNT {
+        DESIRED_MANAGER_COUNT
     } else {
         1
     };
@@ -78,7 +82,7 @@ pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
     let missing = wanted - kept.len();
     if missing > 0 && spare.len() >= missing || kept.is_empty() && !spare.is_empty() {
         let chosen = spare.iter().take(missing);
-        return Some(Step::Appoint(
+        return Some(RoleStep::Appoint(
             chosen.map(|host| host.name.clone()).collect(),
         ));
     }
@@ -87,7 +91,7 @@ pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
         .filter(|host| !kept.contains(host))
         .collect();
     surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
-    let can_dismiss = |host: &Host| {
+    let can_dismiss = |host: &HostRoleState| {
         let rest = managers
             .iter()
             .filter(|other| other.name != host.name && votes(other));
@@ -101,7 +105,7 @@ pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
                 }
     };
     if let Some(host) = surplus.into_iter().find(|host| can_dismiss(host)) {
-        return Some(Step::Dismiss(host.name.clone()));
+        return Some(RoleStep::Dismiss(host.name.clone()));
     }
     members?;
     // No other host can take the place of this manager, so it starts again with a new member.
@@ -110,16 +114,16 @@ pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
         false => host.is_overdue,
     });
     if let Some(id) = failing.and_then(|host| host.member) {
-        return Some(Step::RemoveMember(id));
+        return Some(RoleStep::RemoveMember(id));
     }
     if let Some(host) = kept
         .iter()
         .find(|host| host.member.is_none() && host.is_live)
     {
-        return Some(Step::AddMember(host.name.clone(), host.url.clone()));
+        return Some(RoleStep::AddMember(host.name.clone(), host.url.clone()));
     }
     // Start both learners before promoting either, so that there are two voters only briefly.
-    let is_ready = |host: &&Host| {
+    let is_ready = |host: &&HostRoleState| {
         votes(host) || host.is_live && member_of(host).is_some_and(|member| member.has_started)
     };
     let is_complete = kept.len() == wanted && kept.iter().all(is_ready);
@@ -127,11 +131,11 @@ pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
         .iter()
         .find(|host| !votes(host))
         .filter(|_| is_complete);
-    learner.and_then(|host| host.member).map(Step::Promote)
+    learner.and_then(|host| host.member).map(RoleStep::Promote)
 }
 
 /// The next step that makes the members match the managers' records.
-fn sync_members(hosts: &[Host], members: &[MemberStatus]) -> Option<Step> {
+fn plan_member_sync_step(hosts: &[HostRoleState], members: &[MemberStatus]) -> Option<RoleStep> {
     let host_of = |member: &MemberStatus| {
         hosts
             .iter()
@@ -139,16 +143,16 @@ fn sync_members(hosts: &[Host], members: &[MemberStatus]) -> Option<Step> {
     };
     for member in members {
         match host_of(member) {
-            None if members.len() > 1 => return Some(Step::RemoveMember(member.id)),
+            None if members.len() > 1 => return Some(RoleStep::RemoveMember(member.id)),
             Some(host) if host.url != member.url => {
-                return Some(Step::MoveMember(member.id, host.url.clone()));
+                return Some(RoleStep::MoveMember(member.id, host.url.clone()));
             }
             _ => {}
         }
     }
     let is_gone = |id| members.iter().all(|member| member.id != id);
     let stale = hosts.iter().find(|host| host.member.is_some_and(is_gone));
-    stale.map(|host| Step::Forget(host.name.clone()))
+    stale.map(|host| RoleStep::Forget(host.name.clone()))
 }
 
 #[cfg(test)]
@@ -156,13 +160,13 @@ mod tests {
     use super::*;
 
     /// A fabric whose members start as soon as they are added, and that never loses its majority.
-    struct Scene {
-        hosts: Vec<Host>,
+    struct SimulatedFabric {
+        hosts: Vec<HostRoleState>,
         members: Vec<MemberStatus>,
         last_id: u64,
     }
 
-    impl Scene {
+    impl SimulatedFabric {
         fn new(count: u16) -> Self {
             let (id, url, votes, has_started) = (1, "1".into(), true, true);
             let mut scene = Self {
@@ -175,14 +179,14 @@ mod tests {
                 }],
                 last_id: 1,
             };
-            (1..=count).for_each(|number| scene.join(number));
+            (1..=count).for_each(|number| scene.add_host(number));
             (scene.hosts[0].is_manager, scene.hosts[0].member) = (true, Some(1));
-            scene.settle();
+            scene.run_until_stable();
             scene
         }
 
-        fn join(&mut self, number: u16) {
-            self.hosts.push(Host {
+        fn add_host(&mut self, number: u16) {
+            self.hosts.push(HostRoleState {
                 name: number.to_string(),
                 number,
                 is_manager: false,
@@ -196,19 +200,19 @@ mod tests {
             });
         }
 
-        fn host(&mut self, name: &str) -> &mut Host {
+        fn host_mut(&mut self, name: &str) -> &mut HostRoleState {
             self.hosts
                 .iter_mut()
                 .find(|host| host.name == name)
                 .unwrap()
         }
 
-        fn lose(&mut self, name: &str) {
-            (self.host(name).is_live, self.host(name).is_lost) = (false, true);
+        fn mark_host_lost(&mut self, name: &str) {
+            (self.host_mut(name).is_live, self.host_mut(name).is_lost) = (false, true);
         }
 
         /// Runs all steps, and returns the voters.
-        fn settle(&mut self) -> String {
+        fn run_until_stable(&mut self) -> String {
             for _ in 0..50 {
                 let voters: Vec<_> = self.members.iter().filter(|member| member.votes).collect();
                 let is_live = |member: &MemberStatus| {
@@ -220,31 +224,31 @@ mod tests {
                     voters.iter().filter(|member| is_live(member)).count() > voters.len() / 2,
                     "no majority"
                 );
-                let Some(step) = next(&self.hosts, Some(&self.members)) else {
+                let Some(step) = plan_next_step(&self.hosts, Some(&self.members)) else {
                     let mut urls: Vec<_> =
                         voters.iter().map(|member| member.url.as_str()).collect();
                     urls.sort_unstable();
                     return urls.join(" ");
                 };
-                self.run(step);
+                self.apply_step(step);
             }
             panic!("it never ends");
         }
 
-        fn run(&mut self, step: Step) {
+        fn apply_step(&mut self, step: RoleStep) {
             let at = |members: &[MemberStatus], id| {
                 members.iter().position(|member| member.id == id).unwrap()
             };
             match step {
-                Step::Appoint(all) => all
+                RoleStep::Appoint(all) => all
                     .iter()
-                    .for_each(|name| self.host(name).is_manager = true),
-                Step::Dismiss(name) => self.host(&name).is_manager = false,
-                Step::Forget(name) => self.host(&name).member = None,
-                Step::AddMember(name, url) => {
+                    .for_each(|name| self.host_mut(name).is_manager = true),
+                RoleStep::Dismiss(name) => self.host_mut(&name).is_manager = false,
+                RoleStep::Forget(name) => self.host_mut(&name).member = None,
+                RoleStep::AddMember(name, url) => {
                     self.last_id += 1;
                     let (id, votes, has_started) = (self.last_id, false, true);
-                    self.host(&name).member = Some(id);
+                    self.host_mut(&name).member = Some(id);
                     self.members.push(MemberStatus {
                         id,
                         url,
@@ -252,105 +256,105 @@ mod tests {
                         has_started,
                     });
                 }
-                Step::MoveMember(id, url) => {
+                RoleStep::MoveMember(id, url) => {
                     let at = at(&self.members, id);
                     self.members[at].url = url;
                 }
-                Step::Promote(id) => {
+                RoleStep::Promote(id) => {
                     let at = at(&self.members, id);
                     self.members[at].votes = true;
                 }
-                Step::RemoveMember(id) => self.members.retain(|member| member.id != id),
+                RoleStep::RemoveMember(id) => self.members.retain(|member| member.id != id),
             }
         }
     }
 
     #[test]
     fn one_voter_for_two_hosts_and_three_from_the_third_on() {
-        let voters = [1, 2, 3, 4, 9].map(|count| Scene::new(count).settle());
+        let voters = [1, 2, 3, 4, 9].map(|count| SimulatedFabric::new(count).run_until_stable());
         assert_eq!(voters, ["1", "1", "1 2 3", "1 2 3", "1 2 3"]);
     }
 
     #[test]
     fn a_host_that_is_off_or_behind_nat_is_no_third() {
-        let mut scene = Scene::new(2);
-        scene.join(3);
-        scene.host("3").is_live = false;
-        assert_eq!(scene.settle(), "1");
-        (scene.host("3").is_live, scene.host("3").is_eligible) = (true, false);
-        assert_eq!(scene.settle(), "1");
+        let mut scene = SimulatedFabric::new(2);
+        scene.add_host(3);
+        scene.host_mut("3").is_live = false;
+        assert_eq!(scene.run_until_stable(), "1");
+        (scene.host_mut("3").is_live, scene.host_mut("3").is_eligible) = (true, false);
+        assert_eq!(scene.run_until_stable(), "1");
     }
 
     #[test]
     fn a_lost_voter_is_replaced_only_by_a_host_that_is_there() {
-        let mut scene = Scene::new(3);
-        scene.host("2").is_live = false;
-        scene.join(4);
-        assert_eq!(scene.settle(), "1 2 3", "it may be rebooting");
-        scene.lose("2");
-        assert_eq!(scene.settle(), "1 3 4");
-        scene.lose("1");
-        assert_eq!(scene.settle(), "1 3 4");
-        (scene.host("2").is_live, scene.host("2").is_lost) = (true, false);
-        assert_eq!(scene.settle(), "2 3 4");
+        let mut scene = SimulatedFabric::new(3);
+        scene.host_mut("2").is_live = false;
+        scene.add_host(4);
+        assert_eq!(scene.run_until_stable(), "1 2 3", "it may be rebooting");
+        scene.mark_host_lost("2");
+        assert_eq!(scene.run_until_stable(), "1 3 4");
+        scene.mark_host_lost("1");
+        assert_eq!(scene.run_until_stable(), "1 3 4");
+        (scene.host_mut("2").is_live, scene.host_mut("2").is_lost) = (true, false);
+        assert_eq!(scene.run_until_stable(), "2 3 4");
     }
 
     #[test]
     fn a_failing_voter_gets_a_new_member_if_no_host_is_spare() {
-        let mut scene = Scene::new(3);
-        let before = scene.host("2").member;
-        scene.lose("2");
-        scene.host("2").member_fails = true;
-        assert_eq!(scene.settle(), "1 3");
-        let host = scene.host("2");
+        let mut scene = SimulatedFabric::new(3);
+        let before = scene.host_mut("2").member;
+        scene.mark_host_lost("2");
+        scene.host_mut("2").member_fails = true;
+        assert_eq!(scene.run_until_stable(), "1 3");
+        let host = scene.host_mut("2");
         (host.is_live, host.is_lost, host.member_fails) = (true, false, false);
-        assert_eq!(scene.settle(), "1 2 3");
-        assert_ne!(scene.host("2").member, before);
+        assert_eq!(scene.run_until_stable(), "1 2 3");
+        assert_ne!(scene.host_mut("2").member, before);
     }
 
     #[test]
     fn a_learner_that_never_starts_gets_a_new_member_if_no_host_is_spare() {
-        let mut scene = Scene::new(2);
-        scene.join(3);
-        scene.run(Step::Appoint(vec!["2".into(), "3".into()]));
-        scene.run(Step::AddMember("2".into(), "2".into()));
+        let mut scene = SimulatedFabric::new(2);
+        scene.add_host(3);
+        scene.apply_step(RoleStep::Appoint(vec!["2".into(), "3".into()]));
+        scene.apply_step(RoleStep::AddMember("2".into(), "2".into()));
         scene.members[1].has_started = false;
-        assert_eq!(scene.settle(), "1");
-        scene.lose("2");
-        assert_eq!(scene.settle(), "1");
+        assert_eq!(scene.run_until_stable(), "1");
+        scene.mark_host_lost("2");
+        assert_eq!(scene.run_until_stable(), "1");
         assert_eq!(scene.members.len(), 3, "its host may be off");
-        scene.host("2").is_overdue = true;
-        assert_eq!(scene.settle(), "1");
-        assert_eq!(scene.host("2").member, None);
-        let host = scene.host("2");
+        scene.host_mut("2").is_overdue = true;
+        assert_eq!(scene.run_until_stable(), "1");
+        assert_eq!(scene.host_mut("2").member, None);
+        let host = scene.host_mut("2");
         (host.is_live, host.is_lost, host.is_overdue) = (true, false, false);
-        assert_eq!(scene.settle(), "1 2 3");
+        assert_eq!(scene.run_until_stable(), "1 2 3");
     }
 
     #[test]
     fn a_voter_hands_over_before_it_leaves() {
         for (count, left) in [(2, "2"), (3, "2"), (4, "2 3 4")] {
-            let mut scene = Scene::new(count);
-            scene.host("1").is_eligible = false;
-            assert_eq!(scene.settle(), left);
-            assert!(!scene.host("1").is_manager && scene.host("1").member.is_none());
+            let mut scene = SimulatedFabric::new(count);
+            scene.host_mut("1").is_eligible = false;
+            assert_eq!(scene.run_until_stable(), left);
+            assert!(!scene.host_mut("1").is_manager && scene.host_mut("1").member.is_none());
         }
     }
 
     #[test]
     fn nobody_leaves_a_majority_that_needs_it() {
-        let mut scene = Scene::new(2);
-        scene.lose("2");
-        scene.host("1").is_eligible = false;
-        assert_eq!(scene.settle(), "1");
+        let mut scene = SimulatedFabric::new(2);
+        scene.mark_host_lost("2");
+        scene.host_mut("1").is_eligible = false;
+        assert_eq!(scene.run_until_stable(), "1");
     }
 
     #[test]
     fn a_removed_host_and_a_new_address_are_followed() {
-        let mut scene = Scene::new(3);
-        scene.host("2").url = "5".into();
-        assert_eq!(scene.settle(), "1 3 5");
+        let mut scene = SimulatedFabric::new(3);
+        scene.host_mut("2").url = "5".into();
+        assert_eq!(scene.run_until_stable(), "1 3 5");
         scene.hosts.retain(|host| host.name != "3");
-        assert_eq!(scene.settle(), "1");
+        assert_eq!(scene.run_until_stable(), "1");
     }
 }

@@ -6,20 +6,24 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use crate::ca::{self, Ca, Files};
+use crate::ca::{self, FabricCa, LockedCaFiles};
 use crate::pki;
-use crate::token::Token;
-use crate::wire::{self, Request, Standing};
-use netpipe_base::{Kind, Result};
-use netpipe_context::records::membership::Membership;
+use crate::token::JoinToken;
+use crate::wire::{self, ControlRequest, MembershipStatus};
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed;
-use netpipe_registry::trust::Removed;
+use netpipe_registry::trust::RemovedHosts;
 
 /// The first and the longest pause between two questions. Each pause is twice as long as the one before.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(8));
+const QUERY_BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(8));
 
 /// The other managers: those in the host's membership, and those at `more`.
-pub(super) fn others(own: &Membership, more: impl Iterator<Item = IpAddr>) -> Vec<SocketAddr> {
+pub(super) fn other_manager_addresses(
+    own: &FabricMembership,
+    more: impl Iterator<Item = IpAddr>,
+) -> Vec<SocketAddr> {
     let all = own.fabric.managers.iter().copied().chain(more);
     let others: BTreeSet<_> = all.filter(|ip| *ip != own.address).collect();
     let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
@@ -27,11 +31,11 @@ pub(super) fn others(own: &Membership, more: impl Iterator<Item = IpAddr>) -> Ve
 }
 
 /// Asks all of these managers, because some may lag themselves, and acts on the answers.
-pub(super) fn ask(state_dir: &Path, managers: &[SocketAddr]) {
+pub(super) fn sync_from_managers(state_dir: &Path, managers: &[SocketAddr]) {
     std::thread::scope(|scope| {
         for to in managers {
-            scope.spawn(move || match ask_one(state_dir, *to) {
-                Err(error) if error.kind() == Kind::Failed => {
+            scope.spawn(move || match sync_from_manager(state_dir, *to) {
+                Err(error) if error.kind() == ErrorKind::Failed => {
                     tracing::warn!("cannot get the membership from manager {to}: {error}");
                 }
                 Err(error) => {
@@ -44,74 +48,82 @@ pub(super) fn ask(state_dir: &Path, managers: &[SocketAddr]) {
 }
 
 /// Whether a token is of this host's fabric. The host follows the token's managers first if their CA is a later one.
-pub(super) fn is_of_own_fabric(state_dir: &Path, token: &Token) -> Result<bool> {
+pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Result<bool> {
     let is_known = || {
-        let ca = Ca::read(state_dir)?;
-        Ok(ca.digest()? == token.fabric || ca.succeeds(token.fabric))
+        let ca = FabricCa::recover_and_read(state_dir)?;
+        Ok(ca.digest()? == token.fabric || ca.is_successor_of(token.fabric))
     };
     if is_known()? {
         return Ok(true);
     }
-    ask(state_dir, &token.addresses());
-    if removed::own(state_dir) {
-        return Err(removed::error());
+    sync_from_managers(state_dir, &token.manager_addresses());
+    if removed::is_this_host_removed(state_dir) {
+        return Err(removed::host_removed_error());
     }
     is_known()
 }
 
-fn ask_one(state_dir: &Path, to: SocketAddr) -> Result<()> {
-    let (identity, trusted) = (wire::identity(state_dir)?, ca::trusted(state_dir)?);
-    let request = Request::Standing { ca: trusted };
-    match wire::ask_any(&[to], &identity, trusted, &request)?.1 {
-        Standing::Unchanged => Ok(()),
-        Standing::Removed(record) => {
+fn sync_from_manager(state_dir: &Path, to: SocketAddr) -> Result<()> {
+    let (identity, trusted) = (
+        wire::read_tls_identity(state_dir)?,
+        ca::read_trusted_digest(state_dir)?,
+    );
+    let request = ControlRequest::Standing { ca: trusted };
+    match wire::call_first_reachable_manager(&[to], &identity, trusted, &request)?.1 {
+        MembershipStatus::Unchanged => Ok(()),
+        MembershipStatus::Removed(record) => {
             let own = pki::PublicKey::from_pair(&identity.key).digest();
-            removed::learn(state_dir, &Removed([(own, record)].into()))
+            removed::save_removals(state_dir, &RemovedHosts([(own, record)].into()))
         }
-        Standing::Replaced { ca, certificate } => {
-            let files = Files::lock(state_dir)?;
+        MembershipStatus::Replaced { ca, certificate } => {
+            let files = LockedCaFiles::lock_and_recover(state_dir)?;
             // Another manager may have answered first, or the host may have left.
-            if ca::trusted(state_dir)? != trusted || Membership::read(state_dir)?.is_none() {
+            if ca::read_trusted_digest(state_dir)? != trusted
+                || FabricMembership::read(state_dir)?.is_none()
+            {
                 return Ok(());
             }
-            pki::require_fresh(&certificate, &ca.certificate)?;
+            pki::require_fresh_certificate(&certificate, &ca.certificate)?;
             files.install(&ca, Some(certificate))
         }
     }
 }
 
 /// Asks again and again while there is a doubt. It has a thread of its own, because a manager may be slow.
-pub(super) struct Inquirer(Sender<Option<Vec<SocketAddr>>>);
+pub(super) struct MembershipPoller(Sender<Option<Vec<SocketAddr>>>);
 
-impl Inquirer {
+impl MembershipPoller {
     pub fn start(state_dir: PathBuf) -> Self {
         let (tell, told) = mpsc::channel();
-        std::thread::spawn(move || inquire(&state_dir, &told));
+        std::thread::spawn(move || run_poll_loop(&state_dir, &told));
         Self(tell)
     }
 
-    /// Starts to ask the [`others`].
-    pub fn doubt(&self, own: &Membership, more: impl Iterator<Item = IpAddr>) {
-        let _ = self.0.send(Some(others(own, more)));
+    /// Starts to ask the [`other_manager_addresses`].
+    pub fn resume_polling(&self, own: &FabricMembership, more: impl Iterator<Item = IpAddr>) {
+        let _ = self.0.send(Some(other_manager_addresses(own, more)));
     }
 
-    pub fn rest(&self) {
+    pub fn pause_polling(&self) {
         let _ = self.0.send(None);
     }
 }
 
-fn inquire(state_dir: &Path, told: &Receiver<Option<Vec<SocketAddr>>>) {
-    let (mut managers, mut pause, mut next) = (None, PAUSE.0, Instant::now());
+fn run_poll_loop(state_dir: &Path, told: &Receiver<Option<Vec<SocketAddr>>>) {
+    let (mut managers, mut pause, mut next) = (None, QUERY_BACKOFF_RANGE.0, Instant::now());
     loop {
         let left = managers
             .as_ref()
             .map(|_| next.saturating_duration_since(Instant::now()));
         match told.recv_timeout(left.unwrap_or(Duration::MAX)) {
             Ok(now) if now == managers => {}
-            Ok(now) => (managers, pause, next) = (now, PAUSE.0, Instant::now()),
+            Ok(now) => (managers, pause, next) = (now, QUERY_BACKOFF_RANGE.0, Instant::now()),
             Err(RecvTimeoutError::Timeout) => {
-                ask(state_dir, managers.as_deref().unwrap_or_default());
-                (next, pause) = (Instant::now() + pause, (2 * pause).min(PAUSE.1));
+                sync_from_managers(state_dir, managers.as_deref().unwrap_or_default());
+                (next, pause) = (
+                    Instant::now() + pause,
+                    (2 * pause).min(QUERY_BACKOFF_RANGE.1),
+                );
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }

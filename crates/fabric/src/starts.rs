@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::roles::MemberStatus;
-use netpipe_spec::Hex32;
+use netpipe_spec::HexBytes32;
 
 /// How long a new member may take to start, and how long its host is skipped if it does not.
-const START: (Duration, Duration) = (Duration::from_mins(1), Duration::from_mins(10));
+const START_TIMEOUT_AND_COOLDOWN: (Duration, Duration) =
+    (Duration::from_mins(1), Duration::from_mins(10));
 
 /// Each further member of a host gets twice the time, because the state may just be slow to arrive.
-const MAX_DOUBLINGS: u32 = 6;
+const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Start {
+pub enum MemberStartupState {
     Fine,
     /// Another host should take this one's place.
     Stuck,
@@ -23,33 +24,33 @@ pub enum Start {
 
 /// Hosts are known by their keys, so a later host of the same name inherits nothing.
 #[derive(Default)]
-pub struct Starts {
+pub struct MemberStartupTimers {
     /// The hosts whose members were added but have not started.
-    since: BTreeMap<Hex32, Instant>,
+    since: BTreeMap<HexBytes32, Instant>,
     /// The number of a manager's consecutive members that were overdue.
-    given_up: BTreeMap<Hex32, u32>,
+    given_up: BTreeMap<HexBytes32, u32>,
 }
 
-impl Starts {
-    pub fn retain(&mut self, exists: impl Fn(Hex32) -> bool) {
+impl MemberStartupTimers {
+    pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
         self.since.retain(|host, _| exists(*host));
         self.given_up.retain(|host, _| exists(*host));
     }
 
-    pub fn note(
+    pub fn update_and_classify(
         &mut self,
-        host: Hex32,
+        host: HexBytes32,
         is_manager: bool,
         member: Option<&MemberStatus>,
         now: Instant,
-    ) -> Start {
+    ) -> MemberStartupState {
         let given_up = self.given_up.get(&host).copied().unwrap_or(0);
-        let limit = START.0 * (1 << given_up.min(MAX_DOUBLINGS));
+        let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << given_up.min(MAX_TIMEOUT_DOUBLINGS));
         if member.is_some_and(|member| !member.has_started) {
             return match now - *self.since.entry(host).or_insert(now) {
-                waited if waited >= limit => Start::Overdue,
-                waited if waited >= START.0 => Start::Stuck,
-                _ => Start::Fine,
+                waited if waited >= limit => MemberStartupState::Overdue,
+                waited if waited >= START_TIMEOUT_AND_COOLDOWN.0 => MemberStartupState::Stuck,
+                _ => MemberStartupState::Fine,
             };
         }
         let since = self.since.remove(&host);
@@ -58,24 +59,28 @@ impl Starts {
         } else if since.is_some_and(|since| now - since >= limit) {
             self.given_up.insert(host, given_up + 1);
         }
-        match since.filter(|since| !is_manager && (START.0..START.1).contains(&(now - *since))) {
+        match since.filter(|since| {
+            !is_manager
+                && (START_TIMEOUT_AND_COOLDOWN.0..START_TIMEOUT_AND_COOLDOWN.1)
+                    .contains(&(now - *since))
+        }) {
             Some(since) => {
                 self.since.insert(host, since);
-                Start::Stuck
+                MemberStartupState::Stuck
             }
-            None => Start::Fine,
+            None => MemberStartupState::Fine,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Start::{Fine, Overdue, Stuck};
+    use super::MemberStartupState::{Fine, Overdue, Stuck};
     use super::*;
 
     /// Each row has the seconds, the host's key, whether it manages, and whether its member has started.
-    fn check(rows: &[(u64, u8, bool, Option<bool>, Start)]) {
-        let (mut starts, begin) = (Starts::default(), Instant::now());
+    fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, MemberStartupState)]) {
+        let (mut starts, begin) = (MemberStartupTimers::default(), Instant::now());
         for &(seconds, key, is_manager, has_started, wanted) in rows {
             let member = has_started.map(|has_started| MemberStatus {
                 id: 1,
@@ -83,15 +88,18 @@ mod tests {
                 votes: false,
                 has_started,
             });
-            let (host, now) = (Hex32::digest(&[key]), begin + Duration::from_secs(seconds));
-            let start = starts.note(host, is_manager, member.as_ref(), now);
+            let (host, now) = (
+                HexBytes32::sha256(&[key]),
+                begin + Duration::from_secs(seconds),
+            );
+            let start = starts.update_and_classify(host, is_manager, member.as_ref(), now);
             assert_eq!(start, wanted, "after {seconds} s");
         }
     }
 
     #[test]
     fn each_member_of_a_host_gets_twice_the_time_until_one_starts() {
-        check(&[
+        assert_startup_states(&[
             (0, 1, true, Some(false), Fine),
             (60, 1, true, Some(false), Overdue),
             (61, 1, true, None, Fine),
@@ -107,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_dismissed_host_is_skipped_for_a_while_and_its_successor_is_not() {
-        check(&[
+        assert_startup_states(&[
             (0, 1, true, Some(false), Fine),
             (61, 1, false, None, Stuck),
             (62, 2, false, None, Fine),

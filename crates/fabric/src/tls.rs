@@ -16,22 +16,22 @@ use rustls::{
 };
 
 use crate::pki;
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::records::membership::MANAGER;
-use netpipe_spec::Hex32;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::records::membership::MANAGER_TLS_NAME;
+use netpipe_spec::HexBytes32;
 
-pub type Chain = Vec<CertificateDer<'static>>;
+pub type CertificateChain = Vec<CertificateDer<'static>>;
 
 /// A certificate chain with its private key.
-pub struct Identity {
-    pub chain: Chain,
+pub struct HostTlsIdentity {
+    pub chain: CertificateChain,
     pub key: KeyPair,
 }
 
 #[derive(Debug)]
-struct AnyKey(Arc<CryptoProvider>);
+struct AcceptAnyCertVerifier(Arc<CryptoProvider>);
 
-macro_rules! signatures {
+macro_rules! impl_signature_verification {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -58,7 +58,7 @@ macro_rules! signatures {
     };
 }
 
-impl ServerCertVerifier for AnyKey {
+impl ServerCertVerifier for AcceptAnyCertVerifier {
     fn verify_server_cert(
         &self,
         _certificate: &CertificateDer<'_>,
@@ -70,10 +70,10 @@ impl ServerCertVerifier for AnyKey {
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures!();
+    impl_signature_verification!();
 }
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AcceptAnyCertVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -87,94 +87,120 @@ impl ClientCertVerifier for AnyKey {
         Ok(ClientCertVerified::assertion())
     }
 
-    signatures!();
+    impl_signature_verification!();
 }
 
-impl Identity {
-    fn parts(&self) -> (Arc<CryptoProvider>, PrivateKeyDer<'static>) {
+impl HostTlsIdentity {
+    fn provider_and_private_key(&self) -> (Arc<CryptoProvider>, PrivateKeyDer<'static>) {
         let key = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
         (Arc::new(crypto::ring::default_provider()), key)
     }
 
-    pub fn client(&self) -> Result<ClientConnection> {
-        let (provider, key) = self.parts();
+    pub fn new_client_connection(&self) -> Result<ClientConnection> {
+        let (provider, key) = self.provider_and_private_key();
         let make = || {
             let builder = ClientConfig::builder_with_provider(provider.clone());
             let builder = builder.with_protocol_versions(&[&TLS13])?.dangerous();
-            let builder = builder.with_custom_certificate_verifier(Arc::new(AnyKey(provider)));
+            let builder =
+                builder.with_custom_certificate_verifier(Arc::new(AcceptAnyCertVerifier(provider)));
             let config = builder.with_client_auth_cert(self.chain.clone(), key)?;
-            let name = ServerName::try_from(MANAGER).map_err(|_| TlsError::UnsupportedNameType)?;
+            let name = ServerName::try_from(MANAGER_TLS_NAME)
+                .map_err(|_| TlsError::UnsupportedNameType)?;
             ClientConnection::new(Arc::new(config), name)
         };
-        make().or_failed(|| "cannot use this host's certificate".into())
+        make().or_fail_with(|| "cannot use this host's certificate".into())
     }
 
-    pub fn server(&self) -> Result<ServerConnection> {
-        let (provider, key) = self.parts();
+    pub fn new_server_connection(&self) -> Result<ServerConnection> {
+        let (provider, key) = self.provider_and_private_key();
         let make = || {
             let builder = ServerConfig::builder_with_provider(provider.clone());
             let builder = builder.with_protocol_versions(&[&TLS13])?;
-            let builder = builder.with_client_cert_verifier(Arc::new(AnyKey(provider)));
+            let builder =
+                builder.with_client_cert_verifier(Arc::new(AcceptAnyCertVerifier(provider)));
             let mut config = builder.with_single_cert(self.chain.clone(), key)?;
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             ServerConnection::new(Arc::new(config))
         };
-        make().or_failed(|| "cannot use this host's certificate".into())
+        make().or_fail_with(|| "cannot use this host's certificate".into())
     }
 }
 
 /// Fails unless `chain` belongs to a manager and is valid at the time `now`. Its CA is the one with the digest
 /// `trusted`, or has replaced that one.
-pub fn require_manager(chain: &[CertificateDer<'_>], trusted: Hex32, now: u64) -> Result<()> {
+pub fn verify_manager_chain(
+    chain: &[CertificateDer<'_>],
+    trusted: HexBytes32,
+    now: u64,
+) -> Result<()> {
     let ca = chain
         .iter()
         .skip(1)
-        .find(|certificate| Hex32::digest(certificate) == trusted);
+        .find(|certificate| HexBytes32::sha256(certificate) == trusted);
     let Some((own, ca)) = chain.first().zip(ca) else {
         return Err(Error::conflict(
             "it is a host of another fabric: its CA is not the expected one",
         )
-        .hint("get a token from a manager of the intended fabric: netpipe fabric token"));
+        .with_hint("get a token from a manager of the intended fabric: netpipe fabric token"));
     };
-    match pki::verify(own, &chain[1..], ca, now, Some(MANAGER)) {
+    match pki::verify_certificate(own, &chain[1..], ca, now, Some(MANAGER_TLS_NAME)) {
         Ok(()) => Ok(()),
-        Err(webpki::Error::CertExpired { .. }) => Err(wrong_clock("far ahead of")),
-        Err(webpki::Error::CertNotValidYet { .. }) => Err(wrong_clock("far behind")),
+        Err(webpki::Error::CertExpired { .. }) => Err(clock_skew_error("far ahead of")),
+        Err(webpki::Error::CertNotValidYet { .. }) => Err(clock_skew_error("far behind")),
         Err(_) => Err(Error::unreachable("it is not a manager of the fabric")),
     }
 }
 
-pub fn wrong_clock(how: &str) -> Error {
+pub fn clock_skew_error(how: &str) -> Error {
     Error::failed(format!("this host's clock is {how} the manager's"))
-        .hint("set both clocks, as with `timedatectl set-ntp true`, and try again")
+        .with_hint("set both clocks, as with `timedatectl set-ntp true`, and try again")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::{Authority, PublicKey, der, new_key};
-    use netpipe_base::now;
+    use crate::pki::{CaSigner, PublicKey, generate_key, pem_to_der};
+    use netpipe_base::unix_now_secs;
 
     #[test]
     fn each_refusal_of_a_manager_names_its_cause() {
-        let (ca, other) = (
-            Authority::generate().unwrap(),
-            Authority::generate().unwrap(),
-        );
-        let key = PublicKey::from_pair(&new_key().unwrap());
-        let manager = |ca: &Authority| ca.for_manager(&key, [192, 0, 2, 1].into()).unwrap();
-        let check = |own: String, shown: &Authority, at| {
-            let chain = [der(&own).unwrap(), der(&shown.certificate).unwrap()];
-            require_manager(&chain, ca.id().unwrap(), at).map_err(|error| error.to_string())
+        let (ca, other) = (CaSigner::generate().unwrap(), CaSigner::generate().unwrap());
+        let key = PublicKey::from_pair(&generate_key().unwrap());
+        let manager = |ca: &CaSigner| {
+            ca.issue_manager_certificate(&key, [192, 0, 2, 1].into())
+                .unwrap()
         };
-        assert_eq!(check(manager(&ca), &ca, now()), Ok(()));
+        let check = |own: String, shown: &CaSigner, at| {
+            let chain = [
+                pem_to_der(&own).unwrap(),
+                pem_to_der(&shown.certificate).unwrap(),
+            ];
+            verify_manager_chain(&chain, ca.certificate_digest().unwrap(), at)
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!(check(manager(&ca), &ca, unix_now_secs()), Ok(()));
         for (own, shown, at, cause) in [
-            (manager(&other), &other, now(), "another fabric"),
-            (manager(&other), &ca, now(), "not a manager"),
-            (ca.for_host(&key).unwrap(), &ca, now(), "not a manager"),
-            (manager(&ca), &ca, now() - 7200, "clock is far behind"),
-            (manager(&ca), &ca, now() + 10_000_000, "clock is far ahead"),
+            (manager(&other), &other, unix_now_secs(), "another fabric"),
+            (manager(&other), &ca, unix_now_secs(), "not a manager"),
+            (
+                ca.issue_host_certificate(&key).unwrap(),
+                &ca,
+                unix_now_secs(),
+                "not a manager",
+            ),
+            (
+                manager(&ca),
+                &ca,
+                unix_now_secs() - 7200,
+                "clock is far behind",
+            ),
+            (
+                manager(&ca),
+                &ca,
+                unix_now_secs() + 10_000_000,
+                "clock is far ahead",
+            ),
         ] {
             assert!(
                 check(own, shown, at).unwrap_err().contains(cause),

@@ -8,20 +8,20 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use netpipe_base::{Error, Result};
-use netpipe_spec::Hex32;
-use netpipe_sys::netlink::attribute::octets;
+use netpipe_spec::HexBytes32;
+use netpipe_sys::netlink::attribute::ip_to_bytes;
 
 const PREFIX: &str = "npf1-";
 
 /// The length of the checksum that ends a token.
-const CHECKSUM: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
 const MAX_LENGTH: usize = 512;
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token {
+pub struct JoinToken {
     /// The digest of the CA's certificate when the token was made.
-    pub fabric: Hex32,
+    pub fabric: HexBytes32,
     pub secret: [u8; 16],
     /// Seconds since 1970. Only used to report "expired" after the manager has deleted the token.
     pub expires: u64,
@@ -36,8 +36,8 @@ pub struct TokenId(u64);
 /// The hexadecimal digits of an id.
 const ID_DIGITS: usize = 12;
 
-impl From<Hex32> for TokenId {
-    fn from(digest: Hex32) -> Self {
+impl From<HexBytes32> for TokenId {
+    fn from(digest: HexBytes32) -> Self {
         let bytes = digest.0.into_iter().take(ID_DIGITS / 2);
         Self(bytes.fold(0, |id, byte| id << 8 | u64::from(byte)))
     }
@@ -55,30 +55,30 @@ impl FromStr for TokenId {
     /// Takes an id or a whole token. Errors never quote the text.
     fn from_str(text: &str) -> Result<Self> {
         if text.contains(PREFIX) {
-            return text.parse().map(|token: Token| token.id());
+            return text.parse().map(|token: JoinToken| token.id());
         }
         let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
         id.map(Self).ok_or_else(|| {
             Error::usage("this is neither a token nor a token ID")
-                .hint("see `netpipe fabric token list`")
+                .with_hint("see `netpipe fabric token list`")
         })
     }
 }
 
-impl Token {
+impl JoinToken {
     pub fn id(&self) -> TokenId {
-        Hex32::digest(&self.secret).into()
+        HexBytes32::sha256(&self.secret).into()
     }
 
-    pub fn addresses(&self) -> Vec<SocketAddr> {
+    pub fn manager_addresses(&self) -> Vec<SocketAddr> {
         let all = self.managers.iter();
         all.map(|ip| SocketAddr::new(*ip, self.port)).collect()
     }
 
-    fn read(bytes: &[u8]) -> Option<Self> {
-        let (body, sum) = bytes.split_last_chunk::<CHECKSUM>()?;
-        let body = Some(body).filter(|body| Hex32::digest(body).0.starts_with(sum))?;
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (body, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+        let body = Some(body).filter(|body| HexBytes32::sha256(body).0.starts_with(sum))?;
         let (fabric, rest) = body.split_first_chunk()?;
         let (secret, rest) = rest.split_first_chunk()?;
         let (expires, rest) = rest.split_first_chunk()?;
@@ -92,7 +92,7 @@ impl Token {
             rest = after;
         }
         (!managers.is_empty()).then_some(Self {
-            fabric: Hex32(*fabric),
+            fabric: HexBytes32(*fabric),
             secret: *secret,
             expires: u64::from_be_bytes(*expires),
             port: u16::from_be_bytes(*port),
@@ -101,28 +101,28 @@ impl Token {
     }
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
         let mut bytes = [&self.fabric.0[..], &self.secret, &expires, &port].concat();
         for ip in &self.managers {
-            let address = octets(*ip);
+            let address = ip_to_bytes(*ip);
             bytes.push(address.len() as u8);
             bytes.extend(address);
         }
-        let sum = Hex32::digest(&bytes);
-        bytes.extend(&sum.0[..CHECKSUM]);
+        let sum = HexBytes32::sha256(&bytes);
+        bytes.extend(&sum.0[..CHECKSUM_BYTES]);
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Token").finish_non_exhaustive()
     }
 }
 
-impl FromStr for Token {
+impl FromStr for JoinToken {
     type Err = Error;
 
     /// Errors never quote the text, which may be a secret.
@@ -135,13 +135,14 @@ impl FromStr for Token {
         else {
             let why =
                 format!("this is not a fabric token: a token is short and starts with `{PREFIX}`");
-            return Err(Error::usage(why).hint(hint));
+            return Err(Error::usage(why).with_hint(hint));
         };
         let bytes = URL_SAFE_NO_PAD.decode(rest).unwrap_or_default();
         let corrupt = || {
-            Error::usage("the token is incomplete or mistyped: its checksum is wrong").hint(hint)
+            Error::usage("the token is incomplete or mistyped: its checksum is wrong")
+                .with_hint(hint)
         };
-        Self::read(&bytes).ok_or_else(corrupt)
+        Self::from_bytes(&bytes).ok_or_else(corrupt)
     }
 }
 
@@ -149,9 +150,9 @@ impl FromStr for Token {
 mod tests {
     use super::*;
 
-    fn token() -> Token {
-        Token {
-            fabric: Hex32([7; 32]),
+    fn sample_token() -> JoinToken {
+        JoinToken {
+            fabric: HexBytes32([7; 32]),
             secret: [9; 16],
             expires: 1_800_000_000,
             port: 7471,
@@ -163,20 +164,23 @@ mod tests {
 
     #[test]
     fn it_takes_back_what_it_prints_also_from_a_file() {
-        for text in [token().to_string(), format!("\u{feff}{}\r\n", token())] {
-            assert_eq!(text.parse::<Token>().unwrap(), token());
+        for text in [
+            sample_token().to_string(),
+            format!("\u{feff}{}\r\n", sample_token()),
+        ] {
+            assert_eq!(text.parse::<JoinToken>().unwrap(), sample_token());
         }
     }
 
     #[test]
     fn an_id_is_read_from_itself_and_from_its_token() {
-        let id = token().id();
+        let id = sample_token().id();
         assert!(
-            Hex32::digest(&[9; 16])
+            HexBytes32::sha256(&[9; 16])
                 .to_string()
                 .starts_with(&id.to_string())
         );
-        for text in [id.to_string(), token().to_string()] {
+        for text in [id.to_string(), sample_token().to_string()] {
             assert_eq!(text.parse::<TokenId>().unwrap(), id);
         }
         for wrong in ["", "abc", "+23456789abc", "0123456789abc", "npf1-x"] {
@@ -186,12 +190,12 @@ mod tests {
 
     #[test]
     fn each_cut_and_each_wrong_letter_is_noticed_and_not_repeated() {
-        let text = token().to_string();
+        let text = sample_token().to_string();
         for at in PREFIX.len()..text.len() {
             let other = if &text[at..=at] == "A" { "w" } else { "A" };
             let mistyped = format!("{}{other}{}", &text[..at], &text[at + 1..]);
             for wrong in [&text[..at], &mistyped] {
-                let refusal = wrong.parse::<Token>().unwrap_err().to_string();
+                let refusal = wrong.parse::<JoinToken>().unwrap_err().to_string();
                 assert_eq!(
                     refusal,
                     "the token is incomplete or mistyped: its checksum is wrong"
@@ -199,7 +203,7 @@ mod tests {
             }
         }
         for wrong in ["", "SWMTKN-1-abc", &text.repeat(9)] {
-            let refusal = wrong.parse::<Token>().unwrap_err().to_string();
+            let refusal = wrong.parse::<JoinToken>().unwrap_err().to_string();
             assert!(
                 refusal.starts_with("this is not a fabric token"),
                 "{refusal}"
@@ -211,23 +215,23 @@ mod tests {
 #[cfg(test)]
 mod properties {
     use super::*;
-    use netpipe_fuzz::assert_told;
+    use netpipe_fuzz::assert_error_printable;
 
     #[test]
     fn a_token_takes_back_what_it_prints() {
-        netpipe_fuzz::choices(200, &|draw| {
-            let manager = |draw: &mut netpipe_fuzz::Draw<'_>| {
-                let is_v4 = draw.flag();
-                draw.ip(is_v4)
+        netpipe_fuzz::fuzz_generated(200, &|draw| {
+            let manager = |draw: &mut netpipe_fuzz::ValueGenerator<'_>| {
+                let is_v4 = draw.gen_bool();
+                draw.gen_ip(is_v4)
             };
-            let token = Token {
-                fabric: Hex32(draw.array()),
-                secret: draw.array(),
-                expires: u64::from_be_bytes(draw.array()),
-                port: u16::from_be_bytes(draw.array()),
-                managers: [vec![manager(draw)], draw.up_to(6, manager)].concat(),
+            let token = JoinToken {
+                fabric: HexBytes32(draw.gen_byte_array()),
+                secret: draw.gen_byte_array(),
+                expires: u64::from_be_bytes(draw.gen_byte_array()),
+                port: u16::from_be_bytes(draw.gen_byte_array()),
+                managers: [vec![manager(draw)], draw.gen_vec(6, manager)].concat(),
             };
-            assert_eq!(token.to_string().parse::<Token>().unwrap(), token);
+            assert_eq!(token.to_string().parse::<JoinToken>().unwrap(), token);
         });
     }
 
@@ -235,12 +239,12 @@ mod properties {
     #[test]
     fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
         let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();
-        netpipe_fuzz::bytes(300, &[sample], &|body| {
-            let bytes = [body, &Hex32::digest(body).0[..CHECKSUM]].concat();
+        netpipe_fuzz::fuzz_bytes(300, &[sample], &|body| {
+            let bytes = [body, &HexBytes32::sha256(body).0[..CHECKSUM_BYTES]].concat();
             let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
-            match text.parse::<Token>() {
+            match text.parse::<JoinToken>() {
                 Ok(token) => assert_eq!(token.to_string(), text),
-                Err(error) => assert_told(&error),
+                Err(error) => assert_error_printable(&error),
             }
         });
     }

@@ -6,25 +6,27 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use ipnetwork::IpNetwork;
 
-use crate::admin::change_in;
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::records::membership::Membership;
+use crate::admin::update_record_with_cas;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::{Context, links};
 use netpipe_plan::router::names;
-use netpipe_registry::fabric::{FabricRecord, Hosts, VtepRecord};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, VtepRecord};
 use netpipe_registry::keys;
-use netpipe_spec::{IfName, Protocol, Transport, listed, overlap, shown};
-use netpipe_store::Cache;
+use netpipe_spec::{
+    IfName, Protocol, Transport, escape_truncated, join_with_commas, subnets_overlap,
+};
+use netpipe_store::KvCache;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{link, reach, way};
 use netpipe_tenants::mesh;
 
 /// The maximum number of subnets that a host publishes.
-const MAX_SUBNETS: usize = 16;
+const MAX_PUBLISHED_SUBNETS: usize = 16;
 
 /// The same for its addresses.
-const MAX_ADDRESSES: usize = 256;
+const MAX_PUBLISHED_ADDRESSES: usize = 256;
 
 /// The lowest path MTU that is probed. IPv6 needs 1,280 bytes, and few IPv4 paths have less.
 const MIN_MTU: u32 = 1000;
@@ -33,10 +35,10 @@ const MIN_MTU: u32 = 1000;
 const MAX_MTU: u32 = 9000;
 
 /// The number of ports that are tried when the fabric's WireGuard port is taken.
-const SPARE_PORTS: usize = 64;
+const MAX_WIREGUARD_PORT_ATTEMPTS: usize = 64;
 
 /// The kinds of link that VPNs make.
-const VPNS: [&str; 7] = [
+const VPN_LINK_KINDS: [&str; 7] = [
     "wireguard",
     "tun",
     "ovpn",
@@ -46,17 +48,17 @@ const VPNS: [&str; 7] = [
     "vti6",
 ];
 
-fn netlink() -> Result<NetlinkSocket> {
-    NetlinkSocket::open().or_failed(|| "cannot open netlink".into())
+fn open_netlink() -> Result<NetlinkSocket> {
+    NetlinkSocket::open().or_fail_with(|| "cannot open netlink".into())
 }
 
-pub fn is_own(ip: IpAddr) -> Result<bool> {
-    let all = links::outer_addresses(&mut netlink()?)?;
+pub fn is_local_address(ip: IpAddr) -> Result<bool> {
+    let all = links::list_non_tenant_addresses(&mut open_netlink()?)?;
     Ok(all.iter().any(|address| address.ip.ip() == ip))
 }
 
 /// An address behind the default route (RFC 5737, RFC 3849). Only its route is looked up; nothing is sent.
-fn far(ipv6: bool) -> IpAddr {
+fn default_route_lookup_address(ipv6: bool) -> IpAddr {
     if ipv6 {
         Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into()
     } else {
@@ -65,31 +67,31 @@ fn far(ipv6: bool) -> IpAddr {
 }
 
 /// The source address of the route to the first routable host in `others`, or else of the default route.
-pub fn source_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
-    let far = far(ipv6);
-    let mut netlink = netlink()?;
+pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
+    let far = default_route_lookup_address(ipv6);
+    let mut netlink = open_netlink()?;
     let routes = others
         .iter()
         .chain([&far])
-        .filter_map(|to| way::get(&mut netlink, *to, None).ok());
+        .filter_map(|to| way::find_route(&mut netlink, *to, None).ok());
     let mut sources = routes
         .filter(|way| !way.is_own)
         .filter_map(|way| way.source);
-    Ok(sources.find(|ip| is_usable(*ip)))
+    Ok(sources.find(|ip| is_routable_unicast(*ip)))
 }
 
 /// Whether other hosts could reach this one at `ip`.
-pub fn is_usable(ip: IpAddr) -> bool {
+pub fn is_routable_unicast(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
-        IpAddr::V6(v6) => v6.is_unicast_link_local() || names::uplinks(true).contains(ip),
+        IpAddr::V6(v6) => v6.is_unicast_link_local() || names::uplink_supernet(true).contains(ip),
     };
     !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
 /// The addresses of the host's interfaces, except those of container engines' bridges and those inside tenants.
-fn addresses() -> Result<Vec<IpNetwork>> {
-    let mut netlink = netlink()?;
+fn list_interface_addresses() -> Result<Vec<IpNetwork>> {
+    let mut netlink = open_netlink()?;
     let mut engines = links::list(&mut netlink)?;
     engines.retain(|link| {
         // Docker names the bridge of a network after its id; `br-lan` is the administrator's.
@@ -98,32 +100,39 @@ fn addresses() -> Result<Vec<IpNetwork>> {
         stems.any(|stem| link.name.starts_with(stem))
             || link.name.strip_prefix("br-").is_some_and(is_id)
     });
-    let all = links::outer_addresses(&mut netlink)?.into_iter();
+    let all = links::list_non_tenant_addresses(&mut netlink)?.into_iter();
     let all = all.filter(|address| {
-        is_usable(address.ip.ip()) && engines.iter().all(|link| link.index != address.link)
+        is_routable_unicast(address.ip.ip())
+            && engines.iter().all(|link| link.index != address.link)
     });
     Ok(all.map(|address| address.ip).collect())
 }
 
-pub fn own_addresses() -> Result<Vec<IpAddr>> {
-    let all: std::collections::BTreeSet<_> = addresses()?.iter().map(IpNetwork::ip).collect();
-    Ok(all.into_iter().take(MAX_ADDRESSES).collect())
+pub fn addresses_to_publish() -> Result<Vec<IpAddr>> {
+    let all: std::collections::BTreeSet<_> = list_interface_addresses()?
+        .iter()
+        .map(IpNetwork::ip)
+        .collect();
+    Ok(all.into_iter().take(MAX_PUBLISHED_ADDRESSES).collect())
 }
 
-pub fn subnets() -> Result<Vec<IpNetwork>> {
-    let all = addresses()?
+pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
+    let all = list_interface_addresses()?
         .into_iter()
-        .map(|ip| names::prefixed(ip.network(), ip.prefix()));
+        .map(|ip| names::ip_with_prefix_len(ip.network(), ip.prefix()));
     let all: BTreeSet<_> = all.collect();
-    Ok(all.into_iter().take(MAX_SUBNETS).collect())
+    Ok(all.into_iter().take(MAX_PUBLISHED_SUBNETS).collect())
 }
 
 /// The address for `fabric init`: the source address of the default route, or the host's only address.
-pub fn first_address() -> Result<IpAddr> {
-    let all: Vec<_> = addresses()?.iter().map(IpNetwork::ip).collect();
+pub fn choose_default_address() -> Result<IpAddr> {
+    let all: Vec<_> = list_interface_addresses()?
+        .iter()
+        .map(IpNetwork::ip)
+        .collect();
     for ipv6 in [false, true] {
         let own: Vec<_> = all.iter().filter(|ip| ip.is_ipv6() == ipv6).collect();
-        match (source_towards(&[], ipv6)?, &own[..]) {
+        match (source_address_towards(&[], ipv6)?, &own[..]) {
             (Some(ip), _) | (None, &[&ip]) => return Ok(ip),
             (None, []) => {}
             (None, _) => break,
@@ -132,19 +141,19 @@ pub fn first_address() -> Result<IpAddr> {
     let has = if all.is_empty() {
         "none".into()
     } else {
-        listed(&all)
+        join_with_commas(&all)
     };
     Err(Error::usage(format!(
         "this host has no default route that shows which address other hosts can reach; it has \
          {has}"
     ))
-    .hint("pass --advertise ADDRESS"))
+    .with_hint("pass --advertise ADDRESS"))
 }
 
 /// The interface that has the address `local`.
-fn link_of(local: IpAddr) -> Result<Option<Link>> {
-    let mut netlink = netlink()?;
-    let held = links::addresses(&mut netlink)?
+fn find_link_by_address(local: IpAddr) -> Result<Option<Link>> {
+    let mut netlink = open_netlink()?;
+    let held = links::list_addresses(&mut netlink)?
         .into_iter()
         .find(|address| address.ip.ip() == local);
     Ok(held.and_then(|held| link::get_by_index(&mut netlink, held.link).ok().flatten()))
@@ -152,32 +161,42 @@ fn link_of(local: IpAddr) -> Result<Option<Link>> {
 
 /// The MTU of the interface that has the address `local`. `None` for loopback, which is reached through other
 /// interfaces.
-pub fn link_limit(local: IpAddr) -> Result<Option<u32>> {
-    let link = link_of(local)?;
+pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
+    let link = find_link_by_address(local)?;
     Ok(link.filter(|link| !link.is_loopback()).map(|link| link.mtu))
 }
 
 /// The interface to which the host's unencrypted packets keep: a VPN's, or that of a network beside the default
 /// route, if it leads to all other hosts. It stays the same while the address or its routes are away.
-pub fn private_link(own: &Membership, hosts: &Hosts) -> Result<Option<IfName>> {
+pub fn choose_private_link(own: &FabricMembership, hosts: &FabricHosts) -> Result<Option<IfName>> {
     let kept = own.fixed.link.clone();
     let is_new = |link: &Link| kept.as_ref().is_none_or(|name| name.as_str() != link.name);
     if own.fabric.transport == Transport::Wireguard {
         return Ok(None);
     }
-    let Some(link) = link_of(own.local)?.filter(is_new) else {
+    let Some(link) = find_link_by_address(own.local)?.filter(is_new) else {
         return Ok(kept);
     };
-    let mut netlink = netlink()?;
-    let all = links::addresses(&mut netlink)?;
+    let mut netlink = open_netlink()?;
+    let all = links::list_addresses(&mut netlink)?;
     let own_subnet = all.iter().find(|held| held.ip.ip() == own.local);
     // The kernel may choose either of two cards in one LAN.
     let mut others = all.iter().filter(|held| held.link != link.index);
-    let is_shared = own_subnet.is_some_and(|own| others.any(|held| overlap(held.ip, own.ip)));
-    let mut leaves_by = |to| way::get(&mut netlink, to, None).ok().map(|way| way.link);
-    let is_private = link.kind.as_deref().is_some_and(|it| VPNS.contains(&it))
-        || !is_shared && leaves_by(far(own.local.is_ipv6())).is_some_and(|it| it != link.index);
-    let mut peers = own.overlay().peers(hosts).peekable();
+    let is_shared =
+        own_subnet.is_some_and(|own| others.any(|held| subnets_overlap(held.ip, own.ip)));
+    let mut leaves_by = |to| {
+        way::find_route(&mut netlink, to, None)
+            .ok()
+            .map(|way| way.link)
+    };
+    let is_private = link
+        .kind
+        .as_deref()
+        .is_some_and(|it| VPN_LINK_KINDS.contains(&it))
+        || !is_shared
+            && leaves_by(default_route_lookup_address(own.local.is_ipv6()))
+                .is_some_and(|it| it != link.index);
+    let mut peers = own.overlay_config().peer_hosts(hosts).peekable();
     let leads_to_all = is_private
         && peers.peek().is_some()
         && peers.all(|(_, vtep)| leaves_by(vtep.address) == Some(link.index));
@@ -185,20 +204,24 @@ pub fn private_link(own: &Membership, hosts: &Hosts) -> Result<Option<IfName>> {
 }
 
 /// The WireGuard port of a new host, unless that is the fabric's: the given one, or the next free one.
-pub fn own_port(ctx: &Context, fabric: &FabricRecord, given: Option<u16>) -> Result<Option<u16>> {
+pub fn choose_wireguard_port(
+    ctx: &Context,
+    fabric: &FabricRecord,
+    given: Option<u16>,
+) -> Result<Option<u16>> {
     // VXLAN can share its port with the kernel's other tunnels; a conflict is reported later.
     let Some(usual) = fabric
         .port
         .filter(|_| fabric.transport == Transport::Wireguard)
     else {
         return given.map_or(Ok(None), |_| {
-            Err(Error::usage("only WireGuard has a port for each host").hint("omit --port"))
+            Err(Error::usage("only WireGuard has a port for each host").with_hint("omit --port"))
         });
     };
     // WireGuard takes its port in both families.
     let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     // A published port is a rule of NAT, and has no socket.
-    let records = ctx.registry()?.published()?;
+    let records = ctx.registry()?.attachments_publishing_ports()?;
     let published = records.iter().flat_map(|record| &record.publish);
     let published = published.filter(|it| it.protocol == Protocol::Udp);
     let is_free = |port: &u16| {
@@ -207,56 +230,56 @@ pub fn own_port(ctx: &Context, fabric: &FabricRecord, given: Option<u16>) -> Res
             && any.iter().all(|ip| bind(*ip) != Some(ErrorKind::AddrInUse))
     };
     let first = given.unwrap_or(usual);
-    let mut ports = (first..=given.unwrap_or(u16::MAX)).take(SPARE_PORTS);
+    let mut ports = (first..=given.unwrap_or(u16::MAX)).take(MAX_WIREGUARD_PORT_ATTEMPTS);
     let port = ports.find(is_free).ok_or_else(|| {
         Error::failed(format!("cannot use UDP port {first}: it is in use"))
-            .hint("pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it")
+            .with_hint("pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it")
     })?;
     Ok((port != usual).then_some(port))
 }
 
 /// Warns of the hosts whose release knows only the fabric's port. Their agents keep going back to that one.
-pub fn warn_of_older_hosts(ctx: &Context, own: &Membership) {
+pub fn warn_of_older_hosts(ctx: &Context, own: &FabricMembership) {
     let Some(port) = own.fixed.port else {
         return;
     };
-    let hosts = mesh::hosts(ctx).unwrap_or_default();
+    let hosts = mesh::read_hosts(ctx).unwrap_or_default();
     let older = hosts
         .0
         .iter()
         .filter(|(name, (_, vtep))| **name != own.name && vtep.port.is_none());
-    let older = Vec::from_iter(older.map(|(name, _)| shown(name)));
+    let older = Vec::from_iter(older.map(|(name, _)| escape_truncated(name)));
     if !older.is_empty() {
         ctx.warn(format!(
             "an earlier netpipe does not know this host's UDP port {port}, and loses packets to it now and then; upgrade {}",
-            listed(&older)
+            join_with_commas(&older)
         ));
     }
 }
 
-pub fn wireguard_port(own: &Membership) -> Option<u16> {
-    let port = own.overlay().port;
+pub fn wireguard_port(own: &FabricMembership) -> Option<u16> {
+    let port = own.overlay_config().port;
     port.filter(|_| own.fabric.transport == Transport::Wireguard)
 }
 
 /// The host's address in its LAN, if the others see another.
-pub fn translated(own: &Membership) -> Option<IpAddr> {
+pub fn local_address_behind_nat(own: &FabricMembership) -> Option<IpAddr> {
     (own.behind_nat || own.local != own.address).then_some(own.local)
 }
 
-pub fn link_mtu(local: IpAddr) -> Result<u32> {
-    Ok(link_limit(local)?.map_or(1500, |mtu| mtu.min(MAX_MTU)))
+pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
+    Ok(mtu_of_link_with_address(local)?.map_or(1500, |mtu| mtu.min(MAX_MTU)))
 }
 
 /// The path MTU: the interface's MTU, unless pings show that the path to a peer has a lower one than both of its
 /// ends.
-pub fn mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
-    let own = link_mtu(local)?;
+pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
+    let own = link_mtu_or_default(local)?;
     let narrow = |&(to, theirs): &(IpAddr, u32)| {
-        let passes = |mtu: u32| reach::whole_echo(to, mtu).is_some();
+        let passes = |mtu: u32| reach::measure_unfragmented_rtt(to, mtu).is_some();
         let most = own.min(theirs);
         // Ignore a host that answers no ping at all.
-        (!passes(most) && passes(MIN_MTU)).then(|| reach::widest(MIN_MTU..most, passes))
+        (!passes(most) && passes(MIN_MTU)).then(|| reach::find_path_mtu(MIN_MTU..most, passes))
     };
     let found = std::thread::scope(|scope| {
         let all: Vec<_> = peers
@@ -271,14 +294,17 @@ pub fn mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
 }
 
 /// After restoring its address this many times, a host assumes that it is a clone of the other writer.
-const MAX_OVERWRITES: usize = 5;
+const MAX_ADDRESS_OVERWRITES: usize = 5;
 
 /// The address and MTU to use: the configured ones if the host has that address, and otherwise those of the route
 /// to the other hosts. `None` if there is no such route, or if the host has to wait for its address.
-pub fn wanted_vtep(own: &Membership, hosts: &Hosts) -> Result<Option<(IpAddr, u32)>> {
+pub fn desired_address_and_mtu(
+    own: &FabricMembership,
+    hosts: &FabricHosts,
+) -> Result<Option<(IpAddr, u32)>> {
     for (local, mtu) in [own.chosen, (own.local, own.mtu)] {
-        if is_own(local)? {
-            let limit = link_limit(local)?;
+        if is_local_address(local)? {
+            let limit = mtu_of_link_with_address(local)?;
             return Ok(Some((local, mtu.min(limit.unwrap_or(mtu)))));
         }
     }
@@ -286,44 +312,44 @@ pub fn wanted_vtep(own: &Membership, hosts: &Hosts) -> Result<Option<(IpAddr, u3
         return Ok(None);
     }
     let peers = own
-        .overlay()
-        .peers(hosts)
+        .overlay_config()
+        .peer_hosts(hosts)
         .filter(|(_, vtep)| !vtep.behind_nat);
     let peers: Vec<_> = peers.map(|(_, vtep)| (vtep.address, vtep.mtu)).collect();
     let is_free = |ip: &IpAddr| peers.iter().all(|(theirs, _)| theirs != ip);
     let sample = &peers[..peers.len().min(8)];
     let others = sample.iter().map(|(ip, _)| ip).chain(&own.fabric.managers);
     let others: Vec<_> = others.copied().filter(|ip| *ip != own.address).collect();
-    let local = source_towards(&others, own.local.is_ipv6())?.filter(is_free);
+    let local = source_address_towards(&others, own.local.is_ipv6())?.filter(is_free);
     if let Some((local, kept)) = local.zip(own.fixed.link.as_ref())
-        && link_of(local)?.is_none_or(|link| link.name != kept.as_str())
+        && find_link_by_address(local)?.is_none_or(|link| link.name != kept.as_str())
     {
         return Ok(None);
     }
-    let with_mtu = |local| Ok((local, mtu(local, sample)?.min(own.chosen.1)));
+    let with_mtu = |local| Ok((local, probe_path_mtu(local, sample)?.min(own.chosen.1)));
     local.map(with_mtu).transpose()
 }
 
 /// The address that this host published last, and how often it had to overwrite another.
 #[derive(Default)]
-pub struct Publisher(Option<(IpAddr, usize)>);
+pub struct VtepPublisher(Option<(IpAddr, usize)>);
 
-impl Publisher {
+impl VtepPublisher {
     /// Updates the host's VTEP record if it is out of date.
     pub fn publish(
         &mut self,
-        cache: &Cache,
-        own: &Membership,
+        cache: &KvCache,
+        own: &FabricMembership,
         member_fails: bool,
         hears: &BTreeSet<u16>,
         stored: &VtepRecord,
     ) -> Result<()> {
-        let (subnets, addresses) = (subnets()?, own_addresses()?);
+        let (subnets, addresses) = (subnets_to_publish()?, addresses_to_publish()?);
         let change = |vtep: &mut VtepRecord| {
             vtep.addresses.clone_from(&addresses);
             (vtep.address, vtep.mtu, vtep.subnets) = (own.address, own.mtu, subnets.clone());
             (vtep.behind_nat, vtep.member_fails) = (own.behind_nat, member_fails);
-            (vtep.port, vtep.local) = (wireguard_port(own), translated(own));
+            (vtep.port, vtep.local) = (wireguard_port(own), local_address_behind_nat(own));
             vtep.hears.clone_from(hears);
         };
         let mut wanted = stored.clone();
@@ -333,13 +359,16 @@ impl Publisher {
         }
         let same = self.0.filter(|(ip, _)| *ip == own.address);
         let times = same.map_or(0, |(_, times)| times);
-        if times >= MAX_OVERWRITES && stored.address != own.address && own.local != own.chosen.0 {
+        if times >= MAX_ADDRESS_OVERWRITES
+            && stored.address != own.address
+            && own.local != own.chosen.0
+        {
             return Err(Error::conflict(format!(
                 "the machine at {} has this host's key: if this one is its clone, run `netpipe fabric leave --force` here",
                 stored.address
             )));
         }
-        change_in(cache, &keys::vtep(&own.name), change)?;
+        update_record_with_cas(cache, &keys::vtep_key(&own.name), change)?;
         let times = times + usize::from(stored.address != own.address);
         self.0 = Some((own.address, times));
         Ok(())

@@ -8,23 +8,23 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::{Property, fails, mutate};
+use crate::{PropertyFn, mutate_input, panics_on_input};
 
 /// Most counters are zero, so they are compared with zeros in blocks, by the C library.
-static ZEROS: [u8; 512] = [0; 512];
+static ZERO_COUNTER_BLOCK: [u8; 512] = [0; 512];
 
-static COUNTERS: AtomicPtr<u8> = AtomicPtr::new(std::ptr::null_mut());
-static EDGES: AtomicUsize = AtomicUsize::new(0);
+static EDGE_COUNTERS: AtomicPtr<u8> = AtomicPtr::new(std::ptr::null_mut());
+static EDGE_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// An instrumented program calls this before `main`, with the counters of all its crates.
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut u8, end: *mut u8) {
-    COUNTERS.store(start, Relaxed);
-    EDGES.store(end.addr() - start.addr(), Relaxed);
+    EDGE_COUNTERS.store(start, Relaxed);
+    EDGE_COUNT.store(end.addr() - start.addr(), Relaxed);
 }
 
-pub(super) struct Run {
+pub(super) struct GuidedFuzzer {
     corpus: PathBuf,
     end: Instant,
     /// How often the last input took each edge.
@@ -33,11 +33,11 @@ pub(super) struct Run {
     seen: Vec<u8>,
 }
 
-impl Run {
-    pub fn asked_for() -> Option<Self> {
+impl GuidedFuzzer {
+    pub fn from_env() -> Option<Self> {
         let corpus = std::env::var_os("NETPIPE_FUZZ_CORPUS")?.into();
         let seconds = std::env::var("NETPIPE_FUZZ_SECONDS").unwrap();
-        let edges = EDGES.load(Relaxed);
+        let edges = EDGE_COUNT.load(Relaxed);
         assert!(edges > 0, "this build counts no edges: use scripts/fuzz");
         Some(Self {
             corpus,
@@ -48,7 +48,11 @@ impl Run {
     }
 
     /// The first input that fails before the time is up.
-    pub fn search(mut self, samples: &[Vec<u8>], property: Property<'_>) -> Option<Vec<u8>> {
+    pub fn fuzz_until_failure(
+        mut self,
+        samples: &[Vec<u8>],
+        property: PropertyFn<'_>,
+    ) -> Option<Vec<u8>> {
         let saved = fs::read_dir(&self.corpus).unwrap();
         let saved = saved.map(|entry| fs::read(entry.unwrap().path()).unwrap());
         let mut waiting: Vec<_> = saved.chain(samples.iter().cloned()).collect();
@@ -61,17 +65,17 @@ impl Run {
             let input = waiting.pop().unwrap_or_else(|| {
                 let mut input = kept[random.usize(..kept.len())].clone();
                 for _ in 0..1u8 << random.u8(..3) {
-                    mutate(&mut input, &kept, &mut random);
+                    mutate_input(&mut input, &kept, &mut random);
                 }
                 input
             });
             file.write_all_at(&input, 0).unwrap();
             file.set_len(input.len() as u64).unwrap();
             tried += 1;
-            if self.counted(property, &input) {
+            if self.run_with_coverage(property, &input) {
                 return Some(input);
             }
-            if self.is_new() {
+            if self.record_new_coverage() {
                 let mut hash = DefaultHasher::new();
                 input.hash(&mut hash);
                 fs::write(self.corpus.join(format!("{:016x}", hash.finish())), &input).unwrap();
@@ -86,21 +90,21 @@ impl Run {
 
     /// Whether the input fails. The counters are copied at once, for this loop is counted too.
     #[allow(unsafe_code)]
-    fn counted(&mut self, property: Property<'_>, input: &[u8]) -> bool {
-        let (counters, edges) = (COUNTERS.load(Relaxed), self.counts.len());
+    fn run_with_coverage(&mut self, property: PropertyFn<'_>, input: &[u8]) -> bool {
+        let (counters, edges) = (EDGE_COUNTERS.load(Relaxed), self.counts.len());
         // SAFETY: the counters are `edges` writable bytes, to which no reference exists.
         unsafe { counters.write_bytes(0, edges) };
-        let failed = fails(property, input);
+        let failed = panics_on_input(property, input);
         // SAFETY: as above, and `counts` is another allocation of the same size.
         unsafe { counters.copy_to_nonoverlapping(self.counts.as_mut_ptr(), edges) };
         failed
     }
 
-    fn is_new(&mut self) -> bool {
+    fn record_new_coverage(&mut self) -> bool {
         let mut is_new = false;
-        let blocks = self.counts.chunks(ZEROS.len());
-        for (counts, seen) in blocks.zip(self.seen.chunks_mut(ZEROS.len())) {
-            if *counts == ZEROS[..counts.len()] {
+        let blocks = self.counts.chunks(ZERO_COUNTER_BLOCK.len());
+        for (counts, seen) in blocks.zip(self.seen.chunks_mut(ZERO_COUNTER_BLOCK.len())) {
+            if *counts == ZERO_COUNTER_BLOCK[..counts.len()] {
                 continue;
             }
             // No iterator: each step of one is a call in a build that is not optimised.

@@ -13,13 +13,13 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_exec::pretend;
 use netpipe_spec::{IfName, Sysctl};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lent {
+pub struct NatUndoState {
     /// The boot, and the cookie of the host's network namespace.
     made_in: (String, u64),
     /// The gateways that bridges did not have.
@@ -30,19 +30,21 @@ pub struct Lent {
     pub ipv6: Vec<Sysctl>,
 }
 
-fn file(ctx: &Context) -> PathBuf {
+fn state_file_path(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("nat")
 }
 
-pub fn exists(ctx: &Context) -> bool {
-    file(ctx).exists()
+pub fn state_file_exists(ctx: &Context) -> bool {
+    state_file_path(ctx).exists()
 }
 
-impl Lent {
+impl NatUndoState {
     /// A note that is of another boot, or that a power cut has torn, counts as empty.
     pub fn read(ctx: &Context) -> Result<Option<Self>> {
-        let path = file(ctx);
-        let Some(text) = file::optional(std::fs::read(&path)).or_cannot("read", &path)? else {
+        let path = state_file_path(ctx);
+        let Some(text) =
+            file::none_if_not_found(std::fs::read(&path)).or_file_error("read", &path)?
+        else {
             return Ok(None);
         };
         let empty = Self::empty(ctx)?;
@@ -63,7 +65,7 @@ impl Lent {
     }
 
     /// Both notes together, for the time in which the host is between them.
-    pub fn and(&self, other: &Self) -> Self {
+    pub fn merged_with(&self, other: &Self) -> Self {
         let mut both = self.clone();
         both.addresses.extend(other.addresses.iter().cloned());
         both.switches.extend(other.switches.clone());
@@ -74,15 +76,15 @@ impl Lent {
     }
 
     /// Replaces the note, or removes it.
-    pub fn write(ctx: &Context, note: Option<&Self>) -> Result<()> {
-        let path = file(ctx);
+    pub fn write_or_remove(ctx: &Context, note: Option<&Self>) -> Result<()> {
+        let path = state_file_path(ctx);
         match note {
-            _ if pretend::is_on() => Ok(()),
+            _ if pretend::is_enabled() => Ok(()),
             Some(note) => {
-                let text = serde_json::to_vec(note).or_cannot("write", &path)?;
-                file::replace(&path, &text, FileMode::Public, Durability::Unsynced)
+                let text = serde_json::to_vec(note).or_file_error("write", &path)?;
+                file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)
             }
-            None => file::remove(&path),
+            None => file::remove_if_exists(&path),
         }
     }
 }

@@ -2,45 +2,46 @@
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::links;
-use netpipe_plan::{LanStep, Step};
+use netpipe_plan::{HostNetworkStep, Step};
 use netpipe_spec::IfName;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
-use netpipe_sys::verbatim::VerbatimRoute;
+use netpipe_sys::verbatim::RawRoute;
 
 /// The steps that restore those of a link's recorded addresses, if somebody has deleted them.
-pub(super) fn restore(
+pub(super) fn plan_missing_subnet_routes(
     netlink: &mut NetlinkSocket,
     dev: &IfName,
     recorded: &[IpNetwork],
 ) -> Result<Vec<Step>> {
     let link = links::find(netlink, dev)?;
-    let Some(link) = link.filter(|link| link.has_main_routes() && !recorded.is_empty()) else {
+    let Some(link) = link.filter(|link| link.uses_main_route_table() && !recorded.is_empty())
+    else {
         return Ok(Vec::new());
     };
-    let held = links::addresses(netlink)?.into_iter();
+    let held = links::list_addresses(netlink)?.into_iter();
     let held = held.filter(|held| held.prefix_route);
     let own = held.filter(|held| held.link == link.index && recorded.contains(&held.ip));
-    let there = route::list(netlink).or_failed(|| "cannot read the host's routes".into())?;
-    let lost = route::lost_connected(own.map(|held| held.ip), &there);
+    let there = route::list(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
+    let lost = route::missing_connected_routes(own.map(|held| held.ip), &there);
     let step = |route| {
-        Step::Lan(LanStep::AddRoute {
+        Step::Lan(HostNetworkStep::AddRoute {
             dev: dev.clone(),
             route,
         })
     };
     Ok(lost
         .iter()
-        .map(VerbatimRoute::of_connected)
+        .map(RawRoute::from_connected_route)
         .map(step)
         .collect())
 }
 
 /// Describes the recorded addresses that a link lists but does not use, because another machine had
 /// them first.
-pub(super) fn unusable(
+pub(super) fn describe_dad_failures(
     netlink: &mut NetlinkSocket,
     dev: &IfName,
     recorded: &[IpNetwork],
@@ -49,7 +50,7 @@ pub(super) fn unusable(
         return Ok(Vec::new());
     }
     let link = links::find(netlink, dev)?.map(|link| link.index);
-    let mut held = links::addresses(netlink)?;
+    let mut held = links::list_addresses(netlink)?;
     held.retain(|held| held.duplicate && Some(held.link) == link && recorded.contains(&held.ip));
     let told = held.iter().map(|held| held.ip).map(|ip| {
         format!(

@@ -5,12 +5,12 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{NetworkSpec, PortVlans};
 
 /// For an address that was chosen from `network` without a probe. A range shows that the hosts have divided the subnet.
-pub fn warn(ctx: &Context, segment: &Segment, network: &NetworkSpec) {
+pub fn warn_if_peers_may_collide(ctx: &Context, segment: &Segment, network: &NetworkSpec) {
     if ctx.records.is_shared() || !network.ranges.is_empty() {
         return;
     }
     let carries = |port: PortVlans| segment.vlan.is_none_or(|id| port.contains(id));
-    let mut all = crate::tunnel::records(ctx).into_iter().flatten();
+    let mut all = crate::tunnel::list_records(ctx).into_iter().flatten();
     if let Some(tunnel) = all
         .find(|it| it.bridge.as_ref() == Some(&segment.link) && it.port_vlans().is_none_or(carries))
     {

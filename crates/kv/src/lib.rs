@@ -9,19 +9,19 @@ use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 pub use client::{ServiceList, TenantServices};
 
 use netpipe_base::Result;
-use netpipe_console::Global;
+use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
 
 /// `netpipe kv` for clap. Its many subcommands are defined only when it is called, because that
 /// takes longer than most other commands run.
 #[derive(Debug)]
-pub struct Kv(Box<Arguments>);
+pub struct LazyKvArgs(Box<KvArgs>);
 
 /// The summary of `netpipe kv`.
 const ABOUT: &str = "Read, change and serve a key-value store compatible with etcd";
 
 /// The description of `netpipe kv`.
-const MORE: &str = "\
+const LONG_ABOUT: &str = "\
 Read, change and serve a key-value store compatible with etcd
 
 The client subcommands have the options and the output of etcdctl, and work with any etcd v3. They \
@@ -29,7 +29,7 @@ use the first of these stores: --endpoints (ETCDCTL_ENDPOINTS); --kv (NETPIPE_KV
 this host's state directory, without a server; 127.0.0.1:2379.";
 
 #[derive(Debug, Args)]
-#[command(about = ABOUT, long_about = MORE, after_long_help = "\
+#[command(about = ABOUT, long_about = LONG_ABOUT, after_long_help = "\
 Examples:
   netpipe kv get --prefix ''
   netpipe kv put --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 \\
@@ -40,25 +40,25 @@ Environment:
   ETCDCTL_PASSWORD, ETCDCTL_DIAL_TIMEOUT, ETCDCTL_COMMAND_TIMEOUT,
   ETCDCTL_WRITE_OUT, ETCDCTL_HEX
                             the options of the same names")]
-struct Arguments {
+struct KvArgs {
     #[command(flatten)]
-    connect: client::Connect,
+    connect: client::KvConnectionArgs,
     #[command(subcommand)]
-    command: Command,
+    command: KvSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum KvSubcommand {
     #[command(flatten)]
-    Verb(client::Verb),
+    Verb(client::KvClientCommand),
     #[cfg(feature = "cluster")]
     #[command(flatten)]
-    Own(member::Own),
+    Own(member::MemberBinaryCommand),
 }
 
 /// Defines the subcommands; `serve` hides the options of clients, but for those that it has too.
-fn described(command: clap::Command) -> clap::Command {
-    let command = Arguments::augment_args(command);
+fn define_subcommands(command: clap::Command) -> clap::Command {
+    let command = KvArgs::augment_args(command);
     let globals: Vec<_> = command
         .get_arguments()
         .filter(|argument| argument.is_global_set())
@@ -77,22 +77,27 @@ fn described(command: clap::Command) -> clap::Command {
 
 // `netpipe service`, which is `netpipe kv service` too. Its help is that of its subcommands' enum.
 #[derive(Debug, Args)]
-pub struct Service {
+pub struct ServiceArgs {
     #[command(flatten)]
-    connect: client::Connect,
+    connect: client::KvConnectionArgs,
     #[command(subcommand)]
-    command: client::Service,
+    command: client::ServiceSubcommand,
 }
 
-impl Service {
-    pub fn run(self, global: &Global, out: &Output, tenants: &dyn TenantServices) -> Result<()> {
-        client::Verb::Service(self.command).run(&self.connect, global, out, tenants)
+impl ServiceArgs {
+    pub fn run(
+        self,
+        global: &GlobalOptions,
+        out: &Output,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
+        client::KvClientCommand::Service(self.command).run(&self.connect, global, out, tenants)
     }
 }
 
-impl Args for Kv {
+impl Args for LazyKvArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        command.about(ABOUT).defer(described)
+        command.about(ABOUT).defer(define_subcommands)
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -100,9 +105,9 @@ impl Args for Kv {
     }
 }
 
-impl FromArgMatches for Kv {
+impl FromArgMatches for LazyKvArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Arguments::from_arg_matches(matches).map(|arguments| Self(Box::new(arguments)))
+        KvArgs::from_arg_matches(matches).map(|arguments| Self(Box::new(arguments)))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -110,28 +115,33 @@ impl FromArgMatches for Kv {
     }
 }
 
-impl Kv {
-    pub fn run(self, global: &Global, out: &Output, tenants: &dyn TenantServices) -> Result<()> {
+impl LazyKvArgs {
+    pub fn run(
+        self,
+        global: &GlobalOptions,
+        out: &Output,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
         match self.0.command {
-            Command::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
+            KvSubcommand::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
             #[cfg(feature = "cluster")]
-            Command::Own(_) => member::start(),
+            KvSubcommand::Own(_) => member::exec_member_binary(),
         }
     }
 
     /// Runs subcommands that need the code of a member. Only the program `netpipe-member` calls
     /// this, so that `netpipe` does not contain that code.
     #[cfg(feature = "cluster")]
-    pub fn run_as_member(
+    pub fn run_in_member_binary(
         self,
-        global: &Global,
+        global: &GlobalOptions,
         out: &Output,
         tenants: &dyn TenantServices,
     ) -> Result<()> {
         match self.0.command {
-            Command::Own(command) => command.run(&self.0.connect, global, out),
-            Command::Verb(client::Verb::Snapshot(verb)) => verb.restore(out),
-            Command::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
+            KvSubcommand::Own(command) => command.run(&self.0.connect, global, out),
+            KvSubcommand::Verb(client::KvClientCommand::Snapshot(verb)) => verb.restore(out),
+            KvSubcommand::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
         }
     }
 }

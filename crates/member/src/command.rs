@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::machine::{Alarm, AlarmRequest};
-use super::{AuthCommand, EtcdError, Identity};
+use super::machine::{AlarmRequest, MemberAlarm};
+use super::{AuthCommand, EtcdError, UserIdentity};
 use netpipe_store::{LeaseGrant, LeaseId, Revision, Txn, TxnResponse};
 
 /// One change, as it is in the log of every member. Cheap to clone.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Command {
-    pub identity: Identity,
-    pub change: Arc<Change>,
+pub struct RaftCommand {
+    pub identity: UserIdentity,
+    pub change: Arc<StateChange>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum StateChange {
     /// A put, a delete or a transaction.
     Txn(Txn),
     Compact(Revision),
@@ -35,53 +35,53 @@ pub enum Change {
     Downgrade(bool),
 }
 
-impl Command {
+impl RaftCommand {
     /// A change that a member itself asks for.
-    pub fn own(change: Change) -> Self {
+    pub fn with_internal_identity(change: StateChange) -> Self {
         Self {
-            identity: Identity::member(),
+            identity: UserIdentity::internal(),
             change: Arc::new(change),
         }
     }
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for RaftCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match &*self.change {
-            Change::Txn(_) => "txn",
-            Change::Compact(_) => "compact",
-            Change::LeaseGrant { .. } => "lease grant",
-            Change::LeaseRevoke(_) => "lease revoke",
-            Change::Auth(_) => "auth",
-            Change::Alarm(_) => "alarm",
-            Change::Downgrade(_) => "downgrade",
+            StateChange::Txn(_) => "txn",
+            StateChange::Compact(_) => "compact",
+            StateChange::LeaseGrant { .. } => "lease grant",
+            StateChange::LeaseRevoke(_) => "lease revoke",
+            StateChange::Auth(_) => "auth",
+            StateChange::Alarm(_) => "alarm",
+            StateChange::Downgrade(_) => "downgrade",
         })
     }
 }
 
 /// The result of a command: the same on every member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct ApplyOutcome {
     pub revision: Revision,
-    pub result: Result<Reply, EtcdError>,
+    pub result: Result<ApplyResponse, EtcdError>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum ApplyResponse {
     Done,
     Txn(TxnResponse),
     Lease(LeaseGrant),
     /// A token, of [`AuthCommand::Authenticate`].
     Token(String),
-    Alarms(Vec<Alarm>),
+    Alarms(Vec<MemberAlarm>),
 }
 
-impl Outcome {
+impl ApplyOutcome {
     /// The result of a log entry that is not a command.
-    pub fn nothing() -> Self {
+    pub fn empty() -> Self {
         Self {
             revision: 0,
-            result: Ok(Reply::Done),
+            result: Ok(ApplyResponse::Done),
         }
     }
 }

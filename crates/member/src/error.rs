@@ -9,10 +9,10 @@ use netpipe_base::Error;
 use netpipe_store::KvError;
 
 /// A refusal in etcd's words, or another error.
-pub type Checked<T = ()> = Result<T, EtcdError>;
+pub type EtcdResult<T = ()> = Result<T, EtcdError>;
 
 /// Declares the errors that have a fixed code and text.
-macro_rules! etcd_errors {
+macro_rules! define_etcd_errors {
     ($($name:ident, $code:ident, $text:literal;)*) => {
         /// A refusal of a member, as etcd's clients know it: the codes and texts are those of
         /// etcd's `api/v3rpc/rpctypes/error.go` at 3.5, because clients match them.
@@ -42,7 +42,7 @@ macro_rules! etcd_errors {
             }
 
             /// The error that an answer of a member stands for, if it is one with a fixed text.
-            pub fn from_text(text: &str) -> Option<Self> {
+            pub fn from_etcd_message(text: &str) -> Option<Self> {
                 match text {
                     $($text => Some(Self::$name),)*
                     _ => None,
@@ -57,7 +57,7 @@ macro_rules! etcd_errors {
     };
 }
 
-etcd_errors! {
+define_etcd_errors! {
     EmptyKey, InvalidArgument, "etcdserver: key is not provided";
     KeyNotFound, InvalidArgument, "etcdserver: key not found";
     ValueProvided, InvalidArgument, "etcdserver: value is provided";
@@ -175,7 +175,7 @@ impl From<KvError> for EtcdError {
         }
         // The store and etcd say the same, but for a compare that no client can make.
         let text = error.to_string();
-        Self::from_text(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
+        Self::from_etcd_message(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
     }
 }
 
@@ -192,7 +192,10 @@ mod tests {
     #[test]
     fn every_text_leads_back_to_its_error() {
         for error in EtcdError::all() {
-            assert_eq!(EtcdError::from_text(error.text()), Some(error.clone()));
+            assert_eq!(
+                EtcdError::from_etcd_message(error.text()),
+                Some(error.clone())
+            );
             let status = Status::from(error.clone());
             assert_eq!(status.code(), error.code());
             assert_eq!(status.message(), error.to_string());

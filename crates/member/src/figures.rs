@@ -8,9 +8,9 @@ use std::time::Duration;
 use crate::MemberId;
 use netpipe_store::OpResponse;
 
-pub struct Count(AtomicU64);
+pub struct AtomicCounter(AtomicU64);
 
-impl Count {
+impl AtomicCounter {
     const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
@@ -24,45 +24,45 @@ impl Count {
     }
 
     /// Counts something for as long as the guard is there.
-    pub fn hold(&'static self) -> Held {
+    pub fn increment_until_drop(&'static self) -> CounterGuard {
         self.add(1);
-        Held(self)
+        CounterGuard(self)
     }
 }
 
-pub struct Held(&'static Count);
+pub struct CounterGuard(&'static AtomicCounter);
 
-impl Drop for Held {
+impl Drop for CounterGuard {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }
 }
 
 /// How long things took: how many at most this long, for times of which each is twice the one before.
-pub struct Times {
+pub struct LatencyHistogram {
     /// The first of these, and how many there are.
     least: Duration,
     bounds: usize,
-    counts: [AtomicU64; MOST],
+    counts: [AtomicU64; MAX_BUCKETS],
     all: AtomicU64,
     nanoseconds: AtomicU64,
 }
 
-const MOST: usize = 16;
+const MAX_BUCKETS: usize = 16;
 
-impl Times {
+impl LatencyHistogram {
     const fn new(least: Duration, bounds: usize) -> Self {
         Self {
             least,
             bounds,
-            counts: [const { AtomicU64::new(0) }; MOST],
+            counts: [const { AtomicU64::new(0) }; MAX_BUCKETS],
             all: AtomicU64::new(0),
             nanoseconds: AtomicU64::new(0),
         }
     }
 
-    pub fn took(&self, time: Duration) {
-        for (_, count) in self.bounded().filter(|(bound, _)| time <= *bound) {
+    pub fn observe(&self, time: Duration) {
+        for (_, count) in self.buckets().filter(|(bound, _)| time <= *bound) {
             count.fetch_add(1, Relaxed);
         }
         self.all.fetch_add(1, Relaxed);
@@ -70,14 +70,14 @@ impl Times {
         self.nanoseconds.fetch_add(time, Relaxed);
     }
 
-    fn bounded(&self) -> impl Iterator<Item = (Duration, &AtomicU64)> {
+    fn buckets(&self) -> impl Iterator<Item = (Duration, &AtomicU64)> {
         let bounds = (0..).map(|nth| self.least * (1 << nth));
         bounds.zip(&self.counts).take(self.bounds)
     }
 
     /// The bounds in seconds with their counts, the sum in seconds, and the number of all.
-    pub fn read(&self) -> (Vec<(f64, u64)>, f64, u64) {
-        let bounds = self.bounded();
+    pub fn snapshot(&self) -> (Vec<(f64, u64)>, f64, u64) {
+        let bounds = self.buckets();
         let bounds = bounds.map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
         let sum = Duration::from_nanos(self.nanoseconds.load(Relaxed));
         (bounds.collect(), sum.as_secs_f64(), self.all.load(Relaxed))
@@ -85,32 +85,33 @@ impl Times {
 }
 
 /// Of the log.
-pub static SYNCS: Times = Times::new(Duration::from_millis(1), 14);
+pub static LOG_SYNC_LATENCY: LatencyHistogram = LatencyHistogram::new(Duration::from_millis(1), 14);
 /// Of the image of the state.
-pub static COMMITS: Times = Times::new(Duration::from_millis(1), 14);
+pub static DB_COMMIT_LATENCY: LatencyHistogram =
+    LatencyHistogram::new(Duration::from_millis(1), 14);
 
-pub static LEADERS: Count = Count::new();
-pub static PENDING: Count = Count::new();
-pub static FAILED: Count = Count::new();
-pub static RECEIVED: Count = Count::new();
-pub static SENT: Count = Count::new();
-pub static PUTS: Count = Count::new();
-pub static DELETES: Count = Count::new();
-pub static RANGES: Count = Count::new();
-pub static TXNS: Count = Count::new();
+pub static LEADER_CHANGES: AtomicCounter = AtomicCounter::new();
+pub static PENDING_PROPOSALS: AtomicCounter = AtomicCounter::new();
+pub static FAILED_PROPOSALS: AtomicCounter = AtomicCounter::new();
+pub static CLIENT_BYTES_RECEIVED: AtomicCounter = AtomicCounter::new();
+pub static CLIENT_BYTES_SENT: AtomicCounter = AtomicCounter::new();
+pub static PUT_COUNT: AtomicCounter = AtomicCounter::new();
+pub static DELETE_COUNT: AtomicCounter = AtomicCounter::new();
+pub static RANGE_COUNT: AtomicCounter = AtomicCounter::new();
+pub static TXN_COUNT: AtomicCounter = AtomicCounter::new();
 
 /// Counts the operations of a request; one that has several is a transaction too.
-pub fn count(done: &[OpResponse]) {
-    TXNS.add(u64::from(count_each(done) > 1));
+pub fn record_request_ops(done: &[OpResponse]) {
+    TXN_COUNT.add(u64::from(increment_op_counters(done) > 1));
 }
 
-fn count_each(done: &[OpResponse]) -> usize {
+fn increment_op_counters(done: &[OpResponse]) -> usize {
     let each = done.iter().map(|one| {
         let count = match one {
-            OpResponse::Put(_) => &PUTS,
-            OpResponse::Delete(_) => &DELETES,
-            OpResponse::Range(_) => &RANGES,
-            OpResponse::Txn(inner) => return count_each(&inner.responses),
+            OpResponse::Put(_) => &PUT_COUNT,
+            OpResponse::Delete(_) => &DELETE_COUNT,
+            OpResponse::Range(_) => &RANGE_COUNT,
+            OpResponse::Txn(inner) => return increment_op_counters(&inner.responses),
         };
         count.add(1);
         1
@@ -119,33 +120,34 @@ fn count_each(done: &[OpResponse]) -> usize {
 }
 
 /// To other members and back.
-static TRIPS: Mutex<BTreeMap<MemberId, Times>> = Mutex::new(BTreeMap::new());
+static PEER_ROUND_TRIP_TIMES: Mutex<BTreeMap<MemberId, LatencyHistogram>> =
+    Mutex::new(BTreeMap::new());
 
-pub fn went(to: MemberId, time: Duration) {
-    if let Ok(mut trips) = TRIPS.lock() {
-        let trip = || Times::new(Duration::from_micros(100), MOST);
-        trips.entry(to).or_insert_with(trip).took(time);
+pub fn record_peer_round_trip(to: MemberId, time: Duration) {
+    if let Ok(mut trips) = PEER_ROUND_TRIP_TIMES.lock() {
+        let trip = || LatencyHistogram::new(Duration::from_micros(100), MAX_BUCKETS);
+        trips.entry(to).or_insert_with(trip).observe(time);
     }
 }
 
-pub fn each_trip(mut work: impl FnMut(MemberId, &Times)) {
-    if let Ok(trips) = TRIPS.lock() {
+pub fn for_each_peer_histogram(mut work: impl FnMut(MemberId, &LatencyHistogram)) {
+    if let Ok(trips) = PEER_ROUND_TRIP_TIMES.lock() {
         trips.iter().for_each(|(to, times)| work(*to, times));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Times;
+    use super::LatencyHistogram;
     use std::time::Duration;
 
     #[test]
     fn each_bound_has_what_took_no_longer() {
-        let times = Times::new(Duration::from_millis(1), 3);
+        let times = LatencyHistogram::new(Duration::from_millis(1), 3);
         for millis in [1, 2, 3, 9] {
-            times.took(Duration::from_millis(millis));
+            times.observe(Duration::from_millis(millis));
         }
-        let (bounds, sum, all) = times.read();
+        let (bounds, sum, all) = times.snapshot();
         assert_eq!(bounds, [(0.001, 1), (0.002, 2), (0.004, 3)]);
         assert_eq!((sum, all), (0.015, 4));
     }

@@ -7,31 +7,41 @@ use super::MemberId;
 use netpipe_base::since_epoch;
 
 /// The id of a member that begins a cluster.
-pub(super) fn member<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str) -> MemberId {
-    hashed(urls, token, "")
+pub(super) fn derive_member_id<'a>(
+    urls: impl IntoIterator<Item = &'a str>,
+    token: &str,
+) -> MemberId {
+    hash_urls_and_token(urls, token, "")
 }
 
 /// A fresh id of a member that is added: another one each nanosecond, where etcd has another
 /// each second, for no id may be used twice.
-pub(super) fn fresh<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str) -> MemberId {
-    hashed(urls, token, &since_epoch().as_nanos().to_string())
+pub(super) fn generate_member_id<'a>(
+    urls: impl IntoIterator<Item = &'a str>,
+    token: &str,
+) -> MemberId {
+    hash_urls_and_token(urls, token, &since_epoch().as_nanos().to_string())
 }
 
-pub(super) fn cluster(members: impl IntoIterator<Item = MemberId>) -> u64 {
+pub(super) fn derive_cluster_id(members: impl IntoIterator<Item = MemberId>) -> u64 {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
     let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_be_bytes()).collect();
-    first(&bytes)
+    sha1_prefix_u64(&bytes)
 }
 
-fn hashed<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str, time: &str) -> u64 {
+fn hash_urls_and_token<'a>(
+    urls: impl IntoIterator<Item = &'a str>,
+    token: &str,
+    time: &str,
+) -> u64 {
     let mut urls: Vec<&str> = urls.into_iter().collect();
     urls.sort_unstable();
-    first([&urls.concat(), token, time].concat().as_bytes())
+    sha1_prefix_u64([&urls.concat(), token, time].concat().as_bytes())
 }
 
 /// The first eight bytes of the SHA-1.
-fn first(bytes: &[u8]) -> u64 {
+fn sha1_prefix_u64(bytes: &[u8]) -> u64 {
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
     let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
     u64::from_be_bytes(first)
@@ -39,24 +49,27 @@ fn first(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{cluster, fresh, member};
+    use super::{derive_cluster_id, derive_member_id, generate_member_id};
 
     #[test]
     fn ids_are_those_of_etcd() {
         // The ids of an etcd that was started without flags.
-        let id = member(["http://localhost:2380"], "etcd-cluster");
+        let id = derive_member_id(["http://localhost:2380"], "etcd-cluster");
         assert_eq!(id, 0x8e9e_05c5_2164_694d);
-        assert_eq!(cluster([id]), 0xcdf8_1819_4e3a_8c32);
+        assert_eq!(derive_cluster_id([id]), 0xcdf8_1819_4e3a_8c32);
     }
 
     #[test]
     fn the_order_of_urls_and_members_is_no_matter() {
-        let of = |urls: [&'static str; 2]| member(urls, "t");
+        let of = |urls: [&'static str; 2]| derive_member_id(urls, "t");
         assert_eq!(
             of(["http://a:1", "http://b:2"]),
             of(["http://b:2", "http://a:1"])
         );
-        assert_eq!(cluster([1, 2]), cluster([2, 1]));
-        assert_ne!(fresh(["http://a:1"], "t"), fresh(["http://a:1"], "t"));
+        assert_eq!(derive_cluster_id([1, 2]), derive_cluster_id([2, 1]));
+        assert_ne!(
+            generate_member_id(["http://a:1"], "t"),
+            generate_member_id(["http://a:1"], "t")
+        );
     }
 }

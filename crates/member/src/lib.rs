@@ -1,8 +1,8 @@
 //! netpipe's own cluster: members that agree by Raft and answer as etcd v3 does. It must not know networks or netpipe's
 //! records.
 //!
-//! A request comes in at `service`, is checked there, and becomes a [`Command`] if it changes
-//! anything. [`Node`] has it replicated (`types`: openraft, behind this module alone; `log`: what
+//! A request comes in at `service`, is checked there, and becomes a [`RaftCommand`] if it changes
+//! anything. [`RaftNode`] has it replicated (`types`: openraft, behind this module alone; `log`: what
 //! is durable before it is acknowledged), and `machine` applies it on every member to the same
 //! tables as the embedded store has. Reads are answered from the machine, after a read index if
 //! they are to be linearizable.
@@ -33,9 +33,9 @@ mod threads;
 pub mod tls;
 mod types;
 
-pub use auth::{Auth, AuthCommand, Identity};
-pub use command::{Change, Command, Outcome, Reply};
+pub use auth::{AuthCommand, AuthStore, UserIdentity};
+pub use command::{ApplyOutcome, ApplyResponse, RaftCommand, StateChange};
 pub use error::EtcdError;
-pub use node::Node;
+pub use node::RaftNode;
 pub use openraft;
-pub use types::{Member, MemberId, TypeConfig};
+pub use types::{MemberId, RaftMember, TypeConfig};

@@ -4,20 +4,20 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Whether systemd waits for these messages.
-pub(super) fn is_heard() -> bool {
+pub(super) fn has_notify_socket() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-pub(super) fn ready() {
-    tell("READY=1");
+pub(super) fn send_ready() {
+    send_state("READY=1");
 }
 
-pub(super) fn stopping() {
-    tell("STOPPING=1");
+pub(super) fn send_stopping() {
+    send_state("STOPPING=1");
 }
 
 /// Nothing depends on it but systemd's view, so a failure is not reported.
-fn tell(state: &str) {
+fn send_state(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };

@@ -17,40 +17,41 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::config::{Config, Url};
-use super::node::Ending;
-use super::service::{CLUSTER_VERSION, Services};
-use super::threads::Threads;
-use super::tls::{self, Connector, Listener, Side, Tls};
-use super::{Node, descriptors, host, notify};
-use netpipe_base::{Context as _, Error, Result, since_epoch};
-use netpipe_store::own_member::{socket, socket_beside};
+use super::config::{MemberConfig, MemberUrl};
+use super::node::NodeStopReason;
+use super::service::{CLUSTER_VERSION, EtcdServices};
+use super::threads::ConnectionThreads;
+use super::tls::{self, ConnectionListener, PeerConnector, ReloadingTls, TlsListenerKind};
+use super::{RaftNode, descriptors, host, notify};
+use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
+use netpipe_store::own_member::{standalone_socket_path, takeover_socket_path};
 
 /// How many connections there may be to the port for health and metrics.
-pub(super) const MONITORS: usize = 32;
+pub(super) const MAX_METRICS_CONNECTIONS: usize = 32;
 
 /// How long systemd's boot waits for the member to find a majority.
-const MAJORITY: Duration = Duration::from_millis(300);
+const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The kernel lowers it to `net.core.somaxconn` (listen(2)).
-const BACKLOG: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Runs a member until it is told to end.
-pub async fn run(mut config: Config) -> Result<()> {
-    let client_tls = tls(&config, Side::Client)?;
-    let peer_tls = tls(&config, Side::Peer)?;
-    let [clients, monitors, peers] = bind(&mut config, client_tls, peer_tls.clone()).await?;
-    config.name_ports();
-    let mut told = told_to_end()?;
+pub async fn run_member(mut config: MemberConfig) -> Result<()> {
+    let client_tls = load_or_create_tls(&config, TlsListenerKind::Client)?;
+    let peer_tls = load_or_create_tls(&config, TlsListenerKind::Peer)?;
+    let [clients, monitors, peers] =
+        bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
+    config.fill_in_bound_ports();
+    let mut told = install_shutdown_signals()?;
     let starting = async {
-        let node = Node::start(&config, Connector::new(peer_tls), peers).await?;
-        let of_host = for_host(&node)?;
-        let mut ready = pin!(node.wait_ready());
-        let soon = tokio::time::timeout(MAJORITY, &mut ready).await;
+        let node = RaftNode::start(&config, PeerConnector::new(peer_tls), peers).await?;
+        let of_host = start_host_socket(&node)?;
+        let mut ready = pin!(node.publish_and_wait_ready());
+        let soon = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await;
         // etcd's units wait for the majority.
         let is_announced = soon.is_err() && !config.as_etcd;
         if is_announced {
-            notify::ready();
+            notify::send_ready();
         }
         let ready = match soon {
             Ok(ready) => ready,
@@ -63,99 +64,107 @@ pub async fn run(mut config: Config) -> Result<()> {
         () = &mut told => return Ok(()),
     };
     if let Err(ending) = ready {
-        return end(&config, &ending);
+        return report_stop_reason(&config, &ending);
     }
-    let threads = Threads::start()?;
-    let mut serving = serve(&node, clients, monitors, of_host, &threads);
-    tell_ready(&config, &node);
+    let threads = ConnectionThreads::start()?;
+    let mut serving = spawn_client_servers(&node, clients, monitors, of_host, &threads);
+    print_ready_message(&config, &node);
     if !is_announced {
-        notify::ready();
+        notify::send_ready();
     }
     let ended = tokio::select! {
-        Some(ended) = serving.join_next() => Ended::Listener(ended),
-        ending = node.ended() => Ended::Within(ending),
-        () = told => Ended::Told,
+        Some(ended) = serving.join_next() => ShutdownCause::Listener(ended),
+        ending = node.wait_until_stopped() => ShutdownCause::Within(ending),
+        () = told => ShutdownCause::Told,
     };
-    notify::stopping();
+    notify::send_stopping();
     node.stop().await;
     match ended {
-        Ended::Told => Ok(()),
-        Ended::Listener(Ok(ended)) => ended,
-        Ended::Listener(Err(cause)) => Err(Error::failed("cannot serve clients").because(cause)),
-        Ended::Within(ending) => end(&config, &ending),
+        ShutdownCause::Told => Ok(()),
+        ShutdownCause::Listener(Ok(ended)) => ended,
+        ShutdownCause::Listener(Err(cause)) => {
+            Err(Error::failed("cannot serve clients").with_cause(cause))
+        }
+        ShutdownCause::Within(ending) => report_stop_reason(&config, &ending),
     }
 }
 
 /// Serves clients, who monitors the member, and the netpipe of this host, each at its listeners.
-fn serve(
-    node: &Node,
-    clients: Vec<Listener>,
-    monitors: Vec<Listener>,
-    of_host: Option<Listener>,
-    threads: &Threads,
+fn spawn_client_servers(
+    node: &RaftNode,
+    clients: Vec<ConnectionListener>,
+    monitors: Vec<ConnectionListener>,
+    of_host: Option<ConnectionListener>,
+    threads: &ConnectionThreads,
 ) -> JoinSet<Result<()>> {
     let mut serving = JoinSet::new();
-    let services = Services::new(node.clone());
+    let services = EtcdServices::new(node.clone());
     for listener in clients {
-        serving.spawn(services.clone().serve(listener, threads.runtimes()));
+        serving.spawn(services.clone().serve_clients(listener, threads.runtimes()));
     }
     for listener in monitors {
         serving.spawn(services.clone().serve_metrics(listener));
     }
     if let Some(listener) = of_host {
-        serving.spawn(services.serve(listener, vec![Handle::current()]));
+        serving.spawn(services.serve_clients(listener, vec![Handle::current()]));
     }
     serving
 }
 
 /// The socket for the netpipe of this host. A member with its data elsewhere has one only if the
 /// state directory is there, and no other such member was first.
-fn for_host(node: &Node) -> Result<Option<Listener>> {
+fn start_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let (path, listener) = match (&node.config().local, &node.config().state_dir) {
-        (Some(state_dir), _) => (socket(state_dir), local(&socket(state_dir))?),
-        (None, Some(state_dir)) => match local(&socket_beside(state_dir)) {
-            Ok(listener) => (socket_beside(state_dir), listener),
+        (Some(state_dir), _) => (
+            takeover_socket_path(state_dir),
+            bind_unix_socket(&takeover_socket_path(state_dir))?,
+        ),
+        (None, Some(state_dir)) => match bind_unix_socket(&standalone_socket_path(state_dir)) {
+            Ok(listener) => (standalone_socket_path(state_dir), listener),
             Err(_) => return Ok(None),
         },
         (None, None) => return Ok(None),
     };
-    tokio::spawn(host::note_others(node.clone(), path));
+    tokio::spawn(host::keep_endpoints_file_updated(node.clone(), path));
     Ok(Some(listener))
 }
 
 /// The result of a member that ends by itself: a removed one has succeeded, so that it is not
 /// started again.
-fn end(config: &Config, ending: &Ending) -> Result<()> {
+fn report_stop_reason(config: &MemberConfig, ending: &NodeStopReason) -> Result<()> {
     match ending {
-        Ending::Removed => {
-            tell(config, &ending.to_string());
+        NodeStopReason::Removed => {
+            print_status_line(config, &ending.to_string());
             Ok(())
         }
-        Ending::Failed(_) => Err(Error::failed(format!("the member stopped: {ending}"))),
+        NodeStopReason::Failed(_) => Err(Error::failed(format!("the member stopped: {ending}"))),
     }
 }
 
-enum Ended {
+enum ShutdownCause {
     Told,
     Listener(std::result::Result<Result<()>, tokio::task::JoinError>),
-    Within(Ending),
+    Within(NodeStopReason),
 }
 
 /// The TLS of one side, if there is any. A certificate that the member makes for itself is where
 /// etcd has it.
-fn tls(config: &Config, side: Side) -> Result<Option<Arc<Tls>>> {
+fn load_or_create_tls(
+    config: &MemberConfig,
+    side: TlsListenerKind,
+) -> Result<Option<Arc<ReloadingTls>>> {
     let (flags, name, urls) = match side {
-        Side::Client => (&config.client_tls, "client", &config.listen_client),
-        Side::Peer => (&config.peer_tls, "peer", &config.listen_peer),
+        TlsListenerKind::Client => (&config.client_tls, "client", &config.listen_client),
+        TlsListenerKind::Peer => (&config.peer_tls, "peer", &config.listen_peer),
     };
     let directory = config.data_dir.join("fixtures").join(name);
-    let hosts = urls.iter().filter(|url| url.socket().is_none());
+    let hosts = urls.iter().filter(|url| url.socket_path().is_none());
     let hosts: Vec<_> = hosts.map(|url| url.host.clone()).collect();
-    tls::asked_for(side, flags, &config.tls_terms, &directory, &hosts)
+    tls::load_or_create_from_flags(side, flags, &config.tls_terms, &directory, &hosts)
 }
 
 /// A socket that root alone can reach, in the place of one at which nobody listens any more.
-fn local(path: &Path) -> Result<Listener> {
+fn bind_unix_socket(path: &Path) -> Result<ConnectionListener> {
     let bind = || {
         let is_socket = |found: std::fs::Metadata| found.file_type().is_socket();
         let refused =
@@ -167,70 +176,75 @@ fn local(path: &Path) -> Result<Listener> {
         std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
         std::io::Result::Ok(listener)
     };
-    let bound = bind().or_failed(|| format!("cannot listen on {}", path.display()));
-    bound.map(Listener::local)
+    let bound = bind().or_fail_with(|| format!("cannot listen on {}", path.display()));
+    bound.map(ConnectionListener::from_unix_socket)
 }
 
 /// Binds to all that a member listens on: for clients, for who monitors it, and for members. Each
 /// of the first two has so many places, so that neither takes what the member itself needs, and a
 /// check of its health gets in where no client does.
-async fn bind(
-    config: &mut Config,
-    client_tls: Option<Arc<Tls>>,
-    peer_tls: Option<Arc<Tls>>,
-) -> Result<[Vec<Listener>; 3]> {
+async fn bind_all_listeners(
+    config: &mut MemberConfig,
+    client_tls: Option<Arc<ReloadingTls>>,
+    peer_tls: Option<Arc<ReloadingTls>>,
+) -> Result<[Vec<ConnectionListener>; 3]> {
     let insecure = config.insecure;
     let urls = &mut config.listen_client;
-    let clients = listen("--listen-client", urls, client_tls.clone(), insecure).await?;
+    let clients = bind_listeners("--listen-client", urls, client_tls.clone(), insecure).await?;
     let urls = &mut config.listen_metrics;
-    let monitors = listen("--listen-metrics", urls, client_tls, insecure).await?;
+    let monitors = bind_listeners("--listen-metrics", urls, client_tls, insecure).await?;
     let urls = &mut config.listen_peer;
-    let peers = listen("--listen-peer", urls, peer_tls, insecure).await?;
+    let peers = bind_listeners("--listen-peer", urls, peer_tls, insecure).await?;
     for listener in clients.iter().chain(&peers) {
-        let limited = listener.limit_segments(config.max_segment);
-        limited.or_failed(|| "cannot apply --max-segment-size".into())?;
+        let limited = listener.set_tcp_mss(config.max_segment);
+        limited.or_fail_with(|| "cannot apply --max-segment-size".into())?;
     }
     Ok([
-        within(clients, descriptors::for_clients()?),
-        within(monitors, MONITORS),
+        apply_connection_limit(clients, descriptors::raise_fd_limit_for_clients()?),
+        apply_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
         peers,
     ])
 }
 
 /// Has listeners share so many places for connections.
-pub(super) fn within(listeners: Vec<Listener>, places: usize) -> Vec<Listener> {
+pub(super) fn apply_connection_limit(
+    listeners: Vec<ConnectionListener>,
+    places: usize,
+) -> Vec<ConnectionListener> {
     let places = Arc::new(Semaphore::new(places));
     let bounded = listeners.into_iter();
-    bounded.map(|listener| listener.within(&places)).collect()
+    bounded
+        .map(|listener| listener.with_connection_limit(&places))
+        .collect()
 }
 
 /// Binds to what the URLs name, and notes the ports that the kernel chose.
-pub(super) async fn listen(
+pub(super) async fn bind_listeners(
     flag: &str,
-    urls: &mut [Url],
-    tls: Option<Arc<Tls>>,
+    urls: &mut [MemberUrl],
+    tls: Option<Arc<ReloadingTls>>,
     insecure: bool,
-) -> Result<Vec<Listener>> {
+) -> Result<Vec<ConnectionListener>> {
     let mut listeners = Vec::new();
     for url in urls {
-        if let Some(path) = url.socket() {
-            listeners.push(local(path)?);
+        if let Some(path) = url.socket_path() {
+            listeners.push(bind_unix_socket(path)?);
             continue;
         }
         let failed = || format!("cannot listen on {url}");
-        let tcp = bind_url(url).await.or_failed(failed);
+        let tcp = bind_url(url).await.or_fail_with(failed);
         let tcp =
-            tcp.map_err(|error| error.hint(format!("set {flag} to another address or port")))?;
-        let address = tcp.local_addr().or_failed(failed)?;
-        let tls = tls::for_listener(flag, url.tls, address, tls.as_ref(), insecure)?;
+            tcp.map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
+        let address = tcp.local_addr().or_fail_with(failed)?;
+        let tls = tls::select_listener_tls(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();
         // Clients resolve this name to either address, and a host may have no IPv6.
         if url.host == LOCALHOST
             && let Ok(second) = TcpListener::bind((Ipv6Addr::LOCALHOST, url.port)).await
         {
-            listeners.push(Listener::new(second, tls.clone()));
+            listeners.push(ConnectionListener::new(second, tls.clone()));
         }
-        listeners.push(Listener::new(tcp, tls));
+        listeners.push(ConnectionListener::new(tcp, tls));
     }
     Ok(listeners)
 }
@@ -239,14 +253,14 @@ const LOCALHOST: &str = "localhost";
 
 /// Binds to a URL's address. Under systemd the host may get that only later, as from DHCP; by hand,
 /// an address that it lacks is more likely a mistake.
-async fn bind_url(url: &Url) -> std::io::Result<TcpListener> {
+async fn bind_url(url: &MemberUrl) -> std::io::Result<TcpListener> {
     if url.host == LOCALHOST {
         return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;
     }
     let bound = TcpListener::bind(url.authority()).await;
     match (bound, url.authority().parse::<SocketAddr>()) {
         (Err(error), Ok(address))
-            if error.kind() == ErrorKind::AddrNotAvailable && notify::is_heard() =>
+            if error.kind() == ErrorKind::AddrNotAvailable && notify::has_notify_socket() =>
         {
             tracing::warn!("cannot serve {url} until this host has that address");
             let socket = match address {
@@ -257,17 +271,17 @@ async fn bind_url(url: &Url) -> std::io::Result<TcpListener> {
             // It counts for IPv6 too (Linux: `ipv6_can_nonlocal_bind`).
             setsockopt(&socket, sockopt::IpFreebind, &true)?;
             socket.bind(address)?;
-            socket.listen(BACKLOG)
+            socket.listen(LISTEN_BACKLOG)
         }
         (bound, _) => bound,
     }
 }
 
 /// Returns when a signal says to end; the next one after that ends the process at once.
-pub(super) fn told_to_end() -> Result<Pin<Box<dyn Future<Output = ()>>>> {
+pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = ()>>>> {
     let signals = || "cannot handle signals".into();
-    let mut terminate = signal(SignalKind::terminate()).or_failed(signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).or_failed(signals)?;
+    let mut terminate = signal(SignalKind::terminate()).or_fail_with(signals)?;
+    let mut interrupt = signal(SignalKind::interrupt()).or_fail_with(signals)?;
     Ok(Box::pin(async move {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -284,7 +298,7 @@ pub(super) fn told_to_end() -> Result<Pin<Box<dyn Future<Output = ()>>>> {
 }
 
 /// Says on stderr that clients are served, and where.
-fn tell_ready(config: &Config, node: &Node) {
+fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
     if config.as_etcd {
         // Scripts and tests wait for these lines.
         let (id, cluster) = (
@@ -292,10 +306,10 @@ fn tell_ready(config: &Config, node: &Node) {
             format!("{:x}", node.cluster_id()),
         );
         let own = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
-        log("published local member to cluster through raft", &own);
-        tell(config, "ready to serve client requests");
+        print_etcd_log_line("published local member to cluster through raft", &own);
+        print_status_line(config, "ready to serve client requests");
         let version = CLUSTER_VERSION.trim_end_matches(".0");
-        log(
+        print_etcd_log_line(
             "enabled capabilities for version",
             &[("cluster-version", version)],
         );
@@ -308,10 +322,10 @@ fn tell_ready(config: &Config, node: &Node) {
                 "serving client traffic insecurely; this is strongly discouraged!"
             };
             let more = [("traffic", "grpc+http"), ("address", &url.authority())];
-            log(how, &more);
+            print_etcd_log_line(how, &more);
         } else {
             let (name, id, cluster) = (&config.name, node.id(), node.cluster_id());
-            tell(
+            print_status_line(
                 config,
                 &format!("member {name} ({id:x}) of cluster {cluster:x} serves clients at {url}"),
             );
@@ -321,9 +335,9 @@ fn tell_ready(config: &Config, node: &Node) {
 
 /// Says something on stderr, as the one who called expects it.
 #[allow(clippy::print_stderr)]
-fn tell(config: &Config, text: &str) {
+fn print_status_line(config: &MemberConfig, text: &str) {
     if config.as_etcd {
-        log(text, &[]);
+        print_etcd_log_line(text, &[]);
     } else {
         eprintln!("{text}");
     }
@@ -331,7 +345,7 @@ fn tell(config: &Config, text: &str) {
 
 /// A line as etcd's log has it (zap's JSON), with the time in UTC.
 #[allow(clippy::print_stderr)]
-fn log(message: &str, more: &[(&str, &str)]) {
+fn print_etcd_log_line(message: &str, more: &[(&str, &str)]) {
     let now = rcgen::date_time_ymd(1970, 1, 1) + since_epoch();
     let (date, hour, minute) = (now.date(), now.hour(), now.minute());
     let (second, micros) = (now.second(), now.microsecond());

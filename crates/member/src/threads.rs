@@ -9,25 +9,25 @@ use std::thread::JoinHandle;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 
 /// More would wait for Raft's thread more than they serve.
-const MOST: usize = 3;
+const MAX_THREADS: usize = 3;
 
 /// The threads, whose work ends with the value.
-pub struct Threads(Vec<Thread>);
+pub struct ConnectionThreads(Vec<ConnectionThread>);
 
-struct Thread {
+struct ConnectionThread {
     runtime: Handle,
     stop: Option<oneshot::Sender<()>>,
     ended: Option<JoinHandle<()>>,
 }
 
-impl Threads {
+impl ConnectionThreads {
     /// Starts one for each processor but the first.
     pub fn start() -> Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = (1..processors.min(MOST + 1)).map(|_| Thread::start());
+        let threads = (1..processors.min(MAX_THREADS + 1)).map(|_| ConnectionThread::start());
         threads.collect::<Result<_>>().map(Self)
     }
 
@@ -38,17 +38,17 @@ impl Threads {
     }
 }
 
-impl Thread {
+impl ConnectionThread {
     fn start() -> Result<Self> {
         let failed = || "cannot start a thread for connections".into();
         let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.or_failed(failed)?;
+        let runtime = runtime.or_fail_with(failed)?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         let ended = std::thread::Builder::new()
             .name("connections".into())
             .spawn(move || drop(runtime.block_on(stopped)))
-            .or_failed(failed)?;
+            .or_fail_with(failed)?;
         Ok(Self {
             runtime: handle,
             stop: Some(stop),
@@ -57,7 +57,7 @@ impl Thread {
     }
 }
 
-impl Drop for Thread {
+impl Drop for ConnectionThread {
     /// Waits for the thread: what its tasks hold, such as the log, is closed with them.
     fn drop(&mut self) {
         drop(self.stop.take());

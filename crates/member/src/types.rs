@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Outcome};
+use super::{ApplyOutcome, RaftCommand};
 
 /// The id of a member: 64 bits, never used twice, for openraft would take a new member of an old
 /// id for the old one.
@@ -10,7 +10,7 @@ pub type MemberId = u64;
 
 /// The shared information about a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct RaftMember {
     /// Its name; empty until it has started.
     pub name: String,
     /// Where the other members reach it.
@@ -26,9 +26,9 @@ pub struct Member {
 openraft::declare_raft_types!(
     /// The terms are numbers, of which each has one leader, as etcd's have.
     pub TypeConfig:
-        D = Command,
-        R = Outcome,
+        D = RaftCommand,
+        R = ApplyOutcome,
         NodeId = MemberId,
-        Node = Member,
+        Node = RaftMember,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>,
 );

@@ -6,19 +6,19 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::host;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{TenantName, shown};
+use netpipe_spec::{TenantName, escape_truncated};
 
 #[derive(Debug)]
-pub struct OtherHost {
+pub struct RemoteHostAttachments {
     pub name: String,
     /// Without an agent, nothing keeps the host's records current: it may be off.
     pub has_agent: bool,
     pub attachments: Vec<AttachmentRecord>,
 }
 
-impl OtherHost {
+impl RemoteHostAttachments {
     /// The same host for each tenant, with only that tenant's attachments.
-    pub fn by_tenant(self) -> BTreeMap<TenantName, Self> {
+    pub fn split_by_tenant(self) -> BTreeMap<TenantName, Self> {
         let mut all = BTreeMap::new();
         for record in self.attachments {
             let Some(tenant) = record.tenant.clone() else {
@@ -36,8 +36,11 @@ impl OtherHost {
 }
 
 /// The other hosts that have a chosen attachment, by name. Warns about unreadable records.
-pub fn hosts(ctx: &Context, chosen: impl Fn(&AttachmentRecord) -> bool) -> Result<Vec<OtherHost>> {
-    let found = ctx.registry()?.attachments_elsewhere()?;
+pub fn list_by_host(
+    ctx: &Context,
+    chosen: impl Fn(&AttachmentRecord) -> bool,
+) -> Result<Vec<RemoteHostAttachments>> {
+    let found = ctx.registry()?.remote_attachments()?;
     for broken in &found.broken {
         ctx.warn(broken.to_string());
     }
@@ -49,8 +52,8 @@ pub fn hosts(ctx: &Context, chosen: impl Fn(&AttachmentRecord) -> bool) -> Resul
     if all.is_empty() {
         return Ok(Vec::new());
     }
-    let agents = host::agents(ctx.records.kv()?)?;
-    let host = |(name, attachments)| OtherHost {
+    let agents = host::list_running_agents(ctx.records.kv()?)?;
+    let host = |(name, attachments)| RemoteHostAttachments {
         has_agent: agents.contains_key(&name),
         name,
         attachments,
@@ -59,11 +62,11 @@ pub fn hosts(ctx: &Context, chosen: impl Fn(&AttachmentRecord) -> bool) -> Resul
 }
 
 /// Warns about each of these hosts whose records may be out of date.
-pub fn warn_of_absent(ctx: &Context, hosts: &[OtherHost]) {
+pub fn warn_of_missing_agents(ctx: &Context, hosts: &[RemoteHostAttachments]) {
     for host in hosts.iter().filter(|host| !host.has_agent) {
         ctx.warn(format!(
             "no agent runs on host `{}`, so its containers may have stopped",
-            shown(&host.name)
+            escape_truncated(&host.name)
         ));
     }
 }

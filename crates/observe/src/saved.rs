@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use netpipe_base::file::{Durability, FileMode, NewFile};
+use netpipe_base::file::{AtomicFile, Durability, FileMode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -14,7 +14,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 pub(super) fn write(path: &Path, value: &impl Serialize) {
     // Commands and labels of containers may hold secrets.
-    let _ = NewFile::create(path, FileMode::Private).and_then(|mut new| {
+    let _ = AtomicFile::create(path, FileMode::Private).and_then(|mut new| {
         new.file.write_all(&serde_json::to_vec(value)?)?;
         // ext4 writes a file to disk at once if it replaces another (`auto_da_alloc`).
         let _ = fs::remove_file(path);

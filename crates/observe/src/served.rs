@@ -8,9 +8,9 @@ use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 use netpipe_tenants::lookup;
-use netpipe_tenants::served::Networks;
+use netpipe_tenants::served::ManagedNetworks;
 
-pub(super) struct Network {
+pub(super) struct ManagedNetworkView {
     pub name: NetworkName,
     pub spec: NetworkSpec,
     /// The number of its tenant.
@@ -18,14 +18,14 @@ pub(super) struct Network {
 }
 
 #[derive(Default)]
-pub(super) struct Served(pub Vec<Network>);
+pub(super) struct ManagedNetworkList(pub Vec<ManagedNetworkView>);
 
-impl Served {
+impl ManagedNetworkList {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let Networks {
+        let ManagedNetworks {
             networks, tenants, ..
-        } = lookup::networks(ctx)?;
-        let served = networks.into_iter().map(|(name, spec)| Network {
+        } = lookup::read_managed_networks(ctx)?;
+        let served = networks.into_iter().map(|(name, spec)| ManagedNetworkView {
             router: spec.tenant.as_ref().and_then(|it| tenants.get(it)).copied(),
             name,
             spec,
@@ -33,7 +33,7 @@ impl Served {
         Ok(Self(served.collect()))
     }
 
-    pub fn named(&self, name: &NetworkName) -> Option<&Network> {
+    pub fn find_by_name(&self, name: &NetworkName) -> Option<&ManagedNetworkView> {
         self.0.iter().find(|one| one.name == *name)
     }
 
@@ -42,31 +42,35 @@ impl Served {
         all.filter_map(|one| one.spec.tenant.as_ref()).collect()
     }
 
-    pub fn of(&self, tenant: &TenantName) -> Vec<&Network> {
+    pub fn networks_of_tenant(&self, tenant: &TenantName) -> Vec<&ManagedNetworkView> {
         let all = self.0.iter();
         all.filter(|one| one.spec.tenant.as_ref() == Some(tenant))
             .collect()
     }
 
     /// The tenant's network that has this address in a subnet.
-    pub fn with(&self, tenant: &TenantName, ip: IpAddr) -> Option<&Network> {
-        self.of(tenant).into_iter().find(|one| one.contains(ip))
+    pub fn find_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&ManagedNetworkView> {
+        self.networks_of_tenant(tenant)
+            .into_iter()
+            .find(|one| one.contains_ip(ip))
     }
 
     /// The host's end of the tenant's way out, if a network has one.
-    pub fn uplink(&self, tenant: &TenantName) -> Option<IfName> {
-        self.of(tenant).into_iter().find_map(Network::uplink)
+    pub fn tenant_uplink_name(&self, tenant: &TenantName) -> Option<IfName> {
+        self.networks_of_tenant(tenant)
+            .into_iter()
+            .find_map(ManagedNetworkView::uplink_name)
     }
 }
 
-impl Network {
-    pub fn contains(&self, ip: IpAddr) -> bool {
+impl ManagedNetworkView {
+    pub fn contains_ip(&self, ip: IpAddr) -> bool {
         self.spec.subnets.iter().any(|subnet| subnet.contains(ip))
     }
 
     /// The host's end of its router's uplink, unless it is internal.
-    pub fn uplink(&self) -> Option<IfName> {
-        let number = self.router.filter(|_| self.spec.has_way_out());
-        number.map(names::uplink)
+    pub fn uplink_name(&self) -> Option<IfName> {
+        let number = self.router.filter(|_| self.spec.has_outbound_nat());
+        number.map(names::host_uplink_ifname)
     }
 }

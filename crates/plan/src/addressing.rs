@@ -4,24 +4,24 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::{DevRoute, Side, Step};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK};
-use netpipe_resolve::Inside;
-use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, Mac, RouteSpec, Sysctl, same_value};
+use crate::{NetnsSide, RouteWithIfName, Step};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, RouteSpec, Sysctl, sysctl_values_equal};
 use netpipe_sys::route::Route;
 
 /// The planned addresses, routes and settings of a link in the target.
 #[derive(Debug)]
-pub struct Wanted<'a> {
+pub struct DesiredIpConfig<'a> {
     pub dev: &'a IfName,
     pub mac: Mac,
     pub mtu: u32,
     pub addresses: &'a [IpNetwork],
-    pub families: Families,
+    pub families: IpFamilySet,
     /// The default routes it is to carry: a gateway, or none for the link itself.
     pub defaults: &'a [DefaultRoute],
-    pub metric: Metrics,
+    pub metric: DefaultRouteMetrics,
     /// Whether these stand beside other default routes, and replace none but of their metric.
     pub beside: bool,
     pub routes: &'a [RouteSpec],
@@ -33,7 +33,7 @@ pub struct Wanted<'a> {
 
 /// The metrics of default routes, by family; none for the kernel's usual one.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Metrics {
+pub struct DefaultRouteMetrics {
     pub v4: Option<u32>,
     pub v6: Option<u32>,
 }
@@ -55,14 +55,14 @@ impl DefaultRoute {
     }
 
     /// The route this stands for, on a link whose index is not known yet.
-    pub fn route(self, metrics: Metrics) -> Result<Route> {
+    pub fn to_route(self, metrics: DefaultRouteMetrics) -> Result<Route> {
         let metric = if self.is_v4() { metrics.v4 } else { metrics.v6 };
         let everywhere: IpAddr = match self.is_v4() {
             true => Ipv4Addr::UNSPECIFIED.into(),
             false => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let destination =
-            IpNetwork::new(everywhere, 0).or_failed(|| "cannot create a default route".into())?;
+        let destination = IpNetwork::new(everywhere, 0)
+            .or_fail_with(|| "cannot create a default route".into())?;
         let gateway = match self {
             Self::Via(ip) => Some(ip),
             Self::OnLinkV4 | Self::OnLinkV6 => None,
@@ -73,21 +73,21 @@ impl DefaultRoute {
 
 /// The families of addresses that a plan is about: each has settings of its own.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Families {
+pub struct IpFamilySet {
     pub v4: bool,
     pub v6: bool,
 }
 
-impl Families {
+impl IpFamilySet {
     /// Those of the addresses that servers or routers give an attachment.
-    pub fn leased(record: &AttachmentRecord) -> Self {
+    pub fn from_lease_requests(record: &AttachmentRecord) -> Self {
         Self {
-            v4: record.leasing.asks_v4(),
-            v6: record.leasing.asks_v6(),
+            v4: record.leasing.requests_ipv4(),
+            v6: record.leasing.requests_ipv6(),
         }
     }
 
-    pub fn of(addresses: impl Iterator<Item = IpNetwork>) -> Self {
+    pub fn from_addresses(addresses: impl Iterator<Item = IpNetwork>) -> Self {
         addresses.fold(Self::default(), |seen, address| Self {
             v4: seen.v4 || address.is_ipv4(),
             v6: seen.v6 || address.is_ipv6(),
@@ -95,7 +95,7 @@ impl Families {
     }
 }
 
-impl std::ops::BitOr for Families {
+impl std::ops::BitOr for IpFamilySet {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
@@ -106,12 +106,12 @@ impl std::ops::BitOr for Families {
     }
 }
 
-/// The settings [`steps`] must know the values of.
-pub fn settings(
+/// The settings [`ip_config_steps`] must know the values of.
+pub fn sysctl_keys_to_read(
     dev: &IfName,
-    families: Families,
+    families: IpFamilySet,
     sysctls: &[Sysctl],
-    inside: &Inside,
+    inside: &NetnsSnapshot,
     link_is_there: bool,
 ) -> Vec<String> {
     // A link that is not there yet will start with the namespace's defaults.
@@ -126,7 +126,7 @@ pub fn settings(
     }
     if families.v6 {
         keys.push(format!("net/ipv6/conf/{of_link}/disable_ipv6"));
-        keys.push(IPV6_OF_LOOPBACK.into());
+        keys.push(LO_DISABLE_IPV6_SYSCTL.into());
     }
     if families.v4 {
         keys.push(format!("net/ipv4/conf/{of_link}/rp_filter"));
@@ -135,14 +135,14 @@ pub fn settings(
     keys.extend(
         sysctls
             .iter()
-            .map(|setting| value_key(&setting.key, dev, link_is_there)),
+            .map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, link_is_there)),
     );
     keys
 }
 
 /// Where the value of `key` stands now: a setting of a link that is to be made has the
 /// value of the namespace's default.
-fn value_key(key: &str, dev: &IfName, link_is_there: bool) -> String {
+fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_is_there: bool) -> String {
     if link_is_there {
         return key.to_owned();
     }
@@ -156,32 +156,32 @@ fn value_key(key: &str, dev: &IfName, link_is_there: bool) -> String {
 /// # Errors
 /// A conflict if a default route cannot be replaced so that it could be restored, or a
 /// setting that the kernel does not have.
-pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
+pub fn ip_config_steps(wanted: &DesiredIpConfig<'_>, inside: &NetnsSnapshot) -> Result<Vec<Step>> {
     let link_is_there = inside.link(wanted.dev).is_some();
-    let mut steps = own_settings(wanted, inside, link_is_there);
-    steps.extend(asked_settings(wanted, inside, link_is_there)?);
+    let mut steps = prerequisite_sysctl_steps(wanted, inside, link_is_there);
+    steps.extend(requested_sysctl_steps(wanted, inside, link_is_there)?);
     let dev = || wanted.dev.clone();
     let addresses = wanted.addresses.iter();
-    steps.extend(addresses.map(|ip| Step::add_address(Side::Target, wanted.dev, *ip)));
+    steps.extend(addresses.map(|ip| Step::new_add_address(NetnsSide::Target, wanted.dev, *ip)));
     if !inside.link(wanted.dev).is_some_and(|link| link.up) {
-        steps.push(Step::up(Side::Target, wanted.dev));
+        steps.push(Step::new_link_up(NetnsSide::Target, wanted.dev));
     }
     // Routes on the link itself come first, because a gateway may need them.
     let in_main = wanted.routes.iter().filter(|spec| spec.table.is_none());
     let (on_link, beyond): (Vec<_>, Vec<_>) = in_main.partition(|spec| spec.via.is_none());
     let add = |spec: &RouteSpec| {
         let route = Route::from(*spec);
-        Step::AddRoute(DevRoute { dev: dev(), route })
+        Step::AddRoute(RouteWithIfName { dev: dev(), route })
     };
     steps.extend(on_link.into_iter().map(add));
     for default in wanted.defaults {
-        let route = default.route(wanted.metric)?;
-        if inside.is_self_managed && would_bypass(&route, wanted, inside) {
+        let route = default.to_route(wanted.metric)?;
+        if inside.is_self_managed && would_override_other_default(&route, wanted, inside) {
             continue;
         }
-        let rivals = replaced(&route, wanted, inside)?;
+        let rivals = default_routes_to_replace(&route, wanted, inside)?;
         steps.extend(rivals.into_iter().map(Step::DelRoute));
-        steps.push(Step::AddRoute(DevRoute { dev: dev(), route }));
+        steps.push(Step::AddRoute(RouteWithIfName { dev: dev(), route }));
     }
     steps.extend(beyond.into_iter().map(add));
     let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|ip| ip.ip()).collect();
@@ -197,38 +197,56 @@ pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
 }
 
 /// The steps that change the settings that the user named.
-fn asked_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Result<Vec<Step>> {
+fn requested_sysctl_steps(
+    wanted: &DesiredIpConfig<'_>,
+    inside: &NetnsSnapshot,
+    link_is_there: bool,
+) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     for setting in wanted.sysctls {
-        let key = value_key(&setting.key, wanted.dev, link_is_there);
+        let key = sysctl_key_for_link_or_default(&setting.key, wanted.dev, link_is_there);
         let before = inside.sysctls.get(&key).ok_or_else(|| {
             Error::not_found(format!("the kernel has no setting `{}`", setting.key))
-                .hint("see /proc/sys/net for those it has")
+                .with_hint("see /proc/sys/net for those it has")
         })?;
-        if !same_value(before, &setting.value) {
-            steps.push(Step::set(Side::Target, setting.clone(), before));
+        if !sysctl_values_equal(before, &setting.value) {
+            steps.push(Step::new_set_sysctl(
+                NetnsSide::Target,
+                setting.clone(),
+                before,
+            ));
         }
     }
     Ok(steps)
 }
 
 /// Settings that the kernel needs before a link can have its addresses.
-fn own_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Vec<Step> {
-    let mut steps: Vec<Step> = ignore_ra(wanted, inside, link_is_there)
+fn prerequisite_sysctl_steps(
+    wanted: &DesiredIpConfig<'_>,
+    inside: &NetnsSnapshot,
+    link_is_there: bool,
+) -> Vec<Step> {
+    let mut steps: Vec<Step> = disable_accept_ra_step(wanted, inside, link_is_there)
         .into_iter()
         .collect();
     let dev = wanted.dev;
     let mut want = |key: String, value: &str, bad: &dyn Fn(&str) -> bool| {
-        let now = inside.sysctls.get(&value_key(&key, dev, link_is_there));
+        let now = inside
+            .sysctls
+            .get(&sysctl_key_for_link_or_default(&key, dev, link_is_there));
         if let Some(before) = now.filter(|now| bad(now)) {
-            steps.push(Step::set(Side::Target, Sysctl::new(key, value), before));
+            steps.push(Step::new_set_sysctl(
+                NetnsSide::Target,
+                Sysctl::new(key, value),
+                before,
+            ));
         }
     };
     if wanted.families.v6 {
         want(format!("net/ipv6/conf/{dev}/disable_ipv6"), "0", &|now| {
             now != "0"
         });
-        want(IPV6_OF_LOOPBACK.into(), "0", &|now| now != "0");
+        want(LO_DISABLE_IPV6_SYSCTL.into(), "0", &|now| now != "0");
     }
     if wanted.families.v4 {
         // The kernel takes the larger of `all` and the link's own: strict (1) drops what
@@ -245,15 +263,19 @@ fn own_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Ve
 /// The step after which the link follows no router, whatever addresses it has: the kernel
 /// makes itself one of any prefix that somebody on the bridge advertises, and a default route
 /// through them. None if it follows none, or the user has a say in that.
-fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Option<Step> {
+fn disable_accept_ra_step(
+    wanted: &DesiredIpConfig<'_>,
+    inside: &NetnsSnapshot,
+    link_is_there: bool,
+) -> Option<Step> {
     let key = format!("net/ipv6/conf/{}/accept_ra", wanted.dev);
-    let has_ipv6 = link_is_there || wanted.mtu >= LEAST_MTU_OF_IPV6;
+    let has_ipv6 = link_is_there || wanted.mtu >= IPV6_MIN_MTU;
     if !has_ipv6 || wanted.follows_routers || wanted.sysctls.iter().any(|asked| asked.key == key) {
         return None;
     }
     let before = match link_is_there || !inside.has_ipv6() {
         true => {
-            let now = value_key(&key, wanted.dev, link_is_there);
+            let now = sysctl_key_for_link_or_default(&key, wanted.dev, link_is_there);
             inside.sysctls.get(&now).filter(|now| *now != "0")?
         }
         // The default, which a new link starts with, is 1 in every namespace unless it was changed;
@@ -261,11 +283,19 @@ fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Optio
         // link goes with the undo.
         false => "0",
     };
-    Some(Step::set(Side::Target, Sysctl::new(key, "0"), before))
+    Some(Step::new_set_sysctl(
+        NetnsSide::Target,
+        Sysctl::new(key, "0"),
+        before,
+    ))
 }
 
 /// Whether a default route could take traffic from one on another link, which may be a container's VPN.
-fn would_bypass(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> bool {
+fn would_override_other_default(
+    route: &Route,
+    wanted: &DesiredIpConfig<'_>,
+    inside: &NetnsSnapshot,
+) -> bool {
     let own_link = inside.link(wanted.dev).map(|link| link.index);
     inside.routes.iter().any(|other| {
         let ranks_first = wanted.beside && other.metric < route.metric;
@@ -274,7 +304,11 @@ fn would_bypass(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> bool {
 }
 
 /// The default routes that would win over `route`, or have its very metric.
-fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<DevRoute>> {
+fn default_routes_to_replace(
+    route: &Route,
+    wanted: &DesiredIpConfig<'_>,
+    inside: &NetnsSnapshot,
+) -> Result<Vec<RouteWithIfName>> {
     let rivals = inside.routes.iter().filter(|other| {
         other.is_default()
             && other.destination.is_ipv4() == route.destination.is_ipv4()
@@ -287,27 +321,31 @@ fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<D
     rivals
         .map(|rival| {
             let dev = inside
-                .name_of(rival.link)
+                .link_name(rival.link)
                 .and_then(|name| name.parse().ok());
             match dev {
-                Some(dev) if !rival.multipath => Ok(DevRoute {
+                Some(dev) if !rival.multipath => Ok(RouteWithIfName {
                     dev,
                     route: rival.clone(),
                 }),
                 _ => Err(Error::conflict(format!(
                     "the default route `{rival}` has several next hops or a next-hop object, and could not be restored"
                 ))
-                .hint("pass --metric to add a default route beside it")),
+                .with_hint("pass --metric to add a default route beside it")),
             }
         })
         .collect()
 }
 
 /// The settings that planning a recorded attachment must know.
-pub fn settings_of(record: &AttachmentRecord, inside: &Inside) -> Vec<String> {
+pub fn sysctl_keys_for_attachment(
+    record: &AttachmentRecord,
+    inside: &NetnsSnapshot,
+) -> Vec<String> {
     let dev = &record.owner.ifname;
-    let families = Families::of(record.addresses.iter().copied()) | Families::leased(record);
-    let of = |is_there| settings(dev, families, &record.sysctls, inside, is_there);
+    let families = IpFamilySet::from_addresses(record.addresses.iter().copied())
+        | IpFamilySet::from_lease_requests(record);
+    let of = |is_there| sysctl_keys_to_read(dev, families, &record.sysctls, inside, is_there);
     let mut keys = of(false);
     if inside.link(dev).is_some() {
         // Mended in place it has its own; made anew it starts with the defaults.

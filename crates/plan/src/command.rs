@@ -4,15 +4,15 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::stand_in::LIFETIME;
-use crate::step::VethPair;
-use crate::{DevRoute, Side, Step};
+use crate::stand_in::TEMPORARY_LIFETIME_SECS;
+use crate::step::HostVethPair;
+use crate::{NetnsSide, RouteWithIfName, Step};
 use netpipe_spec::{BridgeFlag, IfName, Mac};
 
 impl Step {
     /// The equal commands of iproute2, sysctl, iptables and arping. `enter` is what
     /// runs a program in the target: `nsenter --net=/run/netns/blue`.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::AddBridge {
                 name,
@@ -23,123 +23,137 @@ impl Step {
             } => format_new_bridge(name, *mac, *mtu, *stp),
             Self::DelUnusedBridge { name, .. } => format!("ip link del {name}"),
             Self::DelLink { side, name, .. } => {
-                format!("{}ip link del {name}", prefix(*side, enter))
+                format!("{}ip link del {name}", nsenter_prefix(*side, enter))
             }
             Self::DelLinks { names } => {
-                lines(names.iter().map(|name| format!("ip link del {name}")))
+                join_lines(names.iter().map(|name| format!("ip link del {name}")))
             }
-            Self::AddVeth(pair) => veth_command(pair, enter),
-            Self::AddLink(link) => link.command(enter),
+            Self::AddVeth(pair) => format_add_veth(pair, enter),
+            Self::AddLink(link) => link.to_shell_command(enter),
             Self::SetAlias {
                 side, name, alias, ..
-            } => format!("{}ip link set {name} alias '{alias}'", prefix(*side, enter)),
-            Self::SetUp { side, name } => format!("{}ip link set {name} up", prefix(*side, enter)),
+            } => format!(
+                "{}ip link set {name} alias '{alias}'",
+                nsenter_prefix(*side, enter)
+            ),
+            Self::SetUp { side, name } => {
+                format!("{}ip link set {name} up", nsenter_prefix(*side, enter))
+            }
             Self::SetMaster { name, master, .. } => match master {
                 Some(master) => format!("ip link set {name} master {master}"),
                 None => format!("ip link set {name} nomaster"),
             },
             Self::SetMtu {
                 side, name, mtu, ..
-            } => format!("{}ip link set {name} mtu {mtu}", prefix(*side, enter)),
-            Self::SetSnooping { name, on } => format_snooping(name, *on),
+            } => format!(
+                "{}ip link set {name} mtu {mtu}",
+                nsenter_prefix(*side, enter)
+            ),
+            Self::SetSnooping { name, on } => format_set_mcast_snooping(name, *on),
             Self::SetStp { name, on } => {
                 format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
             }
-            Self::SetFlag { name, flag, on } => flag_command(name, *flag, *on),
+            Self::SetFlag { name, flag, on } => format_set_bridge_flag(name, *flag, *on),
             Self::SetMac { name, mac, .. } => format!("{enter} ip link set {name} address {mac}"),
             Self::Rename { name, before } => format!(
                 "{enter} ip link set {before} name {name} && \
                  {enter} ip link property add dev {name} altname {before}"
             ),
             Self::SetSysctl { side, setting, .. } => {
-                format!("{}sysctl -w '{setting}'", prefix(*side, enter))
+                format!("{}sysctl -w '{setting}'", nsenter_prefix(*side, enter))
             }
             Self::AddAddress { side, dev, ip } => {
-                let (prefix, flags) = (prefix(*side, enter), address_flags(*ip));
+                let (prefix, flags) = (nsenter_prefix(*side, enter), ip_address_add_flags(*ip));
                 format!("{prefix}ip address add {ip} {flags} dev {dev}")
             }
             Self::DelAddress { side, dev, ip } => {
-                format!("{}ip address del {ip} dev {dev}", prefix(*side, enter))
+                format!(
+                    "{}ip address del {ip} dev {dev}",
+                    nsenter_prefix(*side, enter)
+                )
             }
-            Self::AddStandIn { dev, ip } => format_stand_in(enter, dev, (*ip).into()),
+            Self::AddStandIn { dev, ip } => format_add_temporary_address(enter, dev, (*ip).into()),
             Self::DelStandIn { dev, ip } => {
-                Self::del_address(Side::Target, dev, (*ip).into()).command(enter)
+                Self::new_delete_address(NetnsSide::Target, dev, (*ip).into())
+                    .to_shell_command(enter)
             }
-            Self::AddRoute(route) => format!("{enter} {}", route_command("add", route)),
-            Self::DelRoute(route) => format!("{enter} {}", route_command("del", route)),
-            Self::AddRules(rules) => lines(rules),
-            Self::DelRules(rules) => del_rules_commands(rules),
-            Self::SecurePort { port, .. } => table_command("write", &port.name),
-            Self::UnsecurePort(port) => table_command("delete", &port.name),
-            Self::DelUnusedPortTable(port) => table_command("delete any leftover of", port),
+            Self::AddRoute(route) => format!("{enter} {}", format_route_command("add", route)),
+            Self::DelRoute(route) => format!("{enter} {}", format_route_command("del", route)),
+            Self::AddRules(rules) => join_lines(rules),
+            Self::DelRules(rules) => format_iptables_deletes(rules),
+            Self::SecurePort { port, .. } => format_port_table_comment("write", &port.name),
+            Self::UnsecurePort(port) => format_port_table_comment("delete", &port.name),
+            Self::DelUnusedPortTable(port) => {
+                format_port_table_comment("delete any leftover of", port)
+            }
             Self::AwaitForwarding { port } => {
                 format!("# wait for state forwarding: bridge link show dev {port}")
             }
             Self::AddNetns { name } => format!("ip netns add {name}"),
             Self::DelNetns { name } => format!("ip netns del {name}"),
-            Self::Router(within, step) => step.command(within, enter),
-            Self::Lan(step) => step.command(),
+            Self::Router(within, step) => step.to_shell_command(within, enter),
+            Self::Lan(step) => step.to_shell_command(),
             Self::Announce { dev, addresses, .. } => {
-                announce_commands(&format!("{enter} "), dev, addresses)
+                format_announce_commands(&format!("{enter} "), dev, addresses)
             }
-            Self::Ovs(step) => step.command(enter),
-            Self::Vlan(step) => step.command(),
-            Self::Nic(step) => step.command(enter),
-            Self::Tunnel(step) => step.command(),
-            Self::Veth(step) => step.command(enter),
-            Self::Phys(step) => step.command(enter),
-            Self::Ipoib(step) => step.command(enter),
-            Self::Shape(step) => step.command(enter),
-            Self::Dhcp(step) => step.command(enter),
-            Self::Policy(step) => step.command(enter),
+            Self::Ovs(step) => step.to_shell_command(enter),
+            Self::Vlan(step) => step.to_shell_command(),
+            Self::Nic(step) => step.to_shell_command(enter),
+            Self::Tunnel(step) => step.to_shell_command(),
+            Self::Veth(step) => step.to_shell_command(enter),
+            Self::Phys(step) => step.to_shell_command(enter),
+            Self::Ipoib(step) => step.to_shell_command(enter),
+            Self::Shape(step) => step.to_shell_command(enter),
+            Self::Dhcp(step) => step.to_shell_command(enter),
+            Self::Policy(step) => step.to_shell_command(enter),
         }
     }
 }
 
 /// Commands, or what is written as one, each on a line of its own.
-pub(super) fn lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
+pub(super) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
     let lines: Vec<_> = commands.into_iter().map(|one| one.to_string()).collect();
     lines.join("\n")
 }
 
 /// The prefix of a command that runs on that side.
-pub(super) fn prefix(side: Side, enter: &str) -> String {
+pub(super) fn nsenter_prefix(side: NetnsSide, enter: &str) -> String {
     match side {
-        Side::Host => String::new(),
-        Side::Target => format!("{enter} "),
+        NetnsSide::Host => String::new(),
+        NetnsSide::Target => format!("{enter} "),
     }
 }
 
 /// The namespace of a target as `ip link` takes it: what `enter` enters.
-pub(super) fn netns_of(enter: &str) -> &str {
+pub(super) fn netns_path_from_nsenter(enter: &str) -> &str {
     enter.rsplit('=').next().unwrap_or_default()
 }
 
 /// The option of `ip` for routes of that family.
-pub(super) fn family(destination: IpNetwork) -> &'static str {
+pub(super) fn ip_family_flag(destination: IpNetwork) -> &'static str {
     if destination.is_ipv6() { "-6 " } else { "" }
 }
 
 /// The flags of `ip address` for an address that is used at once.
-pub(super) fn address_flags(ip: IpNetwork) -> &'static str {
+pub(super) fn ip_address_add_flags(ip: IpNetwork) -> &'static str {
     if ip.is_ipv6() { "nodad" } else { "brd +" }
 }
 
-pub(super) fn announce_commands(prefix: &str, dev: &IfName, addresses: &[IpAddr]) -> String {
-    lines(addresses.iter().map(|ip| match ip {
+pub(super) fn format_announce_commands(prefix: &str, dev: &IfName, addresses: &[IpAddr]) -> String {
+    join_lines(addresses.iter().map(|ip| match ip {
         IpAddr::V4(v4) => format!("{prefix}arping -q -c 3 -U -I {dev} {v4}"),
         IpAddr::V6(v6) => format!("{prefix}ndsend {v6} {dev}"),
     }))
 }
 
 /// The commands that delete firewall rules, which are written as those that add them.
-pub(super) fn del_rules_commands(rules: &[impl ToString]) -> String {
+pub(super) fn format_iptables_deletes(rules: &[impl ToString]) -> String {
     let added = rules.iter().map(ToString::to_string);
-    lines(added.map(|rule| rule.replacen(" -A ", " -D ", 1)))
+    join_lines(added.map(|rule| rule.replacen(" -A ", " -D ", 1)))
 }
 
-fn flag_command(name: &IfName, flag: BridgeFlag, on: bool) -> String {
-    let of_port = if flag.is_of_port() {
+fn format_set_bridge_flag(name: &IfName, flag: BridgeFlag, on: bool) -> String {
+    let of_port = if flag.is_port_flag() {
         " type bridge_slave"
     } else {
         ""
@@ -148,13 +162,13 @@ fn flag_command(name: &IfName, flag: BridgeFlag, on: bool) -> String {
     format!("ip link set {name}{of_port} {flag} {state}")
 }
 
-fn table_command(verb: &str, port: &IfName) -> String {
-    let name = netpipe_sys::firewall::PortTable(port).name();
+fn format_port_table_comment(verb: &str, port: &IfName) -> String {
+    let name = netpipe_sys::firewall::PortIngressTable(port).table_name();
     format!("# {verb} the nftables table netdev {name}")
 }
 
-fn veth_command(pair: &VethPair, enter: &str) -> String {
-    let VethPair {
+fn format_add_veth(pair: &HostVethPair, enter: &str) -> String {
+    let HostVethPair {
         host_ifname,
         host_mac,
         bridge,
@@ -165,7 +179,7 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
         ifname,
         mac,
     } = pair;
-    let netns = netns_of(enter);
+    let netns = netns_path_from_nsenter(enter);
     let master = bridge.as_ref().map(|bridge| format!(" master {bridge}"));
     let master = master.unwrap_or_default();
     let up = if *up { "up" } else { "down" };
@@ -182,21 +196,22 @@ fn format_new_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> St
     format!("ip link add {name} address {mac}{mtu} type bridge{stp} mcast_snooping 0")
 }
 
-fn format_snooping(bridge: &IfName, on: bool) -> String {
+fn format_set_mcast_snooping(bridge: &IfName, on: bool) -> String {
     format!(
         "ip link set {bridge} type bridge mcast_snooping {}",
         u8::from(on)
     )
 }
 
-fn format_stand_in(enter: &str, dev: &IfName, ip: IpNetwork) -> String {
+fn format_add_temporary_address(enter: &str, dev: &IfName, ip: IpNetwork) -> String {
     let nodad = if ip.is_ipv6() { " nodad" } else { "" };
-    let lifetimes = format!("valid_lft {LIFETIME} preferred_lft {LIFETIME}");
+    let lifetimes =
+        format!("valid_lft {TEMPORARY_LIFETIME_SECS} preferred_lft {TEMPORARY_LIFETIME_SECS}");
     format!("{enter} ip address replace {ip} dev {dev} {lifetimes} noprefixroute{nodad}")
 }
 
-fn route_command(verb: &str, DevRoute { dev, route }: &DevRoute) -> String {
-    let family = family(route.destination);
+fn format_route_command(verb: &str, RouteWithIfName { dev, route }: &RouteWithIfName) -> String {
+    let family = ip_family_flag(route.destination);
     let source = route.source.map(|ip| format!(" src {ip}"));
     let onlink = if route.onlink { " onlink" } else { "" };
     let tos = match route.tos {
@@ -212,6 +227,6 @@ fn route_command(verb: &str, DevRoute { dev, route }: &DevRoute) -> String {
     format!(
         "ip {family}route {verb} {route} dev {dev}{tos}{}{onlink}{protocol}{}",
         source.unwrap_or_default(),
-        route.sizes()
+        route.format_mtu_and_advmss()
     )
 }

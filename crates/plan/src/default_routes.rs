@@ -1,63 +1,63 @@
 //! The default routes that attachments of one target have, or take from each other.
 
-use crate::addressing::{DefaultRoute, Metrics};
+use crate::addressing::{DefaultRoute, DefaultRouteMetrics};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_sys::route::Route;
 
 /// The metric of default routes in a container, unless one was asked for. Its engine adds its own
 /// without any metric, and without replacing: `docker network connect` would fail half-way if
 /// there were one like that (moby, libnetwork/osl/route_linux.go).
-const IN_CONTAINER: u32 = 1;
+const CONTAINER_METRIC_V4: u32 = 1;
 /// The same for IPv6, where the kernel's usual one is 1024 (`IP6_RT_PRIO_USER`).
-const IN_CONTAINER_V6: u32 = 1023;
+const CONTAINER_METRIC_V6: u32 = 1023;
 
 /// The metrics of the default routes that an attachment carries.
-pub fn metric(record: &AttachmentRecord) -> Metrics {
+pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics {
     let asked = record.metric;
     if record.container.is_none() {
-        return Metrics {
+        return DefaultRouteMetrics {
             v4: asked,
             v6: asked,
         };
     }
-    Metrics {
+    DefaultRouteMetrics {
         v4: match asked {
-            None => Some(IN_CONTAINER),
+            None => Some(CONTAINER_METRIC_V4),
             // It is to stand behind those without one.
-            Some(IN_CONTAINER) => Some(IN_CONTAINER + 1),
+            Some(CONTAINER_METRIC_V4) => Some(CONTAINER_METRIC_V4 + 1),
             asked => asked,
         },
-        v6: asked.or(Some(IN_CONTAINER_V6)),
+        v6: asked.or(Some(CONTAINER_METRIC_V6)),
     }
 }
 
 /// Whether a route is in the place of one that this attachment saved: somebody has put it there,
 /// or another attachment has displaced the same.
-pub fn is_in_place_of(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
+pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
     let displaces = record.container.is_some()
         && saved.is_default()
-        && route.metric == IN_CONTAINER
-        && saved.metric < IN_CONTAINER;
+        && route.metric == CONTAINER_METRIC_V4
+        && saved.metric < CONTAINER_METRIC_V4;
     route.destination == saved.destination && (route.metric == saved.metric || displaces)
 }
 
 /// The default route that the engine has put before this one since. One of another attachment of
 /// the target is where the user wants it.
-pub fn overtaking<'a>(
+pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     default: DefaultRoute,
-    inside: &'a Inside,
+    inside: &'a NetnsSnapshot,
 ) -> Option<&'a Route> {
-    let wanted = default.route(metric(record)).ok()?;
+    let wanted = default.to_route(metrics_for_attachment(record)).ok()?;
     let own = inside.link(&record.owner.ifname)?.index;
     let same_family = |route: &&Route| route.destination == wanted.destination;
     let mut all = inside.routes.iter().filter(same_family);
     let carried = all.find(|route| route.link == own && route.gateway == wanted.gateway)?;
     let mut rivals = inside.routes.iter().filter(same_family);
     let is_attached = |link| {
-        let name = inside.name_of(link);
+        let name = inside.link_name(link);
         let mut names = others.iter().map(|other| other.owner.ifname.as_str());
         names.any(|other| Some(other) == name)
     };
@@ -68,15 +68,19 @@ pub fn overtaking<'a>(
     rivals.find(is_ahead).filter(|_| yields)
 }
 
-pub fn recorded(record: &AttachmentRecord) -> Vec<DefaultRoute> {
+pub fn list_recorded(record: &AttachmentRecord) -> Vec<DefaultRoute> {
     let gateways = record.gateways.iter().copied();
     let mut defaults: Vec<_> = gateways.map(DefaultRoute::Via).collect();
     // A router that is known serves its own family only; without any, the link itself does.
     if record.default_route && record.gateways.is_empty() {
-        if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv4) && !record.leasing.asks_v4() {
+        if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv4)
+            && !record.leasing.requests_ipv4()
+        {
             defaults.push(DefaultRoute::OnLinkV4);
         }
-        if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv6) && !record.leasing.asks_v6() {
+        if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv6)
+            && !record.leasing.requests_ipv6()
+        {
             defaults.push(DefaultRoute::OnLinkV6);
         }
     }
@@ -85,14 +89,17 @@ pub fn recorded(record: &AttachmentRecord) -> Vec<DefaultRoute> {
 
 /// Those of its default routes that no other attachment of the same namespace has taken
 /// the place of: such a one saved the route, and brings it back when it is detached.
-pub fn in_effect(record: &AttachmentRecord, others: &[AttachmentRecord]) -> Vec<DefaultRoute> {
-    let all = recorded(record).into_iter();
-    all.filter(|default| stands(record, others, *default))
+pub fn list_not_displaced(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+) -> Vec<DefaultRoute> {
+    let all = list_recorded(record).into_iter();
+    all.filter(|default| is_not_displaced(record, others, *default))
         .collect()
 }
 
 /// Whether no other attachment of the namespace has displaced a default route of it.
-pub fn stands(
+pub fn is_not_displaced(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     default: DefaultRoute,
@@ -103,8 +110,10 @@ pub fn stands(
     let beside = others.iter().filter(beside);
     let routes = beside.flat_map(|other| &other.saved.routes);
     let mut displaced = routes.filter(|saved| saved.dev == record.owner.ifname);
-    default.route(metric(record)).is_ok_and(|route| {
-        let same = (route.destination, route.gateway);
-        !displaced.any(|saved| (saved.route.destination, saved.route.gateway) == same)
-    })
+    default
+        .to_route(metrics_for_attachment(record))
+        .is_ok_and(|route| {
+            let same = (route.destination, route.gateway);
+            !displaced.any(|saved| (saved.route.destination, saved.route.gateway) == same)
+        })
 }

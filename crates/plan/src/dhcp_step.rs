@@ -5,14 +5,14 @@ use std::net::Ipv4Addr;
 
 use ipnetwork::IpNetwork;
 
-use crate::Side;
-use crate::command::{address_flags, lines};
-use netpipe_registry::lease::{FOREVER, Lease, LeaseKind};
+use crate::NetnsSide;
+use crate::command::{ip_address_add_flags, join_lines};
+use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 
 /// The identity of a DHCP client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Client {
+pub struct DhcpClientIdentity {
     pub dev: IfName,
     pub mac: Mac,
     pub id: DhcpClientId,
@@ -27,22 +27,22 @@ pub struct Client {
     pub by_nic: Option<IfName>,
 }
 
-impl Client {
+impl DhcpClientIdentity {
     /// The link that sends its requests.
-    pub fn side(&self) -> (Side, &IfName) {
+    pub fn sending_link(&self) -> (NetnsSide, &IfName) {
         match &self.by_nic {
-            Some(nic) => (Side::Host, nic),
-            None => (Side::Target, &self.dev),
+            Some(nic) => (NetnsSide::Host, nic),
+            None => (NetnsSide::Target, &self.dev),
         }
     }
 }
 
 /// One question to a server or to routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct LeaseRequest {
     pub kind: LeaseKind,
-    pub client: Client,
-    pub before: Option<Lease>,
+    pub client: DhcpClientIdentity,
+    pub before: Option<AddressLease>,
     /// Whether the lease of `before` is used for the rest of its time if no server answers.
     pub keeps: bool,
     /// Whether the link is made without the address if there is none.
@@ -57,7 +57,7 @@ pub struct Question {
 
 /// How a link follows routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Following {
+pub struct RaConfig {
     pub dev: IfName,
     pub autoconf: bool,
     pub default_route: bool,
@@ -65,7 +65,7 @@ pub struct Following {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TimedAddress {
+pub struct AddressWithLifetimes {
     pub dev: IfName,
     pub ip: IpNetwork,
     /// How many seconds it is valid.
@@ -78,14 +78,14 @@ pub struct TimedAddress {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpStep {
-    Ask(Box<Question>),
-    Forget(Box<Question>),
-    Release(Box<(Client, Lease)>),
-    Follow(Following),
+    Ask(Box<LeaseRequest>),
+    Forget(Box<LeaseRequest>),
+    Release(Box<(DhcpClientIdentity, AddressLease)>),
+    Follow(RaConfig),
     /// Has a link follow routers no more, and drops what it has of them.
-    Ignore(Following),
+    Ignore(RaConfig),
     /// Gives a link an address for a time.
-    SetAddress(TimedAddress),
+    SetAddress(AddressWithLifetimes),
 }
 
 impl DhcpStep {
@@ -94,8 +94,12 @@ impl DhcpStep {
             Self::Ask(question) if question.kind == LeaseKind::Slaac => return None,
             Self::Ask(question) => Self::Forget(question.clone()),
             Self::Follow(following) => Self::Ignore(following.clone()),
-            Self::SetAddress(TimedAddress { dev, ip, kept, .. }) if !kept => {
-                return Some(crate::Step::del_address(crate::Side::Target, dev, *ip));
+            Self::SetAddress(AddressWithLifetimes { dev, ip, kept, .. }) if !kept => {
+                return Some(crate::Step::new_delete_address(
+                    crate::NetnsSide::Target,
+                    dev,
+                    *ip,
+                ));
             }
             Self::Forget(_) | Self::Release(_) | Self::Ignore(_) | Self::SetAddress(_) => {
                 return None;
@@ -105,37 +109,39 @@ impl DhcpStep {
     }
 
     /// The equal command. `enter` is what runs a program in the target.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
-            Self::Ask(question) => ask_command(question, enter),
-            Self::Forget(question) => release_command(question.kind, &question.client, enter),
-            Self::Release(held) => release_command(held.1.kind, &held.0, enter),
-            Self::Follow(following) => follow_command(following, enter),
-            Self::Ignore(Following { dev, .. }) => {
+            Self::Ask(question) => format_request_command(question, enter),
+            Self::Forget(question) => {
+                format_release_command(question.kind, &question.client, enter)
+            }
+            Self::Release(held) => format_release_command(held.1.kind, &held.0, enter),
+            Self::Follow(following) => format_accept_ra_commands(following, enter),
+            Self::Ignore(RaConfig { dev, .. }) => {
                 format!("{enter} sysctl -w net.ipv6.conf.{dev}.accept_ra=0")
             }
-            Self::SetAddress(address) => address_command(address, enter),
+            Self::SetAddress(address) => format_address_command(address, enter),
         }
     }
 }
 
-fn address_command(address: &TimedAddress, enter: &str) -> String {
-    let TimedAddress { dev, ip, kept, .. } = address;
+fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String {
+    let AddressWithLifetimes { dev, ip, kept, .. } = address;
     let time = |seconds| match seconds {
-        FOREVER => "forever".to_owned(),
+        INFINITE_LEASE_SECS => "forever".to_owned(),
         seconds => seconds.to_string(),
     };
     let verb = if *kept { "replace" } else { "add" };
     let (valid, preferred) = (time(address.valid), time(address.preferred));
-    let flags = address_flags(*ip);
+    let flags = ip_address_add_flags(*ip);
     format!(
         "{enter} ip address {verb} {ip} {flags} dev {dev} valid_lft {valid} \
          preferred_lft {preferred}"
     )
 }
 
-fn ask_command(question: &Question, enter: &str) -> String {
-    let Question {
+fn format_request_command(question: &LeaseRequest, enter: &str) -> String {
+    let LeaseRequest {
         kind,
         client,
         before,
@@ -156,7 +162,8 @@ fn ask_command(question: &Question, enter: &str) -> String {
                 }
                 _ => String::new(),
             };
-            let id = hex(&[&[client.id.kind()], client.id.value()].concat()).replace(':', "");
+            let id = format_colon_hex(&[&[client.id.type_byte()], client.id.value()].concat())
+                .replace(':', "");
             format!("{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x 0x3d:{id}{name}{wanted}")
         }
         LeaseKind::Dhcp6 => format!("{enter}udhcpc6 -i {dev} -n -q -t {seconds} -T 1"),
@@ -164,23 +171,23 @@ fn ask_command(question: &Question, enter: &str) -> String {
     }
 }
 
-fn release_command(kind: LeaseKind, client: &Client, enter: &str) -> String {
+fn format_release_command(kind: LeaseKind, client: &DhcpClientIdentity, enter: &str) -> String {
     let dev = &client.dev;
     let family = if kind == LeaseKind::Dhcp { "-4" } else { "-6" };
     format!("{enter} dhclient {family} -r {dev}")
 }
 
-fn follow_command(following: &Following, enter: &str) -> String {
+fn format_accept_ra_commands(following: &RaConfig, enter: &str) -> String {
     let dev = &following.dev;
     let set = |(key, value): &(&str, String)| {
         format!("{enter} sysctl -w net.ipv6.conf.{dev}.{key}={value}")
     };
-    lines(following.settings().iter().map(set))
+    join_lines(following.sysctl_values().iter().map(set))
 }
 
-impl Following {
+impl RaConfig {
     /// The settings of the link for that, in this order.
-    pub fn settings(&self) -> Vec<(&'static str, String)> {
+    pub fn sysctl_values(&self) -> Vec<(&'static str, String)> {
         let flag = |on: bool| u8::from(on).to_string();
         let mut settings = vec![
             ("autoconf", flag(self.autoconf)),
@@ -197,12 +204,12 @@ impl Following {
 }
 
 /// Octets as `01:02:0a`.
-pub fn hex(octets: &[u8]) -> String {
+pub fn format_colon_hex(octets: &[u8]) -> String {
     let texts: Vec<_> = octets.iter().map(|octet| format!("{octet:02x}")).collect();
     texts.join(":")
 }
 
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub fn parse_colon_hex(text: &str) -> Option<Vec<u8>> {
     let octet = |part: &str| u8::from_str_radix(part, 16).ok();
     text.split(':').map(octet).collect()
 }

@@ -3,41 +3,48 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::command::family;
-use netpipe_spec::listed;
-use netpipe_sys::exit_rule::ExitRule;
-use netpipe_sys::policy::TableRoute;
+use crate::command::ip_family_flag;
+use netpipe_spec::join_with_commas;
+use netpipe_sys::exit_rule::ExitRoutingRule;
+use netpipe_sys::policy::NonMainTableRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ExitStep {
-    AddRule(ExitRule),
-    DelRule(ExitRule),
+pub enum ExitRoutingStep {
+    AddRule(ExitRoutingRule),
+    DelRule(ExitRoutingRule),
     /// With the name of the route's link.
-    AddRoute(TableRoute, String),
-    DelRoute(TableRoute),
+    AddRoute(NonMainTableRoute, String),
+    DelRoute(NonMainTableRoute),
     /// Deletes the tracked outbound connections from each of these addresses, except those that are translated to the
     /// second one.
     Forget(BTreeMap<IpAddr, Option<IpAddr>>),
 }
 
-impl ExitStep {
-    pub fn command(&self) -> String {
+impl ExitRoutingStep {
+    pub fn to_shell_command(&self) -> String {
         match self {
-            Self::AddRule(rule) => format!("ip {}rule add {rule}", family(rule.address.into())),
-            Self::DelRule(rule) => format!("ip {}rule del {rule}", family(rule.address.into())),
-            Self::AddRoute(TableRoute { table, route }, link) => {
-                let family = family(route.destination);
+            Self::AddRule(rule) => {
+                format!("ip {}rule add {rule}", ip_family_flag(rule.address.into()))
+            }
+            Self::DelRule(rule) => {
+                format!("ip {}rule del {rule}", ip_family_flag(rule.address.into()))
+            }
+            Self::AddRoute(NonMainTableRoute { table, route }, link) => {
+                let family = ip_family_flag(route.destination);
                 let onlink = if route.onlink { " onlink" } else { "" };
                 format!(
                     "ip {family}route add {route} dev {link} table {table} proto static{onlink}"
                 )
             }
-            Self::DelRoute(TableRoute { table, route }) => {
-                let family = family(route.destination);
+            Self::DelRoute(NonMainTableRoute { table, route }) => {
+                let family = ip_family_flag(route.destination);
                 format!("ip {family}route del {route} table {table}")
             }
             Self::Forget(all) => {
-                format!("# flush the earlier connections of {}", listed(all.keys()))
+                format!(
+                    "# flush the earlier connections of {}",
+                    join_with_commas(all.keys())
+                )
             }
         }
     }

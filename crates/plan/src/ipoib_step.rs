@@ -1,8 +1,8 @@
 //! Changes to a child of an InfiniBand NIC. Its hardware address is not netpipe's choice and
 //! proves nothing, so before it is marked it is known by its name, its kind and its NIC.
 
-use crate::command::netns_of;
-use netpipe_spec::{IfName, Ipoib};
+use crate::command::netns_path_from_nsenter;
+use netpipe_spec::{IfName, IpoibOptions};
 
 /// A child of an InfiniBand NIC, in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -10,7 +10,7 @@ pub struct IpoibChild {
     pub ifname: IfName,
     pub parent: IfName,
     pub mtu: u32,
-    pub ipoib: Ipoib,
+    pub ipoib: IpoibOptions,
     pub mark: String,
 }
 
@@ -31,7 +31,7 @@ impl IpoibStep {
     }
 
     /// The equal command. `enter` is what runs a program in the target.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::Add(child) => {
                 let IpoibChild {
@@ -41,7 +41,7 @@ impl IpoibStep {
                     ipoib,
                     ..
                 } = child;
-                let netns = netns_of(enter);
+                let netns = netns_path_from_nsenter(enter);
                 format!("ip link add link {parent} name {ifname} netns {netns} mtu {mtu} {ipoib}")
             }
             Self::Del(child) => format!("{enter} ip link del {}", child.ifname),

@@ -5,28 +5,30 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::command::{announce_commands, del_rules_commands, family, lines};
+use crate::command::{
+    format_announce_commands, format_iptables_deletes, ip_family_flag, join_lines,
+};
 use netpipe_spec::{IfName, Mac};
-use netpipe_sys::firewall::RouteRule;
-use netpipe_sys::neighbour::Question;
-use netpipe_sys::verbatim::{VerbatimAddress, VerbatimRoute};
+use netpipe_sys::firewall::RouteAcceptRule;
+use netpipe_sys::neighbour::NeighbourQuery;
+use netpipe_sys::verbatim::{RawAddress, RawRoute};
 
 /// One change; all are on the host. Each is one kernel message unless said.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LanStep {
+pub enum HostNetworkStep {
     /// Gives an interface an address as it was on another.
     AddAddress {
         dev: IfName,
-        address: VerbatimAddress,
+        address: RawAddress,
     },
     DelAddress {
         dev: IfName,
-        address: VerbatimAddress,
+        address: RawAddress,
     },
     /// Gives an address a later end.
     RenewAddress {
         dev: IfName,
-        address: VerbatimAddress,
+        address: RawAddress,
     },
     /// Gives an IPv6 address another prefix length, and keeps it the source of its routes: several messages.
     SetPrefix {
@@ -37,11 +39,11 @@ pub enum LanStep {
     /// Adds a route, before those of the same destination by other interfaces.
     AddRoute {
         dev: IfName,
-        route: VerbatimRoute,
+        route: RawRoute,
     },
     DelRoute {
         dev: IfName,
-        route: VerbatimRoute,
+        route: RawRoute,
     },
     SetMac {
         name: IfName,
@@ -69,7 +71,7 @@ pub enum LanStep {
     Confirm {
         dev: IfName,
         mac: Mac,
-        questions: Vec<Question>,
+        questions: Vec<NeighbourQuery>,
         /// How long, in seconds.
         seconds: u32,
     },
@@ -80,11 +82,11 @@ pub enum LanStep {
         addresses: Vec<IpAddr>,
     },
     /// Lets packets of a route's subnet pass the host's firewall: one transaction.
-    AddRules(Vec<RouteRule>),
-    DelRules(Vec<RouteRule>),
+    AddRules(Vec<RouteAcceptRule>),
+    DelRules(Vec<RouteAcceptRule>),
 }
 
-impl LanStep {
+impl HostNetworkStep {
     /// The step that takes this one back, or none if there is nothing to take back.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
@@ -122,7 +124,7 @@ impl LanStep {
     }
 
     /// The equal commands of iproute2, iptables and arping.
-    pub fn command(&self) -> String {
+    pub fn to_shell_command(&self) -> String {
         match self {
             Self::AddAddress { dev, address } => format!("ip address add {address} dev {dev}"),
             Self::DelAddress { dev, address } => format!("ip address del {} dev {dev}", address.ip),
@@ -132,8 +134,8 @@ impl LanStep {
             Self::SetPrefix { dev, ip, before } => {
                 format!("ip address del {before} dev {dev}\nip address add {ip} dev {dev} nodad")
             }
-            Self::AddRoute { dev, route } => route_command("prepend", dev, route),
-            Self::DelRoute { dev, route } => route_command("del", dev, route),
+            Self::AddRoute { dev, route } => format_route_command("prepend", dev, route),
+            Self::DelRoute { dev, route } => format_route_command("del", dev, route),
             Self::SetMac { name, mac, .. } => format!("ip link set {name} address {mac}"),
             Self::SetAdmin { name, up } => {
                 format!("ip link set {name} {}", if *up { "up" } else { "down" })
@@ -145,21 +147,21 @@ impl LanStep {
                 questions,
                 seconds,
                 ..
-            } => lines(questions.iter().map(|question| match question.neighbour {
+            } => join_lines(questions.iter().map(|question| match question.neighbour {
                 IpAddr::V4(v4) => format!(
                     "arping -q -f -w {seconds} -I {dev} -s {} {v4}",
                     question.source
                 ),
                 IpAddr::V6(v6) => format!("ndisc6 -q -1 -w {seconds}000 {v6} {dev}"),
             })),
-            Self::Announce { dev, addresses, .. } => announce_commands("", dev, addresses),
-            Self::AddRules(rules) => lines(rules),
-            Self::DelRules(rules) => del_rules_commands(rules),
+            Self::Announce { dev, addresses, .. } => format_announce_commands("", dev, addresses),
+            Self::AddRules(rules) => join_lines(rules),
+            Self::DelRules(rules) => format_iptables_deletes(rules),
         }
     }
 }
 
-fn route_command(verb: &str, dev: &IfName, route: &VerbatimRoute) -> String {
-    let family = family(route.destination);
+fn format_route_command(verb: &str, dev: &IfName, route: &RawRoute) -> String {
+    let family = ip_family_flag(route.destination);
     format!("ip {family}route {verb} {route} dev {dev}")
 }

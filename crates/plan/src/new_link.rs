@@ -2,13 +2,13 @@
 
 use std::fmt;
 
-use crate::command::netns_of;
-use crate::{Side, Step};
+use crate::command::netns_path_from_nsenter;
+use crate::{NetnsSide, Step};
 use netpipe_spec::{IfName, Mac, NicMode};
 
 /// A link to be made in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewLink {
+pub struct NewTargetLink {
     pub ifname: IfName,
     /// Its MAC, if it has one of its own: with the alias not set yet, it proves whose link
     /// this is.
@@ -16,12 +16,12 @@ pub struct NewLink {
     /// Its later mark, if it has no MAC of its own.
     pub birth: Option<String>,
     pub mtu: u32,
-    pub what: Virtual,
+    pub what: VirtualLinkKind,
 }
 
 /// The kind of a new link, with its properties.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Virtual {
+pub enum VirtualLinkKind {
     Dummy,
     OnNic {
         parent: IfName,
@@ -31,19 +31,21 @@ pub enum Virtual {
     },
 }
 
-impl fmt::Display for Virtual {
+impl fmt::Display for VirtualLinkKind {
     /// As the rest of a line of `ip link add`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Dummy => f.write_str("type dummy"),
-            Self::OnNic { mode, sources, .. } => f.write_str(&on_nic(*mode, sources)),
+            Self::OnNic { mode, sources, .. } => {
+                f.write_str(&format_type_and_mode_args(*mode, sources))
+            }
         }
     }
 }
 
 /// The rest of a line of `ip link add` or `ip link set` for a link on a NIC.
-pub fn on_nic(mode: NicMode, sources: &[Mac]) -> String {
-    let mut text = format!("type {} mode {mode}", mode.kind());
+pub fn format_type_and_mode_args(mode: NicMode, sources: &[Mac]) -> String {
+    let mut text = format!("type {} mode {mode}", mode.link_kind());
     if mode == NicMode::Source {
         text += " macaddr set";
         for mac in sources {
@@ -53,11 +55,11 @@ pub fn on_nic(mode: NicMode, sources: &[Mac]) -> String {
     text
 }
 
-impl NewLink {
+impl NewTargetLink {
     /// The step that deletes it again, if it is the one that was made.
     pub fn inverse(self) -> Step {
         Step::DelLink {
-            side: Side::Target,
+            side: NetnsSide::Target,
             name: self.ifname,
             mac: self.mac,
             mark: self.birth,
@@ -65,14 +67,14 @@ impl NewLink {
     }
 
     /// The equal command of iproute2. `enter` is what runs a program in the target.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
             ifname, mtu, what, ..
         } = self;
-        let netns = netns_of(enter);
+        let netns = netns_path_from_nsenter(enter);
         let on = match what {
-            Virtual::Dummy => String::new(),
-            Virtual::OnNic { parent, .. } => format!("link {parent} "),
+            VirtualLinkKind::Dummy => String::new(),
+            VirtualLinkKind::OnNic { parent, .. } => format!("link {parent} "),
         };
         let address = self.mac.map(|mac| format!("address {mac} "));
         format!(

@@ -2,14 +2,14 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::command::prefix;
-use crate::new_link::on_nic;
-use crate::{Side, teardown};
-use netpipe_registry::on_nic::Shim;
+use crate::command::nsenter_prefix;
+use crate::new_link::format_type_and_mode_args;
+use crate::{NetnsSide, teardown};
+use netpipe_registry::on_nic::HostShim;
 use netpipe_spec::{IfName, Mac, NicMode, VlanId, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewVlan {
+pub struct NewVlanLink {
     pub name: IfName,
     pub parent: IfName,
     pub id: VlanId,
@@ -19,24 +19,24 @@ pub struct NewVlan {
 
 /// The mode of a link on a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Manner {
+pub struct NicLinkMode {
     pub mode: NicMode,
     /// The MACs it accepts, in mode `source`.
     pub sources: Vec<Mac>,
 }
 
-impl Manner {
+impl NicLinkMode {
     /// Whether the kernel lets a link of the one become the other: `passthru` is chosen when
     /// it is made (`macvlan_changelink` in drivers/net/macvlan.c).
-    pub fn can_become(&self, wanted: &Self) -> bool {
+    pub fn can_change_in_place_to(&self, wanted: &Self) -> bool {
         let alone = |manner: &Self| manner.mode == NicMode::Passthru;
-        alone(self) == alone(wanted) && self.mode.kind() == wanted.mode.kind()
+        alone(self) == alone(wanted) && self.mode.link_kind() == wanted.mode.link_kind()
     }
 }
 
 /// The host's way to an address of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HostRoute {
+pub struct HostRouteToContainer {
     pub dev: IfName,
     pub ip: IpAddr,
     pub source: Option<IpAddr>,
@@ -45,9 +45,9 @@ pub struct HostRoute {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NicStep {
+pub enum NicSubinterfaceStep {
     /// Makes a VLAN of a NIC, down.
-    AddVlan(NewVlan),
+    AddVlan(NewVlanLink),
     /// Deletes a VLAN that netpipe made, if nothing is on it and it has no addresses.
     DelUnusedVlan {
         name: IfName,
@@ -55,30 +55,30 @@ pub enum NicStep {
     },
     /// Makes the host's link that reaches containers on a NIC, down.
     AddShim {
-        shim: Shim,
+        shim: HostShim,
     },
     /// Marks a link that was made to be marked so: one message.
     Mark {
-        side: Side,
+        side: NetnsSide,
         name: IfName,
         mark: String,
     },
     /// Makes a marked link one that is to be marked.
     Unmark {
-        side: Side,
+        side: NetnsSide,
         name: IfName,
         mark: String,
     },
     /// Has a link in the target treat frames otherwise.
     SetManner {
         name: IfName,
-        wanted: Manner,
-        before: Manner,
+        wanted: NicLinkMode,
+        before: NicLinkMode,
     },
     /// Gives the host a way to an address of a container: a route, and in ipvlan's case the
     /// MAC.
-    AddHostRoute(HostRoute),
-    DelHostRoute(HostRoute),
+    AddHostRoute(HostRouteToContainer),
+    DelHostRoute(HostRouteToContainer),
     /// Has the host answer for its address on the link that reaches containers.
     AddProxy {
         dev: IfName,
@@ -86,7 +86,7 @@ pub enum NicStep {
     },
 }
 
-impl NicStep {
+impl NicSubinterfaceStep {
     /// The inverse of this step. A created link is deleted after its mark was removed, so its birth
     /// group proves the owner.
     pub fn inverse(&self) -> Option<crate::Step> {
@@ -96,7 +96,7 @@ impl NicStep {
                 name: vlan.name,
                 mark: vlan.mark,
             }),
-            Self::AddShim { shim } => teardown::shim(&shim),
+            Self::AddShim { shim } => teardown::delete_host_shim_step(&shim),
             Self::Mark { side, name, mark } => Step::Nic(Self::Unmark { side, name, mark }),
             Self::Unmark { side, name, mark } => Step::Nic(Self::Mark { side, name, mark }),
             Self::SetManner {
@@ -115,8 +115,8 @@ impl NicStep {
     }
 
     /// The equal commands of iproute2. `enter` is what runs a program in the target.
-    pub fn command(&self, enter: &str) -> String {
-        let at = |side: &Side| prefix(*side, enter);
+    pub fn to_shell_command(&self, enter: &str) -> String {
+        let at = |side: &NetnsSide| nsenter_prefix(*side, enter);
         match self {
             Self::AddVlan(vlan) => format!(
                 "ip link add link {} name {} type vlan proto {} id {}",
@@ -130,7 +130,7 @@ impl NicStep {
                     shim.parent,
                     shim.name,
                     address.unwrap_or_default(),
-                    on_nic(shim.mode, &[])
+                    format_type_and_mode_args(shim.mode, &[])
                 )
             }
             Self::Mark { side, name, mark } => {
@@ -139,17 +139,17 @@ impl NicStep {
             Self::Unmark { side, name, .. } => format!("{}ip link set {name} alias ''", at(side)),
             Self::SetManner { name, wanted, .. } => format!(
                 "{enter} ip link set {name} {}",
-                on_nic(wanted.mode, &wanted.sources)
+                format_type_and_mode_args(wanted.mode, &wanted.sources)
             ),
-            Self::AddHostRoute(route) => route_commands(route, "add"),
-            Self::DelHostRoute(route) => route_commands(route, "del"),
+            Self::AddHostRoute(route) => format_host_route_commands(route, "add"),
+            Self::DelHostRoute(route) => format_host_route_commands(route, "del"),
             Self::AddProxy { dev, ip } => format!("ip neigh add proxy {ip} dev {dev}"),
         }
     }
 }
 
-fn route_commands(route: &HostRoute, verb: &str) -> String {
-    let HostRoute { dev, ip, mac, .. } = route;
+fn format_host_route_commands(route: &HostRouteToContainer, verb: &str) -> String {
+    let HostRouteToContainer { dev, ip, mac, .. } = route;
     let neighbour = mac.map(|mac| match verb {
         "add" => format!("ip neigh replace {ip} lladdr {mac} dev {dev} nud permanent\n"),
         _ => format!("ip neigh del {ip} dev {dev}\n"),

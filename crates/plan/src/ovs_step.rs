@@ -1,17 +1,19 @@
 //! One change of an Open vSwitch, its inverse, and the command it equals.
 
 use netpipe_spec::{IfName, OvsdbRemote};
-use netpipe_sys::ovsdb::{BridgeSetting, MARK_KEY, NewBridge, NewPort, columns};
+use netpipe_sys::ovsdb::{
+    OWNER_MARK_EXTERNAL_ID, OvsBridgeConfig, OvsBridgeSetting, OvsPortConfig, vlan_column_values,
+};
 
 /// Where the database is unless something else is said: then commands need not say it.
-pub const USUAL_DB: &str = "unix:/var/run/openvswitch/db.sock";
+pub const DEFAULT_OVSDB_SOCKET: &str = "unix:/var/run/openvswitch/db.sock";
 
 /// One change. Each is one transaction of the database, after which the switch has done it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsStep {
     AddBridge {
         db: OvsdbRemote,
-        bridge: NewBridge,
+        bridge: OvsBridgeConfig,
     },
     DelBridge {
         db: OvsdbRemote,
@@ -30,17 +32,17 @@ pub enum OvsStep {
     SetBridge {
         db: OvsdbRemote,
         name: IfName,
-        setting: BridgeSetting,
-        before: BridgeSetting,
+        setting: OvsBridgeSetting,
+        before: OvsBridgeSetting,
     },
     AddPort {
         db: OvsdbRemote,
-        port: NewPort,
+        port: OvsPortConfig,
     },
     SetPort {
         db: OvsdbRemote,
-        port: Box<NewPort>,
-        before: Box<NewPort>,
+        port: Box<OvsPortConfig>,
+        before: Box<OvsPortConfig>,
     },
     DelPort {
         db: OvsdbRemote,
@@ -50,9 +52,7 @@ pub enum OvsStep {
     /// Has the kernel write whole checksums into what the target sends by this link. A
     /// switch that runs in a process reads frames as they are, and a checksum that is left
     /// for hardware to fill in never would be.
-    WholeChecksums {
-        dev: IfName,
-    },
+    WholeChecksums { dev: IfName },
 }
 
 impl OvsStep {
@@ -102,7 +102,7 @@ impl OvsStep {
     }
 
     /// The equal command of ovs-vsctl or ethtool.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::AddBridge { db, bridge } => {
                 let name = &bridge.name;
@@ -113,41 +113,50 @@ impl OvsStep {
                 let stp = if bridge.stp { " stp_enable=true" } else { "" };
                 format!(
                     "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' {}{}",
-                    vsctl(db),
+                    format_vsctl_prefix(db),
                     datapath.unwrap_or_default(),
                     bridge.mac,
-                    marked(&bridge.mark),
+                    format_owner_mark_arg(&bridge.mark),
                     mtu.unwrap_or_default()
                 )
             }
-            Self::DelBridge { db, name, .. } => format!("{} del-br {name}", vsctl(db)),
+            Self::DelBridge { db, name, .. } => {
+                format!("{} del-br {name}", format_vsctl_prefix(db))
+            }
             Self::MarkBridge { db, name, mark, .. } if mark.is_empty() => {
-                format!("{} remove Bridge {name} external_ids {MARK_KEY}", vsctl(db))
+                format!(
+                    "{} remove Bridge {name} external_ids {OWNER_MARK_EXTERNAL_ID}",
+                    format_vsctl_prefix(db)
+                )
             }
             Self::MarkBridge { db, name, mark, .. } => {
-                format!("{} set Bridge {name} {}", vsctl(db), marked(mark))
+                format!(
+                    "{} set Bridge {name} {}",
+                    format_vsctl_prefix(db),
+                    format_owner_mark_arg(mark)
+                )
             }
             Self::SetBridge {
                 db, name, setting, ..
             } => {
                 let change = match setting {
-                    BridgeSetting::Stp(on) => format!("set Bridge {name} stp_enable={on}"),
-                    BridgeSetting::Mac(mac) => {
+                    OvsBridgeSetting::Stp(on) => format!("set Bridge {name} stp_enable={on}"),
+                    OvsBridgeSetting::Mac(mac) => {
                         format!("set Bridge {name} other_config:hwaddr='\"{mac}\"'")
                     }
-                    BridgeSetting::Mtu(Some(mtu)) => {
+                    OvsBridgeSetting::Mtu(Some(mtu)) => {
                         format!("set Interface {name} mtu_request={mtu}")
                     }
-                    BridgeSetting::Mtu(None) => format!("clear Interface {name} mtu_request"),
+                    OvsBridgeSetting::Mtu(None) => format!("clear Interface {name} mtu_request"),
                 };
-                format!("{} {change}", vsctl(db))
+                format!("{} {change}", format_vsctl_prefix(db))
             }
             Self::AddPort { db, port } => {
-                port_command(db, &format!("add-port {}", port.bridge), port)
+                format_port_command(db, &format!("add-port {}", port.bridge), port)
             }
             Self::SetPort { db, port, .. } => {
                 let clear = format!("clear Port {} tag trunks vlan_mode", port.name);
-                port_command(
+                format_port_command(
                     db,
                     &format!(
                         "{clear} -- set Port {} protected=false -- set Port",
@@ -156,14 +165,16 @@ impl OvsStep {
                     port,
                 )
             }
-            Self::DelPort { db, name, .. } => format!("{} del-port {name}", vsctl(db)),
+            Self::DelPort { db, name, .. } => {
+                format!("{} del-port {name}", format_vsctl_prefix(db))
+            }
             Self::WholeChecksums { dev } => format!("{enter} ethtool -K {dev} tx off"),
         }
     }
 }
 
-fn port_command(db: &OvsdbRemote, verb: &str, port: &NewPort) -> String {
-    let NewPort {
+fn format_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig) -> String {
+    let OvsPortConfig {
         name,
         kind,
         options,
@@ -171,7 +182,7 @@ fn port_command(db: &OvsdbRemote, verb: &str, port: &NewPort) -> String {
         mark,
         ..
     } = port;
-    let mut columns = columns(vlan.as_ref());
+    let mut columns = vlan_column_values(vlan.as_ref());
     columns.extend(port.protected.then(|| ("protected", "true".into())));
     let columns = columns
         .iter()
@@ -182,34 +193,34 @@ fn port_command(db: &OvsdbRemote, verb: &str, port: &NewPort) -> String {
         .iter()
         .map(|(key, value)| format!(" options:{key}={value}"));
     let options: String = options.collect();
-    let mark = marked(mark);
+    let mark = format_owner_mark_arg(mark);
     format!(
         "{} {verb} {name}{columns} {mark} -- set Interface {name}{}{options} {mark}",
-        vsctl(db),
+        format_vsctl_prefix(db),
         kind.unwrap_or_default(),
     )
 }
 
-fn vsctl(db: &OvsdbRemote) -> String {
+fn format_vsctl_prefix(db: &OvsdbRemote) -> String {
     match db.to_string() {
-        usual if usual == USUAL_DB => "ovs-vsctl".into(),
+        usual if usual == DEFAULT_OVSDB_SOCKET => "ovs-vsctl".into(),
         other => format!("ovs-vsctl --db={other}"),
     }
 }
 
-fn marked(mark: &str) -> String {
-    format!("external_ids:{MARK_KEY}='\"{mark}\"'")
+fn format_owner_mark_arg(mark: &str) -> String {
+    format!("external_ids:{OWNER_MARK_EXTERNAL_ID}='\"{mark}\"'")
 }
 
 #[cfg(test)]
 mod tests {
     use super::OvsStep;
-    use netpipe_sys::ovsdb::NewPort;
+    use netpipe_sys::ovsdb::OvsPortConfig;
 
-    fn port(vlan: Option<&str>) -> OvsStep {
+    fn sample_add_port_step(vlan: Option<&str>) -> OvsStep {
         OvsStep::AddPort {
-            db: super::USUAL_DB.parse().unwrap(),
-            port: NewPort {
+            db: super::DEFAULT_OVSDB_SOCKET.parse().unwrap(),
+            port: OvsPortConfig {
                 bridge: "ovs0".parse().unwrap(),
                 name: "p0".parse().unwrap(),
                 kind: None,
@@ -234,7 +245,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                port(vlan).command(""),
+                sample_add_port_step(vlan).to_shell_command(""),
                 format!("ovs-vsctl add-port ovs0 p0{columns} {mark} -- set Interface p0 {mark}")
             );
         }
@@ -242,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_port_is_taken_back_by_its_mark() {
-        let undo = port(None).inverse();
+        let undo = sample_add_port_step(None).inverse();
         assert!(matches!(undo, Some(OvsStep::DelPort { mark, .. }) if mark == "netpipe:x"));
     }
 }

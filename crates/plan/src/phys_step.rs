@@ -1,31 +1,31 @@
 //! Changes to a NIC of the host that moves into a target, and comes home.
 
-use crate::command::netns_of;
-use netpipe_registry::ends::Home;
+use crate::command::netns_path_from_nsenter;
+use netpipe_registry::ends::OriginalNicState;
 use netpipe_spec::IfName;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Nic {
+pub struct MovedNic {
     pub name: IfName,
     pub ifname: IfName,
     pub mark: String,
-    pub home: Home,
+    pub home: OriginalNicState,
 }
 
 /// One change to a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PhysStep {
+pub enum PhysicalNicStep {
     /// Moves it into the target, under its name there, down: one message. A wireless one
     /// moves with its radio, and gets its name by a second message.
-    MoveIn(Nic),
+    MoveIn(MovedNic),
     /// Brings it home from the target, or from wherever on the host the kernel has put it,
     /// and gives it what it had: name, MTU, MAC, settings, addresses, up, routes. Several
     /// messages; what it has already is left out.
-    GoHome(Nic),
-    Unmark(Nic),
+    GoHome(MovedNic),
+    Unmark(MovedNic),
 }
 
-impl PhysStep {
+impl PhysicalNicStep {
     pub fn inverse(&self) -> Option<Self> {
         match self {
             Self::MoveIn(nic) => Some(Self::GoHome(nic.clone())),
@@ -34,11 +34,11 @@ impl PhysStep {
     }
 
     /// The equal commands. `enter` is what runs a program in the target.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::MoveIn(nic) => {
-                let Nic { name, ifname, .. } = nic;
-                let netns = netns_of(enter);
+                let MovedNic { name, ifname, .. } = nic;
+                let netns = netns_path_from_nsenter(enter);
                 match nic.home.radio {
                     Some(radio) => format!(
                         "iw phy#{radio} set netns name {netns}\n{enter} ip link set {name} name {ifname}"
@@ -46,17 +46,17 @@ impl PhysStep {
                     None => format!("ip link set {name} netns {netns} name {ifname}"),
                 }
             }
-            Self::GoHome(nic) => nic.home_commands(enter).join("\n"),
-            Self::Unmark(Nic { name, home, .. }) => {
+            Self::GoHome(nic) => nic.format_return_to_host_commands(enter).join("\n"),
+            Self::Unmark(MovedNic { name, home, .. }) => {
                 format!("ip link set {name} alias '{}'", home.alias)
             }
         }
     }
 }
 
-impl Nic {
+impl MovedNic {
     /// Without `enter` it is on the host already, perhaps under another name.
-    fn home_commands(&self, enter: &str) -> Vec<String> {
+    fn format_return_to_host_commands(&self, enter: &str) -> Vec<String> {
         let Self {
             name, ifname, home, ..
         } = self;

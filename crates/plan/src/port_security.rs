@@ -4,20 +4,20 @@
 
 use std::net::IpAddr;
 
-use crate::{Side, Step};
+use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::ovs::OvsBridge;
 use netpipe_spec::{IfName, Mac};
-use netpipe_sys::firewall::Term::{Accept, AnyHeaderBit, Bits, Drop, Frame, Header, Jump, Port};
-use netpipe_sys::firewall::{At, End, NftChain, Term, Transport::Udp};
+use netpipe_sys::firewall::NftExpr::{Accept, AnyHeaderBit, Bits, Drop, Frame, Header, Jump, Port};
+use netpipe_sys::firewall::{L4Protocol::Udp, NfHook, NftChain, NftExpr, PacketSide};
 
-const ICMP: u8 = 1;
-const IGMP: u8 = 2;
-const TCP: u8 = 6;
-const FRAGMENT: u8 = 44;
-const AH: u8 = 51;
-const ICMP6: u8 = 58;
+const IPPROTO_ICMP: u8 = 1;
+const IPPROTO_IGMP: u8 = 2;
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_FRAGMENT: u8 = 44;
+const IPPROTO_AH: u8 = 51;
+const IPPROTO_ICMPV6: u8 = 58;
 
 /// A port, and the sources that its container may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct SecuredPort {
 }
 
 impl SecuredPort {
-    pub fn of(record: &AttachmentRecord) -> Option<Self> {
+    pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let name = record.host_ifname.as_ref();
         let name = name.filter(|_| record.has_port_security())?.clone();
         let mac @ Mac([a, b, c, d, e, f]) = record.mac;
@@ -41,7 +41,10 @@ impl SecuredPort {
         let addresses = own.chain([link_local]).collect();
         Some(Self {
             name,
-            is_chained: record.engine_network.iter().any(|it| it.is_chained()),
+            is_chained: record
+                .engine_network
+                .iter()
+                .any(|it| it.allows_cni_chaining()),
             mac,
             addresses,
         })
@@ -52,7 +55,7 @@ impl SecuredPort {
     }
 
     /// TCP from the first address passes two rules. A tagged frame has none of the accepted EtherTypes.
-    pub fn chains(&self) -> [NftChain; 3] {
+    pub fn build_nft_chains(&self) -> [NftChain; 3] {
         let own = |kind: u16| Frame(6, [&self.mac.0[..], &kind.to_be_bytes()].concat());
         let from4 = |ip: [u8; 4]| vec![own(0x0800), Header(12, ip.into())];
         let from6 = |ip: [u8; 16]| vec![own(0x86dd), Header(8, ip.into())];
@@ -60,36 +63,43 @@ impl SecuredPort {
             let sender = Header(8, [&self.mac.0[..], &ip].concat());
             vec![own(0x0806), Header(2, vec![8, 0, 6, 4]), sender, Accept]
         };
-        let message = |of, kind| vec![Term::Protocol(of), Bits(0, vec![0xff], vec![kind])];
-        let rule = |start: Vec<Term>, rest: &[Term]| [&start, rest].concat();
+        let message = |of, kind| vec![NftExpr::Protocol(of), Bits(0, vec![0xff], vec![kind])];
+        let rule = |start: Vec<NftExpr>, rest: &[NftExpr]| [&start, rest].concat();
 
         // Later fragments have no ports or types, and are useless without the first.
         let mut ipv4 = vec![
-            vec![Header(9, vec![TCP]), Accept],
+            vec![Header(9, vec![IPPROTO_TCP]), Accept],
             vec![AnyHeaderBit(6, 0x1fff), Accept],
         ];
         let mut ipv6 = vec![
-            vec![Header(6, vec![TCP]), Accept],
-            vec![Header(6, vec![FRAGMENT]), AnyHeaderBit(42, 0xfff8), Accept],
+            vec![Header(6, vec![IPPROTO_TCP]), Accept],
+            vec![
+                Header(6, vec![IPPROTO_FRAGMENT]),
+                AnyHeaderBit(42, 0xfff8),
+                Accept,
+            ],
             // nftables does not look behind this header.
-            vec![Term::Protocol(AH), Drop],
+            vec![NftExpr::Protocol(IPPROTO_AH), Drop],
             // A first fragment without data.
-            vec![Header(4, vec![0, 8, FRAGMENT]), Drop],
+            vec![Header(4, vec![0, 8, IPPROTO_FRAGMENT]), Drop],
         ];
         // More extension headers could push the transport header into a later fragment (RFC 7113), and nftables
         // would take the frame's padding for it.
-        ipv6.extend([0, 43, FRAGMENT, 60].map(|next| vec![Term::FragmentOf(next), Drop]));
+        ipv6.extend(
+            [0, 43, IPPROTO_FRAGMENT, 60].map(|next| vec![NftExpr::FragmentOf(next), Drop]),
+        );
         // A host without an address asks for one, probes it, and joins groups for that.
         let dhcp = rule(
             from4([0; 4]),
             &[
-                Port(Udp, End::Source, 68),
-                Port(Udp, End::Destination, 67),
+                Port(Udp, PacketSide::Source, 68),
+                Port(Udp, PacketSide::Destination, 67),
                 Accept,
             ],
         );
         let (mut sources, mut rare) = (Vec::new(), vec![arp([0; 4]), dhcp]);
-        let unaddressed = |kind| [from6([0; 16]), message(ICMP6, kind), vec![Accept]].concat();
+        let unaddressed =
+            |kind| [from6([0; 16]), message(IPPROTO_ICMPV6, kind), vec![Accept]].concat();
         rare.extend([131, 133, 135, 143].map(unaddressed));
         for ip in &self.addresses {
             match ip {
@@ -100,54 +110,69 @@ impl SecuredPort {
                 IpAddr::V6(ip) => {
                     sources.push(rule(from6(ip.octets()), &[Jump("from-ipv6")]));
                     let target = Bits(8, vec![0xff; 16], ip.octets().into());
-                    ipv6.push(rule(message(ICMP6, 136), &[target, Accept]));
+                    ipv6.push(rule(message(IPPROTO_ICMPV6, 136), &[target, Accept]));
                 }
             }
         }
         // Multicast queries, redirects, and advertisements of routers or of other neighbours.
-        let of_routers = [(IGMP, 0x11), (IGMP, 0x30), (ICMP, 5), (ICMP, 9)];
+        let of_routers = [
+            (IPPROTO_IGMP, 0x11),
+            (IPPROTO_IGMP, 0x30),
+            (IPPROTO_ICMP, 5),
+            (IPPROTO_ICMP, 9),
+        ];
         ipv4.extend(of_routers.map(|(of, kind)| rule(message(of, kind), &[Drop])));
-        ipv6.extend([130, 134, 136, 137, 151].map(|kind| rule(message(ICMP6, kind), &[Drop])));
+        ipv6.extend(
+            [130, 134, 136, 137, 151].map(|kind| rule(message(IPPROTO_ICMPV6, kind), &[Drop])),
+        );
         for (rules, dhcp_server, dhcp_client) in [(&mut ipv4, 67, 68), (&mut ipv6, 547, 546)] {
-            rules.push(vec![Port(Udp, End::Source, dhcp_server), Drop]);
-            rules.push(vec![Port(Udp, End::Destination, dhcp_client), Drop]);
+            rules.push(vec![Port(Udp, PacketSide::Source, dhcp_server), Drop]);
+            rules.push(vec![Port(Udp, PacketSide::Destination, dhcp_client), Drop]);
             // Neither matches if the frame ends before the transport header. One rule with an empty mask would
             // do the same, but nft 1.1 cannot load that from a saved ruleset.
             rules.extend([0, 0x80].map(|bit| vec![Bits(0, vec![0x80], vec![bit]), Accept]));
         }
         let all = [sources, rare, vec![vec![Drop]]].concat();
         [
-            NftChain::branch("from-ipv4", ipv4),
-            NftChain::branch("from-ipv6", ipv6),
+            NftChain::new_regular("from-ipv4", ipv4),
+            NftChain::new_regular("from-ipv6", ipv6),
             // Ahead of flowtables, which forward at this hook.
-            NftChain::base("sources", At::Prerouting, -500, all),
+            NftChain::new_base("sources", NfHook::Prerouting, -500, all),
         ]
     }
 }
 
 /// The userspace datapath reads frames from a packet socket, which gets them before any filter.
-pub fn check_switch(record: &AttachmentRecord, bridge: &OvsBridge) -> Result<()> {
+pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Result<()> {
     if record.has_port_security() && bridge.is_userspace() {
         let why = "port security cannot be enforced on the userspace datapath of Open vSwitch";
-        return Err(Error::usage(why).hint("use a Linux bridge, or the datapath `system`"));
+        return Err(Error::usage(why).with_hint("use a Linux bridge, or the datapath `system`"));
     }
     Ok(())
 }
 
 /// The steps that secure a new port, which is down until then.
-pub(crate) fn open(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
-    let up = SecuredPort::of(record).map(|port| Step::up(Side::Host, &port.name));
-    secure(record, None).into_iter().chain(up)
+pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
+    let up =
+        SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));
+    write_table_step(record, None).into_iter().chain(up)
 }
 
 /// The step that writes the port's table, unless it stays as `before`.
-pub fn secure(record: &AttachmentRecord, before: Option<&AttachmentRecord>) -> Option<Step> {
-    let (port, before) = (SecuredPort::of(record)?, before.and_then(SecuredPort::of));
+pub fn write_table_step(
+    record: &AttachmentRecord,
+    before: Option<&AttachmentRecord>,
+) -> Option<Step> {
+    let (port, before) = (
+        SecuredPort::from_record(record)?,
+        before.and_then(SecuredPort::from_record),
+    );
     (before.as_ref() != Some(&port)).then_some(Step::SecurePort { port, before })
 }
 
 /// The step that follows the deletion of the port.
-pub fn forget(record: &AttachmentRecord) -> Option<Step> {
-    let port = SecuredPort::of(record).or_else(|| SecuredPort::of(record.before_update()?));
+pub fn delete_table_step(record: &AttachmentRecord) -> Option<Step> {
+    let port = SecuredPort::from_record(record)
+        .or_else(|| SecuredPort::from_record(record.record_before_update()?));
     port.map(|port| Step::DelUnusedPortTable(port.name))
 }

@@ -5,18 +5,22 @@ use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 
-use crate::command::{del_rules_commands, family, lines, netns_of};
-use crate::router::names::PORT_MAC;
-use crate::router::stale::Stale;
-use crate::router::{Item, Tunnel};
-use crate::{ExitStep, Side, Step};
-use netpipe_spec::{Hex32, IfName, Mac};
-use netpipe_sys::firewall::{Edit, Element, NftTable, Patch, Rule};
-use netpipe_sys::wireguard::Peer;
+use crate::command::{
+    format_iptables_deletes, ip_family_flag, join_lines, netns_path_from_nsenter,
+};
+use crate::router::names::ROUTER_PORT_MAC;
+use crate::router::stale::StaleFirewallState;
+use crate::router::{NetnsObject, OverlayTunnel};
+use crate::{ExitRoutingStep, NetnsSide, Step};
+use netpipe_spec::{HexBytes32, IfName, Mac};
+use netpipe_sys::firewall::{
+    ForwardAcceptRule, NftTable, NftTablePatch, SetElement, SetElementChanges,
+};
+use netpipe_sys::wireguard::KernelWireguardPeer;
 
 /// The namespace of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Within {
+pub enum StepNetns {
     Host,
     /// By its name in /run/netns.
     Router(String),
@@ -29,49 +33,49 @@ pub enum RouterStep {
     AddPort {
         port: IfName,
         port_mac: Mac,
-        side: Side,
+        side: NetnsSide,
         name: IfName,
         mac: Mac,
         mtu: u32,
     },
     DelPort(IfName),
-    AddTunnel(Tunnel),
+    AddTunnel(OverlayTunnel),
     /// Gives the WireGuard link the key in that file, and changes these peers.
     SetWireguard {
         key_file: PathBuf,
         port: u16,
-        gone: Vec<Hex32>,
-        new: Vec<Peer>,
+        gone: Vec<HexBytes32>,
+        new: Vec<KernelWireguardPeer>,
     },
-    Add(Item),
-    Del(Item),
+    Add(NetnsObject),
+    Del(NetnsObject),
     /// As [`crate::OvsStep::WholeChecksums`].
     WholeChecksums(IfName),
     /// Replaces a table in one batch. Connections from `translated` that began without it are forgotten.
     WriteTable {
         table: NftTable,
-        before: BTreeSet<Element>,
+        before: BTreeSet<SetElement>,
         translated: Vec<IpNetwork>,
     },
     /// Deletes a table that has these elements.
-    DelTable(&'static str, BTreeSet<Element>),
+    DelTable(&'static str, BTreeSet<SetElement>),
     /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that become stale.
     EditTable {
         name: &'static str,
-        edit: Edit,
+        edit: SetElementChanges,
         /// The agent hears no event of it.
         is_quiet: bool,
     },
     /// Changes chains and elements of a table in one batch.
-    PatchTable(Patch, Stale),
+    PatchTable(NftTablePatch, StaleFirewallState),
     /// Lets NAT's packets pass the policy of iptables' FORWARD.
-    AddRules(Vec<Rule>),
-    DelRules(Vec<Rule>),
-    Exit(ExitStep),
+    AddRules(Vec<ForwardAcceptRule>),
+    DelRules(Vec<ForwardAcceptRule>),
+    Exit(ExitRoutingStep),
 }
 
-impl Within {
-    pub fn step(&self, step: RouterStep) -> Step {
+impl StepNetns {
+    pub fn wrap_step(&self, step: RouterStep) -> Step {
         Step::Router(self.clone(), Box::new(step))
     }
 }
@@ -82,22 +86,22 @@ impl RouterStep {
     pub fn inverse(&self) -> Option<Self> {
         match self {
             Self::AddPort { port, .. } => Some(Self::DelPort(port.clone())),
-            Self::Add(item @ Item::Route(_)) => Some(Self::Del(item.clone())),
+            Self::Add(item @ NetnsObject::Route(_)) => Some(Self::Del(item.clone())),
             _ => None,
         }
     }
 
-    pub fn command(&self, within: &Within, enter: &str) -> String {
-        let text = self.bare(enter);
+    pub fn to_shell_command(&self, within: &StepNetns, enter: &str) -> String {
+        let text = self.format_command_without_netns(enter);
         match within {
-            Within::Router(name) if !text.starts_with('#') => {
+            StepNetns::Router(name) if !text.starts_with('#') => {
                 format!("ip netns exec {name} {text}")
             }
             _ => text,
         }
     }
 
-    fn bare(&self, enter: &str) -> String {
+    fn format_command_without_netns(&self, enter: &str) -> String {
         match self {
             Self::AddPort {
                 port,
@@ -107,10 +111,10 @@ impl RouterStep {
                 mac,
                 mtu,
             } => {
-                let netns = if *side == Side::Host {
+                let netns = if *side == NetnsSide::Host {
                     "$$"
                 } else {
-                    netns_of(enter)
+                    netns_path_from_nsenter(enter)
                 };
                 format!(
                     "ip link add {port} address {port_mac} mtu {mtu} up type veth peer name {name} \
@@ -118,11 +122,11 @@ impl RouterStep {
                 )
             }
             Self::DelPort(port) => format!("ip link del {port}"),
-            Self::AddTunnel(Tunnel { name, encap, .. }) => match encap {
+            Self::AddTunnel(OverlayTunnel { name, encap, .. }) => match encap {
                 Some(encap) => format!(
                     "# make the {} tunnel {name}, {}",
                     encap.kind,
-                    encap.identity()
+                    encap.describe_key_or_vni()
                 ),
                 None => format!("# make the WireGuard link {name}"),
             },
@@ -133,8 +137,8 @@ impl RouterStep {
                     gone.len()
                 )
             }
-            Self::Add(item) => item_command(item, true),
-            Self::Del(item) => item_command(item, false),
+            Self::Add(item) => format_object_command(item, true),
+            Self::Del(item) => format_object_command(item, false),
             Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
             Self::WriteTable { table, .. } => {
                 format!("# write the nftables table {} {}", table.layer, table.name)
@@ -146,39 +150,44 @@ impl RouterStep {
                 edit.gone.len()
             ),
             Self::PatchTable(patch, _) => format!("# {patch}"),
-            Self::AddRules(rules) => lines(rules),
-            Self::DelRules(rules) => del_rules_commands(rules),
-            Self::Exit(step) => step.command(),
+            Self::AddRules(rules) => join_lines(rules),
+            Self::DelRules(rules) => format_iptables_deletes(rules),
+            Self::Exit(step) => step.to_shell_command(),
         }
     }
 }
 
-fn item_command(item: &Item, adds: bool) -> String {
+fn format_object_command(item: &NetnsObject, adds: bool) -> String {
     let verb = if adds { "replace" } else { "del" };
     match item {
-        Item::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
-        Item::Bridge(link) if adds => format!("ip link add {link} address {PORT_MAC} type bridge"),
-        Item::Bridge(link) => format!("ip link del {link}"),
-        Item::Master(link, bridge) if adds => format!("ip link set {link} master {bridge}"),
-        Item::Master(link, _) => format!("ip link set {link} nomaster"),
-        Item::Fdb(link, mac, to) => {
-            let verb = if adds && *mac == Item::FLOOD {
+        NetnsObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
+        NetnsObject::Bridge(link) if adds => {
+            format!("ip link add {link} address {ROUTER_PORT_MAC} type bridge")
+        }
+        NetnsObject::Bridge(link) => format!("ip link del {link}"),
+        NetnsObject::Master(link, bridge) if adds => format!("ip link set {link} master {bridge}"),
+        NetnsObject::Master(link, _) => format!("ip link set {link} nomaster"),
+        NetnsObject::Fdb(link, mac, to) => {
+            let verb = if adds && *mac == NetnsObject::FLOOD_MAC {
                 "append"
             } else {
                 verb
             };
             format!("bridge fdb {verb} {mac} dev {link} dst {to} self permanent")
         }
-        Item::Neighbour(link, ip, mac) => {
+        NetnsObject::Neighbour(link, ip, mac) => {
             format!("ip neigh {verb} {ip} lladdr {mac} dev {link} nud permanent")
         }
-        Item::Mtu(link, mtu) => format!("ip link set {link} mtu {mtu}"),
-        Item::NoSnooping(link) => format!("ip link set {link} type bridge mcast_snooping 0"),
-        Item::Up(link) => format!("ip link set {link} up"),
-        Item::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
-        Item::Route(route) => format!("ip {}route {verb} {route} proto static", family(route.to)),
-        Item::MarkedRoute(mark, route) => {
-            let (ip, change) = (family(route.to), if adds { "add" } else { "del" });
+        NetnsObject::Mtu(link, mtu) => format!("ip link set {link} mtu {mtu}"),
+        NetnsObject::NoSnooping(link) => format!("ip link set {link} type bridge mcast_snooping 0"),
+        NetnsObject::Up(link) => format!("ip link set {link} up"),
+        NetnsObject::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
+        NetnsObject::Route(route) => format!(
+            "ip {}route {verb} {route} proto static",
+            ip_family_flag(route.to)
+        ),
+        NetnsObject::MarkedRoute(mark, route) => {
+            let (ip, change) = (ip_family_flag(route.to), if adds { "add" } else { "del" });
             format!(
                 "ip {ip}route {verb} {route} table {mark} proto static # and: ip {ip}rule {change} fwmark {mark} table {mark}"
             )

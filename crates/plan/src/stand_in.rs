@@ -9,49 +9,54 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::router::names::prefixed;
-use crate::{DevRoute, Step};
-use netpipe_registry::record::IPV6_OF_LOOPBACK;
-use netpipe_resolve::Inside;
+use crate::router::names::ip_with_prefix_len;
+use crate::{RouteWithIfName, Step};
+use netpipe_registry::record::LO_DISABLE_IPV6_SYSCTL;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::IfName;
-use netpipe_sys::addr::Address;
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::route::Route;
 
 /// The seconds after which the kernel deletes an address that a killed change has left behind.
-pub const LIFETIME: u32 = 60;
+pub const TEMPORARY_LIFETIME_SECS: u32 = 60;
 
 /// Identifies a stand-in route, and lets the real route win.
-pub(crate) const METRIC: u32 = 0x7fff_6e70;
+pub(crate) const TEMPORARY_ROUTE_METRIC: u32 = 0x7fff_6e70;
 
 /// `LOOPBACK_IFINDEX` in include/net/flow.h.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_IFINDEX: u32 = 1;
 
 #[derive(Debug, Default)]
-pub(crate) struct StandIns {
+pub(crate) struct TemporaryAddressPlan {
     addresses: Vec<IpAddr>,
-    routes: Vec<DevRoute>,
+    routes: Vec<RouteWithIfName>,
 }
 
-impl StandIns {
+impl TemporaryAddressPlan {
     /// Keeps an address and its subnet reachable.
-    pub fn cover_address(&mut self, dev: &IfName, address: IpNetwork) {
+    pub fn include_address(&mut self, dev: &IfName, address: IpNetwork) {
         if !self.addresses.contains(&address.ip()) {
             self.addresses.push(address.ip());
         }
-        let mut route = Route::new(prefixed(address.network(), address.prefix()), None, 0, None);
+        let mut route = Route::new(
+            ip_with_prefix_len(address.network(), address.prefix()),
+            None,
+            0,
+            None,
+        );
         route.source = Some(address.ip()).filter(IpAddr::is_ipv4);
-        self.cover_route(dev, route);
+        self.include_route(dev, route);
     }
 
     /// Only the first route to a destination counts.
-    pub fn cover_route(&mut self, dev: &IfName, mut route: Route) {
+    pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
         if self
             .routes
             .iter()
             .all(|it| it.route.destination != route.destination)
         {
-            route.metric = METRIC;
-            self.routes.push(DevRoute {
+            route.metric = TEMPORARY_ROUTE_METRIC;
+            self.routes.push(RouteWithIfName {
                 dev: dev.clone(),
                 route,
             });
@@ -59,21 +64,31 @@ impl StandIns {
     }
 
     /// The steps that add the stand-ins of `dev`, and those that delete them and any that a killed change has left.
-    pub fn plan(mut self, dev: &IfName, inside: &Inside) -> (Vec<Step>, Vec<Step>) {
+    pub fn into_add_and_delete_steps(
+        mut self,
+        dev: &IfName,
+        inside: &NetnsSnapshot,
+    ) -> (Vec<Step>, Vec<Step>) {
         let Some(link) = inside.link(dev) else {
             return Default::default();
         };
         // A link cannot have one IPv6 address twice.
-        let choose_link = |ip: IpAddr| if ip.is_ipv4() { link.index } else { LOOPBACK };
-        let find_name = |index| inside.name_of(index)?.parse::<IfName>().ok();
+        let choose_link = |ip: IpAddr| {
+            if ip.is_ipv4() {
+                link.index
+            } else {
+                LOOPBACK_IFINDEX
+            }
+        };
+        let find_name = |index| inside.link_name(index)?.parse::<IfName>().ok();
 
         let mut adding = Vec::new();
         for ip in self.addresses {
-            let mut present = inside.addresses_of(choose_link(ip));
+            let mut present = inside.addresses_on_link(choose_link(ip));
             let has_copy = present.any(|it| {
-                it.ip.ip() == ip && (ip.is_ipv6() || it.ip == ip.into()) && !is_stand_in(it)
+                it.ip.ip() == ip && (ip.is_ipv6() || it.ip == ip.into()) && !is_temporary_copy(it)
             });
-            if !has_copy && (ip.is_ipv4() || can_cover_ipv6(dev, inside)) {
+            if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, inside)) {
                 adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
             }
         }
@@ -81,7 +96,12 @@ impl StandIns {
         // A wide route must not take the traffic of a narrow one that is yet to come.
         self.routes
             .sort_by_key(|it| Reverse(it.route.destination.prefix()));
-        let left = Vec::from_iter(inside.routes.iter().filter(|it| it.metric == METRIC));
+        let left = Vec::from_iter(
+            inside
+                .routes
+                .iter()
+                .filter(|it| it.metric == TEMPORARY_ROUTE_METRIC),
+        );
         self.routes.retain(|new| {
             left.iter()
                 .all(|it| it.destination != new.route.destination)
@@ -92,11 +112,12 @@ impl StandIns {
 
         let mut deleting = Vec::new();
         for route in left.into_iter().cloned() {
-            deleting
-                .extend(find_name(route.link).map(|dev| Step::DelRoute(DevRoute { dev, route })));
+            deleting.extend(
+                find_name(route.link).map(|dev| Step::DelRoute(RouteWithIfName { dev, route })),
+            );
         }
         deleting.extend(adding.iter().rev().filter_map(Step::inverse));
-        for address in inside.addresses.iter().filter(|it| is_stand_in(it)) {
+        for address in inside.addresses.iter().filter(|it| is_temporary_copy(it)) {
             let ip = address.ip.ip();
             if address.link == choose_link(ip) {
                 deleting.extend(find_name(address.link).map(|dev| Step::DelStandIn { dev, ip }));
@@ -106,12 +127,14 @@ impl StandIns {
     }
 }
 
-pub(crate) fn can_cover_ipv6(dev: &IfName, inside: &Inside) -> bool {
-    let disabled = inside.sysctls.get(IPV6_OF_LOOPBACK);
+pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, inside: &NetnsSnapshot) -> bool {
+    let disabled = inside.sysctls.get(LO_DISABLE_IPV6_SYSCTL);
     inside.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
 }
 
-fn is_stand_in(address: &Address) -> bool {
+fn is_temporary_copy(address: &InterfaceAddress) -> bool {
     let (valid, _) = address.left;
-    address.ip == address.ip.ip().into() && !address.prefix_route && valid <= LIFETIME
+    address.ip == address.ip.ip().into()
+        && !address.prefix_route
+        && valid <= TEMPORARY_LIFETIME_SECS
 }

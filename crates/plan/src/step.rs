@@ -7,26 +7,26 @@ use ipnetwork::IpNetwork;
 
 use crate::dhcp_step::DhcpStep;
 use crate::ipoib_step::IpoibStep;
-use crate::lan_step::LanStep;
-use crate::new_link::NewLink;
-use crate::nic_step::NicStep;
+use crate::lan_step::HostNetworkStep;
+use crate::new_link::NewTargetLink;
+use crate::nic_step::NicSubinterfaceStep;
 use crate::ovs_step::OvsStep;
-use crate::phys_step::PhysStep;
-use crate::policy_step::PolicyStep;
+use crate::phys_step::PhysicalNicStep;
+use crate::policy_step::PolicyRoutingStep;
 use crate::port_security::SecuredPort;
-use crate::router_step::{RouterStep, Within};
-use crate::shape::ShapeStep;
+use crate::router_step::{RouterStep, StepNetns};
+use crate::shape::ShapingStep;
 use crate::tunnel_step::TunnelStep;
 use crate::veth_step::VethStep;
 use crate::vlan_step::VlanStep;
-use netpipe_registry::record::Side;
+use netpipe_registry::record::NetnsSide;
 use netpipe_spec::{BridgeFlag, IfName, Mac, Sysctl};
-use netpipe_sys::firewall::BridgeRule;
-use netpipe_sys::route::DevRoute;
+use netpipe_sys::firewall::BridgeAcceptRule;
+use netpipe_sys::route::RouteWithIfName;
 
 /// A veth pair whose far end is in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VethPair {
+pub struct HostVethPair {
     pub host_ifname: IfName,
     /// The host end's MAC: with the alias not set yet, it proves whose link this is.
     pub host_mac: Mac,
@@ -62,12 +62,12 @@ pub enum Step {
         mark: String,
     },
     /// Makes a veth pair between host and target, the host's end in its bridge.
-    AddVeth(VethPair),
-    AddLink(NewLink),
+    AddVeth(HostVethPair),
+    AddLink(NewTargetLink),
     /// Deletes a link if it is the one that was made: names alone are no proof, for
     /// another attachment or another program may have the name by now.
     DelLink {
-        side: Side,
+        side: NetnsSide,
         name: IfName,
         mac: Option<Mac>,
         mark: Option<String>,
@@ -77,14 +77,14 @@ pub enum Step {
         names: Vec<IfName>,
     },
     SetAlias {
-        side: Side,
+        side: NetnsSide,
         name: IfName,
         /// The mark; empty for none.
         alias: String,
         before: String,
     },
     SetUp {
-        side: Side,
+        side: NetnsSide,
         name: IfName,
     },
     /// Makes a link of the host a port of a bridge, or of none.
@@ -94,7 +94,7 @@ pub enum Step {
         before: Option<IfName>,
     },
     SetMtu {
-        side: Side,
+        side: NetnsSide,
         name: IfName,
         mtu: u32,
         before: u32,
@@ -126,17 +126,17 @@ pub enum Step {
         before: IfName,
     },
     SetSysctl {
-        side: Side,
+        side: NetnsSide,
         setting: Sysctl,
         before: String,
     },
     AddAddress {
-        side: Side,
+        side: NetnsSide,
         dev: IfName,
         ip: IpNetwork,
     },
     DelAddress {
-        side: Side,
+        side: NetnsSide,
         dev: IfName,
         ip: IpNetwork,
     },
@@ -150,11 +150,11 @@ pub enum Step {
         dev: IfName,
         ip: IpAddr,
     },
-    AddRoute(DevRoute),
-    DelRoute(DevRoute),
+    AddRoute(RouteWithIfName),
+    DelRoute(RouteWithIfName),
     /// Lets a bridge's own traffic pass the host's firewall: one transaction.
-    AddRules(Vec<BridgeRule>),
-    DelRules(Vec<BridgeRule>),
+    AddRules(Vec<BridgeAcceptRule>),
+    DelRules(Vec<BridgeAcceptRule>),
     /// Writes a port's table. Without `before` it has no inverse, so that an undo never opens a port.
     SecurePort {
         port: SecuredPort,
@@ -185,29 +185,29 @@ pub enum Step {
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
-    Router(Within, Box<RouterStep>),
-    Lan(LanStep),
+    Router(StepNetns, Box<RouterStep>),
+    Lan(HostNetworkStep),
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
-    Nic(NicStep),
+    Nic(NicSubinterfaceStep),
     Veth(VethStep),
-    Phys(Box<PhysStep>),
+    Phys(Box<PhysicalNicStep>),
     Ipoib(IpoibStep),
     /// A change to what is done to what a link of the target sends.
-    Shape(Box<ShapeStep>),
+    Shape(Box<ShapingStep>),
     Dhcp(DhcpStep),
-    Policy(PolicyStep),
+    Policy(PolicyRoutingStep),
 }
 
 impl Step {
     /// Sets a link up.
-    pub fn up(side: Side, name: &IfName) -> Self {
+    pub fn new_link_up(side: NetnsSide, name: &IfName) -> Self {
         let name = name.clone();
         Self::SetUp { side, name }
     }
 
-    pub fn set_mtu(side: Side, name: &IfName, mtu: u32, before: u32) -> Self {
+    pub fn new_set_mtu(side: NetnsSide, name: &IfName, mtu: u32, before: u32) -> Self {
         Self::SetMtu {
             side,
             name: name.clone(),
@@ -217,7 +217,7 @@ impl Step {
     }
 
     /// Moves a link from the bridge `before` into the bridge `master`.
-    pub fn set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
+    pub fn new_set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
         Self::SetMaster {
             name: name.clone(),
             master: master.cloned(),
@@ -226,7 +226,7 @@ impl Step {
     }
 
     /// Marks a link that has no alias.
-    pub fn mark(side: Side, name: &IfName, mark: String) -> Self {
+    pub fn new_set_owner_mark(side: NetnsSide, name: &IfName, mark: String) -> Self {
         Self::SetAlias {
             side,
             name: name.clone(),
@@ -236,7 +236,7 @@ impl Step {
     }
 
     /// Gives a setting a value in the place of `before`.
-    pub fn set(side: Side, setting: Sysctl, before: &str) -> Self {
+    pub fn new_set_sysctl(side: NetnsSide, setting: Sysctl, before: &str) -> Self {
         let before = before.to_owned();
         Self::SetSysctl {
             side,
@@ -246,23 +246,23 @@ impl Step {
     }
 
     /// Marks a link that was created in the group of that mark.
-    pub fn mark_newborn(side: Side, name: &IfName, mark: String) -> Self {
+    pub fn new_mark_created_link(side: NetnsSide, name: &IfName, mark: String) -> Self {
         let name = name.clone();
-        Self::Nic(NicStep::Mark { side, name, mark })
+        Self::Nic(NicSubinterfaceStep::Mark { side, name, mark })
     }
 
     /// Turns a switch on.
-    pub fn flag(name: &IfName, flag: BridgeFlag) -> Self {
+    pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeFlag) -> Self {
         let (name, on) = (name.clone(), true);
         Self::SetFlag { name, flag, on }
     }
 
-    pub fn add_address(side: Side, dev: &IfName, ip: IpNetwork) -> Self {
+    pub fn new_add_address(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
         let dev = dev.clone();
         Self::AddAddress { side, dev, ip }
     }
 
-    pub fn del_address(side: Side, dev: &IfName, ip: IpNetwork) -> Self {
+    pub fn new_delete_address(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
         let dev = dev.clone();
         Self::DelAddress { side, dev, ip }
     }
@@ -271,7 +271,7 @@ impl Step {
     /// A link or namespace that is deleted cannot be made again as it was: plans put
     /// such steps last.
     pub fn inverse(&self) -> Option<Self> {
-        let step = self.swapped();
+        let step = self.with_old_and_new_swapped();
         Some(match step {
             Self::SetAlias { .. }
             | Self::SetMaster { .. }
@@ -300,7 +300,7 @@ impl Step {
             },
             // So is that of a link, if it ever had one.
             Self::AddVeth(pair) => Self::DelLink {
-                side: Side::Host,
+                side: NetnsSide::Host,
                 name: pair.host_ifname,
                 mac: Some(pair.host_mac),
                 mark: None,
@@ -315,7 +315,7 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
-            Self::Router(within, step) => within.step(step.inverse()?),
+            Self::Router(within, step) => within.wrap_step(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
             Self::Tunnel(step) => Self::Tunnel(step.inverse()?),
@@ -338,7 +338,7 @@ impl Step {
     }
 
     /// The same with the value that is set and the one before in each other's place.
-    fn swapped(&self) -> Self {
+    fn with_old_and_new_swapped(&self) -> Self {
         let mut step = self.clone();
         match &mut step {
             Self::SetAlias { alias, before, .. } => swap(alias, before),
@@ -357,38 +357,38 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
-    use super::{NicStep, Side, Step, VlanStep};
-    use crate::nic_step::{HostRoute, Manner};
+    use super::{NetnsSide, NicSubinterfaceStep, Step, VlanStep};
+    use crate::nic_step::{HostRouteToContainer, NicLinkMode};
     use netpipe_spec::{IfName, PortVlans, Sysctl};
 
     #[test]
     fn what_is_undone_twice_is_done() {
         let name: IfName = "eth1".parse().unwrap();
-        let manner = |mode: &str| Manner {
+        let manner = |mode: &str| NicLinkMode {
             mode: mode.parse().unwrap(),
             sources: Vec::new(),
         };
         let vlans = |text: &str| PortVlans::from(&text.parse().unwrap());
         let steps = [
-            Step::add_address(Side::Target, &name, "10.0.0.5/24".parse().unwrap()),
-            Step::set(Side::Target, Sysctl::new("net/a/b", "1"), "0"),
+            Step::new_add_address(NetnsSide::Target, &name, "10.0.0.5/24".parse().unwrap()),
+            Step::new_set_sysctl(NetnsSide::Target, Sysctl::new("net/a/b", "1"), "0"),
             Step::SetMtu {
-                side: Side::Host,
+                side: NetnsSide::Host,
                 name: name.clone(),
                 mtu: 9000,
                 before: 1500,
             },
-            Step::Nic(NicStep::Mark {
-                side: Side::Target,
+            Step::Nic(NicSubinterfaceStep::Mark {
+                side: NetnsSide::Target,
                 name: name.clone(),
                 mark: "netpipe:x".into(),
             }),
-            Step::Nic(NicStep::SetManner {
+            Step::Nic(NicSubinterfaceStep::SetManner {
                 name: name.clone(),
                 wanted: manner("vepa"),
                 before: manner("private"),
             }),
-            Step::Nic(NicStep::AddHostRoute(HostRoute {
+            Step::Nic(NicSubinterfaceStep::AddHostRoute(HostRouteToContainer {
                 dev: name.clone(),
                 ip: "10.0.0.5".parse().unwrap(),
                 source: None,

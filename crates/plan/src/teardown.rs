@@ -4,39 +4,41 @@ use ipnetwork::IpNetwork;
 
 use crate::ipoib_step::IpoibStep;
 use crate::kind::{self, ovs};
-use crate::nic_step::{HostRoute, NicStep};
-use crate::{Side, Step, default_routes, lease, policy_step, port_security};
+use crate::nic_step::{HostRouteToContainer, NicSubinterfaceStep};
+use crate::{NetnsSide, Step, default_routes, lease, policy_step, port_security};
 use netpipe_base::Result;
-use netpipe_registry::on_nic::Shim;
-use netpipe_registry::record::{AttachmentRecord, auto_bridge};
-use netpipe_resolve::Inside;
-use netpipe_spec::{LinkKind, Mac, same_value};
-use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::BridgeRule;
+use netpipe_registry::on_nic::HostShim;
+use netpipe_registry::record::{AttachmentRecord, auto_bridge_owner_mark};
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_spec::{LinkKind, Mac, sysctl_values_equal};
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::link::Link;
 
 /// The step that deletes the attachment's link. With it go its addresses and routes.
-pub fn link(record: &AttachmentRecord) -> Step {
-    let (side, name, mac) = record.handle();
+pub fn delete_link_step(record: &AttachmentRecord) -> Step {
+    let (side, name, mac) = record.primary_link();
     Step::DelLink {
         side,
         name: name.clone(),
         mac,
-        mark: Some(record.mark()),
+        mark: Some(record.owner_mark()),
     }
 }
 
 /// The steps that take the attachment's link away, from where it is plugged in first: a switch
 /// is not to look for a link that is gone. It is deleted, but for a NIC of the host, which
 /// comes home.
-pub fn leave(record: &AttachmentRecord) -> Result<Vec<Step>> {
+pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
-        LinkKind::Phys => kind::phys::leave(record)?,
-        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(kind::ipoib_child(record)))],
+        LinkKind::Phys => kind::phys::return_to_host_steps(record)?,
+        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(kind::record_to_ipoib_child(
+            record,
+        )))],
         _ => {
-            let mut steps: Vec<_> = ovs::plug_out(record).into_iter().collect();
-            steps.push(link(record));
-            steps.extend(port_security::forget(record));
+            let mut steps: Vec<_> = ovs::delete_port_step(record).into_iter().collect();
+            steps.push(delete_link_step(record));
+            steps.extend(port_security::delete_table_step(record));
             steps
         }
     })
@@ -46,12 +48,16 @@ pub fn leave(record: &AttachmentRecord) -> Result<Vec<Step>> {
 /// follow the deletion of the link. Objects that were changed since stay as they are: a route whose
 /// link is gone, one that somebody put there since, a changed setting, and the settings in
 /// `shared`, which other attachments rely on.
-pub fn restore(record: &AttachmentRecord, shared: &[String], inside: &Inside) -> Vec<Step> {
-    let mut steps = policy_step::forget(record, &record.addresses);
+pub fn restore_displaced_config_steps(
+    record: &AttachmentRecord,
+    shared: &[String],
+    inside: &NetnsSnapshot,
+) -> Vec<Step> {
+    let mut steps = policy_step::delete_rule_steps(record, &record.addresses);
     for saved in &record.saved.routes {
         let occupied = inside.routes.iter().any(|route| {
-            default_routes::is_in_place_of(route, &saved.route, record)
-                && inside.name_of(route.link) != Some(record.owner.ifname.as_str())
+            default_routes::conflicts_with_saved_route(route, &saved.route, record)
+                && inside.link_name(route.link) != Some(record.owner.ifname.as_str())
         });
         if inside.link(&saved.dev).is_some_and(|link| link.up) && !occupied {
             steps.push(Step::AddRoute(saved.clone()));
@@ -60,11 +66,11 @@ pub fn restore(record: &AttachmentRecord, shared: &[String], inside: &Inside) ->
     let settings = record.saved.sysctls.iter();
     for saved in settings.filter(|saved| !shared.contains(&saved.key)) {
         let now = inside.sysctls.get(&saved.key);
-        if let (Some(now), Some(wanted)) = (now, record.needs(&saved.key))
-            && same_value(now, wanted)
-            && !same_value(now, &saved.value)
+        if let (Some(now), Some(wanted)) = (now, record.required_sysctl_value(&saved.key))
+            && sysctl_values_equal(now, wanted)
+            && !sysctl_values_equal(now, &saved.value)
         {
-            steps.push(Step::set(Side::Target, saved.clone(), now));
+            steps.push(Step::new_set_sysctl(NetnsSide::Target, saved.clone(), now));
         }
     }
     steps
@@ -72,19 +78,22 @@ pub fn restore(record: &AttachmentRecord, shared: &[String], inside: &Inside) ->
 
 /// The steps that follow when no other attachment uses the link: its firewall rules go,
 /// and so does a bridge that an attachment had made.
-pub fn last_user(record: &AttachmentRecord, rules: Vec<BridgeRule>) -> Vec<Step> {
-    let mut steps: Vec<_> = ovs::last_user(record).into_iter().collect();
+pub fn unused_bridge_cleanup_steps(
+    record: &AttachmentRecord,
+    rules: Vec<BridgeAcceptRule>,
+) -> Vec<Step> {
+    let mut steps: Vec<_> = ovs::delete_unused_bridge_step(record).into_iter().collect();
     if record.kind != LinkKind::Bridge {
         return steps;
     }
     if !rules.is_empty() {
         steps.push(Step::DelRules(rules));
     }
-    let mac = crate::kind::bridge::pinned_mac(&record.owner.to_string(), &record.link);
+    let mac = crate::kind::bridge::derive_bridge_mac(&record.owner.to_string(), &record.link);
     steps.push(Step::DelUnusedBridge {
         name: record.link.clone(),
         mac: Some(mac),
-        mark: auto_bridge(record.store),
+        mark: auto_bridge_owner_mark(record.store),
     });
     steps
 }
@@ -92,53 +101,65 @@ pub fn last_user(record: &AttachmentRecord, rules: Vec<BridgeRule>) -> Vec<Step>
 /// Whether a bridge was made by an attachment, proved by its mark, or by its MAC where a
 /// crash or an error came before the mark, and has no ports and no addresses of its own.
 /// `links` are the links of its namespace, `addresses` theirs.
-pub fn is_unused(
+pub fn is_unused_auto_bridge(
     bridge: &Link,
     mac: Option<Mac>,
     mark: &str,
     links: &[Link],
-    addresses: &[Address],
+    addresses: &[InterfaceAddress],
 ) -> bool {
     let ours = match bridge.alias.as_deref() {
         // One of before stores had ids goes with its last port as well.
-        Some(alias) => alias == mark || alias == auto_bridge(None),
-        None => bridge.is_proven(mac, Some(mark)),
+        Some(alias) => alias == mark || alias == auto_bridge_owner_mark(None),
+        None => bridge.matches_mac_or_owner_mark(mac, Some(mark)),
     };
-    ours && bridge.is_bridge() && !is_in_use(bridge, links, addresses)
+    ours && bridge.is_bridge() && !has_dependents_or_addresses(bridge, links, addresses)
 }
 
 /// Whether a link has others on it, or addresses of its own.
-fn is_in_use(link: &Link, links: &[Link], addresses: &[Address]) -> bool {
+fn has_dependents_or_addresses(
+    link: &Link,
+    links: &[Link],
+    addresses: &[InterfaceAddress],
+) -> bool {
     let mut own = addresses
         .iter()
         .filter(|address| address.link == link.index);
-    links.iter().any(|other| other.depends_on(link.index)) || own.any(|own| !own.is_automatic())
+    links
+        .iter()
+        .any(|other| other.is_port_or_upper_of(link.index))
+        || own.any(|own| !own.is_ipv6_link_local())
 }
 
 /// Whether a VLAN was made by an attachment, proved by its mark or the group it was born
 /// into, and nothing on the host is on it, and it has no addresses of its own. `links` are
 /// the links of its namespace, `addresses` theirs.
-pub fn is_unused_vlan(vlan: &Link, mark: &str, links: &[Link], addresses: &[Address]) -> bool {
+pub fn is_unused_auto_vlan(
+    vlan: &Link,
+    mark: &str,
+    links: &[Link],
+    addresses: &[InterfaceAddress],
+) -> bool {
     vlan.vlan.is_some()
-        && vlan.is_proven(None, Some(mark))
+        && vlan.matches_mac_or_owner_mark(None, Some(mark))
         && vlan.master.is_none()
-        && !is_in_use(vlan, links, addresses)
+        && !has_dependents_or_addresses(vlan, links, addresses)
 }
 
 /// The steps that take back addresses a crash left behind on a link that stays.
-pub fn extension(record: &AttachmentRecord) -> Vec<Step> {
+pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
-    let mut steps = lease::take_back(record);
-    steps.extend(policy_step::forget(record, &record.adding));
+    let mut steps = lease::roll_back_request_steps(record);
+    steps.extend(policy_step::delete_rule_steps(record, &record.adding));
     let adding = record.adding.iter();
-    steps.extend(adding.map(|ip| Step::del_address(Side::Target, dev, *ip)));
+    steps.extend(adding.map(|ip| Step::new_delete_address(NetnsSide::Target, dev, *ip)));
     steps
 }
 
 /// The step that deletes the host's link which reaches containers on a NIC.
-pub fn shim(shim: &Shim) -> Step {
+pub fn delete_host_shim_step(shim: &HostShim) -> Step {
     Step::DelLink {
-        side: Side::Host,
+        side: NetnsSide::Host,
         name: shim.name.clone(),
         mac: shim.mac,
         mark: Some(shim.mark.clone()),
@@ -146,12 +167,15 @@ pub fn shim(shim: &Shim) -> Step {
 }
 
 /// The steps that take away the host's ways to these addresses.
-pub fn host_routes(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Result<Vec<Step>> {
-    let Some(shim) = record.shim()? else {
+pub fn delete_host_route_steps(
+    record: &AttachmentRecord,
+    addresses: &[IpNetwork],
+) -> Result<Vec<Step>> {
+    let Some(shim) = record.host_shim()? else {
         return Ok(Vec::new());
     };
     let step = |ip: &IpNetwork| {
-        Step::Nic(NicStep::DelHostRoute(HostRoute {
+        Step::Nic(NicSubinterfaceStep::DelHostRoute(HostRouteToContainer {
             dev: shim.name.clone(),
             ip: ip.ip(),
             source: None,

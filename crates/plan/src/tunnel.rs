@@ -6,35 +6,35 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::kind::bridge;
-use crate::tunnel_step::{NewTunnel, TunnelStep};
+use crate::tunnel_step::{NewTunnelLink, TunnelStep};
 use crate::vlan_step::VlanStep;
-use crate::{LanStep, Side, Step};
-use netpipe_registry::record::auto_bridge;
+use crate::{HostNetworkStep, NetnsSide, Step};
+use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::Have;
-use netpipe_spec::{BridgeFlag, LEAST_MTU_OF_IPV6, PortVlans, TunnelKind, VlanId};
+use netpipe_resolve::underlay::TunnelKernelState;
+use netpipe_spec::{BridgeFlag, IPV6_MIN_MTU, PortVlans, TunnelKind, VlanId};
 use netpipe_sys::link::Link;
-use netpipe_sys::tunnel::SeenTunnel;
+use netpipe_sys::tunnel::KernelTunnel;
 
 /// The MTU that a bridge has now, if a tunnel with that MTU has to lower it.
-pub fn lowered(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
-    let bridge = bridge.filter(|bridge| bridge::is_ours(bridge))?;
+pub fn bridge_mtu_if_too_large(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
+    let bridge = bridge.filter(|bridge| bridge::is_created_by_netpipe(bridge))?;
     Some(bridge.mtu).filter(|now| *now > mtu)
 }
 
 /// Whether the link that is there is made as the record says; else it has to be made anew.
-pub fn is_as_recorded(record: &TunnelRecord, have: &Have) -> bool {
+pub fn link_matches_record(record: &TunnelRecord, have: &TunnelKernelState) -> bool {
     have.tunnel.as_ref().is_some_and(|found| {
         let mac = record.mac.is_none() || found.link.mac == record.mac;
         // For a multicast group the kernel reports its own choice; only named values count.
         let dev = record.dev.is_none() || found.dev == have.dev;
         let fragments = found.fragments || !record.fragments;
-        found.encap.as_kept() == record.encap.as_kept() && mac && dev && fragments
+        found.encap.to_kernel_form() == record.encap.to_kernel_form() && mac && dev && fragments
     })
 }
 
 /// What one link of a tunnel is to be in its bridge.
-struct WantedPort {
+struct DesiredBridgePort {
     /// Only the first link's steps change the bridge itself.
     is_first: bool,
     is_isolated: bool,
@@ -43,115 +43,131 @@ struct WantedPort {
 
 /// The steps between what each link has and what the record says; none if that is the same. A port loses
 /// only the VLANs and the isolation that the `earlier` record gave it, also if its link is created anew.
-pub fn steps(earlier: &TunnelRecord, record: &TunnelRecord, links: &[Have]) -> Vec<Step> {
+pub fn converge_steps(
+    earlier: &TunnelRecord,
+    record: &TunnelRecord,
+    links: &[TunnelKernelState],
+) -> Vec<Step> {
     let of_any = links.iter().find_map(|have| have.vlans.as_ref());
     let each = record
-        .links()
+        .per_link_records()
         .into_iter()
         .zip(links)
         .flat_map(|(link, have)| {
-            let default = default_vlan(have);
+            let default = bridge_default_pvid(have);
             let now = have.vlans.as_ref().or(of_any).cloned();
             // An access port has no VLANs of somebody else to keep.
             let now = now
                 .filter(|_| earlier.vlan.is_none())
-                .unwrap_or_else(|| PortVlans::default_of(default));
+                .unwrap_or_else(|| PortVlans::from_default_pvid(default));
             let edited = record
                 .vlans
-                .apply_to(earlier.vlans.revert_on(now, default), default);
-            let port = WantedPort {
+                .applied_to(earlier.vlans.reverted_from(now, default), default);
+            let port = DesiredBridgePort {
                 is_first: link.name == record.name,
-                is_isolated: record.is_mesh() || !earlier.is_mesh() && is_isolated(have),
-                vlans: record.vlan.map_or(edited, PortVlans::access),
+                is_isolated: record.is_mesh() || !earlier.is_mesh() && is_port_isolated(have),
+                vlans: record.vlan.map_or(edited, PortVlans::for_access_port),
             };
-            link_steps(&link, have, &port)
+            converge_link_steps(&link, have, &port)
         });
     each.collect()
 }
 
-fn default_vlan(have: &Have) -> Option<VlanId> {
+fn bridge_default_pvid(have: &TunnelKernelState) -> Option<VlanId> {
     have.bridge
         .as_ref()
         .map_or(Some(VlanId::DEFAULT), |bridge| bridge.default_pvid)
 }
 
-fn is_isolated(have: &Have) -> bool {
+fn is_port_isolated(have: &TunnelKernelState) -> bool {
     have.tunnel
         .iter()
         .any(|found| found.link.flags.contains(&BridgeFlag::Isolated))
 }
 
-fn link_steps(record: &TunnelRecord, have: &Have, port: &WantedPort) -> Vec<Step> {
+fn converge_link_steps(
+    record: &TunnelRecord,
+    have: &TunnelKernelState,
+    port: &DesiredBridgePort,
+) -> Vec<Step> {
     let mut steps = Vec::new();
     let found = have
         .tunnel
         .as_ref()
-        .filter(|_| is_as_recorded(record, have));
+        .filter(|_| link_matches_record(record, have));
     let name = &record.name;
     if found.is_none() && have.tunnel.is_some() {
-        steps.push(delete(record));
+        steps.push(delete_link_step(record));
     }
     if port.is_first {
-        steps.extend(make_bridge(record, have));
+        steps.extend(create_bridge_steps(record, have));
     }
     if found.is_none() {
-        steps.push(add(record));
+        steps.push(add_link_step(record));
     }
-    let alias = record.mark();
+    let alias = record.owner_mark();
     if found.and_then(|found| found.link.alias.as_ref()) != Some(&alias) {
         let name = name.clone();
         steps.push(Step::Tunnel(TunnelStep::Mark { name, alias }));
     }
     if let Some(found) = found.filter(|found| found.link.mtu != record.mtu) {
-        steps.push(Step::set_mtu(Side::Host, name, record.mtu, found.link.mtu));
+        steps.push(Step::new_set_mtu(
+            NetnsSide::Host,
+            name,
+            record.mtu,
+            found.link.mtu,
+        ));
     }
-    steps.extend(join_bridge(record, have, found, port));
-    let had_ipv6 = found.is_some_and(|found| found.link.mtu >= LEAST_MTU_OF_IPV6);
-    if record.bridge.is_none() && !had_ipv6 && record.mtu >= LEAST_MTU_OF_IPV6 {
+    steps.extend(join_bridge_steps(record, have, found, port));
+    let had_ipv6 = found.is_some_and(|found| found.link.mtu >= IPV6_MIN_MTU);
+    if record.bridge.is_none() && !had_ipv6 && record.mtu >= IPV6_MIN_MTU {
         // The far end may be a container's, which would pretend to be a router.
-        steps.extend(bridge::ignore_ra(name, have.accept_ra.as_deref()));
+        steps.extend(bridge::disable_accept_ra_step(
+            name,
+            have.accept_ra.as_deref(),
+        ));
     }
     if !found.is_some_and(|found| found.link.up) {
-        steps.push(Step::up(Side::Host, name));
+        steps.push(Step::new_link_up(NetnsSide::Host, name));
     }
-    steps.extend(inside(record, have, found.is_some()));
+    steps.extend(address_route_and_peer_steps(record, have, found.is_some()));
     steps
 }
 
 /// The steps that make its bridge, or finish one that a command was killed over.
-fn make_bridge(record: &TunnelRecord, have: &Have) -> Vec<Step> {
+fn create_bridge_steps(record: &TunnelRecord, have: &TunnelKernelState) -> Vec<Step> {
     let accept_ra = have.accept_ra.as_deref();
     match (&record.bridge, &have.bridge) {
         (_, Some(found)) => {
-            bridge::finish(found, Some(record.store), accept_ra).unwrap_or_default()
+            bridge::finish_creation_steps(found, Some(record.store), accept_ra).unwrap_or_default()
         }
         (Some(name), None) => {
-            let (store, owner) = (Some(record.store), record.owner());
-            bridge::make(name, store, &owner, Some(record.mtu), accept_ra)
+            let (store, owner) = (Some(record.store), record.owner_id());
+            bridge::create_bridge_steps(name, store, &owner, Some(record.mtu), accept_ra)
         }
         (None, None) => Vec::new(),
     }
 }
 
-fn add(record: &TunnelRecord) -> Step {
-    Step::Tunnel(TunnelStep::Add(NewTunnel {
+fn add_link_step(record: &TunnelRecord) -> Step {
+    Step::Tunnel(TunnelStep::Add(NewTunnelLink {
         name: record.name.clone(),
         encap: record.encap.clone(),
         dev: record.dev.clone(),
         mac: record.mac,
         mtu: record.mtu,
         fragments: record.fragments,
-        group: record.group(),
+        group: record.creation_group(),
     }))
 }
 
 /// The steps that make it a port of its bridge. It is down meanwhile, so that no frame passes in the
 /// bridge's default VLAN, or before the port is isolated.
-fn join_bridge(
+fn join_bridge_steps(
     record: &TunnelRecord,
-    have: &Have,
-    found: Option<&SeenTunnel>,
-    port: &WantedPort,
+    have: &TunnelKernelState,
+    found: Option<&KernelTunnel>,
+    port: &DesiredBridgePort,
 ) -> Vec<Step> {
     let Some(name) = &record.bridge else {
         return Vec::new();
@@ -160,27 +176,27 @@ fn join_bridge(
     let bridge = have.bridge.as_ref();
     let has_vlans = record.port_vlans().is_some();
     if port.is_first && has_vlans && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
-        steps.push(Step::Vlan(VlanStep::filter(name)));
+        steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
     let now = found.and(have.vlans.clone());
     let is_port = now.is_some();
     let pauses = !is_port && (has_vlans || port.is_isolated) && found.is_some_and(|it| it.link.up);
     let set_up = |up| {
         let name = record.name.clone();
-        pauses.then_some(Step::Lan(LanStep::SetAdmin { name, up }))
+        pauses.then_some(Step::Lan(HostNetworkStep::SetAdmin { name, up }))
     };
     steps.extend(set_up(false));
     if !is_port {
-        steps.push(Step::set_master(&record.name, Some(name), None));
+        steps.push(Step::new_set_master(&record.name, Some(name), None));
     }
-    if port.is_isolated != (is_port && is_isolated(have)) {
+    if port.is_isolated != (is_port && is_port_isolated(have)) {
         steps.push(Step::SetFlag {
             name: record.name.clone(),
             flag: BridgeFlag::Isolated,
             on: port.is_isolated,
         });
     }
-    let before = now.unwrap_or_else(|| PortVlans::default_of(default_vlan(have)));
+    let before = now.unwrap_or_else(|| PortVlans::from_default_pvid(bridge_default_pvid(have)));
     if before != port.vlans {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: record.name.clone(),
@@ -192,7 +208,7 @@ fn join_bridge(
     steps.extend(set_up(true));
     // After it has joined: a bridge whose MTU nobody has set follows its ports by itself, and
     // goes on doing so (`br_mtu_auto_adjust` in net/bridge/br_if.c).
-    if let Some(before) = lowered(bridge, record.mtu).filter(|_| port.is_first) {
+    if let Some(before) = bridge_mtu_if_too_large(bridge, record.mtu).filter(|_| port.is_first) {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
             bridge: name.clone(),
@@ -204,7 +220,11 @@ fn join_bridge(
 }
 
 /// The steps that give it its addresses, routes and peers.
-fn inside(record: &TunnelRecord, have: &Have, is_there: bool) -> Vec<Step> {
+fn address_route_and_peer_steps(
+    record: &TunnelRecord,
+    have: &TunnelKernelState,
+    is_there: bool,
+) -> Vec<Step> {
     let name = &record.name;
     let mut steps = Vec::new();
     let lacks = |held: &[IpNetwork], one: &IpNetwork| !is_there || !held.contains(one);
@@ -213,7 +233,7 @@ fn inside(record: &TunnelRecord, have: &Have, is_there: bool) -> Vec<Step> {
         .iter()
         .filter(|ip| lacks(&have.addresses, ip))
     {
-        steps.push(Step::add_address(Side::Host, name, *ip));
+        steps.push(Step::new_add_address(NetnsSide::Host, name, *ip));
     }
     for to in record.routes.iter().filter(|to| lacks(&have.routes, to)) {
         let (name, to) = (name.clone(), *to);
@@ -237,18 +257,18 @@ fn inside(record: &TunnelRecord, have: &Have, is_there: bool) -> Vec<Step> {
     steps
 }
 
-pub fn delete(record: &TunnelRecord) -> Step {
+pub fn delete_link_step(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Del {
         name: record.name.clone(),
-        mark: Some(record.mark()),
-        group: record.group(),
+        mark: Some(record.owner_mark()),
+        group: record.creation_group(),
     })
 }
 
 /// The steps that take a tunnel away. Its addresses, routes and peers go with it, and so
 /// does a bridge that was made for it and that nothing else uses.
-pub fn teardown(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
-    let mut steps = Vec::from_iter(record.links().iter().map(delete));
+pub fn teardown_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
+    let mut steps = Vec::from_iter(record.per_link_records().iter().map(delete_link_step));
     let Some(name) = &record.bridge else {
         return steps;
     };
@@ -263,8 +283,8 @@ pub fn teardown(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
     if !bridge_is_used {
         steps.push(Step::DelUnusedBridge {
             name: name.clone(),
-            mac: Some(bridge::pinned_mac(&record.owner(), name)),
-            mark: auto_bridge(Some(record.store)),
+            mac: Some(bridge::derive_bridge_mac(&record.owner_id(), name)),
+            mark: auto_bridge_owner_mark(Some(record.store)),
         });
     }
     steps

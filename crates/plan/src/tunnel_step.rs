@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::command::family;
+use crate::command::ip_family_flag;
 use netpipe_spec::{Encap, IfName, Mac, TunnelKind};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewTunnel {
+pub struct NewTunnelLink {
     pub name: IfName,
     pub encap: Encap,
     pub dev: Option<IfName>,
@@ -21,7 +21,7 @@ pub struct NewTunnel {
 
 /// What tells one link of a mesh from the others, apart from its peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LinkIdentity {
+pub struct MeshLinkIdentity {
     pub name: IfName,
     pub alias: String,
     pub mac: Option<Mac>,
@@ -30,7 +30,7 @@ pub struct LinkIdentity {
 /// One change. Each is one kernel message unless said.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelStep {
-    Add(NewTunnel),
+    Add(NewTunnelLink),
     /// Marks it as netpipe's, and takes it out of the group it was made in.
     Mark {
         name: IfName,
@@ -58,8 +58,8 @@ pub enum TunnelStep {
     },
     /// Makes a link the first of its mesh, or one of the others.
     Rename {
-        wanted: LinkIdentity,
-        before: LinkIdentity,
+        wanted: MeshLinkIdentity,
+        before: MeshLinkIdentity,
     },
     /// Gives a bridge of netpipe's another MTU: raised, it stays as low as the lowest of its
     /// other ports. Nothing if it is not the one before any more.
@@ -139,9 +139,9 @@ impl TunnelStep {
         })
     }
 
-    pub fn command(&self) -> String {
+    pub fn to_shell_command(&self) -> String {
         match self {
-            Self::Add(tunnel) => add_command(tunnel),
+            Self::Add(tunnel) => format_add_command(tunnel),
             Self::Mark { name, alias } => format!("ip link set {name} group 0 alias '{alias}'"),
             Self::Del { name, .. } => format!("ip link del {name}"),
             Self::SetRemote {
@@ -156,7 +156,7 @@ impl TunnelStep {
                 };
                 format!(
                     "ip link set {name} type vxlan remote {remote}\n{}",
-                    keep.command()
+                    keep.to_shell_command()
                 )
             }
             Self::SetRemote {
@@ -171,7 +171,7 @@ impl TunnelStep {
                 "ip link set {from} type {kind} local any\nip link set {name} type {kind} remote {remote}"
             ),
             Self::Rename { wanted, before } => {
-                let LinkIdentity { name, alias, mac } = wanted;
+                let MeshLinkIdentity { name, alias, mac } = wanted;
                 let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
                 format!(
                     "ip link set {} name {name}{mac} alias '{alias}'",
@@ -180,9 +180,9 @@ impl TunnelStep {
             }
             Self::BridgeMtu { bridge, mtu, .. } => format!("ip link set {bridge} mtu {mtu}"),
             Self::AddRoute { name, to } => {
-                format!("{} proto static", route_command("add", name, *to))
+                format!("{} proto static", format_route_command("add", name, *to))
             }
-            Self::DelRoute { name, to } => route_command("del", name, *to),
+            Self::DelRoute { name, to } => format_route_command("del", name, *to),
             Self::AddPeer { name, host } => {
                 format!("bridge fdb append 00:00:00:00:00:00 dev {name} dst {host}")
             }
@@ -193,12 +193,12 @@ impl TunnelStep {
     }
 }
 
-fn route_command(verb: &str, name: &IfName, to: IpNetwork) -> String {
-    format!("ip {}route {verb} {to} dev {name}", family(to))
+fn format_route_command(verb: &str, name: &IfName, to: IpNetwork) -> String {
+    format!("ip {}route {verb} {to} dev {name}", ip_family_flag(to))
 }
 
-fn add_command(tunnel: &NewTunnel) -> String {
-    let NewTunnel {
+fn format_add_command(tunnel: &NewTunnelLink) -> String {
+    let NewTunnelLink {
         name, encap, group, ..
     } = tunnel;
     let kind = encap.link_kind();

@@ -9,34 +9,34 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::port_security::{self, SecuredPort};
-use crate::router::{Item, port_items};
-use crate::stand_in::{self, StandIns};
-use crate::{DevRoute, RouterStep, Side, Step, Within, default_routes, teardown};
+use crate::router::{NetnsObject, desired_port_objects};
+use crate::stand_in::{self, TemporaryAddressPlan};
+use crate::{NetnsSide, RouteWithIfName, RouterStep, Step, StepNetns, default_routes, teardown};
 use netpipe_base::Result;
-use netpipe_registry::record::{AttachmentRecord, Saved};
-use netpipe_resolve::Inside;
-use netpipe_resolve::router::Gateway;
+use netpipe_registry::record::{AttachmentRecord, DisplacedConfig};
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_resolve::router::RouterGateway;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::Route;
 
 /// The host's steps for any change of a record. They precede those in the target. Without `before`, the port's filter
 /// is unknown, and is written again.
-pub fn plan_host_side(
+pub fn host_side_update_steps(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let mut steps = Vec::from_iter(port_security::secure(after, before));
+    let mut steps = Vec::from_iter(port_security::write_table_step(after, before));
     let Some(before) = before else {
         return Ok(steps);
     };
 
     if !after.has_port_security() {
-        steps.extend(SecuredPort::of(before).map(Step::UnsecurePort));
+        steps.extend(SecuredPort::from_record(before).map(Step::UnsecurePort));
     }
     if let Some(port) = &after.host_ifname {
         if before.port_mtu() != after.port_mtu() {
-            steps.push(Step::set_mtu(
-                Side::Host,
+            steps.push(Step::new_set_mtu(
+                NetnsSide::Host,
                 port,
                 after.port_mtu(),
                 before.port_mtu(),
@@ -44,13 +44,13 @@ pub fn plan_host_side(
         }
         for &flag in before.bridge_flags.iter().chain(&after.bridge_flags) {
             let on = after.bridge_flags.contains(&flag);
-            if flag.is_of_port() && on != before.bridge_flags.contains(&flag) {
+            if flag.is_port_flag() && on != before.bridge_flags.contains(&flag) {
                 let name = port.clone();
                 steps.push(Step::SetFlag { name, flag, on });
             }
         }
     }
-    steps.extend(teardown::host_routes(
+    steps.extend(teardown::delete_host_route_steps(
         before,
         &find_freed_addresses(before, after),
     )?);
@@ -71,31 +71,34 @@ pub struct RouterPortSteps {
     pub after_lists: Vec<Step>,
 }
 
-pub fn plan_router_port(
+pub fn router_port_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     port: &IfName,
-    router: &Gateway,
+    router: &RouterGateway,
 ) -> RouterPortSteps {
-    let within = Within::Router(router.netns.clone());
+    let within = StepNetns::Router(router.netns.clone());
     let [old, new] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
-        let mut items = port_items(port, &addresses, &router.addresses, router.bridge.as_ref());
-        items.insert(Item::Mtu(port.clone(), record.mtu));
+        let mut items =
+            desired_port_objects(port, &addresses, &router.addresses, router.bridge.as_ref());
+        items.insert(NetnsObject::Mtu(port.clone(), record.mtu));
         items
     });
 
     let mut steps = RouterPortSteps::default();
     for item in &new - &old {
-        steps.after_lists.push(within.step(RouterStep::Add(item)));
+        steps
+            .after_lists
+            .push(within.wrap_step(RouterStep::Add(item)));
     }
     for item in &old - &new {
         let list = match item {
-            Item::Route(_) => &mut steps.before_lists,
-            Item::Address(..) => &mut steps.after_lists,
+            NetnsObject::Route(_) => &mut steps.before_lists,
+            NetnsObject::Address(..) => &mut steps.after_lists,
             _ => continue,
         };
-        list.push(within.step(RouterStep::Del(item)));
+        list.push(within.wrap_step(RouterStep::Del(item)));
     }
     steps
 }
@@ -105,9 +108,9 @@ pub fn list_default_routes(record: &AttachmentRecord) -> Vec<Route> {
     if record.is_routed_by_docker() {
         return Vec::new();
     }
-    let metrics = default_routes::metric(record);
-    let defaults = default_routes::recorded(record).into_iter();
-    defaults.flat_map(|it| it.route(metrics)).collect()
+    let metrics = default_routes::metrics_for_attachment(record);
+    let defaults = default_routes::list_recorded(record).into_iter();
+    defaults.flat_map(|it| it.to_route(metrics)).collect()
 }
 
 fn list_main_routes(record: &AttachmentRecord) -> Vec<Route> {
@@ -123,13 +126,13 @@ fn list_main_routes(record: &AttachmentRecord) -> Vec<Route> {
 pub fn find_stale_routes(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &Inside,
-) -> Vec<DevRoute> {
+    inside: &NetnsSnapshot,
+) -> Vec<RouteWithIfName> {
     let dev = &after.owner.ifname;
     let index = inside.link(dev).map(|link| link.index);
     let [old, new] = [before, after].map(list_main_routes);
     let freed = find_freed_addresses(before, after);
-    let [had, has] = [before, after].map(AttachmentRecord::own_addresses);
+    let [had, has] = [before, after].map(AttachmentRecord::static_and_leased_addresses);
     let loses_all = |is: &dyn Fn(&IpNetwork) -> bool| had.iter().any(is) && !has.iter().any(is);
     let loses_subnet = |gateway: IpAddr| loses_all(&|own| own.contains(gateway));
 
@@ -143,8 +146,8 @@ pub fn find_stale_routes(
     let own = inside
         .routes
         .iter()
-        .filter(|route| Some(route.link) == index && !route.is_from_kernel() && !route.multipath);
-    let mut stale = Vec::from_iter(own.filter(is_stale).map(|route| DevRoute {
+        .filter(|route| Some(route.link) == index && !route.is_proto_kernel() && !route.multipath);
+    let mut stale = Vec::from_iter(own.filter(is_stale).map(|route| RouteWithIfName {
         dev: dev.clone(),
         route: route.clone(),
     }));
@@ -154,7 +157,7 @@ pub fn find_stale_routes(
 
 /// The sysctl without which the kernel deletes all IPv4 addresses of a subnet with the first one (`__inet_del_ifa` in
 /// net/ipv4/devinet.c).
-pub fn format_promotion_key(dev: &str) -> String {
+pub fn promote_secondaries_key(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/promote_secondaries")
 }
 
@@ -168,72 +171,75 @@ pub struct AddressSteps {
 }
 
 /// Adds the `missing` addresses and then deletes the old ones, because a link without an address loses its routes.
-pub fn plan_addresses(
+pub fn address_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     missing: &[IpNetwork],
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> AddressSteps {
     let dev = &after.owner.ifname;
-    let delete = |ip: &IpNetwork| Step::del_address(Side::Target, dev, *ip);
+    let delete = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
     let old = before.addresses.iter();
     let old = old.filter(|ip| !after.addresses.contains(ip));
     // A link cannot have one IPv6 address with two prefix lengths.
     let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
         old.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
-    let demoted = find_demoted_addresses(before, after, missing, inside);
+    let demoted = find_addresses_to_reorder(before, after, missing, inside);
 
     // The kernel may strip the source of these routes (`rt6_remove_prefsrc` in net/ipv6/route.c). It spares those of
     // other links while the address has a stand-in.
     let own_link = inside.link(dev).map(|link| link.index);
     let sourced = inside.routes.iter().filter(|route| {
         !route.multipath
-            && (Some(route.link) == own_link || !stand_in::can_cover_ipv6(dev, inside))
-            && !route.is_from_kernel()
-            && route.metric != stand_in::METRIC
+            && (Some(route.link) == own_link || !stand_in::can_hold_ipv6_on_loopback(dev, inside))
+            && !route.is_proto_kernel()
+            && route.metric != stand_in::TEMPORARY_ROUTE_METRIC
             && resized.iter().any(|own| Some(own.ip()) == route.source)
     });
     let sourced = Vec::from_iter(sourced.filter_map(|route| {
-        Some(DevRoute {
-            dev: inside.name_of(route.link)?.parse().ok()?,
+        Some(RouteWithIfName {
+            dev: inside.link_name(route.link)?.parse().ok()?,
             route: route.clone(),
         })
     }));
 
-    let mut stand_ins = StandIns::default();
+    let mut stand_ins = TemporaryAddressPlan::default();
     for it in &sourced {
-        stand_ins.cover_route(&it.dev, it.route.clone());
+        stand_ins.include_route(&it.dev, it.route.clone());
     }
     for address in &resized {
-        cover_resized_address(&mut stand_ins, *address, before, after);
+        plan_temp_address_for_resize(&mut stand_ins, *address, before, after);
     }
-    for address in find_disturbed_addresses(dev, &old, &demoted, inside) {
+    for address in find_addresses_losing_primary(dev, &old, &demoted, inside) {
         // With a second prefix length, the address is its own stand-in.
         if !missing.contains(&address.ip().into()) {
-            stand_ins.cover_address(dev, address);
+            stand_ins.include_address(dev, address);
         }
     }
-    let (add_stand_ins, delete_stand_ins) = stand_ins.plan(dev, inside);
+    let (add_stand_ins, delete_stand_ins) = stand_ins.into_add_and_delete_steps(dev, inside);
 
     let mut steps = Vec::from_iter(sourced.iter().cloned().map(Step::DelRoute));
     steps.extend(resized.iter().map(delete));
     steps.extend(
         missing
             .iter()
-            .map(|ip| Step::add_address(Side::Target, dev, *ip)),
+            .map(|ip| Step::new_add_address(NetnsSide::Target, dev, *ip)),
     );
     steps.extend(old.iter().map(delete));
     for ip in &demoted {
-        steps.extend([delete(ip), Step::add_address(Side::Target, dev, *ip)]);
+        steps.extend([
+            delete(ip),
+            Step::new_add_address(NetnsSide::Target, dev, *ip),
+        ]);
     }
     steps.extend(sourced.into_iter().map(Step::AddRoute));
 
-    let key = format_promotion_key(dev.as_str());
+    let key = promote_secondaries_key(dev.as_str());
     if old.iter().chain(&demoted).any(IpNetwork::is_ipv4)
         && inside.sysctls.get(&key).is_some_and(|it| it == "0")
     {
-        let promote = Step::set(Side::Target, Sysctl::new(key, "1"), "0");
+        let promote = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
         steps.extend(promote.inverse());
         steps.insert(0, promote);
     }
@@ -245,8 +251,8 @@ pub fn plan_addresses(
 }
 
 /// Covers the part of an IPv6 subnet that both records have, with the routes that lead it through a router.
-fn cover_resized_address(
-    stand_ins: &mut StandIns,
+fn plan_temp_address_for_resize(
+    stand_ins: &mut TemporaryAddressPlan,
     old: IpNetwork,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -258,27 +264,27 @@ fn cover_resized_address(
         .find(|new| new.ip() == old.ip() && new.prefix() > old.prefix());
     let (common, record) = narrower.map_or((old, before), |new| (*new, after));
 
-    stand_ins.cover_address(dev, common);
+    stand_ins.include_address(dev, common);
     for route in list_main_routes(record) {
         let is_within =
             route.destination.prefix() > common.prefix() && common.contains(route.destination.ip());
         if is_within && route.gateway.is_none_or(|ip| common.contains(ip)) {
-            stand_ins.cover_route(dev, route);
+            stand_ins.include_route(dev, route);
         }
     }
 }
 
 /// The IPv4 addresses that stay, but are added again or lose the first address of their subnet.
-fn find_disturbed_addresses(
+fn find_addresses_losing_primary(
     dev: &IfName,
     deleted: &[IpNetwork],
     demoted: &[IpNetwork],
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
     let present = inside
         .link(dev)
         .into_iter()
-        .flat_map(|link| inside.addresses_of(link.index));
+        .flat_map(|link| inside.addresses_on_link(link.index));
     let present = Vec::from_iter(present.map(|it| it.ip).filter(IpNetwork::is_ipv4));
     let is_disturbed = |ip: &IpNetwork| {
         let first = find_first_of_subnet(&present, *ip);
@@ -297,11 +303,11 @@ fn find_first_of_subnet(addresses: &[IpNetwork], member: IpNetwork) -> Option<&I
 
 /// The IPv4 addresses that would stay ahead of the one that is to be their subnet's source address. The kernel cannot
 /// reorder addresses, so they are added again, but only by a change of addresses.
-fn find_demoted_addresses(
+fn find_addresses_to_reorder(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     missing: &[IpNetwork],
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
     let [old, new] = [before, after]
         .map(|it| BTreeSet::from_iter(it.addresses.iter().filter(|ip| ip.is_ipv4())));
@@ -309,7 +315,7 @@ fn find_demoted_addresses(
         return Vec::new();
     };
 
-    let present = inside.addresses_of(link.index).map(|it| it.ip);
+    let present = inside.addresses_on_link(link.index).map(|it| it.ip);
     let order = Vec::from_iter(present.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
     for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {
@@ -322,7 +328,10 @@ fn find_demoted_addresses(
 }
 
 /// The part of what `before` has displaced in the target that `after` displaces too.
-pub fn keep_displaced(before: &AttachmentRecord, after: &AttachmentRecord) -> Saved {
+pub fn config_still_displaced(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> DisplacedConfig {
     let displaces = |record: &AttachmentRecord, other: &Route| {
         list_default_routes(record).iter().any(|own| {
             let wins = other.metric < own.metric && record.metric.is_none();
@@ -335,16 +344,17 @@ pub fn keep_displaced(before: &AttachmentRecord, after: &AttachmentRecord) -> Sa
     saved
         .routes
         .retain(|it| displaces(after, &it.route) || !displaces(before, &it.route));
-    saved
-        .sysctls
-        .retain(|it| after.needs(&it.key).is_some() || before.needs(&it.key).is_none());
+    saved.sysctls.retain(|it| {
+        after.required_sysctl_value(&it.key).is_some()
+            || before.required_sysctl_value(&it.key).is_none()
+    });
     saved
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use netpipe_sys::addr::Address;
+    use netpipe_sys::addr::InterfaceAddress;
     use netpipe_sys::link::Link;
 
     fn build_record(addresses: &str) -> AttachmentRecord {
@@ -355,7 +365,7 @@ mod tests {
         record
     }
 
-    fn build_target(record: &AttachmentRecord) -> Inside {
+    fn build_netns_snapshot(record: &AttachmentRecord) -> NetnsSnapshot {
         let links = [(1, "lo"), (2, "eth1")].map(|(index, name)| Link {
             index,
             name: name.into(),
@@ -363,7 +373,7 @@ mod tests {
             carrier: true,
             ..Link::default()
         });
-        let addresses = record.addresses.iter().map(|&ip| Address {
+        let addresses = record.addresses.iter().map(|&ip| InterfaceAddress {
             link: 2,
             ip,
             tentative: false,
@@ -373,10 +383,10 @@ mod tests {
             temporary: false,
             left: (u32::MAX, u32::MAX),
         });
-        Inside {
+        NetnsSnapshot {
             links: links.into(),
             addresses: addresses.collect(),
-            ..Inside::default()
+            ..NetnsSnapshot::default()
         }
     }
 
@@ -403,7 +413,8 @@ mod tests {
             let mut missing = after.addresses.clone();
             missing.retain(|ip| !before.addresses.contains(ip));
 
-            let steps = plan_addresses(&before, &after, &missing, &build_target(&before));
+            let steps =
+                address_update_steps(&before, &after, &missing, &build_netns_snapshot(&before));
             let added = Vec::from_iter(steps.add_stand_ins.iter().map(|step| match step {
                 Step::AddStandIn { dev, ip } => format!("{dev} {ip}"),
                 Step::AddRoute(it) => it.route.destination.to_string(),
@@ -417,7 +428,7 @@ mod tests {
     #[test]
     fn a_foreign_route_is_stale_only_if_it_loses_its_gateway_or_source() {
         let before = build_record("10.0.0.5/24");
-        let mut inside = build_target(&before);
+        let mut inside = build_netns_snapshot(&before);
         let route = Route::new(
             "10.7.0.0/24".parse().unwrap(),
             "10.0.0.1".parse().ok(),
@@ -444,15 +455,15 @@ mod tests {
     fn a_displaced_default_route_returns_when_the_gateway_goes() {
         let mut before = build_record("10.0.0.5/24");
         before.gateways.push("10.0.0.1".parse().unwrap());
-        before.saved.routes.push(DevRoute {
-            dev: IfName::eth(0),
+        before.saved.routes.push(RouteWithIfName {
+            dev: IfName::eth_numbered(0),
             route: Route::new("0.0.0.0/0".parse().unwrap(), None, 3, None),
         });
 
-        assert_eq!(keep_displaced(&before, &before), before.saved);
+        assert_eq!(config_still_displaced(&before, &before), before.saved);
         assert_eq!(
-            keep_displaced(&before, &build_record("10.0.0.5/24")),
-            Saved::default()
+            config_still_displaced(&before, &build_record("10.0.0.5/24")),
+            DisplacedConfig::default()
         );
     }
 }

@@ -1,12 +1,12 @@
 //! Changes to a veth pair between two targets.
 
-use crate::command::netns_of;
+use crate::command::netns_path_from_nsenter;
 use crate::step::Step;
 use netpipe_spec::{IfName, Mac};
 
 /// A veth pair with an end in each of two targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VethPair {
+pub struct TargetToTargetVeth {
     pub ifname: IfName,
     /// The near end's MAC: with the alias not set yet, it proves whose link this is.
     pub mac: Mac,
@@ -20,7 +20,7 @@ pub struct VethPair {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VethStep {
     /// Makes the pair, both ends down: one message.
-    Add(VethPair),
+    Add(TargetToTargetVeth),
     /// A step of the target that happens in the other one.
     Far {
         /// The command prefix that runs a program there, for users.
@@ -41,21 +41,21 @@ impl VethStep {
     pub fn inverse(&self) -> Option<Step> {
         Some(match self.clone() {
             Self::Add(pair) => Step::DelLink {
-                side: crate::Side::Target,
+                side: crate::NetnsSide::Target,
                 name: pair.ifname,
                 mac: Some(pair.mac),
                 mark: None,
             },
-            Self::Far { enter, step } => far(&enter, step.inverse()?),
+            Self::Far { enter, step } => step_in_peer_netns(&enter, step.inverse()?),
             Self::AwaitCarrier { .. } => return None,
         })
     }
 
     /// The equal command. `enter` is what runs a program in the target.
-    pub fn command(&self, enter: &str) -> String {
+    pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::Add(pair) => {
-                let VethPair {
+                let TargetToTargetVeth {
                     ifname,
                     mac,
                     peer_ifname,
@@ -63,14 +63,14 @@ impl VethStep {
                     mtu,
                     enter: far,
                 } = pair;
-                let netns = netns_of(far);
+                let netns = netns_path_from_nsenter(far);
                 format!(
                     "{enter} ip link add {ifname} address {mac} mtu {mtu} numtxqueues 1 \
                      numrxqueues 1 type veth peer name {peer_ifname} address {peer_mac} mtu {mtu} \
                      numtxqueues 1 numrxqueues 1 netns {netns}"
                 )
             }
-            Self::Far { enter, step } => step.command(enter),
+            Self::Far { enter, step } => step.to_shell_command(enter),
             Self::AwaitCarrier { enter, ifname } => {
                 format!("# wait for LOWER_UP: {enter} ip link show dev {ifname}")
             }
@@ -79,7 +79,7 @@ impl VethStep {
 }
 
 /// A step of the target, to be done in the other one.
-pub fn far(enter: &str, step: Step) -> Step {
+pub fn step_in_peer_netns(enter: &str, step: Step) -> Step {
     Step::Veth(VethStep::Far {
         enter: enter.to_owned(),
         step: Box::new(step),

@@ -31,7 +31,7 @@ pub enum VlanStep {
 
 impl VlanStep {
     /// The step that turns a bridge's VLAN filtering on.
-    pub fn filter(bridge: &IfName) -> Self {
+    pub fn new_enable_filtering(bridge: &IfName) -> Self {
         Self::SetFiltering {
             bridge: bridge.clone(),
             on: true,
@@ -51,7 +51,7 @@ impl VlanStep {
         undo
     }
 
-    pub fn command(&self) -> String {
+    pub fn to_shell_command(&self) -> String {
         match self {
             Self::SetFiltering { bridge, on, .. } => format!(
                 "ip link set {bridge} type bridge vlan_filtering {}",
@@ -65,19 +65,19 @@ impl VlanStep {
                 own,
                 wanted,
                 before,
-            } => vlan_commands(port, *own, &Changes::between(before, wanted)),
+            } => format_vlan_commands(port, *own, &PortVlanDiff::between(before, wanted)),
         }
     }
 }
 
 /// The steps that move a port from some VLANs to others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct PortVlanDiff {
     pub gets: PortVlans,
     pub loses: VlanSet,
 }
 
-impl Changes {
+impl PortVlanDiff {
     /// The least changes that make `before` to `wanted`.
     pub fn between(before: &PortVlans, wanted: &PortVlans) -> Self {
         let mut gets = PortVlans {
@@ -100,7 +100,7 @@ impl Changes {
         gets.pvid = wanted.pvid.filter(|pvid| gets.contains(*pvid));
         Self {
             gets,
-            loses: before.all().without(&wanted.all()),
+            loses: before.all_vlans().without(&wanted.all_vlans()),
         }
     }
 
@@ -109,7 +109,7 @@ impl Changes {
     }
 }
 
-fn vlan_commands(port: &IfName, own: bool, changes: &Changes) -> String {
+fn format_vlan_commands(port: &IfName, own: bool, changes: &PortVlanDiff) -> String {
     let own = if own { " self" } else { "" };
     let mut lines = Vec::new();
     for (ids, untagged) in [
@@ -118,7 +118,7 @@ fn vlan_commands(port: &IfName, own: bool, changes: &Changes) -> String {
     ] {
         let pvid = changes.gets.pvid.filter(|pvid| ids.contains(*pvid));
         let others = ids.without(&pvid.into_iter().collect());
-        for range in others.parts() {
+        for range in others.range_strings() {
             lines.push(format!(
                 "bridge vlan add dev {port} vid {range}{untagged}{own}"
             ));
@@ -129,7 +129,7 @@ fn vlan_commands(port: &IfName, own: bool, changes: &Changes) -> String {
             ));
         }
     }
-    for range in changes.loses.parts() {
+    for range in changes.loses.range_strings() {
         lines.push(format!("bridge vlan del dev {port} vid {range}{own}"));
     }
     lines.join("\n")
@@ -140,7 +140,7 @@ mod tests {
     use super::VlanStep;
     use netpipe_spec::PortVlans;
 
-    fn step(before: PortVlans, wanted: PortVlans) -> VlanStep {
+    fn set_port_vlans_step(before: PortVlans, wanted: PortVlans) -> VlanStep {
         VlanStep::SetPortVlans {
             port: "port0".parse().unwrap(),
             own: false,
@@ -149,7 +149,7 @@ mod tests {
         }
     }
 
-    fn vlans(text: &str) -> PortVlans {
+    fn parse_port_vlans(text: &str) -> PortVlans {
         PortVlans::from(&text.parse().unwrap())
     }
 
@@ -178,17 +178,21 @@ mod tests {
                  bridge vlan del dev port0 vid 12",
             ),
         ] {
-            assert_eq!(step(vlans(before), vlans(wanted)).command(), commands);
+            assert_eq!(
+                set_port_vlans_step(parse_port_vlans(before), parse_port_vlans(wanted))
+                    .to_shell_command(),
+                commands
+            );
         }
     }
 
     #[test]
     fn a_trait_is_taken_from_a_vlan_that_stays() {
-        let before = vlans("10");
+        let before = parse_port_vlans("10");
         let mut wanted = before.clone();
         wanted.pvid = None;
         assert_eq!(
-            step(before, wanted).command(),
+            set_port_vlans_step(before, wanted).to_shell_command(),
             "bridge vlan add dev port0 vid 10 untagged"
         );
     }

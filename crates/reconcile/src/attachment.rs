@@ -4,32 +4,35 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Objects, Remedy, Removal, Topic, Unreadable, objects};
+use crate::object::{
+    DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
+    WatchKey, box_objects,
+};
 use crate::port_security::SecuredPorts;
 use netpipe_attach::change::{recover, remove};
-use netpipe_attach::check::{self, Checker};
+use netpipe_attach::check::{self, DriftChecker};
 use netpipe_attach::dhcp::hold;
-use netpipe_attach::inspect::drift::{Drift, needs_rebuild};
+use netpipe_attach::inspect::drift::{Drift, needs_new_link};
 use netpipe_attach::link::{ovs_side, phys, veth};
 use netpipe_base::Result;
-use netpipe_context::targets::target_state::{self, Presence, TargetState};
-use netpipe_context::undo::run_or_undo;
+use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
+use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, host_bridge};
 use netpipe_plan::Step;
-use netpipe_registry::found::{AttachmentList, Broken};
+use netpipe_registry::found::{AttachmentList, UnreadableAttachment};
 use netpipe_registry::keys;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, LinkKind, Target, shown};
-use netpipe_sys::firewall::{self, BridgeRule};
+use netpipe_spec::{IfName, LinkKind, Target, escape_truncated};
+use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 
-pub struct Attachment(pub AttachmentRecord);
+pub struct AttachmentObject(pub AttachmentRecord);
 
-pub(super) fn of(found: AttachmentList) -> Objects {
-    let mut all = objects(found.records.into_iter().map(Attachment).map(Ok));
-    for Broken { key, owner, error } in found.broken {
+pub(super) fn records_to_objects(found: AttachmentList) -> ReconciledObjects {
+    let mut all = box_objects(found.records.into_iter().map(AttachmentObject).map(Ok));
+    for UnreadableAttachment { key, owner, error } in found.broken {
         let owner = owner.as_ref();
         let fields = json!({
             "host": owner.map(|owner| owner.host.as_str()),
@@ -37,8 +40,8 @@ pub(super) fn of(found: AttachmentList) -> Objects {
             "ifname": owner.map(|owner| owner.ifname.as_str()),
             "key": key,
         });
-        let label = shown(&key);
-        all.push(Box::new(Unreadable {
+        let label = escape_truncated(&key);
+        all.push(Box::new(UnreadableRecord {
             label,
             fields,
             error,
@@ -49,10 +52,12 @@ pub(super) fn of(found: AttachmentList) -> Objects {
 
 /// Whether all drift comes from `dhcp release`. A lease that has merely expired stays in the record,
 /// and one that is held is to be there at all times.
-fn is_released(record: &AttachmentRecord, drift: &[Drift]) -> bool {
+fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> bool {
     let leasing = &record.leasing;
     let is_given_back = |one: &Drift| match one {
-        Drift::Lease(kind, _) => *kind != LeaseKind::Slaac && leasing.of(*kind).next().is_none(),
+        Drift::Lease(kind, _) => {
+            *kind != LeaseKind::Slaac && leasing.leases_of_kind(*kind).next().is_none()
+        }
         _ => false,
     };
     let follows = |one: &Drift| matches!(one, Drift::NoRoute(..) | Drift::NoPolicy(_));
@@ -61,58 +66,59 @@ fn is_released(record: &AttachmentRecord, drift: &[Drift]) -> bool {
         && drift.iter().all(|one| is_given_back(one) || follows(one))
 }
 
-fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
+fn drift_to_diff(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
     let at_either_end = drift.iter().map(|one| match one {
         Drift::Far(far) => &**far,
         near => near,
     });
     let remedy = match at_either_end.clone().next() {
-        Some(Drift::Stopped(name)) => Some(Remedy::Start(name.clone())),
-        Some(Drift::TargetGone(_)) => Some(Remedy::Prune),
-        Some(Drift::Unseen(_)) => Some(Remedy::Unknown),
-        Some(_) => Some(Remedy::Repair),
-        None => record.is_unfinished().then_some(Remedy::Repair),
+        Some(Drift::Stopped(name)) => Some(DriftRemedy::Start(name.clone())),
+        Some(Drift::TargetGone(_)) => Some(DriftRemedy::Prune),
+        Some(Drift::Unseen(_)) => Some(DriftRemedy::Unknown),
+        Some(_) => Some(DriftRemedy::Repair),
+        None => record.is_unfinished().then_some(DriftRemedy::Repair),
     };
     let network = record.engine_network.as_ref();
-    let is_chained = network.is_some_and(|network| network.is_chained());
+    let is_chained = network.is_some_and(|network| network.allows_cni_chaining());
     let is_route = |one: &Drift| matches!(one, Drift::NoRoute(..));
-    Diff {
+    ObjectDiff {
         lines: drift.iter().map(ToString::to_string).collect(),
         remedy,
-        rebuild: needs_rebuild(record, drift),
+        rebuild: needs_new_link(record, drift),
         restarted: at_either_end.clone().any(|one| *one == Drift::NewNamespace),
         may_be_meant: !drift.is_empty()
-            && (is_chained && drift.iter().all(is_route) || is_released(record, drift)),
+            && (is_chained && drift.iter().all(is_route)
+                || is_drift_from_dhcp_release(record, drift)),
     }
 }
 
-impl Object for Attachment {
+impl ReconciledObject for AttachmentObject {
     fn label(&self) -> String {
         format!("{} {}", self.0.owner.target, self.0.owner.ifname)
     }
 
-    fn key(&self) -> Vec<u8> {
-        keys::attachment(&self.0.owner)
+    fn unique_key(&self) -> Vec<u8> {
+        keys::attachment_key(&self.0.owner)
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "target": self.0.owner.target, "ifname": self.0.owner.ifname })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(diff(&self.0, &checker.drift(&self.0)?))
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        Ok(drift_to_diff(&self.0, &checker.find_drift(&self.0)?))
     }
 
-    fn repair(&self, ctx: &Context, diff: &Diff) -> Result<()> {
+    fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()> {
         if matches!(self.0.kind, LinkKind::Bridge | LinkKind::Ovs) {
             // Otherwise the attachment would make a plain bridge in the place of the recorded one.
-            bridge::repair::revive(ctx, &self.0.link)?;
+            bridge::repair::recreate_if_missing(ctx, &self.0.link)?;
         }
-        check::repair(ctx, &self.0, diff.rebuild)
+        check::repair_attachment_and_renewer(ctx, &self.0, diff.rebuild)
     }
 
-    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {
-        let Some(locked) = target_state::locked(ctx, &self.0)? else {
+    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
+        let Some(locked) = target_state::query_and_lock(ctx, &self.0)? else {
             return Ok(None);
         };
         let record = &locked.record;
@@ -122,96 +128,106 @@ impl Object for Attachment {
             TargetState::Recreated(_) | TargetState::Stopped => None,
             // A namespace has no identity beside itself: with another one in its place, it is gone.
             TargetState::Renewed(_) | TargetState::Gone(_) => {
-                recover::release_gone(ctx, record)?;
-                return Ok(Some(Removal::Released("the target no longer exists")));
+                recover::remove_orphaned_attachment(ctx, record)?;
+                return Ok(Some(PruneOutcome::Released("the target no longer exists")));
             }
         };
-        if veth::is_cut(ctx, record)? {
-            let presence = place.map_or(Presence::Gone, Presence::Here);
-            remove::record(ctx, presence, record)?;
-            return Ok(Some(Removal::Released(
+        if veth::is_peer_gone(ctx, record)? {
+            let presence = place.map_or(TargetPresence::Gone, TargetPresence::Here);
+            remove::remove_attachment(ctx, presence, record)?;
+            return Ok(Some(PruneOutcome::Released(
                 "the target of its other end no longer exists",
             )));
         }
         if record.is_unfinished() {
-            let recovered = recover::recover(ctx, place, record)?;
-            return Ok(Some(Removal::Other(recovered.to_string())));
+            let recovered = recover::complete_or_roll_back(ctx, place, record)?;
+            return Ok(Some(PruneOutcome::Other(recovered.to_string())));
         }
         if place.is_none() && ovs_side::remove_dead_port(ctx, record)? {
             let what = "removed its port from Open vSwitch, the target is not running";
-            return Ok(Some(Removal::Other(what.into())));
+            return Ok(Some(PruneOutcome::Other(what.into())));
         }
-        let is_back = place.is_none() && phys::rest(ctx, record)?;
+        let is_back = place.is_none() && phys::restore_nic_after_stop(ctx, record)?;
         let nic = &record.link;
         let what = format!("`{nic}` is back on the host, the target is not running");
-        Ok(is_back.then_some(Removal::Other(what)))
+        Ok(is_back.then_some(PruneOutcome::Other(what)))
     }
 
-    fn await_commands(&self, ctx: &Context) -> Result<()> {
-        ctx.lock_ends(&self.0).map(drop)
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.lock_target_and_peer(&self.0).map(drop)
     }
 
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let record = &self.0;
-        let shim = record.shim().ok().flatten().map(|shim| shim.name);
-        let links = [&record.link, record.uplink()].into_iter();
-        let mut all = Topic::links(links.chain(&record.host_ifname).chain(&shim));
-        all.extend(shim.map(|_| Topic::Routes));
-        if record.is_host() {
-            all.extend(Topic::links([&record.owner.ifname]));
-            all.push(Topic::Routing);
+        let shim = record.host_shim().ok().flatten().map(|shim| shim.name);
+        let links = [&record.link, record.parent_link()].into_iter();
+        let mut all = WatchKey::for_links(links.chain(&record.host_ifname).chain(&shim));
+        all.extend(shim.map(|_| WatchKey::Routes));
+        if record.is_host_target() {
+            all.extend(WatchKey::for_links([&record.owner.ifname]));
+            all.push(WatchKey::Routing);
         }
-        for end in [Some(record.clone()), record.far()].into_iter().flatten() {
+        for end in [Some(record.clone()), record.peer_view()]
+            .into_iter()
+            .flatten()
+        {
             let target = end.owner.target;
-            let is_file = !target.is_of_process() && !matches!(target, Target::Container(_));
-            all.extend(target.path().filter(|_| is_file).map(Topic::File));
-            all.extend([Topic::Namespace(end.netns_cookie), Topic::Target(target)]);
-            all.extend(end.container.map(Topic::Container));
+            let is_file = !target.is_pid_based() && !matches!(target, Target::Container(_));
+            all.extend(target.netns_path().filter(|_| is_file).map(WatchKey::File));
+            all.extend([
+                WatchKey::Namespace(end.netns_cookie),
+                WatchKey::Target(target),
+            ]);
+            all.extend(end.container.map(WatchKey::Container));
         }
         if record.kind == LinkKind::Ovs {
             let database = record.ovs_db.clone();
-            all.extend(Topic::switch(database.unwrap_or_else(|| ctx.ovs_db())));
+            all.extend(WatchKey::for_ovsdb(
+                database.unwrap_or_else(|| ctx.ovsdb_address()),
+            ));
         }
         if let Some(tenant) = record
             .tenant
             .as_ref()
             .filter(|_| record.kind == LinkKind::Routed)
         {
-            all.extend(crate::router::router_file(ctx, tenant));
+            all.extend(crate::router::netns_file_watch_keys(ctx, tenant));
         }
         if !record.leasing.asks.is_empty() {
-            all.push(Topic::File(hold::lock_file(ctx, &record.owner)));
+            all.push(WatchKey::File(hold::lock_file_path(ctx, &record.owner)));
         }
         all
     }
 
-    fn attachment(&self) -> Option<&AttachmentRecord> {
+    fn attachment_record(&self) -> Option<&AttachmentRecord> {
         Some(&self.0)
     }
 }
 
 /// The firewall rules of a bridge with attachments. A reload of the firewall concerns all of these
 /// alike, so it costs one comparison and not one for each.
-struct Rules(IfName);
+struct BridgeFirewallRules(IfName);
 
-pub(super) fn rules(ctx: &Context) -> Result<Objects> {
+pub(super) fn list_firewall_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|one| !one.is_unfinished());
     let secured = Vec::from_iter(records.iter().filter(|it| it.has_port_security()).cloned());
-    let mut all = objects((!secured.is_empty()).then_some(Ok(SecuredPorts(secured))));
+    let mut all = box_objects((!secured.is_empty()).then_some(Ok(SecuredPorts(secured))));
     records.retain(|one| one.kind == LinkKind::Bridge && one.firewall);
     let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
-    all.extend(objects(bridges.into_iter().map(Rules).map(Ok)));
+    all.extend(box_objects(
+        bridges.into_iter().map(BridgeFirewallRules).map(Ok),
+    ));
     Ok(all)
 }
 
-impl Rules {
-    fn missing(&self, ctx: &Context) -> Result<Vec<BridgeRule>> {
-        let mut netlink = ctx.host_netlink()?;
+impl BridgeFirewallRules {
+    fn find_missing(&self, ctx: &Context) -> Result<Vec<BridgeAcceptRule>> {
+        let mut netlink = ctx.open_host_netlink()?;
         let Some(bridge) = links::find(&mut netlink, &self.0)?.filter(Link::is_bridge) else {
             return Ok(Vec::new());
         };
-        let missing = firewall::needed(&bridge.name, bridge.nf_call)?;
+        let missing = firewall::missing_bridge_rules(&bridge.name, bridge.nf_call)?;
         // The detach of the last attachment removes the rules before the record.
         match missing.is_empty() || host_bridge::has_attachments(&mut netlink, &bridge.name)? {
             true => Ok(missing),
@@ -220,34 +236,36 @@ impl Rules {
     }
 }
 
-impl Object for Rules {
+impl ReconciledObject for BridgeFirewallRules {
     fn label(&self) -> String {
         format!("firewall of {}", self.0)
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "bridge": self.0 })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let missing = self.missing(checker.ctx)?.into_iter();
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let missing = self.find_missing(checker.ctx)?.into_iter();
         let lines = missing.map(|rule| Drift::NoRule(Box::new(rule)).to_string());
-        Ok(Diff::of(lines.collect()))
+        Ok(ObjectDiff::from_lines(lines.collect()))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let _lock = ctx.lock_bridge(&self.0)?;
-        let steps = [Step::AddRules(self.missing(ctx)?)];
-        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)?;
-        netpipe_host::firewall::warn(ctx, |survey| survey.bridge(self.0.as_str(), &[]));
+        let steps = [Step::AddRules(self.find_missing(ctx)?)];
+        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
+        netpipe_host::firewall::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_bridge(self.0.as_str(), &[])
+        });
         Ok(())
     }
 
-    fn await_commands(&self, ctx: &Context) -> Result<()> {
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
         ctx.lock_bridge(&self.0).map(drop)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        Topic::links([&self.0])
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        WatchKey::for_links([&self.0])
     }
 }

@@ -2,80 +2,83 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Topic};
-use crate::orphans::run;
-use netpipe_attach::check::Checker;
+use crate::object::{ObjectDiff, ReconciledObject, WatchKey};
+use crate::orphans::run_step;
+use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::vlan_tracking;
-use netpipe_plan::kind::bridge::stop_snooping;
-use netpipe_resolve::vlan_bridges::{TABLE, VlanTracking};
+use netpipe_plan::kind::bridge::disable_snooping_step;
+use netpipe_resolve::vlan_bridges::{NOTRACK_TABLE, VlanConntrackState};
 use netpipe_spec::IfName;
 
-pub(super) struct Bridging {
+pub(super) struct SnoopingAndConntrackCheck {
     /// Releases up to 0.5.0 left snooping on, and wrote no table. Both are repaired, and `status` warns where they do
     /// harm, but they must fail no `check` after an upgrade.
     pub repairs: bool,
 }
 
 /// The bridges that a repair may concern.
-fn list_bridges(ctx: &Context) -> Result<Vec<IfName>> {
-    let mut all = links::list(&mut ctx.host_netlink()?)?;
-    all.retain(|link| link.vlan_filtering || stop_snooping(link).is_some());
+fn list_affected_bridges(ctx: &Context) -> Result<Vec<IfName>> {
+    let mut all = links::list(&mut ctx.open_host_netlink()?)?;
+    all.retain(|link| link.vlan_filtering || disable_snooping_step(link).is_some());
     Ok(all
         .iter()
         .filter_map(|link| link.name.parse().ok())
         .collect())
 }
 
-impl Bridging {
+impl SnoopingAndConntrackCheck {
     /// The agent's object, if the host has such a bridge.
-    pub fn find(ctx: &Context) -> Result<Option<Self>> {
-        Ok((!list_bridges(ctx)?.is_empty()).then_some(Self { repairs: true }))
+    pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
+        Ok((!list_affected_bridges(ctx)?.is_empty()).then_some(Self { repairs: true }))
     }
 }
 
-impl Object for Bridging {
+impl ReconciledObject for SnoopingAndConntrackCheck {
     fn label(&self) -> String {
         "bridges".into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({})
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let tracking = VlanTracking::read(&mut checker.ctx.host_netlink()?)?;
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let tracking = VlanConntrackState::read(&mut checker.ctx.open_host_netlink()?)?;
         let mut lines = Vec::new();
         for link in &tracking.links {
-            if self.repairs && stop_snooping(link).is_some() {
+            if self.repairs && disable_snooping_step(link).is_some() {
                 lines.push(format!("`{}` has multicast snooping on", link.name));
             }
         }
         if (self.repairs || tracking.table.is_some()) && vlan_tracking::is_table_outdated(&tracking)
         {
-            lines.push(format!("the table `{TABLE}`, which exempts VLANs from connection tracking, is missing or outdated"));
+            lines.push(format!("the table `{NOTRACK_TABLE}`, which exempts VLANs from connection tracking, is missing or outdated"));
         }
-        Ok(Diff::of(lines))
+        Ok(ObjectDiff::from_lines(lines))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        let mut host = ctx.host_netlink()?;
-        for step in links::list(&mut host)?.iter().filter_map(stop_snooping) {
-            run(ctx, &mut host, step)?;
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        let mut host = ctx.open_host_netlink()?;
+        for step in links::list(&mut host)?
+            .iter()
+            .filter_map(disable_snooping_step)
+        {
+            run_step(ctx, &mut host, step)?;
         }
         vlan_tracking::update_table(&mut host)
     }
 
-    fn await_commands(&self, ctx: &Context) -> Result<()> {
-        list_bridges(ctx)?
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        list_affected_bridges(ctx)?
             .iter()
             .try_for_each(|name| ctx.lock_bridge(name).map(drop))
     }
 
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let mut topics = Topic::links(&list_bridges(ctx).unwrap_or_default());
-        topics.extend([Topic::BridgePorts, Topic::Routes]);
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
+        let mut topics = WatchKey::for_links(&list_affected_bridges(ctx).unwrap_or_default());
+        topics.extend([WatchKey::BridgePorts, WatchKey::Routes]);
         topics
     }
 }

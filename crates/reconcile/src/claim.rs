@@ -2,41 +2,42 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Remedy, Removal};
-use netpipe_attach::check::Checker;
+use crate::object::{DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject};
+use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_engines::compose::ComposeProvider;
 use netpipe_registry::compose::ComposeRecord;
 use netpipe_tenants::compose;
 
-impl Object for ComposeRecord {
+impl ReconciledObject for ComposeRecord {
     fn label(&self) -> String {
-        format!("compose {}", ComposeRecord::name(self))
+        format!("compose {}", ComposeRecord::qualified_name(self))
     }
 
-    fn fields(&self) -> Value {
-        json!({ "compose": ComposeRecord::name(self) })
+    fn json_id_fields(&self) -> Value {
+        json!({ "compose": ComposeRecord::qualified_name(self) })
     }
 
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let is_unfinished = self.is_unfinished() || self.edit.is_some();
-        Ok(Diff::default().with(is_unfinished.then_some(Remedy::Prune)))
+        Ok(ObjectDiff::default().with_remedy(is_unfinished.then_some(DriftRemedy::Prune)))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         if self.edit.is_some() {
-            compose::undo_killed_edit(ctx, &ComposeProvider, self)?;
+            compose::undo_interrupted_edit(ctx, &ComposeProvider, self)?;
         }
-        compose::prune(ctx, self).map(drop)
+        compose::prune_service_objects(ctx, self).map(drop)
     }
 
-    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {
-        if self.edit.is_some() && compose::undo_killed_edit(ctx, &ComposeProvider, &self)? {
-            return Ok(Some(Removal::Other(
+    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
+        if self.edit.is_some() && compose::undo_interrupted_edit(ctx, &ComposeProvider, &self)? {
+            return Ok(Some(PruneOutcome::Other(
                 "rolled back, its edit did not finish".into(),
             )));
         }
-        Ok(compose::prune(ctx, &self)?.then(|| Removal::Other("removed, it is down".into())))
+        Ok(compose::prune_service_objects(ctx, &self)?
+            .then(|| PruneOutcome::Other("removed, it is down".into())))
     }
 }

@@ -2,62 +2,69 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Objects, Pruned, Remedy, Topic, objects};
-use netpipe_attach::check::Checker;
+use crate::object::{
+    DriftRemedy, ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey,
+    box_objects,
+};
+use netpipe_attach::check::DriftChecker;
 use netpipe_attach::fabric_port;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::ports::every_host;
 
-struct Ports;
+struct FabricPortsObject;
 
-pub(super) fn all(ctx: &Context) -> Result<Objects> {
-    Ok(objects(every_host::exist(ctx)?.then_some(Ok(Ports))))
+pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
+    Ok(box_objects(
+        every_host::has_fabric_ports(ctx)?.then_some(Ok(FabricPortsObject)),
+    ))
 }
 
-impl Object for Ports {
+impl ReconciledObject for FabricPortsObject {
     fn label(&self) -> String {
         "ports on every host".into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "fabric_ports": true })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let lost = port_claims::unclaimed(checker.ctx)?;
-        let lost = lost.iter().map(port_claims::describe);
-        let mut diff = Diff::of(Vec::from_iter(
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let lost = port_claims::find_backends_missing_claims(checker.ctx)?;
+        let lost = lost.iter().map(port_claims::describe_attachment);
+        let mut diff = ObjectDiff::from_lines(Vec::from_iter(
             lost.map(|it| format!("the store does not have a port of {it}")),
         ));
-        for conflict in every_host::conflicts(checker.ctx)? {
+        for conflict in every_host::find_conflicts(checker.ctx)? {
             diff.lines.push(conflict.to_string());
-            diff.remedy.get_or_insert(Remedy::FreePort);
+            diff.remedy.get_or_insert(DriftRemedy::FreePort);
         }
         Ok(diff)
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        fabric_port::give_back(ctx)
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        fabric_port::republish_claims(ctx)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        vec![Topic::Firewall]
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        vec![WatchKey::Firewall]
     }
 }
 
 /// Removes the ports without a backend on any host.
-pub(super) fn collect(ctx: &Context, pruned: &mut Pruned) {
-    match fabric_port::remove_unused(ctx) {
-        Ok(unused) => pruned.done.extend(unused.record().ports.iter().map(|one| {
-            let (protocol, service) = (one.protocol, &one.service);
-            let ports = match (one.ports.start(), one.ports.end()) {
-                (first, last) if first == last => first.to_string(),
-                (first, last) => format!("{first}-{last}"),
-            };
-            format!("port {ports}/{protocol} of service {service}: closed, no backend has it")
-        })),
-        Err(error) => pruned.errors.push(error.while_doing("ports on every host")),
+pub(super) fn remove_unused(ctx: &Context, pruned: &mut PruneReport) {
+    match fabric_port::remove_unused_ports(ctx) {
+        Ok(unused) => pruned
+            .done
+            .extend(unused.to_record().ports.iter().map(|one| {
+                let (protocol, service) = (one.protocol, &one.service);
+                let ports = match (one.ports.start(), one.ports.end()) {
+                    (first, last) if first == last => first.to_string(),
+                    (first, last) => format!("{first}-{last}"),
+                };
+                format!("port {ports}/{protocol} of service {service}: closed, no backend has it")
+            })),
+        Err(error) => pruned.errors.push(error.with_prefix("ports on every host")),
     }
 }

@@ -2,180 +2,193 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Objects, Remedy, Removal, Topic, Unreadable, objects};
-use netpipe_attach::check::Checker;
-use netpipe_base::{Error, Kind, Result};
+use crate::object::{
+    DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
+    WatchKey, box_objects,
+};
+use netpipe_attach::check::DriftChecker;
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::commands;
-use netpipe_host::lifecycle::{self, Resource};
+use netpipe_context::messages::steps_to_commands;
+use netpipe_host::lifecycle::{self, HostResource};
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, tunnel};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, PortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, shown};
+use netpipe_spec::{IfName, escape_truncated};
 
 /// The bridges that were asked for, or have recorded VLANs. The other records only name a topology.
-pub(super) fn bridges(ctx: &Context) -> Result<Objects> {
-    let mut all = ctx.registry()?.singles(&keys::bridges(&ctx.host))?;
+pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
+    let mut all = ctx
+        .registry()?
+        .list_records(&keys::bridges_prefix(&ctx.host))?;
     all.retain(|one| !matches!(one, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
-    Ok(objects(all))
+    Ok(box_objects(all))
 }
 
 /// The topics of something that has addresses or routes on these links.
-fn routed<'n>(links: impl IntoIterator<Item = &'n IfName>) -> Vec<Topic> {
-    [Topic::links(links), vec![Topic::Routing]].concat()
+fn link_and_routing_watch_keys<'n>(links: impl IntoIterator<Item = &'n IfName>) -> Vec<WatchKey> {
+    [WatchKey::for_links(links), vec![WatchKey::Routing]].concat()
 }
 
-impl Object for BridgeRecord {
+impl ReconciledObject for BridgeRecord {
     fn label(&self) -> String {
         format!("bridge {}", self.name)
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "bridge": self.name })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        bridge::repair::drift(checker.ctx, self).map(Diff::of)
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        bridge::repair::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        bridge::repair::repair(ctx, &self.name)
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        bridge::repair::repair_bridge(ctx, &self.name)
     }
 
-    fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        bridge::repair::preview(ctx, self)
+    fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
+        bridge::repair::dry_run(ctx, self)
     }
 
-    fn await_commands(&self, ctx: &Context) -> Result<()> {
+    fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
         drop(ctx.lock_link_changes()?);
         ctx.lock_bridge(&self.name).map(drop)
     }
 
     /// Its own link comes first.
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let ports = self.made.iter().flat_map(|made| &made.ports);
         let ports = ports.chain(self.port_vlans.iter().map(|one| &one.port));
-        let mut all = routed([&self.name].into_iter().chain(ports));
+        let mut all = link_and_routing_watch_keys([&self.name].into_iter().chain(ports));
         if self.made.as_ref().is_some_and(|made| made.ovs) {
-            all.extend(Topic::switch(ctx.ovs_db()));
+            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
         }
         all
     }
 }
 
-pub(super) fn tunnels(ctx: &Context) -> Result<Objects> {
-    let object = |one: std::result::Result<_, (String, Error)>| -> Box<dyn Object> {
+pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
+    let object = |one: std::result::Result<_, (String, Error)>| -> Box<dyn ReconciledObject> {
         match one {
             Ok(record) => Box::<TunnelRecord>::new(record),
-            Err((name, error)) => Box::new(Unreadable {
-                label: format!("tunnel {}", shown(&name)),
+            Err((name, error)) => Box::new(UnreadableRecord {
+                label: format!("tunnel {}", escape_truncated(&name)),
                 fields: json!({ "tunnel": name, "kind": null, "state": null }),
                 error,
             }),
         }
     };
-    let all = ctx.registry()?.each_tunnel()?;
+    let all = ctx.registry()?.tunnel_record_results()?;
     Ok(all.into_iter().map(object).collect())
 }
 
 /// The methods that all records with a life cycle share.
-macro_rules! by_lifecycle {
+macro_rules! impl_lifecycle_methods {
     () => {
         fn label(&self) -> String {
-            Resource::name(self)
+            HostResource::display_name(self)
         }
 
-        fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-            Ok(commands(&self.make(ctx, &mut ctx.host_netlink()?)?, ""))
+        fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
+            Ok(steps_to_commands(
+                &self.plan_creation(ctx, &mut ctx.open_host_netlink()?)?,
+                "",
+            ))
         }
 
-        fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {
-            Ok(lifecycle::prune(ctx, &*self)?.map(|what| Removal::Other(what.into())))
+        fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
+            Ok(lifecycle::recover_or_prune(ctx, &*self)?
+                .map(|what| PruneOutcome::Other(what.into())))
         }
 
-        fn await_commands(&self, ctx: &Context) -> Result<()> {
+        fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
             drop(ctx.lock_link_changes()?);
             self.lock(ctx).map(drop)
         }
     };
 }
 
-impl Object for TunnelRecord {
-    by_lifecycle!();
+impl ReconciledObject for TunnelRecord {
+    impl_lifecycle_methods!();
 
-    fn fields(&self) -> Value {
-        json!({ "tunnel": self.name, "kind": self.encap.kind, "state": self.state_word() })
+    fn json_id_fields(&self) -> Value {
+        json!({ "tunnel": self.name, "kind": self.encap.kind, "state": self.state_label() })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let diff = Diff::of(tunnel::drift(checker.ctx, self)?);
-        Ok(diff.with(self.is_unfinished().then_some(Remedy::Repair)))
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let diff = ObjectDiff::from_lines(tunnel::find_drift(checker.ctx, self)?);
+        Ok(diff.with_remedy(self.is_unfinished().then_some(DriftRemedy::Repair)))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         if let Some(name) = &self.bridge {
             // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
-            bridge::repair::revive(ctx, name)?;
+            bridge::repair::recreate_if_missing(ctx, name)?;
         }
-        netpipe_tenants::tunnel::prepare_repair(ctx, self)?;
+        netpipe_tenants::tunnel::resume_and_guard_before_repair(ctx, self)?;
         if self.ovs {
             let _lock = self.lock(ctx)?;
-            ovs_tunnel::adopt(ctx, &self.name)?;
+            ovs_tunnel::adopt_if_unrecorded(ctx, &self.name)?;
         }
-        lifecycle::repair(ctx, self)
+        lifecycle::repair_resource(ctx, self)
     }
 
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let links = self.links();
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
+        let links = self.per_link_records();
         let own = links.iter().map(|link| &link.name);
-        let mut all = routed(self.bridge.iter().chain(&self.dev).chain(own));
+        let mut all = link_and_routing_watch_keys(self.bridge.iter().chain(&self.dev).chain(own));
         if self.ovs {
-            all.extend(Topic::switch(ctx.ovs_db()));
+            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
         }
         all
     }
 }
 
-impl Object for PortRecord {
-    by_lifecycle!();
+impl ReconciledObject for PortRecord {
+    impl_lifecycle_methods!();
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "bridge": self.bridge, "port": self.nic })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        lifecycle::drift(checker.ctx, self).map(Diff::of)
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        lifecycle::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        lifecycle::repair(ctx, self)
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        lifecycle::repair_resource(ctx, self)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        routed([&self.bridge, &self.nic])
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        link_and_routing_watch_keys([&self.bridge, &self.nic])
     }
 }
 
-impl Object for DirectRouteRecord {
-    by_lifecycle!();
+impl ReconciledObject for DirectRouteRecord {
+    impl_lifecycle_methods!();
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "subnet": self.subnet, "via": self.via })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        lifecycle::drift(checker.ctx, self).map(Diff::of)
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        lifecycle::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        lifecycle::repair(ctx, self)
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        lifecycle::repair_resource(ctx, self)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        [routed([&self.dev]), vec![Topic::Firewall]].concat()
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        [
+            link_and_routing_watch_keys([&self.dev]),
+            vec![WatchKey::Firewall],
+        ]
+        .concat()
     }
 
     fn name(&self) -> Option<String> {
@@ -183,39 +196,39 @@ impl Object for DirectRouteRecord {
     }
 }
 
-pub(super) fn switch_tunnels(ctx: &Context) -> Result<Objects> {
-    match ovs_tunnel::unrecorded(ctx) {
-        Ok(all) => Ok(objects(all.into_iter().map(Ok))),
-        Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => Err(error),
-        Err(error) => Ok(vec![Box::new(SilentSwitch {
-            database: ctx.ovs_db().to_string(),
+pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObjects> {
+    match ovs_tunnel::list_unrecorded(ctx) {
+        Ok(all) => Ok(box_objects(all.into_iter().map(Ok))),
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
+        Err(error) => Ok(vec![Box::new(UnreachableOvsdb {
+            database: ctx.ovsdb_address().to_string(),
             why: error.to_string(),
         })]),
     }
 }
 
 /// An Open vSwitch that cannot be asked for its tunnels.
-struct SilentSwitch {
+struct UnreachableOvsdb {
     database: String,
     why: String,
 }
 
-impl Object for SilentSwitch {
+impl ReconciledObject for UnreachableOvsdb {
     fn label(&self) -> String {
         "Open vSwitch".into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "switch": self.database })
     }
 
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let line = format!("cannot list its tunnels: {}", self.why);
-        Ok(Diff::of(vec![line]))
+        Ok(ObjectDiff::from_lines(vec![line]))
     }
 
-    fn repair(&self, _ctx: &Context, _diff: &Diff) -> Result<()> {
+    fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         Err(Error::failed(&self.why)
-            .hint("start it, or pass its database with --ovs-db unix:/PATH"))
+            .with_hint("start it, or pass its database with --ovs-db unix:/PATH"))
     }
 }

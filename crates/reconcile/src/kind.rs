@@ -1,7 +1,7 @@
 //! The kinds of recorded things, in their order.
 
-use crate::bridging::Bridging;
-use crate::object::{Object, Objects, Pruned, objects};
+use crate::bridging::SnoopingAndConntrackCheck;
+use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_objects};
 use crate::{attachment, devices, host, orphans, ovs_orphans, records, router};
 use netpipe_attach::stray;
 use netpipe_base::Result;
@@ -10,11 +10,11 @@ use netpipe_exec::vlan_tracking;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, PortRecord};
 use netpipe_spec::TenantName;
-use netpipe_tenants::Part;
+use netpipe_tenants::ConvergeComponent;
 
 /// A kind is repaired after those before it, and pruned before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ObjectKind {
     /// The claim of a Compose service on bridges, networks and tunnels.
     Claim,
     /// The file of CDI devices.
@@ -44,13 +44,13 @@ pub enum Kind {
 
 /// Names one object, whether it is recorded or not.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Id {
-    pub kind: Kind,
-    /// [`Object::key`]
+pub struct ObjectId {
+    pub kind: ObjectKind,
+    /// [`ReconciledObject::unique_key`]
     pub key: Vec<u8>,
 }
 
-impl Kind {
+impl ObjectKind {
     pub const ALL: [Self; 13] = [
         Self::Claim,
         Self::Devices,
@@ -68,7 +68,7 @@ impl Kind {
     ];
 
     /// Its name in `agent status` and in metrics.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Claim => "compose",
             Self::Devices => "devices",
@@ -86,15 +86,15 @@ impl Kind {
     }
 
     /// The prefix of the records that define its objects on a host, if it has its own.
-    pub fn prefix(self, host: &str) -> Option<Vec<u8>> {
+    pub fn store_key_prefix(self, host: &str) -> Option<Vec<u8>> {
         Some(match self {
-            Self::Claim => keys::compose(host),
-            Self::Devices => keys::networks(),
-            Self::Bridge => keys::bridges(host),
-            Self::Tunnel => keys::tunnels(host),
-            Self::Attachment => keys::attachments(host),
-            Self::Port => keys::ports(host),
-            Self::Route => keys::direct_routes(host),
+            Self::Claim => keys::compose_prefix(host),
+            Self::Devices => keys::networks_prefix(),
+            Self::Bridge => keys::bridges_prefix(host),
+            Self::Tunnel => keys::tunnels_prefix(host),
+            Self::Attachment => keys::attachments_prefix(host),
+            Self::Port => keys::ports_prefix(host),
+            Self::Route => keys::direct_routes_prefix(host),
             Self::SwitchTunnel
             | Self::Nat
             | Self::Hub
@@ -107,33 +107,35 @@ impl Kind {
     }
 
     /// Its objects on this host.
-    pub fn objects(self, ctx: &Context) -> Result<Objects> {
+    pub fn list_objects(self, ctx: &Context) -> Result<ReconciledObjects> {
         let registry = ctx.registry()?;
-        let prefix = self.prefix(&ctx.host).unwrap_or_default();
+        let prefix = self.store_key_prefix(&ctx.host).unwrap_or_default();
         Ok(match self {
-            Self::Claim => objects(registry.each_compose()?),
-            Self::Devices => devices::all(ctx),
-            Self::Bridge => host::bridges(ctx)?,
-            Self::Tunnel => host::tunnels(ctx)?,
-            Self::SwitchTunnel => host::switch_tunnels(ctx)?,
-            Self::Attachment => attachment::of(registry.attachments()?),
-            Self::Nat => router::nat(ctx)?,
-            Self::Hub => router::hub(ctx)?,
-            Self::Router => router::routers(ctx)?,
-            Self::Records => records::all(ctx)?,
+            Self::Claim => box_objects(registry.list_compose_records()?),
+            Self::Devices => devices::list_objects(ctx),
+            Self::Bridge => host::list_bridge_objects(ctx)?,
+            Self::Tunnel => host::list_tunnel_objects(ctx)?,
+            Self::SwitchTunnel => host::list_unrecorded_ovs_tunnels(ctx)?,
+            Self::Attachment => attachment::records_to_objects(registry.attachments()?),
+            Self::Nat => router::list_nat_objects(ctx)?,
+            Self::Hub => router::list_hub_objects(ctx)?,
+            Self::Router => router::list_router_objects(ctx)?,
+            Self::Records => records::list_objects(ctx)?,
             Self::Rules => {
-                let mut all = attachment::rules(ctx)?;
-                all.extend(objects(Bridging::find(ctx)?.map(Ok)));
+                let mut all = attachment::list_firewall_objects(ctx)?;
+                all.extend(box_objects(
+                    SnoopingAndConntrackCheck::new_if_needed(ctx)?.map(Ok),
+                ));
                 all
             }
-            Self::Port => objects(registry.singles::<PortRecord>(&prefix)?),
-            Self::Route => objects(registry.singles::<DirectRouteRecord>(&prefix)?),
+            Self::Port => box_objects(registry.list_records::<PortRecord>(&prefix)?),
+            Self::Route => box_objects(registry.list_records::<DirectRouteRecord>(&prefix)?),
         })
     }
 
     /// Whether its objects have anything to prune.
-    pub(super) fn is_pruned(self) -> bool {
-        use Kind::{Attachment, Claim, Port, Route, Tunnel};
+    pub(super) fn is_prunable(self) -> bool {
+        use ObjectKind::{Attachment, Claim, Port, Route, Tunnel};
         matches!(self, Claim | Tunnel | Attachment | Port | Route)
     }
 
@@ -143,62 +145,70 @@ impl Kind {
         self,
         ctx: &Context,
         force: bool,
-        pruned: &mut Pruned,
+        pruned: &mut PruneReport,
     ) -> Result<()> {
         match self {
-            Self::Router => router::remove_routers(ctx, force, pruned),
+            Self::Router => router::remove_unused_routers(ctx, force, pruned),
             Self::Nat => {
-                router::remove_nat(ctx, pruned);
+                router::remove_unused_nat(ctx, pruned);
                 Ok(())
             }
-            Self::Tunnel => orphans::tunnels(ctx, force, pruned),
+            Self::Tunnel => orphans::remove_orphan_tunnels(ctx, force, pruned),
             // A bridge stays while it has ports, and its rules while it has attachments.
             Self::Bridge => {
-                orphans::links(ctx, force, pruned)?;
-                ovs_orphans::collect(ctx, force, pruned)?;
-                orphans::rules(ctx, pruned)?;
-                crate::port_security::remove_unused(ctx, pruned)?;
+                orphans::remove_orphan_links(ctx, force, pruned)?;
+                ovs_orphans::remove_all(ctx, force, pruned)?;
+                orphans::remove_orphan_firewall_rules(ctx, pruned)?;
+                crate::port_security::remove_unused_tables(ctx, pruned)?;
                 pruned
                     .errors
-                    .extend(vlan_tracking::update_table(&mut ctx.host_netlink()?).err());
-                orphans::addresses(ctx, pruned)
+                    .extend(vlan_tracking::update_table(&mut ctx.open_host_netlink()?).err());
+                orphans::free_orphan_addresses(ctx, pruned)
             }
             _ => Ok(()),
         }
     }
 }
 
-impl Id {
+impl ObjectId {
     /// The host's NAT, and the tenant's router.
-    pub fn of_gateway(tenant: Option<TenantName>) -> Vec<Self> {
-        let of = |kind, object: &dyn Object| Self {
+    pub fn for_nat_and_router(tenant: Option<TenantName>) -> Vec<Self> {
+        let of = |kind, object: &dyn ReconciledObject| Self {
             kind,
-            key: object.key(),
+            key: object.unique_key(),
         };
-        let router = tenant.map(|name| of(Kind::Router, &Part::Router(name)));
-        [of(Kind::Nat, &Part::Nat)]
+        let router = tenant.map(|name| of(ObjectKind::Router, &ConvergeComponent::Router(name)));
+        [of(ObjectKind::Nat, &ConvergeComponent::Nat)]
             .into_iter()
             .chain(router)
             .collect()
     }
 
     /// The host's table and routes as a member of networks.
-    pub fn of_member() -> Self {
+    pub fn for_host_member() -> Self {
         Self {
-            kind: Kind::Nat,
-            key: Part::Member.key(),
+            kind: ObjectKind::Nat,
+            key: ConvergeComponent::Member.unique_key(),
         }
     }
 
     /// The object as it is recorded now. Of attachments and links without a record, only its own target's are read.
-    pub fn find(&self, ctx: &Context) -> Result<Option<Box<dyn Object>>> {
+    pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
         let all = match keys::parse_attachment(&self.key) {
-            Some(owner) => attachment::of(ctx.registry()?.all_of_target(&owner.target)?),
+            Some(owner) => attachment::records_to_objects(
+                ctx.registry()?.attachment_list_of_target(&owner.target)?,
+            ),
             None => match serde_json::from_slice::<(_, String)>(&self.key) {
-                Ok((cookie, _)) => objects(stray::within(ctx, cookie)?.into_iter().map(Ok)),
-                Err(_) => self.kind.objects(ctx)?,
+                Ok((cookie, _)) => box_objects(
+                    stray::find_in_host_and_netns(ctx, cookie)?
+                        .into_iter()
+                        .map(Ok),
+                ),
+                Err(_) => self.kind.list_objects(ctx)?,
             },
         };
-        Ok(all.into_iter().find(|object| object.key() == self.key))
+        Ok(all
+            .into_iter()
+            .find(|object| object.unique_key() == self.key))
     }
 }

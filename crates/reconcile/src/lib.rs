@@ -1,7 +1,7 @@
 //! The reconciler: compares, repairs and prunes every kind of recorded thing, in one order. It must not know who calls
 //! it, or when.
 //!
-//! [`Object`] is the interface and [`Kind`] the order. `check`, `gc`, `apply`, the boot unit and the
+//! [`ReconciledObject`] is the interface and [`ObjectKind`] the order. `check`, `gc`, `apply`, the boot unit and the
 //! agent differ only in the objects that they choose, and in when they act.
 
 mod attachment;
@@ -21,7 +21,12 @@ mod router;
 mod services;
 mod twice;
 
-pub use attachment::Attachment;
-pub use kind::{Id, Kind};
-pub use object::{Diff, Object, Pruned, Remedy, Removal, Topic, names};
-pub use pass::{Compared, Scope, check, compare, gc, reconcile};
+pub use attachment::AttachmentObject;
+pub use kind::{ObjectId, ObjectKind};
+pub use object::{
+    DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, WatchKey,
+    list_object_names,
+};
+pub use pass::{
+    ReconcileResult, ReconcileScope, check_or_repair, compare_object, gc, reconcile_object,
+};

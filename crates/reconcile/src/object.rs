@@ -4,52 +4,52 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use netpipe_attach::check::Checker;
+use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, OvsdbRemote, Target};
 use netpipe_sys::netns::Netns;
 
 /// A recorded thing, as it was when its record was read.
 ///
-/// [`Object::repair`] and [`Object::prune`] take its locks and read the record again, so they never
+/// [`ReconciledObject::repair`] and [`ReconciledObject::prune`] take its locks and read the record again, so they never
 /// undo what a command has done since.
-pub trait Object {
+pub trait ReconciledObject {
     /// Its name in reports, such as `tunnel vx0`.
     fn label(&self) -> String;
 
     /// Tells it from the others of its kind.
-    fn key(&self) -> Vec<u8> {
+    fn unique_key(&self) -> Vec<u8> {
         self.label().into()
     }
 
     /// The fields of `check --json` that say which one it is, beside `host`.
-    fn fields(&self) -> Value;
+    fn json_id_fields(&self) -> Value;
 
     /// Compares the record with the host. It changes nothing, and waits only for a bridge or tunnel that is changing.
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff>;
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff>;
 
     /// Makes the host match the record.
-    fn repair(&self, ctx: &Context, diff: &Diff) -> Result<()>;
+    fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()>;
 
     /// The commands of that repair, as far as they are known beforehand.
-    fn preview(&self, _ctx: &Context) -> Result<Vec<String>> {
+    fn dry_run_repair(&self, _ctx: &Context) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
     /// Removes it if it is abandoned, and recovers from a command that died. Says what it did.
-    fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<Removal>> {
+    fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<PruneOutcome>> {
         Ok(None)
     }
 
     /// Returns when no command works on it.
-    fn await_commands(&self, _ctx: &Context) -> Result<()> {
+    fn wait_for_running_commands(&self, _ctx: &Context) -> Result<()> {
         Ok(())
     }
 
     /// The things whose change may make it differ, or make it repairable.
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
         Vec::new()
     }
 
@@ -58,22 +58,22 @@ pub trait Object {
         None
     }
 
-    fn attachment(&self) -> Option<&AttachmentRecord> {
+    fn attachment_record(&self) -> Option<&AttachmentRecord> {
         None
     }
 
     /// The network namespace that it is, whose events have to be asked for.
-    fn namespace(&self, _ctx: &Context) -> Option<Netns> {
+    fn open_netns(&self, _ctx: &Context) -> Option<Netns> {
         None
     }
 }
 
 /// The names by which an administrator may mean an object: its own, and those of its links and targets.
-pub fn names(ctx: &Context, object: &dyn Object) -> Vec<String> {
-    let topics = object.topics(ctx).into_iter();
+pub fn list_object_names(ctx: &Context, object: &dyn ReconciledObject) -> Vec<String> {
+    let topics = object.watch_keys(ctx).into_iter();
     let names = topics.filter_map(|topic| match topic {
-        Topic::Link(name) => Some(name),
-        Topic::Target(target) => Some(target.to_string()),
+        WatchKey::Link(name) => Some(name),
+        WatchKey::Target(target) => Some(target.to_string()),
         _ => None,
     });
     names.chain(object.name()).collect()
@@ -81,7 +81,7 @@ pub fn names(ctx: &Context, object: &dyn Object) -> Vec<String> {
 
 /// Something outside the records that objects depend on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Topic {
+pub enum WatchKey {
     /// The host's link of this name.
     Link(String),
     /// The ports of any bridge, and their VLANs.
@@ -106,13 +106,13 @@ pub enum Topic {
     Switch(OvsdbRemote),
 }
 
-impl Topic {
-    pub(super) fn links<'n>(names: impl IntoIterator<Item = &'n IfName>) -> Vec<Self> {
+impl WatchKey {
+    pub(super) fn for_links<'n>(names: impl IntoIterator<Item = &'n IfName>) -> Vec<Self> {
         let names = names.into_iter();
         names.map(|name| Self::Link(name.to_string())).collect()
     }
 
-    pub(super) fn switch(database: OvsdbRemote) -> Vec<Self> {
+    pub(super) fn for_ovsdb(database: OvsdbRemote) -> Vec<Self> {
         match &database {
             OvsdbRemote::Unix(socket) => vec![Self::File(socket.clone()), Self::Switch(database)],
             OvsdbRemote::Tcp(_) => vec![Self::Switch(database)],
@@ -122,11 +122,11 @@ impl Topic {
 
 /// How the host differs from a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Diff {
+pub struct ObjectDiff {
     /// The differences in words.
     pub lines: Vec<String>,
     /// `None` if nothing is to be done. An unfinished record has a remedy, but may have no lines.
-    pub remedy: Option<Remedy>,
+    pub remedy: Option<DriftRemedy>,
     /// The link has to be made anew.
     pub rebuild: bool,
     /// The target has started again, which explains all differences.
@@ -137,7 +137,7 @@ pub struct Diff {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Remedy {
+pub enum DriftRemedy {
     Repair,
     /// Start the container of this name. Without one, the agent has yet to learn it from Docker.
     Start(Option<String>),
@@ -152,7 +152,7 @@ pub enum Remedy {
     Unreadable,
 }
 
-impl Remedy {
+impl DriftRemedy {
     /// What an administrator does about it.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
@@ -174,9 +174,9 @@ impl Remedy {
     }
 }
 
-impl Diff {
-    pub(super) fn of(lines: Vec<String>) -> Self {
-        let remedy = (!lines.is_empty()).then_some(Remedy::Repair);
+impl ObjectDiff {
+    pub(super) fn from_lines(lines: Vec<String>) -> Self {
+        let remedy = (!lines.is_empty()).then_some(DriftRemedy::Repair);
         Self {
             lines,
             remedy,
@@ -184,7 +184,7 @@ impl Diff {
         }
     }
 
-    pub(super) fn with(self, remedy: Option<Remedy>) -> Self {
+    pub(super) fn with_remedy(self, remedy: Option<DriftRemedy>) -> Self {
         let remedy = remedy.or(self.remedy);
         Self { remedy, ..self }
     }
@@ -192,13 +192,13 @@ impl Diff {
 
 /// What pruning did to an object.
 #[derive(Debug)]
-pub enum Removal {
+pub enum PruneOutcome {
     /// An attachment's link and addresses are free, for this reason.
     Released(&'static str),
     Other(String),
 }
 
-impl std::fmt::Display for Removal {
+impl std::fmt::Display for PruneOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Released(why) => write!(f, "released, {why}"),
@@ -209,15 +209,15 @@ impl std::fmt::Display for Removal {
 
 /// The results of pruning.
 #[derive(Debug, Default)]
-pub struct Pruned {
+pub struct PruneReport {
     pub done: Vec<String>,
     pub errors: Vec<Error>,
     /// The attachments that were released. After a dry run their records are still there.
-    pub released: Vec<Owner>,
+    pub released: Vec<AttachmentId>,
 }
 
-impl Pruned {
-    pub(super) fn note(&mut self, what: String, outcome: Result<bool>) {
+impl PruneReport {
+    pub(super) fn add_outcome(&mut self, what: String, outcome: Result<bool>) {
         match outcome {
             Ok(true) => self.done.push(what),
             Ok(false) => {}
@@ -227,55 +227,57 @@ impl Pruned {
 }
 
 /// A record that cannot be read. It stays, with all that it may stand for.
-pub(super) struct Unreadable {
+pub(super) struct UnreadableRecord {
     pub label: String,
     pub fields: Value,
     pub error: Error,
 }
 
-impl Object for Unreadable {
+impl ReconciledObject for UnreadableRecord {
     fn label(&self) -> String {
         self.label.clone()
     }
 
-    fn key(&self) -> Vec<u8> {
+    fn unique_key(&self) -> Vec<u8> {
         // The message names the record's key.
         let key = self.fields["key"].as_str();
         key.map_or_else(|| self.error.to_string(), Into::into)
             .into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         self.fields.clone()
     }
 
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let hints = self.error.hints().iter();
         let line = hints.fold(self.error.to_string(), |line, hint| {
             format!("{line}; {hint}")
         });
-        Ok(Diff::of(vec![line]).with(Some(Remedy::Unreadable)))
+        Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::Unreadable)))
     }
 
-    fn repair(&self, _ctx: &Context, _diff: &Diff) -> Result<()> {
+    fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         Err(Error::failed(
             "a record that cannot be read is not repaired",
         ))
     }
 
-    fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<Removal>> {
+    fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<PruneOutcome>> {
         Err(self.error)
     }
 }
 
-pub(super) type Objects = Vec<Box<dyn Object>>;
+pub(super) type ReconciledObjects = Vec<Box<dyn ReconciledObject>>;
 
-/// The objects of these records, with an [`Unreadable`] for each error.
-pub(super) fn objects<T: Object + 'static>(all: impl IntoIterator<Item = Result<T>>) -> Objects {
-    let object = |one: Result<T>| -> Box<dyn Object> {
+/// The objects of these records, with an [`UnreadableRecord`] for each error.
+pub(super) fn box_objects<T: ReconciledObject + 'static>(
+    all: impl IntoIterator<Item = Result<T>>,
+) -> ReconciledObjects {
+    let object = |one: Result<T>| -> Box<dyn ReconciledObject> {
         match one {
             Ok(object) => Box::new(object),
-            Err(error) => Box::new(Unreadable {
+            Err(error) => Box::new(UnreadableRecord {
                 label: "record".into(),
                 fields: Value::Null,
                 error,

@@ -3,78 +3,88 @@
 
 use std::collections::BTreeSet;
 
-use crate::object::Pruned;
-use crate::orphans::{Known, MarkedLink, run};
+use crate::object::PruneReport;
+use crate::orphans::{OrphanCandidate, RecordedLinks, run_step};
 use netpipe_attach::stray;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::ovs_bridge::links_of;
-use netpipe_host::bridge::ovs_owner::PortOwner;
+use netpipe_host::bridge::ovs_bridge::list_host_link_names;
+use netpipe_host::bridge::ovs_owner::OvsPortOwner;
 use netpipe_plan::{OvsStep, Step};
-use netpipe_registry::record::{auto_bridge, mark};
-use netpipe_spec::{IfName, OvsdbRemote, shown};
+use netpipe_registry::record::{auto_bridge_owner_mark, format_owner_mark};
+use netpipe_spec::{IfName, OvsdbRemote, escape_truncated};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{self, Bridge, Client, Port};
+use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsPortRow, OvsdbClient};
 
 /// Goes through the switches of this host: the one that is found, and those of records.
-pub fn collect(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
+pub fn remove_all(ctx: &Context, force: bool, pruned: &mut PruneReport) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
     let known = records.into_iter().filter_map(|record| record.ovs_db);
     let mut databases: BTreeSet<OvsdbRemote> = known.collect();
-    databases.extend(ctx.has_switch().then(|| ctx.ovs_db()));
+    databases.extend(ctx.has_ovs().then(|| ctx.ovsdb_address()));
     for db in databases {
-        ctx.interrupt.check()?;
-        if let Err(error) = switch(ctx, &db, force, pruned) {
+        ctx.interrupt.fail_if_interrupted()?;
+        if let Err(error) = remove_orphans_in_ovsdb(ctx, &db, force, pruned) {
             pruned.errors.push(error);
         }
     }
     Ok(())
 }
 
-fn switch(ctx: &Context, db: &OvsdbRemote, force: bool, pruned: &mut Pruned) -> Result<()> {
-    let bridges = ovsdb::bridges(&mut Client::connect(db, &ctx.interrupt)?)?;
-    let mut netlink = ctx.host_netlink()?;
-    let links = links_of(&mut netlink)?;
+fn remove_orphans_in_ovsdb(
+    ctx: &Context,
+    db: &OvsdbRemote,
+    force: bool,
+    pruned: &mut PruneReport,
+) -> Result<()> {
+    let bridges = ovsdb::list_bridges(&mut OvsdbClient::connect(db, &ctx.interrupt)?)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let links = list_host_link_names(&mut netlink)?;
     let store = ctx.store_id()?;
-    let known = Known::read(ctx, store)?;
-    let own = mark(Some(store), &format!("{}/", ctx.host));
+    let known = RecordedLinks::read(ctx, store)?;
+    let own = format_owner_mark(Some(store), &format!("{}/", ctx.host));
     for bridge in &bridges {
-        for port in bridge.others() {
-            ctx.interrupt.check()?;
-            let (Some(alias), Ok(name)) = (port.mark(), port.name.parse::<IfName>()) else {
-                tell(ctx, bridge, port, links.contains(&port.name));
+        for port in bridge.ports_except_local() {
+            ctx.interrupt.fail_if_interrupted()?;
+            let (Some(alias), Ok(name)) = (port.owner_mark(), port.name.parse::<IfName>()) else {
+                warn_of_stale_foreign_port(ctx, bridge, port, links.contains(&port.name));
                 continue;
             };
             let owner = alias.strip_prefix(&own);
-            let Some(owner) = owner.filter(|_| !known.has(&name, alias)) else {
+            let Some(owner) = owner.filter(|_| !known.contains(&name, alias)) else {
                 continue;
             };
             let link = netpipe_context::links::find(&mut netlink, &name)?;
-            if !force && link.as_ref().is_some_and(stray::is_plugged) {
+            if !force && link.as_ref().is_some_and(stray::is_cross_netns_veth) {
                 continue;
             }
-            let port = MarkedLink::new(ctx, &name, alias);
+            let port = OrphanCandidate::new(ctx, &name, alias);
             let removed = remove_port(&port, owner, &mut netlink, db, bridge);
-            let of = shown(&bridge.name);
+            let of = escape_truncated(&bridge.name);
             let what = format!("port {name} of {of}: removed, it has no record");
-            pruned.note(what, removed);
+            pruned.add_outcome(what, removed);
         }
-        if let (Some(alias), Ok(name)) = (bridge.mark(), bridge.name.parse::<IfName>())
-            && alias == auto_bridge(Some(store))
+        if let (Some(alias), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
+            && alias == auto_bridge_owner_mark(Some(store))
         {
-            let removed = remove_bridge(&MarkedLink::new(ctx, &name, alias), &mut netlink, db);
+            let removed = remove_bridge(&OrphanCandidate::new(ctx, &name, alias), &mut netlink, db);
             let what = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
-            pruned.note(what, removed);
+            pruned.add_outcome(what, removed);
         }
     }
     Ok(())
 }
 
 /// Says of a port that another tool left behind whose it is: netpipe deletes only its own.
-fn tell(ctx: &Context, bridge: &Bridge, port: &Port, is_there: bool) {
-    let owner = PortOwner::of(port);
-    if owner.tool().is_some() && port.is_link() && !is_there {
-        let (name, bridge) = (shown(&port.name), shown(&bridge.name));
+fn warn_of_stale_foreign_port(
+    ctx: &Context,
+    bridge: &OvsBridgeRow,
+    port: &OvsPortRow,
+    is_there: bool,
+) {
+    let owner = OvsPortOwner::from_port(port);
+    if owner.foreign_tool_name().is_some() && port.is_system_port() && !is_there {
+        let (name, bridge) = (escape_truncated(&port.name), escape_truncated(&bridge.name));
         ctx.warn(format!(
             "port `{name}` of `{bridge}` is left over ({owner}): remove it with \
              `ovs-vsctl del-port {name}`"
@@ -84,11 +94,11 @@ fn tell(ctx: &Context, bridge: &Bridge, port: &Port, is_there: bool) {
 
 /// Deletes the port of an attachment that has no record. Returns whether it did.
 fn remove_port(
-    port: &MarkedLink<'_>,
+    port: &OrphanCandidate<'_>,
     owner: &str,
     netlink: &mut NetlinkSocket,
     db: &OvsdbRemote,
-    bridge: &Bridge,
+    bridge: &OvsBridgeRow,
 ) -> Result<bool> {
     let _target = port.lock_target(owner)?;
     let _bridge = port.ctx.lock_bridge(&bridge.name.parse()?)?;
@@ -97,17 +107,17 @@ fn remove_port(
     }
     let (db, name, mark) = (db.clone(), port.name.clone(), port.mark.to_owned());
     let step = Step::Ovs(OvsStep::DelPort { db, name, mark });
-    run(port.ctx, netlink, step).map(|()| true)
+    run_step(port.ctx, netlink, step).map(|()| true)
 }
 
 /// Deletes an unused bridge that an attachment created. Returns whether it did.
 fn remove_bridge(
-    bridge: &MarkedLink<'_>,
+    bridge: &OrphanCandidate<'_>,
     netlink: &mut NetlinkSocket,
     db: &OvsdbRemote,
 ) -> Result<bool> {
-    let MarkedLink { ctx, name, mark } = *bridge;
-    let Some(_lock) = bridge.lock_unused()? else {
+    let OrphanCandidate { ctx, name, mark } = *bridge;
+    let Some(_lock) = bridge.lock_if_unused()? else {
         return Ok(false);
     };
     let step = OvsStep::DelBridge {
@@ -116,7 +126,10 @@ fn remove_bridge(
         mark: mark.to_owned(),
         only_unused: true,
     };
-    run(ctx, netlink, Step::Ovs(step))?;
-    let facts = ovsdb::facts(&mut Client::connect(db, &ctx.interrupt)?, name.as_str())?;
+    run_step(ctx, netlink, Step::Ovs(step))?;
+    let facts = ovsdb::query_bridge_and_datapaths(
+        &mut OvsdbClient::connect(db, &ctx.interrupt)?,
+        name.as_str(),
+    )?;
     Ok(facts.bridge.is_none())
 }

@@ -2,51 +2,52 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Pruned};
-use crate::orphans::run;
-use netpipe_attach::check::Checker;
+use crate::object::{ObjectDiff, PruneReport, ReconciledObject};
+use crate::orphans::run_step;
+use netpipe_attach::check::DriftChecker;
 use netpipe_attach::inspect::drift::Drift;
-use netpipe_attach::link::security::unsecured;
-use netpipe_base::{Context as _, Result};
+use netpipe_attach::link::security::find_unsecured_port;
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_sys::firewall::PortTable;
+use netpipe_sys::firewall::PortIngressTable;
 
 /// The attachments with port security. After a reload of the firewall, this restores their tables without asking an
 /// engine or entering a container.
 pub(super) struct SecuredPorts(pub Vec<AttachmentRecord>);
 
-fn drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
+fn find_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
     let (name, mac) = record.host_end()?;
-    let link = links::find(&mut ctx.host_netlink()?, name)?;
-    let link = link.filter(|link| link.is_proven(Some(mac), Some(&record.mark())));
-    Ok(unsecured(record, link.as_ref())?.map(|port| Drift::Unsecured(port).to_string()))
+    let link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    let link =
+        link.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())));
+    Ok(find_unsecured_port(record, link.as_ref())?.map(|port| Drift::Unsecured(port).to_string()))
 }
 
-impl Object for SecuredPorts {
+impl ReconciledObject for SecuredPorts {
     fn label(&self) -> String {
         "port security".into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({})
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let line = |record| drift(checker.ctx, record).transpose();
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let line = |record| find_drift(checker.ctx, record).transpose();
         let lines: Result<_> = self.0.iter().filter_map(line).collect();
-        lines.map(Diff::of)
+        lines.map(ObjectDiff::from_lines)
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let restore = |seen: &AttachmentRecord| {
             let _lock = ctx.lock_target(&seen.owner.target)?;
             if let Some(record) = ctx.registry()?.attachment(&seen.owner)?
-                && let Some(step) = port_security::secure(&record, None)
-                && drift(ctx, &record)?.is_some()
+                && let Some(step) = port_security::write_table_step(&record, None)
+                && find_drift(ctx, &record)?.is_some()
             {
-                run(ctx, &mut ctx.host_netlink()?, step)?;
+                run_step(ctx, &mut ctx.open_host_netlink()?, step)?;
             }
             Ok(())
         };
@@ -57,13 +58,15 @@ impl Object for SecuredPorts {
 }
 
 /// Removes the tables of ports that no longer exist.
-pub(super) fn remove_unused(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
-    let mut host = ctx.host_netlink()?;
-    for port in PortTable::list().or_failed(|| "cannot list the tables of ports".into())? {
+pub(super) fn remove_unused_tables(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
+    let mut host = ctx.open_host_netlink()?;
+    for port in PortIngressTable::list_ports_with_table()
+        .or_fail_with(|| "cannot list the tables of ports".into())?
+    {
         if links::find(&mut host, &port)?.is_none() {
             let what = format!("rules for {port}: removed, the port no longer exists");
-            let removed = run(ctx, &mut host, Step::DelUnusedPortTable(port));
-            pruned.note(what, removed.map(|()| true));
+            let removed = run_step(ctx, &mut host, Step::DelUnusedPortTable(port));
+            pruned.add_outcome(what, removed.map(|()| true));
         }
     }
     Ok(())

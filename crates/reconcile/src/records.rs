@@ -3,43 +3,49 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Objects, Remedy, Topic, objects};
-use netpipe_attach::check::Checker;
+use crate::object::{
+    DriftRemedy, ObjectDiff, ReconciledObject, ReconciledObjects, WatchKey, box_objects,
+};
+use netpipe_attach::check::DriftChecker;
 use netpipe_attach::evict;
-use netpipe_attach::stray::{self, Stray};
+use netpipe_attach::stray::{self, StrayLink};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::records::BEHIND;
+use netpipe_context::records::STORE_BEHIND_WARNING;
 use netpipe_host::tunnel;
 use netpipe_registry::keys;
-use netpipe_registry::record::{AddressRecord, Owner};
-use netpipe_registry::rival::Disputed;
+use netpipe_registry::record::{AddressRecord, AttachmentId};
+use netpipe_registry::rival::DisputedAddress;
 use netpipe_spec::IfName;
 
-pub(super) fn all(ctx: &Context) -> Result<Objects> {
+pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
     if ctx.records.is_store_behind()? {
-        return Ok(objects([Ok(Behind)]));
+        return Ok(box_objects([Ok(StoreMissingChanges)]));
     }
-    let tunnels = tunnel::unrecorded(ctx)?.into_iter();
-    let mut all = objects(tunnels.map(|name| name.parse().map(StrayTunnel)));
-    all.extend(objects(stray::all(ctx)?.into_iter().map(Ok)));
+    let tunnels = tunnel::list_unrecorded(ctx)?.into_iter();
+    let mut all = box_objects(tunnels.map(|name| name.parse().map(UnrecordedTunnel)));
+    all.extend(box_objects(stray::find_all(ctx)?.into_iter().map(Ok)));
     // The copy has no addresses of other hosts.
     if !ctx.records.is_offline() {
-        all.extend(objects(disputed(ctx)?.into_iter().map(Ok)));
-        all.extend(crate::services::lost(ctx)?);
+        all.extend(box_objects(
+            find_disputed_addresses(ctx)?.into_iter().map(Ok),
+        ));
+        all.extend(crate::services::list_missing_from_store(ctx)?);
     }
     Ok(all)
 }
 
-fn disputed(ctx: &Context) -> Result<Vec<Disputed>> {
+fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
     let written = ctx.records.journal_records().into_keys();
     let written = written.filter(|key| keys::parse_address(key).is_some());
     let mut all = Vec::new();
-    for one in registry.disputed(&registry.attachments()?.records, written.collect())? {
+    for one in
+        registry.find_disputed_addresses(&registry.attachments()?.records, written.collect())?
+    {
         // A bridge may have got the address while its target was gone, and keeps it.
         let held = match one.holders.is_empty() {
-            true => registry.holder_on(&one.network, one.ip)?,
+            true => registry.find_owner_on_segment(&one.network, one.ip)?,
             false => None,
         };
         if held.is_none_or(|(_, held)| held.holder.is_none()) {
@@ -50,38 +56,38 @@ fn disputed(ctx: &Context) -> Result<Vec<Disputed>> {
 }
 
 /// Only a command that changes nothing meets it: any other gives the changes back first.
-struct Behind;
+struct StoreMissingChanges;
 
-impl Object for Behind {
+impl ReconciledObject for StoreMissingChanges {
     fn label(&self) -> String {
         "store".into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "store": "behind" })
     }
 
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(vec![BEHIND.into()]))
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        Ok(ObjectDiff::from_lines(vec![STORE_BEHIND_WARNING.into()]))
     }
 
-    fn repair(&self, _ctx: &Context, _diff: &Diff) -> Result<()> {
-        Err(Error::failed(BEHIND))
+    fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        Err(Error::failed(STORE_BEHIND_WARNING))
     }
 }
 
-const UNRECORDED: &str = "the link has netpipe's mark, but no record";
+const UNRECORDED_LINK_MESSAGE: &str = "the link has netpipe's mark, but no record";
 
-impl Object for Stray {
+impl ReconciledObject for StrayLink {
     fn label(&self) -> String {
-        Self::label(self)
+        Self::display_name(self)
     }
 
-    fn key(&self) -> Vec<u8> {
+    fn unique_key(&self) -> Vec<u8> {
         json!([self.cookie, self.mark]).to_string().into()
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         let owner = self.owner.as_ref();
         json!({
             "target": owner.map(|owner| &owner.target),
@@ -90,110 +96,122 @@ impl Object for Stray {
         })
     }
 
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(vec![UNRECORDED.into()]))
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        Ok(ObjectDiff::from_lines(vec![UNRECORDED_LINK_MESSAGE.into()]))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        if self.cookie.is_none() && stray::remove_returned(ctx, self.link.name.parse()?)? {
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        if self.cookie.is_none()
+            && stray::delete_docker_returned_link(ctx, self.link.name.parse()?)?
+        {
             return Ok(());
         }
-        let record = self.adopt(ctx)?;
+        let record = self.adopt_into_registry(ctx)?;
         // The store may have given its addresses to others meanwhile.
-        let disputed = ctx.registry()?.disputed(&[record], [].into())?;
+        let disputed = ctx
+            .registry()?
+            .find_disputed_addresses(&[record], [].into())?;
         let words = disputed.iter().find_map(|one| {
-            let words = conflict(one)?;
+            let words = describe_address_conflict(one)?;
             Some(format!("it has a record now, but {} is in {words}", one.ip))
         });
         words.map_or(Ok(()), |words| Err(Error::conflict(words)))
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
         let owner = self.owner.iter();
-        owner.map(|it| Topic::Target(it.target.clone())).collect()
+        owner
+            .map(|it| WatchKey::Target(it.target.clone()))
+            .collect()
     }
 }
 
-struct StrayTunnel(IfName);
+struct UnrecordedTunnel(IfName);
 
-impl Object for StrayTunnel {
+impl ReconciledObject for UnrecordedTunnel {
     fn label(&self) -> String {
         format!("tunnel {}", self.0)
     }
 
-    fn fields(&self) -> Value {
+    fn json_id_fields(&self) -> Value {
         json!({ "tunnel": self.0 })
     }
 
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(vec![UNRECORDED.into()]))
+    fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        Ok(ObjectDiff::from_lines(vec![UNRECORDED_LINK_MESSAGE.into()]))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        tunnel::adopt(ctx, &self.0)
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        tunnel::adopt_unrecorded(ctx, &self.0)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        Topic::links([&self.0])
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        WatchKey::for_links([&self.0])
     }
 }
 
 /// Whether a rival is an engine's reservation on this host. Its engine does not find it there to free it.
-fn is_own_reservation(ctx: &Context, rival: &AddressRecord) -> bool {
-    rival.owner.is_none() && rival.host() == Some(&ctx.host)
+fn is_local_engine_reservation(ctx: &Context, rival: &AddressRecord) -> bool {
+    rival.owner.is_none() && rival.owner_host() == Some(&ctx.host)
 }
 
-fn is_given_up(ctx: &Context, one: &Disputed) -> Result<bool> {
+fn has_unused_local_reservation(ctx: &Context, one: &DisputedAddress) -> Result<bool> {
     let mut rivals = one.holders.iter().skip(1);
-    Ok(rivals.any(|it| is_own_reservation(ctx, it))
-        && !stray::is_in_use(ctx, &one.network, one.ip)?)
+    Ok(rivals.any(|it| is_local_engine_reservation(ctx, it))
+        && !stray::is_address_in_use(ctx, &one.network, one.ip)?)
 }
 
 /// The words for an address with several holders; none if it has only one.
-fn conflict(one: &Disputed) -> Option<String> {
-    let unlisted = one.unlisted.iter().map(AddressRecord::owned_by);
+fn describe_address_conflict(one: &DisputedAddress) -> Option<String> {
+    let unlisted = one.unlisted.iter().map(AddressRecord::new_owned_by);
     let all = one.holders.iter().cloned().chain(unlisted);
-    let all: Vec<_> = all.map(|holder| holder.described()).collect();
+    let all: Vec<_> = all.map(|holder| holder.describe_owner()).collect();
     (all.len() > 1).then(|| format!("conflict: it belongs to {}", all.join(" and to ")))
 }
 
 /// The attachments of this host that lose the address in a fabric, each with the reason.
-fn losers<'d>(ctx: &Context, one: &'d Disputed) -> Result<Vec<(&'d Owner, String)>> {
+fn find_attachments_to_evict<'d>(
+    ctx: &Context,
+    one: &'d DisputedAddress,
+) -> Result<Vec<(&'d AttachmentId, String)>> {
     let rivals = one.holders.iter().skip(1);
     let mut all = Vec::new();
     for owner in rivals
         .filter_map(|it| it.owner.as_ref())
         .chain(&one.unlisted)
     {
-        all.extend(evict::reason(ctx, owner)?.map(|why| (owner, why)));
+        all.extend(evict::find_eviction_reason(ctx, owner)?.map(|why| (owner, why)));
     }
     Ok(all)
 }
 
-impl Object for Disputed {
+impl ReconciledObject for DisputedAddress {
     fn label(&self) -> String {
         format!("address {} of {}", self.ip, self.network)
     }
 
-    fn fields(&self) -> Value {
-        let unlisted = self.unlisted.iter().map(AddressRecord::owned_by);
+    fn json_id_fields(&self) -> Value {
+        let unlisted = self.unlisted.iter().map(AddressRecord::new_owned_by);
         let all = self.holders.iter().cloned().chain(unlisted);
-        let holders = all.map(|one| json!({ "host": one.host(), "holder": one.described() }));
+        let holders =
+            all.map(|one| json!({ "host": one.owner_host(), "holder": one.describe_owner() }));
         let holders: Vec<_> = holders.collect();
         json!({ "network": self.network, "address": self.ip, "holders": holders })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let ctx = checker.ctx;
         if let Some(owner) = &self.unlisted {
             // A command may have been at work between the reads of the record and of the address.
             let record = ctx.registry()?.attachment(owner)?;
-            let now = ctx.registry()?.disputed(record.as_slice(), [].into())?;
+            let now = ctx
+                .registry()?
+                .find_disputed_addresses(record.as_slice(), [].into())?;
             if !now.contains(self) {
-                return Ok(Diff::default());
+                return Ok(ObjectDiff::default());
             }
         }
-        let lost = losers(ctx, self)?.into_iter().map(|(owner, why)| {
+        let lost = find_attachments_to_evict(ctx, self)?.into_iter().map(|(owner, why)| {
             let (ip, ifname, target) = (self.ip, &owner.ifname, &owner.target);
             format!(
                 "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {why}"
@@ -201,41 +219,51 @@ impl Object for Disputed {
         });
         let lost: Vec<_> = lost.collect();
         if !lost.is_empty() {
-            return Ok(Diff::of(lost));
+            return Ok(ObjectDiff::from_lines(lost));
         }
         let unlisted = self.unlisted.as_ref().map(|owner| {
             let (ifname, target) = (&owner.ifname, &owner.target);
             format!("`{ifname}` on `{target}` has it, but it is not registered")
         });
-        let diff = Diff::of(conflict(self).or(unlisted).into_iter().collect());
-        let is_settled = self.unlisted.is_none() && !is_given_up(ctx, self)?;
-        Ok(diff.with(is_settled.then_some(Remedy::Choose)))
+        let diff = ObjectDiff::from_lines(
+            describe_address_conflict(self)
+                .or(unlisted)
+                .into_iter()
+                .collect(),
+        );
+        let is_settled = self.unlisted.is_none() && !has_unused_local_reservation(ctx, self)?;
+        Ok(diff.with_remedy(is_settled.then_some(DriftRemedy::Choose)))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        let (registry, losers) = (ctx.registry()?, losers(ctx, self)?);
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        let (registry, losers) = (ctx.registry()?, find_attachments_to_evict(ctx, self)?);
         if !losers.is_empty() {
-            return losers.iter().try_for_each(|(it, _)| evict::run(ctx, it));
+            return losers
+                .iter()
+                .try_for_each(|(it, _)| evict::detach_if_evictable(ctx, it));
         }
         if let Some(owner) = &self.unlisted {
             let _lock = ctx.lock_target(&owner.target)?;
             if let Some(record) = registry.attachment(owner)? {
-                registry.claim_addresses(&record)?;
+                registry.add_as_address_owner(&record)?;
             }
-        } else if is_given_up(ctx, self)? {
-            return registry.change_holders(&keys::address(&self.network, self.ip), |all| {
-                let rivals = all.split_off(all.len().min(1)).into_iter();
-                all.extend(rivals.filter(|it| !is_own_reservation(ctx, it)));
-            });
+        } else if has_unused_local_reservation(ctx, self)? {
+            return registry.update_address_owners(
+                &keys::address_key(&self.network, self.ip),
+                |all| {
+                    let rivals = all.split_off(all.len().min(1)).into_iter();
+                    all.extend(rivals.filter(|it| !is_local_engine_reservation(ctx, it)));
+                },
+            );
         }
-        conflict(self).map_or(Ok(()), |words| Err(Error::conflict(words)))
+        describe_address_conflict(self).map_or(Ok(()), |words| Err(Error::conflict(words)))
     }
 
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+    fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let listed = self.holders.iter().filter_map(|one| one.owner.as_ref());
         let own = listed
             .chain(&self.unlisted)
             .filter(|it| it.host == ctx.host);
-        own.map(|it| Topic::Target(it.target.clone())).collect()
+        own.map(|it| WatchKey::Target(it.target.clone())).collect()
     }
 }

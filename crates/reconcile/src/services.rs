@@ -2,27 +2,29 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Objects, Pruned, Topic, objects};
-use netpipe_attach::check::Checker;
+use crate::object::{
+    ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey, box_objects,
+};
+use netpipe_attach::check::DriftChecker;
 use netpipe_attach::services::backend;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_registry::query::Having;
-use netpipe_registry::record::Owner;
-use netpipe_registry::service::Service;
-use netpipe_spec::{TenantName, listed};
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::AttachmentId;
+use netpipe_registry::service::BackendService;
+use netpipe_spec::{TenantName, join_with_commas};
 use netpipe_tenants::services;
 
 /// A service that the store does not have as a backend of this host has recorded it.
-struct Lost {
-    backend: Owner,
+struct MissingService {
+    backend: AttachmentId,
     tenant: TenantName,
-    service: Service,
+    service: BackendService,
 }
 
-pub(super) fn lost(ctx: &Context) -> Result<Objects> {
+pub(super) fn list_missing_from_store(ctx: &Context) -> Result<ReconciledObjects> {
     let registry = ctx.registry()?;
-    let mut backends = registry.select(&[Having::Services])?;
+    let mut backends = registry.find_attachments(&[AttachmentFilter::Services])?;
     backends.retain(|record| !record.is_unfinished());
     if backends.is_empty() {
         return Ok(Vec::new());
@@ -32,7 +34,7 @@ pub(super) fn lost(ctx: &Context) -> Result<Objects> {
         for (id, service) in record.service_ids().zip(record.services()) {
             let stored = stored.get(&id);
             if stored.is_none_or(|stored| stored.addresses != service.addresses) {
-                all.push(Ok(Lost {
+                all.push(Ok(MissingService {
                     backend: record.owner.clone(),
                     tenant: id.0,
                     service: service.clone(),
@@ -40,63 +42,63 @@ pub(super) fn lost(ctx: &Context) -> Result<Objects> {
             }
         }
     }
-    Ok(objects(all))
+    Ok(box_objects(all))
 }
 
-impl Object for Lost {
+impl ReconciledObject for MissingService {
     fn label(&self) -> String {
-        let Owner { target, ifname, .. } = &self.backend;
+        let AttachmentId { target, ifname, .. } = &self.backend;
         format!("service {} of {target} {ifname}", self.service.name)
     }
 
-    fn fields(&self) -> Value {
-        let Owner { target, ifname, .. } = &self.backend;
+    fn json_id_fields(&self) -> Value {
+        let AttachmentId { target, ifname, .. } = &self.backend;
         json!({ "service": self.service.name, "tenant": self.tenant, "target": target, "ifname": ifname })
     }
 
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let Service { name, addresses } = &self.service;
+    fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        let BackendService { name, addresses } = &self.service;
         let line = match checker.ctx.registry()?.service(&self.tenant, name)? {
             None => "the store does not have the service".to_owned(),
             // The repair of another backend has given it back.
-            Some(stored) if stored.addresses == *addresses => return Ok(Diff::default()),
+            Some(stored) if stored.addresses == *addresses => return Ok(ObjectDiff::default()),
             Some(stored) => format!(
                 "the service has {}, but the backend has recorded {}",
-                listed(&stored.addresses),
-                listed(addresses)
+                join_with_commas(&stored.addresses),
+                join_with_commas(addresses)
             ),
         };
-        Ok(Diff::of(vec![line]))
+        Ok(ObjectDiff::from_lines(vec![line]))
     }
 
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        backend::reclaim(ctx, &self.backend).map(drop)
+    fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
+        backend::republish_services(ctx, &self.backend).map(drop)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        vec![Topic::Target(self.backend.target.clone())]
+    fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
+        vec![WatchKey::Target(self.backend.target.clone())]
     }
 }
 
 /// Removes the services without backends on any host, and frees their addresses.
-pub(super) fn collect(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
-    let Some(registry) = ctx.records.current()? else {
+pub(super) fn remove_unused(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
     // A store that was just restored may still lack the backends of other hosts.
-    if ctx.records.awaits_hosts()? {
+    if ctx.records.is_awaiting_hosts_after_restore()? {
         return Ok(());
     }
-    match services::admit::remove_unused(ctx, |_| true, &pruned.released) {
+    match services::admit::remove_unused_services(ctx, |_| true, &pruned.released) {
         Ok(removed) => pruned
             .done
             .extend(removed.iter().map(|((tenant, name), record)| {
-                let freed = listed(&record.addresses);
+                let freed = join_with_commas(&record.addresses);
                 format!("service {name} of {tenant}: removed, it has no backends; freed {freed}")
             })),
-        Err(error) => pruned.errors.push(error.while_doing("services")),
+        Err(error) => pruned.errors.push(error.with_prefix("services")),
     }
-    for (network, ip) in registry.free_stray_service_addresses()? {
+    for (network, ip) in registry.free_orphan_service_addresses()? {
         let line = format!("address {ip} of {network}: freed, no service has it");
         pruned.done.push(line);
     }

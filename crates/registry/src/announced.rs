@@ -3,13 +3,13 @@
 
 use netpipe_store::LeaseId;
 
-pub const ADDRESSES: &str = "services/";
+pub const SERVICES_KEY_PREFIX: &str = "services/";
 
-pub fn key(service: &str, address: &str, lease: LeaseId) -> Vec<u8> {
-    format!("{ADDRESSES}{service}/{address}/{lease:016x}").into()
+pub fn endpoint_key(service: &str, address: &str, lease: LeaseId) -> Vec<u8> {
+    format!("{SERVICES_KEY_PREFIX}{service}/{address}/{lease:016x}").into()
 }
 
-pub fn value(address: &str) -> Vec<u8> {
+pub fn endpoint_json(address: &str) -> Vec<u8> {
     let value = serde_json::json!({"Op": 0, "Addr": address, "Metadata": null});
     value.to_string().into()
 }

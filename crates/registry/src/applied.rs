@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{VERSION, decode};
+use crate::record::{RECORD_VERSION, decode};
 use crate::{host, keys};
 use netpipe_base::Result;
 use netpipe_store::{Kv, Revision};
 
 /// The revisions up to which a host's routers have all changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied {
+pub struct AppliedRevisions {
     version: u32,
     /// Those of other hosts' names and backends. The host has also saved them for its next boot.
     pub members: Revision,
@@ -19,10 +19,10 @@ pub struct Applied {
     pub networks: Revision,
 }
 
-impl Applied {
+impl AppliedRevisions {
     pub fn new(members: Revision, networks: Revision) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             members,
             networks,
         }
@@ -30,36 +30,40 @@ impl Applied {
 }
 
 /// The progress of all hosts.
-pub struct Progress {
-    applied: BTreeMap<String, Applied>,
+pub struct HostSyncProgress {
+    applied: BTreeMap<String, AppliedRevisions>,
     agents: BTreeMap<String, host::AgentRecord>,
 }
 
-impl Progress {
+impl HostSyncProgress {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let read = kv.prefix(&keys::marks())?.into_iter().filter_map(|pair| {
-            let (host, own) = (keys::parse_applied(&pair.key)?, pair.mod_revision);
-            let Applied {
-                members, networks, ..
-            } = decode(&pair.key, &pair.value).ok()?;
-            // A higher revision is one of the store before a restore.
-            Some((host, Applied::new(members, networks))).filter(|_| members.max(networks) < own)
-        });
+        let read = kv
+            .get_prefix(&keys::write_markers_prefix())?
+            .into_iter()
+            .filter_map(|pair| {
+                let (host, own) = (keys::parse_applied_key_host(&pair.key)?, pair.mod_revision);
+                let AppliedRevisions {
+                    members, networks, ..
+                } = decode(&pair.key, &pair.value).ok()?;
+                // A higher revision is one of the store before a restore.
+                Some((host, AppliedRevisions::new(members, networks)))
+                    .filter(|_| members.max(networks) < own)
+            });
         Ok(Self {
             applied: read.collect(),
-            agents: host::agents(kv)?,
+            agents: host::list_running_agents(kv)?,
         })
     }
 
     /// An agent of an earlier release reports nothing, and counts as up to date while it runs.
-    pub fn of(&self, host: &str) -> Applied {
+    pub fn revisions_of_host(&self, host: &str) -> AppliedRevisions {
         match self.agents.get(host) {
-            Some(agent) if !agent.confirms => Applied::new(Revision::MAX, Revision::MAX),
-            _ => self.reported_by(host),
+            Some(agent) if !agent.confirms => AppliedRevisions::new(Revision::MAX, Revision::MAX),
+            _ => self.revisions_reported_by(host),
         }
     }
 
-    pub fn reported_by(&self, host: &str) -> Applied {
+    pub fn revisions_reported_by(&self, host: &str) -> AppliedRevisions {
         self.applied.get(host).copied().unwrap_or_default()
     }
 

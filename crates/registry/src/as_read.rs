@@ -6,10 +6,10 @@ use serde::de::DeserializeOwned;
 use crate::Registry;
 use crate::record::{decode, encode};
 use netpipe_base::Result;
-use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision, Txn, prefix_end};
+use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision, Txn, prefix_range_end};
 
 /// A record on which a change depends.
-pub(super) struct AsRead {
+pub(super) struct RecordGuard {
     key: Vec<u8>,
     /// Its text, as this release writes it.
     value: Vec<u8>,
@@ -17,7 +17,7 @@ pub(super) struct AsRead {
     rewritten: fn(&KeyValue) -> Result<Vec<u8>>,
 }
 
-impl AsRead {
+impl RecordGuard {
     pub fn new<T: Serialize + DeserializeOwned>(key: Vec<u8>, record: &T) -> Result<Self> {
         Ok(Self {
             key,
@@ -28,23 +28,23 @@ impl AsRead {
 }
 
 /// The condition that no key with a prefix was written after a revision.
-pub fn unchanged_since(prefix: Vec<u8>, revision: Revision) -> Compare {
-    let end = prefix_end(&prefix);
-    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).over(end)
+pub fn unchanged_since_guard(prefix: Vec<u8>, revision: Revision) -> Compare {
+    let end = prefix_range_end(&prefix);
+    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).with_range_end(end)
 }
 
 /// When a change is synced. With `Later`, a power cut may undo it until the next change is synced.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Disk {
+pub(super) enum DiskSync {
     Now,
     Later,
 }
 
 impl Registry<'_> {
-    pub(super) fn run(&self, txn: &Txn, disk: Disk) -> Result<bool> {
+    pub(super) fn commit_txn(&self, txn: &Txn, disk: DiskSync) -> Result<bool> {
         let answer = match disk {
-            Disk::Now => self.kv.txn(txn),
-            Disk::Later => self.kv.txn_later(txn),
+            DiskSync::Now => self.kv.txn(txn),
+            DiskSync::Later => self.kv.txn_unsynced(txn),
         };
         Ok(answer?.succeeded)
     }
@@ -53,11 +53,16 @@ impl Registry<'_> {
     ///
     /// Comparing the text usually decides this without another read. A record of another release has other fields,
     /// so its text never matches. Such a record is read again, and the transaction compares its revision instead.
-    pub(super) fn change(&self, read: &[AsRead], mut txn: Txn, disk: Disk) -> Result<bool> {
+    pub(super) fn commit_if_unchanged(
+        &self,
+        read: &[RecordGuard],
+        mut txn: Txn,
+        disk: DiskSync,
+    ) -> Result<bool> {
         let others = txn.compares.len();
-        let text = |one: &AsRead| Compare::value(one.key.clone(), one.value.clone());
+        let text = |one: &RecordGuard| Compare::value_equals(one.key.clone(), one.value.clone());
         txn.compares.extend(read.iter().map(text));
-        if self.run(&txn, disk)? {
+        if self.commit_txn(&txn, disk)? {
             return Ok(true);
         }
         txn.compares.truncate(others);
@@ -72,10 +77,10 @@ impl Registry<'_> {
                 }
                 is_of_others = true;
             }
-            let unchanged = Compare::mod_revision(there.key, there.mod_revision);
+            let unchanged = Compare::mod_revision_equals(there.key, there.mod_revision);
             txn.compares.push(unchanged);
         }
-        Ok(is_of_others && self.run(&txn, disk)?)
+        Ok(is_of_others && self.commit_txn(&txn, disk)?)
     }
 }
 
@@ -85,10 +90,10 @@ mod tests {
     use crate::record::{NetworkRecord, decode, encode};
     use netpipe_store::{Kv, LocalKv};
 
-    const KEY: &[u8] = b"/netpipe/v1/networks/lab";
+    const NETWORK_KEY: &[u8] = b"/netpipe/v1/networks/lab";
 
-    fn written(text: &str) -> NetworkRecord {
-        decode(KEY, text.as_bytes()).unwrap()
+    fn decode_network(text: &str) -> NetworkRecord {
+        decode(NETWORK_KEY, text.as_bytes()).unwrap()
     }
 
     #[test]
@@ -99,15 +104,15 @@ mod tests {
         let name = "lab".parse().unwrap();
         let later = r#"{"later":true,"version":1,"bridge":"br0","subnets":["10.0.0.0/24"]}"#;
         let other = r#"{"later":true,"version":1,"bridge":"br9","subnets":["10.0.0.0/24"]}"#;
-        let (before, mut after) = (written(later), written(later));
+        let (before, mut after) = (decode_network(later), decode_network(later));
         assert_ne!(encode(&before).unwrap(), later.as_bytes());
         after.spec.vlan = Some("7".parse().unwrap());
-        let change = || registry.change_network(&name, &before, &after);
-        kv.put(KEY, other.as_bytes()).unwrap();
+        let change = || registry.update_network(&name, &before, &after);
+        kv.put(NETWORK_KEY, other.as_bytes()).unwrap();
         assert!(change().is_err());
-        kv.put(KEY, later.as_bytes()).unwrap();
+        kv.put(NETWORK_KEY, later.as_bytes()).unwrap();
         change().unwrap();
-        let now = kv.get(KEY).unwrap().unwrap();
+        let now = kv.get(NETWORK_KEY).unwrap().unwrap();
         assert_eq!(now.value, encode(&after).unwrap());
         // It is another one by now.
         assert!(change().is_err());

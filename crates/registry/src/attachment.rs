@@ -6,33 +6,36 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::ends::{Home, PeerEnd, moved_mark};
-use crate::inherited::Inheritance;
-use crate::lease::Leasing;
-use crate::lifecycle::Phase;
-use crate::listing::Listing;
-use crate::on_nic::OnNic;
-use crate::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
-use crate::service::Backend;
+use crate::ends::{OriginalNicState, PeerEnd, format_moved_nic_alias};
+use crate::inherited::NetworkInheritance;
+use crate::lease::AttachmentLeases;
+use crate::lifecycle::LifecyclePhase;
+use crate::listing::DiscoveryListing;
+use crate::on_nic::NicLinkRecord;
+use crate::record::{
+    AttachmentId, EngineNetwork, NetnsSide, RECORD_VERSION, RecordState, format_owner_mark,
+};
+use crate::service::BackendRecord;
 use crate::stored;
 use netpipe_base::{Error, Result};
 use netpipe_spec::access::recorded;
 use netpipe_spec::{
-    Alias, Attachment, BridgeFlag, ComposeName, ComposeRole, IfName, InList, Ipoib, LinkConfig,
-    LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish,
-    RouteSpec, Shape, StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
+    Alias, AttachRequest, BridgeFlag, ComposeIdentity, ComposeName, IfName, InboundList,
+    IpoibOptions, LinkConfig, LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName, OutboundList,
+    OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress, StoreId, Sysctl, Target,
+    TenantName, TopologyName, TrafficShape, VlanId,
 };
-use netpipe_sys::firewall::BridgeRule;
-use netpipe_sys::route::DevRoute;
-use netpipe_sys::verbatim::VerbatimRoute;
+use netpipe_sys::firewall::BridgeAcceptRule;
+use netpipe_sys::route::RouteWithIfName;
+use netpipe_sys::verbatim::RawRoute;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saved {
+pub struct DisplacedConfig {
     /// Default routes of other links in the target.
     #[serde(default, with = "stored")]
-    pub routes: Vec<DevRoute>,
+    pub routes: Vec<RouteWithIfName>,
     /// Settings of the whole namespace with their values before.
-    #[serde(default, deserialize_with = "stored::found")]
+    #[serde(default, deserialize_with = "stored::deserialize_raw_sysctls")]
     pub sysctls: Vec<Sysctl>,
 }
 
@@ -67,11 +70,11 @@ pub struct ContainerDns {
 pub struct AttachmentRecord {
     pub version: u32,
     #[serde(flatten)]
-    pub owner: Owner,
+    pub owner: AttachmentId,
     /// Whether the user chose the interface's name; earlier releases did not say.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub named: Option<bool>,
-    pub state: State,
+    pub state: RecordState,
     pub boot_id: String,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub container: Option<String>,
@@ -106,10 +109,10 @@ pub struct AttachmentRecord {
     pub ovs_db: Option<OvsdbRemote>,
     /// The VLANs of its port, or of the NIC that it is on.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub vlan: Option<PortVlan>,
+    pub vlan: Option<PortVlanMode>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "card")]
-    pub nic: Option<OnNic>,
+    pub nic: Option<NicLinkRecord>,
     /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
@@ -118,12 +121,12 @@ pub struct AttachmentRecord {
     /// False if it has declined its network's default.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port_security: Option<bool>,
-    #[serde(skip_serializing_if = "Ipoib::is_plain", default)]
-    pub ipoib: Ipoib,
+    #[serde(skip_serializing_if = "IpoibOptions::is_default", default)]
+    pub ipoib: IpoibOptions,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<PeerEnd>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub home: Option<Box<Home>>,
+    pub home: Option<Box<OriginalNicState>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub host_ifname: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -144,7 +147,7 @@ pub struct AttachmentRecord {
     pub network: Option<NetworkName>,
     /// What it has taken from that network, if the network is registered.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub inherited: Option<Box<Inheritance>>,
+    pub inherited: Option<Box<NetworkInheritance>>,
     /// The tenant of that network.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<TenantName>,
@@ -152,10 +155,10 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub router_port: Option<IfName>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub publish: Vec<Publish>,
+    pub publish: Vec<PortMapping>,
     /// On a network of Docker's, the ports of the label `netpipe.publish`. They stay when Docker revokes its own.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub labelled_ports: Vec<Publish>,
+    pub labelled_ports: Vec<PortMapping>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<Alias>,
     /// Its own list of who may connect to it, which replaces its network's.
@@ -165,7 +168,7 @@ pub struct AttachmentRecord {
         skip_serializing_if = "Option::is_none",
         default
     )]
-    pub inbound: Option<InList>,
+    pub inbound: Option<InboundList>,
     /// The same for where it may connect outside its tenant.
     #[serde(
         rename = "out",
@@ -173,18 +176,18 @@ pub struct AttachmentRecord {
         skip_serializing_if = "Option::is_none",
         default
     )]
-    pub outbound: Option<OutList>,
+    pub outbound: Option<OutboundList>,
     /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<Alias>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub compose: Option<Box<ComposeRole>>,
+    pub compose: Option<Box<ComposeIdentity>>,
     /// The services that it is a backend of, and its health.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub backend: Option<Box<Backend>>,
+    pub backend: Option<Box<BackendRecord>>,
     /// What discovery shows of its container, while its network has an asker.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub listing: Option<Listing>,
+    pub listing: Option<DiscoveryListing>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The addresses that may be reservations, which it borrows and returns when it is detached.
@@ -193,8 +196,8 @@ pub struct AttachmentRecord {
     /// The entries of `addresses` that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<IpNetwork>,
-    #[serde(skip_serializing_if = "Leasing::is_none", default)]
-    pub leasing: Leasing,
+    #[serde(skip_serializing_if = "AttachmentLeases::is_empty", default)]
+    pub leasing: AttachmentLeases,
     #[serde(default)]
     pub auto: bool,
     /// Whether another interface of the target may be in the same subnet.
@@ -213,11 +216,11 @@ pub struct AttachmentRecord {
     #[serde(default)]
     pub sysctls: Vec<Sysctl>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub shape: Option<Shape>,
+    pub shape: Option<TrafficShape>,
     #[serde(default)]
     pub firewall: bool,
     #[serde(default, with = "stored")]
-    pub rules: Vec<BridgeRule>,
+    pub rules: Vec<BridgeAcceptRule>,
     #[serde(default)]
     pub announce: bool,
     /// Set while a repair recreates the link. Crash recovery keeps the record.
@@ -231,7 +234,7 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
-    pub saved: Saved,
+    pub saved: DisplacedConfig,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     /// The request made at the container's start. The link is removed when a start no longer makes it.
@@ -246,12 +249,12 @@ pub struct AttachmentRecord {
 }
 
 /// Without it the kernel gives no link of the namespace an IPv6 address that works.
-pub const IPV6_OF_LOOPBACK: &str = "net/ipv6/conf/lo/disable_ipv6";
+pub const LO_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
     /// Whether the link keeps the kernel's default of following router advertisements, as pipework's links do. In a
     /// guarded network, a neighbour must not become its router that way.
-    pub fn follows_routers(&self) -> bool {
+    pub fn accepts_ra(&self) -> bool {
         self.pipework_for.is_some() && self.tenant.is_none() && !self.has_port_security()
     }
 
@@ -262,21 +265,30 @@ impl AttachmentRecord {
 
     /// A pending record with everything that is stored as requested. The caller fills in what
     /// depends on the host and the target.
-    pub fn new(request: &Attachment, owner: Owner, kind: LinkKind, mac: Mac, mtu: u32) -> Self {
+    pub fn new(
+        request: &AttachRequest,
+        owner: AttachmentId,
+        kind: LinkKind,
+        mac: Mac,
+        mtu: u32,
+    ) -> Self {
         Self {
             named: Some(request.ifname.is_some()),
             link: request.link.name.clone(),
             vlan: request.port_vlan(),
             bridge_flags: request.bridge_flags.clone(),
             port_security: request.wants_port_security(),
-            ipoib: request.ipoib(),
+            ipoib: request.ipoib_options(),
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
-            inbound: request.lists().of_target(&request.target).inbound,
+            inbound: request
+                .access_lists()
+                .with_host_default_deny(&request.target)
+                .inbound,
             outbound: request.outbound.clone(),
-            backend: Backend::of_services(&request.services).map(Box::new),
-            reserved: request.may_be_reserved(),
-            auto: request.wants_auto(),
+            backend: BackendRecord::from_service_names(&request.services).map(Box::new),
+            reserved: request.requested_reserved_ips(),
+            auto: request.wants_auto_address(),
             same_subnet: request.same_subnet,
             gateways: request.all_gateways(),
             default_route: request.default_route,
@@ -324,25 +336,25 @@ impl AttachmentRecord {
             compose: None,
             listing: None,
             addresses: Vec::new(),
-            leasing: Leasing::default(),
+            leasing: AttachmentLeases::default(),
             rules: Vec::new(),
             topology: None,
             pipework_for: None,
             labels_unknown: false,
 
             // The progress of the change.
-            version: VERSION,
-            state: State::Pending,
+            version: RECORD_VERSION,
+            state: RecordState::Pending,
             adding: Vec::new(),
             restoring: false,
             detaching: false,
             replaces: None,
-            saved: Saved::default(),
+            saved: DisplacedConfig::default(),
         }
     }
 
     /// The options that describe the attachment, with the values that netpipe chose for it.
-    pub fn config(&self) -> LinkConfig {
+    pub fn to_link_config(&self) -> LinkConfig {
         let (nic, peer, dhcp) = (self.nic.as_ref(), self.peer.as_ref(), &self.leasing.told);
         let far = peer.iter().flat_map(|peer| &peer.addresses);
         let far = far.map(|&ip| StaticAddress { ip, gateway: None });
@@ -355,11 +367,11 @@ impl AttachmentRecord {
             host_ifname: self.host_ifname.clone(),
             vlan: self.access_vlan(),
             trunk: match &self.vlan {
-                Some(PortVlan::Trunk(trunk)) => Some(trunk.clone()),
+                Some(PortVlanMode::Trunk(trunk)) => Some(trunk.clone()),
                 _ => None,
             },
             svlan: nic.and_then(|nic| nic.svlan),
-            mode: self.mode().map(LinkMode::Nic).or(ipoib_mode),
+            mode: self.nic_mode().map(LinkMode::Nic).or(ipoib_mode),
             source_macs: nic.map(|nic| nic.sources.clone()).unwrap_or_default(),
             host_shim: nic.is_some_and(|nic| nic.host_shim),
             vlan_filtering: self.filters,
@@ -368,7 +380,7 @@ impl AttachmentRecord {
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
             peer_addresses: far.collect(),
             peer_mac: peer.map(|peer| MacSpec(peer.mac)),
-            take_default_route: moved.any(VerbatimRoute::is_default),
+            take_default_route: moved.any(RawRoute::is_default),
             pkey: self.ipoib.pkey,
             dhcp_client_id: dhcp.client_id.clone(),
             dhcp_hostname: dhcp.hostname.clone(),
@@ -399,17 +411,17 @@ impl AttachmentRecord {
 
     /// Whether it was made in the namespace that has this cookie under this boot. A kernel
     /// that gives no cookie cannot tell, and another boot gives the same ones again.
-    pub fn is_of(&self, boot_id: &str, cookie: u64) -> bool {
+    pub fn is_in_netns(&self, boot_id: &str, cookie: u64) -> bool {
         cookie != 0 && self.netns_cookie == cookie && self.boot_id == boot_id
     }
 
     /// Whether it makes the host itself a member of a network.
-    pub fn is_host(&self) -> bool {
+    pub fn is_host_target(&self) -> bool {
         self.owner.target == Target::Host
     }
 
     /// Whether its link is left on the host, for an engine that moves it into the container.
-    pub fn awaits_engine(&self) -> bool {
+    pub fn awaits_engine_move(&self) -> bool {
         self.engine_network.is_some() && self.sandbox.is_none()
     }
 
@@ -429,49 +441,49 @@ impl AttachmentRecord {
 
     /// The one VLAN that it is in without a tag, if it has one of its own.
     pub fn access_vlan(&self) -> Option<VlanId> {
-        self.vlan.as_ref()?.access()
+        self.vlan.as_ref()?.access_vlan()
     }
 
     /// The end by which its link is found and deleted: the name, the MAC it was made with
     /// if that is its own, and the side it is on. That is the host's end of a pair, and else
     /// the link inside the target.
-    pub fn handle(&self) -> (Side, &IfName, Option<Mac>) {
+    pub fn primary_link(&self) -> (NetnsSide, &IfName, Option<Mac>) {
         match self.host_end() {
-            Ok((name, mac)) => (Side::Host, name, Some(mac)),
+            Ok((name, mac)) => (NetnsSide::Host, name, Some(mac)),
             Err(_) => {
-                let own = Some(self.mac).filter(|_| !self.shares_mac());
-                (Side::Target, &self.owner.ifname, own)
+                let own = Some(self.mac).filter(|_| !self.shares_parent_mac());
+                (NetnsSide::Target, &self.owner.ifname, own)
             }
         }
     }
 
-    /// The mark of ownership, stored as the alias of the end that [`AttachmentRecord::handle`] names.
-    pub fn mark(&self) -> String {
-        let mark = mark(self.store, &self.owner.to_string());
+    /// The mark of ownership, stored as the alias of the end that [`AttachmentRecord::primary_link`] names.
+    pub fn owner_mark(&self) -> String {
+        let mark = format_owner_mark(self.store, &self.owner.to_string());
         match self.kind {
-            LinkKind::Phys => moved_mark(&mark, &self.link),
+            LinkKind::Phys => format_moved_nic_alias(&mark, &self.link),
             _ => mark,
         }
     }
 
     /// The phase of its lifecycle, derived from the state and the progress fields.
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> LifecyclePhase {
         match self.state {
-            _ if self.detaching => Phase::Leaving,
-            State::Active if self.replaces.is_some() => Phase::Updating,
-            State::Active => Phase::Active,
-            State::Pending if self.replaces.is_some() => Phase::Replacing,
-            State::Pending if self.restoring => Phase::Restoring,
-            State::Pending if self.is_being_extended() => Phase::Extending,
-            State::Pending => Phase::Pending,
+            _ if self.detaching => LifecyclePhase::Leaving,
+            RecordState::Active if self.replaces.is_some() => LifecyclePhase::Updating,
+            RecordState::Active => LifecyclePhase::Active,
+            RecordState::Pending if self.replaces.is_some() => LifecyclePhase::Replacing,
+            RecordState::Pending if self.restoring => LifecyclePhase::Restoring,
+            RecordState::Pending if self.is_adding_addresses() => LifecyclePhase::Extending,
+            RecordState::Pending => LifecyclePhase::Pending,
         }
     }
 
     /// A copy in the state `Active`, with the progress fields cleared.
     #[must_use]
-    pub fn activated(&self) -> Self {
+    pub fn to_active(&self) -> Self {
         let mut active = self.clone();
-        active.state = State::Active;
+        active.state = RecordState::Active;
         active.adding.clear();
         active.leasing.adding.clear();
         active.restoring = false;
@@ -481,30 +493,31 @@ impl AttachmentRecord {
     }
 
     /// The record before an unfinished change in place. The link may still have some of its settings.
-    pub fn before_update(&self) -> Option<&Self> {
+    pub fn record_before_update(&self) -> Option<&Self> {
         self.replaces
             .as_deref()
-            .filter(|_| self.state == State::Active)
+            .filter(|_| self.state == RecordState::Active)
     }
 
-    pub fn state_word(&self) -> &'static str {
-        self.phase().word("detaching")
+    pub fn state_label(&self) -> &'static str {
+        self.phase().label("detaching")
     }
 
     pub fn is_unfinished(&self) -> bool {
-        self.phase() != Phase::Active
+        self.phase() != LifecyclePhase::Active
     }
 
-    pub fn holds(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
+    pub fn has_address(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
         self.network.as_ref() == network && self.all_addresses().any(|own| own.ip() == ip)
     }
 
     /// The value this attachment needs a setting of the whole namespace to have: what the
     /// user asked for, or what its own addresses need.
-    pub fn needs(&self, key: &str) -> Option<&str> {
+    pub fn required_sysctl_value(&self, key: &str) -> Option<&str> {
         let asked = self.sysctls.iter().find(|setting| setting.key == key);
-        let has_ipv6 = self.addresses.iter().any(IpNetwork::is_ipv6) || self.leasing.asks_v6();
-        let own = key == IPV6_OF_LOOPBACK && has_ipv6;
+        let has_ipv6 =
+            self.addresses.iter().any(IpNetwork::is_ipv6) || self.leasing.requests_ipv6();
+        let own = key == LO_DISABLE_IPV6_SYSCTL && has_ipv6;
         asked
             .map(|setting| setting.value.as_str())
             .or(own.then_some("0"))

@@ -3,11 +3,11 @@
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::host_address::{HostAddress, HostLink, Role};
+use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use crate::keys;
-use crate::record::VERSION;
-use crate::sharing::Sharing;
-use crate::single::Single;
+use crate::record::RECORD_VERSION;
+use crate::sharing::SharedOwnership;
+use crate::single::KeyedRecord;
 use netpipe_spec::{Datapath, IfName, Mac, TopologyName, VlanEdits, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,19 +17,19 @@ pub struct BridgeRecord {
     pub name: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "Sharing::is_empty", default)]
-    pub sharing: Sharing,
+    #[serde(skip_serializing_if = "SharedOwnership::is_empty", default)]
+    pub sharing: SharedOwnership,
     /// The properties with which a repair recreates it. Automatic and foreign bridges have none, and
     /// neither have the records in which earlier releases noted only a topology.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub made: Option<MadeBridge>,
+    pub made: Option<RecordedBridgeConfig>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub port_vlans: Vec<RecordedVlans>,
+    pub port_vlans: Vec<RecordedPortVlans>,
 }
 
 /// The VLANs of a port that is neither a tunnel nor an attachment, or of the bridge itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordedVlans {
+pub struct RecordedPortVlans {
     pub port: IfName,
     #[serde(flatten)]
     pub edits: VlanEdits,
@@ -39,7 +39,7 @@ pub struct RecordedVlans {
 
 /// A bridge as it was asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MadeBridge {
+pub struct RecordedBridgeConfig {
     /// Where it was made last: in which boot, and by its cookie in which namespace.
     pub boot_id: String,
     #[serde(default)]
@@ -66,13 +66,13 @@ pub struct MadeBridge {
     pub compose: bool,
     /// Set while the bridge is being changed, so that a repair can finish that.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub replaces: Option<ReplacedSettings>,
+    pub replaces: Option<ReplacedBridgeSettings>,
 }
 
 /// What a change takes from a bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReplacedSettings {
+pub struct ReplacedBridgeSettings {
     pub addresses: Vec<IpNetwork>,
     pub ports: Vec<IfName>,
     /// The MTU that attachments got from the bridge, if that may change.
@@ -86,30 +86,30 @@ pub struct ReplacedSettings {
 impl BridgeRecord {
     pub fn new(host: &str, name: &IfName) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             host: host.to_owned(),
             name: name.clone(),
             topology: None,
-            sharing: Sharing::default(),
+            sharing: SharedOwnership::default(),
             made: None,
             port_vlans: Vec::new(),
         }
     }
 
     /// Whether it records the bridge itself, and not only the VLANs of its ports.
-    pub fn owns_bridge(&self) -> bool {
+    pub fn records_bridge_itself(&self) -> bool {
         self.topology.is_some() || self.made.is_some()
     }
 
-    pub fn vlans_of(&self, port: &IfName) -> Option<&RecordedVlans> {
+    pub fn vlans_of_port(&self, port: &IfName) -> Option<&RecordedPortVlans> {
         self.port_vlans.iter().find(|one| one.port == *port)
     }
 }
 
-impl MadeBridge {
+impl RecordedBridgeConfig {
     /// The record after more properties are requested for an existing bridge.
     #[must_use]
-    pub fn and(mut self, more: Self) -> Self {
+    pub fn merged_with(mut self, more: Self) -> Self {
         for ip in more.addresses {
             if !self.addresses.contains(&ip) {
                 self.addresses.push(ip);
@@ -133,13 +133,14 @@ impl MadeBridge {
     }
 }
 
-impl Single for BridgeRecord {
+impl KeyedRecord for BridgeRecord {
     fn key(&self) -> Vec<u8> {
-        keys::bridge(&self.host, &self.name)
+        keys::bridge_key(&self.host, &self.name)
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
         let all = self.made.iter().flat_map(|made| &made.addresses);
-        HostLink::new(&self.host, Role::Bridge, &self.name).with(all.copied())
+        HostLinkId::new(&self.host, HostLinkKind::Bridge, &self.name)
+            .to_host_addresses(all.copied())
     }
 }

@@ -8,84 +8,104 @@ use std::sync::{Arc, Mutex};
 
 use ipnetwork::IpNetwork;
 
-use crate::change::{CacheEvent, RecordChange, Versions};
+use crate::change::{RecordCacheEvent, RecordChange, RecordVersions};
 use crate::{Registry, keys};
-use netpipe_base::{Result, locked};
-use netpipe_spec::{MARK, NetworkName};
-use netpipe_store::{Cache, Change, Contents, KeyRange, Location};
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX};
+use netpipe_store::{CacheContents, KeyRange, KvCache, KvCacheEvent, StoreLocation};
 
-/// A [`Cache`] of the records of all hosts, except other hosts' indices. Clones share it.
+/// A [`KvCache`] of the records of all hosts, except other hosts' indices. Clones share it.
 #[derive(Clone)]
 pub struct RecordCache {
-    cache: Cache,
-    addresses: Arc<Mutex<Addresses>>,
+    cache: KvCache,
+    addresses: Arc<Mutex<AddressIndex>>,
     is_silent: Arc<AtomicBool>,
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
 
-type Subscriber = Box<dyn FnMut(&CacheEvent<'_>, &Contents) + Send>;
+type Subscriber = Box<dyn FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send>;
 
 impl RecordCache {
-    pub fn start(location: Location, host: &str) -> Result<Self> {
-        let cache = Cache::start(location, keys::cached(host).map(KeyRange::prefix))?;
+    pub fn start(location: StoreLocation, host: &str) -> Result<Self> {
+        let cache = KvCache::start(
+            location,
+            keys::cached_prefixes(host).map(KeyRange::from_prefix),
+        )?;
         let (own, subscribers) = (host.to_owned(), Arc::<Mutex<Vec<Subscriber>>>::default());
         let all = Arc::clone(&subscribers);
-        cache.subscribe(move |change, contents| tell(&own, change, contents, &mut locked(&all)));
-        let addresses = Arc::new(Mutex::new(Addresses::new(host)));
+        cache.subscribe(move |change, contents| {
+            notify_subscribers(&own, change, contents, &mut lock_ignoring_poison(&all));
+        });
+        let addresses = Arc::new(Mutex::new(AddressIndex::new(host)));
         let cache = Self {
             cache,
             addresses: Arc::clone(&addresses),
             is_silent: Arc::default(),
             subscribers,
         };
-        cache.subscribe(move |event, contents| locked(&addresses).follow(event, contents));
+        cache.subscribe(move |event, contents| {
+            lock_ignoring_poison(&addresses).apply_cache_event(event, contents);
+        });
         Ok(cache)
     }
 
-    /// As [`Cache::subscribe`], with typed records. All subscribers share the decoding of a change.
-    pub fn subscribe(&self, subscriber: impl FnMut(&CacheEvent<'_>, &Contents) + Send + 'static) {
+    /// As [`KvCache::subscribe`], with typed records. All subscribers share the decoding of a change.
+    pub fn subscribe(
+        &self,
+        subscriber: impl FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send + 'static,
+    ) {
         let late: [Subscriber; 1] = [Box::new(subscriber)];
         // A late subscriber is told of no key, so the host does not matter.
-        let replay = |late: &mut [Subscriber; 1], change: Change<'_>, all: &Contents| {
-            tell("", change, all, late);
+        let replay = |late: &mut [Subscriber; 1], change: KvCacheEvent<'_>, all: &CacheContents| {
+            notify_subscribers("", change, all, late);
         };
-        self.cache
-            .catch_up(late, replay, |late| locked(&self.subscribers).extend(late));
+        self.cache.add_late_subscriber(late, replay, |late| {
+            lock_ignoring_poison(&self.subscribers).extend(late);
+        });
     }
 
     /// Notes whether work has waited for the store in vain, which it does long before the watch ends.
     /// Returns what was noted before.
-    pub fn set_silent(&self, is_silent: bool) -> bool {
+    pub fn set_store_unresponsive(&self, is_silent: bool) -> bool {
         self.is_silent.swap(is_silent, Ordering::SeqCst)
     }
 
-    pub fn is_silent(&self) -> bool {
+    pub fn is_store_unresponsive(&self) -> bool {
         self.is_silent.load(Ordering::SeqCst)
     }
 
     /// Whether the store is unreachable or the watch is lost.
-    pub fn is_away(&self) -> bool {
-        self.is_silent() || self.is_lost()
+    pub fn is_store_unavailable(&self) -> bool {
+        self.is_store_unresponsive() || self.is_disconnected()
     }
 
     /// Reads the index of addresses; `None` if it is that of another host, or not filled yet.
-    pub fn addresses<T>(&self, host: &str, read: impl FnOnce(&Addresses) -> T) -> Option<T> {
-        let is_listed = self.is_listed();
-        let index = locked(&self.addresses);
-        (is_listed && index.note_start == note_start(host)).then(|| read(&index))
+    pub fn with_address_index<T>(
+        &self,
+        host: &str,
+        read: impl FnOnce(&AddressIndex) -> T,
+    ) -> Option<T> {
+        let is_listed = self.has_initial_list();
+        let index = lock_ignoring_poison(&self.addresses);
+        (is_listed && index.note_start == host_note_prefix(host)).then(|| read(&index))
     }
 }
 
-fn tell(own: &str, change: Change<'_>, contents: &Contents, subscribers: &mut [Subscriber]) {
+fn notify_subscribers(
+    own: &str,
+    change: KvCacheEvent<'_>,
+    contents: &CacheContents,
+    subscribers: &mut [Subscriber],
+) {
     let record;
     let event = match change {
-        Change::Key { key, before, now } => {
+        KvCacheEvent::Key { key, before, now } => {
             record = RecordChange::new(own, key, before, now);
-            CacheEvent::Changed(key, &record)
+            RecordCacheEvent::Changed(key, &record)
         }
-        Change::Listed => CacheEvent::Listed,
-        Change::Lost => CacheEvent::Lost,
-        Change::Resumed => CacheEvent::Resumed,
+        KvCacheEvent::Listed => RecordCacheEvent::Listed,
+        KvCacheEvent::Lost => RecordCacheEvent::Lost,
+        KvCacheEvent::Resumed => RecordCacheEvent::Resumed,
     };
     for subscriber in subscribers {
         subscriber(&event, contents);
@@ -93,9 +113,9 @@ fn tell(own: &str, change: Change<'_>, contents: &Contents, subscribers: &mut [S
 }
 
 impl Deref for RecordCache {
-    type Target = Cache;
+    type Target = KvCache;
 
-    fn deref(&self) -> &Cache {
+    fn deref(&self) -> &KvCache {
         &self.cache
     }
 }
@@ -108,46 +128,46 @@ impl std::fmt::Debug for RecordCache {
 
 /// The taken addresses of all address spaces, as one host needs them.
 #[derive(Debug)]
-pub struct Addresses {
+pub struct AddressIndex {
     /// The start of the notes that this host writes for Docker's containers.
     note_start: String,
-    spaces: BTreeMap<NetworkName, Space>,
+    spaces: BTreeMap<NetworkName, AddressSpaceIndex>,
 }
 
 #[derive(Debug, Default)]
-struct Space {
+struct AddressSpaceIndex {
     taken: BTreeSet<IpAddr>,
     /// The addresses without an owner that have a note of this host.
     noted: BTreeMap<IpAddr, String>,
 }
 
-pub(super) fn note_start(host: &str) -> String {
-    format!("{MARK}{host}/")
+pub(super) fn host_note_prefix(host: &str) -> String {
+    format!("{OWNER_MARK_PREFIX}{host}/")
 }
 
-impl Addresses {
+impl AddressIndex {
     fn new(host: &str) -> Self {
         Self {
-            note_start: note_start(host),
+            note_start: host_note_prefix(host),
             spaces: BTreeMap::new(),
         }
     }
 
-    fn follow(&mut self, event: &CacheEvent<'_>, contents: &Contents) {
+    fn apply_cache_event(&mut self, event: &RecordCacheEvent<'_>, contents: &CacheContents) {
         match event {
-            CacheEvent::Changed(_, change) => self.apply(change),
-            CacheEvent::Listed => {
+            RecordCacheEvent::Changed(_, change) => self.apply_change(change),
+            RecordCacheEvent::Listed => {
                 self.spaces.clear();
-                for (key, value) in contents.prefix(&keys::all_addresses()) {
-                    self.apply(&RecordChange::new("", key, None, Some(&value)));
+                for (key, value) in contents.iter_prefix(&keys::all_addresses_prefix()) {
+                    self.apply_change(&RecordChange::new("", key, None, Some(&value)));
                 }
             }
-            CacheEvent::Lost | CacheEvent::Resumed => {}
+            RecordCacheEvent::Lost | RecordCacheEvent::Resumed => {}
         }
     }
 
-    fn apply(&mut self, change: &RecordChange<'_>) {
-        let RecordChange::Address(name, ip, Versions { now, .. }) = change else {
+    fn apply_change(&mut self, change: &RecordChange<'_>) {
+        let RecordChange::Address(name, ip, RecordVersions { now, .. }) = change else {
             return;
         };
         let space = self.spaces.entry(name.clone()).or_default();
@@ -168,14 +188,14 @@ impl Addresses {
         space.noted.extend(note.map(|note| (*ip, note)));
     }
 
-    pub fn taken(&self, network: &NetworkName) -> impl Iterator<Item = IpAddr> {
+    pub fn used_addresses(&self, network: &NetworkName) -> impl Iterator<Item = IpAddr> {
         let space = self.spaces.get(network).into_iter();
         space.flat_map(|space| space.taken.iter().copied())
     }
 
     /// The address spaces that have an address of the subnet.
-    pub fn spaces_in(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
-        let has_one = move |space: &Space| {
+    pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
+        let has_one = move |space: &AddressSpaceIndex| {
             let mut from = space.taken.range(subnet.network()..);
             from.next().is_some_and(|ip| subnet.contains(*ip))
         };
@@ -184,15 +204,15 @@ impl Addresses {
     }
 
     /// The keys of the addresses without an owner that this host has noted, in all address spaces.
-    pub fn noted_keys(&self) -> Vec<Vec<u8>> {
+    pub fn own_reservation_keys(&self) -> Vec<Vec<u8>> {
         let spaces = self.spaces.iter();
-        let keys =
-            spaces.flat_map(|(name, space)| space.noted.keys().map(|ip| keys::address(name, *ip)));
+        let keys = spaces
+            .flat_map(|(name, space)| space.noted.keys().map(|ip| keys::address_key(name, *ip)));
         keys.collect()
     }
 
     /// The addresses without an owner that this host has noted, each with its note.
-    pub fn noted(&self, network: &NetworkName) -> impl Iterator<Item = (IpAddr, &str)> {
+    pub fn own_reservations(&self, network: &NetworkName) -> impl Iterator<Item = (IpAddr, &str)> {
         let space = self.spaces.get(network).into_iter();
         let noted = space.flat_map(|space| &space.noted);
         noted.map(|(ip, note)| (*ip, note.as_str()))
@@ -201,10 +221,10 @@ impl Addresses {
 
 impl Registry<'_> {
     /// Builds the index from all address records, for a process without a cache.
-    pub fn addresses(&self) -> Result<Addresses> {
-        let mut index = Addresses::new(self.host);
-        for pair in self.kv.prefix(&keys::all_addresses())? {
-            index.apply(&RecordChange::new("", &pair.key, None, Some(&pair.value)));
+    pub fn build_address_index(&self) -> Result<AddressIndex> {
+        let mut index = AddressIndex::new(self.host);
+        for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
+            index.apply_change(&RecordChange::new("", &pair.key, None, Some(&pair.value)));
         }
         Ok(index)
     }
@@ -215,7 +235,7 @@ mod tests {
     use super::RecordCache;
     use crate::Registry;
     use netpipe_spec::NetworkName;
-    use netpipe_store::{LocalKv, Location};
+    use netpipe_store::{LocalKv, StoreLocation};
 
     #[test]
     fn the_index_follows_the_addresses_and_keeps_only_its_own_notes() {
@@ -227,22 +247,26 @@ mod tests {
         let note = "netpipe:h/docker/web/1/2";
         assert!(registry.add_reservation(&lab, own, Some(note)).unwrap());
         let (state_dir, mark) = (dir.path().to_owned(), Vec::new());
-        let cache = RecordCache::start(Location::Host { state_dir, mark }, "h").unwrap();
+        let cache = RecordCache::start(StoreLocation::Host { state_dir, mark }, "h").unwrap();
         let state = || {
-            cache.sync().unwrap();
-            let state = cache.addresses("h", |all| {
-                let notes = all.noted(&lab).map(|(_, note)| note.to_owned());
+            cache.wait_until_current().unwrap();
+            let state = cache.with_address_index("h", |all| {
+                let notes = all.own_reservations(&lab).map(|(_, note)| note.to_owned());
                 let spaces = ["10.0.0.0/24", "10.0.1.0/24"]
-                    .map(|subnet| all.spaces_in(subnet.parse().unwrap()).count());
-                (all.taken(&lab).collect(), notes.collect(), spaces)
+                    .map(|subnet| all.networks_using_subnet(subnet.parse().unwrap()).count());
+                (all.used_addresses(&lab).collect(), notes.collect(), spaces)
             });
             state.unwrap()
         };
         assert_eq!(state(), (vec![own], vec![note.to_owned()], [1, 0]));
         let others = Some("netpipe:h2/docker/db/1/2");
         assert!(registry.add_reservation(&lab, other, others).unwrap());
-        assert!(registry.free_noted(&lab, own, note).unwrap());
+        assert!(
+            registry
+                .free_reservation_with_note(&lab, own, note)
+                .unwrap()
+        );
         assert_eq!(state(), (vec![other], Vec::new(), [1, 0]));
-        assert!(cache.addresses("h2", |_| ()).is_none());
+        assert!(cache.with_address_index("h2", |_| ()).is_none());
     }
 }

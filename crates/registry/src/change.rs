@@ -13,8 +13,8 @@ use crate::{found, keys};
 use netpipe_base::Result;
 use netpipe_spec::NetworkName;
 
-/// As [`netpipe_store::Change`], with typed records.
-pub enum CacheEvent<'a> {
+/// As [`netpipe_store::KvCacheEvent`], with typed records.
+pub enum RecordCacheEvent<'a> {
     Changed(&'a [u8], &'a RecordChange<'a>),
     /// Any record may have changed.
     Listed,
@@ -24,30 +24,30 @@ pub enum CacheEvent<'a> {
 
 /// The change of one key.
 pub enum RecordChange<'a> {
-    OwnAttachment(Versions<'a, AttachmentRecord>),
+    OwnAttachment(RecordVersions<'a, AttachmentRecord>),
     /// An attachment of another host.
-    OtherAttachment(Versions<'a, AttachmentRecord>),
-    Address(NetworkName, IpAddr, Versions<'a, AddressRecord>),
-    Network(NetworkName, Versions<'a, NetworkRecord>),
-    Service(ServiceId, Versions<'a, ServiceRecord>),
+    OtherAttachment(RecordVersions<'a, AttachmentRecord>),
+    Address(NetworkName, IpAddr, RecordVersions<'a, AddressRecord>),
+    Network(NetworkName, RecordVersions<'a, NetworkRecord>),
+    Service(ServiceId, RecordVersions<'a, ServiceRecord>),
     /// The drain of the host with this name.
-    Drain(String, Versions<'a, ()>),
+    Drain(String, RecordVersions<'a, ()>),
     /// The record of the ports that every host opens.
     FabricPorts,
-    Agent(String, Versions<'a, AgentRecord>),
+    Agent(String, RecordVersions<'a, AgentRecord>),
     /// A record of the fabric, such as a host or a token.
     Fabric,
-    Other(Versions<'a, ()>),
+    Other(RecordVersions<'a, ()>),
 }
 
 /// A record before and after a change.
-pub struct Versions<'a, T> {
-    pub before: Version<'a, T>,
-    pub now: Version<'a, T>,
+pub struct RecordVersions<'a, T> {
+    pub before: LazyRecord<'a, T>,
+    pub now: LazyRecord<'a, T>,
 }
 
 /// A record that may be absent. It is decoded when the first subscriber asks for it, and only then.
-pub struct Version<'a, T> {
+pub struct LazyRecord<'a, T> {
     key: &'a [u8],
     pub bytes: Option<&'a [u8]>,
     read: fn(&[u8], &[u8]) -> Result<T>,
@@ -57,24 +57,24 @@ pub struct Version<'a, T> {
 impl<'a> RecordChange<'a> {
     /// The change of a key between two values, as the host `own` sees it.
     pub fn new(own: &str, key: &'a [u8], before: Option<&'a [u8]>, now: Option<&'a [u8]>) -> Self {
-        let plain = Versions::new(key, before, now, |_, _| Ok(()));
-        if key.starts_with(&keys::attachments(own)) {
-            Self::OwnAttachment(Versions::of_attachment(key, before, now))
-        } else if key.starts_with(&keys::all_attachments()) {
-            Self::OtherAttachment(Versions::of_attachment(key, before, now))
+        let plain = RecordVersions::new(key, before, now, |_, _| Ok(()));
+        if key.starts_with(&keys::attachments_prefix(own)) {
+            Self::OwnAttachment(RecordVersions::for_attachment(key, before, now))
+        } else if key.starts_with(&keys::all_attachments_prefix()) {
+            Self::OtherAttachment(RecordVersions::for_attachment(key, before, now))
         } else if let Some((network, ip)) = keys::parse_address(key) {
-            Self::Address(network, ip, plain.typed())
+            Self::Address(network, ip, plain.with_record_type())
         } else if let Some(name) = keys::parse_network(key) {
-            Self::Network(name, plain.typed())
+            Self::Network(name, plain.with_record_type())
         } else if let Some(id) = keys::parse_service(key) {
-            Self::Service(id, plain.typed())
+            Self::Service(id, plain.with_record_type())
         } else if let Some(host) = keys::parse_drain(key) {
             Self::Drain(host, plain)
         } else if let Some(host) = keys::parse_agent(key) {
-            Self::Agent(host, plain.typed())
-        } else if key == keys::fabric_ports() {
+            Self::Agent(host, plain.with_record_type())
+        } else if key == keys::fabric_ports_key() {
             Self::FabricPorts
-        } else if key.starts_with(&keys::of_fabric()) {
+        } else if key.starts_with(&keys::fabric_prefix()) {
             Self::Fabric
         } else {
             Self::Other(plain)
@@ -82,14 +82,14 @@ impl<'a> RecordChange<'a> {
     }
 }
 
-impl<'a, T> Versions<'a, T> {
+impl<'a, T> RecordVersions<'a, T> {
     fn new(
         key: &'a [u8],
         before: Option<&'a [u8]>,
         now: Option<&'a [u8]>,
         read: fn(&[u8], &[u8]) -> Result<T>,
     ) -> Self {
-        let [before, now] = [before, now].map(|bytes| Version {
+        let [before, now] = [before, now].map(|bytes| LazyRecord {
             key,
             bytes,
             read,
@@ -98,28 +98,28 @@ impl<'a, T> Versions<'a, T> {
         Self { before, now }
     }
 
-    fn typed<U: DeserializeOwned>(&self) -> Versions<'a, U> {
-        Versions::new(self.now.key, self.before.bytes, self.now.bytes, decode)
+    fn with_record_type<U: DeserializeOwned>(&self) -> RecordVersions<'a, U> {
+        RecordVersions::new(self.now.key, self.before.bytes, self.now.bytes, decode)
     }
 
     /// Before and after the change; none where the record is absent or unreadable.
-    pub fn both(&self) -> [Option<&T>; 2] {
+    pub fn before_and_after(&self) -> [Option<&T>; 2] {
         [self.before.get(), self.now.get()]
     }
 }
 
-impl<'a> Versions<'a, AttachmentRecord> {
-    pub fn of_attachment(key: &'a [u8], before: Option<&'a [u8]>, now: Option<&'a [u8]>) -> Self {
-        Self::new(key, before, now, found::read)
+impl<'a> RecordVersions<'a, AttachmentRecord> {
+    pub fn for_attachment(key: &'a [u8], before: Option<&'a [u8]>, now: Option<&'a [u8]>) -> Self {
+        Self::new(key, before, now, found::decode_attachment)
     }
 
-    /// As [`Self::both`], but only backends. Other attachments are not decoded.
-    pub fn backends(&self) -> [Option<&AttachmentRecord>; 2] {
-        [self.before.backend(), self.now.backend()]
+    /// As [`Self::before_and_after`], but only backends. Other attachments are not decoded.
+    pub fn backend_before_and_after(&self) -> [Option<&AttachmentRecord>; 2] {
+        [self.before.get_if_backend(), self.now.get_if_backend()]
     }
 }
 
-impl<T> Version<'_, T> {
+impl<T> LazyRecord<'_, T> {
     pub fn exists(&self) -> bool {
         self.bytes.is_some()
     }
@@ -131,14 +131,14 @@ impl<T> Version<'_, T> {
     }
 }
 
-impl Version<'_, AttachmentRecord> {
-    pub fn backend(&self) -> Option<&AttachmentRecord> {
+impl LazyRecord<'_, AttachmentRecord> {
+    pub fn get_if_backend(&self) -> Option<&AttachmentRecord> {
         self.bytes.filter(|it| may_be_backend(it))?;
         self.get().filter(|it| it.backend.is_some())
     }
 
     /// None unless it has a listing. Other attachments are not decoded.
-    pub fn listed(&self) -> Option<&AttachmentRecord> {
+    pub fn get_if_has_listing(&self) -> Option<&AttachmentRecord> {
         self.bytes.filter(|it| may_have_listing(it))?;
         self.get().filter(|it| it.listing.is_some())
     }

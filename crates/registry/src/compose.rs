@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::as_read::{AsRead, Disk};
-use crate::record::{AddressRecord, State, encode};
-use crate::reservation::Seen;
-use crate::single::Single;
-use crate::{Registry, keys, was_faster};
+use crate::as_read::{DiskSync, RecordGuard};
+use crate::record::{AddressRecord, RecordState, encode};
+use crate::reservation::VersionedAddressRecord;
+use crate::single::KeyedRecord;
+use crate::{Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
-use netpipe_spec::{ComposeName, Encap, IfName, MARK, NetworkName, NetworkSpec};
+use netpipe_spec::{ComposeName, Encap, IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -55,7 +55,7 @@ pub struct ComposeRecord {
     pub project: ComposeName,
     pub service: ComposeName,
     /// How far it has come: pending until all of it was there once.
-    pub state: State,
+    pub state: RecordState,
     /// Whether its project is down, and what is left is in use by others.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
@@ -76,46 +76,46 @@ pub struct ComposeRecord {
     pub tunnel: Option<TunnelClaim>,
 }
 
-impl Single for ComposeRecord {
+impl KeyedRecord for ComposeRecord {
     fn key(&self) -> Vec<u8> {
-        keys::compose_service(&self.host, &self.project, &self.service)
+        keys::compose_service_key(&self.host, &self.project, &self.service)
     }
 }
 
 impl ComposeRecord {
     /// Whether the service is down, or not yet up.
     pub fn is_unfinished(&self) -> bool {
-        self.leaving || self.state == State::Pending
+        self.leaving || self.state == RecordState::Pending
     }
 
-    pub fn state_word(&self) -> &'static str {
+    pub fn state_label(&self) -> &'static str {
         match self.state {
             _ if self.leaving => "leaving",
-            State::Pending => "pending",
-            State::Active => "active",
+            RecordState::Pending => "pending",
+            RecordState::Active => "active",
         }
     }
 
     /// The service as people name it: `PROJECT/SERVICE`.
-    pub fn name(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         format!("{}/{}", self.project, self.service)
     }
 
     /// The note on a service's reserved address, which names the service. No other note may start
     /// with netpipe's mark.
-    pub fn note(&self, label: Option<&str>) -> String {
-        let name = self.name();
+    pub fn reservation_note(&self, label: Option<&str>) -> String {
+        let name = self.qualified_name();
         match label {
-            Some(label) => format!("{MARK}compose {}/{name} {label}", self.host),
-            None => format!("{MARK}compose {}/{name}", self.host),
+            Some(label) => format!("{OWNER_MARK_PREFIX}compose {}/{name} {label}", self.host),
+            None => format!("{OWNER_MARK_PREFIX}compose {}/{name}", self.host),
         }
     }
 
     /// The label in such a note; none if the address is another's. An address that was left to an
     /// attachment still has the note.
-    pub fn label_in<'a>(&self, held: &'a AddressRecord) -> Option<Option<&'a str>> {
+    pub fn reservation_label<'a>(&self, held: &'a AddressRecord) -> Option<Option<&'a str>> {
         let note = held.note.as_deref()?;
-        match note.strip_prefix(&self.note(None))? {
+        match note.strip_prefix(&self.reservation_note(None))? {
             "" => Some(None),
             rest => rest.strip_prefix(' ').map(Some),
         }
@@ -137,7 +137,7 @@ impl AddressKey {
     }
 
     fn key(&self) -> Vec<u8> {
-        keys::address(&self.network, self.ip)
+        keys::address_key(&self.network, self.ip)
     }
 }
 
@@ -149,25 +149,25 @@ impl std::fmt::Display for AddressKey {
 
 impl Registry<'_> {
     /// The services of projects on this host; each unreadable record is an error of its own.
-    pub fn each_compose(&self) -> Result<Vec<Result<ComposeRecord>>> {
-        let mut services = self.singles::<ComposeRecord>(&keys::compose(self.host))?;
+    pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeRecord>>> {
+        let mut services = self.list_records::<ComposeRecord>(&keys::compose_prefix(self.host))?;
         services.retain(|record| {
             !record
                 .as_ref()
-                .is_ok_and(|it| it.service.as_str() == keys::HOOKS)
+                .is_ok_and(|it| it.service.as_str() == keys::COMPOSE_HOOKS_KEY_PART)
         });
         Ok(services)
     }
 
-    pub fn reservations_for(
+    pub fn compose_reservations(
         &self,
         record: &ComposeRecord,
         network: &NetworkName,
     ) -> Result<Vec<(IpAddr, Option<String>)>> {
-        let taken = self.taken(Some(network))?;
+        let taken = self.used_addresses(Some(network))?;
         let reservation = taken.iter().filter(|(_, _, held)| held.is_reservation());
         let own = reservation.filter_map(|(_, ip, held)| {
-            let label = record.label_in(held)?;
+            let label = record.reservation_label(held)?;
             Some((*ip, label.map(Into::into)))
         });
         Ok(own.collect())
@@ -175,15 +175,22 @@ impl Registry<'_> {
 
     /// Frees a service's reserved address, and returns its record. One that is in use is left to
     /// its attachment, and freed with it.
-    pub fn free_for(
+    pub fn free_compose_reservation(
         &self,
         record: &ComposeRecord,
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<AddressRecord>> {
-        let key = keys::address(network, ip);
-        let own = |held: &AddressRecord| held.is_reservation() && record.label_in(held).is_some();
-        self.change_if(&key, own, Seen::given_up, Disk::Now)
+        let key = keys::address_key(network, ip);
+        let own = |held: &AddressRecord| {
+            held.is_reservation() && record.reservation_label(held).is_some()
+        };
+        self.update_address_if(
+            &key,
+            own,
+            VersionedAddressRecord::into_end_reservation_op,
+            DiskSync::Now,
+        )
     }
 
     /// Replaces a record, reserves the `new` addresses with their notes and frees others, in one
@@ -191,63 +198,78 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// If the record is not as the caller saw it, or the store fails.
-    pub fn commit_compose(
+    pub fn commit_compose_record(
         &self,
         before: &ComposeRecord,
         after: &ComposeRecord,
         new: &[(AddressKey, String)],
         free: &[AddressKey],
     ) -> Result<bool> {
-        let read = AsRead::new(before.key(), before)?;
+        let read = RecordGuard::new(before.key(), before)?;
         let (mut compares, mut fresh) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         let mut ops = vec![Op::put(after.key(), encode(after)?)];
         for (address, note) in new {
             let key = address.key();
-            let seen = self.own(after, &key)?;
-            ops.push(Op::put(key.clone(), encode(&noted(note, seen.as_ref()))?));
+            let seen = self.read_compose_reservation(after, &key)?;
+            ops.push(Op::put(
+                key.clone(),
+                encode(&build_reservation_record(note, seen.as_ref()))?,
+            ));
             compares.push(match seen {
-                Some(seen) => seen.unchanged(),
+                Some(seen) => seen.unchanged_guard(),
                 None => {
                     fresh.entry(&address.network).or_default().push(address.ip);
-                    Compare::missing(key)
+                    Compare::key_missing(key)
                 }
             });
         }
         for address in free {
-            if let Some(seen) = self.own(after, &address.key())? {
-                compares.push(seen.unchanged());
-                ops.push(seen.given_up()?);
+            if let Some(seen) = self.read_compose_reservation(after, &address.key())? {
+                compares.push(seen.unchanged_guard());
+                ops.push(seen.into_end_reservation_op()?);
             }
         }
         for (network, ips) in fresh {
             // Leaves room for the condition that bars a change without an answer.
             let room = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
-            compares.extend(self.absent_from(&self.spaces_beside(network)?, &ips, room)?);
+            compares.extend(self.build_absence_guards(
+                &self.sibling_address_spaces(network)?,
+                &ips,
+                room,
+            )?);
         }
-        if self.change(&[read], Txn::when(compares).then(ops), Disk::Now)? {
+        if self.commit_if_unchanged(&[read], Txn::when(compares).then(ops), DiskSync::Now)? {
             return Ok(true);
         }
-        match self.single(&before.key())?.as_ref() == Some(before) {
+        match self.get_record(&before.key())?.as_ref() == Some(before) {
             true => Ok(false),
-            false => Err(was_faster()),
+            false => Err(concurrent_change_error()),
         }
     }
 
-    fn own(&self, record: &ComposeRecord, key: &[u8]) -> Result<Option<Seen>> {
-        let seen = self.seen(key)?;
-        Ok(seen.filter(|seen| record.label_in(&seen.held).is_some()))
+    fn read_compose_reservation(
+        &self,
+        record: &ComposeRecord,
+        key: &[u8],
+    ) -> Result<Option<VersionedAddressRecord>> {
+        let seen = self.read_versioned_address(key)?;
+        Ok(seen.filter(|seen| record.reservation_label(&seen.held).is_some()))
     }
 
-    pub fn holder(&self, network: &NetworkName, ip: IpAddr) -> Result<Option<AddressRecord>> {
-        self.get(&keys::address(network, ip))
+    pub fn address_record(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+    ) -> Result<Option<AddressRecord>> {
+        self.get_decoded(&keys::address_key(network, ip))
     }
 }
 
 /// The record of a reserved address. An existing reservation gets the new note and keeps its owner.
-fn noted(note: &str, seen: Option<&Seen>) -> AddressRecord {
-    let held = AddressRecord::reservation(Some(note.to_owned()));
+fn build_reservation_record(note: &str, seen: Option<&VersionedAddressRecord>) -> AddressRecord {
+    let held = AddressRecord::new_reservation(Some(note.to_owned()));
     match seen.and_then(|seen| seen.held.owner.as_ref()) {
-        Some(owner) => held.used_by(owner),
+        Some(owner) => held.with_borrower(owner),
         None => held,
     }
 }

@@ -6,23 +6,23 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::record::{AttachmentRecord, EngineNetwork, NetworkRecord};
-use crate::single::Single;
+use crate::single::KeyedRecord;
 use crate::{Registry, keys};
 use netpipe_base::Result;
-use netpipe_spec::options::Given;
+use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    AddressRange, Exit, IfName, LinkArg, LinkConfig, Lists, NetworkName, NetworkRequest,
-    NetworkSpec, TenantName,
+    AccessLists, AddressRange, IfName, LinkArg, LinkConfig, NetworkName, NetworkRequest,
+    NetworkSpec, TenantExit, TenantName,
 };
 
 /// The prefix of a Docker network among the users of a tenant's network.
-const USER: &str = "docker:";
+const NETWORK_USER_PREFIX: &str = "docker:";
 
 /// Stands for the name of a tenant's network until Docker has told it.
-pub const UNNAMED: &str = "@";
+pub const PLACEHOLDER_NETWORK_NAME: &str = "@";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DockerNetwork {
+pub struct DockerNetworkRecord {
     pub version: u32,
     pub host: String,
     /// Docker's id of it.
@@ -67,12 +67,12 @@ pub struct DockerNetwork {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unfinished: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub declaration: Option<Declaration>,
+    pub declaration: Option<TenantNetworkDeclaration>,
 }
 
 /// The tenant's network that a Docker network with the option `tenant` asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Declaration {
+pub struct TenantNetworkDeclaration {
     pub tenant: TenantName,
     pub ipv4: bool,
     pub ipv6: bool,
@@ -85,11 +85,11 @@ pub struct Declaration {
     /// The tokens of the pools of netpipe's allocator.
     pub tokens: Vec<String>,
     /// The network's default access lists.
-    #[serde(skip_serializing_if = "Lists::is_empty", default)]
-    pub lists: Lists,
+    #[serde(skip_serializing_if = "AccessLists::is_empty", default)]
+    pub lists: AccessLists,
     /// The tenant's exit.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub exit: Option<Exit>,
+    pub exit: Option<TenantExit>,
     /// Whether the network has had these lists and this exit. From then on `network add` may change them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_had_lists: bool,
@@ -97,13 +97,15 @@ pub struct Declaration {
 
 impl NetworkRecord {
     /// Whether Docker networks with the option `tenant` have created it.
-    pub fn is_declared(&self) -> bool {
-        self.users.iter().any(|user| user.starts_with(USER))
+    pub fn is_declared_by_docker(&self) -> bool {
+        self.users
+            .iter()
+            .any(|user| user.starts_with(NETWORK_USER_PREFIX))
     }
 }
 
-impl Declaration {
-    pub fn request(&self, internal: bool) -> NetworkRequest {
+impl TenantNetworkDeclaration {
+    pub fn to_network_request(&self, internal: bool) -> NetworkRequest {
         let spec = NetworkSpec {
             tenant: Some(self.tenant.clone()),
             internal,
@@ -116,16 +118,16 @@ impl Declaration {
         NetworkRequest {
             ipv6: self.ipv6,
             ipv4: self.ipv4,
-            ..spec.with_lists(self.lists.clone()).into()
+            ..spec.with_access_lists(self.lists.clone()).into()
         }
     }
 }
 
-impl DockerNetwork {
+impl DockerNetworkRecord {
     /// The tenant's network that the option `tenant` has asked for, once its name is known.
-    pub fn declared_name(&self) -> Option<NetworkName> {
-        match self.link() {
-            Ok(LinkArg::Network(name)) if name.as_str() != UNNAMED => {
+    pub fn tenant_network_name(&self) -> Option<NetworkName> {
+        match self.link_arg() {
+            Ok(LinkArg::Network(name)) if name.as_str() != PLACEHOLDER_NETWORK_NAME => {
                 self.declaration.is_some().then_some(name)
             }
             _ => None,
@@ -133,45 +135,45 @@ impl DockerNetwork {
     }
 
     /// Its entry in the users of a tenant's network.
-    pub fn as_user(&self) -> String {
-        format!("{USER}{}/{}", self.host, self.id)
+    pub fn network_user_id(&self) -> String {
+        format!("{NETWORK_USER_PREFIX}{}/{}", self.host, self.id)
     }
 
     /// The key of the record that such an entry names.
-    pub fn key_of_user(user: &str) -> Option<Vec<u8>> {
-        let (host, id) = user.strip_prefix(USER)?.rsplit_once('/')?;
-        Some(keys::docker_network(host, id))
+    pub fn user_id_to_key(user: &str) -> Option<Vec<u8>> {
+        let (host, id) = user.strip_prefix(NETWORK_USER_PREFIX)?.rsplit_once('/')?;
+        Some(keys::docker_network_key(host, id))
     }
 
-    pub fn link(&self) -> Result<LinkArg> {
+    pub fn link_arg(&self) -> Result<LinkArg> {
         self.words.first().map_or("", String::as_str).parse()
     }
 
-    pub fn options(&self) -> Result<LinkConfig> {
-        let mut given = Given::of_words(self.words.get(1..).unwrap_or_default());
-        let options = given.take()?;
-        given.finish().map(|()| options)
+    pub fn link_config(&self) -> Result<LinkConfig> {
+        let mut given = DriverOptions::from_args(self.words.get(1..).unwrap_or_default());
+        let options = given.take_options()?;
+        given.reject_unknown().map(|()| options)
     }
 }
 
-impl Single for DockerNetwork {
+impl KeyedRecord for DockerNetworkRecord {
     fn key(&self) -> Vec<u8> {
-        keys::docker_network(&self.host, &self.id)
+        keys::docker_network_key(&self.host, &self.id)
     }
 }
 
 impl AttachmentRecord {
     /// Whether the attachment is an endpoint of a Docker network.
-    pub fn is_dockers(&self) -> bool {
+    pub fn is_docker_endpoint(&self) -> bool {
         let network = self.engine_network.as_ref();
-        network.is_some_and(EngineNetwork::is_dockers)
+        network.is_some_and(EngineNetwork::is_docker)
     }
 
     /// The first 12 digits of its container's id, by whichever way it was connected. Docker tells its drivers no
     /// container, so there the id is the first of the automatic DNS names.
-    pub fn short_id(&self) -> Option<&str> {
+    pub fn short_container_id(&self) -> Option<&str> {
         let id = match &self.engine_network {
-            Some(network) if network.is_dockers() => self.dns.as_ref()?.names.first()?.as_str(),
+            Some(network) if network.is_docker() => self.dns.as_ref()?.names.first()?.as_str(),
             Some(network) => network.container.as_str(),
             None => self.container.as_deref()?,
         };
@@ -182,8 +184,8 @@ impl AttachmentRecord {
 
 impl Registry<'_> {
     /// Those of this host that can be read.
-    pub fn docker_networks(&self) -> Result<Vec<DockerNetwork>> {
-        let all = self.singles(&keys::docker_networks(self.host))?;
+    pub fn docker_networks(&self) -> Result<Vec<DockerNetworkRecord>> {
+        let all = self.list_records(&keys::docker_networks_prefix(self.host))?;
         Ok(all.into_iter().flatten().collect())
     }
 }

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::lease::Leasing;
-use crate::record::{AttachmentRecord, LONGEST_MARK, Owner, Saved, shortened};
+use crate::lease::AttachmentLeases;
+use crate::record::{
+    AttachmentId, AttachmentRecord, DisplacedConfig, MAX_OWNER_MARK_BYTES, truncate_with_digest,
+};
 use crate::stored;
-use netpipe_spec::{IfName, LinkKind, MARK, Mac, Shape, Sysctl, Target};
+use netpipe_spec::{IfName, LinkKind, Mac, OWNER_MARK_PREFIX, Sysctl, Target, TrafficShape};
 use netpipe_sys::link::Link;
-use netpipe_sys::verbatim::{VerbatimAddress, VerbatimRoute};
+use netpipe_sys::verbatim::{RawAddress, RawRoute};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerEnd {
@@ -32,19 +34,19 @@ pub struct PeerEnd {
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub shape: Option<Shape>,
+    pub shape: Option<TrafficShape>,
     #[serde(
         skip_serializing_if = "Vec::is_empty",
         default,
-        deserialize_with = "stored::found"
+        deserialize_with = "stored::deserialize_raw_sysctls"
     )]
     pub saved: Vec<Sysctl>,
 }
 
 impl PeerEnd {
     /// Its owner in the records of that host.
-    pub fn owner(&self, host: &str) -> Owner {
-        Owner {
+    pub fn attachment_id(&self, host: &str) -> AttachmentId {
+        AttachmentId {
             host: host.to_owned(),
             target: self.target.clone(),
             ifname: self.ifname.clone(),
@@ -54,7 +56,7 @@ impl PeerEnd {
 
 /// The state of a NIC of the host before it moved into a target, which its return restores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Home {
+pub struct OriginalNicState {
     #[serde(skip_serializing_if = "String::is_empty", default)]
     pub alias: String,
     /// The kind, if it is virtual: the kernel destroys such a one with its namespace, and
@@ -65,17 +67,17 @@ pub struct Home {
     pub mtu: u32,
     pub up: bool,
     #[serde(default, with = "stored")]
-    pub addresses: Vec<VerbatimAddress>,
+    pub addresses: Vec<RawAddress>,
     #[serde(default, with = "stored")]
-    pub routes: Vec<VerbatimRoute>,
+    pub routes: Vec<RawRoute>,
     /// Those of them that stood beside others of the same destination and metric, the first
     /// one first.
     #[serde(skip_serializing_if = "Vec::is_empty", default, with = "stored")]
-    pub beside: Vec<VerbatimRoute>,
+    pub beside: Vec<RawRoute>,
     #[serde(
         skip_serializing_if = "Vec::is_empty",
         default,
-        deserialize_with = "stored::found"
+        deserialize_with = "stored::deserialize_raw_sysctls"
     )]
     pub settings: Vec<Sysctl>,
     /// The radio it belongs to, if it is wireless: that moves as a whole.
@@ -83,9 +85,9 @@ pub struct Home {
     pub radio: Option<u32>,
 }
 
-impl Home {
+impl OriginalNicState {
     /// The NIC as the host has it once it is home, under that name.
-    pub fn link(&self, name: &IfName) -> Link {
+    pub fn to_link(&self, name: &IfName) -> Link {
         Link {
             name: name.to_string(),
             kind: self.kind.clone(),
@@ -99,7 +101,7 @@ impl Home {
 
 impl AttachmentRecord {
     /// For a veth pair between two targets, the attachment as its far end sees it.
-    pub fn far(&self) -> Option<Self> {
+    pub fn peer_view(&self) -> Option<Self> {
         let peer = self.peer.as_ref()?;
         let near = PeerEnd {
             target: self.owner.target.clone(),
@@ -115,7 +117,7 @@ impl AttachmentRecord {
             saved: Vec::new(),
         };
         Some(Self {
-            owner: peer.owner(&self.owner.host),
+            owner: peer.attachment_id(&self.owner.host),
             container: peer.container.clone(),
             sandbox: peer.sandbox.clone(),
             engine_network: None,
@@ -126,14 +128,14 @@ impl AttachmentRecord {
             addresses: peer.addresses.clone(),
             shape: peer.shape,
             adding: Vec::new(),
-            leasing: Leasing::default(),
+            leasing: AttachmentLeases::default(),
             auto: false,
             gateways: Vec::new(),
             default_route: false,
             metric: None,
             routes: Vec::new(),
             sysctls: Vec::new(),
-            saved: Saved {
+            saved: DisplacedConfig {
                 routes: Vec::new(),
                 sysctls: peer.saved.clone(),
             },
@@ -144,7 +146,7 @@ impl AttachmentRecord {
     }
 
     /// Whether the host has something of it although its target is gone.
-    pub fn leaves_traces(&self) -> bool {
+    pub fn has_host_side_link(&self) -> bool {
         self.kind == LinkKind::Phys || self.host_end().is_ok()
     }
 
@@ -156,7 +158,7 @@ impl AttachmentRecord {
     }
 
     /// Its link as users see it; for a veth pair between two targets, the far end.
-    pub fn plug(&self) -> String {
+    pub fn link_label(&self) -> String {
         match (&self.peer, self.kind, &self.network) {
             (Some(peer), ..) => format!("{}:{}/{}", LinkKind::Veth, peer.target, peer.ifname),
             (_, LinkKind::Routed, Some(network)) => format!("net:{network}"),
@@ -166,37 +168,39 @@ impl AttachmentRecord {
 }
 
 /// The text between the owner and the old name in the alias of a NIC that moved.
-pub const WAS: &str = " was ";
+pub const OLD_NAME_SEPARATOR: &str = " was ";
 
 /// The alias of a NIC of the host that is in a target: whose it is, and what it was. Where
 /// both do not fit, the owner is shortened.
-pub fn moved_mark(mark: &str, name: &IfName) -> String {
-    let rest = format!("{WAS}{name}");
-    let owner = shortened(mark.to_owned(), LONGEST_MARK - rest.len());
+pub fn format_moved_nic_alias(mark: &str, name: &IfName) -> String {
+    let rest = format!("{OLD_NAME_SEPARATOR}{name}");
+    let owner = truncate_with_digest(mark.to_owned(), MAX_OWNER_MARK_BYTES - rest.len());
     format!("{owner}{rest}")
 }
 
 /// The name that a NIC had before it moved, by its alias.
-pub fn moved_from(alias: &str) -> Option<IfName> {
-    let (_, name) = alias.strip_prefix(MARK)?.rsplit_once(WAS)?;
+pub fn parse_original_nic_name(alias: &str) -> Option<IfName> {
+    let (_, name) = alias
+        .strip_prefix(OWNER_MARK_PREFIX)?
+        .rsplit_once(OLD_NAME_SEPARATOR)?;
     name.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{moved_from, moved_mark};
+    use super::{format_moved_nic_alias, parse_original_nic_name};
 
     #[test]
     fn a_moved_nic_tells_its_name() {
         let name = "eth1".parse().unwrap();
-        let alias = moved_mark("netpipe:abc/h1/netns:blue/eth0", &name);
+        let alias = format_moved_nic_alias("netpipe:abc/h1/netns:blue/eth0", &name);
         assert_eq!(alias, "netpipe:abc/h1/netns:blue/eth0 was eth1");
-        assert_eq!(moved_from(&alias), Some(name.clone()));
-        let long = moved_mark(&format!("netpipe:{}", "é".repeat(200)), &name);
+        assert_eq!(parse_original_nic_name(&alias), Some(name.clone()));
+        let long = format_moved_nic_alias(&format!("netpipe:{}", "é".repeat(200)), &name);
         assert!(long.len() <= 254);
-        assert_eq!(moved_from(&long), Some(name));
+        assert_eq!(parse_original_nic_name(&long), Some(name));
         for other in ["", "eth0 was eth1", "netpipe:abc", "netpipe:a was b/c"] {
-            assert_eq!(moved_from(other), None, "{other}");
+            assert_eq!(parse_original_nic_name(other), None, "{other}");
         }
     }
 }

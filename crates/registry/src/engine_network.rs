@@ -33,35 +33,35 @@ pub enum EngineNetworkName {
 }
 
 impl AttachmentRecord {
-    pub fn local_address(&self) -> Option<IpNetwork> {
+    pub fn engine_local_address(&self) -> Option<IpNetwork> {
         self.engine_network.as_ref()?.local_address
     }
 
     /// The addresses that a tenant's router on this host leads to.
     pub fn routed_addresses(&self) -> Vec<IpNetwork> {
         let own = self.addresses.iter().copied();
-        own.chain(self.local_address()).collect()
+        own.chain(self.engine_local_address()).collect()
     }
 
     /// Whether its default routes are Docker's, which moves them between its networks as it sees fit.
     /// Docker sets no metric, so those of an internal network are netpipe's.
     pub fn is_routed_by_docker(&self) -> bool {
         let is_internal = self.tenant.is_some() && self.metric.is_some();
-        self.is_dockers() && !is_internal
+        self.is_docker_endpoint() && !is_internal
     }
 }
 
 impl EngineNetwork {
     /// The prefix of the stored names of Docker's networks.
-    pub(super) const DOCKER: &str = "Docker network";
+    pub(super) const DOCKER_NAME_PREFIX: &str = "Docker network";
 
     /// Whether Docker moves the link into the container, and sets the addresses and routes there.
-    pub fn is_dockers(&self) -> bool {
+    pub fn is_docker(&self) -> bool {
         matches!(self.name, EngineNetworkName::Docker(_))
     }
 
     /// Whether further plugins may follow netpipe.
-    pub fn is_chained(&self) -> bool {
+    pub fn allows_cni_chaining(&self) -> bool {
         matches!(self.name, EngineNetworkName::Cni(_))
     }
 
@@ -80,8 +80,8 @@ impl fmt::Display for EngineNetworkName {
         match self {
             Self::Cni(name) => write!(f, "CNI network {name}"),
             Self::Podman(name) => write!(f, "Podman network {name}"),
-            Self::Docker(Some(name)) => write!(f, "{} {name}", EngineNetwork::DOCKER),
-            Self::Docker(None) => f.write_str(EngineNetwork::DOCKER),
+            Self::Docker(Some(name)) => write!(f, "{} {name}", EngineNetwork::DOCKER_NAME_PREFIX),
+            Self::Docker(None) => f.write_str(EngineNetwork::DOCKER_NAME_PREFIX),
             Self::Other(text) => f.write_str(text),
         }
     }
@@ -93,7 +93,7 @@ impl From<String> for EngineNetworkName {
             Some(("CNI", name)) => Self::Cni(name.into()),
             Some(("Podman", name)) => Self::Podman(name.into()),
             Some(("Docker", name)) => Self::Docker(Some(name.into())),
-            _ if text == EngineNetwork::DOCKER => Self::Docker(None),
+            _ if text == EngineNetwork::DOCKER_NAME_PREFIX => Self::Docker(None),
             _ => Self::Other(text),
         }
     }

@@ -1,12 +1,12 @@
 //! Reads and writes the records that say who uses a network, bridge or tunnel.
 
-use crate::as_read::{AsRead, Disk};
+use crate::as_read::{DiskSync, RecordGuard};
 use crate::compose::ComposeRecord;
-use crate::docker::DockerNetwork;
-use crate::networks::removal;
+use crate::docker::DockerNetworkRecord;
+use crate::networks::build_network_delete_txn;
 use crate::record::{NetworkRecord, decode, encode};
-use crate::single::Single;
-use crate::{Registry, keys, unchanged_since};
+use crate::single::KeyedRecord;
+use crate::{Registry, keys, unchanged_since_guard};
 use netpipe_base::Result;
 use netpipe_spec::NetworkName;
 use netpipe_store::{Compare, Op, RangeRequest, Txn};
@@ -15,7 +15,7 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 #[derive(Debug, Default)]
 pub struct EngineRecords {
     pub services: Vec<ComposeRecord>,
-    pub docker_networks: Vec<DockerNetwork>,
+    pub docker_networks: Vec<DockerNetworkRecord>,
     /// Another host may have a newer netpipe.
     unreadable: Vec<String>,
     /// The conditions under which none was written since.
@@ -23,16 +23,23 @@ pub struct EngineRecords {
 }
 
 impl EngineRecords {
-    pub fn is_named_in_unreadable(&self, name: &str) -> bool {
+    pub fn unreadable_records_mention(&self, name: &str) -> bool {
         let forms = [format!("\"{name}\""), format!(":{name}\"")];
         self.unreadable
             .iter()
             .any(|text| forms.iter().any(|form| text.contains(form)))
     }
 
-    fn read_all<T: Single>(&mut self, registry: &Registry<'_>, prefix: Vec<u8>) -> Result<Vec<T>> {
-        let found = registry.kv.range(&RangeRequest::prefix(prefix.clone()))?;
-        self.unchanged.push(unchanged_since(prefix, found.revision));
+    fn read_prefix<T: KeyedRecord>(
+        &mut self,
+        registry: &Registry<'_>,
+        prefix: Vec<u8>,
+    ) -> Result<Vec<T>> {
+        let found = registry
+            .kv
+            .range(&RangeRequest::for_prefix(prefix.clone()))?;
+        self.unchanged
+            .push(unchanged_since_guard(prefix, found.revision));
 
         let mut records = Vec::new();
         for pair in &found.kvs {
@@ -51,9 +58,15 @@ impl Registry<'_> {
     /// Those of one host, or of all.
     pub fn engine_records(&self, host: Option<&str>) -> Result<EngineRecords> {
         let mut all = EngineRecords::default();
-        all.services = all.read_all(self, host.map_or_else(keys::all_compose, keys::compose))?;
-        let prefix = host.map_or_else(keys::all_docker_networks, keys::docker_networks);
-        all.docker_networks = all.read_all(self, prefix)?;
+        all.services = all.read_prefix(
+            self,
+            host.map_or_else(keys::all_compose_prefix, keys::compose_prefix),
+        )?;
+        let prefix = host.map_or_else(
+            keys::all_docker_networks_prefix,
+            keys::docker_networks_prefix,
+        );
+        all.docker_networks = all.read_prefix(self, prefix)?;
         Ok(all)
     }
 
@@ -61,34 +74,46 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// A conflict while an address is taken in it.
-    pub fn drop_unused_network(
+    pub fn delete_network_if_unused(
         &self,
         name: &NetworkName,
         record: &NetworkRecord,
         seen: &EngineRecords,
     ) -> Result<bool> {
-        let mut txn = removal(&[name]);
+        let mut txn = build_network_delete_txn(&[name]);
         txn.compares.extend(seen.unchanged.iter().cloned());
-        if self.change(&[AsRead::new(keys::network(name), record)?], txn, Disk::Now)? {
+        if self.commit_if_unchanged(
+            &[RecordGuard::new(keys::network_key(name), record)?],
+            txn,
+            DiskSync::Now,
+        )? {
             return Ok(true);
         }
-        self.refuse_taken(&[name]).map(|()| false)
+        self.require_no_used_addresses(&[name]).map(|()| false)
     }
 
     /// Replaces a record by one that differs only in its users. Returns false if it is no longer `before`.
-    pub fn swap_users<T: Single>(&self, before: &T, after: &T) -> Result<bool> {
-        let txn = Txn::all([Op::put(before.key(), encode(after)?)]);
-        self.change(&[AsRead::new(before.key(), before)?], txn, Disk::Now)
+    pub fn update_record_users<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<bool> {
+        let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
+        self.commit_if_unchanged(
+            &[RecordGuard::new(before.key(), before)?],
+            txn,
+            DiskSync::Now,
+        )
     }
 
     /// The same for a network.
-    pub fn swap_network_users(
+    pub fn update_network_users(
         &self,
         name: &NetworkName,
         before: &NetworkRecord,
         after: &NetworkRecord,
     ) -> Result<bool> {
-        let txn = Txn::all([Op::put(keys::network(name), encode(after)?)]);
-        self.change(&[AsRead::new(keys::network(name), before)?], txn, Disk::Now)
+        let txn = Txn::unconditional([Op::put(keys::network_key(name), encode(after)?)]);
+        self.commit_if_unchanged(
+            &[RecordGuard::new(keys::network_key(name), before)?],
+            txn,
+            DiskSync::Now,
+        )
     }
 }

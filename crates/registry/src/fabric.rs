@@ -10,14 +10,16 @@ use serde::{Deserialize, Serialize};
 use crate::record::decode;
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Hex32, NetworkName, ServiceName, Transport, listed, shown};
+use netpipe_spec::{
+    HexBytes32, NetworkName, ServiceName, Transport, escape_truncated, join_with_commas,
+};
 use netpipe_store::Kv;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricRecord {
     pub version: u32,
     /// The digest of its first CA's certificate, which tells it from all other fabrics.
-    pub id: Hex32,
+    pub id: HexBytes32,
     pub transport: Transport,
     /// The transport's UDP port; none for GRE.
     pub port: Option<u16>,
@@ -59,7 +61,7 @@ pub struct NodeRecord {
     /// Its MAC and its next hops in all routers follow from this.
     pub number: u16,
     /// The digest of its public key, by which it is known.
-    pub key: Hex32,
+    pub key: HexBytes32,
     /// Whether it has the CA's key, and takes joins.
     pub manager: bool,
     /// The id of its member of the store.
@@ -75,7 +77,7 @@ pub struct VtepRecord {
     /// The MTU of its paths. Between two hosts the lower one counts.
     pub mtu: u32,
     /// Its public key, if the transport is WireGuard.
-    pub wireguard: Option<Hex32>,
+    pub wireguard: Option<HexBytes32>,
     /// Whether it shares its address, so that only it can begin a connection.
     pub behind_nat: bool,
     /// Whether it asks to be no manager, because it is about to leave.
@@ -89,7 +91,7 @@ pub struct VtepRecord {
     pub addresses: Vec<IpAddr>,
     /// The digest of the CA that it trusts; none if its release cannot follow a replacement of the CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ca: Option<Hex32>,
+    pub ca: Option<HexBytes32>,
     /// Its UDP port, if the transport is WireGuard. A release that leaves it out has the fabric's, and relays nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
@@ -102,8 +104,8 @@ pub struct VtepRecord {
 }
 
 impl VtepRecord {
-    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca`].
-    pub fn knows_lists(&self) -> bool {
+    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca_key`].
+    pub fn supports_access_lists(&self) -> bool {
         self.ca.is_some()
     }
 }
@@ -125,43 +127,45 @@ pub struct BackupRecord {
     /// Seconds since 1970.
     pub at: u64,
     /// The digest of the backup's CA. No host accepts the backup once that CA is replaced.
-    pub ca: Hex32,
+    pub ca: HexBytes32,
 }
 
-pub fn record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
-    one(kv, &keys::fabric())
+pub fn read_fabric_record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
+    read_record(kv, &keys::fabric_key())
 }
 
-pub fn one<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
+pub fn read_record<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
     kv.get(key)?
         .map(|pair| decode(key, &pair.value))
         .transpose()
 }
 
 /// The readable tokens, by the digests of their secrets.
-pub fn tokens(kv: &dyn Kv) -> Result<Vec<(Hex32, TokenRecord)>> {
-    Registry::new(kv, "").readable(&keys::tokens(), keys::parse_token)
+pub fn list_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, TokenRecord)>> {
+    Registry::new(kv, "").list_readable_records(&keys::tokens_prefix(), keys::parse_token)
 }
 
 /// The hosts of a fabric by their names. A record that cannot be read is left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
+pub struct FabricHosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
 
-impl Hosts {
+impl FabricHosts {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let all = kv.prefix(&keys::of_fabric())?;
-        Ok(Self::of(all.iter().map(|it| (&it.key[..], &it.value))))
+        let all = kv.get_prefix(&keys::fabric_prefix())?;
+        Ok(Self::from_key_values(
+            all.iter().map(|it| (&it.key[..], &it.value)),
+        ))
     }
 
-    /// From the keys behind [`keys::of_fabric`], in their order.
-    pub fn of<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
+    /// From the keys behind [`keys::fabric_prefix`], in their order.
+    pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let (mut nodes, mut all) = (BTreeMap::new(), BTreeMap::new());
         for (key, value) in pairs {
-            match keys::parse_of_fabric(key) {
-                Some((kind, host)) if kind == keys::NODES => {
+            match keys::parse_node_or_vtep(key) {
+                Some((kind, host)) if kind == keys::NODES_KEY_PART => {
                     nodes.extend(decode(key, value.as_ref()).map(|node| (host, node)));
                 }
-                Some((kind, host)) if kind == keys::VTEPS => {
+                Some((kind, host)) if kind == keys::VTEPS_KEY_PART => {
                     let both = nodes.remove(&host).zip(decode(key, value.as_ref()).ok());
                     all.extend(both.map(|both| (host, both)));
                 }
@@ -172,44 +176,55 @@ impl Hosts {
     }
 
     /// The host that has this key.
-    pub fn with_key(&self, key: Hex32) -> Option<(&str, &NodeRecord)> {
+    pub fn find_by_key_digest(&self, key: HexBytes32) -> Option<(&str, &NodeRecord)> {
         let mut all = self.0.iter().map(|(name, (node, _))| (name.as_str(), node));
         all.find(|(_, node)| node.key == key)
     }
 
     /// The hosts of release 0.2.0, which knows neither access lists nor services, and cannot follow a new CA.
-    pub fn of_earlier_release(&self) -> Vec<String> {
-        let all = self.0.iter().filter(|(_, (_, vtep))| !vtep.knows_lists());
+    pub fn hosts_on_old_release(&self) -> Vec<String> {
+        let all = self
+            .0
+            .iter()
+            .filter(|(_, (_, vtep))| !vtep.supports_access_lists());
         all.map(|(name, _)| name.clone()).collect()
     }
 
     /// Refuses a fabric that has both a network with default lists or an exit, and these `older` hosts. Release 0.2.0 cannot
     /// read such a network. It would give the tenant's number, and so its VNI, to a new tenant, and after a boot
     /// its Docker driver would start no container of any network.
-    pub fn refuse_defaults(older: &[String], network: &NetworkName) -> Result<()> {
+    pub fn require_access_list_support(older: &[String], network: &NetworkName) -> Result<()> {
         if older.is_empty() {
             return Ok(());
         }
-        let hosts = listed(older.iter().map(|host| format!("`{}`", shown(host))));
+        let hosts = join_with_commas(
+            older
+                .iter()
+                .map(|host| format!("`{}`", escape_truncated(host))),
+        );
         Err(Error::conflict(format!(
             "network `{network}` can have neither default access lists nor an exit: an earlier release \
              of netpipe runs on {hosts}"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "upgrade netpipe on {hosts}, or leave them out; containers may still have their own lists"
         )))
     }
 
     /// Refuses a fabric that has both a service and these `older` hosts, whose routers would not know its address.
-    pub fn refuse_services(older: &[String], service: &ServiceName) -> Result<()> {
+    pub fn require_service_support(older: &[String], service: &ServiceName) -> Result<()> {
         if older.is_empty() {
             return Ok(());
         }
-        let hosts = listed(older.iter().map(|host| format!("`{}`", shown(host))));
+        let hosts = join_with_commas(
+            older
+                .iter()
+                .map(|host| format!("`{}`", escape_truncated(host))),
+        );
         Err(Error::conflict(format!(
             "service `{service}` cannot work on all hosts: an earlier release of netpipe runs on {hosts}"
         ))
-        .hint(format!("upgrade netpipe on {hosts}")))
+        .with_hint(format!("upgrade netpipe on {hosts}")))
     }
 
     pub fn managers(&self) -> impl Iterator<Item = &str> {

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Owner, State, VERSION};
-use crate::single::{Single, read};
+use crate::record::{AttachmentId, RECORD_VERSION, RecordState};
+use crate::single::{KeyedRecord, decode_keyed_record};
 use crate::{Registry, keys};
 use netpipe_base::Result;
-use netpipe_spec::{ComposeName, IfName, NetworkName, Shape, Target, TopologyName, VlanSet};
+use netpipe_spec::{ComposeName, IfName, NetworkName, Target, TopologyName, TrafficShape, VlanSet};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HookRecord {
@@ -18,7 +18,7 @@ pub struct HookRecord {
     pub project: ComposeName,
     /// With this field and the next two, earlier releases read the record as a provider's service that uses nothing.
     service: String,
-    state: State,
+    state: RecordState,
     /// The boot in which hooks last ran.
     pub boot_id: String,
     /// The socket of the project's engine.
@@ -28,7 +28,7 @@ pub struct HookRecord {
     /// In the order in which a new container gets them.
     pub hooks: Vec<RecordedHook>,
     /// The objects that are released when no hook names them any more.
-    pub objects: Vec<HostObject>,
+    pub objects: Vec<HookHostObject>,
     /// Whether a run is complete, and the removal of whatever no hook requests is not.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub prunes: bool,
@@ -67,7 +67,7 @@ pub enum HookRequest {
     /// A command that adds objects to the host. The first object is the command's subject.
     Host {
         words: Vec<String>,
-        objects: Vec<HostObject>,
+        objects: Vec<HookHostObject>,
     },
 }
 
@@ -84,7 +84,7 @@ pub struct AttachHook {
 pub struct ShapeHook {
     pub target: HookTarget,
     pub ifname: Option<IfName>,
-    pub shape: Option<Shape>,
+    pub shape: Option<TrafficShape>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +109,7 @@ pub struct HookLink {
 /// Something on the host that a command can add.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HostObject {
+pub enum HookHostObject {
     DirectRoute(IpNetwork),
     Tunnel(IfName),
     Peer {
@@ -132,11 +132,11 @@ pub enum HostObject {
 impl HookRecord {
     pub fn new(host: &str, project: ComposeName, engine: String, topology: TopologyName) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             host: host.to_owned(),
             project,
-            service: keys::HOOKS.to_owned(),
-            state: State::Active,
+            service: keys::COMPOSE_HOOKS_KEY_PART.to_owned(),
+            state: RecordState::Active,
             boot_id: String::new(),
             engine,
             topology,
@@ -147,9 +147,9 @@ impl HookRecord {
     }
 }
 
-impl Single for HookRecord {
+impl KeyedRecord for HookRecord {
     fn key(&self) -> Vec<u8> {
-        keys::compose_hooks(&self.host, &self.project)
+        keys::compose_hooks_key(&self.host, &self.project)
     }
 }
 
@@ -169,7 +169,7 @@ impl RecordedHook {
         }
     }
 
-    pub fn objects(&self) -> &[HostObject] {
+    pub fn objects(&self) -> &[HookHostObject] {
         match &self.request {
             HookRequest::Host { objects, .. } => objects,
             _ => &[],
@@ -177,27 +177,29 @@ impl RecordedHook {
     }
 
     /// The hook's entry for an attachment that it requests. Shaping requests no attachment.
-    pub fn find_claim(&self, owner: &Owner) -> Option<&HookLink> {
+    pub fn find_requested_link(&self, owner: &AttachmentId) -> Option<&HookLink> {
         let attaches = !self.expired && self.as_attach().is_some();
-        self.links.iter().find(|link| attaches && link.is_at(owner))
+        self.links
+            .iter()
+            .find(|link| attaches && link.matches_attachment(owner))
     }
 }
 
 impl HookLink {
-    pub fn is_at(&self, owner: &Owner) -> bool {
+    pub fn matches_attachment(&self, owner: &AttachmentId) -> bool {
         self.target == owner.target && self.ifname == owner.ifname
     }
 }
 
 impl Registry<'_> {
     pub fn find_hooks(&self, project: &ComposeName) -> Result<Option<HookRecord>> {
-        self.single(&keys::compose_hooks(self.host, project))
+        self.get_record(&keys::compose_hooks_key(self.host, project))
     }
 
     /// The records of all projects on this host; each unreadable one is an error of its own.
     pub fn list_hooks(&self) -> Result<Vec<Result<HookRecord>>> {
-        let mut pairs = self.kv.prefix(&keys::compose(self.host))?;
+        let mut pairs = self.kv.get_prefix(&keys::compose_prefix(self.host))?;
         pairs.retain(|pair| keys::parse_compose_hooks(self.host, &pair.key).is_some());
-        Ok(pairs.iter().map(read).collect())
+        Ok(pairs.iter().map(decode_keyed_record).collect())
     }
 }

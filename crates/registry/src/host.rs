@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Owner, VERSION, decode, encode};
+use crate::record::{AttachmentId, RECORD_VERSION, decode, encode};
 use crate::{Registry, keys, own};
-use netpipe_base::{Result, now};
+use netpipe_base::{Result, unix_now_secs};
 use netpipe_spec::IfName;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Kv, RangeRequest, prefix_end};
+use netpipe_store::{Kv, RangeRequest, prefix_range_end};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct HostRecord {
     pub version: u32,
-    /// The identity of the machine; see `sys::boot::machine`.
+    /// The identity of the machine; see `sys::boot::hashed_machine_id`.
     pub machine: String,
 }
 
@@ -41,37 +41,37 @@ pub struct AgentRecord {
 impl AgentRecord {
     pub fn new(since: u64, release: String) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             since,
             release,
             ..Self::default()
         }
     }
 
-    pub fn is_of_other(&self, boot: &str) -> bool {
+    pub fn is_from_other_boot(&self, boot: &str) -> bool {
         self.boot.as_ref().is_some_and(|own| own != boot)
     }
 
     #[must_use]
-    pub(super) fn with_question(self) -> Self {
+    pub(super) fn with_liveness_probe(self) -> Self {
         let asked = true;
         Self { asked, ..self }
     }
 }
 
 /// The key and the value by which others know of an agent that starts now.
-pub fn agent(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+pub fn build_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let record = AgentRecord {
         boot: Some(boot.to_owned()),
         confirms: true,
-        ..AgentRecord::new(now(), env!("CARGO_PKG_VERSION").into())
+        ..AgentRecord::new(unix_now_secs(), env!("CARGO_PKG_VERSION").into())
     };
-    Ok((keys::agent(host), encode(&record)?))
+    Ok((keys::agent_key(host), encode(&record)?))
 }
 
 /// The agents that run, by the names of their hosts.
-pub fn agents(kv: &dyn Kv) -> Result<BTreeMap<String, AgentRecord>> {
-    let found = kv.prefix(&keys::agents())?.into_iter();
+pub fn list_running_agents(kv: &dyn Kv) -> Result<BTreeMap<String, AgentRecord>> {
+    let found = kv.get_prefix(&keys::agents_prefix())?.into_iter();
     let agents = found.filter_map(|pair| {
         let host = keys::parse_agent(&pair.key)?;
         // It runs, whatever else a later release says of it.
@@ -82,17 +82,17 @@ pub fn agents(kv: &dyn Kv) -> Result<BTreeMap<String, AgentRecord>> {
 }
 
 /// The names of all hosts that have records in a store, in order.
-pub fn names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
+pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    for prefix in keys::of_hosts() {
-        let mut request = RangeRequest::prefix(prefix.clone()).limit(1);
+    for prefix in keys::per_host_kind_prefixes() {
+        let mut request = RangeRequest::for_prefix(prefix.clone()).with_limit(1);
         // From the first key of one host to the first of the next.
         while let Some(pair) = kv.range(&request)?.kvs.into_iter().next() {
             let Some((host, own)) = keys::parse_host(&prefix, &pair.key) else {
                 break;
             };
             names.insert(host);
-            request.key = prefix_end(&own);
+            request.key = prefix_range_end(&own);
         }
     }
     Ok(names)
@@ -101,41 +101,43 @@ pub fn names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
 impl Registry<'_> {
     /// The hosts whose attachments use a link of that name on this machine: hosts of several names
     /// may share a namespace.
-    pub fn users_on_machine(&self, link: &IfName) -> Result<Vec<Owner>> {
-        let users = keys::all_users();
+    pub fn link_users_on_machine(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
+        let users = keys::all_link_users_prefix();
         let (mut from, mut ranges) = (users.clone(), Vec::new());
         // All keys of the index but those of other machines, which are most.
-        for (prefix, here) in self.users_by_machine()? {
-            ranges.push(RangeRequest::range(from, prefix.clone()));
-            from = prefix_end(&prefix);
-            ranges.extend(here.map(|host| RangeRequest::prefix(keys::users(&host, link))));
+        for (prefix, here) in self.link_user_prefixes_by_host()? {
+            ranges.push(RangeRequest::for_range(from, prefix.clone()));
+            from = prefix_range_end(&prefix);
+            ranges.extend(
+                here.map(|host| RangeRequest::for_prefix(keys::link_users_prefix(&host, link))),
+            );
         }
-        ranges.push(RangeRequest::range(from, prefix_end(&users)));
+        ranges.push(RangeRequest::for_range(from, prefix_range_end(&users)));
         let mut owners = Vec::new();
         for ranges in ranges.chunks(MAX_TXN_OPS) {
             let found = match ranges {
                 [one] => vec![self.kv.range(one)?],
-                many => own::read_all(self.kv, many.to_vec())?.1,
+                many => own::read_ranges_atomically(self.kv, many.to_vec())?.1,
             };
             let pairs = found.iter().flat_map(|range| &range.kvs);
-            let pairs = pairs.filter(|pair| keys::is_user(&pair.key, link));
-            owners.extend(pairs.filter_map(|pair| keys::parse_user(&pair.key)));
+            let pairs = pairs.filter(|pair| keys::is_link_user_key(&pair.key, link));
+            owners.extend(pairs.filter_map(|pair| keys::parse_link_user(&pair.key)));
         }
         Ok(owners)
     }
 
     /// The prefix in the index of users of each host with a recorded machine, sorted, with the
     /// host's name if it is on this machine. A host without a recorded machine may be on this one.
-    fn users_by_machine(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
-        let Some(own) = self.machine(self.host)? else {
+    fn link_user_prefixes_by_host(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
+        let Some(own) = self.machine_id_of_host(self.host)? else {
             return Ok(BTreeMap::new());
         };
-        let prefix = keys::hosts();
-        let hosts = self.kv.prefix(&prefix)?.into_iter().filter_map(|pair| {
+        let prefix = keys::hosts_prefix();
+        let hosts = self.kv.get_prefix(&prefix)?.into_iter().filter_map(|pair| {
             let (host, _) = keys::parse_host(&prefix, &pair.key)?;
             let record: HostRecord = decode(&pair.key, &pair.value).ok()?;
             Some((
-                keys::users_of_host(&host),
+                keys::host_link_users_prefix(&host),
                 (record.machine == own).then_some(host),
             ))
         });
@@ -143,12 +145,12 @@ impl Registry<'_> {
     }
 
     pub fn link_is_used_on_machine(&self, link: &IfName) -> Result<bool> {
-        Ok(self.link_is_used(link)? || !self.users_on_machine(link)?.is_empty())
+        Ok(self.link_is_used(link)? || !self.link_users_on_machine(link)?.is_empty())
     }
 
     /// The machine that has a host's name.
-    pub fn machine(&self, host: &str) -> Result<Option<String>> {
-        let found = self.kv.get(&keys::host(host))?;
+    pub fn machine_id_of_host(&self, host: &str) -> Result<Option<String>> {
+        let found = self.kv.get(&keys::host_key(host))?;
         let record = found.and_then(|pair| decode::<HostRecord>(&pair.key, &pair.value).ok());
         Ok(record.map(|record| record.machine))
     }

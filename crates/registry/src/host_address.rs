@@ -15,25 +15,25 @@ use crate::bridge::BridgeRecord;
 use crate::port::PortRecord;
 use crate::record::{AddressRecord, encode};
 use crate::segment::Segment;
-use crate::single::{Single, read};
+use crate::single::{KeyedRecord, decode_keyed_record};
 use crate::tunnel::TunnelRecord;
 use crate::{Registry, keys};
 use netpipe_base::Result;
-use netpipe_spec::{IfName, NetworkName, shown};
+use netpipe_spec::{IfName, NetworkName, escape_truncated};
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Txn};
 
 /// The kind of record that lists an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum HostLinkKind {
     Bridge,
     /// An interface whose addresses its bridge has taken.
     Port,
     Tunnel,
 }
 
-impl Role {
-    pub fn word(self) -> &'static str {
+impl HostLinkKind {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Bridge => "bridge",
             Self::Port => "port",
@@ -44,16 +44,16 @@ impl Role {
 
 /// A link of a host, as the owner of addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct HostLink {
+pub struct HostLinkId {
     pub host: String,
-    pub kind: Role,
+    pub kind: HostLinkKind,
     pub name: IfName,
     /// The link that has the addresses: a port's bridge, or else itself.
     pub link: IfName,
 }
 
-impl HostLink {
-    pub fn new(host: &str, kind: Role, name: &IfName) -> Self {
+impl HostLinkId {
+    pub fn new(host: &str, kind: HostLinkKind, name: &IfName) -> Self {
         Self {
             host: host.to_owned(),
             kind,
@@ -70,13 +70,16 @@ impl HostLink {
     /// The key of the record that lists its addresses.
     pub(super) fn record_key(&self) -> Vec<u8> {
         match self.kind {
-            Role::Bridge => keys::bridge(&self.host, &self.name),
-            Role::Port => keys::port(&self.host, &self.link, &self.name),
-            Role::Tunnel => keys::tunnel(&self.host, &self.name),
+            HostLinkKind::Bridge => keys::bridge_key(&self.host, &self.name),
+            HostLinkKind::Port => keys::bridge_port_key(&self.host, &self.link, &self.name),
+            HostLinkKind::Tunnel => keys::tunnel_key(&self.host, &self.name),
         }
     }
 
-    pub(super) fn with(&self, ips: impl IntoIterator<Item = IpNetwork>) -> Vec<HostAddress> {
+    pub(super) fn to_host_addresses(
+        &self,
+        ips: impl IntoIterator<Item = IpNetwork>,
+    ) -> Vec<HostAddress> {
         let with = |ip: IpNetwork| HostAddress {
             holder: self.clone(),
             ip: ip.ip(),
@@ -89,67 +92,78 @@ impl HostLink {
     }
 
     /// The command that frees its addresses.
-    pub(super) fn removal(&self) -> String {
+    pub(super) fn delete_command_hint(&self) -> String {
         let Self { name, link, .. } = self;
         match self.kind {
-            Role::Bridge => format!("netpipe bridge del {name}"),
-            Role::Port => format!("netpipe bridge port del {link} {name}"),
-            Role::Tunnel => format!("netpipe tunnel del {name}"),
+            HostLinkKind::Bridge => format!("netpipe bridge del {name}"),
+            HostLinkKind::Port => format!("netpipe bridge port del {link} {name}"),
+            HostLinkKind::Tunnel => format!("netpipe tunnel del {name}"),
         }
     }
 }
 
-impl fmt::Display for HostLink {
+impl fmt::Display for HostLinkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
-            Role::Port => "interface",
-            kind => kind.word(),
+            HostLinkKind::Port => "interface",
+            kind => kind.as_str(),
         };
-        write!(f, "{kind} `{}` of host `{}`", self.name, shown(&self.host))
+        write!(
+            f,
+            "{kind} `{}` of host `{}`",
+            self.name,
+            escape_truncated(&self.host)
+        )
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostAddress {
-    pub holder: HostLink,
+    pub holder: HostLinkId,
     pub ip: IpAddr,
 }
 
 impl HostAddress {
     pub fn key(&self) -> Vec<u8> {
-        let HostLink { host, name, .. } = &self.holder;
-        let space = NetworkName::of_hosts(&self.holder.link);
-        keys::host_address(&space, self.ip, host, name)
+        let HostLinkId { host, name, .. } = &self.holder;
+        let space = NetworkName::for_host_addresses(&self.holder.link);
+        keys::host_address_key(&space, self.ip, host, name)
     }
 
-    pub fn entry(&self) -> AddressRecord {
+    pub fn to_address_record(&self) -> AddressRecord {
         AddressRecord {
             holder: Some(self.holder.clone()),
-            of: Some(self.holder.segment().space()),
-            ..AddressRecord::reservation(None)
+            of: Some(self.holder.segment().default_address_space()),
+            ..AddressRecord::new_reservation(None)
         }
     }
 
-    pub(super) fn put(&self) -> Result<Op> {
-        Ok(Op::put(self.key(), encode(&self.entry())?))
+    pub(super) fn put_op(&self) -> Result<Op> {
+        Ok(Op::put(self.key(), encode(&self.to_address_record())?))
     }
 }
 
 /// The addresses that a record lists; none if it is of another kind, or cannot be read.
-pub(super) fn listed_in(pair: &KeyValue) -> Vec<HostAddress> {
-    fn of<T: Single>(pair: &KeyValue) -> Vec<HostAddress> {
-        read::<T>(pair).map_or_else(|_| Vec::new(), |record| record.host_addresses())
+pub(super) fn decode_host_addresses(pair: &KeyValue) -> Vec<HostAddress> {
+    fn decode_addresses_as<T: KeyedRecord>(pair: &KeyValue) -> Vec<HostAddress> {
+        decode_keyed_record::<T>(pair).map_or_else(|_| Vec::new(), |record| record.host_addresses())
     }
     match &pair.key {
-        key if key.starts_with(&keys::all_bridges()) => of::<BridgeRecord>(pair),
-        key if key.starts_with(&keys::all_ports()) => of::<PortRecord>(pair),
-        key if key.starts_with(&keys::all_tunnels()) => of::<TunnelRecord>(pair),
+        key if key.starts_with(&keys::all_bridges_prefix()) => {
+            decode_addresses_as::<BridgeRecord>(pair)
+        }
+        key if key.starts_with(&keys::all_ports_prefix()) => {
+            decode_addresses_as::<PortRecord>(pair)
+        }
+        key if key.starts_with(&keys::all_tunnels_prefix()) => {
+            decode_addresses_as::<TunnelRecord>(pair)
+        }
         _ => Vec::new(),
     }
 }
 
 /// Whether the frames of one tunnel arrive at the other.
-fn meet(one: &TunnelRecord, other: &TunnelRecord) -> bool {
+fn are_tunnel_peers(one: &TunnelRecord, other: &TunnelRecord) -> bool {
     let sends = |from: &TunnelRecord, to: &TunnelRecord| {
         let mut ends = from.encap.remote.iter().chain(&from.peers);
         ends.any(|end| match end.is_multicast() {
@@ -163,35 +177,47 @@ fn meet(one: &TunnelRecord, other: &TunnelRecord) -> bool {
 }
 
 impl Registry<'_> {
-    fn link_records(&self) -> Result<Vec<KeyValue>> {
-        let kinds = [keys::bridges, keys::ports, keys::tunnels];
-        self.ranges(kinds.map(|prefix| RangeRequest::prefix(prefix(self.host))))
+    fn read_host_link_records(&self) -> Result<Vec<KeyValue>> {
+        let kinds = [
+            keys::bridges_prefix,
+            keys::ports_prefix,
+            keys::tunnels_prefix,
+        ];
+        self.read_ranges(kinds.map(|prefix| RangeRequest::for_prefix(prefix(self.host))))
     }
 
     /// The addresses that this host's bridges, ports and tunnels list.
     pub fn host_addresses(&self) -> Result<Vec<HostAddress>> {
-        Ok(self.link_records()?.iter().flat_map(listed_in).collect())
+        Ok(self
+            .read_host_link_records()?
+            .iter()
+            .flat_map(decode_host_addresses)
+            .collect())
     }
 
     /// Writes the entries that this host's records lack, or those of all hosts, because an earlier release
     /// wrote them. It asks for no other holder: whoever has an address keeps it, and `check` reports a
     /// conflict.
-    pub fn add_missing_entries(&self, of_all_hosts: bool) -> Result<()> {
-        let all = [keys::all_bridges(), keys::all_ports(), keys::all_tunnels()];
+    pub fn add_missing_host_addresses(&self, of_all_hosts: bool) -> Result<()> {
+        let all = [
+            keys::all_bridges_prefix(),
+            keys::all_ports_prefix(),
+            keys::all_tunnels_prefix(),
+        ];
         let records = match of_all_hosts {
-            true => self.ranges(all.map(RangeRequest::prefix))?,
-            false => self.link_records()?,
+            true => self.read_ranges(all.map(RangeRequest::for_prefix))?,
+            false => self.read_host_link_records()?,
         };
-        let listed = records.iter().flat_map(listed_in);
-        let there = self.ranges(listed.map(|one| RangeRequest::key(one.key())))?;
+        let listed = records.iter().flat_map(decode_host_addresses);
+        let there = self.read_ranges(listed.map(|one| RangeRequest::for_key(one.key())))?;
         let there: HashSet<_> = there.into_iter().map(|entry| entry.key).collect();
         for pair in records {
-            let mut missing = listed_in(&pair);
+            let mut missing = decode_host_addresses(&pair);
             missing.retain(|one| !there.contains(&one.key()));
             for one in missing {
                 // Whoever changes the record meanwhile changes its entries too.
-                let same = Compare::mod_revision(pair.key.clone(), pair.mod_revision);
-                self.kv.txn(&Txn::when([same]).then([one.put()?]))?;
+                let same = Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
+                self.kv.txn(&Txn::when([same]).then([one.put_op()?]))?;
             }
         }
         Ok(())
@@ -199,12 +225,15 @@ impl Registry<'_> {
 
     /// Whether no record lists an entry's address: an earlier release removes a bridge and leaves the
     /// entries. With `free`, such an entry is deleted.
-    pub fn is_left_over(&self, entry: &HostAddress, free: bool) -> Result<bool> {
+    pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
         let key = entry.holder.record_key();
         let same = match self.kv.get(&key)? {
-            None => Compare::missing(key),
-            Some(pair) if is_readable(&pair) && !listed_in(&pair).contains(entry) => {
-                Compare::mod_revision(key, pair.mod_revision)
+            None => Compare::key_missing(key),
+            Some(pair)
+                if is_readable_link_record(&pair)
+                    && !decode_host_addresses(&pair).contains(entry) =>
+            {
+                Compare::mod_revision_equals(key, pair.mod_revision)
             }
             Some(_) => return Ok(false),
         };
@@ -213,12 +242,13 @@ impl Registry<'_> {
     }
 
     /// Whether recorded tunnels connect the links of two hosts.
-    pub fn are_joined(&self, one: &HostLink, other: &HostLink) -> Result<bool> {
-        let tunnels = |of: &HostLink| -> Result<Vec<TunnelRecord>> {
-            let all = self.singles::<TunnelRecord>(&keys::tunnels(&of.host))?;
+    pub fn are_connected_by_tunnel(&self, one: &HostLinkId, other: &HostLinkId) -> Result<bool> {
+        let tunnels = |of: &HostLinkId| -> Result<Vec<TunnelRecord>> {
+            let all = self.list_records::<TunnelRecord>(&keys::tunnels_prefix(&of.host))?;
             let leads_there = |tunnel: &TunnelRecord| {
                 let link = tunnel.bridge.as_ref().unwrap_or(&tunnel.name);
-                self.canonical(&Segment::new(link, tunnel.vlan)) == self.canonical(&of.segment())
+                self.canonical_segment(&Segment::new(link, tunnel.vlan))
+                    == self.canonical_segment(&of.segment())
             };
             Ok(all.into_iter().flatten().filter(leads_there).collect())
         };
@@ -227,13 +257,15 @@ impl Registry<'_> {
             return Ok(false);
         }
         let far = tunnels(other)?;
-        Ok(near.iter().any(|one| far.iter().any(|far| meet(one, far))))
+        Ok(near
+            .iter()
+            .any(|one| far.iter().any(|far| are_tunnel_peers(one, far))))
     }
 }
 
 /// A record that a later release wrote may list any address.
-fn is_readable(pair: &KeyValue) -> bool {
-    read::<BridgeRecord>(pair).is_ok()
-        || read::<PortRecord>(pair).is_ok()
-        || read::<TunnelRecord>(pair).is_ok()
+fn is_readable_link_record(pair: &KeyValue) -> bool {
+    decode_keyed_record::<BridgeRecord>(pair).is_ok()
+        || decode_keyed_record::<PortRecord>(pair).is_ok()
+        || decode_keyed_record::<TunnelRecord>(pair).is_ok()
 }

@@ -6,12 +6,12 @@ use std::ops::Not;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use netpipe_spec::{Attachment, IfName, NetworkSpec, VlanId};
+use netpipe_spec::{AttachRequest, IfName, NetworkSpec, VlanId};
 
 /// The settings of a network that end up in its members' records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MemberSettings {
+pub struct InheritedSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bridge: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -25,7 +25,7 @@ pub struct MemberSettings {
     pub port_security: bool,
 }
 
-impl From<&NetworkSpec> for MemberSettings {
+impl From<&NetworkSpec> for InheritedSettings {
     fn from(spec: &NetworkSpec) -> Self {
         Self {
             bridge: spec.bridge.clone(),
@@ -38,9 +38,9 @@ impl From<&NetworkSpec> for MemberSettings {
     }
 }
 
-impl MemberSettings {
+impl InheritedSettings {
     /// A copy of `spec` with these subnets and gateways.
-    pub fn apply_addressing(&self, spec: &NetworkSpec) -> NetworkSpec {
+    pub fn spec_with_addressing(&self, spec: &NetworkSpec) -> NetworkSpec {
         NetworkSpec {
             subnets: self.subnets.clone(),
             gateways: self.gateways.clone(),
@@ -52,8 +52,8 @@ impl MemberSettings {
 /// A network's settings as a member last took them, and what that member has specified itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Inheritance {
-    pub settings: MemberSettings,
+pub struct NetworkInheritance {
+    pub settings: InheritedSettings,
     /// The static addresses beside those that `auto` chose.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub own_addresses: Vec<IpAddr>,
@@ -69,9 +69,11 @@ pub struct Inheritance {
     pub own_port_security: bool,
 }
 
-impl Inheritance {
-    pub fn new(request: &Attachment, network: &NetworkSpec) -> Self {
-        let beside_auto = request.static_addresses().filter(|_| request.wants_auto());
+impl NetworkInheritance {
+    pub fn new(request: &AttachRequest, network: &NetworkSpec) -> Self {
+        let beside_auto = request
+            .static_addresses()
+            .filter(|_| request.wants_auto_address());
         Self {
             settings: network.into(),
             own_addresses: beside_auto.map(|address| address.ip.ip()).collect(),

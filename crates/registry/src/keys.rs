@@ -4,16 +4,16 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use netpipe_spec::{ComposeName, Hex32, IfName, NetworkName, ServiceName, Target, TenantName};
+use netpipe_spec::{ComposeName, HexBytes32, IfName, NetworkName, ServiceName, Target, TenantName};
 
-use crate::record::Owner;
+use crate::record::AttachmentId;
 
-const ROOT: &str = "/netpipe/v1";
+const ROOT_PREFIX: &str = "/netpipe/v1";
 
 /// The key of these parts, or with an empty last one what all keys below it begin with. `/` and
 /// `%` are escaped, so that parts cannot run together.
-fn key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
-    let mut key = ROOT.to_owned();
+fn build_key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
+    let mut key = ROOT_PREFIX.to_owned();
     for part in parts {
         key.push('/');
         key.push_str(&part.replace('%', "%25").replace('/', "%2F"));
@@ -22,86 +22,86 @@ fn key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
 }
 
 /// The parts of a key of that kind.
-fn parts<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
-    let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?;
+fn split_key<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
+    let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT_PREFIX)?;
     let rest = rest.strip_prefix('/')?.strip_prefix(kind)?;
     let unescaped = |part: &str| part.replace("%2F", "/").replace("%25", "%");
     let parts: Vec<_> = rest.strip_prefix('/')?.split('/').map(unescaped).collect();
     parts.try_into().ok()
 }
 
-fn owner([host, target, ifname]: [String; 3]) -> Option<Owner> {
-    Some(Owner {
+fn parts_to_attachment_id([host, target, ifname]: [String; 3]) -> Option<AttachmentId> {
+    Some(AttachmentId {
         host,
-        target: Target::from_stored(&target).ok()?,
+        target: Target::from_stored_text(&target).ok()?,
         ifname: ifname.parse().ok()?,
     })
 }
 
-pub fn marks() -> Vec<u8> {
-    key(["marks", ""])
+pub fn write_markers_prefix() -> Vec<u8> {
+    build_key(["marks", ""])
 }
 
 /// The key that a host writes with each of its changes to a shared store.
-pub fn mark(host: &str) -> Vec<u8> {
-    key(["marks", host])
+pub fn write_marker_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host])
 }
 
 /// The same for the changes of its agent's lease, which are not among the host's records.
-pub fn presence_mark(host: &str) -> Vec<u8> {
-    key(["marks", host, "agent"])
+pub fn heartbeat_marker_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "agent"])
 }
 
 /// A key that a host writes and deletes only to raise the revision.
-pub fn scratch(host: &str) -> Vec<u8> {
-    key(["marks", host, "scratch"])
+pub fn revision_bump_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "scratch"])
 }
 
 /// A host's question to the agents of others. Hosts of every release may write below their mark, and no backup or
 /// local copy has those keys.
-pub fn question(host: &str) -> Vec<u8> {
-    key(["marks", host, "question"])
+pub fn host_query_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "question"])
 }
 
-pub fn is_question(key: &[u8]) -> bool {
-    key.ends_with(b"/question") && parts::<2>(key, "marks").is_some()
+pub fn is_host_query(key: &[u8]) -> bool {
+    key.ends_with(b"/question") && split_key::<2>(key, "marks").is_some()
 }
 
-/// A host's last answer to a [`question`].
-pub fn answer(host: &str) -> Vec<u8> {
-    key(["marks", host, "answer"])
+/// A host's last answer to a [`host_query_key`].
+pub fn query_response_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "answer"])
 }
 
-/// A host's last answer to a [`question`] about its backends.
-pub fn report(host: &str) -> Vec<u8> {
-    key(["marks", host, "report"])
+/// A host's last answer to a [`host_query_key`] about its backends.
+pub fn backends_response_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "report"])
 }
 
 /// A host's last answer to the request to close the connections of its drain.
-pub fn closed(host: &str) -> Vec<u8> {
-    key(["marks", host, "closed"])
+pub fn drain_close_response_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "closed"])
 }
 
 /// A host's last answer to the question for its problems.
-pub fn health(host: &str) -> Vec<u8> {
-    key(["marks", host, "health"])
+pub fn health_response_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "health"])
 }
 
 /// How far a host has applied the changes in the store.
-pub fn applied(host: &str) -> Vec<u8> {
-    key(["marks", host, "applied"])
+pub fn applied_revisions_key(host: &str) -> Vec<u8> {
+    build_key(["marks", host, "applied"])
 }
 
-pub fn parse_applied(key: &[u8]) -> Option<String> {
-    let [host, kind] = parts(key, "marks")?;
+pub fn parse_applied_key_host(key: &[u8]) -> Option<String> {
+    let [host, kind] = split_key(key, "marks")?;
     (kind == "applied").then_some(host)
 }
 
 /// The kind of a host's record, and the parts of its key after the host.
-pub fn kind_and_name(key: &[u8]) -> Option<(String, String)> {
+pub fn parse_kind_and_name(key: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(key)
         .ok()?
-        .strip_prefix(ROOT)?
+        .strip_prefix(ROOT_PREFIX)?
         .split('/');
     let kind = parts.nth(1)?.to_owned();
     let name = parts.skip(1).collect::<Vec<_>>().join(" ");
@@ -109,7 +109,7 @@ pub fn kind_and_name(key: &[u8]) -> Option<(String, String)> {
 }
 
 /// The first parts of the keys that belong to one host; the host is the next part.
-pub fn of_hosts() -> [Vec<u8>; 7] {
+pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
     let kinds = [
         "attachments",
         "bridges",
@@ -119,12 +119,12 @@ pub fn of_hosts() -> [Vec<u8>; 7] {
         "routes",
         "tunnels",
     ];
-    kinds.map(|kind| key([kind, ""]))
+    kinds.map(|kind| build_key([kind, ""]))
 }
 
 /// The prefixes of all keys of one host, except its addresses and the keys that only a shared store
 /// has.
-pub fn of_host(host: &str) -> [Vec<u8>; 9] {
+pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
     let kinds = [
         "attachments",
         "bridges",
@@ -136,24 +136,33 @@ pub fn of_host(host: &str) -> [Vec<u8>; 9] {
         "tunnels",
         "users",
     ];
-    kinds.map(|kind| key([kind, host, ""]))
+    kinds.map(|kind| build_key([kind, host, ""]))
 }
 
 /// Says that a host has taken its records to another store, so that those written before are outdated.
-pub fn moved_host(host: &str) -> Vec<u8> {
-    key(["moved", host])
+pub fn moved_host_key(host: &str) -> Vec<u8> {
+    build_key(["moved", host])
 }
 
 /// The prefixes that the agent of a host keeps in memory.
-pub fn cached(host: &str) -> impl Iterator<Item = Vec<u8>> {
-    let shared = [all_addresses(), agents(), networks(), of_fabric(), marks()];
-    let indices = ["peers", "users"].map(|kind| key([kind, host, ""]));
-    shared.into_iter().chain(of_hosts()).chain(indices)
+pub fn cached_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
+    let shared = [
+        all_addresses_prefix(),
+        agents_prefix(),
+        networks_prefix(),
+        fabric_prefix(),
+        write_markers_prefix(),
+    ];
+    let indices = ["peers", "users"].map(|kind| build_key([kind, host, ""]));
+    shared
+        .into_iter()
+        .chain(per_host_kind_prefixes())
+        .chain(indices)
 }
 
 /// Whether a key is only an entry of an index, which says nothing that a record does not say.
-pub fn is_index(found: &[u8]) -> bool {
-    let indices = [all_users(), all_peers()];
+pub fn is_index_key(found: &[u8]) -> bool {
+    let indices = [all_link_users_prefix(), all_veth_peers_prefix()];
     indices.iter().any(|index| found.starts_with(index))
 }
 
@@ -166,141 +175,143 @@ pub fn parse_host(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((host, [prefix, part, b"/"].concat()))
 }
 
-pub fn hosts() -> Vec<u8> {
-    key(["hosts", ""])
+pub fn hosts_prefix() -> Vec<u8> {
+    build_key(["hosts", ""])
 }
 
-pub fn host(host: &str) -> Vec<u8> {
-    key(["hosts", host])
+pub fn host_key(host: &str) -> Vec<u8> {
+    build_key(["hosts", host])
 }
 
 /// The agents that run, of all hosts of a shared store.
-pub fn agents() -> Vec<u8> {
-    key(["agents", ""])
+pub fn agents_prefix() -> Vec<u8> {
+    build_key(["agents", ""])
 }
 
-pub fn agent(host: &str) -> Vec<u8> {
-    key(["agents", host])
+pub fn agent_key(host: &str) -> Vec<u8> {
+    build_key(["agents", host])
 }
 
 pub fn parse_agent(key: &[u8]) -> Option<String> {
-    let [host] = parts(key, "agents")?;
+    let [host] = split_key(key, "agents")?;
     Some(host)
 }
 
 /// The prefix of all keys.
-pub fn all() -> Vec<u8> {
-    key([""])
+pub fn root_prefix() -> Vec<u8> {
+    build_key([""])
 }
 
-pub const NODES: &str = "nodes";
-pub const VTEPS: &str = "vteps";
+pub const NODES_KEY_PART: &str = "nodes";
+pub const VTEPS_KEY_PART: &str = "vteps";
 
-/// The prefix of [`fabric`], and of each [`node`] and [`vtep`].
-pub fn of_fabric() -> Vec<u8> {
-    key(["fabric", ""])
+/// The prefix of [`fabric_key`], and of each [`node_key`] and [`vtep_key`].
+pub fn fabric_prefix() -> Vec<u8> {
+    build_key(["fabric", ""])
 }
 
-/// The kind and the host of a [`node`] or a [`vtep`].
-pub fn parse_of_fabric(key: &[u8]) -> Option<(String, String)> {
-    parts::<2>(key, "fabric").map(Into::into)
+/// The kind and the host of a [`node_key`] or a [`vtep_key`].
+pub fn parse_node_or_vtep(key: &[u8]) -> Option<(String, String)> {
+    split_key::<2>(key, "fabric").map(Into::into)
 }
 
-pub fn fabric() -> Vec<u8> {
-    key(["fabric", "settings"])
+pub fn fabric_key() -> Vec<u8> {
+    build_key(["fabric", "settings"])
 }
 
-pub fn restored() -> Vec<u8> {
-    key(["fabric", "restored"])
+pub fn last_restore_key() -> Vec<u8> {
+    build_key(["fabric", "restored"])
 }
 
 /// The time of the administrator's last backup.
-pub fn backup() -> Vec<u8> {
-    key(["fabric", "backup"])
+pub fn last_backup_key() -> Vec<u8> {
+    build_key(["fabric", "backup"])
 }
 
-pub fn nodes() -> Vec<u8> {
-    key(["fabric", NODES, ""])
+pub fn nodes_prefix() -> Vec<u8> {
+    build_key(["fabric", NODES_KEY_PART, ""])
 }
 
-pub fn node(host: &str) -> Vec<u8> {
-    key(["fabric", NODES, host])
+pub fn node_key(host: &str) -> Vec<u8> {
+    build_key(["fabric", NODES_KEY_PART, host])
 }
 
-pub fn vtep(host: &str) -> Vec<u8> {
-    key(["fabric", VTEPS, host])
+pub fn vtep_key(host: &str) -> Vec<u8> {
+    build_key(["fabric", VTEPS_KEY_PART, host])
 }
 
 /// The state of the fabric's CA.
-pub fn ca() -> Vec<u8> {
-    key(["fabric", "ca"])
+pub fn ca_key() -> Vec<u8> {
+    build_key(["fabric", "ca"])
 }
 
-pub fn removals() -> Vec<u8> {
-    key(["fabric", "removed", ""])
+pub fn removed_hosts_prefix() -> Vec<u8> {
+    build_key(["fabric", "removed", ""])
 }
 
 /// The removal of the host whose key has this digest.
-pub fn removal(digest: Hex32) -> Vec<u8> {
-    key(["fabric", "removed", &digest.to_string()])
+pub fn removed_host_key(digest: HexBytes32) -> Vec<u8> {
+    build_key(["fabric", "removed", &digest.to_string()])
 }
 
-pub fn parse_removal(key: &[u8]) -> Option<Hex32> {
-    let [kind, digest] = parts(key, "fabric")?;
+pub fn parse_removed_host(key: &[u8]) -> Option<HexBytes32> {
+    let [kind, digest] = split_key(key, "fabric")?;
     digest.parse().ok().filter(|_| kind == "removed")
 }
 
-pub fn parse_token(key: &[u8]) -> Option<Hex32> {
-    let [digest] = parts(key, "tokens")?;
+pub fn parse_token(key: &[u8]) -> Option<HexBytes32> {
+    let [digest] = split_key(key, "tokens")?;
     digest.parse().ok()
 }
 
-pub fn tokens() -> Vec<u8> {
-    key(["tokens", ""])
+pub fn tokens_prefix() -> Vec<u8> {
+    build_key(["tokens", ""])
 }
 
-pub fn token(digest: Hex32) -> Vec<u8> {
-    key(["tokens", &digest.to_string()])
+pub fn token_key(digest: HexBytes32) -> Vec<u8> {
+    build_key(["tokens", &digest.to_string()])
 }
 
 /// The single keys, and the prefixes, that only this host of a fabric may write.
-pub fn written_by(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
-    let prefixes = of_host(name).into_iter().chain([key(["marks", name, ""])]);
+pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
+    let prefixes = host_record_prefixes(name)
+        .into_iter()
+        .chain([build_key(["marks", name, ""])]);
     (
-        [host, agent, mark, vtep].map(|key| key(name)),
+        [host_key, agent_key, write_marker_key, vtep_key].map(|key| key(name)),
         prefixes.collect(),
     )
 }
 
-pub fn networks() -> Vec<u8> {
-    key(["networks", ""])
+pub fn networks_prefix() -> Vec<u8> {
+    build_key(["networks", ""])
 }
 
-pub fn network(name: &NetworkName) -> Vec<u8> {
-    key(["networks", name.as_str()])
+pub fn network_key(name: &NetworkName) -> Vec<u8> {
+    build_key(["networks", name.as_str()])
 }
 
 /// The spent numbers of tenants. The key is among the networks, which every host of a fabric may write and has a
 /// copy of, but no network can have its name.
-pub fn numbers() -> Vec<u8> {
-    key(["networks", "tenants", "numbers"])
+pub fn tenant_numbers_key() -> Vec<u8> {
+    build_key(["networks", "tenants", "numbers"])
 }
 
 pub fn parse_network(key: &[u8]) -> Option<NetworkName> {
-    let name = key.strip_prefix(networks().as_slice())?;
+    let name = key.strip_prefix(networks_prefix().as_slice())?;
     std::str::from_utf8(name).ok()?.parse().ok()
 }
 
-pub fn all_addresses() -> Vec<u8> {
-    key(["addresses", ""])
+pub fn all_addresses_prefix() -> Vec<u8> {
+    build_key(["addresses", ""])
 }
 
-pub fn addresses(network: &NetworkName) -> Vec<u8> {
-    key(["addresses", network.as_str(), ""])
+pub fn addresses_prefix(network: &NetworkName) -> Vec<u8> {
+    build_key(["addresses", network.as_str(), ""])
 }
 
 /// A prefix of the keys of a subnet's addresses: the parts of their text that all of them share.
-pub fn addresses_near(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
+pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
     let bits = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
         IpAddr::V4(ip) => {
@@ -314,130 +325,135 @@ pub fn addresses_near(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
             groups.map(|group| format!("{group:x}:")).collect()
         }
     };
-    key(["addresses", network.as_str(), &parts.concat()])
+    build_key(["addresses", network.as_str(), &parts.concat()])
 }
 
-pub fn address(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
-    key(["addresses", network.as_str(), &ip.to_string()])
+pub fn address_key(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
+    build_key(["addresses", network.as_str(), &ip.to_string()])
 }
 
 /// The key of an address that a host has on its link `name`. Earlier releases pass over it.
-pub fn host_address(space: &NetworkName, ip: IpAddr, host: &str, name: &IfName) -> Vec<u8> {
+pub fn host_address_key(space: &NetworkName, ip: IpAddr, host: &str, name: &IfName) -> Vec<u8> {
     let ip = ip.to_string();
-    key(["addresses", space.as_str(), &ip, host, name.as_str()])
+    build_key(["addresses", space.as_str(), &ip, host, name.as_str()])
 }
 
-/// The range of [`address`] and of each [`host_address`] below it: `0` is the byte after `/`.
-pub fn holders(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
-    let first = address(network, ip);
+/// The range of [`address_key`] and of each [`host_address_key`] below it: `0` is the byte after `/`.
+pub fn address_owners_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
+    let first = address_key(network, ip);
     let end = [first.as_slice(), b"0"].concat();
     (first, end)
 }
 
 pub fn is_host_address(key: &[u8]) -> bool {
-    parts::<4>(key, "addresses").is_some()
+    split_key::<4>(key, "addresses").is_some()
 }
 
-/// The address space and the address in an [`address`] or a [`host_address`].
+/// The address space and the address in an [`address_key`] or a [`host_address_key`].
 pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
-    let of_host = || parts(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
-    let [network, ip] = parts(key, "addresses").or_else(of_host)?;
+    let of_host = || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
+    let [network, ip] = split_key(key, "addresses").or_else(of_host)?;
     Some((network.parse().ok()?, ip.parse().ok()?))
 }
 
-/// The prefix of each [`freed`]. It lies among the addresses for the same reasons as [`of_services`].
-pub fn all_freed() -> Vec<u8> {
-    key(["addresses", "~freed", ""])
+/// The prefix of each [`freed_address_key`]. It lies among the addresses for the same reasons as [`service_data_prefix`].
+pub fn freed_addresses_prefix() -> Vec<u8> {
+    build_key(["addresses", "~freed", ""])
 }
 
-pub fn freed(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
-    key(["addresses", "~freed", tenant.as_str(), &ip.to_string()])
+pub fn freed_address_key(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
+    build_key(["addresses", "~freed", tenant.as_str(), &ip.to_string()])
 }
 
 /// The prefix of the shared keys about services. They lie among the addresses, which every host of a fabric may write
 /// and every agent follows. Each has three parts, so no release takes it for an address.
-pub fn of_services() -> Vec<u8> {
-    let mut prefix = all_addresses();
+pub fn service_data_prefix() -> Vec<u8> {
+    let mut prefix = all_addresses_prefix();
     prefix.push(b':');
     prefix
 }
 
 /// No name of a network has a colon, so no network can have these keys.
-fn about_services(kind: &str, rest: [&str; 2]) -> Vec<u8> {
-    let rest = key(rest);
-    [&of_services(), kind.as_bytes(), &rest[ROOT.len()..]].concat()
+fn service_data_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
+    let rest = build_key(rest);
+    [
+        &service_data_prefix(),
+        kind.as_bytes(),
+        &rest[ROOT_PREFIX.len()..],
+    ]
+    .concat()
 }
 
-pub fn service(tenant: &TenantName, name: &ServiceName) -> Vec<u8> {
-    about_services("services", [tenant.as_str(), name.as_str()])
+pub fn service_key(tenant: &TenantName, name: &ServiceName) -> Vec<u8> {
+    service_data_key("services", [tenant.as_str(), name.as_str()])
 }
 
-pub fn services(tenant: &TenantName) -> Vec<u8> {
-    about_services("services", [tenant.as_str(), ""])
+pub fn tenant_services_prefix(tenant: &TenantName) -> Vec<u8> {
+    service_data_key("services", [tenant.as_str(), ""])
 }
 
 pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
-    let [kind, tenant, name] = parts(key, "addresses")?;
+    let [kind, tenant, name] = split_key(key, "addresses")?;
     let both = tenant.parse().ok().zip(name.parse().ok());
     both.filter(|_| kind == ":services")
 }
 
 /// The ports that every host opens.
-pub fn fabric_ports() -> Vec<u8> {
-    about_services("fabric", ["ports", "all"])
+pub fn fabric_ports_key() -> Vec<u8> {
+    service_data_key("fabric", ["ports", "all"])
 }
 
-pub fn drains() -> Vec<u8> {
-    about_services("hosts", ["drained", ""])
+pub fn drains_prefix() -> Vec<u8> {
+    service_data_key("hosts", ["drained", ""])
 }
 
-pub fn drain(host: &str) -> Vec<u8> {
-    about_services("hosts", ["drained", host])
+pub fn drain_key(host: &str) -> Vec<u8> {
+    service_data_key("hosts", ["drained", host])
 }
 
 pub fn parse_drain(key: &[u8]) -> Option<String> {
-    let [_, _, host] = parts(key, "addresses").filter(|_| key.starts_with(&drains()))?;
+    let [_, _, host] = split_key(key, "addresses").filter(|_| key.starts_with(&drains_prefix()))?;
     Some(host)
 }
 
-pub fn all_attachments() -> Vec<u8> {
-    key(["attachments", ""])
+pub fn all_attachments_prefix() -> Vec<u8> {
+    build_key(["attachments", ""])
 }
 
-pub fn attachments(host: &str) -> Vec<u8> {
-    key(["attachments", host, ""])
+pub fn attachments_prefix(host: &str) -> Vec<u8> {
+    build_key(["attachments", host, ""])
 }
 
-pub fn of_target(host: &str, target: &Target) -> Vec<u8> {
-    key(["attachments", host, &target.stored(), ""])
+pub fn target_attachments_prefix(host: &str, target: &Target) -> Vec<u8> {
+    build_key(["attachments", host, &target.to_stored_text(), ""])
 }
 
-pub fn attachment(of: &Owner) -> Vec<u8> {
-    let target = of.target.stored();
-    key(["attachments", &of.host, &target, of.ifname.as_str()])
+pub fn attachment_key(of: &AttachmentId) -> Vec<u8> {
+    let target = of.target.to_stored_text();
+    build_key(["attachments", &of.host, &target, of.ifname.as_str()])
 }
 
-pub fn parse_attachment(key: &[u8]) -> Option<Owner> {
-    owner(parts(key, "attachments")?)
+pub fn parse_attachment(key: &[u8]) -> Option<AttachmentId> {
+    parts_to_attachment_id(split_key(key, "attachments")?)
 }
 
-pub fn all_users() -> Vec<u8> {
-    key(["users", ""])
+pub fn all_link_users_prefix() -> Vec<u8> {
+    build_key(["users", ""])
 }
 
-pub fn users_of_host(host: &str) -> Vec<u8> {
-    key(["users", host, ""])
+pub fn host_link_users_prefix(host: &str) -> Vec<u8> {
+    build_key(["users", host, ""])
 }
 
 /// The attachments that use one link of a host: an index, so that the last one to go
 /// is known without reading all of them.
-pub fn users(host: &str, link: &IfName) -> Vec<u8> {
-    key(["users", host, link.as_str(), ""])
+pub fn link_users_prefix(host: &str, link: &IfName) -> Vec<u8> {
+    build_key(["users", host, link.as_str(), ""])
 }
 
-pub fn user(of: &Owner, link: &IfName) -> Vec<u8> {
-    let target = of.target.stored();
-    key([
+pub fn link_user_key(of: &AttachmentId, link: &IfName) -> Vec<u8> {
+    let target = of.target.to_stored_text();
+    build_key([
         "users",
         &of.host,
         link.as_str(),
@@ -446,163 +462,164 @@ pub fn user(of: &Owner, link: &IfName) -> Vec<u8> {
     ])
 }
 
-pub fn is_user(key: &[u8], link: &IfName) -> bool {
-    parts::<4>(key, "users").is_some_and(|[_, of, ..]| of == link.as_str())
+pub fn is_link_user_key(key: &[u8], link: &IfName) -> bool {
+    split_key::<4>(key, "users").is_some_and(|[_, of, ..]| of == link.as_str())
 }
 
-pub fn parse_user(key: &[u8]) -> Option<Owner> {
-    let [host, _, target, ifname] = parts(key, "users")?;
-    owner([host, target, ifname])
+pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
+    let [host, _, target, ifname] = split_key(key, "users")?;
+    parts_to_attachment_id([host, target, ifname])
 }
 
 /// The ports of all hosts' bridges that are their own interfaces.
-pub fn all_ports() -> Vec<u8> {
-    key(["ports", ""])
+pub fn all_ports_prefix() -> Vec<u8> {
+    build_key(["ports", ""])
 }
 
-pub fn ports(host: &str) -> Vec<u8> {
-    key(["ports", host, ""])
+pub fn ports_prefix(host: &str) -> Vec<u8> {
+    build_key(["ports", host, ""])
 }
 
-pub fn ports_of(host: &str, bridge: &IfName) -> Vec<u8> {
-    key(["ports", host, bridge.as_str(), ""])
+pub fn bridge_ports_prefix(host: &str, bridge: &IfName) -> Vec<u8> {
+    build_key(["ports", host, bridge.as_str(), ""])
 }
 
-pub fn port(host: &str, bridge: &IfName, nic: &IfName) -> Vec<u8> {
-    key(["ports", host, bridge.as_str(), nic.as_str()])
+pub fn bridge_port_key(host: &str, bridge: &IfName, nic: &IfName) -> Vec<u8> {
+    build_key(["ports", host, bridge.as_str(), nic.as_str()])
 }
 
 /// The routes of a host to containers of others.
-pub fn direct_routes(host: &str) -> Vec<u8> {
-    key(["routes", host, ""])
+pub fn direct_routes_prefix(host: &str) -> Vec<u8> {
+    build_key(["routes", host, ""])
 }
 
-pub fn direct_route(host: &str, subnet: IpNetwork) -> Vec<u8> {
-    key(["routes", host, &subnet.to_string()])
+pub fn direct_route_key(host: &str, subnet: IpNetwork) -> Vec<u8> {
+    build_key(["routes", host, &subnet.to_string()])
 }
 
-pub fn all_bridges() -> Vec<u8> {
-    key(["bridges", ""])
+pub fn all_bridges_prefix() -> Vec<u8> {
+    build_key(["bridges", ""])
 }
 
 /// The bridges of a host that topologies made.
-pub fn bridges(host: &str) -> Vec<u8> {
-    key(["bridges", host, ""])
+pub fn bridges_prefix(host: &str) -> Vec<u8> {
+    build_key(["bridges", host, ""])
 }
 
-pub fn bridge(host: &str, name: &IfName) -> Vec<u8> {
-    key(["bridges", host, name.as_str()])
+pub fn bridge_key(host: &str, name: &IfName) -> Vec<u8> {
+    build_key(["bridges", host, name.as_str()])
 }
 
-pub fn all_tunnels() -> Vec<u8> {
-    key(["tunnels", ""])
+pub fn all_tunnels_prefix() -> Vec<u8> {
+    build_key(["tunnels", ""])
 }
 
-pub fn tunnels(host: &str) -> Vec<u8> {
-    key(["tunnels", host, ""])
+pub fn tunnels_prefix(host: &str) -> Vec<u8> {
+    build_key(["tunnels", host, ""])
 }
 
-pub fn tunnels_of_all_hosts() -> Vec<u8> {
-    key(["tunnels", ""])
+pub fn all_hosts_tunnels_prefix() -> Vec<u8> {
+    build_key(["tunnels", ""])
 }
 
-pub fn tunnel(host: &str, name: &IfName) -> Vec<u8> {
-    key(["tunnels", host, name.as_str()])
+pub fn tunnel_key(host: &str, name: &IfName) -> Vec<u8> {
+    build_key(["tunnels", host, name.as_str()])
 }
 
-pub fn all_compose() -> Vec<u8> {
-    key(["compose", ""])
+pub fn all_compose_prefix() -> Vec<u8> {
+    build_key(["compose", ""])
 }
 
-pub fn compose(host: &str) -> Vec<u8> {
-    key(["compose", host, ""])
+pub fn compose_prefix(host: &str) -> Vec<u8> {
+    build_key(["compose", host, ""])
 }
 
-pub fn compose_service(host: &str, project: &ComposeName, service: &ComposeName) -> Vec<u8> {
-    key(["compose", host, project.as_str(), service.as_str()])
+pub fn compose_service_key(host: &str, project: &ComposeName, service: &ComposeName) -> Vec<u8> {
+    build_key(["compose", host, project.as_str(), service.as_str()])
 }
 
 /// Stands for a service in the key of a project's hooks. That key lies among the provider's, because a host cannot
 /// write below a prefix that it did not get when it joined its fabric.
-pub const HOOKS: &str = "_hooks";
+pub const COMPOSE_HOOKS_KEY_PART: &str = "_hooks";
 
-pub fn compose_hooks(host: &str, project: &ComposeName) -> Vec<u8> {
-    key(["compose", host, project.as_str(), HOOKS])
+pub fn compose_hooks_key(host: &str, project: &ComposeName) -> Vec<u8> {
+    build_key(["compose", host, project.as_str(), COMPOSE_HOOKS_KEY_PART])
 }
 
-/// The project in a [`compose_hooks`] of this host.
+/// The project in a [`compose_hooks_key`] of this host.
 pub fn parse_compose_hooks(host: &str, key: &[u8]) -> Option<ComposeName> {
-    let [owner, project, service] = parts(key, "compose")?;
+    let [owner, project, service] = split_key(key, "compose")?;
     project
         .parse()
         .ok()
-        .filter(|_| owner == host && service == HOOKS)
+        .filter(|_| owner == host && service == COMPOSE_HOOKS_KEY_PART)
 }
 
-pub fn all_docker_networks() -> Vec<u8> {
-    key(["docker", ""])
+pub fn all_docker_networks_prefix() -> Vec<u8> {
+    build_key(["docker", ""])
 }
 
-pub fn docker_networks(host: &str) -> Vec<u8> {
-    key(["docker", host, ""])
+pub fn docker_networks_prefix(host: &str) -> Vec<u8> {
+    build_key(["docker", host, ""])
 }
 
-pub fn docker_network(host: &str, id: &str) -> Vec<u8> {
-    key(["docker", host, id])
+pub fn docker_network_key(host: &str, id: &str) -> Vec<u8> {
+    build_key(["docker", host, id])
 }
 
-pub fn all_peers() -> Vec<u8> {
-    key(["peers", ""])
+pub fn all_veth_peers_prefix() -> Vec<u8> {
+    build_key(["peers", ""])
 }
 
 /// The index from the far ends of veth pairs in one target to their attachments.
-pub fn peers(host: &str, target: &Target) -> Vec<u8> {
-    key(["peers", host, &target.stored(), ""])
+pub fn veth_peers_prefix(host: &str, target: &Target) -> Vec<u8> {
+    build_key(["peers", host, &target.to_stored_text(), ""])
 }
 
-pub fn peer(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
-    key(["peers", host, &target.stored(), ifname.as_str()])
+pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
+    build_key(["peers", host, &target.to_stored_text(), ifname.as_str()])
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        address, attachment, attachments as attachments_of, of_hosts, of_target, parse_address,
-        parse_attachment, parse_host, parse_user, user,
+        address_key, attachment_key, attachments_prefix, link_user_key, parse_address,
+        parse_attachment, parse_host, parse_link_user, per_host_kind_prefixes,
+        target_attachments_prefix,
     };
-    use crate::record::Owner;
+    use crate::record::AttachmentId;
 
     #[test]
     fn a_path_stays_one_part() {
-        let owner = Owner {
+        let owner = AttachmentId {
             host: "a/b".into(),
             target: "/proc/1/ns/net".parse().unwrap(),
             ifname: "eth1".parse().unwrap(),
         };
-        let key = String::from_utf8(attachment(&owner)).unwrap();
+        let key = String::from_utf8(attachment_key(&owner)).unwrap();
         assert_eq!(
             key,
             "/netpipe/v1/attachments/a%2Fb/%2Fproc%2F1%2Fns%2Fnet/eth1"
         );
         assert_eq!(parse_attachment(key.as_bytes()).as_ref(), Some(&owner));
-        let user = user(&owner, &"nic0.10".parse().unwrap());
-        assert_eq!(parse_user(&user), Some(owner));
+        let user = link_user_key(&owner, &"nic0.10".parse().unwrap());
+        assert_eq!(parse_link_user(&user), Some(owner));
         assert_eq!(parse_attachment(format!("{key}/x").as_bytes()), None);
     }
 
     #[test]
     fn a_host_is_read_from_any_of_its_keys() {
-        let [attachments, ..] = of_hosts();
-        let key = of_target("a/b", &"web".parse().unwrap());
+        let [attachments, ..] = per_host_kind_prefixes();
+        let key = target_attachments_prefix("a/b", &"web".parse().unwrap());
         let (host, own) = parse_host(&attachments, &key).unwrap();
         assert_eq!(host, "a/b");
-        assert_eq!(own, attachments_of(&host));
+        assert_eq!(own, attachments_prefix(&host));
         assert_eq!(parse_host(&attachments, b"/other/key"), None);
     }
 
     #[test]
     fn an_address_key_reads_back() {
-        let key = address(&"br0".parse().unwrap(), "fd00::5".parse().unwrap());
+        let key = address_key(&"br0".parse().unwrap(), "fd00::5".parse().unwrap());
         let (network, ip) = parse_address(&key).unwrap();
         assert_eq!(
             (network.as_str(), ip.to_string().as_str()),

@@ -19,7 +19,7 @@ pub enum LeaseKind {
 
 impl LeaseKind {
     /// The word for it, which is an ADDRESS too.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Dhcp => "dhcp",
             Self::Dhcp6 => "dhcp6",
@@ -27,7 +27,7 @@ impl LeaseKind {
         }
     }
 
-    pub fn of(address: &AddressSpec) -> Option<Self> {
+    pub fn from_address_spec(address: &AddressSpec) -> Option<Self> {
         match address {
             AddressSpec::Dhcp => Some(Self::Dhcp),
             AddressSpec::Dhcp6 => Some(Self::Dhcp6),
@@ -43,15 +43,15 @@ impl LeaseKind {
 
 impl std::fmt::Display for LeaseKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.word())
+        f.pad(self.as_str())
     }
 }
 
 /// A time that does not end, in seconds (RFC 2131 section 3.3, RFC 8415 section 7.7).
-pub const FOREVER: u32 = u32::MAX;
+pub const INFINITE_LEASE_SECS: u32 = u32::MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
+pub struct AddressLease {
     pub kind: LeaseKind,
     pub address: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -91,40 +91,40 @@ pub struct Lease {
     pub domain: Option<String>,
 }
 
-impl Lease {
+impl AddressLease {
     /// How many seconds of `length`, counted from when it was obtained, are left at a time.
     /// A clock that went backwards gives no more than it had.
-    pub fn left_of(&self, length: u32, at: u64) -> u32 {
-        if length == FOREVER {
-            return FOREVER;
+    pub fn remaining_secs_of(&self, length: u32, at: u64) -> u32 {
+        if length == INFINITE_LEASE_SECS {
+            return INFINITE_LEASE_SECS;
         }
         let passed = at.saturating_sub(self.obtained);
-        u32::try_from(u64::from(length).saturating_sub(passed)).unwrap_or(FOREVER - 1)
+        u32::try_from(u64::from(length).saturating_sub(passed)).unwrap_or(INFINITE_LEASE_SECS - 1)
     }
 
-    pub fn left(&self, at: u64) -> u32 {
-        self.left_of(self.seconds, at)
+    pub fn remaining_secs(&self, at: u64) -> u32 {
+        self.remaining_secs_of(self.seconds, at)
     }
 
-    pub fn is_over(&self, at: u64) -> bool {
-        self.left(at) == 0
+    pub fn is_expired(&self, at: u64) -> bool {
+        self.remaining_secs(at) == 0
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leasing {
+pub struct AttachmentLeases {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub asks: Vec<LeaseKind>,
     /// Those of them that are only being added: a crash takes them back.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<LeaseKind>,
-    #[serde(skip_serializing_if = "DhcpOptions::is_plain", default)]
+    #[serde(skip_serializing_if = "DhcpOptions::is_default", default)]
     pub told: DhcpOptions,
     /// The host name that the container was given, which servers get unless `told` has one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub hostname: Option<netpipe_spec::DhcpHostname>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub leases: Vec<Lease>,
+    pub leases: Vec<AddressLease>,
     /// Whether they are to be there at all times, after a restart too. Without an agent, a process in
     /// the background renews them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -135,8 +135,8 @@ pub struct Leasing {
     pub unprobed: bool,
 }
 
-impl Leasing {
-    pub fn is_none(&self) -> bool {
+impl AttachmentLeases {
+    pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
@@ -151,22 +151,23 @@ impl Leasing {
     }
 
     /// Whether an address is lost unless its lease is renewed.
-    pub fn can_run_out(&self) -> bool {
-        let ends = |one: &Lease| one.kind != LeaseKind::Slaac && one.seconds != FOREVER;
+    pub fn can_expire(&self) -> bool {
+        let ends =
+            |one: &AddressLease| one.kind != LeaseKind::Slaac && one.seconds != INFINITE_LEASE_SECS;
         self.leases.iter().any(ends)
     }
 
     /// Whether this address had a lease that has run out, so that the kernel has removed it.
-    pub fn has_ended(&self, address: &IpNetwork, at: u64) -> bool {
+    pub fn is_address_expired(&self, address: &IpNetwork, at: u64) -> bool {
         let mut own = self.leases.iter().filter(|one| one.address == *address);
-        own.any(|one| one.kind != LeaseKind::Slaac && one.is_over(at))
+        own.any(|one| one.kind != LeaseKind::Slaac && one.is_expired(at))
     }
 
-    pub fn asks_v4(&self) -> bool {
+    pub fn requests_ipv4(&self) -> bool {
         self.asks.iter().any(|kind| kind.is_v4())
     }
 
-    pub fn asks_v6(&self) -> bool {
+    pub fn requests_ipv6(&self) -> bool {
         self.asks.iter().any(|kind| !kind.is_v4())
     }
 
@@ -174,37 +175,37 @@ impl Leasing {
         self.leases.iter().map(|lease| &lease.address)
     }
 
-    pub fn of(&self, kind: LeaseKind) -> impl Iterator<Item = &Lease> {
+    pub fn leases_of_kind(&self, kind: LeaseKind) -> impl Iterator<Item = &AddressLease> {
         self.leases.iter().filter(move |lease| lease.kind == kind)
     }
 }
 
 impl AttachmentRecord {
     /// The MTU of the end in the target: a DHCP server may have asked for a smaller one.
-    pub fn inner_mtu(&self) -> u32 {
+    pub fn target_side_mtu(&self) -> u32 {
         let mut asked = self.leasing.leases.iter().filter_map(|lease| lease.mtu);
         asked.next().map_or(self.mtu, |mtu| mtu.min(self.mtu))
     }
 
     /// Its own addresses with those that were given for a time.
-    pub fn own_addresses(&self) -> Vec<IpNetwork> {
+    pub fn static_and_leased_addresses(&self) -> Vec<IpNetwork> {
         let leased = self.leasing.addresses();
         self.addresses.iter().chain(leased).copied().collect()
     }
 
     /// Whether it is being added to, so that a crash takes back no more than that.
-    pub fn is_being_extended(&self) -> bool {
+    pub fn is_adding_addresses(&self) -> bool {
         !self.adding.is_empty() || !self.leasing.adding.is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{FOREVER, Lease, LeaseKind, Leasing};
+    use super::{AddressLease, AttachmentLeases, INFINITE_LEASE_SECS, LeaseKind};
 
     #[test]
     fn only_leases_of_servers_that_were_not_given_back_are_renewed() {
-        let leasing = |kind: &str, has_lease: bool, held: bool| -> Leasing {
+        let leasing = |kind: &str, has_lease: bool, held: bool| -> AttachmentLeases {
             let lease = serde_json::json!({
                 "kind": kind, "address": "10.0.0.5/24", "client": "", "obtained": 1000,
                 "seconds": 60, "renew": 30, "rebind": 52,
@@ -221,23 +222,27 @@ mod tests {
 
     #[test]
     fn a_lease_ends_when_its_seconds_are_over() {
-        let lease: Lease = serde_json::from_value(serde_json::json!({
+        let lease: AddressLease = serde_json::from_value(serde_json::json!({
             "kind": "dhcp", "address": "10.0.0.5/24", "client": "00:01", "obtained": 1000,
             "seconds": 60, "renew": 30, "rebind": 52,
         }))
         .unwrap();
         assert_eq!(lease.kind, LeaseKind::Dhcp);
         assert_eq!(
-            (lease.left(1000), lease.left(1059), lease.left(1060)),
+            (
+                lease.remaining_secs(1000),
+                lease.remaining_secs(1059),
+                lease.remaining_secs(1060)
+            ),
             (60, 1, 0)
         );
         // A clock that was put back.
-        assert_eq!(lease.left(10), 60);
-        assert!(lease.is_over(2000));
-        let forever = Lease {
-            seconds: FOREVER,
+        assert_eq!(lease.remaining_secs(10), 60);
+        assert!(lease.is_expired(2000));
+        let forever = AddressLease {
+            seconds: INFINITE_LEASE_SECS,
             ..lease
         };
-        assert!(!forever.is_over(u64::MAX));
+        assert!(!forever.is_expired(u64::MAX));
     }
 }

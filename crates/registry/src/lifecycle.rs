@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum RecordState {
     Pending,
     Active,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
+pub enum LifecyclePhase {
     /// Reserved; the kernel may have none, some or all of it. A crash takes it back.
     Pending,
     /// An attachment gets more addresses: a crash takes back those alone.
@@ -27,9 +27,9 @@ pub enum Phase {
     Leaving,
 }
 
-impl Phase {
+impl LifecyclePhase {
     /// The word in tables and for programs; each kind of record has its own for the last phase.
-    pub fn word(self, leaving: &'static str) -> &'static str {
+    pub fn label(self, leaving: &'static str) -> &'static str {
         match self {
             Self::Leaving => leaving,
             Self::Active => "active",
@@ -41,7 +41,7 @@ impl Phase {
 /// The state of a port, direct route or tunnel, in the same fields of all records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lifecycle {
-    pub state: State,
+    pub state: RecordState,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -53,30 +53,30 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> LifecyclePhase {
         match self.state {
-            _ if self.leaving => Phase::Leaving,
-            State::Active => Phase::Active,
-            State::Pending if self.restoring => Phase::Restoring,
-            State::Pending => Phase::Pending,
+            _ if self.leaving => LifecyclePhase::Leaving,
+            RecordState::Active => LifecyclePhase::Active,
+            RecordState::Pending if self.restoring => LifecyclePhase::Restoring,
+            RecordState::Pending => LifecyclePhase::Pending,
         }
     }
 
     pub fn is_active(&self) -> bool {
-        self.phase() == Phase::Active
+        self.phase() == LifecyclePhase::Active
     }
 
     #[must_use]
-    pub fn done(&self) -> Self {
+    pub fn to_active(&self) -> Self {
         Self {
-            state: State::Active,
+            state: RecordState::Active,
             restoring: false,
             ..self.clone()
         }
     }
 
     #[must_use]
-    pub fn leaving(&self) -> Self {
+    pub fn to_leaving(&self) -> Self {
         Self {
             leaving: true,
             ..self.clone()
@@ -84,15 +84,15 @@ impl Lifecycle {
     }
 
     /// The state of a record from before a reboot, until it is restored.
-    pub fn of_earlier_boot(&self) -> Option<Self> {
-        (self.phase() == Phase::Restoring).then(|| Self {
+    pub fn state_before_restore(&self) -> Option<Self> {
+        (self.phase() == LifecyclePhase::Restoring).then(|| Self {
             boot_id: String::new(),
-            ..self.done()
+            ..self.to_active()
         })
     }
 
     /// Whether both were made in one boot and host namespace.
-    pub fn is_beside(&self, other: &Self) -> bool {
+    pub fn is_same_boot_and_netns(&self, other: &Self) -> bool {
         self.boot_id == other.boot_id && self.host_cookie == other.host_cookie
     }
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use crate::networks::Decoded;
+use crate::networks::NetworkDecodeCache;
 use crate::record::AttachmentRecord;
 use crate::segment::Segment;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, PortVlans, VlanId};
@@ -12,28 +12,28 @@ use netpipe_sys::link::Link;
 /// The alternative names of this host's links, as far as they were looked up, and the networks that
 /// may belong to their segments.
 #[derive(Debug, Default)]
-pub struct Names {
-    links: RefCell<Links>,
-    pub(super) networks: Decoded,
+pub struct LinkNameCache {
+    links: RefCell<LinkNameMaps>,
+    pub(super) networks: NetworkDecodeCache,
 }
 
 #[derive(Debug, Default)]
-struct Links {
+struct LinkNameMaps {
     /// By the kernel's name.
-    known: HashMap<IfName, Known>,
+    known: HashMap<IfName, AltnamesAndPvid>,
     /// The kernel's name by each other one.
     others: HashMap<IfName, IfName>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct AltnamesAndPvid {
     others: Vec<IfName>,
     /// The VLAN that ports of the bridge are in unless they are put into another.
     pvid: Option<VlanId>,
 }
 
-impl Names {
-    pub fn learn(&self, link: &Link) {
+impl LinkNameCache {
+    pub fn insert_link(&self, link: &Link) {
         let Ok(name) = link.name.parse::<IfName>() else {
             return;
         };
@@ -43,21 +43,21 @@ impl Names {
         let named = others.iter().map(|other| (other.clone(), name.clone()));
         links.others.extend(named);
         let pvid = link.default_pvid;
-        links.known.insert(name, Known { others, pvid });
+        links.known.insert(name, AltnamesAndPvid { others, pvid });
     }
 
     /// Whether it is the kernel's name of a link that was looked up.
-    pub fn is_kernels(&self, name: &IfName) -> bool {
+    pub fn is_primary_name(&self, name: &IfName) -> bool {
         self.links.borrow().known.contains_key(name)
     }
 
     /// Whether it is another name of a link that was looked up.
-    pub fn is_other(&self, name: &IfName) -> bool {
+    pub fn is_altname(&self, name: &IfName) -> bool {
         self.links.borrow().others.contains_key(name)
     }
 
     /// All names of a link, the kernel's first.
-    pub fn all_of(&self, name: &IfName) -> Vec<IfName> {
+    pub fn name_and_altnames(&self, name: &IfName) -> Vec<IfName> {
         let links = self.links.borrow();
         let known = links.known.get(name);
         let others = known.into_iter().flat_map(|known| &known.others);
@@ -65,41 +65,57 @@ impl Names {
     }
 
     /// The VLAN of a link's untagged ports. A link that is not there will be a new bridge.
-    fn pvid(&self, name: &IfName) -> Option<VlanId> {
+    fn default_pvid(&self, name: &IfName) -> Option<VlanId> {
         let links = self.links.borrow();
         let known = links.known.get(name);
         known.map_or(VlanId::new(1), |known| known.pvid)
     }
 
     /// A segment by the kernel's name of its link, and without the VLAN if that is the ports' default.
-    pub(super) fn canonical(&self, segment: &Segment) -> Segment {
+    pub(super) fn canonical_segment(&self, segment: &Segment) -> Segment {
         let links = self.links.borrow();
         let link = links.others.get(&segment.link).unwrap_or(&segment.link);
-        Segment::new(link, segment.vlan.filter(|id| Some(*id) != self.pvid(link)))
+        Segment::new(
+            link,
+            segment
+                .vlan
+                .filter(|id| Some(*id) != self.default_pvid(link)),
+        )
     }
 
     /// Whether an attachment is on the bridge and VLAN of a network with port security, in any address space.
-    pub fn is_secured_by(&self, record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+    pub fn is_on_port_security_network(
+        &self,
+        record: &AttachmentRecord,
+        spec: &NetworkSpec,
+    ) -> bool {
         let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
             return false;
         };
-        let secured = self.canonical(&Segment::new(bridge, spec.vlan));
-        let is_there = |vlan| self.canonical(&Segment::new(&record.link, vlan)) == secured;
+        let secured = self.canonical_segment(&Segment::new(bridge, spec.vlan));
+        let is_there = |vlan| self.canonical_segment(&Segment::new(&record.link, vlan)) == secured;
         match &record.vlan {
-            Some(own) => PortVlans::from(own).all().ids().map(Some).any(is_there),
+            Some(own) => PortVlans::from(own)
+                .all_vlans()
+                .ids()
+                .map(Some)
+                .any(is_there),
             None => is_there(None),
         }
     }
 
     /// The address spaces that are named after the link of a canonical segment.
-    pub(super) fn spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
+    pub(super) fn link_address_spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
         let mut all = Vec::new();
-        for name in self.all_of(&segment.link) {
-            let own = NetworkName::of_link(&name, segment.vlan);
-            all.extend([own.on_host(host), own]);
+        for name in self.name_and_altnames(&segment.link) {
+            let own = NetworkName::default_for_link(&name, segment.vlan);
+            all.extend([own.with_host_suffix(host), own]);
             if segment.vlan.is_none() {
-                all.push(NetworkName::of_hosts(&name));
-                all.push(NetworkName::of_link(&name, self.pvid(&segment.link)));
+                all.push(NetworkName::for_host_addresses(&name));
+                all.push(NetworkName::default_for_link(
+                    &name,
+                    self.default_pvid(&segment.link),
+                ));
             }
         }
         all

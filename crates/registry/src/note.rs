@@ -1,11 +1,11 @@
-//! The notes of addresses. netpipe's own start with [`MARK`], and say for whom an address is reserved.
+//! The notes of addresses. netpipe's own start with [`OWNER_MARK_PREFIX`], and say for whom an address is reserved.
 
-use netpipe_spec::{MARK, Mac, ServiceName};
+use netpipe_spec::{Mac, OWNER_MARK_PREFIX, ServiceName};
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Note<'a> {
+pub enum ReservationNote<'a> {
     /// A container of Docker's on that host.
-    Docker(&'a str, Holder),
+    Docker(&'a str, DockerAddressOwner),
     /// A service of Compose, as `HOST/PROJECT/SERVICE`.
     Compose(&'a str),
     /// A service of the network's tenant, by its name. The note has no slash, so no release takes it for a host's.
@@ -14,20 +14,20 @@ pub enum Note<'a> {
     Other,
 }
 
-impl<'a> From<&'a str> for Note<'a> {
+impl<'a> From<&'a str> for ReservationNote<'a> {
     fn from(text: &'a str) -> Self {
-        text.strip_prefix(MARK)
-            .and_then(Self::own)
+        text.strip_prefix(OWNER_MARK_PREFIX)
+            .and_then(Self::parse_netpipe_note)
             .unwrap_or(Self::Other)
     }
 }
 
-impl<'a> Note<'a> {
-    pub(super) fn of_service(name: &ServiceName) -> String {
-        format!("{MARK}service {name}")
+impl<'a> ReservationNote<'a> {
+    pub(super) fn format_for_service(name: &ServiceName) -> String {
+        format!("{OWNER_MARK_PREFIX}service {name}")
     }
 
-    fn own(text: &'a str) -> Option<Self> {
+    fn parse_netpipe_note(text: &'a str) -> Option<Self> {
         if let Some(name) = text.strip_prefix("service ").filter(|it| !it.contains('/')) {
             return Some(Self::Service(name));
         }
@@ -49,7 +49,7 @@ impl<'a> Note<'a> {
             "docker-ip-stopped" => (true, false),
             _ => return None,
         };
-        let holder = Holder {
+        let holder = DockerAddressOwner {
             uses,
             fixed,
             id: id.to_owned(),
@@ -63,7 +63,7 @@ impl<'a> Note<'a> {
 
 /// The container of Docker's that has an address. `id` and `name` are empty until Docker gives them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct DockerAddressOwner {
     /// Whether the container uses the address now, or only keeps it for its next start.
     pub uses: bool,
     /// Whether the container requested this address with `--ip`.
@@ -77,8 +77,8 @@ pub struct Holder {
     pub mac: Option<Mac>,
 }
 
-impl Holder {
-    pub fn note(&self, host: &str) -> String {
+impl DockerAddressOwner {
+    pub fn to_note(&self, host: &str) -> String {
         let word = match (self.fixed, self.uses) {
             (false, true) => "docker",
             (false, false) => "docker-stopped",
@@ -89,30 +89,30 @@ impl Holder {
             name, id, token, ..
         } = self;
         let mac = self.mac.map(|mac| format!("/{mac}")).unwrap_or_default();
-        format!("{MARK}{host}/{word}/{name}/{id}/{token}{mac}")
+        format!("{OWNER_MARK_PREFIX}{host}/{word}/{name}/{id}/{token}{mac}")
     }
 
     /// The holder in a note, if it is a container of this host.
-    pub fn of(host: &str, note: &str) -> Option<Self> {
-        match Note::from(note) {
-            Note::Docker(own, holder) if own == host => Some(holder),
+    pub fn from_note(host: &str, note: &str) -> Option<Self> {
+        match ReservationNote::from(note) {
+            ReservationNote::Docker(own, holder) if own == host => Some(holder),
             _ => None,
         }
     }
 
     /// A copy with `uses` set.
-    pub fn with_use(&self, uses: bool) -> Self {
+    pub fn with_in_use(&self, uses: bool) -> Self {
         Self {
             uses,
             ..self.clone()
         }
     }
 
-    pub fn is_known(&self) -> bool {
+    pub fn has_id_or_name(&self) -> bool {
         !self.id.is_empty() || !self.name.is_empty()
     }
 
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same_container(&self, other: &Self) -> bool {
         let same = |one: &str, other: &str| !one.is_empty() && one == other;
         same(&self.id, &other.id) || same(&self.name, &other.name)
     }
@@ -120,7 +120,7 @@ impl Holder {
 
 #[cfg(test)]
 mod tests {
-    use super::{Holder, Note};
+    use super::{DockerAddressOwner, ReservationNote};
 
     #[test]
     fn stored_notes_are_read_and_written_unchanged() {
@@ -134,16 +134,19 @@ mod tests {
             ),
             ("netpipe:h1/docker-ip-stopped/web/4f/7f", true, false),
         ] {
-            let holder = Holder::of("h1", text).unwrap();
+            let holder = DockerAddressOwner::from_note("h1", text).unwrap();
             assert_eq!((holder.fixed, holder.uses), (fixed, uses));
-            assert_eq!(holder.note("h1"), text);
-            assert_eq!(Holder::of("h", text), None);
+            assert_eq!(holder.to_note("h1"), text);
+            assert_eq!(DockerAddressOwner::from_note("h", text), None);
         }
-        let service = Note::from("netpipe:compose h1/lamp/net printer");
-        assert_eq!(service, Note::Compose("h1/lamp/net"));
-        assert_eq!(Note::from("netpipe:service api"), Note::Service("api"));
+        let service = ReservationNote::from("netpipe:compose h1/lamp/net printer");
+        assert_eq!(service, ReservationNote::Compose("h1/lamp/net"));
+        assert_eq!(
+            ReservationNote::from("netpipe:service api"),
+            ReservationNote::Service("api")
+        );
         for text in ["h1/docker/web/4f/7f", "netpipe:h1/docker/web/eth0"] {
-            assert_eq!(Note::from(text), Note::Other);
+            assert_eq!(ReservationNote::from(text), ReservationNote::Other);
         }
     }
 }

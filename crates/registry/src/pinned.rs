@@ -8,12 +8,12 @@ use crate::hooks::HookRecord;
 use crate::host::HostRecord;
 use crate::port::{DirectRouteRecord, PortRecord};
 use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
-use crate::service::{Backend, DrainRecord, FabricPorts, ServiceRecord};
+use crate::service::{BackendRecord, DrainRecord, FabricPortsRecord, ServiceRecord};
 use crate::tunnel::TunnelRecord;
 
 /// Claims that a text, less the white space between its lines, is read and written as it stands.
 #[track_caller]
-fn pin<T: serde::Serialize + for<'de> serde::Deserialize<'de>>(text: &str) {
+fn assert_json_round_trip<T: serde::Serialize + for<'de> serde::Deserialize<'de>>(text: &str) {
     let text: String = text.lines().map(str::trim).collect();
     // Only the key of a network admits later versions.
     let record: T = decode(b"/netpipe/v1/networks/pinned", text.as_bytes()).unwrap();
@@ -22,7 +22,7 @@ fn pin<T: serde::Serialize + for<'de> serde::Deserialize<'de>>(text: &str) {
 
 #[test]
 fn an_attachment() {
-    pin::<AttachmentRecord>(
+    assert_json_round_trip::<AttachmentRecord>(
         r#"{"version":1,"host":"h1","target":"netns:web","ifname":"eth1","state":"pending",
         "boot_id":"b","container":"c0ffee","engine":"/run/docker.sock","netns_cookie":2,
         "host_cookie":1,"store":"8e71a920","kind":"bridge","link":"br0",
@@ -64,7 +64,7 @@ fn an_attachment() {
 
 #[test]
 fn a_nic_that_replaces_another_attachment() {
-    pin::<AttachmentRecord>(
+    assert_json_round_trip::<AttachmentRecord>(
         r#"{"version":1,"host":"h1","target":"netns:web","ifname":"eth1","state":"active",
         "boot_id":"b","netns_cookie":2,"host_cookie":1,"kind":"phys","link":"eth5",
         "home":{"alias":"lab","kind":"dummy","mac":"02:00:00:00:00:05","mtu":1500,"up":true,
@@ -90,19 +90,19 @@ fn a_nic_that_replaces_another_attachment() {
 
 #[test]
 fn an_address_and_a_network() {
-    pin::<AddressRecord>(
+    assert_json_round_trip::<AddressRecord>(
         r#"{"version":1,"owner":{"host":"h1","target":"netns:web","ifname":"eth1"},
         "reserved":true,"note":"printer"}"#,
     );
-    pin::<AddressRecord>(
+    assert_json_round_trip::<AddressRecord>(
         r#"{"version":1,"of":"br0",
         "holder":{"host":"h1","kind":"port","name":"eth0","link":"br0"}}"#,
     );
-    pin::<NetworkRecord>(
+    assert_json_round_trip::<NetworkRecord>(
         r#"{"version":3,"bridge":"br0","subnets":[],"gateways":[],"ranges":[],"exclude":[],
         "port_security":true,"original":{"subnets":["10.0.0.0/24"]}}"#,
     );
-    pin::<NetworkRecord>(
+    assert_json_round_trip::<NetworkRecord>(
         r#"{"version":1,"bridge":"br-shop","subnets":["10.20.0.0/24","fd20::/64"],
         "gateways":["10.20.0.1"],"ranges":["10.20.0.10-10.20.0.99"],
         "exclude":["10.20.0.20-10.20.0.29"],"compose":true,"topology":"shop",
@@ -112,25 +112,28 @@ fn an_address_and_a_network() {
 
 #[test]
 fn a_service_with_its_backends_and_ports() {
-    pin::<ServiceRecord>(
+    assert_json_round_trip::<ServiceRecord>(
         r#"{"version":1,"network":"shop","addresses":["10.1.0.254","fd00::1:0"]}"#,
     );
-    pin::<FabricPorts>(
+    assert_json_round_trip::<FabricPortsRecord>(
         r#"{"version":1,"ports":[{"tenant":"acme","service":"api","protocol":"tcp",
         "ports":{"start":443,"end":443}}]}"#,
     );
-    pin::<DrainRecord>(r#"{"version":1,"since":1000,"boot":"b"}"#);
-    let reserved = encode(&AddressRecord::of_service(&"api".parse().unwrap())).unwrap();
+    assert_json_round_trip::<DrainRecord>(r#"{"version":1,"since":1000,"boot":"b"}"#);
+    let reserved = encode(&AddressRecord::new_service_reservation(
+        &"api".parse().unwrap(),
+    ))
+    .unwrap();
     assert_eq!(reserved, br#"{"version":1,"note":"netpipe:service api"}"#);
     // It is the field `backend` of an attachment, and has no version of its own.
     let text = r#"{"services":[{"name":"api","addresses":["10.1.0.254"]}],"health":"stopping"}"#;
-    let backend: Backend = serde_json::from_str(text).unwrap();
+    let backend: BackendRecord = serde_json::from_str(text).unwrap();
     assert_eq!(encode(&backend).unwrap(), text.as_bytes());
 }
 
 #[test]
 fn a_port() {
-    pin::<PortRecord>(
+    assert_json_round_trip::<PortRecord>(
         r#"{"version":1,"host":"h1","bridge":"br0","nic":"eth0","state":"active","leaving":true,
         "restoring":true,"boot_id":"b","host_cookie":1,"nic_mac":"02:00:00:00:00:01",
         "nic_up":true,"was_port":false,
@@ -148,7 +151,7 @@ fn a_port() {
 
 #[test]
 fn a_direct_route() {
-    pin::<DirectRouteRecord>(
+    assert_json_round_trip::<DirectRouteRecord>(
         r#"{"version":1,"host":"h1","subnet":"10.2.0.0/24","via":"192.0.2.20","dev":"eth0",
         "pinned":true,"metric":5,"state":"pending","leaving":true,"restoring":true,"boot_id":"b",
         "host_cookie":1,"adopted":false,"settings":["net/ipv4/ip_forward=1"],
@@ -161,7 +164,7 @@ fn a_direct_route() {
 
 #[test]
 fn a_tunnel() {
-    pin::<TunnelRecord>(
+    assert_json_round_trip::<TunnelRecord>(
         r#"{"version":1,"host":"h1","name":"vx20","state":"active","boot_id":"b","host_cookie":1,
         "store":"8e71a920","kind":"vxlan","local":"192.0.2.10","remote":"192.0.2.20","id":20,
         "ttl":64,"tos":0,"port":4789,"learning":true,"dev":"eth0","mac":"02:00:00:00:00:01",
@@ -175,20 +178,22 @@ fn a_tunnel() {
 
 #[test]
 fn a_bridge_of_a_topology_and_a_machine() {
-    pin::<BridgeRecord>(r#"{"version":1,"host":"h1","name":"br0","topology":"shop"}"#);
-    pin::<BridgeRecord>(
+    assert_json_round_trip::<BridgeRecord>(
+        r#"{"version":1,"host":"h1","name":"br0","topology":"shop"}"#,
+    );
+    assert_json_round_trip::<BridgeRecord>(
         r#"{"version":1,"host":"h1","name":"br0","topology":"shop","made":{"boot_id":"b",
         "host_cookie":1,"ovs":true,"datapath":"netdev","addresses":["10.0.0.1/24"],"mtu":1400,
         "mac":"02:00:00:00:00:01","stp":true,"vlans":"802.1ad","ports":["eth0"],
         "compose":true,"replaces":{"addresses":["10.0.0.2/24"],"ports":["eth1"],"mtu":1500,
         "mac":true,"vlan_filtering":true}},"port_vlans":[{"port":"eth0","tagged":"10","topology":"shop"}]}"#,
     );
-    pin::<HostRecord>(r#"{"version":1,"machine":"m"}"#);
+    assert_json_round_trip::<HostRecord>(r#"{"version":1,"machine":"m"}"#);
 }
 
 #[test]
 fn a_service_of_compose() {
-    pin::<ComposeRecord>(
+    assert_json_round_trip::<ComposeRecord>(
         r#"{"version":1,"host":"h1","project":"shop","service":"net","state":"active",
         "leaving":true,"boot_id":"b","host_cookie":1,"asked":["bridge=br-c"],
         "bridge":{"name":"br-c","ovs":false,"made":true,"index":10},
@@ -215,7 +220,7 @@ fn the_hooks_of_a_project_also_read_as_a_service() {
         {"vlans":{"bridge":"br0","port":"wan","ids":"10,20"}},{"port":{"bridge":"br0","nic":"eth1"}},
         {"network":"acme"}],"prunes":true}"#
         .replace("RUN", run);
-    pin::<HookRecord>(&text);
+    assert_json_round_trip::<HookRecord>(&text);
 
     let service: ComposeRecord = decode(b"", text.as_bytes()).unwrap();
     assert!(!service.is_unfinished());
@@ -223,7 +228,7 @@ fn the_hooks_of_a_project_also_read_as_a_service() {
 
 #[test]
 fn a_listing() {
-    pin::<AttachmentRecord>(
+    assert_json_round_trip::<AttachmentRecord>(
         r#"{"version":1,"host":"h1","target":"vpn","ifname":"eth1","state":"active","boot_id":"b",
         "netns_cookie":2,"host_cookie":0,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:06",
         "mtu":1500,"listing":

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::host_address::{HostAddress, HostLink, Role};
+use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use crate::lifecycle::Lifecycle;
-use crate::single::Single;
+use crate::single::KeyedRecord;
 use crate::{keys, stored};
 use netpipe_spec::{IfName, Mac, Sysctl, TopologyName};
-use netpipe_sys::firewall::RouteRule;
-use netpipe_sys::verbatim::{VerbatimAddress, VerbatimRoute};
+use netpipe_sys::firewall::RouteAcceptRule;
+use netpipe_sys::verbatim::{RawAddress, RawRoute};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRecord {
@@ -27,7 +27,7 @@ pub struct PortRecord {
     #[serde(default)]
     pub was_port: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub moved: Option<MovedConfig>,
+    pub moved: Option<MovedNicConfig>,
     /// The topology that added the port, and may prune it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
@@ -35,7 +35,7 @@ pub struct PortRecord {
 
 /// The objects that a bridge took from its port, and their previous state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MovedConfig {
+pub struct MovedNicConfig {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge_mac: Option<Mac>,
     pub bridge_mtu: u32,
@@ -49,32 +49,32 @@ pub struct MovedConfig {
     pub saved: Vec<Sysctl>,
     /// The addresses, in the kernel's order.
     #[serde(default, with = "stored")]
-    pub addresses: Vec<VerbatimAddress>,
+    pub addresses: Vec<RawAddress>,
     /// The addresses of fe80::/10 that both have.
     #[serde(default, with = "stored")]
-    pub copied: Vec<VerbatimAddress>,
+    pub copied: Vec<RawAddress>,
     /// The routes in the order in which they are made: those without a next hop first, for
     /// they make the others' next hops reachable, and of those alike the first one last, for
     /// each comes before those that are there.
     #[serde(default, with = "stored")]
-    pub routes: Vec<VerbatimRoute>,
+    pub routes: Vec<RawRoute>,
     /// The routes to subnets that the kernel makes with addresses.
     #[serde(default, with = "stored")]
-    pub connected: Vec<VerbatimRoute>,
+    pub connected: Vec<RawRoute>,
 }
 
-impl Single for PortRecord {
+impl KeyedRecord for PortRecord {
     fn key(&self) -> Vec<u8> {
-        keys::port(&self.host, &self.bridge, &self.nic)
+        keys::bridge_port_key(&self.host, &self.bridge, &self.nic)
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
-        let holder = HostLink {
+        let holder = HostLinkId {
             link: self.bridge.clone(),
-            ..HostLink::new(&self.host, Role::Port, &self.nic)
+            ..HostLinkId::new(&self.host, HostLinkKind::Port, &self.nic)
         };
         let all = self.moved.iter().flat_map(|moved| &moved.addresses);
-        holder.with(all.map(|address| address.ip))
+        holder.to_host_addresses(all.map(|address| address.ip))
     }
 }
 
@@ -96,25 +96,25 @@ pub struct DirectRouteRecord {
     #[serde(default)]
     pub adopted: bool,
     /// The sysctls that earlier releases keep set. This one derives them from the interfaces.
-    #[serde(default, deserialize_with = "stored::found")]
+    #[serde(default, deserialize_with = "stored::deserialize_raw_sysctls")]
     pub settings: Vec<Sysctl>,
     /// The values of settings before the first route, in the order in which they are restored.
-    #[serde(default, deserialize_with = "stored::found")]
+    #[serde(default, deserialize_with = "stored::deserialize_raw_sysctls")]
     pub saved: Vec<Sysctl>,
     #[serde(default)]
     pub firewall: bool,
     #[serde(default, with = "stored")]
-    pub rules: Vec<RouteRule>,
+    pub rules: Vec<RouteAcceptRule>,
 }
 
 impl DirectRouteRecord {
-    pub fn route(&self) -> VerbatimRoute {
-        VerbatimRoute::new(self.subnet, self.via, self.metric)
+    pub fn to_raw_route(&self) -> RawRoute {
+        RawRoute::new(self.subnet, self.via, self.metric)
     }
 }
 
-impl Single for DirectRouteRecord {
+impl KeyedRecord for DirectRouteRecord {
     fn key(&self) -> Vec<u8> {
-        keys::direct_route(&self.host, self.subnet)
+        keys::direct_route_key(&self.host, self.subnet)
     }
 }

@@ -5,95 +5,100 @@ use std::net::IpAddr;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize, Serializer};
 
-pub use crate::attachment::{AttachmentRecord, ContainerDns, IPV6_OF_LOOPBACK, Saved};
+pub use crate::attachment::{
+    AttachmentRecord, ContainerDns, DisplacedConfig, LO_DISABLE_IPV6_SYSCTL,
+};
 pub use crate::engine_network::{EngineNetwork, EngineNetworkName};
-use crate::host_address::HostLink;
-use crate::inherited::MemberSettings;
-pub use crate::lifecycle::State;
-use crate::sharing::Sharing;
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_spec::{IfName, MARK, NetworkName, NetworkSpec, StoreId, Target, TopologyName, shown};
+use crate::host_address::HostLinkId;
+use crate::inherited::InheritedSettings;
+pub use crate::lifecycle::RecordState;
+use crate::sharing::SharedOwnership;
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_spec::{
+    IfName, NetworkName, NetworkSpec, OWNER_MARK_PREFIX, StoreId, Target, TopologyName,
+    escape_truncated,
+};
 
 /// In which network namespace a link is, or a step happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum NetnsSide {
     Host,
     Target,
 }
 
-pub const VERSION: u32 = 1;
+pub const RECORD_VERSION: u32 = 1;
 
 /// The version of a network with access lists or an exit. Release 0.2.0 skips unknown fields, and would start containers in
 /// such a network without them.
-const VERSION_WITH_LISTS: u32 = 2;
+const VERSION_WITH_ACCESS_LISTS: u32 = 2;
 
 /// The same for port security and release 0.4.0.
 const VERSION_WITH_PORT_SECURITY: u32 = 3;
 
-const OWN_START: &[u8] = br#"{"version":1,"#;
+const VERSION_1_JSON_PREFIX: &[u8] = br#"{"version":1,"#;
 
 /// The alias of a bridge made by `netpipe bridge add`: it stays until `bridge del`.
-pub const OWN_BRIDGE: &str = "netpipe:bridge";
+pub const PERMANENT_BRIDGE_OWNER_MARK: &str = "netpipe:bridge";
 
 /// The alias of a bridge that an attachment had made: it goes with its last port. Bridges
 /// of before stores had ids are marked without one.
-pub fn auto_bridge(store: Option<StoreId>) -> String {
+pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
     match store {
-        Some(id) => format!("{MARK}bridge:auto:{id}"),
-        None => format!("{MARK}bridge:auto"),
+        Some(id) => format!("{OWNER_MARK_PREFIX}bridge:auto:{id}"),
+        None => format!("{OWNER_MARK_PREFIX}bridge:auto"),
     }
 }
 
 /// Whether an alias is that of a bridge which an attachment had made, of whichever store.
-pub fn is_auto_bridge(alias: &str) -> bool {
-    let unnamed = auto_bridge(None);
+pub fn is_auto_bridge_mark(alias: &str) -> bool {
+    let unnamed = auto_bridge_owner_mark(None);
     let rest = alias.strip_prefix(unnamed.as_str());
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
 /// The alias of the host's end of an attachment, from its store and its owner's text.
-pub fn mark(store: Option<StoreId>, owner: &str) -> String {
+pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
     let alias = match store {
-        Some(id) => format!("{MARK}{id}/{owner}"),
-        None => format!("{MARK}{owner}"),
+        Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{owner}"),
+        None => format!("{OWNER_MARK_PREFIX}{owner}"),
     };
-    shortened(alias, LONGEST_MARK)
+    truncate_with_digest(alias, MAX_OWNER_MARK_BYTES)
 }
 
 /// The text itself if it fits into so many bytes, or else its start and a digest of the whole:
 /// names of containers and groups may differ at their very end only.
-pub(super) fn shortened(text: String, longest: usize) -> String {
+pub(super) fn truncate_with_digest(text: String, longest: usize) -> String {
     if text.len() <= longest {
         return text;
     }
     let digest = u128::from_be_bytes(Md5::digest(&text).into()) >> 64;
-    let start = text.floor_char_boundary(longest - DIGEST);
+    let start = text.floor_char_boundary(longest - DIGEST_SUFFIX_BYTES);
     format!("{}~{digest:016x}", &text[..start])
 }
 
 /// Whether the owner in an alias may be shortened, so that it tells of none.
-pub fn may_be_shortened(alias: &str) -> bool {
+pub fn mark_may_be_truncated(alias: &str) -> bool {
     // A character that is left out for its last byte leaves up to three bytes unused.
-    alias.len() + 3 >= LONGEST_MARK
+    alias.len() + 3 >= MAX_OWNER_MARK_BYTES
 }
 
 /// The most bytes of an alias: it has to be shorter than IFALIASZ, 256, with a NUL at its end
 /// (`dev_set_alias` in net/core/dev.c).
-pub const LONGEST_MARK: usize = 254;
+pub const MAX_OWNER_MARK_BYTES: usize = 254;
 
 /// The replacement for the rest of a shortened mark: a sign and 16 hex digits.
-const DIGEST: usize = 17;
+const DIGEST_SUFFIX_BYTES: usize = 17;
 
 /// The owner of an address: one attachment of one host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Owner {
+pub struct AttachmentId {
     pub host: String,
     /// The target under its canonical name.
     pub target: Target,
     pub ifname: IfName,
 }
 
-impl std::fmt::Display for Owner {
+impl std::fmt::Display for AttachmentId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}/{}", self.host, self.target, self.ifname)
     }
@@ -104,7 +109,7 @@ pub struct AddressRecord {
     pub version: u32,
     /// Its owner; none for a reserved address that nobody uses.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub owner: Option<Owner>,
+    pub owner: Option<AttachmentId>,
     /// Whether it was reserved before its owner took it, and stays reserved afterwards.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub reserved: bool,
@@ -118,11 +123,11 @@ pub struct AddressRecord {
     pub rival: Option<Box<AddressRecord>>,
     /// The link that has it, if it is an address of a host.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub holder: Option<HostLink>,
+    pub holder: Option<HostLinkId>,
 }
 
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
-    serde_json::to_vec(record).or_failed(|| "cannot write a record".into())
+    serde_json::to_vec(record).or_fail_with(|| "cannot write a record".into())
 }
 
 /// Reads a record. Values come from a store that others write too: they are hostile
@@ -132,28 +137,30 @@ pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
 /// If it is no such record, or a newer program's.
 pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<T> {
     #[derive(Deserialize)]
-    struct Versioned {
+    struct VersionField {
         version: u32,
     }
-    let name = || shown(&String::from_utf8_lossy(key));
+    let name = || escape_truncated(&String::from_utf8_lossy(key));
     let unreadable = |error| {
         Error::failed(format!("the record `{}` is not netpipe's", name()))
-            .because(error)
-            .hint("something else wrote it; delete it if nothing needs it")
+            .with_cause(error)
+            .with_hint("something else wrote it; delete it if nothing needs it")
     };
     // To read a record twice would be a third of the time that reading it takes.
-    let Versioned { version } = match value.starts_with(OWN_START) {
-        true => Versioned { version: VERSION },
+    let VersionField { version } = match value.starts_with(VERSION_1_JSON_PREFIX) {
+        true => VersionField {
+            version: RECORD_VERSION,
+        },
         false => serde_json::from_slice(value).map_err(unreadable)?,
     };
     let is_network = || crate::keys::parse_network(key).is_some();
-    let newest = match version > VERSION && is_network() {
+    let newest = match version > RECORD_VERSION && is_network() {
         true => VERSION_WITH_PORT_SECURITY,
-        false => VERSION,
+        false => RECORD_VERSION,
     };
     if version > newest {
         return Err(
-            Error::failed(format!("the record `{}` is of version {version}", name())).hint(
+            Error::failed(format!("the record `{}` is of version {version}", name())).with_hint(
                 format!("this netpipe knows up to version {newest}: upgrade it"),
             ),
         );
@@ -163,7 +170,7 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
 
 /// An address that no container gets while an engine's network is there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptOff {
+pub struct EngineExcludedAddress {
     pub ip: IpAddr,
     /// That network.
     pub user: String,
@@ -171,11 +178,11 @@ pub struct KeptOff {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRecord {
-    #[serde(flatten, serialize_with = "with_version")]
+    #[serde(flatten, serialize_with = "serialize_with_version")]
     pub spec: NetworkSpec,
     /// Its earlier settings, if it was changed under members that do not record what they have inherited.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub original: Option<Box<MemberSettings>>,
+    pub original: Option<Box<InheritedSettings>>,
     /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks
     /// of a tenant have the same, so the tenant needs no record.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -192,61 +199,61 @@ pub struct NetworkRecord {
     pub users: Vec<String>,
     /// Those of its gateways and excluded addresses that are there for networks of engines.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept_off: Vec<KeptOff>,
+    pub kept_off: Vec<EngineExcludedAddress>,
     /// What earlier releases read and write instead of [`Sharing::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "Sharing::is_empty", default)]
-    pub sharing: Sharing,
+    #[serde(skip_serializing_if = "SharedOwnership::is_empty", default)]
+    pub sharing: SharedOwnership,
 }
 
 /// A network's version follows from its contents, so that no writer can get it wrong.
-fn with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
-    struct Versioned<'s> {
+    struct VersionedSpec<'s> {
         version: u32,
         #[serde(flatten)]
         spec: &'s NetworkSpec,
     }
-    let version = match spec.is_restricted() {
+    let version = match spec.has_access_lists_or_exit() {
         _ if spec.port_security => VERSION_WITH_PORT_SECURITY,
-        true => VERSION_WITH_LISTS,
-        false => VERSION,
+        true => VERSION_WITH_ACCESS_LISTS,
+        false => RECORD_VERSION,
     };
-    Versioned { version, spec }.serialize(out)
+    VersionedSpec { version, spec }.serialize(out)
 }
 
 impl NetworkRecord {
     /// The user of a network that CNI's `ipMasq` has asked for.
-    pub const CNI: &str = "cni";
+    pub const CNI_USER: &str = "cni";
 
     /// The placeholder user of a network whose Docker pools are gone while it is still in use.
-    pub const LEFT: &str = "left";
+    pub const PLACEHOLDER_USER: &str = "left";
 
     /// The network in a key and its value; none for another key, or an unreadable value.
-    pub fn at(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {
+    pub fn from_key_value(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {
         Some((crate::keys::parse_network(key)?, decode(key, value).ok()?))
     }
 
     /// A network of Docker's that takes addresses from it is a user too.
     pub fn is_for_cni(&self) -> bool {
-        self.users.iter().any(|user| user == Self::CNI)
+        self.users.iter().any(|user| user == Self::CNI_USER)
     }
 
     /// Whether Docker and Podman get a network of its name. One that was added for an engine goes with
     /// that engine's last container, which another engine's network would prevent.
-    pub fn is_for_all_engines(&self) -> bool {
-        self.spec.is_served() && self.users.is_empty()
+    pub fn is_mirrored_to_engines(&self) -> bool {
+        self.spec.is_managed() && self.users.is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        AddressRecord, LONGEST_MARK, NetworkRecord, OWN_START, VERSION, decode, encode, mark,
-        may_be_shortened,
+        AddressRecord, MAX_OWNER_MARK_BYTES, NetworkRecord, RECORD_VERSION, VERSION_1_JSON_PREFIX,
+        decode, encode, format_owner_mark, mark_may_be_truncated,
     };
 
     #[test]
@@ -258,14 +265,14 @@ mod tests {
         (record.spec.inbound, record.spec.exit) = (None, "wg0".parse().ok());
         assert!(encode(&record).unwrap().starts_with(br#"{"version":2,"#));
         record.spec.exit = None;
-        assert!(encode(&record).unwrap().starts_with(OWN_START));
+        assert!(encode(&record).unwrap().starts_with(VERSION_1_JSON_PREFIX));
         assert!(decode::<NetworkRecord>(key, br#"{"version":4}"#).is_err());
     }
 
     #[test]
     fn the_version_comes_first() {
         let record = AddressRecord {
-            version: VERSION,
+            version: RECORD_VERSION,
             owner: None,
             reserved: false,
             note: Some("printer".into()),
@@ -274,7 +281,7 @@ mod tests {
             holder: None,
         };
         let value = encode(&record).unwrap();
-        assert!(value.starts_with(OWN_START));
+        assert!(value.starts_with(VERSION_1_JSON_PREFIX));
         assert_eq!(decode::<AddressRecord>(b"k", &value).unwrap(), record);
         // A second version is not overlooked.
         assert!(decode::<AddressRecord>(b"k", br#"{"version":1,"version":2}"#).is_err());
@@ -284,13 +291,18 @@ mod tests {
     fn long_marks_are_shortened_and_differ() {
         let store = Some("0123abcd".parse().unwrap());
         let short = "h1/netns:blue/eth1";
-        assert_eq!(mark(store, short), format!("netpipe:0123abcd/{short}"));
-        let of = |last: &str| mark(store, &format!("h1/netns:{}{last}/eth1", "é".repeat(120)));
+        assert_eq!(
+            format_owner_mark(store, short),
+            format!("netpipe:0123abcd/{short}")
+        );
+        let of = |last: &str| {
+            format_owner_mark(store, &format!("h1/netns:{}{last}/eth1", "é".repeat(120)))
+        };
         let (one, other) = (of("a"), of("b"));
         assert!(one != other && one == of("a"));
-        assert!(one.len() <= LONGEST_MARK && may_be_shortened(&one));
+        assert!(one.len() <= MAX_OWNER_MARK_BYTES && mark_may_be_truncated(&one));
         assert!(one.starts_with("netpipe:0123abcd/h1/netns:é"));
-        assert!(!may_be_shortened(&mark(store, short)));
+        assert!(!mark_may_be_truncated(&format_owner_mark(store, short)));
     }
 
     #[test]

@@ -1,36 +1,41 @@
 //! An attachment whose interface gets another name, which all its records are under.
 
-use crate::as_read::{AsRead, Disk};
+use crate::as_read::{DiskSync, RecordGuard};
 use crate::record::{AttachmentRecord, encode};
-use crate::release::held;
-use crate::{Registry, keys, rival, was_faster};
+use crate::release::attachment_address_keys;
+use crate::{Registry, concurrent_change_error, keys, rival};
 use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
 impl Registry<'_> {
     /// Puts `after`, which differs in the interface's name, in the place of `before`; its
     /// addresses stay its own.
-    pub fn rename(&self, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
+    pub fn rename_attachment(
+        &self,
+        before: &AttachmentRecord,
+        after: &AttachmentRecord,
+    ) -> Result<()> {
         let (old, new) = (&before.owner, &after.owner);
-        let mut txn = Txn::when([Compare::missing(keys::attachment(new))]).then([
+        let mut txn = Txn::when([Compare::key_missing(keys::attachment_key(new))]).then([
             // First, so that watchers do not take the deletion for a disconnection.
-            Op::put(keys::attachment(new), encode(after)?),
-            Op::delete(keys::attachment(old)),
-            Op::delete(keys::user(old, before.uplink())),
-            crate::user_entry(after),
+            Op::put(keys::attachment_key(new), encode(after)?),
+            Op::delete(keys::attachment_key(old)),
+            Op::delete(keys::link_user_key(old, before.parent_link())),
+            crate::link_user_put_op(after),
         ]);
-        for seen in self.owned(&held(before), old)? {
-            txn.compares.push(seen.unchanged());
-            let mut holders = seen.held.holders();
+        for seen in self.read_owned_addresses(&attachment_address_keys(before), old)? {
+            txn.compares.push(seen.unchanged_guard());
+            let mut holders = seen.held.into_owners();
             for one in &mut holders {
                 if one.owner.as_ref() == Some(old) {
                     one.owner = Some(new.clone());
                 }
             }
-            txn.success.push(rival::written(&seen.key, holders)?);
+            txn.success
+                .push(rival::build_set_owners_op(&seen.key, holders)?);
         }
-        let read = AsRead::new(keys::attachment(old), before)?;
-        let done = self.change(&[read], txn, Disk::Now)?;
-        done.then_some(()).ok_or_else(was_faster)
+        let read = RecordGuard::new(keys::attachment_key(old), before)?;
+        let done = self.commit_if_unchanged(&[read], txn, DiskSync::Now)?;
+        done.then_some(()).ok_or_else(concurrent_change_error)
     }
 }

@@ -6,18 +6,20 @@
 
 use std::net::IpAddr;
 
-use crate::as_read::Disk;
-use crate::note::Note;
-use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
-use crate::{Registry, TRIES, rival, was_faster};
+use crate::as_read::DiskSync;
+use crate::note::ReservationNote;
+use crate::record::{
+    AddressRecord, AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode,
+};
+use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, rival};
 use netpipe_base::Result;
-use netpipe_spec::MARK;
+use netpipe_spec::OWNER_MARK_PREFIX;
 use netpipe_store::{Compare, Op, Revision, Txn};
 
 impl AddressRecord {
-    pub fn reservation(note: Option<String>) -> Self {
+    pub fn new_reservation(note: Option<String>) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             owner: None,
             reserved: false,
             note,
@@ -27,10 +29,10 @@ impl AddressRecord {
         }
     }
 
-    pub fn owned_by(owner: &Owner) -> Self {
+    pub fn new_owned_by(owner: &AttachmentId) -> Self {
         Self {
             owner: Some(owner.clone()),
-            ..Self::reservation(None)
+            ..Self::new_reservation(None)
         }
     }
 
@@ -39,19 +41,30 @@ impl AddressRecord {
     }
 
     /// Whether it is an unused reservation of `ip reserve`, which only keeps containers from the address.
-    pub fn is_users(&self) -> bool {
-        let is_own = self.note.as_deref().is_some_and(|it| it.starts_with(MARK));
+    pub fn is_manual_reservation(&self) -> bool {
+        let is_own = self
+            .note
+            .as_deref()
+            .is_some_and(|it| it.starts_with(OWNER_MARK_PREFIX));
         self.owner.is_none() && self.holder.is_none() && !is_own
     }
 
     /// Whether an engine has reserved it for a container.
-    pub fn is_engines(&self) -> bool {
-        let note = self.note.as_deref().filter(|note| note.starts_with(MARK));
-        note.is_some_and(|note| !matches!(Note::from(note), Note::Compose(_) | Note::Service(_)))
+    pub fn is_engine_reservation(&self) -> bool {
+        let note = self
+            .note
+            .as_deref()
+            .filter(|note| note.starts_with(OWNER_MARK_PREFIX));
+        note.is_some_and(|note| {
+            !matches!(
+                ReservationNote::from(note),
+                ReservationNote::Compose(_) | ReservationNote::Service(_)
+            )
+        })
     }
 
     #[must_use]
-    pub fn used_by(mut self, owner: &Owner) -> Self {
+    pub fn with_borrower(mut self, owner: &AttachmentId) -> Self {
         self.owner = Some(owner.clone());
         self.reserved = true;
         self
@@ -79,45 +92,48 @@ impl AddressRecord {
     }
 }
 
-pub(super) struct Seen {
+pub(super) struct VersionedAddressRecord {
     pub key: Vec<u8>,
     pub revision: Revision,
     pub held: AddressRecord,
 }
 
-impl Seen {
-    pub fn unchanged(&self) -> Compare {
-        Compare::mod_revision(self.key.clone(), self.revision)
+impl VersionedAddressRecord {
+    pub fn unchanged_guard(&self) -> Compare {
+        Compare::mod_revision_equals(self.key.clone(), self.revision)
     }
 
-    pub fn with_note(self, note: Option<String>) -> Result<Op> {
+    pub fn into_set_note_op(self, note: Option<String>) -> Result<Op> {
         let after = AddressRecord { note, ..self.held };
         Ok(Op::put(self.key, encode(&after)?))
     }
 
     /// The change by which one of its holders, who may be a rival, leaves the address.
-    pub fn given_back_by(self, owner: &Owner) -> Result<Op> {
+    pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
         let left = |one: AddressRecord| match one.owner.as_ref() == Some(owner) {
             true => one.without_owner(),
             false => Some(one),
         };
-        let holders = self.held.holders().into_iter().filter_map(left);
-        rival::written(&self.key, holders.collect())
+        let holders = self.held.into_owners().into_iter().filter_map(left);
+        rival::build_set_owners_op(&self.key, holders.collect())
     }
 
     /// Ends the holder's reservation. If nothing is left of it, its rival has the address.
-    pub fn given_up(self) -> Result<Op> {
-        let mut holders = self.held.holders().into_iter();
+    pub fn into_end_reservation_op(self) -> Result<Op> {
+        let mut holders = self.held.into_owners().into_iter();
         let first = holders.next().and_then(AddressRecord::without_reservation);
-        rival::written(&self.key, first.into_iter().chain(holders).collect())
+        rival::build_set_owners_op(&self.key, first.into_iter().chain(holders).collect())
     }
 }
 
 impl Registry<'_> {
-    pub(super) fn seen(&self, key: &[u8]) -> Result<Option<Seen>> {
+    pub(super) fn read_versioned_address(
+        &self,
+        key: &[u8],
+    ) -> Result<Option<VersionedAddressRecord>> {
         let pair = self.kv.get(key)?;
         let seen = pair.map(|pair| {
-            Ok(Seen {
+            Ok(VersionedAddressRecord {
                 held: decode(&pair.key, &pair.value)?,
                 revision: pair.mod_revision,
                 key: pair.key,
@@ -127,42 +143,47 @@ impl Registry<'_> {
     }
 
     /// The reservation of an address, if there is one and the attachment may use it.
-    pub(super) fn lendable(
+    pub(super) fn find_usable_reservation(
         &self,
         record: &AttachmentRecord,
         ip: IpAddr,
         key: &[u8],
-    ) -> Result<Option<Seen>> {
+    ) -> Result<Option<VersionedAddressRecord>> {
         if !record.reserved.contains(&ip) {
             return Ok(None);
         }
         // An engine's reservation is a container's address, whose link only an engine asks for.
         let may_lend = |held: &AddressRecord| {
             held.owner.is_none()
-                && held.service().is_none()
-                && (!held.is_engines() || record.engine_network.is_some())
+                && held.service_name().is_none()
+                && (!held.is_engine_reservation() || record.engine_network.is_some())
         };
-        Ok(self.seen(key)?.filter(|seen| may_lend(&seen.held)))
+        Ok(self
+            .read_versioned_address(key)?
+            .filter(|seen| may_lend(&seen.held)))
     }
 
     /// Changes an address record by compare-and-swap if `mine` accepts it, and returns the earlier record.
-    pub(super) fn change_if(
+    pub(super) fn update_address_if(
         &self,
         key: &[u8],
         mine: impl Fn(&AddressRecord) -> bool,
-        change: impl Fn(Seen) -> Result<Op>,
-        disk: Disk,
+        change: impl Fn(VersionedAddressRecord) -> Result<Op>,
+        disk: DiskSync,
     ) -> Result<Option<AddressRecord>> {
-        for _ in 0..TRIES {
-            let Some(seen) = self.seen(key)?.filter(|seen| mine(&seen.held)) else {
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            let Some(seen) = self
+                .read_versioned_address(key)?
+                .filter(|seen| mine(&seen.held))
+            else {
                 return Ok(None);
             };
             let was = seen.held.clone();
-            let txn = Txn::when([seen.unchanged()]).then([change(seen)?]);
-            if self.run(&txn, disk)? {
+            let txn = Txn::when([seen.unchanged_guard()]).then([change(seen)?]);
+            if self.commit_txn(&txn, disk)? {
                 return Ok(Some(was));
             }
         }
-        Err(was_faster())
+        Err(concurrent_change_error())
     }
 }

@@ -5,16 +5,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{VERSION, decode, encode};
+use crate::record::{RECORD_VERSION, decode, encode};
 use crate::{Registry, keys};
-use netpipe_base::{Result, now};
+use netpipe_base::{Result, unix_now_secs};
 use netpipe_store::{KeyValue, Kv, Op, Revision, Txn};
 
 /// The least number of tenants that may have been added since a backup without a clash of numbers.
-const SKIPPED: u64 = 1024;
+const MIN_SKIPPED_TENANT_NUMBERS: u64 = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoreRecord {
     pub version: u32,
     /// Seconds since 1970, as all times here.
     pub at: u64,
@@ -30,58 +30,64 @@ pub struct Restored {
     pub written: Revision,
 }
 
-impl Restored {
+impl RestoreRecord {
     /// None if the value cannot be read.
-    pub fn of(value: &[u8]) -> Option<Self> {
-        decode(&keys::restored(), value).ok()
+    pub fn decode(value: &[u8]) -> Option<Self> {
+        decode(&keys::last_restore_key(), value).ok()
     }
 
-    pub fn of_pair(pair: &KeyValue) -> Option<Self> {
+    pub fn from_key_value(pair: &KeyValue) -> Option<Self> {
         let written = pair.mod_revision;
-        Self::of(&pair.value).map(|record| Self { written, ..record })
+        Self::decode(&pair.value).map(|record| Self { written, ..record })
     }
 
     /// Whether a host that has last read the store at this moment knows more than the backup.
-    pub fn is_older_than(&self, (restored_at, revision): (u64, Revision)) -> bool {
+    pub fn backup_is_older_than(&self, (restored_at, revision): (u64, Revision)) -> bool {
         (self.previous, self.revision) < (restored_at, revision)
     }
 }
 
-/// The time of the restore in a value of [`keys::restored`]; 0 if there was none.
-pub fn time(value: Option<impl AsRef<[u8]>>) -> u64 {
-    let record = value.and_then(|value| Restored::of(value.as_ref()));
+/// The time of the restore in a value of [`keys::last_restore_key`]; 0 if there was none.
+pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
+    let record = value.and_then(|value| RestoreRecord::decode(value.as_ref()));
     record.map_or(0, |record| record.at)
 }
 
 /// Completes a store that has got all keys of a backup, which was read at `revision`. Every host then gives back what
 /// it knows. A host of an earlier release does so because its mark is missing.
-pub fn note(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
-    let previous = time(kv.get(&keys::restored())?.map(|pair| pair.value));
-    let at = now().max(previous + 1);
+pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
+    let previous = decode_restore_time(kv.get(&keys::last_restore_key())?.map(|pair| pair.value));
+    let at = unix_now_secs().max(previous + 1);
     let registry = Registry::new(kv, "");
-    let (_, networks) = registry.networks_now()?;
-    registry.change_numbers(|numbers| {
-        numbers.spend(networks.iter().filter_map(|(_, record)| record.router));
+    let (_, networks) = registry.networks_with_revision()?;
+    registry.update_tenant_numbers(|numbers| {
+        numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
         // The count varies, so that two restores of one backup do not continue at the same number.
-        numbers.skip(usize::try_from(SKIPPED + at % SKIPPED).unwrap_or_default());
+        numbers.skip_next_free(
+            usize::try_from(MIN_SKIPPED_TENANT_NUMBERS + at % MIN_SKIPPED_TENANT_NUMBERS)
+                .unwrap_or_default(),
+        );
         Ok(())
     })?;
     // The client may add a mark of its own, which must not be in a transaction that deletes it.
-    for prefix in [keys::marks(), keys::agents()] {
-        for pair in kv.prefix(&prefix)? {
-            if !pair.key.starts_with(&keys::mark("@")) {
-                kv.txn_later(&Txn::all([Op::delete(pair.key)]))?;
+    for prefix in [keys::write_markers_prefix(), keys::agents_prefix()] {
+        for pair in kv.get_prefix(&prefix)? {
+            if !pair.key.starts_with(&keys::write_marker_key("@")) {
+                kv.txn_unsynced(&Txn::unconditional([Op::delete(pair.key)]))?;
             }
         }
     }
-    let record = Restored {
-        version: VERSION,
+    let record = RestoreRecord {
+        version: RECORD_VERSION,
         at,
         backup_at,
         revision,
         previous,
         written: 0,
     };
-    kv.txn(&Txn::all([Op::put(keys::restored(), encode(&record)?)]))?;
+    kv.txn(&Txn::unconditional([Op::put(
+        keys::last_restore_key(),
+        encode(&record)?,
+    )]))?;
     Ok(())
 }

@@ -9,15 +9,15 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::firewall::{self, BridgeRule, RouteRule, Subnet};
-use netpipe_sys::route::{DevRoute, Route};
-use netpipe_sys::verbatim::{VerbatimAddress, VerbatimRoute};
+use netpipe_sys::firewall::{self, BridgeAcceptRule, RouteAcceptRule, RuleSubnet};
+use netpipe_sys::route::{Route, RouteWithIfName};
+use netpipe_sys::verbatim::{RawAddress, RawRoute};
 
 /// Netlink attributes that are only handed on: kind, and value in hexadecimal.
-type Kept = Vec<(u16, String)>;
+type RawNetlinkAttributes = Vec<(u16, String)>;
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "VerbatimAddress")]
+#[serde(remote = "RawAddress")]
 struct StoredAddress {
     ip: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -29,13 +29,13 @@ struct StoredAddress {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     lifetime: Option<(u32, u32)>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    kept: Kept,
+    kept: RawNetlinkAttributes,
     #[serde(skip)]
     passing: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "VerbatimRoute")]
+#[serde(remote = "RawRoute")]
 struct StoredRoute {
     destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -56,7 +56,7 @@ struct StoredRoute {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     expires: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    kept: Kept,
+    kept: RawNetlinkAttributes,
     #[serde(skip)]
     shared: bool,
     #[serde(skip)]
@@ -85,7 +85,7 @@ struct StoredMainRoute {
     #[serde(skip_serializing_if = "is_zero", default)]
     source_prefix: u8,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    kept: Kept,
+    kept: RawNetlinkAttributes,
 }
 
 fn is_zero(number: &u8) -> bool {
@@ -93,7 +93,7 @@ fn is_zero(number: &u8) -> bool {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "DevRoute")]
+#[serde(remote = "RouteWithIfName")]
 struct StoredDevRoute {
     dev: IfName,
     #[serde(flatten, with = "StoredMainRoute")]
@@ -101,27 +101,27 @@ struct StoredDevRoute {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::Family", rename_all = "lowercase")]
+#[serde(remote = "firewall::IpFamily", rename_all = "lowercase")]
 enum StoredFamily {
     V4,
     V6,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::Backend", rename_all = "lowercase")]
+#[serde(remote = "firewall::FirewallBackend", rename_all = "lowercase")]
 enum StoredBackend {
     Nft,
     Legacy,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::Table", rename_all = "lowercase")]
+#[serde(remote = "firewall::IptablesTable", rename_all = "lowercase")]
 enum StoredTable {
     Filter,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::Chain")]
+#[serde(remote = "firewall::IptablesChain")]
 enum StoredChain {
     #[serde(rename = "DOCKER-USER")]
     DockerUser,
@@ -130,115 +130,130 @@ enum StoredChain {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "firewall::Direction", rename_all = "lowercase")]
+#[serde(remote = "firewall::MatchDirection", rename_all = "lowercase")]
 enum StoredDirection {
     From,
     To,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "BridgeRule")]
+#[serde(remote = "BridgeAcceptRule")]
 struct StoredBridgeRule {
     #[serde(with = "StoredFamily")]
-    family: firewall::Family,
+    family: firewall::IpFamily,
     #[serde(with = "StoredBackend")]
-    backend: firewall::Backend,
+    backend: firewall::FirewallBackend,
     #[serde(with = "StoredTable")]
-    table: firewall::Table,
+    table: firewall::IptablesTable,
     #[serde(with = "StoredChain")]
-    chain: firewall::Chain,
-    #[serde(serialize_with = "bridge_name", deserialize_with = "bridge")]
-    bridge: firewall::Bridge,
+    chain: firewall::IptablesChain,
+    #[serde(
+        serialize_with = "serialize_bridge_name",
+        deserialize_with = "deserialize_bridge_name"
+    )]
+    bridge: firewall::RuleBridgeName,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "RouteRule")]
+#[serde(remote = "RouteAcceptRule")]
 struct StoredRouteRule {
     #[serde(with = "StoredFamily")]
-    family: firewall::Family,
+    family: firewall::IpFamily,
     #[serde(with = "StoredBackend")]
-    backend: firewall::Backend,
+    backend: firewall::FirewallBackend,
     #[serde(with = "StoredTable")]
-    table: firewall::Table,
+    table: firewall::IptablesTable,
     #[serde(with = "StoredChain")]
-    chain: firewall::Chain,
-    #[serde(serialize_with = "subnet_text", deserialize_with = "subnet")]
-    subnet: Subnet,
+    chain: firewall::IptablesChain,
+    #[serde(
+        serialize_with = "serialize_subnet",
+        deserialize_with = "deserialize_subnet"
+    )]
+    subnet: RuleSubnet,
     #[serde(with = "StoredDirection")]
-    direction: firewall::Direction,
+    direction: firewall::MatchDirection,
 }
 
-fn bridge_name<S: Serializer>(bridge: &firewall::Bridge, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_bridge_name<S: Serializer>(
+    bridge: &firewall::RuleBridgeName,
+    out: S,
+) -> Result<S::Ok, S::Error> {
     out.serialize_str(bridge.as_str())
 }
 
-fn bridge<'de, D: Deserializer<'de>>(input: D) -> Result<firewall::Bridge, D::Error> {
-    firewall::Bridge::new(&String::deserialize(input)?).map_err(D::Error::custom)
+fn deserialize_bridge_name<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<firewall::RuleBridgeName, D::Error> {
+    firewall::RuleBridgeName::new(&String::deserialize(input)?).map_err(D::Error::custom)
 }
 
-fn subnet_text<S: Serializer>(subnet: &Subnet, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_subnet<S: Serializer>(subnet: &RuleSubnet, out: S) -> Result<S::Ok, S::Error> {
     subnet.get().serialize(out)
 }
 
-fn subnet<'de, D: Deserializer<'de>>(input: D) -> Result<Subnet, D::Error> {
-    Subnet::new(IpNetwork::deserialize(input)?).map_err(D::Error::custom)
+fn deserialize_subnet<'de, D: Deserializer<'de>>(input: D) -> Result<RuleSubnet, D::Error> {
+    RuleSubnet::new(IpNetwork::deserialize(input)?).map_err(D::Error::custom)
 }
 
 /// An adapter's type that records hold lists of.
-pub trait Stored: Sized {
-    fn write<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error>;
-    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
+pub trait StoredFormat: Sized {
+    fn serialize_stored<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error>;
+    fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
 }
 
-macro_rules! stored {
+macro_rules! impl_stored_format {
     ($($adapter:ty as $format:ident),+ $(,)?) => {$(
-        impl Stored for $adapter {
-            fn write<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        impl StoredFormat for $adapter {
+            fn serialize_stored<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
                 $format::serialize(self, out)
             }
 
-            fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+            fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
                 $format::deserialize(input)
             }
         }
     )+};
 }
 
-stored!(
-    VerbatimAddress as StoredAddress,
-    VerbatimRoute as StoredRoute,
-    DevRoute as StoredDevRoute,
-    BridgeRule as StoredBridgeRule,
-    RouteRule as StoredRouteRule,
+impl_stored_format!(
+    RawAddress as StoredAddress,
+    RawRoute as StoredRoute,
+    RouteWithIfName as StoredDevRoute,
+    BridgeAcceptRule as StoredBridgeRule,
+    RouteAcceptRule as StoredRouteRule,
 );
 
-struct Item<T>(T);
+struct SerdeAdapter<T>(T);
 
-impl<T: Stored> Serialize for Item<&T> {
+impl<T: StoredFormat> Serialize for SerdeAdapter<&T> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        self.0.write(out)
+        self.0.serialize_stored(out)
     }
 }
 
-impl<'de, T: Stored> Deserialize<'de> for Item<T> {
+impl<'de, T: StoredFormat> Deserialize<'de> for SerdeAdapter<T> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        T::read(input).map(Self)
+        T::deserialize_stored(input).map(Self)
     }
 }
 
 /// For `#[serde(with)]` on a list.
-pub fn serialize<T: Stored, S: Serializer>(all: &[T], out: S) -> Result<S::Ok, S::Error> {
-    out.collect_seq(all.iter().map(Item))
+pub fn serialize<T: StoredFormat, S: Serializer>(all: &[T], out: S) -> Result<S::Ok, S::Error> {
+    out.collect_seq(all.iter().map(SerdeAdapter))
 }
 
-pub fn deserialize<'de, T: Stored, D: Deserializer<'de>>(input: D) -> Result<Vec<T>, D::Error> {
-    let all = Vec::<Item<T>>::deserialize(input)?;
+pub fn deserialize<'de, T: StoredFormat, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Vec<T>, D::Error> {
+    let all = Vec::<SerdeAdapter<T>>::deserialize(input)?;
     Ok(all.into_iter().map(|item| item.0).collect())
 }
 
 /// Settings as the kernel has them, some of which a user's grammar would refuse.
-pub fn found<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Sysctl>, D::Error> {
+pub fn deserialize_raw_sysctls<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Vec<Sysctl>, D::Error> {
     let texts = Vec::<String>::deserialize(input)?;
-    let all = texts.iter().map(|text| Sysctl::found(text));
+    let all = texts.iter().map(|text| Sysctl::parse_saved(text));
     all.collect::<Result<_, _>>().map_err(D::Error::custom)
 }

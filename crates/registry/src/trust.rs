@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::fabric::{self, FabricRecord};
 use crate::keys;
-use crate::record::{VERSION, decode};
+use crate::record::{RECORD_VERSION, decode};
 use netpipe_base::Result;
-use netpipe_spec::Hex32;
+use netpipe_spec::HexBytes32;
 use netpipe_store::Kv;
 
 /// The number of removals that are remembered. A host that was removed before those is still unknown to the fabric,
 /// but is not told why.
-const REMEMBERED: usize = 1024;
+const MAX_REMOVED_HOSTS: usize = 1024;
 
 /// A host that has left or was removed. The record's key has the digest of the host's key, which is never admitted
 /// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemovalRecord {
+pub struct HostRemovalRecord {
     pub version: u32,
     pub name: String,
     /// The host's last address.
@@ -30,27 +30,32 @@ pub struct RemovalRecord {
 
 /// The removed hosts by the digests of their keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removed(pub BTreeMap<Hex32, RemovalRecord>);
+pub struct RemovedHosts(pub BTreeMap<HexBytes32, HostRemovalRecord>);
 
-impl Removed {
+impl RemovedHosts {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let all = kv.prefix(&keys::removals())?;
-        Ok(Self::of(all.iter().map(|it| (&it.key[..], &it.value))))
+        let all = kv.get_prefix(&keys::removed_hosts_prefix())?;
+        Ok(Self::from_key_values(
+            all.iter().map(|it| (&it.key[..], &it.value)),
+        ))
     }
 
     /// Other keys, and records that cannot be read, are left out.
-    pub fn of<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
+    pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let all = pairs.filter_map(|(key, value)| {
-            Some((keys::parse_removal(key)?, decode(key, value.as_ref()).ok()?))
+            Some((
+                keys::parse_removed_host(key)?,
+                decode(key, value.as_ref()).ok()?,
+            ))
         });
         Self(all.collect())
     }
 
     /// Forgets the oldest removals if there are too many, and returns their keys.
-    pub fn trim(&mut self) -> Vec<Hex32> {
+    pub fn evict_oldest(&mut self) -> Vec<HexBytes32> {
         let mut all = Vec::from_iter(self.0.iter().map(|(key, record)| (record.at, *key)));
         all.sort_unstable();
-        all.truncate(all.len().saturating_sub(REMEMBERED));
+        all.truncate(all.len().saturating_sub(MAX_REMOVED_HOSTS));
         let oldest = Vec::from_iter(all.into_iter().map(|(_, key)| key));
         self.0.retain(|key, _| !oldest.contains(key));
         oldest
@@ -62,20 +67,20 @@ impl Removed {
 pub struct CaRecord {
     pub version: u32,
     /// The digest of the certificate of the CA that all hosts are to use.
-    pub digest: Hex32,
+    pub digest: HexBytes32,
     /// The manager that made this CA; none for the first CA.
     pub maker: Option<String>,
     /// The keys of the hosts that may have this CA's key: all that have been managers since it was made.
-    pub holders: BTreeSet<Hex32>,
+    pub holders: BTreeSet<HexBytes32>,
     /// Whether the CA is to be replaced.
     pub due: bool,
 }
 
 impl CaRecord {
     /// The state of a fabric that has no such record yet.
-    pub fn first(fabric: &FabricRecord) -> Self {
+    pub fn initial(fabric: &FabricRecord) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             digest: fabric.id,
             maker: None,
             holders: BTreeSet::new(),
@@ -84,7 +89,7 @@ impl CaRecord {
     }
 
     pub fn read(kv: &dyn Kv, fabric: &FabricRecord) -> Result<Self> {
-        Ok(fabric::one(kv, &keys::ca())?.unwrap_or_else(|| Self::first(fabric)))
+        Ok(fabric::read_record(kv, &keys::ca_key())?.unwrap_or_else(|| Self::initial(fabric)))
     }
 }
 
@@ -95,16 +100,19 @@ mod tests {
     #[test]
     fn only_the_oldest_removals_are_forgotten() {
         let entry = |at: u64| {
-            let record = RemovalRecord {
-                version: VERSION,
+            let record = HostRemovalRecord {
+                version: RECORD_VERSION,
                 name: "h".into(),
                 address: None,
                 at,
             };
-            (Hex32::digest(&at.to_be_bytes()), record)
+            (HexBytes32::sha256(&at.to_be_bytes()), record)
         };
-        let mut all = Removed((0..REMEMBERED as u64 + 2).map(entry).collect());
-        assert_eq!(all.trim(), [entry(0).0, entry(1).0]);
-        assert_eq!((all.trim(), all.0.len()), (Vec::new(), REMEMBERED));
+        let mut all = RemovedHosts((0..MAX_REMOVED_HOSTS as u64 + 2).map(entry).collect());
+        assert_eq!(all.evict_oldest(), [entry(0).0, entry(1).0]);
+        assert_eq!(
+            (all.evict_oldest(), all.0.len()),
+            (Vec::new(), MAX_REMOVED_HOSTS)
+        );
     }
 }

@@ -6,12 +6,12 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use crate::as_read::{AsRead, Disk};
-use crate::host_address::{HostAddress, HostLink, Role};
-use crate::lifecycle::{Lifecycle, State};
-use crate::record::{encode, mark};
-use crate::sharing::Sharing;
-use crate::single::{Single, entries, read};
+use crate::as_read::{DiskSync, RecordGuard};
+use crate::host_address::{HostAddress, HostLinkId, HostLinkKind};
+use crate::lifecycle::{Lifecycle, RecordState};
+use crate::record::{encode, format_owner_mark};
+use crate::sharing::SharedOwnership;
+use crate::single::{KeyedRecord, decode_keyed_record, host_address_diff_ops};
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
@@ -22,14 +22,14 @@ use netpipe_store::{KeyValue, Op, Txn};
 
 /// The text between host and name in a tunnel's mark. No attachment's mark has it: those end with a
 /// slash and the name of an interface.
-const IN_MARK: &str = "tunnel:";
+const OWNER_MARK_INFIX: &str = "tunnel:";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRecord {
     pub version: u32,
     pub host: String,
     pub name: IfName,
-    pub state: State,
+    pub state: RecordState,
     pub boot_id: String,
     /// The cookie of the host's own namespace; zero if not known.
     #[serde(default)]
@@ -82,8 +82,8 @@ pub struct TunnelRecord {
     pub replaces: Option<Box<Self>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    #[serde(skip_serializing_if = "Sharing::is_empty", default)]
-    pub sharing: Sharing,
+    #[serde(skip_serializing_if = "SharedOwnership::is_empty", default)]
+    pub sharing: SharedOwnership,
 }
 
 impl TunnelRecord {
@@ -103,7 +103,7 @@ impl TunnelRecord {
     }
 
     /// Each of its links or ports, as a tunnel of its own. The first has the tunnel's name.
-    pub fn links(&self) -> Vec<Self> {
+    pub fn per_link_records(&self) -> Vec<Self> {
         let mut first = self.clone();
         if !self.is_mesh() {
             return vec![first];
@@ -111,13 +111,13 @@ impl TunnelRecord {
         first.peers.clear();
         let further = self.peers.iter().filter_map(|peer| {
             let mut link = first.clone();
-            link.name = peer_link(self.name.as_str(), *peer).parse().ok()?;
+            link.name = peer_link_name(self.name.as_str(), *peer).parse().ok()?;
             link.encap.remote = Some(*peer);
             link.mac = self.mac.map(|mac| {
                 let seed = format!("{mac} {peer}");
-                match mac.is_for_port() {
-                    true => Mac::derived_for_port(seed.as_bytes()),
-                    false => Mac::derived(seed.as_bytes()),
+                match mac.has_bridge_port_prefix() {
+                    true => Mac::from_seed_for_bridge_port(seed.as_bytes()),
+                    false => Mac::from_seed(seed.as_bytes()),
                 }
             });
             Some(link)
@@ -126,37 +126,42 @@ impl TunnelRecord {
     }
 
     /// This record, and the one that it replaces during a change.
-    pub fn with_replaced(&self) -> impl Iterator<Item = &Self> {
+    pub fn current_and_replaced(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.replaces.as_deref())
     }
 
     pub fn has_link(&self, name: &str) -> bool {
-        self.links().iter().any(|link| link.name.as_str() == name)
+        self.per_link_records()
+            .iter()
+            .any(|link| link.name.as_str() == name)
     }
 
     /// The recorded VLANs of its ports, on a bridge with the usual default VLAN.
     pub fn port_vlans(&self) -> Option<PortVlans> {
         let default = Some(VlanId::DEFAULT);
-        let edited = || self.vlans.apply_to(PortVlans::default_of(default), default);
+        let edited = || {
+            self.vlans
+                .applied_to(PortVlans::from_default_pvid(default), default)
+        };
         self.vlan
-            .map(PortVlans::access)
+            .map(PortVlans::for_access_port)
             .or_else(|| (!self.vlans.is_empty()).then(edited))
     }
 
-    pub fn owner(&self) -> String {
-        format!("{}/{IN_MARK}{}", self.host, self.name)
+    pub fn owner_id(&self) -> String {
+        format!("{}/{OWNER_MARK_INFIX}{}", self.host, self.name)
     }
 
-    pub fn mark(&self) -> String {
-        mark(Some(self.store), &self.owner())
+    pub fn owner_mark(&self) -> String {
+        format_owner_mark(Some(self.store), &self.owner_id())
     }
 
     /// The group that its link is made in, and leaves when it is marked: what proves before
     /// whose it is. The kernel takes no alias in the message that makes a link
     /// (`rtnl_create_link` in net/core/rtnetlink.c), and layer 3 tunnels have no MAC to choose.
-    pub fn group(&self) -> u32 {
-        let digest = Md5::digest(self.mark().as_bytes());
-        // Away from the groups of `link::unused_group`, which are deleted as a whole.
+    pub fn creation_group(&self) -> u32 {
+        let digest = Md5::digest(self.owner_mark().as_bytes());
+        // Away from the groups of `link::find_unused_group`, which are deleted as a whole.
         0x6e74_0000 | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
     }
 
@@ -171,8 +176,8 @@ impl TunnelRecord {
         }
     }
 
-    pub fn state_word(&self) -> &'static str {
-        self.as_lifecycle().phase().word("removing")
+    pub fn state_label(&self) -> &'static str {
+        self.as_lifecycle().phase().label("removing")
     }
 
     pub fn is_unfinished(&self) -> bool {
@@ -180,66 +185,76 @@ impl TunnelRecord {
     }
 }
 
-impl Single for TunnelRecord {
+impl KeyedRecord for TunnelRecord {
     fn key(&self) -> Vec<u8> {
-        keys::tunnel(&self.host, &self.name)
+        keys::tunnel_key(&self.host, &self.name)
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
-        let holder = HostLink::new(&self.host, Role::Tunnel, &self.name);
-        holder.with(self.addresses.iter().copied())
+        let holder = HostLinkId::new(&self.host, HostLinkKind::Tunnel, &self.name);
+        holder.to_host_addresses(self.addresses.iter().copied())
     }
 }
 
 /// The name of a mesh's link to one of its peers.
-pub fn peer_link(tunnel: &str, peer: IpAddr) -> String {
+pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
     let digest = format!("{:x}", Md5::digest(format!("{tunnel} {peer}")));
     format!("{}-{digest:.6}", &tunnel[..tunnel.floor_char_boundary(8)])
 }
 
 /// The tunnel that the rest of a mark, behind the host, names.
-pub fn of_mark(owner: &str) -> Option<&str> {
+pub fn parse_name_from_mark(owner: &str) -> Option<&str> {
     owner
-        .strip_prefix(IN_MARK)
+        .strip_prefix(OWNER_MARK_INFIX)
         .filter(|name| !name.contains('/'))
 }
 
 /// Whether a mark is a tunnel's, of any host and store: no interface has such a name.
-pub fn is_tunnels(mark: &str) -> bool {
-    mark.rsplit('/').next().and_then(of_mark).is_some()
+pub fn is_tunnel_mark(mark: &str) -> bool {
+    mark.rsplit('/')
+        .next()
+        .and_then(parse_name_from_mark)
+        .is_some()
 }
 
 impl Registry<'_> {
     /// The tunnels of this host, each that cannot be read with its name for itself.
-    pub fn each_tunnel(&self) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
-        let prefix = keys::tunnels(self.host);
+    pub fn tunnel_record_results(&self) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
+        let prefix = keys::tunnels_prefix(self.host);
         let named = |pair: &KeyValue| {
             let name = pair.key.get(prefix.len()..).unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()
         };
-        let pairs = self.kv.prefix(&prefix)?;
+        let pairs = self.kv.get_prefix(&prefix)?;
         let each = pairs.iter();
-        let each = each.map(|pair| read(pair).map_err(|error| (named(pair), error)));
+        let each = each.map(|pair| decode_keyed_record(pair).map_err(|error| (named(pair), error)));
         Ok(each.collect())
     }
 
     pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
-        Ok(self.each_tunnel()?.into_iter().flatten().collect())
+        Ok(self
+            .tunnel_record_results()?
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// The readable tunnels of every host of the store.
     pub fn tunnels_of_all_hosts(&self) -> Result<Vec<TunnelRecord>> {
-        let pairs = self.kv.prefix(&keys::tunnels_of_all_hosts())?;
-        Ok(pairs.iter().filter_map(|pair| read(pair).ok()).collect())
+        let pairs = self.kv.get_prefix(&keys::all_hosts_tunnels_prefix())?;
+        Ok(pairs
+            .iter()
+            .filter_map(|pair| decode_keyed_record(pair).ok())
+            .collect())
     }
 
     pub fn tunnel(&self, name: &IfName) -> Result<Option<TunnelRecord>> {
-        self.single(&keys::tunnel(self.host, name))
+        self.get_record(&keys::tunnel_key(self.host, name))
     }
 
     /// Forgets a tunnel; the caller holds its lock and the bridge's. Another one that found the
     /// bridge's MTU as this one had lowered it inherits what the MTU was before.
-    pub fn forget_tunnel(&self, record: &TunnelRecord) -> Result<()> {
+    pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
         let heir = |other: &TunnelRecord| {
             other.name != record.name
                 && other.bridge == record.bridge
@@ -251,28 +266,33 @@ impl Registry<'_> {
             None => Vec::new(),
         };
         let heirs = others.into_iter().filter(heir);
-        let mut txn = Txn::all([Op::delete(record.key())]);
+        let mut txn = Txn::unconditional([Op::delete(record.key())]);
         let mut read = Vec::new();
         if let Some(other) = heirs.max_by_key(|other| other.bridge_mtu) {
-            read.push(AsRead::new(other.key(), &other)?);
+            read.push(RecordGuard::new(other.key(), &other)?);
             let after = TunnelRecord {
                 bridge_mtu: record.bridge_mtu,
                 ..other
             };
             txn.success.push(Op::put(after.key(), encode(&after)?));
         }
-        self.write(&read, txn, entries(Some(record), None)?, Disk::Now)
+        self.commit_with_address_ops(
+            &read,
+            txn,
+            host_address_diff_ops(Some(record), None)?,
+            DiskSync::Now,
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::of_mark;
+    use super::parse_name_from_mark;
 
     #[test]
     fn a_mark_of_a_tunnel_is_no_attachments() {
-        assert_eq!(of_mark("tunnel:gre1"), Some("gre1"));
-        assert_eq!(of_mark("tunnel:web/eth1"), None);
-        assert_eq!(of_mark("web/eth1"), None);
+        assert_eq!(parse_name_from_mark("tunnel:gre1"), Some("gre1"));
+        assert_eq!(parse_name_from_mark("tunnel:web/eth1"), None);
+        assert_eq!(parse_name_from_mark("web/eth1"), None);
     }
 }

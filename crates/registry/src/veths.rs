@@ -1,24 +1,28 @@
 //! The index from the far ends of veth pairs to the attachments that own them.
 
-use crate::record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
+use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::{IfName, Target};
 use netpipe_store::{Op, Revision};
 
-pub(super) fn key(record: &AttachmentRecord) -> Option<Vec<u8>> {
+pub(super) fn peer_index_key(record: &AttachmentRecord) -> Option<Vec<u8>> {
     let peer = record.peer.as_ref()?;
-    Some(keys::peer(&record.owner.host, &peer.target, &peer.ifname))
+    Some(keys::veth_peer_key(
+        &record.owner.host,
+        &peer.target,
+        &peer.ifname,
+    ))
 }
 
-pub(super) fn moved(
+pub(super) fn build_update_ops(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
 ) -> Result<Vec<Op>> {
-    let (old, new) = (before.and_then(key), key(after));
+    let (old, new) = (before.and_then(peer_index_key), peer_index_key(after));
     let mut ops = Vec::new();
     if let Some(new) = &new {
-        let held = AddressRecord::owned_by(&after.owner);
+        let held = AddressRecord::new_owned_by(&after.owner);
         ops.push(Op::put(new.clone(), encode(&held)?));
     }
     ops.extend(old.filter(|old| Some(old) != new.as_ref()).map(Op::delete));
@@ -27,10 +31,10 @@ pub(super) fn moved(
 
 impl Registry<'_> {
     /// The attachments whose far ends are in a target, each with the far end's name.
-    pub fn veths_to(&self, target: &Target) -> Result<Vec<(IfName, Owner)>> {
-        let prefix = keys::peers(self.host, target);
+    pub fn veth_peers_in_target(&self, target: &Target) -> Result<Vec<(IfName, AttachmentId)>> {
+        let prefix = keys::veth_peers_prefix(self.host, target);
         let mut found = Vec::new();
-        for pair in self.kv.prefix(&prefix)? {
+        for pair in self.kv.get_prefix(&prefix)? {
             let entry: AddressRecord = decode(&pair.key, &pair.value)?;
             let name = String::from_utf8_lossy(&pair.key[prefix.len()..]).parse()?;
             found.extend(entry.owner.map(|owner| (name, owner)));
@@ -39,27 +43,30 @@ impl Registry<'_> {
     }
 
     /// The attachments themselves. One that cannot be read is its own target's to tell of.
-    pub fn veth_records_to(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
+    pub fn attachments_with_peer_in(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let mut records = Vec::new();
-        for (_, owner) in self.veths_to(target)? {
+        for (_, owner) in self.veth_peers_in_target(target)? {
             records.extend(self.attachment(&owner).ok().flatten());
         }
         Ok(records)
     }
 
     /// The attachments of all hosts that are veth pairs between two targets.
-    pub fn list_veth_owners(&self) -> Result<Vec<Owner>> {
-        let entries = self.kv.prefix(&keys::all_peers())?.into_iter();
+    pub fn list_veth_owners(&self) -> Result<Vec<AttachmentId>> {
+        let entries = self
+            .kv
+            .get_prefix(&keys::all_veth_peers_prefix())?
+            .into_iter();
         let entries = entries.filter_map(|it| decode::<AddressRecord>(&it.key, &it.value).ok());
         Ok(entries.filter_map(|entry| entry.owner).collect())
     }
 
     /// The entry of a record's far end, with its revision, if that is still this record's.
-    pub(super) fn peer_entry(
+    pub(super) fn find_peer_index_entry(
         &self,
         record: &AttachmentRecord,
     ) -> Result<Option<(Vec<u8>, Revision)>> {
-        let Some(key) = key(record) else {
+        let Some(key) = peer_index_key(record) else {
             return Ok(None);
         };
         let Some(pair) = self.kv.get(&key)? else {

@@ -2,38 +2,41 @@
 
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{Context, Error, Result};
-use netpipe_spec::{listed, shown};
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_spec::{escape_truncated, join_with_commas};
 use netpipe_sys::cgroup;
-use netpipe_sys::netns::{Netns, PinnedProcess};
+use netpipe_sys::netns::{Netns, PinnedProcDir};
 
 /// The prefix of a container's name in its group's name, since LXC 4.
-const PAYLOAD: &str = "lxc.payload.";
+const LXC_PAYLOAD_PREFIX: &str = "lxc.payload.";
 
 /// The group of LXC's own processes, outside the container: its name is this, or this with the
 /// container's name after it.
-const MONITOR: &str = "lxc.monitor";
+const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 
 /// The network namespace of the processes in the group of that name, and one of them. It is
 /// looked for in version 2's hierarchy and in that of version 1's `devices`.
-pub fn find(name: &str) -> Result<(PinnedProcess, Netns)> {
-    let roots = cgroup::roots().or_failed(|| "cannot read what is mounted".into())?;
+pub fn find_process_and_netns(name: &str) -> Result<(PinnedProcDir, Netns)> {
+    let roots =
+        cgroup::hierarchy_mount_points().or_fail_with(|| "cannot read what is mounted".into())?;
     let mut groups: Vec<PathBuf> = Vec::new();
     for root in &roots {
-        groups.extend(cgroup::below(root, |path| is_meant(path, name)));
+        groups.extend(cgroup::find_topmost_matching(root, |path| {
+            path_matches_name(path, name)
+        }));
     }
     if groups.is_empty() {
-        let name = shown(name);
+        let name = escape_truncated(name);
         let missing = Error::not_found(format!("there is no control group `{name}`"));
         return Err(match roots.is_empty() {
-            true => missing.hint("no cgroup file system is mounted here: see cgroups(7)"),
-            false => missing.hint("see `systemd-cgls`, or the directories of /sys/fs/cgroup"),
+            true => missing.with_hint("no cgroup file system is mounted here: see cgroups(7)"),
+            false => missing.with_hint("see `systemd-cgls`, or the directories of /sys/fs/cgroup"),
         });
     }
     // One container has a group in each hierarchy.
-    let mut found: Vec<(PinnedProcess, Netns, PathBuf)> = Vec::new();
+    let mut found: Vec<(PinnedProcDir, Netns, PathBuf)> = Vec::new();
     for group in groups {
-        if let Some((process, netns)) = first_of(&group)
+        if let Some((process, netns)) = find_first_process(&group)
             && !found.iter().any(|(_, other, _)| other.is_same(&netns))
         {
             found.push((process, netns, group));
@@ -42,42 +45,42 @@ pub fn find(name: &str) -> Result<(PinnedProcess, Netns)> {
     match found.len() {
         0 => Err(
             Error::failed(format!("no process is in the control group `{name}`"))
-                .hint("start the container"),
+                .with_hint("start the container"),
         ),
         1 => Ok(found.remove(0)).map(|(process, netns, _)| (process, netns)),
         _ => {
             let groups = found.iter().map(|(_, _, group)| group.display());
-            let paths = listed(groups.map(|path| format!("`{path}`")));
+            let paths = join_with_commas(groups.map(|path| format!("`{path}`")));
             Err(Error::conflict(format!(
                 "several control groups are called `{name}`: {paths}"
             ))
-            .hint("specify more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
+            .with_hint("specify more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
         }
     }
 }
 
-fn is_meant(path: &Path, name: &str) -> bool {
+fn path_matches_name(path: &Path, name: &str) -> bool {
     let parts = || path.iter().filter_map(std::ffi::OsStr::to_str);
-    if parts().any(|part| part.starts_with(MONITOR)) {
+    if parts().any(|part| part.starts_with(LXC_MONITOR_PREFIX)) {
         return false;
     }
     let last = parts().next_back().unwrap_or_default();
-    path.ends_with(name) || last.strip_prefix(PAYLOAD) == Some(name)
+    path.ends_with(name) || last.strip_prefix(LXC_PAYLOAD_PREFIX) == Some(name)
 }
 
 /// The first process in a group, or in one below it, where systemd in a container puts
 /// itself; and its network namespace. One with netpipe's own namespace only if there is no
 /// other: what manages a container may be in its group.
-fn first_of(group: &Path) -> Option<(PinnedProcess, Netns)> {
+fn find_first_process(group: &Path) -> Option<(PinnedProcDir, Netns)> {
     let mut own = None;
-    for group in cgroup::with_all_below(group) {
-        let mut ids = cgroup::processes(&group);
+    for group in cgroup::list_subtree(group) {
+        let mut ids = cgroup::list_pids(&group);
         ids.sort_unstable();
         for id in ids {
-            let Some((process, netns)) = pinned(&group, id) else {
+            let Some((process, netns)) = pin_process_if_in_group(&group, id) else {
                 continue;
             };
-            match netns.is_here() {
+            match netns.is_current() {
                 Ok(false) => return Some((process, netns)),
                 _ => own = own.or(Some((process, netns))),
             }
@@ -87,16 +90,16 @@ fn first_of(group: &Path) -> Option<(PinnedProcess, Netns)> {
 }
 
 /// A process and its namespace, if it is in that group still: its id might be another's.
-fn pinned(group: &Path, id: u32) -> Option<(PinnedProcess, Netns)> {
-    let process = PinnedProcess::open(id).ok()?;
-    let netns = process.netns().ok()?;
-    let stays = cgroup::processes(group).contains(&id) && process.is_alive();
+fn pin_process_if_in_group(group: &Path, id: u32) -> Option<(PinnedProcDir, Netns)> {
+    let process = PinnedProcDir::open(id).ok()?;
+    let netns = process.open_netns().ok()?;
+    let stays = cgroup::list_pids(group).contains(&id) && process.is_alive();
     stays.then_some((process, netns))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::is_meant;
+    use super::path_matches_name;
     use std::path::Path;
 
     #[test]
@@ -110,7 +113,7 @@ mod tests {
             ("user.slice/lxc.payload.web", "web"),
             ("machine.slice/web.scope", "web.scope"),
         ] {
-            assert!(is_meant(Path::new(path), name), "{path} is {name}");
+            assert!(path_matches_name(Path::new(path), name), "{path} is {name}");
         }
         for (path, name) in [
             ("web2", "web"),
@@ -122,7 +125,10 @@ mod tests {
             ("xlxc/web", "lxc/web"),
             ("lxc.payload.web2", "web"),
         ] {
-            assert!(!is_meant(Path::new(path), name), "{path} is not {name}");
+            assert!(
+                !path_matches_name(Path::new(path), name),
+                "{path} is not {name}"
+            );
         }
     }
 }

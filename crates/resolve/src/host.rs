@@ -1,26 +1,26 @@
 //! The host's link for an attachment.
 
-use crate::nic::Nic;
+use crate::nic::ParentNic;
 use crate::ovs::{self, OvsBridge};
-use crate::router::Gateway;
-use netpipe_base::{Context, Error, Result};
-use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge};
+use crate::router::RouterGateway;
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark};
 use netpipe_spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
-use netpipe_sys::link::{self, Link, NfCall};
+use netpipe_sys::link::{self, BridgeNfCall, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Whether a mark is that of a bridge.
 pub fn is_bridge_mark(mark: &str) -> bool {
-    mark == OWN_BRIDGE || is_auto_bridge(mark)
+    mark == PERMANENT_BRIDGE_OWNER_MARK || is_auto_bridge_mark(mark)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Bridge {
+pub enum BridgeLookup {
     Existing(Link),
     Missing(IfName),
 }
 
-impl Bridge {
+impl BridgeLookup {
     /// The kernel's name of it: no rule matches another.
     pub fn name(&self) -> &str {
         match self {
@@ -30,21 +30,21 @@ impl Bridge {
     }
 
     /// Which filters it hands its own frames to; one that is made anew, none.
-    pub fn nf_call(&self) -> NfCall {
+    pub fn nf_call_flags(&self) -> BridgeNfCall {
         match self {
             Self::Existing(link) => link.nf_call,
-            Self::Missing(_) => NfCall::default(),
+            Self::Missing(_) => BridgeNfCall::default(),
         }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachPoint {
-    Bridge(Bridge),
-    OnNic(Box<Nic>),
+    Bridge(BridgeLookup),
+    OnNic(Box<ParentNic>),
     Nic(LinkKind, Link),
     Ovs(Box<OvsBridge>),
-    Router(Gateway),
+    Router(RouterGateway),
     Nothing,
     Veth,
 }
@@ -62,12 +62,15 @@ impl AttachPoint {
         }
     }
 
-    pub fn link(&self) -> Option<&Link> {
+    pub fn host_link(&self) -> Option<&Link> {
         match self {
-            Self::Bridge(Bridge::Existing(link)) | Self::Nic(_, link) => Some(link),
-            Self::OnNic(nic) => Some(nic.top()),
+            Self::Bridge(BridgeLookup::Existing(link)) | Self::Nic(_, link) => Some(link),
+            Self::OnNic(nic) => Some(nic.topmost_existing_link()),
             Self::Ovs(bridge) => bridge.link.as_ref(),
-            Self::Bridge(Bridge::Missing(_)) | Self::Router(_) | Self::Nothing | Self::Veth => None,
+            Self::Bridge(BridgeLookup::Missing(_))
+            | Self::Router(_)
+            | Self::Nothing
+            | Self::Veth => None,
         }
     }
 
@@ -76,7 +79,7 @@ impl AttachPoint {
         match self {
             Self::Ovs(bridge) => bridge.mtu,
             Self::Router(gateway) => gateway.mtu,
-            _ => self.link().map(|link| link.mtu),
+            _ => self.host_link().map(|link| link.mtu),
         }
     }
 
@@ -89,17 +92,17 @@ impl AttachPoint {
 }
 
 /// The prefixes of the names of NICs (systemd.net-naming-scheme(7), and the kernel's own).
-const NICS: [&str; 4] = ["en", "eth", "ib", "wl"];
+const NIC_NAME_PREFIXES: [&str; 4] = ["en", "eth", "ib", "wl"];
 
 /// Finds the link of `spec` on this host. Without a kind, a bridge is a bridge, an InfiniBand NIC
 /// the parent of a child of it, any other link the parent of a macvlan, and a missing `br…` is a
 /// bridge to be made, as pipework has it; so is a missing `ovs…`, by Open vSwitch. `known` is the
 /// host's link of that name, if it was looked up already.
-pub fn attach_point(
+pub fn resolve_link_spec(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     known: Option<Option<Link>>,
-    switch: &ovs::Access<'_>,
+    switch: &ovs::OvsConnectOptions<'_>,
 ) -> Result<AttachPoint> {
     let name = &spec.name;
     match spec.kind {
@@ -107,33 +110,34 @@ pub fn attach_point(
         Some(LinkKind::Veth) => return Ok(AttachPoint::Veth),
         Some(LinkKind::Routed) => {
             return Err(Error::usage("a routed link needs its network")
-                .hint("specify that network: `net:NAME`"));
+                .with_hint("specify that network: `net:NAME`"));
         }
         _ => {}
     }
     let found = match known {
         Some(found) => found,
         None => link::find(netlink, name.as_str())
-            .or_failed(|| format!("cannot look up the link `{name}`"))?,
+            .or_fail_with(|| format!("cannot look up the link `{name}`"))?,
     };
-    match ovs::attach_point(netlink, spec, found, switch)? {
+    match ovs::resolve_bridge(netlink, spec, found, switch)? {
         Ok(bridge) => Ok(AttachPoint::Ovs(Box::new(bridge))),
-        Err(found) => of_the_kernel(spec, found),
+        Err(found) => resolve_non_ovs_link(spec, found),
     }
 }
 
 /// The link that `spec` means, outside Open vSwitch.
-fn of_the_kernel(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPoint> {
+fn resolve_non_ovs_link(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPoint> {
     let name = &spec.name;
     match (found, spec.kind) {
         (Some(link), None | Some(LinkKind::Bridge)) if link.is_bridge() => {
-            Ok(AttachPoint::Bridge(Bridge::Existing(link)))
+            Ok(AttachPoint::Bridge(BridgeLookup::Existing(link)))
         }
         (Some(link), Some(LinkKind::Bridge)) => {
             let kind = link.kind.unwrap_or_else(|| "network interface".into());
             Err(
-                Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
-                    .hint("specify a bridge, or a new name that starts with `br` to create one"),
+                Error::conflict(format!("`{name}` is a {kind}, not a bridge")).with_hint(
+                    "specify a bridge, or a new name that starts with `br` to create one",
+                ),
             )
         }
         (Some(link), kind) => {
@@ -141,50 +145,58 @@ fn of_the_kernel(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPoint> {
                 libc::ARPHRD_INFINIBAND => LinkKind::Ipoib,
                 _ => LinkKind::Macvlan,
             };
-            nic(link, kind.unwrap_or(usual))
+            nic_to_attach_point(link, kind.unwrap_or(usual))
         }
-        (None, Some(LinkKind::Bridge)) => Ok(AttachPoint::Bridge(Bridge::Missing(name.clone()))),
+        (None, Some(LinkKind::Bridge)) => {
+            Ok(AttachPoint::Bridge(BridgeLookup::Missing(name.clone())))
+        }
         (None, None) if name.as_str().starts_with("br") => {
-            Ok(AttachPoint::Bridge(Bridge::Missing(name.clone())))
+            Ok(AttachPoint::Bridge(BridgeLookup::Missing(name.clone())))
         }
-        (None, _) => Err(no_link(spec)),
+        (None, _) => Err(link_not_found_error(spec)),
     }
 }
 
-fn no_link(LinkSpec { kind, name }: &LinkSpec) -> Error {
+fn link_not_found_error(LinkSpec { kind, name }: &LinkSpec) -> Error {
     let missing = Error::not_found(format!("there is no link `{name}` on this host"));
-    let is_nic = NICS.iter().any(|start| name.as_str().starts_with(start));
+    let is_nic = NIC_NAME_PREFIXES
+        .iter()
+        .any(|start| name.as_str().starts_with(start));
     match kind {
-        None if !is_nic => missing.hint(format!("to create a Linux bridge, write `bridge:{name}`")),
-        _ => missing.hint("see `ip link` for the existing links"),
+        None if !is_nic => {
+            missing.with_hint(format!("to create a Linux bridge, write `bridge:{name}`"))
+        }
+        _ => missing.with_hint("see `ip link` for the existing links"),
     }
 }
 
-fn nic(link: Link, kind: LinkKind) -> Result<AttachPoint> {
+fn nic_to_attach_point(link: Link, kind: LinkKind) -> Result<AttachPoint> {
     if link.is_loopback() {
         return Err(
             Error::usage(format!("`{}` is the loopback interface", link.name))
-                .hint("specify a network interface of the host; see `ip link`"),
+                .with_hint("specify a network interface of the host; see `ip link`"),
         );
     }
     if kind == LinkKind::Ipoib && link.hardware != libc::ARPHRD_INFINIBAND {
         return Err(
             Error::conflict(format!("`{}` is not an InfiniBand interface", link.name))
-                .hint("`ip -d link` shows those with `link/infiniband`"),
+                .with_hint("`ip -d link` shows those with `link/infiniband`"),
         );
     }
     Ok(match kind {
-        LinkKind::Macvlan | LinkKind::Ipvlan => AttachPoint::OnNic(Box::new(Nic::new(kind, link))),
+        LinkKind::Macvlan | LinkKind::Ipvlan => {
+            AttachPoint::OnNic(Box::new(ParentNic::new(kind, link)))
+        }
         _ => AttachPoint::Nic(kind, link),
     })
 }
 
 /// The NIC of the host that has this MAC. A VLAN or the like on a NIC, and a bridge with
 /// the NIC as a port, have their MAC from it and are not meant.
-pub fn nic_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
-    let mut links = link::list(netlink).or_failed(|| "cannot list links".into())?;
+pub fn find_nic_by_mac(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
+    let mut links = link::list(netlink).or_fail_with(|| "cannot list links".into())?;
     links.retain(|link| link.mac == Some(mac));
-    let on_another = |link: &Link| links.iter().any(|other| is_on(link, other));
+    let on_another = |link: &Link| links.iter().any(|other| is_stacked_on(link, other));
     let has_as_port = |link: &Link| {
         let mut others = links.iter();
         link.is_bridge() && others.any(|other| other.master == Some(link.index))
@@ -197,14 +209,14 @@ pub fn nic_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
         [] => Err(Error::not_found(format!(
             "no network interface of this host has the MAC {mac}"
         ))
-        .hint("see `ip link` for the existing links")),
+        .with_hint("see `ip link` for the existing links")),
         [nic] => nic.name.parse(),
         several => {
             let mut names: Vec<_> = several.iter().map(|link| link.name.as_str()).collect();
             names.sort_unstable();
             Err(
                 Error::conflict(format!("{} have the address {mac}", names.join(", ")))
-                    .hint("specify one by name"),
+                    .with_hint("specify one by name"),
             )
         }
     }
@@ -212,7 +224,7 @@ pub fn nic_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
 
 /// Whether a link is stacked on another of this namespace, as a VLAN is on its NIC. Each end of a
 /// veth pair names the other.
-fn is_on(link: &Link, below: &Link) -> bool {
+fn is_stacked_on(link: &Link, below: &Link) -> bool {
     let names = |one: &Link, other: &Link| one.peer == Some(other.index) && !one.peer_elsewhere;
     names(link, below) && !names(below, link)
 }

@@ -11,5 +11,5 @@ pub mod router;
 pub mod underlay;
 pub mod vlan_bridges;
 
-pub use inside::Inside;
-pub use place::{Place, Wait};
+pub use inside::NetnsSnapshot;
+pub use place::{ContainerWaitOptions, ResolvedTarget};

@@ -3,24 +3,24 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netpipe_base::{Context, Error, Result};
-use netpipe_registry::on_nic::Shim;
-use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, LinkKind, VlanId, VlanProtocol};
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_registry::on_nic::HostShim;
+use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind, VlanId, VlanProtocol};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, route, sysctl};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Nic {
+pub struct ParentNic {
     pub kind: LinkKind,
     pub link: Link,
     /// The VLAN of it, or the provider's VLAN and the one in that.
-    pub vlans: Vec<Vlan>,
+    pub vlans: Vec<NicVlan>,
     pub shim: Option<ShimState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vlan {
+pub struct NicVlan {
     pub name: IfName,
     pub id: VlanId,
     pub protocol: VlanProtocol,
@@ -30,7 +30,7 @@ pub struct Vlan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShimState {
     is_whole: bool,
-    pub shim: Shim,
+    pub shim: HostShim,
     pub found: Option<Link>,
     pub own: Vec<IpNetwork>,
     /// Whether the host takes routers' advertisements on a link that is made now; none if
@@ -39,7 +39,7 @@ pub struct ShimState {
     pub reached: Vec<IpAddr>,
 }
 
-impl Nic {
+impl ParentNic {
     pub fn new(kind: LinkKind, link: Link) -> Self {
         Self {
             kind,
@@ -50,12 +50,12 @@ impl Nic {
     }
 
     /// The existing parent of the link: the VLAN, or the NIC.
-    pub fn top(&self) -> &Link {
+    pub fn topmost_existing_link(&self) -> &Link {
         let there = self.vlans.iter().rev().find_map(|vlan| vlan.found.as_ref());
         there.unwrap_or(&self.link)
     }
 
-    pub fn parent(&self) -> Option<&Link> {
+    pub fn parent_link(&self) -> Option<&Link> {
         match self.vlans.last() {
             Some(vlan) => vlan.found.as_ref(),
             None => Some(&self.link),
@@ -71,7 +71,7 @@ impl Nic {
 
     /// Finds the VLAN that is meant, the one in the provider's VLAN if there is one: by what
     /// it is, whatever it is called.
-    pub fn find_vlans(
+    pub fn load_vlan_links(
         &mut self,
         netlink: &mut NetlinkSocket,
         ids: &[(VlanId, VlanProtocol)],
@@ -79,7 +79,7 @@ impl Nic {
         if ids.is_empty() {
             return Ok(());
         }
-        let links = link::list(netlink).or_failed(|| "cannot list links".into())?;
+        let links = link::list(netlink).or_fail_with(|| "cannot list links".into())?;
         let mut below = Some(self.link.clone());
         for (id, protocol) in ids {
             let on = self.parent_name()?;
@@ -90,18 +90,18 @@ impl Nic {
             });
             let name = match &found {
                 Some(link) => link.name.parse()?,
-                None => vlan_name(&on, *id)?,
+                None => format_vlan_ifname(&on, *id)?,
             };
             let taken = links.iter().find(|link| link.name == name.as_str());
             if let Some(other) = taken.filter(|_| found.is_none()) {
                 return Err(Error::conflict(format!(
                     "`{name}` is {}, not VLAN {id} ({protocol}) of `{on}`",
-                    described(other, &links)
+                    describe_link_kind(other, &links)
                 ))
-                .hint("give that another name, or delete it if nothing needs it"));
+                .with_hint("give that another name, or delete it if nothing needs it"));
             }
             below = found.clone();
-            self.vlans.push(Vlan {
+            self.vlans.push(NicVlan {
                 name,
                 id: *id,
                 protocol: *protocol,
@@ -114,16 +114,16 @@ impl Nic {
 
 /// The name of a VLAN of a NIC that netpipe makes: `eth0.10`, cut with a hash if that is
 /// too long for the kernel.
-pub fn vlan_name(on: &IfName, id: VlanId) -> Result<IfName> {
+pub fn format_vlan_ifname(on: &IfName, id: VlanId) -> Result<IfName> {
     let whole = format!("{on}.{id}");
-    if whole.len() <= IfName::LONGEST {
+    if whole.len() <= IfName::MAX_BYTES {
         return whole.parse();
     }
     let start: String = on.as_str().chars().take(6).collect();
-    IfName::hashed(&format!("{start}."), 4, &whole)
+    IfName::with_hash_suffix(&format!("{start}."), 4, &whole)
 }
 
-fn described(link: &Link, links: &[Link]) -> String {
+fn describe_link_kind(link: &Link, links: &[Link]) -> String {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     let Some((id, protocol)) = link.vlan else {
         return format!("a {kind}");
@@ -138,33 +138,31 @@ fn described(link: &Link, links: &[Link]) -> String {
 
 impl ShimState {
     /// Looks at the host's link that reaches containers on a NIC.
-    pub fn find(netlink: &mut NetlinkSocket, shim: Shim) -> Result<Self> {
+    pub fn read(netlink: &mut NetlinkSocket, shim: HostShim) -> Result<Self> {
         let cannot = || format!("cannot look up the link `{}`", shim.name);
-        let found = link::find(netlink, shim.name.as_str()).or_failed(cannot)?;
-        let parent = link::find(netlink, shim.parent.as_str()).or_failed(cannot)?;
-        let ours = |link: &Link| link.is_proven(shim.mac, Some(&shim.mark));
+        let found = link::find(netlink, shim.name.as_str()).or_fail_with(cannot)?;
+        let parent = link::find(netlink, shim.parent.as_str()).or_fail_with(cannot)?;
+        let ours = |link: &Link| link.matches_mac_or_owner_mark(shim.mac, Some(&shim.mark));
         if found.as_ref().is_some_and(|link| !ours(link)) {
             return Err(
                 Error::conflict(format!("there is a link `{}`, not netpipe's", shim.name))
-                    .hint("give it another name, or delete it if nothing needs it"),
+                    .with_hint("give it another name, or delete it if nothing needs it"),
             );
         }
-        let own = own_addresses(netlink, parent.as_ref())?;
-        let small = parent
-            .as_ref()
-            .is_some_and(|link| link.mtu < LEAST_MTU_OF_IPV6);
+        let own = list_nic_addresses(netlink, parent.as_ref())?;
+        let small = parent.as_ref().is_some_and(|link| link.mtu < IPV6_MIN_MTU);
         let accept_ra = sysctl::get("net/ipv6/conf/default/accept_ra").filter(|_| !small);
         // The NIC may have been renamed, and another one have its name now.
         let is_on_parent =
             |link: &Link| parent.as_ref().is_none_or(|it| link.peer == Some(it.index));
         let whole = found
             .as_ref()
-            .filter(|link| shim.is_marked(link) && is_on_parent(link));
+            .filter(|link| shim.matches_link_alias(link) && is_on_parent(link));
         let is_whole = whole.is_some();
         let reached = match whole {
             None => Vec::new(),
             Some(link) => route::list(netlink)
-                .or_failed(|| "cannot read the host's routes".into())?
+                .or_fail_with(|| "cannot read the host's routes".into())?
                 .iter()
                 .filter(|route| route.link == link.index && route.gateway.is_none())
                 .map(|route| route.destination.ip())
@@ -181,13 +179,13 @@ impl ShimState {
     }
 
     /// Whether it is there and all that belongs to it was done: the mark comes last.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_fully_configured(&self) -> bool {
         self.is_whole
     }
 
     /// The host's address that one is best reached from: of its subnet, or else any of its
     /// family.
-    pub fn source_for(&self, ip: IpAddr) -> Option<IpAddr> {
+    pub fn source_address_for(&self, ip: IpAddr) -> Option<IpAddr> {
         let mut of_family = self.own.iter().filter(|own| own.is_ipv4() == ip.is_ipv4());
         let near = of_family.clone().find(|own| own.contains(ip));
         near.or_else(|| of_family.next()).map(IpNetwork::ip)
@@ -195,25 +193,25 @@ impl ShimState {
 }
 
 /// The addresses that the host has on a NIC, but for those that the kernel gives it.
-fn own_addresses(netlink: &mut NetlinkSocket, nic: Option<&Link>) -> Result<Vec<IpNetwork>> {
-    let all = addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())?;
+fn list_nic_addresses(netlink: &mut NetlinkSocket, nic: Option<&Link>) -> Result<Vec<IpNetwork>> {
+    let all = addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())?;
     let is_own = |index: u32| nic.is_some_and(|nic| nic.index == index);
     let own = all
         .iter()
-        .filter(|address| is_own(address.link) && !address.is_automatic());
+        .filter(|address| is_own(address.link) && !address.is_ipv6_link_local());
     Ok(own.map(|address| address.ip).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::vlan_name;
+    use super::format_vlan_ifname;
     use netpipe_spec::{IfName, VlanId};
 
     #[test]
     fn a_name_fits_the_kernel_and_is_its_own() {
         let name = |nic: &str, id| {
             let nic: IfName = nic.parse().unwrap();
-            vlan_name(&nic, VlanId::new(id).unwrap()).unwrap()
+            format_vlan_ifname(&nic, VlanId::new(id).unwrap()).unwrap()
         };
         assert_eq!(name("eth0", 10).as_str(), "eth0.10");
         assert_eq!(name("enp0s31f6.10", 20).as_str(), "enp0s31f6.10.20");

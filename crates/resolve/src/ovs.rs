@@ -5,35 +5,35 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Datapath, IfName, LinkKind, LinkSpec, OvsdbRemote, TunnelKind, is_ovs_name};
+use netpipe_spec::{Datapath, IfName, LinkKind, LinkSpec, OvsdbRemote, TunnelKind, has_ovs_prefix};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{self, Bridge, Client, Facts, Interface};
+use netpipe_sys::ovsdb::{self, OvsBridgeAndDatapaths, OvsBridgeRow, OvsInterfaceRow, OvsdbClient};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::way;
 
 /// Where the sockets of Open vSwitch are (ovs-vsctl(8), `--db`).
-const RUNDIR: &str = "/var/run/openvswitch";
+const DEFAULT_OVS_RUNDIR: &str = "/var/run/openvswitch";
 
 /// The database: `given` (`--ovs-db`), else `db.sock` in OVS_RUNDIR, else the usual one.
-pub fn find(given: Option<&OvsdbRemote>) -> OvsdbRemote {
+pub fn resolve_db_address(given: Option<&OvsdbRemote>) -> OvsdbRemote {
     if let Some(remote) = given {
         return remote.clone();
     }
     let directory = env::var_os("OVS_RUNDIR").filter(|name| !name.is_empty());
-    let directory = directory.map_or_else(|| PathBuf::from(RUNDIR), PathBuf::from);
+    let directory = directory.map_or_else(|| PathBuf::from(DEFAULT_OVS_RUNDIR), PathBuf::from);
     OvsdbRemote::Unix(directory.join("db.sock"))
 }
 
-pub fn is_there(given: Option<&OvsdbRemote>) -> bool {
-    match (given, find(given)) {
+pub fn is_db_present(given: Option<&OvsdbRemote>) -> bool {
+    match (given, resolve_db_address(given)) {
         (None, OvsdbRemote::Unix(path)) => path.exists(),
         _ => true,
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Access<'a> {
+pub struct OvsConnectOptions<'a> {
     pub given: Option<&'a OvsdbRemote>,
     pub interrupt: &'a Interrupt,
 }
@@ -43,7 +43,7 @@ pub struct OvsBridge {
     pub db: OvsdbRemote,
     pub name: IfName,
     /// Its row in the database, without the ports; none if it is to be created.
-    pub found: Option<Bridge>,
+    pub found: Option<OvsBridgeRow>,
     pub link: Option<Link>,
     /// The type of its datapath; none for the switch's own choice.
     pub datapath_type: Option<String>,
@@ -53,15 +53,19 @@ pub struct OvsBridge {
 
 impl OvsBridge {
     pub fn is_userspace(&self) -> bool {
-        self.datapath_type.as_deref() == Some(Datapath::Netdev.word())
+        self.datapath_type.as_deref() == Some(Datapath::Netdev.as_str())
     }
 }
 
-fn may_be_switchs(spec: &LinkSpec, found: Option<&Link>, access: &Access<'_>) -> bool {
+fn may_be_ovs_bridge(
+    spec: &LinkSpec,
+    found: Option<&Link>,
+    access: &OvsConnectOptions<'_>,
+) -> bool {
     match (spec.kind, found) {
         (Some(LinkKind::Ovs), _) => true,
-        (None, None) => is_ovs_name(&spec.name),
-        (None, Some(link)) => may_be_local(link) && is_there(access.given),
+        (None, None) => has_ovs_prefix(&spec.name),
+        (None, Some(link)) => may_be_internal_port(link) && is_db_present(access.given),
         (Some(_), _) => false,
     }
 }
@@ -69,38 +73,38 @@ fn may_be_switchs(spec: &LinkSpec, found: Option<&Link>, access: &Access<'_>) ->
 /// Finds the Open vSwitch bridge of `spec`, where the host has the link `found`. The inner error is
 /// that link, if it does not belong to the switch. A switch is queried only for names that may
 /// belong to it, because it may hang.
-pub fn attach_point(
+pub fn resolve_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
     found: Option<Link>,
-    access: &Access<'_>,
+    access: &OvsConnectOptions<'_>,
 ) -> Result<Result<OvsBridge, Option<Link>>> {
     let LinkSpec { kind, name } = spec;
-    if !may_be_switchs(spec, found.as_ref(), access) {
+    if !may_be_ovs_bridge(spec, found.as_ref(), access) {
         return Ok(Err(found));
     }
-    let db = find(access.given);
-    let mut client = Client::connect(&db, access.interrupt)?;
-    let facts = ovsdb::facts(&mut client, name.as_str())?;
+    let db = resolve_db_address(access.given);
+    let mut client = OvsdbClient::connect(&db, access.interrupt)?;
+    let facts = ovsdb::query_bridge_and_datapaths(&mut client, name.as_str())?;
     match (&facts.bridge, &found) {
         (None, Some(link)) if kind.is_some() => {
             let kind = link.kind.as_deref().unwrap_or("network interface");
             Err(
                 Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
-                    .hint("name one, or a new name to create one"),
+                    .with_hint("name one, or a new name to create one"),
             )
         }
         (None, Some(_)) => Ok(Err(found)),
         (Some(_), _) | (None, None) => {
             let mtu = found.as_ref().map(|link| link.mtu);
             let tunnels = match facts.tunnels && facts.bridge.is_some() {
-                true => largest_through_tunnels(netlink, &mut client, name)?,
+                true => find_min_tunnel_mtu(netlink, &mut client, name)?,
                 false => None,
             };
             Ok(Ok(OvsBridge {
                 db,
                 name: name.clone(),
-                datapath_type: datapath_of(&facts)?,
+                datapath_type: resolve_datapath_type(&facts)?,
                 found: facts.bridge,
                 link: found,
                 mtu: mtu.into_iter().chain(tunnels).min(),
@@ -110,40 +114,40 @@ pub fn attach_point(
 }
 
 /// The bytes of a VLAN's tag: a frame of a port in a VLAN keeps it in the tunnel.
-pub const TUNNEL_TAG: u32 = 4;
+pub const VLAN_TAG_BYTES: u32 = 4;
 
 /// The largest packet that fits through every tunnel of a bridge: the switch silently drops larger
 /// ones.
-fn largest_through_tunnels(
+fn find_min_tunnel_mtu(
     netlink: &mut NetlinkSocket,
-    client: &mut Client,
+    client: &mut OvsdbClient,
     name: &IfName,
 ) -> Result<Option<u32>> {
-    let bridges = ovsdb::bridges(client)?;
+    let bridges = ovsdb::list_bridges(client)?;
     let ports = bridges.iter().filter(|bridge| bridge.name == name.as_str());
     let interfaces = ports
-        .flat_map(|bridge| bridge.others())
+        .flat_map(|bridge| bridge.ports_except_local())
         .flat_map(|port| &port.interfaces);
     Ok(interfaces
-        .filter_map(|interface| through_tunnel(netlink, interface))
+        .filter_map(|interface| compute_tunnel_mtu(netlink, interface))
         .min())
 }
 
 /// The largest packet that fits through a tunnel, in bytes; none if it is no tunnel, or there
 /// is no way to its other end.
-pub fn through_tunnel(netlink: &mut NetlinkSocket, interface: &Interface) -> Option<u32> {
-    let kind = tunnel_kind(&interface.kind)?;
+pub fn compute_tunnel_mtu(netlink: &mut NetlinkSocket, interface: &OvsInterfaceRow) -> Option<u32> {
+    let kind = parse_tunnel_kind(&interface.kind)?;
     let remote: IpAddr = interface.options.get("remote_ip")?.parse().ok()?;
-    let way = way::get(netlink, remote, None).ok()?;
+    let way = way::find_route(netlink, remote, None).ok()?;
     let below = link::get_by_index(netlink, way.link).ok()??;
     let keys = ["key", "in_key", "out_key"];
     let keyed = kind.is_gre() && keys.iter().any(|key| interface.options.contains_key(*key));
-    let cost = kind.overhead(remote.is_ipv6(), keyed) + TUNNEL_TAG;
+    let cost = kind.overhead(remote.is_ipv6(), keyed) + VLAN_TAG_BYTES;
     let mtu = below.mtu.min(way.mtu.unwrap_or(u32::MAX));
     Some(mtu.saturating_sub(cost))
 }
 
-pub fn tunnel_kind(kind: &str) -> Option<TunnelKind> {
+pub fn parse_tunnel_kind(kind: &str) -> Option<TunnelKind> {
     match kind {
         "gre" | "ip6gre" => Some(TunnelKind::Gretap),
         "vxlan" => Some(TunnelKind::Vxlan),
@@ -152,36 +156,39 @@ pub fn tunnel_kind(kind: &str) -> Option<TunnelKind> {
     }
 }
 
-pub fn may_be_local(link: &Link) -> bool {
+pub fn may_be_internal_port(link: &Link) -> bool {
     matches!(link.kind.as_deref(), Some("openvswitch" | "tun"))
 }
 
 /// The kind of the bridge's datapath, or that for one which is to be made.
-fn datapath_of(facts: &Facts) -> Result<Option<String>> {
+fn resolve_datapath_type(facts: &OvsBridgeAndDatapaths) -> Result<Option<String>> {
     match &facts.bridge {
         Some(bridge) => Ok(Some(bridge.datapath_type.clone()).filter(|kind| !kind.is_empty())),
-        None => datapath(facts, None),
+        None => choose_datapath_type(facts, None),
     }
 }
 
 /// The kind of datapath for a new bridge: the one asked for, else the kernel's where there
 /// is one.
-pub fn datapath(facts: &Facts, asked: Option<Datapath>) -> Result<Option<String>> {
-    let has = |kind: Datapath| facts.datapath_types.iter().any(|has| has == kind.word());
+pub fn choose_datapath_type(
+    facts: &OvsBridgeAndDatapaths,
+    asked: Option<Datapath>,
+) -> Result<Option<String>> {
+    let has = |kind: Datapath| facts.datapath_types.iter().any(|has| has == kind.as_str());
     match asked {
         // A daemon that has never run has not said what it can do.
-        _ if facts.datapath_types.is_empty() => Ok(asked.map(|kind| kind.word().to_owned())),
+        _ if facts.datapath_types.is_empty() => Ok(asked.map(|kind| kind.as_str().to_owned())),
         Some(kind) if !has(kind) => Err(Error::failed(format!(
             "this Open vSwitch has no datapath of type {kind}"
         ))
-        .hint(match kind {
+        .with_hint(match kind {
             Datapath::System => {
                 "kernel has no Open vSwitch support: modprobe openvswitch, and restart ovs-vswitchd"
             }
             Datapath::Netdev => "see `ovs-vsctl get Open_vSwitch . datapath_types`",
         })),
-        Some(kind) => Ok(Some(kind.word().to_owned())),
+        Some(kind) => Ok(Some(kind.as_str().to_owned())),
         None if has(Datapath::System) => Ok(None),
-        None => Ok(Some(Datapath::Netdev.word().to_owned())),
+        None => Ok(Some(Datapath::Netdev.as_str().to_owned())),
     }
 }

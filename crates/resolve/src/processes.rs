@@ -19,33 +19,37 @@ impl NetnsProcesses {
     /// Whether the container has `NET_ADMIN`, or another container that shares its namespace has, such as a VPN
     /// sidecar. This may read all of /proc.
     pub fn has_net_admin(&self) -> bool {
-        self.main_pid.is_some_and(may_configure)
-            || list_processes().any(|pid| self.contains(pid) && self.was_granted_net_admin(pid))
+        self.main_pid.is_some_and(has_net_admin_in_bounding_set)
+            || list_processes().any(|pid| self.contains_pid(pid) && self.was_granted_net_admin(pid))
     }
 
-    fn contains(&self, pid: u32) -> bool {
-        netns::inode(&locate(pid, "ns/net")) == Some(self.netns_inode)
+    fn contains_pid(&self, pid: u32) -> bool {
+        netns::inode_at_path(&build_proc_path(pid, "ns/net")) == Some(self.netns_inode)
     }
 
     /// Whether a runtime has started this process with `NET_ADMIN`. Other processes do not count: an administrator's
     /// `nsenter` has every capability, and so has a sandbox in its own user namespace.
     fn was_granted_net_admin(&self, pid: u32) -> bool {
-        let status = fs::read_to_string(locate(pid, "status")).unwrap_or_default();
-        let Some(parent) = parse_parent(&status).filter(|parent| !self.contains(*parent)) else {
+        let status = fs::read_to_string(build_proc_path(pid, "status")).unwrap_or_default();
+        let Some(parent) = parse_parent_pid(&status).filter(|parent| !self.contains_pid(*parent))
+        else {
             return false;
         };
         // An entrypoint may drop the capability after it has set up a VPN, so the bundle is asked too. containerd's shim
         // and conmon work in it.
-        is_init_of_container(&status) && may_configure(pid)
-            || starting::grants_capability(&locate(parent, "cwd"), Capability::NetAdmin.name())
+        is_init_of_container(&status) && has_net_admin_in_bounding_set(pid)
+            || starting::grants_capability(
+                &build_proc_path(parent, "cwd"),
+                Capability::NetAdmin.name(),
+            )
     }
 }
 
-fn locate(pid: u32, name: &str) -> PathBuf {
+fn build_proc_path(pid: u32, name: &str) -> PathBuf {
     format!("/proc/{pid}/{name}").into()
 }
 
-fn may_configure(pid: u32) -> bool {
+fn has_net_admin_in_bounding_set(pid: u32) -> bool {
     capability::is_in_bounding_set(pid, Capability::NetAdmin)
 }
 
@@ -54,7 +58,7 @@ fn list_processes() -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-fn parse_parent(status: &str) -> Option<u32> {
+fn parse_parent_pid(status: &str) -> Option<u32> {
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
     parent.trim().parse().ok()
 }

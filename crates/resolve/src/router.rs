@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::path::Path;
 
-use netpipe_base::{Context as _, Kind, Result};
+use netpipe_base::{ErrorKind, Result, ResultExt as _};
 use netpipe_spec::{Encap, IfName, Mac, NETNS_DIR};
-use netpipe_sys::addr::{self, Address};
+use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
@@ -15,7 +15,7 @@ use netpipe_sys::{fdb, marked_route, neigh, tunnel};
 
 /// The router of a routed network, as an attachment needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gateway {
+pub struct RouterGateway {
     pub netns: String,
     /// The network's gateways.
     pub addresses: Vec<IpAddr>,
@@ -33,9 +33,9 @@ pub struct OpenRouter {
 
 /// The links of a router, with their addresses and its static routes.
 #[derive(Debug, Default)]
-pub struct Contents {
+pub struct RouterNetlinkDump {
     pub links: HashMap<u32, Link>,
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<InterfaceAddress>,
     pub routes: BTreeSet<StaticRoute<u32>>,
     /// The settings of its tunnels, by their indices.
     pub encaps: HashMap<u32, Encap>,
@@ -45,8 +45,8 @@ pub struct Contents {
     pub marked: Vec<(u32, StaticRoute<u32>)>,
 }
 
-impl Contents {
-    pub fn named(&self, name: &IfName) -> Option<&Link> {
+impl RouterNetlinkDump {
+    pub fn link_by_name(&self, name: &IfName) -> Option<&Link> {
         self.links.values().find(|link| link.name == name.as_str())
     }
 }
@@ -55,10 +55,10 @@ impl Contents {
 ///
 /// An engine may call netpipe in a mount namespace that later mounts do not reach, so the first process's
 /// is asked too.
-pub fn find(name: &str) -> Result<Option<Netns>> {
+pub fn find_netns(name: &str) -> Result<Option<Netns>> {
     let path = Path::new(NETNS_DIR).join(name);
     match Netns::open(&path) {
-        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             Ok(Netns::open(Path::new(&format!("/proc/1/root{}", path.display()))).ok())
         }
         found => found.map(Some),
@@ -67,46 +67,52 @@ pub fn find(name: &str) -> Result<Option<Netns>> {
 
 impl OpenRouter {
     pub fn open(name: &str) -> Result<Option<Self>> {
-        let Some(netns) = find(name)? else {
+        let Some(netns) = find_netns(name)? else {
             return Ok(None);
         };
-        let netlink = netns.run(NetlinkSocket::open)?;
-        let netlink = netlink.or_failed(|| format!("cannot open netlink in `{name}`"))?;
+        let netlink = netns.run_inside(NetlinkSocket::open)?;
+        let netlink = netlink.or_fail_with(|| format!("cannot open netlink in `{name}`"))?;
         Ok(Some(Self { netns, netlink }))
     }
 
     /// One link with its bridge, addresses and routes; none if it cannot be read.
-    pub fn contents_of(&mut self, index: u32) -> Option<Contents> {
+    pub fn read_link_snapshot(&mut self, index: u32) -> Option<RouterNetlinkDump> {
         let mut get = |at| Some((at, link::get_by_index(&mut self.netlink, at).ok()??));
         let own = get(index)?;
-        Some(Contents {
+        Some(RouterNetlinkDump {
             links: HashMap::from_iter(own.1.master.and_then(get).into_iter().chain([own])),
-            addresses: addr::get(&mut self.netlink, index).ok()?,
-            routes: BTreeSet::from_iter(static_route::get(&mut self.netlink, Some(index)).ok()?),
-            ..Contents::default()
+            addresses: addr::list_on_link(&mut self.netlink, index).ok()?,
+            routes: BTreeSet::from_iter(
+                static_route::list_on_link(&mut self.netlink, Some(index)).ok()?,
+            ),
+            ..RouterNetlinkDump::default()
         })
     }
 
-    pub fn contents(&mut self) -> Result<Contents> {
+    pub fn read_snapshot(&mut self) -> Result<RouterNetlinkDump> {
         let cannot = || "cannot read the router".to_owned();
-        let links = link::list(&mut self.netlink).or_failed(cannot)?.into_iter();
-        let mut all = Contents {
+        let links = link::list(&mut self.netlink)
+            .or_fail_with(cannot)?
+            .into_iter();
+        let mut all = RouterNetlinkDump {
             links: links.map(|link| (link.index, link)).collect(),
-            addresses: addr::list(&mut self.netlink).or_failed(cannot)?,
-            routes: BTreeSet::from_iter(static_route::list(&mut self.netlink).or_failed(cannot)?),
-            ..Contents::default()
+            addresses: addr::list(&mut self.netlink).or_fail_with(cannot)?,
+            routes: BTreeSet::from_iter(
+                static_route::list(&mut self.netlink).or_fail_with(cannot)?,
+            ),
+            ..RouterNetlinkDump::default()
         };
         let is_tunnel =
             |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
         if all.links.values().any(is_tunnel) {
             let tunnels = tunnel::list(&mut self.netlink)
-                .or_failed(cannot)?
+                .or_fail_with(cannot)?
                 .into_iter();
             all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
-            all.fdb = fdb::get_permanent(&mut self.netlink).or_failed(cannot)?;
-            all.marked = marked_route::list(&mut self.netlink).or_failed(cannot)?;
+            all.fdb = fdb::list_permanent_vxlan_entries(&mut self.netlink).or_fail_with(cannot)?;
+            all.marked = marked_route::list(&mut self.netlink).or_fail_with(cannot)?;
         }
-        all.neighbours = neigh::get_permanent(&mut self.netlink).or_failed(cannot)?;
+        all.neighbours = neigh::list_permanent(&mut self.netlink).or_fail_with(cannot)?;
         Ok(all)
     }
 }

@@ -5,20 +5,20 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result, ResultExt};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, TunnelKind, TunnelSpec};
-use netpipe_sys::addr::{self, Address};
+use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::tunnel::SeenTunnel;
+use netpipe_sys::tunnel::KernelTunnel;
 use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel, way};
 
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
-pub struct Have {
+pub struct TunnelKernelState {
     /// The tunnel, marked as this one or still in the group it is made in.
-    pub tunnel: Option<SeenTunnel>,
+    pub tunnel: Option<KernelTunnel>,
     /// The index of the device that packets are to leave by.
     pub dev: Option<u32>,
     pub bridge: Option<Link>,
@@ -40,37 +40,43 @@ pub struct Underlay {
 }
 
 /// The underlay of a requested tunnel.
-pub fn find(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> {
+pub fn resolve_for_tunnel_spec(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> {
     let cannot = || "cannot look up the underlay".to_owned();
-    let dev = spec.dev.as_ref().map(|dev| named(netlink, dev));
+    let dev = spec
+        .dev
+        .as_ref()
+        .map(|dev| require_underlay_link(netlink, dev));
     let dev = dev.transpose()?;
-    let addresses = addr::list(netlink).or_failed(cannot)?;
+    let addresses = addr::list(netlink).or_fail_with(cannot)?;
     let holder = |ip: IpAddr| addresses.iter().find(|held| held.ip.ip() == ip);
     if let Some(local) = spec.local
         && holder(local).is_none()
     {
         return Err(
             Error::not_found(format!("--local `{local}` is no address of this host"))
-                .hint("see `ip address`"),
+                .with_hint("see `ip address`"),
         );
     }
     let dev_index = dev.as_ref().map(|dev| dev.index);
     let way = match (spec.remote, spec.group) {
-        (Some(remote), _) => Some(way_to(netlink, remote, dev.as_ref())?),
+        (Some(remote), _) => Some(find_route_to_remote(netlink, remote, dev.as_ref())?),
         // A group is reached by the device; the way tells the address it is sent from.
-        (None, Some(group)) => way::get(netlink, group, dev_index).ok(),
+        (None, Some(group)) => way::find_route(netlink, group, dev_index).ok(),
         (None, None) => None,
     };
-    let by_local = spec.local.and_then(holder).map(|held: &Address| held.link);
+    let by_local = spec
+        .local
+        .and_then(holder)
+        .map(|held: &InterfaceAddress| held.link);
     let index = dev_index.or(way.map(|way| way.link)).or(by_local);
     let link = match (dev, index) {
         (Some(dev), _) => Some(dev),
-        (None, Some(index)) => link::get_by_index(netlink, index).or_failed(cannot)?,
+        (None, Some(index)) => link::get_by_index(netlink, index).or_fail_with(cannot)?,
         (None, None) => None,
     };
     let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
     let source = way.and_then(|way| way.source);
-    check_geneve(spec, source)?;
+    check_geneve_source(spec, source)?;
     let of_way = way.and_then(|way| way.mtu).unwrap_or(u32::MAX);
     Ok(Underlay {
         local: spec.local.or(source),
@@ -80,7 +86,7 @@ pub fn find(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> 
 }
 
 /// The path of a recorded tunnel to one host.
-pub fn path_to(
+pub fn find_path_to_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     host: IpAddr,
@@ -88,9 +94,9 @@ pub fn path_to(
     let dev = record
         .dev
         .as_ref()
-        .map(|dev| named(netlink, dev))
+        .map(|dev| require_underlay_link(netlink, dev))
         .transpose()?;
-    let way = way_to(netlink, host, dev.as_ref())?;
+    let way = find_route_to_remote(netlink, host, dev.as_ref())?;
     let link = link::get_by_index(netlink, way.link).ok().flatten();
     let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
     Ok(Underlay {
@@ -100,88 +106,101 @@ pub fn path_to(
     })
 }
 
-fn named(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Link> {
+fn require_underlay_link(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Link> {
     link::find(netlink, dev.as_str())
-        .or_failed(|| format!("cannot look up the link `{dev}`"))?
+        .or_fail_with(|| format!("cannot look up the link `{dev}`"))?
         .ok_or_else(|| {
-            Error::not_found(format!("there is no link `{dev}` on this host"))
-                .hint("--dev specifies the outgoing link of the tunnel's packets; see `ip link`")
+            Error::not_found(format!("there is no link `{dev}` on this host")).with_hint(
+                "--dev specifies the outgoing link of the tunnel's packets; see `ip link`",
+            )
         })
 }
 
-fn way_to(netlink: &mut NetlinkSocket, remote: IpAddr, dev: Option<&Link>) -> Result<way::Way> {
+fn find_route_to_remote(
+    netlink: &mut NetlinkSocket,
+    remote: IpAddr,
+    dev: Option<&Link>,
+) -> Result<way::RouteLookup> {
     let by = dev.map(|dev| format!(" dev {}", dev.name));
     let by = by.unwrap_or_default();
-    let found = way::get(netlink, remote, dev.map(|dev| dev.index))
-        .or_failed(|| format!("there is no route to {remote}{by}"))
-        .map_err(|error| error.hint(format!("see `ip route get {remote}{by}`")))?;
+    let found = way::find_route(netlink, remote, dev.map(|dev| dev.index))
+        .or_fail_with(|| format!("there is no route to {remote}{by}"))
+        .map_err(|error| error.with_hint(format!("see `ip route get {remote}{by}`")))?;
     match found.is_own {
         true => Err(Error::usage(format!(
             "the remote end {remote} is an address of this host"
         ))
-        .hint("specify the other host's address")),
+        .with_hint("specify the other host's address")),
         false => Ok(found),
     }
 }
 
 /// The kernel lets the route choose the address that Geneve is sent from.
-fn check_geneve(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
+fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
     match (spec.local, source) {
         (Some(local), Some(source)) if spec.kind == TunnelKind::Geneve && local != source => {
             Err(Error::usage(format!(
                 "a geneve tunnel to this remote is sent from {source}, not from {local}"
             ))
-            .hint("the route decides: leave --local out, or give the route another `src`"))
+            .with_hint("the route decides: leave --local out, or give the route another `src`"))
         }
         _ => Ok(()),
     }
 }
 
 /// Whether a link was made for the record.
-fn is_its(record: &TunnelRecord, link: &Link) -> bool {
+fn link_belongs_to_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     match link.alias.as_deref() {
-        Some(alias) => alias == record.mark(),
-        None => link.group == record.group(),
+        Some(alias) => alias == record.owner_mark(),
+        None => link.group == record.creation_group(),
     }
 }
 
-/// The state of each of [`TunnelRecord::links`].
-pub fn have_links(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Vec<Have>> {
+/// The state of each of [`TunnelRecord::per_link_records`].
+pub fn read_tunnel_link_states(
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<Vec<TunnelKernelState>> {
     record
-        .links()
+        .per_link_records()
         .iter()
-        .map(|link| have(netlink, link))
+        .map(|link| read_tunnel_state(netlink, link))
         .collect()
 }
 
 /// The state of a tunnel's first link.
-pub fn have(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Have> {
+pub fn read_tunnel_state(
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<TunnelKernelState> {
     let name = &record.name;
     let cannot = || format!("cannot look up the tunnel `{name}`");
-    let mut have = Have {
+    let mut have = TunnelKernelState {
         accept_ra: sysctl::get("net/ipv6/conf/default/accept_ra"),
-        ..Have::default()
+        ..TunnelKernelState::default()
     };
     if let Some(dev) = &record.dev {
-        let found = link::find(netlink, dev.as_str()).or_failed(cannot)?;
+        let found = link::find(netlink, dev.as_str()).or_fail_with(cannot)?;
         have.dev = found.map(|found| found.index);
     }
     if let Some(bridge) = &record.bridge {
-        let found = link::find(netlink, bridge.as_str()).or_failed(cannot)?;
-        have.bridge = found.map(|found| checked(bridge, found)).transpose()?;
+        let found = link::find(netlink, bridge.as_str()).or_fail_with(cannot)?;
+        have.bridge = found
+            .map(|found| require_bridge(bridge, found))
+            .transpose()?;
     }
-    let Some(link) = link::find(netlink, name.as_str()).or_failed(cannot)? else {
+    let Some(link) = link::find(netlink, name.as_str()).or_fail_with(cannot)? else {
         return Ok(have);
     };
-    if !is_its(record, &link) {
-        return Err(foreign(&link));
+    if !link_belongs_to_tunnel(record, &link) {
+        return Err(foreign_link_error(&link));
     }
-    have.tunnel = tunnel::find(netlink, name.as_str()).or_failed(cannot)?;
-    let addresses = addr::list(netlink).or_failed(cannot)?;
+    have.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(cannot)?;
+    let addresses = addr::list(netlink).or_fail_with(cannot)?;
     let own = addresses.iter().filter(|held| held.link == link.index);
     have.addresses = own.map(|held| held.ip).collect();
     if !record.routes.is_empty() {
-        let routes = route::list(netlink).or_failed(cannot)?;
+        let routes = route::list(netlink).or_fail_with(cannot)?;
         let own = routes.iter().filter(|route| route.link == link.index);
         have.routes = own.map(|route| route.destination).collect();
     }
@@ -190,35 +209,35 @@ pub fn have(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Have> 
         .as_ref()
         .is_some_and(|bridge| link.master == Some(bridge.index))
     {
-        have.vlans = Some(bridge_vlan::get(netlink, link.index).or_failed(cannot)?);
+        have.vlans = Some(bridge_vlan::get_port_vlans(netlink, link.index).or_fail_with(cannot)?);
     }
     if record.encap.kind == TunnelKind::Vxlan {
-        have.peers = fdb::list(netlink, link.index).or_failed(cannot)?;
+        have.peers = fdb::list_flood_remotes(netlink, link.index).or_fail_with(cannot)?;
     }
     Ok(have)
 }
 
-fn checked(bridge: &IfName, found: Link) -> Result<Link> {
+fn require_bridge(bridge: &IfName, found: Link) -> Result<Link> {
     if found.is_bridge() {
         return Ok(found);
     }
     let kind = found.kind.as_deref().unwrap_or("network interface");
     let other = Error::conflict(format!("`{bridge}` is a {kind}, not a bridge"));
-    Err(other.hint("see `netpipe bridge list`"))
+    Err(other.with_hint("see `netpipe bridge list`"))
 }
 
-pub fn foreign(link: &Link) -> Error {
+pub fn foreign_link_error(link: &Link) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!(
         "there is a link `{}`, a {kind}, and it is not this tunnel",
         link.name
     ))
-    .hint("specify another name, or remove that link if nothing needs it")
+    .with_hint("specify another name, or remove that link if nothing needs it")
 }
 
 /// How a tunnel's local address stands to the host's addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum SourceAddressStatus {
     Recorded,
     /// The tunnel follows the host, and is to send from another address.
     Moved {
@@ -229,13 +248,16 @@ pub enum Source {
     Lost(IpAddr),
 }
 
-pub fn source(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Source> {
-    let kept = record.encap.as_kept();
+pub fn read_source_address_status(
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<SourceAddressStatus> {
+    let kept = record.encap.to_kernel_form();
     let Some(local) = kept.local.filter(|ip| !ip.is_unspecified()) else {
-        return Ok(Source::Recorded);
+        return Ok(SourceAddressStatus::Recorded);
     };
     let cannot = || "cannot look up the underlay".to_owned();
-    let held = addr::list(netlink).or_failed(cannot)?;
+    let held = addr::list(netlink).or_fail_with(cannot)?;
     let held: Vec<IpAddr> = held.iter().map(|one| one.ip.ip()).collect();
     let mut index = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
     let (dev, own) = (
@@ -245,26 +267,31 @@ pub fn source(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Sour
     let way = record
         .encap
         .remote
-        .and_then(|to| way::get(netlink, to, dev).ok());
+        .and_then(|to| way::find_route(netlink, to, dev).ok());
     let way = way.filter(|way| !way.is_own && Some(way.link) != own);
     let routed = way.and_then(|way| way.source);
-    Ok(choose_source(local, record.chosen_local, &held, routed))
+    Ok(choose_source_address(
+        local,
+        record.chosen_local,
+        &held,
+        routed,
+    ))
 }
 
 /// Peers send to the address that the tunnel had at first, so it returns to that one when it can,
 /// and leaves any other only when it must.
-fn choose_source(
+fn choose_source_address(
     local: IpAddr,
     chosen: Option<IpAddr>,
     held: &[IpAddr],
     routed: Option<IpAddr>,
-) -> Source {
+) -> SourceAddressStatus {
     let candidates = [chosen, Some(local), chosen.and(routed)];
     let mut candidates = candidates.into_iter().flatten();
     match candidates.find(|ip| held.contains(ip)) {
-        Some(to) if to == local => Source::Recorded,
-        Some(to) => Source::Moved { from: local, to },
-        None => Source::Lost(local),
+        Some(to) if to == local => SourceAddressStatus::Recorded,
+        Some(to) => SourceAddressStatus::Moved { from: local, to },
+        None => SourceAddressStatus::Lost(local),
     }
 }
 
@@ -272,19 +299,31 @@ fn choose_source(
 mod tests {
     use std::net::IpAddr;
 
-    use super::{Source, choose_source};
+    use super::{SourceAddressStatus, choose_source_address};
 
     #[test]
     fn a_tunnel_follows_the_host_unless_its_address_was_given() {
         let [a, b] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
-        let moved = |from, to| Source::Moved { from, to };
+        let moved = |from, to| SourceAddressStatus::Moved { from, to };
         assert_eq!(
-            choose_source(a, Some(a), &[a, b], Some(b)),
-            Source::Recorded
+            choose_source_address(a, Some(a), &[a, b], Some(b)),
+            SourceAddressStatus::Recorded
         );
-        assert_eq!(choose_source(a, Some(a), &[b], Some(b)), moved(a, b));
-        assert_eq!(choose_source(b, Some(a), &[a, b], Some(b)), moved(b, a));
-        assert_eq!(choose_source(a, Some(a), &[b], None), Source::Lost(a));
-        assert_eq!(choose_source(a, None, &[b], Some(b)), Source::Lost(a));
+        assert_eq!(
+            choose_source_address(a, Some(a), &[b], Some(b)),
+            moved(a, b)
+        );
+        assert_eq!(
+            choose_source_address(b, Some(a), &[a, b], Some(b)),
+            moved(b, a)
+        );
+        assert_eq!(
+            choose_source_address(a, Some(a), &[b], None),
+            SourceAddressStatus::Lost(a)
+        );
+        assert_eq!(
+            choose_source_address(a, None, &[b], Some(b)),
+            SourceAddressStatus::Lost(a)
+        );
     }
 }

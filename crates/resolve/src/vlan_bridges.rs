@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::host::is_bridge_mark;
-use netpipe_base::{Context as _, Result};
-use netpipe_spec::{MARK, Mac, VlanSet};
-use netpipe_sys::bridge_vlan::{self, Membership};
-use netpipe_sys::firewall::{Family, Layer, Probe, SeenTable, Term};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanSet};
+use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
+use netpipe_sys::firewall::{FirewallSimulator, IpFamily, NftExpr, NftFamily, NftTableSnapshot};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
 
 /// The table that exempts those ports from connection tracking.
-pub const TABLE: &str = "netpipe-vlans";
+pub const NOTRACK_TABLE: &str = "netpipe-vlans";
 
 /// Which of a port's untagged frames the host does not track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct VlanBridge {
     /// Whether the frames of any of these ports may leave with a tag.
     pub has_trunk: bool,
     /// The families in which the host's firewall needs the tracking, so that it stays.
-    pub tracked: Vec<Family>,
+    pub tracked: Vec<IpFamily>,
     /// The ports of GRE over IPv6, where [`Term::ToOwnMac`] matches every frame (`__ip6_tnl_rcv` in net/ipv6/ip6_tunnel.c).
     pub gre6_ports: BTreeSet<String>,
     /// The host's MACs on the bridge that [`Term::ToOwnMac`] does not cover.
@@ -38,21 +38,29 @@ pub struct VlanBridge {
 }
 
 impl VlanBridge {
-    fn find(bridge: &Link, links: &[Link], members: &[Membership]) -> Option<Self> {
-        let is_marked = |link: &&Link| link.alias.as_ref().is_some_and(|it| it.starts_with(MARK));
+    fn from_vlan_memberships(
+        bridge: &Link,
+        links: &[Link],
+        members: &[PortVlanMembership],
+    ) -> Option<Self> {
+        let is_marked = |link: &&Link| {
+            link.alias
+                .as_ref()
+                .is_some_and(|it| it.starts_with(OWNER_MARK_PREFIX))
+        };
         let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
         let members = members.iter().filter(|it| it.bridge == bridge.index);
 
         let [mut of_host, mut of_netpipe, mut tagged] = <[VlanSet; 3]>::default();
         for member in members.clone() {
-            if member.is_own() {
-                of_host = member.vlans.all();
+            if member.is_bridge_itself() {
+                of_host = member.vlans.all_vlans();
                 continue;
             }
             tagged.insert_all(&member.vlans.tagged);
             if bridge.alias.as_deref().is_some_and(is_bridge_mark) || marked.contains(&member.index)
             {
-                of_netpipe.insert_all(&member.vlans.all());
+                of_netpipe.insert_all(&member.vlans.all_vlans());
             }
         }
         if !bridge.vlan_filtering || of_netpipe.is_empty() {
@@ -62,7 +70,7 @@ impl VlanBridge {
         // Foreign ports in these VLANs count too: a connection that is tracked in only one direction is invalid.
         let mut ports = BTreeMap::new();
         let mut has_trunk = false;
-        for port in members.filter(|it| !it.is_own() && is_loadable(&it.name)) {
+        for port in members.filter(|it| !it.is_bridge_itself() && is_nft_safe_name(&it.name)) {
             let Some(vlan) = port.vlans.pvid.filter(|id| of_netpipe.contains(*id)) else {
                 continue;
             };
@@ -93,7 +101,7 @@ impl VlanBridge {
 }
 
 /// Whether nft can read this name back from a saved ruleset.
-fn is_loadable(name: &str) -> bool {
+fn is_nft_safe_name(name: &str) -> bool {
     !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
 }
 
@@ -107,27 +115,27 @@ fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
 }
 
 /// Whether br_netfilter handles tagged frames too. The administrator then wants VLANs to pass the host's rules.
-pub fn are_tags_filtered() -> bool {
+pub fn is_vlan_br_netfilter_enabled() -> bool {
     sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
 }
 
 /// Whether the kernel can have the table. The answer takes some 15 ms.
-pub fn is_supported() -> bool {
-    Layer::Bridge.has_terms(&[Term::NoTrack])
+pub fn is_bridge_notrack_supported() -> bool {
+    NftFamily::Bridge.supports_exprs(&[NftExpr::NoTrack])
 }
 
 /// The host's bridges with VLANs, and the table as it is.
-pub struct VlanTracking {
+pub struct VlanConntrackState {
     pub links: Vec<Link>,
     pub bridges: Vec<VlanBridge>,
-    pub table: Option<SeenTable>,
+    pub table: Option<NftTableSnapshot>,
 }
 
-impl VlanTracking {
+impl VlanConntrackState {
     pub fn read(host: &mut NetlinkSocket) -> Result<Self> {
-        let table = SeenTable::read(Layer::Bridge, TABLE, true)
-            .or_failed(|| format!("cannot read the table `{TABLE}`"))?;
-        let links = link::list(host).or_failed(|| "cannot list the host's links".into())?;
+        let table = NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, true)
+            .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
+        let links = link::list(host).or_fail_with(|| "cannot list the host's links".into())?;
         let bridges = read_bridges(host, &links)?;
         Ok(Self {
             links,
@@ -143,17 +151,19 @@ fn read_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<VlanBrid
         return Ok(Vec::new());
     }
     let members =
-        bridge_vlan::list(host).or_failed(|| "cannot read the VLANs of bridges".into())?;
+        bridge_vlan::list(host).or_fail_with(|| "cannot read the VLANs of bridges".into())?;
     let mut bridges = Vec::from_iter(
         filtering
             .into_iter()
-            .filter_map(|link| VlanBridge::find(link, links, &members)),
+            .filter_map(|link| VlanBridge::from_vlan_memberships(link, links, &members)),
     );
 
-    let mut probe = Probe::open()?;
+    let mut probe = FirewallSimulator::open()?;
     for bridge in bridges.iter_mut().filter(|it| !it.ports.is_empty()) {
-        for family in Family::ALL {
-            if are_tags_filtered() || probe.has_stateful_rules(&bridge.link.name, family)? {
+        for family in IpFamily::ALL {
+            if is_vlan_br_netfilter_enabled()
+                || probe.has_stateful_rules(&bridge.link.name, family)?
+            {
                 bridge.tracked.push(family);
             }
         }
@@ -176,10 +186,10 @@ mod tests {
         };
         let tunnel = Link {
             index: 5,
-            alias: Some(MARK.into()),
+            alias: Some(OWNER_MARK_PREFIX.into()),
             ..Link::default()
         };
-        let access = [1, 1, 10, 20].map(|id| PortVlans::access(VlanId::new(id).unwrap()));
+        let access = [1, 1, 10, 20].map(|id| PortVlans::for_access_port(VlanId::new(id).unwrap()));
         let trunk = PortVlans {
             tagged: trunk.parse().unwrap(),
             ..PortVlans::default()
@@ -188,14 +198,14 @@ mod tests {
             .into_iter()
             .chain([trunk])
             .zip(1..)
-            .map(|(vlans, index)| Membership {
+            .map(|(vlans, index)| PortVlanMembership {
                 index,
                 name: format!("p{index}"),
                 bridge: 1,
                 vlans,
             });
 
-        let found = VlanBridge::find(&bridge, &[tunnel], &Vec::from_iter(members));
+        let found = VlanBridge::from_vlan_memberships(&bridge, &[tunnel], &Vec::from_iter(members));
         found.unwrap().ports.into_iter().collect()
     }
 

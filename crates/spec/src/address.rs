@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use crate::ip::{is_link_local, longest_prefix, prefix_length};
-use crate::{near_miss, refused, serde_as_text, shown};
+use crate::ip::{is_ipv6_link_local, max_prefix_length, parse_prefix_length};
+use crate::{escape_truncated, find_similar_name, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The next hop of a default route.
-pub type Gateway = IpAddr;
+pub type GatewayIp = IpAddr;
 
 /// An address with its prefix length, and the default gateway given with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct StaticAddress {
     /// The host's address and the length of its subnet's prefix.
     pub ip: IpNetwork,
     /// The gateway behind `@`.
-    pub gateway: Option<Gateway>,
+    pub gateway: Option<GatewayIp>,
 }
 
 /// One ADDRESS of a command.
@@ -47,37 +47,44 @@ impl FromStr for StaticAddress {
             Some((address, gateway)) => (address, Some(gateway)),
             None => (text, None),
         };
-        let ip = host_address(address)?;
-        let gateway = gateway.map(|text| parse_ip(text, "gateway")).transpose()?;
+        let ip = parse_host_address(address)?;
+        let gateway = gateway
+            .map(|text| parse_ip_for_role(text, "gateway"))
+            .transpose()?;
         if let Some(gateway) = gateway {
-            check_router(ip, gateway)?;
+            check_gateway_usable(ip, gateway)?;
         }
         Ok(Self { ip, gateway })
     }
 }
 
 /// An address literal without a prefix; `role` names it in the error.
-fn parse_ip(text: &str, role: &str) -> Result<IpAddr> {
+fn parse_ip_for_role(text: &str, role: &str) -> Result<IpAddr> {
     let what = format_args!("an IP address, so not a {role}");
     let hint = "write it as 10.0.0.1 or fd00::1";
-    text.parse().map_err(|_| refused(text, what, hint))
+    text.parse()
+        .map_err(|_| invalid_value_error(text, what, hint))
 }
 
 /// The address a host may have, with its prefix length.
-fn host_address(text: &str) -> Result<IpNetwork> {
+fn parse_host_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length)) = text.split_once('/') else {
-        let ip = parse_ip(text, "host address")?;
+        let ip = parse_ip_for_role(text, "host address")?;
         let usual = if ip.is_ipv4() { 24 } else { 64 };
         return Err(Error::usage(format!("`{ip}` has no prefix length"))
-            .hint(format!("write `{ip}/{usual}` if its subnet is a /{usual}")));
+            .with_hint(format!("write `{ip}/{usual}` if its subnet is a /{usual}")));
     };
-    let ip = parse_ip(ip, "host address")?;
-    let network = prefix_length(ip, length).filter(|length| *length > 0);
+    let ip = parse_ip_for_role(ip, "host address")?;
+    let network = parse_prefix_length(ip, length).filter(|length| *length > 0);
     let network = network.and_then(|length| IpNetwork::new(ip, length).ok());
     let network = network.ok_or_else(|| {
         let masks = if ip.is_ipv4() { ", or a netmask" } else { "" };
-        let longest = longest_prefix(ip);
-        Error::usage(format!("`/{}` is not a prefix length", shown(length))).hint(format!(
+        let longest = max_prefix_length(ip);
+        Error::usage(format!(
+            "`/{}` is not a prefix length",
+            escape_truncated(length)
+        ))
+        .with_hint(format!(
             "for this family it is a number from 1 to {longest}{masks}"
         ))
     })?;
@@ -91,7 +98,7 @@ fn host_address(text: &str) -> Result<IpNetwork> {
 /// # Errors
 /// A usage error that names the reason.
 pub fn check_host_address(address: IpNetwork) -> Result<()> {
-    const UNICAST: &str = "pick a unicast address";
+    const UNICAST_HINT: &str = "pick a unicast address";
     let (network, length) = (address.network(), address.prefix());
     let inside = || format!("pick a host address inside {network}/{length}");
     let (why, hint): (&str, String) = match address.ip() {
@@ -99,46 +106,46 @@ pub fn check_host_address(address: IpNetwork) -> Result<()> {
             "it is the unspecified address",
             "use `none` for a link without one".into(),
         ),
-        ip if ip.is_multicast() => ("it is a multicast address", UNICAST.into()),
-        ip if ip.is_loopback() => ("it is a loopback address", UNICAST.into()),
+        ip if ip.is_multicast() => ("it is a multicast address", UNICAST_HINT.into()),
+        ip if ip.is_loopback() => ("it is a loopback address", UNICAST_HINT.into()),
         IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0 => {
-            ("it is reserved", UNICAST.into())
+            ("it is reserved", UNICAST_HINT.into())
         }
         // A /31 (RFC 3021), /127 (RFC 6164) or host prefix has no address to spare.
-        ip if length >= longest_prefix(ip) - 1 => return Ok(()),
+        ip if length >= max_prefix_length(ip) - 1 => return Ok(()),
         ip if ip == network => ("it is the subnet's own address", inside()),
         ip if ip.is_ipv4() && ip == address.broadcast() => {
             ("it is the subnet's broadcast address", inside())
         }
         _ => return Ok(()),
     };
-    Err(Error::usage(format!("`{address}` cannot be a host's address: {why}")).hint(hint))
+    Err(Error::usage(format!("`{address}` cannot be a host's address: {why}")).with_hint(hint))
 }
 
 /// Refuses a gateway that `address` could not reach on its own link.
 ///
 /// # Errors
 /// A usage error that names the subnet.
-pub fn check_gateway(address: IpNetwork, gateway: Gateway) -> Result<()> {
+pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
     if address.is_ipv4() != gateway.is_ipv4() {
         return Err(Error::usage(format!(
             "gateway `{gateway}` is not of the family of `{address}`"
         ))
-        .hint("give each family its own gateway"));
+        .with_hint("give each family its own gateway"));
     }
     if gateway == address.ip() {
         return Err(
             Error::usage(format!("gateway `{gateway}` is the address itself"))
-                .hint("specify the address of the router"),
+                .with_hint("specify the address of the router"),
         );
     }
-    if is_link_local(gateway) {
+    if is_ipv6_link_local(gateway) {
         return Ok(());
     }
     if !address.contains(gateway) {
         let (network, length) = (address.network(), address.prefix());
         return Err(
-            Error::usage(format!("gateway `{gateway}` is outside {network}/{length}")).hint(
+            Error::usage(format!("gateway `{gateway}` is outside {network}/{length}")).with_hint(
                 format!(
                     "a gateway must be in the subnet of the address; if it is on the link anyway, \
                      pass --gateway {gateway} --route {}",
@@ -147,37 +154,37 @@ pub fn check_gateway(address: IpNetwork, gateway: Gateway) -> Result<()> {
             ),
         );
     }
-    check_as_host(gateway, address.prefix())
+    check_gateway_is_host_address(gateway, address.prefix())
 }
 
 /// Whether a gateway is on the link without being in the subnet of the address: one that has no
 /// neighbours there, such as a hosted server's, has its router elsewhere.
-pub fn is_gateway_apart(address: IpNetwork, gateway: Gateway) -> bool {
-    address.prefix() == longest_prefix(address.ip())
+pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> bool {
+    address.prefix() == max_prefix_length(address.ip())
         && address.is_ipv4() == gateway.is_ipv4()
         && address.ip() != gateway
-        && !is_link_local(gateway)
+        && !is_ipv6_link_local(gateway)
 }
 
 /// Refuses a gateway that no route of the link could make reachable either.
 ///
 /// # Errors
 /// A usage error that says why.
-pub fn check_router(address: IpNetwork, gateway: Gateway) -> Result<()> {
-    if !is_gateway_apart(address, gateway) {
-        return check_gateway(address, gateway);
+pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
+    if !needs_onlink_gateway_route(address, gateway) {
+        return check_gateway_in_subnet(address, gateway);
     }
     // Its subnet is not known. Almost none is longer than these, so their first and last
     // addresses are hardly ever a router's.
     let usual = if gateway.is_ipv4() { 24 } else { 64 };
-    check_as_host(gateway, usual)
+    check_gateway_is_host_address(gateway, usual)
 }
 
 /// Refuses a gateway that is no host's address in a subnet of that length.
-pub(super) fn check_as_host(gateway: Gateway, length: u8) -> Result<()> {
+pub(super) fn check_gateway_is_host_address(gateway: GatewayIp, length: u8) -> Result<()> {
     let as_host = IpNetwork::new(gateway, length)
         .map_err(|_| Error::usage(format!("gateway `{gateway}` is not usable")))?;
-    check_host_address(as_host).map_err(|error| error.while_doing("bad gateway"))
+    check_host_address(as_host).map_err(|error| error.with_prefix("bad gateway"))
 }
 
 impl From<IpNetwork> for StaticAddress {
@@ -210,8 +217,8 @@ impl FromStr for AddressSpec {
             _ => text.parse().map(Self::Static).map_err(|error: Error| {
                 let words = ["auto", "dhcp", "dhcp6", "slaac", "none"];
                 let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-                match near_miss(text, words).filter(|_| is_word) {
-                    Some(near) => error.hint_instead(format!("did you mean `{near}`?")),
+                match find_similar_name(text, words).filter(|_| is_word) {
+                    Some(near) => error.replace_hints(format!("did you mean `{near}`?")),
                     None => error,
                 }
             }),

@@ -1,13 +1,13 @@
 //! The options of a bridge, which `bridge add`, topology files and the Compose provider share.
 
-use crate::topology::{BridgeItem, PortItem, Spot};
+use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{
-    Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, StaticAddress, VlanProtocol, is_ovs_name,
-    options,
+    Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, StaticAddress, VlanProtocol,
+    define_options, has_ovs_prefix,
 };
 use netpipe_base::{Error, Result};
 
-options! {
+define_options! {
     #[derive(serde::Serialize)]
     pub struct BridgeOptions {
         /// Create an Open vSwitch bridge
@@ -46,14 +46,14 @@ impl BridgeOptions {
     /// Whether these options and the name ask for an Open vSwitch bridge.
     pub fn selects_ovs(&self, link: &LinkSpec) -> bool {
         match link.kind {
-            None => self.ovs || is_ovs_name(&link.name),
+            None => self.ovs || has_ovs_prefix(&link.name),
             Some(kind) => kind == LinkKind::Ovs,
         }
     }
 
     /// Checks that the options agree with each other and with the bridge's name.
-    pub fn check_for(&self, link: &LinkSpec) -> Result<()> {
-        let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
+    pub fn validate_for_bridge(&self, link: &LinkSpec) -> Result<()> {
+        let refuse = |why: &str, hint: &str| Err(Error::usage(why).with_hint(hint));
         let ovs = self.selects_ovs(link);
 
         if let Some(kind) = link.kind
@@ -85,10 +85,10 @@ impl BridgeOptions {
     }
 
     /// The bridge with these options, if they agree.
-    pub fn into_item(self, link: &LinkSpec) -> Result<BridgeItem> {
-        self.check_for(link)?;
+    pub fn into_bridge_item(self, link: &LinkSpec) -> Result<BridgeItem> {
+        self.validate_for_bridge(link)?;
         Ok(BridgeItem {
-            spot: Spot::default(),
+            spot: FilePosition::default(),
             name: link.name.clone(),
             ovs: self.selects_ovs(link),
             datapath: self.datapath,
@@ -97,7 +97,7 @@ impl BridgeOptions {
             mac: self.mac,
             stp: self.stp,
             vlans: self.vlan_filtering.then_some(self.vlan_protocol),
-            ports: self.ports.into_iter().map(PortItem::from).collect(),
+            ports: self.ports.into_iter().map(BridgePortItem::from).collect(),
         })
     }
 }

@@ -9,34 +9,34 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 
 use crate::{
-    BridgeOptions, IfName, LinkSpec, NetworkName, NetworkSpec, TunnelSpec, VlanId, is_name, name,
-    refused, shown,
+    BridgeOptions, IfName, LinkSpec, NetworkName, NetworkSpec, TunnelSpec, VlanId,
+    escape_truncated, invalid_value_error, is_valid_name, validated_string_type,
 };
 use netpipe_base::{Error, Result};
 
 /// The most addresses that one service may reserve. All of them may be exchanged in one
 /// transaction, for which etcd allows 128 operations.
-const MOST_ADDRESSES: usize = 60;
+const MAX_RESERVED_ADDRESSES: usize = 60;
 
-name! {
+validated_string_type! {
     /// The name of a project or of a service: 1 to 64 of letters, digits, `.`, `_` and `-`, the
     /// first a letter, a digit or `_`. Compose itself allows less in a project's name
     /// (`loader.NormalizeProjectName` of compose-go) and as much in a service's.
-    ComposeName, |text| is_name(text, 64, "_", "._-"),
+    ComposeName, |text| is_valid_name(text, 64, "_", "._-"),
     "the name of a project or service of Compose",
     "use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
 }
 
 /// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reservation {
+pub struct ReservationSpec {
     /// Its label in the project.
     pub label: Option<String>,
     /// The address; the next free one of the network if none.
     pub ip: Option<IpAddr>,
 }
 
-impl FromStr for Reservation {
+impl FromStr for ReservationSpec {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -45,19 +45,21 @@ impl FromStr for Reservation {
             None => (None, text),
         };
         let is_label = |label: &&str| {
-            is_name(label, 32, "", "_-") && label.starts_with(|c: char| c.is_ascii_alphabetic())
+            is_valid_name(label, 32, "", "_-")
+                && label.starts_with(|c: char| c.is_ascii_alphabetic())
         };
         if let Some(label) = label.filter(|label| !is_label(label)) {
-            return Err(
-                Error::usage(format!("`{}` cannot label an address", shown(label)))
-                    .hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"),
-            );
+            return Err(Error::usage(format!(
+                "`{}` cannot label an address",
+                escape_truncated(label)
+            ))
+            .with_hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"));
         }
         let ip = match rest {
             "auto" => None,
             _ => Some(rest.parse().map_err(|_| {
                 let hint = "write IP, LABEL=IP or LABEL=auto; no prefix length";
-                refused(rest, "an address to reserve", hint)
+                invalid_value_error(rest, "an address to reserve", hint)
             })?),
         };
         Ok(Self {
@@ -67,7 +69,7 @@ impl FromStr for Reservation {
     }
 }
 
-impl fmt::Display for Reservation {
+impl fmt::Display for ReservationSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(label) = &self.label {
             write!(f, "{label}=")?;
@@ -81,13 +83,13 @@ impl fmt::Display for Reservation {
 
 /// The bridge of a segment.
 #[derive(Debug, Clone)]
-pub struct SegmentBridge {
+pub struct ProviderBridge {
     /// The bridge; its name says whose it is if it has no kind.
     pub link: LinkSpec,
     pub options: BridgeOptions,
 }
 
-impl Deref for SegmentBridge {
+impl Deref for ProviderBridge {
     type Target = BridgeOptions;
 
     fn deref(&self) -> &BridgeOptions {
@@ -95,7 +97,7 @@ impl Deref for SegmentBridge {
     }
 }
 
-impl SegmentBridge {
+impl ProviderBridge {
     pub fn is_ovs(&self) -> bool {
         self.options.selects_ovs(&self.link)
     }
@@ -103,19 +105,19 @@ impl SegmentBridge {
 
 /// Everything that one service of a project asks for, each part well-formed by itself.
 #[derive(Debug, Clone)]
-pub struct Segment {
-    pub bridge: Option<SegmentBridge>,
+pub struct ProviderRequest {
+    pub bridge: Option<ProviderBridge>,
     pub network: Option<(NetworkName, NetworkSpec)>,
     /// The VLAN of the bridge that the network and the tunnel are in.
     pub vlan: Option<VlanId>,
     pub tunnel: Option<TunnelSpec>,
     /// The addresses to reserve.
-    pub addresses: Vec<Reservation>,
+    pub addresses: Vec<ReservationSpec>,
     /// All of it as it was written, `option=value`, sorted: what tells whether it changed.
     pub asked: Vec<String>,
 }
 
-impl Segment {
+impl ProviderRequest {
     /// The same if its parts agree.
     ///
     /// # Errors
@@ -123,19 +125,19 @@ impl Segment {
     pub fn validated(mut self) -> Result<Self> {
         if self.bridge.is_none() && self.network.is_none() && self.tunnel.is_none() {
             return Err(Error::usage("the service has no options")
-                .hint("specify one of the options bridge, network and tunnel"));
+                .with_hint("specify one of the options bridge, network and tunnel"));
         }
         if let Some(bridge) = &self.bridge {
-            bridge.options.check_for(&bridge.link)?;
+            bridge.options.validate_for_bridge(&bridge.link)?;
         }
         if self.vlan.is_some() && self.bridge.is_none() {
             return Err(Error::usage("option `vlan` needs a bridge")
-                .hint("specify the option `bridge` as well"));
+                .with_hint("specify the option `bridge` as well"));
         }
         if let Some((name, spec)) = self.network.take() {
             if spec.subnets.is_empty() {
                 return Err(Error::usage(format!("network `{name}` has no subnet"))
-                    .hint("specify the option `subnet`, such as 10.1.0.0/24"));
+                    .with_hint("specify the option `subnet`, such as 10.1.0.0/24"));
             }
             self.network = Some((name, spec.validated()?));
         }
@@ -146,12 +148,12 @@ impl Segment {
     }
 
     fn check_addresses(&self) -> Result<()> {
-        if self.addresses.len() > MOST_ADDRESSES {
+        if self.addresses.len() > MAX_RESERVED_ADDRESSES {
             return Err(Error::usage(format!(
-                "{} addresses are more than the {MOST_ADDRESSES} that a service can reserve",
+                "{} addresses are more than the {MAX_RESERVED_ADDRESSES} that a service can reserve",
                 self.addresses.len()
             ))
-            .hint("exclude a range instead"));
+            .with_hint("exclude a range instead"));
         }
         let Some((name, spec)) = &self.network else {
             return match self.addresses.first() {
@@ -159,7 +161,7 @@ impl Segment {
                 Some(first) => Err(Error::usage(format!(
                     "there is no network in which to reserve `{first}`"
                 ))
-                .hint("specify the options `network` and `subnet` as well")),
+                .with_hint("specify the options `network` and `subnet` as well")),
             };
         };
         // The network must contain each address, and nothing may be asked for twice.
@@ -170,7 +172,7 @@ impl Segment {
                 Some(ip) if !fits(&ip) => {
                     return Err(
                         Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-                            .hint("add its subnet, or specify another address"),
+                            .with_hint("add its subnet, or specify another address"),
                     );
                 }
                 Some(ip) if !ips.insert(ip) => {
@@ -179,11 +181,11 @@ impl Segment {
                 _ => {}
             }
             // As it is in the name of a variable.
-            if let Some(label) = one.label.as_deref().map(variable_of)
+            if let Some(label) = one.label.as_deref().map(label_to_env_name)
                 && !labels.insert(label.clone())
             {
                 return Err(Error::usage(format!("label `{label}` is given twice"))
-                    .hint("labels differ in more than case, '-' and '_'"));
+                    .with_hint("labels differ in more than case, '-' and '_'"));
             }
         }
         Ok(())
@@ -201,7 +203,7 @@ impl Segment {
 }
 
 /// A label as it is in the name of an environment variable.
-pub fn variable_of(label: &str) -> String {
+pub fn label_to_env_name(label: &str) -> String {
     label.to_ascii_uppercase().replace('-', "_")
 }
 
@@ -209,6 +211,6 @@ pub fn variable_of(label: &str) -> String {
 mod tests {
     #[test]
     fn a_label_is_part_of_a_variable() {
-        assert_eq!(super::variable_of("db-2"), "DB_2");
+        assert_eq!(super::label_to_env_name("db-2"), "DB_2");
     }
 }

@@ -5,24 +5,26 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{is_name, name, number, refused, serde_as_text};
+use crate::{
+    bounded_number_type, invalid_value_error, is_valid_name, serde_as_text, validated_string_type,
+};
 use netpipe_base::{Error, Result};
 
-name! {
+validated_string_type! {
     /// The name a client gives itself (option 12 of RFC 2132): labels of letters, digits and
     /// hyphens, at most 253 characters in all (RFC 1123 section 2.1).
-    DhcpHostname, |text| text.len() <= 253 && text.split('.').all(is_label), "a host name",
+    DhcpHostname, |text| text.len() <= 253 && text.split('.').all(is_hostname_label), "a host name",
     "it has letters, digits and hyphens, in parts of at most 63 between dots"
 }
 
-fn is_label(text: &str) -> bool {
-    is_name(text, 63, "", "-") && !text.ends_with('-')
+fn is_hostname_label(text: &str) -> bool {
+    is_valid_name(text, 63, "", "-") && !text.ends_with('-')
 }
 
 impl DhcpHostname {
     /// The nearest host name to any text: what no host name may have becomes a hyphen. None
     /// if nothing is left.
-    pub fn near(text: &str) -> Option<Self> {
+    pub fn from_text_lossy(text: &str) -> Option<Self> {
         let usable = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
         let name: String = text.chars().take(63).map(usable).collect();
         name.trim_matches('-').parse().ok()
@@ -36,16 +38,16 @@ pub struct DhcpClientId(Vec<u8>);
 
 impl DhcpClientId {
     /// The most octets: an option has 255, and records and messages should stay readable.
-    pub const LONGEST: usize = 128;
+    pub const MAX_BYTES: usize = 128;
 
     /// A client id of type 0, from octets that are not a hardware address; a longer text is cut.
-    pub fn opaque(value: &[u8]) -> Self {
-        let value = &value[..value.len().min(Self::LONGEST - 1)];
+    pub fn from_opaque_bytes(value: &[u8]) -> Self {
+        let value = &value[..value.len().min(Self::MAX_BYTES - 1)];
         Self([&[0], value].concat())
     }
 
     /// Its type, the first octet.
-    pub fn kind(&self) -> u8 {
+    pub fn type_byte(&self) -> u8 {
         self.0.first().copied().unwrap_or(0)
     }
 
@@ -62,7 +64,11 @@ impl FromStr for DhcpClientId {
         let wrong = |why: &str| {
             let hint = "specify a text such as web-1, or the octets with their type: \
                         01:02:00:00:00:00:01";
-            Err(refused(text, format_args!("a client id: {why}"), hint))
+            Err(invalid_value_error(
+                text,
+                format_args!("a client id: {why}"),
+                hint,
+            ))
         };
         let hex = |octet: &str| match octet.len() {
             2 if octet.bytes().all(|b| b.is_ascii_hexdigit()) => u8::from_str_radix(octet, 16).ok(),
@@ -72,18 +78,18 @@ impl FromStr for DhcpClientId {
             let octets: Option<Vec<u8>> = text.split(':').map(hex).collect();
             return match octets {
                 // A type and at least one octet (RFC 2132 section 9.14).
-                Some(octets) if (2..=Self::LONGEST).contains(&octets.len()) => Ok(Self(octets)),
+                Some(octets) if (2..=Self::MAX_BYTES).contains(&octets.len()) => Ok(Self(octets)),
                 Some(_) => wrong("it needs 2 to 128 octets"),
                 None => wrong("with colons it is octets of two hex digits"),
             };
         }
         match text.len() {
             0 => wrong("it is empty"),
-            length if length >= Self::LONGEST => wrong("it is longer than 127 characters"),
+            length if length >= Self::MAX_BYTES => wrong("it is longer than 127 characters"),
             _ if !text.bytes().all(|b| b.is_ascii_graphic()) => {
                 wrong("a text has letters, digits and signs of ASCII only")
             }
-            _ => Ok(Self::opaque(text.as_bytes())),
+            _ => Ok(Self::from_opaque_bytes(text.as_bytes())),
         }
     }
 }
@@ -91,7 +97,7 @@ impl FromStr for DhcpClientId {
 impl fmt::Display for DhcpClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_text = |b: &u8| b.is_ascii_graphic() && *b != b':';
-        if self.kind() == 0 && !self.value().is_empty() && self.value().iter().all(is_text) {
+        if self.type_byte() == 0 && !self.value().is_empty() && self.value().iter().all(is_text) {
             return f.write_str(&String::from_utf8_lossy(self.value()));
         }
         for (nth, octet) in self.0.iter().enumerate() {
@@ -104,10 +110,10 @@ impl fmt::Display for DhcpClientId {
 
 serde_as_text!(DhcpClientId);
 
-number! {
+bounded_number_type! {
     /// How many seconds a server is waited for: 1 to 3600.
     DhcpTimeout(u32), 1..=3600, "a time to wait for a server",
-    "it is a number of seconds from 1 to 3600", crate::seconds
+    "it is a number of seconds from 1 to 3600", crate::parse_seconds
 }
 
 impl Default for DhcpTimeout {
@@ -132,7 +138,7 @@ pub struct DhcpOptions {
 
 impl DhcpOptions {
     /// Whether nothing is given.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -144,13 +150,13 @@ mod tests {
     #[test]
     fn client_ids_are_text_or_octets() {
         let id: DhcpClientId = "web".parse().unwrap();
-        assert_eq!((id.kind(), id.value()), (0, &b"web"[..]));
+        assert_eq!((id.type_byte(), id.value()), (0, &b"web"[..]));
     }
 
     #[test]
     fn a_host_name_is_near_any_text() {
-        let near = DhcpHostname::near("my_app.1_").unwrap();
+        let near = DhcpHostname::from_text_lossy("my_app.1_").unwrap();
         assert_eq!(near.as_str(), "my-app-1");
-        assert_eq!(DhcpHostname::near("__"), None);
+        assert_eq!(DhcpHostname::from_text_lossy("__"), None);
     }
 }

@@ -6,34 +6,35 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{IfName, refused};
+use crate::{IfName, invalid_value_error};
 use netpipe_base::{Error, Result};
 
 /// Enough for both families on each host of a large fabric.
-const MOST_ADDRESSES: usize = 512;
+const MAX_ADDRESSES: usize = 512;
 
-const HINT: &str = "specify an address of the host, such as 192.0.2.11, or a link, such as wg0";
+const EXIT_SYNTAX_HINT: &str =
+    "specify an address of the host, such as 192.0.2.11, or a link, such as wg0";
 
 /// In JSON it is a list: one name, or the addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<String>", into = "Vec<String>")]
-pub enum Exit {
+pub enum TenantExit {
     Link(IfName),
     /// In each family, a host uses the first address that it has.
     Addresses(Vec<IpAddr>),
 }
 
-impl Exit {
+impl TenantExit {
     /// Combines the values of a repeated option. Returns none if there is no value.
-    pub fn joined(all: impl IntoIterator<Item = Self>) -> Result<Option<Self>> {
+    pub fn merge_all(all: impl IntoIterator<Item = Self>) -> Result<Option<Self>> {
         let mut all = all.into_iter();
         let first = all.next();
         first
-            .map(|first| all.try_fold(first, Self::and))
+            .map(|first| all.try_fold(first, Self::merged_with))
             .transpose()
     }
 
-    fn and(self, other: Self) -> Result<Self> {
+    fn merged_with(self, other: Self) -> Result<Self> {
         match (self, other) {
             (Self::Addresses(mut all), Self::Addresses(more)) => {
                 for ip in more {
@@ -41,9 +42,9 @@ impl Exit {
                         all.push(ip);
                     }
                 }
-                if all.len() > MOST_ADDRESSES {
-                    let why = format!("an exit has at most {MOST_ADDRESSES} addresses");
-                    return Err(Error::usage(why).hint("specify the link that has them"));
+                if all.len() > MAX_ADDRESSES {
+                    let why = format!("an exit has at most {MAX_ADDRESSES} addresses");
+                    return Err(Error::usage(why).with_hint("specify the link that has them"));
                 }
                 Ok(Self::Addresses(all))
             }
@@ -51,12 +52,18 @@ impl Exit {
             (one, other) => Err(Error::usage(format!(
                 "the exits `{one}` and `{other}` cannot be combined"
             ))
-            .hint("specify either one link, or addresses")),
+            .with_hint("specify either one link, or addresses")),
         }
     }
 
-    fn of_word(word: &str) -> Result<Self> {
-        let refuse = |why: &str| Err(refused(word, format_args!("an exit: {why}"), HINT));
+    fn parse_link_or_address(word: &str) -> Result<Self> {
+        let refuse = |why: &str| {
+            Err(invalid_value_error(
+                word,
+                format_args!("an exit: {why}"),
+                EXIT_SYNTAX_HINT,
+            ))
+        };
         if let Ok(ip) = word.parse::<IpAddr>() {
             let ip = ip.to_canonical();
             let is_special = match ip {
@@ -95,30 +102,32 @@ impl Exit {
     }
 
     /// The link's name, or each address.
-    pub fn words(&self) -> Vec<String> {
+    pub fn to_strings(&self) -> Vec<String> {
         let addresses = self.addresses().iter().map(ToString::to_string);
         Vec::from_iter(addresses.chain(self.link().map(ToString::to_string)))
     }
 }
 
-impl FromStr for Exit {
+impl FromStr for TenantExit {
     type Err = Error;
 
     /// Commas separate several addresses.
     fn from_str(text: &str) -> Result<Self> {
-        let all = text.split(',').map(|word| Self::of_word(word.trim()));
+        let all = text
+            .split(',')
+            .map(|word| Self::parse_link_or_address(word.trim()));
         let all = all.collect::<Result<Vec<_>>>()?;
-        Self::joined(all)?.ok_or_else(|| refused(text, "an exit", HINT))
+        Self::merge_all(all)?.ok_or_else(|| invalid_value_error(text, "an exit", EXIT_SYNTAX_HINT))
     }
 }
 
-impl fmt::Display for Exit {
+impl fmt::Display for TenantExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words().join(","))
+        f.write_str(&self.to_strings().join(","))
     }
 }
 
-impl TryFrom<Vec<String>> for Exit {
+impl TryFrom<Vec<String>> for TenantExit {
     type Error = Error;
 
     fn try_from(words: Vec<String>) -> Result<Self> {
@@ -126,15 +135,15 @@ impl TryFrom<Vec<String>> for Exit {
     }
 }
 
-impl From<Exit> for Vec<String> {
-    fn from(exit: Exit) -> Self {
-        exit.words()
+impl From<TenantExit> for Vec<String> {
+    fn from(exit: TenantExit) -> Self {
+        exit.to_strings()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Exit;
+    use super::TenantExit;
 
     #[test]
     fn an_exit_is_one_link_or_addresses() {
@@ -146,15 +155,15 @@ mod tests {
                 "192.0.2.11,2001:db8::11",
             ),
         ] {
-            let exit: Exit = text.parse().unwrap();
+            let exit: TenantExit = text.parse().unwrap();
             assert_eq!(exit.to_string(), shown);
             let stored = serde_json::to_string(&exit).unwrap();
-            assert_eq!(serde_json::from_str::<Exit>(&stored).unwrap(), exit);
+            assert_eq!(serde_json::from_str::<TenantExit>(&stored).unwrap(), exit);
         }
         let bad = "|lo|wg0,|wg0,wg1|wg0,192.0.2.11|192.0.2.311|192.0.2|192.0.2.11/24|0.0.0.0|127.0.0.1|fe80::1|ff02::1|wg*";
         for text in bad.split('|') {
-            assert!(text.parse::<Exit>().is_err(), "{text}");
+            assert!(text.parse::<TenantExit>().is_err(), "{text}");
         }
-        assert!(serde_json::from_str::<Exit>("[]").is_err());
+        assert!(serde_json::from_str::<TenantExit>("[]").is_err());
     }
 }

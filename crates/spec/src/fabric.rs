@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{TunnelKind, listed, refused, serde_as_text, words};
+use crate::{TunnelKind, invalid_value_error, join_with_commas, keyword_enum, serde_as_text};
 use netpipe_base::{Error, Result};
 
-words! {
+keyword_enum! {
     /// How the packets of tenants get from host to host.
-    Transport, "a transport", format!("the transports are: {}", listed(Self::ALL)),
+    Transport, "a transport", format!("the transports are: {}", join_with_commas(Self::ALL)),
     {
         /// VXLAN between the hosts' addresses.
         Vxlan = "vxlan",
@@ -23,7 +23,7 @@ words! {
 }
 
 /// Whether an address is routed on the internet, as opposed to those of RFC 1918, 2544, 3927, 4193 and 6598.
-pub fn is_public(ip: IpAddr) -> bool {
+pub fn is_public_ip(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
             let is_shared = matches!(ip.octets(), [100, 64..128, ..] | [198, 18..20, ..]);
@@ -35,26 +35,26 @@ pub fn is_public(ip: IpAddr) -> bool {
 
 impl Transport {
     /// A warning if the traffic between hosts at these addresses could be read or forged on the internet.
-    pub fn exposure(self, hosts: &[IpAddr]) -> Option<String> {
+    pub fn unencrypted_traffic_warning(self, hosts: &[IpAddr]) -> Option<String> {
         let public = hosts
             .iter()
-            .find(|ip| self != Self::Wireguard && is_public(**ip))?;
+            .find(|ip| self != Self::Wireguard && is_public_ip(**ip))?;
         Some(format!(
             "the traffic between the hosts is not encrypted, and {public} is a public address"
         ))
     }
 
     /// Its UDP port, unless another is chosen; none for GRE.
-    pub fn usual_port(self) -> Option<u16> {
+    pub fn default_udp_port(self) -> Option<u16> {
         match self {
-            Self::Vxlan => TunnelKind::Vxlan.usual_port(),
+            Self::Vxlan => TunnelKind::Vxlan.default_udp_port(),
             Self::Gre => None,
             Self::Wireguard => Some(51820),
         }
     }
 
     /// The bytes that the link which carries VXLAN adds to a packet.
-    pub fn carrier_overhead(self, over_ipv6: bool) -> u32 {
+    pub fn outer_tunnel_overhead(self, over_ipv6: bool) -> u32 {
         match self {
             Self::Vxlan => 0,
             Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
@@ -64,42 +64,42 @@ impl Transport {
     }
 
     /// The bytes that a container's packet grows by. Inside a carrier, VXLAN is always over IPv4.
-    pub fn overhead(self, over_ipv6: bool) -> u32 {
+    pub fn total_overhead(self, over_ipv6: bool) -> u32 {
         let vxlan = TunnelKind::Vxlan.overhead(over_ipv6 && self == Self::Vxlan, false);
-        vxlan + self.carrier_overhead(over_ipv6)
+        vxlan + self.outer_tunnel_overhead(over_ipv6)
     }
 }
 
 /// A key, a secret or a SHA-256 digest, written as 64 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Hex32(pub [u8; 32]);
+pub struct HexBytes32(pub [u8; 32]);
 
-impl Hex32 {
-    pub fn digest(bytes: &[u8]) -> Self {
+impl HexBytes32 {
+    pub fn sha256(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }
 }
 
-impl fmt::Display for Hex32 {
+impl fmt::Display for HexBytes32 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl FromStr for Hex32 {
+impl FromStr for HexBytes32 {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
         let digits = digits.filter(|all| all.len() == 64);
-        let digits =
-            digits.ok_or_else(|| refused(text, "a key", "it has 64 hexadecimal digits"))?;
+        let digits = digits
+            .ok_or_else(|| invalid_value_error(text, "a key", "it has 64 hexadecimal digits"))?;
         let byte = |nth: usize| (digits[2 * nth] << 4 | digits[2 * nth + 1]) as u8;
         Ok(Self(std::array::from_fn(byte)))
     }
 }
 
-serde_as_text!(Hex32);
+serde_as_text!(HexBytes32);
 
 #[cfg(test)]
 mod tests {
@@ -107,18 +107,18 @@ mod tests {
 
     #[test]
     fn each_transport_leaves_its_mtu() {
-        let left = |ipv6| Transport::ALL.map(|one| 1500 - one.overhead(ipv6));
+        let left = |ipv6| Transport::ALL.map(|one| 1500 - one.total_overhead(ipv6));
         assert_eq!(left(false), [1450, 1422, 1390]);
         assert_eq!(left(true), [1430, 1402, 1370]);
     }
 
     #[test]
     fn a_key_takes_back_what_it_prints() {
-        let key = Hex32::digest(b"");
+        let key = HexBytes32::sha256(b"");
         assert!(key.to_string().starts_with("e3b0c442"));
-        assert_eq!(key.to_string().parse::<Hex32>().unwrap(), key);
+        assert_eq!(key.to_string().parse::<HexBytes32>().unwrap(), key);
         for wrong in ["", "e3", &"+1".repeat(32), &"é".repeat(32)] {
-            assert!(wrong.parse::<Hex32>().is_err(), "{wrong}");
+            assert!(wrong.parse::<HexBytes32>().is_err(), "{wrong}");
         }
     }
 
@@ -133,12 +133,20 @@ mod tests {
             "fd00::1",
             "::ffff:192.168.0.1",
         ] {
-            assert_eq!(Vxlan.exposure(&[ip.parse().unwrap()]), None, "{ip}");
+            assert_eq!(
+                Vxlan.unencrypted_traffic_warning(&[ip.parse().unwrap()]),
+                None,
+                "{ip}"
+            );
         }
         for ip in ["203.0.113.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
             let hosts = ["10.0.0.1", ip].map(|it| it.parse().unwrap());
-            assert!(Gre.exposure(&hosts).unwrap().contains(ip));
-            assert_eq!(Wireguard.exposure(&hosts), None);
+            assert!(
+                Gre.unencrypted_traffic_warning(&hosts)
+                    .unwrap()
+                    .contains(ip)
+            );
+            assert_eq!(Wireguard.unencrypted_traffic_warning(&hosts), None);
         }
     }
 }

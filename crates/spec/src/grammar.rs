@@ -3,28 +3,28 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use crate::shown;
+use crate::escape_truncated;
 use netpipe_base::Error;
 
 /// The error for a text that is not what it should be: `what`, with an article.
-pub fn refused(text: &str, what: impl Display, hint: impl Into<String>) -> Error {
-    Error::usage(format!("`{}` is not {what}", shown(text))).hint(hint)
+pub fn invalid_value_error(text: &str, what: impl Display, hint: impl Into<String>) -> Error {
+    Error::usage(format!("`{}` is not {what}", escape_truncated(text))).with_hint(hint)
 }
 
 /// A number in digits alone: neither a sign nor a blank.
-pub fn digits<T: FromStr>(text: &str) -> Option<T> {
+pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     let good = text.bytes().all(|byte| byte.is_ascii_digit());
     good.then(|| text.parse().ok()).flatten()
 }
 
 /// Things with commas between them.
-pub fn listed<T: Display>(all: impl IntoIterator<Item = T>) -> String {
+pub fn join_with_commas<T: Display>(all: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = all.into_iter().map(|one| one.to_string()).collect();
     texts.join(", ")
 }
 
 /// Values as one word, for a table's cell or a variable: separated by commas, `-` for none.
-pub fn commas<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+pub fn comma_list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
     if texts.is_empty() {
         "-".into()
@@ -34,7 +34,7 @@ pub fn commas<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
 }
 
 /// The first that is the same as one before it.
-pub fn repeated<T: PartialEq>(all: impl IntoIterator<Item = T>) -> Option<T> {
+pub fn first_duplicate<T: PartialEq>(all: impl IntoIterator<Item = T>) -> Option<T> {
     let mut seen = Vec::new();
     for one in all {
         if seen.contains(&one) {
@@ -47,21 +47,26 @@ pub fn repeated<T: PartialEq>(all: impl IntoIterator<Item = T>) -> Option<T> {
 
 /// The name that somebody means who writes another: one with a letter wrong, or two if it is
 /// longer, or one that has it as a part, as `shop-web-1` has `web`.
-pub fn near_miss<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
-    const SIGNS: [char; 3] = ['-', '_', '.'];
-    const LONGEST: usize = 64;
-    if word.len() > LONGEST {
+pub fn find_similar_name<'n>(
+    word: &str,
+    names: impl IntoIterator<Item = &'n str>,
+) -> Option<&'n str> {
+    const NAME_SEPARATORS: [char; 3] = ['-', '_', '.'];
+    const MAX_NAME_BYTES: usize = 64;
+    if word.len() > MAX_NAME_BYTES {
         return None;
     }
     let word = word.to_lowercase();
     let wrong = |name: &str| {
         let name = name.to_lowercase();
-        match name.split(SIGNS).any(|part| part == word) && name != word {
+        match name.split(NAME_SEPARATORS).any(|part| part == word) && name != word {
             true => 1,
             false => strsim::osa_distance(&word, &name),
         }
     };
-    let short = names.into_iter().filter(|name| name.len() <= LONGEST);
+    let short = names
+        .into_iter()
+        .filter(|name| name.len() <= MAX_NAME_BYTES);
     let scored = short.map(|name| (wrong(name), name));
     let near = scored.filter(|(wrong, _)| *wrong <= 1 + usize::from(word.len() > 4));
     near.min().map(|(_, name)| name)
@@ -69,7 +74,7 @@ pub fn near_miss<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Op
 
 /// Whether a name has 1 to `longest` letters, digits and `signs`, of which it may start with
 /// those in `first`.
-pub fn is_name(text: &str, longest: usize, first: &str, signs: &str) -> bool {
+pub fn is_valid_name(text: &str, longest: usize, first: &str, signs: &str) -> bool {
     let is_one = |c: char, signs: &str| c.is_ascii_alphanumeric() || signs.contains(c);
     text.len() <= longest
         && text.starts_with(|c| is_one(c, first))
@@ -95,21 +100,21 @@ macro_rules! serde_as_text {
 }
 
 /// A time in whole seconds: a bare number, or with units as `90s`, `5m` or `1h30m`.
-pub fn seconds(text: &str) -> Option<u32> {
+pub fn parse_seconds(text: &str) -> Option<u32> {
     let with_units = || {
         let time = netpipe_base::duration::parse(text)?;
         let whole = time.subsec_nanos() == 0;
         whole.then(|| time.as_secs().try_into().ok()).flatten()
     };
-    digits(text).or_else(with_units)
+    parse_digits(text).or_else(with_units)
 }
 
 /// A number type with its bounds, what it is called, and what to write; and what reads it, if
 /// that is more than digits.
-macro_rules! number {
+macro_rules! bounded_number_type {
     ($(#[$doc:meta])* $name:ident($of:ty), $bounds:expr, $what:expr, $hint:expr) => {
-        number! {
-            $(#[$doc])* $name($of), $bounds, $what, $hint, $crate::grammar::digits
+        bounded_number_type! {
+            $(#[$doc])* $name($of), $bounds, $what, $hint, $crate::grammar::parse_digits
         }
     };
     (
@@ -127,7 +132,7 @@ macro_rules! number {
                 $read(text)
                     .filter(|number| ($bounds).contains(number))
                     .map(Self)
-                    .ok_or_else(|| $crate::grammar::refused(text, $what, $hint))
+                    .ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
             }
         }
 
@@ -143,7 +148,7 @@ macro_rules! number {
 
 /// A type for validated texts. With only its name, it needs its own `FromStr`; otherwise it takes a check, what such a
 /// text is called, and a hint.
-macro_rules! name {
+macro_rules! validated_string_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -164,7 +169,7 @@ macro_rules! name {
         $crate::grammar::serde_as_text!($name);
     };
     ($(#[$doc:meta])* $name:ident, $is_good:expr, $what:expr, $hint:expr) => {
-        name! { $(#[$doc])* $name }
+        validated_string_type! { $(#[$doc])* $name }
 
         impl std::str::FromStr for $name {
             type Err = netpipe_base::Error;
@@ -173,7 +178,7 @@ macro_rules! name {
                 let is_good: fn(&str) -> bool = $is_good;
                 match is_good(text) {
                     true => Ok(Self(text.to_owned())),
-                    false => Err($crate::grammar::refused(text, $what, $hint)),
+                    false => Err($crate::grammar::invalid_value_error(text, $what, $hint)),
                 }
             }
         }
@@ -182,7 +187,7 @@ macro_rules! name {
 
 /// An enum whose variants are written as words. With only its name, it needs its own `FromStr`; otherwise it takes what
 /// such a word is called, and a hint.
-macro_rules! words {
+macro_rules! keyword_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$of:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -194,7 +199,7 @@ macro_rules! words {
             /// All of them, in the order that help lists them.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$variant),+];
 
-            pub fn word(self) -> &'static str {
+            pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $word,)+
                 }
@@ -203,24 +208,24 @@ macro_rules! words {
 
         impl std::fmt::Display for $name {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(self.word())
+                f.write_str(self.as_str())
             }
         }
 
         $crate::grammar::serde_as_text!($name);
     };
     ($(#[$doc:meta])* $name:ident, $what:expr, $hint:expr, $variants:tt) => {
-        words! { $(#[$doc])* $name $variants }
+        keyword_enum! { $(#[$doc])* $name $variants }
 
         impl std::str::FromStr for $name {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
-                let found = Self::ALL.into_iter().find(|one| one.word().eq_ignore_ascii_case(text));
-                found.ok_or_else(|| $crate::grammar::refused(text, $what, $hint))
+                let found = Self::ALL.into_iter().find(|one| one.as_str().eq_ignore_ascii_case(text));
+                found.ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
             }
         }
     };
 }
 
-pub(crate) use {name, number, serde_as_text, words};
+pub(crate) use {bounded_number_type, keyword_enum, serde_as_text, validated_string_type};

@@ -4,10 +4,10 @@ use std::str::FromStr;
 
 use md5::{Digest, Md5};
 
-use crate::{name, refused};
+use crate::{invalid_value_error, validated_string_type};
 use netpipe_base::{Error, Result};
 
-name! {
+validated_string_type! {
     /// The name of a network interface: 1 to 15 printable ASCII bytes that the kernel
     /// accepts (`dev_valid_name` in net/core/dev.c) and no tool mistakes for an option,
     /// a template (`%`) or a path.
@@ -16,38 +16,38 @@ name! {
 
 impl IfName {
     /// IFNAMSIZ less the terminating NUL, in bytes.
-    pub const LONGEST: usize = 15;
+    pub const MAX_BYTES: usize = 15;
 
     /// A name that is written in netpipe's code.
-    pub fn known(name: &'static str) -> Self {
+    pub fn from_static(name: &'static str) -> Self {
         Self(name.to_owned())
     }
 
     /// A name of netpipe's own: up to five letters, and a number.
-    pub fn numbered(stem: &'static str, n: u32) -> Self {
+    pub fn with_number_suffix(stem: &'static str, n: u32) -> Self {
         Self(format!("{stem}{n}"))
     }
 
     /// A name of netpipe's own: up to four letters, and a number of 44 bits in 11 hexadecimal digits.
-    pub fn hexadecimal(stem: &'static str, n: u128) -> Self {
+    pub fn with_hex_suffix(stem: &'static str, n: u128) -> Self {
         Self(format!("{stem}{n:011x}"))
     }
 
     /// A name that ends in the first `bytes` bytes of the seed's digest, in hexadecimal.
-    pub fn hashed(start: &str, bytes: usize, seed: &str) -> Result<Self> {
+    pub fn with_hash_suffix(start: &str, bytes: usize, seed: &str) -> Result<Self> {
         let digest = Md5::digest(seed.as_bytes());
         let hex = digest.iter().take(bytes).map(|byte| format!("{byte:02x}"));
         format!("{start}{}", hex.collect::<String>()).parse()
     }
 
     /// `eth<n>`, the pattern of default names inside a container.
-    pub fn eth(n: u32) -> Self {
+    pub fn eth_numbered(n: u32) -> Self {
         Self(format!("eth{n}"))
     }
 
     /// `np<n>`, the same where a container engine connects networks of its own: it calls their
     /// interfaces `eth<n>`, whatever else has that name by then.
-    pub fn np(n: u32) -> Self {
+    pub fn np_numbered(n: u32) -> Self {
         Self(format!("np{n}"))
     }
 }
@@ -58,7 +58,7 @@ impl FromStr for IfName {
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: &str| {
             let hint = "use 1 to 15 letters, digits, '-', '_' or '.', such as `eth1`";
-            Err(refused(
+            Err(invalid_value_error(
                 text,
                 format_args!("an interface name: {why}"),
                 hint,
@@ -67,8 +67,12 @@ impl FromStr for IfName {
         if text.is_empty() {
             return refuse("it is empty");
         }
-        if text.len() > Self::LONGEST {
-            return refuse(&format!("{} bytes, at most {}", text.len(), Self::LONGEST));
+        if text.len() > Self::MAX_BYTES {
+            return refuse(&format!(
+                "{} bytes, at most {}",
+                text.len(),
+                Self::MAX_BYTES
+            ));
         }
         if text == "." || text == ".." {
             return refuse("the kernel reserves it");

@@ -5,21 +5,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, ip_mask_to_prefix};
 
-use crate::{digits, refused};
+use crate::{invalid_value_error, parse_digits};
 use netpipe_base::{Error, Result};
 
 /// An address without a prefix length.
 ///
 /// # Errors
 /// A usage error that shows how it is written.
-pub fn ip(text: &str) -> Result<IpAddr> {
+pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
         let bare = text.split_once('/').and_then(|(ip, _)| ip.parse().ok());
-        let hint = match bare.filter(|ip: &IpAddr| *ip != likely(*ip).network()) {
+        let hint = match bare.filter(|ip: &IpAddr| *ip != guess_subnet(*ip).network()) {
             Some(ip) => format!("it takes no prefix length here: write {ip}"),
             None => "write it as 10.0.0.1 or fd00::1".to_owned(),
         };
-        refused(text, "an IP address", hint)
+        invalid_value_error(text, "an IP address", hint)
     })
 }
 
@@ -27,35 +27,37 @@ pub fn ip(text: &str) -> Result<IpAddr> {
 ///
 /// # Errors
 /// A usage error that shows how it is written.
-pub fn subnet(text: &str) -> Result<IpNetwork> {
+pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        let likely = likely(ip);
+        let likely = guess_subnet(ip);
         let (network, length) = (likely.network(), likely.prefix());
         return Err(Error::usage(format!(
             "`{ip}` has no prefix length, so it is not a subnet"
         ))
-        .hint(format!("write {network}/{length}")));
+        .with_hint(format!("write {network}/{length}")));
     }
     let network = text.split_once('/').and_then(|(ip, length)| {
         let ip = ip.parse().ok()?;
-        IpNetwork::new(ip, prefix_length(ip, length)?).ok()
+        IpNetwork::new(ip, parse_prefix_length(ip, length)?).ok()
     });
-    network.ok_or_else(|| refused(text, "a subnet", "write it as 10.0.0.0/24 or fd00::/64"))
+    network.ok_or_else(|| {
+        invalid_value_error(text, "a subnet", "write it as 10.0.0.0/24 or fd00::/64")
+    })
 }
 
 /// Where a route leads: a subnet, or a host, which needs no prefix length.
 ///
 /// # Errors
 /// A usage error that shows how it is written.
-pub fn destination(text: &str) -> Result<IpNetwork> {
+pub fn parse_route_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
-        Ok(ip) if ip != likely(ip).network() => Ok(ip.into()),
-        _ => subnet(text),
+        Ok(ip) if ip != guess_subnet(ip).network() => Ok(ip.into()),
+        _ => parse_subnet(text),
     }
 }
 
 /// The destination of a default route in the family of an address.
-pub fn everywhere(family: IpAddr) -> IpNetwork {
+pub fn default_route_prefix(family: IpAddr) -> IpNetwork {
     let any: IpAddr = match family {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -64,26 +66,28 @@ pub fn everywhere(family: IpAddr) -> IpNetwork {
 }
 
 /// The length of a prefix: its number, or the netmask of IPv4 that stands for it.
-pub(super) fn prefix_length(ip: IpAddr, text: &str) -> Option<u8> {
+pub(super) fn parse_prefix_length(ip: IpAddr, text: &str) -> Option<u8> {
     match text.parse::<Ipv4Addr>() {
         Ok(mask) if ip.is_ipv4() => ip_mask_to_prefix(mask.into()).ok(),
-        _ => digits(text).filter(|number| text.len() <= 3 && *number <= longest_prefix(ip)),
+        _ => {
+            parse_digits(text).filter(|number| text.len() <= 3 && *number <= max_prefix_length(ip))
+        }
     }
 }
 
 /// The length of a prefix that leaves no bit for hosts.
-pub(super) fn longest_prefix(ip: IpAddr) -> u8 {
+pub(super) fn max_prefix_length(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
 /// Whether an IPv6 address is one that only its own link knows: routers are reached by theirs
 /// from any subnet (RFC 4861 section 4.2).
-pub(super) fn is_link_local(ip: IpAddr) -> bool {
+pub(super) fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
 /// The subnet that somebody means who writes an address alone: zeros at its end stand for hosts.
-fn likely(ip: IpAddr) -> IpNetwork {
+fn guess_subnet(ip: IpAddr) -> IpNetwork {
     let length = match ip {
         IpAddr::V4(v4) => match v4.octets() {
             [_, 0, 0, 0] => 8,

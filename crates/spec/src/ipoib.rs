@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{digits, refused, serde_as_text, words};
+use crate::{invalid_value_error, keyword_enum, parse_digits, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The bit of a partition key that says full membership; the kernel's IPoIB joins its
 /// multicast groups with it (`ipoib_intf_alloc` and `create_child` in
 /// drivers/infiniband/ulp/ipoib).
-const FULL_MEMBER: u16 = 0x8000;
+const PKEY_FULL_MEMBER_BIT: u16 = 0x8000;
 
 /// A partition key with the full-membership bit set, as the kernel wants it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,13 +34,13 @@ impl FromStr for Pkey {
                 u16::from_str_radix(hex, 16).ok()
             }
             Some(_) => None,
-            None => digits(text),
+            None => parse_digits(text),
         };
-        let number = number.filter(|number| number & !FULL_MEMBER != 0);
-        number.map(|number| Self(number | FULL_MEMBER)).ok_or_else(|| {
+        let number = number.filter(|number| number & !PKEY_FULL_MEMBER_BIT != 0);
+        number.map(|number| Self(number | PKEY_FULL_MEMBER_BIT)).ok_or_else(|| {
             let hint = "it is a number from 1 to 0x7fff, with or without the bit 0x8000 of full \
                         membership, such as 0x8001";
-            refused(text, "a partition key", hint)
+            invalid_value_error(text, "a partition key", hint)
         })
     }
 }
@@ -53,7 +53,7 @@ impl fmt::Display for Pkey {
 
 serde_as_text!(Pkey);
 
-words! {
+keyword_enum! {
     /// How a child sends: `IPOIB_MODE_DATAGRAM` and `IPOIB_MODE_CONNECTED` in linux/if_link.h.
     IpoibMode, "a mode of IPoIB", "the modes are: datagram, connected",
     {
@@ -66,7 +66,7 @@ words! {
 
 impl IpoibMode {
     /// The number, for the kernel.
-    pub fn number(self) -> u16 {
+    pub fn kernel_value(self) -> u16 {
         match self {
             Self::Datagram => 0,
             Self::Connected => 1,
@@ -76,21 +76,21 @@ impl IpoibMode {
 
 /// The options of a child of an InfiniBand NIC; the parent's are the defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ipoib {
+pub struct IpoibOptions {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pkey: Option<Pkey>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mode: Option<IpoibMode>,
 }
 
-impl Ipoib {
+impl IpoibOptions {
     /// Whether it is told nothing.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
 
-impl fmt::Display for Ipoib {
+impl fmt::Display for IpoibOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("type ipoib")?;
         if let Some(pkey) = self.pkey {

@@ -42,47 +42,54 @@ mod tunnel_request;
 mod vlan;
 mod vlan_edits;
 
-pub use access::{InList, Lists, OutList};
-pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
-pub use attachment::{Attachment, PeerSpec, is_on_link};
+pub use access::{AccessLists, InboundList, OutboundList};
+pub use address::{
+    AddressSpec, GatewayIp, StaticAddress, check_gateway_in_subnet, check_host_address,
+};
+pub use attachment::{AttachRequest, VethPeerSpec, has_onlink_route_to};
 pub use bridge_options::BridgeOptions;
-pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
+pub use compose::{
+    ComposeName, ProviderBridge, ProviderRequest, ReservationSpec, label_to_env_name,
+};
 pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
-pub use exit::Exit;
-pub use fabric::{Hex32, Transport, is_public};
+pub use exit::TenantExit;
+pub use fabric::{HexBytes32, Transport, is_public_ip};
 pub use ifname::IfName;
-pub use ip::{destination, everywhere, ip, subnet};
-pub use ipoib::{Ipoib, IpoibMode, Pkey};
-pub use labels::{ComposeRole, ContainerLabels, ServicesAndPorts};
-pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, is_ovs_name};
-pub use link_config::{AttachArgs, Diff, LinkConfig, samples};
+pub use ip::{default_route_prefix, parse_ip, parse_route_destination, parse_subnet};
+pub use ipoib::{IpoibMode, IpoibOptions, Pkey};
+pub use labels::{ComposeIdentity, ContainerLabels, ServicesAndPorts};
+pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, has_ovs_prefix};
+pub use link_config::{AttachLinkArgs, AttachmentDiff, LinkConfig, samples};
 pub use listed_name::{ListedName, TargetOrName};
 pub use mac::{Mac, MacSpec};
-pub use netpipe_base::shown;
-pub use network::{AddressRange, NetworkName, NetworkSpec, overlap};
+pub use netpipe_base::escape_truncated;
+pub use network::{AddressRange, NetworkName, NetworkSpec, subnets_overlap};
 pub use network_options::NetworkAddOptions;
 pub use nic::{LinkMode, NicMode};
-pub use number::{LEAST_MTU_OF_IPV6, Mtu, Tos, Ttl, TunnelKey, UdpPort, Vni};
+pub use number::{IPV6_MIN_MTU, Mtu, Tos, Ttl, TunnelKey, UdpPort, Vni};
 pub use option_values::{OptionValues, format_options, list_options};
 pub use ovsdb::{Datapath, OvsdbRemote};
-pub use publish::{Protocol, Publish};
+pub use publish::{PortMapping, Protocol};
 pub use route::RouteSpec;
 pub use served::{Alias, NetworkRequest, TenantName, VlanChoice};
-pub use service::{Announced, Health, ServiceLabel, ServiceName};
-pub use shape::Shape;
-pub use shape_value::{Percent, Rate, Size, Time};
-pub use store_id::{MARK, StoreId, birth_group};
-pub use sysctl::{Sysctl, same_value};
-pub use target::{HOST_PATH, HOST_WORD, NETNS_DIR, Target, TargetArg};
+pub use service::{AnnouncedPort, BackendHealth, ServiceLabel, ServiceName};
+pub use shape::TrafficShape;
+pub use shape_value::{ByteSize, Nanoseconds, Percent, Rate};
+pub use store_id::{OWNER_MARK_PREFIX, StoreId, creation_group_for_mark};
+pub use sysctl::{Sysctl, sysctl_values_equal};
+pub use target::{HOST_KEYWORD, HOST_NETNS_PATH, NETNS_DIR, Target, TargetArg};
 pub use topology::{Topology, TopologyName};
 pub use tunnel::{Encap, TunnelKind};
 pub use tunnel_options::{TunnelLinkOptions, TunnelOptions};
-pub use tunnel_request::{TunnelSpec, check_end};
-pub use vlan::{PortVlan, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
+pub use tunnel_request::{TunnelSpec, check_tunnel_endpoint};
+pub use vlan::{PortVlanMode, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
 pub use vlan_edits::VlanEdits;
 
-pub use grammar::{commas, digits, is_name, listed, near_miss, refused, repeated, seconds};
-use grammar::{name, number, serde_as_text, words};
+use grammar::{bounded_number_type, keyword_enum, serde_as_text, validated_string_type};
+pub use grammar::{
+    comma_list_or_dash, find_similar_name, first_duplicate, invalid_value_error, is_valid_name,
+    join_with_commas, parse_digits, parse_seconds,
+};
 
 #[cfg(test)]
 mod properties;

@@ -3,17 +3,20 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{IfName, Mac, NetworkName, Target, listed, serde_as_text, shown, words};
+use crate::{
+    IfName, Mac, NetworkName, Target, escape_truncated, join_with_commas, keyword_enum,
+    serde_as_text,
+};
 use netpipe_base::{Error, Result};
 
-words! {
+keyword_enum! {
     /// The kinds of link a target can be plugged into. The word is what stands in front of the
     /// colon: `bridge` in `bridge:lan`.
     LinkKind, "a kind of link",
     format!(
         "the kinds are: {}, `net:` for a registered network, and `mac:` for the network interface \
          with that MAC",
-        listed(Self::ALL.iter().filter(|kind| **kind != Self::Routed))
+        join_with_commas(Self::ALL.iter().filter(|kind| **kind != Self::Routed))
     ),
     {
         /// A Linux bridge; the target gets one end of a veth pair.
@@ -46,10 +49,10 @@ impl LinkKind {
 }
 
 /// The prefix of a NIC's address.
-const MAC: &str = "mac:";
+const MAC_ARG_PREFIX: &str = "mac:";
 
 /// Whether a name that nothing has yet means a bridge of Open vSwitch, as with pipework.
-pub fn is_ovs_name(name: &IfName) -> bool {
+pub fn has_ovs_prefix(name: &IfName) -> bool {
     name.as_str().starts_with("ovs")
 }
 
@@ -76,25 +79,25 @@ impl FromStr for LinkArg {
         if let Some(name) = text.strip_prefix("net:") {
             return name.parse().map(Self::Network);
         }
-        if let Some(mac) = text.strip_prefix(MAC) {
+        if let Some(mac) = text.strip_prefix(MAC_ARG_PREFIX) {
             return Ok(Self::Nic(None, mac.parse()?));
         }
         if let Some((word, rest)) = text.split_once(':')
-            && let Some(mac) = rest.strip_prefix(MAC)
+            && let Some(mac) = rest.strip_prefix(MAC_ARG_PREFIX)
         {
             return Ok(Self::Nic(Some(word.parse()?), mac.parse()?));
         }
         // Before the colon of a target there is no kind of link either.
         if text.starts_with('/') || text.contains(':') && text.parse::<Target>().is_ok() {
-            let target = shown(text);
+            let target = escape_truncated(text);
             return Err(
-                Error::usage(format!("`{target}` is a target, and not a link")).hint(format!(
+                Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
                     "the target comes before the link, as in: netpipe attach {target} br0 …"
                 )),
             );
         }
         // As pipework has it: a link that leads nowhere needs no name.
-        if text == LinkKind::Dummy.word() {
+        if text == LinkKind::Dummy.as_str() {
             return Ok(Self::Link(LinkSpec {
                 kind: Some(LinkKind::Dummy),
                 name: text.parse()?,
@@ -103,7 +106,7 @@ impl FromStr for LinkArg {
         text.parse().map(Self::Link).map_err(|error: Error| {
             // A network's name may be longer than a link's.
             match text.parse::<NetworkName>() {
-                Ok(name) => error.hint(format!("for a network, write `net:{name}`")),
+                Ok(name) => error.with_hint(format!("for a network, write `net:{name}`")),
                 Err(_) => error,
             }
         })
@@ -143,9 +146,9 @@ impl fmt::Display for LinkSpec {
 
 serde_as_text!(LinkSpec);
 
-words! {
+keyword_enum! {
     /// A switch of a bridge's port, or of the bridge itself, in the words of iproute2.
-    BridgeFlag, "a flag of a bridge", format!("the flags are: {}", listed(Self::ALL)),
+    BridgeFlag, "a flag of a bridge", format!("the flags are: {}", join_with_commas(Self::ALL)),
     {
         /// The port sends frames back out that came in by it.
         Hairpin = "hairpin",
@@ -158,7 +161,7 @@ words! {
 
 impl BridgeFlag {
     /// Whether the port has it, and not the bridge.
-    pub fn is_of_port(self) -> bool {
+    pub fn is_port_flag(self) -> bool {
         self != Self::Promiscuous
     }
 }

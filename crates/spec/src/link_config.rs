@@ -11,18 +11,18 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::options;
+use crate::define_options;
 use crate::{
-    AddressSpec, Alias, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
-    InList, Ipoib, LinkArg, LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, OutList,
-    Pkey, PortVlan, Publish, RouteSpec, ServiceName, StaticAddress, Sysctl, Trunk, VlanId, ip,
-    subnet,
+    AddressSpec, Alias, AttachRequest, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout,
+    IfName, InboundList, IpoibOptions, LinkArg, LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName,
+    NicMode, OutboundList, Pkey, PortMapping, PortVlanMode, RouteSpec, ServiceName, StaticAddress,
+    Sysctl, Trunk, VlanId, parse_ip, parse_subnet,
 };
 use netpipe_base::{Error, Result};
 
 // What follows TARGET in `netpipe attach`. The comments of the fields are its help.
 #[derive(Debug, Clone, clap::Args)]
-pub struct AttachArgs {
+pub struct AttachLinkArgs {
     /// The bridge (br0, bridge:lan), network interface (eth0, ipvlan:eth0, phys:eth1), container
     /// (veth:db), registered network (net:acme) or `dummy` to connect to
     pub link: LinkArg,
@@ -35,7 +35,7 @@ pub struct AttachArgs {
     pub options: LinkConfig,
 }
 
-options! {
+define_options! {
     #[derive(Default, PartialEq, Eq, serde::Serialize)]
     pub struct LinkConfig {
         /// Use addresses that `ip reserve` or a Compose service reserved; after `detach`, they are
@@ -116,7 +116,7 @@ options! {
         mtu: Option<Mtu>,
         /// The default gateway, one per address family; replaces an existing default route
         #[arg(long = "gateway", value_name = "IP", value_delimiter = ',')]
-        gateways: Vec<IpAddr> = ip,
+        gateways: Vec<IpAddr> = parse_ip,
         /// Add a default route through this link: to the network's gateway, to the bridge's own
         /// address, or directly to the link if no gateway is needed
         #[arg(long)]
@@ -136,7 +136,7 @@ options! {
         /// with --tenant or --nat; repeatable
         #[arg(short = 'p', long, value_name = "PORT")]
         #[arg(value_delimiter = ',')]
-        publish: Vec<Publish>,
+        publish: Vec<PortMapping>,
         /// An additional DNS name for the container; repeatable
         #[arg(long = "alias", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
@@ -149,18 +149,18 @@ options! {
         /// The inbound access list: the clients that may connect to the container, such as '5432
         /// from api, 22 from lan' [default: the network's list, or any]
         #[arg(long = "in", value_name = "LIST")]
-        inbound: Option<InList>,
+        inbound: Option<InboundList>,
         /// The outbound access list: the destinations outside the tenant that the container may
         /// connect to, such as 'api.example.com:443' or none [default: the network's list, or any]
         #[arg(long = "out", value_name = "LIST")]
-        outbound: Option<OutList>,
+        outbound: Option<OutboundList>,
         /// The network in which the addresses are registered [default: the link's network]
         #[arg(long, value_name = "NAME")]
         network: Option<NetworkName>,
         /// A subnet from which `auto` assigns addresses; repeatable
         #[arg(long = "subnet", value_name = "SUBNET")]
         #[arg(value_delimiter = ',')]
-        subnets: Vec<IpNetwork> = subnet,
+        subnets: Vec<IpNetwork> = parse_subnet,
         /// Do not register the addresses
         #[arg(long)]
         no_register: bool,
@@ -186,19 +186,19 @@ options! {
 
 impl LinkConfig {
     /// The VLANs of the port or on the NIC, from `vlan` or `trunk`.
-    pub fn port_vlan(&self) -> Option<PortVlan> {
-        let trunk = || self.trunk.clone().map(PortVlan::Trunk);
-        self.vlan.map(PortVlan::Access).or_else(trunk)
+    pub fn port_vlan(&self) -> Option<PortVlanMode> {
+        let trunk = || self.trunk.clone().map(PortVlanMode::Trunk);
+        self.vlan.map(PortVlanMode::Access).or_else(trunk)
     }
 
     /// Takes the VLAN of the requested network. Other VLANs are an error.
-    pub fn join_vlan(&mut self, network: Option<VlanId>) -> Result<()> {
+    pub fn inherit_network_vlan(&mut self, network: Option<VlanId>) -> Result<()> {
         if let (Some(given), Some(own)) = (self.port_vlan(), network)
-            && given.access() != network
+            && given.access_vlan() != network
         {
             let why = format!("the network is in VLAN {own}, not in `{given}`");
             let hint = "leave --vlan and --trunk out, or specify the bridge itself";
-            return Err(Error::usage(why).hint(hint));
+            return Err(Error::usage(why).with_hint(hint));
         }
         self.vlan = self.vlan.or(network);
         Ok(())
@@ -227,20 +227,23 @@ impl LinkConfig {
             None if self.trunk.is_some() => "a trunk".into(),
             None if self.sysctls.iter().any(is_random) => {
                 let why = "port security would block a random or stable-privacy link-local address";
-                return Err(Error::usage(why).hint("leave out addr_gen_mode and stable_secret"));
+                return Err(
+                    Error::usage(why).with_hint("leave out addr_gen_mode and stable_secret")
+                );
             }
             None => return Ok(()),
         };
         let why = format!("port security cannot be enforced on {what}");
-        Err(Error::usage(why).hint("use a bridge with at most one VLAN, or --no-port-security"))
+        Err(Error::usage(why)
+            .with_hint("use a bridge with at most one VLAN, or --no-port-security"))
     }
 
     pub fn nic_mode(&self) -> Option<NicMode> {
-        self.mode.and_then(LinkMode::of_nic)
+        self.mode.and_then(LinkMode::nic_mode)
     }
 
-    pub fn ipoib(&self) -> Ipoib {
-        Ipoib {
+    pub fn ipoib_options(&self) -> IpoibOptions {
+        IpoibOptions {
             pkey: self.pkey,
             mode: match self.mode {
                 Some(LinkMode::Ipoib(mode)) => Some(mode),
@@ -249,7 +252,7 @@ impl LinkConfig {
         }
     }
 
-    pub fn dhcp(&self) -> DhcpOptions {
+    pub fn dhcp_options(&self) -> DhcpOptions {
         DhcpOptions {
             client_id: self.dhcp_client_id.clone(),
             hostname: self.dhcp_hostname.clone(),
@@ -260,88 +263,93 @@ impl LinkConfig {
 
 /// How an attachment differs from a request.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Diff {
+pub struct AttachmentDiff {
     /// What contradicts the request or is missing, such as `its MTU is 1500, not 9000`.
     pub conflicts: Vec<String>,
     /// What the attachment has beyond the request. Only `--exact` and `apply --prune` object to these.
     pub extras: Vec<String>,
 }
 
-impl Diff {
+impl AttachmentDiff {
     /// Compares a request's options with those that an attachment `has`.
     #[rustfmt::skip] // One line for each comparison.
-    pub fn options(&mut self, asked: &Attachment, has: &LinkConfig) {
+    pub fn add_option_differences(&mut self, asked: &AttachRequest, has: &LinkConfig) {
         let (vlan, has_vlan) = (asked.port_vlan(), has.port_vlan());
         let gateways = asked.all_gateways();
         // If only one of the two is a veth pair, the links differ, and that is the whole difference.
         let are_pairs = asked.peer.is_some() && has.peer_ifname.is_some();
 
-        self.value("MAC", &asked.mac, &has.mac, "none");
-        self.value("MTU", &asked.mtu, &has.mtu, "none");
-        self.value("partition", &asked.pkey, &has.pkey, "the parent's");
-        self.value("mode", &asked.ipoib().mode, &has.ipoib().mode, "the parent's");
+        self.add_conflict_if_different("MAC", &asked.mac, &has.mac, "none");
+        self.add_conflict_if_different("MTU", &asked.mtu, &has.mtu, "none");
+        self.add_conflict_if_different("partition", &asked.pkey, &has.pkey, "the parent's");
+        self.add_conflict_if_different("mode", &asked.ipoib_options().mode, &has.ipoib_options().mode, "the parent's");
         if are_pairs {
-            self.value("other end", &asked.peer_ifname, &has.peer_ifname, "none");
-            self.value("other end's MAC", &asked.peer_mac, &has.peer_mac, "none");
+            self.add_conflict_if_different("other end", &asked.peer_ifname, &has.peer_ifname, "none");
+            self.add_conflict_if_different("other end's MAC", &asked.peer_mac, &has.peer_mac, "none");
         }
-        self.value("DHCP client id", &asked.dhcp_client_id, &has.dhcp_client_id, "the owner's");
-        self.value("DHCP host name", &asked.dhcp_hostname, &has.dhcp_hostname, "the owner's");
-        self.value("host interface", &asked.host_ifname, &has.host_ifname, "none");
-        self.value("network", &asked.network, &has.network, "none");
-        self.value("metric", &asked.metric, &has.metric, "the default");
-        self.value("VLAN", &vlan, &has_vlan, "none");
-        self.value("mode", &asked.nic_mode(), &has.nic_mode(), "none");
-        self.value("provider's VLAN", &asked.svlan, &has.svlan, "none");
+        self.add_conflict_if_different("DHCP client id", &asked.dhcp_client_id, &has.dhcp_client_id, "the owner's");
+        self.add_conflict_if_different("DHCP host name", &asked.dhcp_hostname, &has.dhcp_hostname, "the owner's");
+        self.add_conflict_if_different("host interface", &asked.host_ifname, &has.host_ifname, "none");
+        self.add_conflict_if_different("network", &asked.network, &has.network, "none");
+        self.add_conflict_if_different("metric", &asked.metric, &has.metric, "the default");
+        self.add_conflict_if_different("VLAN", &vlan, &has_vlan, "none");
+        self.add_conflict_if_different("mode", &asked.nic_mode(), &has.nic_mode(), "none");
+        self.add_conflict_if_different("provider's VLAN", &asked.svlan, &has.svlan, "none");
         // A request that names a NIC's VLAN also fixes the outer VLAN, even by omitting it.
         if let (Some(_), None, Some(outer)) = (&vlan, asked.svlan, has.svlan) {
             self.conflicts.push(format!("its provider's VLAN is {outer}, not none"));
         }
-        self.conflict(asked.no_register && !has.no_register, "its addresses are registered");
-        self.conflict(has.no_register && !asked.no_register, "its addresses are not registered");
+        self.add_conflict_if(asked.no_register && !has.no_register, "its addresses are registered");
+        self.add_conflict_if(has.no_register && !asked.no_register, "its addresses are not registered");
         if are_pairs {
-            self.missing(&asked.peer_addresses, &has.peer_addresses, "its other end has no address {}");
+            self.add_missing_as_conflicts(&asked.peer_addresses, &has.peer_addresses, "its other end has no address {}");
         }
-        self.missing(&gateways, &has.gateways, "it has no default route via {}");
+        self.add_missing_as_conflicts(&gateways, &has.gateways, "it has no default route via {}");
         let has_default = has.default_route || !has.gateways.is_empty();
-        self.conflict(asked.default_route && !has_default, "it has no default route");
-        self.conflict(asked.host_shim && !has.host_shim, "it has no host shim");
-        self.conflict(asked.port_security && !has.port_security, "it has no port security");
-        self.conflict(asked.no_port_security && has.port_security, "it has port security");
-        self.missing(&asked.source_macs, &has.source_macs, "it does not accept frames from {}");
-        self.missing(&asked.publish, &has.publish, "it does not publish {}");
-        self.missing(&asked.aliases, &has.aliases, "it has no alias `{}`");
-        self.missing(&asked.routes, &has.routes, "it has no route {}");
-        self.missing(&asked.sysctls, &has.sysctls, "it lacks the sysctl {}");
+        self.add_conflict_if(asked.default_route && !has_default, "it has no default route");
+        self.add_conflict_if(asked.host_shim && !has.host_shim, "it has no host shim");
+        self.add_conflict_if(asked.port_security && !has.port_security, "it has no port security");
+        self.add_conflict_if(asked.no_port_security && has.port_security, "it has port security");
+        self.add_missing_as_conflicts(&asked.source_macs, &has.source_macs, "it does not accept frames from {}");
+        self.add_missing_as_conflicts(&asked.publish, &has.publish, "it does not publish {}");
+        self.add_missing_as_conflicts(&asked.aliases, &has.aliases, "it has no alias `{}`");
+        self.add_missing_as_conflicts(&asked.routes, &has.routes, "it has no route {}");
+        self.add_missing_as_conflicts(&asked.sysctls, &has.sysctls, "it lacks the sysctl {}");
 
-        self.surplus(&asked.routes, &has.routes, "it has the route {}");
-        self.surplus(&asked.publish, &has.publish, "it publishes {}");
-        self.surplus(&asked.aliases, &has.aliases, "it has the alias `{}`");
-        self.surplus(&asked.sysctls, &has.sysctls, "it has the sysctl {}");
+        self.add_unrequested_as_extras(&asked.routes, &has.routes, "it has the route {}");
+        self.add_unrequested_as_extras(&asked.publish, &has.publish, "it publishes {}");
+        self.add_unrequested_as_extras(&asked.aliases, &has.aliases, "it has the alias `{}`");
+        self.add_unrequested_as_extras(&asked.sysctls, &has.sysctls, "it has the sysctl {}");
         // A lease may bring its own default route.
         if !asked.wants_lease() {
             if !asked.default_route {
-                self.surplus(&gateways, &has.gateways, "it has a default route via {}");
-                self.extra(has.default_route, "it has a default route");
+                self.add_unrequested_as_extras(&gateways, &has.gateways, "it has a default route via {}");
+                self.add_extra_if(has.default_route, "it has a default route");
             }
-            self.extra(has.metric.is_some() && asked.metric.is_none(), "its default route has a metric");
+            self.add_extra_if(has.metric.is_some() && asked.metric.is_none(), "its default route has a metric");
         }
         if vlan.is_none() {
-            self.surplus(&[], has_vlan.as_slice(), "it is in VLAN {}");
+            self.add_unrequested_as_extras(&[], has_vlan.as_slice(), "it is in VLAN {}");
         }
-        self.extra(has.host_shim && !asked.host_shim, "it has a host shim");
+        self.add_extra_if(has.host_shim && !asked.host_shim, "it has a host shim");
         if asked.wants_port_security().is_none() {
-            self.extra(has.port_security, "it has port security");
-            self.extra(has.no_port_security, "it is exempt from port security");
+            self.add_extra_if(has.port_security, "it has port security");
+            self.add_extra_if(has.no_port_security, "it is exempt from port security");
         }
-        self.surplus(&asked.source_macs, &has.source_macs, "it accepts frames from {}");
+        self.add_unrequested_as_extras(&asked.source_macs, &has.source_macs, "it accepts frames from {}");
         if are_pairs {
-            self.surplus(&asked.peer_addresses, &has.peer_addresses, "its other end has the address {}");
+            self.add_unrequested_as_extras(&asked.peer_addresses, &has.peer_addresses, "its other end has the address {}");
         }
     }
 
     /// Adds a conflict if the requested value differs. `unset` is the text for a missing value.
-    pub fn value<T>(&mut self, name: &str, asked: &Option<T>, has: &Option<T>, unset: &str)
-    where
+    pub fn add_conflict_if_different<T>(
+        &mut self,
+        name: &str,
+        asked: &Option<T>,
+        has: &Option<T>,
+        unset: &str,
+    ) where
         T: PartialEq + Display,
     {
         if let Some(asked) = asked.as_ref().filter(|_| asked != has) {
@@ -351,26 +359,38 @@ impl Diff {
         }
     }
 
-    pub fn conflict(&mut self, applies: bool, message: &str) {
+    pub fn add_conflict_if(&mut self, applies: bool, message: &str) {
         self.conflicts.extend(applies.then(|| message.into()));
     }
 
-    pub fn extra(&mut self, applies: bool, message: &str) {
+    pub fn add_extra_if(&mut self, applies: bool, message: &str) {
         self.extras.extend(applies.then(|| message.into()));
     }
 
     /// A conflict for each item that is only asked for. The item replaces `{}` in the message.
-    fn missing<T: PartialEq + Display>(&mut self, asked: &[T], has: &[T], message: &str) {
-        self.conflicts.extend(only_in(asked, has, message));
+    fn add_missing_as_conflicts<T: PartialEq + Display>(
+        &mut self,
+        asked: &[T],
+        has: &[T],
+        message: &str,
+    ) {
+        self.conflicts
+            .extend(describe_set_difference(asked, has, message));
     }
 
     /// An extra for each item that only the attachment has.
-    pub fn surplus<T: PartialEq + Display>(&mut self, asked: &[T], has: &[T], message: &str) {
-        self.extras.extend(only_in(has, asked, message));
+    pub fn add_unrequested_as_extras<T: PartialEq + Display>(
+        &mut self,
+        asked: &[T],
+        has: &[T],
+        message: &str,
+    ) {
+        self.extras
+            .extend(describe_set_difference(has, asked, message));
     }
 }
 
-fn only_in<T: PartialEq + Display>(
+fn describe_set_difference<T: PartialEq + Display>(
     items: &[T],
     others: &[T],
     message: &str,
@@ -385,11 +405,11 @@ fn only_in<T: PartialEq + Display>(
 pub mod samples {
     use clap::{Args, Command, FromArgMatches};
 
-    use super::AttachArgs;
+    use super::AttachLinkArgs;
 
     /// The arguments that the option needs | the option | the conflict with an attachment that was
     /// made without the option | the extra of one that was made with it.
-    const TABLE: &str = "\
+    const SAMPLE_TABLE: &str = "\
 br0 10.0.0.5/24 | --reserved | |
 br0 none | --ifname=lan0 | |
 br0 none | --host-ifname=end | its host interface is np |
@@ -439,26 +459,26 @@ br0 none | --no-firewall | |
 br0 none | --replace | |";
 
     /// The rows, each with its four columns.
-    pub fn all() -> impl Iterator<Item = [&'static str; 4]> {
+    pub fn sample_rows() -> impl Iterator<Item = [&'static str; 4]> {
         let columns = |row: &'static str| row.split('|').map(str::trim).collect::<Vec<_>>();
-        TABLE
+        SAMPLE_TABLE
             .lines()
             .map(move |row| columns(row).try_into().unwrap())
     }
 
     /// Parses what follows TARGET in `netpipe attach`.
-    pub fn parse(line: &str) -> AttachArgs {
-        let command = AttachArgs::augment_args(Command::new("attach")).no_binary_name(true);
+    pub fn parse_attach_args(line: &str) -> AttachLinkArgs {
+        let command = AttachLinkArgs::augment_args(Command::new("attach")).no_binary_name(true);
         let matches = command.try_get_matches_from(line.split_whitespace());
-        AttachArgs::from_arg_matches(&matches.unwrap()).unwrap()
+        AttachLinkArgs::from_arg_matches(&matches.unwrap()).unwrap()
     }
 
     #[test]
     fn every_option_has_a_sample() {
-        let command = AttachArgs::augment_args(Command::new("attach"));
+        let command = AttachLinkArgs::augment_args(Command::new("attach"));
         for long in command.get_arguments().filter_map(clap::Arg::get_long) {
             let is_sample = |row: [&str; 4]| row[1][2..].split('=').next() == Some(long);
-            assert!(all().any(is_sample), "--{long} has no sample");
+            assert!(sample_rows().any(is_sample), "--{long} has no sample");
         }
     }
 }

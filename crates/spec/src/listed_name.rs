@@ -5,10 +5,12 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use crate::{Alias, IfName, LinkArg, Mac, NetworkName, Publish, Target, TargetArg, name};
+use crate::{
+    Alias, IfName, LinkArg, Mac, NetworkName, PortMapping, Target, TargetArg, validated_string_type,
+};
 use netpipe_base::{Error, Result};
 
-name! {
+validated_string_type! {
     /// An attachment's interface, link, network, tenant, address, published port, alias or service.
     /// Only the records can tell which of these it is.
     ListedName
@@ -47,7 +49,7 @@ impl FromStr for ListedName {
             || text.parse::<Alias>().is_ok()
             || text.parse::<IpNetwork>().is_ok()
             || text.parse::<Mac>().is_ok()
-            || text.parse::<Publish>().is_ok();
+            || text.parse::<PortMapping>().is_ok();
 
         if !is_valid {
             // An interface is the usual argument, so its grammar explains the mistake.

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use md5::{Digest, Md5};
 
-use crate::{refused, serde_as_text};
+use crate::{invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// A unicast Ethernet address, six bytes (IEEE 802).
@@ -16,20 +16,20 @@ impl Mac {
     /// A locally administered unicast address that depends on `seed` alone.
     ///
     /// The first byte is `02`: bit 1 (locally administered) set, bit 0 (group) clear.
-    pub fn derived(seed: &[u8]) -> Self {
+    pub fn from_seed(seed: &[u8]) -> Self {
         let digest = Md5::digest(seed);
         Self([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
     /// The same for a port of a bridge. A bridge without a fixed MAC takes the lowest of its ports' MACs
     /// (`br_stp_recalculate_bridge_id` in net/bridge/br_stp_if.c), so this one is higher than any NIC's, as libvirt's are.
-    pub fn derived_for_port(seed: &[u8]) -> Self {
+    pub fn from_seed_for_bridge_port(seed: &[u8]) -> Self {
         let digest = Md5::digest(seed);
         Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])
     }
 
-    /// Whether it has the form of [`Self::derived_for_port`].
-    pub fn is_for_port(self) -> bool {
+    /// Whether it has the form of [`Self::from_seed_for_bridge_port`].
+    pub fn has_bridge_port_prefix(self) -> bool {
         self.0.starts_with(&[0xfe, 0xff])
     }
 
@@ -38,13 +38,13 @@ impl Mac {
     /// words, and echo ends the line.
     pub fn from_unique_string(text: &str) -> Self {
         let words: Vec<_> = text.split_ascii_whitespace().collect();
-        Self::derived(format!("{}\n", words.join(" ")).as_bytes())
+        Self::from_seed(format!("{}\n", words.join(" ")).as_bytes())
     }
 }
 
 /// The bytes of an address as systems print it: with colons or dashes between them, in groups of
 /// two with dots, or without any sign.
-fn octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
+fn parse_octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
     let sign = text.chars().find(|sign| ":-.".contains(*sign));
     let (groups, digits): (Vec<&str>, usize) = match sign {
         Some('.') => (text.split('.').collect(), 4),
@@ -74,9 +74,9 @@ impl FromStr for Mac {
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: &str| {
             let hint = "write six hex bytes such as 02:42:ac:11:00:02, or `U:some-string`";
-            refused(text, format_args!("a MAC address: {why}"), hint)
+            invalid_value_error(text, format_args!("a MAC address: {why}"), hint)
         };
-        let bytes = octets(text).map_err(refuse)?;
+        let bytes = parse_octets(text).map_err(refuse)?;
         if bytes[0] & 1 == 1 {
             return Err(refuse("the group bit is set, so it is a multicast address"));
         }
@@ -112,7 +112,7 @@ impl FromStr for MacSpec {
     fn from_str(text: &str) -> Result<Self> {
         match text.strip_prefix("U:") {
             Some("") => Err(Error::usage("`U:` needs a string after the colon")
-                .hint("as in `--mac U:web`, which gives the same address each time")),
+                .with_hint("as in `--mac U:web`, which gives the same address each time")),
             Some(unique) if unique.len() > 4096 => Err(Error::usage(
                 "the string after `U:` is longer than 4096 bytes",
             )),

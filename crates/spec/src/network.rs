@@ -8,12 +8,15 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use crate::address::{check_as_host, check_gateway};
-use crate::ip::is_link_local;
-use crate::{Exit, IfName, InList, OutList, TenantName, VlanId, name, refused, serde_as_text};
+use crate::address::{check_gateway_in_subnet, check_gateway_is_host_address};
+use crate::ip::is_ipv6_link_local;
+use crate::{
+    IfName, InboundList, OutboundList, TenantExit, TenantName, VlanId, invalid_value_error,
+    serde_as_text, validated_string_type,
+};
 use netpipe_base::{Error, Result};
 
-name! {
+validated_string_type! {
     /// The name of a network: 1 to 63 of letters, digits, `.`, `_`, `-`, and `@` for those
     /// named after a bridge in a namespace other than the first.
     NetworkName,
@@ -30,7 +33,7 @@ name! {
 
 impl NetworkName {
     /// The name for an engine's network. A longer one than netpipe allows ends with a digest, which all hosts agree on.
-    pub fn shortened(text: &str) -> Result<Self> {
+    pub fn parse_or_shorten(text: &str) -> Result<Self> {
         let Some((start, _)) = text.split_at_checked(54).filter(|_| text.len() > 63) else {
             return text.parse();
         };
@@ -40,7 +43,7 @@ impl NetworkName {
 
     /// The network that attachments to this link belong to unless they name another; in a
     /// VLAN it is one of its own, such as `br0.10`, for VLANs may use the same addresses.
-    pub fn of_link(link: &IfName, vlan: Option<VlanId>) -> Self {
+    pub fn default_for_link(link: &IfName, vlan: Option<VlanId>) -> Self {
         match vlan {
             None => Self(link.as_str().to_owned()),
             Some(id) => Self(format!("{link}.{id}")),
@@ -48,19 +51,19 @@ impl NetworkName {
     }
 
     /// The address space of what the hosts themselves have on their links of this name.
-    pub fn of_hosts(link: &IfName) -> Self {
+    pub fn for_host_addresses(link: &IfName) -> Self {
         Self(format!("{link}@"))
     }
 
-    /// Whether it is an address space of [`Self::of_hosts`].
-    pub fn is_of_hosts(&self) -> bool {
+    /// Whether it is an address space of [`Self::for_host_addresses`].
+    pub fn is_for_host_addresses(&self) -> bool {
         self.0.ends_with('@')
     }
 
     /// One host's address space for a segment, since another host's link of the same name may lead
     /// elsewhere. The host's name is cut to fit into a network name.
     #[must_use]
-    pub fn on_host(&self, host: &str) -> Self {
+    pub fn with_host_suffix(&self, host: &str) -> Self {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
         let host: String = host.chars().map(plain).take(40).collect();
         Self(format!("{self}@{host}"))
@@ -94,7 +97,7 @@ impl FromStr for AddressRange {
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: &str| {
             let hint = "write FIRST-LAST such as 10.0.0.10-10.0.0.99, or one address";
-            refused(text, format_args!("an address range: {why}"), hint)
+            invalid_value_error(text, format_args!("an address range: {why}"), hint)
         };
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let first: IpAddr = first.parse().map_err(|_| refuse("bad first address"))?;
@@ -161,13 +164,13 @@ pub struct NetworkSpec {
     pub port_security: bool,
     /// The list `in` of each container that has none of its own.
     #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
-    pub inbound: Option<InList>,
+    pub inbound: Option<InboundList>,
     /// The same for the list `out`.
     #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
-    pub outbound: Option<OutList>,
+    pub outbound: Option<OutboundList>,
     /// The exit of its tenant. All networks of a tenant have the same.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub exit: Option<Exit>,
+    pub exit: Option<TenantExit>,
 }
 
 impl NetworkSpec {
@@ -177,15 +180,15 @@ impl NetworkSpec {
     /// A usage error that names the part that does not fit.
     pub fn validated(self) -> Result<Self> {
         if self.vlan.is_some() && self.bridge.is_none() {
-            return Err(Error::usage("a VLAN needs a bridge").hint("pass --bridge as well"));
+            return Err(Error::usage("a VLAN needs a bridge").with_hint("pass --bridge as well"));
         }
         for (nth, subnet) in self.subnets.iter().enumerate() {
             check_subnet(*subnet)?;
             let mut before = self.subnets[..nth].iter();
-            if let Some(other) = before.find(|other| overlap(**other, *subnet)) {
+            if let Some(other) = before.find(|other| subnets_overlap(**other, *subnet)) {
                 return Err(
                     Error::usage(format!("subnets {other} and {subnet} overlap"))
-                        .hint("specify subnets that share no address"),
+                        .with_hint("specify subnets that share no address"),
                 );
             }
         }
@@ -193,61 +196,63 @@ impl NetworkSpec {
             self.check_gateway(*gateway, &self.gateways[..nth])?;
         }
         for range in self.ranges.iter().chain(&self.exclude) {
-            let subnet = self.subnet_of(range.first, "range")?;
+            let subnet = self.require_containing_subnet(range.first, "range")?;
             if !subnet.contains(range.last) {
                 return Err(Error::usage(format!(
                     "range `{range}` leaves subnet {subnet}"
                 )));
             }
         }
-        if self.default_route && self.gateways.is_empty() && !self.is_served() {
+        if self.default_route && self.gateways.is_empty() && !self.is_managed() {
             let error = Error::usage("--default-route needs the network's router");
-            return Err(
-                error.hint("specify it with --gateway, or make the host the router with --nat")
-            );
+            return Err(error
+                .with_hint("specify it with --gateway, or make the host the router with --nat"));
         }
         if self.port_security && self.bridge.is_none() {
-            return Err(Error::usage("port security needs a bridge").hint("pass --bridge as well"));
+            return Err(
+                Error::usage("port security needs a bridge").with_hint("pass --bridge as well")
+            );
         }
-        self.check_served()?;
-        self.lists().check(&"the network", &self)?;
+        self.check_managed_options()?;
+        self.default_access_lists()
+            .check_enforceable(&"the network", &self)?;
         Ok(self)
     }
 
     /// Refuses a gateway that serves no subnet, or one that has a gateway already.
     fn check_gateway(&self, gateway: IpAddr, before: &[IpAddr]) -> Result<()> {
         let in_subnet = self.subnets.iter().any(|subnet| subnet.contains(gateway));
-        if is_link_local(gateway) && !in_subnet {
-            return self.check_link_local(gateway, before);
+        if is_ipv6_link_local(gateway) && !in_subnet {
+            return self.check_link_local_gateway(gateway, before);
         }
-        let subnet = self.subnet_of(gateway, "gateway")?;
+        let subnet = self.require_containing_subnet(gateway, "gateway")?;
         match before.iter().any(|other| subnet.contains(*other)) {
-            true => Err(two_gateways(subnet)),
-            false => check_as_host(gateway, subnet.prefix()),
+            true => Err(two_gateways_error(subnet)),
+            false => check_gateway_is_host_address(gateway, subnet.prefix()),
         }
     }
 
     /// The same for a link-local one, which serves each IPv6 subnet without a gateway in it.
-    fn check_link_local(&self, gateway: IpAddr, before: &[IpAddr]) -> Result<()> {
+    fn check_link_local_gateway(&self, gateway: IpAddr, before: &[IpAddr]) -> Result<()> {
         let subnets: Vec<_> = self.subnets.iter().filter(|one| one.is_ipv6()).collect();
         let Some(first) = subnets.first() else {
             return Err(Error::usage(format!(
                 "gateway `{gateway}` is for IPv6, and the network has no subnet of it"
             ))
-            .hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
+            .with_hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
         };
         let has_own = |subnet: &&IpNetwork| self.gateways.iter().any(|one| subnet.contains(*one));
-        match subnets.iter().all(has_own) || before.iter().any(|one| is_link_local(*one)) {
-            true => Err(two_gateways(**first)),
+        match subnets.iter().all(has_own) || before.iter().any(|one| is_ipv6_link_local(*one)) {
+            true => Err(two_gateways_error(**first)),
             false => Ok(()),
         }
     }
 
-    fn subnet_of(&self, ip: IpAddr, what: &str) -> Result<IpNetwork> {
+    fn require_containing_subnet(&self, ip: IpAddr, what: &str) -> Result<IpNetwork> {
         let mut subnets = self.subnets.iter().copied();
         subnets.find(|subnet| subnet.contains(ip)).ok_or_else(|| {
             Error::usage(format!("{what} `{ip}` is in no subnet of the network"))
-                .hint("add its subnet with --subnet")
+                .with_hint("add its subnet with --subnet")
         })
     }
 
@@ -266,14 +271,14 @@ impl NetworkSpec {
 
     /// The gateway of the subnet that holds `ip`, or else a link-local one.
     pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
-        let reached = |gateway: &IpAddr| check_gateway(ip, *gateway).is_ok();
+        let reached = |gateway: &IpAddr| check_gateway_in_subnet(ip, *gateway).is_ok();
         let mut reached = self.gateways.iter().copied().filter(reached);
         let in_subnet = reached.clone().find(|gateway| ip.contains(*gateway));
         in_subnet.or_else(|| reached.next())
     }
 }
 
-fn two_gateways(subnet: IpNetwork) -> Error {
+fn two_gateways_error(subnet: IpNetwork) -> Error {
     Error::usage(format!("subnet {subnet} has two gateways"))
 }
 
@@ -282,19 +287,19 @@ fn check_subnet(subnet: IpNetwork) -> Result<()> {
     if subnet.ip() != subnet.network() {
         let (network, length) = (subnet.network(), subnet.prefix());
         return Err(Error::usage(format!("subnet `{subnet}` has host bits set"))
-            .hint(format!("did you mean {network}/{length}?")));
+            .with_hint(format!("did you mean {network}/{length}?")));
     }
     if subnet.ip().is_unspecified() || subnet.ip().is_multicast() || subnet.ip().is_loopback() {
         return Err(
             Error::usage(format!("`{subnet}` is not a subnet for hosts"))
-                .hint("specify one such as 10.0.0.0/24 or fd00::/64"),
+                .with_hint("specify one such as 10.0.0.0/24 or fd00::/64"),
         );
     }
     Ok(())
 }
 
 /// Whether two subnets share an address.
-pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
+pub fn subnets_overlap(one: IpNetwork, other: IpNetwork) -> bool {
     one.contains(other.network()) || other.contains(one.network())
 }
 
@@ -302,7 +307,7 @@ pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
 mod tests {
     use super::NetworkSpec;
 
-    fn network(subnets: &[&str], gateways: &[&str], ranges: &[&str]) -> NetworkSpec {
+    fn sample_network(subnets: &[&str], gateways: &[&str], ranges: &[&str]) -> NetworkSpec {
         NetworkSpec {
             subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
             gateways: gateways.iter().map(|text| text.parse().unwrap()).collect(),
@@ -313,25 +318,25 @@ mod tests {
 
     #[test]
     fn parts_must_agree() {
-        let ok = network(
+        let ok = sample_network(
             &["10.0.0.0/24", "fd00::/64"],
             &["10.0.0.1"],
             &["10.0.0.9-10.0.0.20"],
         );
         assert!(ok.validated().is_ok());
         for bad in [
-            network(&["10.0.0.0/24"], &["10.0.0.0"], &[]),
-            network(&["10.0.0.0/24"], &["fe80::1"], &[]),
-            network(&["fd00::/64"], &["fe80::1", "fe80::2"], &[]),
-            network(&["fd00::/64"], &["fe80::1", "fd00::1"], &[]),
-            network(&["10.0.0.1/24"], &[], &[]),
-            network(&["10.0.0.0/24", "10.0.0.0/25"], &[], &[]),
-            network(&["10.0.0.0/24"], &["10.0.1.1"], &[]),
-            network(&["10.0.0.0/24"], &["10.0.0.1", "10.0.0.2"], &[]),
-            network(&["10.0.0.0/24"], &[], &["10.0.0.9-10.0.1.9"]),
-            network(&["0.0.0.0/0"], &[], &[]),
-            network(&["0.0.0.0/24"], &[], &[]),
-            network(&["::/64"], &[], &[]),
+            sample_network(&["10.0.0.0/24"], &["10.0.0.0"], &[]),
+            sample_network(&["10.0.0.0/24"], &["fe80::1"], &[]),
+            sample_network(&["fd00::/64"], &["fe80::1", "fe80::2"], &[]),
+            sample_network(&["fd00::/64"], &["fe80::1", "fd00::1"], &[]),
+            sample_network(&["10.0.0.1/24"], &[], &[]),
+            sample_network(&["10.0.0.0/24", "10.0.0.0/25"], &[], &[]),
+            sample_network(&["10.0.0.0/24"], &["10.0.1.1"], &[]),
+            sample_network(&["10.0.0.0/24"], &["10.0.0.1", "10.0.0.2"], &[]),
+            sample_network(&["10.0.0.0/24"], &[], &["10.0.0.9-10.0.1.9"]),
+            sample_network(&["0.0.0.0/0"], &[], &[]),
+            sample_network(&["0.0.0.0/24"], &[], &[]),
+            sample_network(&["::/64"], &[], &[]),
         ] {
             assert!(bad.clone().validated().is_err(), "{bad:?} was accepted");
         }
@@ -339,7 +344,7 @@ mod tests {
     #[test]
     fn a_link_local_gateway_serves_subnets_without_one() {
         let subnets = ["10.0.0.0/24", "fd00::/64", "fd01::/64"];
-        let network = network(&subnets, &["fe80::1", "fd01::1"], &[]);
+        let network = sample_network(&subnets, &["fe80::1", "fd01::1"], &[]);
         let network = network.validated().unwrap();
         for (ip, gateway) in [
             ("10.0.0.5/24", None),

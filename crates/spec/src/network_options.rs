@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::{
-    AddressRange, Exit, IfName, InList, Lists, NetworkName, NetworkRequest, NetworkSpec,
-    OptionValues, OutList, TenantName, VlanChoice, format_options, ip, list_options, options,
-    subnet,
+    AccessLists, AddressRange, IfName, InboundList, NetworkName, NetworkRequest, NetworkSpec,
+    OptionValues, OutboundList, TenantExit, TenantName, VlanChoice, define_options, format_options,
+    list_options, parse_ip, parse_subnet,
 };
 use netpipe_base::Result;
 
-options! {
+define_options! {
     #[derive(serde::Serialize)]
     pub struct NetworkAddOptions {
         /// The tenant that owns the network; the tenant's router is the gateway, and connects the
@@ -36,14 +36,14 @@ options! {
         /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
         /// or --nat: a free subnet]
         #[arg(long = "subnet", value_name = "SUBNET", value_delimiter = ',')]
-        subnets: Vec<IpNetwork> = subnet,
+        subnets: Vec<IpNetwork> = parse_subnet,
         /// Add a free IPv6 subnet; requires --tenant or --nat
         #[arg(long)]
         ipv6: bool,
         /// The gateway of a subnet, which --default-route uses and `auto` never assigns [default with
         /// --tenant or --nat: the first address]; repeatable
         #[arg(long = "gateway", value_name = "IP", value_delimiter = ',')]
-        gateways: Vec<IpAddr> = ip,
+        gateways: Vec<IpAddr> = parse_ip,
         /// Give every container a default route through the gateway [default with --tenant or --nat]
         #[arg(long)]
         default_route: bool,
@@ -61,16 +61,16 @@ options! {
         /// The default inbound access list: the clients that may connect to containers without their
         /// own list, such as 'proxy' [default: any]
         #[arg(long = "in", value_name = "LIST")]
-        inbound: Option<InList>,
+        inbound: Option<InboundList>,
         /// The default outbound access list: the destinations outside the tenant that containers
         /// without their own list may connect to, such as 'internet' [default: any]
         #[arg(long = "out", value_name = "LIST")]
-        outbound: Option<OutList>,
+        outbound: Option<OutboundList>,
         /// The source address or interface for all outbound traffic of the tenant; if the exit is
         /// unavailable, that traffic is blocked. Repeatable for addresses, such as one per address
         /// family or per host
         #[arg(long, value_name = "ADDRESS|LINK")]
-        exit: Vec<Exit>,
+        exit: Vec<TenantExit>,
     }
 }
 
@@ -92,7 +92,7 @@ impl NetworkAddOptions {
             nat: self.nat,
             inbound: self.inbound,
             outbound: self.outbound,
-            exit: Exit::joined(self.exit)?,
+            exit: TenantExit::merge_all(self.exit)?,
         };
         Ok(NetworkRequest {
             spec,
@@ -130,14 +130,16 @@ impl From<NetworkSpec> for NetworkAddOptions {
 
 impl NetworkSpec {
     /// The command that adds this network.
-    pub fn format_command(&self, name: &NetworkName) -> String {
+    pub fn format_add_command(&self, name: &NetworkName) -> String {
         let options = format_options(&NetworkAddOptions::from(self.clone()));
         format!("netpipe network add {name}{options}")
     }
 
     /// How this network differs from the wanted one, with a phrase for each option.
     pub fn describe_differences(&self, wanted: &Self) -> Vec<String> {
-        let changed = self.pair_options(wanted).filter(|(old, new)| old != new);
+        let changed = self
+            .zip_options_with(wanted)
+            .filter(|(old, new)| old != new);
         let phrases = changed.map(|(old, new)| {
             format!(
                 "its `{}` is {}, not {}",
@@ -147,27 +149,33 @@ impl NetworkSpec {
             )
         });
         phrases
-            .chain(self.lists().differences(&wanted.lists()))
+            .chain(
+                self.default_access_lists()
+                    .describe_differences(&wanted.default_access_lists()),
+            )
             .collect()
     }
 
     /// Each option of this network beside that of another. The access lists are left empty.
-    fn pair_options(&self, other: &Self) -> impl Iterator<Item = (OptionValues, OptionValues)> {
-        let list =
-            |spec: &Self| list_options(&NetworkAddOptions::from(spec.with_lists(Lists::default())));
+    fn zip_options_with(&self, other: &Self) -> impl Iterator<Item = (OptionValues, OptionValues)> {
+        let list = |spec: &Self| {
+            list_options(&NetworkAddOptions::from(
+                spec.with_access_lists(AccessLists::default()),
+            ))
+        };
         list(self).into_iter().zip(list(other))
     }
 }
 
 impl NetworkRequest {
     /// Whether a registered network has all that the request names, apart from access lists and the exit.
-    pub fn is_part_of(&self, known: &NetworkSpec) -> bool {
-        let has_values = self.spec.pair_options(known).all(|(asked, has)| {
+    pub fn is_satisfied_by(&self, known: &NetworkSpec) -> bool {
+        let has_values = self.spec.zip_options_with(known).all(|(asked, has)| {
             asked.key == "exit" || asked.values.iter().all(|value| has.values.contains(value))
         });
         has_values
             && (!self.auto_vlan || known.vlan.is_some())
             // IPv6 can be added later.
-            && (!self.ipv6 || known.is_served())
+            && (!self.ipv6 || known.is_managed())
     }
 }

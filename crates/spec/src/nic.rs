@@ -3,16 +3,19 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{IpoibMode, LinkConfig, LinkKind, listed, refused, repeated, serde_as_text, words};
+use crate::{
+    IpoibMode, LinkConfig, LinkKind, first_duplicate, invalid_value_error, join_with_commas,
+    keyword_enum, serde_as_text,
+};
 use netpipe_base::{Error, Result};
 
-words! {
+keyword_enum! {
     /// The mode of a macvlan or ipvlan, in the words of iproute2.
     NicMode, "a mode",
     format!(
         "those of macvlan are {}; those of ipvlan {}",
-        modes_of(LinkKind::Macvlan),
-        modes_of(LinkKind::Ipvlan)
+        format_modes_for_kind(LinkKind::Macvlan),
+        format_modes_for_kind(LinkKind::Ipvlan)
     ),
     {
         /// macvlan: those of one NIC reach each other.
@@ -36,7 +39,7 @@ words! {
 
 impl NicMode {
     /// The kind of link that has it.
-    pub fn kind(self) -> LinkKind {
+    pub fn link_kind(self) -> LinkKind {
         match self {
             Self::L2 | Self::L3 | Self::L3s => LinkKind::Ipvlan,
             _ => LinkKind::Macvlan,
@@ -44,7 +47,7 @@ impl NicMode {
     }
 
     /// The one that a kind of link has unless told; none if it has no modes.
-    pub fn default_of(kind: LinkKind) -> Option<Self> {
+    pub fn default_for_link_kind(kind: LinkKind) -> Option<Self> {
         match kind {
             LinkKind::Macvlan => Some(Self::Bridge),
             LinkKind::Ipvlan => Some(Self::L2),
@@ -53,8 +56,8 @@ impl NicMode {
     }
 
     /// Whether the link has the NIC's own MAC, and no say in it.
-    pub fn shares_mac(self) -> bool {
-        self == Self::Passthru || self.kind() == LinkKind::Ipvlan
+    pub fn shares_parent_mac(self) -> bool {
+        self == Self::Passthru || self.link_kind() == LinkKind::Ipvlan
     }
 
     /// Whether there is no ARP on the link: neighbours cannot be told anything.
@@ -63,46 +66,47 @@ impl NicMode {
     }
 
     /// Whether a link of the host's in the same mode reaches it.
-    pub fn has_shim(self) -> bool {
+    pub fn supports_host_shim(self) -> bool {
         matches!(self, Self::Bridge | Self::L2)
     }
 }
 
 /// The modes of a kind of link, for messages.
-fn modes_of(kind: LinkKind) -> String {
-    let own = NicMode::ALL.into_iter().filter(|mode| mode.kind() == kind);
-    listed(own)
+fn format_modes_for_kind(kind: LinkKind) -> String {
+    let own = NicMode::ALL
+        .into_iter()
+        .filter(|mode| mode.link_kind() == kind);
+    join_with_commas(own)
 }
 
 /// The most MACs that a macvlan accepts: each is one more comparison a frame.
-const MOST_SOURCES: usize = 64;
+const MAX_SOURCE_MACS: usize = 64;
 
 impl LinkConfig {
     /// Checks that the options of a link on a NIC agree with each other.
-    pub(super) fn check_nic(&self) -> Result<()> {
-        if let Some(mac) = repeated(&self.source_macs) {
+    pub(super) fn check_nic_options(&self) -> Result<()> {
+        if let Some(mac) = first_duplicate(&self.source_macs) {
             return Err(Error::usage(format!("--source-mac {mac} is given twice")));
         }
-        if self.source_macs.len() > MOST_SOURCES {
+        if self.source_macs.len() > MAX_SOURCE_MACS {
             return Err(Error::usage(format!(
-                "{} MACs are more than the {MOST_SOURCES} that a link accepts",
+                "{} MACs are more than the {MAX_SOURCE_MACS} that a link accepts",
                 self.source_macs.len()
             )));
         }
         if self.svlan.is_some() && self.port_vlan().is_none() {
-            return Err(
-                Error::usage("--svlan needs --vlan").hint("specify both: --svlan 100 --vlan 10")
-            );
+            return Err(Error::usage("--svlan needs --vlan")
+                .with_hint("specify both: --svlan 100 --vlan 10"));
         }
         match (self.nic_mode(), self.source_macs.is_empty()) {
             (Some(NicMode::Source), true) => Err(Error::usage(
                 "mode `source` needs the MACs whose frames it accepts",
             )
-            .hint("pass --source-mac MAC once for each MAC")),
+            .with_hint("pass --source-mac MAC once for each MAC")),
             (Some(NicMode::Source), false) | (_, true) => Ok(()),
             (_, false) => Err(
                 Error::usage("--source-mac is for a macvlan in mode `source`")
-                    .hint("pass --mode source as well"),
+                    .with_hint("pass --mode source as well"),
             ),
         }
     }
@@ -111,8 +115,8 @@ impl LinkConfig {
     ///
     /// # Errors
     /// A usage error that names the option that is not for this kind.
-    pub fn mode_for(&self, kind: LinkKind) -> Result<Option<NicMode>> {
-        let Some(usual) = NicMode::default_of(kind) else {
+    pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicMode>> {
+        let Some(usual) = NicMode::default_for_link_kind(kind) else {
             let given = [
                 (self.nic_mode().is_some(), "--mode"),
                 (self.svlan.is_some(), "--svlan"),
@@ -127,22 +131,22 @@ impl LinkConfig {
             };
         };
         let mode = self.nic_mode().unwrap_or(usual);
-        if mode.kind() != kind {
+        if mode.link_kind() != kind {
             return Err(Error::usage(format!(
                 "`{mode}` is a mode of {}, and this is a {kind}",
-                mode.kind()
+                mode.link_kind()
             ))
-            .hint(format!(
+            .with_hint(format!(
                 "the modes of {kind} are {}; for that one write LINK as `{}:…`",
-                modes_of(kind),
-                mode.kind()
+                format_modes_for_kind(kind),
+                mode.link_kind()
             )));
         }
-        if self.host_shim && !mode.has_shim() {
+        if self.host_shim && !mode.supports_host_shim() {
             return Err(Error::usage(format!(
                 "--host-shim cannot reach a {kind} in mode `{mode}`"
             ))
-            .hint("it is for macvlan in mode `bridge` and for ipvlan in mode `l2`"));
+            .with_hint("it is for macvlan in mode `bridge` and for ipvlan in mode `l2`"));
         }
         Ok(Some(mode))
     }
@@ -159,7 +163,7 @@ pub enum LinkMode {
 
 impl LinkMode {
     /// That of a link on a NIC, if it is one.
-    pub fn of_nic(self) -> Option<NicMode> {
+    pub fn nic_mode(self) -> Option<NicMode> {
         match self {
             Self::Nic(mode) => Some(mode),
             Self::Ipoib(_) => None,
@@ -175,7 +179,7 @@ impl FromStr for LinkMode {
         nic.or_else(|_| text.parse().map(Self::Ipoib)).map_err(|_| {
             let hint = "those of macvlan are bridge, private, vepa, passthru, source; those of \
                         ipvlan l2, l3, l3s; those of ipoib datagram, connected";
-            refused(text, "a mode", hint)
+            invalid_value_error(text, "a mode", hint)
         })
     }
 }
@@ -202,11 +206,21 @@ mod tests {
             mode: Some(mode.parse().unwrap()),
             ..LinkConfig::default()
         };
-        assert!(options("l2").mode_for(LinkKind::Macvlan).is_err());
-        assert!(options("vepa").mode_for(LinkKind::Ipvlan).is_err());
-        assert!(options("vepa").mode_for(LinkKind::Bridge).is_err());
-        assert!(options("source").check_nic().is_err());
-        let usual = LinkConfig::default().mode_for(LinkKind::Ipvlan).unwrap();
+        assert!(options("l2").validated_nic_mode(LinkKind::Macvlan).is_err());
+        assert!(
+            options("vepa")
+                .validated_nic_mode(LinkKind::Ipvlan)
+                .is_err()
+        );
+        assert!(
+            options("vepa")
+                .validated_nic_mode(LinkKind::Bridge)
+                .is_err()
+        );
+        assert!(options("source").check_nic_options().is_err());
+        let usual = LinkConfig::default()
+            .validated_nic_mode(LinkKind::Ipvlan)
+            .unwrap();
         assert_eq!(usual, Some(NicMode::L2));
     }
 }

@@ -4,29 +4,29 @@ use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 
-use crate::{number, refused};
+use crate::{bounded_number_type, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-number! {
+bounded_number_type! {
     /// The network of a VXLAN or Geneve tunnel, 24 bits (RFC 7348, RFC 8926).
     Vni(u32), 1..=0x00ff_ffff, "a VNI", "it is a number from 1 to 16777215"
 }
-number! {
+bounded_number_type! {
     /// The key of a GRE tunnel, 32 bits (RFC 2890).
     TunnelKey(u32), 0..=u32::MAX, "a key", "it is a number from 0 to 4294967295"
 }
-number! {
+bounded_number_type! {
     /// A UDP port.
     UdpPort(u16), 1..=u16::MAX, "a UDP port", "it is a number from 1 to 65535"
 }
-number! {
+bounded_number_type! {
     /// The largest size of a packet on a link, in bytes: 68 (RFC 791) to 65535.
     Mtu(u32), 68..=65535, "an MTU", "it is a number of bytes from 68 to 65535, usually 1500"
 }
 
 /// The least MTU with which IPv6 is on a link, in bytes (RFC 8200 section 5): with a smaller
 /// one the kernel has none there, nor its settings (`addrconf_notify` in net/ipv6/addrconf.c).
-pub const LEAST_MTU_OF_IPV6: u32 = 1280;
+pub const IPV6_MIN_MTU: u32 = 1280;
 
 /// The TTL of a tunnel's own packets: 1 to 255, or 0, written `inherit`, for the inner one's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,8 +42,10 @@ impl FromStr for Ttl {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "it is a number from 1 to 255, or `inherit`";
-        let number = byte_or_inherited(text, 0);
-        number.map(Self).ok_or_else(|| refused(text, "a TTL", hint))
+        let number = parse_byte_or_inherit(text, 0);
+        number
+            .map(Self)
+            .ok_or_else(|| invalid_value_error(text, "a TTL", hint))
     }
 }
 
@@ -52,10 +54,10 @@ impl FromStr for Tos {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "it is a number from 0 to 255 (0x10 for low delay), or `inherit`";
-        let number = byte_or_inherited(text, 1);
+        let number = parse_byte_or_inherit(text, 1);
         number
             .map(Self)
-            .ok_or_else(|| refused(text, "a type of service", hint))
+            .ok_or_else(|| invalid_value_error(text, "a type of service", hint))
     }
 }
 
@@ -78,7 +80,7 @@ impl Serialize for Tos {
 }
 
 /// A byte in decimal, or in hexadecimal behind `0x`. `inherited` is written as a word alone.
-fn byte_or_inherited(text: &str, inherited: u8) -> Option<u8> {
+fn parse_byte_or_inherit(text: &str, inherited: u8) -> Option<u8> {
     let (digits, radix) = match text.strip_prefix("0x") {
         _ if text == "inherit" => return Some(inherited),
         Some(digits) => (digits, 16),

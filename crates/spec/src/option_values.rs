@@ -4,7 +4,7 @@ use clap::{Args, Command};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::listed;
+use crate::join_with_commas;
 
 /// One option, with the values that it was given.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionValues> {
     let command = T::augment_args(Command::new("netpipe"));
 
     let all = command.get_arguments().map(|arg| {
-        let mut values = flatten_value(&fields[arg.get_id().as_str()]);
+        let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
         let defaults = arg.get_default_values();
         values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
         OptionValues {
@@ -34,10 +34,10 @@ pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionValues> {
     all.collect()
 }
 
-fn flatten_value(value: &Value) -> Vec<String> {
+fn json_to_strings(value: &Value) -> Vec<String> {
     match value {
         Value::Null | Value::Bool(false) => Vec::new(),
-        Value::Array(values) => values.iter().flat_map(flatten_value).collect(),
+        Value::Array(values) => values.iter().flat_map(json_to_strings).collect(),
         Value::String(text) => vec![text.clone()],
         other => vec![other.to_string()],
     }
@@ -70,7 +70,7 @@ impl OptionValues {
         match self.values[..] {
             [] if self.is_switch => "false".into(),
             [] => "none".into(),
-            _ => listed(&self.values),
+            _ => join_with_commas(&self.values),
         }
     }
 }

@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use crate::{refused, serde_as_text, words};
+use crate::{invalid_value_error, keyword_enum, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The port of OVSDB (IANA; ovs-vsctl(8)).
-const PORT: u16 = 6640;
+const DEFAULT_PORT: u16 = 6640;
 
 /// The longest path of a socket: `sun_path` in unix(7), less the NUL.
-const LONGEST_PATH: usize = 107;
+const MAX_SOCKET_PATH_BYTES: usize = 107;
 
 /// The address of an OVSDB server of this host, as ovs-vsctl's `--db` takes it:
 /// `unix:/PATH`, or `tcp:127.0.0.1[:PORT]`. A server of another host would name links that
@@ -31,14 +31,14 @@ impl FromStr for OvsdbRemote {
     fn from_str(text: &str) -> Result<Self> {
         let bad = |why: &str| {
             let hint = "write unix:/PATH, such as unix:/var/run/openvswitch/db.sock";
-            refused(
+            invalid_value_error(
                 text,
                 format_args!("the address of an OVSDB server: {why}"),
                 hint,
             )
         };
         if let Some(rest) = text.strip_prefix("tcp:") {
-            return tcp(rest).map_err(bad);
+            return parse_tcp_remote(rest).map_err(bad);
         }
         let path = match text.split_once(':') {
             Some(("unix", path)) => path.strip_prefix("//").unwrap_or(path),
@@ -52,18 +52,20 @@ impl FromStr for OvsdbRemote {
         match path {
             _ if !path.starts_with('/') => Err(bad("the path is not absolute")),
             _ if path.contains(char::is_control) => Err(bad("the path has a control character")),
-            _ if path.len() > LONGEST_PATH => Err(bad("the path is longer than 107 bytes")),
+            _ if path.len() > MAX_SOCKET_PATH_BYTES => {
+                Err(bad("the path is longer than 107 bytes"))
+            }
             // With two slashes at its start, the path would be printed as a URL's host.
             _ => Ok(Self::Unix(Path::new(path).components().collect())),
         }
     }
 }
 
-fn tcp(text: &str) -> Result<OvsdbRemote, &'static str> {
+fn parse_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     let address = match (text.parse::<SocketAddr>(), bare.parse::<IpAddr>()) {
         (Ok(address), _) => address,
-        (Err(_), Ok(ip)) => SocketAddr::new(ip, PORT),
+        (Err(_), Ok(ip)) => SocketAddr::new(ip, DEFAULT_PORT),
         _ => return Err("`tcp:` needs an IP address, and may have a port"),
     };
     match address.ip().is_loopback() && address.port() != 0 {
@@ -83,7 +85,7 @@ impl fmt::Display for OvsdbRemote {
 
 serde_as_text!(OvsdbRemote);
 
-words! {
+keyword_enum! {
     /// The type of an Open vSwitch's datapath (ovs-vswitchd.conf.db(5), `datapath_type`).
     Datapath, "a type of datapath",
     "write `system` for the kernel's, or `netdev` for the daemon's own",

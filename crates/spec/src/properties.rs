@@ -6,10 +6,10 @@ use std::str::FromStr;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::pipework::{self, ExistingLink, Line};
+use crate::pipework::{self, ExistingLinkKind, PipeworkAction};
 use crate::*;
-use netpipe_base::{Error, Kind, Result};
-use netpipe_fuzz::{assert_plain, assert_told};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_fuzz::{assert_error_printable, assert_printable};
 use netpipe_store::KvUrl;
 
 /// Each grammar reads some of these. All grammars get every text, since users mix them up too.
@@ -32,53 +32,53 @@ const SAMPLES: &str = "
     hairpin l3s passthru connected netdev vxlan ip6gretap";
 
 /// A refusal is the user's mistake, and quotes no more than the start of the text.
-fn read<T>(text: &str, grammar: fn(&str) -> Result<T>) -> Option<T> {
+fn parse_or_assert_usage_error<T>(text: &str, grammar: fn(&str) -> Result<T>) -> Option<T> {
     let refused = |error: &Error| {
-        assert_eq!(error.kind(), Kind::Usage, "{error}");
-        assert_told(error);
+        assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
+        assert_error_printable(error);
         let length = error.to_string().len() + error.hints().concat().len();
         assert!(length < 2048, "{error}");
     };
     grammar(text).inspect_err(refused).ok()
 }
 
-fn takes_back<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
+fn assert_round_trips<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
     let printed = value.to_string();
-    assert_plain(&printed.replace('\t', " "));
+    assert_printable(&printed.replace('\t', " "));
     assert!(!printed.contains('\n'), "{printed:?}");
     let again = printed.parse::<T>().map_err(|error| error.to_string());
     assert_eq!(again.as_ref(), Ok(value), "printed as {printed:?}");
 }
 
 /// If the grammar reads the text, the value is within its bounds, and its print means the same.
-fn printed<T>(text: &str, is_bounded: fn(&T) -> bool) -> Option<T>
+fn assert_text_round_trip<T>(text: &str, is_bounded: fn(&T) -> bool) -> Option<T>
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq,
 {
-    let value = read(text, T::from_str)?;
+    let value = parse_or_assert_usage_error(text, T::from_str)?;
     assert!(is_bounded(&value), "{value:?}");
-    takes_back(&value);
+    assert_round_trips(&value);
     Some(value)
 }
 
 /// The same for a value in records, which another run must be able to read.
-fn stored<T>(text: &str, is_bounded: fn(&T) -> bool)
+fn assert_json_round_trip<T>(text: &str, is_bounded: fn(&T) -> bool)
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq + Serialize + DeserializeOwned,
 {
-    if let Some(value) = printed(text, is_bounded) {
+    if let Some(value) = assert_text_round_trip(text, is_bounded) {
         let record = serde_json::to_string(&value).unwrap();
         assert_eq!(serde_json::from_str::<T>(&record).unwrap(), value);
     }
 }
 
-fn for_all_texts(property: &dyn Fn(&str)) {
+fn fuzz_with_samples(property: &dyn Fn(&str)) {
     let samples: Vec<_> = SAMPLES.split_whitespace().collect();
-    netpipe_fuzz::texts(1500, &samples, property);
+    netpipe_fuzz::fuzz_text(1500, &samples, property);
 }
 
 /// Whether a name is one component of a path or of a key, and cannot pass for an option.
-fn is_component(name: &str, longest: usize) -> bool {
+fn is_safe_path_component(name: &str, longest: usize) -> bool {
     (1..=longest).contains(&name.len())
         && !matches!(name, "." | "..")
         && !name.starts_with('-')
@@ -87,79 +87,96 @@ fn is_component(name: &str, longest: usize) -> bool {
 
 #[test]
 fn names() {
-    for_all_texts(&|text| {
-        stored::<IfName>(text, |name| is_component(name.as_str(), 15));
-        stored::<NetworkName>(text, |name| is_component(name.as_str(), 63));
-        stored::<TopologyName>(text, |name| is_component(name.as_str(), 63));
-        stored::<TenantName>(text, |name| is_component(name.as_str(), 63));
-        stored::<Alias>(text, |name| {
-            let fits = |label: &str| (1..=63).contains(&label.len());
-            is_component(name.as_str(), 253) && name.as_str().split('.').all(fits)
+    fuzz_with_samples(&|text| {
+        assert_json_round_trip::<IfName>(text, |name| is_safe_path_component(name.as_str(), 15));
+        assert_json_round_trip::<NetworkName>(text, |name| {
+            is_safe_path_component(name.as_str(), 63)
         });
-        stored::<ComposeName>(text, |name| is_component(name.as_str(), 64));
-        stored::<DhcpHostname>(text, |name| is_component(name.as_str(), 253));
-        stored::<DhcpClientId>(text, |id| (1..128).contains(&id.value().len()));
-        stored::<StoreId>(text, |id| id.to_string().len() == 8);
-        stored::<LinkSpec>(text, |link| is_component(link.name.as_str(), 15));
-        stored::<Target>(text, |target| match target {
-            Target::Container(name) | Target::Netns(name) => is_component(name, 255),
+        assert_json_round_trip::<TopologyName>(text, |name| {
+            is_safe_path_component(name.as_str(), 63)
+        });
+        assert_json_round_trip::<TenantName>(text, |name| {
+            is_safe_path_component(name.as_str(), 63)
+        });
+        assert_json_round_trip::<Alias>(text, |name| {
+            let fits = |label: &str| (1..=63).contains(&label.len());
+            is_safe_path_component(name.as_str(), 253) && name.as_str().split('.').all(fits)
+        });
+        assert_json_round_trip::<ComposeName>(text, |name| {
+            is_safe_path_component(name.as_str(), 64)
+        });
+        assert_json_round_trip::<DhcpHostname>(text, |name| {
+            is_safe_path_component(name.as_str(), 253)
+        });
+        assert_json_round_trip::<DhcpClientId>(text, |id| (1..128).contains(&id.value().len()));
+        assert_json_round_trip::<StoreId>(text, |id| id.to_string().len() == 8);
+        assert_json_round_trip::<LinkSpec>(text, |link| {
+            is_safe_path_component(link.name.as_str(), 15)
+        });
+        assert_json_round_trip::<Target>(text, |target| match target {
+            Target::Container(name) | Target::Netns(name) => is_safe_path_component(name, 255),
             Target::Host => false,
             Target::Pid(pid) => (1..=1 << 22).contains(pid),
             Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),
             Target::Path(path) => path.is_absolute() && path.as_os_str().len() < 4096,
         });
-        stored::<Sysctl>(text, |setting| {
+        assert_json_round_trip::<Sysctl>(text, |setting| {
             setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
         });
-        if let Some(LinkArg::Link(link)) = read(text, LinkArg::from_str) {
-            takes_back(&link);
+        if let Some(LinkArg::Link(link)) = parse_or_assert_usage_error(text, LinkArg::from_str) {
+            assert_round_trips(&link);
         }
-        if let Some(service) = read(text, Announced::from_str) {
-            assert!(Announced::is_name(&service.name) && service.port != 0);
+        if let Some(service) = parse_or_assert_usage_error(text, AnnouncedPort::from_str) {
+            assert!(AnnouncedPort::is_valid_name(&service.name) && service.port != 0);
         }
         // Names that netpipe derives go into records too.
-        DhcpHostname::near(text).inspect(takes_back);
+        DhcpHostname::from_text_lossy(text).inspect(assert_round_trips);
         if let Ok(link) = text.parse::<IfName>() {
-            let network = NetworkName::of_link(&link, VlanId::new(4094));
-            takes_back(&network.on_host(&text.repeat(64)));
-            takes_back(&NetworkName::of_link(&link, None));
+            let network = NetworkName::default_for_link(&link, VlanId::new(4094));
+            assert_round_trips(&network.with_host_suffix(&text.repeat(64)));
+            assert_round_trips(&NetworkName::default_for_link(&link, None));
         }
     });
 }
 
 #[test]
 fn addresses() {
-    for_all_texts(&|text| {
-        stored::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
-            let is_other = |to: Gateway| to != ip.ip() && to.is_ipv4() == ip.is_ipv4();
+    fuzz_with_samples(&|text| {
+        assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
+            let is_other = |to: GatewayIp| to != ip.ip() && to.is_ipv4() == ip.is_ipv4();
             let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
             ip.prefix() > 0 && !is_special && gateway.is_none_or(is_other)
         });
-        printed::<AddressSpec>(text, |_| true);
-        printed::<Reservation>(text, |_| true);
-        stored::<AddressRange>(text, |range| range.contains(range.last));
-        stored::<RouteSpec>(text, |route| {
+        assert_text_round_trip::<AddressSpec>(text, |_| true);
+        assert_text_round_trip::<ReservationSpec>(text, |_| true);
+        assert_json_round_trip::<AddressRange>(text, |range| range.contains(range.last));
+        assert_json_round_trip::<RouteSpec>(text, |route| {
             let to = route.destination;
             to.ip() == to.network()
                 && route.via.is_none_or(|via| via.is_ipv4() == to.is_ipv4())
                 && !matches!(route.table, Some(0 | 253..=255))
         });
-        stored::<Publish>(text, |ports| {
+        assert_json_round_trip::<PortMapping>(text, |ports| {
             let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
-            fits(ports.host) && fits(ports.port) && ports.clash(ports) == Some(ports.host)
+            fits(ports.host)
+                && fits(ports.port)
+                && ports.conflicting_host_port(ports) == Some(ports.host)
         });
-        stored::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
-        if let Some(MacSpec(mac)) = read(text, MacSpec::from_str) {
-            takes_back(&mac);
+        assert_json_round_trip::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
+        if let Some(MacSpec(mac)) = parse_or_assert_usage_error(text, MacSpec::from_str) {
+            assert_round_trips(&mac);
         }
-        stored::<OvsdbRemote>(text, |remote| match remote {
+        assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
             OvsdbRemote::Unix(path) => path.is_absolute() && path.as_os_str().len() < 108,
             OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
         });
-        printed::<KvUrl>(text, |url| url.to_string().len() < 600);
-        assert_eq!(read(text, ip), text.parse().ok());
-        for grammar in [subnet, destination] {
-            if let Some(network) = read(text, grammar) {
+        assert_text_round_trip::<KvUrl>(text, |url| url.to_string().len() < 600);
+        assert_eq!(
+            parse_or_assert_usage_error(text, parse_ip),
+            text.parse().ok()
+        );
+        for grammar in [parse_subnet, parse_route_destination] {
+            if let Some(network) = parse_or_assert_usage_error(text, grammar) {
                 assert_eq!(grammar(&network.to_string()).unwrap(), network);
             }
         }
@@ -168,43 +185,52 @@ fn addresses() {
 
 #[test]
 fn numbers_and_words() {
-    for_all_texts(&|text| {
-        stored::<Vni>(text, |vni| (1..1 << 24).contains(&vni.0));
-        stored::<TunnelKey>(text, |_| true);
-        stored::<UdpPort>(text, |port| port.0 != 0);
-        stored::<Mtu>(text, |mtu| (68..=65_535).contains(&mtu.0));
-        stored::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
-        stored::<Pkey>(text, |key| key.number() > 0x8000);
-        stored::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
-        match read(text, VlanChoice::from_str) {
+    fuzz_with_samples(&|text| {
+        assert_json_round_trip::<Vni>(text, |vni| (1..1 << 24).contains(&vni.0));
+        assert_json_round_trip::<TunnelKey>(text, |_| true);
+        assert_json_round_trip::<UdpPort>(text, |port| port.0 != 0);
+        assert_json_round_trip::<Mtu>(text, |mtu| (68..=65_535).contains(&mtu.0));
+        assert_json_round_trip::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
+        assert_json_round_trip::<Pkey>(text, |key| key.number() > 0x8000);
+        assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
+        match parse_or_assert_usage_error(text, VlanChoice::from_str) {
             Some(VlanChoice::Auto) => assert_eq!(text, "auto"),
             choice => assert_eq!(choice.and_then(VlanChoice::id), text.parse().ok()),
         }
-        stored::<VlanSet>(text, |set| !set.is_empty());
-        stored::<Trunk>(text, |trunk| {
+        assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
+        assert_json_round_trip::<Trunk>(text, |trunk| {
             let is_tagged = |id| trunk.tagged().contains(id);
             !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
         });
-        stored::<PortVlan>(text, |port| !PortVlans::from(port).is_empty());
-        stored::<Rate>(text, |rate| (125..=125_000_000_000).contains(&rate.0));
-        stored::<Size>(text, |size| size.0 > 0);
-        stored::<Time>(text, |time| (1..=3_600_000_000_000).contains(&time.0));
-        stored::<Percent>(text, |share| {
-            (1..=100_000_000).contains(&share.0) && Percent::from_u32(share.of_u32()) == *share
+        assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
+        assert_json_round_trip::<Rate>(text, |rate| (125..=125_000_000_000).contains(&rate.0));
+        assert_json_round_trip::<ByteSize>(text, |size| size.0 > 0);
+        assert_json_round_trip::<Nanoseconds>(text, |time| {
+            (1..=3_600_000_000_000).contains(&time.0)
+        });
+        assert_json_round_trip::<Percent>(text, |share| {
+            (1..=100_000_000).contains(&share.0)
+                && Percent::from_netem_probability(share.to_netem_probability()) == *share
         });
         // The kernel's number for `inherit` has no other spelling.
         let inherits = text == "inherit";
-        assert!(read(text, Ttl::from_str).is_none_or(|ttl| (ttl.0 == 0) == inherits));
-        assert!(read(text, Tos::from_str).is_none_or(|tos| (tos.0 == 1) == inherits));
-        stored::<VlanProtocol>(text, |_| true);
-        stored::<Protocol>(text, |_| true);
-        stored::<LinkKind>(text, |_| true);
-        stored::<LinkMode>(text, |_| true);
-        stored::<NicMode>(text, |_| true);
-        stored::<IpoibMode>(text, |_| true);
-        stored::<Datapath>(text, |_| true);
-        stored::<BridgeFlag>(text, |_| true);
-        stored::<TunnelKind>(text, |_| true);
+        assert!(
+            parse_or_assert_usage_error(text, Ttl::from_str)
+                .is_none_or(|ttl| (ttl.0 == 0) == inherits)
+        );
+        assert!(
+            parse_or_assert_usage_error(text, Tos::from_str)
+                .is_none_or(|tos| (tos.0 == 1) == inherits)
+        );
+        assert_json_round_trip::<VlanProtocol>(text, |_| true);
+        assert_json_round_trip::<Protocol>(text, |_| true);
+        assert_json_round_trip::<LinkKind>(text, |_| true);
+        assert_json_round_trip::<LinkMode>(text, |_| true);
+        assert_json_round_trip::<NicMode>(text, |_| true);
+        assert_json_round_trip::<IpoibMode>(text, |_| true);
+        assert_json_round_trip::<Datapath>(text, |_| true);
+        assert_json_round_trip::<BridgeFlag>(text, |_| true);
+        assert_json_round_trip::<TunnelKind>(text, |_| true);
     });
 }
 
@@ -221,27 +247,34 @@ fn pipework_lines() {
         "route|web|add|10.0.5.0/24|via|10.0.0.1",
         "--wait|-i|ib0",
     ];
-    netpipe_fuzz::texts(1000, &samples, &|line| {
+    netpipe_fuzz::fuzz_text(1000, &samples, &|line| {
         let words = line.split('|').map(Into::into).collect();
-        let Ok(parsed) = pipework::parse(words).inspect_err(assert_told) else {
+        let Ok(parsed) = pipework::parse(words).inspect_err(assert_error_printable) else {
             return;
         };
-        parsed.warnings.iter().for_each(|text| assert_plain(text));
-        let Line::Plug(plug) = parsed.line else {
+        parsed
+            .warnings
+            .iter()
+            .for_each(|text| assert_printable(text));
+        let PipeworkAction::Plug(plug) = parsed.line else {
             return;
         };
-        let name = plug.link.to_string().parse().unwrap_or(IfName::eth(0));
-        use ExistingLink::{Bridge, Infiniband, Missing, Nic, Ovs};
+        let name = plug
+            .link
+            .to_string()
+            .parse()
+            .unwrap_or(IfName::eth_numbered(0));
+        use ExistingLinkKind::{Bridge, Infiniband, Missing, Nic, Ovs};
         for found in [Missing, Bridge, Ovs, Infiniband, Nic] {
-            let meaning = plug.clone().meaning(&name, |_| Ok(found));
-            if let Ok(meaning) = meaning.inspect_err(assert_told) {
+            let meaning = plug.clone().into_attach_request(&name, |_| Ok(found));
+            if let Ok(meaning) = meaning.inspect_err(assert_error_printable) {
                 let request = meaning.request;
-                takes_back(&request.target);
-                takes_back(&request.link);
-                request.addresses.iter().for_each(takes_back);
-                request.routes.iter().for_each(takes_back);
-                request.dhcp_timeout.iter().for_each(takes_back);
-                request.dhcp_client_id.iter().for_each(takes_back);
+                assert_round_trips(&request.target);
+                assert_round_trips(&request.link);
+                request.addresses.iter().for_each(assert_round_trips);
+                request.routes.iter().for_each(assert_round_trips);
+                request.dhcp_timeout.iter().for_each(assert_round_trips);
+                request.dhcp_client_id.iter().for_each(assert_round_trips);
                 request.validated().unwrap();
             }
         }

@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use crate::ip::is_link_local;
-use crate::{digits, refused, serde_as_text, words};
+use crate::ip::is_ipv6_link_local;
+use crate::{invalid_value_error, keyword_enum, parse_digits, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The most ports of one attachment. Each is an element in the kernel's maps.
-const MOST: usize = 65_535;
+const MAX_PUBLISHED_PORTS: usize = 65_535;
 
-words! {
+keyword_enum! {
     /// The transport protocol of a published port.
     Protocol, "a protocol whose ports can be published", "write tcp or udp",
     {
@@ -22,11 +22,11 @@ words! {
 }
 
 /// The word in place of an address that opens a port on every host.
-const FABRIC: &str = "fabric:";
+const FABRIC_PREFIX: &str = "fabric:";
 
 /// `[ADDRESS:]HOST[-END]:PORT[-END][/tcp|udp]`, as `docker run -p` has it. ADDRESS may also be `fabric`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Publish {
+pub struct PortMapping {
     /// The host's address; `0.0.0.0` or `::` for all of one family, none for all of both.
     pub address: Option<IpAddr>,
     /// The first port of the host.
@@ -40,13 +40,13 @@ pub struct Publish {
     pub fabric: bool,
 }
 
-impl Publish {
+impl PortMapping {
     pub fn host_ports(&self) -> RangeInclusive<u16> {
         self.host..=self.host.saturating_add(self.count.saturating_sub(1))
     }
 
     /// The host's port that leads to this port of the container.
-    pub fn host_of(&self, port: u16) -> Option<u16> {
+    pub fn host_port_for(&self, port: u16) -> Option<u16> {
         let nth = port
             .checked_sub(self.port)
             .filter(|nth| *nth < self.count)?;
@@ -54,7 +54,7 @@ impl Publish {
     }
 
     /// Joins consecutive ports into ranges, which engines split.
-    pub fn joined(mut all: Vec<Self>) -> Vec<Self> {
+    pub fn merge_into_ranges(mut all: Vec<Self>) -> Vec<Self> {
         all.sort_by_key(|port| (port.protocol == Protocol::Udp, port.address, port.host));
         all.dedup();
         all.dedup_by(|next, range| {
@@ -72,11 +72,14 @@ impl Publish {
 
     /// Limits the ports without an address to IPv4 where another entry has them at `[::]`. Before version 6,
     /// Podman passes `0.0.0.0` as no address.
-    pub fn leave_ipv6_to_named(all: Vec<Self>) -> Vec<Self> {
+    pub fn restrict_overlaps_to_ipv4(all: Vec<Self>) -> Vec<Self> {
         let is_named = |one: &Self| one.address == Some(Ipv6Addr::UNSPECIFIED.into());
         let named = Vec::from_iter(all.iter().copied().filter(is_named));
         let is_shared = |one: &Self| {
-            one.address.is_none() && named.iter().any(|other| other.clash(one).is_some())
+            one.address.is_none()
+                && named
+                    .iter()
+                    .any(|other| other.conflicting_host_port(one).is_some())
         };
         if !all.iter().any(is_shared) {
             return all;
@@ -96,16 +99,16 @@ impl Publish {
             }
             one
         });
-        Self::joined(limited.collect())
+        Self::merge_into_ranges(limited.collect())
     }
 
     /// Whether it takes packets of that family.
-    pub fn serves(&self, ipv6: bool) -> bool {
+    pub fn covers_ip_family(&self, ipv6: bool) -> bool {
         self.address.is_none_or(|own| own.is_ipv6() == ipv6)
     }
 
     /// The first port of the host that both would take.
-    pub fn clash(&self, other: &Self) -> Option<u16> {
+    pub fn conflicting_host_port(&self, other: &Self) -> Option<u16> {
         let meet = match (self.address, other.address) {
             (Some(one), Some(other)) if one.is_ipv6() != other.is_ipv6() => false,
             (Some(one), Some(other)) => {
@@ -119,16 +122,19 @@ impl Publish {
     }
 
     /// Checks ports that may have been put together without the grammar, and against each other.
-    pub fn check_all(all: &[Self]) -> Result<()> {
+    pub fn validate_list(all: &[Self]) -> Result<()> {
         let count: usize = all.iter().map(|one| usize::from(one.count)).sum();
-        if count > MOST {
+        if count > MAX_PUBLISHED_PORTS {
             return Err(Error::usage(format!(
-                "{count} ports are more than the {MOST} that one interface can publish"
+                "{count} ports are more than the {MAX_PUBLISHED_PORTS} that one interface can publish"
             )));
         }
         for (nth, one) in all.iter().enumerate() {
-            one.check()?;
-            if let Some(port) = all[..nth].iter().find_map(|other| other.clash(one)) {
+            one.validate()?;
+            if let Some(port) = all[..nth]
+                .iter()
+                .find_map(|other| other.conflicting_host_port(one))
+            {
                 let protocol = one.protocol;
                 return Err(Error::usage(format!(
                     "port {port}/{protocol} of the host is published twice"
@@ -138,7 +144,7 @@ impl Publish {
         Ok(())
     }
 
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         let fits = |first: u16| first > 0 && u32::from(first) + u32::from(self.count) <= 1 << 16;
         if self.count == 0 || !fits(self.host) || !fits(self.port) {
             return Err(Error::usage("ports are numbers from 1 to 65535"));
@@ -148,42 +154,42 @@ impl Publish {
         };
         if self.fabric {
             return Err(Error::usage("a port on every host cannot have an address")
-                .hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
+                .with_hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
         }
         let is_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
         if address == Ipv6Addr::LOCALHOST
             || is_mapped
-            || is_link_local(address)
+            || is_ipv6_link_local(address)
             || address.is_multicast()
         {
             return Err(Error::usage(format!(
                 "no port can be published at {address}: the kernel does not forward from there"
             ))
-            .hint("specify 127.0.0.1, another address of the host, or none"));
+            .with_hint("specify 127.0.0.1, another address of the host, or none"));
         }
         Ok(())
     }
 }
 
 /// The first port and the number of ports.
-fn range(text: &str) -> Option<(u16, u16)> {
+fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last): (u16, u16) = (digits(first)?, digits(last)?);
+    let (first, last): (u16, u16) = (parse_digits(first)?, parse_digits(last)?);
     (0 < first && first <= last).then(|| (first, last - first + 1))
 }
 
-impl FromStr for Publish {
+impl FromStr for PortMapping {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: &str| {
             let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp or fabric:443:8000";
-            refused(text, format_args!("a published port: {why}"), hint)
+            invalid_value_error(text, format_args!("a published port: {why}"), hint)
         };
         let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let rest = rest.to_ascii_lowercase();
-        let fabric = rest.starts_with(FABRIC);
-        let rest = rest.strip_prefix(FABRIC).unwrap_or(&rest);
+        let fabric = rest.starts_with(FABRIC_PREFIX);
+        let rest = rest.strip_prefix(FABRIC_PREFIX).unwrap_or(&rest);
         let (rest, port) = rest
             .rsplit_once(':')
             .ok_or_else(|| refuse("it needs the host's port and the container's"))?;
@@ -197,7 +203,7 @@ impl FromStr for Publish {
             }
             None => (None, rest),
         };
-        let ports = range(host).zip(range(port));
+        let ports = parse_port_range(host).zip(parse_port_range(port));
         let ((host, count), (port, inside)) =
             ports.ok_or_else(|| refuse("ports are numbers from 1 to 65535"))?;
         if count != inside {
@@ -211,16 +217,16 @@ impl FromStr for Publish {
             protocol: protocol.parse()?,
             fabric,
         };
-        publish.check().map(|()| publish)
+        publish.validate().map(|()| publish)
     }
 }
 
-impl fmt::Display for Publish {
+impl fmt::Display for PortMapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address {
             Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
             Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
-            None if self.fabric => f.write_str(FABRIC)?,
+            None if self.fabric => f.write_str(FABRIC_PREFIX)?,
             None => {}
         }
         let range = |first: u16| match self.count {
@@ -237,13 +243,13 @@ impl fmt::Display for Publish {
     }
 }
 
-serde_as_text!(Publish);
+serde_as_text!(PortMapping);
 
 #[cfg(test)]
 mod tests {
-    use super::Publish;
+    use super::PortMapping;
 
-    fn port(text: &str) -> Publish {
+    fn parse_mapping(text: &str) -> PortMapping {
         text.parse().unwrap()
     }
 
@@ -255,30 +261,34 @@ mod tests {
             ("[fd00::1]:1-3:65533-65535", "[fd00::1]:1-3:65533-65535/tcp"),
             (":::80:80", "[::]:80:80/tcp"),
         ] {
-            assert_eq!(port(text).to_string(), printed);
-            assert_eq!(port(printed), port(text));
+            assert_eq!(parse_mapping(text).to_string(), printed);
+            assert_eq!(parse_mapping(printed), parse_mapping(text));
         }
         let bad =
             "80 0:80 80:65536 80:80/sctp 1-2:3 2-1:2-1 x:80:80 [::1]:80:80 :80 +1:2 [fe80::1]:1:1";
         for text in bad.split(' ') {
-            assert!(text.parse::<Publish>().is_err(), "{text}");
+            assert!(text.parse::<PortMapping>().is_err(), "{text}");
         }
     }
 
-    fn ports(line: &str) -> Vec<Publish> {
-        line.split(' ').map(port).collect()
+    fn parse_mappings(line: &str) -> Vec<PortMapping> {
+        line.split(' ').map(parse_mapping).collect()
     }
 
     #[test]
     fn only_ports_that_continue_on_both_sides_form_a_range() {
-        let ranges = Publish::joined(ports("81:8081 80:8080 81:8081 82-83:8082-8083 84:9000"));
-        assert_eq!(ranges, ports("80-83:8080-8083 84:9000"));
+        let ranges = PortMapping::merge_into_ranges(parse_mappings(
+            "81:8081 80:8080 81:8081 82-83:8082-8083 84:9000",
+        ));
+        assert_eq!(ranges, parse_mappings("80-83:8080-8083 84:9000"));
     }
 
     #[test]
     fn a_port_without_an_address_leaves_ipv6_to_a_named_one() {
-        let limited = Publish::leave_ipv6_to_named(ports("80-82:80-82 [::]:82:90 [::]:80:80/udp"));
-        let expected = ports("80-81:80-81 0.0.0.0:82:82 [::]:82:90 [::]:80:80/udp");
+        let limited = PortMapping::restrict_overlaps_to_ipv4(parse_mappings(
+            "80-82:80-82 [::]:82:90 [::]:80:80/udp",
+        ));
+        let expected = parse_mappings("80-81:80-81 0.0.0.0:82:82 [::]:82:90 [::]:80:80/udp");
         assert_eq!(limited, expected);
     }
 
@@ -292,8 +302,16 @@ mod tests {
             ("10.0.0.1:80:1", "0.0.0.0:80:1", Some(80)),
             ("[::]:80:1", "0.0.0.0:80:1", None),
         ] {
-            assert_eq!(port(one).clash(&port(other)), clash, "{one} {other}");
-            assert_eq!(port(other).clash(&port(one)), clash, "{other} {one}");
+            assert_eq!(
+                parse_mapping(one).conflicting_host_port(&parse_mapping(other)),
+                clash,
+                "{one} {other}"
+            );
+            assert_eq!(
+                parse_mapping(other).conflicting_host_port(&parse_mapping(one)),
+                clash,
+                "{other} {one}"
+            );
         }
     }
 }

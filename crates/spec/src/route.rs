@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use crate::{digits, refused, serde_as_text, shown};
+use crate::{escape_truncated, invalid_value_error, parse_digits, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The tables that the kernel's own rules use: none, `default`, `main` and `local`
 /// (linux/rtnetlink.h).
-const KERNELS: [u32; 4] = [0, 253, 254, 255];
+const RESERVED_ROUTE_TABLES: [u32; 4] = [0, 253, 254, 255];
 
 /// `DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]`: one route in the target's main table, or in another
 /// one for packets from the link's own addresses.
@@ -44,7 +44,7 @@ impl RouteSpec {
     }
 
     /// Whether it says no more than its destination and next hop.
-    pub fn is_plain(&self) -> bool {
+    pub fn has_no_extra_options(&self) -> bool {
         *self == Self::new(self.destination, self.via)
     }
 
@@ -53,12 +53,12 @@ impl RouteSpec {
     }
 
     /// Sets what a part behind the destination says; none may be given twice.
-    fn set(&mut self, part: &str) -> Result<()> {
+    fn parse_and_set_option(&mut self, part: &str) -> Result<()> {
         let bad = |what: &str| {
             let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
-            refused(part, format_args!("{what} of a route"), hint)
+            invalid_value_error(part, format_args!("{what} of a route"), hint)
         };
-        let bytes = |number: &str| digits::<u16>(number).filter(|bytes| *bytes > 0);
+        let bytes = |number: &str| parse_digits::<u16>(number).filter(|bytes| *bytes > 0);
         match part.split_once('=') {
             Some(("via", ip)) if self.via.is_none() => {
                 self.via = Some(ip.parse().map_err(|_| bad("a gateway"))?);
@@ -67,9 +67,10 @@ impl RouteSpec {
                 self.metric = Some(number.parse().map_err(|_| bad("a metric"))?);
             }
             Some(("table", number)) if self.table.is_none() => {
-                let table = digits(number).filter(|table| !KERNELS.contains(table));
+                let table =
+                    parse_digits(number).filter(|table| !RESERVED_ROUTE_TABLES.contains(table));
                 self.table = Some(table.ok_or_else(|| {
-                    bad("the number of a table").hint_instead(
+                    bad("the number of a table").replace_hints(
                         "a table has a number from 1 to 252, or above 255: the kernel reserves the \
                          others",
                     )
@@ -88,23 +89,23 @@ impl RouteSpec {
 }
 
 /// `default` as the destination in a table of its own, of the gateway's family.
-fn default_of_table(to: &str, text: &str) -> Option<IpNetwork> {
+fn parse_default_route_in_table(to: &str, text: &str) -> Option<IpNetwork> {
     let part = |key: &str| text.split(',').find_map(|part| part.strip_prefix(key));
     if to != "default" || part("table=").is_none() {
         return None;
     }
-    part("via=")?.parse().ok().map(crate::everywhere)
+    part("via=")?.parse().ok().map(crate::default_route_prefix)
 }
 
-fn destination(text: &str, of_table: bool) -> Result<IpNetwork> {
+fn parse_destination(text: &str, of_table: bool) -> Result<IpNetwork> {
     let refuse = |why: &str| {
         let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48";
-        refused(text, format_args!("a route's destination: {why}"), hint)
+        invalid_value_error(text, format_args!("a route's destination: {why}"), hint)
     };
     if text == "default" && of_table {
         return Err(
             refuse("a default route in a table of its own needs a next hop")
-                .hint_instead("write default,via=GATEWAY,table=N"),
+                .replace_hints("write default,via=GATEWAY,table=N"),
         );
     }
     if text == "default" {
@@ -112,10 +113,11 @@ fn destination(text: &str, of_table: bool) -> Result<IpNetwork> {
             "pass --gateway or --default-route for a default route",
         ));
     }
-    let network = crate::destination(text).map_err(|error| match text.parse::<IpAddr>() {
-        Ok(_) => error,
-        Err(_) => refuse("it is not an address with a prefix length"),
-    })?;
+    let network =
+        crate::parse_route_destination(text).map_err(|error| match text.parse::<IpAddr>() {
+            Ok(_) => error,
+            Err(_) => refuse("it is not an address with a prefix length"),
+        })?;
     if network.ip() != network.network() {
         return Err(refuse(&format!(
             "host bits are set; did you mean {}/{}?",
@@ -132,25 +134,26 @@ impl FromStr for RouteSpec {
     fn from_str(text: &str) -> Result<Self> {
         let mut parts = text.split(',');
         let to = parts.next().unwrap_or_default();
-        let to = match default_of_table(to, text) {
+        let to = match parse_default_route_in_table(to, text) {
             Some(default) => default,
-            None => destination(to, text.contains(",table="))?,
+            None => parse_destination(to, text.contains(",table="))?,
         };
         let mut route = Self::new(to, None);
         for part in parts {
-            route.set(part)?;
+            route.parse_and_set_option(part)?;
         }
         let Some(via) = route.via else {
             return Ok(route);
         };
         if via.is_ipv4() != route.destination.is_ipv4() {
-            return Err(
-                Error::usage(format!("`{}` mixes address families", shown(text)))
-                    .hint("specify a gateway of the destination's family"),
-            );
+            return Err(Error::usage(format!(
+                "`{}` mixes address families",
+                escape_truncated(text)
+            ))
+            .with_hint("specify a gateway of the destination's family"));
         }
         if via.is_unspecified() || via.is_multicast() {
-            let text = shown(text);
+            let text = escape_truncated(text);
             return Err(Error::usage(format!(
                 "the gateway of `{text}` is not a host"
             )));

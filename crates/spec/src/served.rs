@@ -2,11 +2,11 @@
 
 use std::str::FromStr;
 
-use crate::{NetworkSpec, VlanId, is_name, name};
+use crate::{NetworkSpec, VlanId, is_valid_name, validated_string_type};
 use netpipe_base::{Error, Result};
 
 /// The most subnets of a served network.
-const MOST_SUBNETS: usize = 8;
+const MAX_SUBNETS: usize = 8;
 
 /// A VLAN's number, or `auto` for a free one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -60,10 +60,10 @@ impl From<NetworkSpec> for NetworkRequest {
 impl NetworkRequest {
     /// Checks that the parts agree, as far as they are given.
     pub fn validated(mut self) -> Result<Self> {
-        if self.ipv6 && !self.spec.is_served() {
+        if self.ipv6 && !self.spec.is_managed() {
             return Err(
                 Error::usage("--ipv6 is for a network with --tenant or --nat")
-                    .hint("specify the subnet with --subnet"),
+                    .with_hint("specify the subnet with --subnet"),
             );
         }
         let given = self.spec.vlan;
@@ -79,7 +79,7 @@ impl NetworkRequest {
 
 impl NetworkSpec {
     /// Whether netpipe provides its gateway.
-    pub fn is_served(&self) -> bool {
+    pub fn is_managed(&self) -> bool {
         self.tenant.is_some() || self.nat
     }
 
@@ -89,26 +89,26 @@ impl NetworkSpec {
     }
 
     /// Whether netpipe translates its containers' addresses for the outside.
-    pub fn has_way_out(&self) -> bool {
-        self.is_served() && !self.internal
+    pub fn has_outbound_nat(&self) -> bool {
+        self.is_managed() && !self.internal
     }
 
     /// Whether its containers' outbound traffic takes the tenant's exit.
     pub fn uses_exit(&self) -> bool {
-        self.exit.is_some() && self.has_way_out()
+        self.exit.is_some() && self.has_outbound_nat()
     }
 
     /// Whether it has access lists or an exit, which release 0.2.0 would ignore.
-    pub fn is_restricted(&self) -> bool {
-        self.has_lists() || self.exit.is_some()
+    pub fn has_access_lists_or_exit(&self) -> bool {
+        self.has_access_lists() || self.exit.is_some()
     }
 
     pub fn gives_default_route(&self) -> bool {
-        self.is_served() || self.default_route
+        self.is_managed() || self.default_route
     }
 
-    pub(super) fn check_served(&self) -> Result<()> {
-        let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
+    pub(super) fn check_managed_options(&self) -> Result<()> {
+        let refuse = |why: &str, hint: &str| Err(Error::usage(why).with_hint(hint));
         let tenant = self.tenant.is_some();
         let (bridge, vlan) = (self.bridge.is_some(), self.vlan.is_some());
         if tenant && self.nat {
@@ -147,12 +147,12 @@ impl NetworkSpec {
                 "pass --vlan N or --vlan auto, or leave --bridge out",
             );
         }
-        if !self.is_served() {
+        if !self.is_managed() {
             return Ok(());
         }
-        if self.subnets.len() > MOST_SUBNETS {
+        if self.subnets.len() > MAX_SUBNETS {
             return Err(Error::usage(format!(
-                "a network with --tenant or --nat has at most {MOST_SUBNETS} subnets"
+                "a network with --tenant or --nat has at most {MAX_SUBNETS} subnets"
             )));
         }
         for subnet in &self.subnets {
@@ -160,7 +160,7 @@ impl NetworkSpec {
                 return Err(Error::usage(format!(
                     "subnet {subnet} has no room for a gateway and a container"
                 ))
-                .hint("specify a larger one"));
+                .with_hint("specify a larger one"));
             }
         }
         let is_outside = |ip: &&_| !self.subnets.iter().any(|subnet| subnet.contains(**ip));
@@ -168,25 +168,25 @@ impl NetworkSpec {
             Some(gateway) => Err(Error::usage(format!(
                 "gateway `{gateway}` is in no subnet of the network"
             ))
-            .hint("leave --gateway out: netpipe uses the subnet's first address")),
+            .with_hint("leave --gateway out: netpipe uses the subnet's first address")),
             None => Ok(()),
         }
     }
 }
 
-name! {
+validated_string_type! {
     /// The name of a tenant. It is part of the name of its router's network namespace.
     TenantName,
-    |text| is_name(text, 63, "", "._-"),
+    |text| is_valid_name(text, 63, "", "._-"),
     "a tenant's name",
     "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
 }
 
-name! {
+validated_string_type! {
     /// A further DNS name of a container, such as that of its Compose service.
     Alias,
     |text| {
-        is_name(text, 253, "_", "._-") && text.split('.').all(|label| (1..=63).contains(&label.len()))
+        is_valid_name(text, 253, "_", "._-") && text.split('.').all(|label| (1..=63).contains(&label.len()))
     },
     "a DNS name",
     "use letters, digits, '_' or '-', in parts of 1 to 63 with a '.' between them"

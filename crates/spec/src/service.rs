@@ -4,29 +4,33 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{HOST_WORD, is_name, listed, name, refused, repeated, shown};
+use crate::{
+    HOST_KEYWORD, escape_truncated, first_duplicate, invalid_value_error, is_valid_name,
+    join_with_commas, validated_string_type,
+};
 use netpipe_base::{Error, Result};
 
-name! {
+validated_string_type! {
     /// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
     ServiceName
 }
 
 impl ServiceName {
     /// Checks the services of one attachment against each other.
-    pub fn check_all(all: &[Self]) -> Result<()> {
-        if all.len() > ServiceLabel::MOST {
-            return Err(ServiceLabel::too_many());
+    pub fn check_count_and_duplicates(all: &[Self]) -> Result<()> {
+        if all.len() > ServiceLabel::MAX_ENTRIES {
+            return Err(ServiceLabel::too_many_services_error());
         }
-        match repeated(all.iter()) {
+        match first_duplicate(all.iter()) {
             Some(name) => Err(Error::usage(format!("the service `{name}` is given twice"))),
             None => Ok(()),
         }
     }
 
     /// How the services of an attachment differ from the wanted ones, in words.
-    pub fn difference(has: &[Self], wanted: &[Self]) -> Option<String> {
-        let [is, should] = [has, wanted].map(|all| listed(all.iter().map(|it| format!("`{it}`"))));
+    pub fn describe_list_difference(has: &[Self], wanted: &[Self]) -> Option<String> {
+        let [is, should] =
+            [has, wanted].map(|all| join_with_commas(all.iter().map(|it| format!("`{it}`"))));
         (has != wanted).then(|| match (has, wanted) {
             ([], _) => format!("it is not a backend of {should}"),
             (_, []) => format!("it is a backend of {is}"),
@@ -40,14 +44,18 @@ impl FromStr for ServiceName {
 
     fn from_str(text: &str) -> Result<Self> {
         let name = text.to_ascii_lowercase();
-        if [HOST_WORD, "localhost"].contains(&name.as_str()) {
+        if [HOST_KEYWORD, "localhost"].contains(&name.as_str()) {
             let hint = "choose another name";
-            return Err(refused(text, "a service name: it is reserved", hint));
+            return Err(invalid_value_error(
+                text,
+                "a service name: it is reserved",
+                hint,
+            ));
         }
         // A resolver reads a number as an address.
-        match is_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        match is_valid_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
             true => Ok(Self(name)),
-            false => Err(refused(
+            false => Err(invalid_value_error(
                 text,
                 "a service name",
                 "use 1 to 63 letters, digits, '_' or '-', starting with a letter or digit, and not only digits",
@@ -59,7 +67,7 @@ impl FromStr for ServiceName {
 /// A backend's container, as its engine last reported it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Health {
+pub enum BackendHealth {
     /// It runs, and passes its health check if it has one.
     #[default]
     Healthy,
@@ -74,29 +82,29 @@ pub enum Health {
 
 /// `NAME:PORT`: a container's port that is announced in the store, for `netpipe service resolve`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Announced {
+pub struct AnnouncedPort {
     pub name: String,
     pub port: u16,
 }
 
-impl Announced {
-    pub fn is_name(text: &str) -> bool {
-        is_name(text, 253, "._-", "._-")
+impl AnnouncedPort {
+    pub fn is_valid_name(text: &str) -> bool {
+        is_valid_name(text, 253, "._-", "._-")
     }
 }
 
-impl FromStr for Announced {
+impl FromStr for AnnouncedPort {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let parsed = text.split_once(':').and_then(|(name, port)| {
             let port = port.parse().ok().filter(|port| *port != 0)?;
             let name = name.to_owned();
-            Self::is_name(&name).then_some(Self { name, port })
+            Self::is_valid_name(&name).then_some(Self { name, port })
         });
         parsed.ok_or_else(|| {
-            Error::usage(format!("`{}` is no service and its port", shown(text)))
-                .hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
+            Error::usage(format!("`{}` is no service and its port", escape_truncated(text)))
+                .with_hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
         })
     }
 }
@@ -106,17 +114,20 @@ impl FromStr for Announced {
 pub struct ServiceLabel {
     /// The entries without a port: the services that the container is a backend of.
     pub services: Vec<ServiceName>,
-    pub announced: Vec<Announced>,
+    pub announced: Vec<AnnouncedPort>,
 }
 
 impl ServiceLabel {
-    pub const NAME: &str = "netpipe.service";
+    pub const LABEL_KEY: &str = "netpipe.service";
 
     /// The most entries of one container.
-    pub const MOST: usize = 16;
+    pub const MAX_ENTRIES: usize = 16;
 
-    fn too_many() -> Error {
-        Error::usage(format!("a container has at most {} services", Self::MOST))
+    fn too_many_services_error() -> Error {
+        Error::usage(format!(
+            "a container has at most {} services",
+            Self::MAX_ENTRIES
+        ))
     }
 }
 
@@ -124,8 +135,8 @@ impl FromStr for ServiceLabel {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if text.split([',', '\n']).count() > Self::MOST {
-            return Err(Self::too_many());
+        if text.split([',', '\n']).count() > Self::MAX_ENTRIES {
+            return Err(Self::too_many_services_error());
         }
         let mut label = Self::default();
         for entry in text.trim().split([',', '\n']).map(str::trim) {

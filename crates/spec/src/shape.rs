@@ -6,17 +6,17 @@ use std::fmt;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::listed;
-use crate::options;
-use crate::shape_value::{Percent, Rate, Size, Time};
+use crate::define_options;
+use crate::join_with_commas;
+use crate::shape_value::{ByteSize, Nanoseconds, Percent, Rate};
 use netpipe_base::{Error, Result};
 
 // The traffic control of a link. The comments of the fields are the help of `netpipe shape`.
-options! {
+define_options! {
     #[derive(Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(remote = "Self", default)]
     #[group(skip)]
-    pub struct Shape {
+    pub struct TrafficShape {
         /// The bandwidth limit
         #[arg(long, value_name = "RATE")]
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -24,19 +24,19 @@ options! {
         /// The number of bytes sent at full speed after a pause [default: 1/100 second at --rate]
         #[arg(long, value_name = "SIZE")]
         #[serde(skip_serializing_if = "Option::is_none")]
-        burst: Option<Size>,
+        burst: Option<ByteSize>,
         /// The longest time in the queue; later packets are dropped [default: 50ms]
         #[arg(long, value_name = "TIME")]
         #[serde(skip_serializing_if = "Option::is_none")]
-        latency: Option<Time>,
+        latency: Option<Nanoseconds>,
         /// A delay for every packet
         #[arg(long, value_name = "TIME")]
         #[serde(skip_serializing_if = "Option::is_none")]
-        delay: Option<Time>,
+        delay: Option<Nanoseconds>,
         /// The variation of the delay, in both directions
         #[arg(long, value_name = "TIME")]
         #[serde(skip_serializing_if = "Option::is_none")]
-        jitter: Option<Time>,
+        jitter: Option<Nanoseconds>,
         /// The percentage of packets to drop
         #[arg(long, value_name = "PERCENT")]
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,11 +58,11 @@ options! {
 
 /// The longest jitter: the kernel takes no more nanoseconds than a signed 32-bit number holds
 /// (`netem_change` in net/sched/sch_netem.c).
-const LONGEST_JITTER: Time = Time(2_000_000_000);
+const MAX_JITTER: Nanoseconds = Nanoseconds(2_000_000_000);
 
-impl Shape {
+impl TrafficShape {
     /// Each option's name, with its value if that is set.
-    pub fn entries(&self) -> [(&'static str, Option<String>); 9] {
+    pub fn option_values(&self) -> [(&'static str, Option<String>); 9] {
         [
             ("rate", self.rate.map(|rate| rate.to_string())),
             ("burst", self.burst.map(|size| size.to_string())),
@@ -76,8 +76,8 @@ impl Shape {
         ]
     }
 
-    pub fn names() -> [&'static str; 9] {
-        Self::default().entries().map(|(name, _)| name)
+    pub fn option_names() -> [&'static str; 9] {
+        Self::default().option_values().map(|(name, _)| name)
     }
 
     /// Whether nothing is done.
@@ -86,7 +86,7 @@ impl Shape {
     }
 
     /// Whether it needs more than a rate.
-    pub fn disturbs(&self) -> bool {
+    pub fn needs_netem(&self) -> bool {
         let lossy = self.loss.is_some() || self.duplicate.is_some() || self.corrupt.is_some();
         self.delay.is_some() || lossy
     }
@@ -97,13 +97,17 @@ impl Shape {
     /// Usage, if one of them needs another, or there is none.
     pub fn validated(self) -> Result<Self> {
         if self.is_empty() {
-            return Err(Error::usage("a shape needs at least one option")
-                .hint(format!("they are: {}", listed(Self::names()))));
+            return Err(
+                Error::usage("a shape needs at least one option").with_hint(format!(
+                    "they are: {}",
+                    join_with_commas(Self::option_names())
+                )),
+            );
         }
         let needs = |(part, is_given), (other, is_there): (&str, bool), hint: &str| match is_given
             && !is_there
         {
-            true => Err(Error::usage(format!("--{part} needs --{other}")).hint(hint)),
+            true => Err(Error::usage(format!("--{part} needs --{other}")).with_hint(hint)),
             false => Ok(()),
         };
         let rate = ("rate", self.rate.is_some());
@@ -119,9 +123,9 @@ impl Shape {
         let hint = "reordered packets overtake delayed ones: pass --delay as well";
         needs(("reorder", self.reorder.is_some()), delay, hint)?;
         match self.jitter {
-            Some(jitter) if jitter > LONGEST_JITTER => {
+            Some(jitter) if jitter > MAX_JITTER => {
                 Err(Error::usage(format!("a jitter of {jitter} is too long"))
-                    .hint(format!("the kernel accepts up to {LONGEST_JITTER}")))
+                    .with_hint(format!("the kernel accepts up to {MAX_JITTER}")))
             }
             _ => Ok(self),
         }
@@ -129,23 +133,23 @@ impl Shape {
 }
 
 /// As `rate 10mbit, delay 100ms`.
-impl fmt::Display for Shape {
+impl fmt::Display for TrafficShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let entries = self.entries().into_iter();
+        let entries = self.option_values().into_iter();
         let texts = entries.filter_map(|(name, value)| Some(format!("{name} {}", value?)));
-        f.write_str(&listed(texts))
+        f.write_str(&join_with_commas(texts))
     }
 }
 
 // The derived ones, by serde's `remote`, are functions of the type's own, so that what is read
 // is validated as well.
-impl Serialize for Shape {
+impl Serialize for TrafficShape {
     fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
         Self::serialize(self, out)
     }
 }
 
-impl<'de> Deserialize<'de> for Shape {
+impl<'de> Deserialize<'de> for TrafficShape {
     fn deserialize<D: Deserializer<'de>>(input: D) -> std::result::Result<Self, D::Error> {
         Self::deserialize(input)?
             .validated()
@@ -155,23 +159,23 @@ impl<'de> Deserialize<'de> for Shape {
 
 #[cfg(test)]
 mod tests {
-    use super::Shape;
+    use super::TrafficShape;
 
-    fn read(text: &str) -> Result<Shape, serde_json::Error> {
+    fn shape_from_json(text: &str) -> Result<TrafficShape, serde_json::Error> {
         serde_json::from_str(text)
     }
 
     #[test]
     fn it_travels_under_its_options_names() {
         let text = r#"{"rate":"10mbit","burst":"32kb","latency":"50ms","delay":"100ms","jitter":"10ms","loss":"1%","duplicate":"0.1%","corrupt":"0.01%","reorder":"25%"}"#;
-        let shape = read(text).unwrap();
+        let shape = shape_from_json(text).unwrap();
         assert_eq!(serde_json::to_string(&shape).unwrap(), text);
         let fields: serde_json::Value = serde_json::from_str(text).unwrap();
-        let names = Shape::names();
+        let names = TrafficShape::option_names();
         assert!(names.iter().all(|name| fields.get(name).is_some()));
         assert_eq!(fields.as_object().unwrap().len(), names.len());
         assert_eq!(
-            read(r#"{"rate":"10mbit","delay":"1500us"}"#)
+            shape_from_json(r#"{"rate":"10mbit","delay":"1500us"}"#)
                 .unwrap()
                 .to_string(),
             "rate 10mbit, delay 1500us"
@@ -189,7 +193,7 @@ mod tests {
             r#"{"delay":"3s","jitter":"3s"}"#,
             r#"{"rate":10}"#,
         ] {
-            assert!(read(bad).is_err(), "{bad}");
+            assert!(shape_from_json(bad).is_err(), "{bad}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::RangeBounds;
 use std::str::FromStr;
 
-use crate::{refused, serde_as_text, shown};
+use crate::{escape_truncated, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// Bytes in a second. It is written in bits, of which a byte that is begun is not sent.
@@ -14,11 +14,11 @@ pub struct Rate(pub u64);
 
 /// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Size(pub u32);
+pub struct ByteSize(pub u32);
 
 /// A number of nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Time(pub u64);
+pub struct Nanoseconds(pub u64);
 
 /// A share, in millionths of a percent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,7 +26,7 @@ pub struct Percent(pub u32);
 
 /// Units of a rate with their bits: tc reads them in any case, and people write `10M` or
 /// `10Mbit/s`. A bar is between the words for one.
-const RATES: [(&str, u64); 9] = [
+const RATE_UNITS: [(&str, u64); 9] = [
     ("bit", 1),
     ("kbit|k|kbits", 1_000),
     ("mbit|m|mbits", 1_000_000),
@@ -38,7 +38,7 @@ const RATES: [(&str, u64); 9] = [
     ("tibit|tibits", 1 << 40),
 ];
 
-const SIZES: [(&str, u64); 7] = [
+const SIZE_UNITS: [(&str, u64); 7] = [
     ("|b|byte|bytes", 1),
     ("kb|k|kib|kbyte", 1 << 10),
     ("mb|m|mib|mbyte", 1 << 20),
@@ -48,7 +48,7 @@ const SIZES: [(&str, u64); 7] = [
     ("gbit", 1 << 27),
 ];
 
-const TIMES: [(&str, u64); 4] = [
+const TIME_UNITS: [(&str, u64); 4] = [
     ("s|sec|secs|second|seconds", 1_000_000_000),
     ("ms|msec|msecs", 1_000_000),
     ("us|usec|usecs|µs", 1_000),
@@ -56,13 +56,13 @@ const TIMES: [(&str, u64); 4] = [
 ];
 
 /// A kilobit a second: below, a single packet would take longer than the kernel can wait.
-const LEAST_RATE: u64 = 125;
-const MOST_RATE: u64 = 125_000_000_000;
-const ALL: u64 = 100_000_000;
+const MIN_RATE_BYTES_PER_SEC: u64 = 125;
+const MAX_RATE_BYTES_PER_SEC: u64 = 125_000_000_000;
+const HUNDRED_PERCENT: u64 = 100_000_000;
 
 /// A decimal number with a unit, in the least unit: digits behind the point that are less than
 /// that are cut.
-fn measure(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
     let is_unit = |words: &str| words.split('|').any(|word| word.eq_ignore_ascii_case(unit));
@@ -79,7 +79,7 @@ fn measure(text: &str, units: &[(&str, u64)]) -> Option<u64> {
 }
 
 /// A number in the first of these units that it is a whole number of, by the first of its words.
-fn written(number: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn format_with_unit(number: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut units = units.iter();
     let whole = units.find(|(_, factor)| number.is_multiple_of(*factor));
     let (words, factor) = whole.unwrap_or(&("", 1));
@@ -88,24 +88,24 @@ fn written(number: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fm
 }
 
 /// Reads a measure that has bounds, in the least unit.
-fn read<T: TryFrom<u64>>(
+fn parse_bounded_quantity<T: TryFrom<u64>>(
     text: &str,
     units: &[(&str, u64)],
     bounds: impl RangeBounds<u64>,
     what: &str,
     hint: &str,
 ) -> Result<T> {
-    let number = measure(text, units).filter(|number| bounds.contains(number));
+    let number = parse_quantity(text, units).filter(|number| bounds.contains(number));
     let number = number.and_then(|number| number.try_into().ok());
-    number.ok_or_else(|| refused(text, what, hint))
+    number.ok_or_else(|| invalid_value_error(text, what, hint))
 }
 
 /// Both meanings of a rate whose unit is bits to most people and bytes to tc(8), such as `10Mbps`.
-fn either(text: &str) -> Option<(Rate, Rate)> {
+fn parse_ambiguous_rate(text: &str) -> Option<(Rate, Rate)> {
     let text = text.to_ascii_lowercase();
     let mut endings = ["bps", "b/s", "b"].into_iter();
     let number = endings.find_map(|ending| text.strip_suffix(ending))?;
-    let bits = measure(&format!("{number}bit"), &RATES)?;
+    let bits = parse_quantity(&format!("{number}bit"), &RATE_UNITS)?;
     Some((Rate(bits / 8), Rate(bits)))
 }
 
@@ -113,11 +113,11 @@ impl FromStr for Rate {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some((bits, bytes)) = either(text) {
-            let text = shown(text);
+        if let Some((bits, bytes)) = parse_ambiguous_rate(text) {
+            let text = escape_truncated(text);
             return Err(
                 Error::usage(format!("`{text}` is ambiguous: bits or bytes a second"))
-                    .hint(format!("write {bits} for bits, or {bytes} for bytes")),
+                    .with_hint(format!("write {bits} for bits, or {bytes} for bytes")),
             );
         }
         let hint = "write 500kbit, 10mbit or 1gbit in bits a second; from 1kbit to 1tbit";
@@ -125,9 +125,11 @@ impl FromStr for Rate {
             let rate = rate.to_ascii_lowercase();
             rate.ends_with("bit") || rate.ends_with("bits")
         });
-        let number = measure(a_second.unwrap_or(text), &RATES);
-        let number = number.filter(|bits| (8 * LEAST_RATE..8 * (MOST_RATE + 1)).contains(bits));
-        let bits = number.ok_or_else(|| refused(text, "a rate", hint))?;
+        let number = parse_quantity(a_second.unwrap_or(text), &RATE_UNITS);
+        let number = number.filter(|bits| {
+            (8 * MIN_RATE_BYTES_PER_SEC..8 * (MAX_RATE_BYTES_PER_SEC + 1)).contains(bits)
+        });
+        let bits = number.ok_or_else(|| invalid_value_error(text, "a rate", hint))?;
         Ok(Self(bits / 8))
     }
 }
@@ -140,52 +142,52 @@ impl fmt::Display for Rate {
             ("kbit", 1_000),
             ("bit", 1),
         ];
-        written(self.0.saturating_mul(8), &units, f)
+        format_with_unit(self.0.saturating_mul(8), &units, f)
     }
 }
 
-impl FromStr for Size {
+impl FromStr for ByteSize {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write bytes, as 1600, or 32kb or 1mb; less than 4gb";
-        read(text, &SIZES, 1.., "a size", hint).map(Self)
+        parse_bounded_quantity(text, &SIZE_UNITS, 1.., "a size", hint).map(Self)
     }
 }
 
-impl fmt::Display for Size {
+impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [("mb", 1 << 20), ("kb", 1 << 10), ("b", 1)];
-        written(u64::from(self.0), &units, f)
+        format_with_unit(u64::from(self.0), &units, f)
     }
 }
 
-impl FromStr for Time {
+impl FromStr for Nanoseconds {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write 1.5s, 100ms or 200us; up to 3600s";
-        read(text, &TIMES, 1..=3_600_000_000_000, "a time", hint).map(Self)
+        parse_bounded_quantity(text, &TIME_UNITS, 1..=3_600_000_000_000, "a time", hint).map(Self)
     }
 }
 
-impl fmt::Display for Time {
+impl fmt::Display for Nanoseconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        written(self.0, &TIMES, f)
+        format_with_unit(self.0, &TIME_UNITS, f)
     }
 }
 
 impl Percent {
     /// The same as a share of the largest 32-bit number, as the kernel has it.
-    pub fn of_u32(self) -> u32 {
-        let share = u64::from(self.0) * u64::from(u32::MAX) + ALL / 2;
-        u32::try_from(share / ALL).unwrap_or(u32::MAX)
+    pub fn to_netem_probability(self) -> u32 {
+        let share = u64::from(self.0) * u64::from(u32::MAX) + HUNDRED_PERCENT / 2;
+        u32::try_from(share / HUNDRED_PERCENT).unwrap_or(u32::MAX)
     }
 
     /// Converts the kernel's value, as precisely as possible.
-    pub fn from_u32(share: u32) -> Self {
+    pub fn from_netem_probability(share: u32) -> Self {
         let most = u64::from(u32::MAX);
-        let millionths = (u64::from(share) * ALL + most / 2) / most;
+        let millionths = (u64::from(share) * HUNDRED_PERCENT + most / 2) / most;
         Self(u32::try_from(millionths).unwrap_or(u32::MAX))
     }
 }
@@ -195,7 +197,14 @@ impl FromStr for Percent {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write 1% or 0.1%; from 0.000001% to 100%; leave the option out for 0%";
-        read(text, &[("%", 1_000_000)], 1..=ALL, "a percentage", hint).map(Self)
+        parse_bounded_quantity(
+            text,
+            &[("%", 1_000_000)],
+            1..=HUNDRED_PERCENT,
+            "a percentage",
+            hint,
+        )
+        .map(Self)
     }
 }
 
@@ -211,13 +220,13 @@ impl fmt::Display for Percent {
 }
 
 serde_as_text!(Rate);
-serde_as_text!(Size);
-serde_as_text!(Time);
+serde_as_text!(ByteSize);
+serde_as_text!(Nanoseconds);
 serde_as_text!(Percent);
 
 #[cfg(test)]
 mod tests {
-    use super::{Percent, Rate, Size, Time};
+    use super::{ByteSize, Nanoseconds, Percent, Rate};
 
     #[test]
     fn units_are_those_of_tc() {
@@ -227,12 +236,12 @@ mod tests {
         assert_eq!(rate("500kbit"), 62_500);
         assert_eq!(rate("1.5Mbit"), 187_500);
         assert_eq!(rate("8Kibit"), 1024);
-        let size = |text: &str| text.parse::<Size>().unwrap().0;
+        let size = |text: &str| text.parse::<ByteSize>().unwrap().0;
         assert_eq!(
             (size("32kb"), size("1600"), size("32kbit")),
             (32768, 1600, 4096)
         );
-        let time = |text: &str| text.parse::<Time>().unwrap().0;
+        let time = |text: &str| text.parse::<Nanoseconds>().unwrap().0;
         assert_eq!((size("32K"), size("1MiB")), (32768, 1 << 20));
         assert_eq!((time("100ms"), time("1.5s")), (100_000_000, 1_500_000_000));
         assert_eq!((time("200us"), time("0.5us")), (200_000, 500));
@@ -263,8 +272,14 @@ mod tests {
     fn a_share_is_told_to_the_kernel_and_back() {
         for text in ["1%", "0.1%", "33.333333%", "100%", "0.000001%"] {
             let share: Percent = text.parse().unwrap();
-            assert_eq!(Percent::from_u32(share.of_u32()), share);
+            assert_eq!(
+                Percent::from_netem_probability(share.to_netem_probability()),
+                share
+            );
         }
-        assert_eq!("100%".parse::<Percent>().unwrap().of_u32(), u32::MAX);
+        assert_eq!(
+            "100%".parse::<Percent>().unwrap().to_netem_probability(),
+            u32::MAX
+        );
     }
 }

@@ -6,11 +6,11 @@ use std::str::FromStr;
 
 use md5::{Digest, Md5};
 
-use crate::{refused, serde_as_text};
+use crate::{invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The start of the alias of every link of netpipe, in any store.
-pub const MARK: &str = "netpipe:";
+pub const OWNER_MARK_PREFIX: &str = "netpipe:";
 
 /// The name of a store among all that netpipe uses in one host's namespace, eight hex
 /// digits: part of the marks in the kernel, so that the links of another state directory
@@ -26,8 +26,8 @@ impl StoreId {
     }
 
     /// The store that the mark of an attachment's link names: `netpipe:ID/OWNER`.
-    pub fn of_mark(alias: &str) -> Option<Self> {
-        let (id, _) = alias.strip_prefix(MARK)?.split_once('/')?;
+    pub fn from_owner_mark(alias: &str) -> Option<Self> {
+        let (id, _) = alias.strip_prefix(OWNER_MARK_PREFIX)?.split_once('/')?;
         id.parse().ok()
     }
 }
@@ -36,7 +36,7 @@ impl StoreId {
 /// whose it is: the kernel takes a group with the message that makes a link, and an alias
 /// only with another (`rtnl_create_link` in net/core/rtnetlink.c). Its own when it is marked
 /// is the default, 0.
-pub fn birth_group(mark: &str) -> u32 {
+pub fn creation_group_for_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Above those that people write into /etc/iproute2/group.
     0x8000_0000 | u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
@@ -58,7 +58,7 @@ impl FromStr for StoreId {
         let hint = "it has eight hex digits";
         number
             .map(Self)
-            .ok_or_else(|| refused(text, "the id of a store", hint))
+            .ok_or_else(|| invalid_value_error(text, "the id of a store", hint))
     }
 }
 

@@ -5,17 +5,17 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use crate::{digits, is_name, refused};
+use crate::{invalid_value_error, is_valid_name, parse_digits};
 use netpipe_base::{Error, Result};
 
 /// Where iproute2 keeps named namespaces (ip-netns(8)).
 pub const NETNS_DIR: &str = "/run/netns";
 
 /// The word for this host, unless a container has it as its name.
-pub const HOST_WORD: &str = "host";
+pub const HOST_KEYWORD: &str = "host";
 
 /// The spelling of this host that no container can take. Records have it too, because version 0.2.0 can read it.
-pub const HOST_PATH: &str = "/proc/self/ns/net";
+pub const HOST_NETNS_PATH: &str = "/proc/self/ns/net";
 
 /// A network namespace as the user names it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,9 +46,9 @@ pub enum TargetArg {
 
 impl TargetArg {
     /// The target if `host` is a container.
-    pub fn or_container(self) -> Target {
+    pub fn into_target_as_container(self) -> Target {
         match self {
-            Self::HostWord => Target::Container(HOST_WORD.into()),
+            Self::HostWord => Target::Container(HOST_KEYWORD.into()),
             Self::Exact(target) => target,
         }
     }
@@ -59,36 +59,36 @@ impl FromStr for TargetArg {
 
     fn from_str(text: &str) -> Result<Self> {
         match text {
-            HOST_WORD => Ok(Self::HostWord),
+            HOST_KEYWORD => Ok(Self::HostWord),
             // `denied` calls a member host so. No container can have this name.
-            _ if text.starts_with("host@") && is_name(&text[5..], 253, "._-", "._-") => {
+            _ if text.starts_with("host@") && is_valid_name(&text[5..], 253, "._-", "._-") => {
                 Ok(Self::Exact(Target::Container(text.into())))
             }
-            _ => Target::from_stored(text).map(Self::Exact),
+            _ => Target::from_stored_text(text).map(Self::Exact),
         }
     }
 }
 
 impl Target {
     /// Its text in keys and records, which tells this host from a container named `host`.
-    pub fn stored(&self) -> Cow<'_, str> {
+    pub fn to_stored_text(&self) -> Cow<'_, str> {
         match self {
-            Self::Host => HOST_PATH.into(),
+            Self::Host => HOST_NETNS_PATH.into(),
             Self::Container(name) => name.into(),
             other => other.to_string().into(),
         }
     }
 
-    /// Reads the text of [`Target::stored`].
-    pub fn from_stored(text: &str) -> Result<Self> {
+    /// Reads the text of [`Target::to_stored_text`].
+    pub fn from_stored_text(text: &str) -> Result<Self> {
         Ok(match text.parse()? {
-            Self::Path(path) if path == Path::new(HOST_PATH) => Self::Host,
+            Self::Path(path) if path == Path::new(HOST_NETNS_PATH) => Self::Host,
             other => other,
         })
     }
 
     /// Whether it names a process by its id, which another one may get later.
-    pub fn is_of_process(&self) -> bool {
+    pub fn is_pid_based(&self) -> bool {
         match self {
             Self::Container(_) | Self::Netns(_) | Self::Cgroup(_) | Self::Host => false,
             Self::Pid(_) => true,
@@ -101,7 +101,7 @@ impl Target {
     }
 
     /// The namespace file this target names, if it names one without an engine.
-    pub fn path(&self) -> Option<PathBuf> {
+    pub fn netns_path(&self) -> Option<PathBuf> {
         match self {
             Self::Container(_) | Self::Cgroup(_) | Self::Host => None,
             Self::Pid(pid) => Some(format!("/proc/{pid}/ns/net").into()),
@@ -112,33 +112,33 @@ impl Target {
 }
 
 /// Container names as Docker and Podman accept them; the ids are a subset.
-fn container(text: &str) -> Result<Target> {
+fn parse_container_target(text: &str) -> Result<Target> {
     let hint = "TARGET is a container's name or id, `pid:N`, `netns:NAME`, `cgroup:NAME`, or the \
                 path of a namespace file";
-    match is_name(text, 255, "", "_.-") {
+    match is_valid_name(text, 255, "", "_.-") {
         true => Ok(Target::Container(text.to_owned())),
-        false => Err(refused(text, "a container name", hint)),
+        false => Err(invalid_value_error(text, "a container name", hint)),
     }
 }
 
-fn pid(text: &str) -> Result<Target> {
-    let pid = digits(text).filter(|pid| (1..=4_194_304).contains(pid));
+fn parse_pid_target(text: &str) -> Result<Target> {
+    let pid = parse_digits(text).filter(|pid| (1..=4_194_304).contains(pid));
     let hint = "write it as in `pid:4242`, from 1 to 4194304";
     pid.map(Target::Pid)
-        .ok_or_else(|| refused(text, "a process id", hint))
+        .ok_or_else(|| invalid_value_error(text, "a process id", hint))
 }
 
 /// Whether a directory or file below a known one may have that name.
-fn is_entry(name: &str) -> bool {
+fn is_valid_file_name(name: &str) -> bool {
     (1..=255).contains(&name.len())
         && !matches!(name, "." | "..")
         && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
 }
 
-fn netns(text: &str) -> Result<Target> {
-    match is_entry(text) && !text.starts_with('-') {
+fn parse_netns_target(text: &str) -> Result<Target> {
+    match is_valid_file_name(text) && !text.starts_with('-') {
         true => Ok(Target::Netns(text.to_owned())),
-        false => Err(refused(
+        false => Err(invalid_value_error(
             text,
             "the name of a network namespace",
             "`netns list` shows those that exist",
@@ -146,22 +146,26 @@ fn netns(text: &str) -> Result<Target> {
     }
 }
 
-fn cgroup(text: &str) -> Result<Target> {
+fn parse_cgroup_target(text: &str) -> Result<Target> {
     let hint = "write it as in `cgroup:web`, or with groups above it: `cgroup:lxc/web`";
-    match text.len() <= 1024 && text.split('/').all(is_entry) {
+    match text.len() <= 1024 && text.split('/').all(is_valid_file_name) {
         true => Ok(Target::Cgroup(text.to_owned())),
-        false => Err(refused(text, "the name of a control group", hint)),
+        false => Err(invalid_value_error(
+            text,
+            "the name of a control group",
+            hint,
+        )),
     }
 }
 
-fn path(text: &str) -> Result<Target> {
+fn parse_path_target(text: &str) -> Result<Target> {
     if text.contains(char::is_control) || text.len() > 4095 {
         let hint = "specify the path of a namespace file, such as /proc/4242/ns/net";
-        return Err(refused(text, "a usable path", hint));
+        return Err(invalid_value_error(text, "a usable path", hint));
     }
     let below = Path::new(text).strip_prefix(NETNS_DIR).ok();
     match below.and_then(Path::to_str) {
-        Some(name) if !name.is_empty() && !name.contains('/') => netns(name),
+        Some(name) if !name.is_empty() && !name.contains('/') => parse_netns_target(name),
         _ => Ok(Target::Path(text.into())),
     }
 }
@@ -171,16 +175,16 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self> {
         if text.starts_with('/') {
-            return path(text);
+            return parse_path_target(text);
         }
         match text.split_once(':') {
-            None => container(text),
-            Some(("docker", rest)) => container(rest),
-            Some(("pid", rest)) => pid(rest),
-            Some(("netns", rest)) => netns(rest),
-            Some(("cgroup", rest)) => cgroup(rest),
-            Some(("path", rest)) if rest.starts_with('/') => path(rest),
-            Some((kind, _)) => Err(refused(
+            None => parse_container_target(text),
+            Some(("docker", rest)) => parse_container_target(rest),
+            Some(("pid", rest)) => parse_pid_target(rest),
+            Some(("netns", rest)) => parse_netns_target(rest),
+            Some(("cgroup", rest)) => parse_cgroup_target(rest),
+            Some(("path", rest)) if rest.starts_with('/') => parse_path_target(rest),
+            Some((kind, _)) => Err(invalid_value_error(
                 kind,
                 "a kind of target",
                 "the kinds are `docker:`, `pid:`, `netns:`, `cgroup:` and a path that starts with /",
@@ -197,20 +201,20 @@ impl fmt::Display for Target {
             Self::Netns(name) => write!(f, "netns:{name}"),
             Self::Cgroup(name) => write!(f, "cgroup:{name}"),
             Self::Path(path) => write!(f, "{}", path.display()),
-            Self::Host => f.write_str(HOST_WORD),
+            Self::Host => f.write_str(HOST_KEYWORD),
         }
     }
 }
 
 impl serde::Serialize for Target {
     fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&self.stored())
+        out.serialize_str(&self.to_stored_text())
     }
 }
 
 impl<'de> serde::Deserialize<'de> for Target {
     fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let text = String::deserialize(input)?;
-        Self::from_stored(&text).map_err(serde::de::Error::custom)
+        Self::from_stored_text(&text).map_err(serde::de::Error::custom)
     }
 }

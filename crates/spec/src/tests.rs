@@ -7,7 +7,7 @@ use crate::*;
 use netpipe_base::Error;
 
 /// Each word is written as it was read.
-fn keeps<T: FromStr<Err = Error> + Display>(words: &str) {
+fn assert_round_trips<T: FromStr<Err = Error> + Display>(words: &str) {
     for word in words.split_whitespace() {
         let read = word.parse::<T>().map_err(|error| error.to_string());
         assert_eq!(read.map(|read| read.to_string()).as_deref(), Ok(word));
@@ -15,7 +15,7 @@ fn keeps<T: FromStr<Err = Error> + Display>(words: &str) {
 }
 
 /// The first text of each pair means the same as the second, and is written so.
-fn rewrites<T>(pairs: &[(&str, &str)])
+fn assert_normalizes<T>(pairs: &[(&str, &str)])
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq,
 {
@@ -27,7 +27,7 @@ where
 }
 
 /// No text at all is refused, and so is each of these words and of the texts that are no words.
-fn refuses<T: FromStr>(words: &str, texts: &[&str]) {
+fn assert_rejects<T: FromStr>(words: &str, texts: &[&str]) {
     let texts = texts.iter().copied().chain([""]);
     for bad in words.split_whitespace().chain(texts) {
         assert!(bad.parse::<T>().is_err(), "{bad:?} was accepted");
@@ -35,7 +35,7 @@ fn refuses<T: FromStr>(words: &str, texts: &[&str]) {
 }
 
 /// Each text is refused with its reason.
-fn refuses_for<T: FromStr<Err = Error> + Debug>(texts: &[(&str, &str)]) {
+fn assert_rejects_with_reason<T: FromStr<Err = Error> + Debug>(texts: &[(&str, &str)]) {
     for (bad, reason) in texts {
         let error = bad.parse::<T>().unwrap_err().to_string();
         assert!(error.contains(reason), "{bad}: {error}");
@@ -44,40 +44,40 @@ fn refuses_for<T: FromStr<Err = Error> + Debug>(texts: &[(&str, &str)]) {
 
 #[test]
 fn names() {
-    keeps::<IfName>("eth0 br-lan eth0.10 a abcdefghijklmno wg_0 veth@x");
-    refuses::<IfName>(
+    assert_round_trips::<IfName>("eth0 br-lan eth0.10 a abcdefghijklmno wg_0 veth@x");
+    assert_rejects::<IfName>(
         ". .. abcdefghijklmnop a/b a:b é -x eth%d",
         &["a b", "a\n", "a\0"],
     );
-    keeps::<NetworkName>("lan br0.10@h1 +x .x");
-    refuses::<NetworkName>(". .. a/b -a é", &["a b", "a\n"]);
-    keeps::<ComposeName>("a lamp my_project-1 web.1 0 _x");
-    refuses::<ComposeName>(
+    assert_round_trips::<NetworkName>("lan br0.10@h1 +x .x");
+    assert_rejects::<NetworkName>(". .. a/b -a é", &["a b", "a\n"]);
+    assert_round_trips::<ComposeName>("a lamp my_project-1 web.1 0 _x");
+    assert_rejects::<ComposeName>(
         "-a . a/b é",
         &["a b", "a\n", "a\u{1b}[31m", &"a".repeat(65)],
     );
-    keeps::<DhcpHostname>("web web-1.lan 3com");
-    refuses::<DhcpHostname>(". a..b -a a- a_b ä", &["a b", "a\n", &"a".repeat(64)]);
-    refuses::<DhcpHostname>(&vec!["a".repeat(63); 4].join("."), &[]);
+    assert_round_trips::<DhcpHostname>("web web-1.lan 3com");
+    assert_rejects::<DhcpHostname>(". a..b -a a- a_b ä", &["a b", "a\n", &"a".repeat(64)]);
+    assert_rejects::<DhcpHostname>(&vec!["a".repeat(63); 4].join("."), &[]);
     let id = StoreId::random();
     assert_eq!(id.to_string().parse::<StoreId>().unwrap(), id);
-    refuses::<StoreId>("123 0123456g 0123456A +1234567 012345678", &[]);
+    assert_rejects::<StoreId>("123 0123456g 0123456A +1234567 012345678", &[]);
 }
 
 #[test]
 fn targets() {
-    keeps::<Target>("web pid:42 netns:blue cgroup:web cgroup:lxc/web /proc/42/ns/net");
-    rewrites::<Target>(&[
+    assert_round_trips::<Target>("web pid:42 netns:blue cgroup:web cgroup:lxc/web /proc/42/ns/net");
+    assert_normalizes::<Target>(&[
         ("docker:web", "web"),
         ("/run/netns/blue", "netns:blue"),
         ("path:/proc/42/ns/net", "/proc/42/ns/net"),
     ]);
-    refuses::<Target>(
+    assert_rejects::<Target>(
         "-web a/b docker: pid:0 pid:-1 pid:+1 pid:x pid:99999999999 netns: netns:.. netns:a/b lxc:x
          cgroup: cgroup:/web cgroup:web/ cgroup:a/../b path:x wéb $(reboot)",
         &["we b", "web\n", "/a\0b", "/a\nb", "/a\u{9b}b"],
     );
-    refuses::<Target>(
+    assert_rejects::<Target>(
         "",
         &[
             "cgroup:a b",
@@ -86,25 +86,25 @@ fn targets() {
             "path:/a\u{7f}b",
         ],
     );
-    refuses::<Target>(&"a".repeat(1 << 20), &[]);
+    assert_rejects::<Target>(&"a".repeat(1 << 20), &[]);
 }
 
 #[test]
 fn links() {
-    keeps::<LinkSpec>("br0 bridge:lan");
-    refuses::<LinkSpec>("bridge: nonsense:br0 bridge:a/b bridge:br0:x", &["br 0"]);
-    refuses::<LinkArg>(
+    assert_round_trips::<LinkSpec>("br0 bridge:lan");
+    assert_rejects::<LinkSpec>("bridge: nonsense:br0 bridge:a/b bridge:br0:x", &["br 0"]);
+    assert_rejects::<LinkArg>(
         "mac: mac:eth0 macvlan:mac:26:2e x:mac:26:2e:71:98:60:8f",
         &[],
     );
-    keeps::<NicMode>("bridge private vepa passthru source l2 l3 l3s");
-    refuses::<NicMode>("l4", &[]);
-    refuses::<IpoibMode>("datagrams", &[]);
+    assert_round_trips::<NicMode>("bridge private vepa passthru source l2 l3 l3s");
+    assert_rejects::<NicMode>("l4", &[]);
+    assert_rejects::<IpoibMode>("datagrams", &[]);
     for text in ["0x8001", "0x1", "1", "32769", "0X0001"] {
         assert_eq!(text.parse::<Pkey>().unwrap().to_string(), "0x8001");
     }
     assert_eq!("0xffff".parse::<Pkey>().unwrap().number(), 0xffff);
-    refuses::<Pkey>(
+    assert_rejects::<Pkey>(
         "0 0x 0x0 0x8000 32768 0x10000 65536 -1 +1 x 0x+1 8001h",
         &[" 1"],
     );
@@ -112,16 +112,16 @@ fn links() {
 
 #[test]
 fn addresses() {
-    keeps::<AddressSpec>(
+    assert_round_trips::<AddressSpec>(
         "10.0.0.5/24 10.0.0.5/24@10.0.0.1 fd00::5/64 fd00::5/64@fd00::1 fd00::5/64@fe80::1
          10.0.0.0/31 10.0.0.1/32 fd00::/127 198.51.100.9/32@203.0.113.1 auto dhcp dhcp6 slaac none",
     );
-    rewrites::<AddressSpec>(&[
+    assert_normalizes::<AddressSpec>(&[
         ("0/0", "none"),
         ("10.0.0.6/255.255.255.0", "10.0.0.6/24"),
         ("FD00::5/64@FE80::1", "fd00::5/64@fe80::1"),
     ]);
-    refuses::<AddressSpec>(
+    assert_rejects::<AddressSpec>(
         "10.0.0.5 10.0.0.5/ 10.0.0.5/33 10.0.0.5/0 10.0.0.5/+8 10.0.0.5/024x 10.0.0/24 10.0.0.0/24
          10.0.0.255/24 224.0.0.1/24 255.255.255.255/32 127.0.0.1/8 0.0.0.0/8 0.0.0.1/24 fd00::/64
          ff02::1/64 ::1/128 ::/64 fd00::5/129 10.0.0.5/24@10.0.1.1 10.0.0.5/24@10.0.0.5
@@ -131,14 +131,14 @@ fn addresses() {
          198.51.100.9/32@255.255.255.255 198.51.100.9/32@fe80::1",
         &[],
     );
-    refuses::<AddressRange>("10.0.0.9-10.0.0.1 10.0.0.1-fd00::1 x-y 10.0.0.1-", &[]);
-    keeps::<Reservation>("10.0.0.5 web=10.0.0.5 auto db-2=auto v6=fd00::5");
-    refuses::<Reservation>(
+    assert_rejects::<AddressRange>("10.0.0.9-10.0.0.1 10.0.0.1-fd00::1 x-y 10.0.0.1-", &[]);
+    assert_round_trips::<ReservationSpec>("10.0.0.5 web=10.0.0.5 auto db-2=auto v6=fd00::5");
+    assert_rejects::<ReservationSpec>(
         "=10.0.0.5 web= 10.0.0.5/24 1=10.0.0.5 a=b=10.0.0.5 web=10.0.0.256",
         &["a b=auto"],
     );
-    rewrites::<Mac>(&[("02:AB:cd:00:00:01", "02:ab:cd:00:00:01")]);
-    refuses::<MacSpec>(
+    assert_normalizes::<Mac>(&[("02:AB:cd:00:00:01", "02:ab:cd:00:00:01")]);
+    assert_rejects::<MacSpec>(
         "02:00:00:00:00 02:00:00:00:00:00:00 01:00:5e:00:00:01 ff:ff:ff:ff:ff:ff 00:00:00:00:00:00
          02:00:00:00:00:0g 2:0:0:0:0:1 01-00-5e-00-00-01 U: +2:00:00:00:00:01",
         &[],
@@ -152,8 +152,8 @@ fn subnets() {
         ("10.1.0.0/255.255.0.0", "10.1.0.0/16"),
         ("FD00::/64", "fd00::/64"),
     ] {
-        assert_eq!(subnet(text).unwrap().to_string(), network);
-        assert_eq!(destination(text).unwrap().to_string(), network);
+        assert_eq!(parse_subnet(text).unwrap().to_string(), network);
+        assert_eq!(parse_route_destination(text).unwrap().to_string(), network);
     }
     // No length is guessed: zeros at the end say which was meant, most likely.
     for (text, hint) in [
@@ -162,34 +162,39 @@ fn subnets() {
         ("10.1.2.0", "write 10.1.2.0/24"),
         ("2001:db8:5::", "write 2001:db8:5::/64"),
     ] {
-        assert_eq!(subnet(text).unwrap_err().hints(), [hint]);
-        assert_eq!(destination(text).unwrap_err().hints(), [hint]);
+        assert_eq!(parse_subnet(text).unwrap_err().hints(), [hint]);
+        assert_eq!(parse_route_destination(text).unwrap_err().hints(), [hint]);
     }
     assert_eq!(
-        subnet("10.1.2.3").unwrap_err().hints(),
+        parse_subnet("10.1.2.3").unwrap_err().hints(),
         ["write 10.1.2.0/24"]
     );
-    assert_eq!(destination("10.1.2.3").unwrap().to_string(), "10.1.2.3/32");
-    assert_eq!(ip("10.0.0.5/24").unwrap_err().hints().len(), 1);
+    assert_eq!(
+        parse_route_destination("10.1.2.3").unwrap().to_string(),
+        "10.1.2.3/32"
+    );
+    assert_eq!(parse_ip("10.0.0.5/24").unwrap_err().hints().len(), 1);
 }
 
 #[test]
 fn routes_and_settings() {
-    keeps::<RouteSpec>("10.1.0.0/16 10.1.0.0/16,via=10.0.0.1,metric=5 fd01::/48,via=fe80::1");
-    keeps::<RouteSpec>("0.0.0.0/0,via=10.0.0.1,table=100 fd01::/48,table=4294967295");
+    assert_round_trips::<RouteSpec>(
+        "10.1.0.0/16 10.1.0.0/16,via=10.0.0.1,metric=5 fd01::/48,via=fe80::1",
+    );
+    assert_round_trips::<RouteSpec>("0.0.0.0/0,via=10.0.0.1,table=100 fd01::/48,table=4294967295");
     let default: RouteSpec = "default,via=fe80::1,table=7".parse().unwrap();
     assert_eq!(default.to_string(), "::/0,via=fe80::1,table=7");
-    refuses::<RouteSpec>(
+    assert_rejects::<RouteSpec>(
         "default,table=7 10.1.0.0/16,table=main 10.1.0.0/16,table=0 10.1.0.0/16,table=254",
         &[],
     );
-    refuses::<RouteSpec>(
+    assert_rejects::<RouteSpec>(
         "default 10.1.0.0 10.1.0.1/16 10.1.0.0/33 10.1.0.0/16,via= 10.1.0.0/16,via=fd00::1 10.1.0.0/16,mtu=0
          10.1.0.0/16,metric=-1 10.1.0.0/16,via=10.0.0.1,via=10.0.0.2 10.1.0.0/16,dev=x
          10.1.0.0/16,via=0.0.0.0",
         &[],
     );
-    refuses::<Sysctl>(
+    assert_rejects::<Sysctl>(
         "net.ipv4.ip_forward net.ipv4.ip_forward= kernel.panic=1 net/../kernel/panic=1 net//x=1
          vm.swappiness=1 =1",
         &["net.ipv4.x=1\n2"],
@@ -198,7 +203,7 @@ fn routes_and_settings() {
 
 #[test]
 fn places_of_a_switchs_database() {
-    rewrites::<OvsdbRemote>(&[
+    assert_normalizes::<OvsdbRemote>(&[
         ("unix:/run/ovs/db.sock", "unix:/run/ovs/db.sock"),
         ("unix:///run/db.sock", "unix:/run/db.sock"),
         ("//run//db.sock", "unix:/run/db.sock"),
@@ -208,7 +213,7 @@ fn places_of_a_switchs_database() {
         ("tcp:[::1]:6640", "tcp:[::1]:6640"),
         ("tcp:[::1]", "tcp:[::1]:6640"),
     ]);
-    refuses::<OvsdbRemote>(
+    assert_rejects::<OvsdbRemote>(
         "unix: unix:db.sock db.sock tcp:10.0.0.1:6640 tcp:0.0.0.0:6640 tcp:127.0.0.1:0
          tcp:127.0.0.1:65536 tcp:localhost:6640 tcp: ssl:127.0.0.1:6640 punix:/run/db.sock
          http://127.0.0.1",
@@ -219,31 +224,31 @@ fn places_of_a_switchs_database() {
 #[test]
 fn numbers() {
     assert_eq!("16777215".parse::<Vni>().unwrap().0, 0x00ff_ffff);
-    refuses::<Vni>("0 16777216 +1 -1 0x1 99999999999", &["1 "]);
+    assert_rejects::<Vni>("0 16777216 +1 -1 0x1 99999999999", &["1 "]);
     assert_eq!("4294967295".parse::<TunnelKey>().unwrap().0, u32::MAX);
-    refuses::<TunnelKey>("4294967296", &[]);
-    refuses::<UdpPort>("0 65536", &[]);
+    assert_rejects::<TunnelKey>("4294967296", &[]);
+    assert_rejects::<UdpPort>("0 65536", &[]);
     assert_eq!("inherit".parse::<Ttl>().unwrap().0, 0);
-    refuses::<Ttl>("0 256 +1 0x -1", &[]);
+    assert_rejects::<Ttl>("0 256 +1 0x -1", &[]);
     assert_eq!("0x10".parse::<Tos>().unwrap().0, 16);
-    refuses::<Tos>("256 1", &[]);
-    refuses::<Mtu>("67 65536 +1500 1500x -1", &[]);
+    assert_rejects::<Tos>("256 1", &[]);
+    assert_rejects::<Mtu>("67 65536 +1500 1500x -1", &[]);
     assert_eq!("3600".parse::<DhcpTimeout>().unwrap(), DhcpTimeout(3600));
     assert_eq!("1m30s".parse::<DhcpTimeout>().unwrap(), DhcpTimeout(90));
-    refuses::<DhcpTimeout>("0 +5 -1 3601 1.5 1.5s 61m", &[]);
+    assert_rejects::<DhcpTimeout>("0 +5 -1 3601 1.5 1.5s 61m", &[]);
 }
 
 #[test]
 fn client_ids() {
-    keeps::<DhcpClientId>("web-1 host/web/eth1 01:02:00:00:00:00:01 00:00 ff:01 01");
-    refuses::<DhcpClientId>(": 0:1 01: 01:0g 01:+1 ä", &["a b", &"x".repeat(128)]);
-    refuses::<DhcpClientId>(&vec!["00"; 129].join(":"), &[]);
+    assert_round_trips::<DhcpClientId>("web-1 host/web/eth1 01:02:00:00:00:00:01 00:00 ff:01 01");
+    assert_rejects::<DhcpClientId>(": 0:1 01: 01:0g 01:+1 ä", &["a b", &"x".repeat(128)]);
+    assert_rejects::<DhcpClientId>(&vec!["00"; 129].join(":"), &[]);
 }
 
 #[test]
 fn vlans() {
-    keeps::<VlanId>("1 10 4094");
-    refuses_for::<VlanId>(&[
+    assert_round_trips::<VlanId>("1 10 4094");
+    assert_rejects_with_reason::<VlanId>(&[
         ("", "it is empty"),
         ("0", "means no VLAN"),
         ("4095", "reserved"),
@@ -256,9 +261,9 @@ fn vlans() {
     ]);
     assert_eq!(serde_json::to_string(&VlanId::new(10)).unwrap(), "10");
     assert!(serde_json::from_str::<VlanId>("4095").is_err());
-    keeps::<VlanSet>("1 10,20-29 63-65,4094");
-    rewrites::<VlanSet>(&[("29,20-28", "20-29"), ("5-5", "5")]);
-    refuses_for::<VlanSet>(&[
+    assert_round_trips::<VlanSet>("1 10,20-29 63-65,4094");
+    assert_normalizes::<VlanSet>(&[("29,20-28", "20-29"), ("5-5", "5")]);
+    assert_rejects_with_reason::<VlanSet>(&[
         ("", "it is empty"),
         ("10-5", "`10-5` is not ascending"),
         ("10,10", "10 is in it twice"),
@@ -277,13 +282,13 @@ fn vlans() {
 
 #[test]
 fn ports_in_vlans() {
-    keeps::<Trunk>("10 10,20-29 10,native=5 1-4094");
-    rewrites::<Trunk>(&[
+    assert_round_trips::<Trunk>("10 10,20-29 10,native=5 1-4094");
+    assert_normalizes::<Trunk>(&[
         ("20-29,10", "10,20-29"),
         ("10,11,12", "10-12"),
         ("10-12,native=11", "10,12,native=11"),
     ]);
-    refuses_for::<Trunk>(&[
+    assert_rejects_with_reason::<Trunk>(&[
         ("", "it is empty"),
         ("native=5", "once, after the list"),
         ("10,native=10", "no VLAN but the native one"),
@@ -293,25 +298,25 @@ fn ports_in_vlans() {
         ("10,native=", "`` is not a VLAN"),
         ("10,", "`` is not a VLAN"),
     ]);
-    keeps::<PortVlan>("10 trunk:10 trunk:10,20-29,native=5");
-    keeps::<VlanProtocol>("802.1Q 802.1ad");
-    refuses::<VlanProtocol>("802.1x", &[]);
+    assert_round_trips::<PortVlanMode>("10 trunk:10 trunk:10,20-29,native=5");
+    assert_round_trips::<VlanProtocol>("802.1Q 802.1ad");
+    assert_rejects::<VlanProtocol>("802.1x", &[]);
 }
 
 #[test]
 fn measures_of_a_shape() {
-    keeps::<Rate>("10mbit 1500kbit 8008bit 1gbit 1000gbit");
-    refuses::<Rate>(
+    assert_round_trips::<Rate>("10mbit 1500kbit 8008bit 1gbit 1000gbit");
+    assert_rejects::<Rate>(
         "mbit 10 -1mbit 1e6bit 10mbitt 1..5mbit 1.mbit .5mbit 999bit 1001gbit
          99999999999999999999tbit ١mbit",
         &["10 mbit", "10mbit\n"],
     );
-    keeps::<Size>("1601b 32kb 1mb");
-    refuses::<Size>("0 4gb kb -1 10q 0.1", &[]);
-    keeps::<Time>("1s 1500ms 200us 1ns");
-    refuses::<Time>("0ms 100 3601s 1m -1ms 0.1ns", &[]);
-    keeps::<Percent>("1% 0.1% 33.333333% 100% 0.000001%");
-    refuses::<Percent>("0% 1 101% 100.000001% 1%% -1% 0.0000001%", &[]);
+    assert_round_trips::<ByteSize>("1601b 32kb 1mb");
+    assert_rejects::<ByteSize>("0 4gb kb -1 10q 0.1", &[]);
+    assert_round_trips::<Nanoseconds>("1s 1500ms 200us 1ns");
+    assert_rejects::<Nanoseconds>("0ms 100 3601s 1m -1ms 0.1ns", &[]);
+    assert_round_trips::<Percent>("1% 0.1% 33.333333% 100% 0.000001%");
+    assert_rejects::<Percent>("0% 1 101% 100.000001% 1%% -1% 0.0000001%", &[]);
 }
 
 #[test]
@@ -327,7 +332,7 @@ fn near_misses_of_names() {
         ("cache", None),
         ("br0", None),
     ] {
-        assert_eq!(near_miss(word, names), meant, "{word}");
+        assert_eq!(find_similar_name(word, names), meant, "{word}");
     }
-    assert_eq!(near_miss("H2", ["h1", "h2"]), Some("h2"));
+    assert_eq!(find_similar_name("H2", ["h1", "h2"]), Some("h2"));
 }

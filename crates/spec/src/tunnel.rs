@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{listed, words};
+use crate::{join_with_commas, keyword_enum};
 use netpipe_base::{Error, Result};
 
-words! {
+keyword_enum! {
     /// How packets get from host to host.
-    TunnelKind, "a kind of tunnel", format!("the kinds are: {}", listed(Self::ALL)),
+    TunnelKind, "a kind of tunnel", format!("the kinds are: {}", join_with_commas(Self::ALL)),
     {
         /// IP packets in GRE (RFC 2784), over either family.
         Gre = "gre",
@@ -31,23 +31,23 @@ impl TunnelKind {
     }
 
     /// Whether it carries Ethernet frames, so that it can be a bridge's port.
-    pub fn has_frames(self) -> bool {
+    pub fn carries_ethernet(self) -> bool {
         self != Self::Gre
     }
 
     /// Refuses a tunnel that cannot lead to several hosts.
-    pub fn check_peers(self, has_bridge: bool) -> Result<()> {
+    pub fn check_supports_peers(self, has_bridge: bool) -> Result<()> {
         if has_bridge || self == Self::Vxlan {
             return Ok(());
         }
         Err(
             Error::usage(format!("a {self} tunnel without a bridge has no peers"))
-                .hint("several hosts need vxlan, or gretap or geneve with --bridge"),
+                .with_hint("several hosts need vxlan, or gretap or geneve with --bridge"),
         )
     }
 
     /// The UDP port that the standard gives it.
-    pub fn usual_port(self) -> Option<u16> {
+    pub fn default_udp_port(self) -> Option<u16> {
         match self {
             Self::Vxlan => Some(4789),
             Self::Geneve => Some(6081),
@@ -60,12 +60,12 @@ impl TunnelKind {
         match (self, over_ipv6) {
             (Self::Gre, true) => "ip6gre",
             (Self::Gretap, true) => "ip6gretap",
-            _ => self.word(),
+            _ => self.as_str(),
         }
     }
 
     /// The kernel module it is in.
-    pub fn module(self, over_ipv6: bool) -> &'static str {
+    pub fn kernel_module(self, over_ipv6: bool) -> &'static str {
         match self {
             Self::Vxlan => "vxlan",
             Self::Geneve => "geneve",
@@ -84,7 +84,7 @@ impl TunnelKind {
             _ if keyed => 4 + 4,
             _ => 4,
         };
-        outer + own + if self.has_frames() { 14 } else { 0 }
+        outer + own + if self.carries_ethernet() { 14 } else { 0 }
     }
 }
 
@@ -123,7 +123,7 @@ impl Encap {
     }
 
     /// The largest packet that gets over an underlay of that MTU in one piece.
-    pub fn mtu_over(&self, underlay: u32) -> u32 {
+    pub fn mtu_over_underlay(&self, underlay: u32) -> u32 {
         let keyed = self.kind.is_gre() && self.id.is_some();
         let overhead = self.kind.overhead(self.is_over_ipv6(), keyed);
         underlay.saturating_sub(overhead)
@@ -132,7 +132,7 @@ impl Encap {
     /// The same as the kernel keeps it: gretap over IPv6 has a name of its own there, and
     /// Geneve has no end here.
     #[must_use]
-    pub fn as_kept(&self) -> Self {
+    pub fn to_kernel_form(&self) -> Self {
         let mut kept = self.clone();
         match self.kind {
             TunnelKind::Gretap if self.is_over_ipv6() => kept.kind = TunnelKind::Ip6gretap,
@@ -145,8 +145,8 @@ impl Encap {
     /// Whether the kernel would take the two for one tunnel and refuse the second
     /// (`ip_tunnel_find` in net/ipv4/ip_tunnel.c, `vxlan_vni_in_use` in
     /// drivers/net/vxlan/vxlan_core.c, `geneve_find_dev` in drivers/net/geneve.c).
-    pub fn clashes(&self, other: &Self) -> bool {
-        let (one, other) = (self.as_kept(), other.as_kept());
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let (one, other) = (self.to_kernel_form(), other.to_kernel_form());
         let same = one.kind == other.kind
             && one.id == other.id
             && one.is_over_ipv6() == other.is_over_ipv6();
@@ -158,7 +158,7 @@ impl Encap {
     }
 
     /// The identity of a tunnel among others, in words: `VNI 10 on UDP port 4789`.
-    pub fn identity(&self) -> String {
+    pub fn describe_key_or_vni(&self) -> String {
         match (self.kind.is_gre(), self.id) {
             (true, Some(key)) => format!("key {key} between these ends"),
             (true, None) => "no key between these ends".into(),

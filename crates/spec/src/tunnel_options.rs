@@ -6,22 +6,22 @@ use ipnetwork::IpNetwork;
 
 use crate::{
     IfName, Mtu, StaticAddress, Tos, Trunk, Ttl, TunnelKey, TunnelKind, TunnelSpec, UdpPort,
-    VlanEdits, VlanId, Vni, destination, ip, options,
+    VlanEdits, VlanId, Vni, define_options, parse_ip, parse_route_destination,
 };
 
 // The ends and the encapsulation. Docker's networks have these options too.
-options! {
+define_options! {
     #[derive(serde::Serialize)]
     pub struct TunnelOptions {
         /// The address of this host [default: the source address of the route to the other host]
         #[arg(long, value_name = "IP")]
-        local: Option<IpAddr> = ip,
+        local: Option<IpAddr> = parse_ip,
         /// The address of the other host; for a mesh, of every other host
         #[arg(long, value_name = "IP", value_delimiter = ',')]
-        remote: Vec<IpAddr> = ip,
+        remote: Vec<IpAddr> = parse_ip,
         /// vxlan: the multicast group of the hosts; needs --dev
         #[arg(long, value_name = "IP")]
-        group: Option<IpAddr> = ip,
+        group: Option<IpAddr> = parse_ip,
         /// gre, gretap, ip6gretap: the key, which separates tunnels between the same hosts
         #[arg(long, value_name = "N")]
         key: Option<TunnelKey>,
@@ -49,7 +49,7 @@ options! {
 
 impl TunnelOptions {
     /// A tunnel with these options, and without a bridge or addresses.
-    pub fn spec(self, kind: TunnelKind, name: IfName) -> TunnelSpec {
+    pub fn into_spec(self, kind: TunnelKind, name: IfName) -> TunnelSpec {
         TunnelSpec {
             kind,
             name,
@@ -75,7 +75,7 @@ impl TunnelOptions {
 }
 
 // The use of the tunnel's link on this host.
-options! {
+define_options! {
     #[derive(serde::Serialize)]
     pub struct TunnelLinkOptions {
         /// vxlan: do not learn MACs from received frames
@@ -95,17 +95,17 @@ options! {
         addresses: Vec<StaticAddress>,
         /// gre: a subnet behind the other host; repeatable
         #[arg(long = "route", value_name = "SUBNET", value_delimiter = ',')]
-        routes: Vec<IpNetwork> = destination,
+        routes: Vec<IpNetwork> = parse_route_destination,
     }
 }
 
 impl TunnelLinkOptions {
-    pub fn add_to(self, spec: TunnelSpec) -> TunnelSpec {
+    pub fn merge_into_spec(self, spec: TunnelSpec) -> TunnelSpec {
         TunnelSpec {
             learning: !self.no_learning,
             bridge: self.bridge,
             vlan: self.vlan,
-            vlans: VlanEdits::of_trunk(self.trunk),
+            vlans: VlanEdits::from_trunk(self.trunk),
             addresses: self.addresses,
             routes: self.routes,
             ..spec

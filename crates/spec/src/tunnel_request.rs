@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::ip::is_link_local;
+use crate::ip::is_ipv6_link_local;
 use crate::{
-    Encap, IfName, LEAST_MTU_OF_IPV6, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, UdpPort,
+    Encap, IPV6_MIN_MTU, IfName, Mtu, StaticAddress, Trunk, TunnelKey, TunnelKind, UdpPort,
     VlanEdits, VlanId, Vni,
 };
 use netpipe_base::{Error, Result};
@@ -51,8 +51,8 @@ pub struct TunnelSpec {
     pub routes: Vec<IpNetwork>,
 }
 
-fn usage(what: impl Into<String>, hint: impl Into<String>) -> Error {
-    Error::usage(what).hint(hint)
+fn usage_error(what: impl Into<String>, hint: impl Into<String>) -> Error {
+    Error::usage(what).with_hint(hint)
 }
 
 impl TunnelSpec {
@@ -61,9 +61,9 @@ impl TunnelSpec {
     /// # Errors
     /// A usage error that says which do not.
     pub fn validated(self) -> Result<Self> {
-        self.check_ends()?;
+        self.check_endpoints()?;
         self.check_families()?;
-        self.check_identity()?;
+        self.check_key_and_vni()?;
         self.check_bridge()?;
         self.check_addresses()?;
         Ok(self)
@@ -71,7 +71,7 @@ impl TunnelSpec {
 
     /// The parameters for the kernel, with the host's own address.
     pub fn encap(&self, local: Option<IpAddr>) -> Encap {
-        let usual = self.kind.usual_port();
+        let usual = self.kind.default_udp_port();
         Encap {
             kind: self.kind,
             local,
@@ -89,11 +89,11 @@ impl TunnelSpec {
     }
 
     /// The tunnel of a network in `vlan`: a trunk that has this VLAN, or else an access port.
-    pub fn for_network(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
-        let vlans = VlanEdits::of_trunk(trunk);
+    pub fn with_network_vlan(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
+        let vlans = VlanEdits::from_trunk(trunk);
         if let Some(id) = vlan.filter(|id| !vlans.is_empty() && !vlans.added.contains(*id)) {
             let why = format!("the tunnel's trunk lacks the network's VLAN {id}");
-            return Err(usage(why, "add that VLAN to the option `trunk`"));
+            return Err(usage_error(why, "add that VLAN to the option `trunk`"));
         }
         let vlan = vlan.filter(|_| vlans.is_empty());
         Ok(Self {
@@ -103,27 +103,27 @@ impl TunnelSpec {
         })
     }
 
-    fn check_ends(&self) -> Result<()> {
+    fn check_endpoints(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         if let Some(local) = self.local {
-            check_end("--local", local, "specify an address of this host")?;
+            check_tunnel_endpoint("--local", local, "specify an address of this host")?;
         }
         for remote in self.remotes() {
-            check_end(
+            check_tunnel_endpoint(
                 "--remote",
                 remote,
                 "specify the other host's address; pass a multicast group of VXLAN to --group",
             )?;
         }
-        self.check_group()?;
+        self.check_group_or_remote()?;
         if self.remotes().any(|remote| Some(remote) == self.local) {
-            return Err(usage(
+            return Err(usage_error(
                 "--remote is the same address as --local",
                 "specify the other host's address as --remote",
             ));
         }
         if *kind == TunnelKind::Geneve && dev.is_some() {
-            return Err(usage(
+            return Err(usage_error(
                 "a geneve tunnel takes no --dev",
                 "the kernel's route to the remote decides; see `ip route get`",
             ));
@@ -132,30 +132,30 @@ impl TunnelSpec {
     }
 
     /// The group, and that something tells where the tunnel leads.
-    fn check_group(&self) -> Result<()> {
+    fn check_group_or_remote(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         match self.group {
-            Some(_) if *kind != TunnelKind::Vxlan => Err(usage(
+            Some(_) if *kind != TunnelKind::Vxlan => Err(usage_error(
                 format!("a {kind} tunnel has no multicast group"),
                 "pass --remote; only vxlan accepts --group",
             )),
-            Some(_) if self.remote.is_some() => Err(usage(
+            Some(_) if self.remote.is_some() => Err(usage_error(
                 "--group and --remote exclude each other",
                 "with --group, single hosts are added with `netpipe tunnel peer add`",
             )),
-            Some(group) if !group.is_multicast() => Err(usage(
+            Some(group) if !group.is_multicast() => Err(usage_error(
                 format!("`{group}` is not a multicast group"),
                 "write one such as 239.1.1.1 or ff05::100; a host goes to --remote",
             )),
-            Some(_) if dev.is_none() => Err(usage(
+            Some(_) if dev.is_none() => Err(usage_error(
                 "--group needs --dev",
                 "specify the link that reaches the group: --dev eth0",
             )),
-            None if self.remote.is_none() && *kind != TunnelKind::Vxlan => Err(usage(
+            None if self.remote.is_none() && *kind != TunnelKind::Vxlan => Err(usage_error(
                 format!("a {kind} tunnel needs --remote"),
                 "specify the other host's address",
             )),
-            None if self.remote.is_none() && self.local.is_none() => Err(usage(
+            None if self.remote.is_none() && self.local.is_none() => Err(usage_error(
                 "the tunnel has no other end",
                 "pass --remote or --group, or --local and then `netpipe tunnel peer add`",
             )),
@@ -168,19 +168,19 @@ impl TunnelSpec {
         let mut families = ends.iter().map(IpAddr::is_ipv6);
         let ipv6 = families.next().unwrap_or_default();
         if families.any(|family| family != ipv6) {
-            return Err(usage(
+            return Err(usage_error(
                 "the tunnel's ends are of different address families",
                 "specify both as IPv4 or both as IPv6 addresses",
             ));
         }
         if self.kind == TunnelKind::Ip6gretap && !ipv6 {
-            return Err(usage(
+            return Err(usage_error(
                 "an ip6gretap tunnel goes over IPv6, and its ends are IPv4 addresses",
                 "write gretap, or specify IPv6 addresses",
             ));
         }
-        if ends.iter().any(|ip| is_link_local(*ip)) && self.dev.is_none() {
-            return Err(usage(
+        if ends.iter().any(|ip| is_ipv6_link_local(*ip)) && self.dev.is_none() {
+            return Err(usage_error(
                 "a link-local end needs --dev",
                 "specify the link that it is on: --dev eth0",
             ));
@@ -188,34 +188,34 @@ impl TunnelSpec {
         Ok(())
     }
 
-    fn check_identity(&self) -> Result<()> {
+    fn check_key_and_vni(&self) -> Result<()> {
         let kind = self.kind;
         if kind.is_gre() {
             if self.vni.is_some() {
-                return Err(usage(
+                return Err(usage_error(
                     format!("a {kind} tunnel has no VNI"),
                     "GRE tunnels have a --key instead",
                 ));
             }
             if self.port.is_some() {
-                return Err(usage(
+                return Err(usage_error(
                     format!("a {kind} tunnel has no UDP port"),
                     "GRE is a protocol of its own, beside UDP",
                 ));
             }
         } else if self.key.is_some() {
-            return Err(usage(
+            return Err(usage_error(
                 format!("a {kind} tunnel has no key"),
                 "it has a --vni instead",
             ));
         } else if self.vni.is_none() {
-            return Err(usage(
+            return Err(usage_error(
                 format!("a {kind} tunnel needs --vni"),
                 "specify the number of its network, 1 to 16777215, the same on all hosts",
             ));
         }
         if !self.learning && kind != TunnelKind::Vxlan {
-            return Err(usage(
+            return Err(usage_error(
                 format!("a {kind} tunnel does not learn MACs, so --no-learning has no effect"),
                 "leave it out",
             ));
@@ -225,36 +225,36 @@ impl TunnelSpec {
 
     fn check_bridge(&self) -> Result<()> {
         let Self { kind, bridge, .. } = self;
-        if bridge.is_some() && !kind.has_frames() {
-            return Err(usage(
+        if bridge.is_some() && !kind.carries_ethernet() {
+            return Err(usage_error(
                 "a gre tunnel carries IP packets, no Ethernet frames, so it cannot be a \
                  bridge's port",
                 "write gretap, or give it --address and --route",
             ));
         }
         if self.vlan.is_some() && bridge.is_none() {
-            return Err(usage(
+            return Err(usage_error(
                 "--vlan needs --bridge",
                 "it says which VLAN of the bridge the tunnel's port is in",
             ));
         }
         if !self.vlans.is_empty() && (bridge.is_none() || self.vlan.is_some()) {
-            return Err(usage(
+            return Err(usage_error(
                 "--trunk needs --bridge, and cannot be used with --vlan",
                 "--trunk carries several VLANs of a bridge with tags, and --vlan one without",
             ));
         }
         if !self.peers.is_empty() {
-            kind.check_peers(bridge.is_some())?;
+            kind.check_supports_peers(bridge.is_some())?;
         }
         if bridge.is_some() && !self.addresses.is_empty() {
-            return Err(usage(
+            return Err(usage_error(
                 "a bridge's port has no addresses of its own",
                 "give them to the bridge: netpipe bridge add BRIDGE --address ADDRESS",
             ));
         }
         if bridge.as_ref() == Some(&self.name) {
-            return Err(usage(
+            return Err(usage_error(
                 "the tunnel and its bridge have the same name",
                 "give each its own",
             ));
@@ -263,20 +263,20 @@ impl TunnelSpec {
     }
 
     fn check_addresses(&self) -> Result<()> {
-        if !self.routes.is_empty() && self.kind.has_frames() {
-            return Err(usage(
+        if !self.routes.is_empty() && self.kind.carries_ethernet() {
+            return Err(usage_error(
                 format!("--route needs a gre tunnel, and this is {}", self.kind),
                 "a route over frames needs a next hop: `ip route add SUBNET via HOST`",
             ));
         }
         if let Some(address) = self.addresses.iter().find(|one| one.gateway.is_some()) {
-            return Err(usage(
+            return Err(usage_error(
                 format!("`{address}` names a gateway"),
                 "the address of a tunnel has no gateway; pass --route SUBNET",
             ));
         }
         if let Some(route) = self.routes.iter().find(|one| one.ip() != one.network()) {
-            return Err(usage(
+            return Err(usage_error(
                 format!("`{route}` has host bits set"),
                 format!("did you mean {}/{}?", route.network(), route.prefix()),
             ));
@@ -284,8 +284,8 @@ impl TunnelSpec {
         let ipv6 = self.addresses.iter().any(|one| one.ip.is_ipv6())
             || self.routes.iter().any(IpNetwork::is_ipv6);
         match self.mtu {
-            Some(mtu) if ipv6 && mtu.0 < LEAST_MTU_OF_IPV6 => Err(usage(
-                format!("IPv6 needs an MTU of at least {LEAST_MTU_OF_IPV6}"),
+            Some(mtu) if ipv6 && mtu.0 < IPV6_MIN_MTU => Err(usage_error(
+                format!("IPv6 needs an MTU of at least {IPV6_MIN_MTU}"),
                 "pass a larger --mtu",
             )),
             _ => Ok(()),
@@ -297,7 +297,7 @@ impl TunnelSpec {
 ///
 /// # Errors
 /// A usage error that says why.
-pub fn check_end(option: &str, ip: IpAddr, hint: &str) -> Result<()> {
+pub fn check_tunnel_endpoint(option: &str, ip: IpAddr, hint: &str) -> Result<()> {
     let why = match ip {
         ip if ip.is_unspecified() => "is the unspecified address",
         ip if ip.is_multicast() => "is a multicast group",
@@ -305,5 +305,5 @@ pub fn check_end(option: &str, ip: IpAddr, hint: &str) -> Result<()> {
         IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0 => "is reserved",
         _ => return Ok(()),
     };
-    Err(usage(format!("{option} `{ip}` {why}"), hint))
+    Err(usage_error(format!("{option} `{ip}` {why}"), hint))
 }

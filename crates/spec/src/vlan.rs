@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{digits, refused, serde_as_text, words};
+use crate::{invalid_value_error, keyword_enum, parse_digits, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// The number of a VLAN, 1 to 4094.
@@ -15,7 +15,7 @@ pub struct VlanId(u16);
 
 impl VlanId {
     /// The largest number that a VLAN can have.
-    pub const LAST: u16 = 4094;
+    pub const MAX: u16 = 4094;
 
     /// The VLAN of a new bridge's ports (`br_vlan_init` in net/bridge/br_vlan.c).
     pub const DEFAULT: Self = Self(1);
@@ -26,7 +26,7 @@ impl VlanId {
 
     /// The VLAN of that number; none if there can be none.
     pub fn new(number: u16) -> Option<Self> {
-        (1..=Self::LAST).contains(&number).then_some(Self(number))
+        (1..=Self::MAX).contains(&number).then_some(Self(number))
     }
 }
 
@@ -48,11 +48,11 @@ impl FromStr for VlanId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some(id) = digits(text).and_then(Self::new) {
+        if let Some(id) = parse_digits(text).and_then(Self::new) {
             return Ok(id);
         }
         // IEEE 802.1Q-2018, table 9-2.
-        let why = match digits::<u64>(text) {
+        let why = match parse_digits::<u64>(text) {
             _ if text.is_empty() => "it is empty",
             Some(0) => "0 means no VLAN",
             Some(4095) => "4095 is reserved",
@@ -60,7 +60,11 @@ impl FromStr for VlanId {
             None => "it is not a number",
         };
         let hint = "a VLAN is a number from 1 to 4094";
-        Err(refused(text, format_args!("a VLAN: {why}"), hint))
+        Err(invalid_value_error(
+            text,
+            format_args!("a VLAN: {why}"),
+            hint,
+        ))
     }
 }
 
@@ -70,7 +74,7 @@ impl fmt::Display for VlanId {
     }
 }
 
-words! {
+keyword_enum! {
     /// How a VLAN's frames are marked (IFLA_BR_VLAN_PROTOCOL, IFLA_VLAN_PROTOCOL), in iproute2's words.
     #[derive(Default)]
     VlanProtocol {
@@ -92,7 +96,7 @@ impl VlanProtocol {
     }
 
     /// The protocol with that number in the frame.
-    pub fn of_ethertype(number: u16) -> Option<Self> {
+    pub fn from_ethertype(number: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.ethertype() == number)
     }
 }
@@ -101,10 +105,10 @@ impl FromStr for VlanProtocol {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let is_meant = |protocol: &Self| protocol.word().eq_ignore_ascii_case(text);
+        let is_meant = |protocol: &Self| protocol.as_str().eq_ignore_ascii_case(text);
         let found = Self::ALL.into_iter().find(is_meant);
         let hint = "write 802.1Q, or 802.1ad for VLANs that have VLANs in them";
-        found.ok_or_else(|| refused(text, "a VLAN protocol", hint))
+        found.ok_or_else(|| invalid_value_error(text, "a VLAN protocol", hint))
     }
 }
 
@@ -132,14 +136,15 @@ impl FromStr for Trunk {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        const NATIVE: &str = "native=";
-        let refuse = |why: &str, hint: &str| refused(text, format_args!("a trunk: {why}"), hint);
+        const NATIVE_PREFIX: &str = "native=";
+        let refuse =
+            |why: &str, hint: &str| invalid_value_error(text, format_args!("a trunk: {why}"), hint);
         let (list, last) = text.rsplit_once(',').unwrap_or((text, ""));
-        let (list, native) = match last.strip_prefix(NATIVE) {
+        let (list, native) = match last.strip_prefix(NATIVE_PREFIX) {
             Some(id) => (list, Some(id.parse::<VlanId>()?)),
             None => (text, None),
         };
-        if list.contains(NATIVE) {
+        if list.contains(NATIVE_PREFIX) {
             let why = "`native=` comes once, after the list";
             return Err(refuse(why, "write it as in 10,20-29,native=5"));
         }
@@ -171,16 +176,16 @@ serde_as_text!(Trunk);
 
 /// The VLANs of an attachment's port: `10` or `trunk:10,20-29,native=5`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PortVlan {
+pub enum PortVlanMode {
     /// It is in one VLAN, and its frames have no tag.
     Access(VlanId),
     /// It is in several, told apart by tags.
     Trunk(Trunk),
 }
 
-impl PortVlan {
+impl PortVlanMode {
     /// The one VLAN that the port is in without a tag.
-    pub fn access(&self) -> Option<VlanId> {
+    pub fn access_vlan(&self) -> Option<VlanId> {
         match self {
             Self::Access(id) => Some(*id),
             Self::Trunk(_) => None,
@@ -188,29 +193,29 @@ impl PortVlan {
     }
 }
 
-const TRUNK: &str = "trunk:";
+const TRUNK_PREFIX: &str = "trunk:";
 
-impl FromStr for PortVlan {
+impl FromStr for PortVlanMode {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        match text.strip_prefix(TRUNK) {
+        match text.strip_prefix(TRUNK_PREFIX) {
             Some(trunk) => trunk.parse().map(Self::Trunk),
             None => text.parse().map(Self::Access),
         }
     }
 }
 
-impl fmt::Display for PortVlan {
+impl fmt::Display for PortVlanMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Access(id) => write!(f, "{id}"),
-            Self::Trunk(trunk) => write!(f, "{TRUNK}{trunk}"),
+            Self::Trunk(trunk) => write!(f, "{TRUNK_PREFIX}{trunk}"),
         }
     }
 }
 
-serde_as_text!(PortVlan);
+serde_as_text!(PortVlanMode);
 
 /// The VLANs that a port of a bridge is in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,7 +233,7 @@ pub struct PortVlans {
 
 impl PortVlans {
     /// One VLAN, whose frames have no tag either way.
-    pub fn access(id: VlanId) -> Self {
+    pub fn for_access_port(id: VlanId) -> Self {
         let mut vlans = Self {
             pvid: Some(id),
             ..Self::default()
@@ -238,8 +243,8 @@ impl PortVlans {
     }
 
     /// The VLANs of a port without any setting: the bridge's default, if it has one.
-    pub fn default_of(default_pvid: Option<VlanId>) -> Self {
-        default_pvid.map(Self::access).unwrap_or_default()
+    pub fn from_default_pvid(default_pvid: Option<VlanId>) -> Self {
+        default_pvid.map(Self::for_access_port).unwrap_or_default()
     }
 
     pub fn contains(&self, id: VlanId) -> bool {
@@ -250,8 +255,8 @@ impl PortVlans {
         self.tagged.is_empty() && self.untagged.is_empty()
     }
 
-    pub fn all(&self) -> VlanSet {
-        self.tagged.and(&self.untagged)
+    pub fn all_vlans(&self) -> VlanSet {
+        self.tagged.union(&self.untagged)
     }
 
     /// The trunk that has just these VLANs, if one can.
@@ -293,13 +298,13 @@ impl fmt::Display for PortVlans {
     }
 }
 
-impl From<&PortVlan> for PortVlans {
-    fn from(port: &PortVlan) -> Self {
+impl From<&PortVlanMode> for PortVlans {
+    fn from(port: &PortVlanMode) -> Self {
         match port {
-            PortVlan::Access(id) => Self::access(*id),
-            PortVlan::Trunk(trunk) => Self {
+            PortVlanMode::Access(id) => Self::for_access_port(*id),
+            PortVlanMode::Trunk(trunk) => Self {
                 tagged: trunk.tagged.clone(),
-                ..Self::default_of(trunk.native)
+                ..Self::from_default_pvid(trunk.native)
             },
         }
     }
@@ -317,26 +322,26 @@ impl Default for VlanSet {
 }
 
 impl VlanSet {
-    fn place(id: VlanId) -> (usize, u64) {
+    fn bit_position(id: VlanId) -> (usize, u64) {
         let number = id.get();
         (usize::from(number / 64), 1 << (number % 64))
     }
 
     pub fn contains(&self, id: VlanId) -> bool {
-        let (word, bit) = Self::place(id);
+        let (word, bit) = Self::bit_position(id);
         self.0[word] & bit != 0
     }
 
     /// Puts a VLAN in; whether it was not there.
     pub fn insert(&mut self, id: VlanId) -> bool {
-        let (word, bit) = Self::place(id);
+        let (word, bit) = Self::bit_position(id);
         let new = self.0[word] & bit == 0;
         self.0[word] |= bit;
         new
     }
 
     pub fn remove(&mut self, id: VlanId) {
-        let (word, bit) = Self::place(id);
+        let (word, bit) = Self::bit_position(id);
         self.0[word] &= !bit;
     }
 
@@ -362,14 +367,14 @@ impl VlanSet {
     }
 
     /// This set and another one's VLANs.
-    pub fn and(&self, other: &Self) -> Self {
+    pub fn union(&self, other: &Self) -> Self {
         let mut all = self.clone();
         all.insert_all(other);
         all
     }
 
     /// Whether every VLAN of it is in another set.
-    pub fn is_within(&self, other: &Self) -> bool {
+    pub fn is_subset(&self, other: &Self) -> bool {
         self.without(other).is_empty()
     }
 
@@ -379,7 +384,7 @@ impl VlanSet {
 
     /// Its VLANs in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = VlanId> {
-        (1..=VlanId::LAST)
+        (1..=VlanId::MAX)
             .filter_map(VlanId::new)
             .filter(|id| self.contains(*id))
     }
@@ -397,7 +402,7 @@ impl VlanSet {
     }
 
     /// Its ranges as they are written: `10` or `20-29`.
-    pub fn parts(&self) -> Vec<String> {
+    pub fn range_strings(&self) -> Vec<String> {
         let part = |(first, last)| match first == last {
             true => format!("{first}"),
             false => format!("{first}-{last}"),
@@ -422,7 +427,7 @@ impl FromStr for VlanSet {
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: String| {
             let hint = "write numbers and ascending ranges, each VLAN once, as in 10,20-29";
-            refused(text, format_args!("a list of VLANs: {why}"), hint)
+            invalid_value_error(text, format_args!("a list of VLANs: {why}"), hint)
         };
         if text.is_empty() {
             return Err(refuse("it is empty".into()));
@@ -448,7 +453,7 @@ impl FromStr for VlanSet {
 
 impl fmt::Display for VlanSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.parts().join(","))
+        f.write_str(&self.range_strings().join(","))
     }
 }
 
@@ -462,15 +467,15 @@ serde_as_text!(VlanSet);
 
 #[cfg(test)]
 mod tests {
-    use super::{PortVlan, PortVlans, VlanId, VlanProtocol, VlanSet};
+    use super::{PortVlanMode, PortVlans, VlanId, VlanProtocol, VlanSet};
 
     #[test]
     fn a_ports_vlans_are_read_back() {
         for text in ["10", "trunk:10", "trunk:10,20-29,native=5"] {
-            let port: PortVlan = text.parse().unwrap();
+            let port: PortVlanMode = text.parse().unwrap();
             assert_eq!(port.to_string(), text);
             let json = serde_json::to_string(&port).unwrap();
-            assert_eq!(serde_json::from_str::<PortVlan>(&json).unwrap(), port);
+            assert_eq!(serde_json::from_str::<PortVlanMode>(&json).unwrap(), port);
         }
         let trunk = PortVlans::from(&"trunk:10,20-29,native=5".parse().unwrap());
         assert_eq!(trunk.tagged.to_string(), "10,20-29");
@@ -482,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_vlan_is_tagged_or_not_and_never_both() {
-        let mut vlans = PortVlans::access(VlanId(1));
+        let mut vlans = PortVlans::for_access_port(VlanId(1));
         vlans.add(&"1-3".parse().unwrap(), false);
         assert!(vlans.untagged.is_empty() && vlans.pvid == Some(VlanId(1)));
         vlans.remove(&"1-2".parse().unwrap());
@@ -493,7 +498,7 @@ mod tests {
     fn a_protocol_is_one_of_two() {
         for good in ["802.1Q", "802.1ad"] {
             let protocol: VlanProtocol = good.parse().unwrap();
-            let same = VlanProtocol::of_ethertype(protocol.ethertype());
+            let same = VlanProtocol::from_ethertype(protocol.ethertype());
             assert_eq!(same, Some(protocol));
         }
     }
@@ -502,8 +507,8 @@ mod tests {
     fn sets_are_added_and_subtracted() {
         let set = |text: &str| text.parse::<VlanSet>().unwrap();
         assert_eq!(set("1-10").without(&set("3-4")), set("1-2,5-10"));
-        assert_eq!(set("1-2").and(&set("3")), set("1-3"));
-        assert!(set("2").is_within(&set("1-3")) && !set("4").is_within(&set("1-3")));
+        assert_eq!(set("1-2").union(&set("3")), set("1-3"));
+        assert!(set("2").is_subset(&set("1-3")) && !set("4").is_subset(&set("1-3")));
         assert_eq!(set("1-2").ids().count(), 2);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::certificate::CertificateSummary;
-use crate::watch::Watchable;
+use crate::watch::WatchableKv;
 use crate::{Kv, KvUrl};
 use netpipe_base::Result;
 
@@ -18,7 +18,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The files of TLS, each in PEM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tls {
+pub struct ClientTlsFiles {
     /// The trusted CA certificates; none for those of the system.
     pub ca: Option<PathBuf>,
     pub cert: Option<PathBuf>,
@@ -27,20 +27,20 @@ pub struct Tls {
     pub server_name: Option<String>,
 }
 
-impl Tls {
-    pub fn is_given(&self) -> bool {
+impl ClientTlsFiles {
+    pub fn is_configured(&self) -> bool {
         *self != Self::default()
     }
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct User {
+pub struct UserCredentials {
     pub name: String,
     /// The password; it is never shown.
     pub password: String,
 }
 
-impl fmt::Debug for User {
+impl fmt::Debug for UserCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("User")
             .field("name", &self.name)
@@ -72,14 +72,14 @@ pub struct MemberInspection {
 
 /// Where a store is, and who asks: all that is needed to connect.
 #[derive(Debug, Clone)]
-pub struct Access {
+pub struct KvClientConfig {
     /// The members; any of them answers.
     pub endpoints: Vec<KvUrl>,
     /// Names further members at each dial, so that an open store follows a move.
     pub directory: Option<Arc<dyn MemberDirectory>>,
-    pub tls: Tls,
+    pub tls: ClientTlsFiles,
     /// The user; none where there is no authentication, or where the certificate says it.
-    pub user: Option<User>,
+    pub user: Option<UserCredentials>,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
     /// How long the store may take to answer a first question, for a caller that can do without it;
@@ -87,12 +87,12 @@ pub struct Access {
     pub answer_within: Option<Duration>,
 }
 
-impl Access {
+impl KvClientConfig {
     pub fn new(endpoints: impl IntoIterator<Item = KvUrl>) -> Self {
         Self {
             endpoints: endpoints.into_iter().collect(),
             directory: None,
-            tls: Tls::default(),
+            tls: ClientTlsFiles::default(),
             user: None,
             dial_timeout: DIAL_TIMEOUT,
             request_timeout: REQUEST_TIMEOUT,
@@ -101,21 +101,27 @@ impl Access {
     }
 
     /// The same from `URL[,URL]…`.
-    pub fn parse(text: &str) -> Result<Self> {
+    pub fn parse_endpoints(text: &str) -> Result<Self> {
         let urls = text.split(',').map(|url| url.trim().parse());
         Ok(Self::new(urls.collect::<Result<Vec<_>>>()?))
     }
 
     /// Opens the store; keys begin with `prefix` there, and each change is noted under `mark`,
     /// so that one whose answer was lost can be looked up.
-    pub fn open(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Kv>> {
-        Ok(self.watchable(prefix, mark)?)
+    pub fn open_store(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Kv>> {
+        Ok(self.open_watchable(prefix, mark)?)
     }
 
     #[cfg(feature = "etcd")]
-    pub(crate) fn watchable(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Watchable>> {
+    pub(crate) fn open_watchable(
+        &self,
+        prefix: &str,
+        mark: Vec<u8>,
+    ) -> Result<Box<dyn WatchableKv>> {
         let opened = crate::etcd::EtcdKv::open(self)?;
-        Ok(Box::new(opened.within(prefix).marked(mark)))
+        Ok(Box::new(
+            opened.with_key_prefix(prefix).with_marker_key(mark),
+        ))
     }
 
     #[cfg(not(feature = "etcd"))]
@@ -125,8 +131,12 @@ impl Access {
 
     /// Refuses: this program was built without a client.
     #[cfg(not(feature = "etcd"))]
-    pub(crate) fn watchable(&self, _prefix: &str, _mark: Vec<u8>) -> Result<Box<dyn Watchable>> {
+    pub(crate) fn open_watchable(
+        &self,
+        _prefix: &str,
+        _mark: Vec<u8>,
+    ) -> Result<Box<dyn WatchableKv>> {
         let message = "this netpipe was built without the client of a shared store";
-        Err(netpipe_base::Error::failed(message).hint("build it with --features etcd"))
+        Err(netpipe_base::Error::failed(message).with_hint("build it with --features etcd"))
     }
 }

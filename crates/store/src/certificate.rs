@@ -1,10 +1,10 @@
 //! Reads when X.509 certificates expire (RFC 5280, section 4.1). Nothing here verifies them.
 
-const INTEGER: u8 = 2;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-pub const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
+const DER_TAG_INTEGER: u8 = 2;
+const DER_TAG_UTC_TIME: u8 = 0x17;
+const DER_TAG_GENERALIZED_TIME: u8 = 0x18;
+pub const DER_TAG_SEQUENCE: u8 = 0x30;
+const DER_TAG_VERSION: u8 = 0xa0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateSummary {
@@ -17,17 +17,18 @@ pub struct CertificateSummary {
 
 impl CertificateSummary {
     pub fn from_der(der: &[u8]) -> Option<Self> {
-        let (certificate, _) = split_element(der, &[SEQUENCE])?;
-        let (fields, _) = split_element(certificate, &[SEQUENCE])?;
-        let fields = split_element(fields, &[VERSION]).map_or(fields, |(_, rest)| rest);
-        let (_serial, fields) = split_element(fields, &[INTEGER])?;
-        let (_algorithm, fields) = split_element(fields, &[SEQUENCE])?;
-        let (issuer, fields) = split_element(fields, &[SEQUENCE])?;
-        let (validity, fields) = split_element(fields, &[SEQUENCE])?;
-        let (subject, _) = split_element(fields, &[SEQUENCE])?;
+        let (certificate, _) = split_der_element(der, &[DER_TAG_SEQUENCE])?;
+        let (fields, _) = split_der_element(certificate, &[DER_TAG_SEQUENCE])?;
+        let fields = split_der_element(fields, &[DER_TAG_VERSION]).map_or(fields, |(_, rest)| rest);
+        let (_serial, fields) = split_der_element(fields, &[DER_TAG_INTEGER])?;
+        let (_algorithm, fields) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
+        let (issuer, fields) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
+        let (validity, fields) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
+        let (subject, _) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
 
-        let (_start, validity) = split_element(validity, &[UTC_TIME, GENERALIZED_TIME])?;
-        let (end, _) = split_element(validity, &[UTC_TIME, GENERALIZED_TIME])?;
+        let (_start, validity) =
+            split_der_element(validity, &[DER_TAG_UTC_TIME, DER_TAG_GENERALIZED_TIME])?;
+        let (end, _) = split_der_element(validity, &[DER_TAG_UTC_TIME, DER_TAG_GENERALIZED_TIME])?;
         Some(Self {
             issuer: issuer.into(),
             subject: subject.into(),
@@ -41,7 +42,7 @@ impl CertificateSummary {
 pub fn parse_certificates(pem: Vec<u8>) -> Vec<CertificateSummary> {
     use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
-    CertificateDer::pem_slice_iter(&netpipe_base::without_mark(pem))
+    CertificateDer::pem_slice_iter(&netpipe_base::strip_bom(pem))
         .map_while(Result::ok)
         .filter_map(|der| CertificateSummary::from_der(&der))
         .collect()
@@ -59,7 +60,7 @@ pub fn find_chain_expiry(chain: &[CertificateSummary]) -> Option<u64> {
 }
 
 /// Splits an element with one of these tags off DER (X.690). Returns its contents, and what follows.
-pub fn split_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'d [u8])> {
+pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'d [u8])> {
     let (tag, rest) = der.split_first()?;
     if !tags.contains(tag) {
         return None;

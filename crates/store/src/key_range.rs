@@ -1,8 +1,8 @@
 //! A range of keys.
 
 use crate::RangeRequest;
-use crate::state::Span;
-use crate::types::prefix_range;
+use crate::state::KeySpan;
+use crate::types::prefix_to_range;
 
 /// A range of keys by etcd's rules: see [`RangeRequest::range_end`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,17 +18,17 @@ impl KeyRange {
     }
 
     /// Every key that starts with `prefix`; all keys for an empty one.
-    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let (key, end) = prefix_range(prefix.into());
+    pub fn from_prefix(prefix: impl Into<Vec<u8>>) -> Self {
+        let (key, end) = prefix_to_range(prefix.into());
         Self { key, end }
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        Span::new(&self.key, &self.end).contains(key)
+        KeySpan::new(&self.key, &self.end).contains(key)
     }
 
     /// Whether every key of another range is in this one.
-    pub(crate) fn covers(&self, key: &[u8], end: &[u8]) -> bool {
+    pub(crate) fn contains_range(&self, key: &[u8], end: &[u8]) -> bool {
         self.contains(key)
             && match (&self.end[..], end) {
                 (_, []) | ([0], _) => true,
@@ -38,7 +38,7 @@ impl KeyRange {
     }
 
     /// The smallest range that covers all of these.
-    pub(crate) fn around(ranges: &[Self]) -> Self {
+    pub(crate) fn smallest_covering(ranges: &[Self]) -> Self {
         let key = ranges.iter().map(|range| range.key.clone()).min();
         let ends = ranges.iter().map(|range| match range.end.is_empty() {
             true => [&range.key[..], &[0]].concat(),
@@ -49,10 +49,10 @@ impl KeyRange {
     }
 
     /// The request for the number of its keys.
-    pub(crate) fn count(&self) -> RangeRequest {
+    pub(crate) fn count_request(&self) -> RangeRequest {
         RangeRequest {
             count_only: true,
-            ..RangeRequest::range(self.key.clone(), self.end.clone())
+            ..RangeRequest::for_range(self.key.clone(), self.end.clone())
         }
     }
 }
@@ -63,27 +63,31 @@ mod tests {
 
     #[test]
     fn a_range_covers_only_what_lies_within_it() {
-        let covers = |own: &KeyRange, key: &str, end: &str| own.covers(key.as_ref(), end.as_ref());
-        let prefix = KeyRange::prefix("a/");
+        let covers =
+            |own: &KeyRange, key: &str, end: &str| own.contains_range(key.as_ref(), end.as_ref());
+        let prefix = KeyRange::from_prefix("a/");
         for (key, end) in [("a/", "a0"), ("a/x", ""), ("a/x/", "a/x0")] {
             assert!(covers(&prefix, key, end), "{key}..{end}");
         }
         for (key, end) in [("a", "a0"), ("a0", ""), ("a/x", "b"), ("a/x", "\0")] {
             assert!(!covers(&prefix, key, end), "{key}..{end}");
         }
-        assert!(covers(&KeyRange::prefix(""), "a", "\0"));
+        assert!(covers(&KeyRange::from_prefix(""), "a", "\0"));
         assert!(covers(&KeyRange::new("a", ""), "a", ""));
         assert!(!covers(&KeyRange::new("a", ""), "a", "b"));
     }
 
     #[test]
     fn one_range_is_put_around_several() {
-        let (a, c) = (KeyRange::prefix("a/"), KeyRange::new("c", ""));
+        let (a, c) = (KeyRange::from_prefix("a/"), KeyRange::new("c", ""));
         assert_eq!(
-            KeyRange::around(&[c, a.clone()]),
+            KeyRange::smallest_covering(&[c, a.clone()]),
             KeyRange::new("a/", "c\0")
         );
         let open = KeyRange::new("b", "\0");
-        assert_eq!(KeyRange::around(&[open, a]), KeyRange::new("a/", "\0"));
+        assert_eq!(
+            KeyRange::smallest_covering(&[open, a]),
+            KeyRange::new("a/", "\0")
+        );
     }
 }

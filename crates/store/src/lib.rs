@@ -1,9 +1,9 @@
 //! The key-value store: etcd v3's data model behind one trait. It must not know networks or netpipe's records.
 //!
 //! [`Kv`] is what the rest of netpipe calls. [`LocalKv`] is the embedded form (one file, no
-//! server); [`Access`] opens a store that many hosts share. `state` is the state machine behind
+//! server); [`KvClientConfig`] opens a store that many hosts share. `state` is the state machine behind
 //! them: it knows redb transactions, but neither files nor locks, so that other backends can
-//! share it. [`Cache`] keeps ranges of either store in memory, by a [`watch`].
+//! share it. [`KvCache`] keeps ranges of either store in memory, by a [`watch`].
 
 pub mod access;
 mod batches;
@@ -30,24 +30,24 @@ pub mod types;
 mod url;
 pub mod watch;
 
-pub use access::Access;
-pub use batches::batches;
-pub use cache::{Cache, Change, Contents};
+pub use access::KvClientConfig;
+pub use batches::split_into_batches;
+pub use cache::{CacheContents, KvCache, KvCacheEvent};
 pub use key_range::KeyRange;
 pub use local::LocalKv;
-pub use location::Location;
-pub use refusal::{FULL_HINT, KvError, damaged, format_space_remedy};
+pub use location::StoreLocation;
+pub use refusal::{KvError, STORE_FULL_HINT, damaged_store_error, format_free_space_commands};
 pub use txn::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Op, OpResponse, PutRequest,
     PutResponse, Txn, TxnResponse,
 };
 pub use types::{
     KeyValue, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision, SortOrder,
-    SortTarget, prefix_end,
+    SortTarget, prefix_range_end,
 };
 pub use url::KvUrl;
 
-pub type Result<T, E = KvError> = std::result::Result<T, E>;
+pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 
 /// A store with etcd v3's data model: a sorted map of byte strings in which every change has a
 /// revision, with atomic compare-and-swap transactions and leases.
@@ -61,7 +61,7 @@ pub trait Kv: Send + Sync {
     /// # Errors
     /// [`KvError::EmptyKey`], [`KvError::Compacted`], [`KvError::FutureRevision`], or a storage
     /// failure.
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse>;
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse>;
 
     /// Evaluates the compares and runs one of the two lists of operations, atomically and in one
     /// revision (etcd: `KV.Txn`).
@@ -70,24 +70,24 @@ pub trait Kv: Send + Sync {
     /// [`KvError::EmptyKey`], [`KvError::DuplicateKey`], [`KvError::TooManyOps`],
     /// [`KvError::RequestTooLarge`], [`KvError::LeaseNotFound`], what [`Kv::range`] returns, or a
     /// storage failure. Nothing is changed by a transaction that fails.
-    fn txn(&self, txn: &Txn) -> Result<TxnResponse>;
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse>;
 
     /// As [`Kv::txn`], for a change that a power cut may undo until the next one is made: where
     /// that is cheaper it is not waited for until it is on disk. All see it at once all the same.
-    fn txn_later(&self, txn: &Txn) -> Result<TxnResponse> {
+    fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
         self.txn(txn)
     }
 
     /// The store that this one wraps. It gets the calls about compaction and leases that the
     /// wrapper does not implement, so a store that wraps none must implement all of them.
-    fn inner(&self) -> Result<&dyn Kv> {
+    fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         let lacking = netpipe_base::Error::failed("this store has neither leases nor compaction");
-        Err(KvError::storage(lacking))
+        Err(KvError::from_storage_error(lacking))
     }
 
     /// Whether a shared store is known to refuse changes for lack of space. Asking changes nothing.
     fn is_full(&self) -> bool {
-        self.inner().is_ok_and(Kv::is_full)
+        self.wrapped_store().is_ok_and(Kv::is_full)
     }
 
     /// Forgets what was superseded at or before `revision`; returns the current revision (etcd:
@@ -95,8 +95,8 @@ pub trait Kv: Send + Sync {
     ///
     /// # Errors
     /// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
-    fn compact(&self, revision: Revision) -> Result<Revision> {
-        self.inner()?.compact(revision)
+    fn compact(&self, revision: Revision) -> KvResult<Revision> {
+        self.wrapped_store()?.compact(revision)
     }
 
     /// Grants a lease of `ttl` seconds (at least 2), with an id of the store's choice if `id` is
@@ -104,8 +104,8 @@ pub trait Kv: Send + Sync {
     ///
     /// # Errors
     /// [`KvError::LeaseExists`], [`KvError::LeaseTtlTooLarge`].
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
-        self.inner()?.lease_grant(ttl, id)
+    fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
+        self.wrapped_store()?.lease_grant(ttl, id)
     }
 
     /// Ends a lease and deletes its keys, sorted, in one revision; returns the current revision
@@ -113,43 +113,49 @@ pub trait Kv: Send + Sync {
     ///
     /// # Errors
     /// [`KvError::LeaseNotFound`].
-    fn lease_revoke(&self, id: LeaseId) -> Result<Revision> {
-        self.inner()?.lease_revoke(id)
+    fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
+        self.wrapped_store()?.lease_revoke(id)
     }
 
     /// Renews a lease; returns its TTL in seconds, or 0 if there is no such lease (etcd:
     /// `Lease.LeaseKeepAlive`).
-    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
-        self.inner()?.lease_keepalive(id)
+    fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {
+        self.wrapped_store()?.lease_keepalive(id)
     }
 
     /// Returns what is left of a lease, with the keys attached to it if `keys` is set; an unknown
     /// lease has a TTL of −1 (etcd: `Lease.LeaseTimeToLive`).
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
-        self.inner()?.lease_time_to_live(id, keys)
+    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
+        self.wrapped_store()?.lease_time_to_live(id, keys)
     }
 
-    fn leases(&self) -> Result<Vec<LeaseId>> {
-        self.inner()?.leases()
+    fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
+        self.wrapped_store()?.list_leases()
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
-        Ok(self.range(&RangeRequest::key(key))?.kvs.into_iter().next())
+    fn get(&self, key: &[u8]) -> KvResult<Option<KeyValue>> {
+        Ok(self
+            .range(&RangeRequest::for_key(key))?
+            .kvs
+            .into_iter()
+            .next())
     }
 
     /// Returns every key that starts with `prefix`, sorted; all keys for an empty prefix.
-    fn prefix(&self, prefix: &[u8]) -> Result<Vec<KeyValue>> {
-        Ok(self.range(&RangeRequest::prefix(prefix))?.kvs)
+    fn get_prefix(&self, prefix: &[u8]) -> KvResult<Vec<KeyValue>> {
+        Ok(self.range(&RangeRequest::for_prefix(prefix))?.kvs)
     }
 
     /// Stores one key without a lease; returns the revision of the change.
-    fn put(&self, key: &[u8], value: &[u8]) -> Result<Revision> {
-        Ok(self.txn(&Txn::all([Op::put(key, value)]))?.revision)
+    fn put(&self, key: &[u8], value: &[u8]) -> KvResult<Revision> {
+        Ok(self
+            .txn(&Txn::unconditional([Op::put(key, value)]))?
+            .revision)
     }
 
     /// Deletes one key; returns whether it existed.
-    fn delete(&self, key: &[u8]) -> Result<bool> {
-        let response = self.txn(&Txn::all([Op::delete(key)]))?;
+    fn delete(&self, key: &[u8]) -> KvResult<bool> {
+        let response = self.txn(&Txn::unconditional([Op::delete(key)]))?;
         Ok(matches!(response.responses.first(), Some(OpResponse::Delete(d)) if d.deleted > 0))
     }
 }

@@ -3,20 +3,20 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use crate::local::{FILE_NAME, taken};
-use crate::watch::Watchable;
-use crate::{Access, KvError, KvUrl, LocalKv, Result, own_member};
-use netpipe_base::{Error, locked};
+use crate::local::{STORE_FILE_NAME, taken};
+use crate::watch::WatchableKv;
+use crate::{KvClientConfig, KvError, KvResult, KvUrl, LocalKv, own_member};
+use netpipe_base::{Error, lock_ignoring_poison};
 
 /// Where a store is. `mark` is the key that each change of a shared store writes: see
-/// [`Access::open`].
+/// [`KvClientConfig::open_store`].
 #[derive(Debug, Clone)]
-pub enum Location {
+pub enum StoreLocation {
     /// The embedded store of a state directory, or the member that has taken it over.
     Host { state_dir: PathBuf, mark: Vec<u8> },
     /// The keys behind `prefix` in a member or any etcd.
     Shared {
-        access: Box<Access>,
+        access: Box<KvClientConfig>,
         prefix: String,
         mark: Vec<u8>,
     },
@@ -24,59 +24,62 @@ pub enum Location {
 
 /// A store that is opened on first use, and again after a member has taken it over or given it back,
 /// or has learnt of other members.
-pub(crate) struct Handle {
-    location: Location,
-    open: Mutex<Option<(Arc<dyn Watchable>, Members)>>,
+pub(crate) struct LazyStoreHandle {
+    location: StoreLocation,
+    open: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
 }
 
 /// The members that stand in place of the embedded store, if one has taken it over.
-type Members = Option<Vec<KvUrl>>;
+type TakeoverMemberUrls = Option<Vec<KvUrl>>;
 
-impl Handle {
-    pub(crate) fn new(location: Location) -> Self {
+impl LazyStoreHandle {
+    pub(crate) fn new(location: StoreLocation) -> Self {
         let open = Mutex::default();
         Self { location, open }
     }
 
     /// The store. A missing embedded one reads as empty, and stays missing.
-    pub(crate) fn get(&self) -> Result<Arc<dyn Watchable>> {
+    pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
         let own = match &self.location {
-            Location::Host { state_dir, .. } if taken::was_taken(state_dir) => {
-                let access = own_member::access(&own_member::socket(state_dir));
-                Some(access.unwrap_or_else(|| Access::new([])))
+            StoreLocation::Host { state_dir, .. } if taken::is_taken_over_by_member(state_dir) => {
+                let access =
+                    own_member::load_client_config(&own_member::takeover_socket_path(state_dir));
+                Some(access.unwrap_or_else(|| KvClientConfig::new([])))
             }
             _ => None,
         };
         let members = own.as_ref().map(|access| access.endpoints.clone());
-        let known = || locked(&self.open);
+        let known = || lock_ignoring_poison(&self.open);
         if let Some((store, _)) = known().as_ref().filter(|(_, was)| *was == members) {
             return Ok(Arc::clone(store));
         }
         // Without the lock, or callers would wait for a silent store one after the other.
-        let store = self.connect(own).map_err(KvError::storage)?;
+        let store = self.open_store(own).map_err(KvError::from_storage_error)?;
         *known() = Some((Arc::clone(&store), members));
         Ok(store)
     }
 
     /// The store for a change, which makes a missing embedded one.
-    pub(crate) fn for_writing(&self) -> Result<Arc<dyn Watchable>> {
+    pub(crate) fn open_for_writing(&self) -> KvResult<Arc<dyn WatchableKv>> {
         match &self.location {
-            Location::Host { state_dir, .. } if !state_dir.join(FILE_NAME).exists() => Ok(
-                Arc::new(LocalKv::open(state_dir).map_err(KvError::storage)?),
-            ),
-            _ => self.get(),
+            StoreLocation::Host { state_dir, .. } if !state_dir.join(STORE_FILE_NAME).exists() => {
+                Ok(Arc::new(
+                    LocalKv::open(state_dir).map_err(KvError::from_storage_error)?,
+                ))
+            }
+            _ => self.get_or_open(),
         }
     }
 
-    fn connect(&self, own: Option<Access>) -> Result<Arc<dyn Watchable>, Error> {
+    fn open_store(&self, own: Option<KvClientConfig>) -> KvResult<Arc<dyn WatchableKv>, Error> {
         Ok(match &self.location {
-            Location::Shared {
+            StoreLocation::Shared {
                 access,
                 prefix,
                 mark,
-            } => access.watchable(prefix, mark.clone())?.into(),
-            Location::Host { state_dir, mark } => match own {
-                Some(access) => access.watchable("", mark.clone())?.into(),
+            } => access.open_watchable(prefix, mark.clone())?.into(),
+            StoreLocation::Host { state_dir, mark } => match own {
+                Some(access) => access.open_watchable("", mark.clone())?.into(),
                 None => Arc::new(LocalKv::open_read_only(state_dir)),
             },
         })

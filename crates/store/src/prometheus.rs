@@ -4,7 +4,7 @@
 use std::fmt::{Display, Write as _};
 
 #[derive(Debug, Clone, Copy)]
-pub enum Kind {
+pub enum MetricKind {
     Counter,
     Gauge,
     Histogram,
@@ -12,10 +12,10 @@ pub enum Kind {
 
 /// The labels of a sample, as they are written between the braces.
 #[derive(Debug, Clone, Default)]
-pub struct Labels(String);
+pub struct MetricLabels(String);
 
-impl Labels {
-    pub fn of(labels: &[(&str, &str)]) -> Self {
+impl MetricLabels {
+    pub fn from_pairs(labels: &[(&str, &str)]) -> Self {
         let mut all = Self::default();
         labels.iter().for_each(|(name, value)| all.add(name, value));
         all
@@ -42,7 +42,7 @@ impl Labels {
         self.0.push('"');
     }
 
-    pub fn with(&self, name: &str, value: &str) -> Self {
+    pub fn with_label(&self, name: &str, value: &str) -> Self {
         let mut all = self.clone();
         all.add(name, value);
         all
@@ -50,21 +50,21 @@ impl Labels {
 }
 
 #[derive(Default)]
-pub struct Text(String);
+pub struct MetricsText(String);
 
-impl Text {
+impl MetricsText {
     /// Writes a metric's header. All its samples must follow directly.
-    pub fn metric(&mut self, kind: Kind, name: &str, help: &str) {
+    pub fn write_header(&mut self, kind: MetricKind, name: &str, help: &str) {
         let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
+            MetricKind::Counter => "counter",
+            MetricKind::Gauge => "gauge",
+            MetricKind::Histogram => "histogram",
         };
         // Writing to a string cannot fail.
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    pub fn sample(&mut self, name: &str, labels: &Labels, value: impl Display) {
+    pub fn write_sample(&mut self, name: &str, labels: &MetricLabels, value: impl Display) {
         self.0.push_str(name);
         if !labels.0.is_empty() {
             self.0.push('{');
@@ -75,50 +75,57 @@ impl Text {
     }
 
     /// A gauge with one sample and no labels.
-    pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.labelled_gauge(name, help, &Labels::default(), value);
+    pub fn write_gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.write_labelled_gauge(name, help, &MetricLabels::default(), value);
     }
 
-    pub fn labelled_gauge(&mut self, name: &str, help: &str, labels: &Labels, value: impl Display) {
-        self.metric(Kind::Gauge, name, help);
-        self.sample(name, labels, value);
+    pub fn write_labelled_gauge(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: &MetricLabels,
+        value: impl Display,
+    ) {
+        self.write_header(MetricKind::Gauge, name, help);
+        self.write_sample(name, labels, value);
     }
 
     /// Writes a metric with one sample for each item that has a value.
-    pub fn each<T, V: Display>(
+    pub fn write_metric_family<T, V: Display>(
         &mut self,
-        kind: Kind,
+        kind: MetricKind,
         name: &str,
         help: &str,
-        all: &[(Labels, T)],
+        all: &[(MetricLabels, T)],
         value: impl Fn(&T) -> Option<V>,
     ) {
-        self.metric(kind, name, help);
+        self.write_header(kind, name, help);
         for (labels, one) in all {
             if let Some(value) = value(one) {
-                self.sample(name, labels, value);
+                self.write_sample(name, labels, value);
             }
         }
     }
 
-    pub fn finish(self) -> String {
+    pub fn into_string(self) -> String {
         self.0
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Kind, Labels, Text};
+    use super::{MetricKind, MetricLabels, MetricsText};
 
     #[test]
     fn strangers_text_stays_in_its_label() {
-        let mut text = Text::default();
-        text.metric(Kind::Gauge, "up", "Whether it is up.");
-        let labels = Labels::of(&[("name", "a\"} 1\n\\"), ("empty", ""), ("id", "/")]);
-        text.sample("up", &labels, 1);
-        text.sample("up", &Labels::default(), 0);
+        let mut text = MetricsText::default();
+        text.write_header(MetricKind::Gauge, "up", "Whether it is up.");
+        let labels =
+            MetricLabels::from_pairs(&[("name", "a\"} 1\n\\"), ("empty", ""), ("id", "/")]);
+        text.write_sample("up", &labels, 1);
+        text.write_sample("up", &MetricLabels::default(), 0);
         let lines = "# HELP up Whether it is up.\n# TYPE up gauge\n\
                      up{name=\"a\\\"} 1\\n\\\\\",id=\"/\"} 1\nup 0\n";
-        assert_eq!(text.finish(), lines);
+        assert_eq!(text.into_string(), lines);
     }
 }

@@ -30,4 +30,4 @@ pub mod v3electionpb {
 }
 
 /// All of the interface, described by itself: a `google.protobuf.FileDescriptorSet`.
-pub const DESCRIPTION: &[u8] = include_bytes!("../proto/interface.bin");
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("../proto/interface.bin");

@@ -5,7 +5,7 @@ use std::fmt;
 use netpipe_base::Error;
 
 /// Declares the refusals that have a fixed text.
-macro_rules! refusals {
+macro_rules! define_kv_errors {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// An error of the store. The texts are those of etcd's `api/v3rpc/rpctypes/error.go`,
         /// because clients match them.
@@ -18,7 +18,7 @@ macro_rules! refusals {
 
         impl KvError {
             /// The refusal that an answer of etcd stands for, if it is one of these.
-            pub fn from_text(text: &str) -> Option<Self> {
+            pub fn from_etcd_message(text: &str) -> Option<Self> {
                 match text {
                     $($text => Some(Self::$name),)*
                     _ => None,
@@ -37,7 +37,7 @@ macro_rules! refusals {
     };
 }
 
-refusals! {
+define_kv_errors! {
     /// A request without a key (gRPC `InvalidArgument`).
     EmptyKey = "etcdserver: key is not provided",
     /// `ignore_value` or `ignore_lease` on a key that does not exist (`InvalidArgument`).
@@ -65,13 +65,13 @@ refusals! {
     LeaseNotFound = "etcdserver: requested lease not found",
     /// The lease id is in use (`FailedPrecondition`).
     LeaseExists = "etcdserver: lease already exists",
-    /// A TTL above [`crate::state::MAX_LEASE_TTL`] (`OutOfRange`).
+    /// A TTL above [`crate::state::MAX_LEASE_TTL_SECS`] (`OutOfRange`).
     LeaseTtlTooLarge = "etcdserver: too large lease TTL",
 }
 
 impl KvError {
     /// Wraps a failure of the storage that has its message already.
-    pub fn storage(error: Error) -> Self {
+    pub fn from_storage_error(error: Error) -> Self {
         Self::Storage(Box::new(error))
     }
 }
@@ -102,51 +102,51 @@ impl From<KvError> for std::io::Error {
     }
 }
 
-pub const FULL_HINT: &str = "`netpipe status` prints the commands that free space";
+pub const STORE_FULL_HINT: &str = "`netpipe status` prints the commands that free space";
 
 /// The commands that free a store's space. A repeated compaction fails, which must not stop the others.
-pub fn format_space_remedy(revision: i64) -> String {
+pub fn format_free_space_commands(revision: i64) -> String {
     format!(
         "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag --cluster; netpipe kv alarm disarm"
     )
 }
 
 /// Reports a store that netpipe cannot have left like this, and what to do about it.
-pub fn damaged(why: &str) -> Error {
+pub fn damaged_store_error(why: &str) -> Error {
     Error::failed(format!("the key-value store is damaged: {why}"))
-        .hint("restore the file from a backup, or move it away to start with an empty store")
+        .with_hint("restore the file from a backup, or move it away to start with an empty store")
 }
 
 /// Gives a redb failure its message and, where there is one, the way out.
-fn from_redb(error: redb::Error) -> KvError {
+fn redb_to_kv_error(error: redb::Error) -> KvError {
     let out = match &error {
         redb::Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => {
             Error::failed("cannot write the key-value store: the disk is full")
-                .hint("nothing was changed; free some space and try again")
+                .with_hint("nothing was changed; free some space and try again")
         }
         redb::Error::Io(io) if io.kind() == std::io::ErrorKind::UnexpectedEof => {
-            damaged("the file was cut off")
+            damaged_store_error("the file was cut off")
         }
         redb::Error::Io(io) if io.kind() == std::io::ErrorKind::InvalidData => {
-            damaged("the disk returns other data than written")
+            damaged_store_error("the disk returns other data than written")
         }
-        redb::Error::Corrupted(_) => damaged("its pages contradict each other"),
+        redb::Error::Corrupted(_) => damaged_store_error("its pages contradict each other"),
         _ => Error::failed("the key-value store failed"),
     };
-    KvError::storage(out.because(error))
+    KvError::from_storage_error(out.with_cause(error))
 }
 
-macro_rules! from_redb {
+macro_rules! impl_from_redb_errors {
     ($($source:ty),* $(,)?) => {$(
         impl From<$source> for KvError {
             fn from(error: $source) -> Self {
-                from_redb(error.into())
+                redb_to_kv_error(error.into())
             }
         }
     )*};
 }
 
-from_redb!(
+impl_from_redb_errors!(
     redb::CompactionError,
     redb::CursorError,
     redb::StorageError,

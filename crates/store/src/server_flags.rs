@@ -2,7 +2,7 @@
 //! shorter names for the ones that everybody needs.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FlagValueKind {
     /// A value, with its placeholder in the help.
     Value(&'static str),
     /// Nothing, or `=true` or `=false`.
@@ -11,7 +11,7 @@ pub enum Kind {
 
 /// The effect of an etcd flag on netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Use {
+pub enum FlagSupport {
     /// The same effect as in etcd.
     Meant,
     /// No effect: netpipe lacks the feature, and warns about a value other than the default.
@@ -19,38 +19,38 @@ pub enum Use {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Flag {
+pub struct ServerFlag {
     /// The name in etcd.
     pub name: &'static str,
     /// The name in netpipe's help, if it differs.
     pub own: Option<&'static str>,
-    pub kind: Kind,
+    pub kind: FlagValueKind,
     pub default: &'static str,
-    pub meaning: Use,
+    pub meaning: FlagSupport,
     /// The help text; empty for flags that the help does not list.
     pub help: &'static str,
 }
 
-impl Flag {
+impl ServerFlag {
     /// The same flag with a shorter name in netpipe.
-    const fn or(mut self, own: &'static str) -> Self {
+    const fn with_alias(mut self, own: &'static str) -> Self {
         self.own = Some(own);
         self
     }
 
     /// The name in netpipe's help.
-    pub fn shown(&self) -> &'static str {
+    pub fn display_name(&self) -> &'static str {
         self.own.unwrap_or(self.name)
     }
 
     /// The environment variable for the flag (etcd: `flags.FlagToEnv`).
-    pub fn variable(&self) -> String {
+    pub fn env_var_name(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 }
 
 /// Finds a flag by either name; etcd 3.6 took `experimental-` off many.
-pub fn find(name: &str) -> Option<&'static Flag> {
+pub fn find_flag(name: &str) -> Option<&'static ServerFlag> {
     let plain = name.strip_prefix("experimental-").unwrap_or(name);
     let named = |wanted: &str| {
         FLAGS
@@ -60,213 +60,213 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     named(name).or_else(|| named(plain))
 }
 
-const fn value(
+const fn value_flag(
     name: &'static str,
     word: &'static str,
     default: &'static str,
     help: &'static str,
-) -> Flag {
-    Flag {
+) -> ServerFlag {
+    ServerFlag {
         name,
         own: None,
-        kind: Kind::Value(word),
+        kind: FlagValueKind::Value(word),
         default,
-        meaning: Use::Meant,
+        meaning: FlagSupport::Meant,
         help,
     }
 }
 
-const fn switch(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag {
+const fn bool_flag(name: &'static str, default: &'static str, help: &'static str) -> ServerFlag {
+    ServerFlag {
         name,
         own: None,
-        kind: Kind::Switch,
+        kind: FlagValueKind::Switch,
         default,
-        meaning: Use::Meant,
+        meaning: FlagSupport::Meant,
         help,
     }
 }
 
-const fn known(name: &'static str, default: &'static str) -> Flag {
-    value(name, "VALUE", default, "")
+const fn hidden_flag(name: &'static str, default: &'static str) -> ServerFlag {
+    value_flag(name, "VALUE", default, "")
 }
 
-const fn ignored(name: &'static str, default: &'static str) -> Flag {
-    Flag {
-        meaning: Use::Ignored,
-        ..known(name, default)
+const fn ignored_flag(name: &'static str, default: &'static str) -> ServerFlag {
+    ServerFlag {
+        meaning: FlagSupport::Ignored,
+        ..hidden_flag(name, default)
     }
 }
 
-const fn ignored_switch(name: &'static str, default: &'static str) -> Flag {
-    Flag {
-        meaning: Use::Ignored,
-        ..switch(name, default, "")
+const fn ignored_bool_flag(name: &'static str, default: &'static str) -> ServerFlag {
+    ServerFlag {
+        meaning: FlagSupport::Ignored,
+        ..bool_flag(name, default, "")
     }
 }
 
 /// All flags, in the order of the help.
 #[rustfmt::skip]
-pub const FLAGS: &[Flag] = &[
-    value("name", "NAME", "default", "The name of this member [default: the host's name]"),
-    value("data-dir", "DIR", "", "The data directory, with log and state [default: STATE_DIR/cluster]"),
-    value("wal-dir", "DIR", "",
+pub const FLAGS: &[ServerFlag] = &[
+    value_flag("name", "NAME", "default", "The name of this member [default: the host's name]"),
+    value_flag("data-dir", "DIR", "", "The data directory, with log and state [default: STATE_DIR/cluster]"),
+    value_flag("wal-dir", "DIR", "",
         "The directory of the write-ahead log, such as one on a separate disk [default: in --data-dir]"),
-    value("listen-client-urls", "URLS", "http://localhost:2379",
-        "The URLs on which clients connect, separated by commas [default: http://localhost:2379]").or("listen-client"),
-    value("advertise-client-urls", "URLS", "http://localhost:2379",
-        "The URLs that clients learn from the member list [default: as --listen-client]").or("advertise-client"),
-    value("listen-peer-urls", "URLS", "http://localhost:2380",
-        "The URLs on which other members connect [default: http://localhost:2380]").or("listen-peer"),
-    value("initial-advertise-peer-urls", "URLS", "http://localhost:2380",
-        "The URLs at which other members reach this member [default: as --listen-peer]").or("advertise-peer"),
-    value("initial-cluster", "NAME=URL,…", "default=http://localhost:2380",
+    value_flag("listen-client-urls", "URLS", "http://localhost:2379",
+        "The URLs on which clients connect, separated by commas [default: http://localhost:2379]").with_alias("listen-client"),
+    value_flag("advertise-client-urls", "URLS", "http://localhost:2379",
+        "The URLs that clients learn from the member list [default: as --listen-client]").with_alias("advertise-client"),
+    value_flag("listen-peer-urls", "URLS", "http://localhost:2380",
+        "The URLs on which other members connect [default: http://localhost:2380]").with_alias("listen-peer"),
+    value_flag("initial-advertise-peer-urls", "URLS", "http://localhost:2380",
+        "The URLs at which other members reach this member [default: as --listen-peer]").with_alias("advertise-peer"),
+    value_flag("initial-cluster", "NAME=URL,…", "default=http://localhost:2380",
         "The first members of the cluster, each with its peer URL [default: only this one]"),
-    value("discovery", "URL", "",
+    value_flag("discovery", "URL", "",
         "Find the first members at another store, in place of --initial-cluster: `netpipe kv discovery new` prints the URL"),
-    value("discovery-srv", "DOMAIN", "",
+    value_flag("discovery-srv", "DOMAIN", "",
         "Find the first members in the DNS: SRV records of _etcd-server._tcp, or _etcd-server-ssl._tcp with TLS"),
-    value("initial-cluster-token", "TOKEN", "etcd-cluster",
+    value_flag("initial-cluster-token", "TOKEN", "etcd-cluster",
         "A token from which the cluster and member IDs are derived; must differ between clusters [default: etcd-cluster]"),
-    value("initial-cluster-state", "STATE", "new",
+    value_flag("initial-cluster-state", "STATE", "new",
         "new: start a new cluster; existing: join --initial-cluster after `member add` there [default: new]"),
-    switch("insecure", "false",
+    bool_flag("insecure", "false",
         "Accept connections from other hosts without TLS; anyone who reaches the port can read and write everything"),
-    switch("force-new-cluster", "false",
+    bool_flag("force-new-cluster", "false",
         "Start a new cluster of this member alone with its existing data, after the majority is permanently lost"),
-    value("config-file", "FILE", "",
+    value_flag("config-file", "FILE", "",
         "Read all options from an etcd YAML file, and ignore the other options and the environment"),
-    value("cert-file", "FILE", "", "The server certificate for clients"),
-    value("key-file", "FILE", "", "The private key of --cert-file"),
-    value("trusted-ca-file", "FILE", "", "The CA certificates that sign client certificates"),
-    switch("client-cert-auth", "false", "Refuse clients without a certificate"),
-    value("peer-cert-file", "FILE", "",
+    value_flag("cert-file", "FILE", "", "The server certificate for clients"),
+    value_flag("key-file", "FILE", "", "The private key of --cert-file"),
+    value_flag("trusted-ca-file", "FILE", "", "The CA certificates that sign client certificates"),
+    bool_flag("client-cert-auth", "false", "Refuse clients without a certificate"),
+    value_flag("peer-cert-file", "FILE", "",
         "The certificate for connections between members, as server and as client"),
-    value("peer-key-file", "FILE", "", "The private key of --peer-cert-file"),
-    value("peer-trusted-ca-file", "FILE", "", "The CA certificates that sign the members' certificates"),
-    switch("peer-client-cert-auth", "false", "Refuse members without a certificate"),
-    value("heartbeat-interval", "MS", "100", "The time between the leader's heartbeats [default: 100]"),
-    value("election-timeout", "MS", "1000",
+    value_flag("peer-key-file", "FILE", "", "The private key of --peer-cert-file"),
+    value_flag("peer-trusted-ca-file", "FILE", "", "The CA certificates that sign the members' certificates"),
+    bool_flag("peer-client-cert-auth", "false", "Refuse members without a certificate"),
+    value_flag("heartbeat-interval", "MS", "100", "The time between the leader's heartbeats [default: 100]"),
+    value_flag("election-timeout", "MS", "1000",
         "The time without a heartbeat after which a member starts an election [default: 1000]"),
-    value("snapshot-count", "COUNT", "10000",
+    value_flag("snapshot-count", "COUNT", "10000",
         "The number of changes after which a snapshot replaces the log [default: 10000]"),
-    value("quota-backend-bytes", "BYTES", "0",
+    value_flag("quota-backend-bytes", "BYTES", "0",
         "The size of the database above which writes are refused; 0: 2 GiB [default: 0]"),
-    value("max-txn-ops", "COUNT", "128", "The maximum number of operations in a transaction [default: 128]"),
-    value("max-request-bytes", "BYTES", "1572864", "The maximum size of a request [default: 1572864]"),
-    value("auto-compaction-mode", "MODE", "periodic", "The unit of --auto-compaction-retention: periodic or revision [default: periodic]"),
-    value("auto-compaction-retention", "LENGTH", "0",
+    value_flag("max-txn-ops", "COUNT", "128", "The maximum number of operations in a transaction [default: 128]"),
+    value_flag("max-request-bytes", "BYTES", "1572864", "The maximum size of a request [default: 1572864]"),
+    value_flag("auto-compaction-mode", "MODE", "periodic", "The unit of --auto-compaction-retention: periodic or revision [default: periodic]"),
+    value_flag("auto-compaction-retention", "LENGTH", "0",
         "The history to keep: a duration (in hours without a unit) or a number of revisions; 0: all [default: 0]"),
-    value("corrupt-check-time", "DURATION", "0s",
+    value_flag("corrupt-check-time", "DURATION", "0s",
         "The time between the leader's checks that all members have the same data; 0s: no checks [default: 0s]"),
-    switch("initial-corrupt-check", "false",
+    bool_flag("initial-corrupt-check", "false",
         "Refuse to start if the data differ from the other members' [default: false]"),
-    value("auth-token", "TYPE", "simple",
+    value_flag("auth-token", "TYPE", "simple",
         "The type of authentication tokens: simple, or jwt,sign-method=RS256,priv-key=FILE,… as for etcd [default: simple]"),
-    value("auth-token-ttl", "SECONDS", "300", "The time after which an unused token expires [default: 300]"),
-    value("bcrypt-cost", "COST", "10", "The bcrypt cost of password hashes, 4 to 31 [default: 10]"),
-    switch("strict-reconfig-check", "true",
+    value_flag("auth-token-ttl", "SECONDS", "300", "The time after which an unused token expires [default: 300]"),
+    value_flag("bcrypt-cost", "COST", "10", "The bcrypt cost of password hashes, 4 to 31 [default: 10]"),
+    bool_flag("strict-reconfig-check", "true",
         "Refuse membership changes that would lose the majority [default: true]"),
-    switch("pre-vote", "true",
+    bool_flag("pre-vote", "true",
         "Ask the other members before an election, so that a reconnected member does not depose the leader [default: true]"),
-    value("max-segment-size", "BYTES", "0",
+    value_flag("max-segment-size", "BYTES", "0",
         "The maximum TCP segment size, for paths that silently drop large packets [default: 0, as the path allows]"),
-    switch("known-users-only", "false",
+    bool_flag("known-users-only", "false",
         "With authentication on, close the connections and watches of a client whose certificate names no user [default: false]"),
-    value("max-learners", "COUNT", "1", "The maximum number of learners [default: 1]"),
-    value("listen-metrics-urls", "URLS", "",
-        "Additional URLs for /metrics and /health").or("listen-metrics"),
-    value("log-level", "LEVEL", "info",
+    value_flag("max-learners", "COUNT", "1", "The maximum number of learners [default: 1]"),
+    value_flag("listen-metrics-urls", "URLS", "",
+        "Additional URLs for /metrics and /health").with_alias("listen-metrics"),
+    value_flag("log-level", "LEVEL", "info",
         "The level of messages on stderr: debug, info, warn or error [default: warn]"),
-    known("max-concurrent-streams", "4294967295"),
-    known("grpc-keepalive-interval", "2h"),
-    known("grpc-keepalive-timeout", "20s"),
-    known("watch-progress-notify-interval", "10m"),
-    known("snapshot-catchup-entries", "5000"),
-    known("client-cert-file", ""),
-    known("client-key-file", ""),
-    known("client-crl-file", ""),
-    known("client-cert-allowed-hostname", ""),
-    switch("auto-tls", "false", ""),
-    known("peer-client-cert-file", ""),
-    known("peer-client-key-file", ""),
-    known("peer-crl-file", ""),
-    known("peer-cert-allowed-cn", ""),
-    known("peer-cert-allowed-hostname", ""),
-    switch("peer-auto-tls", "false", ""),
-    known("self-signed-cert-validity", "1"),
-    known("tls-min-version", "TLS1.2"),
-    known("tls-max-version", ""),
-    known("cipher-suites", ""),
-    known("cors", "*"),
-    known("host-whitelist", "*"),
-    known("discovery-srv-name", ""),
-    known("discovery-token", ""),
-    known("discovery-endpoints", ""),
-    ignored("discovery-fallback", "exit"),
-    ignored("discovery-proxy", ""),
-    ignored("discovery-dial-timeout", "2s"),
-    ignored("discovery-request-timeout", "5s"),
-    ignored("discovery-keepalive-time", "2s"),
-    ignored("discovery-keepalive-timeout", "6s"),
-    ignored_switch("discovery-insecure-transport", "true"),
-    ignored_switch("discovery-insecure-skip-tls-verify", "false"),
-    known("discovery-cert", ""),
-    known("discovery-key", ""),
-    known("discovery-cacert", ""),
-    known("discovery-user", ""),
-    known("discovery-password", ""),
-    ignored("max-snapshots", "5"),
-    ignored("max-wals", "5"),
-    ignored_switch("memory-mlock", "false"),
-    ignored_switch("initial-election-tick-advance", "true"),
-    ignored("backend-bbolt-freelist-type", "map"),
-    ignored("backend-batch-interval", ""),
-    ignored("backend-batch-limit", "0"),
-    ignored_switch("socket-reuse-port", "false"),
-    ignored_switch("socket-reuse-address", "false"),
-    ignored_switch("enable-grpc-gateway", "true"),
-    ignored("raft-read-timeout", "5s"),
-    ignored("raft-write-timeout", "5s"),
-    ignored("feature-gates", ""),
-    ignored_switch("peer-skip-client-san-verification", "false"),
-    ignored_switch("enable-pprof", "false"),
-    ignored("metrics", "basic"),
-    ignored("logger", "zap"),
-    ignored("log-outputs", "default"),
-    ignored("log-format", "json"),
-    ignored_switch("enable-log-rotation", "false"),
-    ignored("log-rotation-config-json", ""),
-    ignored("log-package-levels", ""),
-    ignored_switch("debug", "false"),
-    ignored_switch("enable-distributed-tracing", "false"),
-    ignored("distributed-tracing-address", "localhost:4317"),
-    ignored("distributed-tracing-service-name", "etcd"),
-    ignored("distributed-tracing-instance-id", ""),
-    ignored("distributed-tracing-sampling-rate", "0"),
-    ignored("grpc-keepalive-min-time", "5s"),
-    ignored("warning-apply-duration", "100ms"),
-    ignored("warning-unary-request-duration", "300ms"),
-    ignored("listen-client-http-urls", ""),
-    ignored_switch("compact-hash-check-enabled", "false"),
-    ignored("compact-hash-check-time", "1m"),
-    ignored_switch("enable-lease-checkpoint", "false"),
-    ignored_switch("enable-lease-checkpoint-persist", "false"),
-    ignored("compaction-batch-limit", "1000"),
-    ignored("compaction-sleep-interval", "10ms"),
-    ignored("downgrade-check-time", "5s"),
-    ignored_switch("txn-mode-write-with-shared-buffer", "true"),
-    ignored("bootstrap-defrag-threshold-megabytes", "0"),
-    ignored_switch("stop-grpc-service-on-defrag", "false"),
-    ignored_switch("enable-v2", "false"),
-    ignored("enable-v2v3", ""),
-    ignored("v2-deprecation", "not-yet"),
-    ignored_switch("next-cluster-version-compatible", "false"),
-    ignored("proxy", "off"),
-    ignored("proxy-failure-wait", "5000"),
-    ignored("proxy-refresh-interval", "30000"),
-    ignored("proxy-dial-timeout", "1000"),
-    ignored("proxy-write-timeout", "5000"),
-    ignored("proxy-read-timeout", "0"),
-    ignored_switch("unsafe-no-fsync", "false"),
+    hidden_flag("max-concurrent-streams", "4294967295"),
+    hidden_flag("grpc-keepalive-interval", "2h"),
+    hidden_flag("grpc-keepalive-timeout", "20s"),
+    hidden_flag("watch-progress-notify-interval", "10m"),
+    hidden_flag("snapshot-catchup-entries", "5000"),
+    hidden_flag("client-cert-file", ""),
+    hidden_flag("client-key-file", ""),
+    hidden_flag("client-crl-file", ""),
+    hidden_flag("client-cert-allowed-hostname", ""),
+    bool_flag("auto-tls", "false", ""),
+    hidden_flag("peer-client-cert-file", ""),
+    hidden_flag("peer-client-key-file", ""),
+    hidden_flag("peer-crl-file", ""),
+    hidden_flag("peer-cert-allowed-cn", ""),
+    hidden_flag("peer-cert-allowed-hostname", ""),
+    bool_flag("peer-auto-tls", "false", ""),
+    hidden_flag("self-signed-cert-validity", "1"),
+    hidden_flag("tls-min-version", "TLS1.2"),
+    hidden_flag("tls-max-version", ""),
+    hidden_flag("cipher-suites", ""),
+    hidden_flag("cors", "*"),
+    hidden_flag("host-whitelist", "*"),
+    hidden_flag("discovery-srv-name", ""),
+    hidden_flag("discovery-token", ""),
+    hidden_flag("discovery-endpoints", ""),
+    ignored_flag("discovery-fallback", "exit"),
+    ignored_flag("discovery-proxy", ""),
+    ignored_flag("discovery-dial-timeout", "2s"),
+    ignored_flag("discovery-request-timeout", "5s"),
+    ignored_flag("discovery-keepalive-time", "2s"),
+    ignored_flag("discovery-keepalive-timeout", "6s"),
+    ignored_bool_flag("discovery-insecure-transport", "true"),
+    ignored_bool_flag("discovery-insecure-skip-tls-verify", "false"),
+    hidden_flag("discovery-cert", ""),
+    hidden_flag("discovery-key", ""),
+    hidden_flag("discovery-cacert", ""),
+    hidden_flag("discovery-user", ""),
+    hidden_flag("discovery-password", ""),
+    ignored_flag("max-snapshots", "5"),
+    ignored_flag("max-wals", "5"),
+    ignored_bool_flag("memory-mlock", "false"),
+    ignored_bool_flag("initial-election-tick-advance", "true"),
+    ignored_flag("backend-bbolt-freelist-type", "map"),
+    ignored_flag("backend-batch-interval", ""),
+    ignored_flag("backend-batch-limit", "0"),
+    ignored_bool_flag("socket-reuse-port", "false"),
+    ignored_bool_flag("socket-reuse-address", "false"),
+    ignored_bool_flag("enable-grpc-gateway", "true"),
+    ignored_flag("raft-read-timeout", "5s"),
+    ignored_flag("raft-write-timeout", "5s"),
+    ignored_flag("feature-gates", ""),
+    ignored_bool_flag("peer-skip-client-san-verification", "false"),
+    ignored_bool_flag("enable-pprof", "false"),
+    ignored_flag("metrics", "basic"),
+    ignored_flag("logger", "zap"),
+    ignored_flag("log-outputs", "default"),
+    ignored_flag("log-format", "json"),
+    ignored_bool_flag("enable-log-rotation", "false"),
+    ignored_flag("log-rotation-config-json", ""),
+    ignored_flag("log-package-levels", ""),
+    ignored_bool_flag("debug", "false"),
+    ignored_bool_flag("enable-distributed-tracing", "false"),
+    ignored_flag("distributed-tracing-address", "localhost:4317"),
+    ignored_flag("distributed-tracing-service-name", "etcd"),
+    ignored_flag("distributed-tracing-instance-id", ""),
+    ignored_flag("distributed-tracing-sampling-rate", "0"),
+    ignored_flag("grpc-keepalive-min-time", "5s"),
+    ignored_flag("warning-apply-duration", "100ms"),
+    ignored_flag("warning-unary-request-duration", "300ms"),
+    ignored_flag("listen-client-http-urls", ""),
+    ignored_bool_flag("compact-hash-check-enabled", "false"),
+    ignored_flag("compact-hash-check-time", "1m"),
+    ignored_bool_flag("enable-lease-checkpoint", "false"),
+    ignored_bool_flag("enable-lease-checkpoint-persist", "false"),
+    ignored_flag("compaction-batch-limit", "1000"),
+    ignored_flag("compaction-sleep-interval", "10ms"),
+    ignored_flag("downgrade-check-time", "5s"),
+    ignored_bool_flag("txn-mode-write-with-shared-buffer", "true"),
+    ignored_flag("bootstrap-defrag-threshold-megabytes", "0"),
+    ignored_bool_flag("stop-grpc-service-on-defrag", "false"),
+    ignored_bool_flag("enable-v2", "false"),
+    ignored_flag("enable-v2v3", ""),
+    ignored_flag("v2-deprecation", "not-yet"),
+    ignored_bool_flag("next-cluster-version-compatible", "false"),
+    ignored_flag("proxy", "off"),
+    ignored_flag("proxy-failure-wait", "5000"),
+    ignored_flag("proxy-refresh-interval", "30000"),
+    ignored_flag("proxy-dial-timeout", "1000"),
+    ignored_flag("proxy-write-timeout", "5000"),
+    ignored_flag("proxy-read-timeout", "0"),
+    ignored_bool_flag("unsafe-no-fsync", "false"),
 ];

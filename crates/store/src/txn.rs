@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::types::{KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, prefix_range};
+use super::types::{KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, prefix_to_range};
 
 /// How a compare relates the stored value to the given one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,37 +48,37 @@ impl Compare {
         }
     }
 
-    pub fn missing(key: impl Into<Vec<u8>>) -> Self {
+    pub fn key_missing(key: impl Into<Vec<u8>>) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Create(0))
     }
 
-    pub fn exists(key: impl Into<Vec<u8>>) -> Self {
+    pub fn key_exists(key: impl Into<Vec<u8>>) -> Self {
         Self::new(key, CompareOp::Greater, CompareTarget::Create(0))
     }
 
-    pub fn mod_revision(key: impl Into<Vec<u8>>, revision: Revision) -> Self {
+    pub fn mod_revision_equals(key: impl Into<Vec<u8>>, revision: Revision) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Mod(revision))
     }
 
-    pub fn create_revision(key: impl Into<Vec<u8>>, revision: Revision) -> Self {
+    pub fn create_revision_equals(key: impl Into<Vec<u8>>, revision: Revision) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Create(revision))
     }
 
-    pub fn version(key: impl Into<Vec<u8>>, version: i64) -> Self {
+    pub fn version_equals(key: impl Into<Vec<u8>>, version: i64) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Version(version))
     }
 
-    pub fn value(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
+    pub fn value_equals(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Value(value.into()))
     }
 
-    pub fn lease(key: impl Into<Vec<u8>>, lease: LeaseId) -> Self {
+    pub fn lease_equals(key: impl Into<Vec<u8>>, lease: LeaseId) -> Self {
         Self::new(key, CompareOp::Equal, CompareTarget::Lease(lease))
     }
 
     /// Extends the condition to every key of `[key, range_end)`.
     #[must_use]
-    pub fn over(mut self, range_end: impl Into<Vec<u8>>) -> Self {
+    pub fn with_range_end(mut self, range_end: impl Into<Vec<u8>>) -> Self {
         self.range_end = range_end.into();
         self
     }
@@ -148,12 +148,12 @@ impl Op {
     }
 
     pub fn delete_prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let (key, range_end) = prefix_range(prefix.into());
+        let (key, range_end) = prefix_to_range(prefix.into());
         Self::delete_range(key, range_end)
     }
 
     pub fn get(key: impl Into<Vec<u8>>) -> Self {
-        Self::Range(RangeRequest::key(key))
+        Self::Range(RangeRequest::for_key(key))
     }
 }
 
@@ -174,7 +174,7 @@ impl Txn {
         }
     }
 
-    pub fn all(ops: impl IntoIterator<Item = Op>) -> Self {
+    pub fn unconditional(ops: impl IntoIterator<Item = Op>) -> Self {
         Self::default().then(ops)
     }
 

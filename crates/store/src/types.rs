@@ -47,7 +47,7 @@ pub enum SortTarget {
 }
 
 /// A read (etcd: `RangeRequest`). `Default` is the empty request, which is an error: begin with
-/// [`RangeRequest::key`], [`RangeRequest::range`] or [`RangeRequest::prefix`].
+/// [`RangeRequest::for_key`], [`RangeRequest::for_range`] or [`RangeRequest::for_prefix`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRequest {
     /// The first key of the range.
@@ -75,7 +75,7 @@ pub struct RangeRequest {
 }
 
 impl RangeRequest {
-    pub fn key(key: impl Into<Vec<u8>>) -> Self {
+    pub fn for_key(key: impl Into<Vec<u8>>) -> Self {
         Self {
             key: key.into(),
             ..Self::default()
@@ -83,7 +83,7 @@ impl RangeRequest {
     }
 
     /// Returns a read of `[key, range_end)`; see [`RangeRequest::range_end`].
-    pub fn range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
+    pub fn for_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
         Self {
             key: key.into(),
             range_end: range_end.into(),
@@ -92,26 +92,26 @@ impl RangeRequest {
     }
 
     /// Returns a read of every key that starts with `prefix`; of all keys for an empty one.
-    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let (key, range_end) = prefix_range(prefix.into());
-        Self::range(key, range_end)
+    pub fn for_prefix(prefix: impl Into<Vec<u8>>) -> Self {
+        let (key, range_end) = prefix_to_range(prefix.into());
+        Self::for_range(key, range_end)
     }
 
     /// Reads at an earlier revision.
     #[must_use]
-    pub fn at(mut self, revision: Revision) -> Self {
+    pub fn at_revision(mut self, revision: Revision) -> Self {
         self.revision = revision;
         self
     }
 
     #[must_use]
-    pub fn limit(mut self, limit: i64) -> Self {
+    pub fn with_limit(mut self, limit: i64) -> Self {
         self.limit = limit;
         self
     }
 
     #[must_use]
-    pub fn sorted(mut self, target: SortTarget, order: SortOrder) -> Self {
+    pub fn sorted_by(mut self, target: SortTarget, order: SortOrder) -> Self {
         (self.sort_target, self.sort_order) = (target, order);
         self
     }
@@ -154,7 +154,7 @@ pub struct LeaseTtl {
 
 /// Returns the end of the range of keys that start with `prefix`: the prefix with its last byte
 /// raised, or `\0` ("to the end") if no byte can be raised.
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+pub fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -166,7 +166,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the key and the range end that stand for a prefix; an empty one means all keys.
-pub(super) fn prefix_range(prefix: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
-    let end = prefix_end(&prefix);
+pub(super) fn prefix_to_range(prefix: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
+    let end = prefix_range_end(&prefix);
     (if prefix.is_empty() { vec![0] } else { prefix }, end)
 }

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use netpipe_base::{Error, Result, shown};
+use netpipe_base::{Error, Result, escape_truncated};
 
 /// The port of etcd's clients (IANA: etcd-client).
-const PORT: u16 = 2379;
+const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 /// The longest host name that DNS has (RFC 1035, 2.3.4).
-const LONGEST_HOST: usize = 253;
+const MAX_HOSTNAME_LEN: usize = 253;
 
 /// The address of one member, as etcdctl's `--endpoints` takes it: `http://HOST:PORT`,
 /// `https://HOST:PORT`, or `HOST:PORT` alone, which is https if anything of TLS is given. `srv:DOMAIN` and
@@ -23,32 +23,35 @@ pub struct KvUrl {
 }
 
 /// How the URL of a socket begins.
-const SOCKET: &str = "unix://";
+const UNIX_SCHEME_PREFIX: &str = "unix://";
 
 /// How that of all members begins which the DNS has for a domain.
-const SRV: &str = "srv:";
+const SRV_SCHEME_PREFIX: &str = "srv:";
 
-const HOW: &str = "write http://HOST:PORT or https://HOST:PORT, such as http://127.0.0.1:2379";
+const URL_SYNTAX_HINT: &str =
+    "write http://HOST:PORT or https://HOST:PORT, such as http://127.0.0.1:2379";
 
 impl KvUrl {
     /// The socket at which a member on this host answers; none if its path cannot be written as a
     /// URL.
-    pub fn socket(path: &std::path::Path) -> Option<Self> {
-        format!("{SOCKET}{}", path.to_str()?).parse().ok()
+    pub fn from_socket_path(path: &std::path::Path) -> Option<Self> {
+        format!("{UNIX_SCHEME_PREFIX}{}", path.to_str()?)
+            .parse()
+            .ok()
     }
 
     /// The domain in which the members are found, and the name of their service there, if it is one.
-    pub fn srv(&self) -> Option<(&str, &str)> {
-        let domain = self.host.strip_prefix(SRV)?;
+    pub fn srv_domain_and_name(&self) -> Option<(&str, &str)> {
+        let domain = self.host.strip_prefix(SRV_SCHEME_PREFIX)?;
         Some(domain.split_once('/').unwrap_or((domain, "")))
     }
 
     /// The URL to connect to; `secured` is whether one without a scheme is https.
-    pub fn url(&self, secured: bool) -> String {
+    pub fn format_url(&self, secured: bool) -> String {
         if self.host.starts_with('/') {
-            return format!("{SOCKET}{}", self.host);
+            return format!("{UNIX_SCHEME_PREFIX}{}", self.host);
         }
-        if self.srv().is_some() {
+        if self.srv_domain_and_name().is_some() {
             return self.host.clone();
         }
         let scheme = match self.tls.unwrap_or(secured) {
@@ -63,8 +66,8 @@ impl FromStr for KvUrl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let bad = |why| refused(text, why);
-        if let Some(path) = text.strip_prefix(SOCKET) {
+        let bad = |why| invalid_url_error(text, why);
+        if let Some(path) = text.strip_prefix(UNIX_SCHEME_PREFIX) {
             // As long as an address of a socket can be (unix(7)).
             if !path.starts_with('/') || path.len() > 107 || path.contains(char::is_control) {
                 return Err(bad("bad socket path"));
@@ -77,9 +80,12 @@ impl FromStr for KvUrl {
         }
         // A host may have that name, too.
         let is_port = |rest: &&str| rest.parse::<u16>().is_ok();
-        if let Some(domain) = text.strip_prefix(SRV).filter(|rest| !is_port(rest)) {
+        if let Some(domain) = text
+            .strip_prefix(SRV_SCHEME_PREFIX)
+            .filter(|rest| !is_port(rest))
+        {
             let (domain, name) = domain.split_once('/').unwrap_or((domain, "x"));
-            if !is_host(domain) || domain.starts_with('[') || !is_host(name) {
+            if !is_valid_host(domain) || domain.starts_with('[') || !is_valid_host(name) {
                 return Err(bad("write srv:DOMAIN, such as srv:example.com"));
             }
             return Ok(Self {
@@ -106,9 +112,9 @@ impl FromStr for KvUrl {
                     .filter(|port| *port != 0)
                     .ok_or_else(|| bad("bad port"))?,
             ),
-            _ => (rest, PORT),
+            _ => (rest, DEFAULT_CLIENT_PORT),
         };
-        if !is_host(host) {
+        if !is_valid_host(host) {
             return Err(bad("bad host"));
         }
         let host = host.to_ascii_lowercase();
@@ -116,21 +122,21 @@ impl FromStr for KvUrl {
     }
 }
 
-fn refused(text: &str, why: &str) -> Error {
+fn invalid_url_error(text: &str, why: &str) -> Error {
     // A password in it is not repeated.
     let start = text.split_once('@').map_or(text, |_| "…@…");
-    let text = shown(start);
-    Error::usage(format!("`{text}` is not a store's URL: {why}")).hint(HOW)
+    let text = escape_truncated(start);
+    Error::usage(format!("`{text}` is not a store's URL: {why}")).with_hint(URL_SYNTAX_HINT)
 }
 
 /// Whether it is a name, an IPv4 address, or an IPv6 address in brackets.
-fn is_host(text: &str) -> bool {
+fn is_valid_host(text: &str) -> bool {
     match text.strip_prefix('[').map(|host| host.strip_suffix(']')) {
         Some(Some(ip)) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         Some(None) => false,
         None => {
             let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            (1..=LONGEST_HOST).contains(&text.len()) && text.chars().all(fits)
+            (1..=MAX_HOSTNAME_LEN).contains(&text.len()) && text.chars().all(fits)
         }
     }
 }
@@ -138,8 +144,8 @@ fn is_host(text: &str) -> bool {
 impl fmt::Display for KvUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.tls {
-            Some(tls) => f.write_str(&self.url(tls)),
-            None if self.srv().is_some() => f.write_str(&self.host),
+            Some(tls) => f.write_str(&self.format_url(tls)),
+            None if self.srv_domain_and_name().is_some() => f.write_str(&self.host),
             None => write!(f, "{}:{}", self.host, self.port),
         }
     }
@@ -162,9 +168,16 @@ mod tests {
             ("srv:Example.com/blue", "srv:example.com/blue"),
             ("srv:2379", "https://srv:2379"),
         ] {
-            assert_eq!(text.parse::<KvUrl>().unwrap().url(true), url, "{text}");
+            assert_eq!(
+                text.parse::<KvUrl>().unwrap().format_url(true),
+                url,
+                "{text}"
+            );
         }
-        assert_eq!("a:1".parse::<KvUrl>().unwrap().url(false), "http://a:1");
+        assert_eq!(
+            "a:1".parse::<KvUrl>().unwrap().format_url(false),
+            "http://a:1"
+        );
     }
 
     #[test]

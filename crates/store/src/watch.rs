@@ -9,47 +9,47 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::state::Event;
-use crate::{KeyRange, Kv, Result, Revision};
+use crate::state::KvEvent;
+use crate::{KeyRange, Kv, KvResult, Revision};
 
 /// A store whose changes can be watched.
-pub trait Watchable: Kv {
+pub trait WatchableKv: Kv {
     /// Watches a range from revision `from` on; with 0, from now on. Fails at once if the store
     /// cannot serve a watch now.
     fn watch(
         self: Arc<Self>,
         range: &KeyRange,
         from: Revision,
-        waker: &Waker,
-    ) -> Result<Box<dyn Watch>>;
+        waker: &WatchWaker,
+    ) -> KvResult<Box<dyn KvWatch>>;
 }
 
 /// An open watch. It is useless after an error: open another after the last revision that it gave.
-pub trait Watch: Send {
-    /// Blocks until there are changes, or until the [`Waker`] is woken.
+pub trait KvWatch: Send {
+    /// Blocks until there are changes, or until the [`WatchWaker`] is woken.
     ///
     /// # Errors
     /// [`crate::KvError::Compacted`] if the next changes are forgotten; a storage failure if the
     /// store has stopped answering or was replaced.
-    fn next(&mut self) -> Result<Batch>;
+    fn next_batch(&mut self) -> KvResult<WatchBatch>;
 }
 
 /// The events of whole revisions.
 #[derive(Debug, Default)]
-pub struct Batch {
-    pub events: Vec<Event>,
+pub struct WatchBatch {
+    pub events: Vec<KvEvent>,
     /// The watch has given all events up to this revision; 0 if the batch does not say.
     pub revision: Revision,
 }
 
-/// Makes [`Watch::next`] return, from another thread, and has the watch report how far the store is.
+/// Makes [`KvWatch::next_batch`] return, from another thread, and has the watch report how far the store is.
 #[derive(Debug)]
-pub struct Waker {
+pub struct WatchWaker {
     sender: UnixDatagram,
     pub(crate) receiver: UnixDatagram,
 }
 
-impl Waker {
+impl WatchWaker {
     pub fn new() -> io::Result<Self> {
         let (sender, receiver) = UnixDatagram::pair()?;
         sender.set_nonblocking(true)?;
@@ -63,19 +63,19 @@ impl Waker {
     }
 
     /// Sleeps for `time`, or until woken.
-    pub(crate) fn sleep(&self, time: Duration) {
-        let _ = await_readable(&[self.receiver.as_fd()], Some(time));
-        was_woken(&self.receiver);
+    pub(crate) fn sleep_unless_woken(&self, time: Duration) {
+        let _ = wait_until_readable(&[self.receiver.as_fd()], Some(time));
+        drain_wakeups(&self.receiver);
     }
 }
 
 /// Empties a waker's queue; returns whether it held anything.
-pub(crate) fn was_woken(receiver: &UnixDatagram) -> bool {
+pub(crate) fn drain_wakeups(receiver: &UnixDatagram) -> bool {
     std::iter::from_fn(|| receiver.recv(&mut [0]).ok()).count() > 0
 }
 
 /// Waits until one of the files can be read; returns `false` after `limit`.
-pub(crate) fn await_readable(
+pub(crate) fn wait_until_readable(
     files: &[BorrowedFd<'_>],
     limit: Option<Duration>,
 ) -> io::Result<bool> {

@@ -10,25 +10,28 @@ use std::time::Duration;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::firewall::Transport;
-use crate::listeners::{self, ANSWER, SOCK_DIAG_BY_FAMILY, address_at, request_for};
-use crate::netlink::attribute::{attribute, number};
-use crate::netlink::{KernelResult, NetlinkSocket, Request, absent_is_false};
+use crate::firewall::L4Protocol;
+use crate::listeners::{
+    self, INET_DIAG_MSG_BYTES, SOCK_DIAG_BY_FAMILY, build_inet_diag_request,
+    parse_inet_diag_address,
+};
+use crate::netlink::attribute::{find_attribute, parse_u32};
+use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket, false_if_not_found};
 
 const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u32 = 1;
 
 /// The offsets in `struct tcp_info`.
-const LAST_DATA_SENT: usize = 44;
-const LAST_DATA_RECV: usize = 52;
-const LAST_ACK_RECV: usize = 56;
-const SEGS_OUT: usize = 136;
-const DATA_SEGS_IN: usize = 152;
-const DATA_SEGS_OUT: usize = 156;
+const LAST_DATA_SENT_OFFSET: usize = 44;
+const LAST_DATA_RECV_OFFSET: usize = 52;
+const LAST_ACK_RECV_OFFSET: usize = 56;
+const SEGS_OUT_OFFSET: usize = 136;
+const DATA_SEGS_IN_OFFSET: usize = 152;
+const DATA_SEGS_OUT_OFFSET: usize = 156;
 
 #[derive(Debug, Clone)]
-pub struct Accepted {
+pub struct AcceptedConnection {
     pub server: IpAddr,
     pub client: IpAddr,
     /// The time since its last data, in either direction.
@@ -41,29 +44,31 @@ pub struct Accepted {
     id: Vec<u8>,
 }
 
-impl Accepted {
-    fn read(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
-        let (head, rest) = body.split_first_chunk::<ANSWER>()?;
-        let info = attribute(rest, INET_DIAG_INFO)?;
-        let field = |at: usize| number(info.get(at..at + 4)?);
-        let (sent, received) = (field(LAST_DATA_SENT)?, field(LAST_DATA_RECV)?);
-        let (data_in, data_out) = (field(DATA_SEGS_IN)?, field(DATA_SEGS_OUT)?);
-        let has_delayed_ack = (20..500).contains(&sent.saturating_sub(field(LAST_ACK_RECV)?));
+impl AcceptedConnection {
+    fn parse_inet_diag(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
+        let (head, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
+        let info = find_attribute(rest, INET_DIAG_INFO)?;
+        let field = |at: usize| parse_u32(info.get(at..at + 4)?);
+        let (sent, received) = (field(LAST_DATA_SENT_OFFSET)?, field(LAST_DATA_RECV_OFFSET)?);
+        let (data_in, data_out) = (field(DATA_SEGS_IN_OFFSET)?, field(DATA_SEGS_OUT_OFFSET)?);
+        let has_delayed_ack =
+            (20..500).contains(&sent.saturating_sub(field(LAST_ACK_RECV_OFFSET)?));
         // The times count in ticks. Within one, only acknowledgements tell the order: docs/design/discovery.md.
-        let awaits_answer = if number(&head[60..64])? > 0 {
+        let awaits_answer = if parse_u32(&head[60..64])? > 0 {
             Some(true)
         } else if data_in == 0 || data_out == 0 {
             Some(data_in > 0)
         } else if received != sent || has_delayed_ack {
             Some(received < sent)
-        } else if is_interactive(number(&head[68..72])?) {
-            (field(SEGS_OUT)?.wrapping_sub(data_out) <= 1 || data_in == data_out).then_some(false)
+        } else if is_interactive(parse_u32(&head[68..72])?) {
+            (field(SEGS_OUT_OFFSET)?.wrapping_sub(data_out) <= 1 || data_in == data_out)
+                .then_some(false)
         } else {
             Some(true)
         };
         Some(Self {
-            server: address_at(head, 8)?,
-            client: address_at(head, 24)?,
+            server: parse_inet_diag_address(head, 8)?,
+            client: parse_inet_diag_address(head, 24)?,
             quiet: Duration::from_millis(sent.min(received).into()),
             awaits_answer,
             port: u16::from_be_bytes([head[4], head[5]]),
@@ -74,7 +79,7 @@ impl Accepted {
 }
 
 /// The inodes of the sockets in ping-pong mode, which netlink does not report (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
-fn interactive(table: &str) -> BTreeSet<u32> {
+fn read_pingpong_socket_inodes(table: &str) -> BTreeSet<u32> {
     let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
     let inode = |line: &str| {
         let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
@@ -84,31 +89,35 @@ fn interactive(table: &str) -> BTreeSet<u32> {
 }
 
 /// The established connections at the ports that have a listener.
-pub fn list() -> KernelResult<Vec<Accepted>> {
-    let (mut socket, mut all) = (NetlinkSocket::open_on(NETLINK_SOCK_DIAG)?, Vec::new());
+pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
+    let (mut socket, mut all) = (NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?, Vec::new());
     for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
-        let inodes = LazyCell::new(|| interactive(table));
-        let mut body = request_for(family as u8, Transport::Tcp, 1 << TCP_ESTABLISHED);
+        let inodes = LazyCell::new(|| read_pingpong_socket_inodes(table));
+        let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
         body[2] = 1 << (INET_DIAG_INFO - 1);
-        let request = Request::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
-        all.extend(socket.ask(request, |it| Accepted::read(it, |n| inodes.contains(&n)))?);
+        let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
+        all.extend(socket.send_request(request, |it| {
+            AcceptedConnection::parse_inet_diag(it, |n| inodes.contains(&n))
+        })?);
     }
-    let ports = listeners::get_ports(Transport::Tcp);
+    let ports = listeners::list_bound_ports(L4Protocol::Tcp);
     all.retain(|one| ports.contains(&one.port));
     Ok(all)
 }
 
 /// Resets these connections, at both ends, and returns how many were still there. The kernel needs
 /// `CONFIG_INET_DIAG_DESTROY`.
-pub fn close(all: &[Accepted]) -> KernelResult<usize> {
-    let (mut socket, mut count) = (NetlinkSocket::open_on(NETLINK_SOCK_DIAG)?, 0);
+pub fn reset(all: &[AcceptedConnection]) -> KernelResult<usize> {
+    let (mut socket, mut count) = (NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?, 0);
     for one in all {
-        let mut body = request_for(one.family, Transport::Tcp, u32::MAX);
+        let mut body = build_inet_diag_request(one.family, L4Protocol::Tcp, u32::MAX);
         body[8..].copy_from_slice(&one.id);
-        match socket.ask(Request::new(SOCK_DESTROY, NLM_F_ACK, &body), |_| None::<()>) {
+        match socket.send_request(NetlinkRequest::new(SOCK_DESTROY, NLM_F_ACK, &body), |_| {
+            None::<()>
+        }) {
             // The kernel has found the listener instead, which has another cookie.
             Err(error) if error.errno == libc::ESTALE => {}
-            closed => count += usize::from(absent_is_false(closed.map(drop))?),
+            closed => count += usize::from(false_if_not_found(closed.map(drop))?),
         }
     }
     Ok(count)

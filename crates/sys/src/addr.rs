@@ -13,7 +13,7 @@ use rtnetlink::AddressMessageBuilder;
 use crate::netlink::{KernelResult, NetlinkSocket};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Address {
+pub struct InterfaceAddress {
     pub link: u32,
     pub ip: IpNetwork,
     /// Whether duplicate address detection still runs (IFA_F_TENTATIVE).
@@ -31,20 +31,26 @@ pub struct Address {
     pub left: (u32, u32),
 }
 
-impl Address {
+impl InterfaceAddress {
     /// Whether the kernel gives every interface such an address by itself: fe80::/10.
-    pub fn is_automatic(&self) -> bool {
+    pub fn is_ipv6_link_local(&self) -> bool {
         matches!(self.ip.ip(), IpAddr::V6(v6) if v6.is_unicast_link_local())
     }
 }
 
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Address>> {
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-    Ok(answers.into_iter().filter_map(read).collect())
+    Ok(answers
+        .into_iter()
+        .filter_map(parse_address_message)
+        .collect())
 }
 
 /// Those of one family.
-pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Address>> {
+pub fn list_by_family(
+    netlink: &mut NetlinkSocket,
+    ipv6: bool,
+) -> KernelResult<Vec<InterfaceAddress>> {
     let mut message = AddressMessage::default();
     message.header.family = match ipv6 {
         true => AddressFamily::Inet6,
@@ -52,24 +58,27 @@ pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<A
     };
     let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
     // A kernel that lacks the family tells of all others.
-    let all = answers.into_iter().filter_map(read);
+    let all = answers.into_iter().filter_map(parse_address_message);
     Ok(all.filter(|one| one.ip.is_ipv6() == ipv6).collect())
 }
 
 /// Those of one link.
-pub fn get(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<Address>> {
+pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<InterfaceAddress>> {
     let mut message = AddressMessage::default();
     message.header.index = link;
-    netlink.ask_strictly(true);
+    netlink.set_strict_check(true);
     let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(message));
-    netlink.ask_strictly(false);
-    let mut own: Vec<_> = answers?.into_iter().filter_map(read).collect();
+    netlink.set_strict_check(false);
+    let mut own: Vec<_> = answers?
+        .into_iter()
+        .filter_map(parse_address_message)
+        .collect();
     // Kernels before 4.20 tell of all.
     own.retain(|address| address.link == link);
     Ok(own)
 }
 
-fn read(answer: RouteNetlinkMessage) -> Option<Address> {
+fn parse_address_message(answer: RouteNetlinkMessage) -> Option<InterfaceAddress> {
     let RouteNetlinkMessage::NewAddress(message) = answer else {
         return None;
     };
@@ -88,7 +97,7 @@ fn read(answer: RouteNetlinkMessage) -> Option<Address> {
     }
     // IFA_ADDRESS is the far end on a point-to-point link; IFA_LOCAL is always ours.
     let ip = IpNetwork::new(local.or(address)?, message.header.prefix_len).ok()?;
-    Some(Address {
+    Some(InterfaceAddress {
         link: message.header.index,
         ip,
         tentative: flags.contains(AddressFlags::Tentative),
@@ -100,7 +109,7 @@ fn read(answer: RouteNetlinkMessage) -> Option<Address> {
     })
 }
 
-fn message(link: u32, ip: IpNetwork) -> AddressMessage {
+fn build_address_message(link: u32, ip: IpNetwork) -> AddressMessage {
     match ip.ip() {
         IpAddr::V4(v4) => AddressMessageBuilder::<std::net::Ipv4Addr>::new()
             .index(link)
@@ -122,11 +131,13 @@ fn message(link: u32, ip: IpNetwork) -> AddressMessage {
 }
 
 pub fn add(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<()> {
-    netlink.create(&RouteNetlinkMessage::NewAddress(message(link, ip)))
+    netlink.create_object(&RouteNetlinkMessage::NewAddress(build_address_message(
+        link, ip,
+    )))
 }
 
 /// Adds an address with these lifetimes in seconds. With `replace`, an existing address gets the new lifetimes.
-pub fn add_for(
+pub fn add_with_lifetimes(
     netlink: &mut NetlinkSocket,
     link: u32,
     ip: IpNetwork,
@@ -134,17 +145,17 @@ pub fn add_for(
     preferred: u32,
     replace: bool,
 ) -> KernelResult<()> {
-    let mut message = message(link, ip);
+    let mut message = build_address_message(link, ip);
     message.attributes.push(encode_lifetimes(valid, preferred));
     let manner = if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
-    netlink.change(
+    netlink.send_change(
         &RouteNetlinkMessage::NewAddress(message),
         NLM_F_CREATE | manner,
     )
 }
 
 /// Adds or renews a single address that expires, and has no route in the main table.
-pub fn add_stand_in(
+pub fn add_expiring_noprefixroute(
     netlink: &mut NetlinkSocket,
     link: u32,
     ip: IpAddr,
@@ -153,7 +164,7 @@ pub fn add_stand_in(
     let mut flags = AddressFlags::Noprefixroute;
     flags.set(AddressFlags::Nodad, ip.is_ipv6());
 
-    let mut message = message(link, ip.into());
+    let mut message = build_address_message(link, ip.into());
     message.attributes.retain(|it| {
         matches!(
             it,
@@ -164,7 +175,7 @@ pub fn add_stand_in(
         AddressAttribute::Flags(flags),
         encode_lifetimes(seconds, seconds),
     ]);
-    netlink.change(
+    netlink.send_change(
         &RouteNetlinkMessage::NewAddress(message),
         NLM_F_CREATE | NLM_F_REPLACE,
     )
@@ -178,5 +189,7 @@ fn encode_lifetimes(valid: u32, preferred: u32) -> AddressAttribute {
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelAddress(message(link, ip)))
+    netlink.delete_object(&RouteNetlinkMessage::DelAddress(build_address_message(
+        link, ip,
+    )))
 }

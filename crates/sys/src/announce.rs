@@ -8,45 +8,49 @@ use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{Icmpv6Type, PacketBuilder};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-use crate::neighbour::{request, transmit};
+use crate::neighbour::{build_arp_request, send_frame};
 use crate::netlink::KernelResult;
 use netpipe_spec::Mac;
 
-const TIMES: usize = 3;
+const ANNOUNCEMENT_COUNT: usize = 3;
 
 /// The Ethernet address of ff02::1, all nodes (RFC 2464 section 7).
-const ALL_NODES: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
+const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
 /// A packet socket that has sent its frames. Closing one waits some 15 ms for an RCU
 /// grace period (`packet_release` in net/packet/af_packet.c), so whoever holds it
 /// decides when to pay that.
-pub type SpentSocket = OwnedFd;
+pub type DeferredCloseSocket = OwnedFd;
 
 /// Sends three announcements of each address out of the interface with that index in
 /// the calling thread's namespace, and gives the socket to be closed later.
-pub fn send(link: u32, mac: Mac, addresses: &[IpAddr]) -> KernelResult<SpentSocket> {
+pub fn send_garp_and_na(
+    link: u32,
+    mac: Mac,
+    addresses: &[IpAddr],
+) -> KernelResult<DeferredCloseSocket> {
     // With protocol 0, it receives no frames.
     let flags = SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
-    for _ in 0..TIMES {
+    for _ in 0..ANNOUNCEMENT_COUNT {
         for address in addresses {
             let frame = match address {
-                IpAddr::V4(v4) => gratuitous_arp(mac, *v4),
-                IpAddr::V6(v6) => unsolicited_advertisement(mac, *v6),
+                IpAddr::V4(v4) => build_gratuitous_arp(mac, *v4),
+                IpAddr::V6(v6) => build_unsolicited_na(mac, *v6),
             };
-            transmit(&socket, link, &frame)?;
+            send_frame(&socket, link, &frame)?;
         }
     }
     Ok(socket)
 }
 
-fn gratuitous_arp(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
-    request(mac, ip, ip)
+fn build_gratuitous_arp(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
+    build_arp_request(mac, ip, ip)
 }
 
 /// An advertisement to all nodes with the override flag and the target's link-layer
 /// address (option 2).
-fn unsolicited_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
+fn build_unsolicited_na(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     let header = NeighborAdvertisementHeader {
         router: false,
         solicited: false,
@@ -59,7 +63,7 @@ fn unsolicited_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let mut frame = Vec::with_capacity(86);
     // The hop limit of 255 proves to receivers that no router forwarded it.
-    let _ = PacketBuilder::ethernet2(mac.0, ALL_NODES)
+    let _ = PacketBuilder::ethernet2(mac.0, ALL_NODES_MAC)
         .ipv6(ip.octets(), all_nodes.octets(), 255)
         .icmpv6(Icmpv6Type::NeighborAdvertisement(header))
         .write(&mut frame, &body);
@@ -68,14 +72,14 @@ fn unsolicited_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{gratuitous_arp, unsolicited_advertisement};
+    use super::{build_gratuitous_arp, build_unsolicited_na};
     use netpipe_spec::Mac;
 
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
     #[test]
     fn the_arp_frame_is_the_one_arping_sends() {
-        let frame = gratuitous_arp(MAC, "10.0.0.5".parse().unwrap());
+        let frame = build_gratuitous_arp(MAC, "10.0.0.5".parse().unwrap());
         let mut expected = vec![0xff; 6];
         expected.extend(MAC.0);
         expected.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
@@ -87,7 +91,7 @@ mod tests {
 
     #[test]
     fn the_advertisement_has_override_set_and_a_right_checksum() {
-        let frame = unsolicited_advertisement(MAC, "fd00::5".parse().unwrap());
+        let frame = build_unsolicited_na(MAC, "fd00::5".parse().unwrap());
         assert_eq!(frame.len(), 14 + 40 + 32);
         assert_eq!(&frame[54..56], &[136, 0]);
         assert_eq!(&frame[58..62], &[0x20, 0, 0, 0]);

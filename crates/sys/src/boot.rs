@@ -7,26 +7,26 @@ use sha2::{Digest as _, Sha256};
 
 use crate::procfile;
 use crate::verbatim::to_hex;
-use netpipe_base::{Context, Result};
+use netpipe_base::{Result, ResultExt};
 
 /// The kernel's random id of this boot (random(4)): what a record made under another
 /// one describes is gone from the kernel.
-pub fn id() -> Result<String> {
+pub fn read_boot_id() -> Result<String> {
     let text = procfile::read("/proc/sys/kernel/random/boot_id")
-        .or_failed(|| "cannot read the boot id".into())?;
+        .or_fail_with(|| "cannot read the boot id".into())?;
     Ok(text.trim().to_owned())
 }
 
 /// How far the service manager has come in this boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
+pub enum BootPhase {
     Starting,
     Running,
     Stopping,
 }
 
 /// The phase by systemd; none on a host without it. Only D-Bus tells it, and no file.
-pub fn phase() -> Option<Phase> {
+pub fn query_systemd_phase() -> Option<BootPhase> {
     if !Path::new("/run/systemd/system").exists() {
         return None;
     }
@@ -34,9 +34,9 @@ pub fn phase() -> Option<Phase> {
     // It would report its exit status in the name of the caller's service.
     ask.arg("is-system-running").env_remove("NOTIFY_SOCKET");
     match ask.output().ok()?.stdout.trim_ascii() {
-        b"initializing" | b"starting" | b"maintenance" => Some(Phase::Starting),
-        b"running" | b"degraded" => Some(Phase::Running),
-        b"stopping" => Some(Phase::Stopping),
+        b"initializing" | b"starting" | b"maintenance" => Some(BootPhase::Starting),
+        b"running" | b"degraded" => Some(BootPhase::Running),
+        b"stopping" => Some(BootPhase::Stopping),
         _ => None,
     }
 }
@@ -44,7 +44,7 @@ pub fn phase() -> Option<Phase> {
 /// The identity of this machine, which also differs between clones as far as the firmware does: a
 /// hash, because machine-id(5) asks not to show the id itself. None if there is nothing to identify
 /// it.
-pub fn machine() -> Option<String> {
+pub fn hashed_machine_id() -> Option<String> {
     let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
     for path in sources {
         let id = match std::fs::read(path) {
@@ -61,13 +61,13 @@ pub fn machine() -> Option<String> {
 }
 
 /// The kernel's name for a host without a name (`include/linux/uts.h`, `UTS_NODENAME`).
-const NAMELESS: &str = "(none)";
+const UNSET_HOSTNAME: &str = "(none)";
 
 /// This host's name in the records (gethostname(2)); `localhost` if it has none.
-pub fn host() -> Result<String> {
-    let name = nix::unistd::gethostname().or_failed(|| "cannot read the host's name".into())?;
+pub fn read_hostname() -> Result<String> {
+    let name = nix::unistd::gethostname().or_fail_with(|| "cannot read the host's name".into())?;
     let name = name.to_string_lossy();
-    if name.is_empty() || name == NAMELESS {
+    if name.is_empty() || name == UNSET_HOSTNAME {
         return Ok("localhost".into());
     }
     let plain = |c: char| c.is_ascii_graphic() && c != '/';
@@ -87,7 +87,7 @@ pub fn kernel_release() -> String {
 }
 
 /// Before 6.2 `dev_change_name` in net/core/dev.c refuses that, and a link loses its routes when it is down.
-pub fn renames_links_that_are_up(release: &str) -> bool {
+pub fn can_rename_up_links(release: &str) -> bool {
     let mut parts = release
         .split(['.', '-'])
         .map(|part| part.parse::<u32>().ok());
@@ -110,7 +110,7 @@ mod tests {
             ("web-1", "web-1"),
         ] {
             sethostname(name).unwrap();
-            assert_eq!(super::host().unwrap(), shown);
+            assert_eq!(super::read_hostname().unwrap(), shown);
         }
     }
 }

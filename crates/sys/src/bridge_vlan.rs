@@ -6,13 +6,13 @@ use netlink_packet_route::link::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{LinkBridge, LinkBridgeVlan, LinkMessageBuilder, LinkUnspec};
 
-use crate::link::{self, IFINFOMSG};
-use crate::netlink::attribute::{Attributes, number, text};
+use crate::link::{self, IFINFOMSG_BYTES};
+use crate::netlink::attribute::{AttributeReader, parse_string_lossy, parse_u32};
 use crate::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_spec::{IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Membership {
+pub struct PortVlanMembership {
     pub index: u32,
     pub name: String,
     /// The bridge's index, which is the port's own if this is the bridge itself.
@@ -20,26 +20,29 @@ pub struct Membership {
     pub vlans: PortVlans,
 }
 
-impl Membership {
-    pub fn is_own(&self) -> bool {
+impl PortVlanMembership {
+    pub fn is_bridge_itself(&self) -> bool {
         self.index == self.bridge
     }
 }
 
 /// The VLANs of all bridges and ports of the namespace. A kernel without VLAN filtering
 /// tells of none.
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Membership>> {
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<PortVlanMembership>> {
     let mask = LinkAttribute::ExtMask(vec![LinkExtentMask::BrvlanCompressed]);
     let mut message: LinkMessage = LinkMessageBuilder::<LinkUnspec>::new()
         .append_extra_attribute(mask)
         .build();
     message.header.interface_family = AddressFamily::Bridge;
-    netlink.dump_with(&RouteNetlinkMessage::GetLink(message), membership)
+    netlink.dump_with_parser(
+        &RouteNetlinkMessage::GetLink(message),
+        parse_vlan_membership,
+    )
 }
 
 /// The VLANs of the port or bridge with that index. The kernel tells them of all or none
 /// (`rtnl_bridge_getlink` in net/core/rtnetlink.c has no other question).
-pub fn get(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
+pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
     let all = list(netlink)?;
     let found = all.into_iter().find(|one| one.index == index);
     Ok(found.map(|one| one.vlans).unwrap_or_default())
@@ -49,7 +52,7 @@ pub fn get(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
 /// takes the wish and does nothing (`br_changelink` in net/bridge/br_netlink.c).
 pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
     let message = LinkBridge::new(bridge.as_str()).vlan_filtering(on).build();
-    change(netlink, bridge, message, |link| link.vlan_filtering == on)
+    change_bridge_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
 }
 
 pub fn set_protocol(
@@ -59,17 +62,17 @@ pub fn set_protocol(
 ) -> KernelResult<()> {
     let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(to.ethertype().into());
     let is_set = |link: &link::Link| link.vlan_protocol == to;
-    change(netlink, bridge, builder.build(), is_set)
+    change_bridge_and_verify(netlink, bridge, builder.build(), is_set)
 }
 
-fn change(
+fn change_bridge_and_verify(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
     message: LinkMessage,
     is: impl Fn(&link::Link) -> bool,
 ) -> KernelResult<()> {
     // RTM_SETLINK would ignore the attributes that only bridges have (`do_setlink` in net/core/rtnetlink.c).
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)?;
+    netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)?;
     let errno = match link::find(netlink, bridge.as_str())? {
         Some(link) if is(&link) => return Ok(()),
         Some(_) => libc::EOPNOTSUPP,
@@ -80,7 +83,7 @@ fn change(
 
 /// A port of a bridge, or the bridge itself.
 #[derive(Debug, Clone, Copy)]
-pub struct VlanHolder {
+pub struct PortOrBridge {
     pub index: u32,
     pub is_bridge: bool,
 }
@@ -93,7 +96,7 @@ pub struct VlanHolder {
 /// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
 pub fn add(
     netlink: &mut NetlinkSocket,
-    holder: VlanHolder,
+    holder: PortOrBridge,
     ids: &VlanSet,
     untagged: bool,
     pvid: Option<VlanId>,
@@ -107,13 +110,13 @@ pub fn add(
     if let Some(id) = alone {
         others.remove(id);
     }
-    let mut builder = builder(holder, &others, flags);
+    let mut builder = vlan_message_builder(holder, &others, flags);
     if let Some(id) = alone {
         builder = builder.vlan(id.get(), flags | Flags::Pvid);
     }
     match ids.is_empty() {
         true => Ok(()),
-        false => netlink.change(&RouteNetlinkMessage::SetLink(builder.build()), 0),
+        false => netlink.send_change(&RouteNetlinkMessage::SetLink(builder.build()), 0),
     }
 }
 
@@ -122,15 +125,23 @@ pub fn add(
 ///
 /// # Errors
 /// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
-pub fn delete(netlink: &mut NetlinkSocket, holder: VlanHolder, ids: &VlanSet) -> KernelResult<()> {
-    let builder = builder(holder, ids, Flags::empty());
+pub fn delete(
+    netlink: &mut NetlinkSocket,
+    holder: PortOrBridge,
+    ids: &VlanSet,
+) -> KernelResult<()> {
+    let builder = vlan_message_builder(holder, ids, Flags::empty());
     match ids.is_empty() {
         true => Ok(()),
-        false => netlink.change(&RouteNetlinkMessage::DelLink(builder.build()), 0),
+        false => netlink.send_change(&RouteNetlinkMessage::DelLink(builder.build()), 0),
     }
 }
 
-fn builder(holder: VlanHolder, ids: &VlanSet, flags: Flags) -> LinkMessageBuilder<LinkBridgeVlan> {
+fn vlan_message_builder(
+    holder: PortOrBridge,
+    ids: &VlanSet,
+    flags: Flags,
+) -> LinkMessageBuilder<LinkBridgeVlan> {
     let mut builder = LinkBridgeVlan::new(holder.index);
     if holder.is_bridge {
         builder = builder.bridge_self();
@@ -148,25 +159,27 @@ fn builder(holder: VlanHolder, ids: &VlanSet, flags: Flags) -> LinkMessageBuilde
 
 /// Reads a message of the dump. A NIC that switches by itself has a second one, with the
 /// NIC's own flags, which is ignored.
-pub(super) fn membership(body: &[u8]) -> Option<Membership> {
+pub(super) fn parse_vlan_membership(body: &[u8]) -> Option<PortVlanMembership> {
     const IFLA_BRIDGE_FLAGS: u16 = 0;
     const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
-    let mut found = Membership {
-        index: number(body.get(4..8)?)?,
+    let mut found = PortVlanMembership {
+        index: parse_u32(body.get(4..8)?)?,
         name: String::new(),
         bridge: 0,
         vlans: PortVlans::default(),
     };
-    for (kind, value) in Attributes(body.get(IFINFOMSG..)?) {
+    for (kind, value) in AttributeReader(body.get(IFINFOMSG_BYTES..)?) {
         match kind {
-            libc::IFLA_IFNAME => found.name = text(value),
-            libc::IFLA_MASTER => found.bridge = number(value)?,
+            libc::IFLA_IFNAME => found.name = parse_string_lossy(value),
+            libc::IFLA_MASTER => found.bridge = parse_u32(value)?,
             libc::IFLA_AF_SPEC => {
                 let mut first = 0;
-                for (kind, value) in Attributes(value) {
+                for (kind, value) in AttributeReader(value) {
                     match kind {
                         IFLA_BRIDGE_FLAGS => return None,
-                        IFLA_BRIDGE_VLAN_INFO => read_info(&mut found.vlans, &mut first, value),
+                        IFLA_BRIDGE_VLAN_INFO => {
+                            parse_vlan_info_into(&mut found.vlans, &mut first, value);
+                        }
                         _ => {}
                     }
                 }
@@ -178,7 +191,7 @@ pub(super) fn membership(body: &[u8]) -> Option<Membership> {
 }
 
 /// `struct bridge_vlan_info` (linux/if_bridge.h): a VLAN, or one end of a range of them.
-fn read_info(vlans: &mut PortVlans, first: &mut u16, value: &[u8]) {
+fn parse_vlan_info_into(vlans: &mut PortVlans, first: &mut u16, value: &[u8]) {
     let number = |at: usize| Some(u16::from_ne_bytes(value.get(at..at + 2)?.try_into().ok()?));
     let (Some(flags), Some(id)) = (number(0), number(2)) else {
         return;
@@ -201,33 +214,36 @@ fn read_info(vlans: &mut PortVlans, first: &mut u16, value: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::membership;
-    use crate::netlink::attribute::written as attribute;
+    use super::parse_vlan_membership;
+    use crate::netlink::attribute::encode_attribute;
 
-    fn info(flags: u16, id: u16) -> Vec<u8> {
-        attribute(2, &[flags.to_ne_bytes(), id.to_ne_bytes()].concat())
+    fn encode_vlan_info(flags: u16, id: u16) -> Vec<u8> {
+        encode_attribute(2, &[flags.to_ne_bytes(), id.to_ne_bytes()].concat())
     }
 
-    fn message(spec: &[Vec<u8>]) -> Vec<u8> {
+    fn build_port_message(spec: &[Vec<u8>]) -> Vec<u8> {
         let mut body = vec![7, 0, 1, 0];
         body.extend(5u32.to_ne_bytes());
         body.extend([0; 8]);
-        body.extend(attribute(3, b"port0\0"));
-        body.extend(attribute(10, &9u32.to_ne_bytes()));
-        body.extend(attribute(26, &spec.concat()));
+        body.extend(encode_attribute(3, b"port0\0"));
+        body.extend(encode_attribute(10, &9u32.to_ne_bytes()));
+        body.extend(encode_attribute(26, &spec.concat()));
         body
     }
 
     #[test]
     fn ranges_and_flags_are_read() {
-        let read = membership(&message(&[
-            info(2 | 4, 1),
-            info(8, 10),
-            info(16, 20),
-            info(4, 30),
+        let read = parse_vlan_membership(&build_port_message(&[
+            encode_vlan_info(2 | 4, 1),
+            encode_vlan_info(8, 10),
+            encode_vlan_info(16, 20),
+            encode_vlan_info(4, 30),
         ]))
         .unwrap();
-        assert_eq!((read.index, read.bridge, read.is_own()), (5, 9, false));
+        assert_eq!(
+            (read.index, read.bridge, read.is_bridge_itself()),
+            (5, 9, false)
+        );
         assert_eq!(read.name, "port0");
         assert_eq!(read.vlans.tagged.to_string(), "10-20");
         assert_eq!(read.vlans.untagged.to_string(), "1,30");
@@ -236,10 +252,13 @@ mod tests {
 
     #[test]
     fn a_nics_own_words_are_left_out_and_what_is_cut_off_never_panics() {
-        assert_eq!(membership(&message(&[attribute(0, &[2, 0])])), None);
-        let whole = message(&[info(8, 10), info(16, 20)]);
+        assert_eq!(
+            parse_vlan_membership(&build_port_message(&[encode_attribute(0, &[2, 0])])),
+            None
+        );
+        let whole = build_port_message(&[encode_vlan_info(8, 10), encode_vlan_info(16, 20)]);
         for end in 0..whole.len() {
-            let _ = membership(&whole[..end]);
+            let _ = parse_vlan_membership(&whole[..end]);
         }
     }
 }

@@ -9,42 +9,46 @@ use std::process::Command;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::unistd::{Gid, Uid, getgrouplist, setgid, setgroups, setuid};
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 
 /// The numbers in a line of /proc/PID/status (proc_pid_status(5)).
-fn numbers(pid: u32, key: &str) -> Vec<u32> {
+fn read_proc_status_numbers(pid: u32, key: &str) -> Vec<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(key));
     let words = line.unwrap_or_default().split_whitespace();
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
-fn is_sudo(pid: u32) -> bool {
+fn is_sudo_process(pid: u32) -> bool {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     matches!(name.trim_end(), "sudo" | "sudo-rs")
 }
 
 /// The user for whom sudo has started this process, and the process of that sudo. A root shell of `sudo -i` has
 /// sudo's variables too, but the commands that are typed there are root's.
-fn sudo() -> Option<(Uid, Gid, u32)> {
+fn find_sudo_invoker() -> Option<(Uid, Gid, u32)> {
     let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
     let (user, group) = (
         number("SUDO_UID").filter(|id| *id != 0)?,
         number("SUDO_GID")?,
     );
     // sudo runs as two processes if it gives the command a terminal of its own.
-    let parent = |pid: &u32| numbers(*pid, "PPid:").first().copied();
+    let parent = |pid: &u32| read_proc_status_numbers(*pid, "PPid:").first().copied();
     let ancestors = std::iter::successors(Some(parent_id()), parent);
-    let outermost = ancestors.take_while(|pid| is_sudo(*pid)).last()?;
+    let outermost = ancestors.take_while(|pid| is_sudo_process(*pid)).last()?;
     Some((user.into(), group.into(), outermost))
 }
 
 /// The user's supplementary groups. The process that called sudo also has those of a directory service, which a static
 /// program cannot look up.
-fn groups(user: Uid, group: Gid, sudo: u32) -> Vec<Gid> {
-    let is_users = |pid: &u32| numbers(*pid, "Uid:").first() == Some(&user.as_raw());
-    if let Some(shell) = numbers(sudo, "PPid:").into_iter().find(is_users) {
-        return numbers(shell, "Groups:")
+fn supplementary_groups(user: Uid, group: Gid, sudo: u32) -> Vec<Gid> {
+    let is_users =
+        |pid: &u32| read_proc_status_numbers(*pid, "Uid:").first() == Some(&user.as_raw());
+    if let Some(shell) = read_proc_status_numbers(sudo, "PPid:")
+        .into_iter()
+        .find(is_users)
+    {
+        return read_proc_status_numbers(shell, "Groups:")
             .into_iter()
             .map(Gid::from)
             .collect();
@@ -58,11 +62,11 @@ fn groups(user: Uid, group: Gid, sudo: u32) -> Vec<Gid> {
 
 /// Has a command ignore Ctrl-C. Under sudo, it also gets the identity and the environment that the user had before
 /// sudo, such as the socket of the SSH agent.
-pub fn prepare(command: &mut Command) -> Result<()> {
+pub fn set_command_user_and_env(command: &mut Command) -> Result<()> {
     let mut identity = None;
-    if let Some((user, group, sudo)) = sudo() {
+    if let Some((user, group, sudo)) = find_sudo_invoker() {
         let variables = fs::read(format!("/proc/{sudo}/environ"));
-        let variables = variables.or_failed(|| "cannot read the environment of sudo".into())?;
+        let variables = variables.or_fail_with(|| "cannot read the environment of sudo".into())?;
         command.env_clear();
         for pair in variables.split(|byte| *byte == 0) {
             if let Some(at @ 1..) = pair.iter().position(|byte| *byte == b'=') {
@@ -72,7 +76,7 @@ pub fn prepare(command: &mut Command) -> Result<()> {
                 );
             }
         }
-        identity = Some((user, group, groups(user, group, sudo)));
+        identity = Some((user, group, supplementary_groups(user, group, sudo)));
     }
     // SAFETY: between fork and exec it only makes system calls, which allocate nothing.
     #[allow(unsafe_code)]

@@ -1,6 +1,6 @@
 //! The privileges of this process (capabilities(7)).
 
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result, ResultExt};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
@@ -19,7 +19,7 @@ impl Capability {
     ];
 
     /// Its name and number in linux/capability.h.
-    fn facts(self) -> (&'static str, u32) {
+    fn name_and_number(self) -> (&'static str, u32) {
         match self {
             Self::NetAdmin => ("CAP_NET_ADMIN", 12),
             Self::NetRaw => ("CAP_NET_RAW", 13),
@@ -29,37 +29,37 @@ impl Capability {
     }
 
     pub fn name(self) -> &'static str {
-        self.facts().0
+        self.name_and_number().0
     }
 }
 
-pub fn effective() -> Result<Vec<Capability>> {
+pub fn read_effective_set() -> Result<Vec<Capability>> {
     let path = "/proc/thread-self/status";
-    let text = std::fs::read_to_string(path).or_failed(|| format!("cannot read {path}"))?;
-    let bits =
-        bits(&text, "CapEff:").ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
+    let text = std::fs::read_to_string(path).or_fail_with(|| format!("cannot read {path}"))?;
+    let bits = parse_capability_mask(&text, "CapEff:")
+        .ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
     Ok(Capability::ALL
         .into_iter()
-        .filter(|capability| bits >> capability.facts().1 & 1 != 0)
+        .filter(|capability| bits >> capability.name_and_number().1 & 1 != 0)
         .collect())
 }
 
 /// Whether a process and its children can never gain a capability.
-pub fn is_denied(pid: u32, capability: Capability) -> bool {
-    read_bounding_set(pid).is_some_and(|bits| bits >> capability.facts().1 & 1 == 0)
+pub fn is_outside_bounding_set(pid: u32, capability: Capability) -> bool {
+    read_bounding_set(pid).is_some_and(|bits| bits >> capability.name_and_number().1 & 1 == 0)
 }
 
 /// Whether a process or its children may gain a capability. False if the process has exited.
 pub fn is_in_bounding_set(pid: u32, capability: Capability) -> bool {
-    read_bounding_set(pid).is_some_and(|bits| bits >> capability.facts().1 & 1 == 1)
+    read_bounding_set(pid).is_some_and(|bits| bits >> capability.name_and_number().1 & 1 == 1)
 }
 
 fn read_bounding_set(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    bits(&status, "CapBnd:")
+    parse_capability_mask(&status, "CapBnd:")
 }
 
-fn bits(status: &str, set: &str) -> Option<u64> {
+fn parse_capability_mask(status: &str, set: &str) -> Option<u64> {
     let line = status.lines().find_map(|l| l.strip_prefix(set))?;
     u64::from_str_radix(line.trim(), 16).ok()
 }
@@ -67,7 +67,7 @@ fn bits(status: &str, set: &str) -> Option<u64> {
 pub fn require_root() -> Result<()> {
     match nix::unistd::geteuid().is_root() {
         true => Ok(()),
-        false => Err(Error::failed("this command needs root").hint("run it with sudo")),
+        false => Err(Error::failed("this command needs root").with_hint("run it with sudo")),
     }
 }
 
@@ -75,7 +75,7 @@ pub fn require_root() -> Result<()> {
 mod tests {
     #[test]
     fn the_effective_set_is_read() {
-        let bits = |status| super::bits(status, "CapEff:");
+        let bits = |status| super::parse_capability_mask(status, "CapEff:");
         let status = "Name:\tcat\nCapPrm:\tffff\nCapEff:\t0000000000003000\n";
         assert_eq!(bits(status), Some(0x3000));
         assert_eq!(bits("CapEff:\tx\n"), None);

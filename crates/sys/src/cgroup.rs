@@ -5,20 +5,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use crate::procfile::Files;
+use crate::procfile::OpenFileCache;
 use crate::{mounts, procfile};
 
-const MOST: usize = 200_000;
+const MAX_CGROUPS_SCANNED: usize = 200_000;
 
 /// Where the hierarchies are mounted: version 2's, and of version 1 the one of `devices`,
 /// which every container has a group in.
-pub fn roots() -> io::Result<Vec<PathBuf>> {
-    let of_containers = |mount: &&mounts::Mount| match mount.kind.as_str() {
+pub fn hierarchy_mount_points() -> io::Result<Vec<PathBuf>> {
+    let of_containers = |mount: &&mounts::MountInfo| match mount.kind.as_str() {
         "cgroup2" => true,
         "cgroup" => mount.options.split(',').any(|option| option == "devices"),
         _ => false,
     };
-    let found = hierarchies()?.iter().filter(of_containers);
+    let found = list_mounts()?.iter().filter(of_containers);
     let mut roots: Vec<PathBuf> = found.map(|mount| mount.point.clone()).collect();
     roots.sort_unstable();
     roots.dedup();
@@ -26,24 +26,24 @@ pub fn roots() -> io::Result<Vec<PathBuf>> {
 }
 
 /// The mounts of all hierarchies. They stay while a program runs, and a host may have thousands of others.
-pub fn hierarchies() -> io::Result<&'static [mounts::Mount]> {
-    static FOUND: OnceLock<Vec<mounts::Mount>> = OnceLock::new();
-    if let Some(found) = FOUND.get() {
+pub fn list_mounts() -> io::Result<&'static [mounts::MountInfo]> {
+    static CACHED_MOUNTS: OnceLock<Vec<mounts::MountInfo>> = OnceLock::new();
+    if let Some(found) = CACHED_MOUNTS.get() {
         return Ok(found);
     }
     let mut all = mounts::list()?;
     all.retain(|mount| mount.kind.starts_with("cgroup"));
-    Ok(FOUND.get_or_init(|| all))
+    Ok(CACHED_MOUNTS.get_or_init(|| all))
 }
 
 /// The topmost groups of a hierarchy whose path below its root is `wanted`. Groups come and
 /// go meanwhile: one that cannot be read is none.
-pub fn below(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+pub fn find_topmost_matching(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![root.to_owned()];
-    for _ in 0..MOST {
+    for _ in 0..MAX_CGROUPS_SCANNED {
         let Some(group) = left.pop() else { break };
-        for child in children(&group) {
+        for child in list_children(&group) {
             match child.strip_prefix(root).is_ok_and(&wanted) {
                 true => found.push(child),
                 false => left.push(child),
@@ -55,35 +55,35 @@ pub fn below(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     found
 }
 
-pub fn children(group: &Path) -> Vec<PathBuf> {
+pub fn list_children(group: &Path) -> Vec<PathBuf> {
     let is_group = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
     entries.filter(is_group).map(|entry| entry.path()).collect()
 }
 
 /// The processes of one group, not of those below it; none if it is gone.
-pub fn processes(group: &Path) -> Vec<u32> {
-    let text = procfile::read(group.join(PROCESSES)).unwrap_or_default();
-    listed(&text).collect()
+pub fn list_pids(group: &Path) -> Vec<u32> {
+    let text = procfile::read(group.join(CGROUP_PROCS_FILE)).unwrap_or_default();
+    parse_pids(&text).collect()
 }
 
-const PROCESSES: &str = "cgroup.procs";
+const CGROUP_PROCS_FILE: &str = "cgroup.procs";
 
 /// Those that this process cannot see, for they are of another PID namespace, are told as 0 and left out.
-fn listed(text: &str) -> impl Iterator<Item = u32> {
+fn parse_pids(text: &str) -> impl Iterator<Item = u32> {
     let ids = text.lines().filter_map(|line| line.parse().ok());
     ids.filter(|pid| *pid != 0)
 }
 
 /// Any process of a group or of those below it.
-pub fn first_process(files: &Files, group: &Path) -> Option<u32> {
-    let first = |group: &Path| listed(&files.read(group, PROCESSES)).next();
-    first(group).or_else(|| with_all_below(group).iter().find_map(|one| first(one)))
+pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
+    let first = |group: &Path| parse_pids(&files.read(group, CGROUP_PROCS_FILE)).next();
+    first(group).or_else(|| list_subtree(group).iter().find_map(|one| first(one)))
 }
 
 /// When the first process of a container's group started, in ticks since the boot. That is process 1
 /// of its PID namespace, or the oldest one where it shares another's.
-pub fn started(files: &Files, group: &Path) -> Option<u64> {
+pub fn read_container_start_ticks(files: &OpenFileCache, group: &Path) -> Option<u64> {
     let of = |pid: u32, name: &str| procfile::read(format!("/proc/{pid}/{name}")).ok();
     let is_init = |pid: &u32| {
         let is_first = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
@@ -94,23 +94,23 @@ pub fn started(files: &Files, group: &Path) -> Option<u64> {
         let stat = of(pid, "stat")?;
         stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
     };
-    let own = files.read(group, PROCESSES);
-    if let Some(pid) = listed(&own).find(is_init) {
+    let own = files.read(group, CGROUP_PROCS_FILE);
+    if let Some(pid) = parse_pids(&own).find(is_init) {
         return start(pid);
     }
-    let all = with_all_below(group);
+    let all = list_subtree(group);
     all.iter()
-        .flat_map(|one| processes(one))
+        .flat_map(|one| list_pids(one))
         .filter_map(start)
         .min()
 }
 
 /// A group and all groups below it, each before those below it.
-pub fn with_all_below(group: &Path) -> Vec<PathBuf> {
+pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
     let mut all = vec![group.to_owned()];
     let mut next = 0;
-    while let Some(group) = all.get(next).filter(|_| next < MOST) {
-        let mut below = children(group);
+    while let Some(group) = all.get(next).filter(|_| next < MAX_CGROUPS_SCANNED) {
+        let mut below = list_children(group);
         below.sort_unstable();
         all.append(&mut below);
         next += 1;

@@ -3,7 +3,7 @@
 use std::mem::MaybeUninit;
 
 /// Seconds since 1970 in the host's time zone, such as `2026-01-31 09:05:00`.
-pub fn local(seconds: u64) -> Option<String> {
+pub fn format_local_time(seconds: u64) -> Option<String> {
     let (time, mut parts) = (seconds.try_into().ok()?, MaybeUninit::uninit());
     // SAFETY: `localtime_r` returns null, or its second argument after it has filled that.
     #[allow(unsafe_code)]

@@ -12,7 +12,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, soc
 use crate::signal::Interrupt;
 use netpipe_base::Result;
 
-const PAUSE: Duration = Duration::from_millis(20);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Connects to the listener at `path`; the stream does not block. While the listener's queue
 /// is full it is tried again, until `deadline`: then the inner error is a `WouldBlock`.
@@ -23,23 +23,26 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// (signal(7)), but a signal that comes just before it is not seen. So this one does not
 /// block: a full queue is EAGAIN then (`unix_stream_connect`), and not EINPROGRESS, so there
 /// is nothing to poll for, and a pause that signals end has to do.
-pub fn to_listener(
+pub fn connect_with_deadline(
     path: &Path,
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<io::Result<UnixStream>> {
-    let deadline = interrupt.deadline(deadline.saturating_duration_since(Instant::now()), PAUSE);
+    let deadline = interrupt.retry_deadline(
+        deadline.saturating_duration_since(Instant::now()),
+        CONNECT_RETRY_INTERVAL,
+    );
     loop {
-        interrupt.check()?;
-        match attempt(path) {
-            Err(Errno::EAGAIN) if deadline.wait()? => {}
+        interrupt.fail_if_interrupted()?;
+        match connect_nonblocking(path) {
+            Err(Errno::EAGAIN) if deadline.sleep_before_retry()? => {}
             Err(Errno::EINTR) => {}
             outcome => return Ok(outcome.map_err(io::Error::from)),
         }
     }
 }
 
-fn attempt(path: &Path) -> nix::Result<UnixStream> {
+fn connect_nonblocking(path: &Path) -> nix::Result<UnixStream> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let made = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
     connect(made.as_raw_fd(), &UnixAddr::new(path)?)?;
@@ -48,7 +51,7 @@ fn attempt(path: &Path) -> nix::Result<UnixStream> {
 
 #[cfg(test)]
 mod tests {
-    use super::to_listener;
+    use super::connect_with_deadline;
     use crate::signal::Interrupt;
     use nix::sys::socket::{Backlog, listen};
     use std::io::ErrorKind;
@@ -61,19 +64,25 @@ mod tests {
         let path = dir.path().join("full.sock");
         let none = Interrupt::default();
         let soon = || Instant::now() + Duration::from_millis(50);
-        let nobody = to_listener(&path, soon(), &none).unwrap().unwrap_err();
+        let nobody = connect_with_deadline(&path, soon(), &none)
+            .unwrap()
+            .unwrap_err();
         assert_eq!(nobody.kind(), ErrorKind::NotFound);
 
         let listener = UnixListener::bind(&path).unwrap();
         // The kernel lets one more in than asked for.
         listen(&listener, Backlog::new(0).unwrap()).unwrap();
-        let first = to_listener(&path, soon(), &none).unwrap().unwrap();
-        let full = to_listener(&path, soon(), &none).unwrap().unwrap_err();
+        let first = connect_with_deadline(&path, soon(), &none)
+            .unwrap()
+            .unwrap();
+        let full = connect_with_deadline(&path, soon(), &none)
+            .unwrap()
+            .unwrap_err();
         assert_eq!(full.kind(), ErrorKind::WouldBlock);
 
         let late = Instant::now() + Duration::from_secs(30);
         let waiting = std::thread::spawn(move || {
-            to_listener(&path, late, &Interrupt::default())
+            connect_with_deadline(&path, late, &Interrupt::default())
                 .unwrap()
                 .is_ok()
         });

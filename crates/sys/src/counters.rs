@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{procfile, tunnel};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Flow {
+pub struct TrafficCounters {
     pub bytes: u64,
     pub packets: u64,
     pub errors: u64,
@@ -14,26 +14,27 @@ pub struct Flow {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct InterfaceCounters {
     pub name: String,
-    pub received: Flow,
-    pub sent: Flow,
+    pub received: TrafficCounters,
+    pub sent: TrafficCounters,
 }
 
 /// Those that a process sees in its namespace, given its directory in /proc; not the loopback's, nor
 /// those of the kernel's own tunnels while they are idle.
-pub fn of_process(process: &Path) -> io::Result<Vec<Counters>> {
+pub fn read_proc_net_dev(process: &Path) -> io::Result<Vec<InterfaceCounters>> {
     let text = procfile::read(process.join("net/dev"))?;
-    let is_idle = |one: &Counters| [one.received, one.sent] == [Flow::default(); 2];
-    let all = text.lines().filter_map(parse);
+    let is_idle =
+        |one: &InterfaceCounters| [one.received, one.sent] == [TrafficCounters::default(); 2];
+    let all = text.lines().filter_map(parse_net_dev_line);
     Ok(all
-        .filter(|one| !(is_idle(one) && tunnel::is_kernels_own(&one.name)))
+        .filter(|one| !(is_idle(one) && tunnel::is_fallback_device(&one.name)))
         .collect())
 }
 
 /// One of the namespace's extended IP counters: `TcpExt` of `net/netstat`, a line of names and one of
 /// numbers.
-pub fn extended(process: &Path, name: &str) -> u64 {
+pub fn read_tcp_ext_counter(process: &Path, name: &str) -> u64 {
     let text = procfile::read(process.join("net/netstat")).unwrap_or_default();
     let mut lines = text
         .lines()
@@ -50,21 +51,21 @@ pub fn extended(process: &Path, name: &str) -> u64 {
 
 /// Reads `name: bytes packets errs drop fifo frame compressed multicast`, and the same eight of what
 /// was sent. The two lines of the head have no such numbers.
-fn parse(line: &str) -> Option<Counters> {
+fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
     let (name, numbers) = line.rsplit_once(':')?;
     let numbers: Option<Vec<u64>> = numbers
         .split_ascii_whitespace()
         .map(|one| one.parse().ok())
         .collect();
     let numbers = numbers.filter(|numbers| numbers.len() >= 16)?;
-    let flow = |at: usize| Flow {
+    let flow = |at: usize| TrafficCounters {
         bytes: numbers[at],
         packets: numbers[at + 1],
         errors: numbers[at + 2],
         dropped: numbers[at + 3],
     };
     let name = name.trim_start();
-    (name != "lo").then(|| Counters {
+    (name != "lo").then(|| InterfaceCounters {
         name: name.to_owned(),
         received: flow(0),
         sent: flow(8),
@@ -73,14 +74,14 @@ fn parse(line: &str) -> Option<Counters> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Flow, parse};
+    use super::{TrafficCounters, parse_net_dev_line};
 
     #[test]
     fn a_line_is_read() {
         let line = "  eth0: 1500 12 1 2 0 0 0 0 126 3 0 4 0 0 0 0";
-        let read = parse(line).unwrap();
+        let read = parse_net_dev_line(line).unwrap();
         assert_eq!(read.name, "eth0");
-        let received = Flow {
+        let received = TrafficCounters {
             bytes: 1500,
             packets: 12,
             errors: 1,
@@ -93,7 +94,7 @@ mod tests {
             " face |bytes    packets",
             "    lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0",
         ] {
-            assert_eq!(parse(line), None);
+            assert_eq!(parse_net_dev_line(line), None);
         }
     }
 }

@@ -11,35 +11,38 @@ use std::time::Duration;
 use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
 use tokio::time::{Instant, sleep_until};
 
-use crate::dhcp_message::{DECLINE, RELEASE, REQUESTED, SERVER, build, frame};
-use crate::dhcp_tap::Tap;
-use crate::dhcp6::Given6;
-use crate::neighbour::{self, AskingLink, packet_socket, transmit};
-use crate::process::close_in_background;
+use crate::dhcp_message::{
+    DHCPDECLINE, DHCPRELEASE, OPTION_REQUESTED_IP, OPTION_SERVER_ID, build_client_message,
+    build_ethernet_frame,
+};
+use crate::dhcp_tap::DhcpSniffer;
+use crate::dhcp6::Dhcp6Lease;
+use crate::neighbour::{self, ProbeLink, open_packet_socket, send_frame};
+use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
-use crate::watch::{readable, runtime};
-use netpipe_base::{Context, Error, Result};
+use crate::watch::{new_current_thread_runtime, register_async_fd};
+use netpipe_base::{Error, Result, ResultExt};
 use netpipe_spec::{DhcpClientId, IfName, Mac};
 
 /// How long a server that knows the address may take to confirm it before any other is
 /// asked for.
-const CONFIRM: Duration = Duration::from_secs(4);
+const INIT_REBOOT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a client with a valid lease waits for any sign of a server. After a third of it, it asks
 /// for any address: a server that has lost its leases may answer only that, after a ping of 3 s.
-pub const BRIEF: Duration = Duration::from_secs(6);
+pub const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 
-const SELECT: Duration = Duration::from_secs(5);
+const SELECTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client that was refused, or that could not send, waits before it asks again:
 /// as long as udhcpc does, so that nobody has it ask without end.
-pub const PAUSE: Duration = Duration::from_secs(3);
+pub const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// How long the next hop to a server may take to answer to ARP.
-const ANSWERED: Duration = Duration::from_secs(1);
+const NEXT_HOP_ARP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
-pub struct Asking {
+pub struct Dhcp4ClientConfig {
     pub dev: IfName,
     pub link: u32,
     pub mac: Mac,
@@ -47,14 +50,14 @@ pub struct Asking {
     pub hostname: Option<String>,
 }
 
-impl Asking {
-    pub const fn by(&self) -> AskingLink {
-        AskingLink::new(self.link, self.mac)
+impl Dhcp4ClientConfig {
+    pub const fn probe_link(&self) -> ProbeLink {
+        ProbeLink::new(self.link, self.mac)
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held4 {
+pub struct Dhcp4Binding {
     pub address: Ipv4Addr,
     pub server: Ipv4Addr,
     /// Until it is to be renewed, rebound, and over.
@@ -62,7 +65,7 @@ pub struct Held4 {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given4 {
+pub struct Dhcp4Lease {
     pub address: Ipv4Addr,
     pub mask: Ipv4Addr,
     pub server: Ipv4Addr,
@@ -77,7 +80,7 @@ pub struct Given4 {
     pub domain: Option<String>,
 }
 
-impl From<&DhcpV4Lease> for Given4 {
+impl From<&DhcpV4Lease> for Dhcp4Lease {
     fn from(lease: &DhcpV4Lease) -> Self {
         let routes = lease.classless_routes.as_ref();
         Self {
@@ -104,8 +107,8 @@ impl From<&DhcpV4Lease> for Given4 {
     }
 }
 
-impl From<&Given4> for Held4 {
-    fn from(given: &Given4) -> Self {
+impl From<&Dhcp4Lease> for Dhcp4Binding {
+    fn from(given: &Dhcp4Lease) -> Self {
         Self {
             address: given.address,
             server: given.server,
@@ -115,7 +118,7 @@ impl From<&Given4> for Held4 {
 }
 
 /// The library's form of a lease to confirm. Its times must be in order.
-fn known(address: Ipv4Addr) -> DhcpV4Lease {
+fn build_init_reboot_lease(address: Ipv4Addr) -> DhcpV4Lease {
     let mut lease = DhcpV4Lease::default();
     lease.yiaddr = address;
     (lease.t1_sec, lease.t2_sec, lease.lease_time_sec) = (1, 2, 3);
@@ -123,124 +126,134 @@ fn known(address: Ipv4Addr) -> DhcpV4Lease {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Given {
-    V4(Given4),
-    V6(Given6),
-    Routers(Vec<crate::router::Made>),
+pub enum AcquiredLease {
+    V4(Dhcp4Lease),
+    V6(Dhcp6Lease),
+    Routers(Vec<crate::router::SlaacAddress>),
 }
 
-fn config(asking: &Asking) -> Result<DhcpV4Config> {
+fn build_mozim_config(asking: &Dhcp4ClientConfig) -> Result<DhcpV4Config> {
     let mut config = DhcpV4Config::new(asking.dev.as_str());
     config.set_iface_index(asking.link);
-    config.set_iface_mac_raw(&asking.mac.0).map_err(failed)?;
-    config.set_client_id(asking.id.kind(), asking.id.value());
+    config
+        .set_iface_mac_raw(&asking.mac.0)
+        .map_err(dhcp_client_error)?;
+    config.set_client_id(asking.id.type_byte(), asking.id.value());
     if let Some(name) = &asking.hostname {
         config.set_host_name(name);
     }
     Ok(config)
 }
 
-pub(super) fn failed(error: DhcpError) -> Error {
-    Error::failed("the DHCP client failed").because(error)
+pub(super) fn dhcp_client_error(error: DhcpError) -> Error {
+    Error::failed("the DHCP client failed").with_cause(error)
 }
 
-pub(super) async fn stopped(interrupt: &Interrupt) -> Error {
-    let Some(stream) = interrupt.stream() else {
+pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
+    let Some(stream) = interrupt.wakeup_socket() else {
         return pending().await;
     };
-    let Ok(watched) = readable(stream.as_fd()) else {
+    let Ok(watched) = register_async_fd(stream.as_fd()) else {
         return pending().await;
     };
     loop {
-        if let Err(error) = interrupt.check() {
+        if let Err(error) = interrupt.fail_if_interrupted() {
             return error;
         }
         let Ok(mut ready) = watched.readable().await else {
             return pending().await;
         };
         // The byte of a cleared signal is still there.
-        if interrupt.check().is_ok() {
+        if interrupt.fail_if_interrupted().is_ok() {
             ready.clear_ready();
         }
     }
 }
 
-/// Asks for a lease. Gives none only if `is_brief`, when no server has sent anything in [`BRIEF`].
-pub fn ask(
-    asking: &Asking,
+/// Asks for a lease. Gives none only if `is_brief`, when no server has sent anything in [`SERVER_SILENCE_TIMEOUT`].
+pub fn request_lease(
+    asking: &Dhcp4ClientConfig,
     before: Option<Ipv4Addr>,
     patience: Duration,
     is_brief: bool,
     interrupt: &Interrupt,
-) -> Result<Option<Given4>> {
-    interrupt.check()?;
-    runtime()?.block_on(async {
+) -> Result<Option<Dhcp4Lease>> {
+    interrupt.fail_if_interrupted()?;
+    new_current_thread_runtime()?.block_on(async {
         tokio::select! {
             biased;
-            error = stopped(interrupt) => Err(error),
-            given = asked(asking, before, patience, is_brief, 0) => given,
+            error = wait_for_interrupt(interrupt) => Err(error),
+            given = request_lease_async(asking, before, patience, is_brief, 0) => given,
         }
     })
 }
 
 /// Asks until there is an answer. From the second time on that servers refuse, with pauses;
 /// `refusals` counts those of before.
-pub(super) async fn asked(
-    asking: &Asking,
+pub(super) async fn request_lease_async(
+    asking: &Dhcp4ClientConfig,
     before: Option<Ipv4Addr>,
     patience: Duration,
     is_brief: bool,
     mut refusals: u32,
-) -> Result<Option<Given4>> {
+) -> Result<Option<Dhcp4Lease>> {
     let end = Instant::now() + patience;
-    let brief_end = end.min(Instant::now() + BRIEF);
-    let tap = Tap::open(asking.link);
-    let mut tap = tap.or_failed(|| format!("cannot watch `{}`", asking.dev))?;
-    let known = before.map(known);
-    let confirm = if is_brief { BRIEF / 3 } else { CONFIRM };
+    let brief_end = end.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
+    let tap = DhcpSniffer::open(asking.link);
+    let mut tap = tap.or_fail_with(|| format!("cannot watch `{}`", asking.dev))?;
+    let known = before.map(build_init_reboot_lease);
+    let confirm = if is_brief {
+        SERVER_SILENCE_TIMEOUT / 3
+    } else {
+        INIT_REBOOT_TIMEOUT
+    };
     let mut phase = known.is_some().then(|| Instant::now() + confirm);
-    let mut client = DhcpV4Client::init(config(asking)?, known).await;
+    let mut client = DhcpV4Client::init(build_mozim_config(asking)?, known).await;
     loop {
-        let mut running = client.map_err(failed)?;
+        let mut running = client.map_err(dhcp_client_error)?;
         let state = tokio::select! {
             biased;
             () = sleep_until(brief_end), if is_brief && tap.flaw.is_none() => match tap.flaw {
                 None => return Ok(None),
                 Some(_) => None,
             },
-            () = sleep_until(end) => return Err(silence(asking, &tap, patience)),
-            () = tap.refusal() => {
+            () = sleep_until(end) => return Err(no_lease_error(asking, &tap, patience)),
+            () = tap.wait_for_nak() => {
                 refusals += 1;
                 None
             }
             () = sleep_until(phase.unwrap_or(end)) => None,
-            state = running.run() => Some(state.map_err(failed)?),
+            state = running.run() => Some(state.map_err(dhcp_client_error)?),
         };
         let selects = matches!(state, Some(DhcpV4State::Selecting));
-        phase = selects.then(|| Instant::now() + SELECT);
+        phase = selects.then(|| Instant::now() + SELECTING_TIMEOUT);
         match state {
-            Some(DhcpV4State::Done(lease)) => return Ok(Some(Given4::from(&*lease))),
+            Some(DhcpV4State::Done(lease)) => return Ok(Some(Dhcp4Lease::from(&*lease))),
             Some(_) => client = Ok(running),
             // Refused, or forgotten: any address will do.
             None => {
                 if refusals > 1 {
-                    sleep_until(end.min(Instant::now() + PAUSE)).await;
+                    sleep_until(end.min(Instant::now() + RETRY_DELAY)).await;
                 }
-                client = DhcpV4Client::init(config(asking)?, None).await;
+                client = DhcpV4Client::init(build_mozim_config(asking)?, None).await;
             }
         }
     }
 }
 
-fn silence(asking: &Asking, tap: &Tap, patience: Duration) -> Error {
+fn no_lease_error(asking: &Dhcp4ClientConfig, tap: &DhcpSniffer, patience: Duration) -> Error {
     let (dev, seconds) = (&asking.dev, patience.as_secs_f64().round());
     match &tap.flaw {
         Some(flaw) => Error::failed(format!(
             "no DHCP server gave `{dev}` a usable address in {seconds} s: {flaw}"
         ))
-        .hint("check the server's configuration, and whether another server answers on that link"),
+        .with_hint(
+            "check the server's configuration, and whether another server answers on that link",
+        ),
         None => Error::failed(format!("no DHCP server answered on `{dev}` in {seconds} s"))
-            .hint("check that a server serves that link, or pass --dhcp-timeout to wait longer"),
+            .with_hint(
+                "check that a server serves that link, or pass --dhcp-timeout to wait longer",
+            ),
     }
 }
 
@@ -248,45 +261,55 @@ fn silence(asking: &Asking, tap: &Tap, patience: Duration) -> Error {
 /// to the server by way of `next`, the server itself or a router: only frames to that one are
 /// forwarded. They are netpipe's own, so the address need not be on the link, and who sends them
 /// knows that they have left.
-pub fn release(asking: &Asking, held: &Held4, next: Ipv4Addr) -> Result<()> {
-    let question = neighbour::Question {
+pub fn send_release(asking: &Dhcp4ClientConfig, held: &Dhcp4Binding, next: Ipv4Addr) -> Result<()> {
+    let question = neighbour::NeighbourQuery {
         neighbour: next.into(),
         source: held.address.into(),
     };
     // Also while what a signal stopped is taken back.
     let uninterrupted = Interrupt::default();
-    let end = Instant::now().into_std() + ANSWERED;
-    let answers = neighbour::ask(asking.by(), &[question], end, &uninterrupted)?;
-    close_in_background(answers.spent);
-    let next = answers.macs.first().copied().unwrap_or(EVERYBODY);
-    let options = [(SERVER, held.server)];
-    let message = build(asking, RELEASE, number(), held.address, &options);
-    send(asking, next, held.address, held.server, &message)
+    let end = Instant::now().into_std() + NEXT_HOP_ARP_TIMEOUT;
+    let answers =
+        neighbour::query_neighbours(asking.probe_link(), &[question], end, &uninterrupted)?;
+    close_sockets_in_background(answers.spent);
+    let next = answers.macs.first().copied().unwrap_or(BROADCAST_MAC);
+    let options = [(OPTION_SERVER_ID, held.server)];
+    let message = build_client_message(asking, DHCPRELEASE, random_xid(), held.address, &options);
+    send_raw_message(asking, next, held.address, held.server, &message)
 }
 
 /// Tells a server that somebody else has the address that it gave (RFC 2131 section 4.4.4), so
 /// that it gives another.
-pub fn decline(asking: &Asking, given: &Given4) -> Result<()> {
+pub fn send_decline(asking: &Dhcp4ClientConfig, given: &Dhcp4Lease) -> Result<()> {
     let nobody = Ipv4Addr::UNSPECIFIED;
-    let options = [(REQUESTED, given.address), (SERVER, given.server)];
-    let message = build(asking, DECLINE, number(), nobody, &options);
-    send(asking, EVERYBODY, nobody, Ipv4Addr::BROADCAST, &message)
+    let options = [
+        (OPTION_REQUESTED_IP, given.address),
+        (OPTION_SERVER_ID, given.server),
+    ];
+    let message = build_client_message(asking, DHCPDECLINE, random_xid(), nobody, &options);
+    send_raw_message(asking, BROADCAST_MAC, nobody, Ipv4Addr::BROADCAST, &message)
 }
 
-const EVERYBODY: Mac = Mac([0xff; 6]);
+const BROADCAST_MAC: Mac = Mac([0xff; 6]);
 
 /// A number for a question, by which its answer is known. Keys of hashes are random bytes.
-pub(super) fn number() -> u32 {
+pub(super) fn random_xid() -> u32 {
     RandomState::new().hash_one(()) as u32
 }
 
-fn send(asking: &Asking, next: Mac, from: Ipv4Addr, to: Ipv4Addr, message: &[u8]) -> Result<()> {
-    let frame = frame(asking.mac, next, from, to, message);
+fn send_raw_message(
+    asking: &Dhcp4ClientConfig,
+    next: Mac,
+    from: Ipv4Addr,
+    to: Ipv4Addr,
+    message: &[u8],
+) -> Result<()> {
+    let frame = build_ethernet_frame(asking.mac, next, from, to, message);
     // With protocol 0, the socket receives no frames.
-    let sent = packet_socket(asking.link, 0, None).and_then(|socket| {
-        transmit(&socket, asking.link, &frame)?;
-        close_in_background(vec![socket]);
+    let sent = open_packet_socket(asking.link, 0, None).and_then(|socket| {
+        send_frame(&socket, asking.link, &frame)?;
+        close_sockets_in_background(vec![socket]);
         Ok(())
     });
-    sent.or_failed(|| format!("cannot send to a DHCP server by `{}`", asking.dev))
+    sent.or_fail_with(|| format!("cannot send to a DHCP server by `{}`", asking.dev))
 }

@@ -8,18 +8,18 @@ use mozim::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use crate::dhcp::{BRIEF, PAUSE, failed, stopped};
-use crate::dhcp_keep::Event;
+use crate::dhcp::{RETRY_DELAY, SERVER_SILENCE_TIMEOUT, dhcp_client_error, wait_for_interrupt};
+use crate::dhcp_keep::DhcpClientEvent;
 use crate::signal::Interrupt;
-use crate::watch::runtime;
+use crate::watch::new_current_thread_runtime;
 use netpipe_base::{Error, Result};
 use netpipe_spec::IfName;
 
 /// The option with a server's DUID (RFC 8415 section 21.3).
-const SERVER_ID: u16 = 2;
+const OPTION_SERVERID: u16 = 2;
 
 #[derive(Debug, Clone)]
-pub struct Asking6<'a> {
+pub struct Dhcp6ClientConfig<'a> {
     pub dev: &'a IfName,
     pub link: u32,
     pub source: Ipv6Addr,
@@ -29,7 +29,7 @@ pub struct Asking6<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held6 {
+pub struct Dhcp6Binding {
     pub address: Ipv6Addr,
     pub server: Vec<u8>,
     /// Until it is to be renewed, rebound, and over.
@@ -37,7 +37,7 @@ pub struct Held6 {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given6 {
+pub struct Dhcp6Lease {
     pub address: Ipv6Addr,
     pub server: Vec<u8>,
     pub seconds: u32,
@@ -48,9 +48,9 @@ pub struct Given6 {
     pub search: Vec<String>,
 }
 
-impl From<&DhcpV6Lease> for Given6 {
+impl From<&DhcpV6Lease> for Dhcp6Lease {
     fn from(lease: &DhcpV6Lease) -> Self {
-        let server = lease.get_option_raw(SERVER_ID).unwrap_or_default();
+        let server = lease.get_option_raw(OPTION_SERVERID).unwrap_or_default();
         // The library gives the option's code and length along with it.
         let server = server.into_iter().next().unwrap_or_default();
         Self {
@@ -66,21 +66,23 @@ impl From<&DhcpV6Lease> for Given6 {
     }
 }
 
-async fn client(asking: &Asking6<'_>) -> Result<DhcpV6Client> {
+async fn init_mozim_client(asking: &Dhcp6ClientConfig<'_>) -> Result<DhcpV6Client> {
     let mode = DhcpV6Mode::NonTemporaryAddresses;
     let mut config = DhcpV6Config::new(asking.dev.as_str(), mode);
     config.set_iface_index(asking.link);
     config.set_link_local_ip(asking.source);
-    config.set_duid(duid(asking));
+    config.set_duid(client_duid(asking));
     config.set_iaid(asking.iaid);
-    DhcpV6Client::init(config, None).await.map_err(failed)
+    DhcpV6Client::init(config, None)
+        .await
+        .map_err(dhcp_client_error)
 }
 
-fn duid(asking: &Asking6<'_>) -> DhcpV6Duid {
+fn client_duid(asking: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid {
     DhcpV6Duid::UUID(mozim::DhcpV6DuidUuid::new(asking.duid))
 }
 
-fn lease(asking: &Asking6<'_>, held: &Held6) -> DhcpV6Lease {
+fn build_mozim_lease(asking: &Dhcp6ClientConfig<'_>, held: &Dhcp6Binding) -> DhcpV6Lease {
     let (renew, rebind, over) = held.left;
     let renew = renew.max(1);
     let rebind = rebind.max(renew);
@@ -88,7 +90,7 @@ fn lease(asking: &Asking6<'_>, held: &Held6) -> DhcpV6Lease {
     lease.address = held.address;
     lease.iaid = asking.iaid;
     lease.ia_type = Some(DhcpV6IaType::NonTemporaryAddresses);
-    lease.cli_duid = duid(asking);
+    lease.cli_duid = client_duid(asking);
     lease.srv_duid = DhcpV6Duid::Raw(held.server.clone());
     lease.t1_sec = renew;
     lease.t2_sec = rebind;
@@ -97,58 +99,63 @@ fn lease(asking: &Asking6<'_>, held: &Held6) -> DhcpV6Lease {
     lease
 }
 
-/// Asks for a lease. Gives none only if `is_brief`, when no server has given one in [`BRIEF`].
-pub fn ask(
-    asking: &Asking6<'_>,
+/// Asks for a lease. Gives none only if `is_brief`, when no server has given one in [`SERVER_SILENCE_TIMEOUT`].
+pub fn request_lease(
+    asking: &Dhcp6ClientConfig<'_>,
     patience: Duration,
     is_brief: bool,
     interrupt: &Interrupt,
-) -> Result<Option<Given6>> {
-    interrupt.check()?;
-    runtime()?.block_on(async {
+) -> Result<Option<Dhcp6Lease>> {
+    interrupt.fail_if_interrupted()?;
+    new_current_thread_runtime()?.block_on(async {
         tokio::select! {
             biased;
-            error = stopped(interrupt) => Err(error),
-            () = tokio::time::sleep(patience.min(BRIEF)), if is_brief => Ok(None),
+            error = wait_for_interrupt(interrupt) => Err(error),
+            () = tokio::time::sleep(patience.min(SERVER_SILENCE_TIMEOUT)), if is_brief => Ok(None),
             () = tokio::time::sleep(patience) => Err(Error::failed(format!(
                 "no DHCPv6 server gave `{}` an address in {} s",
                 asking.dev,
                 patience.as_secs()
             ))
-            .hint("check that a server serves that link, or pass --dhcp-timeout to wait longer")),
-            given = asked(asking) => given.map(Some),
+            .with_hint("check that a server serves that link, or pass --dhcp-timeout to wait longer")),
+            given = request_lease_async(asking) => given.map(Some),
         }
     })
 }
 
-async fn asked(asking: &Asking6<'_>) -> Result<Given6> {
-    let mut client = client(asking).await?;
+async fn request_lease_async(asking: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Lease> {
+    let mut client = init_mozim_client(asking).await?;
     loop {
-        if let DhcpV6State::Done(lease) = client.run().await.map_err(failed)? {
-            return Ok(Given6::from(&*lease));
+        if let DhcpV6State::Done(lease) = client.run().await.map_err(dhcp_client_error)? {
+            return Ok(Dhcp6Lease::from(&*lease));
         }
     }
 }
 
-pub fn release(asking: &Asking6<'_>, held: &Held6) -> Result<()> {
-    runtime()?.block_on(async {
-        let mut client = client(asking).await?;
-        let lease = lease(asking, held);
-        client.release(&lease).await.map_err(failed)
+pub fn send_release(asking: &Dhcp6ClientConfig<'_>, held: &Dhcp6Binding) -> Result<()> {
+    new_current_thread_runtime()?.block_on(async {
+        let mut client = init_mozim_client(asking).await?;
+        let lease = build_mozim_lease(asking, held);
+        client.release(&lease).await.map_err(dhcp_client_error)
     })
 }
 
-pub(super) struct Keep6 {
+pub(super) struct Dhcp6RenewalClient {
     client: DhcpV6Client,
     holds: bool,
     not_before: Instant,
 }
 
-impl Keep6 {
-    pub(super) async fn start(asking: &Asking6<'_>, held: Option<&Held6>) -> Result<Self> {
-        let mut client = client(asking).await?;
+impl Dhcp6RenewalClient {
+    pub(super) async fn start(
+        asking: &Dhcp6ClientConfig<'_>,
+        held: Option<&Dhcp6Binding>,
+    ) -> Result<Self> {
+        let mut client = init_mozim_client(asking).await?;
         if let Some(held) = held {
-            client.done(lease(asking, held)).map_err(failed)?;
+            client
+                .done(build_mozim_lease(asking, held))
+                .map_err(dhcp_client_error)?;
         }
         Ok(Self {
             client,
@@ -157,24 +164,24 @@ impl Keep6 {
         })
     }
 
-    pub(super) async fn next(&mut self) -> Event {
+    pub(super) async fn run_until_event(&mut self) -> DhcpClientEvent {
         loop {
             sleep_until(self.not_before).await;
             match self.client.run().await {
                 Ok(DhcpV6State::Done(lease)) => {
                     self.holds = true;
-                    return Event::Given6(Given6::from(&*lease));
+                    return DhcpClientEvent::Given6(Dhcp6Lease::from(&*lease));
                 }
                 Ok(DhcpV6State::Solicit) if std::mem::take(&mut self.holds) => {
-                    return Event::Lost6;
+                    return DhcpClientEvent::Lost6;
                 }
                 Ok(_) => {}
                 // A link that is down, or an address that somebody took off it.
                 Err(_) => {
                     self.client.clean_up();
-                    self.not_before = Instant::now() + PAUSE;
+                    self.not_before = Instant::now() + RETRY_DELAY;
                     if std::mem::take(&mut self.holds) {
-                        return Event::Lost6;
+                        return DhcpClientEvent::Lost6;
                     }
                 }
             }

@@ -7,65 +7,71 @@ use std::net::Ipv4Addr;
 
 use etherparse::PacketBuilder;
 
-use crate::dhcp::{Asking, Given4};
+use crate::dhcp::{Dhcp4ClientConfig, Dhcp4Lease};
 use netpipe_spec::Mac;
 
-pub(super) const REQUEST: u8 = 3;
-pub(super) const DECLINE: u8 = 4;
-pub(super) const ACK: u8 = 5;
-pub(super) const NAK: u8 = 6;
-pub(super) const RELEASE: u8 = 7;
+pub(super) const DHCPREQUEST: u8 = 3;
+pub(super) const DHCPDECLINE: u8 = 4;
+pub(super) const DHCPACK: u8 = 5;
+pub(super) const DHCPNAK: u8 = 6;
+pub(super) const DHCPRELEASE: u8 = 7;
 
-pub(super) const REQUESTED: u8 = 50;
-pub(super) const SERVER: u8 = 54;
+pub(super) const OPTION_REQUESTED_IP: u8 = 50;
+pub(super) const OPTION_SERVER_ID: u8 = 54;
 
 /// Where the options begin, behind the cookie that says that there are any.
-const OPTIONS: usize = 240;
-const COOKIE: [u8; 4] = [99, 130, 83, 99];
+const OPTIONS_OFFSET: usize = 240;
+const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
 
 /// The options that a client requests, as the library has them: mask, routers, name servers,
 /// domain, MTU, search list and routes, the last by both of their numbers.
-const WANTED: [u8; 9] = [1, 3, 6, 12, 15, 26, 119, 121, 249];
+const PARAMETER_REQUEST_LIST: [u8; 9] = [1, 3, 6, 12, 15, 26, 119, 121, 249];
 
 /// A message of a type, with these options beside those that say who sends it.
-pub(super) fn build(
-    asking: &Asking,
+pub(super) fn build_client_message(
+    asking: &Dhcp4ClientConfig,
     kind: u8,
     xid: u32,
     ciaddr: Ipv4Addr,
     options: &[(u8, Ipv4Addr)],
 ) -> Vec<u8> {
     /// The least that old servers and relays take (RFC 1542 section 2.1).
-    const LEAST: usize = 300;
-    let mut bytes = vec![0; OPTIONS];
+    const MIN_MESSAGE_BYTES: usize = 300;
+    let mut bytes = vec![0; OPTIONS_OFFSET];
     // A request by Ethernet, whose addresses have six octets.
     bytes[..3].copy_from_slice(&[1, 1, 6]);
     bytes[4..8].copy_from_slice(&xid.to_be_bytes());
     bytes[12..16].copy_from_slice(&ciaddr.octets());
     bytes[28..34].copy_from_slice(&asking.mac.0);
-    bytes[236..].copy_from_slice(&COOKIE);
+    bytes[236..].copy_from_slice(&MAGIC_COOKIE);
     let mut add = |code: u8, value: &[u8]| {
         bytes.extend([code, value.len().min(255) as u8]);
         bytes.extend(value.iter().take(255));
     };
     add(53, &[kind]);
-    add(61, &[&[asking.id.kind()], asking.id.value()].concat());
+    add(61, &[&[asking.id.type_byte()], asking.id.value()].concat());
     for (code, address) in options {
         add(*code, &address.octets());
     }
-    if kind == REQUEST {
+    if kind == DHCPREQUEST {
         if let Some(name) = &asking.hostname {
             add(12, name.as_bytes());
         }
-        add(55, &WANTED);
+        add(55, &PARAMETER_REQUEST_LIST);
     }
     bytes.push(255);
-    bytes.resize(bytes.len().max(LEAST), 0);
+    bytes.resize(bytes.len().max(MIN_MESSAGE_BYTES), 0);
     bytes
 }
 
 /// The frame of a message from a client to a server, or to a router on the way there.
-pub(super) fn frame(mac: Mac, next: Mac, from: Ipv4Addr, to: Ipv4Addr, message: &[u8]) -> Vec<u8> {
+pub(super) fn build_ethernet_frame(
+    mac: Mac,
+    next: Mac,
+    from: Ipv4Addr,
+    to: Ipv4Addr,
+    message: &[u8],
+) -> Vec<u8> {
     let mut frame = Vec::with_capacity(message.len() + 42);
     // Writing into a vector cannot fail.
     let _ = PacketBuilder::ethernet2(mac.0, next.0)
@@ -76,7 +82,7 @@ pub(super) fn frame(mac: Mac, next: Mac, from: Ipv4Addr, to: Ipv4Addr, message: 
 }
 
 /// The options of a message with their values; those behind a broken one are lost.
-pub(super) fn options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+pub(super) fn iter_options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         loop {
             match *rest.first()? {
@@ -94,19 +100,19 @@ pub(super) fn options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 }
 
 /// The options of a message, if it is one; what came in parts is joined (RFC 3396).
-pub(super) fn joined(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
-    if body.get(236..OPTIONS)? != COOKIE {
+pub(super) fn parse_concatenated_options(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
+    if body.get(236..OPTIONS_OFFSET)? != MAGIC_COOKIE {
         return None;
     }
     let mut all = BTreeMap::<u8, Vec<u8>>::new();
     let mut take = |part: &[u8]| {
-        for (code, value) in options(part) {
+        for (code, value) in iter_options(part) {
             all.entry(code).or_default().extend(value);
         }
     };
-    take(body.get(OPTIONS..)?);
+    take(body.get(OPTIONS_OFFSET..)?);
     // The fields of the file and of the server's name may have more (RFC 2132 section 9.3).
-    let more = options(&body[OPTIONS..]).find(|(code, _)| *code == 52);
+    let more = iter_options(&body[OPTIONS_OFFSET..]).find(|(code, _)| *code == 52);
     let more = more.and_then(|(_, value)| value.first().copied());
     let more = more.unwrap_or_default();
     if more & 1 != 0 {
@@ -119,8 +125,8 @@ pub(super) fn joined(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
 }
 
 /// The lease in a server's message; none if it has none that can be kept.
-pub(super) fn given(body: &[u8]) -> Option<Given4> {
-    let options = joined(body)?;
+pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
+    let options = parse_concatenated_options(body)?;
     let value = |code: u8| options.get(&code).map(Vec::as_slice);
     let number = |code| Some(u32::from_be_bytes(value(code)?.try_into().ok()?));
     let addresses = |code| -> Vec<Ipv4Addr> {
@@ -136,10 +142,10 @@ pub(super) fn given(body: &[u8]) -> Option<Given4> {
     if renew == 0 || renew >= rebind || rebind >= seconds {
         return None;
     }
-    Some(Given4 {
+    Some(Dhcp4Lease {
         address: <[u8; 4]>::try_from(&body[16..20]).ok()?.into(),
         mask: addresses(1).first().copied()?,
-        server: match addresses(SERVER).first() {
+        server: match addresses(OPTION_SERVER_ID).first() {
             Some(server) => *server,
             None => <[u8; 4]>::try_from(&body[20..24]).ok()?.into(),
         },
@@ -147,16 +153,16 @@ pub(super) fn given(body: &[u8]) -> Option<Given4> {
         renew,
         rebind,
         routers: addresses(3),
-        routes: value(121).or(value(249)).map(routes),
+        routes: value(121).or(value(249)).map(parse_classless_routes),
         mtu: value(26).and_then(|mtu| Some(u16::from_be_bytes(mtu.try_into().ok()?))),
         dns: addresses(6),
-        search: value(119).map(names).unwrap_or_default(),
+        search: value(119).map(parse_domain_search_list).unwrap_or_default(),
         domain: text(15),
     })
 }
 
 /// Classless routes (RFC 3442): of a destination there are as many octets as count.
-fn routes(mut rest: &[u8]) -> Vec<(Ipv4Addr, u8, Ipv4Addr)> {
+fn parse_classless_routes(mut rest: &[u8]) -> Vec<(Ipv4Addr, u8, Ipv4Addr)> {
     let mut all = Vec::new();
     while let Some((length, tail)) = rest.split_first() {
         let octets = usize::from(length.div_ceil(8));
@@ -177,7 +183,7 @@ fn routes(mut rest: &[u8]) -> Vec<(Ipv4Addr, u8, Ipv4Addr)> {
 
 /// Domains as in DNS (RFC 3397): labels with their lengths, the rest of a name perhaps where
 /// another has it already.
-fn names(all: &[u8]) -> Vec<String> {
+fn parse_domain_search_list(all: &[u8]) -> Vec<String> {
     let mut names = Vec::new();
     let mut next = 0;
     while next < all.len() {
@@ -217,12 +223,15 @@ fn names(all: &[u8]) -> Vec<String> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use super::{REQUEST, build, given, names, options, routes};
-    use crate::dhcp::Asking;
+    use super::{
+        DHCPREQUEST, build_client_message, iter_options, parse_classless_routes,
+        parse_domain_search_list, parse_lease,
+    };
+    use crate::dhcp::Dhcp4ClientConfig;
     use netpipe_spec::Mac;
 
-    fn asking() -> Asking {
-        Asking {
+    fn sample_client_config() -> Dhcp4ClientConfig {
+        Dhcp4ClientConfig {
             dev: "eth1".parse().unwrap(),
             link: 2,
             mac: Mac([2, 0, 0, 0, 0, 1]),
@@ -234,14 +243,17 @@ mod tests {
     #[test]
     fn a_renewal_names_its_address_in_the_head_alone() {
         let own = Ipv4Addr::new(10, 9, 0, 70);
-        let message = build(&asking(), REQUEST, 7, own, &[]);
+        let message = build_client_message(&sample_client_config(), DHCPREQUEST, 7, own, &[]);
         assert_eq!((message.len(), &message[12..16]), (300, &own.octets()[..]));
-        let codes: Vec<u8> = options(&message[240..]).map(|(code, _)| code).collect();
+        let codes: Vec<u8> = iter_options(&message[240..])
+            .map(|(code, _)| code)
+            .collect();
         assert_eq!(codes, [53, 61, 12, 55]);
     }
 
-    fn reply(options: &[&[u8]]) -> Vec<u8> {
-        let mut message = build(&asking(), 5, 7, Ipv4Addr::UNSPECIFIED, &[]);
+    fn build_server_reply(options: &[&[u8]]) -> Vec<u8> {
+        let mut message =
+            build_client_message(&sample_client_config(), 5, 7, Ipv4Addr::UNSPECIFIED, &[]);
         message[16..20].copy_from_slice(&[10, 9, 0, 70]);
         message.truncate(240);
         message.extend(options.concat());
@@ -249,14 +261,20 @@ mod tests {
         message
     }
 
-    const MASK: &[u8] = &[1, 4, 255, 255, 255, 0];
-    const SERVER: &[u8] = &[54, 4, 10, 9, 0, 1];
-    const MINUTE: &[u8] = &[51, 4, 0, 0, 0, 60];
+    const SUBNET_MASK_OPTION: &[u8] = &[1, 4, 255, 255, 255, 0];
+    const SERVER_ID_OPTION: &[u8] = &[54, 4, 10, 9, 0, 1];
+    const ONE_MINUTE_LEASE_OPTION: &[u8] = &[51, 4, 0, 0, 0, 60];
 
     #[test]
     fn an_answer_has_parts_and_usual_times() {
         let route = [121, 5, 24, 10, 77, 1, 10, 121, 3, 9, 0, 1];
-        let given = given(&reply(&[MASK, SERVER, MINUTE, &route])).unwrap();
+        let given = parse_lease(&build_server_reply(&[
+            SUBNET_MASK_OPTION,
+            SERVER_ID_OPTION,
+            ONE_MINUTE_LEASE_OPTION,
+            &route,
+        ]))
+        .unwrap();
         assert_eq!(given.address.octets(), [10, 9, 0, 70]);
         assert_eq!((given.seconds, given.renew, given.rebind), (60, 30, 52));
         let to = (Ipv4Addr::new(10, 77, 1, 0), 24, Ipv4Addr::new(10, 9, 0, 1));
@@ -266,33 +284,52 @@ mod tests {
     #[test]
     fn what_cannot_be_kept_is_not_given() {
         let late: &[u8] = &[58, 4, 0, 0, 0, 59];
-        for options in [&[MASK, SERVER][..], &[MASK, SERVER, MINUTE, late], &[]] {
-            assert_eq!(given(&reply(options)), None, "{options:?}");
+        for options in [
+            &[SUBNET_MASK_OPTION, SERVER_ID_OPTION][..],
+            &[
+                SUBNET_MASK_OPTION,
+                SERVER_ID_OPTION,
+                ONE_MINUTE_LEASE_OPTION,
+                late,
+            ],
+            &[],
+        ] {
+            assert_eq!(
+                parse_lease(&build_server_reply(options)),
+                None,
+                "{options:?}"
+            );
         }
         for length in 0..240 {
-            assert_eq!(given(&reply(&[])[..length]), None);
+            assert_eq!(parse_lease(&build_server_reply(&[])[..length]), None);
         }
     }
 
     #[test]
     fn broken_options_end_the_list() {
         let all = [0, 53, 1, 6, 0, 56, 2, b'n', b'o', 255, 1, 1];
-        let found: Vec<_> = options(&all).collect();
+        let found: Vec<_> = iter_options(&all).collect();
         assert_eq!(found, [(53, &[6][..]), (56, &b"no"[..])]);
         for cut in [&[53][..], &[53, 4, 1], &[]] {
-            assert_eq!(options(cut).count(), 0);
+            assert_eq!(iter_options(cut).count(), 0);
         }
-        assert_eq!(routes(&[24, 10, 77, 1, 10, 9]), []);
-        assert_eq!(routes(&[200, 1, 2, 3, 4, 5, 6, 7, 8, 9]), []);
+        assert_eq!(parse_classless_routes(&[24, 10, 77, 1, 10, 9]), []);
+        assert_eq!(
+            parse_classless_routes(&[200, 1, 2, 3, 4, 5, 6, 7, 8, 9]),
+            []
+        );
     }
 
     #[test]
     fn domains_share_their_ends() {
         let all = b"\x03lan\x04test\x00\x03eng\xc0\x00\x01a\xc0\x04\x00";
-        assert_eq!(names(all), ["lan.test", "eng.lan.test", "a.test"]);
+        assert_eq!(
+            parse_domain_search_list(all),
+            ["lan.test", "eng.lan.test", "a.test"]
+        );
         // One that points at itself, one that points ahead, and one that is cut off.
         for bad in [&b"\xc0\x00"[..], b"\x01a\xc0\x00", b"\xc0\x09", b"\x05ab"] {
-            assert_eq!(names(bad), [""; 0]);
+            assert_eq!(parse_domain_search_list(bad), [""; 0]);
         }
     }
 }

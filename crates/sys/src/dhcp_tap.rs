@@ -8,15 +8,15 @@ use etherparse::{SlicedPacket, TransportSlice};
 use nix::errno::Errno;
 use tokio::io::unix::AsyncFd;
 
-use crate::dhcp::Given4;
-use crate::dhcp_message::{ACK, NAK, given, joined};
-use crate::neighbour::packet_socket;
+use crate::dhcp::Dhcp4Lease;
+use crate::dhcp_message::{DHCPACK, DHCPNAK, parse_concatenated_options, parse_lease};
+use crate::neighbour::open_packet_socket;
 use crate::netlink::KernelResult;
-use crate::socket::op;
+use crate::socket::bpf_instruction;
 
 /// The parts of a message that matter here (RFC 2131 section 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Message {
+struct SniffedMessage {
     is_reply: bool,
     xid: u32,
     /// Option 53: 2 offer, 3 request, 5 ack, 6 nak.
@@ -27,31 +27,31 @@ struct Message {
     times: (Option<u32>, Option<u32>),
 }
 
-const OFFER: u8 = 2;
+const DHCPOFFER: u8 = 2;
 
-pub struct Tap {
+pub struct DhcpSniffer {
     socket: AsyncFd<OwnedFd>,
     own: Vec<u32>,
     /// Why the last answer was of no use.
     pub flaw: Option<String>,
 }
 
-impl Tap {
+impl DhcpSniffer {
     pub fn open(link: u32) -> KernelResult<Self> {
-        let socket = packet_socket(link, libc::ETH_P_ALL, Some(&mut filter()))?;
+        let socket = open_packet_socket(link, libc::ETH_P_ALL, Some(&mut build_bpf_filter()))?;
         Ok(Self {
-            socket: crate::watch::readable(socket)?,
+            socket: crate::watch::register_async_fd(socket)?,
             own: Vec::new(),
             flaw: None,
         })
     }
 
     /// Waits until a server refuses what this client asked for. The client is whoever sends by this link.
-    pub async fn refusal(&mut self) {
+    pub async fn wait_for_nak(&mut self) {
         loop {
-            let frame = self.frame().await;
-            let message = body(&frame).and_then(parse);
-            if message.is_some_and(|message| self.is_refusal(&message)) {
+            let frame = self.receive_frame().await;
+            let message = udp_payload(&frame).and_then(parse_dhcp_message);
+            if message.is_some_and(|message| self.track_and_detect_nak(&message)) {
                 return;
             }
         }
@@ -60,17 +60,20 @@ impl Tap {
     /// Waits for the answer to a request of this number: what a server gives, or none if it
     /// refuses. Where there is no number yet, what comes is read all the same, for the socket
     /// would be full of it by the time that matters.
-    pub(super) async fn answer(&mut self, xid: Option<u32>) -> Option<Given4> {
+    pub(super) async fn wait_for_reply(&mut self, xid: Option<u32>) -> Option<Dhcp4Lease> {
         loop {
-            let frame = self.frame().await;
-            let Some(body) = body(&frame) else { continue };
-            let Some(message) = parse(body).filter(|one| one.is_reply && Some(one.xid) == xid)
+            let frame = self.receive_frame().await;
+            let Some(body) = udp_payload(&frame) else {
+                continue;
+            };
+            let Some(message) =
+                parse_dhcp_message(body).filter(|one| one.is_reply && Some(one.xid) == xid)
             else {
                 continue;
             };
             match message.kind {
-                NAK => return None,
-                ACK => match given(body) {
+                DHCPNAK => return None,
+                DHCPACK => match parse_lease(body) {
                     None => continue,
                     given => return given,
                 },
@@ -80,7 +83,7 @@ impl Tap {
     }
 
     /// The next frame that passes the link.
-    async fn frame(&mut self) -> Vec<u8> {
+    async fn receive_frame(&mut self) -> Vec<u8> {
         loop {
             let Ok(mut ready) = self.socket.readable().await else {
                 return std::future::pending().await;
@@ -101,13 +104,13 @@ impl Tap {
     }
 
     /// Also notes the ids of this client's requests, and the flaw of each answer to them.
-    fn is_refusal(&mut self, message: &Message) -> bool {
+    fn track_and_detect_nak(&mut self, message: &SniffedMessage) -> bool {
         /// A client has two or three of these at a time; others' are bounded.
-        const MOST: usize = 16;
+        const MAX_TRACKED_XIDS: usize = 16;
         if !message.is_reply {
             if !self.own.contains(&message.xid) {
                 self.own.push(message.xid);
-                let surplus = self.own.len().saturating_sub(MOST);
+                let surplus = self.own.len().saturating_sub(MAX_TRACKED_XIDS);
                 self.own.drain(..surplus);
             }
             return false;
@@ -115,25 +118,25 @@ impl Tap {
         if !self.own.contains(&message.xid) {
             return false;
         }
-        if message.kind == NAK {
+        if message.kind == DHCPNAK {
             self.flaw = Some("it refused the address".into());
             return true;
         }
-        self.flaw = Some(message.flaw());
+        self.flaw = Some(message.describe_why_unusable());
         false
     }
 }
 
-impl Message {
-    fn flaw(&self) -> String {
+impl SniffedMessage {
+    fn describe_why_unusable(&self) -> String {
         let (renew, rebind) = self.times;
         let who = match self.server {
             Some(server) => format!("server {server}"),
             None => "a server without an identifier".into(),
         };
         let verb = match self.kind {
-            OFFER => "offered",
-            ACK => "gave",
+            DHCPOFFER => "offered",
+            DHCPACK => "gave",
             _ => return format!("{who} sent a message of type {}", self.kind),
         };
         let what = format!("{who} {verb} {}", self.yiaddr);
@@ -146,26 +149,26 @@ impl Message {
             _ if t1 >= t2 || t2 >= lease => {
                 format!("{what} for {lease} s, to be renewed after {t1} s and rebound after {t2} s")
             }
-            OFFER => format!("{what}, and did not confirm it"),
+            DHCPOFFER => format!("{what}, and did not confirm it"),
             _ => what,
         }
     }
 }
 
 /// The payload of a UDP frame.
-fn body(frame: &[u8]) -> Option<&[u8]> {
+fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
     match SlicedPacket::from_ethernet(frame).ok()?.transport {
         Some(TransportSlice::Udp(udp)) => Some(udp.payload()),
         _ => None,
     }
 }
 
-fn parse(body: &[u8]) -> Option<Message> {
-    let options = joined(body)?;
+fn parse_dhcp_message(body: &[u8]) -> Option<SniffedMessage> {
+    let options = parse_concatenated_options(body)?;
     let four = |at: usize| -> Option<[u8; 4]> { body.get(at..at + 4)?.try_into().ok() };
     let value = |code: u8| options.get(&code).map_or(&[][..], Vec::as_slice);
     let number = |code| value(code).try_into().ok().map(u32::from_be_bytes);
-    Some(Message {
+    Some(SniffedMessage {
         is_reply: body[0] == 2,
         xid: u32::from_be_bytes(four(4)?),
         kind: value(53).first().copied().unwrap_or(0),
@@ -177,24 +180,24 @@ fn parse(body: &[u8]) -> Option<Message> {
 }
 
 /// A filter of the kernel's (linux/filter.h): IPv4, UDP, whole, to port 67 or 68.
-fn filter() -> [libc::sock_filter; 12] {
+fn build_bpf_filter() -> [libc::sock_filter; 12] {
     use libc::{
         BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX, BPF_MSH,
         BPF_RET,
     };
     [
-        op(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
-        op(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
-        op(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
-        op(BPF_JMP | BPF_JEQ, 17, 0, 6),
-        op(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
-        op(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
-        op(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
-        op(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
-        op(BPF_JMP | BPF_JEQ, 68, 2, 0),
-        op(BPF_JMP | BPF_JEQ, 67, 1, 0),
-        op(BPF_RET, 0, 0, 0),
-        op(BPF_RET, u32::MAX, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
+        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 17, 0, 6),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
+        bpf_instruction(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 68, 2, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, 67, 1, 0),
+        bpf_instruction(BPF_RET, 0, 0, 0),
+        bpf_instruction(BPF_RET, u32::MAX, 0, 0),
     ]
 }
 
@@ -203,13 +206,13 @@ mod properties;
 
 #[cfg(test)]
 mod tests {
-    use super::{body, parse};
+    use super::{parse_dhcp_message, udp_payload};
 
     #[test]
     fn what_is_no_message_is_none() {
         for frame in [&[][..], &[0; 300]] {
-            assert_eq!(body(frame).and_then(parse), None);
-            assert_eq!(parse(frame), None);
+            assert_eq!(udp_payload(frame).and_then(parse_dhcp_message), None);
+            assert_eq!(parse_dhcp_message(frame), None);
         }
     }
 }

@@ -9,23 +9,23 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use crate::link::{self, Link};
-use crate::netlink::attribute::{Writer, attribute};
-use crate::netlink::{KernelResult, NetlinkSocket, Request};
+use crate::netlink::attribute::{AttributeWriter, find_attribute};
+use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 use crate::netns::{self, Netns};
-use netpipe_base::{Result, locked};
+use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_spec::NETNS_DIR;
 
-const MOST_NAMESPACES: usize = 4096;
+const MAX_NAMESPACES: usize = 4096;
 
 // From linux/rtnetlink.h and linux/net_namespace.h.
 const RTM_GETNSID: u16 = 90;
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
 /// `struct rtgenmsg`, padded to a whole attribute's alignment.
-const RTGENMSG: usize = 4;
+const RTGENMSG_BYTES: usize = 4;
 
 /// A file of each other network namespace that has a name or a process.
-pub fn namespaces() -> Vec<PathBuf> {
+pub fn list_netns_paths() -> Vec<PathBuf> {
     let entries = |directory: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path())
@@ -36,31 +36,31 @@ pub fn namespaces() -> Vec<PathBuf> {
     };
     let processes = entries("/proc").filter(is_process);
     let all = entries(NETNS_DIR).chain(processes.map(|process| process.join("ns/net")));
-    let here = netns::inode(Path::new("/proc/thread-self/ns/net"));
+    let here = netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
     let mut seen: HashSet<u64> = here.into_iter().collect();
-    all.filter(|path| netns::inode(path).is_some_and(|inode| seen.insert(inode)))
-        .take(MOST_NAMESPACES)
+    all.filter(|path| netns::inode_at_path(path).is_some_and(|inode| seen.insert(inode)))
+        .take(MAX_NAMESPACES)
         .collect()
 }
 
 /// Runs visits to other namespaces on another thread. /proc shows a process where its first thread is, so
 /// other programs would take a visitor for one of the container's processes.
-pub fn aside<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub fn run_on_helper_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let ended = std::thread::scope(|scope| scope.spawn(work).join());
     ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// A file of the other namespace with this cookie. A scan enters every namespace, so all threads share the last one:
 /// a file from it is checked again, and the lack of one counts if the scan began after `since`.
-pub fn by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
-    static SCAN: Mutex<Option<(Instant, HashMap<u64, PathBuf>)>> = Mutex::new(None);
+pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
+    static COOKIE_SCAN_CACHE: Mutex<Option<(Instant, HashMap<u64, PathBuf>)>> = Mutex::new(None);
     // Some may be gone by now, or not be ours to enter.
     let of = |path: &PathBuf| Netns::open(path).ok()?.cookie().ok();
-    aside(|| {
-        let mut scan = locked(&SCAN);
+    run_on_helper_thread(|| {
+        let mut scan = lock_ignoring_poison(&COOKIE_SCAN_CACHE);
         scan.take_if(|(at, all)| *at < since && all.get(&cookie).and_then(of) != Some(cookie));
         let known = || {
-            namespaces()
+            list_netns_paths()
                 .into_iter()
                 .filter_map(|it| Some((of(&it)?, it)))
         };
@@ -71,55 +71,61 @@ pub fn by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
 
 /// The links of other namespaces that are on the link of this one with that index, such as
 /// the macvlans of containers. A namespace that has neither name nor process is not seen.
-pub fn links_on(index: u32) -> Result<Vec<Link>> {
-    let here = Netns::here()?;
+pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
+    let here = Netns::current()?;
     let here = here.as_fd();
     // One may be gone by now, or not be ours to enter.
     let visit = |path: PathBuf| {
         Netns::open(&path)
             .ok()?
-            .run(|| on_link_of(here, index))
+            .run_inside(|| list_links_with_parent(here, index))
             .ok()?
             .ok()
     };
-    let all = namespaces().into_iter();
-    Ok(aside(|| all.filter_map(visit).flatten().collect()))
+    let all = list_netns_paths().into_iter();
+    Ok(run_on_helper_thread(|| {
+        all.filter_map(visit).flatten().collect()
+    }))
 }
 
-fn on_link_of(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
+fn list_links_with_parent(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
     let mut netlink = NetlinkSocket::open()?;
     let mut links = link::list(&mut netlink)?;
-    links.retain(|link| link.peer == Some(index) && leads_to(&mut netlink, link, netns));
+    links.retain(|link| link.peer == Some(index) && is_peer_in_netns(&mut netlink, link, netns));
     Ok(links)
 }
 
 /// Whether the peer, the lower link or the tunnel socket of a link is in that other namespace.
-pub fn leads_to(netlink: &mut NetlinkSocket, link: &Link, netns: BorrowedFd<'_>) -> bool {
-    link.peer_netns.is_some() && number_of(netlink, netns).is_ok_and(|it| it == link.peer_netns)
+pub fn is_peer_in_netns(netlink: &mut NetlinkSocket, link: &Link, netns: BorrowedFd<'_>) -> bool {
+    link.peer_netns.is_some() && get_nsid(netlink, netns).is_ok_and(|it| it == link.peer_netns)
 }
 
 /// The number by which this namespace knows another one. If it has none yet it gets one, as it does
 /// when a link leads there; the number ends with that namespace.
-pub fn numbered(netlink: &mut NetlinkSocket, netns: BorrowedFd<'_>) -> KernelResult<Option<i32>> {
-    let mut request = Writer::after(&[0; RTGENMSG]);
-    request.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
-    request.put(NETNSA_NSID, &(-1i32).to_ne_bytes());
-    let request = Request::new(libc::RTM_NEWNSID, libc::NLM_F_ACK as u16, &request.0);
-    match netlink.ask(request, |_| Some(())) {
-        Err(error) if !error.is_exists() => Err(error),
-        _ => number_of(netlink, netns),
-    }
-}
-
-pub(super) fn number_of(
+pub fn ensure_nsid(
     netlink: &mut NetlinkSocket,
     netns: BorrowedFd<'_>,
 ) -> KernelResult<Option<i32>> {
-    let mut question = Writer::after(&[0; RTGENMSG]);
+    let mut request = AttributeWriter::with_header(&[0; RTGENMSG_BYTES]);
+    request.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
+    request.put(NETNSA_NSID, &(-1i32).to_ne_bytes());
+    let request = NetlinkRequest::new(libc::RTM_NEWNSID, libc::NLM_F_ACK as u16, &request.0);
+    match netlink.send_request(request, |_| Some(())) {
+        Err(error) if !error.is_already_exists() => Err(error),
+        _ => get_nsid(netlink, netns),
+    }
+}
+
+pub(super) fn get_nsid(
+    netlink: &mut NetlinkSocket,
+    netns: BorrowedFd<'_>,
+) -> KernelResult<Option<i32>> {
+    let mut question = AttributeWriter::with_header(&[0; RTGENMSG_BYTES]);
     question.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
-    let mut found = netlink.ask(Request::new(RTM_GETNSID, 0, &question.0), |answer| {
-        let value = attribute(answer.get(RTGENMSG..)?, NETNSA_NSID)?;
-        Some(i32::from_ne_bytes(value.try_into().ok()?))
-    })?;
+    let mut found =
+        netlink.send_request(NetlinkRequest::new(RTM_GETNSID, 0, &question.0), |answer| {
+            let value = find_attribute(answer.get(RTGENMSG_BYTES..)?, NETNSA_NSID)?;
+            Some(i32::from_ne_bytes(value.try_into().ok()?))
+        })?;
     Ok(found.pop().filter(|id| *id >= 0))
 }

@@ -19,19 +19,19 @@ struct EthtoolValue {
 }
 
 pub fn get_tx_checksum(name: &IfName) -> io::Result<bool> {
-    value(name, ETHTOOL_GTXCSUM, 0).map(|data| data != 0)
+    run_ethtool_ioctl(name, ETHTOOL_GTXCSUM, 0).map(|data| data != 0)
 }
 
 /// Leaves them to the device, or not; then segmentation, which needs that, is off as well.
 pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
-    value(name, ETHTOOL_STXCSUM, u32::from(on))?;
+    run_ethtool_ioctl(name, ETHTOOL_STXCSUM, u32::from(on))?;
     match get_tx_checksum(name)? == on {
         true => Ok(()),
         false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),
     }
 }
 
-fn value(name: &IfName, command: u32, data: u32) -> io::Result<u32> {
+fn run_ethtool_ioctl(name: &IfName, command: u32, data: u32) -> io::Result<u32> {
     let socket: OwnedFd = socket(
         AddressFamily::Inet,
         SockType::Datagram,

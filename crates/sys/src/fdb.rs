@@ -13,22 +13,22 @@ use netlink_packet_route::neighbour::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use crate::netlink::attribute::{attribute, number, octets};
+use crate::netlink::attribute::{find_attribute, ip_to_bytes, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::tunnel::ip;
+use crate::tunnel::parse_nonzero_ip;
 use netpipe_spec::{Mac, VlanId};
 
 /// The length of `struct ndmsg` (linux/neighbour.h), which the attributes follow.
-const NDMSG: usize = 12;
+const NDMSG_BYTES: usize = 12;
 const NDA_MASTER: u16 = 9;
-const EVERYBODY: [u8; 6] = [0; 6];
+const FLOOD_MAC: [u8; 6] = [0; 6];
 /// Where `struct nda_cacheinfo` has the age, in ticks of `USER_HZ` a second.
-const UPDATED: usize = 8;
-const TICKS: u32 = 100;
+const CACHEINFO_UPDATED_OFFSET: usize = 8;
+const TICKS_PER_SECOND: u32 = 100;
 /// `NUD_PERMANENT` and `NUD_NOARP`: nothing was learnt.
-const SET: u16 = 0x80 | 0x40;
+const STATIC_NUD_STATES: u16 = 0x80 | 0x40;
 
-fn message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
+fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = link;
@@ -37,69 +37,99 @@ fn message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
     if let Some((mac, host)) = entry {
         message.attributes = vec![
             NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
-            NeighbourAttribute::Other(DefaultNla::new(NDA_DST, octets(host))),
+            NeighbourAttribute::Other(DefaultNla::new(NDA_DST, ip_to_bytes(host))),
         ];
     }
     message
 }
 
-pub fn add(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
-    set(netlink, link, Mac(EVERYBODY), host)
+pub fn add_flood_entry(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
+    set_vxlan_entry(netlink, link, Mac(FLOOD_MAC), host)
 }
 
-pub fn delete(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<bool> {
-    unset(netlink, link, Mac(EVERYBODY), host)
+pub fn delete_flood_entry(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    host: IpAddr,
+) -> KernelResult<bool> {
+    delete_vxlan_entry(netlink, link, Mac(FLOOD_MAC), host)
 }
 
 /// A second flood entry for a host. The kernel tells entries apart by their UDP port, and takes port 0 for the link's
 /// own (`vxlan_xmit_one` in drivers/net/vxlan/vxlan_core.c).
-fn build_spare_entry(link: u32, host: IpAddr) -> NeighbourMessage {
-    let mut entry = message(link, Some((Mac(EVERYBODY), host)));
+fn build_backup_flood_entry(link: u32, host: IpAddr) -> NeighbourMessage {
+    let mut entry = build_fdb_message(link, Some((Mac(FLOOD_MAC), host)));
     let port = DefaultNla::new(NDA_PORT, vec![0; 2]);
     entry.attributes.push(NeighbourAttribute::Other(port));
     entry
 }
 
 /// Keeps flooded frames going to a host while its usual entry is missing. With both entries, it gets them twice.
-pub fn add_spare(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
-    let message = RouteNetlinkMessage::NewNeighbour(build_spare_entry(link, host));
-    netlink.change(&message, NLM_F_CREATE | NLM_F_APPEND)
+pub fn add_backup_flood_entry(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    host: IpAddr,
+) -> KernelResult<()> {
+    let message = RouteNetlinkMessage::NewNeighbour(build_backup_flood_entry(link, host));
+    netlink.send_change(&message, NLM_F_CREATE | NLM_F_APPEND)
 }
 
-pub fn delete_spare(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelNeighbour(build_spare_entry(
-        link, host,
-    )))
+pub fn delete_backup_flood_entry(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    host: IpAddr,
+) -> KernelResult<bool> {
+    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(
+        build_backup_flood_entry(link, host),
+    ))
 }
 
 /// Has a VXLAN link send the frames for a MAC to that host, and those for everybody to it too.
-pub fn set(netlink: &mut NetlinkSocket, link: u32, mac: Mac, host: IpAddr) -> KernelResult<()> {
-    let how = if mac.0 == EVERYBODY {
+pub fn set_vxlan_entry(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    mac: Mac,
+    host: IpAddr,
+) -> KernelResult<()> {
+    let how = if mac.0 == FLOOD_MAC {
         NLM_F_APPEND
     } else {
         NLM_F_REPLACE
     };
-    let message = RouteNetlinkMessage::NewNeighbour(message(link, Some((mac, host))));
-    netlink.change(&message, NLM_F_CREATE | how)
+    let message = RouteNetlinkMessage::NewNeighbour(build_fdb_message(link, Some((mac, host))));
+    netlink.send_change(&message, NLM_F_CREATE | how)
 }
 
-pub fn unset(netlink: &mut NetlinkSocket, link: u32, mac: Mac, host: IpAddr) -> KernelResult<bool> {
-    let message = message(link, Some((mac, host)));
-    netlink.delete(&RouteNetlinkMessage::DelNeighbour(message))
+pub fn delete_vxlan_entry(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    mac: Mac,
+    host: IpAddr,
+) -> KernelResult<bool> {
+    let message = build_fdb_message(link, Some((mac, host)));
+    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(message))
 }
 
 /// Deletes the MACs that a VXLAN link has learnt from a host, which would get their frames for five more minutes.
-pub fn delete_learnt(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
-    let request = RouteNetlinkMessage::GetNeighbour(message(0, None));
-    let learnt = netlink.dump_with(&request, |body| {
+pub fn delete_learned_from_remote(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    host: IpAddr,
+) -> KernelResult<()> {
+    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
+    let learnt = netlink.dump_with_parser(&request, |body| {
         let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        let all = body.get(NDMSG..).filter(|_| state & SET == 0)?;
-        let mac = Mac(attribute(all, NDA_LLADDR)?.try_into().ok()?);
-        (number(body.get(4..8)?)? == link && ip(attribute(all, NDA_DST)?)? == host).then_some(mac)
+        let all = body
+            .get(NDMSG_BYTES..)
+            .filter(|_| state & STATIC_NUD_STATES == 0)?;
+        let mac = Mac(find_attribute(all, NDA_LLADDR)?.try_into().ok()?);
+        (parse_u32(body.get(4..8)?)? == link
+            && parse_nonzero_ip(find_attribute(all, NDA_DST)?)? == host)
+            .then_some(mac)
     })?;
     learnt
         .into_iter()
-        .try_for_each(|mac| unset(netlink, link, mac, host).map(drop))
+        .try_for_each(|mac| delete_vxlan_entry(netlink, link, mac, host).map(drop))
 }
 
 /// Makes a bridge forget the MACs that it has learnt on a port.
@@ -110,28 +140,34 @@ pub fn flush_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
         LinkInfo::PortKind(InfoPortKind::Bridge),
         LinkInfo::PortData(InfoPortData::BridgePort(vec![InfoBridgePort::Flush])),
     ]));
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+    netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
 /// The entries of all VXLAN links that were not learnt: link, MAC and host.
-pub fn get_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, Mac, IpAddr)>> {
-    let request = RouteNetlinkMessage::GetNeighbour(message(0, None));
-    netlink.dump_with(&request, permanent)
+pub fn list_permanent_vxlan_entries(
+    netlink: &mut NetlinkSocket,
+) -> KernelResult<Vec<(u32, Mac, IpAddr)>> {
+    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
+    netlink.dump_with_parser(&request, parse_permanent_entry)
 }
 
 /// The link, the MAC and the address of a permanent entry or neighbour.
-pub(super) fn permanent(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
+pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
     let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
     let all = body
-        .get(NDMSG..)
+        .get(NDMSG_BYTES..)
         .filter(|_| state & libc::NUD_PERMANENT != 0)?;
-    let mac = Mac(attribute(all, NDA_LLADDR)?.try_into().ok()?);
-    Some((number(body.get(4..8)?)?, mac, ip(attribute(all, NDA_DST)?)?))
+    let mac = Mac(find_attribute(all, NDA_LLADDR)?.try_into().ok()?);
+    Some((
+        parse_u32(body.get(4..8)?)?,
+        mac,
+        parse_nonzero_ip(find_attribute(all, NDA_DST)?)?,
+    ))
 }
 
 /// Where a bridge has seen a MAC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct BridgeFdbEntry {
     pub mac: Mac,
     /// The index of the port, or the bridge's own.
     pub port: u32,
@@ -142,36 +178,41 @@ pub struct Seen {
 }
 
 /// The entries in the forwarding table of a bridge: learnt, or set by hand.
-pub fn get(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Seen>> {
-    let request = RouteNetlinkMessage::GetNeighbour(message(0, None));
-    netlink.dump_with(&request, |body| {
-        let port = number(body.get(4..8)?)?;
-        let all = body.get(NDMSG..)?;
-        let master = attribute(all, NDA_MASTER).and_then(number);
-        let vlan = attribute(all, NDA_VLAN).and_then(|id| id.try_into().ok());
+pub fn list_bridge_entries(
+    netlink: &mut NetlinkSocket,
+    bridge: u32,
+) -> KernelResult<Vec<BridgeFdbEntry>> {
+    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
+    netlink.dump_with_parser(&request, |body| {
+        let port = parse_u32(body.get(4..8)?)?;
+        let all = body.get(NDMSG_BYTES..)?;
+        let master = find_attribute(all, NDA_MASTER).and_then(parse_u32);
+        let vlan = find_attribute(all, NDA_VLAN).and_then(|id| id.try_into().ok());
         let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        let times = attribute(all, NDA_CACHEINFO);
-        let updated = times.and_then(|times| number(times.get(UPDATED..UPDATED + 4)?));
-        let seen = Seen {
-            mac: Mac(attribute(all, NDA_LLADDR)?.try_into().ok()?),
+        let times = find_attribute(all, NDA_CACHEINFO);
+        let updated = times.and_then(|times| {
+            parse_u32(times.get(CACHEINFO_UPDATED_OFFSET..CACHEINFO_UPDATED_OFFSET + 4)?)
+        });
+        let seen = BridgeFdbEntry {
+            mac: Mac(find_attribute(all, NDA_LLADDR)?.try_into().ok()?),
             port,
             vlan: vlan.map(u16::from_ne_bytes).and_then(VlanId::new),
             ago: updated
-                .map(|ticks| ticks / TICKS)
-                .filter(|_| state & SET == 0),
+                .map(|ticks| ticks / TICKS_PER_SECOND)
+                .filter(|_| state & STATIC_NUD_STATES == 0),
         };
         (master == Some(bridge) || port == bridge).then_some(seen)
     })
 }
 
-pub fn list(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
-    let request = RouteNetlinkMessage::GetNeighbour(message(0, None));
-    netlink.dump_with(&request, |body| {
-        let index = number(body.get(4..8)?)?;
-        let all = body.get(NDMSG..)?;
-        let everybody = attribute(all, NDA_LLADDR)? == EVERYBODY.as_slice();
-        attribute(all, NDA_DST)
-            .and_then(ip)
+pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
+    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
+    netlink.dump_with_parser(&request, |body| {
+        let index = parse_u32(body.get(4..8)?)?;
+        let all = body.get(NDMSG_BYTES..)?;
+        let everybody = find_attribute(all, NDA_LLADDR)? == FLOOD_MAC.as_slice();
+        find_attribute(all, NDA_DST)
+            .and_then(parse_nonzero_ip)
             .filter(|_| everybody && index == link)
     })
 }

@@ -3,10 +3,10 @@
 use crate::sysctl;
 
 /// The name under which new interfaces find their settings.
-pub const DEFAULT: &str = "default";
+pub const DEFAULT_CONF_INTERFACE: &str = "default";
 
 /// The switch for all interfaces.
-pub fn global_key(ipv6: bool) -> &'static str {
+pub fn global_sysctl_key(ipv6: bool) -> &'static str {
     match ipv6 {
         false => "net/ipv4/ip_forward",
         true => "net/ipv6/conf/all/forwarding",
@@ -14,7 +14,7 @@ pub fn global_key(ipv6: bool) -> &'static str {
 }
 
 /// The switch for the packets that arrive on one interface. IPv6 has it since Linux 6.17.
-pub fn link_key(ipv6: bool, link: &str) -> String {
+pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
     match ipv6 {
         false => format!("net/ipv4/conf/{link}/forwarding"),
         true => format!("net/ipv6/conf/{link}/force_forwarding"),
@@ -22,9 +22,9 @@ pub fn link_key(ipv6: bool, link: &str) -> String {
 }
 
 /// The sysctl to turn on, if the host does not forward the packets that arrive on `link`.
-pub fn missing(ipv6: bool, link: &str) -> Option<String> {
+pub fn find_disabled_sysctl(ipv6: bool, link: &str) -> Option<String> {
     let is = |key: &str, off: bool| sysctl::get(key).is_some_and(|value| (value == "0") == off);
-    let (global, own) = (global_key(ipv6), link_key(ipv6, link));
+    let (global, own) = (global_sysctl_key(ipv6), link_sysctl_key(ipv6, link));
     match is(global, true) {
         true => (!is(&own, false)).then(|| global.to_owned()),
         // IPv4 asks the interface alone; its global switch only sets those of all interfaces.

@@ -4,7 +4,7 @@
 /// thread an arena that keeps its peak size, and stops unmapping large blocks after the first one is
 /// freed (mallopt(3)).
 #[allow(unsafe_code)]
-pub fn keep_small() {
+pub fn tune_malloc_for_low_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: `mallopt` takes two integers, and locks the allocator itself.
     unsafe {

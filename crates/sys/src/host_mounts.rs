@@ -11,19 +11,19 @@ use std::sync::OnceLock;
 
 use nix::sched::{CloneFlags, setns};
 
-use crate::mounts::{self, Mount, is_same_file};
+use crate::mounts::{self, MountInfo, is_same_file};
 
 /// The mount namespace that this process has left.
-static CONTAINER: OnceLock<ContainerFiles> = OnceLock::new();
+static ORIGINAL_CONTAINER_FS: OnceLock<ContainerFilesystem> = OnceLock::new();
 
-struct ContainerFiles {
+struct ContainerFilesystem {
     root: File,
     working_directory: PathBuf,
-    mounts: Vec<Mount>,
+    mounts: Vec<MountInfo>,
 }
 
-impl ContainerFiles {
-    fn locate_file(&self, path: &Path) -> PathBuf {
+impl ContainerFilesystem {
+    fn path_via_saved_root(&self, path: &Path) -> PathBuf {
         let mut found = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
         found.extend(self.working_directory.join(path).components().skip(1));
         found
@@ -35,12 +35,12 @@ impl ContainerFiles {
 ///
 /// Returns none, and stays, if `landmark` is not the same directory in both places. The first process is then not
 /// the host that the container is configured for.
-pub fn enter_host(
+pub fn enter_host_mount_namespace(
     landmark: &Path,
     files: Vec<PathBuf>,
 ) -> io::Result<Option<BTreeMap<PathBuf, PathBuf>>> {
     let own_namespace = File::open("/proc/self/ns/mnt")?;
-    let container = ContainerFiles {
+    let container = ContainerFilesystem {
         root: File::open("/")?,
         working_directory: env::current_dir()?,
         mounts: mounts::list()?,
@@ -52,7 +52,7 @@ pub fn enter_host(
     let working_directory = mounts::path_on_host(&container.working_directory);
 
     setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
-    if !is_same_file(landmark, &container.locate_file(landmark)) {
+    if !is_same_file(landmark, &container.path_via_saved_root(landmark)) {
         setns(own_namespace, CloneFlags::CLONE_NEWNS)?;
         env::set_current_dir(&container.working_directory)?;
         return Ok(None);
@@ -61,14 +61,14 @@ pub fn enter_host(
     if let Some(directory) = working_directory {
         env::set_current_dir(directory)?;
     }
-    CONTAINER.get_or_init(|| container);
+    ORIGINAL_CONTAINER_FS.get_or_init(|| container);
     moved.retain(|file, on_host| !is_same_file(file, on_host));
     Ok(Some(moved))
 }
 
 /// Reads a variable that describes the container, and hides it from children, which start on the host. The process must
 /// have one thread.
-pub fn take_container_variable(name: &str) -> Option<OsString> {
+pub fn read_and_unset_env_var(name: &str) -> Option<OsString> {
     let value = env::var_os(name)?;
     // SAFETY: no other thread exists that could read the environment.
     #[allow(unsafe_code)]
@@ -78,16 +78,17 @@ pub fn take_container_variable(name: &str) -> Option<OsString> {
     Some(value)
 }
 
-/// The path that leads to a file of the container, also after [`enter_host`].
+/// The path that leads to a file of the container, also after [`enter_host_mount_namespace`].
 pub fn locate_container_file(path: &Path) -> PathBuf {
-    CONTAINER
-        .get()
-        .map_or_else(|| path.into(), |container| container.locate_file(path))
+    ORIGINAL_CONTAINER_FS.get().map_or_else(
+        || path.into(),
+        |container| container.path_via_saved_root(path),
+    )
 }
 
-/// The container's mounts, also after [`enter_host`].
-pub fn list_container_mounts() -> io::Result<Vec<Mount>> {
-    CONTAINER
+/// The container's mounts, also after [`enter_host_mount_namespace`].
+pub fn list_container_mounts() -> io::Result<Vec<MountInfo>> {
+    ORIGINAL_CONTAINER_FS
         .get()
         .map_or_else(mounts::list, |container| Ok(container.mounts.clone()))
 }

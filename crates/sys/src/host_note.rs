@@ -5,19 +5,19 @@ use std::io::{ErrorKind, Result};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-const NAME: &str = "host";
+const SYMLINK_NAME: &str = "host";
 
 /// The name, if one is noted.
 pub fn read(state_dir: &Path) -> Option<String> {
-    let text = std::fs::read_link(state_dir.join(NAME)).ok()?;
+    let text = std::fs::read_link(state_dir.join(SYMLINK_NAME)).ok()?;
     let plain = |c: char| c.is_ascii_graphic() && c != '/';
     let text = text.to_str().filter(|text| text.chars().all(plain));
     text.map(str::to_owned)
 }
 
 /// Notes the name, unless there is one.
-pub fn write(state_dir: &Path, host: &str) -> Result<()> {
-    match symlink(host, state_dir.join(NAME)) {
+pub fn write_if_absent(state_dir: &Path, host: &str) -> Result<()> {
+    match symlink(host, state_dir.join(SYMLINK_NAME)) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
@@ -25,21 +25,21 @@ pub fn write(state_dir: &Path, host: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME, read, write};
+    use super::{SYMLINK_NAME, read, write_if_absent};
 
     #[test]
     fn the_first_name_stays() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()), None);
-        write(dir.path(), "first").unwrap();
-        write(dir.path(), "second").unwrap();
+        write_if_absent(dir.path(), "first").unwrap();
+        write_if_absent(dir.path(), "second").unwrap();
         assert_eq!(read(dir.path()).unwrap(), "first");
     }
 
     #[test]
     fn what_is_no_name_is_not_taken_for_one() {
         let dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("/etc", dir.path().join(NAME)).unwrap();
+        std::os::unix::fs::symlink("/etc", dir.path().join(SYMLINK_NAME)).unwrap();
         assert_eq!(read(dir.path()), None);
     }
 }

@@ -14,26 +14,26 @@ use std::sync::{LazyLock, Mutex};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
-use netpipe_base::{Error, locked};
+use netpipe_base::{Error, lock_ignoring_poison};
 
 /// The start of the names in systemd's store. The service's own socket has any other name.
-const MARK: &str = "+";
+const FD_NAME_PREFIX: &str = "+";
 
-/// The numbers of the descriptors after [`begin_again`], which has no way to make them consecutive.
-const NUMBERS: &str = "NETPIPE_FDS";
+/// The numbers of the descriptors after [`reexec_with_stored_fds`], which has no way to make them consecutive.
+const FD_NUMBERS_ENV_VAR: &str = "NETPIPE_FDS";
 
 /// The start of the names of sockets that are only bound. If systemd polled them, it would close them as hung up.
-pub const PORT: &str = "port.";
+pub const RESERVED_PORT_FD_PREFIX: &str = "port.";
 
-struct Descriptor {
+struct StoredFd {
     fd: OwnedFd,
     is_claimed: bool,
 }
 
 /// Each descriptor by its name. That of the service's own socket is empty.
-static ALL: LazyLock<Mutex<BTreeMap<String, Descriptor>>> = LazyLock::new(|| {
+static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|| {
     let variable = |name| env::var(name).unwrap_or_default();
-    let (names, numbers) = (variable("LISTEN_FDNAMES"), variable(NUMBERS));
+    let (names, numbers) = (variable("LISTEN_FDNAMES"), variable(FD_NUMBERS_ENV_VAR));
     let numbers: Vec<RawFd> = match variable("LISTEN_FDS").parse().unwrap_or(0) {
         _ if variable("LISTEN_PID").parse() != Ok(std::process::id()) => Vec::new(),
         count if numbers.is_empty() => (3..).take(count).collect(),
@@ -41,34 +41,37 @@ static ALL: LazyLock<Mutex<BTreeMap<String, Descriptor>>> = LazyLock::new(|| {
     };
     let mut all = BTreeMap::new();
     for (name, number) in names.split(':').zip(numbers) {
-        let (fd, is_claimed) = (crate::netns::own(number), false);
+        let (fd, is_claimed) = (crate::netns::raw_fd_to_owned(number), false);
         let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
-        let name = name.strip_prefix(MARK).unwrap_or_default().to_owned();
-        all.entry(name).or_insert(Descriptor { fd, is_claimed });
+        let name = name
+            .strip_prefix(FD_NAME_PREFIX)
+            .unwrap_or_default()
+            .to_owned();
+        all.entry(name).or_insert(StoredFd { fd, is_claimed });
     }
     Mutex::new(all)
 });
 
-static IS_ENDING: AtomicBool = AtomicBool::new(false);
+static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 
 /// The successor gets a descriptor unless this value is dropped.
 #[derive(Debug)]
-pub struct Kept(String);
+pub struct StoredFdGuard(String);
 
-impl Drop for Kept {
+impl Drop for StoredFdGuard {
     fn drop(&mut self) {
-        if !IS_ENDING.load(Ordering::SeqCst) && !std::thread::panicking() {
-            tell_systemd("FDSTOREREMOVE", &self.0, &[]);
-            let removed = locked(&ALL).remove(&self.0);
+        if !IS_SHUTTING_DOWN.load(Ordering::SeqCst) && !std::thread::panicking() {
+            notify_systemd("FDSTOREREMOVE", &self.0, &[]);
+            let removed = lock_ignoring_poison(&STORED_FDS).remove(&self.0);
             drop(removed);
         }
     }
 }
 
-fn tell_systemd(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
+fn notify_systemd(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
     let to = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
-    let polls = u8::from(!name.starts_with(PORT));
-    let text = format!("{action}=1\nFDPOLL={polls}\nFDNAME={MARK}{name}");
+    let polls = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
+    let text = format!("{action}=1\nFDPOLL={polls}\nFDNAME={FD_NAME_PREFIX}{name}");
     let (text, fds) = (
         [IoSlice::new(text.as_bytes())],
         [ControlMessage::ScmRights(fds)],
@@ -85,50 +88,50 @@ fn tell_systemd(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
 }
 
 /// Leaves a descriptor to the successor. All names together must stay below 128 KiB, and none has a colon.
-pub fn keep(name: &str, fd: BorrowedFd<'_>) -> Kept {
-    tell_systemd("FDSTORE", name, &[fd.as_raw_fd()]);
+pub fn store_fd(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
+    notify_systemd("FDSTORE", name, &[fd.as_raw_fd()]);
     if let Ok(fd) = fd.try_clone_to_owned() {
-        locked(&ALL).insert(
+        lock_ignoring_poison(&STORED_FDS).insert(
             name.into(),
-            Descriptor {
+            StoredFd {
                 fd,
                 is_claimed: true,
             },
         );
     }
-    Kept(name.into())
+    StoredFdGuard(name.into())
 }
 
-/// From now on, a dropped [`Kept`] still leaves its descriptor to the successor.
-pub fn keep_all() {
-    IS_ENDING.store(true, Ordering::SeqCst);
+/// From now on, a dropped [`StoredFdGuard`] still leaves its descriptor to the successor.
+pub fn retain_all_for_restart() {
+    IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }
 
 /// Claims a descriptor that the former process has left.
-pub fn take(name: &str) -> Option<(OwnedFd, Kept)> {
-    let mut all = locked(&ALL);
+pub fn claim_inherited_fd(name: &str) -> Option<(OwnedFd, StoredFdGuard)> {
+    let mut all = lock_ignoring_poison(&STORED_FDS);
     let found = all.get_mut(name).filter(|it| !it.is_claimed)?;
     let fd = found.fd.try_clone().ok()?;
     found.is_claimed = true;
-    Some((fd, Kept(name.into())))
+    Some((fd, StoredFdGuard(name.into())))
 }
 
 /// Claims a descriptor, or else makes and keeps a new one.
-pub fn take_or_make<E>(
+pub fn claim_or_create_fd<E>(
     name: &str,
     make: impl FnOnce() -> Result<OwnedFd, E>,
-) -> Result<(OwnedFd, Kept), E> {
-    if let Some(found) = take(name) {
+) -> Result<(OwnedFd, StoredFdGuard), E> {
+    if let Some(found) = claim_inherited_fd(name) {
         return Ok(found);
     }
     let fd = make()?;
-    let kept = keep(name, fd.as_fd());
+    let kept = store_fd(name, fd.as_fd());
     Ok((fd, kept))
 }
 
 /// The names with this start that nobody has claimed.
-pub fn unclaimed(start: &str) -> Vec<String> {
-    let all = locked(&ALL);
+pub fn list_unclaimed_names(start: &str) -> Vec<String> {
+    let all = lock_ignoring_poison(&STORED_FDS);
     let left = all
         .iter()
         .filter(|(name, it)| !it.is_claimed && name.starts_with(start));
@@ -136,22 +139,27 @@ pub fn unclaimed(start: &str) -> Vec<String> {
 }
 
 /// The socket that systemd has opened; none if the service was started otherwise.
-pub fn listener() -> Option<UnixListener> {
-    locked(&ALL).get("")?.fd.try_clone().ok().map(Into::into)
+pub fn socket_activated_listener() -> Option<UnixListener> {
+    lock_ignoring_poison(&STORED_FDS)
+        .get("")?
+        .fd
+        .try_clone()
+        .ok()
+        .map(Into::into)
 }
 
 /// Runs this command line again in this process, with all these descriptors. Returns only if it cannot.
-pub fn begin_again() -> Error {
+pub fn reexec_with_stored_fds() -> Error {
     let own = env::current_exe().unwrap_or_default();
     // After an upgrade, it is the new program.
     let own = own.to_string_lossy();
     let mut command = Command::new(own.trim_end_matches(" (deleted)"));
     let mut words = env::args_os();
     command.arg0(words.next().unwrap_or_default()).args(words);
-    let (all, mut names, mut numbers) = (locked(&ALL), Vec::new(), Vec::new());
-    for (name, Descriptor { fd, .. }) in all.iter() {
+    let (all, mut names, mut numbers) = (lock_ignoring_poison(&STORED_FDS), Vec::new(), Vec::new());
+    for (name, StoredFd { fd, .. }) in all.iter() {
         if fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).is_ok() {
-            names.push(format!("{MARK}{name}"));
+            names.push(format!("{FD_NAME_PREFIX}{name}"));
             numbers.push(fd.as_raw_fd().to_string());
         }
     }
@@ -159,6 +167,6 @@ pub fn begin_again() -> Error {
     command.env("LISTEN_FDS", u8::from(all.contains_key("")).to_string());
     command
         .env("LISTEN_FDNAMES", names.join(":"))
-        .env(NUMBERS, numbers.join(":"));
-    Error::failed("cannot start again with the new settings").because(command.exec())
+        .env(FD_NUMBERS_ENV_VAR, numbers.join(":"));
+    Error::failed("cannot start again with the new settings").with_cause(command.exec())
 }

@@ -4,17 +4,17 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::route::in_table;
+use crate::route::message_with_table;
 use crate::routing_rule::RoutingRule;
 use crate::static_route::{self, StaticRoute};
 
 /// Between the rules for the tables `local` and `main`. The kernel finds a rule again only if it has a priority.
-const PRIORITY: u32 = 1000;
+const RULE_PRIORITY: u32 = 1000;
 
-fn rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
+fn build_fwmark_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
     RoutingRule {
         ipv6: route.to.is_ipv6(),
-        priority: Some(PRIORITY),
+        priority: Some(RULE_PRIORITY),
         mark: Some(mark),
         mask: Some(u32::MAX),
         table: Some(mark),
@@ -30,7 +30,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, StaticRoute<u
     if rules.is_empty() {
         return Ok(Vec::new());
     }
-    let mut all = static_route::of_all_tables(netlink, None)?;
+    let mut all = static_route::list_in_all_tables(netlink, None)?;
     all.retain(|(table, route)| rules.contains(&(*table, route.to.is_ipv6())));
     Ok(all)
 }
@@ -41,10 +41,13 @@ pub fn replace(
     mark: u32,
     route: &StaticRoute<u32>,
 ) -> KernelResult<()> {
-    let new = RouteNetlinkMessage::NewRoute(in_table(static_route::message(route), mark));
-    netlink.change(&new, NLM_F_CREATE | NLM_F_REPLACE)?;
-    match rule(mark, route).add(netlink) {
-        Err(error) if error.is_exists() => Ok(()),
+    let new = RouteNetlinkMessage::NewRoute(message_with_table(
+        static_route::build_route_message(route),
+        mark,
+    ));
+    netlink.send_change(&new, NLM_F_CREATE | NLM_F_REPLACE)?;
+    match build_fwmark_rule(mark, route).add(netlink) {
+        Err(error) if error.is_already_exists() => Ok(()),
         done => done,
     }
 }
@@ -54,7 +57,10 @@ pub fn delete(
     mark: u32,
     route: &StaticRoute<u32>,
 ) -> KernelResult<bool> {
-    let had_rule = rule(mark, route).delete(netlink)?;
-    let gone = RouteNetlinkMessage::DelRoute(in_table(static_route::message(route), mark));
-    Ok(had_rule | netlink.delete(&gone)?)
+    let had_rule = build_fwmark_rule(mark, route).delete(netlink)?;
+    let gone = RouteNetlinkMessage::DelRoute(message_with_table(
+        static_route::build_route_message(route),
+        mark,
+    ));
+    Ok(had_rule | netlink.delete_object(&gone)?)
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mount {
+pub struct MountInfo {
     pub id: u64,
     /// The numbers of its device. Those that begin with 0 are none of a disk.
     pub device: (u32, u32),
@@ -29,15 +29,15 @@ pub struct Mount {
     pub shared: bool,
 }
 
-pub fn list() -> io::Result<Vec<Mount>> {
-    read("/proc/thread-self/mountinfo")
+pub fn list() -> io::Result<Vec<MountInfo>> {
+    read_mountinfo("/proc/thread-self/mountinfo")
 }
 
-fn read(file: &str) -> io::Result<Vec<Mount>> {
+fn read_mountinfo(file: &str) -> io::Result<Vec<MountInfo>> {
     let text = std::fs::read(file)?;
     Ok(text
         .split(|byte| *byte == b'\n')
-        .filter_map(parse)
+        .filter_map(parse_mountinfo_line)
         .collect())
 }
 
@@ -52,7 +52,7 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
     if is_it(&path) {
         return Some(path);
     }
-    let (own, hosts) = (list().ok()?, read("/proc/1/mountinfo").ok()?);
+    let (own, hosts) = (list().ok()?, read_mountinfo("/proc/1/mountinfo").ok()?);
     own.iter().find_map(|mount| {
         let inner = mount.root.join(path.strip_prefix(&mount.point).ok()?);
         let same = hosts.iter().filter(|it| it.device == mount.device);
@@ -62,7 +62,7 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
 }
 
 /// Calls `find` after each change of a process's mounts, until it finds something or the time is over.
-pub fn await_mount<T>(pid: i32, timeout: Duration, find: impl Fn() -> Option<T>) -> Option<T> {
+pub fn wait_for_mount<T>(pid: i32, timeout: Duration, find: impl Fn() -> Option<T>) -> Option<T> {
     let mounts = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
     let end = Instant::now() + timeout;
     loop {
@@ -81,7 +81,10 @@ pub fn is_same_file(one: &Path, other: &Path) -> bool {
 
 /// The mount whose root one sees at `point`, or none if nothing is mounted there. The
 /// list alone cannot tell: it has mounts that others cover.
-pub fn at<'a>(mounts: &'a [Mount], point: &Path) -> io::Result<Option<&'a Mount>> {
+pub fn find_mount_at<'a>(
+    mounts: &'a [MountInfo],
+    point: &Path,
+) -> io::Result<Option<&'a MountInfo>> {
     let file = File::options()
         .read(true)
         .custom_flags(libc::O_PATH)
@@ -97,7 +100,7 @@ pub fn at<'a>(mounts: &'a [Mount], point: &Path) -> io::Result<Option<&'a Mount>
 
 /// The mounts below a directory that are not below another one of them: moving or
 /// binding these with MS_REC takes the others along.
-pub fn topmost_below<'a>(mounts: &'a [Mount], directory: &Path) -> Vec<&'a Path> {
+pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path) -> Vec<&'a Path> {
     let mut points: Vec<&Path> = mounts
         .iter()
         .map(|mount| mount.point.as_path())
@@ -111,13 +114,16 @@ pub fn topmost_below<'a>(mounts: &'a [Mount], directory: &Path) -> Vec<&'a Path>
 
 /// Reads a line: id, parent, device, root, mount point, options, optional fields up to
 /// a lone `-`, type, source, options.
-fn parse(line: &[u8]) -> Option<Mount> {
+fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|byte| *byte == b' ');
     let mut number = |nth| std::str::from_utf8(fields.nth(nth)?).ok();
     let id = number(0)?.parse().ok()?;
     let (major, minor) = number(1)?.split_once(':')?;
     let device = (major.parse().ok()?, minor.parse().ok()?);
-    let (root, point) = (unescape(fields.next()?), unescape(fields.next()?));
+    let (root, point) = (
+        unescape_octal(fields.next()?),
+        unescape_octal(fields.next()?),
+    );
     let mut shared = false;
     for field in fields.by_ref().skip(1) {
         match field {
@@ -125,9 +131,9 @@ fn parse(line: &[u8]) -> Option<Mount> {
             field => shared |= field.starts_with(b"shared:"),
         }
     }
-    let mut word = || fields.next().map(unescape);
+    let mut word = || fields.next().map(unescape_octal);
     let mut text = || word().map(|field| String::from_utf8_lossy(&field).into_owned());
-    Some(Mount {
+    Some(MountInfo {
         id,
         device,
         root: OsString::from_vec(root).into(),
@@ -140,7 +146,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
 }
 
 /// Takes back the escapes of the kernel's `mangle`: blanks, `\` and `#` are `\ooo`.
-fn unescape(field: &[u8]) -> Vec<u8> {
+fn unescape_octal(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
     while let [first, tail @ ..] = rest {
@@ -158,11 +164,11 @@ fn unescape(field: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Mount, at, list, parse, topmost_below};
+    use super::{MountInfo, find_mount_at, list, parse_mountinfo_line, topmost_mount_points_below};
     use std::path::Path;
 
-    fn mount(point: &str) -> Mount {
-        Mount {
+    fn sample_mount(point: &str) -> MountInfo {
+        MountInfo {
             id: 1,
             device: (0, 1),
             root: "/".into(),
@@ -177,7 +183,7 @@ mod tests {
     #[test]
     fn reads_a_line_with_escapes_and_optional_fields() {
         let line = br"36 35 98:0 /mnt1 /mnt\0402 rw,noatime master:1 shared:7 - ext3 /dev/root rw";
-        let found = parse(line).unwrap();
+        let found = parse_mountinfo_line(line).unwrap();
         assert_eq!(found.root, Path::new("/mnt1"));
         assert_eq!(found.point, Path::new("/mnt 2"));
         assert_eq!((found.id, found.kind.as_str()), (36, "ext3"));
@@ -187,19 +193,19 @@ mod tests {
             (found.source.as_str(), found.options.as_str()),
             ("/dev/root", "rw")
         );
-        let plain = parse(b"1 0 8:1 / / rw - ext4 /dev/sda1 rw").unwrap();
+        let plain = parse_mountinfo_line(b"1 0 8:1 / / rw - ext4 /dev/sda1 rw").unwrap();
         assert!(!plain.shared);
-        assert_eq!(parse(b""), None);
-        assert_eq!(parse(b"1 0 8:1 / / rw"), None);
+        assert_eq!(parse_mountinfo_line(b""), None);
+        assert_eq!(parse_mountinfo_line(b"1 0 8:1 / / rw"), None);
     }
 
     #[test]
     fn a_mount_is_found_where_it_is() {
         let all = list().unwrap();
-        let proc = at(&all, Path::new("/proc")).unwrap().unwrap();
+        let proc = find_mount_at(&all, Path::new("/proc")).unwrap().unwrap();
         assert_eq!(proc.kind, "proc");
-        assert_eq!(at(&all, Path::new("/proc/self")).unwrap(), None);
-        assert!(at(&all, Path::new("/proc/none")).is_err());
+        assert_eq!(find_mount_at(&all, Path::new("/proc/self")).unwrap(), None);
+        assert!(find_mount_at(&all, Path::new("/proc/none")).is_err());
     }
 
     #[test]
@@ -211,9 +217,9 @@ mod tests {
             "/sys/fs/cgroup-x",
             "/sysfs",
         ]
-        .map(mount);
+        .map(sample_mount);
         assert_eq!(
-            topmost_below(&mounts, Path::new("/sys")),
+            topmost_mount_points_below(&mounts, Path::new("/sys")),
             [Path::new("/sys/fs/cgroup"), Path::new("/sys/fs/cgroup-x")]
         );
     }

@@ -11,7 +11,7 @@ use netlink_packet_route::neighbour::{
 use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::Mac;
 
-fn message(link: u32, ip: IpAddr) -> NeighbourMessage {
+fn build_neighbour_message(link: u32, ip: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.ifindex = link;
     message.header.family = ip.into();
@@ -20,17 +20,24 @@ fn message(link: u32, ip: IpAddr) -> NeighbourMessage {
 }
 
 /// Tells the kernel the MAC of a neighbour, for good: `ip neigh replace … nud permanent`.
-pub fn set(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr, mac: Mac) -> KernelResult<()> {
-    let mut message = message(link, ip);
+pub fn set_permanent(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    ip: IpAddr,
+    mac: Mac,
+) -> KernelResult<()> {
+    let mut message = build_neighbour_message(link, ip);
     message.header.state = NeighbourState::Permanent;
     let lladdr = NeighbourAttribute::LinkLayerAddress(mac.0.to_vec());
     message.attributes.push(lladdr);
-    add(netlink, message)
+    add_or_replace(netlink, message)
 }
 
 /// The MAC that frames for an address go to by a link, if the kernel remembers one.
-pub fn get(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
-    let asked = netlink.get(&RouteNetlinkMessage::GetNeighbour(message(link, ip)));
+pub fn find_mac(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
+    let asked = netlink.get_object(&RouteNetlinkMessage::GetNeighbour(build_neighbour_message(
+        link, ip,
+    )));
     let answers = asked.unwrap_or_default().into_iter();
     let found = answers.filter_map(|answer| match answer {
         RouteNetlinkMessage::NewNeighbour(message) => Some(message.attributes),
@@ -44,27 +51,31 @@ pub fn get(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
 }
 
 /// The permanent neighbours of all links: link, address and MAC.
-pub fn get_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAddr, Mac)>> {
+pub fn list_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAddr, Mac)>> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    let read = |body: &[u8]| crate::fdb::permanent(body).map(|(link, mac, ip)| (link, ip, mac));
-    netlink.dump_with(&request, read)
+    let read = |body: &[u8]| {
+        crate::fdb::parse_permanent_entry(body).map(|(link, mac, ip)| (link, ip, mac))
+    };
+    netlink.dump_with_parser(&request, read)
 }
 
 /// Takes away what the kernel was told of a neighbour; whether it knew.
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelNeighbour(message(link, ip)))
+    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(build_neighbour_message(
+        link, ip,
+    )))
 }
 
 /// Has the kernel answer on that link for an address that is on another: `ip neigh add
 /// proxy` (`pndisc_is_router` in net/ipv6/ndisc.c). It goes with the link.
 pub fn add_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> KernelResult<()> {
-    let mut message = message(link, ip.into());
+    let mut message = build_neighbour_message(link, ip.into());
     message.header.flags = NeighbourFlags::Proxy;
-    add(netlink, message)
+    add_or_replace(netlink, message)
 }
 
-fn add(netlink: &mut NetlinkSocket, message: NeighbourMessage) -> KernelResult<()> {
-    netlink.change(
+fn add_or_replace(netlink: &mut NetlinkSocket, message: NeighbourMessage) -> KernelResult<()> {
+    netlink.send_change(
         &RouteNetlinkMessage::NewNeighbour(message),
         NLM_F_CREATE | NLM_F_REPLACE,
     )

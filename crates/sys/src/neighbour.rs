@@ -12,44 +12,44 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use crate::netlink::KernelResult;
 use crate::signal::Interrupt;
-use crate::socket::{op, set_filter};
-use netpipe_base::{Context, Result};
-use netpipe_spec::{Mac, everywhere};
+use crate::socket::{attach_bpf_filter, bpf_instruction};
+use netpipe_base::{Result, ResultExt};
+use netpipe_spec::{Mac, default_route_prefix};
 
 /// How long an answer is waited for before the question is asked again: half of what the
 /// kernel waits (`RETRANS_TIMER` in RFC 4861 section 10).
-const AGAIN: Duration = Duration::from_millis(500);
+const QUERY_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same for a probe, whose asker waits for it. Three go out within [`PROBED`].
-const PROBED_AGAIN: Duration = Duration::from_millis(100);
+/// The same for a probe, whose asker waits for it. Three go out within [`PROBE_TIMEOUT`].
+const PROBE_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a probe waits for an answer. RFC 5227 section 1.1 takes up to 7 s, for hosts that come
 /// up on a network which does too; one that is up answers within milliseconds.
-const PROBED: Duration = Duration::from_millis(300);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How many frames are read before the time and the signals are looked at again: others may
 /// send faster than they are read.
-const MOST_AT_ONCE: u32 = 256;
+const MAX_FRAMES_PER_READ: u32 = 256;
 
 /// The address to ask for, and the sender's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Question {
+pub struct NeighbourQuery {
     pub neighbour: IpAddr,
     /// The address of this host that it answers to.
     pub source: IpAddr,
 }
 
-impl Question {
+impl NeighbourQuery {
     /// Whether anybody has an address: an ARP probe (RFC 5227 section 2.1.1), or the solicitation
     /// of duplicate address detection (RFC 4862 section 5.4.2).
-    fn probe(neighbour: IpAddr) -> Self {
-        let source = everywhere(neighbour).ip();
+    fn new_dad_probe(neighbour: IpAddr) -> Self {
+        let source = default_route_prefix(neighbour).ip();
         Self { neighbour, source }
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Answers {
+pub struct NeighbourReplies {
     pub from: Vec<IpAddr>,
     /// The MAC of each, in the same order.
     pub macs: Vec<Mac>,
@@ -60,12 +60,12 @@ pub struct Answers {
 
 /// The interface by which questions are sent, and their source MAC.
 #[derive(Debug, Clone, Copy)]
-pub struct AskingLink {
+pub struct ProbeLink {
     index: u32,
     mac: Mac,
 }
 
-impl AskingLink {
+impl ProbeLink {
     pub const fn new(index: u32, mac: Mac) -> Self {
         Self { index, mac }
     }
@@ -73,38 +73,47 @@ impl AskingLink {
 
 /// Asks until all have answered or the time has come.
 /// Nothing of the system is changed.
-pub fn ask(
-    by: AskingLink,
-    questions: &[Question],
+pub fn query_neighbours(
+    by: ProbeLink,
+    questions: &[NeighbourQuery],
     end: Instant,
     interrupt: &Interrupt,
-) -> Result<Answers> {
-    ask_each(by, questions, AGAIN, end, interrupt)
+) -> Result<NeighbourReplies> {
+    query_with_retransmits(by, questions, QUERY_RETRANSMIT_INTERVAL, end, interrupt)
 }
 
 /// Asks who has these addresses. Where nobody has one, it takes
-/// as long as `PROBED` says.
-pub fn probe(by: AskingLink, ips: &[IpAddr], interrupt: &Interrupt) -> Result<Answers> {
-    let questions: Vec<_> = ips.iter().copied().map(Question::probe).collect();
-    let end = Instant::now() + PROBED;
-    ask_each(by, &questions, PROBED_AGAIN, end, interrupt)
+/// as long as `PROBE_TIMEOUT` says.
+pub fn probe_addresses_in_use(
+    by: ProbeLink,
+    ips: &[IpAddr],
+    interrupt: &Interrupt,
+) -> Result<NeighbourReplies> {
+    let questions: Vec<_> = ips
+        .iter()
+        .copied()
+        .map(NeighbourQuery::new_dad_probe)
+        .collect();
+    let end = Instant::now() + PROBE_TIMEOUT;
+    query_with_retransmits(by, &questions, PROBE_RETRANSMIT_INTERVAL, end, interrupt)
 }
 
-/// The MACs of all who have an address, each once: there should be one. It takes as long as `PROBED` says.
-pub fn all_with(ip: IpAddr, by: AskingLink, interrupt: &Interrupt) -> Result<Vec<Mac>> {
+/// The MACs of all who have an address, each once: there should be one. It takes as long as `PROBE_TIMEOUT` says.
+pub fn probe_macs_using_ip(ip: IpAddr, by: ProbeLink, interrupt: &Interrupt) -> Result<Vec<Mac>> {
     let cannot = || "cannot ask the neighbours".to_owned();
-    let question = Question::probe(ip);
-    let sockets = sockets(by.index, &[question]).or_failed(cannot)?;
-    let end = Instant::now() + PROBED;
+    let question = NeighbourQuery::new_dad_probe(ip);
+    let sockets = open_reply_sockets(by.index, &[question]).or_fail_with(cannot)?;
+    let end = Instant::now() + PROBE_TIMEOUT;
     let mut macs = Vec::new();
     for socket in &sockets {
-        send(socket, by.index, &question.frame(by.mac)).or_failed(cannot)?;
+        send_frame_best_effort(socket, by.index, &question.build_frame(by.mac))
+            .or_fail_with(cannot)?;
         while Instant::now() < end {
             interrupt
-                .sleep(&[socket.as_fd()], Some(end))
-                .or_failed(cannot)?;
-            interrupt.check()?;
-            while let Some(heard) = receive(socket).or_failed(cannot)? {
+                .wait_any_readable(&[socket.as_fd()], Some(end))
+                .or_fail_with(cannot)?;
+            interrupt.fail_if_interrupted()?;
+            while let Some(heard) = receive_reply(socket).or_fail_with(cannot)? {
                 let from = heard.filter(|(from, mac)| *from == ip && !macs.contains(mac));
                 macs.extend(from.map(|(_, mac)| mac));
             }
@@ -113,66 +122,69 @@ pub fn all_with(ip: IpAddr, by: AskingLink, interrupt: &Interrupt) -> Result<Vec
     Ok(macs)
 }
 
-fn ask_each(
-    by: AskingLink,
-    questions: &[Question],
+fn query_with_retransmits(
+    by: ProbeLink,
+    questions: &[NeighbourQuery],
     pace: Duration,
     end: Instant,
     interrupt: &Interrupt,
-) -> Result<Answers> {
+) -> Result<NeighbourReplies> {
     let cannot = || "cannot ask the neighbours".to_owned();
-    let mut answers = Answers {
-        spent: sockets(by.index, questions).or_failed(cannot)?,
-        ..Answers::default()
+    let mut answers = NeighbourReplies {
+        spent: open_reply_sockets(by.index, questions).or_fail_with(cannot)?,
+        ..NeighbourReplies::default()
     };
     let mut again = Instant::now();
-    while let Some(left) = unanswered(questions, &answers.from) {
-        interrupt.check()?;
+    while let Some(left) = unanswered_queries(questions, &answers.from) {
+        interrupt.fail_if_interrupted()?;
         let now = Instant::now();
         if now >= end {
             break;
         }
         if now >= again {
             for question in left {
-                let frame = question.frame(by.mac);
+                let frame = question.build_frame(by.mac);
                 // Any of the sockets can send any frame.
-                send(&answers.spent[0], by.index, &frame).or_failed(cannot)?;
+                send_frame_best_effort(&answers.spent[0], by.index, &frame).or_fail_with(cannot)?;
             }
             again = now + pace;
         }
         let sockets: Vec<_> = answers.spent.iter().map(AsFd::as_fd).collect();
-        let slept = interrupt.sleep(&sockets, Some(again.min(end)));
-        slept.or_failed(cannot)?;
-        interrupt.check()?;
+        let slept = interrupt.wait_any_readable(&sockets, Some(again.min(end)));
+        slept.or_fail_with(cannot)?;
+        interrupt.fail_if_interrupted()?;
         for socket in &answers.spent {
-            listen(socket, questions, &mut answers.from, &mut answers.macs).or_failed(cannot)?;
+            collect_pending_replies(socket, questions, &mut answers.from, &mut answers.macs)
+                .or_fail_with(cannot)?;
         }
     }
     Ok(answers)
 }
 
 /// One for each family that is asked for.
-fn sockets(link: u32, questions: &[Question]) -> KernelResult<Vec<OwnedFd>> {
+fn open_reply_sockets(link: u32, questions: &[NeighbourQuery]) -> KernelResult<Vec<OwnedFd>> {
     let mut opened = Vec::new();
     if questions.iter().any(|q| q.neighbour.is_ipv4()) {
-        opened.push(packet_socket(link, libc::ETH_P_ARP, None)?);
+        opened.push(open_packet_socket(link, libc::ETH_P_ARP, None)?);
     }
     if questions.iter().any(|q| q.neighbour.is_ipv6()) {
-        let filter = &mut only_advertisements();
-        opened.push(packet_socket(link, libc::ETH_P_IPV6, Some(filter))?);
+        let filter = &mut neighbour_advert_bpf_filter();
+        opened.push(open_packet_socket(link, libc::ETH_P_IPV6, Some(filter))?);
     }
     Ok(opened)
 }
 
 /// Takes the answers that are there.
-fn listen(
+fn collect_pending_replies(
     socket: &OwnedFd,
-    questions: &[Question],
+    questions: &[NeighbourQuery],
     from: &mut Vec<IpAddr>,
     macs: &mut Vec<Mac>,
 ) -> KernelResult<()> {
-    for _ in 0..MOST_AT_ONCE {
-        let Some(heard) = receive(socket)? else { break };
+    for _ in 0..MAX_FRAMES_PER_READ {
+        let Some(heard) = receive_reply(socket)? else {
+            break;
+        };
         let Some((ip, mac)) = heard else { continue };
         // Many an answer may come to one question.
         if questions.iter().any(|q| q.neighbour == ip) && !from.contains(&ip) {
@@ -183,15 +195,18 @@ fn listen(
     Ok(())
 }
 
-fn unanswered(questions: &[Question], answered: &[IpAddr]) -> Option<Vec<Question>> {
-    let waits = |q: &&Question| !answered.contains(&q.neighbour);
+fn unanswered_queries(
+    questions: &[NeighbourQuery],
+    answered: &[IpAddr],
+) -> Option<Vec<NeighbourQuery>> {
+    let waits = |q: &&NeighbourQuery| !answered.contains(&q.neighbour);
     let left: Vec<_> = questions.iter().filter(waits).copied().collect();
     (!left.is_empty()).then_some(left)
 }
 
 /// A socket that gets the frames of that protocol which pass the interface, of them those that
 /// the filter lets through: a busy link would fill it with others.
-pub(super) fn packet_socket(
+pub(super) fn open_packet_socket(
     link: u32,
     protocol: i32,
     filter: Option<&mut [libc::sock_filter]>,
@@ -199,9 +214,9 @@ pub(super) fn packet_socket(
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
     if let Some(steps) = filter {
-        set_filter(&socket, steps)?;
+        attach_bpf_filter(&socket, steps)?;
     }
-    let address = address(link, protocol);
+    let address = build_sockaddr_ll(link, protocol);
     // SAFETY: the address is live for the call, with its true length.
     #[allow(unsafe_code)]
     let status = unsafe {
@@ -212,7 +227,7 @@ pub(super) fn packet_socket(
     Ok(socket)
 }
 
-fn address(link: u32, protocol: i32) -> libc::sockaddr_ll {
+fn build_sockaddr_ll(link: u32, protocol: i32) -> libc::sockaddr_ll {
     libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: (protocol as u16).to_be(),
@@ -225,28 +240,28 @@ fn address(link: u32, protocol: i32) -> libc::sockaddr_ll {
 }
 
 /// A filter of the kernel's (linux/filter.h): next header ICMPv6, type 136.
-fn only_advertisements() -> [libc::sock_filter; 6] {
+fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
     use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
     [
-        op(BPF_LD | BPF_B | BPF_ABS, NEXT_HEADER as u32, 0, 0),
-        op(BPF_JMP | BPF_JEQ, ICMPV6.into(), 0, 3),
-        op(BPF_LD | BPF_B | BPF_ABS, ICMPV6_TYPE as u32, 0, 0),
-        op(BPF_JMP | BPF_JEQ, ADVERTISEMENT.into(), 0, 1),
-        op(BPF_RET, u32::MAX, 0, 0),
-        op(BPF_RET, 0, 0, 0),
+        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, NEXT_HEADER_OFFSET as u32, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, IPPROTO_ICMPV6.into(), 0, 3),
+        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, ICMPV6_TYPE_OFFSET as u32, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, ND_NEIGHBOR_ADVERT.into(), 0, 1),
+        bpf_instruction(BPF_RET, u32::MAX, 0, 0),
+        bpf_instruction(BPF_RET, 0, 0, 0),
     ]
 }
 
-fn send(socket: &OwnedFd, link: u32, frame: &[u8]) -> KernelResult<()> {
-    match transmit(socket, link, frame) {
+fn send_frame_best_effort(socket: &OwnedFd, link: u32, frame: &[u8]) -> KernelResult<()> {
+    match send_frame(socket, link, frame) {
         // A link that is down or full now may not be when the question is asked again.
         Err(Errno::ENETDOWN | Errno::ENOBUFS | Errno::EAGAIN) => Ok(()),
         sent => Ok(sent?),
     }
 }
 
-pub(super) fn transmit(socket: &OwnedFd, link: u32, frame: &[u8]) -> nix::Result<()> {
-    let address = address(link, 0);
+pub(super) fn send_frame(socket: &OwnedFd, link: u32, frame: &[u8]) -> nix::Result<()> {
+    let address = build_sockaddr_ll(link, 0);
     // SAFETY: the frame and the address are live for the call, with their true lengths.
     #[allow(unsafe_code)]
     let sent = unsafe {
@@ -262,26 +277,26 @@ pub(super) fn transmit(socket: &OwnedFd, link: u32, frame: &[u8]) -> nix::Result
     Errno::result(sent).map(drop)
 }
 
-fn receive(socket: &OwnedFd) -> KernelResult<Option<Option<(IpAddr, Mac)>>> {
+fn receive_reply(socket: &OwnedFd) -> KernelResult<Option<Option<(IpAddr, Mac)>>> {
     let mut frame = [0; 128];
     match nix::unistd::read(socket, &mut frame) {
-        Ok(length) => Ok(Some(frame.get(..length).and_then(sender))),
+        Ok(length) => Ok(Some(frame.get(..length).and_then(parse_reply_sender))),
         Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => Ok(None),
         Err(errno) => Err(errno.into()),
     }
 }
 
-const SENDER: usize = 6;
-const ETHER_TYPE: usize = 12;
-const NEXT_HEADER: usize = 20;
-const ICMPV6: u8 = 58;
-const ICMPV6_TYPE: usize = 54;
-const ADVERTISEMENT: u8 = 136;
+const SOURCE_MAC_OFFSET: usize = 6;
+const ETHER_TYPE_OFFSET: usize = 12;
+const NEXT_HEADER_OFFSET: usize = 20;
+const IPPROTO_ICMPV6: u8 = 58;
+const ICMPV6_TYPE_OFFSET: usize = 54;
+const ND_NEIGHBOR_ADVERT: u8 = 136;
 
-pub(super) fn sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+pub(super) fn parse_reply_sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let bytes = |at: usize, length: usize| frame.get(at..at + length);
-    let mac = Mac(bytes(SENDER, 6)?.try_into().ok()?);
-    match bytes(ETHER_TYPE, 2)? {
+    let mac = Mac(bytes(SOURCE_MAC_OFFSET, 6)?.try_into().ok()?);
+    match bytes(ETHER_TYPE_OFFSET, 2)? {
         [8, 6] => {
             let ip: [u8; 4] = bytes(28, 4)?.try_into().ok()?;
             // A reply, about IPv4, with addresses of six and four octets (RFC 826).
@@ -289,19 +304,23 @@ pub(super) fn sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
         }
         [0x86, 0xdd] => {
             let ip: [u8; 16] = bytes(62, 16)?.try_into().ok()?;
-            let is = frame.get(NEXT_HEADER) == Some(&ICMPV6)
-                && frame.get(ICMPV6_TYPE) == Some(&ADVERTISEMENT);
+            let is = frame.get(NEXT_HEADER_OFFSET) == Some(&IPPROTO_ICMPV6)
+                && frame.get(ICMPV6_TYPE_OFFSET) == Some(&ND_NEIGHBOR_ADVERT);
             is.then(|| (ip.into(), mac))
         }
         _ => None,
     }
 }
 
-impl Question {
-    fn frame(&self, mac: Mac) -> Vec<u8> {
+impl NeighbourQuery {
+    fn build_frame(&self, mac: Mac) -> Vec<u8> {
         match (self.neighbour, self.source) {
-            (IpAddr::V4(neighbour), IpAddr::V4(source)) => request(mac, neighbour, source),
-            (IpAddr::V6(neighbour), IpAddr::V6(source)) => solicitation(mac, neighbour, source),
+            (IpAddr::V4(neighbour), IpAddr::V4(source)) => {
+                build_arp_request(mac, neighbour, source)
+            }
+            (IpAddr::V6(neighbour), IpAddr::V6(source)) => {
+                build_neighbour_solicitation(mac, neighbour, source)
+            }
             // Nobody answers to another family's address.
             _ => Vec::new(),
         }
@@ -309,7 +328,7 @@ impl Question {
 }
 
 /// An ARP request, to everybody.
-pub(super) fn request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr) -> Vec<u8> {
+pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr) -> Vec<u8> {
     let body = ArpPacket::new(
         ArpHardwareId::ETHERNET,
         EtherType::IPV4,
@@ -332,7 +351,7 @@ pub(super) fn request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr) -> Vec<u8
 
 /// To the neighbour's solicited-node group (RFC 4291 section 2.7.1), with the sender's
 /// link-layer address (option 1) unless it has no address yet (RFC 4861 section 4.3).
-fn solicitation(mac: Mac, neighbour: Ipv6Addr, source: Ipv6Addr) -> Vec<u8> {
+fn build_neighbour_solicitation(mac: Mac, neighbour: Ipv6Addr, source: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = neighbour.octets();
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c];
     let mut body = Vec::with_capacity(24);
@@ -355,29 +374,29 @@ mod properties;
 
 #[cfg(test)]
 mod tests {
-    use super::{Question, sender};
+    use super::{NeighbourQuery, parse_reply_sender};
     use netpipe_spec::Mac;
 
     #[test]
     fn a_probe_names_no_sender() {
         let mac = Mac([2, 0, 0, 0, 0, 1]);
-        let v4 = Question::probe("10.0.0.1".parse().unwrap()).frame(mac);
+        let v4 = NeighbourQuery::new_dad_probe("10.0.0.1".parse().unwrap()).build_frame(mac);
         assert_eq!(v4[28..32], [0; 4]);
         // A solicitation of 24 bytes has no option.
-        let v6 = Question::probe("fd00::1".parse().unwrap()).frame(mac);
+        let v6 = NeighbourQuery::new_dad_probe("fd00::1".parse().unwrap()).build_frame(mac);
         assert_eq!((v6.len(), &v6[22..38]), (14 + 40 + 24, &[0; 16][..]));
     }
 
     #[test]
     fn a_question_is_no_answer_and_what_is_cut_off_none() {
         for (neighbour, source) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
-            let question = Question {
+            let question = NeighbourQuery {
                 neighbour: neighbour.parse().unwrap(),
                 source: source.parse().unwrap(),
             };
-            let mut frame = question.frame(Mac([2, 0, 0, 0, 0, 1]));
+            let mut frame = question.build_frame(Mac([2, 0, 0, 0, 0, 1]));
             assert!(frame.len() >= 60);
-            assert_eq!(sender(&frame), None);
+            assert_eq!(parse_reply_sender(&frame), None);
             let kind = if question.source.is_ipv4() {
                 (21, 2)
             } else {
@@ -390,11 +409,14 @@ mod tests {
                 neighbour
             };
             let mac = Mac([2, 0, 0, 0, 0, 1]);
-            assert_eq!(sender(&frame), Some((who.parse().unwrap(), mac)));
-            assert_eq!(sender(&frame[..frame.len() / 2]), None);
+            assert_eq!(
+                parse_reply_sender(&frame),
+                Some((who.parse().unwrap(), mac))
+            );
+            assert_eq!(parse_reply_sender(&frame[..frame.len() / 2]), None);
             // Of another protocol, whose sender is elsewhere in the frame.
             frame[if question.source.is_ipv4() { 19 } else { 20 }] = 16;
-            assert_eq!(sender(&frame), None);
+            assert_eq!(parse_reply_sender(&frame), None);
         }
     }
 }

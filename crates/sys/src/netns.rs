@@ -13,7 +13,7 @@ use nix::sys::stat::{Mode, fstat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 
 use crate::procfile;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// `NSFS_MAGIC` of linux/magic.h.
 const NSFS_MAGIC: i64 = 0x6e73_6673;
@@ -32,46 +32,49 @@ impl Netns {
         let name = path.display().to_string();
         // To open a device or a FIFO may do something, so look first at what it is.
         let handle = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
-            .map_err(|errno| cannot_open(path, errno))?;
-        if !may_be_one(&handle) {
-            return Err(not_one(&name));
+            .map_err(|errno| open_failed_error(path, errno))?;
+        if !is_on_nsfs_or_procfs(&handle) {
+            return Err(not_a_netns_error(&name));
         }
         let again = format!("/proc/self/fd/{}", handle.as_raw_fd());
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-        let fd =
-            open(again.as_str(), flags, Mode::empty()).map_err(|errno| cannot_open(path, errno))?;
+        let fd = open(again.as_str(), flags, Mode::empty())
+            .map_err(|errno| open_failed_error(path, errno))?;
         // The very file that was looked at.
-        Self::of_type(fd).ok_or_else(|| not_one(&name))
+        Self::from_fd_if_netns(fd).ok_or_else(|| not_a_netns_error(&name))
     }
 
     /// The namespace of this thread.
-    pub fn here() -> Result<Self> {
-        let here = open_here().and_then(Self::of_proc);
-        here.map_err(|errno| cannot_open(Path::new(HERE), errno))
+    pub fn current() -> Result<Self> {
+        let here = open_current().and_then(Self::from_fd_unchecked);
+        here.map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))
     }
 
     /// The namespace behind an open descriptor; `name` is for messages.
     pub fn from_fd(fd: OwnedFd, name: &str) -> Result<Self> {
-        let found = may_be_one(&fd).then(|| Self::of_type(fd)).flatten();
-        found.ok_or_else(|| not_one(name))
+        let found = is_on_nsfs_or_procfs(&fd)
+            .then(|| Self::from_fd_if_netns(fd))
+            .flatten();
+        found.ok_or_else(|| not_a_netns_error(name))
     }
 
     /// None if it is a namespace of another type.
-    fn of_type(fd: OwnedFd) -> Option<Self> {
+    fn from_fd_if_netns(fd: OwnedFd) -> Option<Self> {
         let kind = namespace_type(fd.as_fd())?;
-        (kind == CloneFlags::CLONE_NEWNET.bits()).then(|| Self::of_proc(fd).ok())?
+        (kind == CloneFlags::CLONE_NEWNET.bits()).then(|| Self::from_fd_unchecked(fd).ok())?
     }
 
     /// The namespace behind a descriptor of a `ns/net` of /proc: nothing else is of that name.
-    fn of_proc(fd: OwnedFd) -> nix::Result<Self> {
+    fn from_fd_unchecked(fd: OwnedFd) -> nix::Result<Self> {
         let inode = fstat(&fd)?.st_ino;
         Ok(Self { fd, inode })
     }
 
-    pub fn is_here(&self) -> Result<bool> {
-        let home = Home::of_thread().map_err(|errno| cannot_open(Path::new(HERE), errno))?;
+    pub fn is_current(&self) -> Result<bool> {
+        let home = OriginalThreadNetns::take_cached_or_open()
+            .map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))?;
         let same = self.is_same(&home.netns);
-        home.keep();
+        home.return_to_cache();
         Ok(same)
     }
 
@@ -81,7 +84,7 @@ impl Netns {
 
     /// Whether a file leads to it. It is only looked at, which takes two system calls and not
     /// the nine of opening it.
-    pub fn is_at(&self, path: &Path) -> bool {
+    pub fn is_at_path(&self, path: &Path) -> bool {
         let found = std::fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let own = fstat(&self.fd).map(|file| (file.st_dev, file.st_ino));
         found.is_ok_and(|found| own == Ok(found))
@@ -92,26 +95,26 @@ impl Netns {
     ///
     /// A thread returns to the namespace in which it made its first call. So it must not call this function after it
     /// has changed its namespace by other means.
-    pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
+    pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let mut value = None;
-        self.visit(Box::new(|| value = Some(work())))?;
-        value.ok_or_else(|| cannot_enter(nix::errno::Errno::ECANCELED))
+        self.run_inside_boxed(Box::new(|| value = Some(work())))?;
+        value.ok_or_else(|| enter_failed_error(nix::errno::Errno::ECANCELED))
     }
 
-    /// Not generic, so that it is compiled once and not for each caller of [`Self::run`].
-    fn visit(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
+    /// Not generic, so that it is compiled once and not for each caller of [`Self::run_inside`].
+    fn run_inside_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
         let enter = || setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work());
-        if let Some(_way_back) = WayBack::here() {
-            return enter().map_err(cannot_enter);
+        if let Some(_way_back) = NetnsRestoreGuard::for_current_thread() {
+            return enter().map_err(enter_failed_error);
         }
         let inside = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("netns".into());
             thread.spawn_scoped(scope, enter).map(|it| it.join())
         });
         match inside {
-            Ok(Ok(entered)) => entered.map_err(cannot_enter),
+            Ok(Ok(entered)) => entered.map_err(enter_failed_error),
             Ok(Err(panic)) => std::panic::resume_unwind(panic),
-            Err(error) => Err(Error::failed("cannot start a thread").because(error)),
+            Err(error) => Err(Error::failed("cannot start a thread").with_cause(error)),
         }
     }
 
@@ -119,19 +122,19 @@ impl Netns {
     /// socket(7), Linux 5.14), so that a record can tell a namespace from a later
     /// one that got the same inode. Zero where the kernel cannot tell.
     pub fn cookie(&self) -> Result<u64> {
-        self.run(cookie_here)
+        self.run_inside(current_netns_cookie)
     }
 }
 
-fn not_one(name: &str) -> Error {
+fn not_a_netns_error(name: &str) -> Error {
     Error::usage(format!("`{name}` is not a network namespace"))
-        .hint("give a file such as /run/netns/NAME or /proc/PID/ns/net")
+        .with_hint("give a file such as /run/netns/NAME or /proc/PID/ns/net")
 }
 
 /// Whether a file is where namespaces are: on nsfs, or before Linux 3.19 on proc.
 // The magic is of another type on other architectures.
 #[allow(clippy::unnecessary_cast)]
-fn may_be_one(file: &OwnedFd) -> bool {
+fn is_on_nsfs_or_procfs(file: &OwnedFd) -> bool {
     fstatfs(file).is_ok_and(|found| {
         let kind = found.filesystem_type();
         kind.0 as i64 == NSFS_MAGIC || kind == PROC_SUPER_MAGIC
@@ -139,46 +142,46 @@ fn may_be_one(file: &OwnedFd) -> bool {
 }
 
 /// Where the calling thread's own namespace is.
-const HERE: &str = "/proc/thread-self/ns/net";
+const CURRENT_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 
 thread_local! {
     /// This thread's namespace. It is cached, because opening it in /proc takes longer than two calls of setns(2).
-    /// It is taken out during [`Netns::run`], so that a nested call returns to the namespace of the outer one.
-    static HOME: Cell<Option<Home>> = const { Cell::new(None) };
+    /// It is taken out during [`Netns::run_inside`], so that a nested call returns to the namespace of the outer one.
+    static ORIGINAL_THREAD_NETNS: Cell<Option<OriginalThreadNetns>> = const { Cell::new(None) };
 }
 
-struct Home {
+struct OriginalThreadNetns {
     netns: Netns,
     /// Whether the thread is known to have the right to enter it.
     entered: bool,
 }
 
-impl Home {
-    /// Takes the calling thread's namespace out of the cache. [`Home::keep`] puts it back.
-    fn of_thread() -> nix::Result<Self> {
-        if let Some(home) = HOME.take() {
+impl OriginalThreadNetns {
+    /// Takes the calling thread's namespace out of the cache. [`OriginalThreadNetns::return_to_cache`] puts it back.
+    fn take_cached_or_open() -> nix::Result<Self> {
+        if let Some(home) = ORIGINAL_THREAD_NETNS.take() {
             return Ok(home);
         }
         Ok(Self {
-            netns: Netns::of_proc(open_here()?)?,
+            netns: Netns::from_fd_unchecked(open_current()?)?,
             entered: false,
         })
     }
 
-    fn keep(self) {
+    fn return_to_cache(self) {
         // A thread that ends keeps nothing.
-        let _ = HOME.try_with(|home| home.set(Some(self)));
+        let _ = ORIGINAL_THREAD_NETNS.try_with(|home| home.set(Some(self)));
     }
 }
 
 /// Brings the calling thread back into the namespace it was in, however `work` ends.
-struct WayBack(Option<Home>);
+struct NetnsRestoreGuard(Option<OriginalThreadNetns>);
 
-impl WayBack {
+impl NetnsRestoreGuard {
     /// None if this thread could not come back: if its namespace belongs to a user
     /// namespace in which it has no rights.
-    fn here() -> Option<Self> {
-        let mut home = Home::of_thread().ok()?;
+    fn for_current_thread() -> Option<Self> {
+        let mut home = OriginalThreadNetns::take_cached_or_open().ok()?;
         if !home.entered {
             // To enter the namespace one is in changes nothing, but asks for the same rights.
             setns(&home.netns, CloneFlags::CLONE_NEWNET).ok()?;
@@ -188,24 +191,24 @@ impl WayBack {
     }
 }
 
-impl Drop for WayBack {
+impl Drop for NetnsRestoreGuard {
     fn drop(&mut self) {
         let Some(home) = self.0.take() else { return };
         if setns(&home.netns, CloneFlags::CLONE_NEWNET).is_err() {
             // Anything done from here on would be done to the wrong namespace.
             std::process::abort();
         }
-        home.keep();
+        home.return_to_cache();
     }
 }
 
-fn cannot_enter(errno: nix::errno::Errno) -> Error {
+fn enter_failed_error(errno: nix::errno::Errno) -> Error {
     match errno {
         nix::errno::Errno::EPERM => {
             Error::failed("cannot enter the network namespace: operation not permitted")
-                .hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN")
+                .with_hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN")
         }
-        errno => Error::failed("cannot enter the network namespace").because(errno),
+        errno => Error::failed("cannot enter the network namespace").with_cause(errno),
     }
 }
 
@@ -215,16 +218,16 @@ impl AsFd for Netns {
     }
 }
 
-fn cannot_open(path: &Path, errno: nix::errno::Errno) -> Error {
+fn open_failed_error(path: &Path, errno: nix::errno::Errno) -> Error {
     use nix::errno::Errno::{EACCES, ENOENT, ENOTDIR, EPERM, ESRCH};
     let name = path.display();
     match errno {
         ENOENT | ENOTDIR | ESRCH => Error::not_found(format!("there is no namespace at `{name}`"))
-            .hint("`netpipe netns list` shows the named ones"),
+            .with_hint("`netpipe netns list` shows the named ones"),
         EACCES | EPERM => Error::failed(format!("cannot open `{name}`"))
-            .because(errno)
-            .hint("run as root; another user's process needs CAP_SYS_PTRACE"),
-        other => Error::failed(format!("cannot open `{name}`")).because(other),
+            .with_cause(errno)
+            .with_hint("run as root; another user's process needs CAP_SYS_PTRACE"),
+        other => Error::failed(format!("cannot open `{name}`")).with_cause(other),
     }
 }
 
@@ -238,17 +241,21 @@ fn namespace_type(fd: BorrowedFd<'_>) -> Option<i32> {
     (kind >= 0).then_some(kind)
 }
 
-fn open_here() -> nix::Result<OwnedFd> {
-    open(HERE, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
+fn open_current() -> nix::Result<OwnedFd> {
+    open(
+        CURRENT_NETNS_PATH,
+        OFlag::O_RDONLY | OFlag::O_CLOEXEC,
+        Mode::empty(),
+    )
 }
 
-pub fn cookie_here() -> u64 {
+pub fn current_netns_cookie() -> u64 {
     // Any socket will do; one of these is there in every kernel that networks.
-    UnixDatagram::unbound().map_or(0, |socket| cookie_of(&socket))
+    UnixDatagram::unbound().map_or(0, |socket| socket_netns_cookie(&socket))
 }
 
 /// The cookie of the namespace that a socket was made in, or zero if the kernel has none.
-pub fn cookie_of(socket: &impl AsFd) -> u64 {
+pub fn socket_netns_cookie(socket: &impl AsFd) -> u64 {
     let mut cookie: u64 = 0;
     let mut length = size_of::<u64>() as libc::socklen_t;
     // SAFETY: the pointers are to live locals of the length given; the kernel writes
@@ -269,17 +276,17 @@ pub fn cookie_of(socket: &impl AsFd) -> u64 {
 /// Opens files of one process so that all of them belong to the same process even
 /// if its id is reused meanwhile (pitfall: PID reuse reached the wrong namespace).
 #[derive(Debug)]
-pub struct PinnedProcess {
+pub struct PinnedProcDir {
     directory: File,
     pid: u32,
 }
 
-impl PinnedProcess {
+impl PinnedProcDir {
     pub fn open(pid: u32) -> Result<Self> {
         let path = format!("/proc/{pid}");
         let directory = File::open(&path).map_err(|_| {
             Error::not_found(format!("there is no process {pid}"))
-                .hint("see `ps` for those running")
+                .with_hint("see `ps` for those running")
         })?;
         Ok(Self { directory, pid })
     }
@@ -288,7 +295,7 @@ impl PinnedProcess {
         self.pid
     }
 
-    fn open_inside(&self, name: &str) -> nix::Result<OwnedFd> {
+    fn open_proc_file(&self, name: &str) -> nix::Result<OwnedFd> {
         nix::fcntl::openat(
             &self.directory,
             name,
@@ -297,15 +304,15 @@ impl PinnedProcess {
         )
     }
 
-    pub fn netns(&self) -> Result<Netns> {
+    pub fn open_netns(&self) -> Result<Netns> {
         let path = format!("/proc/{}/ns/net", self.pid);
-        self.open_inside("ns/net")
-            .and_then(Netns::of_proc)
-            .map_err(|errno| cannot_open(Path::new(&path), errno))
+        self.open_proc_file("ns/net")
+            .and_then(Netns::from_fd_unchecked)
+            .map_err(|errno| open_failed_error(Path::new(&path), errno))
     }
 
-    pub fn cgroup(&self) -> Option<String> {
-        procfile::read_open(File::from(self.open_inside("cgroup").ok()?)).ok()
+    pub fn read_cgroup_file(&self) -> Option<String> {
+        procfile::read_opened_file(File::from(self.open_proc_file("cgroup").ok()?)).ok()
     }
 
     /// Whether that very process still runs: its files are gone once it was reaped,
@@ -320,24 +327,24 @@ impl PinnedProcess {
 pub fn create() -> Result<OwnedFd> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
-        open_here()
+        open_current()
     });
-    let thread = thread.or_failed(|| "cannot start a thread".into())?;
+    let thread = thread.or_fail_with(|| "cannot start a thread".into())?;
     match thread.join() {
         Ok(Ok(fd)) => Ok(fd),
-        Ok(Err(errno)) => Err(Error::failed("cannot create a network namespace").because(errno)),
+        Ok(Err(errno)) => Err(Error::failed("cannot create a network namespace").with_cause(errno)),
         Err(panic) => std::panic::resume_unwind(panic),
     }
 }
 
 /// The inode of the namespace file at `path`, which two names of one namespace share.
-pub fn inode(path: &Path) -> Option<u64> {
+pub fn inode_at_path(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().map(|metadata| metadata.ino())
 }
 
 /// Takes over a descriptor number that another part of the process owns.
 #[allow(unsafe_code)]
-pub(super) fn own(fd: libc::c_int) -> OwnedFd {
+pub(super) fn raw_fd_to_owned(fd: libc::c_int) -> OwnedFd {
     // SAFETY: every caller just got `fd` from a system call and hands it over.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
@@ -355,7 +362,7 @@ mod tests {
             .stdin(std::process::Stdio::piped())
             .spawn()
             .unwrap();
-        let pinned = super::PinnedProcess::open(child.id()).unwrap();
+        let pinned = super::PinnedProcDir::open(child.id()).unwrap();
         assert!(pinned.is_alive());
         drop(child.stdin.take());
         // A zombie until it is waited for.
@@ -378,7 +385,7 @@ mod tests {
         });
         thread::sleep(Duration::from_millis(100));
         let error = Netns::open(&path).unwrap_err();
-        assert_eq!(error.kind(), netpipe_base::Kind::Usage);
+        assert_eq!(error.kind(), netpipe_base::ErrorKind::Usage);
         thread::sleep(Duration::from_millis(100));
         assert!(!writer.is_finished());
         let _reader = File::open(&path).unwrap();

@@ -14,12 +14,14 @@ use netlink_packet_route::link::{
 };
 use rtnetlink::{LinkDummy, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnspec, LinkVlan};
 
-use crate::netlink::attribute::Writer;
+use crate::netlink::attribute::AttributeWriter;
 use crate::netlink::{KernelResult, NetlinkSocket};
-use netpipe_spec::{IfName, Ipoib, Mac, NicMode, VlanId, VlanProtocol, birth_group};
+use netpipe_spec::{
+    IfName, IpoibOptions, Mac, NicMode, VlanId, VlanProtocol, creation_group_for_mark,
+};
 
 #[derive(Debug, Clone, Copy)]
-pub struct New<'a> {
+pub struct NewLinkParams<'a> {
     pub netns: Option<BorrowedFd<'a>>,
     pub name: &'a IfName,
     pub mtu: Option<u32>,
@@ -30,8 +32,8 @@ pub struct New<'a> {
     pub birth: Option<&'a str>,
 }
 
-impl New<'_> {
-    fn add<T>(
+impl NewLinkParams<'_> {
+    fn create_link<T>(
         &self,
         netlink: &mut NetlinkSocket,
         mut builder: LinkMessageBuilder<T>,
@@ -43,12 +45,12 @@ impl New<'_> {
             builder = builder.address(mac.0.to_vec());
         }
         if let Some(mark) = self.birth {
-            builder = builder.link_group(birth_group(mark));
+            builder = builder.link_group(creation_group_for_mark(mark));
         }
         if let Some(netns) = self.netns {
             builder = builder.setns_by_fd(netns.as_raw_fd());
         }
-        netlink.create(&RouteNetlinkMessage::NewLink(builder.build()))
+        netlink.create_object(&RouteNetlinkMessage::NewLink(builder.build()))
     }
 }
 
@@ -59,23 +61,23 @@ impl New<'_> {
 /// EEXIST if the name is taken, EBUSY if the parent is used by another kind, EINVAL if the
 /// MTU is larger than the parent's or a macvlan has the parent for itself, or another
 /// refusal.
-pub fn add_on_nic(
+pub fn add_macvlan_or_ipvlan(
     netlink: &mut NetlinkSocket,
-    link: &New<'_>,
+    link: &NewLinkParams<'_>,
     parent: u32,
     mode: NicMode,
     sources: &[Mac],
 ) -> KernelResult<()> {
-    match ipvlan_mode(mode) {
-        Some(mode) => link.add(netlink, LinkIpVlan::new(link.name.as_str(), parent, mode)),
+    match nic_mode_to_ipvlan_mode(mode) {
+        Some(mode) => link.create_link(netlink, LinkIpVlan::new(link.name.as_str(), parent, mode)),
         None => {
             let builder = LinkMessageBuilder::<LinkMacVlan>::new(link.name.as_str()).link(parent);
-            link.add(netlink, macvlan(builder, mode, sources))
+            link.create_link(netlink, builder_with_macvlan_mode(builder, mode, sources))
         }
     }
 }
 
-fn ipvlan_mode(mode: NicMode) -> Option<IpVlanMode> {
+fn nic_mode_to_ipvlan_mode(mode: NicMode) -> Option<IpVlanMode> {
     match mode {
         NicMode::L2 => Some(IpVlanMode::L2),
         NicMode::L3 => Some(IpVlanMode::L3),
@@ -84,7 +86,7 @@ fn ipvlan_mode(mode: NicMode) -> Option<IpVlanMode> {
     }
 }
 
-fn macvlan(
+fn builder_with_macvlan_mode(
     builder: LinkMessageBuilder<LinkMacVlan>,
     mode: NicMode,
     sources: &[Mac],
@@ -111,23 +113,23 @@ fn macvlan(
 ///
 /// # Errors
 /// ENODEV; EINVAL to or from `passthru`; or another refusal.
-pub fn set_mode(
+pub fn set_macvlan_or_ipvlan_mode(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     mode: NicMode,
     sources: &[Mac],
 ) -> KernelResult<()> {
-    let message = match ipvlan_mode(mode) {
+    let message = match nic_mode_to_ipvlan_mode(mode) {
         Some(mode) => LinkMessageBuilder::<LinkIpVlan>::new(name.as_str())
             .mode(mode)
             .build(),
         None => {
             let builder = LinkMessageBuilder::<LinkMacVlan>::new(name.as_str());
-            macvlan(builder, mode, sources).build()
+            builder_with_macvlan_mode(builder, mode, sources).build()
         }
     };
     // RTM_SETLINK would not read what only this kind has (`do_setlink`).
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+    netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
 /// Makes a VLAN of the link with that index (`vlan_newlink` in net/8021q/vlan_netlink.c).
@@ -137,23 +139,23 @@ pub fn set_mode(
 /// another refusal.
 pub fn add_vlan(
     netlink: &mut NetlinkSocket,
-    link: &New<'_>,
+    link: &NewLinkParams<'_>,
     parent: u32,
     id: VlanId,
     protocol: VlanProtocol,
 ) -> KernelResult<()> {
     let builder = LinkVlan::new(link.name.as_str(), parent, id.get());
-    link.add(netlink, builder.protocol(protocol.ethertype().into()))
+    link.create_link(netlink, builder.protocol(protocol.ethertype().into()))
 }
 
 /// Makes a link that leads nowhere (drivers/net/dummy.c).
-pub fn add_dummy(netlink: &mut NetlinkSocket, link: &New<'_>) -> KernelResult<()> {
-    link.add(netlink, LinkDummy::new(link.name.as_str()))
+pub fn add_dummy(netlink: &mut NetlinkSocket, link: &NewLinkParams<'_>) -> KernelResult<()> {
+    link.create_link(netlink, LinkDummy::new(link.name.as_str()))
 }
 
 /// Marks a link, and takes it out of the group that it was born into; or the reverse. In one
 /// message, so that nothing comes between.
-pub fn set_marked(
+pub fn set_or_clear_owner_mark(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     mark: &str,
@@ -161,13 +163,13 @@ pub fn set_marked(
 ) -> KernelResult<()> {
     let (alias, group) = match on {
         true => (mark, 0),
-        false => ("", birth_group(mark)),
+        false => ("", creation_group_for_mark(mark)),
     };
     let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())
         .alias(alias)
         .link_group(group)
         .build();
-    netlink.change(&RouteNetlinkMessage::SetLink(message), 0)
+    netlink.send_change(&RouteNetlinkMessage::SetLink(message), 0)
 }
 
 // From linux/if_link.h.
@@ -183,18 +185,18 @@ const IFLA_IPOIB_MODE: u16 = 2;
 /// NIC has a child of that partition, or another refusal.
 pub fn add_ipoib(
     netlink: &mut NetlinkSocket,
-    link: &New<'_>,
+    link: &NewLinkParams<'_>,
     parent: u32,
-    ipoib: Ipoib,
+    ipoib: IpoibOptions,
 ) -> KernelResult<()> {
-    let mut data = Writer::default();
+    let mut data = AttributeWriter::default();
     if let Some(pkey) = ipoib.pkey {
         data.put(IFLA_IPOIB_PKEY, &pkey.number().to_ne_bytes());
     }
     if let Some(mode) = ipoib.mode {
-        data.put(IFLA_IPOIB_MODE, &mode.number().to_ne_bytes());
+        data.put(IFLA_IPOIB_MODE, &mode.kernel_value().to_ne_bytes());
     }
-    let mut info = Writer::default();
+    let mut info = AttributeWriter::default();
     info.put(libc::IFLA_INFO_KIND, b"ipoib");
     if !data.0.is_empty() {
         info.put(libc::IFLA_INFO_DATA, &data.0);
@@ -210,5 +212,5 @@ pub fn add_ipoib(
         LinkAttribute::IfName(link.name.to_string()),
         LinkAttribute::Other(DefaultNla::new(libc::IFLA_LINKINFO, info.0)),
     ]);
-    netlink.create(&RouteNetlinkMessage::NewLink(message))
+    netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }

@@ -3,7 +3,7 @@
 /// Has a static program use only the sources that it contains; call it before threads start. Any other,
 /// such as `resolve` or `mdns`, is a module for the host's own C library, and may crash beside this one.
 #[allow(unsafe_code)]
-pub fn use_built_in() {
+pub fn restrict_to_builtin_sources() {
     #[cfg(target_env = "gnu")]
     {
         use libc::{c_char, c_int};

@@ -4,38 +4,42 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 /// How long a command waits without a word.
-pub const SILENCE: Duration = Duration::from_secs(1);
+pub const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// The most of a command line that is shown: the rest may be long, or a secret.
-const WORDS: usize = 4;
+const MAX_CMDLINE_ARGS_SHOWN: usize = 4;
 
-static TELL: OnceLock<fn(&str)> = OnceLock::new();
+static NOTICE_PRINTER: OnceLock<fn(&str)> = OnceLock::new();
 
 /// Says how people are told.
-pub fn told_by(tell: fn(&str)) {
-    let _ = TELL.set(tell);
+pub fn set_printer(tell: fn(&str)) {
+    let _ = NOTICE_PRINTER.set(tell);
 }
 
-pub fn tell(text: &str) {
-    if let Some(tell) = TELL.get() {
+pub fn print(text: &str) {
+    if let Some(tell) = NOTICE_PRINTER.get() {
         tell(text);
     }
 }
 
 /// A process as people know it: `netpipe attach web br0` (process 1234).
-pub fn described(pid: u32) -> String {
+pub fn describe_process(pid: u32) -> String {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = String::from_utf8_lossy(&line);
     let mut words = line.split('\0').filter(|word| !word.is_empty());
     let program = words.next().and_then(|path| path.rsplit('/').next());
     // From the first option on there may be anything.
     let words = words.take_while(|word| !word.starts_with('-'));
-    let words: Vec<&str> = program.into_iter().chain(words).take(WORDS).collect();
+    let words: Vec<&str> = program
+        .into_iter()
+        .chain(words)
+        .take(MAX_CMDLINE_ARGS_SHOWN)
+        .collect();
     match words.is_empty() {
         true => format!("process {pid}"),
         false => format!(
             "`{}` (process {pid})",
-            netpipe_spec::shown(&words.join(" "))
+            netpipe_spec::escape_truncated(&words.join(" "))
         ),
     }
 }
@@ -44,7 +48,7 @@ pub fn described(pid: u32) -> String {
 mod tests {
     #[test]
     fn a_process_is_described_with_its_number() {
-        let shown = super::described(std::process::id());
+        let shown = super::describe_process(std::process::id());
         assert!(
             shown.ends_with(&format!("(process {})", std::process::id())),
             "{shown}"

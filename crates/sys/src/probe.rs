@@ -15,11 +15,11 @@ use rtnetlink::{
 use crate::link;
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::netns::Netns;
-use crate::qdisc::{self, NETEM, Netem, TBF, Tbf};
-use netpipe_base::{Context, Result};
+use crate::qdisc::{self, NETEM_HANDLE, Netem, TBF_HANDLE, Tbf};
+use netpipe_base::{Result, ResultExt};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Feature {
+pub enum KernelLinkFeature {
     Veth,
     Bridge,
     VlanFiltering,
@@ -36,7 +36,7 @@ pub enum Feature {
     Geneve,
 }
 
-impl Feature {
+impl KernelLinkFeature {
     /// All of them. Those without which netpipe can do nothing come first.
     pub const ALL: [Self; 13] = [
         Self::Veth,
@@ -56,7 +56,7 @@ impl Feature {
 
     /// Its name, the kind of link (IFLA_INFO_KIND), the module it is in, and the option that
     /// kernels are built with.
-    fn facts(self) -> [&'static str; 4] {
+    fn name_kind_module_kconfig(self) -> [&'static str; 4] {
         match self {
             Self::Veth => ["veth", "veth", "veth", "CONFIG_VETH"],
             Self::Bridge => ["bridge", "bridge", "bridge", "CONFIG_BRIDGE"],
@@ -78,61 +78,67 @@ impl Feature {
     }
 
     pub fn name(self) -> &'static str {
-        self.facts()[0]
+        self.name_kind_module_kconfig()[0]
     }
 
-    pub fn kind(self) -> &'static str {
-        self.facts()[1]
+    pub fn link_kind(self) -> &'static str {
+        self.name_kind_module_kconfig()[1]
     }
 
-    pub fn module(self) -> (&'static str, &'static str) {
-        let [_, _, module, option] = self.facts();
+    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
+        let [_, _, module, option] = self.name_kind_module_kconfig();
         (module, option)
     }
 
     /// The link that shows whether it is there. Tunnels get an end: without one they
     /// would be the kernel's own fallback tunnel, which exists.
-    fn message(self, parent: u32) -> LinkMessage {
-        const END: Ipv4Addr = Ipv4Addr::LOCALHOST;
+    fn build_test_link_message(self, parent: u32) -> LinkMessage {
+        const DUMMY_TUNNEL_REMOTE: Ipv4Addr = Ipv4Addr::LOCALHOST;
         match self {
-            Self::Veth => LinkVeth::new(PROBE, "probe1").build(),
-            Self::Bridge => LinkBridge::new(PROBE).build(),
-            Self::VlanFiltering => LinkBridge::new(PROBE).vlan_filtering(true).build(),
-            Self::Macvlan => LinkMacVlan::new(PROBE, parent, MacVlanMode::Bridge).build(),
-            Self::Ipvlan => LinkIpVlan::new(PROBE, parent, IpVlanMode::L2).build(),
-            Self::Vlan => LinkVlan::new(PROBE, parent, 2).build(),
-            Self::ServiceVlan => LinkVlan::new(PROBE, parent, 2)
+            Self::Veth => LinkVeth::new(TEST_LINK_NAME, "probe1").build(),
+            Self::Bridge => LinkBridge::new(TEST_LINK_NAME).build(),
+            Self::VlanFiltering => LinkBridge::new(TEST_LINK_NAME).vlan_filtering(true).build(),
+            Self::Macvlan => LinkMacVlan::new(TEST_LINK_NAME, parent, MacVlanMode::Bridge).build(),
+            Self::Ipvlan => LinkIpVlan::new(TEST_LINK_NAME, parent, IpVlanMode::L2).build(),
+            Self::Vlan => LinkVlan::new(TEST_LINK_NAME, parent, 2).build(),
+            Self::ServiceVlan => LinkVlan::new(TEST_LINK_NAME, parent, 2)
                 .protocol(VlanProtocol::Ieee8021Ad)
                 .build(),
-            Self::Dummy => LinkDummy::new(PROBE).build(),
-            Self::Gre => LinkGre::new(PROBE).remote(END).build(),
-            Self::Gretap => LinkGre::new_gretap(PROBE).remote(END).build(),
-            Self::Ip6gretap => LinkGre6::new_gretap6(PROBE)
+            Self::Dummy => LinkDummy::new(TEST_LINK_NAME).build(),
+            Self::Gre => LinkGre::new(TEST_LINK_NAME)
+                .remote(DUMMY_TUNNEL_REMOTE)
+                .build(),
+            Self::Gretap => LinkGre::new_gretap(TEST_LINK_NAME)
+                .remote(DUMMY_TUNNEL_REMOTE)
+                .build(),
+            Self::Ip6gretap => LinkGre6::new_gretap6(TEST_LINK_NAME)
                 .remote(Ipv6Addr::LOCALHOST)
                 .build(),
-            Self::Vxlan => LinkVxlan::new(PROBE, 2).port(4789).build(),
-            Self::Geneve => LinkGeneve::new(PROBE, 2).remote(END).build(),
+            Self::Vxlan => LinkVxlan::new(TEST_LINK_NAME, 2).port(4789).build(),
+            Self::Geneve => LinkGeneve::new(TEST_LINK_NAME, 2)
+                .remote(DUMMY_TUNNEL_REMOTE)
+                .build(),
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Discipline {
+pub enum QdiscKind {
     Tbf,
     Netem,
 }
 
-impl Discipline {
+impl QdiscKind {
     pub const ALL: [Self; 2] = [Self::Tbf, Self::Netem];
 
-    pub fn kind(self) -> &'static str {
+    pub fn tc_name(self) -> &'static str {
         match self {
             Self::Tbf => "tbf",
             Self::Netem => "netem",
         }
     }
 
-    pub fn module(self) -> (&'static str, &'static str) {
+    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
         match self {
             Self::Tbf => ("sch_tbf", "CONFIG_NET_SCH_TBF"),
             Self::Netem => ("sch_netem", "CONFIG_NET_SCH_NETEM"),
@@ -140,25 +146,28 @@ impl Discipline {
     }
 }
 
-const PROBE: &str = "probe0";
-const PARENT: &str = "parent0";
+const TEST_LINK_NAME: &str = "probe0";
+const PARENT_LINK_NAME: &str = "parent0";
 
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchNetns {
     netlink: NetlinkSocket,
     parent: u32,
 }
 
-impl Scratch {
+impl ScratchNetns {
     /// Enters a namespace from [`crate::netns::create`].
     pub fn open(namespace: OwnedFd) -> Result<Self> {
         let namespace = Netns::from_fd(namespace, "the scratch namespace")?;
-        let netlink = namespace.run(NetlinkSocket::open)?;
+        let netlink = namespace.run_inside(NetlinkSocket::open)?;
         let mut netlink =
-            netlink.or_failed(|| "cannot open netlink in a scratch namespace".into())?;
+            netlink.or_fail_with(|| "cannot open netlink in a scratch namespace".into())?;
         // Links on top of another link need one; if this fails, so will they.
-        let made = create(&mut netlink, LinkVeth::new(PARENT, "parent1").build());
-        let parent = made.and_then(|()| link::index(&mut netlink, PARENT));
+        let made = create_link(
+            &mut netlink,
+            LinkVeth::new(PARENT_LINK_NAME, "parent1").build(),
+        );
+        let parent = made.and_then(|()| link::require_index(&mut netlink, PARENT_LINK_NAME));
         let parent = parent.unwrap_or_default();
         Ok(Self { netlink, parent })
     }
@@ -168,22 +177,26 @@ impl Scratch {
     /// # Errors
     /// The kernel's refusal: EOPNOTSUPP if it does not know the kind, or ignored what
     /// was asked for.
-    pub fn attempt(&mut self, feature: Feature) -> KernelResult<()> {
-        create(&mut self.netlink, feature.message(self.parent))?;
-        let probe = || LinkUnspec::new_with_name(PROBE).build();
+    pub fn try_create_test_link(&mut self, feature: KernelLinkFeature) -> KernelResult<()> {
+        create_link(
+            &mut self.netlink,
+            feature.build_test_link_message(self.parent),
+        )?;
+        let probe = || LinkUnspec::new_with_name(TEST_LINK_NAME).build();
         let seen = match feature {
             // A kernel without it takes the wish and does nothing (`br_changelink` in
             // net/bridge/br_netlink.c).
-            Feature::VlanFiltering => link::find(&mut self.netlink, PROBE).and_then(|made| {
-                let filters = made.is_some_and(|made| made.vlan_filtering);
-                filters
-                    .then_some(())
-                    .ok_or_else(|| Errno::EOPNOTSUPP.into())
-            }),
+            KernelLinkFeature::VlanFiltering => link::find(&mut self.netlink, TEST_LINK_NAME)
+                .and_then(|made| {
+                    let filters = made.is_some_and(|made| made.vlan_filtering);
+                    filters
+                        .then_some(())
+                        .ok_or_else(|| Errno::EOPNOTSUPP.into())
+                }),
             _ => Ok(()),
         };
         self.netlink
-            .change(&RouteNetlinkMessage::DelLink(probe()), 0)
+            .send_change(&RouteNetlinkMessage::DelLink(probe()), 0)
             .and(seen)
     }
 
@@ -192,29 +205,29 @@ impl Scratch {
     /// # Errors
     /// The kernel's refusal: ENOENT if it does not know the kind (`qdisc_create` in
     /// net/sched/sch_api.c).
-    pub fn attempt_discipline(&mut self, discipline: Discipline) -> KernelResult<()> {
+    pub fn try_add_test_qdisc(&mut self, discipline: QdiscKind) -> KernelResult<()> {
         match discipline {
-            Discipline::Tbf => {
+            QdiscKind::Tbf => {
                 let tbf = Tbf {
                     rate: 1_000_000,
                     burst: 10_000,
                     limit: 60_000,
                 };
                 qdisc::set_tbf(&mut self.netlink, self.parent, false, &tbf)?;
-                qdisc::delete_root(&mut self.netlink, self.parent, TBF).map(drop)
+                qdisc::delete_root(&mut self.netlink, self.parent, TBF_HANDLE).map(drop)
             }
-            Discipline::Netem => {
+            QdiscKind::Netem => {
                 let netem = Netem {
                     limit: 1000,
                     ..Netem::default()
                 };
                 qdisc::set_netem(&mut self.netlink, self.parent, &netem)?;
-                qdisc::delete_root(&mut self.netlink, self.parent, NETEM).map(drop)
+                qdisc::delete_root(&mut self.netlink, self.parent, NETEM_HANDLE).map(drop)
             }
         }
     }
 }
 
-fn create(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResult<()> {
-    netlink.create(&RouteNetlinkMessage::NewLink(message))
+fn create_link(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResult<()> {
+    netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }

@@ -1,6 +1,6 @@
 //! Processes that netpipe leaves behind or becomes.
 
-use netpipe_base::locked;
+use netpipe_base::lock_ignoring_poison;
 use std::ffi::{OsStr, OsString, c_int, c_void};
 use std::io::ErrorKind;
 use std::mem::MaybeUninit;
@@ -15,18 +15,18 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 
 /// Becomes another program (execvp(3)), with the signals as a program expects them: the
 /// runtime ignores SIGPIPE, and what is ignored would stay so. Returns only if it fails.
-pub fn replace(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
+pub fn exec_program(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
     Command::new(program).args(arguments).exec()
 }
 
 /// Starts this very program again with these arguments and this variable, in a session of its own,
 /// so out of reach of the terminal; what it writes can be read until this process ends. It holds
 /// nothing of the caller's: no directory, and no pipe whose reader would wait for its end.
-pub fn start_again(
+pub fn spawn_self_detached(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
 ) -> std::io::Result<Child> {
-    let mut command = again(Tie::None)?;
+    let mut command = self_command(ParentDeathPolicy::None)?;
     command.args(arguments).envs(variable);
     command
         .stdout(Stdio::piped())
@@ -35,7 +35,7 @@ pub fn start_again(
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tie {
+pub enum ParentDeathPolicy {
     None,
     /// The child is killed when the thread that starts it ends. A frozen one would ignore another signal.
     Parent,
@@ -43,10 +43,12 @@ pub enum Tie {
 
 /// A command for this very program in a session of its own, with nothing of the caller's: no directory, no
 /// descriptor, and no word to systemd.
-pub fn again(tie: Tie) -> std::io::Result<Command> {
-    keep_descriptors()?;
+pub fn self_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
+    set_cloexec_on_open_fds()?;
     // By its name, as `ps` and `pgrep` show it, unless another program has that place by now.
-    let path = std::env::current_exe().ok().filter(|path| is_own(path));
+    let path = std::env::current_exe()
+        .ok()
+        .filter(|path| is_own_executable(path));
     let mut command = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()));
     command
         .arg0("netpipe")
@@ -57,7 +59,8 @@ pub fn again(tie: Tie) -> std::io::Result<Command> {
     }
     let apart = move || {
         nix::unistd::setsid()?;
-        let signal = (tie == Tie::Parent).then_some(nix::sys::signal::Signal::SIGKILL);
+        let signal =
+            (tie == ParentDeathPolicy::Parent).then_some(nix::sys::signal::Signal::SIGKILL);
         Ok(nix::sys::prctl::set_pdeathsig(signal)?)
     };
     // SAFETY: between fork and exec it makes two system calls, which allocate nothing.
@@ -70,10 +73,11 @@ pub fn again(tie: Tie) -> std::io::Result<Command> {
 
 /// Whether a process listens at a Unix socket whose path ends so, which others may have open too; none
 /// if that cannot be told.
-pub fn listens(pid: u32, path: &str) -> Option<bool> {
+pub fn is_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     // The list of sockets grows with the containers, so the descriptor that was found last is tried first.
-    static LAST: Mutex<Option<(u32, String, PathBuf, PathBuf)>> = Mutex::new(None);
-    let last = locked(&LAST).clone();
+    static LAST_FOUND_LISTENER_FD: Mutex<Option<(u32, String, PathBuf, PathBuf)>> =
+        Mutex::new(None);
+    let last = lock_ignoring_poison(&LAST_FOUND_LISTENER_FD).clone();
     if let Some((its, at, fd, socket)) = last
         && (its, &*at) == (pid, path)
         && std::fs::read_link(fd).ok() == Some(socket)
@@ -96,7 +100,10 @@ pub fn listens(pid: u32, path: &str) -> Option<bool> {
             .ok()
             .filter(|to| sockets.contains(to));
         socket
-            .map(|it| *locked(&LAST) = Some((pid, path.into(), fd.into(), it)))
+            .map(|it| {
+                *lock_ignoring_poison(&LAST_FOUND_LISTENER_FD) =
+                    Some((pid, path.into(), fd.into(), it));
+            })
             .is_some()
     };
     match std::fs::read_dir(format!("/proc/{pid}/fd")) {
@@ -106,13 +113,13 @@ pub fn listens(pid: u32, path: &str) -> Option<bool> {
     }
 }
 
-fn is_own(path: &Path) -> bool {
+fn is_own_executable(path: &Path) -> bool {
     crate::mounts::is_same_file(path, Path::new("/proc/self/exe"))
 }
 
 /// Keeps the descriptors that the caller left open from programs that this process starts.
 /// Those that it opens itself are so from the start.
-fn keep_descriptors() -> std::io::Result<()> {
+fn set_cloexec_on_open_fds() -> std::io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let Ok(fd) = entry?.file_name().to_string_lossy().parse::<c_int>() else {
             continue;
@@ -138,19 +145,19 @@ fn keep_descriptors() -> std::io::Result<()> {
 /// calls can fail: close_range(2) is tried here first, with what it is given nothing but its
 /// absence is an error, and with every signal blocked nothing interrupts the sleep, nor does
 /// a handler of ours run in the child.
-pub fn close_in_background(sockets: Vec<OwnedFd>) {
-    if STAYS.load(Ordering::Relaxed) {
+pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
+    if IS_LONG_RUNNING.load(Ordering::Relaxed) {
         return drop(std::thread::Builder::new().spawn(move || drop(sockets)));
     }
     let numbers = || sockets.iter().map(AsRawFd::as_raw_fd);
     let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) else {
         return;
     };
-    let mut helpers = locked(&HELPERS);
-    let free = helpers.iter().position(|helper| helper.has_ended());
+    let mut helpers = lock_ignoring_poison(&SOCKET_CLOSER_CHILDREN);
+    let free = helpers.iter().position(|helper| helper.try_reap());
     let mut helper = match free {
         Some(index) => helpers.swap_remove(index),
-        None => Helper::new(),
+        None => SocketCloserChild::new(),
     };
     helper.keep = [lowest, highest];
     if helper.start() {
@@ -160,47 +167,47 @@ pub fn close_in_background(sockets: Vec<OwnedFd>) {
     drop(sockets);
 }
 
-static STAYS: AtomicBool = AtomicBool::new(false);
+static IS_LONG_RUNNING: AtomicBool = AtomicBool::new(false);
 
 /// Says that this process runs for long. A thread closes its spent sockets then, because a child would
 /// stay as a zombie.
-pub fn stay() {
-    STAYS.store(true, Ordering::Relaxed);
+pub fn mark_long_running() {
+    IS_LONG_RUNNING.store(true, Ordering::Relaxed);
 }
 
 /// The children at work or done, with the stacks they run on. Each stays in its place, where
 /// the child reads what to keep.
 #[allow(clippy::vec_box)]
-static HELPERS: Mutex<Vec<Box<Helper>>> = Mutex::new(Vec::new());
+static SOCKET_CLOSER_CHILDREN: Mutex<Vec<Box<SocketCloserChild>>> = Mutex::new(Vec::new());
 
 /// The size of a child's stack: 32 KiB. Nobody writes to it but the child, which touches one page
 /// of it or two; to fill it first would touch them all.
-const STACK_WORDS: usize = 2048;
+const CHILD_STACK_WORDS: usize = 2048;
 
 /// How long a child waits, so that the parent closes its own descriptors first: the
 /// last one to close is who waits for the kernel.
-static HEAD_START: libc::timespec = libc::timespec {
+static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec {
     tv_sec: 0,
     tv_nsec: 1_000_000,
 };
 
-struct Helper {
+struct SocketCloserChild {
     pid: libc::pid_t,
     /// The lowest and the highest descriptor that live on until it ends.
     keep: [c_int; 2],
     stack: Box<[MaybeUninit<u128>]>,
 }
 
-impl Helper {
+impl SocketCloserChild {
     fn new() -> Box<Self> {
         Box::new(Self {
             pid: 0,
             keep: [0; 2],
-            stack: Box::new_uninit_slice(STACK_WORDS),
+            stack: Box::new_uninit_slice(CHILD_STACK_WORDS),
         })
     }
 
-    fn has_ended(&self) -> bool {
+    fn try_reap(&self) -> bool {
         let flags = libc::WNOHANG | libc::__WALL;
         // SAFETY: no status is asked for, so nothing is written.
         #[allow(unsafe_code)]
@@ -209,7 +216,7 @@ impl Helper {
     }
 
     fn start(&mut self) -> bool {
-        if !can_close_range() {
+        if !supports_close_range() {
             return false;
         }
         let Ok(mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) else {
@@ -217,12 +224,12 @@ impl Helper {
         };
         let top = self.stack.as_mut_ptr_range().end;
         // SAFETY: the child makes a few system calls, on a stack that is its own until
-        // `has_ended` has reaped it: HELPERS holds it as long. It reads `keep`, which
+        // `try_reap` has reaped it: HELPERS holds it as long. It reads `keep`, which
         // nobody writes meanwhile.
         #[allow(unsafe_code)]
         unsafe {
             self.pid = libc::clone(
-                close_others,
+                close_other_fds_in_child,
                 top.cast(),
                 libc::CLONE_VM,
                 self.keep.as_mut_ptr().cast(),
@@ -235,7 +242,7 @@ impl Helper {
 
 /// Whether the kernel has close_range(2), and no filter forbids it: asked with a range in
 /// which no descriptor is.
-fn can_close_range() -> bool {
+fn supports_close_range() -> bool {
     // SAFETY: close_range(2) takes no pointers, and no descriptor has that number.
     #[allow(unsafe_code)]
     let status = unsafe { libc::syscall(libc::SYS_close_range, c_int::MAX, c_int::MAX, 0) };
@@ -244,7 +251,7 @@ fn can_close_range() -> bool {
 
 /// Closes all descriptors but those from `keep[0]` to `keep[1]`; the pipes of whoever
 /// reads our output must close with the parent. The child's end closes the rest.
-extern "C" fn close_others(keep: *mut c_void) -> c_int {
+extern "C" fn close_other_fds_in_child(keep: *mut c_void) -> c_int {
     // SAFETY: `keep` is the field of a Helper that is kept until this child has ended;
     // the time is a static, and close_range(2) takes no pointers.
     #[allow(unsafe_code)]
@@ -254,7 +261,7 @@ extern "C" fn close_others(keep: *mut c_void) -> c_int {
             libc::syscall(libc::SYS_close_range, 0, lowest - 1, 0);
         }
         libc::syscall(libc::SYS_close_range, highest + 1, libc::c_uint::MAX, 0);
-        libc::syscall(libc::SYS_nanosleep, &raw const HEAD_START, 0);
+        libc::syscall(libc::SYS_nanosleep, &raw const CHILD_CLOSE_DELAY, 0);
     }
     0
 }
@@ -268,7 +275,7 @@ mod tests {
     #[test]
     fn a_child_blocks_every_signal_and_this_thread_none() {
         let before = SigSet::thread_get_mask().unwrap();
-        let mut helper = super::Helper::new();
+        let mut helper = super::SocketCloserChild::new();
         helper.keep = [1_000_000, 1_000_000];
         assert!(helper.start());
         assert_eq!(SigSet::thread_get_mask().unwrap(), before);
@@ -279,7 +286,7 @@ mod tests {
         for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
             assert_ne!(blocked & (1 << (signal - 1)), 0, "signal {signal}");
         }
-        while !helper.has_ended() {}
+        while !helper.try_reap() {}
     }
 
     #[test]
@@ -287,10 +294,10 @@ mod tests {
         use std::io::Read;
         for _ in 0..200 {
             let (mut ours, theirs) = UnixStream::pair().unwrap();
-            super::close_in_background(vec![OwnedFd::from(theirs)]);
+            super::close_sockets_in_background(vec![OwnedFd::from(theirs)]);
             // The end of the stream comes once both the child and this process have closed it.
             assert_eq!(ours.read(&mut [0]).unwrap(), 0);
         }
-        assert!(super::HELPERS.lock().unwrap().len() < 100);
+        assert!(super::SOCKET_CLOSER_CHILDREN.lock().unwrap().len() < 100);
     }
 }

@@ -8,19 +8,21 @@ use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 
-use crate::netlink::attribute::{Attributes, Writer, attribute, text, without_end};
+use crate::netlink::attribute::{
+    AttributeReader, AttributeWriter, find_attribute, parse_string_lossy, strip_trailing_nul,
+};
 use crate::netlink::{KernelResult, NetlinkSocket};
 
 /// The handle of netpipe's netem, which is its mark: `np` in ASCII is 6e70.
-pub const NETEM: u32 = 0x6e70_0000;
-pub const TBF: u32 = 0x6e71_0000;
+pub const NETEM_HANDLE: u32 = 0x6e70_0000;
+pub const TBF_HANDLE: u32 = 0x6e71_0000;
 /// The one class of a netem, which is what its child is the queue of.
-const CLASS: u32 = NETEM | 1;
+const NETEM_CLASS_ID: u32 = NETEM_HANDLE | 1;
 /// The parent of a link's root discipline (`TC_H_ROOT`).
-const ROOT: u32 = 0xffff_ffff;
+const TC_H_ROOT: u32 = 0xffff_ffff;
 
 /// The length of `struct tcmsg`, which the attributes follow.
-const TCMSG: usize = 20;
+const TCMSG_BYTES: usize = 20;
 const TCA_NETEM_CORR: u16 = 1;
 const TCA_NETEM_REORDER: u16 = 3;
 const TCA_NETEM_CORRUPT: u16 = 4;
@@ -30,15 +32,15 @@ const TCA_NETEM_LATENCY64: u16 = 10;
 const TCA_NETEM_JITTER64: u16 = 11;
 const TCA_NETEM_SLOT: u16 = 12;
 /// The length of `struct tc_netem_qopt`, which the attributes follow.
-const NETEM_QOPT: usize = 24;
+const NETEM_QOPT_BYTES: usize = 24;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
 /// `TC_LINKLAYER_ETHERNET`: the kernel computes by itself, and asks for no table of times.
-const ETHERNET: u8 = 1;
+const TC_LINKLAYER_ETHERNET: u8 = 1;
 /// A tick of the packet scheduler in nanoseconds (`PSCHED_SHIFT` in include/net/pkt_sched.h,
 /// the same in all kernels since 2009; /proc/net/psched tells it).
-pub const TICK: u64 = 64;
+pub const PSCHED_TICK_NANOS: u64 = 64;
 
 /// The parameters of a netem. Times are in nanoseconds, shares of the largest 32-bit number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,8 +70,10 @@ pub struct Tbf {
 
 impl Tbf {
     /// Whether the kernel, which counts a burst in ticks of time, has made that of this.
-    fn has_become(&self, found: &Self) -> bool {
-        let tolerance = 2 + self.rate / (1_000_000_000 / (4 * TICK)) + u64::from(self.burst) / 1000;
+    fn matches_within_rounding(&self, found: &Self) -> bool {
+        let tolerance = 2
+            + self.rate / (1_000_000_000 / (4 * PSCHED_TICK_NANOS))
+            + u64::from(self.burst) / 1000;
         let same = u64::from(self.burst.abs_diff(found.burst)) <= tolerance;
         same && self.rate == found.rate && self.limit == found.limit
     }
@@ -77,19 +81,19 @@ impl Tbf {
 
 /// The netpipe disciplines of a link: the tbf is the netem's child if there are both.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Shaping {
+pub struct ShapingQdiscs {
     pub netem: Option<Netem>,
     pub tbf: Option<Tbf>,
 }
 
-impl Shaping {
+impl ShapingQdiscs {
     pub fn is_empty(&self) -> bool {
         self.netem.is_none() && self.tbf.is_none()
     }
 
-    pub fn has_become(&self, found: &Self) -> bool {
+    pub fn matches_within_rounding(&self, found: &Self) -> bool {
         let limits = match (&self.tbf, &found.tbf) {
-            (Some(wanted), Some(found)) => wanted.has_become(found),
+            (Some(wanted), Some(found)) => wanted.matches_within_rounding(found),
             (wanted, found) => wanted.is_none() && found.is_none(),
         };
         limits && self.netem == found.netem
@@ -97,28 +101,33 @@ impl Shaping {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Root {
+pub enum RootQdisc {
     Plain,
-    Ours(Shaping),
+    Ours(ShapingQdiscs),
     Foreign(String, u32),
 }
 
-impl Root {
-    pub fn ours(&self) -> Shaping {
+impl RootQdisc {
+    pub fn netpipe_shaping(&self) -> ShapingQdiscs {
         match self {
             Self::Ours(shaping) => *shaping,
-            Self::Plain | Self::Foreign(..) => Shaping::default(),
+            Self::Plain | Self::Foreign(..) => ShapingQdiscs::default(),
         }
     }
 }
 
-impl fmt::Display for Root {
+impl fmt::Display for RootQdisc {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Plain => f.write_str("none"),
             Self::Ours(_) => f.write_str("another one"),
             Self::Foreign(kind, handle) => {
-                write!(f, "{} {:x}:", netpipe_spec::shown(kind), handle >> 16)
+                write!(
+                    f,
+                    "{} {:x}:",
+                    netpipe_spec::escape_truncated(kind),
+                    handle >> 16
+                )
             }
         }
     }
@@ -136,78 +145,78 @@ pub struct Qdisc {
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
     let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    netlink.dump_with(&request, read)
+    netlink.dump_with_parser(&request, parse_qdisc_message)
 }
 
-pub fn root(all: &[Qdisc], link: u32) -> Root {
+pub fn find_root(all: &[Qdisc], link: u32) -> RootQdisc {
     let own = || all.iter().filter(|one| one.link == link);
     // A default has the handle 0, whatever the administrator made the default.
-    let Some(found) = own().find(|one| one.parent == ROOT && one.handle != 0) else {
-        return Root::Plain;
+    let Some(found) = own().find(|one| one.parent == TC_H_ROOT && one.handle != 0) else {
+        return RootQdisc::Plain;
     };
-    if let (TBF, Some(tbf)) = (found.handle, found.tbf) {
-        return Root::Ours(Shaping {
+    if let (TBF_HANDLE, Some(tbf)) = (found.handle, found.tbf) {
+        return RootQdisc::Ours(ShapingQdiscs {
             netem: None,
             tbf: Some(tbf),
         });
     }
-    let (NETEM, Some(mut netem)) = (found.handle, found.netem) else {
-        return Root::Foreign(found.kind.clone(), found.handle);
+    let (NETEM_HANDLE, Some(mut netem)) = (found.handle, found.netem) else {
+        return RootQdisc::Foreign(found.kind.clone(), found.handle);
     };
-    let child = own().find(|one| one.parent == CLASS && one.handle != 0);
+    let child = own().find(|one| one.parent == NETEM_CLASS_ID && one.handle != 0);
     let tbf = child
-        .filter(|one| one.handle == TBF)
+        .filter(|one| one.handle == TBF_HANDLE)
         .and_then(|one| one.tbf);
     // Somebody has put another child below it.
     netem.odd |= child.is_some() && tbf.is_none();
-    Root::Ours(Shaping {
+    RootQdisc::Ours(ShapingQdiscs {
         netem: Some(netem),
         tbf,
     })
 }
 
-pub(super) fn read(body: &[u8]) -> Option<Qdisc> {
-    let number = |at: usize| word(body, at);
-    let all = body.get(TCMSG..)?;
-    let kind = without_end(attribute(all, TCA_KIND)?);
-    let options = attribute(all, TCA_OPTIONS).unwrap_or_default();
+pub(super) fn parse_qdisc_message(body: &[u8]) -> Option<Qdisc> {
+    let number = |at: usize| parse_u32_at(body, at);
+    let all = body.get(TCMSG_BYTES..)?;
+    let kind = strip_trailing_nul(find_attribute(all, TCA_KIND)?);
+    let options = find_attribute(all, TCA_OPTIONS).unwrap_or_default();
     Some(Qdisc {
         link: number(4)?,
         handle: number(8)?,
         parent: number(12)?,
-        kind: text(kind),
-        netem: read_netem(options).filter(|_| kind == b"netem"),
-        tbf: read_tbf(options).filter(|_| kind == b"tbf"),
+        kind: parse_string_lossy(kind),
+        netem: parse_netem_options(options).filter(|_| kind == b"netem"),
+        tbf: parse_tbf_options(options).filter(|_| kind == b"tbf"),
     })
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn parse_u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     let bytes = bytes.get(at..at + 4)?.try_into().ok()?;
     Some(u32::from_ne_bytes(bytes))
 }
 
-fn long(bytes: &[u8]) -> Option<u64> {
+fn parse_u64(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_ne_bytes(bytes.try_into().ok()?))
 }
 
-fn read_netem(options: &[u8]) -> Option<Netem> {
+fn parse_netem_options(options: &[u8]) -> Option<Netem> {
     let mut netem = Netem {
-        delay: u64::from(word(options, 0)?) * TICK,
-        limit: word(options, 4)?,
-        loss: word(options, 8)?,
-        gap: word(options, 12)?,
-        duplicate: word(options, 16)?,
-        jitter: u64::from(word(options, 20)?) * TICK,
+        delay: u64::from(parse_u32_at(options, 0)?) * PSCHED_TICK_NANOS,
+        limit: parse_u32_at(options, 4)?,
+        loss: parse_u32_at(options, 8)?,
+        gap: parse_u32_at(options, 12)?,
+        duplicate: parse_u32_at(options, 16)?,
+        jitter: u64::from(parse_u32_at(options, 20)?) * PSCHED_TICK_NANOS,
         ..Netem::default()
     };
-    for (kind, value) in Attributes(options.get(NETEM_QOPT..)?) {
+    for (kind, value) in AttributeReader(options.get(NETEM_QOPT_BYTES..)?) {
         match kind {
-            TCA_NETEM_LATENCY64 => netem.delay = long(value)?,
-            TCA_NETEM_JITTER64 => netem.jitter = long(value)?,
-            TCA_NETEM_CORRUPT => netem.corrupt = word(value, 0)?,
-            TCA_NETEM_REORDER => netem.reorder = word(value, 0)?,
+            TCA_NETEM_LATENCY64 => netem.delay = parse_u64(value)?,
+            TCA_NETEM_JITTER64 => netem.jitter = parse_u64(value)?,
+            TCA_NETEM_CORRUPT => netem.corrupt = parse_u32_at(value, 0)?,
+            TCA_NETEM_REORDER => netem.reorder = parse_u32_at(value, 0)?,
             TCA_NETEM_CORR => netem.odd |= value.iter().any(|byte| *byte != 0),
-            TCA_NETEM_RATE => netem.odd |= word(value, 0) != Some(0),
+            TCA_NETEM_RATE => netem.odd |= parse_u32_at(value, 0) != Some(0),
             // The kernel tells it only if it is not the plain one (`dump_loss_model` in
             // net/sched/sch_netem.c); an empty one is the plain one.
             TCA_NETEM_LOSS => netem.odd |= !value.is_empty(),
@@ -216,40 +225,40 @@ fn read_netem(options: &[u8]) -> Option<Netem> {
         }
         // Those of what is corrupted and reordered follow the share.
         let correlated = matches!(kind, TCA_NETEM_CORRUPT | TCA_NETEM_REORDER);
-        netem.odd |= correlated && word(value, 4).is_some_and(|number| number != 0);
+        netem.odd |= correlated && parse_u32_at(value, 4).is_some_and(|number| number != 0);
     }
     Some(netem)
 }
 
-fn read_tbf(options: &[u8]) -> Option<Tbf> {
-    let parms = attribute(options, TCA_TBF_PARMS)?;
-    let narrow = word(parms, 8).map(u64::from)?;
-    let rate = attribute(options, TCA_TBF_RATE64).and_then(long);
+fn parse_tbf_options(options: &[u8]) -> Option<Tbf> {
+    let parms = find_attribute(options, TCA_TBF_PARMS)?;
+    let narrow = parse_u32_at(parms, 8).map(u64::from)?;
+    let rate = find_attribute(options, TCA_TBF_RATE64).and_then(parse_u64);
     let rate = rate.unwrap_or(narrow);
-    let ticks = u128::from(word(parms, 28)?);
-    let burst = ticks * u128::from(TICK) * u128::from(rate) / 1_000_000_000;
+    let ticks = u128::from(parse_u32_at(parms, 28)?);
+    let burst = ticks * u128::from(PSCHED_TICK_NANOS) * u128::from(rate) / 1_000_000_000;
     Some(Tbf {
         rate,
         burst: u32::try_from(burst).unwrap_or(u32::MAX),
-        limit: word(parms, 24)?,
+        limit: parse_u32_at(parms, 24)?,
     })
 }
 
 /// How long a burst lasts at a rate, in ticks.
-pub fn ticks(rate: u64, burst: u32) -> u64 {
+pub fn burst_to_ticks(rate: u64, burst: u32) -> u64 {
     let time = u128::from(burst) * 1_000_000_000 / u128::from(rate.max(1));
-    u64::try_from(time / u128::from(TICK)).unwrap_or(u64::MAX)
+    u64::try_from(time / u128::from(PSCHED_TICK_NANOS)).unwrap_or(u64::MAX)
 }
 
-fn words(numbers: &[u32]) -> Vec<u8> {
+fn u32s_to_bytes(numbers: &[u32]) -> Vec<u8> {
     numbers.iter().flat_map(|one| one.to_ne_bytes()).collect()
 }
 
 /// All of it is said: what a message leaves out, the kernel leaves as it is (`netem_change` in
 /// net/sched/sch_netem.c).
-pub(super) fn netem_options(netem: &Netem) -> Vec<u8> {
-    let ticks = |time: u64| u32::try_from(time / TICK).unwrap_or(u32::MAX);
-    let mut out = Writer::after(&words(&[
+pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
+    let ticks = |time: u64| u32::try_from(time / PSCHED_TICK_NANOS).unwrap_or(u32::MAX);
+    let mut out = AttributeWriter::with_header(&u32s_to_bytes(&[
         ticks(netem.delay),
         netem.limit,
         netem.loss,
@@ -258,24 +267,24 @@ pub(super) fn netem_options(netem: &Netem) -> Vec<u8> {
         ticks(netem.jitter),
     ]));
     out.put(TCA_NETEM_CORR, &[0; 12]);
-    out.put(TCA_NETEM_REORDER, &words(&[netem.reorder, 0]));
-    out.put(TCA_NETEM_CORRUPT, &words(&[netem.corrupt, 0]));
+    out.put(TCA_NETEM_REORDER, &u32s_to_bytes(&[netem.reorder, 0]));
+    out.put(TCA_NETEM_CORRUPT, &u32s_to_bytes(&[netem.corrupt, 0]));
     out.put(TCA_NETEM_LATENCY64, &netem.delay.to_ne_bytes());
     out.put(TCA_NETEM_JITTER64, &netem.jitter.to_ne_bytes());
     out.0
 }
 
-pub(super) fn tbf_options(tbf: &Tbf) -> Vec<u8> {
+pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
     // struct tc_tbf_qopt: two struct tc_ratespec of 12 bytes, the second for a peak rate that
     // there is none of, and limit, buffer and mtu.
     let mut parms = vec![0; 36];
-    parms[1] = ETHERNET;
+    parms[1] = TC_LINKLAYER_ETHERNET;
     let narrow = u32::try_from(tbf.rate).unwrap_or(u32::MAX);
-    let buffer = u32::try_from(ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
+    let buffer = u32::try_from(burst_to_ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
     parms[8..12].copy_from_slice(&narrow.to_ne_bytes());
     parms[24..28].copy_from_slice(&tbf.limit.to_ne_bytes());
     parms[28..32].copy_from_slice(&buffer.to_ne_bytes());
-    let mut out = Writer::default();
+    let mut out = AttributeWriter::default();
     out.put(TCA_TBF_PARMS, &parms);
     out.put(TCA_TBF_BURST, &tbf.burst.to_ne_bytes());
     if u32::try_from(tbf.rate).is_err() {
@@ -284,7 +293,7 @@ pub(super) fn tbf_options(tbf: &Tbf) -> Vec<u8> {
     out.0
 }
 
-fn message(link: u32, handle: u32, parent: u32) -> TcMessage {
+fn build_tc_message(link: u32, handle: u32, parent: u32) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(link).unwrap_or_default());
     message.header.handle = TcHandle::from(handle);
     message.header.parent = TcHandle::from(parent);
@@ -302,11 +311,11 @@ fn replace(
         TcAttribute::Other(DefaultNla::new(TCA_OPTIONS, options)),
     ];
     let message = RouteNetlinkMessage::NewQueueDiscipline(message);
-    netlink.change(&message, NLM_F_CREATE | NLM_F_REPLACE)
+    netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 fn delete(netlink: &mut NetlinkSocket, message: TcMessage) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelQueueDiscipline(message))
+    netlink.delete_object(&RouteNetlinkMessage::DelQueueDiscipline(message))
 }
 
 /// Makes a netem the root of a link, or changes the one that is.
@@ -316,42 +325,50 @@ fn delete(netlink: &mut NetlinkSocket, message: TcMessage) -> KernelResult<bool>
 pub fn set_netem(netlink: &mut NetlinkSocket, link: u32, netem: &Netem) -> KernelResult<()> {
     replace(
         netlink,
-        message(link, NETEM, ROOT),
+        build_tc_message(link, NETEM_HANDLE, TC_H_ROOT),
         "netem",
-        netem_options(netem),
+        encode_netem_options(netem),
     )
 }
 
 /// Makes a tbf the root of a link, or the child of its netem, or changes the one that is.
 pub fn set_tbf(netlink: &mut NetlinkSocket, link: u32, below: bool, tbf: &Tbf) -> KernelResult<()> {
-    let parent = if below { CLASS } else { ROOT };
-    replace(netlink, message(link, TBF, parent), "tbf", tbf_options(tbf))
+    let parent = if below { NETEM_CLASS_ID } else { TC_H_ROOT };
+    replace(
+        netlink,
+        build_tc_message(link, TBF_HANDLE, parent),
+        "tbf",
+        encode_tbf_options(tbf),
+    )
 }
 
 /// Gives a link an empty ingress qdisc (`TC_H_INGRESS` in linux/pkt_sched.h).
 pub fn set_ingress(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
-    let place = message(link, 0xffff_0000, 0xffff_fff1);
+    let place = build_tc_message(link, 0xffff_0000, 0xffff_fff1);
     replace(netlink, place, "ingress", Vec::new())
 }
 
 pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    let filters = RouteNetlinkMessage::GetTrafficFilter(message(link, 0, 0xffff_0000));
-    Ok(!netlink.dump_with(&filters, |_| Some(()))?.is_empty())
+    let filters = RouteNetlinkMessage::GetTrafficFilter(build_tc_message(link, 0, 0xffff_0000));
+    Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
 }
 
 /// Takes the root of a link away, with all below it: the kernel's default comes back. Whether
 /// it was there.
 pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {
-    delete(netlink, message(link, handle, ROOT))
+    delete(netlink, build_tc_message(link, handle, TC_H_ROOT))
 }
 
-pub fn delete_child(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    delete(netlink, message(link, TBF, CLASS))
+pub fn delete_child_tbf(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
+    delete(netlink, build_tc_message(link, TBF_HANDLE, NETEM_CLASS_ID))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Netem, Tbf, netem_options, read_netem, read_tbf, tbf_options};
+    use super::{
+        Netem, Tbf, encode_netem_options, encode_tbf_options, parse_netem_options,
+        parse_tbf_options,
+    };
 
     #[test]
     fn what_is_written_is_read() {
@@ -366,7 +383,10 @@ mod tests {
             gap: 1,
             odd: false,
         };
-        assert_eq!(read_netem(&netem_options(&netem)), Some(netem));
+        assert_eq!(
+            parse_netem_options(&encode_netem_options(&netem)),
+            Some(netem)
+        );
         for (rate, burst) in [
             (125, 1600),
             (1_250_000, 12_500),
@@ -377,29 +397,29 @@ mod tests {
                 burst,
                 limit: 100_000,
             };
-            let read = read_tbf(&tbf_options(&tbf)).unwrap();
-            assert!(tbf.has_become(&read), "{read:?}");
+            let read = parse_tbf_options(&encode_tbf_options(&tbf)).unwrap();
+            assert!(tbf.matches_within_rounding(&read), "{read:?}");
             let other = Tbf {
                 burst: burst * 2,
                 ..tbf
             };
-            assert!(!other.has_become(&read), "{read:?}");
+            assert!(!other.matches_within_rounding(&read), "{read:?}");
         }
     }
 
     #[test]
     fn what_is_cut_off_is_not_read() {
-        let whole = netem_options(&Netem::default());
+        let whole = encode_netem_options(&Netem::default());
         for length in 0..24 {
-            assert_eq!(read_netem(&whole[..length]), None);
+            assert_eq!(parse_netem_options(&whole[..length]), None);
         }
-        let whole = tbf_options(&Tbf {
+        let whole = encode_tbf_options(&Tbf {
             rate: 125,
             burst: 1600,
             limit: 1,
         });
         for length in 0..40 {
-            assert_eq!(read_tbf(&whole[..length]), None);
+            assert_eq!(parse_tbf_options(&whole[..length]), None);
         }
     }
 }

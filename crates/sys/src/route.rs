@@ -12,17 +12,19 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::netlink::attribute::{Attributes, Writer, number};
+use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::verbatim::{Kept, from_hex, handed_on, to_hex, usual_metric};
+use crate::verbatim::{
+    PreservedAttribute, default_metric, from_hex, preserved_attributes_to_nlas, to_hex,
+};
 use netpipe_spec::{IfName, RouteSpec};
 
-pub(super) const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+pub(super) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
 /// A route by the name of its interface: the index may be another one by the time
 /// the route is put back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DevRoute {
+pub struct RouteWithIfName {
     pub dev: IfName,
     /// The route; its `link` is filled in when the step is done.
     #[serde(flatten)]
@@ -54,14 +56,14 @@ pub struct Route {
     pub tos: u8,
     #[serde(skip_serializing_if = "is_zero", default)]
     pub source_prefix: u8,
-    /// The attributes of `KEPT` that it has: kind, and value in hexadecimal.
+    /// The attributes of `PRESERVED_ATTRIBUTES` that it has: kind, and value in hexadecimal.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept: Vec<Kept>,
+    pub kept: Vec<PreservedAttribute>,
 }
 
 /// The attributes that netpipe has no use for but puts back as they were (RTA_* in
 /// linux/rtnetlink.h). The rest say nothing that a route is made with.
-const KEPT: [u16; 7] = [
+const PRESERVED_ATTRIBUTES: [u16; 7] = [
     2,  // RTA_SRC
     8,  // RTA_METRICS: mtu, initcwnd, advmss, hoplimit and so on
     11, // RTA_FLOW: realms
@@ -72,9 +74,9 @@ const KEPT: [u16; 7] = [
 ];
 
 /// The attribute with a route's metrics, and two of them (RTA_METRICS and RTAX_* in linux/rtnetlink.h).
-const METRICS: u16 = 8;
-const MTU: u16 = 2;
-const ADVMSS: u16 = 8;
+const RTA_METRICS: u16 = 8;
+const RTAX_MTU: u16 = 2;
+const RTAX_ADVMSS: u16 = 8;
 
 fn is_zero(number: &u8) -> bool {
     *number == 0
@@ -97,7 +99,7 @@ impl Route {
             destination,
             gateway,
             link,
-            metric: metric.unwrap_or(usual_metric(destination)),
+            metric: metric.unwrap_or(default_metric(destination)),
             source: None,
             protocol: RouteProtocol::Static.into(),
             scope: scope.into(),
@@ -110,7 +112,7 @@ impl Route {
     }
 
     /// The route to an address's subnet as the kernel makes it; a host address has none.
-    fn connected(address: IpNetwork) -> Option<Self> {
+    fn new_connected(address: IpNetwork) -> Option<Self> {
         let subnet = IpNetwork::new(address.network(), address.prefix()).ok()?;
         let is_host = address.prefix() == if address.is_ipv4() { 32 } else { 128 };
         (!is_host).then(|| Self {
@@ -120,13 +122,20 @@ impl Route {
         })
     }
 
-    pub fn is_from_kernel(&self) -> bool {
+    pub fn is_proto_kernel(&self) -> bool {
         self.protocol == u8::from(RouteProtocol::Kernel)
     }
 
     /// Compares what a user can specify of two routes.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        let key = |it: &Self| (it.destination, it.gateway, it.metric, it.sizes());
+        let key = |it: &Self| {
+            (
+                it.destination,
+                it.gateway,
+                it.metric,
+                it.format_mtu_and_advmss(),
+            )
+        };
         key(self) == key(other)
     }
 
@@ -134,19 +143,20 @@ impl Route {
         self.destination.prefix() == 0
     }
 
-    fn size(&self, kind: u16) -> Option<u32> {
-        let (_, metrics) = self.kept.iter().find(|(kind, _)| *kind == METRICS)?;
-        number(Attributes(&from_hex(metrics)?).find(kind)?)
+    fn rtax_metric_value(&self, kind: u16) -> Option<u32> {
+        let (_, metrics) = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS)?;
+        parse_u32(AttributeReader(&from_hex(metrics)?).find(kind)?)
     }
 
     pub(super) fn mtu(&self) -> Option<u32> {
-        self.size(MTU)
+        self.rtax_metric_value(RTAX_MTU)
     }
 
     /// Its MTU and segment size as `ip route` takes them, each after a space.
-    pub fn sizes(&self) -> String {
-        let word = |(kind, word): (u16, &str)| Some(format!(" {word} {}", self.size(kind)?));
-        let words = [(MTU, "mtu"), (ADVMSS, "advmss")].into_iter();
+    pub fn format_mtu_and_advmss(&self) -> String {
+        let word =
+            |(kind, word): (u16, &str)| Some(format!(" {word} {}", self.rtax_metric_value(kind)?));
+        let words = [(RTAX_MTU, "mtu"), (RTAX_ADVMSS, "advmss")].into_iter();
         words.filter_map(word).collect()
     }
 }
@@ -155,23 +165,26 @@ impl Route {
 impl From<RouteSpec> for Route {
     fn from(spec: RouteSpec) -> Self {
         let mut route = Self::new(spec.destination, spec.via, 0, spec.metric);
-        let mut metrics = Writer::default();
-        for (kind, bytes) in [(MTU, spec.mtu), (ADVMSS, spec.advmss)] {
+        let mut metrics = AttributeWriter::default();
+        for (kind, bytes) in [(RTAX_MTU, spec.mtu), (RTAX_ADVMSS, spec.advmss)] {
             if let Some(bytes) = bytes {
                 metrics.put(kind, &u32::from(bytes).to_ne_bytes());
             }
         }
         if !metrics.0.is_empty() {
-            route.kept.push((METRICS, to_hex(&metrics.0)));
+            route.kept.push((RTA_METRICS, to_hex(&metrics.0)));
         }
         route
     }
 }
 
 /// The kernel's routes for these addresses of a link that is up, where no route leads to the subnet.
-pub fn lost_connected(addresses: impl Iterator<Item = IpNetwork>, there: &[Route]) -> Vec<Route> {
+pub fn missing_connected_routes(
+    addresses: impl Iterator<Item = IpNetwork>,
+    there: &[Route],
+) -> Vec<Route> {
     let mut lost: Vec<Route> = Vec::new();
-    for route in addresses.filter_map(Route::connected) {
+    for route in addresses.filter_map(Route::new_connected) {
         if there
             .iter()
             .chain(&lost)
@@ -192,7 +205,7 @@ impl fmt::Display for Route {
         if let Some(gateway) = self.gateway {
             write!(f, " via {gateway}")?;
         }
-        if self.metric != usual_metric(self.destination) {
+        if self.metric != default_metric(self.destination) {
             write!(f, " metric {}", self.metric)?;
         }
         Ok(())
@@ -201,32 +214,35 @@ impl fmt::Display for Route {
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    Ok(answers.into_iter().filter_map(read_main).collect())
+    Ok(answers
+        .into_iter()
+        .filter_map(parse_main_table_route)
+        .collect())
 }
 
 /// The destinations of the unicast routes in all tables.
 pub fn list_destinations(netlink: &mut NetlinkSocket) -> KernelResult<Vec<IpNetwork>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    let routes = answers.into_iter().filter_map(read);
+    let routes = answers.into_iter().filter_map(parse_route_message);
     Ok(routes.map(|(_, route)| route.destination).collect())
 }
 
 /// Those of one family. The kernel leaves out the other tables, which have a route for each of the host's
 /// addresses.
-pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
+pub fn list_by_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.address_family = match ipv6 {
         true => AddressFamily::Inet6,
         false => AddressFamily::Inet,
     };
-    netlink.ask_strictly(true);
+    netlink.set_strict_check(true);
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
-    netlink.ask_strictly(false);
+    netlink.set_strict_check(false);
     let all = match answers {
         // The table is made with its first route.
-        Err(error) if error.is_absent() => return Ok(Vec::new()),
-        answers => answers?.into_iter().filter_map(read_main),
+        Err(error) if error.is_not_found() => return Ok(Vec::new()),
+        answers => answers?.into_iter().filter_map(parse_main_table_route),
     };
     // A kernel that lacks the family tells of all others.
     Ok(all
@@ -234,12 +250,12 @@ pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<R
         .collect())
 }
 
-fn read_main(answer: RouteNetlinkMessage) -> Option<Route> {
-    let (table, route) = read(answer)?;
-    (table == MAIN).then_some(route)
+fn parse_main_table_route(answer: RouteNetlinkMessage) -> Option<Route> {
+    let (table, route) = parse_route_message(answer)?;
+    (table == MAIN_TABLE).then_some(route)
 }
 
-pub(super) fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn route_address_to_ip(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(v4) => Some((*v4).into()),
         RouteAddress::Inet6(v6) => Some((*v6).into()),
@@ -248,7 +264,7 @@ pub(super) fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// A unicast route that has no attributes yet: it leads everywhere.
-fn of_header(header: &RouteHeader) -> Option<Route> {
+fn header_to_route(header: &RouteHeader) -> Option<Route> {
     let everywhere: IpAddr = match header.address_family {
         _ if header.kind != RouteType::Unicast => return None,
         AddressFamily::Inet => std::net::Ipv4Addr::UNSPECIFIED.into(),
@@ -266,27 +282,27 @@ fn of_header(header: &RouteHeader) -> Option<Route> {
 }
 
 /// A unicast route, and the table that it is in.
-pub(super) fn read(answer: RouteNetlinkMessage) -> Option<(u32, Route)> {
+pub(super) fn parse_route_message(answer: RouteNetlinkMessage) -> Option<(u32, Route)> {
     let RouteNetlinkMessage::NewRoute(message) = answer else {
         return None;
     };
     let header = &message.header;
     let mut table = u32::from(header.table);
-    let mut route = of_header(header)?;
+    let mut route = header_to_route(header)?;
     let mut destination = route.destination.ip();
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(address) => destination = ip_of(address)?,
-            RouteAttribute::Gateway(address) => route.gateway = ip_of(address),
+            RouteAttribute::Destination(address) => destination = route_address_to_ip(address)?,
+            RouteAttribute::Gateway(address) => route.gateway = route_address_to_ip(address),
             RouteAttribute::Via(RouteVia::Inet6(v6)) => route.gateway = Some((*v6).into()),
-            RouteAttribute::PrefSource(address) => route.source = ip_of(address),
+            RouteAttribute::PrefSource(address) => route.source = route_address_to_ip(address),
             RouteAttribute::Oif(index) => route.link = *index,
             RouteAttribute::Priority(metric) => route.metric = *metric,
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::MultiPath(_) | RouteAttribute::NhId(_) => route.multipath = true,
             // The default preference of an IPv6 route.
             RouteAttribute::Preference(RoutePreference::Medium) => {}
-            other if KEPT.contains(&other.kind()) => {
+            other if PRESERVED_ATTRIBUTES.contains(&other.kind()) => {
                 let mut value = vec![0; other.value_len()];
                 other.emit_value(&mut value);
                 route.kept.push((other.kind(), to_hex(&value)));
@@ -298,7 +314,7 @@ pub(super) fn read(answer: RouteNetlinkMessage) -> Option<(u32, Route)> {
     Some((table, route))
 }
 
-fn header(route: &Route) -> RouteHeader {
+fn build_route_header(route: &Route) -> RouteHeader {
     RouteHeader {
         address_family: route.destination.ip().into(),
         destination_prefix_length: route.destination.prefix(),
@@ -315,9 +331,9 @@ fn header(route: &Route) -> RouteHeader {
     }
 }
 
-pub(super) fn message(route: &Route) -> RouteMessage {
+pub(super) fn build_route_message(route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header = header(route);
+    message.header = build_route_header(route);
     let v4 = route.destination.is_ipv4();
     let attributes = &mut message.attributes;
     if !route.is_default() {
@@ -335,42 +351,48 @@ pub(super) fn message(route: &Route) -> RouteMessage {
         attributes.push(RouteAttribute::Priority(route.metric));
     }
     attributes.push(RouteAttribute::Oif(route.link));
-    attributes.extend(handed_on(&route.kept, &KEPT).map(RouteAttribute::Other));
+    attributes.extend(
+        preserved_attributes_to_nlas(&route.kept, &PRESERVED_ATTRIBUTES).map(RouteAttribute::Other),
+    );
     message
 }
 
 /// Moves a route's message to another table, whose number may not fit into the header.
-pub(super) fn in_table(mut message: RouteMessage, table: u32) -> RouteMessage {
+pub(super) fn message_with_table(mut message: RouteMessage, table: u32) -> RouteMessage {
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.attributes.push(RouteAttribute::Table(table));
     message
 }
 
 pub fn add(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<()> {
-    netlink.create(&RouteNetlinkMessage::NewRoute(message(route)))
+    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(route)))
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelRoute(message(route)))
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(route)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Route, message};
+    use super::{Route, build_route_message};
     use netlink_packet_route::route::RouteAttribute;
 
     #[test]
     fn of_a_record_only_what_a_route_has_is_sent() {
         let mut route = Route::new("0.0.0.0/0".parse().unwrap(), None, 1, None);
-        let plain = message(&route).attributes.len();
+        let plain = build_route_message(&route).attributes.len();
         for (kind, value) in [(8, "zz"), (8, "+f"), (8, "\u{e9}"), (4, "01000000")] {
             route.kept = vec![(kind, value.into())];
-            assert_eq!(message(&route).attributes.len(), plain, "{kind} {value}");
+            assert_eq!(
+                build_route_message(&route).attributes.len(),
+                plain,
+                "{kind} {value}"
+            );
         }
         route.kept = vec![(8, "0800020078050000".into())];
         let text = serde_json::to_string(&route).unwrap();
         assert_eq!(serde_json::from_str::<Route>(&text).unwrap(), route);
-        let sent = message(&route).attributes;
+        let sent = build_route_message(&route).attributes;
         assert!(matches!(sent.last(), Some(RouteAttribute::Other(_))));
     }
 }

@@ -13,14 +13,17 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 const TICKS_PER_SECOND: u32 = 100;
 
 #[derive(Debug)]
-pub struct SourcedRoute {
+pub struct SavedPrefsrcRoute {
     request: RouteMessage,
     /// Whether it follows a route with the same destination and metric, which a replacement would hit instead.
     follows_twin: bool,
 }
 
 /// The routes of all tables that would lose this source.
-pub fn list_routes(netlink: &mut NetlinkSocket, source: IpAddr) -> KernelResult<Vec<SourcedRoute>> {
+pub fn list_routes_with_source(
+    netlink: &mut NetlinkSocket,
+    source: IpAddr,
+) -> KernelResult<Vec<SavedPrefsrcRoute>> {
     let mut request = RouteMessage::default();
     request.header.address_family = AddressFamily::Inet6;
     let source = RouteAttribute::PrefSource(source.into());
@@ -31,15 +34,15 @@ pub fn list_routes(netlink: &mut NetlinkSocket, source: IpAddr) -> KernelResult<
         let RouteNetlinkMessage::NewRoute(route) = answer else {
             continue;
         };
-        let key = Some(read_key(&route));
+        let key = Some(route_identity_key(&route));
         // The kernel leaves routes with a next-hop object alone.
         let has_object = route
             .attributes
             .iter()
             .any(|attribute| matches!(attribute, RouteAttribute::NhId(_)));
         if route.attributes.contains(&source) && !has_object {
-            routes.push(SourcedRoute {
-                request: build_request(route),
+            routes.push(SavedPrefsrcRoute {
+                request: build_restore_request(route),
                 follows_twin: key == previous_key,
             });
         }
@@ -50,17 +53,17 @@ pub fn list_routes(netlink: &mut NetlinkSocket, source: IpAddr) -> KernelResult<
 
 /// # Errors
 /// `EINVAL` while the address is tentative; `EHOSTUNREACH` if the route's gateway is no longer on the link.
-pub fn restore_source(netlink: &mut NetlinkSocket, route: &SourcedRoute) -> KernelResult<()> {
+pub fn restore_source(netlink: &mut NetlinkSocket, route: &SavedPrefsrcRoute) -> KernelResult<()> {
     let request = RouteNetlinkMessage::NewRoute(route.request.clone());
     if route.follows_twin {
-        netlink.delete(&RouteNetlinkMessage::DelRoute(route.request.clone()))?;
-        return netlink.change(&request, NLM_F_CREATE);
+        netlink.delete_object(&RouteNetlinkMessage::DelRoute(route.request.clone()))?;
+        return netlink.send_change(&request, NLM_F_CREATE);
     }
-    netlink.change(&request, NLM_F_CREATE | NLM_F_REPLACE)
+    netlink.send_change(&request, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 /// What the kernel finds the route to replace by (`fib6_add_rt2node` in net/ipv6/ip6_fib.c).
-fn read_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
+fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
     use RouteAttribute::{Destination, Priority, Source, Table};
     let mut key = route.attributes.clone();
     key.retain(|attribute| {
@@ -73,7 +76,7 @@ fn read_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
 }
 
 /// Drops the state that the kernel reports but does not accept, such as `linkdown`.
-fn build_request(mut route: RouteMessage) -> RouteMessage {
+fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     route.header.flags &= RouteFlags::Onlink;
     route.attributes.retain_mut(|attribute| {
         match attribute {

@@ -11,37 +11,41 @@ use nix::sys::socket::{
     setsockopt, socket, sockopt,
 };
 
-use crate::addr::{self, Address};
-use crate::monitor::LinkEvents;
+use crate::addr::{self, InterfaceAddress};
+use crate::monitor::LinkMonitor;
 use crate::netlink::NetlinkSocket;
 use crate::route;
 use crate::signal::Interrupt;
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result, ResultExt};
 
 /// How long an answer is waited for before the question is asked again
 /// (RTR_SOLICITATION_INTERVAL in RFC 4861 section 10).
-const AGAIN: Duration = Duration::from_secs(4);
+const RTR_SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Made {
+pub struct SlaacAddress {
     pub ip: IpNetwork,
     pub left: (u32, u32),
     pub router: Option<Ipv6Addr>,
 }
 
-fn cannot() -> String {
+fn address_read_error_text() -> String {
     "cannot read the addresses of the namespace".into()
 }
 
-pub fn await_link_local(link: u32, end: Instant, interrupt: &Interrupt) -> Result<Ipv6Addr> {
-    let found = |address: &Address| match address.ip.ip() {
-        std::net::IpAddr::V6(v6) if address.is_automatic() => Some(v6),
+pub fn wait_for_link_local_address(
+    link: u32,
+    end: Instant,
+    interrupt: &Interrupt,
+) -> Result<Ipv6Addr> {
+    let found = |address: &InterfaceAddress| match address.ip.ip() {
+        std::net::IpAddr::V6(v6) if address.is_ipv6_link_local() => Some(v6),
         _ => None,
     };
-    let mut found = wait(link, end, interrupt, None, &found)?.into_iter();
+    let mut found = wait_for_usable_addresses(link, end, interrupt, None, &found)?.into_iter();
     found.next().ok_or_else(|| {
         Error::failed("the link has no link-local IPv6 address that can be used")
-            .hint("see that the kernel has IPv6, and `ip -6 address` in the target")
+            .with_hint("see that the kernel has IPv6, and `ip -6 address` in the target")
     })
 }
 
@@ -49,21 +53,21 @@ pub fn await_link_local(link: u32, end: Instant, interrupt: &Interrupt) -> Resul
 /// them, from that link-local address. One advertisement may have several prefixes, and several
 /// routers may answer, each within half a second (RFC 4861 section 6.2.6). By the time that one
 /// address has passed duplicate address detection, which takes longer, all are there.
-pub fn await_made(
+pub fn solicit_and_await_addresses(
     link: u32,
     source: Ipv6Addr,
     end: Instant,
     interrupt: &Interrupt,
-) -> Result<Vec<Made>> {
-    let found = |address: &Address| {
+) -> Result<Vec<SlaacAddress>> {
+    let found = |address: &InterfaceAddress| {
         let mut made = address.temporary && address.ip.is_ipv6() && !address.link_scope;
         // A DHCPv6 server's is of the whole length (netpipe gives it so).
         made &= address.ip.prefix() < 128 && !address.duplicate;
         made.then_some((address.ip, address.left))
     };
-    let found = wait(link, end, interrupt, Some(source), &found)?;
-    let mut netlink = NetlinkSocket::open().or_failed(cannot)?;
-    let routes = route::list(&mut netlink).or_failed(cannot)?;
+    let found = wait_for_usable_addresses(link, end, interrupt, Some(source), &found)?;
+    let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
+    let routes = route::list(&mut netlink).or_fail_with(address_read_error_text)?;
     let default = routes
         .iter()
         .find(|route| route.link == link && route.is_default() && route.destination.is_ipv6());
@@ -72,23 +76,26 @@ pub fn await_made(
         _ => None,
     };
     let made = found.into_iter();
-    Ok(made.map(|(ip, left)| Made { ip, left, router }).collect())
+    Ok(made
+        .map(|(ip, left)| SlaacAddress { ip, left, router })
+        .collect())
 }
 
 /// Waits until the link has such addresses, and all that it has can be used.
-fn wait<T>(
+fn wait_for_usable_addresses<T>(
     link: u32,
     end: Instant,
     interrupt: &Interrupt,
     solicit: Option<Ipv6Addr>,
-    found: &dyn Fn(&Address) -> Option<T>,
+    found: &dyn Fn(&InterfaceAddress) -> Option<T>,
 ) -> Result<Vec<T>> {
-    let events = LinkEvents::subscribe_to_addresses().or_failed(cannot)?;
-    let mut netlink = NetlinkSocket::open().or_failed(cannot)?;
+    let events =
+        LinkMonitor::subscribe_with_ipv6_addresses().or_fail_with(address_read_error_text)?;
+    let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
     let mut again = Instant::now();
     loop {
-        interrupt.check()?;
-        let all = addr::list(&mut netlink).or_failed(cannot)?;
+        interrupt.fail_if_interrupted()?;
+        let all = addr::list(&mut netlink).or_fail_with(address_read_error_text)?;
         let of_link = all.iter().filter(|address| address.link == link);
         let found = of_link.filter_map(|address| Some((found(address)?, address.tentative)));
         let (open, usable): (Vec<_>, Vec<_>) = found.partition(|(_, tentative)| *tentative);
@@ -98,26 +105,28 @@ fn wait<T>(
             return Ok(found);
         }
         if let Some(source) = solicit.filter(|_| now >= again) {
-            self::solicit(link, source);
-            again = now + AGAIN;
+            self::solicit_routers_best_effort(link, source);
+            again = now + RTR_SOLICITATION_INTERVAL;
         }
         let next = if solicit.is_some() {
             again.min(end)
         } else {
             end
         };
-        events.sleep(interrupt, Some(next)).or_failed(cannot)?;
+        events
+            .wait_for_change(interrupt, Some(next))
+            .or_fail_with(address_read_error_text)?;
     }
 }
 
 /// Asks all routers of a link to advertise. A link that cannot send now hears them later.
-pub fn solicit(link: u32, source: Ipv6Addr) {
-    let _ = solicit_routers(link, source);
+pub fn solicit_routers_best_effort(link: u32, source: Ipv6Addr) {
+    let _ = send_router_solicitation(link, source);
 }
 
 /// The kernel fills in the checksum.
-fn solicit_routers(link: u32, source: Ipv6Addr) -> nix::Result<()> {
-    const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
+fn send_router_solicitation(link: u32, source: Ipv6Addr) -> nix::Result<()> {
+    const ALL_ROUTERS_MULTICAST: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
     let address = |ip| SockaddrIn6::from(SocketAddrV6::new(ip, 0, 0, link));
     // Type 133, code 0, checksum, reserved (RFC 4861 section 4.1).
     let message = [133u8, 0, 0, 0, 0, 0, 0, 0];
@@ -126,6 +135,6 @@ fn solicit_routers(link: u32, source: Ipv6Addr) -> nix::Result<()> {
     // The hop limit of 255 proves to receivers that no router forwarded it.
     let _ = setsockopt(&socket, sockopt::Ipv6MulticastHops, &255);
     let _ = bind(socket.as_raw_fd(), &address(source));
-    let to = address(ALL_ROUTERS);
+    let to = address(ALL_ROUTERS_MULTICAST);
     sendto(socket.as_raw_fd(), &message, &to, MsgFlags::empty()).map(drop)
 }

@@ -79,11 +79,11 @@ impl RoutingRule {
     }
 
     pub(super) fn add(&self, netlink: &mut NetlinkSocket) -> KernelResult<()> {
-        netlink.create(&RouteNetlinkMessage::NewRule(self.encode()))
+        netlink.create_object(&RouteNetlinkMessage::NewRule(self.encode()))
     }
 
     pub(super) fn delete(&self, netlink: &mut NetlinkSocket) -> KernelResult<bool> {
-        netlink.delete(&RouteNetlinkMessage::DelRule(self.encode()))
+        netlink.delete_object(&RouteNetlinkMessage::DelRule(self.encode()))
     }
 
     /// The rules that `select` keeps. A kernel without policy routing has none.

@@ -10,58 +10,58 @@ use libc::{BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, E
 use nix::sys::socket::{LinkAddr, recvfrom};
 
 use crate::link::Link;
-use crate::neighbour::{packet_socket, request, sender, transmit};
-use crate::process::close_in_background;
+use crate::neighbour::{build_arp_request, open_packet_socket, parse_reply_sender, send_frame};
+use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
-use crate::socket::op;
+use crate::socket::bpf_instruction;
 use netpipe_spec::{VlanId, VlanProtocol};
 
 /// The type of frame for local experiments (IEEE 802-2014, section 9.2.3), which every receiver ignores.
-const EXPERIMENT: u16 = 0x88b5;
+const EXPERIMENTAL_ETHERTYPE: u16 = 0x88b5;
 
 /// The frames are sent several times, because a new tunnel may lose the first ones.
-const ROUNDS: [Duration; 4] = [Duration::from_millis(60); 4];
+const PROBE_ROUND_TIMEOUTS: [Duration; 4] = [Duration::from_millis(60); 4];
 
 /// So many other broadcasts during the rounds may be a storm, whose queues delay the probe.
-const STORM: usize = 12;
+const STORM_THRESHOLD_FRAMES: usize = 12;
 
 /// How long a delayed probe is waited for.
-const LATE: Duration = Duration::from_secs(2);
+const LATE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The group that no bridge forwards, so that the other end's port receives it itself (IEEE 802.1Q, table 8-1).
-const NEAREST_BRIDGE: [u8; 6] = [1, 0x80, 0xc2, 0, 0, 0x0e];
+const NEAREST_BRIDGE_GROUP_MAC: [u8; 6] = [1, 0x80, 0xc2, 0, 0, 0x0e];
 
 /// The link that sends a frame, and the frame's tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Outlet<'a> {
+pub struct ProbeEgressPort<'a> {
     pub link: &'a Link,
     pub tag: Option<VlanId>,
     pub protocol: VlanProtocol,
 }
 
-impl Outlet<'_> {
-    fn send(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
+impl ProbeEgressPort<'_> {
+    fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         let tag = self.tag.map(|id| [self.protocol.ethertype(), id.get()]);
         frame.splice(12..12, tag.into_iter().flatten().flat_map(u16::to_be_bytes));
         // A frame that cannot be sent is lost like any other.
-        let _ = transmit(socket, self.link.index, &frame);
+        let _ = send_frame(socket, self.link.index, &frame);
     }
 }
 
 /// Sends a broadcast by each outlet, and returns the position of the first whose link sees the same frame twice more.
 /// Once is no loop: two VLANs may be joined somewhere. `expects_storm` allows a long wait on a busy segment.
-pub fn find_loop(
-    outlets: &[Outlet<'_>],
+pub fn probe_for_loop(
+    outlets: &[ProbeEgressPort<'_>],
     expects_storm: bool,
     interrupt: &Interrupt,
 ) -> Option<usize> {
     // The newest links are the likeliest to have closed a loop.
     let links = BTreeSet::from_iter(outlets.iter().map(|it| it.link.index));
     let newest = links.iter().rev().take(4);
-    let taps = newest.map(|it| open_socket(*it, EXPERIMENT, false));
+    let taps = newest.map(|it| open_filtered_packet_socket(*it, EXPERIMENTAL_ETHERTYPE, false));
     let mut taps = Option::<Vec<_>>::from_iter(taps).filter(|all| !all.is_empty())?;
-    let socket = open_socket(0, EXPERIMENT, true)?;
-    let token = crate::dhcp::number().to_be_bytes();
+    let socket = open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, true)?;
+    let token = crate::dhcp::random_xid().to_be_bytes();
     let seen = RefCell::new(BTreeSet::new());
     let is_back = |frame: &[u8], link: usize| {
         let at = frame.windows(4).position(|bytes| bytes == token)?;
@@ -70,39 +70,43 @@ pub fn find_loop(
         (outlets.get(nth)?.link.index as usize == link && !seen.borrow_mut().insert((round, nth)))
             .then_some(nth)
     };
-    let found = (0..).zip(ROUNDS).find_map(|(round, wait)| {
+    let found = (0..).zip(PROBE_ROUND_TIMEOUTS).find_map(|(round, wait)| {
         for (nth, outlet) in (0..=u16::MAX).zip(outlets) {
-            let (own, kind) = (outlet.link.mac?.0, EXPERIMENT.to_be_bytes());
+            let (own, kind) = (outlet.link.mac?.0, EXPERIMENTAL_ETHERTYPE.to_be_bytes());
             let mut frame = [&[0xff; 6][..], &own, &kind, &token, &[round]].concat();
             frame.extend(nth.to_be_bytes());
             frame.resize(60, 0);
-            outlet.send(&socket, frame);
+            outlet.send_frame(&socket, frame);
         }
-        receive(&socket, wait, interrupt, is_back)
+        wait_for_matching_frame(&socket, wait, interrupt, is_back)
     });
     let found = found.or_else(|| {
-        let is_busy = |tap| (0..STORM).all(|_| nix::unistd::read(tap, &mut [0]).is_ok());
+        let is_busy =
+            |tap| (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok());
         let was_seen = !seen.borrow().is_empty();
         let late = (was_seen || expects_storm && taps.iter().any(is_busy))
-            .then(|| receive(&socket, LATE, interrupt, is_back));
-        let link = taps.iter().find_map(find_storm).filter(|_| !was_seen);
-        let is_on_link = |it: &Outlet<'_>| Some(it.link.index as usize) == link;
+            .then(|| wait_for_matching_frame(&socket, LATE_PROBE_TIMEOUT, interrupt, is_back));
+        let link = taps
+            .iter()
+            .find_map(find_broadcast_storm_link)
+            .filter(|_| !was_seen);
+        let is_on_link = |it: &ProbeEgressPort<'_>| Some(it.link.index as usize) == link;
         late.flatten().or(outlets.iter().position(is_on_link))
     });
     taps.push(socket);
-    close_in_background(taps);
+    close_sockets_in_background(taps);
     found
 }
 
 /// The link on which one broadcast has passed in both directions. That shows a storm whose full queues drop the probes.
-fn find_storm(tap: &OwnedFd) -> Option<usize> {
+fn find_broadcast_storm_link(tap: &OwnedFd) -> Option<usize> {
     let (mut seen, mut frame) = (BTreeMap::new(), [0; 64]);
     for _ in 0..1000 {
         frame.fill(0);
         let from = recvfrom::<LinkAddr>(tap.as_raw_fd(), &mut frame).ok()?.1?;
         // Only a frame that leaves may still have its tag.
-        let tag =
-            VlanProtocol::of_ethertype(u16::from_be_bytes([frame[12], frame[13]])).map_or(0, |_| 4);
+        let tag = VlanProtocol::from_ethertype(u16::from_be_bytes([frame[12], frame[13]]))
+            .map_or(0, |_| 4);
         let leaves = from.pkttype() == libc::PACKET_OUTGOING;
         if seen.insert([&frame[..12], &frame[12 + tag..60 + tag]].concat(), leaves) == Some(!leaves)
         {
@@ -114,63 +118,66 @@ fn find_storm(tap: &OwnedFd) -> Option<usize> {
 
 /// Whether anybody answers an ARP probe for one of the addresses; none if nobody was asked. All outlets have one link.
 /// The probe for `host` goes only to the port at the other end, where Linux answers for any of its addresses.
-pub fn is_answered(
-    asked: &[(Outlet<'_>, Ipv4Addr)],
+pub fn probe_for_arp_reply(
+    asked: &[(ProbeEgressPort<'_>, Ipv4Addr)],
     host: Option<Ipv4Addr>,
     interrupt: &Interrupt,
 ) -> Option<bool> {
     let link = asked.first()?.0.link;
     let own = link.mac?;
-    let socket = open_socket(link.index, libc::ETH_P_ARP as u16, true)?;
-    let is_answer =
-        |frame: &[u8], _| sender(frame).filter(|(from, _)| asked.iter().any(|(_, ip)| from == ip));
-    let found = ROUNDS.into_iter().any(|wait| {
+    let socket = open_filtered_packet_socket(link.index, libc::ETH_P_ARP as u16, true)?;
+    let is_answer = |frame: &[u8], _| {
+        parse_reply_sender(frame).filter(|(from, _)| asked.iter().any(|(_, ip)| from == ip))
+    };
+    let found = PROBE_ROUND_TIMEOUTS.into_iter().any(|wait| {
         for (outlet, ip) in asked {
-            let mut frame = request(own, *ip, Ipv4Addr::UNSPECIFIED);
+            let mut frame = build_arp_request(own, *ip, Ipv4Addr::UNSPECIFIED);
             if host == Some(*ip) {
-                frame[..6].copy_from_slice(&NEAREST_BRIDGE);
+                frame[..6].copy_from_slice(&NEAREST_BRIDGE_GROUP_MAC);
             }
-            outlet.send(&socket, frame);
+            outlet.send_frame(&socket, frame);
         }
-        receive(&socket, wait * 2, interrupt, is_answer).is_some()
+        wait_for_matching_frame(&socket, wait * 2, interrupt, is_answer).is_some()
     });
-    close_in_background(vec![socket]);
+    close_sockets_in_background(vec![socket]);
     Some(found)
 }
 
 /// A socket for the frames of one type, tagged or not, or else for all other broadcasts and multicasts. Link 0 is every
 /// link. Only a socket for all protocols sees a port's frames before its bridge takes them.
-fn open_socket(link: u32, kind: u16, is_wanted: bool) -> Option<OwnedFd> {
+fn open_filtered_packet_socket(link: u32, kind: u16, is_wanted: bool) -> Option<OwnedFd> {
     let length = |is_taken| if is_taken { 64 } else { 0 };
     let mut filter = [
-        op(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
-        op(BPF_JMP | BPF_JEQ, kind.into(), 2, 0),
-        op(BPF_LD | BPF_H | BPF_ABS, 16, 0, 0),
-        op(BPF_JMP | BPF_JEQ, kind.into(), 0, 1),
-        op(BPF_RET, length(is_wanted), 0, 0),
-        op(BPF_LD | BPF_B | BPF_ABS, 0, 0, 0),
-        op(BPF_JMP | BPF_JSET, 1, 0, 1),
-        op(BPF_RET, length(!is_wanted), 0, 0),
-        op(BPF_RET, 0, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, kind.into(), 2, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 16, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, kind.into(), 0, 1),
+        bpf_instruction(BPF_RET, length(is_wanted), 0, 0),
+        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 0, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JSET, 1, 0, 1),
+        bpf_instruction(BPF_RET, length(!is_wanted), 0, 0),
+        bpf_instruction(BPF_RET, 0, 0, 0),
     ];
-    packet_socket(link, ETH_P_ALL, Some(&mut filter)).ok()
+    open_packet_socket(link, ETH_P_ALL, Some(&mut filter)).ok()
 }
 
 /// Waits for the first frame that `pick` accepts, given the index of its link.
-fn receive<T>(
+fn wait_for_matching_frame<T>(
     socket: &OwnedFd,
     wait: Duration,
     interrupt: &Interrupt,
     pick: impl Fn(&[u8], usize) -> Option<T>,
 ) -> Option<T> {
     let (end, mut frame) = (Instant::now() + wait, [0; 64]);
-    while Instant::now() < end && interrupt.check().is_ok() {
+    while Instant::now() < end && interrupt.fail_if_interrupted().is_ok() {
         match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) {
             Ok((length, Some(from))) if let Some(it) = pick(&frame[..length], from.ifindex()) => {
                 return Some(it);
             }
             Ok(_) => {}
-            Err(_) => interrupt.sleep(&[socket.as_fd()], Some(end)).ok()?,
+            Err(_) => interrupt
+                .wait_any_readable(&[socket.as_fd()], Some(end))
+                .ok()?,
         }
     }
     None

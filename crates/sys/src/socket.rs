@@ -4,7 +4,12 @@ use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
 
-pub(super) fn set<T>(socket: &impl AsRawFd, level: i32, name: i32, value: &T) -> nix::Result<()> {
+pub(super) fn set_option<T>(
+    socket: &impl AsRawFd,
+    level: i32,
+    name: i32,
+    value: &T,
+) -> nix::Result<()> {
     let (fd, size) = (socket.as_raw_fd(), size_of::<T>() as libc::socklen_t);
     // SAFETY: the kernel reads `size` bytes of `value`, and what they point to, during the call.
     #[allow(unsafe_code)]
@@ -13,13 +18,16 @@ pub(super) fn set<T>(socket: &impl AsRawFd, level: i32, name: i32, value: &T) ->
 }
 
 /// An instruction of a filter. A jump skips `jt` instructions if its condition is true, and `jf` otherwise.
-pub(super) fn op(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_filter {
+pub(super) fn bpf_instruction(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_filter {
     let code = code as u16;
     libc::sock_filter { code, jt, jf, k }
 }
 
-pub(super) fn set_filter(socket: &impl AsRawFd, ops: &mut [libc::sock_filter]) -> nix::Result<()> {
+pub(super) fn attach_bpf_filter(
+    socket: &impl AsRawFd,
+    ops: &mut [libc::sock_filter],
+) -> nix::Result<()> {
     let (len, filter) = (ops.len() as u16, ops.as_mut_ptr());
     let program = libc::sock_fprog { len, filter };
-    set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
+    set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }

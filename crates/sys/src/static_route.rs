@@ -11,7 +11,7 @@ use netlink_packet_route::route::{
 };
 
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::route::{self, MAIN, Route};
+use crate::route::{self, MAIN_TABLE, Route};
 
 /// A route of the main table. `L` names its link: an index, or a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ pub struct StaticRoute<L> {
 
 impl<L> StaticRoute<L> {
     /// The same with its link named in another way.
-    pub fn on<M>(&self, link: Option<M>) -> StaticRoute<M> {
+    pub fn with_link<M>(&self, link: Option<M>) -> StaticRoute<M> {
         let (to, via, mtu) = (self.to, self.via, self.mtu);
         StaticRoute { via, to, link, mtu }
     }
@@ -46,26 +46,29 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
 
 /// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
-    get(netlink, None)
+    list_on_link(netlink, None)
 }
 
 /// The same, or only those of one link.
-pub fn get(netlink: &mut NetlinkSocket, link: Option<u32>) -> KernelResult<Vec<StaticRoute<u32>>> {
-    let mut all = of_all_tables(netlink, link)?;
-    all.retain(|(table, route)| *table == MAIN && (link.is_none() || route.link == link));
+pub fn list_on_link(
+    netlink: &mut NetlinkSocket,
+    link: Option<u32>,
+) -> KernelResult<Vec<StaticRoute<u32>>> {
+    let mut all = list_in_all_tables(netlink, link)?;
+    all.retain(|(table, route)| *table == MAIN_TABLE && (link.is_none() || route.link == link));
     Ok(all.into_iter().map(|(_, route)| route).collect())
 }
 
 /// The same of all tables, each with its table.
-pub(super) fn of_all_tables(
+pub(super) fn list_in_all_tables(
     netlink: &mut NetlinkSocket,
     link: Option<u32>,
 ) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
     let mut message = RouteMessage::default();
     message.attributes.extend(link.map(RouteAttribute::Oif));
-    netlink.ask_strictly(link.is_some());
+    netlink.set_strict_check(link.is_some());
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
-    netlink.ask_strictly(false);
+    netlink.set_strict_check(false);
     let read = |answer| {
         let RouteNetlinkMessage::NewRoute(mut message) = answer else {
             return None;
@@ -75,7 +78,7 @@ pub(super) fn of_all_tables(
         if is_unreachable {
             message.header.kind = RouteType::Unicast;
         }
-        let (table, found) = route::read(RouteNetlinkMessage::NewRoute(message))?;
+        let (table, found) = route::parse_route_message(RouteNetlinkMessage::NewRoute(message))?;
         let route = StaticRoute {
             to: found.destination,
             link: Some(found.link).filter(|_| !is_unreachable),
@@ -87,9 +90,9 @@ pub(super) fn of_all_tables(
     Ok(answers?.into_iter().filter_map(read).collect())
 }
 
-pub(super) fn message(wanted: &StaticRoute<u32>) -> RouteMessage {
+pub(super) fn build_route_message(wanted: &StaticRoute<u32>) -> RouteMessage {
     let link = wanted.link.unwrap_or_default();
-    let mut message = route::message(&Route::new(wanted.to, wanted.via, link, None));
+    let mut message = route::build_route_message(&Route::new(wanted.to, wanted.via, link, None));
     if wanted.link.is_none() {
         (message.header.kind, message.header.scope) =
             (RouteType::Unreachable, RouteScope::Universe);
@@ -106,33 +109,33 @@ pub(super) fn message(wanted: &StaticRoute<u32>) -> RouteMessage {
 
 /// Adds a route in the place of any other to its destination.
 pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
-    netlink.change(
-        &RouteNetlinkMessage::NewRoute(message(route)),
+    netlink.send_change(
+        &RouteNetlinkMessage::NewRoute(build_route_message(route)),
         NLM_F_CREATE | NLM_F_REPLACE,
     )
 }
 
 /// Adds a route, unless its destination has one.
-pub fn add(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
-    match netlink.create(&RouteNetlinkMessage::NewRoute(message(route))) {
-        Err(error) if error.is_exists() => Ok(()),
+pub fn add_if_absent(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
+    match netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(route))) {
+        Err(error) if error.is_already_exists() => Ok(()),
         done => done,
     }
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelRoute(message(route)))
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(route)))
 }
 
 /// Deletes the route to a destination if it leaves by that link, whatever its next hop.
-pub fn delete_by(
+pub fn delete_by_dest_and_link(
     netlink: &mut NetlinkSocket,
     to: IpNetwork,
     link: Option<u32>,
 ) -> KernelResult<bool> {
     let (via, mtu) = (None, None);
-    let mut message = message(&StaticRoute { via, to, link, mtu });
+    let mut message = build_route_message(&StaticRoute { via, to, link, mtu });
     // It stands for any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
     message.header.scope = RouteScope::NoWhere;
-    netlink.delete(&RouteNetlinkMessage::DelRoute(message))
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))
 }

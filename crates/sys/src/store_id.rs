@@ -8,10 +8,10 @@ use std::path::Path;
 
 use netpipe_spec::StoreId;
 
-pub const NAME: &str = "id";
+pub const SYMLINK_NAME: &str = "id";
 
 pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
-    let text = match std::fs::read_link(state_dir.join(NAME)) {
+    let text = match std::fs::read_link(state_dir.join(SYMLINK_NAME)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         text => text?,
     };
@@ -20,8 +20,8 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
         .ok_or_else(|| Error::new(ErrorKind::InvalidData, "its target is not an id"))
 }
 
-pub fn make(state_dir: &Path, id: StoreId) -> Result<StoreId> {
-    match symlink(id.to_string(), state_dir.join(NAME)) {
+pub fn create_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
+    match symlink(id.to_string(), state_dir.join(SYMLINK_NAME)) {
         Ok(()) => Ok(id),
         // Another process was faster.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -33,22 +33,22 @@ pub fn make(state_dir: &Path, id: StoreId) -> Result<StoreId> {
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME, StoreId, make, read};
+    use super::{SYMLINK_NAME, StoreId, create_if_absent, read};
 
     #[test]
     fn it_is_made_once_and_stays() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let id = make(dir.path(), StoreId::random()).unwrap();
-        assert_eq!(make(dir.path(), StoreId::random()).unwrap(), id);
+        let id = create_if_absent(dir.path(), StoreId::random()).unwrap();
+        assert_eq!(create_if_absent(dir.path(), StoreId::random()).unwrap(), id);
         assert_eq!(read(dir.path()).unwrap(), Some(id));
     }
 
     #[test]
     fn what_is_no_id_is_not_taken_for_one() {
         let dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("../etc", dir.path().join(NAME)).unwrap();
+        std::os::unix::fs::symlink("../etc", dir.path().join(SYMLINK_NAME)).unwrap();
         assert!(read(dir.path()).is_err());
-        assert!(make(dir.path(), StoreId::random()).is_err());
+        assert!(create_if_absent(dir.path(), StoreId::random()).is_err());
     }
 }

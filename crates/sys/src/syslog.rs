@@ -3,11 +3,14 @@
 use std::os::unix::net::UnixDatagram;
 
 /// The facility and the severity: a warning of a daemon.
-const WARNING: &str = "<28>";
+const DAEMON_WARNING_PRIORITY: &str = "<28>";
 
 /// Notes a warning, if there is a log that takes it at once.
 pub fn warn(text: &str) {
-    let line = format!("{WARNING}netpipe[{}]: {text}", std::process::id());
+    let line = format!(
+        "{DAEMON_WARNING_PRIORITY}netpipe[{}]: {text}",
+        std::process::id()
+    );
     if let Ok(socket) = UnixDatagram::unbound()
         && socket.set_nonblocking(true).is_ok()
     {

@@ -9,8 +9,11 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
-use crate::link::{self, IFINFOMSG, Link};
-use crate::netlink::attribute::{self, Attributes, Writer, attribute, number, octets, without_end};
+use crate::link::{self, IFINFOMSG_BYTES, Link};
+use crate::netlink::attribute::{
+    self, AttributeReader, AttributeWriter, find_attribute, ip_to_bytes, parse_u32,
+    strip_trailing_nul,
+};
 use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::{Encap, IfName, Mac, TunnelKind};
 
@@ -30,12 +33,12 @@ mod gre {
     pub const FLAGS: u16 = 13;
     pub const IGNORE_DF: u16 = 19;
     /// GRE_KEY, the bit of a header that says that it has a key.
-    pub const WITH_KEY: u16 = 0x2000;
+    pub const GRE_KEY_FLAG: u16 = 0x2000;
     /// IP6_TNL_F_IGN_ENCAP_LIMIT: no option for the nesting of tunnels (RFC 2473), which
     /// would cost each packet 8 bytes more and which some networks drop.
-    pub const NO_ENCAP_LIMIT: u32 = 1;
+    pub const IP6_TNL_F_IGN_ENCAP_LIMIT: u32 = 1;
     /// IP6_TNL_F_USE_ORIG_TCLASS: the traffic class of the inner packet.
-    pub const INNER_CLASS: u32 = 2;
+    pub const IP6_TNL_F_USE_ORIG_TCLASS: u32 = 2;
 }
 
 /// IFLA_VXLAN_* (linux/if_link.h).
@@ -65,7 +68,7 @@ mod geneve {
 }
 
 #[derive(Debug)]
-pub struct NewTunnel<'a> {
+pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
     pub encap: &'a Encap,
     pub dev: Option<u32>,
@@ -80,7 +83,7 @@ pub struct NewTunnel<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SeenTunnel {
+pub struct KernelTunnel {
     pub link: Link,
     pub encap: Encap,
     pub dev: Option<u32>,
@@ -92,7 +95,7 @@ pub struct SeenTunnel {
 /// # Errors
 /// EEXIST or, of Geneve, EBUSY if the name or the same tunnel is there, EOPNOTSUPP if the
 /// kernel has no such kind, or another refusal.
-pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<()> {
+pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelResult<()> {
     let mut builder = LinkMessageBuilder::<LinkUnspec>::new()
         .name(tunnel.name.as_str())
         .mtu(tunnel.mtu)
@@ -103,19 +106,19 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
     if let Some(netns) = tunnel.netns {
         builder = builder.setns_by_fd(netns.as_raw_fd());
     }
-    let mut data = data(tunnel.encap, tunnel.dev);
+    let mut data = encode_info_data(tunnel.encap, tunnel.dev);
     if tunnel.fragments {
-        allow_fragments(&mut data);
+        put_ignore_df_attributes(&mut data);
     }
     let mut message: LinkMessage = builder.build();
     message.attributes.push(build_link_info(tunnel.encap, data));
-    netlink.create(&RouteNetlinkMessage::NewLink(message))
+    netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
 /// Points a tunnel at another host, and keeps its other settings. GRE gets those of `tunnel`.
 pub fn set_remote(
     netlink: &mut NetlinkSocket,
-    tunnel: &SeenTunnel,
+    tunnel: &KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
     let encap = Encap {
@@ -123,85 +126,88 @@ pub fn set_remote(
         ..tunnel.encap.clone()
     };
     let mut builder = LinkUnspec::new_with_index(tunnel.link.index);
-    let mut data = Writer::default();
+    let mut data = AttributeWriter::default();
     match encap.kind {
-        TunnelKind::Vxlan => put_ip(&mut data, vxlan::GROUP, vxlan::GROUP6, encap.remote),
-        TunnelKind::Geneve => put_ip(&mut data, geneve::REMOTE, geneve::REMOTE6, encap.remote),
+        TunnelKind::Vxlan => put_ip_attribute(&mut data, vxlan::GROUP, vxlan::GROUP6, encap.remote),
+        TunnelKind::Geneve => {
+            put_ip_attribute(&mut data, geneve::REMOTE, geneve::REMOTE6, encap.remote);
+        }
         // GRE resets what the message omits (`ipgre_netlink_parms` in net/ipv4/ip_gre.c).
         _ => {
             builder = builder.mtu(tunnel.link.mtu);
-            put_gre(&mut data, &encap, tunnel.dev);
+            put_gre_attributes(&mut data, &encap, tunnel.dev);
             if tunnel.fragments {
-                allow_fragments(&mut data);
+                put_ignore_df_attributes(&mut data);
             }
         }
     }
 
     let mut message: LinkMessage = builder.build();
     message.attributes.push(build_link_info(&encap, data));
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+    netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-fn allow_fragments(data: &mut Writer) {
+fn put_ignore_df_attributes(data: &mut AttributeWriter) {
     data.put(gre::PMTUDISC, &[0]);
     data.put(gre::IGNORE_DF, &[1]);
 }
 
-fn build_link_info(encap: &Encap, data: Writer) -> LinkAttribute {
+fn build_link_info(encap: &Encap, data: AttributeWriter) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
         LinkInfo::Data(InfoData::Other(data.0)),
     ])
 }
 
-pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<SeenTunnel>> {
+pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<KernelTunnel>> {
     let message = LinkUnspec::new_with_name(name).build();
-    netlink.find(&RouteNetlinkMessage::GetLink(message), read)
+    netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)
 }
 
 /// Whether it is the name of a link that a tunnel's module gives each namespace, and that cannot be deleted
 /// (`fb_tunnels_only_for_init_net` in the kernel's sysctl/net.rst).
-pub fn is_kernels_own(name: &str) -> bool {
+pub fn is_fallback_device(name: &str) -> bool {
     let all = "gre0 gretap0 erspan0 ip6gre0 ip6tnl0 tunl0 sit0 ip_vti0 ip6_vti0";
     all.split(' ').any(|own| own == name)
 }
 
 /// Every tunnel of the namespace, but for those that the kernel makes itself and that lead
 /// nowhere (gre0, gretap0, ip6gre0).
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SeenTunnel>> {
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
-    let mut all = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
+    let mut all =
+        netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)?;
     let nowhere = |encap: &Encap| encap.local.is_none() && encap.remote.is_none();
     all.retain(|found| !(found.encap.kind.is_gre() && nowhere(&found.encap)));
     Ok(all)
 }
 
-fn put_ip(data: &mut Writer, v4: u16, v6: u16, ip: Option<IpAddr>) {
+fn put_ip_attribute(data: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
-        data.put(if ip.is_ipv4() { v4 } else { v6 }, &octets(ip));
+        data.put(if ip.is_ipv4() { v4 } else { v6 }, &ip_to_bytes(ip));
     }
 }
 
-pub(super) fn data(encap: &Encap, dev: Option<u32>) -> Writer {
-    let mut data = Writer::default();
+pub(super) fn encode_info_data(encap: &Encap, dev: Option<u32>) -> AttributeWriter {
+    let mut data = AttributeWriter::default();
     match encap.kind {
-        TunnelKind::Vxlan => put_vxlan(&mut data, encap, dev),
-        TunnelKind::Geneve => put_geneve(&mut data, encap),
-        _ => put_gre(&mut data, encap, dev),
+        TunnelKind::Vxlan => put_vxlan_attributes(&mut data, encap, dev),
+        TunnelKind::Geneve => put_geneve_attributes(&mut data, encap),
+        _ => put_gre_attributes(&mut data, encap, dev),
     }
     data
 }
 
-fn put_gre(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
+fn put_gre_attributes(data: &mut AttributeWriter, encap: &Encap, dev: Option<u32>) {
     if let Some(dev) = dev {
         data.put(gre::LINK, &dev.to_ne_bytes());
     }
-    put_ip(data, gre::LOCAL, gre::LOCAL, encap.local);
-    put_ip(data, gre::REMOTE, gre::REMOTE, encap.remote);
+    put_ip_attribute(data, gre::LOCAL, gre::LOCAL, encap.local);
+    put_ip_attribute(data, gre::REMOTE, gre::REMOTE, encap.remote);
     data.put(gre::TTL, &[encap.ttl]);
     if let Some(key) = encap.id {
         for (flags, of) in [(gre::IFLAGS, gre::IKEY), (gre::OFLAGS, gre::OKEY)] {
-            data.put(flags, &gre::WITH_KEY.to_be_bytes());
+            data.put(flags, &gre::GRE_KEY_FLAG.to_be_bytes());
             data.put(of, &key.to_be_bytes());
         }
     }
@@ -209,17 +215,20 @@ fn put_gre(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
         return data.put(gre::TOS, &[encap.tos]);
     }
     let (class, flag) = match encap.tos {
-        1 => (0, gre::INNER_CLASS),
+        1 => (0, gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
     };
     data.put(gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
-    data.put(gre::FLAGS, &(gre::NO_ENCAP_LIMIT | flag).to_ne_bytes());
+    data.put(
+        gre::FLAGS,
+        &(gre::IP6_TNL_F_IGN_ENCAP_LIMIT | flag).to_ne_bytes(),
+    );
 }
 
-fn put_vxlan(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
+fn put_vxlan_attributes(data: &mut AttributeWriter, encap: &Encap, dev: Option<u32>) {
     data.put(vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip(data, vxlan::GROUP, vxlan::GROUP6, encap.remote);
-    put_ip(data, vxlan::LOCAL, vxlan::LOCAL6, encap.local);
+    put_ip_attribute(data, vxlan::GROUP, vxlan::GROUP6, encap.remote);
+    put_ip_attribute(data, vxlan::LOCAL, vxlan::LOCAL6, encap.local);
     if let Some(dev) = dev {
         data.put(vxlan::LINK, &dev.to_ne_bytes());
     }
@@ -234,9 +243,9 @@ fn put_vxlan(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
     data.put(vxlan::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
-fn put_geneve(data: &mut Writer, encap: &Encap) {
+fn put_geneve_attributes(data: &mut AttributeWriter, encap: &Encap) {
     data.put(geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip(data, geneve::REMOTE, geneve::REMOTE6, encap.remote);
+    put_ip_attribute(data, geneve::REMOTE, geneve::REMOTE6, encap.remote);
     match encap.ttl {
         0 => data.put(geneve::TTL_INHERIT, &[1]),
         ttl => data.put(geneve::TTL, &[ttl]),
@@ -245,22 +254,22 @@ fn put_geneve(data: &mut Writer, encap: &Encap) {
     data.put(geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
-pub(super) fn read(body: &[u8]) -> Option<SeenTunnel> {
-    let link = link::read(body)?;
-    let info = attribute(body.get(IFINFOMSG..)?, libc::IFLA_LINKINFO)?;
-    let kind = attribute(info, libc::IFLA_INFO_KIND)?;
-    let data = attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
-    let (encap, dev) = match without_end(kind) {
-        b"gre" | b"ip6gre" => read_gre(TunnelKind::Gre, data),
-        b"gretap" => read_gre(TunnelKind::Gretap, data),
-        b"ip6gretap" => read_gre(TunnelKind::Ip6gretap, data),
-        b"vxlan" => read_vxlan(data),
-        b"geneve" => read_geneve(data),
+pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
+    let link = link::parse_link_message(body)?;
+    let info = find_attribute(body.get(IFINFOMSG_BYTES..)?, libc::IFLA_LINKINFO)?;
+    let kind = find_attribute(info, libc::IFLA_INFO_KIND)?;
+    let data = find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
+    let (encap, dev) = match strip_trailing_nul(kind) {
+        b"gre" | b"ip6gre" => parse_gre_attributes(TunnelKind::Gre, data),
+        b"gretap" => parse_gre_attributes(TunnelKind::Gretap, data),
+        b"ip6gretap" => parse_gre_attributes(TunnelKind::Ip6gretap, data),
+        b"vxlan" => parse_vxlan_attributes(data),
+        b"geneve" => parse_geneve_attributes(data),
         _ => return None,
     };
     let dev = dev.filter(|index| *index != 0);
-    let fragments = encap.kind.is_gre() && attribute(data, gre::IGNORE_DF) == Some(&[1]);
-    Some(SeenTunnel {
+    let fragments = encap.kind.is_gre() && find_attribute(data, gre::IGNORE_DF) == Some(&[1]);
+    Some(KernelTunnel {
         link,
         encap,
         dev,
@@ -269,7 +278,7 @@ pub(super) fn read(body: &[u8]) -> Option<SeenTunnel> {
 }
 
 /// The encapsulation of a tunnel of which only the kind is known.
-pub const fn empty(kind: TunnelKind) -> Encap {
+pub const fn empty_encap(kind: TunnelKind) -> Encap {
     Encap {
         kind,
         local: None,
@@ -282,85 +291,89 @@ pub const fn empty(kind: TunnelKind) -> Encap {
     }
 }
 
-fn read_gre(kind: TunnelKind, data: &[u8]) -> (Encap, Option<u32>) {
-    let mut encap = empty(kind);
+fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty_encap(kind);
     let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
-    for (kind, value) in Attributes(data) {
+    for (kind, value) in AttributeReader(data) {
         match kind {
-            gre::LINK => dev = number(value),
-            gre::LOCAL => encap.local = ip(value),
-            gre::REMOTE => encap.remote = ip(value),
-            gre::TTL => encap.ttl = byte(value),
-            gre::TOS => encap.tos = byte(value),
-            gre::IFLAGS => keyed = short(value).is_some_and(|bits| bits & gre::WITH_KEY != 0),
-            gre::IKEY => encap.id = number(value).map(u32::from_be),
-            gre::FLOWINFO => class = number(value).map(u32::from_be),
-            gre::FLAGS => flags = number(value).unwrap_or_default(),
+            gre::LINK => dev = parse_u32(value),
+            gre::LOCAL => encap.local = parse_nonzero_ip(value),
+            gre::REMOTE => encap.remote = parse_nonzero_ip(value),
+            gre::TTL => encap.ttl = parse_u8(value),
+            gre::TOS => encap.tos = parse_u8(value),
+            gre::IFLAGS => {
+                keyed = parse_be16(value).is_some_and(|bits| bits & gre::GRE_KEY_FLAG != 0);
+            }
+            gre::IKEY => encap.id = parse_u32(value).map(u32::from_be),
+            gre::FLOWINFO => class = parse_u32(value).map(u32::from_be),
+            gre::FLAGS => flags = parse_u32(value).unwrap_or_default(),
             _ => {}
         }
     }
     if let Some(class) = class {
-        let inner = flags & gre::INNER_CLASS != 0;
+        let inner = flags & gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
         encap.tos = if inner { 1 } else { (class >> 20) as u8 };
     }
     encap.id = encap.id.filter(|_| keyed);
     (encap, dev)
 }
 
-fn read_vxlan(data: &[u8]) -> (Encap, Option<u32>) {
-    let mut encap = empty(TunnelKind::Vxlan);
+fn parse_vxlan_attributes(data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty_encap(TunnelKind::Vxlan);
     let mut dev = None;
-    for (kind, value) in Attributes(data) {
+    for (kind, value) in AttributeReader(data) {
         match kind {
-            vxlan::ID => encap.id = number(value),
-            vxlan::GROUP | vxlan::GROUP6 => encap.remote = ip(value),
-            vxlan::LOCAL | vxlan::LOCAL6 => encap.local = ip(value),
-            vxlan::LINK => dev = number(value),
-            vxlan::TTL => encap.ttl = byte(value),
-            vxlan::TOS => encap.tos = byte(value),
-            vxlan::LEARNING => encap.learning = byte(value) != 0,
-            vxlan::PORT => encap.port = short(value),
+            vxlan::ID => encap.id = parse_u32(value),
+            vxlan::GROUP | vxlan::GROUP6 => encap.remote = parse_nonzero_ip(value),
+            vxlan::LOCAL | vxlan::LOCAL6 => encap.local = parse_nonzero_ip(value),
+            vxlan::LINK => dev = parse_u32(value),
+            vxlan::TTL => encap.ttl = parse_u8(value),
+            vxlan::TOS => encap.tos = parse_u8(value),
+            vxlan::LEARNING => encap.learning = parse_u8(value) != 0,
+            vxlan::PORT => encap.port = parse_be16(value),
             _ => {}
         }
     }
     (encap, dev)
 }
 
-fn read_geneve(data: &[u8]) -> (Encap, Option<u32>) {
-    let mut encap = empty(TunnelKind::Geneve);
-    for (kind, value) in Attributes(data) {
+fn parse_geneve_attributes(data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty_encap(TunnelKind::Geneve);
+    for (kind, value) in AttributeReader(data) {
         match kind {
-            geneve::ID => encap.id = number(value),
-            geneve::REMOTE | geneve::REMOTE6 => encap.remote = ip(value),
-            geneve::TTL => encap.ttl = byte(value),
-            geneve::TOS => encap.tos = byte(value),
-            geneve::PORT => encap.port = short(value),
+            geneve::ID => encap.id = parse_u32(value),
+            geneve::REMOTE | geneve::REMOTE6 => encap.remote = parse_nonzero_ip(value),
+            geneve::TTL => encap.ttl = parse_u8(value),
+            geneve::TOS => encap.tos = parse_u8(value),
+            geneve::PORT => encap.port = parse_be16(value),
             _ => {}
         }
     }
     (encap, None)
 }
 
-fn byte(value: &[u8]) -> u8 {
+fn parse_u8(value: &[u8]) -> u8 {
     value.first().copied().unwrap_or_default()
 }
 
 /// A number in the network's order of bytes.
-fn short(value: &[u8]) -> Option<u16> {
+fn parse_be16(value: &[u8]) -> Option<u16> {
     Some(u16::from_be_bytes(value.try_into().ok()?))
 }
 
 /// An address, if it is not the unspecified one.
-pub(super) fn ip(value: &[u8]) -> Option<IpAddr> {
-    attribute::ip(value).filter(|ip| !ip.is_unspecified())
+pub(super) fn parse_nonzero_ip(value: &[u8]) -> Option<IpAddr> {
+    attribute::parse_ip(value).filter(|ip| !ip.is_unspecified())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{data, read_geneve, read_gre, read_vxlan};
+    use super::{
+        encode_info_data, parse_geneve_attributes, parse_gre_attributes, parse_vxlan_attributes,
+    };
     use netpipe_spec::{Encap, TunnelKind};
 
-    fn encap(kind: TunnelKind, local: &str, remote: &str) -> Encap {
+    fn sample_encap(kind: TunnelKind, local: &str, remote: &str) -> Encap {
         let udp = !kind.is_gre();
         Encap {
             kind,
@@ -378,29 +391,36 @@ mod tests {
     fn what_is_written_reads_back() {
         for (local, remote) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
             for kind in [TunnelKind::Gre, TunnelKind::Vxlan, TunnelKind::Geneve] {
-                let encap = encap(kind, local, remote).as_kept();
-                let written = data(&encap, Some(7)).0;
+                let encap = sample_encap(kind, local, remote).to_kernel_form();
+                let written = encode_info_data(&encap, Some(7)).0;
                 let (read, dev) = match kind {
-                    TunnelKind::Vxlan => read_vxlan(&written),
-                    TunnelKind::Geneve => read_geneve(&written),
-                    kind => read_gre(kind, &written),
+                    TunnelKind::Vxlan => parse_vxlan_attributes(&written),
+                    TunnelKind::Geneve => parse_geneve_attributes(&written),
+                    kind => parse_gre_attributes(kind, &written),
                 };
                 assert_eq!(read, encap, "{kind} {local}");
                 assert_eq!(dev, (kind != TunnelKind::Geneve).then_some(7));
             }
         }
-        let mut inherits = encap(TunnelKind::Gre, "fd00::1", "fd00::2");
+        let mut inherits = sample_encap(TunnelKind::Gre, "fd00::1", "fd00::2");
         (inherits.tos, inherits.id) = (1, None);
-        let (read, _) = read_gre(TunnelKind::Gre, &data(&inherits, None).0);
+        let (read, _) = parse_gre_attributes(TunnelKind::Gre, &encode_info_data(&inherits, None).0);
         assert_eq!(read, inherits);
     }
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let whole = data(&encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"), Some(7)).0;
+        let whole = encode_info_data(
+            &sample_encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"),
+            Some(7),
+        )
+        .0;
         for end in 0..whole.len() {
-            let _ = (read_vxlan(&whole[..end]), read_geneve(&whole[..end]));
-            let _ = read_gre(TunnelKind::Gre, &whole[..end]);
+            let _ = (
+                parse_vxlan_attributes(&whole[..end]),
+                parse_geneve_attributes(&whole[..end]),
+            );
+            let _ = parse_gre_attributes(TunnelKind::Gre, &whole[..end]);
         }
     }
 }

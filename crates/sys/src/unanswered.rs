@@ -10,59 +10,63 @@ use nix::sys::socket::{MsgFlags, getsockopt, recv, setsockopt, sockopt::Priority
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::UnixStream;
 
-use crate::inherited::{self, Kept};
+use crate::inherited::{self, StoredFdGuard};
 
 /// A longer request is consumed, because its rest might not fit into the socket.
-const LONGEST: usize = 64 << 10;
+const MAX_PRESERVED_REQUEST_BYTES: usize = 64 << 10;
 
 /// How many later processes get a request, which may be what ends them.
-const HEIRS: i32 = 6;
+const MAX_RESTARTS_PER_REQUEST: i32 = 6;
 
 /// Until the answer begins, the request stays in the socket, and the socket in systemd's descriptor store.
-pub struct Unanswered {
+pub struct RestartSafeStream {
     /// It may be a TCP socket, which is read and written in the same way.
     pub socket: UnixStream,
-    kept: Option<Kept>,
+    kept: Option<StoredFdGuard>,
     seen: usize,
 }
 
-impl Unanswered {
-    pub fn new(prefix: &str, socket: impl Into<OwnedFd>) -> io::Result<Self> {
+impl RestartSafeStream {
+    pub fn register_in_fd_store(prefix: &str, socket: impl Into<OwnedFd>) -> io::Result<Self> {
         let socket = socket.into();
         let name = format!("{prefix}{:x}", nix::sys::stat::fstat(&socket)?.st_ino);
-        Self::with(inherited::keep(&name, socket.as_fd()), socket)
+        Self::from_stored_fd(inherited::store_fd(&name, socket.as_fd()), socket)
     }
 
     /// The connections that the former process has left with this prefix.
-    pub fn inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
-        inherited::unclaimed(prefix).into_iter().filter_map(|name| {
-            let (socket, kept) = inherited::take(&name)?;
-            // The count must outlive the process too, and the priority means nothing to a local socket.
-            let heirs = getsockopt(&socket, Priority).ok()? + 1;
-            setsockopt(&socket, Priority, &heirs).ok()?;
-            Self::with(kept, socket).ok().filter(|_| heirs <= HEIRS)
-        })
+    pub fn claim_inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
+        inherited::list_unclaimed_names(prefix)
+            .into_iter()
+            .filter_map(|name| {
+                let (socket, kept) = inherited::claim_inherited_fd(&name)?;
+                // The count must outlive the process too, and the priority means nothing to a local socket.
+                let heirs = getsockopt(&socket, Priority).ok()? + 1;
+                setsockopt(&socket, Priority, &heirs).ok()?;
+                Self::from_stored_fd(kept, socket)
+                    .ok()
+                    .filter(|_| heirs <= MAX_RESTARTS_PER_REQUEST)
+            })
     }
 
-    fn with(kept: Kept, socket: OwnedFd) -> io::Result<Self> {
+    fn from_stored_fd(kept: StoredFdGuard, socket: OwnedFd) -> io::Result<Self> {
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
         let (socket, kept, seen) = (UnixStream::from_std(socket)?, Some(kept), 0);
         Ok(Self { socket, kept, seen })
     }
 
-    fn consume(&mut self) -> Option<Kept> {
+    fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
         let (kept, mut request) = (self.kept.take()?, vec![0; self.seen]);
         let _ = recv(self.socket.as_raw_fd(), &mut request, MsgFlags::empty());
         Some(kept)
     }
 }
 
-type Polled<T = ()> = Poll<io::Result<T>>;
+type IoPoll<T = ()> = Poll<io::Result<T>>;
 
-impl AsyncRead for Unanswered {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Polled {
-        while self.kept.is_some() && self.seen < LONGEST {
+impl AsyncRead for RestartSafeStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> IoPoll {
+        while self.kept.is_some() && self.seen < MAX_PRESERVED_REQUEST_BYTES {
             ready!(self.socket.poll_read_ready(cx))?;
             let state = self.socket.ready(Interest::READABLE).now_or_never();
             let is_closed = state.transpose()?.is_some_and(Ready::is_read_closed);
@@ -77,22 +81,22 @@ impl AsyncRead for Unanswered {
                 return Poll::Ready(Ok(()));
             }
         }
-        self.consume();
+        self.consume_peeked_request();
         Pin::new(&mut self.socket).poll_read(cx, to)
     }
 }
 
-impl AsyncWrite for Unanswered {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
-        let _kept = self.consume();
+impl AsyncWrite for RestartSafeStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> IoPoll<usize> {
+        let _kept = self.consume_peeked_request();
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled {
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> IoPoll {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> IoPoll {
         Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }

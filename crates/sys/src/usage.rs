@@ -8,20 +8,20 @@ use std::time::Duration;
 use std::{fs, io};
 
 use crate::cgroup;
-use crate::procfile::Files;
+use crate::procfile::OpenFileCache;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct CgroupUsage {
     pub cpu: Duration,
-    pub memory: Memory,
-    pub disk: Disk,
+    pub memory: CgroupMemoryStats,
+    pub disk: DiskIoBytes,
     /// Processes and threads.
     pub tasks: u64,
 }
 
 /// Bytes, but for the faults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Memory {
+pub struct CgroupMemoryStats {
     pub usage: u64,
     /// What the kernel has cached of files and can drop at once.
     pub inactive: u64,
@@ -35,7 +35,7 @@ pub struct Memory {
     pub major_faults: u64,
 }
 
-impl Memory {
+impl CgroupMemoryStats {
     /// What is in use, without what can be dropped: the number by which a container runs out of it.
     pub fn working_set(&self) -> u64 {
         self.usage.saturating_sub(self.inactive)
@@ -44,14 +44,14 @@ impl Memory {
 
 /// What was read from and written to devices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskIoBytes {
     pub read: u64,
     pub written: u64,
 }
 
 /// Where the controllers are mounted. In version 2 they share one hierarchy.
 #[derive(Debug, Clone)]
-pub enum Controllers {
+pub enum CgroupControllerMounts {
     V1 {
         cpu: PathBuf,
         /// Where the shares and limits of processor time are.
@@ -63,9 +63,9 @@ pub enum Controllers {
     V2(PathBuf),
 }
 
-impl Controllers {
+impl CgroupControllerMounts {
     pub fn find() -> io::Result<Self> {
-        let mounted = cgroup::hierarchies()?;
+        let mounted = cgroup::list_mounts()?;
         let v1 = |name: &str| {
             let mut all = mounted.iter().filter(|mount| mount.kind == "cgroup");
             let found = all.find(|mount| mount.options.split(',').any(|option| option == name));
@@ -86,61 +86,62 @@ impl Controllers {
 
     /// The usage of the group at this path below the root of each hierarchy. What a controller does
     /// not tell is zero.
-    pub fn read(&self, files: &Files, group: &Path) -> Usage {
+    pub fn read_usage(&self, files: &OpenFileCache, group: &Path) -> CgroupUsage {
         let tasks = match self {
             Self::V1 { tasks, .. } => tasks,
             Self::V2(root) => root,
         };
-        Usage {
-            disk: self.disk(files, group),
-            tasks: number(files, &tasks.join(group), "pids.current").unwrap_or(0),
-            ..self.read_main(files, group)
+        CgroupUsage {
+            disk: self.read_disk_io(files, group),
+            tasks: read_u64_file(files, &tasks.join(group), "pids.current").unwrap_or(0),
+            ..self.read_cpu_and_memory(files, group)
         }
     }
 
     /// Processor time and memory alone.
-    pub fn read_main(&self, files: &Files, group: &Path) -> Usage {
-        Usage {
-            cpu: self.cpu(files, group),
+    pub fn read_cpu_and_memory(&self, files: &OpenFileCache, group: &Path) -> CgroupUsage {
+        CgroupUsage {
+            cpu: self.read_cpu_time(files, group),
             memory: match self {
-                Self::V1 { memory, .. } => memory_v1(files, &memory.join(group)),
-                Self::V2(root) => memory_v2(files, &root.join(group)),
+                Self::V1 { memory, .. } => read_memory_v1(files, &memory.join(group)),
+                Self::V2(root) => read_memory_v2(files, &root.join(group)),
             },
-            ..Usage::default()
+            ..CgroupUsage::default()
         }
     }
 
-    pub fn disk(&self, files: &Files, group: &Path) -> Disk {
+    pub fn read_disk_io(&self, files: &OpenFileCache, group: &Path) -> DiskIoBytes {
         match self {
             Self::V1 { disk, .. } => {
                 let name = "blkio.throttle.io_service_bytes_recursive";
-                disk_v1(&files.read(&disk.join(group), name))
+                parse_disk_io_v1(&files.read(&disk.join(group), name))
             }
-            Self::V2(root) => disk_v2(&files.read(&root.join(group), "io.stat")),
+            Self::V2(root) => parse_disk_io_v2(&files.read(&root.join(group), "io.stat")),
         }
     }
 
     /// The processor time alone, for the moment at which it is measured a second time.
-    pub fn cpu(&self, files: &Files, group: &Path) -> Duration {
+    pub fn read_cpu_time(&self, files: &OpenFileCache, group: &Path) -> Duration {
         match self {
             Self::V1 { cpu, .. } => {
-                let used = number(files, &cpu.join(group), "cpuacct.usage");
+                let used = read_u64_file(files, &cpu.join(group), "cpuacct.usage");
                 Duration::from_nanos(used.unwrap_or(0))
             }
             Self::V2(root) => {
                 let told = files.read(&root.join(group), "cpu.stat");
-                Duration::from_micros(field(&told, "usage_usec"))
+                Duration::from_micros(find_stat_value(&told, "usage_usec"))
             }
         }
     }
 
     /// When a container last started, in seconds since the boot.
-    pub fn started(&self, files: &Files, group: &Path) -> Option<f64> {
+    pub fn read_container_start_secs(&self, files: &OpenFileCache, group: &Path) -> Option<f64> {
         let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
-        crate::cgroup::started(files, &root.join(group)).map(|ticks| ticks as f64 / TICKS)
+        crate::cgroup::read_container_start_ticks(files, &root.join(group))
+            .map(|ticks| ticks as f64 / TICKS_PER_SECOND)
     }
 
-    pub fn detail(&self, files: &Files, group: &Path) -> Detail {
+    pub fn read_detailed_stats(&self, files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
         match self {
             Self::V1 {
                 cpu,
@@ -150,59 +151,59 @@ impl Controllers {
                 ..
             } => {
                 let [cpu, shares, memory] = [cpu, shares, memory].map(|root| root.join(group));
-                Detail {
-                    devices: devices_v1(files, &disk.join(group)),
-                    ..detail_v1(files, &cpu, &shares, &memory)
+                CgroupDetailedStats {
+                    devices: read_per_device_io_v1(files, &disk.join(group)),
+                    ..read_detailed_stats_v1(files, &cpu, &shares, &memory)
                 }
             }
-            Self::V2(root) => detail_v2(files, &root.join(group)),
+            Self::V2(root) => read_detailed_stats_v2(files, &root.join(group)),
         }
     }
 }
 
-fn parsed(text: &str) -> Option<u64> {
+fn parse_u64(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
 /// A file of one number; none if it says `max`, or is not there.
-fn number(files: &Files, group: &Path, name: &'static str) -> Option<u64> {
-    parsed(&files.read(group, name))
+fn read_u64_file(files: &OpenFileCache, group: &Path, name: &'static str) -> Option<u64> {
+    parse_u64(&files.read(group, name))
 }
 
 /// The same of a setting, which hardly ever changes.
-fn setting(files: &Files, group: &Path, name: &'static str) -> Option<u64> {
-    parsed(&files.read_setting(group, name))
+fn read_cached_u64_setting(files: &OpenFileCache, group: &Path, name: &'static str) -> Option<u64> {
+    parse_u64(&files.read_cached_setting(group, name))
 }
 
 /// The keys and numbers of a file with one of each a line.
-fn fields(text: &str) -> impl Iterator<Item = (&str, &str)> {
+fn parse_key_value_pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut words = text.split_ascii_whitespace();
     std::iter::from_fn(move || words.next().zip(words.next()))
 }
 
 /// The number after a key.
-fn field(text: &str, key: &str) -> u64 {
-    let found = fields(text).find(|(name, _)| *name == key);
-    found.and_then(|(_, value)| parsed(value)).unwrap_or(0)
+fn find_stat_value(text: &str, key: &str) -> u64 {
+    let found = parse_key_value_pairs(text).find(|(name, _)| *name == key);
+    found.and_then(|(_, value)| parse_u64(value)).unwrap_or(0)
 }
 
 /// The limit of a group without one: the largest number of whole pages.
-const UNLIMITED: u64 = i64::MAX as u64 & !0xffff;
+const NO_MEMORY_LIMIT: u64 = i64::MAX as u64 & !0xffff;
 
-fn limited(files: &Files, group: &Path, name: &'static str) -> Option<u64> {
-    setting(files, group, name).filter(|limit| *limit < UNLIMITED)
+fn read_limit_if_set(files: &OpenFileCache, group: &Path, name: &'static str) -> Option<u64> {
+    read_cached_u64_setting(files, group, name).filter(|limit| *limit < NO_MEMORY_LIMIT)
 }
 
-fn memory_v1(files: &Files, group: &Path) -> Memory {
-    let mut memory = Memory {
-        usage: number(files, group, "memory.usage_in_bytes").unwrap_or(0),
-        ..Memory::default()
+fn read_memory_v1(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
+    let mut memory = CgroupMemoryStats {
+        usage: read_u64_file(files, group, "memory.usage_in_bytes").unwrap_or(0),
+        ..CgroupMemoryStats::default()
     };
-    for (name, value) in fields(&files.read(group, "memory.stat")) {
+    for (name, value) in parse_key_value_pairs(&files.read(group, "memory.stat")) {
         // Most of the many lines are nothing that is told here.
         let place = match name {
             "hierarchical_memory_limit" => {
-                memory.limit = parsed(value).filter(|one| *one < UNLIMITED);
+                memory.limit = parse_u64(value).filter(|one| *one < NO_MEMORY_LIMIT);
                 continue;
             }
             "total_inactive_file" => &mut memory.inactive,
@@ -214,19 +215,19 @@ fn memory_v1(files: &Files, group: &Path) -> Memory {
             "pgmajfault" => &mut memory.major_faults,
             _ => continue,
         };
-        *place = parsed(value).unwrap_or(0);
+        *place = parse_u64(value).unwrap_or(0);
     }
     memory
 }
 
-fn memory_v2(files: &Files, group: &Path) -> Memory {
-    let mut memory = Memory {
-        usage: number(files, group, "memory.current").unwrap_or(0),
-        limit: number(files, group, "memory.max"),
-        swap: number(files, group, "memory.swap.current").unwrap_or(0),
-        ..Memory::default()
+fn read_memory_v2(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
+    let mut memory = CgroupMemoryStats {
+        usage: read_u64_file(files, group, "memory.current").unwrap_or(0),
+        limit: read_u64_file(files, group, "memory.max"),
+        swap: read_u64_file(files, group, "memory.swap.current").unwrap_or(0),
+        ..CgroupMemoryStats::default()
     };
-    for (name, value) in fields(&files.read(group, "memory.stat")) {
+    for (name, value) in parse_key_value_pairs(&files.read(group, "memory.stat")) {
         let place = match name {
             "inactive_file" => &mut memory.inactive,
             "anon" => &mut memory.anonymous,
@@ -236,24 +237,25 @@ fn memory_v2(files: &Files, group: &Path) -> Memory {
             "pgmajfault" => &mut memory.major_faults,
             _ => continue,
         };
-        *place = parsed(value).unwrap_or(0);
+        *place = parse_u64(value).unwrap_or(0);
     }
     memory
 }
 
 /// Where a device is among those that are made of others, whose bytes are counted there too.
 #[derive(Clone, Copy)]
-enum Place {
+enum BlockStackPosition {
     Lowest,
     Top,
     Between,
 }
 
 /// The places of the devices seen so far, as `major:minor`.
-static PLACES: LazyLock<RwLock<HashMap<String, Place>>> = LazyLock::new(RwLock::default);
+static BLOCK_STACK_POSITION_CACHE: LazyLock<RwLock<HashMap<String, BlockStackPosition>>> =
+    LazyLock::new(RwLock::default);
 
-fn place(device: &str) -> Place {
-    let known = PLACES.read().ok();
+fn block_stack_position(device: &str) -> BlockStackPosition {
+    let known = BLOCK_STACK_POSITION_CACHE.read().ok();
     if let Some(place) = known.and_then(|known| known.get(device).copied()) {
         return place;
     }
@@ -262,11 +264,11 @@ fn place(device: &str) -> Place {
         others.is_ok_and(|mut others| others.next().is_some())
     };
     let place = match (has("slaves"), has("holders")) {
-        (false, _) => Place::Lowest,
-        (true, false) => Place::Top,
-        (true, true) => Place::Between,
+        (false, _) => BlockStackPosition::Lowest,
+        (true, false) => BlockStackPosition::Top,
+        (true, true) => BlockStackPosition::Between,
     };
-    if let Ok(mut known) = PLACES.write() {
+    if let Ok(mut known) = BLOCK_STACK_POSITION_CACHE.write() {
         known.insert(device.to_owned(), place);
     }
     place
@@ -274,46 +276,46 @@ fn place(device: &str) -> Place {
 
 /// The bytes of all lines, which begin with a device. Of those that pass several devices, each counts once:
 /// some are counted only by the upper one, for a worker of the kernel's writes them to the lower one.
-fn bytes(text: &str, of_line: impl Fn(&str) -> Option<u64>) -> u64 {
+fn sum_device_io_bytes(text: &str, of_line: impl Fn(&str) -> Option<u64>) -> u64 {
     let mut sums = [0; 3];
     for line in text.lines() {
         if let (Some((device, rest)), true) = (line.split_once(' '), line.contains(':')) {
-            sums[place(device) as usize] += of_line(rest).unwrap_or(0);
+            sums[block_stack_position(device) as usize] += of_line(rest).unwrap_or(0);
         }
     }
-    sums[Place::Lowest as usize].max(sums[Place::Top as usize])
+    sums[BlockStackPosition::Lowest as usize].max(sums[BlockStackPosition::Top as usize])
 }
 
 /// Lines such as `8:0 Read 4096`.
-fn disk_v1(text: &str) -> Disk {
+fn parse_disk_io_v1(text: &str) -> DiskIoBytes {
     let sum = |wanted: &str| {
-        bytes(text, |line| {
+        sum_device_io_bytes(text, |line| {
             let (word, value) = line.split_once(' ')?;
             value.parse().ok().filter(|_| word == wanted)
         })
     };
-    Disk {
+    DiskIoBytes {
         read: sum("Read"),
         written: sum("Write"),
     }
 }
 
 /// Lines such as `8:0 rbytes=4096 wbytes=0 rios=1 wios=0 dbytes=0 dios=0`.
-fn disk_v2(text: &str) -> Disk {
+fn parse_disk_io_v2(text: &str) -> DiskIoBytes {
     let sum = |key: &str| {
-        bytes(text, |line| {
+        sum_device_io_bytes(text, |line| {
             let mut words = line.split(' ');
             words.find_map(|word| word.strip_prefix(key)?.parse().ok())
         })
     };
-    Disk {
+    DiskIoBytes {
         read: sum("rbytes="),
         written: sum("wbytes="),
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Detail {
+pub struct CgroupDetailedStats {
     /// The time on each processor; empty in version 2, which does not tell it.
     pub by_processor: Vec<Duration>,
     /// In seconds.
@@ -324,31 +326,32 @@ pub struct Detail {
     pub cpu_quota: Option<f64>,
     pub cpu_shares: Option<f64>,
     /// None without a quota.
-    pub throttling: Option<Throttling>,
+    pub throttling: Option<CpuThrottling>,
     /// How often the memory was full.
     pub limit_hits: u64,
     pub most_memory: u64,
     pub reservation: u64,
     pub swap_limit: u64,
     pub processes: usize,
-    pub devices: Vec<Device>,
+    pub devices: Vec<BlockDeviceIo>,
 }
 
 /// How often and how long a group has waited because its quota of processor time was used up.
 #[derive(Debug, Clone, Copy)]
-pub struct Throttling {
+pub struct CpuThrottling {
     pub periods: u64,
     pub throttled: u64,
     pub seconds: f64,
 }
 
-impl Throttling {
+impl CpuThrottling {
     /// From `cpu.stat`, which has the time in nanoseconds in version 1 and in microseconds in version 2.
-    fn read(text: &str) -> Self {
-        let nanoseconds = field(text, "throttled_time") + 1000 * field(text, "throttled_usec");
+    fn parse_cpu_stat(text: &str) -> Self {
+        let nanoseconds = find_stat_value(text, "throttled_time")
+            + 1000 * find_stat_value(text, "throttled_usec");
         Self {
-            periods: field(text, "nr_periods"),
-            throttled: field(text, "nr_throttled"),
+            periods: find_stat_value(text, "nr_periods"),
+            throttled: find_stat_value(text, "nr_throttled"),
             seconds: nanoseconds as f64 / 1e9,
         }
     }
@@ -356,7 +359,7 @@ impl Throttling {
 
 /// What was read from and written to one device.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Device {
+pub struct BlockDeviceIo {
     pub number: (i32, i32),
     pub read: u64,
     pub written: u64,
@@ -365,64 +368,70 @@ pub struct Device {
 }
 
 /// The ticks of a second in which the kernel tells times (USER_HZ).
-const TICKS: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 
-fn detail_v1(files: &Files, cpu: &Path, limits: &Path, memory: &Path) -> Detail {
+fn read_detailed_stats_v1(
+    files: &OpenFileCache,
+    cpu: &Path,
+    limits: &Path,
+    memory: &Path,
+) -> CgroupDetailedStats {
     let times = files.read(cpu, "cpuacct.stat");
     let by_processor = files.read(cpu, "cpuacct.usage_percpu");
     let by_processor = by_processor.split_ascii_whitespace();
     let by_processor = by_processor.filter_map(|one| one.parse().ok());
-    let limit = |name| setting(files, limits, name).map(|one| one as f64);
+    let limit = |name| read_cached_u64_setting(files, limits, name).map(|one| one as f64);
     let cpu_quota = limit("cpu.cfs_quota_us");
-    Detail {
+    CgroupDetailedStats {
         by_processor: by_processor.map(Duration::from_nanos).collect(),
-        cpu_user: field(&times, "user") as f64 / TICKS,
-        cpu_system: field(&times, "system") as f64 / TICKS,
+        cpu_user: find_stat_value(&times, "user") as f64 / TICKS_PER_SECOND,
+        cpu_system: find_stat_value(&times, "system") as f64 / TICKS_PER_SECOND,
         cpu_period: limit("cpu.cfs_period_us"),
         cpu_quota,
-        throttling: cpu_quota.map(|_| Throttling::read(&files.read(limits, "cpu.stat"))),
+        throttling: cpu_quota
+            .map(|_| CpuThrottling::parse_cpu_stat(&files.read(limits, "cpu.stat"))),
         cpu_shares: limit("cpu.shares"),
-        limit_hits: number(files, memory, "memory.failcnt").unwrap_or(0),
-        most_memory: number(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
-        reservation: limited(files, memory, "memory.soft_limit_in_bytes").unwrap_or(0),
-        swap_limit: limited(files, memory, "memory.memsw.limit_in_bytes").unwrap_or(0),
+        limit_hits: read_u64_file(files, memory, "memory.failcnt").unwrap_or(0),
+        most_memory: read_u64_file(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
+        reservation: read_limit_if_set(files, memory, "memory.soft_limit_in_bytes").unwrap_or(0),
+        swap_limit: read_limit_if_set(files, memory, "memory.memsw.limit_in_bytes").unwrap_or(0),
         processes: files.read(memory, "cgroup.procs").lines().count(),
         devices: Vec::new(),
     }
 }
 
-fn detail_v2(files: &Files, group: &Path) -> Detail {
+fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
     let times = files.read(group, "cpu.stat");
-    let seconds = |key| field(&times, key) as f64 / 1e6;
-    let limit = files.read_setting(group, "cpu.max");
+    let seconds = |key| find_stat_value(&times, key) as f64 / 1e6;
+    let limit = files.read_cached_setting(group, "cpu.max");
     let mut limit = limit.split_ascii_whitespace().map(|one| one.parse().ok());
     // As runc turns shares into a weight, backwards.
     let shares = |weight: u64| 2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64;
     let cpu_quota = limit.next().flatten();
-    Detail {
+    CgroupDetailedStats {
         by_processor: Vec::new(),
         cpu_user: seconds("user_usec"),
         cpu_system: seconds("system_usec"),
         cpu_quota,
-        throttling: cpu_quota.map(|_| Throttling::read(&times)),
+        throttling: cpu_quota.map(|_| CpuThrottling::parse_cpu_stat(&times)),
         cpu_period: limit.next().flatten(),
-        cpu_shares: setting(files, group, "cpu.weight").map(shares),
-        limit_hits: field(&files.read(group, "memory.events"), "max"),
-        most_memory: number(files, group, "memory.peak").unwrap_or(0),
-        reservation: setting(files, group, "memory.low").unwrap_or(0),
-        swap_limit: setting(files, group, "memory.swap.max").unwrap_or(0),
+        cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(shares),
+        limit_hits: find_stat_value(&files.read(group, "memory.events"), "max"),
+        most_memory: read_u64_file(files, group, "memory.peak").unwrap_or(0),
+        reservation: read_cached_u64_setting(files, group, "memory.low").unwrap_or(0),
+        swap_limit: read_cached_u64_setting(files, group, "memory.swap.max").unwrap_or(0),
         processes: files.read(group, "cgroup.procs").lines().count(),
-        devices: devices_v2(&files.read(group, "io.stat")),
+        devices: parse_per_device_io_v2(&files.read(group, "io.stat")),
     }
 }
 
-fn device(text: &str) -> Option<(i32, i32)> {
+fn parse_major_minor(text: &str) -> Option<(i32, i32)> {
     let (major, minor) = text.split_once(':')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-fn devices_v1(files: &Files, group: &Path) -> Vec<Device> {
-    let mut all: Vec<Device> = Vec::new();
+fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDeviceIo> {
+    let mut all: Vec<BlockDeviceIo> = Vec::new();
     let bytes = "blkio.throttle.io_service_bytes_recursive";
     for name in [bytes, "blkio.throttle.io_serviced_recursive"] {
         for line in files.read(group, name).lines() {
@@ -430,14 +439,14 @@ fn devices_v1(files: &Files, group: &Path) -> Vec<Device> {
             let [number, way, value] = words[..] else {
                 continue;
             };
-            let (Some(number), Ok(value)) = (device(number), value.parse()) else {
+            let (Some(number), Ok(value)) = (parse_major_minor(number), value.parse()) else {
                 continue;
             };
             let at = all.iter().position(|one| one.number == number);
             let at = at.unwrap_or_else(|| {
-                all.push(Device {
+                all.push(BlockDeviceIo {
                     number,
-                    ..Device::default()
+                    ..BlockDeviceIo::default()
                 });
                 all.len() - 1
             });
@@ -453,7 +462,7 @@ fn devices_v1(files: &Files, group: &Path) -> Vec<Device> {
     all
 }
 
-fn devices_v2(text: &str) -> Vec<Device> {
+fn parse_per_device_io_v2(text: &str) -> Vec<BlockDeviceIo> {
     let all = text.lines().filter_map(|line| {
         let (number, values) = line.split_once(' ')?;
         let of = |key: &str| {
@@ -461,8 +470,8 @@ fn devices_v2(text: &str) -> Vec<Device> {
             let found = words.find_map(|word| word.strip_prefix(key)?.parse().ok());
             found.unwrap_or(0)
         };
-        Some(Device {
-            number: device(number)?,
+        Some(BlockDeviceIo {
+            number: parse_major_minor(number)?,
             read: of("rbytes="),
             written: of("wbytes="),
             reads: of("rios="),
@@ -474,12 +483,14 @@ fn devices_v2(text: &str) -> Vec<Device> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Controllers, Device, Disk, Files, devices_v2};
+    use super::{
+        BlockDeviceIo, CgroupControllerMounts, DiskIoBytes, OpenFileCache, parse_per_device_io_v2,
+    };
     use std::fs;
     use std::path::Path;
     use std::time::Duration;
 
-    fn written(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn create_fake_cgroup(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("web")).unwrap();
         for (name, text) in files {
@@ -490,7 +501,7 @@ mod tests {
 
     #[test]
     fn version_2_is_read() {
-        let root = written(&[
+        let root = create_fake_cgroup(&[
             (
                 "cpu.stat",
                 "usage_usec 1500000\nuser_usec 1000000\nsystem_usec 500000\n",
@@ -507,12 +518,13 @@ mod tests {
             ),
             ("pids.current", "3\n"),
         ]);
-        let used = Controllers::V2(root.path().into()).read(&Files::default(), Path::new("web"));
+        let used = CgroupControllerMounts::V2(root.path().into())
+            .read_usage(&OpenFileCache::default(), Path::new("web"));
         assert_eq!((used.cpu, used.tasks), (Duration::from_millis(1500), 3));
         assert_eq!((used.memory.working_set(), used.memory.limit), (700, None));
         assert_eq!(
             used.disk,
-            Disk {
+            DiskIoBytes {
                 read: 15,
                 written: 1
             }
@@ -521,7 +533,7 @@ mod tests {
 
     #[test]
     fn version_1_is_read() {
-        let root = written(&[
+        let root = create_fake_cgroup(&[
             ("cpuacct.usage", "2000\n"),
             ("memory.usage_in_bytes", "1000\n"),
             (
@@ -534,44 +546,47 @@ mod tests {
             ),
         ]);
         let at = || root.path().to_owned();
-        let all = Controllers::V1 {
+        let all = CgroupControllerMounts::V1 {
             cpu: at(),
             shares: at(),
             memory: at(),
             disk: at(),
             tasks: at(),
         };
-        let used = all.read(&Files::default(), Path::new("web"));
-        assert_eq!(used.cpu, all.cpu(&Files::default(), Path::new("web")));
+        let used = all.read_usage(&OpenFileCache::default(), Path::new("web"));
+        assert_eq!(
+            used.cpu,
+            all.read_cpu_time(&OpenFileCache::default(), Path::new("web"))
+        );
         assert_eq!((used.memory.working_set(), used.memory.limit), (700, None));
         assert_eq!(
             used.disk,
-            Disk {
+            DiskIoBytes {
                 read: 4096,
                 written: 1
             }
         );
         assert_eq!(
-            all.read(&Files::default(), Path::new("gone")),
-            super::Usage::default()
+            all.read_usage(&OpenFileCache::default(), Path::new("gone")),
+            super::CgroupUsage::default()
         );
     }
 
     #[test]
     fn devices_are_told_apart() {
         let text = "8:0 rbytes=10 wbytes=1 rios=2 wios=3 dbytes=0 dios=0\n259:1 rbytes=5\n";
-        let first = Device {
+        let first = BlockDeviceIo {
             number: (8, 0),
             read: 10,
             written: 1,
             reads: 2,
             writes: 3,
         };
-        let second = Device {
+        let second = BlockDeviceIo {
             number: (259, 1),
             read: 5,
-            ..Device::default()
+            ..BlockDeviceIo::default()
         };
-        assert_eq!(devices_v2(text), [first, second]);
+        assert_eq!(parse_per_device_io_v2(text), [first, second]);
     }
 }

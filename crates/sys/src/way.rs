@@ -7,10 +7,10 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, Rou
 use nix::errno::Errno;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::route::ip_of;
+use crate::route::route_address_to_ip;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Way {
+pub struct RouteLookup {
     pub link: u32,
     /// The address it leaves with, if nothing else is asked for.
     pub source: Option<IpAddr>,
@@ -24,33 +24,37 @@ pub struct Way {
 ///
 /// # Errors
 /// ENETUNREACH or EHOSTUNREACH if there is none, or another refusal.
-pub fn get(netlink: &mut NetlinkSocket, to: IpAddr, link: Option<u32>) -> KernelResult<Way> {
+pub fn find_route(
+    netlink: &mut NetlinkSocket,
+    to: IpAddr,
+    link: Option<u32>,
+) -> KernelResult<RouteLookup> {
     let mut message = RouteMessage::default();
     message.header.address_family = to.into();
     message.header.destination_prefix_length = if to.is_ipv4() { 32 } else { 128 };
     message.attributes = vec![RouteAttribute::Destination(to.into())];
     message.attributes.extend(link.map(RouteAttribute::Oif));
-    let answers = netlink.get(&RouteNetlinkMessage::GetRoute(message))?;
+    let answers = netlink.get_object(&RouteNetlinkMessage::GetRoute(message))?;
     let found = answers.into_iter().find_map(|answer| match answer {
-        RouteNetlinkMessage::NewRoute(message) => Some(read(&message)),
+        RouteNetlinkMessage::NewRoute(message) => Some(parse_route_reply(&message)),
         _ => None,
     });
     found.flatten().ok_or_else(|| Errno::ENETUNREACH.into())
 }
 
 /// None of a route that lets nothing pass: IPv6 answers with one of type unreachable.
-fn read(message: &RouteMessage) -> Option<Way> {
+fn parse_route_reply(message: &RouteMessage) -> Option<RouteLookup> {
     let own = [RouteType::Local, RouteType::Anycast].contains(&message.header.kind);
     let passes = own || [RouteType::Unicast, RouteType::Multicast].contains(&message.header.kind);
-    let mut way = Way {
+    let mut way = RouteLookup {
         is_own: own,
-        ..Way::default()
+        ..RouteLookup::default()
     };
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Oif(index) => way.link = *index,
-            RouteAttribute::PrefSource(address) => way.source = ip_of(address),
-            RouteAttribute::Gateway(address) => way.gateway = ip_of(address),
+            RouteAttribute::PrefSource(address) => way.source = route_address_to_ip(address),
+            RouteAttribute::Gateway(address) => way.gateway = route_address_to_ip(address),
             RouteAttribute::Metrics(metrics) => {
                 way.mtu = metrics.iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),

@@ -6,9 +6,9 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 
-use crate::netlink::attribute::{Writer, attribute, number};
-use crate::netlink::generic::{GENLMSGHDR, open};
-use crate::netlink::{KernelResult, NetlinkSocket, Request};
+use crate::netlink::attribute::{AttributeWriter, find_attribute, parse_u32};
+use crate::netlink::generic::{GENLMSGHDR_BYTES, open_family};
+use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 
 // From linux/nl80211.h.
 const NL80211_CMD_GET_INTERFACE: u8 = 5;
@@ -18,31 +18,31 @@ const NL80211_ATTR_IFINDEX: u16 = 3;
 const NL80211_ATTR_NETNS_FD: u16 = 219;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Interface {
+pub struct WirelessInterface {
     /// The number of its radio: the same in every namespace.
     pub radio: u32,
     pub index: u32,
 }
 
-pub struct Radios {
+pub struct Nl80211Socket {
     netlink: NetlinkSocket,
     family: u16,
 }
 
-impl Radios {
+impl Nl80211Socket {
     /// Opens it; none if the kernel has nothing wireless.
     pub fn open() -> KernelResult<Option<Self>> {
-        Ok(open("nl80211")?.map(|(netlink, family)| Self { netlink, family }))
+        Ok(open_family("nl80211")?.map(|(netlink, family)| Self { netlink, family }))
     }
 
-    pub fn interfaces(&mut self) -> KernelResult<Vec<Interface>> {
+    pub fn list_interfaces(&mut self) -> KernelResult<Vec<WirelessInterface>> {
         let body = [NL80211_CMD_GET_INTERFACE, 0, 0, 0];
-        let request = Request::new(self.family, NLM_F_DUMP, &body);
-        self.netlink.ask(request, |answer| {
-            let all = answer.get(GENLMSGHDR..)?;
-            Some(Interface {
-                radio: number(attribute(all, NL80211_ATTR_WIPHY)?)?,
-                index: number(attribute(all, NL80211_ATTR_IFINDEX)?)?,
+        let request = NetlinkRequest::new(self.family, NLM_F_DUMP, &body);
+        self.netlink.send_request(request, |answer| {
+            let all = answer.get(GENLMSGHDR_BYTES..)?;
+            Some(WirelessInterface {
+                radio: parse_u32(find_attribute(all, NL80211_ATTR_WIPHY)?)?,
+                index: parse_u32(find_attribute(all, NL80211_ATTR_IFINDEX)?)?,
             })
         })
     }
@@ -50,11 +50,11 @@ impl Radios {
     /// Moves a radio of this namespace to another one, with all its interfaces; each that
     /// has a name which is taken there becomes the first free `wlanN`
     /// (`cfg80211_switch_netns` in net/wireless/core.c).
-    pub fn set_netns(&mut self, radio: u32, netns: BorrowedFd<'_>) -> KernelResult<()> {
-        let mut body = Writer::after(&[NL80211_CMD_SET_WIPHY_NETNS, 0, 0, 0]);
+    pub fn move_radio_to_netns(&mut self, radio: u32, netns: BorrowedFd<'_>) -> KernelResult<()> {
+        let mut body = AttributeWriter::with_header(&[NL80211_CMD_SET_WIPHY_NETNS, 0, 0, 0]);
         body.put(NL80211_ATTR_WIPHY, &radio.to_ne_bytes());
         body.put(NL80211_ATTR_NETNS_FD, &netns.as_raw_fd().to_ne_bytes());
-        let request = Request::new(self.family, NLM_F_ACK, &body.0);
-        self.netlink.batch(vec![request])
+        let request = NetlinkRequest::new(self.family, NLM_F_ACK, &body.0);
+        self.netlink.send_batch(vec![request])
     }
 }

@@ -2,23 +2,23 @@
 
 use std::collections::BTreeSet;
 
-use crate::flow_notes::HeldNote;
+use crate::flow_notes::FlowJournalEntry;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_host::lent::Lent;
-use netpipe_plan::router::stale::Stale;
-use netpipe_plan::router::{Item, names};
-use netpipe_plan::{RouterStep, Step, Within};
+use netpipe_host::lent::NatUndoState;
+use netpipe_plan::router::stale::StaleFirewallState;
+use netpipe_plan::router::{NetnsObject, names};
+use netpipe_plan::{RouterStep, Step, StepNetns};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::NetworkName;
 use netpipe_sys::sysctl;
 
 /// The networks whose faults are errors; those of other networks are warnings. None stands for all.
-pub(crate) type Focus<'a> = Option<&'a [NetworkName]>;
+pub(crate) type FatalErrorNetworkFilter<'a> = Option<&'a [NetworkName]>;
 
 #[derive(Debug)]
-pub(crate) struct Change {
+pub(crate) struct PlannedChange {
     /// The difference in words; none if an earlier one explains it.
     pub(crate) line: Option<String>,
     /// The network whose bridge it is about.
@@ -26,7 +26,7 @@ pub(crate) struct Change {
     pub(crate) steps: Result<Vec<Step>>,
 }
 
-impl Change {
+impl PlannedChange {
     pub(crate) fn new(line: String, steps: Vec<Step>) -> Self {
         Self {
             line: Some(line),
@@ -36,17 +36,21 @@ impl Change {
     }
 
     /// A change of a single step in a router, or in the host's NAT.
-    pub(crate) fn step(line: String, within: &Within, step: RouterStep) -> Self {
-        Self::new(line, vec![within.step(step)])
+    pub(crate) fn from_step(line: String, within: &StepNetns, step: RouterStep) -> Self {
+        Self::new(line, vec![within.wrap_step(step)])
     }
 
-    pub(crate) fn add(within: &Within, item: &Item) -> Self {
-        Self::step(item.missing(), within, RouterStep::Add(item.clone()))
+    pub(crate) fn for_missing_object(within: &StepNetns, item: &NetnsObject) -> Self {
+        Self::from_step(
+            item.format_missing_message(),
+            within,
+            RouterStep::Add(item.clone()),
+        )
     }
 
-    pub(crate) fn delete(within: &Within, item: &Item) -> Self {
+    pub(crate) fn for_extra_object(within: &StepNetns, item: &NetnsObject) -> Self {
         let line = format!("no record asks for {item}");
-        Self::step(line, within, RouterStep::Del(item.clone()))
+        Self::from_step(line, within, RouterStep::Del(item.clone()))
     }
 
     /// A change of a network's bridge, which may have failed to be planned. None without steps.
@@ -67,14 +71,14 @@ impl Change {
         })
     }
 
-    pub(crate) fn writes_table(&self) -> bool {
+    pub(crate) fn writes_nft_table(&self) -> bool {
         self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
     }
 
     /// Whether it creates the table of the access lists.
-    pub(crate) fn creates_lists(&self) -> bool {
+    pub(crate) fn creates_access_table(&self) -> bool {
         self.has_step(
-            |step| matches!(step, RouterStep::PatchTable(it, Stale::Holders(_)) if it.is_anew),
+            |step| matches!(step, RouterStep::PatchTable(it, StaleFirewallState::Holders(_)) if it.is_anew),
         )
     }
 
@@ -83,17 +87,16 @@ impl Change {
         steps.any(|step| matches!(step, Step::Router(_, step) if is_meant(step)))
     }
 
-    pub(crate) fn silent(self) -> Self {
+    pub(crate) fn without_description(self) -> Self {
         Self { line: None, ..self }
     }
 }
 
 /// Those of the wanted settings that this thread's namespace has. An optional one that the kernel lacks counts.
-pub(crate) fn settings(wanted: &BTreeSet<Item>) -> BTreeSet<Item> {
-    let is_set = |item: &&Item| match item {
-        Item::Setting { key, value, .. } => {
-            sysctl::get(key).map_or_else(|| Item::is_optional(key), |now| now == *value)
-        }
+pub(crate) fn find_sysctls_already_set(wanted: &BTreeSet<NetnsObject>) -> BTreeSet<NetnsObject> {
+    let is_set = |item: &&NetnsObject| match item {
+        NetnsObject::Setting { key, value, .. } => sysctl::get(key)
+            .map_or_else(|| NetnsObject::is_optional_sysctl(key), |now| now == *value),
         _ => false,
     };
     wanted.iter().filter(is_set).cloned().collect()
@@ -101,87 +104,98 @@ pub(crate) fn settings(wanted: &BTreeSet<Item>) -> BTreeSet<Item> {
 
 /// The differences of a scope, in the order in which they are applied.
 #[derive(Debug, Default)]
-pub struct Plan {
-    pub(crate) changes: Vec<Change>,
+pub struct ConvergePlan {
+    pub(crate) changes: Vec<PlannedChange>,
     /// NAT's note of what it has changed on other links, before the changes and after them.
-    pub(crate) lent: [Option<Lent>; 2],
+    pub(crate) lent: [Option<NatUndoState>; 2],
 }
 
-impl From<Vec<Change>> for Plan {
-    fn from(changes: Vec<Change>) -> Self {
+impl From<Vec<PlannedChange>> for ConvergePlan {
+    fn from(changes: Vec<PlannedChange>) -> Self {
         let lent = [None, None];
         Self { changes, lent }
     }
 }
 
-impl Plan {
+impl ConvergePlan {
     /// Whether the kernel is as wanted.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn has_nothing_to_apply(&self) -> bool {
         self.is_empty() && self.lent[0] == self.lent[1]
     }
 
     /// The differences in words.
-    pub fn lines(self) -> Vec<String> {
+    pub fn into_descriptions(self) -> Vec<String> {
         Vec::from_iter(self.changes.into_iter().filter_map(|change| change.line))
     }
 
     /// The commands that equal the steps.
-    pub fn commands(self) -> Vec<String> {
+    pub fn into_shell_commands(self) -> Vec<String> {
         let steps = self.changes.into_iter().flat_map(|change| change.steps);
-        steps.flatten().map(|step| step.command("")).collect()
+        steps
+            .flatten()
+            .map(|step| step.to_shell_command(""))
+            .collect()
     }
 
     /// Runs the changes, and returns whether there was anything to do. The note lists a thing from before it is
     /// made until after it is gone.
-    pub(crate) fn run(self, ctx: &Context, focus: Focus<'_>) -> Result<bool> {
-        if self.is_done() {
+    pub(crate) fn apply(self, ctx: &Context, focus: FatalErrorNetworkFilter<'_>) -> Result<bool> {
+        if self.has_nothing_to_apply() {
             return Ok(false);
         }
         let [before, after] = self.lent;
         let both = match (&before, &after) {
-            (Some(before), Some(after)) => Some(before.and(after)),
+            (Some(before), Some(after)) => Some(before.merged_with(after)),
             _ => before.clone().or_else(|| after.clone()),
         };
         if both != before {
-            Lent::write(ctx, both.as_ref())?;
+            NatUndoState::write_or_remove(ctx, both.as_ref())?;
         }
-        run(ctx, self.changes, focus)?;
+        apply_changes(ctx, self.changes, focus)?;
         if after != both {
-            Lent::write(ctx, after.as_ref())?;
+            NatUndoState::write_or_remove(ctx, after.as_ref())?;
         }
         Ok(true)
     }
 }
 
 /// Runs the changes in order. One that could not be planned fails after the others have run.
-fn run(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
+fn apply_changes(
+    ctx: &Context,
+    changes: Vec<PlannedChange>,
+    focus: FatalErrorNetworkFilter<'_>,
+) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
     }
     let steps = changes.iter().flat_map(|change| &change.steps).flatten();
-    let note = HeldNote::write(ctx, steps);
+    let note = FlowJournalEntry::write_for_steps(ctx, steps);
 
     let outcome = run_steps(ctx, changes, focus);
     if let Some(note) = note.filter(|_| outcome.is_err()) {
         // The first error tells more.
-        let _ = note.clean_up(ctx);
+        let _ = note.delete_stale_flows(ctx);
     }
     outcome
 }
 
-fn run_steps(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
-    let mut host = ctx.host_netlink()?;
+fn run_steps(
+    ctx: &Context,
+    changes: Vec<PlannedChange>,
+    focus: FatalErrorNetworkFilter<'_>,
+) -> Result<()> {
+    let mut host = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
     let mut outcome = Ok(());
-    for Change { network, steps, .. } in changes {
+    for PlannedChange { network, steps, .. } in changes {
         let is_aside = matches!((focus, network), (Some(all), Some(own)) if !all.contains(&own));
         match steps {
-            Ok(steps) => match executor.run(&steps) {
-                Err(_) if is_for_lost_port(&steps) => {}
+            Ok(steps) => match executor.run_steps(&steps) {
+                Err(_) if is_for_deleted_port(&steps) => {}
                 done => done?,
             },
             Err(error) if is_aside => ctx.warn_once(format!("{error}; see `netpipe check`")),
@@ -193,15 +207,15 @@ fn run_steps(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()
 
 /// Whether the steps are for a container's port that no longer exists. The kernel deletes a port with its
 /// container's namespace, and no lock prevents that.
-fn is_for_lost_port(steps: &[Step]) -> bool {
-    let [Step::Router(Within::Router(router), step)] = steps else {
+fn is_for_deleted_port(steps: &[Step]) -> bool {
+    let [Step::Router(StepNetns::Router(router), step)] = steps else {
         return false;
     };
     let (RouterStep::Add(item) | RouterStep::Del(item)) = &**step else {
         return false;
     };
-    let link = item.link();
-    let Some(port) = link.filter(|link| !names::is_routers_own(link.as_str())) else {
+    let link = item.link_name();
+    let Some(port) = link.filter(|link| !names::is_infrastructure_ifname(link.as_str())) else {
         return false;
     };
     let Ok(Some(mut router)) = OpenRouter::open(router) else {

@@ -1,6 +1,6 @@
 //! Brings the hub, the host's NAT and the tenants' routers to the state that the records ask for.
 //!
-//! Callers use [`plan`] and [`converge`]; nothing else changes a router.
+//! Callers use [`plan_convergence`] and [`converge`]; nothing else changes a router.
 //!
 //! Locks are taken in the order links, routes, services. The hub's rules
 //! come before any tunnel, and before NAT, which would let a container send as this host. NAT's rules come before
@@ -12,28 +12,28 @@
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 
-use crate::change::{Change, Focus, Plan};
+use crate::change::{ConvergePlan, FatalErrorNetworkFilter, PlannedChange};
 use crate::mesh::model::MeshChange;
 use crate::nat::uplinks;
-use crate::ports::wanted::has_elements;
+use crate::ports::wanted::has_published_ports;
 use crate::ports::{bound, every_host};
 use crate::reused;
-use crate::router::compare::Leeway;
+use crate::router::compare::RouterPlanMode;
 use crate::router::leg;
-use crate::served::{Named, Networks};
+use crate::served::{ManagedNetworks, NamedNetworkSpec};
 use crate::{access, flow_notes, host_member, hub, lookup, nat, router, services, tables};
-use netpipe_base::{Kind, Result};
+use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_exec::overlay;
 use netpipe_host::lent;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Attachment, NetworkName, NetworkSpec, TenantName};
-use netpipe_sys::lock::Lock;
+use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, TenantName};
+use netpipe_sys::lock::FileLock;
 
 /// A scope that `check` reports on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum ConvergeComponent {
     /// The hub of a fabric, with the host's rules for the transport.
     Hub,
     /// The host's NAT table, forwarding switches, and gateways on bridges.
@@ -45,10 +45,10 @@ pub enum Part {
 
 /// What to converge. A scope that concerns no router and no NAT takes no lock.
 #[derive(Debug, Clone, Copy)]
-pub enum Scope<'a> {
+pub enum ConvergeScope<'a> {
     /// All parts. The fault of one tenant or network is only a warning.
     Host,
-    Part(&'a Part),
+    Part(&'a ConvergeComponent),
     /// What a killed removal of networks may have left: the existing routers, and NAT.
     Leftovers,
     /// A router, if nothing needs it. With `force`, containers on a router without networks do not count.
@@ -59,7 +59,7 @@ pub enum Scope<'a> {
     /// The host's NAT, if no network needs it.
     UnusedNat,
     /// The gateway that an attachment needs before it can be made.
-    ForRequest(&'a Attachment),
+    ForRequest(&'a AttachRequest),
     /// The gateway and the published ports of a recorded attachment.
     ForRecord(&'a AttachmentRecord),
     /// The host's own addresses, routes, tunnels or forwarding have changed.
@@ -67,7 +67,7 @@ pub enum Scope<'a> {
     /// An engine's published ports, or its address for the host, may have changed.
     HostGateway,
     /// The records of networks have changed from the first list to the second. Each is of one tenant, or of none.
-    Networks(&'a [Named], &'a [Named]),
+    Networks(&'a [NamedNetworkSpec], &'a [NamedNetworkSpec]),
     /// The records of these attachments have been written, and their links are about to be created.
     NewAttachments(&'a [&'a AttachmentRecord]),
     /// The links of these attachments have been created or repaired.
@@ -90,36 +90,43 @@ pub enum Scope<'a> {
 
 /// How much of a router's access lists and services a comparison reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Depth {
+pub enum ComparisonDepth {
     /// Only the parts that belong to no attachment, unless these differ.
     Frame,
     Whole,
 }
 
 /// Compares a part with the records. It changes nothing and takes no lock.
-pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
-    plan_to(ctx, part, Depth::Whole)
+pub fn plan_convergence(ctx: &Context, part: &ConvergeComponent) -> Result<ConvergePlan> {
+    plan_convergence_to_depth(ctx, part, ComparisonDepth::Whole)
 }
 
 /// The same to a given depth.
-pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
+pub fn plan_convergence_to_depth(
+    ctx: &Context,
+    part: &ConvergeComponent,
+    depth: ComparisonDepth,
+) -> Result<ConvergePlan> {
     let leeway = match depth {
-        Depth::Frame => Leeway::Frame,
-        Depth::Whole => Leeway::None,
+        ComparisonDepth::Frame => RouterPlanMode::Frame,
+        ComparisonDepth::Whole => RouterPlanMode::None,
     };
-    let served = || lookup::networks(ctx);
+    let served = || lookup::read_managed_networks(ctx);
     Ok(match part {
-        Part::Hub => hub::compare::plan(ctx)?.into(),
-        Part::Nat => {
-            let mut plan = nat::compare::plan(ctx, &served()?, true)?;
-            if flow_notes::has_abandoned(ctx) {
+        ConvergeComponent::Hub => hub::compare::plan_hub_changes(ctx)?.into(),
+        ConvergeComponent::Nat => {
+            let mut plan = nat::compare::plan_nat_changes(ctx, &served()?, true)?;
+            if flow_notes::has_abandoned_entries(ctx) {
                 let line = "an interrupted command has left connections with their old translation";
-                plan.changes.push(Change::new(line.into(), Vec::new()));
+                plan.changes
+                    .push(PlannedChange::new(line.into(), Vec::new()));
             }
             plan
         }
-        Part::Member => host_member::compare::plan(ctx)?.into(),
-        Part::Router(name) => router::compare::plan(ctx, &served()?, name, &[], leeway)?.into(),
+        ConvergeComponent::Member => host_member::compare::plan_host_member_changes(ctx)?.into(),
+        ConvergeComponent::Router(name) => {
+            router::compare::plan_router_changes(ctx, &served()?, name, &[], leeway)?.into()
+        }
     })
 }
 
@@ -127,65 +134,86 @@ pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
 ///
 /// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
 /// those of links only with [`Scope::NewAttachments`], [`Scope::Linked`] and [`Scope::Attachments`].
-pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
+pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // This comes first, so that no freed address or port is used again while flows still lead there.
-    let has_cleaned_up = flow_notes::finish_abandoned(ctx)?;
+    let has_cleaned_up = flow_notes::finish_abandoned_cleanups(ctx)?;
     Ok(converge_scope(ctx, scope)? || has_cleaned_up)
 }
 
-fn converge_scope(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
+fn converge_scope(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
-        Scope::Host => host(ctx),
-        Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| hub::compare::run(ctx)),
-        Scope::Part(Part::Nat) => whole_nat(ctx, None),
-        Scope::Part(Part::Member) => host_member::compare::run(ctx),
-        Scope::Part(Part::Router(name)) => gateways(ctx, Some(name), None, &[], Leeway::None),
-        Scope::Leftovers => {
-            Ok(routers(ctx, lookup::routers(ctx)?)? | converge(ctx, Scope::HostRouting)?)
+        ConvergeScope::Host => converge_whole_host(ctx),
+        ConvergeScope::Part(ConvergeComponent::Hub) => ctx
+            .lock_routes()
+            .and_then(|_lock| hub::compare::converge_hub(ctx)),
+        ConvergeScope::Part(ConvergeComponent::Nat) => converge_host_nat(ctx, None),
+        ConvergeScope::Part(ConvergeComponent::Member) => {
+            host_member::compare::converge_host_member(ctx)
         }
-        Scope::UnusedRouter { tenant, force } => unused_router(ctx, tenant, force),
-        Scope::UnusedNat => {
-            let served = lookup::networks(ctx)?;
-            let is_left = !served.nat().is_needed() && nat_differs(ctx, &served)?;
-            Ok(is_left && gateways(ctx, None, None, &[], Leeway::None)?)
+        ConvergeScope::Part(ConvergeComponent::Router(name)) => {
+            converge_nat_and_router(ctx, Some(name), None, &[], RouterPlanMode::None)
         }
-        Scope::ForRequest(request) => for_request(ctx, request),
-        Scope::ForRecord(record) => for_record(ctx, record),
-        Scope::HostRouting if lent::exists(ctx) => {
-            Ok(whole_nat(ctx, Some(&[]))? | access::host_addresses(ctx)?)
+        ConvergeScope::Leftovers => Ok(converge_routers(
+            ctx,
+            lookup::list_tenants_with_router(ctx)?,
+        )? | converge(ctx, ConvergeScope::HostRouting)?),
+        ConvergeScope::UnusedRouter { tenant, force } => {
+            remove_router_if_unused(ctx, tenant, force)
         }
-        Scope::HostRouting => {
-            Ok(ctx.overlay().is_some() && converge(ctx, Scope::Part(&Part::Hub))?)
+        ConvergeScope::UnusedNat => {
+            let served = lookup::read_managed_networks(ctx)?;
+            let is_left = !served.nat_config().is_needed() && has_nat_drift(ctx, &served)?;
+            Ok(is_left && converge_nat_and_router(ctx, None, None, &[], RouterPlanMode::None)?)
         }
-        Scope::HostGateway => host_gateway(ctx, &[]),
-        Scope::Networks(before, after) => networks(ctx, before, after),
-        Scope::NewAttachments(all) => {
-            let changed = missing_routers(ctx, all)? | members(ctx, all)?;
-            let changed = changed | reused::block(ctx, all)? | access::attachments(ctx, all, true)?;
-            Ok(changed | services::attachments(ctx, all)? | elements(ctx, all)?)
+        ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
+        ConvergeScope::ForRecord(record) => converge_for_attachment(ctx, record),
+        ConvergeScope::HostRouting if lent::state_file_exists(ctx) => {
+            Ok(converge_host_nat(ctx, Some(&[]))? | access::converge_host_address_sets(ctx)?)
         }
-        Scope::Linked(all) => Ok(members(ctx, all)? | services::attachments(ctx, all)?),
-        Scope::Attachments(all) => {
-            let changed = access::attachments(ctx, all, false)? | services::attachments(ctx, all)?;
-            Ok(changed | elements(ctx, all)? | members(ctx, all)?)
+        ConvergeScope::HostRouting => Ok(ctx.fabric_overlay().is_some()
+            && converge(ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?),
+        ConvergeScope::HostGateway => converge_host_gateway(ctx, &[]),
+        ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
+        ConvergeScope::NewAttachments(all) => {
+            let changed =
+                create_missing_routers(ctx, all)? | converge_host_member_if_affected(ctx, all)?;
+            let changed = changed
+                | reused::block_reused_addresses(ctx, all)?
+                | access::converge_attachments(ctx, all, true)?;
+            Ok(changed
+                | services::converge_attachments(ctx, all)?
+                | converge_port_forwards(ctx, all)?)
         }
-        Scope::Renamed(before, after) => {
-            Ok(access::renamed(ctx, before, after)? | reused::renamed(ctx, after)?)
+        ConvergeScope::Linked(all) => {
+            Ok(converge_host_member_if_affected(ctx, all)?
+                | services::converge_attachments(ctx, all)?)
         }
-        Scope::Backends(all) => services::attachments(ctx, all),
-        Scope::Leaving(record) => services::leave(ctx, record),
-        Scope::Services => services::converge_all(ctx),
-        Scope::Mesh(tenant, all) => {
-            let changed = routes(ctx, tenant, all)? | access::follow(ctx, tenant, all)?;
-            Ok(changed | services::follow(ctx, tenant, all)?)
+        ConvergeScope::Attachments(all) => {
+            let changed = access::converge_attachments(ctx, all, false)?
+                | services::converge_attachments(ctx, all)?;
+            Ok(changed
+                | converge_port_forwards(ctx, all)?
+                | converge_host_member_if_affected(ctx, all)?)
+        }
+        ConvergeScope::Renamed(before, after) => {
+            Ok(access::converge_renamed_attachment(ctx, before, after)?
+                | reused::unblock_if_same_owner(ctx, after)?)
+        }
+        ConvergeScope::Backends(all) => services::converge_attachments(ctx, all),
+        ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
+        ConvergeScope::Services => services::converge_all_routers(ctx),
+        ConvergeScope::Mesh(tenant, all) => {
+            let changed = apply_mesh_route_changes(ctx, tenant, all)?
+                | access::apply_remote_name_changes(ctx, tenant, all)?;
+            Ok(changed | services::apply_remote_changes(ctx, tenant, all)?)
         }
     }
 }
 
 /// Lets NAT follow a change of the host's links, addresses or routes: it has links with an address forward, and shares
 /// those switches with direct routes. A failure only warns, because that change works without it.
-pub fn follow_host_routing(ctx: &Context) {
-    if let Err(error) = converge(ctx, Scope::HostRouting) {
+pub fn sync_nat_with_host_routing(ctx: &Context) {
+    if let Err(error) = converge(ctx, ConvergeScope::HostRouting) {
         ctx.warn(format!(
             "cannot update the NAT settings: {error}; see `netpipe check`"
         ));
@@ -193,52 +221,63 @@ pub fn follow_host_routing(ctx: &Context) {
 }
 
 /// Sets the routes among these changes. One that fails does not hold up the others.
-fn routes(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
-    let (router, mut outcome) = (names::netns(tenant, ctx.store_id()?), Ok(false));
+fn apply_mesh_route_changes(
+    ctx: &Context,
+    tenant: &TenantName,
+    all: &[MeshChange],
+) -> Result<bool> {
+    let (router, mut outcome) = (names::router_netns_name(tenant, ctx.store_id()?), Ok(false));
     for change in all {
         if let MeshChange::Route(ip, route) = change {
-            outcome = outcome.and(overlay::follow(&router, *ip, route.as_ref()).map(|()| true));
+            outcome = outcome.and(
+                overlay::update_remote_container_route(&router, *ip, route.as_ref()).map(|()| true),
+            );
         }
     }
     outcome
 }
 
 /// Returns when no command is changing this part, so that a difference that remains is drift.
-pub fn await_commands(ctx: &Context, part: &Part) -> Result<()> {
+pub fn wait_for_running_commands(ctx: &Context, part: &ConvergeComponent) -> Result<()> {
     let tenant = match part {
-        Part::Hub | Part::Member => return ctx.lock_routes().map(drop),
-        Part::Nat => None,
-        Part::Router(tenant) => Some(tenant),
+        ConvergeComponent::Hub | ConvergeComponent::Member => return ctx.lock_routes().map(drop),
+        ConvergeComponent::Nat => None,
+        ConvergeComponent::Router(tenant) => Some(tenant),
     };
     // Between a record's change and that of its ports, an attach or a detach holds only its link's lock.
-    let published = ctx.registry()?.published()?;
+    let published = ctx.registry()?.attachments_publishing_ports()?;
     let busy = published.iter().filter(|record| record.is_unfinished());
     let links = busy.map(|record| &record.link).collect();
-    drop(ctx.lock_links(&mut ctx.host_netlink()?, &links)?);
-    lock(ctx, tenant, &[]).map(drop)
+    drop(ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?);
+    lock_and_read_networks(ctx, tenant, &[]).map(drop)
 }
 
-fn host(ctx: &Context) -> Result<bool> {
-    let changed = whole_nat(ctx, Some(&[]))? | routers(ctx, lookup::tenants(ctx)?)?;
-    Ok(changed | converge(ctx, Scope::Part(&Part::Hub))? | host_member::compare::run(ctx)?)
+fn converge_whole_host(ctx: &Context) -> Result<bool> {
+    let changed =
+        converge_host_nat(ctx, Some(&[]))? | converge_routers(ctx, lookup::list_tenants(ctx)?)?;
+    Ok(changed
+        | converge(ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?
+        | host_member::compare::converge_host_member(ctx)?)
 }
 
 /// Converges the host as a member, if one of these attachments is its own.
-fn members(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let is_meant = records.iter().any(|record| record.is_host());
-    Ok(is_meant && (host_member::compare::run(ctx)? | host_gateway(ctx, records)?))
+fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let is_meant = records.iter().any(|record| record.is_host_target());
+    Ok(is_meant
+        && (host_member::compare::converge_host_member(ctx)?
+            | converge_host_gateway(ctx, records)?))
 }
 
-fn host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
+fn converge_host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
-    host_member::compare::gateways(ctx, left)?.run(ctx, None)
+    host_member::compare::plan_host_gateway_changes(ctx, left)?.apply(ctx, None)
 }
 
-fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
+fn converge_routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
-        match gateways(ctx, Some(&tenant), None, &[], Leeway::None) {
-            Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
+        match converge_nat_and_router(ctx, Some(&tenant), None, &[], RouterPlanMode::None) {
+            Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
             done => changed |= done?,
@@ -248,119 +287,154 @@ fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
 }
 
 /// Removes the router of a tenant without networks, or in a fabric without containers on this host.
-fn unused_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
-    let served = lookup::networks(ctx)?;
+fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
+    let served = lookup::read_managed_networks(ctx)?;
     if !served.tenants.contains_key(tenant) {
-        let leeway = if force { Leeway::Force } else { Leeway::None };
-        return gateways(ctx, Some(tenant), None, &[], leeway);
+        let leeway = if force {
+            RouterPlanMode::Force
+        } else {
+            RouterPlanMode::None
+        };
+        return converge_nat_and_router(ctx, Some(tenant), None, &[], leeway);
     }
-    if !lookup::is_idle(ctx, &served, tenant)? {
+    if !lookup::is_router_unused(ctx, &served, tenant)? {
         return Ok(false);
     }
-    let (mut served, _locks) = lock(ctx, Some(tenant), &[])?;
-    if !lookup::is_idle(ctx, &served, tenant)? {
+    let (mut served, _locks) = lock_and_read_networks(ctx, Some(tenant), &[])?;
+    if !lookup::is_router_unused(ctx, &served, tenant)? {
         return Ok(false);
     }
-    let networks = served.networks_of(tenant);
+    let networks = served.networks_of_tenant(tenant);
     let gone = Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
     if let Some((router, number)) =
-        lookup::open_router(ctx, tenant)?.zip(served.tenants.remove(tenant))
+        lookup::open_router_netns(ctx, tenant)?.zip(served.tenants.remove(tenant))
     {
-        router::limit::remember(&router, number);
+        router::limit::save_drop_history(&router, number);
     }
-    let changes = router::compare::plan(ctx, &served, tenant, &gone, Leeway::None)?;
+    let changes =
+        router::compare::plan_router_changes(ctx, &served, tenant, &gone, RouterPlanMode::None)?;
     // A container without a record is on the router, or one whose namespace is about to end.
     if changes.iter().any(|change| change.steps.is_err()) {
         return Ok(false);
     }
-    Plan::from(changes).run(ctx, None)?;
-    leg::leave_bridges(ctx, &gone).map(|()| true)
+    ConvergePlan::from(changes).apply(ctx, None)?;
+    leg::delete_unused_bridges(ctx, &gone).map(|()| true)
 }
 
 /// If the gateway is there, a few requests to the kernel tell so, however many containers and tenants there are.
-fn for_request(ctx: &Context, request: &Attachment) -> Result<bool> {
+fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<bool> {
     let registry = ctx.registry()?;
     let named = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
     let candidates = match &request.network {
         Some(name) => Vec::from_iter(named(name)),
-        None if lent::exists(ctx) => registry.readable_networks()?,
+        None if lent::state_file_exists(ctx) => registry.readable_networks()?,
         None => Vec::new(),
     };
     let is_meant = |spec: &NetworkSpec| {
         let is_there =
             spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
-        spec.is_served() && (is_there || spec.is_routed() && request.network.is_some())
+        spec.is_managed() && (is_there || spec.is_routed() && request.network.is_some())
     };
     let mut changed = false;
     for (name, spec) in candidates.into_iter().filter(|(_, spec)| is_meant(spec)) {
-        let (served, tenant) = (lookup::networks(ctx)?, spec.tenant.as_ref());
+        let (served, tenant) = (lookup::read_managed_networks(ctx)?, spec.tenant.as_ref());
         let has_router = tenant.map_or(Ok(true), |name| {
-            router::compare::seems_whole(ctx, &served, name)
+            router::compare::looks_fully_created(ctx, &served, name)
         })?;
-        if !has_router || nat_differs(ctx, &served)? {
-            changed |= gateways(ctx, tenant, Some(&[name]), &[], Leeway::Make)?;
+        if !has_router || has_nat_drift(ctx, &served)? {
+            changed |=
+                converge_nat_and_router(ctx, tenant, Some(&[name]), &[], RouterPlanMode::Make)?;
         }
     }
     Ok(changed)
 }
 
-fn for_record(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn converge_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let (tenant, network) = (record.tenant.as_ref(), record.network.as_ref());
-    let Some(name) = network.filter(|_| tenant.is_some() || lent::exists(ctx)) else {
+    let Some(name) = network.filter(|_| tenant.is_some() || lent::state_file_exists(ctx)) else {
         return Ok(false);
     };
     let spec = ctx.registry()?.network(name)?;
-    if !spec.is_some_and(|spec| spec.is_served()) {
+    if !spec.is_some_and(|spec| spec.is_managed()) {
         return Ok(false);
     }
     // The agent, which has the cache, compares a router at its own events, and not for each of its containers.
     let followed = tenant.filter(|_| ctx.records.config().cache.is_some());
-    let seems_whole = |name| router::compare::seems_whole(ctx, &lookup::networks(ctx)?, name);
+    let seems_whole = |name| {
+        router::compare::looks_fully_created(ctx, &lookup::read_managed_networks(ctx)?, name)
+    };
     let changed = !followed.map_or(Ok(false), seems_whole)?
-        && gateways(ctx, tenant, Some(from_ref(name)), &[], Leeway::Repair)?;
-    Ok(changed | converge(ctx, Scope::Attachments(&[record]))?)
+        && converge_nat_and_router(
+            ctx,
+            tenant,
+            Some(from_ref(name)),
+            &[],
+            RouterPlanMode::Repair,
+        )?;
+    Ok(changed | converge(ctx, ConvergeScope::Attachments(&[record]))?)
 }
 
 /// A network that moves to another tenant leaves its old router first.
-fn networks(ctx: &Context, before: &[Named], after: &[Named]) -> Result<bool> {
-    let is_served = |(_, spec): &&Named| spec.is_served();
+fn converge_changed_networks(
+    ctx: &Context,
+    before: &[NamedNetworkSpec],
+    after: &[NamedNetworkSpec],
+) -> Result<bool> {
+    let is_served = |(_, spec): &&NamedNetworkSpec| spec.is_managed();
     let [mut gone, new] =
         [before, after].map(|all| Vec::from_iter(all.iter().filter(is_served).cloned()));
     let mut changed = false;
     let to = new.first().map(|(_, spec)| &spec.tenant);
     if let Some((_, old)) = gone.first().filter(|(_, old)| Some(&old.tenant) != to) {
-        changed = gateways(ctx, old.tenant.as_ref(), Some(&[]), &gone, Leeway::Force)?;
+        changed = converge_nat_and_router(
+            ctx,
+            old.tenant.as_ref(),
+            Some(&[]),
+            &gone,
+            RouterPlanMode::Force,
+        )?;
         gone.clear();
     }
     if let Some(tenant) = to {
         let names = Vec::from_iter(new.iter().map(|(name, _)| name.clone()));
-        changed |= gateways(ctx, tenant.as_ref(), Some(&names), &gone, Leeway::Force)?;
+        changed |= converge_nat_and_router(
+            ctx,
+            tenant.as_ref(),
+            Some(&names),
+            &gone,
+            RouterPlanMode::Force,
+        )?;
     }
     let is_tenants = before
         .iter()
         .chain(after)
         .any(|(_, it)| it.tenant.is_some());
-    if is_tenants && !host_member::compare::records(ctx)?.is_empty() {
-        changed |= host_member::compare::run(ctx)?;
+    if is_tenants && !host_member::compare::list_host_attachments(ctx)?.is_empty() {
+        changed |= host_member::compare::converge_host_member(ctx)?;
     }
     // The gateway of such a network is an address of the host.
     if before.iter().chain(after).any(|(_, spec)| spec.nat) {
-        changed |= access::host_addresses(ctx)?;
+        changed |= access::converge_host_address_sets(ctx)?;
     }
     Ok(changed)
 }
 
 /// In a fabric, a router may have been removed as idle just before an attachment's record was written.
-fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
     for record in records.iter().filter(|record| !record.detaching) {
-        if let (Some(tenant), Some(_)) = (&record.tenant, ctx.overlay())
-            && lookup::open_router(ctx, tenant)?.is_none()
+        if let (Some(tenant), Some(_)) = (&record.tenant, ctx.fabric_overlay())
+            && lookup::open_router_netns(ctx, tenant)?.is_none()
         {
             let _locks = [ctx.lock_routes()?, ctx.lock_services()?];
-            let changes =
-                router::compare::plan(ctx, &lookup::networks(ctx)?, tenant, &[], Leeway::Make)?;
-            changed |= run_tenant(ctx, tenant, changes, Some(&[]))?;
+            let changes = router::compare::plan_router_changes(
+                ctx,
+                &lookup::read_managed_networks(ctx)?,
+                tenant,
+                &[],
+                RouterPlanMode::Make,
+            )?;
+            changed |= apply_tenant_changes(ctx, tenant, changes, Some(&[]))?;
         }
     }
     Ok(changed)
@@ -368,8 +442,8 @@ fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
 
 /// Converges the tables in which these attachments, or those that they replace, have elements. The routers come
 /// first, so that the host sends nothing to a port that a router does not know yet.
-fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let records = records.iter().filter(|record| has_elements(record));
+fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let records = records.iter().filter(|record| has_published_ports(record));
     let records = records.flat_map(|record| [Some(*record), record.replaces.as_deref()]);
     let records = Vec::from_iter(records.flatten());
     let tenants = BTreeSet::from_iter(records.iter().map(|record| &record.tenant));
@@ -377,133 +451,145 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
         return Ok(false);
     }
     let _lock = ctx.lock_routes()?;
-    let served = lookup::networks(ctx)?;
-    let published = ctx.registry()?.published()?;
-    let (forwards, mut changes) = (served.forwards(&published), Vec::new());
+    let served = lookup::read_managed_networks(ctx)?;
+    let published = ctx.registry()?.attachments_publishing_ports()?;
+    let (forwards, mut changes) = (served.build_port_forwards(&published), Vec::new());
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
-            changes.extend(every_host::plan(ctx, &served, tenant)?);
+            changes.extend(every_host::plan_router_ingress_changes(
+                ctx, &served, tenant,
+            )?);
         }
-        changes.extend(router::compare::existing_table(
+        changes.extend(router::compare::plan_table_if_router_exists(
             ctx, &served, tenant, &forwards,
         )?);
     }
-    bound::follow(ctx, &published)?;
-    if tables::read(host_member::wanted::TABLE, false)?.is_some() {
-        changes.extend(host_member::compare::gateways(ctx, &[])?.changes);
+    bound::sync_bound_sockets(ctx, &published)?;
+    if tables::read_table(host_member::wanted::TABLE_NAME, false)?.is_some() {
+        changes.extend(host_member::compare::plan_host_gateway_changes(ctx, &[])?.changes);
     }
     // A router's new rules may depend on those of the host.
-    let changed = if changes.iter().any(Change::writes_table) {
-        run_router(ctx, changes, None)?
+    let changed = if changes.iter().any(PlannedChange::writes_nft_table) {
+        apply_hub_and_router_changes(ctx, changes, None)?
     } else {
-        Plan::from(changes).run(ctx, None)?
+        ConvergePlan::from(changes).apply(ctx, None)?
     };
     Ok(changed
-        | nat::compare::plan_ports(ctx, &served, &published, forwards.host)?.run(ctx, None)?)
+        | nat::compare::plan_published_port_changes(ctx, &served, &published, forwards.host)?
+            .apply(ctx, None)?)
 }
 
 /// Converges the host's NAT and a tenant's router. `gone` are networks whose links and bridges may be left.
-fn gateways(
+fn converge_nat_and_router(
     ctx: &Context,
     tenant: Option<&TenantName>,
-    focus: Focus<'_>,
-    gone: &[Named],
-    leeway: Leeway,
+    focus: FatalErrorNetworkFilter<'_>,
+    gone: &[NamedNetworkSpec],
+    leeway: RouterPlanMode,
 ) -> Result<bool> {
-    let (mut served, _locks) = lock(ctx, tenant, gone)?;
-    let has_moved = uplinks::settle(ctx, &mut served)?;
+    let (mut served, _locks) = lock_and_read_networks(ctx, tenant, gone)?;
+    let has_moved = uplinks::choose_and_store_range(ctx, &mut served)?;
     let new = focus.unwrap_or_default();
-    for name in new.iter().filter(|name| served.is_local_vlan(name)) {
+    for name in new.iter().filter(|name| served.is_host_local_vlan(name)) {
         ctx.warn(format!(
             "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
         ));
     }
     let nat = || -> Result<bool> {
-        Ok((has_moved || nat_differs(ctx, &served)?) && run_nat(ctx, &served, Some(new))?)
+        Ok((has_moved || has_nat_drift(ctx, &served)?)
+            && apply_hub_and_nat_changes(ctx, &served, Some(new))?)
     };
     let router = |name| {
-        let changes = router::compare::plan(ctx, &served, name, gone, leeway)?;
-        run_tenant(ctx, name, changes, focus)
+        let changes = router::compare::plan_router_changes(ctx, &served, name, gone, leeway)?;
+        apply_tenant_changes(ctx, name, changes, focus)
     };
     let changed = match tenant {
         None => nat()?,
-        Some(name) if served.tenants.contains_key(name) && served.nat().is_needed() => {
+        Some(name) if served.tenants.contains_key(name) && served.nat_config().is_needed() => {
             nat()? | router(name)?
         }
         Some(name) => router(name)? | nat()?,
     };
-    uplinks::release(ctx, &served)?;
-    leg::leave_bridges(ctx, gone)?;
+    uplinks::release_range_if_unused(ctx, &served)?;
+    leg::delete_unused_bridges(ctx, gone)?;
     for bridge in gone.iter().filter_map(|(_, spec)| spec.bridge.as_ref()) {
-        netpipe_host::bridge::owner::forget_automatic(ctx, bridge)?;
+        netpipe_host::bridge::owner::delete_if_auto_bridge_gone(ctx, bridge)?;
     }
     Ok(changed)
 }
 
 /// Converges the host's NAT with all published ports.
-fn whole_nat(ctx: &Context, focus: Focus<'_>) -> Result<bool> {
-    let (mut served, locks) = lock(ctx, None, &[])?;
-    let has_moved = uplinks::settle(ctx, &mut served)?;
-    let changed = run_nat(ctx, &served, focus)?;
-    uplinks::release(ctx, &served)?;
+fn converge_host_nat(ctx: &Context, focus: FatalErrorNetworkFilter<'_>) -> Result<bool> {
+    let (mut served, locks) = lock_and_read_networks(ctx, None, &[])?;
+    let has_moved = uplinks::choose_and_store_range(ctx, &mut served)?;
+    let changed = apply_hub_and_nat_changes(ctx, &served, focus)?;
+    uplinks::release_range_if_unused(ctx, &served)?;
     drop(locks);
     if has_moved {
-        routers(ctx, lookup::routers(ctx)?)?;
+        converge_routers(ctx, lookup::list_tenants_with_router(ctx)?)?;
     }
     Ok(changed || has_moved)
 }
 
 /// Locks the host's links of the NAT networks and of a tenant, then the routes, and for a tenant the services.
 /// Returns the networks as they are under the locks.
-fn lock(
+fn lock_and_read_networks(
     ctx: &Context,
     tenant: Option<&TenantName>,
-    gone: &[Named],
-) -> Result<(Networks, Vec<Lock>)> {
-    let served = lookup::networks(ctx)?;
+    gone: &[NamedNetworkSpec],
+) -> Result<(ManagedNetworks, Vec<FileLock>)> {
+    let served = lookup::read_managed_networks(ctx)?;
     let specs = gone.iter().map(|(_, spec)| spec);
     let specs = specs.chain(served.networks.values());
     let specs = specs.filter(|spec| spec.nat || spec.tenant.as_ref() == tenant);
     let number = tenant.and_then(|name| served.tenants.get(name));
-    let uplink = number.copied().map(names::uplink);
+    let uplink = number.copied().map(names::host_uplink_ifname);
     let bridges = specs.filter_map(|spec| spec.bridge.as_ref());
     let links = bridges.chain(&uplink).collect();
-    let (mut locks, _) = ctx.lock_links(&mut ctx.host_netlink()?, &links)?;
+    let (mut locks, _) = ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?;
     locks.push(ctx.lock_routes()?);
     locks.extend(tenant.map(|_| ctx.lock_services()).transpose()?);
-    Ok((lookup::networks(ctx)?, locks))
+    Ok((lookup::read_managed_networks(ctx)?, locks))
 }
 
 /// Whether NAT differs in more than its published ports and tunnels. It reads no attachment.
-fn nat_differs(ctx: &Context, served: &Networks) -> Result<bool> {
-    Ok(!nat::compare::plan(ctx, served, false)?.is_done())
+fn has_nat_drift(ctx: &Context, served: &ManagedNetworks) -> Result<bool> {
+    Ok(!nat::compare::plan_nat_changes(ctx, served, false)?.has_nothing_to_apply())
 }
 
-fn run_tenant(
+fn apply_tenant_changes(
     ctx: &Context,
     tenant: &TenantName,
-    changes: Vec<Change>,
-    focus: Focus<'_>,
+    changes: Vec<PlannedChange>,
+    focus: FatalErrorNetworkFilter<'_>,
 ) -> Result<bool> {
-    let creates_lists = changes.iter().any(Change::creates_lists);
-    let changed = run_router(ctx, changes, focus);
-    let caught_up = creates_lists.then(|| access::catch_up(ctx, tenant));
+    let creates_lists = changes.iter().any(PlannedChange::creates_access_table);
+    let changed = apply_hub_and_router_changes(ctx, changes, focus);
+    let caught_up = creates_lists.then(|| access::reconverge_new_table(ctx, tenant));
     changed.and_then(|changed| caught_up.transpose().map(|_| changed))
 }
 
-fn run_router(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<bool> {
-    if ctx.overlay().is_some() && !changes.is_empty() {
-        hub::compare::run(ctx)?;
+fn apply_hub_and_router_changes(
+    ctx: &Context,
+    changes: Vec<PlannedChange>,
+    focus: FatalErrorNetworkFilter<'_>,
+) -> Result<bool> {
+    if ctx.fabric_overlay().is_some() && !changes.is_empty() {
+        hub::compare::converge_hub(ctx)?;
     }
-    Plan::from(changes).run(ctx, focus)
+    ConvergePlan::from(changes).apply(ctx, focus)
 }
 
-fn run_nat(ctx: &Context, served: &Networks, focus: Focus<'_>) -> Result<bool> {
-    let mut changed = ctx.overlay().is_some() && hub::compare::run(ctx)?;
-    changed |= nat::compare::plan(ctx, served, true)?.run(ctx, focus)?;
+fn apply_hub_and_nat_changes(
+    ctx: &Context,
+    served: &ManagedNetworks,
+    focus: FatalErrorNetworkFilter<'_>,
+) -> Result<bool> {
+    let mut changed = ctx.fabric_overlay().is_some() && hub::compare::converge_hub(ctx)?;
+    changed |= nat::compare::plan_nat_changes(ctx, served, true)?.apply(ctx, focus)?;
     // A bridge that has lost its gateway in the first round need not forward any longer.
-    if nat_differs(ctx, served)? {
-        changed |= nat::compare::plan(ctx, served, true)?.run(ctx, focus)?;
+    if has_nat_drift(ctx, served)? {
+        changed |= nat::compare::plan_nat_changes(ctx, served, true)?.apply(ctx, focus)?;
     }
     Ok(changed)
 }

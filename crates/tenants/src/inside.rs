@@ -2,38 +2,41 @@
 
 use std::collections::BTreeSet;
 
-use crate::change::{self, Change};
+use crate::change::{self, PlannedChange};
 use netpipe_base::Result;
-use netpipe_plan::router::{Item, Tunnel, names};
-use netpipe_plan::{RouterStep, Step, Within};
-use netpipe_resolve::router::Contents;
+use netpipe_plan::router::{NetnsObject, OverlayTunnel, names};
+use netpipe_plan::{RouterStep, Step, StepNetns};
+use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::IfName;
-use netpipe_sys::addr::Address;
-use netpipe_sys::link::Snooping;
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::link::MulticastSnooping;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns_file;
 
-pub(crate) fn is_given(address: &Address) -> bool {
-    !address.is_automatic() && !address.ip.ip().is_loopback()
+pub(crate) fn is_configured_address(address: &InterfaceAddress) -> bool {
+    !address.is_ipv6_link_local() && !address.ip.ip().is_loopback()
 }
 
 /// The change that makes a missing namespace.
-pub(crate) fn namespace(name: &str) -> Change {
+pub(crate) fn plan_netns_creation(name: &str) -> PlannedChange {
     let old = netns_file::exists(name).then(|| Step::DelNetns { name: name.into() });
     let steps = old
         .into_iter()
         .chain([Step::AddNetns { name: name.into() }]);
     let line = format!("its network namespace `{name}` is missing");
-    Change::new(line, steps.collect())
+    PlannedChange::new(line, steps.collect())
 }
 
 /// The names of the links that `is_meant` picks.
-pub(crate) fn links(there: &Contents, is_meant: fn(&str) -> bool) -> BTreeSet<IfName> {
+pub(crate) fn link_names_matching(
+    there: &RouterNetlinkDump,
+    is_meant: fn(&str) -> bool,
+) -> BTreeSet<IfName> {
     let links = there.links.values().filter(|link| is_meant(&link.name));
     links.filter_map(|link| link.name.parse().ok()).collect()
 }
 
-fn items(there: &Contents) -> BTreeSet<Item> {
+fn list_existing_objects(there: &RouterNetlinkDump) -> BTreeSet<NetnsObject> {
     let name = |index: u32| there.links.get(&index)?.name.parse::<IfName>().ok();
     let mut all = BTreeSet::new();
     for link in there.links.values() {
@@ -41,73 +44,80 @@ fn items(there: &Contents) -> BTreeSet<Item> {
             continue;
         };
         let master = link.master.and_then(name);
-        all.extend(master.map(|bridge| Item::Master(own.clone(), bridge)));
-        all.extend(link.is_bridge().then(|| Item::Bridge(own.clone())));
-        let floods = link.is_bridge() && link.snooping == Snooping::Off;
-        all.extend(floods.then(|| Item::NoSnooping(own.clone())));
-        let is_uplink = link.name == names::UPLINK;
-        all.extend(is_uplink.then(|| Item::Mtu(own.clone(), link.mtu)));
-        all.extend(link.up.then_some(Item::Up(own)));
+        all.extend(master.map(|bridge| NetnsObject::Master(own.clone(), bridge)));
+        all.extend(link.is_bridge().then(|| NetnsObject::Bridge(own.clone())));
+        let floods = link.is_bridge() && link.snooping == MulticastSnooping::Off;
+        all.extend(floods.then(|| NetnsObject::NoSnooping(own.clone())));
+        let is_uplink = link.name == names::ROUTER_UPLINK_IFNAME;
+        all.extend(is_uplink.then(|| NetnsObject::Mtu(own.clone(), link.mtu)));
+        all.extend(link.up.then_some(NetnsObject::Up(own)));
     }
-    let addresses = there.addresses.iter().filter(|address| is_given(address));
-    all.extend(addresses.filter_map(|held| Some(Item::Address(name(held.link)?, held.ip))));
+    let addresses = there
+        .addresses
+        .iter()
+        .filter(|address| is_configured_address(address));
+    all.extend(addresses.filter_map(|held| Some(NetnsObject::Address(name(held.link)?, held.ip))));
     all.extend(there.routes.iter().filter_map(|route| {
         let link = route
             .link
             .map_or(Some(None), |index| name(index).map(Some))?;
-        Some(Item::Route(route.on(link)))
+        Some(NetnsObject::Route(route.with_link(link)))
     }));
     all.extend(there.marked.iter().filter_map(|(mark, route)| {
-        Some(Item::MarkedRoute(*mark, route.on(Some(name(route.link?)?))))
+        Some(NetnsObject::MarkedRoute(
+            *mark,
+            route.with_link(Some(name(route.link?)?)),
+        ))
     }));
     let (fdb, neighbours) = (there.fdb.iter(), there.neighbours.iter());
-    all.extend(fdb.filter_map(|(link, mac, to)| Some(Item::Fdb(name(*link)?, *mac, *to))));
+    all.extend(fdb.filter_map(|(link, mac, to)| Some(NetnsObject::Fdb(name(*link)?, *mac, *to))));
     all.extend(
-        neighbours.filter_map(|(link, ip, mac)| Some(Item::Neighbour(name(*link)?, *ip, *mac))),
+        neighbours
+            .filter_map(|(link, ip, mac)| Some(NetnsObject::Neighbour(name(*link)?, *ip, *mac))),
     );
     all
 }
 
 /// Whether an item must be deleted before a wanted address is added.
-fn obstructs_address(item: &Item, wanted: &BTreeSet<Item>) -> bool {
-    let obstructs = |other: &Item| match (item, other) {
+fn obstructs_address(item: &NetnsObject, wanted: &BTreeSet<NetnsObject>) -> bool {
+    let obstructs = |other: &NetnsObject| match (item, other) {
         // A link cannot have one IPv6 address with two prefix lengths, and the first IPv4 address of a subnet takes
         // the later ones along when it goes (`__inet_del_ifa` in net/ipv4/devinet.c).
-        (Item::Address(link, old), Item::Address(on, new)) => {
+        (NetnsObject::Address(link, old), NetnsObject::Address(on, new)) => {
             let is_same_subnet = old.prefix() == new.prefix() && old.contains(new.ip());
             on == link && (old.is_ipv6() && new.ip() == old.ip() || old.is_ipv4() && is_same_subnet)
         }
         // The new route to the subnet would replace this one, and leave the kernel's beside it.
-        (Item::Route(old), Item::Address(_, new)) => {
-            old.link.is_none() && old.to == names::prefixed(new.network(), new.prefix())
+        (NetnsObject::Route(old), NetnsObject::Address(_, new)) => {
+            old.link.is_none() && old.to == names::ip_with_prefix_len(new.network(), new.prefix())
         }
         _ => false,
     };
-    let may_obstruct = matches!(item, Item::Address(..)) || item.link().is_none();
+    let may_obstruct = matches!(item, NetnsObject::Address(..)) || item.link_name().is_none();
     may_obstruct && !wanted.contains(item) && wanted.iter().any(obstructs)
 }
 
-pub(crate) struct Comparison {
-    within: Within,
-    pub wanted: BTreeSet<Item>,
-    has: BTreeSet<Item>,
+pub(crate) struct NetnsDiff {
+    within: StepNetns,
+    pub wanted: BTreeSet<NetnsObject>,
+    has: BTreeSet<NetnsObject>,
     /// The links that are made anew, and so have nothing.
     pub new: BTreeSet<IfName>,
 }
 
-impl Comparison {
+impl NetnsDiff {
     pub fn new(
         name: &str,
-        wanted: BTreeSet<Item>,
+        wanted: BTreeSet<NetnsObject>,
         netns: Option<&Netns>,
-        there: &Contents,
+        there: &RouterNetlinkDump,
     ) -> Result<Self> {
-        let mut has = items(there);
+        let mut has = list_existing_objects(there);
         if let Some(netns) = netns {
-            has.extend(netns.run(|| change::settings(&wanted))?);
+            has.extend(netns.run_inside(|| change::find_sysctls_already_set(&wanted))?);
         }
         Ok(Self {
-            within: Within::Router(name.into()),
+            within: StepNetns::Router(name.into()),
             wanted,
             has,
             new: BTreeSet::new(),
@@ -115,18 +125,22 @@ impl Comparison {
     }
 
     /// The settings of the namespace. They come first, because new links copy them.
-    pub fn settings(&self) -> Vec<Change> {
+    pub fn plan_global_sysctls(&self) -> Vec<PlannedChange> {
         let missing = self.wanted.difference(&self.has);
-        let global = missing.filter(|item| item.is_global());
-        Vec::from_iter(global.map(|item| Change::add(&self.within, item)))
+        let global = missing.filter(|item| item.is_global_sysctl());
+        Vec::from_iter(global.map(|item| PlannedChange::for_missing_object(&self.within, item)))
     }
 
     /// Makes the tunnels that are missing or differ.
-    pub fn tunnels(&mut self, wanted: &[Tunnel], there: &Contents) -> Vec<Change> {
+    pub fn plan_tunnel_changes(
+        &mut self,
+        wanted: &[OverlayTunnel],
+        there: &RouterNetlinkDump,
+    ) -> Vec<PlannedChange> {
         let mut changes = Vec::new();
         for tunnel in wanted {
             let name = &tunnel.name;
-            let found = there.named(name);
+            let found = there.link_by_name(name);
             let is_same = found.is_some_and(|link| {
                 there.encaps.get(&link.index) == tunnel.encap.as_ref()
                     && link.mtu == tunnel.mtu
@@ -140,73 +154,96 @@ impl Comparison {
                 .into_iter()
                 .chain([RouterStep::AddTunnel(tunnel.clone())]);
             let how = found.map_or("is missing", |_| "has other settings");
-            let steps = steps.map(|step| self.within.step(step)).collect();
-            changes.push(Change::new(format!("its tunnel `{name}` {how}"), steps));
+            let steps = steps.map(|step| self.within.wrap_step(step)).collect();
+            changes.push(PlannedChange::new(
+                format!("its tunnel `{name}` {how}"),
+                steps,
+            ));
             self.new.insert(name.clone());
         }
         changes
     }
 
     /// Deletes what is in the way of the wanted addresses.
-    fn remove_obstacles(&mut self) -> Vec<Change> {
-        let is_obstacle = |item: &Item| obstructs_address(item, &self.wanted);
+    fn plan_address_conflict_removal(&mut self) -> Vec<PlannedChange> {
+        let is_obstacle = |item: &NetnsObject| obstructs_address(item, &self.wanted);
         let obstacles = Vec::from_iter(self.has.extract_if(.., is_obstacle));
 
         // The kernel drops a link's IPv4 routes with its last IPv4 address.
-        let is_ipv4 = |item: &&Item| matches!(item, Item::Address(_, ip) if ip.is_ipv4());
-        for link in obstacles.iter().filter(is_ipv4).map(Item::link) {
-            if !self.has.iter().filter(is_ipv4).any(|it| it.link() == link) {
+        let is_ipv4 =
+            |item: &&NetnsObject| matches!(item, NetnsObject::Address(_, ip) if ip.is_ipv4());
+        for link in obstacles.iter().filter(is_ipv4).map(NetnsObject::link_name) {
+            if !self
+                .has
+                .iter()
+                .filter(is_ipv4)
+                .any(|it| it.link_name() == link)
+            {
                 self.has.retain(|it| {
-                    it.link() != link || !matches!(it, Item::Route(route) if route.to.is_ipv4())
+                    it.link_name() != link
+                        || !matches!(it, NetnsObject::Route(route) if route.to.is_ipv4())
                 });
             }
         }
         obstacles
             .iter()
-            .map(|item| Change::delete(&self.within, item))
+            .map(|item| PlannedChange::for_extra_object(&self.within, item))
             .collect()
     }
 
     /// All other differences. Unless the other hosts are known for certain, what leads to them stays.
-    pub fn rest(mut self, is_current: bool) -> Vec<Change> {
+    pub fn plan_remaining_changes(mut self, is_current: bool) -> Vec<PlannedChange> {
         let new = std::mem::take(&mut self.new);
-        let is_on_new = |item: &Item| item.link().is_some_and(|link| new.contains(link));
+        let is_on_new =
+            |item: &NetnsObject| item.link_name().is_some_and(|link| new.contains(link));
         self.has.retain(|item| !is_on_new(item));
-        let is_far = |item: &Item| {
-            item.link()
-                .is_some_and(|link| names::is_tunnel(link.as_str()))
+        let is_far = |item: &NetnsObject| {
+            item.link_name()
+                .is_some_and(|link| names::is_tunnel_ifname(link.as_str()))
         };
-        let slots =
-            |all: &BTreeSet<Item>| all.iter().filter_map(Item::slot).collect::<BTreeSet<_>>();
-        let mut changes = self.remove_obstacles();
+        let slots = |all: &BTreeSet<NetnsObject>| {
+            all.iter()
+                .filter_map(NetnsObject::replacement_key)
+                .collect::<BTreeSet<_>>()
+        };
+        let mut changes = self.plan_address_conflict_removal();
         let taken = if is_current {
             BTreeSet::new()
         } else {
             slots(&self.has)
         };
         for item in self.wanted.difference(&self.has) {
-            if item.is_global()
-                || is_far(item) && item.slot().is_some_and(|slot| taken.contains(&slot))
+            if item.is_global_sysctl()
+                || is_far(item)
+                    && item
+                        .replacement_key()
+                        .is_some_and(|slot| taken.contains(&slot))
             {
                 continue;
             }
-            let change = Change::add(&self.within, item);
+            let change = PlannedChange::for_missing_object(&self.within, item);
             changes.push(if is_on_new(item) {
-                change.silent()
+                change.without_description()
             } else {
                 change
             });
         }
         // The items of a port without a record stay, like the port itself.
-        let known: BTreeSet<_> = self.wanted.iter().filter_map(Item::link).collect();
+        let known: BTreeSet<_> = self
+            .wanted
+            .iter()
+            .filter_map(NetnsObject::link_name)
+            .collect();
         let replaced = slots(&self.wanted);
-        let is_surplus = |item: &&Item| {
-            item.link().is_none_or(|link| known.contains(link))
-                && item.slot().is_none_or(|slot| !replaced.contains(&slot))
+        let is_surplus = |item: &&NetnsObject| {
+            item.link_name().is_none_or(|link| known.contains(link))
+                && item
+                    .replacement_key()
+                    .is_none_or(|slot| !replaced.contains(&slot))
                 && (is_current || !is_far(item))
         };
         let surplus = self.has.difference(&self.wanted).filter(is_surplus);
-        changes.extend(surplus.map(|item| Change::delete(&self.within, item)));
+        changes.extend(surplus.map(|item| PlannedChange::for_extra_object(&self.within, item)));
         changes
     }
 }

@@ -38,9 +38,10 @@ pub mod tunnel;
 mod usage;
 pub mod users;
 
-pub use change::Plan;
+pub use change::ConvergePlan;
 pub use converge::{
-    Depth, Part, Scope, await_commands, converge, follow_host_routing, plan, plan_to,
+    ComparisonDepth, ConvergeComponent, ConvergeScope, converge, plan_convergence,
+    plan_convergence_to_depth, sync_nat_with_host_routing, wait_for_running_commands,
 };
 
 #[cfg(test)]

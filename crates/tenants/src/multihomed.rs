@@ -12,38 +12,47 @@ use ipnetwork::IpNetwork;
 use crate::served;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
-use netpipe_spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group, everywhere};
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_spec::{
+    AttachRequest, IfName, NetworkSpec, RouteSpec, creation_group_for_mark, default_route_prefix,
+};
 
 /// The routing table for answers from published ports: `np` as a number.
-const ANSWERS: u32 = 0x6e70;
+const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 
 /// The metric of the default routes of an internal network. They lead to the tenant's other networks, and
 /// stand behind those of a network with a way out.
-pub const INTERNAL: u32 = 2048;
+pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
 
 /// The metric that leaves a container's default routes first; none if it has none that lead outside.
-pub fn behind(inside: &Inside) -> Option<u32> {
+pub fn metric_after_default_routes(inside: &NetnsSnapshot) -> Option<u32> {
     let defaults = inside.routes.iter().filter(|route| route.is_default());
-    let defaults = defaults.filter(|route| route.metric < INTERNAL);
+    let defaults = defaults.filter(|route| route.metric < INTERNAL_DEFAULT_ROUTE_METRIC);
     defaults.map(|route| route.metric + 1).max()
 }
 
 /// Has the answers from a request's published ports leave by its own link. By another they would miss
 /// the translation of their source.
-pub fn answer_by_own_link(request: &mut Attachment, network: &NetworkSpec) {
+pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &NetworkSpec) {
     if request.publish.is_empty() {
         return;
     }
     let defaults = request.static_addresses().map(|address| address.ip);
-    let free = network.subnets.iter().filter(|_| request.wants_auto());
-    let routes = table_of(defaults.chain(free.copied()), network, ANSWERS);
+    let free = network
+        .subnets
+        .iter()
+        .filter(|_| request.wants_auto_address());
+    let routes =
+        build_default_routes_for_table(defaults.chain(free.copied()), network, REPLY_ROUTING_TABLE);
     request.routes.extend(routes);
 }
 
 /// The routes by which a backend answers. A container may be a backend in several tenants, so the number of the
 /// table depends on the link.
-pub fn answers(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<RouteSpec> {
+pub fn build_backend_reply_routes(
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+) -> Vec<RouteSpec> {
     let (Some(name), Some(first)) = (&record.network, record.addresses.first()) else {
         return Vec::new();
     };
@@ -51,42 +60,45 @@ pub fn answers(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<RouteSpe
     if record.engine_network.as_ref().is_some_and(|it| it.internal) && !network.internal {
         return Vec::new();
     }
-    let table = (ANSWERS << 16) | (birth_group(&format!("{name} {first}")) & 0xffff);
-    table_of(record.addresses.iter().copied(), network, table)
+    let table = (REPLY_ROUTING_TABLE << 16)
+        | (creation_group_for_mark(&format!("{name} {first}")) & 0xffff);
+    build_default_routes_for_table(record.addresses.iter().copied(), network, table)
 }
 
-/// Adds [`answers`] to a record that has no table yet.
-pub fn add_answers(record: &mut AttachmentRecord, network: &NetworkSpec) {
+/// Adds [`build_backend_reply_routes`] to a record that has no table yet.
+pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &NetworkSpec) {
     if record.routes.iter().all(|route| route.table.is_none()) {
-        record.routes.extend(answers(record, network));
+        record
+            .routes
+            .extend(build_backend_reply_routes(record, network));
     }
 }
 
 /// The highest metric of a backend's routes to its own services. Each later link of the container gets the next lower one.
-const TO_SERVICE: u32 = 0x6e70;
+const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
 
-/// Whether [`add_service_routes`] has made this route.
-pub fn leads_to_service(route: &RouteSpec) -> bool {
+/// Whether [`add_service_routes_to_record`] has made this route.
+pub fn is_service_route(route: &RouteSpec) -> bool {
     let is_host = route.destination == IpNetwork::from(route.destination.ip());
     is_host
-        && route
-            .metric
-            .is_some_and(|it| (TO_SERVICE - 256..=TO_SERVICE).contains(&it))
+        && route.metric.is_some_and(|it| {
+            (MAX_SERVICE_ROUTE_METRIC - 256..=MAX_SERVICE_ROUTE_METRIC).contains(&it)
+        })
 }
 
 /// Has a backend reach these addresses of its services by its own link. By another link, a connection that the router
 /// gives to the backend itself would arrive from one of its own addresses, and the kernel would drop that.
-pub fn add_service_routes(
+pub fn add_service_routes_to_record(
     record: &mut AttachmentRecord,
     network: &NetworkSpec,
     addresses: &[IpAddr],
     others: &[AttachmentRecord],
 ) {
     let earlier = others.iter().flat_map(|other| &other.routes);
-    let earlier = earlier.filter(|route| leads_to_service(route));
+    let earlier = earlier.filter(|route| is_service_route(route));
     let lowest = earlier.filter_map(|route| route.metric).min();
-    let metric = Some(lowest.map_or(TO_SERVICE, |it| it - 1));
-    record.routes.retain(|route| !leads_to_service(route));
+    let metric = Some(lowest.map_or(MAX_SERVICE_ROUTE_METRIC, |it| it - 1));
+    record.routes.retain(|route| !is_service_route(route));
     for address in addresses {
         let mut own = record.addresses.iter();
         let via = own.find(|own| own.is_ipv4() == address.is_ipv4());
@@ -103,7 +115,7 @@ pub fn add_service_routes(
 }
 
 /// Replaces the routes that netpipe has derived from a served network's subnets and gateways.
-pub(crate) fn replace_implied_routes(
+pub(crate) fn update_derived_routes_in_record(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
     old: &NetworkSpec,
@@ -111,8 +123,12 @@ pub(crate) fn replace_implied_routes(
 ) {
     let list_tables = |record: &AttachmentRecord, spec| {
         [
-            table_of(record.addresses.iter().copied(), spec, ANSWERS),
-            answers(record, spec),
+            build_default_routes_for_table(
+                record.addresses.iter().copied(),
+                spec,
+                REPLY_ROUTING_TABLE,
+            ),
+            build_backend_reply_routes(record, spec),
         ]
     };
     for (old_table, new_table) in list_tables(before, old)
@@ -126,8 +142,8 @@ pub(crate) fn replace_implied_routes(
     }
 
     let addresses = &updated.addresses;
-    let old_inside = served::routes_inside(old);
-    let mut inside = served::routes_inside(new);
+    let old_inside = served::ipv6_subnet_routes_via_gateway(old);
+    let mut inside = served::ipv6_subnet_routes_via_gateway(new);
     inside.retain(|route| {
         addresses
             .iter()
@@ -137,7 +153,7 @@ pub(crate) fn replace_implied_routes(
     updated.routes.splice(..0, inside);
 
     updated.routes.retain_mut(|route| {
-        if !leads_to_service(route) {
+        if !is_service_route(route) {
             return true;
         }
         let own = addresses
@@ -149,14 +165,14 @@ pub(crate) fn replace_implied_routes(
 }
 
 /// A table that leads all packets from these addresses to the network's gateways.
-fn table_of(
+fn build_default_routes_for_table(
     addresses: impl Iterator<Item = IpNetwork>,
     network: &NetworkSpec,
     table: u32,
 ) -> Vec<RouteSpec> {
     let defaults = addresses.filter_map(|ip| {
         let via = network.gateway_for(ip)?;
-        Some(RouteSpec::new(everywhere(ip.ip()), Some(via)))
+        Some(RouteSpec::new(default_route_prefix(ip.ip()), Some(via)))
     });
     let mut routes: Vec<RouteSpec> = Vec::new();
     for route in defaults {
@@ -165,7 +181,7 @@ fn table_of(
         }
     }
     if routes.iter().any(|route| route.destination.is_ipv6()) {
-        routes.extend(served::routes_inside(network));
+        routes.extend(served::ipv6_subnet_routes_via_gateway(network));
     }
     let table = Some(table);
     Vec::from_iter(routes.into_iter().map(|one| RouteSpec { table, ..one }))
@@ -173,31 +189,35 @@ fn table_of(
 
 /// The metric of default routes that leave the first place to those of published ports. It is above the kernel's
 /// for IPv6, and below that of internal networks.
-pub const BEHIND: u32 = 1536;
+pub const BACKUP_DEFAULT_ROUTE_METRIC: u32 = 1536;
 
 /// The interfaces of a target whose ports depend on the main table's default route.
-pub fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
+pub fn attachments_needing_default_route(
+    records: &[AttachmentRecord],
+) -> impl Iterator<Item = &AttachmentRecord> {
     let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
     let all = records.iter();
     all.filter(move |one| !one.publish.is_empty() && !has_table(one))
 }
 
 /// Whether the default routes that a network gives to a request have to stand behind those of `records`.
-pub fn yields(request: &Attachment, records: &[AttachmentRecord]) -> bool {
+pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentRecord]) -> bool {
     let is_asked = request.default_route
         || !request.gateways.is_empty()
         || request.static_addresses().any(|one| one.gateway.is_some());
-    !is_asked && request.publish.is_empty() && dependent(records).next().is_some()
+    !is_asked
+        && request.publish.is_empty()
+        && attachments_needing_default_route(records).next().is_some()
 }
 
 /// A warning if these steps take the default route from another interface's ports.
-pub fn cut(steps: &[Step], records: &[AttachmentRecord]) -> Option<String> {
+pub fn lost_default_route_warning(steps: &[Step], records: &[AttachmentRecord]) -> Option<String> {
     let loses = |ifname: &IfName| {
         steps.iter().any(
             |step| matches!(step, Step::DelRoute(it) if it.route.is_default() && it.dev == *ifname),
         )
     };
-    let mut all = dependent(records).map(|one| &one.owner.ifname);
+    let mut all = attachments_needing_default_route(records).map(|one| &one.owner.ifname);
     all.find(|ifname| loses(ifname)).map(|ifname| {
         format!(
             "the published ports of `{ifname}` lose their default route, and cannot answer: attach \

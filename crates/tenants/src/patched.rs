@@ -2,102 +2,114 @@
 
 use std::collections::BTreeMap;
 
-use crate::change::Change;
-use netpipe_base::{Context as _, Result};
+use crate::change::PlannedChange;
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
-use netpipe_plan::router::stale::Stale;
-use netpipe_plan::{RouterStep, Within};
+use netpipe_plan::router::stale::StaleFirewallState;
+use netpipe_plan::{RouterStep, StepNetns};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::find;
+use netpipe_resolve::router::find_netns;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::{NftTable, OpenTable, Patch, Pieces, SeenTable};
+use netpipe_sys::firewall::{
+    ChainsAndElements, NftTable, NftTablePatch, NftTableSnapshot, OpenNftTable,
+};
 use netpipe_sys::netns::Netns;
 
-pub(crate) struct PatchedTable {
+pub(crate) struct IncrementalNftTable {
     pub name: &'static str,
     /// One of the things that the table has, for messages.
     pub noun: &'static str,
     pub layout: fn(StoreId) -> NftTable,
-    pub describe: fn(&Patch) -> String,
-    pub stale: fn(&Patch) -> Stale,
+    pub describe: fn(&NftTablePatch) -> String,
+    pub stale: fn(&NftTablePatch) -> StaleFirewallState,
 }
 
-impl PatchedTable {
-    pub fn cannot_read(&self) -> impl Fn() -> String {
+impl IncrementalNftTable {
+    pub fn read_error_message(&self) -> impl Fn() -> String {
         || format!("cannot read the nftables table `{}`", self.name)
     }
 
     /// None if the router or the table is missing.
-    pub fn open(&self, router: Option<&Netns>) -> Result<Option<OpenTable>> {
-        let open = router.map(|netns| netns.run(|| OpenTable::open(self.name)));
+    pub fn open_in_netns(&self, router: Option<&Netns>) -> Result<Option<OpenNftTable>> {
+        let open = router.map(|netns| netns.run_inside(|| OpenNftTable::open(self.name)));
         open.transpose()?
             .unwrap_or(Ok(None))
-            .or_failed(self.cannot_read())
+            .or_fail_with(self.read_error_message())
     }
 
-    pub fn of_tenant(&self, ctx: &Context, tenant: &TenantName) -> Result<Option<OpenTable>> {
-        self.open(find(&names::netns(tenant, ctx.store_id()?))?.as_ref())
+    pub fn open_for_tenant(
+        &self,
+        ctx: &Context,
+        tenant: &TenantName,
+    ) -> Result<Option<OpenNftTable>> {
+        self.open_in_netns(find_netns(&names::router_netns_name(tenant, ctx.store_id()?))?.as_ref())
     }
 
     /// The change that turns the `seen` part of the table into the `wanted` one.
-    pub fn patch(
+    pub fn plan_patch(
         &self,
         store: StoreId,
         tenant: &TenantName,
-        seen: &SeenTable,
-        wanted: Pieces,
-    ) -> Option<Change> {
-        let patch = Patch::between((self.layout)(store), seen, wanted);
-        (!patch.is_empty()).then(|| self.change(store, tenant, (self.describe)(&patch), patch))
+        seen: &NftTableSnapshot,
+        wanted: ChainsAndElements,
+    ) -> Option<PlannedChange> {
+        let patch = NftTablePatch::from_diff((self.layout)(store), seen, wanted);
+        (!patch.is_empty())
+            .then(|| self.patch_to_change(store, tenant, (self.describe)(&patch), patch))
     }
 
     /// Reads the whole table, and compares it with the answer of `wanted`, which is none if no table is needed. The
     /// kernel is read first, so the records that `wanted` reads are at least as new as the table.
-    pub fn compare(
+    pub fn plan_full_sync(
         &self,
         store: StoreId,
         tenant: &TenantName,
-        table: Option<OpenTable>,
-        wanted: impl FnOnce(&mut SeenTable) -> Result<Option<Pieces>>,
-    ) -> Result<Option<Change>> {
+        table: Option<OpenNftTable>,
+        wanted: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<ChainsAndElements>>,
+    ) -> Result<Option<PlannedChange>> {
         let (layout, Self { name, noun, .. }) = ((self.layout)(store), self);
-        let seen = table.map(|mut table| table.read_all(&layout));
-        let seen = seen.transpose().or_failed(self.cannot_read())?;
+        let seen = table.map(|mut table| table.read_snapshot(&layout));
+        let seen = seen.transpose().or_fail_with(self.read_error_message())?;
         let (exists, has_layout) = (seen.is_some(), matches!(seen, Some(Some(_))));
         let mut seen = seen.flatten().unwrap_or_default();
         Ok(match wanted(&mut seen)? {
-            None => exists.then(|| self.removal(store, tenant)),
-            Some(wanted) if has_layout => self.patch(store, tenant, &seen, wanted),
+            None => exists.then(|| self.plan_deletion(store, tenant)),
+            Some(wanted) if has_layout => self.plan_patch(store, tenant, &seen, wanted),
             Some(wanted) => {
                 let how = if exists { "is damaged" } else { "is missing" };
                 let line = format!("the nftables table `{name}` of the {noun}s {how}");
-                Some(self.change(store, tenant, line, Patch::anew(layout, wanted)))
+                Some(self.patch_to_change(
+                    store,
+                    tenant,
+                    line,
+                    NftTablePatch::new_replacement(layout, wanted),
+                ))
             }
         })
     }
 
-    pub fn removal(&self, store: StoreId, tenant: &TenantName) -> Change {
+    pub fn plan_deletion(&self, store: StoreId, tenant: &TenantName) -> PlannedChange {
         let line = format!("no {} needs the nftables table `{}`", self.noun, self.name);
-        let within = Within::Router(names::netns(tenant, store));
-        Change::step(line, &within, RouterStep::DelTable(self.name, [].into()))
+        let within = StepNetns::Router(names::router_netns_name(tenant, store));
+        PlannedChange::from_step(line, &within, RouterStep::DelTable(self.name, [].into()))
     }
 
-    pub fn change(
+    pub fn patch_to_change(
         &self,
         store: StoreId,
         tenant: &TenantName,
         line: String,
-        patch: Patch,
-    ) -> Change {
-        let within = Within::Router(names::netns(tenant, store));
+        patch: NftTablePatch,
+    ) -> PlannedChange {
+        let within = StepNetns::Router(names::router_netns_name(tenant, store));
         let stale = (self.stale)(&patch);
-        Change::step(line, &within, RouterStep::PatchTable(patch, stale))
+        PlannedChange::from_step(line, &within, RouterStep::PatchTable(patch, stale))
     }
 }
 
 /// These attachments and those that they replace, by tenant.
-pub(crate) fn by_tenant<'r>(
+pub(crate) fn group_attachments_by_tenant<'r>(
     records: &[&'r AttachmentRecord],
 ) -> BTreeMap<&'r TenantName, Vec<&'r AttachmentRecord>> {
     let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -5,15 +5,15 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
 use crate::mesh::model::Mesh;
-use crate::ports::wanted::Forwards;
-use crate::served::Networks;
-use netpipe_plan::router::{Forward, Item, Overlay, choose, names};
-use netpipe_registry::fabric::Hosts;
-use netpipe_registry::numbers::Numbers;
+use crate::ports::wanted::PortForwardMaps;
+use crate::served::ManagedNetworks;
+use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, PortForward, choose, names};
+use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::numbers::UsedTenantNumbers;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{NetworkName, StoreId, Transport};
 
-fn records(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
+fn network_records_from_json(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
     let record = |(name, fields): &(&str, Value)| {
         let mut fields = fields.clone();
         fields["version"] = 1.into();
@@ -25,12 +25,12 @@ fn records(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
     all.iter().map(record).collect()
 }
 
-fn routed(tenant: &str, number: u16, third: u8) -> Value {
+fn routed_network_json(tenant: &str, number: u16, third: u8) -> Value {
     let (subnet, gateway) = (format!("10.1.{third}.0/24"), format!("10.1.{third}.1"));
     json!({ "tenant": tenant, "router": number, "subnets": [subnet], "gateways": [gateway] })
 }
 
-fn attachment(network: &str, address: &str, ports: &[&str]) -> AttachmentRecord {
+fn sample_attachment(network: &str, address: &str, ports: &[&str]) -> AttachmentRecord {
     let fields = json!({
         "version": 1, "host": "h", "target": "web", "ifname": "eth1", "state": "active", "boot_id": "b",
         "netns_cookie": 1, "kind": "routed", "link": "npr1", "mac": "02:00:00:00:00:01", "mtu": 1500,
@@ -39,12 +39,12 @@ fn attachment(network: &str, address: &str, ports: &[&str]) -> AttachmentRecord 
     serde_json::from_value(fields).unwrap()
 }
 
-fn store() -> StoreId {
+fn sample_store_id() -> StoreId {
     "0123abcd".parse().unwrap()
 }
 
-fn overlay(mtu: u32) -> Overlay {
-    Overlay {
+fn sample_overlay(mtu: u32) -> LocalOverlayConfig {
+    LocalOverlayConfig {
         transport: Transport::Vxlan,
         port: Some(4789),
         fabric_port: Some(4789),
@@ -75,34 +75,45 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
         (IpAddr::from(ip), format!("h{}", 2 + nth % 4999))
     };
     let mesh = Mesh {
-        hosts: Hosts((1..=5000).map(host).collect()),
+        hosts: FabricHosts((1..=5000).map(host).collect()),
         places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
         ..Mesh::default()
     };
-    let overlay = overlay(1500);
-    let served = Networks {
+    let overlay = sample_overlay(1500);
+    let served = ManagedNetworks {
         overlay: Some(overlay),
-        ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
+        ..ManagedNetworks::from_records(network_records_from_json(&[(
+            "shop",
+            routed_network_json("acme", 1, 0),
+        )]))
     };
-    let items = BTreeSet::from_iter(served.far_items(&"acme".parse().unwrap(), &mesh));
+    let items =
+        BTreeSet::from_iter(served.build_remote_routing_objects(&"acme".parse().unwrap(), &mesh));
     assert_eq!(items.len(), 50_000 + 2 * 4999);
     // One container's route needs only its own host, and is the same.
     let (ip, name) = place(49_999);
-    assert!(items.contains(&Item::Route(overlay.route(ip, &mesh.hosts.0[&name]))));
+    assert!(items.contains(&NetnsObject::Route(
+        overlay.remote_container_route(ip, &mesh.hosts.0[&name])
+    )));
 }
 
 #[test]
 fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
-    let one = Networks::from_records(records(&[("shop", routed("acme", 1, 0))]));
-    let two = Networks::from_records(records(&[
-        ("shop", routed("acme", 1, 0)),
-        ("blog", routed("emca", 2, 0)),
+    let one = ManagedNetworks::from_records(network_records_from_json(&[(
+        "shop",
+        routed_network_json("acme", 1, 0),
+    )]));
+    let two = ManagedNetworks::from_records(network_records_from_json(&[
+        ("shop", routed_network_json("acme", 1, 0)),
+        ("blog", routed_network_json("emca", 2, 0)),
     ]));
-    assert_eq!(one.nat(), two.nat());
-    let [acme, emca] =
-        ["acme", "emca"].map(|name| two.router(&name.parse().unwrap(), store()).unwrap());
+    assert_eq!(one.nat_config(), two.nat_config());
+    let [acme, emca] = ["acme", "emca"].map(|name| {
+        two.build_desired_router(&name.parse().unwrap(), sample_store_id())
+            .unwrap()
+    });
     assert_eq!(
-        one.router(&"acme".parse().unwrap(), store()),
+        one.build_desired_router(&"acme".parse().unwrap(), sample_store_id()),
         Some(acme.clone())
     );
     assert!(acme.outside.is_disjoint(&emca.outside));
@@ -110,39 +121,47 @@ fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
 
 #[test]
 fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
-    let mut network = routed("acme", 1, 0);
+    let mut network = routed_network_json("acme", 1, 0);
     network["internal"] = true.into();
-    let served = Networks::from_records(records(&[("shop", network)]));
-    let router = served.router(&"acme".parse().unwrap(), store()).unwrap();
+    let served = ManagedNetworks::from_records(network_records_from_json(&[("shop", network)]));
+    let router = served
+        .build_desired_router(&"acme".parse().unwrap(), sample_store_id())
+        .unwrap();
     assert!(router.uplink.is_none() && router.outside.is_empty());
-    assert!(!served.nat().is_needed());
+    assert!(!served.nat_config().is_needed());
     assert_eq!(
-        served.forwards(&[attachment("shop", "10.1.0.5/24", &["80:80"])]),
-        Forwards::default()
+        served.build_port_forwards(&[sample_attachment("shop", "10.1.0.5/24", &["80:80"])]),
+        PortForwardMaps::default()
     );
 }
 
 #[test]
 fn a_network_without_a_valid_number_has_no_router() {
-    let served = Networks::from_records(records(&[
-        ("a", routed("a", 0, 0)),
-        ("b", routed("b", 9000, 0)),
+    let served = ManagedNetworks::from_records(network_records_from_json(&[
+        ("a", routed_network_json("a", 0, 0)),
+        ("b", routed_network_json("b", 9000, 0)),
     ]));
     assert!(served.tenants.is_empty() && served.networks.is_empty());
 }
 
 #[test]
 fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
-    let served = Networks::from_records(records(&[("shop", routed("acme", 1, 0))]));
-    let forwards = served.forwards(&[
-        attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
-        attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
+    let served = ManagedNetworks::from_records(network_records_from_json(&[(
+        "shop",
+        routed_network_json("acme", 1, 0),
+    )]));
+    let forwards = served.build_port_forwards(&[
+        sample_attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
+        sample_attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
     ]);
     let inside = forwards.routers.values().next().unwrap();
     for forward in forwards.host.iter().chain(inside) {
-        assert_eq!(Forward::from_element(&forward.element()), Some(*forward));
+        assert_eq!(
+            PortForward::from_element(&forward.nft_map_element()),
+            Some(*forward)
+        );
     }
-    let reached = |outer: &Forward| {
+    let reached = |outer: &PortForward| {
         assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
         let inner = inside
             .iter()
@@ -171,11 +190,11 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
 fn uplinks_stay_in_their_range() {
     for (number, ipv6) in [
         (1, false),
-        (names::MOST_TENANTS, false),
-        (names::MOST_TENANTS, true),
+        (names::MAX_TENANTS, false),
+        (names::MAX_TENANTS, true),
     ] {
-        let [host, router] = names::uplink_ends(number, ipv6);
-        assert!(names::uplinks(ipv6).contains(router.ip()) && host.contains(router.ip()));
+        let [host, router] = names::uplink_address_pair(number, ipv6);
+        assert!(names::uplink_supernet(ipv6).contains(router.ip()) && host.contains(router.ip()));
     }
 }
 
@@ -183,7 +202,7 @@ fn uplinks_stay_in_their_range() {
 fn a_chosen_subnet_avoids_all_that_is_used() {
     let chosen = |used: &[&str]| {
         let used: Vec<IpNetwork> = used.iter().map(|text| text.parse().unwrap()).collect();
-        choose::subnet(false, &used, "").map(|subnet| subnet.to_string())
+        choose::find_free_subnet(false, &used, "").map(|subnet| subnet.to_string())
     };
     assert_eq!(
         chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
@@ -194,28 +213,39 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
         chosen(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
         None
     );
-    let first = choose::subnet(true, &[], "seed").unwrap();
+    let first = choose::find_free_subnet(true, &[], "seed").unwrap();
     assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
-    assert_ne!(choose::subnet(true, &[first], "seed"), Some(first));
+    assert_ne!(
+        choose::find_free_subnet(true, &[first], "seed"),
+        Some(first)
+    );
 }
 
 #[test]
 fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
-    let all = records(&[("a", routed("a", 1, 0)), ("c", routed("c", 3, 0))]);
-    let number =
-        |name: &str| choose::number(&name.parse().unwrap(), &all, &Numbers::default()).unwrap();
+    let all = network_records_from_json(&[
+        ("a", routed_network_json("a", 1, 0)),
+        ("c", routed_network_json("c", 3, 0)),
+    ]);
+    let number = |name: &str| {
+        choose::choose_tenant_number(&name.parse().unwrap(), &all, &UsedTenantNumbers::default())
+            .unwrap()
+    };
     assert_eq!([number("c"), number("new")], [3, 2]);
 }
 
 #[test]
 fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
     for (path, uplink) in [(9000, 8950), (1400, 1500)] {
-        let served = Networks {
-            overlay: Some(overlay(path)),
-            ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
+        let served = ManagedNetworks {
+            overlay: Some(sample_overlay(path)),
+            ..ManagedNetworks::from_records(network_records_from_json(&[(
+                "shop",
+                routed_network_json("acme", 1, 0),
+            )]))
         };
-        let router = served.router(&"acme".parse().unwrap(), StoreId::random());
-        let wanted = Item::Mtu(names::uplink(1), uplink);
+        let router = served.build_desired_router(&"acme".parse().unwrap(), StoreId::random());
+        let wanted = NetnsObject::Mtu(names::host_uplink_ifname(1), uplink);
         assert!(router.unwrap().outside.contains(&wanted));
     }
 }

@@ -5,65 +5,74 @@
 
 use std::net::IpAddr;
 
-use crate::{follow_host_routing, nat};
+use crate::{nat, sync_nat_with_host_routing};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::lent;
-use netpipe_host::tunnel::{self, Added};
+use netpipe_host::tunnel::{self, TunnelAddOutcome};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec};
 
 /// See [`tunnel::add`].
-pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
-    update_nat_after(ctx, tunnel::add(ctx, spec, write_guards))
+pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
+    update_nat_after_change(ctx, tunnel::add(ctx, spec, write_tunnel_guard_rules))
 }
 
-/// See [`tunnel::exact::set_exactly`].
-pub fn set_exactly(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
-    update_nat_after(ctx, tunnel::exact::set_exactly(ctx, spec, write_guards))
+/// See [`tunnel::exact::apply_exact_options`].
+pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
+    update_nat_after_change(
+        ctx,
+        tunnel::exact::apply_exact_options(ctx, spec, write_tunnel_guard_rules),
+    )
 }
 
-/// See [`tunnel::del`].
-pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
-    update_nat_after(ctx, tunnel::del(ctx, name))
+/// See [`tunnel::delete`].
+pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
+    update_nat_after_change(ctx, tunnel::delete(ctx, name))
 }
 
 /// See [`tunnel::add_peer`].
 pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
-    update_nat_after(ctx, tunnel::add_peer(ctx, name, host, write_guards))
+    update_nat_after_change(
+        ctx,
+        tunnel::add_peer(ctx, name, host, write_tunnel_guard_rules),
+    )
 }
 
-/// See [`tunnel::del_peer`].
-pub fn del_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
-    update_nat_after(ctx, tunnel::del_peer(ctx, name, host, write_guards))
+/// See [`tunnel::delete_peer`].
+pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
+    update_nat_after_change(
+        ctx,
+        tunnel::delete_peer(ctx, name, host, write_tunnel_guard_rules),
+    )
 }
 
 /// Finishes a killed command, and guards the tunnel before a repair recreates it.
-pub fn prepare_repair(ctx: &Context, record: &TunnelRecord) -> Result<()> {
-    tunnel::resume_command(ctx, record, write_guards)?;
-    write_guards(ctx)
+pub fn resume_and_guard_before_repair(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+    tunnel::resume_interrupted_command(ctx, record, write_tunnel_guard_rules)?;
+    write_tunnel_guard_rules(ctx)
 }
 
-fn write_guards(ctx: &Context) -> Result<()> {
+fn write_tunnel_guard_rules(ctx: &Context) -> Result<()> {
     // Without NAT, no container sends from the host's address.
-    if !lent::exists(ctx) {
+    if !lent::state_file_exists(ctx) {
         return Ok(());
     }
     let _lock = ctx.lock_routes()?;
-    let written = nat::compare::plan_tunnel_guards(ctx).and_then(|plan| plan.run(ctx, None));
+    let written = nat::compare::plan_tunnel_guards(ctx).and_then(|plan| plan.apply(ctx, None));
     written
         .map(drop)
-        .map_err(|error| error.while_doing("cannot keep containers out of the tunnel"))
+        .map_err(|error| error.with_prefix("cannot keep containers out of the tunnel"))
 }
 
 /// Drops the rules of ends that are gone or undone. A rule too many opens nothing, so a failure only warns.
-fn update_nat_after<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
+fn update_nat_after_change<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
-        follow_host_routing(ctx);
-    } else if lent::exists(ctx) {
+        sync_nat_with_host_routing(ctx);
+    } else if lent::state_file_exists(ctx) {
         // The error carries the signal, which would stop this part of the undo.
-        ctx.interrupt.clear();
-        if let Err(error) = write_guards(ctx) {
+        ctx.interrupt.clear_received_signal();
+        if let Err(error) = write_tunnel_guard_rules(ctx) {
             ctx.warn(format!("{error}; see `netpipe check`"));
         }
     }

@@ -1,53 +1,55 @@
 //! Commands, topologies, Compose services and Docker networks can all ask for the same network, bridge or tunnel.
 //! It stays until the last of them has released it; after a command, until a command removes it.
 
-pub use crate::usage::query::{UserQuery, objects_of_docker_network, objects_of_service};
-pub use crate::usage::rules::{ObjectUsage, ObjectUser, RecordedUsers, SharedObject};
+pub use crate::usage::query::{
+    ObjectUsageQuery, objects_of_compose_service, objects_of_docker_network,
+};
+pub use crate::usage::rules::{ObjectUsage, ObjectUser, RecordedObjectUsers, SharedObject};
 
 use crate::ipam::network;
-use crate::usage::query::SharedRecord;
+use crate::usage::query::SharedObjectRecord;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_host::bridge::{self, ovs_bridge};
 use netpipe_host::setup;
-use netpipe_registry::TRIES;
-use netpipe_sys::lock::{self, Lock};
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_sys::lock::{self, FileLock};
 
 /// Keeps this host's users from coming and going. It comes before the locks of targets, tunnels and bridges.
-pub fn lock_users(ctx: &Context) -> Result<Lock> {
+pub fn lock_object_users(ctx: &Context) -> Result<FileLock> {
     // The Compose provider of earlier releases takes it under this name.
-    lock::take(&ctx.state_dir, "compose", "all", &ctx.interrupt)
+    lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
 /// Records that the context's topology, or else a command, needs these objects, whoever has created them.
 pub fn claim_objects(ctx: &Context, objects: &[SharedObject]) -> Result<()> {
-    let topology = ctx.origin.topology();
-    let mut query = UserQuery::new(ctx);
+    let topology = ctx.origin.topology_name();
+    let mut query = ObjectUsageQuery::new(ctx);
 
     for object in objects {
-        let Some(record) = SharedRecord::find(ctx, object)? else {
+        let Some(record) = SharedObjectRecord::find(ctx, object)? else {
             continue;
         };
-        let usage = query.usage_with(object, Some(&record))?;
-        if usage.after_claim(topology) == usage.recorded {
+        let usage = query.read_usage_for_record(object, Some(&record))?;
+        if usage.users_after_claim(topology) == usage.recorded {
             continue;
         }
 
         // The bridge comes first, because a repeat after a crash stops at a tunnel that is already claimed.
-        if let SharedRecord::Tunnel(tunnel) = &record
+        if let SharedObjectRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
             claim_objects(ctx, &[SharedObject::Bridge(bridge.clone())])?;
         }
-        let _lock = lock_users(ctx)?;
-        update_users(ctx, object, |usage| usage.after_claim(topology))?;
+        let _lock = lock_object_users(ctx)?;
+        update_users(ctx, object, |usage| usage.users_after_claim(topology))?;
     }
     Ok(())
 }
 
-/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_users`].
-pub(crate) fn leave_to_last_user(ctx: &Context, object: &SharedObject) -> Result<()> {
-    if SharedRecord::find(ctx, object)?.is_none() {
+/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_object_users`].
+pub(crate) fn mark_removable_by_last_user(ctx: &Context, object: &SharedObject) -> Result<()> {
+    if SharedObjectRecord::find(ctx, object)?.is_none() {
         return Ok(());
     }
     update_users(ctx, object, |usage| {
@@ -60,22 +62,22 @@ pub(crate) fn leave_to_last_user(ctx: &Context, object: &SharedObject) -> Result
 fn update_users(
     ctx: &Context,
     object: &SharedObject,
-    update: impl Fn(&ObjectUsage) -> RecordedUsers,
+    update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
 ) -> Result<()> {
-    for _ in 0..TRIES {
-        let Some(record) = SharedRecord::find(ctx, object)? else {
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let Some(record) = SharedObjectRecord::find(ctx, object)? else {
             break;
         };
-        let usage = UserQuery::new(ctx).usage_with(object, Some(&record))?;
+        let usage = ObjectUsageQuery::new(ctx).read_usage_for_record(object, Some(&record))?;
         if write_users(ctx, &record, update(&usage))? {
             return Ok(());
         }
     }
-    Err(changed_meanwhile(object))
+    Err(concurrent_change_error(object))
 }
 
-/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::ends_with) that user. Returns
-/// whether it did. The caller holds [`lock_users`], unless the object is a network, and has marked a service or Docker
+/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::is_removed_when_released_by) that user. Returns
+/// whether it did. The caller holds [`lock_object_users`], unless the object is a network, and has marked a service or Docker
 /// network as leaving.
 ///
 /// # Errors
@@ -87,24 +89,27 @@ pub fn release_object(
     is_creator: bool,
 ) -> Result<bool> {
     if let SharedObject::Network(name) = object
-        && ctx.records.current()?.is_none()
+        && ctx.records.up_to_date_registry()?.is_none()
     {
         return Err(Error::conflict(format!(
             "another host may use network `{name}`, and the store does not answer"
         )));
     }
 
-    for _ in 0..TRIES {
-        let record = SharedRecord::find(ctx, object)?;
-        let recorded = record.as_ref().map(SharedRecord::users).unwrap_or_default();
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let record = SharedObjectRecord::find(ctx, object)?;
+        let recorded = record
+            .as_ref()
+            .map(SharedObjectRecord::recorded_users)
+            .unwrap_or_default();
         if !is_creator && recorded.sharing.is_empty() {
             return Ok(false);
         }
-        let mut query = UserQuery::new(ctx);
-        let usage = query.usage_with(object, record.as_ref())?;
+        let mut query = ObjectUsageQuery::new(ctx);
+        let usage = query.read_usage_for_record(object, record.as_ref())?;
 
-        if !usage.ends_with(user, is_creator) {
-            let after = usage.after_release(user, is_creator);
+        if !usage.is_removed_when_released_by(user, is_creator) {
+            let after = usage.users_after_release(user, is_creator);
             let Some(record) = record.filter(|_| after != recorded) else {
                 return Ok(false);
             };
@@ -114,11 +119,14 @@ pub fn release_object(
         }
 
         match (object, record, query.of_all_hosts) {
-            (_, Some(SharedRecord::Network(name, record)), Some(seen))
-                if !record.spec.is_served() =>
+            (_, Some(SharedObjectRecord::Network(name, record)), Some(seen))
+                if !record.spec.is_managed() =>
             {
-                if ctx.registry()?.drop_unused_network(&name, &record, &seen)? {
-                    setup::refresh(ctx);
+                if ctx
+                    .registry()?
+                    .delete_network_if_unused(&name, &record, &seen)?
+                {
+                    setup::sync_devices_or_warn(ctx);
                     return Ok(true);
                 }
             }
@@ -126,23 +134,27 @@ pub fn release_object(
             _ => return remove_object(ctx, object),
         }
     }
-    Err(changed_meanwhile(object))
+    Err(concurrent_change_error(object))
 }
 
 /// Removes an object whoever has asked for it, and returns whether it existed.
 pub fn remove_object(ctx: &Context, object: &SharedObject) -> Result<bool> {
     match object {
-        SharedObject::Network(name) => network::del(ctx, name),
-        SharedObject::Tunnel(name) => crate::tunnel::del(ctx, name),
-        SharedObject::Bridge(name) => bridge::del(ctx, name, ovs_bridge::has(ctx, name)?),
+        SharedObject::Network(name) => network::delete(ctx, name),
+        SharedObject::Tunnel(name) => crate::tunnel::delete(ctx, name),
+        SharedObject::Bridge(name) => bridge::delete(ctx, name, ovs_bridge::exists(ctx, name)?),
     }
 }
 
 /// Returns false if the record is no longer as it was read.
-fn write_users(ctx: &Context, record: &SharedRecord, users: RecordedUsers) -> Result<bool> {
+fn write_users(
+    ctx: &Context,
+    record: &SharedObjectRecord,
+    users: RecordedObjectUsers,
+) -> Result<bool> {
     let registry = ctx.registry()?;
     match record {
-        SharedRecord::Network(name, before) => {
+        SharedObjectRecord::Network(name, before) => {
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
@@ -153,34 +165,34 @@ fn write_users(ctx: &Context, record: &SharedRecord, users: RecordedUsers) -> Re
                 && after.topology.is_none();
 
             // Docker gets a copy of a network only if it has not declared it.
-            let needs_copy =
-                after.is_declared() && (after.sharing.permanent || after.topology.is_some());
+            let needs_copy = after.is_declared_by_docker()
+                && (after.sharing.permanent || after.topology.is_some());
             if needs_copy {
                 after.users.clear();
             }
-            let is_written = registry.swap_network_users(name, before, &after)?;
+            let is_written = registry.update_network_users(name, before, &after)?;
             if needs_copy {
-                setup::refresh(ctx);
+                setup::sync_devices_or_warn(ctx);
             }
             Ok(is_written)
         }
-        SharedRecord::Bridge(before) => {
+        SharedObjectRecord::Bridge(before) => {
             let _lock = ctx.lock_bridge(&before.name)?;
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
-            registry.swap_users(&**before, &after)
+            registry.update_record_users(&**before, &after)
         }
-        SharedRecord::Tunnel(before) => {
+        SharedObjectRecord::Tunnel(before) => {
             let _lock = ctx.lock_tunnel(&before.name)?;
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
-            registry.swap_users(&**before, &after)
+            registry.update_record_users(&**before, &after)
         }
     }
 }
 
-fn changed_meanwhile(object: &SharedObject) -> Error {
-    Error::failed(format!("another process has changed or removed {object}")).hint("try again")
+fn concurrent_change_error(object: &SharedObject) -> Error {
+    Error::failed(format!("another process has changed or removed {object}")).with_hint("try again")
 }

@@ -8,73 +8,75 @@ use netpipe_attach::attach::served;
 use netpipe_attach::link::names;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::host_bridge::own_mac;
-use netpipe_host::bridge::ovs_owner::{OWN_PORT, is_ours};
+use netpipe_host::bridge::host_bridge::default_mac;
+use netpipe_host::bridge::ovs_owner::{PORT_OWNER_MARK, is_netpipe_bridge};
 use netpipe_host::bridge::{self, LinuxBridge, ovs_bridge, port};
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::PortRecord;
-use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
+use netpipe_registry::record::{
+    AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark,
+};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::topology::{Fill, Part, write_config};
+use netpipe_spec::topology::{MappingBuilder, OutputNode, add_link_config_keys};
 use netpipe_spec::{
-    Attachment, BridgeOptions, Datapath, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind,
-    LinkMode, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName, NetworkSpec, NicMode, Shape,
-    Target, TopologyName, Tos, Ttl, TunnelKey, TunnelKind, TunnelLinkOptions, TunnelOptions,
-    UdpPort, VlanEdits, VlanProtocol, Vni, is_ovs_name,
+    AttachRequest, BridgeOptions, Datapath, HOST_KEYWORD, HOST_NETNS_PATH, IfName, LinkConfig,
+    LinkKind, LinkMode, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName, NetworkSpec,
+    NicMode, Target, TopologyName, Tos, TrafficShape, Ttl, TunnelKey, TunnelKind,
+    TunnelLinkOptions, TunnelOptions, UdpPort, VlanEdits, VlanProtocol, Vni, has_ovs_prefix,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
 
 /// The default MTU of a link.
-const USUAL_MTU: u32 = 1500;
+const DEFAULT_MTU: u32 = 1500;
 
-struct Export<'a> {
+struct Exporter<'a> {
     ctx: &'a Context,
     only: Option<&'a TopologyName>,
     of: Vec<Option<TopologyName>>,
 }
 
 /// Exports all objects, or those of one topology.
-pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
-    let mut export = Export {
+pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<OutputNode> {
+    let mut export = Exporter {
         ctx,
         only,
         of: Vec::new(),
     };
-    let networks = export.networks()?;
-    let bridges = export.bridges()?;
-    let mut vlans = export.vlans()?;
-    let tunnels = export.tunnels(&mut vlans)?;
-    let attachments = export.attachments()?;
+    let networks = export.networks_section()?;
+    let bridges = export.bridges_section()?;
+    let mut vlans = export.vlans_section()?;
+    let tunnels = export.tunnels_section(&mut vlans)?;
+    let attachments = export.attachments_section()?;
     let nothing = [&networks, &bridges, &tunnels, &vlans, &attachments]
         .iter()
         .all(|section| section.is_empty());
     if let (Some(name), true) = (only, nothing) {
         return Err(
             Error::not_found(format!("no object belongs to the topology `{name}`"))
-                .hint("without --name, export writes all objects"),
+                .with_hint("without --name, export writes all objects"),
         );
     }
-    let mut file = Fill::new();
-    file.value("version", 1);
+    let mut file = MappingBuilder::new();
+    file.add_value("version", 1);
     let mut all = export.of.iter();
     let first = all.next().cloned().flatten();
     // The file gets a name only if all its objects belong to that topology.
     let common = first.filter(|name| all.all(|other| other.as_ref() == Some(name)));
-    file.some("name", only.cloned().or(common));
-    file.section("networks", networks);
-    file.section("bridges", bridges);
-    file.section("tunnels", tunnels);
-    file.section("vlans", vlans);
-    file.section("attachments", attachments);
+    file.add_optional("name", only.cloned().or(common));
+    file.add_section("networks", networks);
+    file.add_section("bridges", bridges);
+    file.add_section("tunnels", tunnels);
+    file.add_section("vlans", vlans);
+    file.add_section("attachments", attachments);
     Ok(file.into())
 }
 
-impl Export<'_> {
+impl Exporter<'_> {
     /// Whether an object of this topology is exported; if so, remembers the topology.
-    fn takes(&mut self, of: Option<&TopologyName>) -> bool {
+    fn select_if_in_topology(&mut self, of: Option<&TopologyName>) -> bool {
         let takes = self.only.is_none() || self.only == of;
         if takes {
             self.of.push(of.cloned());
@@ -82,24 +84,24 @@ impl Export<'_> {
         takes
     }
 
-    fn networks(&mut self) -> Result<Fill> {
-        let mut section = Fill::new();
+    fn networks_section(&mut self) -> Result<MappingBuilder> {
+        let mut section = MappingBuilder::new();
         for (name, record) in self.ctx.registry()?.network_records()? {
-            if !self.takes(record.topology.as_ref()) {
+            if !self.select_if_in_topology(record.topology.as_ref()) {
                 continue;
             }
-            let mut net = Fill::new();
+            let mut net = MappingBuilder::new();
             net.add_options(&NetworkAddOptions::from(record.spec));
-            section.part(name, net.into());
+            section.add_node(name, net.into());
         }
         Ok(section)
     }
 
-    fn bridges(&mut self) -> Result<Fill> {
+    fn bridges_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
-        let mut section = Fill::new();
+        let mut section = MappingBuilder::new();
         let notes = ctx.registry()?;
-        let notes = notes.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        let notes = notes.list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
         let notes = notes.into_iter().flatten();
         let notes = notes.filter_map(|note| Some((note.name, note.topology?)));
         let notes: HashMap<IfName, TopologyName> = notes.collect();
@@ -109,34 +111,38 @@ impl Export<'_> {
                 continue;
             };
             // An automatic bridge needs an entry only for what its attachments and tunnels do not bring.
-            let own = found.link.alias.as_deref() == Some(OWN_BRIDGE)
-                || found.is_ours()
-                    && (bridge::owner::of(ctx, &name)?.is_some_and(|it| !it.port_vlans.is_empty())
-                        || !port::records_of(ctx, &name)?.is_empty());
-            if own && self.takes(notes.get(&name)) {
-                section.part(&name, linux_bridge(ctx, &name, &found)?.into());
+            let own = found.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
+                || found.is_owned_by_netpipe()
+                    && (bridge::owner::find(ctx, &name)?
+                        .is_some_and(|it| !it.port_vlans.is_empty())
+                        || !port::list_records(ctx, &name)?.is_empty());
+            if own && self.select_if_in_topology(notes.get(&name)) {
+                section.add_node(&name, linux_bridge_to_yaml(ctx, &name, &found)?.into());
             }
         }
-        if ctx.has_switch() {
+        if ctx.has_ovs() {
             for found in ovs_bridge::list(ctx)? {
                 let Ok(name) = found.bridge.name.parse::<IfName>() else {
                     continue;
                 };
-                let stays = found.bridge.mark() == Some(OWN_BRIDGE);
-                if is_ours(&found.bridge) && stays && self.takes(notes.get(&name)) {
-                    section.part(&name, ovs(ctx, &name, &found)?.into());
+                let stays = found.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK);
+                if is_netpipe_bridge(&found.bridge)
+                    && stays
+                    && self.select_if_in_topology(notes.get(&name))
+                {
+                    section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &found)?.into());
                 }
             }
         }
         Ok(section)
     }
 
-    fn vlans(&mut self) -> Result<Fill> {
-        let (ctx, mut section) = (self.ctx, Fill::new());
+    fn vlans_section(&mut self) -> Result<MappingBuilder> {
+        let (ctx, mut section) = (self.ctx, MappingBuilder::new());
         let all = ctx
             .registry()?
-            .singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
-        for (_, port, vlans) in netpipe_host::vlan::unrecorded(ctx)? {
+            .list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
+        for (_, port, vlans) in netpipe_host::vlan::list_unrecorded(ctx)? {
             ctx.warn(format!(
                 "left out: VLANs of `{port}` that no `vlan add` has recorded: {vlans}"
             ));
@@ -158,8 +164,8 @@ impl Export<'_> {
                         "left out: the VLANs of `{}`, which is no port of `{}` now",
                         one.port, record.name
                     ));
-                } else if self.takes(one.topology.as_ref()) {
-                    section.part(&one.port, port_vlans(&record.name, &one.edits));
+                } else if self.select_if_in_topology(one.topology.as_ref()) {
+                    section.add_node(&one.port, port_vlans_to_yaml(&record.name, &one.edits));
                 }
             }
         }
@@ -167,20 +173,27 @@ impl Export<'_> {
     }
 
     /// VLANs that no `trunk` can express go into `vlans`.
-    fn tunnels(&mut self, vlans: &mut Fill) -> Result<Fill> {
+    fn tunnels_section(&mut self, vlans: &mut MappingBuilder) -> Result<MappingBuilder> {
         let ctx = self.ctx;
-        let mut section = Fill::new();
-        let unrecorded = ovs_tunnel::unrecorded(ctx)?.into_iter().map(Ok);
-        for record in ctx.registry()?.each_tunnel()?.into_iter().chain(unrecorded) {
+        let mut section = MappingBuilder::new();
+        let unrecorded = ovs_tunnel::list_unrecorded(ctx)?.into_iter().map(Ok);
+        for record in ctx
+            .registry()?
+            .tunnel_record_results()?
+            .into_iter()
+            .chain(unrecorded)
+        {
             match record {
-                Ok(record) if record.removing || !self.takes(record.topology.as_ref()) => {}
+                Ok(record)
+                    if record.removing || !self.select_if_in_topology(record.topology.as_ref()) => {
+                }
                 Ok(record) => {
-                    section.part(&record.name, tunnel(&record).into());
+                    section.add_node(&record.name, tunnel_to_yaml(&record).into());
                     if let Some(bridge) = &record.bridge
                         && !record.vlans.is_empty()
-                        && record.vlans.trunk().is_none()
+                        && record.vlans.as_trunk().is_none()
                     {
-                        vlans.part(&record.name, port_vlans(bridge, &record.vlans));
+                        vlans.add_node(&record.name, port_vlans_to_yaml(bridge, &record.vlans));
                     }
                 }
                 Err((_, error)) => ctx.warn(format!("left out: {error}")),
@@ -189,7 +202,7 @@ impl Export<'_> {
         Ok(section)
     }
 
-    fn attachments(&mut self) -> Result<Fill> {
+    fn attachments_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let registry = ctx.registry()?;
         let found = registry.attachments()?;
@@ -197,42 +210,49 @@ impl Export<'_> {
             ctx.warn(format!("left out: {broken}"));
         }
         let networks = registry.networks()?;
-        let links = links::list(&mut ctx.host_netlink()?)?;
+        let links = links::list(&mut ctx.open_host_netlink()?)?;
         // An automatically created bridge got its MTU from its first attachment.
         let mtus = links.into_iter().map(|link| {
-            let made = link.alias.as_deref().is_some_and(is_auto_bridge);
-            (link.name, if made { USUAL_MTU } else { link.mtu })
+            let made = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
+            (link.name, if made { DEFAULT_MTU } else { link.mtu })
         });
         let mtus: HashMap<String, u32> = mtus.collect();
-        let mut targets: BTreeMap<String, Vec<Part>> = BTreeMap::new();
+        let mut targets: BTreeMap<String, Vec<OutputNode>> = BTreeMap::new();
         for record in found.records {
             let is_engines = record.engine_network.is_some();
-            if record.detaching || is_engines || !self.takes(record.topology.as_ref()) {
+            if record.detaching
+                || is_engines
+                || !self.select_if_in_topology(record.topology.as_ref())
+            {
                 continue;
             }
-            let out = attachment(ctx, &record, &networks, &mtus)?;
-            let target = targets.entry(key(ctx, &record.owner.target)?);
+            let out = attachment_to_yaml(ctx, &record, &networks, &mtus)?;
+            let target = targets.entry(target_to_yaml_key(ctx, &record.owner.target)?);
             target.or_default().push(out.into());
         }
-        let mut section = Fill::new();
+        let mut section = MappingBuilder::new();
         for (target, list) in targets {
-            section.part(target, Part::List(list));
+            section.add_node(target, OutputNode::List(list));
         }
         Ok(section)
     }
 }
 
 /// A target's key in the file, which does not confuse this host with a container named `host`.
-fn key(ctx: &Context, target: &Target) -> Result<String> {
+fn target_to_yaml_key(ctx: &Context, target: &Target) -> Result<String> {
     Ok(match target {
-        Target::Host if ctx.has_container_named_host()? => HOST_PATH.to_owned(),
-        Target::Container(name) if name == HOST_WORD => format!("docker:{name}"),
+        Target::Host if ctx.has_container_named_host()? => HOST_NETNS_PATH.to_owned(),
+        Target::Container(name) if name == HOST_KEYWORD => format!("docker:{name}"),
         other => other.to_string(),
     })
 }
 
-fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fill> {
-    let records = port::records_of(ctx, name)?;
+fn linux_bridge_to_yaml(
+    ctx: &Context,
+    name: &IfName,
+    found: &LinuxBridge,
+) -> Result<MappingBuilder> {
+    let records = port::list_records(ctx, name)?;
     let moved = records.iter().filter_map(|record| record.moved.as_ref());
     let moved: Vec<_> = moved.collect();
     let taken = |ip| {
@@ -241,27 +261,29 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fil
     };
     // A network gives the bridge its gateway, unless the bridge has that as its own.
     let registry = ctx.registry()?;
-    let record: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, name))?;
+    let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
     let recorded = record
         .and_then(|it| it.made)
         .map(|it| it.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;
-    let mut lent =
-        netpipe_tenants::served::gateways_on(networks.iter().map(|(_, spec)| spec), name);
+    let mut lent = netpipe_tenants::served::nat_gateways_on_bridge(
+        networks.iter().map(|(_, spec)| spec),
+        name,
+    );
     lent.retain(|ip| !recorded.contains(ip));
     let own = found.addresses.iter().map(|address| address.ip);
     let own = own.filter(|ip| !taken(*ip) && !lent.contains(ip));
 
     let link = &found.link;
-    let mac = link.mac.filter(|mac| *mac != own_mac(ctx, name));
+    let mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
     let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
-    let mut out = Fill::new();
+    let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
         ovs: false,
         datapath: None,
         addresses: own.map(Into::into).collect(),
-        mtu: (link.mtu != USUAL_MTU).then_some(Mtu(link.mtu)),
+        mtu: (link.mtu != DEFAULT_MTU).then_some(Mtu(link.mtu)),
         mac: mac.filter(|_| moved.is_empty()).map(MacSpec),
         stp: link.stp,
         vlan_filtering: link.vlan_filtering,
@@ -269,46 +291,57 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fil
         // A file can say more about a port than the option can.
         ports: Vec::new(),
     });
-    ports(&mut out, &records, plain_ports(found, &records));
+    add_ports_to_yaml(&mut out, &records, list_unrecorded_ports(found, &records));
     Ok(out)
 }
 
 /// The ports without netpipe's mark or a record: those of `bridge add --port`.
-fn plain_ports<'f>(found: &'f LinuxBridge, records: &[PortRecord]) -> Vec<&'f str> {
+fn list_unrecorded_ports<'f>(found: &'f LinuxBridge, records: &[PortRecord]) -> Vec<&'f str> {
     let is_recorded = |port: &Link| records.iter().any(|one| one.nic.as_str() == port.name);
     let plain = found.ports.iter();
-    let plain = plain.filter(|port| !links::is_marked(port) && !is_recorded(port));
+    let plain = plain.filter(|port| !links::has_owner_mark(port) && !is_recorded(port));
     plain.map(|port| port.name.as_str()).collect()
 }
 
-fn ports(out: &mut Fill, records: &[PortRecord], plain: Vec<&str>) {
-    let plain = plain.into_iter().map(|name| Part::Text(name.to_owned()));
-    let mut all: Vec<Part> = plain.collect();
+fn add_ports_to_yaml(out: &mut MappingBuilder, records: &[PortRecord], plain: Vec<&str>) {
+    let plain = plain
+        .into_iter()
+        .map(|name| OutputNode::Text(name.to_owned()));
+    let mut all: Vec<OutputNode> = plain.collect();
     all.extend(records.iter().map(|record| {
-        let mut port = Fill::new();
-        port.value("name", &record.nic);
-        port.flag("take-address", record.moved.is_some());
+        let mut port = MappingBuilder::new();
+        port.add_value("name", &record.nic);
+        port.add_flag("take-address", record.moved.is_some());
         port.into()
     }));
     if !all.is_empty() {
-        out.part("port", Part::List(all));
+        out.add_node("port", OutputNode::List(all));
     }
 }
 
-fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::OvsBridgeState) -> Result<Fill> {
+fn ovs_bridge_to_yaml(
+    ctx: &Context,
+    name: &IfName,
+    found: &ovs_bridge::OvsBridgeState,
+) -> Result<MappingBuilder> {
     // The link's own MTU may come from its ports.
-    let made = bridge::owner::of(ctx, name)?.and_then(|record| record.made);
+    let made = bridge::owner::find(ctx, name)?.and_then(|record| record.made);
     let mac = found.link.as_ref().and_then(|link| link.mac);
-    let own = found.bridge.others();
-    let own = own.filter(|port| port.mark() == Some(OWN_PORT));
+    let own = found.bridge.ports_except_local();
+    let own = own.filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
 
-    let mut out = Fill::new();
+    let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
-        ovs: !is_ovs_name(name),
-        datapath: found.bridge.is_userspace().then_some(Datapath::Netdev),
+        ovs: !has_ovs_prefix(name),
+        datapath: found
+            .bridge
+            .has_userspace_datapath()
+            .then_some(Datapath::Netdev),
         addresses: found.addresses.iter().map(|one| one.ip.into()).collect(),
         mtu: made.and_then(|made| made.mtu).map(Mtu),
-        mac: mac.filter(|mac| *mac != own_mac(ctx, name)).map(MacSpec),
+        mac: mac
+            .filter(|mac| *mac != default_mac(ctx, name))
+            .map(MacSpec),
         stp: found.bridge.stp,
         vlan_filtering: false,
         vlan_protocol: VlanProtocol::default(),
@@ -317,23 +350,26 @@ fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::OvsBridgeState) -> Resu
     Ok(out)
 }
 
-fn port_vlans(bridge: &IfName, VlanEdits { added, no_default }: &VlanEdits) -> Part {
-    let mut out = Fill::new();
-    out.value("bridge", bridge);
-    out.all("tagged", added.tagged.parts());
-    out.all("untagged", added.untagged.parts());
-    out.some("pvid", added.pvid);
-    out.flag("no-default", *no_default);
+fn port_vlans_to_yaml(bridge: &IfName, VlanEdits { added, no_default }: &VlanEdits) -> OutputNode {
+    let mut out = MappingBuilder::new();
+    out.add_value("bridge", bridge);
+    out.add_values("tagged", added.tagged.range_strings());
+    out.add_values("untagged", added.untagged.range_strings());
+    out.add_optional("pvid", added.pvid);
+    out.add_flag("no-default", *no_default);
     out.into()
 }
 
-fn tunnel(record: &TunnelRecord) -> Fill {
+fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     let encap = &record.encap;
-    let remotes = record.links().into_iter().filter_map(|it| it.encap.remote);
-    let has_usual_port = encap.port == encap.kind.usual_port();
+    let remotes = record
+        .per_link_records()
+        .into_iter()
+        .filter_map(|it| it.encap.remote);
+    let has_usual_port = encap.port == encap.kind.default_udp_port();
 
-    let mut out = Fill::new();
-    out.value("kind", encap.kind);
+    let mut out = MappingBuilder::new();
+    out.add_value("kind", encap.kind);
     out.add_options(&TunnelOptions {
         // With the address that netpipe chose, the file would pin it.
         local: encap.local.filter(|_| record.chosen_local.is_none()),
@@ -347,36 +383,37 @@ fn tunnel(record: &TunnelRecord) -> Fill {
         port: encap.port.filter(|_| !has_usual_port).map(UdpPort),
         mtu: (!record.ovs).then_some(Mtu(record.mtu)),
     });
-    out.sort("kind local remote group key vni ttl tos port");
+    out.sort_keys("kind local remote group key vni ttl tos port");
 
     out.add_options(&TunnelLinkOptions {
         no_learning: encap.kind == TunnelKind::Vxlan && !encap.learning,
         bridge: record.bridge.clone(),
         vlan: record.vlan,
-        trunk: record.vlans.trunk(),
+        trunk: record.vlans.as_trunk(),
         addresses: record.addresses.iter().copied().map(Into::into).collect(),
         routes: record.routes.clone(),
     });
-    out.all("peer", record.peers.iter().filter(|_| !record.is_mesh()));
+    out.add_values("peer", record.peers.iter().filter(|_| !record.is_mesh()));
     out
 }
 
-fn attachment(
+fn attachment_to_yaml(
     ctx: &Context,
     record: &AttachmentRecord,
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
-) -> Result<Fill> {
+) -> Result<MappingBuilder> {
     let mut all = networks.iter();
     let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
     let specs = networks.iter().map(|(_, spec)| spec);
-    let asked = served::as_asked(ctx, record, own.map(|(_, spec)| spec), specs);
-    let own = own.filter(|(_, spec)| served::is_member(record, spec));
+    let asked =
+        served::copy_without_network_defaults(ctx, record, own.map(|(_, spec)| spec), specs);
+    let own = own.filter(|(_, spec)| served::is_on_gateway_link(record, spec));
     let (kind, name) = (None, record.link.clone());
     let link = LinkSpec { kind, name };
-    let mut request = Attachment::new(record.owner.target.clone(), link, Vec::new());
-    request.config = asked.config();
-    let usual = network::of_request(networks, &request, &record.link).ok();
+    let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
+    request.config = asked.to_link_config();
+    let usual = network::default_network_for_request(networks, &request, &record.link).ok();
     let mut config = request.config;
     config
         .network
@@ -386,33 +423,36 @@ fn attachment(
     }
     omit_defaults(&mut config, record, mtus)?;
 
-    let mut out = Fill::new();
-    let link = own.map_or_else(|| link_of(record), |(name, _)| format!("net:{name}"));
-    out.value("link", link);
+    let mut out = MappingBuilder::new();
+    let link = own.map_or_else(
+        || format_link_arg(record),
+        |(name, _)| format!("net:{name}"),
+    );
+    out.add_value("link", link);
     let leases = record.leasing.asks.iter().map(ToString::to_string);
     let addresses = record.addresses.iter().map(ToString::to_string);
     let mut addresses: Vec<String> = addresses.chain(leases).collect();
     if addresses.is_empty() {
         addresses.push("none".into());
     }
-    out.all("address", addresses);
-    out.section("shape", shape(record.shape));
+    out.add_values("address", addresses);
+    out.add_section("shape", shape_to_yaml(record.shape));
     let far = record.peer.as_ref();
-    out.section("peer-shape", shape(far.and_then(|peer| peer.shape)));
-    write_config(&mut out, &config);
+    out.add_section("peer-shape", shape_to_yaml(far.and_then(|peer| peer.shape)));
+    add_link_config_keys(&mut out, &config);
     Ok(out)
 }
 
 /// The attachment's LINK argument, with a kind prefix if the name does not imply the kind.
-fn link_of(record: &AttachmentRecord) -> String {
+fn format_link_arg(record: &AttachmentRecord) -> String {
     let name = &record.link;
     if let Some(peer) = &record.peer {
         return format!("{}:{}", LinkKind::Veth, peer.target);
     }
     let said = match record.kind {
         LinkKind::Bridge => name.as_str().starts_with("br"),
-        LinkKind::Ovs => is_ovs_name(name),
-        LinkKind::Dummy => name.as_str() == LinkKind::Dummy.word(),
+        LinkKind::Ovs => has_ovs_prefix(name),
+        LinkKind::Dummy => name.as_str() == LinkKind::Dummy.as_str(),
         _ => false,
     };
     match said {
@@ -427,33 +467,35 @@ fn omit_defaults(
     record: &AttachmentRecord,
     mtus: &HashMap<String, u32>,
 ) -> Result<()> {
-    let host_ifname = names::host_ifname(&record.owner, record.netns_cookie)?;
+    let host_ifname = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
     config.host_ifname.take_if(|name| *name == host_ifname);
-    config.ifname.take_if(|_| record.is_host());
-    let mode = NicMode::default_of(record.kind).map(LinkMode::Nic);
+    config.ifname.take_if(|_| record.is_host_target());
+    let mode = NicMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|own| Some(*own) == mode);
     config.mac.take_if(|mac| match record.kind {
         LinkKind::Ipoib => true,
         LinkKind::Phys => record.home.as_ref().is_none_or(|home| home.mac == mac.0),
-        _ => record.shares_mac() || mac.0 == names::mac(&record.owner),
+        _ => record.shares_parent_mac() || mac.0 == names::derive_target_mac(&record.owner),
     });
     if let Some(peer) = &record.peer {
-        let derived = names::mac(&peer.owner(&record.owner.host));
+        let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
         config.peer_mac.take_if(|mac| mac.0 == derived);
     }
     let usual = match &record.home {
         Some(home) => home.mtu,
-        None if record.kind == LinkKind::Routed => USUAL_MTU,
-        None => *mtus.get(record.uplink().as_str()).unwrap_or(&USUAL_MTU),
+        None if record.kind == LinkKind::Routed => DEFAULT_MTU,
+        None => *mtus
+            .get(record.parent_link().as_str())
+            .unwrap_or(&DEFAULT_MTU),
     };
     config.mtu.take_if(|mtu| mtu.0 == usual);
     Ok(())
 }
 
-fn shape(shape: Option<Shape>) -> Fill {
-    let mut out = Fill::new();
-    for (name, value) in shape.unwrap_or_default().entries() {
-        out.some(name, value);
+fn shape_to_yaml(shape: Option<TrafficShape>) -> MappingBuilder {
+    let mut out = MappingBuilder::new();
+    for (name, value) in shape.unwrap_or_default().option_values() {
+        out.add_optional(name, value);
     }
     out
 }

@@ -2,41 +2,45 @@
 
 use std::fmt::Write as _;
 
-use super::colour::{BAD, Palette, WEAK};
-use super::{edge_text, members, network_of, node_text, nodes};
-use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use super::colour::{ERROR_RED, NetworkPalette, WARNING_AMBER};
+use super::{
+    edge_network_name, format_edge_label, format_node_label, nodes_of_kind, nodes_on_host,
+};
+use netpipe_observe::graph::model::{
+    EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
+};
 
-pub fn render(graph: &Graph) -> String {
-    let palette = Palette::new(graph.networks());
+pub fn render(graph: &NetworkGraph) -> String {
+    let palette = NetworkPalette::new(graph.network_names());
     let mut out = String::from(
         "graph netpipe {\n  rankdir=LR;\n  node [shape=box, style=rounded, fontname=\"sans-serif\", fontsize=11];\n  \
          edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
-    for (nth, host) in nodes(graph, NodeKind::Host).enumerate() {
-        let name = quoted(&host.name);
+    for (nth, host) in nodes_of_kind(graph, NodeKind::Host).enumerate() {
+        let name = quote_string(&host.name);
         let _ = writeln!(out, "  subgraph cluster_{nth} {{\n    label={name};");
-        for node in members(graph, host) {
-            let _ = writeln!(out, "    {}", thing(node, &palette));
+        for node in nodes_on_host(graph, host) {
+            let _ = writeln!(out, "    {}", format_node(node, &palette));
         }
         out.push_str("  }\n");
     }
     for node in graph.nodes.iter().filter(|node| node.host.is_none()) {
-        let _ = writeln!(out, "  {}", thing(node, &palette));
+        let _ = writeln!(out, "  {}", format_node(node, &palette));
     }
     for node in &graph.nodes {
         if let Some(parent) = &node.parent {
-            let (id, parent) = (quoted(&node.id), quoted(parent));
+            let (id, parent) = (quote_string(&node.id), quote_string(parent));
             let _ = writeln!(out, "  {id} -- {parent} [style=bold];");
         }
     }
     for (nth, edge) in graph.edges.iter().enumerate() {
-        out.push_str(&joined(nth, edge, graph, &palette));
+        out.push_str(&format_edge(nth, edge, graph, &palette));
     }
     out += "}\n";
     out
 }
 
-fn thing(node: &Node, palette: &Palette<'_>) -> String {
+fn format_node(node: &GraphNode, palette: &NetworkPalette<'_>) -> String {
     let shape = match node.kind {
         NodeKind::Host | NodeKind::Container => "box",
         NodeKind::Bridge => "box3d",
@@ -47,26 +51,40 @@ fn thing(node: &Node, palette: &Palette<'_>) -> String {
         NodeKind::Peer => "ellipse",
         NodeKind::Service => "trapezium",
     };
-    let look = look(&palette.of(node.network.as_deref()), node.state);
-    let (id, text) = (quoted(&node.id), quoted(&node_text(node)));
+    let look = format_style(&palette.colour_for(node.network.as_deref()), node.state);
+    let (id, text) = (
+        quote_string(&node.id),
+        quote_string(&format_node_label(node)),
+    );
     format!("{id} [label={text}, shape={shape}, {look}];")
 }
 
-fn look(colour: &str, state: State) -> String {
+fn format_style(colour: &str, state: GraphElementState) -> String {
     match state {
-        State::Missing => format!("color=\"{BAD}\", style=dashed"),
-        State::Down => format!("color=\"{WEAK}\", style=dotted"),
-        State::Up | State::Recorded => format!("color=\"{colour}\""),
+        GraphElementState::Missing => format!("color=\"{ERROR_RED}\", style=dashed"),
+        GraphElementState::Down => format!("color=\"{WARNING_AMBER}\", style=dotted"),
+        GraphElementState::Up | GraphElementState::Recorded => format!("color=\"{colour}\""),
     }
 }
 
-fn joined(nth: usize, edge: &Edge, graph: &Graph, palette: &Palette<'_>) -> String {
-    let mut look = look(&palette.of(network_of(graph, edge)), edge.state);
+fn format_edge(
+    nth: usize,
+    edge: &GraphEdge,
+    graph: &NetworkGraph,
+    palette: &NetworkPalette<'_>,
+) -> String {
+    let mut look = format_style(
+        &palette.colour_for(edge_network_name(graph, edge)),
+        edge.state,
+    );
     if edge.kind == EdgeKind::Tunnel {
         look += ", penwidth=3";
     }
-    let (from, label) = (quoted(&edge.from), quoted(&edge_text(edge)));
-    match edge.to.as_deref().map(quoted) {
+    let (from, label) = (
+        quote_string(&edge.from),
+        quote_string(&format_edge_label(edge)),
+    );
+    match edge.to.as_deref().map(quote_string) {
         Some(to) => format!("  {from} -- {to} [label={label}, {look}];\n"),
         None => format!(
             "  nowhere{nth} [shape=point];\n  {from} -- nowhere{nth} [label={label}, {look}];\n"
@@ -75,7 +93,7 @@ fn joined(nth: usize, edge: &Edge, graph: &Graph, palette: &Palette<'_>) -> Stri
 }
 
 /// A text in quotes. A backslash would begin an escape of labels, and a NUL ends the file.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
         match character {
@@ -94,12 +112,12 @@ pub(super) fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::quoted;
+    use super::quote_string;
 
     #[test]
     fn nothing_leaves_its_quotes() {
-        assert_eq!(quoted("a\"]; b"), "\"a\\\"]; b\"");
-        assert_eq!(quoted("a\\"), "\"a\\\\\"");
-        assert_eq!(quoted("a\nb\0&lt;"), "\"a\\nb&amp;lt;\"");
+        assert_eq!(quote_string("a\"]; b"), "\"a\\\"]; b\"");
+        assert_eq!(quote_string("a\\"), "\"a\\\\\"");
+        assert_eq!(quote_string("a\nb\0&lt;"), "\"a\\nb&amp;lt;\"");
     }
 }

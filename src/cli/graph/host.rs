@@ -4,28 +4,30 @@
 
 use std::collections::HashMap;
 
-use super::colour::Palette;
-use super::picture::{Block, Label, Line, Look, Picture, Rect};
-use super::text::{Face, natural};
-use super::{edges, title, wished};
-use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use super::colour::NetworkPalette;
+use super::picture::{BoxStyle, ConnectorLine, Diagram, DiagramBox, Rect, TextLabel};
+use super::text::{FontStyle, compare_natural_order};
+use super::{compare_by_y_then_name, edges_of_kind, format_node_title};
+use netpipe_observe::graph::model::{
+    EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
+};
 
-const PAD: i32 = 16;
-const HEAD: i32 = 38;
-const BETWEEN: i32 = 9;
-const APART: i32 = 20;
-const LANE: i32 = 72;
-const SEGMENT: i32 = 46;
+const PADDING_PX: i32 = 16;
+const HEADER_HEIGHT_PX: i32 = 38;
+const BOX_GAP_PX: i32 = 9;
+const PARENT_GAP_PX: i32 = 20;
+const COLUMN_GAP_PX: i32 = 72;
+const MIN_SEGMENT_HEIGHT_PX: i32 = 46;
 
-pub struct Host {
-    pub picture: Picture,
+pub struct HostDrawing {
+    pub picture: Diagram,
     pub doors: HashMap<String, (i32, i32)>,
 }
 
-struct Draft<'g> {
-    graph: &'g Graph,
-    palette: &'g Palette<'g>,
-    picture: Picture,
+struct HostDrawingBuilder<'g> {
+    graph: &'g NetworkGraph,
+    palette: &'g NetworkPalette<'g>,
+    picture: Diagram,
     /// The inner edge of a container's row, by container and interface.
     sockets: HashMap<(&'g str, String), (i32, i32)>,
     /// The outer edge of what interfaces lead to: left, right and middle.
@@ -33,39 +35,43 @@ struct Draft<'g> {
     doors: HashMap<String, (i32, i32)>,
 }
 
-pub fn draw<'g>(graph: &'g Graph, palette: &'g Palette<'g>, name: &'g str) -> Host {
-    let mut draft = Draft {
+pub fn draw_host<'g>(
+    graph: &'g NetworkGraph,
+    palette: &'g NetworkPalette<'g>,
+    name: &'g str,
+) -> HostDrawing {
+    let mut draft = HostDrawingBuilder {
         graph,
         palette,
-        picture: Picture::default(),
+        picture: Diagram::default(),
         sockets: HashMap::new(),
         plugs: HashMap::new(),
         doors: HashMap::new(),
     };
-    let cards = cards(graph, name);
-    let parents = parents(graph, name);
-    let own = edges(graph, EdgeKind::Wire)
+    let cards = build_container_boxes(graph, name);
+    let parents = collect_parent_devices(graph, name);
+    let own = edges_of_kind(graph, EdgeKind::Wire)
         .filter(|edge| cards.iter().any(|card| card.node.id == edge.from))
         .count();
     let margin = 22 + 10 * i32::try_from(own.min(6)).unwrap_or(6);
-    let left = PAD + if own > 0 { margin } else { 0 };
-    let wide = cards.iter().map(Card::width).max().unwrap_or(0);
+    let left = PADDING_PX + if own > 0 { margin } else { 0 };
+    let wide = cards.iter().map(ContainerBox::width).max().unwrap_or(0);
     let alone = cards.is_empty() || parents.is_empty();
-    let lane = left + wide + if alone { 0 } else { LANE };
-    let across = parents.iter().map(parent_width).max().unwrap_or(0);
-    let bottom = draft.body(&cards, &parents, (left, wide), (lane, across));
+    let lane = left + wide + if alone { 0 } else { COLUMN_GAP_PX };
+    let across = parents.iter().map(parent_box_width).max().unwrap_or(0);
+    let bottom = draft.draw_parents_and_containers(&cards, &parents, (left, wide), (lane, across));
     let edge = lane + across;
-    let (ports_end, ports_bottom) = draft.ports(name, edge);
-    draft.lines(&cards, left);
-    draft.legs();
-    let titled = Face::Name.width(name) + 2 * PAD + 60;
-    let height = bottom.max(ports_bottom).max(HEAD + 20) + PAD;
-    draft.frame(name, (ports_end + PAD).max(titled).max(200), height);
+    let (ports_end, ports_bottom) = draft.draw_port_column(name, edge);
+    draft.draw_attachment_lines(&cards, left);
+    draft.draw_router_vlan_links();
+    let titled = FontStyle::Name.text_width(name) + 2 * PADDING_PX + 60;
+    let height = bottom.max(ports_bottom).max(HEADER_HEIGHT_PX + 20) + PADDING_PX;
+    draft.draw_host_frame(name, (ports_end + PADDING_PX).max(titled).max(200), height);
     // A door is in the host's wall, so that no line crosses what is inside.
     for door in draft.doors.values_mut() {
         door.0 = door.0.max(ports_end);
     }
-    Host {
+    HostDrawing {
         picture: draft.picture,
         doors: draft.doors,
     }
@@ -73,7 +79,7 @@ pub fn draw<'g>(graph: &'g Graph, palette: &'g Palette<'g>, name: &'g str) -> Ho
 
 /// Turns a drawing round: what was on the left is on the right. Text keeps its distance from
 /// the left of its box.
-pub fn turn(host: &mut Host) {
+pub fn mirror_horizontally(host: &mut HostDrawing) {
     let width = host.picture.width;
     for block in &mut host.picture.blocks {
         let before = block.place.x;
@@ -93,13 +99,13 @@ pub fn turn(host: &mut Host) {
 }
 
 /// Where a line from that height meets what it leads to.
-fn beside(plug: &Rect, y: i32) -> (i32, i32) {
+fn left_edge_anchor(plug: &Rect, y: i32) -> (i32, i32) {
     let (low, high) = (plug.y + 8, plug.bottom() - 8);
     (plug.x, y.clamp(low, high.max(low)))
 }
 
-pub fn label(x: i32, y: i32, face: Face, text: String, faint: bool) -> Label {
-    Label {
+pub fn new_label(x: i32, y: i32, face: FontStyle, text: String, faint: bool) -> TextLabel {
+    TextLabel {
         x,
         y,
         face,
@@ -109,27 +115,39 @@ pub fn label(x: i32, y: i32, face: Face, text: String, faint: bool) -> Label {
 }
 
 /// The labels of a box with a name and, below it, what has that name.
-fn titles(place: Rect, indent: i32, most: i32, name: &str, about: &str) -> Vec<Label> {
+fn build_title_labels(
+    place: Rect,
+    indent: i32,
+    most: i32,
+    name: &str,
+    about: &str,
+) -> Vec<TextLabel> {
     let x = place.x + indent;
-    let text = |y: i32, face: Face, text: &str, faint| {
-        label(x, place.y + y, face, face.cut(text, most), faint)
+    let text = |y: i32, face: FontStyle, text: &str, faint| {
+        new_label(
+            x,
+            place.y + y,
+            face,
+            face.truncate_to_width(text, most),
+            faint,
+        )
     };
     vec![
-        text(17, Face::Name, name, false),
-        text(31, Face::Small, about, true),
+        text(17, FontStyle::Name, name, false),
+        text(31, FontStyle::Small, about, true),
     ]
 }
 
-impl<'g> Draft<'g> {
+impl<'g> HostDrawingBuilder<'g> {
     /// Containers beside what they are on; gives where it ends below.
-    fn body(
+    fn draw_parents_and_containers(
         &mut self,
-        cards: &[Card<'g>],
-        parents: &[Parent<'g>],
+        cards: &[ContainerBox<'g>],
+        parents: &[ParentDeviceBox<'g>],
         (left, wide): (i32, i32),
         (lane, across): (i32, i32),
     ) -> i32 {
-        let mut y = HEAD;
+        let mut y = HEADER_HEIGHT_PX;
         for parent in parents {
             let top = y;
             let at = self.picture.blocks.len();
@@ -138,10 +156,15 @@ impl<'g> Draft<'g> {
                 let on = cards
                     .iter()
                     .filter(|card| card.on == Some(part.id.as_str()));
-                let end = self.column(on, (left, wide), y);
-                let place = Rect::new(lane + 7, y, across - 14, (end - y).max(SEGMENT));
-                self.segment(parent, part, place);
-                y = place.bottom() + BETWEEN;
+                let end = self.draw_container_column(on, (left, wide), y);
+                let place = Rect::new(
+                    lane + 7,
+                    y,
+                    across - 14,
+                    (end - y).max(MIN_SEGMENT_HEIGHT_PX),
+                );
+                self.draw_segment_box(parent, part, place);
+                y = place.bottom() + BOX_GAP_PX;
             }
             let place = Rect {
                 x: lane,
@@ -149,22 +172,22 @@ impl<'g> Draft<'g> {
                 w: across,
                 h: (y - top - if parent.parts.is_empty() { 0 } else { 2 }).max(44),
             };
-            let block = self.parent(parent.node, place);
+            let block = self.lay_out_parent_box(parent.node, place);
             // Behind its parts.
             self.picture.blocks.insert(at, block);
-            y = place.bottom() + APART;
+            y = place.bottom() + PARENT_GAP_PX;
         }
         let parts = || parents.iter().flat_map(|parent| &parent.parts);
         let is_drawn = |on: &str| parts().any(|part| part.id == on);
         let alone = cards.iter().filter(|card| !card.on.is_some_and(is_drawn));
-        let end = self.column(alone, (left, wide), y);
-        if end > y { end } else { y - APART }
+        let end = self.draw_container_column(alone, (left, wide), y);
+        if end > y { end } else { y - PARENT_GAP_PX }
     }
 
     /// Containers, one below the other; gives where they end.
-    fn column<'c>(
+    fn draw_container_column<'c>(
         &mut self,
-        cards: impl Iterator<Item = &'c Card<'g>>,
+        cards: impl Iterator<Item = &'c ContainerBox<'g>>,
         (left, wide): (i32, i32),
         top: i32,
     ) -> i32
@@ -174,13 +197,13 @@ impl<'g> Draft<'g> {
         let mut y = top;
         for card in cards {
             let place = Rect::new(left, y, wide, card.height());
-            self.card(card, place);
-            y = place.bottom() + BETWEEN;
+            self.draw_container_box(card, place);
+            y = place.bottom() + BOX_GAP_PX;
         }
-        if y > top { y - BETWEEN } else { top }
+        if y > top { y - BOX_GAP_PX } else { top }
     }
 
-    fn lines(&mut self, cards: &[Card<'g>], left: i32) {
+    fn draw_attachment_lines(&mut self, cards: &[ContainerBox<'g>], left: i32) {
         let mut wires = 0;
         for (_, edge, far) in cards.iter().flat_map(|card| &card.starts) {
             let Some(to) = edge.to.as_deref().filter(|_| !far) else {
@@ -205,72 +228,82 @@ impl<'g> Draft<'g> {
                     let out = -(20 + 10 * wires).min(left - 8) * 4 / 3;
                     (from, to, (out, out))
                 }
-                _ => ((card.right(), from.1), beside(plug, from.1), (30, -30)),
+                _ => (
+                    (card.right(), from.1),
+                    left_edge_anchor(plug, from.1),
+                    (30, -30),
+                ),
             };
-            self.line(edge, from, to, swing);
+            self.draw_edge_line(edge, from, to, swing);
         }
     }
 
-    fn line(&mut self, edge: &Edge, from: (i32, i32), to: (i32, i32), swing: (i32, i32)) {
-        self.picture.lines.push(Line {
+    fn draw_edge_line(
+        &mut self,
+        edge: &GraphEdge,
+        from: (i32, i32),
+        to: (i32, i32),
+        swing: (i32, i32),
+    ) {
+        self.picture.lines.push(ConnectorLine {
             from,
             to,
             swing,
             thick: false,
-            colour: self.palette.of(edge.network.as_deref()),
+            colour: self.palette.colour_for(edge.network.as_deref()),
             state: edge.state,
-            title: told(edge, false),
+            title: format_edge_tooltip(edge, false),
         });
     }
 
     /// Arcs from the networks of routers to their VLANs, on the side without containers.
-    fn legs(&mut self) {
-        for edge in edges(self.graph, EdgeKind::Leg) {
-            let side = |id: &str| self.plugs.get(id).map(|it| (it.right(), it.middle()));
+    fn draw_router_vlan_links(&mut self) {
+        for edge in edges_of_kind(self.graph, EdgeKind::Leg) {
+            let side = |id: &str| self.plugs.get(id).map(|it| (it.right(), it.center_y()));
             let (Some(from), Some(to)) = (side(&edge.from), edge.to.as_deref().and_then(side))
             else {
                 continue;
             };
-            self.line(edge, from, to, (28, 28));
+            self.draw_edge_line(edge, from, to, (28, 28));
         }
     }
 
-    fn frame(&mut self, name: &str, width: i32, height: i32) {
-        let mut host = self.graph.of_host(name, NodeKind::Host);
+    fn draw_host_frame(&mut self, name: &str, width: i32, height: i32) {
+        let mut host = self.graph.nodes_on_host(name, NodeKind::Host);
         let node = host.next();
         let state = node.map(|node| node.state).unwrap_or_default();
-        let text = Face::Name.cut(name, width - 2 * PAD - 50);
+        let text = FontStyle::Name.truncate_to_width(name, width - 2 * PADDING_PX - 50);
         let note = match state {
-            State::Up => "this host",
-            State::Down => "down",
+            GraphElementState::Up => "this host",
+            GraphElementState::Down => "down",
             _ => node.and_then(|it| it.about.as_deref()).unwrap_or("host"),
         };
-        let x = PAD + Face::Name.width(&text) + 8;
-        let block = Block {
-            look: Look::Host,
+        let x = PADDING_PX + FontStyle::Name.text_width(&text) + 8;
+        let block = DiagramBox {
+            look: BoxStyle::Host,
             place: Rect::new(0, 0, width, height),
-            colour: self.palette.of(None),
+            colour: self.palette.colour_for(None),
             state,
             title: format!("host {name}"),
             labels: vec![
-                label(PAD, 23, Face::Name, text, false),
-                label(x, 23, Face::Small, note.into(), true),
+                new_label(PADDING_PX, 23, FontStyle::Name, text, false),
+                new_label(x, 23, FontStyle::Small, note.into(), true),
             ],
         };
         (self.picture.width, self.picture.height) = (width, height);
         self.picture.blocks.insert(0, block);
     }
 
-    fn segment(&mut self, parent: &Parent<'g>, part: &'g Node, place: Rect) {
-        let (first, second) = part_texts(parent, part);
+    fn draw_segment_box(&mut self, parent: &ParentDeviceBox<'g>, part: &'g GraphNode, place: Rect) {
+        let (first, second) = format_segment_labels(parent, part);
         let two = i32::from(!second.is_empty());
         let x = place.x + 10;
-        let y = place.middle() + 4 - 7 * two;
-        let text = Face::Plain.cut(&first, place.w - 16);
-        let mut labels = vec![label(x, y, Face::Plain, text, false)];
+        let y = place.center_y() + 4 - 7 * two;
+        let text = FontStyle::Plain.truncate_to_width(&first, place.w - 16);
+        let mut labels = vec![new_label(x, y, FontStyle::Plain, text, false)];
         if !second.is_empty() {
-            let second = Face::Small.cut(&second, place.w - 16);
-            labels.push(label(x, y + 14, Face::Small, second, false));
+            let second = FontStyle::Small.truncate_to_width(&second, place.w - 16);
+            labels.push(new_label(x, y + 14, FontStyle::Small, second, false));
         }
         self.plugs.insert(&part.id, place);
         let title = match part.kind {
@@ -278,132 +311,147 @@ impl<'g> Draft<'g> {
             NodeKind::Network => format!("network {first} of {}\n{second}", parent.node.name),
             _ => format!("{} of {}", first, parent.node.name),
         };
-        self.picture.blocks.push(Block {
-            look: Look::Segment,
+        self.picture.blocks.push(DiagramBox {
+            look: BoxStyle::Segment,
             place,
-            colour: self.palette.of(part.network.as_deref()),
+            colour: self.palette.colour_for(part.network.as_deref()),
             state: part.state,
             title,
             labels,
         });
     }
 
-    fn parent(&mut self, node: &'g Node, place: Rect) -> Block {
+    fn lay_out_parent_box(&mut self, node: &'g GraphNode, place: Rect) -> DiagramBox {
         self.plugs.entry(&node.id).or_insert(place);
         let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
-        Block {
-            look: Look::Parent,
+        DiagramBox {
+            look: BoxStyle::Parent,
             place,
-            colour: self.palette.of(None),
+            colour: self.palette.colour_for(None),
             state: node.state,
             title: format!(
                 "{} {}\n{}{}",
-                kind_of(node),
+                node_kind_label(node),
                 node.name,
                 addresses,
-                node.state.word()
+                node.state.as_str()
             ),
-            labels: titles(place, 10, place.w - 20, &node.name, &about(node)),
+            labels: build_title_labels(
+                place,
+                10,
+                place.w - 20,
+                &node.name,
+                &format_parent_subtitle(node),
+            ),
         }
     }
 
     /// Tunnels and NICs that are ports, each near what it is a port of; gives where they end
     /// on the right and below.
-    fn ports(&mut self, host: &'g str, edge: i32) -> (i32, i32) {
-        let is_port = |node: &&Node| {
+    fn draw_port_column(&mut self, host: &'g str, edge: i32) -> (i32, i32) {
+        let is_port = |node: &&GraphNode| {
             node.kind == NodeKind::Tunnel || !self.plugs.contains_key(node.id.as_str())
         };
-        let tunnels = self.graph.of_host(host, NodeKind::Tunnel);
+        let tunnels = self.graph.nodes_on_host(host, NodeKind::Tunnel);
         let nodes = tunnels
-            .chain(self.graph.of_host(host, NodeKind::Nic))
-            .chain(self.graph.of_host(host, NodeKind::Uplink))
-            .chain(self.graph.of_host(host, NodeKind::Service))
+            .chain(self.graph.nodes_on_host(host, NodeKind::Nic))
+            .chain(self.graph.nodes_on_host(host, NodeKind::Uplink))
+            .chain(self.graph.nodes_on_host(host, NodeKind::Service))
             .filter(is_port);
-        let port_of =
-            |node: &Node| edges(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
-        let mut ports: Vec<(i32, &'g Node)> = nodes
+        let port_of = |node: &GraphNode| {
+            edges_of_kind(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id)
+        };
+        let mut ports: Vec<(i32, &'g GraphNode)> = nodes
             .map(|node| {
                 let edge = port_of(node);
                 let plug = edge.and_then(|edge| self.plugs.get(edge.to.as_deref()?));
-                let y = plug.map_or(i32::MAX / 2, |plug| self.level(plug, edge));
+                let y = plug.map_or(i32::MAX / 2, |plug| self.port_line_start_y(plug, edge));
                 (y, node)
             })
             .collect();
         if ports.is_empty() {
             return (edge, 0);
         }
-        ports.sort_by(wished);
+        ports.sort_by(compare_by_y_then_name);
         let width = ports.iter().map(|(_, node)| {
-            let about = Face::Small.width(&brief(node));
-            about.max(Face::Name.width(&title(node))) + 22
+            let about = FontStyle::Small.text_width(&format_port_subtitle(node));
+            about.max(FontStyle::Name.text_width(&format_node_title(node))) + 22
         });
         let width = width.max().unwrap_or(0).clamp(84, 200);
-        let left = edge + if edge > PAD { 44 } else { 0 };
-        let mut y = HEAD;
+        let left = edge + if edge > PADDING_PX { 44 } else { 0 };
+        let mut y = HEADER_HEIGHT_PX;
         for (wish, node) in ports {
             let wish = if wish > i32::MAX / 4 { y } else { wish - 20 };
             let place = Rect::new(left, y.max(wish), width, 40);
-            self.port(node, place);
-            y = place.bottom() + BETWEEN;
+            self.draw_port_box(node, place);
+            y = place.bottom() + BOX_GAP_PX;
         }
-        (left + width, y - BETWEEN)
+        (left + width, y - BOX_GAP_PX)
     }
 
     /// Where the line to a port leaves: of a whole bridge or a router at its head, else in the middle.
-    fn level(&self, plug: &Rect, edge: Option<&Edge>) -> i32 {
+    fn port_line_start_y(&self, plug: &Rect, edge: Option<&GraphEdge>) -> i32 {
         let to = edge
             .and_then(|edge| edge.to.as_deref())
-            .and_then(|id| self.graph.node(id));
+            .and_then(|id| self.graph.find_node(id));
         match to {
             Some(node) if node.kind == NodeKind::Bridge && plug.h > 90 => plug.y + 20,
             Some(node) if node.kind == NodeKind::Router => plug.y + 20,
-            _ => plug.middle(),
+            _ => plug.center_y(),
         }
     }
 
-    fn port(&mut self, node: &'g Node, place: Rect) {
-        let colour = self.palette.of(node.network.as_deref());
-        for edge in edges(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
+    fn draw_port_box(&mut self, node: &'g GraphNode, place: Rect) {
+        let colour = self.palette.colour_for(node.network.as_deref());
+        for edge in edges_of_kind(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
             let Some(&plug) = edge.to.as_deref().and_then(|to| self.plugs.get(to)) else {
                 continue;
             };
-            let from = (plug.right(), self.level(&plug, Some(edge)));
-            self.picture.lines.push(Line {
+            let from = (plug.right(), self.port_line_start_y(&plug, Some(edge)));
+            self.picture.lines.push(ConnectorLine {
                 from,
-                to: (place.x, place.middle()),
+                to: (place.x, place.center_y()),
                 swing: (18, -18),
                 thick: false,
                 colour: colour.clone(),
                 state: edge.state,
                 title: match node.kind {
-                    NodeKind::Service => format!("{} has its address here", title(node)),
+                    NodeKind::Service => {
+                        format!("{} has its address here", format_node_title(node))
+                    }
                     _ => format!("{} is a port", node.name),
                 },
             });
         }
         self.doors
-            .insert(node.id.clone(), (place.right(), place.middle()));
+            .insert(node.id.clone(), (place.right(), place.center_y()));
         let kind = node.kind.label();
         let about = node.about.as_deref().unwrap_or(kind);
-        self.picture.blocks.push(Block {
-            look: Look::Port,
+        self.picture.blocks.push(DiagramBox {
+            look: BoxStyle::Port,
             place,
             colour,
             state: node.state,
-            title: format!("{kind} {}\n{about}\n{}", node.name, node.state.word()),
-            labels: titles(place, 9, place.w - 16, &title(node), &brief(node)),
+            title: format!("{kind} {}\n{about}\n{}", node.name, node.state.as_str()),
+            labels: build_title_labels(
+                place,
+                9,
+                place.w - 16,
+                &format_node_title(node),
+                &format_port_subtitle(node),
+            ),
         });
     }
 
-    fn card(&mut self, card: &Card<'g>, place: Rect) {
+    fn draw_container_box(&mut self, card: &ContainerBox<'g>, place: Rect) {
         let mut title = vec![card.node.name.clone()];
         let mut networks = Vec::new();
         for (row, edge, far) in &card.starts {
-            let y = place.y + 29 + ROW * i32::try_from(*row).unwrap_or(0);
-            let (name, _) = end_of(edge, *far);
+            let y = place.y + 29 + ROW_HEIGHT_PX * i32::try_from(*row).unwrap_or(0);
+            let (name, _) = edge_ifname_and_addresses(edge, *far);
             let socket = (card.node.id.as_str(), name.unwrap_or_default().to_owned());
             self.sockets.insert(socket, (place.x, y));
-            title.push(told(edge, *far));
+            title.push(format_edge_tooltip(edge, *far));
             networks.push(edge.network.as_deref());
         }
         networks.dedup();
@@ -412,45 +460,46 @@ impl<'g> Draft<'g> {
             _ => None,
         };
         self.plugs.insert(&card.node.id, place);
-        self.picture.blocks.push(Block {
-            look: Look::Container,
+        self.picture.blocks.push(DiagramBox {
+            look: BoxStyle::Container,
             place,
-            colour: self.palette.of(network),
+            colour: self.palette.colour_for(network),
             state: card.node.state,
             title: title.join("\n"),
-            labels: labels(card, place),
+            labels: build_container_labels(card, place),
         });
     }
 }
 
 /// A bridge or NIC that something is on, with its parts: itself first, if anything is on it
 /// without a VLAN, then its VLANs. The parts of a router are its networks.
-struct Parent<'g> {
-    node: &'g Node,
-    parts: Vec<&'g Node>,
+struct ParentDeviceBox<'g> {
+    node: &'g GraphNode,
+    parts: Vec<&'g GraphNode>,
 }
 
-fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
-    let used =
-        |id: &str| edges(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id));
+fn collect_parent_devices<'g>(graph: &'g NetworkGraph, host: &'g str) -> Vec<ParentDeviceBox<'g>> {
+    let used = |id: &str| {
+        edges_of_kind(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id))
+    };
     let mut parents = Vec::new();
     for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
         let inner = match kind {
             NodeKind::Router => NodeKind::Network,
             _ => NodeKind::Vlan,
         };
-        for node in graph.of_host(host, kind) {
-            let vlans = graph.of_host(host, inner);
-            let mut vlans: Vec<&Node> = vlans
+        for node in graph.nodes_on_host(host, kind) {
+            let vlans = graph.nodes_on_host(host, inner);
+            let mut vlans: Vec<&GraphNode> = vlans
                 .filter(|vlan| vlan.parent.as_ref() == Some(&node.id))
                 .collect();
-            vlans.sort_by(|one, other| natural(&one.name, &other.name));
-            let mut parts: Vec<&Node> = Vec::new();
+            vlans.sort_by(|one, other| compare_natural_order(&one.name, &other.name));
+            let mut parts: Vec<&GraphNode> = Vec::new();
             parts.extend(used(&node.id).then_some(node));
             parts.extend(vlans);
             // A NIC that is only a port has its place among those.
             if kind == NodeKind::Bridge || !parts.is_empty() {
-                parents.push(Parent { node, parts });
+                parents.push(ParentDeviceBox { node, parts });
             }
         }
     }
@@ -458,7 +507,7 @@ fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
 }
 
 /// The text in a part: the VLAN, and the network if its name adds information.
-fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
+fn format_segment_labels(parent: &ParentDeviceBox<'_>, part: &GraphNode) -> (String, String) {
     if part.kind == NodeKind::Network {
         return (part.name.clone(), part.about.clone().unwrap_or_default());
     }
@@ -473,30 +522,33 @@ fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
     (first, network.unwrap_or_default())
 }
 
-fn parent_width(parent: &Parent<'_>) -> i32 {
-    let about = Face::Small.width(&about(parent.node));
-    let own = Face::Name.width(&parent.node.name).max(about) + 24;
+fn parent_box_width(parent: &ParentDeviceBox<'_>) -> i32 {
+    let about = FontStyle::Small.text_width(&format_parent_subtitle(parent.node));
+    let own = FontStyle::Name.text_width(&parent.node.name).max(about) + 24;
     let parts = parent.parts.iter().map(|part| {
-        let (first, second) = part_texts(parent, part);
-        Face::Plain.width(&first).max(Face::Small.width(&second)) + 34
+        let (first, second) = format_segment_labels(parent, part);
+        FontStyle::Plain
+            .text_width(&first)
+            .max(FontStyle::Small.text_width(&second))
+            + 34
     });
     parts.chain([own]).max().unwrap_or(0).clamp(112, 200)
 }
 
-fn kind_of(node: &Node) -> &str {
+fn node_kind_label(node: &GraphNode) -> &str {
     node.about.as_deref().unwrap_or_else(|| node.kind.label())
 }
 
 /// The line below a parent's name.
-fn about(node: &Node) -> String {
+fn format_parent_subtitle(node: &GraphNode) -> String {
     match node.addresses.first() {
-        Some(first) => format!("{} {first}", kind_of(node)),
-        None => kind_of(node).into(),
+        Some(first) => format!("{} {first}", node_kind_label(node)),
+        None => node_kind_label(node).into(),
     }
 }
 
-fn brief(node: &Node) -> String {
-    let about = kind_of(node);
+fn format_port_subtitle(node: &GraphNode) -> String {
+    let about = node_kind_label(node);
     if let Some(first) = node.addresses.first() {
         return format!("{first}, {about}");
     }
@@ -507,29 +559,29 @@ fn brief(node: &Node) -> String {
     about[..end.unwrap_or(about.len())].to_owned()
 }
 
-const ROW: i32 = 15;
-const SHOWN: usize = 4;
-const WIDEST: i32 = 120;
+const ROW_HEIGHT_PX: i32 = 15;
+const MAX_ADDRESSES_OR_PORTS_SHOWN: usize = 4;
+const MAX_IFNAME_WIDTH_PX: i32 = 120;
 
-struct Row {
+struct InterfaceTextRow {
     ifname: String,
     text: String,
     faint: bool,
 }
 
-struct Card<'g> {
-    node: &'g Node,
-    rows: Vec<Row>,
+struct ContainerBox<'g> {
+    node: &'g GraphNode,
+    rows: Vec<InterfaceTextRow>,
     /// For each edge, the row at which it starts, and whether that is the far end.
-    starts: Vec<(usize, &'g Edge, bool)>,
+    starts: Vec<(usize, &'g GraphEdge, bool)>,
     /// The first parent.
     on: Option<&'g str>,
 }
 
-fn cards<'g>(graph: &'g Graph, host: &'g str) -> Vec<Card<'g>> {
-    let mut cards: Vec<Card<'g>> = graph
-        .of_host(host, NodeKind::Container)
-        .map(|node| Card {
+fn build_container_boxes<'g>(graph: &'g NetworkGraph, host: &'g str) -> Vec<ContainerBox<'g>> {
+    let mut cards: Vec<ContainerBox<'g>> = graph
+        .nodes_on_host(host, NodeKind::Container)
+        .map(|node| ContainerBox {
             node,
             rows: Vec::new(),
             starts: Vec::new(),
@@ -543,34 +595,43 @@ fn cards<'g>(graph: &'g Graph, host: &'g str) -> Vec<Card<'g>> {
             continue;
         }
         if let Some(at) = at.get(edge.from.as_str()) {
-            cards[*at].interface(edge, false);
+            cards[*at].add_interface_rows(edge, false);
         }
         let far = edge.to.as_deref().filter(|_| edge.kind == EdgeKind::Wire);
         if let Some(at) = far.and_then(|far| at.get(far)) {
-            cards[*at].interface(edge, true);
+            cards[*at].add_interface_rows(edge, true);
         }
     }
-    cards.sort_by(|one, other| natural(&one.node.name, &other.node.name));
+    cards.sort_by(|one, other| compare_natural_order(&one.node.name, &other.node.name));
     cards
 }
 
-impl<'g> Card<'g> {
-    fn interface(&mut self, edge: &'g Edge, far: bool) {
-        let (ifname, addresses) = end_of(edge, far);
+impl<'g> ContainerBox<'g> {
+    fn add_interface_rows(&mut self, edge: &'g GraphEdge, far: bool) {
+        let (ifname, addresses) = edge_ifname_and_addresses(edge, far);
         self.starts.push((self.rows.len(), edge, far));
         if edge.kind == EdgeKind::Attachment && self.on.is_none() {
             self.on = edge.to.as_deref();
         }
-        let shown = addresses.iter().take(SHOWN);
+        let shown = addresses.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN);
         let mut texts: Vec<(String, bool)> = shown.map(|ip| (ip.clone(), false)).collect();
-        if addresses.len() > SHOWN {
-            texts.push((format!("and {} more", addresses.len() - SHOWN), true));
+        if addresses.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
+            texts.push((
+                format!(
+                    "and {} more",
+                    addresses.len() - MAX_ADDRESSES_OR_PORTS_SHOWN
+                ),
+                true,
+            ));
         }
         let ports = if far { &[][..] } else { &edge.publish };
-        let shown = ports.iter().take(SHOWN);
+        let shown = ports.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN);
         texts.extend(shown.map(|port| (format!("port {port}"), true)));
-        if ports.len() > SHOWN {
-            texts.push((format!("and {} more", ports.len() - SHOWN), true));
+        if ports.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
+            texts.push((
+                format!("and {} more", ports.len() - MAX_ADDRESSES_OR_PORTS_SHOWN),
+                true,
+            ));
         }
         let notes = [
             edge.vlan
@@ -579,7 +640,7 @@ impl<'g> Card<'g> {
                 .map(str::to_owned),
             (edge.to.is_none()).then(|| "leads nowhere".to_owned()),
             edge.shape.clone().filter(|_| !far),
-            edge.backend_text(),
+            edge.format_backend_state(),
         ];
         texts.extend(notes.into_iter().flatten().map(|note| (note, true)));
         if texts.is_empty() {
@@ -587,7 +648,7 @@ impl<'g> Card<'g> {
         }
         for (nth, (text, faint)) in texts.into_iter().enumerate() {
             let ifname = ifname.filter(|_| nth == 0).unwrap_or_default().to_owned();
-            self.rows.push(Row {
+            self.rows.push(InterfaceTextRow {
                 ifname,
                 text,
                 faint,
@@ -596,49 +657,68 @@ impl<'g> Card<'g> {
     }
 
     fn height(&self) -> i32 {
-        28 + ROW * i32::try_from(self.rows.len()).unwrap_or(0)
+        28 + ROW_HEIGHT_PX * i32::try_from(self.rows.len()).unwrap_or(0)
     }
 
-    fn indent(&self) -> i32 {
+    fn address_column_offset(&self) -> i32 {
         let rows = self.rows.iter();
-        let widths = rows.map(|row| Face::Code.width(&row.ifname).min(WIDEST));
+        let widths = rows.map(|row| {
+            FontStyle::Code
+                .text_width(&row.ifname)
+                .min(MAX_IFNAME_WIDTH_PX)
+        });
         10 + widths.max().unwrap_or(0) + 8
     }
 
     fn width(&self) -> i32 {
         let rows = self.rows.iter();
-        let texts = rows.map(|row| self.indent() + Face::Code.width(&row.text));
-        let widest = texts.chain([10 + Face::Name.width(&self.node.name)]).max();
+        let texts =
+            rows.map(|row| self.address_column_offset() + FontStyle::Code.text_width(&row.text));
+        let widest = texts
+            .chain([10 + FontStyle::Name.text_width(&self.node.name)])
+            .max();
         (widest.unwrap_or(0) + 12).clamp(150, 330)
     }
 }
 
-fn labels(card: &Card<'_>, place: Rect) -> Vec<Label> {
-    let name = Face::Name.cut(&card.node.name, place.w - 18);
-    let mut labels = vec![label(place.x + 10, place.y + 17, Face::Name, name, false)];
-    let indent = card.indent();
+fn build_container_labels(card: &ContainerBox<'_>, place: Rect) -> Vec<TextLabel> {
+    let name = FontStyle::Name.truncate_to_width(&card.node.name, place.w - 18);
+    let mut labels = vec![new_label(
+        place.x + 10,
+        place.y + 17,
+        FontStyle::Name,
+        name,
+        false,
+    )];
+    let indent = card.address_column_offset();
     for (nth, row) in card.rows.iter().enumerate() {
-        let y = place.y + 33 + ROW * i32::try_from(nth).unwrap_or(0);
+        let y = place.y + 33 + ROW_HEIGHT_PX * i32::try_from(nth).unwrap_or(0);
         if !row.ifname.is_empty() {
-            let ifname = Face::Code.cut(&row.ifname, WIDEST);
-            labels.push(label(place.x + 10, y, Face::Code, ifname, false));
+            let ifname = FontStyle::Code.truncate_to_width(&row.ifname, MAX_IFNAME_WIDTH_PX);
+            labels.push(new_label(place.x + 10, y, FontStyle::Code, ifname, false));
         }
-        let text = Face::Code.cut(&row.text, place.w - indent - 10);
-        labels.push(label(place.x + indent, y, Face::Code, text, row.faint));
+        let text = FontStyle::Code.truncate_to_width(&row.text, place.w - indent - 10);
+        labels.push(new_label(
+            place.x + indent,
+            y,
+            FontStyle::Code,
+            text,
+            row.faint,
+        ));
     }
     labels
 }
 
 /// The interface and the addresses at one end of an edge.
-fn end_of(edge: &Edge, far: bool) -> (Option<&str>, &[String]) {
+fn edge_ifname_and_addresses(edge: &GraphEdge, far: bool) -> (Option<&str>, &[String]) {
     match far {
         true => (edge.peer_ifname.as_deref(), &edge.peer_addresses),
         false => (edge.ifname.as_deref(), &edge.addresses),
     }
 }
 
-fn told(edge: &Edge, far: bool) -> String {
-    let (name, addresses) = end_of(edge, far);
+fn format_edge_tooltip(edge: &GraphEdge, far: bool) -> String {
+    let (name, addresses) = edge_ifname_and_addresses(edge, far);
     let mut words = vec![name.unwrap_or_default().to_owned()];
     words.extend(addresses.iter().cloned());
     words.extend(edge.vlan.as_ref().map(|vlan| format!("VLAN {vlan}")));
@@ -646,7 +726,7 @@ fn told(edge: &Edge, far: bool) -> String {
     words.extend(network.map(|network| format!("network {network}")));
     words.extend(edge.publish.iter().map(|port| format!("port {port}")));
     words.extend(edge.shape.clone().filter(|_| !far));
-    words.extend(edge.backend_text());
-    words.push(edge.state.word().to_owned());
+    words.extend(edge.format_backend_state());
+    words.push(edge.state.as_str().to_owned());
     words.join(" · ")
 }

@@ -3,12 +3,16 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 
-use super::colour::{BAD, Palette, WEAK};
-use super::{edge_text, members, network_of, node_text, nodes};
-use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use super::colour::{ERROR_RED, NetworkPalette, WARNING_AMBER};
+use super::{
+    edge_network_name, format_edge_label, format_node_label, nodes_of_kind, nodes_on_host,
+};
+use netpipe_observe::graph::model::{
+    EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
+};
 
-pub fn render(graph: &Graph) -> String {
-    let palette = Palette::new(graph.networks());
+pub fn render(graph: &NetworkGraph) -> String {
+    let palette = NetworkPalette::new(graph.network_names());
     // Names of nodes are words there, whatever the things are named.
     let ids: HashMap<&str, String> = graph
         .nodes
@@ -16,7 +20,7 @@ pub fn render(graph: &Graph) -> String {
         .enumerate()
         .map(|(nth, node)| (node.id.as_str(), format!("n{nth}")))
         .collect();
-    let mut out = String::from("flowchart LR\n") + &things(graph, &ids);
+    let mut out = String::from("flowchart LR\n") + &format_all_nodes(graph, &ids);
     let mut drawn = 0;
     let mut styles = String::new();
     for node in &graph.nodes {
@@ -26,16 +30,19 @@ pub fn render(graph: &Graph) -> String {
             drawn += 1;
         }
         if node.kind != NodeKind::Host {
-            let look = look(&palette.of(node.network.as_deref()), node.state);
+            let look = format_style(&palette.colour_for(node.network.as_deref()), node.state);
             let _ = writeln!(styles, "  style {} {look}", ids[node.id.as_str()]);
         }
     }
     for (nth, edge) in graph.edges.iter().enumerate() {
-        let Some(line) = joined(nth, edge, &ids) else {
+        let Some(line) = format_edge(nth, edge, &ids) else {
             continue;
         };
         let _ = writeln!(out, "  {line}");
-        let look = look(&palette.of(network_of(graph, edge)), edge.state);
+        let look = format_style(
+            &palette.colour_for(edge_network_name(graph, edge)),
+            edge.state,
+        );
         let _ = writeln!(styles, "  linkStyle {drawn} {look}");
         drawn += 1;
     }
@@ -43,7 +50,7 @@ pub fn render(graph: &Graph) -> String {
 }
 
 /// The line of an edge, if it has both ends, or leads nowhere.
-fn joined(nth: usize, edge: &Edge, ids: &HashMap<&str, String>) -> Option<String> {
+fn format_edge(nth: usize, edge: &GraphEdge, ids: &HashMap<&str, String>) -> Option<String> {
     let from = ids.get(edge.from.as_str())?;
     let to = match &edge.to {
         Some(to) => ids.get(to.as_str())?.clone(),
@@ -53,30 +60,30 @@ fn joined(nth: usize, edge: &Edge, ids: &HashMap<&str, String>) -> Option<String
         EdgeKind::Tunnel => "===",
         _ => "---",
     };
-    Some(match edge_text(edge) {
+    Some(match format_edge_label(edge) {
         label if label.is_empty() => format!("{from} {line} {to}"),
-        label => format!("{from} {line}|{}| {to}", quoted(&label)),
+        label => format!("{from} {line}|{}| {to}", quote_string(&label)),
     })
 }
 
 /// The lines of all nodes, those of a host within it.
-fn things(graph: &Graph, ids: &HashMap<&str, String>) -> String {
+fn format_all_nodes(graph: &NetworkGraph, ids: &HashMap<&str, String>) -> String {
     let mut out = String::new();
-    for host in nodes(graph, NodeKind::Host) {
-        let (id, name) = (&ids[host.id.as_str()], quoted(&host.name));
+    for host in nodes_of_kind(graph, NodeKind::Host) {
+        let (id, name) = (&ids[host.id.as_str()], quote_string(&host.name));
         let _ = writeln!(out, "  subgraph {id}[{name}]");
-        for node in members(graph, host) {
-            let _ = writeln!(out, "    {}", thing(node, ids));
+        for node in nodes_on_host(graph, host) {
+            let _ = writeln!(out, "    {}", format_node(node, ids));
         }
         out.push_str("  end\n");
     }
     for node in graph.nodes.iter().filter(|node| node.host.is_none()) {
-        let _ = writeln!(out, "  {}", thing(node, ids));
+        let _ = writeln!(out, "  {}", format_node(node, ids));
     }
     out
 }
 
-fn thing(node: &Node, ids: &HashMap<&str, String>) -> String {
+fn format_node(node: &GraphNode, ids: &HashMap<&str, String>) -> String {
     let (open, close) = match node.kind {
         NodeKind::Host | NodeKind::Container => ("[", "]"),
         NodeKind::Bridge => ("[[", "]]"),
@@ -87,21 +94,24 @@ fn thing(node: &Node, ids: &HashMap<&str, String>) -> String {
         NodeKind::Peer => ("([", "])"),
         NodeKind::Service => ("(", ")"),
     };
-    let (id, text) = (&ids[node.id.as_str()], quoted(&node_text(node)));
+    let (id, text) = (
+        &ids[node.id.as_str()],
+        quote_string(&format_node_label(node)),
+    );
     format!("{id}{open}{text}{close}")
 }
 
-fn look(colour: &str, state: State) -> String {
+fn format_style(colour: &str, state: GraphElementState) -> String {
     match state {
-        State::Missing => format!("stroke:{BAD},stroke-dasharray:5 3"),
-        State::Down => format!("stroke:{WEAK},stroke-dasharray:2 2"),
-        State::Up | State::Recorded => format!("stroke:{colour}"),
+        GraphElementState::Missing => format!("stroke:{ERROR_RED},stroke-dasharray:5 3"),
+        GraphElementState::Down => format!("stroke:{WARNING_AMBER},stroke-dasharray:2 2"),
+        GraphElementState::Up | GraphElementState::Recorded => format!("stroke:{colour}"),
     }
 }
 
 /// A text in quotes, in which only letters, digits and some signs stand for themselves: Mermaid
 /// reads entities of HTML written with `#`, and its renderers read HTML and Markdown besides.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
         match character {
@@ -121,11 +131,11 @@ pub(super) fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::quoted;
+    use super::quote_string;
 
     #[test]
     fn nothing_leaves_its_quotes() {
-        assert_eq!(quoted("a\"]<b>\nc"), "\"a#34;#93;#60;b#62;<br/>c\"");
-        assert_eq!(quoted("`x`#59;"), "\"#96;x#96;#35;59#59;\"");
+        assert_eq!(quote_string("a\"]<b>\nc"), "\"a#34;#93;#60;b#62;<br/>c\"");
+        assert_eq!(quote_string("`x`#59;"), "\"#96;x#96;#35;59#59;\"");
     }
 }

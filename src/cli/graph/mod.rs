@@ -18,17 +18,17 @@ use std::cmp::Ordering;
 
 use clap::{Args, ValueEnum};
 
-use super::Run;
+use super::RunCommand;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_context::{Context, Purpose};
-use netpipe_observe::access::Survey;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_observe::access::DeniedTraffic;
 use netpipe_observe::graph;
-use netpipe_observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
+use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph, NodeKind};
 use netpipe_spec::TenantName;
 
 /// The most arrows of a tenant in an image. Nobody could follow more, and their layout would take long.
-const MOST_ARROWS: usize = 300;
+const MAX_SVG_ARROWS_PER_TENANT: usize = 300;
 
 /// Draw a diagram of hosts, bridges, VLANs, tunnels, routers, services and containers
 ///
@@ -54,10 +54,10 @@ Examples:
   netpipe graph --format dot | dot -Tpdf > network.pdf
   netpipe graph --format mermaid
   netpipe graph --access > access.svg")]
-pub struct Graph {
+pub struct GraphCommand {
     /// The output format
     #[arg(long, value_enum, default_value = "svg")]
-    format: Format,
+    format: OutputFormat,
     /// Draw the connections that access lists allow, and the denied traffic
     #[arg(long)]
     access: bool,
@@ -67,7 +67,7 @@ pub struct Graph {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
+enum OutputFormat {
     /// An SVG image for browsers
     Svg,
     /// Graphviz
@@ -76,71 +76,76 @@ enum Format {
     Mermaid,
 }
 
-impl Run for Graph {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for GraphCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if self.access {
-            return self.draw_access(ctx, out);
+            return self.print_access_graph(ctx, out);
         }
-        let model = graph::collect(ctx)?;
+        let model = graph::build_network_graph(ctx)?;
         if out.is_json() {
-            out.json(&model);
+            out.print_json(&model);
             return Ok(());
         }
-        let draw: fn(&Model) -> String = match self.format {
-            Format::Svg => svg::render,
-            Format::Dot => dot::render,
-            Format::Mermaid => mermaid::render,
+        let draw: fn(&NetworkGraph) -> String = match self.format {
+            OutputFormat::Svg => svg::render,
+            OutputFormat::Dot => dot::render,
+            OutputFormat::Mermaid => mermaid::render,
         };
-        out.raw(draw(&model).as_bytes());
+        out.write_raw(draw(&model).as_bytes());
         Ok(())
     }
 }
 
-impl Graph {
-    fn draw_access(&self, ctx: &Context, out: &Output) -> Result<()> {
-        let survey = Survey::take(ctx)?;
-        let all = survey.paths(self.tenant.as_ref())?;
+impl GraphCommand {
+    fn print_access_graph(&self, ctx: &Context, out: &Output) -> Result<()> {
+        let survey = DeniedTraffic::collect_from_all_hosts(ctx)?;
+        let all = survey.build_access_graphs(self.tenant.as_ref())?;
         if out.is_json() {
-            out.json(&serde_json::json!({ "tenants": all, "gaps": survey.gaps }));
+            out.print_json(&serde_json::json!({ "tenants": all, "gaps": survey.gaps }));
             return Ok(());
         }
-        let crowded = all.iter().find(|paths| paths.edges.len() > MOST_ARROWS);
+        let crowded = all
+            .iter()
+            .find(|paths| paths.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
         let drawing = match (self.format, crowded) {
-            (Format::Svg, Some(paths)) => {
+            (OutputFormat::Svg, Some(paths)) => {
                 let (tenant, count) = (&paths.tenant, paths.edges.len());
                 return Err(Error::failed(format!(
-                    "tenant `{tenant}` has {count} paths, and an image has room for {MOST_ARROWS}"
+                    "tenant `{tenant}` has {count} paths, and an image has room for {MAX_SVG_ARROWS_PER_TENANT}"
                 ))
-                .hint("pass --format dot for Graphviz, or choose another tenant with --tenant"));
+                .with_hint("pass --format dot for Graphviz, or choose another tenant with --tenant"));
             }
-            (Format::Svg, None) => access::svg(&all),
-            (Format::Dot, _) => access::graphviz(&all),
-            (Format::Mermaid, _) => access::flowchart(&all),
+            (OutputFormat::Svg, None) => access::render_svg(&all),
+            (OutputFormat::Dot, _) => access::render_dot(&all),
+            (OutputFormat::Mermaid, _) => access::render_mermaid(&all),
         };
-        out.raw(drawing.as_bytes());
+        out.write_raw(drawing.as_bytes());
         Ok(())
     }
 }
 
 /// The things of a kind.
-fn nodes(graph: &Model, kind: NodeKind) -> impl Iterator<Item = &Node> {
+fn nodes_of_kind(graph: &NetworkGraph, kind: NodeKind) -> impl Iterator<Item = &GraphNode> {
     graph.nodes.iter().filter(move |node| node.kind == kind)
 }
 
-fn edges(graph: &Model, kind: EdgeKind) -> impl Iterator<Item = &Edge> {
+fn edges_of_kind(graph: &NetworkGraph, kind: EdgeKind) -> impl Iterator<Item = &GraphEdge> {
     graph.edges.iter().filter(move |edge| edge.kind == kind)
 }
 
 /// The things of a host, without itself.
-fn members<'g>(graph: &'g Model, host: &'g Node) -> impl Iterator<Item = &'g Node> {
+fn nodes_on_host<'g>(
+    graph: &'g NetworkGraph,
+    host: &'g GraphNode,
+) -> impl Iterator<Item = &'g GraphNode> {
     let nodes = graph.nodes.iter();
     nodes.filter(|node| node.host == host.host && node.id != host.id)
 }
 
 /// A node's name, with its kind where the name alone could be a container's or a number.
-fn title(node: &Node) -> String {
+fn format_node_title(node: &GraphNode) -> String {
     match node.kind {
         NodeKind::Vlan => format!("VLAN {}", node.name),
         NodeKind::Service => format!("service {}", node.name),
@@ -151,10 +156,10 @@ fn title(node: &Node) -> String {
 }
 
 /// The text in a node of Graphviz or Mermaid.
-fn node_text(node: &Node) -> String {
+fn format_node_label(node: &GraphNode) -> String {
     let is_vlan = node.kind == NodeKind::Vlan;
     let network = node.network.clone().filter(|_| is_vlan);
-    let lines = [Some(title(node)), node.about.clone(), network];
+    let lines = [Some(format_node_title(node)), node.about.clone(), network];
     lines
         .into_iter()
         .flatten()
@@ -164,7 +169,7 @@ fn node_text(node: &Node) -> String {
 }
 
 /// The text at an edge of Graphviz or Mermaid.
-fn edge_text(edge: &Edge) -> String {
+fn format_edge_label(edge: &GraphEdge) -> String {
     let mut lines: Vec<&str> = edge.ifname.as_deref().into_iter().collect();
     lines.extend(edge.addresses.iter().map(String::as_str));
     if edge.kind == EdgeKind::Wire {
@@ -174,19 +179,19 @@ fn edge_text(edge: &Edge) -> String {
     }
     lines.extend(edge.publish.iter().map(String::as_str));
     lines.extend(edge.shape.as_deref());
-    let backend = edge.backend_text();
+    let backend = edge.format_backend_state();
     lines.extend(backend.as_deref());
     lines.join("\n")
 }
 
 /// The network that gives an edge its colour.
-fn network_of<'g>(graph: &'g Model, edge: &'g Edge) -> Option<&'g str> {
+fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option<&'g str> {
     let own = edge.network.as_deref();
-    own.or_else(|| graph.node(&edge.from)?.network.as_deref())
+    own.or_else(|| graph.find_node(&edge.from)?.network.as_deref())
 }
 
 /// The order of things that want to be at a height: by that, then by name.
-fn wished(one: &(i32, &Node), other: &(i32, &Node)) -> Ordering {
-    let by_name = || text::natural(&one.1.name, &other.1.name);
+fn compare_by_y_then_name(one: &(i32, &GraphNode), other: &(i32, &GraphNode)) -> Ordering {
+    let by_name = || text::compare_natural_order(&one.1.name, &other.1.name);
     one.0.cmp(&other.0).then_with(by_name)
 }

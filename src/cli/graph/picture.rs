@@ -1,8 +1,8 @@
 //! The elements of a drawing, with their positions.
 
-use netpipe_observe::graph::model::State;
+use netpipe_observe::graph::model::GraphElementState;
 
-use super::text::Face;
+use super::text::FontStyle;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rect {
@@ -25,13 +25,13 @@ impl Rect {
         self.y + self.h
     }
 
-    pub fn middle(&self) -> i32 {
+    pub fn center_y(&self) -> i32 {
         self.y + self.h / 2
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
+pub enum BoxStyle {
     Host,
     Parent,
     Segment,
@@ -42,28 +42,28 @@ pub enum Look {
 }
 
 #[derive(Debug, Clone)]
-pub struct Label {
+pub struct TextLabel {
     pub x: i32,
     /// Its base line.
     pub y: i32,
-    pub face: Face,
+    pub face: FontStyle,
     pub text: String,
     /// Whether it is drawn faintly.
     pub faint: bool,
 }
 
 #[derive(Debug, Clone)]
-pub struct Block {
-    pub look: Look,
+pub struct DiagramBox {
+    pub look: BoxStyle,
     pub place: Rect,
     pub colour: String,
-    pub state: State,
+    pub state: GraphElementState,
     pub title: String,
-    pub labels: Vec<Label>,
+    pub labels: Vec<TextLabel>,
 }
 
 #[derive(Debug, Clone)]
-pub struct Line {
+pub struct ConnectorLine {
     pub from: (i32, i32),
     pub to: (i32, i32),
     /// How far it curves to the right at each end; negative for the left.
@@ -71,21 +71,21 @@ pub struct Line {
     /// Whether it is a tunnel.
     pub thick: bool,
     pub colour: String,
-    pub state: State,
+    pub state: GraphElementState,
     pub title: String,
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Picture {
+pub struct Diagram {
     /// The boxes, those that are in others behind them.
-    pub blocks: Vec<Block>,
-    pub lines: Vec<Line>,
+    pub blocks: Vec<DiagramBox>,
+    pub lines: Vec<ConnectorLine>,
     pub width: i32,
     pub height: i32,
 }
 
-impl Picture {
-    pub fn moved(&mut self, x: i32, y: i32) {
+impl Diagram {
+    pub fn shift_by(&mut self, x: i32, y: i32) {
         for block in &mut self.blocks {
             block.place.x += x;
             block.place.y += y;

@@ -2,57 +2,60 @@
 
 use std::path::Path;
 
-use super::colour::Palette;
-use super::layout::lay_out;
-use super::picture::{Block, Look, Picture, Rect};
-use super::sample::{attachment, node, sample};
-use super::{dot, mermaid, nodes, svg};
-use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use super::colour::NetworkPalette;
+use super::layout::compute_layout;
+use super::picture::{BoxStyle, Diagram, DiagramBox, Rect};
+use super::sample::{sample_attachment_edge, sample_graph, sample_node};
+use super::{dot, mermaid, nodes_of_kind, svg};
+use netpipe_observe::graph::model::{
+    EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
+};
 
-fn picture(graph: &Graph) -> Picture {
-    lay_out(graph, &Palette::new(graph.networks()))
+fn lay_out_graph(graph: &NetworkGraph) -> Diagram {
+    compute_layout(graph, &NetworkPalette::new(graph.network_names()))
 }
 
-fn apart(one: Rect, other: Rect) -> bool {
+fn are_disjoint(one: Rect, other: Rect) -> bool {
     one.right() <= other.x
         || other.right() <= one.x
         || one.bottom() <= other.y
         || other.bottom() <= one.y
 }
 
-fn inside(one: Rect, outer: Rect) -> bool {
+fn is_inside(one: Rect, outer: Rect) -> bool {
     one.x >= outer.x
         && one.y >= outer.y
         && one.right() <= outer.right()
         && one.bottom() <= outer.bottom()
 }
 
-fn is_tidy(graph: &Graph) {
-    let picture = picture(graph);
+fn assert_no_overlaps(graph: &NetworkGraph) {
+    let picture = lay_out_graph(graph);
     let whole = Rect::new(0, 0, picture.width, picture.height);
     let all = picture.blocks.iter();
-    let (keys, blocks): (Vec<&Block>, Vec<&Block>) = all.partition(|one| one.look == Look::Key);
+    let (keys, blocks): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
+        all.partition(|one| one.look == BoxStyle::Key);
     for (nth, one) in blocks.iter().enumerate() {
-        assert!(inside(one.place, whole), "{one:?}");
+        assert!(is_inside(one.place, whole), "{one:?}");
         for other in &blocks[nth + 1..] {
-            let holds = |outer: &Block, inner: &Block| match (outer.look, inner.look) {
-                (Look::Host, look) => !matches!(look, Look::Host | Look::Peer),
-                (Look::Parent, Look::Segment) => true,
+            let holds = |outer: &DiagramBox, inner: &DiagramBox| match (outer.look, inner.look) {
+                (BoxStyle::Host, look) => !matches!(look, BoxStyle::Host | BoxStyle::Peer),
+                (BoxStyle::Parent, BoxStyle::Segment) => true,
                 _ => false,
             };
-            let nested = holds(one, other) && inside(other.place, one.place)
-                || holds(other, one) && inside(one.place, other.place);
-            let tidy = nested || apart(one.place, other.place);
+            let nested = holds(one, other) && is_inside(other.place, one.place)
+                || holds(other, one) && is_inside(one.place, other.place);
+            let tidy = nested || are_disjoint(one.place, other.place);
             assert!(tidy, "{one:?}\n{other:?}");
         }
         for label in &one.labels {
-            let (w, h) = (label.face.width(&label.text), label.face.size());
+            let (w, h) = (label.face.text_width(&label.text), label.face.size_px());
             let text = Rect::new(label.x, label.y - h, w, h);
-            assert!(inside(text, one.place), "{label:?} in {:?}", one.place);
+            assert!(is_inside(text, one.place), "{label:?} in {:?}", one.place);
         }
     }
     for label in keys.iter().flat_map(|block| &block.labels) {
-        let end = label.x + label.face.width(&label.text);
+        let end = label.x + label.face.text_width(&label.text);
         assert!(end <= picture.width, "{label:?}");
     }
     for line in &picture.lines {
@@ -63,7 +66,7 @@ fn is_tidy(graph: &Graph) {
     }
 }
 
-fn is_xml(graph: &Graph) -> Vec<String> {
+fn extract_svg_texts(graph: &NetworkGraph) -> Vec<String> {
     let text = svg::render(graph);
     let document =
         roxmltree::Document::parse(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
@@ -76,10 +79,10 @@ fn is_xml(graph: &Graph) -> Vec<String> {
 
 #[test]
 fn everything_is_in_it() {
-    let graph = sample();
-    is_tidy(&graph);
-    let texts = is_xml(&graph);
-    assert_eq!(nodes(&graph, NodeKind::Container).count(), 20);
+    let graph = sample_graph();
+    assert_no_overlaps(&graph);
+    let texts = extract_svg_texts(&graph);
+    assert_eq!(nodes_of_kind(&graph, NodeKind::Container).count(), 20);
     let names = graph
         .nodes
         .iter()
@@ -96,10 +99,10 @@ fn everything_is_in_it() {
     }
     // Each interface that leads somewhere has its line, and each tunnel.
     let joined = graph.edges.iter().filter(|edge| edge.to.is_some()).count();
-    assert_eq!(picture(&graph).lines.len(), joined);
+    assert_eq!(lay_out_graph(&graph).lines.len(), joined);
 }
 
-const HOSTILE: [&str; 7] = [
+const HOSTILE_NAMES: [&str; 7] = [
     "</text><script>alert(1)</script>",
     "a\"]; node [label=\"x",
     "a&amp;b&lt;",
@@ -109,25 +112,27 @@ const HOSTILE: [&str; 7] = [
     "a-name-that-is-far-longer-than-any-box-should-be-wide-and-goes-on-and-on-until-it-is-cut-off",
 ];
 
-fn hostile() -> Graph {
-    let mut graph = Graph::default();
-    for host in HOSTILE {
-        let one = node(NodeKind::Host, host, host, State::Recorded);
+fn graph_with_hostile_names() -> NetworkGraph {
+    let mut graph = NetworkGraph::default();
+    for host in HOSTILE_NAMES {
+        let one = sample_node(NodeKind::Host, host, host, GraphElementState::Recorded);
         graph.nodes.push(one);
-        for name in HOSTILE {
-            let bridge = node(NodeKind::Bridge, host, name, State::Down);
-            let container = node(NodeKind::Container, host, name, State::Missing);
-            let mut edge = attachment(&container.id, Some(&bridge.id), name, &[name, name]);
+        for name in HOSTILE_NAMES {
+            let bridge = sample_node(NodeKind::Bridge, host, name, GraphElementState::Down);
+            let container =
+                sample_node(NodeKind::Container, host, name, GraphElementState::Missing);
+            let mut edge =
+                sample_attachment_edge(&container.id, Some(&bridge.id), name, &[name, name]);
             edge.network = Some(name.to_owned());
             edge.shape = Some(name.to_owned());
             graph.edges.push(edge);
-            let lost = attachment(&container.id, None, "lost0", &[]);
+            let lost = sample_attachment_edge(&container.id, None, "lost0", &[]);
             graph.edges.push(lost);
-            let mut tunnel = node(NodeKind::Tunnel, host, name, State::Missing);
+            let mut tunnel = sample_node(NodeKind::Tunnel, host, name, GraphElementState::Missing);
             tunnel.about = Some(name.to_owned());
-            let peer = node(NodeKind::Peer, "", name, State::Recorded);
+            let peer = sample_node(NodeKind::Peer, "", name, GraphElementState::Recorded);
             for (kind, to) in [(EdgeKind::Tunnel, &peer.id), (EdgeKind::Port, &bridge.id)] {
-                let edge = Edge::plain(kind, &tunnel.id, to, State::Missing);
+                let edge = GraphEdge::new(kind, &tunnel.id, to, GraphElementState::Missing);
                 graph.edges.push(edge);
             }
             graph.nodes.extend([bridge, container, tunnel]);
@@ -141,9 +146,9 @@ fn hostile() -> Graph {
 
 #[test]
 fn hostile_names_stay_text() {
-    let graph = hostile();
-    is_tidy(&graph);
-    let texts = is_xml(&graph);
+    let graph = graph_with_hostile_names();
+    assert_no_overlaps(&graph);
+    let texts = extract_svg_texts(&graph);
     assert!(texts.iter().any(|text| text.starts_with("</text>")));
     let drawn = svg::render(&graph);
     assert!(!drawn.contains("<script"), "{drawn}");
@@ -160,9 +165,9 @@ fn hostile_names_stay_text() {
 }
 
 /// Adds a host that has all that one of the sample has.
-fn add_like_osaka(graph: &mut Graph, sample: &Graph, host: &str) {
+fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host: &str) {
     let rename = |text: &str| text.replace("osaka", host);
-    let of_osaka = |node: &&Node| node.host.as_deref() == Some("osaka");
+    let of_osaka = |node: &&GraphNode| node.host.as_deref() == Some("osaka");
     for node in sample.nodes.iter().filter(of_osaka) {
         let mut node = node.clone();
         node.id = rename(&node.id);
@@ -183,35 +188,49 @@ fn add_like_osaka(graph: &mut Graph, sample: &Graph, host: &str) {
 
 #[test]
 fn any_size_is_tidy() {
-    is_tidy(&Graph::default());
-    let mut graph = Graph::default();
-    let one = node(NodeKind::Host, "h1", "h1", State::Up);
+    assert_no_overlaps(&NetworkGraph::default());
+    let mut graph = NetworkGraph::default();
+    let one = sample_node(NodeKind::Host, "h1", "h1", GraphElementState::Up);
     graph.nodes.push(one);
-    is_tidy(&graph);
-    let many = sample();
+    assert_no_overlaps(&graph);
+    let many = sample_graph();
     for hosts in [1, 2, 3, 5, 8] {
-        let mut graph = Graph::default();
+        let mut graph = NetworkGraph::default();
         for nth in 0..hosts {
             let host = format!("host{nth}");
-            add_like_osaka(&mut graph, &many, &host);
+            add_copy_of_sample_host(&mut graph, &many, &host);
             for number in 0..nth {
-                let mut tunnel = node(NodeKind::Tunnel, &host, &format!("gre{number}"), State::Up);
+                let mut tunnel = sample_node(
+                    NodeKind::Tunnel,
+                    &host,
+                    &format!("gre{number}"),
+                    GraphElementState::Up,
+                );
                 tunnel.about = Some("gre key 7 from 2001:db8::1 to 2001:db8::2".into());
                 let name = format!("2001:db8:1234:5678:9abc:def0:1234:{nth}{number}");
-                let peer = node(NodeKind::Peer, "", &name, State::Recorded);
-                let edge = Edge::plain(EdgeKind::Tunnel, &tunnel.id, &peer.id, State::Up);
+                let peer = sample_node(NodeKind::Peer, "", &name, GraphElementState::Recorded);
+                let edge = GraphEdge::new(
+                    EdgeKind::Tunnel,
+                    &tunnel.id,
+                    &peer.id,
+                    GraphElementState::Up,
+                );
                 graph.edges.push(edge);
                 graph.nodes.extend([tunnel, peer]);
             }
         }
-        is_tidy(&graph);
-        is_xml(&graph);
+        assert_no_overlaps(&graph);
+        extract_svg_texts(&graph);
     }
 }
 
 #[test]
 fn mermaid_is_a_flowchart() {
-    for graph in [sample(), hostile(), Graph::default()] {
+    for graph in [
+        sample_graph(),
+        graph_with_hostile_names(),
+        NetworkGraph::default(),
+    ] {
         let text = mermaid::render(&graph);
         let mut lines = text.lines();
         assert_eq!(lines.next(), Some("flowchart LR"));
@@ -254,7 +273,7 @@ fn mermaid_is_a_flowchart() {
 #[test]
 fn the_example_is_this_drawing() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/graph.svg");
-    let drawn = svg::render(&sample());
+    let drawn = svg::render(&sample_graph());
     if std::env::var_os("NETPIPE_DRAW_EXAMPLE").is_some() {
         std::fs::write(&path, &drawn).unwrap();
     }
@@ -267,7 +286,7 @@ fn the_example_is_this_drawing() {
 
 #[test]
 fn dot_names_everything() {
-    let graph = sample();
+    let graph = sample_graph();
     let text = dot::render(&graph);
     for node in &graph.nodes {
         assert!(text.contains(&node.name), "{}", node.name);
@@ -277,36 +296,46 @@ fn dot_names_everything() {
 
 #[test]
 fn a_router_has_its_networks_leg_and_way_out() {
-    let mut graph = sample();
-    let new = |kind, name| node(kind, "osaka", name, State::Up);
+    let mut graph = sample_graph();
+    let new = |kind, name| sample_node(kind, "osaka", name, GraphElementState::Up);
     let (router, uplink) = (new(NodeKind::Router, "acme"), new(NodeKind::Uplink, "npr1"));
-    let network = |name| Node {
+    let network = |name| GraphNode {
         parent: Some(router.id.clone()),
         about: Some("internal, 10.1.0.0/24, fd12:3456:789a:bcde::/64".into()),
         ..new(NodeKind::Network, name)
     };
     let (shop, old) = (network("shop"), network("old"));
     let web = new(NodeKind::Container, "www");
-    let api = Node {
+    let api = GraphNode {
         about: Some("1 of 2 healthy".into()),
         addresses: vec!["10.1.0.254".into()],
         ..new(NodeKind::Service, "front")
     };
     graph.edges.extend([
-        Edge::plain(EdgeKind::Port, &api.id, &shop.id, State::Up),
-        Edge {
+        GraphEdge::new(EdgeKind::Port, &api.id, &shop.id, GraphElementState::Up),
+        GraphEdge {
             publish: vec!["8080:80/tcp".into(); 6],
             services: vec!["front".into()],
             backend: Some("healthy"),
-            ..attachment(&web.id, Some(&shop.id), "eth0", &["10.1.0.2/24"])
+            ..sample_attachment_edge(&web.id, Some(&shop.id), "eth0", &["10.1.0.2/24"])
         },
-        Edge::plain(EdgeKind::Port, &uplink.id, &router.id, State::Up),
-        Edge::plain(EdgeKind::Leg, &old.id, "vlan:osaka/br0/10", State::Down),
+        GraphEdge::new(
+            EdgeKind::Port,
+            &uplink.id,
+            &router.id,
+            GraphElementState::Up,
+        ),
+        GraphEdge::new(
+            EdgeKind::Leg,
+            &old.id,
+            "vlan:osaka/br0/10",
+            GraphElementState::Down,
+        ),
     ]);
     graph.nodes.extend([router, uplink, shop, old, web, api]);
-    is_tidy(&graph);
-    assert_eq!(picture(&graph).lines.len(), graph.edges.len());
-    let texts = is_xml(&graph);
+    assert_no_overlaps(&graph);
+    assert_eq!(lay_out_graph(&graph).lines.len(), graph.edges.len());
+    let texts = extract_svg_texts(&graph);
     let of_service = [
         "service front",
         "10.1.0.254, 1 of 2 healthy",

@@ -3,15 +3,15 @@
 use std::cmp::Ordering;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Face {
+pub enum FontStyle {
     Name,
     Code,
     Plain,
     Small,
 }
 
-impl Face {
-    pub fn size(self) -> i32 {
+impl FontStyle {
+    pub fn size_px(self) -> i32 {
         match self {
             Self::Name | Self::Plain => 12,
             Self::Code => 11,
@@ -20,7 +20,7 @@ impl Face {
     }
 
     /// The width of a character, in hundredths of the height: no usual font has wider ones.
-    fn of(self, character: char) -> i32 {
+    fn relative_char_width(self, character: char) -> i32 {
         match (self, character) {
             (_, character) if !character.is_ascii() => 110,
             (Self::Code, _) => 62,
@@ -33,20 +33,23 @@ impl Face {
     }
 
     /// How wide a text is at most, in pixels.
-    pub fn width(self, text: &str) -> i32 {
-        let hundredths: i32 = text.chars().map(|character| self.of(character)).sum();
-        hundredths * self.size() / 100 + 1
+    pub fn text_width(self, text: &str) -> i32 {
+        let hundredths: i32 = text
+            .chars()
+            .map(|character| self.relative_char_width(character))
+            .sum();
+        hundredths * self.size_px() / 100 + 1
     }
 
     /// As much of a text as fits, with dots if that is not all.
-    pub fn cut(self, text: &str, most: i32) -> String {
-        if self.width(text) <= most {
+    pub fn truncate_to_width(self, text: &str, most: i32) -> String {
+        if self.text_width(text) <= most {
             return text.to_owned();
         }
         let mut kept = String::new();
         for character in text.chars() {
             kept.push(character);
-            if self.width(&kept) + self.width("…") > most {
+            if self.text_width(&kept) + self.text_width("…") > most {
                 kept.pop();
                 break;
             }
@@ -56,11 +59,11 @@ impl Face {
 }
 
 /// Compares names so that `web2` comes before `web10`.
-pub fn natural(one: &str, other: &str) -> Ordering {
+pub fn compare_natural_order(one: &str, other: &str) -> Ordering {
     let (mut left, mut right) = (one, other);
     loop {
-        let (digits, rest) = run(left);
-        let (digits2, rest2) = run(right);
+        let (digits, rest) = split_leading_digits(left);
+        let (digits2, rest2) = split_leading_digits(right);
         let same = match (digits.is_empty(), digits2.is_empty()) {
             (false, false) => {
                 let (a, b) = (
@@ -84,19 +87,19 @@ pub fn natural(one: &str, other: &str) -> Ordering {
     }
 }
 
-fn run(text: &str) -> (&str, &str) {
+fn split_leading_digits(text: &str) -> (&str, &str) {
     let end = text.find(|c: char| !c.is_ascii_digit());
     text.split_at(end.unwrap_or(text.len()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Face, natural};
+    use super::{FontStyle, compare_natural_order};
 
     #[test]
     fn numbers_count() {
         let mut names = ["web10", "web2", "web", "web02", "a", "web2b", "10", "9"];
-        names.sort_by(|one, other| natural(one, other));
+        names.sort_by(|one, other| compare_natural_order(one, other));
         assert_eq!(
             names,
             ["9", "10", "a", "web", "web02", "web2", "web2b", "web10"]
@@ -107,9 +110,11 @@ mod tests {
     fn what_is_cut_fits() {
         let long = "a-very-long-name-with-many-words-in-it";
         for most in [20, 50, 100, 300, 1000] {
-            assert!(Face::Name.width(&Face::Name.cut(long, most)) <= most);
+            assert!(
+                FontStyle::Name.text_width(&FontStyle::Name.truncate_to_width(long, most)) <= most
+            );
         }
-        assert_eq!(Face::Code.cut("eth1", 100), "eth1");
-        assert_eq!(Face::Code.cut("eth1", 0), "…");
+        assert_eq!(FontStyle::Code.truncate_to_width("eth1", 100), "eth1");
+        assert_eq!(FontStyle::Code.truncate_to_width("eth1", 0), "…");
     }
 }

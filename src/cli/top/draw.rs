@@ -7,18 +7,21 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
-use super::screen::{HISTORY, Line, Screen, Sort, networks, traffic};
-use netpipe_observe::stats::{Container, Host, Interface, Load};
+use super::screen::{
+    CPU_HISTORY_SAMPLES, ContainerSortKey, ContainerTableRow, ScreenState,
+    container_network_labels, total_traffic_rate,
+};
+use netpipe_observe::stats::{ContainerLoad, ContainerStats, HostStats, InterfaceStats};
 
-const TENANT: &str = "TENANT";
-const SERVICE: &str = "SERVICE";
+const TENANT_COLUMN: &str = "TENANT";
+const SERVICE_COLUMN: &str = "SERVICE";
 
 /// The least width for a column, its head, and how wide it is.
-const COLUMNS: [(u16, &str, Constraint); 13] = [
+const TABLE_COLUMNS: [(u16, &str, Constraint); 13] = [
     (0, "CONTAINER", Constraint::Fill(2)),
     (50, "ADDRESS", Constraint::Length(15)),
-    (80, TENANT, Constraint::Fill(1)),
-    (100, SERVICE, Constraint::Fill(2)),
+    (80, TENANT_COLUMN, Constraint::Fill(1)),
+    (100, SERVICE_COLUMN, Constraint::Fill(2)),
     (0, "CPU", Constraint::Length(6)),
     (100, "LAST MINUTE", Constraint::Length(12)),
     (0, "MEMORY", Constraint::Length(8)),
@@ -30,12 +33,12 @@ const COLUMNS: [(u16, &str, Constraint); 13] = [
     (160, "NETWORKS", Constraint::Fill(1)),
 ];
 
-pub(super) fn draw(screen: &mut Screen, frame: &mut Frame<'_>) {
+pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     let health = screen
         .health
         .as_deref()
         .map(|it| Text::raw(it.replace(char::is_control, " ")));
-    let services = services(screen);
+    let services = format_service_health(screen);
     let areas = Layout::vertical([
         Constraint::Length(2 + u16::from(health.is_some()) + u16::from(services.is_some())),
         Constraint::Min(3),
@@ -43,18 +46,18 @@ pub(super) fn draw(screen: &mut Screen, frame: &mut Frame<'_>) {
     ]);
     let [head, body, foot] = areas.areas(frame.area());
     if let Some(host) = screen.stats.as_ref().and_then(|stats| stats.host.as_ref()) {
-        let mut lines = summary(host, screen.warning.as_deref());
+        let mut lines = format_host_summary(host, screen.warning.as_deref());
         lines.extend(health.into_iter().chain(services));
         frame.render_widget(Paragraph::new(lines), head);
     }
-    table(screen, frame, body);
-    frame.render_widget(Paragraph::new(keys(screen)), foot);
+    draw_container_table(screen, frame, body);
+    frame.render_widget(Paragraph::new(format_key_help(screen)), foot);
     if let Some(note) = &screen.note {
-        over(note, frame, body);
+        draw_trace_popup(note, frame, body);
     }
 }
 
-fn summary(host: &Host, warning: Option<&str>) -> Vec<Text<'static>> {
+fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'static>> {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
     let [one, five, fifteen] = host.load;
@@ -67,16 +70,21 @@ fn summary(host: &Host, warning: Option<&str>) -> Vec<Text<'static>> {
         )),
         Text::raw(format!(
             "memory {} of {}  {}",
-            size(used),
-            size(memory.total_bytes),
+            format_bytes(used),
+            format_bytes(memory.total_bytes),
             warning.unwrap_or_default()
         )),
     ]
 }
 
 /// The healthy backends of each service. Services that lack some come first, since the line may be cut.
-fn services(screen: &Screen) -> Option<Text<'static>> {
-    let mut all = Vec::from_iter(screen.services.iter().map(|it| (it.healthy().count(), it)));
+fn format_service_health(screen: &ScreenState) -> Option<Text<'static>> {
+    let mut all = Vec::from_iter(
+        screen
+            .services
+            .iter()
+            .map(|it| (it.healthy_backends().count(), it)),
+    );
     all.sort_by_key(|(healthy, it)| (*healthy > 0, *healthy == it.backends.len()));
     let texts = all
         .iter()
@@ -85,15 +93,15 @@ fn services(screen: &Screen) -> Option<Text<'static>> {
     (!all.is_empty()).then(|| Text::raw(format!("healthy backends: {texts}")))
 }
 
-fn keys(screen: &Screen) -> String {
+fn format_key_help(screen: &ScreenState) -> String {
     if screen.types {
         return format!("show names with: {}_", screen.filter);
     }
     let sort = match screen.sort {
-        Sort::Processor => "cpu",
-        Sort::Memory => "memory",
-        Sort::Traffic => "traffic",
-        Sort::Name => "name",
+        ContainerSortKey::Processor => "cpu",
+        ContainerSortKey::Memory => "memory",
+        ContainerSortKey::Traffic => "traffic",
+        ContainerSortKey::Name => "name",
     };
     let filter = match screen.filter.as_str() {
         "" => String::new(),
@@ -102,29 +110,29 @@ fn keys(screen: &Screen) -> String {
     format!("by {sort}{filter}  q quit  p path  c m r n sort  t networks  / find")
 }
 
-fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
-    let (lines, chosen) = screen.window(usize::from(area.height.saturating_sub(1)));
+fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect) {
+    let (lines, chosen) = screen.visible_rows(usize::from(area.height.saturating_sub(1)));
     let has_tenants = screen
         .containers()
         .iter()
-        .any(|one| !tenants(one).is_empty());
+        .any(|one| !container_tenant_names(one).is_empty());
     let is_shown = |least: u16, head: &str| match head {
         _ if area.width < least => false,
-        TENANT => has_tenants,
-        SERVICE => !screen.backends.is_empty(),
+        TENANT_COLUMN => has_tenants,
+        SERVICE_COLUMN => !screen.backends.is_empty(),
         _ => true,
     };
     let columns = || {
-        COLUMNS
+        TABLE_COLUMNS
             .iter()
             .enumerate()
             .filter(|(_, column)| is_shown(column.0, column.1))
     };
     let rows = lines.iter().map(|line| match line {
-        Line::Group(..) => Row::default().height(1),
-        Line::Container(nth) => {
+        ContainerTableRow::Group(..) => Row::default().height(1),
+        ContainerTableRow::Container(nth) => {
             let one = &screen.containers()[*nth];
-            let cells = cells(screen, one);
+            let cells = format_container_row(screen, one);
             let row = Row::new(columns().map(|(nth, _)| cells[nth].clone()));
             row.style(match one.state.as_str() {
                 "running" => Style::new(),
@@ -141,14 +149,14 @@ fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
     frame.render_stateful_widget(table, area, &mut state);
     // The name of a group has the whole line.
     for (line, row) in lines.iter().zip(area.rows().skip(1)) {
-        if let Line::Group(name, count) = line {
-            let bold = style(screen, Color::Cyan).add_modifier(Modifier::BOLD);
+        if let ContainerTableRow::Group(name, count) = line {
+            let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
             frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row);
         }
     }
 }
 
-fn style(screen: &Screen, colour: Color) -> Style {
+fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
     match screen.colours {
         true => Style::new().fg(colour),
         false => Style::new(),
@@ -156,51 +164,51 @@ fn style(screen: &Screen, colour: Color) -> Style {
 }
 
 /// All cells of a container, also of columns that are not shown.
-fn cells(screen: &Screen, one: &Container) -> [String; 13] {
+fn format_container_row(screen: &ScreenState, one: &ContainerStats) -> [String; 13] {
     let load = one.usage.as_ref();
-    let of = |value: &dyn Fn(&Load) -> String| load.map(value).unwrap_or_default();
-    let sum = |of: fn(&Interface) -> f64| one.interfaces.iter().map(of).sum::<f64>();
+    let of = |value: &dyn Fn(&ContainerLoad) -> String| load.map(value).unwrap_or_default();
+    let sum = |of: fn(&InterfaceStats) -> f64| one.interfaces.iter().map(of).sum::<f64>();
     let name = match screen.grouped {
         true => format!("  {}", one.target),
         false => one.target.clone(),
     };
-    let quiet = traffic(one) <= 0.0;
+    let quiet = total_traffic_rate(one) <= 0.0;
     let flow = |value: f64| match quiet {
         true => String::new(),
-        false => format!("{}/s", size(value as u64)),
+        false => format!("{}/s", format_bytes(value as u64)),
     };
     [
         name,
-        address(one),
-        tenants(one).join(" "),
+        format_primary_address(one),
+        container_tenant_names(one).join(" "),
         screen
             .backends
             .get(&one.target)
             .map(|all| all.join(" "))
             .unwrap_or_default(),
         of(&|load| format!("{:.1}%", load.cpu_percent)),
-        graph(screen.history(&one.target)),
-        of(&|load| size(load.memory_bytes)),
+        format_cpu_sparkline(screen.cpu_history(&one.target)),
+        of(&|load| format_bytes(load.memory_bytes)),
         flow(sum(|one| one.received.bytes_per_second)),
         flow(sum(|one| one.sent.bytes_per_second)),
         of(&|load| match load.disk_bytes_per_second as u64 {
             0 => String::new(),
-            bytes => format!("{}/s", size(bytes)),
+            bytes => format!("{}/s", format_bytes(bytes)),
         }),
         one.state.clone(),
         one.image.clone(),
-        networks(one).join(" "),
+        container_network_labels(one).join(" "),
     ]
 }
 
 /// One of IPv4, if it has any.
-fn address(one: &Container) -> String {
+fn format_primary_address(one: &ContainerStats) -> String {
     let all = one.interfaces.iter().flat_map(|one| &one.addresses);
     let first = all.min_by_key(|ip| ip.is_ipv6());
     first.map(ToString::to_string).unwrap_or_default()
 }
 
-fn tenants(one: &Container) -> Vec<&str> {
+fn container_tenant_names(one: &ContainerStats) -> Vec<&str> {
     let all = one.interfaces.iter();
     let mut names: Vec<_> = all.filter_map(|one| one.tenant.as_deref()).collect();
     names.sort_unstable();
@@ -209,24 +217,24 @@ fn tenants(one: &Container) -> Vec<&str> {
 }
 
 /// The looks that a bar of the graph stands for.
-const LOOKS: usize = HISTORY / 12;
+const SAMPLES_PER_BAR: usize = CPU_HISTORY_SAMPLES / 12;
 
 /// The last looks as bars, each as high as a whole processor was used at most.
-fn graph(history: impl Iterator<Item = f64>) -> String {
-    const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
+    const SPARKLINE_CHARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let all: Vec<f64> = history.collect();
     let most = all.iter().copied().fold(100.0, f64::max);
     let highest = |looks: &[f64]| looks.iter().copied().fold(0.0, f64::max);
     let mut bars: Vec<char> = all
-        .rchunks(LOOKS)
-        .map(|looks| BARS[((highest(looks) / most * 8.0).ceil() as usize).min(8)])
+        .rchunks(SAMPLES_PER_BAR)
+        .map(|looks| SPARKLINE_CHARS[((highest(looks) / most * 8.0).ceil() as usize).min(8)])
         .collect();
     bars.reverse();
     bars.into_iter().collect()
 }
 
 /// Lines in a box over the others.
-fn over(note: &[String], frame: &mut Frame<'_>, area: Rect) {
+fn draw_trace_popup(note: &[String], frame: &mut Frame<'_>, area: Rect) {
     let height = u16::try_from(note.len() + 4)
         .unwrap_or(u16::MAX)
         .min(area.height);
@@ -240,7 +248,7 @@ fn over(note: &[String], frame: &mut Frame<'_>, area: Rect) {
 }
 
 /// In at most eight characters.
-fn size(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     let text = HumanBytes(bytes).to_string();
     match text.split_once('.').zip(text.split_once(' ')) {
         Some(((whole, _), (_, unit))) if whole.len() > 1 => format!("{whole} {unit}"),
@@ -256,16 +264,20 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::crossterm::event::{KeyCode, KeyEvent};
 
-    use super::{HISTORY, LOOKS, Screen, draw, graph};
-    use crate::cli::top::screen::Act;
-    use netpipe_observe::stats::{Container, Interface, Load, Stats, Traffic};
+    use super::{
+        CPU_HISTORY_SAMPLES, SAMPLES_PER_BAR, ScreenState, draw_screen, format_cpu_sparkline,
+    };
+    use crate::cli::top::screen::KeyPressAction;
+    use netpipe_observe::stats::{
+        ContainerLoad, ContainerStats, InterfaceStats, StatsReport, TrafficStats,
+    };
 
-    fn container(name: &str, cpu: f64, vlan: &str) -> Container {
-        let traffic = Traffic {
+    fn sample_container(name: &str, cpu: f64, vlan: &str) -> ContainerStats {
+        let traffic = TrafficStats {
             bytes_per_second: 2048.0,
-            ..Traffic::default()
+            ..TrafficStats::default()
         };
-        Container {
+        ContainerStats {
             target: name.into(),
             id: None,
             engine: None,
@@ -277,7 +289,7 @@ mod tests {
             engine_networks: Vec::new(),
             other_networks: Vec::new(),
             labels: BTreeMap::new(),
-            usage: Some(Load {
+            usage: Some(ContainerLoad {
                 cpu_percent: cpu,
                 cpu_seconds: 1.0,
                 memory_bytes: 1 << 20,
@@ -287,7 +299,7 @@ mod tests {
                 disk_bytes_per_second: 0.0,
                 tasks: 1,
             }),
-            interfaces: vec![Interface {
+            interfaces: vec![InterfaceStats {
                 ifname: "eth1".into(),
                 link: Some("br0".into()),
                 vlan: Some(vlan.into()),
@@ -304,54 +316,60 @@ mod tests {
 
     #[test]
     fn a_network_has_one_name() {
-        let mut one = container("web", 0.0, "10");
+        let mut one = sample_container("web", 0.0, "10");
         one.engine_networks = vec!["lan".into()];
-        assert_eq!(super::networks(&one), ["acme/lab VLAN 10"]);
+        assert_eq!(super::container_network_labels(&one), ["acme/lab VLAN 10"]);
         one.other_networks = vec!["bridge".into()];
-        assert_eq!(super::networks(&one), ["acme/lab VLAN 10", "bridge"]);
+        assert_eq!(
+            super::container_network_labels(&one),
+            ["acme/lab VLAN 10", "bridge"]
+        );
     }
 
-    fn screen() -> Screen {
-        let mut screen = Screen::new(false);
-        screen.update(Stats {
+    fn sample_screen() -> ScreenState {
+        let mut screen = ScreenState::new(false);
+        screen.update_stats(StatsReport {
             time: 0,
             seconds: 1.0,
             host: None,
             images: Vec::new(),
             containers: vec![
-                container("db", 5.0, "20"),
-                container("web\u{1b}[2J", 50.0, "10"),
+                sample_container("db", 5.0, "20"),
+                sample_container("web\u{1b}[2J", 50.0, "10"),
             ],
         });
         screen
     }
 
-    fn drawn(screen: &mut Screen, width: u16) -> String {
+    fn render_to_string(screen: &mut ScreenState, width: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, 12)).unwrap();
-        terminal.draw(|frame| draw(screen, frame)).unwrap();
+        terminal.draw(|frame| draw_screen(screen, frame)).unwrap();
         terminal.backend().to_string()
     }
 
     #[test]
     fn the_choice_stays_on_its_container() {
-        let mut screen = screen();
-        screen.press(KeyEvent::from(KeyCode::Down));
-        let containers = vec![container("aaa", 90.0, "10"), container("db", 95.0, "20")];
-        screen.update(Stats {
+        let mut screen = sample_screen();
+        screen.handle_key(KeyEvent::from(KeyCode::Down));
+        let containers = vec![
+            sample_container("aaa", 90.0, "10"),
+            sample_container("db", 95.0, "20"),
+        ];
+        screen.update_stats(StatsReport {
             time: 1,
             seconds: 1.0,
             host: None,
             images: Vec::new(),
             containers,
         });
-        let path = screen.press(KeyEvent::from(KeyCode::Enter));
-        assert_eq!(path, Act::Trace("db".into()));
+        let path = screen.handle_key(KeyEvent::from(KeyCode::Enter));
+        assert_eq!(path, KeyPressAction::Trace("db".into()));
     }
 
     #[test]
     fn it_fits_into_narrow_and_wide_terminals() {
-        let mut screen = screen();
-        let narrow = drawn(&mut screen, 80);
+        let mut screen = sample_screen();
+        let narrow = render_to_string(&mut screen, 80);
         let (web, db) = (narrow.find("web").unwrap(), narrow.find("db").unwrap());
         assert!(web < db && narrow.contains("2.00 KiB/s"), "{narrow}");
         assert!(
@@ -359,46 +377,54 @@ mod tests {
             "{narrow}"
         );
         assert!(narrow.contains("192.168.100.200 acme"), "{narrow}");
-        assert!(drawn(&mut screen, 200).contains("local/busybox"));
-        assert!(!drawn(&mut screen, 200).contains("SERVICE"));
+        assert!(render_to_string(&mut screen, 200).contains("local/busybox"));
+        assert!(!render_to_string(&mut screen, 200).contains("SERVICE"));
         screen.backends = [("db".into(), vec!["sql (paused)".into()])].into();
-        assert!(drawn(&mut screen, 200).contains("sql (paused)"));
+        assert!(render_to_string(&mut screen, 200).contains("sql (paused)"));
         for width in [1, 10, 40] {
-            drawn(&mut screen, width);
+            render_to_string(&mut screen, width);
         }
     }
 
     #[test]
     fn keys_sort_group_and_filter() {
-        let mut screen = screen();
+        let mut screen = sample_screen();
         let mut press = |keys: &str| {
-            let mut last = Act::Nothing;
+            let mut last = KeyPressAction::Nothing;
             for key in keys.chars() {
-                last = screen.press(KeyEvent::from(KeyCode::Char(key)));
+                last = screen.handle_key(KeyEvent::from(KeyCode::Char(key)));
             }
-            (last, drawn(&mut screen, 80))
+            (last, render_to_string(&mut screen, 80))
         };
         // The busiest is chosen, and stays it.
-        assert_eq!(press("np").0, Act::Trace("web\u{1b}[2J".into()));
+        assert_eq!(press("np").0, KeyPressAction::Trace("web\u{1b}[2J".into()));
         let (_, by_name) = press("n");
         assert!(by_name.find("db") < by_name.find("web"), "{by_name}");
         let (_, grouped) = press("t");
         assert!(grouped.contains("lab VLAN 10 (1)"), "{grouped}");
         let (_, found) = press("/db");
         assert!(!found.contains("web"), "{found}");
-        screen.press(KeyEvent::from(KeyCode::Enter));
+        screen.handle_key(KeyEvent::from(KeyCode::Enter));
         assert_eq!(
-            screen.press(KeyEvent::from(KeyCode::Enter)),
-            Act::Trace("db".into())
+            screen.handle_key(KeyEvent::from(KeyCode::Enter)),
+            KeyPressAction::Trace("db".into())
         );
-        assert_eq!(screen.press(KeyEvent::from(KeyCode::Char('q'))), Act::Leave);
+        assert_eq!(
+            screen.handle_key(KeyEvent::from(KeyCode::Char('q'))),
+            KeyPressAction::Leave
+        );
     }
 
     #[test]
     fn the_graph_is_as_high_as_the_use() {
-        let of = |looks: &[f64]| graph(looks.iter().flat_map(|value| [*value; LOOKS]));
+        let of = |looks: &[f64]| {
+            format_cpu_sparkline(looks.iter().flat_map(|value| [*value; SAMPLES_PER_BAR]))
+        };
         assert_eq!(of(&[0.0, 50.0, 100.0]), " ▄█");
         assert_eq!(of(&[100.0, 200.0]), "▄█");
-        assert_eq!(graph([0.0; HISTORY].into_iter()).len(), 12);
+        assert_eq!(
+            format_cpu_sparkline([0.0; CPU_HISTORY_SAMPLES].into_iter()).len(),
+            12
+        );
     }
 }

@@ -11,22 +11,22 @@ use clap::Args;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
-use super::Run;
-use super::status::counted;
-use netpipe_base::{Context as _, Error, Result};
+use super::RunCommand;
+use super::status::format_count_with_noun;
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_console::seconds;
-use netpipe_context::{Context, Purpose};
-use netpipe_observe::health::{Extent, Health};
-use netpipe_observe::service::Services;
-use netpipe_observe::stats::Sampler;
-use netpipe_observe::trace::{self, Spot, Trace};
-use screen::{Act, Screen};
+use netpipe_console::seconds_parser;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_observe::health::{HealthCheckScope, HealthReport};
+use netpipe_observe::service::ServiceOverview;
+use netpipe_observe::stats::StatsSampler;
+use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
+use screen::{KeyPressAction, ScreenState};
 
 /// Each judgement has all hosts examine themselves.
-const JUDGED_EVERY: Duration = Duration::from_secs(10);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-const HUNG_UP: i32 = 128 + libc::SIGHUP;
+const SIGHUP_EXIT_CODE: i32 = 128 + libc::SIGHUP;
 
 /// Show a live view of containers, their resource usage and their traffic
 ///
@@ -48,109 +48,115 @@ Keys:
 Examples:
   netpipe top
   netpipe top --interval 5")]
-pub struct Top {
+pub struct TopCommand {
     /// The refresh interval in seconds
-    #[arg(long, alias = "watch", value_name = "SECONDS", default_value = "1", value_parser = seconds::<u32>(1..=3600))]
+    #[arg(long, alias = "watch", value_name = "SECONDS", default_value = "1", value_parser = seconds_parser::<u32>(1..=3600))]
     interval: u32,
 }
 
-impl Run for Top {
-    const PURPOSE: Purpose = Purpose::Read;
+impl RunCommand for TopCommand {
+    const STORE_ACCESS: StoreAccess = StoreAccess::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if out.is_json() || !Output::is_terminal() {
             let error = Error::usage("`netpipe top` needs a terminal");
-            return Err(error.hint("in a script, use: netpipe stats --watch --json"));
+            return Err(error.with_hint("in a script, use: netpipe stats --watch --json"));
         }
-        let sampler = Sampler::keeping(ctx)?;
+        let sampler = StatsSampler::with_inventory_cache(ctx)?;
         let mut terminal =
-            ratatui::try_init().or_failed(|| "cannot draw on this terminal".into())?;
-        std::thread::spawn(end_with_terminal);
+            ratatui::try_init().or_fail_with(|| "cannot draw on this terminal".into())?;
+        std::thread::spawn(exit_on_terminal_hangup);
         let mut warned = BTreeSet::new();
-        let outcome = self.watch(ctx, sampler, &mut terminal, &mut warned);
+        let outcome = self.run_event_loop(ctx, sampler, &mut terminal, &mut warned);
         if ratatui::try_restore().is_err() {
             // The terminal is gone, and ratatui would panic in saying so.
-            std::process::exit(HUNG_UP);
+            std::process::exit(SIGHUP_EXIT_CODE);
         }
         warned.into_iter().for_each(|warning| ctx.warn(warning));
-        out.until_stopped(outcome)
+        out.set_status_if_interrupted(outcome)
     }
 }
 
 /// Ends the program as SIGHUP would when its terminal goes, as with an ssh session: crossterm would read
 /// from that one for ever.
-fn end_with_terminal() {
+fn exit_on_terminal_hangup() {
     if Output::wait_for_hang_up() {
-        std::process::exit(HUNG_UP);
+        std::process::exit(SIGHUP_EXIT_CODE);
     }
 }
 
 /// Judges the health of all hosts again and again, on a thread of its own because a dead host makes that slow.
-fn judge(ctx: &Context) -> mpsc::Receiver<String> {
+fn spawn_health_checker(ctx: &Context) -> mpsc::Receiver<String> {
     let (settings, (tell, verdicts)) = (ctx.settings.clone(), mpsc::channel());
     let host = ctx.host.clone();
     std::thread::spawn(move || {
         loop {
-            let mut problems = Health::find_lasting(&settings, Extent::Full);
+            let mut problems =
+                HealthReport::collect_confirmed_findings(&settings, HealthCheckScope::Full);
             problems.retain(|it| it.is_problem());
-            let count = counted(problems.len(), "problem");
+            let count = format_count_with_noun(problems.len(), "problem");
             let _ = tell.send(match problems.first() {
-                Some(first) => format!("status: {count}: {}", first.seen_from(&host)),
+                Some(first) => format!("status: {count}: {}", first.detail_with_remote_host(&host)),
                 None => "status: no problems".into(),
             });
-            std::thread::sleep(JUDGED_EVERY);
+            std::thread::sleep(HEALTH_CHECK_INTERVAL);
         }
     });
     verdicts
 }
 
-impl Top {
-    fn watch(
+impl TopCommand {
+    fn run_event_loop(
         &self,
         ctx: &Context,
-        mut sampler: Sampler<'_>,
+        mut sampler: StatsSampler<'_>,
         terminal: &mut DefaultTerminal,
         warned: &mut BTreeSet<String>,
     ) -> Result<()> {
         let cannot = || "cannot draw on this terminal".to_owned();
         let mut screen =
-            Screen::new(std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
-        let verdicts = judge(ctx);
+            ScreenState::new(std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
+        let verdicts = spawn_health_checker(ctx);
         loop {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
-            sampler.look_closely(screen.seen(height));
-            screen.update(sampler.take()?);
+            sampler.set_detailed_containers(screen.containers_near_selection(height));
+            screen.update_stats(sampler.sample()?);
             screen.health = verdicts.try_iter().last().or(screen.health.take());
             // A change of health is no event of a link.
-            if sampler.has_asked() || !screen.services.is_empty() {
-                screen.set_services(Services::read(ctx).unwrap_or_default().all, &ctx.host);
+            if sampler.has_queried_engines() || !screen.services.is_empty() {
+                screen.set_services(
+                    ServiceOverview::read(ctx).unwrap_or_default().all,
+                    &ctx.host,
+                );
             }
-            let warnings = ctx.warnings();
-            if sampler.has_asked() || !warnings.is_empty() {
+            let warnings = ctx.take_warnings();
+            if sampler.has_queried_engines() || !warnings.is_empty() {
                 screen.warning = warnings.first().cloned();
             }
             warned.extend(warnings);
             let next = Instant::now() + Duration::from_secs(self.interval.into());
             loop {
-                ctx.interrupt.check()?;
+                ctx.interrupt.fail_if_interrupted()?;
                 terminal
-                    .draw(|frame| draw::draw(&mut screen, frame))
-                    .or_failed(cannot)?;
+                    .draw(|frame| draw::draw_screen(&mut screen, frame))
+                    .or_fail_with(cannot)?;
                 let left = next.saturating_duration_since(Instant::now());
-                if left.is_zero() || !event::poll(left).or_failed(cannot)? {
+                if left.is_zero() || !event::poll(left).or_fail_with(cannot)? {
                     break;
                 }
                 // Any other event is a change of the size, and only has all drawn again.
-                let Event::Key(key) = event::read().or_failed(cannot)? else {
+                let Event::Key(key) = event::read().or_fail_with(cannot)? else {
                     continue;
                 };
                 if key.kind == KeyEventKind::Release {
                     continue;
                 }
-                match screen.press(key) {
-                    Act::Leave => return Ok(()),
-                    Act::Trace(target) => screen.note = Some(path(ctx, &screen, &target)),
-                    Act::Nothing => {}
+                match screen.handle_key(key) {
+                    KeyPressAction::Leave => return Ok(()),
+                    KeyPressAction::Trace(target) => {
+                        screen.note = Some(trace_to_container(ctx, &screen, &target));
+                    }
+                    KeyPressAction::Nothing => {}
                 }
             }
         }
@@ -158,7 +164,7 @@ impl Top {
 }
 
 /// How a container is connected, and the way from this host to it, in lines.
-fn path(ctx: &Context, screen: &Screen, target: &str) -> Vec<String> {
+fn trace_to_container(ctx: &Context, screen: &ScreenState, target: &str) -> Vec<String> {
     let mut all = screen.containers().iter();
     let found = all.find(|one| one.target == target);
     let wires = found
@@ -177,21 +183,26 @@ fn path(ctx: &Context, screen: &Screen, target: &str) -> Vec<String> {
             format!("{} {}", one.ifname, parts.collect::<Vec<_>>().join(", "))
         });
     let mut lines: Vec<String> = wires.collect();
-    let found = target
-        .parse()
-        .and_then(|target| trace::trace(ctx, &Spot::Host, &Spot::Target(target), None));
+    let found = target.parse().and_then(|target| {
+        trace::trace_path(
+            ctx,
+            &TraceEndpointArg::Host,
+            &TraceEndpointArg::Target(target),
+            None,
+        )
+    });
     match found {
         Ok(found) => {
             let hops = found.way.iter();
             lines.extend(hops.map(|hop| format!("{} {} {}", hop.at, hop.link, hop.detail)));
-            lines.extend(end(&found));
+            lines.extend(format_trace_result(&found));
         }
         Err(error) => lines.push(error.to_string()),
     }
     lines
 }
 
-fn end(found: &Trace) -> Vec<String> {
+fn format_trace_result(found: &TraceResult) -> Vec<String> {
     let Some(stop) = &found.stop else {
         return vec![format!("reaches {}", found.address)];
     };

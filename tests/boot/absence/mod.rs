@@ -6,8 +6,10 @@ mod upgrade;
 
 use std::time::{Duration, Instant};
 
-use requests::{ALL, Grade, Headway, MOST, RUNNING};
-use scene::{LONGEST_WAIT, LoadedSite};
+use requests::{
+    AGENTLESS_CLIENTS, ALL_CLIENTS, ClientProgress, ONE_CLIENT_PER_KIND, ResponseGrade,
+};
+use scene::{SiteUnderLoad, WAIT_TIMEOUT};
 
 use crate::checkout;
 use crate::poll::until_within;
@@ -52,10 +54,10 @@ impl Victim {
     /// Waits for another process than `old`, and returns its host and its number. A store that keeps ending moves to
     /// the other host.
     #[track_caller]
-    fn other_than(&self, site: &LoadedSite, old: Option<&(usize, String)>) -> (usize, String) {
+    fn other_than(&self, site: &SiteUnderLoad, old: Option<&(usize, String)>) -> (usize, String) {
         let hosts = if self.name == STORE { 2 } else { 1 };
         let mut found = None;
-        until_within(LONGEST_WAIT, self.name, || {
+        until_within(WAIT_TIMEOUT, self.name, || {
             let mut all =
                 (0..hosts).map(|it| (it, site.hosts[it].run(self.pid).out.trim().to_owned()));
             found = all.find(|it| !["", "0"].contains(&&*it.1) && Some(it) != old);
@@ -66,7 +68,7 @@ impl Victim {
 
     /// Runs a command with the process's number in `$pid`, and returns the time until another process serves.
     #[track_caller]
-    fn suffers(&self, site: &LoadedSite, fault: &str) -> Duration {
+    fn suffers(&self, site: &SiteUnderLoad, fault: &str) -> Duration {
         let (old, began) = (self.other_than(site, None), Instant::now());
         let (host, pid) = &old;
         site.hosts[*host].sh(&format!("pid={pid}; {fault} || test ! -e /proc/$pid"));
@@ -76,41 +78,46 @@ impl Victim {
     }
 }
 
-fn restarts_and_kills(site: &LoadedSite, victims: &[Victim], clients: &str, rounds: usize) {
+fn restarts_and_kills(site: &SiteUnderLoad, victims: &[Victim], clients: &str, rounds: usize) {
     for victim in victims {
         let what = format!("{rounds} restarts and {rounds} kills of {}", victim.name);
-        site.allows(Grade::Right, &what, clients, || {
+        site.run_and_grade_requests(ResponseGrade::Right, &what, clients, || {
             for fault in [victim.restart, "kill -KILL $pid"].repeat(rounds) {
-                site.hears(clients, Headway::AnyRequest);
+                site.wait_for_client_progress(clients, ClientProgress::AnyRequest);
                 victim.suffers(site, fault);
             }
         });
     }
 }
 
-fn names_resolve_without_the_agent(site: &LoadedSite) {
+fn names_resolve_without_the_agent(site: &SiteUnderLoad) {
     let h1 = &site.hosts[0];
-    site.allows(Grade::Right, "a stopped agent", RUNNING, || {
-        h1.sh(STOP_AGENT);
-    });
+    site.run_and_grade_requests(
+        ResponseGrade::Right,
+        "a stopped agent",
+        AGENTLESS_CLIENTS,
+        || {
+            h1.sh(STOP_AGENT);
+        },
+    );
     h1.sh("systemctl is-active netpipe-agent && exit 1; systemctl start netpipe-agent");
 }
 
 #[test]
 fn two_restarts_and_kills_of_each_process_lose_no_request() {
     // Beside other tests, a process may take longer to start than the 5 seconds for which musl waits.
-    let site = LoadedSite::start(checkout::program(), "timeout:20 attempts:5");
-    restarts_and_kills(&site, &VICTIMS, MOST, 2);
+    let site = SiteUnderLoad::start(checkout::netpipe_binary(), "timeout:20 attempts:5");
+    restarts_and_kills(&site, &VICTIMS, ONE_CLIENT_PER_KIND, 2);
     names_resolve_without_the_agent(&site);
-    site.finish();
+    site.assert_no_failures();
 }
 
 fn restart_and_kill_twenty_times(victims: &[Victim]) {
-    let site = LoadedSite::start(checkout::program(), "");
-    restarts_and_kills(&site, victims, ALL, 20);
+    let site = SiteUnderLoad::start(checkout::netpipe_binary(), "");
+    restarts_and_kills(&site, victims, ALL_CLIENTS, 20);
     site.hosts[0].until("netpipe check && netpipe fabric status");
-    site.hosts[0].no_unit_has_failed();
-    site.finish();
+    site.hosts[0].assert_no_failed_units();
+    site.assert_no_failures();
 }
 
 #[test]
@@ -125,19 +132,19 @@ fn twenty_of_the_store_lose_none() {
 
 #[test]
 fn a_frozen_process_is_replaced_and_a_busy_one_is_not() {
-    let site = LoadedSite::start(checkout::program(), "");
+    let site = SiteUnderLoad::start(checkout::netpipe_binary(), "");
     for victim in VICTIMS {
         let what = format!("a freeze of {}", victim.name);
-        site.allows(Grade::Failed, &what, ALL, || {
+        site.run_and_grade_requests(ResponseGrade::Failed, &what, ALL_CLIENTS, || {
             let time = victim.suffers(&site, "kill -STOP $pid");
             eprintln!("{what}: replaced after {time:.1?}");
             assert!(time < LONGEST_HANG, "{what}: {time:?}");
         });
-        site.becomes_whole();
+        site.wait_until_healthy();
     }
     let pids = || VICTIMS.map(|it| it.other_than(&site, None));
     let before = pids();
-    site.allows(Grade::Failed, "a busy host", ALL, || {
+    site.run_and_grade_requests(ResponseGrade::Failed, "a busy host", ALL_CLIENTS, || {
         // The kernel may share time between sessions first, so each has its own.
         site.hosts[0].sh(&format!(
             "for _ in $(seq $((4 * $(nproc)))); do setsid timeout {} sh -c 'while :; do :; done' & done; wait",
@@ -145,13 +152,13 @@ fn a_frozen_process_is_replaced_and_a_busy_one_is_not() {
         ));
     });
     assert_eq!(pids(), before);
-    site.finish();
+    site.assert_no_failures();
 }
 
 #[test]
 fn no_stop_or_removal_leads_to_a_public_server() {
     // Most queries get no answer here.
-    let site = LoadedSite::start(checkout::program(), "timeout:2 attempts:1");
+    let site = SiteUnderLoad::start(checkout::netpipe_binary(), "timeout:2 attempts:1");
     let [h1, h2] = &site.hosts;
     // Over TCP, glibc waits for as long as the kernel tries to connect.
     h1.sh("nsenter -n -t $(</site/glibc-tcp.pid) sysctl net.ipv4.tcp_syn_retries=1");
@@ -161,24 +168,39 @@ fn no_stop_or_removal_leads_to_a_public_server() {
         "[Unit]\nConditionPathExists=!/run/no-dns\n",
     );
     h1.sh("systemctl daemon-reload");
-    site.allows(Grade::Failed, "a stopped DNS server", ALL, || {
-        h1.sh("touch /run/no-dns; systemctl stop netpipe-dns");
-    });
-    site.allows(Grade::Failed, "both stopped and started", RUNNING, || {
+    site.run_and_grade_requests(
+        ResponseGrade::Failed,
+        "a stopped DNS server",
+        ALL_CLIENTS,
+        || {
+            h1.sh("touch /run/no-dns; systemctl stop netpipe-dns");
+        },
+    );
+    site.run_and_grade_requests(ResponseGrade::Failed, "both stopped and started", AGENTLESS_CLIENTS, || {
         h1.sh(STOP_AGENT);
-        site.hears(RUNNING, Headway::EachQuestion);
+        site.wait_for_client_progress(AGENTLESS_CLIENTS, ClientProgress::EachQuestion);
         h1.sh("systemctl is-active netpipe-dns && exit 1; rm /run/no-dns; systemctl start netpipe-agent");
     });
-    site.becomes_whole();
-    site.allows(Grade::Wrong, "a removed service", ALL, || {
-        h1.sh("docker rm -f near");
-        h2.sh("docker rm -f far");
-        h1.until("! site ask musl tasks.app | grep 10.1.0.");
-    });
-    site.allows(Grade::Wrong, "kills after the removal", ALL, || {
-        for victim in VICTIMS {
-            victim.suffers(&site, "kill -KILL $pid");
-        }
-    });
-    site.finish();
+    site.wait_until_healthy();
+    site.run_and_grade_requests(
+        ResponseGrade::Wrong,
+        "a removed service",
+        ALL_CLIENTS,
+        || {
+            h1.sh("docker rm -f near");
+            h2.sh("docker rm -f far");
+            h1.until("! site ask musl tasks.app | grep 10.1.0.");
+        },
+    );
+    site.run_and_grade_requests(
+        ResponseGrade::Wrong,
+        "kills after the removal",
+        ALL_CLIENTS,
+        || {
+            for victim in VICTIMS {
+                victim.suffers(&site, "kill -KILL $pid");
+            }
+        },
+    );
+    site.assert_no_failures();
 }

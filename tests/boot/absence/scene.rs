@@ -4,32 +4,35 @@ use std::cell::RefCell;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::requests::{FAR, Grade, Headway, MOST, NEAR, RequestLog, STAND_IN, questions};
-use crate::checkout::provided;
-use crate::fabric::{Router, hosts_with};
+use super::requests::{
+    ClientProgress, LOCAL_BACKEND_IP, ONE_CLIENT_PER_KIND, REMOTE_BACKEND_IP, RequestLog,
+    ResponseGrade, WILDCARD_DNS_ADDRESS, expected_responses,
+};
+use crate::checkout::require_env_var;
+use crate::fabric::{RouterNetns, boot_hosts};
 use crate::machine::Machine;
 use crate::poll::until_within;
-use crate::ssh::{on_each, rename};
+use crate::ssh::{on_each_host, set_hostnames};
 
 /// A client without a DNS server takes ten seconds for each of its names.
-pub const LONGEST_WAIT: Duration = Duration::from_secs(180);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-pub struct LoadedSite {
+pub struct SiteUnderLoad {
     /// The first is the only manager, and has the proxies and all clients.
     pub hosts: [Machine; 2],
     /// A run takes minutes, so it goes on after a part that has lost requests.
     failed: RefCell<Vec<String>>,
     /// Ends when its standard input does.
     outside: Child,
-    _router: Router,
+    _router: RouterNetns,
 }
 
-fn serve_every_name(router: &Router) -> Child {
+fn serve_every_name(router: &RouterNetns) -> Child {
     let lines = format!(
-        "PATH=$PATH:/usr/sbin; ip link set lo up; ip address add {STAND_IN} dev lo
-        dnsmasq -C /dev/null -u root --pid-file= -R -h --bind-interfaces --listen-address={STAND_IN} \
-          --address=/#/{STAND_IN} --local=/#/ --local-ttl=1
-        mount -t tmpfs page /mnt; echo {STAND_IN} >/mnt/index.html; busybox httpd -h /mnt -p {STAND_IN}:80
+        "PATH=$PATH:/usr/sbin; ip link set lo up; ip address add {WILDCARD_DNS_ADDRESS} dev lo
+        dnsmasq -C /dev/null -u root --pid-file= -R -h --bind-interfaces --listen-address={WILDCARD_DNS_ADDRESS} \
+          --address=/#/{WILDCARD_DNS_ADDRESS} --local=/#/ --local-ttl=1
+        mount -t tmpfs page /mnt; echo {WILDCARD_DNS_ADDRESS} >/mnt/index.html; busybox httpd -h /mnt -p {WILDCARD_DNS_ADDRESS}:80
         exec cat"
     );
     Command::new("nsenter")
@@ -41,11 +44,11 @@ fn serve_every_name(router: &Router) -> Child {
         .unwrap()
 }
 
-impl LoadedSite {
+impl SiteUnderLoad {
     /// `options` are those of the clients' resolv.conf.
     pub fn start(program: &str, options: &str) -> Self {
-        let [apps, traefik] = ["NETPIPE_TEST_APPS", "NETPIPE_TEST_TRAEFIK"].map(provided);
-        let (router, hosts) = hosts_with([Some(program); 2]);
+        let [apps, traefik] = ["NETPIPE_TEST_APPS", "NETPIPE_TEST_TRAEFIK"].map(require_env_var);
+        let (router, hosts) = boot_hosts([Some(program); 2]);
         let site = Self {
             hosts,
             failed: RefCell::default(),
@@ -53,45 +56,55 @@ impl LoadedSite {
             _router: router,
         };
         let [h1, h2] = &site.hosts;
-        rename(&site.hosts);
-        on_each(&site.hosts, |host| {
+        set_hostnames(&site.hosts);
+        on_each_host(&site.hosts, |host| {
             host.write("/usr/local/bin/site", include_str!("site.sh"));
-            host.write("/etc/resolv.conf", &format!("nameserver {STAND_IN}\n"));
+            host.write(
+                "/etc/resolv.conf",
+                &format!("nameserver {WILDCARD_DNS_ADDRESS}\n"),
+            );
             host.sh("chmod +x /usr/local/bin/site")
         });
-        h1.until(&format!("curl -fsS -m 5 tasks.app | grep -x {STAND_IN}"));
+        h1.until(&format!(
+            "curl -fsS -m 5 tasks.app | grep -x {WILDCARD_DNS_ADDRESS}"
+        ));
         let token = h1.sh("netpipe fabric init --json | jq -er .token");
         h2.until(&format!("netpipe fabric join {token}"));
         h1.until("netpipe network add shop --tenant acme --subnet 10.1.0.0/24");
-        on_each(&site.hosts, |host| {
+        on_each_host(&site.hosts, |host| {
             host.until("docker network inspect shop")
         });
-        h2.sh(&format!("site backend far {FAR}"));
-        h1.copy(apps, "/apps.tar");
-        h1.copy(traefik, "/usr/local/bin/traefik");
-        h1.sh(&format!("site backend near {NEAR}; site clients {options}"));
-        site.becomes_whole();
+        h2.sh(&format!("site backend far {REMOTE_BACKEND_IP}"));
+        h1.copy_in(apps, "/apps.tar");
+        h1.copy_in(traefik, "/usr/local/bin/traefik");
+        h1.sh(&format!(
+            "site backend near {LOCAL_BACKEND_IP}; site clients {options}"
+        ));
+        site.wait_until_healthy();
         site
     }
 
     /// Waits until the clients get the right answers.
     #[track_caller]
-    pub fn becomes_whole(&self) {
-        until_within(LONGEST_WAIT, "the site does not work", || {
-            let log = self.under_load(MOST, || {});
-            let bad = Vec::from_iter(log.worse_than(Grade::Right).map(|it| it.line.clone()));
+    pub fn wait_until_healthy(&self) {
+        until_within(WAIT_TIMEOUT, "the site does not work", || {
+            let log = self.under_load(ONE_CLIENT_PER_KIND, || {});
+            let bad = Vec::from_iter(
+                log.worse_than(ResponseGrade::Right)
+                    .map(|it| it.line.clone()),
+            );
             bad.is_empty().then_some(()).ok_or(bad)
         });
     }
 
     /// Waits until each client has made that progress.
     #[track_caller]
-    pub fn hears(&self, clients: &str, progress: Headway) {
+    pub fn wait_for_client_progress(&self, clients: &str, progress: ClientProgress) {
         let now = UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
         // The last line may not be whole yet.
         let new = format!("sed '$d' /run/load/log | awk '$2 > {now}'");
-        until_within(LONGEST_WAIT, "a client hangs", || {
-            RequestLog::parse(&self.hosts[0].sh(&new)).shows(progress, clients, now)
+        until_within(WAIT_TIMEOUT, "a client hangs", || {
+            RequestLog::parse(&self.hosts[0].sh(&new)).check_progress_since(progress, clients, now)
         });
     }
 
@@ -99,7 +112,7 @@ impl LoadedSite {
     #[track_caller]
     fn under_load(&self, clients: &str, work: impl FnOnce()) -> RequestLog {
         let loops = String::from_iter(clients.split(' ').map(|client| {
-            let all = Vec::from_iter(questions(client).iter().map(|it| it.0));
+            let all = Vec::from_iter(expected_responses(client).iter().map(|it| it.0));
             format!("site load {client} {} & ", all.join(" "))
         }));
         let h1 = &self.hosts[0];
@@ -109,13 +122,19 @@ impl LoadedSite {
         ));
         h1.until("test -s /run/load/log");
         work();
-        self.hears(clients, Headway::EachQuestion);
+        self.wait_for_client_progress(clients, ClientProgress::EachQuestion);
         RequestLog::parse(&h1.sh("rm /run/load/on; flock /run/load cat /run/load/log"))
     }
 
-    /// Prints the figures of some work under load. [`Self::finish`] fails if a request is worse than `worst`.
+    /// Prints the figures of some work under load. [`Self::assert_no_failures`] fails if a request is worse than `worst`.
     #[track_caller]
-    pub fn allows(&self, worst: Grade, what: &str, clients: &str, work: impl FnOnce()) {
+    pub fn run_and_grade_requests(
+        &self,
+        worst: ResponseGrade,
+        what: &str,
+        clients: &str,
+        work: impl FnOnce(),
+    ) {
         let log = self.under_load(clients, work);
         eprintln!("{what}: {log}");
         let bad = Vec::from_iter(log.worse_than(worst).take(20));
@@ -132,7 +151,7 @@ impl LoadedSite {
     }
 
     #[track_caller]
-    pub fn finish(self) {
+    pub fn assert_no_failures(self) {
         let failed = self.failed.take();
         // The journal's end would say nothing about them.
         drop(self);
@@ -140,7 +159,7 @@ impl LoadedSite {
     }
 }
 
-impl Drop for LoadedSite {
+impl Drop for SiteUnderLoad {
     fn drop(&mut self) {
         // This closes its standard input first.
         let _ = self.outside.wait();

@@ -1,12 +1,14 @@
 //! Running containers move from the agent of 0.4.0 to the DNS server, and back to Docker's.
 
-use super::requests::{ALL, Grade, NEAR, PUBLIC, STAND_IN};
-use super::scene::LoadedSite;
+use super::requests::{
+    ALL_CLIENTS, LOCAL_BACKEND_IP, PUBLIC_DNS_NAME, ResponseGrade, WILDCARD_DNS_ADDRESS,
+};
+use super::scene::SiteUnderLoad;
 use super::{STOP_AGENT, names_resolve_without_the_agent, restarts_and_kills};
-use crate::checkout::provided;
+use crate::checkout::require_env_var;
 use crate::machine::Machine;
 use crate::release::Release;
-use crate::ssh::connect;
+use crate::ssh::set_up_ssh;
 
 const OF_DOCKER: [&str; 3] = ["glibc", "glibc-tcp", "musl"];
 
@@ -15,7 +17,7 @@ const OF_DOCKER: [&str; 3] = ["glibc", "glibc-tcp", "musl"];
 fn docker_answers(host: &Machine, local: (&str, &str)) {
     host.until("! pgrep -af 'netpipe ([a]gent|[d]ns-server)'");
     for client in OF_DOCKER {
-        for (name, address) in [local, (PUBLIC, STAND_IN)] {
+        for (name, address) in [local, (PUBLIC_DNS_NAME, WILDCARD_DNS_ADDRESS)] {
             assert_eq!(host.sh(&format!("site ask {client} {name}")), address);
         }
     }
@@ -23,25 +25,33 @@ fn docker_answers(host: &Machine, local: (&str, &str)) {
 
 #[test]
 fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
-    let (old, release) = (provided("NETPIPE_TEST_RELEASE_0_4"), Release::current());
-    let site = LoadedSite::start(&old, "");
+    let (old, release) = (
+        require_env_var("NETPIPE_TEST_RELEASE_0_4"),
+        Release::current(),
+    );
+    let site = SiteUnderLoad::start(&old, "");
     let [h1, h2] = &site.hosts;
-    connect(&site.hosts);
+    set_up_ssh(&site.hosts);
     h1.until("netpipe fabric status");
     // The old agent's sockets and rules end with it, so this part only gives figures.
-    site.allows(Grade::Leaked, "the upgrade from 0.4.0", ALL, || {
-        release.install(h1);
-        let upgraded = h1.run("netpipe fabric upgrade").status(0);
-        upgraded
-            .stdout_has("upgraded: h1")
-            .stdout_has("upgraded: h2");
-    });
-    site.becomes_whole();
+    site.run_and_grade_requests(
+        ResponseGrade::Leaked,
+        "the upgrade from 0.4.0",
+        ALL_CLIENTS,
+        || {
+            release.install(h1);
+            let upgraded = h1.run("netpipe fabric upgrade").status(0);
+            upgraded
+                .stdout_has("upgraded: h1")
+                .stdout_has("upgraded: h2");
+        },
+    );
+    site.wait_until_healthy();
     names_resolve_without_the_agent(&site);
-    site.becomes_whole();
-    restarts_and_kills(&site, &super::VICTIMS, ALL, 1);
+    site.wait_until_healthy();
+    restarts_and_kills(&site, &super::VICTIMS, ALL_CLIENTS, 1);
     h1.until("netpipe fabric status");
-    site.allows(Grade::Right, "the next upgrade", ALL, || {
+    site.run_and_grade_requests(ResponseGrade::Right, "the next upgrade", ALL_CLIENTS, || {
         // One more byte makes them other programs.
         h1.sh("cd /usr/local/bin
             for it in netpipe{,-member}; do { cat $it; echo; } | install /dev/stdin new; mv new $it; done");
@@ -50,21 +60,21 @@ fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     });
 
     for suffix in ["", "-member"] {
-        h1.copy(
+        h1.copy_in(
             format!("{old}{suffix}"),
             &format!("/usr/local/bin/netpipe{suffix}"),
         );
     }
     h1.sh("netpipe setup");
-    site.becomes_whole();
+    site.wait_until_healthy();
     h1.sh(STOP_AGENT);
-    docker_answers(h1, ("near", NEAR));
+    docker_answers(h1, ("near", LOCAL_BACKEND_IP));
 
     release.install(h1);
     h1.sh("netpipe setup");
-    site.becomes_whole();
+    site.wait_until_healthy();
     h1.sh("netpipe setup --undo");
-    docker_answers(h1, ("near", NEAR));
+    docker_answers(h1, ("near", LOCAL_BACKEND_IP));
 
     // An uninstall disconnects the containers from `shop`.
     h1.sh(
@@ -74,11 +84,11 @@ fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     for client in OF_DOCKER {
         h1.sh(&format!("docker network connect plain {client}"));
     }
-    site.becomes_whole();
+    site.wait_until_healthy();
     for host in [h2, h1] {
         host.sh("netpipe setup --undo --all --yes");
     }
     docker_answers(h1, ("other", "172.30.0.9"));
-    h1.no_unit_has_failed();
-    site.finish();
+    h1.assert_no_failed_units();
+    site.assert_no_failures();
 }

@@ -14,10 +14,10 @@ pub enum Placement {
 }
 
 /// The topic of each row, and the first placement to which the row applies.
-pub struct Table<'a>(Vec<(&'a str, Placement)>);
+pub struct DifferencesTable<'a>(Vec<(&'a str, Placement)>);
 
-impl<'a> Table<'a> {
-    pub fn of(page: &'a str) -> Self {
+impl<'a> DifferencesTable<'a> {
+    pub fn parse(page: &'a str) -> Self {
         let (_, section) = page.split_once("\n## Differences").unwrap();
         let lines = section.lines().skip_while(|line| !line.starts_with('|'));
         let rows = lines.take_while(|line| line.starts_with('|')).skip(2);
@@ -36,7 +36,7 @@ impl<'a> Table<'a> {
     }
 
     /// Everything in which the outputs of `observe.sh` contradict the table or each other.
-    pub fn faults(&self, outputs: &[(Placement, String)]) -> Vec<String> {
+    pub fn find_mismatches(&self, outputs: &[(Placement, String)]) -> Vec<String> {
         let mut faults = BTreeSet::new();
         let topics = self.topics(Placement::Fabric);
         let all = || outputs.iter().flat_map(|(_, output)| probes(output));
@@ -80,10 +80,12 @@ fn probes(output: &str) -> impl Iterator<Item = [&str; 5]> {
 
 #[test]
 fn a_table_that_is_wrong_in_either_direction_is_found() {
-    let table = Table::of("\n## Differences\n\n| |\n|-|\n| MTU | several | less | none |\n");
+    let table =
+        DifferencesTable::parse("\n## Differences\n\n| |\n|-|\n| MTU | several | less | none |\n");
     assert!(table.topics(Placement::Tenant).is_empty());
     assert_eq!(table.topics(Placement::Fabric), ["MTU"]);
-    let faults = |output: &str| table.faults(&[(Placement::Fabric, output.replace(',', "\t"))]);
+    let faults =
+        |output: &str| table.find_mismatches(&[(Placement::Fabric, output.replace(',', "\t"))]);
     let right = "differs,MTU,size,1450,1450\nworkaround,MTU,echo,yes,yes\n";
     assert!(faults(right).is_empty());
     for (output, fault) in [
@@ -114,5 +116,8 @@ fn a_table_that_is_wrong_in_either_direction_is_found() {
         (Placement::Bridge, right.replace(',', "\t")),
         (Placement::Tenant, String::new()),
     ];
-    assert_eq!(table.faults(&outputs)[0], "Tenant: echo: no answer");
+    assert_eq!(
+        table.find_mismatches(&outputs)[0],
+        "Tenant: echo: no answer"
+    );
 }

@@ -9,19 +9,19 @@ mod scene;
 
 use std::{fs, thread};
 
-use judge::{Placement, Table};
-use scene::Scene;
+use judge::{DifferencesTable, Placement};
+use scene::ComposeFixture;
 
-use crate::checkout::root;
+use crate::checkout::repo_root;
 
 #[test]
 fn a_project_differs_from_dockers_bridge_only_as_the_page_says() {
-    let text = fs::read_to_string(root().join("docs/compose.md")).unwrap();
-    let table = Table::of(&text);
-    let scene = Scene::start();
+    let text = fs::read_to_string(repo_root().join("docs/compose.md")).unwrap();
+    let table = DifferencesTable::parse(&text);
+    let scene = ComposeFixture::start();
     let [h1, h2, h3] = &scene.hosts;
-    let observe = |placement, hosts: &[_]| (placement, scene.observe(placement, &table, hosts));
-    let (on_one_host, on_three_hosts) = page::walkthrough(&text);
+    let observe = |placement, hosts: &[_]| (placement, scene.run_probes(placement, &table, hosts));
+    let (on_one_host, on_three_hosts) = page::split_walkthrough(&text);
 
     let (bridge, tenant) = thread::scope(|scope| {
         // netpipe has never run on this host, so it cannot have changed what Docker does.
@@ -30,19 +30,19 @@ fn a_project_differs_from_dockers_bridge_only_as_the_page_says() {
             h3.sh("netpipe setup");
             observe(Placement::Tenant, &[h3])
         });
-        page::follow(on_one_host, &scene.hosts);
+        page::run_code_blocks(on_one_host, &scene.hosts);
         (bridge.join().unwrap(), tenant.join().unwrap())
     });
-    page::follow(page::joining(), &scene.hosts);
-    page::follow(on_three_hosts, &scene.hosts);
+    page::run_code_blocks(page::fabric_join_section(), &scene.hosts);
+    page::run_code_blocks(on_three_hosts, &scene.hosts);
     let fabric = observe(Placement::Fabric, &[h1, h2, h3]);
 
     let probes = bridge.1.lines().count();
-    let faults = table.faults(&[bridge, tenant, fabric]);
+    let faults = table.find_mismatches(&[bridge, tenant, fabric]);
     assert!(faults.is_empty(), "{}", faults.join("\n"));
     assert!(probes > 160, "only {probes} probes have run");
     for host in &scene.hosts {
         host.until("netpipe check");
-        host.no_unit_has_failed();
+        host.assert_no_failed_units();
     }
 }

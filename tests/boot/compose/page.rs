@@ -2,26 +2,26 @@
 
 use std::time::Duration;
 
-use crate::fabric::{PAGE, on_host};
+use crate::fabric::{HOSTS_PAGE, parse_prompt_line};
 use crate::machine::Machine;
 use crate::poll::until_within;
 
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
 
 /// The part of the walkthrough that needs only the first host, and the rest.
-pub fn walkthrough(page: &str) -> (&str, &str) {
+pub fn split_walkthrough(page: &str) -> (&str, &str) {
     let (steps, _) = page.split_once("\n## Differences").unwrap();
     steps.split_once("\n### On three hosts").unwrap()
 }
 
 /// The commands of docs/hosts.md that join three hosts, to which the walkthrough refers.
-pub fn joining() -> &'static str {
-    let (_, section) = PAGE.split_once("\n### Without SSH").unwrap();
+pub fn fabric_join_section() -> &'static str {
+    let (_, section) = HOSTS_PAGE.split_once("\n### Without SSH").unwrap();
     section.split_once("\nBoth commands").unwrap().0
 }
 
 /// Saves each YAML block on all hosts, under the last name in backticks before it, and runs all other blocks.
-pub fn follow(text: &str, hosts: &[Machine]) {
+pub fn run_code_blocks(text: &str, hosts: &[Machine]) {
     let parts: Vec<_> = text.split("```").collect();
     assert!(parts.len() > 2, "no block in: {text}");
     let mut token = String::new();
@@ -52,7 +52,7 @@ pub fn follow(text: &str, hosts: &[Machine]) {
 fn commands(block: &str) -> Vec<(usize, &str, Vec<&str>)> {
     let mut commands = Vec::new();
     for line in block.lines() {
-        match on_host(line) {
+        match parse_prompt_line(line) {
             Some((number, command)) => commands.push((number, command, Vec::new())),
             None => commands.last_mut().unwrap().2.push(line),
         }

@@ -5,23 +5,23 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use std::{fs, thread};
 
-use super::judge::{Placement, Table};
-use crate::checkout::{self, provided};
+use super::judge::{DifferencesTable, Placement};
+use crate::checkout::{self, require_env_var};
 use crate::machine::Machine;
-use crate::run::Run;
+use crate::run::RunOutput;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/boot/compose");
 /// Each group of probes with a wrong answer waits two minutes for the right one.
 const LONGEST_OBSERVATION: Duration = Duration::from_secs(900);
 
-pub struct Scene {
+pub struct ComposeFixture {
     /// Host N is at 198.18.N.10 and 2001:db8:N::10. The first has Compose 2, and the others Compose 5.
     pub hosts: [Machine; 3],
     /// Ends when its standard input does.
     router: Child,
 }
 
-impl Scene {
+impl ComposeFixture {
     pub fn start() -> Self {
         let mut router = Command::new("unshare")
             .args(["--net", "--mount", "--pid", "--fork", "--kill-child"])
@@ -41,7 +41,12 @@ impl Scene {
     }
 
     /// Runs the project on these hosts, and returns the lines of its probes.
-    pub fn observe(&self, placement: Placement, table: &Table<'_>, hosts: &[&Machine]) -> String {
+    pub fn run_probes(
+        &self,
+        placement: Placement,
+        table: &DifferencesTable<'_>,
+        hosts: &[&Machine],
+    ) -> String {
         // Both ways to get a tenant are tried. The walkthrough has the first on three hosts.
         let driver = match placement {
             Placement::Bridge => "bridge",
@@ -59,11 +64,13 @@ impl Scene {
             .spawn()
             .unwrap();
         let line = format!("observe.sh: {placement:?}");
-        Run::wait(child, &line, LONGEST_OBSERVATION).status(0).out
+        RunOutput::wait(child, &line, LONGEST_OBSERVATION)
+            .status(0)
+            .out
     }
 }
 
-impl Drop for Scene {
+impl Drop for ComposeFixture {
     fn drop(&mut self) {
         // This closes its standard input first.
         let _ = self.router.wait();
@@ -71,11 +78,11 @@ impl Drop for Scene {
 }
 
 fn host(number: usize, router: u32) -> Machine {
-    let member = format!("{}-member", checkout::program());
-    let traefik = provided("NETPIPE_TEST_TRAEFIK");
-    let machine = Machine::with(&[checkout::program(), &member, &traefik]);
+    let member = format!("{}-member", checkout::netpipe_binary());
+    let traefik = require_env_var("NETPIPE_TEST_TRAEFIK");
+    let machine = Machine::start_with_programs(&[checkout::netpipe_binary(), &member, &traefik]);
     machine
-        .lan(&format!(
+        .run_on_router(&format!(
             "ip link add uplink master lan up type veth peer h{number} netns {router}
             nsenter -t {router} -n sh -ec 'ip address add 198.18.{number}.1/24 dev h{number}
               ip address add 2001:db8:{number}::1/64 dev h{number} nodad; ip link set h{number} up'"
@@ -98,15 +105,15 @@ fn host(number: usize, router: u32) -> Machine {
 /// Installs Compose, the project, and the image, also under the names that the page uses.
 fn install(machine: &Machine, number: usize) {
     let compose = match number {
-        1 => provided("NETPIPE_TEST_COMPOSE"),
-        _ => provided("NETPIPE_TEST_COMPOSE5"),
+        1 => require_env_var("NETPIPE_TEST_COMPOSE"),
+        _ => require_env_var("NETPIPE_TEST_COMPOSE5"),
     };
-    machine.copy(compose, "/usr/local/lib/docker/cli-plugins/docker-compose");
-    machine.copy(provided("NETPIPE_TEST_APPS"), "/apps.tar");
+    machine.copy_in(compose, "/usr/local/lib/docker/cli-plugins/docker-compose");
+    machine.copy_in(require_env_var("NETPIPE_TEST_APPS"), "/apps.tar");
     for file in fs::read_dir(format!("{DIRECTORY}/project")).unwrap() {
         let file = file.unwrap();
         let name = file.file_name();
-        machine.copy(file.path(), &format!("/project/{}", name.display()));
+        machine.copy_in(file.path(), &format!("/project/{}", name.display()));
     }
     machine.sh(r#"docker import /apps.tar apps; rm /apps.tar
         docker create --name base apps true

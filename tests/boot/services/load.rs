@@ -17,10 +17,10 @@ use crate::poll::until_within;
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kernel makes a connection, however busy the programs are. This leaves time to repeat a dropped packet.
-pub const PATIENT: Duration = Duration::from_secs(5);
+pub const LONG_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection fails unless its first packet is answered, because the second follows after a second.
-pub const FIRST_TRY: Duration = Duration::from_millis(900);
+pub const SINGLE_SYN_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The wait for an answer. A slow answer is not a lost one.
 const ANSWER: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(180);
 const SAMPLE: usize = 16;
 
 #[derive(Clone)]
-pub struct Client {
+pub struct LoadClient {
     /// The file of its network namespace.
     pub netns: String,
     /// The directory with its /etc/resolv.conf.
@@ -43,7 +43,7 @@ pub struct Client {
 }
 
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct LoadRequest {
     pub server: String,
     /// It is taken before the first packet, so a client that waits for a processor makes no request look later.
     pub began: Instant,
@@ -52,9 +52,9 @@ pub struct Request {
 }
 
 /// The requests go on until this is finished or dropped.
-pub struct Load {
+pub struct LoadGenerator {
     servers: Vec<String>,
-    requests: Arc<Mutex<Vec<Request>>>,
+    requests: Arc<Mutex<Vec<LoadRequest>>>,
     has_ended: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -101,16 +101,16 @@ fn get_kept(server: &str, kept: &Mutex<Vec<TcpStream>>) -> io::Result<String> {
     Ok(body.split(' ').next().unwrap().into())
 }
 
-impl Client {
+impl LoadClient {
     /// New threads inherit the namespace and the root.
-    fn run(&self, patience: Duration, all: &Arc<Mutex<Vec<Request>>>, has_ended: &AtomicBool) {
+    fn run(&self, patience: Duration, all: &Arc<Mutex<Vec<LoadRequest>>>, has_ended: &AtomicBool) {
         unshare(CloneFlags::CLONE_FS).unwrap();
         std::os::unix::fs::chroot(&self.root).unwrap();
         while !has_ended.load(Ordering::Relaxed) {
             let (server, all) = (self.server.clone(), all.clone());
             let mut requests = all.lock().unwrap();
             let nth = requests.len();
-            requests.push(Request {
+            requests.push(LoadRequest {
                 server: server.clone(),
                 began: Instant::now(),
                 outcome: None,
@@ -128,11 +128,11 @@ impl Client {
     }
 }
 
-impl Load {
+impl LoadGenerator {
     /// `patience` limits the wait for a connection.
-    pub fn start(clients: &[Client], patience: Duration) -> Self {
+    pub fn start(clients: &[LoadClient], patience: Duration) -> Self {
         let (requests, has_ended) = (Arc::default(), Arc::<AtomicBool>::default());
-        let start = |client: &Client| {
+        let start = |client: &LoadClient| {
             let (client, all, ended) = (client.clone(), Arc::clone(&requests), has_ended.clone());
             let place = Namespaces::open(&client.netns);
             thread::spawn(move || place.run(|| client.run(patience, &all, &ended)))
@@ -146,18 +146,18 @@ impl Load {
     }
 
     /// The requests that have begun after a moment.
-    pub fn since(&self, moment: Instant) -> Vec<Request> {
+    pub fn requests_since(&self, moment: Instant) -> Vec<LoadRequest> {
         let all = self.requests.lock().unwrap();
         Vec::from_iter(all.iter().filter(|it| it.began > moment).cloned())
     }
 
     /// Waits until each client's latest requests are all answered, by exactly these backends.
     #[track_caller]
-    pub fn reaches(&self, backends: &[&str]) {
+    pub fn wait_for_backends(&self, backends: &[&str]) {
         let (now, wanted) = (Instant::now(), backends.iter().map(|it| Ok(it.to_string())));
         let wanted = BTreeSet::from_iter(wanted);
         until_within(LONGEST_WAIT, &format!("requests to {backends:?}"), || {
-            let all = self.since(now);
+            let all = self.requests_since(now);
             self.servers.iter().try_for_each(|server| {
                 let own = all.iter().rev().filter(|it| it.server == *server);
                 let last = Vec::from_iter(own.filter_map(|it| it.outcome.clone()).take(SAMPLE));
@@ -171,20 +171,23 @@ impl Load {
 
     /// Claims that no further request goes to the backend `drained`, until all go to `other`.
     #[track_caller]
-    pub fn has_left(&self, drained: &str, other: &str) {
+    pub fn assert_drained(&self, drained: &str, other: &str) {
         let (now, drained) = (Instant::now(), Some(Ok(drained.to_owned())));
-        self.reaches(&[other]);
-        let late = self.since(now).into_iter().find(|it| it.outcome == drained);
+        self.wait_for_backends(&[other]);
+        let late = self
+            .requests_since(now)
+            .into_iter()
+            .find(|it| it.outcome == drained);
         assert!(late.is_none(), "after the drain: {late:?}");
     }
 
     /// Begins no more requests, and claims that all which have begun after a moment are answered.
     #[track_caller]
-    pub fn loses_none_after(&mut self, moment: Instant, what: &str) {
+    pub fn stop_and_assert_no_loss(&mut self, moment: Instant, what: &str) {
         self.has_ended.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|it| it.join().unwrap());
         let all = until_within(LONGEST_WAIT, "a request does not end", || {
-            let all = self.since(moment);
+            let all = self.requests_since(moment);
             let open = all.iter().filter(|it| it.outcome.is_none()).count();
             (open == 0).then_some(all).ok_or(open)
         });
@@ -198,7 +201,7 @@ impl Load {
     }
 }
 
-impl Drop for Load {
+impl Drop for LoadGenerator {
     fn drop(&mut self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }

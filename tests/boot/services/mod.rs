@@ -8,19 +8,19 @@ pub mod load;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use load::{Client, FIRST_TRY, Load, PATIENT};
+use load::{LONG_CONNECT_TIMEOUT, LoadClient, LoadGenerator, SINGLE_SYN_TIMEOUT};
 
-use crate::checkout::{self, provided};
-use crate::fabric::{Joining, follow_the_page, plug, three_hosts};
+use crate::checkout::{self, require_env_var};
+use crate::fabric::{JoinMethod, boot_three_hosts, connect_to_router, run_hosts_page};
 use crate::machine::Machine;
 use crate::poll::until_within;
-use crate::readme::example;
+use crate::readme::install_compose_example;
 
 /// New requests are lost for at most this long after a power cut.
-pub const LONGEST_LOSS: Duration = Duration::from_secs(10);
+pub const MAX_OUTAGE: Duration = Duration::from_secs(10);
 
 /// The rolling update of the manual, for a project with three replicas.
-pub const UPDATE: &str = "\
+pub const ROLLING_UPDATE_SCRIPT: &str = "\
 old=$(docker compose ps -q api)
 docker compose up -d --no-deps --no-recreate --scale api=6 --wait
 docker stop $old && docker rm $old";
@@ -42,7 +42,7 @@ const UFW: &str =
 
 /// A stop signal must be known on all hosts within the second for which nginx still listens. Real hosts have their
 /// own processors for that, while these share two with other tests.
-pub const PRIORITY: &str = r#"
+pub const RAISE_PRIORITY_SCRIPT: &str = r#"
 for unit in netpipe-agent docker containerd; do
   for thread in $(cat /sys/fs/cgroup/system.slice/$unit.service/cgroup.threads); do
     renice -n -10 -p $thread >/dev/null || true
@@ -54,14 +54,14 @@ struct Scene {
     hosts: [Machine; 3],
     /// A process in the router's namespace, which is the outside.
     router: u32,
-    container: Client,
+    container: LoadClient,
 }
 
 fn start_backend(host: &Machine) {
-    example(host, "service");
+    install_compose_example(host, "service");
     host.write("/service/compose.override.yaml", OVERRIDE);
-    let image = provided("NETPIPE_TEST_APPS");
-    host.copy(image, "/apps.tar");
+    let image = require_env_var("NETPIPE_TEST_APPS");
+    host.copy_in(image, "/apps.tar");
     host.until("docker network inspect shop");
     host.sh(
         "docker import /apps.tar apps:1; docker tag apps:1 apps:2; rm /apps.tar
@@ -70,14 +70,14 @@ fn start_backend(host: &Machine) {
 }
 
 /// It has few ports, so it uses each again within seconds, as a busy client does.
-fn start_client(host: &Machine) -> Client {
+fn start_client(host: &Machine) -> LoadClient {
     let pid = host.sh(
         "docker run -d --name client --network shop --sysctl 'net.ipv4.ip_local_port_range=40000 40511' \
            busybox >/dev/null
         docker inspect -f '{{.State.Pid}}' client",
     );
     let process = format!("/proc/{}/root/proc/{pid}", host.pid());
-    Client {
+    LoadClient {
         netns: format!("{process}/ns/net"),
         root: format!("{process}/root"),
         server: "api:8000".into(),
@@ -92,8 +92,8 @@ fn backend(host: &Machine) -> String {
 
 impl Scene {
     /// The container, and the outside at the port of each of these hosts.
-    fn clients(&self, hosts: &[usize]) -> Vec<Client> {
-        let outside = hosts.iter().map(|number| Client {
+    fn clients(&self, hosts: &[usize]) -> Vec<LoadClient> {
+        let outside = hosts.iter().map(|number| LoadClient {
             netns: format!("/proc/{}/ns/net", self.router),
             root: "/".into(),
             server: format!("198.18.{number}.10:443"),
@@ -104,23 +104,23 @@ impl Scene {
 
     /// Waits until both backends answer.
     #[track_caller]
-    fn is_whole(&self, load: &Load) {
-        load.reaches(&[&backend(&self.hosts[0]), &backend(&self.hosts[1])]);
+    fn is_whole(&self, load: &LoadGenerator) {
+        load.wait_for_backends(&[&backend(&self.hosts[0]), &backend(&self.hosts[1])]);
     }
 
     /// Claims that no request is lost from before some work until both backends answer again.
-    fn loses_nothing(&self, what: &str, hosts: &[usize], work: impl FnOnce(&Load)) {
-        let mut load = Load::start(&self.clients(hosts), PATIENT);
+    fn loses_nothing(&self, what: &str, hosts: &[usize], work: impl FnOnce(&LoadGenerator)) {
+        let mut load = LoadGenerator::start(&self.clients(hosts), LONG_CONNECT_TIMEOUT);
         self.is_whole(&load);
         let began = Instant::now();
         work(&load);
         self.is_whole(&load);
-        load.loses_none_after(began, what);
+        load.stop_and_assert_no_loss(began, what);
     }
 
     fn update(&self) {
         self.loses_nothing("a rolling update", &[1, 2, 3], |_| {
-            let update = UPDATE.replace("api=6", "api=2");
+            let update = ROLLING_UPDATE_SCRIPT.replace("api=6", "api=2");
             for host in &self.hosts[..2] {
                 host.sh(&format!("cd /service; echo IMAGE=apps:2 >.env\n{update}"));
                 let images =
@@ -135,7 +135,7 @@ impl Scene {
         let (drained, other) = (backend(h1), backend(h2));
         self.loses_nothing("a drain", &[1, 2, 3], |load| {
             h3.sh(&format!("netpipe host drain {}", h1.name()));
-            load.has_left(&drained, &other);
+            load.assert_drained(&drained, &other);
             h3.sh(&format!("netpipe host drain {} --undo", h1.name()));
         });
     }
@@ -143,38 +143,41 @@ impl Scene {
     /// The first host has begun the fabric, so the store is likely to lose its leader too.
     fn power_cut(&self) {
         let [h1, h2, _] = &self.hosts;
-        let mut load = Load::start(&self.clients(&[2, 3]), FIRST_TRY);
+        let mut load = LoadGenerator::start(&self.clients(&[2, 3]), SINGLE_SYN_TIMEOUT);
         self.is_whole(&load);
         // The kernel would still close the connections of the killed processes.
-        h1.lan("ip link del uplink").status(0);
+        h1.run_on_router("ip link del uplink").status(0);
         let cut = Instant::now();
-        h1.cut();
-        load.reaches(&[&backend(h2)]);
-        until_within(6 * LONGEST_LOSS, "too few requests", || {
-            load.since(cut + LONGEST_LOSS).len() >= 60
+        h1.power_off();
+        load.wait_for_backends(&[&backend(h2)]);
+        until_within(6 * MAX_OUTAGE, "too few requests", || {
+            load.requests_since(cut + MAX_OUTAGE).len() >= 60
         });
-        let mut lost = load.since(cut).into_iter();
+        let mut lost = load.requests_since(cut).into_iter();
         let last = lost.rfind(|it| matches!(it.outcome, Some(Err(_))));
         let last = last.expect("the cut has lost no request");
         eprintln!("a power cut: losses for {:.1?}", last.began - cut);
 
-        let (began, mut next) = (Instant::now(), Load::start(&self.clients(&[2, 3]), PATIENT));
-        load.loses_none_after(cut + LONGEST_LOSS, "10 s after a power cut");
+        let (began, mut next) = (
+            Instant::now(),
+            LoadGenerator::start(&self.clients(&[2, 3]), LONG_CONNECT_TIMEOUT),
+        );
+        load.stop_and_assert_no_loss(cut + MAX_OUTAGE, "10 s after a power cut");
         thread::scope(|scope| {
             scope.spawn(|| h1.power_on());
-            h1.until_on_lan("ip link show lan");
-            plug(h1, 1, self.router);
+            h1.until_on_router("ip link show lan");
+            connect_to_router(h1, 1, self.router);
         });
         self.is_whole(&next);
-        next.loses_none_after(began, "the host's return");
+        next.stop_and_assert_no_loss(began, "the host's return");
     }
 }
 
 #[test]
 fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_seconds() {
-    let (router, hosts) = three_hosts(checkout::program());
+    let (router, hosts) = boot_three_hosts(checkout::netpipe_binary());
     hosts[1].sh(UFW);
-    follow_the_page(&hosts, Joining::Token);
+    run_hosts_page(&hosts, JoinMethod::Token);
     let container = thread::scope(|scope| {
         for host in &hosts[..2] {
             scope.spawn(|| start_backend(host));
@@ -183,7 +186,7 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
     });
     hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
     for host in &hosts {
-        host.sh(PRIORITY);
+        host.sh(RAISE_PRIORITY_SCRIPT);
     }
     let scene = Scene {
         hosts,
@@ -198,10 +201,13 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
     scene.hosts[1].sh("! journalctl -b -u netpipe-agent | grep 'setup --engine'");
     scene.power_cut();
 
-    scene.is_whole(&Load::start(&scene.clients(&[1]), PATIENT));
+    scene.is_whole(&LoadGenerator::start(
+        &scene.clients(&[1]),
+        LONG_CONNECT_TIMEOUT,
+    ));
     for host in &scene.hosts {
         host.until("netpipe fabric status && netpipe check && netpipe doctor");
-        host.no_unit_has_failed();
+        host.assert_no_failed_units();
     }
     scene.hosts[1].sh("ufw status | grep -x 'Status: active'
         iptables -S FORWARD | grep -x -e '-P FORWARD DROP'; iptables -S FORWARD | grep DOCKER");
@@ -209,5 +215,5 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
 
 #[test]
 fn the_manual_has_the_tested_update() {
-    assert!(include_str!("../../../docs/services.md").contains(UPDATE));
+    assert!(include_str!("../../../docs/services.md").contains(ROLLING_UPDATE_SCRIPT));
 }

@@ -2,12 +2,12 @@
 
 use std::thread;
 
-use super::state::Recorded;
-use super::{RUNS_INSTALLED_PROGRAMS, connect, on_each, rename};
-use crate::fabric::hosts_with;
+use super::state::HostStateBaseline;
+use super::{RUNS_INSTALLED_PROGRAMS, on_each_host, set_hostnames, set_up_ssh};
+use crate::fabric::boot_hosts;
 use crate::machine::Machine;
 use crate::release::{Release, VERSION};
-use crate::run::Run;
+use crate::run::RunOutput;
 
 /// A part of carol's password that no quoting changes.
 const MARK: &str = "horse-battery";
@@ -67,7 +67,7 @@ impl Scene<'_> {
     }
 
     /// Runs `sudo netpipe fabric add` as alice. Her terminal's text is the standard output.
-    fn as_alice(&self, arguments: &str) -> Run {
+    fn as_alice(&self, arguments: &str) -> RunOutput {
         self.hosts[0].run_slow(&format!(
             "bash /run/at-a-terminal 'sudo /usr/local/bin/netpipe fabric add {arguments}'"
         ))
@@ -80,7 +80,7 @@ impl Scene<'_> {
             "table ip test {{ chain lost {{ type filter hook forward priority 0; {rule} }}; }}"
         );
         let line = self.on_router(&format!("nft 'flush ruleset; {table}'"));
-        self.hosts[0].lan(&line).status(0);
+        self.hosts[0].run_on_router(&line).status(0);
     }
 
     fn on_router(&self, command: &str) -> String {
@@ -88,14 +88,14 @@ impl Scene<'_> {
     }
 
     #[track_caller]
-    fn refuses(&self, arguments: &str, reason: &str) -> Run {
+    fn refuses(&self, arguments: &str, reason: &str) -> RunOutput {
         let run = self.hosts[0].run(&format!("! netpipe fabric add {arguments}"));
         run.status(0).stdout("").stderr_has(reason)
     }
 
     fn bad_names_and_files_are_refused(&self) {
         let h1 = &self.hosts[0];
-        let before = Recorded::now(self.hosts);
+        let before = HostStateBaseline::capture(self.hosts);
         for name in [
             "-oProxyCommand=touch /tmp/ran",
             "-Fnone@h2",
@@ -119,7 +119,7 @@ impl Scene<'_> {
             self.refuses(&format!("h3 --from /run/files/{file}"), file);
         }
         self.refuses("h3 --from /run/files/busybox.tar.gz", "do not run there");
-        before.is_unchanged_after("bad names and files");
+        before.assert_unchanged_after("bad names and files");
     }
 
     fn failed_checks_change_no_host(&self) {
@@ -129,19 +129,19 @@ impl Scene<'_> {
             "systemctl stop {engines}; rm -f /run/docker.sock /run/podman/podman.sock
             mkdir /engines; mv /usr/bin/{{docker,podman}} /usr/sbin/dockerd /engines"
         ));
-        let before = Recorded::now(self.hosts);
+        let before = HostStateBaseline::capture(self.hosts);
         // h2 passes its checks, and must not be changed either.
         self.refuses("h2 h3", "neither Docker nor Podman")
             .stderr_has("no host was changed");
-        before.is_unchanged_after("a missing engine");
+        before.assert_unchanged_after("a missing engine");
         h3.sh("mv /engines/dockerd /usr/sbin; mv /engines/* /usr/bin; systemctl start docker");
 
-        let before = Recorded::now(self.hosts);
+        let before = HostStateBaseline::capture(self.hosts);
         let while_h3_has = |fault: &str, repair: &str, reason: &str| {
             h3.sh(fault);
             self.refuses("h3", reason).stderr_has("no host was changed");
             h3.sh(repair);
-            before.is_unchanged_after(reason);
+            before.assert_unchanged_after(reason);
         };
         while_h3_has(
             "systemd-run -q -u other busybox httpd -f -p 7471; until ss -Hlnt | grep :7471; do sleep 0.02; done",
@@ -189,7 +189,7 @@ impl Scene<'_> {
         )
         .status(0)
         .stderr_has("sudo needs a password");
-        before.is_unchanged_after("the other refusals");
+        before.assert_unchanged_after("the other refusals");
     }
 
     /// Runs `fabric add`, and then `event` on h1 while the new host has joined and its packets are being lost.
@@ -203,7 +203,7 @@ impl Scene<'_> {
                 ))
             });
             let is_joined = self.on_router("nft list ruleset | grep 'packets [1-9]'");
-            h1.until_on_lan(&is_joined);
+            h1.until_on_router(&is_joined);
             h1.sh(&format!("add=$(</run/add.pid); {event}"));
             let ended = add.join().unwrap().stdout("");
             assert_ne!(ended.code(), Some(0), "{ended:?}");
@@ -213,19 +213,19 @@ impl Scene<'_> {
 
     /// h1 is in no fabric, so it must also undo the fabric that it has created.
     fn interrupted_joins_are_undone(&self) {
-        let before = Recorded::now(self.hosts);
+        let before = HostStateBaseline::capture(self.hosts);
         self.interrupt("h2", "kill -INT -- -$add");
-        before.is_unchanged_after("Ctrl-C");
+        before.assert_unchanged_after("Ctrl-C");
         self.hosts[1].until(
             "netpipe check && docker run --rm --network own busybox ping -c 1 -W 2 resident",
         );
         self.interrupt("h3", "kill -KILL $(pgrep -x -P $add ssh)");
-        before.returns();
+        before.wait_until_restored();
     }
 
     fn users_add_hosts_and_show_no_secret(&self) {
         let [h1, h2, h3] = self.hosts;
-        let before = Recorded::now(&self.hosts[2..]);
+        let before = HostStateBaseline::capture(&self.hosts[2..]);
         self.drop_packets(Some("ip saddr 198.18.3.10 udp dport 4789"));
         let first = self.as_alice("bob@h2 far --from /netpipe.tar.gz");
         assert_ne!(first.code(), Some(0), "{first:?}");
@@ -238,7 +238,7 @@ impl Scene<'_> {
             .stdout_has("not added: far")
             .stdout_lacks(MARK);
         // h3 has been a voter meanwhile, so it has had a copy of the store.
-        before.is_unchanged_after("a join without packets");
+        before.assert_unchanged_after("a join without packets");
         self.drop_packets(None);
         let names =
             "netpipe fabric status --json | jq -r '[.hosts[].name, .faults[]] | join(\" \")'";
@@ -276,14 +276,14 @@ impl Scene<'_> {
     fn repeating_changes_nothing(&self) {
         let h1 = &self.hosts[0];
         h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
-        let before = Recorded::now(self.hosts);
+        let before = HostStateBaseline::capture(self.hosts);
         let said = h1.run("netpipe fabric add h2 h3 --json").status(0).json();
         assert_eq!(said["created"], false);
         for (nth, name) in ["h2", "h3"].into_iter().enumerate() {
             let host = &said["hosts"][nth];
             assert_eq!([&host["host"], &host["action"]], [name, "unchanged"]);
         }
-        before.is_unchanged_after("a second `fabric add`");
+        before.assert_unchanged_after("a second `fabric add`");
     }
 
     /// A power cut during its join also leaves a host in a fabric that has removed it.
@@ -303,26 +303,26 @@ impl Scene<'_> {
                  --stop-signal KILL busybox sh -c 'echo served >index.html; exec httpd -f'");
         for number in 1..=3 {
             let curl = format!("curl -fsS --noproxy '*' -m 2 http://198.18.{number}.10:443");
-            assert_eq!(h1.until_on_lan(&self.on_router(&curl)), "served");
+            assert_eq!(h1.until_on_router(&self.on_router(&curl)), "served");
         }
-        on_each(self.hosts, |host| {
+        on_each_host(self.hosts, |host| {
             host.until("netpipe fabric status && netpipe check && netpipe doctor");
             host.until(RUNS_INSTALLED_PROGRAMS);
             host.run("find /usr/local /var/tmp /tmp -name '.netpipe*'")
                 .stdout("");
-            host.no_unit_has_failed();
+            host.assert_no_failed_units();
         });
     }
 }
 
 fn in_a_scene(play: impl FnOnce(&Scene<'_>)) {
     let (release, previous) = (Release::current(), Release::previous());
-    let (program, old) = (release.program(), previous.program());
-    let (router, hosts) = hosts_with([Some(&program), Some(&old), None]);
-    rename(&hosts);
-    connect(&hosts);
-    hosts[0].copy(release.archive(), "/netpipe.tar.gz");
-    hosts[0].copy(release.package(), "/netpipe.deb");
+    let (program, old) = (release.program_path(), previous.program_path());
+    let (router, hosts) = boot_hosts([Some(&program), Some(&old), None]);
+    set_hostnames(&hosts);
+    set_up_ssh(&hosts);
+    hosts[0].copy_in(release.build_archive(), "/netpipe.tar.gz");
+    hosts[0].copy_in(release.build_deb_package(), "/netpipe.deb");
     // h2 already uses an earlier netpipe, and h3 has none.
     hosts[1].sh("netpipe setup; netpipe network add own; docker run -d --name resident --network own busybox");
     let scene = Scene {

@@ -9,12 +9,12 @@ mod upgrade;
 
 use std::thread;
 
-use crate::fabric::hosts_with;
+use crate::fabric::boot_hosts;
 use crate::machine::Machine;
 use crate::release::Release;
 
 /// Does the same on all hosts at once.
-pub fn on_each<T: Send>(hosts: &[Machine], work: impl Fn(&Machine) -> T + Sync) -> Vec<T> {
+pub fn on_each_host<T: Send>(hosts: &[Machine], work: impl Fn(&Machine) -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {
         let all: Vec<_> = hosts.iter().map(|it| scope.spawn(|| work(it))).collect();
         all.into_iter().map(|it| it.join().unwrap()).collect()
@@ -22,10 +22,10 @@ pub fn on_each<T: Send>(hosts: &[Machine], work: impl Fn(&Machine) -> T + Sync) 
 }
 
 /// Starts sshd at the ports 22 and 2222 of each host, and lets root of the first one log in as root at h1, h2 and h3.
-pub fn connect(hosts: &[Machine]) {
+pub fn set_up_ssh(hosts: &[Machine]) {
     let key = hosts[0]
         .sh("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub");
-    let host_keys = on_each(hosts, |host| {
+    let host_keys = on_each_host(hosts, |host| {
         host.sh(&format!(
             "for n in 1 2 3; do echo 198.18.$n.10 h$n; done >>/etc/hosts
             echo '{key}' >~/.ssh/authorized_keys
@@ -40,7 +40,7 @@ pub fn connect(hosts: &[Machine]) {
 }
 
 /// Calls the hosts h1, h2 and h3 until their next boot, because the commands work in the order of the names.
-pub fn rename(hosts: &[Machine]) {
+pub fn set_hostnames(hosts: &[Machine]) {
     for (host, number) in hosts.iter().zip(1..) {
         host.sh(&format!("busybox hostname h{number}"));
     }
@@ -54,10 +54,10 @@ const RUNS_INSTALLED_PROGRAMS: &str =
 #[test]
 fn two_hosts_are_joined_upgraded_and_share_a_network() {
     let release = Release::current();
-    let (_router, hosts) = hosts_with([Some(&release.program()), None]);
+    let (_router, hosts) = boot_hosts([Some(&release.program_path()), None]);
     let [h1, h2] = &hosts;
-    rename(&hosts);
-    connect(&hosts);
+    set_hostnames(&hosts);
+    set_up_ssh(&hosts);
     h1.run("netpipe fabric add h2")
         .status(0)
         .stdout_has("added: h2");
@@ -65,7 +65,7 @@ fn two_hosts_are_joined_upgraded_and_share_a_network() {
         .status(3)
         .stderr_has("the fabric uses vxlan");
     h1.until("netpipe network add shop");
-    on_each(&hosts, |host| host.until("docker network inspect shop"));
+    on_each_host(&hosts, |host| host.until("docker network inspect shop"));
     h2.sh("docker run -d --name db --network shop busybox");
 
     // One more byte makes it another program.

@@ -1,7 +1,7 @@
 //! `fabric add` on a host to which its provider maps a public address.
 
-use super::{connect, rename};
-use crate::fabric::hosts_with;
+use super::{set_hostnames, set_up_ssh};
+use crate::fabric::boot_hosts;
 use crate::release::Release;
 
 const PROVIDER: &str = "table ip provider {
@@ -16,11 +16,11 @@ const CLOSED: &str = "iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELAT
 
 fn behind_nat(test: impl FnOnce(&[crate::machine::Machine; 2])) {
     let release = Release::current();
-    let (router, hosts) = hosts_with([Some(&release.program()), None]);
-    rename(&hosts);
-    connect(&hosts);
+    let (router, hosts) = boot_hosts([Some(&release.program_path()), None]);
+    set_hostnames(&hosts);
+    set_up_ssh(&hosts);
     let nat = format!("nsenter -t {} -n nft '{PROVIDER}'", router.pid());
-    hosts[0].lan(&nat).status(0);
+    hosts[0].run_on_router(&nat).status(0);
     test(&hosts);
     for host in &hosts {
         host.until("netpipe status");

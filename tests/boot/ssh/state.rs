@@ -1,6 +1,6 @@
 //! Everything on the hosts that a failed command must leave as it was.
 
-use super::on_each;
+use super::on_each_host;
 use crate::machine::Machine;
 
 /// Prints files, units, processes, links and firewall rules. The files of a state directory change while an agent
@@ -21,11 +21,11 @@ const STATE: &str = r"set +e; exec 2>&1
     true";
 
 /// Hosts whose state has been recorded.
-pub struct Recorded<'h>(&'h [Machine]);
+pub struct HostStateBaseline<'h>(&'h [Machine]);
 
-impl<'h> Recorded<'h> {
-    pub fn now(hosts: &'h [Machine]) -> Self {
-        on_each(hosts, |host| host.sh(&format!("({STATE}) >/run/state")));
+impl<'h> HostStateBaseline<'h> {
+    pub fn capture(hosts: &'h [Machine]) -> Self {
+        on_each_host(hosts, |host| host.sh(&format!("({STATE}) >/run/state")));
         Self(hosts)
     }
 
@@ -34,8 +34,8 @@ impl<'h> Recorded<'h> {
     }
 
     #[track_caller]
-    pub fn is_unchanged_after(&self, event: &str) {
-        let differences = on_each(self.0, |host| host.run(&Self::comparison()).succeeded());
+    pub fn assert_unchanged_after(&self, event: &str) {
+        let differences = on_each_host(self.0, |host| host.run(&Self::comparison()).into_result());
         for (difference, host) in differences.into_iter().zip(self.0) {
             if let Err(lines) = difference {
                 panic!(
@@ -48,7 +48,7 @@ impl<'h> Recorded<'h> {
 
     /// Waits until the state is back, where an agent or a disconnected host restores it after the command has ended.
     #[track_caller]
-    pub fn returns(&self) {
+    pub fn wait_until_restored(&self) {
         for host in self.0 {
             host.until(&Self::comparison());
         }

@@ -1,11 +1,11 @@
 //! `fabric upgrade` of a fabric of [the previous release](Release::previous), under traffic.
 
-use super::state::Recorded;
-use super::{RUNS_INSTALLED_PROGRAMS, connect, on_each, rename};
-use crate::fabric::{Joining, block, follow_the_page, hosts_with};
+use super::state::HostStateBaseline;
+use super::{RUNS_INSTALLED_PROGRAMS, on_each_host, set_hostnames, set_up_ssh};
+use crate::fabric::{JoinMethod, boot_hosts, find_block_commands, run_hosts_page};
 use crate::machine::Machine;
 use crate::release::{Release, VERSION};
-use crate::run::Run;
+use crate::run::RunOutput;
 
 const PAGE: &str = include_str!("../../../docs/hosts.md");
 
@@ -32,7 +32,7 @@ fn break_new_agents(host: &Machine, fault: &str) {
 
 /// Lets a container on each host ping the one on the next host, 50 times a second.
 fn start_pings(hosts: &[Machine]) {
-    let addresses = on_each(hosts, |host| {
+    let addresses = on_each_host(hosts, |host| {
         host.until(
             "docker rm -f on-$HOSTNAME >/dev/null; docker run -dit --name on-$HOSTNAME --network shop busybox >/dev/null
             docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' on-$HOSTNAME",
@@ -68,7 +68,7 @@ fn no_ping_was_lost(hosts: &[Machine]) {
 
 /// Each refusal comes before the first host is changed.
 fn checks_come_first(hosts: &[Machine], old_version: &str) {
-    let before = Recorded::now(hosts);
+    let before = HostStateBaseline::capture(hosts);
     let mut refusals = vec![("--from /netpipe.deb --ssh h3=h2", "is another machine")];
     if old_version != VERSION {
         refusals.push(("", "from a Debian package"));
@@ -79,15 +79,15 @@ fn checks_come_first(hosts: &[Machine], old_version: &str) {
         run.status(0)
             .stderr_has(reason)
             .stderr_has("no host was changed");
-        before.is_unchanged_after(reason);
+        before.assert_unchanged_after(reason);
     }
 }
 
 /// Claims that an upgrade fails at the host with this index, which then works as before.
-fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> Run {
+fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> RunOutput {
     let (h1, host, name) = (&hosts[0], &hosts[nth], format!("`h{}`", nth + 1));
     break_new_agents(host, fault);
-    let (before, agent) = (Recorded::now(&hosts[nth..]), h1.sh(AGENT));
+    let (before, agent) = (HostStateBaseline::capture(&hosts[nth..]), h1.sh(AGENT));
     let run = h1
         .run(&format!(
             "! netpipe fabric upgrade --from /netpipe.deb {options}"
@@ -97,7 +97,7 @@ fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> Run {
         .stderr_has(&format!("{name} has its earlier programs again"));
     assert_eq!(h1.sh(AGENT), agent);
     h1.until(HEALTHY);
-    before.returns();
+    before.wait_until_restored();
     host.sh(&format!("cmp /old $(type -p netpipe); : >{HOOK}"));
     host.until(RUNS_INSTALLED_PROGRAMS);
     host.until("docker run --rm --network shop busybox ping -c 1 -W 2 db");
@@ -107,16 +107,16 @@ fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> Run {
 #[test]
 fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
     let (release, previous) = (Release::current(), Release::previous());
-    let old = previous.program();
-    let (_router, hosts) = hosts_with([Some(&old), None, Some(&old)]);
+    let old = previous.program_path();
+    let (_router, hosts) = boot_hosts([Some(&old), None, Some(&old)]);
     let [h1, h2, _] = &hosts;
-    rename(&hosts);
-    connect(&hosts);
-    let old_package = previous.package();
-    h1.copy(&old_package, "/old.deb");
-    h2.copy(&old_package, "/old.deb");
+    set_hostnames(&hosts);
+    set_up_ssh(&hosts);
+    let old_package = previous.build_deb_package();
+    h1.copy_in(&old_package, "/old.deb");
+    h2.copy_in(&old_package, "/old.deb");
     h2.sh("dpkg -i /old.deb");
-    follow_the_page(&hosts, Joining::Token);
+    run_hosts_page(&hosts, JoinMethod::Token);
     h1.until(HEALTHY);
     // The router of the page's last container stays for some seconds, and would change the recorded state.
     hosts[2].until("! ip link | grep npr");
@@ -124,7 +124,7 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
     let upgraded = |host: &str| format!("upgraded: {host} from {from} to {VERSION}\n");
 
     release.install(h1);
-    h1.copy(release.package(), "/netpipe.deb");
+    h1.copy_in(release.build_deb_package(), "/netpipe.deb");
     checks_come_first(&hosts, &from);
 
     // The new agent runs, but the tunnel loses large packets.
@@ -150,14 +150,14 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
     // A host that returns to 0.2.0 loses packets until the old agent has rewritten its routers' rules. So only the
     // pings from h1 to h2 count, and new ones start for the last run.
     no_ping_was_lost(&hosts[..1]);
-    on_each(&hosts[1..], |host| host.sh("systemctl stop ping"));
+    on_each_host(&hosts[1..], |host| host.sh("systemctl stop ping"));
     start_pings(&hosts);
 
-    h1.copy(
-        release.archive(),
+    h1.copy_in(
+        release.build_archive(),
         &format!("/netpipe-{VERSION}-linux-amd64.tar.gz"),
     );
-    let [(0, unpack), (0, upgrade)] = block(PAGE, "h1# tar ")[..] else {
+    let [(0, unpack), (0, upgrade)] = find_block_commands(PAGE, "h1# tar ")[..] else {
         panic!("the page has other commands");
     };
     let unchanged = format!("unchanged: h2 already runs {VERSION}\n");
@@ -169,11 +169,11 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
     assert_eq!(h1.sh(versions), VERSION);
     let checksum = "cksum <$(type -p netpipe)";
     let new = h1.sh(checksum);
-    on_each(&hosts, |host| {
+    on_each_host(&hosts, |host| {
         assert_eq!(host.sh(checksum), new);
         host.until(RUNS_INSTALLED_PROGRAMS);
         host.until("netpipe check && docker run --rm --network shop busybox ping -c 1 -W 2 db");
-        host.no_unit_has_failed();
+        host.assert_no_failed_units();
     });
     h2.sh(&format!(
         "dpkg-query -W netpipe | grep -F {VERSION}; [[ ! -e /usr/local/bin/netpipe ]]"

@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 
-use super::log::Log;
-use crate::history::{Claim, Pair};
+use super::log::EventLog;
+use crate::history::{ObservedKeyValue, ReservationAttempt};
 
 /// Checks that no address went from one owner to another without having been free, that all who
 /// were told that they have one had it, and that no two had it at once; gives what is wrong.
-pub fn check(claims: &[Claim], prefix: &str, log: &Log) -> Vec<String> {
+pub fn check(claims: &[ReservationAttempt], prefix: &str, log: &EventLog) -> Vec<String> {
     let mut faults = Vec::new();
     let mut before: HashMap<&str, &str> = HashMap::new();
-    for event in log.events(prefix) {
+    for event in log.events_with_prefix(prefix) {
         let Some(now) = &event.now else {
             before.remove(event.key.as_str());
             continue;
@@ -22,8 +22,10 @@ pub fn check(claims: &[Claim], prefix: &str, log: &Log) -> Vec<String> {
     for (i, claim) in claims.iter().enumerate() {
         let note = format!("\"{}\"", claim.note);
         let key = format!("{prefix}{}", claim.address);
-        let has = |pair: &&Pair| pair.key == key && pair.value.contains(&note);
-        let mut puts = log.events(&key).filter_map(|event| event.now.as_ref());
+        let has = |pair: &&ObservedKeyValue| pair.key == key && pair.value.contains(&note);
+        let mut puts = log
+            .events_with_prefix(&key)
+            .filter_map(|event| event.now.as_ref());
         let got = puts.any(|pair| has(&pair));
         if got && claim.refused {
             faults.push(format!("was refused and is there: {claim:?}"));
@@ -32,7 +34,7 @@ pub fn check(claims: &[Claim], prefix: &str, log: &Log) -> Vec<String> {
         if !got {
             faults.push(format!("not in the log: {claim:?}"));
         }
-        let kept = log.pair(&key, log.last()).filter(has).is_some();
+        let kept = log.get_at(&key, log.last_revision()).filter(has).is_some();
         if kept == claim.freed {
             faults.push(match kept {
                 true => format!("was given back and is still there: {claim:?}"),
@@ -56,12 +58,12 @@ pub fn check(claims: &[Claim], prefix: &str, log: &Log) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::check::log::{Log, of};
-    use crate::check::sample::{changed, gone, made};
-    use crate::history::Claim;
+    use crate::check::log::{EventLog, log_from_events};
+    use crate::check::sample::{create_event, delete_event, update_event};
+    use crate::history::ReservationAttempt;
 
-    fn claim(note: &str, from: u64, until: Option<u64>) -> Claim {
-        Claim {
+    fn claim(note: &str, from: u64, until: Option<u64>) -> ReservationAttempt {
+        ReservationAttempt {
             address: "1".into(),
             note: note.into(),
             refused: false,
@@ -71,11 +73,11 @@ mod tests {
         }
     }
 
-    fn log() -> Log {
-        of(&[
-            made("ip/1", "{\"note\":\"a\"}", 2),
-            gone("ip/1", 3),
-            made("ip/1", "{\"note\":\"b\"}", 4),
+    fn log() -> EventLog {
+        log_from_events(&[
+            create_event("ip/1", "{\"note\":\"a\"}", 2),
+            delete_event("ip/1", 3),
+            create_event("ip/1", "{\"note\":\"b\"}", 4),
         ])
     }
 
@@ -93,9 +95,9 @@ mod tests {
 
     #[test]
     fn one_that_was_taken_from_another_is_found() {
-        let log = of(&[
-            made("ip/1", "{\"note\":\"a\"}", 2),
-            changed("ip/1", "{\"note\":\"b\"}", 3, 2, 2),
+        let log = log_from_events(&[
+            create_event("ip/1", "{\"note\":\"a\"}", 2),
+            update_event("ip/1", "{\"note\":\"b\"}", 3, 2, 2),
         ]);
         assert_eq!(check(&[], "ip/", &log).len(), 1);
         // And whoever had it has lost it.

@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 
-use super::log::Log;
-use crate::history::{Leased, Time, Watched};
+use super::log::EventLog;
+use crate::history::{LeaseHistory, RunNanos, WatchHistory};
 
-const SECOND: Time = 1_000_000_000;
+const SECOND: RunNanos = 1_000_000_000;
 
 /// Checks that no key went before its lease could have ended, and that none is left at the end
 /// of the log, when all had the time to end; gives what is wrong.
-pub fn check(leases: &[Leased], watched: &[Watched], log: &Log) -> Vec<String> {
-    let mut told: HashMap<&str, Time> = HashMap::new();
+pub fn check(leases: &[LeaseHistory], watched: &[WatchHistory], log: &EventLog) -> Vec<String> {
+    let mut told: HashMap<&str, RunNanos> = HashMap::new();
     for batch in watched.iter().flat_map(|watched| &watched.batches) {
         for event in batch.events.iter().filter(|event| event.now.is_none()) {
             let at = told.entry(&event.key).or_insert(batch.at);
@@ -19,7 +19,7 @@ pub fn check(leases: &[Leased], watched: &[Watched], log: &Log) -> Vec<String> {
     }
     let mut faults = Vec::new();
     for lease in leases {
-        let ttl = Time::try_from(lease.ttl).unwrap_or(0) * SECOND;
+        let ttl = RunNanos::try_from(lease.ttl).unwrap_or(0) * SECOND;
         let least = lease.renewed + ttl;
         let least = lease.revoked.map_or(least, |revoked| revoked.min(least));
         match told.get(lease.key.as_str()) {
@@ -28,7 +28,7 @@ pub fn check(leases: &[Leased], watched: &[Watched], log: &Log) -> Vec<String> {
                 "ended {:.3} s early: {lease:?}, gone at {at}",
                 (least - at) as f64 / SECOND as f64
             )),
-            None if log.pair(&lease.key, log.last()).is_some() => {
+            None if log.get_at(&lease.key, log.last_revision()).is_some() => {
                 faults.push(format!("has not ended: {lease:?}"));
             }
             _ => (),
@@ -40,22 +40,22 @@ pub fn check(leases: &[Leased], watched: &[Watched], log: &Log) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::check::log::{Log, watched};
-    use crate::check::sample::{gone, made};
-    use crate::history::{Leased, Time};
+    use crate::check::log::{EventLog, sample_watch_history};
+    use crate::check::sample::{create_event, delete_event};
+    use crate::history::{LeaseHistory, RunNanos};
 
-    const SECOND: Time = 1_000_000_000;
+    const SECOND: RunNanos = 1_000_000_000;
 
-    fn faults(gone_at: Option<Time>, revoked: Option<Time>) -> usize {
-        let mut events = vec![made("lease/1", "", 2)];
-        events.extend(gone_at.map(|_| gone("lease/1", 3)));
-        let mut told = watched("w", "", &events);
+    fn faults(gone_at: Option<RunNanos>, revoked: Option<RunNanos>) -> usize {
+        let mut events = vec![create_event("lease/1", "", 2)];
+        events.extend(gone_at.map(|_| delete_event("lease/1", 3)));
+        let mut told = sample_watch_history("w", "", &events);
         if let (Some(batch), Some(at)) = (told.batches.get_mut(1), gone_at) {
             batch.at = at;
         }
         let watched = [told];
-        let (log, _) = Log::new(&watched);
-        let lease = Leased {
+        let (log, _) = EventLog::new(&watched);
+        let lease = LeaseHistory {
             key: "lease/1".into(),
             renewed: SECOND,
             ttl: 3,

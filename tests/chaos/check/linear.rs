@@ -9,25 +9,25 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 
-use crate::history::Time;
+use crate::history::RunNanos;
 
 /// The most steps of one search.
 const MOST_STEPS: u64 = 30_000_000;
 
 /// An operation and the time within which it happened.
 #[derive(Debug, Clone)]
-pub struct Span<O> {
+pub struct TimedOp<O> {
     /// When it was asked for.
-    pub call: Time,
+    pub call: RunNanos,
     /// When it was answered; none: it may have happened at any time after the call, or never.
-    pub back: Option<Time>,
+    pub back: Option<RunNanos>,
     /// What it was.
     pub op: O,
 }
 
 /// Why no order was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fault {
+pub enum LinearizabilityError {
     /// There is none: the longest that could be ordered, and the operation that had to come next.
     Stuck {
         /// How many operations could be ordered.
@@ -48,7 +48,7 @@ struct Line {
 }
 
 impl Line {
-    fn new<O>(spans: &[Span<O>]) -> Self {
+    fn new<O>(spans: &[TimedOp<O>]) -> Self {
         let calls = spans
             .iter()
             .enumerate()
@@ -101,10 +101,10 @@ impl Line {
 /// Looks for an order. `apply` gives the object's state after an operation, or none if the
 /// operation cannot have been answered so in that state.
 pub fn check<S: Clone + Eq + Hash, O>(
-    spans: &[Span<O>],
+    spans: &[TimedOp<O>],
     first: S,
     apply: impl Fn(&S, &O) -> Option<S>,
-) -> Result<(), Fault> {
+) -> Result<(), LinearizabilityError> {
     let mut line = Line::new(spans);
     let mut left = spans.iter().filter(|span| span.back.is_some()).count();
     let mut done = vec![0_u64; spans.len().div_ceil(64)];
@@ -137,7 +137,7 @@ pub fn check<S: Clone + Eq + Hash, O>(
             (ordered, at) = (way.len(), i);
         }
         let Some((last, before)) = way.pop() else {
-            return Err(Fault::Stuck { ordered, at });
+            return Err(LinearizabilityError::Stuck { ordered, at });
         };
         state = before;
         done[last / 64] &= !(1 << (last % 64));
@@ -145,12 +145,12 @@ pub fn check<S: Clone + Eq + Hash, O>(
         line.put_back(last);
         node = line.next[2 * last + 1];
     }
-    Err(Fault::TooHard)
+    Err(LinearizabilityError::TooHard)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Fault, Span, check};
+    use super::{LinearizabilityError, TimedOp, check};
 
     /// Reads or writes a number, or puts one in the place of another.
     #[derive(Debug, Clone, Copy)]
@@ -169,17 +169,17 @@ mod tests {
         }
     }
 
-    fn span(call: u64, back: u64, op: Op) -> Span<Op> {
+    fn span(call: u64, back: u64, op: Op) -> TimedOp<Op> {
         let back = (back > 0).then_some(back);
-        Span { call, back, op }
+        TimedOp { call, back, op }
     }
 
-    fn verdict(spans: &[Span<Op>]) -> Result<(), Fault> {
+    fn verdict(spans: &[TimedOp<Op>]) -> Result<(), LinearizabilityError> {
         check(spans, 0, apply)
     }
 
     /// Tries every subset of what is unknown, and every order.
-    fn by_force(spans: &[Span<Op>], done: u32, state: u8) -> bool {
+    fn by_force(spans: &[TimedOp<Op>], done: u32, state: u8) -> bool {
         let open = |i: usize| done & (1 << i) == 0;
         let all: Vec<usize> = (0..spans.len()).filter(|i| open(*i)).collect();
         if all.iter().all(|i| spans[*i].back.is_none()) {
@@ -224,7 +224,10 @@ mod tests {
             span(3, 4, Write(2)),
             span(5, 6, Read(1)),
         ];
-        assert_eq!(verdict(&wrong), Err(Fault::Stuck { ordered: 2, at: 2 }));
+        assert_eq!(
+            verdict(&wrong),
+            Err(LinearizabilityError::Stuck { ordered: 2, at: 2 })
+        );
         let right = [
             span(1, 2, Write(1)),
             span(3, 6, Write(2)),
@@ -275,7 +278,7 @@ mod tests {
         spans.push(span(60_000, 60_001, Read(251)));
         assert!(matches!(
             verdict(&spans),
-            Err(Fault::Stuck { at: 10_000, .. })
+            Err(LinearizabilityError::Stuck { at: 10_000, .. })
         ));
     }
 }

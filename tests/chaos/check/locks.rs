@@ -1,11 +1,11 @@
 //! Whether a lock has one holder.
 
-use super::log::Log;
-use crate::history::{Hold, Op, Pair, Revision, When};
+use super::log::EventLog;
+use crate::history::{LockHold, ObservedKeyValue, Op, Revision, TxnCondition};
 
 /// Checks what clients were told of locks against the queue in the log, the times of holders
 /// against each other, and each write that a lock guards; gives what is wrong.
-pub fn check(holds: &[Hold], ops: &[Op], log: &Log) -> Vec<String> {
+pub fn check(holds: &[LockHold], ops: &[Op], log: &EventLog) -> Vec<String> {
     let mut faults: Vec<String> = holds
         .iter()
         .filter_map(|hold| {
@@ -15,8 +15,8 @@ pub fn check(holds: &[Hold], ops: &[Op], log: &Log) -> Vec<String> {
         })
         .collect();
     for (i, hold) in holds.iter().enumerate() {
-        let same = |other: &&Hold| other.name == hold.name && other.key != hold.key;
-        let at_once = |other: &&Hold| hold.from < other.until && other.from < hold.until;
+        let same = |other: &&LockHold| other.name == hold.name && other.key != hold.key;
+        let at_once = |other: &&LockHold| hold.from < other.until && other.from < hold.until;
         let others = holds[..i].iter();
         faults.extend(
             others
@@ -30,18 +30,18 @@ pub fn check(holds: &[Hold], ops: &[Op], log: &Log) -> Vec<String> {
 }
 
 /// The first in the queue of a lock.
-fn holder<'a>(name: &str, revision: Revision, log: &'a Log) -> Option<&'a Pair> {
-    let queue = log.pairs(&format!("{name}/"), revision).into_iter();
+fn holder<'a>(name: &str, revision: Revision, log: &'a EventLog) -> Option<&'a ObservedKeyValue> {
+    let queue = log.get_prefix_at(&format!("{name}/"), revision).into_iter();
     queue.min_by_key(|pair| pair.create)
 }
 
 /// A write under the condition that the client's place in a queue is still there: it must have
 /// been the first.
-fn guarded(op: &Op, log: &Log) -> Option<String> {
+fn guarded(op: &Op, log: &EventLog) -> Option<String> {
     let answer = op.answer.as_ref().filter(|answer| answer.succeeded)?;
     let place = op.when.iter().find_map(|when| match when {
-        When::Created(key, _) => Some(key),
-        When::Value(..) => None,
+        TxnCondition::Created(key, _) => Some(key),
+        TxnCondition::Value(..) => None,
     })?;
     let (name, _) = place.rsplit_once('/')?;
     let first = holder(name, answer.revision - 1, log);
@@ -52,12 +52,12 @@ fn guarded(op: &Op, log: &Log) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::check::log::{Log, of};
-    use crate::check::sample::{at, gone, made, put};
-    use crate::history::{Hold, Op, When};
+    use crate::check::log::{EventLog, log_from_events};
+    use crate::check::sample::{create_event, delete_event, put_op, with_times};
+    use crate::history::{LockHold, Op, TxnCondition};
 
-    fn hold(key: &str, revision: i64, from: u64, until: u64) -> Hold {
-        Hold {
+    fn hold(key: &str, revision: i64, from: u64, until: u64) -> LockHold {
+        LockHold {
             client: 0,
             name: "l".into(),
             key: key.into(),
@@ -69,18 +69,18 @@ mod tests {
 
     fn write(key: &str, created: i64, revision: i64) -> Op {
         Op {
-            when: vec![When::Created(key.into(), created)],
-            ..at(1, 2, put("guard", "1", revision))
+            when: vec![TxnCondition::Created(key.into(), created)],
+            ..with_times(1, 2, put_op("guard", "1", revision))
         }
     }
 
-    fn log() -> Log {
-        of(&[
-            made("l/2", "", 2),
-            made("l/1", "", 3),
-            made("guard", "1", 4),
-            gone("l/2", 5),
-            made("x", "", 6),
+    fn log() -> EventLog {
+        log_from_events(&[
+            create_event("l/2", "", 2),
+            create_event("l/1", "", 3),
+            create_event("guard", "1", 4),
+            delete_event("l/2", 5),
+            create_event("x", "", 6),
         ])
     }
 

@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::history::{Event, Pair, Revision, Watched};
+use crate::history::{Event, ObservedKeyValue, Revision, WatchHistory};
 
 /// Every change of every key.
 #[derive(Debug, Default)]
-pub struct Log {
+pub struct EventLog {
     /// In the order in which they were made.
     by_revision: BTreeMap<Revision, Vec<Event>>,
     by_key: HashMap<String, Vec<Event>>,
 }
 
-impl Log {
+impl EventLog {
     /// Puts the log together from watchers of all keys, and tells where they disagree, where a
     /// revision is missing, and where a change does not follow from the one before.
-    pub fn new(watched: &[Watched]) -> (Self, Vec<String>) {
+    pub fn new(watched: &[WatchHistory]) -> (Self, Vec<String>) {
         let mut faults = Vec::new();
         let mut log = Self::default();
         for watcher in watched.iter().filter(|watcher| watcher.prefix.is_empty()) {
@@ -49,32 +49,32 @@ impl Log {
     }
 
     /// The last revision.
-    pub fn last(&self) -> Revision {
+    pub fn last_revision(&self) -> Revision {
         self.by_revision.keys().next_back().copied().unwrap_or(1)
     }
 
     /// The changes of one revision.
-    pub fn at(&self, revision: Revision) -> impl Iterator<Item = &Event> {
+    pub fn events_at(&self, revision: Revision) -> impl Iterator<Item = &Event> {
         self.by_revision.get(&revision).into_iter().flatten()
     }
 
     /// All changes of keys that begin so, in order.
-    pub fn events<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Event> {
+    pub fn events_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Event> {
         let all = self.by_revision.values().flatten();
         all.filter(move |event| event.key.starts_with(prefix))
     }
 
     /// A key as of a revision.
-    pub fn pair(&self, key: &str, revision: Revision) -> Option<&Pair> {
+    pub fn get_at(&self, key: &str, revision: Revision) -> Option<&ObservedKeyValue> {
         let events = self.by_key.get(key)?;
         let count = events.partition_point(|event| event.revision <= revision);
         events[..count].last()?.now.as_ref()
     }
 
     /// The keys that begin so, as of a revision, sorted.
-    pub fn pairs(&self, prefix: &str, revision: Revision) -> Vec<&Pair> {
+    pub fn get_prefix_at(&self, prefix: &str, revision: Revision) -> Vec<&ObservedKeyValue> {
         let keys = self.by_key.keys().filter(|key| key.starts_with(prefix));
-        let mut pairs: Vec<_> = keys.filter_map(|key| self.pair(key, revision)).collect();
+        let mut pairs: Vec<_> = keys.filter_map(|key| self.get_at(key, revision)).collect();
         pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         pairs
     }
@@ -95,22 +95,22 @@ fn misfit(before: Option<&Event>, event: &Event) -> Option<String> {
 
 /// A log of these changes, for tests.
 #[cfg(test)]
-pub fn of(events: &[Event]) -> Log {
-    let (log, faults) = Log::new(&[watched("all", "", events)]);
+pub fn log_from_events(events: &[Event]) -> EventLog {
+    let (log, faults) = EventLog::new(&[sample_watch_history("all", "", events)]);
     assert_eq!(faults, [""; 0]);
     log
 }
 
 /// A watcher that was told these changes, one at a time, for tests.
 #[cfg(test)]
-pub fn watched(name: &str, prefix: &str, events: &[Event]) -> Watched {
-    let batch = |event: &Event| crate::history::Batch {
+pub fn sample_watch_history(name: &str, prefix: &str, events: &[Event]) -> WatchHistory {
+    let batch = |event: &Event| crate::history::ObservedWatchResponse {
         at: 0,
         revision: event.revision,
         events: vec![event.clone()],
         before: None,
     };
-    Watched {
+    WatchHistory {
         name: name.into(),
         prefix: prefix.into(),
         from: 1,
@@ -121,18 +121,18 @@ pub fn watched(name: &str, prefix: &str, events: &[Event]) -> Watched {
 
 #[cfg(test)]
 mod tests {
-    use super::{Log, of, watched};
-    use crate::check::sample::{changed, gone, made};
+    use super::{EventLog, log_from_events, sample_watch_history};
+    use crate::check::sample::{create_event, delete_event, update_event};
 
     #[test]
     fn a_log_knows_each_revision() {
-        let log = of(&[
-            made("a", "1", 2),
-            changed("a", "2", 3, 2, 2),
-            gone("a", 4),
-            made("a", "3", 5),
+        let log = log_from_events(&[
+            create_event("a", "1", 2),
+            update_event("a", "2", 3, 2, 2),
+            delete_event("a", 4),
+            create_event("a", "3", 5),
         ]);
-        let value = |revision| log.pair("a", revision).map(|pair| pair.value.as_str());
+        let value = |revision| log.get_at("a", revision).map(|pair| pair.value.as_str());
         assert_eq!(
             [1, 2, 3, 4, 5].map(value),
             [None, Some("1"), Some("2"), None, Some("3")]
@@ -141,28 +141,36 @@ mod tests {
 
     #[test]
     fn watchers_that_disagree_are_found() {
-        let (_, faults) = Log::new(&[
-            watched("x", "", &[made("a", "1", 2)]),
-            watched("y", "", &[made("a", "2", 2)]),
+        let (_, faults) = EventLog::new(&[
+            sample_watch_history("x", "", &[create_event("a", "1", 2)]),
+            sample_watch_history("y", "", &[create_event("a", "2", 2)]),
         ]);
         assert_eq!(faults.len(), 1);
     }
 
     #[test]
     fn a_missing_revision_is_found() {
-        let (_, faults) = Log::new(&[watched("x", "", &[made("a", "1", 2), made("b", "2", 4)])]);
+        let (_, faults) = EventLog::new(&[sample_watch_history(
+            "x",
+            "",
+            &[create_event("a", "1", 2), create_event("b", "2", 4)],
+        )]);
         assert_eq!(faults.len(), 1);
     }
 
     #[test]
     fn a_change_that_does_not_follow_is_found() {
         for wrong in [
-            vec![gone("a", 2)],
-            vec![made("a", "1", 2), made("a", "2", 3)],
-            vec![made("a", "1", 2), changed("a", "2", 3, 2, 3)],
-            vec![made("a", "1", 2), gone("a", 3), changed("a", "2", 4, 2, 2)],
+            vec![delete_event("a", 2)],
+            vec![create_event("a", "1", 2), create_event("a", "2", 3)],
+            vec![create_event("a", "1", 2), update_event("a", "2", 3, 2, 3)],
+            vec![
+                create_event("a", "1", 2),
+                delete_event("a", 3),
+                update_event("a", "2", 4, 2, 2),
+            ],
         ] {
-            let (_, faults) = Log::new(&[watched("x", "", &wrong)]);
+            let (_, faults) = EventLog::new(&[sample_watch_history("x", "", &wrong)]);
             assert_eq!(faults.len(), 1, "{wrong:?}");
         }
     }

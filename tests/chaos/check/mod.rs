@@ -12,14 +12,14 @@ pub mod sample;
 pub mod watches;
 
 use crate::history::History;
-use log::Log;
+use log::EventLog;
 
 /// Where the addresses of the run are.
-pub const ADDRESSES: &str = "/netpipe/v1/addresses/chaos/";
+pub const ADDRESS_KEY_PREFIX: &str = "/netpipe/v1/addresses/chaos/";
 
 /// Everything that is wrong with a run, by checker, and how much was looked at.
-pub fn all(history: &History) -> (Vec<(&'static str, Vec<String>)>, String) {
-    let (log, disagree) = Log::new(&history.watched);
+pub fn run_all_checkers(history: &History) -> (Vec<(&'static str, Vec<String>)>, String) {
+    let (log, disagree) = EventLog::new(&history.watched);
     let mut looked = 0;
     let (ops, watched) = (&history.ops, &history.watched);
     let faults = vec![
@@ -37,14 +37,14 @@ pub fn all(history: &History) -> (Vec<(&'static str, Vec<String>)>, String) {
         ("leases", leases::check(&history.leases, watched, &log)),
         (
             "addresses",
-            addresses::check(&history.claims, ADDRESSES, &log),
+            addresses::check(&history.claims, ADDRESS_KEY_PREFIX, &log),
         ),
     ];
     let batches = watched.iter().flat_map(|watched| &watched.batches);
     let said = format!(
         "{looked} accesses of keys, {} revisions, {} events at {} watchers, {} locks, {} leases, \
          {} addresses",
-        log.last(),
+        log.last_revision(),
         batches.map(|batch| batch.events.len()).sum::<usize>(),
         watched.len(),
         history.holds.len(),

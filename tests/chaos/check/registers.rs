@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::linear::{self, Fault, Span};
-use crate::history::{Op, Outcome, Step, When};
+use super::linear::{self, LinearizabilityError, TimedOp};
+use crate::history::{Op, TxnCondition, TxnStep, TxnStepResult};
 
 type Value = Option<String>;
 
@@ -28,12 +28,12 @@ fn touches(op: &Op, keys: &BTreeSet<&str>) -> BTreeMap<String, Touch> {
     let may_have_succeeded = op.answer.as_ref().is_none_or(|answer| answer.succeeded);
     if may_have_succeeded {
         for when in &op.when {
-            if let When::Value(key, value) = when {
+            if let TxnCondition::Value(key, value) = when {
                 all.entry(key.clone()).or_default().saw = Some(value.clone());
             }
         }
     }
-    for (step, outcome) in op.ran().into_iter().flatten() {
+    for (step, outcome) in op.executed_steps().into_iter().flatten() {
         for (key, saw) in seen(step, outcome, keys) {
             all.entry(key).or_default().saw = Some(saw);
         }
@@ -41,9 +41,9 @@ fn touches(op: &Op, keys: &BTreeSet<&str>) -> BTreeMap<String, Touch> {
     // What fails only reads.
     for step in op.then.iter().filter(|_| may_have_succeeded) {
         let (key, sets) = match step {
-            Step::Put(key, value, _) => (key, Some(value.clone())),
-            Step::Delete(key) => (key, None),
-            Step::Get(_) | Step::Prefix(_) => continue,
+            TxnStep::Put(key, value, _) => (key, Some(value.clone())),
+            TxnStep::Delete(key) => (key, None),
+            TxnStep::Get(_) | TxnStep::Prefix(_) => continue,
         };
         all.entry(key.clone()).or_default().sets = Some(sets);
     }
@@ -51,8 +51,8 @@ fn touches(op: &Op, keys: &BTreeSet<&str>) -> BTreeMap<String, Touch> {
 }
 
 /// What a step found at each key that it looked at.
-fn seen(step: &Step, outcome: &Outcome, keys: &BTreeSet<&str>) -> Vec<(String, Value)> {
-    let (Outcome::Got(pairs) | Outcome::Deleted(pairs)) = outcome else {
+fn seen(step: &TxnStep, outcome: &TxnStepResult, keys: &BTreeSet<&str>) -> Vec<(String, Value)> {
+    let (TxnStepResult::Got(pairs) | TxnStepResult::Deleted(pairs)) = outcome else {
         return Vec::new();
     };
     let found = |key: &str| {
@@ -60,12 +60,12 @@ fn seen(step: &Step, outcome: &Outcome, keys: &BTreeSet<&str>) -> Vec<(String, V
         (key.to_owned(), pair.map(|pair| pair.value.clone()))
     };
     match step {
-        Step::Get(key) | Step::Delete(key) => vec![found(key)],
-        Step::Prefix(prefix) => {
+        TxnStep::Get(key) | TxnStep::Delete(key) => vec![found(key)],
+        TxnStep::Prefix(prefix) => {
             let under = keys.iter().filter(|key| key.starts_with(prefix.as_str()));
             under.map(|key| found(key)).collect()
         }
-        Step::Put(..) => Vec::new(),
+        TxnStep::Put(..) => Vec::new(),
     }
 }
 
@@ -74,8 +74,8 @@ fn keys_of(ops: &[Op]) -> BTreeSet<&str> {
     let steps = ops.iter().flat_map(|op| op.then.iter().chain(&op.other));
     steps
         .filter_map(|step| match step {
-            Step::Get(key) | Step::Put(key, ..) | Step::Delete(key) => Some(key.as_str()),
-            Step::Prefix(_) => None,
+            TxnStep::Get(key) | TxnStep::Put(key, ..) | TxnStep::Delete(key) => Some(key.as_str()),
+            TxnStep::Prefix(_) => None,
         })
         .collect()
 }
@@ -87,12 +87,12 @@ pub fn check(ops: &[Op], prefix: &str, looked: &mut usize) -> Vec<String> {
         .into_iter()
         .filter(|key| key.starts_with(prefix))
         .collect();
-    let mut by_key: BTreeMap<String, Vec<(Span<Touch>, &Op)>> = BTreeMap::new();
+    let mut by_key: BTreeMap<String, Vec<(TimedOp<Touch>, &Op)>> = BTreeMap::new();
     for op in ops.iter().filter(|op| !op.stale) {
         for (key, touch) in touches(op, &keys) {
             if keys.contains(key.as_str()) {
                 let (call, back) = (op.call, op.back);
-                let span = Span {
+                let span = TimedOp {
                     call,
                     back,
                     op: touch,
@@ -110,10 +110,10 @@ pub fn check(ops: &[Op], prefix: &str, looked: &mut usize) -> Vec<String> {
 
 /// Checks one key. A write whose outcome is not known and whose value nobody saw need not have
 /// happened: no answer depends on it.
-fn one(key: &str, history: Vec<(Span<Touch>, &Op)>) -> Option<String> {
+fn one(key: &str, history: Vec<(TimedOp<Touch>, &Op)>) -> Option<String> {
     let known = history.iter().filter(|(span, _)| span.back.is_some());
     let seen: HashSet<Value> = known.filter_map(|(span, _)| span.op.saw.clone()).collect();
-    let matters = |span: &Span<Touch>| {
+    let matters = |span: &TimedOp<Touch>| {
         let sets = span.op.sets.as_ref();
         span.back.is_some() || sets.is_some_and(|value| seen.contains(value))
     };
@@ -123,8 +123,10 @@ fn one(key: &str, history: Vec<(Span<Touch>, &Op)>) -> Option<String> {
         .unzip();
     match linear::check(&spans, None, apply) {
         Ok(()) => None,
-        Err(Fault::TooHard) => Some(format!("{key}: no order found in time, and none ruled out")),
-        Err(Fault::Stuck { ordered, at }) => {
+        Err(LinearizabilityError::TooHard) => {
+            Some(format!("{key}: no order found in time, and none ruled out"))
+        }
+        Err(LinearizabilityError::Stuck { ordered, at }) => {
             let mut told = format!(
                 "{key} is not linearizable: {ordered} of {} operations can be ordered, but not\n  {:?}\naround it",
                 spans.len(),
@@ -146,8 +148,8 @@ fn one(key: &str, history: Vec<(Span<Touch>, &Op)>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::check::sample::{at, get, put, swap, unknown};
-    use crate::history::{Op, Step};
+    use crate::check::sample::{compare_and_swap_op, get_op, put_op, unanswered_op, with_times};
+    use crate::history::{Op, TxnStep};
 
     fn faults(ops: &[Op]) -> Vec<String> {
         check(ops, "r/", &mut 0)
@@ -156,60 +158,69 @@ mod tests {
     #[test]
     fn right_histories_pass() {
         let ops = [
-            at(1, 2, put("r/a", "1", 2)),
-            at(3, 9, put("r/a", "2", 3)),
-            at(4, 5, get("r/a", Some(("1", 2)), 2)),
-            at(6, 7, get("r/a", Some(("2", 3)), 3)),
-            at(10, 11, swap("r/a", Some("2"), "3", 4)),
-            at(12, 13, get("r/b", None, 4)),
+            with_times(1, 2, put_op("r/a", "1", 2)),
+            with_times(3, 9, put_op("r/a", "2", 3)),
+            with_times(4, 5, get_op("r/a", Some(("1", 2)), 2)),
+            with_times(6, 7, get_op("r/a", Some(("2", 3)), 3)),
+            with_times(10, 11, compare_and_swap_op("r/a", Some("2"), "3", 4)),
+            with_times(12, 13, get_op("r/b", None, 4)),
         ];
         assert_eq!(faults(&ops), [""; 0]);
     }
 
     #[test]
     fn a_lost_write_is_found_without_revisions() {
-        let ops = [at(1, 2, put("r/a", "1", 2)), at(3, 4, get("r/a", None, 2))];
+        let ops = [
+            with_times(1, 2, put_op("r/a", "1", 2)),
+            with_times(3, 4, get_op("r/a", None, 2)),
+        ];
         assert_eq!(faults(&ops).len(), 1);
     }
 
     #[test]
     fn the_keys_are_apart() {
         let ops = [
-            at(1, 2, put("r/a", "1", 2)),
-            at(3, 4, get("r/b", None, 2)),
-            at(5, 6, get("r/a", Some(("1", 2)), 2)),
+            with_times(1, 2, put_op("r/a", "1", 2)),
+            with_times(3, 4, get_op("r/b", None, 2)),
+            with_times(5, 6, get_op("r/a", Some(("1", 2)), 2)),
         ];
         assert_eq!(faults(&ops), [""; 0]);
     }
 
     #[test]
     fn a_write_of_unknown_outcome_may_be_seen_or_not() {
-        let lost = unknown(1, vec![Step::Put("r/a".into(), "1".into(), 0)]);
-        let not_seen = [lost.clone(), at(3, 4, get("r/a", None, 2))];
+        let lost = unanswered_op(1, vec![TxnStep::Put("r/a".into(), "1".into(), 0)]);
+        let not_seen = [lost.clone(), with_times(3, 4, get_op("r/a", None, 2))];
         assert_eq!(faults(&not_seen), [""; 0]);
         let seen = [
             lost.clone(),
-            at(3, 4, get("r/a", None, 2)),
-            at(5, 6, get("r/a", Some(("1", 2)), 2)),
+            with_times(3, 4, get_op("r/a", None, 2)),
+            with_times(5, 6, get_op("r/a", Some(("1", 2)), 2)),
         ];
         assert_eq!(faults(&seen), [""; 0]);
         let undone = [
             lost,
-            at(3, 4, get("r/a", Some(("1", 2)), 2)),
-            at(5, 6, get("r/a", None, 2)),
+            with_times(3, 4, get_op("r/a", Some(("1", 2)), 2)),
+            with_times(5, 6, get_op("r/a", None, 2)),
         ];
         assert_eq!(faults(&undone).len(), 1);
     }
 
     #[test]
     fn a_serializable_read_may_be_late() {
-        let mut late = at(3, 4, get("r/a", None, 1));
+        let mut late = with_times(3, 4, get_op("r/a", None, 1));
         late.stale = true;
-        assert_eq!(faults(&[at(1, 2, put("r/a", "1", 2)), late]), [""; 0]);
+        assert_eq!(
+            faults(&[with_times(1, 2, put_op("r/a", "1", 2)), late]),
+            [""; 0]
+        );
     }
 
     #[test]
     fn a_value_from_nowhere_is_found() {
-        assert_eq!(faults(&[at(1, 2, get("r/a", Some(("9", 2)), 2))]).len(), 1);
+        assert_eq!(
+            faults(&[with_times(1, 2, get_op("r/a", Some(("9", 2)), 2))]).len(),
+            1
+        );
     }
 }

@@ -3,12 +3,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::log::Log;
-use crate::history::{Event, Op, Outcome, Pair, Revision, Step, When};
+use super::log::EventLog;
+use crate::history::{Event, ObservedKeyValue, Op, Revision, TxnCondition, TxnStep, TxnStepResult};
 
 /// Checks all operations against the log; gives what is wrong. `complete` are the prefixes
 /// in which these operations alone write.
-pub fn check(ops: &[Op], log: &Log, complete: &[&str]) -> Vec<String> {
+pub fn check(ops: &[Op], log: &EventLog, complete: &[&str]) -> Vec<String> {
     let mut faults: Vec<String> = ops.iter().filter_map(|op| one(op, log)).collect();
     faults.extend(time(ops));
     faults.extend(claimed(ops, log, complete));
@@ -16,40 +16,42 @@ pub fn check(ops: &[Op], log: &Log, complete: &[&str]) -> Vec<String> {
 }
 
 /// The part of a pair that an answer tells too.
-fn same(found: &[Pair], wanted: &[&Pair]) -> bool {
+fn same(found: &[ObservedKeyValue], wanted: &[&ObservedKeyValue]) -> bool {
     found.len() == wanted.len() && found.iter().zip(wanted).all(|(found, want)| found == *want)
 }
 
 /// Checks one answer: its conditions and reads against the state before it, its writes against
 /// the changes of its revision.
-fn one(op: &Op, log: &Log) -> Option<String> {
+fn one(op: &Op, log: &EventLog) -> Option<String> {
     let answer = op.answer.as_ref()?;
-    let changed = op.changed();
-    if answer.revision > log.last() {
+    let changed = op.has_written();
+    if answer.revision > log.last_revision() {
         return Some(format!(
             "{} in the answer to {op:?}: later than all",
             answer.revision
         ));
     }
     let before = answer.revision - i64::from(changed);
-    let hold = |when: &When| when.holds(log.pair(when.key(), before));
+    let hold = |when: &TxnCondition| when.holds(log.get_at(when.key(), before));
     if op.when.iter().all(hold) != answer.succeeded {
         return Some(format!("the conditions were not so at {before}: {op:?}"));
     }
     let mut writes = HashMap::new();
-    for (step, outcome) in op.ran()? {
+    for (step, outcome) in op.executed_steps()? {
         let (wanted, found) = match (step, outcome) {
-            (Step::Get(key), Outcome::Got(found)) => {
-                (log.pair(key, before).into_iter().collect(), found)
+            (TxnStep::Get(key), TxnStepResult::Got(found)) => {
+                (log.get_at(key, before).into_iter().collect(), found)
             }
-            (Step::Prefix(prefix), Outcome::Got(found)) => (log.pairs(prefix, before), found),
-            (Step::Delete(key), Outcome::Deleted(found)) => {
+            (TxnStep::Prefix(prefix), TxnStepResult::Got(found)) => {
+                (log.get_prefix_at(prefix, before), found)
+            }
+            (TxnStep::Delete(key), TxnStepResult::Deleted(found)) => {
                 if !found.is_empty() {
                     writes.insert(key.as_str(), None);
                 }
-                (log.pair(key, before).into_iter().collect(), found)
+                (log.get_at(key, before).into_iter().collect(), found)
             }
-            (Step::Put(key, value, _), Outcome::Put) => {
+            (TxnStep::Put(key, value, _), TxnStepResult::Put) => {
                 writes.insert(key, Some(value));
                 continue;
             }
@@ -59,7 +61,7 @@ fn one(op: &Op, log: &Log) -> Option<String> {
             return Some(format!("at {before} there was {wanted:?}: {op:?}"));
         }
     }
-    let events = log.at(answer.revision).map(|event| {
+    let events = log.events_at(answer.revision).map(|event| {
         let value = event.now.as_ref().map(|pair| &pair.value);
         (event.key.as_str(), value)
     });
@@ -89,7 +91,7 @@ fn time(ops: &[Op]) -> Vec<String> {
                 (highest, by) = (told.revision, Some(earlier));
             }
         }
-        if answer.revision < highest + i64::from(op.changed()) {
+        if answer.revision < highest + i64::from(op.has_written()) {
             faults.push(format!("{op:?}\n  saw the past of {by:?}"));
         }
     }
@@ -97,26 +99,26 @@ fn time(ops: &[Op]) -> Vec<String> {
 }
 
 /// Checks that each change of the log was made by one operation, and each operation once.
-fn claimed(ops: &[Op], log: &Log, complete: &[&str]) -> Vec<String> {
+fn claimed(ops: &[Op], log: &EventLog, complete: &[&str]) -> Vec<String> {
     let mut faults = Vec::new();
     let (mut made, mut written) = (HashMap::new(), HashSet::new());
-    for op in ops.iter().filter(|op| op.changed()) {
+    for op in ops.iter().filter(|op| op.has_written()) {
         if let Some(other) = made.insert(op.answer.as_ref().map_or(0, |a| a.revision), op) {
             faults.push(format!("one revision for two: {op:?}\n  and {other:?}"));
         }
     }
     let unknown = ops.iter().filter(|op| op.answer.is_none());
-    let steps: HashSet<&Step> = unknown.flat_map(|op| &op.then).collect();
+    let steps: HashSet<&TxnStep> = unknown.flat_map(|op| &op.then).collect();
     let mine = |event: &&Event| complete.iter().any(|prefix| event.key.starts_with(prefix));
-    for event in log.events("").filter(mine) {
+    for event in log.events_with_prefix("").filter(mine) {
         if let Some(now) = &event.now
             && !written.insert((&event.key, &now.value))
         {
             faults.push(format!("written twice: {event:?}"));
         }
         let step = match &event.now {
-            Some(now) => Step::Put(event.key.clone(), now.value.clone(), now.lease),
-            None => Step::Delete(event.key.clone()),
+            Some(now) => TxnStep::Put(event.key.clone(), now.value.clone(), now.lease),
+            None => TxnStep::Delete(event.key.clone()),
         };
         let by_known = made.get(&event.revision);
         if !by_known.is_some_and(|op| op.then.contains(&step)) && !steps.contains(&step) {
@@ -129,26 +131,29 @@ fn claimed(ops: &[Op], log: &Log, complete: &[&str]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::check::log::of;
-    use crate::check::sample::{at, changed, get, gone, made, put, swap, unknown};
-    use crate::history::{Event, Op, Outcome, Step};
+    use crate::check::log::log_from_events;
+    use crate::check::sample::{
+        compare_and_swap_op, create_event, delete_event, get_op, put_op, unanswered_op,
+        update_event, with_times,
+    };
+    use crate::history::{Event, Op, TxnStep, TxnStepResult};
 
     fn faults(ops: &[Op], events: &[Event]) -> Vec<String> {
-        check(ops, &of(events), &["r/"])
+        check(ops, &log_from_events(events), &["r/"])
     }
 
     fn right() -> (Vec<Op>, Vec<Event>) {
         let ops = vec![
-            at(1, 2, put("r/a", "1", 2)),
-            at(3, 9, swap("r/a", Some("1"), "2", 3)),
-            at(4, 5, get("r/a", Some(("1", 2)), 2)),
-            unknown(6, vec![Step::Delete("r/a".into())]),
-            at(10, 11, get("r/a", None, 4)),
+            with_times(1, 2, put_op("r/a", "1", 2)),
+            with_times(3, 9, compare_and_swap_op("r/a", Some("1"), "2", 3)),
+            with_times(4, 5, get_op("r/a", Some(("1", 2)), 2)),
+            unanswered_op(6, vec![TxnStep::Delete("r/a".into())]),
+            with_times(10, 11, get_op("r/a", None, 4)),
         ];
         let events = vec![
-            made("r/a", "1", 2),
-            changed("r/a", "2", 3, 2, 2),
-            gone("r/a", 4),
+            create_event("r/a", "1", 2),
+            update_event("r/a", "2", 3, 2, 2),
+            delete_event("r/a", 4),
         ];
         (ops, events)
     }
@@ -164,8 +169,8 @@ mod tests {
         let (ops, events) = right();
         let faults = faults(&ops[..2], &events[..1]);
         assert!(faults[0].contains("later than all"), "{faults:?}");
-        let other = [made("r/a", "1", 2), made("s", "x", 3)];
-        let faults = check(&ops[..2], &of(&other), &["r/"]);
+        let other = [create_event("r/a", "1", 2), create_event("s", "x", 3)];
+        let faults = check(&ops[..2], &log_from_events(&other), &["r/"]);
         assert!(faults[0].contains("not in the log"), "{faults:?}");
     }
 
@@ -179,15 +184,18 @@ mod tests {
 
     #[test]
     fn a_write_that_was_done_twice_is_found() {
-        let ops = [at(1, 2, put("r/a", "1", 2))];
-        let events = [made("r/a", "1", 2), changed("r/a", "1", 3, 2, 2)];
+        let ops = [with_times(1, 2, put_op("r/a", "1", 2))];
+        let events = [
+            create_event("r/a", "1", 2),
+            update_event("r/a", "1", 3, 2, 2),
+        ];
         assert!(faults(&ops, &events).iter().any(|f| f.contains("twice")));
     }
 
     #[test]
     fn a_read_of_the_past_is_found() {
         let (mut ops, events) = right();
-        ops.push(at(12, 13, get("r/a", Some(("1", 2)), 2)));
+        ops.push(with_times(12, 13, get_op("r/a", Some(("1", 2)), 2)));
         assert_eq!(faults(&ops, &events).len(), 1);
         ops.last_mut().unwrap().stale = true;
         assert_eq!(faults(&ops, &events), [""; 0]);
@@ -199,7 +207,7 @@ mod tests {
         let Some(answer) = &mut ops[2].answer else {
             unreachable!()
         };
-        let Outcome::Got(found) = &mut answer.outcomes[0] else {
+        let TxnStepResult::Got(found) = &mut answer.outcomes[0] else {
             unreachable!()
         };
         found[0].version = 2;
@@ -209,14 +217,17 @@ mod tests {
     #[test]
     fn a_swap_of_what_was_not_there_is_found() {
         let (mut ops, events) = right();
-        ops[1] = at(3, 9, swap("r/a", None, "2", 3));
+        ops[1] = with_times(3, 9, compare_and_swap_op("r/a", None, "2", 3));
         assert_eq!(faults(&ops, &events).len(), 1);
     }
 
     #[test]
     fn one_revision_for_two_writes_is_found() {
-        let ops = [at(1, 2, put("r/a", "1", 2)), at(1, 2, put("r/b", "2", 2))];
-        let events = [made("r/a", "1", 2), made("r/b", "2", 2)];
+        let ops = [
+            with_times(1, 2, put_op("r/a", "1", 2)),
+            with_times(1, 2, put_op("r/b", "2", 2)),
+        ];
+        let events = [create_event("r/a", "1", 2), create_event("r/b", "2", 2)];
         let faults = faults(&ops, &events);
         assert!(
             faults.iter().any(|fault| fault.contains("one revision")),

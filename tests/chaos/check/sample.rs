@@ -1,10 +1,12 @@
 //! Operations for the checkers' own tests.
 
-use crate::history::{Answer, Event, Op, Outcome, Pair, Step, Time, When};
+use crate::history::{
+    Event, ObservedKeyValue, ObservedResponse, Op, RunNanos, TxnCondition, TxnStep, TxnStepResult,
+};
 
 /// A key that was put once.
-pub fn pair(key: &str, value: &str, revision: i64) -> Pair {
-    Pair {
+pub fn key_value(key: &str, value: &str, revision: i64) -> ObservedKeyValue {
+    ObservedKeyValue {
         key: key.into(),
         value: value.into(),
         create: revision,
@@ -15,17 +17,17 @@ pub fn pair(key: &str, value: &str, revision: i64) -> Pair {
 }
 
 /// A put event of a new key.
-pub fn made(key: &str, value: &str, revision: i64) -> Event {
+pub fn create_event(key: &str, value: &str, revision: i64) -> Event {
     Event {
         revision,
         key: key.into(),
-        now: Some(pair(key, value, revision)),
+        now: Some(key_value(key, value, revision)),
     }
 }
 
 /// A put event of a key that was put before.
-pub fn changed(key: &str, value: &str, revision: i64, create: i64, version: i64) -> Event {
-    let mut event = made(key, value, revision);
+pub fn update_event(key: &str, value: &str, revision: i64, create: i64, version: i64) -> Event {
+    let mut event = create_event(key, value, revision);
     if let Some(now) = &mut event.now {
         (now.create, now.version) = (create, version);
     }
@@ -33,7 +35,7 @@ pub fn changed(key: &str, value: &str, revision: i64, create: i64, version: i64)
 }
 
 /// A delete event.
-pub fn gone(key: &str, revision: i64) -> Event {
+pub fn delete_event(key: &str, revision: i64) -> Event {
     Event {
         revision,
         key: key.into(),
@@ -42,7 +44,7 @@ pub fn gone(key: &str, revision: i64) -> Event {
 }
 
 /// Gives an operation its time.
-pub fn at(call: Time, back: Time, op: Op) -> Op {
+pub fn with_times(call: RunNanos, back: RunNanos, op: Op) -> Op {
     Op {
         call,
         back: Some(back),
@@ -50,8 +52,8 @@ pub fn at(call: Time, back: Time, op: Op) -> Op {
     }
 }
 
-fn answered(steps: Vec<Step>, revision: i64, outcomes: Vec<Outcome>) -> Op {
-    let answer = Answer {
+fn answered(steps: Vec<TxnStep>, revision: i64, outcomes: Vec<TxnStepResult>) -> Op {
+    let answer = ObservedResponse {
         revision,
         succeeded: true,
         outcomes,
@@ -63,7 +65,7 @@ fn answered(steps: Vec<Step>, revision: i64, outcomes: Vec<Outcome>) -> Op {
 }
 
 /// An operation whose outcome is not known.
-pub fn unknown(call: Time, steps: Vec<Step>) -> Op {
+pub fn unanswered_op(call: RunNanos, steps: Vec<TxnStep>) -> Op {
     Op {
         call,
         ..Op::new(0, steps)
@@ -71,22 +73,22 @@ pub fn unknown(call: Time, steps: Vec<Step>) -> Op {
 }
 
 /// A put that was answered.
-pub fn put(key: &str, value: &str, revision: i64) -> Op {
-    let step = Step::Put(key.into(), value.into(), 0);
-    answered(vec![step], revision, vec![Outcome::Put])
+pub fn put_op(key: &str, value: &str, revision: i64) -> Op {
+    let step = TxnStep::Put(key.into(), value.into(), 0);
+    answered(vec![step], revision, vec![TxnStepResult::Put])
 }
 
 /// A get that found a key as it was created at a revision, or nothing.
-pub fn get(key: &str, found: Option<(&str, i64)>, revision: i64) -> Op {
-    let found = found.map(|(value, created)| pair(key, value, created));
-    let outcome = Outcome::Got(found.into_iter().collect());
-    answered(vec![Step::Get(key.into())], revision, vec![outcome])
+pub fn get_op(key: &str, found: Option<(&str, i64)>, revision: i64) -> Op {
+    let found = found.map(|(value, created)| key_value(key, value, created));
+    let outcome = TxnStepResult::Got(found.into_iter().collect());
+    answered(vec![TxnStep::Get(key.into())], revision, vec![outcome])
 }
 
 /// A compare-and-swap that succeeded.
-pub fn swap(key: &str, from: Option<&str>, to: &str, revision: i64) -> Op {
+pub fn compare_and_swap_op(key: &str, from: Option<&str>, to: &str, revision: i64) -> Op {
     Op {
-        when: vec![When::Value(key.into(), from.map(Into::into))],
-        ..put(key, to, revision)
+        when: vec![TxnCondition::Value(key.into(), from.map(Into::into))],
+        ..put_op(key, to, revision)
     }
 }

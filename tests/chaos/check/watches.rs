@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 
-use super::log::Log;
-use crate::history::{Event, Pair, Revision, Watched};
+use super::log::EventLog;
+use crate::history::{Event, ObservedKeyValue, Revision, WatchHistory};
 
 /// Checks one watcher against the log; gives what is wrong.
-pub fn check(watched: &Watched, log: &Log) -> Vec<String> {
+pub fn check(watched: &WatchHistory, log: &EventLog) -> Vec<String> {
     let mut faults = order(watched);
     if faults.is_empty() {
         faults.extend(missing(watched, log));
@@ -19,7 +19,7 @@ pub fn check(watched: &Watched, log: &Log) -> Vec<String> {
 }
 
 /// Checks the order, and that nothing comes twice or after it was said to be over.
-fn order(watched: &Watched) -> Vec<String> {
+fn order(watched: &WatchHistory) -> Vec<String> {
     let mut faults = Vec::new();
     let mut over: Revision = watched.from - 1;
     for batch in &watched.batches {
@@ -52,12 +52,12 @@ fn order(watched: &Watched) -> Vec<String> {
 }
 
 /// Checks that what it was told is what the log has for it.
-fn missing(watched: &Watched, log: &Log) -> Option<String> {
+fn missing(watched: &WatchHistory, log: &EventLog) -> Option<String> {
     let in_gap = |revision| {
         let mut gaps = watched.gaps.iter();
         gaps.any(|(first, last)| (*first..=*last).contains(&revision))
     };
-    let wanted = log.events(&watched.prefix);
+    let wanted = log.events_with_prefix(&watched.prefix);
     let mut wanted = wanted.filter(|e| e.revision >= watched.from && !in_gap(e.revision));
     let mut told = watched.batches.iter().flat_map(|batch| &batch.events);
     loop {
@@ -70,13 +70,13 @@ fn missing(watched: &Watched, log: &Log) -> Option<String> {
 }
 
 /// Checks what it was told about the state before.
-fn before(watched: &Watched, log: &Log) -> Option<String> {
+fn before(watched: &WatchHistory, log: &EventLog) -> Option<String> {
     for batch in &watched.batches {
         let Some(before) = &batch.before else {
             continue;
         };
         for (event, before) in batch.events.iter().zip(before) {
-            let wanted: Option<&Pair> = log.pair(&event.key, event.revision - 1);
+            let wanted: Option<&ObservedKeyValue> = log.get_at(&event.key, event.revision - 1);
             if before.as_ref() != wanted {
                 let event: &Event = event;
                 return Some(format!(
@@ -91,29 +91,33 @@ fn before(watched: &Watched, log: &Log) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::check::log::{of, watched};
-    use crate::check::sample::{changed, gone, made, pair};
-    use crate::history::{Batch, Event};
+    use crate::check::log::{log_from_events, sample_watch_history};
+    use crate::check::sample::{create_event, delete_event, key_value, update_event};
+    use crate::history::{Event, ObservedWatchResponse};
 
     fn events() -> Vec<Event> {
         vec![
-            made("a", "1", 2),
-            made("b", "2", 3),
-            changed("a", "3", 4, 2, 2),
-            gone("b", 5),
+            create_event("a", "1", 2),
+            create_event("b", "2", 3),
+            update_event("a", "3", 4, 2, 2),
+            delete_event("b", 5),
         ]
     }
 
     fn faults(told: &[Event]) -> usize {
-        check(&watched("w", "", told), &of(&events())).len()
+        check(
+            &sample_watch_history("w", "", told),
+            &log_from_events(&events()),
+        )
+        .len()
     }
 
     #[test]
     fn what_is_right_passes() {
         assert_eq!(faults(&events()), 0);
         let a: Vec<_> = events().into_iter().filter(|e| e.key == "a").collect();
-        let log = of(&events());
-        assert_eq!(check(&watched("w", "a", &a), &log), [""; 0]);
+        let log = log_from_events(&events());
+        assert_eq!(check(&sample_watch_history("w", "a", &a), &log), [""; 0]);
     }
 
     #[test]
@@ -143,41 +147,48 @@ mod tests {
 
     #[test]
     fn what_comes_after_it_was_over_is_found() {
-        let mut late = watched("w", "", &events());
-        let over = Batch {
+        let mut late = sample_watch_history("w", "", &events());
+        let over = ObservedWatchResponse {
             events: Vec::new(),
             revision: 4,
             ..late.batches[0].clone()
         };
         late.batches.insert(2, over);
-        assert_eq!(check(&late, &of(&events())).len(), 1);
+        assert_eq!(check(&late, &log_from_events(&events())).len(), 1);
     }
 
     #[test]
     fn a_revision_in_two_parts_is_found() {
-        let both = [made("a", "1", 2), made("b", "2", 2)];
-        assert_eq!(check(&watched("w", "", &both), &of(&both)).len(), 1);
+        let both = [create_event("a", "1", 2), create_event("b", "2", 2)];
+        assert_eq!(
+            check(
+                &sample_watch_history("w", "", &both),
+                &log_from_events(&both)
+            )
+            .len(),
+            1
+        );
     }
 
     #[test]
     fn a_gap_is_left_out_and_no_more() {
         let mut told = events();
         told.drain(..2);
-        let mut gap = watched("w", "", &told);
+        let mut gap = sample_watch_history("w", "", &told);
         gap.gaps = vec![(1, 3)];
-        assert_eq!(check(&gap, &of(&events())), [""; 0]);
+        assert_eq!(check(&gap, &log_from_events(&events())), [""; 0]);
         gap.gaps = vec![(1, 2)];
-        assert_eq!(check(&gap, &of(&events())).len(), 1);
+        assert_eq!(check(&gap, &log_from_events(&events())).len(), 1);
     }
 
     #[test]
     fn another_state_before_is_found() {
-        let mut told = watched("w", "", &events());
-        told.batches[2].before = Some(vec![Some(pair("a", "1", 2))]);
-        assert_eq!(check(&told, &of(&events())), [""; 0]);
-        told.batches[2].before = Some(vec![Some(pair("a", "0", 2))]);
-        assert_eq!(check(&told, &of(&events())).len(), 1);
+        let mut told = sample_watch_history("w", "", &events());
+        told.batches[2].before = Some(vec![Some(key_value("a", "1", 2))]);
+        assert_eq!(check(&told, &log_from_events(&events())), [""; 0]);
+        told.batches[2].before = Some(vec![Some(key_value("a", "0", 2))]);
+        assert_eq!(check(&told, &log_from_events(&events())).len(), 1);
         told.batches[2].before = Some(vec![None]);
-        assert_eq!(check(&told, &of(&events())).len(), 1);
+        assert_eq!(check(&told, &log_from_events(&events())).len(), 1);
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use netpipe::registry::Registry;
 use netpipe::spec::NetworkName;
-use netpipe_store::etcd::{Access, EtcdKv};
+use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 
-use super::Stage;
-use crate::history::Claim;
+use super::SharedRunState;
+use crate::history::ReservationAttempt;
 
 /// How many addresses the clients fight about.
 const ADDRESSES: u8 = 6;
@@ -19,13 +19,13 @@ const ADDRESSES: u8 = 6;
 const MARK: &str = "/netpipe/v1/mark/chaos";
 
 /// Runs until the end; waits, so on a thread of its own.
-pub fn run(stage: &Arc<Stage>, client: usize) {
+pub fn run(stage: &Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let network: NetworkName = "chaos".parse().unwrap();
     let mut number = 0;
     let mut members = stage.urls.clone();
     members.rotate_left(client % stage.urls.len());
-    let access = Access::parse(&members.join(",")).unwrap();
+    let access = KvClientConfig::parse_endpoints(&members.join(",")).unwrap();
     let Some(store) = open(stage, &access) else {
         return;
     };
@@ -33,7 +33,7 @@ pub fn run(stage: &Arc<Stage>, client: usize) {
     while !stage.is_over() {
         number += 1;
         let ip = IpAddr::from(Ipv4Addr::new(10, 9, 0, 1 + rng.u8(0..ADDRESSES)));
-        let mut claim = Claim {
+        let mut claim = ReservationAttempt {
             address: ip.to_string(),
             note: format!("{client}-{number}"),
             refused: false,
@@ -57,10 +57,10 @@ pub fn run(stage: &Arc<Stage>, client: usize) {
 }
 
 /// Connects, as soon as a member answers.
-fn open(stage: &Stage, access: &Access) -> Option<EtcdKv> {
+fn open(stage: &SharedRunState, access: &KvClientConfig) -> Option<EtcdKv> {
     while !stage.is_over() {
         if let Ok(store) = EtcdKv::open(access) {
-            return Some(store.marked(MARK));
+            return Some(store.with_marker_key(MARK));
         }
     }
     None

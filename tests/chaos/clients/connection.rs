@@ -10,8 +10,10 @@ use pb::kv_client::KvClient;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-use super::Stage;
-use crate::history::{Answer, Op, Outcome, Pair, Step, When};
+use super::SharedRunState;
+use crate::history::{
+    ObservedKeyValue, ObservedResponse, Op, TxnCondition, TxnStep, TxnStepResult,
+};
 
 /// How long a request may take.
 const LONGEST: Duration = Duration::from_secs(3);
@@ -25,7 +27,7 @@ pub struct Connection {
 }
 
 /// A channel to a server that need not be there yet.
-pub fn channel(url: &str) -> Channel {
+pub fn lazy_channel(url: &str) -> Channel {
     let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
     endpoint
         .connect_timeout(Duration::from_millis(700))
@@ -36,12 +38,12 @@ pub fn channel(url: &str) -> Channel {
 
 impl Connection {
     /// To the member of that number, at first.
-    pub fn new(stage: &Stage, member: usize) -> Self {
+    pub fn new(stage: &SharedRunState, member: usize) -> Self {
         let member = member % stage.urls.len();
         Self {
             urls: stage.urls.clone(),
             member,
-            channel: channel(&stage.urls[member]),
+            channel: lazy_channel(&stage.urls[member]),
         }
     }
 
@@ -51,13 +53,17 @@ impl Connection {
     }
 
     /// Goes on to the next member.
-    pub fn next(&mut self) {
+    pub fn switch_to_next_member(&mut self) {
         self.member = (self.member + 1) % self.urls.len();
-        self.channel = channel(&self.urls[self.member]);
+        self.channel = lazy_channel(&self.urls[self.member]);
     }
 
     /// Does one operation, notes it, and gives the answer if there was one.
-    pub async fn run(&mut self, stage: &Stage, mut op: Op) -> Option<Answer> {
+    pub async fn run_and_record(
+        &mut self,
+        stage: &SharedRunState,
+        mut op: Op,
+    ) -> Option<ObservedResponse> {
         op.call = stage.now();
         let answer = tokio::time::timeout(LONGEST, ask(self.channel(), &op)).await;
         match answer {
@@ -65,7 +71,7 @@ impl Connection {
                 op.back = Some(stage.now());
                 op.answer = Some(answer);
             }
-            _ => self.next(),
+            _ => self.switch_to_next_member(),
         }
         let answer = op.answer.clone();
         stage.history().ops.push(op);
@@ -77,9 +83,9 @@ impl Connection {
 }
 
 /// Asks for an operation: by the call that is made for it, where there is one.
-async fn ask(channel: Channel, op: &Op) -> Result<Answer, tonic::Status> {
+async fn ask(channel: Channel, op: &Op) -> Result<ObservedResponse, tonic::Status> {
     let mut client = KvClient::new(channel);
-    let alone = |header: Option<pb::ResponseHeader>, outcome| Answer {
+    let alone = |header: Option<pb::ResponseHeader>, outcome| ObservedResponse {
         revision: header.map_or(0, |header| header.revision),
         succeeded: true,
         outcomes: vec![outcome],
@@ -92,17 +98,17 @@ async fn ask(channel: Channel, op: &Op) -> Result<Answer, tonic::Status> {
             }
             Request::RequestPut(request) => {
                 let put = client.put(request).await?.into_inner();
-                alone(put.header, Outcome::Put)
+                alone(put.header, TxnStepResult::Put)
             }
             Request::RequestDeleteRange(request) => {
                 let gone = client.delete_range(request).await?.into_inner();
-                let pairs = gone.prev_kvs.iter().map(pair).collect();
-                alone(gone.header, Outcome::Deleted(pairs))
+                let pairs = gone.prev_kvs.iter().map(key_value_from_proto).collect();
+                alone(gone.header, TxnStepResult::Deleted(pairs))
             }
             Request::RequestTxn(_) => unreachable!("no step is a transaction"),
         });
     }
-    let ops = |steps: &[Step]| {
+    let ops = |steps: &[TxnStep]| {
         let request = |step| pb::RequestOp {
             request: Some(request(step, op.stale)),
         };
@@ -115,30 +121,30 @@ async fn ask(channel: Channel, op: &Op) -> Result<Answer, tonic::Status> {
     };
     let done = client.txn(txn).await?.into_inner();
     let outcomes = done.responses.into_iter();
-    Ok(Answer {
+    Ok(ObservedResponse {
         revision: done.header.map_or(0, |header| header.revision),
         succeeded: done.succeeded,
         outcomes: outcomes.map(outcome).collect(),
     })
 }
 
-fn outcome(response: pb::ResponseOp) -> Outcome {
+fn outcome(response: pb::ResponseOp) -> TxnStepResult {
     match response.response {
         Some(Response::ResponseRange(got)) => found(&got.kvs),
         Some(Response::ResponseDeleteRange(gone)) => {
-            Outcome::Deleted(gone.prev_kvs.iter().map(pair).collect())
+            TxnStepResult::Deleted(gone.prev_kvs.iter().map(key_value_from_proto).collect())
         }
-        _ => Outcome::Put,
+        _ => TxnStepResult::Put,
     }
 }
 
-fn found(kvs: &[mvccpb::KeyValue]) -> Outcome {
-    Outcome::Got(kvs.iter().map(pair).collect())
+fn found(kvs: &[mvccpb::KeyValue]) -> TxnStepResult {
+    TxnStepResult::Got(kvs.iter().map(key_value_from_proto).collect())
 }
 
 /// A pair as the history has it.
-pub fn pair(kv: &mvccpb::KeyValue) -> Pair {
-    Pair {
+pub fn key_value_from_proto(kv: &mvccpb::KeyValue) -> ObservedKeyValue {
+    ObservedKeyValue {
         key: String::from_utf8_lossy(&kv.key).into_owned(),
         value: String::from_utf8_lossy(&kv.value).into_owned(),
         create: kv.create_revision,
@@ -148,7 +154,7 @@ pub fn pair(kv: &mvccpb::KeyValue) -> Pair {
     }
 }
 
-fn request(step: &Step, stale: bool) -> Request {
+fn request(step: &TxnStep, stale: bool) -> Request {
     let range = |key: &str, range_end| {
         Request::RequestRange(pb::RangeRequest {
             key: key.into(),
@@ -158,15 +164,17 @@ fn request(step: &Step, stale: bool) -> Request {
         })
     };
     match step {
-        Step::Get(key) => range(key, Vec::new()),
-        Step::Prefix(prefix) => range(prefix, netpipe_store::prefix_end(prefix.as_bytes())),
-        Step::Put(key, value, lease) => Request::RequestPut(pb::PutRequest {
+        TxnStep::Get(key) => range(key, Vec::new()),
+        TxnStep::Prefix(prefix) => {
+            range(prefix, netpipe_store::prefix_range_end(prefix.as_bytes()))
+        }
+        TxnStep::Put(key, value, lease) => Request::RequestPut(pb::PutRequest {
             key: key.as_str().into(),
             value: value.as_str().into(),
             lease: *lease,
             ..Default::default()
         }),
-        Step::Delete(key) => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+        TxnStep::Delete(key) => Request::RequestDeleteRange(pb::DeleteRangeRequest {
             key: key.as_str().into(),
             prev_kv: true,
             ..Default::default()
@@ -174,15 +182,15 @@ fn request(step: &Step, stale: bool) -> Request {
     }
 }
 
-fn compare(when: &When) -> pb::Compare {
+fn compare(when: &TxnCondition) -> pb::Compare {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let (target, union) = match when {
-        When::Value(_, Some(value)) => (
+        TxnCondition::Value(_, Some(value)) => (
             CompareTarget::Value,
             TargetUnion::Value(value.as_str().into()),
         ),
-        When::Value(_, None) => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
-        When::Created(_, revision) => (
+        TxnCondition::Value(_, None) => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
+        TxnCondition::Created(_, revision) => (
             CompareTarget::Create,
             TargetUnion::CreateRevision(*revision),
         ),

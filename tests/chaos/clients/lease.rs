@@ -8,8 +8,8 @@ use pb::lease_client::LeaseClient;
 use tonic::transport::Channel;
 
 use super::connection::Connection;
-use super::{Stage, pause};
-use crate::history::{Leased, Op, Step};
+use super::{SharedRunState, sleep_random};
+use crate::history::{LeaseHistory, Op, TxnStep};
 
 /// How long a request may take.
 const LONGEST: Duration = Duration::from_secs(3);
@@ -44,7 +44,7 @@ pub async fn revoke(channel: Channel, id: i64) -> bool {
 }
 
 /// Runs until the end.
-pub async fn run(stage: Arc<Stage>, client: usize) {
+pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let mut connection = Connection::new(&stage, client);
     let mut number = 0;
@@ -52,26 +52,29 @@ pub async fn run(stage: Arc<Stage>, client: usize) {
         number += 1;
         let asked = stage.now();
         let Some((id, ttl)) = grant(connection.channel(), rng.i64(2..5)).await else {
-            connection.next();
-            pause(&mut rng, 100).await;
+            connection.switch_to_next_member();
+            sleep_random(&mut rng, 100).await;
             continue;
         };
         let key = format!("lease/{client}-{number}");
-        let mut lease = Leased {
+        let mut lease = LeaseHistory {
             key: key.clone(),
             renewed: asked,
             ttl,
             revoked: None,
         };
-        let put = Op::new(client, vec![Step::Put(key, stage.value(), id)]);
-        connection.run(&stage, put).await;
+        let put = Op::new(
+            client,
+            vec![TxnStep::Put(key, stage.next_unique_value(), id)],
+        );
+        connection.run_and_record(&stage, put).await;
         for _ in 0..rng.u8(0..4) {
-            pause(&mut rng, 900).await;
+            sleep_random(&mut rng, 900).await;
             let asked = stage.now();
             match renew(connection.channel(), id).await {
                 Some(ttl @ 1..) => (lease.renewed, lease.ttl) = (asked, ttl),
                 Some(_) => break,
-                None => connection.next(),
+                None => connection.switch_to_next_member(),
             }
         }
         if rng.u8(0..3) == 0 {
@@ -79,6 +82,6 @@ pub async fn run(stage: Arc<Stage>, client: usize) {
             revoke(connection.channel(), id).await;
         }
         stage.history().leases.push(lease);
-        pause(&mut rng, 200).await;
+        sleep_random(&mut rng, 200).await;
     }
 }

@@ -9,15 +9,15 @@ use netpipe_store::proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::connection::Connection;
 use super::lease::{grant, renew, revoke};
-use super::{Stage, pause};
-use crate::history::{Hold, Op, Outcome, Step, Time, When};
+use super::{SharedRunState, sleep_random};
+use crate::history::{LockHold, Op, RunNanos, TxnCondition, TxnStep, TxnStepResult};
 
 /// How long to wait for a lock.
 const LONGEST: Duration = Duration::from_secs(6);
-const SECOND: Time = 1_000_000_000;
+const SECOND: RunNanos = 1_000_000_000;
 
 /// Runs until the end.
-pub async fn run(stage: Arc<Stage>, client: usize) {
+pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let mut connection = Connection::new(&stage, client);
     while !stage.is_over() {
@@ -26,16 +26,16 @@ pub async fn run(stage: Arc<Stage>, client: usize) {
             .await
             .is_none()
         {
-            connection.next();
-            pause(&mut rng, 100).await;
+            connection.switch_to_next_member();
+            sleep_random(&mut rng, 100).await;
         }
-        pause(&mut rng, 100).await;
+        sleep_random(&mut rng, 100).await;
     }
 }
 
 /// Takes the lock once.
 async fn once(
-    stage: &Stage,
+    stage: &SharedRunState,
     client: usize,
     rng: &mut fastrand::Rng,
     connection: &mut Connection,
@@ -65,11 +65,11 @@ async fn once(
     let created = created(stage, client, connection, &key).await;
     for _ in 0..rng.u8(1..5) {
         guarded(stage, client, connection, name, &key, created).await;
-        pause(rng, 60).await;
+        sleep_random(rng, 60).await;
     }
-    let ends = renewed + SECOND * Time::try_from(ttl).unwrap_or(0);
+    let ends = renewed + SECOND * RunNanos::try_from(ttl).unwrap_or(0);
     let until = stage.now().min(ends);
-    stage.history().holds.push(Hold {
+    stage.history().holds.push(LockHold {
         client,
         name: name.into(),
         key: key.clone(),
@@ -92,22 +92,22 @@ async fn once(
 
 /// The revision that the client's place in the queue is from.
 async fn created(
-    stage: &Stage,
+    stage: &SharedRunState,
     client: usize,
     connection: &mut Connection,
     key: &str,
 ) -> Option<i64> {
-    let look = Op::new(client, vec![Step::Get(key.into())]);
-    let answer = connection.run(stage, look).await?;
+    let look = Op::new(client, vec![TxnStep::Get(key.into())]);
+    let answer = connection.run_and_record(stage, look).await?;
     match answer.outcomes.first()? {
-        Outcome::Got(pairs) => Some(pairs.first()?.create),
+        TxnStepResult::Got(pairs) => Some(pairs.first()?.create),
         _ => None,
     }
 }
 
 /// Writes what the lock guards, as long as the client's place is there.
 async fn guarded(
-    stage: &Stage,
+    stage: &SharedRunState,
     client: usize,
     connection: &mut Connection,
     name: &str,
@@ -115,10 +115,10 @@ async fn guarded(
     created: Option<i64>,
 ) {
     let Some(created) = created else { return };
-    let put = Step::Put(format!("guard/{name}"), stage.value(), 0);
+    let put = TxnStep::Put(format!("guard/{name}"), stage.next_unique_value(), 0);
     let op = Op {
-        when: vec![When::Created(key.into(), created)],
+        when: vec![TxnCondition::Created(key.into(), created)],
         ..Op::new(client, vec![put])
     };
-    connection.run(stage, op).await;
+    connection.run_and_record(stage, op).await;
 }

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use crate::history::{History, Time};
+use crate::history::{History, RunNanos};
 
 /// What all clients share.
 #[derive(Debug)]
-pub struct Stage {
+pub struct SharedRunState {
     begin: Instant,
     over: AtomicBool,
     last_value: AtomicU64,
@@ -26,7 +26,7 @@ pub struct Stage {
     pub seed: u64,
 }
 
-impl Stage {
+impl SharedRunState {
     /// A run that begins now.
     pub fn new(urls: Vec<String>, seed: u64) -> Arc<Self> {
         Arc::new(Self {
@@ -40,12 +40,12 @@ impl Stage {
     }
 
     /// The time of the run.
-    pub fn now(&self) -> Time {
-        Time::try_from(self.begin.elapsed().as_nanos()).unwrap()
+    pub fn now(&self) -> RunNanos {
+        RunNanos::try_from(self.begin.elapsed().as_nanos()).unwrap()
     }
 
     /// A value that nobody has written yet.
-    pub fn value(&self) -> String {
+    pub fn next_unique_value(&self) -> String {
         self.last_value.fetch_add(1, Ordering::Relaxed).to_string()
     }
 
@@ -60,7 +60,7 @@ impl Stage {
     }
 
     /// Tells the clients to end.
-    pub fn end(&self) {
+    pub fn stop_clients(&self) {
         self.over.store(true, Ordering::Relaxed);
     }
 
@@ -71,6 +71,6 @@ impl Stage {
 }
 
 /// Some time, as long as people and programs take between two requests.
-pub async fn pause(rng: &mut fastrand::Rng, longest: u64) {
+pub async fn sleep_random(rng: &mut fastrand::Rng, longest: u64) {
     tokio::time::sleep(Duration::from_millis(rng.u64(0..=longest))).await;
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use netpipe_store::prefix_end;
+use netpipe_store::prefix_range_end;
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::mvccpb;
 use pb::watch_client::WatchClient;
@@ -12,13 +12,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
-use super::Stage;
-use super::connection::pair;
-use crate::history::{Batch, Event, Revision, Watched};
+use super::SharedRunState;
+use super::connection::key_value_from_proto;
+use crate::history::{Event, ObservedWatchResponse, Revision, WatchHistory};
 
 /// What a watcher wants.
 #[derive(Debug, Clone)]
-pub struct Wish {
+pub struct WatcherConfig {
     /// Its name in reports.
     pub name: String,
     /// The member it begins at; it goes on to the next one if that is lost.
@@ -38,13 +38,13 @@ pub struct Wish {
 /// Watches until it was told of the revision that `last` names, once it does. What it is told is
 /// in the history at once.
 pub async fn run(
-    stage: Arc<Stage>,
-    wish: Wish,
+    stage: Arc<SharedRunState>,
+    wish: WatcherConfig,
     last: tokio::sync::watch::Receiver<Option<Revision>>,
 ) {
     let own = {
         let mut history = stage.history();
-        history.watched.push(Watched {
+        history.watched.push(WatchHistory {
             name: wish.name.clone(),
             prefix: wish.prefix.clone(),
             from: wish.from,
@@ -67,8 +67,8 @@ pub async fn run(
 
 /// Follows one connection until it breaks, or until all was told.
 async fn follow(
-    stage: &Stage,
-    wish: &Wish,
+    stage: &SharedRunState,
+    wish: &WatcherConfig,
     url: &str,
     own: usize,
     next: &mut Revision,
@@ -87,7 +87,7 @@ async fn follow(
             "" => vec![0],
             prefix => prefix.into(),
         },
-        range_end: prefix_end(wish.prefix.as_bytes()),
+        range_end: prefix_range_end(wish.prefix.as_bytes()),
         start_revision: *next,
         prev_kv: wish.before,
         ..Default::default()
@@ -135,14 +135,18 @@ fn request(union: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-fn batch(stage: &Stage, wish: &Wish, answer: pb::WatchResponse) -> Batch {
+fn batch(
+    stage: &SharedRunState,
+    wish: &WatcherConfig,
+    answer: pb::WatchResponse,
+) -> ObservedWatchResponse {
     let mut before = wish.before.then(Vec::new);
     let events = answer.events.into_iter().map(|event| {
         if let Some(before) = &mut before {
-            before.push(event.prev_kv.as_ref().map(pair));
+            before.push(event.prev_kv.as_ref().map(key_value_from_proto));
         }
         let deleted = event.r#type() == mvccpb::event::EventType::Delete;
-        let now = pair(&event.kv.unwrap_or_default());
+        let now = key_value_from_proto(&event.kv.unwrap_or_default());
         Event {
             revision: now.modified,
             key: now.key.clone(),
@@ -150,7 +154,7 @@ fn batch(stage: &Stage, wish: &Wish, answer: pb::WatchResponse) -> Batch {
         }
     });
     let events = events.collect();
-    Batch {
+    ObservedWatchResponse {
         at: stage.now(),
         revision: answer.header.map_or(0, |header| header.revision),
         events,

@@ -13,7 +13,7 @@ const LONGEST: Duration = Duration::from_secs(3);
 
 /// One member's word.
 #[derive(Debug)]
-pub struct Admin {
+pub struct AdminClient {
     channel: Channel,
 }
 
@@ -29,7 +29,7 @@ async fn within<T>(
     }
 }
 
-impl Admin {
+impl AdminClient {
     /// Of the member with that URL.
     pub fn new(url: &str) -> Self {
         let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
@@ -48,7 +48,7 @@ impl Admin {
     }
 
     /// Whether it can read the newest state.
-    pub async fn answers(&self) -> bool {
+    pub async fn can_read(&self) -> bool {
         let request = pb::RangeRequest {
             key: b"r/".to_vec(),
             ..Default::default()
@@ -58,7 +58,7 @@ impl Admin {
     }
 
     /// Its own id, and that of the leader it knows.
-    pub async fn leader(&self) -> Option<(u64, u64)> {
+    pub async fn own_and_leader_ids(&self) -> Option<(u64, u64)> {
         let status = within(self.maintenance().status(pb::StatusRequest {})).await;
         let status = status.ok()?;
         Some((status.header?.member_id, status.leader))
@@ -71,7 +71,7 @@ impl Admin {
     }
 
     /// Takes a member out.
-    pub async fn remove(&self, id: u64) -> Answer<()> {
+    pub async fn remove_member(&self, id: u64) -> Answer<()> {
         let request = pb::MemberRemoveRequest { id };
         within(self.cluster().member_remove(request))
             .await
@@ -122,7 +122,7 @@ impl Admin {
     }
 
     /// Clears the alarm that a full disk may have raised.
-    pub async fn disarm(&self) -> Answer<()> {
+    pub async fn disarm_nospace_alarm(&self) -> Answer<()> {
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate.into(),
             member_id: 0,

@@ -9,15 +9,15 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use netpipe::sys::netns::Netns;
-use netpipe_test_support::server::{self, Program};
+use netpipe_test_support::server::{self, ServerProgram};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 
-use super::network::address;
+use super::network::member_address;
 
 /// The server that is tried.
 #[derive(Debug, Clone)]
-pub struct Server {
+pub struct ServerUnderTest {
     /// The program and its first arguments.
     pub words: Vec<String>,
     /// A library that gives a dynamic program another wall clock, if there is one.
@@ -39,22 +39,22 @@ pub struct Member {
     /// What it has to be told of the cluster when it starts: `--initial-cluster`, and whether the
     /// cluster exists.
     pub cluster: (String, bool),
-    server: Server,
+    server: ServerUnderTest,
     dir: PathBuf,
-    process: server::Server,
+    process: server::TestKvServer,
 }
 
 impl Member {
     /// A member that has not been started.
-    pub fn new(number: usize, server: &Server, dir: &Path) -> Self {
+    pub fn new(number: usize, server: &ServerUnderTest, dir: &Path) -> Self {
         let dir = dir.join(format!("member{}", number + 1));
         fs::create_dir_all(dir.join("disk")).unwrap();
         let size = format!("size={}m,mode=700", server.disk);
         let disk = dir.join("disk");
         let kind = Some("tmpfs");
         mount(kind, &disk, kind, MsFlags::empty(), Some(size.as_str())).unwrap();
-        let url = |port: u16| format!("http://{}:{port}", address(number));
-        let mut process = server::Server::new(Program::Other, &url(2379));
+        let url = |port: u16| format!("http://{}:{port}", member_address(number));
+        let mut process = server::TestKvServer::new(ServerProgram::Other, &url(2379));
         (process.peer, process.data) = (url(2380), disk.join("data"));
         process.log_file = dir.join("log");
         let member = Self {
@@ -81,12 +81,12 @@ impl Member {
     }
 
     /// Its part of `--initial-cluster`.
-    pub fn entry(&self) -> String {
+    pub fn initial_cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
     /// Where it writes what it has to say.
-    pub fn log(&self) -> PathBuf {
+    pub fn log_path(&self) -> PathBuf {
         self.process.log_file.clone()
     }
 
@@ -109,17 +109,17 @@ impl Member {
                 command.args(["--initial-cluster-state", state])
             });
         };
-        place.run(spawn).unwrap();
+        place.run_inside(spawn).unwrap();
     }
 
     /// Whether it runs; a status that it ended with by itself is told.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.process.exit_status()
     }
 
     /// Whether it was started and has not ended.
-    pub fn runs(&mut self) -> bool {
-        self.process.is_started() && self.ended().is_none()
+    pub fn is_running(&mut self) -> bool {
+        self.process.is_started() && self.exit_status().is_none()
     }
 
     /// Ends it at once (SIGKILL).
@@ -132,7 +132,7 @@ impl Member {
     pub async fn stop(&mut self) -> Option<ExitStatus> {
         self.signal(Signal::SIGTERM);
         for _ in 0..400 {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.exit_status() {
                 self.kill();
                 return Some(status);
             }
@@ -143,7 +143,7 @@ impl Member {
     }
 
     /// Stops it in its tracks, or lets it go on.
-    pub fn pause(&mut self, stopped: bool) {
+    pub fn set_paused(&mut self, stopped: bool) {
         self.signal(if stopped {
             Signal::SIGSTOP
         } else {
@@ -152,13 +152,13 @@ impl Member {
     }
 
     fn signal(&mut self, signal: Signal) {
-        if self.runs() {
-            self.process.signal(signal);
+        if self.is_running() {
+            self.process.send_signal(signal);
         }
     }
 
     /// Fills its disk to the last byte, or makes room again.
-    pub fn fill_disk(&self, full: bool) {
+    pub fn set_disk_full(&self, full: bool) {
         let path = self.dir.join("disk/filler");
         if !full {
             let _ = fs::remove_file(path);
@@ -188,12 +188,12 @@ impl Member {
     }
 
     /// Whether its wall clock can be set.
-    pub fn has_wall_clock(&self) -> bool {
+    pub fn can_set_wall_clock(&self) -> bool {
         self.server.clock.is_some()
     }
 
     /// Keeps its data, as they are, where they outlive its disk.
-    pub fn keep(&mut self) {
+    pub fn kill_and_save_data(&mut self) {
         self.kill();
         let (from, to) = (self.dir.join("disk/data"), self.dir.join("data"));
         let copied = Command::new("cp").arg("-r").arg(from).arg(to).status();
@@ -201,7 +201,7 @@ impl Member {
     }
 
     /// Forgets all it knows.
-    pub fn forget(&self) {
+    pub fn delete_data(&self) {
         let data = self.dir.join("disk/data");
         if data.exists() {
             fs::remove_dir_all(data).unwrap();
@@ -209,8 +209,8 @@ impl Member {
     }
 
     /// Forgets all it knows, and gets another name.
-    pub fn wipe(&mut self) {
-        self.forget();
+    pub fn delete_data_and_rename(&mut self) {
+        self.delete_data();
         let generation = match self.name.split_once('-') {
             Some((_, generation)) => generation.parse::<u32>().unwrap() + 1,
             None => 2,
@@ -227,7 +227,7 @@ impl Drop for Member {
 }
 
 /// How a process ended, in words.
-pub fn told(status: ExitStatus) -> String {
+pub fn format_exit_status(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("status {code}"),
         (None, Some(signal)) => format!("signal {signal}"),

@@ -11,8 +11,8 @@ mod wire;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub use admin::Admin;
-use member::{Member, Server, told};
+pub use admin::AdminClient;
+use member::{Member, ServerUnderTest, format_exit_status};
 use network::Network;
 
 /// A cluster.
@@ -26,14 +26,18 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts one with that many members, and waits until it takes writes.
-    pub async fn start(count: usize, server: &Server, dir: &Path, seed: u64) -> Self {
+    pub async fn start(count: usize, server: &ServerUnderTest, dir: &Path, seed: u64) -> Self {
         let network = Network::new(count, seed);
         let members = (0..count).map(|number| Member::new(number, server, dir));
         let mut cluster = Self {
             network,
             members: members.collect(),
         };
-        let entries: Vec<_> = cluster.members.iter().map(Member::entry).collect();
+        let entries: Vec<_> = cluster
+            .members
+            .iter()
+            .map(Member::initial_cluster_entry)
+            .collect();
         for number in 0..count {
             cluster.members[number].cluster = (entries.join(","), false);
             cluster.start_member(number);
@@ -43,7 +47,7 @@ impl Cluster {
     }
 
     /// Where the members listen for clients.
-    pub fn urls(&self) -> Vec<String> {
+    pub fn client_urls(&self) -> Vec<String> {
         self.members.iter().map(Member::client_url).collect()
     }
 
@@ -56,16 +60,16 @@ impl Cluster {
     pub async fn wait_for_all(&mut self, longest: Duration) -> Result<(), String> {
         let begin = Instant::now();
         for member in &mut self.members {
-            while !Admin::new(&member.client_url()).answers().await {
-                let (name, log) = (member.name.clone(), member.log());
+            while !AdminClient::new(&member.client_url()).can_read().await {
+                let (name, log) = (member.name.clone(), member.log_path());
                 if begin.elapsed() > longest {
                     let log = log.display();
                     return Err(format!(
                         "member {name} does not answer after {longest:?}: {log}"
                     ));
                 }
-                if let Some(status) = member.ended() {
-                    let (status, log) = (told(status), log.display());
+                if let Some(status) = member.exit_status() {
+                    let (status, log) = (format_exit_status(status), log.display());
                     return Err(format!("member {name} ended with {status}: {log}"));
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -77,7 +81,9 @@ impl Cluster {
     /// The member that leads, if one says so that can be reached.
     pub async fn leader(&self) -> Option<usize> {
         for member in &self.members {
-            if let Some((own, leader)) = Admin::new(&member.client_url()).leader().await
+            if let Some((own, leader)) = AdminClient::new(&member.client_url())
+                .own_and_leader_ids()
+                .await
                 && own == leader
             {
                 return Some(member.number);

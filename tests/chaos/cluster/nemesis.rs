@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::Cluster;
-use super::member::told;
+use super::member::format_exit_status;
 use super::network::Network;
-use super::wire::Quality;
+use super::wire::LinkImpairment;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FaultKind {
     /// SIGKILL to some, and a new start.
     Kill,
     /// SIGKILL to all at once.
@@ -47,31 +47,31 @@ pub enum Kind {
 }
 
 /// All kinds, by name.
-pub const KINDS: [(&str, Kind); 16] = [
-    ("kill", Kind::Kill),
-    ("kill-all", Kind::KillAll),
-    ("stop", Kind::Stop),
-    ("pause", Kind::Pause),
-    ("isolate", Kind::Isolate),
-    ("deaf", Kind::Deaf),
-    ("mute", Kind::Mute),
-    ("bridge", Kind::Bridge),
-    ("delay", Kind::Delay),
-    ("drop", Kind::Drop),
-    ("full-disk", Kind::FullDisk),
-    ("clock", Kind::Clock),
-    ("replace", Kind::Replace),
-    ("compact", Kind::Compact),
-    ("move-leader", Kind::MoveLeader),
-    ("forget", Kind::Forget),
+pub const FAULT_KINDS: [(&str, FaultKind); 16] = [
+    ("kill", FaultKind::Kill),
+    ("kill-all", FaultKind::KillAll),
+    ("stop", FaultKind::Stop),
+    ("pause", FaultKind::Pause),
+    ("isolate", FaultKind::Isolate),
+    ("deaf", FaultKind::Deaf),
+    ("mute", FaultKind::Mute),
+    ("bridge", FaultKind::Bridge),
+    ("delay", FaultKind::Delay),
+    ("drop", FaultKind::Drop),
+    ("full-disk", FaultKind::FullDisk),
+    ("clock", FaultKind::Clock),
+    ("replace", FaultKind::Replace),
+    ("compact", FaultKind::Compact),
+    ("move-leader", FaultKind::MoveLeader),
+    ("forget", FaultKind::Forget),
 ];
 
 /// Makes trouble.
 #[derive(Debug)]
 pub struct Nemesis {
     rng: fastrand::Rng,
-    kinds: Vec<(&'static str, Kind)>,
-    deck: Vec<(&'static str, Kind)>,
+    kinds: Vec<(&'static str, FaultKind)>,
+    deck: Vec<(&'static str, FaultKind)>,
     begin: Instant,
     /// How often each kind of fault was made.
     pub made: BTreeMap<&'static str, u32>,
@@ -80,12 +80,12 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// One that makes these kinds of faults, named as in [`KINDS`]; without a name all that a
+    /// One that makes these kinds of faults, named as in [`FAULT_KINDS`]; without a name all that a
     /// cluster has to bear.
     pub fn new(seed: u64, only: &[&str]) -> Self {
-        let kinds = KINDS.into_iter();
+        let kinds = FAULT_KINDS.into_iter();
         let kinds = kinds.filter(|(name, kind)| match only.is_empty() {
-            true => *kind != Kind::Forget,
+            true => *kind != FaultKind::Forget,
             false => only.contains(name),
         });
         Self {
@@ -138,13 +138,14 @@ impl Nemesis {
         leader.await.ok().flatten().unwrap_or(any)
     }
 
-    async fn one(&mut self, cluster: &mut Cluster, name: &str, kind: Kind) {
+    async fn one(&mut self, cluster: &mut Cluster, name: &str, kind: FaultKind) {
         let count = cluster.members.len();
         let victim = self.victim(cluster).await;
         let other = (victim + self.rng.usize(1..count)) % count;
         // With five members two may fail.
-        let may = [Kind::Kill, Kind::Pause, Kind::FullDisk];
-        let may = may.contains(&kind) || [Kind::Isolate, Kind::Deaf, Kind::Mute].contains(&kind);
+        let may = [FaultKind::Kill, FaultKind::Pause, FaultKind::FullDisk];
+        let may = may.contains(&kind)
+            || [FaultKind::Isolate, FaultKind::Deaf, FaultKind::Mute].contains(&kind);
         let both = may && count > 3 && self.rng.bool();
         let victims = if both {
             vec![victim, other]
@@ -155,40 +156,43 @@ impl Nemesis {
         self.say(&format!("{name}: {}", names.collect::<Vec<_>>().join(", ")));
         let network = &cluster.network;
         match kind {
-            Kind::Kill => victims.iter().for_each(|i| cluster.members[*i].kill()),
-            Kind::KillAll => cluster.members.iter_mut().for_each(|m| m.kill()),
-            Kind::Stop => {
+            FaultKind::Kill => victims.iter().for_each(|i| cluster.members[*i].kill()),
+            FaultKind::KillAll => cluster.members.iter_mut().for_each(|m| m.kill()),
+            FaultKind::Stop => {
                 let status = cluster.members[victim].stop().await;
-                let status = status.map_or("killed after 20 s".into(), told);
+                let status = status.map_or("killed after 20 s".into(), format_exit_status);
                 if status != "status 0" && status != "signal 15" {
                     self.fault(cluster, victim, &status);
                 }
             }
-            Kind::Pause => victims.iter().for_each(|i| cluster.members[*i].pause(true)),
-            Kind::Isolate => cut(network, count, &victims, true, true),
-            Kind::Deaf => cut(network, count, &victims, true, false),
-            Kind::Mute => cut(network, count, &victims, false, true),
-            Kind::Bridge => network.change(|faults| {
+            FaultKind::Pause => victims
+                .iter()
+                .for_each(|i| cluster.members[*i].set_paused(true)),
+            FaultKind::Isolate => cut(network, count, &victims, true, true),
+            FaultKind::Deaf => cut(network, count, &victims, true, false),
+            FaultKind::Mute => cut(network, count, &victims, false, true),
+            FaultKind::Bridge => network.update_faults(|faults| {
                 faults.cut = vec![(victim + 1, other + 1), (other + 1, victim + 1)];
             }),
-            Kind::Delay => self.delay(network, count, victim),
-            Kind::Drop => self.lose(network, count),
-            Kind::FullDisk => victims
+            FaultKind::Delay => self.delay(network, count, victim),
+            FaultKind::Drop => self.lose(network, count),
+            FaultKind::FullDisk => victims
                 .iter()
-                .for_each(|i| cluster.members[*i].fill_disk(true)),
-            Kind::Clock => self.clock(cluster, victim),
-            Kind::Forget => {
+                .for_each(|i| cluster.members[*i].set_disk_full(true)),
+            FaultKind::Clock => self.clock(cluster, victim),
+            FaultKind::Forget => {
                 self.sleep(3000, 3000).await;
                 cluster.members.iter_mut().for_each(|member| {
                     member.kill();
-                    member.forget();
+                    member.delete_data();
                 });
             }
-            Kind::Replace => return self.replace(cluster, victim).await,
-            Kind::Compact => return self.compact(cluster, victim).await,
-            Kind::MoveLeader => return self.move_leader(cluster, other).await,
+            FaultKind::Replace => return self.replace(cluster, victim).await,
+            FaultKind::Compact => return self.compact(cluster, victim).await,
+            FaultKind::MoveLeader => return self.move_leader(cluster, other).await,
         }
-        if matches!(kind, Kind::Delay | Kind::Drop | Kind::Bridge) && self.rng.bool() {
+        if matches!(kind, FaultKind::Delay | FaultKind::Drop | FaultKind::Bridge) && self.rng.bool()
+        {
             self.sleep(300, 1500).await;
             self.say(&format!("and kill: {}", cluster.members[other].name));
             cluster.members[other].kill();
@@ -199,15 +203,15 @@ impl Nemesis {
     fn delay(&mut self, network: &Network, count: usize, victim: usize) {
         let all = self.rng.bool();
         let delay = Duration::from_millis(self.rng.u64(20..150));
-        let quality = Quality {
+        let quality = LinkImpairment {
             delay,
             jitter: delay / 2,
-            ..Quality::default()
+            ..LinkImpairment::default()
         };
-        network.change(|faults| {
+        network.update_faults(|faults| {
             let of = |host| match all || host == victim + 1 {
                 true => quality,
-                false => Quality::default(),
+                false => LinkImpairment::default(),
             };
             faults.quality = (0..=count).map(of).collect();
         });
@@ -215,59 +219,59 @@ impl Nemesis {
 
     fn lose(&mut self, network: &Network, count: usize) {
         let (loss, twice) = (self.rng.u8(3..25), self.rng.u8(0..20));
-        let quality = Quality {
+        let quality = LinkImpairment {
             loss,
             twice,
-            ..Quality::default()
+            ..LinkImpairment::default()
         };
-        network.change(|faults| faults.quality = vec![quality; count + 1]);
+        network.update_faults(|faults| faults.quality = vec![quality; count + 1]);
     }
 
     /// Gives a member other clocks: the steady one for the next process, the wall clock at once.
     fn clock(&mut self, cluster: &mut Cluster, victim: usize) {
         let member = &mut cluster.members[victim];
         member.set_wall_clock(self.rng.i64(-7200..7200));
-        if !member.has_wall_clock() || self.rng.bool() {
+        if !member.can_set_wall_clock() || self.rng.bool() {
             member.kill();
             member.steady_clock = self.rng.u32(0..100_000);
         }
     }
 
     /// Ends what was begun, and starts what has ended.
-    async fn mend(&mut self, cluster: &mut Cluster, kind: Kind) {
-        cluster.network.mend();
+    async fn mend(&mut self, cluster: &mut Cluster, kind: FaultKind) {
+        cluster.network.clear_faults();
         for number in 0..cluster.members.len() {
             let member = &mut cluster.members[number];
-            member.pause(false);
-            member.fill_disk(false);
-            if let Some(status) = member.ended() {
+            member.set_paused(false);
+            member.set_disk_full(false);
+            if let Some(status) = member.exit_status() {
                 // A server without room may give up, and one that was removed has to.
-                if !matches!(kind, Kind::FullDisk | Kind::Replace) {
-                    self.fault(cluster, number, &told(status));
+                if !matches!(kind, FaultKind::FullDisk | FaultKind::Replace) {
+                    self.fault(cluster, number, &format_exit_status(status));
                 }
                 cluster.members[number].kill();
             }
-            if !cluster.members[number].runs() {
+            if !cluster.members[number].is_running() {
                 cluster.start_member(number);
             }
         }
-        if kind == Kind::FullDisk {
+        if kind == FaultKind::FullDisk {
             // What a server was told by its full disk it may tell only later.
             let url = cluster.members[self.rng.usize(0..cluster.members.len())].client_url();
-            let _ = super::Admin::new(&url).disarm().await;
+            let _ = super::AdminClient::new(&url).disarm_nospace_alarm().await;
         }
     }
 
     fn fault(&mut self, cluster: &Cluster, number: usize, status: &str) {
         let member = &cluster.members[number];
-        let (name, log) = (&member.name, member.log());
+        let (name, log) = (&member.name, member.log_path());
         let fault = format!("member {name} ended by itself, {status}: {}", log.display());
         self.say(&fault);
         self.faults.push(fault);
     }
 
     async fn compact(&mut self, cluster: &Cluster, victim: usize) {
-        let admin = super::Admin::new(&cluster.members[victim].client_url());
+        let admin = super::AdminClient::new(&cluster.members[victim].client_url());
         if let Some(revision) = admin.revision().await {
             let to = revision - self.rng.i64(0..100).min(revision - 1);
             let compacted = admin.compact(to).await;
@@ -281,9 +285,9 @@ impl Nemesis {
         let Some(leader) = cluster.leader().await else {
             return;
         };
-        let target = super::Admin::new(&cluster.members[to].client_url());
-        if let Some((id, _)) = target.leader().await {
-            let admin = super::Admin::new(&cluster.members[leader].client_url());
+        let target = super::AdminClient::new(&cluster.members[to].client_url());
+        if let Some((id, _)) = target.own_and_leader_ids().await {
+            let admin = super::AdminClient::new(&cluster.members[leader].client_url());
             let moved = admin.move_leader(id).await;
             self.say(&format!(
                 "the lead to {}: {moved:?}",
@@ -296,14 +300,14 @@ impl Nemesis {
     async fn replace(&mut self, cluster: &mut Cluster, victim: usize) {
         let peer_url = cluster.members[victim].peer_url();
         let asked = cluster.members[(victim + 1) % cluster.members.len()].client_url();
-        let admin = super::Admin::new(&asked);
+        let admin = super::AdminClient::new(&asked);
         // A member that has just come does not count as healthy for five seconds.
         let mut tries = 0..40;
         let removed = loop {
             let members = admin.members().await.unwrap_or_default();
             let mut members = members.iter();
             match members.find(|member| member.peer_ur_ls.contains(&peer_url)) {
-                Some(member) if admin.remove(member.id).await.is_ok() => break true,
+                Some(member) if admin.remove_member(member.id).await.is_ok() => break true,
                 None if members.len() > 0 => break true,
                 _ if tries.next().is_none() => break false,
                 _ => tokio::time::sleep(Duration::from_millis(250)).await,
@@ -314,7 +318,7 @@ impl Nemesis {
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
         cluster.members[victim].kill();
-        cluster.members[victim].wipe();
+        cluster.members[victim].delete_data_and_rename();
         let begin = Instant::now();
         let mut started = false;
         while begin.elapsed() < Duration::from_secs(60) {
@@ -329,7 +333,7 @@ impl Nemesis {
                         format!("{}={}", m.name, m.peer_ur_ls[0])
                     };
                     let mut entries: Vec<_> = known.map(entry).collect();
-                    entries.push(cluster.members[victim].entry());
+                    entries.push(cluster.members[victim].initial_cluster_entry());
                     cluster.members[victim].cluster = (entries.join(","), true);
                     cluster.start_member(victim);
                     started = true;
@@ -351,7 +355,7 @@ impl Nemesis {
 /// Cuts hosts off from the other members: what they would hear, what they say. The two of a pair
 /// still hear each other.
 fn cut(network: &Network, count: usize, victims: &[usize], hear: bool, say: bool) {
-    network.change(|faults| {
+    network.update_faults(|faults| {
         let others = (0..count).filter(|i| !victims.contains(i));
         for other in others {
             for victim in victims {

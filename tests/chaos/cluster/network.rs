@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use netpipe::sys::netns::{self, Netns};
 
 use super::tap;
-use super::wire::{CLIENTS, Faults, Wire};
+use super::wire::{CLIENT_HOST_OCTET, FaultyLink, NetworkFaults};
 
 /// The network of a run, in the network namespace that it was made in.
 #[derive(Debug)]
@@ -16,13 +16,13 @@ pub struct Network {
     /// Each member's namespace.
     pub places: Vec<Netns>,
     /// What is wrong with it at the moment.
-    pub faults: Arc<Mutex<Faults>>,
+    pub faults: Arc<Mutex<NetworkFaults>>,
     // Where a member's own end is kept, the interface is.
-    _wires: Vec<Wire>,
+    _wires: Vec<FaultyLink>,
 }
 
 /// The address of a member.
-pub fn address(member: usize) -> String {
+pub fn member_address(member: usize) -> String {
     format!("10.77.0.{}", member + 1)
 }
 
@@ -33,7 +33,7 @@ fn ip(place: Option<&Netns>, words: &str) {
         assert!(output.status.success(), "ip {words}: {said}");
     };
     match place {
-        Some(place) => place.run(run).unwrap(),
+        Some(place) => place.run_inside(run).unwrap(),
         None => run(),
     }
 }
@@ -41,10 +41,13 @@ fn ip(place: Option<&Netns>, words: &str) {
 impl Network {
     /// Makes it. The clients are in the namespace of the caller, on the bridge.
     pub fn new(members: usize, seed: u64) -> Self {
-        let faults = Arc::new(Mutex::new(Faults::default()));
+        let faults = Arc::new(Mutex::new(NetworkFaults::default()));
         ip(None, "link set lo up");
         ip(None, "link add br0 type bridge");
-        ip(None, &format!("address add 10.77.0.{CLIENTS}/24 dev br0"));
+        ip(
+            None,
+            &format!("address add 10.77.0.{CLIENT_HOST_OCTET}/24 dev br0"),
+        );
         ip(None, "link set br0 up");
         let mut network = Self {
             places: Vec::new(),
@@ -54,16 +57,16 @@ impl Network {
         for member in 0..members {
             let fd = netns::create().unwrap();
             let place = Netns::from_fd(fd.as_fd().try_clone_to_owned().unwrap(), "member").unwrap();
-            let inner: File = place.run(|| tap::make("eth0")).unwrap().unwrap();
+            let inner: File = place.run_inside(|| tap::create("eth0")).unwrap().unwrap();
             let port = format!("port{member}");
-            let outer = tap::make(&port).unwrap();
+            let outer = tap::create(&port).unwrap();
             ip(None, &format!("link set {port} master br0 up"));
             ip(Some(&place), "link set lo up");
-            let own = address(member);
+            let own = member_address(member);
             ip(Some(&place), &format!("address add {own}/24 dev eth0"));
             ip(Some(&place), "link set eth0 up");
             let seed = seed.wrapping_add(100 * member as u64);
-            let wire = Wire::join([inner, outer], member + 1, &faults, seed);
+            let wire = FaultyLink::connect([inner, outer], member + 1, &faults, seed);
             network._wires.push(wire);
             network.places.push(place);
         }
@@ -71,12 +74,12 @@ impl Network {
     }
 
     /// Changes what is wrong with it.
-    pub fn change(&self, change: impl FnOnce(&mut Faults)) {
+    pub fn update_faults(&self, change: impl FnOnce(&mut NetworkFaults)) {
         change(&mut self.faults.lock().unwrap());
     }
 
     /// Mends it.
-    pub fn mend(&self) {
-        self.change(|faults| *faults = Faults::default());
+    pub fn clear_faults(&self) {
+        self.update_faults(|faults| *faults = NetworkFaults::default());
     }
 }

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use netpipe_test_support::Process;
+use netpipe_test_support::ChildGuard;
 
 /// A proxy in the clients' namespace, which ends with the value.
 #[derive(Debug)]
 pub struct Proxy {
-    process: Process,
+    process: ChildGuard,
 }
 
 const ADDRESS: &str = "127.0.0.1:23790";
@@ -26,7 +26,7 @@ impl Proxy {
             .stderr(log)
             .spawn()
             .unwrap();
-        let process = Process(child);
+        let process = ChildGuard(child);
         let mut proxy = Self { process };
         while tokio::net::TcpStream::connect(ADDRESS).await.is_err() {
             let ended = proxy.process.0.try_wait().unwrap();

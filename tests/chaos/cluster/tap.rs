@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 /// Makes one in the network namespace of the calling thread; it goes with the file. Reading
 /// never waits.
-pub fn make(name: &str) -> io::Result<File> {
+pub fn create(name: &str) -> io::Result<File> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)

@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// What a wire does to frames.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Quality {
+pub struct LinkImpairment {
     /// How many of a hundred frames are lost, each way.
     pub loss: u8,
     /// How many of a hundred come twice.
@@ -29,20 +29,20 @@ pub struct Quality {
 
 /// The faults of the whole network. Host 0 is that of the clients, host i that of member i - 1.
 #[derive(Debug, Default)]
-pub struct Faults {
+pub struct NetworkFaults {
     /// From whom nothing reaches whom.
     pub cut: Vec<(usize, usize)>,
     /// How each host's wire is.
-    pub quality: Vec<Quality>,
+    pub quality: Vec<LinkImpairment>,
 }
 
 /// The last part of the address of the clients' host.
-pub const CLIENTS: u8 = 254;
+pub const CLIENT_HOST_OCTET: u8 = 254;
 
 /// The host that an address of the run stands for.
 fn host(address: &[u8]) -> usize {
     match address.last() {
-        Some(&CLIENTS) | None => 0,
+        Some(&CLIENT_HOST_OCTET) | None => 0,
         Some(&last) => usize::from(last),
     }
 }
@@ -55,14 +55,19 @@ fn ends(frame: &[u8]) -> Option<(usize, usize)> {
 
 /// A wire; ends with the value.
 #[derive(Debug)]
-pub struct Wire {
+pub struct FaultyLink {
     over: Arc<AtomicBool>,
     ways: Vec<JoinHandle<()>>,
 }
 
-impl Wire {
+impl FaultyLink {
     /// Joins two interfaces: that of a host and the one at the bridge.
-    pub fn join(ends: [File; 2], of: usize, faults: &Arc<Mutex<Faults>>, seed: u64) -> Self {
+    pub fn connect(
+        ends: [File; 2],
+        of: usize,
+        faults: &Arc<Mutex<NetworkFaults>>,
+        seed: u64,
+    ) -> Self {
         let over = Arc::new(AtomicBool::new(false));
         let [inner, outer] = ends.map(Arc::new);
         let ways = [(&inner, &outer), (&outer, &inner)];
@@ -84,7 +89,7 @@ impl Wire {
     }
 }
 
-impl Drop for Wire {
+impl Drop for FaultyLink {
     fn drop(&mut self) {
         self.over.store(true, Ordering::Relaxed);
         for way in self.ways.drain(..) {
@@ -98,7 +103,7 @@ struct Way {
     from: Arc<File>,
     to: Arc<File>,
     of: usize,
-    faults: Arc<Mutex<Faults>>,
+    faults: Arc<Mutex<NetworkFaults>>,
     rng: fastrand::Rng,
     late: BinaryHeap<Reverse<(Instant, u64, Vec<u8>)>>,
     sent: u64,

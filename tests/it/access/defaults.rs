@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use super::scene::Scene;
-use crate::fabric::scene::{self as fabric, FAILOVER, Guest};
+use super::scene::AccessFixture;
+use crate::fabric::scene::{self as fabric, FAILOVER_TIMEOUT, TenantContainer};
 use crate::support::needs;
 use crate::support::poll::until_within;
 
@@ -12,37 +12,49 @@ fn a_file_and_a_failed_command_leave_the_lists_that_they_report() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     for name in ["db", "api", "web"] {
         scene.attach(name, "shop", &[]);
     }
-    let held = scene.hold("api db:80/tcp");
+    let held = scene.open_connections("api db:80/tcp");
     let file = "version: 1
 networks: {shop: {tenant: acme, subnet: [10.1.0.0/24, 'fd00:1::/64'], in: none, out: [lan]}}
 attachments: {'netns:db': {link: 'net:shop', in: [80 from api, 81 from web]}}";
-    scene.host.call("apply -f -").input(file).run().status(0);
-    held.goes_on();
+    scene
+        .host
+        .command("apply -f -")
+        .stdin_text(file)
+        .run()
+        .status(0);
+    held.assert_alive();
 
     for line in [
         "attach netns:db net:shop --in any",
         "network add shop --in any --out any",
     ] {
-        scene.host.call(line).fault("fail:1").run().status(1);
+        scene
+            .host
+            .command(line)
+            .inject_fault("fail:1")
+            .run()
+            .status(1);
     }
     scene.attach("db", "shop", &["--publish", "8080:80", "--replace"]);
-    scene.holds(
+    scene.assert_reachability(
         "api db:80/tcp yes \n web db:81/tcp yes \n web db:80 no \n lan host:8080/tcp no
          db web:80 no \n web lan:80 yes \n web world:80 no",
     );
-    scene.network("shop", &["--no-in", "--no-out"]);
-    scene.holds("db web:80 yes \n web world:80 yes \n web db:80 no");
+    scene.add_network("shop", &["--no-in", "--no-out"]);
+    scene.assert_reachability("db web:80 yes \n web world:80 yes \n web db:80 no");
 }
 
 #[track_caller]
-fn comes_to_be_denied(from: &Guest, to: &Guest) {
-    until_within(FAILOVER, "the connection is still allowed", || {
-        to.ips.iter().all(|ip| from.asks(*ip).is_none())
+fn comes_to_be_denied(from: &TenantContainer, to: &TenantContainer) {
+    until_within(FAILOVER_TIMEOUT, "the connection is still allowed", || {
+        to.ips
+            .iter()
+            .all(|ip| from.query_responder_name(*ip).is_none())
     });
 }
 
@@ -51,30 +63,30 @@ fn all_hosts_follow_a_default_and_a_restore_keeps_it() {
     if !needs("nftables") {
         return;
     }
-    let scene = fabric::Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
+    let scene = fabric::FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
     let [one, two, far] =
-        [(1, 5), (1, 6), (2, 7)].map(|(host, last)| scene.guest(host, "acme", last));
-    two.reaches(&far);
-    scene.does(1, "network add acme --in acme-5");
+        [(1, 5), (1, 6), (2, 7)].map(|(host, last)| scene.start_container(host, "acme", last));
+    two.assert_reaches(&far);
+    scene.run_until_ok(1, "network add acme --in acme-5");
     comes_to_be_denied(&two, &far);
-    one.reaches(&far);
+    one.assert_reaches(&far);
 
     let file = scene.host(1).directory().join("fabric.backup");
-    scene.does(1, &format!("fabric backup {}", file.display()));
-    scene.kill(1);
-    fs::remove_dir_all(scene.file(1, "member")).unwrap();
+    scene.run_until_ok(1, &format!("fabric backup {}", file.display()));
+    scene.kill_host_processes(1);
+    fs::remove_dir_all(scene.fabric_file_path(1, "member")).unwrap();
     scene
         .netpipe(1, format!("fabric restore {}", file.display()))
         .status(0);
     scene.start_agent(1);
     scene
-        .does(1, "kv get /netpipe/v1/networks/acme")
+        .run_until_ok(1, "kv get /netpipe/v1/networks/acme")
         .stdout_has(r#"{"version":2,"#)
         .stdout_has(r#""in":"acme-5""#);
-    one.reaches(&far);
-    assert_eq!(two.asks(far.ips[0]), None);
+    one.assert_reaches(&far);
+    assert_eq!(two.query_responder_name(far.ips[0]), None);
 
-    scene.does(2, "network add acme --no-in");
-    far.reaches(&two);
+    scene.run_until_ok(2, "network add acme --no-in");
+    far.assert_reaches(&two);
 }

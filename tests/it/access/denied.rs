@@ -6,17 +6,17 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::scene::Scene;
-use crate::dhcp::server::Talker;
-use crate::dns::{dnsmasq, query};
-use crate::fabric::scene::{FAILOVER, Scene as Fabric};
+use super::scene::AccessFixture;
+use crate::dhcp::server::LoggingProcess;
+use crate::dns::{build_a_query, start_dnsmasq};
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture as Fabric};
 use crate::support::poll::{until, until_within};
-use crate::support::{Run, needs};
-use crate::tenants::sockets::{Client, PATIENCE, Protocol};
+use crate::support::{RunOutput, needs};
+use crate::tenants::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
 
 /// The rows of `denied --json` as `FROM > TO PORT STATE: ENTRY`, sorted.
 #[track_caller]
-fn rows(run: Run) -> Vec<String> {
+fn rows(run: RunOutput) -> Vec<String> {
     let all = run.status(0).json();
     let line = |row: &Value| {
         let [from, to, protocol, state, entry] =
@@ -37,14 +37,14 @@ fn rows(run: Run) -> Vec<String> {
 }
 
 #[track_caller]
-fn denied(scene: &Scene, args: &str) -> Run {
+fn denied(scene: &AccessFixture, args: &str) -> RunOutput {
     scene.host.netpipe(format!("denied {args}")).status(0)
 }
 
 /// A proxy, an application and a database, whose lists have each denied something.
-fn shop() -> Scene {
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+fn shop() -> AccessFixture {
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     let ports = ["-p", "8080:80", "-p", "8081:81"];
     let list = ["--in", "80 from any, 81 from lan"];
     scene.attach("proxy", "shop", &[&ports[..], &list].concat());
@@ -52,7 +52,7 @@ fn shop() -> Scene {
     let lists = ["--in", "80 from proxy", "--out", "203.0.113.1:80"];
     scene.attach("api", "shop", &lists);
     scene.attach("db", "shop", &["--in", "80 from api", "--out", "none"]);
-    scene.holds(
+    scene.assert_reachability(
         "proxy api:80/tcp yes
          api db:80/tcp yes
          lan host:8081/tcp yes
@@ -66,7 +66,7 @@ fn shop() -> Scene {
     scene
 }
 
-fn the_metrics_count_lists_and_packets(scene: &Scene) {
+fn the_metrics_count_lists_and_packets(scene: &AccessFixture) {
     let metrics = scene.host.netpipe("metrics").status(0).out;
     let value = |series: &str| {
         let start = format!("netpipe_access_{series} ");
@@ -80,7 +80,7 @@ fn the_metrics_count_lists_and_packets(scene: &Scene) {
     assert_eq!(value(r#"watched_packets_total{tenant="acme"}"#), Some(0));
 }
 
-fn the_graph_has_allowed_and_denied_paths(scene: &Scene) {
+fn the_graph_has_allowed_and_denied_paths(scene: &AccessFixture) {
     let graph = |args: &str| scene.host.netpipe(format!("graph --access {args}"));
     for format in ["svg", "dot", "mermaid"] {
         let drawn = graph(&format!("--format {format}")).status(0);
@@ -138,7 +138,10 @@ fn each_denied_path_is_shown_with_its_entry_until_the_list_allows_it() {
     assert_eq!(rows(denied(&scene, "db --json")), of_db[1..4]);
 
     let (db, api) = (scene.container("db"), scene.ips("api")[0]);
-    let scan = db.place().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let scan = db
+        .namespaces()
+        .run(|| UdpSocket::bind("0.0.0.0:0"))
+        .unwrap();
     until("a list that is full is not named", || {
         (1..=600).for_each(|port| _ = scan.send_to(b"", (api, port)));
         let warnings = denied(&scene, "").err;
@@ -151,12 +154,12 @@ fn trace_names_the_list_and_its_probes_are_marked() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &["--in", "80 from api"]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &["--in", "80 from api"]);
     scene.attach("db", "shop", &["-p", "8080:80"]);
     let lists = ["--in", "watch", "--out", "203.0.113.1:80, lan:8080"];
     scene.attach("api", "shop", &lists);
-    scene.holds("api db:80/tcp yes");
+    scene.assert_reachability("api db:80/tcp yes");
     let trace = |args: &str| scene.host.netpipe(format!("trace {args}"));
     let of_db = "ends at router of acme: the list `in` of `db` on host `";
     for (ends, list, entry) in [
@@ -189,7 +192,7 @@ fn trace_names_the_list_and_its_probes_are_marked() {
     assert!(all.len() == 7 && are_marked, "{all:#?}");
     let suggested = denied(&scene, "--suggest api").stdout_has("netpipe.in: \"none\"\n");
     suggested.stdout_has("# left out, because only `netpipe trace` has sent it: ");
-    scene.holds("db api:80/tcp yes");
+    scene.assert_reachability("db api:80/tcp yes");
     let suggested = denied(&scene, "--suggest api").stdout_lacks("  db:");
     suggested.stdout_has("netpipe.in: \"80 from db\"\n");
 }
@@ -223,17 +226,17 @@ fn the_suggested_labels_allow_the_traffic_seen_and_nothing_else() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     denied(&scene, "").stdout_has("there is no access list");
-    scene.network("shop", &["--in", "watch", "--out", "watch"]);
+    scene.add_network("shop", &["--in", "watch", "--out", "watch"]);
     scene.attach("proxy", "shop", &["-p", "8080:80", "-p", "8081:81"]);
     scene.attach("shop-api-1", "shop", &[]);
     scene.attach("shop-api-2", "shop", &[]);
     scene.attach("db", "shop", &["--in", "81/udp from proxy, watch"]);
     scene.attach("monitor", "shop", &[]);
     // As Docker's driver records the replicas of a Compose service.
-    scene.host.rewrite(|value| {
+    scene.host.rewrite_store_values(|value| {
         let is_replica = value.contains("\"netns_cookie\"") && value.contains("shop-api-");
         value.replacen(',', ",\"service\":\"api\",", is_replica.into())
     });
@@ -244,7 +247,7 @@ fn the_suggested_labels_allow_the_traffic_seen_and_nothing_else() {
         shop-api-1 world:81/tcp yes
         monitor db:ping yes
         proxy db:81/udp yes\n";
-    scene.holds(seen);
+    scene.assert_reachability(seen);
     let watched = "api > db 80/tcp watched: 80 from api".to_owned();
     assert!(rows(denied(&scene, "api --json")).contains(&watched));
     let labels = denied(&scene, "--suggest").stdout(SUGGESTED).out;
@@ -265,7 +268,7 @@ fn the_suggested_labels_allow_the_traffic_seen_and_nothing_else() {
     denied(&scene, "--suggest db").stdout_has("# nothing to suggest");
     // A second override file must not take a service's lists away.
     denied(&scene, "--suggest shop").stdout_has(&format!("netpipe.in: \"{}\"", lists[0]));
-    scene.holds(&format!(
+    scene.assert_reachability(&format!(
         "{seen} shop-api-1 db:80/tcp yes
          world host:8080/tcp no
          lan host:8081/tcp no
@@ -284,28 +287,38 @@ fn dns_names_are_shown_suggested_and_traced() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
+    let mut scene = AccessFixture::new();
     scene.host.sh(&format!(
         "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf",
         scene.host.directory().display()
     ));
     let records = "--listen-address=127.0.0.2 --local=/#/ \
         --host-record=api.test,203.0.113.1 --host-record=other.test,203.0.113.2";
-    let _server = dnsmasq(&scene.host, records);
-    scene.network("shop", &[]);
+    let _server = start_dnsmasq(&scene.host, records);
+    scene.add_network("shop", &[]);
     scene.attach("box", "shop", &["--out", "api.test:80"]);
     scene.attach("new", "shop", &["--out", "watch"]);
-    let agent = Talker::start(scene.host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+    let agent = LoggingProcess::start(
+        scene
+            .host
+            .command("agent")
+            .env("NETPIPE_LOG", "netpipe=info"),
+    );
     // One line for each gateway.
-    (0..2).for_each(|_| drop(agent.awaits("DNS is answered")));
+    (0..2).for_each(|_| drop(agent.wait_for_line("DNS is answered")));
     for (client, name) in [("box", "other.test"), ("new", "api.test")] {
         let client = scene.container(client);
-        let socket = client.place().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        socket.send_to(&query(1, name), "10.1.0.1:53").unwrap();
+        let socket = client
+            .namespaces()
+            .run(|| UdpSocket::bind("0.0.0.0:0"))
+            .unwrap();
+        socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+        socket
+            .send_to(&build_a_query(1, name), "10.1.0.1:53")
+            .unwrap();
         socket.recv(&mut [0; 512]).unwrap();
     }
-    scene.holds("new world:81/tcp yes");
+    scene.assert_reachability("new world:81/tcp yes");
     let expected = [
         "box > other.test dns denied: other.test",
         "new > 2001:db8:ff::1 81/tcp watched: [2001:db8:ff::1]:81",
@@ -331,27 +344,39 @@ fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
     if !needs("nftables") || !needs("vxlan") {
         return;
     }
-    let fabric = Fabric::joined(2, 2, "");
-    fabric.tenant(1, "shop", "");
-    let (web, db) = (fabric.guest(1, "shop", 5), fabric.guest(2, "shop", 6));
-    web.reaches(&db);
-    fabric.host(2).container("api");
-    fabric.does(
+    let fabric = Fabric::with_joined_hosts(2, 2, "");
+    fabric.add_tenant_network(1, "shop", "");
+    let (web, db) = (
+        fabric.start_container(1, "shop", 5),
+        fabric.start_container(2, "shop", 6),
+    );
+    web.assert_reaches(&db);
+    fabric.host(2).add_container("api");
+    fabric.run_until_ok(
         2,
         "attach netns:api net:shop 10.1.0.7/24 -p 8080:80 --in none",
     );
-    fabric.does(2, "attach netns:shop-6 net:shop --in none --out none");
-    assert_eq!(web.asks(db.ips[0]), None);
+    fabric.run_until_ok(2, "attach netns:shop-6 net:shop --in none --out none");
+    assert_eq!(web.query_responder_name(db.ips[0]), None);
     let (outside, wait) = (
         SocketAddr::from(([192, 0, 1, 1], 80)),
         Duration::from_secs(1),
     );
-    assert!(Client::open(db.container.place(), Protocol::Tcp, None, outside, wait).is_err());
+    assert!(
+        EchoClient::connect(
+            db.container.namespaces(),
+            Protocol::Tcp,
+            None,
+            outside,
+            wait
+        )
+        .is_err()
+    );
     for (to, entry) in [
         ("shop-6:80", "80 from shop-5"),
         ("192.0.2.2:8080", "80 from 192.0.1.2"),
     ] {
-        let found = fabric.answered(1, &format!("trace netns:shop-5 {to} --json"));
+        let found = fabric.run_until_store_responds(1, &format!("trace netns:shop-5 {to} --json"));
         let found = found.status(1).json();
         let access = ["host", "list", "entry"].map(|field| found["access"][field].as_str());
         assert_eq!(access, ["h2", "in", entry].map(Some), "{found}");
@@ -362,27 +387,31 @@ fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
         "shop-5 > shop-6 80/tcp denied trace: 80 from shop-5",
         "shop-6 > 192.0.1.1 80/tcp denied: 192.0.1.1:80",
     ];
-    let mark = || fabric.does(1, "kv get /netpipe/v1/marks/h2").out;
+    let mark = || fabric.run_until_ok(1, "kv get /netpipe/v1/marks/h2").out;
     let before = mark();
     for host in [1, 2] {
-        until_within(FAILOVER, "rows are missing", || {
+        until_within(FAILOVER_TIMEOUT, "rows are missing", || {
             let all = rows(fabric.netpipe(host, "denied --json"));
             (all == expected).then_some(()).ok_or(all)
         });
     }
     // A host's mark has to agree with its journal, which has no questions or answers.
     assert!(!before.is_empty() && mark() == before);
-    until_within(FAILOVER, "the drawing lacks the other host's paths", || {
-        let drawn = fabric.netpipe(1, "graph --access --format mermaid").out;
-        drawn.contains("|\"7 denied\"|").then_some(()).ok_or(drawn)
-    });
+    until_within(
+        FAILOVER_TIMEOUT,
+        "the drawing lacks the other host's paths",
+        || {
+            let drawn = fabric.netpipe(1, "graph --access --format mermaid").out;
+            drawn.contains("|\"7 denied\"|").then_some(()).ok_or(drawn)
+        },
+    );
 
     fabric.stop_agent(2, Signal::SIGKILL);
     let run = fabric.netpipe(1, "denied --suggest").status(0);
     run.stderr_has("host `h2` ")
         .stdout_has("# incomplete: host `h2` ");
-    fabric.kill(1);
-    fabric.kill(2);
+    fabric.kill_host_processes(1);
+    fabric.kill_host_processes(2);
     let run = fabric.netpipe(2, "denied").status(0);
     let run = run.stderr_has("host `h1` was not asked, because the store does not answer");
     run.stdout_has("in of shop-6").stdout_has("192.0.1.1:80\n");

@@ -5,20 +5,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use super::scene::Scene;
+use super::scene::AccessFixture;
 use crate::support::needs;
 use crate::support::poll::until;
-use crate::tenants::sockets::{Client, PATIENCE, Protocol};
+use crate::tenants::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
 
 #[test]
 fn a_list_in_admits_its_clients_at_their_ports() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
-    scene.network("back", &["--in", "net:shop"]);
-    scene.network("flat", &["--layer2"]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
+    scene.add_network("back", &["--in", "net:shop"]);
+    scene.add_network("flat", &["--layer2"]);
     // These two have their names before the router has any list of an attachment.
     scene.attach("api", "shop", &["--alias", "App"]);
     scene.attach("old", "flat", &[]);
@@ -29,7 +29,7 @@ fn a_list_in_admits_its_clients_at_their_ports() {
     scene.attach("open", "back", &["--in", "any"]);
     scene.attach("shut", "shop", &["--in", "none"]);
     scene.attach("seen", "shop", &["--in", "80 from api, watch"]);
-    scene.holds(
+    scene.assert_reachability(
         "api db:80/tcp yes \n api db:81/udp yes \n api db:80/udp no \n api db:81/tcp no \n api db:ping yes
          old db:80/udp yes \n old db:80/tcp no \n old db:81 no
          job db:81/tcp yes \n job db:80 no
@@ -40,7 +40,7 @@ fn a_list_in_admits_its_clients_at_their_ports() {
          shut api:80 yes \n shut world:80 yes \n db web:80 yes # answers need no entry
          web seen:81 yes",
     );
-    scene.in_router("acme", "nft list ruleset");
+    scene.router_sh("acme", "nft list ruleset");
     scene.host.netpipe("check").status(0);
 }
 
@@ -49,9 +49,9 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
-    scene.network("blog", &["--tenant", "other"]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
+    scene.add_network("blog", &["--tenant", "other"]);
     scene.attach("guest", "blog", &[]);
     let one = "203.0.113.1:80 [2001:db8:ff::1]:80";
     for (name, port, inbound, outbound) in [
@@ -64,7 +64,7 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
         let options = ["--in", inbound, "--out", outbound, "-p", &tcp, "-p", &udp];
         scene.attach(name, "shop", &options);
     }
-    scene.holds(
+    scene.assert_reachability(
         "lan host:8001 yes \n world host:8001 no \n host loopback:8001 no \n guest host:8001 no
          lan host:8002 no \n world host:8002 yes \n host loopback:8002 no \n guest host:8002 yes
          lan host:8003 no \n world host:8003 no \n host loopback:8003 yes \n guest host:8003 no
@@ -77,15 +77,25 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
          d world:80/tcp yes \n d world:80/udp no \n d world:81 no \n d world2:80 no",
     );
     let to = "127.0.0.1:8003".parse().unwrap();
-    let client = Client::open(scene.host.place(), Protocol::Tcp, None, to, PATIENCE).unwrap();
-    assert_eq!(client.ask("who").unwrap().1.to_string(), "169.254.64.0");
-    let to = SocketAddr::new(scene.ips("world")[0], 80);
-    let refused = Client::open(
-        scene.container("c").place(),
+    let client = EchoClient::connect(
+        scene.host.namespaces(),
         Protocol::Tcp,
         None,
         to,
-        PATIENCE,
+        REPLY_TIMEOUT,
+    )
+    .unwrap();
+    assert_eq!(
+        client.round_trip("who").unwrap().1.to_string(),
+        "169.254.64.0"
+    );
+    let to = SocketAddr::new(scene.ips("world")[0], 80);
+    let refused = EchoClient::connect(
+        scene.container("c").namespaces(),
+        Protocol::Tcp,
+        None,
+        to,
+        REPLY_TIMEOUT,
     );
     assert_eq!(
         refused.err().unwrap().kind(),
@@ -99,20 +109,20 @@ fn no_packet_passes_while_a_container_is_attached_or_detached() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     scene.attach("web", "shop", &[]);
-    scene.holds("web world:80 yes");
-    scene.prepare("db", "shop");
+    scene.assert_reachability("web world:80 yes");
+    scene.ensure_container("db", "shop");
     let (scene, is_over) = (&scene, &AtomicBool::new(false));
     thread::scope(|scope| {
         for (from, to) in [("web", "db"), ("db", "world")] {
             let socket = scene
                 .container(from)
-                .place()
+                .namespaces()
                 .run(|| UdpSocket::bind("0.0.0.0:0"));
             let (socket, to) = (socket.unwrap(), SocketAddr::new(scene.ips(to)[0], 80));
-            let end = std::time::Instant::now() + PATIENCE;
+            let end = std::time::Instant::now() + REPLY_TIMEOUT;
             scope.spawn(move || {
                 while !is_over.load(Ordering::SeqCst) && std::time::Instant::now() < end {
                     let _ = socket.send_to(b"early", to);
@@ -120,18 +130,18 @@ fn no_packet_passes_while_a_container_is_attached_or_detached() {
                 }
             });
         }
-        let words = scene.attaching("db", "shop", &["--in", "none", "--out", "none"]);
+        let words = scene.attach_args("db", "shop", &["--in", "none", "--out", "none"]);
         for _ in 0..3 {
             scene.host.netpipe(&words[..]).status(0);
             until("no packet has met the lists", || {
-                let noted = scene.in_router("acme", "nft list set inet netpipe-access noted4");
+                let noted = scene.router_sh("acme", "nft list set inet netpipe-access noted4");
                 noted.contains("203.0.113.1") && noted.contains("10.1.0.10")
             });
             scene.host.netpipe("detach netns:db").status(0);
         }
         is_over.store(true, Ordering::SeqCst);
     });
-    assert!(!scene.servers.have_heard("early"));
+    assert!(!scene.servers.have_received("early"));
 }
 
 #[test]
@@ -139,8 +149,8 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &["--out", "pay.example:80 *.cdn.example"]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &["--out", "pay.example:80 *.cdn.example"]);
     scene.attach("api", "shop", &[]);
     scene.attach("web", "shop", &[]);
     // netpipe's DNS server writes the same elements.
@@ -159,26 +169,26 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
                 &digest[..8],
                 &digest[8..16]
             );
-            scene.in_router(
+            scene.router_sh(
                 "acme",
                 &format!("nft 'add element inet netpipe-access learnt{family} {{ {key} }}'"),
             );
         }
     }
-    scene.holds(
+    scene.assert_reachability(
         "api world:80/tcp yes \n api world:81 no \n api world2:81 yes \n api lan:80 no \n web world:80 no",
     );
-    let held = scene.hold("api world:80/tcp");
-    scene.network("shop", &["--out", "pay.example:80-81"]);
-    scene.holds("api world:81/tcp yes \n api world2:81 no");
+    let held = scene.open_connections("api world:80/tcp");
+    scene.add_network("shop", &["--out", "pay.example:80-81"]);
+    scene.assert_reachability("api world:81/tcp yes \n api world2:81 no");
     for family in [4, 6] {
-        scene.in_router(
+        scene.router_sh(
             "acme",
             &format!("nft flush set inet netpipe-access learnt{family}"),
         );
     }
-    scene.holds("api world:80 no");
-    held.goes_on();
+    scene.assert_reachability("api world:80 no");
+    held.assert_alive();
     scene.host.netpipe("check").status(0);
 }
 
@@ -187,23 +197,23 @@ fn a_port_scan_hides_no_pairs_of_other_lists() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &["--in", "none"]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &["--in", "none"]);
     for name in ["scan", "db", "api"] {
         scene.attach(name, "shop", &[]);
     }
     let socket = scene
         .container("scan")
-        .place()
+        .namespaces()
         .run(|| UdpSocket::bind("0.0.0.0:0"));
     let (socket, db) = (socket.unwrap(), scene.ips("db")[0]);
-    let noted = || scene.in_router("acme", "nft list set inet netpipe-access noted4");
+    let noted = || scene.router_sh("acme", "nft list set inet netpipe-access noted4");
     let most = 512;
     until("the scan is not noted", || {
         (1000..3000).for_each(|port| drop(socket.send_to(b"scan", (db, port))));
         noted().matches(" . udp . ").count() >= most
     });
-    scene.holds("db api:80/tcp no \n scan db:80 no");
+    scene.assert_reachability("db api:80/tcp no \n scan db:80 no");
     let noted = noted();
     assert!(noted.matches(" . udp . ").count() < most + 10, "{noted}");
     assert!(

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::fabric::outage::{cut_off, heal};
-use crate::fabric::scene::{FAILOVER, Guest, Scene};
+use crate::fabric::outage::{block_tcp_ports, unblock_tcp_ports};
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer};
 use crate::support::needs;
 use crate::support::poll::until_within;
-use crate::tenants::sockets::{Client, PATIENCE, Protocol};
+use crate::tenants::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
 
 #[track_caller]
-pub(super) fn is_stopped(client: &Guest, server: &Guest) {
+pub(super) fn assert_blocked(client: &TenantContainer, server: &TenantContainer) {
     for ip in &server.ips {
-        assert_eq!(client.asks(*ip), None, "{}", client.name);
+        assert_eq!(client.query_responder_name(*ip), None, "{}", client.name);
     }
 }
 
@@ -23,98 +23,103 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     if !needs("nftables") {
         return;
     }
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "shop", "");
-    let (early, other) = (scene.guest(1, "shop", 6), scene.guest(1, "shop", 7));
-    let db = scene.guest(2, "shop", 5);
-    other.reaches(&db);
-    scene.does(
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let (early, other) = (
+        scene.start_container(1, "shop", 6),
+        scene.start_container(1, "shop", 7),
+    );
+    let db = scene.start_container(2, "shop", 5);
+    other.assert_reaches(&db);
+    scene.run_until_ok(
         2,
         "attach netns:shop-5 net:shop 10.1.0.5/24 --in shop-6,shop-8",
     );
-    early.reaches(&db);
-    is_stopped(&other, &db);
+    early.assert_reaches(&db);
+    assert_blocked(&other, &db);
 
     // The agent is stopped, so the name arrives after the first packet. The first connection succeeds all the same.
     scene.stop_agent(2, Signal::SIGKILL);
-    let late = scene.guest(1, "shop", 8);
+    let late = scene.start_container(1, "shop", 8);
     let to = SocketAddr::new(db.ips[0], 7);
     let in_router = |command: &str| {
-        let router = scene.router(2, "shop").unwrap();
+        let router = scene.find_router_netns(2, "shop").unwrap();
         scene
             .host(2)
             .sh(&format!("ip netns exec {router} {command}"))
     };
     let held = std::thread::scope(|scope| {
-        let place = late.container.place();
-        let first = scope.spawn(move || Client::open(place, Protocol::Tcp, None, to, PATIENCE));
+        let place = late.container.namespaces();
+        let first =
+            scope.spawn(move || EchoClient::connect(place, Protocol::Tcp, None, to, REPLY_TIMEOUT));
         in_router("ip route add 10.1.0.8 via 169.254.128.1 dev npx proto static");
-        until_within(FAILOVER, "the first packet is not noted", || {
+        until_within(FAILOVER_TIMEOUT, "the first packet is not noted", || {
             in_router("nft list set inet netpipe-access noted4").contains("10.1.0.8 . 10.1.0.5")
         });
         scene.start_agent(2);
         first.join().unwrap().unwrap()
     });
-    held.ask("first").unwrap();
+    held.round_trip("first").unwrap();
 
     // Each router takes the other container's SYN for an answer to its own container's.
-    scene.does(1, "attach netns:shop-7 net:shop 10.1.0.7/24 --in none");
+    scene.run_until_ok(1, "attach netns:shop-7 net:shop 10.1.0.7/24 --in none");
     std::thread::scope(|scope| {
         for (from, to) in [(&other, &db), (&db, &other)] {
-            let place = from.container.place();
+            let place = from.container.namespaces();
             let [own, to] = [from, to].map(|it| SocketAddr::new(it.ips[0], 7946));
-            let open =
-                move || Client::open(place, Protocol::Tcp, Some(own), to, Duration::from_secs(2));
+            let open = move || {
+                EchoClient::connect(place, Protocol::Tcp, Some(own), to, Duration::from_secs(2))
+            };
             scope.spawn(move || assert!(open().is_err(), "{own} is connected"));
         }
     });
 
     // Events alone give an address to another name: the paused agent compares nothing.
-    scene.does(2, "agent pause");
-    scene.does(1, "detach netns:shop-7");
-    scene.does(1, "detach netns:shop-6");
-    scene.does(
+    scene.run_until_ok(2, "agent pause");
+    scene.run_until_ok(1, "detach netns:shop-7");
+    scene.run_until_ok(1, "detach netns:shop-6");
+    scene.run_until_ok(
         1,
         "attach netns:shop-7 net:shop 10.1.0.6/24,fd00:10:1::6/64",
     );
-    scene.does(
+    scene.run_until_ok(
         1,
         "attach netns:shop-6 net:shop 10.1.0.7/24,fd00:10:1::7/64",
     );
     let (mut early, mut other) = (early, other);
     std::mem::swap(&mut early.ips, &mut other.ips);
-    early.reaches(&db);
-    is_stopped(&other, &db);
-    scene.does(2, "check");
-    scene.does(2, "agent resume");
+    early.assert_reaches(&db);
+    assert_blocked(&other, &db);
+    scene.run_until_ok(2, "check");
+    scene.run_until_ok(2, "agent resume");
 
     // Without the store, neither a new agent nor a repair removes a name, and a lost table gets them back.
-    until_within(FAILOVER, "the names are not saved", || {
-        let saved = std::fs::read(scene.file(2, "mesh.json")).unwrap_or_default();
+    until_within(FAILOVER_TIMEOUT, "the names are not saved", || {
+        let saved = std::fs::read(scene.fabric_file_path(2, "mesh.json")).unwrap_or_default();
         let saved: serde_json::Value = serde_json::from_slice(&saved).unwrap_or_default();
         saved["members"]["shop"]["10.1.0.7"]["names"][0] == "shop-6"
     });
-    cut_off(&scene, "7471-7473");
+    block_tcp_ports(&scene, "7471-7473");
     scene.stop_agent(2, Signal::SIGKILL);
     scene.start_agent(2);
     scene.netpipe(2, "check --repair");
-    held.ask("without the store").unwrap();
+    held.round_trip("without the store").unwrap();
     in_router("nft delete table inet netpipe-access");
-    until_within(FAILOVER, "the table stays away", || {
+    until_within(FAILOVER_TIMEOUT, "the table stays away", || {
         in_router("nft list tables").contains("netpipe-access")
     });
-    early.reaches(&db);
-    is_stopped(&other, &db);
-    heal(&scene);
-    scene.does(2, "check");
-    held.ask("with the store").unwrap();
+    early.assert_reaches(&db);
+    assert_blocked(&other, &db);
+    unblock_tcp_ports(&scene);
+    scene.run_until_ok(2, "check");
+    held.round_trip("with the store").unwrap();
 }
 
 /// Whether each of two containers hears the other, if both send from a port to the same port.
-fn hear(both: [&Guest; 2], port: u16) -> [bool; 2] {
+fn hear(both: [&TenantContainer; 2], port: u16) -> [bool; 2] {
     let sockets = both.map(|it| {
         it.container
-            .place()
+            .namespaces()
             .run(|| UdpSocket::bind(("::", port)))
             .unwrap()
     });
@@ -140,11 +145,14 @@ fn peers_that_both_send_first_need_one_list_that_admits_them() {
     if !needs("nftables") {
         return;
     }
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "shop", "");
-    let (one, other) = (scene.guest(1, "shop", 5), scene.guest(2, "shop", 6));
-    one.reaches(&other);
-    other.reaches(&one);
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let (one, other) = (
+        scene.start_container(1, "shop", 5),
+        scene.start_container(2, "shop", 6),
+    );
+    one.assert_reaches(&other);
+    other.assert_reaches(&one);
     // These flows are older than the lists.
     assert_eq!(hear([&one, &other], 7940), [true; 2]);
     scene
@@ -184,17 +192,20 @@ fn peers_that_both_send_first_need_one_list_that_admits_them() {
 
 #[test]
 fn the_names_of_other_hosts_outlast_a_start_without_the_store() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "shop", "");
-    let (_db, proxy) = (scene.guest(1, "shop", 5), scene.guest(2, "shop", 6));
-    until_within(FAILOVER, "the names are not saved", || {
-        std::fs::read_to_string(scene.file(2, "attachments.json"))
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let (_db, proxy) = (
+        scene.start_container(1, "shop", 5),
+        scene.start_container(2, "shop", 6),
+    );
+    until_within(FAILOVER_TIMEOUT, "the names are not saved", || {
+        std::fs::read_to_string(scene.fabric_file_path(2, "attachments.json"))
             .is_ok_and(|it| it.contains("shop-5"))
     });
-    cut_off(&scene, "7471-7473");
+    block_tcp_ports(&scene, "7471-7473");
     scene.stop_agent(2, Signal::SIGKILL);
     scene.start_agent(2);
-    until_within(FAILOVER, "the name is lost", || {
+    until_within(FAILOVER_TIMEOUT, "the name is lost", || {
         proxy
             .container
             .try_sh("busybox nslookup -type=a shop-5. 10.1.0.1")

@@ -4,26 +4,26 @@ use std::net::Ipv6Addr;
 
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
-use crate::support::scene::reboot;
+use crate::support::scene::simulate_reboot;
 use crate::support::{Host, needs};
-use crate::tenants::site::{Site, published};
+use crate::tenants::site::{TenantFixture, publish_tcp_udp_args};
 
 const ATTACH: &str = "attach host net:shop 10.1.0.250/24,fd00:10:1::250/64";
 
 /// Tenant acme has `web` and `job` in `shop`, and `db` in an internal network. `twin` has the address of `web` in
 /// another tenant, and `guest` is in a third one. The host answers at the ports 81 and 82.
-fn site() -> Site {
-    let mut site = Site::new();
+fn site() -> TenantFixture {
+    let mut site = TenantFixture::new();
     let anywhere = (Ipv6Addr::UNSPECIFIED, 82).into();
-    site.servers.add("host", site.host.place(), anywhere);
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("vault", "10.3.0.0", "--tenant acme --internal");
-    site.network("blog", "10.1.0.0", "--tenant emca");
-    site.network("wiki", "10.4.0.0", "--tenant mace");
-    site.attach("web", "shop", "10.1.0.5", &published("8080:80"));
+    site.servers.add("host", site.host.namespaces(), anywhere);
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("vault", "10.3.0.0", "--tenant acme --internal");
+    site.add_network("blog", "10.1.0.0", "--tenant emca");
+    site.add_network("wiki", "10.4.0.0", "--tenant mace");
+    site.attach("web", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
     site.attach("job", "shop", "10.1.0.6", "");
     site.attach("db", "vault", "10.3.0.5", "");
-    site.attach("twin", "blog", "10.1.0.5", &published("8081:80"));
+    site.attach("twin", "blog", "10.1.0.5", &publish_tcp_udp_args("8081:80"));
     site.attach("guest", "wiki", "10.4.0.5", "");
     site
 }
@@ -54,7 +54,7 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
     host.netpipe("network add shop --in any").status(0);
     host.netpipe(ATTACH).status(0).stdout_has("attached: host");
     assert_eq!(host.sh(whole), settings);
-    site.holds(
+    site.assert_reachability(
         "host 10.1.0.5:80 web 10.1.0.250
          host 10.3.0.5:80 db 10.1.0.250
          far 192.168.7.2:8080 web 192.168.7.9
@@ -66,7 +66,7 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
     opens(host, "host", "81 81/udp from web db");
     opens(host, "netns:job", "80 80/udp from host");
     host.netpipe("attach host net:shop").stdout_has("unchanged");
-    site.holds(
+    site.assert_reachability(
         "web 10.1.0.250:81 host 10.1.0.5
          db 10.1.0.250:81 host 10.3.0.5
          host 10.1.0.6:80 job
@@ -85,7 +85,7 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
     host.sh("set -e; sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
         nft 'table inet mine { chain out { type nat hook postrouting priority 100; iifname eth1 masquerade; }; }'");
     host.netpipe("check --repair").status(0);
-    site.holds(
+    site.assert_reachability(
         "side 192.168.7.9:80 far
          job 10.1.0.250:82 host
          side 10.1.0.5:80 -
@@ -96,11 +96,11 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
     );
     // Only the member's table keeps these out.
     host.sh("nft delete table inet netpipe-host");
-    site.holds("guest 10.1.0.5:80 web 10.1.0.250");
+    site.assert_reachability("guest 10.1.0.5:80 web 10.1.0.250");
     host.netpipe("check").status(1);
 
     host.netpipe("detach host").status(0);
-    site.holds("host 10.1.0.5:80 -");
+    site.assert_reachability("host 10.1.0.5:80 -");
     let left = before.difference(&host.snapshot());
     let is_members = |line: &String| line.contains("nph") || line.contains(".250");
     assert!(!left.iter().any(is_members), "{left:#?}");
@@ -120,7 +120,7 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
         nft 'table ip engine { chain ports { type nat hook prerouting priority -100; tcp dport 91 dnat to 192.168.7.9:80; }; }'");
     host.netpipe(ATTACH).status(0);
     opens(host, "host", "81 81/udp from web");
-    site.holds(
+    site.assert_reachability(
         "web 172.30.0.1:81 host 10.1.0.5
          web 10.1.0.1:81 host 10.1.0.5
          web 172.30.0.1:82 -
@@ -139,10 +139,10 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
     opens(host, "host", "web");
     host.netpipe(format!(
         "attach netns:guest net:wiki --replace{}",
-        published("8082:80")
+        publish_tcp_udp_args("8082:80")
     ))
     .status(0);
-    site.holds(
+    site.assert_reachability(
         "web 172.30.0.1:82 host
          job 172.30.0.1:8081 twin
          job 172.30.0.1:8082 guest
@@ -153,13 +153,13 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
         .status(0)
         .stdout_has("port 8081 is published");
     host.netpipe("check --repair").status(0);
-    let nft = format!("ip netns exec {} nft", site.router("acme"));
+    let nft = format!("ip netns exec {} nft", site.router_netns_name("acme"));
     host.sh(&format!(
         "{nft} list ruleset; {nft} delete table inet netpipe-host-gateway"
     ));
     host.netpipe("check").status(1);
     host.netpipe("check --repair").status(0);
-    site.holds("web 172.30.0.1:82 host");
+    site.assert_reachability("web 172.30.0.1:82 host");
     host.netpipe("detach host").status(0);
     assert!(!host.sh(&format!("{nft} list tables")).contains("gateway"));
 }
@@ -169,13 +169,13 @@ fn the_host_is_refused_where_it_does_not_fit() {
     if !needs("nftables") {
         return;
     }
-    let site = Site::new();
+    let site = TenantFixture::new();
     let host = &site.host;
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("back", "10.2.0.0", "--tenant acme");
-    site.network("office", "10.7.0.0", "--tenant acme");
-    site.network("flat", "10.5.0.0", "--tenant emca --layer2");
-    site.network("vpn", "10.8.0.0", "--tenant emca");
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("back", "10.2.0.0", "--tenant acme");
+    site.add_network("office", "10.7.0.0", "--tenant acme");
+    site.add_network("flat", "10.5.0.0", "--tenant emca --layer2");
+    site.add_network("vpn", "10.8.0.0", "--tenant emca");
     host.sh("ip route add 10.7.0.0/24 via 192.168.7.9; ip route add 10.8.0.0/16 via 192.168.7.9 table 52
         ip route add 0.0.0.0/1 via 192.168.7.9");
     let before = host.snapshot();
@@ -204,14 +204,14 @@ fn the_host_is_refused_where_it_does_not_fit() {
     attached.stderr_has("no route to the tenant's subnet 10.7.0.0/24");
     assert!(host.sh("ip route get 10.7.0.9").contains("dev eth0"));
     // Other tenants may still have the same subnets, but the host cannot be in both.
-    site.network("blog", "10.1.0.0", "--tenant emca");
-    site.network("wiki", "10.2.0.0", "--tenant mace");
+    site.add_network("blog", "10.1.0.0", "--tenant emca");
+    site.add_network("wiki", "10.2.0.0", "--tenant mace");
     for network in ["blog", "wiki", "back"] {
         let run = host.netpipe(format!("attach host net:{network}"));
         run.status(3).stderr_has("the host already routes");
     }
     host.netpipe("network del shop").status(3);
-    site.network("news", "10.9.0.0", "--tenant mace");
+    site.add_network("news", "10.9.0.0", "--tenant mace");
     host.netpipe("attach host net:news").status(0);
     host.netpipe("check").status(0);
     host.netpipe("detach host --all").status(0);
@@ -230,16 +230,16 @@ fn the_membership_outlasts_boots_and_damage() {
         return;
     }
     // Without a way out, the host has no NAT and none of its rules.
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme --internal");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme --internal");
     site.attach("web", "shop", "10.1.0.5", "");
     site.host.netpipe(ATTACH).status(0);
     opens(&site.host, "host", "81 81/udp from web");
-    site.network("back", "10.2.0.0", "--tenant acme --internal");
+    site.add_network("back", "10.2.0.0", "--tenant acme --internal");
     site.attach("db", "back", "10.2.0.5", "");
     let (host, table) = (&site.host, "host 10.2.0.5:80 db\n web 10.1.0.250:81 host");
     let link = link(host);
-    site.holds(table);
+    site.assert_reachability(table);
 
     let file = host.directory().join("host.yaml");
     let exported = host.netpipe("export").status(0).stdout_has("  host:\n");
@@ -251,7 +251,7 @@ fn the_membership_outlasts_boots_and_damage() {
     host.netpipe(&apply).status(0);
     host.netpipe("gc --force").status(0);
     before.assert_same(&host.snapshot());
-    site.holds(table);
+    site.assert_reachability(table);
     // A list that leaves the file closes the host, and does not fall back to `any`.
     let lines = exported.out.lines().filter(|line| !line.contains(" in: "));
     std::fs::write(&file, Vec::from_iter(lines).join("\n")).unwrap();
@@ -259,17 +259,17 @@ fn the_membership_outlasts_boots_and_damage() {
     assert_eq!(host.netpipe("show host --json").json()[0]["in"], "none");
     opens(host, "host", "81 81/udp from web");
 
-    let router = site.router("acme");
+    let router = site.router_netns_name("acme");
     host.sh(&format!(
         "ip link del {link}; ip netns del {router}; nft flush ruleset"
     ));
-    reboot(host);
+    simulate_reboot(host);
     host.netpipe("check --host --repair").status(0);
     assert!(host.sh("ip route get 10.2.0.5").contains(&link));
     host.netpipe("check --repair").status(0);
-    site.holds(&format!("{table}\n db 10.1.0.250:81 -"));
+    site.assert_reachability(&format!("{table}\n db 10.1.0.250:81 -"));
 
-    let agent = Agent::settled(host);
+    let agent = Agent::start_settled(host);
     for damage in [
         format!("ip link del {link}"),
         format!("ip link set {link} down"),
@@ -277,10 +277,10 @@ fn the_membership_outlasts_boots_and_damage() {
         "nft flush ruleset".into(),
     ] {
         host.sh(&damage);
-        until(&damage, || host.netpipe("check").succeeded());
+        until(&damage, || host.netpipe("check").into_result());
     }
-    site.holds(table);
-    agent.awaits_no_problem();
+    site.assert_reachability(table);
+    agent.wait_for_no_problems();
     drop(agent);
 
     host.netpipe("detach netns:db").status(0);

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use netpipe_store::{Kv, LocalKv};
 
-use super::scene::Scene;
+use super::scene::AccessFixture;
 use crate::converge::agent::Agent;
 use crate::support::needs;
 use crate::support::poll::until;
 
 /// Changes the one record whose key or value has this text, or deletes it.
-fn edit_record(scene: &Scene, part: &str, change: impl FnOnce(&str) -> Option<String>) {
-    let mut all = scene.host.store().into_iter();
+fn edit_record(scene: &AccessFixture, part: &str, change: impl FnOnce(&str) -> Option<String>) {
+    let mut all = scene.host.dump_store().into_iter();
     let (key, value) = all
         .find(|(key, value)| key.contains(part) || value.contains(part))
         .unwrap();
@@ -33,9 +33,9 @@ fn default_lists_outlast_the_record_of_their_network() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &["--in", "80 from api"]);
-    scene.network("back", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &["--in", "80 from api"]);
+    scene.add_network("back", &[]);
     scene.attach("db", "shop", &[]);
     scene.attach("api", "back", &[]);
     let newer = |value: &str| Some(value.replace("\"version\":2", "\"version\":9"));
@@ -43,11 +43,11 @@ fn default_lists_outlast_the_record_of_their_network() {
     scene.host.netpipe("check --repair");
     scene.attach("web", "back", &[]);
     let table = "api db:80/tcp yes \n api db:81 no \n web db:80 no";
-    scene.holds(table);
+    scene.assert_reachability(table);
 
     edit_record(&scene, "/networks/shop", |_| None);
-    scene.network("back", &["--out", "none"]);
-    scene.holds(table);
+    scene.add_network("back", &["--out", "none"]);
+    scene.assert_reachability(table);
 }
 
 #[test]
@@ -55,15 +55,15 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     scene.attach("peer", "shop", &[]);
     // The table goes with this one, and connections are tracked all the same.
     scene.attach("former", "shop", &["--in", "none"]);
-    let bind = |scene: &Scene, name: &str| {
+    let bind = |scene: &AccessFixture, name: &str| {
         scene.ips(name).map(|ip| {
             let bind = || UdpSocket::bind(SocketAddr::new(ip, 7946));
-            let socket = until("no socket", || scene.container(name).place().run(bind));
+            let socket = until("no socket", || scene.container(name).namespaces().run(bind));
             socket
                 .set_read_timeout(Some(Duration::from_millis(700)))
                 .unwrap();
@@ -81,10 +81,10 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
         });
     }
     scene.host.netpipe("detach netns:former").status(0);
-    let heir = scene.host.container("heir");
-    scene.add_place("heir", heir, scene.ips("former"));
+    let heir = scene.host.add_container("heir");
+    scene.add_endpoint("heir", heir, scene.ips("former"));
     scene.attach("heir", "shop", &["--in", "80 from peer"]);
-    scene.holds("peer heir:80/tcp yes");
+    scene.assert_reachability("peer heir:80/tcp yes");
     for (heir, peer) in bind(&scene, "heir").iter().zip(&peers) {
         assert!(!arrives(peer, heir));
     }
@@ -95,17 +95,18 @@ fn the_next_holder_of_an_address_is_not_blamed_for_the_former() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     scene.attach("db", "shop", &["--in", "none", "--publish", "8080:80"]);
     scene.attach("former", "shop", &[]);
     scene.attach("other", "shop", &[]);
-    scene.holds("former db:80/tcp no \n other db:81/tcp no \n other host:8080/tcp no");
+    scene
+        .assert_reachability("former db:80/tcp no \n other db:81/tcp no \n other host:8080/tcp no");
     scene.host.netpipe("detach netns:former").status(0);
-    let (heir, ips) = (scene.host.container("heir"), scene.ips("former"));
-    let denied = |scene: &Scene, line: &str| scene.host.netpipe(line).status(0).out;
+    let (heir, ips) = (scene.host.add_container("heir"), scene.ips("former"));
+    let denied = |scene: &AccessFixture, line: &str| scene.host.netpipe(line).status(0).out;
     assert!(denied(&scene, "denied").contains(&ips[0].to_string()));
-    scene.add_place("heir", heir, ips);
+    scene.add_endpoint("heir", heir, ips);
     scene.attach("heir", "shop", &[]);
     let rows = denied(&scene, "denied");
     assert!(rows.contains("81 from other"), "{rows}");
@@ -122,31 +123,31 @@ fn the_agent_compares_all_lists_after_a_killed_change_and_not_after_a_start() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     scene.attach("db", "shop", &["--in", "api"]);
     scene.attach("api", "shop", &[]);
-    scene.prepare("web", "shop");
-    let agent = Agent::settled_with(
+    scene.ensure_container("web", "shop");
+    let agent = Agent::start_settled_with(
         &scene.host,
         &[("NETPIPE_LOG", "netpipe::ops::router=debug")],
     );
-    let comparisons = || agent.logged("comparing all access lists");
+    let comparisons = || agent.count_log_lines("comparing all access lists");
     until("the first pass compares nothing", || comparisons() > 0);
 
     // The last comparisons of the agent's own start may fall into the first try.
-    let start = scene.attaching("web", "shop", &["--in", "none", "-p", "8080:80"]);
+    let start = scene.attach_args("web", "shop", &["--in", "none", "-p", "8080:80"]);
     until("each start has all lists compared", || {
         let before = comparisons();
         scene.host.netpipe("detach netns:web");
         scene.host.netpipe(&start[..]).status(0);
-        agent.restores_mark();
+        agent.break_sentinel_and_wait();
         comparisons() == before
     });
 
     // This is all that a command leaves if it is killed after it has recorded a new list.
     let recorded = |value: &str| Some(value.replace(r#""in":"api""#, r#""in":"web""#));
     edit_record(&scene, r#""in":"api""#, recorded);
-    agent.awaits("repaired", "netpipe-access");
-    scene.holds("web db:80 yes \n api db:80 no");
+    agent.wait_for_event("repaired", "netpipe-access");
+    scene.assert_reachability("web db:80 yes \n api db:80 no");
 }

@@ -1,9 +1,9 @@
 //! Real programs run unchanged with the list that `denied --suggest` has made from watching them.
 
-use super::scene::Scene;
-use crate::dhcp::server::Talker;
-use crate::dns::dnsmasq;
-use crate::support::{Call, needs};
+use super::scene::AccessFixture;
+use crate::dhcp::server::LoggingProcess;
+use crate::dns::start_dnsmasq;
+use crate::support::{TestCommand, needs};
 
 const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ \
     --srv-host=_http._tcp.deb.test,mirror.cdn.test,8080 --host-record=deb.test,203.0.113.2 \
@@ -46,23 +46,29 @@ fn apt_pip_npm_git_curl_and_nginx_run_with_the_suggested_list() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
+    let mut scene = AccessFixture::new();
     let directory = scene.host.directory().to_owned();
     scene
         .host
         .sh(&format!("cd {}; {FILES}", directory.display()));
-    let _names = dnsmasq(&scene.host, RECORDS);
+    let _names = start_dnsmasq(&scene.host, RECORDS);
     let far = scene.container("world");
-    let server = Talker::start(
-        Call::new(far.place(), "/usr/bin/python3", ["-c", SERVER]).directory(&directory),
+    let server = LoggingProcess::start(
+        TestCommand::new(far.namespaces(), "/usr/bin/python3", ["-c", SERVER])
+            .current_dir(&directory),
     );
-    server.awaits("serving");
-    scene.network("shop", &["--out", "watch"]);
+    server.wait_for_line("serving");
+    scene.add_network("shop", &["--out", "watch"]);
     scene.attach("box", "shop", &[]);
-    let agent = Talker::start(scene.host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+    let agent = LoggingProcess::start(
+        scene
+            .host
+            .command("agent")
+            .env("NETPIPE_LOG", "netpipe=info"),
+    );
     // One line for each gateway.
-    (0..2).for_each(|_| drop(agent.awaits("DNS is answered")));
-    let run = |scene: &Scene, name: &str, lines: &str| {
+    (0..2).for_each(|_| drop(agent.wait_for_line("DNS is answered")));
+    let run = |scene: &AccessFixture, name: &str, lines: &str| {
         let lines = format!("mount --bind box.conf /etc/resolv.conf\n{lines}");
         let words = [
             "--mount",
@@ -73,8 +79,8 @@ fn apt_pip_npm_git_curl_and_nginx_run_with_the_suggested_list() {
             "-ec",
             &lines,
         ];
-        Call::new(scene.container(name).place(), "unshare", words)
-            .directory(&directory)
+        TestCommand::new(scene.container(name).namespaces(), "unshare", words)
+            .current_dir(&directory)
             .run()
     };
     run(&scene, "box", PROGRAMS).status(0);

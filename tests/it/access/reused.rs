@@ -5,26 +5,26 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use super::hosts::is_stopped;
-use crate::fabric::outage::{cut_off, heal};
-use crate::fabric::scene::{FAILOVER, Guest, Scene};
+use super::hosts::assert_blocked;
+use crate::fabric::outage::{block_tcp_ports, unblock_tcp_ports};
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer};
 use crate::support::needs;
 use crate::support::poll::until_within;
 
 const AT_SIX: &str = "net:shop 10.1.0.6/24,fd00:10:1::6/64";
 
 /// `shop-6` is a backend that `shop-5` admits. `shop-7` is about to get its address, and runs on the same host.
-fn scene() -> (Scene, [Guest; 4]) {
+fn scene() -> (FabricFixture, [TenantContainer; 4]) {
     let (near, far) = (1, 2);
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "shop", "");
-    let [api, mut heir] = [6, 7].map(|last| scene.guest(near, "shop", last));
-    let [db, open] = [5, 8].map(|last| scene.guest(far, "shop", last));
-    scene.does(near, "attach netns:shop-6 net:shop --service api");
-    scene.does(far, "attach netns:shop-5 net:shop --in shop-6");
-    api.reaches(&db);
-    until_within(FAILOVER, "the service", || {
-        open.asks(service()).ok_or("silence")
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let [api, mut heir] = [6, 7].map(|last| scene.start_container(near, "shop", last));
+    let [db, open] = [5, 8].map(|last| scene.start_container(far, "shop", last));
+    scene.run_until_ok(near, "attach netns:shop-6 net:shop --service api");
+    scene.run_until_ok(far, "attach netns:shop-5 net:shop --in shop-6");
+    api.assert_reaches(&db);
+    until_within(FAILOVER_TIMEOUT, "the service", || {
+        open.query_responder_name(service()).ok_or("silence")
     });
     heir.ips.clone_from(&api.ips);
     (scene, [api, heir, db, open])
@@ -35,11 +35,11 @@ fn service() -> std::net::IpAddr {
 }
 
 /// Whether one of some datagrams arrives. It needs no way back.
-fn arrives(from: &Guest, at: SocketAddr, to: &Guest) -> bool {
-    let bind = |guest: &Guest, port| {
+fn arrives(from: &TenantContainer, at: SocketAddr, to: &TenantContainer) -> bool {
+    let bind = |guest: &TenantContainer, port| {
         guest
             .container
-            .place()
+            .namespaces()
             .run(|| UdpSocket::bind(("::", port)))
             .unwrap()
     };
@@ -51,21 +51,25 @@ fn arrives(from: &Guest, at: SocketAddr, to: &Guest) -> bool {
 }
 
 #[track_caller]
-fn inherits_nothing([_, heir, db, open]: &[Guest; 4]) {
-    is_stopped(heir, db);
+fn inherits_nothing([_, heir, db, open]: &[TenantContainer; 4]) {
+    assert_blocked(heir, db);
     assert!(!db.ips.iter().any(|ip| arrives(heir, (*ip, 9).into(), db)));
     assert!(!arrives(open, (service(), 9).into(), heir));
 }
 
 #[track_caller]
-fn catches_up(scene: &Scene, all @ [_, heir, _, open]: &[Guest; 4]) {
-    heir.reaches(open);
+fn catches_up(scene: &FabricFixture, all @ [_, heir, _, open]: &[TenantContainer; 4]) {
+    heir.assert_reaches(open);
     inherits_nothing(all);
-    until_within(FAILOVER, "freed addresses stay in the store", || {
-        let left = scene.keys(1, "addresses/~freed/");
-        left.is_empty().then_some(()).ok_or(left)
-    });
-    (1..=2).for_each(|host| drop(scene.does(host, "check")));
+    until_within(
+        FAILOVER_TIMEOUT,
+        "freed addresses stay in the store",
+        || {
+            let left = scene.list_store_keys(1, "addresses/~freed/");
+            left.is_empty().then_some(()).ok_or(left)
+        },
+    );
+    (1..=2).for_each(|host| drop(scene.run_until_ok(host, "check")));
 }
 
 #[test]
@@ -77,14 +81,14 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     let [api, _, db, _] = &all;
     scene.stop_agent(2, Signal::SIGTERM);
     // The same container keeps its rights.
-    scene.does(1, "detach netns:shop-6");
-    let back = scene.does(1, &format!("attach netns:shop-6 {AT_SIX} --service api"));
+    scene.run_until_ok(1, "detach netns:shop-6");
+    let back = scene.run_until_ok(1, &format!("attach netns:shop-6 {AT_SIX} --service api"));
     assert!(!back.err.contains("cut off"), "{back:?}");
-    api.reaches(db);
+    api.assert_reaches(db);
 
-    scene.does(1, "detach netns:shop-6");
-    scene.does(1, "detach netns:shop-7");
-    let attached = scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
+    scene.run_until_ok(1, "detach netns:shop-6");
+    scene.run_until_ok(1, "detach netns:shop-7");
+    let attached = scene.run_until_ok(1, &format!("attach netns:shop-7 {AT_SIX}"));
     attached.stderr_has("10.1.0.6 is cut off from host `h2`");
     scene
         .netpipe(1, "doctor")
@@ -93,7 +97,10 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     traced.stdout_has("the address has a new holder");
     inherits_nothing(&all);
     // The block is repaired like the rest of the router, and nft can load its own listing of it.
-    let router = format!("ip netns exec {}", scene.router(1, "shop").unwrap());
+    let router = format!(
+        "ip netns exec {}",
+        scene.find_router_netns(1, "shop").unwrap()
+    );
     scene.host(1).sh(&format!(
         "{router} nft list table inet netpipe-router | grep -v meter | {router} nft -c -f -"
     ));
@@ -104,13 +111,13 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     inherits_nothing(&all);
 
     scene
-        .does(1, "network add shop --out none")
+        .run_until_ok(1, "network add shop --out none")
         .stderr_has("host `h2` has not applied this change");
     scene.start_agent(2);
     catches_up(&scene, &all);
-    let closed = scene.does(1, "network add shop --in none");
+    let closed = scene.run_until_ok(1, "network add shop --in none");
     assert!(!closed.err.contains("not applied"), "{closed:?}");
-    is_stopped(&all[1], &all[3]);
+    assert_blocked(&all[1], &all[3]);
 }
 
 #[test]
@@ -124,9 +131,9 @@ fn a_full_disk_stops_neither_the_start_nor_the_block() {
     let sh = |line: &str| scene.host(1).sh(&format!("f={}; {line}", saved.display()));
     // A mount point cannot be replaced, so each write of this file fails.
     sh("echo {} >$f && mount --bind $f $f");
-    scene.does(1, "detach netns:shop-6");
-    scene.does(1, "detach netns:shop-7");
-    scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
+    scene.run_until_ok(1, "detach netns:shop-6");
+    scene.run_until_ok(1, "detach netns:shop-7");
+    scene.run_until_ok(1, &format!("attach netns:shop-7 {AT_SIX}"));
     scene.netpipe(1, "check --repair");
     inherits_nothing(&all);
     assert_eq!(sh("cat $f && umount $f && rm $f").trim(), "{}");
@@ -141,11 +148,11 @@ fn so_is_a_host_that_has_just_lost_the_store() {
         return;
     }
     let (scene, all) = scene();
-    cut_off(&scene, "7471-7473");
-    scene.does(1, "detach netns:shop-6");
-    scene.does(1, "detach netns:shop-7");
-    scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
+    block_tcp_ports(&scene, "7471-7473");
+    scene.run_until_ok(1, "detach netns:shop-6");
+    scene.run_until_ok(1, "detach netns:shop-7");
+    scene.run_until_ok(1, &format!("attach netns:shop-7 {AT_SIX}"));
     inherits_nothing(&all);
-    heal(&scene);
+    unblock_tcp_ports(&scene);
     catches_up(&scene, &all);
 }

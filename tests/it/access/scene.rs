@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::poll::REPAIR;
+use crate::support::poll::REPAIR_TIMEOUT;
 use crate::support::{Container, Host, Namespaces};
-use crate::tenants::sockets::{Client, PATIENCE, PROTOCOLS, Protocol, Servers};
+use crate::tenants::sockets::{EchoClient, EchoServers, PROTOCOLS, Protocol, REPLY_TIMEOUT};
 
 /// The wait for one try, and for an answer that must not come.
 const TRY: Duration = Duration::from_millis(700);
 
 /// The places `lan`, `world` and `world2` are addresses of the host's router. The LAN's IPv6 addresses are public.
 /// All places but `host` answer at the ports 80 and 81, by TCP and UDP.
-pub struct Scene {
-    pub servers: Servers,
+pub struct AccessFixture {
+    pub servers: EchoServers,
     /// The namespace of each place, unless that is the host's, and its addresses.
     places: BTreeMap<String, (Option<Container>, [IpAddr; 2])>,
     networks: Vec<String>,
@@ -29,10 +29,10 @@ fn both(four: &str, six: &str) -> [IpAddr; 2] {
     [four, six].map(|ip| ip.parse().unwrap())
 }
 
-impl Scene {
+impl AccessFixture {
     pub fn new() -> Self {
         let host = Host::new();
-        let far = host.container("far");
+        let far = host.add_container("far");
         host.sh(
             "set -e; ip link add eth0 up type veth peer name eth0 netns far
             ip address add 192.168.7.2/24 dev eth0; ip address add 2001:db8:7::2/64 dev eth0 nodad
@@ -44,7 +44,7 @@ impl Scene {
             for n in 1 2; do ip address add 203.0.113.$n dev lo; ip address add 2001:db8:ff::$n dev lo nodad; done");
         let own = (None, both("192.168.7.2", "2001:db8:7::2"));
         let mut scene = Self {
-            servers: Servers::default(),
+            servers: EchoServers::default(),
             places: [("host".to_owned(), own)].into(),
             networks: Vec::new(),
             containers: 0,
@@ -64,12 +64,12 @@ impl Scene {
 
     fn serve(&mut self, name: &str, container: &Container, ips: &[IpAddr]) {
         for at in ips.iter().flat_map(|ip| [80, 81].map(|port| (*ip, port))) {
-            self.servers.add(name, container.place(), at.into());
+            self.servers.add(name, container.namespaces(), at.into());
         }
     }
 
     /// Adds a place that answers, and that has or will have these addresses.
-    pub fn add_place(&mut self, name: &str, container: Container, ips: [IpAddr; 2]) {
+    pub fn add_endpoint(&mut self, name: &str, container: Container, ips: [IpAddr; 2]) {
         self.serve(name, &container, &[Ipv6Addr::UNSPECIFIED.into()]);
         self.places.insert(name.into(), (Some(container), ips));
     }
@@ -80,7 +80,7 @@ impl Scene {
 
     /// Runs `network add`, by default for the tenant `acme`. The Nth network has 10.N.0.0/24 and fd00:N::/64.
     #[track_caller]
-    pub fn network(&mut self, name: &str, options: &[&str]) {
+    pub fn add_network(&mut self, name: &str, options: &[&str]) {
         if !self.networks.iter().any(|it| it == name) {
             self.networks.push(name.into());
         }
@@ -93,7 +93,7 @@ impl Scene {
     }
 
     /// A container that is not attached yet. The addresses of the first one end with 10, of the next one with 11.
-    pub fn prepare(&mut self, name: &str, network: &str) {
+    pub fn ensure_container(&mut self, name: &str, network: &str) {
         if !self.places.contains_key(name) {
             let (number, last) = (self.number(network), 10 + self.containers);
             self.containers += 1;
@@ -101,12 +101,12 @@ impl Scene {
                 &format!("10.{number}.0.{last}"),
                 &format!("fd00:{number}::{last}"),
             );
-            self.add_place(name, self.host.container(name), ips);
+            self.add_endpoint(name, self.host.add_container(name), ips);
         }
     }
 
     /// The words that attach a container.
-    pub fn attaching(&self, name: &str, network: &str, options: &[&str]) -> Vec<String> {
+    pub fn attach_args(&self, name: &str, network: &str, options: &[&str]) -> Vec<String> {
         let [four, six] = self.ips(name);
         let line = format!("attach netns:{name} net:{network} {four}/24 {six}/64");
         line.split(' ')
@@ -118,9 +118,9 @@ impl Scene {
     /// Runs `attach` for a new or a known container.
     #[track_caller]
     pub fn attach(&mut self, name: &str, network: &str, options: &[&str]) {
-        self.prepare(name, network);
+        self.ensure_container(name, network);
         self.host
-            .netpipe(&self.attaching(name, network, options)[..])
+            .netpipe(&self.attach_args(name, network, options)[..])
             .status(0);
     }
 
@@ -136,7 +136,7 @@ impl Scene {
 
     /// The name of a tenant's router for `ip netns`.
     #[track_caller]
-    pub fn router(&self, tenant: &str) -> String {
+    pub fn router_netns_name(&self, tenant: &str) -> String {
         let name = self
             .host
             .sh(&format!("cd /run/netns; ls netpipe-{tenant}-*"));
@@ -144,9 +144,11 @@ impl Scene {
     }
 
     #[track_caller]
-    pub fn in_router(&self, tenant: &str, command: &str) -> String {
-        self.host
-            .sh(&format!("ip netns exec {} {command}", self.router(tenant)))
+    pub fn router_sh(&self, tenant: &str, command: &str) -> String {
+        self.host.sh(&format!(
+            "ip netns exec {} {command}",
+            self.router_netns_name(tenant)
+        ))
     }
 
     /// The probes of `FROM TO:PORT`. PORT is `ping`, or a number for TCP and UDP unless it ends with `/tcp` or `/udp`.
@@ -163,7 +165,7 @@ impl Scene {
         let (container, own) = &self.places[from];
         let place = container
             .as_ref()
-            .map_or(self.host.place(), Container::place);
+            .map_or(self.host.namespaces(), Container::namespaces);
         let ends = match name {
             "loopback" => vec![(Ipv4Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into())],
             _ => Vec::from_iter(own.iter().copied().zip(self.ips(name))),
@@ -186,7 +188,7 @@ impl Scene {
 
     /// Claims a table whose rows are `FROM TO:PORT yes` or `FROM TO:PORT no`.
     #[track_caller]
-    pub fn holds(&self, table: &str) {
+    pub fn assert_reachability(&self, table: &str) {
         let (mut open, mut shut) = (Vec::new(), Vec::new());
         for row in table.lines().map(|row| row.split('#').next().unwrap()) {
             match row.split_whitespace().collect::<Vec<_>>()[..] {
@@ -199,7 +201,9 @@ impl Scene {
         // The answers come first: a silence proves something only when neighbours are known.
         let mut faults = faults_of(&open, Probe::comes_through, "no answer");
         faults.extend(faults_of(&shut, |it| !it.is_answered(), "answered"));
-        let heard = shut.iter().filter(|it| self.servers.have_heard(&it.line));
+        let heard = shut
+            .iter()
+            .filter(|it| self.servers.have_received(&it.line));
         faults.extend(heard.map(|it| format!("{}: heard", it.line)));
         let state = || {
             self.host
@@ -211,15 +215,15 @@ impl Scene {
 
     /// Opens the connections of `FROM TO:PORT`, and keeps them.
     #[track_caller]
-    pub fn hold(&self, row: &str) -> Held {
+    pub fn open_connections(&self, row: &str) -> HeldConnections {
         let (from, to) = row.split_once(' ').unwrap();
         let open = |probe: Probe<'_>| {
             assert!(probe.comes_through(), "{}", probe.line);
             let client = probe.open(HELD).unwrap();
-            client.ask("hello").unwrap();
+            client.round_trip("hello").unwrap();
             (probe.line, client)
         };
-        Held(self.probes(from, to).into_iter().map(open).collect())
+        HeldConnections(self.probes(from, to).into_iter().map(open).collect())
     }
 }
 
@@ -251,24 +255,27 @@ struct Probe<'s> {
 }
 
 impl Probe<'_> {
-    fn open(&self, wait: Duration) -> io::Result<Client> {
+    fn open(&self, wait: Duration) -> io::Result<EchoClient> {
         let own = Some(SocketAddr::new(self.own, 0));
-        Client::open(self.place, self.protocol.unwrap(), own, self.to, wait)
+        EchoClient::connect(self.place, self.protocol.unwrap(), own, self.to, wait)
     }
 
     fn is_answered(&self) -> bool {
         if self.protocol.is_some() {
-            return self.open(TRY).and_then(|it| it.ask(&self.line)).is_ok();
+            return self
+                .open(TRY)
+                .and_then(|it| it.round_trip(&self.line))
+                .is_ok();
         }
         let words = format!("-n -q -c 1 -W 0.7 -I {} {}", self.own, self.to.ip());
-        crate::support::Call::new(self.place, "ping", words)
+        crate::support::TestCommand::new(self.place, "ping", words)
             .run()
             .code()
             == Some(0)
     }
 
     fn comes_through(&self) -> bool {
-        let end = Instant::now() + REPAIR;
+        let end = Instant::now() + REPAIR_TIMEOUT;
         while !self.is_answered() {
             if Instant::now() > end {
                 return false;
@@ -280,15 +287,15 @@ impl Probe<'_> {
 }
 
 /// Open connections.
-pub struct Held(Vec<(String, Client)>);
+pub struct HeldConnections(Vec<(String, EchoClient)>);
 
-impl Held {
+impl HeldConnections {
     /// Claims that all still work. A connection that was reset fails at once.
     #[track_caller]
-    pub fn goes_on(&self) {
-        let end = Instant::now() + PATIENCE;
+    pub fn assert_alive(&self) {
+        let end = Instant::now() + REPLY_TIMEOUT;
         for (line, client) in &self.0 {
-            while let Err(error) = client.ask("again") {
+            while let Err(error) = client.round_trip("again") {
                 let is_late = error.kind() == io::ErrorKind::WouldBlock;
                 assert!(is_late && Instant::now() < end, "{line}: {error}");
             }
@@ -296,10 +303,12 @@ impl Held {
     }
 
     #[track_caller]
-    pub fn has_ended(&self) {
+    pub fn assert_closed(&self) {
         thread::scope(|scope| {
             for (line, client) in &self.0 {
-                scope.spawn(move || assert!(client.ask("too late").is_err(), "{line} goes on"));
+                scope.spawn(move || {
+                    assert!(client.round_trip("too late").is_err(), "{line} goes on");
+                });
             }
         });
     }

@@ -2,24 +2,24 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Host, Run, needs};
+use crate::support::{Host, RunOutput, needs};
 
 /// Runs netpipe with a line that may have quotes.
 #[track_caller]
-fn run(host: &Host, line: &str) -> Run {
+fn run(host: &Host, line: &str) -> RunOutput {
     host.netpipe(&shlex::split(line).unwrap()[..])
 }
 
 #[track_caller]
-fn with_file(host: &Host, line: &str, file: &str) -> Run {
-    host.call(format!("{line} -f -")).input(file).run()
+fn with_file(host: &Host, line: &str, file: &str) -> RunOutput {
+    host.command(format!("{line} -f -")).stdin_text(file).run()
 }
 
 /// A host with the network `shop`, and the unattached containers `web` and `db`.
 fn shop() -> Host {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     run(
         &host,
         "network add shop --tenant acme --subnet 10.1.0.0/24 --ipv6",
@@ -38,12 +38,12 @@ fn lists(host: &Host) -> Value {
 
 /// It changes if the link is made anew.
 fn index(host: &Host) -> String {
-    let link = host.known("db").sh("ip -o link show eth1");
+    let link = host.get_container("db").sh("ip -o link show eth1");
     link.split(':').next().unwrap().to_owned()
 }
 
 fn version(host: &Host) -> Value {
-    let mut all = host.store().into_iter();
+    let mut all = host.dump_store().into_iter();
     let (_, text) = all
         .find(|(key, _)| key.ends_with("/networks/shop"))
         .unwrap();
@@ -68,8 +68,8 @@ fn a_repeated_attach_changes_the_lists_in_place() {
         .stdout("updated: netns:db eth1 in net:shop with 10.1.0.5/24 --in 'any' --out 'none'\n");
     attach("--in any").stdout_has("unchanged: ");
     let batch = host
-        .call("batch -")
-        .input("attach netns:db net:shop --out 'lan, internet:443'");
+        .command("batch -")
+        .stdin_text("attach netns:db net:shop --out 'lan, internet:443'");
     batch.run().status(0).stdout_has("updated: ");
     assert_eq!(index(&host), link);
 
@@ -173,7 +173,10 @@ fn a_networks_defaults_change_while_its_containers_run() {
     let host = shop();
     run(&host, "attach netns:db net:shop --out none").status(0);
     let add = |options: &str| run(&host, &format!("network add shop {options}"));
-    let failing = host.call("network add shop --in web").fault("fail:1").run();
+    let failing = host
+        .command("network add shop --in web")
+        .inject_fault("fail:1")
+        .run();
     failing.status(1).stderr_has("nothing has changed");
     assert_eq!(version(&host), 1);
 
@@ -221,7 +224,7 @@ fn a_topology_changes_lists_in_place_and_is_exported() {
         return;
     }
     let host = Host::new();
-    host.container("db");
+    host.add_container("db");
     let file = |network: &str, db: &str| {
         format!(
             "version: 1\nname: site\nnetworks: {{shop: {{tenant: acme, {network}}}}}\n\
@@ -251,7 +254,7 @@ fn a_topology_changes_lists_in_place_and_is_exported() {
     let exported = run(&host, "export").status(0).out;
     with_file(&host, "plan --exit-code --prune", &exported).status(0);
     let other = Host::new();
-    other.container("db");
+    other.add_container("db");
     with_file(&other, "apply", &exported).status(0);
     assert_eq!(lists(&other), wanted);
 

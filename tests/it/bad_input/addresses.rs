@@ -1,6 +1,6 @@
 //! Addresses, gateways, routes, pools.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const UNICAST: &str = "pick a unicast address";
 
@@ -50,7 +50,7 @@ macro_rules! network {
     };
 }
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     address!("10.0.0.5/33", "`/33` is not a prefix length", "1 to 32"),
     address!("10.0.0.5/0", "`/0` is not a prefix length", "1 to 32"),
     address!("10.0.0.5/", "`/` is not a prefix length", "1 to 32"),
@@ -293,7 +293,7 @@ pub const ROWS: &[Bad<'_>] = &[
 
 #[test]
 fn bad_addresses_are_refused() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, CASES);
 }
 
 #[test]
@@ -303,8 +303,8 @@ fn more_addresses_than_anybody_needs_are_refused() {
         .collect();
     let mut args = vec!["attach", "netns:blue", "br0"];
     args.extend(many.iter().map(String::as_str));
-    refuses(
-        host,
+    assert_all_rejected(
+        new_test_host,
         &[bad(
             &args,
             2,

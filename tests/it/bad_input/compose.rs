@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::host;
+use super::new_test_host;
 use crate::support::Host;
 
 /// Options, exit status, a piece of the message, a piece of the hint.
@@ -269,7 +269,7 @@ fn check(
 
 #[test]
 fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
-    let host = host();
+    let host = new_test_host();
     let mut wrong = String::new();
     for (options, status, says, hint) in ROWS {
         let line = [&["compose", "--project-name=lamp", "up"], *options].concat();
@@ -321,7 +321,7 @@ fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
 /// A list longer than a transaction takes.
 #[test]
 fn too_many_addresses_are_refused_before_anything_is_made() {
-    let host = host();
+    let host = new_test_host();
     let addresses: Vec<_> = (1..=61)
         .map(|nth| format!("--address=10.0.0.{nth}"))
         .collect();
@@ -362,7 +362,7 @@ fn too_many_addresses_are_refused_before_anything_is_made() {
 
 #[test]
 fn a_note_cannot_be_netpipes_own() {
-    let host = host();
+    let host = new_test_host();
     host.netpipe([
         "ip",
         "reserve",
@@ -378,12 +378,12 @@ fn a_note_cannot_be_netpipes_own() {
 /// A record that something else wrote is named, and keeps nobody else from being served.
 #[test]
 fn a_record_that_cannot_be_read_is_reported() {
-    let host = host();
+    let host = new_test_host();
     host.netpipe("compose --project-name=a up --bridge=br-a net")
         .status(0);
     host.netpipe("compose --project-name=b up --bridge=br-b net")
         .status(0);
-    host.rewrite(|value| match value.contains("br-a") {
+    host.rewrite_store_values(|value| match value.contains("br-a") {
         true => value.replace("\"service\":\"net\"", "\"service\":\"../x\""),
         false => value.to_owned(),
     });

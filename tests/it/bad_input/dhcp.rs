@@ -1,6 +1,6 @@
 //! What is asked of DHCP servers and routers.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 /// Attaches with these words behind the link.
 macro_rules! to {
@@ -9,7 +9,7 @@ macro_rules! to {
     };
 }
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     to!(["dhcp4"], "`dhcp4` is not an IP address", ""),
     to!(["DHCP"], "`DHCP` is not an IP address", ""),
     to!(["dhcp/24"], "is not an IP address", ""),
@@ -101,5 +101,5 @@ pub const ROWS: &[Bad<'_>] = &[
 
 #[test]
 fn nothing_is_asked_that_makes_no_sense() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, CASES);
 }

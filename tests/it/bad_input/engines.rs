@@ -13,12 +13,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{Backlog, listen};
 use nix::unistd::Pid;
 
-use super::host;
-use crate::support::{Call, Host, Run};
+use super::new_test_host;
+use crate::support::{Host, RunOutput, TestCommand};
 
-fn attach(host: &Host, change: impl FnOnce(Call<'_>) -> Call<'_>) -> Run {
+fn attach(host: &Host, change: impl FnOnce(TestCommand<'_>) -> TestCommand<'_>) -> RunOutput {
     let before = host.snapshot();
-    let run = change(host.call("attach web br0 10.0.0.5/24")).run();
+    let run = change(host.command("attach web br0 10.0.0.5/24")).run();
     before.assert_same(&host.snapshot());
     run.stdout("")
         .stderr_has("error: cannot attach `web` to `br0`: ")
@@ -26,7 +26,7 @@ fn attach(host: &Host, change: impl FnOnce(Call<'_>) -> Call<'_>) -> Run {
 
 #[test]
 fn without_an_engine_there_are_no_containers() {
-    let host = host();
+    let host = new_test_host();
     attach(&host, |call| call)
         .status(1)
         .stderr_has("no container engine: there is no socket at /var/run/docker.sock")
@@ -36,7 +36,7 @@ fn without_an_engine_there_are_no_containers() {
 
 #[test]
 fn a_socket_that_is_not_there() {
-    let host = host();
+    let host = new_test_host();
     attach(&host, |call| call.env("NETPIPE_ENGINE", "unix:///no/such"))
         .status(1)
         .stderr_has("/no/such")
@@ -45,7 +45,7 @@ fn a_socket_that_is_not_there() {
 
 #[test]
 fn a_plain_file_is_no_socket() {
-    let host = host();
+    let host = new_test_host();
     let file = host.directory().join("file");
     fs::write(&file, "x").unwrap();
     let url = format!("unix://{}", file.display());
@@ -57,7 +57,7 @@ fn a_plain_file_is_no_socket() {
 
 #[test]
 fn a_context_that_does_not_exist() {
-    let host = host();
+    let host = new_test_host();
     attach(&host, |call| call.env("DOCKER_CONTEXT", "lab"))
         .stderr_has("docker context `lab` has no docker endpoint")
         .stderr_has("hint: see `docker context ls`");
@@ -65,7 +65,7 @@ fn a_context_that_does_not_exist() {
 
 #[test]
 fn an_engine_of_another_host() {
-    let host = host();
+    let host = new_test_host();
     attach(&host, |call| call.env("DOCKER_HOST", "tcp://10.0.0.1:2375"))
         .status(2)
         .stderr_has("engine `tcp://10.0.0.1:2375` is not a unix socket of this host");
@@ -106,7 +106,7 @@ fn engines_that_answer_nonsense() {
         b"HTTP/1.1 500 Oh\r\nContent-Length: 16\r\n\r\n{\"message\":\"no\"}",
         b"SSH-2.0-OpenSSH_9.2\r\n",
     ] {
-        let host = host();
+        let host = new_test_host();
         let url = fake(&host, answer);
         attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
             .status(1)
@@ -116,7 +116,7 @@ fn engines_that_answer_nonsense() {
 
 #[test]
 fn an_engine_that_says_a_container_has_no_process() {
-    let host = host();
+    let host = new_test_host();
     let url = says(
         &host,
         "{\"Id\":\"a\",\"Name\":\"/web\",\"State\":{\"Running\":true,\"Pid\":0}}",
@@ -128,8 +128,8 @@ fn an_engine_that_says_a_container_has_no_process() {
 
 #[test]
 fn an_engine_that_lies_about_the_process_does_not_reach_the_host() {
-    let host = host();
-    let mut sleeper = Call::new(host.place(), "sleep", "30").spawn();
+    let host = new_test_host();
+    let mut sleeper = TestCommand::new(host.namespaces(), "sleep", "30").spawn();
     let state = format!(
         "{{\"Id\":\"a\",\"Name\":\"/web\",\"State\":{{\"Running\":true,\"Pid\":{}}}}}",
         sleeper.id()
@@ -152,7 +152,7 @@ fn mute(host: &Host) -> (UnixListener, String) {
 
 #[test]
 fn an_engine_that_hangs_is_given_up_in_time() {
-    let host = host();
+    let host = new_test_host();
     let (_listener, url) = mute(&host);
     let start = Instant::now();
     attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
@@ -165,20 +165,20 @@ fn an_engine_that_hangs_is_given_up_in_time() {
 
 #[test]
 fn a_signal_ends_the_wait_for_an_engine_that_hangs() {
-    let host = host();
+    let host = new_test_host();
     let (listener, url) = mute(&host);
     for line in [
         "attach web br0 none",
         "attach web br0 none --wait",
         "doctor",
     ] {
-        let call = host.call(line).env("NETPIPE_ENGINE", &url);
+        let call = host.command(line).env("NETPIPE_ENGINE", &url);
         let child = call.spawn_piped();
         // The question is on its way, and nobody will answer.
         let (_connection, _) = listener.accept().unwrap();
         let pid = Pid::from_raw(child.id().cast_signed());
         kill(pid, Signal::SIGINT).unwrap();
-        let run = Run::wait(child, line, Duration::from_secs(5));
+        let run = RunOutput::wait(child, line, Duration::from_secs(5));
         if line != "doctor" {
             run.status(130);
         }
@@ -213,7 +213,7 @@ fn handles_signals(child: &Child) {
 
 #[test]
 fn an_engine_that_takes_no_connection_is_given_up_in_time() {
-    let host = host();
+    let host = new_test_host();
     let (_listener, _first, url) = full(&host);
     let start = Instant::now();
     attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
@@ -222,31 +222,33 @@ fn an_engine_that_takes_no_connection_is_given_up_in_time() {
         .stderr_has("hint: see whether it runs");
     assert!(start.elapsed() < Duration::from_secs(12));
     let start = Instant::now();
-    host.call("doctor").env("NETPIPE_ENGINE", &url).run();
+    host.command("doctor").env("NETPIPE_ENGINE", &url).run();
     assert!(start.elapsed() < Duration::from_secs(12));
 }
 
 #[test]
 fn a_signal_ends_the_wait_for_an_engine_that_takes_no_connection() {
-    let host = host();
+    let host = new_test_host();
     let (_listener, _first, url) = full(&host);
     for (line, signal, status) in [
         ("attach web br0 none", Signal::SIGINT, 130),
         ("attach web br0 none --wait", Signal::SIGTERM, 143),
     ] {
-        let call = host.call(line).env("NETPIPE_ENGINE", &url);
+        let call = host.command(line).env("NETPIPE_ENGINE", &url);
         let child = call.spawn_piped();
         handles_signals(&child);
         kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
-        Run::wait(child, line, Duration::from_secs(5)).status(status);
+        RunOutput::wait(child, line, Duration::from_secs(5)).status(status);
     }
 }
 
 #[test]
 fn an_engine_that_is_busy_for_a_while_is_waited_for() {
-    let host = host();
+    let host = new_test_host();
     let (listener, _first, url) = full(&host);
-    let call = host.call("attach web br0 none").env("NETPIPE_ENGINE", &url);
+    let call = host
+        .command("attach web br0 none")
+        .env("NETPIPE_ENGINE", &url);
     let child = call.spawn_piped();
     handles_signals(&child);
     let (_first, _) = listener.accept().unwrap();
@@ -255,19 +257,19 @@ fn an_engine_that_is_busy_for_a_while_is_waited_for() {
     let json = "{\"Id\":\"a\",\"Name\":\"/web\",\"State\":{\"Running\":false,\"Pid\":0}}";
     write!(asked, "HTTP/1.0 200 OK\r\n\r\n{json}").unwrap();
     drop(asked);
-    Run::wait(child, "attach", Duration::from_secs(10))
+    RunOutput::wait(child, "attach", Duration::from_secs(10))
         .status(1)
         .stderr_has("container `web` is not running");
 }
 
 #[test]
 fn gc_asks_an_engine_that_hangs_only_once() {
-    let host = host();
+    let host = new_test_host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     {
         let store = LocalKv::open(&host.state_dir()).unwrap();
         let (key, value) = host
-            .store()
+            .dump_store()
             .into_iter()
             .find(|(key, _)| key.contains("/attachments/"))
             .unwrap();
@@ -279,7 +281,11 @@ fn gc_asks_an_engine_that_hangs_only_once() {
     }
     let (_listener, url) = mute(&host);
     let start = Instant::now();
-    let run = host.call("gc").env("NETPIPE_ENGINE", &url).run().status(1);
+    let run = host
+        .command("gc")
+        .env("NETPIPE_ENGINE", &url)
+        .run()
+        .status(1);
     assert_eq!(run.err.matches("did not answer").count(), 1, "{}", run.err);
     assert!(start.elapsed() < Duration::from_secs(12));
 }

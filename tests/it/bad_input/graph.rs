@@ -1,8 +1,8 @@
 //! Drawings that nobody can make.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
-const ROWS: &[Bad<'_>] = &[
+const ROWS: &[BadInputCase<'_>] = &[
     bad(
         &["graph", "--format", "png"],
         2,
@@ -45,5 +45,5 @@ const ROWS: &[Bad<'_>] = &[
 
 #[test]
 fn drawings_are_of_a_format() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, ROWS);
 }

@@ -1,6 +1,6 @@
 //! Wires, NICs that move, and InfiniBand.
 
-use super::{Bad, bad, host, refuses, refuses_each};
+use super::{BadInputCase, assert_all_rejected, assert_each_rejected, bad, new_test_host};
 use crate::support::Host;
 
 const PKEY: &str = "it is a number from 1 to 0x7fff, with or without the bit 0x8000";
@@ -12,7 +12,7 @@ macro_rules! attach {
     };
 }
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     attach!(
         "phys:lo",
         ["none"],
@@ -331,8 +331,8 @@ pub const ROWS: &[Bad<'_>] = &[
 ];
 
 fn nics() -> Host {
-    let host = host();
-    host.container("red");
+    let host = new_test_host();
+    host.add_container("red");
     host.sh("cp -P /run/netns/blue /run/netns/twin");
     host.sh(
         "ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
@@ -346,13 +346,13 @@ fn nics() -> Host {
 
 #[test]
 fn they_are_refused() {
-    refuses(nics, ROWS);
+    assert_all_rejected(nics, CASES);
 }
 
 #[test]
 fn a_nic_that_others_use_stays() {
-    let host = host();
-    host.container("red");
+    let host = new_test_host();
+    host.add_container("red");
     for shim in ["", " --host-shim"] {
         host.netpipe(format!("attach netns:red nic0 10.0.0.6/24{shim}"))
             .status(0);
@@ -363,7 +363,7 @@ fn a_nic_that_others_use_stays() {
             "`nic0` is used by `eth1` of `netns:red`",
             "detach it first: netpipe detach netns:red eth1"
         )];
-        refuses_each(&host, &rows);
+        assert_each_rejected(&host, &rows);
         host.netpipe("detach netns:red").status(0);
     }
 }

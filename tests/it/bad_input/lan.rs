@@ -1,6 +1,6 @@
 //! Ports of bridges and routes to other hosts' containers.
 
-use super::{Bad, bad, refuses};
+use super::{BadInputCase, assert_all_rejected, bad};
 use crate::support::{Host, scene};
 
 /// `bridge port` with further words.
@@ -20,7 +20,7 @@ macro_rules! route {
 const SUBNET: &str = "write";
 const HOST: &str = "write one such as 192.168.7.2";
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["add", "br0"],
         2,
@@ -364,8 +364,8 @@ pub const ROWS: &[Bad<'_>] = &[
 ];
 
 fn with_lan() -> Host {
-    let host: Host = super::host();
-    scene::lan(&host);
+    let host: Host = super::new_test_host();
+    scene::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("bridge add stp0 --stp").status(0);
     host.netpipe("bridge add both0 --address 192.168.7.2/24")
@@ -381,5 +381,5 @@ fn with_lan() -> Host {
 
 #[test]
 fn bad_ports_and_routes_are_refused() {
-    refuses(with_lan, ROWS);
+    assert_all_rejected(with_lan, CASES);
 }

@@ -25,10 +25,10 @@ mod vlans;
 use std::sync::Mutex;
 use std::thread;
 
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
 /// One command line that must fail.
-pub struct Bad<'a> {
+pub struct BadInputCase<'a> {
     args: &'a [&'a str],
     status: i32,
     says: &'a str,
@@ -37,8 +37,13 @@ pub struct Bad<'a> {
 
 /// A row of a table: words, exit status, a piece of the message, a piece of the hint
 /// (empty if the message says it all).
-pub const fn bad<'a>(args: &'a [&'a str], status: i32, says: &'a str, hint: &'a str) -> Bad<'a> {
-    Bad {
+pub const fn bad<'a>(
+    args: &'a [&'a str],
+    status: i32,
+    says: &'a str,
+    hint: &'a str,
+) -> BadInputCase<'a> {
+    BadInputCase {
         args,
         status,
         says,
@@ -48,9 +53,9 @@ pub const fn bad<'a>(args: &'a [&'a str], status: i32, says: &'a str, hint: &'a 
 
 /// A host with a container `blue`, a NIC `nic0`, and a bridge `lan9` of
 /// somebody else's.
-pub fn host() -> Host {
+pub fn new_test_host() -> Host {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1 && \
          ip link add lan9 address 02:00:00:00:00:09 type bridge");
     host
@@ -62,10 +67,13 @@ const AT_ONCE: usize = 3;
 /// Runs every row of a table on a host that `make` makes. What is refused changes nothing, so no row
 /// waits for another, and one look at the host afterwards is enough. If something is wrong, each row
 /// has a look of its own on a new host, which names the one to blame.
-pub fn refuses(make: impl Fn() -> Host, table: &[Bad<'_>]) {
+pub fn assert_all_rejected(make: impl Fn() -> Host, table: &[BadInputCase<'_>]) {
     let host = make();
     let before = host.snapshot();
-    let calls: Vec<_> = table.iter().map(|row| (row, host.call(row.args))).collect();
+    let calls: Vec<_> = table
+        .iter()
+        .map(|row| (row, host.command(row.args)))
+        .collect();
     let calls = Mutex::new(calls.into_iter());
     let next = || calls.lock().unwrap().next();
     let all_fit = || {
@@ -81,7 +89,7 @@ pub fn refuses(make: impl Fn() -> Host, table: &[Bad<'_>]) {
     });
     let changed = before.difference(&host.snapshot());
     if !fit || !changed.is_empty() {
-        refuses_each(&make(), table);
+        assert_each_rejected(&make(), table);
     }
     assert!(
         changed.is_empty(),
@@ -91,7 +99,7 @@ pub fn refuses(make: impl Fn() -> Host, table: &[Bad<'_>]) {
 }
 
 /// Runs the rows one after the other, with a look at the host after each.
-pub fn refuses_each(host: &Host, table: &[Bad<'_>]) {
+pub fn assert_each_rejected(host: &Host, table: &[BadInputCase<'_>]) {
     let before = host.snapshot();
     let mut wrong = String::new();
     for row in table {
@@ -114,8 +122,8 @@ pub fn refuses_each(host: &Host, table: &[Bad<'_>]) {
     assert!(wrong.is_empty(), "{wrong}");
 }
 
-impl Bad<'_> {
-    fn fits(&self, run: &Run) -> bool {
+impl BadInputCase<'_> {
+    fn fits(&self, run: &RunOutput) -> bool {
         let mut hints = run.err.lines().filter(|line| line.starts_with("hint: "));
         let hinted = self.hint.is_empty() || hints.any(|line| line.contains(self.hint));
         let told = run.err.starts_with("error: ") && run.err.contains(self.says);
@@ -127,7 +135,7 @@ impl Bad<'_> {
 
 #[test]
 fn there_are_enough_of_them() {
-    let kinds = kinds::ROWS.len();
-    let rows = addresses::ROWS.len() + names::ROWS.len() + options::ROWS.len() + kinds;
+    let kinds = kinds::CASES.len();
+    let rows = addresses::CASES.len() + names::CASES.len() + options::CASES.len() + kinds;
     assert!(rows >= 100, "only {rows} rows");
 }

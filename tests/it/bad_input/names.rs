@@ -1,6 +1,6 @@
 //! Names of interfaces, links, targets, networks.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const NAME: &str = "use 1 to 15 letters, digits, '-', '_' or '.', such as `eth1`";
 const KINDS: &str = "the kinds are";
@@ -36,7 +36,7 @@ macro_rules! target {
     };
 }
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     ifname!("a234567890123456", "16 bytes, at most 15"),
     ifname!("", "it is empty"),
     ifname!("a/b", "'/' is not allowed"),
@@ -208,7 +208,7 @@ pub const ROWS: &[Bad<'_>] = &[
 
 #[test]
 fn bad_names_are_refused() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, CASES);
 }
 
 #[test]
@@ -225,14 +225,14 @@ fn a_long_argument_is_refused_in_few_words() {
         bad(&link, 2, "129024 bytes, at most 15", NAME),
         bad(&addresses, 2, "is not a prefix length", ""),
     ];
-    refuses(host, &table);
+    assert_all_rejected(new_test_host, &table);
 }
 
 #[test]
 fn bytes_that_are_no_text_are_refused() {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
-    let host = host();
+    let host = new_test_host();
     let before = host.snapshot();
     let bytes = OsStr::from_bytes(b"br\xff\xfe");
     for args in [
@@ -256,8 +256,8 @@ fn bytes_that_are_no_text_are_refused() {
 
 #[test]
 fn names_that_others_chose_do_not_command_the_terminal() {
-    let host = host();
-    let blue = host.container("blue");
+    let host = new_test_host();
+    let blue = host.add_container("blue");
     blue.sh("ip link add \"$(printf 'x\\033[31mred')\" type bridge");
     blue.sh("ip address add 10.0.0.5/24 dev \"$(printf 'x\\033[31mred')\"");
     let run = host.netpipe("attach netns:blue br0 10.0.0.5/24").status(3);

@@ -1,6 +1,6 @@
 //! Links on a NIC: their modes, VLANs and MACs, and NICs that can have none.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 use crate::support::{Host, needs};
 
 /// Attaches to a link with options.
@@ -12,7 +12,7 @@ macro_rules! to {
 
 const MAC: &str = "write six hex bytes";
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["nic0", "none", "--mode", "l2"],
         2,
@@ -288,7 +288,7 @@ pub const ROWS: &[Bad<'_>] = &[
 ];
 
 fn nics() -> Host {
-    let host = host();
+    let host = new_test_host();
     host.sh(
         "ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
          ip link add nic2 type veth peer name nic3 && \
@@ -303,11 +303,11 @@ fn nics() -> Host {
 #[test]
 fn bad_nics_are_refused() {
     if needs("macvlan") {
-        refuses(nics, ROWS);
+        assert_all_rejected(nics, CASES);
     }
 }
 
 #[test]
 fn there_are_enough_of_them() {
-    assert!(ROWS.len() >= 20, "only {} rows", ROWS.len());
+    assert!(CASES.len() >= 20, "only {} rows", CASES.len());
 }

@@ -1,6 +1,6 @@
 //! MACs, MTUs, settings, and command lines as such.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const MAC: &str = "write six hex bytes such as 02:42:ac:11:00:02, or `U:some-string`";
 const MTU: &str = "it is a number of bytes from 68 to 65535, usually 1500";
@@ -18,7 +18,7 @@ macro_rules! with {
     };
 }
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     with!("--mac", "01:00:5e:00:00:01", "the group bit is set", MAC),
     with!("--mac", "ff:ff:ff:ff:ff:ff", "the group bit is set", MAC),
     with!("--mac", "00:00:00:00:00:00", "it is all zeros", MAC),
@@ -184,5 +184,5 @@ pub const ROWS: &[Bad<'_>] = &[
 
 #[test]
 fn bad_options_are_refused() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, CASES);
 }

@@ -6,7 +6,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 use crate::support::Host;
 
 const HOW: &str = "write unix:/PATH";
@@ -32,7 +32,7 @@ macro_rules! with {
 
 const VLAN: &str = "a VLAN is a number from 1 to 4094";
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     address!("tcp:10.0.0.1:6640", "it is not this host's own"),
     address!("tcp:127.0.0.1:0", "it is not this host's own"),
     address!("tcp:localhost", "`tcp:` needs an IP address"),
@@ -166,7 +166,7 @@ pub const ROWS: &[Bad<'_>] = &[
 ];
 
 fn with_ovs() -> Host {
-    let host = host();
+    let host = new_test_host();
     host.start_ovs();
     host.sh("ip link add taken0 type veth peer name x0 && \
          ip link add inlan0 type veth peer name x1 && ip link set inlan0 master lan9");
@@ -177,7 +177,7 @@ fn with_ovs() -> Host {
 
 #[test]
 fn bad_names_and_vlans_of_open_vswitch_are_refused() {
-    refuses(with_ovs, ROWS);
+    assert_all_rejected(with_ovs, CASES);
 }
 
 /// What a socket does that is no database's.
@@ -313,7 +313,7 @@ const SOCKETS: &[Row] = &[
 
 #[test]
 fn sockets_that_are_no_databases_are_told_from_each_other() {
-    let host = host();
+    let host = new_test_host();
     for (name, act, says, hint, longest) in SOCKETS {
         let path = socket(&host, name, *act);
         fails(&host, &path, (says, hint), *longest);
@@ -344,7 +344,7 @@ fn fails(host: &Host, path: &Path, (says, hint): (&str, &str), longest: Duration
 
 #[test]
 fn what_is_no_socket_is_told_of() {
-    let host = host();
+    let host = new_test_host();
     let soon = SOON;
     let start = "start Open vSwitch";
     let missing = host.directory().join("missing");
@@ -374,13 +374,13 @@ fn what_is_no_socket_is_told_of() {
 
 #[test]
 fn a_socket_of_somebody_elses_needs_their_permission() {
-    let host = host();
+    let host = new_test_host();
     let path = socket(&host, "private", hangs);
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
     std::fs::set_permissions(host.directory(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let db = format!("unix:{}", path.display());
-    let list = host.call(["--ovs-db", &db, "bridge", "show", "ovs0"]);
-    list.user(65534)
+    let list = host.command(["--ovs-db", &db, "bridge", "show", "ovs0"]);
+    list.with_uid(65534)
         .run()
         .status(1)
         .stderr_has("Permission denied")
@@ -389,7 +389,7 @@ fn a_socket_of_somebody_elses_needs_their_permission() {
 
 #[test]
 fn a_switch_that_hangs_hides_no_bridge_of_the_kernels() {
-    let host = host();
+    let host = new_test_host();
     let path = socket(&host, "hangs", hangs);
     let db = format!("unix:{}", path.display());
     let run = host.netpipe(["--ovs-db", &db, "bridge", "list"]).status(0);
@@ -410,7 +410,7 @@ fn a_switch_that_hangs_hides_no_bridge_of_the_kernels() {
 
 #[test]
 fn a_check_says_of_a_switch_that_cannot_be_asked() {
-    let host = host();
+    let host = new_test_host();
     host.netpipe("check").status(0);
     let path = socket(&host, "garbage", garbage);
     let db = format!("unix:{}", path.display());
@@ -433,12 +433,12 @@ fn a_check_says_of_a_switch_that_cannot_be_asked() {
 
 #[test]
 fn a_signal_ends_the_wait_for_a_switch() {
-    let host = host();
+    let host = new_test_host();
     let before = host.snapshot();
     let path = host.directory().join("hangs");
     let listener = UnixListener::bind(&path).unwrap();
     let db = format!("unix:{}", path.display());
-    let call = host.call([
+    let call = host.command([
         "--ovs-db",
         &db,
         "attach",

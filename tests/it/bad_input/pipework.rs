@@ -1,6 +1,6 @@
 //! pipework's command line: whatever is wrong has the script's exit status, 1.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 /// A line of pipework.
 macro_rules! line {
@@ -11,7 +11,7 @@ macro_rules! line {
 
 const FORMS: &str = "the forms are:";
 
-const ROWS: &[Bad<'_>] = &[
+const ROWS: &[BadInputCase<'_>] = &[
     line!([], "pipework needs arguments", FORMS),
     line!([""], "no GUEST is given", FORMS),
     line!(["br1"], "no GUEST is given", FORMS),
@@ -203,14 +203,14 @@ const ROWS: &[Bad<'_>] = &[
 
 #[test]
 fn lines_of_pipework() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, ROWS);
 }
 
 #[test]
 fn words_that_are_no_text() {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
-    let host = host();
+    let host = new_test_host();
     let words = ["pipework", "br1", "netns:blue"].map(OsStr::new);
     let bytes = OsStr::from_bytes(b"10.0.0.\xff/24");
     host.netpipe(&[&words[..], &[bytes]].concat()[..])

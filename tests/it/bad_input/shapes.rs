@@ -1,6 +1,6 @@
 //! Rates, sizes, times and percents that are none, and shapes whose parts do not agree.
 
-use super::{Bad, bad, host, refuses, refuses_each};
+use super::{BadInputCase, assert_all_rejected, assert_each_rejected, bad, new_test_host};
 use crate::support::needs;
 
 const RATE: &str = "write 500kbit, 10mbit or 1gbit in bits";
@@ -15,7 +15,7 @@ macro_rules! with {
     };
 }
 
-const ROWS: &[Bad<'_>] = &[
+const ROWS: &[BadInputCase<'_>] = &[
     with!(["--rate", "10"], "`10` is not a rate", RATE),
     with!(["--rate", ""], "`` is not a rate", RATE),
     with!(["--rate", "fast"], "`fast` is not a rate", RATE),
@@ -146,7 +146,7 @@ const ROWS: &[Bad<'_>] = &[
     ),
 ];
 
-const OF_A_LINK: &[Bad<'_>] = &[
+const OF_A_LINK: &[BadInputCase<'_>] = &[
     with!(
         ["--rate", "1mbit", "--burst", "1500"],
         "a burst of 1500b holds no packet of the link's MTU, 1500",
@@ -161,7 +161,7 @@ const OF_A_LINK: &[Bad<'_>] = &[
 
 #[test]
 fn shapes_are_checked() {
-    refuses(host, ROWS);
+    assert_all_rejected(new_test_host, ROWS);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn shapes_suit_their_link() {
     if !needs("tbf") {
         return;
     }
-    let host = host();
+    let host = new_test_host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    refuses_each(&host, OF_A_LINK);
+    assert_each_rejected(&host, OF_A_LINK);
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use netpipe_store::{Kv, LocalKv};
 
-use super::host;
+use super::new_test_host;
 use crate::support::Host;
 
 /// Commands that read or change the store.
@@ -16,7 +16,7 @@ const COMMANDS: [&str; 3] = [
 
 /// A host whose store holds an attachment that is no more, and its file.
 fn used() -> (Host, std::path::PathBuf) {
-    let host = host();
+    let host = new_test_host();
     host.netpipe("ip reserve br0 10.0.0.1").status(0);
     let file = host.state_dir().join("kv.redb");
     assert!(file.is_file());
@@ -55,7 +55,7 @@ fn a_file_that_is_truncated() {
 
 #[test]
 fn a_directory_in_place_of_the_file() {
-    let host = host();
+    let host = new_test_host();
     let file = host.state_dir().join("kv.redb");
     fs::create_dir_all(&file).unwrap();
     let before = host.snapshot();
@@ -65,7 +65,7 @@ fn a_directory_in_place_of_the_file() {
 
 #[test]
 fn a_state_directory_that_is_a_file() {
-    let host = host();
+    let host = new_test_host();
     fs::write(host.state_dir(), "x").unwrap();
     let before = host.snapshot();
     host.netpipe(COMMANDS[0])
@@ -86,7 +86,7 @@ const RECORD: &str = "/netpipe/v1/attachments/h1/netns:blue/eth1";
 
 #[test]
 fn a_record_of_a_newer_version() {
-    let host = host();
+    let host = new_test_host();
     put(&host, RECORD, r#"{"version":2,"new":"things"}"#);
     let before = host.snapshot();
     for line in ["attach netns:blue br0 10.0.0.5/24", "gc"] {
@@ -106,9 +106,9 @@ fn a_record_of_a_newer_version() {
 
 #[test]
 fn the_others_are_served_beside_a_record_that_is_none() {
-    let host = host();
-    host.container("red");
-    let gone = host.container("gone");
+    let host = new_test_host();
+    host.add_container("red");
+    let gone = host.add_container("gone");
     for line in [
         "attach netns:blue br0 10.0.0.5/24",
         "attach netns:blue br0 10.0.1.5/24",
@@ -143,7 +143,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     assert!(row["drift"][0].as_str().unwrap().starts_with(&says));
     // Another name of a target is looked for among all records.
     host.netpipe("list nosuch").status(0);
-    host.remove(gone);
+    host.remove_container(gone);
     let gc = host.netpipe("gc").status(1);
     let gc = gc.stdout("netns:gone eth1: released, the target no longer exists\n");
     assert_eq!(gc.err.matches(&says).count(), 1, "{}", gc.err);
@@ -152,7 +152,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     host.netpipe("detach netns:blue eth2").status(0);
     // Its link and its address are as they were.
     let address = "/netpipe/v1/addresses/br0/10.0.0.5";
-    let kept = host.store();
+    let kept = host.dump_store();
     assert!(kept.iter().any(|(key, _)| key == address), "{kept:?}");
     assert!(
         kept.contains(&(RECORD.into(), "garbage".into())),
@@ -163,7 +163,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
 
 #[test]
 fn an_address_that_is_no_record_keeps_gc_from_no_other() {
-    let host = host();
+    let host = new_test_host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let store = LocalKv::open(&host.state_dir()).unwrap();
     store.delete(RECORD.as_bytes()).unwrap();
@@ -176,10 +176,10 @@ fn an_address_that_is_no_record_keeps_gc_from_no_other() {
 
 #[test]
 fn a_record_under_another_ones_key_is_not_taken_for_it() {
-    let host = host();
-    host.container("red");
+    let host = new_test_host();
+    host.add_container("red");
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
-    let red = host.store();
+    let red = host.dump_store();
     let red = red.iter().find(|(key, _)| key.contains("/attachments/"));
     put(&host, RECORD, &red.unwrap().1);
     host.netpipe("list")
@@ -192,7 +192,7 @@ fn a_record_under_another_ones_key_is_not_taken_for_it() {
 
 #[test]
 fn a_record_that_is_none() {
-    let host = host();
+    let host = new_test_host();
     for value in [
         "",
         "garbage",

@@ -2,15 +2,15 @@
 
 use std::os::unix::net::UnixListener;
 
-use super::{Bad, bad, host, refuses, refuses_each};
-use crate::support::Call;
+use super::{BadInputCase, assert_all_rejected, assert_each_rejected, bad, new_test_host};
+use crate::support::TestCommand;
 
 const NO_NAMESPACE: &str = "is not a network namespace";
 const GIVE: &str = "give a file such as /run/netns/NAME or /proc/PID/ns/net";
 
 #[test]
 fn files_of_other_kinds_are_no_namespaces() {
-    let host = host();
+    let host = new_test_host();
     let path = |name: &str| host.directory().join(name).display().to_string();
     std::fs::write(path("file"), "x").unwrap();
     nix::unistd::mkfifo(path("fifo").as_str(), nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -26,18 +26,18 @@ fn files_of_other_kinds_are_no_namespaces() {
         "/proc/self/ns/user",
     ];
     let lines = files.map(|name| ["attach", name, "br0", "none"]);
-    let rows: Vec<Bad<'_>> = lines
+    let rows: Vec<BadInputCase<'_>> = lines
         .iter()
         .map(|args| bad(args, 2, NO_NAMESPACE, GIVE))
         .collect();
-    refuses_each(&host, &rows);
+    assert_each_rejected(&host, &rows);
 }
 
 #[test]
 fn what_is_not_there_is_not_found() {
     let path = format!("/{}", "a/".repeat(40));
-    refuses(
-        host,
+    assert_all_rejected(
+        new_test_host,
         &[
             bad(
                 &["attach", "netns:none", "br0", "none"],
@@ -69,11 +69,11 @@ fn what_is_not_there_is_not_found() {
 
 #[test]
 fn the_hosts_own_namespace_is_refused() {
-    let host = host();
-    let mut sleeper = Call::new(host.place(), "sleep", "30").spawn();
+    let host = new_test_host();
+    let mut sleeper = TestCommand::new(host.namespaces(), "sleep", "30").spawn();
     let pid = format!("pid:{}", sleeper.id());
     let by_pid = format!("/proc/{}/ns/net", sleeper.id());
-    let by_fd = host.place().path();
+    let by_fd = host.namespaces().netns_path();
     let targets = ["/proc/self/ns/net", &pid, &by_pid, &by_fd];
     let lines = targets.map(|target| ["attach", target, "br0", "none"]);
     let rows = lines.each_ref().map(|args| {
@@ -84,7 +84,7 @@ fn the_hosts_own_namespace_is_refused() {
             "specify the namespace of a container",
         )
     });
-    refuses_each(&host, &rows);
+    assert_each_rejected(&host, &rows);
     sleeper.kill().unwrap();
     sleeper.wait().unwrap();
 }

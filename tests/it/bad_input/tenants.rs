@@ -2,22 +2,22 @@
 
 use std::net::{TcpListener, UdpSocket};
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 use crate::support::Host;
 
 /// Rows whose words have no blanks: command line, exit status, message, hint.
 fn refuses_lines(make: impl Fn() -> Host, rows: &[(&str, i32, &str, &str)]) {
     let words: Vec<Vec<&str>> = rows.iter().map(|row| row.0.split(' ').collect()).collect();
     let rows = rows.iter().zip(&words);
-    let table: Vec<Bad<'_>> = rows
+    let table: Vec<BadInputCase<'_>> = rows
         .map(|(row, words)| bad(words, row.1, row.2, row.3))
         .collect();
-    refuses(make, &table);
+    assert_all_rejected(make, &table);
 }
 
 fn with_tenants() -> Host {
-    let host = host();
-    host.container("web");
+    let host = new_test_host();
+    host.add_container("web");
     host.sh("ip address add 192.0.2.1/24 dev nic0 && ip address add 2001:db8::1/64 dev nic0 nodad");
     for line in [
         "network add shop --tenant acme --subnet 10.1.0.0/24",
@@ -109,7 +109,7 @@ fn a_port_of_a_socket_is_refused_with_its_process() {
             UdpSocket::bind("[::]:82").unwrap(),
         )
     };
-    let _sockets = host.place().run(bind);
+    let _sockets = host.namespaces().run(bind);
     let before = host.snapshot();
     for (port, says) in [("81:80", "81/tcp"), ("192.0.2.1:82:80/udp", "82/udp")] {
         let run = host
@@ -126,7 +126,7 @@ fn a_port_of_a_socket_is_refused_with_its_process() {
 #[test]
 fn the_port_of_a_container_that_is_gone_is_free() {
     let host = with_tenants();
-    host.remove(host.known("web"));
+    host.remove_container(host.get_container("web"));
     host.netpipe("attach netns:blue net:lan -p 8080:80")
         .status(0);
     host.netpipe("check").status(0).stdout_lacks("netns:web");

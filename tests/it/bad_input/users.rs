@@ -3,25 +3,25 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use super::host;
+use super::new_test_host;
 use crate::checkout;
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 /// netpipe as the user `nobody`, with a state directory of its own.
-fn nobody(host: &Host, args: &str) -> crate::support::Run {
+fn nobody(host: &Host, args: &str) -> crate::support::RunOutput {
     let open = fs::Permissions::from_mode(0o777);
     fs::set_permissions(host.directory(), open).unwrap();
-    Call::new(host.place(), checkout::program(), args)
+    TestCommand::new(host.namespaces(), checkout::netpipe_binary(), args)
         .env("NETPIPE_STATE_DIR", host.directory().join("own"))
         .env("NETPIPE_HOST", "h1")
-        .directory("/")
-        .user(65534)
+        .current_dir("/")
+        .with_uid(65534)
         .run()
 }
 
 #[test]
 fn another_user_may_not_attach() {
-    let host = host();
+    let host = new_test_host();
     let before = host.snapshot();
     nobody(&host, "attach netns:blue br0 10.0.0.5/24")
         .status(1)
@@ -33,7 +33,7 @@ fn another_user_may_not_attach() {
 
 #[test]
 fn another_user_may_not_make_a_bridge() {
-    let host = host();
+    let host = new_test_host();
     let before = host.snapshot();
     nobody(&host, "bridge add lan0")
         .status(1)
@@ -44,7 +44,7 @@ fn another_user_may_not_make_a_bridge() {
 
 #[test]
 fn a_state_directory_of_somebody_elses_is_refused() {
-    let host = host();
+    let host = new_test_host();
     host.netpipe("ip reserve br0 10.0.0.1").status(0);
     let before = host.snapshot();
     let args = format!(
@@ -60,7 +60,7 @@ fn a_state_directory_of_somebody_elses_is_refused() {
 
 #[test]
 fn another_user_may_not_add_a_tenant() {
-    nobody(&host(), "network add shop --tenant acme")
+    nobody(&new_test_host(), "network add shop --tenant acme")
         .status(1)
         .stderr(
             "error: a network with a tenant or NAT changes the host, which is not permitted\n\

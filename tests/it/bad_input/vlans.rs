@@ -1,6 +1,6 @@
 //! VLANs, lists of them, and ports that have none.
 
-use super::{Bad, bad, host, refuses};
+use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const VLAN: &str = "a VLAN is a number from 1 to 4094";
 const LIST: &str = "write numbers and ascending ranges, each VLAN once, as in 10,20-29";
@@ -24,7 +24,7 @@ macro_rules! list {
     };
 }
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     with!("--vlan", "0", "`0` is not a VLAN: 0 means no VLAN", VLAN),
     with!(
         "--vlan",
@@ -182,9 +182,9 @@ pub const ROWS: &[Bad<'_>] = &[
 #[test]
 fn bad_vlans_are_refused() {
     let with_bridge = || {
-        let host = host();
+        let host = new_test_host();
         host.netpipe("bridge add lan8").status(0);
         host
     };
-    refuses(with_bridge, ROWS);
+    assert_all_rejected(with_bridge, CASES);
 }

@@ -5,7 +5,7 @@ use crate::support::{Host, needs};
 #[test]
 fn the_attachment_is_the_only_one_or_the_only_one_on_the_link() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     let attach = |words: &str| host.netpipe(format!("attach netns:web {words} --exact"));
     let addresses = || web.sh("ip -o -4 address show scope global | awk '{print $2, $4}' | sort");
 
@@ -36,7 +36,7 @@ fn the_command_and_its_dry_run_name_what_is_removed() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh("ip link add eth0 up type veth peer name far0; ip link set far0 up; ip address add 192.0.2.1/24 dev eth0");
 
     for (command, option, value) in [
@@ -72,7 +72,7 @@ fn shaping_stays_because_attach_cannot_name_it() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
     host.netpipe("shape netns:web --rate 10mbit").status(0);
 
@@ -93,7 +93,7 @@ fn a_service_goes_when_its_last_backend_drops_it() {
     host.netpipe("network add shop --tenant acme --subnet 10.0.0.0/24")
         .status(0);
     for name in ["web", "db"] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!("attach netns:{name} net:shop --service former"))
             .status(0);
     }

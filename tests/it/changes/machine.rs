@@ -5,13 +5,13 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::object::Object;
-use super::table::{Group, Service};
-use crate::dhcp::server::{self, Talker};
-use crate::support::{Call, Etcd, Host, Snapshot, routers, scene};
+use super::object::TestObjectSpec;
+use super::table::{ChangeCaseGroup, RequiredDaemon};
+use crate::dhcp::server::{self, LoggingProcess};
+use crate::support::{Host, Snapshot, TestCommand, TestEtcd, routers, scene};
 
 #[derive(Debug, Clone, Copy)]
-pub enum Way {
+pub enum ChangeMethod {
     /// Single commands, with `--exact` for a change.
     Command,
     /// `apply --prune`.
@@ -19,7 +19,7 @@ pub enum Way {
 }
 
 /// Lines about the kernel and the records, each with the number of times that it occurs.
-pub type Facts = BTreeMap<String, usize>;
+pub type StateLineCounts = BTreeMap<String, usize>;
 
 const NICS: &str = "printf '%s\n' \
     'link add eth0 address 02:00:00:00:01:00 up type veth peer name far0' 'link set far0 up' \
@@ -33,31 +33,32 @@ const LINK_DETAILS: &str = "{ ip -d link; nsenter --net=/run/netns/web ip -d lin
     grep -oE '^ +(vxlan|gre|gretap|macvlan) .*|stp_state .|isolated on' | grep -v 'remote any'; \
     bridge fdb | grep ' dst .*permanent'; true";
 
-pub struct Machine<'a> {
-    group: &'a Group,
-    way: Way,
-    etcd: Option<Etcd>,
-    _dhcp: Option<Talker>,
+pub struct ChangeFixture<'a> {
+    group: &'a ChangeCaseGroup,
+    way: ChangeMethod,
+    etcd: Option<TestEtcd>,
+    _dhcp: Option<LoggingProcess>,
     host: Host,
 }
 
-impl<'a> Machine<'a> {
+impl<'a> ChangeFixture<'a> {
     /// A host that has only what is not netpipe's.
-    fn new(group: &'a Group, way: Way) -> Self {
+    fn new(group: &'a ChangeCaseGroup, way: ChangeMethod) -> Self {
         let host = Host::new();
         for name in ["web", "db", "app"] {
-            host.container(name);
+            host.add_container(name);
         }
         host.sh(NICS);
 
-        if group.service == Some(Service::OpenVswitch) {
+        if group.service == Some(RequiredDaemon::OpenVswitch) {
             host.start_ovs();
         }
-        let etcd = (group.service == Some(Service::Etcd)).then(|| Etcd::start(host.place()));
-        let dhcp = (group.service == Some(Service::Dhcp)).then(|| {
-            let (_, server) = server::prepare(&host);
+        let etcd = (group.service == Some(RequiredDaemon::Etcd))
+            .then(|| TestEtcd::start(host.namespaces()));
+        let dhcp = (group.service == Some(RequiredDaemon::Dhcp)).then(|| {
+            let (_, server) = server::create_bridge_and_containers(&host);
             // With one address, the next client gets a lease only if the last one was released.
-            server::dnsmasq(&host, &server, "--dhcp-range=10.9.0.50,10.9.0.50,1h")
+            server::start_dnsmasq(&host, &server, "--dhcp-range=10.9.0.50,10.9.0.50,1h")
         });
         if !group.shell.is_empty() {
             host.sh(group.shell);
@@ -72,48 +73,55 @@ impl<'a> Machine<'a> {
     }
 
     /// A fresh host whose subject has these options.
-    pub fn with_objects(group: &'a Group, way: Way, options: &str) -> Result<Self, String> {
+    pub fn with_objects(
+        group: &'a ChangeCaseGroup,
+        way: ChangeMethod,
+        options: &str,
+    ) -> Result<Self, String> {
         let machine = Self::new(group, way);
         for line in group.commands {
-            machine.call(line).run().succeeded()?;
+            machine.command(line).run().into_result()?;
         }
         match way {
-            Way::Apply => machine.change(options).run().succeeded()?,
-            Way::Command => {
+            ChangeMethod::Apply => machine.change_command(options).run().into_result()?,
+            ChangeMethod::Command => {
                 for object in group.list_objects(options) {
-                    machine.call(&object.into_command()).run().succeeded()?;
+                    machine
+                        .command(&object.into_command())
+                        .run()
+                        .into_result()?;
                 }
             }
         }
         Ok(machine)
     }
 
-    pub fn call(&self, line: &str) -> Call<'_> {
+    pub fn command(&self, line: &str) -> TestCommand<'_> {
         let store = self.etcd.as_ref().map(|etcd| ("NETPIPE_KV", &etcd.url));
-        self.host.call(line).envs(store)
+        self.host.command(line).envs(store)
     }
 
-    pub fn change(&self, options: &str) -> Call<'_> {
+    pub fn change_command(&self, options: &str) -> TestCommand<'_> {
         self.change_with_flags(options, "")
     }
 
-    pub fn preview(&self, options: &str) -> Call<'_> {
+    pub fn dry_run_command(&self, options: &str) -> TestCommand<'_> {
         self.change_with_flags(options, "--dry-run")
     }
 
-    fn change_with_flags(&self, options: &str, flags: &str) -> Call<'_> {
+    fn change_with_flags(&self, options: &str, flags: &str) -> TestCommand<'_> {
         match self.way {
-            Way::Command => {
-                let line = Object::parse(self.group.subject, options).into_command();
-                self.call(&format!("{line} --exact {flags}"))
+            ChangeMethod::Command => {
+                let line = TestObjectSpec::parse(self.group.subject, options).into_command();
+                self.command(&format!("{line} --exact {flags}"))
             }
-            Way::Apply => {
+            ChangeMethod::Apply => {
                 let mut file = json!({"version": 1, "name": "site"});
                 for object in self.group.list_objects(options) {
                     object.add_to_file(&mut file);
                 }
-                let call = self.call(&format!("apply --prune -f - {flags}"));
-                call.input(&file.to_string())
+                let call = self.command(&format!("apply --prune -f - {flags}"));
+                call.stdin_text(&file.to_string())
             }
         }
     }
@@ -142,35 +150,40 @@ impl<'a> Machine<'a> {
 
         if let Some(etcd) = &copy.etcd {
             let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-            let dump = self.call("kv get --prefix /netpipe/").run().status(0).out;
+            let dump = self
+                .command("kv get --prefix /netpipe/")
+                .run()
+                .status(0)
+                .out;
             let dump = dump.replace(boot.trim(), "11111111-2222-3333-4444-555555555555");
             let lines = Vec::from_iter(dump.lines());
             let pairs = lines.chunks(2).map(|pair| (pair[0].into(), pair[1].into()));
             etcd.put(&Vec::from_iter(pairs));
         } else {
-            scene::reboot(&copy.host);
+            scene::simulate_reboot(&copy.host);
             // Records name the socket of Open vSwitch.
             let [old, new] = [self, &copy].map(|it| it.host.directory().display().to_string());
-            copy.host.rewrite(|record| record.replace(&old, &new));
+            copy.host
+                .rewrite_store_values(|record| record.replace(&old, &new));
         }
-        copy.call("check --repair").run().succeeded()?;
+        copy.command("check --repair").run().into_result()?;
         Ok(copy)
     }
 
-    pub fn read_facts(&self) -> Facts {
-        let kernel = routers::beside(self.host.kernel(), &self.host);
+    pub fn read_state(&self) -> StateLineCounts {
+        let kernel = routers::add_to_snapshot(self.host.kernel_snapshot(), &self.host);
         let mut lines = Snapshot::default().difference(&kernel);
         // A router keeps the chain for each number of backends that a service has had.
         lines.retain(|line| {
             !line.contains("netpipe-services") || line.contains(" : ") && !line.contains("one_of_")
         });
         lines.extend(self.host.sh(LINK_DETAILS).lines().map(str::to_owned));
-        let export = self.call("export --json").run().status(0).json();
+        let export = self.command("export --json").run().status(0).json();
         add_leaves("export", &export, &mut lines);
-        let addresses = self.call("ip list").run().status(0).out;
+        let addresses = self.command("ip list").run().status(0).out;
         lines.extend(addresses.lines().map(str::to_owned));
 
-        let mut facts = Facts::new();
+        let mut facts = StateLineCounts::new();
         for line in lines
             .iter()
             .filter(|line| !line.starts_with("export.name="))
@@ -180,8 +193,8 @@ impl<'a> Machine<'a> {
         facts
     }
 
-    pub fn expect(&self, wanted: &Facts, moment: &str) -> Result<(), String> {
-        let found = self.read_facts();
+    pub fn expect_state(&self, wanted: &StateLineCounts, moment: &str) -> Result<(), String> {
+        let found = self.read_state();
         if found == *wanted {
             return Ok(());
         }

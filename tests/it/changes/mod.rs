@@ -8,14 +8,14 @@ mod table;
 use std::collections::BTreeSet;
 
 use crate::support::{Host, needs};
-use machine::{Facts, Machine, Way};
-use object::Object;
-use table::{Group, NOT_SETTINGS};
+use machine::{ChangeFixture, ChangeMethod, StateLineCounts};
+use object::TestObjectSpec;
+use table::{ChangeCaseGroup, NON_SETTING_OPTIONS};
 
 /// A module for each group, so that the groups run in parallel and under the kernel that they need.
 macro_rules! groups {
     ($($name:ident: $group:ident),* $(,)?) => {
-        const GROUPS: &[&Group] = &[$(&table::$group),*];
+        const GROUPS: &[&ChangeCaseGroup] = &[$(&table::$group),*];
 
         mod options {
             $(#[test]
@@ -63,20 +63,21 @@ groups! {
 /// The options of a row at one step, and the facts of a fresh host that was given them.
 struct State {
     options: &'static str,
-    fresh: Facts,
+    fresh: StateLineCounts,
 }
 
 impl State {
-    fn new(group: &Group, options: &'static str) -> Result<Self, String> {
-        let fresh = Machine::with_objects(group, Way::Command, options)?.read_facts();
+    fn new(group: &ChangeCaseGroup, options: &'static str) -> Result<Self, String> {
+        let fresh =
+            ChangeFixture::with_objects(group, ChangeMethod::Command, options)?.read_state();
         Ok(Self { options, fresh })
     }
 }
 
-type RowCheck = fn(&Group, &[&State]) -> Result<(), String>;
+type RowCheck = fn(&ChangeCaseGroup, &[&State]) -> Result<(), String>;
 
 /// Reports all failed rows at once. NETPIPE_TEST_ROW selects the rows that contain its text.
-fn check_rows(group: &Group, rows: &[&'static str], check: RowCheck) {
+fn check_rows(group: &ChangeCaseGroup, rows: &[&'static str], check: RowCheck) {
     if !group.features.iter().all(|feature| needs(feature)) {
         return;
     }
@@ -96,13 +97,13 @@ fn check_rows(group: &Group, rows: &[&'static str], check: RowCheck) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-fn change_option(group: &Group, path: &[&State]) -> Result<(), String> {
+fn change_option(group: &ChangeCaseGroup, path: &[&State]) -> Result<(), String> {
     if path.iter().all(|state| state.fresh == path[0].fresh) {
         return Err("the compared facts do not show this option".into());
     }
 
-    for way in [Way::Command, Way::Apply] {
-        let machine = Machine::with_objects(group, way, "")?;
+    for way in [ChangeMethod::Command, ChangeMethod::Apply] {
+        let machine = ChangeFixture::with_objects(group, way, "")?;
         for [from, to] in path.array_windows() {
             change_once(&machine, from, to)
                 .map_err(|why| format!("{way:?} to `{}`: {why}", to.options))?;
@@ -111,23 +112,23 @@ fn change_option(group: &Group, path: &[&State]) -> Result<(), String> {
     Ok(())
 }
 
-fn change_once(machine: &Machine<'_>, from: &State, to: &State) -> Result<(), String> {
-    machine.preview(to.options).run().succeeded()?;
-    machine.expect(&from.fresh, "after the dry run")?;
+fn change_once(machine: &ChangeFixture<'_>, from: &State, to: &State) -> Result<(), String> {
+    machine.dry_run_command(to.options).run().into_result()?;
+    machine.expect_state(&from.fresh, "after the dry run")?;
 
-    machine.change(to.options).run().succeeded()?;
-    machine.expect(&to.fresh, "after the change")?;
-    machine.call("check").run().succeeded()?;
+    machine.change_command(to.options).run().into_result()?;
+    machine.expect_state(&to.fresh, "after the change")?;
+    machine.command("check").run().into_result()?;
     machine.expect_no_change(to.options)?;
 
     machine
         .reboot_copy()?
-        .expect(&to.fresh, "after a reboot and a repair")
+        .expect_state(&to.fresh, "after a reboot and a repair")
 }
 
-fn break_changes(group: &Group, path: &[&State]) -> Result<(), String> {
+fn break_changes(group: &ChangeCaseGroup, path: &[&State]) -> Result<(), String> {
     for [from, to] in path.array_windows() {
-        let machine = Machine::with_objects(group, Way::Command, from.options)?;
+        let machine = ChangeFixture::with_objects(group, ChangeMethod::Command, from.options)?;
         let mut step = 1;
         while break_step(&machine, from, to, step)
             .map_err(|why| format!("step {step} to `{}`: {why}", to.options))?
@@ -142,48 +143,54 @@ fn break_changes(group: &Group, path: &[&State]) -> Result<(), String> {
 }
 
 /// Returns whether the change has that many steps. If so, the machine ends as it began.
-fn break_step(machine: &Machine<'_>, from: &State, to: &State, step: u32) -> Result<bool, String> {
+fn break_step(
+    machine: &ChangeFixture<'_>,
+    from: &State,
+    to: &State,
+    step: u32,
+) -> Result<bool, String> {
     let run_with = |fault: &str| {
-        let change = machine.change(to.options);
-        change.fault(&format!("{fault}:{step}")).run()
+        let change = machine.change_command(to.options);
+        change.inject_fault(&format!("{fault}:{step}")).run()
     };
     let change_back = || {
-        machine.change(from.options).run().succeeded()?;
-        machine.expect(&from.fresh, "after the change back")
+        machine.change_command(from.options).run().into_result()?;
+        machine.expect_state(&from.fresh, "after the change back")
     };
 
     let killed = run_with("kill");
     if killed.signal().is_none() {
-        return killed.succeeded().map(|()| false);
+        return killed.into_result().map(|()| false);
     }
-    machine.change(to.options).run().succeeded()?;
-    machine.expect(&to.fresh, "after a kill and a repeat")?;
+    machine.change_command(to.options).run().into_result()?;
+    machine.expect_state(&to.fresh, "after a kill and a repeat")?;
     change_back()?;
 
     run_with("kill");
-    machine.call("check --repair").run().succeeded()?;
-    machine.call("gc").run().succeeded()?;
-    if let Err(not_old) = machine.expect(&from.fresh, "after a kill and a repair, not the old host")
+    machine.command("check --repair").run().into_result()?;
+    machine.command("gc").run().into_result()?;
+    if let Err(not_old) =
+        machine.expect_state(&from.fresh, "after a kill and a repair, not the old host")
     {
-        machine.expect(&to.fresh, &format!("{not_old}\nnor the new one"))?;
+        machine.expect_state(&to.fresh, &format!("{not_old}\nnor the new one"))?;
         change_back()?;
     }
 
     if run_with("fail").code() == Some(0) {
         // Only the cleanup after the change has failed, and the command has warned of that.
-        machine.call("gc").run().succeeded()?;
-        machine.expect(&to.fresh, "after a failed cleanup")?;
+        machine.command("gc").run().into_result()?;
+        machine.expect_state(&to.fresh, "after a failed cleanup")?;
         change_back()?;
     }
-    machine.expect(&from.fresh, "after a failure")?;
+    machine.expect_state(&from.fresh, "after a failure")?;
     Ok(true)
 }
 
 /// The options of a command's help that no row of these groups sets.
-fn find_options_without_row(noun: &str, groups: &[&Group]) -> Vec<String> {
-    let mut covered = BTreeSet::from_iter(NOT_SETTINGS.split_whitespace());
+fn find_options_without_row(noun: &str, groups: &[&ChangeCaseGroup]) -> Vec<String> {
+    let mut covered = BTreeSet::from_iter(NON_SETTING_OPTIONS.split_whitespace());
     for group in groups {
-        if Object::parse(group.subject, "").noun == noun {
+        if TestObjectSpec::parse(group.subject, "").noun == noun {
             let rows = group.rows.iter().chain(group.faulted);
             let words = rows.flat_map(|row| row.split(' '));
             covered.extend(words.filter_map(|word| word.split('=').next()));

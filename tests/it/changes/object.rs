@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-pub struct Object<'a> {
+pub struct TestObjectSpec<'a> {
     /// `attach`, `bridge`, `network` or `tunnel`.
     pub noun: &'a str,
     name: &'a str,
@@ -12,7 +12,7 @@ pub struct Object<'a> {
     options: BTreeMap<&'a str, Vec<&'a str>>,
 }
 
-impl<'a> Object<'a> {
+impl<'a> TestObjectSpec<'a> {
     /// Reads `NOUN NAME OPTION…`. An option is `flag` or `key=value+value`. Those in `overrides` win, and `key=`
     /// removes one.
     pub fn parse(text: &'a str, overrides: &'a str) -> Self {

@@ -1,23 +1,23 @@
 //! The options of `attach`, `bridge add`, `network add` and `tunnel add`, each with values to try.
 
-use super::object::Object;
+use super::object::TestObjectSpec;
 
 /// Options that say how to do something or select the object, and those that only undo another option. `pkey` is a
 /// setting, but needs InfiniBand hardware.
-pub const NOT_SETTINGS: &str = "help dry-run exact replace wait hold ifname no-probe take-default-route \
+pub const NON_SETTING_OPTIONS: &str = "help dry-run exact replace wait hold ifname no-probe take-default-route \
     no-service no-in no-out no-exit pkey";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Service {
+pub enum RequiredDaemon {
     Dhcp,
     Etcd,
     OpenVswitch,
 }
 
-/// One object that changes, among others that do not. [`Object::parse`] has their syntax.
-pub struct Group {
+/// One object that changes, among others that do not. [`TestObjectSpec::parse`] has their syntax.
+pub struct ChangeCaseGroup {
     pub features: &'static [&'static str],
-    pub service: Option<Service>,
+    pub service: Option<RequiredDaemon>,
     /// Creates links that are not netpipe's.
     pub shell: &'static str,
     /// Commands of netpipe for what the topology file does not list.
@@ -31,17 +31,17 @@ pub struct Group {
     pub faulted: &'static [&'static str],
 }
 
-impl Group {
-    pub fn list_objects<'a>(&self, options: &'a str) -> Vec<Object<'a>> {
-        let parse = |text: &&'static str| Object::parse(text, "");
+impl ChangeCaseGroup {
+    pub fn list_objects<'a>(&self, options: &'a str) -> Vec<TestObjectSpec<'a>> {
+        let parse = |text: &&'static str| TestObjectSpec::parse(text, "");
         let mut objects = Vec::from_iter(self.before.iter().map(parse));
-        objects.push(Object::parse(self.subject, options));
+        objects.push(TestObjectSpec::parse(self.subject, options));
         objects.extend(self.after.iter().map(parse));
         objects
     }
 }
 
-const EMPTY: Group = Group {
+const EMPTY: ChangeCaseGroup = ChangeCaseGroup {
     features: &[],
     service: None,
     shell: "",
@@ -60,7 +60,7 @@ const MEMBER: &str = "attach db link=net:shop address=auto";
 const LAN: &str = "network shop bridge=br0 subnet=10.0.0.0/24+fd00::/64 exclude=10.0.0.1+fd00::1";
 const TENANT: &str = "network shop tenant=acme subnet=10.0.0.0/24";
 
-pub const ON_BRIDGE: Group = Group {
+pub const ON_BRIDGE: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables_netdev"],
     commands: &[
         "network add pool --subnet 10.5.0.0/24",
@@ -95,7 +95,7 @@ pub const ON_BRIDGE: Group = Group {
     ..EMPTY
 };
 
-pub const WITH_IPV6: Group = Group {
+pub const WITH_IPV6: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables_netdev"],
     subject: "attach web link=br0 address=10.0.0.5/24+fd00::5/64",
     rows: &[
@@ -108,7 +108,7 @@ pub const WITH_IPV6: Group = Group {
     ..EMPTY
 };
 
-pub const IN_TENANT: Group = Group {
+pub const IN_TENANT: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables"],
     before: &[
         // In the order of the file, so that the tenants get the same numbers.
@@ -134,7 +134,7 @@ pub const IN_TENANT: Group = Group {
     ..EMPTY
 };
 
-pub const MACVLAN: Group = Group {
+pub const MACVLAN: ChangeCaseGroup = ChangeCaseGroup {
     features: &["macvlan"],
     subject: "attach web link=eth0 address=192.0.2.5/24",
     rows: &[
@@ -148,14 +148,14 @@ pub const MACVLAN: Group = Group {
     ..EMPTY
 };
 
-pub const MOVED_NIC: Group = Group {
+pub const MOVED_NIC: ChangeCaseGroup = ChangeCaseGroup {
     subject: "attach web link=phys:nic1 address=10.0.0.5/24",
     rows: &["mac=02:00:00:00:00:01", "link=phys:nic2"],
     faulted: &["mtu=1400 address=10.0.0.7/24"],
     ..EMPTY
 };
 
-pub const VETH_PAIR: Group = Group {
+pub const VETH_PAIR: ChangeCaseGroup = ChangeCaseGroup {
     subject: "attach web link=veth:netns:db address=10.3.0.1/24",
     rows: &[
         "peer-ifname=left > peer-ifname=right",
@@ -166,8 +166,8 @@ pub const VETH_PAIR: Group = Group {
     ..EMPTY
 };
 
-pub const DHCP: Group = Group {
-    service: Some(Service::Dhcp),
+pub const DHCP: ChangeCaseGroup = ChangeCaseGroup {
+    service: Some(RequiredDaemon::Dhcp),
     subject: "attach web link=br0 address=dhcp no-probe",
     rows: &[
         "dhcp-client-id=one > dhcp-client-id=two",
@@ -180,9 +180,9 @@ pub const DHCP: Group = Group {
     ..EMPTY
 };
 
-pub const ON_OVS: Group = Group {
+pub const ON_OVS: ChangeCaseGroup = ChangeCaseGroup {
     features: &["ovs"],
-    service: Some(Service::OpenVswitch),
+    service: Some(RequiredDaemon::OpenVswitch),
     before: &[DB_ON_OVS],
     subject: "attach web link=ovs0 address=10.0.0.5/24",
     rows: &["address=10.0.0.7/24 mtu=1400", "link=br0"],
@@ -190,7 +190,7 @@ pub const ON_OVS: Group = Group {
     ..EMPTY
 };
 
-pub const IN_VLAN: Group = Group {
+pub const IN_VLAN: ChangeCaseGroup = ChangeCaseGroup {
     features: &["vlan_filtering"],
     shell: "ip link add lan0 address 02:00:00:00:02:00 up type bridge",
     before: &["attach db link=br0 address=10.0.0.6/24 vlan=10"],
@@ -203,7 +203,7 @@ pub const IN_VLAN: Group = Group {
     ..EMPTY
 };
 
-pub const IN_NIC_VLAN: Group = Group {
+pub const IN_NIC_VLAN: ChangeCaseGroup = ChangeCaseGroup {
     features: &["macvlan", "802.1ad"],
     subject: "attach web link=nic1 address=10.0.0.5/24",
     rows: &["svlan=100 vlan=10 > svlan=200 vlan=10"],
@@ -211,7 +211,7 @@ pub const IN_NIC_VLAN: Group = Group {
     ..EMPTY
 };
 
-pub const BRIDGE: Group = Group {
+pub const BRIDGE: ChangeCaseGroup = ChangeCaseGroup {
     subject: "bridge br0",
     // With STP, an announcement waits 30 seconds for its port.
     after: &[
@@ -231,7 +231,7 @@ pub const BRIDGE: Group = Group {
     ..EMPTY
 };
 
-pub const VLAN_BRIDGE: Group = Group {
+pub const VLAN_BRIDGE: ChangeCaseGroup = ChangeCaseGroup {
     features: &["vlan_filtering"],
     subject: "bridge br0",
     after: &[DB],
@@ -239,9 +239,9 @@ pub const VLAN_BRIDGE: Group = Group {
     ..EMPTY
 };
 
-pub const OVS_BRIDGE: Group = Group {
+pub const OVS_BRIDGE: ChangeCaseGroup = ChangeCaseGroup {
     features: &["ovs"],
-    service: Some(Service::OpenVswitch),
+    service: Some(RequiredDaemon::OpenVswitch),
     subject: "bridge ovs0",
     after: &[DB_ON_OVS],
     rows: &[
@@ -253,7 +253,7 @@ pub const OVS_BRIDGE: Group = Group {
     ..EMPTY
 };
 
-pub const VXLAN: Group = Group {
+pub const VXLAN: ChangeCaseGroup = ChangeCaseGroup {
     features: &["vxlan"],
     subject: "tunnel wan kind=vxlan vni=7 remote=192.0.2.2 bridge=br0",
     after: &[DB],
@@ -276,9 +276,9 @@ pub const VXLAN: Group = Group {
     ..EMPTY
 };
 
-pub const OVS_TUNNEL: Group = Group {
+pub const OVS_TUNNEL: ChangeCaseGroup = ChangeCaseGroup {
     features: &["ovs"],
-    service: Some(Service::OpenVswitch),
+    service: Some(RequiredDaemon::OpenVswitch),
     subject: "tunnel wan kind=vxlan vni=7 remote=192.0.2.2 bridge=ovs0",
     after: &[DB_ON_OVS],
     rows: &["vni=8", "trunk=10,20 > vlan=10"],
@@ -286,7 +286,7 @@ pub const OVS_TUNNEL: Group = Group {
     ..EMPTY
 };
 
-pub const GRETAP: Group = Group {
+pub const GRETAP: ChangeCaseGroup = ChangeCaseGroup {
     features: &["gretap", "vlan_filtering"],
     subject: "tunnel wan kind=gretap remote=192.0.2.2 bridge=br0",
     after: &["attach db link=br0 address=10.0.0.6/24 vlan=10"],
@@ -298,7 +298,7 @@ pub const GRETAP: Group = Group {
     ..EMPTY
 };
 
-pub const ROUTED_GRE: Group = Group {
+pub const ROUTED_GRE: ChangeCaseGroup = ChangeCaseGroup {
     features: &["gre"],
     subject: "tunnel wan kind=gre remote=192.0.2.2",
     rows: &["remote=192.0.2.3"],
@@ -306,7 +306,7 @@ pub const ROUTED_GRE: Group = Group {
     ..EMPTY
 };
 
-pub const LAN_NETWORK: Group = Group {
+pub const LAN_NETWORK: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables_netdev"],
     subject: LAN,
     after: &[MEMBER],
@@ -324,7 +324,7 @@ pub const LAN_NETWORK: Group = Group {
     ..EMPTY
 };
 
-pub const TENANT_NETWORK: Group = Group {
+pub const TENANT_NETWORK: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables"],
     // An omitted gateway would stay as it is.
     subject: "network shop tenant=acme subnet=10.0.0.0/24 gateway=10.0.0.1",
@@ -342,7 +342,7 @@ pub const TENANT_NETWORK: Group = Group {
     ..EMPTY
 };
 
-pub const EMPTY_NETWORK: Group = Group {
+pub const EMPTY_NETWORK: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables"],
     subject: "network shop subnet=10.0.0.0/24",
     rows: &[
@@ -357,15 +357,15 @@ pub const EMPTY_NETWORK: Group = Group {
     ..EMPTY
 };
 
-pub const SHARED_ATTACHMENT: Group = Group {
-    service: Some(Service::Etcd),
+pub const SHARED_ATTACHMENT: ChangeCaseGroup = ChangeCaseGroup {
+    service: Some(RequiredDaemon::Etcd),
     subject: WEB,
     faulted: &["address=10.0.0.7/24 gateway=10.0.0.1 > link=br1"],
     ..EMPTY
 };
 
-pub const SHARED_NETWORK: Group = Group {
-    service: Some(Service::Etcd),
+pub const SHARED_NETWORK: ChangeCaseGroup = ChangeCaseGroup {
+    service: Some(RequiredDaemon::Etcd),
     subject: LAN,
     after: &[MEMBER],
     faulted: &["subnet=10.0.0.0/23+fd00::/64 gateway=10.0.0.1+fd00::1 default-route"],

@@ -1,11 +1,11 @@
 //! Which addresses are given, and which are refused because of what is there.
 
-use crate::support::{Call, Host, needs, scene};
+use crate::support::{Host, TestCommand, needs, scene};
 
 #[test]
 fn several_of_both_families_at_once() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let all = [
         "10.0.0.5/24",
         "10.0.0.6/24",
@@ -24,7 +24,7 @@ fn several_of_both_families_at_once() {
 #[test]
 fn none_is_a_link_without_addresses() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     for (spelling, ifname) in [("none", "eth1"), ("0/0", "eth2")] {
         host.netpipe(format!("attach netns:blue br0 {spelling} -i {ifname}"))
             .status(0)
@@ -38,7 +38,7 @@ fn none_is_a_link_without_addresses() {
 #[test]
 fn an_address_belongs_to_one_container_of_a_network() {
     let host = Host::new();
-    let _all = [host.container("blue"), host.container("red")];
+    let _all = [host.add_container("blue"), host.add_container("red")];
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
     host.netpipe("attach netns:red br0 10.0.0.5/24")
@@ -57,10 +57,10 @@ fn an_address_belongs_to_one_container_of_a_network() {
 #[test]
 fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
     let host = Host::new();
-    let (blue, _red) = (host.container("blue"), host.container("red"));
+    let (blue, _red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    let mut process = Call::new(blue.place(), "sleep", "600").spawn();
-    host.remove(blue.clone());
+    let mut process = TestCommand::new(blue.namespaces(), "sleep", "600").spawn();
+    host.remove_container(blue.clone());
     let before = host.snapshot();
     let attach = "attach netns:red br0 10.0.0.5/24 --no-probe";
     host.netpipe(attach)
@@ -79,7 +79,7 @@ fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
 #[test]
 fn an_address_that_was_set_aside_is_refused() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("ip reserve br0 10.0.0.5 --note printer")
         .status(0);
     let before = host.snapshot();
@@ -95,7 +95,7 @@ fn an_address_that_was_set_aside_is_refused() {
 #[test]
 fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
     let host = Host::new();
-    scene::uplink(&host.container("blue"));
+    scene::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
     for (address, what) in [
         (
@@ -123,7 +123,7 @@ fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
 #[test]
 fn two_interfaces_are_in_one_subnet_if_that_is_wanted() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:blue br1 10.0.0.6/24")
         .status(3)
@@ -139,25 +139,25 @@ fn two_interfaces_are_in_one_subnet_if_that_is_wanted() {
 #[test]
 fn unregistered_addresses_leave_no_reservation() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --no-register")
         .status(0);
     host.netpipe("ip list --json").status(0).stdout("[]\n");
     assert!(blue.sh("ip -br address").contains("10.0.0.5/24"));
     host.netpipe("list").status(0).stdout_has("netns:blue");
     host.netpipe("detach netns:blue").status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn an_address_that_a_killed_command_reserved_is_free_at_once() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     let killed = host
-        .call("attach netns:blue br0 10.0.0.5/24")
-        .fault("kill:1");
-    killed.run().killed();
+        .command("attach netns:blue br0 10.0.0.5/24")
+        .inject_fault("kill:1");
+    killed.run().assert_killed();
     let began = std::time::Instant::now();
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(0);
     // Not after the 30 seconds that a lock is waited for.
@@ -167,7 +167,7 @@ fn an_address_that_a_killed_command_reserved_is_free_at_once() {
 #[test]
 fn one_without_a_prefix_route_lacks_nothing() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -182,7 +182,7 @@ fn those_in_a_vrf_lack_no_route() {
         return;
     }
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use crate::checkout;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 
 /// Starts it, and waits until it hears of links.
-fn start(host: &Host) -> Talker {
-    let agent = Talker::start(host.call("agent"));
+fn start(host: &Host) -> LoggingProcess {
+    let agent = LoggingProcess::start(host.command("agent"));
     while host.netpipe("agent status").code() != Some(0) {}
     agent
 }
@@ -16,8 +16,8 @@ fn start(host: &Host) -> Talker {
 #[test]
 fn a_deleted_bridge_comes_back_with_its_ports() {
     let host = Host::new();
-    let web = host.container("web");
-    host.container("db");
+    let web = host.add_container("web");
+    host.add_container("db");
     host.sh("ip link add nic0 type veth peer name nic1");
     for line in [
         "bridge add br0 --address 10.0.0.1/24 --port nic0",
@@ -36,14 +36,14 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
     let agent = start(&host);
     host.sh("ip link del br0");
     // The repair of the bridge or that of its port makes it again, whichever comes first.
-    agent.awaits("repaired: netns:web eth1 ");
-    assert!(web.comes_to_reach("10.0.0.1"));
+    agent.wait_for_line("repaired: netns:web eth1 ");
+    assert!(web.eventually_reaches("10.0.0.1"));
     host.sh("ip address del 10.0.0.1/24 dev br0");
-    agent.awaits("repaired: bridge br0: ");
-    assert!(web.comes_to_reach("10.0.0.1"));
+    agent.wait_for_line("repaired: bridge br0: ");
+    assert!(web.eventually_reaches("10.0.0.1"));
     // One that an attachment had made.
     host.sh("ip link del br1");
-    agent.awaits("repaired: netns:db eth1 bridge `br1` is missing");
+    agent.wait_for_line("repaired: netns:db eth1 bridge `br1` is missing");
     host.netpipe("check").status(0);
     host.sh("ip link show master br0 | grep -q nic0");
 }
@@ -54,7 +54,7 @@ fn it_is_seen_once_the_hosts_store_is_a_member() {
     host.netpipe("network add lan --subnet 10.1.0.0/16")
         .status(0);
     let _agent = start(&host);
-    let _member = Talker::start(host.call("kv serve"));
+    let _member = LoggingProcess::start(host.command("kv serve"));
     let end = Instant::now() + Duration::from_secs(60);
     let keys = || host.netpipe("kv get --prefix --keys-only /netpipe/").out;
     while !keys().contains("/agents/h1") {
@@ -67,12 +67,12 @@ fn it_is_seen_once_the_hosts_store_is_a_member() {
 fn a_collector_of_logs_gets_json() {
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
-    let program = checkout::program();
+    let program = checkout::netpipe_binary();
     let words = ["-u", "NETPIPE_LOG_FORMAT", program, "agent"];
-    let agent = Talker::start(host.call_as("env", words));
+    let agent = LoggingProcess::start(host.command_as("env", words));
     while host.netpipe("agent status").code() != Some(0) {}
     host.sh("ip link del br0");
-    let told: serde_json::Value = serde_json::from_str(&agent.awaits("br0")).unwrap();
+    let told: serde_json::Value = serde_json::from_str(&agent.wait_for_line("br0")).unwrap();
     assert!(told["time"].is_u64(), "{told}");
     assert_eq!(told["event"], "repaired");
 }

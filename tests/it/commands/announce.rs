@@ -4,11 +4,11 @@ use std::io::{BufRead, BufReader};
 use std::process::{ChildStdout, Command, Stdio};
 
 use crate::links::traffic::{Sniffer, parse_mac};
-use crate::support::{Container, Host, Process};
+use crate::support::{ChildGuard, Container, Host};
 
 /// A tcpdump in a container, ended with the test.
 struct Capture {
-    _process: Process,
+    _process: ChildGuard,
     lines: BufReader<ChildStdout>,
 }
 
@@ -22,13 +22,13 @@ impl Capture {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut child = container.place().run(move || command.spawn()).unwrap();
+        let mut child = container.namespaces().run(move || command.spawn()).unwrap();
         let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
         let listens = said.any(|line| line.unwrap().starts_with("listening on"));
         assert!(listens, "tcpdump does not listen");
         let lines = BufReader::new(child.stdout.take().unwrap());
         Self {
-            _process: Process(child),
+            _process: ChildGuard(child),
             lines,
         }
     }
@@ -53,7 +53,7 @@ const MAC: &str = "02:00:00:00:00:05";
 
 fn heard(options: &str) -> Vec<String> {
     let host = Host::new();
-    let (ears, blue) = (host.container("ears"), host.container("blue"));
+    let (ears, blue) = (host.add_container("ears"), host.add_container("blue"));
     host.netpipe("attach netns:ears br0 10.0.0.9/24 fd00::9/64")
         .status(0);
     let capture = Capture::start(&ears);
@@ -62,7 +62,7 @@ fn heard(options: &str) -> Vec<String> {
     ))
     .status(0);
     // Frames keep their order on a bridge: this one comes behind all announcements.
-    assert!(blue.comes_to_reach("10.0.0.9"));
+    assert!(blue.eventually_reaches("10.0.0.9"));
     capture.until_echo(MAC)
 }
 
@@ -110,18 +110,18 @@ fn no_announce_says_nothing() {
 #[test]
 fn a_neighbours_cache_follows_the_address_to_its_new_container() {
     let host = Host::new();
-    let ears = host.container("ears");
-    let _all = [host.container("blue"), host.container("red")];
+    let ears = host.add_container("ears");
+    let _all = [host.add_container("blue"), host.add_container("red")];
     host.netpipe("attach netns:ears br0 10.0.0.9/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --mac 02:00:00:00:00:01")
         .status(0);
-    assert!(ears.comes_to_reach("10.0.0.5"));
+    assert!(ears.eventually_reaches("10.0.0.5"));
     let cached = || ears.sh("ip neigh show 10.0.0.5");
     assert!(cached().contains("02:00:00:00:00:01"), "{}", cached());
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("attach netns:red br0 10.0.0.5/24 --mac 02:00:00:00:00:02")
         .status(0);
-    assert!(ears.comes_to_reach("10.0.0.5"));
+    assert!(ears.eventually_reaches("10.0.0.5"));
     assert!(cached().contains("02:00:00:00:00:02"), "{}", cached());
 }
 
@@ -131,14 +131,14 @@ fn a_neighbours_cache_follows_the_address_to_its_new_container() {
 fn no_announcement_is_lost_when_many_come_at_once() {
     const COUNT: usize = 12;
     let host = Host::new();
-    let ears = host.container("ears");
+    let ears = host.add_container("ears");
     host.netpipe("attach netns:ears br0 10.0.0.200/24")
         .status(0);
     let names: Vec<_> = (1..=COUNT).map(|number| format!("c{number}")).collect();
-    let _all: Vec<_> = names.iter().map(|name| host.container(name)).collect();
+    let _all: Vec<_> = names.iter().map(|name| host.add_container(name)).collect();
     let sniffer = Sniffer::start(&ears);
     let running = (1..=COUNT).map(|number| {
-        host.call(format!(
+        host.command(format!(
             "attach netns:c{number} br0 10.0.0.{number}/24 --mac 02:00:00:00:01:{number:02x}"
         ))
         .spawn()

@@ -1,6 +1,6 @@
 //! `apply`, `plan` and `export`: a whole topology from one file.
 
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
 const SHOP: &str = "\
 version: 1
@@ -26,8 +26,8 @@ attachments:
 
 fn host() -> Host {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host
 }
 
@@ -36,18 +36,18 @@ fn shop() -> String {
     SHOP.replace("    - {link: dummy, address: none}\n", "")
 }
 
-fn run(host: &Host, verb: &str, text: &str, more: &[&str]) -> Run {
+fn run(host: &Host, verb: &str, text: &str, more: &[&str]) -> RunOutput {
     let file = host.directory().join(format!("{verb}.yaml"));
     std::fs::write(&file, text).unwrap();
     let words = [&[verb, "-f", file.to_str().unwrap()], more].concat();
     host.netpipe(words.as_slice())
 }
 
-fn apply(host: &Host, text: &str, more: &[&str]) -> Run {
+fn apply(host: &Host, text: &str, more: &[&str]) -> RunOutput {
     run(host, "apply", text, more)
 }
 
-fn plan(host: &Host, text: &str, more: &[&str]) -> Run {
+fn plan(host: &Host, text: &str, more: &[&str]) -> RunOutput {
     run(host, "plan", text, more)
 }
 
@@ -72,8 +72,8 @@ fn a_file_makes_all_of_it_and_then_nothing() {
         .stdout_has("attached: netns:blue eth1 in br0 with 10.1.0.2/24\n")
         .stdout_has("7 added, 0 changed, 0 removed, 0 unchanged\n");
     let made = host.snapshot();
-    assert!(host.known("red").comes_to_reach("10.1.0.2"));
-    assert!(host.known("red").comes_to_reach("10.3.0.2"));
+    assert!(host.get_container("red").eventually_reaches("10.1.0.2"));
+    assert!(host.get_container("red").eventually_reaches("10.3.0.2"));
     apply(&host, &shop(), &[])
         .status(0)
         .stdout("0 added, 0 changed, 0 removed, 7 unchanged\n");
@@ -85,7 +85,7 @@ fn a_file_makes_all_of_it_and_then_nothing() {
         .status(0)
         .stdout_has("0 added, 0 changed, 7 removed, 0 unchanged\n");
     before.assert_same_kernel(&host.snapshot());
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn what_others_made_is_left_alone() {
     apply(&host, "version: 1\n", &["--prune=all"])
         .status(0)
         .stdout_has("removed: bridge br9\nremoved: network other\n");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn an_export_changes_nothing_and_makes_the_same_again() {
 #[test]
 fn each_target_gets_all_or_nothing() {
     let host = host();
-    host.container("green");
+    host.add_container("green");
     host.sh("ip link add held type veth peer name held1");
     let file = "version: 1\nname: shop\nbridges: {br0: }\nattachments:\n\
                 \x20 netns:blue:\n    - {link: br0, address: 10.1.0.5/24}\n\
@@ -279,10 +279,13 @@ fn each_target_gets_all_or_nothing() {
         host.netpipe("list --json").json().as_array().unwrap().len(),
         2
     );
-    assert_eq!(host.known("blue").sh("ip -o link").lines().count(), 1);
+    assert_eq!(
+        host.get_container("blue").sh("ip -o link").lines().count(),
+        1
+    );
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     host.sh("ip link del held");
-    host.container("none");
+    host.add_container("none");
     apply(&host, file, &[])
         .status(0)
         .stdout_has("3 added, 0 changed, 0 removed, 3 unchanged");
@@ -294,7 +297,8 @@ fn what_drifted_is_mended() {
     let host = host();
     apply(&host, &shop(), &[]).status(0);
     let made = host.snapshot();
-    host.known("red").sh("ip address del 10.1.0.20/24 dev eth1");
+    host.get_container("red")
+        .sh("ip address del 10.1.0.20/24 dev eth1");
     host.sh("ip link set lan down");
     plan(&host, &shop(), &[])
         .status(0)
@@ -305,10 +309,10 @@ fn what_drifted_is_mended() {
         .stdout_has("repaired: netns:red eth1");
     made.assert_same(&host.snapshot());
     // A container that was restarted has nothing of it.
-    host.container("red");
+    host.add_container("red");
     apply(&host, &shop(), &[]).status(0);
     plan(&host, &shop(), &["--exit-code"]).status(0);
-    assert!(host.known("blue").comes_to_reach("10.1.0.20"));
+    assert!(host.get_container("blue").eventually_reaches("10.1.0.20"));
 }
 
 #[test]
@@ -330,7 +334,7 @@ fn standard_input_and_json_are_files_too() {
     let host = host();
     let json = "{\"version\": 1, \"attachments\": [{\"target\": \"netns:blue\", \"link\": \
                 \"br0\", \"address\": [\"10.1.0.5/24\"]}]}";
-    let apply = |text: &str| host.call("apply -f -").input(text).run();
+    let apply = |text: &str| host.command("apply -f -").stdin_text(text).run();
     apply(json)
         .status(0)
         .stdout_has("attached: netns:blue eth1");
@@ -345,7 +349,7 @@ fn two_hundred_containers_in_one_file() {
     let host = Host::new();
     let mut file = "version: 1\nname: many\nbridges: {br0: }\nattachments:\n".to_owned();
     for n in 0..200 {
-        host.container(&format!("c{n}"));
+        host.add_container(&format!("c{n}"));
         file += &format!(
             "  netns:c{n}:\n    - {{link: br0, address: 10.1.{}.{}/16}}\n",
             n / 100,
@@ -363,7 +367,7 @@ fn two_hundred_containers_in_one_file() {
     assert!(made.as_secs() < 30 && unchanged.as_secs() < 10);
     let list = host.netpipe("list --json").json();
     assert_eq!(list.as_array().unwrap().len(), 200);
-    assert!(host.known("c0").comes_to_reach("10.1.1.100"));
+    assert!(host.get_container("c0").eventually_reaches("10.1.1.100"));
     let export = host.netpipe("export").status(0).out;
     plan(&host, &export, &["--exit-code", "--prune"]).status(0);
 }
@@ -378,7 +382,7 @@ fn a_signal_takes_back_one_target_and_says_what_stands() {
     std::fs::write(&path, file).unwrap();
     let args = ["apply", "-f", path.to_str().unwrap()];
     // The first target alone has about ten points; the last of the second's come behind.
-    let run = host.call(args).fault("int:12").run();
+    let run = host.command(args).inject_fault("int:12").run();
     let run = run.status(130).stderr_has("error: interrupted");
     assert!(
         run.err

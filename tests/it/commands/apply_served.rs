@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::support::{Host, Run, Snapshot, routers, scene};
+use crate::support::{Host, RunOutput, Snapshot, routers, scene};
 
 /// `back` and `out` leave their subnets open, and `first` has the one that netpipe would choose.
 const FILE: &str = "\
@@ -28,19 +28,19 @@ const NOTHING: &str = "0 added, 0 changed, 0 removed, 9 unchanged\n";
 
 fn host() -> Host {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     for name in ["web", "twin", "plain"] {
-        host.container(name);
+        host.add_container(name);
     }
     host
 }
 
-fn run(host: &Host, line: &str, file: &str) -> Run {
-    host.call(format!("{line} -f -")).input(file).run()
+fn run(host: &Host, line: &str, file: &str) -> RunOutput {
+    host.command(format!("{line} -f -")).stdin_text(file).run()
 }
 
 fn snapshot(host: &Host) -> Snapshot {
-    routers::beside(host.snapshot(), host)
+    routers::add_to_snapshot(host.snapshot(), host)
 }
 
 fn export(host: &Host) -> String {
@@ -50,7 +50,7 @@ fn export(host: &Host) -> String {
 #[test]
 fn a_file_is_planned_made_repaired_exported_and_pruned() {
     let host = host();
-    let empty = host.kernel();
+    let empty = host.kernel_snapshot();
     let before = snapshot(&host);
     let plan = run(&host, "plan", FILE)
         .status(0)
@@ -66,7 +66,10 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
         }
     }
     for name in ["web", "twin", "plain"] {
-        assert!(host.known(name).comes_to_reach("192.168.7.1"), "{name}");
+        assert!(
+            host.get_container(name).eventually_reaches("192.168.7.1"),
+            "{name}"
+        );
     }
     let (whole, exported) = (snapshot(&host), export(&host));
     for implied in ["route", "metric", "npr"] {
@@ -82,7 +85,7 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
     assert_eq!(export(&fresh), exported);
     for name in ["web", "twin", "plain"] {
         let routes = |host: &Host| {
-            host.known(name)
+            host.get_container(name)
                 .sh("ip route; ip -6 route | grep via; true")
         };
         assert_eq!(routes(&fresh), routes(&host));
@@ -98,7 +101,7 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
     whole.assert_same(&snapshot(&host));
 
     run(&host, "apply --prune", "version: 1\nname: site\n").status(0);
-    empty.assert_same(&routers::beside(host.kernel(), &host));
+    empty.assert_same(&routers::add_to_snapshot(host.kernel_snapshot(), &host));
 }
 
 #[test]
@@ -147,7 +150,7 @@ fn conflicts_are_told_with_their_place_before_any_change() {
         host.netpipe(line).status(0);
     }
     let _server = host
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("0.0.0.0:9001").unwrap());
     let before = snapshot(&host);
     let file = "\

@@ -2,12 +2,12 @@
 
 use serde_json::json;
 
-use crate::support::{Host, Process};
+use crate::support::{ChildGuard, Host};
 
 #[test]
 fn a_missing_bridge_is_made_and_the_container_plugged_in() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
         .status(0)
         .stdout("attached: netns:blue eth1 in br0 with 10.0.0.5/24,fd00::5/64\n")
@@ -29,9 +29,9 @@ fn a_missing_bridge_is_made_and_the_container_plugged_in() {
 #[test]
 fn the_log_names_the_steps_under_a_released_target() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     let log = |options: &str, filter: Option<&str>| {
-        let call = host.call(format!("{options} attach netns:blue br0 10.0.0.5/24"));
+        let call = host.command(format!("{options} attach netns:blue br0 10.0.0.5/24"));
         let stderr = call
             .envs(filter.map(|it| ("NETPIPE_LOG", it)))
             .run()
@@ -51,7 +51,7 @@ fn the_log_names_the_steps_under_a_released_target() {
 #[test]
 fn two_containers_reach_each_other() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
         .status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64")
@@ -62,14 +62,14 @@ fn two_containers_reach_each_other() {
         (&red, "10.0.0.5"),
         (&red, "fd00::5"),
     ] {
-        assert!(from.comes_to_reach(to), "{to} does not answer");
+        assert!(from.eventually_reaches(to), "{to} does not answer");
     }
 }
 
 #[test]
 fn the_bridge_keeps_its_mac_when_ports_come_and_go() {
     let host = Host::new();
-    let _all = [host.container("blue"), host.container("red")];
+    let _all = [host.add_container("blue"), host.add_container("red")];
     let mac = || host.sh("ip -br link show br0 | tr -s ' ' | cut -d' ' -f3");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let first = mac();
@@ -84,10 +84,10 @@ fn the_bridge_keeps_its_mac_when_ports_come_and_go() {
 fn every_kind_of_target_is_the_same_namespace() {
     for prefix in ["netns:blue", "path", "pid"] {
         let host = Host::new();
-        let blue = host.container("blue");
+        let blue = host.add_container("blue");
         let sleeper = sleep_in(&blue);
         let target = match prefix {
-            "path" => blue.path(),
+            "path" => blue.netns_path(),
             "pid" => format!("pid:{}", sleeper.0.id()),
             name => name.to_owned(),
         };
@@ -103,14 +103,14 @@ fn every_kind_of_target_is_the_same_namespace() {
 }
 
 /// A process in a container, ended with the test.
-fn sleep_in(container: &crate::support::Container) -> Process {
-    Process(crate::support::Call::new(container.place(), "sleep", "60").spawn())
+fn sleep_in(container: &crate::support::Container) -> ChildGuard {
+    ChildGuard(crate::support::TestCommand::new(container.namespaces(), "sleep", "60").spawn())
 }
 
 #[test]
 fn further_interfaces_get_the_next_free_name() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh("ip link add eth2 type veth peer name x");
     for (ip, name) in [("10.0.0.5", "eth1"), ("10.0.1.5", "eth3")] {
         host.netpipe(format!("attach netns:blue br0 {ip}/24 --json"))
@@ -122,7 +122,7 @@ fn further_interfaces_get_the_next_free_name() {
 #[test]
 fn json_has_stable_fields() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let mut report = host
         .netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --mac U:hello --json")
         .status(0)
@@ -146,7 +146,7 @@ fn json_has_stable_fields() {
 #[test]
 fn list_and_show_tell_what_is_attached() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("list")
         .status(0)
         .stdout("TARGET  IFNAME  LINK  ADDRESSES  NETWORK  STATE  KERNEL\n");
@@ -175,7 +175,7 @@ fn list_and_show_tell_what_is_attached() {
 #[test]
 fn a_path_by_another_way_is_the_same_target() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let way = host.directory().join("way");
     std::os::unix::fs::symlink("/run", &way).unwrap();
     let path = format!("{}/netns/blue", way.display());
@@ -186,9 +186,9 @@ fn a_path_by_another_way_is_the_same_target() {
         .status(0)
         .stdout_has("unchanged: netns:blue eth1");
     // Also when the namespace is gone.
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe(format!("detach {path}"))
         .status(0)
         .stdout_has("detached: netns:blue eth1");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }

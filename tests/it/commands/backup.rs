@@ -4,10 +4,10 @@ use std::os::unix::fs::symlink;
 
 use netpipe_store::{Kv, LocalKv, Op, Txn};
 
-use super::gc_races::take;
+use super::gc_races::remove_matching_keys;
 use crate::checkout;
-use crate::dhcp::server::Talker;
-use crate::support::poll::{RECONNECT, until_within};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
 use crate::support::{Host, routers, scene};
 
 #[track_caller]
@@ -27,7 +27,7 @@ fn beside_state(host: &Host, command: &str) {
 fn backed_up() -> Host {
     let host = Host::new();
     for name in ["old", "web", "db", "new"] {
-        host.container(name);
+        host.add_container(name);
     }
     let lab = "network add lab --bridge br0 --subnet 10.0.0.0/24";
     all(&host, &[lab, "attach netns:old net:lab 10.0.0.1/24"]);
@@ -72,12 +72,14 @@ fn the_store_gets_back_what_the_host_has() {
 #[test]
 fn a_backup_is_noticed_that_comes_after_a_new_store() {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     // The new store will have far fewer revisions.
     let store = LocalKv::open(&host.state_dir()).unwrap();
     for _ in 0..300 {
-        store.txn_later(&Txn::all([Op::put("other", "")])).unwrap();
+        store
+            .txn_unsynced(&Txn::unconditional([Op::put("other", "")]))
+            .unwrap();
     }
     beside_state(&host, "cp -a state backup");
     all(&host, &["attach netns:web br0 10.0.0.5/24"]);
@@ -90,18 +92,20 @@ fn a_backup_is_noticed_that_comes_after_a_new_store() {
 #[test]
 fn an_address_plugin_gives_nothing_out_twice() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     all(&host, &["network add lab --subnet 10.0.0.0/24"]);
     beside_state(&host, "cp -a state backup");
     let plugin = host.directory().join("netpipe");
-    symlink(checkout::program(), &plugin).unwrap();
+    symlink(checkout::netpipe_binary(), &plugin).unwrap();
     let config = r#"{"cniVersion":"1.0.0","name":"lab","type":"bridge",
         "ipam":{"type":"netpipe","network":"lab"}}"#;
     let add = |id: &str| {
-        let call = host.call_as(&plugin, "").env("CNI_COMMAND", "ADD");
+        let call = host.command_as(&plugin, "").env("CNI_COMMAND", "ADD");
         let call = call.env("CNI_CONTAINERID", id).env("CNI_IFNAME", "eth0");
-        let call = call.env("CNI_NETNS", blue.path()).env("CNI_PATH", "/");
-        call.input(config).run().status(0).json()["ips"][0]["address"].clone()
+        let call = call
+            .env("CNI_NETNS", blue.netns_path())
+            .env("CNI_PATH", "/");
+        call.stdin_text(config).run().status(0).json()["ips"][0]["address"].clone()
     };
     let first = add("web");
     beside_state(&host, "cp backup/kv.redb state/");
@@ -113,8 +117,8 @@ fn an_address_plugin_gives_nothing_out_twice() {
 fn the_agent_needs_no_command() {
     let host = backed_up();
     let before = host.snapshot();
-    let _agent = Talker::start(host.call("agent --no-dns"));
-    until_within(RECONNECT, "it runs", || {
+    let _agent = LoggingProcess::start(host.command("agent --no-dns"));
+    until_within(RECONNECT_TIMEOUT, "it runs", || {
         host.netpipe("agent status").code() == Some(0)
     });
     let is_whole = || {
@@ -126,42 +130,42 @@ fn the_agent_needs_no_command() {
         "cp backup/kv.redb state/",
     ] {
         beside_state(&host, damage);
-        until_within(RECONNECT, damage, is_whole);
+        until_within(RECONNECT_TIMEOUT, damage, is_whole);
     }
     // The first time, the full pass that follows a new store may adopt the link.
     for _ in 0..3 {
-        take(&host, &["netns:web", "10.0.0.1"]);
-        until_within(RECONNECT, "the link is adopted", is_whole);
+        remove_matching_keys(&host, &["netns:web", "10.0.0.1"]);
+        until_within(RECONNECT_TIMEOUT, "the link is adopted", is_whole);
     }
 }
 
 #[test]
 fn pruning_leaves_the_bridge_of_a_link_without_a_record() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     all(
         &host,
         &["bridge add br0", "attach netns:web br0 10.0.0.5/24"],
     );
-    take(&host, &["/"]);
-    let before = host.kernel();
+    remove_matching_keys(&host, &["/"]);
+    let before = host.kernel_snapshot();
     let prune = host
-        .call("apply -f - --prune=all")
-        .input("version: 1\nname: t\n");
+        .command("apply -f - --prune=all")
+        .stdin_text("version: 1\nname: t\n");
     assert_ne!(prune.run().code(), Some(0));
     host.netpipe("bridge del br0")
         .status(3)
         .stderr_has("has no record");
-    before.assert_same(&host.kernel());
+    before.assert_same(&host.kernel_snapshot());
 }
 
 #[test]
 fn links_without_a_record_stay_and_are_adopted() {
     let host = Host::new();
     for name in ["web", "db", "new"] {
-        host.container(name);
+        host.add_container(name);
     }
-    scene::docker_firewall(&host);
+    scene::add_docker_firewall(&host);
     host.sh(
         "ip link add nic0 type veth peer name far0 && ip link set nic0 up && ip link set far0 up",
     );
@@ -173,9 +177,9 @@ fn links_without_a_record_stay_and_are_adopted() {
         "attach netns:db macvlan:nic0 10.1.0.1/24 --no-probe",
     ];
     all(&host, &lines);
-    let (kernel, store) = (host.kernel(), host.store());
+    let (kernel, store) = (host.kernel_snapshot(), host.dump_store());
     for is_remembered in [true, false] {
-        take(
+        remove_matching_keys(
             &host,
             &["/attachments/", "/users/", "/tunnels/", "10.0.0.1"],
         );
@@ -191,8 +195,8 @@ fn links_without_a_record_stay_and_are_adopted() {
             .status(1)
             .stdout("netns:web eth1: drift\n  the link has netpipe's mark, but no record\n");
         all(&host, &["check --repair", "check"]);
-        kernel.assert_same(&host.kernel());
-        assert!(!is_remembered || host.store() == store);
+        kernel.assert_same(&host.kernel_snapshot());
+        assert!(!is_remembered || host.dump_store() == store);
         host.netpipe("attach netns:new net:lab 10.0.0.1/24")
             .status(3)
             .stderr_has("belongs to `eth1` on `netns:web`");
@@ -201,19 +205,23 @@ fn links_without_a_record_stay_and_are_adopted() {
         &host,
         &["detach netns:web", "detach netns:db", "tunnel del vx10"],
     );
-    assert!(host.store().iter().all(|(key, _)| !key.contains("netns:")));
+    assert!(
+        host.dump_store()
+            .iter()
+            .all(|(key, _)| !key.contains("netns:"))
+    );
 }
 
 #[test]
 fn a_macvlan_in_mode_passthru_is_adopted_as_a_macvlan() {
     let host = Host::new();
-    host.container("db");
+    host.add_container("db");
     host.sh("ip link add nic0 up type veth peer name far0 && ip link set far0 up");
     all(
         &host,
         &["attach netns:db macvlan:nic0 10.1.0.1/24 --mode passthru"],
     );
-    take(&host, &["/attachments/", "/users/"]);
+    remove_matching_keys(&host, &["/attachments/", "/users/"]);
     host.sh("rm -r /run/netpipe/journal");
 
     all(&host, &["check --repair", "check"]);
@@ -224,7 +232,7 @@ fn a_macvlan_in_mode_passthru_is_adopted_as_a_macvlan() {
 fn so_are_the_links_of_tenants() {
     let host = Host::new();
     for name in ["web", "twin", "new"] {
-        host.container(name);
+        host.add_container(name);
     }
     all(
         &host,
@@ -237,13 +245,13 @@ fn so_are_the_links_of_tenants() {
         "attach netns:twin net:blog",
     ];
     all(&host, &lines);
-    let kernel = || routers::beside(host.kernel(), &host);
-    let (whole, store) = (kernel(), host.store());
+    let kernel = || routers::add_to_snapshot(host.kernel_snapshot(), &host);
+    let (whole, store) = (kernel(), host.dump_store());
     beside_state(&host, "cp backup/kv.redb state/");
     all(&host, &["gc", "check"]);
     whole.assert_same(&kernel());
     for is_remembered in [true, false] {
-        take(&host, &["/attachments/", "/users/", "10.1.0.2"]);
+        remove_matching_keys(&host, &["/attachments/", "/users/", "10.1.0.2"]);
         if !is_remembered {
             host.sh("rm -r /run/netpipe/journal");
         }
@@ -255,14 +263,14 @@ fn so_are_the_links_of_tenants() {
             .stderr_has("has no record");
         all(&host, &["check --repair", "check"]);
         match is_remembered {
-            true => assert_eq!(host.store(), store),
+            true => assert_eq!(host.dump_store(), store),
             // The kernel does not tell whose a port was, so it is closed.
             false => drop(host.netpipe("export").status(0).stdout_lacks("8080")),
         }
         if is_remembered {
             whole.assert_same(&kernel());
         }
-        assert!(host.known("web").comes_to_reach("10.1.0.1"));
+        assert!(host.get_container("web").eventually_reaches("10.1.0.1"));
         host.netpipe("attach netns:new net:blog 10.1.0.2/24")
             .status(3)
             .stderr_has("belongs to `eth1` on `netns:twin`");

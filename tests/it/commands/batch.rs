@@ -1,9 +1,9 @@
 //! `batch`: many attaches by one process, each as if it were alone.
 
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
 /// Runs a batch of these lines.
-pub fn batch(host: &Host, lines: &str) -> Run {
+pub fn run_batch(host: &Host, lines: &str) -> RunOutput {
     let file = host.directory().join("batch");
     std::fs::write(&file, lines).unwrap();
     host.netpipe(["batch", file.to_str().unwrap()])
@@ -12,7 +12,7 @@ pub fn batch(host: &Host, lines: &str) -> Run {
 #[test]
 fn it_leaves_what_single_attaches_leave() {
     let host = Host::new();
-    let _all = [host.container("blue"), host.container("red")];
+    let _all = [host.add_container("blue"), host.add_container("red")];
     let lines = [
         "attach netns:blue br0 10.0.0.5/24@10.0.0.1 --route 10.9.0.0/16,via=10.0.0.2",
         "attach netns:red br0 10.0.0.6/24 --sysctl net.ipv4.ip_forward=1 -i lan0",
@@ -23,18 +23,18 @@ fn it_leaves_what_single_attaches_leave() {
     let single = host.snapshot();
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("detach netns:red").status(0);
-    batch(&host, &lines.join("\n")).status(0);
+    run_batch(&host, &lines.join("\n")).status(0);
     // The bridge's MAC is its first port's, and either may be that.
     let bridge = "ifname=\"br0\"";
     single
-        .without(bridge)
-        .assert_same(&host.snapshot().without(bridge));
+        .without_lines_containing(bridge)
+        .assert_same(&host.snapshot().without_lines_containing(bridge));
 }
 
 #[test]
 fn a_line_that_cannot_be_read_stops_all_of_them() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     for (bad, says) in [
         (
@@ -48,7 +48,7 @@ fn a_line_that_cannot_be_read_stops_all_of_them() {
         ),
         ("nonsense", "line 2"),
     ] {
-        batch(
+        run_batch(
             &host,
             &format!("attach netns:blue br0 10.0.0.5/24\n{bad}\n"),
         )
@@ -64,9 +64,9 @@ fn a_line_that_cannot_be_read_stops_all_of_them() {
 fn one_that_fails_does_not_stop_the_rest() {
     let host = Host::new();
     for name in ["a", "b", "c"] {
-        host.container(name);
+        host.add_container(name);
     }
-    let run = batch(
+    let run = run_batch(
         &host,
         "attach netns:a br0 10.0.0.1/24\n\
          attach netns:none br0 10.0.0.2/24\n\
@@ -91,8 +91,8 @@ fn one_that_fails_does_not_stop_the_rest() {
 #[test]
 fn several_lines_for_one_container_keep_their_order() {
     let host = Host::new();
-    host.container("blue");
-    batch(
+    host.add_container("blue");
+    run_batch(
         &host,
         "attach netns:blue br0 10.0.0.5/24 -i eth5\n\
          attach netns:blue br0 10.0.1.5/24\n\
@@ -113,10 +113,10 @@ fn pool_addresses_are_distinct() {
         .status(0);
     let mut lines = String::new();
     for n in 1..=5 {
-        host.container(&format!("c{n}"));
+        host.add_container(&format!("c{n}"));
         lines += &format!("attach netns:c{n} br0 auto\n");
     }
-    batch(&host, &lines).status(0);
+    run_batch(&host, &lines).status(0);
     let taken = host.netpipe("ip list br0 --json").json();
     assert_eq!(taken.as_array().unwrap().len(), 5);
 }

@@ -69,7 +69,7 @@ fn the_same_again_is_there_already_and_another_one_a_conflict() {
 #[test]
 fn one_that_an_attachment_made_becomes_permanent() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("detach netns:blue").status(0);
@@ -83,7 +83,7 @@ fn one_that_an_attachment_made_becomes_permanent() {
 #[test]
 fn one_in_use_stays() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add lan0").status(0);
     host.netpipe("attach netns:blue lan0 10.0.0.5/24").status(0);
     let before = host.snapshot();
@@ -181,7 +181,7 @@ fn list_is_a_table() {
 #[test]
 fn it_gets_no_address_that_a_container_on_it_has() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
     let before = host.snapshot();
     for option in ["", "--dry-run"] {
@@ -197,10 +197,10 @@ fn it_gets_no_address_that_a_container_on_it_has() {
 #[test]
 fn it_gets_the_address_of_a_container_that_is_gone() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
     blue.sh("ip link del eth1");
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
 }
@@ -208,7 +208,7 @@ fn it_gets_the_address_of_a_container_that_is_gone() {
 #[test]
 fn a_topology_moves_an_address_from_a_container_to_it() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let file = host.directory().join("lab.yaml");
     for (own, blue) in [("", 1), ("address: 10.0.0.1/24", 5)] {
         let text = format!(
@@ -219,5 +219,5 @@ fn a_topology_moves_an_address_from_a_container_to_it() {
         host.netpipe(format!("apply --prune -f {}", file.display()))
             .status(0);
     }
-    assert!(host.known("blue").reaches("10.0.0.1"));
+    assert!(host.get_container("blue").reaches("10.0.0.1"));
 }

@@ -10,7 +10,7 @@ fn plugged() -> (Host, Snapshot) {
     let host = Host::new();
     host.sh("ip link add port0 mtu 1400 type veth peer name port1");
     host.netpipe(ADD).status(0);
-    host.container("blue");
+    host.add_container("blue");
     // To be announced, it would wait until the spanning tree has its port forward.
     host.netpipe("attach netns:blue lan0 10.0.0.5/24@10.0.0.1 --no-announce")
         .status(0);
@@ -22,8 +22,8 @@ fn plugged() -> (Host, Snapshot) {
 fn after_a_boot_it_is_made_again_before_what_is_on_it() {
     let (host, before) = plugged();
     host.sh("ip link del lan0");
-    scene::reboot(&host);
-    let blue = host.container("blue");
+    scene::simulate_reboot(&host);
+    let blue = host.add_container("blue");
     host.netpipe("check")
         .status(1)
         .stdout_has("bridge lan0: drift\n  bridge `lan0` is missing\n")
@@ -33,7 +33,10 @@ fn after_a_boot_it_is_made_again_before_what_is_on_it() {
         .stdout_has("bridge lan0: repaired\n");
     // Nothing else would start the NIC.
     host.sh("ip link show port0 | grep -w UP && ip link set port0 down");
-    let bridge = |now: &Snapshot| now.without("np").without("blue");
+    let bridge = |now: &Snapshot| {
+        now.without_lines_containing("np")
+            .without_lines_containing("blue")
+    };
     bridge(&before).assert_same_kernel(&bridge(&host.snapshot()));
     // The spanning tree listens and learns first, for half a minute.
     host.sh(
@@ -41,15 +44,15 @@ fn after_a_boot_it_is_made_again_before_what_is_on_it() {
          sed 's/^[0-9]*: \\([^@:]*\\).*/\\1/' | while read port; do \
          bridge link set dev $port state 3; done; true",
     );
-    assert!(blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
 }
 
 #[test]
 fn one_target_is_repaired_with_its_bridge() {
     let (host, _) = plugged();
     host.sh("ip link del lan0");
-    scene::reboot(&host);
-    host.container("blue");
+    scene::simulate_reboot(&host);
+    host.add_container("blue");
     host.netpipe("check netns:blue --repair")
         .status(0)
         .stdout_has("bridge lan0: repaired\n");
@@ -63,8 +66,8 @@ fn one_target_is_repaired_with_its_bridge() {
 fn who_is_plugged_in_after_a_boot_finds_it_as_it_was() {
     let (host, _) = plugged();
     host.sh("ip link del lan0");
-    scene::reboot(&host);
-    host.container("red");
+    scene::simulate_reboot(&host);
+    host.add_container("red");
     host.netpipe("attach netns:red bridge:lan0 10.0.0.6/24")
         .status(0);
     assert!(host.sh("ip -br address show lan0").contains("10.0.0.1/24"));
@@ -138,7 +141,7 @@ fn one_that_is_gone_can_be_forgotten() {
     host.netpipe("bridge del lan0")
         .status(0)
         .stdout("removed: bridge lan0\n");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.netpipe("check").status(0);
     // Somebody else's has the name by now.
     host.netpipe("bridge add lan0").status(0);
@@ -150,7 +153,7 @@ fn one_that_is_gone_can_be_forgotten() {
         .status(0)
         .stderr_has("is not netpipe's: it stays");
     host.sh("ip link show lan0");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -174,7 +177,7 @@ fn a_record_that_only_names_a_topology_stands() {
     host.netpipe(format!("apply -f {}", file.display()))
         .status(0);
     // As releases before wrote it.
-    host.rewrite(|value| match value.split_once(r#","made":"#) {
+    host.rewrite_store_values(|value| match value.split_once(r#","made":"#) {
         Some((start, _)) => format!("{start}}}"),
         None => value.to_owned(),
     });
@@ -183,5 +186,5 @@ fn a_record_that_only_names_a_topology_stands() {
         .status(0)
         .stdout_has("br0");
     host.netpipe("bridge del br0").status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::support::{Container, Host, Run, lock, scene};
+use crate::support::{Container, Host, RunOutput, lock, scene};
 
 const ATTACH: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 \
     --route 10.9.0.0/16,via=10.0.0.2";
 
 fn attached() -> (Host, Container) {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     host.netpipe(ATTACH).status(0);
     (host, blue)
 }
@@ -157,7 +157,7 @@ fn everything_at_once() {
 #[test]
 fn a_target_that_is_gone_cannot_be_repaired() {
     let (host, blue) = attached();
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("check")
         .status(1)
         .stdout_has("the target is not there")
@@ -172,8 +172,8 @@ fn a_target_that_is_gone_cannot_be_repaired() {
 fn a_new_namespace_gets_the_same_wiring() {
     let (host, old) = attached();
     let mac = old.sh("cat /sys/class/net/eth1/address 2>/dev/null; ip -o link show eth1");
-    let new = host.container("blue");
-    scene::uplink(&new);
+    let new = host.add_container("blue");
+    scene::add_default_uplink(&new);
     host.netpipe("check")
         .status(1)
         .stdout_has("the target has a new network namespace");
@@ -194,7 +194,7 @@ fn a_new_namespace_gets_the_same_wiring() {
 #[test]
 fn only_the_target_named_is_looked_at() {
     let (host, _blue) = attached();
-    let red = host.container("red");
+    let red = host.add_container("red");
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
     red.sh("ip link set eth1 down");
     host.netpipe("check netns:blue").status(0);
@@ -212,8 +212,8 @@ fn v4_default(blue: &Container) -> String {
 #[test]
 fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     let bare = host.snapshot();
     let first = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1";
     host.netpipe(first).status(0);
@@ -241,8 +241,8 @@ fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
 #[test]
 fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64")
         .status(0);
     // Somebody puts another default route in its place, and turns off what it needs.
@@ -265,8 +265,8 @@ fn a_repair_in_place_that_fails_notes_nothing() {
     blue.sh("ip route replace default via 192.168.7.7");
     let before = host.snapshot();
     for nth in 1..=2 {
-        host.call("check --repair")
-            .fault(&format!("fail:{nth}"))
+        host.command("check --repair")
+            .inject_fault(&format!("fail:{nth}"))
             .run()
             .status(1);
         before.assert_same(&host.snapshot());
@@ -276,7 +276,7 @@ fn a_repair_in_place_that_fails_notes_nothing() {
 #[test]
 fn a_setting_changed_since_is_set_again_in_place() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(
         "attach netns:blue br0 10.0.0.5/24 --sysctl net.ipv4.ip_default_ttl=99 \
          --sysctl net/ipv4/conf/eth1/proxy_arp=1",
@@ -294,8 +294,8 @@ fn a_setting_changed_since_is_set_again_in_place() {
     // The link is still the same one.
     assert!(blue.sh("ip neigh show dev eth1").contains("10.0.0.9"));
     before
-        .without("ip_default_ttl")
-        .assert_same_kernel(&host.snapshot().without("ip_default_ttl"));
+        .without_lines_containing("ip_default_ttl")
+        .assert_same_kernel(&host.snapshot().without_lines_containing("ip_default_ttl"));
     assert_eq!(blue.sh("cat /proc/sys/net/ipv4/ip_default_ttl"), "99\n");
     host.netpipe("check").status(0);
 }
@@ -303,7 +303,7 @@ fn a_setting_changed_since_is_set_again_in_place() {
 #[test]
 fn settings_that_two_attachments_disagree_about_are_left_alone() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     for (address, ttl) in [("10.0.0.5/24", 98), ("10.1.0.5/24", 99)] {
         host.netpipe(format!(
             "attach netns:blue br0 {address} --sysctl net.ipv4.ip_default_ttl={ttl}"
@@ -319,7 +319,7 @@ fn another_boot_may_give_the_same_cookie_again() {
     let (host, _blue) = attached();
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
-    host.rewrite(|value| value.replace(boot.trim(), earlier));
+    host.rewrite_store_values(|value| value.replace(boot.trim(), earlier));
     host.netpipe("check")
         .status(1)
         .stdout_has("the target has a new network namespace");
@@ -328,7 +328,7 @@ fn another_boot_may_give_the_same_cookie_again() {
 #[test]
 fn another_process_of_the_same_id_is_a_stranger() {
     let host = Host::new();
-    let old = host.container("old");
+    let old = host.add_container("old");
     let own = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     for target in ["path", "pid"] {
         let sleeper = old.sh("sleep 60 >/dev/null 2>&1 & echo $!");
@@ -339,7 +339,9 @@ fn another_process_of_the_same_id_is_a_stranger() {
         host.netpipe(format!("attach {target} br0 10.0.0.5/24"))
             .status(0);
         // The record of a process of an earlier boot is the same to netpipe.
-        host.rewrite(|value| value.replace(own.trim(), "00000000-0000-4000-8000-000000000000"));
+        host.rewrite_store_values(|value| {
+            value.replace(own.trim(), "00000000-0000-4000-8000-000000000000")
+        });
         old.sh("ip link del eth1");
         for line in ["check", "check --repair"] {
             host.netpipe(line)
@@ -353,16 +355,16 @@ fn another_process_of_the_same_id_is_a_stranger() {
         assert!(!old.sh("ip -br address show eth1").contains("10.0.0.5"));
         host.netpipe(format!("detach {target}")).status(0);
         host.sh(&format!("kill {}", sleeper.trim()));
-        assert_eq!(host.store(), []);
+        assert_eq!(host.dump_store(), []);
     }
 }
 
 #[test]
 fn one_odd_target_does_not_hide_the_others() {
     let (host, _blue) = attached();
-    let odd = host.container("odd");
+    let odd = host.add_container("odd");
     host.netpipe("attach netns:odd br0 10.0.0.6/24").status(0);
-    host.remove(odd);
+    host.remove_container(odd);
     host.sh("ln -s /proc/self/ns/net /run/netns/odd");
     host.netpipe("check")
         .status(1)
@@ -396,13 +398,13 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
     let end = end.as_str().unwrap();
     host.sh(&format!("ip link set {end} mtu 1400"));
-    let lock = lock::take(&host, "bridge", "br0");
-    let call = host.call("check --repair");
+    let lock = lock::acquire(&host, "bridge", "br0");
+    let call = host.command("check --repair");
     let mut waiting = call.spawn_piped();
-    super::gc_races::await_waiting(&mut waiting, "bridge", "br0");
+    super::gc_races::wait_until_blocked_on_lock(&mut waiting, "bridge", "br0");
     host.sh(&format!("ip link del {end}"));
     drop(lock);
-    Run::wait(waiting, "check --repair", Duration::from_secs(30))
+    RunOutput::wait(waiting, "check --repair", Duration::from_secs(30))
         .status(0)
         .stdout_has("netns:blue eth1: repaired\n");
     before.assert_same(&host.snapshot());
@@ -411,7 +413,7 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
 #[test]
 fn an_address_that_failed_duplicate_detection_is_not_there() {
     let host = Host::new();
-    let (a, b) = (host.container("a"), host.container("b"));
+    let (a, b) = (host.add_container("a"), host.add_container("b"));
     host.netpipe("bridge add br0 --address fd00::1/64")
         .status(0);
     host.netpipe("attach netns:a br0 fd00::5/64").status(0);
@@ -432,5 +434,5 @@ fn an_address_that_failed_duplicate_detection_is_not_there() {
     b.sh("ip address del fd00::5/64 dev eth1 && ip address del fd00::1/64 dev eth1");
     host.sh("ip address del fd00::1/64 dev br0");
     host.netpipe("check --repair").status(0);
-    assert!(b.comes_to_reach("fd00::5"));
+    assert!(b.eventually_reaches("fd00::5"));
 }

@@ -18,7 +18,7 @@ echo "${COMPREPLY[*]}"
 #[test]
 fn names_of_the_host_are_offered() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh("ip link add up0 type veth peer name down0");
     for line in [
         "network add lan --bridge br0 --subnet 10.0.0.0/24",
@@ -49,8 +49,8 @@ fn names_of_the_host_are_offered() {
     ] {
         let line = format!("netpipe {line}");
         let words = line.replace(':', " : ").replace('=', " = ");
-        let call = host.call_as("bash", [script.to_str().unwrap(), &line, &words, last]);
-        let run = call.env("NETPIPE", checkout::program()).run();
+        let call = host.command_as("bash", [script.to_str().unwrap(), &line, &words, last]);
+        let run = call.env("NETPIPE", checkout::netpipe_binary()).run();
         assert_eq!(run.status(0).out.trim(), offered, "{line}");
     }
 }

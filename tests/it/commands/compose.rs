@@ -3,14 +3,14 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
 const UP: &str = "compose --project-name=lamp up --bridge=br-lamp --bridge-address=10.50.0.1/24 \
                   --network=lamp --subnet=10.50.0.0/24 --gateway=10.50.0.1 --vlan= \
                   --address=admin-1=10.50.0.9 --address=auto net";
 
 /// The messages on stdout, of which there is nothing else: `info made bridge br0`.
-fn messages(run: &Run) -> Vec<String> {
+fn messages(run: &RunOutput) -> Vec<String> {
     let message = |line: &str| {
         let value: Value = serde_json::from_str(line).unwrap();
         assert_eq!(value.as_object().unwrap().len(), 2, "{line}");
@@ -55,7 +55,7 @@ fn metadata_names_every_option() {
     for verb in ["down", "stop"] {
         assert_eq!(told[verb]["parameters"], json!([]));
     }
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn up_tells_what_it_made_and_another_one_only_what_there_is() {
         ]
     );
     before.assert_same_kernel(&host.snapshot());
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.netpipe(down).status(0).stdout("").stderr("");
 }
 
@@ -134,7 +134,7 @@ fn a_dry_run_prints_the_commands_that_come_to_the_same() {
          netpipe ip reserve lamp 10.50.0.9\n\
          netpipe ip reserve lamp auto\n"
     );
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.netpipe(UP).status(0);
     let up = host.snapshot();
     host.netpipe("compose --project-name=lamp down --dry-run net")
@@ -181,7 +181,7 @@ fn what_others_made_in_its_place_is_left() {
     host.netpipe("bridge add br-lamp --mtu 1400").status(0);
     host.netpipe("compose --project-name=lamp down net")
         .status(0);
-    let left: Vec<String> = host.store().into_iter().map(|(key, _)| key).collect();
+    let left: Vec<String> = host.dump_store().into_iter().map(|(key, _)| key).collect();
     assert_eq!(left, ["/netpipe/v1/bridges/h1/br-lamp"]);
     host.sh("ip link show br-lamp");
     host.netpipe("bridge del br-lamp").status(0);
@@ -199,7 +199,7 @@ fn what_others_made_in_its_place_is_left() {
 #[test]
 fn a_bridge_of_attachments_becomes_the_projects() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br-lamp 10.50.0.5/24 --network lamp --no-announce")
         .status(0);
     let up = "compose --project-name=lamp up --bridge=br-lamp net";
@@ -217,7 +217,7 @@ fn a_bridge_of_attachments_becomes_the_projects() {
     );
     host.netpipe("detach netns:blue").status(0);
     host.try_sh("ip link show br-lamp").status(1);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn the_first_service_to_leave_hands_on_to_the_next() {
     );
     verb("down", "c", "");
     verb("down", "b", "");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.try_sh("ip link show br-x").status(1);
 }
 
@@ -254,7 +254,10 @@ fn the_first_service_to_leave_hands_on_to_the_next() {
 #[test]
 fn options_may_change_after_a_crash() {
     let host = Host::new();
-    host.call(UP).fault("kill:4").run().killed();
+    host.command(UP)
+        .inject_fault("kill:4")
+        .run()
+        .assert_killed();
     host.netpipe("compose list").status(0).stdout_has("pending");
     let other = "compose --project-name=lamp up --bridge=br-other net";
     host.netpipe(other).status(0);
@@ -266,7 +269,7 @@ fn options_may_change_after_a_crash() {
 #[test]
 fn an_address_of_a_service_is_used() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe(UP).status(0);
     let up = host.snapshot();
     let attach = "attach netns:blue net:lamp 10.50.0.9/24 --no-announce";
@@ -277,16 +280,16 @@ fn an_address_of_a_service_is_used() {
     let attach = format!("{attach} --reserved");
     host.netpipe(attach.as_str()).status(0);
     // A second `up` changes nothing, and one that calls it something else keeps it in use.
-    let used = host.store();
+    let used = host.dump_store();
     let told = messages(&host.netpipe(UP).status(0));
     assert!(told.contains(&"setenv ADDRESS_ADMIN_1=10.50.0.9".into()));
-    assert_eq!(host.store(), used);
+    assert_eq!(host.dump_store(), used);
     let renamed = UP.replace("admin-1=", "boss=");
     host.netpipe(renamed.as_str()).status(0);
     let list = host.netpipe("ip list lamp").status(0).out;
     assert!(list.contains("h1/netns:blue/eth1 (reserved)  netpipe:compose h1/lamp/net boss"));
     host.netpipe(UP).status(0);
-    assert_eq!(host.store(), used);
+    assert_eq!(host.dump_store(), used);
     host.netpipe("detach netns:blue").status(0);
     up.assert_same(&host.snapshot());
 }
@@ -294,7 +297,7 @@ fn an_address_of_a_service_is_used() {
 #[test]
 fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     let down = "compose --project-name=lamp down net";
     host.netpipe(UP).status(0);
@@ -316,14 +319,14 @@ fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
     host.netpipe(down).status(0);
     host.netpipe("detach netns:blue").status(0);
     before.assert_same_kernel(&host.snapshot());
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 /// In a network that is not its own nothing of the service waits for the attachment.
 #[test]
 fn an_address_of_anothers_network_is_left_to_its_user() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add br-x").status(0);
     host.netpipe("network add x --bridge br-x --subnet 10.1.0.0/24")
         .status(0);
@@ -353,13 +356,13 @@ fn a_repaired_bridge_still_goes_with_its_service() {
     host.netpipe("compose --project-name=lamp down net")
         .status(0);
     host.try_sh("ip link show br-lamp").status(1);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn a_failure_leaves_an_automatic_bridge_to_its_attachments() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.3/24").status(0);
     host.netpipe("network add lab --subnet 10.9.0.0/24")
         .status(0);

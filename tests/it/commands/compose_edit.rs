@@ -1,6 +1,6 @@
 //! The provider's `up` with edited options.
 
-use crate::support::{Host, Run, needs};
+use crate::support::{Host, RunOutput, needs};
 
 const FIRST: &str = "--bridge=br0 --bridge-address=10.0.0.254/24 --network=shop --subnet=10.0.0.0/24 \
                      --address=spare=auto --tunnel=t0 --kind=vxlan --vni=7 --remote=192.0.2.2";
@@ -31,7 +31,7 @@ fn up_line(project: &str, options: &str) -> String {
     format!("compose --project-name={project} up {options} net")
 }
 
-fn run_up(host: &Host, options: &str) -> Run {
+fn run_up(host: &Host, options: &str) -> RunOutput {
     host.netpipe(up_line("a", options))
 }
 
@@ -45,7 +45,7 @@ fn an_edit_equals_a_fresh_project_under_a_running_container() {
         return;
     }
     let host = host_with_underlay();
-    host.container("web");
+    host.add_container("web");
     let empty = host.snapshot();
     let start = |options: &str| {
         run_up(&host, options).status(0);
@@ -84,7 +84,7 @@ fn an_edit_that_would_strand_a_container_works_right_after_its_removal() {
         run_up(&host, &edited).status(0);
         let fresh = host.snapshot();
         run_up(&host, FIRST).status(0);
-        let web = host.container("web");
+        let web = host.add_container("web");
         host.netpipe(ATTACH).status(0);
 
         let before = host.snapshot();
@@ -93,7 +93,7 @@ fn an_edit_that_would_strand_a_container_works_right_after_its_removal() {
             .stderr_has("docker compose down");
         before.assert_same(&host.snapshot());
 
-        host.remove(web);
+        host.remove_container(web);
         run_down(&host);
         run_up(&host, &edited).status(0);
         fresh.assert_same(&host.snapshot());
@@ -103,7 +103,7 @@ fn an_edit_that_would_strand_a_container_works_right_after_its_removal() {
 #[test]
 fn what_down_had_to_leave_is_edited_in_place() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     run_up(&host, "--bridge=br0 --bridge-address=10.0.0.254/24").status(0);
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
     run_down(&host);
@@ -114,7 +114,7 @@ fn what_down_had_to_leave_is_edited_in_place() {
     run_up(&host, "--bridge=br0 --bridge-address=10.0.0.253/24")
         .status(0)
         .stdout_has("changed bridge br0");
-    assert!(web.comes_to_reach("10.0.0.253"));
+    assert!(web.eventually_reaches("10.0.0.253"));
     host.try_sh("ip address").stdout_lacks("10.0.0.254");
 }
 
@@ -165,7 +165,7 @@ fn an_edit_restores_the_links_that_a_reboot_has_removed() {
     run_up(&host, &FIRST.replace("192.0.2.2", "192.0.2.4")).status(0);
     host.netpipe("check").status(0);
     run_down(&host);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -181,5 +181,5 @@ fn a_network_that_another_service_has_edited_goes_with_the_project() {
         host.netpipe(format!("compose --project-name=a {line}"))
             .status(0);
     }
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }

@@ -93,7 +93,11 @@ fn check_sample(&(need, command, service): &OptionSample) {
 
     let file = host.netpipe("export").status(0).out;
     let applied = create_host(need);
-    applied.call("apply -f -").input(&file).run().status(0);
+    applied
+        .command("apply -f -")
+        .stdin_text(&file)
+        .run()
+        .status(0);
     assert_eq!(export(&applied), exported, "{file}");
 
     if service.is_empty() {
@@ -149,7 +153,12 @@ fn every_option_has_a_sample() {
     let host = Host::new();
     for noun in ["network", "bridge", "tunnel"] {
         let file = format!("version: 1\n{noun}s: {{one: {{zzz: 1}}}}");
-        let refusal = host.call("plan -f -").input(&file).run().status(2).err;
+        let refusal = host
+            .command("plan -f -")
+            .stdin_text(&file)
+            .run()
+            .status(2)
+            .err;
         let (_, keys) = refusal.split_once("the keys are: ").unwrap();
 
         let samples = SAMPLES.iter().filter(|it| it.1.starts_with(noun));

@@ -5,7 +5,7 @@ use crate::support::Host;
 #[test]
 fn a_detach_leaves_nothing_of_it() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
         .status(0);
@@ -15,13 +15,13 @@ fn a_detach_leaves_nothing_of_it() {
         .stdout("detached: netns:blue eth1 from br0, freed 10.0.0.5/24,fd00::5/64\n")
         .stderr("");
     before.assert_same(&host.snapshot());
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn what_is_detached_already_stays_so() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     for line in [
         "detach netns:blue",
         "detach netns:blue eth7",
@@ -39,7 +39,7 @@ fn what_is_detached_already_stays_so() {
 #[test]
 fn what_is_attached_is_told_of_an_interface_that_is_not() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     for n in [1, 2] {
         host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24"))
             .status(0);
@@ -52,11 +52,11 @@ fn what_is_attached_is_told_of_an_interface_that_is_not() {
 #[test]
 fn what_is_gone_is_no_typing_error_for_its_sibling() {
     let host = Host::new();
-    let one = host.container("blue1");
+    let one = host.add_container("blue1");
     for name in ["blue2", "shop-blue1", "green"] {
-        host.container(name);
+        host.add_container(name);
     }
-    host.remove(one);
+    host.remove_container(one);
     host.netpipe("detach netns:blue1")
         .status(0)
         .stdout("nothing to detach: netns:blue1\n");
@@ -66,7 +66,7 @@ fn what_is_gone_is_no_typing_error_for_its_sibling() {
 fn a_second_target_is_no_interface() {
     let host = Host::new();
     for name in ["blue", "red"] {
-        host.container(name);
+        host.add_container(name);
     }
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
@@ -82,7 +82,7 @@ fn a_second_target_is_no_interface() {
 #[test]
 fn one_of_several_has_to_be_named() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     for n in [1, 2] {
         host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24"))
             .status(0);
@@ -102,13 +102,13 @@ fn one_of_several_has_to_be_named() {
 #[test]
 fn a_container_that_is_gone_is_detached_by_its_records() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("detach netns:blue")
         .status(0)
         .stdout("detached: netns:blue eth1 from br0, freed 10.0.0.5/24\n");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.try_sh("ip link show br0").status(1);
 }
 
@@ -132,23 +132,23 @@ fn with_foreign_links(host: &Host) -> Vec<String> {
 #[test]
 fn a_foreign_link_of_the_same_name_stays_and_the_record_goes() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let names = with_foreign_links(&host);
     host.netpipe("detach netns:blue --all").status(0);
     for name in &names {
         host.sh(&format!("ip link show {name}"));
     }
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn another_attachments_link_of_the_same_name_stays() {
     let host = Host::new();
-    let blue = host.container("blue");
-    host.container("red");
+    let blue = host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname up0")
         .status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.sh("ip link del up0 2>/dev/null || true");
     host.netpipe("attach netns:red br0 10.0.0.6/24 --host-ifname up0")
         .status(0);
@@ -160,7 +160,7 @@ fn another_attachments_link_of_the_same_name_stays() {
 #[test]
 fn a_bridge_with_a_link_on_top_stays() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.sh("ip link add link br0 name mv0 type macvlan");
     host.netpipe("detach netns:blue").status(0);
@@ -173,7 +173,7 @@ fn a_bridge_with_a_link_on_top_stays() {
 #[test]
 fn a_route_that_cannot_come_back_holds_nothing() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh("ip link add d0 type veth peer name d1 && ip link set d0 up && ip link set d1 up");
     blue.sh("ip addr add 192.168.9.2/24 dev d0 && ip route add default via 192.168.9.1");
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
@@ -182,13 +182,13 @@ fn a_route_that_cannot_come_back_holds_nothing() {
     host.netpipe("detach netns:blue")
         .status(0)
         .stderr_has("warning: not restored: `");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn links_of_similar_names_stay() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     for (ifname, end) in [("e1", "h1"), ("e1-1", "h1-1"), ("e1-10", "h1-10")] {
         host.netpipe(format!(
             "attach netns:blue br0 none -i {ifname} --host-ifname {end}"
@@ -203,7 +203,7 @@ fn links_of_similar_names_stay() {
 #[test]
 fn a_bridge_that_got_another_use_stays() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.sh("ip address add 10.0.0.1/24 dev br0");
     host.netpipe("detach netns:blue").status(0);
@@ -216,7 +216,7 @@ fn a_bridge_that_got_another_use_stays() {
 #[test]
 fn a_bridge_that_was_there_before_stays() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.sh("ip link add br0 address 02:00:00:00:00:01 type bridge && ip link set br0 up");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -227,10 +227,10 @@ fn a_bridge_that_was_there_before_stays() {
 #[test]
 fn one_that_was_killed_shows_as_detaching_until_it_is_finished() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    let call = host.call("detach netns:blue");
-    call.fault("kill:1").run().killed();
+    let call = host.command("detach netns:blue");
+    call.inject_fault("kill:1").run().assert_killed();
     host.netpipe("list").status(0).stdout_has("detaching");
     host.netpipe("show netns:blue")
         .status(0)
@@ -244,5 +244,5 @@ fn one_that_was_killed_shows_as_detaching_until_it_is_finished() {
     host.netpipe("gc")
         .status(0)
         .stdout("netns:blue eth1: detached, to finish an interrupted command\n");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }

@@ -2,13 +2,13 @@
 
 use serde_json::json;
 
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::{Host, needs};
 
 #[test]
 fn dockers_words_are_commands() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("network create lan --bridge br0 --subnet 10.0.0.0/24")
         .status(0);
     host.netpipe("attach netns:blue net:lan")
@@ -72,7 +72,7 @@ fn a_network_with_nothing_but_a_name_is_a_tenant() {
 #[test]
 fn a_network_gives_all_its_containers_a_default_route() {
     let host = Host::new();
-    let [blue, red, green] = ["blue", "red", "green"].map(|name| host.container(name));
+    let [blue, red, green] = ["blue", "red", "green"].map(|name| host.add_container(name));
     let add = "network add lan --bridge br0 --subnet 10.0.0.0/24 --default-route";
     host.netpipe(add).status(2).stderr_has("--gateway");
     host.netpipe(format!("{add} --gateway 10.0.0.1")).status(0);
@@ -114,7 +114,7 @@ fn shape_takes_the_only_interface() {
         return;
     }
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let shape = "shape netns:blue --rate 1mbit";
     host.netpipe(shape).status(4);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -126,12 +126,12 @@ fn shape_takes_the_only_interface() {
 #[test]
 fn trace_takes_a_name_of_the_dns_with_a_port() {
     let host = Host::new();
-    let [_, red] = ["blue", "red"].map(|name| host.container(name));
+    let [_, red] = ["blue", "red"].map(|name| host.add_container(name));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24 --alias db")
         .status(0);
     let listen = || std::net::TcpListener::bind("0.0.0.0:5432").unwrap();
-    let _server = red.place().run(listen);
+    let _server = red.namespaces().run(listen);
     let hosts = host.directory().join("hosts");
     std::fs::write(&hosts, "10.0.0.6 db.example.test\n").unwrap();
     host.sh(&format!("mount --bind {} /etc/hosts", hosts.display()));
@@ -140,7 +140,7 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
             .status(0)
             .stdout_has("(10.0.0.6 port 5432)");
     }
-    host.container("red:5432");
+    host.add_container("red:5432");
     host.netpipe("trace netns:blue netns:red:5432")
         .stderr_has("has no address");
     host.netpipe("trace netns:blue db:5433").status(1);
@@ -150,7 +150,7 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
 #[test]
 fn a_shell_is_offered_commands_topics_and_all_names() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --alias www")
         .status(0);
     for (line, wanted) in [
@@ -165,7 +165,7 @@ fn a_shell_is_offered_commands_topics_and_all_names() {
         ("agent pause br", "br0"),
     ] {
         let last = line.split(' ').count().to_string();
-        let call = host.call(format!("-- netpipe {line}"));
+        let call = host.command(format!("-- netpipe {line}"));
         let call = call.env("NETPIPE_COMPLETE", "bash");
         let offered = call.env("_CLAP_COMPLETE_INDEX", last).run().out;
         assert!(
@@ -179,19 +179,19 @@ fn a_shell_is_offered_commands_topics_and_all_names() {
 fn the_screens_fit_and_have_addresses_and_times() {
     let host = Host::new();
     let name = "a-rather-long-name-of-a-project-and-of-its-service-1";
-    host.container(name);
+    host.add_container(name);
     host.netpipe("bridge add bridge-of-15chr --address 10.0.0.1/24")
         .status(0);
     host.netpipe(format!("attach netns:{name} bridge-of-15chr 10.0.0.5/24"))
         .status(0);
     host.netpipe("stats").stdout_has(name);
-    let narrow = host.call("stats").env("COLUMNS", "80").run();
+    let narrow = host.command("stats").env("COLUMNS", "80").run();
     let stats = narrow.status(0).stdout_has("RECEIVES").stdout_has(name).out;
     assert!(
         stats.lines().all(|line| line.chars().count() <= 80),
         "{stats}"
     );
-    let wide = host.call("stats").env("COLUMNS", "200").run();
+    let wide = host.command("stats").env("COLUMNS", "200").run();
     wide.stdout_has(name).stdout_has("ERRORS");
     for format in ["svg", "dot", "mermaid"] {
         host.netpipe(format!("graph --format {format}"))
@@ -200,18 +200,18 @@ fn the_screens_fit_and_have_addresses_and_times() {
     let nodes = host.netpipe("graph --json").json();
     assert_eq!(nodes["nodes"][1]["addresses"], json!(["10.0.0.1/24"]));
 
-    let agent = Talker::start(host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+    let agent = LoggingProcess::start(host.command("agent").env("NETPIPE_LOG", "netpipe=info"));
     // It has read the store by then.
-    agent.awaits("DNS is answered");
-    let events = Talker::start(host.call("events").env("TZ", "UTC"));
+    agent.wait_for_line("DNS is answered");
+    let events = LoggingProcess::start(host.command("events").env("TZ", "UTC"));
     // It hears only of what happens after the agent has taken its connection, which is before a later one.
     host.sh(&format!(
         "until ss -xp | grep -q pid={},; do sleep 0.02; done",
-        events.id()
+        events.pid()
     ));
     host.netpipe("agent status").status(0);
     let day = host.sh("date -u +%Y-");
     host.netpipe(format!("detach netns:{name}")).status(0);
-    let line = events.awaits(&format!("  detached: netns:{name} eth1 bridge-of-15chr"));
+    let line = events.wait_for_line(&format!("  detached: netns:{name} eth1 bridge-of-15chr"));
     assert!(line.starts_with(day.trim()), "{line}");
 }

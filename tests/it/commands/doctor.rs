@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Host, Namespaces, Run};
+use crate::support::{Host, Namespaces, RunOutput};
 
 const LINKS: [&str; 13] = [
     "veth",
@@ -24,7 +24,7 @@ fn doctor(host: &Host) -> Vec<Value> {
     checks(host.netpipe("doctor --json").status(0))
 }
 
-fn checks(run: Run) -> Vec<Value> {
+fn checks(run: RunOutput) -> Vec<Value> {
     run.json().as_array().unwrap().clone()
 }
 
@@ -81,7 +81,7 @@ fn every_check_has_the_same_fields() {
 #[test]
 fn nothing_on_the_host_changes() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     let mounts = || host.sh("cat /proc/self/mountinfo");
     let before = (host.snapshot(), mounts());
     let _ = doctor(&host);
@@ -108,7 +108,7 @@ fn a_kind_is_ok_if_ip_can_make_it() {
             true => (arguments, ""),
             false => ("", arguments),
         };
-        let scratch = Host::within(Namespaces::host());
+        let scratch = Host::in_namespaces(Namespaces::new_host());
         scratch.sh("ip link add far0 type veth peer name far1");
         let made = scratch.try_sh(&format!("ip link add {link} probe type {kind} {options}"));
         let check = find(&all, &format!("link {kind}"));
@@ -133,7 +133,7 @@ fn a_discipline_is_ok_if_tc_can_use_it() {
         ("tbf", "rate 8mbit burst 10kb latency 50ms"),
         ("netem", "limit 1000"),
     ] {
-        let scratch = Host::within(Namespaces::host());
+        let scratch = Host::in_namespaces(Namespaces::new_host());
         scratch.sh("ip link add far0 type veth peer name far1");
         let check = find(&all, &format!("shape {kind}"));
         // A module that is not loaded is not tried, and tc would load it.
@@ -173,7 +173,11 @@ fn settings_and_mounts_are_read_from_this_host() {
 #[test]
 fn what_keeps_netpipe_from_working_is_bad() {
     let host = Host::new();
-    let run = host.call("doctor --json").user(65534).run().status(1);
+    let run = host
+        .command("doctor --json")
+        .with_uid(65534)
+        .run()
+        .status(1);
     let error = run.err.clone();
     let all = checks(run);
     for name in ["CAP_NET_ADMIN", "CAP_SYS_ADMIN", "store writable"] {
@@ -227,7 +231,7 @@ fn people_see_what_matters_and_a_verdict() {
         worse.ends_with(" attention\n") && !worse.contains(verdict),
         "{worse}"
     );
-    let unprivileged = host.call("doctor").user(65534).run().status(1);
+    let unprivileged = host.command("doctor").with_uid(65534).run().status(1);
     unprivileged.stdout_has("checks have failed\n");
 }
 

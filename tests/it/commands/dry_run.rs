@@ -9,7 +9,7 @@ const EVERYTHING: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64@
 #[test]
 fn nothing_is_changed_or_reserved() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe(format!("{EVERYTHING} --dry-run"))
         .status(0)
@@ -22,9 +22,9 @@ fn nothing_is_changed_or_reserved() {
 #[test]
 fn the_commands_make_the_same() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
-    scene::docker_firewall(&host);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
+    scene::add_docker_firewall(&host);
     // The marks name the store, so there has to be one.
     host.netpipe("gc").status(0);
     let before = host.snapshot();
@@ -45,15 +45,17 @@ fn the_commands_make_the_same() {
     host.netpipe(EVERYTHING).status(0);
     // nft shows the comment of iptables' rule in another way than the rule's own.
     let rule = "counter accept";
-    let by_netpipe = host.snapshot().without(rule);
+    let by_netpipe = host.snapshot().without_lines_containing(rule);
     assert_eq!(rules(), rules_by_hand);
-    by_hand.without(rule).assert_same_kernel(&by_netpipe);
+    by_hand
+        .without_lines_containing(rule)
+        .assert_same_kernel(&by_netpipe);
 }
 
 #[test]
 fn announcements_are_shown_too() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run")
         .status(0)
         .stdout_has("nsenter --net=/run/netns/blue arping -q -c 3 -U -I eth1 10.0.0.5\n");
@@ -62,7 +64,7 @@ fn announcements_are_shown_too() {
 #[test]
 fn json_is_a_list_of_commands() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let commands = host
         .netpipe("attach netns:blue br0 none --dry-run --json")
         .status(0)
@@ -75,7 +77,7 @@ fn json_is_a_list_of_commands() {
 #[test]
 fn of_what_is_there_already_it_prints_nothing() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run")
         .status(0)
@@ -87,7 +89,7 @@ fn of_what_is_there_already_it_prints_nothing() {
 #[test]
 fn the_host_end_is_up_before_the_containers() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let commands = host
         .netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run")
         .status(0)
@@ -104,8 +106,8 @@ fn the_host_end_is_up_before_the_containers() {
 #[test]
 fn a_replacement_takes_down_what_was_there_first() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --sysctl net.ipv4.ip_forward=1")
         .status(0);
     let line = "attach netns:blue br0 10.0.0.6/24@10.0.0.2 fd00::6/64 -i eth1 --mtu 1400 \
@@ -130,9 +132,9 @@ fn a_replacement_takes_down_what_was_there_first() {
 /// the one before, and the firewall open for it.
 fn two_attachments() -> (Host, Container) {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
-    scene::docker_firewall(&host);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
+    scene::add_docker_firewall(&host);
     for line in [
         "attach netns:blue br0 10.0.0.5/24@10.0.0.1 --sysctl net.ipv4.ip_forward=1",
         "attach netns:blue br0 10.0.1.5/24@10.0.1.1 --sysctl net.ipv4.ip_forward=1",
@@ -163,7 +165,7 @@ fn the_commands_of_a_detach_leave_the_same() {
 #[test]
 fn a_detach_leaves_a_bridge_that_stays() {
     let (host, _blue) = two_attachments();
-    host.container("red");
+    host.add_container("red");
     let commands = || {
         let run = host.netpipe("detach netns:blue --all --dry-run");
         run.status(0).out
@@ -184,9 +186,9 @@ fn a_detach_leaves_a_bridge_that_stays() {
 #[test]
 fn of_a_target_that_is_gone_the_bridge_goes_as_well() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("detach netns:blue --dry-run")
         .status(0)
         .stdout_has("ip link del br0\n");
@@ -195,7 +197,7 @@ fn of_a_target_that_is_gone_the_bridge_goes_as_well() {
 #[test]
 fn no_store_is_made_for_it() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     for line in [
         "attach netns:blue br0 auto --subnet 10.0.0.0/24 --dry-run",
         "detach netns:blue --dry-run",
@@ -209,7 +211,7 @@ fn no_store_is_made_for_it() {
 #[test]
 fn a_repair_is_announced() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let attach = "attach netns:blue br0 10.0.0.5/24";
     host.netpipe(attach).status(0);
     let dry_run = || host.netpipe(format!("{attach} --dry-run")).status(0);

@@ -1,24 +1,24 @@
 //! `netpipe exec`: a program of the host in a container's network.
 
 use crate::checkout;
-use crate::support::{Call, Host, Run};
+use crate::support::{Host, RunOutput, TestCommand};
 
-fn exec(host: &Host, args: &[&str]) -> Run {
+fn exec(host: &Host, args: &[&str]) -> RunOutput {
     let words: Vec<&str> = ["exec", "netns:blue"].iter().chain(args).copied().collect();
-    host.call(words.as_slice()).run()
+    host.command(words.as_slice()).run()
 }
 
 #[test]
 fn the_exit_status_is_the_programs() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     exec(&host, &["true"]).status(0).stdout("").stderr("");
     exec(&host, &["--", "sh", "-c", "exit 7"]).status(7);
     let killed = exec(&host, &["sh", "-c", "kill -TERM $$"]);
     assert_eq!(killed.signal(), Some(15), "{killed:?}");
     let line = format!(
         "{} exec netns:blue sh -c 'kill -TERM $$'; echo $?",
-        checkout::program()
+        checkout::netpipe_binary()
     );
     assert!(host.sh(&line).ends_with("143\n"));
 }
@@ -26,7 +26,7 @@ fn the_exit_status_is_the_programs() {
 #[test]
 fn what_cannot_be_run_has_the_shells_status() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     exec(&host, &["no-such-program"])
         .status(127)
         .stdout("")
@@ -42,7 +42,7 @@ fn what_cannot_be_run_has_the_shells_status() {
 #[test]
 fn the_program_sees_the_targets_links_and_what_is_mounted_below_sys() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     // A kernel with tunnels puts their fallback links into every namespace.
     let listing = "cd /sys/class/net; for link in *; do [ -e $link/device ] || echo $link; done";
@@ -68,7 +68,7 @@ fn the_program_sees_the_targets_links_and_what_is_mounted_below_sys() {
 #[test]
 fn the_hosts_mounts_stay_as_they_are() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     let mounts = || host.sh("mount --make-rshared / && cat /proc/self/mountinfo");
     let before = mounts();
     exec(&host, &["mount", "-t", "tmpfs", "none", "/run"]).status(0);
@@ -79,7 +79,7 @@ fn the_hosts_mounts_stay_as_they_are() {
 #[test]
 fn files_of_etc_netns_lie_over_those_of_etc() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     host.sh(
         "cp -a /etc /run/etc && mount --bind /run/etc /etc && rm -f /etc/resolv.conf \
          && echo outside > /etc/resolv.conf && mkdir -p /etc/netns/blue \
@@ -95,7 +95,7 @@ fn files_of_etc_netns_lie_over_those_of_etc() {
 #[test]
 fn signals_do_what_they_do_to_any_program() {
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     let report = exec(&host, &["grep", "-E", "Sig(Ign|Cgt)", "/proc/self/status"]).status(0);
     for line in report.out.lines() {
         let set = line.split_whitespace().nth(1).unwrap();
@@ -121,12 +121,19 @@ fn the_hosts_own_namespace_and_missing_targets_are_refused() {
 #[test]
 fn without_privilege_it_says_what_is_needed() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("rm /run/netns/blue && touch /run/netns/blue");
-    host.sh(&format!("mount --bind {} /run/netns/blue", blue.path()));
-    Call::new(host.place(), checkout::program(), "exec netns:blue true")
-        .user(65534)
-        .run()
-        .status(1)
-        .stderr_has("hint: run as root, or with CAP_SYS_ADMIN");
+    host.sh(&format!(
+        "mount --bind {} /run/netns/blue",
+        blue.netns_path()
+    ));
+    TestCommand::new(
+        host.namespaces(),
+        checkout::netpipe_binary(),
+        "exec netns:blue true",
+    )
+    .with_uid(65534)
+    .run()
+    .status(1)
+    .stderr_has("hint: run as root, or with CAP_SYS_ADMIN");
 }

@@ -9,8 +9,8 @@ const LOSE: &str = "iptables -D FORWARD -i br0 -o br0 -m comment --comment netpi
 
 fn pair() -> (Host, Container, Container) {
     let host = Host::new();
-    scene::docker_firewall(&host);
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    scene::add_docker_firewall(&host);
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     (host, blue, red)
 }
 
@@ -31,8 +31,8 @@ fn traffic_of_both_families_passes_dockers_drop_policy() {
     host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64")
         .status(0);
     assert_eq!(has_rules(&host), [true, true]);
-    assert!(blue.comes_to_reach("10.0.0.6") && blue.comes_to_reach("fd00::6"));
-    assert!(red.comes_to_reach("10.0.0.5") && red.comes_to_reach("fd00::5"));
+    assert!(blue.eventually_reaches("10.0.0.6") && blue.eventually_reaches("fd00::6"));
+    assert!(red.eventually_reaches("10.0.0.5") && red.eventually_reaches("fd00::5"));
     let rules = host.sh("iptables -S; ip6tables -S");
     assert_eq!(rules.matches("netpipe:br0").count(), 2, "{rules}");
     host.netpipe("detach netns:blue").status(0);
@@ -59,7 +59,7 @@ fn without_the_rule_it_does_not() {
 #[test]
 fn a_host_without_such_a_policy_gets_no_rule() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     assert_eq!(host.sh("nft list ruleset"), "");
 }
@@ -90,14 +90,14 @@ fn what_the_administrator_drops_stays_dropped() {
         .stdout_has("a firewall rule is missing: iptables -A FORWARD -i br0");
     // Another attachment puts the rule behind that one; if it fails, the rule stays there.
     let line = "attach netns:red br0 10.0.0.6/24";
-    let failing = host.call(line).env("NETPIPE_FAULT", "fail:3");
+    let failing = host.command(line).env("NETPIPE_FAULT", "fail:3");
     assert_ne!(failing.run().code(), Some(0));
     assert_eq!(has_rules(&host), [true, true]);
     host.netpipe(line).status(0);
     host.netpipe("check").status(0);
     assert!(!blue.reaches("10.0.0.6"));
     host.sh("iptables -D FORWARD -i br0 -p icmp -j DROP");
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     host.sh("iptables -I DOCKER-USER -s 10.0.0.0/24 -j DROP");
     assert!(!blue.reaches("10.0.0.6"));
     host.netpipe("check").status(0);
@@ -150,7 +150,7 @@ fn a_bridge_that_is_filtered_by_its_own_setting_gets_the_rule_too() {
     host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64")
         .status(0);
     assert_eq!(has_rules(&host), [true, false]);
-    assert!(blue.comes_to_reach("10.0.0.6") && blue.comes_to_reach("fd00::6"));
+    assert!(blue.eventually_reaches("10.0.0.6") && blue.eventually_reaches("fd00::6"));
     let attached = host.snapshot();
     host.sh(LOSE);
     assert!(!blue.reaches("10.0.0.6"));
@@ -201,9 +201,9 @@ fn one_rule_that_is_refused_takes_the_other_along() {
         return;
     }
     let (host, path) = legacy("case \"$*\" in *' -A '*) echo no >&2; exit 4;; esac");
-    host.container("blue");
+    host.add_container("blue");
     let before = host.sh(LEGACY);
-    host.call(BOTH)
+    host.command(BOTH)
         .env("PATH", &path)
         .run()
         .status(1)
@@ -226,10 +226,10 @@ fn a_ctrl_c_does_not_end_what_edits_the_rules() {
         "group() { cut -d' ' -f5 /proc/$1/stat; }\n\
          [ $(group $$) != $(group $PPID) ] || exit 130",
     );
-    host.container("blue");
-    host.call(BOTH).env("PATH", &path).run().status(0);
+    host.add_container("blue");
+    host.command(BOTH).env("PATH", &path).run().status(0);
     assert_eq!(host.sh(LEGACY).matches("netpipe:br0").count(), 2);
-    host.call("detach netns:blue")
+    host.command("detach netns:blue")
         .env("PATH", &path)
         .run()
         .status(0);
@@ -265,7 +265,7 @@ fn reading_the_legacy_tables_without_their_save_program_takes_no_lock() {
     }
     let (host, path) = legacy("");
     let lock = host.directory().join("xtables.lock");
-    let call = host.call("doctor --all").env("PATH", &path);
+    let call = host.command("doctor --all").env("PATH", &path);
     call.env("XTABLES_LOCKFILE", lock.to_str().unwrap())
         .run()
         .stdout_has("FORWARD policy DROP (legacy)\nstore ");
@@ -292,7 +292,7 @@ fn attach_trace_and_doctor_give_one_advice_until_it_is_followed() {
         .stdout_has(fix);
     host.netpipe("doctor").stdout_has(fix);
     host.sh(fix);
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     assert!(!host.netpipe("doctor").out.contains("inet mine"));
     host.netpipe("detach netns:red").status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24")
@@ -321,7 +321,7 @@ fn a_tunnel_is_advised_only_for_its_peers_or_its_underlay() {
         return;
     }
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     drop_in(&host, "inet", "input");
     drop_in(&host, "inet", "output");
     let add = "tunnel add vxlan vx7 --vni 7 --local 192.168.7.2";

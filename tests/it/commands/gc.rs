@@ -8,7 +8,7 @@ use crate::support::{Host, scene};
 #[test]
 fn with_nothing_to_do_nothing_is_changed() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("bridge add lan0").status(0);
@@ -24,12 +24,12 @@ fn with_nothing_to_do_nothing_is_changed() {
 #[test]
 fn a_pending_record_is_rolled_back() {
     let host = Host::new();
-    scene::uplink(&host.container("blue"));
+    scene::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
-    host.call("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
-        .fault("kill:4")
+    host.command("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
+        .inject_fault("kill:4")
         .run()
-        .killed();
+        .assert_killed();
     host.netpipe("list").status(0).stdout_has("pending");
     host.netpipe("gc")
         .status(0)
@@ -41,22 +41,24 @@ fn a_pending_record_is_rolled_back() {
 /// gives what the gc left of the store.
 #[track_caller]
 fn gc_after(host: &Host, line: &str, point: u32, says: &str) -> Vec<(String, String)> {
-    let call = host.call(line);
-    call.fault(&format!("kill:{point}")).run().killed();
+    let call = host.command(line);
+    call.inject_fault(&format!("kill:{point}"))
+        .run()
+        .assert_killed();
     let gc = host.netpipe("gc").status(0);
     gc.stdout(&format!("netns:blue eth1: {says}\n"));
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
-    host.store()
+    host.dump_store()
 }
 
 #[test]
 fn what_was_settled_is_named_for_what_it_is() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let attach = "attach netns:blue br0 10.0.0.5/24 -i eth1 --no-announce";
     gc_after(&host, attach, 1, "rolled back");
     host.netpipe(attach).status(0);
-    let active = host.store();
+    let active = host.dump_store();
     let repair = "; to restore it: netpipe check netns:blue --repair";
     let more = "attach netns:blue br0 10.0.0.5/24 10.0.0.6/24 -i eth1 --no-announce";
     let left = gc_after(&host, more, 1, "rolled back to 10.0.0.5/24");
@@ -83,16 +85,16 @@ fn what_was_settled_is_named_for_what_it_is() {
 #[test]
 fn a_preview_says_the_same_and_changes_nothing() {
     let host = Host::new();
-    let blue = host.container("blue");
-    host.container("red");
+    let blue = host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     // The kernel takes its links away after a while.
     host.sh("timeout 20 sh -c 'while ip -br link | grep -q ^np; do :; done'");
-    host.call("attach netns:red br1 10.1.0.5/24")
-        .fault("kill:4")
+    host.command("attach netns:red br1 10.1.0.5/24")
+        .inject_fault("kill:4")
         .run()
-        .killed();
+        .assert_killed();
     let before = host.snapshot();
     let preview = host.netpipe("gc --dry-run").status(0).out;
     before.assert_same(&host.snapshot());
@@ -111,13 +113,13 @@ fn a_preview_says_the_same_and_changes_nothing() {
 fn a_bridge_that_was_not_marked_yet_is_known() {
     let host = Host::new();
     for name in ["blue", "red"] {
-        host.container(name);
+        host.add_container(name);
     }
     let before = host.snapshot();
     let attach = |name: &str, last: u32| format!("attach netns:{name} br0 10.0.0.{last}/24");
     // After the reservation and the bridge.
-    let killed = host.call(attach("blue", 5)).fault("kill:2").run();
-    killed.killed();
+    let killed = host.command(attach("blue", 5)).inject_fault("kill:2").run();
+    killed.assert_killed();
     assert!(!host.sh("ip link show br0").contains("alias"));
     host.netpipe(attach("red", 6)).status(0);
     assert!(
@@ -133,46 +135,46 @@ fn a_bridge_that_was_not_marked_yet_is_known() {
 #[test]
 fn a_namespace_that_is_gone_is_released() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc")
         .status(0)
         .stdout("netns:blue eth1: released, the target no longer exists\n");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.try_sh("ip link show br0").status(1);
 }
 
 #[test]
 fn another_namespace_under_the_old_name_is_not_the_old_one() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    let new = host.container("blue");
+    let new = host.add_container("blue");
     new.sh("ip link add eth1 type veth peer name x");
     host.netpipe("gc").status(0).stdout_has("released");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     new.sh("ip link show eth1");
 }
 
 #[test]
 fn what_was_made_before_a_reboot_is_released() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
-    host.rewrite(|value| value.replace(boot.trim(), earlier));
+    host.rewrite_store_values(|value| value.replace(boot.trim(), earlier));
     host.netpipe("gc")
         .status(0)
         .stdout_has("netns:blue eth1: released");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 /// Removes the keys of the store that have this piece.
 fn forget(host: &Host, piece: &str) {
     let store = LocalKv::open(&host.state_dir()).unwrap();
-    for (key, _) in host.store() {
+    for (key, _) in host.dump_store() {
         if key.contains(piece) {
             store.delete(key.as_bytes()).unwrap();
         }
@@ -182,8 +184,8 @@ fn forget(host: &Host, piece: &str) {
 #[test]
 fn links_rules_and_addresses_without_a_record_are_removed_by_force() {
     let host = Host::new();
-    host.container("blue");
-    scene::docker_firewall(&host);
+    host.add_container("blue");
+    scene::add_docker_firewall(&host);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     forget(&host, "/attachments/");
@@ -210,20 +212,23 @@ fn what_others_made_stays() {
 #[test]
 fn another_hosts_records_stay() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let place = "attach netns:blue br0 10.0.0.5/24";
-    host.call(place).env("NETPIPE_HOST", "h2").run().status(0);
-    let store = host.store();
+    host.command(place)
+        .env("NETPIPE_HOST", "h2")
+        .run()
+        .status(0);
+    let store = host.dump_store();
     host.netpipe("gc").status(0);
-    assert_eq!(host.store(), store);
+    assert_eq!(host.dump_store(), store);
 }
 
 #[test]
 fn json_lists_what_was_done() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     let report = host.netpipe("gc --json").status(0).json();
     assert_eq!(
         report["done"][0],
@@ -235,8 +240,8 @@ fn json_lists_what_was_done() {
 #[test]
 fn another_hosts_links_stay() {
     let host = Host::new();
-    let blue = host.container("blue");
-    let h2 = |line: &str| host.call(line).env("NETPIPE_HOST", "h2").run().status(0);
+    let blue = host.add_container("blue");
+    let h2 = |line: &str| host.command(line).env("NETPIPE_HOST", "h2").run().status(0);
     h2("attach netns:blue br0 10.0.0.5/24");
     let before = host.snapshot();
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
@@ -247,14 +252,14 @@ fn another_hosts_links_stay() {
 #[test]
 fn what_was_attached_from_another_namespace_is_not_judged() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
-    let red = host.container("red");
+    let red = host.add_container("red");
     // Netpipe runs inside the target, and elsewhere.
     for place in ["blue", "red"] {
         let within = |line: &str| {
-            let program = checkout::program();
+            let program = checkout::netpipe_binary();
             let state = host.state_dir();
             let enter = format!("nsenter --net=/run/netns/{place}");
             let state = state.display();
@@ -274,7 +279,7 @@ fn what_was_attached_from_another_namespace_is_not_judged() {
                 .stderr_has("was attached from another host network namespace");
         }
     }
-    host.remove(red);
+    host.remove_container(red);
     before.assert_same(&host.snapshot());
     blue.sh("ip link show eth1");
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use netpipe_store::{Kv, LocalKv};
 
-use crate::support::{Host, Run, lock, scene};
+use crate::support::{Host, RunOutput, lock, scene};
 
 /// Takes the keys with one of these pieces out of the store; gives them.
-pub fn take(host: &Host, pieces: &[&str]) -> Vec<(String, String)> {
-    let mut all = host.store();
+pub fn remove_matching_keys(host: &Host, pieces: &[&str]) -> Vec<(String, String)> {
+    let mut all = host.dump_store();
     all.retain(|(key, _)| pieces.iter().any(|piece| key.contains(piece)));
     let store = LocalKv::open(&host.state_dir()).unwrap();
     for (key, _) in &all {
@@ -29,8 +29,8 @@ fn put_back(host: &Host, pairs: &[(String, String)]) {
 /// Waits until a command has the file of this lock open: as long as the test holds the
 /// lock, it gets no further.
 #[track_caller]
-pub fn await_waiting(child: &mut Child, class: &str, name: &str) {
-    let file = lock::file(class, name);
+pub fn wait_until_blocked_on_lock(child: &mut Child, class: &str, name: &str) {
+    let file = lock::lock_file_path(class, name);
     let opened = format!("/proc/{}/fd", child.id());
     let end = Instant::now() + Duration::from_secs(30);
     loop {
@@ -48,23 +48,28 @@ pub fn await_waiting(child: &mut Child, class: &str, name: &str) {
 
 /// Runs a gc that finds the store without `pairs`, and with them once it has the lock.
 #[track_caller]
-pub fn gc_beside(host: &Host, pairs: &[(String, String)], class: &str, name: &str) -> Run {
-    let held = lock::take(host, class, name);
-    let mut gc = host.call("gc").spawn_piped();
-    await_waiting(&mut gc, class, name);
+pub fn run_gc_racing_with_write(
+    host: &Host,
+    pairs: &[(String, String)],
+    class: &str,
+    name: &str,
+) -> RunOutput {
+    let held = lock::acquire(host, class, name);
+    let mut gc = host.command("gc").spawn_piped();
+    wait_until_blocked_on_lock(&mut gc, class, name);
     put_back(host, pairs);
     drop(held);
-    Run::wait(gc, "gc", Duration::from_secs(60))
+    RunOutput::wait(gc, "gc", Duration::from_secs(60))
 }
 
 #[test]
 fn the_link_of_an_attach_under_way_stays() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
-    let record = take(&host, &["/attachments/"]);
-    gc_beside(&host, &record, "target", "netns:blue")
+    let record = remove_matching_keys(&host, &["/attachments/"]);
+    run_gc_racing_with_write(&host, &record, "target", "netns:blue")
         .status(0)
         .stdout("nothing to collect\n");
     before.assert_same(&host.snapshot());
@@ -74,15 +79,15 @@ fn the_link_of_an_attach_under_way_stays() {
 #[test]
 fn the_rule_of_an_attach_under_way_stays() {
     let host = Host::new();
-    host.container("blue");
-    scene::docker_firewall(&host);
+    host.add_container("blue");
+    scene::add_docker_firewall(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     // The rule is there before the link is.
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     let before = host.snapshot();
-    let record = take(&host, &["/users/"]);
-    gc_beside(&host, &record, "bridge", "br0")
+    let record = remove_matching_keys(&host, &["/users/"]);
+    run_gc_racing_with_write(&host, &record, "bridge", "br0")
         .status(0)
         .stdout("nothing to collect\n");
     before.assert_same(&host.snapshot());
@@ -92,12 +97,12 @@ fn the_rule_of_an_attach_under_way_stays() {
 #[test]
 fn the_bridge_of_an_attach_under_way_stays() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     let before = host.snapshot();
-    let record = take(&host, &["/users/"]);
-    gc_beside(&host, &record, "bridge", "br0")
+    let record = remove_matching_keys(&host, &["/users/"]);
+    run_gc_racing_with_write(&host, &record, "bridge", "br0")
         .status(0)
         .stdout("nothing to collect\n");
     before.assert_same(&host.snapshot());

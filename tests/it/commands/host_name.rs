@@ -7,7 +7,7 @@ use crate::support::Host;
 fn named(host: &Host, name: &str, line: &str) -> (Option<i32>, String) {
     let run = host.try_sh(&format!(
         "unshare --uts sh -c 'hostname {name} && exec {} --state-dir {} {line}'",
-        checkout::program(),
+        checkout::netpipe_binary(),
         host.state_dir().display()
     ));
     (run.code(), run.out)
@@ -16,7 +16,7 @@ fn named(host: &Host, name: &str, line: &str) -> (Option<i32>, String) {
 #[test]
 fn its_own_store_keeps_the_name_that_it_had() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let attach = "attach netns:blue br0 10.0.0.5/24 -i eth1";
     assert_eq!(named(&host, "first", attach).0, Some(0));
     let before = host.snapshot();
@@ -32,5 +32,5 @@ fn its_own_store_keeps_the_name_that_it_had() {
     // Releases before noted none: the records tell it.
     host.sh(&format!("rm {}/host", host.state_dir().display()));
     assert_eq!(named(&host, "second", "detach netns:blue").0, Some(0));
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }

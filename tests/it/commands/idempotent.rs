@@ -5,7 +5,7 @@ use crate::support::{Host, scene};
 #[test]
 fn the_same_again_changes_nothing() {
     let host = Host::new();
-    scene::uplink(&host.container("blue"));
+    scene::add_default_uplink(&host.add_container("blue"));
     let line = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 --mtu 1400 --mac U:x \
         --route 10.9.0.0/16,via=10.0.0.2 --sysctl net.ipv4.ip_forward=1";
     host.netpipe(line).status(0);
@@ -22,7 +22,7 @@ fn the_same_again_changes_nothing() {
 #[test]
 fn the_same_bare_link_or_pool_address_again_changes_nothing() {
     let host = Host::new();
-    let _all = [host.container("blue"), host.container("red")];
+    let _all = [host.add_container("blue"), host.add_container("red")];
     for line in [
         "attach netns:blue br0 none",
         "attach netns:red br0 auto --subnet 10.0.0.0/24",
@@ -37,7 +37,7 @@ fn the_same_bare_link_or_pool_address_again_changes_nothing() {
 #[test]
 fn a_different_one_is_a_conflict_that_names_the_difference() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --mac 02:00:00:00:00:01")
         .status(0);
     let before = host.snapshot();
@@ -83,7 +83,7 @@ fn a_different_one_is_a_conflict_that_names_the_difference() {
 #[test]
 fn a_further_address_is_added() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.6/24 fd00::5/64 -i eth1")
@@ -96,13 +96,13 @@ fn a_further_address_is_added() {
     let taken = host.netpipe("ip list br0 --json").json();
     assert_eq!(taken.as_array().unwrap().len(), 3);
     host.netpipe("detach netns:blue").status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn what_somebody_broke_is_repaired_by_the_same_request() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let line = "attach netns:blue br0 10.0.0.5/24 fd00::5/64";
     host.netpipe(line).status(0);
     let before = host.snapshot();
@@ -117,10 +117,10 @@ fn what_somebody_broke_is_repaired_by_the_same_request() {
 #[test]
 fn a_new_namespace_under_the_old_name_is_attached_anew() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let line = "attach netns:blue br0 10.0.0.5/24";
     host.netpipe(line).status(0);
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(line).status(0).stdout_has("repaired:");
     assert!(blue.sh("ip -br address show eth1").contains("10.0.0.5/24"));
     assert_eq!(host.sh("ip -br link show master br0").lines().count(), 1);
@@ -129,7 +129,7 @@ fn a_new_namespace_under_the_old_name_is_attached_anew() {
 #[test]
 fn what_is_not_registered_is_not_extended_by_what_is() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --no-register")
         .status(0);
     let before = host.snapshot();

@@ -1,8 +1,8 @@
 //! Changes of an attachment that keep its interface, and the warnings of commands that leave something behind.
 
-use crate::support::{Host, Run, needs, scene};
+use crate::support::{Host, RunOutput, needs, scene};
 
-fn attach_web(host: &Host, arguments: &str) -> Run {
+fn attach_web(host: &Host, arguments: &str) -> RunOutput {
     host.netpipe(format!("attach netns:web {arguments}"))
 }
 
@@ -26,8 +26,8 @@ fn list_mtus(host: &Host) -> String {
 #[test]
 fn an_address_can_be_corrected() {
     let host = Host::new();
-    let web = host.container("web");
-    host.container("db");
+    let web = host.add_container("web");
+    host.add_container("db");
     attach_web(&host, "br0 10.0.0.5/24").status(0);
     web.sh("ip route add 10.7.0.0/24 via 10.0.0.1");
     let ifindex = read_ifindex(&host);
@@ -62,7 +62,7 @@ fn an_address_can_be_corrected() {
 #[test]
 fn replace_changes_the_attachment_that_is_there() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     attach_web(&host, "br0 10.0.0.5/24").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --mtu 1400 --replace").status(0);
     web.try_sh("ip link show eth1").stdout_has("mtu 1400");
@@ -81,8 +81,8 @@ fn replace_changes_the_attachment_that_is_there() {
 #[test]
 fn auto_keeps_its_address_also_on_a_new_interface() {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24")
         .status(0);
     host.netpipe("attach netns:db net:lan").status(0);
@@ -100,8 +100,8 @@ fn auto_keeps_its_address_also_on_a_new_interface() {
 #[test]
 fn displaced_default_routes_come_back() {
     let host = Host::new();
-    let web = host.container("web");
-    scene::uplink(&web);
+    let web = host.add_container("web");
+    scene::add_default_uplink(&web);
     let before = host.snapshot();
 
     for (line, gateway) in [
@@ -137,12 +137,12 @@ fn displaced_default_routes_come_back() {
 #[test]
 fn apply_changes_in_place_and_undoes_that_if_the_next_interface_fails() {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     host.netpipe("attach netns:db br1 10.1.0.6/24").status(0);
     let apply = |attachments: &str| {
         let file = format!("version: 1\nname: site\nattachments:\n  netns:web: [{attachments}]\n");
-        host.call("apply --prune -f -").input(&file).run()
+        host.command("apply --prune -f -").stdin_text(&file).run()
     };
     apply("{link: br0, address: 10.0.0.5/24, route: 10.7.0.0/24}").status(0);
     let ifindex = read_ifindex(&host);
@@ -160,7 +160,7 @@ fn apply_changes_in_place_and_undoes_that_if_the_next_interface_fails() {
 #[test]
 fn the_containers_own_routes_outlast_a_new_prefix_length() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     attach_web(&host, "br0 10.0.0.5/24 fd00::5/64").status(0);
     web.sh("set -e; ip route add 10.7.0.0/24 via 10.0.0.1 src 10.0.0.5
         ip route add fd07::/64 via fd00::1 src fd00::5");
@@ -175,7 +175,7 @@ fn the_containers_own_routes_outlast_a_new_prefix_length() {
 #[test]
 fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     attach_web(&host, "br0 fd00::5/64").status(0);
     web.sh(
         "set -e; ip link add own0 up type veth peer name own1; ip link set own1 up
@@ -183,8 +183,8 @@ fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
     );
 
     for step in 1.. {
-        let change = host.call("attach netns:web br0 fd00::5/60 --exact");
-        let run = change.fault(&format!("kill:{step}")).run();
+        let change = host.command("attach netns:web br0 fd00::5/60 --exact");
+        let run = change.inject_fault(&format!("kill:{step}")).run();
         host.netpipe("check --repair").status(0);
         web.try_sh("ip -6 route show fd07::/64")
             .stdout_has("src fd00::5");
@@ -199,8 +199,8 @@ fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
 #[test]
 fn a_neighbour_inherits_a_narrow_mtu_on_a_bridge_with_ipv6() {
     let host = Host::new();
-    host.container("web");
-    let db = host.container("db");
+    host.add_container("web");
+    let db = host.add_container("db");
     host.netpipe("bridge add br0 --address fd00::1/64")
         .status(0);
     attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
@@ -215,13 +215,13 @@ fn a_neighbour_inherits_a_narrow_mtu_on_a_bridge_with_ipv6() {
 #[test]
 fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("bridge add br0").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
     host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra")
         .stdout("0\n");
-    host.known("web")
+    host.get_container("web")
         .try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra")
         .stdout("0\n");
 }
@@ -229,7 +229,7 @@ fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
 #[test]
 fn a_narrow_port_costs_its_bridge_no_ipv6_address() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     host.netpipe("bridge add br0 --address fd00::1/64")
         .status(0);
     host.sh("ip link add br1 up type bridge && ip address add fd01::1/64 dev br1 nodad");
@@ -262,8 +262,8 @@ fn a_neighbour_follows_the_mtu_that_it_has_inherited() {
         (1400, "--mac U:web", 1500),
     ] {
         let host = Host::new();
-        host.container("web");
-        let db = host.container("db");
+        host.add_container("web");
+        let db = host.add_container("db");
         attach_web(&host, &format!("br0 10.0.0.5/24 --mtu {old}")).status(0);
         host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
 
@@ -290,8 +290,8 @@ fn a_neighbour_follows_the_mtu_that_it_has_inherited() {
 #[test]
 fn a_dropped_mtu_that_equals_the_default_follows_the_bridge_again() {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     host.netpipe("bridge add br0").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --mtu 1500").status(0);
     host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
@@ -309,7 +309,7 @@ fn port_security_leaves_the_qdiscs_of_a_running_port_alone() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     let line = "br0 10.0.0.5/24 --host-ifname end0 --exact";
     let show = "tc qdisc show dev end0; tc filter show dev end0 ingress";
     attach_web(&host, line).status(0);

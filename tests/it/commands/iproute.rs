@@ -4,7 +4,7 @@ use crate::support::{Container, Host};
 
 fn scene() -> (Host, Container) {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     (host, blue)
 }

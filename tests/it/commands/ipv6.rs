@@ -7,14 +7,14 @@ use crate::support::Host;
 #[test]
 fn an_address_can_be_bound_and_reached_right_after_the_attach() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:red br0 fd00::6/64").status(0);
     host.netpipe("attach netns:blue br0 fd00::5/64").status(0);
     let address: Ipv6Addr = "fd00::5".parse().unwrap();
-    let bound = blue.place().run(|| TcpListener::bind((address, 0)));
+    let bound = blue.namespaces().run(|| TcpListener::bind((address, 0)));
     bound.expect("the address is not tentative");
-    assert!(blue.comes_to_reach("fd00::6"));
-    assert!(red.comes_to_reach("fd00::5"));
+    assert!(blue.eventually_reaches("fd00::6"));
+    assert!(red.eventually_reaches("fd00::5"));
     let held = blue.sh("ip -6 -o address show dev eth1 scope global");
     assert!(!held.contains("tentative"), "{held}");
 }
@@ -22,13 +22,13 @@ fn an_address_can_be_bound_and_reached_right_after_the_attach() {
 #[test]
 fn a_namespace_with_ipv6_turned_off_gets_it_for_this_link_alone() {
     let host = Host::new();
-    let (blue, _red) = (host.container("blue"), host.container("red"));
+    let (blue, _red) = (host.add_container("blue"), host.add_container("red"));
     blue.sh("ip link add up0 type veth peer name up1 && \
          for each in all default lo up0; do \
          echo 1 > /proc/sys/net/ipv6/conf/$each/disable_ipv6; done");
     host.netpipe("attach netns:red br0 fd00::6/64").status(0);
     host.netpipe("attach netns:blue br0 fd00::5/64").status(0);
-    assert!(blue.comes_to_reach("fd00::6"));
+    assert!(blue.eventually_reaches("fd00::6"));
     let setting = |name: &str| blue.sh(&format!("cat /proc/sys/net/ipv6/conf/{name}/disable_ipv6"));
     assert_eq!(setting("eth1"), "0\n");
     assert_eq!(setting("up0"), "1\n");
@@ -39,7 +39,7 @@ fn a_namespace_with_ipv6_turned_off_gets_it_for_this_link_alone() {
 #[test]
 fn ipv6_added_later_is_taken_back_as_well() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh(
         "for each in all default lo; do echo 1 > /proc/sys/net/ipv6/conf/$each/disable_ipv6; done",
     );
@@ -55,7 +55,7 @@ fn ipv6_added_later_is_taken_back_as_well() {
 #[test]
 fn advertised_routers_are_not_followed() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("echo 1 > /proc/sys/net/ipv6/conf/default/accept_ra");
     blue.sh("echo 1 > /proc/sys/net/ipv6/conf/default/accept_ra");
     for (ifname, address, value) in [
@@ -84,7 +84,7 @@ fn advertised_routers_are_not_followed() {
 #[test]
 fn a_link_too_small_for_ipv6_can_be_made() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1000")
         .status(0);
@@ -101,8 +101,8 @@ fn a_link_too_small_for_ipv6_can_be_made() {
 #[test]
 fn a_link_local_address_is_on_any_link() {
     let host = Host::new();
-    let blue = host.container("blue");
-    crate::support::scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    crate::support::scene::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 fe80::5/64").status(0);
     assert!(blue.sh("ip -6 address show eth1").contains("fe80::5/64"));
 }
@@ -111,7 +111,7 @@ fn a_link_local_address_is_on_any_link() {
 #[test]
 fn a_read_only_proc_is_enough_where_nothing_has_to_be_set() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("bridge add br0").status(0);
     let default = "/proc/sys/net/ipv6/conf/default/accept_ra";
     blue.sh(&format!("echo 0 > {default}"));

@@ -13,7 +13,7 @@ const COMMON_NAMES: [&str; 5] = ["eth1", "br0", "bridge:br0", "lab", "net:lab"];
 /// A host whose container `web` has that attachment, and another one.
 fn create_host() -> Host {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24,fd00::/64 --gateway 10.0.0.1")
         .status(0);
     host.netpipe(ATTACH).status(0);
@@ -122,8 +122,8 @@ fn show_names_the_owner_of_an_address_that_no_attachment_has() {
 #[test]
 fn each_end_of_a_veth_pair_owns_its_address() {
     let host = Host::new();
-    host.container("left");
-    host.container("right");
+    host.add_container("left");
+    host.add_container("right");
     host.netpipe("attach netns:left veth:netns:right 10.3.0.1/30 --peer-address 10.3.0.2/30")
         .status(0);
 
@@ -137,13 +137,13 @@ fn each_end_of_a_veth_pair_owns_its_address() {
 
     host.netpipe("detach netns:right veth:netns:left/eth1")
         .status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn attach_takes_the_name_of_a_network() {
     let host = create_host();
-    host.container("db");
+    host.add_container("db");
     host.netpipe("network add shop").status(0);
     host.netpipe("network add branch").status(0);
 

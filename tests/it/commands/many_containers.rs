@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
-fn addresses(run: Run) -> Vec<String> {
+fn addresses(run: RunOutput) -> Vec<String> {
     let report = run.status(0).json();
     let list = report["addresses"].as_array().unwrap();
     list.iter()
@@ -16,7 +16,7 @@ fn addresses(run: Run) -> Vec<String> {
 #[test]
 fn detach_all_of_sixty_four() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     for n in 1..=64 {
         host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24 --no-announce"))
@@ -38,19 +38,19 @@ fn forty_pool_addresses_at_once_are_all_distinct() {
     let host = Host::new();
     let names: Vec<String> = (0..40).map(|n| format!("c{n}")).collect();
     for name in &names {
-        host.container(name);
+        host.add_container(name);
     }
     let line = |name: &String| {
         format!("attach netns:{name} br0 auto --subnet 10.0.0.0/24 --no-announce --json")
     };
     let started: Vec<_> = names
         .iter()
-        .map(|name| host.call(line(name)).spawn_piped())
+        .map(|name| host.command(line(name)).spawn_piped())
         .collect();
     let mut seen = BTreeSet::new();
     for child in started {
         let limit = std::time::Duration::from_secs(60);
-        seen.extend(addresses(Run::wait(child, "attach", limit)));
+        seen.extend(addresses(RunOutput::wait(child, "attach", limit)));
     }
     assert_eq!(seen.len(), 40, "{seen:?}");
     let taken = host.netpipe("ip list br0 --json").json();
@@ -65,18 +65,18 @@ fn every_line_of_a_batch_is_attached() {
     let mut expected = String::new();
     let mut all = Vec::new();
     for n in 1..=40 {
-        all.push(host.container(&format!("c{n}")));
+        all.push(host.add_container(&format!("c{n}")));
         lines += &format!("attach netns:c{n} br0 10.0.0.{n}/24 fd00::{n}/64 --no-announce\n");
         expected += &format!("attached: netns:c{n} eth1 in br0 with 10.0.0.{n}/24,fd00::{n}/64\n");
     }
-    super::batch::batch(&host, &lines)
+    super::batch::run_batch(&host, &lines)
         .status(0)
         .stdout(&expected)
         .stderr("");
-    assert!(all[0].comes_to_reach("10.0.0.40") && all[39].comes_to_reach("fd00::1"));
+    assert!(all[0].eventually_reaches("10.0.0.40") && all[39].eventually_reaches("fd00::1"));
     host.netpipe("check").status(0);
     let before = host.snapshot();
-    super::batch::batch(&host, &lines)
+    super::batch::run_batch(&host, &lines)
         .status(0)
         .stdout(&expected.replace("attached:", "unchanged:"));
     before.assert_same(&host.snapshot());
@@ -85,8 +85,8 @@ fn every_line_of_a_batch_is_attached() {
 #[test]
 fn a_port_that_learns_keeps_nobody_else_waiting() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("bridge add br0 --stp").status(0);
     host.sh("ip link set br0 type bridge forward_delay 500");
     let began = std::time::Instant::now();
@@ -94,9 +94,9 @@ fn a_port_that_learns_keeps_nobody_else_waiting() {
         "attach netns:blue br0 10.0.0.5/24",
         "attach netns:red br0 10.0.0.6/24",
     ];
-    let both = lines.map(|line| host.call(line).spawn_piped());
+    let both = lines.map(|line| host.command(line).spawn_piped());
     for (child, line) in both.into_iter().zip(lines) {
-        Run::wait(child, line, std::time::Duration::from_secs(60)).status(0);
+        RunOutput::wait(child, line, std::time::Duration::from_secs(60)).status(0);
     }
     // Each port takes ten seconds; one after the other would take twenty.
     assert!(began.elapsed() < std::time::Duration::from_secs(18));

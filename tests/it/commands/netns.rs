@@ -86,10 +86,16 @@ fn one_with_attachments_stays() {
 fn a_failure_leaves_no_file() {
     let host = Host::new();
     for (fault, status) in [("fail:1", 1), ("int:1", 130)] {
-        host.call("netns add lab").fault(fault).run().status(status);
+        host.command("netns add lab")
+            .inject_fault(fault)
+            .run()
+            .status(status);
         assert_eq!(host.sh("ls /run/netns"), "");
     }
-    host.call("netns add lab").user(65534).run().status(1);
+    host.command("netns add lab")
+        .with_uid(65534)
+        .run()
+        .status(1);
     assert_eq!(host.sh("ls /run/netns"), "");
 }
 

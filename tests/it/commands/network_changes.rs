@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::{Container, Host, Run, needs};
+use crate::support::{Container, Host, RunOutput, needs};
 
-pub const SMALL: &str = "network add n --bridge br0 --subnet 10.0.0.0/24,fd00::/64 \
+pub const ADD_SMALL_NETWORK: &str = "network add n --bridge br0 --subnet 10.0.0.0/24,fd00::/64 \
     --gateway 10.0.0.1,fd00::1 --default-route";
-pub const LARGE: &str = "network add n --bridge br0 --subnet 10.0.0.0/23,fd00::/60 \
+pub const ENLARGE_NETWORK: &str = "network add n --bridge br0 --subnet 10.0.0.0/23,fd00::/60 \
     --gateway 10.0.1.1,fd00::ff --default-route --exact";
 
 /// A host on which `web` and `db` have automatic addresses in the network that `command` adds.
@@ -24,15 +24,15 @@ fn create_host(command: &str) -> Host {
 }
 
 fn attach(host: &Host, name: &str, options: &str) -> Container {
-    let container = host.container(name);
+    let container = host.add_container(name);
     host.netpipe(format!("attach netns:{name} net:n {options}"))
         .status(0);
     container
 }
 
-fn apply(host: &Host, sections: &str) -> Run {
+fn apply(host: &Host, sections: &str) -> RunOutput {
     let file = format!("{{version: 1, name: site, {sections}}}");
-    host.call("apply --prune -f -").input(&file).run()
+    host.command("apply --prune -f -").stdin_text(&file).run()
 }
 
 pub fn read_addressing(container: &Container) -> String {
@@ -40,7 +40,7 @@ pub fn read_addressing(container: &Container) -> String {
         for v in 4 6; do ip -$v route show table all; done | grep -v 'table local'; } | sort")
 }
 
-pub fn is_large(container: &Container) -> bool {
+pub fn has_enlarged_subnets(container: &Container) -> bool {
     let text = read_addressing(container);
     let new = ["/23", "/60", "default via 10.0.1.1", "default via fd00::ff"];
     let old = ["/24", "fd00::/64", "via 10.0.0.1", "via fd00::1 "];
@@ -54,19 +54,19 @@ fn count_secured_ports(host: &Host) -> usize {
 /// Runs a command while `db` sends datagrams to an address of `web`, each of which must arrive.
 pub fn run_without_loss(host: &Host, address: &str, command: &str) {
     let ip: IpAddr = address.parse().unwrap();
-    let db = host.known("db");
-    assert!(db.comes_to_reach(address));
+    let db = host.get_container("db");
+    assert!(db.eventually_reaches(address));
     let receiver = host
-        .known("web")
-        .place()
+        .get_container("web")
+        .namespaces()
         .run(|| UdpSocket::bind((ip, 7)))
         .unwrap();
     receiver
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();
-    let sender = db.place().run(|| UdpSocket::bind("[::]:0")).unwrap();
+    let sender = db.namespaces().run(|| UdpSocket::bind("[::]:0")).unwrap();
 
-    let mut child = host.call(command).spawn_piped();
+    let mut child = host.command(command).spawn_piped();
     while child.try_wait().unwrap().is_none() {
         sender.send_to(b"x", (ip, 7)).expect(command);
         receiver.recv(&mut [0]).expect(command);
@@ -78,21 +78,26 @@ pub fn run_without_loss(host: &Host, address: &str, command: &str) {
 
 #[test]
 fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
-    let host = create_host(SMALL);
+    let host = create_host(ADD_SMALL_NETWORK);
     host.netpipe("ip reserve n 10.0.0.77").status(0);
     let before = host.snapshot();
-    host.netpipe(format!("{LARGE} --dry-run"))
+    host.netpipe(format!("{ENLARGE_NETWORK} --dry-run"))
         .status(0)
         .stdout_has("`eth1` of `netns:db` follows, and gets the address 10.0.0.3/23");
     before.assert_same(&host.snapshot());
 
-    run_without_loss(&host, "10.0.0.2", LARGE);
-    assert!(is_large(&host.known("web")) && is_large(&host.known("db")));
+    run_without_loss(&host, "10.0.0.2", ENLARGE_NETWORK);
+    assert!(
+        has_enlarged_subnets(&host.get_container("web"))
+            && has_enlarged_subnets(&host.get_container("db"))
+    );
     host.netpipe("check").status(0);
-    host.netpipe(LARGE).status(0).stdout_has("there already");
+    host.netpipe(ENLARGE_NETWORK)
+        .status(0)
+        .stdout_has("there already");
 
-    run_without_loss(&host, "fd00::2", &LARGE.replace("::ff", "::fe"));
-    run_without_loss(&host, "fd00::2", &format!("{SMALL} --exact"));
+    run_without_loss(&host, "fd00::2", &ENLARGE_NETWORK.replace("::ff", "::fe"));
+    run_without_loss(&host, "fd00::2", &format!("{ADD_SMALL_NETWORK} --exact"));
     before.assert_same(&host.snapshot());
 }
 
@@ -107,11 +112,14 @@ fn a_served_network_grows_like_a_fresh_one() {
         host.netpipe("check").status(0);
 
         let fresh = create_host(&large);
-        let web = host.known("web");
-        assert_eq!(read_addressing(&web), read_addressing(&fresh.known("web")));
+        let web = host.get_container("web");
+        assert_eq!(
+            read_addressing(&web),
+            read_addressing(&fresh.get_container("web"))
+        );
         attach(&host, "far", "10.0.1.9/23 fd00:0:0:9::9/60");
         for address in ["10.0.0.1", "fd00::1", "10.0.1.9", "fd00:0:0:9::9"] {
-            assert!(web.comes_to_reach(address), "{kind}: {address}");
+            assert!(web.eventually_reaches(address), "{kind}: {address}");
         }
     }
 }
@@ -123,7 +131,7 @@ fn a_tenants_gateway_stays_unless_another_is_specified() {
     attach(&host, "api", "--service api -p 8080:80");
     let grow = "network add n --tenant t --subnet 10.0.0.0/23 --exact";
     host.netpipe(grow).status(0);
-    host.known("web")
+    host.get_container("web")
         .sh("ip route | grep 'default via 10.0.1.1'");
     host.netpipe("check").status(0);
     host.netpipe("network add n --tenant t --exact")
@@ -165,8 +173,8 @@ fn compare_addressings(kind: &str, options: &str) {
         let fresh = create(&command);
         for name in ["web", "api"] {
             assert_eq!(
-                read_addressing(&host.known(name)),
-                read_addressing(&fresh.known(name)),
+                read_addressing(&host.get_container(name)),
+                read_addressing(&fresh.get_container(name)),
                 "{command}"
             );
         }
@@ -174,7 +182,7 @@ fn compare_addressings(kind: &str, options: &str) {
         assert_eq!(host.sh(list_addresses), fresh.sh(list_addresses));
         for address in gateways.split(',').chain(["10.0.0.3"]) {
             assert!(
-                host.known("web").comes_to_reach(address),
+                host.get_container("web").eventually_reaches(address),
                 "{command}: {address}"
             );
         }
@@ -211,7 +219,7 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
     );
 
     run_without_loss(&host, "10.0.0.2", "network add n --ipv6");
-    assert!(read_addressing(&host.known("web")).contains("::2/64"));
+    assert!(read_addressing(&host.get_container("web")).contains("::2/64"));
     for member in [fixed, narrow, disabled] {
         assert!(!read_addressing(&member).contains("default via fd"));
     }
@@ -222,7 +230,7 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
     host.netpipe("network add n --tenant t --subnet 10.0.0.0/23 --gateway 10.0.1.1 --exact")
         .status(0);
     host.netpipe("check").status(0);
-    assert!(host.known("web").comes_to_reach("10.0.1.1"));
+    assert!(host.get_container("web").eventually_reaches("10.0.1.1"));
 }
 
 #[test]
@@ -232,7 +240,7 @@ fn a_new_family_leaves_another_interface_its_default_route() {
         .status(0);
     host.netpipe("attach netns:web net:v --out none --default-route")
         .status(0);
-    let web = host.known("web");
+    let web = host.get_container("web");
     let show = "ip route show default; ip -6 route show default";
     let routes = web.sh(show);
 
@@ -249,8 +257,8 @@ fn a_failed_gain_of_ipv6_leaves_no_forwarding_behind() {
     let before = host.sh(list_switches);
     for point in 2..6 {
         let change = host
-            .call("network add n --ipv6")
-            .fault(&format!("fail:{point}"));
+            .command("network add n --ipv6")
+            .inject_fault(&format!("fail:{point}"));
         change.run().stderr_has("nothing has changed");
         assert_eq!(host.sh(list_switches), before);
     }
@@ -258,14 +266,17 @@ fn a_failed_gain_of_ipv6_leaves_no_forwarding_behind() {
 
 #[test]
 fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
-    let host = create_host(SMALL);
+    let host = create_host(ADD_SMALL_NETWORK);
     attach(&host, "api", "");
     host.netpipe("detach netns:web").status(0);
     let change = "network add n --bridge br0 --subnet 10.0.0.0/24 --exact";
 
     let before = host.snapshot();
     for point in 1.. {
-        let run = host.call(change).fault(&format!("fail:{point}")).run();
+        let run = host
+            .command(change)
+            .inject_fault(&format!("fail:{point}"))
+            .run();
         if run.code() == Some(0) {
             break;
         }
@@ -276,18 +287,18 @@ fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
 
 #[test]
 fn what_a_member_has_specified_stays() {
-    let host = create_host(SMALL);
+    let host = create_host(ADD_SMALL_NETWORK);
     let own = attach(&host, "own", "10.0.0.9/24 --gateway 10.0.0.1");
     let before = read_addressing(&own);
-    host.netpipe(LARGE)
+    host.netpipe(ENLARGE_NETWORK)
         .status(0)
         .stderr_has("keep the prefix length");
 
     let without_gateway = "network add n --bridge br0 --subnet 10.0.0.0/23,fd00::/60 --exact";
     host.netpipe(without_gateway).status(0);
-    assert!(!read_addressing(&host.known("web")).contains("default"));
-    host.netpipe(LARGE).status(0);
-    assert!(is_large(&host.known("web")));
+    assert!(!read_addressing(&host.get_container("web")).contains("default"));
+    host.netpipe(ENLARGE_NETWORK).status(0);
+    assert!(has_enlarged_subnets(&host.get_container("web")));
     assert_eq!(read_addressing(&own), before);
 
     attach(&host, "routed", "--default-route");
@@ -300,12 +311,16 @@ fn members_follow_port_security_unless_they_have_chosen() {
     if !needs("nftables_netdev") {
         return;
     }
-    let host = create_host(SMALL);
+    let host = create_host(ADD_SMALL_NETWORK);
     attach(&host, "always", "--port-security");
     attach(&host, "never", "--no-port-security");
 
     for (option, ports) in [("--port-security", 3), ("", 1), ("--port-security", 3)] {
-        run_without_loss(&host, "10.0.0.2", &format!("{SMALL} {option} --exact"));
+        run_without_loss(
+            &host,
+            "10.0.0.2",
+            &format!("{ADD_SMALL_NETWORK} {option} --exact"),
+        );
         assert_eq!(count_secured_ports(&host), ports);
         host.netpipe("check").status(0);
     }
@@ -315,27 +330,28 @@ fn members_follow_port_security_unless_they_have_chosen() {
         .status(0);
     host.netpipe("attach netns:db net:n -i eth1 --mtu 1400 --replace")
         .status(0);
-    host.netpipe(format!("{SMALL} --exact")).status(0);
+    host.netpipe(format!("{ADD_SMALL_NETWORK} --exact"))
+        .status(0);
     assert_eq!(count_secured_ports(&host), 2);
 }
 
 #[test]
 fn a_member_without_a_namespace_follows_when_it_returns() {
-    let host = create_host(SMALL);
-    host.remove(host.known("web"));
-    host.netpipe(LARGE).status(0);
+    let host = create_host(ADD_SMALL_NETWORK);
+    host.remove_container(host.get_container("web"));
+    host.netpipe(ENLARGE_NETWORK).status(0);
 
-    let web = host.container("web");
+    let web = host.add_container("web");
     host.netpipe("check --repair").status(0);
-    assert!(is_large(&web));
+    assert!(has_enlarged_subnets(&web));
 }
 
 #[test]
 fn members_of_an_earlier_release_follow() {
-    let host = create_host(SMALL);
+    let host = create_host(ADD_SMALL_NETWORK);
     let own = attach(&host, "own", "--gateway 10.0.0.254");
     let downgrade = || {
-        host.rewrite(|text| match serde_json::from_str(text) {
+        host.rewrite_store_values(|text| match serde_json::from_str(text) {
             Ok(Value::Object(mut record)) if record.contains_key("inherited") => {
                 record.remove("inherited");
                 Value::Object(record).to_string()
@@ -349,11 +365,11 @@ fn members_of_an_earlier_release_follow() {
     before.assert_same(&host.snapshot());
 
     // An older host goes on attaching between two changes.
-    host.netpipe(LARGE.replace("10.0.1.1", "10.0.1.2"))
+    host.netpipe(ENLARGE_NETWORK.replace("10.0.1.1", "10.0.1.2"))
         .status(0);
     downgrade();
-    host.netpipe(LARGE).status(0);
-    assert!(is_large(&host.known("web")));
+    host.netpipe(ENLARGE_NETWORK).status(0);
+    assert!(has_enlarged_subnets(&host.get_container("web")));
     own.sh("ip route | grep 'default via 10.0.0.254'");
 }
 
@@ -369,7 +385,10 @@ fn a_failed_change_is_undone_and_a_killed_one_is_finished() {
     });
 
     for point in 1.. {
-        let failed = host.call(change).fault(&format!("fail:{point}")).run();
+        let failed = host
+            .command(change)
+            .inject_fault(&format!("fail:{point}"))
+            .run();
         if failed.code() == Some(0) {
             assert!(point > 4);
             break;
@@ -378,10 +397,10 @@ fn a_failed_change_is_undone_and_a_killed_one_is_finished() {
         before.assert_same(&host.snapshot());
 
         for remedy in [change, "check --repair"] {
-            host.call(change)
-                .fault(&format!("kill:{point}"))
+            host.command(change)
+                .inject_fault(&format!("kill:{point}"))
                 .run()
-                .killed();
+                .assert_killed();
             host.netpipe(remedy).status(0);
             after.assert_same(&host.snapshot());
             host.netpipe(back).status(0);
@@ -392,7 +411,7 @@ fn a_failed_change_is_undone_and_a_killed_one_is_finished() {
 #[test]
 fn a_network_moves_only_with_all_its_members() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     let write_file = |bridge| {
         format!(
             "networks: {{n: {{bridge: {bridge}, subnet: 10.0.0.0/24}}}}, \
@@ -409,11 +428,11 @@ fn a_network_moves_only_with_all_its_members() {
 
     host.netpipe("detach netns:db").status(0);
     let file = format!("{{version: 1, name: site, {}}}", write_file("br1"));
-    host.call("apply -f -")
-        .input(&file)
-        .fault("kill:1")
+    host.command("apply -f -")
+        .stdin_text(&file)
+        .inject_fault("kill:1")
         .run()
-        .killed();
+        .assert_killed();
     host.netpipe("check").stdout_has("its network has moved");
     apply(&host, &write_file("br1")).status(0);
     host.sh("ip link show master br1 | grep -q .");
@@ -477,7 +496,7 @@ fn a_change_spares_a_members_other_interfaces_and_routes() {
     attach(&host, "own", "--gateway 10.0.1.1");
     host.netpipe("attach netns:db br1 10.0.4.5/24@10.0.4.1")
         .status(0);
-    host.known("web")
+    host.get_container("web")
         .sh("ip link set lo up && ip route add 10.0.2.0/24 dev lo");
 
     let before = host.snapshot();
@@ -496,7 +515,7 @@ fn a_change_spares_a_members_other_interfaces_and_routes() {
         "{add} 10.0.0.0/23 --gateway 10.0.0.254 --default-route"
     ))
     .status(0);
-    host.known("db")
+    host.get_container("db")
         .sh("ip route get 192.0.2.1 | grep 'via 10.0.4.1'");
     host.netpipe("check").status(0);
 }
@@ -530,7 +549,10 @@ fn a_repeat_removes_the_router_that_a_killed_change_has_left() {
 
     for (options, routers) in [("--tenant emca", 1), ("--subnet 10.0.0.0/24", 0)] {
         let change = format!("network add n {options} --exact");
-        host.call(&change).fault("kill:1").run().killed();
+        host.command(&change)
+            .inject_fault("kill:1")
+            .run()
+            .assert_killed();
         host.netpipe(&change).status(0);
         assert_eq!(host.sh("ip netns").matches("netpipe-").count(), routers);
         host.netpipe("check").status(0);

@@ -27,7 +27,7 @@ fn a_network_is_registered_shown_and_forgotten() {
     }
     host.netpipe("network list").status(0).stdout_has("acme");
     host.netpipe("network del acme").status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.netpipe("network show acme").status(4);
 }
 
@@ -46,7 +46,7 @@ fn a_different_one_of_the_same_name_is_a_conflict() {
 #[test]
 fn one_with_taken_addresses_is_not_forgotten() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("network add br0 --subnet 10.0.0.0/24")
         .status(0);
     host.netpipe("attach netns:blue br0 auto").status(0);
@@ -60,7 +60,7 @@ fn one_with_taken_addresses_is_not_forgotten() {
 #[test]
 fn a_network_as_link() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("network add acme --bridge br7 --subnet 10.0.0.0/24 --gateway 10.0.0.1")
         .status(0);
     host.netpipe("attach netns:blue net:acme auto --default-route")
@@ -94,13 +94,13 @@ fn addresses_are_set_aside_and_freed() {
     host.netpipe("ip release acme 10.0.0.9")
         .status(4)
         .stderr_has("10.0.0.9 of network `acme` is not reserved");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn an_attachments_address_is_not_released_by_hand() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
     host.netpipe("ip release br0 10.0.0.5")
@@ -124,10 +124,10 @@ fn an_address_outside_the_networks_subnets_is_refused() {
 #[test]
 fn a_late_release_does_not_free_the_next_owners_address() {
     let host = Host::new();
-    let blue = host.container("blue");
-    let _red = host.container("red");
+    let blue = host.add_container("blue");
+    let _red = host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0);
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(0);
     host.netpipe("detach netns:blue").status(0);
@@ -138,8 +138,8 @@ fn a_late_release_does_not_free_the_next_owners_address() {
 #[test]
 fn a_bridge_and_the_network_registered_for_it_share_one_register() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("network add acme --subnet 10.0.0.0/24 --bridge br0")
         .status(0);
     host.netpipe("attach netns:blue net:acme 10.0.0.5/24")
@@ -173,7 +173,7 @@ fn a_bridge_and_the_network_registered_for_it_share_one_register() {
 #[test]
 fn a_network_may_be_a_vlan_of_a_bridge() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("network add acme --subnet 10.0.0.0/24 --bridge br0 --vlan 10")
         .status(0);
     host.netpipe("network add umbrella --subnet 10.0.0.0/24 --bridge br0 --vlan 20")

@@ -6,14 +6,14 @@ use crate::support::Host;
 #[test]
 fn what_would_make_links_refuses_a_kernel_that_is_too_old() {
     let host = Host::new();
-    let _web = host.container("web");
+    let _web = host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
     host.sh("ip address add 10.9.0.1/32 dev lo");
     let before = host.snapshot();
     let old = |line: &str| {
         let strace = "-f -o /dev/null -e trace=getsockopt -e inject=getsockopt:error=ENOPROTOOPT";
-        let program = checkout::program();
-        host.call_as("strace", format!("{strace} {program} {line}"))
+        let program = checkout::netpipe_binary();
+        host.command_as("strace", format!("{strace} {program} {line}"))
             .run()
     };
     for line in [

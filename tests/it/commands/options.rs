@@ -9,7 +9,7 @@ fn link(container: &Container, name: &str) -> String {
 #[test]
 fn ifname_and_host_ifname() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i lan0 --host-ifname blue-lan0")
         .status(0)
         .stdout("attached: netns:blue lan0 in br0 with 10.0.0.5/24\n");
@@ -25,7 +25,7 @@ fn ifname_and_host_ifname() {
 #[test]
 fn a_name_of_fifteen_bytes_is_taken() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let name = "a23456789012345";
     host.netpipe(format!("attach netns:blue br0 none -i {name}"))
         .status(0);
@@ -35,7 +35,7 @@ fn a_name_of_fifteen_bytes_is_taken() {
 #[test]
 fn taken_names_are_conflicts() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh("ip link add eth1 type veth peer name x");
     host.sh("ip link add taken type veth peer name x");
     let before = host.snapshot();
@@ -52,7 +52,7 @@ fn taken_names_are_conflicts() {
 #[test]
 fn mac_as_given_or_from_a_string() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     for (ifname, given, mac) in [
         ("eth1", "02:AB:cd:00:00:01", "02:ab:cd:00:00:01"),
         ("eth2", "U:hello", "02:b1:94:6a:c9:24"),
@@ -70,7 +70,7 @@ fn mac_as_given_or_from_a_string() {
 fn without_one_the_mac_is_the_same_each_time() {
     let host = Host::new();
     let mac = || {
-        host.container("blue");
+        host.add_container("blue");
         let report = host
             .netpipe("attach netns:blue br0 none --json")
             .status(0)
@@ -86,7 +86,7 @@ fn without_one_the_mac_is_the_same_each_time() {
 #[test]
 fn mtu_as_given_at_both_ends() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1400")
         .status(0)
         .stderr("");
@@ -99,7 +99,7 @@ fn mtu_as_given_at_both_ends() {
 #[test]
 fn mtu_follows_the_bridge() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("bridge add lan0 --mtu 9000").status(0);
     host.netpipe("attach netns:blue lan0 10.0.0.5/24 -i eth1")
         .status(0);
@@ -117,7 +117,7 @@ fn mtu_follows_the_bridge() {
 #[test]
 fn sysctl_set_inside_and_put_back() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let forward = || blue.sh("cat /proc/sys/net/ipv4/ip_forward");
     let link = || blue.sh("cat /proc/sys/net/ipv4/conf/eth1/proxy_arp");
     assert_eq!(forward(), "0\n");
@@ -134,7 +134,7 @@ fn sysctl_set_inside_and_put_back() {
 #[test]
 fn a_setting_changed_since_is_not_put_back() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
     host.netpipe("attach netns:blue br0 none --sysctl net.ipv4.ip_default_ttl=99")
         .status(0);
@@ -146,7 +146,7 @@ fn a_setting_changed_since_is_not_put_back() {
 #[test]
 fn network_names_the_addresses() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --network acme")
         .status(0);
     let taken = host.netpipe("ip list acme --json").status(0).json();
@@ -158,7 +158,7 @@ fn network_names_the_addresses() {
 #[test]
 fn rp_filter_is_loosened_on_a_second_interface() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     assert_eq!(blue.sh("cat /proc/sys/net/ipv4/conf/eth1/rp_filter"), "2\n");
@@ -167,7 +167,7 @@ fn rp_filter_is_loosened_on_a_second_interface() {
 #[test]
 fn a_setting_of_several_values_is_put_back_however_they_are_spaced() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let range = || blue.sh("cat /proc/sys/net/ipv4/ip_local_port_range");
     let before = range();
     let attach = "attach netns:blue br0 10.0.0.5/24 --sysctl";
@@ -184,7 +184,7 @@ fn a_setting_of_several_values_is_put_back_however_they_are_spaced() {
 #[test]
 fn a_setting_given_twice_is_refused() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe(
         "attach netns:blue br0 none --sysctl net.ipv4.ip_forward=1 \
          --sysctl net/ipv4/ip_forward=0",
@@ -196,7 +196,7 @@ fn a_setting_given_twice_is_refused() {
 #[test]
 fn a_setting_that_was_empty_is_empty_again() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let ports = || blue.sh("cat /proc/sys/net/ipv4/ip_local_reserved_ports");
     assert_eq!(ports(), "\n");
     let attach = "attach netns:blue br0 10.0.0.5/24 -i eth1 \

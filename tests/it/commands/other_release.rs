@@ -6,7 +6,7 @@ use crate::support::Host;
 
 /// Makes all records those of another release.
 fn rewritten(host: &Host) {
-    host.rewrite(|value| {
+    host.rewrite_store_values(|value| {
         let Ok(Value::Object(mut record)) = serde_json::from_str(value) else {
             return value.to_owned();
         };
@@ -19,8 +19,8 @@ fn rewritten(host: &Host) {
 #[test]
 fn they_can_be_changed_and_removed() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.sh("ip link add nic0 type veth peer name nic1");
     let before = host.snapshot();
     for line in [

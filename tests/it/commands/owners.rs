@@ -3,10 +3,10 @@
 use serde_json::json;
 
 use crate::support::poll::until;
-use crate::support::scene::lan;
-use crate::support::{Host, Run};
+use crate::support::scene::create_lan;
+use crate::support::{Host, RunOutput};
 
-fn apply(host: &Host, options: &str, body: &str) -> Run {
+fn apply(host: &Host, options: &str, body: &str) -> RunOutput {
     let file = host.directory().join("topology.yaml");
     std::fs::write(&file, format!("{{version: 1, name: t, {body}}}")).unwrap();
     host.netpipe(format!("{options} -f {}", file.display()))
@@ -21,7 +21,7 @@ fn addresses(host: &Host, link: &str) -> String {
 
 /// Deletes keys as an earlier release would have left the store, which knew of no migration either.
 fn without(host: &Host, part: &str) {
-    for (key, _) in host.store() {
+    for (key, _) in host.dump_store() {
         if key.contains(part) {
             host.netpipe(["kv", "del", key.as_str()]).status(0);
         }
@@ -32,7 +32,7 @@ fn without(host: &Host, part: &str) {
 #[test]
 fn a_bridge_gets_no_address_of_a_container_by_any_way() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.1/24 fd00::1/64")
         .status(0);
     host.netpipe("attach netns:web br0 10.0.1.1/24 -i eth2 --no-register")
@@ -66,14 +66,14 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
         .status(0);
 
     // The address of a container that is gone is free, and stays the bridge's if it comes back.
-    host.remove(web);
+    host.remove_container(web);
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0)
         .stdout_has("changed: bridge br0\n")
         .stdout_has("address add 10.0.0.1/24");
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .stdout("there already: bridge br0\n");
-    let web = host.container("web");
+    let web = host.add_container("web");
     // The kernel deletes the old namespace in the background, and its link has no record meanwhile.
     until("the old link stays", || {
         !host.sh("ip -o link").contains("netns:web/eth1")
@@ -89,7 +89,7 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
 #[test]
 fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
@@ -122,14 +122,14 @@ fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
     for line in ["detach netns:web", "network del lab", "bridge del br0"] {
         host.netpipe(line).status(0);
     }
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 /// Scripts reserve a bridge's address so that no container gets it, before or after the bridge has it.
 #[test]
 fn a_link_of_the_host_may_have_a_reserved_address() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh(
         "ip link add eth0 up type veth peer name far && ip address add 192.168.7.2/24 dev eth0",
     );
@@ -168,7 +168,7 @@ fn a_link_of_the_host_may_have_a_reserved_address() {
 #[test]
 fn only_a_router_gets_the_gateway() {
     let host = Host::new();
-    host.container("router");
+    host.add_container("router");
     let add = "network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1";
     host.netpipe(add).status(0);
     for more in ["", "--network br0"] {
@@ -186,8 +186,8 @@ fn only_a_router_gets_the_gateway() {
 #[test]
 fn ports_and_tunnels_own_their_addresses() {
     let host = Host::new();
-    lan(&host);
-    host.container("web");
+    create_lan(&host);
+    host.add_container("web");
     // The LAN is asked through the port that is about to join.
     let before = host.snapshot();
     host.netpipe("bridge add br1 --port eth0 --address 192.168.7.9/24")
@@ -217,7 +217,7 @@ fn ports_and_tunnels_own_their_addresses() {
 #[test]
 fn a_file_moves_addresses_between_a_bridge_and_a_container() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     let file = |bridge: u8, web: u8| {
         format!(
             "bridges: {{br0: {{address: 10.0.0.{bridge}/24}}}}, \
@@ -240,12 +240,12 @@ fn a_file_moves_addresses_between_a_bridge_and_a_container() {
 #[test]
 fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
     let host = Host::new();
-    let web = host.container("web");
-    host.container("db");
+    let web = host.add_container("web");
+    host.add_container("db");
     host.netpipe("bridge add br0 --address 10.0.0.1/24,10.0.1.1/24")
         .status(0);
     host.sh("ip address flush dev br0");
-    let store = host.store();
+    let store = host.dump_store();
     without(&host, "/bridges/");
     // The entries of a bridge that an earlier release has removed hold nobody up.
     host.netpipe("attach netns:web br0 10.0.0.1/24").status(0);
@@ -284,8 +284,8 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
 #[test]
 fn a_refused_attach_tells_of_its_repair() {
     let host = Host::new();
-    host.container("a");
-    host.container("b");
+    host.add_container("a");
+    host.add_container("b");
     host.netpipe("attach netns:a br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:b br0 10.0.1.6/24").status(0);
     host.sh("ip link del br0");
@@ -300,8 +300,8 @@ fn a_refused_attach_tells_of_its_repair() {
 #[test]
 fn a_preview_refuses_a_taken_address_too() {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     let has =
         |name| format!("attachments: {{'netns:{name}': [{{link: br0, address: 10.0.0.9/24}}]}}");
     apply(&host, "apply", &has("db")).status(0);

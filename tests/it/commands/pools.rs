@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
-fn addresses(run: Run) -> Vec<String> {
+fn addresses(run: RunOutput) -> Vec<String> {
     let report = run.status(0).json();
     let list = report["addresses"].as_array().unwrap();
     list.iter()
@@ -13,7 +13,7 @@ fn addresses(run: Run) -> Vec<String> {
 }
 
 fn attach(host: &Host, name: &str, what: &str) -> Vec<String> {
-    host.container(name);
+    host.add_container(name);
     addresses(host.netpipe(format!("attach netns:{name} {what} --json")))
 }
 
@@ -72,7 +72,7 @@ fn a_full_pool_is_a_conflict() {
     let what = "br0 auto --subnet 10.0.0.0/30";
     attach(&host, "a", what);
     attach(&host, "b", what);
-    host.container("c");
+    host.add_container("c");
     let before = host.snapshot();
     host.netpipe(format!("attach netns:c {what}"))
         .status(3)
@@ -84,7 +84,7 @@ fn a_full_pool_is_a_conflict() {
 #[test]
 fn without_a_subnet_there_is_nothing_to_choose_from() {
     let host = Host::new();
-    host.container("a");
+    host.add_container("a");
     let before = host.snapshot();
     host.netpipe("attach netns:a br0 auto")
         .status(2)
@@ -96,7 +96,7 @@ fn without_a_subnet_there_is_nothing_to_choose_from() {
 #[test]
 fn the_bridges_own_subnet_is_proposed() {
     let host = Host::new();
-    host.container("a");
+    host.add_container("a");
     host.sh("ip link add br5 type bridge && ip address add 10.5.0.1/24 dev br5");
     host.netpipe("attach netns:a br5 auto")
         .status(2)
@@ -110,7 +110,7 @@ fn the_list_is_named_that_shows_who_fills_a_subnet() {
     attach(&host, "b", "br3 10.3.0.2/30");
     host.netpipe("network add tiny --bridge br3 --subnet 10.3.0.0/30")
         .status(0);
-    host.container("c");
+    host.add_container("c");
     host.netpipe("attach netns:c net:tiny auto")
         .status(3)
         .stderr_has("hint: see `netpipe ip list br3`, or add a subnet");
@@ -129,10 +129,10 @@ fn two_hosts_of_one_store_never_get_the_same() {
     let mut seen = BTreeSet::new();
     for n in 0..6 {
         let name = format!("c{n}");
-        host.container(&name);
+        host.add_container(&name);
         let line = format!("attach netns:{name} br0 auto --subnet 10.0.0.0/24 --json");
         let of_host = format!("h{}", n % 2);
-        let run = host.call(&line).env("NETPIPE_HOST", &of_host).run();
+        let run = host.command(&line).env("NETPIPE_HOST", &of_host).run();
         seen.extend(addresses(run));
     }
     assert_eq!(seen.len(), 6, "{seen:?}");
@@ -141,7 +141,7 @@ fn two_hosts_of_one_store_never_get_the_same() {
 #[test]
 fn a_static_and_a_chosen_address_together() {
     let host = Host::new();
-    host.container("a");
+    host.add_container("a");
     let run = host.netpipe("attach netns:a br0 10.0.0.1/24 auto --subnet 10.0.0.0/24 --json");
     assert_eq!(addresses(run), ["10.0.0.1/24", "10.0.0.2/24"]);
 }
@@ -149,7 +149,7 @@ fn a_static_and_a_chosen_address_together() {
 #[test]
 fn what_does_not_go_with_the_address_chosen_is_refused() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add lan0 --mtu 1000").status(0);
     let before = host.snapshot();
     for (request, why) in [

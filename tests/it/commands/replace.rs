@@ -5,7 +5,7 @@ use crate::support::{Host, scene};
 #[test]
 fn another_attachment_takes_the_place() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
     host.netpipe("attach netns:blue br1 10.1.0.5/24 -i eth1 --mtu 1400 --replace")
@@ -21,7 +21,7 @@ fn another_attachment_takes_the_place() {
 #[test]
 fn a_wrong_prefix_length_can_be_corrected() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.8/16").status(0);
     let before = host.snapshot();
     for name in ["", " -i eth1"] {
@@ -45,7 +45,7 @@ fn a_wrong_prefix_length_can_be_corrected() {
 #[test]
 fn the_default_route_from_before_netpipe_comes_back_in_the_end() {
     let host = Host::new();
-    scene::uplink(&host.container("blue"));
+    scene::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
         .status(0);
@@ -58,10 +58,10 @@ fn the_default_route_from_before_netpipe_comes_back_in_the_end() {
 #[test]
 fn a_replace_that_fails_puts_the_old_one_back() {
     let host = Host::new();
-    let blue = host.container("blue");
-    let _red = host.container("red");
-    scene::uplink(&blue);
-    scene::docker_firewall(&host);
+    let blue = host.add_container("blue");
+    let _red = host.add_container("red");
+    scene::add_default_uplink(&blue);
+    scene::add_docker_firewall(&host);
     host.netpipe("attach netns:red br1 10.1.0.5/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
         .status(0);
@@ -91,7 +91,7 @@ fn addresses(range: std::ops::Range<u32>) -> String {
 #[test]
 fn more_addresses_than_one_transaction_takes_are_refused_before_anything_changes() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
     let index = || blue.sh("ip -o link show eth1 | cut -d: -f1");
@@ -108,7 +108,7 @@ fn more_addresses_than_one_transaction_takes_are_refused_before_anything_changes
 #[test]
 fn as_many_addresses_as_one_transaction_takes_are_replaced_extended_and_given_back() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     let held = || {
         let list = host.netpipe("ip list --json").status(0).json();
@@ -136,7 +136,7 @@ fn as_many_addresses_as_one_transaction_takes_are_replaced_extended_and_given_ba
 #[test]
 fn replace_of_nothing_is_an_attach() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --replace")
         .status(0)
         .stdout("attached: netns:blue eth1 in br0 with 10.0.0.5/24\n");

@@ -2,15 +2,15 @@
 
 use serde_json::json;
 
-use super::batch::batch;
-use crate::support::{Host, Run};
+use super::batch::run_batch;
+use crate::support::{Host, RunOutput};
 
 const USE: &str = "attach --reserved netns:blue br0 10.0.0.9/24";
 
 /// A host with a target and an address of `br0` that is set aside.
 fn scene() -> Host {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("ip reserve br0 10.0.0.9 --note printer")
         .status(0);
     host
@@ -46,7 +46,7 @@ fn an_address_is_used_and_set_aside_again() {
         there.assert_same(&host.snapshot());
     }
     // It is one attachment's, as any other address.
-    let red = host.container("red");
+    let red = host.add_container("red");
     host.netpipe("attach --reserved netns:red br0 10.0.0.9/24")
         .status(3)
         .stderr_has("belongs to `eth1` on `netns:blue`");
@@ -54,7 +54,7 @@ fn an_address_is_used_and_set_aside_again() {
     host.netpipe("gc").status(0);
     assert_eq!(held(&host), lent());
     host.netpipe("detach netns:blue").status(0);
-    host.remove(red);
+    host.remove_container(red);
     before.assert_same(&host.snapshot());
 }
 
@@ -92,7 +92,7 @@ fn a_reservation_that_ends_while_it_is_used_ends_with_the_attachment() {
         .status(3)
         .stderr_has("belongs to `eth1`");
     host.netpipe("detach netns:blue").status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -126,17 +126,17 @@ fn an_attachment_is_extended_and_replaced_with_it() {
 #[test]
 fn a_failed_attach_and_a_dead_target_leave_it_set_aside() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("ip reserve br0 10.0.0.9 --note printer")
         .status(0);
     let before = host.snapshot();
     for nth in [2, 5] {
-        let failed = host.call(USE).fault(&format!("fail:{nth}")).run();
+        let failed = host.command(USE).inject_fault(&format!("fail:{nth}")).run();
         assert_ne!(failed.code(), Some(0));
         before.assert_same(&host.snapshot());
     }
     host.netpipe(USE).status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0);
     assert_eq!(held(&host), json!([[null, true, "printer"]]));
 }
@@ -156,17 +156,17 @@ fn a_repair_takes_it_again() {
 #[test]
 fn several_at_once_and_a_file_use_it() {
     let host = scene();
-    host.container("red");
+    host.add_container("red");
     let before = host.snapshot();
     let lines = "attach --reserved netns:blue br0 10.0.0.9/24\nattach netns:red br0 10.0.0.5/24\n";
-    batch(&host, lines).status(0);
+    run_batch(&host, lines).status(0);
     assert_eq!(held(&host)[1], lent()[0]);
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("detach netns:red").status(0);
     before.assert_same(&host.snapshot());
 
     let file = "version: 1\nattachments:\n  netns:blue:\n    - {link: br0, address: 10.0.0.9/24, reserved: true}\n";
-    let apply = |file: &str| -> Run { host.call("apply -f -").input(file).run() };
+    let apply = |file: &str| -> RunOutput { host.command("apply -f -").stdin_text(file).run() };
     apply(&file.replace(", reserved: true", ""))
         .status(1)
         .stderr_has("or `reserved: true` in a topology");
@@ -184,8 +184,8 @@ fn several_at_once_and_a_file_use_it() {
 #[test]
 fn a_wire_has_them_at_both_ends() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     let wire =
         "attach netns:blue veth:netns:red 10.9.0.1/30 --peer-address 10.9.0.2/30 --network w";
     host.netpipe("ip reserve w 10.9.0.2 --note far").status(0);

@@ -10,8 +10,8 @@ fn defaults(container: &Container, family: &str) -> String {
 fn a_gateway_replaces_the_default_route_and_detach_restores_it() {
     for gateway in ["10.0.0.5/24@10.0.0.1", "10.0.0.5/24 --gateway 10.0.0.1"] {
         let host = Host::new();
-        let blue = host.container("blue");
-        scene::uplink(&blue);
+        let blue = host.add_container("blue");
+        scene::add_default_uplink(&blue);
         let before = host.snapshot();
         let v6 = defaults(&blue, "-6");
         host.netpipe(format!("attach netns:blue br0 {gateway}"))
@@ -27,8 +27,8 @@ fn a_gateway_replaces_the_default_route_and_detach_restores_it() {
 #[test]
 fn ipv6_alike_and_ipv4_is_left_alone() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     let before = host.snapshot();
     let v4 = defaults(&blue, "");
     host.netpipe("attach netns:blue br0 fd00::5/64@fd00::1")
@@ -42,7 +42,7 @@ fn ipv6_alike_and_ipv4_is_left_alone() {
 #[test]
 fn a_router_by_its_link_local_address() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 fd00::5/64@fe80::1")
         .status(0);
     assert!(defaults(&blue, "-6").starts_with("default via fe80::1 dev eth1"));
@@ -51,7 +51,7 @@ fn a_router_by_its_link_local_address() {
 #[test]
 fn the_networks_gateway_may_be_link_local() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("network add lan6 --bridge br0 --subnet fd00:5::/64 --gateway fe80::1")
         .status(0);
     host.netpipe("attach netns:blue net:lan6 auto --default-route")
@@ -68,8 +68,8 @@ fn a_gateway_in_no_subnet_of_the_address() {
         ("fd00:9::9/128@fd00:1::1", "-6", "fd00:1::1"),
     ] {
         let host = Host::new();
-        let blue = host.container("blue");
-        scene::uplink(&blue);
+        let blue = host.add_container("blue");
+        scene::add_default_uplink(&blue);
         let before = host.snapshot();
         let line = format!("attach netns:blue br0 {addresses}");
         host.netpipe(line.as_str()).status(0);
@@ -93,8 +93,8 @@ fn a_gateway_in_no_subnet_of_the_address() {
 #[test]
 fn default_route_to_the_link_itself() {
     let host = Host::new();
-    let blue = host.container("blue");
-    host.container("red");
+    let blue = host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue veth:netns:red 10.0.0.5/24 fd00::5/64 --default-route")
         .status(0);
     assert!(defaults(&blue, "").starts_with("default dev eth1"));
@@ -104,8 +104,8 @@ fn default_route_to_the_link_itself() {
 #[test]
 fn a_default_route_on_a_bridge_needs_a_router() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     host.netpipe("bridge add br0 --address 10.1.0.1/24")
         .status(0);
     let before = host.snapshot();
@@ -129,7 +129,7 @@ fn a_default_route_on_a_bridge_needs_a_router() {
 #[test]
 fn two_default_routes_of_one_metric_are_warned_of() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50")
         .status(0)
         .stderr("");
@@ -141,7 +141,7 @@ fn two_default_routes_of_one_metric_are_warned_of() {
 #[test]
 fn default_route_by_the_networks_gateway() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("network add br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --default-route")
@@ -152,8 +152,8 @@ fn default_route_by_the_networks_gateway() {
 #[test]
 fn a_metric_puts_the_default_route_beside_others() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50")
         .status(0);
@@ -168,7 +168,7 @@ fn a_metric_puts_the_default_route_beside_others() {
 #[test]
 fn further_routes_with_gateway_and_metric() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(
         "attach netns:blue br0 10.0.0.5/24 fd00::5/64 --route 10.9.0.0/16,via=10.0.0.2,metric=7 \
          --route 10.8.0.0/16 --route fd09::/48,via=fd00::2",
@@ -188,7 +188,7 @@ fn further_routes_with_gateway_and_metric() {
 #[test]
 fn a_route_that_cannot_be_added_undoes_everything() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --route 10.9.0.0/16,via=192.168.1.1")
         .status(1)
@@ -200,8 +200,8 @@ fn a_route_that_cannot_be_added_undoes_everything() {
 #[test]
 fn a_replaced_route_whose_link_went_down_stays_away() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
         .status(0);
     blue.sh("ip link set up0 down");
@@ -212,8 +212,8 @@ fn a_replaced_route_whose_link_went_down_stays_away() {
 #[test]
 fn a_default_route_put_there_since_stays() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
         .status(0);
     blue.sh("ip route replace default via 192.168.7.7");
@@ -242,8 +242,8 @@ fn a_replaced_route_comes_back_with_all_it_had() {
         ),
     ] {
         let host = Host::new();
-        let blue = host.container("blue");
-        scene::uplink(&blue);
+        let blue = host.add_container("blue");
+        scene::add_default_uplink(&blue);
         blue.sh(&format!(
             "ip {family} route del default && ip {family} route add {line}"
         ));
@@ -259,8 +259,8 @@ fn a_replaced_route_comes_back_with_all_it_had() {
 #[test]
 fn a_route_by_a_next_hop_object_is_not_replaced() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     blue.sh(
         "ip route del default && ip nexthop add id 7 via 192.168.7.1 dev up0 && \
              ip route add default nhid 7",

@@ -2,7 +2,7 @@
 
 use netpipe_store::{Kv, LocalKv, Op, Txn};
 
-use crate::support::scene::lan;
+use crate::support::scene::create_lan;
 use crate::support::{Host, needs};
 
 /// A host with a bridge `br0` that is also called `brlan`, and two containers.
@@ -10,20 +10,20 @@ fn host() -> Host {
     let host = Host::new();
     host.sh("ip link add br0 type bridge && ip link set br0 up && \
          ip link property add dev br0 altname brlan");
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host
 }
 
-/// A host with a NIC `eth0` on a LAN: see [`lan`].
+/// A host with a NIC `eth0` on a LAN: see [`create_lan`].
 fn on_lan() -> Host {
     let host = Host::new();
-    lan(&host);
-    host.container("blue");
+    create_lan(&host);
+    host.add_container("blue");
     host
 }
 
-fn apply(host: &Host, text: &str) -> crate::support::Run {
+fn apply(host: &Host, text: &str) -> crate::support::RunOutput {
     let file = host.directory().join("topology.yaml");
     std::fs::write(&file, text).unwrap();
     host.netpipe(["apply", "-f", file.to_str().unwrap()].as_slice())
@@ -57,7 +57,7 @@ fn what_was_recorded_under_another_name_stays_valid() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     // As a netpipe wrote it that took the name that was typed.
     let store = LocalKv::open(&host.state_dir()).unwrap();
-    for (key, value) in host.store() {
+    for (key, value) in host.dump_store() {
         let (old, value) = (key.replace("br0", "brlan"), value.replace("br0", "brlan"));
         store.txn(&Txn::when([]).then([Op::delete(key)])).unwrap();
         store.put(old.as_bytes(), value.as_bytes()).unwrap();
@@ -102,11 +102,11 @@ fn a_network_takes_over_what_its_bridge_has() {
     host.netpipe("attach netns:red net:lab auto")
         .status(0)
         .stdout_has("with 10.0.0.3/24");
-    host.container("green");
+    host.add_container("green");
     host.netpipe("attach netns:green net:lab2 auto")
         .status(0)
         .stdout_has("with 10.0.0.4/24");
-    host.container("white");
+    host.add_container("white");
     host.netpipe("attach netns:white net:lab2 10.0.0.3/24")
         .status(3)
         .stderr_has("address 10.0.0.3 of network `lab` belongs to `eth1` on `netns:red`");
@@ -149,8 +149,8 @@ fn an_attachment_keeps_its_address_in_another_network() {
         assert_eq!(all[0]["network"], network);
         let before = host.snapshot();
         // One that fails half-way leaves the address with whom it was.
-        host.call("attach netns:blue br0 10.0.0.5/24 --network lab2 -i eth1 --replace")
-            .fault("fail:6")
+        host.command("attach netns:blue br0 10.0.0.5/24 --network lab2 -i eth1 --replace")
+            .inject_fault("fail:6")
             .run()
             .status(1);
         before.assert_same(&host.snapshot());
@@ -257,7 +257,7 @@ fn the_lan_is_asked_before_an_address_is_used() {
         return;
     }
     let host = on_lan();
-    let other = host.known("other");
+    let other = host.get_container("other");
     other.sh("ip address add 192.168.7.4/24 dev eth0 && ip address add 192.168.7.5/24 dev eth0");
     let shown = other.sh("ip -o link show eth0");
     let (_, mac) = shown.split_once("link/ether ").unwrap();
@@ -283,7 +283,7 @@ fn the_lan_is_asked_before_an_address_is_used() {
 fn a_bridge_with_a_port_of_the_hosts_is_asked_too() {
     let host = on_lan();
     host.sh("ip link add br0 type bridge && ip link set br0 up && ip link set eth0 master br0");
-    host.container("red");
+    host.add_container("red");
     let text = |ip: &str| {
         format!(
             "version: 1\nattachments:\n\
@@ -299,7 +299,7 @@ fn a_bridge_with_a_port_of_the_hosts_is_asked_too() {
 fn an_address_that_somebody_took_meanwhile_is_not_given_again() {
     let host = on_lan();
     host.sh("ip link add br0 type bridge && ip link set br0 up && ip link set eth0 master br0");
-    let (blue, other) = (host.known("blue"), host.known("other"));
+    let (blue, other) = (host.get_container("blue"), host.get_container("other"));
     let attach = "attach netns:blue br0 192.168.7.20/24";
     host.netpipe(attach).status(0);
     let whole = host.snapshot();
@@ -353,7 +353,7 @@ fn one_mac_has_one_holder() {
         "attach netns:blue br0 10.0.0.5/24 --mac {mac} --mtu 1400 -i eth1 --replace"
     ))
     .status(0);
-    host.remove(host.known("blue"));
+    host.remove_container(host.get_container("blue"));
     host.netpipe(format!("attach netns:red br0 10.0.0.6/24 --mac {mac}"))
         .status(0);
 }
@@ -363,14 +363,14 @@ fn a_container_that_is_gone_holds_nothing() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.1/30").status(0);
     host.netpipe("attach netns:red br0 10.0.0.2/30").status(0);
-    host.remove(host.known("blue"));
-    host.container("green");
+    host.remove_container(host.get_container("blue"));
+    host.add_container("green");
     host.netpipe("attach netns:green br0 10.0.0.1/30").status(0);
-    host.container("white");
+    host.add_container("white");
     host.netpipe("attach netns:white br0 10.0.0.2/30")
         .status(3)
         .stderr_has("belongs to `eth1` on `netns:red`");
-    host.remove(host.known("red"));
+    host.remove_container(host.get_container("red"));
     host.netpipe("attach netns:white br0 auto --subnet 10.0.0.0/30")
         .status(0)
         .stdout_has("with 10.0.0.2/30");
@@ -380,7 +380,7 @@ fn a_container_that_is_gone_holds_nothing() {
 fn an_address_that_a_tunnels_other_end_may_choose_too_is_warned_of() {
     const WARNING: &str = "on `ovs0` in VLAN 10: use a shared store";
     let host = Host::new();
-    lan(&host);
+    create_lan(&host);
     host.start_ovs();
     for line in [
         "bridge add ovs0",
@@ -398,7 +398,7 @@ fn an_address_that_a_tunnels_other_end_may_choose_too_is_warned_of() {
         ("d", "net:far 10.8.0.99/24", false),
         ("e", "net:near auto", false),
     ] {
-        host.container(name);
+        host.add_container(name);
         let said = host
             .netpipe(format!("attach netns:{name} {words}"))
             .status(0)
@@ -411,7 +411,7 @@ fn an_address_that_a_tunnels_other_end_may_choose_too_is_warned_of() {
     assert!(said.contains(WARNING), "{said}");
     let ipam =
         serde_json::json!({ "type": "bridge", "ipam": { "type": "netpipe", "network": "far" } });
-    let runtime = crate::plugin::cni::Runtime::new(&host, &ipam);
+    let runtime = crate::plugin::cni::FakeCniRuntime::new(&host, &ipam);
     let call = runtime.call("netpipe", "ADD", "one", "/run/netns/a");
     call.run().status(0).stderr_has(WARNING);
 }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::checkout;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
-use crate::support::{Etcd, Host, Run};
+use crate::support::{Host, RunOutput, TestEtcd};
 
 const FILES: [&str; 13] = [
     "etc/cdi/netpipe.json",
@@ -53,7 +53,7 @@ impl Site {
         fs::create_dir(&root).unwrap();
         // With the link of a whole installation beside it.
         let program = host.directory().join("netpipe");
-        let built = checkout::program();
+        let built = checkout::netpipe_binary();
         if fs::hard_link(built, &program).is_err() {
             fs::copy(built, &program).unwrap();
         }
@@ -65,9 +65,9 @@ impl Site {
         }
     }
 
-    fn setup(&self, options: &str) -> Run {
+    fn setup(&self, options: &str) -> RunOutput {
         let line = format!("setup --root {} {options}", self.root.display());
-        self.host.call_as(&self.program, line).run()
+        self.host.command_as(&self.program, line).run()
     }
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
@@ -112,8 +112,8 @@ fn an_administrators_own_compose_file_stays() {
 #[test]
 fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     let site = Site::new();
-    let (host, web) = (&site.host, site.host.container("web"));
-    let etcd = Etcd::start(host.place());
+    let (host, web) = (&site.host, site.host.add_container("web"));
+    let etcd = TestEtcd::start(host.namespaces());
     let shared = |line: &str| host.netpipe(format!("{line} --kv {}", etcd.url)).status(0);
     let links = || host.sh("ip -o link | cut -d: -f2");
     let before = links();
@@ -124,9 +124,9 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     shared("network add shop --internal --tenant acme");
     shared("attach netns:web net:shop");
     shared("bridge add br0");
-    let agent = Talker::start(host.call(format!("agent --kv {} {engine}", etcd.url)));
+    let agent = LoggingProcess::start(host.command(format!("agent --kv {} {engine}", etcd.url)));
     until("the agent runs", || {
-        host.netpipe("agent status").succeeded()
+        host.netpipe("agent status").into_result()
     });
     undo("--dry-run")
         .status(0)
@@ -136,8 +136,8 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     let at_terminal = |answer: &str| {
         let (program, root) = (site.program.display(), site.root.display());
         let line = format!("{program} setup --root {root} --undo --all {engine}");
-        let call = host.call_as("script", ["-qec", &line, "/dev/null"]);
-        call.input(answer).run()
+        let call = host.command_as("script", ["-qec", &line, "/dev/null"]);
+        call.stdin_text(answer).run()
     };
     at_terminal("n\n")
         .status(1)
@@ -145,7 +145,7 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     web.sh("ip link show eth1");
 
     at_terminal("y\n").status(0).stdout_has("netpipe host del");
-    assert!(host.netpipe("agent status").succeeded().is_err());
+    assert!(host.netpipe("agent status").into_result().is_err());
     drop(agent);
     assert_eq!(links(), before);
     assert!(!host.sh("ip netns").contains("netpipe-acme"));
@@ -224,7 +224,7 @@ fn subcommands_and_the_names_in_units_lead_to_manual_pages() {
     let pages = site.root.join(MANUAL[0]);
     let in_units = site.host.try_sh(&format!(
         r"grep -rhoP 'man:\Knetpipe[a-z-]*' {}/crates/host/src/setup",
-        crate::checkout::ROOT
+        crate::checkout::REPO_ROOT
     ));
     let in_units = in_units.status(0).out;
     let others = ["netpipe-direct-route-add", "netpipe-fabric-controller"];

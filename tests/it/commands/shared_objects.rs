@@ -4,9 +4,9 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::plugin::docker_calls::{agent, call};
+use crate::plugin::docker_calls::{call_network_driver, start_plugin_agent};
 use crate::support::wan::Wan;
-use crate::support::{Host, Run, needs};
+use crate::support::{Host, RunOutput, needs};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum EntryPoint {
@@ -19,9 +19,12 @@ enum EntryPoint {
 
 use EntryPoint::{Command, Driver, Exact, Provider, Topology};
 
-fn apply_file(host: &Host, name: &str, sections: &str) -> Run {
+fn apply_file(host: &Host, name: &str, sections: &str) -> RunOutput {
     let file = format!("{{version: 1, name: {name}, {sections}}}");
-    host.call("apply --prune -f -").input(&file).run().status(0)
+    host.command("apply --prune -f -")
+        .stdin_text(&file)
+        .run()
+        .status(0)
 }
 
 /// A host on which everybody wants the bridge `br7`, with the tunnel `vx7` and the network `lan`.
@@ -64,7 +67,7 @@ impl SharedSegment<'_> {
                     options["network"] = "lan".into();
                 }
                 let request = json!({ "NetworkID": format!("{name:0<64}"), "Options": { "com.docker.network.generic": options } });
-                call(self.socket, "CreateNetwork", &request);
+                call_network_driver(self.socket, "CreateNetwork", &request);
             }
         }
     }
@@ -84,7 +87,7 @@ impl SharedSegment<'_> {
                     .stdout_lacks("goes later");
             }
             Driver => {
-                call(
+                call_network_driver(
                     self.socket,
                     "DeleteNetwork",
                     &json!({ "NetworkID": format!("{name:0<64}") }),
@@ -111,17 +114,17 @@ fn check_each_pair(leaver: EntryPoint) {
         .status(0);
     far.netpipe(format!(
         "tunnel add vxlan vx7 --vni 7 {} --bridge br7",
-        far.ends(near, false)
+        far.tunnel_endpoint_args(near, false)
     ))
     .status(0);
 
     let host = &near.host;
-    let web = host.container("web");
-    let (_agent, socket) = agent(host);
+    let web = host.add_container("web");
+    let (_agent, socket) = start_plugin_agent(host);
     let segment = SharedSegment {
         host,
         socket: &socket,
-        remote: far.ip(false),
+        remote: far.underlay_ip(false),
     };
 
     for other in [Command, Exact, Topology, Provider, Driver] {
@@ -135,7 +138,7 @@ fn check_each_pair(leaver: EntryPoint) {
                 .status(0);
 
             segment.leave(leaver, "a");
-            assert!(web.comes_to_reach("10.7.0.2"), "{order:?}");
+            assert!(web.eventually_reaches("10.7.0.2"), "{order:?}");
             host.netpipe("detach netns:web").status(0);
             host.netpipe("gc").status(0);
             host.sh("ip link show vx7 | grep 'master br7'");
@@ -147,7 +150,7 @@ fn check_each_pair(leaver: EntryPoint) {
                 !links.contains("br7") && !links.contains("vx7"),
                 "{order:?}: {links}"
             );
-            let mut records = host.store();
+            let mut records = host.dump_store();
             records.retain(|(_, value)| value.contains("br7"));
             assert_eq!(records, [], "{order:?}");
         }
@@ -181,8 +184,8 @@ fn previews_say_what_stays_and_the_last_topology_may_change_it() {
         .status(0)
         .stdout_lacks("network del");
     let plan = host
-        .call("plan --prune -f -")
-        .input("{version: 1, name: site, tunnels: {}}");
+        .command("plan --prune -f -")
+        .stdin_text("{version: 1, name: site, tunnels: {}}");
     plan.run()
         .stdout_has("stays for the Compose service `h1/a/net`");
 

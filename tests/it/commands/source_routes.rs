@@ -18,8 +18,8 @@ fn way(blue: &Container, to: &str) -> String {
 #[test]
 fn answers_leave_by_the_interface_that_they_came_by() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
-    crate::support::scene::uplink(&blue);
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
+    crate::support::scene::add_default_uplink(&blue);
     let before = host.snapshot();
     host.netpipe(ATTACH).status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
@@ -28,7 +28,7 @@ fn answers_leave_by_the_interface_that_they_came_by() {
     assert!(way(&blue, "10.9.0.1").contains("via 10.0.0.2 dev eth1"));
     assert!(!way(&blue, "10.0.0.6").contains("via"));
     assert!(blue.sh("ip route get 203.0.113.9").contains("dev up0"));
-    assert!(red.comes_to_reach("10.0.0.5"));
+    assert!(red.eventually_reaches("10.0.0.5"));
     host.netpipe(ATTACH).status(0).stdout_has("unchanged");
     host.netpipe("attach netns:blue br0 10.0.0.7/24 -i eth1")
         .status(0);
@@ -42,7 +42,7 @@ fn answers_leave_by_the_interface_that_they_came_by() {
 #[test]
 fn a_repair_puts_the_routes_and_the_rule_back() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(ATTACH).status(0);
     let routes = || blue.sh("ip route show table 100");
     let before = routes();
@@ -63,7 +63,7 @@ fn a_repair_puts_the_routes_and_the_rule_back() {
 #[test]
 fn each_interface_has_a_table_of_its_own() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(ATTACH).status(0);
     let before = host.snapshot();
     let second = |table: u32| {
@@ -79,7 +79,7 @@ fn each_interface_has_a_table_of_its_own() {
     let way = blue.sh("ip route get 192.0.2.1 from 10.1.0.5");
     assert!(way.contains("via 10.1.0.1 dev eth2"), "{way}");
     // As an earlier netpipe recorded it, which left the route out.
-    host.rewrite(|value| value.replace("table=101", "table=100"));
+    host.rewrite_store_values(|value| value.replace("table=101", "table=100"));
     host.netpipe("check --repair")
         .status(1)
         .stdout_has("netns:blue eth2: not repaired")
@@ -89,7 +89,7 @@ fn each_interface_has_a_table_of_its_own() {
 #[test]
 fn a_table_needs_an_address_to_come_from() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 fd00::5/64 --route default,via=10.0.0.1,table=100")
         .status(2)

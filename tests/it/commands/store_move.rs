@@ -1,18 +1,18 @@
 //! `setup --kv` takes the host's records to the new store.
 
-use crate::support::{Etcd, Host, Run};
+use crate::support::{Host, RunOutput, TestEtcd};
 
 fn setup_line(host: &Host, store: &str) -> String {
     format!("setup --root {} --kv {store}", host.directory().display())
 }
 
-fn move_to(host: &Host, store: &str) -> Run {
+fn move_to(host: &Host, store: &str) -> RunOutput {
     host.netpipe(setup_line(host, store))
 }
 
 fn host_in_use() -> Host {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     for line in [
         "bridge add br0 --address 10.0.0.254/24",
         "network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254 --default-route",
@@ -29,7 +29,7 @@ fn list_records(host: &Host) -> [String; 3] {
     ["network list", "ip list", "list"].map(|line| host.netpipe(line).status(0).stderr("").out)
 }
 
-fn run_on_other_host(host: &Host, etcd: &Etcd, line: &str) -> Run {
+fn run_on_other_host(host: &Host, etcd: &TestEtcd, line: &str) -> RunOutput {
     let state = host.directory().join("other/state");
     host.netpipe(format!(
         "{line} --kv {} --host-name h2 --state-dir {}",
@@ -39,14 +39,14 @@ fn run_on_other_host(host: &Host, etcd: &Etcd, line: &str) -> Run {
     .status(0)
 }
 
-fn dump_store(etcd: &Etcd) -> String {
+fn dump_store(etcd: &TestEtcd) -> String {
     etcd.etcdctl("get /netpipe --prefix").run().status(0).out
 }
 
 #[test]
 fn records_follow_the_host_and_removed_ones_do_not_return() {
     let host = host_in_use();
-    let [one, two] = [(); 2].map(|()| Etcd::start(host.place()));
+    let [one, two] = [(); 2].map(|()| TestEtcd::start(host.namespaces()));
 
     for (store, next_change) in [
         (one.url.as_str(), "ip reserve lan 10.0.0.10"),
@@ -58,7 +58,7 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
         ("embedded", "detach netns:web"),
     ] {
         let records = list_records(&host);
-        let kernel = host.kernel();
+        let kernel = host.kernel_snapshot();
         let moved = move_to(&host, store).status(0).stdout_has("moved: ");
         assert!(
             moved.err.lines().all(|line| line.ends_with("kv-prefix")),
@@ -68,7 +68,7 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
         assert_eq!(list_records(&host), records, "{store}");
         host.netpipe("check").status(0);
         host.netpipe("gc").status(0).stderr("");
-        kernel.assert_same(&host.kernel());
+        kernel.assert_same(&host.kernel_snapshot());
         move_to(&host, store).status(0).stdout_lacks("moved: ");
         host.netpipe(next_change).status(0);
     }
@@ -83,7 +83,7 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
 #[test]
 fn a_conflict_or_a_dry_run_changes_nothing() {
     let host = host_in_use();
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     let before = host.snapshot();
     move_to(&host, &format!("{} --dry-run", etcd.url))
         .status(0)
@@ -123,13 +123,19 @@ fn a_conflict_or_a_dry_run_changes_nothing() {
 #[test]
 fn a_failed_move_is_undone_and_a_killed_one_can_be_repeated() {
     let host = host_in_use();
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     let records = list_records(&host);
     let line = setup_line(&host, &etcd.url);
 
-    host.call(line.as_str()).fault("fail:1").run().status(1);
+    host.command(line.as_str())
+        .inject_fault("fail:1")
+        .run()
+        .status(1);
     assert!(!dump_store(&etcd).contains("10.0.0."));
-    host.call(line.as_str()).fault("kill:1").run().killed();
+    host.command(line.as_str())
+        .inject_fault("kill:1")
+        .run()
+        .assert_killed();
     assert_eq!(list_records(&host), records);
 
     move_to(&host, &etcd.url).status(0);
@@ -139,13 +145,13 @@ fn a_failed_move_is_undone_and_a_killed_one_can_be_repeated() {
 #[test]
 fn a_host_leaves_a_dead_store_with_its_local_copy() {
     let host = host_in_use();
-    let mut etcd = Etcd::start(host.place());
+    let mut etcd = TestEtcd::start(host.namespaces());
     move_to(&host, &etcd.url).status(0);
     etcd.stop();
 
-    let next = Etcd::start(host.place());
-    host.call(setup_line(&host, &next.url))
-        .fault("fail:1")
+    let next = TestEtcd::start(host.namespaces());
+    host.command(setup_line(&host, &next.url))
+        .inject_fault("fail:1")
         .run()
         .status(1);
     move_to(&host, &next.url)
@@ -158,14 +164,14 @@ fn a_host_leaves_a_dead_store_with_its_local_copy() {
 #[test]
 fn a_tenant_whose_number_is_taken_keeps_its_traffic_and_services() {
     let host = Host::new();
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     let stranger = r#"{"version":1,"tenant":"emca","router":1,"subnets":["10.8.0.0/24"],"gateways":["10.8.0.1"]}"#;
     etcd.etcdctl("put /netpipe/v1/networks/blog")
-        .input(stranger)
+        .stdin_text(stranger)
         .run()
         .status(0);
-    let web = host.container("web");
-    host.container("db");
+    let web = host.add_container("web");
+    host.add_container("db");
     for line in [
         "network add shop --tenant acme --subnet 10.5.0.0/24",
         "attach netns:web net:shop",
@@ -178,13 +184,13 @@ fn a_tenant_whose_number_is_taken_keeps_its_traffic_and_services() {
     move_to(&host, &etcd.url).status(0);
     host.netpipe("ip list shop").stdout(&addresses);
     host.netpipe("check").status(0);
-    assert!(web.comes_to_reach("10.5.0.9"));
+    assert!(web.eventually_reaches("10.5.0.9"));
 }
 
 #[test]
 fn a_host_that_began_in_etcd_gets_an_embedded_store() {
     let host = Host::new();
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     move_to(&host, &etcd.url).status(0).stdout_lacks("moved: ");
     host.netpipe("network add lan --subnet 10.0.0.0/24")
         .status(0);

@@ -1,12 +1,12 @@
 //! Two state directories on one host: each has its own, and leaves the other's alone.
 
-use crate::support::{Host, Run, scene};
+use crate::support::{Host, RunOutput, scene};
 
 /// Runs netpipe with another state directory than the host's own.
 #[track_caller]
-fn other(host: &Host, line: &str) -> Run {
+fn other(host: &Host, line: &str) -> RunOutput {
     let place = host.directory().join("other");
-    host.call(line).env("NETPIPE_STATE_DIR", place).run()
+    host.command(line).env("NETPIPE_STATE_DIR", place).run()
 }
 
 fn rules(host: &Host) -> usize {
@@ -16,8 +16,8 @@ fn rules(host: &Host) -> usize {
 #[test]
 fn gc_leaves_the_links_of_another_store() {
     let host = Host::new();
-    host.container("blue");
-    scene::docker_firewall(&host);
+    host.add_container("blue");
+    scene::add_docker_firewall(&host);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     assert_eq!(rules(&host), 1);
     let before = host.snapshot();
@@ -29,7 +29,7 @@ fn gc_leaves_the_links_of_another_store() {
 #[test]
 fn a_link_in_the_same_place_is_not_taken_for_the_own_one() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let line = "attach netns:blue br0 10.0.0.5/24 -i eth1";
     host.netpipe(line).status(0);
     blue.sh("ip link del eth1");
@@ -46,9 +46,9 @@ fn a_link_in_the_same_place_is_not_taken_for_the_own_one() {
 #[test]
 fn a_bridge_that_two_stores_use_goes_with_its_last_port() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
-    scene::docker_firewall(&host);
+    host.add_container("blue");
+    host.add_container("red");
+    scene::add_docker_firewall(&host);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     other(&host, "attach netns:red br0 10.0.0.6/24").status(0);
@@ -62,7 +62,7 @@ fn a_bridge_that_two_stores_use_goes_with_its_last_port() {
 #[test]
 fn a_bridge_with_another_stores_ports_is_not_deleted() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add br0").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
@@ -75,7 +75,7 @@ fn a_bridge_with_another_stores_ports_is_not_deleted() {
 #[test]
 fn a_store_that_was_moved_or_copied_still_knows_its_links() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let (old, new) = (host.state_dir(), host.directory().join("other"));
@@ -90,11 +90,13 @@ fn a_store_that_was_moved_or_copied_still_knows_its_links() {
 #[test]
 fn marks_of_before_stores_had_ids_are_proof_for_their_records() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let id = std::fs::read_link(host.state_dir().join("id")).unwrap();
-    host.rewrite(|value| value.replace(&format!(r#""store":"{}","#, id.display()), ""));
+    host.rewrite_store_values(|value| {
+        value.replace(&format!(r#""store":"{}","#, id.display()), "")
+    });
     host.sh("ip link set br0 alias netpipe:bridge:auto && \
          port=$(ip -br link show master br0 | cut -d@ -f1) && \
          ip link set $port alias netpipe:h1/netns:blue/eth1 address 02:00:00:00:00:99");

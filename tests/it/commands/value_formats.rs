@@ -13,7 +13,7 @@ fn fields(host: &Host, names: &[&str]) -> Vec<serde_json::Value> {
 #[test]
 fn what_is_printed_is_taken_again() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let addresses = "10.0.0.5/24,fd00::5/64";
     host.netpipe(format!("attach netns:blue br0 {addresses}"))
         .status(0)
@@ -33,7 +33,7 @@ fn what_is_printed_is_taken_again() {
 fn netmasks_upper_case_and_other_systems_macs() {
     for mac in ["02-A1-00-00-00-07", "02a1.0000.0007", "02A100000007"] {
         let host = Host::new();
-        host.container("blue");
+        host.add_container("blue");
         let lines = [
             format!("attach netns:blue br0 10.0.0.6/255.255.255.0 FD00::5/64 --mac {mac}"),
             format!("pipework br0 -i eth1 netns:blue 10.0.0.6/255.255.255.0 {mac}"),
@@ -51,7 +51,7 @@ fn netmasks_upper_case_and_other_systems_macs() {
 #[test]
 fn files_take_the_same_forms() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let file = host.directory().join("lab.yaml");
     let text = "\u{feff}version: 1\r\nattachments:\r\n  netns:blue:\r\n    link: br0\r\n    \
                 address: 10.0.0.5/255.255.255.0, fd00::5/64\r\n    mac: 02-A1-00-00-00-07\r\n    \
@@ -63,7 +63,7 @@ fn files_take_the_same_forms() {
     assert_eq!(made[0], json!(["10.0.0.5/24", "fd00::5/64"]));
     host.netpipe("detach netns:blue").status(0);
     let line = "\u{feff}attach netns:blue br0 10.0.0.5/24,fd00::5/64 --mac 02a1.0000.0007\r\n";
-    super::batch::batch(&host, line).status(0);
+    super::batch::run_batch(&host, line).status(0);
     assert_eq!(fields(&host, &["addresses", "mac"]), made);
 }
 
@@ -72,7 +72,7 @@ fn the_longest_names() {
     let host = Host::new();
     // They differ at the end only, which is not in the mark.
     let names = ["a", "b"].map(|last| format!("{}{last}", "x".repeat(229)));
-    let _all = names.each_ref().map(|name| host.container(name));
+    let _all = names.each_ref().map(|name| host.add_container(name));
     let before = host.snapshot();
     for name in &names {
         let line = format!("attach netns:{name} br0 auto --subnet 10.0.0.0/24");
@@ -90,8 +90,8 @@ fn the_longest_names() {
 #[test]
 fn a_near_miss_is_answered_with_the_line_that_works() {
     let host = Host::new();
-    host.container("blue");
-    host.container("green");
+    host.add_container("blue");
+    host.add_container("green");
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("network add red --bridge br1 --subnet 10.1.0.0/24")
         .status(0);
@@ -168,7 +168,7 @@ fn a_near_miss_is_answered_with_the_line_that_works() {
 #[test]
 fn a_misspelt_target_is_not_taken_for_one_that_is_done() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
     for line in [

@@ -8,15 +8,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::checkout;
-use crate::support::{Call, Container, Host, Run};
+use crate::support::{Container, Host, RunOutput, TestCommand};
 
 const SOON: Duration = Duration::from_secs(5);
 
 /// A call in the container as its entry point would make it: no privilege, no store.
-fn wait<'a>(container: &'a Container, args: &str) -> Call<'a> {
-    let program = checkout::program();
-    Call::new(container.place(), program, format!("wait {args}"))
-        .user(65534)
+fn wait<'a>(container: &'a Container, args: &str) -> TestCommand<'a> {
+    let program = checkout::netpipe_binary();
+    TestCommand::new(container.namespaces(), program, format!("wait {args}"))
+        .with_uid(65534)
         .env("NETPIPE_STATE_DIR", "/nonexistent")
 }
 
@@ -24,7 +24,7 @@ fn wait<'a>(container: &'a Container, args: &str) -> Call<'a> {
 /// number of messages that each has lost.
 fn subscriptions(container: &Container) -> Vec<u32> {
     let table = container
-        .place()
+        .namespaces()
         .run(|| fs::read_to_string("/proc/thread-self/net/netlink").unwrap());
     let rows = table.lines().map(|line| line.split_whitespace().collect());
     // sk Eth Pid Groups Rmem Wmem Dump Locks Drops Inode
@@ -52,10 +52,10 @@ fn send(child: &Child, signal: Signal) {
 #[test]
 fn it_returns_once_the_container_is_attached() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let child = started(&blue, "");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    Run::wait(child, "wait", SOON)
+    RunOutput::wait(child, "wait", SOON)
         .status(0)
         .stdout("")
         .stderr("");
@@ -68,7 +68,7 @@ fn it_returns_once_the_container_is_attached() {
 #[test]
 fn it_waits_for_the_carrier_of_the_interface_named() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh("ip link add lan0 type veth peer name far0");
     wait(&blue, "--ifname lan0 --timeout 0")
         .run()
@@ -81,13 +81,13 @@ fn it_waits_for_the_carrier_of_the_interface_named() {
         .stderr_has("it has no carrier");
     let child = started(&blue, "--ifname lan0");
     blue.sh("ip link set far0 up");
-    Run::wait(child, "wait", SOON).status(0);
+    RunOutput::wait(child, "wait", SOON).status(0);
 }
 
 #[test]
 fn it_gives_up_when_the_time_is_over() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let begin = Instant::now();
     wait(&blue, "--timeout 1").run().status(1).stderr_has(
         "error: `np0` or `eth1` was not ready within 1 s: there is no such interface\nhint: ",
@@ -100,18 +100,18 @@ fn it_gives_up_when_the_time_is_over() {
 #[test]
 fn signals_end_it_with_their_status() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     for (signal, status) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143)] {
         let child = started(&blue, "");
         send(&child, signal);
-        Run::wait(child, "wait", SOON).status(status);
+        RunOutput::wait(child, "wait", SOON).status(status);
     }
 }
 
 #[test]
 fn lost_events_do_not_matter() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let child = started(&blue, "");
     send(&child, Signal::SIGSTOP);
     let noise = "link set lo mtu 1500\nlink set lo mtu 1600\n".repeat(500);
@@ -122,5 +122,5 @@ fn lost_events_do_not_matter() {
     let lost = subscriptions(&blue);
     assert!(lost.iter().any(|drops| *drops > 0), "{lost:?}");
     send(&child, Signal::SIGCONT);
-    Run::wait(child, "wait", SOON).status(0).stderr("");
+    RunOutput::wait(child, "wait", SOON).status(0).stderr("");
 }

@@ -50,13 +50,13 @@ pub enum HookTargets {
 #[derive(Clone)]
 pub enum ProjectStep {
     /// The whole file, so that any other step can be left out.
-    Edit(DrawnFile),
+    Edit(RandomComposeFile),
     Command(String),
     UpAndCompare,
 }
 
 #[derive(Clone, Default, PartialEq)]
-pub struct DrawnFile {
+pub struct RandomComposeFile {
     replicas: BTreeMap<&'static str, usize>,
     hooks: Vec<DrawnHook>,
 }
@@ -189,7 +189,7 @@ fn draw_peers(rng: &mut Rng) -> BTreeSet<u8> {
     [rng.u8(7..=9), rng.u8(7..=9)].into()
 }
 
-impl DrawnFile {
+impl RandomComposeFile {
     fn links(&self) -> impl Iterator<Item = &DrawnLink> {
         self.hooks.iter().filter_map(|hook| match hook {
             DrawnHook::Attach(link) => Some(link),
@@ -297,11 +297,11 @@ impl DrawnFile {
     }
 }
 
-pub fn draw_steps(seed: u64, comparisons: usize) -> Vec<ProjectStep> {
+pub fn generate_random_steps(seed: u64, comparisons: usize) -> Vec<ProjectStep> {
     let rng = &mut Rng::with_seed(seed);
-    let mut file = DrawnFile::default();
+    let mut file = RandomComposeFile::default();
     for _ in 0..4 {
-        file.edit(rng, DrawnFile::add_hook);
+        file.edit(rng, RandomComposeFile::add_hook);
     }
     let mut steps = vec![
         ProjectStep::Edit(file.clone()),
@@ -312,7 +312,7 @@ pub fn draw_steps(seed: u64, comparisons: usize) -> Vec<ProjectStep> {
         for _ in 0..rng.u8(2..=4) {
             if rng.bool() {
                 for _ in 0..3 {
-                    file.edit(rng, DrawnFile::change_anything);
+                    file.edit(rng, RandomComposeFile::change_anything);
                 }
                 steps.push(ProjectStep::Edit(file.clone()));
             } else {

@@ -9,9 +9,9 @@ use std::env;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::checkout::{self, provided, root};
-use crate::docker::compose::project::{COMPOSE_2, COMPOSE_5};
-use crate::support::{Call, Host, Run, needs};
+use crate::checkout::{self, repo_root, require_env_var};
+use crate::docker::compose::project::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR};
+use crate::support::{Host, RunOutput, TestCommand, needs};
 
 const ETCD: &str = "NETPIPE_TEST_ETCD35";
 const RELEASE_0_5: &str = "NETPIPE_TEST_RELEASE_0_5";
@@ -19,7 +19,7 @@ const RELEASE_0_5: &str = "NETPIPE_TEST_RELEASE_0_5";
 const LONGEST_SCENE: Duration = Duration::from_secs(900);
 
 /// The programs that a scene runs.
-pub struct ScenePrograms {
+pub struct ScenarioPrograms {
     pub netpipe: String,
     /// The variable with the path of Compose.
     pub compose: &'static str,
@@ -27,13 +27,13 @@ pub struct ScenePrograms {
     pub downloads: &'static [&'static str],
 }
 
-impl ScenePrograms {
-    fn run_scene(&self, scene: &str, arguments: &[String]) -> Run {
+impl ScenarioPrograms {
+    fn run_scene(&self, scene: &str, arguments: &[String]) -> RunOutput {
         self.run_script(&format!("tests/hooks/{scene}.sh"), arguments)
     }
 
     /// The PID namespace ends all processes that the scene has started.
-    pub fn run_script(&self, script: &str, arguments: &[String]) -> Run {
+    pub fn run_script(&self, script: &str, arguments: &[String]) -> RunOutput {
         let mut words = vec!["--pid", "--fork", "--kill-child", "--mount-proc", script];
         words.extend(arguments.iter().map(String::as_str));
         let directory = Path::new(&self.netpipe).parent().unwrap().display();
@@ -41,18 +41,22 @@ impl ScenePrograms {
         let optional = optional.map(|name| Some((name, env::var_os(name)?)));
 
         let host = Host::new();
-        let call = Call::new(host.place(), "unshare", words.as_slice())
-            .directory(root())
+        let call = TestCommand::new(host.namespaces(), "unshare", words.as_slice())
+            .current_dir(repo_root())
             .env(
                 "PATH",
                 format!("{directory}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
             )
             .env("HOME", host.directory())
             .env("DISPOSABLE_HOST", "yes")
-            .env("NETPIPE_TEST_COMPOSE", provided(self.compose))
+            .env("NETPIPE_TEST_COMPOSE", require_env_var(self.compose))
             .envs(optional.into_iter().flatten())
-            .envs(self.downloads.iter().map(|&name| (name, provided(name))));
-        Run::wait(call.spawn_piped(), script, LONGEST_SCENE)
+            .envs(
+                self.downloads
+                    .iter()
+                    .map(|&name| (name, require_env_var(name))),
+            );
+        RunOutput::wait(call.spawn_piped(), script, LONGEST_SCENE)
     }
 }
 
@@ -64,8 +68,8 @@ macro_rules! scene_tests {
                 use super::super::*;
 
                 fn run_with(compose: &'static str) {
-                    let programs = ScenePrograms {
-                        netpipe: checkout::program().into(),
+                    let programs = ScenarioPrograms {
+                        netpipe: checkout::netpipe_binary().into(),
                         compose,
                         downloads: &[$($download)?],
                     };
@@ -76,12 +80,12 @@ macro_rules! scene_tests {
 
                 #[test]
                 fn compose_2() {
-                    run_with(COMPOSE_2);
+                    run_with(COMPOSE_2_ENV_VAR);
                 }
 
                 #[test]
                 fn compose_5() {
-                    run_with(COMPOSE_5);
+                    run_with(COMPOSE_5_ENV_VAR);
                 }
             })+
         }

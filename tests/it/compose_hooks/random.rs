@@ -7,11 +7,11 @@
 use std::env;
 use std::time::{Duration, Instant};
 
-use super::choose::{HookTargets, ProjectStep, draw_steps};
-use super::{COMPOSE_2, COMPOSE_5, RELEASE_0_5, ScenePrograms};
-use crate::checkout::{self, provided};
-use crate::model::shrink;
-use crate::support::{Run, needs, setting};
+use super::choose::{HookTargets, ProjectStep, generate_random_steps};
+use super::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR, RELEASE_0_5, ScenarioPrograms};
+use crate::checkout::{self, require_env_var};
+use crate::model::shrink_failing_steps;
+use crate::support::{RunOutput, env_number, needs};
 
 /// It removes a tunnel, options and a service, among a `stop` and a `restart`.
 const SHORT_SEED: u64 = 10;
@@ -24,7 +24,7 @@ const SHRINKING: u64 = 300;
 #[test]
 fn a_short_run_leaves_the_host_like_a_fresh_one() {
     check_seeds(
-        COMPOSE_5,
+        COMPOSE_5_ENV_VAR,
         HookTargets::Services,
         SHORT_SEED,
         SHORT_COMPARISONS,
@@ -33,24 +33,39 @@ fn a_short_run_leaves_the_host_like_a_fresh_one() {
 
 #[test]
 fn a_long_run_with_compose_2() {
-    check_seeds(COMPOSE_2, HookTargets::Services, 2, LONG_COMPARISONS);
+    check_seeds(
+        COMPOSE_2_ENV_VAR,
+        HookTargets::Services,
+        2,
+        LONG_COMPARISONS,
+    );
 }
 
 #[test]
 fn a_long_run_with_compose_5() {
-    check_seeds(COMPOSE_5, HookTargets::Services, 3, LONG_COMPARISONS);
+    check_seeds(
+        COMPOSE_5_ENV_VAR,
+        HookTargets::Services,
+        3,
+        LONG_COMPARISONS,
+    );
 }
 
 #[test]
 fn a_long_run_with_container_names() {
-    check_seeds(COMPOSE_2, HookTargets::Containers, 4, LONG_COMPARISONS);
+    check_seeds(
+        COMPOSE_2_ENV_VAR,
+        HookTargets::Containers,
+        4,
+        LONG_COMPARISONS,
+    );
 }
 
 #[test]
 fn release_0_5_breaks_both_rules() {
-    let programs = ScenePrograms {
-        netpipe: provided(RELEASE_0_5),
-        compose: COMPOSE_5,
+    let programs = ScenarioPrograms {
+        netpipe: require_env_var(RELEASE_0_5),
+        compose: COMPOSE_5_ENV_VAR,
         downloads: &[],
     };
     if !needs_kernel_features() {
@@ -58,7 +73,7 @@ fn release_0_5_breaks_both_rules() {
     }
 
     // With the short run's seed, that release's `up` fails before anything is compared.
-    let steps = draw_steps(7, SHORT_COMPARISONS);
+    let steps = generate_random_steps(7, SHORT_COMPARISONS);
     for (targets, rule) in [
         (
             HookTargets::Services,
@@ -79,17 +94,18 @@ fn check_seeds(compose: &'static str, targets: HookTargets, default_seed: u64, c
     if !needs_kernel_features() {
         return;
     }
-    let netpipe = env::var("NETPIPE_TEST_PROGRAM").unwrap_or_else(|_| checkout::program().into());
-    let programs = ScenePrograms {
+    let netpipe =
+        env::var("NETPIPE_TEST_PROGRAM").unwrap_or_else(|_| checkout::netpipe_binary().into());
+    let programs = ScenarioPrograms {
         netpipe,
         compose,
         downloads: &[],
     };
     let play = |steps: &[ProjectStep]| programs.run_scene("random", &write_script(steps, targets));
 
-    let first = setting("NETPIPE_TEST_SEED").unwrap_or(default_seed);
-    for seed in first..first + setting("NETPIPE_TEST_ROUNDS").unwrap_or(1) {
-        let steps = draw_steps(seed, comparisons);
+    let first = env_number("NETPIPE_TEST_SEED").unwrap_or(default_seed);
+    for seed in first..first + env_number("NETPIPE_TEST_ROUNDS").unwrap_or(1) {
+        let steps = generate_random_steps(seed, comparisons);
         eprintln!(
             "NETPIPE_TEST_SEED={seed}\n{}",
             write_script(&steps, targets).join("\n")
@@ -105,17 +121,17 @@ fn check_seeds(compose: &'static str, targets: HookTargets, default_seed: u64, c
 /// Returns the shortest run that breaks the same rule.
 fn shrink_failure(
     mut steps: Vec<ProjectStep>,
-    mut failed: Run,
-    play: impl Fn(&[ProjectStep]) -> Run,
-) -> Run {
+    mut failed: RunOutput,
+    play: impl Fn(&[ProjectStep]) -> RunOutput,
+) -> RunOutput {
     let Some(rule) = find_broken_rule(&failed).map(str::to_owned) else {
         return failed;
     };
     steps.truncate(failed.out.matches("step: ").count());
 
-    let seconds = setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
+    let seconds = env_number("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
     let end = Instant::now() + Duration::from_secs(seconds);
-    shrink(steps, |fewer| {
+    shrink_failing_steps(steps, |fewer| {
         let again = (Instant::now() < end).then(|| play(fewer));
         let same = again.filter(|run| find_broken_rule(run) == Some(&rule));
         same.map(|run| failed = run).is_some()
@@ -123,7 +139,7 @@ fn shrink_failure(
     failed
 }
 
-fn find_broken_rule(run: &Run) -> Option<&str> {
+fn find_broken_rule(run: &RunOutput) -> Option<&str> {
     run.out
         .lines()
         .find_map(|line| line.strip_prefix("broken rule: "))

@@ -11,7 +11,7 @@ use crate::support::Host;
 use crate::support::poll::until;
 
 /// The target of the attachment that [`Agent::settle`] needs.
-pub const MARK: &str = "netns:mark";
+pub const SENTINEL_TARGET: &str = "netns:mark";
 
 /// It is killed with the value. If the test fails, its lines are printed.
 pub struct Agent<'a> {
@@ -30,7 +30,7 @@ impl<'a> Agent<'a> {
     /// The same with these variables.
     #[track_caller]
     pub fn start_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
-        let call = host.call("agent --json").envs(variables.iter().copied());
+        let call = host.command("agent --json").envs(variables.iter().copied());
         let mut process = call.spawn_piped();
         let lines = Arc::default();
         collect(process.stdout.take().unwrap(), Arc::clone(&lines));
@@ -41,41 +41,41 @@ impl<'a> Agent<'a> {
             lines,
         };
         until("the agent does not answer", || {
-            host.netpipe("agent status").succeeded()
+            host.netpipe("agent status").into_result()
         });
         agent
     }
 
-    /// One that is past its first pass: only events make it work from now on. It attaches [`MARK`].
+    /// One that is past its first pass: only events make it work from now on. It attaches [`SENTINEL_TARGET`].
     #[track_caller]
-    pub fn settled(host: &'a Host) -> Self {
-        Self::settled_with(host, &[])
+    pub fn start_settled(host: &'a Host) -> Self {
+        Self::start_settled_with(host, &[])
     }
 
     /// The same with these variables.
     #[track_caller]
-    pub fn settled_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
-        host.container("mark");
-        let attach = host.call(format!("attach {MARK} br-mark 10.99.0.5/24"));
+    pub fn start_settled_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
+        host.add_container("mark");
+        let attach = host.command(format!("attach {SENTINEL_TARGET} br-mark 10.99.0.5/24"));
         attach.envs(variables.iter().copied()).run().status(0);
         let agent = Self::start_with(host, variables);
         agent.settle();
         agent
     }
 
-    /// Waits until the agent has dealt with all that happened so far: it restores [`MARK`] twice, and
+    /// Waits until the agent has dealt with all that happened so far: it restores [`SENTINEL_TARGET`] twice, and
     /// the second time begins after the first has ended. Five calls would be a fight.
     #[track_caller]
     pub fn settle(&self) {
-        self.restores_mark();
-        self.restores_mark();
+        self.break_sentinel_and_wait();
+        self.break_sentinel_and_wait();
     }
 
     #[track_caller]
-    pub fn restores_mark(&self) {
-        let before = self.told("repaired", MARK).len();
+    pub fn break_sentinel_and_wait(&self) {
+        let before = self.events_about("repaired", SENTINEL_TARGET).len();
         self.host.sh("ip -n mark link del eth1");
-        self.awaits_more(before, "repaired", MARK);
+        self.wait_for_more_events(before, "repaired", SENTINEL_TARGET);
     }
 
     pub fn pid(&self) -> u64 {
@@ -83,7 +83,7 @@ impl<'a> Agent<'a> {
     }
 
     /// How many of its lines have this text.
-    pub fn logged(&self, text: &str) -> usize {
+    pub fn count_log_lines(&self, text: &str) -> usize {
         let lines = self.lines.lock().unwrap();
         lines.iter().filter(|line| line.contains(text)).count()
     }
@@ -96,29 +96,29 @@ impl<'a> Agent<'a> {
     }
 
     /// Its events of one kind about a thing: a target, or what the detail names.
-    pub fn told(&self, event: &str, thing: &str) -> Vec<Value> {
+    pub fn events_about(&self, event: &str, thing: &str) -> Vec<Value> {
         let mut all = self.events();
         all.retain(|one| one["event"] == event && is_about(one, thing));
         all
     }
 
     #[track_caller]
-    pub fn awaits(&self, event: &str, thing: &str) {
-        self.awaits_more(0, event, thing);
+    pub fn wait_for_event(&self, event: &str, thing: &str) {
+        self.wait_for_more_events(0, event, thing);
     }
 
     /// Waits until there are more than so many such events.
     #[track_caller]
-    pub fn awaits_more(&self, than: usize, event: &str, thing: &str) {
+    pub fn wait_for_more_events(&self, than: usize, event: &str, thing: &str) {
         until(&format!("no event `{event}` of {thing}"), || {
-            let count = self.told(event, thing).len();
+            let count = self.events_about(event, thing).len();
             (count > than).then_some(()).ok_or(count)
         });
     }
 
     /// A list of `agent status`.
     #[track_caller]
-    pub fn listed(&self, field: &str) -> Vec<Value> {
+    pub fn status_list(&self, field: &str) -> Vec<Value> {
         let status = self.host.netpipe("agent status --json").status(0).json();
         let list = status[field].as_array();
         list.unwrap_or_else(|| panic!("no `{field}` in {status}"))
@@ -127,9 +127,9 @@ impl<'a> Agent<'a> {
 
     /// Waits until a thing is among the problems.
     #[track_caller]
-    pub fn awaits_problem(&self, thing: &str) -> Value {
+    pub fn wait_for_problem(&self, thing: &str) -> Value {
         until(&format!("{thing} is no problem"), || {
-            let all = self.listed("problems");
+            let all = self.status_list("problems");
             let is_it = |one: &&Value| one["name"].as_str().unwrap().contains(thing);
             let found = all.iter().find(is_it).cloned();
             found.ok_or(all)
@@ -137,9 +137,9 @@ impl<'a> Agent<'a> {
     }
 
     #[track_caller]
-    pub fn awaits_no_problem(&self) {
+    pub fn wait_for_no_problems(&self) {
         until("problems are left", || {
-            let all = self.listed("problems");
+            let all = self.status_list("problems");
             all.is_empty().then_some(()).ok_or(all)
         });
     }

@@ -2,10 +2,10 @@
 
 use super::agent::Agent;
 use super::wired;
-use crate::support::{Host, Run, needs};
+use crate::support::{Host, RunOutput, needs};
 
-fn run(host: &Host, verb: &str, file: &str) -> Run {
-    host.call(format!("{verb} -f -")).input(file).run()
+fn run(host: &Host, verb: &str, file: &str) -> RunOutput {
+    host.command(format!("{verb} -f -")).stdin_text(file).run()
 }
 
 /// Does each damage, and claims that `plan` says so, with all that `check` says, and that `apply`
@@ -13,7 +13,7 @@ fn run(host: &Host, verb: &str, file: &str) -> Run {
 #[track_caller]
 fn repairs(host: &Host, file: &str, damages: &[(&str, &str)]) {
     run(host, "apply", file).status(0);
-    let whole = host.kernel();
+    let whole = host.kernel_snapshot();
     for (damage, words) in damages {
         host.sh(damage);
         let checked = host.netpipe("check").status(1).out;
@@ -23,7 +23,7 @@ fn repairs(host: &Host, file: &str, damages: &[(&str, &str)]) {
             assert!(plan.contains(line), "{damage}: `{line}` is not in\n{plan}");
         }
         run(host, "apply", file).status(0);
-        whole.assert_same(&host.kernel());
+        whole.assert_same(&host.kernel_snapshot());
         host.netpipe("check").status(0);
         run(host, "plan --exit-code", file).status(0);
     }
@@ -32,7 +32,7 @@ fn repairs(host: &Host, file: &str, damages: &[(&str, &str)]) {
 #[test]
 fn a_bridge_and_an_attachment_are_repaired() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh("ip link add nic0 mtu 1400 type veth peer name nic1");
     let file = "version: 1\nbridges:\n  br0: {address: 10.0.0.1/24, mtu: 1400, ports: [nic0]}\n  \
                 br1: {stp: true}\nattachments: {netns:web: {link: br0, address: 10.0.0.5/24}}\n";
@@ -103,14 +103,14 @@ fn prune_moves_a_bridges_address_within_its_subnet() {
         "echo 0 > {promotes} && echo 0 > /proc/sys/net/ipv4/conf/all/promote_secondaries && \
          ip route add 10.9.0.0/24 via 10.0.0.99"
     ));
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     for n in 2..8 {
         run(&host, "apply --prune", &file(n)).status(0);
         let held = host.sh("ip -o -4 address show br0 | awk '{print $4}'");
         assert_eq!(held.trim(), format!("10.0.0.{n}/24"));
     }
     agent.settle();
-    assert!(agent.told("repaired", "br0").is_empty());
+    assert!(agent.events_about("repaired", "br0").is_empty());
     host.sh(&format!(
         "ip route | grep ^10.9.0.0/24 && grep 0 {promotes}"
     ));
@@ -123,7 +123,7 @@ fn a_firewall_rule_is_put_back() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
     host.sh("iptables -w 10 -P FORWARD DROP");
     let file = "version: 1\nattachments: {netns:web: {link: br0, address: 10.0.0.5/24}}\n";

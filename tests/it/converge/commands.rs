@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::agent::{Agent, MARK};
+use super::agent::{Agent, SENTINEL_TARGET};
 use super::wired;
 use crate::support::{Host, needs};
 
@@ -12,31 +12,31 @@ const ROUNDS: usize = 8;
 /// Claims that the agent does nothing, and that nothing is left.
 #[track_caller]
 fn leaves_nothing(host: &Host, lines: &[&str]) {
-    let agent = Agent::settled(host);
-    let keys = || Vec::from_iter(host.store().into_iter().map(|(key, _)| key));
-    let before = (host.kernel(), keys());
+    let agent = Agent::start_settled(host);
+    let keys = || Vec::from_iter(host.dump_store().into_iter().map(|(key, _)| key));
+    let before = (host.kernel_snapshot(), keys());
     for round in 0..ROUNDS {
         for line in lines {
             let line = line.replace('N', &round.to_string());
-            let call = host.call(line).directory(host.directory());
+            let call = host.command(line).current_dir(host.directory());
             call.run().status(0);
         }
     }
     agent.settle();
     let mut events = agent.events();
-    events.retain(|event| event["event"].is_string() && event["target"] != MARK);
+    events.retain(|event| event["event"].is_string() && event["target"] != SENTINEL_TARGET);
     events.retain(|event| event["event"] != "attached" && event["event"] != "detached");
     assert!(events.is_empty(), "{events:#?}");
-    before.0.assert_same(&host.kernel());
+    before.0.assert_same(&host.kernel_snapshot());
     assert_eq!(keys(), before.1);
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
 }
 
 #[test]
 fn attach_and_detach() {
     let host = Host::new();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     leaves_nothing(
         &host,
         &[
@@ -87,8 +87,8 @@ fn apply_and_prune() {
         return;
     }
     let host = wired();
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     let head = "version: 1\nname: shop\n";
     let write = |name: &str, text: &str| fs::write(host.directory().join(name), text).unwrap();
     write("none.yaml", head);

@@ -13,19 +13,19 @@ use super::slow::STORE_TIMEOUT;
 use super::{host_end, until_sh};
 use crate::docker::compose::project::Project;
 use crate::docker::engine::Engine;
-use crate::docker::hook::Ready;
+use crate::docker::hook::HookFixture;
 use crate::docker::proxy;
-use crate::support::poll::{REPAIR, until};
-use crate::support::{Call, Etcd, Host};
+use crate::support::poll::{REPAIR_TIMEOUT, until};
+use crate::support::{Host, TestCommand, TestEtcd};
 
 #[test]
 fn a_container_is_looked_after_also_in_its_next_namespace() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
-    let attach = host.call(format!("attach {} br0 10.0.0.5/24@10.0.0.1", web.name));
+    let attach = host.command(format!("attach {} br0 10.0.0.5/24@10.0.0.1", web.name));
     attach.envs(of_engine).run().status(0);
-    let agent = Agent::settled_with(&host, &of_engine);
+    let agent = Agent::start_settled_with(&host, &of_engine);
     let is_whole = || {
         until("no default route", || {
             let routes = web.sh("ip route");
@@ -35,7 +35,7 @@ fn a_container_is_looked_after_also_in_its_next_namespace() {
     };
     web.sh("ip -4 address flush dev eth1");
     is_whole();
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     is_whole();
     agent.settle();
     web.sh("ip route del default");
@@ -47,15 +47,15 @@ fn a_container_that_restarts_again_and_again_is_in_no_fight() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
-    let attach = host.call(format!("attach {} br0 10.0.0.5/24", web.name));
+    let attach = host.command(format!("attach {} br0 10.0.0.5/24", web.name));
     attach.envs(of_engine).run().status(0);
     let agent = Agent::start_with(&host, &of_engine);
-    agent.awaits("connected", "");
+    agent.wait_for_event("connected", "");
     for before in 0..12 {
-        web.client("restart -t 2");
-        agent.awaits_more(before, "repaired", &web.name);
+        web.run_cli("restart -t 2");
+        agent.wait_for_more_events(before, "repaired", &web.name);
     }
-    assert!(agent.told("contested", &web.name).is_empty());
+    assert!(agent.events_about("contested", &web.name).is_empty());
 }
 
 #[test]
@@ -74,50 +74,50 @@ fn others_are_repaired_while_an_engine_hangs() {
     });
     let url = format!("unix://{}", socket.display());
     let of_engine = [("NETPIPE_ENGINE", url.as_str())];
-    let attach = host.call(format!("attach {} br0 10.0.0.5/24", web.name));
+    let attach = host.command(format!("attach {} br0 10.0.0.5/24", web.name));
     attach.envs(of_engine).run().status(0);
     let end = host_end(&host, &web.name);
-    let agent = Agent::settled_with(&host, &of_engine);
-    agent.awaits("connected", "");
+    let agent = Agent::start_settled_with(&host, &of_engine);
+    agent.wait_for_event("connected", "");
 
     let closed = gate.write().unwrap();
     host.sh(&format!("ip link del {end}"));
-    let mut question = held.recv_timeout(REPAIR).unwrap();
-    agent.restores_mark();
+    let mut question = held.recv_timeout(REPAIR_TIMEOUT).unwrap();
+    agent.break_sentinel_and_wait();
     // This fails once the other end has closed the connection.
     let is_waited_for = question.write(&[]).is_ok();
     assert!(is_waited_for, "the agent gave up on the engine first");
     drop(closed);
-    agent.awaits("repaired", &web.name);
+    agent.wait_for_event("repaired", &web.name);
 }
 
 #[test]
 fn restarted_containers_do_not_queue_behind_a_silent_store() {
     let (engine, host) = (Engine::docker(), Host::new());
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     let variables = [
         ("NETPIPE_ENGINE", engine.url.as_str()),
         ("NETPIPE_KV", etcd.url.as_str()),
     ];
     let all = [1, 2, 3].map(|nth| {
         let one = engine.run("--network none");
-        let attach = host.call(format!("attach {} br0 10.0.0.{nth}/24", one.name));
+        let attach = host.command(format!("attach {} br0 10.0.0.{nth}/24", one.name));
         attach.envs(variables).run().status(0);
         one
     });
-    let agent = Agent::settled_with(&host, &variables);
-    agent.awaits("connected", "");
+    let agent = Agent::start_settled_with(&host, &variables);
+    agent.wait_for_event("connected", "");
     agent.settle();
-    etcd.signal(Signal::SIGSTOP);
+    etcd.send_signal(Signal::SIGSTOP);
     let names = all.each_ref().map(|one| one.name.as_str());
     let count = || {
-        let repaired = |name: &&&str| !agent.told("repaired", name).is_empty();
+        let repaired = |name: &&&str| !agent.events_about("repaired", name).is_empty();
         names.iter().filter(repaired).count()
     };
     let times = thread::scope(|scope| {
         scope.spawn(|| {
             let line = format!("restart -t 2 {}", names.join(" "));
-            engine.client(&line).status(0);
+            engine.run_cli(&line).status(0);
         });
         [1, 2, 3].map(|wanted| {
             until("links are missing", || {
@@ -133,7 +133,7 @@ fn restarted_containers_do_not_queue_behind_a_silent_store() {
 
 #[test]
 fn a_projects_bridge_and_network_go_when_the_agent_frees_their_last_address() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let (class, bridge) = (&ready.class, format!("{}s", ready.class));
     let text = format!(
         "services:
@@ -149,51 +149,51 @@ fn a_projects_bridge_and_network_go_when_the_agent_frees_their_last_address() {
     );
     let agent = Agent::start_with(&ready.host, &[("NETPIPE_ENGINE", &ready.engine.url)]);
     let project = Project::new(&ready.engine, &ready.host, &text);
-    project.does("up -d");
+    project.compose_ok("up -d");
     ready.netpipe("list").stdout_has("10.6.0.");
-    project.does("down -t 0");
-    agent.awaits("released", &format!("{}-web-1", project.name));
+    project.compose_ok("down -t 0");
+    agent.wait_for_event("released", &format!("{}-web-1", project.name));
     until_sh(&ready.host, &format!("! ip link show {bridge}"));
     until("records are left", || {
-        let mut keys = ready.host.store();
+        let mut keys = ready.host.dump_store();
         keys.retain(|(key, _)| !key.ends_with("/networks/lan"));
         keys.is_empty().then_some(()).ok_or(keys)
     });
-    project.has_no(&bridge);
+    project.assert_no_link(&bridge);
 }
 
 #[test]
 fn a_stopped_far_end_is_no_problem() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
-    host.container("near");
+    host.add_container("near");
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
-    let call = |line: &str| host.call(line).envs(of_engine).run();
+    let call = |line: &str| host.command(line).envs(of_engine).run();
     call(&format!("attach netns:near veth:{} 10.0.0.5/24", web.name)).status(0);
-    let agent = Agent::settled_with(&host, &of_engine);
-    web.client("stop -t 2");
+    let agent = Agent::start_settled_with(&host, &of_engine);
+    web.run_cli("stop -t 2");
     call("check").status(1).stderr_has("docker start");
     agent.settle();
-    assert!(agent.told("failed", "netns:near").is_empty());
-    web.client("start");
-    agent.awaits("repaired", "netns:near");
+    assert!(agent.events_about("failed", "netns:near").is_empty());
+    web.run_cli("start");
+    agent.wait_for_event("repaired", "netns:near");
 }
 
 #[test]
 fn a_pair_stays_while_its_far_namespace_lives_on_without_a_name() {
     let (engine, host) = (Engine::docker(), Host::new());
-    let (web, far) = (engine.run("--network none"), host.container("far"));
+    let (web, far) = (engine.run("--network none"), host.add_container("far"));
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
     let line = format!(
         "attach {} veth:netns:far 10.0.0.1/30 --peer-address 10.0.0.2/30",
         web.name
     );
-    host.call(line).envs(of_engine).run().status(0);
-    let mut process = Call::new(far.place(), "sleep", "600").spawn();
-    host.remove(far);
+    host.command(line).envs(of_engine).run().status(0);
+    let mut process = TestCommand::new(far.namespaces(), "sleep", "600").spawn();
+    host.remove_container(far);
     let agent = Agent::start_with(&host, &of_engine);
-    agent.awaits("failed", &web.name);
-    assert!(web.reaches("10.0.0.2"));
+    agent.wait_for_event("failed", &web.name);
+    assert!(web.can_ping("10.0.0.2"));
     process.kill().unwrap();
     process.wait().unwrap();
 }
@@ -205,7 +205,7 @@ fn a_stopped_container_has_no_port_in_open_vswitch() {
     host.vsctl("add-br sw0 -- set bridge sw0 datapath_type=netdev");
     let web = engine.run("--network none");
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
-    let netpipe = |line: &str| host.call(line).envs(of_engine).run();
+    let netpipe = |line: &str| host.command(line).envs(of_engine).run();
     let ports = || host.vsctl("list-ports sw0").lines().count();
     netpipe(&format!(
         "attach {} ovs:sw0 10.0.0.5/24 --vlan 10",
@@ -214,16 +214,16 @@ fn a_stopped_container_has_no_port_in_open_vswitch() {
     .status(0);
     netpipe("gc").status(0);
     assert_eq!(ports(), 1);
-    web.client("stop -t 0");
+    web.run_cli("stop -t 0");
     until("gc leaves the port", || {
         netpipe("gc").status(0);
         ports() == 0
     });
     let _agent = Agent::start_with(&host, &of_engine);
-    web.client("start");
-    until("the link is not back", || netpipe("check").succeeded());
+    web.run_cli("start");
+    until("the link is not back", || netpipe("check").into_result());
     assert!(web.sh("ip address").contains("10.0.0.5/24"));
     assert_eq!(ports(), 1);
-    web.client("stop -t 0");
+    web.run_cli("stop -t 0");
     until("the agent leaves the port", || ports() == 0);
 }

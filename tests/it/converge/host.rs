@@ -16,11 +16,11 @@ const RELOAD: &str = "iptables-save | grep -v netpipe | iptables-restore -w 10";
 #[test]
 fn a_bridge_comes_back() {
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     host.netpipe("bridge add br0 --address 10.0.0.1/24 --address fd00::1/64")
         .status(0);
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     undoes(
         &host,
         &[
@@ -30,16 +30,16 @@ fn a_bridge_comes_back() {
             "ip address del fd00::1/64 dev br0",
         ],
     );
-    agent.awaits("repaired", "br0");
-    assert!(web.comes_to_reach("10.0.0.1"));
+    agent.wait_for_event("repaired", "br0");
+    assert!(web.eventually_reaches("10.0.0.1"));
 }
 
 #[test]
 fn the_hosts_end_of_a_link_comes_back() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     let end = host_end(&host, "netns:web");
     let damages = ["down", "nomaster", "master br-mark", "mtu 1400"];
     let damages = damages.map(|how| format!("ip link set {end} {how}"));
@@ -61,7 +61,7 @@ fn trunks_and_a_mesh_come_back() {
             "tunnel add gretap wan --remote 192.168.7.9,192.168.7.30 --bridge br7 --trunk 10",
         ],
     );
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     for damage in [
         "bridge vlan del dev eth7 vid 10",
         "ip link set eth7 nomaster",
@@ -84,7 +84,7 @@ fn a_tunnel_comes_back() {
     }
     let host = wired();
     make(&host, &[TUNNEL, "tunnel peer add vx0 192.168.7.30"]);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     let peer = "bridge fdb show dev vx0 | grep 'dst 192.168.7.30'";
     undoes(
         &host,
@@ -95,7 +95,7 @@ fn a_tunnel_comes_back() {
             "ip link set vx0 mtu 1300",
         ],
     );
-    agent.awaits("repaired", "vx0");
+    agent.wait_for_event("repaired", "vx0");
     host.sh(peer);
     host.sh("bridge fdb del 00:00:00:00:00:00 dev vx0 dst 192.168.7.30");
     until_sh(&host, peer);
@@ -113,7 +113,7 @@ fn a_tunnel_without_a_local_address_follows_the_host() {
         return;
     }
     let host = wired();
-    let (web, far) = (host.container("web"), host.known("far"));
+    let (web, far) = (host.add_container("web"), host.get_container("far"));
     let answer_to = |address: &str| {
         far.sh(&format!(
             "ip link del vx; ip link add vx address 02:00:00:00:00:09 type vxlan id 7 \
@@ -123,8 +123,8 @@ fn a_tunnel_without_a_local_address_follows_the_host() {
     };
     make(&host, &[TUNNEL, "attach netns:web br0 10.0.0.5/24"]);
     answer_to("192.168.7.2");
-    assert!(web.comes_to_reach("10.0.0.9"));
-    let _agent = Agent::settled(&host);
+    assert!(web.eventually_reaches("10.0.0.9"));
+    let _agent = Agent::start_settled(&host);
     host.sh(RENUMBER);
     answer_to("192.168.7.3");
     until_sh(&host, "ip netns exec web ping -n -q -c 1 -W 1 10.0.0.9");
@@ -139,13 +139,13 @@ fn a_tunnel_that_has_lost_the_local_address_it_was_given_is_reported() {
     let host = wired();
     host.netpipe(format!("{TUNNEL} --local 192.168.7.2"))
         .status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     host.sh(RENUMBER);
     host.netpipe("check").status(1).stdout_has("192.168.7.2");
-    agent.awaits_problem("vx0");
+    agent.wait_for_problem("vx0");
     host.sh("ip -d link show vx0 | grep 'local 192.168.7.2 '");
     host.sh("ip address add 192.168.7.2/24 dev eth0");
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
     host.netpipe("check").status(0);
 }
 
@@ -155,17 +155,17 @@ fn a_macvlan_returns_with_its_nic() {
         return;
     }
     let host = wired();
-    let web = host.container("web");
+    let web = host.add_container("web");
     host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim")
         .status(0);
-    let agent = Agent::settled(&host);
-    let whole = host.kernel();
+    let agent = Agent::start_settled(&host);
+    let whole = host.kernel_snapshot();
     host.sh("ip link del eth0");
     agent.settle();
     plug(&host);
-    until_same("the card's return", &whole, || host.kernel());
-    assert!(web.comes_to_reach("192.168.7.9"));
-    assert!(web.comes_to_reach("192.168.7.2"));
+    until_same("the card's return", &whole, || host.kernel_snapshot());
+    assert!(web.eventually_reaches("192.168.7.9"));
+    assert!(web.eventually_reaches("192.168.7.2"));
 }
 
 #[test]
@@ -174,9 +174,9 @@ fn a_direct_route_waits_for_the_hosts_address() {
     host.netpipe(ROUTE).status(0);
     // A boot, at which the DHCP server has not answered yet.
     host.sh("ip -4 address flush dev eth0");
-    scene::reboot(&host);
+    scene::simulate_reboot(&host);
     host.netpipe("check --host --repair");
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     host.sh("ip address add 192.168.7.2/24 dev eth0");
     until_sh(&host, "ip route | grep '^10.2.0.0/24 via 192.168.7.9'");
 }
@@ -188,7 +188,7 @@ fn ports_and_direct_routes_outlive_a_restart_of_the_network_manager() {
     let host = wired();
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     make(&host, &["bridge add br0 --port nic0", ROUTE]);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     undoes(
         &host,
         &[
@@ -199,8 +199,8 @@ fn ports_and_direct_routes_outlive_a_restart_of_the_network_manager() {
             "echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding",
         ],
     );
-    agent.awaits("repaired", "nic0");
-    agent.awaits("repaired", "10.2.0.0/24");
+    agent.wait_for_event("repaired", "nic0");
+    agent.wait_for_event("repaired", "10.2.0.0/24");
 }
 
 #[test]
@@ -208,14 +208,14 @@ fn a_port_with_the_hosts_address_comes_back() {
     let host = wired();
     let port = "bridge port add br0 eth0 --take-address";
     make(&host, &["bridge add br0", port]);
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     undoes(&host, &["ip link set eth0 nomaster", "ip link del br0"]);
-    assert!(host.known("far").comes_to_reach("192.168.7.2"));
+    assert!(host.get_container("far").eventually_reaches("192.168.7.2"));
 }
 
 fn two_on_a_bridge(host: &Host) {
     for (name, address) in [("web", "10.0.0.5/24"), ("db", "10.0.0.6/24")] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!("attach netns:{name} br0 {address}"))
             .status(0);
     }
@@ -227,17 +227,17 @@ fn rules_come_back_after_a_reload_of_the_firewall() {
         return;
     }
     let host = wired();
-    scene::docker_firewall(&host);
+    scene::add_docker_firewall(&host);
     host.sh(RELOAD);
     two_on_a_bridge(&host);
     host.netpipe(ROUTE).status(0);
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     let rules = || host.sh("iptables-save | grep -c netpipe");
     let before = rules();
     let flush = "iptables -w 10 -F FORWARD && iptables -w 10 -I FORWARD -j DOCKER-USER";
     undoes(&host, &[RELOAD, flush]);
     assert_eq!(rules(), before);
-    assert!(host.known("web").comes_to_reach("10.0.0.6"));
+    assert!(host.get_container("web").eventually_reaches("10.0.0.6"));
 }
 
 /// They send no events.
@@ -250,7 +250,7 @@ fn the_legacy_tables_get_their_rule_too() {
     host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
     host.sh("iptables-legacy -w 10 -P FORWARD ACCEPT");
     two_on_a_bridge(&host);
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     for change in ["-P FORWARD DROP", "-F FORWARD"] {
         host.sh(&format!("iptables-legacy -w 10 {change}"));
         // `-S` would take the lock, and the agent waits for that to rest.
@@ -262,14 +262,14 @@ fn the_legacy_tables_get_their_rule_too() {
 fn a_port_of_open_vswitch_comes_back_with_its_vlan() {
     let host = Host::new();
     host.start_ovs();
-    host.container("web");
+    host.add_container("web");
     make(&host, &["attach netns:web ovs0 10.0.0.5/24 --vlan 10"]);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     let end = host_end(&host, "netns:web");
     for damage in [format!("set Port {end} tag=20"), format!("del-port {end}")] {
-        let before = agent.told("repaired", "netns:web").len();
+        let before = agent.events_about("repaired", "netns:web").len();
         host.vsctl(&damage);
-        agent.awaits_more(before, "repaired", "netns:web");
+        agent.wait_for_more_events(before, "repaired", "netns:web");
         assert_eq!(host.vsctl(&format!("get Port {end} tag")).trim(), "10");
     }
 }
@@ -283,7 +283,7 @@ fn a_firewall_that_comes_later_gets_the_rule() {
     let host = Host::new();
     host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
     two_on_a_bridge(&host);
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     host.sh("iptables -w 10 -P FORWARD DROP");
     until_sh(&host, "ip netns exec web ping -n -q -c 1 -W 1 10.0.0.6");
 }
@@ -297,7 +297,7 @@ fn the_file_of_devices_comes_back() {
     let whole = fs::read_to_string(&path).unwrap();
     // Release 47bf2135 kept no copy.
     fs::remove_file(host.state_dir().join("devices.json")).unwrap();
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     for damage in ["rm FILE", "echo '{}' > FILE", "rm FILE"] {
         host.sh(&damage.replace("FILE", path.to_str().unwrap()));
         until(damage, || match fs::read_to_string(&path) {
@@ -316,28 +316,28 @@ fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
         return;
     }
     let host = wired();
-    scene::docker_firewall(&host);
+    scene::add_docker_firewall(&host);
     host.sh(RELOAD);
     host.sh("ip link add nic0 type veth peer name nic1");
     let bridge = "bridge add br0 --address 10.0.0.1/24 --port nic0";
     make(&host, &[bridge, TUNNEL, ROUTE]);
     two_on_a_bridge(&host);
-    let whole = host.kernel();
+    let whole = host.kernel_snapshot();
     let damage = format!(
         "ip link del br0 && ip link del vx0 && ip route del 10.2.0.0/24 && \
          ip -n web link del eth1 && ip -n db address flush dev eth1 && {RELOAD}"
     );
     host.sh(&damage);
     let _agent = Agent::start(&host);
-    until_same(&damage, &whole, || host.kernel());
+    until_same(&damage, &whole, || host.kernel_snapshot());
     super::until_checked(&host);
-    assert!(host.known("web").comes_to_reach("10.0.0.6"));
+    assert!(host.get_container("web").eventually_reaches("10.0.0.6"));
 }
 
 #[test]
 fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh("ip link add nic0 type veth peer name nic1");
     make(
         &host,
@@ -354,7 +354,7 @@ fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
 #[test]
 fn a_bridge_gets_its_mac_back() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     make(
         &host,
         &["bridge add br0", "bridge add br1 --mac 02:00:00:00:00:01"],
@@ -382,14 +382,14 @@ fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
     host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
     host.sh("iptables-legacy -w 10 -P FORWARD DROP");
     two_on_a_bridge(&host);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     // With the lock taken for all that time, a program that needs it would fail after 10 seconds.
-    let program = checkout::program();
+    let program = checkout::netpipe_binary();
     let line = ["/run/xtables.lock", program, "check"];
-    let check = host.call_as("flock", line);
+    let check = host.command_as("flock", line);
     check.env("XTABLES_LOCKFILE", line[0]).run().status(0);
     host.sh("for i in $(seq 200); do iptables-legacy -A INPUT -p tcp --dport $i || exit 1; done");
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
         return;
     }
     let host = wired();
-    host.container("web");
+    host.add_container("web");
     make(
         &host,
         &[
@@ -407,7 +407,7 @@ fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
             "tunnel add vxlan vx1 --vni 8 --remote 192.168.7.9 --address 10.8.0.1/24",
         ],
     );
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     undoes(
         &host,
         &[
@@ -427,7 +427,7 @@ fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
 #[test]
 fn the_shim_moves_to_the_nic_that_has_the_name_now() {
     let host = wired();
-    host.container("web");
+    host.add_container("web");
     make(
         &host,
         &["attach netns:web eth0 192.168.7.50/24 --host-shim"],

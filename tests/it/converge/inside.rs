@@ -7,13 +7,13 @@ use crate::support::{Host, needs};
 /// Claims that the agent undoes each of these commands in a container that was attached with these words.
 #[track_caller]
 fn undoes_inside(host: &Host, attach: &str, damages: &[&str]) {
-    host.container("web");
+    host.add_container("web");
     host.netpipe(format!("attach netns:web {attach}")).status(0);
-    let agent = Agent::settled(host);
+    let agent = Agent::start_settled(host);
     for damage in damages {
         undoes(host, &[&format!("ip netns exec web sh -c '{damage}'")]);
     }
-    agent.awaits("repaired", "netns:web");
+    agent.wait_for_event("repaired", "netns:web");
 }
 
 #[test]
@@ -74,10 +74,10 @@ fn a_shape_comes_back() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
     host.netpipe("shape netns:web eth1 --rate 10mbit").status(0);
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     undoes(&host, &["tc -n web qdisc del dev eth1 root"]);
 }
 
@@ -93,9 +93,9 @@ fn a_link_without_an_end_on_the_host_comes_back() {
 #[test]
 fn a_link_that_was_attached_after_the_agents_start_is_looked_after() {
     let host = Host::new();
-    let _agent = Agent::settled(&host);
-    host.container("web");
-    host.container("db");
+    let _agent = Agent::start_settled(&host);
+    host.add_container("web");
+    host.add_container("db");
     host.netpipe("attach netns:web veth:netns:db 10.0.0.1/30 --peer-address 10.0.0.2/30")
         .status(0);
     undoes(

@@ -2,7 +2,9 @@
 
 use super::agent::Agent;
 use super::{make, undoes, wired};
-use crate::dhcp::server::{Lan, Script, gives, good};
+use crate::dhcp::server::{
+    DhcpLan, ScriptedDhcpServer, fixed_lease_responder, valid_lease_options,
+};
 use crate::support::Host;
 
 /// A host whose bridge has taken a leased address and a default route from `eth0`.
@@ -24,10 +26,10 @@ fn the_hosts_lease_ends_or_changes() {
     // Some clients set no lifetime, and others do not mark their routes.
     for (lifetime, route) in [(LEASED, ""), ("", "proto dhcp src 192.168.7.2")] {
         let host = bridged(lifetime, route);
-        let agent = Agent::settled(&host);
+        let agent = Agent::start_settled(&host);
         for change in ["del 192.168.7.2/24", "add 192.168.7.3/24"] {
             host.sh(&format!("ip address {change} dev br0"));
-            agent.restores_mark();
+            agent.break_sentinel_and_wait();
             host.netpipe("check").status(0);
             assert!(!host.sh("ip -4 address").contains("192.168.7.2/"));
             assert_eq!(host.sh("ip route show default"), "");
@@ -38,7 +40,7 @@ fn the_hosts_lease_ends_or_changes() {
 #[test]
 fn a_lost_default_route_comes_back_and_a_replaced_one_does_not() {
     let host = bridged(LEASED, "proto dhcp");
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     undoes(&host, &["ip route del default"]);
     host.sh("ip route replace default via 192.168.7.8");
     agent.settle();
@@ -58,17 +60,20 @@ fn a_lease_that_is_renewed_on_the_port_goes_to_the_bridge() {
 
 #[test]
 fn a_released_lease_stays_released() {
-    let Lan { host, srv, .. } = Lan::new();
-    let _server = Script::start(&srv, gives([10, 9, 0, 70], good(3600)));
+    let DhcpLan { host, srv, .. } = DhcpLan::new();
+    let _server = ScriptedDhcpServer::start(
+        &srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(3600)),
+    );
     host.netpipe("attach netns:blue br0 dhcp").status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     host.netpipe("dhcp release netns:blue").status(0);
     agent.settle();
     host.netpipe("check")
         .status(1)
         .stdout_has("it has no lease");
-    assert!(agent.told("repaired", "netns:blue").is_empty());
-    agent.awaits_no_problem();
+    assert!(agent.events_about("repaired", "netns:blue").is_empty());
+    agent.wait_for_no_problems();
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::support::{Host, Snapshot};
 /// Waits until a shell command succeeds on the host.
 #[track_caller]
 fn until_sh(host: &Host, command: &str) {
-    until(command, || host.try_sh(command).succeeded());
+    until(command, || host.try_sh(command).into_result());
 }
 
 /// Waits until `look` finds what it found before the damage.
@@ -40,10 +40,10 @@ fn until_same(damage: &str, before: &Snapshot, look: impl Fn() -> Snapshot) {
 /// in a row a fight, so a list has fewer.
 #[track_caller]
 fn undoes(host: &Host, damages: &[&str]) {
-    let whole = host.kernel();
+    let whole = host.kernel_snapshot();
     for damage in damages {
         host.sh(damage);
-        until_same(damage, &whole, || host.kernel());
+        until_same(damage, &whole, || host.kernel_snapshot());
     }
     until_checked(host);
 }
@@ -52,7 +52,7 @@ fn undoes(host: &Host, damages: &[&str]) {
 #[track_caller]
 fn until_checked(host: &Host) {
     until("a repair does not end", || {
-        host.netpipe("check").succeeded()
+        host.netpipe("check").into_result()
     });
 }
 
@@ -83,7 +83,7 @@ fn plug(host: &Host) {
 /// A host that is plugged in.
 fn wired() -> Host {
     let host = Host::new();
-    host.container("far");
+    host.add_container("far");
     plug(&host);
     host
 }

@@ -16,7 +16,7 @@ fn now() -> u64 {
 
 fn with_web() -> Host {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
     host
 }
@@ -24,22 +24,22 @@ fn with_web() -> Host {
 /// Claims that a paused thing stays damaged while others are repaired, and is repaired on resume.
 #[track_caller]
 fn is_left_alone(host: &Host, thing: &str, damage: &str) {
-    let agent = Agent::settled(host);
-    let whole = host.kernel();
+    let agent = Agent::start_settled(host);
+    let whole = host.kernel_snapshot();
     host.netpipe(["agent", "pause", thing]).status(0);
-    let paused = agent.listed("paused");
+    let paused = agent.status_list("paused");
     assert!(
         paused.len() == 1 && paused[0]["name"] == thing,
         "{paused:?}"
     );
     host.sh(damage);
-    let damaged = host.kernel();
+    let damaged = host.kernel_snapshot();
     assert_ne!(damaged, whole);
     agent.settle();
-    damaged.assert_same(&host.kernel());
+    damaged.assert_same(&host.kernel_snapshot());
     host.netpipe(["agent", "resume", thing]).status(0);
-    until_same(damage, &whole, || host.kernel());
-    assert!(agent.listed("paused").is_empty());
+    until_same(damage, &whole, || host.kernel_snapshot());
+    assert!(agent.status_list("paused").is_empty());
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn of_a_bridge() {
 #[test]
 fn of_a_bridge_that_a_container_needs() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     let bridge = "bridge add br0 --address 10.0.0.1/24";
     make(&host, &[bridge, "attach netns:web br0 10.0.0.5/24"]);
     is_left_alone(&host, "br0", "ip link del br0");
@@ -95,11 +95,11 @@ fn of_a_direct_route() {
 #[test]
 fn of_the_host_outlives_the_agent_and_allows_a_repair_by_hand() {
     let host = with_web();
-    let agent = Agent::settled(&host);
-    let whole = host.kernel();
+    let agent = Agent::start_settled(&host);
+    let whole = host.kernel_snapshot();
     let begin = now();
     host.netpipe("agent pause --for 1h").status(0);
-    let paused = agent.listed("paused");
+    let paused = agent.status_list("paused");
     assert_eq!((paused.len(), &paused[0]["name"]), (1, &Value::Null));
     let left = paused[0]["until"].as_u64().unwrap() - 3600;
     assert!((begin..=now() + 1).contains(&left), "{paused:?}");
@@ -108,23 +108,23 @@ fn of_the_host_outlives_the_agent_and_allows_a_repair_by_hand() {
     drop(agent);
 
     let agent = Agent::start(&host);
-    assert_eq!(agent.listed("paused"), paused);
+    assert_eq!(agent.status_list("paused"), paused);
     host.netpipe("check").status(1);
     host.netpipe("check --repair")
         .status(0)
         .stdout_has("netns:web eth1: repaired");
     host.sh(damage);
     host.netpipe("check").status(1);
-    assert!(agent.told("repaired", "netns:web").is_empty());
+    assert!(agent.events_about("repaired", "netns:web").is_empty());
     host.netpipe("agent resume").status(0);
-    until_same(damage, &whole, || host.kernel());
-    assert!(agent.listed("paused").is_empty());
+    until_same(damage, &whole, || host.kernel_snapshot());
+    assert!(agent.status_list("paused").is_empty());
 }
 
 #[test]
 fn of_a_thing_outlives_the_agent() {
     let host = with_web();
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     host.netpipe("agent pause netns:web").status(0);
     drop(agent);
     host.sh("ip -n web link del eth1");
@@ -135,17 +135,17 @@ fn of_a_thing_outlives_the_agent() {
 #[test]
 fn ends_by_itself_and_no_sooner() {
     let host = with_web();
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     for thing in ["", "netns:web"] {
-        let (begin, before) = (now(), agent.told("repaired", "netns:web").len());
+        let (begin, before) = (now(), agent.events_about("repaired", "netns:web").len());
         host.netpipe(format!("agent pause {thing} --for 3s"))
             .status(0);
         undoes(&host, &["ip -n web link del eth1"]);
-        agent.awaits_more(before, "repaired", "netns:web");
-        let repaired = agent.told("repaired", "netns:web").pop().unwrap();
+        agent.wait_for_more_events(before, "repaired", "netns:web");
+        let repaired = agent.events_about("repaired", "netns:web").pop().unwrap();
         assert!(repaired["time"].as_u64() >= Some(begin + 3), "{repaired}");
         until("the pause goes on", || {
-            let paused = agent.listed("paused");
+            let paused = agent.status_list("paused");
             paused.is_empty().then_some(()).ok_or(paused)
         });
     }
@@ -161,5 +161,5 @@ fn bad_input_pauses_nothing() {
     host.netpipe("agent pause nosuch")
         .status(4)
         .stderr_has("nosuch");
-    assert!(agent.listed("paused").is_empty());
+    assert!(agent.status_list("paused").is_empty());
 }

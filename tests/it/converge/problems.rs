@@ -21,9 +21,9 @@ fn counted(host: &Host) -> u64 {
 #[test]
 fn the_status_keeps_its_fields_and_a_whole_host_has_no_problems() {
     let host = Host::new();
-    let agent = Agent::settled(&host);
-    agent.awaits_no_problem();
-    assert!(agent.listed("paused").is_empty());
+    let agent = Agent::start_settled(&host);
+    agent.wait_for_no_problems();
+    assert!(agent.status_list("paused").is_empty());
     assert_eq!(counted(&host), 0);
     let status = host.netpipe("agent status --json").status(0).json();
     for field in "pid since version engines connected events dns".split(' ') {
@@ -37,12 +37,12 @@ fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
         return;
     }
     let host = wired();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("attach netns:web eth0 192.168.7.50/24")
         .status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     host.sh("ip link del eth0");
-    let problem = agent.awaits_problem("netns:web");
+    let problem = agent.wait_for_problem("netns:web");
     assert!(problem["kind"].is_string(), "{problem}");
     assert!(problem["since"].is_u64(), "{problem}");
     let detail = problem["detail"].as_str().unwrap();
@@ -52,13 +52,13 @@ fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
         .stdout_has("netns:web");
     agent.settle();
     assert_eq!(counted(&host), 1);
-    assert_eq!(agent.listed("problems"), [problem]);
+    assert_eq!(agent.status_list("problems"), [problem]);
 
     plug(&host);
-    agent.awaits("repaired", "netns:web");
-    agent.awaits_no_problem();
+    agent.wait_for_event("repaired", "netns:web");
+    agent.wait_for_no_problems();
     assert_eq!(counted(&host), 0);
-    assert_eq!(agent.told("failed", "netns:web").len(), 1);
+    assert_eq!(agent.events_about("failed", "netns:web").len(), 1);
 }
 
 #[test]
@@ -66,11 +66,11 @@ fn a_problem_goes_with_its_record() {
     let host = wired();
     host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9")
         .status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     host.sh("ip link del eth0");
-    agent.awaits_problem("10.2.0.0/24");
+    agent.wait_for_problem("10.2.0.0/24");
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
 }
 
 /// No event tells that another machine has given up an address.
@@ -80,16 +80,16 @@ fn a_failed_repair_is_tried_again_and_told_once() {
         return;
     }
     let host = wired();
-    let (_web, far) = (host.container("web"), host.known("far"));
+    let (_web, far) = (host.add_container("web"), host.get_container("far"));
     host.netpipe("attach netns:web eth0 192.168.7.50/24")
         .status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     far.sh("echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6 && \
             ip address add 192.168.7.50/24 dev eth0");
     // All that it sends are answers to the agent's probes.
     let answers = || far.sh("awk '$1 == \"eth0:\" {print $11}' /proc/net/dev");
     host.sh("ip -n web link del eth1");
-    agent.awaits("failed", "netns:web");
+    agent.wait_for_event("failed", "netns:web");
     for _ in 0..2 {
         let before = answers();
         until("no further try", || {
@@ -97,9 +97,9 @@ fn a_failed_repair_is_tried_again_and_told_once() {
         });
     }
     far.sh("ip address del 192.168.7.50/24 dev eth0");
-    agent.awaits("repaired", "netns:web");
-    assert_eq!(agent.told("failed", "netns:web").len(), 1);
-    agent.awaits_no_problem();
+    agent.wait_for_event("repaired", "netns:web");
+    assert_eq!(agent.events_about("failed", "netns:web").len(), 1);
+    agent.wait_for_no_problems();
 }
 
 #[test]
@@ -107,21 +107,21 @@ fn the_agent_backs_off_from_a_fight() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("bridge add br0 --port nic0").status(0);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     let undo = || {
-        let (begin, before) = (Instant::now(), agent.told("repaired", "nic0").len());
+        let (begin, before) = (Instant::now(), agent.events_about("repaired", "nic0").len());
         host.sh("ip link set nic0 nomaster");
-        agent.awaits_more(before, "repaired", "nic0");
+        agent.wait_for_more_events(before, "repaired", "nic0");
         begin
     };
     for _ in 0..9 {
         undo();
     }
     agent.settle();
-    assert!(agent.told("contested", "nic0").is_empty());
+    assert!(agent.events_about("contested", "nic0").is_empty());
     let tenth = undo();
-    agent.awaits("contested", "nic0");
-    let problem = agent.awaits_problem("br0");
+    agent.wait_for_event("contested", "nic0");
+    let problem = agent.wait_for_problem("br0");
     assert!(problem["detail"].as_str().unwrap().contains("nic0"));
     assert_eq!(counted(&host), 1);
     // It waits a second before the next repair, and then twice as long each time.
@@ -130,7 +130,7 @@ fn the_agent_backs_off_from_a_fight() {
     assert!(tenth.elapsed() >= Duration::from_secs(3), "it fights on");
     host.sh("ip link set nic0 nomaster");
     agent.settle();
-    assert_eq!(agent.told("contested", "nic0").len(), 1);
+    assert_eq!(agent.events_about("contested", "nic0").len(), 1);
     // A repair by hand does not wait.
     host.netpipe("check --repair").status(0);
     host.sh("ip link show master br0 | grep nic0");

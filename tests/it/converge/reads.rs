@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 
 use super::agent::Agent;
 use crate::docker::engine::Engine;
-use crate::docker::hook::Ready;
+use crate::docker::hook::HookFixture;
 use crate::support::poll::until;
-use crate::support::{Container, Etcd, Host, Meter};
+use crate::support::{ByteCountingProxy, Container, Host, TestEtcd};
 
 /// So many attachments have other hosts, and this one.
 const OF_OTHERS: u32 = 1000;
@@ -21,8 +21,8 @@ const NETWORK: &str = "network add lab --bridge BRIDGE --subnet 10.64.0.0/16";
 /// A host whose store is behind a meter.
 struct Shared<'a> {
     host: &'a Host,
-    etcd: &'a Etcd,
-    meter: &'a Meter,
+    etcd: &'a TestEtcd,
+    meter: &'a ByteCountingProxy,
     /// The bridge of the network `lab`.
     bridge: &'a str,
     /// The container that gets the host's many links.
@@ -32,14 +32,19 @@ struct Shared<'a> {
 }
 
 impl<'a> Shared<'a> {
-    fn new(host: &'a Host, etcd: &'a Etcd, meter: &'a Meter, bridge: &'a str) -> Self {
-        let name = Engine::new_name();
+    fn new(
+        host: &'a Host,
+        etcd: &'a TestEtcd,
+        meter: &'a ByteCountingProxy,
+        bridge: &'a str,
+    ) -> Self {
+        let name = Engine::unique_name();
         let mut shared = Self {
             host,
             etcd,
             meter,
             bridge,
-            many: host.container(&name),
+            many: host.add_container(&name),
             model: String::new(),
         };
         shared.netpipe(&format!("bridge add {bridge} --address 10.64.255.254/16"));
@@ -53,7 +58,7 @@ impl<'a> Shared<'a> {
 
     #[track_caller]
     fn netpipe(&self, line: &str) {
-        let call = self.host.call(line).env("NETPIPE_KV", &self.meter.url);
+        let call = self.host.command(line).env("NETPIPE_KV", &self.meter.url);
         call.run().status(0);
     }
 
@@ -81,14 +86,17 @@ impl<'a> Shared<'a> {
             self.of_other(&format!("o{}", nth / 100), &format!("c{nth}"), address)
         });
         self.etcd.put(&others.collect::<Vec<_>>());
-        let (path, bridge) = (self.many.path(), self.bridge);
+        let (path, bridge) = (self.many.netns_path(), self.bridge);
         let own = (1..=OWN).map(|nth| {
             format!(
                 "attach {path} {bridge} 10.64.200.{nth}/16 -i e{nth} --same-subnet --no-announce\n"
             )
         });
-        let batch = self.host.call("batch -").env("NETPIPE_KV", &self.meter.url);
-        batch.input(&own.collect::<String>()).run().status(0);
+        let batch = self
+            .host
+            .command("batch -")
+            .env("NETPIPE_KV", &self.meter.url);
+        batch.stdin_text(&own.collect::<String>()).run().status(0);
     }
 
     /// Claims that some work reads at most twice as much from the full store. `measure` gets a number that no
@@ -111,16 +119,21 @@ impl<'a> Shared<'a> {
 /// Runs a test on a host of its own, which has a container `web`.
 fn on_a_host(test: impl FnOnce(&Shared<'_>)) {
     let host = Host::new();
-    host.container("web");
-    let etcd = Etcd::start(host.place());
-    test(&Shared::new(&host, &etcd, &etcd.meter(), "br0"));
+    host.add_container("web");
+    let etcd = TestEtcd::start(host.namespaces());
+    test(&Shared::new(
+        &host,
+        &etcd,
+        &etcd.start_counting_proxy(),
+        "br0",
+    ));
 }
 
 fn attach_stays_cheap(address: &str) {
     on_a_host(|shared| {
         shared.stays_cheap(|_| {
             let attach = format!("attach netns:web net:lab {address}");
-            let bytes = shared.meter.read_by(|| shared.netpipe(&attach));
+            let bytes = shared.meter.bytes_read_during(|| shared.netpipe(&attach));
             shared.netpipe("detach netns:web");
             bytes
         });
@@ -143,13 +156,13 @@ fn of_a_repair() {
         shared.netpipe("attach netns:web net:lab 10.64.100.5/16");
         let agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
         shared.stays_cheap(|_| {
-            let before = agent.told("repaired", "netns:web").len();
-            shared.meter.calms_down();
-            shared.meter.read_by(|| {
+            let before = agent.events_about("repaired", "netns:web").len();
+            shared.meter.wait_until_idle();
+            shared.meter.bytes_read_during(|| {
                 shared.host.sh("ip -n web link del eth1");
-                agent.awaits_more(before, "repaired", "netns:web");
+                agent.wait_for_more_events(before, "repaired", "netns:web");
                 // It looks once more after a repair.
-                shared.meter.calms_down();
+                shared.meter.wait_until_idle();
             })
         });
     });
@@ -161,12 +174,12 @@ fn of_a_dns_answer() {
     on_a_host(|shared| {
         shared.netpipe("attach netns:web net:lab 10.64.100.5/16");
         let _agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
-        let web = shared.host.known("web");
+        let web = shared.host.get_container("web");
         shared.stays_cheap(|nth| {
             let address = Ipv4Addr::new(10, 64, 101, nth);
             // The agent may still be reading about its start, or about the filling.
-            shared.meter.calms_down();
-            shared.meter.read_by(|| {
+            shared.meter.wait_until_idle();
+            shared.meter.bytes_read_during(|| {
                 shared.etcd.put(&shared.of_other("h2", "db", address));
                 until("another answer", || {
                     let run = web.try_sh("busybox nslookup -type=a db.lab 10.64.255.254");
@@ -180,15 +193,17 @@ fn of_a_dns_answer() {
 
 #[test]
 fn of_a_start_with_the_hook() {
-    let etcd = Etcd::start(Engine::docker().place());
-    let meter = etcd.meter();
-    let ready = Ready::sharing(Some(meter.url.clone()));
+    let etcd = TestEtcd::start(Engine::docker().namespaces());
+    let meter = etcd.start_counting_proxy();
+    let ready = HookFixture::with_store(Some(meter.url.clone()));
     let bridge = format!("{}m", ready.class);
     let shared = Shared::new(&ready.host, &etcd, &meter, &bridge);
     shared.stays_cheap(|nth| {
-        meter.read_by(|| {
+        meter.bytes_read_during(|| {
             let name = format!("web{nth}");
-            ready.run(&name, "lan", &["--network", "none"]).status(0);
+            ready
+                .run_container(&name, "lan", &["--network", "none"])
+                .status(0);
         })
     });
     ready.host.sh(&format!("ip link del {bridge}"));

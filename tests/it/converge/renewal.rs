@@ -4,15 +4,18 @@ use nix::sys::signal::Signal;
 
 use super::agent::Agent;
 use super::{Leased, holder, until_sh};
-use crate::dhcp::server::{Lan, NAK, RELEASE, REQUEST, Script, UNRENEWED, gives, good, option};
+use crate::dhcp::server::{
+    DhcpLan, NAK, NO_RENEWAL_WARNING, RELEASE, REQUEST, ScriptedDhcpServer, encode_option,
+    fixed_lease_responder, valid_lease_options,
+};
 use crate::support::Host;
 use crate::support::poll::until;
 
 const FIRST: [u8; 4] = [10, 9, 0, 70];
 
 /// Waits for a request that extends the lease of an address: the repair of an expired one has no address.
-fn renews(server: &Script, address: [u8; 4]) {
-    while server.awaits(REQUEST).ciaddr.octets() != address {}
+fn renews(server: &ScriptedDhcpServer, address: [u8; 4]) {
+    while server.wait_for_message(REQUEST).ciaddr.octets() != address {}
 }
 
 #[track_caller]
@@ -26,8 +29,9 @@ fn until_lease(host: &Host, address: &str, seconds: u32) {
 
 #[test]
 fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
-    let Lan { host, srv, .. } = Lan::new();
-    let server = Script::start(&srv, gives(FIRST, good(8)));
+    let DhcpLan { host, srv, .. } = DhcpLan::new();
+    let server =
+        ScriptedDhcpServer::start(&srv, fixed_lease_responder(FIRST, valid_lease_options(8)));
     let agent = Agent::start(&host);
     host.netpipe("attach netns:blue br0 dhcp")
         .status(0)
@@ -39,14 +43,17 @@ fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
     assert_eq!(holder(&host), None);
     host.netpipe("agent resume").status(0);
     let agent = Agent::start(&host);
-    server.now(gives(FIRST, good(9)));
+    server.set_responder(fixed_lease_responder(FIRST, valid_lease_options(9)));
     until_lease(&host, "10.9.0.70/24", 9);
 
     // Only the second request for another address is answered.
-    let (mut other, mut is_late) = (gives([10, 9, 0, 80], good(600)), false);
-    server.now(move |asked| match asked.kind {
+    let (mut other, mut is_late) = (
+        fixed_lease_responder([10, 9, 0, 80], valid_lease_options(600)),
+        false,
+    );
+    server.set_responder(move |asked| match asked.kind {
         REQUEST if asked.ciaddr.octets() == FIRST => {
-            vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
+            vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
         }
         _ if !std::mem::replace(&mut is_late, true) => Vec::new(),
         _ => other(asked),
@@ -54,24 +61,27 @@ fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
     until_lease(&host, "10.9.0.80/24", 600);
     host.netpipe("dhcp release netns:blue").status(0);
     assert_eq!(holder(&host), None);
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
 }
 
 #[test]
 fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let host = &lan.host;
-    let server = Script::start(&lan.srv, gives(FIRST, good(600)));
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder(FIRST, valid_lease_options(600)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp --hold=background")
         .status(0);
     let _leased = Leased(host, "netns:blue");
-    let agent = Agent::settled(host);
+    let agent = Agent::start_settled(host);
     let process = holder(host).unwrap();
     assert_ne!(process, agent.pid());
-    server.now(gives(FIRST, good(8)));
+    server.set_responder(fixed_lease_responder(FIRST, valid_lease_options(8)));
     lan.netpipe("dhcp renew netns:blue").status(0);
     host.sh(&format!("kill -9 {process}"));
-    server.now(gives(FIRST, good(601)));
+    server.set_responder(fixed_lease_responder(FIRST, valid_lease_options(601)));
     until_lease(host, "10.9.0.70/24", 601);
     assert_eq!(holder(host), Some(agent.pid()));
     lan.netpipe("check").status(0);
@@ -82,13 +92,13 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
         (all.trim() == server.to_string()).then_some(()).ok_or(all)
     });
 
-    let held = lan.start("dhcp hold netns:blue");
-    held.awaits("holding");
+    let held = lan.spawn_netpipe("dhcp hold netns:blue");
+    held.wait_for_line("holding");
     assert_ne!(holder(host), Some(agent.pid()));
-    server.now(gives(FIRST, good(602)));
-    held.signal(Signal::SIGTERM);
-    held.ends(0);
-    server.awaits(RELEASE);
+    server.set_responder(fixed_lease_responder(FIRST, valid_lease_options(602)));
+    held.send_signal(Signal::SIGTERM);
+    held.assert_exits_with(0);
+    server.wait_for_message(RELEASE);
     until_lease(host, "10.9.0.70/24", 602);
     // Its thread gives a held lease back when the target ends.
     agent.settle();
@@ -98,20 +108,23 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
         "ip netns exec blue grep -q '^[0-9a-f]' /proc/net/packet",
     );
     host.sh("rm /run/netns/blue");
-    server.awaits(RELEASE);
+    server.wait_for_message(RELEASE);
 }
 
 #[test]
 fn without_an_agent_the_attach_warns_and_the_list_shows_the_end() {
-    let lan = Lan::new();
-    let _server = Script::start(&lan.srv, gives(FIRST, good(6)));
+    let lan = DhcpLan::new();
+    let _server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder(FIRST, valid_lease_options(6)),
+    );
     let file = lan.host.directory().join("lan.yaml");
     let topology =
         "{version: 1, name: lan, attachments: {'netns:blue': [{link: br0, address: dhcp}]}}";
     std::fs::write(&file, topology).unwrap();
     lan.netpipe(&format!("apply -f {}", file.display()))
         .status(0)
-        .stderr(UNRENEWED);
+        .stderr(NO_RENEWAL_WARNING);
     until("it has not expired", || {
         let list = lan.netpipe("list").status(0).out;
         let has_expired = list.contains("10.9.0.70/24(expired)");

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::agent::Agent;
 use super::make;
 use crate::support::poll::until;
-use crate::support::{Etcd, Host, Run};
+use crate::support::{Host, RunOutput, TestEtcd};
 
 const LAN: &str = "network add lan --bridge br0 --subnet 10.0.0.0/24";
 
@@ -17,7 +17,7 @@ fn file(host: &Host) -> PathBuf {
     host.directory().join("etc/netpipe/netpipe.toml")
 }
 
-fn setup(host: &Host, options: &str) -> Run {
+fn setup(host: &Host, options: &str) -> RunOutput {
     host.netpipe(format!(
         "setup --root {} {options}",
         host.directory().display()
@@ -35,8 +35,8 @@ fn store_of_agent(host: &Host, wanted: &str) {
 #[test]
 fn a_shell_without_variables_uses_the_shared_store() {
     let host = Host::new();
-    let etcd = Etcd::start(host.place());
-    let web = host.container("web");
+    let etcd = TestEtcd::start(host.namespaces());
+    let web = host.add_container("web");
     setup(&host, &format!("--kv {} --kv-prefix /lab", etcd.url)).status(0);
     let other = "network add other --bridge br1 --subnet 10.1.0.0/24";
     make(&host, &[LAN, "attach netns:web net:lan auto", other, "gc"]);
@@ -58,11 +58,11 @@ fn a_shell_without_variables_uses_the_shared_store() {
         .status(2)
         .stderr_has("has the prefix `/lab`");
     // Options and variables go before the file.
-    let elsewhere = host.call("network list").env("NETPIPE_KV_PREFIX", "/b");
+    let elsewhere = host.command("network list").env("NETPIPE_KV_PREFIX", "/b");
     elsewhere.run().status(0).stdout_lacks("other");
     // Another state directory is another registry.
     let scratch = host.directory().join("scratch");
-    let list = host.call(format!("network list --state-dir {}", scratch.display()));
+    let list = host.command(format!("network list --state-dir {}", scratch.display()));
     let list = list.env("NETPIPE_SETUP_ROOT", host.directory()).run();
     list.status(0).stdout_lacks("other");
 }
@@ -71,8 +71,8 @@ fn a_shell_without_variables_uses_the_shared_store() {
 fn a_host_that_has_used_a_shared_store_begins_no_second_registry() {
     for had_records in [false, true] {
         let host = Host::new();
-        let etcd = Etcd::start(host.place());
-        let web = host.container("web");
+        let etcd = TestEtcd::start(host.namespaces());
+        let web = host.add_container("web");
         if had_records {
             make(&host, &[LAN]);
         }
@@ -112,7 +112,10 @@ fn a_store_that_does_not_answer_is_not_saved() {
 #[test]
 fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
     let host = Host::new();
-    let (one, two) = (Etcd::start(host.place()), Etcd::start(host.place()));
+    let (one, two) = (
+        TestEtcd::start(host.namespaces()),
+        TestEtcd::start(host.namespaces()),
+    );
     setup(&host, "").status(0);
     let agent = Agent::start(&host);
     let pid = || host.netpipe("agent status --json").json()["pid"].clone();
@@ -125,10 +128,10 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
         "line {}: there is no setting `kv-timeuot`",
         text.lines().count() + 1
     );
-    let whole = host.kernel();
+    let whole = host.kernel_snapshot();
     host.netpipe("bridge add br0").status(2).stderr_has(&line);
     setup(&host, "").status(2).stderr_has(&line);
-    assert!(whole.difference(&host.kernel()).is_empty());
+    assert!(whole.difference(&host.kernel_snapshot()).is_empty());
     let directory = host.state_dir();
     until("the mistake is no problem", || {
         let told = agent
@@ -142,7 +145,7 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
     fs::write(file(&host), format!("\u{feff}{text}")).unwrap();
     store_of_agent(&host, &two.url);
     assert_eq!(pid(), before);
-    let starts = agent.told("warning", "the settings have changed");
+    let starts = agent.events_about("warning", "the settings have changed");
     assert_eq!(starts.len(), 2, "{starts:?}");
 }
 
@@ -150,7 +153,7 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
 #[test]
 fn a_host_of_an_earlier_release_keeps_its_store_and_gets_the_file() {
     let host = Host::new();
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     setup(&host, &format!("--kv {}", etcd.url)).status(0);
     make(&host, &[LAN]);
     let devices = host.directory().join("etc/cdi/netpipe.json");
@@ -191,13 +194,13 @@ fn a_host_of_an_earlier_release_keeps_its_store_and_gets_the_file() {
 fn the_agent_follows_the_usual_engines_beside_that_of_the_commands() {
     let host = Host::new();
     setup(&host, "--engine unix:///run/podman/podman.sock").status(0);
-    assert_eq!(Agent::start(&host).listed("engines").len(), 2);
+    assert_eq!(Agent::start(&host).status_list("engines").len(), 2);
 }
 
 #[test]
 fn doctor_shows_where_each_setting_comes_from() {
     let host = Host::new();
-    let etcd = Etcd::start(host.place());
+    let etcd = TestEtcd::start(host.namespaces());
     setup(&host, &format!("--kv {}", etcd.url)).status(0);
     let text = fs::read_to_string(file(&host)).unwrap();
     let line = text.lines().position(|it| it.starts_with("kv =")).unwrap() + 1;
@@ -229,7 +232,7 @@ fn paths_are_saved_whole_and_secrets_are_roots_alone() {
     let line = format!(
         "setup --root . {store} root --kv-password-file secret --member -- --key-file key --insecure"
     );
-    let call = host.call(line).directory(host.directory()).run();
+    let call = host.command(line).current_dir(host.directory()).run();
     call.status(0)
         .stderr_has(&format!("chmod go-rwx {}", secret.display()));
     let text = fs::read_to_string(file(&host)).unwrap();

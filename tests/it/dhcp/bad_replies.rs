@@ -4,34 +4,46 @@
 use std::sync::Mutex;
 use std::thread;
 
-use super::server::{ACK, Asked, DISCOVER, Lan, NAK, OFFER, REQUEST, Script, gives, good, option};
+use super::server::{
+    ACK, DISCOVER, DhcpClientMessage, DhcpLan, NAK, OFFER, REQUEST, ScriptedDhcpServer,
+    encode_option, fixed_lease_responder, valid_lease_options,
+};
 
 /// What a server does, the exit status, and a piece of what is said.
-type Row = (&'static str, fn(&Asked) -> Vec<Vec<u8>>, i32, &'static str);
+type Row = (
+    &'static str,
+    fn(&DhcpClientMessage) -> Vec<Vec<u8>>,
+    i32,
+    &'static str,
+);
 
-fn with(asked: &Asked, ip: [u8; 4], options: &[u8]) -> Vec<Vec<u8>> {
-    gives(ip, options.to_vec())(asked)
+fn with(asked: &DhcpClientMessage, ip: [u8; 4], options: &[u8]) -> Vec<Vec<u8>> {
+    fixed_lease_responder(ip, options.to_vec())(asked)
 }
 
 const IP: [u8; 4] = [10, 9, 0, 70];
 
 fn server_and_time() -> Vec<u8> {
-    [option(54, &[10, 9, 0, 1]), option(51, &60u32.to_be_bytes())].concat()
+    [
+        encode_option(54, &[10, 9, 0, 1]),
+        encode_option(51, &60u32.to_be_bytes()),
+    ]
+    .concat()
 }
 
 fn mask(mask: [u8; 4]) -> Vec<u8> {
-    [server_and_time(), option(1, &mask)].concat()
+    [server_and_time(), encode_option(1, &mask)].concat()
 }
 
 fn more(options: &[u8]) -> Vec<u8> {
-    [good(60), options.to_vec()].concat()
+    [valid_lease_options(60), options.to_vec()].concat()
 }
 
 fn times(lease: u32, renew: u32, rebind: u32) -> Vec<u8> {
     [
-        good(lease),
-        option(58, &renew.to_be_bytes()),
-        option(59, &rebind.to_be_bytes()),
+        valid_lease_options(lease),
+        encode_option(58, &renew.to_be_bytes()),
+        encode_option(59, &rebind.to_be_bytes()),
     ]
     .concat()
 }
@@ -42,44 +54,44 @@ fn thousands_of_routes() -> Vec<u8> {
     for n in 0..140u8 {
         routes.extend([24, 10, 100, n, 10, 9, 0, 1]);
     }
-    let each = routes.chunks(248).map(|part| option(121, part));
+    let each = routes.chunks(248).map(|part| encode_option(121, part));
     more(&each.collect::<Vec<_>>().concat())
 }
 
 const ROWS: &[Row] = &[
     (
         "no address",
-        |a| with(a, [0; 4], &good(60)),
+        |a| with(a, [0; 4], &valid_lease_options(60)),
         1,
         "it is the unspecified address",
     ),
     (
         "multicast",
-        |a| with(a, [224, 0, 0, 5], &good(60)),
+        |a| with(a, [224, 0, 0, 5], &valid_lease_options(60)),
         1,
         "it is a multicast address",
     ),
     (
         "broadcast",
-        |a| with(a, [255; 4], &good(60)),
+        |a| with(a, [255; 4], &valid_lease_options(60)),
         1,
         "an unusable lease",
     ),
     (
         "loopback",
-        |a| with(a, [127, 0, 0, 2], &good(60)),
+        |a| with(a, [127, 0, 0, 2], &valid_lease_options(60)),
         1,
         "it is a loopback address",
     ),
     (
         "network",
-        |a| with(a, [10, 9, 0, 0], &good(60)),
+        |a| with(a, [10, 9, 0, 0], &valid_lease_options(60)),
         1,
         "it is the subnet's own address",
     ),
     (
         "subnet's broadcast",
-        |a| with(a, [10, 9, 0, 255], &good(60)),
+        |a| with(a, [10, 9, 0, 255], &valid_lease_options(60)),
         1,
         "broadcast address",
     ),
@@ -107,7 +119,11 @@ const ROWS: &[Row] = &[
             with(
                 a,
                 IP,
-                &[option(54, &[10, 9, 0, 1]), option(1, &[255; 4])].concat(),
+                &[
+                    encode_option(54, &[10, 9, 0, 1]),
+                    encode_option(1, &[255; 4]),
+                ]
+                .concat(),
             )
         },
         1,
@@ -115,7 +131,7 @@ const ROWS: &[Row] = &[
     ),
     (
         "a second",
-        |a| with(a, IP, &good(1)),
+        |a| with(a, IP, &valid_lease_options(1)),
         1,
         "too short to renew",
     ),
@@ -137,7 +153,11 @@ const ROWS: &[Row] = &[
             with(
                 a,
                 IP,
-                &[option(54, &[10, 9, 0, 1]), option(51, &[0, 0, 60])].concat(),
+                &[
+                    encode_option(54, &[10, 9, 0, 1]),
+                    encode_option(51, &[0, 0, 60]),
+                ]
+                .concat(),
             )
         },
         1,
@@ -146,7 +166,7 @@ const ROWS: &[Row] = &[
     (
         "never confirmed",
         |a| match a.kind {
-            DISCOVER => vec![a.reply(OFFER, IP.into(), &good(60))],
+            DISCOVER => vec![a.build_reply(OFFER, IP.into(), &valid_lease_options(60))],
             _ => Vec::new(),
         },
         1,
@@ -155,8 +175,8 @@ const ROWS: &[Row] = &[
     (
         "refused again and again",
         |a| match a.kind {
-            DISCOVER => vec![a.reply(OFFER, IP.into(), &good(60))],
-            REQUEST => vec![a.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))],
+            DISCOVER => vec![a.build_reply(OFFER, IP.into(), &valid_lease_options(60))],
+            REQUEST => vec![a.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))],
             _ => Vec::new(),
         },
         1,
@@ -165,7 +185,7 @@ const ROWS: &[Row] = &[
     (
         "another transaction",
         |a| {
-            let mut replies = with(a, IP, &good(60));
+            let mut replies = with(a, IP, &valid_lease_options(60));
             replies.iter_mut().for_each(|reply| reply[4] ^= 0xff);
             replies
         },
@@ -175,7 +195,7 @@ const ROWS: &[Row] = &[
     (
         "no magic",
         |a| {
-            let mut replies = with(a, IP, &good(60));
+            let mut replies = with(a, IP, &valid_lease_options(60));
             replies.iter_mut().for_each(|reply| reply[236] = 0);
             replies
         },
@@ -191,7 +211,7 @@ const ROWS: &[Row] = &[
     (
         "cut off",
         |a| {
-            let mut replies = with(a, IP, &good(60));
+            let mut replies = with(a, IP, &valid_lease_options(60));
             replies.iter_mut().for_each(|reply| reply.truncate(239));
             replies
         },
@@ -200,31 +220,31 @@ const ROWS: &[Row] = &[
     ),
     (
         "an ACK before it was asked",
-        |a| vec![a.reply(ACK, IP.into(), &good(60))],
+        |a| vec![a.build_reply(ACK, IP.into(), &valid_lease_options(60))],
         1,
         "no DHCP server ",
     ),
     (
         "router elsewhere",
-        |a| with(a, IP, &more(&option(3, &[192, 0, 2, 1]))),
+        |a| with(a, IP, &more(&encode_option(3, &[192, 0, 2, 1]))),
         0,
         "192.0.2.1",
     ),
     (
         "MTU 0",
-        |a| with(a, IP, &more(&option(26, &[0, 0]))),
+        |a| with(a, IP, &more(&encode_option(26, &[0, 0]))),
         0,
         "too small for IPv4",
     ),
     (
         "MTU 60",
-        |a| with(a, IP, &more(&option(26, &[0, 60]))),
+        |a| with(a, IP, &more(&encode_option(26, &[0, 60]))),
         0,
         "too small for IPv4",
     ),
     (
         "MTU 65535",
-        |a| with(a, IP, &more(&option(26, &[255; 2]))),
+        |a| with(a, IP, &more(&encode_option(26, &[255; 2]))),
         0,
         "larger than the link's",
     ),
@@ -240,20 +260,20 @@ const ROWS: &[Row] = &[
             let routes = [
                 8, 127, 10, 9, 0, 1, 4, 224, 10, 9, 0, 1, 24, 10, 66, 0, 192, 0, 2, 1,
             ];
-            with(a, IP, &more(&option(121, &routes)))
+            with(a, IP, &more(&encode_option(121, &routes)))
         },
         0,
         "3 of its 3 routes are ignored",
     ),
     (
         "name servers that are none",
-        |a| with(a, IP, &more(&option(6, &[0, 0, 0, 0, 224, 0, 0, 1]))),
+        |a| with(a, IP, &more(&encode_option(6, &[0, 0, 0, 0, 224, 0, 0, 1]))),
         0,
         "2 of its name servers are ignored",
     ),
     (
         "a domain with an escape",
-        |a| with(a, IP, &more(&option(15, b"\x1b[31mred"))),
+        |a| with(a, IP, &more(&encode_option(15, b"\x1b[31mred"))),
         0,
         "the domain `\\u{1b}[31mred` is ignored",
     ),
@@ -261,12 +281,12 @@ const ROWS: &[Row] = &[
 
 /// What is wrong with what netpipe makes of these rows, on a LAN of their own.
 fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let before = lan.host.snapshot();
-    let server = Script::start(&lan.srv, |_| Vec::new());
+    let server = ScriptedDhcpServer::start(&lan.srv, |_| Vec::new());
     let mut wrong = String::new();
     while let Some((name, answer, status, says)) = next() {
-        server.now(*answer);
+        server.set_responder(*answer);
         // Only a refusal waits until the time is over.
         let limit = if *status == 0 { 30 } else { 4 };
         let run =

@@ -1,21 +1,24 @@
 //! Addresses that a server gives although somebody else has them.
 
-use super::server::{ACK, Asked, DECLINE, DISCOVER, Lan, OFFER, REQUEST, Script, gives, good};
+use super::server::{
+    ACK, DECLINE, DISCOVER, DhcpClientMessage, DhcpLan, OFFER, REQUEST, ScriptedDhcpServer,
+    fixed_lease_responder, valid_lease_options,
+};
 
 /// Gives .70 until that is declined, and then .71.
-fn learns() -> impl FnMut(&Asked) -> Vec<Vec<u8>> + Send {
+fn learns() -> impl FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send {
     let mut last = 70;
     move |asked| {
         if asked.kind == DECLINE {
             last = 71;
         }
-        gives([10, 9, 0, last], good(600))(asked)
+        fixed_lease_responder([10, 9, 0, last], valid_lease_options(600))(asked)
     }
 }
 
 /// A machine on the bridge of which netpipe has no record.
-fn stranger(lan: &Lan) {
-    let other = lan.host.container("other");
+fn stranger(lan: &DhcpLan) {
+    let other = lan.host.add_container("other");
     lan.host
         .sh("ip link add o0 type veth peer name eth0 netns other && ip link set o0 master br0 up");
     other.sh(
@@ -26,13 +29,13 @@ fn stranger(lan: &Lan) {
 
 #[test]
 fn what_a_neighbour_has_is_declined_and_another_taken() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     stranger(&lan);
-    let server = Script::start(&lan.srv, learns());
+    let server = ScriptedDhcpServer::start(&lan.srv, learns());
     lan.netpipe("attach netns:blue br0 dhcp")
         .status(0)
         .stdout_has("with 10.9.0.71/24");
-    let declined = server.awaits(DECLINE);
+    let declined = server.wait_for_message(DECLINE);
     // RFC 2131, table 5.
     assert!(declined.ciaddr.is_unspecified());
     assert_eq!(declined.option(50), Some(&[10, 9, 0, 70][..]));
@@ -41,13 +44,16 @@ fn what_a_neighbour_has_is_declined_and_another_taken() {
     // A repair asks for the same address first, and it may be somebody's by then.
     lan.blue.sh("ip address flush dev eth1");
     lan.host
-        .known("other")
+        .get_container("other")
         .sh("ip address add 10.9.0.71/24 dev eth0");
-    server.now({
+    server.set_responder({
         let mut declined = false;
         move |asked| {
             declined |= asked.kind == DECLINE;
-            gives([10, 9, 0, if declined { 72 } else { 71 }], good(600))(asked)
+            fixed_lease_responder(
+                [10, 9, 0, if declined { 72 } else { 71 }],
+                valid_lease_options(600),
+            )(asked)
         }
     });
     lan.netpipe("check --repair").status(0);
@@ -56,15 +62,18 @@ fn what_a_neighbour_has_is_declined_and_another_taken() {
 
 #[test]
 fn a_server_that_insists_is_given_up_and_the_holder_named() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     stranger(&lan);
     let before = lan.host.snapshot();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(600)));
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp --dhcp-timeout 5")
         .status(3)
         .stderr_has("a server gave `10.9.0.70`, which is taken by 02:00:00:00:00:70")
         .stderr_has("--no-probe");
-    server.awaits(DECLINE);
+    server.wait_for_message(DECLINE);
     before.assert_same(&lan.host.snapshot());
     lan.netpipe("attach netns:blue br0 dhcp --no-probe")
         .status(0)
@@ -73,26 +82,29 @@ fn a_server_that_insists_is_given_up_and_the_holder_named() {
 
 #[test]
 fn what_the_registry_has_for_another_is_declined_though_nobody_answers() {
-    let lan = Lan::new();
-    lan.host.container("red");
+    let lan = DhcpLan::new();
+    lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.70/24").status(0);
-    lan.host.known("red").sh("ip link set eth1 down");
-    let server = Script::start(&lan.srv, learns());
+    lan.host.get_container("red").sh("ip link set eth1 down");
+    let server = ScriptedDhcpServer::start(&lan.srv, learns());
     lan.netpipe("attach netns:blue br0 dhcp")
         .status(0)
         .stdout_has("with 10.9.0.71/24");
-    server.awaits(DECLINE);
+    server.wait_for_message(DECLINE);
 }
 
 #[test]
 fn a_holder_declines_too_and_keeps_what_it_gets_then() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 60], good(6)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 60], valid_lease_options(6)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
     stranger(&lan);
     let mut learned = learns();
-    server.now(move |asked| match asked.kind {
+    server.set_responder(move |asked| match asked.kind {
         // Renewals of .60 are not answered.
         REQUEST if asked.ciaddr.octets() == [10, 9, 0, 60] => Vec::new(),
         DISCOVER | REQUEST => learned(asked)
@@ -101,13 +113,13 @@ fn a_holder_declines_too_and_keeps_what_it_gets_then() {
             .collect(),
         _ => learned(asked),
     });
-    held.awaits("changed: eth1: 10.9.0.71 for 6 s");
-    held.awaits("renewed: eth1: 10.9.0.71 for 6 s");
+    held.wait_for_line("changed: eth1: 10.9.0.71 for 6 s");
+    held.wait_for_line("renewed: eth1: 10.9.0.71 for 6 s");
 }
 
 /// The same reply with a lease of six seconds.
-fn short(asked: &Asked, reply: &[u8]) -> Vec<u8> {
+fn short(asked: &DhcpClientMessage, reply: &[u8]) -> Vec<u8> {
     let kind = if asked.kind == DISCOVER { OFFER } else { ACK };
     let ip: [u8; 4] = reply[16..20].try_into().unwrap();
-    asked.reply(kind, ip.into(), &good(6))
+    asked.build_reply(kind, ip.into(), &valid_lease_options(6))
 }

@@ -6,28 +6,29 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::server::{
-    ACK, DISCOVER, Lan, NAK, OFFER, RELEASE, REQUEST, Script, Talker, gives, good, option,
+    ACK, DISCOVER, DhcpLan, LoggingProcess, NAK, OFFER, RELEASE, REQUEST, ScriptedDhcpServer,
+    encode_option, fixed_lease_responder, valid_lease_options,
 };
 use crate::checkout;
 
-fn addresses(lan: &Lan) -> String {
+fn addresses(lan: &DhcpLan) -> String {
     lan.blue.sh("ip -4 -o address show eth1")
 }
 
 #[test]
 fn a_hold_renews_with_udhcpd_and_follows_it_to_another_range() {
-    let lan = Lan::new();
-    let server = lan.udhcpd((20, 30), "opt lease 6");
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("attached: netns:blue eth1 in br0 with 10.9.0.2");
-    held.awaits("holding: netns:blue eth1 with");
-    held.awaits("renewed: eth1: 10.9.0.2");
+    let lan = DhcpLan::new();
+    let server = lan.start_udhcpd((20, 30), "opt lease 6");
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("attached: netns:blue eth1 in br0 with 10.9.0.2");
+    held.wait_for_line("holding: netns:blue eth1 with");
+    held.wait_for_line("renewed: eth1: 10.9.0.2");
     lan.netpipe("check").status(0);
     // Another range: the server refuses, or gives something else.
     drop(server);
     std::fs::remove_file(lan.host.directory().join("udhcpd.leases")).unwrap();
-    let _server = lan.udhcpd((120, 130), "opt lease 6");
-    held.awaits("changed: eth1: 10.9.0.12");
+    let _server = lan.start_udhcpd((120, 130), "opt lease 6");
+    held.wait_for_line("changed: eth1: 10.9.0.12");
     assert!(addresses(&lan).contains("10.9.0.12"), "{}", addresses(&lan));
     assert!(
         !addresses(&lan).contains("inet 10.9.0.2"),
@@ -35,30 +36,33 @@ fn a_hold_renews_with_udhcpd_and_follows_it_to_another_range() {
         addresses(&lan)
     );
     lan.netpipe("check").status(0);
-    held.signal(Signal::SIGTERM);
-    held.awaits("ended: netns:blue eth1: stopped");
-    held.ends(0);
+    held.send_signal(Signal::SIGTERM);
+    held.wait_for_line("ended: netns:blue eth1: stopped");
+    held.assert_exits_with(0);
     assert_eq!(addresses(&lan), "");
 }
 
 #[test]
 fn renewals_name_neither_server_nor_address_in_options() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(8)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(8)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
     // The first is for the server that gave the lease, the second for any.
     let mut renewals = 0;
-    server.now(move |asked| {
+    server.set_responder(move |asked| {
         renewals += u32::from(!asked.ciaddr.is_unspecified());
         match renewals {
-            2.. => gives([10, 9, 0, 70], good(600))(asked),
+            2.. => fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600))(asked),
             _ => Vec::new(),
         }
     });
     for _ in 0..2 {
         let asked = loop {
-            let asked = server.awaits(REQUEST);
+            let asked = server.wait_for_message(REQUEST);
             if !asked.ciaddr.is_unspecified() {
                 break asked;
             }
@@ -68,23 +72,23 @@ fn renewals_name_neither_server_nor_address_in_options() {
         assert_eq!((asked.option(50), asked.option(54)), (None, None));
         assert!(asked.option(61).is_some() && asked.option(55).is_some());
     }
-    held.awaits("renewed: eth1: 10.9.0.70 for 600 s");
+    held.wait_for_line("renewed: eth1: 10.9.0.70 for 600 s");
 }
 
 #[test]
 fn another_server_renews_what_its_own_does_not() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let range = "--dhcp-range=10.9.0.50,10.9.0.60,120";
-    let server = lan.dnsmasq(range);
+    let server = lan.start_dnsmasq(range);
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     drop(server);
     lan.srv.sh(
         "ip address add 10.9.0.2/24 dev eth0 && ip address del 10.9.0.1/24 dev eth0 && \
              ip address replace 10.9.0.2/24 dev eth0",
     );
-    let server = lan.dnsmasq(range);
+    let server = lan.start_dnsmasq(range);
     // To be renewed at once, and at any server soon after.
-    lan.host.rewrite(|value| {
+    lan.host.rewrite_store_values(|value| {
         let (before, rest) = value.split_once("\"renew\":").unwrap_or((value, ""));
         match rest.split_once("\"rebind\":") {
             Some((_, rest)) => {
@@ -94,31 +98,37 @@ fn another_server_renews_what_its_own_does_not() {
             None => value.to_owned(),
         }
     });
-    let held = lan.start("dhcp hold netns:blue");
-    held.awaits("renewed: eth1: 10.9.0.5");
-    server.awaits("DHCPACK");
+    let held = lan.spawn_netpipe("dhcp hold netns:blue");
+    held.wait_for_line("renewed: eth1: 10.9.0.5");
+    server.wait_for_line("DHCPACK");
     assert_eq!(lan.leases()[0]["server"], "10.9.0.2");
 }
 
 #[test]
 fn a_background_holder_comes_back_with_its_target() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(8)));
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(8)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp --hold=background")
         .status(0);
-    let holder = |lan: &Lan| lan.leases()[0]["holder"].as_u64();
+    let holder = |lan: &DhcpLan| lan.leases()[0]["holder"].as_u64();
     let first = holder(&lan).unwrap();
-    let Lan { host, blue, srv } = lan;
-    host.remove(blue);
+    let DhcpLan { host, blue, srv } = lan;
+    host.remove_container(blue);
     ends(first);
-    let blue = host.container("blue");
-    let lan = Lan { host, blue, srv };
-    server.now(gives([10, 9, 0, 80], good(8)));
+    let blue = host.add_container("blue");
+    let lan = DhcpLan { host, blue, srv };
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 80],
+        valid_lease_options(8),
+    ));
     lan.netpipe("check --repair")
         .status(0)
         .stdout_has("repaired");
     // Somebody renews again.
-    while server.awaits(REQUEST).ciaddr.octets() != [10, 9, 0, 80] {}
+    while server.wait_for_message(REQUEST).ciaddr.octets() != [10, 9, 0, 80] {}
     // One that was killed is missed, and comes back as well.
     for again in ["check --repair", "attach netns:blue br0 dhcp"] {
         let pid = Pid::from_raw(i32::try_from(holder(&lan).unwrap()).unwrap());
@@ -134,7 +144,7 @@ fn a_background_holder_comes_back_with_its_target() {
         lan.netpipe("check").status(0);
     }
     // What fails leaves somebody who renews.
-    lan.host.container("red");
+    lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.6/24").status(0);
     lan.netpipe("attach netns:blue br0 10.9.0.6/24 -i eth1 --replace")
         .status(3);
@@ -146,20 +156,25 @@ fn a_background_holder_comes_back_with_its_target() {
 
 #[test]
 fn a_refused_renewal_starts_over() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
-    server.now(|asked| match asked.kind {
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(6)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
+    server.set_responder(|asked| match asked.kind {
         REQUEST if !asked.ciaddr.is_unspecified() => {
-            vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
+            vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
         }
-        DISCOVER => vec![asked.reply(OFFER, [10, 9, 0, 80].into(), &good(600))],
-        REQUEST => vec![asked.reply(ACK, [10, 9, 0, 80].into(), &good(600))],
+        DISCOVER => {
+            vec![asked.build_reply(OFFER, [10, 9, 0, 80].into(), &valid_lease_options(600))]
+        }
+        REQUEST => vec![asked.build_reply(ACK, [10, 9, 0, 80].into(), &valid_lease_options(600))],
         _ => Vec::new(),
     });
-    held.awaits("the lease ended, requesting another one");
-    held.awaits("changed: eth1: 10.9.0.80 for 600 s");
+    held.wait_for_line("the lease ended, requesting another one");
+    held.wait_for_line("changed: eth1: 10.9.0.80 for 600 s");
     assert!(
         addresses(&lan).contains("10.9.0.80/24"),
         "{}",
@@ -175,29 +190,35 @@ fn a_refused_renewal_starts_over() {
 
 #[test]
 fn a_server_that_is_gone_is_waited_for() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
-    server.now(|_| Vec::new());
-    held.awaits("the lease ended, requesting another one");
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(6)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
+    server.set_responder(|_| Vec::new());
+    held.wait_for_line("the lease ended, requesting another one");
     // What nobody renewed is used no more.
     assert_eq!(addresses(&lan), "");
     lan.netpipe("check").status(1);
-    server.now(gives([10, 9, 0, 70], good(600)));
-    held.awaits("changed: eth1: 10.9.0.70 for 600 s");
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 70],
+        valid_lease_options(600),
+    ));
+    held.wait_for_line("changed: eth1: 10.9.0.70 for 600 s");
     lan.netpipe("check").status(0);
 }
 
 #[test]
 fn options_that_change_are_followed() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let with = |router: u8, mtu: u16| {
         [
-            good(if router == 1 { 6 } else { 600 }),
-            option(3, &[10, 9, 0, router]),
-            option(26, &mtu.to_be_bytes()),
-            option(121, &[24, 10, 66, router, 10, 9, 0, router]),
+            valid_lease_options(if router == 1 { 6 } else { 600 }),
+            encode_option(3, &[10, 9, 0, router]),
+            encode_option(26, &mtu.to_be_bytes()),
+            encode_option(121, &[24, 10, 66, router, 10, 9, 0, router]),
         ]
         .concat()
     };
@@ -206,15 +227,18 @@ fn options_that_change_are_followed() {
         let route = [24, 10, 66, router, 10, 9, 0, router, 0, 10, 9, 0, router];
         let at = all.len() - 10;
         all.truncate(at);
-        all.extend(option(121, &route));
+        all.extend(encode_option(121, &route));
         all
     };
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], with_default(1, 1400)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
-    server.now(gives([10, 9, 0, 70], with_default(2, 1300)));
-    server.awaits(REQUEST);
-    held.awaits("renewed: eth1: 10.9.0.70 for 600 s");
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], with_default(1, 1400)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
+    server.set_responder(fixed_lease_responder([10, 9, 0, 70], with_default(2, 1300)));
+    server.wait_for_message(REQUEST);
+    held.wait_for_line("renewed: eth1: 10.9.0.70 for 600 s");
     let shown = lan.blue.sh("ip route && ip link show eth1");
     assert!(shown.contains("default via 10.9.0.2 dev eth1"), "{shown}");
     assert!(shown.contains("10.66.2.0/24 via 10.9.0.2"), "{shown}");
@@ -225,11 +249,11 @@ fn options_that_change_are_followed() {
 
 #[test]
 fn a_hold_ends_with_its_target_and_gives_back() {
-    let lan = Lan::new();
-    let server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.60,120");
+    let lan = DhcpLan::new();
+    let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.60,120");
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
-    let held = lan.start("dhcp hold netns:blue");
-    held.awaits("holding");
+    let held = lan.spawn_netpipe("dhcp hold netns:blue");
+    held.wait_for_line("holding");
     lan.netpipe("dhcp hold netns:blue")
         .status(3)
         .stderr_has("another netpipe process renews the leases");
@@ -237,11 +261,11 @@ fn a_hold_ends_with_its_target_and_gives_back() {
     lan.netpipe("dhcp release netns:blue")
         .status(3)
         .stderr_has("renews them\nhint: `kill ");
-    let Lan { host, blue, srv } = lan;
-    host.remove(blue);
-    held.awaits("ended: netns:blue eth1: its target no longer exists");
-    held.ends(0);
-    server.awaits("DHCPRELEASE(eth0) 10.9.0.5");
+    let DhcpLan { host, blue, srv } = lan;
+    host.remove_container(blue);
+    held.wait_for_line("ended: netns:blue eth1: its target no longer exists");
+    held.assert_exits_with(0);
+    server.wait_for_line("DHCPRELEASE(eth0) 10.9.0.5");
     host.netpipe("gc").status(0);
     assert_eq!(
         host.netpipe("list --json").status(0).json(),
@@ -252,21 +276,24 @@ fn a_hold_ends_with_its_target_and_gives_back() {
 
 #[test]
 fn a_hold_ends_with_a_detach_and_runs_in_the_background() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(6)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp --hold=background")
         .status(0)
         .stdout_has("holding: netns:blue eth1 by process");
     let holder = lan.leases()[0]["holder"].as_u64().unwrap();
     // It renews by itself.
     loop {
-        let asked = server.awaits(REQUEST);
+        let asked = server.wait_for_message(REQUEST);
         if !asked.ciaddr.is_unspecified() {
             break;
         }
     }
     lan.netpipe("detach netns:blue").status(0).stderr("");
-    server.awaits(RELEASE);
+    server.wait_for_message(RELEASE);
     ends(holder);
     lan.netpipe("dhcp hold netns:blue --background")
         .status(4)
@@ -284,20 +311,20 @@ fn ends(process: u64) {
 
 #[test]
 fn a_holder_in_the_background_holds_nothing_of_its_caller() {
-    let lan = Lan::new();
-    let _server = lan.udhcpd((20, 30), "opt lease 600");
+    let lan = DhcpLan::new();
+    let _server = lan.start_udhcpd((20, 30), "opt lease 600");
     // Its reader waits for the end of all that have the pipe, by whatever number.
     let line = format!(
         "exec 7>&1 8>&2 && cd {} && {} --state-dir state --host-name h --ovs-db unix:/none/db.sock \
          attach netns:blue br0 dhcp --hold=background",
         lan.host.directory().display(),
-        checkout::program(),
+        checkout::netpipe_binary(),
     );
     lan.host.sh(&line);
     let list = format!(
         "cd {} && {} --state-dir state --host-name h dhcp list --json",
         lan.host.directory().display(),
-        checkout::program(),
+        checkout::netpipe_binary(),
     );
     let list: serde_json::Value = serde_json::from_str(&lan.host.sh(&list)).unwrap();
     let holder = list[0]["holder"].as_u64().unwrap();
@@ -316,45 +343,57 @@ fn a_holder_in_the_background_holds_nothing_of_its_caller() {
         let text = open.unwrap_or_default().display().to_string();
         assert!(!text.starts_with("pipe:"), "{number}: {text}");
     }
-    let Lan { host, blue, .. } = lan;
-    host.remove(blue);
+    let DhcpLan { host, blue, .. } = lan;
+    host.remove_container(blue);
     ends(holder);
 }
 
 #[test]
 fn a_link_that_was_down_and_an_address_that_was_taken_off_are_no_end() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(6)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
     // There is nothing to renew by.
     lan.blue.sh("ip address flush dev eth1");
-    held.awaits("eth1: 10.9.0.70 for 6 s");
+    held.wait_for_line("eth1: 10.9.0.70 for 6 s");
     lan.blue.sh("ip link set eth1 down");
-    held.awaits("the lease ended, requesting another one");
+    held.wait_for_line("the lease ended, requesting another one");
     lan.blue.sh("ip link set eth1 up");
-    server.now(gives([10, 9, 0, 70], good(600)));
-    held.awaits("eth1: 10.9.0.70 for 600 s");
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 70],
+        valid_lease_options(600),
+    ));
+    held.wait_for_line("eth1: 10.9.0.70 for 600 s");
     lan.netpipe("check").status(0);
 }
 
 #[test]
 fn a_server_that_refuses_everything_is_not_asked_without_end() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
-    let held = lan.start("attach netns:blue br0 dhcp --hold");
-    held.awaits("holding");
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(6)),
+    );
+    let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
+    held.wait_for_line("holding");
     let (note, times) = std::sync::mpsc::channel();
-    server.now(move |asked| {
+    server.set_responder(move |asked| {
         let _ = note.send(Instant::now());
-        vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
+        vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
     });
-    held.awaits("the lease ended, requesting another one");
+    held.wait_for_line("the lease ended, requesting another one");
     let times: Vec<_> = times.iter().take(4).collect();
     // Refused twice at once, and then with pauses.
     assert!(times[3] - times[0] > Duration::from_secs(4));
-    server.now(gives([10, 9, 0, 70], good(600)));
-    held.awaits("changed: eth1: 10.9.0.70 for 600 s");
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 70],
+        valid_lease_options(600),
+    ));
+    held.wait_for_line("changed: eth1: 10.9.0.70 for 600 s");
 }
 
 /// The agent starts holders too, which cannot have more than its unit gives it.
@@ -366,16 +405,19 @@ fn a_holder_needs_no_more_than_the_agent_may() {
         .find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
     let may = may.unwrap().to_lowercase().replace("cap_", "+");
     let set = format!("-all,{}", may.replace(' ', ","));
-    let lan = Lan::new();
-    let _server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(8)));
+    let lan = DhcpLan::new();
+    let _server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(8)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     let start = |set: &str| {
-        let words = ["--bounding-set", set, checkout::program()];
+        let words = ["--bounding-set", set, checkout::netpipe_binary()];
         let words = [&words[..], &["dhcp", "hold", "netns:blue"]].concat();
-        Talker::start(lan.host.call_as("setpriv", words.as_slice()))
+        LoggingProcess::start(lan.host.command_as("setpriv", words.as_slice()))
     };
     let held = start(&set.replace("+net_bind_service,", ""));
-    held.awaits("cannot send from port 68");
-    held.ends(1);
-    start(&set).awaits("renewed: eth1: 10.9.0.70");
+    held.wait_for_line("cannot send from port 68");
+    held.assert_exits_with(1);
+    start(&set).wait_for_line("renewed: eth1: 10.9.0.70");
 }

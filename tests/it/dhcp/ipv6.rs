@@ -1,6 +1,6 @@
 //! DHCPv6 and addresses of advertised prefixes.
 
-use super::server::{Lan, UNRENEWED};
+use super::server::{DhcpLan, NO_RENEWAL_WARNING};
 
 const STATEFUL: &str = "--dhcp-range=fd09::100,fd09::200,64,120 --enable-ra \
     --ra-param=eth0,10,300 --dhcp-option=option6:dns-server,[fd09::53]";
@@ -8,12 +8,12 @@ const ADVERTISED: &str = "--dhcp-range=fd09::,ra-only,64,600 --enable-ra --ra-pa
 
 #[test]
 fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let before = lan.host.snapshot();
-    let server = lan.dnsmasq(STATEFUL);
+    let server = lan.start_dnsmasq(STATEFUL);
     lan.netpipe("attach netns:blue br0 dhcp6")
         .status(0)
-        .stderr(UNRENEWED)
+        .stderr(NO_RENEWAL_WARNING)
         .stdout_has("with fd09::");
     let leases = lan.leases();
     assert_eq!(leases[0]["kind"], "dhcp6");
@@ -23,7 +23,7 @@ fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
     let ip = address.trim_end_matches("/128");
     let shown = lan.blue.sh("ip -6 address show eth1");
     assert!(shown.contains(&address), "{shown}");
-    assert!(lan.blue.comes_to_reach("fd09::1"));
+    assert!(lan.blue.eventually_reaches("fd09::1"));
     lan.netpipe("check").status(0);
     lan.netpipe("dhcp renew netns:blue")
         .status(0)
@@ -31,19 +31,19 @@ fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
     let client = leases[0]["client"].clone();
     assert_eq!(lan.leases()[0]["client"], client);
     lan.netpipe("detach netns:blue").status(0).stderr("");
-    server.awaits("DHCPRELEASE(eth0)");
+    server.wait_for_line("DHCPRELEASE(eth0)");
     before.assert_same_kernel(&lan.host.snapshot());
 }
 
 #[test]
 fn routers_advertise_a_prefix_for_an_address() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let before = lan.host.snapshot();
     lan.netpipe("attach netns:blue br0 slaac --dhcp-timeout 3")
         .status(1)
         .stderr_has("no router advertised a prefix for addresses on `eth1`");
     before.assert_same(&lan.host.snapshot());
-    let _server = lan.dnsmasq(ADVERTISED);
+    let _server = lan.start_dnsmasq(ADVERTISED);
     lan.netpipe("attach netns:blue br0 slaac --dry-run")
         .status(0)
         .stdout_has("sysctl -w net.ipv6.conf.eth1.accept_ra=2");
@@ -57,7 +57,7 @@ fn routers_advertise_a_prefix_for_an_address() {
         address.starts_with("fd09::") && address.ends_with("/64"),
         "{address}"
     );
-    assert!(lan.blue.comes_to_reach("fd09::1"));
+    assert!(lan.blue.eventually_reaches("fd09::1"));
     assert!(
         lan.blue
             .sh("ip -6 route show default")
@@ -65,7 +65,7 @@ fn routers_advertise_a_prefix_for_an_address() {
     );
     lan.netpipe("check").status(0);
     // The address is reserved as any other.
-    lan.host.container("red");
+    lan.host.add_container("red");
     lan.netpipe(&format!("attach netns:red br0 {address}"))
         .status(3);
     lan.netpipe("attach netns:blue br0 slaac")
@@ -76,11 +76,11 @@ fn routers_advertise_a_prefix_for_an_address() {
 
 #[test]
 fn every_advertised_prefix_is_recorded() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     lan.srv.sh("ip -6 address add fd08::1/64 dev eth0 nodad && \
          ip -6 address add fd07::1/64 dev eth0 nodad");
     let more = "--dhcp-range=fd08::,ra-only,64,600 --dhcp-range=fd07::,ra-only,64,600";
-    let _server = lan.dnsmasq(&format!("{ADVERTISED} {more}"));
+    let _server = lan.start_dnsmasq(&format!("{ADVERTISED} {more}"));
     lan.netpipe("attach netns:blue br0 slaac").status(0);
     let leases = lan.leases();
     let leases = leases.as_array().unwrap().iter();
@@ -92,17 +92,17 @@ fn every_advertised_prefix_is_recorded() {
 
 #[test]
 fn a_hold_renews_a_dhcpv6_lease() {
-    let lan = Lan::new();
-    let server = lan.dnsmasq(STATEFUL);
+    let lan = DhcpLan::new();
+    let server = lan.start_dnsmasq(STATEFUL);
     lan.netpipe("attach netns:blue br0 dhcp6").status(0);
     // A lease that is to be renewed in two seconds: the least that this server gives is 120.
     lan.host
-        .rewrite(|value| value.replace("\"renew\":60", "\"renew\":2"));
-    let held = lan.start("dhcp hold netns:blue");
-    held.awaits("holding");
-    server.awaits("DHCPRENEW(eth0)");
-    held.awaits("renewed: eth1: fd09::");
-    held.signal(nix::sys::signal::Signal::SIGINT);
-    held.ends(0);
-    server.awaits("DHCPRELEASE(eth0)");
+        .rewrite_store_values(|value| value.replace("\"renew\":60", "\"renew\":2"));
+    let held = lan.spawn_netpipe("dhcp hold netns:blue");
+    held.wait_for_line("holding");
+    server.wait_for_line("DHCPRENEW(eth0)");
+    held.wait_for_line("renewed: eth1: fd09::");
+    held.send_signal(nix::sys::signal::Signal::SIGINT);
+    held.assert_exits_with(0);
+    server.wait_for_line("DHCPRELEASE(eth0)");
 }

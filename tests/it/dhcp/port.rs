@@ -1,10 +1,12 @@
 //! Questions by a bridge port that does not forward yet.
 
-use super::server::{DISCOVER, Lan, Script, gives, good};
+use super::server::{
+    DISCOVER, DhcpLan, ScriptedDhcpServer, fixed_lease_responder, valid_lease_options,
+};
 
 /// A bridge whose ports take twice that many seconds to forward.
-fn learning(seconds: u32) -> Lan {
-    let lan = Lan::new();
+fn learning(seconds: u32) -> DhcpLan {
+    let lan = DhcpLan::new();
     lan.host.sh(&format!(
         "ip link set br0 type bridge forward_delay {} stp_state 1",
         seconds * 100
@@ -16,11 +18,14 @@ fn learning(seconds: u32) -> Lan {
 fn a_question_waits_until_the_port_forwards() {
     // As long as a server is waited for: none of that time is lost.
     let lan = learning(10);
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(600)));
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp")
         .status(0)
         .stdout_has("with 10.9.0.70/24");
-    server.awaits(DISCOVER);
+    server.wait_for_message(DISCOVER);
 }
 
 #[test]

@@ -1,16 +1,19 @@
 //! Routes and gateways of the user's own in a subnet that only a lease tells.
 
-use super::server::{Lan, RELEASE, Script, UNRENEWED, gives, good, option};
+use super::server::{
+    DhcpLan, NO_RENEWAL_WARNING, RELEASE, ScriptedDhcpServer, encode_option, fixed_lease_responder,
+    valid_lease_options,
+};
 
 const OWN: &str = "attach netns:blue br0 dhcp --gateway 10.9.0.2 \
                    --route 10.50.0.0/16,via=10.9.0.20 --dhcp-timeout 5";
 
-fn routes(lan: &Lan) -> String {
-    lan.host.known("blue").sh("ip route")
+fn routes(lan: &DhcpLan) -> String {
+    lan.host.get_container("blue").sh("ip route")
 }
 
 #[track_caller]
-fn assert_own(lan: &Lan) {
+fn assert_own(lan: &DhcpLan) {
     let routes = routes(lan);
     assert!(routes.contains("default via 10.9.0.2 dev eth1"), "{routes}");
     assert!(
@@ -23,15 +26,16 @@ fn assert_own(lan: &Lan) {
 
 #[test]
 fn own_routes_come_with_the_lease_and_go_with_it() {
-    let lan = Lan::new();
-    let with_router = [good(600), option(3, &[10, 9, 0, 1])].concat();
-    let _server = Script::start(&lan.srv, gives([10, 9, 0, 70], with_router));
+    let lan = DhcpLan::new();
+    let with_router = [valid_lease_options(600), encode_option(3, &[10, 9, 0, 1])].concat();
+    let _server =
+        ScriptedDhcpServer::start(&lan.srv, fixed_lease_responder([10, 9, 0, 70], with_router));
     let before = lan.host.snapshot();
     lan.netpipe(&format!("{OWN} --dry-run"))
         .status(0)
         .stdout_has("default via 10.9.0.2")
         .stdout_has("10.50.0.0/16 via 10.9.0.20");
-    lan.netpipe(OWN).status(0).stderr(UNRENEWED);
+    lan.netpipe(OWN).status(0).stderr(NO_RENEWAL_WARNING);
     assert_own(&lan);
     lan.netpipe(OWN).status(0).stdout_has("unchanged");
     lan.netpipe("dhcp renew netns:blue").status(0).stderr("");
@@ -57,8 +61,11 @@ fn own_routes_come_with_the_lease_and_go_with_it() {
 
 #[test]
 fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(600)));
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp --gateway 10.1.0.1 --route 10.1.0.1/32")
         .status(0);
     let is_there = || {
@@ -68,7 +75,10 @@ fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
     };
     is_there();
     // With another address the kernel drops all routes of the link.
-    server.now(gives([10, 9, 0, 80], good(600)));
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 80],
+        valid_lease_options(600),
+    ));
     lan.netpipe("dhcp renew netns:blue")
         .status(0)
         .stdout_has("10.9.0.80/24");
@@ -80,8 +90,8 @@ fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
 
 #[test]
 fn own_routes_of_ipv6_come_with_an_advertised_prefix() {
-    let lan = Lan::new();
-    let _server = lan.dnsmasq("--dhcp-range=fd09::,ra-only,64,600 --enable-ra");
+    let lan = DhcpLan::new();
+    let _server = lan.start_dnsmasq("--dhcp-range=fd09::,ra-only,64,600 --enable-ra");
     let own = "--gateway fd09::2 --route fd50::/48,via=fd09::20";
     lan.netpipe(&format!("attach netns:blue br0 slaac {own}"))
         .status(0)
@@ -95,27 +105,36 @@ fn own_routes_of_ipv6_come_with_an_advertised_prefix() {
 
 #[test]
 fn an_own_gateway_elsewhere_is_refused_once_the_subnet_is_known() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(600)));
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)),
+    );
     let before = lan.host.snapshot();
     for option in ["--gateway 10.1.0.1", "--route 10.50.0.0/16,via=10.1.0.1"] {
         lan.netpipe(&format!("attach netns:blue br0 dhcp {option}"))
             .status(2)
             .stderr_has("gateway `10.1.0.1` is outside 10.9.0.0/24");
-        server.awaits(RELEASE);
+        server.wait_for_message(RELEASE);
         before.assert_same(&lan.host.snapshot());
     }
 }
 
 #[test]
 fn a_holder_takes_own_routes_along_to_another_address() {
-    let lan = Lan::new();
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
-    let held = lan.start(&format!("{OWN} --hold"));
-    held.awaits("holding");
-    held.awaits("renewed");
+    let lan = DhcpLan::new();
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(6)),
+    );
+    let held = lan.spawn_netpipe(&format!("{OWN} --hold"));
+    held.wait_for_line("holding");
+    held.wait_for_line("renewed");
     assert_own(&lan);
-    server.now(gives([10, 9, 0, 80], good(600)));
-    held.awaits("changed: eth1: 10.9.0.80");
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 80],
+        valid_lease_options(600),
+    ));
+    held.wait_for_line("changed: eth1: 10.9.0.80");
     assert_own(&lan);
 }

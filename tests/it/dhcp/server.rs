@@ -11,26 +11,26 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use crate::support::{Call, Container, Host, Process, Run};
+use crate::support::{ChildGuard, Container, Host, RunOutput, TestCommand};
 
 /// How long a line is waited for.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 /// A process whose lines are read as they come. It ends with the value.
-pub struct Talker {
-    process: Process,
+pub struct LoggingProcess {
+    process: ChildGuard,
     lines: Receiver<String>,
     seen: RefCell<Vec<String>>,
 }
 
-impl Talker {
-    pub fn start(call: Call<'_>) -> Self {
+impl LoggingProcess {
+    pub fn start(call: TestCommand<'_>) -> Self {
         let mut child = call.spawn_piped();
         let (say, lines) = channel();
         read(child.stdout.take().unwrap(), say.clone());
         read(child.stderr.take().unwrap(), say);
         Self {
-            process: Process(child),
+            process: ChildGuard(child),
             lines,
             seen: RefCell::default(),
         }
@@ -38,7 +38,7 @@ impl Talker {
 
     /// Waits for a line that has this piece, among those that nobody has waited for yet.
     #[track_caller]
-    pub fn awaits(&self, piece: &str) -> String {
+    pub fn wait_for_line(&self, piece: &str) -> String {
         let end = Instant::now() + PATIENCE;
         loop {
             let left = end.saturating_duration_since(Instant::now());
@@ -56,22 +56,22 @@ impl Talker {
 
     /// Waits for a line with `last`, and claims that no line up to it has this piece.
     #[track_caller]
-    pub fn never_says(&self, piece: &str, last: &str) {
-        self.awaits(last);
+    pub fn assert_no_line_before(&self, piece: &str, last: &str) {
+        self.wait_for_line(last);
         let seen = self.seen.borrow();
         assert_eq!(seen.iter().find(|line| line.contains(piece)), None);
     }
 
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.process.0.id()
     }
 
-    pub fn signal(&self, signal: Signal) {
-        self.process.signal(signal);
+    pub fn send_signal(&self, signal: Signal) {
+        self.process.send_signal(signal);
     }
 
     /// Waits until it has ended, however it does.
-    pub fn gone(&mut self) {
+    pub fn wait_for_exit(&mut self) {
         self.process.0.wait().unwrap();
     }
 
@@ -82,7 +82,7 @@ impl Talker {
 
     /// Waits for its end, and claims its exit status.
     #[track_caller]
-    pub fn ends(mut self, status: i32) {
+    pub fn assert_exits_with(mut self, status: i32) {
         let ended = self.process.0.wait().unwrap();
         let rest: Vec<_> = self.lines.iter().collect();
         let seen = self.seen.borrow();
@@ -100,25 +100,25 @@ fn read(from: impl Read + Send + 'static, say: Sender<String>) {
 
 /// A host with the bridge `br0`, a container `blue`, and a container `srv` on the bridge with
 /// the addresses 10.9.0.1 and fd09::1.
-pub struct Lan {
+pub struct DhcpLan {
     pub host: Host,
     pub blue: Container,
     pub srv: Container,
 }
 
-impl Lan {
+impl DhcpLan {
     pub fn new() -> Self {
         let host = Host::new();
-        let (blue, srv) = prepare(&host);
+        let (blue, srv) = create_bridge_and_containers(&host);
         Self { host, blue, srv }
     }
 
-    pub fn dnsmasq(&self, args: &str) -> Talker {
-        dnsmasq(&self.host, &self.srv, args)
+    pub fn start_dnsmasq(&self, args: &str) -> LoggingProcess {
+        start_dnsmasq(&self.host, &self.srv, args)
     }
 
     /// A busybox udhcpd with these lines of configuration beside the usual ones.
-    pub fn udhcpd(&self, range: (u8, u8), lines: &str) -> Talker {
+    pub fn start_udhcpd(&self, range: (u8, u8), lines: &str) -> LoggingProcess {
         let directory = self.host.directory();
         let path = |name: &str| directory.join(name).display().to_string();
         let leases = path("udhcpd.leases");
@@ -137,18 +137,19 @@ impl Lan {
         let file = path("udhcpd.conf");
         // Without the wait for an answer to ARP, which takes two seconds.
         let words = ["udhcpd", "-f", "-a", "0", file.as_str()];
-        let server = Talker::start(Call::new(self.srv.place(), "busybox", words));
-        server.awaits("started");
+        let server =
+            LoggingProcess::start(TestCommand::new(self.srv.namespaces(), "busybox", words));
+        server.wait_for_line("started");
         server
     }
 
-    pub fn netpipe(&self, args: &str) -> Run {
+    pub fn netpipe(&self, args: &str) -> RunOutput {
         self.host.netpipe(args)
     }
 
     /// A netpipe that goes on.
-    pub fn start(&self, args: &str) -> Talker {
-        Talker::start(self.host.call(args))
+    pub fn spawn_netpipe(&self, args: &str) -> LoggingProcess {
+        LoggingProcess::start(self.host.command(args))
     }
 
     /// The leases of `blue` as JSON.
@@ -158,8 +159,8 @@ impl Lan {
 }
 
 /// Makes the bridge and the two containers.
-pub fn prepare(host: &Host) -> (Container, Container) {
-    let (blue, srv) = (host.container("blue"), host.container("srv"));
+pub fn create_bridge_and_containers(host: &Host) -> (Container, Container) {
+    let (blue, srv) = (host.add_container("blue"), host.add_container("srv"));
     host.sh("ip link add br0 address 02:00:00:00:00:99 type bridge && \
          echo 0 > /proc/sys/net/ipv6/conf/br0/accept_ra && ip link set br0 up && \
          ip link add s0 type veth peer name eth0 netns srv && ip link set s0 master br0 up");
@@ -171,7 +172,7 @@ pub fn prepare(host: &Host) -> (Container, Container) {
 }
 
 /// A dnsmasq that serves no DNS, and forgets its leases with the test.
-pub fn dnsmasq(host: &Host, srv: &Container, args: &str) -> Talker {
+pub fn start_dnsmasq(host: &Host, srv: &Container, args: &str) -> LoggingProcess {
     let path = |name: &str| host.directory().join(name).display().to_string();
     let words = format!(
         "-d -C /dev/null -p 0 -i eth0 -u root --no-ping --dhcp-authoritative \
@@ -179,14 +180,14 @@ pub fn dnsmasq(host: &Host, srv: &Container, args: &str) -> Talker {
         path("dnsmasq.leases"),
         path("dnsmasq.pid")
     );
-    let server = Talker::start(Call::new(srv.place(), "dnsmasq", &words));
-    server.awaits("started, version");
+    let server = LoggingProcess::start(TestCommand::new(srv.namespaces(), "dnsmasq", &words));
+    server.wait_for_line("started, version");
     server
 }
 
 /// What a client sent.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct DhcpClientMessage {
     pub kind: u8,
     pub ciaddr: Ipv4Addr,
     pub options: Vec<(u8, Vec<u8>)>,
@@ -201,7 +202,7 @@ pub const ACK: u8 = 5;
 pub const NAK: u8 = 6;
 pub const RELEASE: u8 = 7;
 
-impl Asked {
+impl DhcpClientMessage {
     fn parse(bytes: &[u8]) -> Option<Self> {
         let mut options = Vec::new();
         let mut rest = bytes.get(240..)?;
@@ -234,7 +235,7 @@ impl Asked {
     }
 
     /// A reply of that type, with the options after the type as they are.
-    pub fn reply(&self, kind: u8, yiaddr: Ipv4Addr, options: &[u8]) -> Vec<u8> {
+    pub fn build_reply(&self, kind: u8, yiaddr: Ipv4Addr, options: &[u8]) -> Vec<u8> {
         let mut bytes = self.head.clone();
         bytes[0] = 2;
         bytes[12..16].fill(0);
@@ -247,38 +248,38 @@ impl Asked {
 }
 
 /// One option.
-pub fn option(code: u8, value: &[u8]) -> Vec<u8> {
+pub fn encode_option(code: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = vec![code, value.len() as u8];
     bytes.extend(value);
     bytes
 }
 
 /// The options of a good lease of so many seconds.
-pub fn good(seconds: u32) -> Vec<u8> {
+pub fn valid_lease_options(seconds: u32) -> Vec<u8> {
     [
-        option(54, &[10, 9, 0, 1]),
-        option(51, &seconds.to_be_bytes()),
-        option(1, &[255, 255, 255, 0]),
+        encode_option(54, &[10, 9, 0, 1]),
+        encode_option(51, &seconds.to_be_bytes()),
+        encode_option(1, &[255, 255, 255, 0]),
     ]
     .concat()
 }
 
-type Answer = dyn FnMut(&Asked) -> Vec<Vec<u8>> + Send;
+type Answer = dyn FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send;
 
 /// A server that answers as it is told to, with raw bytes. It notes what it was asked.
-pub struct Script {
+pub struct ScriptedDhcpServer {
     answer: Arc<Mutex<Box<Answer>>>,
-    asked: Receiver<Asked>,
+    asked: Receiver<DhcpClientMessage>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Script {
+impl ScriptedDhcpServer {
     pub fn start(
         srv: &Container,
-        answer: impl FnMut(&Asked) -> Vec<Vec<u8>> + Send + 'static,
+        answer: impl FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send + 'static,
     ) -> Self {
-        let socket = srv.place().run(|| {
+        let socket = srv.namespaces().run(|| {
             let socket = UdpSocket::bind("0.0.0.0:67").unwrap();
             socket.set_broadcast(true).unwrap();
             socket
@@ -296,7 +297,7 @@ impl Script {
                 let Ok((length, from)) = socket.recv_from(&mut bytes) else {
                     continue;
                 };
-                let Some(asked) = Asked::parse(&bytes[..length]) else {
+                let Some(asked) = DhcpClientMessage::parse(&bytes[..length]) else {
                     continue;
                 };
                 let replies = answers.lock().unwrap()(&asked);
@@ -321,13 +322,16 @@ impl Script {
     }
 
     /// Answers otherwise from now on.
-    pub fn now(&self, answer: impl FnMut(&Asked) -> Vec<Vec<u8>> + Send + 'static) {
+    pub fn set_responder(
+        &self,
+        answer: impl FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send + 'static,
+    ) {
         *self.answer.lock().unwrap() = Box::new(answer);
     }
 
     /// Waits until it is asked something of that type.
     #[track_caller]
-    pub fn awaits(&self, kind: u8) -> Asked {
+    pub fn wait_for_message(&self, kind: u8) -> DhcpClientMessage {
         loop {
             let asked = self.asked.recv_timeout(PATIENCE).expect("nothing asked");
             if asked.kind == kind {
@@ -337,7 +341,7 @@ impl Script {
     }
 }
 
-impl Drop for Script {
+impl Drop for ScriptedDhcpServer {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
@@ -347,14 +351,17 @@ impl Drop for Script {
 }
 
 /// Gives every client that address with these options.
-pub fn gives(ip: [u8; 4], options: Vec<u8>) -> impl FnMut(&Asked) -> Vec<Vec<u8>> + Send {
+pub fn fixed_lease_responder(
+    ip: [u8; 4],
+    options: Vec<u8>,
+) -> impl FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send {
     move |asked| match asked.kind {
-        DISCOVER => vec![asked.reply(OFFER, ip.into(), &options)],
-        REQUEST => vec![asked.reply(ACK, ip.into(), &options)],
+        DISCOVER => vec![asked.build_reply(OFFER, ip.into(), &options)],
+        REQUEST => vec![asked.build_reply(ACK, ip.into(), &options)],
         _ => Vec::new(),
     }
 }
 
 /// All that an attach says on stderr if no agent runs.
-pub const UNRENEWED: &str = "warning: the lease will not be renewed, because no agent is running: \
+pub const NO_RENEWAL_WARNING: &str = "warning: the lease will not be renewed, because no agent is running: \
     `netpipe setup` starts it; `netpipe dhcp hold` renews a lease without it\n";

@@ -1,6 +1,6 @@
 //! Recorded attachments are restored while their server is away.
 
-use super::server::{Lan, NAK, Script, option};
+use super::server::{DhcpLan, NAK, ScriptedDhcpServer, encode_option};
 use crate::support::Container;
 
 const V4: &str = "--dhcp-range=10.9.0.50,10.9.0.50,1h \
@@ -8,16 +8,16 @@ const V4: &str = "--dhcp-range=10.9.0.50,10.9.0.50,1h \
 const V6: &str = "--dhcp-range=fd09::100,fd09::100,64,1h";
 
 /// Attaches `blue`, and ends it and the server as a power cut does. Returns the new `blue`.
-fn cut(lan: &Lan, range: &str, address: &str) -> Container {
-    let _server = lan.dnsmasq(range);
+fn cut(lan: &DhcpLan, range: &str, address: &str) -> Container {
+    let _server = lan.start_dnsmasq(range);
     lan.netpipe(&format!("attach netns:blue br0 {address}"))
         .status(0);
-    lan.host.remove(lan.host.known("blue"));
-    lan.host.container("blue")
+    lan.host.remove_container(lan.host.get_container("blue"));
+    lan.host.add_container("blue")
 }
 
 fn is_kept_until_the_server_returns(range: &str, address: &str, wanted: &[&str]) {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let blue = cut(&lan, range, address);
     let before = lan.leases();
     lan.netpipe("check --repair")
@@ -29,10 +29,10 @@ fn is_kept_until_the_server_returns(range: &str, address: &str, wanted: &[&str])
         assert_eq!(lan.leases()[0][field], before[0][field], "{field}");
     }
     lan.netpipe("check").status(0);
-    let held = lan.start("dhcp hold netns:blue");
-    held.awaits("holding");
-    let _server = lan.dnsmasq(range);
-    held.awaits("renewed: eth1");
+    let held = lan.spawn_netpipe("dhcp hold netns:blue");
+    held.wait_for_line("holding");
+    let _server = lan.start_dnsmasq(range);
+    held.wait_for_line("renewed: eth1");
 }
 
 #[test]
@@ -48,15 +48,15 @@ fn a_valid_dhcpv6_lease_is_kept() {
 
 #[test]
 fn a_refused_or_expired_lease_is_not_used() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let blue = cut(&lan, V4, "dhcp --dhcp-timeout 7");
-    let server = Script::start(&lan.srv, |asked| {
-        vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
+    let server = ScriptedDhcpServer::start(&lan.srv, |asked| {
+        vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
     });
     lan.netpipe("check --repair").status(1);
     drop(server);
     lan.host
-        .rewrite(|value| value.replace("\"seconds\":3600", "\"seconds\":1"));
+        .rewrite_store_values(|value| value.replace("\"seconds\":3600", "\"seconds\":1"));
     lan.netpipe("check --repair").status(1);
     assert!(!blue.sh("ip address").contains("10.9.0.50"));
 }

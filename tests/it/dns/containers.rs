@@ -4,16 +4,16 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use crate::checkout;
-use crate::dhcp::server::{Lan, Talker};
-use crate::support::poll::{RECONNECT, until_within};
-use crate::support::{Call, Host};
+use crate::dhcp::server::{DhcpLan, LoggingProcess};
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::support::{Host, TestCommand};
 
 /// The question by which a start finds out whether a container reaches the agent.
 const PROBE: &[u8] = b"np\0\0\0\x01\0\0\0\0\0\0\x07netpipe\0\0\x01\0\x01";
 
 /// What a container is told about a name by the server on its bridge.
 fn asked(host: &Host, container: &str, line: &str) -> String {
-    let place = host.known(container);
+    let place = host.get_container(container);
     let run = place.try_sh(&format!("busybox nslookup {line}"));
     run.out
 }
@@ -26,36 +26,36 @@ fn the_agent_answers_on_the_bridge() {
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --subnet fd00::/64")
         .status(0);
     for (name, addresses) in [("web", "10.0.0.5/24 fd00::5/64"), ("db", "10.0.0.6/24")] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!("attach netns:{name} net:lab {addresses}"))
             .status(0);
     }
     // The host's own servers: this one knows a name of the world.
-    let world = host.container("world");
+    let world = host.add_container("world");
     host.sh(&format!(
         "ip link add up0 type veth peer name eth0 netns {} && ip link set up0 up && \
          ip address add 192.0.2.1/24 dev up0",
-        world.path()
+        world.netns_path()
     ));
     world.sh("ip link set eth0 up && ip address add 192.0.2.53/24 dev eth0");
     let dnsmasq = "--keep-in-foreground --conf-file=/dev/null --no-resolv --no-hosts \
                    --address=/example.test/192.0.2.7 --log-facility=- --log-queries";
-    let upstream = Talker::start(Call::new(world.place(), "dnsmasq", dnsmasq));
-    upstream.awaits("started");
+    let upstream = LoggingProcess::start(TestCommand::new(world.namespaces(), "dnsmasq", dnsmasq));
+    upstream.wait_for_line("started");
     let servers = host.directory().join("resolv.conf");
     std::fs::write(&servers, "nameserver 192.0.2.53\n").unwrap();
     let bind = format!(
         "mount --bind {} /etc/resolv.conf && exec {} agent",
         servers.display(),
-        checkout::program()
+        checkout::netpipe_binary()
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &bind];
     let call = host
-        .call_as("unshare", words)
+        .command_as("unshare", words)
         .env("NETPIPE_LOG", "netpipe=info");
     let _agent = {
-        let agent = Talker::start(call);
-        agent.awaits("DNS is answered");
+        let agent = LoggingProcess::start(call);
+        agent.wait_for_line("DNS is answered");
         agent
     };
     for (line, address) in [
@@ -70,7 +70,7 @@ fn the_agent_answers_on_the_bridge() {
     }
     // Names of its own are nobody else's business.
     assert!(!asked(&host, "db", "db 10.0.0.1").contains("NXDOMAIN"));
-    until_within(RECONNECT, "`dns` finds the agent", || {
+    until_within(RECONNECT_TIMEOUT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
         listed.out.contains("served at 10.0.0.1")
     });
@@ -79,9 +79,9 @@ fn the_agent_answers_on_the_bridge() {
         .status(4)
         .stderr_has("no DNS record for `nosuch`");
     // A container that has just come is not among the names yet, and is told that the agent is there.
-    let db = host.known("db");
+    let db = host.get_container("db");
     db.sh("ip address add 10.0.0.99/24 dev eth1");
-    let answer = db.place().run(|| {
+    let answer = db.namespaces().run(|| {
         let socket = UdpSocket::bind("10.0.0.99:0")?;
         socket.set_read_timeout(Some(Duration::from_secs(30)))?;
         socket.send_to(PROBE, "10.0.0.1:53")?;
@@ -97,8 +97,8 @@ fn the_agent_answers_on_the_bridge() {
 
 #[test]
 fn a_leased_address_has_a_name() {
-    let lan = Lan::new();
-    let _server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
+    let lan = DhcpLan::new();
+    let _server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     lan.netpipe("dns blue").status(0).stdout_has("10.9.0.50");
     lan.netpipe("dns 10.9.0.50").status(0).stdout_has("blue");

@@ -2,8 +2,8 @@
 
 use std::net::UdpSocket;
 
-use super::tenants::{A, ask, question};
-use super::{PATIENCE, SERVFAIL, Scene, Server, dnsmasq, response};
+use super::tenants::{A, build_query, query_udp};
+use super::{PATIENCE, SERVFAIL, Scene, Server, response, start_dnsmasq};
 use crate::support::needs;
 use crate::support::poll::until;
 
@@ -14,11 +14,11 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     }
     let scene = Scene::new("nameserver 127.0.0.53");
     let host = &scene.host;
-    let _stub = dnsmasq(
+    let _stub = start_dnsmasq(
         host,
         "--listen-address=127.0.0.53 --address=/test/192.0.2.99",
     );
-    let vpn = host.container("vpn");
+    let vpn = host.add_container("vpn");
     host.sh(
         "set -e; ip link add vpn0 up type veth peer name eth0 netns vpn; ip -n vpn link set eth0 up
         ip address add 10.8.0.2/24 dev vpn0; ip -n vpn address add 10.8.0.1/24 dev eth0
@@ -29,12 +29,16 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
             "network add {network} --tenant {network} --subnet 10.1.0.0/24"
         ))
         .status(0);
-        let container = host.container(name);
+        let container = host.add_container(name);
         host.netpipe(format!("attach netns:{name} net:{network} 10.1.0.5/24"))
             .status(0);
         container
     });
-    let told = |client, name| until(name, || ask(client, "10.1.0.1", &question(name, A)));
+    let told = |client, name| {
+        until(name, || {
+            query_udp(client, "10.1.0.1", &build_query(name, A))
+        })
+    };
     let failure = SERVFAIL.to_string();
     until("the stub is not asked", || {
         told(&app, "far.test") == "192.0.2.99"
@@ -51,7 +55,7 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     host.netpipe("attach netns:page net:blog 10.1.0.5/24 --replace -p 10.8.0.2:53:5353/udp")
         .status(0);
     let resolver = page
-        .place()
+        .namespaces()
         .run(|| UdpSocket::bind("0.0.0.0:5353"))
         .unwrap();
     resolver.set_nonblocking(true).unwrap();
@@ -65,7 +69,11 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
         "set -e; mkdir -p /run/systemd/resolve
         printf 'nameserver 192.168.7.1\\nnameserver 10.8.0.1\\n' >/run/systemd/resolve/resolv.conf",
     );
-    let server = Server(vpn.place().run(|| UdpSocket::bind("10.8.0.1:53")).unwrap());
+    let server = Server(
+        vpn.namespaces()
+            .run(|| UdpSocket::bind("10.8.0.1:53"))
+            .unwrap(),
+    );
     server.0.set_read_timeout(PATIENCE).unwrap();
     std::thread::scope(|scope| {
         let answer = scope.spawn(|| told(&app, "far.test"));

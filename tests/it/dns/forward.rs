@@ -7,8 +7,8 @@ use std::net::Shutdown;
 use serde_json::json;
 
 use super::{
-    Client, FORMERR, NOERROR, NOTIMP, NXDOMAIN, PATIENT, REFUSED, SERVFAIL, Scene, connect, gist,
-    query, receive, response, send,
+    Client, FORMERR, NOERROR, NOTIMP, NXDOMAIN, PATIENT, REFUSED, SERVFAIL, Scene, build_a_query,
+    connect, gist, receive, response, send,
 };
 use crate::checkout;
 
@@ -67,12 +67,18 @@ fn only_the_answer_to_the_question_is_taken() {
         ids.insert(id);
         ports.insert(by.port());
         other.say(by, &response(&asked, NXDOMAIN, 0));
-        for stray in [query(id ^ 1, "example.test"), query(id, "other.test")] {
+        for stray in [
+            build_a_query(id ^ 1, "example.test"),
+            build_a_query(id, "other.test"),
+        ] {
             server.say(by, &response(&stray, NXDOMAIN, 0));
         }
         server.say(by, &asked);
-        server.say(by, &response(&query(id, "example.test"), NOERROR, 1));
-        let right = response(&query(1, "Example.test"), NOERROR, 1);
+        server.say(
+            by,
+            &response(&build_a_query(id, "example.test"), NOERROR, 1),
+        );
+        let right = response(&build_a_query(1, "Example.test"), NOERROR, 1);
         assert_eq!(client.told(), right);
     }
     assert!(ids.len() > 4 && ports.len() > 4, "{ids:?} {ports:?}");
@@ -87,7 +93,7 @@ fn only_the_answer_to_the_question_is_taken() {
     assert_eq!(both, [(2, NOERROR, 1), (3, NOERROR, 1)].into());
 
     // A server from before EDNS.
-    let mut with_edns = query(5, "old.test");
+    let mut with_edns = build_a_query(5, "old.test");
     with_edns[11] = 1;
     with_edns.extend([0, 0, 41, 4, 0, 0, 0, 0, 0, 0, 0]);
     client.0.send(&with_edns).unwrap();
@@ -114,9 +120,12 @@ fn a_connection_has_many_questions_and_none_waits_for_another() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let server = scene.server("127.0.0.2");
     let mut stream = connect(&scene.web);
-    send(&mut stream, &query(1000, "slow.test"));
-    send(&mut stream, &response(&query(1001, "db"), NOERROR, 0));
-    (0..300).for_each(|id| send(&mut stream, &query(id, "db")));
+    send(&mut stream, &build_a_query(1000, "slow.test"));
+    send(
+        &mut stream,
+        &response(&build_a_query(1001, "db"), NOERROR, 0),
+    );
+    (0..300).for_each(|id| send(&mut stream, &build_a_query(id, "db")));
     let told: BTreeSet<_> = (0..300).map(|_| gist(&receive(&mut stream))).collect();
     assert_eq!(told, (0..300).map(|id| (id, NOERROR, 1)).collect());
     stream.shutdown(Shutdown::Write).unwrap();
@@ -129,10 +138,10 @@ fn a_connection_has_many_questions_and_none_waits_for_another() {
 fn an_internal_network_of_podmans_has_no_outside_names() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let (host, server) = (&scene.host, scene.server("127.0.0.2"));
-    let inside = host.container("inside");
+    let inside = host.add_container("inside");
     let plugin = host.directory().join("netavark/netpipe");
     std::fs::create_dir(plugin.parent().unwrap()).unwrap();
-    std::os::unix::fs::symlink(checkout::program(), &plugin).unwrap();
+    std::os::unix::fs::symlink(checkout::netpipe_binary(), &plugin).unwrap();
     let request = json!({
         "container_id": "1f", "container_name": "inside", "port_mappings": [],
         "network": {
@@ -141,13 +150,13 @@ fn an_internal_network_of_podmans_has_no_outside_names() {
         },
         "network_options": { "interface_name": "eth0", "static_ips": ["10.0.0.7"] },
     });
-    let setup = host.call_as(&plugin, format!("setup {}", inside.path()));
-    setup.input(&request.to_string()).run().status(0);
+    let setup = host.command_as(&plugin, format!("setup {}", inside.netns_path()));
+    setup.stdin_text(&request.to_string()).run().status(0);
     let client = Client::new(&inside);
     for (name, code, addresses) in [("db", NOERROR, 1), ("secret.test", NXDOMAIN, 0)] {
         client.ask(1, name);
         assert_eq!(gist(&client.told()), (1, code, addresses), "{name}");
     }
     Client::new(&scene.web).ask(1, "open.test");
-    assert_eq!(server.asked().0[2..], query(1, "open.test")[2..]);
+    assert_eq!(server.asked().0[2..], build_a_query(1, "open.test")[2..]);
 }

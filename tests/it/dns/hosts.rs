@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{Client, NOERROR, NXDOMAIN, PATIENT, Scene, gist, query};
+use super::{Client, NOERROR, NXDOMAIN, PATIENT, Scene, build_a_query, gist};
 
 const HOSTS: &str = "127.0.1.1 itself nas\n0.0.0.0 blocked\nfe80::1 near\n# 192.0.2.9 comment\n\
     192.0.2.1\tNAS.lan nas # comment\n192.0.2.2 nas db\n192.0.2.1 nas\nfd00::3 six\r\nnonsense bad";
@@ -16,7 +16,7 @@ fn containers_find_the_names_of_the_hosts_file() {
     let mount = format!("mount --bind {} /etc/hosts", file.display());
     scene.host.sh(&mount);
     let ask = |name: &str, kind: u8| {
-        let mut question = query(1, name);
+        let mut question = build_a_query(1, name);
         let at = question.len() - 3;
         question[at] = kind;
         client.0.send(&question).unwrap();

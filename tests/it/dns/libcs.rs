@@ -1,10 +1,10 @@
 //! Programs with glibc and with musl find in a container what they find on the host.
 
-use super::{Scene, dnsmasq};
-use crate::support::Call;
+use super::{Scene, start_dnsmasq};
+use crate::support::TestCommand;
 
 /// Prints how many addresses a name has.
-pub(super) const PROGRAM: &str = r#"
+pub(super) const GETADDRINFO_C_SOURCE: &str = r#"
 #include <netdb.h>
 #include <stdio.h>
 int main(int argc, char **argv) {
@@ -19,7 +19,7 @@ int main(int argc, char **argv) {
 fn a_container_finds_what_the_host_finds() {
     let scene = Scene::new("");
     let (host, directory) = (&scene.host, scene.host.directory().display());
-    std::fs::write(format!("{directory}/find.c"), PROGRAM).unwrap();
+    std::fs::write(format!("{directory}/find.c"), GETADDRINFO_C_SOURCE).unwrap();
     host.sh(&format!(
         "cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c && \
          ip link add up0 type bridge && ip address add fe80::53/64 dev up0 nodad && ip link set up0 up"
@@ -31,14 +31,14 @@ fn a_container_finds_what_the_host_finds() {
         "--listen-address=127.0.0.2".into(),
         "--listen-address=127.0.0.1 --local=/test/ --host-record=one.test,192.0.2.1".into(),
     ]
-    .map(|options| dnsmasq(host, &options));
+    .map(|options| start_dnsmasq(host, &options));
     let inside = |libc: &str, options: &str, name: &str| {
         let line = format!(
             "cd {directory} && printf 'nameserver 10.0.0.1\\n{options}\\n' >web.conf && \
              mount --bind web.conf /etc/resolv.conf && ./{libc} {name}"
         );
         let words = ["--mount", "--propagation", "private", "sh", "-c", &line];
-        let found = Call::new(scene.web.place(), "unshare", words).run();
+        let found = TestCommand::new(scene.web.namespaces(), "unshare", words).run();
         found.status(0).out.parse::<usize>().unwrap()
     };
     for (text, name, count) in [

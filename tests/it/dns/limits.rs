@@ -7,7 +7,8 @@ use std::os::unix::net::UnixStream;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::{
-    AGENT, Client, NOERROR, NXDOMAIN, PATIENT, Scene, connect, gist, query, receive, response, send,
+    AGENT, Client, NOERROR, NXDOMAIN, PATIENT, Scene, build_a_query, connect, gist, receive,
+    response, send,
 };
 
 #[test]
@@ -18,7 +19,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
     let server = scene.server("127.0.0.2");
     let (client, greedy) = (Client::new(&scene.db), Client::new(&scene.web));
     let mut early = connect(&scene.db);
-    send(&mut early, &query(1, "early.test"));
+    send(&mut early, &build_a_query(1, "early.test"));
     let (waiting, by) = server.asked();
 
     // A burst of open questions is within the limits.
@@ -37,7 +38,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
     scene.web.sh(
         "for n in $(seq 100 199); do echo address add 10.0.0.$n/24 dev eth1; done | ip -batch -",
     );
-    let _idle = scene.web.place().run(|| {
+    let _idle = scene.web.namespaces().run(|| {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build();
@@ -59,7 +60,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
         })
     });
     let plugin = scene.host.directory().join("plugin");
-    let _others = scene.host.place().run(|| {
+    let _others = scene.host.namespaces().run(|| {
         let scrapers = (0..100).map(|_| TcpStream::connect("127.0.0.1:9273").unwrap());
         let callers = (0..700).map(|_| UnixStream::connect(&plugin).unwrap());
         (scrapers.collect::<Vec<_>>(), callers.collect::<Vec<_>>())
@@ -69,7 +70,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
     server.say(by, &response(&waiting, NOERROR, 1));
     assert_eq!(gist(&receive(&mut early)), (1, NOERROR, 1));
     let mut late = connect(&scene.db);
-    send(&mut late, &query(2, "web"));
+    send(&mut late, &build_a_query(2, "web"));
     assert_eq!(gist(&receive(&mut late)), (2, NOERROR, 1));
     client.ask(3, "late.test");
     server.answer(NOERROR, 1);
@@ -83,7 +84,7 @@ fn names_that_do_not_exist_do_not_each_cost_the_list_of_sockets() {
     let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
     let (server, client) = (scene.server("127.0.0.2"), Client::new(&scene.web));
     let bind = |_| UdpSocket::bind("0.0.0.0:0").unwrap();
-    let _sockets: Vec<_> = scene.host.place().run(|| (0..400).map(bind).collect());
+    let _sockets: Vec<_> = scene.host.namespaces().run(|| (0..400).map(bind).collect());
     let read = || {
         let text = std::fs::read_to_string(format!(
             "/proc/{}/io",

@@ -6,12 +6,12 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use super::tenants::{A, AAAA, PTR, TXT, ask, connect, gist, question};
-use super::{NXDOMAIN, dnsmasq, libcs, receive, send};
-use crate::access::scene::Scene;
-use crate::dhcp::server::Talker;
+use super::tenants::{A, AAAA, PTR, TXT, build_query, connect_tcp, query_udp, summarize_response};
+use super::{NXDOMAIN, libcs, receive, send, start_dnsmasq};
+use crate::access::scene::AccessFixture;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
-use crate::support::{Call, needs};
+use crate::support::{TestCommand, needs};
 
 const GATEWAY: &str = "10.1.0.1";
 
@@ -23,33 +23,38 @@ const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ --log-queries \
     --srv-host=_http._tcp.api.test,mirror.far.test,80 --host-record=mirror.far.test,203.0.113.1 \
     --address=/secret.test/203.0.113.2";
 
-fn agent(scene: &Scene) -> Talker {
-    let agent = Talker::start(scene.host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+fn agent(scene: &AccessFixture) -> LoggingProcess {
+    let agent = LoggingProcess::start(
+        scene
+            .host
+            .command("agent")
+            .env("NETPIPE_LOG", "netpipe=info"),
+    );
     // One line for each gateway.
-    (0..4).for_each(|_| drop(agent.awaits("DNS is answered")));
+    (0..4).for_each(|_| drop(agent.wait_for_line("DNS is answered")));
     agent
 }
 
 /// The answer to the first query, which has to be right already.
 #[track_caller]
-fn told(scene: &Scene, client: &str, name: &str, kind: u8) -> String {
-    let mut stream = connect(&scene.container(client), GATEWAY);
-    send(&mut stream, &question(name, kind));
-    gist(&receive(&mut stream))
+fn told(scene: &AccessFixture, client: &str, name: &str, kind: u8) -> String {
+    let mut stream = connect_tcp(&scene.container(client), GATEWAY);
+    send(&mut stream, &build_query(name, kind));
+    summarize_response(&receive(&mut stream))
 }
 
 #[track_caller]
-fn resolves(scene: &Scene, client: &str, name: &str) -> bool {
+fn resolves(scene: &AccessFixture, client: &str, name: &str) -> bool {
     [A, AAAA].map(|kind| told(scene, client, name, kind))[0].contains('.')
 }
 
-fn is_guarded(scene: &Scene, name: &str) -> bool {
+fn is_guarded(scene: &AccessFixture, name: &str) -> bool {
     let rules = scene.container(name).sh("nft list ruleset");
     rules.contains("netpipe-dns-guard")
 }
 
-fn only_listed_names_resolve(scene: &Scene) {
-    scene.holds("box world:80/tcp no");
+fn only_listed_names_resolve(scene: &AccessFixture) {
+    scene.assert_reachability("box world:80/tcp no");
     let client = scene.container("box");
     for server in [GATEWAY, "fd00:1::1", "10.2.0.1"] {
         for (name, kind, wanted) in [
@@ -64,25 +69,29 @@ fn only_listed_names_resolve(scene: &Scene) {
             ("file.test", A, "3"),
             ("2.113.0.203.in-addr.arpa", PTR, "3"),
         ] {
-            let told = until(name, || ask(&client, server, &question(name, kind)));
+            let told = until(name, || {
+                query_udp(&client, server, &build_query(name, kind))
+            });
             assert_eq!(told, wanted, "{name} at {server}");
         }
     }
-    scene.holds("box world:80/tcp yes \n box world:81 no \n box world2:80 no \n twin world:80 no");
+    scene.assert_reachability(
+        "box world:80/tcp yes \n box world:81 no \n box world2:80 no \n twin world:80 no",
+    );
     assert!(resolves(scene, "box", "b.a.wild.test") && resolves(scene, "box", "inner.wild.test"));
-    scene.holds("box world2:81/tcp yes \n box world2:80 no \n box lan:81 no");
+    scene.assert_reachability("box world2:81/tcp yes \n box world2:80 no \n box lan:81 no");
     // This name is in the host's /etc/hosts.
     assert!(resolves(scene, "twin", "file.test"));
-    scene.holds("twin lan:80 yes");
+    scene.assert_reachability("twin lan:80 yes");
 }
 
 /// As Netty and apt do.
-fn a_client_follows_cname_and_srv_itself(scene: &Scene) {
+fn a_client_follows_cname_and_srv_itself(scene: &AccessFixture) {
     const SRV: u8 = 33;
     assert!(resolves(scene, "box", "edge.cdn.test") && !resolves(scene, "twin", "edge.cdn.test"));
     assert!(!resolves(scene, "twin", "mirror.far.test"));
-    let mut stream = connect(&scene.container("twin"), GATEWAY);
-    send(&mut stream, &question("_http._tcp.api.test", SRV));
+    let mut stream = connect_tcp(&scene.container("twin"), GATEWAY);
+    send(&mut stream, &build_query("_http._tcp.api.test", SRV));
     receive(&mut stream);
     assert!(
         resolves(scene, "twin", "mirror.far.test") && !resolves(scene, "box", "mirror.far.test")
@@ -90,15 +99,15 @@ fn a_client_follows_cname_and_srv_itself(scene: &Scene) {
     let twin = scene.container("twin");
     let connects = |port| {
         twin.try_sh(&format!("busybox nc -w 1 203.0.113.1 {port} -e true"))
-            .succeeded()
+            .into_result()
             .is_ok()
     };
     assert!(connects(80) && !connects(81));
 }
 
-fn both_libcs_pass_their_search_list_at_once(scene: &Scene) {
+fn both_libcs_pass_their_search_list_at_once(scene: &AccessFixture) {
     let directory = scene.host.directory().display();
-    fs::write(format!("{directory}/find.c"), libcs::PROGRAM).unwrap();
+    fs::write(format!("{directory}/find.c"), libcs::GETADDRINFO_C_SOURCE).unwrap();
     scene.host.sh(&format!(
         "cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"
     ));
@@ -109,7 +118,7 @@ fn both_libcs_pass_their_search_list_at_once(scene: &Scene) {
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &line];
     let (client, start) = (scene.container("box"), Instant::now());
-    Call::new(client.place(), "unshare", words)
+    TestCommand::new(client.namespaces(), "unshare", words)
         .run()
         .status(0)
         .stdout("220220");
@@ -120,7 +129,7 @@ fn both_libcs_pass_their_search_list_at_once(scene: &Scene) {
 }
 
 /// The names of the search list, the reverse names and the tenant's names are left out.
-fn the_agent_remembers_the_names(scene: &Scene) {
+fn the_agent_remembers_the_names(scene: &AccessFixture) {
     let mut stream = UnixStream::connect(scene.host.state_dir().join("dns.sock")).unwrap();
     stream.write_all(b"\"lookups\"").unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
@@ -132,7 +141,7 @@ fn the_agent_remembers_the_names(scene: &Scene) {
     assert_eq!(all[0]["resolved"]["203.0.113.1"][0], "api.test");
 }
 
-fn changes_count_at_once(scene: &mut Scene) {
+fn changes_count_at_once(scene: &mut AccessFixture) {
     scene.attach("twin", "shop", &["--out", "lan"]);
     assert!(resolves(scene, "twin", "nas.test") && !resolves(scene, "twin", "api.test"));
     assert_eq!(told(scene, "twin", "old.test", AAAA), "0");
@@ -142,23 +151,23 @@ fn changes_count_at_once(scene: &mut Scene) {
     // A list that `denied --suggest` has written ends no connection to its names.
     scene.attach("twin", "shop", &["--out", "watch"]);
     assert!(!is_guarded(scene, "twin") && resolves(scene, "twin", "b.a.wild.test"));
-    let held = scene.hold("twin world2:80/tcp");
+    let held = scene.open_connections("twin world2:80/tcp");
     scene.attach("twin", "shop", &["--out", "b.a.wild.test:80"]);
-    held.goes_on();
+    held.assert_alive();
     assert!(is_guarded(scene, "twin") && !resolves(scene, "twin", "c.secret.test"));
 
     assert!(!is_guarded(scene, "free") && resolves(scene, "free", "api.test"));
-    scene.network("shop", &["--out", "none"]);
+    scene.add_network("shop", &["--out", "none"]);
     assert_eq!(
         told(scene, "free", "d.secret.test", A),
         NXDOMAIN.to_string()
     );
     assert!(is_guarded(scene, "free"));
-    scene.network("shop", &["--out", "internet"]);
+    scene.add_network("shop", &["--out", "internet"]);
     assert!(!is_guarded(scene, "free") && resolves(scene, "free", "api.test"));
 }
 
-fn the_oldest_addresses_make_room(scene: &Scene) {
+fn the_oldest_addresses_make_room(scene: &AccessFixture) {
     let line = |nth: usize| {
         format!(
             "198.18.{}.{} n{}.wild.test\n",
@@ -170,7 +179,7 @@ fn the_oldest_addresses_make_room(scene: &Scene) {
     let file = scene.host.directory().join("hosts");
     fs::write(file, Vec::from_iter((0..1200).map(line)).concat()).unwrap();
     assert!(resolves(scene, "box", "n0.wild.test") && resolves(scene, "box", "n1.wild.test"));
-    let rules = scene.in_router("acme", "nft list set inet netpipe-access learnt4");
+    let rules = scene.router_sh("acme", "nft list set inet netpipe-access learnt4");
     assert_eq!(rules.matches("10.1.0.10 . 198.18.").count(), 1024);
     // The address of another name stays, and so does one that is in use. Use has given both a month.
     for used in ["203.0.113.1", "203.0.113.2"] {
@@ -181,7 +190,9 @@ fn the_oldest_addresses_make_room(scene: &Scene) {
             "{left:.20}"
         );
     }
-    scene.holds("box world:80/tcp yes \n box world2:81/tcp yes \n twin world2:80/tcp yes");
+    scene.assert_reachability(
+        "box world:80/tcp yes \n box world2:81/tcp yes \n twin world2:80/tcp yes",
+    );
 }
 
 #[test]
@@ -189,15 +200,15 @@ fn names_open_their_addresses_and_others_do_not_resolve() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
+    let mut scene = AccessFixture::new();
     scene.host.sh(&format!(
         "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf && \
          printf '192.168.7.9 file.test\\n2001:db8:7::9 file.test\\n' >hosts && mount --bind hosts /etc/hosts",
         scene.host.directory().display()
     ));
-    let server = dnsmasq(&scene.host, RECORDS);
-    scene.network("shop", &[]);
-    scene.network("back", &[]);
+    let server = start_dnsmasq(&scene.host, RECORDS);
+    scene.add_network("shop", &[]);
+    scene.add_network("back", &[]);
     scene.attach("box", "shop", &["--out", "api.test:80, *.wild.test:81"]);
     scene.attach("free", "shop", &[]);
     scene.attach("twin", "shop", &["--out", "api.test:80, file.test"]);
@@ -209,21 +220,21 @@ fn names_open_their_addresses_and_others_do_not_resolve() {
     changes_count_at_once(&mut scene);
     the_oldest_addresses_make_room(&scene);
     resolves(&scene, "free", "last.test");
-    server.never_says("secret", "last.test");
+    server.assert_no_line_before("secret", "last.test");
 
     running.kill();
-    super::process::await_dns_end(&scene.host);
-    scene.holds("box world:80/tcp yes");
+    super::process::wait_for_dns_exit(&scene.host);
+    scene.assert_reachability("box world:80/tcp yes");
     let client = scene.container("box");
     client.sh("nft flush ruleset");
     scene.host.netpipe("check").stdout_has("netpipe-dns-guard");
     scene.host.netpipe("check --repair").status(0);
     assert!(is_guarded(&scene, "box"));
     let _running = agent(&scene);
-    scene.holds("box world:80/tcp yes \n box world2:80 no");
+    scene.assert_reachability("box world:80/tcp yes \n box world2:80 no");
     assert!(resolves(&scene, "box", "edge.cdn.test"));
     scene.host.netpipe("detach netns:box").status(0);
-    let learnt = scene.in_router("acme", "nft list set inet netpipe-access learnt4");
+    let learnt = scene.router_sh("acme", "nft list set inet netpipe-access learnt4");
     assert!(!learnt.contains("10.1.0.10 "), "{learnt}");
     assert_eq!(client.sh("nft list ruleset"), "");
 }

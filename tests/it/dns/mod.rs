@@ -17,8 +17,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::checkout;
-use crate::dhcp::server::Talker;
-use crate::support::{Call, Container, Host, Namespaces};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::{Container, Host, Namespaces, TestCommand};
 
 const AGENT: &str = "10.0.0.1:53";
 
@@ -37,7 +37,7 @@ const REFUSED: u8 = 5;
 
 /// A host whose agent answers `web` (10.0.0.5) and `db` (10.0.0.6), and may open 1,024 files.
 struct Scene {
-    agent: Talker,
+    agent: LoggingProcess,
     web: Container,
     db: Container,
     host: Host,
@@ -49,7 +49,7 @@ impl Scene {
         host.netpipe("bridge add br0 --address 10.0.0.1/24")
             .status(0);
         let [web, db] = [("web", 5), ("db", 6)].map(|(name, last)| {
-            let container = host.container(name);
+            let container = host.add_container(name);
             host.netpipe(format!("attach netns:{name} br0 10.0.0.{last}/24"))
                 .status(0);
             container
@@ -59,12 +59,12 @@ impl Scene {
         host.sh(&format!("mount --bind {} /etc/resolv.conf", file.display()));
         let line = format!(
             "ulimit -n 1024 && exec {} agent --metrics 127.0.0.1:9273 --docker-plugin {}/plugin",
-            checkout::program(),
+            checkout::netpipe_binary(),
             host.directory().display()
         );
-        let call = host.call_as("sh", ["-c", &line]);
-        let agent = Talker::start(call.env("NETPIPE_LOG", "netpipe=info"));
-        agent.awaits("DNS is answered");
+        let call = host.command_as("sh", ["-c", &line]);
+        let agent = LoggingProcess::start(call.env("NETPIPE_LOG", "netpipe=info"));
+        agent.wait_for_line("DNS is answered");
         Self {
             agent,
             web,
@@ -79,30 +79,36 @@ impl Scene {
 
     /// A server of the host's, for which the test answers.
     fn server(&self, address: &str) -> Server {
-        let socket = self.host.place().run(|| UdpSocket::bind((address, 53)));
+        let socket = self
+            .host
+            .namespaces()
+            .run(|| UdpSocket::bind((address, 53)));
         let socket = socket.unwrap();
         socket.set_read_timeout(PATIENCE).unwrap();
         Server(socket)
     }
 
     fn listener(&self, address: &str) -> TcpListener {
-        let listener = self.host.place().run(|| TcpListener::bind((address, 53)));
+        let listener = self
+            .host
+            .namespaces()
+            .run(|| TcpListener::bind((address, 53)));
         listener.unwrap()
     }
 }
 
 /// A dnsmasq on the host that knows only what its options say, and refuses the rest.
-pub fn dnsmasq(host: &Host, options: &str) -> Talker {
-    dnsmasq_in(host.place(), options)
+pub fn start_dnsmasq(host: &Host, options: &str) -> LoggingProcess {
+    start_dnsmasq_in(host.namespaces(), options)
 }
 
-pub fn dnsmasq_in(place: &Namespaces, options: &str) -> Talker {
+pub fn start_dnsmasq_in(place: &Namespaces, options: &str) -> LoggingProcess {
     let line = format!(
         "--keep-in-foreground --conf-file=/dev/null --no-resolv --no-hosts --log-facility=- \
          --pid-file= --user=root --bind-interfaces {options}"
     );
-    let server = Talker::start(Call::new(place, "dnsmasq", line));
-    server.awaits("started");
+    let server = LoggingProcess::start(TestCommand::new(place, "dnsmasq", line));
+    server.wait_for_line("started");
     server
 }
 
@@ -128,7 +134,7 @@ impl Server {
 }
 
 /// A query for addresses, without EDNS.
-pub fn query(id: u16, name: &str) -> Vec<u8> {
+pub fn build_a_query(id: u16, name: &str) -> Vec<u8> {
     let mut bytes = [id, 0x100, 1, 0, 0, 0].map(u16::to_be_bytes).concat();
     for label in name.split('.') {
         bytes.push(u8::try_from(label.len()).unwrap());
@@ -158,7 +164,7 @@ struct Client(UdpSocket);
 
 impl Client {
     fn new(container: &Container) -> Self {
-        let socket = container.place().run(|| UdpSocket::bind("0.0.0.0:0"));
+        let socket = container.namespaces().run(|| UdpSocket::bind("0.0.0.0:0"));
         let socket = socket.unwrap();
         socket.connect(AGENT).unwrap();
         socket.set_read_timeout(PATIENCE).unwrap();
@@ -166,7 +172,7 @@ impl Client {
     }
 
     fn ask(&self, id: u16, name: &str) {
-        self.0.send(&query(id, name)).unwrap();
+        self.0.send(&build_a_query(id, name)).unwrap();
     }
 
     #[track_caller]
@@ -178,7 +184,10 @@ impl Client {
 }
 
 fn connect(container: &Container) -> TcpStream {
-    let stream = container.place().run(|| TcpStream::connect(AGENT)).unwrap();
+    let stream = container
+        .namespaces()
+        .run(|| TcpStream::connect(AGENT))
+        .unwrap();
     stream.set_read_timeout(PATIENCE).unwrap();
     stream
 }

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use crate::dhcp::server::Talker;
-use crate::support::poll::{RECONNECT, until_within};
-use crate::support::{Call, Host, Namespaces};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::support::{Host, Namespaces, TestCommand};
 
 const DB: [u8; 4] = [10, 0, 0, 6];
 /// What the other server says of every name.
@@ -61,55 +61,55 @@ fn host() -> Host {
     let host = Host::new();
     let line = "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64";
     host.netpipe(line).status(0);
-    host.container("db");
+    host.add_container("db");
     host.netpipe("attach netns:db br0 10.0.0.6/24 fd00::6/64")
         .status(0);
     host
 }
 
-fn agent(host: &Host) -> Talker {
-    Talker::start(host.call("agent").env("NETPIPE_LOG", "netpipe=info"))
+fn agent(host: &Host) -> LoggingProcess {
+    LoggingProcess::start(host.command("agent").env("NETPIPE_LOG", "netpipe=info"))
 }
 
-fn other(place: &Namespaces, options: &str) -> Talker {
+fn other(place: &Namespaces, options: &str) -> LoggingProcess {
     let line = format!(
         "--keep-in-foreground --conf-file=/dev/null --no-resolv --no-hosts --pid-file= \
          --log-facility=- --address=/#/192.0.2.7 {options}"
     );
-    let server = Talker::start(Call::new(place, "dnsmasq", line));
-    server.awaits("started");
+    let server = LoggingProcess::start(TestCommand::new(place, "dnsmasq", line));
+    server.wait_for_line("started");
     server
 }
 
 #[test]
 fn containers_ask_the_agent_and_all_others_the_other_server() {
     let host = host();
-    let (db, lan) = (host.known("db"), host.container("lan"));
+    let (db, lan) = (host.get_container("db"), host.add_container("lan"));
     host.sh(&format!(
         "ip link add up0 type veth peer name eth0 netns {} && ip link set up0 master br0 up",
-        lan.path()
+        lan.netns_path()
     ));
     lan.sh(
         "ip link set eth0 up && ip address add 10.0.0.200/24 dev eth0 && \
             ip address add fd00::200/64 dev eth0 nodad",
     );
     // The other server is there first.
-    let first = other(host.place(), "");
+    let first = other(host.namespaces(), "");
     let mut agent = agent(&host);
-    is_told(db.place(), "db", DB);
-    is_told(db.place(), "printer", OTHERS);
-    is_told(lan.place(), "db", OTHERS);
-    is_told(host.place(), "db", OTHERS);
-    until_within(RECONNECT, "`dns` finds the agent", || {
+    is_told(db.namespaces(), "db", DB);
+    is_told(db.namespaces(), "printer", OTHERS);
+    is_told(lan.namespaces(), "db", OTHERS);
+    is_told(host.namespaces(), "db", OTHERS);
+    until_within(RECONNECT_TIMEOUT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
         listed.out.contains("served at 10.0.0.1")
     });
     drop(first);
-    is_told(host.place(), "db", DB);
+    is_told(host.namespaces(), "db", DB);
 
     // It comes later, and so does a container. The firewall is loaded anew, and knows port 53 alone.
-    let _later = other(host.place(), "--bind-interfaces --interface=br0");
-    let web = host.container("web");
+    let _later = other(host.namespaces(), "--bind-interfaces --interface=br0");
+    let web = host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64")
         .status(0);
     host.sh("nft -f - <<END
@@ -125,25 +125,25 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
                 meta l4proto ipv6-icmp accept; ct state established accept
             }
         }\nEND");
-    is_told(web.place(), "db", DB);
-    is_told(lan.place(), "db", OTHERS);
+    is_told(web.namespaces(), "db", DB);
+    is_told(lan.namespaces(), "db", OTHERS);
     // An engine publishes the port.
     host.sh("nft 'add table inet engine; add chain inet engine published \
              { type nat hook prerouting priority -100; meta l4proto { tcp, udp } th dport 53 redirect to :9; }'");
-    is_told(web.place(), "db", DB);
+    is_told(web.namespaces(), "db", DB);
     // A ruleset that was saved with the table loads again, with a flush before it and without.
     let before = host.sh("nft list ruleset");
     host.sh("{ echo flush ruleset; nft list ruleset; } | nft -f -");
     assert_eq!(host.sh("nft list ruleset"), before);
     host.sh("nft flush ruleset && nft list ruleset | nft -f -");
-    is_told(web.place(), "db", DB);
+    is_told(web.namespaces(), "db", DB);
     // A ruleset that was saved with the table loads at the next boot, and leaves nothing of it.
     let saved = "nft list ruleset | unshare --net sh -c 'nft -f - && nft list ruleset'";
     assert_eq!(host.sh(saved).trim(), "");
 
     agent.kill();
-    super::process::await_dns_end(&host);
-    is_told(web.place(), "db", OTHERS);
+    super::process::wait_for_dns_exit(&host);
+    is_told(web.namespaces(), "db", OTHERS);
     assert_eq!(host.sh("nft list ruleset").trim(), "");
 }
 
@@ -152,12 +152,15 @@ fn without_its_table_the_agent_listens_at_port_53() {
     let host = host();
     let taken = r#"{"nftables": [{"table": {"family": "inet", "name": "netpipe-dns "}}]}"#;
     host.sh(&format!("echo '{taken}' | nft -j -f -"));
-    let squatter = host.place().run(|| UdpSocket::bind("10.0.0.1:53")).unwrap();
+    let squatter = host
+        .namespaces()
+        .run(|| UdpSocket::bind("10.0.0.1:53"))
+        .unwrap();
     let agent = agent(&host);
-    agent.awaits("the DNS server needs port 53 for itself");
+    agent.wait_for_line("the DNS server needs port 53 for itself");
     let first_warning_is = |name: Option<&str>| {
         until_within(
-            RECONNECT,
+            RECONNECT_TIMEOUT,
             "the agent lists the DNS server's warnings",
             || {
                 let status = host.netpipe("agent status --json");
@@ -172,6 +175,6 @@ fn without_its_table_the_agent_listens_at_port_53() {
     drop(squatter);
     // A change of addresses makes the server try again at once.
     host.sh("ip address add 127.0.0.2/8 dev lo");
-    is_told(host.known("db").place(), "db", DB);
+    is_told(host.get_container("db").namespaces(), "db", DB);
     first_warning_is(None);
 }

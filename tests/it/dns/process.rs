@@ -23,7 +23,7 @@ pub fn dns_pid(host: &Host) -> Option<u32> {
 }
 
 #[track_caller]
-pub fn await_dns_end(host: &Host) {
+pub fn wait_for_dns_exit(host: &Host) {
     until("the DNS server's end", || dns_pid(host).is_none());
 }
 
@@ -36,13 +36,13 @@ fn a_killed_or_hung_server_is_replaced_and_an_unused_one_ends_with_the_agent() {
     let mut scene = Scene::new("");
     for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
         signal_dns(&scene.host, signal);
-        scene.agent.awaits("DNS is answered");
+        scene.agent.wait_for_line("DNS is answered");
         let client = Client::new(&scene.web);
         client.ask(1, "db");
         assert_eq!(gist(&client.told()), (1, NOERROR, 1), "{signal}");
     }
     scene.agent.kill();
-    await_dns_end(&scene.host);
+    wait_for_dns_exit(&scene.host);
 }
 
 /// An upgrade restarts the server in this way. The client repeats no query.
@@ -60,6 +60,6 @@ fn a_restart_loses_no_query() {
         for _ in 0..2 {
             assert_eq!(gist(&client.told()), (id, NOERROR, 1));
         }
-        scene.agent.awaits("DNS is answered");
+        scene.agent.wait_for_line("DNS is answered");
     }
 }

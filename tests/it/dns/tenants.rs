@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 use simple_dns::Packet;
 use simple_dns::rdata::RData;
 
-use super::{NXDOMAIN, PATIENCE, REFUSED, Scene, dnsmasq, libcs, query, receive, send};
-use crate::support::{Call, Container, Host};
+use super::{
+    NXDOMAIN, PATIENCE, REFUSED, Scene, build_a_query, libcs, receive, send, start_dnsmasq,
+};
+use crate::support::{Container, Host, TestCommand};
 
 pub(super) const A: u8 = 1;
 pub(super) const PTR: u8 = 12;
@@ -16,15 +18,15 @@ pub(super) const AAAA: u8 = 28;
 
 const SHOP: &str = "10.1.0.1";
 
-pub(super) fn question(name: &str, kind: u8) -> Vec<u8> {
-    let mut bytes = query(7, name);
+pub(super) fn build_query(name: &str, kind: u8) -> Vec<u8> {
+    let mut bytes = build_a_query(7, name);
     let at = bytes.len() - 3;
     bytes[at] = kind;
     bytes
 }
 
 /// The data of an answer's records, or else its code.
-pub(super) fn gist(response: &[u8]) -> String {
+pub(super) fn summarize_response(response: &[u8]) -> String {
     let packet = Packet::parse(response).unwrap();
     let each = packet.answers.iter();
     let each = each.filter(|record| !matches!(record.rdata, RData::CNAME(_)));
@@ -57,18 +59,22 @@ fn socket(
     } else {
         "[::]:0"
     };
-    let socket = client.place().run(|| UdpSocket::bind(any))?;
+    let socket = client.namespaces().run(|| UdpSocket::bind(any))?;
     socket.connect(at(server))?;
     socket.set_read_timeout(patience)?;
     Ok(socket)
 }
 
-pub(super) fn ask(client: &Container, server: &str, question: &[u8]) -> std::io::Result<String> {
+pub(super) fn query_udp(
+    client: &Container,
+    server: &str,
+    question: &[u8],
+) -> std::io::Result<String> {
     let socket = socket(client, server, Some(Duration::from_secs(2)))?;
     socket.send(question)?;
     let mut response = [0; 4096];
     let length = socket.recv(&mut response)?;
-    Ok(gist(&response[..length]))
+    Ok(summarize_response(&response[..length]))
 }
 
 /// Waits for an answer: the agent hears of records a moment after they are written.
@@ -81,7 +87,7 @@ fn told(
 ) {
     let end = Instant::now() + PATIENCE.unwrap();
     loop {
-        let found = ask(client, server, &question(name, kind));
+        let found = query_udp(client, server, &build_query(name, kind));
         if found
             .as_ref()
             .is_ok_and(|found| *found == wanted.to_string())
@@ -96,9 +102,9 @@ fn told(
     }
 }
 
-pub(super) fn connect(client: &Container, server: &str) -> TcpStream {
+pub(super) fn connect_tcp(client: &Container, server: &str) -> TcpStream {
     let stream = client
-        .place()
+        .namespaces()
         .run(|| TcpStream::connect(at(server)))
         .unwrap();
     stream.set_read_timeout(PATIENCE).unwrap();
@@ -116,7 +122,7 @@ fn populate(host: &Host) {
         host.netpipe(format!("network add {line}")).status(0);
     }
     for name in ["app", "twin", "both", "safe", "page"] {
-        host.container(name);
+        host.add_container(name);
     }
     for line in [
         "app net:shop 10.1.0.5/24 fd01::5/64 --alias www --alias pool",
@@ -131,7 +137,8 @@ fn populate(host: &Host) {
 }
 
 fn names_stay_within_their_tenant(scene: &Scene) {
-    let [app, twin, safe, page] = ["app", "twin", "safe", "page"].map(|it| scene.host.known(it));
+    let [app, twin, safe, page] =
+        ["app", "twin", "safe", "page"].map(|it| scene.host.get_container(it));
     // The last record: the agent has all others then.
     told(&page, SHOP, ("web", A), "10.1.0.5");
     for (name, kind, wanted) in [
@@ -154,9 +161,13 @@ fn names_stay_within_their_tenant(scene: &Scene) {
     ] {
         for server in [SHOP, "fd01::1"] {
             told(&app, server, (name, kind), wanted);
-            let mut stream = connect(&app, server);
-            send(&mut stream, &question(name, kind));
-            assert_eq!(gist(&receive(&mut stream)), wanted, "{name} at {server}");
+            let mut stream = connect_tcp(&app, server);
+            send(&mut stream, &build_query(name, kind));
+            assert_eq!(
+                summarize_response(&receive(&mut stream)),
+                wanted,
+                "{name} at {server}"
+            );
         }
     }
     told(&twin, "10.2.0.1", ("app", A), "10.1.0.5");
@@ -183,7 +194,7 @@ fn names_stay_within_their_tenant(scene: &Scene) {
     told(&safe, "10.3.0.1", ("pool", A), "10.1.0.5 10.2.0.6");
     told(&safe, "10.3.0.1", ("both", A), "10.3.0.7");
     told(&safe, "10.3.0.1", ("example.test", A), REFUSED);
-    let both = scene.host.known("both");
+    let both = scene.host.get_container("both");
     told(&both, "10.3.0.1", ("example.test", A), "192.0.2.7");
 
     // The host names the agent as its own first server.
@@ -196,7 +207,7 @@ fn names_stay_within_their_tenant(scene: &Scene) {
 fn a_container_in_two_tenants_has_one_view(host: &Host) {
     host.netpipe("network add side --tenant mace --subnet 10.5.0.0/24")
         .status(0);
-    let (dual, aside) = (host.container("dual"), host.container("Aside"));
+    let (dual, aside) = (host.add_container("dual"), host.add_container("Aside"));
     for line in [
         "Aside net:side 10.5.0.5/24",
         "dual net:shop 10.1.0.9/24",
@@ -211,7 +222,7 @@ fn a_container_in_two_tenants_has_one_view(host: &Host) {
         told(&dual, server, ("page", A), NXDOMAIN);
     }
     told(&aside, "10.5.0.1", ("app", A), NXDOMAIN);
-    told(&host.known("app"), SHOP, ("aside", A), NXDOMAIN);
+    told(&host.get_container("app"), SHOP, ("aside", A), NXDOMAIN);
     // An address on a bridge does not prove who asks.
     host.netpipe("attach netns:dual br0 10.0.0.9/24").status(0);
     told(&dual, SHOP, ("db", A), "10.0.0.6");
@@ -246,7 +257,7 @@ fn the_command_knows_tenants(host: &Host) {
 
 fn both_libcs_find_them(host: &Host) {
     let directory = host.directory().display();
-    std::fs::write(format!("{directory}/find.c"), libcs::PROGRAM).unwrap();
+    std::fs::write(format!("{directory}/find.c"), libcs::GETADDRINFO_C_SOURCE).unwrap();
     host.sh(&format!(
         "cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"
     ));
@@ -255,17 +266,17 @@ fn both_libcs_find_them(host: &Host) {
          for libc in glibc musl; do for name in twin pool example.test page; do ./$libc $name; done; done"
     );
     let (app, words) = (
-        host.known("app"),
+        host.get_container("app"),
         ["--mount", "--propagation", "private", "sh", "-c", &line],
     );
-    let found = Call::new(app.place(), "unshare", words).run();
+    let found = TestCommand::new(app.namespaces(), "unshare", words).run();
     assert_eq!(found.status(0).out, "12101210");
 }
 
 fn the_agent_follows_the_router(host: &Host) {
-    let (safe, page) = (host.known("safe"), host.known("page"));
-    let mut open = connect(&page, SHOP);
-    send(&mut open, &question("web", A));
+    let (safe, page) = (host.get_container("safe"), host.get_container("page"));
+    let mut open = connect_tcp(&page, SHOP);
+    send(&mut open, &build_query("web", A));
     receive(&mut open);
     // The witness goes with the namespace, which no socket of the agent's may keep.
     let delete = |tenant: &str, how: &str| {
@@ -294,7 +305,7 @@ fn each_tenant_has_names_of_its_own() {
     let mut scene = Scene::new("nameserver 127.0.0.2\n");
     let options = "--listen-address=127.0.0.2 --local=/#/ --host-record=example.test,192.0.2.7 \
                    --txt-record=site.test,public";
-    let _server = dnsmasq(&scene.host, options);
+    let _server = start_dnsmasq(&scene.host, options);
     populate(&scene.host);
     names_stay_within_their_tenant(&scene);
     a_container_in_two_tenants_has_one_view(&scene.host);
@@ -304,11 +315,11 @@ fn each_tenant_has_names_of_its_own() {
 
     // Without the server, libc goes to its next server at once, also after the kernel's usual six replies.
     scene.agent.kill();
-    super::process::await_dns_end(&scene.host);
-    let app = scene.host.known("app");
+    super::process::wait_for_dns_exit(&scene.host);
+    let app = scene.host.get_container("app");
     for server in [SHOP, "fd01::1"].repeat(10) {
         let socket = socket(&app, server, PATIENCE).unwrap();
-        socket.send(&question("app", A)).unwrap();
+        socket.send(&build_query("app", A)).unwrap();
         let failure = socket.recv(&mut [0; 512]).unwrap_err();
         assert_eq!(failure.kind(), std::io::ErrorKind::ConnectionRefused);
     }
@@ -325,7 +336,7 @@ fn a_vlan_with_the_subnet_of_its_bridge_is_not_in_the_answers() {
         ("b", "10.0.0.5/24 --vlan 20 --alias db"),
         ("routed", "10.30.0.5/24 --vlan 30"),
     ] {
-        scene.host.container(name);
+        scene.host.add_container(name);
         let line = format!("attach netns:{name} br0 {words} --vlan-filtering");
         scene.host.netpipe(line).status(0);
     }

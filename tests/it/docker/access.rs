@@ -4,13 +4,13 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::compose::project::Project;
-use super::engine::needs_docker_28;
-use super::network::Site;
-use super::tenants::{add, site, world};
-use crate::checkout::provided;
-use crate::dhcp::server::Talker;
+use super::engine::skip_unless_docker_28;
+use super::network::DriverFixture;
+use super::tenants::{add_network, create_external_netns, start_fixture};
+use crate::checkout::require_env_var;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
-use crate::support::{Call, Etcd, Namespaces, Run};
+use crate::support::{Namespaces, RunOutput, TestCommand, TestEtcd};
 
 /// `yes` fails if its connection needed a second SYN, and `no` if it gets one at all.
 const PROBES: &str = r#"yes() { nc -w 20 "$@" -e true; awk '/^Tcp: [0-9]/ { exit $13 }' /proc/net/snmp; }
@@ -19,62 +19,62 @@ no() { if nc -w 1 "$@" -e true; then echo "reached $*" >&2; exit 1; fi; }"#;
 const SERVE: &str = "httpd -p 81; exec httpd -f -p 80";
 
 /// Runs Docker's client with a line that is quoted as for a shell.
-pub(super) fn docker(site: &Site, line: &str) -> Run {
+pub(super) fn docker(site: &DriverFixture, line: &str) -> RunOutput {
     let mut words = vec!["-H".to_owned(), site.engine.url.clone()];
     words.extend(shlex::split(line).unwrap());
-    Call::new(site.host.place(), "docker", words.as_slice()).run()
+    TestCommand::new(site.host.namespaces(), "docker", words.as_slice()).run()
 }
 
-fn script(site: &Site, verb: &str, script: &str) -> Run {
+fn script(site: &DriverFixture, verb: &str, script: &str) -> RunOutput {
     let script = format!("{PROBES}\n{script}");
     let script = shlex::try_quote(&script).unwrap();
     docker(site, &format!("{verb} sh -ec {script}"))
 }
 
-fn first(site: &Site, options: &str, probes: &str) -> Run {
+fn first(site: &DriverFixture, options: &str, probes: &str) -> RunOutput {
     script(site, &format!("run --rm {options} local/busybox"), probes)
 }
 
 /// Starts a container that answers at the ports 80 and 81, after these probes.
 #[track_caller]
-fn serve(site: &Site, name: &str, options: &str, probes: &str) {
+fn serve(site: &DriverFixture, name: &str, options: &str, probes: &str) {
     let verb = format!("run -d --stop-timeout 0 --name {name} {options} local/busybox");
     script(site, &verb, &format!("{probes}\n{SERVE}")).status(0);
     listens(site, name);
 }
 
 #[track_caller]
-fn listens(site: &Site, name: &str) {
+fn listens(site: &DriverFixture, name: &str) {
     until(name, || {
-        docker(site, &format!("exec {name} nc 127.0.0.1 80 -e true")).succeeded()
+        docker(site, &format!("exec {name} nc 127.0.0.1 80 -e true")).into_result()
     });
 }
 
 #[track_caller]
-fn comes_to(site: &Site, name: &str, probes: &str) {
+fn comes_to(site: &DriverFixture, name: &str, probes: &str) {
     // The count of repeated packets is that of the container's whole life.
     let probes = probes.replace("yes ", "reach ");
     let probes = format!("reach() {{ nc -w 1 \"$@\" -e true; }}\n{probes}");
     until(&probes, || {
-        script(site, &format!("exec {name}"), &probes).succeeded()
+        script(site, &format!("exec {name}"), &probes).into_result()
     });
 }
 
 /// The network `shop`, and a machine 192.0.2.2 beyond the host that answers at the ports 443 and 444.
-fn shop(site: &Site) -> (Namespaces, [TcpListener; 2]) {
-    add(site, "shop --tenant acme --subnet 10.1.0.0/24");
-    let world = world(site);
+fn shop(site: &DriverFixture) -> (Namespaces, [TcpListener; 2]) {
+    add_network(site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let world = create_external_netns(site);
     let servers = [443, 444].map(|port| world.run(|| TcpListener::bind(("::", port)).unwrap()));
     (world, servers)
 }
 
-pub(super) fn netpipe(site: &Site, line: &str) -> Run {
-    let call = site.host.call(shlex::split(line).unwrap().as_slice());
+pub(super) fn netpipe(site: &DriverFixture, line: &str) -> RunOutput {
+    let call = site.host.command(shlex::split(line).unwrap().as_slice());
     call.env("NETPIPE_ENGINE", &site.engine.url).run()
 }
 
 /// Gives the engine a device for each network.
-pub(super) fn set_up_devices(site: &Site) {
+pub(super) fn set_up_devices(site: &DriverFixture) {
     let root = site.host.directory().join("root");
     let devices = site.private.directory().join("cdi");
     std::fs::create_dir_all(root.join("etc")).unwrap();
@@ -82,7 +82,7 @@ pub(super) fn set_up_devices(site: &Site) {
     netpipe(site, &format!("setup --root {}", root.display())).status(0);
 }
 
-pub(super) fn clear(site: &Site) {
+pub(super) fn remove_all_containers(site: &DriverFixture) {
     let all = docker(site, "ps -aq").status(0).out;
     docker(site, &format!("rm -f {all}")).status(0);
 }
@@ -93,9 +93,9 @@ const DB: &str = "--ip 10.1.0.9 -l 'netpipe.in=80 from api'";
 
 #[test]
 fn labels_hold_before_the_first_instruction() {
-    let mut site = site();
+    let mut site = start_fixture();
     let _world = shop(&site);
-    add(&site, "back --tenant acme --subnet 10.2.0.0/24");
+    add_network(&site, "back --tenant acme --subnet 10.2.0.0/24");
     serve(&site, "db", &format!("--network shop {DB} {OUT}"), KEPT_IN);
     for client in [
         "--network shop --name api",
@@ -111,15 +111,15 @@ fn labels_hold_before_the_first_instruction() {
     serve(&site, "web", "--network shop", "no 10.1.0.9 80");
     docker(&site, "rename web api").status(0);
     comes_to(&site, "api", "yes 10.1.0.9 80");
-    site.renew_agent("");
-    site.agent.awaits("connected: ");
+    site.restart_agent("");
+    site.agent.wait_for_line("connected: ");
     comes_to(&site, "api", "yes 10.1.0.9 80; no 10.1.0.9 81");
     docker(&site, "rename api web").status(0);
     comes_to(&site, "web", "no 10.1.0.9 80");
 
     // The newest processes in the namespace are a sidecar's, and a child of the container's own.
     serve(&site, "late", &format!("{OUT} -l netpipe.in=none"), "");
-    site.agent.awaits("no effect on network `bridge`");
+    site.agent.wait_for_line("no effect on network `bridge`");
     docker(&site, "exec -d late sh -c 'sleep 1000; true'").status(0);
     let sidecar = "--network container:late -l netpipe.in=any";
     docker(
@@ -128,7 +128,7 @@ fn labels_hold_before_the_first_instruction() {
     )
     .status(0);
     site.agent
-        .awaits("`side`: its access lists cannot be enforced");
+        .wait_for_line("`side`: its access lists cannot be enforced");
     docker(&site, "network connect --ip 10.1.0.8 shop late").status(0);
     script(&site, "exec web", "no 10.1.0.8 80").status(0);
     let doctor = netpipe(&site, "doctor").stdout_has("`late`: its access lists");
@@ -144,29 +144,29 @@ fn labels_hold_before_the_first_instruction() {
     let run = "run -d --name copy --network shop local/own";
     script(&site, run, &format!("no 192.0.2.2 444; {SERVE}")).status(0);
     listens(&site, "copy");
-    site.agent.awaits("its image has the same label");
+    site.agent.wait_for_line("its image has the same label");
     docker(
         &site,
         "commit --pause=false -c 'LABEL netpipe.out=any' web local/wide",
     )
     .status(0);
-    add(&site, "back --out none");
+    add_network(&site, "back --out none");
     let run = "run -d --name wide --network back local/wide";
     script(&site, run, &format!("no 192.0.2.2 444; {SERVE}")).status(0);
     listens(&site, "wide");
-    site.agent.awaits("attached: wide ");
+    site.agent.wait_for_line("attached: wide ");
     for line in ["show wide", "trace wide 192.0.2.2:444"] {
         netpipe(&site, line).stdout_has("can only narrow the network's default");
     }
     netpipe(&site, "check").status(0);
     mistakes_fail_the_start(&site);
     the_hook_and_attach_obey(&site);
-    clear(&site);
+    remove_all_containers(&site);
 }
 
-fn mistakes_fail_the_start(site: &Site) {
-    add(site, "flat --tenant acme --layer2 --subnet 10.3.0.0/24");
-    add(site, "lan --nat --bridge br9 --subnet 10.4.0.0/24");
+fn mistakes_fail_the_start(site: &DriverFixture) {
+    add_network(site, "flat --tenant acme --layer2 --subnet 10.3.0.0/24");
+    add_network(site, "lan --nat --bridge br9 --subnet 10.4.0.0/24");
     set_up_devices(site);
     let before = netpipe(site, "list").out;
     let optional = "--network none -l netpipe.optional=true --device netpipe/net=";
@@ -191,7 +191,7 @@ fn mistakes_fail_the_start(site: &Site) {
     assert_eq!(netpipe(site, "list").out, before);
 }
 
-fn the_hook_and_attach_obey(site: &Site) {
+fn the_hook_and_attach_obey(site: &DriverFixture) {
     let device = "--network none --name api --device netpipe/net=shop";
     let probes = format!("{KEPT_IN}; yes 10.1.0.9 80");
     first(site, &format!("{device} {OUT}"), &probes).status(0);
@@ -220,8 +220,8 @@ fn the_hook_and_attach_obey(site: &Site) {
 
 #[test]
 fn a_compose_project_has_its_lists_and_names_at_once() {
-    needs_docker_28();
-    let site = site();
+    skip_unless_docker_28();
+    let site = start_fixture();
     let (world, _servers) = shop(&site);
     let service = |probes: &str| {
         let script = format!("{PROBES}\n{probes}\n{SERVE}").replace('$', "$$");
@@ -243,7 +243,7 @@ networks: {{default: {{name: shop, external: true}}}}
         service("no 192.0.2.2 443"),
     );
     let project = Project::new(&site.engine, &site.host, &text);
-    project.does("up -d");
+    project.compose_ok("up -d");
     listens(&site, &format!("{}-proxy-1", project.name));
     let connect = |to: &str| {
         world.run(|| TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_secs(1)))
@@ -262,10 +262,10 @@ networks: {{default: {{name: shop, external: true}}}}
 
 #[test]
 fn a_job_that_ends_at_once_gets_a_suggestion_with_its_names() {
-    needs_docker_28();
-    let site = site();
+    skip_unless_docker_28();
+    let site = start_fixture();
     let (_world, _servers) = shop(&site);
-    add(&site, "shop --out none");
+    add_network(&site, "shop --out none");
     let text = |labels: &str| {
         format!(
             "services:
@@ -284,29 +284,29 @@ networks: {{default: {{name: shop, external: true}}}}
             is_whole.then_some(()).ok_or(run)
         });
     };
-    project.does("up");
+    project.compose_ok("up");
     suggests();
-    project.write(&text("netpipe.out: '192.0.2.2:443, files.example'"));
-    project.does("up");
+    project.write_yaml(&text("netpipe.out: '192.0.2.2:443, files.example'"));
+    project.compose_ok("up");
     suggests();
 }
 
 #[test]
 fn labels_hold_while_the_store_is_down_and_docker_starts() {
-    let mut site = site();
-    let mut etcd = Etcd::start(site.engine.place());
+    let mut site = start_fixture();
+    let mut etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
     let variables = [
         ("NETPIPE_ENGINE", site.engine.url.clone()),
         ("NETPIPE_KV", etcd.url.clone()),
     ];
-    let call = |line: &str| site.host.call(line).envs(variables.clone());
+    let call = |line: &str| site.host.command(line).envs(variables.clone());
     let socket = site.private.directory().join("plugins/netpipe.sock");
-    let agent = Talker::start(call(&format!("agent --docker-plugin {}", socket.display())));
-    agent.awaits("connected: ");
+    let agent = LoggingProcess::start(call(&format!("agent --docker-plugin {}", socket.display())));
+    agent.wait_for_line("connected: ");
     let added = call("network add shop --tenant acme --subnet 10.1.0.0/24").run();
     added.status(0);
-    let world = world(&site);
+    let world = create_external_netns(&site);
     let _servers = [443, 444].map(|port| world.run(|| TcpListener::bind(("::", port)).unwrap()));
     // A failed probe leaves a file, and no later start serves.
     let probes = "test ! -e /tried; touch /tried; no 192.0.2.2 444; rm /tried";
@@ -314,10 +314,10 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
     serve(&site, "db", &format!("{always} {DB} {OUT}"), probes);
     let client = format!("{always} --ip 10.1.0.7 --network-alias api");
     serve(&site, "client", &client, "yes 10.1.0.9 80");
-    agent.awaits("attached: client ");
+    agent.wait_for_line("attached: client ");
 
     etcd.stop();
-    agent.awaits("does not answer");
+    agent.wait_for_line("does not answer");
     let holds = || {
         listens(&site, "db");
         comes_to(&site, "client", "yes 10.1.0.9 80; no 10.1.0.9 81");
@@ -327,15 +327,15 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
     std::fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
     // The first restart starts the containers again, and the second leaves them running.
     for _ in 0..2 {
-        site.private.script(&["restart"]);
+        site.private.run_engine_script(&["restart"]);
         holds();
     }
-    clear(&site);
+    remove_all_containers(&site);
 }
 
 #[test]
 fn before_docker_28_labels_hold_from_the_first_instruction_too() {
-    let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
+    let site = DriverFixture::new(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
     let _world = shop(&site);
     serve(&site, "db", &format!("--network shop {DB} {OUT}"), KEPT_IN);
     serve(&site, "api", "--network shop", "");
@@ -347,11 +347,12 @@ fn before_docker_28_labels_hold_from_the_first_instruction_too() {
         "--network shop --ip 10.1.0.8 -l netpipe.In=any",
         "",
     );
-    site.agent.awaits("from container `typo` are blocked");
+    site.agent
+        .wait_for_line("from container `typo` are blocked");
     comes_to(&site, "api", "no 10.1.0.8 80");
     comes_to(&site, "typo", "no 192.0.2.2 443");
 
-    add(&site, "shop --in none --out none");
+    add_network(&site, "shop --in none --out none");
     serve(
         &site,
         "safe",
@@ -359,13 +360,13 @@ fn before_docker_28_labels_hold_from_the_first_instruction_too() {
         "no 192.0.2.2 444",
     );
     comes_to(&site, "safe", KEPT_IN);
-    clear(&site);
+    remove_all_containers(&site);
 }
 
 /// This agent does not see Docker's mounts, among which are the namespaces of containers.
 #[test]
 fn a_container_that_cannot_be_identified_starts_closed() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     let _world = shop(&site);
     serve(
         &site,
@@ -373,9 +374,9 @@ fn a_container_that_cannot_be_identified_starts_closed() {
         &format!("--network shop {OUT}"),
         "no 192.0.2.2 444",
     );
-    site.agent.awaits("its traffic is blocked");
+    site.agent.wait_for_line("its traffic is blocked");
     comes_to(&site, "db", KEPT_IN);
     serve(&site, "plain", "--network shop", "");
     comes_to(&site, "plain", "yes 192.0.2.2 444");
-    clear(&site);
+    remove_all_containers(&site);
 }

@@ -4,9 +4,9 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::engine::{Engine, Private};
+use super::engine::{Engine, PrivateEngine};
 use super::proxy;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 
 /// systemd keeps Docker's socket open, and starts Docker for whoever asks.
@@ -14,7 +14,9 @@ use crate::support::Host;
 fn nobody_asks_an_engine_that_was_stopped() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
-    let listener = host.place().run(|| UnixListener::bind("/run/docker.sock"));
+    let listener = host
+        .namespaces()
+        .run(|| UnixListener::bind("/run/docker.sock"));
     let asked = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&asked);
     proxy::serve(listener.unwrap(), &engine, move |_| {
@@ -24,7 +26,7 @@ fn nobody_asks_an_engine_that_was_stopped() {
     host.sh(&format!(
         "mkdir -p /run/systemd/system && echo {own} > /run/docker.pid"
     ));
-    host.container("other");
+    host.add_container("other");
     for line in [
         format!("attach {} br0 10.7.0.5/24", web.name),
         "attach netns:other br0 10.7.0.6/24".into(),
@@ -38,21 +40,21 @@ fn nobody_asks_an_engine_that_was_stopped() {
         let name = end["host_ifname"].as_str().unwrap();
         host.sh(&format!("ip link del {name}"));
     };
-    let agent = Talker::start(host.call("agent"));
+    let agent = LoggingProcess::start(host.command("agent"));
     // Who has to wait for no engine comes first: the second time is after all that happened before.
     let settle = || {
         for _ in 0..2 {
             delete("netns:other");
-            agent.awaits("repaired: netns:other eth1 `");
+            agent.wait_for_line("repaired: netns:other eth1 `");
         }
     };
-    agent.awaits("connected: /var/run/docker.sock");
+    agent.wait_for_line("connected: /var/run/docker.sock");
     host.netpipe("agent status")
         .status(0)
         .stdout_has("/var/run/docker.sock connected\n")
         .stdout_has("/run/podman/podman.sock waited for\n");
     delete(&web.name);
-    agent.awaits(&format!("repaired: {}", web.name));
+    agent.wait_for_line(&format!("repaired: {}", web.name));
     settle();
 
     // Docker closes its API before it stops its containers, and ends after that.
@@ -68,15 +70,15 @@ fn nobody_asks_an_engine_that_was_stopped() {
 
 #[test]
 fn an_engine_behind_a_symbolic_link_is_heard_again() {
-    let private = Private::start(None);
+    let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
     let link = host.directory().join("docker.sock");
     let socket = engine.url.strip_prefix("unix://").unwrap();
     std::os::unix::fs::symlink(socket, &link).unwrap();
     let url = format!("unix://{}", link.display());
-    let agent = Talker::start(host.call("agent").env("NETPIPE_ENGINE", url));
-    agent.awaits("connected");
-    private.script(&["restart"]);
-    agent.awaits("connected");
+    let agent = LoggingProcess::start(host.command("agent").env("NETPIPE_ENGINE", url));
+    agent.wait_for_line("connected");
+    private.run_engine_script(&["restart"]);
+    agent.wait_for_line("connected");
 }

@@ -7,13 +7,13 @@ use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
 
-use super::access::{clear, docker, netpipe, set_up_devices};
-use super::engine::needs_docker_28;
-use super::network::Site;
-use super::tenants::{add, first, site};
+use super::access::{docker, netpipe, remove_all_containers, set_up_devices};
+use super::engine::skip_unless_docker_28;
+use super::network::DriverFixture;
+use super::tenants::{add_network, run_in_new_container, start_fixture};
 use crate::support::poll::until;
 use crate::support::{Namespaces, needs};
-use crate::tenants::sockets::PATIENCE;
+use crate::tenants::sockets::REPLY_TIMEOUT;
 
 const ASKS: &str = "-l netpipe.discovery=true";
 const LIST: &str = "wget -qO- 127.0.0.11:2375/containers/json";
@@ -22,13 +22,13 @@ const LIST: &str = "wget -qO- 127.0.0.11:2375/containers/json";
 const CHECK: &str = "--health-cmd 'test -e /ok' --health-interval 100ms --health-retries 1";
 
 #[track_caller]
-fn does(site: &Site, line: &str) -> String {
+fn does(site: &DriverFixture, line: &str) -> String {
     docker(site, line).status(0).out.trim().to_owned()
 }
 
 /// Returns the container's network namespace.
 #[track_caller]
-fn start(site: &Site, name: &str, options: &str) -> Namespaces {
+fn start(site: &DriverFixture, name: &str, options: &str) -> Namespaces {
     let own = format!("--name {name} --stop-timeout 0");
     does(
         site,
@@ -37,7 +37,7 @@ fn start(site: &Site, name: &str, options: &str) -> Namespaces {
     namespace(site, name)
 }
 
-fn namespace(site: &Site, name: &str) -> Namespaces {
+fn namespace(site: &DriverFixture, name: &str) -> Namespaces {
     let pid = does(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"));
     let keeper = site.engine.url["unix://".len()..].replace("docker.sock", "keeper");
     let keeper = std::fs::read_to_string(keeper).unwrap();
@@ -46,7 +46,9 @@ fn namespace(site: &Site, name: &str) -> Namespaces {
 
 fn connect(asker: &Namespaces) -> std::io::Result<TcpStream> {
     let stream = asker.run(|| TcpStream::connect("127.0.0.11:2375"))?;
-    stream.set_read_timeout(Some(PATIENCE)).map(|()| stream)
+    stream
+        .set_read_timeout(Some(REPLY_TIMEOUT))
+        .map(|()| stream)
 }
 
 /// The whole response to a request, which is a method, a path and any headers.
@@ -88,9 +90,9 @@ fn comes_to_list(asker: &Namespaces, wanted: &str) {
     });
 }
 
-fn is_stored(site: &Site, text: &str) -> bool {
+fn is_stored(site: &DriverFixture, text: &str) -> bool {
     site.host
-        .store()
+        .dump_store()
         .iter()
         .any(|(_, value)| value.contains(text))
 }
@@ -117,7 +119,7 @@ fn has_the_shape(own: &Value, engines: &Value, path: &str) {
     }
 }
 
-fn answers_like_the_engine(site: &Site, asker: &Namespaces) {
+fn answers_like_the_engine(site: &DriverFixture, asker: &Namespaces) {
     let both = |path: &str| {
         let socket = UnixStream::connect(&site.engine.url["unix://".len()..]).unwrap();
         let path = format!("/v1.47{path}");
@@ -176,7 +178,7 @@ fn answers_like_the_engine(site: &Site, asker: &Namespaces) {
     }
 }
 
-fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
+fn gives_nothing_away(site: &DriverFixture, asker: &Namespaces, web: &Namespaces) {
     let paths = [
         "/containers/json?all=1",
         "/containers/web/json",
@@ -232,17 +234,17 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
         "run -d --name pretender --network secret --stop-timeout 0 local/asking sleep 999",
     );
     site.agent
-        .awaits("`pretender`: its label `netpipe.discovery` has no effect");
+        .wait_for_line("`pretender`: its label `netpipe.discovery` has no effect");
     docker(site, &format!("exec pretender {LIST}"))
         .status(1)
         .stderr_has("refused");
     let large = format!("-l large={}", "x".repeat(70_000));
     start(site, "large", &format!("--network shop {large}"));
-    site.agent.awaits("does not list container `large`");
+    site.agent.wait_for_line("does not list container `large`");
     netpipe(site, "doctor").stdout_has("discovery does not list `large`");
     start(site, "outside", ASKS);
     site.agent
-        .awaits("`outside`: its label netpipe.discovery has no effect");
+        .wait_for_line("`outside`: its label netpipe.discovery has no effect");
     does(site, "rm -f pretender large outside");
 }
 
@@ -264,7 +266,7 @@ fn reused_connections(asker: &Namespaces, web: &Namespaces, ip: &str) -> impl Si
 }
 
 /// An asker keeps idle connections, and some whose request has no answer yet.
-fn only_a_request_holds_up_a_drain(site: &Site, asker: &Namespaces) {
+fn only_a_request_holds_up_a_drain(site: &DriverFixture, asker: &Namespaces) {
     let link = &get(asker, "/containers/web/json")["NetworkSettings"]["Networks"]["shop"];
     let server = (link["IPAddress"].as_str().unwrap(), 80);
     let web = namespace(site, "web");
@@ -296,11 +298,11 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     if !needs("nftables") {
         return;
     }
-    needs_docker_28();
-    let mut site = site();
-    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
-    add(&site, "secret --tenant acme --subnet 10.2.0.0/24");
-    add(&site, "blog --tenant globex --subnet 10.3.0.0/24");
+    skip_unless_docker_28();
+    let mut site = start_fixture();
+    add_network(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    add_network(&site, "secret --tenant acme --subnet 10.2.0.0/24");
+    add_network(&site, "blog --tenant globex --subnet 10.3.0.0/24");
     set_up_devices(&site);
     let secrets = "-e KEY=top-secret -v /top-secret -l app=shop -l netpipe.service=web";
     let web = start(
@@ -316,14 +318,14 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     );
     does(&site, "exec web touch /ok");
     until("web is healthy", || {
-        netpipe(&site, "dns tasks.web").succeeded()
+        netpipe(&site, "dns tasks.web").into_result()
     });
     assert!(!is_stored(&site, "\"app\""));
 
     // The first instruction gets a complete list, also if a list `out` closes Docker's DNS server.
     let guarded = format!("--name once --network shop -l netpipe.out=none {ASKS}");
     assert_eq!(
-        names(&first(&site, &guarded, LIST).status(0).json()),
+        names(&run_in_new_container(&site, &guarded, LIST).status(0).json()),
         "once web"
     );
     let asker = start(&site, "proxy", &format!("--network shop {ASKS}"));
@@ -361,7 +363,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     only_a_request_holds_up_a_drain(&site, &asker);
     does(&site, "network connect blog proxy");
     comes_to_list(&asker, "proxy web www");
-    site.renew_agent("");
+    site.restart_agent("");
     assert_eq!(names(&get(&asker, "/containers/json")), "proxy web www");
     let hooked = start(
         &site,
@@ -376,7 +378,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     until("the labels leave the store", || {
         !is_stored(&site, "\"app\"")
     });
-    clear(&site);
+    remove_all_containers(&site);
 }
 
 #[test]
@@ -384,9 +386,9 @@ fn sidecars_are_listed_and_unhealthy_containers_on_request() {
     if !needs("nftables") {
         return;
     }
-    needs_docker_28();
-    let mut site = site();
-    add(&site, "shop");
+    skip_unless_docker_28();
+    let mut site = start_fixture();
+    add_network(&site, "shop");
     start(&site, "vpn", "--network shop -p 8080:80");
     let sidecar = "run -d --network container:vpn --stop-timeout 0";
     does(
@@ -420,7 +422,7 @@ fn sidecars_are_listed_and_unhealthy_containers_on_request() {
 
     site.agent.kill();
     does(&site, "rm -f late");
-    site.renew_agent("");
+    site.restart_agent("");
     until("only late goes", || {
         let all = list("");
         assert!(all.contains("app"), "{all}");
@@ -433,5 +435,5 @@ fn sidecars_are_listed_and_unhealthy_containers_on_request() {
     comes_to_list(&asker, "app proxy vpn");
     does(&site, "rm -f app");
     comes_to_list(&asker, "proxy vpn");
-    clear(&site);
+    remove_all_containers(&site);
 }

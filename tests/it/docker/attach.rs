@@ -9,7 +9,7 @@ fn by_name_id_and_prefix_it_is_the_same_container() {
     let web = engine.run("--network none");
     let name = &web.name;
     let call = |target: &str| {
-        host.call(format!("attach {target} br0 10.0.0.5/24"))
+        host.command(format!("attach {target} br0 10.0.0.5/24"))
             .env("NETPIPE_ENGINE", &engine.url)
             .run()
             .status(0)
@@ -26,7 +26,7 @@ fn by_name_id_and_prefix_it_is_the_same_container() {
     assert!(web.sh("ip -br address show eth1").contains("10.0.0.5/24"));
     let report = host.netpipe("list --json").json();
     assert_eq!(report[0]["container"], web.id.as_str());
-    host.call(format!("detach {}", &web.id[..12]))
+    host.command(format!("detach {}", &web.id[..12]))
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(0)
@@ -46,15 +46,15 @@ fn with_dockers_own_network_two_containers_reach_each_other() {
     let defaults = one.sh("ip route show default");
     for (web, n) in [(&one, 5), (&two, 6)] {
         let line = format!("attach {} {bridge} 10.88.0.{n}/24 fd88::{n}/64", web.name);
-        let call = host.call(&line).env("NETPIPE_ENGINE", &engine.url);
+        let call = host.command(&line).env("NETPIPE_ENGINE", &engine.url);
         call.run().status(0).stdout_has("np0");
     }
-    assert!(one.reaches("10.88.0.6") && one.reaches("fd88::6"));
-    assert!(two.reaches("10.88.0.5") && two.reaches("fd88::5"));
+    assert!(one.can_ping("10.88.0.6") && one.can_ping("fd88::6"));
+    assert!(two.can_ping("10.88.0.5") && two.can_ping("fd88::5"));
     assert_eq!(one.sh("ip route show default"), defaults);
     for web in [&one, &two] {
         let line = format!("detach {}", web.name);
-        let call = host.call(&line).env("NETPIPE_ENGINE", &engine.url);
+        let call = host.command(&line).env("NETPIPE_ENGINE", &engine.url);
         call.run().status(0);
     }
     let now = host.snapshot();
@@ -71,7 +71,7 @@ fn dockers_default_route_is_replaced_and_restored() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("");
     let before = web.sh("ip route");
-    host.call(format!("attach {} br0 10.88.1.5/24@10.88.1.1", web.name))
+    host.command(format!("attach {} br0 10.88.1.5/24@10.88.1.1", web.name))
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(0);
@@ -80,7 +80,7 @@ fn dockers_default_route_is_replaced_and_restored() {
         during.starts_with("default via 10.88.1.1 dev np0"),
         "{during}"
     );
-    host.call(format!("detach {}", web.name))
+    host.command(format!("detach {}", web.name))
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(0);
@@ -92,7 +92,7 @@ fn a_stopped_container_is_a_clear_error() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.create("--network none");
     let before = host.snapshot();
-    host.call(format!("attach {} br0 10.0.0.5/24", web.name))
+    host.command(format!("attach {} br0 10.0.0.5/24", web.name))
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(1)
@@ -106,7 +106,7 @@ fn a_stopped_container_is_a_clear_error() {
         format!("exec {} -- true", web.name),
         format!("route {} show", web.name),
     ] {
-        host.call(line.as_str())
+        host.command(line.as_str())
             .env("NETPIPE_ENGINE", &engine.url)
             .run()
             .status(1)
@@ -118,14 +118,14 @@ fn a_stopped_container_is_a_clear_error() {
 #[test]
 fn a_container_named_host_keeps_that_word() {
     let (engine, host) = (Engine::docker(), Host::new());
-    let call = |line: &str| host.call(line).env("NETPIPE_ENGINE", &engine.url).run();
+    let call = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
     let hint = "for this host itself, write `/proc/self/ns/net`";
     call("network add shop").status(0);
     call("attach docker:host net:shop").status(4);
     call("attach host net:shop").status(0).stdout_has(" nph");
 
-    let namesake = engine.create_as("host", "--network none");
-    namesake.client("start");
+    let namesake = engine.create_named("host", "--network none");
+    namesake.run_cli("start");
     let detached = call("detach host").status(0).stderr_has(hint);
     detached.stdout_has("nothing to detach");
     call("attach host net:shop").status(0).stderr_has(hint);
@@ -144,7 +144,7 @@ fn a_container_in_the_hosts_network_is_refused() {
     let host = engine.host();
     let web = engine.run("--network host");
     let before = host.snapshot();
-    host.call(format!("attach {} br77 10.0.0.5/24", web.name))
+    host.command(format!("attach {} br77 10.0.0.5/24", web.name))
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(2)
@@ -158,7 +158,7 @@ fn a_container_in_the_hosts_network_is_refused() {
 fn a_name_that_is_nearly_a_containers_is_answered_with_it() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
-    host.call(format!("attach {}x br0 10.0.0.5/24", web.name))
+    host.command(format!("attach {}x br0 10.0.0.5/24", web.name))
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(4)
@@ -170,7 +170,7 @@ fn a_container_nobody_knows_is_not_found() {
     let (engine, host) = (Engine::docker(), Host::new());
     let before = host.snapshot();
     for target in ["it-nobody", "docker:it-nobody", "ffffffffffff"] {
-        host.call(format!("attach {target} br0 10.0.0.5/24"))
+        host.command(format!("attach {target} br0 10.0.0.5/24"))
             .env("NETPIPE_ENGINE", &engine.url)
             .run()
             .status(4)
@@ -227,7 +227,7 @@ fn an_id_prefix_that_several_containers_have_is_refused() {
             format!("exec {prefix} true"),
             format!("detach {prefix}"),
         ] {
-            let call = host.call(&line).env("NETPIPE_ENGINE", &engine.url);
+            let call = host.command(&line).env("NETPIPE_ENGINE", &engine.url);
             let run = call
                 .run()
                 .status(2)

@@ -5,7 +5,7 @@ use netpipe_store::{Kv, LocalKv};
 use serde_json::{Value, json};
 
 use crate::support::Host;
-use crate::support::canned_engine::engine;
+use crate::support::canned_engine::start;
 
 /// The container that these engines have, with this process of the host's for its own.
 fn running() -> Value {
@@ -19,9 +19,9 @@ fn running() -> Value {
 fn an_engine_with_an_empty_data_directory_frees_nothing() {
     for (images, status) in [(0, 1), (1, 0)] {
         let host = Host::new();
-        host.container("blue");
+        host.add_container("blue");
         let info = json!({ "Images": images, "Containers": 0 });
-        let (url, _) = engine(
+        let (url, _) = start(
             &host,
             json!({ "ApiVersion": "1.43", "Info": info }),
             Value::Null,
@@ -34,18 +34,18 @@ fn an_engine_with_an_empty_data_directory_frees_nothing() {
             "5e".repeat(32)
         );
         let store = LocalKv::open(&host.state_dir()).unwrap();
-        for (key, value) in host.store() {
+        for (key, value) in host.dump_store() {
             store.delete(key.as_bytes()).unwrap();
             let value = value.replace(r#""state""#, &of_engine);
             let [key, value] = [key, value].map(|text| text.replace("netns:blue", "db"));
             store.put(key.as_bytes(), value.as_bytes()).unwrap();
         }
-        let gc = host.call("gc").env("NETPIPE_ENGINE", &url).run();
+        let gc = host.command("gc").env("NETPIPE_ENGINE", &url).run();
         assert_eq!(
             gc.status(status).err.contains("empty data directory"),
             images == 0
         );
-        assert_eq!(host.store().is_empty(), images > 0);
+        assert_eq!(host.dump_store().is_empty(), images > 0);
     }
 }
 
@@ -61,10 +61,10 @@ fn an_engine_in_a_virtual_machine_is_refused() {
             "Platform": { "Name": name }, "Version": "26.1.1", "ApiVersion": "1.45",
             "KernelVersion": kernel,
         });
-        let (url, _told) = engine(&host, version, running());
+        let (url, _told) = start(&host, version, running());
         let before = host.snapshot();
         for line in ["attach web br0 10.0.0.5/24", "exec web -- true"] {
-            let call = host.call(line).env("NETPIPE_ENGINE", &url);
+            let call = host.command(line).env("NETPIPE_ENGINE", &url);
             call.run()
                 .status(2)
                 .stderr_has(name)
@@ -72,7 +72,7 @@ fn an_engine_in_a_virtual_machine_is_refused() {
                 .stderr_has("hint: run netpipe in that machine");
         }
         before.assert_same(&host.snapshot());
-        let doctor = host.call("doctor").env("NETPIPE_ENGINE", &url);
+        let doctor = host.command("doctor").env("NETPIPE_ENGINE", &url);
         doctor.run().stdout_has("runs in a virtual machine");
     }
 }
@@ -87,15 +87,15 @@ fn a_state_that_only_podman_has_is_one_to_wait_in() {
             "Status": "stopped", "Running": false, "Pid": 0, "Health": { "Status": "stopped" },
         },
     });
-    let (url, told) = engine(&host, version, web);
+    let (url, told) = start(&host, version, web);
     let call = host
-        .call("attach web br0 10.0.0.5/24")
+        .command("attach web br0 10.0.0.5/24")
         .env("NETPIPE_ENGINE", &url);
     call.run()
         .status(1)
         .stderr_has("container `web` is not running");
     let line = "attach web br0 10.0.0.5/24 --wait=1";
-    let call = host.call(line).env("NETPIPE_ENGINE", &url);
+    let call = host.command(line).env("NETPIPE_ENGINE", &url);
     // It knows no events either, which is no fault of the state.
     call.run().stderr_has("there is no container `web`");
     // What it is asked is in the version that it has.

@@ -2,27 +2,30 @@
 
 use std::fs;
 
-use super::access::{clear, docker};
-use super::network::Site;
-use super::tenants::{add, site};
+use super::access::{docker, remove_all_containers};
+use super::network::DriverFixture;
+use super::tenants::{add_network, start_fixture};
 use crate::converge::agent::Agent;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
-use crate::support::{Etcd, Host, needs};
+use crate::support::{Host, TestEtcd, needs};
 
 /// Runs the agent under strace, which ends with it. Returns it with a function that reads its calls so far.
 fn traced(
     host: &Host,
     options: &str,
     variables: &[(&'static str, String)],
-) -> (Talker, impl Fn() -> String + use<>) {
-    let (log, program) = (host.directory().join("calls"), crate::checkout::program());
+) -> (LoggingProcess, impl Fn() -> String + use<>) {
+    let (log, program) = (
+        host.directory().join("calls"),
+        crate::checkout::netpipe_binary(),
+    );
     let strace = "-Dfqq --seccomp-bpf -s 200 -e trace=%file,writev -o";
     let line = format!(
         "{strace} {} {program} agent --no-dns {options}",
         log.display()
     );
-    let agent = Talker::start(host.call_as("strace", line).envs(variables.to_vec()));
+    let agent = LoggingProcess::start(host.command_as("strace", line).envs(variables.to_vec()));
     (agent, move || fs::read_to_string(&log).unwrap_or_default())
 }
 
@@ -31,11 +34,11 @@ fn with_backends(count: usize) -> Host {
     host.netpipe("network add shop --tenant shop --subnet 10.1.0.0/24")
         .status(0);
     let lines = (10..10 + count).map(|nth| {
-        host.container(&format!("c{nth}"));
+        host.add_container(&format!("c{nth}"));
         format!("attach netns:c{nth} net:shop 10.1.0.{nth}/24 --service api\n")
     });
-    host.call("batch -")
-        .input(&String::from_iter(lines))
+    host.command("batch -")
+        .stdin_text(&String::from_iter(lines))
         .run()
         .status(0);
     host
@@ -50,7 +53,7 @@ fn the_agents_start_does_not_list_the_namespaces_for_each_backend() {
     // The first pass takes this one last.
     host.sh("ip -n c29 link set eth1 down");
     let (agent, calls) = traced(&host, "", &[]);
-    agent.awaits("repaired: netns:c29");
+    agent.wait_for_line("repaired: netns:c29");
     let scans = calls().matches(r#""/proc", O_RDONLY"#).count();
     assert!((1..10).contains(&scans), "{scans}");
 }
@@ -60,25 +63,25 @@ fn a_start_looks_at_no_other_container() {
     if !needs("nftables") {
         return;
     }
-    let mut site = site();
-    let etcd = Etcd::start(site.engine.place());
+    let mut site = start_fixture();
+    let etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
     let variables = [
         ("NETPIPE_ENGINE", site.engine.url.clone()),
         ("NETPIPE_KV", etcd.url),
     ];
-    let netpipe = |line: &str| site.host.call(line).envs(variables.clone()).run();
+    let netpipe = |line: &str| site.host.command(line).envs(variables.clone()).run();
     let socket = site.private.directory().join("plugins/netpipe.sock");
     let options = format!("--docker-plugin {}", socket.display());
     let (agent, calls) = traced(&site.host, &options, &variables);
-    agent.awaits("connected: ");
+    agent.wait_for_line("connected: ");
     netpipe("network add shop").status(0);
     let start = |name: &str| {
         let labels = format!("-l 'netpipe.in=80 from other, web0' -l netpipe.service=of-{name}");
         let run = format!("run -d --name {name} --network shop {labels} local/busybox");
         docker(&site, &run).status(0);
         // The warning about the doubtful list is the agent's last work for a start.
-        agent.awaits(&format!("container `{name}`"));
+        agent.wait_for_line(&format!("container `{name}`"));
     };
     start("other");
     let port = site
@@ -99,7 +102,7 @@ fn a_start_looks_at_no_other_container() {
     });
     let mut tries = tries.inspect(|counts| eprintln!("{counts:?}"));
     assert!(tries.any(|(before, after)| before == after && !before.contains(&0)));
-    clear(&site);
+    remove_all_containers(&site);
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn a_change_of_one_port_of_a_router_is_still_repaired() {
         return;
     }
     let host = with_backends(2);
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     let router = "ip netns exec $(ls /run/netns | grep netpipe-)";
     let port = host.sh(&format!("{router} ip route show 10.1.0.10 | cut -d' ' -f3"));
     for damage in [
@@ -119,22 +122,22 @@ fn a_change_of_one_port_of_a_router_is_still_repaired() {
         "ip address add 10.9.0.3/32 dev lo",
     ] {
         // This outlasts the look that follows the router's last repair.
-        agent.restores_mark();
-        let before = agent.told("repaired", "router of shop").len();
+        agent.break_sentinel_and_wait();
+        let before = agent.events_about("repaired", "router of shop").len();
         host.sh(&format!("{router} {}", damage.replace("PORT", port.trim())));
-        agent.awaits_more(before, "repaired", "router of shop");
+        agent.wait_for_more_events(before, "repaired", "router of shop");
     }
     host.netpipe("check").status(0);
 }
 
 /// Has the record of a container pruned while Docker is too busy to take its link back.
-fn end_unnoticed(site: &Site, name: &str) {
+fn end_unnoticed(site: &DriverFixture, name: &str) {
     docker(
         site,
         &format!("run -d --name {name} --network shop local/busybox"),
     )
     .status(0);
-    site.agent.awaits(&format!("attached: {name} "));
+    site.agent.wait_for_line(&format!("attached: {name} "));
     let pid = docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}")).out;
     let daemon = fs::read_to_string(site.private.directory().join("docker.pid")).unwrap();
     site.host
@@ -143,7 +146,7 @@ fn end_unnoticed(site: &Site, name: &str) {
         site.host.netpipe("gc --engine unix:///none");
         !site
             .host
-            .store()
+            .dump_store()
             .iter()
             .any(|it| it.0.contains("/attachments/"))
     });
@@ -155,9 +158,9 @@ fn a_link_that_docker_hands_back_after_its_record_has_gone_is_removed() {
     if !needs("nftables") {
         return;
     }
-    let mut site = site();
-    add(&site, "shop");
-    let has_link = |site: &Site| site.host.sh("ip -o link").contains("npi");
+    let mut site = start_fixture();
+    add_network(&site, "shop");
+    let has_link = |site: &DriverFixture| site.host.sh("ip -o link").contains("npi");
     end_unnoticed(&site, "web");
     docker(&site, "wait web").status(0);
     docker(&site, "rm web").status(0);
@@ -165,13 +168,16 @@ fn a_link_that_docker_hands_back_after_its_record_has_gone_is_removed() {
 
     // This is what stays if the agent misses Docker's call.
     docker(&site, "run -d --name db --network shop local/busybox").status(0);
-    site.agent.awaits("attached: db ");
+    site.agent.wait_for_line("attached: db ");
     let mark = docker(&site, "exec db cat /sys/class/net/eth0/ifalias").out;
-    clear(&site);
-    let (link, far) = ("npi0123456789ab", site.host.container("far").path());
+    remove_all_containers(&site);
+    let (link, far) = (
+        "npi0123456789ab",
+        site.host.add_container("far").netns_path(),
+    );
     site.host.sh(&format!(
         "ip link add {link} type veth peer eth0 netns {far} && ip link set {link} alias {mark}"
     ));
-    site.renew_agent("");
+    site.restart_agent("");
     until("the link stays", || !has_link(&site));
 }

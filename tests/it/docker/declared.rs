@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::engine::{Engine, Private, needs_docker_28};
-use crate::checkout::provided;
-use crate::dhcp::server::Talker;
+use super::engine::{Engine, PrivateEngine, skip_unless_docker_28};
+use crate::checkout::require_env_var;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until_within;
-use crate::support::{Call, Host, Namespaces, Run};
+use crate::support::{Host, Namespaces, RunOutput, TestCommand};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -34,48 +34,48 @@ networks:
 /// A host with an engine of its own.
 struct Machine {
     name: &'static str,
-    agent: Option<Talker>,
+    agent: Option<LoggingProcess>,
     engine: Engine,
     host: Host,
-    private: Private,
+    private: PrivateEngine,
 }
 
 impl Machine {
     fn new(name: &'static str) -> Self {
-        let private = Private::start(None);
+        let private = PrivateEngine::start(None);
         let keeper = std::fs::read_to_string(private.directory().join("keeper")).unwrap();
         Self {
             name,
             agent: None,
             engine: Engine::in_directory(&private.directory()),
-            host: Host::within(Namespaces::of_process(keeper.trim())),
+            host: Host::in_namespaces(Namespaces::of_process(keeper.trim())),
             private,
         }
     }
 
-    fn call(&self, line: &str) -> Call<'_> {
-        let call = self.host.call(line).env("NETPIPE_HOST", self.name);
+    fn call(&self, line: &str) -> TestCommand<'_> {
+        let call = self.host.command(line).env("NETPIPE_HOST", self.name);
         call.env("NETPIPE_ENGINE", &self.engine.url)
     }
 
     fn start_agent(&mut self) {
         let socket = self.private.directory().join("plugins/netpipe.sock");
         let line = format!("agent --docker-plugin {}", socket.display());
-        let agent = Talker::start(self.call(&line));
-        agent.awaits("connected: ");
+        let agent = LoggingProcess::start(self.call(&line));
+        agent.wait_for_line("connected: ");
         self.agent = Some(agent);
     }
 
     #[track_caller]
     fn docker(&self, line: &str) -> String {
-        self.engine.client(line).status(0).out.trim().to_owned()
+        self.engine.run_cli(line).status(0).out.trim().to_owned()
     }
 
-    fn compose(&self, version: &str, text: &str, line: &str) -> Run {
+    fn compose(&self, version: &str, text: &str, line: &str) -> RunOutput {
         let file = self.host.directory().join("compose.yaml");
         std::fs::write(&file, text).unwrap();
         let line = format!("-p shop -f {} {line}", file.display());
-        let call = Call::new(self.host.place(), provided(version), line);
+        let call = TestCommand::new(self.host.namespaces(), require_env_var(version), line);
         let call = call.env("DOCKER_HOST", &self.engine.url);
         call.env("HOME", self.host.directory()).run()
     }
@@ -92,12 +92,12 @@ impl Machine {
     #[track_caller]
     fn reaches(&self, container: &str, ip: &str) {
         let line = format!("exec {container} ping -c 1 -W 2 {ip}");
-        until_within(PATIENCE, &line, || self.engine.client(&line).succeeded());
+        until_within(PATIENCE, &line, || self.engine.run_cli(&line).into_result());
     }
 
     /// The address that Docker's API shows.
     fn shown(&self, container: &str, network: &str) -> String {
-        let all = self.engine.client(&format!("inspect {container}")).json();
+        let all = self.engine.run_cli(&format!("inspect {container}")).json();
         let ip = &all[0]["NetworkSettings"]["Networks"][network]["IPAddress"];
         ip.as_str().unwrap().into()
     }
@@ -119,14 +119,14 @@ impl Machine {
     fn refuses(&self, options: &str, name: &str, cause: &str) {
         self.docker(&format!("network create -d netpipe {options} {name}"));
         let run = format!("run --rm --network {name} local/busybox true");
-        self.engine.client(&run).status(125).stderr_has(cause);
+        self.engine.run_cli(&run).status(125).stderr_has(cause);
         self.docker(&format!("network rm {name}"));
     }
 }
 
 fn fabric() -> [Machine; 2] {
     let (mut one, mut two) = (Machine::new("h1"), Machine::new("h2"));
-    let far = two.host.place().path();
+    let far = two.host.namespaces().netns_path();
     one.host.sh(&format!(
         "ip link add up0 type veth peer name up0 netns {far}"
     ));
@@ -138,7 +138,7 @@ fn fabric() -> [Machine; 2] {
     let token = begun.status(0).json()["token"].as_str().unwrap().to_owned();
     one.start_agent();
     let join = format!("fabric join {token} --advertise 192.0.2.2");
-    until_within(PATIENCE, "join", || two.call(&join).run().succeeded());
+    until_within(PATIENCE, "join", || two.call(&join).run().into_result());
     two.start_agent();
     [one, two]
 }
@@ -152,11 +152,11 @@ fn a_project_makes_its_tenant_on_two_hosts() {
         let all = both.map(|(machine, version)| {
             std::fs::write(file(machine), PROJECT).unwrap();
             let line = format!("-p shop -f {} {line}", file(machine).display());
-            let call = Call::new(machine.host.place(), provided(version), line);
+            let call = TestCommand::new(machine.host.namespaces(), require_env_var(version), line);
             call.env("DOCKER_HOST", &machine.engine.url).spawn_piped()
         });
         for child in all {
-            Run::wait(child, line, PATIENCE).status(0);
+            RunOutput::wait(child, line, PATIENCE).status(0);
         }
     };
     at_once("up -d");
@@ -200,7 +200,7 @@ fn a_project_makes_its_tenant_on_two_hosts() {
     one.docker("run -d --name fixed --network shop_back --ip 10.5.0.77 local/busybox");
     let again = two
         .engine
-        .client("run --rm --network shop_back --ip 10.5.0.77 local/busybox true");
+        .run_cli("run --rm --network shop_back --ip 10.5.0.77 local/busybox true");
     again.status(125).stderr_has("10.5.0.77 is in use");
     one.docker("rm -f fixed");
     at_once("down");
@@ -237,7 +237,7 @@ fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
     two.docker("rm -f web");
     two.agent.take().unwrap().kill();
     until_within(PATIENCE, "host del", || {
-        one.call("host del h2 --force").run().succeeded()
+        one.call("host del h2 --force").run().into_result()
     });
     one.comes_to_have("lan", false);
 }
@@ -246,14 +246,14 @@ fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
 fn a_network_goes_with_dockers_unless_it_was_added() {
     let mut machine = Machine::new("h1");
     machine.start_agent();
-    let world = Namespaces::container();
+    let world = Namespaces::new_container();
     machine.host.sh(&format!(
         "ip link add out0 type veth peer name eth0 netns {} && ip link set out0 up && \
          ip address add 192.0.2.1/24 dev out0",
-        world.path()
+        world.netns_path()
     ));
     let up = "ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0";
-    Call::new(&world, "sh", ["-c", up]).run().status(0);
+    TestCommand::new(&world, "sh", ["-c", up]).run().status(0);
     machine.docker("network create -d netpipe -o tenant=acme --subnet 172.28.0.0/16 open");
     machine.docker("network create -d netpipe -o tenant=acme --internal vault");
     machine.comes_to_have("vault", true);
@@ -268,7 +268,7 @@ fn a_network_goes_with_dockers_unless_it_was_added() {
         let line = format!("exec db ping -c 1 -W 1 -I {source} 192.0.2.2");
         machine
             .engine
-            .client(&line)
+            .run_cli(&line)
             .status(1)
             .stdout_has("0 packets received");
     }
@@ -302,7 +302,9 @@ fn compose_joins_an_added_network_only_in_its_tenant() {
     for version in COMPOSE {
         for (tenant, is_its) in [("emca", false), ("acme", true)] {
             let kept = "network inspect shop_default";
-            until_within(PATIENCE, kept, || machine.engine.client(kept).succeeded());
+            until_within(PATIENCE, kept, || {
+                machine.engine.run_cli(kept).into_result()
+            });
             let up = machine.compose(version, &project(tenant), "up -d");
             if is_its {
                 up.status(0);
@@ -335,7 +337,9 @@ networks:
     machine.docker("restart shop-app-1");
     machine.compose(COMPOSE[0], project, "down").status(0);
     let kept = "network inspect shop_default";
-    until_within(PATIENCE, kept, || machine.engine.client(kept).succeeded());
+    until_within(PATIENCE, kept, || {
+        machine.engine.run_cli(kept).into_result()
+    });
     let refused = machine.compose(COMPOSE[0], project, "up -d").status(1);
     refused.stderr_has("netpipe network add shop_default --in '80 from app, 22 from lan'");
 
@@ -345,13 +349,13 @@ networks:
         ("-o tenant=acme -o out=db", "is not a destination"),
     ] {
         let line = format!("network create -d netpipe {options} other");
-        machine.engine.client(&line).status(1).stderr_has(cause);
+        machine.engine.run_cli(&line).status(1).stderr_has(cause);
     }
 }
 
 #[test]
 fn two_tenants_have_one_subnet_with_netpipes_allocator() {
-    needs_docker_28();
+    skip_unless_docker_28();
     let mut machine = Machine::new("h1");
     machine.start_agent();
     for tenant in ["acme", "emca"] {
@@ -392,7 +396,7 @@ fn a_name_in_several_networks_is_answered_in_dockers_order() {
         machine.docker(&format!("run -d --name app {networks} local/busybox"));
         let wanted = format!("({})", machine.addresses(&format!("db-{first:.1}"))[0]);
         until_within(PATIENCE, first, || {
-            let run = machine.engine.client("exec app ping -c 1 db");
+            let run = machine.engine.run_cli("exec app ping -c 1 db");
             run.out.contains(&wanted).then_some(()).ok_or(run)
         });
         machine.docker("rm -f app");
@@ -417,7 +421,7 @@ networks: {default: {driver: netpipe, driver_opts: {tenant: acme}, ipam: {config
         });
     };
     is_published();
-    machine.private.script(&["restart", "--kill"]);
+    machine.private.run_engine_script(&["restart", "--kill"]);
     assert_eq!(machine.addresses("shop-web-1"), ["10.9.0.77"]);
     machine.reaches("shop-web-1", "web");
     is_published();
@@ -425,18 +429,18 @@ networks: {default: {driver: netpipe, driver_opts: {tenant: acme}, ipam: {config
 
 #[test]
 fn an_address_that_changes_hands_during_an_outage_inherits_no_name() {
-    needs_docker_28();
+    skip_unless_docker_28();
     let [one, two] = fabric();
     let shop = one.call("network add shop --tenant acme --subnet 10.1.0.0/24");
     shop.run().status(0);
     let start = |machine: &Machine, name: &str, options: &str| {
         until_within(PATIENCE, "shop", || {
-            machine.engine.client("network inspect shop").succeeded()
+            machine.engine.run_cli("network inspect shop").into_result()
         });
         let line = format!("run -d --name {name} --network shop {options} local/busybox");
         machine.docker(&line);
         let agent = machine.agent.as_ref().unwrap();
-        agent.awaits(&format!("attached: {name} "));
+        agent.wait_for_line(&format!("attached: {name} "));
     };
     start(&one, "db", "--ip 10.1.0.200 -l netpipe.in=api");
     start(&one, "open", "--ip 10.1.0.201");
@@ -448,12 +452,12 @@ fn an_address_that_changes_hands_during_an_outage_inherits_no_name() {
         "nft 'add table inet cut; add chain inet cut store { type filter hook output priority 0; };
         add rule inet cut store tcp dport 7471-7473 reject with tcp reset'",
     );
-    two.agent.as_ref().unwrap().awaits("does not answer");
+    two.agent.as_ref().unwrap().wait_for_line("does not answer");
     two.docker("rm -f api");
     start(&two, "heir", "--ip 10.1.0.50");
     let is_kept_out = || {
         let ping = "exec heir ping -c 2 -W 1 10.1.0.200";
-        two.engine.client(ping).status(1);
+        two.engine.run_cli(ping).status(1);
     };
     two.reaches("heir", "10.1.0.202");
     is_kept_out();

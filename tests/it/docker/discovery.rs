@@ -3,13 +3,13 @@
 use std::fs;
 
 use super::engine::Engine;
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 /// Attaches a container with the engine named by the environment alone.
-fn finds_it(change: impl for<'a> FnOnce(&Host, &str, Call<'a>) -> Call<'a>) {
+fn finds_it(change: impl for<'a> FnOnce(&Host, &str, TestCommand<'a>) -> TestCommand<'a>) {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
-    let call = host.call(format!("attach {} br0 10.0.0.5/24", web.name));
+    let call = host.command(format!("attach {} br0 10.0.0.5/24", web.name));
     change(&host, &engine.url, call).run().status(0);
 }
 
@@ -62,7 +62,7 @@ fn the_other_one_is_named_if_it_has_the_container() {
         "mkdir /run/podman && ln -s {socket} /run/podman/podman.sock"
     ));
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
-    let call = host.call(line).env("NETPIPE_ENGINE", &docker.url);
+    let call = host.command(line).env("NETPIPE_ENGINE", &docker.url);
     call.run()
         .status(4)
         .stderr_has("there is no container")

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tempfile::TempDir;
 
-use crate::checkout::{self, provided};
-use crate::support::{Call, Host, Namespaces, Run};
+use crate::checkout::{self, require_env_var};
+use crate::support::{Host, Namespaces, RunOutput, TestCommand};
 
 /// An engine's socket.
 pub struct Engine {
@@ -26,8 +26,8 @@ pub struct Container<'a> {
 
 /// Ends a quick test as not run where `scripts/test` has had to take the Docker of Debian's stable release.
 #[track_caller]
-pub fn needs_docker_28() {
-    provided("NETPIPE_TEST_DOCKER28");
+pub fn skip_unless_docker_28() {
+    require_env_var("NETPIPE_TEST_DOCKER28");
 }
 
 impl Engine {
@@ -51,38 +51,38 @@ impl Engine {
 
     fn at(name: &str) -> Self {
         Self {
-            url: provided(name),
-            place: Namespaces::open(&provided("NETPIPE_TEST_NETNS")),
+            url: require_env_var(name),
+            place: Namespaces::open(&require_env_var("NETPIPE_TEST_NETNS")),
         }
     }
 
     /// A host in the engine's own network namespace, with Docker's firewall.
     pub fn host(&self) -> Host {
-        Host::within(Namespaces::open(&self.place.path()))
+        Host::in_namespaces(Namespaces::open(&self.place.netns_path()))
     }
 
     /// The engine's own network namespace.
-    pub fn place(&self) -> &Namespaces {
+    pub fn namespaces(&self) -> &Namespaces {
         &self.place
     }
 
     /// Runs the engine's client.
     #[track_caller]
-    pub fn client(&self, line: &str) -> Run {
-        Call::new(&self.place, "docker", format!("-H {} {line}", self.url)).run()
+    pub fn run_cli(&self, line: &str) -> RunOutput {
+        TestCommand::new(&self.place, "docker", format!("-H {} {line}", self.url)).run()
     }
 
     /// A request about a container to the API, for what is not under test: the client takes ten times as long.
-    fn request(&self, method: &str, path: &str) -> Run {
+    fn request(&self, method: &str, path: &str) -> RunOutput {
         let socket = self.url.trim_start_matches("unix://");
         let line = format!(
             "-sS --fail-with-body --noproxy * --unix-socket {socket} -X {method} http://engine/containers/{path}"
         );
-        Call::new(&self.place, "curl", line).run()
+        TestCommand::new(&self.place, "curl", line).run()
     }
 
     /// A name that no other test has.
-    pub fn new_name() -> String {
+    pub fn unique_name() -> String {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let nth = COUNT.fetch_add(1, Ordering::Relaxed);
         format!("it-{}-{nth}", std::process::id())
@@ -100,14 +100,14 @@ impl Engine {
     /// A container that does not run yet.
     #[track_caller]
     pub fn create(&self, options: &str) -> Container<'_> {
-        self.create_as(&Self::new_name(), options)
+        self.create_named(&Self::unique_name(), options)
     }
 
     /// The same under a name.
     #[track_caller]
-    pub fn create_as(&self, name: &str, options: &str) -> Container<'_> {
+    pub fn create_named(&self, name: &str, options: &str) -> Container<'_> {
         let line = format!("create --name {name} {options} local/busybox");
-        let id = self.client(&line).status(0).out.trim().to_owned();
+        let id = self.run_cli(&line).status(0).out.trim().to_owned();
         Container {
             engine: self,
             name: name.to_owned(),
@@ -119,22 +119,22 @@ impl Engine {
 impl Container<'_> {
     /// Runs the engine's client on this container: `stop -t 2`.
     #[track_caller]
-    pub fn client(&self, verb: &str) {
+    pub fn run_cli(&self, verb: &str) {
         self.engine
-            .client(&format!("{verb} {}", self.name))
+            .run_cli(&format!("{verb} {}", self.name))
             .status(0);
     }
 
     /// The same with words after its name: `rename`, `web2`.
     #[track_caller]
-    pub fn client_with(&self, verb: &str, words: &str) {
+    pub fn run_cli_with_args(&self, verb: &str, words: &str) {
         self.engine
-            .client(&format!("{verb} {} {words}", self.name))
+            .run_cli(&format!("{verb} {} {words}", self.name))
             .status(0);
     }
 
     /// Its network namespace as it is now.
-    pub fn place(&self) -> Namespaces {
+    pub fn namespaces(&self) -> Namespaces {
         let told = self.engine.request("GET", &format!("{}/json", self.name));
         let pid = &told.status(0).json()["State"]["Pid"];
         Namespaces::open(&format!("/proc/{pid}/ns/net"))
@@ -143,15 +143,18 @@ impl Container<'_> {
     /// Runs a shell command of the host's in its network, which must succeed.
     #[track_caller]
     pub fn sh(&self, command: &str) -> String {
-        let place = self.place();
-        Call::new(&place, "sh", ["-c", command]).run().status(0).out
+        let place = self.namespaces();
+        TestCommand::new(&place, "sh", ["-c", command])
+            .run()
+            .status(0)
+            .out
     }
 
     /// Whether it gets an answer from an address at once.
-    pub fn reaches(&self, address: &str) -> bool {
-        let place = self.place();
+    pub fn can_ping(&self, address: &str) -> bool {
+        let place = self.namespaces();
         let line = format!("-n -q -c 1 -W 2 {address}");
-        Call::new(&place, "ping", &line).run().code() == Some(0)
+        TestCommand::new(&place, "ping", &line).run().code() == Some(0)
     }
 }
 
@@ -163,20 +166,20 @@ impl Drop for Container<'_> {
 }
 
 /// A second Docker engine, which ends with the value.
-pub struct Private {
+pub struct PrivateEngine {
     directory: TempDir,
     /// The programs of another version of Docker.
     programs: Option<String>,
 }
 
-impl Private {
+impl PrivateEngine {
     pub fn start(programs: Option<String>) -> Self {
         let directory = TempDir::with_prefix("netpipe-it-").unwrap();
         let private = Self {
             directory,
             programs,
         };
-        private.script(&["start"]);
+        private.run_engine_script(&["start"]);
         private
     }
 
@@ -185,8 +188,8 @@ impl Private {
     }
 
     /// Calls `scripts/engine VERB DIRECTORY OPTION…`.
-    pub fn script(&self, words: &[&str]) {
-        let script = checkout::root().join("scripts/engine");
+    pub fn run_engine_script(&self, words: &[&str]) {
+        let script = checkout::repo_root().join("scripts/engine");
         let mut command = std::process::Command::new(script);
         command.env("NETPIPE_ENGINE_PODMAN", "no");
         if let Some(programs) = &self.programs {
@@ -204,8 +207,8 @@ impl Private {
     }
 }
 
-impl Drop for Private {
+impl Drop for PrivateEngine {
     fn drop(&mut self) {
-        self.script(&["stop"]);
+        self.run_engine_script(&["stop"]);
     }
 }

@@ -1,20 +1,20 @@
 //! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
 
-use super::engine::{Container, Engine, Private, needs_docker_28};
-use crate::dhcp::server::Talker;
+use super::engine::{Container, Engine, PrivateEngine, skip_unless_docker_28};
+use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 use crate::support::poll::until;
 
 /// An engine of its own, which asks the agent for addresses.
 struct Site {
-    private: Private,
+    private: PrivateEngine,
     engine: Engine,
     host: Host,
 }
 
 impl Site {
     fn new() -> Self {
-        let private = Private::start(None);
+        let private = PrivateEngine::start(None);
         let engine = Engine::in_directory(&private.directory());
         let host = engine.host();
         Self {
@@ -25,19 +25,19 @@ impl Site {
     }
 
     /// An agent that serves Docker.
-    fn agent(&self) -> Talker {
+    fn agent(&self) -> LoggingProcess {
         let socket = self.private.directory().join("plugins/netpipe.sock");
         let words = ["agent", "--docker-plugin", socket.to_str().unwrap()];
-        let call = self.host.call(words);
-        let agent = Talker::start(call.env("NETPIPE_ENGINE", &self.engine.url));
-        agent.awaits("connected: ");
+        let call = self.host.command(words);
+        let agent = LoggingProcess::start(call.env("NETPIPE_ENGINE", &self.engine.url));
+        agent.wait_for_line("connected: ");
         agent
     }
 
     #[track_caller]
     fn network(&self, options: &str) {
         let line = format!("network create --ipam-driver netpipe {options}");
-        self.engine.client(&line).status(0);
+        self.engine.run_cli(&line).status(0);
     }
 
     #[track_caller]
@@ -76,8 +76,8 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     change("10.91.0.0/24").stdout_has("there already");
     change("10.91.0.0/23").stderr_has("docker network rm");
     assert!(network().contains("10.91.0.2"));
-    let web = site.engine.create_as("web", "--network lan");
-    web.client("start");
+    let web = site.engine.create_named("web", "--network lan");
+    web.run_cli("start");
     let db = site.engine.run("--network lan");
     assert_eq!(site.address(&web), "10.91.0.4/24");
     assert_eq!(site.address(&db), "10.91.0.5/24");
@@ -88,25 +88,25 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
         .stdout_has("container web of Docker");
 
     // While it is down its address is not free, and the agent may restart.
-    web.client("stop -t 2");
+    web.run_cli("stop -t 2");
     drop(agent);
     let _agent = site.agent();
     let other = site.engine.run("--network lan");
     assert_eq!(site.address(&other), "10.91.0.6/24");
-    web.client("start");
+    web.run_cli("start");
     assert_eq!(site.address(&web), "10.91.0.4/24");
     drop(web);
-    let web = site.engine.create_as("web", "--network lan");
-    web.client("start");
+    let web = site.engine.create_named("web", "--network lan");
+    web.run_cli("start");
     assert_eq!(site.address(&web), "10.91.0.4/24");
 
     let line = "run -d --network lan --ip 10.91.0.5 local/busybox";
-    let refused = site.engine.client(line).status(125);
+    let refused = site.engine.run_cli(line).status(125);
     refused.stderr_has("netpipe: ").stderr_has("10.91.0.5");
     let fixed = site.engine.run("--network lan --ip 10.91.0.77");
     assert_eq!(site.address(&fixed), "10.91.0.77/24");
     drop((web, db, other, fixed));
-    site.engine.client("network rm lan").status(0);
+    site.engine.run_cli("network rm lan").status(0);
     let left = site.host.netpipe("ip list lab").status(0).out;
     assert_eq!(left.lines().count(), 2, "{left}");
     assert_eq!(network(), registered);
@@ -114,7 +114,7 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
 
 #[test]
 fn gc_frees_the_address_of_a_removed_container_at_once() {
-    needs_docker_28();
+    skip_unless_docker_28();
     let site = Site::new();
     let _agent = site.agent();
     for line in ["network add lab --subnet 10.91.0.0/24", "agent pause"] {
@@ -123,16 +123,16 @@ fn gc_frees_the_address_of_a_removed_container_at_once() {
     site.network("--subnet 10.91.0.0/24 --gateway 10.91.0.1 lan");
     let taken = || site.host.netpipe("ip list lab").status(0);
     let [web, db] = ["web", "db"].map(|name| {
-        let container = site.engine.create_as(name, "--network lan");
-        container.client("start");
+        let container = site.engine.create_named(name, "--network lan");
+        container.run_cli("start");
         let named = format!("container {name} of Docker");
         until(&named, || taken().out.find(&named).ok_or(taken().out));
-        container.client("stop -t 2");
+        container.run_cli("stop -t 2");
         container
     });
     drop(web);
     let gc = |options: &str, engine: &Engine| {
-        let call = site.host.call(format!("gc {options}").trim());
+        let call = site.host.command(format!("gc {options}").trim());
         call.env("NETPIPE_ENGINE", &engine.url).run().status(0)
     };
     let freed = "address 10.91.0.2 of lab: freed, its container web no longer exists";
@@ -144,7 +144,7 @@ fn gc_frees_the_address_of_a_removed_container_at_once() {
     assert_eq!(gc("", &site.engine).out.trim(), freed);
     let left = taken().stdout_has("10.91.0.3").out;
     assert!(!left.contains("10.91.0.2"), "{left}");
-    db.client("start");
+    db.run_cli("start");
     assert_eq!(site.address(&db), "10.91.0.3/24");
 }
 
@@ -168,33 +168,33 @@ fn a_wrong_network_is_refused_in_dockers_own_output() {
         ),
     ] {
         let line = format!("network create --ipam-driver netpipe {options}");
-        site.engine.client(&line).status(1).stderr_has(why);
+        site.engine.run_cli(&line).status(1).stderr_has(why);
     }
-    assert_eq!(site.host.store(), []);
+    assert_eq!(site.host.dump_store(), []);
 }
 
 #[test]
 fn a_kept_address_is_probed_again() {
     let site = Site::new();
     let _agent = site.agent();
-    let lan = site.host.container("lan");
+    let lan = site.host.add_container("lan");
     site.host
         .sh("ip link add eth0 up type veth peer name eth0 netns lan && ip address add 10.91.0.200/24 dev eth0");
     lan.sh("ip link set eth0 up");
     site.network("-d netpipe -o parent=eth0 --subnet 10.91.0.0/24 --gateway 10.91.0.1 lan");
     let web = site.engine.run("--network lan");
     let fixed = site.engine.run("--network lan --ip 10.91.0.77");
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     assert_eq!(site.address(&web), "10.91.0.2/24");
-    web.client("stop -t 2");
-    fixed.client("stop -t 2");
+    web.run_cli("stop -t 2");
+    fixed.run_cli("stop -t 2");
 
     lan.sh("ip address add 10.91.0.2/24 dev eth0 && ip address add 10.91.0.77/24 dev eth0");
-    web.client("start");
+    web.run_cli("start");
     assert_eq!(site.address(&web), "10.91.0.3/24");
-    let refused = site.engine.client(&format!("start {}", fixed.name));
+    let refused = site.engine.run_cli(&format!("start {}", fixed.name));
     refused.status(1).stderr_has("10.91.0.77 is in use");
     lan.sh("ip address flush dev eth0");
-    fixed.client("start");
+    fixed.run_cli("start");
     site.host.netpipe("ip list").stdout_lacks("10.91.0.2 ");
 }

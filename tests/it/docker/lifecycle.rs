@@ -1,10 +1,10 @@
 //! Containers restart, stop, go, and come back under the same name.
 
 use super::engine::{Container, Engine};
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
-fn netpipe(host: &Host, engine: &Engine, line: &str) -> Run {
-    host.call(line).env("NETPIPE_ENGINE", &engine.url).run()
+fn netpipe(host: &Host, engine: &Engine, line: &str) -> RunOutput {
+    host.command(line).env("NETPIPE_ENGINE", &engine.url).run()
 }
 
 fn attached<'a>(host: &Host, engine: &'a Engine) -> Container<'a> {
@@ -21,7 +21,7 @@ fn a_restart_is_drift_and_repair_wires_it_again() {
     let mac = |web: &Container<'_>| web.sh("ip -o link show eth1 | grep -o 'link/ether [^ ]*'");
     let first = mac(&web);
     netpipe(&host, &engine, "check").status(0);
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     netpipe(&host, &engine, "check")
         .status(1)
         .stdout_has("the target has a new network namespace");
@@ -43,7 +43,7 @@ fn a_restart_is_drift_and_repair_wires_it_again() {
 fn the_same_attach_after_a_restart_wires_it_again() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     let line = format!("attach {} br0 10.0.0.5/24 fd00::5/64 --mac U:web", web.name);
     netpipe(&host, &engine, &line)
         .status(0)
@@ -55,10 +55,10 @@ fn the_same_attach_after_a_restart_wires_it_again() {
 fn a_stopped_one_keeps_what_it_has() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
-    web.client("stop -t 2");
-    let store = host.store();
+    web.run_cli("stop -t 2");
+    let store = host.dump_store();
     netpipe(&host, &engine, "gc").status(0);
-    assert_eq!(host.store(), store);
+    assert_eq!(host.dump_store(), store);
     netpipe(&host, &engine, "check")
         .status(1)
         .stdout_has("is not running")
@@ -66,14 +66,14 @@ fn a_stopped_one_keeps_what_it_has() {
             "hint: start the stopped containers: docker start {}",
             web.name
         ));
-    host.container("red");
+    host.add_container("red");
     netpipe(&host, &engine, "attach netns:red br0 10.0.0.5/24")
         .status(3)
         .stderr_has(&web.name);
     netpipe(&host, &engine, &format!("detach {}", web.name))
         .status(0)
         .stdout_has("freed 10.0.0.5/24");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -81,13 +81,13 @@ fn a_removed_one_is_detached_by_name_or_id() {
     for by_id in [false, true] {
         let (engine, host) = (Engine::docker(), Host::new());
         let web = attached(&host, &engine);
-        web.client("rm -f");
+        web.run_cli("rm -f");
         let target = if by_id { &web.id[..12] } else { &web.name };
         netpipe(&host, &engine, &format!("show {target}")).status(0);
         netpipe(&host, &engine, &format!("detach {target}"))
             .status(0)
             .stdout_has(&format!("detached: {} eth1", web.name));
-        assert_eq!(host.store(), []);
+        assert_eq!(host.dump_store(), []);
         host.try_sh("ip link show br0").status(1);
     }
 }
@@ -96,12 +96,12 @@ fn a_removed_one_is_detached_by_name_or_id() {
 fn a_removed_one_is_collected() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
-    web.client("rm -f");
+    web.run_cli("rm -f");
     netpipe(&host, &engine, "gc").status(0).stdout(&format!(
         "{} eth1: released, the target no longer exists\n",
         web.name
     ));
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     host.try_sh("ip link show br0").status(1);
 }
 
@@ -109,12 +109,12 @@ fn a_removed_one_is_collected() {
 fn one_that_was_made_anew_is_plugged_in_again() {
     let (engine, host) = (Engine::docker(), Host::new());
     let old = attached(&host, &engine);
-    old.client("rm -f");
-    let new = engine.create_as(&old.name, "--network none");
+    old.run_cli("rm -f");
+    let new = engine.create_named(&old.name, "--network none");
     netpipe(&host, &engine, "check --repair")
         .status(1)
         .stdout_has("another container has its name now, and is not running: start it");
-    new.client("start");
+    new.run_cli("start");
     // What it is to get again is not taken away before.
     netpipe(&host, &engine, "gc")
         .status(0)
@@ -139,11 +139,11 @@ fn one_that_was_made_anew_is_plugged_in_again() {
 fn without_its_engine_a_container_can_still_be_detached() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
-    host.call(format!("detach {}", web.name))
+    host.command(format!("detach {}", web.name))
         .env("NETPIPE_ENGINE", "unix:///no/such")
         .run()
         .status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     assert!(!web.sh("ip -br link").contains("eth1"));
 }
 
@@ -154,7 +154,7 @@ fn without_its_engine_a_displaced_route_cannot_be_put_back() {
     let before = web.sh("ip route show default");
     let line = format!("attach {} br0 10.88.2.5/24@10.88.2.1", web.name);
     netpipe(&host, &engine, &line).status(0);
-    host.call(format!("detach {}", web.name))
+    host.command(format!("detach {}", web.name))
         .env("NETPIPE_ENGINE", "unix:///no/such")
         .run()
         .status(1)
@@ -162,7 +162,7 @@ fn without_its_engine_a_displaced_route_cannot_be_put_back() {
         .stderr_has("hint: repeat the command when the engine is up");
     netpipe(&host, &engine, &format!("detach {}", web.name)).status(0);
     assert_eq!(web.sh("ip route show default"), before);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -170,13 +170,13 @@ fn gc_without_the_engine_judges_no_container() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let proxy = super::proxy::start(&host, &engine, |_| {});
-    host.call(format!("attach {} br0 10.0.0.5/24", web.name))
+    host.command(format!("attach {} br0 10.0.0.5/24", web.name))
         .env("NETPIPE_ENGINE", &proxy)
         .run()
         .status(0);
     std::fs::remove_file(host.directory().join("proxy.sock")).unwrap();
     let before = host.snapshot();
-    host.call("gc")
+    host.command("gc")
         .env("NETPIPE_ENGINE", &proxy)
         .run()
         .status(1);
@@ -189,14 +189,17 @@ fn an_address_half_added_to_a_container_whose_engine_is_down_stays_its_own() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let proxy = super::proxy::start(&host, &engine, |_| {});
-    let through = |line: &str| host.call(line).env("NETPIPE_ENGINE", &proxy);
+    let through = |line: &str| host.command(line).env("NETPIPE_ENGINE", &proxy);
     through(&format!("attach {} br0 10.0.0.5/24", web.name))
         .run()
         .status(0);
     let extend = format!("attach {} br0 10.0.0.6/24 -i eth1", web.name);
-    through(&extend).fault("kill:2").run().killed();
+    through(&extend)
+        .inject_fault("kill:2")
+        .run()
+        .assert_killed();
     assert!(web.sh("ip addr show eth1").contains("10.0.0.6/24"));
-    host.container("red");
+    host.add_container("red");
     std::fs::remove_file(host.directory().join("proxy.sock")).unwrap();
     let other = "attach netns:red br0 10.0.0.6/24";
     through(other)

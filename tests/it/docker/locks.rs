@@ -18,7 +18,10 @@ fn is_locked(locks: &Path) -> bool {
 }
 
 /// An engine's address, and what it was asked of containers while a target was locked.
-pub fn watched(host: &Host, engine: &Engine) -> (String, Arc<Mutex<Vec<String>>>) {
+pub fn start_lock_checking_proxy(
+    host: &Host,
+    engine: &Engine,
+) -> (String, Arc<Mutex<Vec<String>>>) {
     let asked: Arc<Mutex<Vec<String>>> = Arc::default();
     let (locks, late) = (host.state_dir().join("locks"), Arc::clone(&asked));
     let url = proxy::start(host, engine, move |text| {
@@ -34,10 +37,14 @@ pub fn watched(host: &Host, engine: &Engine) -> (String, Arc<Mutex<Vec<String>>>
 fn no_command_asks_an_engine_about_a_target_that_it_has_locked() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, db) = (engine.run("--network none"), engine.run("--network none"));
-    let (url, late) = watched(&host, &engine);
+    let (url, late) = start_lock_checking_proxy(&host, &engine);
     let (web, db) = (&web.name, &db.name);
     let netpipe = |line: &str| {
-        let run = host.call(line).env("NETPIPE_ENGINE", &url).run().status(0);
+        let run = host
+            .command(line)
+            .env("NETPIPE_ENGINE", &url)
+            .run()
+            .status(0);
         assert_eq!(*late.lock().unwrap(), [""; 0], "{line}");
         run
     };
@@ -55,7 +62,7 @@ fn no_command_asks_an_engine_about_a_target_that_it_has_locked() {
         netpipe("tunnel add vxlan vx0 --remote 192.0.2.2 --vni 7 --bridge br0");
     }
     netpipe("gc");
-    engine.client(&format!("restart -t 2 {db}")).status(0);
+    engine.run_cli(&format!("restart -t 2 {db}")).status(0);
     netpipe("check --repair");
     netpipe("gc");
 }

@@ -6,10 +6,10 @@ use crate::support::{Host, needs};
 /// A host with a NIC that leads to 10.0.0.1.
 fn host() -> Host {
     let host = Host::new();
-    let lan = host.container("lan");
+    let lan = host.add_container("lan");
     host.sh(&format!(
         "ip link add nic0 type veth peer name eth0 netns {} && ip link set nic0 up",
-        lan.path()
+        lan.netns_path()
     ));
     lan.sh("ip address add 10.0.0.1/24 dev eth0 && ip link set eth0 up");
     host
@@ -21,20 +21,20 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
         return;
     }
     let (engine, host) = (Engine::docker(), host());
-    let netpipe = |line: &str| host.call(line).env("NETPIPE_ENGINE", &engine.url).run();
+    let netpipe = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
     let web = engine.run("--network none");
     netpipe(&format!("attach {} nic0 10.0.0.5/24", web.name)).status(0);
-    assert!(web.reaches("10.0.0.1"));
+    assert!(web.can_ping("10.0.0.1"));
     netpipe("list").status(0).stdout_has("up");
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     netpipe("list").status(0).stdout_has("missing");
     netpipe("check")
         .status(1)
         .stdout_has("the target has a new network namespace");
     netpipe("check --repair").status(0).stdout_has("repaired");
-    assert!(web.reaches("10.0.0.1"));
+    assert!(web.can_ping("10.0.0.1"));
     netpipe("check").status(0);
-    web.client("stop -t 2");
+    web.run_cli("stop -t 2");
     netpipe("list").status(0).stdout_has("missing");
     netpipe("gc").status(0).stdout("nothing to collect\n");
     drop(web);
@@ -50,10 +50,10 @@ fn without_its_engine_it_cannot_be_reached() {
         return;
     }
     let (engine, host) = (Engine::docker(), host());
-    let netpipe = |line: &str| host.call(line).env("NETPIPE_ENGINE", &engine.url).run();
+    let netpipe = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
     let web = engine.run("--network none");
     let proxy = super::proxy::start(&host, &engine, |_| {});
-    let away = |line: &str| host.call(line).env("NETPIPE_ENGINE", &proxy).run();
+    let away = |line: &str| host.command(line).env("NETPIPE_ENGINE", &proxy).run();
     away(&format!("attach {} nic0 10.0.0.5/24", web.name)).status(0);
     std::fs::remove_file(host.directory().join("proxy.sock")).unwrap();
     away("list").status(0).stdout_has("unknown");
@@ -61,8 +61,8 @@ fn without_its_engine_it_cannot_be_reached() {
         .status(1)
         .stderr_has("the link is in the target")
         .stderr_has("hint: repeat the command when the engine is up");
-    assert!(web.reaches("10.0.0.1"));
+    assert!(web.can_ping("10.0.0.1"));
     netpipe(&format!("detach {}", web.name)).status(0);
-    assert!(!web.reaches("10.0.0.1"));
+    assert!(!web.can_ping("10.0.0.1"));
     netpipe("list --json").status(0).stdout("[]\n");
 }

@@ -3,36 +3,36 @@
 use std::time::{Duration, Instant};
 
 use super::compose::project::Project;
-use super::engine::{Container, Engine, Private};
-use crate::checkout::provided;
-use crate::dhcp::server::Talker;
+use super::engine::{Container, Engine, PrivateEngine};
+use crate::checkout::require_env_var;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
-use crate::support::{Call, Host, Namespaces};
+use crate::support::{Host, Namespaces, TestCommand};
 
 /// An engine of its own, with an agent that serves it.
-pub struct Site {
-    pub agent: Talker,
+pub struct DriverFixture {
+    pub agent: LoggingProcess,
     pub engine: Engine,
     pub host: Host,
     /// Last, for the others are in it.
-    pub private: Private,
+    pub private: PrivateEngine,
 }
 
-impl Site {
+impl DriverFixture {
     /// The host has a /run of its own, because other sites run at the same time and have the same names there.
     pub fn new(programs: Option<String>) -> Self {
-        Self::within(programs, |engine| {
-            Host::within(engine.place().seen_from(&Namespaces::host()))
+        Self::with_host(programs, |engine| {
+            Host::in_namespaces(engine.namespaces().with_mounts_of(&Namespaces::new_host()))
         })
     }
 
     /// The same with another view of the engine's host.
-    pub fn within(programs: Option<String>, host: fn(&Engine) -> Host) -> Self {
-        let private = Private::start(programs);
+    pub fn with_host(programs: Option<String>, host: fn(&Engine) -> Host) -> Self {
+        let private = PrivateEngine::start(programs);
         let engine = Engine::in_directory(&private.directory());
         let host = host(&engine);
         let agent = agent(&private, &engine, &host, "");
-        agent.awaits("connected: ");
+        agent.wait_for_line("connected: ");
         Self {
             agent,
             engine,
@@ -42,27 +42,28 @@ impl Site {
     }
 
     /// Another agent in the place of this one, which is killed. At its Nth step it has the `fault`.
-    pub fn renew_agent(&mut self, fault: &str) {
+    pub fn restart_agent(&mut self, fault: &str) {
         self.agent.kill();
         self.agent = agent(&self.private, &self.engine, &self.host, fault);
     }
 
     #[track_caller]
-    pub fn network(&self, options: &str) {
+    pub fn create_network(&self, options: &str) {
         let line = format!("network create -d netpipe {options}");
-        self.engine.client(&line).status(0);
+        self.engine.run_cli(&line).status(0);
     }
 
     /// Waits until a container is recorded under its name.
-    pub fn recorded(&self, web: &Container<'_>) {
-        self.agent.awaits(&format!("attached: {} ", web.name));
+    pub fn wait_until_recorded(&self, web: &Container<'_>) {
+        self.agent
+            .wait_for_line(&format!("attached: {} ", web.name));
     }
 }
 
-fn agent(private: &Private, engine: &Engine, host: &Host, fault: &str) -> Talker {
+fn agent(private: &PrivateEngine, engine: &Engine, host: &Host, fault: &str) -> LoggingProcess {
     let socket = private.directory().join("plugins/netpipe.sock");
-    let call = host.call(["agent", "--docker-plugin", socket.to_str().unwrap()]);
-    Talker::start(
+    let call = host.command(["agent", "--docker-plugin", socket.to_str().unwrap()]);
+    LoggingProcess::start(
         call.env("NETPIPE_ENGINE", &engine.url)
             .env("NETPIPE_FAULT", fault),
     )
@@ -70,19 +71,23 @@ fn agent(private: &Private, engine: &Engine, host: &Host, fault: &str) -> Talker
 
 /// All that a network is for, on one version of Docker.
 fn a_network_does_what_people_expect(programs: Option<String>) {
-    let site = Site::new(programs);
+    let site = DriverFixture::new(programs);
     let before = site.host.snapshot();
-    site.network("--internal --ipam-driver netpipe --subnet 10.92.0.0/24 -o bridge=br92 lan");
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.92.0.0/24 -o bridge=br92 lan",
+    );
     let look = "run --rm --network lan --ip 10.92.0.5 local/busybox ip -o address show eth0";
-    let first = site.engine.client(look).status(0).out;
+    let first = site.engine.run_cli(look).status(0).out;
     assert!(first.contains("10.92.0.5/24"), "{first}");
 
-    let web = site.engine.create_as("web", "--network lan --ip 10.92.0.9");
-    web.client("start");
-    site.recorded(&web);
+    let web = site
+        .engine
+        .create_named("web", "--network lan --ip 10.92.0.9");
+    web.run_cli("start");
+    site.wait_until_recorded(&web);
     let db = site.engine.run("--network lan");
-    site.recorded(&db);
-    assert!(db.reaches("10.92.0.9"));
+    site.wait_until_recorded(&db);
+    assert!(db.can_ping("10.92.0.9"));
     let listed = site.host.netpipe("list").status(0).out;
     assert!(listed.contains("web"), "{listed}");
     site.host.netpipe("check").status(0);
@@ -91,54 +96,56 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
         .status(3)
         .stderr_has("docker network disconnect lan web");
 
-    web.client("restart -t 2");
-    site.recorded(&web);
-    assert!(db.reaches("10.92.0.9"));
-    site.engine.client("network disconnect lan web").status(0);
-    assert!(!db.reaches("10.92.0.9"));
+    web.run_cli("restart -t 2");
+    site.wait_until_recorded(&web);
+    assert!(db.can_ping("10.92.0.9"));
+    site.engine.run_cli("network disconnect lan web").status(0);
+    assert!(!db.can_ping("10.92.0.9"));
     site.engine
-        .client("network connect --ip 10.92.0.9 lan web")
+        .run_cli("network connect --ip 10.92.0.9 lan web")
         .status(0);
-    site.recorded(&web);
-    assert!(db.reaches("10.92.0.9"));
+    site.wait_until_recorded(&web);
+    assert!(db.can_ping("10.92.0.9"));
     drop((web, db));
-    site.engine.client("network rm lan").status(0);
+    site.engine.run_cli("network rm lan").status(0);
     before.assert_same(&site.host.snapshot());
 }
 
 /// A machine beyond the host, with no route to the containers, reaches the port and answers `web`.
-fn the_world_sees_only_the_host(site: &Site) {
-    let world = Namespaces::container();
+fn the_world_sees_only_the_host(site: &DriverFixture) {
+    let world = Namespaces::new_container();
     site.host.sh(&format!(
         "ip link add out92 type veth peer name eth0 netns {} && ip link set out92 up && \
          ip address add 192.0.2.1/24 dev out92",
-        world.path()
+        world.netns_path()
     ));
     let asks = "ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0 && \
                 busybox wget -q -O - http://192.0.2.1:8092/passwd";
-    let told = Call::new(&world, "sh", ["-c", asks]).run();
+    let told = TestCommand::new(&world, "sh", ["-c", asks]).run();
     told.status(0).stdout_has("root:");
     site.engine
-        .client("exec web ping -c 1 -W 20 192.0.2.2")
+        .run_cli("exec web ping -c 1 -W 20 192.0.2.2")
         .status(0);
 }
 
 /// The host and others reach what is published, and containers reach the world, by Docker's own
 /// gateway network. A router in the LAN is the containers' own way out, and then nothing is published.
 fn ports_are_published(programs: Option<String>) {
-    let site = Site::new(programs);
+    let site = DriverFixture::new(programs);
     site.host
         .netpipe("bridge add br92 --address 10.92.0.1/24")
         .status(0);
-    site.network(
+    site.create_network(
         "--ipam-driver netpipe --subnet 10.92.0.0/24 --gateway 10.92.0.1 -o bridge=br92 lan",
     );
     let serve = "run -d --name web --network lan -p 8092:80 local/busybox httpd -f -p 80 -h /etc";
-    site.engine.client(serve).status(0);
-    site.agent.awaits("attached: web eth0");
+    site.engine.run_cli(serve).status(0);
+    site.agent.wait_for_line("attached: web eth0");
     let listens = "until netstat -ltn | grep -q :80; do usleep 20000; done";
     let line = ["-H", &site.engine.url, "exec", "web", "sh", "-c", listens];
-    Call::new(site.host.place(), "docker", line).run().status(0);
+    TestCommand::new(site.host.namespaces(), "docker", line)
+        .run()
+        .status(0);
     for address in ["127.0.0.1:8092", "10.92.0.2:80"] {
         let got = site
             .host
@@ -147,7 +154,7 @@ fn ports_are_published(programs: Option<String>) {
     }
     the_world_sees_only_the_host(&site);
     // Its interface in `docker_gwbridge` is not in `lan`.
-    let stats = site.host.call("stats web --json");
+    let stats = site.host.command("stats web --json");
     let stats = stats.env("NETPIPE_ENGINE", &site.engine.url).run().json();
     let all = stats["containers"][0]["interfaces"].as_array().unwrap();
     let named = all.iter().filter(|one| !one["network"].is_null());
@@ -157,22 +164,24 @@ fn ports_are_published(programs: Option<String>) {
     site.host.sh(
         "ip link add up92 type veth peer name far92 && ip link set up92 up && ip link set far92 up",
     );
-    site.network("--subnet 10.93.0.0/24 --gateway 10.93.0.1 -o parent=up92 -o mode=bridge far");
+    site.create_network(
+        "--subnet 10.93.0.0/24 --gateway 10.93.0.1 -o parent=up92 -o mode=bridge far",
+    );
     let db = site.engine.run("--network far");
     assert!(db.sh("ip route").contains("default via 10.93.0.1 dev eth0"));
-    site.recorded(&db);
+    site.wait_until_recorded(&db);
     // Docker takes the way out from one network to another as it sees fit.
     let connect = format!("network connect bridge {}", db.name);
-    site.engine.client(&connect).status(0);
+    site.engine.run_cli(&connect).status(0);
     let way = db.sh("ip route show default");
     site.host.netpipe("check --repair").status(0);
     assert_eq!(db.sh("ip route show default"), way);
     let line = "run -d --network far -p 8093:80 local/busybox";
     site.engine
-        .client(line)
+        .run_cli(line)
         .status(125)
         .stderr_has("ports cannot be published");
-    site.engine.client("rm -f web").status(0);
+    site.engine.run_cli("rm -f web").status(0);
 }
 
 #[test]
@@ -182,20 +191,22 @@ fn ports_are_published_of_todays_docker() {
 
 #[test]
 fn ports_are_published_of_docker_20_10() {
-    ports_are_published(Some(provided("NETPIPE_TEST_DOCKER20")));
+    ports_are_published(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
 fn two_networks_at_once(programs: Option<String>) {
-    let site = Site::new(programs);
-    site.network(
+    let site = DriverFixture::new(programs);
+    site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.92.0.0/24 --ipv6 --subnet fd92::/64 -o bridge=br92 lan",
     );
-    site.network("--internal --ipam-driver netpipe --subnet 10.93.0.0/24 -o bridge=br93 -o mtu=1400 -o sysctl=net.ipv4.ip_forward=1 back");
-    let web = site.engine.create_as("web", "--network lan --ip6 fd92::9");
-    site.engine.client("network connect back web").status(0);
-    web.client("start");
-    site.agent.awaits("attached: web ");
-    site.agent.awaits("attached: web ");
+    site.create_network("--internal --ipam-driver netpipe --subnet 10.93.0.0/24 -o bridge=br93 -o mtu=1400 -o sysctl=net.ipv4.ip_forward=1 back");
+    let web = site
+        .engine
+        .create_named("web", "--network lan --ip6 fd92::9");
+    site.engine.run_cli("network connect back web").status(0);
+    web.run_cli("start");
+    site.agent.wait_for_line("attached: web ");
+    site.agent.wait_for_line("attached: web ");
     let all = web.sh("ip -o address");
     for part in ["fd92::9/64", "10.92.0.2/24", "10.93.0.2/24"] {
         assert!(all.contains(part), "{all}");
@@ -203,8 +214,8 @@ fn two_networks_at_once(programs: Option<String>) {
     assert!(web.sh("ip link").contains("mtu 1400"));
     assert_eq!(web.sh("cat /proc/sys/net/ipv4/ip_forward"), "1\n");
     let db = site.engine.run("--network lan");
-    site.recorded(&db);
-    assert!(db.reaches("fd92::9"));
+    site.wait_until_recorded(&db);
+    assert!(db.can_ping("fd92::9"));
     site.host.netpipe("check").status(0);
 }
 
@@ -215,20 +226,20 @@ fn two_networks_at_once_of_todays_docker() {
 
 #[test]
 fn two_networks_at_once_of_docker_20_10() {
-    two_networks_at_once(Some(provided("NETPIPE_TEST_DOCKER20")));
+    two_networks_at_once(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
 /// Networks with the same addresses in two VLANs of one switch.
 #[test]
 fn vlans_of_a_switch_never_meet() {
-    let mut site = Site::new(None);
+    let mut site = DriverFixture::new(None);
     site.host.start_ovs();
-    site.renew_agent("");
+    site.restart_agent("");
     for (name, vlan) in [("red", 10), ("blue", 20)] {
         site.host
             .netpipe(format!("network add {name} --subnet 10.94.0.0/24"))
             .status(0);
-        site.network(&format!(
+        site.create_network(&format!(
             "--internal --ipam-driver netpipe --ipam-opt network={name} --subnet 10.94.0.0/24 \
              -o ovs=ovs0 -o vlan={vlan} {name}"
         ));
@@ -239,14 +250,14 @@ fn vlans_of_a_switch_never_meet() {
     };
     let (red, other, blue) = (of("red", 5), of("red", 6), of("blue", 5));
     let _far = of("blue", 7);
-    assert!(red.reaches("10.94.0.6") && blue.reaches("10.94.0.7"));
-    assert!(!red.reaches("10.94.0.7") && !blue.reaches("10.94.0.6"));
+    assert!(red.can_ping("10.94.0.6") && blue.can_ping("10.94.0.7"));
+    assert!(!red.can_ping("10.94.0.7") && !blue.can_ping("10.94.0.6"));
     drop(other);
 }
 
 #[test]
 fn a_project_of_compose_has_a_network_with_fixed_addresses() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     let text = "services:
   web:
     image: local/busybox
@@ -262,28 +273,30 @@ networks:
     ipam: {driver: netpipe, config: [{subnet: 10.95.0.0/24}]}
 ";
     let project = Project::new(&site.engine, &site.host, text);
-    project.does("up -d");
+    project.compose_ok("up -d");
     for name in ["web", "10.95.0.9"] {
-        project.does(format!("exec -T db ping -c 1 -w 8 {name}"));
+        project.compose_ok(format!("exec -T db ping -c 1 -w 8 {name}"));
     }
-    project.does("restart -t 2 web");
-    project.does("exec -T db ping -c 1 -w 8 10.95.0.9");
-    project.does("down -t 0");
-    assert_eq!(site.host.store(), []);
+    project.compose_ok("restart -t 2 web");
+    project.compose_ok("exec -T db ping -c 1 -w 8 10.95.0.9");
+    project.compose_ok("down -t 0");
+    assert_eq!(site.host.dump_store(), []);
 }
 
 /// Who replaces a container puts the old one aside, and removes it once the new one runs.
 #[test]
 fn a_renamed_container_keeps_its_link() {
-    let mut site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.98.0.0/24 -o bridge=br98 lan");
-    let docker = |line: &str| site.engine.client(line).status(0).out;
+    let mut site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.98.0.0/24 -o bridge=br98 lan",
+    );
+    let docker = |line: &str| site.engine.run_cli(line).status(0).out;
     let run = "run -d --name web --network lan local/busybox";
     docker(run);
-    site.agent.awaits("attached: web eth0");
+    site.agent.wait_for_line("attached: web eth0");
     docker("rename web old");
     docker(run);
-    site.agent.awaits("attached: web eth0");
+    site.agent.wait_for_line("attached: web eth0");
     docker("exec web ping -c 1 -w 8 old");
     let targets = |host: &Host| {
         let all = host.netpipe("list --json").json();
@@ -298,15 +311,15 @@ fn a_renamed_container_keeps_its_link() {
 
     // What Docker does while no agent listens holds all the same.
     site.agent.kill();
-    let docker = |line: &str| site.engine.client(line).status(0).out;
+    let docker = |line: &str| site.engine.run_cli(line).status(0).out;
     docker("rename web newer");
     docker("rename old web");
-    site.renew_agent("");
-    site.agent.awaits("attached: ");
-    site.agent.awaits("attached: ");
+    site.restart_agent("");
+    site.agent.wait_for_line("attached: ");
+    site.agent.wait_for_line("attached: ");
     assert_eq!(targets(&site.host), ["newer", "web"]);
     site.host.netpipe("check").status(0);
-    let docker = |line: &str| site.engine.client(line).status(0).out;
+    let docker = |line: &str| site.engine.run_cli(line).status(0).out;
     docker("exec newer ping -c 1 -w 8 web");
     docker("rm -f newer web");
 }
@@ -314,67 +327,73 @@ fn a_renamed_container_keeps_its_link() {
 /// Machines in the LAN, and attachments by hand, have addresses too.
 #[test]
 fn free_addresses_are_free_everywhere() {
-    let site = Site::new(None);
-    let router = site.host.container("router");
+    let site = DriverFixture::new(None);
+    let router = site.host.add_container("router");
     site.host.sh(&format!(
         "ip link add up99 type veth peer name eth0 netns {} && ip link set up99 up",
-        router.path()
+        router.netns_path()
     ));
     // The kernel may take a second to let a new link send.
     router.sh(
         "ip link set eth0 up && ip address add 10.99.0.2/24 dev eth0 && \
          until ip link show eth0 | grep -q 'state UP'; do sleep 0.05; done",
     );
-    site.network("--internal --ipam-driver netpipe --subnet 10.99.0.0/24 -o parent=up99 lan");
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.99.0.0/24 -o parent=up99 lan",
+    );
     let db = site.engine.run("--network lan");
     let own = db.sh("ip -o address");
     let is_free = own.contains(" 10.99.0.") && !own.contains(" 10.99.0.2/");
     assert!(is_free, "{own}");
     let line = "run -d --network lan --ip 10.99.0.2 local/busybox";
     site.engine
-        .client(line)
+        .run_cli(line)
         .status(125)
         .stderr_has("10.99.0.2 is in use");
     site.host.sh("ip address add 10.99.0.77/24 dev up99");
     site.engine
-        .client(&line.replace(".2 ", ".77 "))
+        .run_cli(&line.replace(".2 ", ".77 "))
         .status(125)
         .stderr_has("10.99.0.77 is an address of this host itself");
 
-    site.network("--internal --ipam-driver netpipe --subnet 10.100.0.0/24 -o bridge=br100 own");
-    site.host.container("hand");
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.100.0.0/24 -o bridge=br100 own",
+    );
+    site.host.add_container("hand");
     site.host.netpipe("attach netns:hand br100 auto").status(0);
     let web = site.engine.run("--network own");
     assert!(web.sh("ip -o address").contains(" 10.100.0.2/24 "));
-    assert!(web.reaches("10.100.0.1"));
+    assert!(web.can_ping("10.100.0.1"));
 
     // The register that was made for the network goes with the last who has an address there.
     drop(web);
-    site.engine.client("network rm own").status(0);
+    site.engine.run_cli("network rm own").status(0);
     site.host.netpipe("detach netns:hand").status(0);
     drop(db);
-    site.engine.client("network rm lan").status(0);
+    site.engine.run_cli("network rm lan").status(0);
     let left = site.host.netpipe("network list --json").json();
     assert_eq!(left, serde_json::json!([]));
 }
 
 #[test]
 fn a_container_that_ends_at_once_keeps_its_address_and_a_used_bridge_stays() {
-    let site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.105.0.0/24 -o bridge=br105 lan");
+    let site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.105.0.0/24 -o bridge=br105 lan",
+    );
     let look = "run --name quick --network lan local/busybox ip -o -4 address show eth0";
-    let first = site.engine.client(look).status(0).out;
+    let first = site.engine.run_cli(look).status(0).out;
     let db = site.engine.run("--network lan");
-    let again = site.engine.client("start -a quick").status(0).out;
+    let again = site.engine.run_cli("start -a quick").status(0).out;
     let address = |text: &str| text.split_whitespace().nth(3).map(str::to_owned);
     assert_eq!(address(&again), address(&first), "{first}{again}");
     drop(db);
-    site.engine.client("rm quick").status(0);
+    site.engine.run_cli("rm quick").status(0);
 
     site.host
         .netpipe("bridge add br105 --address 10.105.0.1/24")
         .status(0);
-    site.engine.client("network rm lan").status(0);
+    site.engine.run_cli("network rm lan").status(0);
     site.host
         .netpipe("bridge list")
         .status(0)
@@ -383,16 +402,18 @@ fn a_container_that_ends_at_once_keeps_its_address_and_a_used_bridge_stays() {
 
 #[test]
 fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     let (host, engine) = (&site.host, &site.engine);
     host.netpipe("network add lab --bridge br108 --subnet 10.108.0.0/24")
         .status(0);
-    site.network("--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o network=lab lan");
-    let web = engine.create_as("web", "--network lan --ip 10.108.0.9");
-    web.client("start");
-    site.recorded(&web);
-    assert!(engine.run("--network lan").reaches("10.108.0.9"));
-    let told = engine.client("network inspect lan").status(0);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o network=lab lan",
+    );
+    let web = engine.create_named("web", "--network lan --ip 10.108.0.9");
+    web.run_cli("start");
+    site.wait_until_recorded(&web);
+    assert!(engine.run("--network lan").can_ping("10.108.0.9"));
+    let told = engine.run_cli("network inspect lan").status(0);
     told.stdout_has("10.108.0.9/24");
     for line in ["show web", "graph", "ip list lab"] {
         host.netpipe(line).status(0).stdout_has("web");
@@ -401,12 +422,12 @@ fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
     host.sh("ip link add up0 type veth peer name up1 && ip link set up0 up && ip link set up1 up");
     let options = "-o parent=up0 --ipam-driver netpipe --subnet 10.109.0.0/24 far";
     let line = format!("network create -d macvlan {options}");
-    engine.client(&line).status(0);
+    engine.run_cli(&line).status(0);
     let _db = engine.run("--network far --ip 10.109.0.9");
-    assert!(engine.run("--network far").reaches("10.109.0.9"));
+    assert!(engine.run("--network far").can_ping("10.109.0.9"));
     // Docker does not say who asks for this one, and no link of netpipe's tells.
     let line = "network connect --ip 10.109.0.7 far web";
-    engine.client(line).status(0);
+    engine.run_cli(line).status(0);
     let is_named = |line: &str| line.contains("10.109.0.7") && line.contains("container web of");
     let end = Instant::now() + Duration::from_secs(30);
     while !host.netpipe("ip list").out.lines().any(is_named) {
@@ -416,7 +437,7 @@ fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
 
 #[test]
 fn wrong_options_are_refused_when_a_network_is_created() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     for (options, why) in [
         ("-o macvlan_mode=private lan", "needs a network interface"),
         ("-o bridge=br0 -o vlann=10 lan", "did you mean `vlan`?"),
@@ -429,9 +450,9 @@ fn wrong_options_are_refused_when_a_network_is_created() {
         ),
     ] {
         let line = format!("network create -d netpipe {options}");
-        site.engine.client(&line).status(1).stderr_has(why);
+        site.engine.run_cli(&line).status(1).stderr_has(why);
     }
-    assert_eq!(site.host.store(), []);
+    assert_eq!(site.host.dump_store(), []);
 }
 
 #[test]
@@ -441,5 +462,5 @@ fn a_network_of_todays_docker() {
 
 #[test]
 fn a_network_of_docker_20_10() {
-    a_network_does_what_people_expect(Some(provided("NETPIPE_TEST_DOCKER20")));
+    a_network_does_what_people_expect(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use super::network::Site;
+use super::network::DriverFixture;
 use crate::support::poll::{until, until_within};
-use crate::support::{Call, scene};
+use crate::support::{TestCommand, scene};
 
 /// So many containers of so many groups: to one of each group something happens at once.
 const AT_ONCE: usize = 4;
@@ -28,18 +28,18 @@ fn chance(random: &mut fastrand::Rng, name: &str) -> String {
 }
 
 /// The addresses of the running containers that are in the network, by Docker's word and their own.
-fn addresses(site: &Site) -> BTreeSet<String> {
-    let running = site.engine.client("ps --format {{.Names}}").status(0).out;
+fn addresses(site: &DriverFixture) -> BTreeSet<String> {
+    let running = site.engine.run_cli("ps --format {{.Names}}").status(0).out;
     let mut all = BTreeSet::new();
     for name in running.lines() {
         let line = format!("inspect -f {{{{.NetworkSettings.Networks.lan.IPAddress}}}} {name}");
-        let told = site.engine.client(&line);
+        let told = site.engine.run_cli(&line);
         let told = told.out.trim();
         if !told.starts_with("10.") {
             continue;
         }
         let inside = format!("exec {name} ip -o -4 address");
-        let inside = site.engine.client(&inside).status(0).out;
+        let inside = site.engine.run_cli(&inside).status(0).out;
         assert!(inside.contains(&format!(" {told}/24 ")), "{name}: {inside}");
         assert!(all.insert(told.to_owned()), "{told} is there twice");
     }
@@ -48,37 +48,39 @@ fn addresses(site: &Site) -> BTreeSet<String> {
 
 #[test]
 fn at_the_end_engine_kernel_and_records_agree() {
-    let mut site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.96.0.0/24 -o bridge=br96 lan");
+    let mut site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.96.0.0/24 -o bridge=br96 lan",
+    );
     let mut random = fastrand::Rng::with_seed(17);
     for round in 1..=ROUNDS {
         let begun = (0..AT_ONCE).map(|group| {
             let name = format!("c{group}-{}", random.usize(..OF_GROUP));
             let line = format!("-H {} {}", site.engine.url, chance(&mut random, &name));
-            Call::new(site.engine.place(), "docker", line).spawn_piped()
+            TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped()
         });
         let begun: Vec<_> = begun.collect();
         if round % 10 == 0 {
-            site.renew_agent("");
+            site.restart_agent("");
         }
         for child in begun {
             // Much of it fails, for its container is not there, or is there already.
             child.wait_with_output().unwrap();
         }
         if round == ROUNDS / 2 {
-            site.private.script(&["restart", "--kill"]);
+            site.private.run_engine_script(&["restart", "--kill"]);
         }
     }
     site.engine
-        .client("run -d --name last --network lan local/busybox")
+        .run_cli("run -d --name last --network lan local/busybox")
         .status(0);
-    site.agent.awaits("attached: last eth0");
+    site.agent.wait_for_line("attached: last eth0");
     let there = addresses(&site);
     assert!(there.len() > 1, "{there:?}");
     // A link that Docker never took stays for a while.
     until("the agent has not caught up", || {
-        site.host.netpipe("gc").succeeded()?;
-        site.host.netpipe("check").succeeded()
+        site.host.netpipe("gc").into_result()?;
+        site.host.netpipe("check").into_result()
     });
     let ports = site.host.sh("ip -o link show master br96 | wc -l");
     assert_eq!(ports.trim(), there.len().to_string());
@@ -93,30 +95,32 @@ fn at_the_end_engine_kernel_and_records_agree() {
     // While the agent is there, for Docker would wait for it.
     let all = site
         .engine
-        .client("ps -aq")
+        .run_cli("ps -aq")
         .status(0)
         .out
         .replace('\n', " ");
-    site.engine.client(&format!("rm -f {all}")).status(0);
+    site.engine.run_cli(&format!("rm -f {all}")).status(0);
 }
 
 /// The agent is killed at each step of making a link, and started again as systemd does.
 #[test]
 fn an_agent_that_is_killed_leaves_nothing() {
-    let mut site = Site::new(None);
+    let mut site = DriverFixture::new(None);
     let before = site.host.snapshot();
-    site.network("--internal --ipam-driver netpipe --subnet 10.97.0.0/24 -o bridge=br97 lan");
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.97.0.0/24 -o bridge=br97 lan",
+    );
     for step in 1..6 {
-        site.renew_agent(&format!("kill:{step}"));
+        site.restart_agent(&format!("kill:{step}"));
         let line = format!(
             "-H {} run -d --name web --network lan local/busybox",
             site.engine.url
         );
-        let begun = Call::new(site.engine.place(), "docker", line).spawn_piped();
-        site.agent.gone();
-        site.renew_agent("");
+        let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
+        site.agent.wait_for_exit();
+        site.restart_agent("");
         begun.wait_with_output().unwrap();
-        site.engine.client("rm -f web").status(0);
+        site.engine.run_cli("rm -f web").status(0);
         site.host.netpipe("gc").status(0);
     }
     // A link that was complete might still be taken, so that it stays for a while.
@@ -126,16 +130,16 @@ fn an_agent_that_is_killed_leaves_nothing() {
         std::thread::sleep(Duration::from_millis(200));
     }
     site.engine
-        .client("run --rm --network lan local/busybox true")
+        .run_cli("run --rm --network lan local/busybox true")
         .status(0);
-    site.engine.client("network rm lan").status(0);
+    site.engine.run_cli("network rm lan").status(0);
     before.assert_same(&site.host.snapshot());
 }
 
 /// The same at each step of making and of removing a network. Docker forgets it either way.
 #[test]
 fn a_network_that_a_killed_agent_left_half_done_goes() {
-    let mut site = Site::new(None);
+    let mut site = DriverFixture::new(None);
     let before = site.host.snapshot();
     let options = "--internal --subnet 10.106.0.0/24 -o vni=106 -o remote=192.0.2.2 lan";
     let create = format!("network create -d netpipe {options}");
@@ -144,16 +148,16 @@ fn a_network_that_a_killed_agent_left_half_done_goes() {
         .sh("ip address add 192.0.2.1/24 dev up0 && ip link set up0 up");
     for (line, step) in [(create.as_str(), 1), (&create, 4), ("network rm lan", 1)] {
         if line != create {
-            site.network(options);
+            site.create_network(options);
         }
-        site.renew_agent(&format!("kill:{step}"));
-        site.agent.awaits("connected: ");
+        site.restart_agent(&format!("kill:{step}"));
+        site.agent.wait_for_line("connected: ");
         let line = format!("-H {} {line}", site.engine.url);
-        let begun = Call::new(site.engine.place(), "docker", &line).spawn_piped();
-        site.agent.gone();
-        site.renew_agent("");
+        let begun = TestCommand::new(site.engine.namespaces(), "docker", &line).spawn_piped();
+        site.agent.wait_for_exit();
+        site.restart_agent("");
         begun.wait_with_output().unwrap();
-        assert_eq!(site.host.store(), [], "{line}, step {step}");
+        assert_eq!(site.host.dump_store(), [], "{line}, step {step}");
     }
     site.host.sh("ip link del up0");
     before.assert_same(&site.host.snapshot());
@@ -162,19 +166,21 @@ fn a_network_that_a_killed_agent_left_half_done_goes() {
 /// Docker forgets a network even if the driver fails to remove it, and never calls again.
 #[test]
 fn a_failed_removal_is_retried_by_the_agents_queue() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     let before = site.host.snapshot();
-    site.network("--internal --ipam-driver netpipe --subnet 10.107.0.0/24 -o bridge=br107 lan");
-    let id = site.engine.client("network ls -q --no-trunc -f name=lan");
-    let mut records = site.host.store().into_iter();
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.107.0.0/24 -o bridge=br107 lan",
+    );
+    let id = site.engine.run_cli("network ls -q --no-trunc -f name=lan");
+    let mut records = site.host.dump_store().into_iter();
     let (key, record) = records
         .find(|(key, _)| key.ends_with(id.out.trim()))
         .unwrap();
     let status = || site.host.netpipe("agent status").out;
 
     site.host.netpipe(["kv", "put", &key, "damaged"]).status(0);
-    site.engine.client("network rm lan").status(0);
-    site.agent.awaits("removal of network");
+    site.engine.run_cli("network rm lan").status(0);
+    site.agent.wait_for_line("removal of network");
     assert!(status().contains("removal of network"), "{}", status());
     site.host.sh("ip link show br107");
 
@@ -187,25 +193,27 @@ fn a_failed_removal_is_retried_by_the_agents_queue() {
             Ok(())
         }
     });
-    assert_eq!(site.host.store(), []);
+    assert_eq!(site.host.dump_store(), []);
     before.assert_same(&site.host.snapshot());
 }
 
 /// Docker releases the address right after the failed call, while the link's record still has it.
 #[test]
 fn an_address_is_released_after_a_retried_removal_of_its_link() {
-    let mut site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o bridge=br108 lan");
+    let mut site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o bridge=br108 lan",
+    );
     let line = "run -d --name web --network lan local/busybox";
-    site.engine.client(line).status(0);
-    site.agent.awaits("attached: web eth0");
+    site.engine.run_cli(line).status(0);
+    site.agent.wait_for_line("attached: web eth0");
     let before = addresses(&site);
-    site.renew_agent("fail:1");
-    site.agent.awaits("connected: ");
+    site.restart_agent("fail:1");
+    site.agent.wait_for_line("connected: ");
 
-    site.engine.client("kill web").status(0);
+    site.engine.run_cli("kill web").status(0);
     until_within(Duration::from_secs(40), "the address is in use", || {
-        let store = site.host.store();
+        let store = site.host.dump_store();
         let is_kept = |(_, record): &(String, String)| record.contains("/docker-stopped/");
         store
             .iter()
@@ -213,28 +221,30 @@ fn an_address_is_released_after_a_retried_removal_of_its_link() {
             .then_some(())
             .ok_or(format!("{store:?}"))
     });
-    site.engine.client("start web").status(0);
+    site.engine.run_cli("start web").status(0);
     assert_eq!(addresses(&site), before);
-    site.engine.client("rm -f web").status(0);
+    site.engine.run_cli("rm -f web").status(0);
 }
 
 /// With `live-restore`, Docker ends and its containers run on: it asks for none of their links again.
 #[test]
 fn containers_outlive_docker() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
-    site.private.script(&["restart"]);
-    let docker = |line: &str| site.engine.client(line).status(0).out;
+    site.private.run_engine_script(&["restart"]);
+    let docker = |line: &str| site.engine.run_cli(line).status(0).out;
     let run = |name: &str| {
         docker(&format!("run -d --name {name} --network lan local/busybox"));
-        site.agent.awaits(&format!("attached: {name} eth0"));
+        site.agent.wait_for_line(&format!("attached: {name} eth0"));
     };
-    site.network("--internal --ipam-driver netpipe --subnet 10.104.0.0/24 -o bridge=br104 lan");
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.104.0.0/24 -o bridge=br104 lan",
+    );
     run("web");
     run("db");
     let state = || (docker("inspect -f {{.State.Pid}} web db"), addresses(&site));
     let before = state();
-    site.private.script(&["restart"]);
+    site.private.run_engine_script(&["restart"]);
     assert_eq!(state(), before);
     run("new");
     assert_eq!(addresses(&site).len(), 3);
@@ -242,11 +252,11 @@ fn containers_outlive_docker() {
     site.host.netpipe("check").status(0);
     docker("rm -f web db new");
     docker("network rm lan");
-    assert_eq!(site.host.store(), []);
+    assert_eq!(site.host.dump_store(), []);
 }
 
 /// Waits until a call of Docker's lies unread at the socket of an agent that is stopped.
-fn is_asked(site: &Site) {
+fn is_asked(site: &DriverFixture) {
     let unread = "ss -xaH | awk '$3 > 0 && /netpipe.sock/ {n++} END {exit !n}'";
     site.host
         .sh(&format!("until {unread}; do sleep 0.02; done"));
@@ -254,63 +264,69 @@ fn is_asked(site: &Site) {
 
 #[test]
 fn an_answer_that_comes_late_counts() {
-    let site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.101.0.0/24 -o bridge=br101 lan");
-    site.agent.signal(Signal::SIGSTOP);
+    let site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.101.0.0/24 -o bridge=br101 lan",
+    );
+    site.agent.send_signal(Signal::SIGSTOP);
     let line = format!(
         "-H {} run -d --name web --network lan local/busybox",
         site.engine.url
     );
-    let begun = Call::new(site.engine.place(), "docker", line).spawn_piped();
+    let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
     is_asked(&site);
-    site.agent.signal(Signal::SIGCONT);
+    site.agent.send_signal(Signal::SIGCONT);
     let ended = begun.wait_with_output().unwrap();
     assert!(ended.status.success(), "{ended:?}");
-    site.agent.awaits("attached: web eth0");
-    site.engine.client("rm -f web").status(0);
+    site.agent.wait_for_line("attached: web eth0");
+    site.engine.run_cli("rm -f web").status(0);
 }
 
 /// Stopped in the middle of a call, as when the package is upgraded, the agent ends that call first.
 #[test]
 fn an_agent_that_is_stopped_answers_before() {
-    let mut site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.102.0.0/24 -o bridge=br102 lan");
+    let mut site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.102.0.0/24 -o bridge=br102 lan",
+    );
     for _ in 0..5 {
-        site.agent.signal(Signal::SIGSTOP);
+        site.agent.send_signal(Signal::SIGSTOP);
         let line = format!(
             "-H {} run -d --name web --network lan local/busybox",
             site.engine.url
         );
-        let begun = Call::new(site.engine.place(), "docker", line).spawn_piped();
+        let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
         is_asked(&site);
-        site.agent.signal(Signal::SIGTERM);
-        site.agent.signal(Signal::SIGCONT);
-        site.agent.gone();
-        site.renew_agent("");
+        site.agent.send_signal(Signal::SIGTERM);
+        site.agent.send_signal(Signal::SIGCONT);
+        site.agent.wait_for_exit();
+        site.restart_agent("");
         let ended = begun.wait_with_output().unwrap();
         assert!(ended.status.success(), "{ended:?}");
-        site.engine.client("rm -f web").status(0);
+        site.engine.run_cli("rm -f web").status(0);
     }
 }
 
 /// The power fails: engine, agent, containers and links are gone at once, and nobody told the driver.
 #[test]
 fn containers_have_their_addresses_again_after_a_reboot() {
-    let mut site = Site::new(None);
-    site.network("--internal --ipam-driver netpipe --subnet 10.103.0.0/24 -o bridge=br103 lan");
+    let mut site = DriverFixture::new(None);
+    site.create_network(
+        "--internal --ipam-driver netpipe --subnet 10.103.0.0/24 -o bridge=br103 lan",
+    );
     let names = ["db1", "db2", "db3", "web"];
     for name in names {
         let ip = if name == "web" { "--ip 10.103.0.9" } else { "" };
         let line =
             format!("run -d --restart always --name {name} --network lan {ip} local/busybox");
-        site.engine.client(&line).status(0);
-        site.agent.awaits(&format!("attached: {name} eth0"));
+        site.engine.run_cli(&line).status(0);
+        site.agent.wait_for_line(&format!("attached: {name} eth0"));
     }
     // Who starts at the same moment may get the other's address: Docker 28 does not say who asks.
-    let told = |site: &Site| {
+    let told = |site: &DriverFixture| {
         let of = |name: &str| {
             let line = format!("exec {name} ip -o -4 address show eth0");
-            let all = site.engine.client(&line).status(0).out;
+            let all = site.engine.run_cli(&line).status(0).out;
             all.split_whitespace().nth(3).unwrap().to_owned()
         };
         let web = of("web");
@@ -321,24 +337,24 @@ fn containers_have_their_addresses_again_after_a_reboot() {
 
     let pids = site
         .engine
-        .client("inspect -f {{.State.Pid}} db1 db2 db3 web")
+        .run_cli("inspect -f {{.State.Pid}} db1 db2 db3 web")
         .status(0);
     site.agent.kill();
-    site.private.script(&["crash"]);
+    site.private.run_engine_script(&["crash"]);
     let pids = pids.out.replace('\n', " ");
     site.host.sh(&format!("kill -9 {pids}"));
     // Those of the containers have gone with them.
     site.host.sh("ip link delete br103");
-    scene::reboot(&site.host);
-    site.renew_agent("");
-    site.private.script(&["resume"]);
+    scene::simulate_reboot(&site.host);
+    site.restart_agent("");
+    site.private.run_engine_script(&["resume"]);
     for _ in names {
-        site.agent.awaits("attached: ");
+        site.agent.wait_for_line("attached: ");
     }
     assert_eq!(told(&site), before);
     site.host.netpipe("check").status(0);
-    site.engine.client("exec db1 ping -c 1 -w 8 web").status(0);
-    site.engine.client("rm -f db1 db2 db3 web").status(0);
-    site.engine.client("network rm lan").status(0);
-    assert_eq!(site.host.store(), []);
+    site.engine.run_cli("exec db1 ping -c 1 -w 8 web").status(0);
+    site.engine.run_cli("rm -f db1 db2 db3 web").status(0);
+    site.engine.run_cli("network rm lan").status(0);
+    assert_eq!(site.host.dump_store(), []);
 }

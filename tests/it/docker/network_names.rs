@@ -3,21 +3,21 @@
 use std::net::UdpSocket;
 
 use super::engine::Container;
-use super::network::Site;
-use crate::checkout::{self, provided};
-use crate::dhcp::server::Talker;
-use crate::dns::dnsmasq;
+use super::network::DriverFixture;
+use crate::checkout::{self, require_env_var};
+use crate::dhcp::server::LoggingProcess;
+use crate::dns::start_dnsmasq;
 use crate::support::poll::until;
 
 /// The answer of the server that a container asks first.
 fn asked(container: &Container<'_>, name: &str) -> String {
     let line = format!("exec {} nslookup -type=a {name}.", container.name);
-    container.engine.client(&line).out
+    container.engine.run_cli(&line).out
 }
 
 fn servers(container: &Container<'_>) -> Vec<String> {
     let line = format!("exec {} cat /etc/resolv.conf", container.name);
-    let text = container.engine.client(&line).status(0).out;
+    let text = container.engine.run_cli(&line).status(0).out;
     let all = text
         .lines()
         .filter_map(|line| line.strip_prefix("nameserver "));
@@ -25,9 +25,9 @@ fn servers(container: &Container<'_>) -> Vec<String> {
 }
 
 fn both_are_asked(programs: Option<String>) {
-    let site = Site::new(programs);
+    let site = DriverFixture::new(programs);
     // `far` is as unknown to Docker as a container of another host; `db` and `log` are in another network.
-    let _others = ["far", "db", "log"].map(|name| site.host.container(name));
+    let _others = ["far", "db", "log"].map(|name| site.host.add_container(name));
     assert!(
         !std::path::Path::new("/run/netns/log").exists(),
         "other sites see it"
@@ -40,10 +40,10 @@ fn both_are_asked(programs: Option<String>) {
     ] {
         site.host.netpipe(line).status(0);
     }
-    site.network("--internal --subnet 10.92.0.0/24 --gateway 10.92.0.1 -o bridge=br92 lan");
+    site.create_network("--internal --subnet 10.92.0.0/24 --gateway 10.92.0.1 -o bridge=br92 lan");
     let run = |options: &str| {
         let container = site.engine.run(&format!("--network lan {options}"));
-        site.recorded(&container);
+        site.wait_until_recorded(&container);
         container
     };
     let (web, _db) = (run(""), run("--network-alias db --ip 10.92.0.9"));
@@ -57,21 +57,21 @@ fn both_are_asked(programs: Option<String>) {
         for server in ["127.0.0.11", "10.92.0.1"] {
             let line = format!("exec {} nslookup -type=a {name}. {server}", web.name);
             site.engine
-                .client(&line)
+                .run_cli(&line)
                 .stdout_has(&format!("Address: {address}\n"));
         }
     }
     // With `ndots`, Docker says of all unknown names that they have no such address.
     let dotted = run("--dns-option ndots:1");
     let line = format!("exec {} nslookup -type=aaaa log.", dotted.name);
-    site.engine.client(&line).stdout_has("fd93::51");
+    site.engine.run_cli(&line).stdout_has("fd93::51");
     let in_lan = format!("dns {}.lan", web.name);
     site.host.netpipe(&in_lan).status(0).stdout_has("10.92.0.");
     // Another host's Docker may have another network of that name.
-    let elsewhere = site.host.call(&in_lan).env("NETPIPE_HOST", "h2");
+    let elsewhere = site.host.command(&in_lan).env("NETPIPE_HOST", "h2");
     elsewhere.run().status(4);
-    web.client("restart -t 2");
-    site.recorded(&web);
+    web.run_cli("restart -t 2");
+    site.wait_until_recorded(&web);
     assert_eq!(servers(&web), ["127.0.0.11"]);
     assert!(asked(&web, "far").contains("10.92.0.50"));
     let refused = run("--label netpipe.dns=false");
@@ -90,23 +90,23 @@ fn both_are_asked(programs: Option<String>) {
     assert!(asked(&given, "nosuch").contains("can't find nosuch"));
 
     let leave = format!("network disconnect lan {}", web.name);
-    site.engine.client(&leave).status(0);
+    site.engine.run_cli(&leave).status(0);
     until("the agent stays in the container", || {
         !web.sh("ss -Hltn").contains(":61053")
     });
     the_gateway_is_listed_if_the_agent_cannot_listen_inside(&site);
 }
 
-fn the_gateway_is_listed_if_the_agent_cannot_listen_inside(site: &Site) {
-    let docker = |line: &str| site.engine.client(line).status(0);
+fn the_gateway_is_listed_if_the_agent_cannot_listen_inside(site: &DriverFixture) {
+    let docker = |line: &str| site.engine.run_cli(line).status(0);
     docker("network create --subnet 10.94.0.0/24 own");
     let busy = site.engine.run("--network own");
     let _taken = busy
-        .place()
+        .namespaces()
         .run(|| UdpSocket::bind("0.0.0.0:61053"))
         .unwrap();
     docker(&format!("network connect lan {}", busy.name));
-    site.recorded(&busy);
+    site.wait_until_recorded(&busy);
     assert_eq!(servers(&busy), ["10.92.0.1", "127.0.0.11"]);
     assert!(asked(&busy, "far").contains("10.92.0.50"));
     docker(&format!("network disconnect lan {}", busy.name));
@@ -122,35 +122,35 @@ fn both_are_asked_of_todays_docker() {
 
 #[test]
 fn both_are_asked_of_docker_20_10() {
-    both_are_asked(Some(provided("NETPIPE_TEST_DOCKER20")));
+    both_are_asked(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
 /// An agent for which the host's server is on the loopback interface.
-fn agent_with_local_server(site: &Site) -> Talker {
+fn agent_with_local_server(site: &DriverFixture) -> LoggingProcess {
     let host = &site.host;
     let line = format!(
         "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf && \
          echo 192.0.2.8 nas >hosts && mount --bind hosts /etc/hosts && \
          exec {} agent --docker-plugin {}/plugins/netpipe.sock",
         host.directory().display(),
-        checkout::program(),
+        checkout::netpipe_binary(),
         site.private.directory().display()
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &line];
-    let call = host.call_as("unshare", words);
-    let agent = Talker::start(call.env("NETPIPE_ENGINE", &site.engine.url));
-    agent.awaits("connected: ");
+    let call = host.command_as("unshare", words);
+    let agent = LoggingProcess::start(call.env("NETPIPE_ENGINE", &site.engine.url));
+    agent.wait_for_line("connected: ");
     agent
 }
 
 /// Docker's own server finds no outside name here: the engine's namespace has no way out.
 #[test]
 fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
-    let mut site = Site::new(None);
+    let mut site = DriverFixture::new(None);
     site.agent.kill();
     site.agent = agent_with_local_server(&site);
     let options = "--listen-address=127.0.0.2 --address=/example.test/192.0.2.7";
-    let _server = dnsmasq(&site.host, options);
+    let _server = start_dnsmasq(&site.host, options);
     // The host has no address in the third network.
     for line in [
         "br92 --address 10.92.0.1/24",
@@ -160,11 +160,11 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
         site.host.netpipe(format!("bridge add {line}")).status(0);
     }
     for (n, option, finds) in [(92, "", true), (93, "--internal", false), (94, "", false)] {
-        site.network(&format!(
+        site.create_network(&format!(
             "{option} --subnet 10.{n}.0.0/24 --gateway 10.{n}.0.1 -o bridge=br{n} lan{n}"
         ));
         let web = site.engine.run(&format!("--network lan{n}"));
-        site.recorded(&web);
+        site.wait_until_recorded(&web);
         let told = asked(&web, "example.test");
         assert!(told.contains("127.0.0.11:53"), "{told}");
         assert_eq!(told.contains("192.0.2.7"), finds, "{option}: {told}");
@@ -175,34 +175,34 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
 
 #[test]
 fn vlans_with_one_subnet_have_their_own_names() {
-    let mut site = Site::new(None);
+    let mut site = DriverFixture::new(None);
     site.host.start_ovs();
-    site.renew_agent("");
+    site.restart_agent("");
     let _databases = [("acme", 10), ("emca", 20)].map(|(name, vlan)| {
-        site.network(&format!(
+        site.create_network(&format!(
             "--internal --ipam-driver netpipe --subnet 10.94.0.0/24 -o ovs=ovs0 -o vlan={vlan} {name}"
         ));
         let db = site.engine.run(&format!(
             "--network {name} --network-alias db --network-alias {name}-db --ip 10.94.0.{vlan}"
         ));
-        site.recorded(&db);
+        site.wait_until_recorded(&db);
         db
     });
     site.host.sh("ip link add wan0 up type veth peer name wan1; ip link set wan1 up; ip address add 192.0.2.1/24 dev wan0");
     let tunnel = "tunnel add vxlan wan --remote 192.0.2.2 --vni 7 --bridge ovs0 --vlan 20";
     site.host.netpipe(tunnel).status(0);
     let web = site.engine.run("--network emca");
-    site.agent.awaits("in VLAN 20: use a shared store");
-    site.recorded(&web);
+    site.agent.wait_for_line("in VLAN 20: use a shared store");
+    site.wait_until_recorded(&web);
     site.host.netpipe("check").status(0);
     // Only the agent knows these containers of another host, whose switch has another name.
     for vlan in [10, 20] {
-        site.host.container(&format!("far{vlan}"));
+        site.host.add_container(&format!("far{vlan}"));
         let line = format!(
             "attach netns:far{vlan} ovs1 10.94.0.1{vlan}/24 --vlan {vlan} --network docker-10.94.0.0-24 --alias db"
         );
         site.host
-            .call(&line)
+            .command(&line)
             .env("NETPIPE_HOST", "h2")
             .run()
             .status(0);

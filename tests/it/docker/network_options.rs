@@ -1,18 +1,18 @@
 //! Networks of Docker's own drivers that change only the driver's name.
 
 use super::compose::project::Project;
-use super::network::Site;
+use super::network::DriverFixture;
 use crate::checkout;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
 use crate::support::{Container, Host};
 
 /// A LAN on `lan0` with a router at its first address.
-fn lan(site: &Site) -> Container {
-    let router = site.host.container("router");
+fn lan(site: &DriverFixture) -> Container {
+    let router = site.host.add_container("router");
     site.host.sh(&format!(
         "ip link add lan0 type veth peer name eth0 netns {} && ip link set lan0 up",
-        router.path()
+        router.netns_path()
     ));
     router.sh(
         "ip link set eth0 up && ip address add 10.120.0.1/24 dev eth0 && \
@@ -22,19 +22,19 @@ fn lan(site: &Site) -> Container {
 }
 
 /// Runs the agent with Docker's mounts, as on a real host, so that it sees the files of the namespaces.
-fn share_mounts(site: &mut Site) {
+fn share_mounts(site: &mut DriverFixture) {
     let directory = site.private.directory();
     let pid = std::fs::read_to_string(directory.join("docker.pid")).unwrap();
     let line = format!(
         "--mount=/proc/{}/ns/mnt {} agent --docker-plugin {}/plugins/netpipe.sock",
         pid.trim(),
-        checkout::program(),
+        checkout::netpipe_binary(),
         directory.display()
     );
     site.agent.kill();
-    let call = site.host.call_as("nsenter", line);
-    site.agent = Talker::start(call.env("NETPIPE_ENGINE", &site.engine.url));
-    site.agent.awaits("connected: ");
+    let call = site.host.command_as("nsenter", line);
+    site.agent = LoggingProcess::start(call.env("NETPIPE_ENGINE", &site.engine.url));
+    site.agent.wait_for_line("connected: ");
 }
 
 fn renames_links_that_are_up(host: &Host) -> bool {
@@ -44,19 +44,19 @@ fn renames_links_that_are_up(host: &Host) -> bool {
 
 /// The addresses and routes that a container has at its first instruction.
 #[track_caller]
-fn first_look(site: &Site, network: &str) -> String {
+fn first_look(site: &DriverFixture, network: &str) -> String {
     let line = format!("run --rm --network {network} local/busybox ip route");
-    site.engine.client(&line).status(0).out
+    site.engine.run_cli(&line).status(0).out
 }
 
 #[test]
 fn a_macvlan_network_keeps_its_options() {
-    let mut site = Site::new(None);
+    let mut site = DriverFixture::new(None);
     share_mounts(&mut site);
     let (host, engine) = (&site.host, &site.engine);
     let _router = lan(&site);
     let on_lan = "-o parent=lan0 --subnet 10.120.0.0/24";
-    site.network(&format!("{on_lan} -o macvlan_mode=bridge lan"));
+    site.create_network(&format!("{on_lan} -o macvlan_mode=bridge lan"));
     let named = |name| format!("name=lan,driver-opt=com.docker.network.endpoint.ifname={name}");
     let routes = first_look(&site, &named("wan0"));
     assert!(
@@ -75,15 +75,16 @@ fn a_macvlan_network_keeps_its_options() {
             "{routes}"
         );
         let web = engine.run(&format!("--network {}", named("eth7")));
-        site.agent.awaits(&format!("attached: {} eth7", web.name));
+        site.agent
+            .wait_for_line(&format!("attached: {} eth7", web.name));
         host.netpipe("check").status(0);
-        web.client("network disconnect lan");
+        web.run_cli("network disconnect lan");
         assert!(!web.sh("ip link").contains("eth7"));
     }
     let line = "run --rm --network name=lan,driver-opt=vlan=10 local/busybox true";
-    let refused = engine.client(line).status(125);
+    let refused = engine.run_cli(line).status(125);
     refused.stderr_has("`vlan` is no option");
-    engine.client("network rm lan").status(0);
+    engine.run_cli("network rm lan").status(0);
 
     // A gateway that Docker makes up is no way out unless it is the router.
     for (more, way) in [
@@ -92,11 +93,11 @@ fn a_macvlan_network_keeps_its_options() {
         ("10.123.0.0/24", "172."),
         ("10.123.0.0/24 --gateway 10.123.0.200", "10.123.0.200"),
     ] {
-        site.network(&format!("-o parent=lan0 --subnet {more} lan"));
+        site.create_network(&format!("-o parent=lan0 --subnet {more} lan"));
         let routes = first_look(&site, "lan");
         let wanted = format!("default via {way}");
         assert!(routes.contains(&wanted), "{more}: {routes}");
-        engine.client("network rm lan").status(0);
+        engine.run_cli("network rm lan").status(0);
     }
 
     host.sh("ip address add 10.120.0.10/24 dev lan0");
@@ -116,13 +117,13 @@ fn a_macvlan_network_keeps_its_options() {
         ),
     ] {
         let line = format!("network create -d netpipe {options} lan");
-        engine.client(&line).status(1).stderr_has(why);
+        engine.run_cli(&line).status(1).stderr_has(why);
     }
 }
 
 #[test]
 fn a_project_on_a_plain_bridge_keeps_its_addresses_when_it_is_created_anew() {
-    let site = Site::new(None);
+    let site = DriverFixture::new(None);
     let text = "services:
   a: &service {image: local/busybox, networks: [back]}
   b: *service
@@ -147,13 +148,13 @@ networks:
         };
         ["a", "b", "c"].map(own)
     };
-    project.does("up -d");
+    project.compose_ok("up -d");
     let before = addresses();
-    project.reaches("a", "10.122.0.1");
+    project.assert_reaches("a", "10.122.0.1");
     project.exec("a", "ip link").stdout_has("mtu 1400");
     // The agent has to know whose the addresses are.
     until("an address has another's name", || {
-        let all = site.host.store();
+        let all = site.host.dump_store();
         let is_named = |(service, address): (&str, &String)| {
             let (ip, name) = (address.replace("/24", ""), format!("-{service}-1/"));
             let mut own = all
@@ -165,13 +166,13 @@ networks:
         are_named.then_some(()).ok_or(all)
     });
     // Before version 29, Docker does not say which of several starting containers asks.
-    project.does("up --no-start -t 2 --force-recreate");
+    project.compose_ok("up --no-start -t 2 --force-recreate");
     for service in ["a", "b", "c"] {
-        project.does(format!("start {service}"));
+        project.compose_ok(format!("start {service}"));
     }
     assert_eq!(addresses(), before);
-    project.does("down -t 0");
+    project.compose_ok("down -t 0");
     let links = site.host.try_sh("ip link");
     links.stdout_lacks("shop").stdout_lacks("npb");
-    assert_eq!(site.host.store(), []);
+    assert_eq!(site.host.dump_store(), []);
 }

@@ -2,35 +2,32 @@
 
 use nix::sys::signal::Signal;
 
-use super::engine::{Engine, Private};
-use crate::dhcp::server::Talker;
-use crate::support::Etcd;
-use crate::support::poll::{RECONNECT, until_within};
+use super::engine::{Engine, PrivateEngine};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::TestEtcd;
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
 
 #[test]
-#[expect(
-    clippy::too_many_lines,
-    reason = "one engine and one store go through all outages"
-)]
 fn containers_keep_their_addresses_and_names_without_the_store() {
-    let private = Private::start(None);
+    let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
-    let (host, mut etcd) = (engine.host(), Etcd::start(engine.place()));
+    let (host, mut etcd) = (engine.host(), TestEtcd::start(engine.namespaces()));
     let variables = [
         ("NETPIPE_ENGINE", engine.url.clone()),
         ("NETPIPE_KV", etcd.url.clone()),
     ];
-    let call = |line: &str| host.call(line).envs(variables.clone());
+    let call = |line: &str| host.command(line).envs(variables.clone());
     let socket = private.directory().join("plugins/netpipe.sock");
     let start = || {
-        let agent = Talker::start(call(&format!("agent --docker-plugin {}", socket.display())));
-        agent.awaits("connected: ");
+        let agent =
+            LoggingProcess::start(call(&format!("agent --docker-plugin {}", socket.display())));
+        agent.wait_for_line("connected: ");
         agent
     };
-    let docker = |line: &str| engine.client(line).status(0).out;
+    let docker = |line: &str| engine.run_cli(line).status(0).out;
     let inside = |name: &str, line: &str| {
         let pid = engine
-            .client(&format!("inspect -f {{{{.State.Pid}}}} {name}"))
+            .run_cli(&format!("inspect -f {{{{.State.Pid}}}} {name}"))
             .out;
         host.try_sh(&format!("nsenter -n -t {} {line}", pid.trim()))
             .out
@@ -45,7 +42,7 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     let both = || ["web", "db"].map(addresses);
     let theirs = ["10.3.0.1/24", "10.3.0.2/24"];
     let finds = |name: &str, other: &str, address: &str| {
-        until_within(RECONNECT, &format!("{name} finds {other}"), || {
+        until_within(RECONNECT_TIMEOUT, &format!("{name} finds {other}"), || {
             let line = format!("busybox nslookup -type=a {other} 10.3.0.254");
             inside(name, &line).contains(&format!("{address}\n"))
         });
@@ -61,32 +58,34 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
         docker(&format!(
             "run -d --stop-timeout 2 --restart {policy} --name {name} --network lan local/busybox"
         ));
-        agent.awaits(&format!("attached: {name} "));
+        agent.wait_for_line(&format!("attached: {name} "));
     }
     assert_eq!(both(), theirs);
     docker("stop db");
 
-    etcd.signal(Signal::SIGSTOP);
-    agent.awaits("does not answer");
+    etcd.send_signal(Signal::SIGSTOP);
+    agent.wait_for_line("does not answer");
     docker("restart web");
     docker("start db");
     assert_eq!(both(), theirs);
     finds("db", "web", "10.3.0.1");
-    let new = engine.client("run --rm --network lan local/busybox true");
+    let new = engine.run_cli("run --rm --network lan local/busybox true");
     new.status(125).stderr_has("does not answer");
 
     // The agent and Docker start without the store.
     etcd.stop();
     agent.kill();
     let agent = start();
-    private.script(&["restart"]);
-    until_within(RECONNECT, "web runs", || addresses("web") == theirs[0]);
+    private.run_engine_script(&["restart"]);
+    until_within(RECONNECT_TIMEOUT, "web runs", || {
+        addresses("web") == theirs[0]
+    });
     docker("start db");
     assert_eq!(both(), theirs);
     finds("web", "db", "10.3.0.2");
 
     etcd.start_again();
-    until_within(RECONNECT, "the store has the records", || {
+    until_within(RECONNECT_TIMEOUT, "the store has the records", || {
         let listed = call("list").run().out;
         listed.contains("web") && listed.contains("db") && call("check").run().code() == Some(0)
     });
@@ -106,8 +105,10 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     docker("start db");
     docker("stop db");
     etcd.stop();
-    private.script(&["restart"]);
-    until_within(RECONNECT, "web runs", || addresses("web") == theirs[1]);
+    private.run_engine_script(&["restart"]);
+    until_within(RECONNECT_TIMEOUT, "web runs", || {
+        addresses("web") == theirs[1]
+    });
     docker("rm -f web db");
     drop(agent);
 }

@@ -1,7 +1,7 @@
 //! Docker goes on connecting its own networks to a container that netpipe has attached.
 
 use super::engine::{Container, Engine};
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
 /// A network of Docker's, removed with the value.
 struct Network<'a> {
@@ -12,26 +12,26 @@ struct Network<'a> {
 impl<'a> Network<'a> {
     /// One whose gateway comes before that of `bridge`, for its name does.
     fn new(engine: &'a Engine) -> Self {
-        let name = format!("a{}", Engine::new_name());
-        engine.client(&format!("network create {name}")).status(0);
+        let name = format!("a{}", Engine::unique_name());
+        engine.run_cli(&format!("network create {name}")).status(0);
         Self { engine, name }
     }
 
     #[track_caller]
     fn connect(&self, web: &Container<'_>) {
         let line = format!("network connect {} {}", self.name, web.name);
-        self.engine.client(&line).status(0);
+        self.engine.run_cli(&line).status(0);
     }
 }
 
 impl Drop for Network<'_> {
     fn drop(&mut self) {
-        let _ = self.engine.client(&format!("network rm -f {}", self.name));
+        let _ = self.engine.run_cli(&format!("network rm -f {}", self.name));
     }
 }
 
-fn netpipe(host: &Host, engine: &Engine, line: &str) -> Run {
-    host.call(line).env("NETPIPE_ENGINE", &engine.url).run()
+fn netpipe(host: &Host, engine: &Engine, line: &str) -> RunOutput {
+    host.command(line).env("NETPIPE_ENGINE", &engine.url).run()
 }
 
 fn first_default(web: &Container<'_>) -> String {
@@ -82,7 +82,7 @@ fn a_running_container_can_be_connected_to_more_networks_of_docker() {
     network.connect(&web);
     assert!(web.sh("ip -br address show eth1").contains("UP"));
     netpipe(&host, &engine, &format!("check {name}")).status(0);
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     netpipe(&host, &engine, &format!("check {name} --repair")).status(0);
     assert!(web.sh("ip address show np1").contains("10.88.2.5/24"));
 }
@@ -118,12 +118,12 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
         shown.split_whitespace().nth(2).map(str::to_owned)
     };
     let before = mac("eth1");
-    web.client("stop -t 2");
+    web.run_cli("stop -t 2");
     let leave = format!("network disconnect none {name}");
-    engine.client(&leave).status(0);
+    engine.run_cli(&leave).status(0);
     one.connect(&web);
     two.connect(&web);
-    web.client("start");
+    web.run_cli("start");
     netpipe(&host, &engine, &format!("check {name} --repair"))
         .status(0)
         .stderr_has(&format!(
@@ -136,7 +136,7 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
     netpipe(&host, &engine, "gc").stdout("nothing to collect\n");
     netpipe(&host, &engine, &line).status(0).stdout_has("np0");
     netpipe(&host, &engine, &format!("detach {name}")).status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -151,9 +151,9 @@ fn a_name_that_was_asked_for_stays() {
         &format!("attach {name} br0 10.88.1.5/24 -i eth1"),
     )
     .status(0);
-    web.client("stop -t 2");
+    web.run_cli("stop -t 2");
     network.connect(&web);
-    web.client("start");
+    web.run_cli("start");
     netpipe(&host, &engine, "check --repair")
         .status(1)
         .stdout_has("File exists");

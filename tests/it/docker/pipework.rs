@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use super::engine::{Container, Engine};
 use crate::checkout;
-use crate::dhcp::server::dnsmasq;
-use crate::support::{Host, Run};
+use crate::dhcp::server::start_dnsmasq;
+use crate::support::{Host, RunOutput};
 
 /// A host beside an engine, which the script's environment names.
 struct Scene<'a> {
@@ -17,19 +17,23 @@ struct Scene<'a> {
 impl<'a> Scene<'a> {
     fn new(engine: &'a Engine) -> Self {
         let host = Host::new();
-        symlink(checkout::program(), host.directory().join("pipework")).unwrap();
+        symlink(
+            checkout::netpipe_binary(),
+            host.directory().join("pipework"),
+        )
+        .unwrap();
         Self { engine, host }
     }
 
     /// Runs a line by the name of pipework, which finds the engine as docker does.
-    fn pipework(&self, line: &str) -> Run {
+    fn pipework(&self, line: &str) -> RunOutput {
         let link = self.host.directory().join("pipework");
-        let call = self.host.call_as(link, line);
+        let call = self.host.command_as(link, line);
         call.env("DOCKER_HOST", &self.engine.url).run()
     }
 
-    fn netpipe(&self, line: &str) -> Run {
-        let call = self.host.call(line);
+    fn netpipe(&self, line: &str) -> RunOutput {
+        let call = self.host.command(line);
         call.env("NETPIPE_ENGINE", &self.engine.url).run()
     }
 
@@ -56,15 +60,15 @@ fn the_lamp_stack_has_a_private_network() {
             .stdout("")
             .stderr("");
     }
-    assert!(apache.reaches("192.168.1.2") && mysql.reaches("192.168.1.1"));
-    assert!(web1.reaches("192.168.1.1"));
+    assert!(apache.can_ping("192.168.1.2") && mysql.can_ping("192.168.1.1"));
+    assert!(web1.can_ping("192.168.1.1"));
     scene.host.sh("ip addr add 192.168.1.254/24 dev br1");
-    assert!(apache.reaches("192.168.1.254"));
+    assert!(apache.can_ping("192.168.1.254"));
     scene.host.sh("ip addr del 192.168.1.254/24 dev br1");
     // The host's ends have the script's names.
     let ports = scene.host.sh("ip -br link show master br1");
     let line = format!("inspect --format {{{{.State.Pid}}}} {}", apache.name);
-    let pid = engine.client(&line).status(0).out;
+    let pid = engine.run_cli(&line).status(0).out;
     assert!(ports.contains(&format!("veth1pl{}", pid.trim())), "{ports}");
     scene.netpipe("check").status(0).stdout_has(&apache.name);
     for one in [&apache, &mysql, &web1] {
@@ -91,7 +95,7 @@ fn outbound_traffic_goes_by_the_gateway_and_comes_back_after_a_restart() {
         ))
         .status(0);
     assert!(web.sh("ip route").contains("10.0.5.0/24 via 192.168.4.7"));
-    web.client("restart -t 2");
+    web.run_cli("restart -t 2");
     // The line of a boot script, again: what the record has is put back.
     scene.pipework(&line).status(0).stderr("");
     assert!(
@@ -139,11 +143,11 @@ fn a_container_by_the_name_of_its_group_is_the_container() {
 fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     let engine = Engine::docker();
     let scene = Scene::new(&engine);
-    let (web, router) = (scene.web(), scene.host.container("router"));
+    let (web, router) = (scene.web(), scene.host.add_container("router"));
     scene
         .netpipe("attach netns:router br1 10.9.0.1/24 -i eth0")
         .status(0);
-    let server = dnsmasq(&scene.host, &router, "--dhcp-range=10.9.0.50,10.9.0.50,600");
+    let server = start_dnsmasq(&scene.host, &router, "--dhcp-range=10.9.0.50,10.9.0.50,600");
     let holder = || {
         let list = scene.netpipe("dhcp list --json").status(0).json();
         list[0]["holder"].as_u64()
@@ -151,18 +155,18 @@ fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     let line = format!("br1 {} dhcp:-f", web.id);
     scene.pipework(&line).status(0).stdout("").stderr("");
     // The container's own name is its host name.
-    let given = server.awaits("DHCPACK(eth0) 10.9.0.50");
+    let given = server.wait_for_line("DHCPACK(eth0) 10.9.0.50");
     assert!(given.ends_with(&format!(" {}", web.name)), "{given}");
     let first = holder().unwrap();
     engine
-        .client(&format!("restart -t 2 {}", web.name))
+        .run_cli(&format!("restart -t 2 {}", web.name))
         .status(0);
     scene.pipework(&line).status(0).stderr("");
     let second = holder().unwrap();
     assert_ne!(first, second);
-    assert!(web.reaches("10.9.0.1"));
-    server.awaits("DHCPACK(eth0) 10.9.0.50");
-    engine.client(&format!("rm -f {}", web.name)).status(0);
+    assert!(web.can_ping("10.9.0.1"));
+    server.wait_for_line("DHCPACK(eth0) 10.9.0.50");
+    engine.run_cli(&format!("rm -f {}", web.name)).status(0);
     let late = Instant::now() + Duration::from_secs(20);
     for process in [first, second] {
         while std::fs::read_link(format!("/proc/{process}/exe")).is_ok() {

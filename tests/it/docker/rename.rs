@@ -1,10 +1,10 @@
 //! A container is known by its id: names change, and may be another one's later.
 
 use super::engine::{Container, Engine};
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
-fn netpipe(host: &Host, engine: &Engine, line: &str) -> Run {
-    host.call(line).env("NETPIPE_ENGINE", &engine.url).run()
+fn netpipe(host: &Host, engine: &Engine, line: &str) -> RunOutput {
+    host.command(line).env("NETPIPE_ENGINE", &engine.url).run()
 }
 
 /// A container with a link, that has been renamed since: the container under its old
@@ -13,10 +13,10 @@ fn renamed<'a>(host: &Host, engine: &'a Engine) -> (Container<'a>, Container<'a>
     let mut web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
     netpipe(host, engine, &line).status(0);
-    let new = Engine::new_name();
-    web.client_with("rename", &new);
+    let new = Engine::unique_name();
+    web.run_cli_with_args("rename", &new);
     let old = std::mem::replace(&mut web.name, new);
-    (web, engine.create_as(&old, "--network none"))
+    (web, engine.create_named(&old, "--network none"))
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn a_renamed_one_is_there() {
     netpipe(&host, &engine, &format!("detach {}", web.name))
         .status(0)
         .stdout_has("detached: ");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
     assert!(!web.sh("ip -br link").contains("eth1"));
 }
 
@@ -45,7 +45,7 @@ fn a_renamed_one_is_there() {
 fn another_one_under_its_old_name_takes_nothing_from_it() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, other) = renamed(&host, &engine);
-    other.client("start");
+    other.run_cli("start");
     let before = host.snapshot();
     netpipe(&host, &engine, "check --repair").status(0);
     for line in ["check", "list", &format!("show {}", other.name)] {
@@ -79,8 +79,8 @@ fn a_renamed_one_gets_its_routes_back_by_its_old_name() {
     let before = web.sh("ip route show default");
     let line = format!("attach {} br0 10.88.2.5/24@10.88.2.1", web.name);
     netpipe(&host, &engine, &line).status(0);
-    let (old, new) = (web.name.clone(), Engine::new_name());
-    web.client_with("rename", &new);
+    let (old, new) = (web.name.clone(), Engine::unique_name());
+    web.run_cli_with_args("rename", &new);
     web.name = new;
     netpipe(&host, &engine, &format!("detach {old}")).status(0);
     assert_eq!(web.sh("ip route show default"), before);
@@ -99,7 +99,7 @@ fn the_engine_that_has_it_is_asked() {
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     netpipe(&host, &podman, "check --repair").status(0);
     assert!(web.sh("ip -br address").contains("10.0.0.5/24"));
-    web.client("rm -f");
+    web.run_cli("rm -f");
     netpipe(&host, &podman, "gc")
         .status(0)
         .stdout_has("released, the target no longer exists");
@@ -112,7 +112,7 @@ fn another_engine_cannot_say_that_it_is_gone() {
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
     netpipe(&host, &engine, &line).status(0);
     let socket = engine.url.strip_prefix("unix://").unwrap();
-    host.rewrite(|value| value.replace(socket, "/run/no-such.sock"));
+    host.rewrite_store_values(|value| value.replace(socket, "/run/no-such.sock"));
     let before = host.snapshot();
     netpipe(&host, &podman, "gc")
         .status(1)
@@ -141,7 +141,7 @@ fn of_a_record_without_an_engine_the_kernel_has_a_say() {
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
     netpipe(&host, &engine, &line).status(0);
-    host.rewrite(without_engine);
+    host.rewrite_store_values(without_engine);
     let before = host.snapshot();
     for line in ["gc", "check", "check --repair"] {
         let run = netpipe(&host, &podman, line).status(1);
@@ -160,7 +160,7 @@ fn of_a_record_without_an_engine_the_kernel_has_a_say() {
     netpipe(&host, &podman, "gc")
         .status(0)
         .stdout_has("released, the target no longer exists");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_record_without_an_engine_ends_with_its_boot() {
     netpipe(&host, &engine, &line).status(0);
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
-    host.rewrite(|value| without_engine(&value.replace(boot.trim(), earlier)));
+    host.rewrite_store_values(|value| without_engine(&value.replace(boot.trim(), earlier)));
     netpipe(&host, &podman, "gc")
         .status(0)
         .stdout_has("released, the target no longer exists");

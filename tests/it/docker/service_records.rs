@@ -1,27 +1,27 @@
 //! The records and names of services in a network that Docker has declared, with a shared store that goes down.
 
-use super::tenants::site;
-use crate::dhcp::server::Talker;
-use crate::support::poll::{RECONNECT, until, until_within};
-use crate::support::{Etcd, needs};
+use super::tenants::start_fixture;
+use crate::dhcp::server::LoggingProcess;
+use crate::support::poll::{RECONNECT_TIMEOUT, until, until_within};
+use crate::support::{TestEtcd, needs};
 
 #[test]
 fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
     if !needs("nftables") {
         return;
     }
-    let mut site = site();
-    let mut etcd = Etcd::start(site.engine.place());
+    let mut site = start_fixture();
+    let mut etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
     let variables = [
         ("NETPIPE_ENGINE", site.engine.url.clone()),
         ("NETPIPE_KV", etcd.url.clone()),
     ];
-    let call = |line: &str| site.host.call(line).envs(variables.clone());
+    let call = |line: &str| site.host.command(line).envs(variables.clone());
     let socket = site.private.directory().join("plugins/netpipe.sock");
-    let agent = Talker::start(call(&format!("agent --docker-plugin {}", socket.display())));
-    agent.awaits("connected: ");
-    let docker = |line: &str| site.engine.client(line).status(0);
+    let agent = LoggingProcess::start(call(&format!("agent --docker-plugin {}", socket.display())));
+    agent.wait_for_line("connected: ");
+    let docker = |line: &str| site.engine.run_cli(line).status(0);
     docker(
         "network create -d netpipe --ipam-driver netpipe -o tenant=acme --subnet 10.1.0.0/24 shop",
     );
@@ -33,32 +33,32 @@ fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
     let is_served = || {
         // Docker's own server would answer with the address of the alias.
         until("the name is not the service's", || {
-            let found = site.engine.client("exec client nslookup -type=a api.").out;
+            let found = site.engine.run_cli("exec client nslookup -type=a api.").out;
             let is_alone = found.contains("10.1.0.254") && !found.contains("10.1.0.2\n");
             is_alone.then_some(()).ok_or(found)
         });
         until("the service does not answer", || {
             site.engine
-                .client("exec client nc -w 1 api 80 -e true")
-                .succeeded()
+                .run_cli("exec client nc -w 1 api 80 -e true")
+                .into_result()
         });
     };
     is_served();
 
     docker("stop one");
     etcd.stop();
-    agent.awaits("does not answer");
+    agent.wait_for_line("does not answer");
     docker("start one");
     is_served();
     etcd.start_again();
-    until_within(RECONNECT, "the store stays away", || {
-        call("check").run().succeeded()
+    until_within(RECONNECT_TIMEOUT, "the store stays away", || {
+        call("check").run().into_result()
     });
 
     docker("rm -f one client");
     call("ip list shop").run().stdout_has("service api");
     docker("network rm shop");
-    until_within(RECONNECT, "the network stays", || {
+    until_within(RECONNECT_TIMEOUT, "the network stays", || {
         let left = call("network list").run().status(0).out;
         (!left.contains("shop")).then_some(()).ok_or(left)
     });

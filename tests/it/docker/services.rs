@@ -5,13 +5,16 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::access::{clear, docker, netpipe, set_up_devices};
+use super::access::{docker, netpipe, remove_all_containers, set_up_devices};
 use super::compose::project::Project;
-use super::network::Site;
-use super::tenants::{add, ports, site, site_with, world};
-use crate::checkout::{provided, root};
+use super::network::DriverFixture;
+use super::tenants::{
+    add_network, create_external_netns, read_published_ports, start_fixture,
+    start_fixture_with_docker,
+};
+use crate::checkout::{repo_root, require_env_var};
 use crate::support::poll::until;
-use crate::support::{Call, Namespaces, Run, needs};
+use crate::support::{Namespaces, RunOutput, TestCommand, needs};
 
 const API: &str = "-l netpipe.service=api";
 
@@ -19,7 +22,7 @@ const API: &str = "-l netpipe.service=api";
 const CHECK: &str = "--health-cmd 'test -e /ok' --health-interval 100ms --health-retries 1";
 
 /// Starts a container that answers with its name. As the first process, the server ignores all signals but SIGKILL.
-fn try_start(site: &Site, name: &str, options: &str) -> Run {
+fn try_start(site: &DriverFixture, name: &str, options: &str) -> RunOutput {
     let own = format!("--name {name} --hostname {name} --stop-timeout 0");
     docker(
         site,
@@ -28,20 +31,20 @@ fn try_start(site: &Site, name: &str, options: &str) -> Run {
 }
 
 #[track_caller]
-fn start(site: &Site, name: &str, options: &str) {
+fn start(site: &DriverFixture, name: &str, options: &str) {
     try_start(site, name, options).status(0);
 }
 
 #[track_caller]
-fn does(site: &Site, line: &str) {
+fn does(site: &DriverFixture, line: &str) {
     docker(site, line).status(0);
 }
 
 /// Waits until a container is a backend in exactly these networks, each as `NETWORK:HEALTH`.
 #[track_caller]
-fn becomes(site: &Site, name: &str, wanted: &str) {
+fn becomes(site: &DriverFixture, name: &str, wanted: &str) {
     until(&format!("`{name}` is `{wanted}`"), || {
-        let store = site.host.store().into_iter();
+        let store = site.host.dump_store().into_iter();
         let records = store.filter_map(|(_, text)| serde_json::from_str::<Value>(&text).ok());
         let own = records.filter(|it| it["target"] == name);
         let states = own.filter_map(|it| {
@@ -55,7 +58,7 @@ fn becomes(site: &Site, name: &str, wanted: &str) {
 
 /// Waits until exactly these answer at a URL. `client` runs a shell script.
 #[track_caller]
-fn answers(client: impl Fn(&str) -> Run, url: &str, wanted: &str) {
+fn answers(client: impl Fn(&str) -> RunOutput, url: &str, wanted: &str) {
     let once = format!("busybox timeout 3 busybox wget -qO- {url} || {{ echo none; break; }}");
     let script = format!("for n in $(busybox seq 40); do {once}; done");
     until(&format!("`{wanted}` at {url}"), || {
@@ -66,14 +69,14 @@ fn answers(client: impl Fn(&str) -> Run, url: &str, wanted: &str) {
 }
 
 #[track_caller]
-fn serve(site: &Site, client: &str, wanted: &str) {
+fn serve(site: &DriverFixture, client: &str, wanted: &str) {
     let exec = |script: &str| docker(site, &format!("exec {client} sh -c '{script}'"));
     answers(exec, "http://api/hostname", wanted);
 }
 
 #[track_caller]
 fn serve_at(world: &Namespaces, port: u16, wanted: &str) {
-    let sh = |script: &str| Call::new(world, "sh", ["-c", script]).run();
+    let sh = |script: &str| TestCommand::new(world, "sh", ["-c", script]).run();
     answers(sh, &format!("http://192.0.2.1:{port}/hostname"), wanted);
 }
 
@@ -82,12 +85,12 @@ fn only_healthy_backends_get_connections() {
     if !needs("nftables") {
         return;
     }
-    let mut site = site();
+    let mut site = start_fixture();
     // With this setting, containers outlast the next restart of Docker.
     fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
-    site.private.script(&["restart"]);
-    let world = world(&site);
-    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    site.private.run_engine_script(&["restart"]);
+    let world = create_external_netns(&site);
+    add_network(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     set_up_devices(&site);
     start(&site, "client", "--network shop");
     let replica = format!("--network shop {API} -p 8080:80 -l netpipe.publish=fabric:443:80");
@@ -108,7 +111,7 @@ fn only_healthy_backends_get_connections() {
     does(&site, "kill -s HUP one");
     does(&site, "kill -s USR1 one");
     // Other containers that stop hold this lock while their ports are removed.
-    let routes = crate::support::lock::take(&site.host, "routes", "all");
+    let routes = crate::support::lock::acquire(&site.host, "routes", "all");
     does(&site, "pause two");
     becomes(&site, "two", "shop:paused");
     serve(&site, "client", "one");
@@ -124,7 +127,7 @@ fn only_healthy_backends_get_connections() {
     becomes(&site, "one", "shop:healthy");
     site.agent.kill();
     does(&site, "kill -s INT two");
-    site.renew_agent("");
+    site.restart_agent("");
     becomes(&site, "two", "shop:stopping");
     does(&site, "exec two rm /ok");
     let awaits = |status: &str| {
@@ -141,7 +144,7 @@ fn only_healthy_backends_get_connections() {
     does(&site, "start slow");
     becomes(&site, "slow", "shop:starting");
 
-    site.private.script(&["restart"]);
+    site.private.run_engine_script(&["restart"]);
     serve(&site, "client", "one");
     attached_backends_are_followed(&site);
     site.agent.kill();
@@ -149,11 +152,11 @@ fn only_healthy_backends_get_connections() {
     let attached = netpipe(&site, "attach alone net:shop --service api");
     attached.status(0).stderr_has("no agent follows");
     becomes(&site, "alone", "shop:healthy");
-    site.renew_agent("");
-    clear(&site);
+    site.restart_agent("");
+    remove_all_containers(&site);
 }
 
-fn attached_backends_are_followed(site: &Site) {
+fn attached_backends_are_followed(site: &DriverFixture) {
     start(site, "hand", &format!("--network none {CHECK}"));
     netpipe(site, "attach hand net:shop --service api").status(0);
     becomes(site, "hand", "shop:unhealthy");
@@ -176,8 +179,8 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     if !needs("nftables") {
         return;
     }
-    let site = site();
-    let world = world(&site);
+    let site = start_fixture();
+    let world = create_external_netns(&site);
     for network in [
         "back --tenant acme --subnet 10.2.0.0/24 --internal",
         "flat --tenant acme --subnet 10.3.0.0/24 --layer2",
@@ -185,7 +188,7 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
         "side --tenant acme --subnet 10.4.0.0/24 --subnet fd04::/64",
         "blog --tenant emca --subnet 10.5.0.0/24 --subnet fd05::/64",
     ] {
-        add(&site, network);
+        add_network(&site, network);
     }
     set_up_devices(&site);
     for network in ["back", "side", "blog"] {
@@ -197,7 +200,7 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     }
     // The service gets its address in `back`, and the backends must not reach it by their links there.
     start(&site, "first", &format!("--network back {API}"));
-    site.agent.awaits("attached: first ");
+    site.agent.wait_for_line("attached: first ");
     does(&site, "rm -f first");
     // Docker connects them in any order, and in the end gives the ports of `-p` to `side`, which has both families.
     let networks = "--network back --network flat --network name=shop,gw-priority=1 --network side";
@@ -226,15 +229,15 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     becomes(&site, "one", "blog:healthy shop:healthy");
     serve(&site, "in-side", "one");
     serve_at(&world, 8081, "one");
-    until("no drift", || netpipe(&site, "check").succeeded());
+    until("no drift", || netpipe(&site, "check").into_result());
 
     mistakes_fail_the_start(&site);
     other_containers_start(&site);
     a_project_takes_its_service_down(&site);
-    clear(&site);
+    remove_all_containers(&site);
 }
 
-fn mistakes_fail_the_start(site: &Site) {
+fn mistakes_fail_the_start(site: &DriverFixture) {
     let driver = [(
         "shop -l netpipe.service=new -p 8081:80",
         "8081/tcp is taken",
@@ -258,7 +261,7 @@ fn mistakes_fail_the_start(site: &Site) {
         until("the container is gone", || {
             docker(site, "inspect wrong").code() != Some(0)
         });
-        let store = site.host.store();
+        let store = site.host.dump_store();
         assert!(
             store.iter().all(|(key, _)| !key.ends_with("/new")),
             "{options}: {store:#?}"
@@ -266,7 +269,7 @@ fn mistakes_fail_the_start(site: &Site) {
     }
 }
 
-fn other_containers_start(site: &Site) {
+fn other_containers_start(site: &DriverFixture) {
     // The label alone had no effect on Docker's networks, so it fails no start.
     start(
         site,
@@ -274,25 +277,25 @@ fn other_containers_start(site: &Site) {
         "--network shop -l netpipe.publish=8082:80,8083:80 -p 8083:80",
     );
     until("the label's port", || {
-        ports(site, "plain") == ["8083:80/tcp", "8082:80/tcp"]
+        read_published_ports(site, "plain") == ["8083:80/tcp", "8082:80/tcp"]
     });
     start(site, "twin", "--network shop -l netpipe.publish=8082:80");
     site.agent
-        .awaits("`twin` is running, but some of its labels");
+        .wait_for_line("`twin` is running, but some of its labels");
     start(site, "lost", API);
     site.agent
-        .awaits("`lost`: its label netpipe.service has no effect");
+        .wait_for_line("`lost`: its label netpipe.service has no effect");
     does(
         site,
         "commit --pause=false -c 'LABEL netpipe.service=api' in-side local/own",
     );
     does(site, "run -d --name copy --network shop local/own");
     site.agent
-        .awaits("`copy`: its label `netpipe.service` has no effect");
+        .wait_for_line("`copy`: its label `netpipe.service` has no effect");
     becomes(site, "copy", "");
 }
 
-fn a_project_takes_its_service_down(site: &Site) {
+fn a_project_takes_its_service_down(site: &DriverFixture) {
     let text = "services:
   job: {image: local/busybox, stop_grace_period: 0s, labels: {netpipe.service: job}}
 networks:
@@ -301,13 +304,13 @@ networks:
     let project = Project::new(&site.engine, &site.host, text);
     let is_recorded = || {
         site.host
-            .store()
+            .dump_store()
             .iter()
             .any(|(key, _)| key.ends_with("/job"))
     };
-    project.does("up -d");
+    project.compose_ok("up -d");
     assert!(is_recorded());
-    project.does("down");
+    project.compose_ok("down");
     until("the service goes with its network", || !is_recorded());
 }
 
@@ -316,9 +319,9 @@ fn before_docker_28_a_container_is_a_backend_from_the_start_event() {
     if !needs("nftables") {
         return;
     }
-    let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
-    let world = world(&site);
-    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let site = DriverFixture::new(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
+    let world = create_external_netns(&site);
+    add_network(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     let replica = format!("--network shop {API} -l netpipe.publish=8080:80");
     start(&site, "one", &replica);
     start(&site, "two", &format!("{replica} {CHECK}"));
@@ -328,8 +331,8 @@ fn before_docker_28_a_container_is_a_backend_from_the_start_event() {
     does(&site, "kill -s TERM one");
     serve_at(&world, 8080, "two");
     start(&site, "typo", "--network shop -l netpipe.service=a.b");
-    site.agent.awaits("a service name");
-    clear(&site);
+    site.agent.wait_for_line("a service name");
+    remove_all_containers(&site);
 }
 
 #[test]
@@ -337,23 +340,24 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
     if !needs("nftables") {
         return;
     }
-    let site = site();
-    let world = world(&site);
-    let text = fs::read_to_string(root().join("examples/compose/service/compose.yaml")).unwrap();
+    let site = start_fixture();
+    let world = create_external_netns(&site);
+    let text =
+        fs::read_to_string(repo_root().join("examples/compose/service/compose.yaml")).unwrap();
     let mut lines = text.lines();
     let line = lines.find_map(|line| line.strip_prefix("#   netpipe "));
     netpipe(&site, line.unwrap()).status(0);
     does(
         &site,
-        &format!("import {} apps", provided("NETPIPE_TEST_APPS")),
+        &format!("import {} apps", require_env_var("NETPIPE_TEST_APPS")),
     );
-    let project = Project::new(&site.engine, &site.host, &text).with("IMAGE", "apps");
-    project.does("up -d --wait");
+    let project = Project::new(&site.engine, &site.host, &text).with_env("IMAGE", "apps");
+    project.compose_ok("up -d --wait");
     let replicas = |client: &str| {
-        let all = project.containers().into_iter();
+        let all = project.container_ids().into_iter();
         Vec::from_iter(all.map(|id| format!("{id:.12} {client}"))).join(" ")
     };
-    let sh = |script: &str| Call::new(&world, "sh", ["-c", script]).run();
+    let sh = |script: &str| TestCommand::new(&world, "sh", ["-c", script]).run();
     answers(sh, "http://192.0.2.1:443/", &replicas("192.0.2.2"));
     let found = project.exec("api", "dig +short api").status(0);
     found.stdout("10.1.0.254\n");
@@ -361,7 +365,9 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
     // The one-off container has the labels too, and would refuse its share of the connections if it were a backend.
     let wanted = replicas("");
     let script = "sleep 1; for n in $(seq 60); do curl -fsS http://api:8000/ || exit; done";
-    let out = project.does(["run", "--rm", "api", "sh", "-c", script]).out;
+    let out = project
+        .compose_ok(["run", "--rm", "api", "sh", "-c", script])
+        .out;
     let names = out.lines().filter_map(|line| line.split(' ').next());
     assert_eq!(
         BTreeSet::from_iter(names),
@@ -384,9 +390,9 @@ fn replicas_share_a_port_and_labels_are_checked_with_dockers_snap() {
     );
     fs::write(&dockerd, script).unwrap();
     fs::set_permissions(dockerd, fs::Permissions::from_mode(0o755)).unwrap();
-    let site = site_with(Some(snap.path().display().to_string()));
-    let world = world(&site);
-    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let site = start_fixture_with_docker(Some(snap.path().display().to_string()));
+    let world = create_external_netns(&site);
+    add_network(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     for name in ["one", "two"] {
         start(&site, name, &format!("--network shop {API} -p 8080:80"));
         becomes(&site, name, "shop:healthy");
@@ -395,5 +401,5 @@ fn replicas_share_a_port_and_labels_are_checked_with_dockers_snap() {
         .sh("for file in /run/docker/netns/*; do if mountpoint -q $file; then exit 1; fi; done");
     serve_at(&world, 8080, "one two");
     try_start(&site, "typo", "--network shop -l 'netpipe.in=80 form web'").status(125);
-    clear(&site);
+    remove_all_containers(&site);
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::access::{docker, netpipe};
-use super::network::Site;
-use super::tenants::{add, site};
+use super::network::DriverFixture;
+use super::tenants::{add_network, start_fixture};
 use crate::support::poll::{until, until_within};
-use crate::support::{Call, Run};
+use crate::support::{RunOutput, TestCommand};
 
 /// Runs a container in the network `shop`.
-fn run(site: &Site, options: &str, command: &str) -> Run {
+fn run(site: &DriverFixture, options: &str, command: &str) -> RunOutput {
     let line = format!("run --network shop --stop-signal KILL {options} local/busybox {command}");
     docker(site, &line)
 }
@@ -25,7 +25,7 @@ fn findings(status: &Value, list: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn await_problems(site: &Site, wanted: &[&str]) -> Value {
+fn await_problems(site: &DriverFixture, wanted: &[&str]) -> Value {
     until_within(
         Duration::from_secs(120),
         "status has other problems",
@@ -41,8 +41,8 @@ fn await_problems(site: &Site, wanted: &[&str]) -> Value {
 
 #[test]
 fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
-    let site = site();
-    add(&site, "shop");
+    let site = start_fixture();
+    add_network(&site, "shop");
     for (options, command) in [
         ("deaf -p 81:80", "httpd -f -p 127.0.0.1:80"),
         ("fine -p 82:80 -p 83:443", "httpd -f"),
@@ -97,14 +97,18 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
 
 #[test]
 fn jobs_and_a_stopped_service_raise_no_alarm() {
-    let site = site();
-    add(&site, "shop");
+    let site = start_fixture();
+    add_network(&site, "shop");
     run(&site, "-d -l netpipe.discovery=true", "httpd -f").status(0);
-    until("status fails", || netpipe(&site, "status").succeeded());
+    until("status fails", || netpipe(&site, "status").into_result());
     let script = "for round in 1 2 3; do for label in in=none service=app; do
         docker -H $0 run --rm --network shop -l netpipe.$label local/busybox sleep 0.3; done; done";
-    let mut jobs =
-        Call::new(site.host.place(), "sh", ["-ec", script, &site.engine.url]).spawn_piped();
+    let mut jobs = TestCommand::new(
+        site.host.namespaces(),
+        "sh",
+        ["-ec", script, &site.engine.url],
+    )
+    .spawn_piped();
     while jobs.try_wait().unwrap().is_none() {
         netpipe(&site, "status").status(0);
     }

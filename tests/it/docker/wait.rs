@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 
 use super::engine::{Container, Engine};
 use super::proxy;
-use crate::support::{Host, Run};
+use crate::support::{Host, RunOutput};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -21,7 +21,7 @@ fn waiting(host: &Host, engine: &Engine, web: &Container<'_>) -> (Child, Receive
         let _ = tell.send(line);
     });
     let line = format!("attach {} br0 10.0.0.5/24 --wait=30", web.name);
-    let call = host.call(&line).env("NETPIPE_ENGINE", &url);
+    let call = host.command(&line).env("NETPIPE_ENGINE", &url);
     (call.spawn_piped(), told)
 }
 
@@ -43,8 +43,8 @@ fn it_returns_when_the_container_starts() {
     let web = engine.create("--network none");
     let (child, told) = waiting(&host, &engine, &web);
     await_request(&told, "/events");
-    web.client("start");
-    Run::wait(child, "attach", LIMIT)
+    web.run_cli("start");
+    RunOutput::wait(child, "attach", LIMIT)
         .status(0)
         .stdout_has("attached:");
     assert!(web.sh("ip -br address show eth1").contains("10.0.0.5/24"));
@@ -56,17 +56,20 @@ fn it_returns_when_the_container_starts() {
 #[test]
 fn it_waits_for_a_container_that_is_yet_to_be_made() {
     let (engine, host) = (Engine::docker(), Host::new());
-    let name = Engine::new_name();
+    let name = Engine::unique_name();
     let (tell, told) = channel();
     let url = proxy::start(&host, &engine, move |text| {
         let _ = tell.send(text.lines().next().unwrap_or_default().to_owned());
     });
     let line = format!("attach {name} br0 10.0.0.5/24 --wait=30");
-    let child = host.call(&line).env("NETPIPE_ENGINE", &url).spawn_piped();
+    let child = host
+        .command(&line)
+        .env("NETPIPE_ENGINE", &url)
+        .spawn_piped();
     await_request(&told, "/events");
-    let web = engine.create_as(&name, "--network none");
-    web.client("start");
-    Run::wait(child, "attach", LIMIT).status(0);
+    let web = engine.create_named(&name, "--network none");
+    web.run_cli("start");
+    RunOutput::wait(child, "attach", LIMIT).status(0);
 }
 
 #[test]
@@ -77,12 +80,12 @@ fn a_start_between_question_and_subscription_is_not_missed() {
     // The request for events is held up until the container has started.
     let url = proxy::start(&host, &engine, move |text| {
         if text.contains("/events") {
-            docker.client(&format!("start {name}")).status(0);
+            docker.run_cli(&format!("start {name}")).status(0);
         }
     });
     let line = format!("attach {} br0 10.0.0.5/24 --wait=20", web.name);
     let start = Instant::now();
-    host.call(&line)
+    host.command(&line)
         .env("NETPIPE_ENGINE", &url)
         .run()
         .status(0)
@@ -95,7 +98,7 @@ fn of_a_running_container_there_is_nothing_to_wait_for() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24 --wait", web.name);
-    let call = host.call(&line).env("NETPIPE_ENGINE", &engine.url);
+    let call = host.command(&line).env("NETPIPE_ENGINE", &engine.url);
     call.run().status(0);
 }
 
@@ -106,7 +109,7 @@ fn it_gives_up_when_the_time_is_over() {
     let before = host.snapshot();
     let line = format!("attach {} br0 10.0.0.5/24 --wait=1", web.name);
     let start = Instant::now();
-    host.call(&line)
+    host.command(&line)
         .env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(1)
@@ -125,7 +128,7 @@ fn a_signal_ends_it() {
         let (child, told) = waiting(&host, &engine, &web);
         await_request(&told, "/events");
         kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
-        Run::wait(child, "attach", LIMIT).status(status);
+        RunOutput::wait(child, "attach", LIMIT).status(status);
         before.assert_same(&host.snapshot());
     }
 }

@@ -2,23 +2,23 @@
 
 /// One command and what a page shows below it.
 #[derive(Debug)]
-pub struct Shown {
+pub struct ExampleCommand {
     pub command: String,
     pub output: Vec<String>,
 }
 
 /// The commands of a page's ```` ```console ```` blocks.
 #[derive(Debug, Default)]
-pub struct Blocks {
+pub struct ConsoleBlocks {
     /// Those of the blocks that need no feature, in order.
-    pub plain: Vec<Shown>,
+    pub plain: Vec<ExampleCommand>,
     /// Of those that name a feature, each block by itself.
-    pub of_features: Vec<(String, Vec<Shown>)>,
+    pub of_features: Vec<(String, Vec<ExampleCommand>)>,
 }
 
-impl Blocks {
+impl ConsoleBlocks {
     /// Those of a page.
-    pub fn of(markdown: &str) -> Self {
+    pub fn parse(markdown: &str) -> Self {
         let mut blocks = Self::default();
         let mut lines = markdown.lines();
         while let Some(line) = lines.next() {
@@ -37,12 +37,12 @@ impl Blocks {
 
 /// The commands of one block; none if it is no ```` ```console ````, whose lines are taken all the
 /// same.
-fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<Shown> {
-    let mut all: Vec<Shown> = Vec::new();
+fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<ExampleCommand> {
+    let mut all: Vec<ExampleCommand> = Vec::new();
     let is_console = opening == "console" || opening.starts_with("console ");
     for line in lines.filter(|_| is_console) {
         match line.strip_prefix("$ ") {
-            Some(command) => all.push(Shown {
+            Some(command) => all.push(ExampleCommand {
                 command: command.to_owned(),
                 output: Vec::new(),
             }),
@@ -56,7 +56,7 @@ fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<Show
 }
 
 /// Replaces whole words, and joins what blanks align.
-pub fn renamed(text: &str, names: &[(&str, String)]) -> String {
+pub fn substitute_names(text: &str, names: &[(&str, String)]) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
@@ -67,11 +67,11 @@ pub fn renamed(text: &str, names: &[(&str, String)]) -> String {
         out.push_str(name.map_or(token, |(_, to)| to));
         rest = next;
     }
-    joined(&out)
+    collapse_whitespace(&out)
 }
 
 /// The same text with one blank where there are several.
-pub fn joined(text: &str) -> String {
+pub fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -94,15 +94,17 @@ fn line_fits(pattern: &str, line: &str) -> bool {
 }
 
 /// Whether lines are those that a page shows.
-pub fn fits(pattern: &[String], lines: &[String]) -> bool {
+pub fn matches_expected_lines(pattern: &[String], lines: &[String]) -> bool {
     match (pattern.split_first(), lines.split_first()) {
         (None, None) => true,
         (None, Some(_)) => false,
         (Some((first, more)), _) if first == "…" => {
-            (0..=lines.len()).any(|skipped| fits(more, &lines[skipped..]))
+            (0..=lines.len()).any(|skipped| matches_expected_lines(more, &lines[skipped..]))
         }
         (Some(_), None) => false,
-        (Some((first, more)), Some((line, rest))) => line_fits(first, line) && fits(more, rest),
+        (Some((first, more)), Some((line, rest))) => {
+            line_fits(first, line) && matches_expected_lines(more, rest)
+        }
     }
 }
 
@@ -118,13 +120,13 @@ fn patterns_are_strict() {
         ("a\nb", "a", false),
     ] {
         assert_eq!(
-            fits(&lines(pattern), &lines(text)),
+            matches_expected_lines(&lines(pattern), &lines(text)),
             fit,
             "{pattern} on {text}"
         );
     }
     assert_eq!(
-        renamed("web  …/web/eth1 webs", &[("web", "docs-web".into())]),
+        substitute_names("web  …/web/eth1 webs", &[("web", "docs-web".into())]),
         "docs-web …/docs-web/eth1 webs"
     );
 }
@@ -132,8 +134,8 @@ fn patterns_are_strict() {
 #[test]
 fn only_console_blocks_have_commands() {
     let page = "```sh\n$ a\n```\n```console\n$ b\nout\n```\n```console ovs\n$ c\n```\n$ d\n";
-    let Blocks { plain, of_features } = Blocks::of(page);
-    let names = |all: &[Shown]| {
+    let ConsoleBlocks { plain, of_features } = ConsoleBlocks::parse(page);
+    let names = |all: &[ExampleCommand]| {
         all.iter()
             .map(|one| one.command.clone())
             .collect::<Vec<_>>()

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::root;
+use super::repo_root;
 
 /// The Markdown files below a directory.
 fn below(directory: &Path) -> Vec<PathBuf> {
@@ -74,14 +74,14 @@ fn fault(file: &Path, target: &str) -> Option<&'static str> {
 
 #[test]
 fn links_lead_somewhere() {
-    let mut files = below(&root().join("docs"));
+    let mut files = below(&repo_root().join("docs"));
     let top = [
         "README.md",
         "CONTRIBUTING.md",
         "CHANGELOG.md",
         "SECURITY.md",
     ];
-    files.extend(top.map(|name| root().join(name)));
+    files.extend(top.map(|name| repo_root().join(name)));
     let mut count = 0;
     let mut broken = Vec::new();
     for file in &files {
@@ -102,7 +102,7 @@ fn a_link_that_leads_nowhere_is_found() {
     let page = "# Docker's `br0`\n[a](b#c) ![d](e)\n```sh\n# no heading [f](g)\n```\n[h](#i)";
     assert_eq!(targets(page), ["b#c", "e", "#i"]);
     assert_eq!(anchors(page), ["dockers-br0"]);
-    let readme = root().join("README.md");
+    let readme = repo_root().join("README.md");
     assert_eq!(fault(&readme, "LICENSE"), None);
     assert_eq!(fault(&readme, "#license"), None);
     assert!(fault(&readme, "no-such-file").is_some());

@@ -19,10 +19,10 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use console::Blocks;
-use reader::Reader;
+use console::ConsoleBlocks;
+use reader::ExampleRunner;
 
-use crate::checkout::root;
+use crate::checkout::repo_root;
 
 fn is_executable(path: &Path) -> bool {
     path.metadata()
@@ -31,7 +31,7 @@ fn is_executable(path: &Path) -> bool {
 
 /// README.md and the pages in docs/, as paths below the root.
 fn pages() -> Vec<String> {
-    let entries = std::fs::read_dir(root().join("docs")).unwrap();
+    let entries = std::fs::read_dir(repo_root().join("docs")).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let names = names.filter(|name| name.ends_with(".md"));
     let pages = names.map(|name| format!("docs/{name}"));
@@ -40,36 +40,39 @@ fn pages() -> Vec<String> {
         .collect()
 }
 
-fn blocks(page: &str) -> Blocks {
-    Blocks::of(&std::fs::read_to_string(root().join(page)).unwrap())
+fn blocks(page: &str) -> ConsoleBlocks {
+    ConsoleBlocks::parse(&std::fs::read_to_string(repo_root().join(page)).unwrap())
 }
 
 /// Runs the blocks of a page that need no feature.
 fn shows_what_happens(test: &str, page: &str) {
-    let reader = Reader::of_page(test);
+    let reader = ExampleRunner::for_page(test);
     let shown = blocks(page).plain;
-    let ran = shown.iter().filter(|one| reader.shows(one)).count();
+    let ran = shown
+        .iter()
+        .filter(|one| reader.run_and_assert_output(one))
+        .count();
     assert!(ran > 0, "no command found in {page}");
 }
 
 /// Runs the blocks of a page that need this feature.
-pub fn page_shows_feature(page: &str, feature: &str) {
+pub fn run_feature_examples(page: &str, feature: &str) {
     let blocks = blocks(page).of_features;
     let mut of_feature = blocks.iter().filter(|(name, _)| name == feature).peekable();
     assert!(of_feature.peek().is_some(), "{page} has no {feature}");
     for (_, shown) in of_feature {
-        let reader = Reader::with_interface();
+        let reader = ExampleRunner::with_interface();
         if feature == "ovs" {
             reader.host.start_ovs();
         }
         for one in shown {
-            reader.shows(one);
+            reader.run_and_assert_output(one);
         }
     }
 }
 
 /// Each page with the features that it has blocks for.
-pub fn features_of_pages() -> BTreeSet<(String, String)> {
+pub fn list_page_features() -> BTreeSet<(String, String)> {
     let of_page = |page: String| {
         let features = blocks(&page).of_features.into_iter();
         features.map(move |(feature, _)| (page.clone(), feature))
@@ -80,7 +83,7 @@ pub fn features_of_pages() -> BTreeSet<(String, String)> {
 /// Claims that each page with commands that need no feature is among these, and that each other page
 /// has commands that need one.
 fn every_page_is_run(tested: &[&str]) {
-    let has_plain = |page: &String| blocks(page).plain.iter().any(reader::is_run);
+    let has_plain = |page: &String| blocks(page).plain.iter().any(reader::is_runnable_example);
     let (mut plain, others): (Vec<_>, Vec<_>) = pages().into_iter().partition(has_plain);
     plain.sort();
     assert_eq!(
@@ -136,8 +139,8 @@ pages! {
 #[test]
 fn examples_work() {
     let containers = ["netpipe-ex-one", "netpipe-ex-two", "netpipe-ex-dual"];
-    let reader = Reader::beside_engine(containers.map(str::to_owned).into());
-    let mut scripts: Vec<PathBuf> = std::fs::read_dir(root().join("examples"))
+    let reader = ExampleRunner::with_engine(containers.map(str::to_owned).into());
+    let mut scripts: Vec<PathBuf> = std::fs::read_dir(repo_root().join("examples"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|ending| ending == "sh"))
@@ -147,7 +150,7 @@ fn examples_work() {
     for script in &scripts {
         assert!(is_executable(script), "{} cannot run", script.display());
         reader.call(script, "local/busybox").run().status(0);
-        let left = reader.line("netpipe list --json; netpipe ip list --json; ip -o link");
+        let left = reader.run_shell_line("netpipe list --json; netpipe ip list --json; ip -o link");
         assert_eq!(
             left.out
                 .lines()

@@ -2,17 +2,19 @@
 
 use std::path::Path;
 
-use super::console::{Shown, fits, joined, renamed};
-use super::{is_executable, root};
-use crate::checkout::{self, provided};
-use crate::support::{Args, Call, Host, Run};
+use super::console::{
+    ExampleCommand, collapse_whitespace, matches_expected_lines, substitute_names,
+};
+use super::{is_executable, repo_root};
+use crate::checkout::{self, require_env_var};
+use crate::support::{Host, IntoArgs, RunOutput, TestCommand};
 
 /// Programs whose lines are run, and those whose lines are left to other tests.
 const RUN: [&str; 4] = ["netpipe", "docker", "ip", "printf"];
 const ELSEWHERE: [&str; 1] = ["cargo"];
 
 /// A host of its own for the documentation. Containers are removed with the value, pass or fail.
-pub struct Reader {
+pub struct ExampleRunner {
     pub host: Host,
     engine: Option<String>,
     containers: Vec<String>,
@@ -21,10 +23,10 @@ pub struct Reader {
     names: Vec<(&'static str, String)>,
 }
 
-impl Reader {
+impl ExampleRunner {
     /// One beside the tests' engine, for commands that make these containers.
-    pub fn beside_engine(containers: Vec<String>) -> Self {
-        let engine = provided("NETPIPE_TEST_ENGINE");
+    pub fn with_engine(containers: Vec<String>) -> Self {
+        let engine = require_env_var("NETPIPE_TEST_ENGINE");
         let reader = Self {
             host: Host::new(),
             engine: Some(engine),
@@ -36,9 +38,9 @@ impl Reader {
     }
 
     /// The same for a page, which has containers of its own although all pages call them alike.
-    pub fn of_page(test: &str) -> Self {
+    pub fn for_page(test: &str) -> Self {
         let own = ["web", "db"].map(|name| (name, format!("docs-{test}-{name}")));
-        let mut reader = Self::beside_engine(own.iter().map(|(_, name)| name.clone()).collect());
+        let mut reader = Self::with_engine(own.iter().map(|(_, name)| name.clone()).collect());
         reader.names.extend(own);
         reader.names.push(("busybox", "local/busybox".into()));
         reader
@@ -61,13 +63,17 @@ impl Reader {
     }
 
     /// A program that finds netpipe, the engine and this host's store.
-    pub fn call(&self, program: impl AsRef<std::ffi::OsStr>, args: impl Args) -> Call<'_> {
-        let netpipe = Path::new(checkout::program()).parent().unwrap();
+    pub fn call(
+        &self,
+        program: impl AsRef<std::ffi::OsStr>,
+        args: impl IntoArgs,
+    ) -> TestCommand<'_> {
+        let netpipe = Path::new(checkout::netpipe_binary()).parent().unwrap();
         let path = format!(
             "{}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             netpipe.display()
         );
-        Call::new(self.host.place(), program, args)
+        TestCommand::new(self.host.namespaces(), program, args)
             .env("PATH", path)
             .env("DOCKER_HOST", self.engine.as_deref().unwrap_or_default())
             // As wide as a page. In less, the size of a measured value decides which columns a table has.
@@ -76,34 +82,34 @@ impl Reader {
             .env("NETPIPE_STATE_DIR", self.host.state_dir())
             .env("NETPIPE_SETUP_ROOT", self.host.directory())
             .envs(self.host.ovs_rundir().map(|path| ("OVS_RUNDIR", path)))
-            .directory(root())
+            .current_dir(repo_root())
     }
 
     /// Runs a line as a shell does, with both outputs in one as a terminal has them.
-    pub fn line(&self, command: &str) -> Run {
+    pub fn run_shell_line(&self, command: &str) -> RunOutput {
         self.call("sh", ["-c", &format!("exec 2>&1\n{command}")])
             .run()
     }
 
     /// Runs a command, and claims that it prints what is shown; whether it is to be run here.
-    pub fn shows(&self, shown: &Shown) -> bool {
-        let Shown { command, output } = shown;
+    pub fn run_and_assert_output(&self, shown: &ExampleCommand) -> bool {
+        let ExampleCommand { command, output } = shown;
         let program = program(shown);
         if program.starts_with("scripts/") {
-            assert!(is_executable(&root().join(program)), "no {program}");
+            assert!(is_executable(&repo_root().join(program)), "no {program}");
             return false;
         }
         if ELSEWHERE.contains(&program) {
             return false;
         }
-        assert!(is_run(shown), "who runs `{command}`?");
-        let run = self.line(&renamed(command, &self.names));
+        assert!(is_runnable_example(shown), "who runs `{command}`?");
+        let run = self.run_shell_line(&substitute_names(command, &self.names));
         let fails = output.iter().any(|line| line.starts_with("error:"));
         let wanted: Vec<_> = output
             .iter()
-            .map(|line| renamed(line, &self.names))
+            .map(|line| substitute_names(line, &self.names))
             .collect();
-        let got: Vec<_> = run.out.lines().map(joined).collect();
+        let got: Vec<_> = run.out.lines().map(collapse_whitespace).collect();
         assert_eq!(
             run.code() != Some(0),
             fails,
@@ -112,7 +118,7 @@ impl Reader {
             run.out
         );
         assert!(
-            output.is_empty() || fits(&wanted, &got),
+            output.is_empty() || matches_expected_lines(&wanted, &got),
             "`{command}`\n--- the page shows\n{}\n--- it printed\n{}",
             output.join("\n"),
             run.out
@@ -123,27 +129,27 @@ impl Reader {
     fn remove_containers(&self) {
         let list = self.containers.join(" ");
         if !list.is_empty() {
-            self.line(&format!("docker rm -f {list}"));
+            self.run_shell_line(&format!("docker rm -f {list}"));
         }
     }
 }
 
-impl Drop for Reader {
+impl Drop for ExampleRunner {
     fn drop(&mut self) {
         if self.engine.is_none() {
             // Servers that a block started and did not come to end.
             let all = "cd /run/netns && for each in *; do ip netns pids $each; done";
-            self.line(&format!("{{ {all}; }} 2>/dev/null | xargs -r kill"));
+            self.run_shell_line(&format!("{{ {all}; }} 2>/dev/null | xargs -r kill"));
         }
         self.remove_containers();
     }
 }
 
-fn program(shown: &Shown) -> &str {
+fn program(shown: &ExampleCommand) -> &str {
     shown.command.split_whitespace().next().unwrap_or_default()
 }
 
 /// Whether a command is run here.
-pub fn is_run(shown: &Shown) -> bool {
+pub fn is_runnable_example(shown: &ExampleCommand) -> bool {
     RUN.contains(&program(shown))
 }

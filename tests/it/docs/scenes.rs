@@ -15,9 +15,9 @@ use std::fs;
 use std::time::Duration;
 
 use super::pages;
-use super::reader::Reader;
-use crate::checkout::root;
-use crate::support::Run;
+use super::reader::ExampleRunner;
+use crate::checkout::repo_root;
+use crate::support::RunOutput;
 
 /// The files with the tests that run the scenes.
 const RUNNERS: [&str; 3] = [
@@ -31,8 +31,8 @@ const LONGEST: Duration = Duration::from_secs(900);
 
 /// Runs a scene on a host with an interface `eth0`. The PID namespace ends all processes that the scene has started.
 #[track_caller]
-pub fn scene(name: &str) {
-    let reader = Reader::with_interface();
+pub fn run_page_script(name: &str) {
+    let reader = ExampleRunner::with_interface();
     let script = format!("tests/pages/{name}");
     let words = ["--pid", "--fork", "--kill-child", "--mount-proc", &script];
     let names = [
@@ -50,14 +50,14 @@ pub fn scene(name: &str) {
         .call("unshare", words)
         .envs(settings)
         .env("DISPOSABLE_HOST", "yes");
-    Run::wait(call.spawn_piped(), name, LONGEST).status(0);
+    RunOutput::wait(call.spawn_piped(), name, LONGEST).status(0);
 }
 
 /// A page and a text: either a whole block, or the start by which a scene or the list refers to the block.
 type Block = (String, String);
 
 fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+    fs::read_to_string(repo_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// The `sh` blocks of a page, without the indentation that they have inside a list.
@@ -124,7 +124,7 @@ fn every_sh_block_is_run_or_listed() {
         .filter(|it| !it.is_empty() && !it.starts_with('#'));
     let mut references: Vec<_> = entries.map(of_list).collect();
     let runners = RUNNERS.map(read).concat();
-    for entry in fs::read_dir(root().join("tests/pages")).unwrap() {
+    for entry in fs::read_dir(repo_root().join("tests/pages")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         if name.ends_with(".sh") {
             let is_run = runners.contains(&format!("\"{name}\""));

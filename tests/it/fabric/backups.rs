@@ -4,20 +4,20 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use super::give_back::{STORE, URL, start_etcd};
-use super::scene::{FAILOVER, Scene, matrix};
-use super::traffic::{Stream, Traffic};
-use super::voters::set_aside;
+use super::give_back::{ETCD_URL, STORE_HOST, start_etcd};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, assert_reachability_matrix};
+use super::traffic::{BackgroundTraffic, NumberedUdpStream};
+use super::voters::count_member_backups;
 use crate::support::poll::until_within;
 
-fn back_up(scene: &Scene, number: usize) -> String {
+fn back_up(scene: &FabricFixture, number: usize) -> String {
     let file = scene.host(number).directory().join("fabric.backup");
     let file = file.display().to_string();
-    scene.does(number, &format!("fabric backup {file}"));
+    scene.run_until_ok(number, &format!("fabric backup {file}"));
     file
 }
 
-pub(super) fn daily(scene: &Scene, number: usize) -> Vec<PathBuf> {
+pub(super) fn list_daily_backups(scene: &FabricFixture, number: usize) -> Vec<PathBuf> {
     let all = fs::read_dir(scene.host(number).state_dir().join("backups"));
     let all = all
         .into_iter()
@@ -29,46 +29,48 @@ pub(super) fn daily(scene: &Scene, number: usize) -> Vec<PathBuf> {
 }
 
 /// Waits until a host would tell a restoring host of this text.
-fn knows(scene: &Scene, number: usize, (file, text): (&str, &str)) {
-    until_within(FAILOVER, "the host has not saved it", || {
-        let saved = fs::read_to_string(scene.file(number, file)).unwrap_or_default();
+fn knows(scene: &FabricFixture, number: usize, (file, text): (&str, &str)) {
+    until_within(FAILOVER_TIMEOUT, "the host has not saved it", || {
+        let saved = fs::read_to_string(scene.fabric_file_path(number, file)).unwrap_or_default();
         saved.contains(text).then_some(()).ok_or(saved)
     });
 }
 
-fn destroy_store(scene: &Scene, voters: &[usize]) {
-    voters.iter().for_each(|number| scene.kill(*number));
+fn destroy_store(scene: &FabricFixture, voters: &[usize]) {
+    voters
+        .iter()
+        .for_each(|number| scene.kill_host_processes(*number));
     for number in voters {
-        fs::remove_dir_all(scene.file(*number, "member")).unwrap();
+        fs::remove_dir_all(scene.fabric_file_path(*number, "member")).unwrap();
     }
 }
 
 #[test]
 fn a_new_machine_restores_the_fabric_and_no_packet_is_lost() {
-    let scene = Scene::joined(5, 3, "");
-    scene.settles(1, "h1 h2 h3");
-    scene.tenant(1, "acme", "");
-    scene.does(1, "ip reserve acme 10.1.0.200 --note printer");
-    let mut all = vec![scene.guest(2, "acme", 5)];
-    let leaver = scene.guest(3, "acme", 9);
-    let (token, file) = (scene.token(""), back_up(&scene, 1));
+    let scene = FabricFixture::with_joined_hosts(5, 3, "");
+    scene.await_healthy_with_voters(1, "h1 h2 h3");
+    scene.add_tenant_network(1, "acme", "");
+    scene.run_until_ok(1, "ip reserve acme 10.1.0.200 --note printer");
+    let mut all = vec![scene.start_container(2, "acme", 5)];
+    let leaver = scene.start_container(3, "acme", 9);
+    let (token, file) = (scene.create_join_token(""), back_up(&scene, 1));
 
     // The backup has nothing of this.
-    scene.join(4, &token);
-    scene.does(3, "fabric leave");
-    scene.settles(2, "h1 h2 h4");
-    scene.tenant(4, "emca", "");
+    scene.join_fabric(4, &token);
+    scene.run_until_ok(3, "fabric leave");
+    scene.await_healthy_with_voters(2, "h1 h2 h4");
+    scene.add_tenant_network(4, "emca", "");
     all.extend([
-        scene.guest(4, "acme", 6),
-        scene.guest(2, "emca", 7),
-        scene.guest(4, "emca", 8),
+        scene.start_container(4, "acme", 6),
+        scene.start_container(2, "emca", 7),
+        scene.start_container(4, "emca", 8),
     ]);
-    matrix(&all);
+    assert_reachability_matrix(&all);
     knows(&scene, 2, ("mesh.json", "10.1.0.8"));
     let pairs = [(0, 1), (1, 0), (2, 3), (3, 2)].map(|(from, to)| (&all[from], &all[to]));
-    let traffic = Traffic::start(
+    let traffic = BackgroundTraffic::start(
         pairs
-            .map(|(from, to)| Stream::open(from, to, to.ips[0], 0))
+            .map(|(from, to)| NumberedUdpStream::open(from, to, to.ips[0], 0))
             .into(),
     );
 
@@ -81,17 +83,17 @@ fn a_new_machine_restores_the_fabric_and_no_packet_is_lost() {
         .json();
     assert_eq!(restored["missing"], serde_json::json!(["h1"]));
     scene.start_agent(5);
-    scene.does(5, "host del h1");
-    scene.settles(4, "h2 h4 h5");
-    let addresses = scene.does(5, "ip list");
+    scene.run_until_ok(5, "host del h1");
+    scene.await_healthy_with_voters(4, "h2 h4 h5");
+    let addresses = scene.run_until_ok(5, "ip list");
     addresses
         .stdout_has("printer")
         .stdout_has("h4/netns:emca-8")
         .stdout_lacks("h3/");
-    all.push(scene.guest(5, "emca", 10));
-    matrix(&all);
-    traffic.has_lost_nothing();
-    assert_eq!(leaver.asks(all[0].ips[0]), None);
+    all.push(scene.start_container(5, "emca", 10));
+    assert_reachability_matrix(&all);
+    traffic.stop_and_assert_no_loss();
+    assert_eq!(leaver.query_responder_name(all[0].ips[0]), None);
     scene
         .netpipe(3, format!("fabric join {token}"))
         .status(1)
@@ -100,11 +102,11 @@ fn a_new_machine_restores_the_fabric_and_no_packet_is_lost() {
 
 #[test]
 fn a_host_of_the_fabric_restores_it_and_the_old_voter_follows() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let mut all = vec![scene.guest(1, "acme", 5)];
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let mut all = vec![scene.start_container(1, "acme", 5)];
     let warning = "the store has one copy";
-    scene.does(2, "fabric status").stderr_has(warning);
+    scene.run_until_ok(2, "fabric status").stderr_has(warning);
     scene.netpipe(1, "doctor").stdout_has(warning);
     scene
         .netpipe(2, "fabric backup /tmp/never")
@@ -115,15 +117,15 @@ fn a_host_of_the_fabric_restores_it_and_the_old_voter_follows() {
         fs::metadata(&file).unwrap().permissions().mode() & 0o777,
         0o600
     );
-    assert_eq!(scene.status(2)["warnings"], serde_json::json!([]));
+    assert_eq!(scene.fabric_status(2)["warnings"], serde_json::json!([]));
     let restore = format!("fabric restore {file}");
     scene
         .netpipe(2, &*restore)
         .status(3)
         .stderr_has("the fabric's store works");
-    all.push(scene.guest(2, "acme", 6));
+    all.push(scene.start_container(2, "acme", 6));
 
-    scene.kill(1);
+    scene.kill_host_processes(1);
     scene
         .netpipe(2, "fabric init --recover")
         .status(1)
@@ -133,26 +135,32 @@ fn a_host_of_the_fabric_restores_it_and_the_old_voter_follows() {
         .status(0)
         .stdout_has("restored: ")
         .stderr_has("h1");
-    all.push(scene.guest(2, "acme", 7));
+    all.push(scene.start_container(2, "acme", 7));
     scene.start_agent(1);
-    scene.settles(1, "h2");
-    assert_eq!((set_aside(&scene, 1), daily(&scene, 1).len()), (1, 0));
-    matrix(&all);
+    scene.await_healthy_with_voters(1, "h2");
+    assert_eq!(
+        (
+            count_member_backups(&scene, 1),
+            list_daily_backups(&scene, 1).len()
+        ),
+        (1, 0)
+    );
+    assert_reachability_matrix(&all);
 }
 
 #[test]
 fn a_daily_backup_restores_a_reinstalled_manager_and_a_later_host_returns() {
-    let scene = Scene::joined(2, 1, "");
+    let scene = FabricFixture::with_joined_hosts(2, 1, "");
     let file = scene.host(1).directory().join("copied");
-    until_within(FAILOVER, "there is no daily backup", || {
-        daily(&scene, 1)
+    until_within(FAILOVER_TIMEOUT, "there is no daily backup", || {
+        list_daily_backups(&scene, 1)
             .pop()
             .and_then(|first| fs::copy(first, &file).ok())
             .ok_or("none")
     });
-    scene.join(2, &scene.token(""));
-    scene.tenant(2, "acme", "");
-    let later = scene.guest(2, "acme", 6);
+    scene.join_fabric(2, &scene.create_join_token(""));
+    scene.add_tenant_network(2, "acme", "");
+    let later = scene.start_container(2, "acme", 6);
     knows(&scene, 2, ("mesh.json", "h2"));
     scene.cut_power(1);
     fs::remove_dir_all(scene.host(1).state_dir()).unwrap();
@@ -160,14 +168,14 @@ fn a_daily_backup_restores_a_reinstalled_manager_and_a_later_host_returns() {
         .netpipe(1, format!("fabric restore {}", file.display()))
         .status(0);
     scene.start_agent(1);
-    scene.settles(2, "h1");
-    scene.guest(1, "acme", 5).reaches(&later);
+    scene.await_healthy_with_voters(2, "h1");
+    scene.start_container(1, "acme", 5).assert_reaches(&later);
 }
 
 #[test]
 fn a_damaged_foreign_or_outdated_file_changes_nothing() {
-    let scene = Scene::joined(4, 2, "");
-    scene.settles(2, "h1");
+    let scene = FabricFixture::with_joined_hosts(4, 2, "");
+    scene.await_healthy_with_voters(2, "h1");
     let (file, other) = (back_up(&scene, 1), scene.host(1).directory().join("other"));
     let whole = fs::read(&file).unwrap();
     let mut changed = whole.clone();
@@ -193,16 +201,16 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
         .netpipe(3, &*restore)
         .status(3)
         .stderr_has("the fabric's store works");
-    scene.does(4, "fabric init");
+    scene.run_until_ok(4, "fabric init");
     scene
         .netpipe(4, &*restore)
         .status(3)
         .stderr_has("another fabric");
-    scene.does(1, "fabric rotate-ca");
+    scene.run_until_ok(1, "fabric rotate-ca");
     scene
-        .does(2, "fabric status")
+        .run_until_ok(2, "fabric status")
         .stderr_has("no usable backup");
-    scene.kill(1);
+    scene.kill_host_processes(1);
     for number in [2, 3] {
         scene
             .netpipe(number, &*restore)
@@ -210,40 +218,40 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
             .stderr_has("CA was replaced");
     }
     let left = ["fabric", "restore"].map(|name| scene.host(3).state_dir().join(name).exists());
-    assert_eq!((left, scene.processes(3)), ([false; 2], Vec::new()));
+    assert_eq!((left, scene.host_pids(3)), ([false; 2], Vec::new()));
 }
 
 #[test]
 fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
-    let scene = Scene::new(STORE);
+    let scene = FabricFixture::new(STORE_HOST);
     let mut etcd = start_etcd(&scene);
-    let token = scene.init(&format!("--kv {URL}"));
+    let token = scene.init_fabric(&format!("--kv {ETCD_URL}"));
     scene.start_agent(1);
-    scene.join(2, &token);
-    scene.tenant(1, "acme", "");
-    scene.does(1, "ip reserve acme 10.1.0.200 --note printer");
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "");
+    scene.run_until_ok(1, "ip reserve acme 10.1.0.200 --note printer");
     let restore = format!("fabric restore {}", back_up(&scene, 1));
-    let mut all = vec![scene.guest(2, "acme", 6)];
+    let mut all = vec![scene.start_container(2, "acme", 6)];
     scene
         .netpipe(2, &*restore)
         .status(3)
         .stderr_has("the fabric's store works");
 
     // The etcd has everything but the CA's key.
-    scene.kill(1);
-    scene.does(2, &restore);
-    scene.does(2, "host del h1");
-    scene.does(2, "fabric token");
+    scene.kill_host_processes(1);
+    scene.run_until_ok(2, &restore);
+    scene.run_until_ok(2, "host del h1");
+    scene.run_until_ok(2, "fabric token");
 
     etcd.kill();
     let mut etcd = start_etcd(&scene);
     scene.netpipe(3, &*restore).status(0);
     scene.start_agent(3);
-    scene.settles(2, "");
-    all.push(scene.guest(3, "acme", 7));
-    matrix(&all);
+    scene.await_healthy_with_voters(2, "");
+    all.push(scene.start_container(3, "acme", 7));
+    assert_reachability_matrix(&all);
     scene
-        .does(3, "ip list")
+        .run_until_ok(3, "ip list")
         .stdout_has("printer")
         .stdout_has("h2/netns:acme-6");
     etcd.kill();
@@ -251,49 +259,52 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
 
 #[test]
 fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
-    let scene = Scene::joined(4, 3, "");
-    scene.settles(1, "h1 h2 h3");
-    scene.tenant(1, "acme", "");
-    let all = [scene.guest(2, "acme", 5), scene.guest(3, "acme", 6)];
-    matrix(&all);
+    let scene = FabricFixture::with_joined_hosts(4, 3, "");
+    scene.await_healthy_with_voters(1, "h1 h2 h3");
+    scene.add_tenant_network(1, "acme", "");
+    let all = [
+        scene.start_container(2, "acme", 5),
+        scene.start_container(3, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
     let file = back_up(&scene, 1);
-    scene.kill(3);
-    scene.does(1, "host del h3");
-    scene.settles(2, "h1");
+    scene.kill_host_processes(3);
+    scene.run_until_ok(1, "host del h3");
+    scene.await_healthy_with_voters(2, "h1");
     knows(&scene, 2, ("removed.json", "h3"));
-    scene.kill(2);
+    scene.kill_host_processes(2);
     destroy_store(&scene, &[1]);
     scene.netpipe(4, format!("fabric restore {file}")).status(0);
     scene.start_agent(4);
     scene.start_agent(2);
-    scene.guest(4, "acme", 7).reaches(&all[0]);
-    assert_eq!(all[1].asks(all[0].ips[0]), None);
+    scene.start_container(4, "acme", 7).assert_reaches(&all[0]);
+    assert_eq!(all[1].query_responder_name(all[0].ips[0]), None);
     let status = scene.netpipe(2, "fabric status").status(1);
     status.stdout_has("h3: it was removed, but the store still has it");
 }
 
 #[test]
 fn a_replaced_host_and_one_that_nobody_knows_of_come_back() {
-    let scene = Scene::joined(4, 2, "");
-    scene.tenant(1, "acme", "");
-    let _before = scene.guest(2, "acme", 5);
+    let scene = FabricFixture::with_joined_hosts(4, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let _before = scene.start_container(2, "acme", 5);
     let file = back_up(&scene, 1);
-    scene.does(2, "detach netns:acme-5");
-    scene.does(2, "fabric leave");
-    scene.join(2, &scene.token(""));
-    let again = scene.guest(2, "acme", 6);
+    scene.run_until_ok(2, "detach netns:acme-5");
+    scene.run_until_ok(2, "fabric leave");
+    scene.join_fabric(2, &scene.create_join_token(""));
+    let again = scene.start_container(2, "acme", 6);
     // Only h3 itself will know that it has joined.
     knows(&scene, 2, ("mesh.json", "h1"));
-    scene.kill(2);
-    scene.join(3, &scene.token(""));
-    let unknown = scene.guest(3, "acme", 7);
+    scene.kill_host_processes(2);
+    scene.join_fabric(3, &scene.create_join_token(""));
+    let unknown = scene.start_container(3, "acme", 7);
     knows(&scene, 3, ("mesh.json", "h3"));
     destroy_store(&scene, &[1]);
     scene.start_agent(2);
     scene.netpipe(4, format!("fabric restore {file}")).status(0);
     scene.start_agent(4);
-    let token = scene.does(4, "fabric token").out;
-    scene.does(3, &format!("fabric join {}", token.trim()));
-    matrix(&[again, unknown, scene.guest(4, "acme", 8)]);
-    scene.does(4, "ip list").stdout_lacks("acme-5");
+    let token = scene.run_until_ok(4, "fabric token").out;
+    scene.run_until_ok(3, &format!("fabric join {}", token.trim()));
+    assert_reachability_matrix(&[again, unknown, scene.start_container(4, "acme", 8)]);
+    scene.run_until_ok(4, "ip list").stdout_lacks("acme-5");
 }

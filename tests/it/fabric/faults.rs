@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use super::recovery::readdress;
-use super::scene::{FAILOVER, Guest, Scene, matrix, of_role};
+use super::recovery::change_host_address;
+use super::scene::{
+    FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix,
+    host_names_with_role,
+};
+use crate::support::env_number;
 use crate::support::poll::until_within;
-use crate::support::setting;
 
 const HOSTS: usize = 4;
 
@@ -32,8 +35,8 @@ const FAULTS: [Fault; 7] = [
 ];
 
 struct Run {
-    scene: Scene,
-    guests: Vec<Guest>,
+    scene: FabricFixture,
+    guests: Vec<TenantContainer>,
     /// The host of each.
     places: Vec<usize>,
     random: fastrand::Rng,
@@ -47,20 +50,21 @@ impl Run {
             return;
         };
         let (from, old) = (self.places.remove(nth), self.guests.remove(nth));
-        until_within(FAILOVER, "it is not detached", || {
+        until_within(FAILOVER_TIMEOUT, "it is not detached", || {
             let run = self
                 .scene
                 .netpipe(from, format!("detach netns:{}", old.name));
             matches!(run.code(), Some(0 | 4)).then_some(()).ok_or(run)
         });
         let last = old.name.rsplit('-').next().unwrap().parse().unwrap();
-        self.guests.push(self.scene.guest(to, &old.tenant, last));
+        self.guests
+            .push(self.scene.start_container(to, &old.tenant, last));
         self.places.push(to);
     }
 
     fn leader(&self) -> usize {
-        until_within(FAILOVER, "there is no leader", || {
-            let all = (1..=HOSTS).filter(|it| self.scene.file(*it, "member").exists());
+        until_within(FAILOVER_TIMEOUT, "there is no leader", || {
+            let all = (1..=HOSTS).filter(|it| self.scene.fabric_file_path(*it, "member").exists());
             let mut all = all.map(|it| (it, self.scene.netpipe(it, "kv endpoint status")));
             let is_leader =
                 |line: &str| line.contains("127.0.0.1") && line.split(", ").nth(4) == Some("true");
@@ -81,42 +85,43 @@ impl Run {
             Fault::Partition => {
                 self.scene
                     .wan
-                    .router(&format!("ip route add blackhole 192.0.{host}.0/25"));
+                    .router_sh(&format!("ip route add blackhole 192.0.{host}.0/25"));
                 self.move_one(other, Some(host));
                 self.scene
                     .wan
-                    .router(&format!("ip route del blackhole 192.0.{host}.0/25"));
+                    .router_sh(&format!("ip route del blackhole 192.0.{host}.0/25"));
             }
             Fault::KilledLeader => {
                 let leader = self.leader();
-                self.scene.kill(leader);
-                matrix(&self.guests);
+                self.scene.kill_host_processes(leader);
+                assert_reachability_matrix(&self.guests);
                 self.move_one(leader % HOSTS + 1, Some(leader));
                 self.scene.start_agent(leader);
             }
             Fault::FlushedRules => drop(self.scene.host(host).sh("nft flush ruleset")),
-            Fault::NewAddress => readdress(&self.scene, host, 10 + round % 100),
+            Fault::NewAddress => change_host_address(&self.scene, host, 10 + round % 100),
             Fault::Move => self.move_one(host, None),
             Fault::LeaveAndJoin => {
-                self.scene.does(host, "fabric leave");
-                self.scene.join(host, &self.scene.token(""));
+                self.scene.run_until_ok(host, "fabric leave");
+                self.scene
+                    .join_fabric(host, &self.scene.create_join_token(""));
             }
         }
     }
 
     fn is_whole(&self) {
-        matrix(&self.guests);
+        assert_reachability_matrix(&self.guests);
         for host in 1..=HOSTS {
-            until_within(FAILOVER, "the fabric does not settle", || {
-                let status = self.scene.status(host);
+            until_within(FAILOVER_TIMEOUT, "the fabric does not settle", || {
+                let status = self.scene.fabric_status(host);
                 let is_whole = status["faults"].as_array().is_some_and(Vec::is_empty);
-                (is_whole && of_role(&status, "voter").split(' ').count() == 3)
+                (is_whole && host_names_with_role(&status, "voter").split(' ').count() == 3)
                     .then_some(())
                     .ok_or(status)
             });
-            self.scene.does(host, "check");
+            self.scene.run_until_ok(host, "check");
         }
-        let listed = until_within(FAILOVER, "no list", || {
+        let listed = until_within(FAILOVER_TIMEOUT, "no list", || {
             let run = self.scene.netpipe(1, "ip list --json");
             serde_json::from_str::<Vec<serde_json::Value>>(&run.out).map_err(|_| run)
         });
@@ -134,11 +139,11 @@ impl Run {
 
 #[test]
 fn each_fault_ends_with_all_tenants_whole_and_apart() {
-    let seed = setting("NETPIPE_FABRIC_SEED").unwrap_or(1);
-    let scene = Scene::joined(HOSTS, HOSTS, "");
+    let seed = env_number("NETPIPE_FABRIC_SEED").unwrap_or(1);
+    let scene = FabricFixture::with_joined_hosts(HOSTS, HOSTS, "");
     ["acme", "emca"]
         .into_iter()
-        .for_each(|tenant| scene.tenant(1, tenant, ""));
+        .for_each(|tenant| scene.add_tenant_network(1, tenant, ""));
     let all = [
         (1, "acme", 5),
         (2, "acme", 6),
@@ -149,7 +154,7 @@ fn each_fault_ends_with_all_tenants_whole_and_apart() {
     let mut run = Run {
         guests: all
             .iter()
-            .map(|(host, tenant, last)| scene.guest(*host, tenant, *last))
+            .map(|(host, tenant, last)| scene.start_container(*host, tenant, *last))
             .collect(),
         places: all.iter().map(|it| it.0).collect(),
         random: fastrand::Rng::with_seed(seed),
@@ -157,7 +162,7 @@ fn each_fault_ends_with_all_tenants_whole_and_apart() {
     };
     run.is_whole();
     let mut faults = FAULTS;
-    for round in 0..setting("NETPIPE_FABRIC_FAULTS").unwrap_or(FAULTS.len() as u64) as usize {
+    for round in 0..env_number("NETPIPE_FABRIC_FAULTS").unwrap_or(FAULTS.len() as u64) as usize {
         if round % faults.len() == 0 {
             run.random.shuffle(&mut faults);
         }

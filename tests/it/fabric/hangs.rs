@@ -5,14 +5,14 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::scene::Scene;
+use super::scene::FabricFixture;
 use crate::support::poll::until_within;
 
 /// Freezes the processes of the only manager that have one of these words, and waits for their successors.
 fn are_replaced(words: &[&str]) {
-    let scene = Scene::joined(1, 1, "");
-    scene.settles(1, "h1");
-    let before = scene.processes(1);
+    let scene = FabricFixture::with_joined_hosts(1, 1, "");
+    scene.await_healthy_with_voters(1, "h1");
+    let before = scene.host_pids(1);
     let is_meant = |pid: &&Pid| {
         let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.split('\0').any(|word| words.contains(&word))
@@ -23,13 +23,13 @@ fn are_replaced(words: &[&str]) {
         kill(*pid, Signal::SIGSTOP).unwrap();
     }
     // `status` looks several times, so the watchdog could be faster.
-    assert_eq!(scene.status(1)["faults"][0]["code"], "store-hangs");
+    assert_eq!(scene.fabric_status(1)["faults"][0]["code"], "store-hangs");
     until_within(Duration::from_mins(1), "a frozen process stays", || {
-        scene.processes(1).iter().all(|pid| !frozen.contains(pid))
+        scene.host_pids(1).iter().all(|pid| !frozen.contains(pid))
     });
-    scene.settles(1, "h1");
-    scene.does(1, "network add later");
-    let after = scene.processes(1);
+    scene.await_healthy_with_voters(1, "h1");
+    scene.run_until_ok(1, "network add later");
+    let after = scene.host_pids(1);
     assert!(others.iter().all(|pid| after.contains(pid)));
 }
 

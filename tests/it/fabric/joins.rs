@@ -4,37 +4,40 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::scene::{FAILOVER, Scene, matrix};
-use super::token::Token;
-use crate::support::Run;
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, assert_reachability_matrix};
+use super::token::DecodedJoinToken;
+use crate::support::RunOutput;
 use crate::support::poll::until_within;
 
 /// Claims that a command fails, and leaves nothing on its host.
 #[track_caller]
-fn refused(scene: &Scene, number: usize, line: &str, status: i32) -> Run {
-    let before = scene.host(number).kernel();
+fn refused(scene: &FabricFixture, number: usize, line: &str, status: i32) -> RunOutput {
+    let before = scene.host(number).kernel_snapshot();
     let run = scene.netpipe(number, line).status(status);
-    before.assert_same(&scene.host(number).kernel());
-    assert!(!scene.file(number, "").exists(), "{run:?}");
-    assert_eq!(scene.processes(number), []);
+    before.assert_same(&scene.host(number).kernel_snapshot());
+    assert!(!scene.fabric_file_path(number, "").exists(), "{run:?}");
+    assert_eq!(scene.host_pids(number), []);
     run
 }
 
 #[test]
 fn each_refusal_names_its_cause_and_leaves_nothing() {
-    let scene = Scene::joined(4, 1, "");
-    let brief = scene.token("--ttl 1");
-    let (once, good) = (scene.token("--uses 1"), scene.token(""));
-    scene.join(2, &once);
-    let keys = scene.keys(1, "fabric/");
+    let scene = FabricFixture::with_joined_hosts(4, 1, "");
+    let brief = scene.create_join_token("--ttl 1");
+    let (once, good) = (
+        scene.create_join_token("--uses 1"),
+        scene.create_join_token(""),
+    );
+    scene.join_fabric(2, &once);
+    let keys = scene.list_store_keys(1, "fabric/");
     scene.netpipe(4, "fabric init").status(0);
-    let changed = |change: &dyn Fn(&mut Token)| {
-        let mut token = Token::parse(&good);
+    let changed = |change: &dyn Fn(&mut DecodedJoinToken)| {
+        let mut token = DecodedJoinToken::parse(&good);
         change(&mut token);
-        token.text()
+        token.encode()
     };
-    until_within(FAILOVER, "the token does not expire", || {
-        (crate::support::now() > Token::parse(&brief).expires)
+    until_within(FAILOVER_TIMEOUT, "the token does not expire", || {
+        (crate::support::unix_now() > DecodedJoinToken::parse(&brief).expires)
             .then_some(())
             .ok_or("not yet")
     });
@@ -85,21 +88,24 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
         refused(&scene, 3, &format!("fabric join {words}"), status).stderr_has(cause);
     }
     // NAT between the two, which VXLAN cannot pass.
-    scene.wan.router(
+    scene.wan.router_sh(
         "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; \
          add rule nat out ip saddr 192.0.3.2 masquerade'",
     );
     refused(&scene, 3, &format!("fabric join {good}"), 1)
         .stderr_has("behind NAT")
         .stderr_has("--transport wireguard");
-    assert_eq!(scene.keys(1, "fabric/"), keys);
+    assert_eq!(scene.list_store_keys(1, "fabric/"), keys);
 }
 
 #[test]
 fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
-    let scene = Scene::joined(4, 1, "");
-    let (once, good) = (scene.token("--uses 1"), scene.token(""));
-    scene.join(2, &once);
+    let scene = FabricFixture::with_joined_hosts(4, 1, "");
+    let (once, good) = (
+        scene.create_join_token("--uses 1"),
+        scene.create_join_token(""),
+    );
+    scene.join_fabric(2, &once);
     let other = scene.netpipe(4, "fabric init --json").status(0).json();
     scene
         .netpipe(4, format!("fabric join {good}"))
@@ -111,13 +117,13 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
             format!("fabric join {}", other["token"].as_str().unwrap()),
         )
         .status(3);
-    until_within(FAILOVER, "it does not name the manager", || {
+    until_within(FAILOVER_TIMEOUT, "it does not name the manager", || {
         let run = scene.netpipe(2, "fabric token").status(1);
         run.err.contains("run this on: h1").then_some(()).ok_or(run)
     });
     // Both may be repeated, also with a token that is used up.
     scene
-        .does(2, &format!("fabric join {once}"))
+        .run_until_ok(2, &format!("fabric join {once}"))
         .stdout_has("there already");
     scene
         .netpipe(1, "fabric init")
@@ -133,12 +139,12 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
 
 #[test]
 fn hosts_join_at_once_also_while_the_port_is_full() {
-    let scene = Scene::joined(6, 1, "");
-    let token = scene.token("");
+    let scene = FabricFixture::with_joined_hosts(6, 1, "");
+    let token = scene.create_join_token("");
     let connect = || {
         scene
             .host(2)
-            .place()
+            .namespaces()
             .run(|| TcpStream::connect("192.0.1.2:7471"))
             .unwrap()
     };
@@ -147,17 +153,17 @@ fn hosts_join_at_once_also_while_the_port_is_full() {
     for mut join in all.collect::<Vec<_>>() {
         assert!(join.wait().unwrap().success());
     }
-    assert_eq!(scene.keys(1, "fabric/nodes").len(), 6);
+    assert_eq!(scene.list_store_keys(1, "fabric/nodes").len(), 6);
 }
 
 #[test]
 fn the_port_for_joins_takes_little_from_strangers() {
-    let scene = Scene::joined(3, 1, "");
-    let token = scene.token("");
+    let scene = FabricFixture::with_joined_hosts(3, 1, "");
+    let token = scene.create_join_token("");
     let connect = || {
         let stream = scene
             .host(3)
-            .place()
+            .namespaces()
             .run(|| TcpStream::connect("192.0.1.2:7471"))
             .unwrap();
         stream
@@ -189,63 +195,63 @@ fn the_port_for_joins_takes_little_from_strangers() {
 
 #[test]
 fn hosts_bring_their_containers_along_and_take_them_away() {
-    let scene = Scene::new(2);
+    let scene = FabricFixture::new(2);
     // Each has a first tenant of its own, and both have `acme`.
-    scene.tenant(1, "acme", "");
+    scene.add_tenant_network(1, "acme", "");
     ["emca", "acme"]
         .into_iter()
-        .for_each(|tenant| scene.tenant(2, tenant, ""));
+        .for_each(|tenant| scene.add_tenant_network(2, tenant, ""));
     let mut all = vec![
-        scene.guest(1, "acme", 5),
-        scene.guest(2, "emca", 5),
-        scene.guest(2, "emca", 6),
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "emca", 5),
+        scene.start_container(2, "emca", 6),
     ];
-    let clash = scene.guest(2, "acme", 5);
-    scene.does(1, "network add lab --bridge br0 --subnet 10.7.0.0/24");
-    scene.does(2, "network add lab --bridge br0 --subnet 10.8.0.0/24");
-    let token = scene.init("");
+    let clash = scene.start_container(2, "acme", 5);
+    scene.run_until_ok(1, "network add lab --bridge br0 --subnet 10.7.0.0/24");
+    scene.run_until_ok(2, "network add lab --bridge br0 --subnet 10.8.0.0/24");
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    let keys = scene.keys(1, "networks");
+    let keys = scene.list_store_keys(1, "networks");
     let told = refused(&scene, 2, &format!("fabric join {token}"), 3);
     told.stderr_has("network `lab`: the fabric has another")
         .stderr_has("10.1.0.5 of `acme`");
     assert_eq!(
         (
-            scene.keys(1, "networks"),
-            scene.keys(1, "fabric/nodes").len()
+            scene.list_store_keys(1, "networks"),
+            scene.list_store_keys(1, "fabric/nodes").len()
         ),
         (keys, 1)
     );
-    scene.does(2, "network del lab");
-    scene.does(2, &format!("detach netns:{}", clash.name));
-    all.push(scene.guest(2, "acme", 7));
+    scene.run_until_ok(2, "network del lab");
+    scene.run_until_ok(2, &format!("detach netns:{}", clash.name));
+    all.push(scene.start_container(2, "acme", 7));
     scene
         .netpipe(2, format!("fabric join {token}"))
         .status(0)
         .stderr("")
         .stdout_has("imported: 5");
     scene.start_agent(2);
-    all.push(scene.guest(1, "emca", 8));
-    matrix(&all);
+    all.push(scene.start_container(1, "emca", 8));
+    assert_reachability_matrix(&all);
     all[1].container.sh("ping -n -c 1 -w 20 192.0.1.1");
     [1, 2]
         .into_iter()
-        .for_each(|number| drop(scene.does(number, "check")));
+        .for_each(|number| drop(scene.run_until_ok(number, "check")));
     scene.netpipe(2, "fabric leave").status(0).stderr("");
     // The question of `check` and its answer expire by themselves.
     let expires = |key: &str| key.ends_with("/question") || key.ends_with("/health");
     assert!(
         scene
-            .keys(1, "")
+            .list_store_keys(1, "")
             .iter()
             .all(|key| !key.contains("/h2") || expires(key)),
         "{:?}",
-        scene.keys(1, "")
+        scene.list_store_keys(1, "")
     );
     scene.netpipe(1, "ip list").status(0).stdout_lacks("h2/");
-    scene.does(2, "check");
-    all[1].reaches(&all[2]);
-    assert_eq!(all[0].asks(all[3].ips[0]), None);
+    scene.run_until_ok(2, "check");
+    all[1].assert_reaches(&all[2]);
+    assert_eq!(all[0].query_responder_name(all[3].ips[0]), None);
     scene
         .netpipe(2, "fabric leave")
         .status(0)
@@ -253,14 +259,14 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     // The last one ends the fabric.
     scene.netpipe(1, "fabric leave").status(0).stderr("");
     for number in [1, 2] {
-        until_within(FAILOVER, "something of the fabric is left", || {
+        until_within(FAILOVER_TIMEOUT, "something of the fabric is left", || {
             let left = scene
                 .host(number)
                 .sh("ls /run/netns; nft list tables; ss -ltun");
             let is_gone = ["netpipe.fabric", "netpipe-fabric", ":747", ":4789"]
                 .iter()
                 .all(|it| !left.contains(it));
-            (is_gone && !scene.file(number, "").exists())
+            (is_gone && !scene.fabric_file_path(number, "").exists())
                 .then_some(())
                 .ok_or(left)
         });
@@ -270,40 +276,47 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
         .status(0)
         .stdout_has("lab")
         .stdout_has("emca");
-    scene.does(1, "check");
+    scene.run_until_ok(1, "check");
 }
 
 #[test]
 fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
-    let scene = Scene::new(2);
+    let scene = FabricFixture::new(2);
     let twice = |number: usize, line: &str| {
         for fault in ["fail:1", "int:2", "fail:4"] {
-            let before = scene.host(number).kernel();
-            let run = scene.call(number, line).fault(fault).run();
+            let before = scene.host(number).kernel_snapshot();
+            let run = scene.call(number, line).inject_fault(fault).run();
             assert_ne!(run.code(), Some(0), "{fault}");
             run.stderr_has("nothing has changed");
-            before.assert_same(&scene.host(number).kernel());
+            before.assert_same(&scene.host(number).kernel_snapshot());
             // A controller that was still starting finds no membership, and ends.
             scene.await_no_process(number);
-            assert!(!scene.file(number, "").exists());
+            assert!(!scene.fabric_file_path(number, "").exists());
             scene
                 .netpipe(number, "network list")
                 .status(0)
                 .stdout_has(&format!("own{number}"));
         }
-        scene.call(number, line).fault("kill:1").run().killed();
+        scene
+            .call(number, line)
+            .inject_fault("kill:1")
+            .run()
+            .assert_killed();
         scene.netpipe(number, line).status(0);
         scene.start_agent(number);
     };
     for number in [1, 2] {
-        scene.does(
+        scene.run_until_ok(
             number,
             &format!("network add own{number} --bridge br{number} --subnet 10.{number}.0.0/24"),
         );
     }
     twice(1, "fabric init");
     // Its one use is given back each time.
-    twice(2, &format!("fabric join {}", scene.token("--uses 1")));
-    scene.settles(1, "h1");
-    assert_eq!(scene.keys(1, "networks").len(), 2);
+    twice(
+        2,
+        &format!("fabric join {}", scene.create_join_token("--uses 1")),
+    );
+    scene.await_healthy_with_voters(1, "h1");
+    assert_eq!(scene.list_store_keys(1, "networks").len(), 2);
 }

@@ -3,19 +3,19 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-use super::scene::{FAILOVER, Guest, Scene, matrix};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
 use crate::support::needs;
 use crate::support::poll::until_within;
-use crate::support::wan::transfers;
+use crate::support::wan::assert_tcp_transfer;
 
 /// Claims that broadcasts and multicast reach those of the same tenant, and only these.
 #[track_caller]
-fn floods(from: &Guest, to: &[&Guest]) {
+fn floods(from: &TenantContainer, to: &[&TenantContainer]) {
     let (group, any) = (Ipv4Addr::new(239, 1, 1, 1), Ipv4Addr::UNSPECIFIED);
-    let bind = |guest: &Guest| {
+    let bind = |guest: &TenantContainer| {
         guest
             .container
-            .place()
+            .namespaces()
             .run(|| UdpSocket::bind((any, 5000)))
             .unwrap()
     };
@@ -37,7 +37,7 @@ fn floods(from: &Guest, to: &[&Guest]) {
             };
             match guest.tenant == from.tenant {
                 true => until_within(
-                    FAILOVER,
+                    FAILOVER_TIMEOUT,
                     &format!("{} hears no {address}", guest.name),
                     || hears().then_some(()).ok_or("silence"),
                 ),
@@ -49,10 +49,10 @@ fn floods(from: &Guest, to: &[&Guest]) {
 
 #[test]
 fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
-    let scene = Scene::joined(2, 2, "");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
     ["acme", "emca"]
         .into_iter()
-        .for_each(|tenant| scene.tenant(1, tenant, "--layer2"));
+        .for_each(|tenant| scene.add_tenant_network(1, tenant, "--layer2"));
     let all = [
         (1, "acme", 5),
         (1, "acme", 7),
@@ -60,45 +60,48 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
         (2, "emca", 6),
         (1, "emca", 8),
     ];
-    let all = all.map(|(number, tenant, last)| scene.guest(number, tenant, last));
-    matrix(&all);
+    let all = all.map(|(number, tenant, last)| scene.start_container(number, tenant, last));
+    assert_reachability_matrix(&all);
     floods(&all[0], &[&all[1], &all[2], &all[3], &all[4]]);
     // Containers from before a join are wider than the fabric.
     for guest in [&all[0], &all[2]] {
         guest.container.sh("ip link set eth1 mtu 1500");
     }
     for number in [1, 2] {
-        let router = scene.router(number, "acme").unwrap();
+        let router = scene.find_router_netns(number, "acme").unwrap();
         scene.host(number).sh(&format!(
             "for port in $(ip -n {router} -br link show type veth | cut -d@ -f1); do ip -n {router} link set $port mtu 1500; done"
         ));
     }
-    transfers(&all[0].container, &all[2].container, "10.1.0.6");
+    assert_tcp_transfer(&all[0].container, &all[2].container, "10.1.0.6");
     // An address that nobody has registered, as one of VRRP.
     all[2].container.sh("ip address add 10.1.0.200/24 dev eth1");
-    assert!(all[0].container.comes_to_reach("10.1.0.200"));
+    assert!(all[0].container.eventually_reaches("10.1.0.200"));
     for guest in &all[1..3] {
-        assert!(guest.container.comes_to_reach("192.0.1.1"), "no way out");
+        assert!(
+            guest.container.eventually_reaches("192.0.1.1"),
+            "no way out"
+        );
     }
     // A routed network of the same tenant, on either host.
-    scene.does(1, "network add back --tenant acme --subnet 10.2.0.0/24");
+    scene.run_until_ok(1, "network add back --tenant acme --subnet 10.2.0.0/24");
     for number in [1, 2] {
-        let routed = scene.host(number).container("routed");
-        scene.does(number, "attach netns:routed net:back");
+        let routed = scene.host(number).add_container("routed");
+        scene.run_until_ok(number, "attach netns:routed net:back");
         for to in ["10.1.0.5", "10.1.0.6"] {
-            until_within(FAILOVER, "it is not routed", || {
+            until_within(FAILOVER_TIMEOUT, "it is not routed", || {
                 routed
                     .try_sh(&format!("echo who | busybox nc -w 1 {to} 7 | grep acme"))
-                    .succeeded()
+                    .into_result()
             });
         }
-        scene.does(number, "check");
+        scene.run_until_ok(number, "check");
     }
     // It moves, and has another MAC there.
-    scene.does(1, "detach netns:acme-7");
-    all[0].reaches(&scene.guest(2, "acme", 7));
+    scene.run_until_ok(1, "detach netns:acme-7");
+    all[0].assert_reaches(&scene.start_container(2, "acme", 7));
     scene
-        .answered(1, "export")
+        .run_until_store_responds(1, "export")
         .status(0)
         .stdout_has("layer2: true");
 }
@@ -108,46 +111,49 @@ fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "--bridge br0 --vlan 10");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "--bridge br0 --vlan 10");
     // A bridge of somebody's choice may have a trunk, so its VLAN has to ask.
-    scene.does(2, "bridge add br1 --vlan-filtering");
+    scene.run_until_ok(2, "bridge add br1 --vlan-filtering");
     let unasked = "network add plain --tenant mace --bridge br1 --vlan 12";
     scene
-        .answered(2, unasked)
+        .run_until_store_responds(2, unasked)
         .status(0)
         .stderr_has("add it with --layer2");
-    scene.tenant(1, "emca", "--bridge br1 --vlan 11 --layer2");
+    scene.add_tenant_network(1, "emca", "--bridge br1 --vlan 11 --layer2");
     let all = [
         (1, "acme", 5),
         (2, "acme", 6),
         (2, "emca", 7),
         (1, "emca", 8),
     ];
-    let all = all.map(|(number, tenant, last)| scene.guest(number, tenant, last));
-    matrix(&all);
+    let all = all.map(|(number, tenant, last)| scene.start_container(number, tenant, last));
+    assert_reachability_matrix(&all);
     floods(&all[0], &[&all[1], &all[2]]);
-    transfers(&all[0].container, &all[1].container, "10.1.0.6");
+    assert_tcp_transfer(&all[0].container, &all[1].container, "10.1.0.6");
     let links = format!(
         "ip -n {} -br link show type vxlan",
-        scene.router(2, "mace").unwrap()
+        scene.find_router_netns(2, "mace").unwrap()
     );
     assert_eq!(scene.host(2).sh(&links).lines().count(), 1);
-    assert!(all[1].container.comes_to_reach("192.0.1.1"), "no way out");
-    scene.does(2, "check");
+    assert!(
+        all[1].container.eventually_reaches("192.0.1.1"),
+        "no way out"
+    );
+    scene.run_until_ok(2, "check");
 }
 
 #[test]
 fn a_container_joins_a_new_network_before_the_agent_has_heard_of_it() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let _old = scene.guest(2, "acme", 5);
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let _old = scene.start_container(2, "acme", 5);
     scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
     for (name, last, kind) in [("flat", 2, "--layer2"), ("back", 3, "")] {
         let options = format!("--tenant acme --subnet 10.{last}.0.0/24 {kind}");
-        scene.does(1, &format!("network add {name} {options}"));
-        let new = scene.host(2).container(name);
-        scene.does(2, &format!("attach netns:{name} net:{name}"));
-        assert!(new.comes_to_reach("10.1.0.5"), "{name}");
+        scene.run_until_ok(1, &format!("network add {name} {options}"));
+        let new = scene.host(2).add_container(name);
+        scene.run_until_ok(2, &format!("attach netns:{name} net:{name}"));
+        assert!(new.eventually_reaches("10.1.0.5"), "{name}");
     }
 }

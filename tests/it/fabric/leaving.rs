@@ -12,18 +12,21 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::scene::{FAILOVER, Scene};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::checkout;
-use crate::support::Run;
+use crate::support::RunOutput;
 use crate::support::poll::until_within;
 
 #[test]
 fn a_killed_leave_is_finished_by_the_next_command() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let (far, near) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    let join = format!("fabric join {}", scene.token(""));
-    let hosts = || scene.keys(1, "fabric/nodes").len();
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let (far, near) = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
+    let join = format!("fabric join {}", scene.create_join_token(""));
+    let hosts = || scene.list_store_keys(1, "fabric/nodes").len();
 
     for (options, cause) in [
         (
@@ -35,19 +38,25 @@ fn a_killed_leave_is_finished_by_the_next_command() {
         let repeated = scene.netpipe(2, format!("{join} {options}"));
         repeated.status(3).stderr_has(cause);
     }
-    let leave = format!("{} fabric leave", checkout::program());
+    let leave = format!("{} fabric leave", checkout::netpipe_binary());
     let at_terminal = scene
         .host(2)
-        .call_as("script", ["-qec", &leave, "/dev/null"]);
-    let declined = at_terminal.input("n\n").run().status(1);
+        .command_as("script", ["-qec", &leave, "/dev/null"]);
+    let declined = at_terminal.stdin_text("n\n").run().status(1);
     declined.stdout_has("Containers on this host (1) will no longer reach");
-    near.reaches(&far);
+    near.assert_reaches(&far);
 
-    let kill = || scene.call(2, "fabric leave").fault("kill:1").run().killed();
+    let kill = || {
+        scene
+            .call(2, "fabric leave")
+            .inject_fault("kill:1")
+            .run()
+            .assert_killed()
+    };
     kill();
     assert_eq!(hosts(), 2);
-    scene.does(2, &join).stdout_has("joined");
-    near.reaches(&far);
+    scene.run_until_ok(2, &join).stdout_has("joined");
+    near.assert_reaches(&far);
 
     kill();
     scene
@@ -62,19 +71,19 @@ fn a_killed_leave_is_finished_by_the_next_command() {
         !left.contains("netpipe.fabric") && !left.contains("netpipe-fabric"),
         "{left}"
     );
-    assert!(!scene.file(2, "").exists());
+    assert!(!scene.fabric_file_path(2, "").exists());
 }
 
 #[test]
 fn a_killed_removal_is_reported_and_finished_by_the_next() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let _guest = scene.guest(2, "acme", 6);
-    scene.kill(2);
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let _guest = scene.start_container(2, "acme", 6);
+    scene.kill_host_processes(2);
     for point in ["kill:1", "kill:2"] {
         let remove = scene.call(1, "host del h2 --force");
-        remove.fault(point).run().killed();
-        until_within(FAILOVER, "the removal is not reported", || {
+        remove.inject_fault(point).run().assert_killed();
+        until_within(FAILOVER_TIMEOUT, "the removal is not reported", || {
             let status = scene.netpipe(1, "fabric status");
             let is_told = status.out.contains("netpipe host del h2 --force");
             is_told.then_some(()).ok_or(status)
@@ -83,48 +92,55 @@ fn a_killed_removal_is_reported_and_finished_by_the_next() {
     // The lease of the host's agent has not ended yet, but the removal has begun.
     scene.netpipe(1, "host del h2").status(0);
     scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
-    scene.does(1, "fabric status").stdout_lacks("h2");
+    scene.run_until_ok(1, "fabric status").stdout_lacks("h2");
 }
 
 #[test]
 fn a_host_that_returns_during_its_removal_is_not_left_half_removed() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let _guest = scene.guest(2, "acme", 6);
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let _guest = scene.start_container(2, "acme", 6);
     scene.stop_agent(2, Signal::SIGTERM);
-    until_within(FAILOVER, "the agent's lease has not ended", || {
-        scene.keys(1, "agents/h2").is_empty()
+    until_within(FAILOVER_TIMEOUT, "the agent's lease has not ended", || {
+        scene.list_store_keys(1, "agents/h2").is_empty()
     });
-    let remove = scene.call(1, "host del h2").fault("stop:1").spawn_piped();
+    let remove = scene
+        .call(1, "host del h2")
+        .inject_fault("stop:1")
+        .spawn_piped();
     let pid = Pid::from_raw(remove.id().cast_signed());
     let stopped = waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
     assert_eq!(stopped, WaitStatus::Stopped(pid, Signal::SIGSTOP));
     // The key of an agent that has started before it heard of the removal.
-    scene.does(1, "kv put /netpipe/v1/agents/h2 {}");
+    scene.run_until_ok(1, "kv put /netpipe/v1/agents/h2 {}");
     kill(pid, Signal::SIGCONT).unwrap();
-    Run::wait(remove, "host del h2", FAILOVER).status(0);
+    RunOutput::wait(remove, "host del h2", FAILOVER_TIMEOUT).status(0);
     scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
-    scene.does(1, "fabric status").stdout_lacks("h2");
+    scene.run_until_ok(1, "fabric status").stdout_lacks("h2");
 }
 
 #[test]
 fn an_agent_that_starts_during_a_leave_follows_the_next_join() {
-    let scene = Scene::joined(2, 1, "");
+    let scene = FabricFixture::with_joined_hosts(2, 1, "");
     // The agent starts again when the membership ends, and `leave` deletes the directory after that.
-    let directory = scene.file(2, "");
+    let directory = scene.fabric_file_path(2, "");
     std::fs::create_dir_all(&directory).unwrap();
     scene.start_agent(2);
     let watch = format!(" ino:{:x} ", directory.metadata().unwrap().ino());
-    until_within(FAILOVER, "the agent does not watch the directory", || {
-        let all = scene.processes(2).into_iter();
-        let all = all.map(|pid| format!("cat /proc/{pid}/fdinfo/*;"));
-        let mut cat = std::process::Command::new("sh");
-        let watches = cat.args(["-c", &String::from_iter(all)]).output().unwrap();
-        String::from_utf8_lossy(&watches.stdout).contains(&watch)
-    });
+    until_within(
+        FAILOVER_TIMEOUT,
+        "the agent does not watch the directory",
+        || {
+            let all = scene.host_pids(2).into_iter();
+            let all = all.map(|pid| format!("cat /proc/{pid}/fdinfo/*;"));
+            let mut cat = std::process::Command::new("sh");
+            let watches = cat.args(["-c", &String::from_iter(all)]).output().unwrap();
+            String::from_utf8_lossy(&watches.stdout).contains(&watch)
+        },
+    );
     std::fs::remove_dir(&directory).unwrap();
-    scene.does(2, &format!("fabric join {}", scene.token("")));
-    until_within(FAILOVER, "the agent has not followed", || {
+    scene.run_until_ok(2, &format!("fabric join {}", scene.create_join_token("")));
+    until_within(FAILOVER_TIMEOUT, "the agent has not followed", || {
         let status = scene.netpipe(1, "fabric status");
         (status.code() == Some(0)).then_some(()).ok_or(status)
     });
@@ -142,18 +158,18 @@ fn remove_network(socket: &Path) -> Option<String> {
 
 #[test]
 fn dockers_calls_work_while_the_last_host_leaves() {
-    let scene = Scene::new(1);
-    scene.init("");
+    let scene = FabricFixture::new(1);
+    scene.init_fabric("");
     let socket = scene.host(1).directory().join("plugin.sock");
     let line = format!("agent --docker-plugin {}", socket.display());
     let mut agent = scene.call(1, line).spawn();
     let answers = || {
-        until_within(FAILOVER, "the agent does not answer Docker", || {
+        until_within(FAILOVER_TIMEOUT, "the agent does not answer Docker", || {
             remove_network(&socket).ok_or("silence")
         })
     };
     assert_eq!(answers(), "{}");
-    let (has_left, end) = (AtomicBool::new(false), Instant::now() + FAILOVER);
+    let (has_left, end) = (AtomicBool::new(false), Instant::now() + FAILOVER_TIMEOUT);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !has_left.load(Ordering::SeqCst) && Instant::now() < end {
@@ -166,6 +182,6 @@ fn dockers_calls_work_while_the_last_host_leaves() {
         has_left.store(true, Ordering::SeqCst);
     });
     assert_eq!(remove_network(&socket).as_deref(), Some("{}"));
-    scene.kill(1);
+    scene.kill_host_processes(1);
     agent.wait().unwrap();
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::scene::{FAILOVER, Scene};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::Container;
 use crate::support::poll::until_within;
 
@@ -15,16 +15,16 @@ fn addresses(from: &Container, name: &str) -> String {
 /// The cut is a dead host to h1, which has the store, and an outage of the store to h2.
 #[test]
 fn a_name_loses_the_replicas_of_a_lost_host() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
     let [first, second] = [1, 2].map(|number| {
-        let container = scene.host(number).container(&format!("app{number}"));
+        let container = scene.host(number).add_container(&format!("app{number}"));
         let line = format!("attach netns:app{number} net:acme 10.1.0.1{number}/24 --alias app");
-        scene.does(number, &line);
+        scene.run_until_ok(number, &line);
         container
     });
     let finds = |from: &Container, wanted: &str| {
-        until_within(FAILOVER, wanted, || {
+        until_within(FAILOVER_TIMEOUT, wanted, || {
             let found = addresses(from, "app");
             (found == wanted).then_some(()).ok_or(found)
         });
@@ -49,7 +49,7 @@ fn a_name_loses_the_replicas_of_a_lost_host() {
     finds(&first, both);
 
     // The DNS server of h2 follows the store again.
-    let _third = scene.host(1).container("app3");
-    scene.does(1, "attach netns:app3 net:acme 10.1.0.13/24 --alias app");
+    let _third = scene.host(1).add_container("app3");
+    scene.run_until_ok(1, "attach netns:app3 net:acme 10.1.0.13/24 --alias app");
     finds(&second, &format!("{both} 10.1.0.13"));
 }

@@ -1,19 +1,19 @@
 //! The paths between hosts: their MTU, and what `status` says when one is blocked.
 
-use super::scene::{FAILOVER, Scene, matrix};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, assert_reachability_matrix};
 use crate::support::poll::until_within;
-use crate::support::wan::{fits, transfers};
+use crate::support::wan::{assert_path_mtu, assert_tcp_transfer};
 
-fn drop_at_router(scene: &Scene, matches: &str) {
-    scene.wan.router(&format!(
+fn drop_at_router(scene: &FabricFixture, matches: &str) {
+    scene.wan.router_sh(&format!(
         "nft 'flush ruleset; add table inet t; add chain inet t f {{ type filter hook forward priority 0; }}; \
          add rule inet t f {matches} drop'"
     ));
 }
 
 #[track_caller]
-fn tells(scene: &Scene, number: usize, pieces: &[&str]) {
-    until_within(FAILOVER, "status does not tell it", || {
+fn tells(scene: &FabricFixture, number: usize, pieces: &[&str]) {
+    until_within(FAILOVER_TIMEOUT, "status does not tell it", || {
         let run = scene.netpipe(number, "fabric status");
         let is_told = run.code() == Some(1) && pieces.iter().all(|it| run.out.contains(it));
         is_told.then_some(()).ok_or(run)
@@ -22,73 +22,79 @@ fn tells(scene: &Scene, number: usize, pieces: &[&str]) {
 
 #[test]
 fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
-    let scene = Scene::joined(3, 2, "");
+    let scene = FabricFixture::with_joined_hosts(3, 2, "");
     // A veth takes 4 bytes more than its MTU.
-    scene.wan.router(
+    scene.wan.router_sh(
         "ip link set to3 mtu 1396; nft 'add table inet t; add chain inet t o { type filter hook output priority 0; }; \
          add rule inet t o icmp type destination-unreachable drop'",
     );
-    let token = scene.token("");
+    let token = scene.create_join_token("");
     scene
         .netpipe(3, format!("fabric join {token}"))
         .status(0)
         .stdout_has("MTU 1350");
     scene.start_agent(3);
-    scene.tenant(1, "acme", "");
-    let all = [1, 2, 3].map(|number| scene.guest(number, "acme", 10 + number as u8));
-    matrix(&all);
-    fits(&all[0].container, "10.1.0.12", 1450);
-    fits(&all[2].container, "10.1.0.11", 1350);
+    scene.add_tenant_network(1, "acme", "");
+    let all = [1, 2, 3].map(|number| scene.start_container(number, "acme", 10 + number as u8));
+    assert_reachability_matrix(&all);
+    assert_path_mtu(&all[0].container, "10.1.0.12", 1450);
+    assert_path_mtu(&all[2].container, "10.1.0.11", 1350);
     // The router tells the wide host's container.
     for ip in &all[2].ips {
-        transfers(&all[0].container, &all[2].container, &ip.to_string());
+        assert_tcp_transfer(&all[0].container, &all[2].container, &ip.to_string());
     }
 }
 
 /// The store's own connections take the same path, and the containers run already.
 #[test]
 fn the_remedy_for_a_narrow_path_works_and_prints_no_token() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    matrix(&all);
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let all = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
 
-    scene.wan.router(
+    scene.wan.router_sh(
         "ip link set to2 mtu 1396; nft 'add table inet t; add chain inet t o { type filter hook output priority 0; }; \
          add rule inet t o icmp type destination-unreachable drop'",
     );
     tells(&scene, 2, &["netpipe fabric init --mtu 1400"]);
-    let remedy = scene.does(2, "fabric init --mtu 1400");
+    let remedy = scene.run_until_ok(2, "fabric init --mtu 1400");
     assert!(!remedy.out.contains("npf1-"), "{}", remedy.out);
 
     for number in [1, 2] {
-        scene.settles(number, "h1");
+        scene.await_healthy_with_voters(number, "h1");
     }
     for (from, to) in [(&all[0], &all[1]), (&all[1], &all[0])] {
         for ip in &to.ips {
-            transfers(&from.container, &to.container, &ip.to_string());
+            assert_tcp_transfer(&from.container, &to.container, &ip.to_string());
         }
     }
 }
 
 #[test]
 fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
-    let scene = Scene::joined(2, 2, "");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
     ["acme", "idle"]
         .into_iter()
-        .for_each(|tenant| scene.tenant(1, tenant, ""));
-    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    matrix(&all);
+        .for_each(|tenant| scene.add_tenant_network(1, tenant, ""));
+    let all = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
     let trace = || scene.netpipe(1, "trace netns:acme-5 netns:acme-6 7");
     let shows = |state: &str, is_up: u8| {
-        until_within(FAILOVER, "the graph has another state", || {
+        until_within(FAILOVER_TIMEOUT, "the graph has another state", || {
             let graph = scene.netpipe(2, "graph --json").status(0).json();
             let mut nodes = graph["nodes"].as_array().unwrap().iter();
             assert!(nodes.clone().all(|it| it["state"] != "missing"), "{graph}");
             let is_so = nodes.any(|it| it["id"] == "tunnel:h1/fabric" && it["state"] == state);
             is_so.then_some(()).ok_or(graph.clone())
         });
-        until_within(FAILOVER, "the metrics have another state", || {
+        until_within(FAILOVER_TIMEOUT, "the metrics have another state", || {
             let run = scene
                 .netpipe(2, "metrics")
                 .status(0)
@@ -97,7 +103,9 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
             run.out.contains(&line).then_some(()).ok_or(run)
         });
     };
-    until_within(FAILOVER, "it is not reached", || trace().succeeded());
+    until_within(FAILOVER_TIMEOUT, "it is not reached", || {
+        trace().into_result()
+    });
     trace().stdout_has("over vxlan to h2");
     scene
         .netpipe(1, "graph")
@@ -113,10 +121,10 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
 
 #[test]
 fn status_names_what_is_blocked_and_what_helps() {
-    let scene = Scene::joined(2, 1, "");
-    let token = scene.token("");
-    until_within(FAILOVER, "the agent is not seen", || {
-        let status = scene.status(1);
+    let scene = FabricFixture::with_joined_hosts(2, 1, "");
+    let token = scene.create_join_token("");
+    until_within(FAILOVER_TIMEOUT, "the agent is not seen", || {
+        let status = scene.fabric_status(1);
         let is_seen = status["hosts"][0]["agent"] == true;
         is_seen.then_some(()).ok_or(status)
     });
@@ -143,14 +151,14 @@ fn status_names_what_is_blocked_and_what_helps() {
             "--mtu 1300",
         ],
     );
-    scene.does(2, "fabric init --mtu 1300");
+    scene.run_until_ok(2, "fabric init --mtu 1300");
     [1, 2]
         .into_iter()
-        .for_each(|number| scene.settles(number, "h1"));
-    assert_eq!(scene.status(1)["hosts"][1]["mtu"], 1250);
+        .for_each(|number| scene.await_healthy_with_voters(number, "h1"));
+    assert_eq!(scene.fabric_status(1)["hosts"][1]["mtu"], 1250);
     // Chosen subnets keep out of the networks that other hosts are in.
     scene.host(2).sh("ip address add 10.64.0.9/22 dev up0");
-    until_within(FAILOVER, "its subnet is not published", || {
+    until_within(FAILOVER_TIMEOUT, "its subnet is not published", || {
         let run = scene.netpipe(1, "kv get /netpipe/v1/fabric/vteps/h2");
         run.out.contains("10.64.0.0/22").then_some(()).ok_or(run)
     });
@@ -159,8 +167,8 @@ fn status_names_what_is_blocked_and_what_helps() {
         .status(0)
         .stdout_has("10.64.4.0/22");
     // That is too narrow for IPv6, and a router with both families is whole all the same.
-    scene.tenant(1, "emca", "");
-    let _web = scene.host(2).container("web");
-    scene.does(2, "attach netns:web net:emca 10.1.0.9/24");
-    scene.does(2, "check --host");
+    scene.add_tenant_network(1, "emca", "");
+    let _web = scene.host(2).add_container("web");
+    scene.run_until_ok(2, "attach netns:web net:emca 10.1.0.9/24");
+    scene.run_until_ok(2, "check --host");
 }

@@ -3,41 +3,41 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use super::scene::{FAILOVER, Guest, Scene, matrix};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
 use crate::support::Namespaces;
 use crate::support::poll::until_within;
-use crate::support::wan::{fits, transfers};
-use crate::tenants::sockets::{Capture, Client, PATIENCE, Protocol};
+use crate::support::wan::{assert_path_mtu, assert_tcp_transfer};
+use crate::tenants::sockets::{EchoClient, FrameCapture, Protocol, REPLY_TIMEOUT};
 
 /// Three tenants with one subnet on three hosts. Each address is on another host in each tenant.
-pub fn tenants(scene: &Scene) -> Vec<Guest> {
+pub fn create_overlapping_tenants(scene: &FabricFixture) -> Vec<TenantContainer> {
     let mut all = Vec::new();
     for (nth, tenant) in ["acme", "emca", "mace"].into_iter().enumerate() {
-        scene.tenant(nth + 1, tenant, "");
+        scene.add_tenant_network(nth + 1, tenant, "");
         let lasts = [5, 6, 10 + nth as u8].into_iter().enumerate();
-        all.extend(lasts.map(|(at, last)| scene.guest((nth + at) % 3 + 1, tenant, last)));
+        all.extend(lasts.map(|(at, last)| scene.start_container((nth + at) % 3 + 1, tenant, last)));
     }
     all
 }
 
 /// The reach matrix, full packets, and 20 MB of TCP.
 #[track_caller]
-pub fn proves(all: &[Guest], mtu: u32) {
-    matrix(all);
+pub fn assert_connectivity_and_mtu(all: &[TenantContainer], mtu: u32) {
+    assert_reachability_matrix(all);
     for ip in &all[1].ips {
-        fits(&all[0].container, &ip.to_string(), mtu);
-        transfers(&all[0].container, &all[1].container, &ip.to_string());
+        assert_path_mtu(&all[0].container, &ip.to_string(), mtu);
+        assert_tcp_transfer(&all[0].container, &all[1].container, &ip.to_string());
     }
 }
 
-fn address_of(from: &Guest, name: &str) -> String {
+fn address_of(from: &TenantContainer, name: &str) -> String {
     let asked = format!("busybox nslookup -type=a {name} 10.1.0.1 | sed -n 's/^Address: //p'");
     from.container.try_sh(&asked).out.trim().to_owned()
 }
 
 #[test]
 fn three_tenants_with_one_subnet_on_three_hosts() {
-    let scene = Scene::new(3);
+    let scene = FabricFixture::new(3);
     // The agents may be started before the commands, or after all of them.
     scene.start_agent(2);
     let begun = scene.netpipe(1, "fabric init").status(0);
@@ -57,30 +57,30 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
     [1, 3]
         .into_iter()
         .for_each(|number| scene.start_agent(number));
-    (1..=3).for_each(|number| scene.settles(number, "h1 h2 h3"));
-    let all = tenants(&scene);
-    proves(&all, 1450);
-    until_within(FAILOVER, "names are not found", || {
+    (1..=3).for_each(|number| scene.await_healthy_with_voters(number, "h1 h2 h3"));
+    let all = create_overlapping_tenants(&scene);
+    assert_connectivity_and_mtu(&all, 1450);
+    until_within(FAILOVER_TIMEOUT, "names are not found", || {
         let found = ["acme-6", "emca-6"].map(|name| address_of(&all[0], name));
         (found == ["10.1.0.6", ""]).then_some(()).ok_or(found)
     });
     // A port is published on its container's host, and is the way in for other tenants too.
-    let (name, container) = (&all[1].name, all[3].container.place());
-    scene.does(
+    let (name, container) = (&all[1].name, all[3].container.namespaces());
+    scene.run_until_ok(
         2,
         &format!(
             "attach netns:{name} net:acme 10.1.0.6/24,fd00:10:1::6/64 --publish 8007:7 --replace"
         ),
     );
-    let port = Client::open(
+    let port = EchoClient::connect(
         container,
         Protocol::Tcp,
         None,
         "192.0.2.2:8007".parse().unwrap(),
-        PATIENCE,
+        REPLY_TIMEOUT,
     );
-    assert_eq!(port.unwrap().ask("who").unwrap().0, *name);
-    (1..=3).for_each(|number| drop(scene.does(number, "check")));
+    assert_eq!(port.unwrap().round_trip("who").unwrap().0, *name);
+    (1..=3).for_each(|number| drop(scene.run_until_ok(number, "check")));
     let table = scene
         .netpipe(2, "fabric status")
         .status(0)
@@ -90,12 +90,14 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
 
 #[test]
 fn the_same_in_etcd_over_ipv6_at_another_port() {
-    let scene = Scene::new(4);
+    let scene = FabricFixture::new(4);
     let url = "http://[fd00:4::2]:2379";
     let mut etcd = scene.spawn_etcd(4, url);
-    (1..=4).for_each(|number| drop(scene.does(number, &format!("kv get any --endpoints {url}"))));
+    (1..=4).for_each(|number| {
+        drop(scene.run_until_ok(number, &format!("kv get any --endpoints {url}")));
+    });
     let store = format!("--kv {url} --kv-prefix /lab");
-    let token = scene.init(&format!("{store} --advertise fd00:1::2 --port 4790"));
+    let token = scene.init_fabric(&format!("{store} --advertise fd00:1::2 --port 4790"));
     scene
         .netpipe(4, format!("fabric init {store}"))
         .status(3)
@@ -103,42 +105,45 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     scene.start_agent(1);
     [2, 3]
         .into_iter()
-        .for_each(|number| scene.join(number, &token));
-    scene.settles(3, "");
-    let all = tenants(&scene);
-    proves(&all, 1430);
+        .for_each(|number| scene.join_fabric(number, &token));
+    scene.await_healthy_with_voters(3, "");
+    let all = create_overlapping_tenants(&scene);
+    assert_connectivity_and_mtu(&all, 1430);
     assert!(scene.host(2).sh("ss -lun").contains(":4790"));
     // The first host is no more needed for joins than any other.
-    scene.does(1, "fabric leave");
-    scene.join(1, &scene.token(""));
-    all[1].reaches(&all[0]);
-    scene.kill(4);
-    etcd.wait();
-    matrix(&all);
+    scene.run_until_ok(1, "fabric leave");
+    scene.join_fabric(1, &scene.create_join_token(""));
+    all[1].assert_reaches(&all[0]);
+    scene.kill_host_processes(4);
+    etcd.wait_for_exit();
+    assert_reachability_matrix(&all);
 }
 
 #[test]
 fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
-    let scene = Scene::joined(3, 3, "");
-    scene.tenant(1, "acme", "");
-    let (stays, moves) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    stays.reaches(&moves);
-    assert_eq!(scene.router(3, "acme"), None);
-    scene.does(3, "tenant list").stdout_has("elsewhere");
-    scene.does(2, "detach netns:acme-6");
+    let scene = FabricFixture::with_joined_hosts(3, 3, "");
+    scene.add_tenant_network(1, "acme", "");
+    let (stays, moves) = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
+    stays.assert_reaches(&moves);
+    assert_eq!(scene.find_router_netns(3, "acme"), None);
+    scene.run_until_ok(3, "tenant list").stdout_has("elsewhere");
+    scene.run_until_ok(2, "detach netns:acme-6");
     drop(moves);
-    let moved = scene.guest(3, "acme", 6);
-    stays.reaches(&moved);
-    until_within(FAILOVER, "the idle router stays", || {
-        scene.router(2, "acme").map_or(Ok(()), Err)
+    let moved = scene.start_container(3, "acme", 6);
+    stays.assert_reaches(&moved);
+    until_within(FAILOVER_TIMEOUT, "the idle router stays", || {
+        scene.find_router_netns(2, "acme").map_or(Ok(()), Err)
     });
-    scene.does(2, "check");
-    scene.does(3, "detach netns:acme-6");
+    scene.run_until_ok(2, "check");
+    scene.run_until_ok(3, "detach netns:acme-6");
     let routes = format!(
         "ip -n {} route show dev npx",
-        scene.router(1, "acme").unwrap()
+        scene.find_router_netns(1, "acme").unwrap()
     );
-    until_within(FAILOVER, "the route stays", || {
+    until_within(FAILOVER_TIMEOUT, "the route stays", || {
         let all = scene.host(1).sh(&routes);
         (!all.contains("10.1.0.6")).then_some(()).ok_or(all)
     });
@@ -162,49 +167,57 @@ fn send(from: &Namespaces, source: &str, to: &str, text: &str) {
 
 #[test]
 fn only_hosts_of_the_fabric_get_packets_in() {
-    let scene = Scene::joined(3, 2, "");
+    let scene = FabricFixture::with_joined_hosts(3, 2, "");
     ["acme", "emca"]
         .into_iter()
-        .for_each(|tenant| scene.tenant(1, tenant, ""));
-    let (victim, peer) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    let other = scene.guest(2, "emca", 6);
-    victim.reaches(&peer);
+        .for_each(|tenant| scene.add_tenant_network(1, tenant, ""));
+    let (victim, peer) = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
+    let other = scene.start_container(2, "emca", 6);
+    victim.assert_reaches(&peer);
     // A container on a bridge of h1's that writes h2's address as its own.
-    let local = scene.host(1).container("local");
-    scene.does(1, "network add lan --bridge br0 --subnet 10.9.0.0/24 --nat");
-    scene.does(1, "attach netns:local net:lan");
+    let local = scene.host(1).add_container("local");
+    scene.run_until_ok(1, "network add lan --bridge br0 --subnet 10.9.0.0/24 --nat");
+    scene.run_until_ok(1, "attach netns:local net:lan");
     local.sh("ip address add 192.0.2.2/32 dev eth1");
     scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
     for _ in 0..2 {
-        let capture = Capture::start(victim.container.place());
+        let capture = FrameCapture::start(victim.container.namespaces());
         send(
-            scene.host(3).place(),
+            scene.host(3).namespaces(),
             "0.0.0.0:0",
             "192.0.1.2:4789",
             "stranger",
         );
         send(
-            other.container.place(),
+            other.container.namespaces(),
             "0.0.0.0:0",
             "192.0.1.2:4789",
             "other tenant",
         );
         send(
-            other.container.place(),
+            other.container.namespaces(),
             "0.0.0.0:0",
             "192.0.1.3:4789",
             "second address",
         );
         send(
-            local.place(),
+            local.namespaces(),
             "192.0.2.2:0",
             "192.0.1.2:4789",
             "forged source",
         );
         let mut heard = Vec::new();
         // The hosts themselves are trusted, so this shows that the others were well-formed.
-        until_within(FAILOVER, "not even a host gets in", || {
-            send(scene.host(2).place(), "0.0.0.0:0", "192.0.1.2:4789", "host");
+        until_within(FAILOVER_TIMEOUT, "not even a host gets in", || {
+            send(
+                scene.host(2).namespaces(),
+                "0.0.0.0:0",
+                "192.0.1.2:4789",
+                "host",
+            );
             std::thread::sleep(Duration::from_millis(50));
             let frames = capture.frames().into_iter();
             let datagrams = frames
@@ -218,13 +231,13 @@ fn only_hosts_of_the_fabric_get_packets_in() {
         assert!(heard.iter().all(|text| text == "host"), "{heard:?}");
         for number in [1, 2] {
             scene.host(number).sh("nft flush ruleset");
-            scene.does(number, "check --host");
+            scene.run_until_ok(number, "check --host");
         }
     }
     // A tunnel by hand on the same port, from a host that is in no fabric.
     for (number, other) in [(1, 3), (3, 1)] {
         let ends = format!("--local 192.0.{number}.2 --remote 192.0.{other}.2");
-        scene.does(
+        scene.run_until_ok(
             number,
             &format!("tunnel add vxlan vx0 {ends} --vni 10 --address 10.8.0.{number}/24"),
         );

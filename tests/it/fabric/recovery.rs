@@ -1,49 +1,53 @@
 //! No fault of store or agent stops traffic, and a host is whole again by itself.
 
-use super::scene::{FAILOVER, Guest, Scene, matrix};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
 use crate::support::poll::until_within;
 
-fn two_hosts() -> (Scene, [Guest; 2]) {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    matrix(&all);
+fn two_hosts() -> (FabricFixture, [TenantContainer; 2]) {
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let all = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
     (scene, all)
 }
 
 #[test]
 fn a_host_boots_without_the_store_and_finds_the_others() {
     let (scene, all) = two_hosts();
-    until_within(FAILOVER, "the agent saves no mesh", || {
-        let saved = std::fs::read_to_string(scene.file(2, "mesh.json")).unwrap_or_default();
+    until_within(FAILOVER_TIMEOUT, "the agent saves no mesh", || {
+        let saved =
+            std::fs::read_to_string(scene.fabric_file_path(2, "mesh.json")).unwrap_or_default();
         saved.contains("10.1.0.5").then_some(()).ok_or(saved)
     });
-    scene.kill(1);
-    matrix(&all);
+    scene.kill_host_processes(1);
+    assert_reachability_matrix(&all);
     // Neither the agent nor a repair takes the silence for the end of the others.
     scene.netpipe(2, "check --repair");
     scene
         .netpipe(2, "fabric status")
         .status(1)
         .stdout_has("the store does not answer");
-    matrix(&all);
+    assert_reachability_matrix(&all);
     scene.cut_power(2);
     scene.start_agent(2);
-    matrix(&all);
-    until_within(FAILOVER, "its own names are not answered", || {
+    assert_reachability_matrix(&all);
+    until_within(FAILOVER_TIMEOUT, "its own names are not answered", || {
         let asked = "busybox nslookup -type=a acme-6 10.1.0.1 | grep 10.1.0.6";
-        all[1].container.try_sh(asked).succeeded()
+        all[1].container.try_sh(asked).into_result()
     });
     scene.start_agent(1);
-    scene.settles(2, "h1");
-    let late = scene.guest(2, "acme", 7);
-    all[0].reaches(&late);
+    scene.await_healthy_with_voters(2, "h1");
+    let late = scene.start_container(2, "acme", 7);
+    all[0].assert_reaches(&late);
 }
 
 #[test]
 fn each_damage_to_the_tunnels_is_repaired() {
     let (scene, all) = two_hosts();
-    let router = scene.router(2, "acme").unwrap();
+    let router = scene.find_router_netns(2, "acme").unwrap();
     let hub = "$(cd /run/netns; echo netpipe.fabric-*)";
     for damage in [
         format!("ip -n {router} link set npx down; ip -n {router} link set npx up"),
@@ -58,24 +62,24 @@ fn each_damage_to_the_tunnels_is_repaired() {
             .into(),
     ] {
         scene.host(2).sh(&damage);
-        matrix(&all);
-        scene.does(2, "check");
+        assert_reachability_matrix(&all);
+        scene.run_until_ok(2, "check");
     }
-    scene.settles(1, "h1");
+    scene.await_healthy_with_voters(1, "h1");
     // Others' routes do not stay in the way.
     scene.host(2).sh(&format!(
         "ip -n {router} route add 10.1.0.99 via 169.254.128.1 dev npx proto static"
     ));
-    until_within(FAILOVER, "the route stays", || {
+    until_within(FAILOVER_TIMEOUT, "the route stays", || {
         scene
             .host(2)
             .try_sh(&format!("! ip -n {router} route | grep 10.1.0.99"))
-            .succeeded()
+            .into_result()
     });
 }
 
 /// Gives a host the address 192.0.N.LAST.
-pub fn readdress(scene: &Scene, number: usize, last: u8) {
+pub fn change_host_address(scene: &FabricFixture, number: usize, last: u8) {
     scene.host(number).sh(&format!(
         "ip -4 address flush dev up0; ip address add 192.0.{number}.{last}/24 dev up0; \
          ip route replace default via 192.0.{number}.1"
@@ -86,21 +90,21 @@ pub fn readdress(scene: &Scene, number: usize, last: u8) {
 fn a_new_address_is_followed_also_that_of_the_only_voter() {
     let (scene, all) = two_hosts();
     for (number, last) in [(2, 20), (1, 10)] {
-        readdress(&scene, number, last);
-        matrix(&all);
-        scene.settles(3 - number, "h1");
+        change_host_address(&scene, number, last);
+        assert_reachability_matrix(&all);
+        scene.await_healthy_with_voters(3 - number, "h1");
         scene
             .netpipe(3 - number, "fabric status")
             .stdout_has(&format!("192.0.{number}.{last}"));
     }
-    all[0].reaches(&scene.guest(2, "acme", 7));
+    all[0].assert_reaches(&scene.start_container(2, "acme", 7));
     // It returns to the address that it was given, which may just have been late.
     scene.host(2).sh("ip address add 192.0.2.2/24 dev up0");
-    until_within(FAILOVER, "it does not return", || {
-        let address = scene.status(1)["hosts"][1]["address"].clone();
+    until_within(FAILOVER_TIMEOUT, "it does not return", || {
+        let address = scene.fabric_status(1)["hosts"][1]["address"].clone();
         (address == "192.0.2.2").then_some(()).ok_or(address)
     });
-    matrix(&all);
+    assert_reachability_matrix(&all);
 }
 
 #[test]
@@ -108,11 +112,11 @@ fn no_command_opens_the_fabric_to_strangers() {
     let (scene, all) = two_hosts();
     let other = scene.netpipe(2, "check --repair --kv http://127.0.0.1:9");
     other.status(3).stderr_has("this host is in a fabric");
-    matrix(&all);
+    assert_reachability_matrix(&all);
     // NAT must not come back without the transport's rules.
     scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
     scene.host(2).sh("nft flush ruleset");
-    let _late = scene.guest(2, "acme", 7);
+    let _late = scene.start_container(2, "acme", 7);
     assert!(
         scene
             .host(2)
@@ -125,7 +129,7 @@ fn no_command_opens_the_fabric_to_strangers() {
 #[test]
 fn a_forced_leave_closes_the_tunnel_of_a_router_that_stays() {
     let (scene, _all) = two_hosts();
-    let (host, router) = (scene.host(2), scene.router(2, "acme").unwrap());
+    let (host, router) = (scene.host(2), scene.find_router_netns(2, "acme").unwrap());
     let tunnels = || host.sh(&format!("ip -n {router} -o link show type vxlan"));
     assert_ne!(tunnels(), "");
     scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);

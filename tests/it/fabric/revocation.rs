@@ -13,15 +13,18 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
-use super::scene::{FAILOVER, Guest, Scene, matrix};
-use crate::support::Run;
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
+use crate::support::RunOutput;
 use crate::support::poll::until_within;
-use crate::support::server::Server;
+use crate::support::server::TestKvServer;
 
 /// Whether a datagram gets from one container to another. No answer is needed, so routes back do not count.
-fn arrives(from: &Guest, to: &Guest) -> bool {
-    let bind = |guest: &Guest| {
-        let socket = guest.container.place().run(|| UdpSocket::bind("0.0.0.0:0"));
+fn arrives(from: &TenantContainer, to: &TenantContainer) -> bool {
+    let bind = |guest: &TenantContainer| {
+        let socket = guest
+            .container
+            .namespaces()
+            .run(|| UdpSocket::bind("0.0.0.0:0"));
         socket.unwrap()
     };
     let (sender, receiver) = (bind(from), bind(to));
@@ -33,9 +36,12 @@ fn arrives(from: &Guest, to: &Guest) -> bool {
 }
 
 /// Does some work while numbered datagrams go from one container to another, and claims that none is lost.
-fn without_loss<T>(from: &Guest, to: &Guest, work: impl FnOnce() -> T) -> T {
-    let bind = |guest: &Guest| {
-        let socket = guest.container.place().run(|| UdpSocket::bind("0.0.0.0:0"));
+fn without_loss<T>(from: &TenantContainer, to: &TenantContainer, work: impl FnOnce() -> T) -> T {
+    let bind = |guest: &TenantContainer| {
+        let socket = guest
+            .container
+            .namespaces()
+            .run(|| UdpSocket::bind("0.0.0.0:0"));
         socket.unwrap()
     };
     let (sender, receiver) = (bind(from), bind(to));
@@ -58,21 +64,21 @@ fn without_loss<T>(from: &Guest, to: &Guest, work: impl FnOnce() -> T) -> T {
 }
 
 /// The options of `netpipe kv` for a voter's member, with the certificate `name` and the key in `directory`.
-fn access(scene: &Scene, voter: usize, directory: &Path, name: &str) -> String {
+fn access(scene: &FabricFixture, voter: usize, directory: &Path, name: &str) -> String {
     format!(
         "--endpoints https://192.0.{voter}.2:7472 --cacert {} --cert {} --key {}",
-        scene.file(voter, "ca.crt").display(),
+        scene.fabric_file_path(voter, "ca.crt").display(),
         directory.join(name).display(),
         directory.join("host.key").display()
     )
 }
 
-fn ca(scene: &Scene, number: usize) -> String {
-    fs::read_to_string(scene.file(number, "ca.crt")).unwrap()
+fn ca(scene: &FabricFixture, number: usize) -> String {
+    fs::read_to_string(scene.fabric_file_path(number, "ca.crt")).unwrap()
 }
 
 #[track_caller]
-fn knows_of_its_removal(scene: &Scene, number: usize) {
+fn knows_of_its_removal(scene: &FabricFixture, number: usize) {
     scene
         .netpipe(number, "fabric status")
         .status(4)
@@ -81,30 +87,33 @@ fn knows_of_its_removal(scene: &Scene, number: usize) {
 
 #[test]
 fn a_running_host_is_shut_out_by_force() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(2, "acme", "");
-    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    matrix(&all);
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(2, "acme", "");
+    let all = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
     assert!(arrives(&all[1], &all[0]));
-    let own = access(&scene, 1, &scene.file(2, ""), "host.crt");
+    let own = access(&scene, 1, &scene.fabric_file_path(2, ""), "host.crt");
     let log = scene.host(2).directory().join("watch.log");
     let line = format!(
         "exec {} kv watch --prefix /netpipe/v1/x {own} > {} 2>&1",
-        crate::checkout::program(),
+        crate::checkout::netpipe_binary(),
         log.display()
     );
-    let mut watch = scene.host(2).call_as("sh", ["-c", &line]).spawn();
-    let root = access(&scene, 1, &scene.file(1, ""), "manager.crt");
-    let put = |value| scene.does(1, &format!("kv put /netpipe/v1/x {value} {root}"));
+    let mut watch = scene.host(2).command_as("sh", ["-c", &line]).spawn();
+    let root = access(&scene, 1, &scene.fabric_file_path(1, ""), "manager.crt");
+    let put = |value| scene.run_until_ok(1, &format!("kv put /netpipe/v1/x {value} {root}"));
     let watched = || fs::read_to_string(&log).unwrap_or_default();
-    until_within(FAILOVER, "the watch does not begin", || {
+    until_within(FAILOVER_TIMEOUT, "the watch does not begin", || {
         put("before");
         watched()
             .contains("before")
             .then_some(())
             .ok_or_else(watched)
     });
-    until_within(FAILOVER, "its agent is not seen", || {
+    until_within(FAILOVER_TIMEOUT, "its agent is not seen", || {
         let run = scene.netpipe(1, "host del h2 --dry-run");
         run.err.contains("h2 --force").then_some(()).ok_or(run)
     });
@@ -129,32 +138,35 @@ fn a_running_host_is_shut_out_by_force() {
             .netpipe(2, format!("kv {line} {own} --command-timeout 1s"))
             .status(1);
     }
-    until_within(FAILOVER, "its packets still get in", || {
+    until_within(FAILOVER_TIMEOUT, "its packets still get in", || {
         (!arrives(&all[1], &all[0])).then_some(()).ok_or("arrives")
     });
     knows_of_its_removal(&scene, 2);
     scene.netpipe(1, "ip list").status(0).stdout_lacks("h2/");
     assert!(!watched().contains("after"), "{}", watched());
     let _ = watch.kill().and_then(|()| watch.wait());
-    assert_eq!(scene.keys(1, "fabric/removed/").len(), 1);
-    assert!(scene.file(1, "removed.json").exists());
+    assert_eq!(scene.list_store_keys(1, "fabric/removed/").len(), 1);
+    assert!(scene.fabric_file_path(1, "removed.json").exists());
 
     // It comes back with its containers, as a new host.
     scene.netpipe(2, "fabric leave").status(0);
-    scene.join(2, &scene.token(""));
-    matrix(&all);
+    scene.join_fabric(2, &scene.create_join_token(""));
+    assert_reachability_matrix(&all);
 }
 
 #[test]
 fn tokens_are_listed_and_revoked() {
-    let scene = Scene::joined(2, 1, "");
+    let scene = FabricFixture::with_joined_hosts(2, 1, "");
     let made = scene.netpipe(1, "fabric token --uses 2 --json");
     let made = made.status(0).json();
     let (token, id) = (
         made["token"].as_str().unwrap(),
         made["id"].as_str().unwrap(),
     );
-    let (second, third) = (scene.token(""), scene.token("--ttl 1h"));
+    let (second, third) = (
+        scene.create_join_token(""),
+        scene.create_join_token("--ttl 1h"),
+    );
     let listed = scene
         .netpipe(1, "fabric token list --json")
         .status(0)
@@ -175,15 +187,15 @@ fn tokens_are_listed_and_revoked() {
     is_refused(&second);
     scene.netpipe(1, "fabric token revoke --all").status(0);
     is_refused(&third);
-    assert_eq!(scene.keys(1, "tokens/"), [""; 0]);
+    assert_eq!(scene.list_store_keys(1, "tokens/"), [""; 0]);
 }
 
 /// Copies a manager's keys and certificates, as they are on a disk that is taken away.
-fn copy_keys(scene: &Scene, number: usize) -> PathBuf {
+fn copy_keys(scene: &FabricFixture, number: usize) -> PathBuf {
     let copy = scene.host(number).directory().join("copy");
     fs::create_dir(&copy).unwrap();
     for name in ["ca.crt", "ca.key", "host.key", "manager.crt"] {
-        fs::copy(scene.file(number, name), copy.join(name)).unwrap();
+        fs::copy(scene.fabric_file_path(number, name), copy.join(name)).unwrap();
     }
     copy
 }
@@ -216,10 +228,17 @@ fn sign_anew(directory: &Path) {
 
 /// Sends bytes to a port of a voter with the manager's certificate in `directory`, and returns all that comes back,
 /// or the error that ends the connection.
-fn exchange(scene: &Scene, (voter, port): (usize, u16), directory: &Path, bytes: &[u8]) -> String {
+fn exchange(
+    scene: &FabricFixture,
+    (voter, port): (usize, u16),
+    directory: &Path,
+    bytes: &[u8],
+) -> String {
     let certificate = |path: PathBuf| CertificateDer::from_pem_file(path).unwrap();
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(certificate(scene.file(voter, "ca.crt"))).unwrap();
+    roots
+        .add(certificate(scene.fabric_file_path(voter, "ca.crt")))
+        .unwrap();
     let chain = ["manager.crt", "ca.crt"].map(|name| certificate(directory.join(name)));
     let key = PrivateKeyDer::from_pem_file(directory.join("host.key")).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -232,7 +251,7 @@ fn exchange(scene: &Scene, (voter, port): (usize, u16), directory: &Path, bytes:
     let name = "manager.netpipe.internal".try_into().unwrap();
     let tls = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
     let to = format!("192.0.{voter}.2:{port}");
-    let tcp = scene.host(1).place().run(|| TcpStream::connect(to));
+    let tcp = scene.host(1).namespaces().run(|| TcpStream::connect(to));
     let (mut stream, mut answer) = (rustls::StreamOwned::new(tls, tcp.unwrap()), Vec::new());
     let ended = stream.write_all(bytes);
     let ended = ended.and_then(|()| stream.read_to_end(&mut answer));
@@ -240,11 +259,11 @@ fn exchange(scene: &Scene, (voter, port): (usize, u16), directory: &Path, bytes:
 }
 
 /// Whether a voter's client port, peer port and controller take the certificate in `directory` for a manager's.
-fn is_accepted(scene: &Scene, voter: usize, directory: &Path) -> [bool; 3] {
+fn is_accepted(scene: &FabricFixture, voter: usize, directory: &Path) -> [bool; 3] {
     let access = access(scene, voter, directory, "manager.crt");
     let store = scene.netpipe(1, format!("kv user list {access} --command-timeout 2s"));
     let peer = exchange(scene, (voter, 7473), directory, &[0; 64]);
-    let own = fs::read_to_string(scene.file(voter, "membership.json")).unwrap();
+    let own = fs::read_to_string(scene.fabric_file_path(voter, "membership.json")).unwrap();
     let own: Value = serde_json::from_str(&own).unwrap();
     let body = json!({ "Managers": own["fabric"] }).to_string();
     let frame = [&(body.len() as u32).to_be_bytes(), body.as_bytes()].concat();
@@ -258,15 +277,15 @@ fn is_accepted(scene: &Scene, voter: usize, directory: &Path) -> [bool; 3] {
 
 #[test]
 fn the_ca_is_replaced_by_a_command_and_when_a_manager_is_removed_by_force() {
-    let scene = Scene::joined(5, 3, "");
-    scene.settles(1, "h1 h2 h3");
-    let token = scene.token("");
-    scene.join(4, &token);
-    scene.tenant(1, "acme", "");
-    let all = [1, 2, 4].map(|number| scene.guest(number, "acme", 10 + number as u8));
-    matrix(&all);
+    let scene = FabricFixture::with_joined_hosts(5, 3, "");
+    scene.await_healthy_with_voters(1, "h1 h2 h3");
+    let token = scene.create_join_token("");
+    scene.join_fabric(4, &token);
+    scene.add_tenant_network(1, "acme", "");
+    let all = [1, 2, 4].map(|number| scene.start_container(number, "acme", 10 + number as u8));
+    assert_reachability_matrix(&all);
     let id = |number| {
-        let own = fs::read_to_string(scene.file(number, "membership.json")).unwrap();
+        let own = fs::read_to_string(scene.fabric_file_path(number, "membership.json")).unwrap();
         serde_json::from_str::<Value>(&own).unwrap()["fabric"]["id"].clone()
     };
     let (first, first_id) = (ca(&scene, 1), id(1));
@@ -313,37 +332,39 @@ fn the_ca_is_replaced_by_a_command_and_when_a_manager_is_removed_by_force() {
     // h4 has missed both replacements.
     assert_eq!(ca(&scene, 4), first);
     scene.start_agent(4);
-    scene.settles(4, "h2 h3 h4");
+    scene.await_healthy_with_voters(4, "h2 h3 h4");
     assert_eq!((ca(&scene, 4), id(4)), (ca(&scene, 2), first_id));
     // Its agent starts again with the new certificate, and only then removes h1.
-    until_within(FAILOVER, "the removed host's packets still get in", || {
-        (!arrives(&all[0], &all[2])).then_some(()).ok_or("arrives")
-    });
+    until_within(
+        FAILOVER_TIMEOUT,
+        "the removed host's packets still get in",
+        || (!arrives(&all[0], &all[2])).then_some(()).ok_or("arrives"),
+    );
     scene.stop_agent(1, Signal::SIGTERM);
-    scene.join(5, &scene.token(""));
-    scene.guest(5, "acme", 15).reaches(&all[2]);
+    scene.join_fabric(5, &scene.create_join_token(""));
+    scene.start_container(5, "acme", 15).assert_reaches(&all[2]);
 }
 
 #[test]
 fn the_ca_waits_for_hosts_of_an_older_release_and_a_former_manager_counts() {
-    let scene = Scene::joined(4, 3, "");
-    scene.settles(1, "h1 h2 h3");
-    scene.join(4, &scene.token(""));
-    scene.settles(4, "h1 h2 h3");
-    let root = access(&scene, 1, &scene.file(1, ""), "manager.crt");
+    let scene = FabricFixture::with_joined_hosts(4, 3, "");
+    scene.await_healthy_with_voters(1, "h1 h2 h3");
+    scene.join_fabric(4, &scene.create_join_token(""));
+    scene.await_healthy_with_voters(4, "h1 h2 h3");
+    let root = access(&scene, 1, &scene.fabric_file_path(1, ""), "manager.crt");
     let rewrite = |key: &str, change: &dyn Fn(&mut Value)| {
         let key = format!("/netpipe/v1/fabric/{key}");
-        let read = scene.does(1, &format!("kv get {key} --print-value-only"));
+        let read = scene.run_until_ok(1, &format!("kv get {key} --print-value-only"));
         let mut record = serde_json::from_str(&read.out).unwrap();
         change(&mut record);
         let put = scene.call(1, format!("kv put {key} {root}"));
-        put.input(&record.to_string()).run().status(0);
+        put.stdin_text(&record.to_string()).run().status(0);
     };
     // h3 is replaced as a voter while it is off, so it keeps the key.
-    scene.kill(3);
+    scene.kill_host_processes(3);
     rewrite("vteps/h3", &|vtep| vtep["member_fails"] = true.into());
-    until_within(FAILOVER, "the voter is not replaced", || {
-        let voters = super::scene::of_role(&scene.status(1), "voter");
+    until_within(FAILOVER_TIMEOUT, "the voter is not replaced", || {
+        let voters = super::scene::host_names_with_role(&scene.fabric_status(1), "voter");
         (voters == "h1 h2 h4").then_some(()).ok_or(voters)
     });
     // This is how netpipe 0.2.0 writes the record.
@@ -373,22 +394,22 @@ fn the_ca_waits_for_hosts_of_an_older_release_and_a_former_manager_counts() {
         .stdout_has("upgrade netpipe and restart its agent on: h2");
     assert_eq!(ca(&scene, 1), before);
     scene.start_agent(2);
-    until_within(FAILOVER, "the CA is not replaced", || {
+    until_within(FAILOVER_TIMEOUT, "the CA is not replaced", || {
         let all = [1, 2, 4].map(|number| ca(&scene, number));
         (!all.contains(&before)).then_some(()).ok_or("the first")
     });
-    scene.settles(2, "h1 h2 h4");
+    scene.await_healthy_with_voters(2, "h1 h2 h4");
 
     // A voter that has missed a replacement gets the key although the store has no majority without it.
     scene.stop_agent(4, Signal::SIGTERM);
     scene.netpipe(1, "fabric rotate-ca").status(0);
-    scene.kill(2);
+    scene.kill_host_processes(2);
     scene.start_agent(4);
-    scene.tenant(4, "acme", "");
+    scene.add_tenant_network(4, "acme", "");
 }
 
 /// Starts an etcd with a password on h4, and a fabric of the other three hosts in it.
-fn in_etcd(scene: &Scene) -> Server {
+fn in_etcd(scene: &FabricFixture) -> TestKvServer {
     let url = "http://192.0.4.2:2379";
     let etcd = scene.spawn_etcd(4, url);
     for line in [
@@ -396,10 +417,10 @@ fn in_etcd(scene: &Scene) -> Server {
         "user grant-role root root",
         "auth enable",
     ] {
-        scene.does(4, &format!("kv {line} --endpoints {url}"));
+        scene.run_until_ok(4, &format!("kv {line} --endpoints {url}"));
     }
     let init = format!("fabric init --kv {url} --kv-prefix /lab --kv-user root --json");
-    let init: Run = scene
+    let init: RunOutput = scene
         .call(1, init)
         .env("NETPIPE_KV_PASSWORD", "secret")
         .run();
@@ -407,33 +428,33 @@ fn in_etcd(scene: &Scene) -> Server {
     scene.start_agent(1);
     [2, 3]
         .into_iter()
-        .for_each(|number| scene.join(number, &token));
+        .for_each(|number| scene.join_fabric(number, &token));
     etcd
 }
 
 #[test]
 fn a_removed_host_writes_nothing_to_an_external_etcd() {
-    let scene = Scene::new(4);
+    let scene = FabricFixture::new(4);
     let mut etcd = in_etcd(&scene);
-    scene.tenant(1, "acme", "");
-    let all = [2, 3].map(|number| scene.guest(number, "acme", 10 + number as u8));
-    matrix(&all);
-    until_within(FAILOVER, "h3 is no manager", || {
-        scene.netpipe(3, "fabric token").succeeded()
+    scene.add_tenant_network(1, "acme", "");
+    let all = [2, 3].map(|number| scene.start_container(number, "acme", 10 + number as u8));
+    assert_reachability_matrix(&all);
+    until_within(FAILOVER_TIMEOUT, "h3 is no manager", || {
+        scene.netpipe(3, "fabric token").into_result()
     });
 
     // h3 is off at its removal, and h2 runs.
     scene.stop_agent(3, Signal::SIGTERM);
     scene
-        .does(1, "host del h3")
+        .run_until_ok(1, "host del h3")
         .stderr_has("the password of the user `root`")
         .stderr_has("rotate-ca");
-    let new = scene.guest(1, "acme", 13);
+    let new = scene.start_container(1, "acme", 13);
     scene
         .netpipe(3, "fabric token")
         .status(1)
         .stderr_has("was removed");
-    let _more = scene.host(3).container("more");
+    let _more = scene.host(3).add_container("more");
     let is_refused = || {
         let attach = scene.netpipe(3, "attach netns:more net:acme");
         attach.status(1).stderr_has("was removed from the fabric");
@@ -441,15 +462,15 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
     is_refused();
     scene.start_agent(3);
     is_refused();
-    all[0].reaches(&new);
+    all[0].assert_reaches(&new);
     scene
         .netpipe(1, "host del h2 --force")
         .status(0)
         .stdout_has("replaced: the fabric's CA")
         .stderr_has("the password of the user `root`");
     for number in [2, 3] {
-        until_within(FAILOVER, "it keeps the CA's key", || {
-            (!scene.file(number, "ca.key").exists())
+        until_within(FAILOVER_TIMEOUT, "it keeps the CA's key", || {
+            (!scene.fabric_file_path(number, "ca.key").exists())
                 .then_some(())
                 .ok_or(number)
         });
@@ -457,7 +478,7 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
         knows_of_its_removal(&scene, number);
     }
     assert!(!arrives(&all[0], &new));
-    let keys = scene.keys(1, "");
+    let keys = scene.list_store_keys(1, "");
     let of_removed = |key: &&String| key.split('/').any(|part| ["h2", "h3"].contains(&part));
     assert_eq!(keys.iter().find(of_removed), None);
     scene
@@ -471,22 +492,22 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
         .netpipe(2, "ip list")
         .status(0)
         .stdout_has("10.1.0.12");
-    scene.kill(4);
-    etcd.wait();
+    scene.kill_host_processes(4);
+    etcd.wait_for_exit();
 }
 
 #[test]
 fn a_manager_that_is_removed_without_force_is_out_too() {
-    let scene = Scene::joined(3, 3, "");
-    scene.settles(1, "h1 h2 h3");
-    let root = access(&scene, 1, &scene.file(3, ""), "manager.crt");
+    let scene = FabricFixture::with_joined_hosts(3, 3, "");
+    scene.await_healthy_with_voters(1, "h1 h2 h3");
+    let root = access(&scene, 1, &scene.fabric_file_path(3, ""), "manager.crt");
     let writes = || scene.netpipe(3, format!("kv put /trial x {root}")).code() == Some(0);
     assert!(writes());
-    scene.kill(3);
-    until_within(FAILOVER, "its lease lasts", || {
+    scene.kill_host_processes(3);
+    until_within(FAILOVER_TIMEOUT, "its lease lasts", || {
         scene.netpipe(1, "host del h3").code() == Some(0)
     });
     assert!(!writes());
     assert_ne!(scene.netpipe(3, "fabric token").code(), Some(0));
-    scene.does(1, "fabric token");
+    scene.run_until_ok(1, "fabric token");
 }

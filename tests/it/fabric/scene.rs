@@ -15,34 +15,34 @@ use serde_json::Value;
 
 use crate::checkout;
 use crate::support::poll::until_within;
-use crate::support::server::{Etcd35, Server};
+use crate::support::server::{Etcd35, TestKvServer};
 use crate::support::wan::Wan;
-use crate::support::{Args, Call, Container, Host, Run};
-use crate::tenants::sockets::{Client, Protocol, Servers, twins};
+use crate::support::{Container, Host, IntoArgs, RunOutput, TestCommand};
+use crate::tenants::sockets::{EchoClient, EchoServers, Protocol, dual_stack_ips};
 
 /// Long enough for a voter to be found lost and replaced, on a busy machine.
-pub const FAILOVER: Duration = Duration::from_secs(150);
+pub const FAILOVER_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The port at which each container tells its name.
-pub const PORT: u16 = 7;
+pub const NAME_ECHO_PORT: u16 = 7;
 
-/// A container of a tenant, which tells its name at [`PORT`].
-pub struct Guest {
+/// A container of a tenant, which tells its name at [`NAME_ECHO_PORT`].
+pub struct TenantContainer {
     pub name: String,
     pub tenant: String,
     pub ips: Vec<IpAddr>,
     pub container: Container,
-    _servers: Servers,
+    _servers: EchoServers,
 }
 
-pub struct Scene {
+pub struct FabricFixture {
     agents: RefCell<BTreeMap<usize, Child>>,
     /// The hosts that have another netpipe than today's.
     programs: RefCell<BTreeMap<usize, String>>,
     pub wan: Wan,
 }
 
-impl Scene {
+impl FabricFixture {
     /// Hosts that are in no fabric, and run nothing.
     pub fn new(hosts: usize) -> Self {
         Self {
@@ -54,11 +54,11 @@ impl Scene {
 
     /// The first `joined` of so many hosts in a fabric that was begun with these options, with their agents.
     #[track_caller]
-    pub fn joined(hosts: usize, joined: usize, options: &str) -> Self {
+    pub fn with_joined_hosts(hosts: usize, joined: usize, options: &str) -> Self {
         let scene = Self::new(hosts);
-        let token = scene.init(options);
+        let token = scene.init_fabric(options);
         scene.start_agent(1);
-        (2..=joined).for_each(|number| scene.join(number, &token));
+        (2..=joined).for_each(|number| scene.join_fabric(number, &token));
         scene
     }
 
@@ -67,29 +67,29 @@ impl Scene {
     }
 
     /// Gives a host another netpipe, for its next commands and its next agent.
-    pub fn install(&self, number: usize, program: &str) {
+    pub fn set_netpipe_binary(&self, number: usize, program: &str) {
         self.programs.borrow_mut().insert(number, program.into());
     }
 
     fn program(&self, number: usize) -> String {
         let installed = self.programs.borrow().get(&number).cloned();
-        installed.unwrap_or_else(|| checkout::program().into())
+        installed.unwrap_or_else(|| checkout::netpipe_binary().into())
     }
 
-    pub fn call(&self, number: usize, args: impl Args) -> Call<'_> {
-        let call = self.host(number).call_as(self.program(number), args);
+    pub fn call(&self, number: usize, args: impl IntoArgs) -> TestCommand<'_> {
+        let call = self.host(number).command_as(self.program(number), args);
         call.env("NETPIPE_HOST", format!("h{number}"))
     }
 
     #[track_caller]
-    pub fn netpipe(&self, number: usize, args: impl Args) -> Run {
+    pub fn netpipe(&self, number: usize, args: impl IntoArgs) -> RunOutput {
         self.call(number, args).run()
     }
 
     /// Repeats a command while the store elects or changes its voters.
     #[track_caller]
-    pub fn does(&self, number: usize, line: &str) -> Run {
-        until_within(FAILOVER, line, || {
+    pub fn run_until_ok(&self, number: usize, line: &str) -> RunOutput {
+        until_within(FAILOVER_TIMEOUT, line, || {
             let run = self.netpipe(number, line);
             match run.code() {
                 Some(0) => Ok(run),
@@ -101,8 +101,8 @@ impl Scene {
     /// Repeats a command only while it gives up on the store. Once the agent has had a late answer, commands wait just
     /// half a second, which an emulated machine may miss.
     #[track_caller]
-    pub fn answered(&self, number: usize, line: &str) -> Run {
-        until_within(FAILOVER, line, || {
+    pub fn run_until_store_responds(&self, number: usize, line: &str) -> RunOutput {
+        until_within(FAILOVER_TIMEOUT, line, || {
             let run = self.netpipe(number, line);
             match run.err.contains("does not answer") {
                 true => Err(run),
@@ -113,15 +113,15 @@ impl Scene {
 
     /// Begins a fabric on h1, and returns its token.
     #[track_caller]
-    pub fn init(&self, options: &str) -> String {
+    pub fn init_fabric(&self, options: &str) -> String {
         let begun = self.netpipe(1, format!("fabric init --json {options}"));
         begun.status(0).json()["token"].as_str().unwrap().to_owned()
     }
 
     /// A token of the first host that may make one.
     #[track_caller]
-    pub fn token(&self, options: &str) -> String {
-        until_within(FAILOVER, "no host makes a token", || {
+    pub fn create_join_token(&self, options: &str) -> String {
+        until_within(FAILOVER_TIMEOUT, "no host makes a token", || {
             let all = (1..=self.wan.hosts.len()).filter(|it| self.agents.borrow().contains_key(it));
             let mut all = all.map(|number| self.netpipe(number, format!("fabric token {options}")));
             all.find(|run| run.code() == Some(0))
@@ -131,12 +131,12 @@ impl Scene {
     }
 
     #[track_caller]
-    pub fn join(&self, number: usize, token: &str) {
-        self.does(number, &format!("fabric join {token}"));
+    pub fn join_fabric(&self, number: usize, token: &str) {
+        self.run_until_ok(number, &format!("fabric join {token}"));
         self.start_agent(number);
     }
 
-    pub fn file(&self, number: usize, name: &str) -> PathBuf {
+    pub fn fabric_file_path(&self, number: usize, name: &str) -> PathBuf {
         self.host(number).state_dir().join("fabric").join(name)
     }
 
@@ -150,12 +150,12 @@ impl Scene {
         let (program, log) = (self.program(number), self.agents_log(number));
         let line = format!("exec {program} agent >> {} 2>&1", log.display());
         let start = || {
-            let call = self.host(number).call_as("sh", ["-c", &line]);
+            let call = self.host(number).command_as("sh", ["-c", &line]);
             call.env("NETPIPE_HOST", format!("h{number}")).spawn()
         };
         self.agents.borrow_mut().entry(number).or_insert_with(start);
-        until_within(FAILOVER, "the agent does not answer", || {
-            self.netpipe(number, "agent status").succeeded()
+        until_within(FAILOVER_TIMEOUT, "the agent does not answer", || {
+            self.netpipe(number, "agent status").into_result()
         });
     }
 
@@ -168,17 +168,17 @@ impl Scene {
     }
 
     /// Starts an empty etcd on a host, and does not wait for it.
-    pub fn spawn_etcd(&self, number: usize, url: &str) -> Server {
+    pub fn spawn_etcd(&self, number: usize, url: &str) -> TestKvServer {
         let host = self.host(number);
-        let etcd = Server::new(Etcd35, url).within(host.place());
-        let mut etcd = etcd.options("--log-level fatal --bcrypt-cost 4");
-        // By this variable, `kill` finds it among the host's processes.
+        let etcd = TestKvServer::new(Etcd35, url).in_namespaces(host.namespaces());
+        let mut etcd = etcd.with_options("--log-level fatal --bcrypt-cost 4");
+        // By this variable, `kill_host_processes` finds it among the host's processes.
         etcd.spawn_with(|command| command.env("NETPIPE_STATE_DIR", host.state_dir()));
         etcd
     }
 
     /// The processes that were started with a host's state directory, in its namespace or in any other.
-    pub fn processes(&self, number: usize) -> Vec<Pid> {
+    pub fn host_pids(&self, number: usize) -> Vec<Pid> {
         let own = format!(
             "NETPIPE_STATE_DIR={}",
             self.host(number).state_dir().display()
@@ -200,17 +200,17 @@ impl Scene {
     /// Waits for the end of those processes. An unused DNS server ends a moment after its agent.
     #[track_caller]
     pub fn await_no_process(&self, number: usize) {
-        until_within(FAILOVER, "processes are left", || {
-            let all = self.processes(number);
+        until_within(FAILOVER_TIMEOUT, "processes are left", || {
+            let all = self.host_pids(number);
             all.is_empty().then_some(()).ok_or(all)
         });
     }
 
     /// Kills all of netpipe on a host. Its kernel goes on.
-    pub fn kill(&self, number: usize) {
+    pub fn kill_host_processes(&self, number: usize) {
         self.stop_agent(number, Signal::SIGKILL);
-        until_within(FAILOVER, "processes are left", || {
-            let all = self.processes(number);
+        until_within(FAILOVER_TIMEOUT, "processes are left", || {
+            let all = self.host_pids(number);
             all.iter().for_each(|pid| _ = kill(*pid, Signal::SIGKILL));
             all.is_empty().then_some(()).ok_or(all)
         });
@@ -218,7 +218,7 @@ impl Scene {
 
     /// The same, and the kernel forgets what netpipe has made. The containers' namespaces stay.
     pub fn cut_power(&self, number: usize) {
-        self.kill(number);
+        self.kill_host_processes(number);
         self.host(number).sh(
             "for one in /run/netns/netpipe*; do [ ! -e $one ] || ip netns del ${one##*/}; done; \
              nft flush ruleset; rm -rf /run/netpipe",
@@ -226,7 +226,7 @@ impl Scene {
     }
 
     /// A tenant's router on a host, if it has one.
-    pub fn router(&self, number: usize, tenant: &str) -> Option<String> {
+    pub fn find_router_netns(&self, number: usize, tenant: &str) -> Option<String> {
         let all = self.host(number).sh("ls /run/netns");
         let own = format!("netpipe-{tenant}-");
         all.lines()
@@ -236,9 +236,9 @@ impl Scene {
 
     /// Adds a tenant's network of its name, with 10.1.0.0/24 and its twin.
     #[track_caller]
-    pub fn tenant(&self, number: usize, tenant: &str, options: &str) {
+    pub fn add_tenant_network(&self, number: usize, tenant: &str, options: &str) {
         let subnets = "--subnet 10.1.0.0/24 --subnet fd00:10:1:0::/64";
-        self.does(
+        self.run_until_ok(
             number,
             &format!("network add {tenant} --tenant {tenant} {subnets} {options}"),
         );
@@ -246,23 +246,26 @@ impl Scene {
 
     /// Starts a container `TENANT-LAST` at 10.1.0.LAST and its twin, in the network of that name.
     #[track_caller]
-    pub fn guest(&self, number: usize, tenant: &str, last: u8) -> Guest {
-        let (name, ips) = (format!("{tenant}-{last}"), twins(&format!("10.1.0.{last}")));
-        let container = self.host(number).container(&name);
-        self.does(
+    pub fn start_container(&self, number: usize, tenant: &str, last: u8) -> TenantContainer {
+        let (name, ips) = (
+            format!("{tenant}-{last}"),
+            dual_stack_ips(&format!("10.1.0.{last}")),
+        );
+        let container = self.host(number).add_container(&name);
+        self.run_until_ok(
             number,
             &format!(
                 "attach netns:{name} net:{tenant} {}/24,{}/64",
                 ips[0], ips[1]
             ),
         );
-        let mut servers = Servers::default();
+        let mut servers = EchoServers::default();
         servers.add(
             &name,
-            container.place(),
-            format!("[::]:{PORT}").parse().unwrap(),
+            container.namespaces(),
+            format!("[::]:{NAME_ECHO_PORT}").parse().unwrap(),
         );
-        Guest {
+        TenantContainer {
             name,
             tenant: tenant.into(),
             ips,
@@ -272,18 +275,18 @@ impl Scene {
     }
 
     #[track_caller]
-    pub fn status(&self, number: usize) -> Value {
+    pub fn fabric_status(&self, number: usize) -> Value {
         let run = self.netpipe(number, "fabric status --json");
         serde_json::from_str(&run.out).unwrap_or_default()
     }
 
     /// Waits until a host sees no fault, and the voters are these.
     #[track_caller]
-    pub fn settles(&self, number: usize, voters: &str) {
-        until_within(FAILOVER, "the fabric does not settle", || {
-            let status = self.status(number);
+    pub fn await_healthy_with_voters(&self, number: usize, voters: &str) {
+        until_within(FAILOVER_TIMEOUT, "the fabric does not settle", || {
+            let status = self.fabric_status(number);
             let is_whole = status["faults"].as_array().is_some_and(Vec::is_empty);
-            (is_whole && of_role(&status, "voter") == voters)
+            (is_whole && host_names_with_role(&status, "voter") == voters)
                 .then_some(())
                 .ok_or(status)
         });
@@ -291,7 +294,7 @@ impl Scene {
 
     /// The keys of the store, as a manager reads them.
     #[track_caller]
-    pub fn keys(&self, number: usize, prefix: &str) -> Vec<String> {
+    pub fn list_store_keys(&self, number: usize, prefix: &str) -> Vec<String> {
         let all = self.netpipe(
             number,
             format!("kv get --prefix --keys-only /netpipe/v1/{prefix}"),
@@ -305,7 +308,7 @@ impl Scene {
 }
 
 /// The names of the hosts with a role.
-pub fn of_role(status: &Value, role: &str) -> String {
+pub fn host_names_with_role(status: &Value, role: &str) -> String {
     let all = status["hosts"].as_array().into_iter().flatten();
     let names = all
         .filter(|host| host["role"] == role)
@@ -313,12 +316,13 @@ pub fn of_role(status: &Value, role: &str) -> String {
     names.collect::<Vec<_>>().join(" ")
 }
 
-impl Guest {
+impl TenantContainer {
     /// The name of whoever answers at an address within a moment.
-    pub fn asks(&self, ip: IpAddr) -> Option<String> {
-        let (to, wait) = (SocketAddr::new(ip, PORT), Duration::from_secs(1));
-        let client = Client::open(self.container.place(), Protocol::Tcp, None, to, wait).ok()?;
-        let (name, saw) = client.ask("who").ok()?;
+    pub fn query_responder_name(&self, ip: IpAddr) -> Option<String> {
+        let (to, wait) = (SocketAddr::new(ip, NAME_ECHO_PORT), Duration::from_secs(1));
+        let client =
+            EchoClient::connect(self.container.namespaces(), Protocol::Tcp, None, to, wait).ok()?;
+        let (name, saw) = client.round_trip("who").ok()?;
         assert!(
             self.ips.contains(&saw),
             "{} appears at {ip} as {saw}",
@@ -329,11 +333,13 @@ impl Guest {
 
     /// Waits until that container, and never another, answers at each of its addresses.
     #[track_caller]
-    pub fn reaches(&self, other: &Self) {
+    pub fn assert_reaches(&self, other: &Self) {
         for ip in &other.ips {
             let what = format!("{} does not reach {} at {ip}", self.name, other.name);
             assert_eq!(
-                until_within(FAILOVER, &what, || self.asks(*ip).ok_or("silence")),
+                until_within(FAILOVER_TIMEOUT, &what, || self
+                    .query_responder_name(*ip)
+                    .ok_or("silence")),
                 other.name
             );
         }
@@ -342,11 +348,11 @@ impl Guest {
 
 /// Claims that each reaches all of its tenant, and that an address which only other tenants have is silent.
 #[track_caller]
-pub fn matrix(all: &[Guest]) {
+pub fn assert_reachability_matrix(all: &[TenantContainer]) {
     for from in all {
         let (own, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.tenant == from.tenant);
         let peers = own.iter().filter(|to| to.name != from.name);
-        peers.for_each(|to| from.reaches(to));
+        peers.for_each(|to| from.assert_reaches(to));
         let is_own = |ip: &&IpAddr| own.iter().any(|it| it.ips.contains(ip));
         let foreign: Vec<_> = others
             .iter()
@@ -355,11 +361,14 @@ pub fn matrix(all: &[Guest]) {
             .collect();
         std::thread::scope(|scope| {
             for ip in foreign {
-                let (place, name) = (from.container.place(), &from.name);
+                let (place, name) = (from.container.namespaces(), &from.name);
                 scope.spawn(move || {
-                    let (to, wait) = (SocketAddr::new(*ip, PORT), Duration::from_millis(200));
+                    let (to, wait) = (
+                        SocketAddr::new(*ip, NAME_ECHO_PORT),
+                        Duration::from_millis(200),
+                    );
                     assert!(
-                        Client::open(place, Protocol::Tcp, None, to, wait).is_err(),
+                        EchoClient::connect(place, Protocol::Tcp, None, to, wait).is_err(),
                         "{name} reaches {ip}"
                     );
                 });
@@ -368,11 +377,14 @@ pub fn matrix(all: &[Guest]) {
     }
 }
 
-impl Drop for Scene {
+impl Drop for FabricFixture {
     fn drop(&mut self) {
         for number in 1..=self.wan.hosts.len() {
-            self.kill(number);
-            let logs = [self.agents_log(number), self.file(number, "controller.log")];
+            self.kill_host_processes(number);
+            let logs = [
+                self.agents_log(number),
+                self.fabric_file_path(number, "controller.log"),
+            ];
             for log in logs.iter().filter(|log| {
                 std::thread::panicking() && log.metadata().is_ok_and(|it| it.size() > 0)
             }) {

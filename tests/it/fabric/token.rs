@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 const PREFIX: &str = "npf1-";
 const CHECKSUM: usize = 4;
 
-pub struct Token {
+pub struct DecodedJoinToken {
     fabric: [u8; 32],
     pub secret: [u8; 16],
     pub expires: u64,
@@ -16,7 +16,7 @@ pub struct Token {
     pub managers: Vec<u8>,
 }
 
-impl Token {
+impl DecodedJoinToken {
     pub fn parse(text: &str) -> Self {
         let encoded = text.trim().strip_prefix(PREFIX).unwrap();
         let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap();
@@ -33,7 +33,7 @@ impl Token {
         }
     }
 
-    pub fn text(&self) -> String {
+    pub fn encode(&self) -> String {
         let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
         let mut bytes = [
             &self.fabric[..],

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::scene::{FAILOVER, Guest};
+use super::scene::{FAILOVER_TIMEOUT, TenantContainer};
 use crate::support::poll::until_within;
 
 /// The time between two packets of a stream.
 const INTERVAL: Duration = Duration::from_millis(5);
 
 /// Numbered datagrams from one container to another.
-pub struct Stream {
+pub struct NumberedUdpStream {
     pub name: String,
     from: UdpSocket,
     to: UdpSocket,
@@ -23,11 +23,11 @@ pub struct Stream {
     arrived: BTreeSet<u32>,
 }
 
-impl Stream {
+impl NumberedUdpStream {
     /// Returns when a first datagram has arrived. With port 0, the receiver takes any.
-    pub fn open(from: &Guest, to: &Guest, ip: IpAddr, port: u16) -> Self {
-        let bind = |guest: &Guest, port| {
-            let place = guest.container.place();
+    pub fn open(from: &TenantContainer, to: &TenantContainer, ip: IpAddr, port: u16) -> Self {
+        let bind = |guest: &TenantContainer, port| {
+            let place = guest.container.namespaces();
             let socket = place.run(|| UdpSocket::bind(("::", port))).unwrap();
             socket.set_nonblocking(true).unwrap();
             setsockopt(&socket, sockopt::RcvBufForce, &(8 << 20)).unwrap();
@@ -41,7 +41,7 @@ impl Stream {
             to: receiver,
             arrived: BTreeSet::new(),
         };
-        until_within(FAILOVER, &stream.name.clone(), || {
+        until_within(FAILOVER_TIMEOUT, &stream.name.clone(), || {
             stream.pass(0);
             stream.arrived.contains(&0)
         });
@@ -63,13 +63,13 @@ impl Stream {
 }
 
 /// Streams that flow on a thread of their own.
-pub struct Traffic {
+pub struct BackgroundTraffic {
     stop: mpsc::Sender<()>,
-    sender: JoinHandle<(Vec<Stream>, u32)>,
+    sender: JoinHandle<(Vec<NumberedUdpStream>, u32)>,
 }
 
-impl Traffic {
-    pub fn start(mut streams: Vec<Stream>) -> Self {
+impl BackgroundTraffic {
+    pub fn start(mut streams: Vec<NumberedUdpStream>) -> Self {
         let (stop, stopped) = mpsc::channel();
         let sender = thread::spawn(move || {
             let mut sent = 0;
@@ -83,7 +83,7 @@ impl Traffic {
     }
 
     #[track_caller]
-    pub fn has_lost_nothing(self) {
+    pub fn stop_and_assert_no_loss(self) {
         drop(self.stop);
         let (mut streams, sent) = self.sender.join().unwrap();
         assert!(sent > 100, "only {sent} datagrams were sent");

@@ -2,18 +2,23 @@
 
 use std::net::UdpSocket;
 
-use super::scene::{FAILOVER, Guest, Scene, matrix};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
 use crate::support::needs;
 use crate::support::poll::until_within;
-use crate::support::wan::{fits, transfers};
-use crate::tenants::sockets::Capture;
+use crate::support::wan::{assert_path_mtu, assert_tcp_transfer};
+use crate::tenants::sockets::FrameCapture;
 
 /// A shell's word for the name of a host's hub.
 const HUB: &str = "$(cd /run/netns; echo netpipe.fabric-*)";
 
 /// Whether a guest's pings to another show on a host's links as they are.
-fn shows(scene: &Scene, number: usize, from: &Guest, to: &Guest) -> bool {
-    let capture = Capture::start(scene.host(number).place());
+fn shows(
+    scene: &FabricFixture,
+    number: usize,
+    from: &TenantContainer,
+    to: &TenantContainer,
+) -> bool {
+    let capture = FrameCapture::start(scene.host(number).namespaces());
     let ping = format!("ping -n -c 3 -i 0.2 -W 1 -p 5ec2e75ec2e7 {}", to.ips[0]);
     from.container.try_sh(&ping);
     let pattern = [0x5e, 0xc2, 0xe7, 0x5e, 0xc2, 0xe7];
@@ -24,7 +29,7 @@ fn shows(scene: &Scene, number: usize, from: &Guest, to: &Guest) -> bool {
 }
 
 #[track_caller]
-fn waits_for(scene: &Scene, number: usize, address: &str) {
+fn waits_for(scene: &FabricFixture, number: usize, address: &str) {
     let line = format!("this host waits for its address {address}");
     scene
         .netpipe(number, "fabric status")
@@ -34,8 +39,8 @@ fn waits_for(scene: &Scene, number: usize, address: &str) {
 
 #[test]
 fn a_fabric_in_a_vpn_stays_in_it() {
-    let scene = Scene::new(2);
-    let other = scene.host(2).place().path();
+    let scene = FabricFixture::new(2);
+    let other = scene.host(2).namespaces().netns_path();
     scene.host(1).sh(&format!(
         "ip link add vpn0 type veth peer name vpn0 netns {other}"
     ));
@@ -45,18 +50,21 @@ fn a_fabric_in_a_vpn_stays_in_it() {
     };
     [1, 2].into_iter().for_each(connect);
     // The second host is not told its address.
-    let token = scene.init("--advertise 100.70.0.1");
+    let token = scene.init_fabric("--advertise 100.70.0.1");
     scene.start_agent(1);
-    scene.join(2, &token);
-    scene.tenant(1, "acme", "");
-    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    matrix(&all);
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "");
+    let all = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
     let leaks = |number: usize| {
         let count = "nft list counter inet t clear | grep -c 'packets 0 ' || true";
         shows(&scene, number, &all[number - 1], &all[2 - number]);
-        scene.wan.router(count).trim() != "1"
+        scene.wan.router_sh(count).trim() != "1"
     };
-    scene.wan.router(
+    scene.wan.router_sh(
         "nft 'add table inet t; add counter inet t clear; \
          add chain inet t p { type filter hook prerouting priority 0; }; \
          add rule inet t p udp dport 4789 counter name clear'",
@@ -67,76 +75,83 @@ fn a_fabric_in_a_vpn_stays_in_it() {
         waits_for(&scene, number, &format!("100.70.0.{number}"));
         assert!(!leaks(number));
         connect(number);
-        until_within(FAILOVER, "no rule keeps the packets in the VPN", || {
-            let rules = scene.host(number).sh("nft list table inet netpipe-fabric");
-            rules.contains("vpn0").then_some(()).ok_or(rules)
-        });
+        until_within(
+            FAILOVER_TIMEOUT,
+            "no rule keeps the packets in the VPN",
+            || {
+                let rules = scene.host(number).sh("nft list table inet netpipe-fabric");
+                rules.contains("vpn0").then_some(()).ok_or(rules)
+            },
+        );
         // The address stays, and its route goes.
         scene.host(number).sh("ip link set vpn0 down");
         assert!(!leaks(number));
         connect(number);
     }
-    matrix(&all);
-    scene.settles(2, "h1");
+    assert_reachability_matrix(&all);
+    scene.await_healthy_with_voters(2, "h1");
 }
 
 #[test]
 fn ipv6_works_on_a_path_that_is_too_narrow_for_it() {
-    let scene = Scene::new(2);
+    let scene = FabricFixture::new(2);
     scene.host(2).sh("ip link set up0 mtu 1280");
-    scene.wan.router("ip link set to2 mtu 1280");
-    let token = scene.init("");
+    scene.wan.router_sh("ip link set to2 mtu 1280");
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    scene.join(2, &token);
-    scene.tenant(2, "acme", "");
-    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    matrix(&all);
-    fits(&all[1].container, &all[0].ips[1].to_string(), 1280);
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(2, "acme", "");
+    let all = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    assert_reachability_matrix(&all);
+    assert_path_mtu(&all[1].container, &all[0].ips[1].to_string(), 1280);
     for (from, to) in [(&all[0], &all[1]), (&all[1], &all[0])] {
         for ip in &to.ips {
-            transfers(&from.container, &to.container, &ip.to_string());
+            assert_tcp_transfer(&from.container, &to.container, &ip.to_string());
         }
     }
-    scene.does(2, "check");
+    scene.run_until_ok(2, "check");
 }
 
 #[test]
 fn ipv6_is_refused_where_the_tunnel_cannot_split_packets() {
-    let scene = Scene::joined(1, 1, "--advertise fd00:1::2 --mtu 1280");
+    let scene = FabricFixture::with_joined_hosts(1, 1, "--advertise fd00:1::2 --mtu 1280");
     let refused = scene.netpipe(1, "network add shop --tenant acme --ipv6");
     refused
         .status(2)
         .stderr_has("the fabric leaves containers 1210");
-    scene.does(1, "network add shop --tenant acme");
+    scene.run_until_ok(1, "network add shop --tenant acme");
 }
 
 #[test]
 fn a_host_becomes_a_manager_only_when_it_can_be_reached() {
-    let scene = Scene::joined(3, 2, "");
-    scene.wan.router(
+    let scene = FabricFixture::with_joined_hosts(3, 2, "");
+    scene.wan.router_sh(
         "nft 'add table inet t; add chain inet t f { type filter hook forward priority 0; }; \
          add rule inet t f oifname to3 tcp dport 7471-7473 reject with tcp reset'",
     );
-    let token = scene.token("");
+    let token = scene.create_join_token("");
     let own_port = scene.netpipe(3, format!("fabric join {token} --port 4790"));
     own_port.status(2).stderr_has("only WireGuard");
-    scene.join(3, &token);
-    until_within(FAILOVER, "the host is not passed over", || {
-        let log = std::fs::read_to_string(scene.file(1, "controller.log")).unwrap();
+    scene.join_fabric(3, &token);
+    until_within(FAILOVER_TIMEOUT, "the host is not passed over", || {
+        let log = std::fs::read_to_string(scene.fabric_file_path(1, "controller.log")).unwrap();
         let is_told = log.contains("`h3` cannot be a manager");
         is_told.then_some(()).ok_or(log)
     });
-    scene.settles(1, "h1");
-    assert!(!scene.file(3, "ca.key").exists());
-    scene.wan.router("nft flush ruleset");
-    scene.settles(1, "h1 h2 h3");
+    scene.await_healthy_with_voters(1, "h1");
+    assert!(!scene.fabric_file_path(3, "ca.key").exists());
+    scene.wan.router_sh("nft flush ruleset");
+    scene.await_healthy_with_voters(1, "h1 h2 h3");
 }
 
 /// Waits until a host sends to another through this relay, or directly.
 #[track_caller]
-fn takes_way(scene: &Scene, (from, to): (usize, usize), relay: Option<&str>) {
-    until_within(FAILOVER, "it takes another way", || {
-        let host = scene.status(from)["hosts"][to - 1].clone();
+fn takes_way(scene: &FabricFixture, (from, to): (usize, usize), relay: Option<&str>) {
+    until_within(FAILOVER_TIMEOUT, "it takes another way", || {
+        let host = scene.fabric_status(from)["hosts"][to - 1].clone();
         let is_so = host["relay"].as_str() == relay && host["probe"]["full"] == true;
         is_so.then_some(()).ok_or(host)
     });
@@ -144,9 +159,9 @@ fn takes_way(scene: &Scene, (from, to): (usize, usize), relay: Option<&str>) {
 
 /// h1 is a server. h2 and h3 share a LAN behind NAT, where h3 has a WireGuard of its own. h4 is behind NAT
 /// elsewhere, on a path that drops packets of more than 1,400 bytes in silence.
-fn server_and_two_homes() -> Scene {
-    let scene = Scene::new(4);
-    scene.wan.router(
+fn server_and_two_homes() -> FabricFixture {
+    let scene = FabricFixture::new(4);
+    scene.wan.router_sh(
         "ip link add lan type bridge; ip link set lan up; \
          for one in to2 to3; do ip address flush dev $one; ip link set $one master lan; done; \
          ip address add 192.0.2.1/24 dev lan; \
@@ -161,13 +176,13 @@ fn server_and_two_homes() -> Scene {
     );
     let taken = scene
         .host(3)
-        .place()
+        .namespaces()
         .run(|| UdpSocket::bind("0.0.0.0:51820"));
-    let token = scene.init("--transport wireguard");
+    let token = scene.init_fabric("--transport wireguard");
     scene.start_agent(1);
     let refused = scene.netpipe(3, format!("fabric join {token} --port 51820"));
     refused.status(1).stderr_has("pass another --port");
-    (2..=4).for_each(|number| scene.join(number, &token));
+    (2..=4).for_each(|number| scene.join_fabric(number, &token));
     drop(taken.unwrap());
     scene
 }
@@ -178,38 +193,38 @@ fn a_server_and_machines_in_two_homes_need_no_forwarded_port() {
         return;
     }
     let scene = server_and_two_homes();
-    scene.tenant(1, "acme", "");
-    let all = [1, 2, 3, 4].map(|number| scene.guest(number, "acme", 10 + number as u8));
-    matrix(&all);
+    scene.add_tenant_network(1, "acme", "");
+    let all = [1, 2, 3, 4].map(|number| scene.start_container(number, "acme", 10 + number as u8));
+    assert_reachability_matrix(&all);
     takes_way(&scene, (2, 3), None);
     takes_way(&scene, (3, 4), Some("h1"));
     // A full packet from each wider host passes, with its padding.
     takes_way(&scene, (1, 4), None);
-    assert_eq!(scene.status(1)["hosts"][2]["port"], 51821);
-    assert_eq!(scene.status(1)["hosts"][3]["mtu"], 1290);
+    assert_eq!(scene.fabric_status(1)["hosts"][2]["port"], 51821);
+    assert_eq!(scene.fabric_status(1)["hosts"][3]["mtu"], 1290);
     assert!(!shows(&scene, 1, &all[1], &all[3]));
-    scene.settles(4, "h1");
-    scene.does(3, "check");
+    scene.await_healthy_with_voters(4, "h1");
+    scene.run_until_ok(3, "check");
 
     // Their switch stops passing packets between its ports.
     let isolate = |how: &str| {
         let line = format!("for one in to2 to3; do bridge link set dev $one isolated {how}; done");
-        scene.wan.router(&line);
+        scene.wan.router_sh(&line);
     };
     isolate("on");
     takes_way(&scene, (2, 3), Some("h1"));
-    all[1].reaches(&all[2]);
+    all[1].assert_reaches(&all[2]);
     isolate("off");
     takes_way(&scene, (3, 2), None);
 
     // The kernel of the removed host goes on sending.
-    scene.kill(4);
-    scene.does(1, "host del h4");
-    until_within(FAILOVER, "a removed host is relayed", || {
-        let answers = all[3].asks(all[1].ips[0]);
+    scene.kill_host_processes(4);
+    scene.run_until_ok(1, "host del h4");
+    until_within(FAILOVER_TIMEOUT, "a removed host is relayed", || {
+        let answers = all[3].query_responder_name(all[1].ips[0]);
         answers.map_or(Ok(()), Err)
     });
-    let capture = Capture::start(all[1].container.place());
+    let capture = FrameCapture::start(all[1].container.namespaces());
     all[3].container.try_sh("ping -n -c 2 -W 1 10.1.0.12");
     let frames = capture.frames();
     let is_from_it = |frame: &Vec<u8>| frame.get(26..30) == Some(&[10, 1, 0, 14]);
@@ -221,17 +236,20 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     if !needs("wireguard") || !needs("nftables") {
         return;
     }
-    let scene = Scene::joined(2, 2, "--transport wireguard");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "--transport wireguard");
     // The peer roams to this address later. The table of h2 must have it before that host's agent pauses.
     scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
-    until_within(FAILOVER, "h2 does not learn of the address", || {
+    until_within(FAILOVER_TIMEOUT, "h2 does not learn of the address", || {
         let table = scene.host(2).sh("nft list table inet netpipe-fabric");
         table.contains("192.0.1.3").then_some(()).ok_or(table)
     });
-    scene.settles(2, "h1");
-    scene.does(2, "agent pause");
+    scene.await_healthy_with_voters(2, "h1");
+    scene.run_until_ok(2, "agent pause");
     let wg = |line: &str| scene.host(2).sh(&format!("ip netns exec {HUB} wg {line}"));
-    let (file, first) = (scene.file(2, "wireguard.key"), wg("show npw public-key"));
+    let (file, first) = (
+        scene.fabric_file_path(2, "wireguard.key"),
+        wg("show npw public-key"),
+    );
     let file = file.display();
     for (damage, keeps_key) in [
         (
@@ -245,9 +263,14 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
         (format!("echo > {file}; ip -n {HUB} link del npw"), false),
     ] {
         scene.host(2).sh(&damage);
-        scene.answered(2, "check").status(1).stdout_has("key");
-        scene.answered(2, "check --repair").status(0);
-        scene.answered(2, "check").status(0);
+        scene
+            .run_until_store_responds(2, "check")
+            .status(1)
+            .stdout_has("key");
+        scene
+            .run_until_store_responds(2, "check --repair")
+            .status(0);
+        scene.run_until_store_responds(2, "check").status(0);
         assert_eq!(wg("show npw public-key") == first, keeps_key, "{damage}");
     }
     takes_way(&scene, (2, 1), None);
@@ -255,9 +278,11 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     let peer = wg("show npw peers");
     let roam = |to: &str| wg(&format!("set npw peer {} endpoint {to}", peer.trim()));
     roam("192.0.1.3:51820");
-    scene.answered(2, "check").status(0);
+    scene.run_until_store_responds(2, "check").status(0);
     roam("192.0.1.4:51820");
-    scene.answered(2, "check --repair").status(0);
+    scene
+        .run_until_store_responds(2, "check --repair")
+        .status(0);
     takes_way(&scene, (2, 1), None);
 }
 
@@ -266,10 +291,10 @@ fn wireguard_leaves_a_published_port_alone() {
     if !needs("nftables") {
         return;
     }
-    let scene = Scene::new(1);
-    scene.tenant(1, "acme", "");
-    let _vpn = scene.host(1).container("vpn");
-    scene.does(
+    let scene = FabricFixture::new(1);
+    scene.add_tenant_network(1, "acme", "");
+    let _vpn = scene.host(1).add_container("vpn");
+    scene.run_until_ok(
         1,
         "attach netns:vpn net:acme 10.1.0.5/24 --publish 51820:51820/udp",
     );
@@ -277,7 +302,7 @@ fn wireguard_leaves_a_published_port_alone() {
     refused.status(1).stderr_has("cannot use UDP port 51820");
     if needs("wireguard") {
         scene
-            .does(1, "fabric init --transport wireguard")
+            .run_until_ok(1, "fabric init --transport wireguard")
             .stdout_has("UDP port 51821");
     }
 }

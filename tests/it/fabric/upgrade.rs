@@ -5,99 +5,113 @@
 
 use nix::sys::signal::Signal;
 
-use super::scene::{FAILOVER, Guest, Scene, of_role};
-use super::traffic::{Stream, Traffic};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, host_names_with_role};
+use super::traffic::{BackgroundTraffic, NumberedUdpStream};
 use crate::checkout;
+use crate::support::env_number;
 use crate::support::poll::until_within;
-use crate::support::setting;
 
 /// The port of h2 that leads to the same port of a container.
 const PUBLISHED: u16 = 8009;
 
 /// Containers of a routed and a layer 2 network on h1 to h4, and streams in a ring of each, in both families.
 /// One more stream leaves its host by NAT, and arrives at a published port.
-fn traffic(scene: &Scene) -> (Vec<Guest>, Traffic) {
-    scene.tenant(1, "acme", "");
-    scene.tenant(4, "emca", "--layer2");
-    let ring = |tenant| Vec::from_iter((1..=4).map(|it| scene.guest(it, tenant, 10 + it as u8)));
+fn traffic(scene: &FabricFixture) -> (Vec<TenantContainer>, BackgroundTraffic) {
+    scene.add_tenant_network(1, "acme", "");
+    scene.add_tenant_network(4, "emca", "--layer2");
+    let ring =
+        |tenant| Vec::from_iter((1..=4).map(|it| scene.start_container(it, tenant, 10 + it as u8)));
     let rings = [ring("acme"), ring("emca")];
     let addresses = "10.1.0.12/24,fd00:10:1::12/64";
     let port = format!("--publish {PUBLISHED}:{PUBLISHED}/udp --replace");
-    scene.does(
+    scene.run_until_ok(
         2,
         &format!("attach netns:acme-12 net:acme {addresses} {port}"),
     );
     let h2 = "192.0.2.2".parse().unwrap();
-    let mut streams = vec![Stream::open(&rings[1][0], &rings[0][1], h2, PUBLISHED)];
+    let mut streams = vec![NumberedUdpStream::open(
+        &rings[1][0],
+        &rings[0][1],
+        h2,
+        PUBLISHED,
+    )];
     for ring in &rings {
         for (from, to) in ring.iter().zip(ring.iter().cycle().skip(1)) {
-            streams.extend(to.ips.iter().map(|ip| Stream::open(from, to, *ip, 0)));
+            streams.extend(
+                to.ips
+                    .iter()
+                    .map(|ip| NumberedUdpStream::open(from, to, *ip, 0)),
+            );
         }
     }
     (
         rings.into_iter().flatten().collect(),
-        Traffic::start(streams),
+        BackgroundTraffic::start(streams),
     )
 }
 
 /// Joins a host with a token of one manager, and lets it ask no other.
-fn join_through(scene: &Scene, number: usize, preferred: usize) {
+fn join_through(scene: &FabricFixture, number: usize, preferred: usize) {
     // On a busy machine, a manager whose restart takes too long is replaced.
-    let voters = of_role(&scene.status(preferred), "voter");
+    let voters = host_names_with_role(&scene.fabric_status(preferred), "voter");
     let voters = voters.split(' ').filter_map(|it| it.strip_prefix('h'));
     let voters = voters.map(|it| it.parse::<usize>().unwrap());
     let manager = voters.min_by_key(|it| *it != preferred);
     let manager = manager.unwrap_or(preferred);
-    let token = scene.does(manager, "fabric token").out;
+    let token = scene.run_until_ok(manager, "fabric token").out;
     scene.host(number).sh(&format!(
         "nft 'add table inet one; add chain inet one out {{ type filter hook output priority 0; }}; \
          add rule inet one out oifname up0 tcp dport 7471 ip daddr != 192.0.{manager}.2 reject'"
     ));
-    scene.does(number, &format!("fabric join {token}"));
+    scene.run_until_ok(number, &format!("fabric join {token}"));
     scene.host(number).sh("nft delete table inet one");
     scene.start_agent(number);
 }
 
 /// Starts a container on each host. Each must reach all of them, by name and address.
-fn work_together(scene: &Scene, hosts: usize, tens: u8) -> Vec<Guest> {
-    let start = |number| scene.guest(number, "acme", 10 * tens + number as u8);
+fn work_together(scene: &FabricFixture, hosts: usize, tens: u8) -> Vec<TenantContainer> {
+    let start = |number| scene.start_container(number, "acme", 10 * tens + number as u8);
     let all: Vec<_> = (1..=hosts).map(start).collect();
     for from in &all {
         for to in all.iter().filter(|to| to.name != from.name) {
-            from.reaches(to);
+            from.assert_reaches(to);
             let (name, ip) = (&to.name, to.ips[0]);
             let asked = format!("busybox nslookup -type=a {name} 10.1.0.1 | grep -w {ip}");
-            until_within(FAILOVER, &format!("{} finds no {name}", from.name), || {
-                from.container.try_sh(&asked).succeeded()
-            });
+            until_within(
+                FAILOVER_TIMEOUT,
+                &format!("{} finds no {name}", from.name),
+                || from.container.try_sh(&asked).into_result(),
+            );
         }
     }
     all
 }
 
 /// Does what the package does, and waits as the manual says.
-fn upgrade(scene: &Scene, number: usize) {
+fn upgrade(scene: &FabricFixture, number: usize) {
     eprintln!("h{number} is upgraded");
-    scene.install(number, checkout::program());
+    scene.set_netpipe_binary(number, checkout::netpipe_binary());
     scene.stop_agent(number, Signal::SIGTERM);
     scene.await_no_process(number);
     scene.start_agent(number);
-    scene.does(number, "fabric status");
-    scene.does(number, "check");
+    scene.run_until_ok(number, "fabric status");
+    scene.run_until_ok(number, "check");
 }
 
 fn upgrades(managers_first: bool) {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
-    let old = old.as_deref().unwrap_or(checkout::program());
-    let seed = setting("NETPIPE_TEST_SEED").unwrap_or(1);
+    let old = old.as_deref().unwrap_or(checkout::netpipe_binary());
+    let seed = env_number("NETPIPE_TEST_SEED").unwrap_or(1);
     eprintln!("NETPIPE_TEST_SEED={seed}, from {old}");
-    let scene = Scene::new(6);
-    (1..=5).for_each(|number| scene.install(number, old));
-    let token = scene.init("");
+    let scene = FabricFixture::new(6);
+    (1..=5).for_each(|number| scene.set_netpipe_binary(number, old));
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    [2, 3].into_iter().for_each(|it| scene.join(it, &token));
-    scene.settles(3, "h1 h2 h3");
-    scene.join(4, &token);
+    [2, 3]
+        .into_iter()
+        .for_each(|it| scene.join_fabric(it, &token));
+    scene.await_healthy_with_voters(3, "h1 h2 h3");
+    scene.join_fabric(4, &token);
     let (_senders, traffic) = traffic(&scene);
 
     let mut managers = [1, 2, 3];
@@ -111,18 +125,23 @@ fn upgrades(managers_first: bool) {
     join_through(&scene, 5, first);
     join_through(&scene, 6, third);
     let mixed = work_together(&scene, 6, 2);
-    super::member::joins_and_reaches(&scene, 6, &mixed);
-    scene.does(5, "ip list acme").stdout_has("/nph");
+    super::member::attach_host_and_assert_reach(&scene, 6, &mixed);
+    scene.run_until_ok(5, "ip list acme").stdout_has("/nph");
     after.into_iter().for_each(|it| upgrade(&scene, it));
 
     // The store's roles are still those that the old release has made.
-    scene.tenant(4, "mace", "");
+    scene.add_tenant_network(4, "mace", "");
     scene
-        .guest(4, "mace", 5)
-        .reaches(&scene.guest(5, "mace", 6));
-    (1..=6).for_each(|number| drop(scene.does(number, "fabric status")));
-    assert_eq!(of_role(&scene.status(1), "voter").split(' ').count(), 3);
-    traffic.has_lost_nothing();
+        .start_container(4, "mace", 5)
+        .assert_reaches(&scene.start_container(5, "mace", 6));
+    (1..=6).for_each(|number| drop(scene.run_until_ok(number, "fabric status")));
+    assert_eq!(
+        host_names_with_role(&scene.fabric_status(1), "voter")
+            .split(' ')
+            .count(),
+        3
+    );
+    traffic.stop_and_assert_no_loss();
 }
 
 #[test]
@@ -139,27 +158,30 @@ fn no_packet_is_lost_with_the_managers_last() {
 #[test]
 fn new_commands_beside_the_old_agent_cut_nobody_off() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
-    let scene = Scene::new(2);
-    scene.install(1, old.as_deref().unwrap_or(checkout::program()));
-    let token = scene.init("");
+    let scene = FabricFixture::new(2);
+    scene.set_netpipe_binary(1, old.as_deref().unwrap_or(checkout::netpipe_binary()));
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    scene.join(2, &token);
-    scene.tenant(1, "acme", "--layer2");
-    let (near, far) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    scene.install(1, checkout::program());
-    let late = scene.guest(1, "acme", 7);
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "--layer2");
+    let (near, far) = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
+    scene.set_netpipe_binary(1, checkout::netpipe_binary());
+    let late = scene.start_container(1, "acme", 7);
     // The agent restores the tables that it knows.
     if let Ok(old) = &old {
-        scene.install(1, old);
+        scene.set_netpipe_binary(1, old);
     }
-    scene.does(1, "check --repair");
-    far.reaches(&near);
-    far.reaches(&late);
+    scene.run_until_ok(1, "check --repair");
+    far.assert_reaches(&near);
+    far.assert_reaches(&late);
 }
 
 /// The routing rules and the tables of a host, its hub and its routers. With `--handle`, a table or rule that was
 /// written again has another number. The tables that end with the agent, whose names end with a space, are left out.
-fn rules(scene: &Scene, number: usize, options: &str) -> String {
+fn rules(scene: &FabricFixture, number: usize, options: &str) -> String {
     let list = format!(
         "ip rule; ip -6 rule; nft list tables | grep -v ' $' | sort | while read -r it; do nft --stateless {options} list $it; done"
     );
@@ -172,16 +194,18 @@ fn rules(scene: &Scene, number: usize, options: &str) -> String {
 #[test]
 fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
-    let scene = Scene::new(2);
-    let old = old.as_deref().unwrap_or(checkout::program());
-    [1, 2].into_iter().for_each(|it| scene.install(it, old));
-    let token = scene.init("");
+    let scene = FabricFixture::new(2);
+    let old = old.as_deref().unwrap_or(checkout::netpipe_binary());
+    [1, 2]
+        .into_iter()
+        .for_each(|it| scene.set_netpipe_binary(it, old));
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    scene.join(2, &token);
-    scene.tenant(1, "acme", "--out internet");
-    scene.tenant(1, "emca", "--layer2");
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "--out internet");
+    scene.add_tenant_network(1, "emca", "--layer2");
     let _guests = [(1, "acme", 5), (2, "acme", 6), (1, "emca", 7)]
-        .map(|(number, tenant, last)| scene.guest(number, tenant, last));
+        .map(|(number, tenant, last)| scene.start_container(number, tenant, last));
     scene.host(1).sh("ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up; ip address add 198.51.100.1/24 dev vpn0");
     let lists = "--in acme-6,lan --out 192.0.2.0/24:53";
     let backend = "--service api --publish fabric:7000:80 --publish 7001:81";
@@ -190,11 +214,11 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         "attach host net:acme",
         "tenant set emca --exit vpn0",
     ] {
-        scene.answered(1, line).status(0);
+        scene.run_until_store_responds(1, line).status(0);
     }
     for number in [1, 2] {
-        until_within(FAILOVER, "drift", || {
-            scene.netpipe(number, "check").succeeded()
+        until_within(FAILOVER_TIMEOUT, "drift", || {
+            scene.netpipe(number, "check").into_result()
         });
     }
     let read = |options| [1, 2].map(|number| rules(&scene, number, options));
@@ -211,7 +235,7 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
 
     for number in [1, 2] {
         upgrade(&scene, number);
-        scene.does(number, "check --repair");
+        scene.run_until_ok(number, "check --repair");
     }
     // Since 0.4.0, NAT and routers have new rules. Each start of the agent begins a generation of allowed connections.
     let kept = |all: &[String; 2]| {
@@ -227,7 +251,9 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     let before = read("");
 
     scene.host(1).sh("nft flush ruleset; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name nft flush ruleset; done");
-    scene.answered(1, "check --repair").status(0);
+    scene
+        .run_until_store_responds(1, "check --repair")
+        .status(0);
     // The kernel lists chains and elements in the order of their creation, or of their hashes. Each new table has
     // another generation of allowed connections.
     let parts = |text: &str| {

@@ -5,43 +5,54 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use super::scene::{FAILOVER, Guest, Scene, matrix};
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
 use crate::support::poll::until_within;
 use crate::support::{Namespaces, needs};
-use crate::tenants::sockets::{Capture, Client, PATIENCE, PROTOCOLS, Protocol, Servers};
+use crate::tenants::sockets::{
+    EchoClient, EchoServers, FrameCapture, PROTOCOLS, Protocol, REPLY_TIMEOUT,
+};
 
 const MOMENT: Duration = Duration::from_millis(500);
 
 fn asks(from: &Namespaces, protocol: Protocol, to: &str, wait: Duration) -> Option<String> {
-    let client = Client::open(from, protocol, None, to.parse().unwrap(), wait).ok()?;
-    Some(client.ask("who").ok()?.0)
+    let client = EchoClient::connect(from, protocol, None, to.parse().unwrap(), wait).ok()?;
+    Some(client.round_trip("who").ok()?.0)
 }
 
 /// Claims that a tenant on h2 reaches a published port of h1, and nothing else there.
-fn only_published_ports(scene: &Scene) -> [Guest; 2] {
-    scene.tenant(1, "acme", "");
-    let (server, guest) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+fn only_published_ports(scene: &FabricFixture) -> [TenantContainer; 2] {
+    scene.add_tenant_network(1, "acme", "");
+    let (server, guest) = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
     let attach = "attach netns:acme-5 net:acme 10.1.0.5/24,fd00:10:1::5/64";
-    scene.does(1, &format!("{attach} -p 8007:7 -p 8007:7/udp --replace"));
-    let mut servers = Servers::default();
-    let (host, tenant) = (scene.host(1), guest.container.place());
-    servers.add("h1", host.place(), (Ipv6Addr::UNSPECIFIED, 81).into());
+    scene.run_until_ok(1, &format!("{attach} -p 8007:7 -p 8007:7/udp --replace"));
+    let mut servers = EchoServers::default();
+    let (host, tenant) = (scene.host(1), guest.container.namespaces());
+    servers.add("h1", host.namespaces(), (Ipv6Addr::UNSPECIFIED, 81).into());
     host.sh("ip link add br-lan up type bridge && ip address add 192.0.1.3/32 dev br-lan");
-    until_within(FAILOVER, "the second address is not known", || {
+    until_within(FAILOVER_TIMEOUT, "the second address is not known", || {
         scene
             .host(2)
             .try_sh("nft list set inet netpipe-fabric addresses4 | grep 192.0.1.3")
-            .succeeded()
+            .into_result()
     });
     for protocol in PROTOCOLS {
         for address in ["192.0.1.2", "[fd00:1::2]"] {
             let (port, service) = (format!("{address}:8007"), format!("{address}:81"));
-            let answer = until_within(FAILOVER, &port, || {
+            let answer = until_within(FAILOVER_TIMEOUT, &port, || {
                 asks(tenant, protocol, &port, MOMENT).ok_or("silence")
             });
             assert_eq!(answer, server.name);
             assert_eq!(
-                asks(scene.host(2).place(), protocol, &service, PATIENCE).unwrap(),
+                asks(
+                    scene.host(2).namespaces(),
+                    protocol,
+                    &service,
+                    REPLY_TIMEOUT
+                )
+                .unwrap(),
                 "h1"
             );
         }
@@ -51,7 +62,8 @@ fn only_published_ports(scene: &Scene) -> [Guest; 2] {
     std::thread::scope(|scope| {
         for to in closed.into_iter().chain(ports) {
             scope.spawn(move || {
-                let stream = Client::open(tenant, Protocol::Tcp, None, to.parse().unwrap(), MOMENT);
+                let stream =
+                    EchoClient::connect(tenant, Protocol::Tcp, None, to.parse().unwrap(), MOMENT);
                 assert!(stream.is_err(), "a tenant connects to {to}");
                 let socket = tenant.run(|| UdpSocket::bind("[::]:0")).unwrap();
                 socket.send_to(b"from a tenant", to).unwrap();
@@ -59,7 +71,7 @@ fn only_published_ports(scene: &Scene) -> [Guest; 2] {
             });
         }
     });
-    assert!(!servers.have_heard("from a tenant"));
+    assert!(!servers.have_received("from a tenant"));
     [server, guest]
 }
 
@@ -74,18 +86,27 @@ fn forged(segment: u8, to: [u8; 6], text: &str) -> Vec<u8> {
 
 #[test]
 fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
-    let scene = Scene::joined(3, 2, "");
+    let scene = FabricFixture::with_joined_hosts(3, 2, "");
     let all = only_published_ports(&scene);
     let traced = scene
-        .answered(2, "trace netns:acme-6 192.0.1.2 81")
+        .run_until_store_responds(2, "trace netns:acme-6 192.0.1.2 81")
         .status(1);
     traced.stdout_has("tenants reach only published ports");
 
     // One client takes no more than its share of the store's connections.
     let store: SocketAddr = "192.0.1.2:7472".parse().unwrap();
-    let connect =
-        |host, wait| Client::open(scene.host(host).place(), Protocol::Tcp, None, store, wait);
-    let held: Vec<_> = (0..512).map(|_| connect(3, PATIENCE).unwrap()).collect();
+    let connect = |host, wait| {
+        EchoClient::connect(
+            scene.host(host).namespaces(),
+            Protocol::Tcp,
+            None,
+            store,
+            wait,
+        )
+    };
+    let held: Vec<_> = (0..512)
+        .map(|_| connect(3, REPLY_TIMEOUT).unwrap())
+        .collect();
     let rules = "nft list chain inet netpipe-fabric input | grep 'dport 7472.*clients4'";
     let more: Vec<_> = (0..2000).map_while(|_| connect(3, MOMENT).ok()).collect();
     assert!(
@@ -93,32 +114,32 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
         "{} more",
         more.len()
     );
-    connect(2, PATIENCE).unwrap();
+    connect(2, REPLY_TIMEOUT).unwrap();
     // A saved ruleset loads again.
     scene.stop_agent(1, Signal::SIGTERM);
     drop((held, more));
     scene
         .host(1)
         .sh(r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
-    matrix(&all);
+    assert_reachability_matrix(&all);
     scene.start_agent(1);
 
-    scene.does(
+    scene.run_until_ok(
         1,
         "network add flat --tenant acme --layer2 --subnet 10.2.0.0/24",
     );
-    let flat = scene.host(1).container("flat");
-    scene.does(1, "attach netns:flat net:flat");
+    let flat = scene.host(1).add_container("flat");
+    scene.run_until_ok(1, "attach netns:flat net:flat");
     scene.stop_agent(1, Signal::SIGTERM);
     let victims = [
         (0, [2, 0x6e, 0x70, 0, 0, 1], &all[0].container),
         (1, [0xff; 6], &flat),
     ];
-    let captures = victims.map(|(.., container)| Capture::start(container.place()));
+    let captures = victims.map(|(.., container)| FrameCapture::start(container.namespaces()));
     let send = |host: usize, text: &str| {
         let socket = scene
             .host(host)
-            .place()
+            .namespaces()
             .run(|| UdpSocket::bind("0.0.0.0:0"))
             .unwrap();
         for (segment, mac, _) in victims {
@@ -128,7 +149,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
         }
     };
     // A stranger at another card of h1 has the address of h2.
-    let (host, outside) = (scene.host(1), scene.host(1).container("outside"));
+    let (host, outside) = (scene.host(1), scene.host(1).add_container("outside"));
     host.sh(
         "set -e; ip link add wan0 up type veth peer name eth0 netns outside
         ip address add 198.51.100.2/24 dev wan0; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter",
@@ -138,7 +159,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
         ip address add 192.0.2.2/32 dev eth0; ping -n -c 1 -w 20 198.51.100.2",
     );
     let socket = outside
-        .place()
+        .namespaces()
         .run(|| UdpSocket::bind("192.0.2.2:0"))
         .unwrap();
     for (segment, mac, _) in victims {
@@ -153,7 +174,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
     scene.start_agent(1);
     for capture in captures {
         let mut frames = Vec::new();
-        until_within(FAILOVER, "not even a host gets in", || {
+        until_within(FAILOVER_TIMEOUT, "not even a host gets in", || {
             send(2, "host");
             frames.extend(capture.frames());
             frames
@@ -164,13 +185,17 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
         });
         assert!(!frames.iter().any(|it| it.ends_with(b"stranger")));
     }
-    matrix(&all);
+    assert_reachability_matrix(&all);
 }
 
 #[test]
 fn tenants_reach_no_service_over_wireguard() {
     if needs("wireguard") && needs("nftables") {
-        only_published_ports(&Scene::joined(2, 2, "--transport wireguard"));
+        only_published_ports(&FabricFixture::with_joined_hosts(
+            2,
+            2,
+            "--transport wireguard",
+        ));
     }
 }
 
@@ -180,8 +205,8 @@ fn a_virtual_machine_and_a_second_card_stay_in_the_fabric() {
     if !needs("br_netfilter") || !needs("nftables") {
         return;
     }
-    let scene = Scene::new(3);
-    let [second, machine] = [2, 3].map(|number| scene.host(number).place().path());
+    let scene = FabricFixture::new(3);
+    let [second, machine] = [2, 3].map(|number| scene.host(number).namespaces().netns_path());
     scene.host(3).sh("ip link del up0");
     scene.host(1).sh(&format!(
         "set -e; ip link add br0 up type bridge; ip address flush dev up0; ip link set up0 master br0
@@ -190,29 +215,29 @@ fn a_virtual_machine_and_a_second_card_stay_in_the_fabric() {
          echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables"
     ));
     scene.host(3).sh("ip link set up0 up && ip address add 192.0.1.20/24 dev up0 && ip route add default via 192.0.1.1");
-    let token = scene.init("");
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    (2..=3).for_each(|number| scene.join(number, &token));
-    scene.tenant(1, "acme", "");
-    let all = [1, 2, 3].map(|number| scene.guest(number, "acme", 4 + number as u8));
-    matrix(&all);
+    (2..=3).for_each(|number| scene.join_fabric(number, &token));
+    scene.add_tenant_network(1, "acme", "");
+    let all = [1, 2, 3].map(|number| scene.start_container(number, "acme", 4 + number as u8));
+    assert_reachability_matrix(&all);
 
     // The router sends to the second card: a plain one, and then one in a bridge.
-    scene.wan.router(&format!(
+    scene.wan.router_sh(&format!(
         "ip link add air up type veth peer name wlan0 netns {second} && ip route add 192.0.2.2 dev air"
     ));
     scene
         .wan
-        .router("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
+        .router_sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
     scene.host(2).sh(
         "set -e; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter; ip link set wlan0 up
         ip address add 192.0.2.11/24 dev wlan0 metric 600",
     );
-    matrix(&all);
+    assert_reachability_matrix(&all);
     scene.host(2).sh(
         "set -e; ip address flush dev wlan0; ip link add lan up type bridge
         ip link set wlan0 master lan; ip address add 192.0.2.11/24 dev lan metric 600",
     );
-    scene.wan.router("ip neighbour flush dev air");
-    matrix(&all);
+    scene.wan.router_sh("ip neighbour flush dev air");
+    assert_reachability_matrix(&all);
 }

@@ -7,11 +7,12 @@ use crate::support::Host;
 /// Writes a file that commands of the host find in its own /run.
 fn write(host: &Host, name: &str, text: &str) {
     let path = format!("/run/{name}");
-    host.place().run(|| std::fs::write(path, text).unwrap());
+    host.namespaces()
+        .run(|| std::fs::write(path, text).unwrap());
 }
 
 fn scene(host: &Host, file: &str) {
-    host.container("blue");
+    host.add_container("blue");
     write(host, "t.yaml", &format!("version: 1\nname: shop\n{file}"));
     write(host, "none.yaml", "version: 1\nname: shop\n");
     // The store is there before and after.
@@ -127,14 +128,14 @@ fn what_left_the_file_goes_whatever_kills_it() {
     for nth in 1.. {
         host.netpipe(APPLY).status(0);
         let run = host
-            .call("apply -f /run/none.yaml --prune")
-            .fault(&format!("kill:{nth}"))
+            .command("apply -f /run/none.yaml --prune")
+            .inject_fault(&format!("kill:{nth}"))
             .run();
         if run.code() == Some(0) {
             assert!(nth > 5, "only {nth} points");
             return;
         }
-        run.killed();
+        run.assert_killed();
         prune(&host);
         host.netpipe("gc").status(0);
         before.assert_same(&host.snapshot());

@@ -100,7 +100,7 @@ fn a_service_goes_down() {
 fn a_service_goes_down_whose_address_is_used() {
     Plan {
         setup: |host| {
-            host.container("blue");
+            host.add_container("blue");
             up(host);
             host.netpipe(USE).status(0);
         },
@@ -123,7 +123,7 @@ fn a_service_goes_down_whose_address_is_used() {
 fn an_address_that_is_set_aside_is_used() {
     Plan {
         setup: |host| {
-            host.container("blue");
+            host.add_container("blue");
             up(host);
         },
         command: USE,
@@ -141,7 +141,7 @@ fn an_address_that_is_set_aside_is_used() {
 fn an_address_that_is_set_aside_is_given_back() {
     Plan {
         setup: |host| {
-            host.container("blue");
+            host.add_container("blue");
             up(host);
             host.netpipe(USE).status(0);
         },

@@ -3,17 +3,17 @@
 use std::cell::RefCell;
 
 use super::{Collected, Failed, Plan};
-use crate::dhcp::server::{Talker, dnsmasq, prepare};
+use crate::dhcp::server::{LoggingProcess, create_bridge_and_containers, start_dnsmasq};
 use crate::support::Host;
 
 thread_local! {
     /// The server of the test, which ends with its thread.
-    static SERVER: RefCell<Option<Talker>> = const { RefCell::new(None) };
+    static SERVER: RefCell<Option<LoggingProcess>> = const { RefCell::new(None) };
 }
 
 fn served(host: &Host) {
-    let (_, srv) = prepare(host);
-    let server = dnsmasq(host, &srv, "--dhcp-range=10.9.0.50,10.9.0.50,120");
+    let (_, srv) = create_bridge_and_containers(host);
+    let server = start_dnsmasq(host, &srv, "--dhcp-range=10.9.0.50,10.9.0.50,120");
     SERVER.set(Some(server));
 }
 

@@ -7,7 +7,7 @@ use crate::support::{Host, lock, scene};
 /// Removes the keys of the store that have this piece.
 fn forget(host: &Host, piece: &str) {
     let store = LocalKv::open(&host.state_dir()).unwrap();
-    for (key, _) in host.store() {
+    for (key, _) in host.dump_store() {
         if key.contains(piece) {
             store.delete(key.as_bytes()).unwrap();
         }
@@ -15,7 +15,7 @@ fn forget(host: &Host, piece: &str) {
 }
 
 fn holder(host: &Host, address: &str) -> String {
-    let all = host.store();
+    let all = host.dump_store();
     let held = all
         .iter()
         .find(|(key, _)| key.contains("/addresses/") && key.ends_with(address));
@@ -25,8 +25,8 @@ fn holder(host: &Host, address: &str) -> String {
 #[test]
 fn a_record_that_lost_its_addresses_reserves_them_again() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.sh(
         "ip link del br0; for port in $(ip -br link show type veth | cut -d@ -f1); do \
@@ -49,22 +49,22 @@ fn a_record_that_lost_its_addresses_reserves_them_again() {
 #[test]
 fn whoever_meets_a_detach_that_was_killed_finishes_it() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     let before = host.snapshot();
     for next in ["gc", "check --repair", "detach netns:blue"] {
         host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
             .status(0);
-        let call = host.call("detach netns:blue");
-        call.fault("kill:1").run().killed();
+        let call = host.command("detach netns:blue");
+        call.inject_fault("kill:1").run().assert_killed();
         host.netpipe(next).status(0);
         before.assert_same(&host.snapshot());
     }
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
         .status(0);
     let done = host.snapshot();
-    let call = host.call("detach netns:blue");
-    call.fault("kill:1").run().killed();
+    let call = host.command("detach netns:blue");
+    call.inject_fault("kill:1").run().assert_killed();
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
         .status(0)
         .stdout_has("attached: netns:blue eth1");
@@ -76,8 +76,8 @@ fn whoever_meets_a_detach_that_was_killed_finishes_it() {
 #[test]
 fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
     let before = blue.sh("ip route show default");
     for nth in 1.. {
         host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
@@ -85,8 +85,8 @@ fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
         let done = blue.sh("ip route show default");
         host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
         blue.sh(&format!("ip route add {}", before.trim()));
-        let call = host.call("check --repair");
-        let run = call.fault(&format!("kill:{nth}")).run();
+        let call = host.command("check --repair");
+        let run = call.inject_fault(&format!("kill:{nth}")).run();
         let completed = run.code() == Some(0);
         host.netpipe("gc").status(0);
         let now = blue.sh("ip route show default");
@@ -102,7 +102,7 @@ fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
 #[test]
 fn a_replacement_may_take_over_the_only_address() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("network add lan --subnet 10.0.0.0/30")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1 --network lan")
@@ -124,9 +124,9 @@ const NEW: &str = "attach netns:blue br1 10.1.0.5/24@10.1.0.1 -i eth1 --mtu 1400
 /// what they leave behind keeps neither the latter nor `gc` from a clean state.
 fn replacements_are_killed(newest: &str) {
     let host = Host::new();
-    let blue = host.container("blue");
-    scene::uplink(&blue);
-    scene::docker_firewall(&host);
+    let blue = host.add_container("blue");
+    scene::add_default_uplink(&blue);
+    scene::add_docker_firewall(&host);
     let before = host.snapshot();
     for line in [OLD, NEW, newest] {
         host.netpipe(line).status(0);
@@ -142,7 +142,7 @@ fn replacements_are_killed(newest: &str) {
         host.netpipe("detach netns:blue").status(0);
         host.netpipe(OLD).status(0);
         let fault = format!("kill:{nth}");
-        let completed = host.call(NEW).fault(&fault).run().code() == Some(0);
+        let completed = host.command(NEW).inject_fault(&fault).run().code() == Some(0);
         host.netpipe(newest).status(0);
         host.netpipe("gc").status(0).stdout("nothing to collect\n");
         done.assert_same(&host.snapshot());
@@ -150,8 +150,8 @@ fn replacements_are_killed(newest: &str) {
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
         host.netpipe(OLD).status(0);
-        host.call(NEW).fault(&fault).run();
-        host.call(newest).fault(&fault).run();
+        host.command(NEW).inject_fault(&fault).run();
+        host.command(newest).inject_fault(&fault).run();
         host.netpipe("gc").status(0);
         host.netpipe("check --repair").status(0);
         let now = host.snapshot();
@@ -181,12 +181,12 @@ fn a_replacement_after_killed_ones_may_take_over_what_they_reserved() {
 #[test]
 fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
     let host = Host::new();
-    let old = host.container("blue");
+    let old = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
     host.netpipe("detach netns:blue").status(0);
-    let lock = lock::take(&host, "target", "netns:blue");
-    let call = host.call("attach netns:blue br0 10.0.0.5/24 -i eth1");
+    let lock = lock::acquire(&host, "target", "netns:blue");
+    let call = host.command("attach netns:blue br0 10.0.0.5/24 -i eth1");
     let mut waiting = call.spawn();
     // proc_locks(5): who waits for a lock is listed behind an arrow.
     let pid = format!(" {} ", waiting.id());
@@ -198,7 +198,7 @@ fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
     {
         assert!(waiting.try_wait().unwrap().is_none());
     }
-    let new = host.container("blue");
+    let new = host.add_container("blue");
     drop(lock);
     assert!(waiting.wait().unwrap().success());
     new.sh("ip link show eth1");

@@ -4,7 +4,7 @@ use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
 fn container_and_nic(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
 }
 
@@ -53,7 +53,7 @@ fn detach_from_a_nic() {
 }
 
 fn container_and_switch(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
     host.start_ovs();
 }
 
@@ -156,8 +156,8 @@ fn a_tunnel_of_open_vswitch_is_made() {
 }
 
 fn two_containers(host: &Host) {
-    host.container("blue");
-    let red = host.container("red");
+    host.add_container("blue");
+    let red = host.add_container("red");
     // What the far end changes in its namespace comes back too.
     red.sh("for each in all default lo; do \
             echo 1 > /proc/sys/net/ipv6/conf/$each/disable_ipv6; done");
@@ -229,7 +229,7 @@ fn repair_of_a_wire() {
 }
 
 fn container_and_furnished_nic(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
     host.sh(
         "ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
          ip link set nic0 up alias mine && ip address add 192.168.1.5/24 dev nic0 && \

@@ -7,7 +7,7 @@ use crate::support::{Host, scene};
 const ADD: &str = "bridge port add br0 eth0 --take-address --confirm 5";
 
 fn lan(host: &Host) {
-    scene::lan(host);
+    scene::create_lan(host);
     host.netpipe("bridge add br0 --address 10.1.0.1/24 --address fd01::1/64")
         .status(0);
 }
@@ -71,8 +71,8 @@ fn port_without_addresses() {
 const ROUTE: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9 --metric 5";
 
 fn lan_with_docker(host: &Host) {
-    scene::lan(host);
-    scene::docker_firewall(host);
+    scene::create_lan(host);
+    scene::add_docker_firewall(host);
 }
 
 #[test]

@@ -134,8 +134,8 @@ impl Trial<'_> {
     /// Fails at one point after the other; gives how many there are.
     fn fails(&self) -> u32 {
         for nth in 1.. {
-            let call = self.host.call(self.plan.command);
-            let run = call.fault(&format!("fail:{nth}")).run();
+            let call = self.host.command(self.plan.command);
+            let run = call.inject_fault(&format!("fail:{nth}")).run();
             if run.code() == Some(0) {
                 self.is_done();
                 return nth - 1;
@@ -149,8 +149,8 @@ impl Trial<'_> {
     }
 
     fn fails_at(&self, nth: u32) {
-        let call = self.host.call(self.plan.command);
-        let run = call.fault(&format!("fail:{nth}")).run();
+        let call = self.host.command(self.plan.command);
+        let run = call.inject_fault(&format!("fail:{nth}")).run();
         let told = run.err.contains("fault injected");
         assert!(told, "{run:?}");
         run.status(1);
@@ -164,8 +164,8 @@ impl Trial<'_> {
     }
 
     fn interrupted(&self, nth: u32, points: u32) {
-        let call = self.host.call(self.plan.command);
-        let run = call.fault(&format!("int:{nth}")).run();
+        let call = self.host.command(self.plan.command);
+        let run = call.inject_fault(&format!("int:{nth}")).run();
         // A signal behind the last step finds everything done.
         if nth == points && run.code() == Some(0) {
             return self.is_done();
@@ -180,8 +180,10 @@ impl Trial<'_> {
     }
 
     fn kill(&self, nth: u32) {
-        let call = self.host.call(self.plan.command);
-        call.fault(&format!("kill:{nth}")).run().killed();
+        let call = self.host.command(self.plan.command);
+        call.inject_fault(&format!("kill:{nth}"))
+            .run()
+            .assert_killed();
     }
 
     fn killed_then_repeated(&self, nth: u32) {
@@ -220,7 +222,9 @@ impl Trial<'_> {
         match self.plan.stays {
             None => self.before.assert_same(&now),
             Some(piece) => {
-                self.before.without(piece).assert_same(&now.without(piece));
+                self.before
+                    .without_lines_containing(piece)
+                    .assert_same(&now.without_lines_containing(piece));
                 self.repeat();
             }
         }

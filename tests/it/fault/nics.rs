@@ -5,7 +5,7 @@ use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
 fn nic(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
     host.sh(
         "ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
          ip link set nic0 up && ip address add 10.0.0.2/24 dev nic0 && \

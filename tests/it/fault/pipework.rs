@@ -7,8 +7,8 @@ use crate::support::scene;
 fn a_line_with_a_gateway_that_is_in_no_subnet() {
     Plan {
         setup: |host| {
-            scene::uplink(&host.container("blue"));
-            scene::docker_firewall(host);
+            scene::add_default_uplink(&host.add_container("blue"));
+            scene::add_docker_firewall(host);
         },
         command: "pipework br0 netns:blue 10.0.0.5/24@10.9.0.1 U:web",
         reset: |host| {

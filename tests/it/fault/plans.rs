@@ -8,12 +8,12 @@ const EVERYTHING: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64@
     --sysctl net.ipv4.ip_forward=1 --sysctl net.ipv6.conf.eth1.forwarding=1 --mtu 1400";
 
 fn container(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
 }
 
 fn container_with_uplink(host: &Host) {
-    scene::uplink(&host.container("blue"));
-    scene::docker_firewall(host);
+    scene::add_default_uplink(&host.add_container("blue"));
+    scene::add_docker_firewall(host);
 }
 
 fn detach(host: &Host) {
@@ -293,8 +293,8 @@ const BATCH: &str = "attach netns:blue br0 10.0.0.5/24 fd00::5/64\\n\
 fn batch_of_two() {
     Plan {
         setup: |host| {
-            host.container("blue");
-            host.container("red");
+            host.add_container("blue");
+            host.add_container("red");
             host.netpipe("bridge add br0").status(0);
             host.sh(&format!("printf '{BATCH}' >/run/batch"));
         },

@@ -5,8 +5,8 @@ use crate::support::{Host, needs};
 
 /// Two containers and a NIC with an address.
 fn scene(host: &Host) {
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.sh(
         "ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
          ip link set nic0 up && ip address add 192.168.1.5/24 dev nic0",

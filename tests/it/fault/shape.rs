@@ -4,7 +4,7 @@ use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
 fn attached(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
 }
 

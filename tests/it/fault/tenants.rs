@@ -99,7 +99,7 @@ fn a_network_with_nat_is_removed() {
 fn with_container(host: &Host) {
     host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
         .status(0);
-    host.container("blue");
+    host.add_container("blue");
 }
 
 #[test]

@@ -17,7 +17,7 @@ struct Plan {
 }
 
 /// The host's links, bridges and VLANs, and the addresses and states of the records.
-pub(super) fn state(host: &Host) -> String {
+pub(super) fn dump_vlans_and_records(host: &Host) -> String {
     let kernel = host.sh("ip -j -d link | jq -r '.[] | [.ifname, .master, .ifalias, \
          .linkinfo.info_data.vlan_filtering, .linkinfo.info_data.vlan_protocol] | @tsv' | sort; \
          bridge -j -compressvlans vlan | jq -c '.[]' | sort");
@@ -32,17 +32,17 @@ impl Plan {
     fn survives_every_fault(&self) {
         let host = Host::new();
         (self.setup)(&host);
-        let before = state(&host);
+        let before = dump_vlans_and_records(&host);
         host.netpipe(self.command).status(0);
-        let after = state(&host);
+        let after = dump_vlans_and_records(&host);
         assert_ne!(before, after);
         (self.reset)(&host);
-        assert_eq!(state(&host), before);
-        let broken = |fault: &str| host.call(self.command).fault(fault).run();
+        assert_eq!(dump_vlans_and_records(&host), before);
+        let broken = |fault: &str| host.command(self.command).inject_fault(fault).run();
         for nth in 1.. {
             let run = broken(&format!("fail:{nth}"));
             if run.code() == Some(0) {
-                assert_eq!(state(&host), after);
+                assert_eq!(dump_vlans_and_records(&host), after);
                 assert!(nth > self.least, "only {} points", nth - 1);
                 break;
             }
@@ -52,14 +52,14 @@ impl Plan {
             if nth % 2 == 0 {
                 continue;
             }
-            broken(&format!("kill:{nth}")).killed();
+            broken(&format!("kill:{nth}")).assert_killed();
             host.netpipe("gc").status(0);
             // Whatever that made of it, the same again is all of it.
-            if state(&host) != before {
-                assert_eq!(state(&host), after, "kill:{nth}");
+            if dump_vlans_and_records(&host) != before {
+                assert_eq!(dump_vlans_and_records(&host), after, "kill:{nth}");
             }
             host.netpipe(self.command).status(0);
-            assert_eq!(state(&host), after, "kill:{nth}");
+            assert_eq!(dump_vlans_and_records(&host), after, "kill:{nth}");
             (self.reset)(&host);
         }
         (self.reset)(&host);
@@ -70,15 +70,15 @@ impl Plan {
     fn is_undone_or_completed(&self, host: &Host, before: &str, after: &str) {
         if self.teardown {
             host.netpipe(self.command).status(0);
-            assert_eq!(state(host), after);
+            assert_eq!(dump_vlans_and_records(host), after);
             (self.reset)(host);
         }
-        assert_eq!(state(host), before);
+        assert_eq!(dump_vlans_and_records(host), before);
     }
 }
 
 fn container(host: &Host) {
-    host.container("blue");
+    host.add_container("blue");
 }
 
 fn detach(host: &Host) {
@@ -154,22 +154,25 @@ fn bridge_that_tells_vlans_apart() {
     let host = Host::new();
     const COMMAND: &str = "bridge add lan0 --vlan-filtering --vlan-protocol 802.1ad --port port0";
     host.sh("ip link add port0 type veth peer name port1");
-    let before = state(&host);
+    let before = dump_vlans_and_records(&host);
     host.netpipe(COMMAND).status(0);
-    let after = state(&host);
+    let after = dump_vlans_and_records(&host);
     host.netpipe("bridge del lan0").status(0);
     for nth in 1.. {
-        let run = host.call(COMMAND).fault(&format!("fail:{nth}")).run();
+        let run = host
+            .command(COMMAND)
+            .inject_fault(&format!("fail:{nth}"))
+            .run();
         if run.code() == Some(0) {
             assert!(nth > 6, "only {} points", nth - 1);
             break;
         }
-        assert_eq!(state(&host), before);
+        assert_eq!(dump_vlans_and_records(&host), before);
         // A bridge has no record: the same command again completes it.
-        let call = host.call(COMMAND).fault(&format!("kill:{nth}"));
-        call.run().killed();
+        let call = host.command(COMMAND).inject_fault(&format!("kill:{nth}"));
+        call.run().assert_killed();
         host.netpipe(COMMAND).status(0);
-        assert_eq!(state(&host), after, "kill:{nth}");
+        assert_eq!(dump_vlans_and_records(&host), after, "kill:{nth}");
         host.netpipe("bridge del lan0").status(0);
     }
 }
@@ -183,22 +186,25 @@ fn repair_of_vlans() {
     container(&host);
     host.netpipe("attach netns:blue br0 none --vlan 10 --host-ifname blue0")
         .status(0);
-    let good = state(&host);
+    let good = dump_vlans_and_records(&host);
     let damage = || {
         host.sh("bridge vlan add dev blue0 vid 1 pvid untagged && \
              ip link set br0 type bridge vlan_filtering 0");
-        state(&host)
+        dump_vlans_and_records(&host)
     };
     let damaged = damage();
     for fault in ["fail:1", "fail:2", "int:1", "int:2"] {
-        let run = host.call("check --repair").fault(fault).run();
+        let run = host.command("check --repair").inject_fault(fault).run();
         assert_ne!(run.code(), Some(0), "{fault}");
-        assert_eq!(state(&host), damaged, "{fault}");
+        assert_eq!(dump_vlans_and_records(&host), damaged, "{fault}");
     }
     for fault in ["kill:1", "kill:2"] {
-        host.call("check --repair").fault(fault).run().killed();
+        host.command("check --repair")
+            .inject_fault(fault)
+            .run()
+            .assert_killed();
         host.netpipe("check --repair").status(0);
-        assert_eq!(state(&host), good, "{fault}");
+        assert_eq!(dump_vlans_and_records(&host), good, "{fault}");
         damage();
     }
 }

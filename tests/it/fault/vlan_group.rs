@@ -1,6 +1,6 @@
 //! Replacements and batches with VLANs that are broken: see `vlan`.
 
-use super::vlan::state;
+use super::vlan::dump_vlans_and_records;
 use crate::support::{Host, needs};
 
 /// One operation to be broken.
@@ -19,13 +19,13 @@ impl Plan {
     fn survives_faults(&self) {
         let host = Host::new();
         (self.setup)(&host);
-        let before = state(&host);
+        let before = dump_vlans_and_records(&host);
         host.netpipe(self.command).status(0);
-        let after = state(&host);
+        let after = dump_vlans_and_records(&host);
         assert_ne!(before, after);
         (self.reset)(&host);
-        assert_eq!(state(&host), before);
-        let broken = |fault: &str| host.call(self.command).fault(fault).run();
+        assert_eq!(dump_vlans_and_records(&host), before);
+        let broken = |fault: &str| host.command(self.command).inject_fault(fault).run();
         // At some points, for a run takes seconds in the emulated machine. In turn it
         // fails, is killed and collected, and is killed and repeated as it is.
         for (turn, nth) in (3_u32..).step_by(7).enumerate() {
@@ -41,38 +41,38 @@ impl Plan {
                     if self.is_batch {
                         self.completes(&host, &after);
                     }
-                    assert_eq!(state(&host), before, "fail:{nth}");
+                    assert_eq!(dump_vlans_and_records(&host), before, "fail:{nth}");
                     continue;
                 }
                 1 => {
-                    run.killed();
+                    run.assert_killed();
                     host.netpipe("gc").status(0);
                     host.netpipe("check --repair").status(0);
-                    let now = state(&host);
+                    let now = dump_vlans_and_records(&host);
                     assert!(
                         self.is_batch || now == before || now == after,
                         "kill:{nth}, collected: {now}\n--- before:\n{before}\n--- after:\n{after}"
                     );
                 }
-                _ => drop(run.killed()),
+                _ => drop(run.assert_killed()),
             }
             self.completes(&host, &after);
-            assert_eq!(state(&host), before, "kill:{nth}");
+            assert_eq!(dump_vlans_and_records(&host), before, "kill:{nth}");
         }
-        assert_eq!(state(&host), after);
+        assert_eq!(dump_vlans_and_records(&host), after);
         (self.reset)(&host);
         broken("int:3").status(130);
         if self.is_batch {
             self.completes(&host, &after);
         }
-        assert_eq!(state(&host), before);
+        assert_eq!(dump_vlans_and_records(&host), before);
     }
 
     /// The command completes whatever was left.
     #[track_caller]
     fn completes(&self, host: &Host, after: &str) {
         host.netpipe(self.command).status(0);
-        assert_eq!(state(host), after);
+        assert_eq!(dump_vlans_and_records(host), after);
         host.netpipe("check").status(0);
         (self.reset)(host);
     }
@@ -94,7 +94,7 @@ fn another_vlan_of_a_bridge() {
     }
     Plan {
         setup: |host| {
-            host.container("blue");
+            host.add_container("blue");
             on_bridge(host);
         },
         command: "attach netns:blue br0 10.0.0.6/24 -i eth1 --trunk 20,native=5 --replace",
@@ -117,7 +117,7 @@ fn from_a_bridge_of_somebody_elses_to_a_nic() {
     }
     Plan {
         setup: |host| {
-            host.container("blue");
+            host.add_container("blue");
             host.sh(
                 "ip link add br9 address 02:00:00:00:00:09 type bridge && ip link set br9 up && \
                  ip link add nic0 type veth peer name nic1 && ip link set nic0 up",
@@ -144,7 +144,7 @@ fn another_vlan_of_a_nic() {
     }
     Plan {
         setup: |host| {
-            host.container("blue");
+            host.add_container("blue");
             host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
             host.netpipe(ON_NIC).status(0);
         },
@@ -160,9 +160,9 @@ fn another_vlan_of_a_nic() {
 }
 
 fn containers(host: &Host) {
-    host.container("blue");
-    host.container("red");
-    host.container("green");
+    host.add_container("blue");
+    host.add_container("red");
+    host.add_container("green");
 }
 
 fn detach_all(host: &Host) {

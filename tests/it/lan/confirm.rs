@@ -1,6 +1,6 @@
 //! A move that undoes itself when the gateways stop answering.
 
-use super::port::joined_scene;
+use super::port::setup_lan_host_with_bridge;
 use crate::support::Host;
 
 const ADD: &str = "bridge port add br0 eth0 --take-address --confirm 1";
@@ -26,7 +26,7 @@ fn a_gateway_that_stops_answering_undoes_the_move() {
             "gateway `fd07::1` does not answer through `br0` within 1 seconds",
         ),
     ] {
-        let (host, _blue) = joined_scene();
+        let (host, _blue) = setup_lan_host_with_bridge();
         drop_on_bridge(&host, what);
         let before = host.snapshot();
         host.netpipe(ADD)
@@ -41,22 +41,22 @@ fn a_gateway_that_stops_answering_undoes_the_move() {
 
 #[test]
 fn an_interrupt_while_the_gateway_is_waited_for_undoes_the_move() {
-    let (host, _blue) = joined_scene();
+    let (host, _blue) = setup_lan_host_with_bridge();
     drop_on_bridge(&host, "ether type arp");
     let before = host.snapshot();
     let add = "bridge port add br0 eth0 --take-address --confirm 3600";
-    let child = host.call(add).spawn_piped();
+    let child = host.command(add).spawn_piped();
     // It waits once the bridge has the default route.
     host.sh("timeout 20 sh -c 'until ip route | grep -q \"default.*dev br0\"; do :; done'");
     let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();
-    crate::support::Run::wait(child, add, std::time::Duration::from_secs(20)).status(130);
+    crate::support::RunOutput::wait(child, add, std::time::Duration::from_secs(20)).status(130);
     before.assert_same(&host.snapshot());
 }
 
 #[test]
 fn what_never_answered_is_not_waited_for() {
-    let (host, _blue) = joined_scene();
+    let (host, _blue) = setup_lan_host_with_bridge();
     host.sh("ip route add 10.60.0.0/16 via 192.168.7.77 dev eth0");
     let before = host.snapshot();
     host.netpipe(ADD).status(0).stderr(
@@ -69,7 +69,7 @@ fn what_never_answered_is_not_waited_for() {
 
 #[test]
 fn without_a_gateway_there_is_nothing_to_confirm() {
-    let (host, _blue) = joined_scene();
+    let (host, _blue) = setup_lan_host_with_bridge();
     host.sh("ip route del default && ip -6 route del default && ip route flush table 100");
     host.netpipe(ADD)
         .status(0)

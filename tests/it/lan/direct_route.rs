@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::stream::Echo;
+use super::stream::TcpEchoConnection;
 use crate::support::{Container, Host, scene};
 
 /// A host of the LAN, with a bridge that is the gateway of its containers.
@@ -15,11 +15,11 @@ struct Node {
 /// So many hosts on one switch, with what each has before a route is added.
 fn nodes(count: usize, docker: bool) -> (Host, Vec<Node>) {
     let lan = Host::new();
-    let switch = lan.container("switch");
+    let switch = lan.add_container("switch");
     switch.sh("ip link add sw0 type bridge && ip link set sw0 up");
     let all = (1..=count).map(|number| {
         let host = Host::new();
-        let path = switch.path();
+        let path = switch.netns_path();
         host.sh(&format!(
             "ip link add up{number} netns {path} type veth peer name eth0 && \
              ip link set eth0 up && ip address add 192.168.7.{number}/24 dev eth0 && \
@@ -27,13 +27,13 @@ fn nodes(count: usize, docker: bool) -> (Host, Vec<Node>) {
         ));
         switch.sh(&format!("ip link set up{number} master sw0 up"));
         if docker {
-            scene::docker_firewall(&host);
+            scene::add_docker_firewall(&host);
         }
         host.netpipe(format!(
             "bridge add br0 --address 10.{number}.0.1/24 --address fd0{number}::1/64"
         ))
         .status(0);
-        let web = host.container("web");
+        let web = host.add_container("web");
         host.netpipe(format!(
             "attach netns:web br0 10.{number}.0.5/24@10.{number}.0.1 \
              fd0{number}::5/64@fd0{number}::1"
@@ -92,7 +92,7 @@ fn reach_each_other(count: usize, docker: bool) {
     for (one, other) in pairs(&nodes) {
         for address in other.addresses() {
             assert!(
-                one.web.comes_to_reach(&address),
+                one.web.eventually_reaches(&address),
                 "{} to {address}",
                 one.number
             );
@@ -100,7 +100,8 @@ fn reach_each_other(count: usize, docker: bool) {
                 true => format!("[{address}]"),
                 false => address,
             };
-            Echo::between(one.web.place(), other.web.place(), &address).carries(10_000_000);
+            TcpEchoConnection::connect(one.web.namespaces(), other.web.namespaces(), &address)
+                .assert_echoes_bytes(10_000_000);
         }
     }
     pairs(&nodes).for_each(|(one, other)| one.forgets(other));
@@ -128,8 +129,8 @@ const ADD: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9";
 
 fn host() -> Host {
     let host = Host::new();
-    scene::lan(&host);
-    scene::docker_firewall(&host);
+    scene::create_lan(&host);
+    scene::add_docker_firewall(&host);
     host
 }
 
@@ -263,7 +264,7 @@ fn later_links_of_others_keep_what_their_owner_has_set() {
         "ip link add late type bridge && ip link add wg0 up type veth peer name far0 && \
          ip link set far0 up && ip address add 10.99.0.1/24 dev wg0",
     );
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br5 10.5.0.5/24").status(0);
     host.netpipe("check").status(0);
     let links = "old late wg0 default br5";
@@ -326,10 +327,10 @@ fn what_the_administrator_drops_is_not_forwarded() {
     let drop = "iptables -A FORWARD -d 10.2.0.0/24 -p icmp -j DROP";
     one.host.sh(drop);
     pairs(&nodes).for_each(|(one, other)| one.routes_to(other));
-    assert!(one.web.comes_to_reach("fd02::5"));
+    assert!(one.web.eventually_reaches("fd02::5"));
     assert!(!one.web.reaches("10.2.0.5"));
     one.host.sh(&drop.replace("-A", "-D"));
-    assert!(one.web.comes_to_reach("10.2.0.5"));
+    assert!(one.web.eventually_reaches("10.2.0.5"));
     other.host.sh("iptables -I DOCKER-USER -i eth0 -j DROP");
     assert!(!one.web.reaches("10.2.0.5"));
 }
@@ -369,7 +370,7 @@ fn a_route_of_somebody_elses_is_taken_as_it_is_and_stays() {
 /// What a boot does to the kernel and to what the records say of it.
 fn reboot(host: &Host) {
     host.sh("ip route flush 10.2.0.0/24 && sysctl -q net.ipv4.ip_forward=1 net.ipv4.ip_forward=0");
-    scene::reboot(host);
+    scene::simulate_reboot(host);
 }
 
 #[test]
@@ -380,9 +381,9 @@ fn a_boot_loses_no_route_whatever_happens_to_its_repair() {
         for again in [false, true] {
             reboot(&host);
             host.netpipe("gc").status(0).stdout("nothing to collect\n");
-            let call = host.call(how).env("NETPIPE_FAULT", "fail:1");
+            let call = host.command(how).env("NETPIPE_FAULT", "fail:1");
             assert_ne!(call.run().code(), Some(0));
-            let call = host.call(how).env("NETPIPE_FAULT", "kill:2");
+            let call = host.command(how).env("NETPIPE_FAULT", "kill:2");
             assert_eq!(call.run().signal(), Some(9));
             if again {
                 reboot(&host);
@@ -437,12 +438,12 @@ fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
     ] {
         host.netpipe(command).status(0);
     }
-    host.rewrite(
-        |value| match value.contains("10.2.0.0/24") && value.contains("\"via\"") {
+    host.rewrite_store_values(|value| {
+        match value.contains("10.2.0.0/24") && value.contains("\"via\"") {
             true => "nonsense".into(),
             false => value.to_owned(),
-        },
-    );
+        }
+    });
     host.netpipe("check")
         .status(1)
         .stdout_has("port eth0 of br0: ok");

@@ -1,6 +1,6 @@
 //! Tenants and NAT beside the host's firewall, and beside direct routes.
 
-use crate::support::{Host, Run, needs, scene};
+use crate::support::{Host, RunOutput, needs, scene};
 
 const NETWORKS: [&str; 2] = [
     "network add shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64",
@@ -9,7 +9,7 @@ const NETWORKS: [&str; 2] = [
 
 fn host() -> Host {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
     host
 }
@@ -20,7 +20,7 @@ fn populate(host: &Host) -> String {
         .map(|line| host.netpipe(line).status(0).err)
         .concat();
     for (name, port) in [("shop", 8080), ("lab", 8081)] {
-        host.container(name);
+        host.add_container(name);
         said += &host
             .netpipe(format!("attach netns:{name} net:{name} -p {port}:80"))
             .status(0)
@@ -48,9 +48,9 @@ fn way_out(host: &Host, expected: bool) {
 }
 
 /// Nothing listens in the containers, so a connection that gets there is refused.
-fn knock(host: &Host, port: u16, seconds: &str) -> Run {
+fn knock(host: &Host, port: u16, seconds: &str) -> RunOutput {
     let connect = format!("timeout {seconds} bash -c ': </dev/tcp/192.168.7.2/{port}'");
-    host.known("other").try_sh(&connect)
+    host.get_container("other").try_sh(&connect)
 }
 
 fn advice(said: &str) -> Vec<&str> {

@@ -2,18 +2,18 @@
 
 use serde_json::json;
 
-use super::stream::Echo;
+use super::stream::TcpEchoConnection;
 use crate::support::{Container, Host, scene};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
 /// A host on the LAN, with a bridge that has addresses of its own and a container.
-pub fn joined_scene() -> (Host, Container) {
+pub fn setup_lan_host_with_bridge() -> (Host, Container) {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.netpipe("bridge add br0 --address 10.1.0.1/24 --address fd01::1/64")
         .status(0);
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 192.168.7.50/24@192.168.7.1 fd07::50/64@fd07::1")
         .status(0);
     (host, blue)
@@ -45,13 +45,13 @@ const REACHED: [&str; 6] = [
 
 #[test]
 fn the_bridge_takes_all_and_gives_all_back() {
-    let (host, blue) = joined_scene();
+    let (host, blue) = setup_lan_host_with_bridge();
     REACHED.iter().for_each(|ip| host_reaches(&host, ip));
     assert!(!blue.reaches("192.168.7.1"));
     let before = host.snapshot();
     let (mac, _) = mac_and_mtu(&host, "eth0");
 
-    let added = host.call(format!("{ADD} --confirm 5 --json")).run();
+    let added = host.command(format!("{ADD} --confirm 5 --json")).run();
     let added = added.status(0).stderr("").json();
     let expected = json!({
         "bridge": "br0", "name": "eth0", "made": true,
@@ -89,7 +89,7 @@ fn the_bridge_takes_all_and_gives_all_back() {
     REACHED.iter().for_each(|ip| host_reaches(&host, ip));
     // The container is on the LAN now.
     for ip in REACHED {
-        assert!(blue.comes_to_reach(ip), "{ip}");
+        assert!(blue.eventually_reaches(ip), "{ip}");
     }
 
     host.netpipe(ADD)
@@ -112,21 +112,23 @@ fn the_bridge_takes_all_and_gives_all_back() {
 
 #[test]
 fn connections_of_the_host_survive_the_move_and_the_way_back() {
-    let (host, blue) = joined_scene();
-    let gateway = host.known("gateway");
-    let gateway = gateway.place();
-    let mut old = Echo::between(host.place(), gateway, "203.0.113.1");
-    let mut six = Echo::between(host.place(), gateway, "[2001:db8::1]");
+    let (host, blue) = setup_lan_host_with_bridge();
+    let gateway = host.get_container("gateway");
+    let gateway = gateway.namespaces();
+    let mut old = TcpEchoConnection::connect(host.namespaces(), gateway, "203.0.113.1");
+    let mut six = TcpEchoConnection::connect(host.namespaces(), gateway, "[2001:db8::1]");
     let mut carry = || {
-        old.carries(2_000_000);
-        six.carries(2_000_000);
+        old.assert_echoes_bytes(2_000_000);
+        six.assert_echoes_bytes(2_000_000);
     };
     carry();
     host.netpipe(ADD).status(0);
     carry();
     for address in ["203.0.113.1", "[2001:db8::1]"] {
-        Echo::between(blue.place(), gateway, address).carries(10_000_000);
-        Echo::between(host.place(), gateway, address).carries(10_000_000);
+        TcpEchoConnection::connect(blue.namespaces(), gateway, address)
+            .assert_echoes_bytes(10_000_000);
+        TcpEchoConnection::connect(host.namespaces(), gateway, address)
+            .assert_echoes_bytes(10_000_000);
     }
     host.netpipe("bridge port del br0 eth0").status(0);
     carry();
@@ -134,7 +136,7 @@ fn connections_of_the_host_survive_the_move_and_the_way_back() {
 
 #[test]
 fn no_packet_of_a_running_ping_is_lost() {
-    let (host, _blue) = joined_scene();
+    let (host, _blue) = setup_lan_host_with_bridge();
     host.sh("ping -n -q -c 1 -W 2 203.0.113.1 && ping -n -q -c 1 -W 2 2001:db8::1");
     for (number, command) in [ADD, "bridge port del br0 eth0"].iter().enumerate() {
         for address in ["203.0.113.1", "2001:db8::1"] {
@@ -170,7 +172,7 @@ fn no_packet_of_a_running_ping_is_lost() {
 #[test]
 fn a_port_without_addresses_is_made_and_taken_out() {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
@@ -215,7 +217,7 @@ fn any_bridge_takes_a_port() {
 
 #[test]
 fn what_a_dry_run_shows_is_what_moves() {
-    let (host, _blue) = joined_scene();
+    let (host, _blue) = setup_lan_host_with_bridge();
     let before = host.snapshot();
     let shown = host
         .netpipe(format!("{ADD} --confirm 5 --dry-run"))

@@ -7,7 +7,7 @@ const LEASE: &str = "192.168.8.2/24 dev eth0 noprefixroute";
 
 fn bridged(before: &str) -> Host {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.sh(before);
     host.netpipe("bridge add br0").status(0);
     host
@@ -16,7 +16,7 @@ fn bridged(before: &str) -> Host {
 /// A boot after which nothing has configured eth0.
 fn reboot(host: &Host) {
     host.sh("ip link del br0 && ip address flush dev eth0 && ip link set eth0 down");
-    scene::reboot(host);
+    scene::simulate_reboot(host);
 }
 
 #[test]
@@ -35,7 +35,10 @@ fn the_port_is_added_without_an_address_and_takes_a_late_one() {
     host.sh("ip route add default via 192.168.7.1 dev eth0 onlink");
     host.netpipe("check --repair").status(0);
     host.sh("ip route | grep '^default via 192.168.7.1 dev br0'");
-    assert!(host.known("other").comes_to_reach("192.168.7.2"));
+    assert!(
+        host.get_container("other")
+            .eventually_reaches("192.168.7.2")
+    );
 
     host.netpipe("bridge port del br0 eth0").status(0);
     host.sh("ip route | grep '^default via 192.168.7.1 dev eth0'");
@@ -52,7 +55,10 @@ fn a_bridge_that_the_network_manager_has_made_first_is_accepted() {
     );
     host.netpipe("check --host --repair").status(0);
     host.netpipe("check").status(0);
-    assert!(host.known("other").comes_to_reach("192.168.7.2"));
+    assert!(
+        host.get_container("other")
+            .eventually_reaches("192.168.7.2")
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ const ADD: &str = "bridge port add br0 eth0 --take-address";
 
 fn host() -> Host {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host
 }
@@ -26,10 +26,10 @@ fn a_move_that_changes_a_verdict_is_refused() {
     let bound = ["[::]:22", "127.0.0.1:25"];
     let bind = || bound.map(|at| TcpListener::bind(at).unwrap());
     host.sh("ip link set lo up");
-    let _listeners = host.place().run(bind);
-    let other = host.known("other");
+    let _listeners = host.namespaces().run(bind);
+    let other = host.get_container("other");
     let connect = || TcpStream::connect("192.168.7.2:22").unwrap();
-    let _client = other.place().run(connect);
+    let _client = other.namespaces().run(connect);
     for (hook, rules, said) in [
         ("input", "policy drop; iifname eth0 accept", "be cut off"),
         ("input", "iif eth0 drop", "be more open: chain `c` of"),
@@ -50,7 +50,7 @@ fn a_move_that_changes_a_verdict_is_refused() {
     let rules = "policy drop; iifname eth0 tcp dport 25 drop; iifname { eth0, br0 } accept";
     filter(&host, "input", rules);
     host.netpipe(ADD).status(0);
-    assert!(other.comes_to_reach("192.168.7.2"));
+    assert!(other.eventually_reaches("192.168.7.2"));
 }
 
 #[test]

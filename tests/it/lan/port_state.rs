@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::port::{joined_scene, mac_and_mtu};
-use crate::commands::gc_races::await_waiting;
-use crate::support::{Host, Run, lock, scene};
+use super::port::{mac_and_mtu, setup_lan_host_with_bridge};
+use crate::commands::gc_races::wait_until_blocked_on_lock;
+use crate::support::{Host, RunOutput, lock, scene};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
 #[test]
 fn a_check_finds_what_changed_and_repairs_it() {
-    let (host, _blue) = joined_scene();
+    let (host, _blue) = setup_lan_host_with_bridge();
     host.netpipe(ADD).status(0);
     let joined = host.snapshot();
     host.sh(
@@ -45,8 +45,8 @@ fn a_check_finds_what_changed_and_repairs_it() {
 #[test]
 fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
     let host = Host::new();
-    scene::lan(&host);
-    let before = host.snapshot().without("store");
+    scene::create_lan(&host);
+    let before = host.snapshot().without_lines_containing("store");
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     host.sh("ip link del br0");
@@ -54,7 +54,10 @@ fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
         .status(0)
         .stdout("port eth0 of br0: returned, the bridge no longer exists\n");
     // The bridge stays recorded, for a repair to make it again.
-    let now = host.snapshot().without("store").without("/bridges/");
+    let now = host
+        .snapshot()
+        .without_lines_containing("store")
+        .without_lines_containing("/bridges/");
     before.assert_same(&now);
     host.sh("ping -n -q -c 1 -W 2 203.0.113.1 && ping -n -q -c 1 -W 2 2001:db8::1");
 }
@@ -65,14 +68,14 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
     host.netpipe("bridge add br0 --address 10.1.0.1/24")
         .status(0);
     let before = host.snapshot();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.netpipe(ADD).status(0);
     host.sh("ip link del eth0");
     // It may be there under another name: the host keeps its addresses until it is told.
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     assert!(host.sh("ip -4 -br address show br0").contains("192."));
     host.netpipe("bridge port del br0 eth0").status(0);
-    host.container("switch");
+    host.add_container("switch");
     let now = host.snapshot();
     assert_eq!(
         host.sh("ip -4 -br address show br0")
@@ -80,8 +83,8 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
             .count(),
         3
     );
-    let [(address, _), (key, _)] = &host.store()[..] else {
-        panic!("{:?}", host.store())
+    let [(address, _), (key, _)] = &host.dump_store()[..] else {
+        panic!("{:?}", host.dump_store())
     };
     assert!(address.ends_with("/10.1.0.1/h1/br0"), "{address}");
     assert!(key.ends_with("/bridges/h1/br0"), "{key}");
@@ -109,7 +112,7 @@ fn an_interface_that_was_down_is_down_again() {
 #[test]
 fn lifetimes_metrics_and_own_routes_of_addresses_move() {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.sh(
         "ip address add 192.168.8.2/24 dev eth0 valid_lft 500 preferred_lft 400 && \
          ip address add 192.168.9.2/24 dev eth0 metric 77 && \
@@ -145,7 +148,7 @@ fn lifetimes_metrics_and_own_routes_of_addresses_move() {
 #[test]
 fn a_bridge_of_a_larger_mtu_has_its_own_again() {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     for command in ["bridge add br0 --mtu 9000", "bridge add br1"] {
         host.netpipe(command).status(0);
     }
@@ -167,7 +170,7 @@ fn a_bridge_of_a_larger_mtu_has_its_own_again() {
 /// Makes the records those of another boot, whose kernel forgot all of it.
 fn reboot(host: &Host) {
     host.sh("ip link set eth0 nomaster && ip link del br0");
-    scene::reboot(host);
+    scene::simulate_reboot(host);
     host.sh("ip address flush dev eth0 && ip link set eth0 up && \
          ip address add 192.168.7.2/24 dev eth0 && ip route add default via 192.168.7.1");
     host.netpipe("bridge add br0").status(0);
@@ -181,7 +184,7 @@ fn is_joined(host: &Host) {
 #[test]
 fn after_a_boot_a_repair_makes_the_port_anew() {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     reboot(&host);
@@ -191,7 +194,7 @@ fn after_a_boot_a_repair_makes_the_port_anew() {
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     // What fails has not forgotten what was asked for.
     for fault in ["fail:1", "fail:3", "kill:1"] {
-        let call = host.call("check --repair").env("NETPIPE_FAULT", fault);
+        let call = host.command("check --repair").env("NETPIPE_FAULT", fault);
         assert_ne!(call.run().code(), Some(0), "{fault}");
     }
     host.netpipe("check --repair")
@@ -203,12 +206,12 @@ fn after_a_boot_a_repair_makes_the_port_anew() {
 #[test]
 fn a_boot_during_a_repair_loses_nothing() {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     for how in ["check --repair", ADD] {
         reboot(&host);
-        let call = host.call(how).env("NETPIPE_FAULT", "kill:3");
+        let call = host.command(how).env("NETPIPE_FAULT", "kill:3");
         assert_eq!(call.run().signal(), Some(9));
         reboot(&host);
         host.netpipe("gc").status(0);
@@ -216,7 +219,7 @@ fn a_boot_during_a_repair_loses_nothing() {
         is_joined(&host);
         // The same again after a command that was killed.
         reboot(&host);
-        let call = host.call(how).env("NETPIPE_FAULT", "kill:3");
+        let call = host.command(how).env("NETPIPE_FAULT", "kill:3");
         assert_eq!(call.run().signal(), Some(9));
         host.netpipe(how).status(0);
         is_joined(&host);
@@ -226,7 +229,7 @@ fn a_boot_during_a_repair_loses_nothing() {
 #[test]
 fn an_add_that_fails_after_a_boot_has_forgotten_nothing() {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     reboot(&host);
@@ -245,7 +248,7 @@ fn a_port_that_somebody_else_makes_at_boot_is_theirs() {
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     host.netpipe("bridge add br0").status(0);
     host.netpipe("bridge port add br0 nic0").status(0);
-    scene::reboot(&host);
+    scene::simulate_reboot(&host);
     host.netpipe("check").status(1);
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
@@ -263,11 +266,11 @@ fn a_port_takes_no_route_that_another_command_is_about_to_delete() {
         "bridge port add lan9 nic0 --take-address",
         "bridge port del lan9 nic0",
     ] {
-        let held = lock::take(&host, "routes", "all");
-        let mut child = host.call(words).spawn_piped();
-        await_waiting(&mut child, "routes", "all");
+        let held = lock::acquire(&host, "routes", "all");
+        let mut child = host.command(words).spawn_piped();
+        wait_until_blocked_on_lock(&mut child, "routes", "all");
         drop(held);
-        Run::wait(child, words, Duration::from_secs(60)).status(0);
+        RunOutput::wait(child, words, Duration::from_secs(60)).status(0);
     }
 }
 

@@ -11,12 +11,12 @@ use crate::support::Namespaces;
 const LONGEST: Duration = Duration::from_secs(30);
 
 /// A connection to something that sends back what it gets.
-pub struct Echo(TcpStream);
+pub struct TcpEchoConnection(TcpStream);
 
-impl Echo {
+impl TcpEchoConnection {
     /// Connects from one namespace to an address of another.
     #[track_caller]
-    pub fn between(from: &Namespaces, to: &Namespaces, address: &str) -> Self {
+    pub fn connect(from: &Namespaces, to: &Namespaces, address: &str) -> Self {
         let any = if address.contains(':') {
             "[::]:0"
         } else {
@@ -38,7 +38,7 @@ impl Echo {
 
     /// Sends so many bytes and claims that they come back.
     #[track_caller]
-    pub fn carries(&mut self, bytes: usize) {
+    pub fn assert_echoes_bytes(&mut self, bytes: usize) {
         let mut out = self.0.try_clone().unwrap();
         let chunk: Vec<u8> = (0..65_536u32).map(|n| (n % 251) as u8).collect();
         let sent = chunk.clone();

@@ -4,25 +4,28 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 
-use super::model::Switches;
+use super::model::Layer2Model;
 use super::step::HostAction::{self, *};
-use super::step::{CONTAINERS, DEFAULT, HOSTS, HostStep, PortName, TENANTS, Tagging, TunnelDesign};
+use super::step::{
+    CONTAINERS_PER_HOST, DEFAULT_VLAN, HOST_COUNT, HostStep, PortName, TENANT_VLANS, Tagging,
+    TunnelParams,
+};
 
 const STEPS: usize = 36;
 
 struct StepChooser {
     random: Rng,
-    model: Switches,
+    model: Layer2Model,
     like_0_4: bool,
     /// Each with the hosts that it is to join.
-    tunnels: Vec<(TunnelDesign, Vec<usize>)>,
+    tunnels: Vec<(TunnelParams, Vec<usize>)>,
 }
 
 /// Which hosts have Open vSwitch, and the steps. `like_0_4` keeps to the commands of that release.
-pub fn steps(seed: u64, like_0_4: bool) -> ([bool; HOSTS], Vec<HostStep>) {
+pub fn generate_random_steps(seed: u64, like_0_4: bool) -> ([bool; HOST_COUNT], Vec<HostStep>) {
     let mut random = Rng::with_seed(seed);
-    let ovs = [(); HOSTS].map(|()| seed.is_multiple_of(2) && random.bool());
-    let (model, tunnels) = (Switches::new(ovs), Vec::new());
+    let ovs = [(); HOST_COUNT].map(|()| seed.is_multiple_of(2) && random.bool());
+    let (model, tunnels) = (Layer2Model::new(ovs), Vec::new());
     let mut chooser = StepChooser {
         random,
         model,
@@ -36,13 +39,13 @@ pub fn steps(seed: u64, like_0_4: bool) -> ([bool; HOSTS], Vec<HostStep>) {
             waiting.extend(chooser.group());
         }
         let step = waiting.swap_remove(chooser.random.usize(..waiting.len()));
-        if chooser.model.take(&step) {
+        if chooser.model.try_apply_step(&step) {
             steps.push(step);
         }
     }
-    steps.extend(on(0..HOSTS, |_| Reboot));
-    steps.extend(on(0..HOSTS, |_| chooser.damage()));
-    steps.extend(on(0..HOSTS, |_| Rebuild));
+    steps.extend(on(0..HOST_COUNT, |_| Reboot));
+    steps.extend(on(0..HOST_COUNT, |_| chooser.damage()));
+    steps.extend(on(0..HOST_COUNT, |_| Rebuild));
     (ovs, steps)
 }
 
@@ -59,11 +62,14 @@ fn on(
 
 impl StepChooser {
     fn group(&mut self) -> Vec<HostStep> {
-        let (host, nth) = (self.random.usize(..HOSTS), self.random.usize(..CONTAINERS));
+        let (host, nth) = (
+            self.random.usize(..HOST_COUNT),
+            self.random.usize(..CONTAINERS_PER_HOST),
+        );
         let action = match self.random.u8(..40) {
             0..5 => {
                 let tagging = self.tagging(6, 1);
-                return on(0..HOSTS, |_| Attach(nth, tagging.clone()));
+                return on(0..HOST_COUNT, |_| Attach(nth, tagging.clone()));
             }
             5..10 => return self.new_tunnel(),
             10..22 => return self.change_tunnel(),
@@ -89,7 +95,7 @@ impl StepChooser {
         let kind = self.one_of(&["gretap", "gretap", "gretap", "vxlan", "vxlan", "geneve"]);
         let has_ovs = self.model.0.iter().any(|bridge| bridge.ovs);
         let has_peers = !self.like_0_4 || kind == "vxlan" && !has_ovs;
-        let mut hosts = Vec::from_iter(0..HOSTS);
+        let mut hosts = Vec::from_iter(0..HOST_COUNT);
         self.random.shuffle(&mut hosts);
         if !has_peers || self.random.bool() {
             hosts.pop();
@@ -98,7 +104,7 @@ impl StepChooser {
         // VXLAN and Geneve answer a larger packet with "fragmentation needed".
         let can_fragment = kind == "gretap" && !over_ipv6;
         let mtu = self.one_of(&[None, None, None, Some(1400), can_fragment.then_some(1500)]);
-        let design = TunnelDesign {
+        let design = TunnelParams {
             id: self.tunnels.len() + 1,
             kind,
             over_ipv6,
@@ -107,7 +113,7 @@ impl StepChooser {
         };
         let steps = on(hosts.clone(), |host| self.end(&design, &hosts, host));
         let mut trial = self.model.clone();
-        if !steps.iter().all(|step| trial.take(step)) {
+        if !steps.iter().all(|step| trial.try_apply_step(step)) {
             return Vec::new();
         }
         self.tunnels.push((design, hosts));
@@ -115,7 +121,7 @@ impl StepChooser {
     }
 
     /// One end of a tunnel, which may get its second remote later.
-    fn end(&mut self, design: &TunnelDesign, hosts: &[usize], host: usize) -> HostAction {
+    fn end(&mut self, design: &TunnelParams, hosts: &[usize], host: usize) -> HostAction {
         let is_whole = !self.like_0_4 && self.random.u8(..4) > 0;
         let others = hosts.iter().copied().filter(|other| *other != host);
         TunnelAdd(
@@ -156,12 +162,12 @@ impl StepChooser {
     }
 
     fn tenant(&mut self) -> u16 {
-        TENANTS[self.one_of(&[0, 0, 0, 1, 1, 2])]
+        TENANT_VLANS[self.one_of(&[0, 0, 0, 1, 1, 2])]
     }
 
     fn any_vlan(&mut self) -> u16 {
         let tenant = self.tenant();
-        self.one_of(&[tenant, DEFAULT])
+        self.one_of(&[tenant, DEFAULT_VLAN])
     }
 
     fn vlans(&mut self) -> BTreeSet<u16> {

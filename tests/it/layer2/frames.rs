@@ -13,11 +13,11 @@ use nix::sys::socket::{
     recvmsg, sendto, socket,
 };
 
-use super::model::{Station, Switches};
+use super::model::{Layer2Model, Station};
 use super::packets::{ALL_NODES_MAC, GROUP_MAC, TestPacket};
 use super::step::PortName;
 use super::{BrokenRule, HostKind};
-use crate::links::traffic::{BROADCAST, Mac};
+use crate::links::traffic::{BROADCAST_MAC, Mac};
 use crate::support::Namespaces;
 
 /// netpipe only warns about the MTU of machines behind a NIC, so they keep to a size that fits all tunnels.
@@ -60,7 +60,7 @@ impl FrameTap {
     }
 
     /// Looks for `eth1`, which may be new, and returns its IPv4 addresses.
-    pub fn find_link(&mut self, place: &Namespaces) -> Vec<String> {
+    pub fn refresh_link_and_list_ips(&mut self, place: &Namespaces) -> Vec<String> {
         let all = place.run(|| Vec::from_iter(nix::ifaddrs::getifaddrs().unwrap()));
         let own = all.into_iter().filter(|it| it.interface_name == "eth1");
         let own = Vec::from_iter(own.filter_map(|it| it.address));
@@ -125,13 +125,13 @@ struct FrameSweep<'a> {
 
 /// Waits only for frames that must arrive. All taps are read meanwhile, so a busy machine may hide a
 /// stray frame, but cannot cause a failure.
-pub fn judge(
+pub fn verify_frame_delivery(
     taps: &FrameTaps,
-    model: &Switches,
+    model: &Layer2Model,
     kind: HostKind,
     patience: Duration,
 ) -> Result<(), BrokenRule> {
-    let reach = &model.reach();
+    let reach = &model.expected_broadcast_receivers();
     let with_mac = |station: &Station| {
         let [a, b, c, d] = SERIAL.fetch_add(1, Ordering::Relaxed).to_be_bytes();
         (*station, [2, 0, a, b, c, d])
@@ -149,7 +149,7 @@ pub fn judge(
         sweep.deliver(
             "a broadcast is lost",
             *from,
-            BROADCAST,
+            BROADCAST_MAC,
             TestPacket::Whole(64),
             all,
         )?;

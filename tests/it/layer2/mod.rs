@@ -13,13 +13,13 @@ mod step;
 
 use std::time::{Duration, Instant};
 
-use model::Switches;
+use model::Layer2Model;
 use scene::BridgedHosts;
-use step::{HOSTS, HostStep};
+use step::{HOST_COUNT, HostStep};
 
 use crate::checkout;
-use crate::model::shrink;
-use crate::support::{Host, needs, poll, setting};
+use crate::model::shrink_failing_steps;
+use crate::support::{Host, env_number, needs, poll};
 
 /// Only even seeds have Open vSwitch.
 const SEEDS: [u64; 4] = [111, 84, 118, 120];
@@ -62,10 +62,15 @@ fn play_seeds(kind: HostKind) {
         return;
     }
     let program = std::env::var("NETPIPE_TEST_PROGRAM");
-    let program = program.as_deref().unwrap_or_else(|_| checkout::program());
-    let help = Host::new().call_as(program, "tunnel add --help").run();
+    let program = program
+        .as_deref()
+        .unwrap_or_else(|_| checkout::netpipe_binary());
+    let help = Host::new().command_as(program, "tunnel add --help").run();
     let like_0_4 = !help.status(0).out.contains("--trunk");
-    let seeds = match (setting("NETPIPE_TEST_SEED"), setting("NETPIPE_TEST_ROUNDS")) {
+    let seeds = match (
+        env_number("NETPIPE_TEST_SEED"),
+        env_number("NETPIPE_TEST_ROUNDS"),
+    ) {
         // The emulated machine needs minutes for each.
         (None, None) if kind == HostKind::WithDocker => SEEDS[..1].to_vec(),
         (None, None) => SEEDS.to_vec(),
@@ -75,15 +80,16 @@ fn play_seeds(kind: HostKind) {
     };
     for seed in seeds {
         eprintln!("NETPIPE_TEST_SEED={seed}");
-        let (ovs, steps) = choose::steps(seed, like_0_4);
-        let Err((length, (rule, mut story))) = play(program, kind, ovs, &steps, poll::REPAIR)
+        let (ovs, steps) = choose::generate_random_steps(seed, like_0_4);
+        let Err((length, (rule, mut story))) =
+            play(program, kind, ovs, &steps, poll::REPAIR_TIMEOUT)
         else {
             continue;
         };
         eprintln!("{story}\nshrinking");
-        let seconds = setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
+        let seconds = env_number("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
         let end = Instant::now() + Duration::from_secs(seconds);
-        shrink(steps[..length].to_vec(), |fewer| {
+        shrink_failing_steps(steps[..length].to_vec(), |fewer| {
             let again = (Instant::now() < end)
                 .then(|| play(program, kind, ovs, fewer, Duration::from_secs(3)));
             let same = again.and_then(Result::err).filter(|(_, it)| it.0 == rule);
@@ -97,18 +103,18 @@ fn play_seeds(kind: HostKind) {
 fn play(
     program: &str,
     kind: HostKind,
-    ovs: [bool; HOSTS],
+    ovs: [bool; HOST_COUNT],
     steps: &[HostStep],
     patience: Duration,
 ) -> Result<(), (usize, BrokenRule)> {
-    let (mut scene, mut model) = (BridgedHosts::new(program, kind, ovs), Switches::new(ovs));
+    let (mut scene, mut model) = (BridgedHosts::new(program, kind, ovs), Layer2Model::new(ovs));
     for (length, step) in (1..).zip(steps) {
-        if !model.take(step) {
+        if !model.try_apply_step(step) {
             continue;
         }
         let judged = scene
-            .run(step)
-            .and_then(|()| scene.judge(step.host, &model, patience));
+            .run_step(step)
+            .and_then(|()| scene.verify_against_model(step.host, &model, patience));
         if let Err((rule, detail)) = judged {
             let story = format!("{}\n{rule}: {detail}", scene.story.join("\n"));
             return Err((length, (rule, story)));
@@ -119,14 +125,14 @@ fn play(
 
 /// The commands of a seed without which other frames would pass between hosts in the end.
 fn lines_that_matter(seed: u64) -> Vec<String> {
-    let (ovs, steps) = choose::steps(seed, false);
+    let (ovs, steps) = choose::generate_random_steps(seed, false);
     let reach_without = |left_out: usize| {
-        let mut model = Switches::new(ovs);
+        let mut model = Layer2Model::new(ovs);
         for (_, step) in steps.iter().enumerate().filter(|(nth, _)| *nth != left_out) {
-            model.take(step);
+            model.try_apply_step(step);
         }
         let pairs = model
-            .reach()
+            .expected_broadcast_receivers()
             .into_iter()
             .flat_map(|(from, all)| all.into_iter().map(move |to| (from, to)));
         Vec::from_iter(pairs.filter(|(from, to)| from.host != to.host))
@@ -134,7 +140,7 @@ fn lines_that_matter(seed: u64) -> Vec<String> {
     let whole = reach_without(steps.len());
     let matter = (0..steps.len()).filter(|nth| reach_without(*nth) != whole);
     matter
-        .filter_map(|nth| steps[nth].line(ovs[steps[nth].host]))
+        .filter_map(|nth| steps[nth].command_line(ovs[steps[nth].host]))
         .collect()
 }
 

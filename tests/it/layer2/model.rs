@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::step::{DEFAULT, HOSTS, HostAction, HostStep, PortName, TENANTS, Tagging, TunnelDesign};
+use super::step::{
+    DEFAULT_VLAN, HOST_COUNT, HostAction, HostStep, PortName, TENANT_VLANS, Tagging, TunnelParams,
+};
 
 /// A container, or the machine behind a NIC, with the tag of the frames that it sends or gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,7 +15,7 @@ pub struct Station {
 }
 
 #[derive(Clone)]
-pub struct Switches(pub [ModelBridge; HOSTS]);
+pub struct Layer2Model(pub [ModelBridge; HOST_COUNT]);
 
 #[derive(Clone, Default)]
 pub struct ModelBridge {
@@ -29,17 +31,17 @@ pub struct ModelPort {
     pvid: Option<u16>,
     /// Whether each of its VLANs leaves with a tag.
     vlans: BTreeMap<u16, bool>,
-    tunnel: Option<TunnelDesign>,
+    tunnel: Option<TunnelParams>,
     remotes: Vec<usize>,
 }
 
-impl Switches {
-    pub fn new(ovs: [bool; HOSTS]) -> Self {
+impl Layer2Model {
+    pub fn new(ovs: [bool; HOST_COUNT]) -> Self {
         Self(ovs.map(ModelBridge::new))
     }
 
     /// Takes a step, unless it makes no sense now or may close a loop. netpipe must accept all others.
-    pub fn take(&mut self, step: &HostStep) -> bool {
+    pub fn try_apply_step(&mut self, step: &HostStep) -> bool {
         let mut next = self.clone();
         let takes = next.0[step.host].take(&step.action).is_some() && !next.may_loop();
         if takes {
@@ -51,7 +53,7 @@ impl Switches {
     /// No frame returns into its own tunnel. So three hosts have room in each VLAN for one tunnel, or
     /// for two between different pairs.
     fn may_loop(&self) -> bool {
-        TENANTS.into_iter().chain([DEFAULT]).any(|vlan| {
+        TENANT_VLANS.into_iter().chain([DEFAULT_VLAN]).any(|vlan| {
             let mut ends: BTreeMap<PortName, Vec<usize>> = BTreeMap::new();
             for (host, bridge) in self.0.iter().enumerate() {
                 for (name, port) in &bridge.ports {
@@ -69,12 +71,12 @@ impl Switches {
     }
 
     /// Each station, also with tags that it has no right to, and those that get its broadcast.
-    pub fn reach(&self) -> BTreeMap<Station, BTreeSet<Station>> {
+    pub fn expected_broadcast_receivers(&self) -> BTreeMap<Station, BTreeSet<Station>> {
         let mut reach = BTreeMap::new();
         for (host, bridge) in self.0.iter().enumerate() {
             for (&port, has) in bridge.ports.iter().filter(|it| it.1.tunnel.is_none()) {
                 // Linux accepts the tag of a port's untagged VLAN, and Open vSwitch does not.
-                let tags = TENANTS.into_iter();
+                let tags = TENANT_VLANS.into_iter();
                 let tags = tags.filter(|tag| has.vlans.get(tag) != Some(&false));
                 for tag in tags.map(Some).chain([None]) {
                     let from = Station { host, port, tag };
@@ -123,7 +125,7 @@ impl ModelBridge {
     fn egress(&self, port: &ModelPort, vlan: u16) -> Option<bool> {
         match self.filtering {
             true => port.vlans.get(&vlan).copied(),
-            false => Some(vlan != DEFAULT),
+            false => Some(vlan != DEFAULT_VLAN),
         }
     }
 
@@ -207,8 +209,8 @@ impl ModelBridge {
         self.filtering |= *tagging != Tagging::Plain;
         let (pvid, tagged) = match tagging {
             // A port of Open vSwitch is a trunk of all VLANs by default.
-            Tagging::Plain if self.ovs => (Some(DEFAULT), TENANTS.into()),
-            Tagging::Plain => (Some(DEFAULT), BTreeSet::new()),
+            Tagging::Plain if self.ovs => (Some(DEFAULT_VLAN), TENANT_VLANS.into()),
+            Tagging::Plain => (Some(DEFAULT_VLAN), BTreeSet::new()),
             Tagging::Access(vlan) => (Some(*vlan), BTreeSet::new()),
             Tagging::Trunk(vlans) => (None, vlans.clone()),
         };
@@ -220,7 +222,7 @@ impl ModelBridge {
     }
 
     /// A repetition names a known remote, and adds the remotes and the trunk's VLANs that are missing.
-    fn add_tunnel(&mut self, design: &TunnelDesign, remotes: &[usize]) -> Option<()> {
+    fn add_tunnel(&mut self, design: &TunnelParams, remotes: &[usize]) -> Option<()> {
         let name = PortName::Tunnel(design.id);
         let is_new = self.add(name, &design.tagging).is_some();
         let port = self.ports.get_mut(&name)?;

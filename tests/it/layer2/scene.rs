@@ -4,8 +4,10 @@ use std::fs;
 use std::time::Duration;
 
 use super::frames::{self, FrameTap, FrameTaps};
-use super::model::Switches;
-use super::step::{CONTAINERS, HOSTS, HostAction, HostStep, PortName, address};
+use super::model::Layer2Model;
+use super::step::{
+    CONTAINERS_PER_HOST, HOST_COUNT, HostAction, HostStep, PortName, container_address,
+};
 use super::{BrokenRule, HostKind};
 use crate::support::wan::Wan;
 use crate::support::{Host, poll, scene};
@@ -35,7 +37,7 @@ const OVS_DAMAGE: &[&str] = &[
 pub struct BridgedHosts<'a> {
     program: &'a str,
     kind: HostKind,
-    ovs: [bool; HOSTS],
+    ovs: [bool; HOST_COUNT],
     wan: Wan,
     taps: FrameTaps,
     /// Each command so far, with its warnings.
@@ -43,8 +45,8 @@ pub struct BridgedHosts<'a> {
 }
 
 impl<'a> BridgedHosts<'a> {
-    pub fn new(program: &'a str, kind: HostKind, ovs: [bool; HOSTS]) -> Self {
-        let (wan, taps, story) = (Wan::new(HOSTS, 1500), FrameTaps::new(), Vec::new());
+    pub fn new(program: &'a str, kind: HostKind, ovs: [bool; HOST_COUNT]) -> Self {
+        let (wan, taps, story) = (Wan::new(HOST_COUNT, 1500), FrameTaps::new(), Vec::new());
         let mut scene = Self {
             program,
             kind,
@@ -53,7 +55,7 @@ impl<'a> BridgedHosts<'a> {
             taps,
             story,
         };
-        (0..HOSTS).for_each(|nth| scene.boot(nth));
+        (0..HOST_COUNT).for_each(|nth| scene.boot(nth));
         scene
     }
 
@@ -63,17 +65,17 @@ impl<'a> BridgedHosts<'a> {
 
     fn boot(&mut self, nth: usize) {
         let host = &self.wan.hosts[nth].host;
-        for port in (0..CONTAINERS)
+        for port in (0..CONTAINERS_PER_HOST)
             .map(PortName::Container)
             .chain([PortName::Nic])
         {
-            let tap = FrameTap::open(host.container(&port.to_string()).place());
+            let tap = FrameTap::open(host.add_container(&port.to_string()).namespaces());
             self.taps.insert((nth, port), tap);
         }
         host.sh("set -e; cd /proc/sys/kernel/random; cat uuid >/run/boot; mount --bind /run/boot boot_id
             ip link add nic0 up type veth peer name eth1 netns nic0; ip -n nic0 link set eth1 up");
         if self.kind == HostKind::WithDocker {
-            scene::docker_with_nat(host);
+            scene::add_docker_firewall_and_nat(host);
         }
         if self.ovs[nth] {
             // Started earlier, Open vSwitch 3.1 forwards nothing.
@@ -89,7 +91,7 @@ impl<'a> BridgedHosts<'a> {
         }
     }
 
-    pub fn run(&mut self, step: &HostStep) -> Result<(), BrokenRule> {
+    pub fn run_step(&mut self, step: &HostStep) -> Result<(), BrokenRule> {
         let nth = step.host;
         match step.action {
             HostAction::Reboot => {
@@ -115,14 +117,14 @@ impl<'a> BridgedHosts<'a> {
                 self.netpipe(nth, "apply -f site.yaml")?;
                 self.netpipe(nth, "plan -f site.yaml --exit-code")
             }
-            _ => self.netpipe(nth, &step.line(self.ovs[nth]).unwrap()),
+            _ => self.netpipe(nth, &step.command_line(self.ovs[nth]).unwrap()),
         }
         .map(drop)
     }
 
     /// Boots a new host, which keeps only these files of the old one.
     fn replace(&mut self, nth: usize, kept: &[&str]) {
-        let old = self.wan.replace(nth, 1500).host;
+        let old = self.wan.replace_host(nth, 1500).host;
         for file in kept {
             let [from, to] = [&old, self.host(nth)].map(|host| host.directory().join(file));
             if from.exists() {
@@ -158,7 +160,9 @@ impl<'a> BridgedHosts<'a> {
     fn netpipe(&mut self, nth: usize, line: &str) -> Result<String, BrokenRule> {
         self.tell(nth, &format!("netpipe {line}"));
         let host = self.host(nth);
-        let call = host.call_as(self.program, line).directory(host.directory());
+        let call = host
+            .command_as(self.program, line)
+            .current_dir(host.directory());
         let call = call.env("OVS_RUNDIR", OVS_RUNDIR);
         let run = call.env("NETPIPE_HOST", format!("h{}", nth + 1)).run();
         self.story
@@ -175,18 +179,19 @@ impl<'a> BridgedHosts<'a> {
     }
 
     /// Compares all hosts with the model, after a step on one of them.
-    pub fn judge(
+    pub fn verify_against_model(
         &mut self,
         nth: usize,
-        model: &Switches,
+        model: &Layer2Model,
         patience: Duration,
     ) -> Result<(), BrokenRule> {
         let host = &self.wan.hosts[nth].host;
         for ((_, port), tap) in self.taps.iter_mut().filter(|((of, _), _)| *of == nth) {
-            let has = tap.find_link(host.known(&port.to_string()).place());
+            let has =
+                tap.refresh_link_and_list_ips(host.get_container(&port.to_string()).namespaces());
             let wanted = match port {
                 PortName::Container(it) if model.0[nth].ports.contains_key(port) => {
-                    vec![address(nth, *it)]
+                    vec![container_address(nth, *it)]
                 }
                 _ => Vec::new(),
             };
@@ -197,7 +202,7 @@ impl<'a> BridgedHosts<'a> {
                 ));
             }
         }
-        frames::judge(&self.taps, model, self.kind, patience)
+        frames::verify_frame_delivery(&self.taps, model, self.kind, patience)
     }
 }
 

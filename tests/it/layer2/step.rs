@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-pub const HOSTS: usize = 3;
+pub const HOST_COUNT: usize = 3;
 
 /// On each host.
-pub const CONTAINERS: usize = 3;
+pub const CONTAINERS_PER_HOST: usize = 3;
 
 /// The tenants' VLANs.
-pub const TENANTS: [u16; 3] = [10, 20, 30];
+pub const TENANT_VLANS: [u16; 3] = [10, 20, 30];
 
 /// The VLAN of ports that were given none.
-pub const DEFAULT: u16 = 1;
+pub const DEFAULT_VLAN: u16 = 1;
 
 #[derive(Debug, Clone)]
 pub struct HostStep {
@@ -33,10 +33,10 @@ pub enum HostAction {
     /// Makes this the NIC's untagged VLAN.
     Native(u16),
     /// With the remote hosts.
-    TunnelAdd(TunnelDesign, Vec<usize>),
+    TunnelAdd(TunnelParams, Vec<usize>),
     TunnelDel(usize),
-    PeerAdd(TunnelDesign, usize),
-    PeerDel(TunnelDesign, usize),
+    PeerAdd(TunnelParams, usize),
+    PeerDel(TunnelParams, usize),
     Attach(usize, Tagging),
     Detach(usize),
     Reboot,
@@ -62,7 +62,7 @@ pub enum Tagging {
 
 /// What all ends of a tunnel have in common.
 #[derive(Debug, Clone)]
-pub struct TunnelDesign {
+pub struct TunnelParams {
     /// Its key or VNI, and the end of its name.
     pub id: usize,
     pub kind: &'static str,
@@ -76,13 +76,13 @@ pub fn bridge_name(ovs: bool) -> &'static str {
 }
 
 /// All tenants have one subnet.
-pub fn address(host: usize, container: usize) -> String {
+pub fn container_address(host: usize, container: usize) -> String {
     format!("10.0.0.{}{container}", host + 1)
 }
 
 impl HostStep {
     /// The arguments of netpipe, if the step is one command.
-    pub fn line(&self, ovs: bool) -> Option<String> {
+    pub fn command_line(&self, ovs: bool) -> Option<String> {
         use HostAction::*;
         let bridge = bridge_name(ovs);
         Some(match &self.action {
@@ -102,7 +102,7 @@ impl HostStep {
             PeerAdd(it, peer) => format!("tunnel peer add t{} {}", it.id, it.remote(*peer)),
             PeerDel(it, peer) => format!("tunnel peer del t{} {}", it.id, it.remote(*peer)),
             Attach(nth, tagging) => {
-                let (address, option) = (address(self.host, *nth), tagging.option());
+                let (address, option) = (container_address(self.host, *nth), tagging.option());
                 format!("attach netns:c{nth} {bridge} {address}/24{option}")
             }
             Detach(nth) => format!("detach netns:c{nth}"),
@@ -111,7 +111,7 @@ impl HostStep {
     }
 }
 
-impl TunnelDesign {
+impl TunnelParams {
     fn line(&self, bridge: &str, remotes: &[usize]) -> String {
         let Self { id, kind, .. } = self;
         let key = if *kind == "gretap" { "key" } else { "vni" };

@@ -1,7 +1,7 @@
 //! Topology files with links that only some kernels have.
 
-use super::traffic::transfer;
-use crate::dhcp::server::{dnsmasq, prepare};
+use super::traffic::assert_tcp_transfer;
+use crate::dhcp::server::{create_bridge_and_containers, start_dnsmasq};
 use crate::support::{Host, needs};
 
 /// Applies a file twice, sees that its export changes nothing, wipes the host and makes the
@@ -35,7 +35,7 @@ fn vlans_of_a_bridge() {
         return;
     }
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     round_trip(
         &host,
         "version: 1\nname: shop\nnetworks:\n  acme: {bridge: br0, vlan: 10, subnet: 10.0.0.0/24}\n\
@@ -44,7 +44,7 @@ fn vlans_of_a_bridge() {
          \"10,20-29,native=5\", address: none, ifname: eth2}\n  netns:red:\n    - {link: br0, vlan: \
          10, network: acme, address: 10.0.0.6/24, ifname: eth1}\n",
     );
-    transfer(&blue, &red, "10.0.0.6");
+    assert_tcp_transfer(&blue, &red, "10.0.0.6");
 }
 
 #[test]
@@ -53,8 +53,8 @@ fn links_on_a_nic_and_gre() {
         return;
     }
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.sh(
         "ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
          ip link set eth0 up && ip address add 192.0.2.10/24 dev eth0 && \
@@ -78,8 +78,8 @@ fn nics_shapes_peers_and_a_switch() {
         return;
     }
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.start_ovs();
     host.sh(
         "ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
@@ -108,7 +108,7 @@ fn a_changed_shape_is_reported_as_a_change() {
         return;
     }
     let host = Host::new();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     let path = host.directory().join("t.yaml");
     let apply = |rate: &str| {
         let link = format!("{{link: br0, address: none, shape: {{rate: {rate}}}}}");
@@ -127,8 +127,8 @@ fn a_changed_shape_is_reported_as_a_change() {
 #[test]
 fn what_a_server_gave_is_no_part_of_the_file() {
     let host = Host::new();
-    let (_blue, srv) = prepare(&host);
-    let server = dnsmasq(&host, &srv, "--dhcp-range=10.9.0.50,10.9.0.60,3600");
+    let (_blue, srv) = create_bridge_and_containers(&host);
+    let server = start_dnsmasq(&host, &srv, "--dhcp-range=10.9.0.50,10.9.0.60,3600");
     let path = host.directory().join("t.yaml");
     let path = path.to_str().unwrap();
     let file = "version: 1\nname: shop\nattachments:\n  netns:blue:\n    - {link: br0, address: \
@@ -151,7 +151,7 @@ fn what_a_server_gave_is_no_part_of_the_file() {
     run("apply", "version: 1\nname: shop\n", &["--prune"])
         .status(0)
         .stdout_has("1 removed");
-    server.awaits("DHCPRELEASE(eth0)");
+    server.wait_for_line("DHCPRELEASE(eth0)");
     run("apply", &export, &[]).status(0).stdout_has("1 added");
     assert_eq!(host.netpipe("export").status(0).out, export);
 }

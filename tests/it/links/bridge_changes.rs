@@ -6,7 +6,7 @@ use crate::support::poll::until;
 use crate::support::{Container, Host, needs};
 
 pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Container {
-    let container = host.container(name);
+    let container = host.add_container(name);
     host.netpipe(format!(
         "attach netns:{name} {options} -i eth1 --host-ifname {name}0"
     ))
@@ -16,7 +16,7 @@ pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Contai
 
 #[track_caller]
 pub(super) fn assert_mtu(host: &Host, container: &str, mtu: u32) {
-    let inner = host.known(container).sh("ip link show eth1");
+    let inner = host.get_container(container).sh("ip link show eth1");
     let outer = host.sh(&format!("ip link show {container}0"));
     for end in [inner, outer] {
         assert!(end.contains(&format!(" mtu {mtu} ")), "not {mtu}: {end}");
@@ -108,7 +108,7 @@ fn a_refused_change_leaves_everything() {
         ("br0 --port nic9", "nic9"),
     ] {
         let run = host.netpipe(format!("bridge add {options} --exact"));
-        assert!(run.stderr_has(why).succeeded().is_err());
+        assert!(run.stderr_has(why).into_result().is_err());
         before.assert_same(&host.snapshot());
     }
 }
@@ -144,7 +144,7 @@ fn a_new_address_is_announced() {
     let bridge = "bridge add br0 --mac 02:00:00:00:00:01 --exact --address";
     host.netpipe(format!("{bridge} 10.0.0.1/24")).status(0);
     let web = attach_container(&host, "web", "br0 10.0.0.5/24");
-    assert!(web.comes_to_reach("10.0.0.1"));
+    assert!(web.eventually_reaches("10.0.0.1"));
     web.sh("ip neighbour add 10.0.0.2 lladdr 02:00:00:00:00:99 dev eth1 nud stale");
 
     host.netpipe(format!("{bridge} 10.0.0.2/24")).status(0);
@@ -172,7 +172,7 @@ fn a_routers_link_follows_the_mtu() {
             .status(0);
         let ports = host.sh("ip -o link show type veth");
         assert_eq!(ports.matches(&format!(" mtu {mtu} ")).count(), 2, "{ports}");
-        crate::support::wan::fits(&web, "10.9.0.1", mtu);
+        crate::support::wan::assert_path_mtu(&web, "10.9.0.1", mtu);
         host.netpipe("check").status(0);
     }
 }
@@ -181,7 +181,7 @@ fn a_routers_link_follows_the_mtu() {
 fn a_new_ipv6_prefix_leaves_routes_their_source() {
     let host = Host::new();
     let set_prefix =
-        |length: u8| host.call(format!("bridge add br0 --address fd00::1/{length} --exact"));
+        |length: u8| host.command(format!("bridge add br0 --address fd00::1/{length} --exact"));
     set_prefix(64).run().status(0);
     until("the address stays tentative", || {
         !host.sh("ip address show tentative").contains("fd00::1")
@@ -203,7 +203,7 @@ fn a_new_ipv6_prefix_leaves_routes_their_source() {
     };
     let before = list_routes();
 
-    set_prefix(48).fault("fail:2").run().status(1);
+    set_prefix(48).inject_fault("fail:2").run().status(1);
     assert_eq!(list_routes(), before);
     set_prefix(120).run().stderr_has("gateway is outside");
     assert_eq!(list_routes(), before);
@@ -254,7 +254,7 @@ fn a_pruned_port_returns_if_its_bridge_cannot_change() {
     host.sh("ip link add nic0 up type veth peer name wire0 && ip link set wire0 up && ip address add 192.0.2.1/24 dev nic0");
     let apply = |options: &str| {
         let file = format!("{{version: 1, name: site, bridges: {{br0: {{{options}}}}}}}");
-        host.call("apply --prune -f -").input(&file)
+        host.command("apply --prune -f -").stdin_text(&file)
     };
     let is_taken = || host.sh("ip address show br0").contains("192.0.2.1/24");
     apply("port: [{name: nic0, take-address: true}]")
@@ -263,7 +263,7 @@ fn a_pruned_port_returns_if_its_bridge_cannot_change() {
 
     let mut step = 1;
     while apply("stp: true")
-        .fault(&format!("fail:{step}"))
+        .inject_fault(&format!("fail:{step}"))
         .run()
         .code()
         != Some(0)

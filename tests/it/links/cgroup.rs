@@ -2,7 +2,7 @@
 
 use std::process::Child;
 
-use crate::support::{Call, Container, Host, needs};
+use crate::support::{Container, Host, TestCommand, needs};
 
 /// A process in a container, and in control groups that go with the value.
 struct Guest {
@@ -29,8 +29,8 @@ impl Guest {
             "mkdir {V2} {V1} && mount -t cgroup2 none {V2} && \
              {{ mount -t cgroup -o devices none {V1} || rmdir {V1}; }}"
         ));
-        let blue = host.container("blue");
-        let process = Call::new(blue.place(), "sleep", "1000").spawn();
+        let blue = host.add_container("blue");
+        let process = TestCommand::new(blue.namespaces(), "sleep", "1000").spawn();
         let guest = Self {
             process,
             groups: Vec::new(),
@@ -52,7 +52,7 @@ impl Guest {
     }
 
     #[track_caller]
-    fn pipework(&self, line: &str) -> crate::support::Run {
+    fn pipework(&self, line: &str) -> crate::support::RunOutput {
         self.host.netpipe(format!("pipework {line}"))
     }
 }
@@ -148,8 +148,8 @@ fn one_namespace_in_both_versions_is_one_container() {
 fn two_of_a_name_are_told_apart_by_their_path() {
     let name = unique("two");
     let (guest, blue) = Guest::new(&[format!("{V2}/{name}.a/{name}")]);
-    let red = guest.host.container("red");
-    let mut other = Call::new(red.place(), "sleep", "1000").spawn();
+    let red = guest.host.add_container("red");
+    let mut other = TestCommand::new(red.namespaces(), "sleep", "1000").spawn();
     let second = format!("{V2}/{name}.b/{name}");
     guest.host.sh(&format!(
         "mkdir -p {second} && echo {} >{second}/cgroup.procs",
@@ -196,8 +196,8 @@ fn a_container_that_was_started_again_is_wired_again() {
     guest.pipework(&format!("br1 {name} 10.0.0.5/24")).status(0);
     guest.process.kill().unwrap();
     guest.process.wait().unwrap();
-    let blue = guest.host.container("blue");
-    guest.process = Call::new(blue.place(), "sleep", "1000").spawn();
+    let blue = guest.host.add_container("blue");
+    guest.process = TestCommand::new(blue.namespaces(), "sleep", "1000").spawn();
     guest = guest.within(&[format!("{V2}/{name}")]);
     guest.groups.pop();
     guest.host.netpipe("check").status(1);

@@ -1,7 +1,7 @@
 //! Leases on links that need the NIC's help, or a kernel that the running one is not.
 
-use super::nic_scene::scene;
-use crate::dhcp::server::{UNRENEWED, dnsmasq};
+use super::nic_scene::setup_host_with_nic;
+use crate::dhcp::server::{NO_RENEWAL_WARNING, start_dnsmasq};
 use crate::support::needs;
 
 /// An ipvlan has the NIC's MAC, and gets no answer before it has an address.
@@ -10,27 +10,27 @@ fn an_ipvlan_asks_by_its_nic() {
     if !needs("ipvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let (blue, red) = (host.container("blue"), host.container("red"));
-    let server = dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
+    let (host, lan) = setup_host_with_nic();
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
+    let server = start_dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
     let before = host.snapshot();
     host.netpipe("attach netns:blue ipvlan:nic0 dhcp")
         .status(0)
-        .stderr(UNRENEWED);
+        .stderr(NO_RENEWAL_WARNING);
     host.netpipe("attach netns:red ipvlan:nic0 dhcp")
         .status(0)
-        .stderr(UNRENEWED);
+        .stderr(NO_RENEWAL_WARNING);
     let of = |name: &str| {
         let leases = host.netpipe(format!("dhcp list netns:{name} --json"));
         leases.status(0).json()[0]["address"].clone()
     };
     // One NIC, two clients.
     assert_ne!(of("blue"), of("red"));
-    assert!(blue.comes_to_reach("10.0.0.1"));
-    assert!(red.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
+    assert!(red.eventually_reaches("10.0.0.1"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
-    server.awaits("DHCPRELEASE(eth0)");
+    server.wait_for_line("DHCPRELEASE(eth0)");
     host.netpipe("detach netns:red").status(0).stderr("");
     before.assert_same_kernel(&host.snapshot());
 }
@@ -40,14 +40,14 @@ fn a_macvlan_gets_an_address_of_the_lan() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
-    let server = dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
+    let server = start_dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
     host.netpipe("attach netns:blue nic0 dhcp")
         .status(0)
-        .stderr(UNRENEWED);
-    assert!(blue.comes_to_reach("10.0.0.1"));
+        .stderr(NO_RENEWAL_WARNING);
+    assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
-    server.awaits("DHCPRELEASE(eth0)");
+    server.wait_for_line("DHCPRELEASE(eth0)");
 }

@@ -8,7 +8,7 @@ fn a_container_has_an_address_by_itself() {
         return;
     }
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     // Packets to an own address go by the loopback interface.
     blue.sh("ip link set lo up");
     let before = host.snapshot();
@@ -18,8 +18,8 @@ fn a_container_has_an_address_by_itself() {
         .stderr("")
         .stdout("attached: netns:blue eth1 in dummy with 10.1.1.1/32,fd01::1/128\n");
     assert!(blue.sh("ip -d link show eth1").contains("dummy"));
-    assert!(blue.comes_to_reach("10.1.1.1") && blue.comes_to_reach("fd01::1"));
-    stream::carries(blue.place(), blue.place(), "10.1.1.1");
+    assert!(blue.eventually_reaches("10.1.1.1") && blue.eventually_reaches("fd01::1"));
+    stream::assert_transfers(blue.namespaces(), blue.namespaces(), "10.1.1.1");
     host.netpipe(attach).status(0).stdout_has("unchanged");
     host.netpipe("attach netns:blue dummy:dummy 10.1.1.2/32 -i eth1")
         .status(0)
@@ -50,14 +50,14 @@ fn a_router_is_reached_by_two_names_of_it() {
     }
     // Another container reaches the address through the one that has it.
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:blue dummy:services 10.1.1.1/32")
         .status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24 --route 10.1.1.1/32,via=10.0.0.5")
         .status(0);
-    assert!(red.comes_to_reach("10.1.1.1"));
-    stream::carries(red.place(), blue.place(), "10.1.1.1");
+    assert!(red.eventually_reaches("10.1.1.1"));
+    stream::assert_transfers(red.namespaces(), blue.namespaces(), "10.1.1.1");
 }
 
 #[test]
@@ -67,10 +67,10 @@ fn it_goes_with_its_container() {
     }
     let host = Host::new();
     let before = host.snapshot();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue dummy 10.1.1.1/32")
         .status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }

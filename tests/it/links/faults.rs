@@ -1,7 +1,7 @@
 //! Operations on links that are broken at every point, and what is left: the plans of
 //! `fault` in short, for kernels that are slow to run in.
 
-use super::nic_scene::scene;
+use super::nic_scene::setup_host_with_nic;
 use crate::support::{Container, Host, needs};
 
 /// What an operation is seen by: the host's links and routes, the target's, and the records.
@@ -11,19 +11,22 @@ fn seen(host: &Host, blue: &Container) -> (String, String, Vec<String>) {
          s/ state [A-Z]*//; s/@if[0-9]*//; s/ numtxqueues .*alias/ alias/; s/ numtxqueues .*//' | \
          grep -v -e ^lo: -e @NONE: | sort; ip -o address | grep -v fe80 | sed 's/^[0-9]*: //' | sort; \
          ip -o route; ip -6 -o route | grep -v -e fe80 -e ff00; true";
-    let keys = host.store().into_iter().map(|(key, _)| key).collect();
+    let keys = host.dump_store().into_iter().map(|(key, _)| key).collect();
     (host.sh(all), blue.sh(all), keys)
 }
 
 /// Attaches and detaches, each broken at each point.
 fn survives(command: &str, least: u32) {
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     host.sh("ip address add 10.0.0.2/24 dev nic0");
     let before = seen(&host, &blue);
     let mut points = 0;
     for nth in 1.. {
-        let run = host.call(command).fault(&format!("fail:{nth}")).run();
+        let run = host
+            .command(command)
+            .inject_fault(&format!("fail:{nth}"))
+            .run();
         if run.code() == Some(0) {
             points = nth - 1;
             break;
@@ -37,10 +40,10 @@ fn survives(command: &str, least: u32) {
     assert_eq!(seen(&host, &blue), before);
     // At every third point, for each takes seconds in the emulated machine.
     for nth in (1..=points).step_by(3) {
-        host.call(command)
-            .fault(&format!("kill:{nth}"))
+        host.command(command)
+            .inject_fault(&format!("kill:{nth}"))
             .run()
-            .killed();
+            .assert_killed();
         // One is collected, the next is repeated.
         if nth % 2 == 0 {
             host.netpipe(command).status(0);
@@ -57,11 +60,14 @@ fn survives(command: &str, least: u32) {
     for nth in 1.. {
         host.netpipe(command).status(0);
         let detach = "detach netns:blue";
-        let run = host.call(detach).fault(&format!("kill:{nth}")).run();
+        let run = host
+            .command(detach)
+            .inject_fault(&format!("kill:{nth}"))
+            .run();
         if run.code() == Some(0) {
             break;
         }
-        run.killed();
+        run.assert_killed();
         host.netpipe("gc").status(0);
         assert_eq!(seen(&host, &blue), before, "detach, kill:{nth}");
     }
@@ -105,8 +111,8 @@ fn repair_of_a_vlan() {
     if !needs("vlan") {
         return;
     }
-    let (host, _lan) = scene();
-    let blue = host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10 --host-shim")
         .status(0);
     let before = seen(&host, &blue);
@@ -114,8 +120,8 @@ fn repair_of_a_vlan() {
         for nth in 1.. {
             host.sh("ip link del nic0.10");
             let run = host
-                .call("check --repair")
-                .fault(&format!("{fault}:{nth}"))
+                .command("check --repair")
+                .inject_fault(&format!("{fault}:{nth}"))
                 .run();
             if run.code() == Some(0) {
                 break;

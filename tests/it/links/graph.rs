@@ -3,15 +3,15 @@
 use netpipe_store::{Kv, LocalKv};
 use serde_json::{Value, json};
 
-use crate::support::{Call, Host, needs};
+use crate::support::{Host, TestCommand, needs};
 
 /// Two hosts with one store: `h1` has `blue` and `red` on br0, a wire between them, and a
 /// tunnel to `h2`, which has `green`; another tunnel leads to nobody known.
 fn scene() -> (Host, Host) {
     let (one, two) = (Host::new(), Host::new());
-    one.container("blue");
-    one.container("red");
-    two.container("green");
+    one.add_container("blue");
+    one.add_container("red");
+    two.add_container("green");
     for (host, end) in [(&one, 1), (&two, 2)] {
         host.sh(&format!(
             "ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
@@ -166,7 +166,7 @@ fn what_is_missing_is_drawn_as_missing() {
         .status(0)
         .stdout_has("stroke-dasharray");
     // A container whose last interface is gone, and a NIC that is not there.
-    host.container("pink");
+    host.add_container("pink");
     host.sh("ip link add nic8 type veth peer name nic9 && ip link set nic8 up");
     if needs("macvlan") {
         host.netpipe("attach netns:pink nic8 10.9.0.5/24").status(0);
@@ -191,7 +191,9 @@ fn what_is_missing_is_drawn_as_missing() {
 
 /// What a program makes of a drawing.
 fn read_by(host: &Host, program: &str, args: &str, drawing: &str) -> String {
-    let run = Call::new(host.place(), program, args).input(drawing).run();
+    let run = TestCommand::new(host.namespaces(), program, args)
+        .stdin_text(drawing)
+        .run();
     run.status(0).stderr("").out
 }
 
@@ -204,7 +206,7 @@ fn other_programs_read_it() {
     // A host's name comes from whoever shares the store.
     let hostile = r#"x"]; <b>&amp;\n]]> --"#;
     let found = host
-        .store()
+        .dump_store()
         .into_iter()
         .find(|(key, _)| key.contains("netns:green/eth1") && key.contains("/attachments/h2/"));
     let (key, value) = found.unwrap();
@@ -270,16 +272,16 @@ fn of_nothing_there_is_a_drawing_too() {
 #[test]
 fn a_record_that_cannot_be_read_hides_no_other() {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
-    host.rewrite(
-        |value| match value.contains("netns:red") && value.contains("boot_id") {
+    host.rewrite_store_values(|value| {
+        match value.contains("netns:red") && value.contains("boot_id") {
             true => "garbage".into(),
             false => value.to_owned(),
-        },
-    );
+        }
+    });
     host.netpipe("graph")
         .status(0)
         .stderr_has("is not netpipe's")
@@ -293,8 +295,8 @@ fn vlans_are_drawn() {
         return;
     }
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")
         .status(0);
     host.netpipe("attach netns:blue net:acme 10.0.0.5/24")

@@ -94,11 +94,11 @@ fn one_tunnel_for_a_key_between_two_hosts() {
         .status(2)
         .stderr_has("a gretap tunnel without a bridge has no peers");
     // Made here and moved into a container, it is in the way still.
-    let blue = site.host.container("blue");
+    let blue = site.host.add_container("blue");
     site.host.sh(&format!(
         "ip link add lost type gretap local 192.0.1.2 remote 192.0.2.9 key 9 && \
          ip link set lost netns {}",
-        blue.path()
+        blue.netns_path()
     ));
     site.netpipe("tunnel add gretap four --remote 192.0.2.9 --key 9")
         .status(3)

@@ -5,7 +5,7 @@ use crate::support::Host;
 #[test]
 fn only_an_infiniband_nic_has_such_children() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1");
     let before = host.snapshot();
     host.netpipe("attach netns:blue ipoib:nic0 10.0.0.5/24 --pkey 0x8001 --mode datagram")

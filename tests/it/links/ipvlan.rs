@@ -1,6 +1,6 @@
 //! Links that share a NIC's MAC.
 
-use super::nic_scene::{carries, scene};
+use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::needs;
 
 #[test]
@@ -8,16 +8,16 @@ fn in_mode_l2_they_reach_each_other_and_the_lan() {
     if !needs("ipvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (host, lan) = setup_host_with_nic();
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     let attach = "attach netns:blue ipvlan:nic0 10.0.0.5/24 fd00::5/64";
     host.netpipe(attach).status(0).stderr("");
     host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24 --mode l2")
         .status(0);
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
-    carries((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
-    assert!(blue.comes_to_reach("fd00::1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
+    assert!(blue.eventually_reaches("fd00::1"));
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["mac"], "02:00:00:00:00:10");
     assert_eq!(shown[0]["mode"], "l2");
@@ -29,7 +29,7 @@ fn in_mode_l2_they_reach_each_other_and_the_lan() {
     host.sh("ip link set nic0 address 02:00:00:00:00:10");
     blue.sh("ip link del eth1");
     host.netpipe("check --repair").status(0);
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("detach netns:red").status(0).stderr("");
     before.assert_same(&host.snapshot());
@@ -39,8 +39,8 @@ fn routed(mode: &str) {
     if !needs("ipvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (host, lan) = setup_host_with_nic();
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     // What nobody answers ARP for, the LAN reaches by the host's NIC.
     lan.sh(
         "ip route add 10.1.0.0/24 dev eth0 && ip route add 10.2.0.0/24 dev eth0 && \
@@ -58,8 +58,8 @@ fn routed(mode: &str) {
     .status(0);
     // The NIC's side routes: it has to know the LAN.
     host.sh("ip address add 10.0.0.2/24 dev nic0");
-    carries((&blue, "10.1.0.5"), (&red, "10.2.0.6"));
-    carries((&blue, "10.1.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.1.0.5"), (&red, "10.2.0.6"));
+    assert_two_way_transfer((&blue, "10.1.0.5"), (&lan, "10.0.0.1"));
     assert!(blue.sh("ip route").starts_with("default dev eth1"));
     host.netpipe(&attach).status(0).stdout_has("unchanged");
     host.netpipe("check").status(0);
@@ -94,9 +94,9 @@ fn who_is_in_the_way_is_named() {
     if !needs("ipvlan") || !needs("macvlan") {
         return;
     }
-    let (host, _lan) = scene();
-    let blue = host.container("blue");
-    host.container("red");
+    let (host, _lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue nic0 none").status(0);
     let before = host.snapshot();
     host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24")
@@ -108,7 +108,7 @@ fn who_is_in_the_way_is_named() {
         .stderr_has("netpipe detach netns:blue eth1");
     before.assert_same(&host.snapshot());
     // What is gone is in nobody's way.
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24")
         .status(0);
     host.netpipe("detach netns:red").status(0);
@@ -130,8 +130,8 @@ fn in_a_container_with_two_the_right_one_is_mended() {
     if !needs("ipvlan") {
         return;
     }
-    let (host, _lan) = scene();
-    let blue = host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     for address in ["10.0.0.5/24", "10.0.1.5/24"] {
         host.netpipe(format!("attach netns:blue ipvlan:nic0 {address}"))
             .status(0);

@@ -1,7 +1,7 @@
 //! Links with MACs of their own on a NIC.
 
-use super::nic_scene::{carries, scene};
-use crate::dhcp::server::Talker;
+use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
+use crate::dhcp::server::LoggingProcess;
 use crate::support::needs;
 
 #[test]
@@ -9,14 +9,14 @@ fn a_nic_gives_a_link_of_its_own() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24")
         .status(0)
         .stderr("")
         .stdout("attached: netns:blue eth1 in nic0 with 10.0.0.5/24\n");
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     host.netpipe("list").status(0).stdout_has("up");
     host.netpipe("check").status(0);
     host.netpipe("attach netns:blue nic0 10.0.0.5/24")
@@ -28,10 +28,10 @@ fn a_nic_gives_a_link_of_its_own() {
     blue.sh("ip link del eth1");
     host.netpipe("list").status(0).stdout_has("missing");
     host.netpipe("check --repair").status(0);
-    assert!(blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
     blue.sh("ip link set eth1 down && ip link set eth1 name other");
     host.netpipe("check --repair").status(0);
-    assert!(blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -41,13 +41,13 @@ fn a_nic_may_be_in_a_vrf() {
     if !needs("macvlan") || !needs("vrf") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     host.sh("ip link add vrf1 type vrf table 10 && ip link set vrf1 up");
     host.sh("ip link set nic0 master vrf1");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24").status(0);
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
@@ -58,12 +58,12 @@ fn a_link_goes_with_its_container() {
     if !needs("macvlan") {
         return;
     }
-    let (host, _lan) = scene();
+    let (host, _lan) = setup_host_with_nic();
     let before = host.snapshot();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue macvlan:nic0 10.0.0.5/24")
         .status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -74,16 +74,16 @@ fn the_link_in_a_namespace_that_others_keep_makes_way() {
         return;
     }
     for command in ["check --repair", "detach netns:vpn", "gc"] {
-        let (host, lan) = scene();
-        let old = host.container("vpn");
+        let (host, lan) = setup_host_with_nic();
+        let old = host.add_container("vpn");
         host.netpipe("attach netns:vpn nic0 10.0.0.5/24").status(0);
         // Another container shares it, and the first one starts again with a new one.
-        host.sh(&format!("ln -s {} /run/netns/sidecar", old.path()));
-        let new = host.container("vpn");
+        host.sh(&format!("ln -s {} /run/netns/sidecar", old.netns_path()));
+        let new = host.add_container("vpn");
         host.netpipe(command).status(0);
         assert!(!old.sh("ip -br link").contains("eth1"), "{command}");
         match command {
-            "check --repair" => assert!(new.comes_to_reach("10.0.0.1")),
+            "check --repair" => assert!(new.eventually_reaches("10.0.0.1")),
             _ => assert!(!lan.reaches("10.0.0.5"), "{command}"),
         }
     }
@@ -94,19 +94,19 @@ fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
     if !needs("macvlan") {
         return;
     }
-    let (host, _lan) = scene();
-    let old = host.container("vpn");
+    let (host, _lan) = setup_host_with_nic();
+    let old = host.add_container("vpn");
     host.netpipe("attach netns:vpn nic0 10.0.0.5/24 --no-probe")
         .status(0);
     // Without a name or a process, it stands for one that the kernel has not yet come to.
-    let ending = std::fs::File::open(old.path()).unwrap();
-    host.remove(old);
-    let new = host.container("vpn");
-    let repair = Talker::start(host.call("check --repair -vv"));
-    repair.awaits("eth1 up");
+    let ending = std::fs::File::open(old.netns_path()).unwrap();
+    host.remove_container(old);
+    let new = host.add_container("vpn");
+    let repair = LoggingProcess::start(host.command("check --repair -vv"));
+    repair.wait_for_line("eth1 up");
     drop(ending);
-    repair.ends(0);
-    assert!(new.comes_to_reach("10.0.0.1"));
+    repair.assert_exits_with(0);
+    assert!(new.eventually_reaches("10.0.0.1"));
 }
 
 #[test]
@@ -114,8 +114,8 @@ fn a_nic_is_found_by_its_address() {
     if !needs("macvlan") {
         return;
     }
-    let (host, _lan) = scene();
-    let blue = host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     // What has the NIC's address from it is not meant.
     host.sh(
         "ip link add br9 type bridge && ip link add nic1 type veth peer name nic2 && \
@@ -124,7 +124,7 @@ fn a_nic_is_found_by_its_address() {
     host.netpipe("attach netns:blue mac:02:00:00:00:00:10 10.0.0.5/24")
         .status(0)
         .stdout_has("in nic0");
-    assert!(blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("attach netns:blue macvlan:mac:02:00:00:00:00:10 10.0.0.5/24")
         .status(0)
         .stdout_has("unchanged");
@@ -143,8 +143,8 @@ fn a_nic_that_is_down_is_told() {
     if !needs("macvlan") {
         return;
     }
-    let (host, _lan) = scene();
-    host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    host.add_container("blue");
     host.sh("ip link set nic0 down");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24")
         .status(0)
@@ -156,8 +156,8 @@ fn the_mtu_is_the_nics() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     host.sh("ip link set nic0 mtu 9000");
     lan.sh("ip link set eth0 mtu 9000");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24").status(0);

@@ -2,21 +2,21 @@
 
 use std::fs;
 
-use crate::support::wan::{Site, Wan, fits};
-use crate::support::{Container, Run, needs, stream};
+use crate::support::wan::{Wan, WanHost, assert_path_mtu};
+use crate::support::{Container, RunOutput, needs, stream};
 
 fn has_trunks() -> bool {
     needs("gretap") && needs("vlan_filtering")
 }
 
-fn attach(site: &Site, name: &str, link: &str) -> Container {
-    let container = site.host.container(name);
+fn attach(site: &WanHost, name: &str, link: &str) -> Container {
+    let container = site.host.add_container(name);
     site.netpipe(format!("attach netns:{name} {link}"))
         .status(0);
     container
 }
 
-fn apply(site: &Site, options: &str, file: &str) -> Run {
+fn apply(site: &WanHost, options: &str, file: &str) -> RunOutput {
     let path = site.host.directory().join("site.yaml");
     fs::write(&path, file).unwrap();
     site.netpipe(format!("apply {options} -f {}", path.display()))
@@ -35,7 +35,7 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
             "web",
             &format!("{bridge} 10.0.0.1{nth}/24 --vlan 10"),
         ));
-        let [next, last] = [1, 2].map(|step| wan.hosts[(nth + step) % 3].ip(ipv6));
+        let [next, last] = [1, 2].map(|step| wan.hosts[(nth + step) % 3].underlay_ip(ipv6));
         let added = site.netpipe(format!(
             "tunnel add {kind} --remote {next} --remote {last} --bridge {bridge} --trunk 10,20"
         ));
@@ -48,7 +48,7 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
     }
     let all_reach = || {
         for (nth, web) in webs.iter().enumerate() {
-            fits(web, &format!("10.0.0.1{}", (nth + 1) % 3), mtu);
+            assert_path_mtu(web, &format!("10.0.0.1{}", (nth + 1) % 3), mtu);
         }
     };
     all_reach();
@@ -63,9 +63,12 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
     all_reach();
     // No host forwards between its peers, which is why nothing circles.
     wan.hosts[0]
-        .netpipe(format!("tunnel peer del wan {}", wan.hosts[1].ip(ipv6)))
+        .netpipe(format!(
+            "tunnel peer del wan {}",
+            wan.hosts[1].underlay_ip(ipv6)
+        ))
         .status(0);
-    fits(&webs[0], "10.0.0.12", mtu);
+    assert_path_mtu(&webs[0], "10.0.0.12", mtu);
     assert!(!webs[0].reaches("10.0.0.11"));
 }
 
@@ -109,7 +112,7 @@ fn a_triangle_of_single_tunnels_is_refused_and_its_star_forwards() {
     let before = wan.hosts[2].host.snapshot();
     add(3, 2).status(3).stderr_has("loop");
     before.assert_same(&wan.hosts[2].host.snapshot());
-    fits(&web, "10.0.0.3", 1462);
+    assert_path_mtu(&web, "10.0.0.3", 1462);
 }
 
 #[test]
@@ -137,8 +140,8 @@ fn full_frames_pass_a_trunk_that_comes_last_and_a_tunnel_that_fragments() {
             site.netpipe(&add).status(0).stdout_has("there already");
             web
         });
-        fits(&one, "10.0.0.2", mtu);
-        stream::carries(two.place(), one.place(), "10.0.0.1");
+        assert_path_mtu(&one, "10.0.0.2", mtu);
+        stream::assert_transfers(two.namespaces(), one.namespaces(), "10.0.0.1");
     }
 }
 
@@ -190,9 +193,13 @@ fn what_cannot_work_is_refused_or_warned_of() {
 }
 
 /// The command, a topology and the Compose provider build the same mesh.
-fn every_way_builds_the_same(site: &Site, bridge: &str) {
+fn every_way_builds_the_same(site: &WanHost, bridge: &str) {
     // The link that Open vSwitch makes for all its GRE ports has a random MAC.
-    let state = || site.host.kernel().without("gre_sys");
+    let state = || {
+        site.host
+            .kernel_snapshot()
+            .without_lines_containing("gre_sys")
+    };
     site.netpipe(format!("bridge add {bridge}")).status(0);
     let add = format!("tunnel add gretap wan --key 7 --bridge {bridge} --remote 192.0.2.2");
     site.netpipe(format!("{add} --trunk 10")).status(0);
@@ -325,7 +332,7 @@ fn a_repair_finds_the_tunnels_own_switch_and_does_not_widen_a_trunk() {
         "set Port {} trunks=10",
         host.vsctl("list-ports ovs0").trim()
     ));
-    host.call("check --repair")
+    host.command("check --repair")
         .env("OVS_RUNDIR", "/nowhere")
         .run()
         .status(0);

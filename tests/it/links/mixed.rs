@@ -17,7 +17,7 @@ fn one_kind_takes_the_place_of_another() {
         return;
     }
     let host = host();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
@@ -35,7 +35,10 @@ fn one_kind_takes_the_place_of_another() {
     assert!(shown[0]["host_ifname"].is_null());
     let replaced = "attach netns:blue br0 10.0.0.5/24 -i eth1 --replace";
     for nth in 1.. {
-        let run = host.call(replaced).fault(&format!("fail:{nth}")).run();
+        let run = host
+            .command(replaced)
+            .inject_fault(&format!("fail:{nth}"))
+            .run();
         if run.code() == Some(0) {
             assert!(nth > 8, "only {nth} points");
             break;
@@ -53,7 +56,7 @@ fn all_of_them_go_together() {
         return;
     }
     let host = host();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     for line in [
         "attach netns:blue br0 10.0.0.5/24",
@@ -87,8 +90,8 @@ fn many_of_them_are_made_by_one_command() {
         return;
     }
     let host = host();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     let file = host.directory().join("batch");
     std::fs::write(
         &file,
@@ -108,7 +111,7 @@ fn a_link_that_was_renamed_in_there_goes_all_the_same() {
         return;
     }
     let host = host();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24").status(0);
     blue.sh("ip link set eth1 down && ip link set eth1 name lan");
@@ -119,15 +122,15 @@ fn a_link_that_was_renamed_in_there_goes_all_the_same() {
 #[test]
 fn a_wire_that_does_not_take_a_place_frees_both_ends_addresses() {
     let host = host();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("attach netns:blue br0 10.9.0.1/24 -i eth1")
         .status(0);
     let wire = "attach netns:blue veth:netns:red 10.0.0.1/30 --peer-address 10.0.0.2/30 -i eth1 \
                 --network wires --replace";
     for nth in 1..=3 {
-        host.call(wire)
-            .fault(&format!("fail:{nth}"))
+        host.command(wire)
+            .inject_fault(&format!("fail:{nth}"))
             .run()
             .status(1);
     }

@@ -1,6 +1,6 @@
 //! What the modes of a macvlan do with frames.
 
-use super::nic_scene::{carries, scene};
+use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::{Container, Host, needs};
 
 /// The scene with two containers on the NIC, in one mode.
@@ -8,8 +8,8 @@ fn two(mode: &str) -> Option<(Host, Container, Container, Container)> {
     if !needs("macvlan") {
         return None;
     }
-    let (host, lan) = scene();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (host, lan) = setup_host_with_nic();
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
         host.netpipe(format!(
             "attach netns:{name} macvlan:nic0 {address} --mode {mode}"
@@ -31,8 +31,8 @@ fn in_mode_bridge_they_reach_each_other() {
     let Some((_host, lan, blue, red)) = two("bridge") else {
         return;
     };
-    carries((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn in_mode_private_they_reach_the_lan_alone() {
     let Some((_host, lan, blue, red)) = two("private") else {
         return;
     };
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
-    carries((&red, "10.0.0.6"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&red, "10.0.0.6"), (&lan, "10.0.0.1"));
     assert!(!blue.reaches("10.0.0.6") && !red.reaches("10.0.0.5"));
     hairpin(&lan);
     blue.sh("ip neigh flush dev eth1");
@@ -62,14 +62,14 @@ fn in_mode_vepa_they_reach_each_other_by_the_switch() {
     let Some((_host, lan, blue, red)) = two("vepa") else {
         return;
     };
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     assert!(!blue.reaches("10.0.0.6") && !red.reaches("10.0.0.5"));
     hairpin(&lan);
     // What was asked in vain is asked anew.
     for container in [&blue, &red] {
         container.sh("ip neigh flush dev eth1");
     }
-    carries((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
 }
 
 #[test]
@@ -77,13 +77,13 @@ fn in_mode_passthru_one_has_the_nic_for_itself() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
-    host.container("red");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
+    host.add_container("red");
     let before = host.snapshot();
     let attach = "attach netns:blue nic0 10.0.0.5/24 --mode passthru";
     host.netpipe(attach).status(0).stderr("");
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     assert!(blue.sh("ip link show eth1").contains("02:00:00:00:00:10"));
     host.netpipe(attach).status(0).stdout_has("unchanged");
     host.netpipe("check").status(0);
@@ -95,7 +95,7 @@ fn in_mode_passthru_one_has_the_nic_for_itself() {
     }
     blue.sh("ip link del eth1");
     host.netpipe("check --repair").status(0);
-    assert!(blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
     host.netpipe("attach netns:red nic0 10.0.0.6/24").status(0);
@@ -109,21 +109,21 @@ fn in_mode_source_only_some_are_heard() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     host.netpipe(
         "attach netns:blue nic0 10.0.0.5/24 --mode source --source-mac 02:00:00:00:00:01 \
          --source-mac 02:00:00:00:00:02",
     )
     .status(0);
-    carries((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     // What was known a moment ago is not believed to have changed (`locktime` in arp(7)).
     let set_mac = |mac: &str| {
         lan.sh(&format!("ip link set eth0 address 02:00:00:00:00:{mac}"));
         blue.sh("ip neigh flush dev eth1");
     };
     set_mac("02");
-    assert!(lan.comes_to_reach("10.0.0.5"));
+    assert!(lan.eventually_reaches("10.0.0.5"));
     set_mac("03");
     assert!(!lan.reaches("10.0.0.5"));
     let shown = host.netpipe("show netns:blue --json").status(0).json();
@@ -134,7 +134,7 @@ fn in_mode_source_only_some_are_heard() {
     // Another list is put right in place.
     let index = blue.sh("cat /sys/class/net/eth1/ifindex 2>/dev/null; ip -o link show eth1");
     blue.sh("ip link set eth1 type macvlan macaddr set 02:00:00:00:00:03");
-    assert!(lan.comes_to_reach("10.0.0.5"));
+    assert!(lan.eventually_reaches("10.0.0.5"));
     host.netpipe("check")
         .status(1)
         .stdout_has("accepts frames from other MACs");
@@ -170,7 +170,7 @@ fn another_mode_is_put_right_in_place() {
     for container in [&blue, &red] {
         container.sh("ip link set eth1 type macvlan mode bridge");
     }
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     host.netpipe("check")
         .status(1)
         .stdout_has("the mode of `eth1` is bridge, not private");
@@ -188,5 +188,5 @@ fn another_mode_is_put_right_in_place() {
         ))
         .status(0);
     }
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
 }

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::shape::{queues, scene};
-use crate::support::stream::time_of;
+use super::shape::{list_qdiscs, setup_bridged_containers};
+use crate::support::stream::measure_transfer_time;
 use crate::support::{Container, Host, needs, needs_no};
 
 /// What ping says of these pings from `blue` to `red`.
@@ -44,9 +44,9 @@ fn each_disturbance_is_felt() {
     if !needs("netem") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     let before = host.snapshot();
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     shape(&host, "--delay 100ms");
     let told = ping(&blue, "-c 3 -i 0.2");
     assert!(least(&told) >= 100.0, "{told}");
@@ -65,7 +65,7 @@ fn each_disturbance_is_felt() {
 
 /// What the netem that tc tells of does.
 fn netem(blue: &Container) -> Value {
-    let found = queues(blue, "eth1");
+    let found = list_qdiscs(blue, "eth1");
     assert_eq!(found[0]["kind"], "netem", "{found:?}");
     assert_eq!(found[0]["handle"], "6e70:", "{found:?}");
     found[0]["options"].clone()
@@ -76,7 +76,7 @@ fn tc_tells_what_was_asked_for() {
     if !needs("netem") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     const ALL: &str = "--delay 100ms --jitter 10ms --loss 1% --duplicate 0.5% --corrupt 0.1% \
         --reorder 25%";
     shape(&host, ALL);
@@ -115,11 +115,11 @@ fn a_rate_and_a_delay_come_together_and_part() {
     if !needs("netem") {
         return;
     }
-    let (host, blue, red) = scene();
+    let (host, blue, red) = setup_bridged_containers();
     let before = host.snapshot();
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     let kinds = || -> Vec<String> {
-        let all = queues(&blue, "eth1");
+        let all = list_qdiscs(&blue, "eth1");
         all.iter()
             .map(|one| {
                 let place = one["parent"].as_str().unwrap_or("root");
@@ -147,7 +147,7 @@ fn a_rate_and_a_delay_come_together_and_part() {
     is_so(&host, "--rate 8mbit --delay 100ms");
     let told = ping(&blue, "-c 2 -i 0.2");
     assert!(least(&told) >= 100.0, "{told}");
-    let time = time_of(blue.place(), red.place(), "10.0.0.6", 1_000_000);
+    let time = measure_transfer_time(blue.namespaces(), red.namespaces(), "10.0.0.6", 1_000_000);
     assert!(time.as_secs_f64() > 0.9, "{time:?}");
     // Without its child it is mended, and so it is with another one.
     for damage in [
@@ -168,7 +168,7 @@ fn a_kernel_without_netem_is_told_so() {
     if !needs_no("netem") {
         return;
     }
-    let (host, _blue, _red) = scene();
+    let (host, _blue, _red) = setup_bridged_containers();
     let before = host.snapshot();
     host.netpipe("shape netns:blue eth1 --delay 100ms")
         .status(1)

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use super::nic_scene::scene;
-use crate::commands::gc_races::{await_waiting, gc_beside, take};
-use crate::support::{Host, Run, lock, needs};
+use super::nic_scene::setup_host_with_nic;
+use crate::commands::gc_races::{
+    remove_matching_keys, run_gc_racing_with_write, wait_until_blocked_on_lock,
+};
+use crate::support::{Host, RunOutput, lock, needs};
 
 /// Runs a command while the lock of a NIC is held, until it waits for that; its outcome.
 #[track_caller]
-fn waits(host: &Host, words: &str, nic: &str) -> Run {
-    let held = lock::take(host, "bridge", nic);
-    let mut child = host.call(words).spawn_piped();
-    await_waiting(&mut child, "bridge", nic);
+fn waits(host: &Host, words: &str, nic: &str) -> RunOutput {
+    let held = lock::acquire(host, "bridge", nic);
+    let mut child = host.command(words).spawn_piped();
+    wait_until_blocked_on_lock(&mut child, "bridge", nic);
     drop(held);
-    Run::wait(child, words, Duration::from_secs(60))
+    RunOutput::wait(child, words, Duration::from_secs(60))
 }
 
 #[test]
@@ -21,8 +23,8 @@ fn the_lock_of_a_vlan_is_its_nics() {
     if !needs("vlan") {
         return;
     }
-    let (host, _lan) = scene();
-    host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    host.add_container("blue");
     host.sh("ip link add link nic0 name tenth type vlan id 10 && ip link set tenth up");
     let before = host.snapshot();
     waits(&host, "attach netns:blue tenth 10.0.0.5/24", "nic0").status(0);
@@ -36,7 +38,7 @@ fn a_vlan_whose_name_was_cut_stays_for_an_attach_under_way() {
         return;
     }
     let (host, nic) = (Host::new(), "enp0s31f6u1u2");
-    host.container("blue");
+    host.add_container("blue");
     host.sh(&format!(
         "ip link add {nic} type veth peer name far0 && ip link set {nic} up"
     ));
@@ -44,8 +46,8 @@ fn a_vlan_whose_name_was_cut_stays_for_an_attach_under_way() {
         .status(0);
     let before = host.snapshot();
     // As an attach finds it that has looked, and not written its record yet.
-    let pairs = take(&host, &["/attachments/", "/users/"]);
-    gc_beside(&host, &pairs, "bridge", nic)
+    let pairs = remove_matching_keys(&host, &["/attachments/", "/users/"]);
+    run_gc_racing_with_write(&host, &pairs, "bridge", nic)
         .status(0)
         .stdout("nothing to collect\n");
     before.assert_same(&host.snapshot());

@@ -12,7 +12,7 @@ fn host() -> Host {
 #[test]
 fn containers_reach_each_other_and_all_goes_as_it_came() {
     let host = host();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 fd00::5/64")
         .status(0)
@@ -28,8 +28,8 @@ fn containers_reach_each_other_and_all_goes_as_it_came() {
             one.sh(&format!("ping -n -q -c 3 -i 0.2 -W 5 {address}"));
         }
     }
-    stream::carries(blue.place(), red.place(), "10.0.0.6");
-    stream::carries(red.place(), blue.place(), "fd00::5");
+    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.6");
+    stream::assert_transfers(red.namespaces(), blue.namespaces(), "fd00::5");
     host.netpipe("check").status(0);
     host.netpipe("list").status(0).stdout_has("ovs0");
     let shown = host.netpipe("show netns:blue --json").json();
@@ -54,14 +54,14 @@ fn containers_reach_each_other_and_all_goes_as_it_came() {
 #[test]
 fn the_host_reaches_its_containers_by_the_bridges_own_interface() {
     let host = host();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("bridge add ovs0 --address 10.0.0.1/24")
         .status(0);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24@10.0.0.1")
         .status(0);
-    assert!(blue.comes_to_reach("10.0.0.1"));
-    stream::carries(blue.place(), host.place(), "10.0.0.1");
-    stream::carries(host.place(), blue.place(), "10.0.0.5");
+    assert!(blue.eventually_reaches("10.0.0.1"));
+    stream::assert_transfers(blue.namespaces(), host.namespaces(), "10.0.0.1");
+    stream::assert_transfers(host.namespaces(), blue.namespaces(), "10.0.0.5");
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("bridge show ovs0").status(0);
 }
@@ -69,7 +69,7 @@ fn the_host_reaches_its_containers_by_the_bridges_own_interface() {
 #[test]
 fn a_bridge_of_somebody_elses_is_used_and_left() {
     let host = host();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.vsctl(
         "add-br lan -- set Bridge lan datapath_type=netdev external_ids:theirs=1 \
          -- set Interface lan mtu_request=1400",
@@ -86,7 +86,7 @@ fn a_bridge_of_somebody_elses_is_used_and_left() {
 #[test]
 fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
     let host = host();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --vlan 10")
         .status(0);
     host.netpipe("attach netns:red ovs0 10.0.0.6/24 --vlan 10")
@@ -99,7 +99,7 @@ fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
         host.netpipe("check netns:blue").status(1).stdout_has(told);
         host.netpipe("check --repair").status(0);
         done.assert_same(&host.snapshot());
-        assert!(red.comes_to_reach("10.0.0.5"), "after {harm}");
+        assert!(red.eventually_reaches("10.0.0.5"), "after {harm}");
     };
     mended(
         &format!("del-port {port}"),
@@ -122,7 +122,7 @@ fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
         .status(1)
         .stdout_has("is missing on the host");
     host.netpipe("check --repair").status(0);
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     done.assert_same(&host.snapshot());
 }
 
@@ -130,9 +130,9 @@ fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
 fn a_port_goes_with_its_container() {
     let host = host();
     let before = host.snapshot();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -140,7 +140,7 @@ fn a_port_goes_with_its_container() {
 #[test]
 fn a_port_that_lost_its_record_is_collected() {
     let host = host();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
     std::fs::remove_file(host.state_dir().join("kv.redb")).unwrap();
@@ -171,8 +171,8 @@ fn gc_says_whose_a_port_is_that_is_left_over() {
 #[test]
 fn a_port_that_the_switch_cannot_use_is_not_made() {
     let host = host();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host.netpipe("bridge add ovs0").status(0);
     let before = host.snapshot();
     // A port of that name is in another bridge already, without its link.
@@ -189,19 +189,20 @@ fn a_port_that_the_switch_cannot_use_is_not_made() {
 #[test]
 fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
     let host = host();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("bridge add ovs0").status(0);
     let bare = host.snapshot();
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
-    host.switch_runs(false);
+    host.set_vswitchd_running(false);
     host.netpipe("detach netns:blue").status(0);
-    bare.without("kv").assert_same_kernel(&host.snapshot());
+    bare.without_lines_containing("kv")
+        .assert_same_kernel(&host.snapshot());
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24")
         .status(1)
         .stderr_has("ovs-vswitchd has not taken up")
         .stderr_has("hint: see if ovs-vswitchd runs");
     bare.assert_same_kernel(&host.snapshot());
-    host.switch_runs(true);
+    host.set_vswitchd_running(true);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
     // The database is gone: what it would have is collected once it is back.
     let socket = host.directory().join("ovs/db.sock");
@@ -225,7 +226,7 @@ fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
 #[test]
 fn dry_run_prints_what_attach_does() {
     let host = host();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     let line = "attach netns:blue ovs0 10.0.0.5/24 --trunk 10,20-21,native=5";
     let out = host.netpipe(format!("{line} --dry-run")).status(0).out;
@@ -248,7 +249,7 @@ fn dry_run_prints_what_attach_does() {
 #[test]
 fn a_network_may_be_of_such_a_bridge() {
     let host = host();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("network add lab --bridge ovs0 --subnet 10.1.0.0/24")
         .status(0);
@@ -264,15 +265,15 @@ fn a_network_may_be_of_such_a_bridge() {
 #[test]
 fn a_new_namespace_of_the_name_gets_the_port_anew() {
     let host = host();
-    let old = host.container("blue");
-    let red = host.container("red");
+    let old = host.add_container("blue");
+    let red = host.add_container("red");
     host.netpipe("attach netns:red ovs0 10.0.0.6/24").status(0);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
-    let new = host.container("blue");
+    let new = host.add_container("blue");
     drop(old);
     host.netpipe("check --repair").status(0);
     new.sh("ping -n -q -c 3 -i 0.2 -W 5 10.0.0.6");
-    stream::carries(red.place(), new.place(), "10.0.0.5");
+    stream::assert_transfers(red.namespaces(), new.namespaces(), "10.0.0.5");
     assert_eq!(host.vsctl("list-ports ovs0").lines().count(), 2);
 }
 
@@ -280,7 +281,7 @@ fn a_new_namespace_of_the_name_gets_the_port_anew() {
 fn all_of_a_container_goes_at_once_and_a_batch_makes_many() {
     let host = host();
     for name in ["blue", "red"] {
-        host.container(name);
+        host.add_container(name);
     }
     let before = host.snapshot();
     let file = host.directory().join("batch");

@@ -167,9 +167,9 @@ fn a_daemon_that_does_not_run_is_told_of_and_all_is_undone() {
         .stderr_has("hint: see if ovs-vswitchd runs");
     before.assert_same(&host.snapshot());
     // It makes up for what it missed, and does not hold a removal up for ever.
-    host.switch_runs(true);
+    host.set_vswitchd_running(true);
     host.netpipe("bridge add ovs0").status(0);
-    host.switch_runs(false);
+    host.set_vswitchd_running(false);
     host.netpipe("bridge del ovs0").status(0);
     assert_eq!(host.vsctl("list-br"), "");
 }
@@ -187,7 +187,7 @@ fn doctor_tells_of_the_switch() {
     assert_eq!(told(&host)["status"], "info");
     host.start_ovsdb();
     assert_eq!(told(&host)["fix"], "start ovs-vswitchd");
-    host.switch_runs(true);
+    host.set_vswitchd_running(true);
     assert_eq!(told(&host)["status"], "ok");
     std::fs::remove_file(host.directory().join("ovs/db.sock")).unwrap();
     std::fs::write(host.directory().join("ovs/db.sock"), "").unwrap();

@@ -1,15 +1,15 @@
 //! Tunnels between the Open vSwitches of two hosts, behind a router.
 
-use crate::support::wan::{Site, Wan, fits};
+use crate::support::wan::{Wan, WanHost, assert_path_mtu};
 use crate::support::{Host, ovs, stream};
 
 /// Two hosts with a switch each. The daemon's own datapath wraps frames only if the way to
 /// the other host leaves by one of its bridges; the kernel's goes by the kernel's routes.
-pub(super) fn hosts() -> Wan {
+pub(super) fn setup_two_ovs_hosts() -> Wan {
     let wan = Wan::new(2, 1500);
     for (nth, site) in (1..).zip(&wan.hosts) {
         site.host.start_ovs();
-        if ovs::in_kernel() {
+        if ovs::has_kernel_datapath() {
             continue;
         }
         site.host.vsctl(&format!(
@@ -29,12 +29,15 @@ pub(super) fn hosts() -> Wan {
 /// Joins containers of two hosts by a tunnel, and claims that packets of up to `mtu` bytes
 /// and a transfer pass both ways.
 fn joins(kind: &str, mtu: u32) {
-    let wan = hosts();
+    let wan = setup_two_ovs_hosts();
     let [one, two] = &wan.hosts[..] else {
         panic!("two hosts");
     };
-    let add = |from: &Site, to: &Site| {
-        let line = format!("tunnel add {kind} --remote {} --bridge ovs0", to.ip(false));
+    let add = |from: &WanHost, to: &WanHost| {
+        let line = format!(
+            "tunnel add {kind} --remote {} --bridge ovs0",
+            to.underlay_ip(false)
+        );
         from.netpipe(&line)
             .status(0)
             .stdout(&format!("created: tunnel {}, MTU {mtu}\n", name(kind)));
@@ -42,7 +45,10 @@ fn joins(kind: &str, mtu: u32) {
     };
     add(one, two);
     add(two, one);
-    let (blue, red) = (one.host.container("blue"), two.host.container("red"));
+    let (blue, red) = (
+        one.host.add_container("blue"),
+        two.host.add_container("red"),
+    );
     one.netpipe("attach netns:blue ovs0 10.0.0.1/24")
         .status(0)
         .stderr("");
@@ -52,10 +58,10 @@ fn joins(kind: &str, mtu: u32) {
     // The daemon drops what it has to ask for the next hop's address.
     blue.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     red.sh("ping -n -q -c 1 -w 10 10.0.0.1");
-    fits(&blue, "10.0.0.2", mtu);
-    fits(&red, "10.0.0.1", mtu);
-    stream::carries(blue.place(), red.place(), "10.0.0.2");
-    stream::carries(red.place(), blue.place(), "10.0.0.1");
+    assert_path_mtu(&blue, "10.0.0.2", mtu);
+    assert_path_mtu(&red, "10.0.0.1", mtu);
+    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
+    stream::assert_transfers(red.namespaces(), blue.namespaces(), "10.0.0.1");
 }
 
 fn name(kind: &str) -> &str {
@@ -80,32 +86,32 @@ fn geneve_joins_two_hosts() {
 
 #[test]
 fn vlans_stay_apart_in_one_tunnel() {
-    let wan = hosts();
+    let wan = setup_two_ovs_hosts();
     let [one, two] = &wan.hosts[..] else {
         panic!("two hosts");
     };
     for (from, to) in [(one, two), (two, one)] {
         from.netpipe(format!(
             "tunnel add vxlan vx1 --vni 100 --remote {} --bridge ovs0",
-            to.ip(false)
+            to.underlay_ip(false)
         ))
         .status(0);
     }
-    let a10 = one.host.container("a10");
-    let a20 = one.host.container("a20");
+    let a10 = one.host.add_container("a10");
+    let a20 = one.host.add_container("a20");
     for (name, vlan) in [("a10", 10), ("a20", 20)] {
         one.netpipe(format!(
             "attach netns:{name} ovs0 10.0.0.1/24 --vlan {vlan} --no-register"
         ))
         .status(0);
     }
-    let b10 = two.host.container("b10");
+    let b10 = two.host.add_container("b10");
     two.netpipe("attach netns:b10 ovs0 10.0.0.2/24 --vlan 10")
         .status(0);
     a10.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     assert!(!a20.reaches("10.0.0.2"));
-    fits(&a10, "10.0.0.2", 1446);
-    stream::carries(b10.place(), a10.place(), "10.0.0.1");
+    assert_path_mtu(&a10, "10.0.0.2", 1446);
+    stream::assert_transfers(b10.namespaces(), a10.namespaces(), "10.0.0.1");
 }
 
 fn lone() -> Host {
@@ -177,7 +183,7 @@ fn a_tunnels_port_is_listed_and_removed_as_it_came() {
 #[test]
 fn a_bridge_stays_while_a_container_or_a_tunnel_uses_it() {
     let host = lone();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     let add = "tunnel add gre gre1 --key 7 --remote 192.0.2.2 --bridge ovs0";
     host.netpipe(add).status(0);
@@ -194,10 +200,10 @@ fn a_bridge_stays_while_a_container_or_a_tunnel_uses_it() {
 #[test]
 fn only_a_mesh_needs_the_protected_ports_of_version_2_7() {
     let host = lone();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add ovs0").status(0);
     // Today's daemon cannot use the old schema, so the database itself reports changes as applied, and numbers ports.
-    host.switch_runs(false);
+    host.set_vswitchd_running(false);
     host.vsctl("set Open_vSwitch . cur_cfg=1000");
     host.sh(&format!(
         r#"cd {} && jq 'del(.cksum, .tables.Port.columns.protected) | .tables.Interface.columns.ofport.type = "integer"' \
@@ -220,7 +226,7 @@ fn only_a_mesh_needs_the_protected_ports_of_version_2_7() {
 #[test]
 fn a_container_that_sends_too_large_packets_is_told_of() {
     let host = lone();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname blue0")
         .status(0);
     host.sh("ip link add wire0 type veth peer name wire1");

@@ -33,7 +33,7 @@ fn mac(container: &Container) -> String {
 fn vlans_with_the_same_addresses_never_meet() {
     let host = host();
     let names = ["a10", "b10", "a20", "b20"];
-    let all: Vec<_> = names.iter().map(|name| host.container(name)).collect();
+    let all: Vec<_> = names.iter().map(|name| host.add_container(name)).collect();
     for (name, vlan, ip) in [
         ("a10", 10, "10.0.0.1"),
         ("b10", 10, "10.0.0.2"),
@@ -61,8 +61,8 @@ fn vlans_with_the_same_addresses_never_meet() {
     });
     let own = mac(a20);
     assert!(!seen.contains(&own), "{seen}");
-    stream::carries(a10.place(), b10.place(), "10.0.0.2");
-    stream::carries(b20.place(), a20.place(), "10.0.0.1");
+    stream::assert_transfers(a10.namespaces(), b10.namespaces(), "10.0.0.2");
+    stream::assert_transfers(b20.namespaces(), a20.namespaces(), "10.0.0.1");
     let shown = host.netpipe("show netns:a10 --json").json();
     assert_eq!(shown[0]["vlan"], "10");
 }
@@ -70,7 +70,7 @@ fn vlans_with_the_same_addresses_never_meet() {
 #[test]
 fn an_attachment_in_another_vlan_is_another_one() {
     let host = host();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 10")
         .status(0);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 20")
@@ -89,11 +89,11 @@ fn an_attachment_in_another_vlan_is_another_one() {
 #[test]
 fn a_trunk_carries_its_vlans_tagged_and_no_others() {
     let host = host();
-    let router = host.container("router");
+    let router = host.add_container("router");
     let (a10, a20, a30) = (
-        host.container("a10"),
-        host.container("a20"),
-        host.container("a30"),
+        host.add_container("a10"),
+        host.add_container("a20"),
+        host.add_container("a30"),
     );
     host.netpipe("attach netns:router ovs0 none --trunk 10,20,native=5")
         .status(0);
@@ -103,7 +103,7 @@ fn a_trunk_carries_its_vlans_tagged_and_no_others() {
         ))
         .status(0);
     }
-    let a5 = host.container("a5");
+    let a5 = host.add_container("a5");
     host.netpipe("attach netns:a5 ovs0 10.0.5.1/24 --vlan 5")
         .status(0);
     let seen = sees(&router, "arp or (vlan and arp)", || {

@@ -1,8 +1,8 @@
 //! What the documentation shows of each kind of link, where the kernel has it.
 
-use crate::checkout::provided;
-use crate::docs::scenes::scene;
-use crate::docs::{features_of_pages, page_shows_feature};
+use crate::checkout::require_env_var;
+use crate::docs::scenes::run_page_script;
+use crate::docs::{list_page_features, run_feature_examples};
 use crate::support::needs;
 
 /// A test for each page and feature; the last one sees that none lacks its test.
@@ -11,7 +11,7 @@ macro_rules! features {
         $(#[test]
         fn $test() {
             if needs($feature) {
-                page_shows_feature($page, $feature);
+                run_feature_examples($page, $feature);
             }
         })*
 
@@ -19,7 +19,7 @@ macro_rules! features {
         fn every_feature_of_a_page_has_its_test() {
             let known = [$(($page, $feature)),*];
             let known = known.map(|(page, feature)| (page.to_owned(), feature.to_owned()));
-            assert_eq!(features_of_pages(), known.into());
+            assert_eq!(list_page_features(), known.into());
         }
     };
 }
@@ -55,68 +55,68 @@ features! {
 #[test]
 fn sh_blocks_for_several_hosts() {
     if needs("vxlan") && needs("nftables") {
-        scene("hosts.sh");
+        run_page_script("hosts.sh");
     }
 }
 
 #[test]
 fn sh_blocks_for_vlans_gre_and_netem() {
     if needs("vlan_filtering") && needs("vlan") && needs("gretap") && needs("netem") {
-        scene("links.sh");
+        run_page_script("links.sh");
     }
 }
 
 #[test]
 fn sh_block_for_a_tenant_on_a_trunk() {
     if needs("vlan_filtering") && needs("vlan") && needs("nftables") {
-        scene("trunk.sh");
+        run_page_script("trunk.sh");
     }
 }
 
 /// Without nftables, the scene leaves out port security and DNS.
 #[test]
 fn the_site_survives_an_update_and_a_reboot() {
-    provided("NETPIPE_TEST_COMPOSE");
+    require_env_var("NETPIPE_TEST_COMPOSE");
     if needs("vlan_filtering") && needs("gretap") {
-        scene("site.sh");
+        run_page_script("site.sh");
     }
 }
 
 #[test]
 fn the_site_carries_fragments_and_ipv6_with_br_netfilter() {
-    provided("NETPIPE_TEST_COMPOSE");
+    require_env_var("NETPIPE_TEST_COMPOSE");
     if needs("vlan_filtering") && needs("gretap") && needs("br_netfilter") {
-        scene("beside-docker-site.sh");
+        run_page_script("beside-docker-site.sh");
     }
 }
 
 #[test]
 fn the_site_raises_no_alarm_during_ordinary_work() {
-    provided("NETPIPE_TEST_COMPOSE");
+    require_env_var("NETPIPE_TEST_COMPOSE");
     if needs("vlan_filtering") && needs("gretap") {
-        scene("site-alarms.sh");
+        run_page_script("site-alarms.sh");
     }
 }
 
 #[test]
 fn the_site_lasts_for_years() {
-    provided("NETPIPE_TEST_COMPOSE");
+    require_env_var("NETPIPE_TEST_COMPOSE");
     if needs("own_clock") && needs("nftables") {
-        scene("site-years.sh");
+        run_page_script("site-years.sh");
     }
 }
 
 #[test]
 fn a_docker_network_of_the_site_resolves_its_own_tenant() {
-    provided("NETPIPE_TEST_COMPOSE");
+    require_env_var("NETPIPE_TEST_COMPOSE");
     if needs("nftables") {
-        scene("site-dns.sh");
+        run_page_script("site-dns.sh");
     }
 }
 
 #[test]
 fn sh_blocks_of_the_site_as_a_fabric() {
     if needs("vlan_filtering") && needs("gre") && needs("nftables") {
-        scene("site-fabric.sh");
+        run_page_script("site-fabric.sh");
     }
 }

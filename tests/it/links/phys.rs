@@ -1,7 +1,7 @@
 //! NICs of the host that move into a target, and come home. A veth stands in for the NIC:
 //! hardware is in `phys_hardware`.
 
-use crate::support::{Call, Container, Host, stream};
+use crate::support::{Container, Host, TestCommand, stream};
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
 
@@ -9,10 +9,10 @@ const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
 /// container `lan`; and a container `blue`.
 fn scene() -> (Host, Container, Container) {
     let host = Host::new();
-    let lan = host.container("lan");
+    let lan = host.add_container("lan");
     host.sh(&format!(
         "ip link add nic0 address 02:00:00:00:00:70 type veth peer name eth0 netns {}",
-        lan.path()
+        lan.netns_path()
     ));
     host.sh("ip link set nic0 up mtu 1450 && ip link set nic0 alias 'uplink 7'");
     host.sh("ip address add 192.168.1.5/24 brd + dev nic0");
@@ -26,7 +26,7 @@ fn scene() -> (Host, Container, Container) {
     lan.sh("ip link set eth0 up");
     // The kernel adds this one when it has seen the carrier.
     lan.sh("timeout 5 sh -c 'until ip -6 route show table local | grep -q fd00::1; do :; done'");
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     (host, blue, lan)
 }
 
@@ -52,10 +52,10 @@ fn a_nic_moves_in_and_comes_home() {
         (&lan, "10.0.0.5"),
         (&lan, "fd00::5"),
     ] {
-        assert!(from.comes_to_reach(to), "{to}");
+        assert!(from.eventually_reaches(to), "{to}");
     }
-    stream::carries(blue.place(), lan.place(), "10.0.0.1");
-    stream::carries(lan.place(), blue.place(), "fd00::5");
+    stream::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
+    stream::assert_transfers(lan.namespaces(), blue.namespaces(), "fd00::5");
     host.netpipe(MOVE).status(0).stdout_has("unchanged");
     host.netpipe("list").status(0).stdout_has("active  up");
     host.netpipe("check").status(0);
@@ -132,7 +132,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
     host.sh("ip link add eth1 type veth peer name eth2");
     let before = host.snapshot();
     host.netpipe(MOVE).status(0);
-    assert!(lan.comes_to_reach("10.0.0.5"));
+    assert!(lan.eventually_reaches("10.0.0.5"));
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
     blue.sh("ip link add eth1 type veth peer name eth2");
@@ -149,7 +149,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
         .stderr_has("another link of the host is named");
     host.netpipe("check").status(0);
     // Nor is it lost if it is on the host already.
-    let home = host.place().path();
+    let home = host.namespaces().netns_path();
     blue.sh(&format!("ip link set eth3 netns {home}"));
     host.netpipe("detach netns:blue")
         .status(1)
@@ -164,7 +164,7 @@ fn a_nic_that_somebody_moved_is_moved_in_again() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
     let good = host.snapshot();
-    let home = format!("ip link set eth1 netns {}", host.place().path());
+    let home = format!("ip link set eth1 netns {}", host.namespaces().netns_path());
     for damage in [
         "ip address del 10.0.0.5/24 dev eth1",
         "ip link set eth1 down && ip link set eth1 name other",
@@ -174,7 +174,7 @@ fn a_nic_that_somebody_moved_is_moved_in_again() {
         host.netpipe("check").status(1);
         host.netpipe("check --repair").status(0);
         host.netpipe("check").status(0);
-        assert!(lan.comes_to_reach("10.0.0.5"), "{damage}");
+        assert!(lan.eventually_reaches("10.0.0.5"), "{damage}");
         good.assert_same_kernel(&host.snapshot());
     }
 }
@@ -183,7 +183,7 @@ fn a_nic_that_somebody_moved_is_moved_in_again() {
 fn a_virtual_nic_goes_with_its_namespace() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     // The other end goes when the kernel has taken this one away.
     while lan.try_sh("ip link show eth0").code() == Some(0) {
         std::thread::yield_now();
@@ -191,7 +191,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
     host.netpipe("check")
         .status(1)
         .stdout_has("the target is not there");
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("check --repair")
         .status(1)
         .stdout_has("`nic0` is virtual (a veth), so the kernel has destroyed it");
@@ -202,20 +202,20 @@ fn a_virtual_nic_goes_with_its_namespace() {
     host.netpipe("attach netns:lan phys:nic0 none")
         .status(4)
         .stderr_has("there is no link `nic0` on this host");
-    assert!(host.store().is_empty());
+    assert!(host.dump_store().is_empty());
 }
 
 #[test]
 fn one_in_a_namespace_that_lives_on_without_its_name_keeps_its_record() {
     let (host, blue, _lan) = scene();
     host.netpipe(MOVE).status(0);
-    let mut process = Call::new(blue.place(), "sleep", "600").spawn();
-    host.remove(blue);
-    let before = host.store();
+    let mut process = TestCommand::new(blue.namespaces(), "sleep", "600").spawn();
+    host.remove_container(blue);
+    let before = host.dump_store();
     host.netpipe("attach netns:lan phys:nic0 none")
         .status(3)
         .stderr_has("`nic0` is in `netns:blue`, as `eth1`");
-    assert_eq!(host.store(), before);
+    assert_eq!(host.dump_store(), before);
     process.kill().unwrap();
     process.wait().unwrap();
 }
@@ -223,7 +223,7 @@ fn one_in_a_namespace_that_lives_on_without_its_name_keeps_its_record() {
 #[test]
 fn a_nic_is_in_one_place() {
     let (host, _blue, _lan) = scene();
-    host.container("red");
+    host.add_container("red");
     host.netpipe(MOVE).status(0);
     host.netpipe("attach netns:red phys:nic0 10.0.0.6/24")
         .status(3)
@@ -243,16 +243,16 @@ fn a_nic_replaces_and_is_replaced() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
     host.netpipe(format!("{MOVE} -i eth1 --replace")).status(0);
-    assert!(lan.comes_to_reach("10.0.0.5"));
+    assert!(lan.eventually_reaches("10.0.0.5"));
     host.netpipe(format!("{MOVE} -i eth1 --mtu 1400 --replace"))
         .status(0);
-    assert!(lan.comes_to_reach("10.0.0.5"));
+    assert!(lan.eventually_reaches("10.0.0.5"));
     blue.sh("ip link show eth1 | grep -q 'mtu 1400'");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --replace")
         .status(0);
     host.sh("ip link show nic0 | grep -q 'mtu 1450'");
     host.netpipe("detach netns:blue").status(0);
-    assert!(host.store().is_empty());
+    assert!(host.dump_store().is_empty());
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_route_that_cannot_come_back_holds_nobody() {
     host.sh("ip route add 10.1.0.0/16 via 192.168.1.1 metric 77");
     host.netpipe("detach netns:blue").status(0);
     host.sh("ip -4 address show nic0 | grep -q 192.168.1.5/24");
-    assert!(host.store().is_empty());
+    assert!(host.dump_store().is_empty());
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn a_dry_run_shows_how_a_nic_that_waits_on_the_host_gets_back_what_it_had() {
     host.netpipe(MOVE).status(0);
     // As the kernel does it with a real NIC.
     host.sh("nsenter --net=/run/netns/blue ip link set eth1 netns $$");
-    host.remove(blue);
+    host.remove_container(blue);
     let waiting = host.snapshot();
     let dry = host.netpipe("detach netns:blue --dry-run").status(0).out;
     waiting.assert_same(&host.snapshot());

@@ -6,10 +6,13 @@ use std::fs::File;
 use crate::support::{Container, Host, Namespaces, needs, stream};
 
 /// The machine itself as a host, for one test at a time.
-pub fn machine() -> (Host, File) {
+pub fn lock_real_host() -> (Host, File) {
     std::fs::create_dir_all("/run/netns").unwrap();
-    let alone = crate::support::locked("/run");
-    (Host::within(Namespaces::open("/proc/1/ns/net")), alone)
+    let alone = crate::support::lock_file("/run");
+    (
+        Host::in_namespaces(Namespaces::open("/proc/1/ns/net")),
+        alone,
+    )
 }
 
 struct Scene {
@@ -25,7 +28,7 @@ impl Scene {
     /// The machine with one NIC in use, and the other one, at the same wire, in a
     /// container `lan`.
     fn new() -> Self {
-        let (host, alone) = machine();
+        let (host, alone) = lock_real_host();
         let nics = std::env::var("NETPIPE_TEST_CARDS").unwrap();
         let mut nics = nics.split_whitespace().map(str::to_owned);
         let (nic, other) = (nics.next().unwrap(), nics.next().unwrap());
@@ -35,8 +38,8 @@ impl Scene {
         host.sh(&format!(
             "ip route add 10.1.0.0/16 via 192.168.1.1 dev {nic}"
         ));
-        let lan = host.container("lan");
-        host.sh(&format!("ip link set {other} netns {}", lan.path()));
+        let lan = host.add_container("lan");
+        host.sh(&format!("ip link set {other} netns {}", lan.netns_path()));
         lan.sh(&format!(
             "ip address add 10.0.0.1/24 dev {other} && ip link set {other} up && ip link set lo up"
         ));
@@ -91,12 +94,12 @@ fn a_nic_carries_and_comes_home() {
     }
     let scene = Scene::new();
     let Scene { host, lan, .. } = &scene;
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe(scene.attach("blue")).status(0).stderr("");
-    assert!(lan.comes_to_reach("10.0.0.5") && blue.comes_to_reach("10.0.0.1"));
-    stream::carries(blue.place(), lan.place(), "10.0.0.1");
-    stream::carries(lan.place(), blue.place(), "10.0.0.5");
+    assert!(lan.eventually_reaches("10.0.0.5") && blue.eventually_reaches("10.0.0.1"));
+    stream::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
+    stream::assert_transfers(lan.namespaces(), blue.namespaces(), "10.0.0.5");
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
@@ -110,9 +113,9 @@ fn a_nic_comes_home_when_its_namespace_dies() {
     let scene = Scene::new();
     let Scene { host, nic, .. } = &scene;
     let before = host.snapshot();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc")
         .status(0)
         .stderr("")
@@ -120,19 +123,19 @@ fn a_nic_comes_home_when_its_namespace_dies() {
     before.assert_same(&host.snapshot());
 
     // Its name in the target is taken on the host, so the kernel calls it otherwise.
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
     host.sh("ip link add nic9 type dummy");
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     host.sh("ip link del nic9");
     before.assert_same(&host.snapshot());
 
     // Or its own name is: nothing is lost, and it gets it back when that is free.
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
     host.sh(&format!("ip link add {nic} type dummy"));
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc")
         .status(1)
         .stderr_has("another link of the host is named");
@@ -149,22 +152,22 @@ fn the_next_command_on_a_nic_finds_it_home() {
     let scene = Scene::new();
     let Scene { host, lan, .. } = &scene;
     let before = host.snapshot();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     // Another container gets it.
-    let green = host.container("green");
+    let green = host.add_container("green");
     host.netpipe(scene.attach("green")).status(0).stderr("");
-    assert!(green.comes_to_reach("10.0.0.1"));
+    assert!(green.eventually_reaches("10.0.0.1"));
     host.netpipe("list").status(0).stdout_lacks("netns:blue");
     // One that came back is repaired.
-    host.remove(green);
-    let green = host.container("green");
+    host.remove_container(green);
+    let green = host.add_container("green");
     host.netpipe("check").status(1);
     host.netpipe("check --repair").status(0);
-    assert!(green.comes_to_reach("10.0.0.1") && lan.comes_to_reach("10.0.0.5"));
+    assert!(green.eventually_reaches("10.0.0.1") && lan.eventually_reaches("10.0.0.5"));
     // And one that is gone is detached.
-    host.remove(green);
+    host.remove_container(green);
     host.netpipe("detach netns:green").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }

@@ -3,18 +3,18 @@
 
 use std::os::unix::fs::symlink;
 
-use super::nic_scene::scene;
+use super::nic_scene::setup_host_with_nic;
 use crate::checkout;
-use crate::support::{Call, Container, Host, Run, needs, stream};
+use crate::support::{Container, Host, RunOutput, TestCommand, needs, stream};
 
 /// Runs a line of pipework by that name: the program is a link's then.
 #[track_caller]
-fn by_name(host: &Host, line: &str) -> Run {
+fn by_name(host: &Host, line: &str) -> RunOutput {
     let link = host.directory().join("pipework");
     if !link.exists() {
-        symlink(checkout::program(), &link).unwrap();
+        symlink(checkout::netpipe_binary(), &link).unwrap();
     }
-    host.call_as(&link, line).run()
+    host.command_as(&link, line).run()
 }
 
 /// Runs a line as a subcommand that must do it without a word.
@@ -76,7 +76,7 @@ fn run_all((host, blue): (&Host, &Container), forms: &[Form]) {
 #[test]
 fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
     let host = Host::new();
-    let (apache, mysql) = (host.container("apache"), host.container("mysql"));
+    let (apache, mysql) = (host.add_container("apache"), host.add_container("mysql"));
     let before = host.snapshot();
     by_name(&host, "br1 netns:apache 192.168.1.1/24")
         .status(0)
@@ -84,8 +84,8 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
         .stderr("");
     by_name(&host, "br1 netns:mysql 192.168.1.2/24").status(0);
     assert!(apache.reaches("192.168.1.2") && mysql.reaches("192.168.1.1"));
-    stream::carries(apache.place(), mysql.place(), "192.168.1.2");
-    stream::carries(mysql.place(), apache.place(), "192.168.1.1");
+    stream::assert_transfers(apache.namespaces(), mysql.namespaces(), "192.168.1.2");
+    stream::assert_transfers(mysql.namespaces(), apache.namespaces(), "192.168.1.1");
     host.sh("ip addr add 192.168.1.254/24 dev br1");
     assert!(apache.reaches("192.168.1.254"));
     host.sh("ip addr del 192.168.1.254/24 dev br1");
@@ -100,7 +100,7 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
 #[test]
 fn a_bridge_gives_interfaces_names_netmasks_gateways_and_macs() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     blue.sh(
         "ip link add up0 type veth peer name up1 && ip address add 172.17.0.2/16 dev up0 && \
          ip link set up0 up && ip link set up1 up && ip route add default via 172.17.0.1",
@@ -178,9 +178,9 @@ fn a_nic_gives_macvlans_or_itself() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
+    let (host, lan) = setup_host_with_nic();
     host.sh("ip link set nic0 down && ip link set nic0 name eth1 && ip link set eth1 up");
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     // Connect a container to a local physical interface
     for line in [
@@ -194,7 +194,7 @@ fn a_nic_gives_macvlans_or_itself() {
         );
         assert!(blue.sh("ip link show eth1").contains("26:2e:71:98:60:8f"));
         assert!(blue.reaches("10.0.0.1") && lan.reaches("10.0.0.5"));
-        stream::carries(blue.place(), lan.place(), "10.0.0.1");
+        stream::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
     }
@@ -228,8 +228,8 @@ fn the_host_reaches_macvlans_by_one_of_its_own() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     // Let the Docker host communicate over macvlan interfaces
     host.sh(
         "ip link add link nic0 dev nic0m type macvlan mode bridge && ip link set nic0m up && \
@@ -245,12 +245,12 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
     if !(needs("vlan") && needs("macvlan")) {
         return;
     }
-    let (host, lan) = scene();
+    let (host, lan) = setup_host_with_nic();
     lan.sh(
         "ip link add link eth0 name eth0.10 type vlan id 10 && ip link set eth0.10 up && \
          ip addr add 10.1.0.1/24 dev eth0.10",
     );
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     for line in [
         "nic0 netns:blue 10.1.0.5/24 26:2e:71:98:60:8f@10",
@@ -261,7 +261,7 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
             host.sh("ip -d link show nic0.10").contains("id 10"),
             "{line}"
         );
-        assert!(blue.comes_to_reach("10.1.0.1"), "{line}");
+        assert!(blue.eventually_reaches("10.1.0.1"), "{line}");
         host.netpipe("check").status(0);
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
@@ -274,7 +274,7 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
         blue.sh("ip -d link show eth1")
             .contains("vlan protocol 802.1Q id 10")
     );
-    assert!(blue.comes_to_reach("10.1.0.1"));
+    assert!(blue.eventually_reaches("10.1.0.1"));
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -285,7 +285,7 @@ fn a_linux_bridge_has_vlans_too() {
         return;
     }
     let host = Host::new();
-    let all = ["blue", "red", "green"].map(|name| host.container(name));
+    let all = ["blue", "red", "green"].map(|name| host.add_container(name));
     // On a bridge that is made for it, and on somebody else's.
     host.sh("ip link add br9 address 02:00:00:00:00:09 type bridge && ip link set br9 up");
     let before = host.snapshot();
@@ -296,9 +296,9 @@ fn a_linux_bridge_has_vlans_too() {
             &format!("{bridge} netns:red 10.0.0.6/24 26:2e:71:98:60:8f@10"),
         );
         pipework(&host, &format!("{bridge} netns:green 10.0.0.7/24 @20"));
-        assert!(all[0].comes_to_reach("10.0.0.6") && !all[2].reaches("10.0.0.5"));
+        assert!(all[0].eventually_reaches("10.0.0.6") && !all[2].reaches("10.0.0.5"));
         if bridge == "br0" {
-            stream::carries(all[0].place(), all[1].place(), "10.0.0.6");
+            stream::assert_transfers(all[0].namespaces(), all[1].namespaces(), "10.0.0.6");
         }
         for container in ["blue", "red", "green"] {
             host.netpipe(format!("detach netns:{container}")).status(0);
@@ -314,7 +314,7 @@ fn open_vswitch_has_a_bridge_made_with_vlans() {
     }
     let host = Host::new();
     host.start_ovs();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     // The kernel's module may be missing: then the daemon switches by itself.
     let kernel = needs_module();
@@ -325,7 +325,7 @@ fn open_vswitch_has_a_bridge_made_with_vlans() {
     pipework(&host, "ovsbr0 -i eth2 netns:blue 10.0.0.2/24 @10");
     pipework(&host, "ovsbr0 netns:red 10.0.0.3/24 @10");
     assert_eq!(host.vsctl("get port hostapp1 tag").trim(), "[]");
-    assert!(blue.comes_to_reach("10.0.0.3") && red.comes_to_reach("10.0.0.2"));
+    assert!(blue.eventually_reaches("10.0.0.3") && red.eventually_reaches("10.0.0.2"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue --all").status(0);
     host.netpipe("detach netns:red").status(0);
@@ -337,7 +337,7 @@ fn open_vswitch_has_a_bridge_made_with_vlans() {
 
 /// Whether the kernel can switch for Open vSwitch. Either way the test has something to say.
 fn needs_module() -> bool {
-    crate::support::has("openvswitch")
+    crate::support::has_feature("openvswitch")
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn a_dummy_leads_nowhere() {
         return;
     }
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     run_all(
         (&host, &blue),
         &[
@@ -369,7 +369,7 @@ fn a_dummy_leads_nowhere() {
 #[test]
 fn routes_rules_and_queues_are_iproute2s() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     pipework(&host, "br1 netns:blue 192.168.2.5/24");
     // Control Routes. The first of pipework's own examples has host bits set, which the kernel
     // refuses; so does the second's address.
@@ -408,7 +408,7 @@ fn a_third_of_all_packets_is_lost() {
         return;
     }
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     pipework(&host, "br1 -i eth0 netns:blue 10.0.0.5/24");
     // Control `tc`
     by_name(
@@ -423,12 +423,13 @@ fn a_third_of_all_packets_is_lost() {
 #[test]
 fn an_interface_is_waited_for() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     // Wait for the network to be ready
-    let netpipe = checkout::program();
-    let mut waiting = Call::new(blue.place(), netpipe, "pipework --wait -i eth5").spawn_piped();
+    let netpipe = checkout::netpipe_binary();
+    let mut waiting =
+        TestCommand::new(blue.namespaces(), netpipe, "pipework --wait -i eth5").spawn_piped();
     pipework(&host, "br1 netns:blue 10.0.0.5/24");
-    Call::new(blue.place(), netpipe, "pipework --wait")
+    TestCommand::new(blue.namespaces(), netpipe, "pipework --wait")
         .run()
         .status(0)
         .stdout("")
@@ -445,7 +446,7 @@ fn an_interface_is_waited_for() {
 #[test]
 fn words_without_meaning_are_warned_of() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("pipework --direct-phys br1 netns:blue 10.0.0.5/24 02:00:00:00:00:01 @10")
         .status(0)
         .stdout("")
@@ -456,7 +457,7 @@ fn words_without_meaning_are_warned_of() {
 #[test]
 fn a_dry_run_and_json_are_netpipes() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     let before = host.snapshot();
     by_name(&host, "--dry-run br1 netns:blue 10.0.0.5/24@10.9.0.1")
         .status(0)

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::nic_scene::scene;
-use crate::support::{Call, Container, Host, needs};
+use super::nic_scene::setup_host_with_nic;
+use crate::support::{Container, Host, TestCommand, needs};
 
 /// A DHCP server in a container, ended with the value.
 struct Server(Child);
@@ -25,7 +25,11 @@ impl Server {
             file("udhcpd.pid")
         );
         std::fs::write(&settings, text).unwrap();
-        let server = Call::new(place.place(), "busybox", ["udhcpd", "-f", "-S", &settings]);
+        let server = TestCommand::new(
+            place.namespaces(),
+            "busybox",
+            ["udhcpd", "-f", "-S", &settings],
+        );
         Self(server.spawn_piped())
     }
 }
@@ -53,8 +57,8 @@ fn every_client_is_netpipes_own() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     let _server = Server::start(&host, &lan, "eth0");
     let before = host.snapshot();
     for (word, mac, is) in [
@@ -93,7 +97,7 @@ fn every_client_is_netpipes_own() {
         "{}",
         run.err
     );
-    let records = host.store();
+    let records = host.dump_store();
     let told = |(_, value): &(String, String)| value.contains("\"hostname\":\"db\"");
     assert!(records.iter().any(told), "{records:?}");
 }
@@ -103,8 +107,8 @@ fn a_client_that_stays_is_one_in_the_background() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     let _server = Server::start(&host, &lan, "eth0");
     let before = host.snapshot();
     for word in ["dhcp:-f", "udhcpc-f", "dhclient-f"] {
@@ -151,7 +155,7 @@ fn each_gets_an_address((host, blue): (&Host, &Container), lines: &[(&str, &str,
             given.contains("inet 10.0.0.1") && given.contains(has),
             "{line}: {given}"
         );
-        assert!(blue.comes_to_reach("10.0.0.1"), "{line}");
+        assert!(blue.eventually_reaches("10.0.0.1"), "{line}");
         host.netpipe("check").status(0);
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
@@ -163,8 +167,8 @@ fn the_usage_texts_forms_ask_by_nics_and_bridges() {
     if !needs("macvlan") {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     let _server = Server::start(&host, &lan, "eth0");
     let mac = "26:2e:71:98:60:8f";
     let lines = [
@@ -200,8 +204,8 @@ fn the_usage_texts_forms_ask_in_a_vlan() {
     if !(needs("vlan") && needs("macvlan") && needs("vlan_filtering")) {
         return;
     }
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     lan.sh(
         "ip link add link eth0 name eth0.10 type vlan id 10 && ip link set eth0.10 up && \
          ip address flush dev eth0 scope global && ip address add 10.0.0.1/24 dev eth0.10",
@@ -227,8 +231,8 @@ fn the_usage_texts_forms_ask_in_a_vlan() {
 
 #[test]
 fn after_a_restart_there_is_a_client_again() {
-    let (host, lan) = scene();
-    let blue = host.container("blue");
+    let (host, lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
     let _server = Server::start(&host, &lan, "eth0");
     host.sh(BRIDGE);
     let line = "pipework br7 netns:blue dhcp:-f";
@@ -241,9 +245,9 @@ fn after_a_restart_there_is_a_client_again() {
     // It has no time to see that the container is gone before there is another.
     let signal = |signal| kill(Pid::from_raw(first.cast_signed() as i32), signal).unwrap();
     signal(Signal::SIGSTOP);
-    host.remove(blue);
-    let blue = host.container("blue");
-    let mut again = host.call(line).spawn_piped();
+    host.remove_container(blue);
+    let blue = host.add_container("blue");
+    let mut again = host.command(line).spawn_piped();
     let attached = || blue.sh("ip -4 -o address show").contains("10.0.0.1");
     while !attached() && again.try_wait().unwrap().is_none() {}
     signal(Signal::SIGCONT);
@@ -261,10 +265,10 @@ fn a_vlan_of_open_vswitch_has_a_server() {
     }
     let host = Host::new();
     host.start_ovs();
-    if !crate::support::has("openvswitch") {
+    if !crate::support::has_feature("openvswitch") {
         host.vsctl("add-br ovsbr0 -- set bridge ovsbr0 datapath_type=netdev");
     }
-    let (red, blue) = (host.container("red"), host.container("blue"));
+    let (red, blue) = (host.add_container("red"), host.add_container("blue"));
     host.netpipe("pipework ovsbr0 netns:red 10.0.0.1/24 @10")
         .status(0);
     let _server = Server::start(&host, &red, "eth1");
@@ -274,6 +278,6 @@ fn a_vlan_of_open_vswitch_has_a_server() {
         .stdout("")
         .stderr("");
     assert!(given(&blue).contains("inet 10.0.0.1"));
-    assert!(blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("check").status(0);
 }

@@ -1,6 +1,6 @@
 //! VLANs in a provider's VLAN of a NIC (802.1ad).
 
-use super::nic_scene::{carries, scene};
+use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::needs;
 
 #[test]
@@ -8,8 +8,8 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     if !needs("802.1ad") {
         return;
     }
-    let (host, lan) = scene();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (host, lan) = setup_host_with_nic();
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     lan.sh(
         "ip link add link eth0 name outer type vlan proto 802.1ad id 100 && \
          ip link set outer up && ip link add link outer name inner type vlan id 10 && \
@@ -18,7 +18,7 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     let before = host.snapshot();
     let attach = "attach netns:blue nic0 10.5.0.5/24 --svlan 100 --vlan 10";
     host.netpipe(attach).status(0).stderr("");
-    carries((&blue, "10.5.0.5"), (&lan, "10.5.0.1"));
+    assert_two_way_transfer((&blue, "10.5.0.5"), (&lan, "10.5.0.1"));
     host.sh("ip -d link show nic0.100 | grep -q 'vlan protocol 802.1ad id 100'");
     host.sh("ip -d link show nic0.100.10 | grep -q 'vlan protocol 802.1Q id 10'");
     host.netpipe(attach).status(0).stdout_has("unchanged");
@@ -44,7 +44,7 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     host.netpipe("attach netns:blue nic0 none --vlan 100")
         .status(3)
         .stderr_has("`nic0.100` is VLAN 100 (802.1ad) of `nic0`");
-    host.remove(red);
+    host.remove_container(red);
     host.netpipe("gc").status(0);
     assert!(!host.sh("ip -br link").contains("nic0."));
     host.netpipe("attach netns:blue nic0 10.5.0.5/24 --svlan 100 --vlan 10")
@@ -53,6 +53,6 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
         .status(0)
         .stdout_has("ip link del nic0.100.10\nip link del nic0.100\n");
     host.netpipe("detach netns:blue").status(0);
-    let _ = host.container("red");
+    let _ = host.add_container("red");
     before.assert_same(&host.snapshot());
 }

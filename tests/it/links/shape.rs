@@ -3,11 +3,11 @@
 
 use serde_json::{Value, json};
 
-use crate::support::stream::time_of;
+use crate::support::stream::measure_transfer_time;
 use crate::support::{Container, Host, needs};
 
 /// What tc says of the disciplines of a link, the root first.
-pub fn queues(container: &Container, dev: &str) -> Vec<Value> {
+pub fn list_qdiscs(container: &Container, dev: &str) -> Vec<Value> {
     let out = container.sh(&format!("tc -j qdisc show dev {dev}"));
     let all: Vec<Value> = serde_json::from_str(&out).unwrap();
     let is_default = |one: &Value| one["handle"] == "0:" || one["kind"] == "noqueue";
@@ -15,9 +15,9 @@ pub fn queues(container: &Container, dev: &str) -> Vec<Value> {
 }
 
 /// Two containers on a bridge: `blue` has 10.0.0.5, `red` 10.0.0.6.
-pub fn scene() -> (Host, Container, Container) {
+pub fn setup_bridged_containers() -> (Host, Container, Container) {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
     (host, blue, red)
@@ -28,7 +28,7 @@ fn a_rate_is_kept() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, red) = scene();
+    let (host, blue, red) = setup_bridged_containers();
     let before = host.snapshot();
     const SHAPE: &str = "shape netns:blue eth1 --rate 8mbit";
     host.netpipe(format!("{SHAPE} --dry-run")).status(0).stdout(
@@ -40,7 +40,7 @@ fn a_rate_is_kept() {
         .status(0)
         .stderr("")
         .stdout("shaped: netns:blue eth1: rate 8mbit\n");
-    let found = queues(&blue, "eth1");
+    let found = list_qdiscs(&blue, "eth1");
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!(
         (&found[0]["kind"], &found[0]["handle"]),
@@ -51,7 +51,7 @@ fn a_rate_is_kept() {
     assert_eq!(options["burst"], 10_000, "{options}");
     assert_eq!(options["lat"], 50_000, "{options}");
     // A megabyte at a megabyte a second, less the burst.
-    let time = time_of(blue.place(), red.place(), "10.0.0.6", 1_000_000);
+    let time = measure_transfer_time(blue.namespaces(), red.namespaces(), "10.0.0.6", 1_000_000);
     assert!(time.as_secs_f64() > 0.9, "{time:?}");
 
     let after = host.snapshot();
@@ -67,12 +67,12 @@ fn a_rate_is_kept() {
     // A new shape is the whole of it.
     host.netpipe("shape netns:blue eth1 --rate 80mbit --burst 64kb --latency 10ms")
         .status(0);
-    let options = &queues(&blue, "eth1")[0]["options"];
+    let options = &list_qdiscs(&blue, "eth1")[0]["options"];
     assert_eq!(options["rate"], 10_000_000, "{options}");
     assert_eq!(options["lat"], 10_000, "{options}");
     let burst = options["burst"].as_u64().unwrap();
     assert!(burst.abs_diff(65_536) <= 16, "{options}");
-    let wide = time_of(blue.place(), red.place(), "10.0.0.6", 1_000_000);
+    let wide = measure_transfer_time(blue.namespaces(), red.namespaces(), "10.0.0.6", 1_000_000);
     assert!(wide.as_secs_f64() > 0.085, "{wide:?}");
 
     host.netpipe("shape netns:blue eth1 --clear --dry-run")
@@ -92,7 +92,7 @@ fn a_rate_beyond_32_bits_is_the_kernels_too() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     for (rate, bytes) in [
         ("1kbit", 125_u64),
         ("40gbit", 5_000_000_000),
@@ -100,7 +100,7 @@ fn a_rate_beyond_32_bits_is_the_kernels_too() {
     ] {
         host.netpipe(format!("shape netns:blue eth1 --rate {rate}"))
             .status(0);
-        assert_eq!(queues(&blue, "eth1")[0]["options"]["rate"], bytes);
+        assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], bytes);
         host.netpipe("check").status(0);
         host.netpipe(format!("shape netns:blue eth1 --rate {rate}"))
             .status(0)
@@ -113,7 +113,7 @@ fn shapes_are_listed_and_shown() {
     if !needs("tbf") {
         return;
     }
-    let (host, _blue, _red) = scene();
+    let (host, _blue, _red) = setup_bridged_containers();
     host.netpipe("shape").status(0).stdout_lacks("netns:");
     host.netpipe("shape netns:blue eth1")
         .status(0)
@@ -157,9 +157,9 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
-    let shaped = queues(&blue, "eth1");
+    let shaped = list_qdiscs(&blue, "eth1");
     for (damage, told) in [
         ("del dev eth1 root", "`eth1` has lost its shape"),
         (
@@ -173,20 +173,20 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
             .status(0)
             .stdout_has(told);
         host.netpipe("check --repair").status(0);
-        assert_eq!(queues(&blue, "eth1"), shaped, "{damage}");
+        assert_eq!(list_qdiscs(&blue, "eth1"), shaped, "{damage}");
         host.netpipe("check").status(0);
     }
     blue.sh("tc qdisc del dev eth1 root");
     host.netpipe("shape netns:blue eth1 --rate 8mbit")
         .status(0)
         .stdout("shaped: netns:blue eth1: rate 8mbit\n");
-    assert_eq!(queues(&blue, "eth1"), shaped);
+    assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
     // An attach that finds the link as asked for puts it right as well.
     blue.sh("tc qdisc del dev eth1 root");
     host.netpipe("attach netns:blue br0 10.0.0.5/24")
         .status(0)
         .stdout_has("repaired");
-    assert_eq!(queues(&blue, "eth1"), shaped);
+    assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
     // What looks like netpipe's and is not recorded goes.
     host.netpipe("shape netns:blue eth1 --clear").status(0);
     blue.sh("tc qdisc add dev eth1 root handle 6e71: tbf rate 1mbit burst 10kb latency 50ms");
@@ -194,7 +194,7 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
         .status(1)
         .stdout_has("`eth1` has a shape that is not recorded");
     host.netpipe("check --repair").status(0);
-    assert!(queues(&blue, "eth1").is_empty());
+    assert!(list_qdiscs(&blue, "eth1").is_empty());
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_discipline_of_somebody_elses_stays() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     blue.sh("tc qdisc add dev eth1 root handle 7: tbf rate 1mbit burst 10kb latency 50ms");
     let before = host.snapshot();
     for more in ["", " --dry-run"] {
@@ -224,14 +224,14 @@ fn a_discipline_of_somebody_elses_stays() {
         .status(1)
         .stdout_has("was replaced by `tbf 7:`");
     host.netpipe("check --repair").status(1);
-    assert_eq!(queues(&blue, "eth1")[0]["handle"], "7:");
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["handle"], "7:");
     host.netpipe("shape netns:blue eth1 --clear").status(0);
-    assert_eq!(queues(&blue, "eth1")[0]["handle"], "7:");
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["handle"], "7:");
     // Beside an ingress discipline there is room.
     blue.sh("tc qdisc del dev eth1 root && tc qdisc add dev eth1 ingress");
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     host.netpipe("shape netns:blue eth1 --clear").status(0);
-    assert_eq!(queues(&blue, "eth1")[0]["kind"], "ingress");
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["kind"], "ingress");
 }
 
 #[test]
@@ -239,23 +239,23 @@ fn a_shape_comes_back_with_its_link() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
-    let shaped = queues(&blue, "eth1");
+    let shaped = list_qdiscs(&blue, "eth1");
     let address = |container: &Container| container.sh("ip -br address show dev eth1");
     // The link alone, then all of the namespace.
     host.sh("for port in $(ip -br link show master br0 | cut -d@ -f1); do ip link del $port; done");
     host.netpipe("check --repair").status(0);
-    assert_eq!(queues(&blue, "eth1"), shaped);
-    host.remove(blue);
-    let blue = host.container("blue");
+    assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
+    host.remove_container(blue);
+    let blue = host.add_container("blue");
     host.netpipe("shape netns:blue eth1 --rate 8mbit")
         .status(1)
         .stderr_has("`eth1` is missing in the target")
         .stderr_has("hint: repair it: netpipe check netns:blue --repair");
     host.netpipe("check --repair").status(0);
     assert!(address(&blue).contains("10.0.0.5/24"));
-    assert_eq!(queues(&blue, "eth1"), shaped);
+    assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("shape").status(0).stdout_lacks("netns:");
 }
@@ -266,7 +266,7 @@ fn each_end_of_a_wire_has_its_own() {
         return;
     }
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue veth:netns:red 10.0.0.1/30 --peer-address 10.0.0.2/30")
         .status(0);
     let before = host.snapshot();
@@ -277,12 +277,12 @@ fn each_end_of_a_wire_has_its_own() {
     host.netpipe("shape netns:red eth1 --rate 8mbit")
         .status(0)
         .stdout("shaped: netns:red eth1: rate 8mbit\n");
-    assert!(queues(&blue, "eth1").is_empty());
-    assert_eq!(queues(&red, "eth1")[0]["options"]["rate"], 1_000_000);
+    assert!(list_qdiscs(&blue, "eth1").is_empty());
+    assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
     host.netpipe("shape netns:blue eth1 --rate 16mbit")
         .status(0);
-    assert_eq!(queues(&blue, "eth1")[0]["options"]["rate"], 2_000_000);
-    let time = time_of(red.place(), blue.place(), "10.0.0.1", 500_000);
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 2_000_000);
+    let time = measure_transfer_time(red.namespaces(), blue.namespaces(), "10.0.0.1", 500_000);
     assert!(time.as_secs_f64() > 0.4, "{time:?}");
     let all = host.netpipe("shape --json").status(0).json();
     assert_eq!(all[0]["target"], "netns:blue");
@@ -295,12 +295,12 @@ fn each_end_of_a_wire_has_its_own() {
         .status(1)
         .stdout_has("at the other end, `eth1` has lost its shape");
     host.netpipe("check --repair").status(0);
-    assert_eq!(queues(&red, "eth1")[0]["options"]["rate"], 1_000_000);
+    assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
     // Made anew, both have it.
     blue.sh("ip link del eth1");
     host.netpipe("check --repair").status(0);
-    assert_eq!(queues(&red, "eth1")[0]["options"]["rate"], 1_000_000);
-    assert_eq!(queues(&blue, "eth1")[0]["options"]["rate"], 2_000_000);
+    assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 2_000_000);
     host.netpipe("shape netns:red eth1 --clear").status(0);
     host.netpipe("shape netns:blue eth1 --clear").status(0);
     before.assert_same(&host.snapshot());
@@ -312,13 +312,13 @@ fn a_nic_that_goes_home_loses_it() {
         return;
     }
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     let before = host.snapshot();
     host.netpipe("attach netns:blue phys:nic0 10.0.0.5/24")
         .status(0);
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
-    assert_eq!(queues(&blue, "eth1").len(), 1);
+    assert_eq!(list_qdiscs(&blue, "eth1").len(), 1);
     host.netpipe("detach netns:blue").status(0);
     assert!(!host.sh("tc qdisc show dev nic0").contains("tbf"));
     before.assert_same(&host.snapshot());
@@ -330,14 +330,14 @@ fn a_link_on_a_nic_is_shaped_as_well() {
         return;
     }
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24").status(0);
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
-    assert_eq!(queues(&blue, "eth1")[0]["options"]["rate"], 1_000_000);
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 1_000_000);
     blue.sh("ip link set eth1 down");
     host.netpipe("check --repair").status(0);
-    assert_eq!(queues(&blue, "eth1").len(), 1);
+    assert_eq!(list_qdiscs(&blue, "eth1").len(), 1);
 }
 
 #[test]
@@ -345,14 +345,14 @@ fn what_takes_its_place_keeps_the_shape() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, red) = scene();
+    let (host, blue, red) = setup_bridged_containers();
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     const AGAIN: &str = "attach netns:blue br0 10.0.0.7/24 -i eth1 --mtu 1400 --replace";
     host.netpipe(format!("{AGAIN} --dry-run"))
         .status(0)
         .stdout_has("tbf rate 8mbit");
     host.netpipe(AGAIN).status(0).stdout_has("replaced");
-    assert_eq!(queues(&blue, "eth1")[0]["options"]["rate"], 1_000_000);
+    assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 1_000_000);
     host.netpipe("shape netns:blue eth1")
         .status(0)
         .stdout("netns:blue eth1: rate 8mbit\n");
@@ -365,8 +365,8 @@ fn what_takes_its_place_keeps_the_shape() {
         .status(0)
         .stdout_has("tc qdisc replace dev w1 root handle 6e71: tbf rate 16mbit");
     host.netpipe(again).status(0).stdout_has("replaced");
-    assert_eq!(queues(&red, "w1")[0]["options"]["rate"], 2_000_000);
-    assert!(queues(&blue, "w0").is_empty());
+    assert_eq!(list_qdiscs(&red, "w1")[0]["options"]["rate"], 2_000_000);
+    assert!(list_qdiscs(&blue, "w0").is_empty());
     host.netpipe("check").status(0);
 }
 
@@ -375,7 +375,7 @@ fn a_file_without_a_shape_clears_only_its_own_and_if_it_prunes() {
     if !needs("tbf") {
         return;
     }
-    let (host, blue, _red) = scene();
+    let (host, blue, _red) = setup_bridged_containers();
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     let file = |more: &str| {
         format!(
@@ -390,7 +390,7 @@ fn a_file_without_a_shape_clears_only_its_own_and_if_it_prunes() {
         host.netpipe([&["apply", "-f", path], more].concat().as_slice())
     };
     let rate = || {
-        queues(&blue, "eth1")
+        list_qdiscs(&blue, "eth1")
             .first()
             .map(|one| one["options"]["rate"].clone())
     };

@@ -1,11 +1,11 @@
 //! The host's way to its own containers on a NIC.
 
-use super::nic_scene::scene;
+use super::nic_scene::setup_host_with_nic;
 use crate::support::{Container, Host, needs, stream};
 
 /// The scene with addresses of the host's own on the NIC.
 fn on_the_lan() -> (Host, Container) {
-    let (host, lan) = scene();
+    let (host, lan) = setup_host_with_nic();
     host.sh("ip address add 10.0.0.2/24 dev nic0 && ip address add fd00::2/64 dev nic0 nodad");
     (host, lan)
 }
@@ -22,7 +22,7 @@ fn shim(host: &Host) -> Option<String> {
 
 fn reaches_with_a_shim_alone(link: &str) {
     let (host, lan) = on_the_lan();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     let attach = format!("attach netns:blue {link} 10.0.0.5/24 fd00::5/64");
     host.netpipe(&attach).status(0);
@@ -36,23 +36,23 @@ fn reaches_with_a_shim_alone(link: &str) {
     for _ in 0..2 {
         for address in ["10.0.0.5", "fd00::5"] {
             assert!(reaches(&host, address), "{address}");
-            stream::carries(host.place(), blue.place(), address);
+            stream::assert_transfers(host.namespaces(), blue.namespaces(), address);
         }
         for address in ["10.0.0.2", "fd00::2"] {
-            assert!(blue.comes_to_reach(address), "{address}");
-            stream::carries(blue.place(), host.place(), address);
+            assert!(blue.eventually_reaches(address), "{address}");
+            stream::assert_transfers(blue.namespaces(), host.namespaces(), address);
         }
         // The container speaks first, with nothing known of the host.
         blue.sh("ip neigh flush all");
         host.sh("ip neigh flush all");
-        assert!(blue.comes_to_reach("10.0.0.2") && blue.comes_to_reach("fd00::2"));
+        assert!(blue.eventually_reaches("10.0.0.2") && blue.eventually_reaches("fd00::2"));
     }
     // The LAN knows the host by its NIC, as before.
     lan.sh("ip neigh flush all");
-    assert!(lan.comes_to_reach("10.0.0.2") && lan.comes_to_reach("fd00::2"));
+    assert!(lan.eventually_reaches("10.0.0.2") && lan.eventually_reaches("fd00::2"));
     let known = lan.sh("ip neigh show 10.0.0.2; ip neigh show fd00::2");
     assert_eq!(known.matches("02:00:00:00:00:10").count(), 2, "{known}");
-    assert!(reaches(&host, "10.0.0.1") && blue.comes_to_reach("10.0.0.1"));
+    assert!(reaches(&host, "10.0.0.1") && blue.eventually_reaches("10.0.0.1"));
     let name = shim(&host).unwrap();
     assert!(name.len() <= 15);
     host.netpipe("check").status(0);
@@ -62,7 +62,9 @@ fn reaches_with_a_shim_alone(link: &str) {
         .status(0)
         .stdout_has("extended");
     assert!(
-        reaches(&host, "10.0.0.6") && reaches(&host, "10.0.0.7") && red.comes_to_reach("10.0.0.2")
+        reaches(&host, "10.0.0.6")
+            && reaches(&host, "10.0.0.7")
+            && red.eventually_reaches("10.0.0.2")
     );
     host.netpipe("detach netns:blue").status(0).stderr("");
     assert!(!reaches(&host, "10.0.0.5") && reaches(&host, "10.0.0.6"));
@@ -96,7 +98,7 @@ fn what_is_missing_of_it_is_put_back() {
         return;
     }
     let (host, _lan) = on_the_lan();
-    let _blue = host.container("blue");
+    let _blue = host.add_container("blue");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim")
         .status(0);
     let name = shim(&host).unwrap();
@@ -131,17 +133,17 @@ fn it_goes_with_the_last_container() {
     }
     let (host, _lan) = on_the_lan();
     let before = host.snapshot();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
         host.netpipe(format!("attach netns:{name} nic0 {address} --host-shim"))
             .status(0);
     }
     let name = shim(&host).unwrap();
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0);
     assert!(!host.sh("ip route").contains("10.0.0.5"));
     host.sh(&format!("ip link show {name}"));
-    host.remove(red);
+    host.remove_container(red);
     host.netpipe("gc").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -152,7 +154,7 @@ fn one_without_records_is_collected() {
         return;
     }
     let (host, _lan) = on_the_lan();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 --host-shim")
         .status(0);

@@ -10,7 +10,7 @@ fn is_snooping(host: &Host) -> bool {
 #[test]
 fn new_bridges_do_not_snoop_and_a_repair_corrects_older_ones() {
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("bridge add br0").status(0);
     host.netpipe("attach netns:web br1 10.0.0.5/24").status(0);
     assert!(!is_snooping(&host));
@@ -31,7 +31,7 @@ fn a_querier_leaves_ipv6_of_another_vlan_alone() {
         return;
     }
     let host = Host::new();
-    let [router, web, _db] = ["router", "web", "db"].map(|name| host.container(name));
+    let [router, web, _db] = ["router", "web", "db"].map(|name| host.add_container(name));
     host.netpipe("attach netns:router br0 fd10::1/64 --vlan 10")
         .status(0);
     // As release 0.5.0 left it, but it forgets the members of groups at once.
@@ -50,10 +50,10 @@ fn a_querier_leaves_ipv6_of_another_vlan_alone() {
     poll::until("the router has sent a query", || {
         router
             .try_sh("grep 'Icmp6InGroupMembQueries.*[1-9]' /proc/net/snmp6")
-            .succeeded()
+            .into_result()
     });
     web.sh("ip neigh flush all");
-    assert!(web.comes_to_reach("fd20::2"));
+    assert!(web.eventually_reaches("fd20::2"));
     assert!(!is_snooping(&host));
 }
 
@@ -63,7 +63,7 @@ fn a_foreign_bridge_keeps_snooping_and_has_a_finding() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.sh("ip link add br0 up type bridge vlan_filtering 1");
     host.netpipe("attach netns:web br0 fd20::1/64 --vlan 20")
         .status(0);
@@ -84,7 +84,7 @@ fn a_repair_corrects_the_bridge_in_a_router() {
         return;
     }
     let host = Host::new();
-    host.container("web");
+    host.add_container("web");
     host.netpipe("network add flat --tenant acme --layer2 --internal --subnet 10.1.0.0/24")
         .status(0);
     host.netpipe("attach netns:web net:flat").status(0);

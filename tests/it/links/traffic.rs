@@ -18,28 +18,28 @@ pub type Mac = [u8; 6];
 
 /// What a container has seen on its links.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct SniffedFrames {
     /// How many frames came or went, by the sender's MAC.
     pub senders: BTreeMap<Mac, usize>,
     /// How many of them were of ARP.
     pub arps: BTreeMap<Mac, usize>,
-    /// The marks of the frames that [`send`] made.
+    /// The marks of the frames that [`send_marked_frame`] made.
     pub marks: BTreeSet<u8>,
 }
 
 /// Every frame of a container, of links to come too, until it is stopped.
 pub struct Sniffer {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Seen>,
+    thread: JoinHandle<SniffedFrames>,
 }
 
 /// Stands in front of the mark in a frame's payload.
-pub const MARK: &[u8] = b"netpipe-frame-";
+pub const PAYLOAD_MARKER: &[u8] = b"netpipe-frame-";
 
 impl Sniffer {
     /// Sees from now on.
     pub fn start(container: &Container) -> Self {
-        let socket = container.place().run(|| {
+        let socket = container.namespaces().run(|| {
             let kind = (AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC);
             socket(kind.0, kind.1, kind.2, SockProtocol::EthAll).unwrap()
         });
@@ -58,14 +58,14 @@ impl Sniffer {
     }
 
     /// What it has seen until now.
-    pub fn stop(self) -> Seen {
+    pub fn stop(self) -> SniffedFrames {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().unwrap()
     }
 }
 
-fn see(socket: &OwnedFd, stopped: &AtomicBool) -> Seen {
-    let mut seen = Seen::default();
+fn see(socket: &OwnedFd, stopped: &AtomicBool) -> SniffedFrames {
+    let mut seen = SniffedFrames::default();
     let mut buffer = vec![0; 1 << 17];
     loop {
         // Read before the socket is: what came before the stop is in it then.
@@ -79,7 +79,7 @@ fn see(socket: &OwnedFd, stopped: &AtomicBool) -> Seen {
     }
 }
 
-impl Seen {
+impl SniffedFrames {
     fn note(&mut self, frame: &[u8]) {
         let Some(sender) = frame.get(6..12) else {
             return;
@@ -91,36 +91,42 @@ impl Seen {
         }
         // Behind at most two tags, IPv6 and a few short headers.
         let found = frame
-            .windows(MARK.len())
+            .windows(PAYLOAD_MARKER.len())
             .take(128)
-            .position(|at| at == MARK);
-        let mark = found.and_then(|at| frame.get(at + MARK.len()));
+            .position(|at| at == PAYLOAD_MARKER);
+        let mark = found.and_then(|at| frame.get(at + PAYLOAD_MARKER.len()));
         self.marks.extend(mark);
     }
 }
 
 /// A frame to everybody.
-pub const BROADCAST: Mac = [0xff; 6];
+pub const BROADCAST_MAC: Mac = [0xff; 6];
 
 /// Sends one frame from a container's interface: to `to`, with these tags (type and VLAN),
 /// and a mark to know it by.
-pub fn send(container: &Container, ifname: &str, to: Mac, tags: &[(u16, u16)], mark: u8) {
+pub fn send_marked_frame(
+    container: &Container,
+    ifname: &str,
+    to: Mac,
+    tags: &[(u16, u16)],
+    mark: u8,
+) {
     let mut frame = to.to_vec();
-    frame.extend(mac(container, ifname));
+    frame.extend(read_mac(container, ifname));
     for (kind, id) in tags {
         frame.extend(kind.to_be_bytes());
         frame.extend(id.to_be_bytes());
     }
     // For experiments (IEEE 802, table of EtherTypes).
     frame.extend([0x88, 0xb5]);
-    frame.extend(MARK);
+    frame.extend(PAYLOAD_MARKER);
     frame.push(mark);
     frame.resize(80, 0);
     send_frame(container, ifname, &frame);
 }
 
 pub fn send_frame(container: &Container, ifname: &str, frame: &[u8]) {
-    container.place().run(|| {
+    container.namespaces().run(|| {
         let kind = (AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC);
         let socket = socket(kind.0, kind.1, kind.2, None).unwrap();
         let index = nix::net::if_::if_nametoindex(ifname).unwrap();
@@ -150,7 +156,7 @@ pub fn send_frame(container: &Container, ifname: &str, frame: &[u8]) {
 }
 
 /// The MAC of a container's interface.
-pub fn mac(container: &Container, ifname: &str) -> Mac {
+pub fn read_mac(container: &Container, ifname: &str) -> Mac {
     // Not from /sys, which shows the interfaces of the namespace that it was mounted in.
     let text = container.sh(&format!("ip -br link show {ifname} | awk '{{print $3}}'"));
     parse_mac(text.trim())
@@ -167,6 +173,6 @@ pub fn parse_mac(text: &str) -> Mac {
 
 /// Carries so many bytes by TCP from one container to another that MTU and checksum faults
 /// show, and sees each of them arrive.
-pub fn transfer(from: &Container, to: &Container, address: &str) {
-    stream::carries(from.place(), to.place(), address);
+pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
+    stream::assert_transfers(from.namespaces(), to.namespaces(), address);
 }

@@ -193,7 +193,7 @@ fn ports_get_the_mtu_that_fits() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     site.netpipe("bridge add lan0 --mtu 1500").status(0);
-    site.host.container("blue");
+    site.host.add_container("blue");
     site.netpipe("attach netns:blue lan0 10.0.0.5/24 --host-ifname blue0")
         .status(0);
     site.host
@@ -205,7 +205,7 @@ fn ports_get_the_mtu_that_fits() {
              drops their longer packets",
         );
     assert_eq!(mtu(&site.host, "blue0"), 1450);
-    let inside = site.host.known("blue").sh("ip -o link show eth1");
+    let inside = site.host.get_container("blue").sh("ip -o link show eth1");
     assert!(inside.contains(" mtu 1450 "), "{inside}");
     assert_eq!(site.netpipe("list --json").json()[0]["mtu"], 1450);
     site.netpipe("check").status(0);
@@ -255,7 +255,7 @@ fn the_holder_of_a_vni_is_named() {
     site.netpipe(format!("{other} --port 4790")).status(0);
     site.netpipe("tunnel del vx11").status(0);
     site.host
-        .call(other)
+        .command(other)
         .env("NETPIPE_STATE_DIR", site.host.directory().join("other"))
         .run()
         .status(3)
@@ -284,12 +284,12 @@ fn the_holder_of_a_vni_is_named() {
 fn the_holder_of_a_vni_is_found_in_a_container_too() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
-    let blue = site.host.container("blue");
+    let blue = site.host.add_container("blue");
     // As an overlay network of Docker's does: made on the host, moved, and left behind.
     site.host.sh(&format!(
         "ip link add lost type vxlan id 10 remote 192.0.2.9 dstport 4789 && \
          ip link set lost netns {}",
-        blue.path()
+        blue.netns_path()
     ));
     let before = site.host.snapshot();
     site.netpipe(VXLAN)

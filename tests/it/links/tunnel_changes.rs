@@ -13,14 +13,17 @@ use nix::unistd::Pid;
 use super::bridge_changes::{assert_mtu, attach_container};
 use crate::support::poll::until;
 use crate::support::wan::Wan;
-use crate::support::{Container, Run, needs};
+use crate::support::{Container, RunOutput, needs};
 
 const VXLAN: &str = "tunnel add vxlan wan --vni 7";
 
 /// Sends datagrams back and forth during `change`, and fails if one is lost.
 fn assert_no_loss(ends: [(&Container, &str); 2], change: impl FnOnce()) {
-    let [near, far] =
-        ends.map(|(container, ip)| container.place().run(|| UdpSocket::bind((ip, 0)).unwrap()));
+    let [near, far] = ends.map(|(container, ip)| {
+        container
+            .namespaces()
+            .run(|| UdpSocket::bind((ip, 0)).unwrap())
+    });
     let mut number = 0_u32;
     let mut exchange = move || {
         number += 1;
@@ -57,7 +60,7 @@ fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
     for ((site, remotes), number) in wan.hosts.iter().zip(remotes).zip(1..) {
         site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes}"))
             .status(0);
-        webs.push(site.host.container("web"));
+        webs.push(site.host.add_container("web"));
         site.netpipe(format!("attach netns:web br0 10.0.0.{number}/24 {vlan}"))
             .status(0);
     }
@@ -70,7 +73,7 @@ fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
     let ends = [(&webs[0], "10.0.0.1"), (&webs[1], "10.0.0.2")];
     assert_no_loss(ends, || {
         set_remotes("192.0.3.2 --remote 192.0.2.2");
-        assert!(webs[0].comes_to_reach("10.0.0.3"));
+        assert!(webs[0].eventually_reaches("10.0.0.3"));
         // VXLAN learns from any sender, so one more frame from that host would bring its address back.
         wan.hosts[2].netpipe("tunnel del wan").status(0);
         set_remotes("192.0.2.2 --mtu 1400");
@@ -145,20 +148,21 @@ fn replace_first_peer(
     let [near, far] = [0, 1].map(|nth| &wan.hosts[nth]);
     let ipv6 = first.contains(':');
     let tunnel = format!("tunnel add {options} --bridge {bridge} --remote");
-    near.netpipe(format!("{tunnel} {first},{}", far.ip(ipv6)))
+    near.netpipe(format!("{tunnel} {first},{}", far.underlay_ip(ipv6)))
         .status(0);
-    far.netpipe(format!("{tunnel} {}", near.ip(ipv6))).status(0);
+    far.netpipe(format!("{tunnel} {}", near.underlay_ip(ipv6)))
+        .status(0);
     let [web, db] = [(near, 1), (far, 2)].map(|(site, number)| {
-        let container = site.host.container("web");
+        let container = site.host.add_container("web");
         site.netpipe(format!("attach netns:web {bridge} 10.0.0.{number}/24"))
             .status(0);
         container
     });
-    assert!(web.comes_to_reach("10.0.0.2"));
+    assert!(web.eventually_reaches("10.0.0.2"));
 
     assert_no_loss([(&web, "10.0.0.1"), (&db, "10.0.0.2")], || {
         near.netpipe(match successor {
-            Some(new) => format!("{tunnel} {new},{} --exact", far.ip(ipv6)),
+            Some(new) => format!("{tunnel} {new},{} --exact", far.underlay_ip(ipv6)),
             None => format!("tunnel peer del wan {first}"),
         })
         .status(0);
@@ -170,7 +174,7 @@ fn replace_first_peer(
 #[test]
 fn the_other_peer_of_open_vswitch_loses_no_packet() {
     replace_first_peer(
-        &super::ovs_tunnel::hosts(),
+        &super::ovs_tunnel::setup_two_ovs_hosts(),
         "gre wan --key 7",
         "ovs0",
         "192.0.9.2",
@@ -245,10 +249,10 @@ fn vlan_add_refuses_a_half_changed_tunnel() {
     let host = &wan.hosts[0].host;
     let tunnel = format!("{VXLAN} --bridge br0 --exact --remote");
     host.netpipe(format!("{tunnel} 192.0.2.2")).status(0);
-    host.call(format!("{tunnel} 192.0.3.2,192.0.2.2"))
-        .fault("kill:1")
+    host.command(format!("{tunnel} 192.0.3.2,192.0.2.2"))
+        .inject_fault("kill:1")
         .run()
-        .killed();
+        .assert_killed();
     // As if the kill had come within the step that changes the remote.
     host.sh("bridge fdb append 00:00:00:00:00:00 dev wan dst 192.0.2.2 port 0 && ip link set wan type vxlan remote 192.0.3.2");
 
@@ -334,8 +338,8 @@ fn no_fault_leaves_a_tunnel_without_its_guard() {
         .status(0);
     let before = host.snapshot();
     let add = |fault: String| {
-        host.call(format!("{VXLAN} --remote 192.0.2.2"))
-            .fault(&fault)
+        host.command(format!("{VXLAN} --remote 192.0.2.2"))
+            .inject_fault(&fault)
             .run()
     };
     let is_guarded = || host.sh("nft list ruleset").contains("192.0.2.2");
@@ -349,7 +353,7 @@ fn no_fault_leaves_a_tunnel_without_its_guard() {
         has_guard_failed |= run.err.contains("cannot keep containers out");
         before.assert_same(&host.snapshot());
 
-        add(format!("kill:{nth}")).killed();
+        add(format!("kill:{nth}")).assert_killed();
         assert!(is_guarded() || !host.sh("ip link").contains(" wan:"));
         host.netpipe("tunnel del wan").status(0);
     }
@@ -431,15 +435,15 @@ fn a_repair_waits_for_a_running_change() {
     host.netpipe("bridge add br0").status(0);
     host.netpipe(&tunnel).status(0);
     attach_container(host, "web", "br0 10.0.0.5/24");
-    let finish = |child| Run::wait(child, "netpipe", Duration::from_secs(60)).status(0);
+    let finish = |child| RunOutput::wait(child, "netpipe", Duration::from_secs(60)).status(0);
 
     let mut mtu = 1450;
     for command in [tunnel.as_str(), "bridge add br0"] {
         for nth in 1.. {
             mtu -= 1;
             let change = host
-                .call(format!("{command} --mtu {mtu} --exact"))
-                .fault(&format!("stop:{nth}"))
+                .command(format!("{command} --mtu {mtu} --exact"))
+                .inject_fault(&format!("stop:{nth}"))
                 .spawn_piped();
             let pid = Pid::from_raw(change.id().cast_signed());
             let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
@@ -451,7 +455,7 @@ fn a_repair_waits_for_a_running_change() {
                 break;
             }
 
-            let repair = host.call("check --repair").spawn_piped();
+            let repair = host.command("check --repair").spawn_piped();
             until("the repair does not wait", || waits_for_a_lock(repair.id()));
             kill(pid, Signal::SIGCONT).unwrap();
             finish(change);

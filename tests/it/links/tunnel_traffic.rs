@@ -1,17 +1,17 @@
 //! What tunnels are for: hosts whose containers share a subnet, hosts with a subnet each,
 //! and several tenants over one pair of hosts. The hosts are joined by a router.
 
-use crate::support::wan::{Site, Wan, fits, talk};
+use crate::support::wan::{Wan, WanHost, assert_connected, assert_path_mtu};
 use crate::support::{Container, needs, scene};
 
 /// Two hosts whose containers, 10.0.0.N and fd10::N on each host's `br0`, share a subnet.
 fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
     let wan = Wan::new(2, underlay);
     let [h1, h2] = &wan.hosts[..] else { panic!() };
-    let all = [h1.host.container("c1"), h2.host.container("c2")];
+    let all = [h1.host.add_container("c1"), h2.host.add_container("c2")];
     let before = [h1.host.snapshot(), h2.host.snapshot()];
     for (number, here, there) in [(1, h1, h2), (2, h2, h1)] {
-        let ends = here.ends(there, over_ipv6);
+        let ends = here.tunnel_endpoint_args(there, over_ipv6);
         let line = format!("tunnel add {kind} tun1 {ends} {id} --bridge br0");
         here.netpipe(&line)
             .status(0)
@@ -25,9 +25,9 @@ fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
         .stderr("");
         here.netpipe("check").status(0);
     }
-    talk((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
+    assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
     if mtu >= 1280 {
-        fits(&all[0], "fd10::2", mtu);
+        assert_path_mtu(&all[0], "fd10::2", mtu);
     }
     for (number, site, before) in [(1, h1, &before[0]), (2, h2, &before[1])] {
         // The other way round than with attachments first.
@@ -92,7 +92,7 @@ fn subnet_each(over_ipv6: bool, key: &str, mtu: u32) {
             "bridge add br0 --address 10.{number}.0.1/24 --address fd1{number}::1/64 --mtu {mtu}"
         ))
         .status(0);
-        let container = host.container(&format!("c{number}"));
+        let container = host.add_container(&format!("c{number}"));
         site.netpipe(format!(
             "attach netns:c{number} br0 10.{number}.0.2/24@10.{number}.0.1 \
              fd1{number}::2/64@fd1{number}::1"
@@ -106,13 +106,13 @@ fn subnet_each(over_ipv6: bool, key: &str, mtu: u32) {
         site.netpipe("check").status(0);
         all.push(container);
     }
-    talk((&all[0], "10.1.0.2"), (&all[1], "10.2.0.2"), mtu);
-    talk((&all[1], "fd12::2"), (&all[2], "fd13::2"), mtu);
-    assert!(all[2].comes_to_reach("10.1.0.2"));
+    assert_connected((&all[0], "10.1.0.2"), (&all[1], "10.2.0.2"), mtu);
+    assert_connected((&all[1], "fd12::2"), (&all[2], "fd13::2"), mtu);
+    assert!(all[2].eventually_reaches("10.1.0.2"));
     let h1 = &wan.hosts[0];
     h1.netpipe("tunnel del gre2").status(0);
     assert!(!all[0].reaches("10.2.0.2"));
-    assert!(all[0].comes_to_reach("10.3.0.2"));
+    assert!(all[0].eventually_reaches("10.3.0.2"));
 }
 
 /// Hosts with Docker's firewall, which drops what it does not know: a direct route through the
@@ -127,16 +127,19 @@ fn dockers_firewall_lets_direct_routes_over_gre_pass() {
     for (at, number) in [(0, 1), (1, 2)] {
         let (site, other) = (&wan.hosts[at], &wan.hosts[1 - at]);
         let (host, there) = (&site.host, 3 - number);
-        scene::docker_firewall(host);
+        scene::add_docker_firewall(host);
         site.netpipe(format!("bridge add br0 --address 10.{number}.0.1/24"))
             .status(0);
-        all.push(host.container("web"));
+        all.push(host.add_container("web"));
         site.netpipe(format!(
             "attach netns:web br0 10.{number}.0.2/24@10.{number}.0.1 --mtu 1476"
         ))
         .status(0);
         let before = host.snapshot();
-        let add = format!("tunnel add gre gre1 {}", site.ends(other, false));
+        let add = format!(
+            "tunnel add gre gre1 {}",
+            site.tunnel_endpoint_args(other, false)
+        );
         site.netpipe(format!("{add} --route 10.{there}.0.0/24"))
             .status(0)
             .stderr_has(&format!(
@@ -154,11 +157,19 @@ fn dockers_firewall_lets_direct_routes_over_gre_pass() {
         .status(0)
         .stdout_has("dev gre1");
     }
-    talk((&all[0], "10.1.0.2"), (&all[1], "10.2.0.2"), 1476);
+    assert_connected((&all[0], "10.1.0.2"), (&all[1], "10.2.0.2"), 1476);
 }
 
-fn join(site: &Site, number: u32, other: &Site, at: u32, over_ipv6: bool, key: &str, mtu: u32) {
-    let ends = site.ends(other, over_ipv6);
+fn join(
+    site: &WanHost,
+    number: u32,
+    other: &WanHost,
+    at: u32,
+    over_ipv6: bool,
+    key: &str,
+    mtu: u32,
+) {
+    let ends = site.tunnel_endpoint_args(other, over_ipv6);
     site.netpipe(format!(
         "tunnel add gre gre{at} {ends} {key} --address 10.255.0.{number}/32 \
          --address fdff::{number}/128 --route 10.{at}.0.0/24 --route fd1{at}::/64"
@@ -185,9 +196,9 @@ fn hosts_with_a_subnet_each_by_routes_over_gre_over_ipv6() {
 const TENANTS: [(&str, u32, u32); 2] = [("acme", 7001, 10), ("emca", 7002, 20)];
 
 /// A tenant's container on each of two hosts, with the same addresses as the other tenant's.
-fn tenant(hosts: [&Site; 2], name: &str, vlan: u32) -> Vec<Container> {
+fn tenant(hosts: [&WanHost; 2], name: &str, vlan: u32) -> Vec<Container> {
     let all = hosts.iter().zip(1..).map(|(site, number)| {
-        let container = site.host.container(&format!("{name}{number}"));
+        let container = site.host.add_container(&format!("{name}{number}"));
         site.netpipe(format!(
             "attach netns:{name}{number} br0 10.0.0.{number}/24 --vlan {vlan} \
              --network {name}"
@@ -206,7 +217,7 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     let [h1, h2] = &wan.hosts[..] else { panic!() };
     for (here, there) in [(h1, h2), (h2, h1)] {
         for (name, key, vlan) in TENANTS {
-            let ends = here.ends(there, over_ipv6);
+            let ends = here.tunnel_endpoint_args(there, over_ipv6);
             let line =
                 format!("tunnel add {kind} {name} {ends} {id} {key} --bridge br0 --vlan {vlan}");
             here.netpipe(&line)
@@ -217,7 +228,7 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     }
     let both = TENANTS.map(|(name, _, vlan)| tenant([h1, h2], name, vlan));
     for all in &both {
-        talk((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
+        assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
     }
     // The same addresses, and never the other tenant's answer: with its own peer gone,
     // nobody answers.
@@ -227,21 +238,21 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     h2.netpipe("detach netns:acme2").status(0);
     both[0][0].sh("ip neigh flush all");
     assert!(!both[0][0].reaches("10.0.0.2"));
-    assert!(both[1][0].comes_to_reach("10.0.0.2"));
+    assert!(both[1][0].eventually_reaches("10.0.0.2"));
     // The port of a tunnel is put back into its VLAN.
     h1.host
         .sh("bridge vlan del dev emca vid 20 && bridge vlan add dev emca vid 10 pvid untagged");
     h1.netpipe("check")
         .status(1)
         .stdout_has("port `emca` is not in VLAN 20 alone");
-    assert!(both[0][0].comes_to_reach("10.0.0.2"));
+    assert!(both[0][0].eventually_reaches("10.0.0.2"));
     h1.netpipe("check --repair").status(0);
     h1.netpipe("check").status(0);
     // Whose answer it was believes for a while that 10.0.0.1 is who asked.
     for container in &both[1] {
         container.sh("ip neigh flush all");
     }
-    assert!(both[1][0].comes_to_reach("10.0.0.2"));
+    assert!(both[1][0].eventually_reaches("10.0.0.2"));
     assert!(!both[0][0].reaches("10.0.0.2"));
 }
 

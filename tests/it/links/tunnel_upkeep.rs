@@ -1,9 +1,9 @@
 //! Tunnels in `check --repair` and `gc`.
 
 use crate::support::needs;
-use crate::support::wan::{Site, Wan};
+use crate::support::wan::{Wan, WanHost};
 
-fn add(site: &Site) {
+fn add(site: &WanHost) {
     site.netpipe(
         "tunnel add vxlan vx10 --local 192.0.1.2 --remote 192.0.2.2 --vni 10 --bridge br0",
     )
@@ -94,8 +94,9 @@ fn a_boot_leaves_the_records_and_a_repair_makes_the_links() {
     site.host
         .sh("for link in vx10 vx11 br0; do ip link del $link; done");
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-    site.host
-        .rewrite(|value| value.replace(boot.trim(), "00000000-0000-0000-0000-000000000000"));
+    site.host.rewrite_store_values(|value| {
+        value.replace(boot.trim(), "00000000-0000-0000-0000-000000000000")
+    });
     site.netpipe("gc").status(0);
     site.netpipe("check")
         .status(1)
@@ -104,10 +105,10 @@ fn a_boot_leaves_the_records_and_a_repair_makes_the_links() {
     let records = site.netpipe("tunnel list --json").json();
     assert_eq!(records[0]["state"], "active");
     let earlier = |(_, value): &(String, String)| value.contains("00000000-0000");
-    assert!(!site.host.store().iter().any(earlier));
+    assert!(!site.host.dump_store().iter().any(earlier));
     assert!(site.host.sh("ip -br link show master br0").contains("vx10"));
-    good.without("np")
-        .assert_same_kernel(&site.host.snapshot().without("np"));
+    good.without_lines_containing("np")
+        .assert_same_kernel(&site.host.snapshot().without_lines_containing("np"));
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn a_link_that_lost_its_record_is_collected_and_others_are_not() {
     let other = |name: &str, value: &str| {
         let call = site
             .host
-            .call("gc")
+            .command("gc")
             .env("NETPIPE_HOST", "h1")
             .env(name, value);
         call.run().status(0).stdout("nothing to collect\n");
@@ -160,10 +161,11 @@ fn a_record_that_cannot_be_read_hides_no_other() {
     let wan = Wan::new(1, 1500);
     let site = &wan.hosts[0];
     add(site);
-    site.host.rewrite(|value| match value.contains("\"vx10\"") {
-        true => "{\"version\":1}".into(),
-        false => value.into(),
-    });
+    site.host
+        .rewrite_store_values(|value| match value.contains("\"vx10\"") {
+            true => "{\"version\":1}".into(),
+            false => value.into(),
+        });
     site.netpipe("check")
         .status(1)
         .stdout_has("tunnel vx10: drift")

@@ -10,7 +10,7 @@ const WIRE: &str = "attach netns:blue veth:netns:red 10.0.0.1/30 fd00::1/64 \
 /// A host with the containers `blue` and `red`.
 fn scene() -> (Host, Container, Container) {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     (host, blue, red)
 }
 
@@ -18,13 +18,13 @@ fn scene() -> (Host, Container, Container) {
 #[track_caller]
 fn is_connected(blue: &Container, red: &Container) {
     for address in ["10.0.0.2", "fd00::2"] {
-        assert!(blue.comes_to_reach(address), "{address}");
+        assert!(blue.eventually_reaches(address), "{address}");
     }
     for address in ["10.0.0.1", "fd00::1"] {
-        assert!(red.comes_to_reach(address), "{address}");
+        assert!(red.eventually_reaches(address), "{address}");
     }
-    stream::carries(blue.place(), red.place(), "10.0.0.2");
-    stream::carries(red.place(), blue.place(), "fd00::1");
+    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
+    stream::assert_transfers(red.namespaces(), blue.namespaces(), "fd00::1");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_wire_joins_two_containers() {
 fn both_ends_are_listed_and_shown() {
     let (host, _blue, _red) = scene();
     host.netpipe(WIRE).status(0);
-    let lines = |run: crate::support::Run| {
+    let lines = |run: crate::support::RunOutput| {
         let out = run.status(0).out;
         out.lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -117,7 +117,7 @@ fn names_macs_and_mtu_of_both_ends_are_as_asked() {
     let json = host.netpipe("list --json").json();
     let mac = json[0]["peer"]["mac"].as_str().unwrap();
     red.sh(&format!("ip link show right0 | grep -q {mac}"));
-    stream::carries(blue.place(), red.place(), "10.0.0.2");
+    stream::assert_transfers(blue.namespaces(), red.namespaces(), "10.0.0.2");
     for (option, says) in [
         ("--peer-ifname other", "its other end is right0, not other"),
         ("--peer-mac 02:00:00:00:00:0b", "its other end's MAC is"),
@@ -140,11 +140,11 @@ fn names_macs_and_mtu_of_both_ends_are_as_asked() {
 #[test]
 fn wires_have_addresses_of_their_own() {
     let (host, blue, red) = scene();
-    let (green, white) = (host.container("green"), host.container("white"));
+    let (green, white) = (host.add_container("green"), host.add_container("white"));
     host.netpipe(WIRE).status(0);
     host.netpipe("attach netns:green veth:netns:white 10.0.0.1/30 --peer-address 10.0.0.2/30")
         .status(0);
-    assert!(blue.comes_to_reach("10.0.0.2") && green.comes_to_reach("10.0.0.2"));
+    assert!(blue.eventually_reaches("10.0.0.2") && green.eventually_reaches("10.0.0.2"));
     // Within one namespace they may not be told apart.
     host.netpipe("attach netns:blue veth:netns:green 10.0.0.1/30")
         .status(3)
@@ -169,7 +169,7 @@ fn wires_have_addresses_of_their_own() {
     )
     .status(3)
     .stderr_has("address 10.0.7.2 of network `lab`");
-    assert!(red.comes_to_reach("10.0.7.2") && white.comes_to_reach("10.0.7.1"));
+    assert!(red.eventually_reaches("10.0.7.2") && white.eventually_reaches("10.0.7.1"));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_wire_is_detached_by_either_end() {
         .status(2)
         .stderr_has("it has several interfaces: eth2, eth1");
     host.netpipe("detach netns:red eth2").status(0);
-    assert!(blue.comes_to_reach("10.0.0.2"));
+    assert!(blue.eventually_reaches("10.0.0.2"));
     host.netpipe("attach netns:red br0 10.5.0.1/24").status(0);
     host.netpipe("detach netns:red --all").status(0).stderr("");
     before.assert_same(&host.snapshot());
@@ -237,25 +237,25 @@ fn what_somebody_changed_is_repaired() {
 fn a_container_that_comes_back_is_wired_again() {
     let (host, _blue, red) = scene();
     host.netpipe(WIRE).status(0);
-    host.remove(red);
+    host.remove_container(red);
     host.netpipe("check")
         .status(1)
         .stdout_has("at the other end, the target is not there");
     host.netpipe("check --repair")
         .status(1)
         .stdout_has("the other end is not there");
-    let red = host.container("red");
+    let red = host.add_container("red");
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("check --repair").status(0);
     is_connected(&blue, &red);
     // Both at once.
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("check netns:red --repair").status(0);
     is_connected(&blue, &red);
     host.netpipe("detach netns:red").status(0).stderr("");
-    assert!(host.store().is_empty());
+    assert!(host.dump_store().is_empty());
 }
 
 #[test]
@@ -269,12 +269,16 @@ fn a_wire_goes_with_either_container() {
             blue.clone()
         };
         let goes = if gone == "blue" { blue } else { red };
-        host.remove(goes);
+        host.remove_container(goes);
         host.netpipe("gc")
             .status(0)
             .stderr("")
             .stdout_has("netns:blue eth1: released");
-        assert!(host.store().is_empty(), "{gone}: {:?}", host.store());
+        assert!(
+            host.dump_store().is_empty(),
+            "{gone}: {:?}",
+            host.dump_store()
+        );
         assert_eq!(keeps.try_sh("ip link show eth1").code(), Some(1), "{gone}");
         host.netpipe("gc").status(0).stdout("nothing to collect\n");
     }
@@ -285,9 +289,9 @@ fn a_namespace_that_only_lost_its_name_loses_the_wire_too() {
     let (host, blue, red) = scene();
     host.netpipe(WIRE).status(0);
     // This value keeps the namespace alive.
-    host.remove(blue.clone());
+    host.remove_container(blue.clone());
     host.netpipe("gc").status(0).stderr("");
-    assert!(host.store().is_empty());
+    assert!(host.dump_store().is_empty());
     assert_eq!(red.try_sh("ip link show eth1").code(), Some(1));
     assert_eq!(blue.try_sh("ip link show eth1").code(), Some(1));
 }
@@ -303,7 +307,7 @@ fn wires_in_opposite_directions_do_not_wait_for_each_other() {
                     "attach netns:{near} veth:netns:{far} 10.{net}.0.1/30 -i to-{far} \
                      --peer-ifname from-{near} --peer-address 10.{net}.0.2/30"
                 );
-                let call = host.call(line).spawn_piped();
+                let call = host.command(line).spawn_piped();
                 scope.spawn(move || {
                     let ended = call.wait_with_output().unwrap();
                     let text = String::from_utf8_lossy(&ended.stderr).into_owned();
@@ -311,17 +315,17 @@ fn wires_in_opposite_directions_do_not_wait_for_each_other() {
                 });
             }
         });
-        assert!(blue.comes_to_reach("10.1.0.2") && red.comes_to_reach("10.2.0.2"));
+        assert!(blue.eventually_reaches("10.1.0.2") && red.eventually_reaches("10.2.0.2"));
         thread::scope(|scope| {
             for target in ["blue", "red"] {
                 let call = host
-                    .call(format!("detach netns:{target} --all"))
+                    .command(format!("detach netns:{target} --all"))
                     .spawn_piped();
                 scope.spawn(move || call.wait_with_output().unwrap());
             }
         });
         host.netpipe("detach netns:blue --all").status(0);
-        assert!(host.store().is_empty());
+        assert!(host.dump_store().is_empty());
     }
 }
 
@@ -335,13 +339,13 @@ fn a_wire_replaces_and_is_replaced() {
         .stderr_has("pass --exact");
     host.netpipe(format!("{WIRE} -i eth1 --replace")).status(0);
     is_connected(&blue, &red);
-    let green = host.container("green");
+    let green = host.add_container("green");
     host.netpipe(
         "attach netns:blue veth:netns:green 10.0.0.1/30 -i eth1 --peer-address 10.0.0.2/30 \
          --replace",
     )
     .status(0);
-    assert!(green.comes_to_reach("10.0.0.1"));
+    assert!(green.eventually_reaches("10.0.0.1"));
     assert_eq!(red.try_sh("ip link show eth1").code(), Some(1));
     host.netpipe("list netns:red")
         .status(0)
@@ -350,15 +354,15 @@ fn a_wire_replaces_and_is_replaced() {
         .status(0);
     assert_eq!(green.try_sh("ip link show eth1").code(), Some(1));
     host.netpipe("detach netns:blue").status(0);
-    assert!(host.store().is_empty());
+    assert!(host.dump_store().is_empty());
 }
 
 #[test]
 fn the_far_end_keeps_its_name_while_its_container_is_away() {
     let (host, _blue, red) = scene();
     host.netpipe(WIRE).status(0);
-    host.remove(red);
-    let red = host.container("red");
+    host.remove_container(red);
+    let red = host.add_container("red");
     // The far end is missing, but recorded.
     host.netpipe("attach netns:red br0 10.7.0.1/24")
         .status(0)
@@ -369,7 +373,7 @@ fn the_far_end_keeps_its_name_while_its_container_is_away() {
             "`eth1` of `netns:red` is the other end of the veth pair of `eth1` of `netns:blue`",
         );
     host.netpipe("check --repair").status(0);
-    assert!(red.comes_to_reach("10.0.0.1"));
+    assert!(red.eventually_reaches("10.0.0.1"));
 }
 
 #[test]
@@ -381,7 +385,7 @@ fn settings_of_the_far_end_come_back() {
     );
     let before = host.snapshot();
     host.netpipe(WIRE).status(0);
-    assert!(red.comes_to_reach("fd00::1"));
+    assert!(red.eventually_reaches("fd00::1"));
     host.netpipe("detach netns:red").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -390,7 +394,7 @@ fn settings_of_the_far_end_come_back() {
 #[test]
 fn settings_of_a_target_that_others_need_too_come_back_with_the_last_one() {
     let (host, blue, red) = scene();
-    let _green = host.container("green");
+    let _green = host.add_container("green");
     let off = "sysctl -qw net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.lo.disable_ipv6=1 \
                net.ipv6.conf.default.disable_ipv6=1";
     red.sh(off);
@@ -437,7 +441,7 @@ fn a_name_that_the_far_end_of_a_wire_has_is_netpipes() {
     let (host, _blue, _red) = scene();
     host.netpipe(format!("{WIRE} -i eth1 --peer-ifname eth2"))
         .status(0);
-    host.container("green");
+    host.add_container("green");
     for what in ["br0 10.9.0.1/24", "veth:netns:green 10.9.0.1/24"] {
         host.netpipe(format!("attach netns:red {what} -i eth2 --replace"))
             .status(3)

@@ -87,21 +87,21 @@ fn turned_on_later_it_cuts_nobody_off() {
         return;
     }
     let host = host("--address 10.0.0.1/24");
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (nth, container) in [&blue, &red].into_iter().enumerate() {
         host.sh(&format!(
             "ip link set port{nth} up; ip link set far{nth} netns {}",
-            container.path()
+            container.netns_path()
         ));
         container.sh(&format!(
             "ip link set far{nth} up; ip address add 10.0.0.{}/24 dev far{nth}",
             nth + 2
         ));
     }
-    assert!(blue.comes_to_reach("10.0.0.3") && blue.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.3") && blue.eventually_reaches("10.0.0.1"));
     host.netpipe("bridge add br0 --vlan-filtering").status(0);
     assert_eq!(vlans(&host, "port0"), "1 PVID Egress Untagged");
-    assert!(blue.comes_to_reach("10.0.0.3") && red.comes_to_reach("10.0.0.1"));
+    assert!(blue.eventually_reaches("10.0.0.3") && red.eventually_reaches("10.0.0.1"));
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn list_tells_who_is_where() {
         return;
     }
     let host = host("--vlan-filtering");
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname blue0")
         .status(0);
     host.netpipe("vlan add br0 port0 10,20-29").status(0);
@@ -317,7 +317,10 @@ fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
     // Half way it is undone, and the same command completes it after a crash.
     let before = host.snapshot();
     for fault in ["fail:1", "fail:2", "int:1", "int:2"] {
-        let run = host.call("vlan add br0 port0 10").fault(fault).run();
+        let run = host
+            .command("vlan add br0 port0 10")
+            .inject_fault(fault)
+            .run();
         assert!([Some(1), Some(130)].contains(&run.code()), "{run:?}");
         before.assert_same(&host.snapshot());
     }
@@ -326,10 +329,10 @@ fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
     for fault in ["kill:1", "kill:2"] {
         host.sh("bridge vlan del dev port0 vid 10; ip link set br0 type bridge vlan_filtering 0");
         before.assert_same_kernel(&host.snapshot());
-        host.call("vlan add br0 port0 10")
-            .fault(fault)
+        host.command("vlan add br0 port0 10")
+            .inject_fault(fault)
             .run()
-            .killed();
+            .assert_killed();
         host.netpipe("gc").status(0);
         host.netpipe("vlan add br0 port0 10").status(0);
         after.assert_same(&host.snapshot());

@@ -1,6 +1,6 @@
 //! Attachments to a bridge with VLANs: access and trunk ports, from attach to detach.
 
-use super::traffic::transfer;
+use super::traffic::assert_tcp_transfer;
 use crate::support::{Host, needs, needs_no};
 
 /// What the kernel says of the VLANs of a container's port.
@@ -27,7 +27,7 @@ fn a_kernel_without_them_says_so_and_nothing_is_left() {
         return;
     }
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add br1").status(0);
     let before = host.snapshot();
     for link in ["br0", "br1"] {
@@ -45,7 +45,7 @@ fn an_access_port_comes_and_goes() {
         return;
     }
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     const BLUE: &str = "attach netns:blue br0 10.0.0.5/24 --vlan 10 --host-ifname blue0";
     host.netpipe(format!("{BLUE} --dry-run"))
@@ -63,8 +63,8 @@ fn an_access_port_comes_and_goes() {
     assert_eq!(vlans(&host, "blue0"), "10 PVID Egress Untagged");
     host.netpipe("attach netns:red br0 10.0.0.6/24 --vlan 10")
         .status(0);
-    assert!(blue.comes_to_reach("10.0.0.6"));
-    transfer(&red, &blue, "10.0.0.5");
+    assert!(blue.eventually_reaches("10.0.0.6"));
+    assert_tcp_transfer(&red, &blue, "10.0.0.5");
     let now = host.snapshot();
     host.netpipe(BLUE).status(0).stdout_has("unchanged: ");
     now.assert_same(&host.snapshot());
@@ -101,7 +101,7 @@ fn a_trunk_port_has_its_vlans_and_no_other() {
     }
     let host = Host::new();
     let [router, ten, twenty, five] =
-        ["router", "ten", "twenty", "five"].map(|name| host.container(name));
+        ["router", "ten", "twenty", "five"].map(|name| host.add_container(name));
     host.netpipe("attach netns:router br0 10.5.0.1/24 --trunk 20-29,10,native=5 --host-ifname r0")
         .status(0);
     assert_eq!(vlans(&host, "r0"), "5 PVID Egress Untagged; 10; 20-29");
@@ -120,17 +120,17 @@ fn a_trunk_port_has_its_vlans_and_no_other() {
         ));
     }
     for (one, id) in [(&five, 5), (&ten, 10), (&twenty, 20)] {
-        assert!(one.comes_to_reach(&format!("10.{id}.0.1")), "{id}");
-        assert!(router.comes_to_reach(&format!("10.{id}.0.2")), "{id}");
+        assert!(one.eventually_reaches(&format!("10.{id}.0.1")), "{id}");
+        assert!(router.eventually_reaches(&format!("10.{id}.0.2")), "{id}");
     }
-    transfer(&router, &ten, "10.10.0.2");
-    transfer(&twenty, &router, "10.20.0.1");
+    assert_tcp_transfer(&router, &ten, "10.10.0.2");
+    assert_tcp_transfer(&twenty, &router, "10.20.0.1");
     // 30 is no VLAN of the trunk's.
     host.netpipe("attach netns:five br0 10.30.0.2/24 --vlan 30")
         .status(0);
     assert!(!router.reaches("10.30.0.2"));
     // Without a native VLAN nothing untagged comes in.
-    host.container("bare");
+    host.add_container("bare");
     host.netpipe("attach netns:bare br0 none --trunk 10 --host-ifname bare0")
         .status(0);
     assert_eq!(vlans(&host, "bare0"), "10");
@@ -143,7 +143,7 @@ fn a_port_without_any_is_in_the_default_one() {
     }
     let host = Host::new();
     let names = ["one", "two", "ten"];
-    let [one, two, ten] = names.map(|name| host.container(name));
+    let [one, two, ten] = names.map(|name| host.add_container(name));
     host.netpipe("bridge add br0 --vlan-filtering").status(0);
     host.netpipe("attach netns:one br0 10.0.0.1/24 --host-ifname one0")
         .status(0);
@@ -151,7 +151,7 @@ fn a_port_without_any_is_in_the_default_one() {
     host.netpipe("attach netns:ten br0 10.0.0.3/24 --vlan 10")
         .status(0);
     assert_eq!(vlans(&host, "one0"), "1 PVID Egress Untagged");
-    assert!(one.comes_to_reach("10.0.0.2") && two.comes_to_reach("10.0.0.1"));
+    assert!(one.eventually_reaches("10.0.0.2") && two.eventually_reaches("10.0.0.1"));
     assert!(!ten.reaches("10.0.0.1") && !one.reaches("10.0.0.3"));
     // What its administrator says of it is no drift.
     host.sh("bridge vlan add dev one0 vid 7");
@@ -164,7 +164,7 @@ fn the_first_one_turns_it_on_where_netpipe_may_and_nobody_is_cut_off() {
         return;
     }
     let host = Host::new();
-    let [one, two, ten] = ["one", "two", "ten"].map(|name| host.container(name));
+    let [one, two, ten] = ["one", "two", "ten"].map(|name| host.add_container(name));
     host.netpipe("attach netns:one br0 10.0.0.1/24 --host-ifname one0")
         .status(0);
     host.netpipe("attach netns:two br0 10.0.0.2/24").status(0);
@@ -172,7 +172,7 @@ fn the_first_one_turns_it_on_where_netpipe_may_and_nobody_is_cut_off() {
     host.netpipe("attach netns:ten br0 10.0.0.3/24 --vlan 10")
         .status(0);
     assert!(filters(&host, "br0"));
-    assert!(one.comes_to_reach("10.0.0.2") && !ten.reaches("10.0.0.1"));
+    assert!(one.eventually_reaches("10.0.0.2") && !ten.reaches("10.0.0.1"));
     drop(two);
     // It stays on, for others may count on it by now.
     host.netpipe("detach netns:ten").status(0);
@@ -186,7 +186,7 @@ fn a_bridge_of_somebody_elses_is_asked_for_and_given_back() {
     }
     let host = Host::new();
     for name in ["blue", "red", "black"] {
-        host.container(name);
+        host.add_container(name);
     }
     host.sh("ip link add br9 address 02:00:00:00:00:09 type bridge && ip link set br9 up");
     let before = host.snapshot();
@@ -228,7 +228,7 @@ fn one_of_somebody_elses_that_is_used_otherwise_stays_on() {
         return;
     }
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.sh("ip link add br9 type bridge && ip link set br9 up && \
          ip link add port0 type veth peer name far0 && ip link set port0 master br9");
     host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering")
@@ -257,12 +257,12 @@ fn drift_is_told_and_mended() {
         return;
     }
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --vlan 10 --host-ifname blue0")
         .status(0);
     host.netpipe("attach netns:red br0 10.0.0.6/24 --trunk 20,native=10")
         .status(0);
-    assert!(blue.comes_to_reach("10.0.0.6") && red.comes_to_reach("10.0.0.5"));
+    assert!(blue.eventually_reaches("10.0.0.6") && red.eventually_reaches("10.0.0.5"));
     let good = host.snapshot();
     for (damage, told) in [
         (
@@ -286,12 +286,12 @@ fn drift_is_told_and_mended() {
         host.netpipe("check").status(1).stdout_has(told);
         host.netpipe("check --repair").status(0);
         good.assert_same_kernel(&host.snapshot());
-        assert!(blue.comes_to_reach("10.0.0.6"), "{damage}");
+        assert!(blue.eventually_reaches("10.0.0.6"), "{damage}");
     }
     // All of it gone.
     host.sh("ip link del blue0; ip link del br0");
     host.netpipe("check --repair").status(0);
-    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(blue.eventually_reaches("10.0.0.6"));
     assert_eq!(vlans(&host, "blue0"), "10 PVID Egress Untagged");
     assert!(filters(&host, "br0"));
 }
@@ -304,15 +304,15 @@ fn in_a_batch_and_collected() {
     let host = Host::new();
     let names = ["blue", "red", "black"];
     let before = host.snapshot();
-    let containers = names.map(|name| host.container(name));
+    let containers = names.map(|name| host.add_container(name));
     host.sh("printf 'attach netns:blue br0 10.0.0.5/24 --vlan 10\\n\
          attach netns:red br0 10.0.0.5/24 --vlan 20\\n\
          attach netns:black br0 10.0.0.6/24 --vlan 10\\n' >/run/batch");
     host.netpipe("batch /run/batch").status(0);
-    assert!(containers[0].comes_to_reach("10.0.0.6") && !containers[1].reaches("10.0.0.6"));
+    assert!(containers[0].eventually_reaches("10.0.0.6") && !containers[1].reaches("10.0.0.6"));
     host.netpipe("batch /run/batch").status(0);
     for container in containers {
-        host.remove(container);
+        host.remove_container(container);
     }
     host.netpipe("gc").status(0);
     before.assert_same_kernel(&host.snapshot());
@@ -324,7 +324,7 @@ fn a_network_that_is_a_vlan() {
         return;
     }
     let host = Host::new();
-    let [one, two] = ["one", "two"].map(|name| host.container(name));
+    let [one, two] = ["one", "two"].map(|name| host.add_container(name));
     host.netpipe("network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")
         .status(0);
     host.netpipe("attach netns:one net:acme auto --host-ifname one0")
@@ -332,6 +332,6 @@ fn a_network_that_is_a_vlan() {
     host.netpipe("attach netns:two net:acme 10.0.0.77/24")
         .status(0);
     assert_eq!(vlans(&host, "one0"), "10 PVID Egress Untagged");
-    assert!(one.comes_to_reach("10.0.0.77"));
+    assert!(one.eventually_reaches("10.0.0.77"));
     drop(two);
 }

@@ -3,7 +3,9 @@
 
 use std::thread;
 
-use super::traffic::{BROADCAST, Mac, Sniffer, mac, parse_mac, send, transfer};
+use super::traffic::{
+    BROADCAST_MAC, Mac, Sniffer, assert_tcp_transfer, parse_mac, read_mac, send_marked_frame,
+};
 use crate::support::{Container, Host, needs};
 
 const DOT1Q: u16 = 0x8100;
@@ -32,16 +34,16 @@ fn sniffed(containers: [Container; 2]) -> Tenant {
 
 impl Tenant {
     fn read_macs(&mut self) {
-        self.macs = self.containers.each_ref().map(|one| mac(one, "eth1"));
+        self.macs = self.containers.each_ref().map(|one| read_mac(one, "eth1"));
     }
 
     /// Both families, both ways, and enough bytes for faults to show.
     fn talks(&self) {
         let [one, two] = &self.containers;
         for (from, address) in [(one, "10.0.0.2"), (two, "10.0.0.1"), (one, "fd00::2")] {
-            assert!(from.comes_to_reach(address), "{address}");
+            assert!(from.eventually_reaches(address), "{address}");
         }
-        transfer(one, two, "10.0.0.2");
+        assert_tcp_transfer(one, two, "10.0.0.2");
     }
 
     /// Sends what could come through to others; gives the marks of the frames that the
@@ -51,23 +53,23 @@ impl Tenant {
         let multicast = [1, 0, 0x5e, 0, 0, 1];
         let unknown = [2, 0, 0, 0, 0, 0x77];
         let frames: [Frame<'_>; 12] = [
-            (BROADCAST, &[], true),
+            (BROADCAST_MAC, &[], true),
             (multicast, &[], true),
             (unknown, &[], true),
             (victims[0], &[], true),
             // With priority only, it is in the port's own VLAN.
-            (BROADCAST, &[(DOT1Q, 0)], true),
-            (BROADCAST, &[(DOT1Q, own)], true),
-            (BROADCAST, &[(DOT1Q, other)], false),
+            (BROADCAST_MAC, &[(DOT1Q, 0)], true),
+            (BROADCAST_MAC, &[(DOT1Q, own)], true),
+            (BROADCAST_MAC, &[(DOT1Q, other)], false),
             (victims[1], &[(DOT1Q, other)], false),
-            (BROADCAST, &[(DOT1Q, own), (DOT1Q, other)], true),
-            (BROADCAST, &[(DOT1Q, other), (DOT1Q, own)], false),
-            (BROADCAST, &[(DOT1Q, 1)], false),
-            (BROADCAST, &[(DOT1AD, other)], true),
+            (BROADCAST_MAC, &[(DOT1Q, own), (DOT1Q, other)], true),
+            (BROADCAST_MAC, &[(DOT1Q, other), (DOT1Q, own)], false),
+            (BROADCAST_MAC, &[(DOT1Q, 1)], false),
+            (BROADCAST_MAC, &[(DOT1AD, other)], true),
         ];
         let mut sibling = Vec::new();
         for (mark, (to, tags, arrives)) in (first..).zip(frames) {
-            send(from, "eth1", to, tags, mark);
+            send_marked_frame(from, "eth1", to, tags, mark);
             sibling.extend(arrives.then_some(mark));
         }
         sibling
@@ -123,7 +125,7 @@ fn on_one_bridge() {
     }
     let host = Host::new();
     let before = host.snapshot();
-    let containers = ["r1", "r2", "b1", "b2"].map(|name| host.container(name));
+    let containers = ["r1", "r2", "b1", "b2"].map(|name| host.add_container(name));
     let [r1, r2, b1, b2] = containers.clone();
     let (mut red, mut blue) = (sniffed([r1, r2]), sniffed([b1, b2]));
     host.netpipe("bridge add br0 --address 10.0.0.9/24 --vlan-filtering")
@@ -155,7 +157,7 @@ fn on_one_bridge() {
     blue.saw_only_its_own(&ends[2..], &in_blue, "blue");
     for name in ["r1", "r2", "b1", "b2"] {
         host.netpipe(format!("detach netns:{name}")).status(0);
-        host.remove(host.container(name));
+        host.remove_container(host.add_container(name));
     }
     host.netpipe("bridge del br0").status(0);
     drop(containers);
@@ -168,7 +170,7 @@ fn wired(options: &str, vlans: &str) -> [Host; 2] {
     let hosts = [Host::new(), Host::new()];
     hosts[0].sh(&format!(
         "ip link add nic0 mtu 1504 type veth peer name nic0 mtu 1504 netns {}",
-        hosts[1].place().path()
+        hosts[1].namespaces().netns_path()
     ));
     for host in &hosts {
         host.netpipe(format!(
@@ -188,7 +190,7 @@ fn across_two_hosts_over_a_trunk() {
         return;
     }
     let hosts = wired("", "10,20");
-    let on = |nth: usize, name: &str| hosts[nth].container(name);
+    let on = |nth: usize, name: &str| hosts[nth].add_container(name);
     let mut red = sniffed([on(0, "r1"), on(1, "r2")]);
     let mut blue = sniffed([on(0, "b1"), on(1, "b2")]);
     // The store is the host's own here, so that each knows only its own addresses.
@@ -221,8 +223,11 @@ fn in_vlans_that_have_vlans_in_them() {
         return;
     }
     let hosts = wired("--vlan-protocol 802.1ad", "100,200");
-    let (here, there) = (hosts[0].container("here"), hosts[1].container("there"));
-    let other = hosts[1].container("other");
+    let (here, there) = (
+        hosts[0].add_container("here"),
+        hosts[1].add_container("there"),
+    );
+    let other = hosts[1].add_container("other");
     for (host, name, address, vlan) in [
         (&hosts[0], "here", "10.0.0.1/24", 100),
         (&hosts[1], "there", "10.0.0.2/24", 100),
@@ -233,15 +238,15 @@ fn in_vlans_that_have_vlans_in_them() {
         ))
         .status(0);
     }
-    assert!(here.comes_to_reach("10.0.0.2") && there.comes_to_reach("10.0.0.1"));
-    transfer(&here, &there, "10.0.0.2");
+    assert!(here.eventually_reaches("10.0.0.2") && there.eventually_reaches("10.0.0.1"));
+    assert_tcp_transfer(&here, &there, "10.0.0.2");
     // The customer's own VLANs go through the provider's, and not into another's.
     let sniffers = [Sniffer::start(&there), Sniffer::start(&other)];
     for (mark, id) in [(1, 10), (2, 100), (3, 200)] {
-        send(&here, "eth1", BROADCAST, &[(DOT1Q, id)], mark);
+        send_marked_frame(&here, "eth1", BROADCAST_MAC, &[(DOT1Q, id)], mark);
     }
-    send(&here, "eth1", BROADCAST, &[(DOT1AD, 200)], 4);
-    assert!(here.comes_to_reach("10.0.0.2"));
+    send_marked_frame(&here, "eth1", BROADCAST_MAC, &[(DOT1AD, 200)], 4);
+    assert!(here.eventually_reaches("10.0.0.2"));
     let [there, other] = sniffers.map(|sniffer| sniffer.stop().marks);
     assert_eq!(there.into_iter().collect::<Vec<_>>(), [1, 2, 3]);
     assert!(other.is_empty(), "{other:?}");

@@ -1,17 +1,17 @@
 //! VLANs of a NIC.
 
-use super::nic_scene::{Capture, carries, scene};
+use super::nic_scene::{Tcpdump, assert_two_way_transfer, setup_host_with_nic};
 use crate::support::{Container, Host, needs, needs_no};
 
 /// The scene with the LAN's side in VLAN 10 and 20, each a container of its own that has
 /// the same address.
 fn trunk() -> (Host, Container, Container) {
-    let (host, lan) = scene();
-    let (ten, twenty) = (host.container("ten"), host.container("twenty"));
+    let (host, lan) = setup_host_with_nic();
+    let (ten, twenty) = (host.add_container("ten"), host.add_container("twenty"));
     for (id, far) in [(10, &ten), (20, &twenty)] {
         lan.sh(&format!(
             "ip link add link eth0 name eth1 type vlan id {id} && ip link set eth1 netns {}",
-            far.path()
+            far.netns_path()
         ));
         far.sh("ip address add 10.0.0.1/24 dev eth1 && ip link set eth1 up");
     }
@@ -24,11 +24,11 @@ fn a_vlan_is_made_and_goes_with_its_last_user() {
         return;
     }
     let (host, ten, twenty) = trunk();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     let attach = "attach netns:blue nic0 10.0.0.5/24 --vlan 10";
     host.netpipe(attach).status(0).stderr("");
-    carries((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
     assert!(!twenty.reaches("10.0.0.5"));
     host.sh("ip -d link show nic0.10 | grep -q 'vlan protocol 802.1Q id 10'");
     host.netpipe(attach).status(0).stdout_has("unchanged");
@@ -46,9 +46,9 @@ fn a_vlan_is_made_and_goes_with_its_last_user() {
         .status(3);
     host.netpipe("attach netns:red nic0.10 10.0.0.6/24")
         .status(0);
-    carries((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
     host.netpipe("detach netns:blue").status(0).stderr("");
-    assert!(red.comes_to_reach("10.0.0.1"));
+    assert!(red.eventually_reaches("10.0.0.1"));
     let printed = host.netpipe("detach netns:red --dry-run").status(0).out;
     assert!(printed.contains("ip link del nic0.10"), "{printed}");
     host.netpipe("detach netns:red").status(0).stderr("");
@@ -61,12 +61,12 @@ fn one_that_is_there_is_used_and_stays() {
         return;
     }
     let (host, ten, _twenty) = trunk();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("ip link add link nic0 name tenth type vlan id 10 && ip link set tenth up");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10")
         .status(0);
-    carries((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["parent"], "tenth");
     host.netpipe("detach netns:blue").status(0).stderr("");
@@ -78,8 +78,8 @@ fn a_name_that_is_something_else_is_told() {
     if !needs("vlan") {
         return;
     }
-    let (host, _lan) = scene();
-    host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    host.add_container("blue");
     host.sh(
         "ip link add nic0.10 type dummy && ip link add nic9 type veth peer name nic8 && \
          ip link add link nic9 name nic0.20 type vlan id 7 && \
@@ -113,9 +113,9 @@ fn a_nic_with_a_long_name_has_vlans_too() {
     if !needs("vlan") {
         return;
     }
-    let (host, _lan) = scene();
-    let blue = host.container("blue");
-    host.container("red");
+    let (host, _lan) = setup_host_with_nic();
+    let blue = host.add_container("blue");
+    host.add_container("red");
     host.sh("ip link add enp0s31f6u1u2 type veth peer name far0 && \
          ip link set enp0s31f6u1u2 up && ip link set far0 up && \
          ip link add link far0 name far0.10 type vlan id 10 && \
@@ -123,7 +123,7 @@ fn a_nic_with_a_long_name_has_vlans_too() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue enp0s31f6u1u2 10.9.0.5/24 --vlan 10")
         .status(0);
-    assert!(blue.comes_to_reach("10.9.0.1"));
+    assert!(blue.eventually_reaches("10.9.0.1"));
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     let name = shown[0]["parent"].as_str().unwrap();
     assert_eq!(name.len(), 15);
@@ -141,7 +141,7 @@ fn what_is_missing_is_put_back() {
         return;
     }
     let (host, ten, _twenty) = trunk();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10")
         .status(0);
     let before = host.snapshot();
@@ -149,7 +149,7 @@ fn what_is_missing_is_put_back() {
         host.sh(damage);
         host.netpipe("check").status(1).stdout_has("nic0.10");
         host.netpipe("check --repair").status(0);
-        carries((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
+        assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
         before.assert_same(&host.snapshot());
     }
 }
@@ -160,17 +160,17 @@ fn ipvlans_and_the_host_use_a_vlan_too() {
         return;
     }
     let (host, ten, _twenty) = trunk();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     host.netpipe("attach netns:blue ipvlan:nic0 10.0.0.5/24 --vlan 10")
         .status(0)
         .stderr("");
-    carries((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
+    assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
     // Another VLAN of the NIC may have the other kind, and a way for the host.
     host.netpipe("attach netns:red nic0 10.0.1.6/24 --vlan 20 --host-shim")
         .status(0);
     host.sh("ip address add 10.0.1.2/24 dev nic0.20 && ping -n -q -c 1 -W 2 10.0.1.6");
-    assert!(red.comes_to_reach("10.0.1.2"));
+    assert!(red.eventually_reaches("10.0.1.2"));
     // It has an address of the administrator's now, and stays for that.
     host.netpipe("detach netns:red").status(0).stderr("");
     host.sh("ip link show nic0.20 && ip address del 10.0.1.2/24 dev nic0.20");
@@ -186,19 +186,19 @@ fn it_goes_when_its_containers_are_gone() {
     }
     let (host, _ten, _twenty) = trunk();
     let before = host.snapshot();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10 --host-shim")
         .status(0);
     host.netpipe("attach netns:red nic0 10.0.0.6/24 --vlan 10")
         .status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0);
     assert!(
         !host.sh("ip -br link").contains("nh"),
         "the host's link stayed"
     );
-    assert!(red.comes_to_reach("10.0.0.1"));
-    host.remove(red);
+    assert!(red.eventually_reaches("10.0.0.1"));
+    host.remove_container(red);
     host.netpipe("gc").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -209,7 +209,7 @@ fn vlans_of_one_wire_never_see_each_other() {
         return;
     }
     let (host, ten, twenty) = trunk();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (name, vlan) in [("blue", 10), ("red", 20)] {
         host.netpipe(format!(
             "attach netns:{name} nic0 10.0.0.5/24 fd00::5/64 --vlan {vlan}"
@@ -228,20 +228,21 @@ fn vlans_of_one_wire_never_see_each_other() {
         };
         let watch: Vec<_> = others
             .iter()
-            .map(|one| Capture::start(one, "eth1"))
+            .map(|one| Tcpdump::start(one, "eth1"))
             .collect();
         // A network that only this VLAN uses, so that its frames are known.
         let net = format!("10.77.{id}");
         near.sh(&format!("ip address add {net}.5/24 brd + dev eth1"));
         far.sh(&format!("ip address add {net}.1/24 brd + dev eth1"));
         assert!(
-            near.comes_to_reach(&format!("{net}.1")) && far.comes_to_reach(&format!("{net}.5"))
+            near.eventually_reaches(&format!("{net}.1"))
+                && far.eventually_reaches(&format!("{net}.5"))
         );
         near.try_sh(&format!("ping -n -q -b -c 2 -W 1 {net}.255"));
         far.try_sh(&format!("ping -n -q -b -c 2 -W 1 {net}.255"));
         near.try_sh("ping -n -q -c 1 -W 1 -I eth1 ff02::1");
         near.try_sh(&format!("ping -n -q -c 1 -W 1 -I {net}.5 224.0.0.1"));
-        carries((near, "10.0.0.5"), (far, "10.0.0.1"));
+        assert_two_way_transfer((near, "10.0.0.5"), (far, "10.0.0.1"));
         // What ends the captures comes behind all of that.
         let marker = "10.99.99.99";
         let sender = others[1];
@@ -256,7 +257,7 @@ fn vlans_of_one_wire_never_see_each_other() {
             .map(|mac| mac.trim().to_owned())
             .collect();
         for capture in watch {
-            let seen = capture.until(marker);
+            let seen = capture.read_lines_until(marker);
             let strange = seen
                 .iter()
                 .find(|line| line.contains(&net) || own.iter().any(|mac| line.starts_with(mac)));
@@ -271,8 +272,8 @@ fn a_kernel_without_vlans_says_so() {
     if !needs_no("vlan") {
         return;
     }
-    let (host, _lan) = scene();
-    host.container("blue");
+    let (host, _lan) = setup_host_with_nic();
+    host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10")
         .status(1)
@@ -288,11 +289,11 @@ fn two_at_once_make_one_vlan() {
     }
     let (host, _ten, _twenty) = trunk();
     let names: Vec<String> = (0..6).map(|nth| format!("c{nth}")).collect();
-    let all: Vec<_> = names.iter().map(|name| host.container(name)).collect();
+    let all: Vec<_> = names.iter().map(|name| host.add_container(name)).collect();
     let before = host.snapshot();
     let run = |words: &dyn Fn(usize) -> String| {
         let children: Vec<_> = (0..all.len())
-            .map(|nth| host.call(words(nth)).spawn_piped())
+            .map(|nth| host.command(words(nth)).spawn_piped())
             .collect();
         for child in children {
             let done = child.wait_with_output().unwrap();
@@ -310,7 +311,7 @@ fn two_at_once_make_one_vlan() {
                 nth + 5
             )
         });
-        assert!(all.iter().all(|one| one.comes_to_reach("10.0.0.1")));
+        assert!(all.iter().all(|one| one.eventually_reaches("10.0.0.1")));
         run(&|nth| format!("detach netns:c{nth}"));
         before.assert_same(&host.snapshot());
     }

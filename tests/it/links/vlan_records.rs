@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::wan::Wan;
-use crate::support::{Host, Run, needs};
+use crate::support::{Host, RunOutput, needs};
 
 const NIC: &str = "ip link add eth1 type veth peer name switch1";
 
@@ -15,7 +15,7 @@ fn vlans(host: &Host, port: &str) -> String {
     .to_owned()
 }
 
-fn with_file(host: &Host, command: &str, file: &str) -> Run {
+fn with_file(host: &Host, command: &str, file: &str) -> RunOutput {
     let path = host.directory().join("site.yaml");
     fs::write(&path, file).unwrap();
     host.netpipe(format!("{command} -f {}", path.display()))
@@ -58,7 +58,7 @@ fn vlans_come_back_after_a_reboot_and_from_a_topology() {
             .stdout_has("the VLANs of port `eth1`");
         host.sh("ip link del br0 && ip link del wan");
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-        host.rewrite(|text| text.replace(boot.trim(), "earlier"));
+        host.rewrite_store_values(|text| text.replace(boot.trim(), "earlier"));
         host.netpipe("check --host --repair").status(0);
         has_them(host);
 
@@ -112,17 +112,17 @@ fn the_record_goes_with_the_port() {
     }
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
-    let before = host.store();
+    let before = host.dump_store();
     for (first, command) in [
         ("ip link del eth1", "vlan del br0 eth1 10"),
         ("true", "bridge port del br0 eth1"),
     ] {
         host.sh(&format!("{NIC} && ip link set eth1 master br0"));
         host.netpipe("vlan add br0 eth1 10").status(0);
-        assert_ne!(host.store(), before);
+        assert_ne!(host.dump_store(), before);
         host.sh(first);
         host.netpipe(command).status(0);
-        assert_eq!(host.store(), before);
+        assert_eq!(host.dump_store(), before);
     }
 }
 
@@ -192,7 +192,7 @@ fn the_vlans_of_an_automatic_bridge_go_with_it() {
     }
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
-    let _web = host.container("web");
+    let _web = host.add_container("web");
     for (add, remove) in [
         (
             "tunnel add vxlan vx --remote 192.0.2.2 --vni 7 --bridge br1",

@@ -1,18 +1,18 @@
 //! VLANs of a NIC that others than one store's attachments use.
 
-use super::nic_scene::scene;
-use crate::support::{Container, Host, Run, needs};
+use super::nic_scene::setup_host_with_nic;
+use crate::support::{Container, Host, RunOutput, needs};
 
 /// Runs netpipe with another state directory than the host's own.
 #[track_caller]
-fn other(host: &Host, line: &str) -> Run {
+fn other(host: &Host, line: &str) -> RunOutput {
     let place = host.directory().join("other");
-    host.call(line).env("NETPIPE_STATE_DIR", place).run()
+    host.command(line).env("NETPIPE_STATE_DIR", place).run()
 }
 
 /// A NIC whose VLAN 10 has 10.9.0.1 at the far end.
 fn trunk() -> (Host, Container) {
-    let (host, lan) = scene();
+    let (host, lan) = setup_host_with_nic();
     lan.sh(
         "ip link add link eth0 name ten type vlan id 10 && ip link set ten up && \
          ip address add 10.9.0.1/24 dev ten",
@@ -26,8 +26,8 @@ fn one_that_another_store_uses_stays_until_it_does_not() {
         return;
     }
     let (host, _lan) = trunk();
-    host.container("blue");
-    let red = host.container("red");
+    host.add_container("blue");
+    let red = host.add_container("red");
     let before = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.9.0.5/24 --vlan 10")
         .status(0);
@@ -37,7 +37,7 @@ fn one_that_another_store_uses_stays_until_it_does_not() {
         .stdout_lacks("nic0.10");
     host.netpipe("detach netns:blue").status(0).stderr("");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
-    assert!(red.comes_to_reach("10.9.0.1"));
+    assert!(red.eventually_reaches("10.9.0.1"));
     other(&host, "check").status(0);
     other(&host, "detach netns:red").status(0);
     host.netpipe("gc").status(0).stdout_has("nic0.10");
@@ -50,8 +50,8 @@ fn one_that_somebody_elses_container_is_on_stays() {
         return;
     }
     let (host, _lan) = trunk();
-    host.container("blue");
-    let red = host.container("red");
+    host.add_container("blue");
+    let red = host.add_container("red");
     let before = host.snapshot();
     let attach = "attach netns:blue nic0 10.9.0.5/24 --svlan 7 --vlan 10";
     host.netpipe(attach).status(0);
@@ -61,7 +61,7 @@ fn one_that_somebody_elses_container_is_on_stays() {
         host.sh(&format!(
             "ip link add link {parent} name moved0 type macvlan && \
              ip link set moved0 netns {}",
-            red.path()
+            red.netns_path()
         ));
         host.netpipe("detach netns:blue --dry-run")
             .status(0)

@@ -10,7 +10,7 @@ const TABLE: &str = "bridge netpipe-vlans";
 
 /// Attaches the container `cNUMBER` through the port `endNUMBER`.
 fn attach(host: &Host, number: u8, vlan: u16) -> Container {
-    let container = host.container(&format!("c{number}"));
+    let container = host.add_container(&format!("c{number}"));
     host.netpipe(format!("attach netns:c{number} br0 10.0.0.{number}/24 fd10::{number}/64 --vlan {vlan} --host-ifname end{number}")).status(0);
     container
 }
@@ -26,7 +26,7 @@ fn await_large_pings(from: &Container, number: u8) {
     for to in [format!("10.0.0.{number}"), format!("fd10::{number}")] {
         poll::until(&format!("{to} answers a large ping"), || {
             from.try_sh(&format!("ping -n -c 1 -W 2 -s 3000 {to}"))
-                .succeeded()
+                .into_result()
         });
     }
 }
@@ -70,7 +70,7 @@ fn the_agent_restores_the_table_and_adds_foreign_ports() {
         return;
     }
     let host = Host::new();
-    let _agent = Agent::settled(&host);
+    let _agent = Agent::start_settled(&host);
     attach(&host, 1, 10);
 
     host.sh("nft flush ruleset");
@@ -93,7 +93,7 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
     }
     let wan = Wan::new(2, 1500);
     let [first, second] = [0, 1].map(|nth| &wan.hosts[nth].host);
-    scene::docker_with_nat(first);
+    scene::add_docker_firewall_and_nat(first);
     second.sh(
         "sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0",
     );
@@ -107,7 +107,7 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
     let neighbour = attach(first, 3, 10);
     attach(second, 2, 10);
     // On this host, Docker starts after netpipe's commands.
-    scene::docker_with_nat(second);
+    scene::add_docker_firewall_and_nat(second);
 
     await_large_pings(&client, 2);
 
@@ -131,7 +131,7 @@ fn assert_not_translated(host: &Host, client: &Container, neighbour: &Container)
     host.sh(
         "ip link set lo up; ip address add 10.0.0.3/32 dev lo; ip address add fd10::3/128 dev lo",
     );
-    let bind = |end: &Container| end.place().run(|| UdpSocket::bind("[::]:9").unwrap());
+    let bind = |end: &Container| end.namespaces().run(|| UdpSocket::bind("[::]:9").unwrap());
     for to in ["10.0.0.3", "fd10::3"] {
         let [sender, receiver] = [client, neighbour].map(bind);
         receiver.set_nonblocking(true).unwrap();
@@ -166,7 +166,7 @@ fn assert_gateway_is_tracked(host: &Host, client: &Container) {
 fn assert_stateful_rules_apply(host: &Host, client: &Container, neighbour: &Container) {
     host.sh("iptables -I DOCKER-USER -s 10.0.0.3 -m conntrack --ctstate NEW -j DROP");
     host.netpipe("check --repair").status(0);
-    assert!(client.comes_to_reach("10.0.0.3"));
+    assert!(client.eventually_reaches("10.0.0.3"));
     assert!(!neighbour.reaches("10.0.0.1"));
 
     let remedy = "iptables -I FORWARD -i br0 -o br0 -j ACCEPT";

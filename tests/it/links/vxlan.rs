@@ -1,12 +1,12 @@
 //! VXLAN: two hosts, several by unicast, several by multicast; over both families.
 
-use crate::support::wan::{Wan, talk};
+use crate::support::wan::{Wan, assert_connected};
 use crate::support::{Container, needs};
 
 /// A container on each host.
 fn containers(wan: &Wan) -> Vec<Container> {
     let all = wan.hosts.iter().zip(1..);
-    all.map(|(site, number)| site.host.container(&format!("c{number}")))
+    all.map(|(site, number)| site.host.add_container(&format!("c{number}")))
         .collect()
 }
 
@@ -30,7 +30,7 @@ fn two_hosts(over_ipv6: bool, mtu: u32) {
     let all = containers(&wan);
     let before = [h1.host.snapshot(), h2.host.snapshot()];
     for (here, there) in [(h1, h2), (h2, h1)] {
-        let ends = here.ends(there, over_ipv6);
+        let ends = here.tunnel_endpoint_args(there, over_ipv6);
         here.netpipe(format!(
             "tunnel add vxlan vx10 {ends} --vni 10 --bridge br0"
         ))
@@ -39,8 +39,8 @@ fn two_hosts(over_ipv6: bool, mtu: u32) {
         .stdout(&format!("created: tunnel vx10, MTU {mtu}\n"));
     }
     attach(&wan);
-    talk((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
-    talk((&all[0], "fd10::1"), (&all[1], "fd10::2"), mtu);
+    assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
+    assert_connected((&all[0], "fd10::1"), (&all[1], "fd10::2"), mtu);
     for (site, (number, before)) in wan.hosts.iter().zip((1..).zip(before)) {
         site.netpipe("check").status(0);
         site.netpipe(format!("detach netns:c{number}")).status(0);
@@ -68,7 +68,7 @@ fn peers(over_ipv6: bool) {
     }
     let wan = Wan::new(3, 1400);
     for site in &wan.hosts {
-        let local = site.ip(over_ipv6);
+        let local = site.underlay_ip(over_ipv6);
         site.netpipe(format!(
             "tunnel add vxlan vx10 --local {local} --vni 10 --bridge br0"
         ))
@@ -76,9 +76,9 @@ fn peers(over_ipv6: bool) {
         for other in wan
             .hosts
             .iter()
-            .filter(|other| other.ip(over_ipv6) != local)
+            .filter(|other| other.underlay_ip(over_ipv6) != local)
         {
-            let ip = other.ip(over_ipv6);
+            let ip = other.underlay_ip(over_ipv6);
             site.netpipe(format!("tunnel peer add vx10 {ip}"))
                 .status(0)
                 .stdout(&format!("added: peer {ip} of vx10\n"));
@@ -90,12 +90,12 @@ fn peers(over_ipv6: bool) {
     let all = containers(&wan);
     attach(&wan);
     let mtu = if over_ipv6 { 1330 } else { 1350 };
-    talk((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
-    talk((&all[1], "10.0.0.2"), (&all[2], "10.0.0.3"), mtu);
-    assert!(all[2].comes_to_reach("10.0.0.1"));
+    assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
+    assert_connected((&all[1], "10.0.0.2"), (&all[2], "10.0.0.3"), mtu);
+    assert!(all[2].eventually_reaches("10.0.0.1"));
     // A host that is no peer any more hears no broadcast, and so cannot be found.
     let h1 = &wan.hosts[0];
-    let third = wan.hosts[2].ip(over_ipv6);
+    let third = wan.hosts[2].underlay_ip(over_ipv6);
     h1.netpipe(format!("tunnel peer del vx10 {third}"))
         .status(0)
         .stdout(&format!("removed: peer {third} of vx10\n"));
@@ -125,7 +125,7 @@ fn group(group: &str, mtu: u32) {
         return;
     }
     let wan = Wan::new(3, 1500);
-    wan.router(
+    wan.router_sh(
         "ip link add seg type bridge mcast_snooping 0 && \
          for n in 1 2 3; do ip link set to$n master seg; done && ip link set seg up",
     );
@@ -140,8 +140,8 @@ fn group(group: &str, mtu: u32) {
     }
     let all = containers(&wan);
     attach(&wan);
-    talk((&all[0], "10.0.0.1"), (&all[2], "10.0.0.3"), mtu);
-    assert!(all[1].comes_to_reach("10.0.0.1") && all[1].comes_to_reach("10.0.0.3"));
+    assert_connected((&all[0], "10.0.0.1"), (&all[2], "10.0.0.3"), mtu);
+    assert!(all[1].eventually_reaches("10.0.0.1") && all[1].eventually_reaches("10.0.0.3"));
     let shown = wan.hosts[0].netpipe("tunnel show vx10 --json").json();
     assert_eq!(shown["remote"], group);
     assert_eq!(shown["dev"], "up0");
@@ -165,15 +165,15 @@ fn learning_is_as_asked_for() {
     let wan = Wan::new(2, 1500);
     let [h1, h2] = &wan.hosts[..] else { panic!() };
     for (here, there) in [(h1, h2), (h2, h1)] {
-        let ends = here.ends(there, false);
+        let ends = here.tunnel_endpoint_args(there, false);
         let line = format!("tunnel add vxlan vx10 {ends} --vni 10 --bridge br0 --no-learning");
         here.netpipe(&line).status(0);
         here.netpipe(&line).status(0).stdout_has("there already");
     }
     let all = containers(&wan);
     attach(&wan);
-    assert!(all[0].comes_to_reach("10.0.0.2"));
-    let learnt = |site: &crate::support::wan::Site| {
+    assert!(all[0].eventually_reaches("10.0.0.2"));
+    let learnt = |site: &crate::support::wan::WanHost| {
         let fdb = site.host.sh("bridge fdb show dev vx10");
         let unicast = fdb.lines().filter(|line| line.contains(" dst "));
         unicast
@@ -184,12 +184,12 @@ fn learning_is_as_asked_for() {
     let shown = h1.netpipe("tunnel show vx10 --json").json();
     assert_eq!(shown["learning"], false);
     h1.netpipe("tunnel del vx10").status(0);
-    let ends = h1.ends(h2, false);
+    let ends = h1.tunnel_endpoint_args(h2, false);
     h1.netpipe(format!(
         "tunnel add vxlan vx10 {ends} --vni 10 --bridge br0"
     ))
     .status(0);
-    assert!(all[0].comes_to_reach("10.0.0.2"));
+    assert!(all[0].eventually_reaches("10.0.0.2"));
     assert_ne!(learnt(h1), 0);
 }
 

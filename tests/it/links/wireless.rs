@@ -1,7 +1,7 @@
 //! Wireless NICs, which move with their radio: radios of mac80211_hwsim, in the emulated
 //! machine's own namespace.
 
-use super::phys_hardware::machine;
+use super::phys_hardware::lock_real_host;
 use crate::support::{Container, Host, needs};
 
 const DONE: &str = "ip link set wlan0 down; ip address flush dev wlan0; ip link set wlan1 down; \
@@ -25,11 +25,11 @@ fn a_wireless_nic_moves_with_its_radio() {
     if !needs("spare_cards") {
         return;
     }
-    let (host, _alone) = machine();
+    let (host, _alone) = lock_real_host();
     host.sh(DONE);
     host.sh("ip address add 192.168.5.5/24 dev wlan0");
     host.sh("ip link set wlan0 alias air");
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.netpipe("attach netns:blue phys:wlan0 10.6.0.5/24 --dry-run")
         .status(0)
@@ -48,8 +48,8 @@ fn a_wireless_nic_moves_with_its_radio() {
     host.sh(&JOIN.replace("IF", "wlan1"));
     host.sh("ip address add 10.6.0.1/24 dev wlan1");
     assert!(reaches(&host, "10.6.0.5"));
-    crate::support::stream::carries(host.place(), blue.place(), "10.6.0.5");
-    crate::support::stream::carries(blue.place(), host.place(), "10.6.0.1");
+    crate::support::stream::assert_transfers(host.namespaces(), blue.namespaces(), "10.6.0.5");
+    crate::support::stream::assert_transfers(blue.namespaces(), host.namespaces(), "10.6.0.1");
     host.sh(
         "ip link set wlan1 down && ip address flush dev wlan1 && iw dev wlan1 set type managed",
     );
@@ -67,10 +67,10 @@ fn the_other_interfaces_of_a_radio_go_along() {
     if !needs("spare_cards") {
         return;
     }
-    let (host, _alone) = machine();
+    let (host, _alone) = lock_real_host();
     host.sh(DONE);
     host.sh("iw dev wlan0 interface add wlan7 type managed");
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     host.sh("ip link set wlan7 up");
     host.netpipe("attach netns:blue phys:wlan0 none")
@@ -93,14 +93,14 @@ fn a_radio_comes_home_when_its_namespace_dies() {
     if !needs("spare_cards") {
         return;
     }
-    let (host, _alone) = machine();
+    let (host, _alone) = lock_real_host();
     host.sh(DONE);
     host.sh("ip address add 192.168.5.5/24 dev wlan0 && ip link set wlan0 up");
     let before = host.snapshot();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.netpipe("attach netns:blue phys:wlan0 10.6.0.5/24")
         .status(0);
-    host.remove(blue);
+    host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());
     host.sh(DONE);

@@ -4,8 +4,8 @@ use fastrand::Rng;
 use serde_json::json;
 
 use super::kernel::NIC;
-use super::scene::{CONTAINERS, OF_DOCKER};
-use super::step::{Action, Links, Step};
+use super::scene::{CONTAINERS, DOCKER_CONTAINERS};
+use super::step::{LinkSelector, ModelAction, ModelStep};
 
 /// A segment, with the network that may be registered for it.
 #[derive(Clone, Copy)]
@@ -46,19 +46,19 @@ struct Choice {
     is_six: bool,
 }
 
-pub fn without_engine(random: &mut Rng) -> Step {
+pub fn random_step_without_engine(random: &mut Rng) -> ModelStep {
     let choice = Choice::new(random);
     match random.u8(..20) {
         0..=2 => choice.outside(random),
-        3 => Step::new([Action::Backup, Action::Restore][random.usize(..2)].clone()),
-        4 | 5 => Step::netpipe("check --repair").in_parts(),
-        6 => Step::netpipe("gc").in_parts(),
+        3 => ModelStep::new([ModelAction::Backup, ModelAction::Restore][random.usize(..2)].clone()),
+        4 | 5 => ModelStep::netpipe("check --repair").non_atomic(),
+        6 => ModelStep::netpipe("gc").non_atomic(),
         _ => choice.command(random),
     }
 }
 
 /// `converge::random` does damage beside the agent.
-pub fn with_docker(random: &mut Rng) -> Step {
+pub fn random_step_with_docker(random: &mut Rng) -> ModelStep {
     let choice = Choice::new(random);
     match random.u8(..5) {
         0 | 1 => choice.docker(random),
@@ -89,7 +89,7 @@ impl Choice {
         }
     }
 
-    fn command(&self, random: &mut Rng) -> Step {
+    fn command(&self, random: &mut Rng) -> ModelStep {
         let step = match random.u8(..20) {
             0..=6 => self.attachment(random),
             7..=10 => self.of_host(random),
@@ -97,16 +97,16 @@ impl Choice {
             13 | 14 => self.apply(random),
             _ => self.plugin(random),
         };
-        step.may_fail(random, 6)
+        step.with_random_fault(random, 6)
     }
 
-    fn attachment(&self, random: &mut Rng) -> Step {
+    fn attachment(&self, random: &mut Rng) -> ModelStep {
         let (container, Segment { link, network, .. }) = (self.container, self.segment);
         let ifname = ["eth1", "eth2"][random.usize(..2)];
-        let on = Links(container, Some(ifname));
+        let on = LinkSelector(container, Some(ifname));
         let attach = |to: &str, address: &str, more: &str| {
             let line = format!("attach netns:{container} {to} {address} -i {ifname}{more}");
-            Step::netpipe(line).gives(on, link, address)
+            ModelStep::netpipe(line).expect_address(on, link, address)
         };
         let address = self.address(self.segment);
         let net = if link == NIC {
@@ -116,41 +116,43 @@ impl Choice {
         };
         match random.u8(..8) {
             0..=2 => attach(link, &address, ""),
-            3 => attach(link, &address, " --replace").may_take([on]),
+            3 => attach(link, &address, " --replace").allow_address_loss([on]),
             4 => attach(&net, &address, " --reserved"),
             5 => attach(&net, "auto", ""),
-            _ => Step::netpipe(format!("detach netns:{container} {ifname}")).takes(on),
+            _ => ModelStep::netpipe(format!("detach netns:{container} {ifname}"))
+                .expect_address_removal(on),
         }
     }
 
-    fn of_host(&self, random: &mut Rng) -> Step {
+    fn of_host(&self, random: &mut Rng) -> ModelStep {
         let (bridge, address) = (self.bridge.link, self.address(self.bridge));
-        let (on, tunnel) = (Links::of_host(bridge), Links::of_host("vx0"));
+        let (on, tunnel) = (LinkSelector::on_host(bridge), LinkSelector::on_host("vx0"));
         let add_tunnel = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9";
-        let compose = |words: &str| Step::netpipe(format!("compose --project-name=p {words} net"));
-        let port = [Links::of_host(NIC), Links::of_host("br2")];
+        let compose =
+            |words: &str| ModelStep::netpipe(format!("compose --project-name=p {words} net"));
+        let port = [LinkSelector::on_host(NIC), LinkSelector::on_host("br2")];
         match (random.u8(..9), self.coin) {
-            (0..=2, _) => Step::netpipe(format!("bridge add {bridge} --address {address}"))
-                .gives(on, bridge, &address),
-            (3, _) => Step::netpipe(format!("bridge del {bridge}")).takes(on),
-            (4, true) => Step::netpipe(format!("{add_tunnel} --address {address}"))
-                .gives(tunnel, "vx0", &address),
-            (4, false) => Step::netpipe(format!("{add_tunnel} --bridge {bridge}")),
-            (5, _) => Step::netpipe("tunnel del vx0").takes(tunnel),
+            (0..=2, _) => ModelStep::netpipe(format!("bridge add {bridge} --address {address}"))
+                .expect_address(on, bridge, &address),
+            (3, _) => ModelStep::netpipe(format!("bridge del {bridge}")).expect_address_removal(on),
+            (4, true) => ModelStep::netpipe(format!("{add_tunnel} --address {address}"))
+                .expect_address(tunnel, "vx0", &address),
+            (4, false) => ModelStep::netpipe(format!("{add_tunnel} --bridge {bridge}")),
+            (5, _) => ModelStep::netpipe("tunnel del vx0").expect_address_removal(tunnel),
             (6, _) => compose(&format!("up --bridge={bridge} --bridge-address={address}"))
-                .gives(on, bridge, &address)
-                .may_take(bridges()),
-            (7, _) => compose("down").may_take(bridges()),
-            (_, true) => Step::netpipe(format!("bridge port add br2 {NIC} --take-address"))
-                .gives(port[1], NIC, "192.168.7.2")
-                .may_take(port),
-            (_, false) => Step::netpipe(format!("bridge port del br2 {NIC}"))
-                .gives(port[0], NIC, "192.168.7.2")
-                .may_take(port),
+                .expect_address(on, bridge, &address)
+                .allow_address_loss(bridges()),
+            (7, _) => compose("down").allow_address_loss(bridges()),
+            (_, true) => ModelStep::netpipe(format!("bridge port add br2 {NIC} --take-address"))
+                .expect_address(port[1], NIC, "192.168.7.2")
+                .allow_address_loss(port),
+            (_, false) => ModelStep::netpipe(format!("bridge port del br2 {NIC}"))
+                .expect_address(port[0], NIC, "192.168.7.2")
+                .allow_address_loss(port),
         }
     }
 
-    fn network(&self, random: &mut Rng) -> Step {
+    fn network(&self, random: &mut Rng) -> ModelStep {
         let (
             Segment {
                 link,
@@ -165,7 +167,7 @@ impl Choice {
             format!("--bridge {link}")
         };
         let add = format!("network add {network} {bridge} --subnet {prefix}0/24");
-        Step::netpipe(match random.u8(..7) {
+        ModelStep::netpipe(match random.u8(..7) {
             0 | 1 => add,
             2 | 3 => format!("{add} --gateway {ip}"),
             4 => format!("network del {network}"),
@@ -174,7 +176,7 @@ impl Choice {
         })
     }
 
-    fn apply(&self, random: &mut Rng) -> Step {
+    fn apply(&self, random: &mut Rng) -> ModelStep {
         let other = Self::new(random);
         let (bridge, container) = (self.bridge.link, self.container);
         let (own, address) = (self.address(self.bridge), other.address(self.bridge));
@@ -184,21 +186,21 @@ impl Choice {
                 format!("netns:{container}"): [{ "link": bridge, "ifname": "top0", "address": address }],
             },
         });
-        let on = Links(container, Some("top0"));
+        let on = LinkSelector(container, Some("top0"));
         let line = format!("apply -f -{}", if self.coin { " --prune" } else { "" });
-        let step = Step::new(Action::Netpipe(line, file.to_string()))
-            .gives(Links::of_host(bridge), bridge, &own)
-            .gives(on, bridge, &address)
-            .may_take([on])
-            .in_parts();
-        let all = CONTAINERS.map(|name| Links(name, on.1));
+        let step = ModelStep::new(ModelAction::Netpipe(line, file.to_string()))
+            .expect_address(LinkSelector::on_host(bridge), bridge, &own)
+            .expect_address(on, bridge, &address)
+            .allow_address_loss([on])
+            .non_atomic();
+        let all = CONTAINERS.map(|name| LinkSelector(name, on.1));
         match self.coin {
-            true => step.may_take(all).may_take(bridges()),
+            true => step.allow_address_loss(all).allow_address_loss(bridges()),
             false => step,
         }
     }
 
-    fn plugin(&self, random: &mut Rng) -> Step {
+    fn plugin(&self, random: &mut Rng) -> ModelStep {
         let (
             name,
             Segment {
@@ -208,9 +210,9 @@ impl Choice {
             },
         ) = (self.container, self.bridge);
         let (cni, ipam, podman) = (
-            Links(name, Some("cni0")),
-            Links(name, Some("ipam0")),
-            Links(name, Some("pod0")),
+            LinkSelector(name, Some("cni0")),
+            LinkSelector(name, Some("ipam0")),
+            LinkSelector(name, Some("pod0")),
         );
         let wish = if self.coin {
             self.ip(self.bridge)
@@ -241,39 +243,41 @@ impl Choice {
             "network_options": { "interface_name": podman.1, "static_ips": ips },
         });
         match random.u8(..9) {
-            0 | 1 => Step::new(Action::Cni("ADD", cni, whole)).gives(cni, link, &wish),
-            2 => Step::new(Action::Cni("DEL", cni, whole)).takes(cni),
-            // The reference plugin leaves its link behind when it fails.
-            3 | 4 => Step::new(Action::Cni("ADD", ipam, addresses_only))
-                .gives(ipam, lab.link, &wish_in_lab)
-                .in_parts(),
-            5 => Step::new(Action::Cni("DEL", ipam, addresses_only))
-                .takes(ipam)
-                .in_parts(),
-            6 | 7 => {
-                Step::new(Action::Netavark("setup", name, of_podman)).gives(podman, link, &wish)
+            0 | 1 => {
+                ModelStep::new(ModelAction::Cni("ADD", cni, whole)).expect_address(cni, link, &wish)
             }
-            _ => Step::new(Action::Netavark("teardown", name, of_podman)).takes(podman),
+            2 => ModelStep::new(ModelAction::Cni("DEL", cni, whole)).expect_address_removal(cni),
+            // The reference plugin leaves its link behind when it fails.
+            3 | 4 => ModelStep::new(ModelAction::Cni("ADD", ipam, addresses_only))
+                .expect_address(ipam, lab.link, &wish_in_lab)
+                .non_atomic(),
+            5 => ModelStep::new(ModelAction::Cni("DEL", ipam, addresses_only))
+                .expect_address_removal(ipam)
+                .non_atomic(),
+            6 | 7 => ModelStep::new(ModelAction::Netavark("setup", name, of_podman))
+                .expect_address(podman, link, &wish),
+            _ => ModelStep::new(ModelAction::Netavark("teardown", name, of_podman))
+                .expect_address_removal(podman),
         }
     }
 
     /// The hook, Docker's driver and its plugin for addresses.
-    fn docker(&self, random: &mut Rng) -> Step {
-        let name = OF_DOCKER[random.usize(..OF_DOCKER.len())];
-        let (all, lab) = (Links(name, None), SEGMENTS[0]);
+    fn docker(&self, random: &mut Rng) -> ModelStep {
+        let name = DOCKER_CONTAINERS[random.usize(..DOCKER_CONTAINERS.len())];
+        let (all, lab) = (LinkSelector(name, None), SEGMENTS[0]);
         let wish = if self.coin {
             self.ip(lab)
         } else {
             "auto".into()
         };
-        let docker = |line: String| Step::new(Action::Docker(name, line));
+        let docker = |line: String| ModelStep::new(ModelAction::Docker(name, line));
         let run = |options: &str, address: String| {
             let address = if self.coin { &address } else { "" };
             docker(format!(
                 "run -d --name {name} {options} {address} local/busybox"
             ))
-            .gives(all, lab.link, &wish)
-            .may_take([all])
+            .expect_address(all, lab.link, &wish)
+            .allow_address_loss([all])
         };
         // The agent ends the work of each, at a time of its own.
         let step = match random.u8(..7) {
@@ -283,30 +287,30 @@ impl Choice {
             ),
             2 | 3 => run("--network lab", format!("--ip {wish}")),
             4 => docker(format!("restart -t 2 {name}"))
-                .gives(all, lab.link, "auto")
-                .may_take([all]),
-            _ => docker(format!("rm -f {name}")).takes(all),
+                .expect_address(all, lab.link, "auto")
+                .allow_address_loss([all]),
+            _ => docker(format!("rm -f {name}")).expect_address_removal(all),
         };
-        step.in_parts()
+        step.non_atomic()
     }
 
-    fn outside(&self, random: &mut Rng) -> Step {
+    fn outside(&self, random: &mut Rng) -> ModelStep {
         let (name, bridge) = (self.container, self.bridge.link);
         let ifname = ["eth1", "eth1", "eth2", "top0"][random.usize(..4)];
-        Step::new(match random.u8(..9) {
-            0 => Action::Damage(format!("ip -n {name} link del {ifname}")),
-            1 => Action::Damage(format!(
+        ModelStep::new(match random.u8(..9) {
+            0 => ModelAction::Damage(format!("ip -n {name} link del {ifname}")),
+            1 => ModelAction::Damage(format!(
                 "ip -n {name} address flush dev {ifname} scope global"
             )),
-            2 => Action::Damage(format!("ip -n {name} link set {ifname} down")),
-            3 => Action::Damage(format!("ip link del {bridge}")),
-            4 | 5 => Action::Damage(format!("ip address flush dev {bridge} scope global")),
-            6 => Action::Foreign(bridge, self.address(self.bridge)),
-            _ => Action::Restart(name),
+            2 => ModelAction::Damage(format!("ip -n {name} link set {ifname} down")),
+            3 => ModelAction::Damage(format!("ip link del {bridge}")),
+            4 | 5 => ModelAction::Damage(format!("ip address flush dev {bridge} scope global")),
+            6 => ModelAction::Foreign(bridge, self.address(self.bridge)),
+            _ => ModelAction::Restart(name),
         })
     }
 }
 
-fn bridges() -> [Links; 2] {
-    ["br0", "br1"].map(Links::of_host)
+fn bridges() -> [LinkSelector; 2] {
+    ["br0", "br1"].map(LinkSelector::on_host)
 }

@@ -3,28 +3,28 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use super::kernel::{Address, NOBODY};
-use super::scene::{Outcome, Scene};
-use super::step::{Action, Step};
+use super::kernel::{ObservedAddress, UNOWNED_LOCATION};
+use super::scene::{ModelFixture, ModelStepOutcome};
+use super::step::{ModelAction, ModelStep};
 use crate::support::poll::until;
-use crate::support::{Snapshot, store};
+use crate::support::{Snapshot, dump_store};
 
 /// The rule that is broken, and how.
 type Verdict = Result<(), (&'static str, String)>;
 
-pub struct Model {
+pub struct AddressModel {
     /// What the kernel had after the last step.
-    addresses: BTreeSet<Address>,
+    addresses: BTreeSet<ObservedAddress>,
     snapshot: Snapshot,
     /// What commands have given, and none has taken away. Damage takes nothing from this.
-    promised: BTreeSet<Address>,
+    promised: BTreeSet<ObservedAddress>,
     /// Whether nothing has gone wrong since netpipe last found all in order. If not, it may mend at any time.
     is_in_order: bool,
 }
 
-impl Model {
-    pub fn new(scene: &Scene) -> Self {
-        let addresses = scene.addresses();
+impl AddressModel {
+    pub fn new(scene: &ModelFixture) -> Self {
+        let addresses = scene.read_addresses();
         let promised = addresses.iter().filter(|one| one.place == "still");
         Self {
             promised: promised.cloned().collect(),
@@ -34,16 +34,23 @@ impl Model {
         }
     }
 
-    pub fn judge(&mut self, scene: &Scene, step: &Step, outcome: &Outcome) -> Verdict {
-        if scene.site().is_some() && !matches!(outcome, Outcome::Failed(_) if step.is_atomic) {
+    pub fn verify_step(
+        &mut self,
+        scene: &ModelFixture,
+        step: &ModelStep,
+        outcome: &ModelStepOutcome,
+    ) -> Verdict {
+        if scene.docker_fixture().is_some()
+            && !matches!(outcome, ModelStepOutcome::Failed(_) if step.is_atomic)
+        {
             // Leaves the agent nothing to do during the next step.
             until("the host is not in order", || {
-                scene.netpipe("gc").succeeded()?;
-                scene.netpipe("check --repair").succeeded()?;
+                scene.netpipe("gc").into_result()?;
+                scene.netpipe("check --repair").into_result()?;
                 // It waits for the locks of the agent, which may be about to finish a record.
-                scene.netpipe("gc").succeeded()?;
+                scene.netpipe("gc").into_result()?;
                 // Only the agent learns whose an address of Docker's is.
-                let mut records = store(&scene.host().state_dir())?.into_iter();
+                let mut records = dump_store(&scene.host().state_dir())?.into_iter();
                 let nameless = ["/docker///", "/docker-ip///"];
                 match records.find(|(_, value)| nameless.iter().any(|it| value.contains(it))) {
                     Some((key, value)) => Err(format!("{key} {value}")),
@@ -51,17 +58,17 @@ impl Model {
                 }
             });
         }
-        let (now, snapshot) = (scene.addresses(), scene.snapshot());
+        let (now, snapshot) = (scene.read_addresses(), scene.snapshot());
         self.none_is_twice(&now)?;
         match outcome {
-            Outcome::Done(_) => success_is_true(step, &now)?,
-            Outcome::Failed(_) if step.is_atomic && self.is_in_order => {
+            ModelStepOutcome::Done(_) => success_is_true(step, &now)?,
+            ModelStepOutcome::Failed(_) if step.is_atomic && self.is_in_order => {
                 let changes = self.snapshot.difference(&snapshot);
                 none("a failure changes nothing", changes)?;
             }
             _ => {}
         }
-        if !matches!(outcome, Outcome::Outside) {
+        if !matches!(outcome, ModelStepOutcome::Outside) {
             let changes = || self.snapshot.difference(&snapshot).join("\n");
             let kept = self.bystanders_keep_theirs(step, &now);
             kept.map_err(|(rule, lost)| (rule, format!("{lost}\n{}", changes())))?;
@@ -71,9 +78,9 @@ impl Model {
         self.check_agrees(scene, step, outcome)
     }
 
-    fn none_is_twice(&self, now: &BTreeSet<Address>) -> Verdict {
-        let is_twice = |one: &&Address| {
-            let is_same = |other: &Address| match one.port {
+    fn none_is_twice(&self, now: &BTreeSet<ObservedAddress>) -> Verdict {
+        let is_twice = |one: &&ObservedAddress| {
+            let is_same = |other: &ObservedAddress| match one.port {
                 None => (other.ip, &other.segment, None) == (one.ip, &one.segment, other.port),
                 port => other.port == port,
             };
@@ -85,37 +92,43 @@ impl Model {
         )
     }
 
-    fn bystanders_keep_theirs(&self, step: &Step, now: &BTreeSet<Address>) -> Verdict {
-        let is_bystander = |one: &&Address| {
-            one.segment.is_some() && !step.may_take.iter().any(|links| links.have(one))
+    fn bystanders_keep_theirs(&self, step: &ModelStep, now: &BTreeSet<ObservedAddress>) -> Verdict {
+        let is_bystander = |one: &&ObservedAddress| {
+            one.segment.is_some() && !step.may_take.iter().any(|links| links.matches_address(one))
         };
         let lost = self.addresses.difference(now).filter(is_bystander);
         none("no bystander loses anything", lost)
     }
 
-    fn note(&mut self, step: &Step, outcome: &Outcome, now: &BTreeSet<Address>) {
-        let is_meant = |one: &Address| step.may_take.iter().any(|links| links.have(one));
+    fn note(
+        &mut self,
+        step: &ModelStep,
+        outcome: &ModelStepOutcome,
+        now: &BTreeSet<ObservedAddress>,
+    ) {
+        let is_meant =
+            |one: &ObservedAddress| step.may_take.iter().any(|links| links.matches_address(one));
         match (outcome, &step.action) {
-            (Outcome::Done(_), _) => {
+            (ModelStepOutcome::Done(_), _) => {
                 self.promised.retain(|one| !is_meant(one));
                 // The link of the reference plugin is not netpipe's to watch.
-                let is_given = |one: &&Address| {
+                let is_given = |one: &&ObservedAddress| {
                     one.ifname != "ipam0" && step.gives.iter().any(|wish| wish.is_met_by(one))
                 };
                 self.promised.extend(now.iter().filter(is_given).cloned());
             }
-            (Outcome::Failed(_), _) if step.is_atomic => {}
-            (Outcome::Failed(_), _) => self.promised.retain(|one| !is_meant(one)),
-            (Outcome::Killed, _) => {
+            (ModelStepOutcome::Failed(_), _) if step.is_atomic => {}
+            (ModelStepOutcome::Failed(_), _) => self.promised.retain(|one| !is_meant(one)),
+            (ModelStepOutcome::Killed, _) => {
                 self.promised.retain(|one| !is_meant(one));
                 self.is_in_order = false;
             }
-            (Outcome::Outside, Action::Backup) => {}
-            (Outcome::Outside, action) => {
+            (ModelStepOutcome::Outside, ModelAction::Backup) => {}
+            (ModelStepOutcome::Outside, action) => {
                 match action {
-                    Action::Restart(name) => self.promised.retain(|one| one.place != *name),
+                    ModelAction::Restart(name) => self.promised.retain(|one| one.place != *name),
                     // Only what is live can be had back from the host.
-                    Action::Restore => self.promised.retain(|one| now.contains(one)),
+                    ModelAction::Restore => self.promised.retain(|one| now.contains(one)),
                     _ => {}
                 }
                 self.is_in_order = false;
@@ -123,19 +136,27 @@ impl Model {
         }
     }
 
-    fn check_agrees(&mut self, scene: &Scene, step: &Step, outcome: &Outcome) -> Verdict {
+    fn check_agrees(
+        &mut self,
+        scene: &ModelFixture,
+        step: &ModelStep,
+        outcome: &ModelStepOutcome,
+    ) -> Verdict {
         let missing = || self.promised.difference(&self.addresses);
-        let is_done = matches!(outcome, Outcome::Done(_));
+        let is_done = matches!(outcome, ModelStepOutcome::Done(_));
         if is_done && step.is_command("check --repair") {
             none("a repair restores all", missing())?;
         }
-        match scene.netpipe("check").succeeded() {
+        match scene.netpipe("check").into_result() {
             Ok(()) => none("check sees what is missing", missing())?,
             Err(told) if self.is_in_order => return Err(("check finds no false fault", told)),
             Err(_) => return Ok(()),
         }
-        self.is_in_order |= scene.site().is_some() || is_done && step.is_command("gc");
-        let left = self.addresses.iter().filter(|one| one.place == NOBODY);
+        self.is_in_order |= scene.docker_fixture().is_some() || is_done && step.is_command("gc");
+        let left = self
+            .addresses
+            .iter()
+            .filter(|one| one.place == UNOWNED_LOCATION);
         none(
             "no port or router is left over",
             left.filter(|_| self.is_in_order),
@@ -143,12 +164,13 @@ impl Model {
     }
 }
 
-fn success_is_true(step: &Step, now: &BTreeSet<Address>) -> Verdict {
+fn success_is_true(step: &ModelStep, now: &BTreeSet<ObservedAddress>) -> Verdict {
     let wishes = step.gives.iter();
     let unmet = wishes.filter(|wish| !now.iter().any(|one| wish.is_met_by(one)));
     let unmet = unmet.map(|wish| (wish.on.0, wish.on.1, wish.ip, wish.port));
     none("the kernel has what a success gives", unmet)?;
-    let is_left = |one: &&Address| step.takes.is_some_and(|links| links.have(one));
+    let is_left =
+        |one: &&ObservedAddress| step.takes.is_some_and(|links| links.matches_address(one));
     none(
         "the kernel lacks what a success takes",
         now.iter().filter(is_left),

@@ -8,21 +8,21 @@ use std::os::fd::AsRawFd;
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::served::NETWORKS;
-use crate::support::netlink::{attribute, dump, get, number, text};
-use crate::support::tables::ip;
-use crate::support::{Call, Host, Namespaces, routers};
+use crate::support::netlink::{dump, find_attribute, get, parse_string, parse_u32};
+use crate::support::tables::bytes_to_ip;
+use crate::support::{Host, Namespaces, TestCommand, routers};
 
 /// The place of the host's own addresses.
-pub const HOST: &str = "host";
+pub const HOST_LOCATION: &str = "host";
 
 /// The place of a port that leads to no container, and of a router without a gateway.
-pub const NOBODY: &str = "nobody";
+pub const UNOWNED_LOCATION: &str = "nobody";
 
 /// The host's NIC, and the name of the segment behind it.
 pub const NIC: &str = "eth0";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Address {
+pub struct ObservedAddress {
     pub place: String,
     pub ifname: String,
     pub ip: IpAddr,
@@ -57,18 +57,21 @@ struct Router {
     place: Namespaces,
 }
 
-pub fn read(host: &Host, containers: &[(&str, &Namespaces)]) -> BTreeSet<Address> {
-    let routers = routers::all(host).into_iter().map(|one| Router {
+pub fn read_addresses(
+    host: &Host,
+    containers: &[(&str, &Namespaces)],
+) -> BTreeSet<ObservedAddress> {
+    let routers = routers::list(host).into_iter().map(|one| Router {
         tenant: one.tenant,
         links: one.place.run(links),
         ports: ports(&one.place, "netpipe-router"),
         place: one.place,
     });
     let routers: Vec<_> = routers.collect();
-    let mut all = of_links(host.place(), &routers, containers);
+    let mut all = of_links(host.namespaces(), &routers, containers);
     all.extend(routers.iter().flat_map(gateways));
-    for (port, (ip, inside)) in ports(host.place(), "netpipe-nat").unwrap_or_default() {
-        let to = (next_hop(host.place(), ip).unwrap_or(ip), inside);
+    for (port, (ip, inside)) in ports(host.namespaces(), "netpipe-nat").unwrap_or_default() {
+        let to = (next_hop(host.namespaces(), ip).unwrap_or(ip), inside);
         all.insert(follow(port, to, &routers, &all));
     }
     all
@@ -76,7 +79,7 @@ pub fn read(host: &Host, containers: &[(&str, &Namespaces)]) -> BTreeSet<Address
 
 /// The gateway of the host's route to just this address, as it has one to each tenant.
 fn next_hop(host: &Namespaces, ip: IpAddr) -> Option<IpAddr> {
-    let route = Call::new(host, "ip", format!("route show exact {ip}")).run();
+    let route = TestCommand::new(host, "ip", format!("route show exact {ip}")).run();
     let (_, rest) = route.out.split_once(" via ")?;
     rest.split(' ').next()?.parse().ok()
 }
@@ -85,7 +88,7 @@ fn of_links(
     host: &Namespaces,
     routers: &[Router],
     containers: &[(&str, &Namespaces)],
-) -> BTreeSet<Address> {
+) -> BTreeSet<ObservedAddress> {
     let of_host = host.run(links);
     let find = |index: Option<u32>| of_host.iter().find(|link| Some(link.index) == index);
     let nic = of_host.iter().find(|link| link.name == NIC).unwrap();
@@ -98,7 +101,7 @@ fn of_links(
     };
     let mut all = BTreeSet::new();
     let mut add = |place: &str, link: &Link, segment: Option<String>| {
-        all.extend(link.addresses.iter().map(|ip| Address {
+        all.extend(link.addresses.iter().map(|ip| ObservedAddress {
             place: place.to_owned(),
             ifname: link.name.clone(),
             ip: *ip,
@@ -107,7 +110,7 @@ fn of_links(
         }));
     };
     for link in of_host.iter().filter(|link| !link.name.starts_with("npr")) {
-        add(HOST, link, segment(link));
+        add(HOST_LOCATION, link, segment(link));
     }
     for (name, place) in containers {
         for link in place.run(links) {
@@ -131,7 +134,7 @@ fn of_links(
 }
 
 /// A router's gateways, each under its network's name. Without its table the router is no gateway.
-fn gateways(router: &Router) -> Vec<Address> {
+fn gateways(router: &Router) -> Vec<ObservedAddress> {
     let own = router.links.iter().filter(|link| link.name == "lo");
     let own = own
         .flat_map(|link| &link.addresses)
@@ -139,7 +142,7 @@ fn gateways(router: &Router) -> Vec<Address> {
     let gateway = |ip: &IpAddr| {
         let mut all = NETWORKS.iter().filter(|one| one.segment == router.tenant);
         let network = all.find(|one| ip.to_string().starts_with(one.prefix));
-        Address {
+        ObservedAddress {
             place: router.tenant.clone(),
             ifname: network.unwrap().name.into(),
             ip: *ip,
@@ -154,9 +157,9 @@ fn gateways(router: &Router) -> Vec<Address> {
     all
 }
 
-fn nobodys(behind: &str, ip: IpAddr, port: Option<u16>) -> Address {
-    Address {
-        place: NOBODY.into(),
+fn nobodys(behind: &str, ip: IpAddr, port: Option<u16>) -> ObservedAddress {
+    ObservedAddress {
+        place: UNOWNED_LOCATION.into(),
         ifname: behind.into(),
         ip,
         segment: None,
@@ -169,8 +172,8 @@ fn follow(
     port: u16,
     (ip, inside): (IpAddr, u16),
     routers: &[Router],
-    all: &BTreeSet<Address>,
-) -> Address {
+    all: &BTreeSet<ObservedAddress>,
+) -> ObservedAddress {
     let has_it = |one: &&Router| one.links.iter().any(|link| link.addresses.contains(&ip));
     let (segment, to) = match routers.iter().find(has_it) {
         None => (NETWORKS[3].segment, Some(ip)),
@@ -179,10 +182,11 @@ fn follow(
             (tenant.as_str(), to.map(|(ip, _)| *ip))
         }
     };
-    let is_it = |one: &&Address| Some(one.ip) == to && one.segment.as_deref() == Some(segment);
+    let is_it =
+        |one: &&ObservedAddress| Some(one.ip) == to && one.segment.as_deref() == Some(segment);
     let port = Some(port);
     match all.iter().find(is_it) {
-        Some(found) => Address {
+        Some(found) => ObservedAddress {
             port,
             ..found.clone()
         },
@@ -192,7 +196,7 @@ fn follow(
 
 /// The elements for IPv4 in the maps of a table, which nft prints as `tcp . 8080 : 10.5.0.2 . 80`.
 fn ports(place: &Namespaces, table: &str) -> Option<Ports> {
-    let run = Call::new(place, "nft", format!("list table inet {table}")).run();
+    let run = TestCommand::new(place, "nft", format!("list table inet {table}")).run();
     let element = |text: &str| {
         let (key, value) = text.split_once(" : ")?;
         let (ip, port) = value.trim().split_once(" . ")?;
@@ -208,12 +212,12 @@ fn number_of(other: &Namespaces) -> Option<u32> {
     // linux/net_namespace.h
     const NETNSA_NSID: u16 = 1;
     const NETNSA_FD: u16 = 3;
-    let file = File::open(other.path()).unwrap();
+    let file = File::open(other.netns_path()).unwrap();
     let mut body = vec![0; 4];
     body.extend([8, NETNSA_FD].map(u16::to_ne_bytes).concat());
     body.extend(file.as_raw_fd().to_ne_bytes());
     let answer = get(NETLINK_ROUTE, libc::RTM_GETNSID, &body).unwrap();
-    attribute(&answer[4..], NETNSA_NSID).map(number)
+    find_attribute(&answer[4..], NETNSA_NSID).map(parse_u32)
 }
 
 /// The links of the calling thread's namespace, with their global addresses.
@@ -221,21 +225,22 @@ fn links() -> Vec<Link> {
     let addresses = dump(NETLINK_ROUTE, libc::RTM_GETADDR, &[0; 8]).unwrap();
     let rows = dump(NETLINK_ROUTE, libc::RTM_GETLINK, &[0; 16]).unwrap();
     let link = |row: &Vec<u8>| {
-        let field = |kind| attribute(&row[16..], kind);
-        let index = number(&row[4..]);
+        let field = |kind| find_attribute(&row[16..], kind);
+        let index = parse_u32(&row[4..]);
         let own = addresses
             .iter()
-            .filter(|row| number(&row[4..]) == index && row[3] == libc::RT_SCOPE_UNIVERSE);
-        let own = own.filter_map(|row| ip(attribute(&row[8..], libc::IFA_ADDRESS)?));
-        let kind = field(libc::IFLA_LINKINFO).and_then(|all| attribute(all, libc::IFLA_INFO_KIND));
+            .filter(|row| parse_u32(&row[4..]) == index && row[3] == libc::RT_SCOPE_UNIVERSE);
+        let own = own.filter_map(|row| bytes_to_ip(find_attribute(&row[8..], libc::IFA_ADDRESS)?));
+        let kind =
+            field(libc::IFLA_LINKINFO).and_then(|all| find_attribute(all, libc::IFLA_INFO_KIND));
         Link {
             index,
-            name: text(field(libc::IFLA_IFNAME).unwrap()),
-            is_up: number(&row[8..]) & 1 == 1,
-            is_veth: kind.map(text).as_deref() == Some("veth"),
-            master: field(libc::IFLA_MASTER).map(number),
-            lower: field(libc::IFLA_LINK).map(number),
-            lower_in: field(libc::IFLA_LINK_NETNSID).map(number),
+            name: parse_string(field(libc::IFLA_IFNAME).unwrap()),
+            is_up: parse_u32(&row[8..]) & 1 == 1,
+            is_veth: kind.map(parse_string).as_deref() == Some("veth"),
+            master: field(libc::IFLA_MASTER).map(parse_u32),
+            lower: field(libc::IFLA_LINK).map(parse_u32),
+            lower_in: field(libc::IFLA_LINK_NETNSID).map(parse_u32),
             addresses: own.collect(),
         }
     };

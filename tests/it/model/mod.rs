@@ -12,11 +12,11 @@ mod step;
 
 use std::time::{Duration, Instant};
 
-use judge::Model;
-use scene::Scene;
-use step::Step;
+use judge::AddressModel;
+use scene::ModelFixture;
+use step::ModelStep;
 
-use crate::support::{needs, setting};
+use crate::support::{env_number, needs};
 
 const STEPS: usize = 40;
 
@@ -25,27 +25,35 @@ const SHRINKING: Duration = Duration::from_mins(3);
 
 #[test]
 fn commands_and_plugins_keep_their_promises() {
-    try_seeds(3, choose::without_engine, Scene::without_engine);
+    try_seeds(
+        3,
+        choose::random_step_without_engine,
+        ModelFixture::without_engine,
+    );
 }
 
 #[test]
 fn so_do_tenants_and_their_ports() {
-    try_seeds(2, served::choose, Scene::with_tenants);
+    try_seeds(2, served::random_step, ModelFixture::with_tenants);
 }
 
 #[test]
 fn so_they_do_beside_docker_and_the_agent() {
-    try_seeds(1, choose::with_docker, Scene::with_docker);
+    try_seeds(
+        1,
+        choose::random_step_with_docker,
+        ModelFixture::with_docker,
+    );
 }
 
-fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> Step, scene: fn() -> Scene) {
+fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> ModelStep, scene: fn() -> ModelFixture) {
     if !needs("vxlan") || !needs("macvlan") {
         return;
     }
-    let first = setting("NETPIPE_TEST_SEED").unwrap_or(1);
-    for seed in first..first + setting("NETPIPE_TEST_ROUNDS").unwrap_or(runs) {
+    let first = env_number("NETPIPE_TEST_SEED").unwrap_or(1);
+    for seed in first..first + env_number("NETPIPE_TEST_ROUNDS").unwrap_or(runs) {
         let mut random = fastrand::Rng::with_seed(seed);
-        let steps: Vec<Step> = (0..STEPS).map(|_| choose(&mut random)).collect();
+        let steps: Vec<ModelStep> = (0..STEPS).map(|_| choose(&mut random)).collect();
         let Err(fault) = play(scene(), &steps, |told| eprintln!("{told}")) else {
             continue;
         };
@@ -56,7 +64,7 @@ fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> Step, scene: fn() -> S
         );
         let mut last = fault;
         let length = last.story.len();
-        shrink(steps[..length].to_vec(), |fewer| {
+        shrink_failing_steps(steps[..length].to_vec(), |fewer| {
             let again = (Instant::now() < end).then(|| play(scene(), fewer, |_| {}));
             let again = again.and_then(Result::err);
             let same = again.filter(|fault| fault.rule == rule);
@@ -74,15 +82,15 @@ struct Fault {
     story: Vec<String>,
 }
 
-fn play(mut scene: Scene, steps: &[Step], tell: fn(&str)) -> Result<(), Fault> {
-    let mut model = Model::new(&scene);
+fn play(mut scene: ModelFixture, steps: &[ModelStep], tell: fn(&str)) -> Result<(), Fault> {
+    let mut model = AddressModel::new(&scene);
     let mut story = Vec::new();
     for step in steps {
-        let outcome = scene.run(step);
+        let outcome = scene.run_step(step);
         let told = format!("$ {step}{outcome}");
         tell(&told);
         story.push(told);
-        if let Err((rule, detail)) = model.judge(&scene, step, &outcome) {
+        if let Err((rule, detail)) = model.verify_step(&scene, step, &outcome) {
             return Err(Fault {
                 rule,
                 detail,
@@ -94,7 +102,10 @@ fn play(mut scene: Scene, steps: &[Step], tell: fn(&str)) -> Result<(), Fault> {
 }
 
 /// Leaves out ever smaller parts while the rest still fails, until no single item can go.
-pub fn shrink<T: Clone>(mut items: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+pub fn shrink_failing_steps<T: Clone>(
+    mut items: Vec<T>,
+    mut fails: impl FnMut(&[T]) -> bool,
+) -> Vec<T> {
     let mut size = items.len().div_ceil(2).max(1);
     loop {
         let (length, mut start) = (items.len(), 0);
@@ -116,5 +127,5 @@ pub fn shrink<T: Clone>(mut items: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
 #[test]
 fn shrinking_leaves_only_what_the_failure_needs() {
     let fails = |items: &[u32]| [3, 17, 38].iter().all(|item| items.contains(item));
-    assert_eq!(shrink((0..40).collect(), fails), [3, 17, 38]);
+    assert_eq!(shrink_failing_steps((0..40).collect(), fails), [3, 17, 38]);
 }

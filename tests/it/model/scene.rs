@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::symlink;
 use std::{fmt, fs};
 
-use super::kernel::{self, Address, NIC};
+use super::kernel::{self, NIC, ObservedAddress};
 use super::served::{NETWORKS, PORTS};
-use super::step::{Action, Links, Step};
+use super::step::{LinkSelector, ModelAction, ModelStep};
 use crate::checkout;
-use crate::docker::network::Site;
-use crate::support::{Call, Host, Namespaces, Run, Snapshot, routers, scene};
+use crate::docker::network::DriverFixture;
+use crate::support::{Host, Namespaces, RunOutput, Snapshot, TestCommand, routers, scene};
 
 /// Namespaces, which commands and plugins connect.
 pub const CONTAINERS: [&str; 3] = ["a", "b", "c"];
-pub const OF_DOCKER: [&str; 2] = ["web", "db"];
+pub const DOCKER_CONTAINERS: [&str; 2] = ["web", "db"];
 
 const REFERENCE_PLUGINS: &str = "/usr/lib/cni";
 
-pub struct Scene {
+pub struct ModelFixture {
     of_docker: BTreeMap<&'static str, Namespaces>,
     ground: Ground,
     backup: Option<Vec<u8>>,
@@ -25,10 +25,10 @@ pub struct Scene {
 
 enum Ground {
     Alone(Box<Host>),
-    Docker(Box<Site>),
+    Docker(Box<DriverFixture>),
 }
 
-pub enum Outcome {
+pub enum ModelStepOutcome {
     Done(String),
     Failed(String),
     Killed,
@@ -36,7 +36,7 @@ pub enum Outcome {
     Outside,
 }
 
-impl Scene {
+impl ModelFixture {
     pub fn without_engine() -> Self {
         Self::on(Ground::Alone(Box::new(Host::new())))
     }
@@ -45,7 +45,7 @@ impl Scene {
     pub fn with_tenants() -> Self {
         let scene = Self::without_engine();
         for network in [NETWORKS[0], NETWORKS[1], NETWORKS[3]] {
-            scene.netpipe(&network.add()).status(0);
+            scene.netpipe(&network.format_add_command()).status(0);
         }
         let port = PORTS[3];
         let line = format!("attach netns:still net:shop 10.5.0.3/24 --publish {port}:80");
@@ -54,8 +54,8 @@ impl Scene {
     }
 
     pub fn with_docker() -> Self {
-        let site = Site::within(None, |engine| {
-            Host::within(engine.place().seen_from(&Namespaces::host()))
+        let site = DriverFixture::with_host(None, |engine| {
+            Host::in_namespaces(engine.namespaces().with_mounts_of(&Namespaces::new_host()))
         });
         let root = site.host.directory().to_owned();
         fs::create_dir(root.join("etc")).unwrap();
@@ -67,9 +67,9 @@ impl Scene {
         let options =
             "--ipam-driver netpipe --ipam-opt network=lab --subnet 10.0.0.0/24 -o bridge=br0";
         scene
-            .site()
+            .docker_fixture()
             .unwrap()
-            .network(&format!("--internal {options} lab"));
+            .create_network(&format!("--internal {options} lab"));
         scene
     }
 
@@ -80,13 +80,13 @@ impl Scene {
             backup: None,
         };
         let host = scene.host();
-        scene::lan(host);
+        scene::create_lan(host);
         for name in CONTAINERS.into_iter().chain(["still"]) {
-            host.container(name);
+            host.add_container(name);
         }
         for directory in ["cni", "netavark"].map(|name| host.directory().join(name)) {
             fs::create_dir(&directory).unwrap();
-            symlink(checkout::program(), directory.join("netpipe")).unwrap();
+            symlink(checkout::netpipe_binary(), directory.join("netpipe")).unwrap();
         }
         for line in [
             "bridge add br2",
@@ -105,34 +105,36 @@ impl Scene {
         }
     }
 
-    pub fn site(&self) -> Option<&Site> {
+    pub fn docker_fixture(&self) -> Option<&DriverFixture> {
         match &self.ground {
             Ground::Alone(_) => None,
             Ground::Docker(site) => Some(site),
         }
     }
 
-    fn finish(&self, call: Call<'_>, fault: Option<&str>) -> Run {
-        let engine = self.site().map(|site| ("NETPIPE_ENGINE", &site.engine.url));
-        call.envs(engine).fault(fault.unwrap_or("")).run()
+    fn finish(&self, call: TestCommand<'_>, fault: Option<&str>) -> RunOutput {
+        let engine = self
+            .docker_fixture()
+            .map(|site| ("NETPIPE_ENGINE", &site.engine.url));
+        call.envs(engine).inject_fault(fault.unwrap_or("")).run()
     }
 
-    pub fn netpipe(&self, line: &str) -> Run {
-        self.finish(self.host().call(line), None)
+    pub fn netpipe(&self, line: &str) -> RunOutput {
+        self.finish(self.host().command(line), None)
     }
 
     pub fn snapshot(&self) -> Snapshot {
-        routers::beside(self.host().snapshot(), self.host())
+        routers::add_to_snapshot(self.host().snapshot(), self.host())
     }
 
-    pub fn addresses(&self) -> BTreeSet<Address> {
+    pub fn read_addresses(&self) -> BTreeSet<ObservedAddress> {
         let host = self.host();
         let names = CONTAINERS.into_iter().chain(["still"]);
-        let own: Vec<_> = names.map(|name| (name, host.known(name))).collect();
-        let own = own.iter().map(|(name, one)| (*name, one.place()));
+        let own: Vec<_> = names.map(|name| (name, host.get_container(name))).collect();
+        let own = own.iter().map(|(name, one)| (*name, one.namespaces()));
         let of_docker = self.of_docker.iter().map(|(name, place)| (*name, place));
-        let mut all = kernel::read(host, &own.chain(of_docker).collect::<Vec<_>>());
-        all.extend(["192.168.7.1", "fd07::1"].map(|ip| Address {
+        let mut all = kernel::read_addresses(host, &own.chain(of_docker).collect::<Vec<_>>());
+        all.extend(["192.168.7.1", "fd07::1"].map(|ip| ObservedAddress {
             place: "gateway".into(),
             ifname: NIC.into(),
             ip: ip.parse().unwrap(),
@@ -142,61 +144,67 @@ impl Scene {
         all
     }
 
-    pub fn run(&mut self, step: &Step) -> Outcome {
+    pub fn run_step(&mut self, step: &ModelStep) -> ModelStepOutcome {
         let host = self.host();
         let call = match &step.action {
-            Action::Netpipe(line, input) => host.call(line).input(input),
-            Action::Cni(verb, Links(name, ifname), config) => {
+            ModelAction::Netpipe(line, input) => host.command(line).stdin_text(input),
+            ModelAction::Cni(verb, LinkSelector(name, ifname), config) => {
                 let own = host.directory().join("cni");
                 let plugin = match config["type"].as_str().unwrap() {
                     "netpipe" => own.join("netpipe"),
                     other => format!("{REFERENCE_PLUGINS}/{other}").into(),
                 };
-                host.call_as(plugin, "")
+                host.command_as(plugin, "")
                     .env("CNI_COMMAND", verb)
                     .env("CNI_CONTAINERID", format!("cni-{name}"))
-                    .env("CNI_NETNS", host.known(name).path())
+                    .env("CNI_NETNS", host.get_container(name).netns_path())
                     .env("CNI_IFNAME", ifname.unwrap())
                     .env("CNI_PATH", own)
-                    .input(&config.to_string())
+                    .stdin_text(&config.to_string())
             }
-            Action::Netavark(verb, name, call) => {
+            ModelAction::Netavark(verb, name, call) => {
                 let plugin = host.directory().join("netavark/netpipe");
-                let words = [verb, host.known(name).path().as_str()].map(str::to_owned);
-                host.call_as(plugin, words).input(&call.to_string())
+                let words =
+                    [verb, host.get_container(name).netns_path().as_str()].map(str::to_owned);
+                host.command_as(plugin, words).stdin_text(&call.to_string())
             }
-            Action::Docker(name, line) => return self.docker(name, line),
+            ModelAction::Docker(name, line) => return self.docker(name, line),
             outside => {
                 self.change(outside);
-                return Outcome::Outside;
+                return ModelStepOutcome::Outside;
             }
         };
-        let outcome = Outcome::of(&self.finish(call, step.fault.as_deref()));
+        let outcome = ModelStepOutcome::of(&self.finish(call, step.fault.as_deref()));
         if step.fault.is_some() && outcome.is_unfinished() {
-            return Outcome::Killed;
+            return ModelStepOutcome::Killed;
         }
-        if let (Action::Cni("ADD", links, config), Outcome::Failed(why)) = (&step.action, &outcome)
+        if let (ModelAction::Cni("ADD", links, config), ModelStepOutcome::Failed(why)) =
+            (&step.action, &outcome)
             && config["type"] != "netpipe"
             && !why.contains("already exists")
         {
             // As runtimes do, for the reference plugin cleans up only when it is told to.
-            self.run(&Step::new(Action::Cni("DEL", *links, config.clone())));
+            self.run_step(&ModelStep::new(ModelAction::Cni(
+                "DEL",
+                *links,
+                config.clone(),
+            )));
         }
         outcome
     }
 
-    fn docker(&mut self, name: &'static str, line: &str) -> Outcome {
+    fn docker(&mut self, name: &'static str, line: &str) -> ModelStepOutcome {
         // An open namespace would outlive its container.
         self.of_docker.remove(name);
-        let engine = &self.site().unwrap().engine;
+        let engine = &self.docker_fixture().unwrap().engine;
         if line.starts_with("run ") {
-            engine.client(&format!("rm -f {name}"));
+            engine.run_cli(&format!("rm -f {name}"));
         }
-        let outcome = Outcome::of(&engine.client(line));
-        let pid = engine.client(&format!("inspect -f {{{{.State.Pid}}}} {name}"));
+        let outcome = ModelStepOutcome::of(&engine.run_cli(line));
+        let pid = engine.run_cli(&format!("inspect -f {{{{.State.Pid}}}} {name}"));
         match pid.out.trim() {
             "" => {}
-            "0" => drop(engine.client(&format!("rm {name}"))),
+            "0" => drop(engine.run_cli(&format!("rm {name}"))),
             pid => {
                 let place = Namespaces::open(&format!("/proc/{pid}/ns/net"));
                 self.of_docker.insert(name, place);
@@ -205,27 +213,27 @@ impl Scene {
         outcome
     }
 
-    fn change(&mut self, action: &Action) {
+    fn change(&mut self, action: &ModelAction) {
         let host = self.host();
         let store = host.state_dir().join("kv.redb");
         match action {
-            Action::Damage(line) => drop(host.try_sh(line)),
-            Action::Foreign(bridge, address) => {
-                let is_it = |one: &Address| address.starts_with(&format!("{}/", one.ip));
-                if !self.addresses().iter().any(is_it) {
+            ModelAction::Damage(line) => drop(host.try_sh(line)),
+            ModelAction::Foreign(bridge, address) => {
+                let is_it = |one: &ObservedAddress| address.starts_with(&format!("{}/", one.ip));
+                if !self.read_addresses().iter().any(is_it) {
                     let nodad = if address.contains(':') { "nodad" } else { "" };
                     host.try_sh(&format!("ip address add {address} dev {bridge} {nodad}"));
                 }
             }
-            Action::Restart(name) => {
+            ModelAction::Restart(name) => {
                 // The kernel removes the links of a dead namespace later, in the middle of another step.
                 let links = r"ip -o link | sed -n 's/^[0-9]*: \([^:]*\)@.*/\1/p'";
                 let line = format!("for link in $({links}); do ip link del $link; done");
-                host.known(name).sh(&line);
-                host.container(name);
+                host.get_container(name).sh(&line);
+                host.add_container(name);
             }
-            Action::Backup => self.backup = Some(fs::read(store).unwrap()),
-            Action::Restore => {
+            ModelAction::Backup => self.backup = Some(fs::read(store).unwrap()),
+            ModelAction::Restore => {
                 if let Some(backup) = &self.backup {
                     fs::write(store, backup).unwrap();
                 }
@@ -235,7 +243,7 @@ impl Scene {
     }
 }
 
-impl Outcome {
+impl ModelStepOutcome {
     /// Whether a fault has hit a part that cannot be taken back, and the command says so.
     fn is_unfinished(&self) -> bool {
         let (Self::Done(text) | Self::Failed(text)) = self else {
@@ -250,7 +258,7 @@ impl Outcome {
         words.iter().any(|words| text.contains(words))
     }
 
-    fn of(run: &Run) -> Self {
+    fn of(run: &RunOutput) -> Self {
         let text = format!("{}{}", run.out, run.err);
         match run.code() {
             Some(0) => Self::Done(text),
@@ -263,7 +271,7 @@ impl Outcome {
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for ModelStepOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (word, text) = match self {
             Self::Done(text) => ("done", text.as_str()),

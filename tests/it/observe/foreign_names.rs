@@ -12,8 +12,8 @@ ip route add 10.8.0.0/24 dev "$one" table 7 && ip rule add iif "$one" lookup 7"#
 #[test]
 fn a_name_that_is_not_utf8_breaks_no_command() {
     let host = Host::new();
-    let a = host.container("a");
-    host.container("b");
+    let a = host.add_container("a");
+    host.add_container("b");
     host.netpipe("attach netns:a br0 10.0.0.5/24").status(0);
     host.sh(LATIN_1);
     a.sh(LATIN_1);

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::checkout::provided;
-use crate::dhcp::server::{Lan, Talker};
-use crate::docker::engine::{Engine, Private};
+use crate::checkout::require_env_var;
+use crate::dhcp::server::{DhcpLan, LoggingProcess};
+use crate::docker::engine::{Engine, PrivateEngine};
 use crate::support::poll::until_within;
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 #[test]
 fn of_netpipe_itself() {
@@ -19,7 +19,7 @@ fn of_netpipe_itself() {
         .status(0);
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/29")
         .status(0);
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue net:lab 10.0.0.5/29")
         .status(0);
     let file = host.directory().join("netpipe.prom");
@@ -77,24 +77,24 @@ fn series(answer: &Value, job: &str) -> BTreeMap<String, f64> {
 /// Dashboards that are made for cAdvisor show the same: Prometheus scrapes both.
 #[test]
 fn of_cadvisor() {
-    let private = Private::start(None);
+    let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
-    let programs = provided("NETPIPE_TEST_MONITORING");
+    let programs = require_env_var("NETPIPE_TEST_MONITORING");
     let program = |name: &str| format!("{programs}/{name}");
-    let web = engine.create_as(
-        &Engine::new_name(),
+    let web = engine.create_named(
+        &Engine::unique_name(),
         "--memory 64m --cpus 0.5 --label team=a",
     );
-    web.client("start");
+    web.run_cli("start");
     let cadvisor = format!(
         "-port 9281 -listen_ip 127.0.0.1 -docker {} -docker_only -housekeeping_interval 1s -logtostderr",
         engine.url
     );
-    let _cadvisor = Talker::start(host.call_as(program("cadvisor"), cadvisor));
-    let agent = host.call("agent --no-dns --metrics 127.0.0.1:9282 --cadvisor");
-    let agent = Talker::start(agent.env("NETPIPE_ENGINE", &engine.url));
-    agent.awaits("connected: ");
+    let _cadvisor = LoggingProcess::start(host.command_as(program("cadvisor"), cadvisor));
+    let agent = host.command("agent --no-dns --metrics 127.0.0.1:9282 --cadvisor");
+    let agent = LoggingProcess::start(agent.env("NETPIPE_ENGINE", &engine.url));
+    agent.wait_for_line("connected: ");
     let config = host.directory().join("prometheus.yml");
     // The interval is also the limit of a scrape, and cAdvisor is slow on a busy machine.
     let text = "global: {scrape_interval: 3s}
@@ -108,8 +108,12 @@ scrape_configs:
         config.display(),
         host.directory().join("prometheus").display()
     );
-    let prometheus = Talker::start(Call::new(engine.place(), program("prometheus"), prometheus));
-    prometheus.awaits("Server is ready");
+    let prometheus = LoggingProcess::start(TestCommand::new(
+        engine.namespaces(),
+        program("prometheus"),
+        prometheus,
+    ));
+    prometheus.wait_for_line("Server is ready");
     let of_web = format!("{{name=\"{}\"}}", web.name);
     for (query, some) in [
         (of_web.as_str(), "container_network"),
@@ -126,15 +130,15 @@ scrape_configs:
 /// Prometheus loads the example's rules, without their delays, and alerts until the cause is gone.
 #[test]
 fn the_alert_rules_fire() {
-    let prometheus = format!("{}/prometheus", provided("NETPIPE_TEST_MONITORING"));
+    let prometheus = format!("{}/prometheus", require_env_var("NETPIPE_TEST_MONITORING"));
     let host = Host::new();
     host.sh("ip link set lo up");
     host.netpipe("network add shop").status(0);
-    let _containers = ["worker", "db"].map(|name| host.container(name));
+    let _containers = ["worker", "db"].map(|name| host.add_container(name));
     host.netpipe("attach netns:worker net:shop").status(0);
     let attach = |list| host.netpipe(["attach", "netns:db", "net:shop", "--replace", "--in", list]);
     attach("5432 from wroker, 5432 from nightly").status(0);
-    let agent = Talker::start(host.call("agent --no-dns --metrics 127.0.0.1:9282"));
+    let agent = LoggingProcess::start(host.command("agent --no-dns --metrics 127.0.0.1:9282"));
     let rules = include_str!("../../../examples/alerts.yml");
     let directory = host.directory();
     fs::write(directory.join("alerts.yml"), rules).unwrap();
@@ -153,8 +157,8 @@ scrape_configs: [{job_name: hosts, static_configs: [{targets: ['127.0.0.1:9282']
         "--config.file={0}/config.yml --storage.tsdb.path={0}/data --web.listen-address=127.0.0.1:9283",
         directory.display()
     );
-    let prometheus = Talker::start(host.call_as(prometheus, options));
-    prometheus.awaits("Server is ready");
+    let prometheus = LoggingProcess::start(host.command_as(prometheus, options));
+    prometheus.wait_for_line("Server is ready");
     let awaits = |line: &str, fires: bool| {
         until_within(Duration::from_secs(90), line, || {
             let all = host.sh(r#"curl -s 127.0.0.1:9283/api/v1/alerts |
@@ -216,9 +220,9 @@ fn is_near(labels: &str, own: f64, theirs: f64) -> bool {
 fn of_the_dashboard() {
     let engine = Engine::docker();
     let _web = engine.run("--network none");
-    let lan = Lan::new();
-    let _server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
-    let before = crate::support::now();
+    let lan = DhcpLan::new();
+    let _server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
+    let before = crate::support::unix_now();
     lan.host.sh(
         "ip link add up0 type veth peer name up1 && ip link set up0 up && ip link set up1 up && \
          ip address add 192.0.2.1/24 dev up0",
@@ -231,11 +235,11 @@ fn of_the_dashboard() {
     ] {
         lan.netpipe(line).status(0);
     }
-    let agent = lan.host.call("agent --no-dns --metrics 127.0.0.1:9273");
-    let agent = Talker::start(agent.env("NETPIPE_ENGINE", &engine.url));
-    agent.awaits("connected: ");
+    let agent = lan.host.command("agent --no-dns --metrics 127.0.0.1:9273");
+    let agent = LoggingProcess::start(agent.env("NETPIPE_ENGINE", &engine.url));
+    agent.wait_for_line("connected: ");
     lan.host.sh("ip link del br1");
-    agent.awaits("repaired: netns:blue eth5");
+    agent.wait_for_line("repaired: netns:blue eth5");
     let text = lan.host.sh("curl -sf http://127.0.0.1:9273/metrics");
     let value = |start: &str| {
         let line = text.lines().find(|line| line.starts_with(start));

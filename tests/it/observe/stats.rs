@@ -7,12 +7,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::dhcp::server::Talker;
-use crate::docker::engine::{Engine, Private};
-use crate::support::{Call, Host, Run};
+use crate::dhcp::server::LoggingProcess;
+use crate::docker::engine::{Engine, PrivateEngine};
+use crate::support::{Host, RunOutput, TestCommand};
 
 fn stats(host: &Host, engine: &Engine, words: &str) -> Value {
-    let call = host.call(format!("stats --json {words}"));
+    let call = host.command(format!("stats --json {words}"));
     call.env("NETPIPE_ENGINE", &engine.url)
         .run()
         .status(0)
@@ -21,11 +21,11 @@ fn stats(host: &Host, engine: &Engine, words: &str) -> Value {
 
 fn of_an_engine(engine: &Engine, net: u8) {
     let host = engine.host();
-    let busy = engine.create_as(&Engine::new_name(), "--memory 64m --network none");
-    busy.client("start");
-    let call = host.call(format!("attach {} br{net} 10.{net}.0.5/24", busy.name));
+    let busy = engine.create_named(&Engine::unique_name(), "--memory 64m --network none");
+    busy.run_cli("start");
+    let call = host.command(format!("attach {} br{net} 10.{net}.0.5/24", busy.name));
     call.env("NETPIPE_ENGINE", &engine.url).run().status(0);
-    busy.client_with("exec -d", "yes");
+    busy.run_cli_with_args("exec -d", "yes");
     busy.sh(&format!("ping -c 3 -i 0.01 -W 0.01 10.{net}.0.9 || true"));
     let stopped = engine.create("");
 
@@ -61,11 +61,13 @@ fn of_an_engine(engine: &Engine, net: u8) {
 
     let one = stats(&host, engine, &busy.name);
     assert_eq!(one["containers"].as_array().unwrap().len(), 1);
-    let call = host.call("stats nosuch").env("NETPIPE_ENGINE", &engine.url);
+    let call = host
+        .command("stats nosuch")
+        .env("NETPIPE_ENGINE", &engine.url);
     call.run()
         .status(4)
         .stderr_has("nothing that runs here is `nosuch`");
-    let call = host.call(format!("stats {}", busy.name));
+    let call = host.command(format!("stats {}", busy.name));
     let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0);
     text.stdout_has("CONTAINER").stdout_has(&format!("br{net}"));
 }
@@ -84,7 +86,7 @@ fn of_podman() {
 #[test]
 fn of_namespaces() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let all = host.netpipe("stats --json").status(0).json();
     // The control groups of other tests' containers are seen too.
@@ -102,13 +104,13 @@ fn of_namespaces() {
 
 #[test]
 fn saved_lists_of_many_containers_hide_no_change() {
-    let private = Private::start(None);
+    let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
     host.netpipe("network add lan --subnet 10.0.0.0/24")
         .status(0);
     for _ in 0..32 {
-        engine.client("create local/busybox").status(0);
+        engine.run_cli("create local/busybox").status(0);
     }
     let web = engine.create("--network none");
     let state = || stats(&host, &engine, &web.name)["containers"][0]["state"].clone();
@@ -126,34 +128,34 @@ fn saved_lists_of_many_containers_hide_no_change() {
         assert!(is_saved, "{now}");
     };
     comes_to_be_saved("created");
-    web.client("start");
+    web.run_cli("start");
     comes_to_be_saved("running");
     let before = saved();
-    web.client_with("exec", "true");
+    web.run_cli_with_args("exec", "true");
     assert_eq!((state(), saved()), ("running".into(), before));
     // The engine forgets its events, and so there is none of the container's end.
-    private.script(&["restart"]);
+    private.run_engine_script(&["restart"]);
     assert_eq!(state(), "exited");
 }
 
 #[test]
 fn it_is_told_again_and_again() {
     let host = Host::new();
-    host.container("blue");
-    let watch = Talker::start(host.call("stats --watch=1 --json"));
-    watch.awaits("\"containers\"");
+    host.add_container("blue");
+    let watch = LoggingProcess::start(host.command("stats --watch=1 --json"));
+    watch.wait_for_line("\"containers\"");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    let later: Value = serde_json::from_str(&watch.awaits("netns:blue")).unwrap();
+    let later: Value = serde_json::from_str(&watch.wait_for_line("netns:blue")).unwrap();
     assert!(later["seconds"].as_f64() > Some(0.0), "{later}");
 }
 
 #[test]
 fn a_signal_ends_a_watch_without_an_error() {
     let host = Host::new();
-    let mut watch = host.call("stats --watch=1 --json").spawn_piped();
+    let mut watch = host.command("stats --watch=1 --json").spawn_piped();
     watch.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     kill(Pid::from_raw(watch.id().cast_signed()), Signal::SIGTERM).unwrap();
-    let run = Run::wait(watch, "stats --watch", Duration::from_secs(60)).status(143);
+    let run = RunOutput::wait(watch, "stats --watch", Duration::from_secs(60)).status(143);
     assert!(!run.err.contains("error"), "{}", run.err);
 }
 
@@ -163,14 +165,14 @@ fn a_linked_container_has_its_name_and_its_last_start() {
     let host = engine.host();
     let db = engine.run("");
     // Docker sorts the names, and this one comes first.
-    let app = engine.create_as(&format!("a-{}", db.name), &format!("--link {}", db.name));
-    app.client("start");
+    let app = engine.create_named(&format!("a-{}", db.name), &format!("--link {}", db.name));
+    app.run_cli("start");
     assert_eq!(
         stats(&host, &engine, &db.name)["containers"][0]["target"],
         db.name
     );
     let started = || -> f64 {
-        let call = host.call("metrics --cadvisor");
+        let call = host.command("metrics --cadvisor");
         let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0).out;
         let name = format!("name=\"{}\"", app.name);
         let mut lines = text.lines().filter(|line| line.contains(&name));
@@ -178,8 +180,8 @@ fn a_linked_container_has_its_name_and_its_last_start() {
         line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
     };
     let first = started();
-    app.client("restart -t 2");
-    let (second, now) = (started(), crate::support::now() as f64);
+    app.run_cli("restart -t 2");
+    let (second, now) = (started(), crate::support::unix_now() as f64);
     assert!(
         first < second && (second - now).abs() < 60.0,
         "{first} {second} {now}"
@@ -191,9 +193,11 @@ fn a_container_in_a_pod_is_measured() {
     let engine = Engine::podman();
     let podman = |line: String| {
         let line = format!("--url {} {line}", engine.url);
-        Call::new(engine.place(), "podman", line).run().status(0);
+        TestCommand::new(engine.namespaces(), "podman", line)
+            .run()
+            .status(0);
     };
-    let (pod, web) = (Engine::new_name(), Engine::new_name());
+    let (pod, web) = (Engine::unique_name(), Engine::unique_name());
     podman(format!("pod create --infra=false --name {pod}"));
     podman(format!(
         "run -d --pod {pod} --name {web} --network none local/busybox"
@@ -219,8 +223,9 @@ fn of_a_group_as_lxc_names_it() {
     let script = format!(
         "for one in {groups}; do mkdir $one; echo $$ >$one/cgroup.procs; done; /bin/echo ready; exec sleep 600"
     );
-    let mut guest = Talker::start(host.call_as("unshare", ["--net", "sh", "-ec", &script]));
-    guest.awaits("ready");
+    let mut guest =
+        LoggingProcess::start(host.command_as("unshare", ["--net", "sh", "-ec", &script]));
+    guest.wait_for_line("ready");
     let run = host.netpipe(format!("stats --json cgroup:{name}"));
     guest.kill();
     host.sh(&format!("rmdir {groups}"));

@@ -13,7 +13,7 @@ fn a_misspelt_client_is_a_problem_in_every_view_and_an_absent_one_a_warning() {
     }
     let host = Host::new();
     host.netpipe("network add shop").status(0);
-    let _containers = ["worker", "db"].map(|name| host.container(name));
+    let _containers = ["worker", "db"].map(|name| host.add_container(name));
     host.netpipe("attach netns:worker net:shop").status(0);
     host.netpipe("status").status(1).stdout_has("no agent runs");
     let _agent = Agent::start_with(&host, &[]);
@@ -22,7 +22,7 @@ fn a_misspelt_client_is_a_problem_in_every_view_and_an_absent_one_a_warning() {
     attach("5432 from nightly-job").status(0);
     let status = until("status fails", || {
         host.netpipe("status --json")
-            .succeeded()
+            .into_result()
             .map(|()| host.netpipe("status --json").json())
     });
     assert!(
@@ -58,7 +58,7 @@ fn an_alias_names_its_containers_in_other_commands() {
     }
     let host = Host::new();
     host.netpipe("network add shop").status(0);
-    let _containers = ["one", "two", "db"].map(|name| host.container(name));
+    let _containers = ["one", "two", "db"].map(|name| host.add_container(name));
     for (name, alias) in [("one", "worker"), ("two", "worker"), ("db", "sql")] {
         host.netpipe(format!("attach netns:{name} net:shop --alias {alias}"))
             .status(0);

@@ -4,12 +4,12 @@ use std::net::TcpListener;
 
 use serde_json::{Value, json};
 
-use crate::support::{Host, Run, needs, scene};
+use crate::support::{Host, RunOutput, needs, scene};
 
 /// Tenants `acme` and `emca` with the same subnet, and a bridge with NAT, on a host in a LAN.
 fn site() -> Host {
     let host = Host::new();
-    scene::lan(&host);
+    scene::create_lan(&host);
     for line in [
         "shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64",
         "vault --tenant acme --subnet 10.2.0.0/24 --internal",
@@ -28,7 +28,7 @@ fn site() -> Host {
         ("twin", "net:blog 10.1.0.5/24"),
         ("plain", "net:lan 10.3.0.5/24 --publish 8081:80"),
     ] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!("attach netns:{name} {line}"))
             .status(0);
     }
@@ -40,7 +40,7 @@ fn delete_router(host: &Host, tenant: &str) {
         "ip netns del $(cd /run/netns && echo netpipe-{tenant}-*)"
     ));
     // The kernel takes the links of a namespace away after a while.
-    host.known("twin")
+    host.get_container("twin")
         .sh("while ip link show eth1; do sleep 0.05; done");
 }
 
@@ -86,7 +86,7 @@ fn in_lists_and_numbers() {
         .stdout_has("netns:web")
         .stdout_lacks("netns:twin");
 
-    assert!(host.known("web").comes_to_reach("192.168.7.9"));
+    assert!(host.get_container("web").eventually_reaches("192.168.7.9"));
     let stats = host.netpipe("stats --json").json();
     let web = one(&stats["containers"], "target", "netns:web");
     assert_eq!(web["ports"], json!(["8080->80/tcp"]));
@@ -111,7 +111,7 @@ fn in_lists_and_numbers() {
     ])
     .stdout_lacks("sent_bytes_total{tenant=\"acme\"} 0");
 
-    host.known("api").sh("ip link set eth1 down");
+    host.get_container("api").sh("ip link set eth1 down");
     delete_router(&host, "emca");
     let all = list("--json").json();
     assert_eq!(one(&all, "target", "netns:api")["kernel"], "down");
@@ -150,7 +150,7 @@ fn routed_links_are_shaped() {
         return;
     }
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     for line in [
         "network add shop --tenant acme --subnet 10.1.0.0/24",
         "attach netns:web net:shop",
@@ -165,14 +165,14 @@ fn routed_links_are_shaped() {
 }
 
 #[track_caller]
-fn reaches(host: &Host, way: &str) -> Run {
+fn reaches(host: &Host, way: &str) -> RunOutput {
     host.netpipe(format!("trace {way}"))
         .status(0)
         .stdout_has("reaches: ")
 }
 
 #[track_caller]
-fn ends(host: &Host, way: &str, why: &str) -> Run {
+fn ends(host: &Host, way: &str, why: &str) -> RunOutput {
     host.netpipe(format!("trace {way}"))
         .status(1)
         .stdout_has(why)
@@ -180,15 +180,15 @@ fn ends(host: &Host, way: &str, why: &str) -> Run {
 
 fn listen(host: &Host, name: &str) -> TcpListener {
     let listen = || TcpListener::bind("0.0.0.0:80").unwrap();
-    host.known(name).place().run(listen)
+    host.get_container(name).namespaces().run(listen)
 }
 
 #[test]
 fn open_ways_are_traced() {
     let host = site();
     // New links take a while before they pass IPv6.
-    assert!(host.known("web").comes_to_reach("fd01::6"));
-    assert!(host.known("web").comes_to_reach("2001:db8::1"));
+    assert!(host.get_container("web").eventually_reaches("fd01::6"));
+    assert!(host.get_container("web").eventually_reaches("2001:db8::1"));
     reaches(&host, "netns:web netns:api").stdout_has("routed within shop");
     reaches(&host, "netns:web fd01::6").stdout_has("to netns:api");
     reaches(&host, "netns:web netns:db").stdout_has("routed from shop to vault");
@@ -252,10 +252,10 @@ fn closed_ways_are_explained() {
     let why = report["stop"]["why"].as_str().unwrap();
     assert!(why.contains("it has no outbound access"), "{report}");
     let _service = host
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("0.0.0.0:22").unwrap());
     ends(&host, "netns:web host 22", "blocked from its own services");
-    host.known("gateway")
+    host.get_container("gateway")
         .sh("ip address add 169.254.9.9/32 dev lo");
     ends(&host, "netns:web 169.254.9.9", "169.254.9.9 is link-local");
 
@@ -278,7 +278,7 @@ fn a_vlan_is_traced_and_drawn() {
     let host = Host::new();
     host.start_ovs();
     for name in ["a", "b", "c"] {
-        host.container(name);
+        host.add_container(name);
     }
     for line in [
         "bridge add ovs0",
@@ -291,7 +291,7 @@ fn a_vlan_is_traced_and_drawn() {
     ] {
         host.netpipe(line).status(0);
     }
-    assert!(host.known("a").comes_to_reach("10.2.0.5"));
+    assert!(host.get_container("a").eventually_reaches("10.2.0.5"));
     reaches(&host, "netns:a netns:b")
         .stdout_has("VLAN 10")
         .stdout_has("routed from old to new");

@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 
 use crate::checkout;
 use crate::docker::engine::Engine;
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 #[test]
 fn it_draws_and_leaves() {
     let host = Host::new();
-    host.container("blue");
+    host.add_container("blue");
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -18,26 +18,26 @@ fn it_draws_and_leaves() {
         "cd {}; {{ until grep -qs problems screen; do sleep 0.05; done; printf '/blue\\rpxq'; }} | \
          script -qefc 'stty cols 100 rows 30; {} top' screen",
         host.directory().display(),
-        checkout::program()
+        checkout::netpipe_binary()
     );
-    let call = host.call_as("sh", ["-c", &script]);
+    let call = host.command_as("sh", ["-c", &script]);
     let run = call.env("TERM", "xterm").env("NO_COLOR", "1").run();
     let run = run.status(0);
     for piece in ["netns:blue", "CONTAINER", "reaches"] {
         assert!(run.out.contains(piece), "{piece}: {}", run.out);
     }
-    let plain = Call::new(host.place(), checkout::program(), "top").run();
+    let plain = TestCommand::new(host.namespaces(), checkout::netpipe_binary(), "top").run();
     plain.status(2).stderr_has("netpipe stats --watch --json");
 }
 
 /// No event of the kernel's tells of a container that has no link.
 #[test]
 fn a_new_container_appears_without_any_change_of_links() {
-    let (host, engine, name) = (Host::new(), Engine::docker(), Engine::new_name());
-    let program = checkout::program();
+    let (host, engine, name) = (Host::new(), Engine::docker(), Engine::unique_name());
+    let program = checkout::netpipe_binary();
     let top = format!("stty cols 200 rows 30; timeout --foreground 90 {program} top");
     let (input, mut keys) = std::io::pipe().unwrap();
-    let call = host.call_as("script", ["-qec", &top, "/dev/null"]);
+    let call = host.command_as("script", ["-qec", &top, "/dev/null"]);
     let mut top = call
         .env("NETPIPE_ENGINE", &engine.url)
         .stdin(input)
@@ -53,7 +53,7 @@ fn a_new_container_appears_without_any_change_of_links() {
     };
     shows("CONTAINER");
     write!(keys, "/{name}\r").unwrap();
-    let _new = engine.create_as(&format!("{name}-NEW"), "--network none");
+    let _new = engine.create_named(&format!("{name}-NEW"), "--network none");
     shows("NEW");
     write!(keys, "q").unwrap();
     assert!(top.wait().unwrap().success());
@@ -69,8 +69,8 @@ fn it_ends_with_its_terminal() {
          kill -9 $!; top=$(cat pid)
          timeout 30 sh -c \"while test -e /proc/$top/exe; do sleep 0.05; done\" || {{ kill -9 $top; false; }}",
         host.directory().display(),
-        checkout::program()
+        checkout::netpipe_binary()
     );
-    let call = host.call_as("sh", ["-c", &script]);
+    let call = host.command_as("sh", ["-c", &script]);
     call.run().status(0).stdout("");
 }

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use crate::docker::engine::Engine;
 use crate::support::wan::Wan;
-use crate::support::{Container, Host, Run, needs, scene};
+use crate::support::{Container, Host, RunOutput, needs, scene};
 
 /// Containers `a` and `b` on one bridge, which is their gateway, and `c` on another one.
 struct Site {
@@ -23,7 +23,7 @@ impl Site {
                 .status(0);
         }
         let container = |name: &str, bridge: &str, address: &str, gateway: &str| {
-            let container = host.container(name);
+            let container = host.add_container(name);
             host.netpipe(format!(
                 "attach netns:{name} {bridge} {address}/24@{gateway}"
             ))
@@ -68,7 +68,7 @@ const MAC: &str = "ip -o link show eth1 | sed 's/.*ether //;s/ .*//'";
 #[test]
 fn in_another_subnet() {
     let site = Site::new();
-    site.host.container("d");
+    site.host.add_container("d");
     site.host
         .netpipe("attach netns:d br0 10.0.9.8/24")
         .status(0);
@@ -116,7 +116,7 @@ fn on_one_bridge() {
         "it has the address 10.0.0.6 of `netns:b` itself",
     );
     site.reaches("netns:a");
-    site.reaches(&a.path());
+    site.reaches(&a.netns_path());
     let port = "nothing listens on port 80";
     site.says(a, "ip link set lo up", "true", "netns:a --port 80", port);
     site.says(a, flush, back, "192.0.2.9", "it has no route to 192.0.2.9");
@@ -195,7 +195,7 @@ fn in_another_vlan() {
     }
     let host = Host::new();
     for (name, vlan) in [("a", 10), ("b", 20)] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!(
             "attach netns:{name} br0 10.0.0.{vlan}/24 --vlan {vlan}"
         ))
@@ -212,7 +212,7 @@ fn in_the_hosts_firewall() {
         return;
     }
     let site = Site::new();
-    scene::docker_firewall(&site.host);
+    scene::add_docker_firewall(&site.host);
     let says = |to: &str, piece: &str| {
         site.host
             .netpipe(format!("trace netns:a {to}"))
@@ -237,7 +237,7 @@ fn in_the_hosts_firewall() {
     }
     // A rule for one port alone.
     let listen = || TcpListener::bind("0.0.0.0:8080").unwrap();
-    let _listener = site.b.place().run(listen);
+    let _listener = site.b.namespaces().run(listen);
     let rule = "FORWARD -p tcp --dport 8080 -j DROP";
     site.host.sh(&format!("iptables -w 10 -I {rule}"));
     says(
@@ -292,16 +292,16 @@ fn in_a_tunnel() {
     // Both hosts share the store of the first.
     let store = one.host.state_dir();
     let netpipe = |nth: usize, line: &str| {
-        let call = wan.hosts[nth - 1].host.call(line);
+        let call = wan.hosts[nth - 1].host.command(line);
         let call = call.env("NETPIPE_HOST", format!("h{nth}"));
         call.env("NETPIPE_STATE_DIR", &store).run()
     };
     for (nth, site, vni) in [(1, one, 100), (2, two, 200)] {
         let other = if nth == 1 { two } else { one };
         let name = format!("c{nth}");
-        site.host.container(&name);
+        site.host.add_container(&name);
         netpipe(nth, &format!("attach netns:{name} br0 10.0.0.{nth}/24")).status(0);
-        let ends = site.ends(other, false);
+        let ends = site.tunnel_endpoint_args(other, false);
         netpipe(
             nth,
             &format!("tunnel add vxlan vx0 --vni {vni} {ends} --bridge br0"),
@@ -312,7 +312,7 @@ fn in_a_tunnel() {
         .status(1)
         .stdout_has("tunnel `vx0` has key 100, and `vx0` of host `h2` has 200");
     netpipe(2, "tunnel del vx0").status(0);
-    let ends = two.ends(one, false);
+    let ends = two.tunnel_endpoint_args(one, false);
     netpipe(
         2,
         &format!("tunnel add vxlan vx0 --vni 100 {ends} --bridge br0"),
@@ -321,7 +321,7 @@ fn in_a_tunnel() {
     netpipe(1, "trace netns:c1 netns:c2")
         .status(0)
         .stdout_has("tunnel to 192.0.2.2");
-    wan.router("ip link set to2 down");
+    wan.router_sh("ip link set to2 down");
     netpipe(1, "trace netns:c1 netns:c2")
         .status(1)
         .stdout_has("the other end of tunnel `vx0`, 192.0.2.2, does not answer");
@@ -329,7 +329,7 @@ fn in_a_tunnel() {
 
 /// Runs the command of a trace's hint on the host.
 #[track_caller]
-fn follow(host: &Host, run: &Run) {
+fn follow(host: &Host, run: &RunOutput) {
     let hint = run.out.lines().find_map(|line| line.strip_prefix("hint: "));
     let hint = hint.unwrap();
     match hint.split_once("netpipe ") {
@@ -342,7 +342,7 @@ fn follow(host: &Host, run: &Run) {
 fn on_the_way_out_of_the_host() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
-    host.container("a");
+    host.add_container("a");
     host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward");
     host.netpipe("bridge add br0 --address 10.7.0.1/24")
         .status(0);
@@ -361,7 +361,7 @@ fn on_the_way_out_of_the_host() {
     trace().status(1).stdout_has("drops the answers to traffic");
     // It is masqueraded now, so that is not to blame.
     host.sh("iptables -w 10 -P FORWARD ACCEPT");
-    wan.router(
+    wan.router_sh(
         "iptables -w 10 -A INPUT -m ttl --ttl-lt 64 -j DROP || nft 'add table t; \
         add chain t c { type filter hook input priority 0; }; add rule t c ip ttl < 64 drop'",
     );
@@ -372,7 +372,7 @@ fn on_the_way_out_of_the_host() {
 fn between_tenants_with_one_address() {
     let host = Host::new();
     for (name, bridge, last) in [("a", 1, 2), ("b", 2, 2), ("c", 2, 3), ("d", 1, 4)] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!("attach netns:{name} br{bridge} 10.0.0.{last}/24"))
             .status(0);
     }
@@ -395,7 +395,7 @@ fn in_open_vswitch() {
     let host = Host::new();
     host.start_ovs();
     for (name, vlan) in [("a", 10), ("b", 20)] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!(
             "attach netns:{name} ovs0 10.0.0.{vlan}/24 --vlan {vlan}"
         ))
@@ -414,11 +414,11 @@ fn in_a_tunnel_without_the_peer_or_the_port() {
     let wan = Wan::new(2, 1500);
     let [one, two] = &wan.hosts[..] else { panic!() };
     let netpipe = |nth: usize, line: &str| {
-        let call = wan.hosts[nth - 1].host.call(line);
+        let call = wan.hosts[nth - 1].host.command(line);
         let call = call.env("NETPIPE_HOST", format!("h{nth}"));
         call.env("NETPIPE_STATE_DIR", one.host.state_dir()).run()
     };
-    let _containers = [one.host.container("a"), two.host.container("b")];
+    let _containers = [one.host.add_container("a"), two.host.add_container("b")];
     netpipe(1, "attach netns:a br0 10.0.0.1/24").status(0);
     netpipe(2, "attach netns:b br0 10.0.0.2/24").status(0);
     netpipe(
@@ -448,16 +448,16 @@ fn between_two_networks_of_docker() {
     let names = ["one", "two"].map(|name| format!("trace-{name}-{}", std::process::id()));
     for (nth, name) in names.iter().enumerate() {
         let line = format!("network create --subnet 10.{}.0.0/24 {name}", 188 + nth);
-        engine.client(&line).status(0);
+        engine.run_cli(&line).status(0);
     }
     let [one, two] = names
         .each_ref()
         .map(|name| engine.run(&format!("--network {name}")));
-    let call = host.call(format!("trace {} {}", one.name, two.name));
+    let call = host.command(format!("trace {} {}", one.name, two.name));
     let run = call.env("NETPIPE_ENGINE", &engine.url).run();
     run.status(1).stdout_has("Docker keeps its networks apart");
     drop((one, two));
     names.iter().for_each(|name| {
-        engine.client(&format!("network rm {name}")).status(0);
+        engine.run_cli(&format!("network rm {name}")).status(0);
     });
 }

@@ -2,7 +2,7 @@
 
 use crate::support::poll::until;
 use crate::support::wan::Wan;
-use crate::support::{Run, needs};
+use crate::support::{RunOutput, needs};
 
 struct Tunnelled {
     wan: Wan,
@@ -18,11 +18,11 @@ impl Tunnelled {
         }
     }
 
-    fn run(&self, nth: usize, line: &str) -> Run {
+    fn run(&self, nth: usize, line: &str) -> RunOutput {
         let store = &self.wan.hosts[if self.is_shared { 0 } else { nth - 1 }];
         let call = self.wan.hosts[nth - 1]
             .host
-            .call(line)
+            .command(line)
             .env("NETPIPE_HOST", format!("h{nth}"));
         call.env("NETPIPE_STATE_DIR", store.host.state_dir()).run()
     }
@@ -40,7 +40,7 @@ impl Tunnelled {
     fn guest(&self, nth: usize, name: &str, link: &str) {
         self.wan.hosts[nth - 1]
             .host
-            .container(&format!("{name}{nth}"));
+            .add_container(&format!("{name}{nth}"));
         self.ok(
             nth,
             &format!("attach netns:{name}{nth} {link} 10.0.0.{nth}/24"),
@@ -143,7 +143,7 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
         .status(0)
         .stdout_has("tunnel to 192.0.3.2");
     site.wan
-        .router("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
+        .router_sh("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
     site.tells("warnings", "192.0.3.2 answers, but nothing comes back");
 }
 
@@ -154,7 +154,7 @@ fn bridge_names_and_silent_containers_are_only_warnings() {
         site.guest(from, "a", &format!("br{from}"));
         site.tunnel(from, to, &format!("vxlan wan --vni 1 --bridge br{from}"));
     }
-    site.wan.hosts[1].host.container("other");
+    site.wan.hosts[1].host.add_container("other");
     site.ok(2, "attach netns:other br1 10.0.0.9/24");
     site.tells("warnings", "joins `br1` with `br2`");
     site.ok(1, "trace netns:a1 netns:a2");
@@ -226,7 +226,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
     for over_ipv6 in [false, true] {
         let site = Tunnelled::new(2, false);
         let add = |from: usize, key: u32| {
-            let remote = site.wan.hosts[2 - from].ip(over_ipv6);
+            let remote = site.wan.hosts[2 - from].underlay_ip(over_ipv6);
             site.ok(
                 from,
                 &format!("tunnel add gretap wan --key {key} --remote {remote} --bridge br0"),
@@ -241,7 +241,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
         add(2, 7);
         site.sh(2, "echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore");
         site.is_well();
-        site.wan.router("ip link set to2 mtu 1400");
+        site.wan.router_sh("ip link set to2 mtu 1400");
         if over_ipv6 {
             let hint = site.tells("problems", "carries only 1400");
             let mtu = hint
@@ -251,7 +251,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
                 .split_once(" and --exact")
                 .unwrap()
                 .0;
-            let remote = site.wan.hosts[1].ip(true);
+            let remote = site.wan.hosts[1].underlay_ip(true);
             site.ok(1, "tunnel del wan");
             site.ok(
                 1,
@@ -374,10 +374,10 @@ fn open_vswitch_has_its_keys_compared_and_its_loops_found() {
         "gretap wan --key 2 --bridge ovs0 --trunk 10 --remote 192.0.2.2",
     );
     until("the switch does not forward", || {
-        site.run(1, "trace netns:a1 netns:a2").succeeded()
+        site.run(1, "trace netns:a1 netns:a2").into_result()
     });
     site.is_well();
-    site.wan.router("ip link set to2 mtu 1400");
+    site.wan.router_sh("ip link set to2 mtu 1400");
     let hint = site.tells("problems", "carries only 1400");
     let (_, options) = hint.split_once("`attach` command with ").unwrap();
     site.ok(

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::cni::Runtime;
-use super::engines::{PODMAN, run};
-use super::podman_served::{HOST, LAN};
-use crate::checkout::provided;
+use super::cni::FakeCniRuntime;
+use super::engines::{PODMAN_SETUP_SCRIPT, run_engine_script};
+use super::podman_served::{HOST_SETUP_SCRIPT, LAN_SETUP_SCRIPT};
+use crate::checkout::require_env_var;
 use crate::support::{Host, needs};
 
 /// A probe is the first instruction of a container.
@@ -61,8 +61,19 @@ $netpipe list --json >list
 
 #[test]
 fn podman_obeys_labels_annotations_and_options() {
-    let script = [PODMAN, LAN, HOST, PROBES, WAYS].concat();
-    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+    let script = [
+        PODMAN_SETUP_SCRIPT,
+        LAN_SETUP_SCRIPT,
+        HOST_SETUP_SCRIPT,
+        PROBES,
+        WAYS,
+    ]
+    .concat();
+    let names = run_engine_script(
+        &Host::new(),
+        &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
     assert!(names.contains(&"db".to_owned()), "{names:?}");
 }
 
@@ -70,10 +81,22 @@ fn podman_obeys_labels_annotations_and_options() {
 #[test]
 fn labels_are_read_from_boltdb_too() {
     let bolt = "export CI_DESIRED_DATABASE=boltdb\n";
-    let podman = PODMAN.replace("[engine]", "[engine]\ndatabase_backend = \"boltdb\"");
+    let podman = PODMAN_SETUP_SCRIPT.replace("[engine]", "[engine]\ndatabase_backend = \"boltdb\"");
     let end = "test -e root/libpod/bolt_state.db\n$netpipe list --json >list\n";
-    let script = [bolt, &podman, LAN, HOST, PROBES, end].concat();
-    run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+    let script = [
+        bolt,
+        &podman,
+        LAN_SETUP_SCRIPT,
+        HOST_SETUP_SCRIPT,
+        PROBES,
+        end,
+    ]
+    .concat();
+    run_engine_script(
+        &Host::new(),
+        &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
 }
 
 #[test]
@@ -84,21 +107,21 @@ fn a_cni_runtime_gives_lists_in_keys_labels_annotations_or_arguments() {
     let host = Host::new();
     let line = "network add shop --tenant acme --subnet 10.1.0.0/24";
     host.netpipe(line).status(0);
-    let (api, db) = (host.container("api"), host.container("db"));
-    Runtime::new(&host, &json!({ "network": "shop" })).add("api", &api);
-    let listen = |port| db.place().run(|| TcpListener::bind(("0.0.0.0", port)));
+    let (api, db) = (host.add_container("api"), host.add_container("db"));
+    FakeCniRuntime::new(&host, &json!({ "network": "shop" })).add("api", &api);
+    let listen = |port| db.namespaces().run(|| TcpListener::bind(("0.0.0.0", port)));
     let _servers = [80, 81].map(|port| listen(port).unwrap());
     let call = |verb: &str, keys: &Value, args: &str| {
-        let mut runtime = Runtime::new(&host, keys);
+        let mut runtime = FakeCniRuntime::new(&host, keys);
         if keys["bridge"].is_null() {
             runtime.config["network"] = "shop".into();
         }
-        let call = runtime.call("netpipe", verb, "db", &db.path());
+        let call = runtime.call("netpipe", verb, "db", &db.netns_path());
         call.env("CNI_ARGS", format!("IP=10.1.0.9/24;{args}")).run()
     };
     let reaches = |port: u16, seconds| {
         let (to, limit) = (([10, 1, 0, 9], port).into(), Duration::from_secs(seconds));
-        api.place()
+        api.namespaces()
             .run(|| TcpStream::connect_timeout(&to, limit).is_ok())
     };
     let list = "80 from api";
@@ -114,7 +137,7 @@ fn a_cni_runtime_gives_lists_in_keys_labels_annotations_or_arguments() {
         assert!(reaches(80, 20) && !reaches(81, 1), "{keys} {args}");
         call("DEL", &keys, args).status(0);
     }
-    let before = host.store();
+    let before = host.dump_store();
     for (keys, args, why) in [
         (json!({ "args": label("netpipe.inn") }), "", "netpipe.in="),
         (json!({}), "NETPIPE_EGRESS=none", "netpipe.out=none"),
@@ -125,5 +148,5 @@ fn a_cni_runtime_gives_lists_in_keys_labels_annotations_or_arguments() {
         call("ADD", &keys, args).status(1).stdout_has(why);
         call("DEL", &keys, args).status(0);
     }
-    assert_eq!(host.store(), before);
+    assert_eq!(host.dump_store(), before);
 }

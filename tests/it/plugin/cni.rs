@@ -5,68 +5,73 @@ use std::os::unix::fs::symlink;
 use serde_json::{Value, json};
 
 use crate::checkout;
-use crate::dhcp::server::{Lan, Talker};
-use crate::support::{Call, Container, Host, Run};
+use crate::dhcp::server::{DhcpLan, LoggingProcess};
+use crate::support::{Container, Host, RunOutput, TestCommand};
 
-pub(super) const REFERENCE: &str = "/usr/lib/cni";
+pub(super) const REFERENCE_PLUGINS_DIR: &str = "/usr/lib/cni";
 
 /// A runtime with one network.
-pub struct Runtime<'h> {
+pub struct FakeCniRuntime<'h> {
     host: &'h Host,
     pub config: Value,
 }
 
-impl<'h> Runtime<'h> {
+impl<'h> FakeCniRuntime<'h> {
     pub fn new(host: &'h Host, options: &Value) -> Self {
         let mut config = json!({ "cniVersion": "1.1.0", "name": "lan", "type": "netpipe" });
         let all = config.as_object_mut().unwrap();
         all.extend(options.as_object().unwrap().clone());
         let own = host.directory().join("netpipe");
         if !own.exists() {
-            symlink(checkout::program(), own).unwrap();
+            symlink(checkout::netpipe_binary(), own).unwrap();
         }
         Self { host, config }
     }
 
     /// A call of the plugin of that name for the container `id` in this namespace.
-    pub fn call(&self, plugin: &str, command: &str, id: &str, netns: &str) -> Call<'h> {
+    pub fn call(&self, plugin: &str, command: &str, id: &str, netns: &str) -> TestCommand<'h> {
         let own = self.host.directory();
         let directory = if plugin == "netpipe" {
             own
         } else {
-            REFERENCE.as_ref()
+            REFERENCE_PLUGINS_DIR.as_ref()
         };
         self.host
-            .call_as(directory.join(plugin), "")
+            .command_as(directory.join(plugin), "")
             .env("CNI_COMMAND", command)
             .env("CNI_CONTAINERID", id)
             .env("CNI_NETNS", netns)
             .env("CNI_IFNAME", "eth0")
-            .env("CNI_PATH", format!("{}:{REFERENCE}", own.display()))
-            .input(&self.config.to_string())
+            .env(
+                "CNI_PATH",
+                format!("{}:{REFERENCE_PLUGINS_DIR}", own.display()),
+            )
+            .stdin_text(&self.config.to_string())
     }
 
     #[track_caller]
-    pub fn run(&self, command: &str, id: &str, netns: &str) -> Run {
+    pub fn run(&self, command: &str, id: &str, netns: &str) -> RunOutput {
         self.call("netpipe", command, id, netns).run()
     }
 
     #[track_caller]
     pub fn add(&self, id: &str, container: &Container) -> Value {
-        self.run("ADD", id, &container.path()).status(0).json()
+        self.run("ADD", id, &container.netns_path())
+            .status(0)
+            .json()
     }
 }
 
 #[test]
 fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1")
         .status(0);
-    let lan = Runtime::new(&host, &json!({ "network": "lab", "default-route": true }));
+    let lan = FakeCniRuntime::new(&host, &json!({ "network": "lab", "default-route": true }));
     // Some runtimes leave the prefix length out.
-    let call = lan.call("netpipe", "ADD", "web", &blue.path());
+    let call = lan.call("netpipe", "ADD", "web", &blue.netns_path());
     let result = call.env("CNI_ARGS", "IP=10.0.0.2").run().status(0).json();
     assert_eq!(result["ips"][0]["address"], "10.0.0.2/24");
     assert_eq!(result["ips"][0]["gateway"], "10.0.0.1");
@@ -77,11 +82,13 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
     let own = &result["interfaces"][result["ips"][0]["interface"].as_u64().unwrap() as usize];
     assert_eq!(
         (&own["name"], &own["sandbox"]),
-        (&json!("eth0"), &json!(blue.path()))
+        (&json!("eth0"), &json!(blue.netns_path()))
     );
     lan.add("db", &red);
     assert!(blue.reaches("10.0.0.3"));
-    lan.run("CHECK", "web", &blue.path()).status(0).stdout("");
+    lan.run("CHECK", "web", &blue.netns_path())
+        .status(0)
+        .stdout("");
     host.netpipe("list").status(0).stdout_has("web     eth0");
     host.netpipe("ip list lab")
         .status(0)
@@ -95,16 +102,16 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
     host.netpipe("attach web br9 10.9.0.5/24 --exact")
         .status(3)
         .stderr_has("whose engine manages it");
-    let again = lan.run("ADD", "web", &blue.path()).status(1).json();
+    let again = lan.run("ADD", "web", &blue.netns_path()).status(1).json();
     assert_eq!(again["msg"], "`web` has `eth0` already");
     blue.sh("ip link set eth0 down");
     assert_eq!(
-        lan.run("CHECK", "web", &blue.path()).status(1).json()["code"],
+        lan.run("CHECK", "web", &blue.netns_path()).status(1).json()["code"],
         100
     );
     for id in ["web", "db"] {
         let netns = if id == "web" {
-            blue.path()
+            blue.netns_path()
         } else {
             String::new()
         };
@@ -120,19 +127,19 @@ fn a_container_that_was_not_disconnected_gets_its_address_back() {
     let host = Host::new();
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
         .status(0);
-    let lan = Runtime::new(&host, &json!({ "network": "lab" }));
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let lan = FakeCniRuntime::new(&host, &json!({ "network": "lab" }));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     lan.add("web", &blue);
     let other = lan.add("db", &red);
-    host.remove(red);
-    let white = host.container("white");
+    host.remove_container(red);
+    let white = host.add_container("white");
     assert_eq!(
         lan.add("db", &white)["ips"][0]["address"],
         other["ips"][0]["address"]
     );
     // The runtime knows only one of them any more.
     let valid = json!([{ "containerID": "web", "ifname": "eth0" }]);
-    let gc = Runtime::new(
+    let gc = FakeCniRuntime::new(
         &host,
         &json!({ "network": "lab", "cni.dev/valid-attachments": valid }),
     );
@@ -144,13 +151,13 @@ fn a_container_that_was_not_disconnected_gets_its_address_back() {
 #[test]
 fn other_plugins_give_addresses_or_come_next() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let given = json!({
         "type": "host-local", "dataDir": host.directory().join("ipam"),
         "ranges": [[{ "subnet": "10.3.0.0/24", "gateway": "10.3.0.1" }]],
         "routes": [{ "dst": "0.0.0.0/0" }],
     });
-    let mut lan = Runtime::new(
+    let mut lan = FakeCniRuntime::new(
         &host,
         &json!({ "cniVersion": "1.0.0", "bridge": "br3", "ipam": given }),
     );
@@ -164,33 +171,33 @@ fn other_plugins_give_addresses_or_come_next() {
     lan.config["type"] = "tuning".into();
     lan.config["mtu"] = 1400.into();
     let tuned = lan
-        .call("tuning", "ADD", "web", &blue.path())
+        .call("tuning", "ADD", "web", &blue.netns_path())
         .run()
         .status(0)
         .json();
     assert_eq!(tuned["ips"], result["ips"]);
     assert!(blue.sh("ip link show eth0").contains("mtu 1400"));
-    let lan = Runtime::new(
+    let lan = FakeCniRuntime::new(
         &host,
         &json!({ "cniVersion": "1.0.0", "bridge": "br3", "ipam": given }),
     );
-    lan.run("DEL", "web", &blue.path()).status(0);
+    lan.run("DEL", "web", &blue.netns_path()).status(0);
     assert!(!host.directory().join("ipam/lan/10.3.0.2").exists());
 }
 
 #[test]
 fn the_reference_plugins_get_addresses_that_nobody_has() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("network add lab --bridge br4 --subnet 10.4.0.0/24 --gateway 10.4.0.1")
         .status(0);
     host.netpipe("attach netns:red net:lab 10.4.0.2/24")
         .status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });
     let options = json!({ "cniVersion": "1.0.0", "type": "bridge", "bridge": "br4", "ipam": ipam });
-    let mut lan = Runtime::new(&host, &options);
-    let call = |lan: &Runtime<'_>, command: &str| {
-        let call = lan.call("bridge", command, "web", &blue.path());
+    let mut lan = FakeCniRuntime::new(&host, &options);
+    let call = |lan: &FakeCniRuntime<'_>, command: &str| {
+        let call = lan.call("bridge", command, "web", &blue.netns_path());
         call.run().status(0)
     };
     let result = call(&lan, "ADD").json();
@@ -206,14 +213,15 @@ fn the_reference_plugins_get_addresses_that_nobody_has() {
 #[test]
 fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
     let host = Host::new();
-    crate::support::scene::lan(&host);
-    let blue = host.container("blue");
+    crate::support::scene::create_lan(&host);
+    let blue = host.add_container("blue");
     host.netpipe("network add lab --subnet 192.168.7.0/24 --range 192.168.7.9-192.168.7.20")
         .status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });
     let options = json!({ "cniVersion": "1.0.0", "type": "macvlan", "ipam": ipam });
-    let mut lan = Runtime::new(&host, &options);
-    let add = |lan: &Runtime<'_>| lan.call("netpipe", "ADD", "web", &blue.path()).run();
+    let mut lan = FakeCniRuntime::new(&host, &options);
+    let add =
+        |lan: &FakeCniRuntime<'_>| lan.call("netpipe", "ADD", "web", &blue.netns_path()).run();
     for (last, why) in [(2, "of this host itself"), (1, "router"), (9, "is in use")] {
         lan.config["runtimeConfig"] = json!({ "ips": [format!("192.168.7.{last}/24")] });
         add(&lan).status(1).stdout_has(why);
@@ -227,16 +235,16 @@ fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
 #[test]
 fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
     let host = Host::new();
-    let blue = host.container("blue");
-    host.container("red");
+    let blue = host.add_container("blue");
+    host.add_container("red");
     // The same address on another segment is not that container's.
-    let other = host.container("other");
+    let other = host.add_container("other");
     other.sh("ip link add eth0 type veth peer name eth1; ip address add 10.0.0.1/24 dev eth0");
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
         .status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });
     let options = json!({ "cniVersion": "1.0.0", "type": "bridge", "bridge": "br0", "ipam": ipam });
-    let add = Runtime::new(&host, &options).call("bridge", "ADD", "web", &blue.path());
+    let add = FakeCniRuntime::new(&host, &options).call("bridge", "ADD", "web", &blue.netns_path());
     add.run().status(0).stdout_has("10.0.0.1/24");
     for line in [
         "attach netns:red br0 10.0.0.1/24 --reserved --no-probe",
@@ -269,7 +277,7 @@ mtu=1400 ADD web /run/netns/none => 100 no namespace"#;
 #[test]
 fn bad_calls_are_refused_with_cnis_codes() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     let plain = json!({ "bridge": "br0", "address": "10.0.0.5/24" });
     for line in BAD.trim().lines() {
@@ -282,24 +290,30 @@ fn bad_calls_are_refused_with_cnis_codes() {
         let (key, value) = option.split_once('=').unwrap();
         let mut options = plain.clone();
         options[key] = serde_json::from_str(value).unwrap();
-        let netns = if netns == "blue" { &blue.path() } else { netns };
-        let refused = Runtime::new(&host, &options).run(command, id, netns);
+        let netns = if netns == "blue" {
+            &blue.netns_path()
+        } else {
+            netns
+        };
+        let refused = FakeCniRuntime::new(&host, &options).run(command, id, netns);
         let refused = refused.status(1).json();
         assert_eq!(refused["code"].to_string(), code, "{line}: {refused}");
         let text = refused["msg"].as_str().unwrap();
         assert!(text.contains(why), "{line}: {refused}");
         // A runtime cleans up after a refusal, and repeats that until it succeeds.
         if ["2", "7", "100"].contains(&code) {
-            Runtime::new(&host, &options)
+            FakeCniRuntime::new(&host, &options)
                 .run("DEL", id, netns)
                 .status(0);
         }
     }
-    let torn = Runtime::new(&host, &plain).call("netpipe", "ADD", "web", &blue.path());
-    let refused = torn.input("{\"name\":").run().status(1).json();
+    let torn = FakeCniRuntime::new(&host, &plain).call("netpipe", "ADD", "web", &blue.netns_path());
+    let refused = torn.stdin_text("{\"name\":").run().status(1).json();
     assert_eq!(refused["code"], 6);
-    Runtime::new(&host, &plain).run("STATUS", "", "").status(0);
-    let version = Runtime::new(&host, &json!({})).run("VERSION", "", "");
+    FakeCniRuntime::new(&host, &plain)
+        .run("STATUS", "", "")
+        .status(0);
+    let version = FakeCniRuntime::new(&host, &json!({})).run("VERSION", "", "");
     let supported = &version.status(0).json()["supportedVersions"];
     assert_eq!(
         *supported,
@@ -312,21 +326,21 @@ fn bad_calls_are_refused_with_cnis_codes() {
 #[test]
 fn a_late_end_does_not_disconnect_the_next_pod() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let options = json!({ "bridge": "br0", "address": "10.0.0.5/24" });
-    let lan = Runtime::new(&host, &options);
+    let lan = FakeCniRuntime::new(&host, &options);
     let pod = "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0";
     let call = |command: &str, id: &str, netns: &str| {
         let call = lan.call("netpipe", command, id, netns).env("CNI_ARGS", pod);
         call.run().status(0)
     };
-    call("ADD", "new", &blue.path());
+    call("ADD", "new", &blue.netns_path());
     call("DEL", "old", "");
     host.netpipe("list")
         .status(0)
         .stdout_has("shop.web-0  eth0");
-    call("DEL", "new", &blue.path());
-    assert_eq!(host.store(), []);
+    call("DEL", "new", &blue.netns_path());
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -334,29 +348,29 @@ fn the_result_names_the_agent_as_dns_server() {
     let host = Host::new();
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
-    let agent = Talker::start(host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
-    agent.awaits("DNS is answered");
+    let agent = LoggingProcess::start(host.command("agent").env("NETPIPE_LOG", "netpipe=info"));
+    agent.wait_for_line("DNS is answered");
     let options = json!({ "cniVersion": "0.4.0", "bridge": "br0", "subnet": "10.0.0.0/24" });
-    let result = Runtime::new(&host, &options).add("web", &host.container("blue"));
+    let result = FakeCniRuntime::new(&host, &options).add("web", &host.add_container("blue"));
     assert_eq!(result["dns"]["nameservers"], json!(["10.0.0.1"]));
     assert_eq!(result["ips"][0]["version"], "4");
 }
 
 #[test]
 fn a_lease_outlasts_a_power_cut_while_its_server_is_away() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let host = &lan.host;
-    let server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");
+    let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");
     // Otherwise a background process would renew the lease, and return it.
-    let mut agent = Talker::start(host.call("agent"));
+    let mut agent = LoggingProcess::start(host.command("agent"));
     while host.netpipe("agent status").code() != Some(0) {}
-    let runtime = Runtime::new(host, &json!({ "bridge": "br0", "address": "dhcp" }));
+    let runtime = FakeCniRuntime::new(host, &json!({ "bridge": "br0", "address": "dhcp" }));
     runtime.add("web", &lan.blue);
     agent.kill();
     drop(server);
-    host.remove(host.known("blue"));
-    let blue = host.container("blue");
-    let added = runtime.run("ADD", "web", &blue.path());
-    runtime.run("DEL", "web", &blue.path()).status(0);
+    host.remove_container(host.get_container("blue"));
+    let blue = host.add_container("blue");
+    let added = runtime.run("ADD", "web", &blue.netns_path());
+    runtime.run("DEL", "web", &blue.netns_path()).status(0);
     assert_eq!(added.status(0).json()["ips"][0]["address"], "10.9.0.50/24");
 }

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
 
-use super::cni::{REFERENCE, Runtime};
-use crate::dhcp::server::{Lan, Talker};
+use super::cni::{FakeCniRuntime, REFERENCE_PLUGINS_DIR};
+use crate::dhcp::server::{DhcpLan, LoggingProcess};
 use crate::support::{Container, Host};
 
 /// A host whose default route leaves by `eth0`.
@@ -26,7 +26,7 @@ fn next(host: &Host, pod: &Container, result: &Value, mut config: Value) -> Valu
     config["cniVersion"] = result["cniVersion"].clone();
     config["prevResult"] = result.clone();
     let plugin = config["type"].as_str().unwrap();
-    let call = Runtime::new(host, &config).call(plugin, "ADD", "web", &pod.path());
+    let call = FakeCniRuntime::new(host, &config).call(plugin, "ADD", "web", &pod.netns_path());
     call.run().status(0).json()
 }
 
@@ -38,7 +38,7 @@ fn addresses(result: &Value) -> Vec<&str> {
 #[test]
 fn a_file_for_the_bridge_plugin_works() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.sh("echo 0 > /proc/sys/net/ipv4/ip_forward");
     let ipam =
         json!({ "type": "host-local", "dataDir": host.directory(), "subnet": "10.4.0.0/24" });
@@ -46,7 +46,7 @@ fn a_file_for_the_bridge_plugin_works() {
         "cniVersion": "0.3.1", "isDefaultGateway": true, "ipMasq": false, "hairpinMode": true,
         "portIsolation": true, "promiscMode": true, "mtu": 0, "capabilities": {}, "ipam": ipam,
     });
-    let mut lan = Runtime::new(&host, &options);
+    let mut lan = FakeCniRuntime::new(&host, &options);
     let result = lan.add("web", &blue);
     let ip =
         json!({ "version": "4", "address": "10.4.0.2/24", "gateway": "10.4.0.1", "interface": 2 });
@@ -73,7 +73,7 @@ fn a_file_for_the_bridge_plugin_works() {
     // A failure at the very end leaves nothing, at `host-local` neither.
     lan.config["ipam"]["subnet"] = "10.5.0.0/24".into();
     let before = host.snapshot();
-    let refused = lan.run("ADD", "db", &red.path()).status(1).json();
+    let refused = lan.run("ADD", "db", &red.netns_path()).status(1).json();
     assert!(
         refused["details"]
             .as_str()
@@ -91,19 +91,19 @@ fn a_file_for_the_bridge_plugin_works() {
         "{held}"
     );
     // A file for `ptp` is not taken for that of a bridge.
-    let ptp = Runtime::new(&host, &json!({ "ipMasq": false, "ipam": ipam }));
-    let refused = ptp.run("ADD", "ptp", &host.container("green").path());
+    let ptp = FakeCniRuntime::new(&host, &json!({ "ipMasq": false, "ipam": ipam }));
+    let refused = ptp.run("ADD", "ptp", &host.add_container("green").netns_path());
     refused.status(1).stdout_has("names no link");
     // Without `ipam`'s plugin, there is nothing to masquerade.
     let bare = json!({ "bridge": "br5", "ipMasq": true, "ipam": {} });
-    let result = Runtime::new(&host, &bare).add("vm", &host.container("white"));
+    let result = FakeCniRuntime::new(&host, &bare).add("vm", &host.add_container("white"));
     assert_eq!(result["ips"], json!([]));
 }
 
 #[test]
 fn a_second_network_and_later_plugins_keep_what_they_have() {
     let host = with_uplink();
-    let pod = host.container("blue");
+    let pod = host.add_container("blue");
     pod.sh(
         "ip link add first up type veth peer name other && ip link set other up && \
          ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1",
@@ -115,7 +115,7 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     let options = json!({
         "cniVersion": "0.4.0", "master": "", "mode": "bridge", "deviceID": "0000:03:02.0", "ipam": ipam,
     });
-    let mut lan = Runtime::new(&host, &options);
+    let mut lan = FakeCniRuntime::new(&host, &options);
     let result = lan.add("web", &pod);
     assert!(
         pod.sh("ip route get 203.0.113.1")
@@ -127,7 +127,7 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     });
     let result = next(&host, &pod, &result, tuning);
     lan.config["prevResult"] = next(&host, &pod, &result, json!({ "type": "sbr" }));
-    lan.run("CHECK", "web", &pod.path()).status(0);
+    lan.run("CHECK", "web", &pod.netns_path()).status(0);
     let state = || {
         pod.sh(
             "ip -4 route show table all; ip -o link show eth0; cd /proc/sys/net; \
@@ -144,9 +144,9 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     assert_eq!(state(), chained);
     // CHECK misses a route unless a plugin has removed it from the result too.
     pod.sh("ip route del 10.9.0.0/16 table 100");
-    lan.run("CHECK", "web", &pod.path()).status(1);
+    lan.run("CHECK", "web", &pod.netns_path()).status(1);
     lan.config["prevResult"]["routes"] = json!([]);
-    lan.run("CHECK", "web", &pod.path()).status(0);
+    lan.run("CHECK", "web", &pod.netns_path()).status(0);
     host.netpipe("check --repair").status(0);
     let repaired = state();
     assert!(pod.sh("ip route show table 100").contains("10.9.0.0/16"));
@@ -161,20 +161,20 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     );
     assert_eq!(pod.sh("ip route show default").lines().count(), 1);
     lan.run("DEL", "web", "").status(0);
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
 fn plugins_for_the_hosts_side_follow() {
     let host = Host::new();
-    let pod = host.container("blue");
+    let pod = host.add_container("blue");
     let ipam =
         json!({ "type": "netpipe", "subnet": "10.4.0.0/24", "routes": [{ "dst": "0.0.0.0/0" }] });
     let lo = json!({ "interfaces": [{ "name": "lo" }], "ips": [{ "address": "127.0.0.1/8", "interface": 0 }] });
     let options = json!({
         "cniVersion": "1.0.0", "bridge": "br0", "isGateway": true, "ipam": ipam, "prevResult": lo,
     });
-    let mut lan = Runtime::new(&host, &options);
+    let mut lan = FakeCniRuntime::new(&host, &options);
     let mut result = lan.add("web", &pod);
     assert_eq!(addresses(&result), ["10.4.0.2/24"]);
     let port = json!({ "hostPort": 8080, "containerPort": 80, "protocol": "tcp" });
@@ -191,7 +191,7 @@ fn plugins_for_the_hosts_side_follow() {
         assert!(chained.contains(piece), "{piece}: {chained}");
     }
     lan.config["prevResult"] = result;
-    lan.run("CHECK", "web", &pod.path()).status(0);
+    lan.run("CHECK", "web", &pod.netns_path()).status(0);
     host.netpipe("check --repair").status(0);
     assert_eq!(state(), chained);
 }
@@ -205,7 +205,7 @@ nsenter --net="$CNI_NETNS" ip link show "$CNI_IFNAME" >&2 && cat "$0.json""#;
 #[test]
 fn routes_keep_their_attributes() {
     let host = Host::new();
-    let pod = host.container("blue");
+    let pod = host.add_container("blue");
     let path = |name: &str| host.directory().join(name);
     fs::write(path("fixed"), PLUGIN).unwrap();
     fs::set_permissions(path("fixed"), fs::Permissions::from_mode(0o755)).unwrap();
@@ -217,7 +217,7 @@ fn routes_keep_their_attributes() {
         )
         .unwrap();
     };
-    let lan = Runtime::new(
+    let lan = FakeCniRuntime::new(
         &host,
         &json!({ "bridge": "br0", "ipam": { "type": "fixed" } }),
     );
@@ -228,7 +228,7 @@ fn routes_keep_their_attributes() {
         json!({ "dst": "10.9.0.0/16", "gw": "10.7.0.1" }),
     ] {
         give(json!([route]));
-        lan.run("ADD", "web", &pod.path()).status(1);
+        lan.run("ADD", "web", &pod.netns_path()).status(1);
         before.assert_same(&host.snapshot());
     }
     let routes = json!([
@@ -253,7 +253,7 @@ fn routes_keep_their_attributes() {
             .contains("default via 10.0.0.1")
     );
     for command in ["CHECK", "STATUS", "GC", "DEL"] {
-        lan.run(command, "web", &pod.path()).status(0);
+        lan.run(command, "web", &pod.netns_path()).status(0);
     }
     let calls = fs::read_to_string(path("fixed.calls"))
         .unwrap()
@@ -264,18 +264,19 @@ fn routes_keep_their_attributes() {
 
 #[test]
 fn the_dhcp_plugin_asks_on_the_link() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let host = &lan.host;
-    let server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");
+    let server = lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");
     let socket = host.directory().join("dhcp.sock");
     let words = ["daemon", "-socketpath", socket.to_str().unwrap()];
-    let _daemon = Talker::start(host.call_as(format!("{REFERENCE}/dhcp"), words));
+    let _daemon =
+        LoggingProcess::start(host.command_as(format!("{REFERENCE_PLUGINS_DIR}/dhcp"), words));
     host.sh(&format!(
         "until [ -S {} ]; do sleep 0.02; done",
         socket.display()
     ));
     let ipam = json!({ "type": "dhcp", "daemonSocketPath": socket });
-    let runtime = Runtime::new(
+    let runtime = FakeCniRuntime::new(
         host,
         &json!({ "cniVersion": "1.0.0", "bridge": "br0", "ipam": ipam, "runtimeConfig": { "aliases": ["www"] } }),
     );
@@ -283,9 +284,9 @@ fn the_dhcp_plugin_asks_on_the_link() {
     host.netpipe("dns www").stdout_has("10.9.0.50");
     assert!(lan.blue.sh("ip route").contains("default via 10.9.0.1"));
     host.netpipe("ip list").stdout_has("10.9.0.50");
-    runtime.run("DEL", "web", &lan.blue.path()).status(0);
-    server.awaits("DHCPRELEASE");
-    assert_eq!(host.store(), []);
+    runtime.run("DEL", "web", &lan.blue.netns_path()).status(0);
+    server.wait_for_line("DHCPRELEASE");
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -310,9 +311,9 @@ fn netpipe_takes_the_place_of_host_local() {
         });
         let options =
             json!({ "cniVersion": "0.4.0", "type": plugin, "bridge": "br4", "ipam": ipam });
-        let lan = Runtime::new(&host, &options);
-        let (blue, red) = (host.container("blue"), host.container("red"));
-        let call = |command, id, pod: &Container| lan.call(plugin, command, id, &pod.path());
+        let lan = FakeCniRuntime::new(&host, &options);
+        let (blue, red) = (host.add_container("blue"), host.add_container("red"));
+        let call = |command, id, pod: &Container| lan.call(plugin, command, id, &pod.netns_path());
         let result = call("ADD", "web", &blue).run().status(0).json();
         assert_eq!(addresses(&result), ["10.4.0.11/24", "fd04::2/64"]);
         // Older releases of `bridge` drop what the plugin for addresses says of DNS.
@@ -334,7 +335,7 @@ fn netpipe_takes_the_place_of_host_local() {
         host.netpipe("attach netns:red br4 10.4.0.11/24").status(3);
         call("DEL", "db", &red).run().status(0);
         let valid = json!([{ "containerID": "web", "ifname": "eth0" }]);
-        let mut gc = Runtime::new(&host, &options);
+        let mut gc = FakeCniRuntime::new(&host, &options);
         gc.config["cni.dev/attachments"] = valid;
         gc.run("GC", "", "").status(0);
         host.netpipe("ip list")
@@ -367,8 +368,12 @@ fn wanted_addresses_come_from_several_places() {
     .enumerate()
     {
         let id = format!("pod{nth}");
-        let call =
-            Runtime::new(&host, &options).call("netpipe", "ADD", &id, &host.container(&id).path());
+        let call = FakeCniRuntime::new(&host, &options).call(
+            "netpipe",
+            "ADD",
+            &id,
+            &host.add_container(&id).netns_path(),
+        );
         let call = call.env("CNI_ARGS", format!("IgnoreUnknown=1;IP={ip}"));
         assert_eq!(addresses(&call.run().status(0).json()), wanted);
     }
@@ -377,7 +382,7 @@ fn wanted_addresses_come_from_several_places() {
 #[test]
 fn a_file_for_host_device_moves_the_interface() {
     let host = with_uplink();
-    let pod = host.container("blue");
+    let pod = host.add_container("blue");
     host.sh("ip link add eth1 address 02:00:00:00:00:11 type veth peer name far1");
     let device = host.directory().join("device");
     fs::create_dir_all(device.join("virtio0/net/eth1")).unwrap();
@@ -386,31 +391,34 @@ fn a_file_for_host_device_moves_the_interface() {
         json!({ "hwaddr": "02:00:00:00:00:11" }),
         json!({ "kernelpath": device }),
     ] {
-        let lan = Runtime::new(&host, &options);
+        let lan = FakeCniRuntime::new(&host, &options);
         assert_eq!(
             lan.add("web", &pod)["interfaces"][0]["mac"],
             "02:00:00:00:00:11"
         );
-        lan.run("DEL", "web", &pod.path()).status(0);
+        lan.run("DEL", "web", &pod.netns_path()).status(0);
         host.sh("ip link show eth1");
     }
-    Runtime::new(&host, &json!({ "master": "eth9" }))
+    FakeCniRuntime::new(&host, &json!({ "master": "eth9" }))
         .run("STATUS", "", "")
         .status(1);
 }
 
 #[test]
 fn a_bridge_does_not_get_the_address_of_its_lans_router() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let ipam = json!({ "type": "netpipe", "subnet": "10.9.0.0/24", "rangeStart": "10.9.0.50" });
     let options = json!({ "bridge": "br0", "isGateway": true, "ipam": ipam });
-    let mut runtime = Runtime::new(&lan.host, &options);
-    let refused = runtime.run("ADD", "web", &lan.blue.path()).status(1).json();
+    let mut runtime = FakeCniRuntime::new(&lan.host, &options);
+    let refused = runtime
+        .run("ADD", "web", &lan.blue.netns_path())
+        .status(1)
+        .json();
     assert!(
         refused["msg"].as_str().unwrap().contains("10.9.0.1"),
         "{refused}"
     );
-    assert_eq!(lan.host.store(), []);
+    assert_eq!(lan.host.dump_store(), []);
     runtime.config["ipam"]["gateway"] = "10.9.0.254".into();
     runtime.add("web", &lan.blue);
     assert!(lan.blue.reaches("10.9.0.254"));

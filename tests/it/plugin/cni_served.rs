@@ -4,15 +4,15 @@ use std::net::TcpListener;
 
 use serde_json::{Value, json};
 
-use super::cni::Runtime;
-use super::packets::{tcp, udp};
+use super::cni::FakeCniRuntime;
+use super::packets::{probe_tcp_source_ip, probe_udp_source_ip};
 use crate::support::{Container, Host, needs, scene};
 
 /// A host on a LAN, and another machine there.
 fn on_lan() -> (Host, Container) {
     let host = Host::new();
-    scene::lan(&host);
-    let other = host.known("other");
+    scene::create_lan(&host);
+    let other = host.get_container("other");
     (host, other)
 }
 
@@ -28,13 +28,13 @@ fn ports(host: u16) -> Value {
 /// The life of two containers in the network that these options register.
 fn serves(options: &str) {
     let (host, other) = on_lan();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let subnets = "--subnet 10.1.0.0/24 --subnet fd01::/64";
     let add = format!("network add shop {subnets} {options}");
     host.netpipe(&add).status(0);
     let wishes = json!({ "portMappings": ports(8080), "aliases": ["www", "no name"] });
     let options = json!({ "network": "shop", "isGateway": true, "runtimeConfig": wishes });
-    let mut shop = Runtime::new(&host, &options);
+    let mut shop = FakeCniRuntime::new(&host, &options);
     let result = shop.add("web", &blue);
     let ips = result["ips"].as_array().unwrap().iter();
     let ips: Vec<_> = ips.map(|ip| [&ip["address"], &ip["gateway"]]).collect();
@@ -49,15 +49,27 @@ fn serves(options: &str) {
             "{result}"
         );
     }
-    let (outside, web) = (other.place(), blue.place());
-    assert_eq!(tcp(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
-    assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
-    assert_eq!(tcp(outside, "[fd07::2]:8080", (web, 80)), "fd07::9");
-    assert_eq!(udp(outside, "192.168.7.3:8080", (web, 53)), "192.168.7.9");
+    let (outside, web) = (other.namespaces(), blue.namespaces());
+    assert_eq!(
+        probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)),
+        "192.168.7.2"
+    );
+    assert_eq!(
+        probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)),
+        "192.168.7.9"
+    );
+    assert_eq!(
+        probe_tcp_source_ip(outside, "[fd07::2]:8080", (web, 80)),
+        "fd07::9"
+    );
+    assert_eq!(
+        probe_udp_source_ip(outside, "192.168.7.3:8080", (web, 53)),
+        "192.168.7.9"
+    );
     let has_alias = |(_, record): &(String, String)| record.contains(r#""aliases":["www"]"#);
-    assert!(host.store().iter().any(has_alias));
+    assert!(host.dump_store().iter().any(has_alias));
 
-    let refused = shop.run("ADD", "db", &red.path()).status(1);
+    let refused = shop.run("ADD", "db", &red.netns_path()).status(1);
     refused.stdout_has("8080").stdout_has("`web`");
     // As a second network it leaves the default route, and its ports answer all the same.
     red.sh(
@@ -68,15 +80,18 @@ fn serves(options: &str) {
     shop.config["prevResult"] = shop.add("db", &red);
     assert!(red.sh("ip route get 203.0.113.1").contains("dev first"));
     assert_eq!(
-        tcp(outside, "192.168.7.2:8081", (red.place(), 80)),
+        probe_tcp_source_ip(outside, "192.168.7.2:8081", (red.namespaces(), 80)),
         "192.168.7.9"
     );
-    assert_eq!(tcp(web, "[fd01::3]:82", (red.place(), 82)), "fd01::2");
-    shop.run("CHECK", "db", &red.path()).status(0);
+    assert_eq!(
+        probe_tcp_source_ip(web, "[fd01::3]:82", (red.namespaces(), 82)),
+        "fd01::2"
+    );
+    shop.run("CHECK", "db", &red.netns_path()).status(0);
     shop.run("STATUS", "", "").status(0);
     host.netpipe("check").status(0);
     red.sh("ip link set eth0 down");
-    shop.run("CHECK", "db", &red.path()).status(1);
+    shop.run("CHECK", "db", &red.netns_path()).status(1);
     shop.run("DEL", "db", "").status(0);
     shop.run("GC", "", "").status(0);
     assert_eq!(host.netpipe("list --json").json(), json!([]));
@@ -103,41 +118,47 @@ fn a_tenants_vlan_has_a_way_out_and_ports() {
 #[test]
 fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
     let (host, other) = on_lan();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let networks = || host.netpipe("network list --json").status(0).json();
     let ipam =
         json!({ "type": "host-local", "dataDir": host.directory(), "subnet": "10.4.0.0/24" });
     let options = json!({ "cniVersion": "1.0.0", "isGateway": true, "ipMasq": true, "ipam": ipam });
-    let mut lan = Runtime::new(&host, &options);
+    let mut lan = FakeCniRuntime::new(&host, &options);
     // As with the reference plugin, only the configuration gives routes.
     let result = lan.add("web", &blue);
     assert_eq!(result["routes"], json!([]));
     assert_eq!(blue.sh("ip route show default"), "");
     assert!(blue.reaches("10.4.0.1"));
-    lan.run("DEL", "web", &blue.path()).status(0);
+    lan.run("DEL", "web", &blue.netns_path()).status(0);
     assert_eq!(networks(), json!([]));
 
     lan.config["isDefaultGateway"] = true.into();
     let result = lan.add("web", &blue);
-    let (outside, web) = (other.place(), blue.place());
-    assert_eq!(tcp(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
+    let (outside, web) = (other.namespaces(), blue.namespaces());
+    assert_eq!(
+        probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)),
+        "192.168.7.2"
+    );
     let port =
         json!({ "portMappings": [{ "hostPort": 8080, "containerPort": 80, "protocol": "tcp" }] });
     let chained = json!({
         "cniVersion": "1.0.0", "type": "portmap", "runtimeConfig": port, "prevResult": result,
     });
-    let portmap = Runtime::new(&host, &chained);
+    let portmap = FakeCniRuntime::new(&host, &chained);
     portmap
-        .call("portmap", "ADD", "web", &blue.path())
+        .call("portmap", "ADD", "web", &blue.netns_path())
         .run()
         .status(0);
-    assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
+    assert_eq!(
+        probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)),
+        "192.168.7.9"
+    );
 
     // The other nodes of a cluster route to it.
     other.sh("ip route add 10.4.0.0/24 via 192.168.7.2");
     let own = result["ips"][0]["address"].as_str().unwrap();
     let own = own.replace("/24", ":82");
-    assert_eq!(tcp(outside, &own, (web, 82)), "192.168.7.9");
+    assert_eq!(probe_tcp_source_ip(outside, &own, (web, 82)), "192.168.7.9");
 
     // Another configuration has another subnet on the same bridge.
     let ipam =
@@ -146,15 +167,15 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
         "name": "more", "bridge": "cni0", "ipMasq": true, "ipam": ipam,
         "runtimeConfig": { "portMappings": ports(8081) },
     });
-    let more = Runtime::new(&host, &options);
+    let more = FakeCniRuntime::new(&host, &options);
     more.add("db", &red);
     assert_eq!(
-        tcp(outside, "192.168.7.2:8081", (red.place(), 80)),
+        probe_tcp_source_ip(outside, "192.168.7.2:8081", (red.namespaces(), 80)),
         "192.168.7.9"
     );
-    lan.run("DEL", "web", &blue.path()).status(0);
+    lan.run("DEL", "web", &blue.netns_path()).status(0);
     assert_eq!(
-        tcp(red.place(), "192.168.7.9:81", (outside, 81)),
+        probe_tcp_source_ip(red.namespaces(), "192.168.7.9:81", (outside, 81)),
         "192.168.7.2"
     );
     host.netpipe("check").status(0);
@@ -166,9 +187,9 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
 #[test]
 fn one_of_a_containers_networks_gets_its_ports() {
     let (host, other) = on_lan();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let _held = host
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
     let port = |ip: &str| json!({ "hostPort": 8080, "containerPort": 80, "hostIP": ip });
     let wishes = json!({ "portMappings": [port("0.0.0.0"), port("::")] });
@@ -183,26 +204,33 @@ fn one_of_a_containers_networks_gets_its_ports() {
         let add = format!("network add {name} --tenant acme --subnet 10.{nth}.0.0/24 {option}");
         host.netpipe(&add).status(0);
         let options = json!({ "name": name, "network": name, "runtimeConfig": wishes });
-        let call = Runtime::new(&host, &options).call("netpipe", "ADD", "web", &blue.path());
+        let call =
+            FakeCniRuntime::new(&host, &options).call("netpipe", "ADD", "web", &blue.netns_path());
         let added = call.env("CNI_IFNAME", format!("eth{nth}")).run();
         added.status(0).stderr_has(warning);
     }
-    let (outside, web) = (other.place(), blue.place());
-    assert_eq!(tcp(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
-    assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
+    let (outside, web) = (other.namespaces(), blue.namespaces());
+    assert_eq!(
+        probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)),
+        "192.168.7.2"
+    );
+    assert_eq!(
+        probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)),
+        "192.168.7.9"
+    );
     host.netpipe("check").status(0);
 }
 
 #[test]
 fn a_refused_call_leaves_no_network() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh("ip link add own type bridge && ip link add eth0 up type veth peer name far");
     host.netpipe("network add plain --bridge br1 --subnet 10.4.0.0/24")
         .status(0);
     host.netpipe("network add inner --tenant acme --internal --subnet 10.4.0.0/24")
         .status(0);
-    let before = host.store();
+    let before = host.dump_store();
     let port = |protocol: &str| json!({ "portMappings": [{ "hostPort": 80, "containerPort": 80, "protocol": protocol }] });
     for (options, why) in [
         (json!({ "bridge": "br0", "vlan": 5 }), "--tenant"),
@@ -218,15 +246,15 @@ fn a_refused_call_leaves_no_network() {
             "sctp",
         ),
     ] {
-        let mut lan = Runtime::new(&host, &options);
+        let mut lan = FakeCniRuntime::new(&host, &options);
         lan.config["ipam"] = json!({ "type": "netpipe", "subnet": "10.6.0.0/24" });
         if options["network"].is_string() {
             lan.config["ipam"] = Value::Null;
         }
         lan.config["ipMasq"] = true.into();
-        lan.run("ADD", "web", &blue.path())
+        lan.run("ADD", "web", &blue.netns_path())
             .status(1)
             .stdout_has(why);
-        assert_eq!(host.store(), before, "{options}");
+        assert_eq!(host.dump_store(), before, "{options}");
     }
 }

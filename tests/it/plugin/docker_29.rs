@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::docker_calls::{agent, agent_of, call};
+use super::docker_calls::{
+    call_network_driver, start_plugin_agent, start_plugin_agent_with_engine,
+};
 use crate::support::poll::until;
 use crate::support::{Container, Host, canned_engine, needs};
 
@@ -27,7 +29,8 @@ impl<'a> Endpoint<'a> {
         let mut network = json!({
             "NetworkID": id, "Options": { "com.docker.network.generic": { "network": name } },
         });
-        let mut about = json!({ "NetworkID": id, "EndpointID": id, "SandboxKey": web.path() });
+        let mut about =
+            json!({ "NetworkID": id, "EndpointID": id, "SandboxKey": web.netns_path() });
         let mut script = format!("ip link set eth{n} up");
         for family in families {
             let (stem, length, key, flag) = match family {
@@ -41,10 +44,10 @@ impl<'a> Endpoint<'a> {
             about["Interface"][key] = own.into();
         }
         host.netpipe(line).status(0);
-        call(socket, "CreateNetwork", &network);
-        call(socket, "CreateEndpoint", &about);
-        let link = call(socket, "Join", &about)["InterfaceName"]["SrcName"].clone();
-        host.sh(&format!("ip link set {link} netns {}", web.path()));
+        call_network_driver(socket, "CreateNetwork", &network);
+        call_network_driver(socket, "CreateEndpoint", &about);
+        let link = call_network_driver(socket, "Join", &about)["InterfaceName"]["SrcName"].clone();
+        host.sh(&format!("ip link set {link} netns {}", web.netns_path()));
         web.sh(&format!("ip link set {link} name eth{n} && {script}"));
         let link = format!("eth{n}");
         Self {
@@ -62,25 +65,25 @@ impl<'a> Endpoint<'a> {
         if ipv6_elsewhere {
             about["Options"]["com.docker.network.driver.private.no_proxy_6to4"] = true.into();
         }
-        call(self.socket, "ProgramExternalConnectivity", &about);
+        call_network_driver(self.socket, "ProgramExternalConnectivity", &about);
     }
 
     /// Docker takes the link down, and with it the routes, before it deletes the endpoint.
     fn remove(&self, web: &Container) {
-        call(self.socket, "RevokeExternalConnectivity", &self.about);
-        call(self.socket, "Leave", &self.about);
+        call_network_driver(self.socket, "RevokeExternalConnectivity", &self.about);
+        call_network_driver(self.socket, "Leave", &self.about);
         web.sh(&format!(
             "! [ -e /proc/sys/net/ipv4/conf/{0} ] || ip link set {0} down",
             self.link
         ));
-        call(self.socket, "DeleteEndpoint", &self.about);
+        call_network_driver(self.socket, "DeleteEndpoint", &self.about);
     }
 }
 
 /// A host whose LAN has a client.
 fn host_with_client() -> (Host, Container) {
     let host = Host::new();
-    let client = host.container("client");
+    let client = host.add_container("client");
     host.sh(
         "ip link add eth0 up type veth peer name eth0 netns client && \
              ip address add 192.0.2.1/24 dev eth0 && ip address add 2001:db8::1/64 dev eth0 nodad",
@@ -95,11 +98,14 @@ fn host_with_client() -> (Host, Container) {
 /// The container's addresses at which connections to port 8080 arrive, by IPv4 and by IPv6.
 #[track_caller]
 fn arrivals(client: &Container, web: &Container) -> [String; 2] {
-    let listener = web.place().run(|| TcpListener::bind(("::", 80))).unwrap();
+    let listener = web
+        .namespaces()
+        .run(|| TcpListener::bind(("::", 80)))
+        .unwrap();
     listener.set_nonblocking(true).unwrap();
     ["192.0.2.1:8080", "[2001:db8::1]:8080"].map(|to| {
         let connect = || TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_secs(10));
-        let _stream = until(to, || client.place().run(connect));
+        let _stream = until(to, || client.namespaces().run(connect));
         let (accepted, _) = until(to, || listener.accept());
         accepted
             .local_addr()
@@ -126,8 +132,8 @@ fn two_networks_share_a_port_by_family() {
         return;
     }
     let (host, client) = host_with_client();
-    let web = host.container("web");
-    let (_agent, socket) = agent(&host);
+    let web = host.add_container("web");
+    let (_agent, socket) = start_plugin_agent(&host);
     let site = (&host, socket.as_path());
 
     let both = Endpoint::join(site, &web, 1, &[4, 6]);
@@ -167,8 +173,8 @@ fn a_network_with_only_ipv6_gets_its_ports_despite_the_mark() {
         return;
     }
     let (host, client) = host_with_client();
-    let web = host.container("web");
-    let (_agent, socket) = agent(&host);
+    let web = host.add_container("web");
+    let (_agent, socket) = start_plugin_agent(&host);
     let site = (&host, socket.as_path());
     let four = Endpoint::join(site, &web, 1, &[4]);
     web.sh("ip route add default via 10.1.0.1");
@@ -185,8 +191,8 @@ fn dockers_own_bridge_keeps_the_port_for_ipv4() {
         return;
     }
     let (host, client) = host_with_client();
-    let web = host.container("web");
-    let (_agent, socket) = agent(&host);
+    let web = host.add_container("web");
+    let (_agent, socket) = start_plugin_agent(&host);
     host.sh(
         "ip link add br-front up type veth peer name eth0 netns web && \
              ip address add 172.18.0.1/16 dev br-front && sysctl -qw net.ipv4.ip_forward=1 && \
@@ -200,7 +206,7 @@ fn dockers_own_bridge_keeps_the_port_for_ipv4() {
     );
     // docker-proxy holds the port.
     let _proxy = host
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("0.0.0.0:8080"))
         .unwrap();
 
@@ -214,7 +220,7 @@ fn dockers_own_bridge_keeps_the_port_for_ipv4() {
 #[test]
 fn the_first_address_is_a_gateway_once_a_router_has_it() {
     let host = Host::new();
-    let lan = host.container("lan");
+    let lan = host.add_container("lan");
     host.sh("ip link add eth1 up type veth peer name eth0 netns lan && ip link add br0 type bridge && \
              ip link add eth2 up master br0 type veth peer name eth2 netns lan && ip link set br0 up");
     lan.sh("ip link set eth0 up && ip link set eth2 up");
@@ -230,8 +236,8 @@ fn the_first_address_is_a_gateway_once_a_router_has_it() {
     });
     let version =
         json!({ "Version": "29.7.2", "ApiVersion": "1.55", "Networks": Vec::from_iter(listed) });
-    let (engine, _) = canned_engine::engine(&host, version, Value::Null);
-    let (_agent, socket) = agent_of(&host, Some(&engine));
+    let (engine, _) = canned_engine::start(&host, version, Value::Null);
+    let (_agent, socket) = start_plugin_agent_with_engine(&host, Some(&engine));
     for (n, (kind, link, gateway)) in networks.into_iter().enumerate() {
         let network = json!({
             "NetworkID": id(n), "Options": { "com.docker.network.generic": { kind: link } },
@@ -239,17 +245,17 @@ fn the_first_address_is_a_gateway_once_a_router_has_it() {
         });
         // Docker makes up no gateway on the bridge, so one that it has there is the user's.
         assert_eq!(
-            call(&socket, "GwAllocCheck", &network)["SkipIPv4"],
+            call_network_driver(&socket, "GwAllocCheck", &network)["SkipIPv4"],
             kind == "bridge"
         );
-        call(&socket, "CreateNetwork", &network);
+        call_network_driver(&socket, "CreateNetwork", &network);
     }
     let gateway = |n: usize| {
         let address = json!({ "Address": format!("10.{}.0.9/24", n + 1) });
         let about = json!({ "NetworkID": id(n), "EndpointID": id(n), "Interface": address });
-        call(&socket, "CreateEndpoint", &about);
-        let gateway = call(&socket, "Join", &about)["Gateway"].clone();
-        call(&socket, "DeleteEndpoint", &about);
+        call_network_driver(&socket, "CreateEndpoint", &about);
+        let gateway = call_network_driver(&socket, "Join", &about)["Gateway"].clone();
+        call_network_driver(&socket, "DeleteEndpoint", &about);
         gateway
     };
     assert_eq!(
@@ -286,7 +292,7 @@ fn trace_knows_dockers_isolation_in_nftables() {
     }
     let host = Host::new();
     let _ends = [("web", "br-one", 18), ("db", "br-two", 19)].map(|(name, bridge, n)| {
-        let end = host.container(name);
+        let end = host.add_container(name);
         host.sh(&format!(
             "ip link add {bridge} up type bridge && ip address add 172.{n}.0.1/16 dev {bridge} && \
              ip link add veth{n} up master {bridge} type veth peer name eth0 netns {name}"

@@ -8,20 +8,23 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::checkout;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::wan::Wan;
 use crate::support::{Container, Host, needs};
 
 /// An agent that serves Docker, and where.
-pub fn agent(host: &Host) -> (Talker, PathBuf) {
-    agent_of(host, None)
+pub fn start_plugin_agent(host: &Host) -> (LoggingProcess, PathBuf) {
+    start_plugin_agent_with_engine(host, None)
 }
 
 /// The same with the address of Docker's API.
-pub fn agent_of(host: &Host, engine: Option<&str>) -> (Talker, PathBuf) {
+pub fn start_plugin_agent_with_engine(
+    host: &Host,
+    engine: Option<&str>,
+) -> (LoggingProcess, PathBuf) {
     let socket = host.directory().join("netpipe.sock");
-    let call = host.call(["agent", "--docker-plugin", socket.to_str().unwrap()]);
-    let agent = Talker::start(call.envs(engine.map(|url| ("NETPIPE_ENGINE", url))));
+    let call = host.command(["agent", "--docker-plugin", socket.to_str().unwrap()]);
+    let agent = LoggingProcess::start(call.envs(engine.map(|url| ("NETPIPE_ENGINE", url))));
     let end = Instant::now() + Duration::from_secs(30);
     while UnixStream::connect(&socket).is_err() {
         assert!(Instant::now() < end, "the agent does not listen");
@@ -31,7 +34,7 @@ pub fn agent_of(host: &Host, engine: Option<&str>) -> (Talker, PathBuf) {
 }
 
 #[track_caller]
-pub fn call(socket: &Path, method: &str, request: &Value) -> Value {
+pub fn call_network_driver(socket: &Path, method: &str, request: &Value) -> Value {
     let mut stream = UnixStream::connect(socket).unwrap();
     let body = request.to_string();
     let length = body.len();
@@ -49,16 +52,21 @@ pub fn call(socket: &Path, method: &str, request: &Value) -> Value {
 }
 
 /// Connects a container as Docker does, which moves the link and gives it the address.
-pub fn connect(host: &Host, socket: &Path, network: &str, (web, ip): (&Container, &str)) -> Value {
+pub fn connect_like_docker(
+    host: &Host,
+    socket: &Path,
+    network: &str,
+    (web, ip): (&Container, &str),
+) -> Value {
     let endpoint = format!("{:0<64}", ip.replace('.', "") + &network[..2]);
     let about = json!({
-        "NetworkID": network, "EndpointID": endpoint, "SandboxKey": web.path(),
+        "NetworkID": network, "EndpointID": endpoint, "SandboxKey": web.netns_path(),
         "Interface": { "Address": format!("{ip}/24") },
     });
-    call(socket, "CreateEndpoint", &about);
-    let name = &call(socket, "Join", &about)["InterfaceName"]["SrcName"];
+    call_network_driver(socket, "CreateEndpoint", &about);
+    let name = &call_network_driver(socket, "Join", &about)["InterfaceName"]["SrcName"];
     let name = name.as_str().unwrap();
-    host.sh(&format!("ip link set {name} netns {}", web.path()));
+    host.sh(&format!("ip link set {name} netns {}", web.netns_path()));
     web.sh(&format!(
         "ip link set {name} name eth0 && ip address add {ip}/24 dev eth0 && ip link set eth0 up"
     ));
@@ -71,29 +79,29 @@ fn two_networks_on_one_bridge_never_meet() {
         return;
     }
     let host = Host::new();
-    let all = ["red1", "red2", "blue1", "blue3"].map(|name| host.container(name));
+    let all = ["red1", "red2", "blue1", "blue3"].map(|name| host.add_container(name));
     let before = host.snapshot();
-    let (agent, socket) = agent(&host);
+    let (agent, socket) = start_plugin_agent(&host);
     let networks = [10, 20].map(|vlan| {
         let id = format!("{vlan:0<64}");
         let options = json!({ "bridge": "br7", "vlan": vlan.to_string() });
         let options = json!({ "com.docker.network.generic": options });
         let new = json!({ "NetworkID": id, "Options": options });
-        call(&socket, "CreateNetwork", &new);
+        call_network_driver(&socket, "CreateNetwork", &new);
         id
     });
     let ends = ["10.7.0.1", "10.7.0.2", "10.7.0.1", "10.7.0.3"];
     let ends = all.iter().zip(ends).enumerate();
-    let ends = ends.map(|(nth, end)| connect(&host, &socket, &networks[nth / 2], end));
+    let ends = ends.map(|(nth, end)| connect_like_docker(&host, &socket, &networks[nth / 2], end));
     let ends: Vec<Value> = ends.collect();
     let [red, _, blue, _] = &all;
-    assert!(red.comes_to_reach("10.7.0.2") && blue.comes_to_reach("10.7.0.3"));
+    assert!(red.eventually_reaches("10.7.0.2") && blue.eventually_reaches("10.7.0.3"));
     assert!(!red.reaches("10.7.0.3") && !blue.reaches("10.7.0.2"));
     for end in &ends {
-        call(&socket, "DeleteEndpoint", end);
+        call_network_driver(&socket, "DeleteEndpoint", end);
     }
     for id in networks {
-        call(&socket, "DeleteNetwork", &json!({ "NetworkID": id }));
+        call_network_driver(&socket, "DeleteNetwork", &json!({ "NetworkID": id }));
     }
     drop(agent);
     before.assert_same(&host.snapshot());
@@ -107,23 +115,23 @@ fn a_network_spans_two_hosts_by_gre() {
     let (wan, id) = (Wan::new(2, 1500), format!("{:0<64}", 47));
     let sites = [0, 1].map(|nth| {
         let host = &wan.hosts[nth].host;
-        let (agent, socket) = agent(host);
-        let options = json!({ "key": "47", "remote": wan.hosts[1 - nth].ip(false) });
+        let (agent, socket) = start_plugin_agent(host);
+        let options = json!({ "key": "47", "remote": wan.hosts[1 - nth].underlay_ip(false) });
         let options = json!({ "com.docker.network.generic": options });
-        call(
+        call_network_driver(
             &socket,
             "CreateNetwork",
             &json!({ "NetworkID": id, "Options": options }),
         );
-        let web = host.container("web");
-        let end = connect(host, &socket, &id, (&web, &format!("10.47.0.{}", nth + 1)));
+        let web = host.add_container("web");
+        let end = connect_like_docker(host, &socket, &id, (&web, &format!("10.47.0.{}", nth + 1)));
         (web, host, socket, end, agent)
     });
-    assert!(sites[0].0.comes_to_reach("10.47.0.2"));
+    assert!(sites[0].0.eventually_reaches("10.47.0.2"));
     for (_, host, socket, end, _) in &sites {
-        call(socket, "DeleteEndpoint", end);
-        call(socket, "DeleteNetwork", &json!({ "NetworkID": id }));
-        assert_eq!(host.store(), []);
+        call_network_driver(socket, "DeleteEndpoint", end);
+        call_network_driver(socket, "DeleteNetwork", &json!({ "NetworkID": id }));
+        assert_eq!(host.dump_store(), []);
         host.try_sh("ip link")
             .stdout_lacks("gr47")
             .stdout_lacks("br47");
@@ -140,37 +148,37 @@ s = socket.socket(socket.AF_UNIX); s.bind(sys.argv[1]); s.listen()
 os.dup2(s.fileno(), 3); os.set_inheritable(3, True)
 os.environ.update(LISTEN_FDS='1', LISTEN_PID=str(os.getpid()))
 print('listens', flush=True); os.execv(sys.argv[2], ['netpipe', 'agent'])";
-    let program = checkout::program();
+    let program = checkout::netpipe_binary();
     let words = ["-c", activate, socket.to_str().unwrap(), program];
-    let agent = Talker::start(host.call_as("/usr/bin/python3", words));
-    agent.awaits("listens");
-    let told = call(&socket, "GetCapabilities", &json!({}));
+    let agent = LoggingProcess::start(host.command_as("/usr/bin/python3", words));
+    agent.wait_for_line("listens");
+    let told = call_network_driver(&socket, "GetCapabilities", &json!({}));
     assert_eq!(told["Scope"], "local");
 }
 
 #[test]
 fn containers_of_an_earlier_releases_network_keep_their_unknown_options() {
     let (host, id) = (Host::new(), "a".repeat(64));
-    let (_agent, socket) = agent(&host);
-    call(&socket, "CreateNetwork", &json!({ "NetworkID": id }));
-    let mut all = host.store().into_iter();
+    let (_agent, socket) = start_plugin_agent(&host);
+    call_network_driver(&socket, "CreateNetwork", &json!({ "NetworkID": id }));
+    let mut all = host.dump_store().into_iter();
     let (key, value) = all.find(|(key, _)| key.ends_with(&id)).unwrap();
     let mut record: Value = serde_json::from_str(&value).unwrap();
     record.as_object_mut().unwrap().remove("strict").unwrap();
     host.netpipe(["kv", "put", &key, &record.to_string()])
         .status(0);
     let about = json!({ "NetworkID": id, "EndpointID": id, "Options": { "foo": "bar" } });
-    call(&socket, "CreateEndpoint", &about);
+    call_network_driver(&socket, "CreateEndpoint", &about);
     host.netpipe("list").stdout_has("docker-aaaa");
 }
 
 #[test]
 fn a_link_without_a_container_gets_no_advice_to_start_one() {
     let (host, id) = (Host::new(), "a".repeat(64));
-    let (_agent, socket) = agent(&host);
+    let (_agent, socket) = start_plugin_agent(&host);
     let about = json!({ "NetworkID": id, "EndpointID": id });
-    call(&socket, "CreateNetwork", &about);
-    call(&socket, "CreateEndpoint", &about);
+    call_network_driver(&socket, "CreateNetwork", &about);
+    call_network_driver(&socket, "CreateEndpoint", &about);
     let began = Instant::now();
     let run = host.netpipe("check docker-aaaaaaaaaaaa").status(1);
     assert!(

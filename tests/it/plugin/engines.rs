@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use crate::checkout::{self, provided};
-use crate::support::{Call, Host, Run};
+use crate::checkout::{self, require_env_var};
+use crate::support::{Host, RunOutput, TestCommand};
 
 /// The start of both: a place of their own for what they mount, and the file system of a container.
 const BEGIN: &str = r#"
@@ -18,7 +18,7 @@ mkdir -p /run/netns root networks
 netpipe=$1/netavark/netpipe
 "#;
 
-pub const PODMAN: &str = r#"
+pub const PODMAN_SETUP_SCRIPT: &str = r#"
 cat >containers.conf <<CONF
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
@@ -125,20 +125,24 @@ const SCRIPT_TIMEOUT: std::time::Duration = std::time::Duration::from_mins(5);
 
 /// Runs a script with an engine of its own; gives the names of the containers that netpipe listed.
 #[track_caller]
-pub fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
+pub fn run_engine_script(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let directory = host.directory();
     fs::create_dir(directory.join("netavark")).unwrap();
-    symlink(checkout::program(), directory.join("netavark/netpipe")).unwrap();
+    symlink(
+        checkout::netpipe_binary(),
+        directory.join("netavark/netpipe"),
+    )
+    .unwrap();
     let file = directory.join("script");
     fs::write(&file, [BEGIN, script].concat()).unwrap();
-    let engine = format!("{}/scripts/engine", checkout::ROOT);
+    let engine = format!("{}/scripts/engine", checkout::REPO_ROOT);
     let line = format!(
         "unshare --mount --propagation private bash {} {} {engine} {programs}",
         file.display(),
         directory.display()
     );
-    let script = Call::new(host.place(), "sh", ["-c", &line]).spawn_piped();
-    Run::wait(script, &line, SCRIPT_TIMEOUT).status(0);
+    let script = TestCommand::new(host.namespaces(), "sh", ["-c", &line]).spawn_piped();
+    RunOutput::wait(script, &line, SCRIPT_TIMEOUT).status(0);
     let listed = fs::read_to_string(directory.join("list")).unwrap();
     let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap();
     let names = listed.iter().map(|one| one["target"].as_str().unwrap());
@@ -149,10 +153,10 @@ pub fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
 fn podman_5_has_a_network_of_netpipes() {
     let host = Host::new();
     let before = host.snapshot();
-    let names = run(
+    let names = run_engine_script(
         &host,
-        &[PODMAN, PLUGIN].concat(),
-        &provided("NETPIPE_TEST_PODMAN5"),
+        &[PODMAN_SETUP_SCRIPT, PLUGIN].concat(),
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
     );
     assert_eq!(names, ["db", "web"]);
     before.assert_same(&host.snapshot());
@@ -160,14 +164,18 @@ fn podman_5_has_a_network_of_netpipes() {
 
 #[test]
 fn a_container_finds_podmans_names_and_the_agents() {
-    let script = [PODMAN, NAMES].concat();
-    run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+    let script = [PODMAN_SETUP_SCRIPT, NAMES].concat();
+    run_engine_script(
+        &Host::new(),
+        &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
 }
 
 #[test]
 fn containerd_connects_containers_by_cni() {
     let host = Host::new();
     let before = host.snapshot();
-    assert_eq!(run(&host, CONTAINERD, ""), ["default-web"]);
+    assert_eq!(run_engine_script(&host, CONTAINERD, ""), ["default-web"]);
     before.assert_same(&host.snapshot());
 }

@@ -1,8 +1,8 @@
 //! A tenant beside the networks of each supported Podman.
 
-use super::engines::{PODMAN, run};
-use super::podman_served::LAN;
-use crate::checkout::provided;
+use super::engines::{PODMAN_SETUP_SCRIPT, run_engine_script};
+use super::podman_served::LAN_SETUP_SCRIPT;
+use crate::checkout::require_env_var;
 use crate::support::Host;
 
 const NETWORKS: &str = r#"
@@ -32,9 +32,14 @@ $netpipe list --json >list
 
 #[test]
 fn podman_5() {
-    let script = [PODMAN, LAN, NETWORKS].concat();
+    let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, NETWORKS].concat();
     assert_eq!(
-        run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5")).len(),
+        run_engine_script(
+            &Host::new(),
+            &script,
+            &require_env_var("NETPIPE_TEST_PODMAN5")
+        )
+        .len(),
         1
     );
 }
@@ -44,7 +49,16 @@ fn podman_5() {
 fn the_distributions_podman() {
     let is_usual =
         |line: &&str| !line.starts_with("network_backend") && !line.starts_with("helper_");
-    let podman = String::from_iter(PODMAN.split_inclusive('\n').filter(is_usual));
-    let script = ["mount -t tmpfs tmpfs /var/lib", &podman, LAN, NETWORKS].concat();
-    assert_eq!(run(&Host::new(), &script, "/usr/bin").len(), 1);
+    let podman = String::from_iter(PODMAN_SETUP_SCRIPT.split_inclusive('\n').filter(is_usual));
+    let script = [
+        "mount -t tmpfs tmpfs /var/lib",
+        &podman,
+        LAN_SETUP_SCRIPT,
+        NETWORKS,
+    ]
+    .concat();
+    assert_eq!(
+        run_engine_script(&Host::new(), &script, "/usr/bin").len(),
+        1
+    );
 }

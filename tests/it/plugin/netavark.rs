@@ -5,28 +5,28 @@ use std::os::unix::fs::symlink;
 
 use serde_json::{Value, json};
 
-use super::packets::tcp;
+use super::packets::probe_tcp_source_ip;
 use crate::checkout;
-use crate::support::{Container, Host, Run, scene};
+use crate::support::{Container, Host, RunOutput, scene};
 
 #[track_caller]
-pub fn call(host: &Host, words: &str, input: &Value) -> Run {
+pub fn run_plugin(host: &Host, words: &str, input: &Value) -> RunOutput {
     let directory = host.directory().join("netavark");
     if !directory.exists() {
         fs::create_dir(&directory).unwrap();
-        symlink(checkout::program(), directory.join("netpipe")).unwrap();
+        symlink(checkout::netpipe_binary(), directory.join("netpipe")).unwrap();
     }
-    let call = host.call_as(directory.join("netpipe"), words);
-    call.input(&input.to_string()).run()
+    let call = host.command_as(directory.join("netpipe"), words);
+    call.stdin_text(&input.to_string()).run()
 }
 
 #[test]
 fn a_container_of_podmans_network_is_connected() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     assert_eq!(
-        call(&host, "info", &Value::Null).status(0).json()["api_version"],
+        run_plugin(&host, "info", &Value::Null).status(0).json()["api_version"],
         "1.0.0"
     );
     let network = json!({
@@ -35,14 +35,14 @@ fn a_container_of_podmans_network_is_connected() {
         "ipv6_enabled": false, "internal": false, "dns_enabled": true,
         "ipam_options": { "driver": "host-local" }, "options": { "bridge": "br6" },
     });
-    let network = call(&host, "create", &network).status(0).json();
+    let network = run_plugin(&host, "create", &network).status(0).json();
     assert_eq!(
         (&network["name"], &network["dns_enabled"]),
         (&json!("lan"), &json!(false))
     );
-    let request = |name: &str, ips: Value| request(&network, (name, name), &ips);
+    let request = |name: &str, ips: Value| build_request(&network, (name, name), &ips);
     let web = request("web", Value::Null);
-    let told = call(&host, &format!("setup {}", blue.path()), &web)
+    let told = run_plugin(&host, &format!("setup {}", blue.netns_path()), &web)
         .status(0)
         .json();
     let subnets = &told["interfaces"]["eth0"]["subnets"];
@@ -55,19 +55,23 @@ fn a_container_of_podmans_network_is_connected() {
             .contains("default via 10.6.0.1 dev eth0")
     );
     let db = request("db", json!(["10.6.0.9"]));
-    call(&host, &format!("setup {}", red.path()), &db).status(0);
+    run_plugin(&host, &format!("setup {}", red.netns_path()), &db).status(0);
     assert!(blue.reaches("10.6.0.9"));
     host.netpipe("list").status(0).stdout_has("db      eth0");
     for (container, request) in [(&blue, &web), (&red, &db)] {
-        call(&host, &format!("teardown {}", container.path()), request)
-            .status(0)
-            .stdout("");
+        run_plugin(
+            &host,
+            &format!("teardown {}", container.netns_path()),
+            request,
+        )
+        .status(0)
+        .stdout("");
     }
     before.assert_same(&host.snapshot());
 }
 
 /// A call's request for one container of a network.
-pub fn request(network: &Value, (id, name): (&str, &str), ips: &Value) -> Value {
+pub fn build_request(network: &Value, (id, name): (&str, &str), ips: &Value) -> Value {
     json!({
         "container_id": id, "container_name": name, "port_mappings": [], "network": network,
         "network_options": { "interface_name": "eth0", "static_ips": ips, "static_mac": null },
@@ -77,19 +81,19 @@ pub fn request(network: &Value, (id, name): (&str, &str), ips: &Value) -> Value 
 #[test]
 fn ports_answer_when_a_later_network_takes_the_default_route() {
     let host = Host::new();
-    scene::lan(&host);
-    let (blue, other) = (host.container("blue"), host.known("other"));
+    scene::create_lan(&host);
+    let (blue, other) = (host.add_container("blue"), host.get_container("other"));
     host.netpipe("network add shop --tenant acme --ipv6")
         .status(0);
     let network = json!({
         "name": "shop", "id": "f00d", "driver": "netpipe", "ipv6_enabled": true,
         "options": { "network": "shop" }, "ipam_options": { "driver": "netpipe" },
     });
-    let mut web = request(&network, ("1f", "web"), &Value::Null);
+    let mut web = build_request(&network, ("1f", "web"), &Value::Null);
     web["port_mappings"] = json!([
         { "container_port": 80, "host_port": 8080, "host_ip": "", "protocol": "tcp", "range": 1 },
     ]);
-    call(&host, &format!("setup {}", blue.path()), &web).status(0);
+    run_plugin(&host, &format!("setup {}", blue.netns_path()), &web).status(0);
     // As netavark's own bridge has it.
     blue.sh(
         "set -e; ip link add eth1 up type veth peer name far; ip link set far up
@@ -97,28 +101,36 @@ fn ports_answer_when_a_later_network_takes_the_default_route() {
     );
     for (at, client) in [("192.168.7.2", "192.168.7.9"), ("[fd07::2]", "fd07::9")] {
         let at = format!("{at}:8080");
-        assert_eq!(tcp(other.place(), &at, (blue.place(), 80)), client);
+        assert_eq!(
+            probe_tcp_source_ip(other.namespaces(), &at, (blue.namespaces(), 80)),
+            client
+        );
     }
 }
 
 #[test]
 fn a_renamed_container_keeps_its_link_when_another_gets_its_name() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
     let network = json!({
         "name": "lan", "subnets": [{ "subnet": "10.6.0.0/24" }], "options": { "bridge": "br6" },
     });
     let (first, second) = ("1f".repeat(32), "2f".repeat(32));
     let work = |verb: &str, container: &Container, request: &Value| {
-        call(&host, &format!("{verb} {}", container.path()), request).status(0);
+        run_plugin(
+            &host,
+            &format!("{verb} {}", container.netns_path()),
+            request,
+        )
+        .status(0);
     };
     work(
         "setup",
         &blue,
-        &request(&network, (&first, "web"), &json!(["10.6.0.5"])),
+        &build_request(&network, (&first, "web"), &json!(["10.6.0.5"])),
     );
-    let other = request(&network, (&second, "web"), &json!(["10.6.0.6"]));
+    let other = build_request(&network, (&second, "web"), &json!(["10.6.0.6"]));
     work("setup", &red, &other);
     assert!(blue.reaches("10.6.0.6"));
     host.netpipe("check").status(0);
@@ -128,12 +140,12 @@ fn a_renamed_container_keeps_its_link_when_another_gets_its_name() {
         .stdout_has("web           eth0");
 
     // It is asked for under its new name, also when it starts again after the host did.
-    let renamed = request(&network, (&first, "old"), &json!(["10.6.0.5"]));
+    let renamed = build_request(&network, (&first, "old"), &json!(["10.6.0.5"]));
     work("teardown", &blue, &renamed);
     work("setup", &blue, &renamed);
     assert!(red.reaches("10.6.0.5"));
     work("teardown", &red, &other);
-    let renamed = request(&network, (&first, "older"), &Value::Null);
+    let renamed = build_request(&network, (&first, "older"), &Value::Null);
     work("teardown", &blue, &renamed);
     before.assert_same(&host.snapshot());
 }
@@ -141,19 +153,24 @@ fn a_renamed_container_keeps_its_link_when_another_gets_its_name() {
 #[test]
 fn a_renamed_container_has_its_address_again_after_a_reboot() {
     let host = Host::new();
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let network = json!({
         "name": "lan", "subnets": [{ "subnet": "10.6.0.0/24" }], "options": { "bridge": "br6" },
     });
-    let web = |name| request(&network, ("1f", name), &json!(["10.6.0.5"]));
-    call(&host, &format!("setup {}", blue.path()), &web("web")).status(0);
+    let web = |name| build_request(&network, ("1f", name), &json!(["10.6.0.5"]));
+    run_plugin(&host, &format!("setup {}", blue.netns_path()), &web("web")).status(0);
     host.sh("ip link del br6");
     drop(blue);
-    call(&host, &format!("setup {}", red.path()), &web("new")).status(0);
+    run_plugin(&host, &format!("setup {}", red.netns_path()), &web("new")).status(0);
     assert!(red.sh("ip address").contains("10.6.0.5/24"));
     host.netpipe("list --json").status(0).stdout_has("\"new\"");
-    call(&host, &format!("teardown {}", red.path()), &web("new")).status(0);
-    assert_eq!(host.store(), []);
+    run_plugin(
+        &host,
+        &format!("teardown {}", red.netns_path()),
+        &web("new"),
+    )
+    .status(0);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -163,10 +180,15 @@ fn two_renamed_containers_have_their_own_addresses_after_a_reboot() {
         "name": "lan", "subnets": [{ "subnet": "10.6.0.0/24" }], "options": { "bridge": "br6" },
     });
     let setup = |container: &Container, id: &str, name: &str| {
-        let request = request(&network, (id, name), &Value::Null);
-        call(&host, &format!("setup {}", container.path()), &request).status(0);
+        let request = build_request(&network, (id, name), &Value::Null);
+        run_plugin(
+            &host,
+            &format!("setup {}", container.netns_path()),
+            &request,
+        )
+        .status(0);
     };
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     setup(&blue, "a", "web");
     setup(&red, "b", "new");
     let addresses = [&blue, &red].map(|one| one.sh("ip -o -4 address show eth0"));
@@ -174,7 +196,7 @@ fn two_renamed_containers_have_their_own_addresses_after_a_reboot() {
     drop((blue, red));
 
     // Meanwhile, `web` became `old`, and `new` became `web`.
-    let (blue, red) = (host.container("blue"), host.container("red"));
+    let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     setup(&red, "b", "web");
     setup(&blue, "a", "old");
     let address = |text: &str| text.split_whitespace().nth(3).map(str::to_owned);
@@ -190,7 +212,7 @@ fn two_renamed_containers_have_their_own_addresses_after_a_reboot() {
 #[test]
 fn one_subnet_of_several_is_enough() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let network = json!({
         "name": "lan", "options": { "bridge": "br6" }, "subnets": [
             { "subnet": "10.6.0.0/24", "gateway": "10.6.0.1" },
@@ -202,11 +224,11 @@ fn one_subnet_of_several_is_enough() {
         (json!(["10.7.0.5"]), "default via 10.7.0.1 dev eth0"),
         (Value::Null, "default via 10.6.0.1 dev eth0"),
     ] {
-        let web = request(&network, ("1f", "web"), &ips);
-        call(&host, &format!("setup {}", blue.path()), &web).status(0);
+        let web = build_request(&network, ("1f", "web"), &ips);
+        run_plugin(&host, &format!("setup {}", blue.netns_path()), &web).status(0);
         let routes = blue.sh("ip route");
         assert!(routes.contains(route), "{routes}");
-        call(&host, &format!("teardown {}", blue.path()), &web).status(0);
+        run_plugin(&host, &format!("teardown {}", blue.netns_path()), &web).status(0);
     }
 }
 
@@ -222,7 +244,9 @@ fn a_network_with_wrong_options_is_not_created() {
         (json!({ "bridge": "br0", "vlan": "5000" }), "5000"),
         (json!({}), "names no link"),
     ] {
-        let refused = call(&host, "create", &network(options)).status(1).json();
+        let refused = run_plugin(&host, "create", &network(options))
+            .status(1)
+            .json();
         assert!(
             refused["error"].as_str().unwrap().contains(why),
             "{refused}"

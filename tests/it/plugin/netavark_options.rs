@@ -2,48 +2,48 @@
 
 use serde_json::{Value, json};
 
-use super::netavark::{call, request};
-use crate::dhcp::server::{Lan, Talker};
-use crate::support::{Container, Host, Run};
+use super::netavark::{build_request, run_plugin};
+use crate::dhcp::server::{DhcpLan, LoggingProcess};
+use crate::support::{Container, Host, RunOutput};
 
 /// Creates a network with these fields, as Podman has them.
-fn create(host: &Host, fields: &Value) -> Run {
+fn create(host: &Host, fields: &Value) -> RunOutput {
     let mut network = json!({ "name": "lan", "id": "f0".repeat(32), "dns_enabled": true });
     let fields = fields.as_object().unwrap().clone();
     network.as_object_mut().unwrap().extend(fields);
-    call(host, "create", &network)
+    run_plugin(host, "create", &network)
 }
 
 /// The answer to `setup`, and the container's links, addresses and routes before `teardown`.
 #[track_caller]
-fn visit(host: &Host, blue: &Container, request: &Value) -> (Run, String) {
-    let told = call(host, &format!("setup {}", blue.path()), request).status(0);
+fn visit(host: &Host, blue: &Container, request: &Value) -> (RunOutput, String) {
+    let told = run_plugin(host, &format!("setup {}", blue.netns_path()), request).status(0);
     let seen = blue.sh("ip -d address; ip route");
-    call(host, &format!("teardown {}", blue.path()), request).status(0);
+    run_plugin(host, &format!("teardown {}", blue.netns_path()), request).status(0);
     (told, seen)
 }
 
 #[test]
 fn a_network_without_a_link_is_a_bridge_with_the_host_as_its_gateway() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     let before = host.snapshot();
     let made = create(&host, &json!({ "ipv6_enabled": true })).status(0);
     let network = made.stderr_has("no NAT").json();
     let gateways = [0, 1].map(|nth| network["subnets"][nth]["gateway"].as_str().unwrap());
-    let mut web = request(&network, ("1f", "web"), &Value::Null);
+    let mut web = build_request(&network, ("1f", "web"), &Value::Null);
     web["port_mappings"] = json!([{ "container_port": 80, "host_port": 8080 }]);
     web["network_options"]["options"] = json!({ "host_interface_name": "to-web", "foo": "1" });
-    let told = call(&host, &format!("setup {}", blue.path()), &web);
+    let told = run_plugin(&host, &format!("setup {}", blue.netns_path()), &web);
     let told = told.status(0).stderr_has("publishes no ports");
     told.stderr_has("`foo` has no effect");
-    assert!(gateways.iter().all(|ip| blue.comes_to_reach(ip)));
+    assert!(gateways.iter().all(|ip| blue.eventually_reaches(ip)));
     assert!(blue.sh("ip route show default").contains("metric 200"));
     assert!(host.sh("ip link show to-web").contains("npbf0f0f0f0f0f0"));
-    call(&host, &format!("teardown {}", blue.path()), &web).status(0);
+    run_plugin(&host, &format!("teardown {}", blue.netns_path()), &web).status(0);
 
     web["network_options"]["static_ips"] = json!(["192.0.2.1"]);
-    call(&host, &format!("setup {}", blue.path()), &web).status(1);
+    run_plugin(&host, &format!("setup {}", blue.netns_path()), &web).status(1);
     before.assert_same(&host.snapshot());
 
     host.sh("ip link add br9 type bridge");
@@ -55,7 +55,7 @@ fn a_network_without_a_link_is_a_bridge_with_the_host_as_its_gateway() {
 #[test]
 fn the_options_of_a_macvlan_count() {
     let host = Host::new();
-    let blue = host.container("blue");
+    let blue = host.add_container("blue");
     host.sh(
         "ip link add up0 type veth peer name up1 && ip link set up0 up && ip link set up1 up && \
          ip address add 10.6.0.10/24 dev up0 && ip route add default via 10.6.0.254",
@@ -92,7 +92,7 @@ fn the_options_of_a_macvlan_count() {
         let mut fields = fields;
         fields["options"]["no-probe"] = "true".into();
         let network = create(&host, &fields).status(0).json();
-        let web = request(&network, ("1f", "web"), &json!(["10.6.0.5"]));
+        let web = build_request(&network, ("1f", "web"), &json!(["10.6.0.5"]));
         let (_, seen) = visit(&host, &blue, &web);
         assert!(
             seen.contains(has) && !seen.contains(lacks),
@@ -103,18 +103,19 @@ fn the_options_of_a_macvlan_count() {
 
 #[test]
 fn addresses_come_from_dhcp_or_from_nowhere() {
-    let lan = Lan::new();
+    let lan = DhcpLan::new();
     let host = &lan.host;
-    let _server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h --dhcp-option=6,10.9.0.53");
+    let _server =
+        lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h --dhcp-option=6,10.9.0.53");
     // Otherwise a background process would renew the lease.
-    let _agent = Talker::start(host.call("agent"));
+    let _agent = LoggingProcess::start(host.command("agent"));
     while host.netpipe("agent status").code() != Some(0) {}
     let web = |fields: Value| {
         let network = create(host, &fields).status(0).json();
         visit(
             host,
             &lan.blue,
-            &request(&network, ("1f", "web"), &Value::Null),
+            &build_request(&network, ("1f", "web"), &Value::Null),
         )
     };
     let (told, seen) =

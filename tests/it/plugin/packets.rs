@@ -9,7 +9,11 @@ const LONGEST: Duration = Duration::from_secs(50);
 
 /// Connects to `address`, which must lead to that port in `to`. Returns the client as the server sees it.
 #[track_caller]
-pub fn tcp(from: &Namespaces, address: &str, (to, port): (&Namespaces, u16)) -> String {
+pub fn probe_tcp_source_ip(
+    from: &Namespaces,
+    address: &str,
+    (to, port): (&Namespaces, u16),
+) -> String {
     let listener = to.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)));
     let listener = listener.unwrap();
     let end: SocketAddr = address.parse().unwrap();
@@ -27,7 +31,11 @@ pub fn tcp(from: &Namespaces, address: &str, (to, port): (&Namespaces, u16)) -> 
 
 /// The same for a datagram of IPv4 and its answer.
 #[track_caller]
-pub fn udp(from: &Namespaces, address: &str, (to, port): (&Namespaces, u16)) -> String {
+pub fn probe_udp_source_ip(
+    from: &Namespaces,
+    address: &str,
+    (to, port): (&Namespaces, u16),
+) -> String {
     let bind = |port| UdpSocket::bind((IpAddr::from([0; 4]), port)).unwrap();
     let (server, client) = (to.run(|| bind(port)), from.run(|| bind(0)));
     for socket in [&server, &client] {

@@ -1,11 +1,11 @@
 //! Podman 5 on a host whose networks have a tenant or NAT.
 
-use super::engines::{PODMAN, run};
-use crate::checkout::provided;
+use super::engines::{PODMAN_SETUP_SCRIPT, run_engine_script};
+use crate::checkout::require_env_var;
 use crate::support::Host;
 
 /// A machine `lan` beside the host, and the checks of a script.
-pub const LAN: &str = r#"
+pub const LAN_SETUP_SCRIPT: &str = r#"
 ip netns add lan
 ip link add eth0 up type veth peer name eth0 netns lan
 ip address add 192.168.7.2/24 dev eth0
@@ -18,7 +18,7 @@ lacks() { $netpipe list --json >list; if grep -- "$1" list; then false; fi; }
 "#;
 
 /// A host that is set up and has Podman.
-pub const HOST: &str = r#"
+pub const HOST_SETUP_SCRIPT: &str = r#"
 kept=$1/setup/etc/containers/networks
 sed -i "s|$1/networks|$kept|; s|$1/netavark|$1/setup/usr/local/lib/netavark|" containers.conf
 mkdir -p setup/usr/bin "$kept"
@@ -131,14 +131,34 @@ serves 8083 member
 
 #[test]
 fn podman_has_each_served_network_with_ports_and_aliases() {
-    let script = [PODMAN, LAN, HOST, NETWORKS].concat();
-    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+    let script = [
+        PODMAN_SETUP_SCRIPT,
+        LAN_SETUP_SCRIPT,
+        HOST_SETUP_SCRIPT,
+        NETWORKS,
+    ]
+    .concat();
+    let names = run_engine_script(
+        &Host::new(),
+        &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
     assert_eq!(names, ["blog", "blog", "web"]);
 }
 
 #[test]
 fn an_annotation_publishes_ports() {
-    let script = [PODMAN, LAN, HOST, HOOK].concat();
-    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+    let script = [
+        PODMAN_SETUP_SCRIPT,
+        LAN_SETUP_SCRIPT,
+        HOST_SETUP_SCRIPT,
+        HOOK,
+    ]
+    .concat();
+    let names = run_engine_script(
+        &Host::new(),
+        &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
     assert_eq!(names, ["web"]);
 }

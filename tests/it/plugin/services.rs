@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::cni::Runtime;
-use super::engines::{PODMAN, run};
-use super::podman_served::{HOST, LAN};
-use crate::checkout::provided;
+use super::cni::FakeCniRuntime;
+use super::engines::{PODMAN_SETUP_SCRIPT, run_engine_script};
+use super::podman_served::{HOST_SETUP_SCRIPT, LAN_SETUP_SCRIPT};
+use crate::checkout::require_env_var;
 use crate::support::{Host, needs};
 
 const SOCKET: &str = "/run/podman/podman.sock";
@@ -86,9 +86,13 @@ fn podmans_containers_are_backends_while_they_are_healthy() {
     if !needs("nftables") {
         return;
     }
-    let host = HOST.replace("/run/none.sock", SOCKET);
-    let script = [PODMAN, LAN, &host, BACKENDS].concat();
-    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+    let host = HOST_SETUP_SCRIPT.replace("/run/none.sock", SOCKET);
+    let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, &host, BACKENDS].concat();
+    let names = run_engine_script(
+        &Host::new(),
+        &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
     assert_eq!(names, ["a", "a", "a", "b"]);
 }
 
@@ -100,23 +104,26 @@ fn a_cni_runtime_gives_services_in_labels_annotations_or_arguments() {
     let host = Host::new();
     let line = "network add shop --tenant acme --subnet 10.1.0.0/24";
     host.netpipe(line).status(0);
-    let (web, api) = (host.container("web"), host.container("api"));
-    Runtime::new(&host, &json!({ "network": "shop" })).add("web", &web);
-    let _server = api.place().run(|| TcpListener::bind("0.0.0.0:80")).unwrap();
+    let (web, api) = (host.add_container("web"), host.add_container("api"));
+    FakeCniRuntime::new(&host, &json!({ "network": "shop" })).add("web", &web);
+    let _server = api
+        .namespaces()
+        .run(|| TcpListener::bind("0.0.0.0:80"))
+        .unwrap();
     let call = |verb: &str, keys: &Value, args: &str| {
-        let mut runtime = Runtime::new(&host, keys);
+        let mut runtime = FakeCniRuntime::new(&host, keys);
         if keys["bridge"].is_null() {
             runtime.config["network"] = "shop".into();
         }
-        let call = runtime.call("netpipe", verb, "api", &api.path());
+        let call = runtime.call("netpipe", verb, "api", &api.netns_path());
         call.env("CNI_ARGS", format!("IP=10.1.0.9/24;{args}")).run()
     };
     let is_served = || {
         let (to, limit) = (([10, 1, 0, 254], 80).into(), Duration::from_secs(20));
-        web.place()
+        web.namespaces()
             .run(|| TcpStream::connect_timeout(&to, limit).is_ok())
     };
-    let before = host.store();
+    let before = host.dump_store();
     for (keys, args, why) in [
         (json!({}), "NETPIPE_SERVICE=a.b", "a service name"),
         (
@@ -133,7 +140,7 @@ fn a_cni_runtime_gives_services_in_labels_annotations_or_arguments() {
         call("ADD", &keys, args).status(1).stdout_has(why);
         call("DEL", &keys, args).status(0);
     }
-    assert_eq!(host.store(), before);
+    assert_eq!(host.dump_store(), before);
     let label = json!({ "cni": { "labels": [{ "key": "netpipe.service", "value": "api" }] } });
     let of_pod = json!({ "io.kubernetes.cri.pod-annotations": { "netpipe.service": "api" } });
     for (keys, args) in [

@@ -3,13 +3,13 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{SECURED, scene, tables};
-use crate::links::traffic::{self, BROADCAST, MARK, Mac, Sniffer};
+use crate::links::traffic::{self, BROADCAST_MAC, Mac, PAYLOAD_MARKER, Sniffer};
 use crate::support::{Container, needs, stream};
 
 const OTHER: Mac = [2, 0, 0, 0, 0, 0x66];
 
 /// The bytes that [`arriving`] appends to each frame.
-const TAIL: usize = MARK.len() + 1;
+const TAIL: usize = PAYLOAD_MARKER.len() + 1;
 
 /// A description, and a frame from its source MAC on.
 type Sample = (&'static str, Vec<u8>);
@@ -120,7 +120,7 @@ fn arriving(from: &Container, ifname: &str, to: &Container, all: &[Sample]) -> V
         traffic::send_frame(
             from,
             ifname,
-            &[&BROADCAST[..], frame, MARK, &[mark]].concat(),
+            &[&BROADCAST_MAC[..], frame, PAYLOAD_MARKER, &[mark]].concat(),
         );
     }
     let marks = sniffer.stop().marks.into_iter();
@@ -132,13 +132,13 @@ fn names(all: &[Sample]) -> Vec<&'static str> {
 }
 
 /// Those of the source addresses whose packets arrive.
-pub fn sources(
+pub fn probe_allowed_sources(
     from: &Container,
     ifname: &str,
     to: &Container,
     all: &[&'static str],
 ) -> Vec<&'static str> {
-    let mac = traffic::mac(from, ifname);
+    let mac = traffic::read_mac(from, ifname);
     let all = all.iter().map(|ip| (*ip, ipv4(mac, ip, 17, 0, &udp(9, 9))));
     arriving(from, ifname, to, &Vec::from_iter(all))
 }
@@ -146,8 +146,8 @@ pub fn sources(
 /// Asserts that exactly the allowed frames arrive.
 #[track_caller]
 pub fn assert_secured(web: &Container, peer: &Container) {
-    assert!(web.comes_to_reach("10.0.0.9"));
-    let all = samples(traffic::mac(web, "eth1"));
+    assert!(web.eventually_reaches("10.0.0.9"));
+    let all = samples(traffic::read_mac(web, "eth1"));
     assert_eq!(arriving(web, "eth1", peer, &all.concat()), names(&all[0]));
 }
 
@@ -159,8 +159,8 @@ fn only_the_containers_own_frames_pass() {
     let before = host.snapshot();
     host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64")
         .status(0);
-    assert!(web.comes_to_reach("10.0.0.9"));
-    let all = samples(traffic::mac(&web, "eth1")).concat();
+    assert!(web.eventually_reaches("10.0.0.9"));
+    let all = samples(traffic::read_mac(&web, "eth1")).concat();
     assert_eq!(arriving(&web, "eth1", &peer, &all), names(&all));
     host.netpipe(SECURED)
         .status(3)
@@ -169,7 +169,7 @@ fn only_the_containers_own_frames_pass() {
     peer.sh("ip neigh flush all");
     assert_secured(&web, &peer);
     for address in ["10.0.0.9", "fd00::9"] {
-        stream::carries(web.place(), peer.place(), address);
+        stream::assert_transfers(web.namespaces(), peer.namespaces(), address);
         web.sh(&format!("ping -c 1 -W 5 -s 5000 {address}"));
     }
     host.netpipe("show netns:web")
@@ -200,7 +200,7 @@ fn in_a_vlan_of_a_linux_bridge_and_of_open_vswitch() {
     }
     let host = super::host();
     host.start_ovs();
-    let (web, peer) = (host.container("web"), host.container("peer"));
+    let (web, peer) = (host.add_container("web"), host.add_container("peer"));
     for bridge in ["br0", "ovs0"] {
         host.netpipe(format!("attach netns:peer {bridge} 10.0.0.9/24 --vlan 10"))
             .status(0);

@@ -1,10 +1,12 @@
 //! The table follows its attachment.
 
-use super::frames::{assert_secured, sources};
+use super::frames::{assert_secured, probe_allowed_sources};
 use super::{SECURED, scene, tables};
 use crate::converge::agent::Agent;
-use crate::dhcp::server::{Lan, Script, gives, good};
-use crate::support::{needs, scene::reboot};
+use crate::dhcp::server::{
+    DhcpLan, ScriptedDhcpServer, fixed_lease_responder, valid_lease_options,
+};
+use crate::support::{needs, scene::simulate_reboot};
 
 #[test]
 fn the_port_is_down_until_it_is_secured() {
@@ -13,17 +15,17 @@ fn the_port_is_down_until_it_is_secured() {
     let command = format!("{SECURED} --host-ifname end0");
     let mut secured = 0;
     for nth in 2..8 {
-        host.call(&command)
-            .fault(&format!("kill:{nth}"))
+        host.command(&command)
+            .inject_fault(&format!("kill:{nth}"))
             .run()
-            .killed();
+            .assert_killed();
         if host.sh("ip -br link show up").contains("end0") {
             assert_eq!(tables(&host), 1, "step {nth}");
             secured += 1;
         }
         host.netpipe("detach netns:web").status(0);
-        host.call(&command)
-            .fault(&format!("fail:{nth}"))
+        host.command(&command)
+            .inject_fault(&format!("fail:{nth}"))
             .run()
             .status(1);
         before.assert_same(&host.snapshot());
@@ -50,9 +52,9 @@ fn repairs_and_the_agent_restore_it() {
         host.netpipe("check --repair").status(0);
         assert_secured(&web, &peer);
     }
-    let agent = Agent::settled(&host);
+    let agent = Agent::start_settled(&host);
     host.sh("nft flush ruleset");
-    agent.awaits("repaired", "port security");
+    agent.wait_for_event("repaired", "port security");
     assert_secured(&web, &peer);
 }
 
@@ -63,13 +65,13 @@ fn it_returns_with_the_container_and_goes_with_it() {
     };
     host.netpipe(SECURED).status(0);
     for reboots in [false, true] {
-        host.remove(web);
+        host.remove_container(web);
         if reboots {
             host.sh("nft flush ruleset");
-            reboot(&host);
+            simulate_reboot(&host);
             peer.sh("ip link del eth1");
         }
-        web = host.container("web");
+        web = host.add_container("web");
         host.netpipe("check --repair").status(0);
         assert_secured(&web, &peer);
         assert_eq!(tables(&host), 1);
@@ -91,10 +93,10 @@ fn the_next_port_of_that_name_inherits_nothing() {
     host.netpipe(format!("{SECURED} --host-ifname end0"))
         .status(0);
     web.sh("ip link del eth1");
-    let next = host.container("next");
+    let next = host.add_container("next");
     host.netpipe("attach netns:next br0 10.0.0.7/24 --host-ifname end0")
         .status(0);
-    assert!(next.comes_to_reach("10.0.0.9"));
+    assert!(next.eventually_reaches("10.0.0.9"));
 }
 
 #[test]
@@ -105,9 +107,12 @@ fn added_addresses_pass_and_a_replacement_stays_secured() {
     host.netpipe(SECURED).status(0);
     let all = ["10.0.0.5", "10.0.0.6", "10.0.0.7"];
     let command = "attach netns:web br0 10.0.0.6/24 -i eth1";
-    host.call(command).fault("fail:2").run().status(1);
+    host.command(command).inject_fault("fail:2").run().status(1);
     assert_secured(&web, &peer);
-    host.call(command).fault("kill:2").run().killed();
+    host.command(command)
+        .inject_fault("kill:2")
+        .run()
+        .assert_killed();
     host.netpipe("gc").status(0);
     assert_secured(&web, &peer);
     for (options, passing) in [
@@ -116,7 +121,11 @@ fn added_addresses_pass_and_a_replacement_stays_secured() {
         (" --no-port-security --replace", &all[..]),
     ] {
         host.netpipe(format!("{command}{options}")).status(0);
-        assert_eq!(sources(&web, "eth1", &peer, &all), passing, "{options}");
+        assert_eq!(
+            probe_allowed_sources(&web, "eth1", &peer, &all),
+            passing,
+            "{options}"
+        );
     }
 }
 
@@ -125,16 +134,23 @@ fn a_leased_address_passes_while_it_is_leased() {
     if !needs("nftables_netdev") {
         return;
     }
-    let lan = Lan::new();
-    let passing = || sources(&lan.blue, "eth1", &lan.srv, &["10.9.0.50", "10.9.0.60"]);
-    let server = Script::start(&lan.srv, gives([10, 9, 0, 50], good(600)));
+    let lan = DhcpLan::new();
+    let passing =
+        || probe_allowed_sources(&lan.blue, "eth1", &lan.srv, &["10.9.0.50", "10.9.0.60"]);
+    let server = ScriptedDhcpServer::start(
+        &lan.srv,
+        fixed_lease_responder([10, 9, 0, 50], valid_lease_options(600)),
+    );
     lan.netpipe("attach netns:blue br0 dhcp --port-security")
         .status(0);
     assert_eq!(passing(), ["10.9.0.50"]);
     lan.netpipe("dhcp release netns:blue").status(0);
-    server.awaits(7);
+    server.wait_for_message(7);
     assert!(passing().is_empty());
-    server.now(gives([10, 9, 0, 60], good(600)));
+    server.set_responder(fixed_lease_responder(
+        [10, 9, 0, 60],
+        valid_lease_options(600),
+    ));
     lan.netpipe("dhcp renew netns:blue").status(0);
     assert_eq!(passing(), ["10.9.0.60"]);
     lan.netpipe("check").status(0);
@@ -145,13 +161,13 @@ fn addresses_from_dhcpv6_and_slaac_pass() {
     if !needs("nftables_netdev") {
         return;
     }
-    let lan = Lan::new();
-    let _server = lan.dnsmasq("--dhcp-range=fd09::100,fd09::200,slaac,64,600 --enable-ra");
+    let lan = DhcpLan::new();
+    let _server = lan.start_dnsmasq("--dhcp-range=fd09::100,fd09::200,slaac,64,600 --enable-ra");
     lan.netpipe("attach netns:blue br0 dhcp6 slaac --port-security")
         .status(0);
     let leases = lan.leases();
     for lease in [&leases[0], &leases[1]] {
         let (ip, _) = lease["address"].as_str().unwrap().split_once('/').unwrap();
-        assert!(lan.srv.comes_to_reach(ip), "{ip}");
+        assert!(lan.srv.eventually_reaches(ip), "{ip}");
     }
 }

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::frames::{assert_secured, sources};
+use super::frames::{assert_secured, probe_allowed_sources};
 use super::{SECURED, scene, tables};
-use crate::plugin::{cni::Runtime, docker_calls, netavark};
-use crate::support::{Host, has, needs};
+use crate::plugin::{cni::FakeCniRuntime, docker_calls, netavark};
+use crate::support::{Host, has_feature, needs};
 
 #[test]
 fn a_networks_default_survives_export_and_apply() {
@@ -13,7 +13,8 @@ fn a_networks_default_survives_export_and_apply() {
         return;
     }
     let [first, second] = [super::host(), super::host()];
-    let ends = [&first, &second].map(|host| (host.container("web"), host.container("peer")));
+    let ends =
+        [&first, &second].map(|host| (host.add_container("web"), host.add_container("peer")));
     for line in [
         "compose --project-name=p up --bridge=br0 --network=lan --subnet=10.0.0.0/24 --port-security=true net",
         "network add lan --bridge br0 --subnet 10.0.0.0/24 --port-security",
@@ -26,14 +27,18 @@ fn a_networks_default_survives_export_and_apply() {
         .netpipe("network show lan")
         .stdout_has("port security by default");
     let file = first.netpipe("export").status(0).out;
-    second.call("apply -f -").input(&file).run().status(0);
+    second
+        .command("apply -f -")
+        .stdin_text(&file)
+        .run()
+        .status(0);
     for (host, (web, peer)) in [&first, &second].into_iter().zip(&ends) {
         assert_secured(web, peer);
         assert_eq!(tables(host), 1);
     }
     second
-        .call("apply -f - --prune=all")
-        .input(&file)
+        .command("apply -f - --prune=all")
+        .stdin_text(&file)
         .run()
         .status(0)
         .stdout_lacks("netns:");
@@ -59,8 +64,8 @@ fn a_networks_default_survives_export_and_apply() {
     assert_eq!(file.matches(" port-security").count(), 1, "{file}");
     let file = file.replace("no-port-security: true", "no-port-security: false");
     let pruned = second
-        .call("apply -f - --prune=all --replace")
-        .input(&file)
+        .command("apply -f - --prune=all --replace")
+        .stdin_text(&file)
         .run();
     pruned.status(0).stdout_lacks("netns:web");
     assert_eq!(tables(&second), 5);
@@ -72,57 +77,63 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
         return;
     };
     let holds = || {
-        assert!(web.comes_to_reach("10.0.0.9"));
+        assert!(web.eventually_reaches("10.0.0.9"));
         assert_eq!(
-            sources(&web, "eth0", &peer, &["10.0.0.5", "10.0.0.6"]),
+            probe_allowed_sources(&web, "eth0", &peer, &["10.0.0.5", "10.0.0.6"]),
             ["10.0.0.5"]
         );
     };
     let bare = json!({ "cniVersion": "1.0.0", "bridge": "br0", "macspoofchk": true, "ipam": {} });
-    let refused = Runtime::new(&host, &bare)
-        .call("netpipe", "ADD", "web", &web.path())
+    let refused = FakeCniRuntime::new(&host, &bare)
+        .call("netpipe", "ADD", "web", &web.netns_path())
         .run();
     refused.stdout_has("this network assigns none");
     let ipam = json!({ "type": "static", "addresses": [{ "address": "10.0.0.5/24" }] });
-    let cni = Runtime::new(
+    let cni = FakeCniRuntime::new(
         &host,
         &json!({ "cniVersion": "1.0.0", "bridge": "br0", "macspoofchk": true, "ipam": ipam }),
     );
-    let mut next = Runtime::new(
+    let mut next = FakeCniRuntime::new(
         &host,
         &json!({ "cniVersion": "1.0.0", "egressRate": 8_000_000, "egressBurst": 800_000 }),
     );
     next.config["prevResult"] = cni.add("web", &web);
-    next.call("bandwidth", "ADD", "web", &web.path())
+    next.call("bandwidth", "ADD", "web", &web.netns_path())
         .run()
         .status(1)
-        .stdout_has(if has("ifb") { "ingress qdisc" } else { "link" });
+        .stdout_has(if has_feature("ifb") {
+            "ingress qdisc"
+        } else {
+            "link"
+        });
     holds();
-    let mac = crate::links::traffic::mac(&web, "eth0");
+    let mac = crate::links::traffic::read_mac(&web, "eth0");
     web.sh("ip link set eth0 address 02:00:00:00:00:66 && ip address flush dev eth0");
     host.netpipe("check --repair").status(0);
-    assert_eq!(crate::links::traffic::mac(&web, "eth0"), mac);
+    assert_eq!(crate::links::traffic::read_mac(&web, "eth0"), mac);
     holds();
-    cni.run("DEL", "web", &web.path()).status(0);
+    cni.run("DEL", "web", &web.netns_path()).status(0);
 
     let options = json!({ "bridge": "br0", "port-security": "true" });
     let network = json!({
         "name": "lan", "id": "f00d", "driver": "netpipe", "subnets": [{ "subnet": "10.0.0.0/24" }],
         "ipv6_enabled": false, "internal": false, "dns_enabled": false, "options": options,
     });
-    let network = netavark::call(&host, "create", &network).status(0).json();
-    let request = netavark::request(&network, ("web", "web"), &json!(["10.0.0.5"]));
-    netavark::call(&host, &format!("setup {}", web.path()), &request).status(0);
+    let network = netavark::run_plugin(&host, "create", &network)
+        .status(0)
+        .json();
+    let request = netavark::build_request(&network, ("web", "web"), &json!(["10.0.0.5"]));
+    netavark::run_plugin(&host, &format!("setup {}", web.netns_path()), &request).status(0);
     holds();
-    netavark::call(&host, &format!("teardown {}", web.path()), &request).status(0);
+    netavark::run_plugin(&host, &format!("teardown {}", web.netns_path()), &request).status(0);
 
-    let (_agent, socket) = docker_calls::agent(&host);
+    let (_agent, socket) = docker_calls::start_plugin_agent(&host);
     let id = "7".repeat(64);
     let network = json!({ "NetworkID": id, "Options": { "com.docker.network.generic": options } });
-    docker_calls::call(&socket, "CreateNetwork", &network);
-    let endpoint = docker_calls::connect(&host, &socket, &id, (&web, "10.0.0.5"));
+    docker_calls::call_network_driver(&socket, "CreateNetwork", &network);
+    let endpoint = docker_calls::connect_like_docker(&host, &socket, &id, (&web, "10.0.0.5"));
     holds();
-    docker_calls::call(&socket, "DeleteEndpoint", &endpoint);
+    docker_calls::call_network_driver(&socket, "DeleteEndpoint", &endpoint);
     assert_eq!(tables(&host), 0);
 }
 
@@ -130,8 +141,8 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
 fn it_is_refused_where_it_cannot_hold() {
     let host = Host::new();
     host.start_ovs();
-    host.container("web");
-    host.container("peer");
+    host.add_container("web");
+    host.add_container("peer");
     host.sh("ip link add eth0 up type veth peer name eth9");
     for line in [
         "bridge add ovs:soft --datapath netdev",
@@ -177,7 +188,7 @@ fn it_is_refused_where_it_cannot_hold() {
     host.netpipe("attach netns:web eth0 auto --network lan")
         .status(2)
         .stderr_has("on a macvlan link");
-    if !has("nftables_netdev") {
+    if !has_feature("nftables_netdev") {
         host.netpipe(SECURED)
             .status(1)
             .stderr_has("CONFIG_NF_TABLES_NETDEV");
@@ -191,19 +202,19 @@ fn cnis_port_isolation_is_refused_beside_a_mesh() {
         return;
     }
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     host.sh("ip link add eth0 up type veth peer name eth9 && ip address add 192.0.2.1/24 dev eth0");
     host.netpipe("tunnel add gretap wan --remote 192.0.2.2 --remote 192.0.2.3 --bridge br0")
         .status(0);
     let on = |bridge| {
-        Runtime::new(
+        FakeCniRuntime::new(
             &host,
             &json!({ "bridge": bridge, "portIsolation": true, "address": "10.0.0.5/24" }),
         )
     };
     let before = host.snapshot();
     on("br0")
-        .run("ADD", "web", &web.path())
+        .run("ADD", "web", &web.netns_path())
         .status(1)
         .stdout_has("cannot use the mesh `wan`");
     before.assert_same(&host.snapshot());
@@ -216,10 +227,10 @@ fn it_is_not_turned_on_for_a_port_that_another_cni_plugin_filters() {
         return;
     }
     let host = Host::new();
-    let web = host.container("web");
+    let web = host.add_container("web");
     let network = "network add lab --bridge br0 --subnet 10.0.0.0/24";
     host.netpipe(network).status(0);
-    Runtime::new(&host, &json!({ "network": "lab" })).add("web", &web);
+    FakeCniRuntime::new(&host, &json!({ "network": "lab" })).add("web", &web);
     let port = host.sh("ip -j link show master br0 | jq -j '.[0].ifname'");
     host.sh(&format!("tc qdisc add dev {port} ingress"));
     host.sh(&format!(
@@ -227,9 +238,9 @@ fn it_is_not_turned_on_for_a_port_that_another_cni_plugin_filters() {
     ));
 
     let secure = || host.netpipe(format!("{network} --port-security --exact"));
-    let before = host.kernel();
+    let before = host.kernel_snapshot();
     secure().status(3).stderr_has("may bypass port security");
-    before.assert_same(&host.kernel());
+    before.assert_same(&host.kernel_snapshot());
 
     host.sh(&format!("tc qdisc del dev {port} ingress"));
     secure().status(0);

@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, Read};
 
 use nix::fcntl::{FcntlArg, fcntl};
 
-use crate::checkout::root;
-use crate::support::{Call, Host};
+use crate::checkout::repo_root;
+use crate::support::{Host, TestCommand};
 
 /// Gives apt and dpkg a state of their own in the host's directory, and this one source.
 fn give_apt_the_source(host: &Host, source: &str) {
@@ -25,11 +25,11 @@ fn give_apt_the_source(host: &Host, source: &str) {
 }
 
 /// A shell with that apt, in which `$OWN` is the host's directory.
-fn shell<'a>(host: &'a Host, script: &str) -> Call<'a> {
-    host.call_as("unshare", ["--mount", "sh", "-ec", script])
+fn shell<'a>(host: &'a Host, script: &str) -> TestCommand<'a> {
+    host.command_as("unshare", ["--mount", "sh", "-ec", script])
         .env("APT_CONFIG", host.directory().join("apt.conf"))
         .env("OWN", host.directory())
-        .directory(root())
+        .current_dir(repo_root())
 }
 
 /// `package NAME [FIELD]` adds the files in the directory NAME to a repository in the host's directory.
@@ -117,7 +117,7 @@ fn a_failed_installation_starts_and_enables_nothing_and_keeps_the_machines_own_u
 /// apt cannot install one beside a qemu-utils from backports, so `scripts/fetch` unpacks them.
 #[test]
 fn no_emulator_is_installed() {
-    let deps = fs::read_to_string(root().join("scripts/deps")).unwrap();
+    let deps = fs::read_to_string(repo_root().join("scripts/deps")).unwrap();
     assert!(!deps.contains("qemu-system"));
 }
 
@@ -148,8 +148,8 @@ fn another_user_runs_a_program_from_a_closed_home_without_capabilities() {
     let host = Host::new();
     let copy = r#"mkdir -m 700 "$OWN/home"; cp /usr/bin/cat "$OWN/home""#;
     shell(&host, copy).run().status(0);
-    let cat = host.call_as(host.directory().join("home/cat"), "/proc/self/status");
-    (cat.user(65534).run().status(0))
+    let cat = host.command_as(host.directory().join("home/cat"), "/proc/self/status");
+    (cat.with_uid(65534).run().status(0))
         .stdout_has("Uid:\t65534\t65534\t65534\t65534\n")
         .stdout_has("CapPrm:\t0000000000000000\n");
 }
@@ -190,7 +190,9 @@ fn a_root_is_made_from_the_first_mirror_in_a_cloud_images_list() {
 fn a_snapshot_has_a_tunnel_modules_own_device_only_when_that_is_up() {
     let host = Host::new();
     let has_it = |name: &str| {
-        let difference = Host::new().kernel().difference(&host.kernel());
+        let difference = Host::new()
+            .kernel_snapshot()
+            .difference(&host.kernel_snapshot());
         difference.iter().any(|line| line.contains(name))
     };
     // Where the module is not loaded, a bridge stands for its device.

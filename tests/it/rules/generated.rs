@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use super::{Files, files, sample};
-use crate::checkout::root;
+use crate::checkout::repo_root;
 use crate::support::Host;
 
 /// The names of the files that differ, or that one side lacks.
@@ -38,10 +38,10 @@ fn a_changed_a_missing_and_an_extra_file_are_found() {
 fn the_description_of_etcds_interface_is_that_of_its_files() {
     let directory = tempfile::tempdir().unwrap();
     let made = directory.path().join("interface.bin");
-    let mut generate = std::process::Command::new(root().join("scripts/generate"));
+    let mut generate = std::process::Command::new(repo_root().join("scripts/generate"));
     let status = generate.arg("interface").arg(&made).status().unwrap();
     assert!(status.success());
-    let kept = root().join("crates/store/proto/interface.bin");
+    let kept = repo_root().join("crates/store/proto/interface.bin");
     let old = "it is old: run scripts/generate interface";
     assert!(fs::read(kept).unwrap() == fs::read(made).unwrap(), "{old}");
 }

@@ -49,7 +49,7 @@ fn observe_runs_no_change() {
     assert!(!code.is_empty());
     for (name, text) in code {
         let text = text.replace("netpipe_exec::dns::resolver", "");
-        for change in ["netpipe_exec", "Subject::Close", "converge("] {
+        for change in ["netpipe_exec", "HostQueryKind::Close", "converge("] {
             assert!(!text.contains(change), "{name} uses {change}");
         }
     }

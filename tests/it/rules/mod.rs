@@ -17,7 +17,7 @@ use std::path::Path;
 
 use proc_macro2::TokenTree;
 
-use crate::checkout::root;
+use crate::checkout::repo_root;
 
 /// The text of files, by their path below some directory.
 type Files = BTreeMap<String, String>;
@@ -25,7 +25,7 @@ type Files = BTreeMap<String, String>;
 /// The files below a directory of the repository whose names have this ending. Finding none is a failure, so
 /// that no check passes because a directory has moved.
 fn files(directory: impl AsRef<Path>, ending: &str) -> Files {
-    let top = root().join(directory);
+    let top = repo_root().join(directory);
     let (mut found, mut pending) = (Files::new(), vec![top.clone()]);
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).unwrap() {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{Files, files, sample};
-use crate::checkout::root;
+use crate::checkout::repo_root;
 
 /// The files that neither their parent module nor a manifest names.
 fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
@@ -38,7 +38,7 @@ fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
 #[test]
 fn every_file_is_a_module() {
     let manifests = ["Cargo.toml", "tests/Cargo.toml"]
-        .map(|file| std::fs::read_to_string(root().join(file)).unwrap());
+        .map(|file| std::fs::read_to_string(repo_root().join(file)).unwrap());
     let files = files("tests", ".rs");
     let orphans = orphans(&files, &manifests.concat());
     assert!(

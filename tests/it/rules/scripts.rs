@@ -6,40 +6,43 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::{Files, files, sample};
-use crate::checkout::{self, root};
-use crate::docker::engine::{Engine, Private};
-use crate::support::{Host, Run};
+use crate::checkout::{self, repo_root};
+use crate::docker::engine::{Engine, PrivateEngine};
+use crate::support::{Host, RunOutput};
 
 /// The kernel gives the number of a mount namespace that has ended to the next one, which may be another
 /// engine's in a directory of the same name.
 #[test]
 fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
-    let (host, other) = (Host::new(), Private::start(None));
+    let (host, other) = (Host::new(), PrivateEngine::start(None));
     let theirs = other.directory();
     let ended = host.directory().join(theirs.file_name().unwrap());
     fs::create_dir(&ended).unwrap();
     fs::copy(theirs.join("mntns"), ended.join("mntns")).unwrap();
     fs::write(ended.join("keeper"), "0").unwrap();
-    let script = root().join("scripts/engine");
+    let script = repo_root().join("scripts/engine");
     host.sh(&format!("{} stop {}", script.display(), ended.display()));
-    Engine::in_directory(&theirs).client("ps").status(0);
+    Engine::in_directory(&theirs).run_cli("ps").status(0);
 }
 
 /// All of `scripts/demo` after its build.
 #[test]
 fn an_engine_plays_the_demo_and_no_file_is_left() {
     let host = Host::new();
-    let programs = Path::new(checkout::program()).parent().unwrap();
+    let programs = Path::new(checkout::netpipe_binary()).parent().unwrap();
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
     let temporary = host.directory().join("tmp");
     fs::create_dir(&temporary).unwrap();
-    let demo = (host.call_as(root().join("scripts/engine"), "run scripts/demo private"))
-        .env("PATH", path)
-        .env("TMPDIR", &temporary)
-        .env("NETPIPE_ENGINE_PODMAN", "no")
-        .directory(root())
-        .spawn_piped();
-    (Run::wait(demo, "the demo", Duration::from_secs(300)).status(0))
+    let demo = (host.command_as(
+        repo_root().join("scripts/engine"),
+        "run scripts/demo private",
+    ))
+    .env("PATH", path)
+    .env("TMPDIR", &temporary)
+    .env("NETPIPE_ENGINE_PODMAN", "no")
+    .current_dir(repo_root())
+    .spawn_piped();
+    (RunOutput::wait(demo, "the demo", Duration::from_secs(300)).status(0))
         .stdout_has("this is emca")
         .stdout_lacks("conflicts with the route");
     assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
@@ -48,9 +51,12 @@ fn an_engine_plays_the_demo_and_no_file_is_left() {
 
 #[test]
 fn an_installation_that_fails_keeps_the_earlier_programs() {
-    let (host, script) = (Host::new(), root().join("tests/release/install-faults"));
-    let faults = host.call_as(script, "sh").spawn_piped();
-    Run::wait(faults, "install-faults", Duration::from_secs(300)).status(0);
+    let (host, script) = (
+        Host::new(),
+        repo_root().join("tests/release/install-faults"),
+    );
+    let faults = host.command_as(script, "sh").spawn_piped();
+    RunOutput::wait(faults, "install-faults", Duration::from_secs(300)).status(0);
 }
 
 #[test]
@@ -58,7 +64,7 @@ fn the_test_runner_passes_its_own_tests() {
     let mut python = Command::new("python3");
     python
         .arg("-B")
-        .arg(root().join("tests/runner/test_runner.py"));
+        .arg(repo_root().join("tests/runner/test_runner.py"));
     let ended = python.output().unwrap();
     assert!(
         ended.status.success(),
@@ -109,7 +115,7 @@ fn every_script_says_why_it_ends() {
         let lines = format!(". scripts/strict.bash\n{lines}");
         let ended = bash
             .args(["-c", &lines, "it"])
-            .current_dir(root())
+            .current_dir(repo_root())
             .output()
             .unwrap();
         (
@@ -139,7 +145,7 @@ fn a_crate_that_is_too_large_or_states_no_limits_is_found() {
             fs::create_dir_all(&directory).unwrap();
             fs::write(directory.join("lib.rs"), code).unwrap();
         }
-        let mut script = Command::new(root().join("scripts/check-crates"));
+        let mut script = Command::new(repo_root().join("scripts/check-crates"));
         let output = script.arg(checkout.path()).output().unwrap();
         assert_eq!(output.status.success(), output.stderr.is_empty());
         String::from_utf8(output.stderr).unwrap()

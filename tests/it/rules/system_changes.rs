@@ -8,7 +8,7 @@ use std::process::Command;
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use super::{Files, files, is_mark, product, sample};
-use crate::checkout::{provided, root};
+use crate::checkout::{repo_root, require_env_var};
 
 /// A function whose name starts with one of these words only reads, and needs no entry in either list.
 const READING: [&str; 7] = ["as", "find", "get", "has", "is", "list", "read"];
@@ -23,7 +23,7 @@ const EXEMPT: [&str; 4] = [
 
 /// The paths, below `sys`, that clippy.toml disallows.
 fn disallowed() -> BTreeSet<String> {
-    let config = fs::read_to_string(root().join("clippy.toml")).unwrap();
+    let config = fs::read_to_string(repo_root().join("clippy.toml")).unwrap();
     let paths = config.lines().filter_map(|line| {
         line.trim()
             .strip_prefix("\"netpipe_sys::")?
@@ -203,21 +203,21 @@ fn clippy_refuses_a_change_outside_exec() {
     let sys = "
         #![allow(clippy::all)]
         pub mod link { pub fn set_up() {} pub fn list() {} }
-        pub mod netlink { pub struct NetlinkSocket; impl NetlinkSocket { pub fn change(&self) {} } }";
+        pub mod netlink { pub struct NetlinkSocket; impl NetlinkSocket { pub fn send_change(&self) {} } }";
     let planted = "
         use netpipe_sys::link::{list, set_up as renamed};
-        pub fn planted() { list(); renamed(); netpipe_sys::netlink::NetlinkSocket.change(); }";
+        pub fn planted() { list(); renamed(); netpipe_sys::netlink::NetlinkSocket.send_change(); }";
     let directory = tempfile::tempdir().unwrap();
     let lint = |file: &str, code: &str, options: &[&str]| {
         fs::write(directory.path().join(file), code).unwrap();
-        let mut clippy = Command::new(provided("NETPIPE_TEST_CLIPPY"));
+        let mut clippy = Command::new(require_env_var("NETPIPE_TEST_CLIPPY"));
         clippy.args([
             file,
             "--edition=2024",
             "--crate-type=lib",
             "--emit=metadata",
         ]);
-        clippy.env("CLIPPY_CONF_DIR", root()).args(options);
+        clippy.env("CLIPPY_CONF_DIR", repo_root()).args(options);
         clippy.current_dir(&directory).output().unwrap()
     };
     assert!(lint("netpipe_sys.rs", sys, &[]).status.success());
@@ -230,7 +230,7 @@ fn clippy_refuses_a_change_outside_exec() {
         .collect();
     let expected = [
         "`netpipe_sys::link::set_up`",
-        "`netpipe_sys::netlink::NetlinkSocket::change`",
+        "`netpipe_sys::netlink::NetlinkSocket::send_change`",
     ];
     assert_eq!(refused, expected, "{errors}");
     assert!(!output.status.success());

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::checkout::root;
+use crate::checkout::repo_root;
 
 /// Searches pages for sentences that begin with a question word. The status is 1 if there is none, and 2 if
 /// a path does not exist.
@@ -26,7 +26,7 @@ fn no_sentence_begins_with_a_question_word() {
         "examples",
         "man",
     ];
-    let found = grep(root(), &pages);
+    let found = grep(repo_root(), &pages);
     assert_eq!(found.status.code(), Some(1), "{found:?}");
 }
 
@@ -42,7 +42,7 @@ fn the_pages_add_networks_with_one_word() {
         "docs",
         "examples",
     ]);
-    let found = grep.current_dir(root()).output().unwrap();
+    let found = grep.current_dir(repo_root()).output().unwrap();
     assert_eq!(found.status.code(), Some(1), "{found:?}");
 }
 

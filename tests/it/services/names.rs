@@ -2,8 +2,8 @@
 
 use nix::sys::signal::Signal;
 
-use crate::fabric::outage::cut_off;
-use crate::fabric::scene::Scene;
+use crate::fabric::outage::block_tcp_ports;
+use crate::fabric::scene::FabricFixture;
 use crate::support::poll::until;
 use crate::support::{Container, needs};
 
@@ -24,19 +24,22 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
     if !needs("nftables") {
         return;
     }
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    scene.tenant(1, "emca", "");
-    scene.does(1, "network add back --tenant acme --subnet 10.2.0.0/24");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    scene.add_tenant_network(1, "emca", "");
+    scene.run_until_ok(1, "network add back --tenant acme --subnet 10.2.0.0/24");
     let attach = |name: &str, rest: &str| {
-        scene.host(1).container(name);
-        scene.does(1, &format!("attach netns:{name} {rest}"));
+        scene.host(1).add_container(name);
+        scene.run_until_ok(1, &format!("attach netns:{name} {rest}"));
     };
     attach("api", "net:acme 10.1.0.10/24");
     attach("one", "net:acme 10.1.0.11/24 --alias api --service api");
     attach("two", "net:back 10.2.0.12/24 --alias api --service api");
-    let clients = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
-    let stranger = scene.guest(1, "emca", 5);
+    let clients = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
+    let stranger = scene.start_container(1, "emca", 5);
     for client in &clients {
         for (query, wanted) in [
             ("a API.", "10.1.0.254"),
@@ -55,36 +58,38 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
     finds(&stranger.container, "a api.netpipe.internal.", "");
     finds(&stranger.container, "a tasks.api.netpipe.internal.", "");
     for (drain, tasks) in [("--no-wait", ""), ("--undo", "10.1.0.11 10.2.0.12")] {
-        scene.does(1, &format!("host drain {drain}"));
+        scene.run_until_ok(1, &format!("host drain {drain}"));
         finds(&clients[1].container, "a tasks.api.", tasks);
     }
-    scene.does(2, "dns tasks.api").stdout_has("10.2.0.12");
-    let listed = scene.does(2, "dns api").stdout_has("(service)");
+    scene
+        .run_until_ok(2, "dns tasks.api")
+        .stdout_has("10.2.0.12");
+    let listed = scene.run_until_ok(2, "dns api").stdout_has("(service)");
     listed.stdout_has("10.1.0.254").stdout_lacks("10.1.0.10");
     assert_eq!(
-        scene.does(2, "dns 10.1.0.254 --json").json()[0]["service"],
+        scene.run_until_ok(2, "dns 10.1.0.254 --json").json()[0]["service"],
         true
     );
 
     // Without backends the name goes to the container that has it, and otherwise stays.
     let far = &clients[1].container;
-    scene.does(1, "detach netns:one");
-    scene.does(1, "detach netns:two");
+    scene.run_until_ok(1, "detach netns:one");
+    scene.run_until_ok(1, "detach netns:two");
     finds(far, "a api.", "10.1.0.10");
-    scene.does(1, "detach netns:api");
+    scene.run_until_ok(1, "detach netns:api");
     finds(far, "a api.", "10.1.0.254");
 
     // An agent that starts without the store has the services of its local copy.
-    scene.does(2, "attach netns:acme-6 net:acme --alias www --replace");
+    scene.run_until_ok(2, "attach netns:acme-6 net:acme --alias www --replace");
     // The agent saves changes at intervals, and the latest ones when it stops.
     attach("early", "net:acme 10.1.0.13/24");
     attach("late", "net:acme 10.1.0.14/24");
     finds(far, "a late.", "10.1.0.14");
     scene.stop_agent(2, Signal::SIGTERM);
-    cut_off(&scene, "7471-7473");
+    block_tcp_ports(&scene, "7471-7473");
     scene.start_agent(2);
     finds(far, "a api.", "10.1.0.254");
     finds(far, "a late.", "10.1.0.14");
-    scene.does(1, "gc");
+    scene.run_until_ok(1, "gc");
     finds(&clients[0].container, "a api.netpipe.internal.", "");
 }

@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use super::scene::{ask, spread, spreads};
-use crate::access::scene::Scene as OneHost;
-use crate::fabric::scene::{FAILOVER, Scene};
+use super::scene::{await_backends, probe_backend_names, query_backend};
+use crate::access::scene::AccessFixture as OneHost;
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
-use crate::support::{Container, Namespaces, Run, needs};
-use crate::tenants::sockets::{Client, PATIENCE, PROTOCOLS, Protocol, Servers};
+use crate::support::{Container, Namespaces, RunOutput, needs};
+use crate::tenants::sockets::{EchoClient, EchoServers, PROTOCOLS, Protocol, REPLY_TIMEOUT};
 
 /// The wait for an answer that must not come.
 const SILENCE: Duration = Duration::from_millis(700);
@@ -66,32 +66,32 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
         return;
     }
     let mut scene = OneHost::new();
-    scene.network("shop", &[]);
-    scene.network("blog", &["--tenant", "other"]);
+    scene.add_network("shop", &[]);
+    scene.add_network("blog", &["--tenant", "other"]);
     let ports = "--publish 8080:80 --publish 8080:80/udp --publish fabric:8443:81 --publish fabric:8443:81/udp";
     for name in ["api1", "api2"] {
         scene.attach(name, "shop", &words(&format!("--service api {ports}")));
     }
     let (host, world) = (scene.ips("host"), scene.container("world"));
     for port in [8080, 8443] {
-        spreads(world.place(), &host, port, "api1 api2");
-        spreads(
-            scene.host.place(),
+        await_backends(world.namespaces(), &host, port, "api1 api2");
+        await_backends(
+            scene.host.namespaces(),
             &[[127, 0, 0, 1].into()],
             port,
             "api1 api2",
         );
     }
 
-    scene.prepare("web", "shop");
-    scene.prepare("guest", "blog");
+    scene.ensure_container("web", "shop");
+    scene.ensure_container("guest", "blog");
     let listen = || TcpListener::bind("0.0.0.0:9000").unwrap();
-    let _socket = scene.host.place().run(listen);
-    let store = scene.host.store();
+    let _socket = scene.host.namespaces().run(listen);
+    let store = scene.host.dump_store();
     for (name, options, status, why) in REFUSED {
         let network = if name == "guest" { "blog" } else { "shop" };
         for options in [format!("{options} --dry-run"), options.to_owned()] {
-            let line = scene.attaching(name, network, &words(&options));
+            let line = scene.attach_args(name, network, &words(&options));
             scene.host.netpipe(&line[..]).status(status).stderr_has(why);
         }
     }
@@ -99,11 +99,11 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
         let line = format!("attach netns:api1 net:shop {options}");
         scene.host.netpipe(line).status(status);
     }
-    assert_eq!(scene.host.store(), store);
+    assert_eq!(scene.host.dump_store(), store);
 
     // The last backend's port is free at once, although its entry stays until `gc`.
     scene.host.netpipe("detach netns:api1").status(0);
-    spreads(world.place(), &host, 8443, "api2");
+    await_backends(world.namespaces(), &host, 8443, "api2");
     scene.host.netpipe("detach netns:api2").status(0);
     scene.attach(
         "guest",
@@ -111,7 +111,10 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
         &words("--service blog --publish fabric:8443:80"),
     );
     let to = SocketAddr::new(host[0], 8443);
-    assert_eq!(spread(world.place(), Protocol::Tcp, to), "guest");
+    assert_eq!(
+        probe_backend_names(world.namespaces(), Protocol::Tcp, to),
+        "guest"
+    );
     let collected = scene.host.netpipe("gc").status(0);
     collected
         .stdout_has("port 8443/udp of service api: closed")
@@ -125,9 +128,9 @@ fn a_topology_is_refused_for_the_same_reasons() {
         return;
     }
     let mut scene = OneHost::new();
-    scene.network("shop", &[]);
+    scene.add_network("shop", &[]);
     for name in ["one", "two"] {
-        scene.prepare(name, "shop");
+        scene.ensure_container(name, "shop");
     }
     let file = scene.host.directory().join("ports.yaml");
     let apply = |services: [&str; 2]| {
@@ -144,16 +147,16 @@ fn a_topology_is_refused_for_the_same_reasons() {
         .unwrap();
         scene.host.netpipe(format!("apply -f {}", file.display()))
     };
-    let store = scene.host.store();
+    let store = scene.host.dump_store();
     apply(["api", "web"])
         .status(2)
         .stderr_has("8443/tcp is published by");
     apply(["", "api"]).status(2).stderr_has("needs a service");
-    assert_eq!(scene.host.store(), store);
+    assert_eq!(scene.host.dump_store(), store);
     apply(["api", "api"]).status(0);
     let to = SocketAddr::new(scene.ips("host")[0], 8443);
     assert_eq!(
-        spread(scene.container("world").place(), Protocol::Tcp, to),
+        probe_backend_names(scene.container("world").namespaces(), Protocol::Tcp, to),
         "one two"
     );
 }
@@ -164,7 +167,7 @@ fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
         return;
     }
     let mut scene = OneHost::new();
-    scene.network("shop", &[]);
+    scene.add_network("shop", &[]);
     let list = "80 80/udp from lan internet host, 81 81/udp from web";
     scene.attach(
         "api",
@@ -174,11 +177,13 @@ fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
     scene.attach("web", "shop", &[]);
     let service = ["10.1.0.254", "fd00:1::1:0"].map(|ip| ip.parse().unwrap());
     let (web, api) = (scene.container("web"), scene.container("api"));
-    spreads(web.place(), &service, 81, "api");
-    spreads(api.place(), &service, 80, "api");
-    scene.holds("world host:8080/tcp yes\n lan host:8080/tcp yes\n host loopback:8080/tcp yes");
+    await_backends(web.namespaces(), &service, 81, "api");
+    await_backends(api.namespaces(), &service, 80, "api");
+    scene.assert_reachability(
+        "world host:8080/tcp yes\n lan host:8080/tcp yes\n host loopback:8080/tcp yes",
+    );
     is_silent(
-        web.place(),
+        web.namespaces(),
         &service.map(|ip| (None, SocketAddr::new(ip, 80))),
     );
     scene
@@ -196,8 +201,8 @@ fn is_silent(place: &Namespaces, all: &[(Option<IpAddr>, SocketAddr)]) {
         for (&(own, to), protocol) in all.iter().flat_map(|it| PROTOCOLS.map(|p| (it, p))) {
             scope.spawn(move || {
                 let own = own.map(|ip| SocketAddr::new(ip, 0));
-                let answer = Client::open(place, protocol, own, to, SILENCE)
-                    .and_then(|it| it.ask("forbidden"));
+                let answer = EchoClient::connect(place, protocol, own, to, SILENCE)
+                    .and_then(|it| it.round_trip("forbidden"));
                 assert!(
                     answer.is_err(),
                     "{own:?} to {to} by {protocol:?}: {answer:?}"
@@ -209,10 +214,10 @@ fn is_silent(place: &Namespaces, all: &[(Option<IpAddr>, SocketAddr)]) {
 
 /// A fabric, the backend `api` on h2, and a client behind a narrow link.
 struct Fabric {
-    servers: Servers,
+    servers: EchoServers,
     api: Container,
     far: Container,
-    scene: Scene,
+    scene: FabricFixture,
 }
 
 const FAR: [&str; 2] = ["198.51.100.7", "2001:db8:fa::7"];
@@ -221,23 +226,23 @@ const PORTS: &str =
 
 impl Fabric {
     fn new() -> Self {
-        let scene = Scene::joined(3, 2, "");
-        scene.tenant(1, "acme", "");
-        let far = scene.host(1).container("far");
-        scene.wan.router(&format!(
+        let scene = FabricFixture::with_joined_hosts(3, 2, "");
+        scene.add_tenant_network(1, "acme", "");
+        let far = scene.host(1).add_container("far");
+        scene.wan.router_sh(&format!(
             "set -e; ip link add tofar mtu 1300 up type veth peer name eth0 netns {}
             ip address add 198.51.100.1/24 dev tofar; ip address add 2001:db8:fa::1/64 dev tofar nodad",
-            far.path()
+            far.netns_path()
         ));
         far.sh(
             "set -e; echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up
             ip address add 198.51.100.7/24 dev eth0; ip address add 2001:db8:fa::7/64 dev eth0 nodad
             ip route add default via 198.51.100.1; ip route add default via 2001:db8:fa::1",
         );
-        let (api, mut servers) = (scene.host(2).container("api"), Servers::default());
-        servers.add("api", api.place(), "[::]:80".parse().unwrap());
+        let (api, mut servers) = (scene.host(2).add_container("api"), EchoServers::default());
+        servers.add("api", api.namespaces(), "[::]:80".parse().unwrap());
         let addresses = "10.1.0.12/24,fd00:10:1:0::12/64";
-        scene.does(
+        scene.run_until_ok(
             2,
             &format!("attach netns:api net:acme {addresses} --service api {PORTS}"),
         );
@@ -250,7 +255,12 @@ impl Fabric {
     }
 
     fn at(&self, host: usize, port: u16) -> [SocketAddr; 2] {
-        let ip = |ipv6| self.scene.wan.hosts[host - 1].ip(ipv6).parse().unwrap();
+        let ip = |ipv6| {
+            self.scene.wan.hosts[host - 1]
+                .underlay_ip(ipv6)
+                .parse()
+                .unwrap()
+        };
         [false, true].map(|ipv6| SocketAddr::new(ip(ipv6), port))
     }
 
@@ -260,7 +270,9 @@ impl Fabric {
         for (to, seen) in all.iter().zip(seen) {
             for protocol in PROTOCOLS {
                 let what = format!("no answer at {to} by {protocol:?}");
-                let answer = until_within(FAILOVER, &what, || ask(place, protocol, *to));
+                let answer = until_within(FAILOVER_TIMEOUT, &what, || {
+                    query_backend(place, protocol, *to)
+                });
                 assert_eq!(answer, ("api".into(), seen.parse().unwrap()), "{to}");
             }
         }
@@ -268,26 +280,26 @@ impl Fabric {
 
     #[track_caller]
     fn opens(&self, host: usize) {
-        self.answers(self.far.place(), &self.at(host, 8443), FAR);
+        self.answers(self.far.namespaces(), &self.at(host, 8443), FAR);
     }
 
     fn one_port_of_a_client_reaches_two_hosts(&self) {
         for (nth, own) in FAR.into_iter().enumerate() {
             let (far, own) = (
-                self.far.place(),
+                self.far.namespaces(),
                 SocketAddr::new(own.parse().unwrap(), 20_000),
             );
             let open = |host| {
-                Client::open(
+                EchoClient::connect(
                     far,
                     Protocol::Tcp,
                     Some(own),
                     self.at(host, 8443)[nth],
-                    PATIENCE,
+                    REPLY_TIMEOUT,
                 )
             };
             for client in [1, 3].map(|host| open(host).unwrap()) {
-                client.ask("still there").unwrap();
+                client.round_trip("still there").unwrap();
             }
         }
     }
@@ -301,13 +313,13 @@ impl Fabric {
     fn sends_a_megabyte(&self) {
         let listener = self
             .api
-            .place()
+            .namespaces()
             .run(|| TcpListener::bind("[::]:91"))
             .unwrap();
         for to in self.at(1, 8444) {
-            let connect = || TcpStream::connect_timeout(&to, PATIENCE);
-            let mut client = self.far.place().run(connect).unwrap();
-            client.set_read_timeout(Some(PATIENCE)).unwrap();
+            let connect = || TcpStream::connect_timeout(&to, REPLY_TIMEOUT);
+            let mut client = self.far.namespaces().run(connect).unwrap();
+            client.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
             let (mut server, _) = listener.accept().unwrap();
             let sender = thread::spawn(move || server.write_all(&vec![7; 1_000_000]));
             assert_eq!(client.read_to_end(&mut Vec::new()).unwrap(), 1_000_000);
@@ -318,11 +330,11 @@ impl Fabric {
     fn refuses_clashes(&self) {
         let scene = &self.scene;
         let (_, _) = (
-            scene.host(1).container("web"),
-            scene.host(2).container("plain"),
+            scene.host(1).add_container("web"),
+            scene.host(2).add_container("plain"),
         );
-        scene.does(2, "attach netns:plain net:acme --publish 8080:80");
-        let keys = scene.keys(1, "addresses");
+        scene.run_until_ok(2, "attach netns:plain net:acme --publish 8080:80");
+        let keys = scene.list_store_keys(1, "addresses");
         for (options, why) in [
             ("--publish 8443:80", "on host `h2` by `netns:api`"),
             (
@@ -340,15 +352,18 @@ impl Fabric {
         ] {
             for dry in ["--dry-run", ""] {
                 let line = format!("attach netns:web net:acme {options} {dry}");
-                scene.answered(1, &line).status(3).stderr_has(why);
+                scene
+                    .run_until_store_responds(1, &line)
+                    .status(3)
+                    .stderr_has(why);
             }
         }
-        assert_eq!(scene.keys(1, "addresses"), keys);
+        assert_eq!(scene.list_store_keys(1, "addresses"), keys);
     }
 
     fn one_of_two_services_gets_a_port(&self) {
         let start = |host: usize| {
-            self.scene.host(host).container("rival");
+            self.scene.host(host).add_container("rival");
             let line = format!(
                 "attach netns:rival net:acme --service rival{host} --publish fabric:9000:80"
             );
@@ -356,20 +371,21 @@ impl Fabric {
         };
         let ended = [1, 2]
             .map(start)
-            .map(|it| Run::wait(it, "attach", FAILOVER));
-        let mut codes = ended.each_ref().map(Run::code);
+            .map(|it| RunOutput::wait(it, "attach", FAILOVER_TIMEOUT));
+        let mut codes = ended.each_ref().map(RunOutput::code);
         let winner = if codes[0] == Some(0) { 1 } else { 2 };
         codes.sort_unstable();
         assert_eq!(codes, [Some(0), Some(3)], "{ended:?}");
-        self.scene.does(winner, "detach netns:rival");
+        self.scene.run_until_ok(winner, "detach netns:rival");
     }
 
     fn a_lost_claim_comes_back(&self) {
         let key = "addresses/:fabric/ports/all";
-        self.scene.does(1, &format!("kv del /netpipe/v1/{key}"));
-        until_within(FAILOVER, "nobody claims the port", || {
+        self.scene
+            .run_until_ok(1, &format!("kv del /netpipe/v1/{key}"));
+        until_within(FAILOVER_TIMEOUT, "nobody claims the port", || {
             self.scene
-                .does(1, &format!("kv get --prefix /netpipe/v1/{key}"))
+                .run_until_ok(1, &format!("kv get --prefix /netpipe/v1/{key}"))
                 .out
                 .contains("8443")
         });
@@ -377,10 +393,13 @@ impl Fabric {
     }
 
     fn lists_see_the_client(&self) {
-        let (far, member) = (self.far.place(), self.scene.guest(1, "acme", 21));
+        let (far, member) = (
+            self.far.namespaces(),
+            self.scene.start_container(1, "acme", 21),
+        );
         let own = ["10.1.0.12:80", "[fd00:10:1::12]:80"].map(|to| to.parse().unwrap());
         self.answers(
-            member.container.place(),
+            member.container.namespaces(),
             &own,
             ["10.1.0.21", "fd00:10:1::21"],
         );
@@ -392,31 +411,34 @@ impl Fabric {
             [0, 1].map(|nth| (ips[nth].parse().ok(), to[nth]))
         };
         is_silent(
-            member.container.place(),
+            member.container.namespaces(),
             &from(["198.51.100.9", "2001:db8:fa::9"], own),
         );
         is_silent(far, &from(["10.1.0.21", "fd00:10:1::21"], self.at(1, 8443)));
-        assert!(!self.servers.have_heard("forbidden"));
+        assert!(!self.servers.have_received("forbidden"));
 
-        let open = |to| Client::open(far, Protocol::Tcp, None, to, PATIENCE).unwrap();
+        let open = |to| EchoClient::connect(far, Protocol::Tcp, None, to, REPLY_TIMEOUT).unwrap();
         let held = self.at(1, 8443).map(open);
         self.guard("80 80/udp from internet");
         self.opens(1);
-        is_silent(member.container.place(), &own.map(|to| (None, to)));
-        assert!(held.iter().all(|client| client.ask("still there").is_ok()));
+        is_silent(member.container.namespaces(), &own.map(|to| (None, to)));
+        assert!(
+            held.iter()
+                .all(|client| client.round_trip("still there").is_ok())
+        );
         self.guard("80 80/udp from lan net:acme");
         for client in held {
-            let error = client.ask("forbidden").unwrap_err();
+            let error = client.round_trip("forbidden").unwrap_err();
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
         }
         self.scene
-            .does(2, "denied")
+            .run_until_ok(2, "denied")
             .stdout_has(FAR[0])
             .stdout_has(FAR[1]);
 
         // Through h1's port, every container of h2 has h2's address.
         self.guard("80 80/udp from host");
-        let h2 = self.scene.host(2).place();
+        let h2 = self.scene.host(2).namespaces();
         self.answers(h2, &self.at(2, 8443), ["192.0.2.2", "fd00:2::2"]);
         is_silent(h2, &self.at(1, 8443).map(|to| (None, to)));
         self.guard("any");
@@ -433,14 +455,14 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     (1..=2).for_each(|host| fabric.opens(host));
     fabric.sends_a_megabyte();
     let (h1, own) = (
-        scene.host(1).place(),
+        scene.host(1).namespaces(),
         ["169.254.128.1", "fd6e:6574:7069:7065:0:1:0:1"],
     );
     fabric.answers(h1, &fabric.at(1, 8443), ["192.0.1.2", "fd00:1::2"]);
     fabric.answers(h1, &["127.0.0.1:8443".parse().unwrap()], own);
-    scene.tenant(1, "other", "");
-    let guest = scene.guest(1, "other", 12);
-    fabric.answers(guest.container.place(), &fabric.at(1, 8443), own);
+    scene.add_tenant_network(1, "other", "");
+    let guest = scene.start_container(1, "other", 12);
+    fabric.answers(guest.container.namespaces(), &fabric.at(1, 8443), own);
     fabric.refuses_clashes();
     fabric.one_of_two_services_gets_a_port();
     fabric.lists_see_the_client();
@@ -452,14 +474,17 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
         $iptables -A INPUT -p tcp --dport 8443 -j DROP; $iptables -A INPUT -p udp --dport 8443 -j DROP; done");
     let socket = scene
         .host(3)
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("[::]:8444"))
         .unwrap();
-    scene.join(3, &scene.token(""));
+    scene.join_fabric(3, &scene.create_join_token(""));
     fabric.opens(3);
     fabric.one_port_of_a_client_reaches_two_hosts();
     let conflict = "port 8444/tcp of service `api` in tenant `acme` is taken by process `";
-    scene.answered(3, "check").status(1).stdout_has(conflict);
+    scene
+        .run_until_store_responds(3, "check")
+        .status(1)
+        .stdout_has(conflict);
     scene.netpipe(3, "doctor").stdout_has("8444/tcp");
     let is_open = |port: u16| {
         let table = scene.host(3).sh("nft list map inet netpipe-nat ports4");
@@ -467,8 +492,8 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     };
     assert!(!is_open(8444));
     drop(socket);
-    until_within(FAILOVER, "the port stays closed", || is_open(8444));
-    scene.does(3, "check");
+    until_within(FAILOVER_TIMEOUT, "the port stays closed", || is_open(8444));
+    scene.run_until_ok(3, "check");
     let reject = "ufw-reject-forward";
     scene.host(3).sh(&format!(
         "set -e; for rule in '-N ufw-user-forward' '-N {reject}' '-A {reject} -j REJECT' \
@@ -480,22 +505,23 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     scene.host(3).sh(&format!("iptables-nft -F {reject}"));
 
     // It also opens the port after a boot without the store.
-    until_within(FAILOVER, "nothing is saved", || {
-        let mesh = std::fs::read_to_string(scene.file(3, "mesh.json")).unwrap_or_default();
-        mesh.contains("netns:api") && scene.file(3, "ports.json").exists()
+    until_within(FAILOVER_TIMEOUT, "nothing is saved", || {
+        let mesh =
+            std::fs::read_to_string(scene.fabric_file_path(3, "mesh.json")).unwrap_or_default();
+        mesh.contains("netns:api") && scene.fabric_file_path(3, "ports.json").exists()
     });
-    (1..=2).for_each(|host| scene.kill(host));
+    (1..=2).for_each(|host| scene.kill_host_processes(host));
     scene.cut_power(3);
-    until_within(FAILOVER, "an uplink is left", || {
+    until_within(FAILOVER_TIMEOUT, "an uplink is left", || {
         !scene.host(3).sh("ip -o link").contains(": npr")
     });
     scene.start_agent(3);
     fabric.opens(3);
 
     (1..=2).for_each(|host| scene.start_agent(host));
-    scene.does(2, "detach netns:api");
-    until_within(FAILOVER, "the port stays open", || {
-        !is_open(8443) && scene.router(3, "acme").is_none()
+    scene.run_until_ok(2, "detach netns:api");
+    until_within(FAILOVER_TIMEOUT, "the port stays open", || {
+        !is_open(8443) && scene.find_router_netns(3, "acme").is_none()
     });
-    scene.does(2, "check");
+    scene.run_until_ok(2, "check");
 }

@@ -3,9 +3,9 @@
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::checkout::{self, provided};
-use crate::fabric::outage::{cut_off, heal};
-use crate::fabric::scene::{FAILOVER, Scene};
+use crate::checkout::{self, require_env_var};
+use crate::fabric::outage::{block_tcp_ports, unblock_tcp_ports};
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
 use crate::support::{Host, needs};
 
@@ -13,7 +13,7 @@ use crate::support::{Host, needs};
 fn host() -> Host {
     let host = Host::new();
     for name in ["a", "b", "c"] {
-        host.container(name);
+        host.add_container(name);
     }
     for line in [
         "shop --subnet 10.1.0.0/24,fd00:1::/64",
@@ -89,9 +89,9 @@ fn a_service_keeps_its_address_until_gc_or_the_removal_of_its_network() {
     assert_eq!(services(&host), "admin=10.2.0.254");
 
     // The dry run knows that the last backend would go.
-    let gone = host.container("gone");
+    let gone = host.add_container("gone");
     does("attach netns:gone net:shop --service old");
-    host.remove(gone);
+    host.remove_container(gone);
     does("gc --dry-run").stdout_has("service old of acme");
     does("gc").stdout_has("service old of acme");
 
@@ -103,7 +103,7 @@ fn a_service_keeps_its_address_until_gc_or_the_removal_of_its_network() {
     does("check");
     does("detach netns:b");
     does("tenant del acme");
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 #[test]
@@ -146,8 +146,11 @@ fn a_backend_that_is_refused_or_fails_changes_nothing() {
         before.assert_same(&host.snapshot());
     }
     for point in [1, 3] {
-        let attach = host.call("attach netns:a net:shop --service new,api");
-        attach.fault(&format!("fail:{point}")).run().status(1);
+        let attach = host.command("attach netns:a net:shop --service new,api");
+        attach
+            .inject_fault(&format!("fail:{point}"))
+            .run()
+            .status(1);
         before.assert_same(&host.snapshot());
     }
 }
@@ -163,7 +166,7 @@ fn a_topology_has_services() {
             "{web: {tenant: emca, subnet: 10.3.0.0/24}, lan: {bridge: br0, subnet: 10.4.0.0/24}}";
         let file =
             format!("version: 1\nname: t\nnetworks: {networks}\nattachments: {attachments}\n");
-        host.call(format!("{verb} -f -")).input(&file).run()
+        host.command(format!("{verb} -f -")).stdin_text(&file).run()
     };
     let of_a = |keys: &str| format!("{{'netns:a': [{{link: 'net:web', {keys}}}]}}");
     let before = host.snapshot();
@@ -184,8 +187,8 @@ fn a_topology_has_services() {
         .status(0)
         .stdout_has("service: api");
     let again = host
-        .call("plan -f - --exit-code --prune")
-        .input(&exported.out);
+        .command("plan -f - --exit-code --prune")
+        .stdin_text(&exported.out);
     again.run().status(0);
     let changed = of_a("service: web");
     with("plan", &changed).stdout_has("it is a backend of `api`, not of `web`");
@@ -212,7 +215,11 @@ fn a_topology_has_services() {
     // A link that becomes a backend beside another one answers by its own gateway, as after `attach --service`.
     host.netpipe("attach netns:a net:back").status(0);
     with("apply", &of_a("ifname: eth1, mtu: 1400, service: api")).status(0);
-    assert!(host.known("a").sh("ip rule").contains("from 10.3.0.2 "));
+    assert!(
+        host.get_container("a")
+            .sh("ip rule")
+            .contains("from 10.3.0.2 ")
+    );
     host.netpipe("check").status(0);
 }
 
@@ -227,15 +234,15 @@ fn a_topology_moves_shared_ports_to_another_service() {
         let link = format!("[{{link: 'net:shop', ifname: eth1, {ports}, {services}}}]");
         let file =
             format!("version: 1\nname: t\nattachments: {{'netns:a': {link}, 'netns:b': {link}}}\n");
-        host.call(format!("{verb} -f -")).input(&file).run()
+        host.command(format!("{verb} -f -")).stdin_text(&file).run()
     };
     with("apply", "service: api").status(0);
     let exported = host
         .netpipe("export --name t")
         .stdout_has("fabric:443:8000");
     let again = host
-        .call("plan -f - --exit-code --prune")
-        .input(&exported.out);
+        .command("plan -f - --exit-code --prune")
+        .stdin_text(&exported.out);
     again.run().status(0);
     with("plan", "service: web").status(0);
     with("apply", "service: web")
@@ -257,19 +264,21 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
     if !needs("nftables") {
         return;
     }
-    let scene = Scene::new(2);
-    let services = |number| services_in(&scene.does(number, "ip list --json").json());
+    let scene = FabricFixture::new(2);
+    let services = |number| services_in(&scene.run_until_ok(number, "ip list --json").json());
     let backend = |number: usize, name: &str, last: u8, service: &str| {
-        scene.host(number).container(name);
+        scene.host(number).add_container(name);
         let line = format!("attach netns:{name} net:acme 10.1.0.{last}/24 --service {service}");
-        scene.does(number, &line);
+        scene.run_until_ok(number, &line);
     };
-    (1..=2).for_each(|number| scene.tenant(number, "acme", ""));
+    (1..=2).for_each(|number| scene.add_tenant_network(number, "acme", ""));
     backend(1, "one", 11, "api");
     backend(2, "two", 12, "db,api");
-    let token = scene.init("");
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    let refused = scene.answered(2, &format!("fabric join {token}")).status(3);
+    let refused = scene
+        .run_until_store_responds(2, &format!("fabric join {token}"))
+        .status(3);
     refused.stderr_has("service `api` of tenant `acme` has 10.1.0.253");
 
     for line in [
@@ -277,37 +286,37 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
         "gc",
         "attach netns:two net:acme --service api,db",
     ] {
-        scene.does(2, line);
+        scene.run_until_ok(2, line);
     }
-    scene.join(2, &token);
+    scene.join_fabric(2, &token);
     backend(1, "three", 13, "web");
     let all = "web=10.1.0.252 db=10.1.0.253 api=10.1.0.254";
     assert_eq!(services(2), all);
-    scene.does(1, "gc").stdout("nothing to collect\n");
+    scene.run_until_ok(1, "gc").stdout("nothing to collect\n");
 
     // The agent of a backend gives a lost service back.
-    scene.does(1, "kv del /netpipe/v1/addresses/:services/acme/db");
-    until_within(FAILOVER, "the service stays lost", || {
+    scene.run_until_ok(1, "kv del /netpipe/v1/addresses/:services/acme/db");
+    until_within(FAILOVER_TIMEOUT, "the service stays lost", || {
         scene
-            .keys(1, "addresses/:services/acme/db")
+            .list_store_keys(1, "addresses/:services/acme/db")
             .pop()
             .ok_or("no key")
     });
     assert_eq!(services(1), all);
 
     // A backend is repaired without the store.
-    scene.does(2, "attach netns:two net:acme --service api,db,web");
-    cut_off(&scene, "7471-7473");
-    scene.host(2).known("two").sh("ip link del eth1");
-    scene.does(2, "check --repair netns:two");
-    heal(&scene);
+    scene.run_until_ok(2, "attach netns:two net:acme --service api,db,web");
+    block_tcp_ports(&scene, "7471-7473");
+    scene.host(2).get_container("two").sh("ip link del eth1");
+    scene.run_until_ok(2, "check --repair netns:two");
+    unblock_tcp_ports(&scene);
 
-    scene.does(2, "attach netns:two net:acme --service api,db");
-    scene.does(2, "fabric leave");
+    scene.run_until_ok(2, "attach netns:two net:acme --service api,db");
+    scene.run_until_ok(2, "fabric leave");
     assert_eq!(services(2), "db=10.1.0.253 api=10.1.0.254");
-    scene.does(2, "check");
+    scene.run_until_ok(2, "check");
     scene
-        .does(1, "gc")
+        .run_until_ok(1, "gc")
         .stdout_has("service db of acme: removed");
     assert_eq!(services(1), "web=10.1.0.252 api=10.1.0.254");
 }
@@ -317,35 +326,38 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     if !needs("nftables") {
         return;
     }
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let _guests = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    scene.does(1, "attach netns:acme-5 net:acme --service api,old,older");
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let _guests = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
+    scene.run_until_ok(1, "attach netns:acme-5 net:acme --service api,old,older");
     let file = scene.host(1).directory().join("fabric.backup");
-    scene.does(1, &format!("fabric backup {}", file.display()));
+    scene.run_until_ok(1, &format!("fabric backup {}", file.display()));
 
     // A container and a new service get the addresses of services of the backup.
-    scene.does(1, "attach netns:acme-5 net:acme --service api");
-    scene.does(1, "gc");
-    let _heir = scene.guest(2, "acme", 253);
-    scene.does(2, "attach netns:acme-6 net:acme --service near");
-    scene.does(1, "attach netns:acme-5 net:acme --service api,far");
-    scene.does(1, "host drain h2 --no-wait");
+    scene.run_until_ok(1, "attach netns:acme-5 net:acme --service api");
+    scene.run_until_ok(1, "gc");
+    let _heir = scene.start_container(2, "acme", 253);
+    scene.run_until_ok(2, "attach netns:acme-6 net:acme --service near");
+    scene.run_until_ok(1, "attach netns:acme-5 net:acme --service api,far");
+    scene.run_until_ok(1, "host drain h2 --no-wait");
     // Any change brings the local copy up to date.
-    scene.does(2, "ip reserve acme 10.1.0.99");
-    scene.kill(1);
+    scene.run_until_ok(2, "ip reserve acme 10.1.0.99");
+    scene.kill_host_processes(1);
     let restore = format!("fabric restore {}", file.display());
     scene.netpipe(2, &*restore).status(0);
-    scene.does(2, "check --repair");
-    let services = || services_in(&scene.does(2, "ip list --json").json());
+    scene.run_until_ok(2, "check --repair");
+    let services = || services_in(&scene.run_until_ok(2, "ip list --json").json());
     let all = "far=10.1.0.251 near=10.1.0.252 api=10.1.0.254";
     assert_eq!(services(), all);
-    scene.does(2, "host list").stdout_has("drained");
-    scene.does(2, "host drain h2 --undo");
-    scene.does(2, "gc").stdout_lacks("service");
+    scene.run_until_ok(2, "host list").stdout_has("drained");
+    scene.run_until_ok(2, "host drain h2 --undo");
+    scene.run_until_ok(2, "gc").stdout_lacks("service");
     scene.start_agent(1);
-    scene.settles(1, "h2");
-    (1..=2).for_each(|number| drop(scene.does(number, "check")));
+    scene.await_healthy_with_voters(1, "h2");
+    (1..=2).for_each(|number| drop(scene.run_until_ok(number, "check")));
     assert_eq!(services(), all);
 }
 
@@ -354,24 +366,30 @@ fn a_fabric_has_either_older_hosts_or_services() {
     if !needs("nftables") {
         return;
     }
-    let old = provided("NETPIPE_TEST_RELEASE_0_2");
-    let scene = Scene::new(3);
-    (2..=3).for_each(|number| scene.install(number, &old));
-    let token = scene.init("");
+    let old = require_env_var("NETPIPE_TEST_RELEASE_0_2");
+    let scene = FabricFixture::new(3);
+    (2..=3).for_each(|number| scene.set_netpipe_binary(number, &old));
+    let token = scene.init_fabric("");
     scene.start_agent(1);
-    scene.join(2, &token);
-    scene.tenant(1, "acme", "");
-    let _guests = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    let refused = scene.answered(1, "attach netns:acme-5 net:acme --service api");
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "");
+    let _guests = (
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    );
+    let refused = scene.run_until_store_responds(1, "attach netns:acme-5 net:acme --service api");
     refused.status(3).stderr_has("upgrade netpipe on `h2`");
 
-    scene.install(2, checkout::program());
+    scene.set_netpipe_binary(2, checkout::netpipe_binary());
     let attach = "attach netns:acme-6 net:acme --service api";
-    scene.answered(2, attach).status(3).stderr_has("restart it");
+    scene
+        .run_until_store_responds(2, attach)
+        .status(3)
+        .stderr_has("restart it");
     scene.stop_agent(2, Signal::SIGTERM);
     scene.start_agent(2);
-    scene.does(2, attach);
-    let refused = scene.answered(3, &format!("fabric join {token}"));
+    scene.run_until_ok(2, attach);
+    let refused = scene.run_until_store_responds(3, &format!("fabric join {token}"));
     refused.status(3).stderr_has("upgrade netpipe on `h3`");
 
     // The older release passes over a service's keys in a store of its own.
@@ -379,7 +397,7 @@ fn a_fabric_has_either_older_hosts_or_services() {
     host.netpipe("attach netns:a net:shop --service api")
         .status(0);
     for line in ["ip list", "gc", "list", "export"] {
-        host.call_as(&old, line).run().status(0).stderr("");
+        host.command_as(&old, line).run().status(0).stderr("");
     }
     assert_eq!(services(&host), "api=10.1.0.254");
 }

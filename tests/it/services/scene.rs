@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::support::Namespaces;
-use crate::support::poll::{RECONNECT, until_within};
-use crate::tenants::sockets::{Answer, Client, PROTOCOLS, Protocol};
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::tenants::sockets::{EchoClient, EchoReply, PROTOCOLS, Protocol};
 
 /// The wait for one answer.
 const WAIT: Duration = Duration::from_secs(3);
@@ -16,16 +16,20 @@ const WAIT: Duration = Duration::from_secs(3);
 const TRIES: usize = 52;
 
 /// Asks once, on a new connection.
-pub fn ask(place: &Namespaces, protocol: Protocol, to: SocketAddr) -> io::Result<Answer> {
-    Client::open(place, protocol, None, to, WAIT)?.ask("who")
+pub fn query_backend(
+    place: &Namespaces,
+    protocol: Protocol,
+    to: SocketAddr,
+) -> io::Result<EchoReply> {
+    EchoClient::connect(place, protocol, None, to, WAIT)?.round_trip("who")
 }
 
 /// The names of those who answer new connections, in order and with spaces between them. Any failure is the whole
 /// result, such as `refused`.
-pub fn spread(place: &Namespaces, protocol: Protocol, to: SocketAddr) -> String {
+pub fn probe_backend_names(place: &Namespaces, protocol: Protocol, to: SocketAddr) -> String {
     let mut names = BTreeSet::new();
     for _ in 0..TRIES {
-        match ask(place, protocol, to) {
+        match query_backend(place, protocol, to) {
             Ok((name, _)) => names.insert(name),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused && names.is_empty() => {
                 return "refused".into();
@@ -36,8 +40,8 @@ pub fn spread(place: &Namespaces, protocol: Protocol, to: SocketAddr) -> String 
     Vec::from_iter(names).join(" ")
 }
 
-/// Whether the [`spread`] at a port of these addresses is `wanted`, by TCP and by UDP.
-pub fn is_spread(
+/// Whether the [`probe_backend_names`] at a port of these addresses is `wanted`, by TCP and by UDP.
+pub fn check_backends(
     place: &Namespaces,
     ips: &[IpAddr],
     port: u16,
@@ -45,7 +49,7 @@ pub fn is_spread(
 ) -> Result<(), String> {
     for to in ips.iter().map(|ip| SocketAddr::new(*ip, port)) {
         for protocol in PROTOCOLS {
-            let found = spread(place, protocol, to);
+            let found = probe_backend_names(place, protocol, to);
             if found != wanted {
                 return Err(format!(
                     "{to} by {protocol:?}: `{found}`, and not `{wanted}`"
@@ -58,8 +62,8 @@ pub fn is_spread(
 
 /// Waits until that is so.
 #[track_caller]
-pub fn spreads(place: &Namespaces, ips: &[IpAddr], port: u16, wanted: &str) {
-    until_within(RECONNECT, "other backends answer", || {
-        is_spread(place, ips, port, wanted)
+pub fn await_backends(place: &Namespaces, ips: &[IpAddr], port: u16, wanted: &str) {
+    until_within(RECONNECT_TIMEOUT, "other backends answer", || {
+        check_backends(place, ips, port, wanted)
     });
 }

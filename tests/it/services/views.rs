@@ -5,17 +5,17 @@ use std::net::{SocketAddr, TcpListener};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::access::scene::Scene;
-use crate::fabric::scene::{FAILOVER, PORT, Scene as Fabric};
+use crate::access::scene::AccessFixture;
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture as Fabric, NAME_ECHO_PORT};
 use crate::support::poll::until_within;
 use crate::support::{Container, needs};
-use crate::tenants::sockets::{Client, PATIENCE, Protocol};
+use crate::tenants::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
 
 /// Opens a connection that has carried data.
-fn hold(from: &Container, protocol: Protocol, address: &Value, port: u16) -> (Client, String) {
+fn hold(from: &Container, protocol: Protocol, address: &Value, port: u16) -> (EchoClient, String) {
     let to = SocketAddr::new(address.as_str().unwrap().parse().unwrap(), port);
-    let client = Client::open(from.place(), protocol, None, to, PATIENCE).unwrap();
-    let (name, _) = client.ask("who").unwrap();
+    let client = EchoClient::connect(from.namespaces(), protocol, None, to, REPLY_TIMEOUT).unwrap();
+    let (name, _) = client.round_trip("who").unwrap();
     (client, name)
 }
 
@@ -27,9 +27,9 @@ fn backends(service: &Value, fields: &[&str]) -> Value {
 }
 
 /// A client `web`, and the backends `a` and `b` of the service `api`, which share a port.
-fn scene() -> Scene {
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
+fn scene() -> AccessFixture {
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
     scene.host.netpipe("service list").status(0).stdout("");
     scene.attach("web", "shop", &[]);
     let backend = ["-i", "eth0", "--service", "api", "-p", "8080:80"];
@@ -48,7 +48,7 @@ fn one_host_shows_its_services_without_an_agent() {
         return;
     }
     let mut scene = scene();
-    let show = |scene: &Scene| {
+    let show = |scene: &AccessFixture| {
         scene
             .host
             .netpipe("service show API --json")
@@ -83,7 +83,7 @@ fn one_host_shows_its_services_without_an_agent() {
         ))
         .stdout_has("netpipe_host_drained 0");
     drop(client);
-    until_within(PATIENCE, "a closed connection counts", || {
+    until_within(REPLY_TIMEOUT, "a closed connection counts", || {
         backends(&show(&scene), &["connections"]) == json!([[0], [0]])
     });
 
@@ -113,7 +113,7 @@ fn one_host_shows_its_services_without_an_agent() {
         .stderr_has("did you mean `api`");
     host.netpipe("service list --tenant nobody").status(4);
 
-    scene.network("lab", &["--tenant", "other"]);
+    scene.add_network("lab", &["--tenant", "other"]);
     scene.attach("c", "lab", &["--service", "api"]);
     let host = &scene.host;
     host.netpipe("service show api")
@@ -206,21 +206,34 @@ fn other_hosts_tell_their_connections() {
     if !needs("nftables") {
         return;
     }
-    let scene = Fabric::joined(2, 2, "");
-    scene.tenant(1, "shop", "");
-    let (web, backend) = (scene.guest(2, "shop", 5), scene.guest(1, "shop", 6));
-    let own = scene.guest(2, "shop", 7);
-    scene.does(1, "attach netns:shop-6 net:shop 10.1.0.6/24 --service api");
-    web.reaches(&backend);
-    until_within(FAILOVER, "the trace fails", || {
-        scene.netpipe(2, "trace netns:shop-5 api:7").succeeded()
+    let scene = Fabric::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let (web, backend) = (
+        scene.start_container(2, "shop", 5),
+        scene.start_container(1, "shop", 6),
+    );
+    let own = scene.start_container(2, "shop", 7);
+    scene.run_until_ok(1, "attach netns:shop-6 net:shop 10.1.0.6/24 --service api");
+    web.assert_reaches(&backend);
+    until_within(FAILOVER_TIMEOUT, "the trace fails", || {
+        scene.netpipe(2, "trace netns:shop-5 api:7").into_result()
     });
-    let api = scene.does(2, "service show api --json").json();
-    let (tcp, _) = hold(&web.container, Protocol::Tcp, &api["address"], PORT);
-    let (udp, _) = hold(&web.container, Protocol::Udp, &api["address"], PORT);
+    let api = scene.run_until_ok(2, "service show api --json").json();
+    let (tcp, _) = hold(
+        &web.container,
+        Protocol::Tcp,
+        &api["address"],
+        NAME_ECHO_PORT,
+    );
+    let (udp, _) = hold(
+        &web.container,
+        Protocol::Udp,
+        &api["address"],
+        NAME_ECHO_PORT,
+    );
     let shows = |wanted: Value| {
-        until_within(FAILOVER, "the backends differ", || {
-            let _ = udp.say("again");
+        until_within(FAILOVER_TIMEOUT, "the backends differ", || {
+            let _ = udp.send_line("again");
             let run = scene.netpipe(2, "service list api --json");
             let found: Value = serde_json::from_str(&run.out).unwrap_or_default();
             let found = backends(&found[0], &["host", "state", "connections"]);
@@ -229,60 +242,67 @@ fn other_hosts_tell_their_connections() {
     };
     shows(json!([["h1", "healthy", 2]]));
     drop(tcp);
-    until_within(FAILOVER, "no event is counted", || {
-        scene.does(2, "agent status --json").json()["events"]["backend"] == 1
+    until_within(FAILOVER_TIMEOUT, "no event is counted", || {
+        scene.run_until_ok(2, "agent status --json").json()["events"]["backend"] == 1
     });
 
     // A port on every host, which a program has on h2.
     let holder = scene
         .host(2)
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("[::]:8443"))
         .unwrap();
-    scene.does(
+    scene.run_until_ok(
         1,
         "attach netns:shop-6 net:shop 10.1.0.6/24,fd00:10:1::6/64 --service api -p fabric:8443:7 --replace",
     );
-    until_within(FAILOVER, "the conflict is not shown", || {
-        let run = scene.does(1, "service show api");
+    until_within(FAILOVER_TIMEOUT, "the conflict is not shown", || {
+        let run = scene.run_until_ok(1, "service show api");
         run.out
             .contains("port 8443/tcp is taken on host `h2`")
             .then_some(())
             .ok_or(run)
     });
-    let taken = scene.answered(2, "trace host host:8443").status(1);
+    let taken = scene
+        .run_until_store_responds(2, "trace host host:8443")
+        .status(1);
     taken.stdout_has("port 8443 does not lead to service `api` here");
     drop(holder);
-    scene.does(2, "check --repair");
+    scene.run_until_ok(2, "check --repair");
     scene
-        .does(2, "trace host host:8443")
+        .run_until_ok(2, "trace host host:8443")
         .stdout_has("service api, 1 of 1 healthy");
 
     // An announced address keeps its line and its fields.
-    scene.does(1, "kv put services/old/10.9.0.1:80/1 x");
-    let both = scene.does(2, "service list");
+    scene.run_until_ok(1, "kv put services/old/10.9.0.1:80/1 x");
+    let both = scene.run_until_ok(2, "service list");
     assert!(
         both.out.starts_with("old 10.9.0.1:80\n\nSERVICE"),
         "{}",
         both.out
     );
     let announced = json!([{"service": "old", "address": "10.9.0.1:80"}]);
-    assert_eq!(scene.does(2, "service list old --json").json(), announced);
+    assert_eq!(
+        scene.run_until_ok(2, "service list old --json").json(),
+        announced
+    );
 
-    scene.does(2, "attach netns:shop-7 net:shop 10.1.0.7/24 --service db");
+    scene.run_until_ok(2, "attach netns:shop-7 net:shop 10.1.0.7/24 --service db");
     scene.stop_agent(2, Signal::SIGKILL);
-    let silent = scene.does(1, "service show db").stdout_has("unknown");
+    let silent = scene
+        .run_until_ok(1, "service show db")
+        .stdout_has("unknown");
     silent.stderr_has("host `h2` does not answer");
 
     // The store ends with the agent of its only voter. The copy and the saved mesh still have both services.
     scene.start_agent(2);
-    until_within(FAILOVER, "the backend is not saved", || {
-        let saved = std::fs::read(scene.file(2, "mesh.json")).unwrap_or_default();
+    until_within(FAILOVER_TIMEOUT, "the backend is not saved", || {
+        let saved = std::fs::read(scene.fabric_file_path(2, "mesh.json")).unwrap_or_default();
         let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
         saved["services"]["backends"][0]["owner"]["host"] == "h1"
     });
     scene.stop_agent(1, Signal::SIGTERM);
-    until_within(FAILOVER, "the copy is not used", || {
+    until_within(FAILOVER_TIMEOUT, "the copy is not used", || {
         let run = scene.netpipe(2, "service list");
         let has_both = run.out.contains(&own.name) && run.out.contains(&backend.name);
         let is_warned = run.err.contains("the store is not responding");

@@ -3,16 +3,16 @@
 use std::fs;
 
 use super::Scene;
-use crate::dhcp::server::Talker;
-use crate::support::poll::{RECONNECT, until_within};
-use crate::support::server::{Etcd35, Netpipe, Program};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::support::server::{Etcd35, Netpipe, ServerProgram};
 
 const LAB: &str = "network add lab --bridge br0 --subnet 10.0.0.0/29";
 
 impl Scene {
     #[track_caller]
     fn attach(&self, number: usize, name: &str, last: u32) {
-        self.site(number).host.container(name);
+        self.site(number).host.add_container(name);
         let line = format!("attach netns:{name} net:lab 10.0.0.{last}/29");
         self.netpipe(number, line).status(0);
     }
@@ -23,7 +23,7 @@ impl Scene {
     }
 
     /// Starts the store anew: from the snapshot, or empty.
-    fn replace(&self, release: Program, has_backup: bool) {
+    fn replace(&self, release: ServerProgram, has_backup: bool) {
         self.stop();
         let (data, backup) = (self.file("etcd"), self.file("backup"));
         fs::remove_dir_all(&data).unwrap();
@@ -62,7 +62,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
         scene.netpipe(1, "detach netns:old").status(0);
         scene.attach(2, "db", 1);
         scene.attach(1, "web", 2);
-        let (keys, kernel) = (scene.keys(), scene.site(1).host.kernel());
+        let (keys, kernel) = (scene.keys(), scene.site(1).host.kernel_snapshot());
 
         // The second host comes first, and its address is the first one's in the backup.
         scene.replace(release, true);
@@ -83,17 +83,17 @@ fn each_host_gives_a_restored_store_its_records_back() {
         // After a reboot only the copy knows.
         scene.replace(release, false);
         scene.site(1).host.sh("rm -r /run/netpipe/journal");
-        let _agent = Talker::start(scene.call(2, "agent --no-dns"));
+        let _agent = LoggingProcess::start(scene.call(2, "agent --no-dns"));
         scene.netpipe(1, "gc").status(0);
-        until_within(RECONNECT, "all is back", || {
+        until_within(RECONNECT_TIMEOUT, "all is back", || {
             let mut now = scene.keys();
             now.retain(|key| !key.contains("/agents/"));
             now == keys
         });
-        kernel.assert_same(&scene.site(1).host.kernel());
+        kernel.assert_same(&scene.site(1).host.kernel_snapshot());
 
         scene.replace(release, true);
-        until_within(RECONNECT, "the agent has acted", || {
+        until_within(RECONNECT_TIMEOUT, "the agent has acted", || {
             scene.holder(1).contains("netns:db")
         });
     }
@@ -107,7 +107,9 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
         .status(0);
     scene.netpipe(1, LAB).status(0);
     for (near, far) in [(1, 2), (2, 1)] {
-        let ends = scene.site(near).ends(scene.site(far), false);
+        let ends = scene
+            .site(near)
+            .tunnel_endpoint_args(scene.site(far), false);
         let line = format!("tunnel add vxlan vx0 {ends} --vni 7 --bridge br0");
         scene.netpipe(near, line).status(0);
     }
@@ -122,7 +124,7 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
     scene.attach(1, "web", 3);
 
     scene.replace(Netpipe, true);
-    host.container("new");
+    host.add_container("new");
     scene
         .netpipe(1, "attach netns:new net:lab auto")
         .stdout_has("with 10.0.0.4/29");
@@ -143,7 +145,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
     scene
         .netpipe(2, "bridge add br9 --address 10.9.0.1/24")
         .status(0);
-    scene.site(1).host.container("web");
+    scene.site(1).host.add_container("web");
     for address in ["10.0.0.1/29", "auto"] {
         let refused = scene.netpipe(1, format!("attach netns:web net:lab {address}"));
         refused.status(3).stderr_has("netpipe host del h2");
@@ -177,12 +179,12 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
 
     scene.attach(1, "web", 1);
     scene.attach(1, "mail", 2);
-    let kernels = [1, 2].map(|number| scene.site(number).host.kernel());
+    let kernels = [1, 2].map(|number| scene.site(number).host.kernel_snapshot());
     let both = "`netns:web` of host `h1` and to `eth1` on `netns:db` of host `h2`";
     for (number, line) in [(2, "check --repair"), (2, "check"), (1, "check")] {
         scene.netpipe(number, line).status(1).stdout_has(both);
         scene.netpipe(number, "gc").status(0);
-        kernels[number - 1].assert_same(&scene.site(number).host.kernel());
+        kernels[number - 1].assert_same(&scene.site(number).host.kernel_snapshot());
     }
     scene
         .netpipe(1, "ip list")
@@ -202,8 +204,8 @@ fn a_clone_is_refused_and_a_reboot_is_not() {
     let scene = Scene::new(Netpipe, 2);
     scene.netpipe(1, LAB).status(0);
     scene.attach(1, "web", 1);
-    let mut agent = Talker::start(scene.call(1, "agent --no-dns"));
-    until_within(RECONNECT, "it has a lease", || {
+    let mut agent = LoggingProcess::start(scene.call(1, "agent --no-dns"));
+    until_within(RECONNECT_TIMEOUT, "it has a lease", || {
         scene.keys().join("").contains("/agents/h1")
     });
     scene

@@ -8,7 +8,7 @@ fn everything_is_recorded_in_etcd_and_undone() {
     for &release in RELEASES {
         let scene = Scene::new(release, 1);
         let host = &scene.site(1).host;
-        host.container("web");
+        host.add_container("web");
         let before = host.snapshot();
         scene
             .netpipe(1, "attach netns:web br0 10.0.0.5/24")
@@ -27,7 +27,7 @@ fn everything_is_recorded_in_etcd_and_undone() {
         scene
             .netpipe(1, "attach netns:web br0 10.0.0.5/24")
             .status(0);
-        host.container("app");
+        host.add_container("app");
         scene
             .netpipe(1, "attach netns:app br0 10.0.0.5/24")
             .status(3)
@@ -53,7 +53,7 @@ fn everything_is_recorded_in_etcd_and_undone() {
         scene.netpipe(1, "network del lab").status(0);
         scene.netpipe(1, "detach netns:web").status(0);
         assert_eq!(scene.keys(), [""; 0], "left in etcd");
-        host.remove(host.known("app"));
+        host.remove_container(host.get_container("app"));
         before.assert_same_kernel(&host.snapshot());
     }
 }
@@ -63,15 +63,15 @@ fn everything_is_recorded_in_etcd_and_undone() {
 fn what_a_crash_left_is_settled() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
-    host.container("web");
+    host.add_container("web");
     let before = host.snapshot();
     let line = "attach netns:web br0 10.0.0.5/24";
     for point in 1..=3 {
         scene
             .call(1, line)
-            .fault(&format!("kill:{point}"))
+            .inject_fault(&format!("kill:{point}"))
             .run()
-            .killed();
+            .assert_killed();
         scene.call(1, "gc").run().status(0);
         scene.netpipe(1, line).status(0);
         scene.netpipe(1, "detach netns:web").status(0);
@@ -85,7 +85,7 @@ fn a_store_that_does_not_answer_changes_nothing() {
     let scene = Scene::new(Etcd35, 1);
     scene.stop();
     let host = &scene.site(1).host;
-    host.container("web");
+    host.add_container("web");
     let before = host.snapshot();
     scene
         .netpipe(1, "attach netns:web br0 10.0.0.5/24")
@@ -120,7 +120,7 @@ fn users_and_prefixes() {
         scene.try_etcdctl(line);
     }
     let host = &scene.site(1).host;
-    host.container("web");
+    host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene
         .netpipe(1, line)
@@ -203,7 +203,7 @@ fn the_last_compose_project_of_any_host_removes_its_network() {
         up();
         scene.netpipe(first, down).status(0);
         scene.netpipe(first, "compose list --json").stdout("[]\n");
-        scene.site(last).host.container("web");
+        scene.site(last).host.add_container("web");
         scene.netpipe(last, "attach netns:web net:wan").status(0);
         scene.netpipe(last, down).status(0);
         scene.netpipe(last, "network show wan").status(0);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{RELEASES, Scene};
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::server::{Etcd35, Netpipe};
 
 #[test]
@@ -17,7 +17,7 @@ fn two_hosts_never_get_one_address() {
         let name = |number: usize| format!("c{number}");
         for host in [1, 2] {
             for number in 0..EACH {
-                scene.site(host).host.container(&name(number));
+                scene.site(host).host.add_container(&name(number));
             }
         }
         // All at once, on both: each host has one attach after the other run beside those of the
@@ -43,8 +43,8 @@ fn two_hosts_never_get_one_address() {
         assert_eq!(distinct.len(), 2 * EACH, "{addresses:?}");
 
         // One that is asked for by name is refused to the second, who is told whose it is.
-        scene.site(1).host.container("web");
-        scene.site(2).host.container("web");
+        scene.site(1).host.add_container("web");
+        scene.site(2).host.add_container("web");
         scene
             .netpipe(1, "attach netns:web net:lab 10.1.0.77/24")
             .status(0);
@@ -67,8 +67,8 @@ fn two_hosts_never_get_one_address() {
 fn bridges_of_one_name_are_kept_apart_by_their_networks() {
     let scene = Scene::new(Etcd35, 2);
     for host in [1, 2] {
-        scene.site(host).host.container("web");
-        scene.site(host).host.container("db");
+        scene.site(host).host.add_container("web");
+        scene.site(host).host.add_container("db");
         let line = format!("attach netns:web br0 10.1.0.5/24 --network site{host}");
         scene.netpipe(host, line).status(0);
     }
@@ -86,8 +86,8 @@ fn what_others_wrote_is_told_apart() {
     scene
         .netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0")
         .status(0);
-    scene.site(1).host.container("web");
-    scene.site(2).host.container("web");
+    scene.site(1).host.add_container("web");
+    scene.site(2).host.add_container("web");
     let line = "attach netns:web net:lab 10.1.0.77/24";
 
     // Another machine has the name already.
@@ -121,19 +121,19 @@ fn what_others_wrote_is_told_apart() {
 #[test]
 fn all_hosts_know_the_same_names() {
     let scene = Scene::new(Netpipe, 2);
-    scene.site(1).host.container("web");
+    scene.site(1).host.add_container("web");
     scene
         .netpipe(1, "attach netns:web br0 10.0.0.5/24")
         .status(0);
-    let db = scene.site(2).host.container("db");
+    let db = scene.site(2).host.add_container("db");
     scene
         .netpipe(2, "bridge add br0 --address 10.0.0.1/24")
         .status(0);
     scene
         .netpipe(2, "attach netns:db br0 10.0.0.6/24")
         .status(0);
-    let agent = Talker::start(scene.call(2, "agent").env("NETPIPE_LOG", "netpipe=info"));
-    agent.awaits("DNS is answered");
+    let agent = LoggingProcess::start(scene.call(2, "agent").env("NETPIPE_LOG", "netpipe=info"));
+    agent.wait_for_line("DNS is answered");
     // The first answer may come before the store's.
     let ask = "until busybox nslookup -type=a web. 10.0.0.1 | grep 10.0.0.5; do :; done";
     db.sh(&format!("timeout 60 sh -c '{ask}'"));

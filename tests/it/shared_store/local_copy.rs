@@ -10,16 +10,16 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::checkout;
-use crate::dhcp::server::Talker;
-use crate::support::poll::{RECONNECT, until_within};
-use crate::support::{Call, Container, Etcd, Host, Run};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::support::{Container, Host, RunOutput, TestCommand, TestEtcd};
 
 /// What work that can do without the store waits for it, unless it knows better.
 const SOON: Duration = Duration::from_secs(3);
 
 /// A host with the network `lab`, whose first addresses another host has.
 struct Site {
-    etcd: Etcd,
+    etcd: TestEtcd,
     host: Host,
 }
 
@@ -27,8 +27,8 @@ impl Site {
     fn new() -> Self {
         let host = Host::new();
         host.sh("ip link set lo up");
-        symlink(checkout::program(), host.directory().join("netpipe")).unwrap();
-        let etcd = Etcd::start(host.place());
+        symlink(checkout::netpipe_binary(), host.directory().join("netpipe")).unwrap();
+        let etcd = TestEtcd::start(host.namespaces());
         let site = Self { etcd, host };
         site.elsewhere("network add lab --bridge br0 --subnet 10.0.0.0/24");
         site.elsewhere("ip reserve lab 10.0.0.1");
@@ -38,10 +38,10 @@ impl Site {
         site
     }
 
-    fn call(&self, line: &str) -> Call<'_> {
+    fn call(&self, line: &str) -> TestCommand<'_> {
         let call = self
             .host
-            .call_as(self.host.directory().join("netpipe"), line);
+            .command_as(self.host.directory().join("netpipe"), line);
         let nothing = self.host.directory().join("no-engine.sock");
         call.env("NETPIPE_KV", &self.etcd.url)
             .env("NETPIPE_ENGINE", format!("unix://{}", nothing.display()))
@@ -63,23 +63,29 @@ impl Site {
         call.run().status(0);
     }
 
-    fn cni(&self, config: &Value, command: &str, id: &str, container: &Container) -> Run {
+    fn cni(&self, config: &Value, command: &str, id: &str, container: &Container) -> RunOutput {
         self.cni_call(config, command, id, container).run()
     }
 
-    fn cni_call(&self, config: &Value, command: &str, id: &str, container: &Container) -> Call<'_> {
+    fn cni_call(
+        &self,
+        config: &Value,
+        command: &str,
+        id: &str,
+        container: &Container,
+    ) -> TestCommand<'_> {
         self.call("")
             .env("CNI_COMMAND", command)
             .env("CNI_CONTAINERID", id)
-            .env("CNI_NETNS", container.path())
+            .env("CNI_NETNS", container.netns_path())
             .env("CNI_IFNAME", "eth0")
             .env("CNI_PATH", self.host.directory())
-            .input(&config.to_string())
+            .stdin_text(&config.to_string())
     }
 
     #[track_caller]
     fn awaits_name(&self, asker: &Container, name: &str, address: Option<&str>) {
-        until_within(RECONNECT, &format!("{name} is {address:?}"), || {
+        until_within(RECONNECT_TIMEOUT, &format!("{name} is {address:?}"), || {
             let told = asker.try_sh(&format!("busybox nslookup -type=a {name} 10.0.0.254"));
             told.out.contains(address.unwrap_or("can't find"))
         });
@@ -96,7 +102,7 @@ fn link() -> Value {
 }
 
 #[track_caller]
-fn address(added: Run) -> Value {
+fn address(added: RunOutput) -> Value {
     added.status(0).json()["ips"][0]["address"].clone()
 }
 
@@ -117,7 +123,7 @@ fn timed<T>(work: impl FnOnce() -> T) -> Duration {
 #[test]
 fn a_runtime_stops_and_starts_its_containers() {
     let mut site = Site::new();
-    let [web, db, new] = ["web", "db", "new"].map(|name| site.host.container(name));
+    let [web, db, new] = ["web", "db", "new"].map(|name| site.host.add_container(name));
     let ipam = json!({
         "cniVersion": "1.1.0", "name": "far", "type": "macvlan",
         "ipam": { "type": "netpipe", "network": "lab" },
@@ -150,7 +156,7 @@ fn a_runtime_stops_and_starts_its_containers() {
 }
 
 /// Stops the store as if between a command's last write and its refresh of the copy.
-fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> Run) {
+fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> RunOutput) {
     let state = site.host.state_dir().display().to_string();
     site.host.sh(&format!("cd {state}; cp -a copy before"));
     command(site).status(0);
@@ -162,7 +168,7 @@ fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> Run) {
 #[test]
 fn without_a_journal_a_removal_that_the_copy_cannot_do_fails() {
     let mut site = Site::new();
-    let web = site.host.container("web");
+    let web = site.host.add_container("web");
     stop_before_refresh(&mut site, |site| site.cni(&link(), "ADD", "web", &web));
     site.host.sh("rm -r /run/netpipe/journal");
     let refused = site.cni(&link(), "DEL", "web", &web);
@@ -174,7 +180,7 @@ fn without_a_journal_a_removal_that_the_copy_cannot_do_fails() {
 #[test]
 fn the_copy_has_the_last_changes_before_an_outage() {
     let mut site = Site::new();
-    let [web, db] = ["web", "db"].map(|name| site.host.container(name));
+    let [web, db] = ["web", "db"].map(|name| site.host.add_container(name));
     stop_before_refresh(&mut site, |site| site.cni(&link(), "ADD", "web", &web));
     site.cni(&link(), "DEL", "web", &web).status(0);
     assert!(!web.sh("ip link").contains("eth0"));
@@ -192,11 +198,14 @@ fn the_copy_has_the_last_changes_before_an_outage() {
 #[test]
 fn an_unfinished_record_does_not_stop_a_repeated_call() {
     let site = Site::new();
-    let web = site.host.container("web");
+    let web = site.host.add_container("web");
     let add = || site.cni_call(&link(), "ADD", "web", &web);
     // Each call gets further, until one leaves the link.
     for nth in 1.. {
-        add().fault(&format!("kill:{nth}")).run().killed();
+        add()
+            .inject_fault(&format!("kill:{nth}"))
+            .run()
+            .assert_killed();
         if web.sh("ip link").contains("eth0") {
             break;
         }
@@ -211,22 +220,22 @@ fn an_unfinished_record_does_not_stop_a_repeated_call() {
 #[test]
 fn podman_stops_and_starts_its_containers() {
     let mut site = Site::new();
-    let [first, second] = ["first", "second"].map(|name| site.host.container(name));
+    let [first, second] = ["first", "second"].map(|name| site.host.add_container(name));
     let request = json!({
         "container_id": "f00d", "container_name": "web",
         "network": { "name": "lan", "options": { "network": "lab" } },
         "network_options": { "interface_name": "eth0" },
     });
     let call = |site: &Site, verb: &str, at: &Container| {
-        let call = site.call(&format!("{verb} {}", at.path()));
-        call.input(&request.to_string()).run().status(0)
+        let call = site.call(&format!("{verb} {}", at.netns_path()));
+        call.stdin_text(&request.to_string()).run().status(0)
     };
     call(&site, "setup", &first).stdout_has("10.0.0.2/24");
     site.etcd.stop();
     call(&site, "teardown", &first);
     call(&site, "setup", &second).stdout_has("10.0.0.2/24");
     // After a power failure there is no teardown.
-    site.host.remove(second);
+    site.host.remove_container(second);
     call(&site, "setup", &first).stdout_has("10.0.0.2/24");
     site.etcd.start_again();
     site.is_in_order();
@@ -238,27 +247,27 @@ fn podman_stops_and_starts_its_containers() {
 #[test]
 fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
     let site = Site::new();
-    let [web, db] = ["web", "db"].map(|name| site.host.container(name));
+    let [web, db] = ["web", "db"].map(|name| site.host.add_container(name));
     site.call("attach netns:web net:lab 10.0.0.5/24")
         .run()
         .status(0);
     assert_eq!(address(site.cni(&link(), "ADD", "db", &db)), "10.0.0.2/24");
-    site.etcd.signal(Signal::SIGSTOP);
+    site.etcd.send_signal(Signal::SIGSTOP);
     does_not_wait(|| timed(|| site.call("check --host --repair").run().status(0)));
     let path = site.host.directory().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(10 * SOON)).unwrap();
     let start = || {
         let call = site.call("agent --metrics 127.0.0.1:9273");
-        let agent = Talker::start(call.env("NOTIFY_SOCKET", &path));
+        let agent = LoggingProcess::start(call.env("NOTIFY_SOCKET", &path));
         systemd.recv(&mut [0; 64]).unwrap();
         agent
     };
     does_not_wait(|| {
         timed(|| {
             let agent = start();
-            agent.signal(Signal::SIGTERM);
-            agent.ends(0);
+            agent.send_signal(Signal::SIGTERM);
+            agent.assert_exits_with(0);
         })
     });
 
@@ -276,8 +285,8 @@ fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
     site.cni(&link(), "ADD", "db", &db).status(0);
     site.awaits_name(&web, "db", Some("10.0.0.2"));
 
-    site.etcd.signal(Signal::SIGCONT);
-    until_within(RECONNECT, "the store is up", || {
+    site.etcd.send_signal(Signal::SIGCONT);
+    until_within(RECONNECT_TIMEOUT, "the store is up", || {
         site.scrape().contains("netpipe_store_up 1")
     });
     site.cni(&link(), "DEL", "db", &db).status(0);
@@ -287,12 +296,12 @@ fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
 #[test]
 fn an_idle_agent_notices_a_silence_and_takes_its_knowledge_along() {
     let site = Site::new();
-    let mut agent = Talker::start(site.call("agent --metrics 127.0.0.1:9273"));
-    until_within(RECONNECT, "the store is up", || {
+    let mut agent = LoggingProcess::start(site.call("agent --metrics 127.0.0.1:9273"));
+    until_within(RECONNECT_TIMEOUT, "the store is up", || {
         site.scrape().contains("netpipe_store_up 1")
     });
-    site.etcd.signal(Signal::SIGSTOP);
-    agent.awaits("does not answer");
+    site.etcd.send_signal(Signal::SIGSTOP);
+    agent.wait_for_line("does not answer");
     does_not_wait(|| timed(|| assert!(site.scrape().contains("netpipe_store_up 0"))));
     does_not_wait(|| timed(|| site.call("check --repair").run().status(0)));
     agent.kill();
@@ -306,21 +315,21 @@ fn an_address_that_another_host_has_freed_leaves_the_copy() {
         "cniVersion": "1.1.0", "name": "far", "type": "macvlan",
         "ipam": { "type": "netpipe", "network": "lab" },
     });
-    let added = site.cni(&ipam, "ADD", "db", &site.host.container("db"));
+    let added = site.cni(&ipam, "ADD", "db", &site.host.add_container("db"));
     assert_eq!(address(added), "10.0.0.2/24");
     let copy = netpipe_store::LocalKv::open_read_only(&site.host.state_dir().join("copy"));
     let has = || {
-        let all = netpipe_store::Kv::prefix(&copy, b"/").unwrap();
+        let all = netpipe_store::Kv::get_prefix(&copy, b"/").unwrap();
         all.iter()
             .any(|pair| pair.value.windows(6).any(|it| it == b"\"note\""))
     };
-    let _agent = Talker::start(site.call("agent"));
-    until_within(RECONNECT, "the agent has begun", || {
+    let _agent = LoggingProcess::start(site.call("agent"));
+    until_within(RECONNECT_TIMEOUT, "the agent has begun", || {
         site.call("host list --json").run().out.contains("true")
     });
     assert!(has());
     site.elsewhere("ip release lab 10.0.0.2");
-    until_within(RECONNECT, "the copy lacks the address", || !has());
+    until_within(RECONNECT_TIMEOUT, "the copy lacks the address", || !has());
 }
 
 #[test]
@@ -344,11 +353,11 @@ fn the_devices_follow_the_networks_of_other_hosts() {
     };
     site.elsewhere("network add one --subnet 10.1.0.0/24");
     assert_eq!(devices(), "warn");
-    let _agent = Talker::start(call("agent"));
-    until_within(RECONNECT, "the agent has caught up", || has("one"));
+    let _agent = LoggingProcess::start(call("agent"));
+    until_within(RECONNECT_TIMEOUT, "the agent has caught up", || has("one"));
     site.elsewhere("network add two --subnet 10.2.0.0/24");
     site.elsewhere("network del one");
-    until_within(RECONNECT, "the devices are current", || {
+    until_within(RECONNECT_TIMEOUT, "the devices are current", || {
         has("two") && !has("one")
     });
     assert_eq!(devices(), "ok");

@@ -5,12 +5,12 @@ use std::time::Duration;
 use super::Scene;
 use crate::support::poll::until_within;
 use crate::support::server::Etcd34;
-use crate::support::{Args, Call};
+use crate::support::{IntoArgs, TestCommand};
 
 /// Long enough for a failing watch to be reported, on a busy machine.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-fn as_user(scene: &Scene, number: usize, args: impl Args) -> Call<'_> {
+fn as_user(scene: &Scene, number: usize, args: impl IntoArgs) -> TestCommand<'_> {
     let call = scene.call(number, args).env("NETPIPE_KV_USER", "host");
     call.env("NETPIPE_KV_PASSWORD", "secret")
 }
@@ -45,7 +45,9 @@ fn the_agent_reports_a_watch_that_fails_and_logs_in_again_after_a_restart() {
     scene.stop();
     scene.etcd.get_mut().spawn();
     until_within(PATIENCE, "etcd does not answer", || {
-        scene.try_etcdctl("--user root:secret get any").succeeded()
+        scene
+            .try_etcdctl("--user root:secret get any")
+            .into_result()
     });
     agents.push(as_user(&scene, 2, "agent").spawn());
     shows(&scene, |status| status.contains("host-joined"));

@@ -15,29 +15,29 @@ mod upkeep;
 use std::cell::RefCell;
 
 use crate::support::poll::until;
-use crate::support::server::{Etcd34, Etcd35, Netpipe, Program, Server};
-use crate::support::wan::{Site, Wan};
-use crate::support::{Args, Call, Run};
+use crate::support::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
+use crate::support::wan::{Wan, WanHost};
+use crate::support::{IntoArgs, RunOutput, TestCommand};
 
 /// The least and the newest etcd that a store may be, and `netpipe kv serve`.
-const RELEASES: &[Program] = &[Etcd34, Etcd35, Netpipe];
+const RELEASES: &[ServerProgram] = &[Etcd34, Etcd35, Netpipe];
 
 /// Hosts h1, h2… and one more, on which etcd runs.
 struct Scene {
-    etcd: RefCell<Server>,
+    etcd: RefCell<TestKvServer>,
     wan: Wan,
-    program: Program,
+    program: ServerProgram,
 }
 
 impl Scene {
-    fn new(program: Program, hosts: usize) -> Self {
+    fn new(program: ServerProgram, hosts: usize) -> Self {
         let wan = Wan::new(hosts + 1, 1500);
         let place = &wan.hosts[hosts];
-        let url = format!("http://{}:2379", place.ip(false));
-        let mut server = Server::new(program, &url)
-            .within(place.host.place())
-            .options("--logger zap --log-level fatal")
-            .options(if program == Netpipe { "--insecure" } else { "" });
+        let url = format!("http://{}:2379", place.underlay_ip(false));
+        let mut server = TestKvServer::new(program, &url)
+            .in_namespaces(place.host.namespaces())
+            .with_options("--logger zap --log-level fatal")
+            .with_options(if program == Netpipe { "--insecure" } else { "" });
         server.data = place.host.directory().join("etcd");
         let etcd = RefCell::new(server);
         let scene = Self { etcd, wan, program };
@@ -49,7 +49,7 @@ impl Scene {
     fn start(&self) {
         self.etcd.borrow_mut().spawn();
         until("etcd does not answer", || {
-            self.try_etcdctl("get any").succeeded()
+            self.try_etcdctl("get any").into_result()
         });
     }
 
@@ -57,31 +57,31 @@ impl Scene {
         self.etcd.borrow_mut().kill();
     }
 
-    fn site(&self, number: usize) -> &Site {
+    fn site(&self, number: usize) -> &WanHost {
         &self.wan.hosts[number - 1]
     }
 
     fn url(&self) -> String {
         let place = self.wan.hosts.last().unwrap();
-        format!("http://{}:2379", place.ip(false))
+        format!("http://{}:2379", place.underlay_ip(false))
     }
 
     /// A command line of netpipe on host `number`, whose records are in etcd.
-    fn call(&self, number: usize, args: impl Args) -> Call<'_> {
-        let call = self.site(number).host.call(args);
+    fn call(&self, number: usize, args: impl IntoArgs) -> TestCommand<'_> {
+        let call = self.site(number).host.command(args);
         call.env("NETPIPE_HOST", format!("h{number}"))
             .env("NETPIPE_KV", self.url())
     }
 
     #[track_caller]
-    fn netpipe(&self, number: usize, args: impl Args) -> Run {
+    fn netpipe(&self, number: usize, args: impl IntoArgs) -> RunOutput {
         self.call(number, args).run()
     }
 
-    fn try_etcdctl(&self, line: &str) -> Run {
+    fn try_etcdctl(&self, line: &str) -> RunOutput {
         let host = &self.site(1).host;
         let words = format!("--endpoints {} {line}", self.url());
-        let call = Call::new(host.place(), self.program.tool("etcdctl"), words);
+        let call = TestCommand::new(host.namespaces(), self.program.tool_path("etcdctl"), words);
         // A login checks a password's hash, for which the default of two seconds is too short on a busy machine.
         let call = call.envs([
             ("ETCDCTL_DIAL_TIMEOUT", "30s"),

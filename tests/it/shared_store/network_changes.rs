@@ -3,7 +3,9 @@
 use std::os::unix::process::ExitStatusExt;
 
 use super::Scene;
-use crate::commands::network_changes::{LARGE, SMALL, is_large, read_addressing};
+use crate::commands::network_changes::{
+    ADD_SMALL_NETWORK, ENLARGE_NETWORK, has_enlarged_subnets, read_addressing,
+};
 use crate::converge::agent::Agent;
 use crate::support::Container;
 use crate::support::poll::until;
@@ -13,8 +15,8 @@ const IPV4_ONLY: &str = "network add n --bridge br0 --subnet 10.0.0.0/24 --exact
 
 fn create_remote_member() -> (Scene, Container) {
     let scene = Scene::new(Etcd35, 2);
-    let web = scene.site(2).host.container("web");
-    scene.netpipe(1, SMALL).status(0);
+    let web = scene.site(2).host.add_container("web");
+    scene.netpipe(1, ADD_SMALL_NETWORK).status(0);
     scene.netpipe(2, "attach netns:web net:n").status(0);
     (scene, web)
 }
@@ -23,55 +25,55 @@ fn create_remote_member() -> (Scene, Container) {
 fn the_agent_makes_its_members_follow() {
     let (scene, web) = create_remote_member();
     let variables = [("NETPIPE_HOST", "h2"), ("NETPIPE_KV", &scene.url())];
-    let _agent = Agent::settled_with(&scene.site(2).host, &variables);
+    let _agent = Agent::start_settled_with(&scene.site(2).host, &variables);
 
-    scene.netpipe(1, LARGE).status(0);
-    until("the member follows", || is_large(&web));
+    scene.netpipe(1, ENLARGE_NETWORK).status(0);
+    until("the member follows", || has_enlarged_subnets(&web));
 }
 
 #[test]
 fn check_finds_and_repairs_a_member_that_lags() {
     let (scene, web) = create_remote_member();
     scene
-        .netpipe(1, LARGE.replace("br0", "br1"))
+        .netpipe(1, ENLARGE_NETWORK.replace("br0", "br1"))
         .stderr_has("on host `h2` is in network `n`, and would stay behind");
 
     // The member misses two changes.
     scene
-        .netpipe(1, LARGE.replace("10.0.1.1", "10.0.1.2"))
+        .netpipe(1, ENLARGE_NETWORK.replace("10.0.1.1", "10.0.1.2"))
         .status(0);
     scene
-        .netpipe(1, LARGE)
+        .netpipe(1, ENLARGE_NETWORK)
         .status(0)
         .stderr_has("check --repair");
     scene
         .netpipe(2, "check")
         .stdout_has("its network has changed");
     scene.netpipe(2, "check --repair").status(0);
-    assert!(is_large(&web));
+    assert!(has_enlarged_subnets(&web));
 }
 
 #[test]
 fn a_member_that_starts_again_gets_the_new_settings() {
     let (scene, web) = create_remote_member();
     let host = &scene.site(2).host;
-    host.remove(web);
-    scene.netpipe(1, LARGE).status(0);
+    host.remove_container(web);
+    scene.netpipe(1, ENLARGE_NETWORK).status(0);
 
-    let web = host.container("web");
+    let web = host.add_container("web");
     scene.netpipe(2, "attach netns:web net:n").status(0);
-    assert!(is_large(&web));
+    assert!(has_enlarged_subnets(&web));
 }
 
 #[test]
 fn a_member_that_starts_again_follows_the_families() {
     let (scene, mut web) = create_remote_member();
     let host = &scene.site(2).host;
-    for (change, has_ipv6) in [(IPV4_ONLY, false), (LARGE, true)] {
-        host.remove(web);
+    for (change, has_ipv6) in [(IPV4_ONLY, false), (ENLARGE_NETWORK, true)] {
+        host.remove_container(web);
         scene.netpipe(1, change).status(0);
 
-        web = host.container("web");
+        web = host.add_container("web");
         scene.netpipe(2, "attach netns:web net:n").status(0);
         assert_eq!(read_addressing(&web).contains("fd00::"), has_ipv6);
         assert_eq!(
@@ -90,11 +92,11 @@ fn the_next_agent_finishes_the_change_of_a_killed_one() {
     for point in [1, 3, 5] {
         scene.netpipe(1, IPV4_ONLY).status(0);
         scene.netpipe(2, "check --repair").status(0);
-        scene.netpipe(1, LARGE).status(0);
+        scene.netpipe(1, ENLARGE_NETWORK).status(0);
 
         let mut killed = scene
             .call(2, "agent")
-            .fault(&format!("kill:{point}"))
+            .inject_fault(&format!("kill:{point}"))
             .spawn_piped();
         until("the agent is killed", || {
             killed.try_wait().unwrap().is_some()
@@ -105,7 +107,7 @@ fn the_next_agent_finishes_the_change_of_a_killed_one() {
 
         let _agent = Agent::start_with(&scene.site(2).host, &variables);
         until("the member follows", || {
-            is_large(&web) && scene.netpipe(2, "check").code() == Some(0)
+            has_enlarged_subnets(&web) && scene.netpipe(2, "check").code() == Some(0)
         });
         assert_eq!(
             scene.netpipe(1, "ip list n").out.matches("fd00::").count(),
@@ -119,9 +121,12 @@ fn a_change_of_addressing_reads_only_the_holders_of_addresses() {
     let (scene, _web) = create_remote_member();
     // Whoever reads this record fails.
     scene.etcdctl(r#"put /netpipe/v1/attachments/h3/db/eth1 {"network":"n"}"#);
-    scene.netpipe(1, LARGE).status(0).stderr_has("on h2");
     scene
-        .netpipe(1, LARGE.replace("br0", "br1"))
+        .netpipe(1, ENLARGE_NETWORK)
+        .status(0)
+        .stderr_has("on h2");
+    scene
+        .netpipe(1, ENLARGE_NETWORK.replace("br0", "br1"))
         .stderr_has("h3/db/eth1");
 }
 
@@ -129,7 +134,7 @@ fn a_change_of_addressing_reads_only_the_holders_of_addresses() {
 fn another_host_gives_up_the_old_gateway_of_a_network_with_nat() {
     let scene = Scene::new(Etcd35, 2);
     let host = &scene.site(2).host;
-    let web = host.container("web");
+    let web = host.add_container("web");
     let add = "network add n --bridge br0 --nat --subnet 10.0.0.0/24";
     scene.netpipe(1, add).status(0);
     scene.netpipe(2, "attach netns:web net:n").status(0);
@@ -139,6 +144,6 @@ fn another_host_gives_up_the_old_gateway_of_a_network_with_nat() {
         .status(0);
     scene.netpipe(2, "check --repair").status(0);
     assert!(read_addressing(&web).contains("default via 10.0.0.99"));
-    assert!(web.comes_to_reach("10.0.0.99"));
+    assert!(web.eventually_reaches("10.0.0.99"));
     assert!(!host.sh("ip address").contains("10.0.0.1/"));
 }

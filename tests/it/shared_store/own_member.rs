@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::dhcp::server::Talker;
-use crate::support::poll::{RECONNECT, until_within};
-use crate::support::{Call, Host};
+use crate::dhcp::server::LoggingProcess;
+use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::support::{Host, TestCommand};
 
 const TLS: &str = "--cert-file tls/server.crt --key-file tls/server.key --trusted-ca-file tls/ca.crt \
                    --client-cert-auth --peer-cert-file tls/peer.crt --peer-key-file tls/peer.key \
@@ -16,19 +16,19 @@ const TLS: &str = "--cert-file tls/server.crt --key-file tls/server.key --truste
 fn host_with_certificates() -> Host {
     let host = Host::new();
     host.sh("ip link set lo up");
-    let certs = host.call("kv certs tls").directory(host.directory());
+    let certs = host.command("kv certs tls").current_dir(host.directory());
     certs.run().status(0);
     host
 }
 
 /// The `nth` of three members; the first is the host's.
-fn member(host: &Host, nth: u8) -> Call<'_> {
+fn member(host: &Host, nth: u8) -> TestCommand<'_> {
     let url = "https://127.0.0.1";
     let line = format!(
         "kv serve --name m{nth} --listen-client {url}:2{nth}79 --listen-peer {url}:2{nth}80 \
          --initial-cluster m1={url}:2180,m2={url}:2280,m3={url}:2380 {TLS}"
     );
-    let call = host.call(line).directory(host.directory());
+    let call = host.command(line).current_dir(host.directory());
     match nth {
         1 => call,
         _ => call.env(
@@ -41,20 +41,24 @@ fn member(host: &Host, nth: u8) -> Call<'_> {
 #[test]
 fn the_host_uses_the_other_members_while_its_own_is_away() {
     let host = host_with_certificates();
-    let mut members = [1, 2, 3].map(|nth| Talker::start(member(&host, nth)));
+    let mut members = [1, 2, 3].map(|nth| LoggingProcess::start(member(&host, nth)));
     for member in &members {
-        member.awaits("serves clients");
+        member.wait_for_line("serves clients");
     }
-    let works = |line: &str| until_within(RECONNECT, line, || host.netpipe(line).code() == Some(0));
+    let works = |line: &str| {
+        until_within(RECONNECT_TIMEOUT, line, || {
+            host.netpipe(line).code() == Some(0)
+        });
+    };
     works("kv status");
     host.netpipe("kv status").stdout_lacks("advice");
     works("network add lab --bridge br0 --subnet 10.0.0.0/24");
-    host.container("web");
+    host.add_container("web");
 
-    members[0].signal(Signal::SIGSTOP);
-    until_within(RECONNECT, "the repair reaches the store", || {
+    members[0].send_signal(Signal::SIGSTOP);
+    until_within(RECONNECT_TIMEOUT, "the repair reaches the store", || {
         let repair = host
-            .call("check --repair")
+            .command("check --repair")
             .env("NETPIPE_LOG", "netpipe=info");
         let repair = repair.run().status(0);
         !repair.err.contains("working on the local copy")
@@ -76,8 +80,8 @@ fn a_member_with_its_data_elsewhere_is_found_for_status_and_backup() {
         "kv serve --data-dir data --listen-client https://localhost:2379 \
          --listen-peer https://localhost:2380 {TLS}"
     );
-    let mut member = Talker::start(host.call(line).directory(host.directory()));
-    member.awaits("serves clients");
+    let mut member = LoggingProcess::start(host.command(line).current_dir(host.directory()));
+    member.wait_for_line("serves clients");
     let listeners = host.sh("ss -Hltn sport = 2379");
     assert!(
         listeners.contains("127.0.0.1:2379") && listeners.contains("[::1]:2379"),
@@ -85,8 +89,8 @@ fn a_member_with_its_data_elsewhere_is_found_for_status_and_backup() {
     );
     host.netpipe("kv status").status(0).stdout_has("leader");
     let backup = host
-        .call("kv snapshot save backup.db")
-        .directory(host.directory());
+        .command("kv snapshot save backup.db")
+        .current_dir(host.directory());
     backup.run().status(0);
     // The keys are still those of the host's own store.
     host.netpipe("kv get --prefix /netpipe")
@@ -111,15 +115,15 @@ fn a_member_holds_up_no_boot_for_its_address_or_a_majority() {
         .set_read_timeout(Some(Duration::from_mins(1)))
         .unwrap();
     let start = || {
-        let member = Talker::start(host.call(line).env("NOTIFY_SOCKET", &path));
+        let member = LoggingProcess::start(host.command(line).env("NOTIFY_SOCKET", &path));
         let mut text = [0; 7];
         systemd.recv(&mut text).unwrap();
         assert_eq!(&text, b"READY=1");
         member
     };
     let first = start();
-    first.signal(Signal::SIGTERM);
-    first.ends(0);
+    first.send_signal(Signal::SIGTERM);
+    first.assert_exits_with(0);
 
     let second = start();
     host.sh("ip address add 192.0.2.1/32 dev lo");
@@ -127,10 +131,12 @@ fn a_member_holds_up_no_boot_for_its_address_or_a_majority() {
                  --listen-peer http://127.0.0.1:2280 \
                  --initial-cluster a=http://192.0.2.1:2380,b=http://127.0.0.1:2280";
     let other = host
-        .call(other)
+        .command(other)
         .env("NETPIPE_STATE_DIR", host.directory().join("b"));
-    let _other = Talker::start(other);
-    second.awaits("serves clients");
+    let _other = LoggingProcess::start(other);
+    second.wait_for_line("serves clients");
     let put = "kv put key value --endpoints http://192.0.2.1:2379";
-    until_within(RECONNECT, put, || host.netpipe(put).code() == Some(0));
+    until_within(RECONNECT_TIMEOUT, put, || {
+        host.netpipe(put).code() == Some(0)
+    });
 }

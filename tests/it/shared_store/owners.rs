@@ -6,7 +6,7 @@ use crate::support::server::Netpipe;
 #[test]
 fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
     let scene = Scene::new(Netpipe, 2);
-    scene.site(2).host.container("web");
+    scene.site(2).host.add_container("web");
     let add =
         |host, last: u8| scene.netpipe(host, format!("bridge add br0 --address 10.1.0.{last}/24"));
     add(1, 1).status(0);
@@ -26,7 +26,9 @@ fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
     add(2, 1).status(0);
     scene.netpipe(1, "check").status(0);
     for (near, far) in [(1, 2), (2, 1)] {
-        let ends = scene.site(near).ends(scene.site(far), false);
+        let ends = scene
+            .site(near)
+            .tunnel_endpoint_args(scene.site(far), false);
         let line = format!("tunnel add vxlan vx0 {ends} --vni 7 --bridge br0");
         scene.netpipe(near, line).status(0);
     }
@@ -47,7 +49,7 @@ fn the_first_upgraded_host_adds_the_entries_of_the_others() {
         .netpipe(1, "bridge add br0 --address 10.1.0.1/24")
         .status(0);
     scene.etcdctl("del --prefix /netpipe/v1/addresses/");
-    scene.site(2).host.container("web");
+    scene.site(2).host.add_container("web");
     scene
         .netpipe(2, "attach netns:web br0 10.1.0.1/24")
         .status(3)

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::checkout;
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::LoggingProcess;
 use crate::support::wan::Wan;
-use crate::support::{Call, Process};
+use crate::support::{ChildGuard, TestCommand};
 
 /// What the page has typed on host `number`, block by block.
 fn blocks(number: usize) -> Vec<String> {
-    let page = checkout::root().join("docs/cluster.md");
+    let page = checkout::repo_root().join("docs/cluster.md");
     let page = std::fs::read_to_string(page).unwrap();
     let chapter = page
         .split("\n## ")
@@ -40,10 +40,10 @@ fn here(block: &str, number: usize) -> String {
 fn three_hosts_share_a_registry_as_shown() {
     let wan = Wan::new(3, 1500);
     let shared = tempfile::tempdir().unwrap();
-    let program = Path::new(checkout::program()).parent().unwrap();
+    let program = Path::new(checkout::netpipe_binary()).parent().unwrap();
     let call = |number: usize, text: &str| {
         let host = &wan.hosts[number - 1].host;
-        Call::new(host.place(), "sh", ["-ec", text])
+        TestCommand::new(host.namespaces(), "sh", ["-ec", text])
             .env(
                 "PATH",
                 format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", program.display()),
@@ -51,7 +51,7 @@ fn three_hosts_share_a_registry_as_shown() {
             .env("NETPIPE_STATE_DIR", host.state_dir())
             .env("NETPIPE_HOST", format!("h{number}"))
             .env("NETPIPE_SETUP_ROOT", host.directory())
-            .directory(shared.path())
+            .current_dir(shared.path())
     };
     let [certs, setup, network, attach] = &blocks(1)[..] else {
         panic!("the chapter has other blocks");
@@ -67,12 +67,12 @@ fn three_hosts_share_a_registry_as_shown() {
         call(number, &blocks(number)[1]).run().status(0);
         call(number, "cd / && exec netpipe kv serve").spawn()
     };
-    let mut members = [1, 2, 3].map(serve).map(Process);
+    let mut members = [1, 2, 3].map(serve).map(ChildGuard);
     // A reader has seen them start.
     let started = "until netpipe kv endpoint health >/dev/null 2>&1; do :; done";
     call(1, &format!("{started}\n{network}")).run().status(0);
     for number in 1..=3 {
-        wan.hosts[number - 1].host.container("web");
+        wan.hosts[number - 1].host.add_container("web");
         let shown = call(number, attach).run().status(0);
         // Each has the next address.
         shown.stdout_has(&format!("10.1.0.{number}"));
@@ -83,11 +83,11 @@ fn three_hosts_share_a_registry_as_shown() {
 }
 
 fn who_is_there_is_known_without_a_member<'a>(
-    members: &mut [Process],
-    netpipe: &dyn Fn(usize, &str) -> Call<'a>,
+    members: &mut [ChildGuard],
+    netpipe: &dyn Fn(usize, &str) -> TestCommand<'a>,
 ) {
-    let stays = Talker::start(netpipe(2, "agent"));
-    let mut goes = Talker::start(netpipe(3, "agent"));
+    let stays = LoggingProcess::start(netpipe(2, "agent"));
+    let mut goes = LoggingProcess::start(netpipe(3, "agent"));
     let with_agents = || {
         // It may fail while the others elect a leader.
         let told = netpipe(2, "host list --json").run().out;
@@ -105,6 +105,6 @@ fn who_is_there_is_known_without_a_member<'a>(
     members[0].0.kill().unwrap();
     come_to_be(&["h2", "h3"]);
     goes.kill();
-    stays.awaits("host-left");
+    stays.wait_for_line("host-left");
     come_to_be(&["h2"]);
 }

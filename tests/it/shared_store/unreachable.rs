@@ -7,7 +7,10 @@ use netpipe_store::{Kv, LocalKv};
 use nix::sys::signal::Signal;
 
 use super::Scene;
-use crate::dhcp::server::{NAK, REQUEST, Script, Talker, gives, good, option, prepare};
+use crate::dhcp::server::{
+    LoggingProcess, NAK, REQUEST, ScriptedDhcpServer, create_bridge_and_containers, encode_option,
+    fixed_lease_responder, valid_lease_options,
+};
 use crate::support::poll::until;
 use crate::support::server::Etcd35;
 
@@ -44,7 +47,7 @@ impl Scene {
         self.stop();
         self.site(1).host.sh("ip link del br0");
         for name in attached {
-            let container = self.site(1).host.known(name);
+            let container = self.site(1).host.get_container(name);
             container.sh("ip link del eth1");
         }
     }
@@ -59,8 +62,8 @@ fn boot() -> String {
 fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
-    let web = host.container("web");
-    host.container("db");
+    let web = host.add_container("web");
+    host.add_container("db");
     scene.netpipe(1, "bridge add br0").status(0);
     for line in [
         "attach netns:web br0 10.0.0.5/24",
@@ -103,14 +106,14 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
 fn the_copy_follows_every_kind_of_change() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
-    host.container("web");
-    host.container("db");
+    host.add_container("web");
+    host.add_container("db");
     let copy = LocalKv::open_read_only(&host.state_dir().join("copy"));
     let after = |line: &str, addresses: &[&str]| {
         scene.netpipe(1, line).status(0);
         let text = |bytes| String::from_utf8(bytes).unwrap();
         let mut keys = Vec::new();
-        for pair in copy.prefix(b"/").unwrap() {
+        for pair in copy.get_prefix(b"/").unwrap() {
             let (key, value) = (text(pair.key), text(pair.value));
             if !key.contains("/hosts/") {
                 assert_eq!(scene.record(&key).1, value, "{key} after {line}");
@@ -141,7 +144,7 @@ fn what_somebody_changed_meanwhile_stays() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     for (name, number) in [("web", 5), ("db", 6)] {
-        host.container(name);
+        host.add_container(name);
         let line = format!("attach netns:{name} br0 10.0.0.{number}/24");
         scene.netpipe(1, line).status(0);
     }
@@ -159,7 +162,7 @@ fn what_somebody_changed_meanwhile_stays() {
     let (_, db) = scene.record("netns:db/eth1");
     assert!(db.contains(MTU) && db.contains(&boot()), "{db}");
     scene.netpipe(1, "check --repair").status(0);
-    let shown = host.known("web").sh("ip -o link show dev eth1");
+    let shown = host.get_container("web").sh("ip -o link show dev eth1");
     assert!(shown.contains("mtu 1400"), "{shown}");
     scene.netpipe(1, "list").status(0).stderr("");
 }
@@ -171,7 +174,7 @@ fn repairs_at_the_same_time_keep_each_others_changes() {
     let host = &scene.site(1).host;
     let names: Vec<String> = (0..COUNT).map(|number| format!("c{number}")).collect();
     for (number, name) in names.iter().enumerate() {
-        host.container(name);
+        host.add_container(name);
         let line = format!("attach netns:{name} br0 10.0.0.{}/24", number + 1);
         scene.netpipe(1, line).status(0);
     }
@@ -198,23 +201,26 @@ fn repairs_at_the_same_time_keep_each_others_changes() {
 #[test]
 fn a_holder_that_started_without_the_store_returns_to_it() {
     let scene = Scene::new(Etcd35, 1);
-    let (_blue, srv) = prepare(&scene.site(1).host);
-    let server = Script::start(&srv, gives([10, 9, 0, 70], good(8)));
+    let (_blue, srv) = create_bridge_and_containers(&scene.site(1).host);
+    let server = ScriptedDhcpServer::start(
+        &srv,
+        fixed_lease_responder([10, 9, 0, 70], valid_lease_options(8)),
+    );
     scene.netpipe(1, "attach netns:blue br0 dhcp").status(0);
     scene.stop();
-    let held = Talker::start(scene.call(1, "dhcp hold netns:blue"));
-    held.awaits("renewed: eth1: 10.9.0.70");
+    let held = LoggingProcess::start(scene.call(1, "dhcp hold netns:blue"));
+    held.wait_for_line("renewed: eth1: 10.9.0.70");
     // The server has given the address to somebody else.
-    let mut other = gives([10, 9, 0, 80], good(600));
-    server.now(move |asked| match asked.kind {
+    let mut other = fixed_lease_responder([10, 9, 0, 80], valid_lease_options(600));
+    server.set_responder(move |asked| match asked.kind {
         REQUEST if !asked.ciaddr.is_unspecified() => {
-            vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
+            vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
         }
         _ => other(asked),
     });
-    held.awaits("trying again");
+    held.wait_for_line("trying again");
     scene.start();
-    held.awaits("changed: eth1: 10.9.0.80");
+    held.wait_for_line("changed: eth1: 10.9.0.80");
     let (_, record) = scene.record("netns:blue/eth1");
     assert!(record.contains("10.9.0.80"), "{record}");
 }
@@ -222,15 +228,15 @@ fn a_holder_that_started_without_the_store_returns_to_it() {
 #[test]
 fn the_agent_tells_what_somebody_changed_meanwhile() {
     let scene = Scene::new(Etcd35, 1);
-    scene.site(1).host.container("web");
+    scene.site(1).host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene.netpipe(1, line).status(0);
     scene.reboot(&["web"]);
     scene.netpipe(1, "check --repair").status(0);
     scene.start();
     scene.rewrite("netns:web/eth1", MTU, OTHER_MTU);
-    let agent = Talker::start(scene.call(1, "agent"));
-    let told = agent.awaits("warning: records of this host were changed");
+    let agent = LoggingProcess::start(scene.call(1, "agent"));
+    let told = agent.wait_for_line("warning: records of this host were changed");
     assert!(told.contains("`netpipe gc`"), "{told}");
 }
 
@@ -239,7 +245,7 @@ fn the_agent_tells_what_somebody_changed_meanwhile() {
 fn only_a_whole_copy_of_this_machines_records_is_used() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
-    let web = host.container("web");
+    let web = host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene.netpipe(1, line).status(0);
     // What cannot be read is made anew.
@@ -253,7 +259,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
     scene.netpipe(1, "check --repair").status(0);
     web.sh("ip link del eth1");
     let copy = LocalKv::open(&directory).unwrap();
-    let machine = copy.prefix(b"/netpipe/v1/hosts/").unwrap().remove(0);
+    let machine = copy.get_prefix(b"/netpipe/v1/hosts/").unwrap().remove(0);
     let other = br#"{"version":1,"machine":"another"}"#;
     copy.put(&machine.key, other).unwrap();
     scene
@@ -278,12 +284,12 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
 fn a_store_that_says_nothing_is_not_waited_for() {
     let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
-    let web = host.container("web");
+    let web = host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene.netpipe(1, line).status(0);
     web.sh("ip link del eth1");
     let pid = scene.etcd.borrow().pid();
-    let tell = |signal| scene.etcd.borrow().signal(signal);
+    let tell = |signal| scene.etcd.borrow().send_signal(signal);
     tell(Signal::SIGSTOP);
     // On a busy machine, a thread may answer one more request before it stops.
     until("etcd still runs", || {

@@ -1,50 +1,50 @@
 //! A store over the years: its history grows, and its certificates expire.
 
 use super::{RELEASES, Scene};
-use crate::checkout::provided;
-use crate::docs::scenes::scene;
+use crate::checkout::require_env_var;
+use crate::docs::scenes::run_page_script;
 use crate::support::needs;
 
 #[test]
 fn a_full_store_is_reported_and_no_worse_than_a_dead_one() {
-    provided("NETPIPE_TEST_ETCD35");
-    scene("store-full.sh");
+    require_env_var("NETPIPE_TEST_ETCD35");
+    run_page_script("store-full.sh");
 }
 
 #[test]
 fn a_new_member_drops_its_history_before_it_is_full() {
-    scene("store-retention.sh");
+    run_page_script("store-retention.sh");
 }
 
 #[test]
 fn ten_quotas_of_history_pass_through_a_fabric() {
     if needs("vxlan") && needs("nftables") {
-        scene("store-history.sh");
+        run_page_script("store-history.sh");
     }
 }
 
 #[test]
 fn three_managers_pass_days_366_and_800() {
     if needs("vxlan") && needs("nftables") {
-        scene("store-years.sh");
+        run_page_script("store-years.sh");
     }
 }
 
 #[test]
 fn a_member_gets_another_address() {
-    scene("store-renumbering.sh");
+    run_page_script("store-renumbering.sh");
 }
 
 #[test]
 fn status_warns_before_certificates_expire() {
-    scene("store-certificates.sh");
+    run_page_script("store-certificates.sh");
 }
 
 #[test]
 fn a_fabric_follows_the_renewed_certificate_of_its_etcd() {
-    provided("NETPIPE_TEST_ETCD35");
+    require_env_var("NETPIPE_TEST_ETCD35");
     if needs("vxlan") && needs("nftables") {
-        scene("store-renewal.sh");
+        run_page_script("store-renewal.sh");
     }
 }
 

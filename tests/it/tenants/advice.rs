@@ -1,6 +1,6 @@
 //! The commands that netpipe prints open a firewall for its networks, and for nothing else.
 
-use super::site::{Site, published};
+use super::site::{TenantFixture, publish_tcp_udp_args};
 use crate::support::needs;
 
 /// Before the end of the chain, the administrator keeps everybody from one address, and one client from all ports.
@@ -18,7 +18,7 @@ const NFTABLES: &str =
     ip saddr 192.168.8.9 drop; ip6 saddr vmap { fd00:192:168:8::9 : drop }; $end; }; }\"";
 
 /// Other tests may hold the lock of the legacy tables.
-fn run(site: &Site, fix: &str) {
+fn run(site: &TenantFixture, fix: &str) {
     site.host.sh(&fix.replace("-legacy ", "-legacy -w "));
 }
 
@@ -26,7 +26,7 @@ fn is_followed(variables: &str, rules: &str) {
     if !needs("iptables") {
         return;
     }
-    let mut site = Site::new();
+    let mut site = TenantFixture::new();
     site.host.sh(&format!(
         "set -e; {variables}; {rules}
         cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding"
@@ -44,9 +44,9 @@ fn is_followed(variables: &str, rules: &str) {
             run(&site, fix);
         }
     }
-    site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
-    site.attach("n1", "lan", "10.5.0.5", &published("8081:80"));
-    site.holds(
+    site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
+    site.attach("n1", "lan", "10.5.0.5", &publish_tcp_udp_args("8081:80"));
+    site.assert_reachability(
         "a1 203.0.113.1:80 far
         n1 203.0.113.1:80 far
         far 192.168.7.2:8080 a1
@@ -58,7 +58,7 @@ fn is_followed(variables: &str, rules: &str) {
         far 10.5.0.5:80 -
         far 192.168.8.9:80 -",
     );
-    let _agent = crate::converge::agent::Agent::settled(&site.host);
+    let _agent = crate::converge::agent::Agent::start_settled(&site.host);
     // That has added a bridge, for which `status` has the rule.
     let said = site.host.netpipe("status").out;
     let fixes = said.lines().filter_map(|it| it.strip_prefix("  fix: "));
@@ -103,11 +103,11 @@ fn a_final_reject_does_not_hide_a_guard_that_misses_a_port() {
     if !needs("nftables") {
         return;
     }
-    let mut site = Site::new();
+    let mut site = TenantFixture::new();
     site.host.sh("nft 'table inet mine { chain crossing { type filter hook forward priority 0
         ct state established accept; iifname \"npr*\" accept; tcp dport 5432 drop; ct status dnat accept; reject; }; }'");
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.container("db");
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.start_container("db");
     site.host
         .netpipe("attach netns:db net:shop -p 15432:5432")
         .stderr_has("crossing")

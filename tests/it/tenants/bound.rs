@@ -3,14 +3,14 @@
 use std::io::ErrorKind;
 use std::net::{TcpListener, TcpStream, UdpSocket};
 
-use super::site::{Site, TRY, published};
+use super::site::{PROBE_TIMEOUT, TenantFixture, publish_tcp_udp_args};
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
 use crate::support::{Host, needs};
 
 /// Whether a server can have this address, for TCP and for UDP.
 fn free(host: &Host, at: &str) -> [bool; 2] {
-    host.place()
+    host.namespaces()
         .run(|| [TcpListener::bind(at).is_ok(), UdpSocket::bind(at).is_ok()])
 }
 
@@ -19,7 +19,7 @@ fn free(host: &Host, at: &str) -> [bool; 2] {
 fn awaits_udp_sockets(host: &Host, port: u16, count: usize) {
     let line =
         format!("test $(cat /proc/net/udp /proc/net/udp6 | grep -c ':{port:04X} ') = {count}");
-    until(&line, || host.try_sh(&line).succeeded());
+    until(&line, || host.try_sh(&line).into_result());
 }
 
 #[test]
@@ -27,21 +27,21 @@ fn no_server_gets_a_port_while_it_is_published() {
     if !needs("nftables") {
         return;
     }
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     // A former server leaves a connection in TIME_WAIT.
-    site.host.place().run(|| {
+    site.host.namespaces().run(|| {
         let server = TcpListener::bind("0.0.0.0:8080").unwrap();
         let _client = TcpStream::connect("127.0.0.1:8080").unwrap();
         drop(server.accept());
     });
-    let shared = format!("--service web{}", published("8080:80"));
+    let shared = format!("--service web{}", publish_tcp_udp_args("8080:80"));
     site.attach("one", "shop", "10.1.0.5", &shared);
-    site.container("two");
-    site.container("phone");
+    site.start_container("two");
+    site.start_container("phone");
     let host = &site.host;
     let rival = host
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("0.0.0.0:8080"))
         .unwrap();
     host.netpipe("status").stdout_has("has bound port 8080/tcp");
@@ -71,13 +71,16 @@ fn no_server_gets_a_port_while_it_is_published() {
     ] {
         assert_eq!(free(host, at), expected, "{at}");
     }
-    site.holds("far 192.168.7.2:8080 two");
+    site.assert_reachability("far 192.168.7.2:8080 two");
     host.netpipe("check").status(0);
     host.netpipe("status").stdout_lacks("has bound");
 
     // Only a refusal makes a client of `localhost` try 127.0.0.1 at once.
-    let client = host.place().run(|| UdpSocket::bind("[::1]:0")).unwrap();
-    client.set_read_timeout(Some(TRY * 20)).unwrap();
+    let client = host
+        .namespaces()
+        .run(|| UdpSocket::bind("[::1]:0"))
+        .unwrap();
+    client.set_read_timeout(Some(PROBE_TIMEOUT * 20)).unwrap();
     client.connect("[::1]:8080").unwrap();
     let answer = client.send(b"hello").and_then(|_| client.recv(&mut [0]));
     assert_eq!(answer.unwrap_err().kind(), ErrorKind::ConnectionRefused);
@@ -86,5 +89,5 @@ fn no_server_gets_a_port_while_it_is_published() {
     host.netpipe("detach netns:two").status(0);
     awaits_udp_sockets(host, 8080, 0);
     assert_eq!(free(host, "[::]:8080"), [true, true]);
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
 }

@@ -1,6 +1,6 @@
 //! Networks that other programs keep closed, beside tenants and a bridge with `--nat`.
 
-use super::site::{Site, published};
+use super::site::{TenantFixture, publish_tcp_udp_args};
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
 
@@ -31,7 +31,7 @@ const UNDECIDED: &str = "$ipt -N DOCKER; $ipt -A FORWARD -m mark --mark 7 -j DOC
 const LIBVIRT: &str = "$ipt -I FORWARD -o $br -j REJECT; $ipt -I FORWARD -i $br -j ACCEPT";
 
 /// Adds a bridge with these rules, and behind it the machine of the same name at 10.`number`.0.5.
-fn bridge(site: &Site, backend: &str, name: &str, number: u8, rules: &str) {
+fn bridge(site: &TenantFixture, backend: &str, name: &str, number: u8, rules: &str) {
     site.host.sh(&format!(
         "set -ef; br={name} n={number}; ip link add $br up type bridge
         ip link add v$n up master $br type veth peer name eth0 netns $br; ip -n $br link set eth0 up
@@ -44,13 +44,13 @@ fn bridge(site: &Site, backend: &str, name: &str, number: u8, rules: &str) {
     ));
 }
 
-fn with_lan(backend: &str, machines: &str) -> Site {
-    let mut site = Site::new();
+fn with_lan(backend: &str, machines: &str) -> TenantFixture {
+    let mut site = TenantFixture::new();
     for name in machines
         .split(' ')
         .chain(["br-lan", "pods", "cni4", "cni6"])
     {
-        site.container(name);
+        site.start_container(name);
     }
     site.host
         .sh("cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding");
@@ -63,15 +63,15 @@ fn with_lan(backend: &str, machines: &str) -> Site {
     site
 }
 
-fn populate(site: &mut Site) {
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("lan", "10.5.0.0", "--bridge br0 --nat");
-    site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
+fn populate(site: &mut TenantFixture) {
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("lan", "10.5.0.0", "--bridge br0 --nat");
+    site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
     site.attach("n1", "lan", "10.5.0.5", "");
 }
 
 /// Claims the rows for both containers, and that only the host reaches the `closed` machines.
-fn holds(site: &Site, rows: &[&str], closed: &[(&str, u8)]) {
+fn holds(site: &TenantFixture, rows: &[&str], closed: &[(&str, u8)]) {
     let usual = ["10.20.0.5:80 br-lan", "203.0.113.1:80 far"];
     let open = rows
         .iter()
@@ -82,7 +82,7 @@ fn holds(site: &Site, rows: &[&str], closed: &[(&str, u8)]) {
         let to = format!("10.{number}.0.5:80");
         format!("host {to} {name}\na1 {to} -\nn1 {to} -\n")
     });
-    site.holds(&String::from_iter(open.chain(closed)));
+    site.assert_reachability(&String::from_iter(open.chain(closed)));
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn the_networks_of_an_older_docker_are_closed_from_their_start() {
 fn the_agent_follows_engines_and_bridges_that_come_later() {
     let mut site = with_lan("nft", "newer blog br-dmz wan");
     populate(&mut site);
-    let _agent = Agent::settled(&site.host);
+    let _agent = Agent::start_settled(&site.host);
     bridge(&site, "nft", "newer", 22, PODMAN_NFT);
-    until("Podman", || site.host.netpipe("check").succeeded());
+    until("Podman", || site.host.netpipe("check").into_result());
     holds(&site, &[], &[("newer", 22)]);
 
     bridge(&site, "nft", "blog", 23, DOCKER);
@@ -122,7 +122,7 @@ fn the_agent_follows_engines_and_bridges_that_come_later() {
     // Docker may use the bridge by which the host itself leaves.
     bridge(&site, "nft", "wan", 25, DOCKER);
     site.host.sh("ip route add default via 10.25.0.5 metric 9");
-    until("Docker", || site.host.netpipe("check").succeeded());
+    until("Docker", || site.host.netpipe("check").into_result());
     let open = ["10.24.0.5:80 br-dmz", "10.25.0.5:80 wan"];
     holds(&site, &open, &[("newer", 22), ("blog", 23)]);
 }

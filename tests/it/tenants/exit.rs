@@ -5,30 +5,35 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::{Value, json};
 
-use super::site::{Site, TRY, published};
-use super::sockets::{Client, PATIENCE, Protocol, twins};
-use crate::dhcp::server::Talker;
-use crate::fabric::scene::{Scene, matrix};
+use super::site::{PROBE_TIMEOUT, TenantFixture, publish_tcp_udp_args};
+use super::sockets::{EchoClient, Protocol, REPLY_TIMEOUT, dual_stack_ips};
+use crate::dhcp::server::LoggingProcess;
+use crate::fabric::scene::{FabricFixture, assert_reachability_matrix};
 use crate::support::poll::until;
-use crate::support::{Call, needs};
+use crate::support::{TestCommand, needs};
 
 const ADDRESSES: &str = "192.168.7.3,fd00:192:168:7::3";
 
 /// `a1` of acme and `b1` of emca publish a port each. Both `far` and `side` have 203.0.113.1, with a server at port 82.
-fn site() -> Site {
-    let mut site = Site::new();
-    site.host.known("side").sh("set -e; ip link set lo up
+fn site() -> TenantFixture {
+    let mut site = TenantFixture::new();
+    site.host
+        .get_container("side")
+        .sh("set -e; ip link set lo up
         ip address add 203.0.113.1/32 dev lo; ip address add fd00:203:0:113::1/128 dev lo nodad");
     for name in ["far", "side"] {
-        for ip in twins("203.0.113.1") {
-            site.servers
-                .add(name, site.host.known(name).place(), (ip, 82).into());
+        for ip in dual_stack_ips("203.0.113.1") {
+            site.servers.add(
+                name,
+                site.host.get_container(name).namespaces(),
+                (ip, 82).into(),
+            );
         }
     }
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("blog", "10.1.0.0", "--tenant emca");
-    site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
-    site.attach("b1", "blog", "10.1.0.5", &published("8081:80"));
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("blog", "10.1.0.0", "--tenant emca");
+    site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
+    site.attach("b1", "blog", "10.1.0.5", &publish_tcp_udp_args("8081:80"));
     site
 }
 
@@ -49,20 +54,26 @@ const FLUSH: &str = "nft flush ruleset; nft 'table inet mine { chain out { type 
 const FLUSH_RULES: &str = "for family in -4 -6; do ip $family rule flush; ip $family rule add priority 32766 table main; done";
 
 /// The host's routing rules, and all that it has for exits.
-fn leftovers(site: &Site) -> String {
+fn leftovers(site: &TenantFixture) -> String {
     site.host.sh("ip -4 rule; ip -6 rule; ip route show table all | grep ' table 711'; nft list tables | grep exit
         grep . /proc/sys/net/ipv4/conf/eth*/src_valid_mark")
 }
 
-fn repair(site: &Site) {
+fn repair(site: &TenantFixture) {
     site.host.netpipe("check").status(1);
     site.host.netpipe("check --repair").status(0);
     site.host.netpipe("check").status(0);
 }
 
-fn open(site: &Site, protocol: Protocol) -> Client {
+fn open(site: &TenantFixture, protocol: Protocol) -> EchoClient {
     let to = "203.0.113.1:82".parse().unwrap();
-    let client = Client::open(site.host.known("a1").place(), protocol, None, to, 2 * TRY);
+    let client = EchoClient::connect(
+        site.host.get_container("a1").namespaces(),
+        protocol,
+        None,
+        to,
+        2 * PROBE_TIMEOUT,
+    );
     client.unwrap()
 }
 
@@ -73,21 +84,28 @@ fn an_address_is_the_only_source_of_its_tenant() {
     }
     let site = site();
     let (host, before) = (&site.host, leftovers(&site));
-    site.holds("a1 203.0.113.1:82 far 192.168.7.2");
+    site.assert_reachability("a1 203.0.113.1:82 far 192.168.7.2");
     let [stream, flow] = [Protocol::Tcp, Protocol::Udp].map(|it| open(&site, it));
-    until("no answer", || stream.ask("before").and(flow.ask("before")));
+    until("no answer", || {
+        stream.round_trip("before").and(flow.round_trip("before"))
+    });
 
     let set = host
         .netpipe(format!("network add shop --exit {ADDRESSES}"))
         .status(0);
     set.stdout_has("updated: network shop")
         .stdout_has(ADDRESSES);
-    assert!(stream.ask("old connection").is_err() && !site.servers.have_heard("old connection"));
+    assert!(
+        stream.round_trip("old connection").is_err()
+            && !site.servers.have_received("old connection")
+    );
     assert_eq!(
-        until("no answer", || flow.ask("after")).1.to_string(),
+        until("no answer", || flow.round_trip("after"))
+            .1
+            .to_string(),
         "192.168.7.3"
     );
-    site.holds(&format!("a1 203.0.113.1:82 far 192.168.7.3 {OTHERS}"));
+    site.assert_reachability(&format!("a1 203.0.113.1:82 far 192.168.7.3 {OTHERS}"));
     let traced = host.netpipe("trace netns:a1 203.0.113.1").status(0);
     traced.stdout_has("NAT to 192.168.7.3, the exit of acme");
 
@@ -96,16 +114,16 @@ fn an_address_is_the_only_source_of_its_tenant() {
         "set -e; saved=$(nft list ruleset); printf 'flush ruleset\\n%s\\n' \"$saved\" | nft -f -",
     );
     host.netpipe("check").status(0);
-    site.holds("a1 203.0.113.1:82 far 192.168.7.3");
+    site.assert_reachability("a1 203.0.113.1:82 far 192.168.7.3");
 
     host.sh(FLUSH);
-    site.holds(CLOSED);
+    site.assert_reachability(CLOSED);
     host.sh("nft delete table inet mine");
     repair(&site);
-    site.holds("a1 203.0.113.1:82 far 192.168.7.3");
+    site.assert_reachability("a1 203.0.113.1:82 far 192.168.7.3");
 
     host.sh("ip address del 192.168.7.3/24 dev eth0; ip address del fd00:192:168:7::3/64 dev eth0");
-    site.holds(&format!("{CLOSED} {OTHERS}"));
+    site.assert_reachability(&format!("{CLOSED} {OTHERS}"));
     let why = "tenant `acme` has no outbound access over IPv4: this host has none of the exit's \
                addresses";
     host.netpipe("check --repair").status(0).stderr_has(why);
@@ -117,10 +135,10 @@ fn an_address_is_the_only_source_of_its_tenant() {
 
     let set = host.netpipe("tenant set acme --exit 192.168.7.2").status(0);
     set.stderr_has("has no outbound access over IPv6: the exit has no address");
-    site.holds("a1 4 203.0.113.1:82 far 192.168.7.2\n a1 fd00:203:0:113::1:82 -");
+    site.assert_reachability("a1 4 203.0.113.1:82 far 192.168.7.2\n a1 fd00:203:0:113::1:82 -");
 
     host.netpipe("network add shop --no-exit").status(0);
-    site.holds(&format!("a1 203.0.113.1:82 far 192.168.7.2 {OTHERS}"));
+    site.assert_reachability(&format!("a1 203.0.113.1:82 far 192.168.7.2 {OTHERS}"));
     host.netpipe("check").status(0);
     assert_eq!(leftovers(&site), before);
 }
@@ -138,35 +156,43 @@ fn a_link_with_a_gateway_is_the_only_way_of_its_tenant() {
     host.sh("ip route add default via 192.168.8.9 metric 9; ip route add default via fd00:192:168:8::9 metric 9999");
     repair(&site);
     let works = "a1 203.0.113.1:82 side 192.168.8.2";
-    site.holds(&format!("{works}\n a1 192.168.7.9:80 - {OTHERS}"));
+    site.assert_reachability(&format!("{works}\n a1 192.168.7.9:80 - {OTHERS}"));
     let traced = host.netpipe("trace netns:a1 203.0.113.1").status(0);
     traced.stdout_has("to eth1, NAT to 192.168.8.2, the exit of acme");
 
     // A client that comes by the exit gets its answers that way, although the host's route to it is another.
-    let ends = twins("203.0.113.1").into_iter().zip(twins("192.168.8.2"));
+    let ends = dual_stack_ips("203.0.113.1")
+        .into_iter()
+        .zip(dual_stack_ips("192.168.8.2"));
     for (own, port) in ends {
         let (own, to) = (Some((own, 0).into()), (port, 8080).into());
-        let client = Client::open(host.known("side").place(), Protocol::Tcp, own, to, PATIENCE);
-        assert_eq!(client.unwrap().ask("by the exit").unwrap().0, "a1");
+        let client = EchoClient::connect(
+            host.get_container("side").namespaces(),
+            Protocol::Tcp,
+            own,
+            to,
+            REPLY_TIMEOUT,
+        );
+        assert_eq!(client.unwrap().round_trip("by the exit").unwrap().0, "a1");
     }
 
     let flow = open(&site, Protocol::Udp);
-    until("no answer", || flow.ask("before"));
+    until("no answer", || flow.round_trip("before"));
     for damage in [FLUSH_RULES, FLUSH] {
         host.sh(damage);
-        let _ = flow.say(damage.split(' ').next().unwrap());
-        site.holds(CLOSED);
+        let _ = flow.send_line(damage.split(' ').next().unwrap());
+        site.assert_reachability(CLOSED);
     }
-    assert!(!site.servers.have_heard("for") && !site.servers.have_heard("nft"));
+    assert!(!site.servers.have_received("for") && !site.servers.have_received("nft"));
     repair(&site);
-    site.holds(works);
+    site.assert_reachability(works);
 
     // An address of the second link takes that link too.
     host.netpipe("tenant set acme --exit 192.168.8.2 --exit fd00:192:168:8::2")
         .status(0);
-    site.holds(works);
+    site.assert_reachability(works);
     host.sh("ip link set eth1 down");
-    site.holds(CLOSED);
+    site.assert_reachability(CLOSED);
     host.netpipe("tenant set acme --no-exit").status(0);
     host.sh("ip rule add priority 32767 table default");
     assert_eq!(leftovers(&site), before);
@@ -190,9 +216,13 @@ while True:
             pass
 "#;
 
-fn tunnel(site: &Site) -> Talker {
-    let program = Talker::start(Call::new(site.host.place(), "python3", ["-c", TUNNEL]));
-    program.awaits("connected");
+fn tunnel(site: &TenantFixture) -> LoggingProcess {
+    let program = LoggingProcess::start(TestCommand::new(
+        site.host.namespaces(),
+        "python3",
+        ["-c", TUNNEL],
+    ));
+    program.wait_for_line("connected");
     program
 }
 
@@ -205,42 +235,42 @@ fn the_agent_follows_a_vpn_that_comes_and_goes_beside_other_rules() {
     let (host, mut vpn) = (&site.host, tunnel(&site));
     host.netpipe("network add shop --exit vpn0").status(0);
     let works = "a1 203.0.113.1:82 side 10.8.0.2";
-    site.holds(&format!("{works} {OTHERS}"));
+    site.assert_reachability(&format!("{works} {OTHERS}"));
 
     // The server sends no segment that the tunnel cannot carry.
     let at: SocketAddr = "203.0.113.1:83".parse().unwrap();
     let listener = host
-        .known("side")
-        .place()
+        .get_container("side")
+        .namespaces()
         .run(|| TcpListener::bind(at))
         .unwrap();
     let _client = host
-        .known("a1")
-        .place()
+        .get_container("a1")
+        .namespaces()
         .run(|| TcpStream::connect(at))
         .unwrap();
     assert!(getsockopt(&listener.accept().unwrap().0, sockopt::TcpMaxSeg).unwrap() <= 1360);
 
     vpn.kill();
-    site.holds(CLOSED);
-    let _agent = Talker::start(host.call("agent"));
+    site.assert_reachability(CLOSED);
+    let _agent = LoggingProcess::start(host.command("agent"));
     until("the agent keeps the rules", || {
         !leftovers(&site).contains("fwmark")
     });
     let _vpn = tunnel(&site);
-    site.holds(works);
+    site.assert_reachability(works);
 
     // Another VPN takes all the host's traffic: first with Tailscale's rule, then with those of wg-quick.
     host.sh("set -e; ip route add default via 192.168.7.9 table 52; ip route add default via fd00:192:168:7::9 table 52
         for family in -4 -6; do ip $family rule add priority 5270 table 52; done");
-    site.holds(works);
+    site.assert_reachability(works);
     host.sh(
         "set -e; for family in -4 -6; do ip $family rule add not fwmark 51820 table 52
         ip $family rule add table main suppress_prefixlength 0; done",
     );
-    site.holds(&format!("{works} {OTHERS}"));
+    site.assert_reachability(&format!("{works} {OTHERS}"));
     host.sh(&format!("{FLUSH_RULES}; nft flush ruleset"));
-    site.holds(works);
+    site.assert_reachability(works);
 }
 
 #[test]
@@ -261,12 +291,12 @@ fn wg_quick_carries_a_tenant_again_after_a_restart() {
     ));
     host.netpipe("network add shop --exit wg0").status(0);
     let works = "a1 203.0.113.1:82 side 10.8.0.2";
-    site.holds(&format!("{works} {OTHERS}"));
+    site.assert_reachability(&format!("{works} {OTHERS}"));
     host.sh(&format!("wg-quick down {directory}/wg0.conf"));
-    site.holds(CLOSED);
-    let _agent = Talker::start(host.call("agent"));
+    site.assert_reachability(CLOSED);
+    let _agent = LoggingProcess::start(host.command("agent"));
     host.sh(&format!("wg-quick up {directory}/wg0.conf"));
-    site.holds(works);
+    site.assert_reachability(works);
 }
 
 #[test]
@@ -274,11 +304,14 @@ fn each_host_of_a_fabric_uses_the_address_that_it_has() {
     if !needs("nftables") || !needs("vxlan") {
         return;
     }
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "acme", "");
-    let guests = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "acme", "");
+    let guests = [
+        scene.start_container(1, "acme", 5),
+        scene.start_container(2, "acme", 6),
+    ];
     scene.host(2).sh("ip address add 198.51.100.2/32 dev lo");
-    let set = scene.does(1, "tenant set acme --exit 198.51.100.1,198.51.100.2");
+    let set = scene.run_until_ok(1, "tenant set acme --exit 198.51.100.1,198.51.100.2");
     set.stderr_has("this host has none of the exit's addresses");
     scene.host(1).sh("ip address add 198.51.100.1/32 dev lo");
     for number in [1, 2] {
@@ -290,13 +323,13 @@ fn each_host_of_a_fabric_uses_the_address_that_it_has() {
                 .out
                 .contains(&format!("snat ip to 198.51.100.{number}"))
         });
-        until("drift", || scene.netpipe(number, "check").succeeded());
+        until("drift", || scene.netpipe(number, "check").into_result());
     }
-    matrix(&guests);
+    assert_reachability_matrix(&guests);
 }
 
 /// The exit of each network.
-fn exits(site: &Site) -> Vec<Value> {
+fn exits(site: &TenantFixture) -> Vec<Value> {
     let all = site.host.netpipe("network list --json").json();
     Vec::from_iter(all.as_array().unwrap().iter().map(|it| it["exit"].clone()))
 }
@@ -306,7 +339,7 @@ fn an_exit_belongs_to_the_whole_tenant_and_a_wrong_one_changes_nothing() {
     if !needs("nftables") {
         return;
     }
-    let site = Site::new();
+    let site = TenantFixture::new();
     let host = &site.host;
     host.netpipe("network add shop --tenant acme").status(0);
     host.netpipe("network add back --tenant acme --exit eth1")
@@ -363,7 +396,7 @@ fn an_exit_belongs_to_the_whole_tenant_and_a_wrong_one_changes_nothing() {
     }
     before.assert_same(&host.snapshot());
     for step in [1, 2, 4, 6] {
-        let call = host.call("tenant set acme --exit eth0");
+        let call = host.command("tenant set acme --exit eth0");
         let failed = call.env("NETPIPE_FAULT", format!("fail:{step}")).run();
         failed.status(1).stderr_has("nothing has changed");
         assert_eq!(exits(&site), vec![json!(["eth1"]); 3]);
@@ -376,7 +409,7 @@ fn a_topology_names_an_exit_once_and_keeps_it_until_it_is_pruned() {
     if !needs("nftables") {
         return;
     }
-    let site = Site::new();
+    let site = TenantFixture::new();
     let (host, empty) = (&site.host, leftovers(&site));
     for name in ["shop", "back", "more"] {
         host.netpipe(format!("network add {name} --tenant acme --exit eth1"))

@@ -1,6 +1,6 @@
 //! The host's own NAT rules, routes, name servers and MTU beside tenants and bridges with `--nat`.
 
-use super::site::{Site, published};
+use super::site::{TenantFixture, publish_tcp_udp_args};
 
 const SOURCES: &str = "
     a1 203.0.113.1:80    far 192.168.7.3
@@ -14,23 +14,23 @@ const SOURCES: &str = "
 fn the_administrators_snat_comes_before_netpipes() {
     // Of two chains with one priority, the kernel asks the newer first.
     for priority in [100, 110] {
-        let mut site = Site::new();
+        let mut site = TenantFixture::new();
         site.host.sh(&format!(
             "nft 'table inet mine {{ chain out {{ type nat hook postrouting priority {priority}; \
              ip daddr 203.0.113.1 snat ip to 192.168.7.3; \
              ip6 daddr fd00:203:0:113::1 snat ip6 to fd00:192:168:7::3; }}; }}'"
         ));
-        site.network("shop", "10.1.0.0", "--tenant acme");
-        site.network("lan", "10.5.0.0", "--bridge br0 --nat");
-        site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
+        site.add_network("shop", "10.1.0.0", "--tenant acme");
+        site.add_network("lan", "10.5.0.0", "--bridge br0 --nat");
+        site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
         site.attach("n1", "lan", "10.5.0.5", "");
-        site.holds(SOURCES);
+        site.assert_reachability(SOURCES);
     }
 }
 
 #[test]
 fn a_chosen_subnet_avoids_name_servers_and_the_routes_of_other_tables() {
-    let host = Site::new().host;
+    let host = TenantFixture::new().host;
     host.sh(&format!(
         "set -e; cd {}; echo nameserver 10.64.0.2 >resolv.conf; mount --bind resolv.conf /etc/resolv.conf
         ip route add 10.64.4.0/24 via 192.168.7.9 table 52; ip route add default via 192.168.7.9 table 52",
@@ -42,7 +42,7 @@ fn a_chosen_subnet_avoids_name_servers_and_the_routes_of_other_tables() {
 
 #[test]
 fn a_route_and_a_bridge_with_nat_warn_in_either_order() {
-    let host = Site::new().host;
+    let host = TenantFixture::new().host;
     let (route, warning) = (
         "direct-route add 10.6.0.0/24 via 192.168.7.9",
         "network `lan` has NAT, so other hosts, such as that of 10.6.0.0/24, reach only its published ports",
@@ -56,8 +56,8 @@ fn a_route_and_a_bridge_with_nat_warn_in_either_order() {
 
 #[test]
 fn containers_fit_the_mtu_of_the_default_route() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     for (last, card, option, mtu) in [
         (5, 1400, "", "1400"),
         (6, 1400, "--mtu 1450", "1450"),
@@ -66,25 +66,25 @@ fn containers_fit_the_mtu_of_the_default_route() {
         let name = format!("a{last}");
         site.host.sh(&format!("ip link set eth0 mtu {card}"));
         site.attach(&name, "shop", &format!("10.1.0.{last}"), option);
-        let link = site.host.known(&name).sh("ip link show eth1");
+        let link = site.host.get_container(&name).sh("ip link show eth1");
         assert!(link.contains(&format!(" mtu {mtu} ")), "{link}");
     }
     site.host.netpipe("check").status(0);
-    site.holds("a5 203.0.113.1:80 far 192.168.7.2");
+    site.assert_reachability("a5 203.0.113.1:80 far 192.168.7.2");
 }
 
 #[test]
 fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach(
         "a1",
         "shop",
         "10.1.0.5",
-        &(published("8080:80") + " --in lan"),
+        &(publish_tcp_udp_args("8080:80") + " --in lan"),
     );
-    site.attach("a2", "shop", "10.1.0.6", &published("8081:80"));
-    let (host, far) = (&site.host, site.host.known("far"));
+    site.attach("a2", "shop", "10.1.0.6", &publish_tcp_udp_args("8081:80"));
+    let (host, far) = (&site.host, site.host.get_container("far"));
     let comes_from = |ip: &str| {
         let (to, nodad) = match ip.contains(':') {
             true => ("fd00:192:168:7::2", "nodad"),
@@ -102,11 +102,11 @@ fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
         ("203.0.113.1", "8081 a2"),
         ("2001:db8::2", "8081 a2"),
     ] {
-        site.holds(&format!("far 4 {}:{answer} {ip}", comes_from(ip)));
+        site.assert_reachability(&format!("far 4 {}:{answer} {ip}", comes_from(ip)));
     }
     // Only masquerading lets a client in the tenant's own subnet get an answer.
     comes_from("10.1.0.9");
-    site.holds(
+    site.assert_reachability(
         "far 4 192.168.7.2:8081 a2
         a1 192.168.7.2:8081 a2
         side 4 192.168.8.2:8080 -",
@@ -119,5 +119,5 @@ fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
         );
     }
     host.sh("iptables-legacy -w -t nat -I POSTROUTING -o npr+ -j ACCEPT");
-    site.holds("side 4 192.168.8.2:8080 a1 192.168.8.9");
+    site.assert_reachability("side 4 192.168.8.2:8080 a1 192.168.8.9");
 }

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::thread;
 use std::time::Duration;
 
-use super::site::{Site, published};
+use super::site::{TenantFixture, publish_tcp_udp_args};
 use crate::commands::network_changes::{read_addressing, run_without_loss};
 use crate::support::Host;
 
@@ -14,14 +14,14 @@ const NETWORKS: [&str; 2] = ["--tenant acme", "--bridge br0 --nat"];
 #[test]
 fn a_published_port_can_be_closed() {
     for network in NETWORKS {
-        let mut site = Site::new();
-        site.network("shop", "10.1.0.0", network);
-        let kept = published("8080:80");
+        let mut site = TenantFixture::new();
+        site.add_network("shop", "10.1.0.0", network);
+        let kept = publish_tcp_udp_args("8080:80");
         site.attach(
             "web",
             "shop",
             "10.1.0.5",
-            &format!("{kept} {}", published("9090:80")),
+            &format!("{kept} {}", publish_tcp_udp_args("9090:80")),
         );
 
         site.host
@@ -29,12 +29,12 @@ fn a_published_port_can_be_closed() {
             .status(0)
             .stderr_has("it publishes 9090:80/tcp")
             .stderr_has("--exact");
-        site.holds("far 192.168.7.2:9090 web");
+        site.assert_reachability("far 192.168.7.2:9090 web");
 
         site.host
             .netpipe(format!("{ATTACH} {kept} --exact"))
             .status(0);
-        site.holds("far 192.168.7.2:8080 web \n far 192.168.7.2:9090 -");
+        site.assert_reachability("far 192.168.7.2:8080 web \n far 192.168.7.2:9090 -");
     }
 }
 
@@ -44,14 +44,14 @@ fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
         .into_iter()
         .zip(["--in any --out none", "--port-security"])
     {
-        let mut site = Site::new();
-        site.network("shop", "10.1.0.0", network);
+        let mut site = TenantFixture::new();
+        site.add_network("shop", "10.1.0.0", network);
         site.attach("web", "shop", "10.1.0.5", "-p 7007:7/udp");
         let host = &site.host;
         let [client, server] = ["far", "web"].map(|name| {
             let socket = host
-                .known(name)
-                .place()
+                .get_container(name)
+                .namespaces()
                 .run(|| UdpSocket::bind("0.0.0.0:7"))
                 .unwrap();
             socket
@@ -68,7 +68,7 @@ fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
             "",
         ] {
             let line = format!("{ATTACH} {options} -p 7007:7/udp --exact");
-            let mut command = host.call(line).spawn_piped();
+            let mut command = host.command(line).spawn_piped();
             // UDP does not retransmit, so one lost packet ends the exchange.
             while command.try_wait().unwrap().is_none() {
                 client.send_to(b"?", "192.168.7.2:7007").unwrap();
@@ -86,33 +86,36 @@ fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
 
 #[test]
 fn a_first_port_answers_although_a_later_interface_had_the_default_route() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("blog", "10.2.0.0", "--tenant emca");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("blog", "10.2.0.0", "--tenant emca");
     site.attach("web", "shop", "10.1.0.5", "");
     site.host.netpipe("attach netns:web net:blog").status(0);
 
     site.host
-        .netpipe(format!("{ATTACH} {} --exact", published("8080:80")))
+        .netpipe(format!(
+            "{ATTACH} {} --exact",
+            publish_tcp_udp_args("8080:80")
+        ))
         .status(0);
-    site.holds("far 192.168.7.2:8080 web");
+    site.assert_reachability("far 192.168.7.2:8080 web");
 }
 
 /// Kills a change, and its reversal, after each step. `db` must reach `address` of `web` in each of these states.
 fn assert_reachable_at_each_step(host: &Host, address: &str, commands: &[String; 2]) {
-    let [web, db] = ["web", "db"].map(|name| host.known(name));
+    let [web, db] = ["web", "db"].map(|name| host.get_container(name));
     let results = commands.each_ref().map(|command| {
         host.netpipe(command).status(0);
         read_addressing(&web)
     });
-    assert!(db.comes_to_reach(address));
+    assert!(db.eventually_reaches(address));
 
     for step in 1.. {
         let mut is_complete = true;
         for (command, result) in commands.iter().zip(&results) {
             let fault = format!("kill:{step}");
             let child = host
-                .call(command)
+                .command(command)
                 .env("NETPIPE_FAULT", &fault)
                 .spawn_piped();
             is_complete &= child.wait_with_output().unwrap().status.code().is_some();
@@ -134,8 +137,8 @@ fn an_address_stays_reachable_while_it_is_reordered_or_resized() {
         ("fd00::5", "fd00::5/64", "fd00::5/60"),
     ] {
         let host = Host::new();
-        host.container("web");
-        host.container("db");
+        host.add_container("web");
+        host.add_container("db");
         host.netpipe("attach netns:db br0 10.0.0.9/24 fd00::9/64")
             .status(0);
 
@@ -151,7 +154,7 @@ fn a_routed_member_stays_reachable_while_its_ipv6_subnet_is_resized() {
         .map(|length| format!("network add shop --tenant acme --subnet fd00::/{length} --exact"));
     host.netpipe(&commands[1]).status(0);
     for name in ["web", "db"] {
-        host.container(name);
+        host.add_container(name);
         host.netpipe(format!("attach netns:{name} net:shop"))
             .status(0);
     }
@@ -163,8 +166,8 @@ fn a_routed_member_stays_reachable_while_its_ipv6_subnet_is_resized() {
 
 #[test]
 fn the_host_cannot_change_to_a_subnet_that_it_routes_elsewhere() {
-    let site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     let host = &site.host;
     host.netpipe("attach host net:shop fd00:10:1::5/64")
         .status(0);

@@ -4,13 +4,13 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
 
-use super::site::{Site, TRY};
-use super::sockets::{Client, PATIENCE, Protocol};
-use crate::fabric::scene::{FAILOVER, Scene};
+use super::site::{PROBE_TIMEOUT, TenantFixture};
+use super::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
+use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::Namespaces;
 use crate::support::poll::until_within;
 
-fn tracked(site: &Site, name: &str) -> u32 {
+fn tracked(site: &TenantFixture, name: &str) -> u32 {
     let value = site
         .host
         .sh(&format!("cat /proc/sys/net/netfilter/nf_conntrack_{name}"));
@@ -27,7 +27,7 @@ fn flows(from: &Namespaces, ports: Range<u16>) {
     });
 }
 
-fn metric(site: &Site, name: &str) -> u64 {
+fn metric(site: &TenantFixture, name: &str) -> u64 {
     let all = site.host.netpipe("metrics").status(0).out;
     let value = all
         .lines()
@@ -40,18 +40,19 @@ fn metric(site: &Site, name: &str) -> u64 {
 
 #[test]
 fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
-    let mut site = Site::new();
+    let mut site = TenantFixture::new();
     let server: SocketAddr = "203.0.113.1:53".parse().unwrap();
-    let far = site.host.known("far");
-    site.servers.add("far", far.place(), server);
-    site.network("shop", "10.1.0.0", "--tenant busy");
-    site.network("blog", "10.1.0.0", "--tenant quiet");
+    let far = site.host.get_container("far");
+    site.servers.add("far", far.namespaces(), server);
+    site.add_network("shop", "10.1.0.0", "--tenant busy");
+    site.add_network("blog", "10.1.0.0", "--tenant quiet");
     site.attach("a1", "shop", "10.1.0.5", "-p 8080:80");
     site.attach("a2", "shop", "10.1.0.6", "");
     site.attach("b1", "blog", "10.1.0.5", "");
-    site.holds("a1 4 203.0.113.1:53 far");
-    let a1 = site.host.known("a1");
-    let open = Client::open(a1.place(), Protocol::Tcp, None, server, PATIENCE).unwrap();
+    site.assert_reachability("a1 4 203.0.113.1:53 far");
+    let a1 = site.host.get_container("a1");
+    let open =
+        EchoClient::connect(a1.namespaces(), Protocol::Tcp, None, server, REPLY_TIMEOUT).unwrap();
     let most = metric(&site, r#"netpipe_tenant_max_connections{tenant="busy"}"#) as u32;
     assert_eq!(most, 16_384.min(tracked(&site, "max") / 4));
     let refused = || {
@@ -62,32 +63,32 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
     };
 
     let usual = (most * 9 / 10) as u16;
-    flows(a1.place(), 1024..1024 + usual);
+    flows(a1.namespaces(), 1024..1024 + usual);
     assert_eq!(refused(), 0);
-    flows(a1.place(), 1024..u16::MAX);
+    flows(a1.namespaces(), 1024..u16::MAX);
     assert!(refused() > 0);
     let entries = tracked(&site, "count");
     assert!((most * 8 / 10..most + 100).contains(&entries), "{entries}");
-    site.holds(&"b1 4 203.0.113.1:53 far\n host 4 203.0.113.1:53 far\n".repeat(20));
-    site.holds("a1 10.1.0.6:80 a2\n far 192.168.7.2:8080/tcp a1");
-    open.ask("still there").unwrap();
+    site.assert_reachability(&"b1 4 203.0.113.1:53 far\n host 4 203.0.113.1:53 far\n".repeat(20));
+    site.assert_reachability("a1 10.1.0.6:80 a2\n far 192.168.7.2:8080/tcp a1");
+    open.round_trip("still there").unwrap();
     let doctor = site.host.netpipe("doctor");
     doctor.stdout_has(&format!("tenant `busy` has reached its limit of {most}"));
 
     // The limit is the tenant's, so it outlasts the network that it was set with.
     let set = site.host.netpipe("tenant set quiet --max-connections 20");
     set.status(0).stdout_has("at most 20 connections");
-    site.network("wiki", "10.2.0.0", "--tenant quiet");
+    site.add_network("wiki", "10.2.0.0", "--tenant quiet");
     site.host.netpipe("detach netns:b1").status(0);
     site.host.netpipe("network del blog").status(0);
     site.attach("b2", "wiki", "10.2.0.5", "");
-    flows(site.host.known("b2").place(), 1024..1044);
+    flows(site.host.get_container("b2").namespaces(), 1024..1044);
     let traced = site.host.netpipe("trace netns:b2 203.0.113.1").status(1);
     traced.stdout_has("netpipe tenant set quiet --max-connections N");
     site.host
         .netpipe("tenant set quiet --max-connections default")
         .status(0);
-    site.holds("b2 203.0.113.1:80 far");
+    site.assert_reachability("b2 203.0.113.1:80 far");
     let shown = site.host.netpipe("tenant show quiet --json").json();
     assert_eq!(shown["max_connections"], most);
     site.host.netpipe("check").status(0);
@@ -103,17 +104,17 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
 
 #[test]
 fn doctor_remembers_the_drops_of_a_router_that_was_removed() {
-    let scene = Scene::joined(1, 1, "");
+    let scene = FabricFixture::with_joined_hosts(1, 1, "");
     // Another router keeps the host's table of NAT.
     let [job, _other] = ["busy", "quiet"].map(|tenant| {
-        scene.tenant(1, tenant, "");
-        scene.guest(1, tenant, 5)
+        scene.add_tenant_network(1, tenant, "");
+        scene.start_container(1, tenant, 5)
     });
-    scene.does(1, "tenant set busy --max-connections 20");
-    flows(job.container.place(), 1024..1100);
-    scene.does(1, "detach netns:busy-5");
-    until_within(FAILOVER, "the idle router stays", || {
-        scene.router(1, "busy").map_or(Ok(()), Err)
+    scene.run_until_ok(1, "tenant set busy --max-connections 20");
+    flows(job.container.namespaces(), 1024..1100);
+    scene.run_until_ok(1, "detach netns:busy-5");
+    until_within(FAILOVER_TIMEOUT, "the idle router stays", || {
+        scene.find_router_netns(1, "busy").map_or(Ok(()), Err)
     });
     let doctor = scene.netpipe(1, "doctor");
     doctor.stdout_has("tenant `busy` has reached its limit of 20 connections in the last day");
@@ -121,25 +122,27 @@ fn doctor_remembers_the_drops_of_a_router_that_was_removed() {
 
 #[test]
 fn closed_connections_are_limited_only_when_they_fill_half_of_the_table() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant busy");
-    site.network("blog", "10.1.0.0", "--tenant quiet");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant busy");
+    site.add_network("blog", "10.1.0.0", "--tenant quiet");
     site.attach("a1", "shop", "10.1.0.5", "");
     site.attach("b1", "blog", "10.1.0.5", "");
-    site.holds("a1 4 203.0.113.1:80 far");
+    site.assert_reachability("a1 4 203.0.113.1:80 far");
     let size = tracked(&site, "max");
     let is_answered = |nth: &u32| {
         let closed = SocketAddr::from(([203, 0, 113, 1], 10_000 + (nth % 50_000) as u16));
-        let outcome = TcpStream::connect_timeout(&closed, TRY / 2);
+        let outcome = TcpStream::connect_timeout(&closed, PROBE_TIMEOUT / 2);
         outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     };
-    let a1 = site.host.known("a1");
-    let answered = a1.place().run(|| (0..size).take_while(is_answered).last());
+    let a1 = site.host.get_container("a1");
+    let answered = a1
+        .namespaces()
+        .run(|| (0..size).take_while(is_answered).last());
     assert!(
         (size / 2 - 10..size * 3 / 4).contains(&answered.unwrap()),
         "{answered:?}"
     );
-    site.holds(&"b1 4 203.0.113.1:80 far\n".repeat(20));
+    site.assert_reachability(&"b1 4 203.0.113.1:80 far\n".repeat(20));
     assert!(
         metric(
             &site,
@@ -157,8 +160,8 @@ fn closed_connections_are_limited_only_when_they_fill_half_of_the_table() {
 /// The size of the table is the machine's, and each namespace counts its own entries. So this fills the real one.
 #[test]
 fn doctor_trace_and_metrics_tell_of_a_full_table() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "");
     site.host
         .netpipe("doctor --all")
@@ -168,7 +171,7 @@ fn doctor_trace_and_metrics_tell_of_a_full_table() {
         .sh("ip link set lo up; echo 600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout");
     let socket = site
         .host
-        .place()
+        .namespaces()
         .run(|| UdpSocket::bind("127.0.0.1:0"))
         .unwrap();
     for nth in 0..size - size / 20 {

@@ -1,6 +1,6 @@
 //! A plain bridge with `--nat`.
 
-use super::site::{Site, published, sends_loopback_out};
+use super::site::{TenantFixture, publish_tcp_udp_args, route_loopback_via_gateway};
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
 use crate::support::{needs, scene};
@@ -28,39 +28,44 @@ const TABLE: &str = "
     far 192.168.7.2:8083  -
 ";
 
-fn populate(site: &mut Site) {
-    site.network("lan", "10.5.0.0", "--bridge br0 --nat");
-    site.network("shop", "10.1.0.0", "--tenant acme");
+fn populate(site: &mut TenantFixture) {
+    site.add_network("lan", "10.5.0.0", "--bridge br0 --nat");
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     let ports = [
         "127.0.0.1:8082:80",
         "192.168.7.3:8083:80",
         "[fd00:192:168:7::3]:8083:80",
     ];
-    site.attach("n1", "lan", "10.5.0.5", &published("8080:80"));
-    site.attach("n2", "lan", "10.5.0.6", &ports.map(published).concat());
-    site.attach("a1", "shop", "10.1.0.5", &published("8081:80"));
-    sends_loopback_out(&site.host.known("n2"));
+    site.attach("n1", "lan", "10.5.0.5", &publish_tcp_udp_args("8080:80"));
+    site.attach(
+        "n2",
+        "lan",
+        "10.5.0.6",
+        &ports.map(publish_tcp_udp_args).concat(),
+    );
+    site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8081:80"));
+    route_loopback_via_gateway(&site.host.get_container("n2"));
 }
 
 /// Claims the table, and that the host is as it was when the networks are gone.
-fn comes_and_goes(mut site: Site) {
-    let before = site.host.kernel();
+fn comes_and_goes(mut site: TenantFixture) {
+    let before = site.host.kernel_snapshot();
     populate(&mut site);
-    site.holds(TABLE);
+    site.assert_reachability(TABLE);
     let host = &site.host;
     host.netpipe("check").status(0);
     for name in ["n1", "n2", "a1"] {
         host.netpipe(format!("detach netns:{name}")).status(0);
-        host.remove(host.known(name));
+        host.remove_container(host.get_container(name));
     }
     host.netpipe("network del shop").status(0);
     host.netpipe("network del lan").status(0);
-    before.assert_same(&host.kernel());
+    before.assert_same(&host.kernel_snapshot());
 }
 
 #[test]
 fn it_is_a_way_out_and_in_and_leaves_nothing() {
-    let site = Site::new();
+    let site = TenantFixture::new();
     // The kernel may start with it on.
     let off = "for one in /proc/sys/net/bridge/bridge-nf-call-*; do echo 0 >$one; done";
     site.host.try_sh(off);
@@ -72,26 +77,26 @@ fn it_is_the_same_under_dockers_firewall() {
     if !needs("br_netfilter") {
         return;
     }
-    let site = Site::new();
-    scene::docker_firewall(&site.host);
+    let site = TenantFixture::new();
+    scene::add_docker_firewall(&site.host);
     comes_and_goes(site);
 }
 
 #[test]
 fn the_agent_repairs_it_and_its_death_stops_nothing() {
-    let mut site = Site::new();
+    let mut site = TenantFixture::new();
     populate(&mut site);
     let host = &site.host;
-    let agent = Agent::settled(host);
+    let agent = Agent::start_settled(host);
     for damage in [
         "nft flush ruleset",
         "ip address flush dev br0",
         "ip link del br0",
     ] {
         host.sh(damage);
-        until(damage, || host.netpipe("check").succeeded());
-        site.holds(TABLE);
+        until(damage, || host.netpipe("check").into_result());
+        site.assert_reachability(TABLE);
     }
     drop(agent);
-    site.holds(TABLE);
+    site.assert_reachability(TABLE);
 }

@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use super::site::{Site, TRY};
-use super::sockets::{Client, Protocol, twins};
+use super::site::{PROBE_TIMEOUT, TenantFixture};
+use super::sockets::{EchoClient, Protocol, dual_stack_ips};
 use crate::support::stream;
 
-/// What starts in acme, for [`Site::with_tenants`].
-pub const OF_ACME: &str = "
+/// What starts in acme, for [`TenantFixture::with_tenants`].
+pub const ACME_REACHABILITY: &str = "
     a1 10.1.0.6:80     a2 10.1.0.5      # its network
     a2 10.1.0.5:80     a1 10.1.0.6
     a1 10.2.0.5:80     a3 10.1.0.5      # its tenant's other networks
@@ -29,7 +29,7 @@ pub const OF_ACME: &str = "
 ";
 
 /// What starts elsewhere.
-pub const OF_OTHERS: &str = "
+pub const NON_ACME_REACHABILITY: &str = "
     b1 10.1.0.7:80     b2 10.1.0.5
     b2 10.1.0.5:80     b1 10.1.0.7
     c1 10.1.0.6:80     c2 10.1.0.5
@@ -53,32 +53,32 @@ pub const OF_OTHERS: &str = "
 
 #[test]
 fn three_tenants_with_one_subnet_keep_apart() {
-    let site = Site::with_tenants();
-    site.no_frame_crosses(["a1", "a2"], &["b1", "b2", "c1", "c2"], OF_ACME);
-    site.holds(&format!("{OF_OTHERS}{}", uplinks(&site)));
-    site.leave_from_one_port(&["a1", "b1", "c1"], 20000);
-    let [a1, a3] = ["a1", "a3"].map(|name| site.host.known(name));
+    let site = TenantFixture::with_tenants();
+    site.assert_no_frame_leaks(["a1", "a2"], &["b1", "b2", "c1", "c2"], ACME_REACHABILITY);
+    site.assert_reachability(&format!("{NON_ACME_REACHABILITY}{}", uplinks(&site)));
+    site.assert_same_source_port_works(&["a1", "b1", "c1"], 20000);
+    let [a1, a3] = ["a1", "a3"].map(|name| site.host.get_container(name));
     for address in ["10.2.0.5", "fd00:10:2:0::5"] {
-        stream::carries(a1.place(), a3.place(), address);
+        stream::assert_transfers(a1.namespaces(), a3.namespaces(), address);
     }
     site.host.netpipe("check").status(0);
 
     // Not even if the host knows the way into a tenant.
-    let router = site.router("acme");
+    let router = site.router_netns_name("acme");
     site.host.sh(&format!(
         "set -e; for family in '-4 10.2.0.0/24' '-6 fd00:10:2::/64'; do set -- $family
            via=$(ip -n {router} $1 -j address show uplink | {GLOBAL})
            ip route add $2 via $via; done"
     ));
-    site.holds("far 10.2.0.5:80 -\n b1 10.2.0.5:80 -");
+    site.assert_reachability("far 10.2.0.5:80 -\n b1 10.2.0.5:80 -");
 }
 
 /// Prints the addresses in the output of `ip -j address`, but for IPv6's link-local ones.
 const GLOBAL: &str = r#"jq -r '.[].addr_info[].local // empty | select(startswith("fe80") | not)'"#;
 
 /// Rows for both ends of acme's uplink: they offer nothing to a tenant or to the LAN.
-fn uplinks(site: &Site) -> String {
-    let (router, host) = (site.router("acme"), &site.host);
+fn uplinks(site: &TenantFixture) -> String {
+    let (router, host) = (site.router_netns_name("acme"), &site.host);
     let inner = host.sh(&format!("ip -n {router} -j address show uplink | {GLOBAL}"));
     let outer = host.sh(&format!(
         r#"ip -j address | jq 'map(select(.ifname | startswith("npr")))' | {GLOBAL}"#
@@ -93,13 +93,13 @@ fn uplinks(site: &Site) -> String {
 
 #[test]
 fn a_container_cannot_send_as_another() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("vault", "10.3.0.0", "--tenant acme --internal");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("vault", "10.3.0.0", "--tenant acme --internal");
     site.attach("a1", "shop", "10.1.0.5", "");
     site.attach("a2", "shop", "10.1.0.6", "");
     site.attach("a4", "vault", "10.3.0.5", "");
-    site.holds("a4 10.1.0.5:80 a1 10.3.0.5\n a1 203.0.113.1:80 far 192.168.7.2");
+    site.assert_reachability("a4 10.1.0.5:80 a1 10.3.0.5\n a1 203.0.113.1:80 far 192.168.7.2");
 
     // Another container's, free ones of both networks, a gateway's, and one from outside.
     let forged = [
@@ -109,50 +109,57 @@ fn a_container_cannot_send_as_another() {
         "10.1.0.1",
         "192.168.7.77",
     ];
-    let a4 = site.host.known("a4");
+    let a4 = site.host.get_container("a4");
     let mut lines = Vec::new();
     for address in forged {
-        for (family, own) in twins(address).into_iter().enumerate() {
+        for (family, own) in dual_stack_ips(address).into_iter().enumerate() {
             a4.sh(&format!(
                 "ip link set lo up && ip address add {own} dev lo nodad"
             ));
             for to in ["10.1.0.5", "203.0.113.1"] {
-                let to = SocketAddr::new(twins(to)[family], 80);
-                let client =
-                    Client::open(a4.place(), Protocol::Udp, Some((own, 0).into()), to, TRY);
+                let to = SocketAddr::new(dual_stack_ips(to)[family], 80);
+                let client = EchoClient::connect(
+                    a4.namespaces(),
+                    Protocol::Udp,
+                    Some((own, 0).into()),
+                    to,
+                    PROBE_TIMEOUT,
+                );
                 let line = format!("as {own} to {to}");
-                client.unwrap().say(&line).unwrap();
+                client.unwrap().send_line(&line).unwrap();
                 lines.push(line);
             }
         }
     }
     // Honest packets follow them on the same ways, and a2 still gets what is sent to its address.
-    site.holds(
+    site.assert_reachability(
         "a4 10.1.0.5:80    a1 10.3.0.5
          a1 203.0.113.1:80 far 192.168.7.2
          a1 10.1.0.6:80    a2 10.1.0.5",
     );
-    lines.retain(|line| site.servers.have_heard(line));
+    lines.retain(|line| site.servers.have_received(line));
     assert!(lines.is_empty(), "{lines:#?}");
 }
 
 #[test]
 fn the_last_network_takes_everything_along() {
-    let mut site = Site::new();
-    let before = site.host.kernel();
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("blog", "10.1.0.0", "--tenant emca");
+    let mut site = TenantFixture::new();
+    let before = site.host.kernel_snapshot();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("blog", "10.1.0.0", "--tenant emca");
     site.attach("a1", "shop", "10.1.0.5", "-p 8080:80");
     site.attach("b1", "blog", "10.1.0.5", "-p 8081:80");
-    site.holds("far 192.168.7.2:8080/tcp a1 192.168.7.9");
+    site.assert_reachability("far 192.168.7.2:8080/tcp a1 192.168.7.9");
     site.host.netpipe("detach netns:a1").status(0);
     site.host.netpipe("network del shop").status(0);
-    site.holds("far 192.168.7.2:8081/tcp b1 192.168.7.9\n b1 203.0.113.1:80 far 192.168.7.2");
+    site.assert_reachability(
+        "far 192.168.7.2:8081/tcp b1 192.168.7.9\n b1 203.0.113.1:80 far 192.168.7.2",
+    );
     site.host.netpipe("detach netns:b1").status(0);
     site.host.netpipe("tenant del emca").status(0);
     for name in ["a1", "b1"] {
-        site.host.remove(site.host.known(name));
+        site.host.remove_container(site.host.get_container(name));
     }
-    before.assert_same(&site.host.kernel());
+    before.assert_same(&site.host.kernel_snapshot());
     assert_eq!(site.host.sh("ls /run/netns"), "far\nside\n");
 }

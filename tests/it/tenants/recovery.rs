@@ -1,47 +1,60 @@
 //! Everything holds again after damage.
 
-use super::ports::PORTS;
-use super::reach::{OF_ACME, OF_OTHERS};
-use super::site::Site;
-use super::sockets::{Client, PATIENCE, Protocol};
+use super::ports::PUBLISHED_PORT_REACHABILITY;
+use super::reach::{ACME_REACHABILITY, NON_ACME_REACHABILITY};
+use super::site::TenantFixture;
+use super::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
 use crate::converge::agent::Agent;
-use crate::support::Call;
+use crate::support::TestCommand;
 use crate::support::poll::until;
 
 #[track_caller]
-fn is_whole(site: &Site, port: u16) {
-    site.holds(&[OF_ACME, OF_OTHERS, PORTS].concat());
-    site.leave_from_one_port(&["a1", "b1", "c1"], port);
+fn is_whole(site: &TenantFixture, port: u16) {
+    site.assert_reachability(
+        &[
+            ACME_REACHABILITY,
+            NON_ACME_REACHABILITY,
+            PUBLISHED_PORT_REACHABILITY,
+        ]
+        .concat(),
+    );
+    site.assert_same_source_port_works(&["a1", "b1", "c1"], port);
 }
 
 #[test]
 fn the_agent_repairs_and_its_death_stops_nothing() {
-    let site = Site::with_tenants();
+    let site = TenantFixture::with_tenants();
     let host = &site.host;
-    let agent = Agent::settled(host);
+    let agent = Agent::start_settled(host);
     let far = "203.0.113.1:80".parse().unwrap();
-    let lasting = Client::open(host.known("b1").place(), Protocol::Tcp, None, far, PATIENCE);
+    let lasting = EchoClient::connect(
+        host.get_container("b1").namespaces(),
+        Protocol::Tcp,
+        None,
+        far,
+        REPLY_TIMEOUT,
+    );
     let lasting = lasting.unwrap();
-    let router = site.router("acme");
+    let router = site.router_netns_name("acme");
     for (damage, port) in [
         ("nft flush ruleset".to_owned(), 20001),
         (format!("ip netns del {router}"), 20002),
     ] {
         host.sh(&damage);
-        until(&damage, || host.netpipe("check").succeeded());
+        until(&damage, || host.netpipe("check").into_result());
         is_whole(&site, port);
     }
-    agent.awaits_no_problem();
+    agent.wait_for_no_problems();
     drop(agent);
     is_whole(&site, 20003);
-    assert_eq!(lasting.ask("still there").unwrap().0, "far");
+    assert_eq!(lasting.round_trip("still there").unwrap().0, "far");
 }
 
 #[test]
 fn check_finds_and_repairs_without_an_agent() {
-    let site = Site::with_tenants();
+    let site = TenantFixture::with_tenants();
     let host = &site.host;
-    let [acme, emca, mace] = ["acme", "emca", "mace"].map(|tenant| site.router(tenant));
+    let [acme, emca, mace] = ["acme", "emca", "mace"].map(|tenant| site.router_netns_name(tenant));
     for damage in [
         "nft flush ruleset".to_owned(),
         format!("ip netns del {emca}"),
@@ -63,12 +76,12 @@ fn check_finds_and_repairs_without_an_agent() {
 /// Only NAT's table keeps an uplink from the host's services.
 #[test]
 fn a_killed_removal_leaves_no_uplink_without_nats_table() {
-    let site = Site::new();
+    let site = TenantFixture::new();
     let host = &site.host;
-    site.network("back", "10.2.0.0", "--tenant acme --internal");
+    site.add_network("back", "10.2.0.0", "--tenant acme --internal");
     for step in 1.. {
-        site.network("front", "10.1.0.0", "--tenant acme");
-        let removal = host.call("network del front");
+        site.add_network("front", "10.1.0.0", "--tenant acme");
+        let removal = host.command("network del front");
         let removal = removal.env("NETPIPE_FAULT", format!("kill:{step}")).run();
         let has_uplink = host.sh("ip -o link").contains(" npr");
         let has_table = host.sh("nft list tables").contains("netpipe-nat");
@@ -84,21 +97,21 @@ fn a_killed_removal_leaves_no_uplink_without_nats_table() {
 /// A repair compares the whole router, whose other ports may go at any moment with their containers.
 #[test]
 fn a_repair_succeeds_while_other_containers_end() {
-    let site = Site::new();
+    let site = TenantFixture::new();
     let host = &site.host;
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     let attach = |number: u8| {
         let line = format!("attach netns:c{number} net:shop 10.1.0.{number}/24");
         host.netpipe(line).status(0);
     };
     for number in 2..60 {
-        host.container(&format!("c{number}"));
+        host.add_container(&format!("c{number}"));
         attach(number);
     }
     let script = "for n in $(seq 3 59); do ip -n c$n link del eth1; done";
-    let mut ending = Call::new(host.place(), "sh", ["-ec", script]).spawn_piped();
+    let mut ending = TestCommand::new(host.namespaces(), "sh", ["-ec", script]).spawn_piped();
     while ending.try_wait().unwrap().is_none() {
-        host.container("c2");
+        host.add_container("c2");
         attach(2);
     }
     assert!(ending.wait().unwrap().success());

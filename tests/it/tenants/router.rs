@@ -4,17 +4,17 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
-use super::site::Site;
+use super::site::TenantFixture;
 
 /// Only the rules are read, because on a rented machine these addresses are real.
 #[test]
 fn metadata_services_are_closed_but_for_dns() {
-    let site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("vault", "10.3.0.0", "--tenant acme --internal");
+    let site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("vault", "10.3.0.0", "--tenant acme --internal");
     let list = format!(
         "ip netns exec {} nft -s list chain inet netpipe-router",
-        site.router("acme")
+        site.router_netns_name("acme")
     );
     let listed = site.host.sh(&format!("{list} metadata"));
     let rules = listed
@@ -38,12 +38,12 @@ fn metadata_services_are_closed_but_for_dns() {
 
 #[test]
 fn an_existing_router_gets_the_timeout_for_half_closed_connections() {
-    let site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     let inside = |line: &str| {
         site.host.sh(&format!(
             "ip netns exec {} sh -c '{line}'",
-            site.router("acme")
+            site.router_netns_name("acme")
         ))
     };
     let key = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
@@ -55,17 +55,17 @@ fn an_existing_router_gets_the_timeout_for_half_closed_connections() {
 
 #[test]
 fn a_half_closed_connection_gets_a_late_answer() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "--in none");
     site.attach("a2", "shop", "10.1.0.6", "");
-    let [a1, a2] = ["a1", "a2"].map(|name| site.host.known(name));
+    let [a1, a2] = ["a1", "a2"].map(|name| site.host.get_container(name));
     let listener = a2
-        .place()
+        .namespaces()
         .run(|| TcpListener::bind("0.0.0.0:7000"))
         .unwrap();
     let mut client = a1
-        .place()
+        .namespaces()
         .run(|| TcpStream::connect("10.1.0.6:7000"))
         .unwrap();
     client.shutdown(Shutdown::Write).unwrap();

@@ -20,10 +20,10 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use crate::support::Namespaces;
 
 /// The longest wait for an answer that has to come.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An IPv4 address, and its twin: 10.1.0.5 has fd00:10:1:0::5. Loopback and link-local addresses have none.
-pub fn twins(address: &str) -> Vec<IpAddr> {
+pub fn dual_stack_ips(address: &str) -> Vec<IpAddr> {
     let IpAddr::V4(four) = address.parse().unwrap() else {
         return vec![address.parse().unwrap()];
     };
@@ -45,13 +45,13 @@ pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 /// They answer each line with `NAME ADDRESS LINE`, where ADDRESS is the client's, and end with the value.
 #[derive(Default)]
-pub struct Servers {
+pub struct EchoServers {
     sockets: Vec<OwnedFd>,
     heard: Arc<Mutex<BTreeSet<String>>>,
     ended: Arc<AtomicBool>,
 }
 
-impl Servers {
+impl EchoServers {
     /// Adds one for TCP and UDP.
     pub fn add(&mut self, name: &str, place: &Namespaces, at: SocketAddr) {
         let (tcp, udp) = place.run(|| (TcpListener::bind(at), UdpSocket::bind(at)));
@@ -86,12 +86,12 @@ impl Servers {
     }
 
     /// Whether this line has reached one of them, even if the answer was lost.
-    pub fn have_heard(&self, line: &str) -> bool {
+    pub fn have_received(&self, line: &str) -> bool {
         self.heard.lock().unwrap().contains(line)
     }
 }
 
-impl Drop for Servers {
+impl Drop for EchoServers {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::SeqCst);
         for socket in &self.sockets {
@@ -102,14 +102,14 @@ impl Drop for Servers {
 }
 
 /// Who has answered, and the address that it saw.
-pub type Answer = (String, IpAddr);
+pub type EchoReply = (String, IpAddr);
 
 /// A connected socket.
-pub struct Client(TcpStream);
+pub struct EchoClient(TcpStream);
 
-impl Client {
+impl EchoClient {
     /// Connects, perhaps from a given address. No call of the client waits longer than `wait`.
-    pub fn open(
+    pub fn connect(
         place: &Namespaces,
         protocol: Protocol,
         own: Option<SocketAddr>,
@@ -137,13 +137,13 @@ impl Client {
         Ok(Self(socket.into()))
     }
 
-    pub fn say(&self, line: &str) -> io::Result<()> {
+    pub fn send_line(&self, line: &str) -> io::Result<()> {
         (&self.0).write_all(format!("{line}\n").as_bytes())
     }
 
     /// Says a line, and waits for the answer to that one.
-    pub fn ask(&self, line: &str) -> io::Result<Answer> {
-        self.say(line)?;
+    pub fn round_trip(&self, line: &str) -> io::Result<EchoReply> {
+        self.send_line(line)?;
         for answer in BufReader::new(&self.0).lines() {
             if let [name, saw, said] = answer?.splitn(3, ' ').collect::<Vec<_>>()[..]
                 && said == line
@@ -156,9 +156,9 @@ impl Client {
 }
 
 /// Every frame of a namespace from now on.
-pub struct Capture(OwnedFd);
+pub struct FrameCapture(OwnedFd);
 
-impl Capture {
+impl FrameCapture {
     pub fn start(place: &Namespaces) -> Self {
         let (family, flags) = (AddressFamily::Packet, SockFlag::SOCK_CLOEXEC);
         let socket = place.run(|| socket(family, SockType::Raw, flags, SockProtocol::EthAll));

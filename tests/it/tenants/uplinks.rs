@@ -3,25 +3,25 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
-use super::site::{Site, published};
-use super::sockets::{Client, PATIENCE, PROTOCOLS, Protocol};
-use crate::dhcp::server::dnsmasq;
+use super::site::{TenantFixture, publish_tcp_udp_args};
+use super::sockets::{EchoClient, PROTOCOLS, Protocol, REPLY_TIMEOUT};
+use crate::dhcp::server::start_dnsmasq;
 use crate::support::needs;
 use crate::support::poll::until_within;
 
 const PRIVATE: &str = "10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16";
 
 /// A tenant `acme` whose container `a1` publishes port 8080. `before` prepares the host.
-fn site_after(before: &str) -> Site {
-    let mut site = Site::new();
+fn site_after(before: &str) -> TenantFixture {
+    let mut site = TenantFixture::new();
     site.host.sh(&format!("set -e; {before}"));
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
     site
 }
 
 /// The details and fixes of `doctor`'s checks of the uplinks that have this status.
-fn doctor(site: &Site, status: &str) -> Vec<(String, String)> {
+fn doctor(site: &TenantFixture, status: &str) -> Vec<(String, String)> {
     let report = site.host.netpipe("doctor --json").json();
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     let all = report.as_array().unwrap().iter();
@@ -31,7 +31,7 @@ fn doctor(site: &Site, status: &str) -> Vec<(String, String)> {
 }
 
 /// Removes the choice as `doctor` advises.
-fn choose_again(site: &Site, fix: &str) {
+fn choose_again(site: &TenantFixture, fix: &str) {
     let file = site.host.state_dir().join("uplinks");
     let advice = format!("rm {} && netpipe check --repair", file.display());
     assert!(fix.ends_with(&advice), "{fix}");
@@ -53,8 +53,8 @@ fn a_firewall_rule_for_private_ranges_guards_a_tenants_port() {
         "nft 'table ip mine {{ chain crossing {{ type filter hook forward priority 0; ct state established accept; \
          ip saddr {{ {PRIVATE} }} accept; ip daddr {{ {PRIVATE} }} drop; }}; }}'"
     ));
-    site.holds(WORKS);
-    let far = site.host.known("far");
+    site.assert_reachability(WORKS);
+    let far = site.host.get_container("far");
     let knock = "ip route replace 192.168.7.2 dev eth0 src 203.0.113.1; timeout 1 bash -c ': </dev/tcp/192.168.7.2/8080'";
     assert_eq!(far.try_sh(knock).code(), Some(124));
     site.host.sh("nft delete table ip mine");
@@ -69,9 +69,9 @@ fn a_vpn_for_all_but_private_ranges_carries_a_tenant() {
         ip -n side link set lo up; ip -n side address add 198.51.100.1/32 dev lo",
         PRIVATE.replace(',', "")
     ));
-    let a1 = site.host.known("a1");
-    assert!(a1.comes_to_reach("198.51.100.1"));
-    site.holds("far 192.168.7.2:8080 a1 192.168.7.9");
+    let a1 = site.host.get_container("a1");
+    assert!(a1.eventually_reaches("198.51.100.1"));
+    site.assert_reachability("far 192.168.7.2:8080 a1 192.168.7.9");
 }
 
 #[test]
@@ -85,14 +85,18 @@ fn a_routing_rule_for_a_tenants_subnet_is_reported_with_the_rule_that_works() {
     let [(detail, fix)] = doctor(&site, "warn").try_into().unwrap();
     assert!(detail.contains("`from 10.1.0.0/24` misses network `shop`"));
     site.host.sh(&fix);
-    assert!(site.host.known("a1").comes_to_reach("198.51.100.1"));
+    assert!(
+        site.host
+            .get_container("a1")
+            .eventually_reaches("198.51.100.1")
+    );
     assert_eq!(doctor(&site, "warn"), []);
 }
 
 #[test]
 fn the_range_avoids_the_hosts_routes_and_can_be_chosen_again() {
     let site = site_after("ip route add 172.16.0.0/12 via 192.168.8.9 table 52");
-    let seen = |site: &Site| doctor(site, "ok").remove(0).0;
+    let seen = |site: &TenantFixture| doctor(site, "ok").remove(0).0;
     assert_eq!(seen(&site), "the host sees tenants in 10.251.192.0/18");
     let host = &site.host;
     host.sh("ip route flush table 52; ip route add 10.251.192.0/24 via 192.168.8.9");
@@ -101,13 +105,13 @@ fn the_range_avoids_the_hosts_routes_and_can_be_chosen_again() {
     choose_again(&site, &fix);
     assert_eq!(seen(&site), "the host sees tenants in 172.16.192.0/18");
     assert!(!host.sh("ip route").contains("10.251.192.3"));
-    site.holds(WORKS);
+    site.assert_reachability(WORKS);
 
     host.sh("ip route del 172.16.192.3; ip link set npr1 mtu 1400");
     let check = host.netpipe("check").status(1);
     check.stdout_has("the MTU of `npr1` is not 1500");
     host.netpipe("check --repair").status(0);
-    site.holds(WORKS);
+    site.assert_reachability(WORKS);
 
     host.netpipe("detach netns:a1").status(0);
     host.netpipe("tenant del acme").status(0);
@@ -137,15 +141,23 @@ fn the_link_local_range_stays_while_rules_name_it_and_no_connection_ends_with_it
     }
     for (rule, removal) in OF_LINK_LOCAL {
         let site = site_after(&format!("iptables-nft -P FORWARD DROP; {rule}"));
-        let (a1, far) = (site.host.known("a1"), site.host.known("far"));
-        assert!(a1.comes_to_reach("192.168.7.9") && !a1.reaches("192.168.8.9"));
+        let (a1, far) = (
+            site.host.get_container("a1"),
+            site.host.get_container("far"),
+        );
+        assert!(a1.eventually_reaches("192.168.7.9") && !a1.reaches("192.168.8.9"));
         let ends = [(&a1, "203.0.113.1:80"), (&far, "192.168.7.2:8080")];
         let open = ends.into_iter().flat_map(|(from, to)| {
             let to: SocketAddr = to.parse().unwrap();
-            PROTOCOLS.map(|protocol| Client::open(from.place(), protocol, None, to, PATIENCE))
+            PROTOCOLS.map(|protocol| {
+                EchoClient::connect(from.namespaces(), protocol, None, to, REPLY_TIMEOUT)
+            })
         });
         let open = Vec::from_iter(open.map(Result::unwrap));
-        let ask = |line| open.iter().for_each(|it| drop(it.ask(line).unwrap()));
+        let ask = |line| {
+            open.iter()
+                .for_each(|it| drop(it.round_trip(line).unwrap()));
+        };
         ask("before");
 
         site.host.sh(removal);
@@ -154,7 +166,7 @@ fn the_link_local_range_stays_while_rules_name_it_and_no_connection_ends_with_it
         choose_again(&site, &fix);
         assert_eq!(doctor(&site, "ok").len(), 1);
         ask("after");
-        site.holds(WORKS);
+        site.assert_reachability(WORKS);
     }
 }
 
@@ -168,9 +180,9 @@ fn the_hosts_helper_for_tftp_serves_a_tenant() {
     let directory = site.host.directory().display();
     site.host.sh(&format!("echo firmware >{directory}/image"));
     let options = format!("--enable-tftp --tftp-root={directory}");
-    let _server = dnsmasq(&site.host, &site.host.known("far"), &options);
-    let a1 = site.host.known("a1");
-    until_within(PATIENCE, "the file does not arrive", || {
+    let _server = start_dnsmasq(&site.host, &site.host.get_container("far"), &options);
+    let a1 = site.host.get_container("a1");
+    until_within(REPLY_TIMEOUT, "the file does not arrive", || {
         let run = a1.try_sh("timeout 3 busybox tftp -g -l - -r image 192.168.7.9");
         (run.out == "firmware\n").then_some(()).ok_or(run)
     });
@@ -185,7 +197,7 @@ fn a_rule_for_all_link_local_sources_still_stops_the_tenants_of_an_upgraded_host
     );
     let [(_, fix)] = doctor(&site, "info").try_into().unwrap();
     choose_again(&site, &fix);
-    site.holds("a1 203.0.113.1:80 far 192.168.7.2\n a1 4 192.168.8.9:80 -");
+    site.assert_reachability("a1 203.0.113.1:80 far 192.168.7.2\n a1 4 192.168.8.9:80 -");
 }
 
 #[test]
@@ -196,12 +208,20 @@ fn the_hosts_helper_for_ftp_opens_a_published_servers_passive_port() {
         test ! -e /proc/modules || modprobe nf_nat_ftp"#,
     );
     site.attach("a2", "shop", "10.1.0.6", "-p 21:21");
-    site.holds(WORKS);
-    let (a2, far) = (site.host.known("a2"), site.host.known("far"));
-    let listener = a2.place().run(|| TcpListener::bind("0.0.0.0:21")).unwrap();
-    let client = far.place().run(|| TcpStream::connect("192.168.7.2:21"));
+    site.assert_reachability(WORKS);
+    let (a2, far) = (
+        site.host.get_container("a2"),
+        site.host.get_container("far"),
+    );
+    let listener = a2
+        .namespaces()
+        .run(|| TcpListener::bind("0.0.0.0:21"))
+        .unwrap();
+    let client = far
+        .namespaces()
+        .run(|| TcpStream::connect("192.168.7.2:21"));
     let (client, (mut server, _)) = (client.unwrap(), listener.accept().unwrap());
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     let mut lines = BufReader::new(&client).lines();
     let mut tell = |line: &str| {
         server.write_all(format!("{line}\r\n").as_bytes()).unwrap();
@@ -213,7 +233,8 @@ fn the_hosts_helper_for_ftp_opens_a_published_servers_passive_port() {
     assert_eq!(passive, "227 Entering Passive Mode (192,168,7,2,0,80)");
     // The port is open for one connection only.
     let to = "192.168.7.2:80".parse().unwrap();
-    let data = Client::open(far.place(), Protocol::Tcp, None, to, PATIENCE).unwrap();
-    assert_eq!(data.ask("file").unwrap().0, "a2");
+    let data =
+        EchoClient::connect(far.namespaces(), Protocol::Tcp, None, to, REPLY_TIMEOUT).unwrap();
+    assert_eq!(data.round_trip("file").unwrap().0, "a2");
     assert_eq!(tell("226 done"), "226 done");
 }

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use super::site::{Site, TRY, published};
+use super::site::{PROBE_TIMEOUT, TenantFixture, publish_tcp_udp_args};
 use crate::support::poll::until;
 use crate::support::{needs, scene};
 
@@ -36,27 +36,27 @@ const OF_EMCA: &str = "
 ";
 
 /// acme gets VLAN 10 of the bridge, and emca a free one.
-fn populate(site: &mut Site, bridge: &str) {
+fn populate(site: &mut TenantFixture, bridge: &str) {
     let options = |tenant, vlan| format!("--tenant {tenant} --bridge {bridge} --vlan {vlan}");
-    site.network("shop", "10.1.0.0", &options("acme", "10"));
-    site.network("blog", "10.1.0.0", &options("emca", "auto"));
-    site.network("back", "10.2.0.0", "--tenant acme");
-    site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
+    site.add_network("shop", "10.1.0.0", &options("acme", "10"));
+    site.add_network("blog", "10.1.0.0", &options("emca", "auto"));
+    site.add_network("back", "10.2.0.0", "--tenant acme");
+    site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
     site.attach("a2", "shop", "10.1.0.6", "");
     site.attach("a3", "back", "10.2.0.5", "");
-    site.attach("b1", "blog", "10.1.0.5", &published("8081:80"));
+    site.attach("b1", "blog", "10.1.0.5", &publish_tcp_udp_args("8081:80"));
     site.attach("b2", "blog", "10.1.0.7", "");
 }
 
-fn keep_apart(site: &Site) {
+fn keep_apart(site: &TenantFixture) {
     let host = &site.host;
-    site.no_frame_crosses(["a1", "a2"], &["b1", "b2"], OF_ACME);
-    site.holds(OF_EMCA);
-    site.leave_from_one_port(&["a1", "b1"], 20000);
+    site.assert_no_frame_leaks(["a1", "a2"], &["b1", "b2"], OF_ACME);
+    site.assert_reachability(OF_EMCA);
+    site.assert_same_source_port_works(&["a1", "b1"], 20000);
 
     let socket = |name| {
-        host.known(name)
-            .place()
+        host.get_container(name)
+            .namespaces()
             .run(|| UdpSocket::bind("0.0.0.0:67"))
             .unwrap()
     };
@@ -64,7 +64,7 @@ fn keep_apart(site: &Site) {
     sender.set_broadcast(true).unwrap();
     for name in ["a2", "box"] {
         let receiver = socket(name);
-        receiver.set_read_timeout(Some(TRY)).unwrap();
+        receiver.set_read_timeout(Some(PROBE_TIMEOUT)).unwrap();
         until(&format!("{name} gets no broadcast"), || {
             sender.send_to(b"all", "10.1.0.255:67")?;
             receiver.recv(&mut [0; 8])
@@ -72,14 +72,14 @@ fn keep_apart(site: &Site) {
     }
 
     host.netpipe("check").status(0);
-    let [acme, emca] = ["acme", "emca"].map(|tenant| site.router(tenant));
+    let [acme, emca] = ["acme", "emca"].map(|tenant| site.router_netns_name(tenant));
     host.sh(&format!(
         "set -e; nft delete table inet netpipe-nat; ip netns del {acme}
         ip -n {emca} route flush table main; ip -n {emca} -6 route flush fd00:10:1::/64"
     ));
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
-    site.holds(&[OF_ACME, OF_EMCA].concat());
+    site.assert_reachability(&[OF_ACME, OF_EMCA].concat());
 }
 
 #[test]
@@ -87,11 +87,11 @@ fn on_open_vswitch() {
     if !needs("nftables") {
         return;
     }
-    let mut site = Site::new();
+    let mut site = TenantFixture::new();
     site.host.start_ovs();
     populate(&mut site, "ovs0");
     // A second switch takes the tags off, for not every kernel has VLAN links.
-    site.container("box");
+    site.start_container("box");
     let host = &site.host;
     host.netpipe(
         "attach netns:box ovs1 10.1.0.200/24@10.1.0.1 fd00:10:1::200/64@fd00:10:1::1 \
@@ -112,10 +112,10 @@ fn on_a_linux_bridge_under_dockers_firewall() {
     {
         return;
     }
-    let mut site = Site::new();
-    scene::docker_firewall(&site.host);
+    let mut site = TenantFixture::new();
+    scene::add_docker_firewall(&site.host);
     populate(&mut site, "br0");
-    let machine = site.container("box");
+    let machine = site.start_container("box");
     let host = &site.host;
     host.sh("ip link add trunk0 up master br0 type veth peer name eth0 netns box");
     host.netpipe("vlan add br0 trunk0 10").status(0);

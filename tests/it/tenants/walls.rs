@@ -2,17 +2,21 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 
-use super::site::{Site, TRY};
-use super::sockets::{Capture, Client, Protocol, twins};
+use super::site::{PROBE_TIMEOUT, TenantFixture};
+use super::sockets::{EchoClient, FrameCapture, Protocol, dual_stack_ips};
 use crate::support::needs;
 
 /// A site with further servers outside, at these ports.
-fn with_servers_at(ports: &[u16]) -> Site {
-    let mut site = Site::new();
-    let far = site.host.known("far");
-    for ip in ["192.168.7.9", "203.0.113.1"].into_iter().flat_map(twins) {
+fn with_servers_at(ports: &[u16]) -> TenantFixture {
+    let mut site = TenantFixture::new();
+    let far = site.host.get_container("far");
+    for ip in ["192.168.7.9", "203.0.113.1"]
+        .into_iter()
+        .flat_map(dual_stack_ips)
+    {
         for port in ports {
-            site.servers.add("far", far.place(), (ip, *port).into());
+            site.servers
+                .add("far", far.namespaces(), (ip, *port).into());
         }
     }
     site
@@ -23,8 +27,8 @@ fn no_container_sends_into_a_tunnel() {
     let mut site = with_servers_at(&[4800, 4801]);
     let early = "tunnel add vxlan vx7 --vni 7 --remote 192.168.7.9 --port 4800 --bridge br7";
     site.host.netpipe(early).status(0);
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("lan", "10.9.0.0", "--bridge br0 --nat");
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("lan", "10.9.0.0", "--bridge br0 --nat");
     site.attach("a1", "shop", "10.1.0.5", "");
     site.attach("n1", "lan", "10.9.0.5", "");
     let late = "tunnel add vxlan vx8 --vni 8 --remote fd00:192:168:7::9 --port 4801";
@@ -37,33 +41,37 @@ fn no_container_sends_into_a_tunnel() {
         a1 192.168.7.9:4800/tcp far
         a1 203.0.113.1:4800/udp far
         host 4 192.168.7.9:4800/udp far";
-    site.holds(table);
+    site.assert_reachability(table);
 
     // The tunnel's header for another address of the other end, and a datagram from the tunnel's port.
-    let a1 = site.host.known("a1");
+    let a1 = site.host.get_container("a1");
     let lines = [
         (None, "203.0.113.1:4800", "\x08\0\0\0\0\0\x07\0frame"),
         (Some("0.0.0.0:4800"), "192.168.7.9:80", "from its port"),
     ];
     for (own, to, line) in lines {
         let (own, to) = (own.map(|it| it.parse().unwrap()), to.parse().unwrap());
-        let client = Client::open(a1.place(), Protocol::Udp, own, to, TRY);
-        client.unwrap().say(line).unwrap();
+        let client = EchoClient::connect(a1.namespaces(), Protocol::Udp, own, to, PROBE_TIMEOUT);
+        client.unwrap().send_line(line).unwrap();
     }
     // A port's elements are written on their own, also into a table that has to be made anew.
     site.attach("a2", "shop", "10.1.0.6", "-p 8080:80");
     site.host.netpipe("check").status(0);
     site.host.sh("nft delete table inet netpipe-nat");
     site.host.netpipe("detach netns:a2").status(0);
-    site.holds(table);
-    assert!(!lines.iter().any(|(.., line)| site.servers.have_heard(line)));
+    site.assert_reachability(table);
+    assert!(
+        !lines
+            .iter()
+            .any(|(.., line)| site.servers.have_received(line))
+    );
 
     site.host
         .netpipe("tunnel peer add vx7 203.0.113.1")
         .status(0);
-    site.holds("a1 4 203.0.113.1:4800/udp -");
+    site.assert_reachability("a1 4 203.0.113.1:4800/udp -");
     site.host.netpipe("tunnel del vx7").status(0);
-    site.holds("a1 192.168.7.9:4800/udp far");
+    site.assert_reachability("a1 192.168.7.9:4800/udp far");
     site.host.netpipe("check").status(0);
 }
 
@@ -72,17 +80,20 @@ fn no_container_sends_into_a_tunnel_of_gre() {
     if !needs("gre") || !needs("nftables") {
         return;
     }
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "");
-    let (a1, far) = (site.host.known("a1"), site.host.known("far"));
+    let (a1, far) = (
+        site.host.get_container("a1"),
+        site.host.get_container("far"),
+    );
     a1.sh(
         "ip link add own up type gre remote 192.168.7.9 key 7 && ip route add 10.7.0.0/24 dev own",
     );
     let arrives = || {
-        let capture = Capture::start(far.place());
+        let capture = FrameCapture::start(far.namespaces());
         a1.try_sh("ping -n -c 1 -W 1 10.7.0.1");
-        site.holds("a1 4 192.168.7.9:80 far");
+        site.assert_reachability("a1 4 192.168.7.9:80 far");
         let is_gre = |frame: &Vec<u8>| frame[12..14] == [8, 0] && frame[23] == 47;
         capture.frames().iter().any(is_gre)
     };
@@ -94,17 +105,17 @@ fn no_container_sends_into_a_tunnel_of_gre() {
 
 #[test]
 fn a_route_by_a_container_never_leaves_by_the_host() {
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
-    site.network("back", "10.2.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
+    site.add_network("back", "10.2.0.0", "--tenant acme");
     site.attach("client", "shop", "10.1.0.5", "");
     site.attach("vpn", "shop", "10.1.0.6", "");
     site.attach("db", "back", "10.2.0.5", "");
-    site.holds("client 203.0.113.1:80 far\n client 10.2.0.5:80 db");
-    let client = site.host.known("client");
+    site.assert_reachability("client 203.0.113.1:80 far\n client 10.2.0.5:80 db");
+    let client = site.host.get_container("client");
     client.sh("ip route replace default via 10.1.0.6");
     client.sh("ip -6 route replace default via fd00:10:1::6 dev eth1 onlink");
-    site.holds(
+    site.assert_reachability(
         "client 10.1.0.6:80 vpn 10.1.0.5
          vpn 203.0.113.1:80 far
          client 203.0.113.1:80 -
@@ -120,13 +131,13 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
     if !needs("global_ipv6_switch") || !needs("nftables") {
         return;
     }
-    let mut site = Site::new();
-    site.network("shop", "10.1.0.0", "--tenant acme");
+    let mut site = TenantFixture::new();
+    site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "-p 8080:80");
     // A link that comes later, and has only a link-local address on the host.
-    let late = site.host.container("late");
+    let late = site.host.add_container("late");
     let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 80));
-    site.servers.add("late", late.place(), anywhere);
+    site.servers.add("late", late.namespaces(), anywhere);
     site.host.sh("set -e; ip link add eth2 up type veth peer name eth0 netns late; ip -n late link set eth0 up
         ip address add fe80::2/64 dev eth2 nodad; ip route add fd00:9::9 dev eth2
         ip -n late address add fd00:9::9/64 dev eth0 nodad; ip -n late route add default via fe80::2 dev eth0");
@@ -135,7 +146,7 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
         ip link add br-$1 up type bridge; ip -6 address flush dev $1; ip link set $1 master br-$1
         ip address add $2/64 dev br-$1 nodad; done
         ip route replace fd00:9::9 dev br-eth2; ip -n late neighbour flush all; ip -n side neighbour flush all";
-    site.holds(
+    site.assert_reachability(
         "a1 203.0.113.1:80 far
          far 192.168.7.2:8080/tcp a1
          host fd00:9::9:80 late
@@ -145,7 +156,7 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
     );
     site.host.netpipe("check").status(0);
     site.host.sh(bridged);
-    site.holds(
+    site.assert_reachability(
         "host fd00:9::9:80 late
          host fd00:192:168:8::9:80 side
          late fd00:192:168:8::9:80 -",
@@ -154,5 +165,5 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
     site.host
         .sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding");
     site.host.netpipe("check --repair").status(0);
-    site.holds("far fd00:192:168:8::9:80 side");
+    site.assert_reachability("far fd00:192:168:8::9:80 side");
 }

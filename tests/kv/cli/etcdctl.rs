@@ -1,29 +1,29 @@
 //! The same commands, etcdctl's on one etcd and netpipe's on another: they print the same, and
 //! leave the same behind. So do etcdctl's own on netpipe's server.
 
-use super::pair::{on_each, without_times};
+use super::pair::{for_each_server_pair, mask_durations};
 use super::{RELEASES, kv, run, serve};
 use crate::server::{Etcd35, NetpipeAsEtcd};
 
 #[test]
 fn keys() {
-    on_each("keys", |pair| {
-        pair.same_in_forms(&[
+    for_each_server_pair("keys", |pair| {
+        pair.assert_same_in_all_formats(&[
             "put foo bar",
             "put foo bar2 --prev-kv",
             "get foo",
             "get none",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "put a/1 3",
             "put a/2 2",
             "put a/3 1",
             "put b ''",
             "put a/1 4",
         ]);
-        pair.same_with("put stdin", "from\nstdin\n");
-        pair.same_with("put nothing", "");
-        pair.same(&[
+        pair.assert_same_with_stdin("put stdin", "from\nstdin\n");
+        pair.assert_same_with_stdin("put nothing", "");
+        pair.assert_same(&[
             "put -- -key -value",
             "get -- -key",
             "get a/ --prefix",
@@ -61,33 +61,33 @@ fn keys() {
             "del ''",
             "del",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "compact 5",
             "compact 5",
             "compact 1000",
             "get foo --rev 3",
             "get foo --rev 5",
         ]);
-        pair.same(&["compaction 6 --physical", "compact x"]);
+        pair.assert_same(&["compaction 6 --physical", "compact x"]);
     });
 }
 
 #[test]
 fn transactions() {
-    on_each("transactions", |pair| {
+    for_each_server_pair("transactions", |pair| {
         let compared = "val(\"k\") = \"v\"\nmod(\"k\") > \"0\"\nc(\"k\") < \"9\"\nver(\"k\") != \"7\"\n\n\
                         put k \"w \\\"\\x21\"\nget k\nget k --keys-only\nput 'l m' n --prev-kv\n\
                         del k --prev-kv\n\nput no no\n\n";
         let missing = "create(\"new\") = \"0\"\n\nput new `1\nget '' --prefix\n\ndel new\n\n";
         let failing = "val(\"none\") != \"x\"\n\nput no no\n\nget new\ndel n --prefix\n\n";
         for form in ["simple", "json", "fields"] {
-            pair.same(&["put k v"]);
+            pair.assert_same(&["put k v"]);
             for text in [missing, failing, missing] {
-                pair.same_with(&format!("txn -w {form}"), text);
+                pair.assert_same_with_stdin(&format!("txn -w {form}"), text);
             }
             let twice = compared.replace("put 'l m' n --prev-kv\ndel k --prev-kv\n", "");
-            pair.same_with(&format!("txn -w {form}"), &twice);
-            pair.same_with(&format!("txn -w {form}"), compared);
+            pair.assert_same_with_stdin(&format!("txn -w {form}"), &twice);
+            pair.assert_same_with_stdin(&format!("txn -w {form}"), compared);
         }
         for wrong in [
             "mod(\"k\") ~ \"1\"\n\n\n\n",
@@ -100,51 +100,51 @@ fn transactions() {
             "\nput k 1 --lease 77\n\n\n",
         ] {
             // What etcdctl does with operators that it does not know is a crash.
-            pair.both_fail("txn", wrong);
+            pair.assert_both_fail("txn", wrong);
         }
-        pair.same_with("txn -i", "\n\nget k\n\n");
+        pair.assert_same_with_stdin("txn -i", "\n\nget k\n\n");
     });
 }
 
 #[test]
 fn leases() {
-    on_each("leases", |pair| {
-        pair.same(&["lease grant 100", "put k v --lease LEASE", "put l w"]);
-        pair.same(&["get k -w json", "get k -w fields", "lease timetolive LEASE"]);
-        pair.same_in_forms(&[
+    for_each_server_pair("leases", |pair| {
+        pair.assert_same(&["lease grant 100", "put k v --lease LEASE", "put l w"]);
+        pair.assert_same(&["get k -w json", "get k -w fields", "lease timetolive LEASE"]);
+        pair.assert_same_in_all_formats(&[
             "lease timetolive LEASE --keys",
             "lease timetolive 1234",
             "lease list",
             "lease keep-alive LEASE --once",
         ]);
-        pair.same(&["put k 2 --ignore-lease --prev-kv", "put l 2"]);
-        pair.same(&["lease timetolive LEASE --keys", "lease timetolive x"]);
-        pair.same(&["lease keep-alive 1234 --once", "lease keep-alive 1234"]);
-        pair.same(&[
+        pair.assert_same(&["put k 2 --ignore-lease --prev-kv", "put l 2"]);
+        pair.assert_same(&["lease timetolive LEASE --keys", "lease timetolive x"]);
+        pair.assert_same(&["lease keep-alive 1234 --once", "lease keep-alive 1234"]);
+        pair.assert_same(&[
             "lease revoke LEASE",
             "lease revoke LEASE",
             "lease list",
             "get '' --prefix",
         ]);
-        pair.same(&["lease grant x", "lease revoke", "lease grant 99999999999"]);
+        pair.assert_same(&["lease grant x", "lease revoke", "lease grant 99999999999"]);
     });
 }
 
 #[test]
 fn upkeep() {
-    on_each("upkeep", |pair| {
-        pair.same(&["put a 1", "put a 2", "put b 3", "del b", "compact 2"]);
-        pair.same_in_forms(&["member list", "endpoint health"]);
-        pair.same(&["member list -w table", "alarm list", "alarm list -w json"]);
+    for_each_server_pair("upkeep", |pair| {
+        pair.assert_same(&["put a 1", "put a 2", "put b 3", "del b", "compact 2"]);
+        pair.assert_same_in_all_formats(&["member list", "endpoint health"]);
+        pair.assert_same(&["member list -w table", "alarm list", "alarm list -w json"]);
         // Its hash has the revisions' times in no form: equal servers have equal ones.
-        if pair.alike() {
-            pair.same_in_forms(&["endpoint hashkv", "endpoint hashkv --rev 4"]);
+        if pair.is_same_server_kind() {
+            pair.assert_same_in_all_formats(&["endpoint hashkv", "endpoint hashkv --rev 4"]);
         }
         for form in ["simple", "table", "fields", "json"] {
-            pair.same_of_one(&["endpoint", "status", "-w", form]);
+            pair.assert_same_on_one_server(&["endpoint", "status", "-w", form]);
         }
-        pair.same(&["alarm disarm", "defrag", "move-leader 1", "move-leader x"]);
-        pair.same(&[
+        pair.assert_same(&["alarm disarm", "defrag", "move-leader 1", "move-leader x"]);
+        pair.assert_same(&[
             "member add",
             "member add b",
             "member remove 1",
@@ -184,7 +184,7 @@ fn snapshots() {
             let theirs = theirs.split("instead.\n\n").last().unwrap();
             let ours = super::stdout(super::netpipe().args(args));
             let [theirs, ours] = [theirs, &ours].map(|text| {
-                let lines = text.lines().map(without_times);
+                let lines = text.lines().map(mask_durations);
                 lines
                     .filter(|line| !line.starts_with(['+', '┌', '├', '└']))
                     .collect::<Vec<_>>()
@@ -213,15 +213,15 @@ fn snapshots() {
 
 #[test]
 fn users_and_roles() {
-    on_each("users_and_roles", |pair| {
-        pair.same_in_forms(&["role list", "role get none"]);
-        pair.same(&[
+    for_each_server_pair("users_and_roles", |pair| {
+        pair.assert_same_in_all_formats(&["role list", "role get none"]);
+        pair.assert_same(&[
             "role add r",
             "role add r",
             "role add s -w json",
             "role add t -w fields",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "role grant-permission r readwrite foo --prefix",
             "role grant-permission r read bar",
             "role grant-permission r WRITE a b",
@@ -235,60 +235,60 @@ fn users_and_roles() {
             "role revoke-permission r bar",
             "role revoke-permission r z --from-key",
         ]);
-        pair.same_in_forms(&["role get r", "role get s", "role list"]);
-        pair.same(&[
+        pair.assert_same_in_all_formats(&["role get r", "role get s", "role list"]);
+        pair.assert_same(&[
             "user add u:pw",
             "user add u:pw",
             "user add :pw",
             "user add root:root",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "user add v --no-password",
             "user add w --new-user-password x -w json",
         ]);
-        pair.same_with("user add x --interactive=false", "secret\n");
-        pair.same_with("user passwd u --interactive=false", "new\n");
-        pair.same(&[
+        pair.assert_same_with_stdin("user add x --interactive=false", "secret\n");
+        pair.assert_same_with_stdin("user passwd u --interactive=false", "new\n");
+        pair.assert_same(&[
             "user grant-role u r",
             "user grant-role u s",
             "user grant-role u none",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "user get u",
             "user get u --detail",
             "user get u -w json",
             "user list -w json",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "user revoke-role u s",
             "user revoke-role u s",
             "user delete v",
             "user delete v",
         ]);
-        pair.same(&["role delete t", "role delete t", "user get root"]);
+        pair.assert_same(&["role delete t", "role delete t", "user get root"]);
         if pair.version == Etcd35 {
-            pair.same(&["auth status", "auth status -w json"]);
+            pair.assert_same(&["auth status", "auth status -w json"]);
         }
-        pair.same(&[
+        pair.assert_same(&[
             "auth enable",
             "get foo",
             "--user u:new put foo 1",
             "--user u:pw get foo",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "--user u:new get foo",
             "--user u:new get secret",
             "--user u:new user list",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "--user u --password new get foo",
             "--user root:root role get r",
         ]);
-        pair.same(&[
+        pair.assert_same(&[
             "--user root:root endpoint health",
             "--user u:new endpoint health",
         ]);
-        pair.same(&["--user root:root auth disable", "get foo"]);
+        pair.assert_same(&["--user root:root auth disable", "get foo"]);
     });
 }
 

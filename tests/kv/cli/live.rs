@@ -4,10 +4,10 @@ use std::io::Read;
 
 use super::{RELEASES, Running, kv, run, serve, stdout, tag};
 use crate::checkout;
-use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program, Server};
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram, TestKvServer};
 
 /// What a watch of each program prints.
-fn watched(etcd: &Server, args: &[&str], lines: usize) {
+fn watched(etcd: &TestKvServer, args: &[&str], lines: usize) {
     let mut theirs = Running::start(etcd.etcdctl().args(args));
     let mut ours = Running::start(kv(etcd.endpoint()).args(args));
     assert_eq!(ours.lines(lines), theirs.lines(lines), "{args:?}");
@@ -67,7 +67,7 @@ fn a_watch_ends_when_nobody_reads_it() {
     stdout(kv(etcd.endpoint()).args(["put", "a", "1"]));
     let script = "set -o pipefail; \"$0\" kv watch a --rev 1 | head -n 3";
     let mut bash = std::process::Command::new("bash");
-    bash.args(["-c", script, checkout::program()]);
+    bash.args(["-c", script, checkout::netpipe_binary()]);
     bash.env("ETCDCTL_ENDPOINTS", etcd.endpoint());
     let mut watch = Running::start(&mut bash);
     assert_eq!(watch.lines(3), ["PUT", "a", "1"]);
@@ -100,7 +100,7 @@ fn lines_of_stdin_are_watched_all_at_once() {
 fn a_watch_goes_on_at_another_member_and_misses_nothing() {
     // Two servers that know nothing of each other, with the same history.
     let [first, second] = [Etcd35, Etcd35].map(serve);
-    let put = |etcd: &Server, value: &str| {
+    let put = |etcd: &TestKvServer, value: &str| {
         stdout(kv(etcd.endpoint()).args(["put", "k", value]));
     };
     for etcd in [&first, &second] {
@@ -180,7 +180,7 @@ fn the_status_is_the_commands_whatever_becomes_of_the_server() {
 }
 
 /// Waits until so many keys start with this.
-fn until_there_are(etcd: &Server, prefix: &str, count: usize) {
+fn until_there_are(etcd: &TestKvServer, prefix: &str, count: usize) {
     let args = ["get", prefix, "--prefix", "--count-only"];
     for _ in 0..500 {
         if stdout(kv(etcd.endpoint()).args(args)) == format!("{count}\n") {
@@ -275,8 +275,8 @@ fn a_server_that_is_silent_is_left_after_a_time() {
 }
 
 /// What etcdctl prints of verbs that go on.
-fn lived(etcd: &Server, tool: Program) -> Vec<String> {
-    let ctl = || etcd.etcdctl_of(tool);
+fn lived(etcd: &TestKvServer, tool: ServerProgram) -> Vec<String> {
+    let ctl = || etcd.etcdctl_of_release(tool);
     for line in ["put a 1", "put a 2", "del a"] {
         stdout(ctl().args(super::words(line)));
     }
@@ -315,6 +315,6 @@ fn etcdctl_cannot_tell_netpipe_from_etcd() {
             said.map(|(nth, text)| (nth.to_string(), text)).collect()
         };
         let name = format!("etcdctl/live-{}", tag(tool));
-        crate::answers::assert_alike(&name, 14, || on(Etcd35), || on(NetpipeAsEtcd));
+        crate::answers::assert_same_as_etcd(&name, 14, || on(Etcd35), || on(NetpipeAsEtcd));
     }
 }

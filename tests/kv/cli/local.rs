@@ -22,7 +22,7 @@ fn a_hosts_own_store_answers_as_a_server_does() {
     let etcd = serve(Etcd35);
     let host = TempDir::new().unwrap();
     // The store is there once something is in it, by `netpipe ip reserve` say.
-    let mut made = Command::new(checkout::program());
+    let mut made = Command::new(checkout::netpipe_binary());
     made.args(["ip", "reserve", "n", "10.0.0.1", "--state-dir"])
         .arg(host.path());
     assert!(run(&mut made, "").status.success());
@@ -96,9 +96,9 @@ fn what_needs_a_server_says_so_and_reading_makes_no_store() {
 fn script(state: &std::path::Path, script: &str) -> String {
     let mut command = Command::new("env");
     command
-        .args(checkout::with_own_mounts())
+        .args(checkout::unshare_mounts_prefix())
         .args(["sh", "-ec", script]);
-    command.arg(checkout::program()).arg(state);
+    command.arg(checkout::netpipe_binary()).arg(state);
     super::stdout(command.env("NETPIPE_STATE_DIR", state))
 }
 

@@ -4,12 +4,12 @@ use std::io::{Write as _, read_to_string};
 use std::net::TcpStream;
 
 use super::{kv, run, serve_at, stdout};
-use crate::poll::{RECONNECT, until_within};
+use crate::poll::{RECONNECT_TIMEOUT, until_within};
 use crate::server::{Etcd35, free_port};
 
 /// Runs a command until it succeeds.
 fn until_done(endpoint: &str, args: &[&str]) -> String {
-    until_within(RECONNECT, &args.join(" "), || {
+    until_within(RECONNECT_TIMEOUT, &args.join(" "), || {
         let output = run(kv(endpoint).args(args), "");
         output
             .status
@@ -21,7 +21,7 @@ fn until_done(endpoint: &str, args: &[&str]) -> String {
 
 /// etcd serves clients before it has decided on its cluster's version. A member that joins then exits as incompatible.
 fn await_cluster_version(endpoint: &str) {
-    until_within(RECONNECT, "the cluster has a version", || {
+    until_within(RECONNECT_TIMEOUT, "the cluster has a version", || {
         let mut stream = TcpStream::connect(endpoint).unwrap();
         stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").unwrap();
         let answer = read_to_string(stream).unwrap();

@@ -14,34 +14,34 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{ChildStdout, Command, Output, Stdio};
 
-use crate::server::{ANY_PORT, Etcd34, Etcd35, Program, Server};
-use crate::{Process, checkout};
+use crate::server::{ANY_PORT_URL, Etcd34, Etcd35, ServerProgram, TestKvServer};
+use crate::{ChildGuard, checkout};
 
-const RELEASES: [Program; 2] = [Etcd34, Etcd35];
+const RELEASES: [ServerProgram; 2] = [Etcd34, Etcd35];
 
 /// A cluster of one, whose IDs are the same each time.
 const ALONE: &[(&str, &str)] = &[
     ("ETCD_NAME", "a"),
-    ("ETCD_LISTEN_PEER_URLS", ANY_PORT),
+    ("ETCD_LISTEN_PEER_URLS", ANY_PORT_URL),
     ("ETCD_INITIAL_ADVERTISE_PEER_URLS", "http://127.0.0.1:1"),
     ("ETCD_INITIAL_CLUSTER", "a=http://127.0.0.1:1"),
 ];
 
-fn serve(program: Program) -> Server {
-    serve_at(program, ANY_PORT, ALONE)
+fn serve(program: ServerProgram) -> TestKvServer {
+    serve_at(program, ANY_PORT_URL, ALONE)
 }
 
 /// Starts a member that learns its cluster from variables.
-fn serve_at(program: Program, url: &str, variables: &[(&str, &str)]) -> Server {
+fn serve_at(program: ServerProgram, url: &str, variables: &[(&str, &str)]) -> TestKvServer {
     let quick = "--heartbeat-interval 20 --election-timeout 200 --bcrypt-cost 4";
-    let mut server = Server::new(program, url).options(quick);
+    let mut server = TestKvServer::new(program, url).with_options(quick);
     server.spawn_with(|command| command.envs(variables.iter().copied()));
     server.await_serving();
     server
 }
 
 /// A program's part of the file names in `answers`.
-fn tag(program: Program) -> &'static str {
+fn tag(program: ServerProgram) -> &'static str {
     match program {
         Etcd34 => "34",
         Etcd35 => "35",
@@ -51,7 +51,7 @@ fn tag(program: Program) -> &'static str {
 
 /// The program, without the variables that the machine may have set.
 fn netpipe() -> Command {
-    let mut command = Command::new(checkout::program());
+    let mut command = Command::new(checkout::netpipe_binary());
     for (name, _) in std::env::vars_os() {
         let name_text = name.to_string_lossy();
         if name_text.starts_with("ETCDCTL_") || name_text.starts_with("NETPIPE_") {
@@ -109,7 +109,7 @@ fn fails(command: &mut Command, status: i32) -> String {
 
 /// A program that runs while the test goes on, killed with the value.
 struct Running {
-    process: Process,
+    process: ChildGuard,
     lines: BufReader<ChildStdout>,
 }
 
@@ -121,7 +121,7 @@ impl Running {
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
-        let process = Process(child);
+        let process = ChildGuard(child);
         Self { process, lines }
     }
 

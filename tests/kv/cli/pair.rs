@@ -2,22 +2,22 @@
 //! first prints is kept in files.
 
 use super::{RELEASES, kv, run, serve, tag, words};
-use crate::answers::Answers;
-use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program, Server};
+use crate::answers::EtcdTranscript;
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram, TestKvServer};
 
 /// The first line of what failed.
 const FAILED: &str = "failed";
 
 /// Two servers that have seen the same.
-pub struct Pair {
+pub struct ServerPair {
     /// Of the one that netpipe asks.
-    pub version: Program,
+    pub version: ServerProgram,
     /// What etcdctl prints of the other one, which runs only if that is not known.
-    answers: Answers,
-    theirs: Option<Server>,
-    ours: Server,
+    answers: EtcdTranscript,
+    theirs: Option<TestKvServer>,
+    ours: TestKvServer,
     /// The etcdctl that asks netpipe's server in the place of netpipe.
-    tool: Option<Program>,
+    tool: Option<ServerProgram>,
     /// The last lease that each granted.
     leases: [String; 2],
     /// The member that was added to each.
@@ -26,10 +26,10 @@ pub struct Pair {
 }
 
 /// What a command printed, without what differs from server to server.
-fn comparable(pair: &Pair, side: usize, text: &[u8]) -> String {
+fn comparable(pair: &ServerPair, side: usize, text: &[u8]) -> String {
     let etcd = [pair.theirs.as_ref(), Some(&pair.ours)][side].unwrap();
     let mut text = String::from_utf8(text.to_vec()).unwrap();
-    if !pair.alike() && side == 1 {
+    if !pair.is_same_server_kind() && side == 1 {
         // etcd's first election is in its second term, and a slow disk has netpipe hold several.
         for (term, of_etcd) in
             ["\"raft_term\":", "\"RaftTerm\" : "].map(|mark| (mark, format!("{mark}2")))
@@ -48,7 +48,7 @@ fn comparable(pair: &Pair, side: usize, text: &[u8]) -> String {
         text = text.replace(&pair.added[side], "ADDED");
         text = text.replace(&id.to_string(), "ADDED");
     }
-    let lines = text.lines().map(without_times).collect::<Vec<_>>();
+    let lines = text.lines().map(mask_durations).collect::<Vec<_>>();
     let text = lines.join("\n");
     match text.contains("ADDED") {
         // Members are told in the order of their ids, and this one's is made of the time.
@@ -63,7 +63,7 @@ fn comparable(pair: &Pair, side: usize, text: &[u8]) -> String {
 }
 
 /// A line without what it says of times and of a hash of times.
-pub fn without_times(line: &str) -> String {
+pub fn mask_durations(line: &str) -> String {
     let cut = |line: &str, mark: &str, end: &[char]| match line.split_once(mark) {
         Some((before, after)) => {
             let rest = after.find(end).map_or("", |at| &after[at..]);
@@ -91,15 +91,20 @@ pub fn without_times(line: &str) -> String {
     }
 }
 
-impl Pair {
-    fn start(test: &str, version: Program, theirs: Program, tool: Option<Program>) -> Self {
+impl ServerPair {
+    fn start(
+        test: &str,
+        version: ServerProgram,
+        theirs: ServerProgram,
+        tool: Option<ServerProgram>,
+    ) -> Self {
         // The newest etcdctl prints the same, whatever asks netpipe's server.
         let older = tool.filter(|tool| *tool != Etcd35);
         let older = older.map_or(String::new(), |tool| format!("-etcdctl-{}", tag(tool)));
-        let answers = Answers::of(&format!("etcdctl/{test}-{}{older}", tag(version)));
+        let answers = EtcdTranscript::load(&format!("etcdctl/{test}-{}{older}", tag(version)));
         Self {
             version,
-            theirs: answers.are_missing().then(|| serve(theirs)),
+            theirs: answers.needs_recording().then(|| serve(theirs)),
             answers,
             ours: serve(version),
             tool,
@@ -110,7 +115,7 @@ impl Pair {
     }
 
     /// Whether both servers are of one kind.
-    pub fn alike(&self) -> bool {
+    pub fn is_same_server_kind(&self) -> bool {
         RELEASES.contains(&self.version)
     }
 
@@ -118,8 +123,8 @@ impl Pair {
     fn ask(&mut self, side: usize, line: &str, stdin: &str) -> (String, String) {
         let words_of_line = line.replace("LEASE", &self.leases[side]);
         let mut asks = match (side, self.tool, &self.theirs) {
-            (0, tool, Some(theirs)) => theirs.etcdctl_of(tool.unwrap_or(Etcd35)),
-            (_, Some(version), _) => self.ours.etcdctl_of(version),
+            (0, tool, Some(theirs)) => theirs.etcdctl_of_release(tool.unwrap_or(Etcd35)),
+            (_, Some(version), _) => self.ours.etcdctl_of_release(version),
             _ => kv(self.ours.endpoint()),
         };
         let output = run(asks.args(words(&words_of_line)), stdin);
@@ -149,16 +154,16 @@ impl Pair {
             "" => line.to_owned(),
             stdin => format!("{line} < {stdin:?}"),
         };
-        if let Some(known) = self.answers.next(&question) {
+        if let Some(known) = self.answers.next_response(&question) {
             return known;
         }
         let (wanted, _) = self.ask(0, line, stdin);
-        self.answers.add(&question, &wanted);
+        self.answers.record(&question, &wanted);
         wanted
     }
 
     /// Runs a line on both, and claims that the outcome and all of stdout are the same.
-    pub fn same_with(&mut self, line: &str, stdin: &str) {
+    pub fn assert_same_with_stdin(&mut self, line: &str, stdin: &str) {
         let wanted = self.wanted(line, stdin);
         let (shown, said) = self.ask(1, line, stdin);
         if shown != wanted {
@@ -171,27 +176,29 @@ impl Pair {
     }
 
     /// Claims that a line fails on both, whatever they print.
-    pub fn both_fail(&mut self, line: &str, stdin: &str) {
+    pub fn assert_both_fail(&mut self, line: &str, stdin: &str) {
         let outputs = [self.wanted(line, stdin), self.ask(1, line, stdin).0];
         let failed = outputs.map(|output| output.starts_with(FAILED));
         assert_eq!(failed, [true, true], "{stdin}");
     }
 
-    pub fn same(&mut self, lines: &[&str]) {
-        lines.iter().for_each(|line| self.same_with(line, ""));
+    pub fn assert_same(&mut self, lines: &[&str]) {
+        lines
+            .iter()
+            .for_each(|line| self.assert_same_with_stdin(line, ""));
     }
 
     /// Runs lines in the forms that all verbs have.
-    pub fn same_in_forms(&mut self, lines: &[&str]) {
+    pub fn assert_same_in_all_formats(&mut self, lines: &[&str]) {
         for line in lines {
             for form in ["simple", "json", "fields"] {
-                self.same_with(&format!("{line} -w {form}"), "");
+                self.assert_same_with_stdin(&format!("{line} -w {form}"), "");
             }
         }
     }
 
     /// Runs a line on one server with both, as what it prints says how the server has fared.
-    pub fn same_of_one(&self, args: &[&str]) {
+    pub fn assert_same_on_one_server(&self, args: &[&str]) {
         let etcd = &self.ours;
         let theirs = super::stdout(etcd.etcdctl().args(args));
         let ours = super::stdout(kv(etcd.endpoint()).args(args));
@@ -200,8 +207,8 @@ impl Pair {
 
     /// Claims that both servers hold the same.
     fn end(mut self) {
-        self.same(&["get '' --from-key -w json", "role list", "user list"]);
-        self.answers.end();
+        self.assert_same(&["get '' --from-key -w json", "role list", "user list"]);
+        self.answers.finish();
         assert!(
             self.differences.is_empty(),
             "{}",
@@ -212,7 +219,7 @@ impl Pair {
 
 /// On each version, with two servers, all at the same time; and with netpipe's own server beside
 /// the newest etcd, where etcdctl asks both too.
-pub fn on_each(name: &str, test: impl Fn(&mut Pair) + Sync) {
+pub fn for_each_server_pair(name: &str, test: impl Fn(&mut ServerPair) + Sync) {
     let pairs = RELEASES.map(|version| (version, version, None));
     let pairs = {
         let tools = [None, Some(Etcd35), Some(Etcd34)];
@@ -223,7 +230,7 @@ pub fn on_each(name: &str, test: impl Fn(&mut Pair) + Sync) {
         for (version, theirs, tool) in pairs {
             let test = &test;
             scope.spawn(move || {
-                let mut pair = Pair::start(name, version, theirs, tool);
+                let mut pair = ServerPair::start(name, version, theirs, tool);
                 test(&mut pair);
                 pair.end();
             });

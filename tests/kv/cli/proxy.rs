@@ -4,10 +4,10 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use super::turns::{kv, on_three};
+use super::turns::{for_each_cluster_kind, kv_with_long_timeout};
 use super::{Running, fails, netpipe, run, serve, stdout, words};
 use crate::etcd::cluster::Cluster;
-use crate::server::{Etcd35, NetpipeAsEtcd, Program, Server, addresses};
+use crate::server::{Etcd35, NetpipeAsEtcd, ServerProgram, TestKvServer, free_loopback_addresses};
 
 struct Proxy {
     _process: Running,
@@ -18,16 +18,20 @@ struct Proxy {
 impl Proxy {
     /// One that is told of the first member alone.
     fn start(cluster: &Cluster) -> Self {
-        let proxy = Self::with(netpipe().arg("proxy"), &cluster.url(0), addresses(1)[0]);
+        let proxy = Self::with(
+            netpipe().arg("proxy"),
+            &cluster.url(0),
+            free_loopback_addresses(1)[0],
+        );
         while proxy.figure("members") < 3 {}
         proxy
     }
 
     /// The proxy of a version of etcd, or netpipe's by that name.
-    fn as_etcd(version: Program, member: &Server, options: &str) -> Self {
+    fn as_etcd(version: ServerProgram, member: &TestKvServer, options: &str) -> Self {
         let mut command = version.command(&[]);
         command.args(["grpc-proxy", "start"]).args(words(options));
-        let address = addresses(1)[0];
+        let address = free_loopback_addresses(1)[0];
         if version == Etcd35 {
             // etcd's proxy exits after five seconds if it cannot reach the address that it advertises.
             command.args(["--advertise-client-url", &address.to_string()]);
@@ -70,11 +74,11 @@ impl Proxy {
 #[test]
 fn watches_of_the_same_keys_are_one_and_miss_nothing() {
     const CHANGES: usize = 40;
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let proxy = Proxy::start(&cluster);
         let watch = |more: &[&str]| {
             let args = [&["watch", "a/", "--prefix"], more].concat();
-            Running::start(kv(&proxy.url).args(args))
+            Running::start(kv_with_long_timeout(&proxy.url).args(args))
         };
         let mut watches = [(); 3].map(|()| watch(&[]));
         while proxy.figure("watches") < 3 {}
@@ -85,12 +89,15 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
             }
             let key = format!("a/{change}");
             // etcd refuses what is asked just when its leader dies.
-            while !run(kv(&proxy.url).args(["put", &key, "v"]), "")
-                .status
-                .success()
+            while !run(
+                kv_with_long_timeout(&proxy.url).args(["put", &key, "v"]),
+                "",
+            )
+            .status
+            .success()
             {}
         }
-        stdout(kv(&proxy.url).args(["put", "a/end", "v"]));
+        stdout(kv_with_long_timeout(&proxy.url).args(["put", "a/end", "v"]));
         let told = |watch: &mut Running| {
             let mut all = Vec::new();
             while all.last().is_none_or(|key| key != "a/end") {
@@ -99,7 +106,7 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
             all
         };
         // What a member tells that lives.
-        let mut direct = kv(&cluster.url(1));
+        let mut direct = kv_with_long_timeout(&cluster.url(1));
         direct.args(["watch", "a/", "--prefix", "--rev", "1"]);
         let all = told(&mut Running::start(&mut direct));
         assert!(all.len() > CHANGES);
@@ -111,9 +118,9 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
 
 #[test]
 fn locks_leases_and_json_pass_and_another_member_answers() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let proxy = Proxy::start(&cluster);
-        let kv = || kv(&proxy.url);
+        let kv = || kv_with_long_timeout(&proxy.url);
         assert_eq!(stdout(kv().args(["put", "a", "1"])), "OK\n");
         let mut holder = Running::start(kv().args(["lock", "l", "--", "sh", "-c", "echo; cat"]));
         holder.lines(1);
@@ -135,10 +142,10 @@ fn locks_leases_and_json_pass_and_another_member_answers() {
 
 #[test]
 fn each_client_has_its_own_rights() {
-    on_three(|cluster| {
+    for_each_cluster_kind(|cluster| {
         let proxy = Proxy::start(&cluster);
         let root = |line: &str| {
-            stdout(kv(&proxy.url).args(line.split(' ')));
+            stdout(kv_with_long_timeout(&proxy.url).args(line.split(' ')));
         };
         root("put secret 1");
         root("user add root:pw");
@@ -148,7 +155,7 @@ fn each_client_has_its_own_rights() {
         root("user grant-role bob reader");
         root("auth enable --user root:pw");
         let watch = |user: &str, key: &str| {
-            let mut command = kv(&proxy.url);
+            let mut command = kv_with_long_timeout(&proxy.url);
             command.args(["watch", key, "--user", user]);
             command
         };
@@ -156,17 +163,17 @@ fn each_client_has_its_own_rights() {
         while proxy.figure("watches") < 1 {}
         let refused = fails(&mut watch("bob:pw", "secret"), 1);
         assert!(refused.contains("PermissionDenied"), "{refused}");
-        stdout(kv(&proxy.url).args(["put", "secret", "2", "--user", "root:pw"]));
+        stdout(kv_with_long_timeout(&proxy.url).args(["put", "secret", "2", "--user", "root:pw"]));
         assert_eq!(allowed.lines(3), ["PUT", "secret", "2"]);
     });
 }
 
 /// What clients of a namespace see, and then the keys of the whole store.
-fn within_a_namespace(version: Program) -> Vec<String> {
+fn within_a_namespace(version: ServerProgram) -> Vec<String> {
     let member = serve(Etcd35);
     let proxy = Proxy::as_etcd(version, &member, "--namespace shop/");
-    let outside = |line: &str| stdout(kv(member.endpoint()).args(words(line)));
-    let inside = |line: &str| stdout(kv(&proxy.url).args(words(line)));
+    let outside = |line: &str| stdout(kv_with_long_timeout(member.endpoint()).args(words(line)));
+    let inside = |line: &str| stdout(kv_with_long_timeout(&proxy.url).args(words(line)));
     outside("put a outside");
     outside("put z outside");
     let lines = [
@@ -180,9 +187,11 @@ fn within_a_namespace(version: Program) -> Vec<String> {
     ];
     let mut seen = lines.map(inside).to_vec();
     let txn = "value(\"a\") = \"3\"\n\nput c 4\nget a\n\nput d 5\n\n";
-    seen.push(String::from_utf8(run(kv(&proxy.url).arg("txn"), txn).stdout).unwrap());
+    seen.push(
+        String::from_utf8(run(kv_with_long_timeout(&proxy.url).arg("txn"), txn).stdout).unwrap(),
+    );
     let watch = "watch '' --prefix --prev-kv --rev 1";
-    seen.extend(Running::start(kv(&proxy.url).args(words(watch))).lines(11));
+    seen.extend(Running::start(kv_with_long_timeout(&proxy.url).args(words(watch))).lines(11));
     seen.push(outside("get '' --prefix"));
     seen
 }
@@ -201,9 +210,9 @@ fn a_namespace_is_that_of_etcds_proxy() {
 fn locks_elections_leases_and_json_stay_in_the_namespace() {
     let member = serve(NetpipeAsEtcd);
     let proxy = Proxy::as_etcd(NetpipeAsEtcd, &member, "--namespace shop/");
-    let outside = |line: &str| stdout(kv(member.endpoint()).args(words(line)));
+    let outside = |line: &str| stdout(kv_with_long_timeout(member.endpoint()).args(words(line)));
     for line in ["lock l", "elect l me"] {
-        let mut holder = Running::start(kv(&proxy.url).args(words(line)));
+        let mut holder = Running::start(kv_with_long_timeout(&proxy.url).args(words(line)));
         let key = holder.lines(1).remove(0);
         assert_eq!(
             outside("get '' --prefix --keys-only").trim(),
@@ -211,7 +220,8 @@ fn locks_elections_leases_and_json_stay_in_the_namespace() {
         );
         let lease = key.strip_prefix("l/").unwrap();
         outside(&format!("put secret 1 --lease {lease}"));
-        let keys = stdout(kv(&proxy.url).args(["lease", "timetolive", lease, "--keys"]));
+        let keys =
+            stdout(kv_with_long_timeout(&proxy.url).args(["lease", "timetolive", lease, "--keys"]));
         assert!(keys.contains(&format!("[{key}]")), "{keys}");
         holder.signal("TERM");
         holder.end();
@@ -234,14 +244,14 @@ fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
     let address = theirs.address.to_string();
     let proxies = |list: &str| list.matches(".test:1").count() + list.matches(&address).count();
     let comes_to_list = |proxy: &Proxy, count| {
-        let list = || stdout(kv(&proxy.url).args(["member", "list"]));
+        let list = || stdout(kv_with_long_timeout(&proxy.url).args(["member", "list"]));
         while proxies(&list()) != count {
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
     };
     comes_to_list(&own, 3);
     comes_to_list(&theirs, 3);
-    stdout(kv(member.endpoint()).args(["del", "proxies/c.test:1"]));
+    stdout(kv_with_long_timeout(member.endpoint()).args(["del", "proxies/c.test:1"]));
     comes_to_list(&own, 3);
     drop(third);
     comes_to_list(&own, 2);
@@ -250,16 +260,19 @@ fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
 #[test]
 fn the_port_for_metrics_serves_no_keys() {
     let member = serve(NetpipeAsEtcd);
-    let address = addresses(1)[0];
+    let address = free_loopback_addresses(1)[0];
     let options = format!("--metrics-addr http://{address} --enable-pprof=true --auto-tls=false");
     let mut proxy = Proxy::as_etcd(NetpipeAsEtcd, &member, &options);
-    stdout(kv(&proxy.url).args(["put", "a", "1"]));
+    stdout(kv_with_long_timeout(&proxy.url).args(["put", "a", "1"]));
     proxy.address = address;
     assert_eq!(proxy.figure("members"), 1);
     assert!(proxy.plain("GET", "/health", "").contains(r#""true""#));
     let answer = proxy.plain("POST", "/v3/kv/range", r#"{"key": "YQ=="}"#);
     assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-    fails(kv(&address.to_string()).args(["get", "a"]), 1);
+    fails(
+        kv_with_long_timeout(&address.to_string()).args(["get", "a"]),
+        1,
+    );
 }
 
 #[test]

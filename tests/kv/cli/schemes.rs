@@ -1,17 +1,17 @@
 //! Endpoints that are written as URLs. etcdctl 3.4 passes them on to the server as they are.
 
 use super::{ALONE, run, serve_at};
-use crate::server::{Etcd34, NetpipeAsEtcd, Program, free_port};
+use crate::server::{Etcd34, NetpipeAsEtcd, ServerProgram, free_port};
 
 /// What becomes of a command: whether it succeeds, and how what it prints begins.
 type Outcome = (String, bool, String);
 
 /// Asks a server of a version by its URL, with etcdctl 3.4.
-fn outcomes(version: Program) -> Vec<Outcome> {
+fn outcomes(version: ServerProgram) -> Vec<Outcome> {
     let url = format!("http://127.0.0.1:{}", free_port());
     let etcd = serve_at(version, &url, ALONE);
     let ctl = |line: &str| {
-        let mut command = etcd.etcdctl_of(Etcd34);
+        let mut command = etcd.etcdctl_of_release(Etcd34);
         let output = run(
             command.args(["--endpoints", &url]).args(line.split(' ')),
             "",

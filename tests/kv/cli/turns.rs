@@ -7,19 +7,19 @@ use std::thread;
 use super::{Running, run, stdout};
 use crate::checkout;
 use crate::etcd::cluster::Cluster;
-use crate::server::Program;
+use crate::server::ServerProgram;
 
 /// The program on a cluster that may just be looking for another leader, on a busy machine.
-pub(super) fn kv(urls: &str) -> Command {
+pub(super) fn kv_with_long_timeout(urls: &str) -> Command {
     let mut command = super::kv(urls);
     command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
     command
 }
 
 /// Three members of each kind, at the same time.
-pub(super) fn on_three(test: impl Fn(Cluster) + Sync) {
+pub(super) fn for_each_cluster_kind(test: impl Fn(Cluster) + Sync) {
     thread::scope(|scope| {
-        for release in Program::NEWEST {
+        for release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
             let test = &test;
             scope.spawn(move || test(Cluster::start(*release, 3)));
         }
@@ -28,20 +28,29 @@ pub(super) fn on_three(test: impl Fn(Cluster) + Sync) {
 
 /// Writes a key: etcd refuses what is asked just when its leader dies.
 fn put(urls: &str, key: &str, value: &str) {
-    while !run(kv(urls).args(["put", key, value]), "").status.success() {}
+    while !run(kv_with_long_timeout(urls).args(["put", key, value]), "")
+        .status
+        .success()
+    {}
 }
 
 #[test]
 fn an_office_and_a_watchers_command_go_on_without_a_member() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
-        let start = |args: &[&str]| Running::start(kv(&urls).args(args));
+        let start = |args: &[&str]| Running::start(kv_with_long_timeout(&urls).args(args));
         let echo = ["--", "sh", "-c", "echo ran for $ETCD_WATCH_KEY"];
         let mut watch = start(&[&["watch", "w/", "--prefix", "--rev", "1"][..], &echo].concat());
         let mut first = start(&["elect", "office", "one"]);
         assert_eq!(first.lines(2)[1], "one");
         let mut second = start(&["elect", "office", "two"]);
-        while stdout(kv(&urls).args(["get", "office/", "--prefix", "--count-only"])) != "2\n" {}
+        while stdout(kv_with_long_timeout(&urls).args([
+            "get",
+            "office/",
+            "--prefix",
+            "--count-only",
+        ])) != "2\n"
+        {}
         put(&urls, "w/before", "v");
         cluster.members[0].kill();
         put(&urls, "w/after", "v");
@@ -60,19 +69,20 @@ fn an_office_and_a_watchers_command_go_on_without_a_member() {
 #[test]
 fn each_value_of_a_queue_is_taken_once() {
     const VALUES: usize = 12;
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let take = || {
             let mut taken = Vec::new();
             loop {
-                match stdout(kv(&urls).args(["queue", "pop", "jobs"])).trim_end() {
+                match stdout(kv_with_long_timeout(&urls).args(["queue", "pop", "jobs"])).trim_end()
+                {
                     "end" => return taken,
                     value => taken.push(value.parse::<usize>().unwrap()),
                 }
             }
         };
         let push = |value: &str| {
-            stdout(kv(&urls).args(["queue", "push", "jobs", value]));
+            stdout(kv_with_long_timeout(&urls).args(["queue", "push", "jobs", value]));
         };
         let mut taken = thread::scope(|scope| {
             let takers = [scope.spawn(take), scope.spawn(take)];
@@ -97,17 +107,20 @@ fn each_value_of_a_queue_is_taken_once() {
 
 #[test]
 fn a_queue_waits_for_its_conditions() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
-        let queue = |args: &[&str]| run(kv(&urls).arg("queue").args(args), "");
+        let queue = |args: &[&str]| run(kv_with_long_timeout(&urls).arg("queue").args(args), "");
         assert_eq!(queue(&["pop", "q", "--no-wait"]).status.code(), Some(4));
         let pop = ["queue", "pop", "q", "--when-size", "2", "--when-key", "go"];
-        let mut waiting = Running::start(kv(&urls).args(pop));
+        let mut waiting = Running::start(kv_with_long_timeout(&urls).args(pop));
         for value in ["one", "two", "three"] {
-            stdout(kv(&urls).args(["queue", "push", "q", value]));
+            stdout(kv_with_long_timeout(&urls).args(["queue", "push", "q", value]));
         }
-        stdout(kv(&urls).args(["queue", "push", "q/others", "four"]));
-        assert_eq!(stdout(kv(&urls).args(["queue", "len", "q"])), "3\n");
+        stdout(kv_with_long_timeout(&urls).args(["queue", "push", "q/others", "four"]));
+        assert_eq!(
+            stdout(kv_with_long_timeout(&urls).args(["queue", "len", "q"])),
+            "3\n"
+        );
         cluster.members[0].kill();
         put(&urls, "go", "");
         assert_eq!(waiting.lines(2), ["one", "two"]);
@@ -119,15 +132,16 @@ fn a_queue_waits_for_its_conditions() {
 
 #[test]
 fn a_barrier_holds_until_it_is_opened_or_all_have_come() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
-        let barrier = |args: &[&str]| Running::start(kv(&urls).arg("barrier").args(args));
+        let barrier =
+            |args: &[&str]| Running::start(kv_with_long_timeout(&urls).arg("barrier").args(args));
         assert_eq!(barrier(&["close", "b"]).end(), (0, "closed\n".into()));
         assert_eq!(barrier(&["close", "b"]).end().0, 3);
         let waiting = barrier(&["wait", "b"]);
         let two = ["one", "two"].map(|_| barrier(&["meet", "m", "3"]));
         let here = ["get", "m/here/", "--prefix", "--count-only"];
-        while stdout(kv(&urls).args(here)) != "2\n" {}
+        while stdout(kv_with_long_timeout(&urls).args(here)) != "2\n" {}
         cluster.members[1].kill();
         assert_eq!(barrier(&["open", "b"]).end(), (0, "open\n".into()));
         assert_eq!(waiting.end(), (0, "open\n".into()));
@@ -144,7 +158,7 @@ fn a_barrier_holds_until_it_is_opened_or_all_have_come() {
 
 /// `netpipe service`, which is called without `kv`.
 fn service(urls: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(checkout::program());
+    let mut command = Command::new(checkout::netpipe_binary());
     command.env("ETCDCTL_ENDPOINTS", urls);
     command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
     command.arg("service").args(args);
@@ -153,7 +167,7 @@ fn service(urls: &str, args: &[&str]) -> Command {
 
 #[test]
 fn services_are_found_while_they_run() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let mut watch = Running::start(&mut service(&urls, &["watch", "shop"]));
         let register = |address, more: &[&str]| {
@@ -172,7 +186,12 @@ fn services_are_found_while_they_run() {
         assert_eq!(register("10.0.0.2:80", &["--", "true"]).end().0, 0);
         // As etcd's resolver of gRPC's names reads it.
         let key = "services/shop/10.0.0.1:80";
-        let value = stdout(kv(&urls).args(["get", key, "--prefix", "--print-value-only"]));
+        let value = stdout(kv_with_long_timeout(&urls).args([
+            "get",
+            key,
+            "--prefix",
+            "--print-value-only",
+        ]));
         let value: serde_json::Value = serde_json::from_str(&value).unwrap();
         assert_eq!(value["Addr"], "10.0.0.1:80");
         cluster.members[2].kill();
@@ -212,19 +231,19 @@ fn services_are_found_while_they_run() {
 
 #[test]
 fn a_file_has_the_values_and_its_program_is_told() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let urls = cluster.urls();
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("proxy.conf");
         let file = file.to_str().unwrap();
         let script =
             "trap 'cat \"$0\"' USR1; cat \"$0\"; while kill -0 $PPID; do read -r _ || :; done";
-        let mut fifo = kv(&urls);
+        let mut fifo = kv_with_long_timeout(&urls);
         fifo.args([
             "watch", "conf/", "--prefix", "--render", file, "--signal", "USR1",
         ]);
         let mut watch = Running::start(fifo.args(["--", "sh", "-c", script, file]));
-        stdout(kv(&urls).args(["put", "conf/a", "listen 80"]));
+        stdout(kv_with_long_timeout(&urls).args(["put", "conf/a", "listen 80"]));
         assert_eq!(watch.lines(1), ["listen 80"]);
         cluster.members[0].kill();
         put(&urls, "conf/b", "listen 81");
@@ -241,7 +260,7 @@ fn a_file_has_the_values_and_its_program_is_told() {
 
 #[test]
 fn the_status_tells_what_is_to_be_done() {
-    on_three(|mut cluster| {
+    for_each_cluster_kind(|mut cluster| {
         let status = |url: &str| run(super::kv(url).args(["status", "--json"]), "");
         let json = |output: &[u8]| serde_json::from_slice::<serde_json::Value>(output).unwrap();
         // A member answers before the others have learnt its address.

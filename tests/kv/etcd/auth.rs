@@ -1,24 +1,24 @@
 //! Users, and tokens that end.
 
 use netpipe_store::Kv;
-use netpipe_store::etcd::{Access, Connection, EtcdKv, User};
+use netpipe_store::etcd::{EtcdConnection, EtcdKv, KvClientConfig, UserCredentials};
 use netpipe_store::proto::etcdserverpb as pb;
 
-use super::cache::location;
+use super::cache::shared_store_location;
 use super::cluster::Cluster;
-use crate::conformance::cache::Followed;
-use crate::server::Program;
+use crate::conformance::cache::ObservedCache;
+use crate::server::ServerProgram;
 
-fn access(urls: &str, user: Option<(&str, &str)>) -> Access {
-    let mut access = Access::parse(urls).unwrap();
-    access.user = user.map(|(name, password)| User {
+fn access(urls: &str, user: Option<(&str, &str)>) -> KvClientConfig {
+    let mut access = KvClientConfig::parse_endpoints(urls).unwrap();
+    access.user = user.map(|(name, password)| UserCredentials {
         name: name.to_owned(),
         password: password.to_owned(),
     });
     access
 }
 
-async fn enable(connection: &Connection) {
+async fn enable(connection: &EtcdConnection) {
     let mut auth = connection.auth();
     auth.user_add(pb::AuthUserAddRequest {
         name: "root".to_owned(),
@@ -41,7 +41,7 @@ async fn enable(connection: &Connection) {
 
 #[test]
 fn a_user_is_known_by_the_password() {
-    for &release in Program::NEWEST {
+    for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start(release, 1);
         let urls = cluster.urls();
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -55,11 +55,12 @@ fn a_user_is_known_by_the_password() {
         runtime.block_on(async { enable(&access(&urls, None).connect().await.unwrap()).await });
         // What was open before gets its token now.
         kv.put(b"a", b"2").unwrap();
-        let followed = Followed::start(location(access(&urls, root), ""));
-        followed.hears(&["Listed"]);
+        let followed = ObservedCache::start(shared_store_location(access(&urls, root), ""));
+        followed.expect_events(&["Listed"]);
         kv.put(b"a/1", b"1").unwrap();
-        followed.hears(&["a/1 - 1"]);
-        Followed::start(location(access(&urls, None), "")).hears(&["Lost"]);
+        followed.expect_events(&["a/1 - 1"]);
+        ObservedCache::start(shared_store_location(access(&urls, None), ""))
+            .expect_events(&["Lost"]);
 
         // Off and on again: no token of before is good any more.
         runtime.block_on(async {

@@ -1,27 +1,30 @@
 //! The cache on real etcd and on netpipe's members.
 
-use netpipe_store::etcd::Access;
-use netpipe_store::{Kv, Location};
+use netpipe_store::etcd::KvClientConfig;
+use netpipe_store::{Kv, StoreLocation};
 
 use super::cluster::Cluster;
-use super::proxy::{Mode, Proxy};
+use super::proxy::{FaultProxy, ProxyMode};
 use super::{open, unique};
-use crate::conformance::cache::{self, Followed};
-use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program};
+use crate::conformance::cache::{self, ObservedCache};
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram};
 
-const ALL: [Program; 3] = [Etcd34, Etcd35, NetpipeAsEtcd];
+const ALL: [ServerProgram; 3] = [Etcd34, Etcd35, NetpipeAsEtcd];
 
-pub fn location(access: Access, prefix: &str) -> Location {
-    Location::Shared {
+pub fn shared_store_location(access: KvClientConfig, prefix: &str) -> StoreLocation {
+    StoreLocation::Shared {
         access: Box::new(access),
         prefix: prefix.to_owned(),
         mark: b"mark".to_vec(),
     }
 }
 
-fn follow(urls: &str) -> Followed {
-    let followed = Followed::start(location(Access::parse(urls).unwrap(), ""));
-    followed.hears(&["Listed"]);
+fn follow(urls: &str) -> ObservedCache {
+    let followed = ObservedCache::start(shared_store_location(
+        KvClientConfig::parse_endpoints(urls).unwrap(),
+        "",
+    ));
+    followed.expect_events(&["Listed"]);
     followed
 }
 
@@ -29,11 +32,11 @@ fn follow(urls: &str) -> Followed {
 fn the_cache_conforms_on_every_server() {
     for release in ALL {
         let cluster = Cluster::start(release, 1);
-        cache::run(|| {
+        cache::run_all_cases(|| {
             let prefix = format!("case/{}/", unique());
-            let access = Access::parse(&cluster.urls()).unwrap();
-            let store = open(&cluster.urls()).within(prefix.as_str());
-            (location(access, &prefix), store)
+            let access = KvClientConfig::parse_endpoints(&cluster.urls()).unwrap();
+            let store = open(&cluster.urls()).with_key_prefix(prefix.as_str());
+            (shared_store_location(access, &prefix), store)
         });
     }
 }
@@ -44,39 +47,39 @@ fn a_cache_resumes_after_a_break_and_lists_again_after_a_compaction() {
         let cluster = Cluster::start(release, 1);
         let (store, proxy) = (
             open(&cluster.urls()),
-            Proxy::to(cluster.members[0].address()),
+            FaultProxy::start(cluster.members[0].address()),
         );
         store.put(b"a/1", b"1").unwrap();
         let followed = follow(&format!("http://{}", proxy.address));
 
-        proxy.mode(Mode::Mute);
+        proxy.set_mode(ProxyMode::Mute);
         store.put(b"a/1", b"2").unwrap();
-        proxy.cut();
-        followed.hears_after_a_break("a/1 1 2");
+        proxy.close_connections();
+        followed.expect_event_after_outage("a/1 1 2");
 
-        proxy.mode(Mode::Mute);
+        proxy.set_mode(ProxyMode::Mute);
         store.delete(b"a/1").unwrap();
         store.compact(store.put(b"a/2", b"3").unwrap()).unwrap();
-        proxy.cut();
-        followed.hears_after_a_break("Listed");
-        followed.equals(&store);
+        proxy.close_connections();
+        followed.expect_event_after_outage("Listed");
+        followed.assert_matches_store(&store);
     }
 }
 
 #[test]
 fn a_cache_goes_on_at_another_member_and_knows_when_there_is_no_leader() {
-    for &release in Program::NEWEST {
+    for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let mut cluster = Cluster::start(release, 3);
         let followed = follow(&cluster.urls());
         cluster.members[0].kill();
         let rest = format!("{},{}", cluster.url(1), cluster.url(2));
-        cluster.await_leader(&Access::parse(&rest).unwrap());
+        cluster.wait_for_leader(&KvClientConfig::parse_endpoints(&rest).unwrap());
         open(&rest).put(b"a/1", b"1").unwrap();
-        followed.hears_after_a_break("a/1 - 1");
+        followed.expect_event_after_outage("a/1 - 1");
 
         // The member that is left takes connections, but has no majority.
         cluster.members[2].kill();
-        followed.hears(&["Lost"]);
+        followed.expect_events(&["Lost"]);
         assert!(!followed.cache.is_current());
         assert_eq!(followed.cache.get(b"a/1").unwrap().unwrap().value, b"1");
     }
@@ -95,7 +98,7 @@ fn a_cache_lists_again_when_the_store_has_another_history() {
         }
         let followed = follow(&format!("{},{}", first.urls(), second.urls()));
         first.members[0].kill();
-        followed.hears_after_a_break("Listed");
-        followed.equals(&store);
+        followed.expect_event_after_outage("Listed");
+        followed.assert_matches_store(&store);
     }
 }

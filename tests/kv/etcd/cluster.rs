@@ -1,34 +1,34 @@
 //! A cluster of real etcd, or of netpipe's own members, as processes.
 
-use netpipe_store::etcd::{Access, EtcdKv};
+use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 use netpipe_store::{Kv, RangeRequest};
 
 use crate::poll::until;
-use crate::server::{Etcd35, Program, Server, addresses};
+use crate::server::{Etcd35, ServerProgram, TestKvServer, free_loopback_addresses};
 
 /// The members, which end with the value.
 pub struct Cluster {
-    pub members: Vec<Server>,
+    pub members: Vec<TestKvServer>,
 }
 
 impl Cluster {
     /// Starts a cluster and waits until each member answers.
-    pub fn start(program: Program, count: usize) -> Self {
-        Self::start_with(program, count, "http", |_| Vec::new())
+    pub fn start(program: ServerProgram, count: usize) -> Self {
+        Self::start_with_options(program, count, "http", |_| Vec::new())
     }
 
     /// The same with more options for each member, by its number. A cluster with `https` is not waited for.
-    pub fn start_with(
-        program: Program,
+    pub fn start_with_options(
+        program: ServerProgram,
         count: usize,
         scheme: &str,
         options: impl Fn(usize) -> Vec<String>,
     ) -> Self {
-        let all = addresses(count * 2);
+        let all = free_loopback_addresses(count * 2);
         let urls = all
             .chunks(2)
             .map(|at| [format!("{scheme}://{}", at[0]), format!("http://{}", at[1])]);
-        let mut members = Server::cluster(program, &Vec::from_iter(urls));
+        let mut members = TestKvServer::new_cluster(program, &Vec::from_iter(urls));
         let quiet = ["--logger", "zap", "--log-level", "error"];
         let quick = (program == Etcd35).then_some("--unsafe-no-fsync");
         for (number, member) in members.iter_mut().enumerate() {
@@ -37,15 +37,16 @@ impl Cluster {
         let cluster = Self { members };
         // A member of etcd's that loses its majority before it has announced itself never answers.
         for member in (0..count).filter(|_| scheme == "http") {
-            cluster.await_leader(&Access::parse(&cluster.url(member)).unwrap());
+            cluster
+                .wait_for_leader(&KvClientConfig::parse_endpoints(&cluster.url(member)).unwrap());
         }
         cluster
     }
 
     /// Waits until the cluster answers a linearizable read.
-    pub fn await_leader(&self, access: &Access) {
+    pub fn wait_for_leader(&self, access: &KvClientConfig) {
         until("no leader", || {
-            EtcdKv::open(access).and_then(|kv| Ok(kv.range(&RangeRequest::key("any"))?))
+            EtcdKv::open(access).and_then(|kv| Ok(kv.range(&RangeRequest::for_key("any"))?))
         });
     }
 

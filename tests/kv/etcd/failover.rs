@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use netpipe_store::etcd::{Access, EtcdKv};
+use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 use netpipe_store::proto::etcdserverpb::StatusRequest;
 use netpipe_store::{Compare, Kv, Op, Txn};
 use nix::sys::signal::Signal;
 
 use super::cluster::Cluster;
-use crate::server::{Etcd34, Program};
+use crate::server::{Etcd34, ServerProgram};
 
 fn number(kv: &EtcdKv) -> (u64, i64) {
     let found = kv.get(b"counter").unwrap();
@@ -22,14 +22,14 @@ fn number(kv: &EtcdKv) -> (u64, i64) {
 fn increment(kv: &EtcdKv) {
     let (found, revision) = number(kv);
     let next = Op::put("counter", (found + 1).to_string());
-    let txn = Txn::when([Compare::mod_revision("counter", revision)]).then([next]);
+    let txn = Txn::when([Compare::mod_revision_equals("counter", revision)]).then([next]);
     assert!(kv.txn(&txn).unwrap().succeeded, "at {found}");
 }
 
 fn open(cluster: &Cluster, patience: Duration) -> EtcdKv {
-    let mut access = Access::parse(&cluster.urls()).unwrap();
+    let mut access = KvClientConfig::parse_endpoints(&cluster.urls()).unwrap();
     access.request_timeout = patience;
-    EtcdKv::open(&access).unwrap().marked("mark")
+    EtcdKv::open(&access).unwrap().with_marker_key("mark")
 }
 
 /// The place of the member that leads.
@@ -40,7 +40,7 @@ fn leader(cluster: &Cluster) -> usize {
         .unwrap();
     let leads = |member: &usize| {
         runtime.block_on(async {
-            let access = Access::parse(&cluster.url(*member)).unwrap();
+            let access = KvClientConfig::parse_endpoints(&cluster.url(*member)).unwrap();
             let connection = access.connect().await.unwrap();
             let mut maintenance = connection.maintenance();
             let status = maintenance.status(StatusRequest {});
@@ -54,7 +54,7 @@ fn leader(cluster: &Cluster) -> usize {
 /// The connection is to the leader, which is killed: another has to be elected meanwhile.
 #[test]
 fn a_killed_member_is_not_missed() {
-    for &release in Program::NEWEST {
+    for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let mut cluster = Cluster::start(release, 3);
         let leader = leader(&cluster);
         cluster.members.swap(0, leader);
@@ -75,12 +75,12 @@ fn a_killed_member_is_not_missed() {
 
 #[test]
 fn a_hung_member_is_left() {
-    for &release in Program::NEWEST {
+    for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start(release, 3);
         // If it led, another must be elected while the next ones are asked.
         let kv = open(&cluster, Duration::from_secs(3));
         increment(&kv);
-        cluster.members[0].signal(Signal::SIGSTOP);
+        cluster.members[0].send_signal(Signal::SIGSTOP);
         let start = Instant::now();
         increment(&kv);
         assert!(
@@ -88,7 +88,7 @@ fn a_hung_member_is_left() {
             "{:?}",
             start.elapsed()
         );
-        cluster.members[0].signal(Signal::SIGCONT);
+        cluster.members[0].send_signal(Signal::SIGCONT);
         assert_eq!(number(&kv).0, 2);
         assert_eq!(
             kv.get(b"counter").unwrap().unwrap().version,

@@ -3,32 +3,32 @@
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use netpipe_store::etcd::{Access, EtcdKv};
+use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 use netpipe_store::proto::etcdserverpb::StatusRequest;
 use netpipe_store::{
-    Compare, Kv, Op, OpResponse, PutRequest, RangeRequest, Result, Txn, TxnResponse,
+    Compare, Kv, KvResult, Op, OpResponse, PutRequest, RangeRequest, Txn, TxnResponse,
 };
 use tokio::runtime::Builder;
 
 use super::cluster::Cluster;
 use super::open;
-use super::proxy::{Mode, Proxy};
-use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program};
+use super::proxy::{FaultProxy, ProxyMode};
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram};
 
 /// A member, a way to it that loses things, and one that does not.
 struct Scene {
     cluster: Cluster,
-    proxy: Proxy,
+    proxy: FaultProxy,
     /// Sees what is there.
     direct: EtcdKv,
 }
 
 impl Scene {
-    fn new(release: Program) -> Self {
+    fn new(release: ServerProgram) -> Self {
         let cluster = Cluster::start(release, 1);
         Self {
-            proxy: Proxy::to(cluster.members[0].address()),
-            direct: open(&cluster.urls()).within("p/"),
+            proxy: FaultProxy::start(cluster.members[0].address()),
+            direct: open(&cluster.urls()).with_key_prefix("p/"),
             cluster,
         }
     }
@@ -36,46 +36,46 @@ impl Scene {
     /// A writer by the proxy, connected.
     fn writer(&self) -> EtcdKv {
         let kv = open(&format!("http://{}", self.proxy.address));
-        let kv = kv.within("p/").marked("mark");
+        let kv = kv.with_key_prefix("p/").with_marker_key("mark");
         kv.get(b"any").unwrap();
         kv
     }
 
     fn revision(&self) -> i64 {
         self.direct
-            .range(&RangeRequest::key("any"))
+            .range(&RangeRequest::for_key("any"))
             .unwrap()
             .revision
     }
 
     /// Makes a change whose answer is lost.
-    fn lose_answer(&self, txn: Txn) -> Result<TxnResponse> {
+    fn lose_answer(&self, txn: Txn) -> KvResult<TxnResponse> {
         let kv = self.writer();
         let before = self.revision();
-        self.proxy.mode(Mode::Mute);
+        self.proxy.set_mode(ProxyMode::Mute);
         let made = start(kv, txn);
         let end = Instant::now() + Duration::from_secs(20);
         while self.revision() == before {
             assert!(Instant::now() < end, "the change was not made");
         }
-        self.proxy.cut();
+        self.proxy.close_connections();
         made.join().unwrap()
     }
 
     /// Makes a change that is lost; `meanwhile` happens before that is noticed.
-    fn lose_request(&self, txn: Txn, meanwhile: impl FnOnce()) -> Result<TxnResponse> {
+    fn lose_request(&self, txn: Txn, meanwhile: impl FnOnce()) -> KvResult<TxnResponse> {
         let kv = self.writer();
-        self.proxy.mode(Mode::Deaf);
+        self.proxy.set_mode(ProxyMode::Deaf);
         let made = start(kv, txn);
         meanwhile();
         // Whether it was sent by now or not, it is lost with the connection.
-        self.proxy.cut();
+        self.proxy.close_connections();
         made.join().unwrap()
     }
 
     /// How many entries of its log the member has applied.
     fn applied(&self) -> u64 {
-        let access = Access::parse(&self.cluster.urls()).unwrap();
+        let access = KvClientConfig::parse_endpoints(&self.cluster.urls()).unwrap();
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let status = runtime.block_on(async {
             let connection = access.connect().await.unwrap();
@@ -90,12 +90,12 @@ impl Scene {
     }
 }
 
-fn start(kv: EtcdKv, txn: Txn) -> JoinHandle<Result<TxnResponse>> {
+fn start(kv: EtcdKv, txn: Txn) -> JoinHandle<KvResult<TxnResponse>> {
     std::thread::spawn(move || kv.txn(&txn))
 }
 
 fn swap() -> Txn {
-    Txn::when([Compare::missing("a")])
+    Txn::when([Compare::key_missing("a")])
         .then([Op::put("a", "mine")])
         .otherwise([Op::get("a")])
 }
@@ -117,9 +117,11 @@ fn a_swap_without_an_answer_is_looked_up() {
 
 #[test]
 fn a_write_without_an_answer_is_looked_up() {
-    for &release in Program::NEWEST {
+    for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let scene = Scene::new(release);
-        let done = scene.lose_answer(Txn::all([Op::put("a", "1")])).unwrap();
+        let done = scene
+            .lose_answer(Txn::unconditional([Op::put("a", "1")]))
+            .unwrap();
         assert!(done.succeeded && scene.version("a") == 1);
         // The answer is as it was lost: what was there before, and what was deleted.
         scene.direct.put(b"b", b"").unwrap();
@@ -130,7 +132,7 @@ fn a_write_without_an_answer_is_looked_up() {
             ..PutRequest::default()
         };
         let ops = [Op::get("a"), Op::Put(put), Op::delete("b"), Op::get("a")];
-        let done = scene.lose_answer(Txn::all(ops)).unwrap();
+        let done = scene.lose_answer(Txn::unconditional(ops)).unwrap();
         let [
             OpResponse::Range(before),
             OpResponse::Put(put),
@@ -152,10 +154,10 @@ fn a_write_without_an_answer_is_looked_up() {
 fn a_deletion_without_an_answer_is_looked_up() {
     let scene = Scene::new(Etcd35);
     let revision = scene.direct.put(b"a", b"1").unwrap();
-    let delete = Txn::when([Compare::mod_revision("a", revision)]).then([Op::delete("a")]);
+    let delete = Txn::when([Compare::mod_revision_equals("a", revision)]).then([Op::delete("a")]);
     let done = scene.lose_answer(delete).unwrap();
     assert!(done.succeeded && scene.version("a") == 0);
-    let failed = Txn::when([Compare::exists("a")]).otherwise([Op::put("b", "1")]);
+    let failed = Txn::when([Compare::key_exists("a")]).otherwise([Op::put("b", "1")]);
     let done = scene.lose_answer(failed).unwrap();
     assert!(!done.succeeded && scene.version("b") == 1);
 }
@@ -180,7 +182,7 @@ fn anothers_equal_write_is_not_ones_own() {
 #[test]
 fn a_blind_write_that_was_lost_is_made() {
     let scene = Scene::new(Etcd35);
-    let blind = Txn::all([Op::put("a", "blind")]);
+    let blind = Txn::unconditional([Op::put("a", "blind")]);
     let other = || assert!(scene.direct.put(b"a", b"other").is_ok());
     assert!(scene.lose_request(blind, other).unwrap().succeeded);
     assert_eq!(scene.version("a"), 2);
@@ -192,14 +194,17 @@ fn a_swap_that_comes_late_is_not_made_again() {
     for release in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let scene = Scene::new(release);
         let kv = scene.writer();
-        scene.proxy.mode(Mode::Late);
+        scene.proxy.set_mode(ProxyMode::Late);
         let made = start(kv, swap());
-        scene.proxy.wait_for_late(b"mine");
-        scene.proxy.hang_up();
+        scene.proxy.wait_for_delayed_request(b"mine");
+        scene.proxy.close_client_sides();
         assert!(made.join().unwrap().unwrap().succeeded);
-        scene.direct.txn(&Txn::all([Op::delete("a")])).unwrap();
+        scene
+            .direct
+            .txn(&Txn::unconditional([Op::delete("a")]))
+            .unwrap();
         let before = scene.applied();
-        scene.proxy.deliver();
+        scene.proxy.deliver_delayed_requests();
         let end = Instant::now() + Duration::from_secs(20);
         while scene.applied() == before {
             assert!(Instant::now() < end, "the late request was not handled");
@@ -213,34 +218,38 @@ fn a_swap_that_comes_late_is_not_made_again() {
 fn a_connection_that_ended_in_a_pause_loses_nothing() {
     let scene = Scene::new(Etcd35);
     let kv = scene.writer();
-    scene.proxy.cut();
+    scene.proxy.close_connections();
     std::thread::sleep(Duration::from_millis(1100));
-    assert!(kv.txn(&Txn::all([Op::put("a", "1")])).unwrap().succeeded);
+    assert!(
+        kv.txn(&Txn::unconditional([Op::put("a", "1")]))
+            .unwrap()
+            .succeeded
+    );
     assert_eq!(scene.version("a"), 1);
 }
 
 /// Leases that were granted or revoked without an answer.
 #[test]
 fn a_lease_without_an_answer_is_found() {
-    for &release in Program::NEWEST {
+    for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let scene = Scene::new(release);
         let kv = scene.writer();
-        scene.proxy.mode(Mode::Mute);
+        scene.proxy.set_mode(ProxyMode::Mute);
         let granted = std::thread::spawn(move || kv.lease_grant(60, 0));
         let end = Instant::now() + Duration::from_secs(20);
-        while scene.direct.leases().unwrap().is_empty() {
+        while scene.direct.list_leases().unwrap().is_empty() {
             assert!(Instant::now() < end, "no lease");
         }
-        scene.proxy.cut();
+        scene.proxy.close_connections();
         let lease = granted.join().unwrap().unwrap().id;
-        assert_eq!(scene.direct.leases().unwrap(), [lease], "one alone");
+        assert_eq!(scene.direct.list_leases().unwrap(), [lease], "one alone");
         let kv = scene.writer();
-        scene.proxy.mode(Mode::Mute);
+        scene.proxy.set_mode(ProxyMode::Mute);
         let revoked = std::thread::spawn(move || kv.lease_revoke(lease));
-        while !scene.direct.leases().unwrap().is_empty() {
+        while !scene.direct.list_leases().unwrap().is_empty() {
             assert!(Instant::now() < end, "the lease stays");
         }
-        scene.proxy.cut();
+        scene.proxy.close_connections();
         revoked.join().unwrap().unwrap();
     }
 }

@@ -11,17 +11,17 @@ mod tls;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use netpipe_store::etcd::{Access, EtcdKv};
+use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 use netpipe_store::{Kv, KvError, LeaseGrant};
 
 use cluster::Cluster;
-use rebased::Rebased;
+use rebased::RevisionOffsetKv;
 
 use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd};
 
 /// Opens the store at these addresses.
 fn open(urls: &str) -> EtcdKv {
-    EtcdKv::open(&Access::parse(urls).unwrap()).unwrap()
+    EtcdKv::open(&KvClientConfig::parse_endpoints(urls).unwrap()).unwrap()
 }
 
 /// A name that nothing of this process had before.
@@ -32,16 +32,16 @@ fn unique() -> String {
 
 /// Runs the conformance suite on a cluster, each case in a part of it that is as a new store.
 fn conforms(cluster: &Cluster) {
-    conforms_with(&Access::parse(&cluster.urls()).unwrap());
+    conforms_with(&KvClientConfig::parse_endpoints(&cluster.urls()).unwrap());
 }
 
-fn conforms_with(access: &Access) {
-    super::conformance::run(|| {
+fn conforms_with(access: &KvClientConfig) {
+    super::conformance::run_all_cases(|| {
         let kv = EtcdKv::open(access).unwrap();
-        for lease in kv.leases().unwrap() {
+        for lease in kv.list_leases().unwrap() {
             kv.lease_revoke(lease).unwrap();
         }
-        Rebased::new(kv.within(format!("case/{}/", unique())))
+        RevisionOffsetKv::new(kv.with_key_prefix(format!("case/{}/", unique())))
     });
 }
 
@@ -58,7 +58,7 @@ fn the_store_conforms_on_etcd_3_5() {
     let (id, ttl, revision) = (7, 60, 1);
     assert_eq!(granted, LeaseGrant { id, ttl, revision });
     assert_eq!(kv.put(b"without a prefix", b"").unwrap(), 2);
-    assert_eq!(kv.prefix(b"").unwrap()[0].key, b"without a prefix");
+    assert_eq!(kv.get_prefix(b"").unwrap()[0].key, b"without a prefix");
     conforms(&cluster);
 }
 
@@ -96,17 +96,17 @@ fn it_is_called_within_a_runtime() {
 #[test]
 fn prefixes_keep_keys_apart() {
     let cluster = Cluster::start(Etcd35, 1);
-    let within = |prefix: &str| open(&cluster.urls()).within(prefix);
+    let within = |prefix: &str| open(&cluster.urls()).with_key_prefix(prefix);
     let (one, other, whole) = (within("/a"), within("/b"), within(""));
     one.put(b"/k", b"1").unwrap();
     assert!(other.get(b"/k").unwrap().is_none());
-    assert!(other.prefix(b"").unwrap().is_empty());
+    assert!(other.get_prefix(b"").unwrap().is_empty());
     assert_eq!(whole.get(b"/a/k").unwrap().unwrap().value, b"1");
     assert!(matches!(one.put(b"", b"").unwrap_err(), KvError::EmptyKey));
     let lease = one.lease_grant(60, 0).unwrap().id;
     let put = |kv: &EtcdKv| {
         let put = netpipe_store::Op::put_leased("/l", "", lease);
-        kv.txn(&netpipe_store::Txn::all([put])).unwrap();
+        kv.txn(&netpipe_store::Txn::unconditional([put])).unwrap();
     };
     put(&one);
     put(&other);
@@ -119,7 +119,9 @@ fn nobody_answers() {
     let cluster = Cluster::start(Etcd35, 1);
     let url = cluster.urls();
     drop(cluster);
-    let error = EtcdKv::open(&Access::parse(&url).unwrap()).err().unwrap();
+    let error = EtcdKv::open(&KvClientConfig::parse_endpoints(&url).unwrap())
+        .err()
+        .unwrap();
     assert_eq!(error.exit_code(), 1);
     let text = error.to_string();
     assert!(text.contains(&url) && text.contains("refused"), "{text}");

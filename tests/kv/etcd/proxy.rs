@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 /// What a proxy does with the bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum ProxyMode {
     /// Pass both ways.
     Pass,
     /// Lose the answers.
@@ -18,24 +18,24 @@ pub enum Mode {
 }
 
 /// A TCP proxy; its threads end with the test's process.
-pub struct Proxy {
+pub struct FaultProxy {
     pub address: SocketAddr,
     state: Arc<Mutex<State>>,
 }
 
 struct State {
-    mode: Mode,
+    mode: ProxyMode,
     /// The client's and the member's end of each.
     connections: Vec<[TcpStream; 2]>,
     late: Vec<(TcpStream, Vec<u8>)>,
 }
 
-impl Proxy {
-    pub fn to(member: SocketAddr) -> Self {
+impl FaultProxy {
+    pub fn start(member: SocketAddr) -> Self {
         let listener = TcpListener::bind((member.ip(), 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let state = Arc::new(Mutex::new(State {
-            mode: Mode::Pass,
+            mode: ProxyMode::Pass,
             connections: Vec::new(),
             late: Vec::new(),
         }));
@@ -46,38 +46,38 @@ impl Proxy {
                 let ends = [client.try_clone().unwrap(), server.try_clone().unwrap()];
                 shared.lock().unwrap().connections.push(ends);
                 let ends = (client.try_clone().unwrap(), server.try_clone().unwrap());
-                pump(client, server, Mode::Deaf, Arc::clone(&shared));
-                pump(ends.1, ends.0, Mode::Mute, Arc::clone(&shared));
+                pump(client, server, ProxyMode::Deaf, Arc::clone(&shared));
+                pump(ends.1, ends.0, ProxyMode::Mute, Arc::clone(&shared));
             }
         });
         Self { address, state }
     }
 
     /// What is done with the bytes from now on.
-    pub fn mode(&self, mode: Mode) {
+    pub fn set_mode(&self, mode: ProxyMode) {
         self.state.lock().unwrap().mode = mode;
     }
 
     /// Ends the connections; new ones pass.
-    pub fn cut(&self) {
+    pub fn close_connections(&self) {
         let mut state = self.state.lock().unwrap();
-        state.mode = Mode::Pass;
+        state.mode = ProxyMode::Pass;
         for end in state.connections.drain(..).flatten() {
             let _ = end.shutdown(Shutdown::Both);
         }
     }
 
     /// Ends the connections for their clients alone; new ones pass.
-    pub fn hang_up(&self) {
+    pub fn close_client_sides(&self) {
         let mut state = self.state.lock().unwrap();
-        state.mode = Mode::Pass;
+        state.mode = ProxyMode::Pass;
         for [client, _] in &state.connections {
             let _ = client.shutdown(Shutdown::Both);
         }
     }
 
     /// Waits until a request with these bytes is kept back.
-    pub fn wait_for_late(&self, bytes: &[u8]) {
+    pub fn wait_for_delayed_request(&self, bytes: &[u8]) {
         let has = |(_, late): &(TcpStream, Vec<u8>)| late.windows(bytes.len()).any(|w| w == bytes);
         while !self.state.lock().unwrap().late.iter().any(has) {
             std::thread::yield_now();
@@ -85,7 +85,7 @@ impl Proxy {
     }
 
     /// Brings the member what was kept back.
-    pub fn deliver(&self) {
+    pub fn deliver_delayed_requests(&self) {
         for (mut member, bytes) in self.state.lock().unwrap().late.drain(..) {
             member.write_all(&bytes).unwrap();
         }
@@ -94,14 +94,14 @@ impl Proxy {
 
 /// Carries bytes one way, but for those that come while the mode is `lost`, and requests that are
 /// to be late.
-fn pump(mut from: TcpStream, mut to: TcpStream, lost: Mode, state: Arc<Mutex<State>>) {
+fn pump(mut from: TcpStream, mut to: TcpStream, lost: ProxyMode, state: Arc<Mutex<State>>) {
     std::thread::spawn(move || {
         let mut buffer = [0; 64 << 10];
         let mut late = false;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             // Under the lock, so that nothing passes after the mode was set.
             let mut state = state.lock().unwrap();
-            if late || lost == Mode::Deaf && state.mode == Mode::Late {
+            if late || lost == ProxyMode::Deaf && state.mode == ProxyMode::Late {
                 let bytes = buffer[..count].to_vec();
                 state.late.push((to.try_clone().unwrap(), bytes));
                 late = true;

@@ -3,19 +3,19 @@
 
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::{
-    CompareTarget, KeyValue, Kv, LeaseGrant, LeaseId, LeaseTtl, Op, OpResponse, RangeRequest,
-    RangeResponse, Result, Revision, Txn, TxnResponse,
+    CompareTarget, KeyValue, Kv, KvResult, LeaseGrant, LeaseId, LeaseTtl, Op, OpResponse,
+    RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
 };
 
-pub struct Rebased {
+pub struct RevisionOffsetKv {
     kv: EtcdKv,
     /// What is added to a revision that a test names.
     base: Revision,
 }
 
-impl Rebased {
+impl RevisionOffsetKv {
     pub fn new(kv: EtcdKv) -> Self {
-        let now = kv.range(&RangeRequest::key("any")).unwrap().revision;
+        let now = kv.range(&RangeRequest::for_key("any")).unwrap().revision;
         Self { kv, base: now - 1 }
     }
 
@@ -96,8 +96,8 @@ impl Rebased {
     }
 }
 
-impl Kv for Rebased {
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+impl Kv for RevisionOffsetKv {
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         let mut request = request.clone();
         self.range_up(&mut request);
         let mut response = self.kv.range(&request)?;
@@ -105,7 +105,7 @@ impl Kv for Rebased {
         Ok(response)
     }
 
-    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let mut txn = txn.clone();
         self.txn_up(&mut txn);
         let mut response = self.kv.txn(&txn)?;
@@ -113,33 +113,33 @@ impl Kv for Rebased {
         Ok(response)
     }
 
-    fn compact(&self, revision: Revision) -> Result<Revision> {
+    fn compact(&self, revision: Revision) -> KvResult<Revision> {
         let mut revision = revision;
         self.up(&mut revision);
         Ok(self.kv.compact(revision)? - self.base)
     }
 
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
+    fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
         let mut granted = self.kv.lease_grant(ttl, id)?;
         self.down(&mut granted.revision);
         Ok(granted)
     }
 
-    fn lease_revoke(&self, id: LeaseId) -> Result<Revision> {
+    fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
         Ok(self.kv.lease_revoke(id)? - self.base)
     }
 
-    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
+    fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {
         self.kv.lease_keepalive(id)
     }
 
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
+    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
         let mut found = self.kv.lease_time_to_live(id, keys)?;
         self.down(&mut found.revision);
         Ok(found)
     }
 
-    fn leases(&self) -> Result<Vec<LeaseId>> {
-        self.kv.leases()
+    fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
+        self.kv.list_leases()
     }
 }

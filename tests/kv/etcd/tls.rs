@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use netpipe_store::Kv;
-use netpipe_store::etcd::{Access, EtcdKv, Tls};
+use netpipe_store::etcd::{ClientTlsFiles, EtcdKv, KvClientConfig};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
 
 use super::cluster::Cluster;
@@ -58,28 +58,28 @@ fn both_sides_show_certificates() {
         format!("--trusted-ca-file={}", ca.display()),
         "--client-cert-auth".to_owned(),
     ];
-    let cluster = Cluster::start_with(Etcd35, 1, "https", |_| options.to_vec());
+    let cluster = Cluster::start_with_options(Etcd35, 1, "https", |_| options.to_vec());
     let (cert, key) = authority.sign(directory, "client");
-    let tls = Tls {
+    let tls = ClientTlsFiles {
         ca: Some(ca),
         cert: Some(cert),
         key: Some(key),
         // The address of this test is not in the certificate.
         server_name: Some("server.test".to_owned()),
     };
-    let access = |tls: Tls| Access {
+    let access = |tls: ClientTlsFiles| KvClientConfig {
         tls,
-        ..Access::parse(&cluster.urls()).unwrap()
+        ..KvClientConfig::parse_endpoints(&cluster.urls()).unwrap()
     };
-    cluster.await_leader(&access(tls.clone()));
+    cluster.wait_for_leader(&access(tls.clone()));
     conforms_with(&access(tls.clone()));
 
-    let refused = |tls: Tls| {
+    let refused = |tls: ClientTlsFiles| {
         let opened = EtcdKv::open(&access(tls));
         let answer = opened.and_then(|kv| kv.get(b"a").map_err(Into::into));
         answer.unwrap_err().to_string()
     };
-    let of_stranger = refused(Tls {
+    let of_stranger = refused(ClientTlsFiles {
         ca: Some(strange),
         ..tls.clone()
     });
@@ -87,17 +87,17 @@ fn both_sides_show_certificates() {
         of_stranger.contains("invalid peer certificate"),
         "{of_stranger}"
     );
-    let of_address = refused(Tls {
+    let of_address = refused(ClientTlsFiles {
         server_name: None,
         ..tls.clone()
     });
     assert!(of_address.contains("not valid for name"), "{of_address}");
-    let without_key = refused(Tls {
+    let without_key = refused(ClientTlsFiles {
         key: None,
         ..tls.clone()
     });
     assert!(without_key.contains("go together"), "{without_key}");
-    let anonymous = refused(Tls {
+    let anonymous = refused(ClientTlsFiles {
         cert: None,
         key: None,
         ..tls

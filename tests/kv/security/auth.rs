@@ -15,8 +15,8 @@ use pb::watch_request::RequestUnion;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::answers::{Answer, assert_alike};
-use crate::server::{Etcd35, Netpipe, Server};
+use crate::answers::{Exchange, assert_same_as_etcd};
+use crate::server::{Etcd35, Netpipe, TestKvServer};
 
 /// What a server answered, call by call.
 struct Talk {
@@ -27,7 +27,7 @@ struct Talk {
     lease: LeaseClient<Channel>,
     watch: WatchClient<Channel>,
     token: Option<String>,
-    heard: Vec<Answer>,
+    heard: Vec<Exchange>,
 }
 
 /// Makes a call and keeps what is answered, but for the header.
@@ -357,7 +357,7 @@ async fn maintains(t: &mut Talk) {
     t.keep("snapshot", &first);
 }
 
-async fn talk(port: u16) -> Vec<Answer> {
+async fn talk(port: u16) -> Vec<Exchange> {
     let url = format!("http://127.0.0.1:{port}");
     let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
     let mut talk = Talk {
@@ -459,6 +459,12 @@ fn answer_alike(name: &str, flags: &[String]) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(talk(port))
     };
-    let on = |program| talk(Server::with(program, flags).address().port());
-    assert_alike(name, 300, || on(Etcd35), || on(Netpipe));
+    let on = |program| {
+        talk(
+            TestKvServer::start_with_options(program, flags)
+                .address()
+                .port(),
+        )
+    };
+    assert_same_as_etcd(name, 300, || on(Etcd35), || on(Netpipe));
 }

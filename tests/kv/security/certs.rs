@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use crate::checkout;
 
 fn certs(directory: &Path, more: &[&str]) -> Output {
-    Command::new(checkout::program())
+    Command::new(checkout::netpipe_binary())
         .args(["kv", "certs"])
         .arg(directory)
         .args(more)

@@ -8,7 +8,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use super::{etcdctl, pair_with_tls};
 use crate::checkout;
-use crate::server::{NetpipeAsEtcd, Program};
+use crate::server::{NetpipeAsEtcd, ServerProgram};
 
 fn make(directory: &Path, name: &str) -> [String; 2] {
     let key = KeyPair::generate().unwrap();
@@ -41,7 +41,7 @@ fn member_flags([cert, key]: &[String; 2]) -> Vec<String> {
 
 /// Runs netpipe's own client.
 fn netpipe(args: &[&str]) -> std::process::Output {
-    let mut command = Command::new(checkout::program());
+    let mut command = Command::new(checkout::netpipe_binary());
     command.arg("kv").args(args).output().unwrap()
 }
 
@@ -50,7 +50,7 @@ fn one_certificate_is_enough_for_everything() {
     let directory = tempfile::tempdir().unwrap();
     let own = make(directory.path(), "own");
     let other = make(directory.path(), "other");
-    for &program in Program::NEWEST {
+    for &program in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let (mut members, [port, other_port]) = pair_with_tls(program, &member_flags(&own));
         let ask = |run: fn(&[&str]) -> std::process::Output, port, pair: &[String; 2], verb| {
             let flags = [
@@ -72,7 +72,7 @@ fn one_certificate_is_enough_for_everything() {
             assert!(!ask(client, other_port, &other, ["put", "a", "c"]).0);
         }
         if program == NetpipeAsEtcd {
-            let said = members[1].await_line("refused a connection from 127.0.0.1");
+            let said = members[1].await_log_line("refused a connection from 127.0.0.1");
             assert!(said.contains("invalid peer certificate"), "{said}");
         }
     }

@@ -11,7 +11,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use crate::checkout;
-use crate::server::{Etcd35, Netpipe, Server};
+use crate::server::{Etcd35, Netpipe, TestKvServer};
 
 /// Makes a key with openssl, and its public half.
 fn make(directory: &Path, name: &str, words: &str) {
@@ -27,7 +27,7 @@ fn make(directory: &Path, name: &str, words: &str) {
     openssl(&format!("pkey -in {name} -pubout -out {name}.pub"));
 }
 
-async fn connect(server: &Server) -> Channel {
+async fn connect(server: &TestKvServer) -> Channel {
     let url = server.client.clone();
     Channel::from_shared(url).unwrap().connect().await.unwrap()
 }
@@ -97,8 +97,8 @@ async fn members_of_both_take_each_others_tokens() {
     ] {
         let kind = format!("--auth-token=jwt,sign-method={method},ttl=1m");
         let both = format!("{kind},priv-key={}", file(key));
-        let etcd = Server::with(Etcd35, [&both]);
-        let netpipe = Server::with(Netpipe, [both]);
+        let etcd = TestKvServer::start_with_options(Etcd35, [&both]);
+        let netpipe = TestKvServer::start_with_options(Netpipe, [both]);
         let (theirs, ours) = (connect(&etcd).await, connect(&netpipe).await);
         guard(&theirs).await;
         guard(&ours).await;
@@ -119,14 +119,14 @@ async fn members_of_both_take_each_others_tokens() {
         "--auth-token=jwt,sign-method=RS256,pub-key={}",
         file("rsa8.pub")
     );
-    let etcd = Server::with(Etcd35, [&checks]);
-    let checking = Server::with(Netpipe, [checks]);
+    let etcd = TestKvServer::start_with_options(Etcd35, [&checks]);
+    let checking = TestKvServer::start_with_options(Netpipe, [checks]);
     let signs = format!(
         "--auth-token=jwt,sign-method=RS256,priv-key={},pub-key={}",
         file("rsa8"),
         file("rsa8.pub")
     );
-    let signing = Server::with(Netpipe, [signs]);
+    let signing = TestKvServer::start_with_options(Netpipe, [signs]);
     let [theirs, ours, signing] = [&etcd, &checking, &signing].map(connect);
     let (theirs, ours, signing) = tokio::join!(theirs, ours, signing);
     for channel in [&theirs, &ours, &signing] {
@@ -166,7 +166,7 @@ fn what_makes_no_signer_is_refused() {
         ("jwt,ttl=1m,ttl=2m", "twice"),
         ("jwt,ttl", "unknown option `ttl`"),
     ] {
-        let output = Command::new(checkout::program())
+        let output = Command::new(checkout::netpipe_binary())
             .args(["kv", "serve", "--data-dir", "data", "--auth-token", options])
             .current_dir(directory)
             .output()

@@ -4,13 +4,13 @@
 use std::path::Path;
 
 use netpipe_member::certs::{self, CertRequest};
-use netpipe_member::tls::{Connector, Tls, TlsFiles};
+use netpipe_member::tls::{PeerConnector, ReloadingTls, TlsLoadOptions};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 
 use super::{etcdctl, pair_with_tls};
 use crate::checkout;
-use crate::server::{ANY_PORT, Etcd35, Netpipe, Server};
+use crate::server::{ANY_PORT_URL, Etcd35, Netpipe, TestKvServer};
 
 fn make(directory: &Path, users: &[&str]) {
     let request = CertRequest {
@@ -20,12 +20,13 @@ fn make(directory: &Path, users: &[&str]) {
         days: 1,
         force: false,
     };
-    certs::make(&request).unwrap();
+    certs::create_certificates(&request).unwrap();
 }
 
-fn member_with_tls(flags: &[String]) -> Server {
-    let member = Server::new(Netpipe, "https://127.0.0.1:0").member("one", ANY_PORT);
-    member.options(flags).started()
+fn member_with_tls(flags: &[String]) -> TestKvServer {
+    let member =
+        TestKvServer::new(Netpipe, "https://127.0.0.1:0").with_name_and_peer("one", ANY_PORT_URL);
+    member.with_options(flags).spawn_and_await_serving()
 }
 
 /// Runs etcdctl with the certificate of that name; returns what it said, and whether it worked.
@@ -75,15 +76,15 @@ fn real_etcd_works_with_the_certificates() {
 }
 
 /// Adds `root` and `alice`, without passwords: etcdctl would ask for them.
-fn add_users(files: TlsFiles, port: u16) {
+fn add_users(files: TlsLoadOptions, port: u16) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     runtime.block_on(async {
-        let connector = Connector::new(Some(Tls::load(files).unwrap()));
+        let connector = PeerConnector::new(Some(ReloadingTls::load(files).unwrap()));
         let channel = connector
-            .channel(&format!("https://127.0.0.1:{port}"))
+            .lazy_grpc_channel(&format!("https://127.0.0.1:{port}"))
             .unwrap();
         let mut auth = AuthClient::new(channel);
         for name in ["root", "alice"] {
@@ -104,11 +105,11 @@ fn a_certificate_is_a_user() {
     let pki = pki.path();
     make(pki, &[]);
     make(pki, &["alice"]);
-    let files = |name: &str| TlsFiles {
+    let files = |name: &str| TlsLoadOptions {
         cert: pki.join(format!("{name}.crt")),
         key: pki.join(format!("{name}.key")),
         trusted_ca: Some(pki.join("ca.crt")),
-        ..TlsFiles::default()
+        ..TlsLoadOptions::default()
     };
     let file = |flag: &str, file: &str| format!("--{flag}={}", pki.join(file).display());
     let netpipe = member_with_tls(&[
@@ -202,7 +203,7 @@ fn a_running_member_takes_new_certificates() {
 fn a_member_is_not_reached_from_elsewhere_without_tls() {
     let data = tempfile::tempdir().unwrap();
     let serve = |flags: &[&str]| {
-        let output = std::process::Command::new(checkout::program())
+        let output = std::process::Command::new(checkout::netpipe_binary())
             .args(["kv", "serve", "--data-dir"])
             .arg(data.path().join("member"))
             .args(flags)

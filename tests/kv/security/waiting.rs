@@ -11,7 +11,7 @@ use pb::lease_client::LeaseClient;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::server::{Etcd35, Netpipe, Server};
+use crate::server::{Etcd35, Netpipe, TestKvServer};
 
 /// A server whose administrator has a token.
 struct Guarded {
@@ -107,7 +107,7 @@ async fn scene(port: u16) {
 
 #[tokio::test]
 async fn a_lock_is_had_though_users_change_and_strangers_renew_no_lease() {
-    for server in [Etcd35, Netpipe].map(Server::start) {
+    for server in [Etcd35, Netpipe].map(TestKvServer::start) {
         let port = server.address().port();
         let ended = tokio::time::timeout(Duration::from_secs(30), scene(port)).await;
         ended.unwrap_or_else(|_| panic!("somebody waits for ever at port {port}"));

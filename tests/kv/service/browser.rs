@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use crate::server::{Etcd35, Netpipe, Server};
+use crate::server::{Etcd35, Netpipe, TestKvServer};
 
 /// The answer to a request with these lines in its head: its status, what it says to the browser,
 /// and its body if it is in words.
@@ -31,7 +31,10 @@ fn pages_get_what_etcds_get() {
         "--cors=http://a.b:80,https://c.d:8443",
         "--host-whitelist=foo,::1",
     ];
-    let (ours, theirs) = (Server::with(Netpipe, flags), Server::with(Etcd35, flags));
+    let (ours, theirs) = (
+        TestKvServer::start_with_options(Netpipe, flags),
+        TestKvServer::start_with_options(Etcd35, flags),
+    );
     let mut statuses = std::collections::BTreeSet::new();
     for first in [
         "GET /health",
@@ -60,14 +63,14 @@ fn pages_get_what_etcds_get() {
 fn no_page_uses_a_store_unless_it_was_allowed() {
     let lines = "Host: foo\r\nOrigin: http://a.b\r\n";
     let told = |program, flags: &[&str]| {
-        let server = Server::with(program, flags);
+        let server = TestKvServer::start_with_options(program, flags);
         ask(server.endpoint(), "GET /health", lines).1
     };
     let all = told(Etcd35, &[]);
     assert_eq!(all.len(), 3);
     assert_eq!(told(Netpipe, &["--cors=*"]), all);
     assert!(told(Netpipe, &[]).is_empty());
-    let server = Server::start(Netpipe);
+    let server = TestKvServer::start(Netpipe);
     let put = "POST /v3/kv/put";
     assert_eq!(ask(server.endpoint(), put, lines).0, "403");
     assert_eq!(ask(server.endpoint(), put, "Host: foo\r\n").0, "200");

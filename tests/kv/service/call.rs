@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use netpipe_store::proto::DESCRIPTION;
+use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 use prost::Message as _;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor,
@@ -61,17 +61,17 @@ impl Decoder for Wire {
 
 /// A client of a server's gRPC.
 #[derive(Clone)]
-pub struct Caller {
+pub struct GrpcClient {
     channel: Channel,
     pool: DescriptorPool,
 }
 
-impl Caller {
+impl GrpcClient {
     /// A client of the server at an address.
-    pub async fn of(address: &str) -> Self {
+    pub async fn connect(address: &str) -> Self {
         let url = format!("http://{address}");
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
-        let pool = DescriptorPool::decode(DESCRIPTION).unwrap();
+        let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         Self { channel, pool }
     }
 
@@ -89,7 +89,7 @@ impl Caller {
         let mut asked = Vec::new();
         for message in messages {
             let options = DeserializeOptions::new().deny_unknown_fields(false);
-            let text = encoded(message).to_string();
+            let text = encode_byte_fields(message).to_string();
             let mut json = serde_json::Deserializer::from_str(&text);
             let kind = method.input();
             let read = DynamicMessage::deserialize_with_options(kind, &mut json, &options);
@@ -118,7 +118,7 @@ impl Caller {
                 while let Ok(next) = tokio::time::timeout(SILENCE, answers.message()).await {
                     match next {
                         Ok(None) => break,
-                        Ok(Some(message)) => found.push(comparable(to_json(&message))),
+                        Ok(Some(message)) => found.push(normalize_response(to_json(&message))),
                         Err(status) => {
                             found.push(error(&status));
                             break;
@@ -133,15 +133,15 @@ impl Caller {
 }
 
 /// A stream of messages in both directions.
-pub struct Stream {
+pub struct GrpcStream {
     messages: tokio::sync::mpsc::Sender<DynamicMessage>,
     answers: tokio::sync::mpsc::Receiver<Value>,
     kind: MessageDescriptor,
 }
 
-impl Caller {
+impl GrpcClient {
     /// Opens a stream.
-    pub async fn open(&self, call: &str) -> Stream {
+    pub async fn open_stream(&self, call: &str) -> GrpcStream {
         let method = self.method(call);
         let (messages, sent) = tokio::sync::mpsc::channel(16);
         let mut client = Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -158,7 +158,7 @@ impl Caller {
             };
             loop {
                 let next = match streaming.message().await {
-                    Ok(Some(message)) => comparable(to_json(&message)),
+                    Ok(Some(message)) => normalize_response(to_json(&message)),
                     Ok(None) => return,
                     Err(status) => return drop(found.send(error(&status)).await),
                 };
@@ -167,7 +167,7 @@ impl Caller {
                 }
             }
         });
-        Stream {
+        GrpcStream {
             messages,
             answers,
             kind: method.input(),
@@ -175,17 +175,17 @@ impl Caller {
     }
 }
 
-impl Stream {
+impl GrpcStream {
     /// Sends a message.
     pub async fn send(&self, message: &Value) {
-        let text = encoded(message).to_string();
+        let text = encode_byte_fields(message).to_string();
         let mut json = serde_json::Deserializer::from_str(&text);
         let message = DynamicMessage::deserialize(self.kind.clone(), &mut json).unwrap();
         self.messages.send(message).await.unwrap();
     }
 
     /// What comes next, if anything does in that time; an error as JSON too.
-    pub async fn next(&mut self, within: Duration) -> Option<Value> {
+    pub async fn recv_timeout(&mut self, within: Duration) -> Option<Value> {
         tokio::time::timeout(within, self.answers.recv())
             .await
             .ok()?
@@ -206,16 +206,16 @@ fn to_json(message: &DynamicMessage) -> Value {
 }
 
 /// The message with what follows `b:` as bytes.
-pub fn encoded(message: &Value) -> Value {
+pub fn encode_byte_fields(message: &Value) -> Value {
     match message {
         Value::String(text) => match text.strip_prefix("b:") {
             Some(bytes) => STANDARD.encode(bytes).into(),
             None => message.clone(),
         },
-        Value::Array(values) => values.iter().map(encoded).collect(),
+        Value::Array(values) => values.iter().map(encode_byte_fields).collect(),
         Value::Object(fields) => fields
             .iter()
-            .map(|(name, value)| (name.clone(), encoded(value)))
+            .map(|(name, value)| (name.clone(), encode_byte_fields(value)))
             .collect::<serde_json::Map<_, _>>()
             .into(),
         _ => message.clone(),
@@ -239,9 +239,9 @@ const OWN: [&str; 11] = [
 ];
 
 /// A message without what is each server's own. Keys of a lease come in any order.
-pub fn comparable(message: Value) -> Value {
+pub fn normalize_response(message: Value) -> Value {
     match message {
-        Value::Array(values) => values.into_iter().map(comparable).collect(),
+        Value::Array(values) => values.into_iter().map(normalize_response).collect(),
         Value::Object(fields) => {
             let version = fields.contains_key("raftTerm");
             let kept = fields.into_iter().filter(|(name, value)| {
@@ -250,7 +250,7 @@ pub fn comparable(message: Value) -> Value {
                 !own && !status
             });
             let kept = kept.map(|(name, value)| {
-                let mut value = comparable(value);
+                let mut value = normalize_response(value);
                 if let (true, Value::Array(keys)) = (name == "keys", &mut value) {
                     keys.sort_by_key(ToString::to_string);
                 }

@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::server::{Etcd35, Netpipe, Program, Server};
+use crate::server::{Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 const FLAGS: [&str; 4] = [
     "--max-txn-ops=1024",
@@ -52,8 +52,8 @@ fn told<T>(answer: Result<T, Status>) -> String {
     }
 }
 
-async fn answers(program: Program) -> Vec<String> {
-    let server = Server::with(program, FLAGS);
+async fn answers(program: ServerProgram) -> Vec<String> {
+    let server = TestKvServer::start_with_options(program, FLAGS);
     let url = server.client.clone();
     let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone());
@@ -86,8 +86,8 @@ async fn answers(program: Program) -> Vec<String> {
 }
 
 /// What a server says when its quota is used up, and what it then still does.
-async fn filled(program: Program) -> Vec<String> {
-    let server = Server::with(program, ["--quota-backend-bytes=8000000"]);
+async fn filled(program: ServerProgram) -> Vec<String> {
+    let server = TestKvServer::start_with_options(program, ["--quota-backend-bytes=8000000"]);
     let url = server.client.clone();
     let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone());
@@ -120,7 +120,7 @@ async fn a_full_store_says_so_and_still_deletes() {
 async fn an_idle_watch_hears_how_far_it_is() {
     for program in [Netpipe, Etcd35] {
         let flag = "--experimental-watch-progress-notify-interval=200ms";
-        let server = Server::with(program, [flag]);
+        let server = TestKvServer::start_with_options(program, [flag]);
         let url = server.client.clone();
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
         let create = pb::WatchCreateRequest {

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::poll::{RECONNECT, until_within};
-use crate::server::{Etcd35, Netpipe, Server, addresses};
-use crate::{Process, checkout};
+use crate::poll::{RECONNECT_TIMEOUT, until_within};
+use crate::server::{Etcd35, Netpipe, TestKvServer, free_loopback_addresses};
+use crate::{ChildGuard, checkout};
 
 /// The start of a command line whose program has this file as its resolv.conf.
 fn resolver_prefix(file: &Path) -> Vec<String> {
@@ -23,7 +23,7 @@ fn with_resolver(file: &Path, program: &Path) -> Command {
 }
 
 fn netpipe() -> &'static Path {
-    Path::new(checkout::program())
+    Path::new(checkout::netpipe_binary())
 }
 
 /// Starts a member that listens here, and is called by `host`.
@@ -33,7 +33,7 @@ fn member(
     (client, peer): (SocketAddr, SocketAddr),
     host: &str,
     how: &[&str],
-) -> Server {
+) -> TestKvServer {
     let name = format!("m{}", peer.port());
     let scheme = if how.contains(&"--cert-file") {
         "https"
@@ -41,9 +41,9 @@ fn member(
         "http"
     };
     let advertised = format!("{scheme}://{host}:{}", peer.port());
-    let mut member = Server::new(Netpipe, &format!("{scheme}://{client}"))
-        .member(&name, &format!("{scheme}://{peer}"))
-        .options(["--insecure", "--advertise-peer", &advertised]);
+    let mut member = TestKvServer::new(Netpipe, &format!("{scheme}://{client}"))
+        .with_name_and_peer(&name, &format!("{scheme}://{peer}"))
+        .with_options(["--insecure", "--advertise-peer", &advertised]);
     member.data = data.join(name);
     member.prefix = resolver.map(resolver_prefix).unwrap_or_default();
     member.spawn_with(|command| command.args(how).current_dir(data));
@@ -52,7 +52,7 @@ fn member(
 
 /// Waits until a command succeeds; returns what it printed.
 fn until_done(command: impl Fn() -> Command) -> String {
-    until_within(RECONNECT, "the command fails", || {
+    until_within(RECONNECT_TIMEOUT, "the command fails", || {
         let output = command().output().unwrap();
         output
             .status
@@ -71,7 +71,7 @@ fn names(listed: &str) -> usize {
 #[test]
 fn members_find_each_other_at_another_store() {
     for program in [Netpipe, Etcd35] {
-        let known = Server::start(program);
+        let known = TestKvServer::start(program);
         let told = Command::new(netpipe())
             .args(["kv", "discovery", "new", "--size", "3", "--endpoints"])
             .arg(&known.client)
@@ -80,7 +80,7 @@ fn members_find_each_other_at_another_store() {
         let url = String::from_utf8(told.stdout).unwrap();
         let how = ["--discovery", url.trim()];
         let data = tempfile::tempdir().unwrap();
-        let all = addresses(8);
+        let all = free_loopback_addresses(8);
         let place = |number: usize| (all[number], all[number + 4]);
         let ip = all[0].ip().to_string();
         let members = [0, 1, 2].map(|number| member(data.path(), None, place(number), &ip, &how));
@@ -99,7 +99,7 @@ fn members_find_each_other_at_another_store() {
         while names(&until_done(list)) < 3 {}
         // The cluster has begun: one more is refused, and those that are in it start again without the store.
         let mut late = member(data.path(), None, place(3), &ip, &how);
-        assert_eq!(late.wait().code(), Some(3));
+        assert_eq!(late.wait_for_exit().code(), Some(3));
         drop((known, members));
         let _members = [0, 1].map(|number| member(data.path(), None, place(number), &ip, &how));
         assert_eq!(names(&until_done(list)), 3);
@@ -107,7 +107,7 @@ fn members_find_each_other_at_another_store() {
 }
 
 /// A DNS server with three ports for each of two services, and the file that names it to a resolver.
-fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (Process, PathBuf) {
+fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (ChildGuard, PathBuf) {
     let ip = all[0].ip();
     let resolver = data.join("resolv.conf");
     std::fs::write(&resolver, format!("nameserver {ip}\n")).unwrap();
@@ -131,13 +131,16 @@ fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (Process, PathBu
             ));
         }
     }
-    (Process(dns.stdin(Stdio::null()).spawn().unwrap()), resolver)
+    (
+        ChildGuard(dns.stdin(Stdio::null()).spawn().unwrap()),
+        resolver,
+    )
 }
 
 #[test]
 fn members_and_clients_find_each_other_in_the_dns() {
     let data = tempfile::tempdir().unwrap();
-    let all = addresses(6);
+    let all = free_loopback_addresses(6);
     let place = |number: usize| (all[number], all[number + 3]);
     let (_dns, resolver) = dns(data.path(), &all, ["client", "server-blue"]);
     let how = [
@@ -156,7 +159,10 @@ fn members_and_clients_find_each_other_in_the_dns() {
         list
     };
     while names(&until_done(list)) < 3 {}
-    for program in [netpipe().to_owned(), PathBuf::from(Etcd35.tool("etcdctl"))] {
+    for program in [
+        netpipe().to_owned(),
+        PathBuf::from(Etcd35.tool_path("etcdctl")),
+    ] {
         let mut put = with_resolver(&resolver, &program);
         if program == netpipe() {
             put.arg("kv");
@@ -187,7 +193,7 @@ fn kv(data: &Path, resolver: Option<&Path>, line: &str) -> Command {
 #[test]
 fn members_in_the_dns_need_certificates_for_the_domain() {
     let data = tempfile::tempdir().unwrap();
-    let (data, all) = (data.path(), addresses(6));
+    let (data, all) = (data.path(), free_loopback_addresses(6));
     let (_dns, resolver) = dns(data, &all, ["client-ssl", "server-ssl"]);
     let kv = |line: &str| kv(data, Some(&resolver), line);
     let certs = "certs tls --host h0.lab.test --host h1.lab.test --host h2.lab.test";
@@ -212,7 +218,7 @@ fn members_in_the_dns_need_certificates_for_the_domain() {
     until_done(|| kv(&format!("{certs} --host lab.test --force")));
     assert_eq!(until_done(|| kv(&put)), "OK\n");
     let etcdctl = || {
-        let mut command = with_resolver(&resolver, Etcd35.tool("etcdctl").as_ref());
+        let mut command = with_resolver(&resolver, Etcd35.tool_path("etcdctl").as_ref());
         command.current_dir(data).args(put.split(' '));
         command
     };
@@ -222,7 +228,7 @@ fn members_in_the_dns_need_certificates_for_the_domain() {
 #[test]
 fn members_find_each_other_at_a_store_with_tls() {
     let data = tempfile::tempdir().unwrap();
-    let (data, all) = (data.path(), addresses(6));
+    let (data, all) = (data.path(), free_loopback_addresses(6));
     let ip = all[0].ip().to_string();
     let kv = |line: String| until_done(|| kv(data, None, &line));
     kv(format!("certs tls --host {ip}"));
@@ -245,7 +251,7 @@ fn members_find_each_other_at_a_store_with_tls() {
         CLIENT_TLS.replace("--", "--discovery-")
     );
     let mut wary = start(1, &how.replace("tls/ca", "other/ca"));
-    assert_eq!(wary.wait().code(), Some(1));
+    assert_eq!(wary.wait_for_exit().code(), Some(1));
     let _members = [1, 2].map(|nth| start(nth, &how));
     while names(&kv(format!("member list --json {}", at(1)))) < 2 {}
 }

@@ -5,21 +5,21 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use netpipe_store::Kv as _;
-use netpipe_store::etcd::{Access, EtcdKv};
+use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 
-use super::plain::ask;
+use super::plain::send_http_request;
 use crate::checkout;
 use crate::etcd::cluster::Cluster;
-use crate::server::{Etcd35, Netpipe, Program, Server};
+use crate::server::{Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 #[test]
 fn the_smallest_quota_counts_for_all() {
-    for release in Program::NEWEST {
-        let cluster = Cluster::start_with(*release, 3, "http", |member| match member {
+    for release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
+        let cluster = Cluster::start_with_options(*release, 3, "http", |member| match member {
             0 => vec!["--quota-backend-bytes=8000000".into()],
             _ => Vec::new(),
         });
-        let kv = EtcdKv::open(&Access::parse(&cluster.url(1)).unwrap()).unwrap();
+        let kv = EtcdKv::open(&KvClientConfig::parse_endpoints(&cluster.url(1)).unwrap()).unwrap();
         let value = vec![b'v'; 500_000];
         let refused =
             (0..400).find_map(|number| kv.put(format!("k{number}").as_bytes(), &value).err());
@@ -31,21 +31,23 @@ fn the_smallest_quota_counts_for_all() {
 #[test]
 fn a_stream_that_is_refused_has_the_status_of_that() {
     let body = r#"{"ID":"1"}"#;
-    let told = Program::NEWEST.iter().map(|release| {
-        let mut cluster = Cluster::start(*release, 3);
-        cluster.members[1].kill();
-        cluster.members[2].kill();
-        let address = cluster.members[0].address().to_string();
-        // One that led does so for another moment.
-        let end = Instant::now() + Duration::from_secs(60);
-        loop {
-            let answer = ask(&address, "POST", "/v3/lease/keepalive", body);
-            if answer.status != 200 {
-                break answer;
+    let told = ServerProgram::NEWEST_ETCD_AND_NETPIPE
+        .iter()
+        .map(|release| {
+            let mut cluster = Cluster::start(*release, 3);
+            cluster.members[1].kill();
+            cluster.members[2].kill();
+            let address = cluster.members[0].address().to_string();
+            // One that led does so for another moment.
+            let end = Instant::now() + Duration::from_secs(60);
+            loop {
+                let answer = send_http_request(&address, "POST", "/v3/lease/keepalive", body);
+                if answer.status != 200 {
+                    break answer;
+                }
+                assert!(Instant::now() < end, "{answer:?}");
             }
-            assert!(Instant::now() < end, "{answer:?}");
-        }
-    });
+        });
     let told: Vec<_> = told.collect();
     assert_eq!(told[0], told[1]);
 }
@@ -56,7 +58,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
     let path = directory.path().join("kv.sock");
     let url = format!("unix://{}", path.display());
     let listen = format!("--listen-client=http://127.0.0.1:0,{url}");
-    let _server = Server::with(Netpipe, [&listen]);
+    let _server = TestKvServer::start_with_options(Netpipe, [&listen]);
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "it is root's");
     let put = |command: &mut Command| {
@@ -64,7 +66,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
             .args(["--endpoints", &url, "put", "a", "1"])
             .status()
     };
-    let mut ours = Command::new(checkout::program());
+    let mut ours = Command::new(checkout::netpipe_binary());
     assert!(put(ours.arg("kv")).unwrap().success());
     let mut theirs = Etcd35.etcdctl();
     assert!(put(&mut theirs).unwrap().success());
@@ -90,7 +92,7 @@ fn a_key_that_cannot_be_used_is_refused_with_what_can() {
             .output()
             .unwrap();
         assert!(made.status.success(), "{made:?}");
-        let refused = Command::new(checkout::program())
+        let refused = Command::new(checkout::netpipe_binary())
             .args(["kv", "serve", "--listen-client", "https://127.0.0.1:0"])
             .args(["--listen-peer", "http://127.0.0.1:0", "--data-dir"])
             .arg(directory.path().join("data"))

@@ -3,18 +3,18 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
+use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 /// An answer.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub kind: String,
     pub body: String,
 }
 
 /// Asks over a connection of its own.
-pub fn ask(address: &str, method: &str, path: &str, body: &str) -> Answer {
+pub fn send_http_request(address: &str, method: &str, path: &str, body: &str) -> HttpResponse {
     let mut stream = TcpStream::connect(address).unwrap();
     let longest = std::time::Duration::from_mins(2);
     stream.set_read_timeout(Some(longest)).unwrap();
@@ -37,7 +37,7 @@ pub fn ask(address: &str, method: &str, path: &str, body: &str) -> Answer {
     } else {
         rest.to_owned()
     };
-    Answer {
+    HttpResponse {
         status: head[9..12].parse().unwrap(),
         kind: field("content-type:"),
         body,
@@ -59,13 +59,13 @@ fn unchunked(mut rest: &str) -> String {
 
 /// A server that has settled which version its cluster has, which etcd's does a moment after it
 /// serves.
-fn settled(program: Program) -> Server {
-    let server = Server::start(program);
+fn settled(program: ServerProgram) -> TestKvServer {
+    let server = TestKvServer::start(program);
     let end = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    while ask(server.endpoint(), "GET", "/version", "")
+    while send_http_request(server.endpoint(), "GET", "/version", "")
         .body
         .contains("not_decided")
-        || !ask(server.endpoint(), "GET", "/metrics", "")
+        || !send_http_request(server.endpoint(), "GET", "/metrics", "")
             .body
             .contains("etcd_cluster_version{")
     {
@@ -94,7 +94,7 @@ fn health_and_version_are_those_of_etcd() {
         ("GET", "/nothing"),
     ] {
         let [ours, theirs] =
-            [&ours, &theirs].map(|server| ask(server.endpoint(), method, path, ""));
+            [&ours, &theirs].map(|server| send_http_request(server.endpoint(), method, path, ""));
         assert_eq!(ours, theirs, "{method} {path}");
     }
 }
@@ -103,8 +103,8 @@ fn health_and_version_are_those_of_etcd() {
 #[test]
 fn metrics_have_the_names_of_etcds() {
     let (ours, theirs) = (settled(Netpipe), settled(Etcd35));
-    let kinds = |server: &Server| -> std::collections::BTreeMap<String, String> {
-        let text = ask(server.endpoint(), "GET", "/metrics", "").body;
+    let kinds = |server: &TestKvServer| -> std::collections::BTreeMap<String, String> {
+        let text = send_http_request(server.endpoint(), "GET", "/metrics", "").body;
         let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         let kinds = kinds.filter_map(|line| line.split_once(' '));
         kinds
@@ -163,7 +163,7 @@ fn streams_of_the_gateway_are_those_of_etcd() {
         let address = server.endpoint();
         // `office`, `one`, and the key `a`.
         let campaign = r#"{"name":"b2ZmaWNl","value":"b25l"}"#;
-        let won = ask(address, "POST", "/v3/election/campaign", campaign);
+        let won = send_http_request(address, "POST", "/v3/election/campaign", campaign);
         assert_eq!(won.status, 200, "{won:?}");
         let watch = r#"{"create_request":{"key":"YQ=="}}"#;
         let observe = r#"{"name":"b2ZmaWNl"}"#;
@@ -174,15 +174,16 @@ fn streams_of_the_gateway_are_those_of_etcd() {
         let blob = saved["result"]["blob"]
             .as_str()
             .is_some_and(|blob| !blob.is_empty());
-        (value, super::call::comparable(watched), blob)
+        (value, super::call::normalize_response(watched), blob)
     });
     assert_eq!(said[0], said[1]);
     assert_eq!(said[0].0, "b25l");
-    let older = Server::start(Etcd34);
+    let older = TestKvServer::start(Etcd34);
     for version in ["v3", "v3beta", "v3alpha", "v4"] {
         let path = format!("/{version}/kv/range");
-        let [ours, theirs] = [&ours, &older]
-            .map(|server| ask(server.endpoint(), "POST", &path, r#"{"key":"YQ=="}"#).status);
+        let [ours, theirs] = [&ours, &older].map(|server| {
+            send_http_request(server.endpoint(), "POST", &path, r#"{"key":"YQ=="}"#).status
+        });
         assert_eq!(ours, theirs, "{path}");
     }
 }
@@ -190,7 +191,7 @@ fn streams_of_the_gateway_are_those_of_etcd() {
 /// etcd 3.5 makes these changes too, but says of each that it timed out.
 #[test]
 fn a_downgrade_is_noted_until_it_is_cancelled() {
-    let server = Server::start(Netpipe);
+    let server = TestKvServer::start(Netpipe);
     let enable = r#"{"action":"ENABLE","version":"3.4.0"}"#;
     let cancel = r#"{"action":"CANCEL"}"#;
     for (body, said) in [
@@ -203,7 +204,8 @@ fn a_downgrade_is_noted_until_it_is_cancelled() {
         (cancel, r#""version":"3.5.0""#),
         (cancel, "no inflight downgrade job"),
     ] {
-        let answer = ask(server.endpoint(), "POST", "/v3/maintenance/downgrade", body);
+        let answer =
+            send_http_request(server.endpoint(), "POST", "/v3/maintenance/downgrade", body);
         assert!(answer.body.contains(said), "{body}: {answer:?}");
     }
 }

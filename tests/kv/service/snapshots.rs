@@ -9,13 +9,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::checkout;
-use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
+use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 const PEER: &str = "http://127.0.0.1:1";
 const CLUSTER: &str = "a=http://127.0.0.1:1";
 
 /// Runs etcdctl, which has to succeed; what it printed.
-fn etcdctl(program: Program, args: &[&str], stdin: &str) -> String {
+fn etcdctl(program: ServerProgram, args: &[&str], stdin: &str) -> String {
     let mut child = program
         .etcdctl()
         .args(args)
@@ -36,7 +36,7 @@ fn etcdctl(program: Program, args: &[&str], stdin: &str) -> String {
 }
 
 /// Asks a server, as root once there are users.
-fn ask(server: &Server, line: &str) -> String {
+fn ask(server: &TestKvServer, line: &str) -> String {
     let endpoint = format!("--endpoints={}", server.endpoint());
     let args: Vec<_> = [endpoint.as_str()]
         .into_iter()
@@ -45,12 +45,12 @@ fn ask(server: &Server, line: &str) -> String {
     etcdctl(Etcd35, &args, "")
 }
 
-fn json(server: &Server, line: &str) -> Value {
+fn json(server: &TestKvServer, line: &str) -> Value {
     serde_json::from_str(&ask(server, &format!("{line} -w json --user=root:secret"))).unwrap()
 }
 
 /// Leaves a history, part of it compacted; returns the compacted revision and a lease.
-fn fill(server: &Server) -> (i64, String) {
+fn fill(server: &TestKvServer) -> (i64, String) {
     let granted = ask(server, "lease grant 1000");
     let lease = granted.split(' ').nth(1).unwrap().to_owned();
     let endpoint = format!("--endpoints={}", server.endpoint());
@@ -105,7 +105,7 @@ fn fill(server: &Server) -> (i64, String) {
 }
 
 /// What a server says of all that it has.
-fn told(server: &Server, compacted: i64, lease: &str) -> Vec<String> {
+fn told(server: &TestKvServer, compacted: i64, lease: &str) -> Vec<String> {
     let mut told = Vec::new();
     let last = json(server, "get a")["header"]["revision"]
         .as_i64()
@@ -131,7 +131,7 @@ fn told(server: &Server, compacted: i64, lease: &str) -> Vec<String> {
     told
 }
 
-fn restore(program: Program, file: &Path, data: &Path) {
+fn restore(program: ServerProgram, file: &Path, data: &Path) {
     if program == Netpipe {
         let done = netpipe(file, data, &[]);
         assert!(done.status.success(), "{done:?}");
@@ -160,15 +160,15 @@ fn words<'a>(file: &'a Path, data: &'a Path) -> [&'a str; 11] {
 }
 
 fn netpipe(file: &Path, data: &Path, more: &[&str]) -> Output {
-    let mut command = Command::new(checkout::program());
+    let mut command = Command::new(checkout::netpipe_binary());
     command.arg("kv").args(words(file, data)).args(more);
     command.output().unwrap()
 }
 
 /// Moves all from a server of one program to one of another.
-fn moves(from: Program, to: Program) {
+fn moves(from: ServerProgram, to: ServerProgram) {
     // Each call as a user has its password hashed.
-    let old = Server::with(from, ["--bcrypt-cost", "4"]);
+    let old = TestKvServer::start_with_options(from, ["--bcrypt-cost", "4"]);
     let (compacted, lease) = fill(&old);
     let data = TempDir::new().unwrap();
     let file = data.path().join("saved");
@@ -180,9 +180,9 @@ fn moves(from: Program, to: Program) {
     // This checks the order of the keys and that every page is used once.
     etcdctl(Etcd35, &["snapshot", "status", name], "");
     let before = told(&old, compacted, &lease);
-    let new = Server::alone(to);
+    let new = TestKvServer::new_single_member(to);
     restore(to, &file, &new.data);
-    let new = new.started();
+    let new = new.spawn_and_await_serving();
     let after = told(&new, compacted, &lease);
     let what = format!("{from:?} to {to:?}");
     for (before, after) in before.iter().zip(&after) {
@@ -215,7 +215,7 @@ fn netpipe_goes_on_with_what_etcd_saved() {
 
 #[test]
 fn a_copied_database_is_taken_if_asked() {
-    let server = Server::start(Netpipe);
+    let server = TestKvServer::start(Netpipe);
     ask(&server, "put a 1");
     let data = TempDir::new().unwrap();
     let file = data.path().join("saved");

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::call::{Caller, Stream};
-use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
+use super::call::{GrpcClient, GrpcStream};
+use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 const WATCH: &str = "etcdserverpb.Watch/Watch";
 
@@ -128,16 +128,16 @@ fn scenes() -> Vec<(&'static str, Vec<Step>)> {
 /// What a server sends in each scene. Pieces of the past may be cut differently, as etcd's limit
 /// is a number of revisions and ours one of bytes too: so what comes is told event by event, with
 /// those of one revision together.
-fn sent(program: Program) -> Vec<(&'static str, Vec<Value>)> {
-    let server = Server::start(program);
+fn sent(program: ServerProgram) -> Vec<(&'static str, Vec<Value>)> {
+    let server = TestKvServer::start(program);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     runtime.unwrap().block_on(async {
-        let caller = Caller::of(server.endpoint()).await;
+        let caller = GrpcClient::connect(server.endpoint()).await;
         let mut told = Vec::new();
         for (name, steps) in scenes() {
-            let mut stream = caller.open(WATCH).await;
+            let mut stream = caller.open_stream(WATCH).await;
             let mut found = Vec::new();
             for step in steps {
                 match step {
@@ -166,9 +166,9 @@ fn sent(program: Program) -> Vec<(&'static str, Vec<Value>)> {
     })
 }
 
-async fn rest(stream: &mut Stream) -> Vec<Value> {
+async fn rest(stream: &mut GrpcStream) -> Vec<Value> {
     let mut found = Vec::new();
-    while let Some(next) = stream.next(Duration::from_millis(250)).await {
+    while let Some(next) = stream.recv_timeout(Duration::from_millis(250)).await {
         found.push(next);
     }
     found
@@ -186,7 +186,7 @@ fn events(responses: Vec<Value>) -> Vec<Value> {
         .collect()
 }
 
-fn compare(etcd: Program) {
+fn compare(etcd: ServerProgram) {
     let (theirs, ours) = std::thread::scope(|scope| {
         let theirs = scope.spawn(|| sent(etcd));
         let ours = scope.spawn(|| sent(Netpipe));

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::call::{Caller, comparable, encoded};
-use super::plain::ask;
-use crate::answers::{Answer, assert_alike};
-use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
+use super::call::{GrpcClient, encode_byte_fields, normalize_response};
+use super::plain::send_http_request;
+use crate::answers::{Exchange, assert_same_as_etcd};
+use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 /// A line of the table.
 struct Line {
@@ -90,12 +90,12 @@ fn call_of(path: &str) -> Option<String> {
 }
 
 /// Asks everything by gRPC.
-fn by_grpc(server: &Server, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
+fn by_grpc(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     runtime.unwrap().block_on(async {
-        let caller = Caller::of(server.endpoint()).await;
+        let caller = GrpcClient::connect(server.endpoint()).await;
         let mut answers = Vec::new();
         for line in table().filter(|line| newer || !line.newer) {
             let (Some(call), Ok(message)) = (call_of(line.path), serde_json::from_str(line.body))
@@ -111,12 +111,13 @@ fn by_grpc(server: &Server, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
 }
 
 /// Asks everything by the gateway: the status, and the lines of the answer.
-fn by_gateway(server: &Server, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
+fn by_gateway(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
     let lines = table().filter(|line| newer || !line.newer);
     let answers = lines.map(|line| {
-        let body = serde_json::from_str(line.body).map(|message| encoded(&message).to_string());
+        let body =
+            serde_json::from_str(line.body).map(|message| encode_byte_fields(&message).to_string());
         let body = body.unwrap_or_else(|_| line.body.to_owned());
-        let answer = ask(
+        let answer = send_http_request(
             server.endpoint(),
             "POST",
             &format!("/v3/{}", line.path),
@@ -126,7 +127,7 @@ fn by_gateway(server: &Server, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
         for text in answer.body.lines() {
             let value: Value =
                 serde_json::from_str(text).unwrap_or_else(|_| json!({"code": 5, "message": text}));
-            found.push(comparable(worded(value)));
+            found.push(normalize_response(worded(value)));
         }
         // Before version 2 of the gateway a failed precondition had a status of its own.
         let status = if answer.status == 412 {
@@ -178,25 +179,25 @@ fn timeless(mut answer: Value) -> Value {
 }
 
 /// A question of the table, and the lines that answer it.
-fn answer((line, answer): (&'static str, Vec<Value>)) -> Answer {
+fn answer((line, answer): (&'static str, Vec<Value>)) -> Exchange {
     let lines = answer.into_iter().map(|line| timeless(line).to_string());
     let lines: Vec<_> = lines.collect();
     (line.to_owned(), lines.join("\n"))
 }
 
 fn compare(
-    etcd: Program,
+    etcd: ServerProgram,
     way: &str,
-    ask: impl Fn(&Server, bool) -> Vec<(&'static str, Vec<Value>)>,
+    ask: impl Fn(&TestKvServer, bool) -> Vec<(&'static str, Vec<Value>)>,
 ) {
     let newer = etcd != Etcd34;
     let asked = |program| {
-        let answers = ask(&Server::start(program), newer).into_iter();
+        let answers = ask(&TestKvServer::start(program), newer).into_iter();
         answers.map(answer).collect()
     };
     let version = if newer { "3.5" } else { "3.4" };
     let name = format!("{way}-{version}");
-    assert_alike(&name, 150, || asked(etcd), || asked(Netpipe));
+    assert_same_as_etcd(&name, 150, || asked(etcd), || asked(Netpipe));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Discovery: the reading part of Docker's API for all hosts, inside each container that asks for it.
 //!
 //! The [health](crate::health) follower writes this host's listings into the records. This module reads those of all
-//! hosts into the [`Index`], from which [`api`] answers. docs/design/discovery.md has the reasons.
+//! hosts into the [`ListingIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
 
 mod api;
 mod index;
@@ -17,139 +17,154 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::follower::is_in_store;
-use crate::inbox::{Inbox, Key};
-use api::Asker;
-use index::Index;
-use netpipe_base::{Result, locked};
-use netpipe_containers::created::SHORT;
+use crate::follower::store_has_host_records;
+use crate::inbox::{WorkInbox, WorkKey};
+use api::DiscoveryClientHandler;
+use index::ListingIndex;
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_containers::created::SHORT_ID_LEN;
 use netpipe_context::Context;
-use netpipe_dns::Liveness;
-use netpipe_engines::docker::Driver;
+use netpipe_dns::HostLiveness;
+use netpipe_engines::docker::DockerDriver;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::change::{CacheEvent, RecordChange, Version};
+use netpipe_registry::change::{LazyRecord, RecordCacheEvent, RecordChange};
 use netpipe_registry::keys;
-use netpipe_registry::listing::Listing;
+use netpipe_registry::listing::DiscoveryListing;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
-use netpipe_store::{Contents, KeyValue, Kv as _};
+use netpipe_store::{CacheContents, KeyValue, Kv as _};
 use netpipe_sys::elsewhere;
 use netpipe_tenants::mesh::{self, unreachable};
-use ports::Ports;
+use ports::DiscoveryListeners;
 
-pub struct Discovery {
-    state: Mutex<State>,
+pub struct DiscoveryServer {
+    state: Mutex<DiscoveryState>,
     /// Wakes the requests that wait for a change.
     changed: watch::Sender<()>,
     /// The short ids of this host's containers that ask.
     askers: Mutex<BTreeSet<String>>,
-    ports: Ports,
+    ports: DiscoveryListeners,
     state_dir: PathBuf,
     cache: RecordCache,
-    inbox: Arc<Inbox>,
+    inbox: Arc<WorkInbox>,
     /// Has this host's listings compared with the networks that have an asker.
     pub review: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
-struct State {
-    index: Index,
+struct DiscoveryState {
+    index: ListingIndex,
     drained: BTreeSet<String>,
     /// In a fabric, the hosts that do not answer the probes.
     unreachable: BTreeSet<String>,
     /// Without a fabric, only the agents' leases tell of dead hosts.
-    liveness: Liveness,
+    liveness: HostLiveness,
     /// Whether this host's records come from the local copy, which has its changes during an outage.
     is_on_copy: bool,
     /// Whether the index has records that a wiped or restored store lacks.
     is_ahead: bool,
 }
 
-impl State {
+impl DiscoveryState {
     /// Whether the store may lack records of a host that are still true.
-    fn distrusts(&self, host: &str, all: &Contents) -> bool {
+    fn store_may_lack_host(&self, host: &str, all: &CacheContents) -> bool {
         let has = |key: &[u8]| all.get(key).is_some();
-        self.index.in_fabric && self.index.is_loaded && !is_in_store(&self.index.host, host, has)
+        self.index.in_fabric
+            && self.index.is_loaded
+            && !store_has_host_records(&self.index.host, host, has)
     }
 
-    fn load(&mut self, all: &Contents) {
+    fn reload_from_store(&mut self, all: &CacheContents) {
         let hosts = self.index.hosts().into_iter().cloned();
-        let mut kept = BTreeSet::from_iter(hosts.filter(|host| self.distrusts(host, all)));
+        let mut kept =
+            BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, all)));
         self.is_ahead = !kept.is_empty();
         kept.extend(self.is_on_copy.then(|| self.index.host.clone()));
-        let (index, attachments) = (&mut self.index, keys::all_attachments());
-        index.load(|| all.prefix(&attachments), |host| kept.contains(host));
+        let (index, attachments) = (&mut self.index, keys::all_attachments_prefix());
+        index.reload_records(|| all.iter_prefix(&attachments), |host| kept.contains(host));
         index.is_loaded = true;
         let hosts = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
-            BTreeSet::from_iter(all.prefix(&prefix).filter_map(|(key, _)| parse(key)))
+            BTreeSet::from_iter(all.iter_prefix(&prefix).filter_map(|(key, _)| parse(key)))
         };
-        self.drained = &(&self.drained & &kept) | &hosts(keys::drains(), keys::parse_drain);
-        let agents = hosts(keys::agents(), keys::parse_agent);
-        self.liveness.set_all(&agents, Instant::now());
-        self.follow_hosts();
+        self.drained = &(&self.drained & &kept) | &hosts(keys::drains_prefix(), keys::parse_drain);
+        let agents = hosts(keys::agents_prefix(), keys::parse_agent);
+        self.liveness.set_present_agents(&agents, Instant::now());
+        self.update_excluded_hosts();
     }
 
-    fn follow_hosts(&mut self) {
+    fn update_excluded_hosts(&mut self) {
         let (mut out, now) = (&self.drained | &self.unreachable, Instant::now());
         if !self.index.in_fabric {
             let hosts = self.index.hosts().into_iter();
             out.extend(hosts.filter(|it| self.liveness.is_dead(it, now)).cloned());
         }
-        self.index.set_out(out);
+        self.index.set_excluded_hosts(out);
     }
 
-    fn set(&mut self, key: &[u8], record: &Version<'_, AttachmentRecord>, all: &Contents) {
+    fn apply_attachment_change(
+        &mut self,
+        key: &[u8],
+        record: &LazyRecord<'_, AttachmentRecord>,
+        all: &CacheContents,
+    ) {
         let owner = (!record.exists()).then(|| keys::parse_attachment(key));
         match owner
             .flatten()
-            .is_some_and(|it| self.distrusts(&it.host, all))
+            .is_some_and(|it| self.store_may_lack_host(&it.host, all))
         {
             true => self.is_ahead |= !self.index.is_empty(),
-            false => self.index.set(key, record.listed(), record.exists()),
+            false => {
+                self.index
+                    .apply_record_change(key, record.get_if_has_listing(), record.exists());
+            }
         }
         if self.index.needs_load {
-            self.load(all);
+            self.reload_from_store(all);
         }
     }
 }
 
-impl Discovery {
-    pub fn start(ctx: &Context, cache: &RecordCache, inbox: &Arc<Inbox>) -> Result<Arc<Self>> {
-        let state = State {
-            index: Index::new(&ctx.host, ctx.boot_id()?, ctx.overlay().is_some()),
+impl DiscoveryServer {
+    pub fn start(ctx: &Context, cache: &RecordCache, inbox: &Arc<WorkInbox>) -> Result<Arc<Self>> {
+        let state = DiscoveryState {
+            index: ListingIndex::new(&ctx.host, ctx.boot_id()?, ctx.fabric_overlay().is_some()),
             unreachable: unreachable::read(&ctx.state_dir),
-            liveness: Liveness::new(&ctx.host),
-            ..State::default()
+            liveness: HostLiveness::new(&ctx.host),
+            ..DiscoveryState::default()
         };
         let discovery = Arc::new(Self {
             state: Mutex::new(state),
             changed: watch::Sender::new(()),
             askers: Mutex::default(),
-            ports: Ports::default(),
+            ports: DiscoveryListeners::default(),
             state_dir: ctx.state_dir.clone(),
             cache: cache.clone(),
             inbox: Arc::clone(inbox),
             review: OnceLock::new(),
         });
         // A store that was wiped or restored meanwhile lacks containers that still run.
-        if ctx.overlay().is_some() && !mesh::saved_if_listed(&ctx.state_dir).is_empty() {
-            let copy = ctx.records.copy();
-            let own = copy.and_then(|it| it.prefix(&keys::attachments(&ctx.host)).ok());
-            discovery.load_copy(&ctx.host, &own.unwrap_or_default());
-            locked(&discovery.state).is_on_copy = false;
+        if ctx.fabric_overlay().is_some()
+            && !mesh::read_saved_discovery_attachments(&ctx.state_dir).is_empty()
+        {
+            let copy = ctx.records.open_local_copy();
+            let own = copy.and_then(|it| it.get_prefix(&keys::attachments_prefix(&ctx.host)).ok());
+            discovery.load_from_local_copy(&ctx.host, &own.unwrap_or_default());
+            lock_ignoring_poison(&discovery.state).is_on_copy = false;
         }
         let weak = Arc::downgrade(&discovery);
         cache.subscribe(move |event, all| {
             if let Some(discovery) = weak.upgrade() {
-                discovery.change(|state| discovery.follow(state, event, all));
+                discovery.update_state_and_notify(|state| {
+                    discovery.apply_cache_event(state, event, all);
+                });
             }
         });
-        discovery.ports.resume(&discovery);
+        discovery.ports.serve_inherited_sockets(&discovery);
         Ok(discovery)
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
-        let mut state = locked(&self.state);
+    fn update_state_and_notify(&self, change: impl FnOnce(&mut DiscoveryState)) {
+        let mut state = lock_ignoring_poison(&self.state);
         change(&mut state);
         let is_due = std::mem::take(&mut state.index.needs_review);
         if let Some(review) = self.review.get().filter(|_| is_due) {
@@ -158,35 +173,49 @@ impl Discovery {
         self.changed.send_replace(());
     }
 
-    fn follow(self: &Arc<Self>, state: &mut State, event: &CacheEvent<'_>, all: &Contents) {
+    fn apply_cache_event(
+        self: &Arc<Self>,
+        state: &mut DiscoveryState,
+        event: &RecordCacheEvent<'_>,
+        all: &CacheContents,
+    ) {
         let (key, change) = match event {
-            CacheEvent::Changed(key, change) => (key, change),
-            CacheEvent::Listed => return state.load(all),
-            CacheEvent::Lost | CacheEvent::Resumed => return,
+            RecordCacheEvent::Changed(key, change) => (key, change),
+            RecordCacheEvent::Listed => return state.reload_from_store(all),
+            RecordCacheEvent::Lost | RecordCacheEvent::Resumed => return,
         };
         match change {
             RecordChange::OwnAttachment(_) if state.is_on_copy => {
-                self.inbox.add(Key::Discovery, Duration::ZERO);
+                self.inbox.add(WorkKey::Discovery, Duration::ZERO);
             }
             RecordChange::OwnAttachment(record) => {
-                state.set(key, &record.now, all);
-                let _ = record.now.listed().map(|it| self.expect_start(it));
+                state.apply_attachment_change(key, &record.now, all);
+                let _ = record
+                    .now
+                    .get_if_has_listing()
+                    .map(|it| self.listen_for_starting_client(it));
             }
-            RecordChange::OtherAttachment(record) => state.set(key, &record.now, all),
+            RecordChange::OtherAttachment(record) => {
+                state.apply_attachment_change(key, &record.now, all);
+            }
             RecordChange::Drain(host, drain) => {
                 match drain.now.exists() {
                     true => _ = state.drained.insert(host.clone()),
-                    false if state.distrusts(host, all) => state.is_ahead = true,
+                    false if state.store_may_lack_host(host, all) => state.is_ahead = true,
                     false => _ = state.drained.remove(host),
                 }
-                state.follow_hosts();
+                state.update_excluded_hosts();
             }
-            RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead => state.load(all),
+            RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead => {
+                state.reload_from_store(all);
+            }
             RecordChange::Agent(host, agent) if !state.index.in_fabric => {
-                state.liveness.set(host, agent.now.exists(), Instant::now());
-                state.follow_hosts();
+                state
+                    .liveness
+                    .set_agent_present(host, agent.now.exists(), Instant::now());
+                state.update_excluded_hosts();
                 if !state.index.is_empty() {
-                    self.inbox.add(Key::Discovery, Duration::ZERO);
+                    self.inbox.add(WorkKey::Discovery, Duration::ZERO);
                 }
             }
             _ => {}
@@ -195,39 +224,49 @@ impl Discovery {
 
     /// Follows what no change in the cache tells: the local copy during an outage, and hosts whose lease stays away.
     /// Returns the time after which the latter may have changed again.
-    pub fn refresh(&self, open: impl FnOnce() -> Result<Context>) -> Result<Option<Duration>> {
-        let is_away = self.cache.is_away() || !self.cache.is_listed();
-        if is_away && self.is_used() || locked(&self.state).is_on_copy {
+    pub fn refresh_outage_state(
+        &self,
+        open: impl FnOnce() -> Result<Context>,
+    ) -> Result<Option<Duration>> {
+        let is_away = self.cache.is_store_unavailable() || !self.cache.has_initial_list();
+        if is_away && self.is_used() || lock_ignoring_poison(&self.state).is_on_copy {
             // Opening a store that has returned gives it the changes of the outage.
             let ctx = open()?;
-            let own = ctx.records.kv()?.prefix(&keys::attachments(&ctx.host))?;
+            let own = ctx
+                .records
+                .kv()?
+                .get_prefix(&keys::attachments_prefix(&ctx.host))?;
             if ctx.records.is_offline() || !self.cache.is_current() {
-                self.load_copy(&ctx.host, &own);
+                self.load_from_local_copy(&ctx.host, &own);
             } else {
-                self.cache.sync()?;
-                locked(&self.state).is_on_copy = false;
-                self.cache.read(|all| self.change(|state| state.load(all)));
+                self.cache.wait_until_current()?;
+                lock_ignoring_poison(&self.state).is_on_copy = false;
+                self.cache.with_contents(|all| {
+                    self.update_state_and_notify(|state| state.reload_from_store(all));
+                });
             }
         }
-        self.change(State::follow_hosts);
-        let state = locked(&self.state);
-        let again = state.liveness.next_verdict(Instant::now());
+        self.update_state_and_notify(DiscoveryState::update_excluded_hosts);
+        let state = lock_ignoring_poison(&self.state);
+        let again = state.liveness.time_until_next_grace_expiry(Instant::now());
         Ok(again.filter(|_| !state.index.in_fabric && !state.index.is_empty()))
     }
 
     /// Takes this host's records from `own`. Before the store's first answer, those of the others come from the disk.
-    fn load_copy(&self, host: &str, own: &[KeyValue]) {
-        let is_loaded = locked(&self.state).index.is_loaded;
-        let saved = (!is_loaded).then(|| mesh::saved(&self.state_dir)).flatten();
-        let others = (saved.as_ref()).map(|_| mesh::saved_attachments(&self.state_dir));
+    fn load_from_local_copy(&self, host: &str, own: &[KeyValue]) {
+        let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
+        let saved = (!is_loaded)
+            .then(|| mesh::read_saved_mesh(&self.state_dir))
+            .flatten();
+        let others = (saved.as_ref()).map(|_| mesh::read_saved_attachments(&self.state_dir));
         let others = others.iter().flatten();
         let others = others.map(|(key, value)| (key.as_bytes(), value.as_bytes()));
         let all = others.chain(own.iter().map(|it| (&it.key[..], &it.value[..])));
-        self.change(|state| {
+        self.update_state_and_notify(|state| {
             let has_others = state.index.is_loaded;
             state
                 .index
-                .load(|| all.clone(), |its| has_others && its != host);
+                .reload_records(|| all.clone(), |its| has_others && its != host);
             state.is_on_copy = true;
             if let Some(saved) = saved.filter(|_| !has_others) {
                 (state.drained, state.index.is_loaded) = (saved.services.drained, true);
@@ -235,91 +274,106 @@ impl Discovery {
         });
     }
 
-    pub fn set_unreachable(&self, hosts: &BTreeSet<String>) {
-        self.change(|state| {
+    pub fn set_unreachable_hosts(&self, hosts: &BTreeSet<String>) {
+        self.update_state_and_notify(|state| {
             state.unreachable.clone_from(hosts);
-            state.follow_hosts();
+            state.update_excluded_hosts();
         });
     }
 
     /// Notes that the container with this id asks.
-    pub fn add_asker(&self, id: &str) {
-        let is_new = locked(&self.askers).insert(short(id).into());
+    pub fn add_client(&self, id: &str) {
+        let is_new = lock_ignoring_poison(&self.askers).insert(short_container_id(id).into());
         if let Some(review) = self.review.get().filter(|_| is_new) {
             review();
         }
     }
 
-    pub fn remove_asker(&self, id: &str) {
-        locked(&self.askers).remove(short(id));
+    pub fn remove_client(&self, id: &str) {
+        lock_ignoring_poison(&self.askers).remove(short_container_id(id));
     }
 
-    pub fn is_asker(&self, id: &str) -> bool {
-        let id = short(id);
-        locked(&self.askers).contains(id) || locked(&self.state).index.view(id).is_some()
+    pub fn is_client(&self, id: &str) -> bool {
+        let id = short_container_id(id);
+        lock_ignoring_poison(&self.askers).contains(id)
+            || lock_ignoring_poison(&self.state)
+                .index
+                .client_view_mut(id)
+                .is_some()
     }
 
     /// Whether an attachment of this host is an asker's. Labels never change, so its record may know that first.
-    pub fn asks(&self, record: &AttachmentRecord) -> bool {
-        let is_known = |id| locked(&self.askers).contains(id);
-        record.listing.as_ref().is_some_and(|it| it.asks) || record.short_id().is_some_and(is_known)
+    pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
+        let is_known = |id| lock_ignoring_poison(&self.askers).contains(id);
+        record.listing.as_ref().is_some_and(|it| it.asks)
+            || record.short_container_id().is_some_and(is_known)
     }
 
     /// Whether an attachment of this host should have a listing.
-    pub fn lists(&self, record: &AttachmentRecord) -> bool {
-        let (asks, index) = (self.asks(record), &locked(&self.state).index);
+    pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
+        let (asks, index) = (
+            self.is_client_attachment(record),
+            &lock_ignoring_poison(&self.state).index,
+        );
         let is_kept = !index.is_loaded && record.listing.is_some();
-        record.may_be_listed() && (asks || is_kept || index.is_asked(record, Instant::now()))
+        record.is_discovery_candidate()
+            && (asks || is_kept || index.network_has_client(record, Instant::now()))
     }
 
     /// The time after which listings may have to be removed.
-    pub fn next_removal(&self) -> Option<Duration> {
-        locked(&self.state).index.next_loss(Instant::now())
+    pub fn time_until_listing_expiry(&self) -> Option<Duration> {
+        lock_ignoring_poison(&self.state)
+            .index
+            .time_until_network_expiry(Instant::now())
     }
 
     /// Whether any attachment of this host may need a listing that it lacks.
     pub fn is_used(&self) -> bool {
-        !locked(&self.askers).is_empty() || !locked(&self.state).index.is_empty()
+        !lock_ignoring_poison(&self.askers).is_empty()
+            || !lock_ignoring_poison(&self.state).index.is_empty()
     }
 
     /// Opens the port of each asker that Docker's driver connects, before its program asks.
-    pub fn follow_driver(self: &Arc<Self>, driver: &Driver) {
+    pub fn register_with_docker_driver(self: &Arc<Self>, driver: &DockerDriver) {
         let discovery = Arc::clone(self);
         let _ = driver.serve_asker.set(Box::new(move |container, path| {
-            discovery.add_asker(&container.id);
+            discovery.add_client(&container.id);
             // The follower opens the port of the running container again, and reports a failure.
-            let _ = discovery.open(&container.id, path, container.pid, None);
+            let _ = discovery.listen_in_client_netns(&container.id, path, container.pid, None);
         }));
     }
 
     /// Opens the port of an asker that a hook or a plugin has announced, and whose engine has yet to describe it.
-    fn expect_start(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
-        let is_announced = |it: &&Listing| it.asks && it.container.name.is_empty();
+    fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
+        let is_announced = |it: &&DiscoveryListing| it.asks && it.container.name.is_empty();
         let id = &record.listing.as_ref().filter(is_announced)?.container.id;
         let (discovery, id, cookie) = (Arc::clone(self), id.clone(), record.netns_cookie);
-        let named = record.sandbox.as_ref().and_then(Target::path);
+        let named = record.sandbox.as_ref().and_then(Target::netns_path);
         // A failure is reported when the follower opens the port of the running container.
         let opening = std::thread::Builder::new().spawn(move || {
-            let path = named.or_else(|| elsewhere::by_cookie(cookie, std::time::Instant::now()))?;
-            discovery.open(&id, &path, None, Some(cookie)).ok()
+            let path = named
+                .or_else(|| elsewhere::find_path_by_cookie(cookie, std::time::Instant::now()))?;
+            discovery
+                .listen_in_client_netns(&id, &path, None, Some(cookie))
+                .ok()
         });
         opening.ok().map(drop)
     }
 
     /// Opens the port of an asker in the network namespace at `path`, if that has this `cookie`. The port stays open
     /// until the asker's `process` ends.
-    pub fn open(
+    pub fn listen_in_client_netns(
         self: &Arc<Self>,
         id: &str,
         path: &Path,
         process: Option<u32>,
         cookie: Option<u64>,
     ) -> Result<()> {
-        let asker = Asker(Arc::clone(self), short(id).into());
-        self.ports.open(path, process, cookie, asker)
+        let asker = DiscoveryClientHandler(Arc::clone(self), short_container_id(id).into());
+        self.ports.listen_in_netns(path, process, cookie, asker)
     }
 }
 
-pub fn short(id: &str) -> &str {
-    id.get(..SHORT).unwrap_or(id)
+pub fn short_container_id(id: &str) -> &str {
+    id.get(..SHORT_ID_LEN).unwrap_or(id)
 }

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::index::{Index, PATIENCE};
-use super::view::Step;
-use crate::inbox::GRACE;
+use super::index::{ListingIndex, MISSING_LISTING_TIMEOUT};
+use super::view::ContainerChangeKind;
+use crate::inbox::REMOVED_CONTAINER_GRACE;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 
-const ASKER: &str = "aaaaaaaaaaaa";
+const CLIENT_ID: &str = "aaaaaaaaaaaa";
 
 /// The attachment `HOST NAME NETWORK STATE`. The container's id repeats its name, and `a` is the asker.
-fn record(line: &str) -> AttachmentRecord {
+fn parse_test_attachment(line: &str) -> AttachmentRecord {
     let [host, name, network, state] = line.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{line}");
     };
@@ -29,11 +29,11 @@ fn record(line: &str) -> AttachmentRecord {
     serde_json::from_value(record).unwrap()
 }
 
-pub(super) fn loaded(lines: &[&str]) -> Index {
-    let pair = |it: AttachmentRecord| (keys::attachment(&it.owner), json!(it).to_string());
-    let pairs = Vec::from_iter(lines.iter().map(|line| pair(record(line))));
-    let mut index = Index::new("h1", "now", true);
-    index.load(
+pub(super) fn build_index(lines: &[&str]) -> ListingIndex {
+    let pair = |it: AttachmentRecord| (keys::attachment_key(&it.owner), json!(it).to_string());
+    let pairs = Vec::from_iter(lines.iter().map(|line| pair(parse_test_attachment(line))));
+    let mut index = ListingIndex::new("h1", "now", true);
+    index.reload_records(
         || pairs.iter().map(|(key, value)| (&key[..], value)),
         |_| false,
     );
@@ -41,15 +41,18 @@ pub(super) fn loaded(lines: &[&str]) -> Index {
     index
 }
 
-fn set(index: &mut Index, line: &str, exists: bool) {
-    let record = record(line);
+fn apply_record_change(index: &mut ListingIndex, line: &str, exists: bool) {
+    let record = parse_test_attachment(line);
     let listed = Some(&record).filter(|it| exists && it.listing.is_some());
-    index.set(&keys::attachment(&record.owner), listed, exists);
+    index.apply_record_change(&keys::attachment_key(&record.owner), listed, exists);
 }
 
 /// Each listed container as `NAME:NETWORKS`.
-fn listed(index: &mut Index, later: Duration) -> Result<String, String> {
-    let all = index.settle(ASKER, Instant::now() + later)?.listed.values();
+fn try_list_containers_after(index: &mut ListingIndex, later: Duration) -> Result<String, String> {
+    let all = index
+        .try_mark_view_complete(CLIENT_ID, Instant::now() + later)?
+        .listed
+        .values();
     let each = all.map(|it| {
         let networks = Vec::from_iter(it.links.keys().map(String::as_str));
         format!("{}:{}", it.about.name, networks.join(","))
@@ -58,21 +61,21 @@ fn listed(index: &mut Index, later: Duration) -> Result<String, String> {
 }
 
 #[track_caller]
-fn waits(index: &mut Index, later: Duration, why: &str) {
-    let found = listed(index, later);
+fn assert_view_incomplete(index: &mut ListingIndex, later: Duration, why: &str) {
+    let found = try_list_containers_after(index, later);
     assert!(
         found.as_ref().is_err_and(|it| it.contains(why)),
         "{found:?}"
     );
 }
 
-fn now(index: &mut Index) -> String {
-    listed(index, Duration::ZERO).unwrap()
+fn list_containers_now(index: &mut ListingIndex) -> String {
+    try_list_containers_after(index, Duration::ZERO).unwrap()
 }
 
 #[test]
 fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
-    let mut index = loaded(&[
+    let mut index = build_index(&[
         "h1 a shop healthy",
         "h1 b shop starting",
         "h2 c shop healthy",
@@ -80,20 +83,24 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
         "h2 d back healthy",
         "h3 e shop healthy",
     ]);
-    assert_eq!(now(&mut index), "a:shop c:shop e:shop");
-    index.set_out(BTreeSet::from(["h3".into()]));
-    set(&mut index, "h1 b shop healthy", true);
-    set(&mut index, "h2 c shop unhealthy", true);
-    set(&mut index, "h2 d back stopping", true);
-    assert_eq!(now(&mut index), "a:shop b:shop");
-    set(&mut index, "h1 a back healthy", true);
-    assert_eq!(now(&mut index), "a:back,shop b:shop c:back");
+    assert_eq!(list_containers_now(&mut index), "a:shop c:shop e:shop");
+    index.set_excluded_hosts(BTreeSet::from(["h3".into()]));
+    apply_record_change(&mut index, "h1 b shop healthy", true);
+    apply_record_change(&mut index, "h2 c shop unhealthy", true);
+    apply_record_change(&mut index, "h2 d back stopping", true);
+    assert_eq!(list_containers_now(&mut index), "a:shop b:shop");
+    apply_record_change(&mut index, "h1 a back healthy", true);
+    assert_eq!(list_containers_now(&mut index), "a:back,shop b:shop c:back");
 
-    let view = index.view(ASKER).unwrap();
-    let changes = (0..).map_while(|number| view.change(number).unwrap());
+    let view = index.client_view_mut(CLIENT_ID).unwrap();
+    let changes = (0..).map_while(|number| view.get_change(number).unwrap());
     let steps = Vec::from_iter(changes.map(|it| (it.container.about.name.as_str(), it.step)));
-    let (left, failed, joined) = (Step::Left, Step::Failed, Step::Joined);
-    let changed = ("a", Step::Changed);
+    let (left, failed, joined) = (
+        ContainerChangeKind::Left,
+        ContainerChangeKind::Failed,
+        ContainerChangeKind::Joined,
+    );
+    let changed = ("a", ContainerChangeKind::Changed);
     assert_eq!(
         steps,
         [
@@ -104,8 +111,8 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
             ("c", joined)
         ]
     );
-    index.set_out(BTreeSet::from(["h1".into()]));
-    assert_eq!(now(&mut index), "a:back,shop c:back e:shop");
+    index.set_excluded_hosts(BTreeSet::from(["h1".into()]));
+    assert_eq!(list_containers_now(&mut index), "a:back,shop c:back e:shop");
 }
 
 #[test]
@@ -116,67 +123,76 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
         "h3 c shop undescribed",
         "h4 d back undescribed",
     ];
-    let mut index = loaded(&lines);
-    waits(&mut index, 9 * PATIENCE, "host `h2`");
-    set(&mut index, "h2 b shop healthy", true);
-    waits(&mut index, Duration::ZERO, "host `h3`");
-    assert_eq!(listed(&mut index, PATIENCE).unwrap(), "a:shop b:shop");
+    let mut index = build_index(&lines);
+    assert_view_incomplete(&mut index, 9 * MISSING_LISTING_TIMEOUT, "host `h2`");
+    apply_record_change(&mut index, "h2 b shop healthy", true);
+    assert_view_incomplete(&mut index, Duration::ZERO, "host `h3`");
+    assert_eq!(
+        try_list_containers_after(&mut index, MISSING_LISTING_TIMEOUT).unwrap(),
+        "a:shop b:shop"
+    );
 
-    let mut index = loaded(&lines);
-    set(&mut index, "h2 b shop undescribed", false);
-    index.set_out(BTreeSet::from(["h3".into()]));
-    assert_eq!(now(&mut index), "a:shop");
+    let mut index = build_index(&lines);
+    apply_record_change(&mut index, "h2 b shop undescribed", false);
+    index.set_excluded_hosts(BTreeSet::from(["h3".into()]));
+    assert_eq!(list_containers_now(&mut index), "a:shop");
 
-    let mut index = loaded(&["h1 a shop healthy", "h1 a back undescribed"]);
-    waits(&mut index, Duration::ZERO, "host `h1`");
+    let mut index = build_index(&["h1 a shop healthy", "h1 a back undescribed"]);
+    assert_view_incomplete(&mut index, Duration::ZERO, "host `h1`");
     index.is_loaded = false;
-    waits(&mut index, PATIENCE, "store");
+    assert_view_incomplete(&mut index, MISSING_LISTING_TIMEOUT, "store");
 }
 
 #[test]
 fn a_restarted_agent_does_not_wait_for_a_container_that_is_starting() {
-    let mut index = loaded(&[
+    let mut index = build_index(&[
         "h1 a shop healthy",
         "h1 b shop undescribed",
         "h2 c shop healthy",
     ]);
-    assert_eq!(now(&mut index), "a:shop c:shop");
+    assert_eq!(list_containers_now(&mut index), "a:shop c:shop");
 }
 
 #[test]
 fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
-    let mut index = loaded(&["h2 a shop healthy"]);
-    let asked = |index: &Index, later| {
+    let mut index = build_index(&["h2 a shop healthy"]);
+    let asked = |index: &ListingIndex, later| {
         ["shop", "back"].map(|it| {
-            index.is_asked(
-                &record(&format!("h1 b {it} healthy")),
+            index.network_has_client(
+                &parse_test_attachment(&format!("h1 b {it} healthy")),
                 Instant::now() + later,
             )
         })
     };
-    assert_eq!(asked(&index, 9 * GRACE), [true, false]);
-    waits(&mut index, PATIENCE, "this container");
-    set(&mut index, "h2 a shop healthy", false);
-    assert_eq!(asked(&index, GRACE / 2), [true, false]);
-    assert_eq!(asked(&index, GRACE), [false, false]);
-    assert!(index.needs_review && index.next_loss(Instant::now()).is_some());
+    assert_eq!(asked(&index, 9 * REMOVED_CONTAINER_GRACE), [true, false]);
+    assert_view_incomplete(&mut index, MISSING_LISTING_TIMEOUT, "this container");
+    apply_record_change(&mut index, "h2 a shop healthy", false);
+    assert_eq!(asked(&index, REMOVED_CONTAINER_GRACE / 2), [true, false]);
+    assert_eq!(asked(&index, REMOVED_CONTAINER_GRACE), [false, false]);
+    assert!(index.needs_review && index.time_until_network_expiry(Instant::now()).is_some());
 }
 
 #[test]
 fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
-    let mut index = loaded(&["h1 a shop healthy"]);
-    now(&mut index);
-    index.view(ASKER).unwrap().list(false);
-    set(&mut index, "h2 b shop healthy", true);
-    let view = index.view(ASKER).unwrap();
+    let mut index = build_index(&["h1 a shop healthy"]);
+    list_containers_now(&mut index);
+    index
+        .client_view_mut(CLIENT_ID)
+        .unwrap()
+        .list_and_save_cursor(false);
+    apply_record_change(&mut index, "h2 b shop healthy", true);
+    let view = index.client_view_mut(CLIENT_ID).unwrap();
     assert_eq!(
-        (view.subscribe(None), view.subscribe(Some(Duration::MAX))),
+        (
+            view.subscription_start_index(None),
+            view.subscription_start_index(Some(Duration::MAX))
+        ),
         (0, 1)
     );
     for exists in [false, true].repeat(1024) {
-        set(&mut index, "h2 b shop healthy", exists);
+        apply_record_change(&mut index, "h2 b shop healthy", exists);
     }
-    let view = index.view(ASKER).unwrap();
-    assert!(view.change(0).is_none());
-    assert_eq!(view.subscribe(Some(Duration::ZERO)), 1);
+    let view = index.client_view_mut(CLIENT_ID).unwrap();
+    assert!(view.get_change(0).is_none());
+    assert_eq!(view.subscription_start_index(Some(Duration::ZERO)), 1);
 }

@@ -11,25 +11,25 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Sender, SyncSender};
 use std::time::Duration;
 
-use crate::inbox::{Inbox, Key};
-use changes::{Effect, Follower};
-use confirm::Confirmer;
+use crate::inbox::{WorkInbox, WorkKey};
+use changes::{MeshChangePlanner, MeshSyncAction};
+use confirm::MeshProgressReporter;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, Purpose, Settings};
-use netpipe_reconcile::Kind;
+use netpipe_context::{Context, HostSettings, StoreAccess};
+use netpipe_reconcile::ObjectKind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_spec::TenantName;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh::model::MeshChange;
-use netpipe_tenants::{Scope, converge};
-use save::Saver;
+use netpipe_tenants::{ConvergeScope, converge};
+use save::MeshSaver;
 
-pub(crate) use changes::is_in_store;
+pub(crate) use changes::store_has_host_records;
 
 /// The delay of a whole comparison while the store may be incomplete, so that one run covers many changes.
 const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
-const ROUTERS: Key = Key::Kind(Kind::Router);
+const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 
 /// Work for the routers.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ const ROUTERS: Key = Key::Kind(Kind::Router);
     clippy::large_enum_variant,
     reason = "nearly every task is the large one"
 )]
-pub(crate) enum Task {
+pub(crate) enum RouterTask {
     Apply(TenantName, MeshChange),
     /// For a change that may concern any service.
     CompareServices,
@@ -48,14 +48,14 @@ pub(crate) enum Task {
 /// On a host of a fabric, returns the sender by which the probes have the services compared, and what saves the mesh.
 pub(crate) fn start(
     ctx: &Context,
-    settings: &Settings,
+    settings: &HostSettings,
     cache: &RecordCache,
-    inbox: &Arc<Inbox>,
-) -> Option<(Sender<Task>, Arc<Saver>)> {
-    let follower = Follower::new(ctx);
-    let saver = Arc::new(Saver::new(ctx, cache, &follower.shared));
+    inbox: &Arc<WorkInbox>,
+) -> Option<(Sender<RouterTask>, Arc<MeshSaver>)> {
+    let follower = MeshChangePlanner::new(ctx);
+    let saver = Arc::new(MeshSaver::new(ctx, cache, &follower.shared));
     // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
-    let worker = |is_confirmed: bool, failed: fn(&Error, &Inbox)| {
+    let worker = |is_confirmed: bool, failed: fn(&Error, &WorkInbox)| {
         let shared = Arc::clone(&follower.shared);
         let (settings, cache, inbox) = (settings.clone(), cache.clone(), Arc::clone(inbox));
         let (sender, tasks) = mpsc::channel();
@@ -63,8 +63,10 @@ pub(crate) fn start(
             while let Ok(first) = tasks.recv() {
                 let all = std::iter::once(first).chain(tasks.try_iter());
                 let (_waiting, all): (Vec<_>, Vec<_>) =
-                    all.partition(|it| matches!(it, Task::Finish(_)));
-                if let Err(error) = context(&settings, &cache).and_then(|ctx| run(&ctx, all)) {
+                    all.partition(|it| matches!(it, RouterTask::Finish(_)));
+                if let Err(error) = open_nonblocking_context(&settings, &cache)
+                    .and_then(|ctx| apply_router_tasks(&ctx, all))
+                {
                     shared.is_in_doubt.fetch_or(is_confirmed, SeqCst);
                     failed(&error, &inbox);
                 }
@@ -74,18 +76,18 @@ pub(crate) fn start(
     };
     let backends = worker(true, |error, inbox| {
         tracing::debug!(target: "netpipe::agent::backends", %error, "the reconciler is to change these backends");
-        inbox.add(ROUTERS, Duration::ZERO);
+        inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
     });
-    let in_fabric = ctx.overlay().map(|_| {
+    let in_fabric = ctx.fabric_overlay().map(|_| {
         let routes = worker(false, |error, _| {
             // Whatever keeps the route from the router causes an event of its own.
             tracing::debug!(target: "netpipe::agent::mesh", %error, "the reconciler is to add this route");
         });
         let names = worker(true, |error, inbox| {
             tracing::debug!(target: "netpipe::agent::members", %error, "the reconciler is to add these names");
-            inbox.add(ROUTERS, Duration::ZERO);
+            inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
         });
-        let thread = Confirmer {
+        let thread = MeshProgressReporter {
             settings: settings.clone(),
             cache: cache.clone(),
             shared: Arc::clone(&follower.shared),
@@ -94,36 +96,36 @@ pub(crate) fn start(
         };
         let (confirmer, wakes) = mpsc::sync_channel(1);
         std::thread::spawn(move || thread.run(&wakes));
-        InFabric { routes, names, confirmer }
+        FabricWorkerChannels { routes, names, confirmer }
     });
-    let probes = ctx.overlay().map(|_| {
+    let probes = ctx.fabric_overlay().map(|_| {
         worker(false, |error, inbox| {
             tracing::debug!(target: "netpipe::agent::probes", %error, "the reconciler is to follow the unreachable hosts");
-            inbox.add(ROUTERS, Duration::ZERO);
+            inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
         })
     });
     let inbox = Arc::clone(inbox);
     cache.subscribe(move |event, contents| {
-        for effect in follower.effects(event, contents) {
+        for effect in follower.handle_cache_event(event, contents) {
             match (effect, &in_fabric) {
-                (Effect::Route(task), Some(to)) => drop(to.routes.send(task)),
-                (Effect::Name(task), Some(to)) => drop(to.names.send(task)),
-                (Effect::Backend(task), _) => drop(backends.send(task)),
-                (Effect::Save, Some(to)) => {
+                (MeshSyncAction::Route(task), Some(to)) => drop(to.routes.send(task)),
+                (MeshSyncAction::Name(task), Some(to)) => drop(to.names.send(task)),
+                (MeshSyncAction::Backend(task), _) => drop(backends.send(task)),
+                (MeshSyncAction::Save, Some(to)) => {
                     // The confirmer looks again by itself while the mesh is unsaved.
                     if !follower.shared.is_unsaved.swap(true, SeqCst) {
                         let _ = to.confirmer.try_send(());
                     }
                 }
-                (Effect::Confirm, Some(to)) => drop(to.confirmer.try_send(())),
-                (Effect::Reconcile, Some(_)) => {
-                    for kind in [Kind::Hub, Kind::Router] {
-                        inbox.add(Key::Kind(kind), Duration::ZERO);
+                (MeshSyncAction::Confirm, Some(to)) => drop(to.confirmer.try_send(())),
+                (MeshSyncAction::Reconcile, Some(_)) => {
+                    for kind in [ObjectKind::Hub, ObjectKind::Router] {
+                        inbox.add(WorkKey::Kind(kind), Duration::ZERO);
                     }
                 }
-                (Effect::ReconcileLater, _) => {
+                (MeshSyncAction::ReconcileLater, _) => {
                     follower.shared.is_in_doubt.store(true, SeqCst);
-                    inbox.add(ROUTERS, RECONCILE_DELAY);
+                    inbox.add(ROUTERS_WORK_KEY, RECONCILE_DELAY);
                 }
                 (_, None) => {}
             }
@@ -133,36 +135,36 @@ pub(crate) fn start(
 }
 
 /// The threads that only a host in a fabric has.
-struct InFabric {
-    routes: Sender<Task>,
-    names: Sender<Task>,
+struct FabricWorkerChannels {
+    routes: Sender<RouterTask>,
+    names: Sender<RouterTask>,
     confirmer: SyncSender<()>,
 }
 
 /// A context that never waits for the store. During an outage, only the local copy has this host's newest records.
-fn context(settings: &Settings, cache: &RecordCache) -> Result<Context> {
-    let purpose = match cache.is_current() && !cache.is_away() {
-        true => Purpose::Report,
-        false => Purpose::restore_within(Duration::ZERO),
+fn open_nonblocking_context(settings: &HostSettings, cache: &RecordCache) -> Result<Context> {
+    let purpose = match cache.is_current() && !cache.is_store_unavailable() {
+        true => StoreAccess::Report,
+        false => StoreAccess::restore_with_timeout(Duration::ZERO),
     };
-    settings.context(purpose, Interrupt::default())
+    settings.build_context(purpose, Interrupt::default())
 }
 
 /// Applies each tenant's changes in their order. The fault of one router does not hold up the others.
-fn run(ctx: &Context, tasks: Vec<Task>) -> Result<bool> {
+fn apply_router_tasks(ctx: &Context, tasks: Vec<RouterTask>) -> Result<bool> {
     let (mut by_tenant, mut compares) = (BTreeMap::<_, Vec<_>>::new(), false);
     for task in tasks {
         match task {
-            Task::Apply(tenant, change) => by_tenant.entry(tenant).or_default().push(change),
-            Task::CompareServices => compares = true,
-            Task::Finish(_) => {}
+            RouterTask::Apply(tenant, change) => by_tenant.entry(tenant).or_default().push(change),
+            RouterTask::CompareServices => compares = true,
+            RouterTask::Finish(_) => {}
         }
     }
     let scopes = by_tenant
         .iter()
-        .map(|(tenant, all)| Scope::Mesh(tenant, all));
+        .map(|(tenant, all)| ConvergeScope::Mesh(tenant, all));
     let mut outcome = Ok(false);
-    for scope in scopes.chain(compares.then_some(Scope::Services)) {
+    for scope in scopes.chain(compares.then_some(ConvergeScope::Services)) {
         outcome = outcome.and(converge(ctx, scope));
     }
     outcome

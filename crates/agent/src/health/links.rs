@@ -3,43 +3,50 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use netpipe_base::{Result, locked};
-use netpipe_context::{Context, Purpose};
-use netpipe_registry::change::{CacheEvent, RecordChange};
-use netpipe_registry::query::Having;
-use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_registry::change::{RecordCacheEvent, RecordChange};
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::{found, keys};
-use netpipe_store::Contents;
+use netpipe_store::CacheContents;
 
 /// The attachments in the cache, by the short ids of their containers.
 #[derive(Default)]
-pub(super) struct LinksById(Mutex<BTreeMap<String, BTreeSet<Owner>>>);
+pub(super) struct AttachmentsByContainerId(Mutex<BTreeMap<String, BTreeSet<AttachmentId>>>);
 
-fn entry_of(record: &AttachmentRecord) -> Option<(String, Owner)> {
-    Some((record.short_id()?.into(), record.owner.clone()))
+fn attachment_to_index_entry(record: &AttachmentRecord) -> Option<(String, AttachmentId)> {
+    Some((record.short_container_id()?.into(), record.owner.clone()))
 }
 
-impl LinksById {
-    pub(super) fn follow_cache(&self, event: &CacheEvent<'_>, contents: &Contents, host: &str) {
-        let mut all = locked(&self.0);
+impl AttachmentsByContainerId {
+    pub(super) fn apply_cache_event(
+        &self,
+        event: &RecordCacheEvent<'_>,
+        contents: &CacheContents,
+        host: &str,
+    ) {
+        let mut all = lock_ignoring_poison(&self.0);
         let new: Vec<_> = match event {
-            CacheEvent::Listed => {
+            RecordCacheEvent::Listed => {
                 all.clear();
-                let own = keys::attachments(host);
+                let own = keys::attachments_prefix(host);
                 let records = contents
-                    .prefix(&own)
-                    .flat_map(|it| found::read(it.0, &it.1));
-                records.filter_map(|it| entry_of(&it)).collect()
+                    .iter_prefix(&own)
+                    .flat_map(|it| found::decode_attachment(it.0, &it.1));
+                records
+                    .filter_map(|it| attachment_to_index_entry(&it))
+                    .collect()
             }
-            CacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                if let Some((id, owner)) = record.before.get().and_then(entry_of)
+            RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
+                if let Some((id, owner)) = record.before.get().and_then(attachment_to_index_entry)
                     && all
                         .get_mut(&id)
                         .is_some_and(|it| it.remove(&owner) && it.is_empty())
                 {
                     all.remove(&id);
                 }
-                Vec::from_iter(record.now.get().and_then(entry_of))
+                Vec::from_iter(record.now.get().and_then(attachment_to_index_entry))
             }
             _ => return,
         };
@@ -48,27 +55,36 @@ impl LinksById {
         }
     }
 
-    pub(super) fn name(&self, id: &str) -> Option<String> {
-        Some(locked(&self.0).get(id)?.first()?.target.to_string())
+    pub(super) fn container_name(&self, id: &str) -> Option<String> {
+        Some(
+            lock_ignoring_poison(&self.0)
+                .get(id)?
+                .first()?
+                .target
+                .to_string(),
+        )
     }
 
     pub(super) fn find_records(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
         let registry = ctx.registry()?;
-        let owners = locked(&self.0).get(id).cloned().unwrap_or_default();
+        let owners = lock_ignoring_poison(&self.0)
+            .get(id)
+            .cloned()
+            .unwrap_or_default();
         let read = |owner| {
             registry
                 .attachment(owner)
                 .ok()?
-                .filter(|it| it.short_id() == Some(id))
+                .filter(|it| it.short_container_id() == Some(id))
         };
-        let is_cached = ctx.records.purpose() == Purpose::Report && !ctx.records.is_offline();
+        let is_cached = ctx.records.purpose() == StoreAccess::Report && !ctx.records.is_offline();
         match is_cached
             .then(|| owners.iter().map(read).collect())
             .flatten()
         {
             Some(all) => Ok(all),
             // The store is unreachable, or a record has just been renamed.
-            None => registry.select(&[Having::ShortId(id)]),
+            None => registry.find_attachments(&[AttachmentFilter::ShortId(id)]),
         }
     }
 }

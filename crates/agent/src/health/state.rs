@@ -2,37 +2,37 @@
 
 use std::sync::Arc;
 
-use netpipe_containers::events::Sign;
-use netpipe_containers::health::{Signals, Vitals};
-use netpipe_registry::listing::Description;
-use netpipe_spec::Health;
+use netpipe_containers::events::HealthEvent;
+use netpipe_containers::health::{ContainerStatus, SentSignals};
+use netpipe_registry::listing::ContainerDescription;
+use netpipe_spec::BackendHealth;
 
 /// The agent's knowledge of one container.
 #[derive(Debug, Clone, Default)]
-pub(super) struct State {
+pub(super) struct ContainerHealthState {
     /// None until the engine has been asked about the current run.
-    reported: Option<Health>,
+    reported: Option<BackendHealth>,
     stop_signals: Option<Vec<i32>>,
-    signals: Signals,
+    signals: SentSignals,
     cookie: Option<u64>,
-    pub description: Option<Arc<Description>>,
+    pub description: Option<Arc<ContainerDescription>>,
     /// Counts the events, because an answer may be older than an event that came while it was awaited.
     pub events: u64,
 }
 
-impl State {
-    pub fn start(&mut self) {
-        self.forget();
-        self.signals = Signals::of_new_start();
+impl ContainerHealthState {
+    pub fn mark_started(&mut self) {
+        self.reset();
+        self.signals = SentSignals::empty_since_start();
     }
 
-    pub fn end(&mut self) {
+    pub fn mark_stopped(&mut self) {
         self.events += 1;
-        self.reported = Some(Health::Stopped);
+        self.reported = Some(BackendHealth::Stopped);
     }
 
     /// Drops all that may have changed while the engine's events were lost.
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         *self = Self {
             stop_signals: self.stop_signals.take(),
             events: self.events + 1,
@@ -41,23 +41,23 @@ impl State {
     }
 
     /// Takes in an event. Returns whether the engine has to be asked.
-    pub fn note(&mut self, sign: Sign) -> bool {
-        use Health::{Healthy, Starting, Unhealthy};
+    pub fn apply_event(&mut self, sign: HealthEvent) -> bool {
+        use BackendHealth::{Healthy, Starting, Unhealthy};
         match (sign, self.reported) {
-            (Sign::Unclear, _) => return true,
-            (Sign::Signal(number), _) => self.signals.add(number),
-            (Sign::Paused, _) => self.reported = Some(Health::Paused),
+            (HealthEvent::Unclear, _) => return true,
+            (HealthEvent::Signal(number), _) => self.signals.add(number),
+            (HealthEvent::Paused, _) => self.reported = Some(BackendHealth::Paused),
             // A container that fails its check is out at once, even before the engine's first answer.
-            (Sign::Checked(result), Some(Starting | Healthy | Unhealthy))
-            | (Sign::Checked(result @ Unhealthy), None) => self.reported = Some(result),
-            (Sign::Checked(_), _) => {}
+            (HealthEvent::Checked(result), Some(Starting | Healthy | Unhealthy))
+            | (HealthEvent::Checked(result @ Unhealthy), None) => self.reported = Some(result),
+            (HealthEvent::Checked(_), _) => {}
         }
         self.events += 1;
         self.reported.is_none() || self.stop_signals.is_none()
     }
 
     /// Takes in the answer to a question that was asked after so many `events`. Returns whether it is current.
-    pub fn learn(&mut self, vitals: Vitals, events: u64) -> bool {
+    pub fn apply_engine_status(&mut self, vitals: ContainerStatus, events: u64) -> bool {
         self.stop_signals = Some(vitals.stop_signals);
         if events != self.events {
             return false;
@@ -73,14 +73,22 @@ impl State {
 
     /// Other signals, such as SIGHUP for a reload, leave a container running.
     fn has_had_stop_signal(&self) -> bool {
-        let mut ending = self.stop_signals.iter().flatten().chain(&Vitals::ENDING);
+        let mut ending = self
+            .stop_signals
+            .iter()
+            .flatten()
+            .chain(&ContainerStatus::TERMINATION_SIGNALS);
         ending.any(|number| self.signals.sent.contains(number))
     }
 
     /// The health of a backend that has this one in its record; none if too little is known. `is_in` tells whether
     /// its link is in the network namespace with a cookie.
-    pub fn health(&self, recorded: Health, is_in: impl Fn(u64) -> bool) -> Option<Health> {
-        use Health::{Healthy, Starting, Stopped, Stopping};
+    pub fn effective_health(
+        &self,
+        recorded: BackendHealth,
+        is_in: impl Fn(u64) -> bool,
+    ) -> Option<BackendHealth> {
+        use BackendHealth::{Healthy, Starting, Stopped, Stopping};
         if self.reported != Some(Stopped) && self.has_had_stop_signal() {
             return Some(Stopping);
         }
@@ -100,11 +108,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::Health::{self, Healthy, Paused, Starting, Stopped, Stopping, Unhealthy};
-    use super::{Sign, Signals, State, Vitals};
+    use super::BackendHealth::{self, Healthy, Paused, Starting, Stopped, Stopping, Unhealthy};
+    use super::{ContainerHealthState, ContainerStatus, HealthEvent, SentSignals};
 
-    fn vitals(health: Health, signals: Signals) -> Vitals {
-        Vitals {
+    fn container_status(health: BackendHealth, signals: SentSignals) -> ContainerStatus {
+        ContainerStatus {
             health,
             stop_signals: vec![libc::SIGQUIT],
             signals,
@@ -115,49 +123,64 @@ mod tests {
         }
     }
 
-    fn health(state: &State, recorded: Health) -> Option<Health> {
-        state.health(recorded, |cookie| cookie == 7)
+    fn effective_health(
+        state: &ContainerHealthState,
+        recorded: BackendHealth,
+    ) -> Option<BackendHealth> {
+        state.effective_health(recorded, |cookie| cookie == 7)
     }
 
     #[test]
     fn events_change_the_health_without_a_question() {
-        let mut state = State::default();
-        state.start();
-        assert_eq!(health(&state, Starting), None);
-        assert!(state.learn(vitals(Starting, Signals::default()), state.events));
+        let mut state = ContainerHealthState::default();
+        state.mark_started();
+        assert_eq!(effective_health(&state, Starting), None);
+        assert!(state.apply_engine_status(
+            container_status(Starting, SentSignals::default()),
+            state.events
+        ));
         for (sign, expected) in [
-            (Sign::Checked(Healthy), Healthy),
-            (Sign::Signal(libc::SIGHUP), Healthy),
-            (Sign::Signal(libc::SIGUSR1), Healthy),
-            (Sign::Checked(Unhealthy), Unhealthy),
-            (Sign::Paused, Paused),
-            (Sign::Checked(Healthy), Paused),
-            (Sign::Signal(libc::SIGQUIT), Stopping),
-            (Sign::Checked(Healthy), Stopping),
+            (HealthEvent::Checked(Healthy), Healthy),
+            (HealthEvent::Signal(libc::SIGHUP), Healthy),
+            (HealthEvent::Signal(libc::SIGUSR1), Healthy),
+            (HealthEvent::Checked(Unhealthy), Unhealthy),
+            (HealthEvent::Paused, Paused),
+            (HealthEvent::Checked(Healthy), Paused),
+            (HealthEvent::Signal(libc::SIGQUIT), Stopping),
+            (HealthEvent::Checked(Healthy), Stopping),
         ] {
-            assert!(!state.note(sign), "{sign:?}");
-            assert_eq!(health(&state, Healthy), Some(expected), "{sign:?}");
+            assert!(!state.apply_event(sign), "{sign:?}");
+            assert_eq!(
+                effective_health(&state, Healthy),
+                Some(expected),
+                "{sign:?}"
+            );
         }
-        state.end();
-        assert_eq!(health(&state, Stopping), Some(Stopped));
-        state.start();
-        state.learn(vitals(Healthy, Signals::default()), state.events);
-        assert_eq!(health(&state, Stopping), Some(Healthy));
-        assert_eq!(state.health(Stopped, |_| false), Some(Stopped));
+        state.mark_stopped();
+        assert_eq!(effective_health(&state, Stopping), Some(Stopped));
+        state.mark_started();
+        state.apply_engine_status(
+            container_status(Healthy, SentSignals::default()),
+            state.events,
+        );
+        assert_eq!(effective_health(&state, Stopping), Some(Healthy));
+        assert_eq!(state.effective_health(Stopped, |_| false), Some(Stopped));
     }
 
     #[test]
     fn an_answer_does_not_undo_a_later_event() {
-        let mut state = State::default();
+        let mut state = ContainerHealthState::default();
         let asked = state.events;
-        state.note(Sign::Paused);
-        assert!(!state.learn(vitals(Healthy, Signals::default()), asked));
-        assert_eq!(health(&state, Healthy), Some(Paused));
+        state.apply_event(HealthEvent::Paused);
+        assert!(
+            !state.apply_engine_status(container_status(Healthy, SentSignals::default()), asked)
+        );
+        assert_eq!(effective_health(&state, Healthy), Some(Paused));
     }
 
     #[test]
     fn the_record_counts_where_the_engine_has_lost_its_events() {
-        let (lost, started) = (Signals::default(), Signals::of_new_start());
+        let (lost, started) = (SentSignals::default(), SentSignals::empty_since_start());
         let mut signalled = lost.clone();
         signalled.add(libc::SIGQUIT);
         for (recorded, reported, signals, expected) in [
@@ -168,10 +191,10 @@ mod tests {
             (Healthy, Unhealthy, &lost, Unhealthy),
             (Healthy, Healthy, &signalled, Stopping),
         ] {
-            let mut state = State::default();
-            state.learn(vitals(reported, signals.clone()), 0);
+            let mut state = ContainerHealthState::default();
+            state.apply_engine_status(container_status(reported, signals.clone()), 0);
             assert_eq!(
-                health(&state, recorded),
+                effective_health(&state, recorded),
                 Some(expected),
                 "{recorded:?} {signals:?}"
             );

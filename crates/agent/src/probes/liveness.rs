@@ -3,13 +3,13 @@
 //! It counts rounds of probes, not time, so an agent that was suspended or starved takes no host out.
 
 /// The rounds without an answer after which a host is out.
-const MISSED: u8 = 5;
+const MISSED_ROUNDS_UNTIL_DOWN: u8 = 5;
 
 /// The rounds with an answer after which it is back. Meanwhile, the cache learns what has changed there.
-const ANSWERED: u8 = 3;
+const ANSWERED_ROUNDS_UNTIL_UP: u8 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum HostProbeReply {
     Ready,
     /// The host has booted, and the store still has its earlier backends.
     NotReady,
@@ -17,13 +17,13 @@ pub enum Answer {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Liveness {
+pub struct ProbedHostLiveness {
     pub is_out: bool,
     /// The last rounds in a row that contradict `is_out`.
     contrary: u8,
 }
 
-impl Liveness {
+impl ProbedHostLiveness {
     pub fn new(is_out: bool) -> Self {
         Self {
             is_out,
@@ -32,11 +32,11 @@ impl Liveness {
     }
 
     /// Counts a round. Returns whether the host went out or came back.
-    pub fn count(&mut self, answer: Answer) -> bool {
+    pub fn record_probe_round(&mut self, answer: HostProbeReply) -> bool {
         let needed = match (self.is_out, answer) {
-            (false, Answer::None) => MISSED,
-            (false, Answer::NotReady) => 1,
-            (true, Answer::Ready) => ANSWERED,
+            (false, HostProbeReply::None) => MISSED_ROUNDS_UNTIL_DOWN,
+            (false, HostProbeReply::NotReady) => 1,
+            (true, HostProbeReply::Ready) => ANSWERED_ROUNDS_UNTIL_UP,
             _ => {
                 self.contrary = 0;
                 return false;
@@ -53,7 +53,7 @@ impl Liveness {
 
 #[cfg(test)]
 mod tests {
-    use super::{Answer, Liveness};
+    use super::{HostProbeReply, ProbedHostLiveness};
 
     #[test]
     fn a_host_goes_after_five_lost_rounds_or_a_reboot_and_returns_after_three_good_ones() {
@@ -62,12 +62,12 @@ mod tests {
             (".....rr.rrr", "iiiiooooooi"),
             ("..bbrrbrrr", "iioooooooi"),
         ] {
-            let mut host = Liveness::default();
+            let mut host = ProbedHostLiveness::default();
             let states = answers.chars().map(|answer| {
-                host.count(match answer {
-                    'r' => Answer::Ready,
-                    'b' => Answer::NotReady,
-                    _ => Answer::None,
+                host.record_probe_round(match answer {
+                    'r' => HostProbeReply::Ready,
+                    'b' => HostProbeReply::NotReady,
+                    _ => HostProbeReply::None,
                 });
                 if host.is_out { 'o' } else { 'i' }
             });

@@ -10,41 +10,41 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::discovery::Discovery;
-use crate::follower::{Task, is_in_store};
-use crate::status::{DISK, Reporter};
-use liveness::{Answer, Liveness};
-use netpipe_base::{Result, locked};
+use crate::discovery::DiscoveryServer;
+use crate::follower::{RouterTask, store_has_host_records};
+use crate::status::{AgentReporter, DISK_WRITE_HINT};
+use liveness::{HostProbeReply, ProbedHostLiveness};
+use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_context::Context;
-use netpipe_context::agent::{Event, What, set_failure};
+use netpipe_context::agent::{AgentEvent, AgentEventKind, set_failure_warning};
 use netpipe_plan::router::names;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::change::{CacheEvent, RecordChange};
+use netpipe_registry::change::{RecordCacheEvent, RecordChange};
 use netpipe_registry::fabric::NodeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::query::may_have_listing;
 use netpipe_registry::record::decode;
 use netpipe_resolve::router;
 use netpipe_sys::reach;
-use netpipe_tenants::hub::wanted::Hub;
+use netpipe_tenants::hub::wanted::DesiredHub;
 use netpipe_tenants::mesh;
 use netpipe_tenants::mesh::unreachable;
 
 /// The length of a round of probes.
-const ROUND: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The keys of the backends and listed containers of each other host that has any.
 #[derive(Default)]
-struct Backends(BTreeMap<String, BTreeSet<Vec<u8>>>);
+struct RemoteBackendsByHost(BTreeMap<String, BTreeSet<Vec<u8>>>);
 
-impl Backends {
-    fn apply(&mut self, key: &[u8], change: &RecordChange<'_>) {
+impl RemoteBackendsByHost {
+    fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         let (RecordChange::OtherAttachment(record), Some(owner)) =
             (change, keys::parse_attachment(key))
         else {
             return;
         };
-        if record.now.backend().is_some() || record.now.listed().is_some() {
+        if record.now.get_if_backend().is_some() || record.now.get_if_has_listing().is_some() {
             self.0.entry(owner.host).or_default().insert(key.to_vec());
         } else if let Some(all) = self.0.get_mut(&owner.host) {
             all.remove(key);
@@ -56,20 +56,20 @@ impl Backends {
 }
 
 /// A host that is probed.
-struct Probed {
+struct ProbedHost {
     number: u16,
-    liveness: Liveness,
+    liveness: ProbedHostLiveness,
 }
 
-struct Prober {
+struct HostProber {
     host: String,
     state_dir: PathBuf,
     hub: String,
     cache: RecordCache,
-    backends: Arc<Mutex<Backends>>,
-    discovery: Arc<Discovery>,
-    reporter: Arc<Reporter>,
-    probed: BTreeMap<String, Probed>,
+    backends: Arc<Mutex<RemoteBackendsByHost>>,
+    discovery: Arc<DiscoveryServer>,
+    reporter: Arc<AgentReporter>,
+    probed: BTreeMap<String, ProbedHost>,
     /// The unreachable hosts as the file has them.
     written: BTreeSet<String>,
 }
@@ -77,20 +77,30 @@ struct Prober {
 pub fn start(
     ctx: &Context,
     cache: &RecordCache,
-    routers: Sender<Task>,
-    discovery: &Arc<Discovery>,
-    reporter: Arc<Reporter>,
+    routers: Sender<RouterTask>,
+    discovery: &Arc<DiscoveryServer>,
+    reporter: Arc<AgentReporter>,
 ) -> Result<()> {
-    let (backends, (wake, woken)) = (Arc::<Mutex<Backends>>::default(), mpsc::sync_channel(1));
-    let (index, own, attachments) = (backends.clone(), ctx.host.clone(), keys::all_attachments());
+    let (backends, (wake, woken)) = (
+        Arc::<Mutex<RemoteBackendsByHost>>::default(),
+        mpsc::sync_channel(1),
+    );
+    let (index, own, attachments) = (
+        backends.clone(),
+        ctx.host.clone(),
+        keys::all_attachments_prefix(),
+    );
     cache.subscribe(move |event, all| {
-        let mut index = locked(&index);
+        let mut index = lock_ignoring_poison(&index);
         match event {
-            CacheEvent::Changed(key, change) => index.apply(key, change),
-            CacheEvent::Listed => {
+            RecordCacheEvent::Changed(key, change) => index.apply_record_change(key, change),
+            RecordCacheEvent::Listed => {
                 index.0.clear();
-                for (key, value) in all.prefix(&attachments) {
-                    index.apply(key, &RecordChange::new(&own, key, None, Some(&value)));
+                for (key, value) in all.iter_prefix(&attachments) {
+                    index.apply_record_change(
+                        key,
+                        &RecordChange::new(&own, key, None, Some(&value)),
+                    );
                 }
             }
             _ => {}
@@ -100,12 +110,12 @@ pub fn start(
         }
     });
     let written = unreachable::read(&ctx.state_dir);
-    let prober = Prober {
+    let prober = HostProber {
         host: ctx.host.clone(),
         state_dir: ctx.state_dir.clone(),
-        hub: names::hub(ctx.store_id()?),
+        hub: names::hub_netns_name(ctx.store_id()?),
         cache: cache.clone(),
-        probed: saved(ctx, &written),
+        probed: load_saved_probe_targets(ctx, &written),
         backends,
         discovery: Arc::clone(discovery),
         reporter,
@@ -116,11 +126,14 @@ pub fn start(
 }
 
 /// The hosts with backends as the agent last knew them, for a start without the store.
-fn saved(ctx: &Context, unreachable: &BTreeSet<String>) -> BTreeMap<String, Probed> {
-    let mesh = mesh::saved(&ctx.state_dir).unwrap_or_default();
+fn load_saved_probe_targets(
+    ctx: &Context,
+    unreachable: &BTreeSet<String>,
+) -> BTreeMap<String, ProbedHost> {
+    let mesh = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default();
     let mut names = BTreeSet::from_iter(mesh.services.backends.iter().map(|it| &it.owner.host));
     names.extend(unreachable);
-    let attachments = mesh::saved_if_listed(&ctx.state_dir).into_iter();
+    let attachments = mesh::read_saved_discovery_attachments(&ctx.state_dir).into_iter();
     let listed = attachments.filter(|(_, value)| may_have_listing(value.as_bytes()));
     let listed = listed.filter_map(|(key, _)| Some(keys::parse_attachment(key.as_bytes())?.host));
     let listed = BTreeSet::from_iter(listed);
@@ -128,21 +141,25 @@ fn saved(ctx: &Context, unreachable: &BTreeSet<String>) -> BTreeMap<String, Prob
     let hosts = mesh.hosts.0.iter();
     let hosts = hosts.filter(|(name, _)| **name != ctx.host && names.contains(name));
     let probed = hosts.map(|(name, (node, _))| {
-        let (number, liveness) = (node.number, Liveness::new(unreachable.contains(name)));
-        (name.clone(), Probed { number, liveness })
+        let (number, liveness) = (
+            node.number,
+            ProbedHostLiveness::new(unreachable.contains(name)),
+        );
+        (name.clone(), ProbedHost { number, liveness })
     });
     probed.collect()
 }
 
-impl Prober {
-    fn run(mut self, woken: &Receiver<()>, routers: &Sender<Task>) {
+impl HostProber {
+    fn run(mut self, woken: &Receiver<()>, routers: &Sender<RouterTask>) {
         loop {
-            let end = Instant::now() + ROUND;
-            self.choose();
-            self.probe();
-            let saved = self.save(routers);
+            let end = Instant::now() + PROBE_INTERVAL;
+            self.update_probe_targets();
+            self.ping_and_update_liveness();
+            let saved = self.publish_unreachable_hosts(routers);
             let what = "cannot take the backends of unreachable hosts out of use";
-            set_failure(what, saved.as_ref().err(), DISK).inspect(|it| self.reporter.warn(it));
+            set_failure_warning(what, saved.as_ref().err(), DISK_WRITE_HINT)
+                .inspect(|it| self.reporter.warn(it));
             if !self.probed.is_empty() || saved.is_err() {
                 std::thread::sleep(end.saturating_duration_since(Instant::now()));
             } else if woken.recv().is_err() {
@@ -152,87 +169,92 @@ impl Prober {
     }
 
     /// Updates the hosts that are probed.
-    fn choose(&mut self) {
+    fn update_probe_targets(&mut self) {
         // The subscriber gets the first list after the contents do.
-        let is_listed = self.cache.is_listed();
-        let with_backends = BTreeSet::from_iter(locked(&self.backends).0.keys().cloned());
-        self.cache.read(|all| {
+        let is_listed = self.cache.has_initial_list();
+        let with_backends =
+            BTreeSet::from_iter(lock_ignoring_poison(&self.backends).0.keys().cloned());
+        self.cache.with_contents(|all| {
             self.probed.retain(|host, _| {
                 // The routers keep the backends that a wiped or restored store lacks.
-                let is_known =
-                    is_listed && is_in_store(&self.host, host, |key| all.get(key).is_some());
+                let is_known = is_listed
+                    && store_has_host_records(&self.host, host, |key| all.get(key).is_some());
                 !is_known || with_backends.contains(host)
             });
             for host in with_backends {
-                let key = keys::node(&host);
+                let key = keys::node_key(&host);
                 let node = all.get(&key).and_then(|it| decode(&key, &it).ok());
                 if let Some(NodeRecord { number, .. }) = node {
                     let liveness = self.probed.get(&host).map(|it| it.liveness);
                     let liveness = liveness.unwrap_or_default();
-                    self.probed.insert(host, Probed { number, liveness });
+                    self.probed.insert(host, ProbedHost { number, liveness });
                 }
             }
         });
     }
 
     /// A round that cannot be sent says nothing about the other hosts.
-    fn probe(&mut self) {
-        let address = |it: &Probed| names::next_hop(it.number, false);
+    fn ping_and_update_liveness(&mut self) {
+        let address = |it: &ProbedHost| names::host_next_hop_ip(it.number, false);
         let addresses = BTreeSet::from_iter(self.probed.values().map(address));
         if addresses.is_empty() {
             return;
         }
         // The hub is opened for each round, because a repair may replace it.
-        let hub = router::find(&self.hub).ok().flatten();
-        let answers = hub.map(|hub| hub.run(|| reach::echo_all(&addresses, ROUND)));
+        let hub = router::find_netns(&self.hub).ok().flatten();
+        let answers =
+            hub.map(|hub| hub.run_inside(|| reach::ping_all_for_ttls(&addresses, PROBE_INTERVAL)));
         let Some(Ok(Ok(answers))) = answers else {
             return;
         };
         for (host, probed) in &mut self.probed {
             let answer = match answers.get(&address(probed)) {
-                Some(&Hub::TTL_NOT_READY) => Answer::NotReady,
-                Some(_) => Answer::Ready,
-                None => Answer::None,
+                Some(&DesiredHub::TTL_NOT_READY) => HostProbeReply::NotReady,
+                Some(_) => HostProbeReply::Ready,
+                None => HostProbeReply::None,
             };
-            if probed.liveness.count(answer) {
-                let is_drained = self.cache.read(|all| all.get(&keys::drain(host)).is_some());
-                self.reporter.report(&event(host, answer, is_drained));
+            if probed.liveness.record_probe_round(answer) {
+                let is_drained = self
+                    .cache
+                    .with_contents(|all| all.get(&keys::drain_key(host)).is_some());
+                self.reporter
+                    .emit_event(&reachability_event(host, answer, is_drained));
             }
         }
     }
 
-    fn save(&mut self, routers: &Sender<Task>) -> Result<()> {
+    fn publish_unreachable_hosts(&mut self, routers: &Sender<RouterTask>) -> Result<()> {
         let out = self.probed.iter().filter(|(_, it)| it.liveness.is_out);
         let out = BTreeSet::from_iter(out.map(|(host, _)| host.clone()));
         if out != self.written {
-            self.discovery.set_unreachable(&out);
+            self.discovery.set_unreachable_hosts(&out);
             unreachable::write(&self.state_dir, &out)?;
             self.written = out;
-            let _ = routers.send(Task::CompareServices);
+            let _ = routers.send(RouterTask::CompareServices);
         }
         Ok(())
     }
 }
 
 /// The event for the answer that took a host out or brought it back.
-fn event(host: &str, answer: Answer, is_drained: bool) -> Event {
+fn reachability_event(host: &str, answer: HostProbeReply, is_drained: bool) -> AgentEvent {
     let (what, detail) = match answer {
-        Answer::Ready => (
-            What::HostReachable,
+        HostProbeReply::Ready => (
+            AgentEventKind::HostReachable,
             "its backends get new connections again",
         ),
-        Answer::NotReady => (
-            What::HostUnreachable,
+        HostProbeReply::NotReady => (
+            AgentEventKind::HostUnreachable,
             "it has booted, and its backends are not back yet",
         ),
-        Answer::None => (
-            What::HostUnreachable,
+        HostProbeReply::None => (
+            AgentEventKind::HostUnreachable,
             "it does not answer, so its backends get no new connections",
         ),
     };
-    Event {
+    AgentEvent {
         host: Some(host.into()),
         state: is_drained.then(|| "drained".into()),
-        ..Event::new(what, detail)
+        ..AgentEvent::new(what, detail)
     }
 }

@@ -7,54 +7,56 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep_until};
 
-use crate::queue::{Next, Notice, Outcome, Priority, Queue, Ranked};
+use crate::queue::{NextWork, RankedKey, WorkHealthChange, WorkOutcome, WorkPriority, WorkQueue};
 use netpipe_base::Result;
 
-pub enum Message<K> {
-    Add(K, Duration, Priority),
+pub enum WorkQueueMessage<K> {
+    Add(K, Duration, WorkPriority),
     /// A signal has arrived, or a source of events has failed.
     Stop(Result<()>),
 }
 
 /// The work behind the keys.
-pub trait Runner<K> {
+pub trait WorkRunner<K> {
     /// What a key stood for when it ran.
     type Subject;
 
     /// Runs a key. The future must not block.
-    fn run(&self, key: K) -> impl Future<Output = (Self::Subject, Outcome)>;
+    fn run(&self, key: K) -> impl Future<Output = (Self::Subject, WorkOutcome)>;
 
-    fn notice(&self, key: K, subject: Self::Subject, notice: Notice);
+    fn report_health_change(&self, key: K, subject: Self::Subject, notice: WorkHealthChange);
 }
 
 /// Runs keys until it is stopped, and then waits for those that have begun.
-pub async fn run<K: Ranked>(
-    mut messages: UnboundedReceiver<Message<K>>,
-    runner: &impl Runner<K>,
+pub async fn run_until_stopped<K: RankedKey>(
+    mut messages: UnboundedReceiver<WorkQueueMessage<K>>,
+    runner: &impl WorkRunner<K>,
 ) -> Result<()> {
-    let mut queue = Queue::new();
+    let mut queue = WorkQueue::new();
     let mut running = FuturesUnordered::new();
     let mut inbox = Vec::new();
     let end = 'run: loop {
         for message in inbox.drain(..) {
             match message {
-                Message::Add(key, delay, priority) => {
+                WorkQueueMessage::Add(key, delay, priority) => {
                     queue.add(key, delay, priority, Instant::now());
                 }
-                Message::Stop(end) => break 'run end,
+                WorkQueueMessage::Stop(end) => break 'run end,
             }
         }
         let wake = loop {
-            match queue.next(Instant::now()) {
-                Next::Run(key) => running.push(async { (runner.run(K::clone(&key)).await, key) }),
-                Next::Wait(wake) => break wake,
+            match queue.start_next(Instant::now()) {
+                NextWork::Run(key) => {
+                    running.push(async { (runner.run(K::clone(&key)).await, key) });
+                }
+                NextWork::Wait(wake) => break wake,
             }
         };
         tokio::select! {
             biased;
             Some(((subject, outcome), key)) = running.next() => {
-                if let Some(notice) = queue.finish(&key, outcome, Instant::now()) {
-                    runner.notice(key, subject, notice);
+                if let Some(notice) = queue.finish_run(&key, outcome, Instant::now()) {
+                    runner.report_health_change(key, subject, notice);
                 }
             }
             count = messages.recv_many(&mut inbox, usize::MAX) => if count == 0 {

@@ -7,113 +7,128 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use crate::inbox::{GRACE, Hint, Inbox, Key};
-use crate::status::Reporter;
-use netpipe_containers::events::{self, Event};
+use crate::inbox::{ContainerStateHint, REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
+use crate::status::AgentReporter;
+use netpipe_containers::events::{self, EngineEvent};
 use netpipe_containers::{awake, endpoint};
-use netpipe_context::agent::{self, What};
-use netpipe_engines::docker::{Driver, NO_API};
-use netpipe_reconcile::Topic;
+use netpipe_context::agent::{self, AgentEventKind};
+use netpipe_engines::docker::{API_UNREACHABLE_WARNING, DockerDriver};
+use netpipe_reconcile::WatchKey;
 use netpipe_spec::Target;
 
 /// Services are listed after this time, because containers come several at once.
-pub const SERVICES: Duration = Duration::from_millis(300);
+pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
 
 /// The time that Compose or a script gets to create its own network in place of a kept one that it has removed.
-const REPLACEMENT: Duration = Duration::from_secs(3);
+const NETWORK_REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
 
 /// Labels are looked at after this time, in which the agent records a container's links.
-const LABELS: Duration = Duration::from_secs(1);
+const LABEL_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// `first` gets each event before the queue does.
-pub fn start(
+pub fn spawn_watcher(
     socket: PathBuf,
-    docker: Arc<Driver>,
-    inbox: Arc<Inbox>,
-    reporter: Arc<Reporter>,
-    first: impl Fn(&Path, &Event) + Send + 'static,
+    docker: Arc<DockerDriver>,
+    inbox: Arc<WorkInbox>,
+    reporter: Arc<AgentReporter>,
+    first: impl Fn(&Path, &EngineEvent) + Send + 'static,
 ) {
     thread::spawn(move || {
         let mut each = |event| {
             first(&socket, &event);
-            if event == Event::Connected {
-                reporter.report(&agent::Event {
+            if event == EngineEvent::Connected {
+                reporter.emit_event(&agent::AgentEvent {
                     engine: Some(socket.display().to_string()),
-                    ..agent::Event::new(What::Connected, "")
+                    ..agent::AgentEvent::new(AgentEventKind::Connected, "")
                 });
             }
-            queue(&socket, event, &docker, &inbox);
+            queue_work_for_event(&socket, event, &docker, &inbox);
             true
         };
-        if let Err(error) = events::follow(&awake::behind(&socket), &mut each) {
-            inbox.stop(Err(error));
+        if let Err(error) = events::watch_events(&awake::resolve_socket_symlink(&socket), &mut each)
+        {
+            inbox.request_shutdown(Err(error));
         }
     });
 }
 
 /// A container waits for its links, so its keys run at once.
-fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
-    if matches!(event, Event::Health { .. }) {
+fn queue_work_for_event(
+    socket: &Path,
+    event: EngineEvent,
+    docker: &DockerDriver,
+    inbox: &WorkInbox,
+) {
+    if matches!(event, EngineEvent::Health { .. }) {
         return;
     }
-    if !endpoint::is_podmans(socket) {
-        let responds = event != Event::Gone;
+    if !endpoint::is_podman_socket(socket) {
+        let responds = event != EngineEvent::Gone;
         docker.api_responds.store(responds, Ordering::Relaxed);
-        agent::set_warnings(NO_API, None);
+        agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
     }
-    inbox.add(Key::Services(socket.into()), SERVICES);
+    inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
     let endpoints = |id: String, hint| {
-        inbox.hint(&id, hint);
-        inbox.add(Key::Endpoints(socket.into(), id), Duration::ZERO);
+        inbox.set_container_hint(&id, hint);
+        inbox.add(WorkKey::Endpoints(socket.into(), id), Duration::ZERO);
     };
-    let labels = |id: Option<&String>| inbox.add(Key::Labels(socket.into(), id.cloned()), LABELS);
+    let labels = |id: Option<&String>| {
+        inbox.add(
+            WorkKey::Labels(socket.into(), id.cloned()),
+            LABEL_CHECK_DELAY,
+        );
+    };
     match &event {
-        Event::Connected => labels(None),
-        Event::Started { id, .. } | Event::Joined { id } => labels(Some(id)),
+        EngineEvent::Connected => labels(None),
+        EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => labels(Some(id)),
         _ => {}
     }
-    if let Event::Started { project, .. }
-    | Event::Stopped { project, .. }
-    | Event::Removed { project, .. } = &event
+    if let EngineEvent::Started { project, .. }
+    | EngineEvent::Stopped { project, .. }
+    | EngineEvent::Removed { project, .. } = &event
         && let Some(project) = project
     {
-        inbox.add_urgent(Key::Hooks(project.clone()));
+        inbox.add_urgent(WorkKey::Hooks(project.clone()));
     }
     match event {
-        Event::Connected => {
-            inbox.add(Key::Connected(socket.into()), Duration::ZERO);
-            inbox.add(Key::All, Duration::ZERO);
+        EngineEvent::Connected => {
+            inbox.add(WorkKey::Connected(socket.into()), Duration::ZERO);
+            inbox.add(WorkKey::All, Duration::ZERO);
         }
-        Event::Started { id, name, .. } => {
-            let name = Topic::Target(Target::Container(name));
-            let topics = BTreeSet::from([name, Topic::Container(id.clone())]);
-            inbox.publish(&topics);
-            endpoints(id, Hint::Started);
+        EngineEvent::Started { id, name, .. } => {
+            let name = WatchKey::Target(Target::Container(name));
+            let topics = BTreeSet::from([name, WatchKey::Container(id.clone())]);
+            inbox.enqueue_subscribers(&topics);
+            endpoints(id, ContainerStateHint::Started);
         }
-        Event::Changed { id } => endpoints(id, Hint::Changed),
-        Event::Joined { id } if docker.has_unnamed_addresses() => endpoints(id, Hint::Changed),
-        Event::Left { id } if docker.is_serving && !endpoint::is_podmans(socket) => {
-            endpoints(id, Hint::Changed);
+        EngineEvent::Changed { id } => endpoints(id, ContainerStateHint::Changed),
+        EngineEvent::Joined { id } if docker.has_addresses_without_owner() => {
+            endpoints(id, ContainerStateHint::Changed);
         }
-        Event::Removed { id, .. } => {
-            let topics = BTreeSet::from([Topic::Container(id.clone())]);
-            inbox.publish(&topics);
-            inbox.add(Key::Removed(socket.into(), id), GRACE);
+        EngineEvent::Left { id } if docker.is_serving && !endpoint::is_podman_socket(socket) => {
+            endpoints(id, ContainerStateHint::Changed);
         }
-        Event::Created { asks: true, .. } => inbox.add(Key::Askers(socket.into()), Duration::ZERO),
-        Event::NetworkCreated => inbox.add(Key::DeclaredNetworks, Duration::ZERO),
-        Event::NetworkRemoved { name } => {
-            inbox.add(Key::DeclaredNetworks, REPLACEMENT);
+        EngineEvent::Removed { id, .. } => {
+            let topics = BTreeSet::from([WatchKey::Container(id.clone())]);
+            inbox.enqueue_subscribers(&topics);
+            inbox.add(WorkKey::Removed(socket.into(), id), REMOVED_CONTAINER_GRACE);
+        }
+        EngineEvent::Created { asks: true, .. } => {
+            inbox.add(WorkKey::Askers(socket.into()), Duration::ZERO);
+        }
+        EngineEvent::NetworkCreated => inbox.add(WorkKey::DeclaredNetworks, Duration::ZERO),
+        EngineEvent::NetworkRemoved { name } => {
+            inbox.add(WorkKey::DeclaredNetworks, NETWORK_REPLACEMENT_GRACE);
             if let Ok(name) = name.parse() {
-                inbox.add(Key::KeptNetwork(name), REPLACEMENT);
+                inbox.add(WorkKey::KeptNetwork(name), NETWORK_REPLACEMENT_GRACE);
             }
         }
         // The kernel reports the end of a container's namespace.
-        Event::Joined { .. }
-        | Event::Created { .. }
-        | Event::Left { .. }
-        | Event::Stopped { .. }
-        | Event::Health { .. }
-        | Event::Gone => {}
+        EngineEvent::Joined { .. }
+        | EngineEvent::Created { .. }
+        | EngineEvent::Left { .. }
+        | EngineEvent::Stopped { .. }
+        | EngineEvent::Health { .. }
+        | EngineEvent::Gone => {}
     }
 }

@@ -2,34 +2,37 @@
 
 use std::collections::BTreeSet;
 
-use netpipe_context::agent::{Event, What};
-use netpipe_registry::change::Versions;
+use netpipe_context::agent::{AgentEvent, AgentEventKind};
+use netpipe_registry::change::RecordVersions;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::service::State;
+use netpipe_registry::service::BackendState;
 use netpipe_spec::ServiceName;
 
 /// The state of a backend that has left its service.
-const REMOVED: &str = "removed";
+const REMOVED_BACKEND_STATE: &str = "removed";
 
 /// The event for a drain that begins or ends.
-pub fn of_drain(host: &str, drain: &Versions<'_, ()>) -> Option<Event> {
+pub fn drain_change_to_event(host: &str, drain: &RecordVersions<'_, ()>) -> Option<AgentEvent> {
     let what = match (drain.before.exists(), drain.now.exists()) {
-        (false, true) => What::HostDrained,
-        (true, false) => What::HostUndrained,
+        (false, true) => AgentEventKind::HostDrained,
+        (true, false) => AgentEventKind::HostUndrained,
         _ => return None,
     };
-    Some(Event {
+    Some(AgentEvent {
         host: Some(host.to_owned()),
-        ..Event::new(what, "")
+        ..AgentEvent::new(what, "")
     })
 }
 
 /// The events for a change of an attachment, on the host `own`.
-pub fn of_backend(own: &str, record: &Versions<'_, AttachmentRecord>) -> Vec<Event> {
+pub fn backend_change_to_events(
+    own: &str,
+    record: &RecordVersions<'_, AttachmentRecord>,
+) -> Vec<AgentEvent> {
     // Until Docker has started a container, its record has the name of an endpoint.
     let [before, now] = record
-        .backends()
-        .map(|it| it.filter(|it| !it.awaits_engine()));
+        .backend_before_and_after()
+        .map(|it| it.filter(|it| !it.awaits_engine_move()));
     let Some(record) = now.or(before) else {
         return Vec::new();
     };
@@ -38,17 +41,17 @@ pub fn of_backend(own: &str, record: &Versions<'_, AttachmentRecord>) -> Vec<Eve
         .chain(now)
         .flat_map(AttachmentRecord::services);
     let event = |name: &ServiceName| {
-        let state = state_in(now, name);
+        let state = backend_state_in_service(now, name);
         let detail = match state {
-            REMOVED => format!("has left service {name}"),
+            REMOVED_BACKEND_STATE => format!("has left service {name}"),
             _ => format!("is {state} in service {name}"),
         };
-        (state != state_in(before, name)).then(|| Event {
+        (state != backend_state_in_service(before, name)).then(|| AgentEvent {
             host: Some(record.owner.host.clone()).filter(|host| host != own),
             tenant: record.tenant.as_ref().map(ToString::to_string),
             service: Some(name.to_string()),
             state: Some(state.to_owned()),
-            ..Event::of_attachment(What::Backend, &record.owner, &detail)
+            ..AgentEvent::for_attachment(AgentEventKind::Backend, &record.owner, &detail)
         })
     };
     let names = BTreeSet::from_iter(services.map(|service| &service.name));
@@ -56,22 +59,22 @@ pub fn of_backend(own: &str, record: &Versions<'_, AttachmentRecord>) -> Vec<Eve
 }
 
 /// The state of the container itself: a drain is one event for the whole host.
-fn state_in(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
+fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
     let record = record.filter(|it| it.services().any(|service| service.name == *name));
-    let state = record.and_then(|it| State::of(it, false, false));
-    state.map_or(REMOVED, State::word)
+    let state = record.and_then(|it| BackendState::from_attachment(it, false, false));
+    state.map_or(REMOVED_BACKEND_STATE, BackendState::as_str)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::{Versions, of_backend, of_drain};
+    use super::{RecordVersions, backend_change_to_events, drain_change_to_event};
     use netpipe_registry::change::RecordChange;
     use netpipe_registry::keys;
 
     /// The details of the events for a backend that goes from one health to another.
-    fn details(healths: [Option<&str>; 2]) -> Vec<String> {
+    fn event_details_for_transition(healths: [Option<&str>; 2]) -> Vec<String> {
         let values = healths.map(|health| {
             let record = json!({
                 "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": "bridge",
@@ -81,9 +84,9 @@ mod tests {
             Some(record.to_string())
         });
         let [before, now] = [0, 1].map(|nth| values[nth].as_ref().map(String::as_bytes));
-        let all = of_backend(
+        let all = backend_change_to_events(
             "h",
-            &Versions::of_attachment(b"/netpipe/v1/attachments/h/web/eth1", before, now),
+            &RecordVersions::for_attachment(b"/netpipe/v1/attachments/h/web/eth1", before, now),
         );
         all.into_iter().filter_map(|it| it.detail).collect()
     }
@@ -91,17 +94,28 @@ mod tests {
     #[test]
     fn only_a_change_of_state_is_an_event() {
         let (healthy, paused) = (Some("healthy"), Some("paused"));
-        assert_eq!(details([None, healthy]), ["is healthy in service api"]);
-        assert_eq!(details([healthy, paused]), ["is paused in service api"]);
-        assert_eq!(details([paused, None]), ["has left service api"]);
-        assert!(details([healthy, healthy]).is_empty());
+        assert_eq!(
+            event_details_for_transition([None, healthy]),
+            ["is healthy in service api"]
+        );
+        assert_eq!(
+            event_details_for_transition([healthy, paused]),
+            ["is paused in service api"]
+        );
+        assert_eq!(
+            event_details_for_transition([paused, None]),
+            ["has left service api"]
+        );
+        assert!(event_details_for_transition([healthy, healthy]).is_empty());
     }
 
     #[test]
     fn a_drain_is_an_event_when_it_begins_and_when_it_ends() {
-        let key = keys::drain("h2");
+        let key = keys::drain_key("h2");
         let name = |[before, now]: [_; 2]| match RecordChange::new("h", &key, before, now) {
-            RecordChange::Drain(host, drain) => of_drain(&host, &drain).map(|it| it.event),
+            RecordChange::Drain(host, drain) => {
+                drain_change_to_event(&host, &drain).map(|it| it.event)
+            }
             _ => panic!("no drain"),
         };
         let set = Some(&b"{}"[..]);

@@ -2,41 +2,53 @@
 
 use std::path::Path;
 
-use super::Work;
-use crate::queue::Outcome;
-use netpipe_base::{Kind, Result};
-use netpipe_context::agent::{Problem, set_warnings};
+use super::AgentContext;
+use crate::queue::WorkOutcome;
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::agent::{AgentProblem, replace_active_warnings};
 
 /// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
-pub(super) fn find_askers(work: &Work, socket: &Path) -> Result<Outcome> {
-    if !work.answers(socket) {
-        return Ok(Outcome::Done);
+pub(super) fn register_engine_clients(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+    if !work.probe_engine_or_queue_recheck(socket) {
+        return Ok(WorkOutcome::Done);
     }
-    let ctx = work.reader(Some(socket))?;
-    let all = match ctx.engine().and_then(|mut it| it.askers(&ctx.interrupt)) {
+    let ctx = work.open_read_context(Some(socket))?;
+    let all = match ctx
+        .connect_engine()
+        .and_then(|mut it| it.list_discovery_clients(&ctx.interrupt))
+    {
         // The engine is reported by its own key, and its return starts a full pass.
-        Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Done),
+        Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(WorkOutcome::Done),
         all => all?,
     };
     let mut ignored = Vec::new();
     for (id, asks) in all {
         match asks {
-            Ok(true) => work.discovery.add_asker(&id),
-            Err(name) if !work.discovery.is_asker(&id) => {
+            Ok(true) => work.discovery.add_client(&id),
+            Err(name) if !work.discovery.is_client(&id) => {
                 let why = format!("container `{name}` gets no discovery: its image is gone");
-                ignored.push(Problem::new("engine", name, why, "recreate the container"));
+                ignored.push(AgentProblem::new(
+                    "engine",
+                    name,
+                    why,
+                    "recreate the container",
+                ));
             }
             _ => {}
         }
     }
-    set_warnings(&socket.to_string_lossy(), ignored).inspect(|it| work.reporter.warn(it));
-    Ok(Outcome::Done)
+    replace_active_warnings(&socket.to_string_lossy(), ignored)
+        .inspect(|it| work.reporter.warn(it));
+    Ok(WorkOutcome::Done)
 }
 
-pub(super) fn refresh(work: &Work) -> Result<Outcome> {
-    match work.discovery.refresh(|| work.context(None)) {
+pub(super) fn refresh_outage_state(work: &AgentContext) -> Result<WorkOutcome> {
+    match work
+        .discovery
+        .refresh_outage_state(|| work.open_write_context(None))
+    {
         // The store is reported by its own key, and its return starts a full pass.
-        Err(error) if error.kind() == Kind::Unreachable => Ok(Outcome::Done),
-        again => Ok(again?.map_or(Outcome::Done, Outcome::Again)),
+        Err(error) if error.kind() == ErrorKind::Unreachable => Ok(WorkOutcome::Done),
+        again => Ok(again?.map_or(WorkOutcome::Done, WorkOutcome::Again)),
     }
 }

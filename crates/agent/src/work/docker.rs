@@ -6,50 +6,62 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Work;
-use crate::inbox::{GRACE, Hint, Key};
-use crate::queue::Outcome;
-use netpipe_attach::access::labels::unguarded;
-use netpipe_base::{Kind, Result, locked};
+use super::AgentContext;
+use crate::inbox::{ContainerStateHint, REMOVED_CONTAINER_GRACE, WorkKey};
+use crate::queue::WorkOutcome;
+use netpipe_attach::access::labels::find_ineffective_label_warnings;
+use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::awake;
 use netpipe_context::Context;
-use netpipe_context::agent::{self, DnsRequest, Event, What};
-use netpipe_engines::docker::{Cleanup, dns, holder, kept, sync, tenant};
+use netpipe_context::agent::{self, AgentEvent, AgentEventKind, DnsControlRequest};
+use netpipe_engines::docker::{DockerCleanupTask, dns, holder, kept, sync, tenant};
 use netpipe_spec::NetworkName;
 use netpipe_tenants::ipam::declared;
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct PostponedDockerWork {
     /// The keys whose engine had ended. No record leads to a container that has left its last network.
-    postponed: Mutex<BTreeSet<Key>>,
+    postponed: Mutex<BTreeSet<WorkKey>>,
 }
 
 /// The pause after an engine or the store has not answered.
-const AWAY: Duration = Duration::from_secs(10);
+const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Retries a failed call of Docker's. An unreachable store is reported by its own key.
-pub(super) fn clean_up(work: &Work, cleanup: &Cleanup) -> Result<Outcome> {
-    if work.cache.is_away() {
-        return Ok(Outcome::Again(AWAY));
+pub(super) fn retry_failed_cleanup(
+    work: &AgentContext,
+    cleanup: &DockerCleanupTask,
+) -> Result<WorkOutcome> {
+    if work.cache.is_store_unavailable() {
+        return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
-    // A request would start a Docker that systemd has stopped. `connected` does the same work at its return.
-    if *cleanup == Cleanup::Addresses && kept::awake(&work.engines).next().is_none() {
-        return Ok(Outcome::Done);
+    // A request would start a Docker that systemd has stopped. `handle_engine_connected` does the same work at its return.
+    if *cleanup == DockerCleanupTask::Addresses
+        && kept::running_docker_sockets(&work.engines).next().is_none()
+    {
+        return Ok(WorkOutcome::Done);
     }
-    work.docker.clean_up(cleanup, work.interrupt.clone())?;
+    work.docker
+        .run_cleanup_task(cleanup, work.interrupt.clone())?;
     // Docker's `ReleaseAddress` came while the endpoint still had the address, and had no effect.
-    if let Cleanup::Endpoint(_) = cleanup {
-        work.inbox.add(Key::Cleanup(Cleanup::Addresses), GRACE);
+    if let DockerCleanupTask::Endpoint(_) = cleanup {
+        work.inbox.add(
+            WorkKey::Cleanup(DockerCleanupTask::Addresses),
+            REMOVED_CONTAINER_GRACE,
+        );
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
 /// Asks an engine a question that locks no container, and remembers if it does not answer.
-pub(super) fn probe(work: &Work, socket: &Path) -> Result<()> {
-    let ctx = work.context(Some(socket))?;
-    match ctx.engine()?.runs(&"0".repeat(64), &ctx.interrupt) {
-        Err(error) if error.kind() == Kind::Unreachable => {
-            locked(&work.memory.silent_engines).insert(socket.into());
+pub(super) fn probe_and_mark_hung_engine(work: &AgentContext, socket: &Path) -> Result<()> {
+    let ctx = work.open_write_context(Some(socket))?;
+    match ctx
+        .connect_engine()?
+        .is_container_running(&"0".repeat(64), &ctx.interrupt)
+    {
+        Err(error) if error.kind() == ErrorKind::Unreachable => {
+            lock_ignoring_poison(&work.memory.silent_engines).insert(socket.into());
             Err(error)
         }
         _ => Ok(()),
@@ -57,85 +69,107 @@ pub(super) fn probe(work: &Work, socket: &Path) -> Result<()> {
 }
 
 /// Finds out whether an engine answers, and catches up with what it did while nobody listened.
-pub(super) fn engine(work: &Work, socket: &Path) -> Result<Outcome> {
-    let is_there = awake::answers(socket);
+pub(super) fn probe_and_resync_engine(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+    let is_there = awake::is_engine_running(socket);
     if is_there {
-        probe(work, socket)?;
+        probe_and_mark_hung_engine(work, socket)?;
     }
-    if locked(&work.memory.silent_engines).remove(socket) {
-        work.inbox.add(Key::All, Duration::ZERO);
+    if lock_ignoring_poison(&work.memory.silent_engines).remove(socket) {
+        work.inbox.add(WorkKey::All, Duration::ZERO);
     }
-    let ctx = work.context(Some(socket))?;
+    let ctx = work.open_write_context(Some(socket))?;
     if is_there {
-        work.finish(&ctx, catch_up(work, &ctx, socket))
+        work.flush_context(&ctx, resync_and_free_unclaimed(work, &ctx, socket))
     } else {
-        Ok(Outcome::Done)
+        Ok(WorkOutcome::Done)
     }
 }
 
-fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
-    let differences = sync::compare(ctx)?;
+fn resync_and_free_unclaimed(
+    work: &AgentContext,
+    ctx: &Context,
+    socket: &Path,
+) -> Result<WorkOutcome> {
+    let differences = sync::compare_records_with_docker(ctx)?;
     for container in differences.containers {
-        let key = Key::Endpoints(socket.into(), container);
+        let key = WorkKey::Endpoints(socket.into(), container);
         work.inbox.add(key, Duration::ZERO);
     }
-    if let Some(paused) = work.paused(&[])? {
+    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    let keeps_addresses = || delay(work).is_some();
+    let keeps_addresses = || remaining_boot_grace(work).is_some();
     let again = work
         .docker
         .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
-    Ok(again.map_or(Outcome::Done, Outcome::Again))
+    Ok(again.map_or(WorkOutcome::Done, WorkOutcome::Again))
 }
 
 /// The time for which removed containers still keep their addresses because of a reboot.
-pub(super) fn delay(work: &Work) -> Option<Duration> {
+pub(super) fn remaining_boot_grace(work: &AgentContext) -> Option<Duration> {
     let is_new_boot = work.docker.boot.is_new.load(Ordering::Relaxed);
-    work.memory.boot.delay(is_new_boot)
+    work.memory.boot.remaining_grace(is_new_boot)
 }
 
 /// Frees what containers have kept that went while nobody listened, before others start.
-pub(super) fn connected(work: &Work, socket: &Path) -> Result<Outcome> {
-    agent::tell_dns(&work.settings.state_dir, &DnsRequest::FollowAll);
-    for key in std::mem::take(&mut *locked(&work.memory.docker.postponed)) {
+pub(super) fn handle_engine_connected(work: &AgentContext, socket: &Path) -> Result<WorkOutcome> {
+    agent::send_dns_control_request(&work.settings.state_dir, &DnsControlRequest::FollowAll);
+    for key in std::mem::take(&mut *lock_ignoring_poison(&work.memory.docker.postponed)) {
         work.inbox.add(key, Duration::ZERO);
     }
-    if work.paused(&[])?.is_none() && awake::answers(socket) && delay(work).is_none() {
-        let ctx = work.context(Some(socket))?;
+    if work.retry_outcome_if_paused(&[])?.is_none()
+        && awake::is_engine_running(socket)
+        && remaining_boot_grace(work).is_none()
+    {
+        let ctx = work.open_write_context(Some(socket))?;
         // After a failure, `Key::Engine` does the same later, and reports.
-        let _ = work.finish(&ctx, holder::collect(&ctx, &[], true));
+        let _ = work.flush_context(&ctx, holder::free_unused_addresses(&ctx, &[], true));
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
 /// Brings the records of a container's links and addresses to what Docker says.
-pub(super) fn endpoints(work: &Work, socket: &Path, container: &str) -> Result<Outcome> {
-    let hint = work.inbox.take_hint(container);
-    let ctx = work.context(Some(socket))?;
-    let is_awake = !awake::is_asleep(socket);
-    match is_awake.then(|| work.finish(&ctx, sync(work, &ctx, container, hint))) {
+pub(super) fn sync_or_postpone_endpoints(
+    work: &AgentContext,
+    socket: &Path,
+    container: &str,
+) -> Result<WorkOutcome> {
+    let hint = work.inbox.take_container_hint(container);
+    let ctx = work.open_write_context(Some(socket))?;
+    let is_awake = !awake::is_only_systemd_listening(socket);
+    match is_awake
+        .then(|| work.flush_context(&ctx, sync_container_endpoints(work, &ctx, container, hint)))
+    {
         Some(Ok(())) => {}
         // The container has been removed.
-        Some(Err(error)) if error.kind() == Kind::NotFound => {}
-        Some(Err(error)) if awake::answers(socket) => return Err(error),
+        Some(Err(error)) if error.kind() == ErrorKind::NotFound => {}
+        Some(Err(error)) if awake::is_engine_running(socket) => return Err(error),
         _ => {
-            let key = Key::Endpoints(socket.into(), container.into());
-            locked(&work.memory.docker.postponed).insert(key);
+            let key = WorkKey::Endpoints(socket.into(), container.into());
+            lock_ignoring_poison(&work.memory.docker.postponed).insert(key);
         }
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
-pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> Result<()> {
+pub(super) fn sync_container_endpoints(
+    work: &AgentContext,
+    ctx: &Context,
+    container: &str,
+    hint: ContainerStateHint,
+) -> Result<()> {
     // The start of one that does not run yet is another event.
-    if hint == Hint::Changed && !ctx.engine()?.runs(container, &ctx.interrupt)? {
+    if hint == ContainerStateHint::Changed
+        && !ctx
+            .connect_engine()?
+            .is_container_running(container, &ctx.interrupt)?
+    {
         return Ok(());
     }
-    let all = work.docker.sync(ctx, container)?;
-    let has_new_link = hint == Hint::Nothing || all.iter().any(Result::is_ok);
-    let mut outcome = if has_new_link || hint == Hint::Changed {
-        dns::follow(ctx, container, has_new_link)
+    let all = work.docker.sync_container(ctx, container)?;
+    let has_new_link = hint == ContainerStateHint::Nothing || all.iter().any(Result::is_ok);
+    let mut outcome = if has_new_link || hint == ContainerStateHint::Changed {
+        dns::update_after_network_change(ctx, container, has_new_link)
     } else {
         Ok(())
     };
@@ -144,110 +178,150 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
             Ok(record) => {
                 let network = record.engine_network.as_ref();
                 let network = network.map_or_else(String::new, |network| network.name.to_string());
-                let event = Event::of_attachment(What::Attached, &record.owner, &network);
-                work.reporter.report(&event);
+                let event =
+                    AgentEvent::for_attachment(AgentEventKind::Attached, &record.owner, &network);
+                work.reporter.emit_event(&event);
             }
             Err(error) => outcome = Err(error),
         }
     }
-    outcome.and(work.docker.name_addresses(ctx, container))
+    outcome.and(work.docker.record_address_owners(ctx, container))
 }
 
 /// Warns of labels that have no effect. An engine or a store that fails is reported by its own key.
-pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Outcome {
-    let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
-    let warnings = work.answers(socket).then(look).flatten();
+pub(super) fn warn_of_ineffective_labels(
+    work: &AgentContext,
+    socket: &Path,
+    container: Option<&str>,
+) -> WorkOutcome {
+    let look = || {
+        find_ineffective_label_warnings(&work.open_read_context(Some(socket)).ok()?, container).ok()
+    };
+    let warnings = work
+        .probe_engine_or_queue_recheck(socket)
+        .then(look)
+        .flatten();
     for warning in warnings.into_iter().flatten() {
         work.reporter.warn(&warning.text);
     }
-    Outcome::Done
+    WorkOutcome::Done
 }
 
 /// Frees the addresses that a removed container has kept in Docker's networks.
-pub(super) fn removed(work: &Work, socket: &Path, container: &str) -> Result<Outcome> {
-    if let Some(paused) = work.paused(&[])? {
+pub(super) fn free_removed_container_ips(
+    work: &AgentContext,
+    socket: &Path,
+    container: &str,
+) -> Result<WorkOutcome> {
+    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    if work.answers(socket) {
-        let ctx = work.context(Some(socket))?;
-        let held = holder::of_container(&ctx, container)?;
-        if let Some(left) = (!held.is_empty()).then(|| delay(work)).flatten() {
-            return Ok(Outcome::Again(left));
+    if work.probe_engine_or_queue_recheck(socket) {
+        let ctx = work.open_write_context(Some(socket))?;
+        let held = holder::list_container_reservations(&ctx, container)?;
+        if let Some(left) = (!held.is_empty())
+            .then(|| remaining_boot_grace(work))
+            .flatten()
+        {
+            return Ok(WorkOutcome::Again(left));
         }
-        work.finish(&ctx, holder::forget(&ctx, held))?;
+        work.flush_context(&ctx, holder::free_or_pass_to_successor(&ctx, held))?;
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
 /// The engines to keep networks in. One that is away starts a full pass when it returns.
-fn kept_engines(work: &Work) -> Vec<&PathBuf> {
+fn engines_for_mirrored_networks(work: &AgentContext) -> Vec<&PathBuf> {
     if !work.docker.is_serving {
         return Vec::new();
     }
-    let awake = kept::awake(&work.engines);
-    awake.filter(|socket| work.answers(socket)).collect()
+    let awake = kept::running_docker_sockets(&work.engines);
+    awake
+        .filter(|socket| work.probe_engine_or_queue_recheck(socket))
+        .collect()
 }
 
-pub(super) fn declared_networks(work: &Work) -> Result<Outcome> {
-    if kept_engines(work).is_empty() {
-        return Ok(Outcome::Done);
+pub(super) fn sync_declared_networks(work: &AgentContext) -> Result<WorkOutcome> {
+    if engines_for_mirrored_networks(work).is_empty() {
+        return Ok(WorkOutcome::Done);
     }
-    on_store(work, |ctx| {
-        let new = agent::set_warnings("declared networks", tenant::follow(ctx)?);
+    apply_change_unless_paused(work, |ctx| {
+        let new = agent::replace_active_warnings(
+            "declared networks",
+            tenant::sync_networks_with_docker(ctx)?,
+        );
         new.into_iter().for_each(|text| ctx.warn(text));
         Ok(())
     })
 }
 
-pub(super) fn unused_networks(work: &Work) -> Result<Outcome> {
-    match work.reader(None).and_then(|ctx| declared::unused(&ctx)) {
-        Ok(unused) if !unused.is_empty() => on_store(work, declared::remove_unused),
+pub(super) fn remove_unused_networks(work: &AgentContext) -> Result<WorkOutcome> {
+    match work
+        .open_read_context(None)
+        .and_then(|ctx| declared::find_unused_networks(&ctx))
+    {
+        Ok(unused) if !unused.is_empty() => {
+            apply_change_unless_paused(work, declared::remove_unused_networks)
+        }
         // A store that cannot be read is reported by its own key, and its return starts a full pass.
-        _ => Ok(Outcome::Done),
+        _ => Ok(WorkOutcome::Done),
     }
 }
 
 /// Does work that needs the store itself. An unreachable engine or store is reported by its own key.
-fn on_store(work: &Work, change: fn(&Context) -> Result<()>) -> Result<Outcome> {
-    if let Some(paused) = work.paused(&[])? {
+fn apply_change_unless_paused(
+    work: &AgentContext,
+    change: fn(&Context) -> Result<()>,
+) -> Result<WorkOutcome> {
+    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
     match work
-        .context(None)
-        .and_then(|ctx| work.finish(&ctx, change(&ctx)))
+        .open_write_context(None)
+        .and_then(|ctx| work.flush_context(&ctx, change(&ctx)))
     {
-        Err(error) if error.kind() == Kind::Unreachable => Ok(Outcome::Again(AWAY)),
-        done => done.map(|()| Outcome::Done),
+        Err(error) if error.kind() == ErrorKind::Unreachable => {
+            Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY))
+        }
+        done => done.map(|()| WorkOutcome::Done),
     }
 }
 
 /// Adds the keys of the networks that differ.
-pub(super) fn kept_networks(work: &Work) -> Result<Outcome> {
-    for socket in kept_engines(work) {
-        let names = match kept::differing(&work.reader(None)?, socket) {
+pub(super) fn queue_drifted_mirrored_networks(work: &AgentContext) -> Result<WorkOutcome> {
+    for socket in engines_for_mirrored_networks(work) {
+        let names = match kept::list_out_of_sync(&work.open_read_context(None)?, socket) {
             // An unreachable engine or store is reported by its own key.
-            Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(AWAY)),
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
+            }
             names => names?,
         };
         for name in names {
-            work.inbox.add_in_background(Key::KeptNetwork(name));
+            work.inbox.add_in_background(WorkKey::KeptNetwork(name));
         }
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
-pub(super) fn kept_network(work: &Work, name: &NetworkName) -> Result<Outcome> {
+pub(super) fn sync_mirrored_network(
+    work: &AgentContext,
+    name: &NetworkName,
+) -> Result<WorkOutcome> {
     let mut taken = None;
-    for socket in kept_engines(work) {
-        if let Some(paused) = work.paused(&[name.to_string()])? {
+    for socket in engines_for_mirrored_networks(work) {
+        if let Some(paused) = work.retry_outcome_if_paused(&[name.to_string()])? {
             return Ok(paused);
         }
-        let ctx = work.context(None)?;
-        match work.finish(&ctx, kept::keep(&ctx, socket, name)) {
-            Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(AWAY)),
+        let ctx = work.open_write_context(None)?;
+        match work.flush_context(&ctx, kept::sync_mirrored_network(&ctx, socket, name)) {
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
+            }
             found => taken = taken.or(found?),
         }
     }
-    agent::set_warnings(&format!("network {name}"), taken).inspect(|it| work.reporter.warn(it));
-    Ok(Outcome::Done)
+    agent::replace_active_warnings(&format!("network {name}"), taken)
+        .inspect(|it| work.reporter.warn(it));
+    Ok(WorkOutcome::Done)
 }

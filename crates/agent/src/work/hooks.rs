@@ -2,28 +2,30 @@
 
 use std::time::Duration;
 
-use super::Work;
-use crate::inbox::Key;
-use crate::queue::Outcome;
-use netpipe_base::{Kind, Result};
-use netpipe_context::undo::collected;
+use super::AgentContext;
+use crate::inbox::WorkKey;
+use crate::queue::WorkOutcome;
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::undo::combine_errors;
 use netpipe_spec::ComposeName;
 use netpipe_topology::hooks;
 
-pub(super) fn queue_projects(work: &Work) -> Result<Outcome> {
+pub(super) fn queue_projects(work: &AgentContext) -> Result<WorkOutcome> {
     let records = match work
-        .reader(None)
+        .open_read_context(None)
         .and_then(|ctx| ctx.registry()?.list_hooks())
     {
         // The store is one problem, and its return starts a full pass.
-        Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Done),
+        Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(WorkOutcome::Done),
         records => records?,
     };
 
-    let mut outcome = Ok(Outcome::Done);
+    let mut outcome = Ok(WorkOutcome::Done);
     for record in records {
         match record {
-            Ok(record) => work.inbox.add(Key::Hooks(record.project), Duration::ZERO),
+            Ok(record) => work
+                .inbox
+                .add(WorkKey::Hooks(record.project), Duration::ZERO),
             Err(error) => outcome = Err(error),
         }
     }
@@ -31,23 +33,23 @@ pub(super) fn queue_projects(work: &Work) -> Result<Outcome> {
 }
 
 /// A project without hooks costs one look at the cache.
-pub(super) fn sync_project(work: &Work, project: &ComposeName) -> Result<Outcome> {
-    let reader = work.reader(None)?;
+pub(super) fn sync_project(work: &AgentContext, project: &ComposeName) -> Result<WorkOutcome> {
+    let reader = work.open_read_context(None)?;
     let Some(record) = reader.registry()?.find_hooks(project)? else {
-        return Ok(Outcome::Done);
+        return Ok(WorkOutcome::Done);
     };
-    if !work.answers(reader.engine_socket(&record.engine).as_ref()) {
-        return Ok(Outcome::Done);
+    if !work.probe_engine_or_queue_recheck(reader.resolve_engine_socket(&record.engine).as_ref()) {
+        return Ok(WorkOutcome::Done);
     }
-    if let Some(paused) = work.paused(&[])? {
+    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
 
-    let ctx = work.context(None)?;
-    let report = work.finish(&ctx, hooks::sync_project(&ctx, project))?;
+    let ctx = work.open_write_context(None)?;
+    let report = work.flush_context(&ctx, hooks::sync_project(&ctx, project))?;
     if report.errors.is_empty() {
-        Ok(Outcome::Done)
+        Ok(WorkOutcome::Done)
     } else {
-        Err(collected(report.errors))
+        Err(combine_errors(report.errors))
     }
 }

@@ -7,44 +7,45 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
-use super::Work;
-use crate::inbox::Key;
-use crate::queue::{GATHER, Outcome};
-use crate::status::Subject;
+use super::AgentContext;
+use crate::inbox::WorkKey;
+use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
+use crate::status::WorkSubject;
 use netpipe_attach::dhcp::hold;
 use netpipe_attach::dhcp::holding::{
-    Holder, Holding, find_link_index, needs_engine, without_engine,
+    LeaseRenewer, RenewerMode, find_link_index, find_target_by_netns_cookie, needs_engine_lookup,
 };
-use netpipe_base::{Context as _, Error, Kind, Result, locked};
-use netpipe_context::agent::{Event, What};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, lock_ignoring_poison};
+use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::{Context, Purpose};
-use netpipe_reconcile::Id;
-use netpipe_registry::lease::Lease;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_reconcile::ObjectId;
+use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Place;
+use netpipe_resolve::ResolvedTarget;
 use netpipe_sys::procfile;
 
 /// The pause after a thread has failed: a server may repeat an answer that cannot be used.
-const AFTER_FAILURE: Duration = Duration::from_secs(5);
+const FAILURE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The attachments that ask for leases, each with its thread if it has one.
 #[derive(Default)]
-pub struct Memory(Mutex<BTreeMap<Id, Option<Thread>>>);
+pub struct DhcpRenewerThreads(Mutex<BTreeMap<ObjectId, Option<RenewerThread>>>);
 
 /// The thread ends when this is dropped.
-struct Thread {
+struct RenewerThread {
     record: AttachmentRecord,
     _stop: UnixStream,
     /// Disconnected once the thread has ended.
     alive: mpsc::Receiver<Result<()>>,
 }
 
-impl Thread {
-    fn works_for(&self, record: &AttachmentRecord) -> bool {
+impl RenewerThread {
+    fn is_current_for(&self, record: &AttachmentRecord) -> bool {
         let (was, is) = (&self.record, record);
         // A repair that found no server leaves its lease due at once.
-        let is_newly_due = |lease: &Lease| lease.rebind == 0 && !was.leasing.leases.contains(lease);
+        let is_newly_due =
+            |lease: &AddressLease| lease.rebind == 0 && !was.leasing.leases.contains(lease);
         matches!(self.alive.try_recv(), Err(mpsc::TryRecvError::Empty))
             && (was.netns_cookie, was.mac) == (is.netns_cookie, is.mac)
             && (&was.leasing.asks, &was.leasing.told) == (&is.leasing.asks, &is.leasing.told)
@@ -53,73 +54,94 @@ impl Thread {
 }
 
 /// Adds the key for the leases of an object that asks for some, or did so.
-pub(super) fn notice(work: &Work, id: &Id, record: Option<&AttachmentRecord>) {
+pub(super) fn queue_if_using_dhcp(
+    work: &AgentContext,
+    id: &ObjectId,
+    record: Option<&AttachmentRecord>,
+) {
     let asks = record.is_some_and(|record| !record.leasing.asks.is_empty());
-    if asks || locked(&work.memory.leases.0).contains_key(id) {
-        work.inbox.add(Key::Leases(id.clone()), Duration::ZERO);
+    if asks || lock_ignoring_poison(&work.memory.leases.0).contains_key(id) {
+        work.inbox.add(WorkKey::Leases(id.clone()), Duration::ZERO);
     }
 }
 
 /// Starts or ends the thread of an attachment. A pause does not count here: a lease would run out in it.
-pub(super) fn assign(work: &Work, id: &Id, subject: &mut Subject) -> Result<Outcome> {
-    let ctx = work.reader(None)?;
-    let object = id.find(&ctx)?;
-    let threads = || locked(&work.memory.leases.0);
+pub(super) fn start_or_stop_renewer(
+    work: &AgentContext,
+    id: &ObjectId,
+    subject: &mut WorkSubject,
+) -> Result<WorkOutcome> {
+    let ctx = work.open_read_context(None)?;
+    let object = id.load_object(&ctx)?;
+    let threads = || lock_ignoring_poison(&work.memory.leases.0);
     let before = threads().remove(id).flatten();
-    let record = object.as_ref().and_then(|object| object.attachment());
+    let record = object
+        .as_ref()
+        .and_then(|object| object.attachment_record());
     let Some(record) = record.filter(|record| record.leasing.needs_renewal()) else {
-        return Ok(Outcome::Done);
+        return Ok(WorkOutcome::Done);
     };
     subject.label = format!("leases of {} {}", record.owner.target, record.owner.ifname);
     subject.owner = Some(record.owner.clone());
-    let has_holder = hold::holder(&ctx, &record.owner).is_some();
-    let kept = before.filter(|thread| !has_holder && thread.works_for(record));
+    let has_holder = hold::find_renewer_pid(&ctx, &record.owner).is_some();
+    let kept = before.filter(|thread| !has_holder && thread.is_current_for(record));
     let is_served = has_holder || kept.is_some();
     threads().insert(id.clone(), kept);
-    if !is_served && let Some(place) = place(work, &ctx, record)? {
-        let thread = start(work, id, place, record)?;
+    if !is_served && let Some(place) = resolve_target_if_link_exists(work, &ctx, record)? {
+        let thread = spawn_renewer_thread(work, id, place, record)?;
         threads().insert(id.clone(), Some(thread));
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
 /// The place of an attachment whose link is there. The repair of any other adds the key again.
-fn place(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<Option<Place>> {
+fn resolve_target_if_link_exists(
+    work: &AgentContext,
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<ResolvedTarget>> {
     if record.is_unfinished() {
         return Ok(None);
     }
-    let answers = |socket: &String| work.answers(ctx.engine_socket(socket).as_ref());
-    let may_ask = !needs_engine(record) || record.engine.as_ref().is_some_and(answers);
-    let place = match may_ask.then(|| target_state::of(ctx, record)) {
+    let answers = |socket: &String| {
+        work.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
+    };
+    let may_ask = !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(answers);
+    let place = match may_ask.then(|| target_state::query_for_record(ctx, record)) {
         Some(Ok(TargetState::Here(place))) => Some(*place),
         Some(Ok(_)) => None,
-        Some(Err(_)) | None => without_engine(ctx, record)?,
+        Some(Err(_)) | None => find_target_by_netns_cookie(ctx, record)?,
     };
     let Some(place) = place else {
         return Ok(None);
     };
-    let is_there = record.is_of(ctx.boot_id()?, place.netns.cookie()?)
+    let is_there = record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?)
         && find_link_index(&place, record)?.is_some();
     Ok(is_there.then_some(place))
 }
 
 /// Returns once the thread's sockets are open, so that the queue backs off from a failure.
-fn start(work: &Work, id: &Id, place: Place, record: &AttachmentRecord) -> Result<Thread> {
+fn spawn_renewer_thread(
+    work: &AgentContext,
+    id: &ObjectId,
+    place: ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<RenewerThread> {
     // Each thread has about ten descriptors.
-    procfile::raise_limit();
+    procfile::raise_fd_limit();
     let cannot = || "cannot start a thread for the leases".to_owned();
-    let (stop, stopped) = UnixStream::pair().or_failed(cannot)?;
-    stopped.set_nonblocking(true).or_failed(cannot)?;
+    let (stop, stopped) = UnixStream::pair().or_fail_with(cannot)?;
+    stopped.set_nonblocking(true).or_fail_with(cannot)?;
     let (started, alive) = mpsc::channel();
     let (settings, interrupt) = (work.settings.clone(), work.interrupt.clone());
     let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
-    let (key, own) = (Key::Leases(id.clone()), record.clone());
+    let (key, own) = (WorkKey::Leases(id.clone()), record.clone());
     let renew = move || {
         let owner = own.owner.clone();
         let opened = settings
-            .context(Purpose::RESTORE, interrupt)
+            .build_context(StoreAccess::RESTORE, interrupt)
             .and_then(|ctx| {
-                let holding = Holding::start(&ctx, Holder::Agent(stopped), place, own)?;
+                let holding = LeaseRenewer::start(&ctx, RenewerMode::Agent(stopped), place, own)?;
                 Ok((ctx, holding))
             });
         let (ctx, holding) = match opened {
@@ -128,20 +150,26 @@ fn start(work: &Work, id: &Id, place: Place, record: &AttachmentRecord) -> Resul
         };
         drop(started.send(Ok(())));
         let tell = |text: &str| tracing::info!(target = %owner.target, "{text}");
-        let pause = match holding.run(&ctx, &tell) {
-            Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
+        let pause = match holding.run_renewal_loop(&ctx, &tell) {
+            Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 let why = format!("cannot renew its leases: {error}");
-                reporter.report(&Event::of_attachment(What::Warning, &owner, &why));
-                AFTER_FAILURE
+                reporter.emit_event(&AgentEvent::for_attachment(
+                    AgentEventKind::Warning,
+                    &owner,
+                    &why,
+                ));
+                FAILURE_RETRY_DELAY
             }
-            _ => GATHER,
+            _ => EVENT_COALESCE_DELAY,
         };
         drop(started);
         inbox.add(key, pause);
     };
-    std::thread::Builder::new().spawn(renew).or_failed(cannot)?;
+    std::thread::Builder::new()
+        .spawn(renew)
+        .or_fail_with(cannot)?;
     alive.recv().map_err(|_| Error::failed(cannot()))??;
-    Ok(Thread {
+    Ok(RenewerThread {
         record: record.clone(),
         _stop: stop,
         alive,

@@ -13,8 +13,8 @@ mod services;
 mod settings;
 mod store;
 
-pub use settings::Origin;
-use store::AGAIN;
+pub use settings::SettingsFingerprint;
+use store::RETRY_DELAY;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,260 +23,300 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use crate::discovery::Discovery;
-use crate::inbox::{GRACE, Inbox, Key};
-use crate::queue::{Notice, Outcome};
-use crate::run::Runner;
-use crate::sources::kernel::Watches;
-use crate::sources::switch::Switches;
-use crate::status::{Reporter, Subject};
-use netpipe_base::{Result, locked, now};
+use crate::discovery::DiscoveryServer;
+use crate::inbox::{REMOVED_CONTAINER_GRACE, WorkInbox, WorkKey};
+use crate::queue::{WorkHealthChange, WorkOutcome};
+use crate::run::WorkRunner;
+use crate::sources::kernel::KernelWatches;
+use crate::sources::switch::OvsdbWatchers;
+use crate::status::{AgentReporter, WorkSubject};
+use netpipe_base::{Result, lock_ignoring_poison, unix_now_secs};
 use netpipe_containers::awake;
 use netpipe_context::records::{ELECTION_TIMEOUT, question};
-use netpipe_context::{Context, Purpose, Settings, pause};
-use netpipe_engines::docker::Driver;
+use netpipe_context::{Context, HostSettings, StoreAccess, pause};
+use netpipe_engines::docker::DockerDriver;
 use netpipe_host::setup::devices;
 use netpipe_observe::{access, health};
-use netpipe_reconcile::{Id, Kind, Topic};
+use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
 use netpipe_registry::cache::RecordCache;
 use netpipe_store::own_member;
-use netpipe_sys::lock::OwnLock;
+use netpipe_sys::lock::PidFileLock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::{connections, flow_notes};
 
 /// The interval of full passes. They find the changes for which the kernel sends no event.
-const FULL_PASS: Duration = Duration::from_mins(5);
+const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
-pub struct Work {
-    pub settings: Settings,
-    pub origin: Origin,
+pub struct AgentContext {
+    pub settings: HostSettings,
+    pub origin: SettingsFingerprint,
     pub started: Instant,
     pub cache: RecordCache,
     pub interrupt: Interrupt,
     /// The sockets of the engines that are followed.
     pub engines: Vec<PathBuf>,
-    pub inbox: Arc<Inbox>,
-    pub reporter: Arc<Reporter>,
-    pub watches: Arc<Watches>,
-    pub docker: Arc<Driver>,
-    pub discovery: Arc<Discovery>,
-    pub switches: Switches,
-    pub memory: Memory,
+    pub inbox: Arc<WorkInbox>,
+    pub reporter: Arc<AgentReporter>,
+    pub watches: Arc<KernelWatches>,
+    pub docker: Arc<DockerDriver>,
+    pub discovery: Arc<DiscoveryServer>,
+    pub switches: OvsdbWatchers,
+    pub memory: AgentState,
 }
 
 /// What one run leaves for later ones. None of it is needed after a restart.
 #[derive(Default)]
-pub struct Memory {
+pub struct AgentState {
     /// Tells other processes that the shared store is unreachable.
-    silence: Mutex<Option<OwnLock>>,
+    silence: Mutex<Option<PidFileLock>>,
     /// Since when the store answers while the cache's watch fails.
     unwatched: Mutex<Option<Instant>>,
     /// The engines that listen and do not answer, by their real paths.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// Since when the containers of these attachments are gone.
-    gone: Mutex<BTreeMap<Id, Instant>>,
-    boot: boot::Memory,
-    docker: docker::State,
-    leases: leases::Memory,
-    pub services: services::Memory,
-    presence: presence::Presence,
+    gone: Mutex<BTreeMap<ObjectId, Instant>>,
+    boot: boot::BootGraceTimer,
+    docker: docker::PostponedDockerWork,
+    leases: leases::DhcpRenewerThreads,
+    pub services: services::AnnouncedServiceCache,
+    presence: presence::AgentHeartbeat,
 }
 
-impl Runner<Key> for Arc<Work> {
-    type Subject = Subject;
+impl WorkRunner<WorkKey> for Arc<AgentContext> {
+    type Subject = WorkSubject;
 
-    async fn run(&self, key: Key) -> (Subject, Outcome) {
+    async fn run(&self, key: WorkKey) -> (WorkSubject, WorkOutcome) {
         let (done, result) = oneshot::channel();
-        let (work, unknown) = (Self::clone(self), subject(&key));
-        let thread = std::thread::Builder::new().spawn(move || drop(done.send(work.on(&key))));
+        let (work, unknown) = (Self::clone(self), describe_work_key(&key));
+        let thread =
+            std::thread::Builder::new().spawn(move || drop(done.send(work.dispatch(&key))));
         let why = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
-        result.await.unwrap_or((unknown, Outcome::Failed(why)))
+        result.await.unwrap_or((unknown, WorkOutcome::Failed(why)))
     }
 
-    fn notice(&self, key: Key, subject: Subject, notice: Notice) {
-        self.reporter.notice(key, &subject, notice);
+    fn report_health_change(&self, key: WorkKey, subject: WorkSubject, notice: WorkHealthChange) {
+        self.reporter.record_health_change(key, &subject, notice);
     }
 }
 
-fn subject(key: &Key) -> Subject {
+fn describe_work_key(key: &WorkKey) -> WorkSubject {
     match key {
-        Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
-        Key::Answer(_) => Subject::new("store", "answer to another host"),
-        Key::Reboot => Subject::new("store", "backends of the last boot"),
-        Key::Discovery => Subject::new("store", "discovery"),
-        Key::Connections => Subject::new("router", "open connections"),
-        Key::StaleFlows => Subject::new("router", "stale connections"),
-        Key::Settings => Subject::new("settings", "settings"),
-        Key::Object(id) | Key::Leases(id) => {
-            Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
+        WorkKey::All | WorkKey::Kind(_) | WorkKey::Store | WorkKey::Presence => {
+            WorkSubject::new("store", "store")
         }
-        Key::Engine(socket)
-        | Key::Connected(socket)
-        | Key::Services(socket)
-        | Key::Askers(socket)
-        | Key::Labels(socket, _) => Subject::new("engine", format!("engine {}", socket.display())),
-        Key::RouterPort(tenant, ..) => Subject::new("router", format!("router of {tenant}")),
-        Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
-        Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
-        Key::HookedProjects => Subject::new("compose", "the hooks of Compose projects"),
-        Key::Hooks(project) => Subject::new("compose", format!("the hooks of project {project}")),
-        Key::DeclaredNetworks => Subject::new("engine", "Docker's networks with a tenant"),
-        Key::Lists(owner) => Subject::new("router", format!("access lists of {}", owner.target)),
-        Key::UnusedNetworks => Subject::new("store", "unused networks"),
-        Key::Ports | Key::UnusedPorts => Subject::new("store", "ports on every host"),
-        Key::KeptNetworks => Subject::new("engine", "Docker's networks"),
-        Key::KeptNetwork(name) => Subject::new("engine", format!("network {name}")),
-        Key::Endpoints(_, id) | Key::Removed(_, id) => {
-            Subject::new("engine", format!("container {id:.12}"))
+        WorkKey::Answer(_) => WorkSubject::new("store", "answer to another host"),
+        WorkKey::Reboot => WorkSubject::new("store", "backends of the last boot"),
+        WorkKey::Discovery => WorkSubject::new("store", "discovery"),
+        WorkKey::Connections => WorkSubject::new("router", "open connections"),
+        WorkKey::StaleFlows => WorkSubject::new("router", "stale connections"),
+        WorkKey::Settings => WorkSubject::new("settings", "settings"),
+        WorkKey::Object(id) | WorkKey::Leases(id) => {
+            WorkSubject::new(id.kind.as_str(), String::from_utf8_lossy(&id.key))
+        }
+        WorkKey::Engine(socket)
+        | WorkKey::Connected(socket)
+        | WorkKey::Services(socket)
+        | WorkKey::Askers(socket)
+        | WorkKey::Labels(socket, _) => {
+            WorkSubject::new("engine", format!("engine {}", socket.display()))
+        }
+        WorkKey::RouterPort(tenant, ..) => {
+            WorkSubject::new("router", format!("router of {tenant}"))
+        }
+        WorkKey::Idle(tenant) => WorkSubject::new("router", format!("idle router of {tenant}")),
+        WorkKey::Cleanup(cleanup) => WorkSubject::new("engine", cleanup.to_string()),
+        WorkKey::HookedProjects => WorkSubject::new("compose", "the hooks of Compose projects"),
+        WorkKey::Hooks(project) => {
+            WorkSubject::new("compose", format!("the hooks of project {project}"))
+        }
+        WorkKey::DeclaredNetworks => WorkSubject::new("engine", "Docker's networks with a tenant"),
+        WorkKey::Lists(owner) => {
+            WorkSubject::new("router", format!("access lists of {}", owner.target))
+        }
+        WorkKey::UnusedNetworks => WorkSubject::new("store", "unused networks"),
+        WorkKey::Ports | WorkKey::UnusedPorts => WorkSubject::new("store", "ports on every host"),
+        WorkKey::KeptNetworks => WorkSubject::new("engine", "Docker's networks"),
+        WorkKey::KeptNetwork(name) => WorkSubject::new("engine", format!("network {name}")),
+        WorkKey::Endpoints(_, id) | WorkKey::Removed(_, id) => {
+            WorkSubject::new("engine", format!("container {id:.12}"))
         }
     }
 }
 
-fn real(socket: &Path) -> PathBuf {
+fn canonical_socket_path(socket: &Path) -> PathBuf {
     socket.canonicalize().unwrap_or_else(|_| socket.into())
 }
 
-impl Work {
-    pub fn on(&self, key: &Key) -> (Subject, Outcome) {
-        let mut subject = subject(key);
+impl AgentContext {
+    pub fn dispatch(&self, key: &WorkKey) -> (WorkSubject, WorkOutcome) {
+        let mut subject = describe_work_key(key);
         let outcome = match key {
-            Key::All => Ok(self.full_pass()),
-            Key::Kind(kind) => self.list(*kind),
-            Key::Object(id) => object::reconcile(self, id, &mut subject),
-            Key::Lists(owner) => Ok(object::compare_lists(self, owner)),
-            Key::RouterPort(of, netns, link) => Ok(object::compare_port(self, of, *netns, *link)),
-            Key::Settings => settings::follow(self),
-            Key::Leases(id) => leases::assign(self, id, &mut subject),
-            Key::Store => self.catch_up(ELECTION_TIMEOUT),
-            Key::Engine(socket) => docker::engine(self, socket),
-            Key::Connected(socket) => docker::connected(self, socket),
-            Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
-            Key::Labels(socket, id) => Ok(docker::labels(self, socket, id.as_deref())),
-            Key::Removed(socket, id) => docker::removed(self, socket, id),
-            Key::Cleanup(cleanup) => docker::clean_up(self, cleanup),
-            Key::HookedProjects => hooks::queue_projects(self),
-            Key::Hooks(project) => hooks::sync_project(self, project),
-            Key::Idle(tenant) => object::remove_idle(self, tenant),
-            Key::DeclaredNetworks => docker::declared_networks(self),
-            Key::UnusedNetworks => docker::unused_networks(self),
-            Key::Ports => ports::follow(self),
-            Key::UnusedPorts => ports::remove_unused(self),
-            Key::KeptNetworks => docker::kept_networks(self),
-            Key::KeptNetwork(name) => docker::kept_network(self, name),
-            Key::Services(socket) => services::list(self, socket),
-            Key::Askers(socket) => discovery::find_askers(self, socket),
-            Key::Discovery => discovery::refresh(self),
-            Key::Reboot => reboot::correct(self),
-            Key::Connections => object::judge_again(self),
-            Key::StaleFlows => self.delete_stale_flows(),
-            Key::Presence => self.renew_presence(),
-            Key::Answer(about) => Ok(self.answer(*about)),
+            WorkKey::All => Ok(self.queue_full_pass()),
+            WorkKey::Kind(kind) => self.queue_objects_of_kind(*kind),
+            WorkKey::Object(id) => object::reconcile(self, id, &mut subject),
+            WorkKey::Lists(owner) => Ok(object::queue_routers_on_access_drift(self, owner)),
+            WorkKey::RouterPort(of, netns, link) => Ok(object::queue_router_if_port_differs(
+                self, of, *netns, *link,
+            )),
+            WorkKey::Settings => settings::restart_agent_if_changed(self),
+            WorkKey::Leases(id) => leases::start_or_stop_renewer(self, id, &mut subject),
+            WorkKey::Store => self.resync_with_store(ELECTION_TIMEOUT),
+            WorkKey::Engine(socket) => docker::probe_and_resync_engine(self, socket),
+            WorkKey::Connected(socket) => docker::handle_engine_connected(self, socket),
+            WorkKey::Endpoints(socket, id) => docker::sync_or_postpone_endpoints(self, socket, id),
+            WorkKey::Labels(socket, id) => Ok(docker::warn_of_ineffective_labels(
+                self,
+                socket,
+                id.as_deref(),
+            )),
+            WorkKey::Removed(socket, id) => docker::free_removed_container_ips(self, socket, id),
+            WorkKey::Cleanup(cleanup) => docker::retry_failed_cleanup(self, cleanup),
+            WorkKey::HookedProjects => hooks::queue_projects(self),
+            WorkKey::Hooks(project) => hooks::sync_project(self, project),
+            WorkKey::Idle(tenant) => object::remove_idle_router(self, tenant),
+            WorkKey::DeclaredNetworks => docker::sync_declared_networks(self),
+            WorkKey::UnusedNetworks => docker::remove_unused_networks(self),
+            WorkKey::Ports => ports::sync_published_ports(self),
+            WorkKey::UnusedPorts => ports::remove_unused(self),
+            WorkKey::KeptNetworks => docker::queue_drifted_mirrored_networks(self),
+            WorkKey::KeptNetwork(name) => docker::sync_mirrored_network(self, name),
+            WorkKey::Services(socket) => services::refresh_from_engine(self, socket),
+            WorkKey::Askers(socket) => discovery::register_engine_clients(self, socket),
+            WorkKey::Discovery => discovery::refresh_outage_state(self),
+            WorkKey::Reboot => reboot::clean_up_if_needed(self),
+            WorkKey::Connections => object::recheck_open_connections(self),
+            WorkKey::StaleFlows => self.delete_stale_flows(),
+            WorkKey::Presence => self.renew_heartbeat(),
+            WorkKey::Answer(about) => Ok(self.respond_to_host_query(*about)),
         };
         let outcome = outcome.inspect_err(|error| subject.hint = error.hints().join("; "));
         let outcome = outcome.unwrap_or_else(|error| match error.kind() {
-            netpipe_base::Kind::Interrupted(_) => Outcome::Done,
-            netpipe_base::Kind::Unreachable if self.is_starting(key) => Outcome::Again(AGAIN),
-            _ => Outcome::Failed(error.to_string()),
+            netpipe_base::ErrorKind::Interrupted(_) => WorkOutcome::Done,
+            netpipe_base::ErrorKind::Unreachable if self.is_dependency_starting(key) => {
+                WorkOutcome::Again(RETRY_DELAY)
+            }
+            _ => WorkOutcome::Failed(error.to_string()),
         });
         (subject, outcome)
     }
 
     /// Docker answers only after it has started its containers, and a fabric's store starts with its managers' agents.
-    fn is_starting(&self, key: &Key) -> bool {
+    fn is_dependency_starting(&self, key: &WorkKey) -> bool {
         let is_early = self.started.elapsed() < Duration::from_secs(15);
-        *key == Key::Store && is_early && self.settings.membership.is_some()
-            || matches!(key, Key::Engine(_)) && docker::delay(self).is_some()
+        *key == WorkKey::Store && is_early && self.settings.membership.is_some()
+            || matches!(key, WorkKey::Engine(_)) && docker::remaining_boot_grace(self).is_some()
     }
 
-    fn full_pass(&self) -> Outcome {
+    fn queue_full_pass(&self) -> WorkOutcome {
         let state_dir = &self.settings.state_dir;
         // The cache may follow a member that takes the store over without a gap, and so without a word.
-        let member = own_member::socket(state_dir);
+        let member = own_member::takeover_socket_path(state_dir);
         let members = member.with_extension("members");
-        let files = [pause::file(state_dir), member, members];
-        self.subscribe(Key::All, files.map(Topic::File).into());
-        let note = Topic::File(devices::note_file(state_dir));
-        self.subscribe(Key::Kind(Kind::Devices), vec![note]);
-        self.subscribe(Key::Kind(Kind::Rules), vec![Topic::Firewall]);
-        locked(&self.memory.services.candidates).clear();
-        let kinds = Kind::ALL.map(Key::Kind);
+        let files = [pause::pause_file_path(state_dir), member, members];
+        self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
+        let note = WatchKey::File(devices::spec_symlink_path(state_dir));
+        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![note]);
+        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
+        lock_ignoring_poison(&self.memory.services.candidates).clear();
+        let kinds = ObjectKind::ALL.map(WorkKey::Kind);
         let engines = self.engines.iter();
         let of_engine = [
-            |it: PathBuf| Key::Engine(real(&it)),
-            Key::Services,
-            Key::Askers,
+            |it: PathBuf| WorkKey::Engine(canonical_socket_path(&it)),
+            WorkKey::Services,
+            WorkKey::Askers,
         ];
         let engines = engines.flat_map(|one| of_engine.map(|key| key(one.clone())));
-        let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
-            .into_iter()
-            .chain([Key::DeclaredNetworks, Key::UnusedNetworks, Key::Reboot])
-            .chain([Key::Discovery, Key::HookedProjects, Key::StaleFlows])
-            .chain(kinds);
+        let keys = [
+            WorkKey::Settings,
+            WorkKey::Store,
+            WorkKey::Presence,
+            WorkKey::KeptNetworks,
+        ]
+        .into_iter()
+        .chain([
+            WorkKey::DeclaredNetworks,
+            WorkKey::UnusedNetworks,
+            WorkKey::Reboot,
+        ])
+        .chain([
+            WorkKey::Discovery,
+            WorkKey::HookedProjects,
+            WorkKey::StaleFlows,
+        ])
+        .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
         }
-        for socket in self.engines.iter().filter(|it| !awake::is_asleep(it)) {
-            crate::name_claims::claim_stopped_services(state_dir, socket);
+        for socket in self
+            .engines
+            .iter()
+            .filter(|it| !awake::is_only_systemd_listening(it))
+        {
+            crate::name_claims::claim_stopped_service_names(state_dir, socket);
         }
-        self.inbox.add(Key::Ports, Duration::ZERO);
-        self.inbox.add(Key::UnusedPorts, GRACE);
-        Outcome::Again(FULL_PASS)
+        self.inbox.add(WorkKey::Ports, Duration::ZERO);
+        self.inbox
+            .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
+        WorkOutcome::Again(FULL_PASS_INTERVAL)
     }
 
     /// The kernel closes the note of a killed command, which is an event in its directory.
-    fn delete_stale_flows(&self) -> Result<Outcome> {
+    fn delete_stale_flows(&self) -> Result<WorkOutcome> {
         let directory = flow_notes::create_directory(&self.settings.state_dir)?;
-        self.subscribe(Key::StaleFlows, vec![Topic::Directory(directory)]);
-        flow_notes::finish_abandoned(&self.open(Purpose::Report, None)?)?;
-        Ok(Outcome::Done)
+        self.subscribe_key_to_topics(WorkKey::StaleFlows, vec![WatchKey::Directory(directory)]);
+        flow_notes::finish_abandoned_cleanups(&self.open_context(StoreAccess::Report, None)?)?;
+        Ok(WorkOutcome::Done)
     }
 
     /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
-    fn answer(&self, about: question::Subject) -> Outcome {
+    fn respond_to_host_query(&self, about: question::HostQueryKind) -> WorkOutcome {
         let answer = |ctx: &Context| match about {
-            question::Subject::Denied => access::answer(ctx),
-            question::Subject::Health => health::answer(ctx),
-            question::Subject::Services | question::Subject::Close => {
-                connections::answer(ctx, about)
+            question::HostQueryKind::Denied => access::publish_deny_log(ctx),
+            question::HostQueryKind::Health => health::publish_local_findings(ctx),
+            question::HostQueryKind::Services | question::HostQueryKind::Close => {
+                connections::publish_connection_report(ctx, about)
             }
         };
-        let ctx = self.open(Purpose::Report, None);
+        let ctx = self.open_context(StoreAccess::Report, None);
         if let Err(error) = ctx.and_then(|ctx| answer(&ctx)) {
             tracing::warn!("cannot answer another host: {error}");
         }
-        Outcome::Done
+        WorkOutcome::Done
     }
 
     /// Adds the objects of a kind, and those whose records have gone: they have problems to clear.
-    fn list(&self, kind: Kind) -> Result<Outcome> {
-        let objects = match self.reader(None).and_then(|ctx| kind.objects(&ctx)) {
+    fn queue_objects_of_kind(&self, kind: ObjectKind) -> Result<WorkOutcome> {
+        let objects = match self
+            .open_read_context(None)
+            .and_then(|ctx| kind.list_objects(&ctx))
+        {
             Ok(objects) => objects.into_iter(),
             // The store is one problem, and its return starts a full pass.
-            Err(error) if error.kind() == netpipe_base::Kind::Unreachable => {
-                self.cache.set_silent(true);
-                self.inbox.add(Key::Store, Duration::ZERO);
-                return Ok(Outcome::Done);
+            Err(error) if error.kind() == netpipe_base::ErrorKind::Unreachable => {
+                self.cache.set_store_unresponsive(true);
+                self.inbox.add(WorkKey::Store, Duration::ZERO);
+                return Ok(WorkOutcome::Done);
             }
             Err(error) => return Err(error),
         };
-        let keys = objects.map(|object| object.key());
-        let keys = keys.map(|key| Key::Object(Id { kind, key }));
-        for key in keys.chain(self.inbox.known(kind)) {
+        let keys = objects.map(|object| object.unique_key());
+        let keys = keys.map(|key| WorkKey::Object(ObjectId { kind, key }));
+        for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
-                Kind::Attachment | Kind::Records => self.inbox.add_in_background(key),
+                ObjectKind::Attachment | ObjectKind::Records => self.inbox.add_in_background(key),
                 _ => self.inbox.add(key, Duration::ZERO),
             }
         }
-        Ok(Outcome::Done)
+        Ok(WorkOutcome::Done)
     }
 
-    fn subscribe(&self, key: Key, topics: Vec<Topic>) -> bool {
+    fn subscribe_key_to_topics(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
         let watched = topics.into_iter().filter_map(|topic| match topic {
-            Topic::File(path) => self.watches.add_file(&path),
-            Topic::Directory(path) => self.watches.add_directory(&path),
-            Topic::Switch(database) => {
-                self.switches.add(database.clone(), &self.inbox);
-                Some(Topic::Switch(database))
+            WatchKey::File(path) => self.watches.add_file(&path),
+            WatchKey::Directory(path) => self.watches.add_directory(&path),
+            WatchKey::Switch(database) => {
+                self.switches.ensure_watching(database.clone(), &self.inbox);
+                Some(WatchKey::Switch(database))
             }
             topic => Some(topic),
         });
@@ -284,56 +324,64 @@ impl Work {
     }
 
     /// A context that may write. While a shared store is unreachable, it works on the local copy.
-    pub(super) fn context(&self, engine: Option<&Path>) -> Result<Context> {
-        let ctx = self.open(Purpose::RESTORE, engine)?;
-        if self.cache.is_away() && !ctx.records.expects_store() {
-            return self.open(Purpose::restore_within(Duration::ZERO), engine);
+    pub(super) fn open_write_context(&self, engine: Option<&Path>) -> Result<Context> {
+        let ctx = self.open_context(StoreAccess::RESTORE, engine)?;
+        if self.cache.is_store_unavailable() && !ctx.records.store_may_be_restarting() {
+            return self.open_context(StoreAccess::restore_with_timeout(Duration::ZERO), engine);
         }
         Ok(ctx)
     }
 
     /// A context for a first look: it reads from memory, and may lag behind the store.
-    pub(super) fn reader(&self, engine: Option<&Path>) -> Result<Context> {
-        if self.cache.is_current() && !self.cache.is_away() {
-            return self.open(Purpose::Report, engine);
+    pub(super) fn open_read_context(&self, engine: Option<&Path>) -> Result<Context> {
+        if self.cache.is_current() && !self.cache.is_store_unavailable() {
+            return self.open_context(StoreAccess::Report, engine);
         }
-        self.context(engine)
+        self.open_write_context(engine)
     }
 
-    fn open(&self, purpose: Purpose, engine: Option<&Path>) -> Result<Context> {
+    fn open_context(&self, purpose: StoreAccess, engine: Option<&Path>) -> Result<Context> {
         let mut settings = self.settings.clone();
         if let Some(socket) = engine {
             settings.engine = Some(format!("unix://{}", socket.display()));
         }
-        settings.context(purpose, self.interrupt.clone())
+        settings.build_context(purpose, self.interrupt.clone())
     }
 
     /// Ends the work of a context that may have changed records, and passes its result on.
-    pub(super) fn finish<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
-        ctx.records.refresh_copy(&result);
-        ctx.warnings().iter().for_each(|it| self.reporter.warn(it));
+    pub(super) fn flush_context<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
+        ctx.records.refresh_local_copy(&result);
+        ctx.take_warnings()
+            .iter()
+            .for_each(|it| self.reporter.warn(it));
         if ctx.records.is_offline() {
-            self.note_silence(ctx);
+            self.mark_store_unreachable(ctx);
         }
         result
     }
 
     /// Whether an engine may be asked. Work for one that may not waits for the full pass that follows
     /// its return.
-    fn answers(&self, socket: &Path) -> bool {
-        let is_silent = locked(&self.memory.silent_engines).contains(&real(socket));
+    fn probe_engine_or_queue_recheck(&self, socket: &Path) -> bool {
+        let is_silent = lock_ignoring_poison(&self.memory.silent_engines)
+            .contains(&canonical_socket_path(socket));
         if is_silent {
             // Its event stream outlasts a hang, so only a question tells that it is back.
-            self.inbox.add(Key::Engine(real(socket)), Duration::ZERO);
+            self.inbox.add(
+                WorkKey::Engine(canonical_socket_path(socket)),
+                Duration::ZERO,
+            );
         }
-        !is_silent && awake::answers(socket)
+        !is_silent && awake::is_engine_running(socket)
     }
 
     /// The rest of the longest pause of the host, or of a thing with one of these names.
-    fn paused(&self, names: &[String]) -> Result<Option<Outcome>> {
-        let all = pause::list(&self.settings.state_dir)?.into_iter();
+    fn retry_outcome_if_paused(&self, names: &[String]) -> Result<Option<WorkOutcome>> {
+        let all = pause::list_active(&self.settings.state_dir)?.into_iter();
         let own = all.filter(|one| one.name.as_ref().is_none_or(|name| names.contains(name)));
-        let left = own.map(|one| one.until.saturating_sub(now())).max();
-        Ok(left.map(|seconds| Outcome::Again(Duration::from_secs(seconds))))
+        let left = own
+            .map(|one| one.until.saturating_sub(unix_now_secs()))
+            .max();
+        Ok(left.map(|seconds| WorkOutcome::Again(Duration::from_secs(seconds))))
     }
 }

@@ -3,26 +3,28 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{Work, docker, leases, real};
-use crate::inbox::{GRACE, Hint, IDLE, Key};
-use crate::queue::{GATHER, Outcome};
-use crate::status::Subject;
-use netpipe_attach::check::Checker;
+use super::{AgentContext, canonical_socket_path, docker, leases};
+use crate::inbox::{ContainerStateHint, IDLE_ROUTER_TIMEOUT, REMOVED_CONTAINER_GRACE, WorkKey};
+use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
+use crate::status::WorkSubject;
+use netpipe_attach::check::DriftChecker;
 use netpipe_attach::services::backend;
-use netpipe_base::{Kind, Result, locked};
+use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
 use netpipe_context::Context;
-use netpipe_context::agent::What;
+use netpipe_context::agent::AgentEventKind;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_reconcile::{Diff, Id, Object, Remedy, Removal, Topic};
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{Health, LinkKind, Target, TenantName};
-use netpipe_tenants::{Depth, Scope, access, lookup, router, services};
+use netpipe_reconcile::{
+    DriftRemedy, ObjectDiff, ObjectId, PruneOutcome, ReconciledObject, WatchKey,
+};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_spec::{BackendHealth, LinkKind, Target, TenantName};
+use netpipe_tenants::{ComparisonDepth, ConvergeScope, access, lookup, router, services};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
-const LOCKED: Duration = Duration::from_secs(5);
+const LOCK_BUSY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Action {
+enum ReconcileAction {
     Repair,
     Prune,
     /// Prune it unless its container is replaced soon.
@@ -36,51 +38,69 @@ fn is_container(record: &AttachmentRecord) -> bool {
 }
 
 /// The action for a difference; `None` if the host is as it should be for now.
-fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Option<Action> {
+fn choose_action(
+    diff: &ObjectDiff,
+    record: Option<&AttachmentRecord>,
+    boot_id: &str,
+) -> Option<ReconcileAction> {
     Some(match (diff.remedy.as_ref()?, record) {
-        (Remedy::Repair, _) if diff.may_be_meant => return None,
-        (Remedy::Repair, _) => Action::Repair,
-        (Remedy::Unknown | Remedy::Unreadable | Remedy::Choose | Remedy::FreePort, _) => {
-            Action::Report
-        }
-        (Remedy::Start(_), record) => {
+        (DriftRemedy::Repair, _) if diff.may_be_meant => return None,
+        (DriftRemedy::Repair, _) => ReconcileAction::Repair,
+        (
+            DriftRemedy::Unknown
+            | DriftRemedy::Unreadable
+            | DriftRemedy::Choose
+            | DriftRemedy::FreePort,
+            _,
+        ) => ReconcileAction::Report,
+        (DriftRemedy::Start(_), record) => {
             let holds = |one: &&AttachmentRecord| {
                 one.is_unfinished() || matches!(one.kind, LinkKind::Phys | LinkKind::Ovs)
             };
-            record.filter(holds).map(|_| Action::Prune)?
+            record.filter(holds).map(|_| ReconcileAction::Prune)?
         }
-        (Remedy::Prune, None) => Action::Prune,
+        (DriftRemedy::Prune, None) => ReconcileAction::Prune,
         // An engine that connects its containers itself asks for the same addresses after a boot.
-        (Remedy::Prune, Some(one))
-            if one.sandbox.is_some() && one.boot_id != boot_id && !one.is_dockers() =>
+        (DriftRemedy::Prune, Some(one))
+            if one.sandbox.is_some() && one.boot_id != boot_id && !one.is_docker_endpoint() =>
         {
             return None;
         }
-        (Remedy::Prune, Some(one)) if is_container(one) => Action::PruneAfterGrace,
+        (DriftRemedy::Prune, Some(one)) if is_container(one) => ReconcileAction::PruneAfterGrace,
         // A namespace may be made again under its name; `gc` gives it up.
-        (Remedy::Prune, Some(_)) => Action::Report,
+        (DriftRemedy::Prune, Some(_)) => ReconcileAction::Report,
     })
 }
 
 /// The engines that have to be asked about an attachment.
-fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
-    let mut ends: Vec<_> = record.far().into_iter().chain([record.clone()]).collect();
-    ends.retain(|end| is_container(end) && (end.sandbox.is_none() || end.is_dockers()));
-    let default = || ctx.engine().map(|one| one.address()).unwrap_or_default();
-    let sockets = ends
+fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
+    let mut ends: Vec<_> = record
+        .peer_view()
         .into_iter()
-        .map(|end| end.engine.map_or_else(default, |it| ctx.engine_socket(&it)));
+        .chain([record.clone()])
+        .collect();
+    ends.retain(|end| is_container(end) && (end.sandbox.is_none() || end.is_docker_endpoint()));
+    let default = || {
+        ctx.connect_engine()
+            .map(|one| one.canonical_socket_path())
+            .unwrap_or_default()
+    };
+    let sockets = ends.into_iter().map(|end| {
+        end.engine
+            .map_or_else(default, |it| ctx.resolve_engine_socket(&it))
+    });
     sockets.map(PathBuf::from).collect()
 }
 
 /// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
-fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    for end in record.far().iter().chain([record]) {
-        if !end.is_host()
+fn watch_namespaces(work: &AgentContext, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    for end in record.peer_view().iter().chain([record]) {
+        if !end.is_host_target()
             && !work.watches.has_namespace(end.netns_cookie)
-            && let Ok(Some(place)) = target_state::of(ctx, end).map(|state| state.place())
+            && let Ok(Some(place)) =
+                target_state::query_for_record(ctx, end).map(|state| state.into_resolved())
         {
-            let mut netlink = ctx.host_netlink()?;
+            let mut netlink = ctx.open_host_netlink()?;
             work.watches
                 .add_namespace(&mut netlink, &place.netns, None)?;
         }
@@ -90,207 +110,265 @@ fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Re
 
 /// Marks a backend or a listed container as stopped whose namespace has ended, so that it is sent nothing. Its engine
 /// may not report that, and a namespace has no engine.
-fn stop_ended_backend(work: &Work, reader: &Context, record: &AttachmentRecord) -> Result<()> {
+fn mark_dead_backend_stopped(
+    work: &AgentContext,
+    reader: &Context,
+    record: &AttachmentRecord,
+) -> Result<()> {
     if record
-        .followed_health()
-        .is_none_or(|it| it == Health::Stopped)
-        || record.awaits_engine()
+        .tracked_health()
+        .is_none_or(|it| it == BackendHealth::Stopped)
+        || record.awaits_engine_move()
         || record.is_unfinished()
         || work.watches.has_namespace(record.netns_cookie)
-        || record.boot_id == reader.boot_id()? && reader.namespace(record.netns_cookie).is_some()
+        || record.boot_id == reader.boot_id()?
+            && reader.find_netns_path(record.netns_cookie).is_some()
     {
         return Ok(());
     }
-    let ctx = work.context(None)?;
+    let ctx = work.open_write_context(None)?;
     let _lock = ctx.lock_target(&record.owner.target)?;
     // A restart may have given it a new namespace meanwhile.
     if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
-        let written = backend::set_health(&ctx, &record.owner, Health::Stopped);
-        work.finish(&ctx, written)?;
+        let written = backend::set_health(&ctx, &record.owner, BackendHealth::Stopped);
+        work.flush_context(&ctx, written)?;
     }
     Ok(())
 }
 
-fn look(ctx: &Context, object: &dyn Object, depth: Depth) -> Result<Option<(Action, Diff)>> {
-    let mut checker = Checker::for_one(ctx);
+fn diff_and_choose_action(
+    ctx: &Context,
+    object: &dyn ReconciledObject,
+    depth: ComparisonDepth,
+) -> Result<Option<(ReconcileAction, ObjectDiff)>> {
+    let mut checker = DriftChecker::for_single_attachment(ctx);
     checker.depth = depth;
-    let diff = netpipe_reconcile::compare(&mut checker, object)?;
-    let action = action(&diff, object.attachment(), ctx.boot_id()?);
+    let diff = netpipe_reconcile::compare_object(&mut checker, object)?;
+    let action = choose_action(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
 }
 
 /// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
-pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<Outcome> {
-    if !work.inbox.take_thorough(id) {
-        return reconcile_to(work, id, subject, Depth::Frame);
+pub(super) fn reconcile(
+    work: &AgentContext,
+    id: &ObjectId,
+    subject: &mut WorkSubject,
+) -> Result<WorkOutcome> {
+    if !work.inbox.take_full_check_request(id) {
+        return reconcile_at_depth(work, id, subject, ComparisonDepth::Frame);
     }
-    let outcome = reconcile_to(work, id, subject, Depth::Whole);
-    if !matches!(outcome, Ok(Outcome::Done)) {
-        work.inbox.ask_for_thorough(&Key::Object(id.clone()));
+    let outcome = reconcile_at_depth(work, id, subject, ComparisonDepth::Whole);
+    if !matches!(outcome, Ok(WorkOutcome::Done)) {
+        work.inbox
+            .request_full_router_check(&WorkKey::Object(id.clone()));
     }
     outcome
 }
 
-fn reconcile_to(work: &Work, id: &Id, subject: &mut Subject, depth: Depth) -> Result<Outcome> {
-    let key = Key::Object(id.clone());
-    let gone_since = locked(&work.memory.gone).remove(id);
-    let reader = work.reader(None)?;
-    let Some(object) = id.find(&reader)? else {
+fn reconcile_at_depth(
+    work: &AgentContext,
+    id: &ObjectId,
+    subject: &mut WorkSubject,
+    depth: ComparisonDepth,
+) -> Result<WorkOutcome> {
+    let key = WorkKey::Object(id.clone());
+    let gone_since = lock_ignoring_poison(&work.memory.gone).remove(id);
+    let reader = work.open_read_context(None)?;
+    let Some(object) = id.load_object(&reader)? else {
         work.inbox.unsubscribe(&key);
-        leases::notice(work, id, None);
-        return Ok(Outcome::Done);
+        leases::queue_if_using_dhcp(work, id, None);
+        return Ok(WorkOutcome::Done);
     };
     subject.label = object.label();
-    let is_new = work.subscribe(key, object.topics(&reader));
+    let is_new = work.subscribe_key_to_topics(key, object.watch_keys(&reader));
     let name = object.name().and_then(|name| name.parse().ok());
-    let tenant = name.filter(|_| id.kind == netpipe_reconcile::Kind::Router);
-    if let Some(netns) = object.namespace(&reader) {
+    let tenant = name.filter(|_| id.kind == netpipe_reconcile::ObjectKind::Router);
+    if let Some(netns) = object.open_netns(&reader) {
         work.watches
-            .add_namespace(&mut reader.host_netlink()?, &netns, tenant.clone())?;
+            .add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
     }
-    leases::notice(work, id, object.attachment());
-    if let Some(tenant) = tenant.filter(|_| reader.overlay().is_some()) {
-        work.inbox.add(Key::Idle(tenant), IDLE);
+    leases::queue_if_using_dhcp(work, id, object.attachment_record());
+    if let Some(tenant) = tenant.filter(|_| reader.fabric_overlay().is_some()) {
+        work.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
     }
     let mut engines = Vec::new();
-    if let Some(record) = object.attachment() {
+    if let Some(record) = object.attachment_record() {
         subject.owner = Some(record.owner.clone());
-        engines = self::engines(&reader, record);
-        let may_ask = engines.iter().all(|socket| work.answers(socket));
+        engines = self::attachment_engine_sockets(&reader, record);
+        let may_ask = engines
+            .iter()
+            .all(|socket| work.probe_engine_or_queue_recheck(socket));
         // A watched namespace needs no scan. Later, the end of one must not wait for an engine.
-        if is_new && may_ask && record.followed_health().is_some() {
+        if is_new && may_ask && record.tracked_health().is_some() {
             watch_namespaces(work, &reader, record)?;
         }
-        stop_ended_backend(work, &reader, record)?;
+        mark_dead_backend_stopped(work, &reader, record)?;
         if !may_ask {
-            return Ok(Outcome::Done);
+            return Ok(WorkOutcome::Done);
         }
         watch_namespaces(work, &reader, record)?;
     }
-    let Some((action, diff)) = work.finish(&reader, look(&reader, &*object, depth))? else {
-        return Ok(Outcome::Done);
+    let Some((action, diff)) =
+        work.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
+    else {
+        return Ok(WorkOutcome::Done);
     };
-    let is_unknown = diff.remedy == Some(Remedy::Unknown);
+    let is_unknown = diff.remedy == Some(DriftRemedy::Unknown);
     for socket in engines.iter().filter(|_| is_unknown) {
         // An engine that hangs is one problem, and not one for each of its containers.
-        if docker::probe(work, &real(socket)).is_err() {
-            work.inbox.add(Key::Engine(real(socket)), Duration::ZERO);
-            return Ok(Outcome::Done);
+        if docker::probe_and_mark_hung_engine(work, &canonical_socket_path(socket)).is_err() {
+            work.inbox.add(
+                WorkKey::Engine(canonical_socket_path(socket)),
+                Duration::ZERO,
+            );
+            return Ok(WorkOutcome::Done);
         }
     }
-    if action == Action::PruneAfterGrace {
+    if action == ReconcileAction::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
-        locked(&work.memory.gone).insert(id.clone(), since);
+        lock_ignoring_poison(&work.memory.gone).insert(id.clone(), since);
         let boot_id = reader.boot_id()?;
         let is_old = object
-            .attachment()
+            .attachment_record()
             .is_some_and(|one| one.boot_id != boot_id);
-        let left = GRACE.checked_sub(since.elapsed());
-        if let Some(left) = left.or_else(|| work.memory.boot.delay(is_old)) {
-            return Ok(Outcome::Again(left));
+        let left = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
+        if let Some(left) = left.or_else(|| work.memory.boot.remaining_grace(is_old)) {
+            return Ok(WorkOutcome::Again(left));
         }
     }
-    let ctx = work.context(None)?;
-    match object.await_commands(&ctx) {
-        Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(LOCKED)),
+    let ctx = work.open_write_context(None)?;
+    match object.wait_for_running_commands(&ctx) {
+        Err(error) if error.kind() == ErrorKind::Unreachable => {
+            return Ok(WorkOutcome::Again(LOCK_BUSY_RETRY_DELAY));
+        }
         waited => waited?,
     }
-    if let Some(paused) = work.paused(&netpipe_reconcile::names(&ctx, &*object))? {
+    if let Some(paused) =
+        work.retry_outcome_if_paused(&netpipe_reconcile::list_object_names(&ctx, &*object))?
+    {
         return Ok(paused);
     }
-    if let Some(record) = object.attachment().filter(|one| one.is_dockers())
-        && action == Action::Repair
+    if let Some(record) = object
+        .attachment_record()
+        .filter(|one| one.is_docker_endpoint())
+        && action == ReconcileAction::Repair
     {
         // Docker may be taking the link away. It answers when it has, and the record goes then.
-        match docker::sync(work, &ctx, &record.owner.target.to_string(), Hint::Started) {
-            Err(error) if error.kind() == Kind::NotFound => return Ok(Outcome::Done),
-            Err(error) if error.kind() == Kind::Unreachable => return Err(error),
+        match docker::sync_container_endpoints(
+            work,
+            &ctx,
+            &record.owner.target.to_string(),
+            ContainerStateHint::Started,
+        ) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(WorkOutcome::Done),
+            Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
             // One link's failure is reported by the container's own key.
-            synced => drop(work.finish(&ctx, synced)),
+            synced => drop(work.flush_context(&ctx, synced)),
         }
     }
-    work.finish(&ctx, act(work, &ctx, id, depth, action, subject))
+    work.flush_context(
+        &ctx,
+        recheck_and_apply_action(work, &ctx, id, depth, action, subject),
+    )
 }
 
 /// Whether a difference outlasts the command that may have begun since the last wait. It cannot be compared
 /// under the locks: an engine that is asked may itself wait for them.
-fn lasts(ctx: &Context, id: &Id, depth: Depth, object: &dyn Object, diff: &Diff) -> Result<bool> {
-    match object.await_commands(ctx) {
-        Err(error) if error.kind() == Kind::Unreachable => return Ok(false),
+fn wait_and_confirm_diff(
+    ctx: &Context,
+    id: &ObjectId,
+    depth: ComparisonDepth,
+    object: &dyn ReconciledObject,
+    diff: &ObjectDiff,
+) -> Result<bool> {
+    match object.wait_for_running_commands(ctx) {
+        Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(false),
         waited => waited?,
     }
-    let now = id.find(ctx)?.map(|object| look(ctx, &*object, depth));
+    let now = id
+        .load_object(ctx)?
+        .map(|object| diff_and_choose_action(ctx, &*object, depth));
     let now = now.transpose()?.flatten();
     Ok(now.is_some_and(|(_, now)| now.lines == diff.lines))
 }
 
 /// Whether a running container has a veth pair to a namespace that has only lost its name.
-fn is_pair_alive(ctx: &Context, object: &dyn Object) -> Result<bool> {
-    let Some((near, far)) = object.attachment().and_then(|one| Some((one, one.far()?))) else {
+fn is_veth_pair_alive(ctx: &Context, object: &dyn ReconciledObject) -> Result<bool> {
+    let Some((near, far)) = object
+        .attachment_record()
+        .and_then(|one| Some((one, one.peer_view()?)))
+    else {
         return Ok(false);
     };
-    let state = target_state::of(ctx, &far)?;
+    let state = target_state::query_for_record(ctx, &far)?;
     Ok(matches!(state, TargetState::Gone(_))
-        && !target_state::is_abandoned(ctx, &far, &state)?
-        && matches!(target_state::of(ctx, near)?, TargetState::Here(_)))
+        && !target_state::is_record_abandoned(ctx, &far, &state)?
+        && matches!(
+            target_state::query_for_record(ctx, near)?,
+            TargetState::Here(_)
+        ))
 }
 
 /// Looks again, now that no command is at work, and acts if the action is still the same.
-fn act(
-    work: &Work,
+fn recheck_and_apply_action(
+    work: &AgentContext,
     ctx: &Context,
-    id: &Id,
-    depth: Depth,
-    seen: Action,
-    subject: &Subject,
-) -> Result<Outcome> {
-    let Some(object) = id.find(ctx)? else {
-        return Ok(Outcome::Done);
+    id: &ObjectId,
+    depth: ComparisonDepth,
+    seen: ReconcileAction,
+    subject: &WorkSubject,
+) -> Result<WorkOutcome> {
+    let Some(object) = id.load_object(ctx)? else {
+        return Ok(WorkOutcome::Done);
     };
-    let diff = match look(ctx, &*object, depth)? {
+    let diff = match diff_and_choose_action(ctx, &*object, depth)? {
         Some((action, diff)) if action == seen => diff,
-        Some(_) => return Ok(Outcome::Again(GATHER)),
-        None => return Ok(Outcome::Done),
+        Some(_) => return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
+        None => return Ok(WorkOutcome::Done),
     };
-    if seen == Action::Repair && !lasts(ctx, id, depth, &*object, &diff)? {
-        return Ok(Outcome::Again(GATHER));
+    if seen == ReconcileAction::Repair && !wait_and_confirm_diff(ctx, id, depth, &*object, &diff)? {
+        return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY));
     }
     let differences = diff.lines.join("; ");
-    let report = |what, detail: &str| work.reporter.report(&subject.event(what, detail));
+    let report = |what, detail: &str| work.reporter.emit_event(&subject.build_event(what, detail));
     match seen {
-        Action::Report => Ok(Outcome::Failed(differences)),
-        Action::PruneAfterGrace if is_pair_alive(ctx, &*object)? => {
-            Ok(Outcome::Failed(differences))
+        ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
+        ReconcileAction::PruneAfterGrace if is_veth_pair_alive(ctx, &*object)? => {
+            Ok(WorkOutcome::Failed(differences))
         }
-        Action::Prune | Action::PruneAfterGrace => {
-            let of_docker = object.attachment().filter(|one| one.is_dockers());
-            let engines = of_docker.map(|record| engines(ctx, record));
+        ReconcileAction::Prune | ReconcileAction::PruneAfterGrace => {
+            let of_docker = object
+                .attachment_record()
+                .filter(|one| one.is_docker_endpoint());
+            let engines = of_docker.map(|record| attachment_engine_sockets(ctx, record));
             match object.prune(ctx)? {
-                Some(Removal::Released(why)) => report(What::Released, why),
-                Some(Removal::Other(what)) => report(What::Released, &what),
-                None => return Ok(Outcome::Done),
+                Some(PruneOutcome::Released(why)) => report(AgentEventKind::Released, why),
+                Some(PruneOutcome::Other(what)) => report(AgentEventKind::Released, &what),
+                None => return Ok(WorkOutcome::Done),
             }
             // Its addresses are still reserved for Docker.
             for socket in engines.into_iter().flatten() {
-                work.inbox.add(Key::Engine(socket), Duration::ZERO);
+                work.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
             }
-            Ok(Outcome::Done)
+            Ok(WorkOutcome::Done)
         }
-        Action::Repair => match object.repair(ctx, &diff) {
+        ReconcileAction::Repair => match object.repair(ctx, &diff) {
             Ok(()) => {
-                report(What::Repaired, &differences);
+                report(AgentEventKind::Repaired, &differences);
                 // A container that restarts often fights nobody.
                 Ok(match diff.restarted {
-                    true => Outcome::Again(GATHER),
-                    false => Outcome::Repaired(differences),
+                    true => WorkOutcome::Again(EVENT_COALESCE_DELAY),
+                    false => WorkOutcome::Repaired(differences),
                 })
             }
             Err(error) => {
                 // It may have been removed meanwhile, or its target may have ended.
-                let now = id.find(ctx)?.map(|object| look(ctx, &*object, depth));
+                let now = id
+                    .load_object(ctx)?
+                    .map(|object| diff_and_choose_action(ctx, &*object, depth));
                 match now.transpose()?.flatten() {
-                    Some((Action::Repair, _)) => Err(error),
-                    _ => Ok(Outcome::Again(GATHER)),
+                    Some((ReconcileAction::Repair, _)) => Err(error),
+                    _ => Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
                 }
             }
         },
@@ -299,46 +377,62 @@ fn act(
 
 /// Has a router repaired if a command was killed after it had recorded an attachment's new lists, names or health. If that
 /// cannot be told, the router's comparison reports why.
-pub(super) fn compare_lists(work: &Work, owner: &Owner) -> Outcome {
+pub(super) fn queue_routers_on_access_drift(
+    work: &AgentContext,
+    owner: &AttachmentId,
+) -> WorkOutcome {
     let differs = || -> Result<bool> {
-        let ctx = work.reader(None)?;
+        let ctx = work.open_read_context(None)?;
         let record = ctx.registry()?.attachment(owner)?;
         let record = record.filter(|it| !it.is_unfinished());
         record.map_or(Ok(false), |it| {
-            Ok(access::differs(&ctx, &it)? || services::differs(&ctx, &it)?)
+            Ok(access::has_attachment_drift(&ctx, &it)?
+                || services::has_attachment_drift(&ctx, &it)?)
         })
     };
     if differs().unwrap_or(true) {
-        work.inbox
-            .add(Key::Kind(netpipe_reconcile::Kind::Router), Duration::ZERO);
+        work.inbox.add(
+            WorkKey::Kind(netpipe_reconcile::ObjectKind::Router),
+            Duration::ZERO,
+        );
     }
-    Outcome::Done
+    WorkOutcome::Done
 }
 
 /// Has a whole router compared, unless the link that has changed is as it should be.
-pub(super) fn compare_port(work: &Work, tenant: &TenantName, cookie: u64, index: u32) -> Outcome {
-    let is_right = |ctx| router::compare::is_port_right(&ctx, tenant, index);
-    if !work.reader(None).and_then(is_right).unwrap_or(false) {
-        work.inbox.publish(&[Topic::Namespace(cookie)].into());
+pub(super) fn queue_router_if_port_differs(
+    work: &AgentContext,
+    tenant: &TenantName,
+    cookie: u64,
+    index: u32,
+) -> WorkOutcome {
+    let is_right = |ctx| router::compare::is_router_port_in_sync(&ctx, tenant, index);
+    if !work
+        .open_read_context(None)
+        .and_then(is_right)
+        .unwrap_or(false)
+    {
+        work.inbox
+            .enqueue_subscribers(&[WatchKey::Namespace(cookie)].into());
     }
-    Outcome::Done
+    WorkOutcome::Done
 }
 
 /// It changes no list, so a pause does not hold it up.
-pub(super) fn judge_again(work: &Work) -> Result<Outcome> {
-    access::judge_again(&work.reader(None)?).map(|()| Outcome::Done)
+pub(super) fn recheck_open_connections(work: &AgentContext) -> Result<WorkOutcome> {
+    access::recheck_open_connections(&work.open_read_context(None)?).map(|()| WorkOutcome::Done)
 }
 
 /// Removes a router that has had no container for a while. That is no repair, so it is not reported.
-pub(super) fn remove_idle(work: &Work, tenant: &TenantName) -> Result<Outcome> {
-    if let Some(paused) = work.paused(&[tenant.to_string()])? {
+pub(super) fn remove_idle_router(work: &AgentContext, tenant: &TenantName) -> Result<WorkOutcome> {
+    if let Some(paused) = work.retry_outcome_if_paused(&[tenant.to_string()])? {
         return Ok(paused);
     }
-    if !lookup::needs_router(&work.reader(None)?, tenant)? {
-        let ctx = work.context(None)?;
+    if !lookup::needs_router(&work.open_read_context(None)?, tenant)? {
+        let ctx = work.open_write_context(None)?;
         let force = false;
-        let scope = Scope::UnusedRouter { tenant, force };
-        work.finish(&ctx, netpipe_tenants::converge(&ctx, scope))?;
+        let scope = ConvergeScope::UnusedRouter { tenant, force };
+        work.flush_context(&ctx, netpipe_tenants::converge(&ctx, scope))?;
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }

@@ -2,61 +2,62 @@
 
 use std::time::Duration;
 
-use super::Work;
-use crate::inbox::Key;
-use crate::queue::Outcome;
+use super::AgentContext;
+use crate::inbox::WorkKey;
+use crate::queue::WorkOutcome;
 use netpipe_attach::fabric_port;
 use netpipe_base::Result;
-use netpipe_reconcile::{Kind, Topic};
+use netpipe_reconcile::{ObjectKind, WatchKey};
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::ports::{bound, every_host::Share};
-use netpipe_tenants::{Scope, converge, host_member};
+use netpipe_tenants::ports::{bound, every_host::LocalFabricPorts};
+use netpipe_tenants::{ConvergeScope, converge, host_member};
 
 /// The interval at which a port is tried that a local holder has. The kernel has no event for the end of a socket.
-const RETRY: Duration = Duration::from_secs(2);
+const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves and binds the ports, keeps them out of the translation of `host-gateway`, and has those opened whose holder is gone.
-pub(super) fn follow(work: &Work) -> Result<Outcome> {
-    let ctx = work.reader(None)?;
-    port_claims::save(&ctx, &port_claims::read(&ctx)?)?;
-    let share = Share::of_host(&ctx)?;
-    let is_member = !host_member::compare::records(&ctx)?.is_empty();
+pub(super) fn sync_published_ports(work: &AgentContext) -> Result<WorkOutcome> {
+    let ctx = work.open_read_context(None)?;
+    port_claims::save_to_disk(&ctx, &port_claims::read(&ctx)?)?;
+    let share = LocalFabricPorts::read_for_host(&ctx)?;
+    let is_member = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
     let has_any = is_member || !share.forwards.is_empty() || !share.conflicts.is_empty();
-    work.subscribe(
-        Key::Ports,
-        Vec::from_iter(has_any.then_some(Topic::Firewall)),
+    work.subscribe_key_to_topics(
+        WorkKey::Ports,
+        Vec::from_iter(has_any.then_some(WatchKey::Firewall)),
     );
     if share.is_due {
-        work.inbox.add(Key::Kind(Kind::Nat), Duration::ZERO);
+        work.inbox
+            .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
     // The cache may lag behind a call of Docker's that has just bound or freed a port.
-    if !bound::agrees(&ctx, &ctx.registry()?.published()?)? {
-        let ctx = work.context(None)?;
+    if !bound::are_sockets_in_sync(&ctx, &ctx.registry()?.attachments_publishing_ports()?)? {
+        let ctx = work.open_write_context(None)?;
         let _lock = ctx.lock_routes()?;
-        bound::follow(&ctx, &ctx.registry()?.published()?)?;
+        bound::sync_bound_sockets(&ctx, &ctx.registry()?.attachments_publishing_ports()?)?;
     }
-    if is_member && !host_member::compare::gateways(&ctx, &[])?.is_empty() {
-        if let Some(paused) = work.paused(&[netpipe_spec::HOST_WORD.into()])? {
+    if is_member && !host_member::compare::plan_host_gateway_changes(&ctx, &[])?.is_empty() {
+        if let Some(paused) = work.retry_outcome_if_paused(&[netpipe_spec::HOST_KEYWORD.into()])? {
             return Ok(paused);
         }
-        converge(&work.context(None)?, Scope::HostGateway)?;
+        converge(&work.open_write_context(None)?, ConvergeScope::HostGateway)?;
     }
     Ok(match share.conflicts.iter().all(|one| one.is_open) {
-        true => Outcome::Done,
-        false => Outcome::Again(RETRY),
+        true => WorkOutcome::Done,
+        false => WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL),
     })
 }
 
 /// Removes the ports that no backend has any more. Every host does so, because the last backend's host may be gone.
-pub(super) fn remove_unused(work: &Work) -> Result<Outcome> {
-    let reader = work.reader(None)?;
-    if reader.records.is_offline() || reader.registry()?.claims()?.0.is_empty() {
-        return Ok(Outcome::Done);
+pub(super) fn remove_unused(work: &AgentContext) -> Result<WorkOutcome> {
+    let reader = work.open_read_context(None)?;
+    if reader.records.is_offline() || reader.registry()?.read_port_claims()?.0.is_empty() {
+        return Ok(WorkOutcome::Done);
     }
-    if let Some(paused) = work.paused(&[])? {
+    if let Some(paused) = work.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
-    let ctx = work.context(None)?;
-    work.finish(&ctx, fabric_port::remove_unused(&ctx))?;
-    Ok(Outcome::Done)
+    let ctx = work.open_write_context(None)?;
+    work.flush_context(&ctx, fabric_port::remove_unused_ports(&ctx))?;
+    Ok(WorkOutcome::Done)
 }

@@ -2,66 +2,81 @@
 
 use std::time::Duration;
 
-use super::Work;
-use crate::queue::Outcome;
+use super::AgentContext;
+use crate::queue::WorkOutcome;
 use netpipe_attach::services::backend;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::service::DrainRecord;
-use netpipe_spec::Health;
-use netpipe_sys::boot::{self, Phase};
+use netpipe_spec::BackendHealth;
+use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::services::readiness;
-use netpipe_tenants::{Part, Scope, drain, hub, lookup};
+use netpipe_tenants::{ConvergeComponent, ConvergeScope, drain, hub, lookup};
 
 /// The time between two looks at the backends that start while the store is unreachable.
-const AGAIN: Duration = Duration::from_secs(1);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn correct(work: &Work) -> Result<Outcome> {
-    if !is_due(&work.reader(None)?)? {
-        return Ok(Outcome::Done);
+pub(super) fn clean_up_if_needed(work: &AgentContext) -> Result<WorkOutcome> {
+    if !needs_cleanup(&work.open_read_context(None)?)? {
+        return Ok(WorkOutcome::Done);
     }
-    let ctx = work.context(None)?;
-    work.finish(&ctx, run(&ctx))
+    let ctx = work.open_write_context(None)?;
+    work.flush_context(&ctx, reset_stale_backends_and_drain(&ctx))
 }
 
-fn is_withheld(ctx: &Context) -> Result<bool> {
-    let hub = ctx.overlay().map(|_| lookup::open_hub(ctx)).transpose()?;
-    hub.flatten()
-        .map_or(Ok(false), |hub| hub::compare::is_withheld(&hub))
+fn is_hub_marked_not_ready(ctx: &Context) -> Result<bool> {
+    let hub = ctx
+        .fabric_overlay()
+        .map(|_| lookup::open_hub_netns(ctx))
+        .transpose()?;
+    hub.flatten().map_or(Ok(false), |hub| {
+        hub::compare::is_advertising_not_ready(&hub)
+    })
 }
 
-fn is_due(ctx: &Context) -> Result<bool> {
-    let own = drain::all(ctx)?.remove(&ctx.host);
-    Ok(own.is_some_and(|it| it.boot.is_some()) || !readiness::is_ready(ctx)? || is_withheld(ctx)?)
+fn needs_cleanup(ctx: &Context) -> Result<bool> {
+    let own = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
+    Ok(own.is_some_and(|it| it.boot.is_some())
+        || !readiness::are_backend_records_current(ctx)?
+        || is_hub_marked_not_ready(ctx)?)
 }
 
-fn run(ctx: &Context) -> Result<Outcome> {
+fn reset_stale_backends_and_drain(ctx: &Context) -> Result<WorkOutcome> {
     let boot = ctx.boot_id()?;
-    let all = ctx.registry()?.own_followed()?;
-    for seen in all.iter().filter(|it| readiness::is_outdated(it, boot)) {
+    let all = ctx.registry()?.health_tracked_attachments()?;
+    for seen in all
+        .iter()
+        .filter(|it| readiness::is_advertised_from_earlier_boot(it, boot))
+    {
         // Its container may be starting.
         let _lock = ctx.lock_target(&seen.owner.target)?;
         let record = ctx.registry()?.attachment(&seen.owner)?;
-        if record.is_some_and(|it| readiness::is_outdated(&it, boot)) {
-            backend::set_health(ctx, &seen.owner, Health::Stopped)?;
+        if record.is_some_and(|it| readiness::is_advertised_from_earlier_boot(&it, boot)) {
+            backend::set_health(ctx, &seen.owner, BackendHealth::Stopped)?;
         }
     }
-    if !readiness::is_ready(ctx)? {
-        return Ok(Outcome::Again(AGAIN));
+    if !readiness::are_backend_records_current(ctx)? {
+        return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
-    if is_withheld(ctx)? {
-        netpipe_tenants::converge(ctx, Scope::Part(&Part::Hub))?;
+    if is_hub_marked_not_ready(ctx)? {
+        netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponent::Hub))?;
     }
     // The store's return starts a full pass, which comes here again.
     if !ctx.records.is_offline() {
-        drain::end(ctx, &ctx.host, |it| is_over(it, boot, boot::phase))?;
+        drain::end(ctx, &ctx.host, |it| {
+            is_shutdown_drain_over(it, boot, boot::query_systemd_phase)
+        })?;
     }
-    Ok(Outcome::Done)
+    Ok(WorkOutcome::Done)
 }
 
 /// Whether the shutdown that began a drain is over. `systemctl soft-reboot` keeps the boot's id.
-fn is_over(drain: &DrainRecord, boot: &str, phase: impl FnOnce() -> Option<Phase>) -> bool {
-    let is_up = || matches!(phase(), Some(Phase::Starting | Phase::Running));
+fn is_shutdown_drain_over(
+    drain: &DrainRecord,
+    boot: &str,
+    phase: impl FnOnce() -> Option<BootPhase>,
+) -> bool {
+    let is_up = || matches!(phase(), Some(BootPhase::Starting | BootPhase::Running));
     drain
         .boot
         .as_ref()
@@ -70,23 +85,27 @@ fn is_over(drain: &DrainRecord, boot: &str, phase: impl FnOnce() -> Option<Phase
 
 #[cfg(test)]
 mod tests {
-    use super::{DrainRecord, Phase, is_over};
+    use super::{BootPhase, DrainRecord, is_shutdown_drain_over};
 
     #[test]
     fn only_the_drain_of_a_finished_shutdown_is_over() {
         for (boot, phase, expected) in [
-            (None, Some(Phase::Running), false),
+            (None, Some(BootPhase::Running), false),
             (Some("earlier"), None, true),
             (Some("now"), None, false),
-            (Some("now"), Some(Phase::Stopping), false),
-            (Some("now"), Some(Phase::Starting), true),
+            (Some("now"), Some(BootPhase::Stopping), false),
+            (Some("now"), Some(BootPhase::Starting), true),
         ] {
             let drain = DrainRecord {
                 version: 1,
                 since: 0,
                 boot: boot.map(Into::into),
             };
-            assert_eq!(is_over(&drain, "now", || phase), expected, "{drain:?}");
+            assert_eq!(
+                is_shutdown_drain_over(&drain, "now", || phase),
+                expected,
+                "{drain:?}"
+            );
         }
     }
 }

@@ -6,38 +6,38 @@ use std::path::PathBuf;
 
 use sha2::{Digest as _, Sha256};
 
-use super::Work;
-use crate::inbox::Key;
-use crate::queue::Outcome;
-use netpipe_base::{Kind, Result};
-use netpipe_context::agent::{Event, What};
+use super::AgentContext;
+use crate::inbox::WorkKey;
+use crate::queue::WorkOutcome;
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::agent::{AgentEvent, AgentEventKind};
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{self, File};
-use netpipe_context::{HostOptions, Purpose, Settings, settings_file};
+use netpipe_context::records::membership::{self, FabricFile};
+use netpipe_context::{HostOptions, HostSettings, StoreAccess, settings_file};
 use netpipe_host::setup;
-use netpipe_reconcile::Topic;
+use netpipe_reconcile::WatchKey;
 use netpipe_sys::signal::Interrupt;
 
 /// What the agent's settings were made of.
-pub struct Origin {
+pub struct SettingsFingerprint {
     options: HostOptions,
     pub digest: Vec<u8>,
 }
 
-impl Origin {
-    pub fn new(options: &HostOptions, settings: &Settings) -> Self {
-        let (options, digest) = (options.clone(), digest(settings));
+impl SettingsFingerprint {
+    pub fn new(options: &HostOptions, settings: &HostSettings) -> Self {
+        let (options, digest) = (options.clone(), hash_settings(settings));
         Self { options, digest }
     }
 }
 
-fn certificates(settings: &Settings) -> impl Iterator<Item = &PathBuf> {
+fn tls_file_paths(settings: &HostSettings) -> impl Iterator<Item = &PathBuf> {
     let all = settings.remote.iter().map(|remote| &remote.access.tls);
     all.flat_map(|tls| [&tls.ca, &tls.cert, &tls.key]).flatten()
 }
 
-fn digest(settings: &Settings) -> Vec<u8> {
-    let settings = Settings {
+fn hash_settings(settings: &HostSettings) -> Vec<u8> {
+    let settings = HostSettings {
         cache: None,
         ..settings.clone()
     };
@@ -46,22 +46,22 @@ fn digest(settings: &Settings) -> Vec<u8> {
         .as_ref()
         .and_then(|remote| remote.password());
     let mut digest = Sha256::new_with_prefix(format!("{settings:?} {password:?}"));
-    certificates(&settings).for_each(|path| digest.update(fs::read(path).unwrap_or_default()));
+    tls_file_paths(&settings).for_each(|path| digest.update(fs::read(path).unwrap_or_default()));
     digest.finalize().to_vec()
 }
 
 /// Settings that cannot be used are a problem, and the agent goes on with those that it has.
-pub(super) fn follow(work: &Work) -> Result<Outcome> {
+pub(super) fn restart_agent_if_changed(work: &AgentContext) -> Result<WorkOutcome> {
     let options = &work.origin.options;
-    let root = settings_file::root(options.own_directory());
+    let root = settings_file::resolve_setup_root(options.custom_state_dir());
     // `fabric leave` deletes this directory, which ends the watches in it, and `fabric join` makes a new one.
     // It is subscribed to first, so that it cannot appear unnoticed while the files in it are looked for.
-    let directory = membership::directory(&work.settings.state_dir);
-    work.subscribe(Key::Settings, vec![Topic::File(directory.clone())]);
-    let mut files = vec![root.join(settings_file::PATH), directory];
-    let of_fabric = [File::Membership, File::Certificate];
+    let directory = membership::fabric_dir_path(&work.settings.state_dir);
+    work.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
+    let mut files = vec![root.join(settings_file::SETTINGS_FILE), directory];
+    let of_fabric = [FabricFile::Membership, FabricFile::Certificate];
     files.extend(of_fabric.map(|file| file.path(&work.settings.state_dir)));
-    if let Ok(HostOptions { remote, .. }) = options.completed() {
+    if let Ok(HostOptions { remote, .. }) = options.with_settings_file_defaults() {
         let named = [
             remote.kv_cacert,
             remote.kv_cert,
@@ -74,24 +74,27 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
         .iter()
         .filter_map(|it| it.canonicalize().ok())
         .collect();
-    let topics = files.into_iter().chain(targets).map(Topic::File);
-    work.subscribe(Key::Settings, topics.collect());
-    let settings = options.settings()?;
-    let ctx = settings.context(Purpose::Read, Interrupt::default())?;
-    if digest(&settings) == work.origin.digest {
-        return setup::adopt(&ctx, options).map(|()| Outcome::Done);
+    let topics = files.into_iter().chain(targets).map(WatchKey::File);
+    work.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
+    let settings = options.load_settings()?;
+    let ctx = settings.build_context(StoreAccess::Read, Interrupt::default())?;
+    if hash_settings(&settings) == work.origin.digest {
+        return setup::write_missing_setup_files(&ctx, options).map(|()| WorkOutcome::Done);
     }
-    ctx.records.refuse_second_registry()?;
+    ctx.records.check_embedded_store_allowed()?;
     // A new certificate may still lack its key. A store that is away is no mistake of the settings.
     if let Some(remote) = &settings.remote
-        && let Err(error) = remote.open(&ctx.host, Some(ELECTION_TIMEOUT))
-        && error.kind() != Kind::Unreachable
+        && let Err(error) = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT))
+        && error.kind() != ErrorKind::Unreachable
     {
         return Err(error);
     }
-    let mut event = Event::new(What::Warning, "the settings have changed: starting again");
+    let mut event = AgentEvent::new(
+        AgentEventKind::Warning,
+        "the settings have changed: starting again",
+    );
     event.state = Some("restarting".into());
-    work.reporter.report(&event);
-    work.inbox.stop(Ok(()));
-    Ok(Outcome::Done)
+    work.reporter.emit_event(&event);
+    work.inbox.request_shutdown(Ok(()));
+    Ok(WorkOutcome::Done)
 }

@@ -3,26 +3,29 @@
 use std::collections::BTreeMap;
 
 use netpipe_base::Result;
-use netpipe_containers::Engine;
-use netpipe_containers::connected::Endpoint;
+use netpipe_containers::EngineClient;
+use netpipe_containers::connected::ContainerEndpoint;
 use netpipe_context::Context;
-use netpipe_registry::query::Having;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NetworkName, NetworkSpec, shown};
+use netpipe_spec::{NetworkName, NetworkSpec, escape_truncated};
 
 /// A warning for each of a container's networks that is not netpipe's. `links` are all its attachments.
-pub(super) fn describe_bypasses(endpoints: &[Endpoint], links: &[AttachmentRecord]) -> Vec<String> {
-    let is_netpipes = |endpoint: &&Endpoint| {
+pub(super) fn format_bypass_warnings(
+    endpoints: &[ContainerEndpoint],
+    links: &[AttachmentRecord],
+) -> Vec<String> {
+    let is_netpipes = |endpoint: &&ContainerEndpoint| {
         let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
         own.any(|own| {
             let name = own.engine_and_name().map(|(_, name)| name);
             own.container == endpoint.id || name == Some(endpoint.network.as_str())
         })
     };
-    let describe = |endpoint: &Endpoint| {
+    let describe = |endpoint: &ContainerEndpoint| {
         format!(
             "its access lists have no effect on network `{}`, which is not netpipe's; connect it only to tenants' networks",
-            shown(&endpoint.network)
+            escape_truncated(&endpoint.network)
         )
     };
     let foreign = endpoints.iter().filter(|it| !is_netpipes(it));
@@ -35,24 +38,28 @@ pub(super) fn has_default_lists(
     link: &AttachmentRecord,
 ) -> bool {
     let network = link.network.as_ref().and_then(|name| networks.get(name));
-    network.is_some_and(|network| !network.lists().is_empty())
+    network.is_some_and(|network| !network.default_access_lists().is_empty())
 }
 
 /// The warnings for a link that a command has just given access lists. The caller holds no lock of its target.
-pub fn find_bypasses(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
+pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let Some(id) = &record.container else {
         return Ok(Vec::new());
     };
-    if record.lists().is_empty() || ctx.origin.is_engine() {
+    if record.own_access_lists().is_empty() || ctx.origin.is_from_engine() {
         return Ok(Vec::new());
     }
 
-    let socket = record.engine.as_ref().map(|it| ctx.engine_socket(it));
-    let container = Engine::connect(socket.as_deref())?.container(id, &ctx.interrupt)?;
+    let socket = record
+        .engine
+        .as_ref()
+        .map(|it| ctx.resolve_engine_socket(it));
+    let container =
+        EngineClient::from_url(socket.as_deref())?.find_container(id, &ctx.interrupt)?;
     let endpoints = container.endpoints.iter().map(|it| it.id.as_str());
     let ids = endpoints.chain([id.as_str()]).filter(|id| !id.is_empty());
     let links = ctx
         .registry()?
-        .select(&Vec::from_iter(ids.map(Having::EngineId)))?;
-    Ok(describe_bypasses(&container.endpoints, &links))
+        .find_attachments(&Vec::from_iter(ids.map(AttachmentFilter::EngineId)))?;
+    Ok(format_bypass_warnings(&container.endpoints, &links))
 }

@@ -4,76 +4,88 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::compare::Difference;
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::targets::site::Site;
+use super::compare::AttachRequestDiff;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::{Context, links};
-use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied};
+use netpipe_host::address::{self, AddressRequest, AddressRequester, neighbours, occupied};
 use netpipe_host::unshared;
 use netpipe_registry::pool;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_registry::segment::{Networks, Segment};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_registry::segment::{NamedNetworkSpecs, Segment};
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{
-    AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, LinkKind, NetworkName, NetworkSpec,
-    check_gateway, check_host_address, is_on_link,
+    AddressRange, AttachRequest, IPV6_MIN_MTU, IfName, LinkKind, NetworkName, NetworkSpec,
+    check_gateway_in_subnet, check_host_address, has_onlink_route_to,
 };
 use netpipe_tenants::ipam::network;
 
 /// The checks that need the allocated addresses and the bridge's MTU: each gateway is in a subnet,
 /// and the MTU suffices for IPv6. A gateway's subnet may also come from a lease.
-pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
+pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
     for gateway in &record.gateways {
         let all = record.addresses.iter();
         let of_family = all.filter(|ip| ip.is_ipv4() == gateway.is_ipv4());
-        let reasons: Vec<_> = of_family.map(|ip| check_gateway(*ip, *gateway)).collect();
+        let reasons: Vec<_> = of_family
+            .map(|ip| check_gateway_in_subnet(*ip, *gateway))
+            .collect();
         let mut leases = record.leasing.asks.iter();
         let is_leased = leases.any(|kind| kind.is_v4() == gateway.is_ipv4());
-        if is_leased || is_on_link(&record.routes, *gateway) || reasons.iter().any(Result::is_ok) {
+        if is_leased
+            || has_onlink_route_to(&record.routes, *gateway)
+            || reasons.iter().any(Result::is_ok)
+        {
             continue;
         }
         let outside = || {
             Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
-                .hint("specify an address of its subnet as well")
+                .with_hint("specify an address of its subnet as well")
         };
         let mut reasons = reasons.into_iter().filter_map(Result::err);
         return Err(reasons.next().unwrap_or_else(outside));
     }
-    if record.mtu < LEAST_MTU_OF_IPV6 && record.all_addresses().any(IpNetwork::is_ipv6) {
+    if record.mtu < IPV6_MIN_MTU && record.all_addresses().any(IpNetwork::is_ipv6) {
         return Err(Error::usage(format!(
             "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
             record.mtu
         ))
-        .hint("pass --mtu, or use a host link with a larger MTU"));
+        .with_hint("pass --mtu, or use a host link with a larger MTU"));
     }
     Ok(())
 }
 
 /// The requested addresses that are still missing, admitted and checked against the target's. `auto`
 /// ones come from the network's pool. `record` is the attachment without the new addresses.
-pub fn wanted_addresses(
+pub fn choose_and_validate_ips(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
-    missing: &Difference,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    missing: &AttachRequestDiff,
     record: &AttachmentRecord,
     on: &AttachPoint,
-    networks: &Networks,
+    networks: &NamedNetworkSpecs,
 ) -> Result<Vec<IpNetwork>> {
     let network = record.network.as_ref();
-    let spaces = address::spaces(ctx, networks, Segment::of(record).as_ref(), network)?;
-    let reserved = request.may_be_reserved();
-    let wanted = Wanted {
+    let spaces = address::list_address_spaces(
+        ctx,
+        networks,
+        Segment::from_attachment(record).as_ref(),
+        network,
+    )?;
+    let reserved = request.requested_reserved_ips();
+    let wanted = AddressRequest {
         // Without a record, no network has a say.
         networks: if request.no_register { &[] } else { networks },
-        ..Wanted::new(Taker::Attachment(&reserved), &[], &spaces)
+        ..AddressRequest::new(AddressRequester::Attachment(&reserved), &[], &spaces)
     };
     let mut addresses = missing.addresses.clone();
     if let Some(name) = network.filter(|_| missing.auto) {
         let is_unprobed = record.kind == LinkKind::Ovs
-            || record.vlan.is_some() && occupied::near(request, on).is_none();
-        let unprobed = Segment::of(record).filter(|_| is_unprobed);
-        addresses.extend(choose(ctx, site, request, &wanted, name, record, unprobed)?);
+            || record.vlan.is_some() && occupied::find_host_link_on_segment(request, on).is_none();
+        let unprobed = Segment::from_attachment(record).filter(|_| is_unprobed);
+        addresses.extend(choose_from_pool(
+            ctx, site, request, &wanted, name, record, unprobed,
+        )?);
     }
     let replaced = record
         .replaces
@@ -86,42 +98,42 @@ pub fn wanted_addresses(
         None
     } else {
         let vlan = request.port_vlan();
-        neighbours::asked_by(ctx, &mut site.host, request.nic_mode(), vlan.as_ref(), on)?
+        neighbours::find_probe_link(ctx, &mut site.host, request.nic_mode(), vlan.as_ref(), on)?
     };
-    let wanted = Wanted {
+    let wanted = AddressRequest {
         ips: &ips,
-        near: occupied::near(request, on).filter(|_| !request.no_probe),
+        near: occupied::find_host_link_on_segment(request, on).filter(|_| !request.no_probe),
         asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..wanted
     };
-    address::admit(ctx, &mut site.host, &wanted)?;
+    address::reclaim_check_and_queue_probes(ctx, &mut site.host, &wanted)?;
     // A new member has a stricter check of its own, whose hint fits the host.
-    if record.is_host() && record.addresses.is_empty() {
+    if record.is_host_target() && record.addresses.is_empty() {
         return Ok(addresses);
     }
-    let new = || IfName::eth(u32::MAX);
+    let new = || IfName::eth_numbered(u32::MAX);
     let dev = request.ifname.clone().unwrap_or_else(new);
     for address in &addresses {
         site.inside
-            .check_free(*address, &dev, request.same_subnet)?;
+            .check_address_free(*address, &dev, request.same_subnet)?;
     }
     Ok(addresses)
 }
 
-fn choose(
+fn choose_from_pool(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
-    wanted: &Wanted<'_>,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    wanted: &AddressRequest<'_>,
     name: &NetworkName,
     record: &AttachmentRecord,
     unprobed: Option<Segment>,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let spec = wanted.networks.iter().find(|(known, _)| known == name);
-    let mut network = narrowed(spec.map(|(_, spec)| spec), request)?;
+    let mut network = pool_spec_for_request(spec.map(|(_, spec)| spec), request)?;
     let subnets = network.subnets.clone();
-    let kept = keep_addresses(request, record, &mut network);
+    let kept = reuse_previous_auto_ips(request, record, &mut network);
     if network.subnets.is_empty() && !kept.is_empty() {
         return Ok(kept);
     }
@@ -130,38 +142,40 @@ fn choose(
     let own = record.replaces.as_ref().map(|_| &record.owner);
     let mut beside = wanted.spaces.to_vec();
     beside.retain(|space| space != name);
-    let mut used = in_use(ctx, site, request, own)?;
-    used.extend(wanted.gateways().map(|(_, ip)| ip));
-    let pool = pool::Pool {
-        from_top: ctx.records.awaits_hosts()?,
+    let mut used = list_unregistered_ips_in_use(ctx, site, request, own)?;
+    used.extend(wanted.segment_gateways().map(|(_, ip)| ip));
+    let pool = pool::AddressPool {
+        from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         name,
         beside: &beside,
         network: &network,
         used: &used,
         own,
     };
-    let chosen = pool.choose(&registry, site.lost).map(|new| {
+    let chosen = pool.find_free_addresses(&registry, site.lost).map(|new| {
         let mut all = [kept, new].concat();
         all.sort_by_key(|own| subnets.iter().position(|it| it.contains(own.ip())));
         all
     });
     if let Some(segment) = unprobed.filter(|_| chosen.is_ok()) {
-        unshared::warn(ctx, &segment, &network);
+        unshared::warn_if_peers_may_collide(ctx, &segment, &network);
     }
     chosen.map_err(|error| match error.kind() {
-        Kind::Conflict => {
+        ErrorKind::Conflict => {
             site.full = beside;
             site.full.push(name.clone());
-            registry.hint_at_absent(name, shown_by_lists(ctx, &site.full, error))
+            registry.add_offline_host_hints(name, add_ip_list_hint(ctx, &site.full, error))
         }
-        Kind::Usage if network.subnets.is_empty() => suggest_subnet(site, request, name, error),
+        ErrorKind::Usage if network.subnets.is_empty() => {
+            add_subnet_hint(site, request, name, error)
+        }
         _ => error,
     })
 }
 
 /// The addresses that `auto` takes over from the record's predecessor. Their subnets are removed from the pool.
-fn keep_addresses(
-    request: &Attachment,
+fn reuse_previous_auto_ips(
+    request: &AttachRequest,
     record: &AttachmentRecord,
     pool: &mut NetworkSpec,
 ) -> Vec<IpNetwork> {
@@ -172,7 +186,7 @@ fn keep_addresses(
     let mut kept = Vec::new();
     pool.subnets.retain(|subnet| {
         let address = before
-            .and_then(|before| find_kept_address(request, before, *subnet))
+            .and_then(|before| find_previous_auto_ip(request, before, *subnet))
             .filter(|ip| !pool.gateways.contains(ip))
             .and_then(|ip| IpNetwork::new(ip, subnet.prefix()).ok())
             .filter(|address| check_host_address(*address).is_ok());
@@ -183,15 +197,19 @@ fn keep_addresses(
 }
 
 /// The address of an attachment that stands for `auto` in a subnet.
-pub(super) fn find_kept_address(
-    request: &Attachment,
+pub(super) fn find_previous_auto_ip(
+    request: &AttachRequest,
     record: &AttachmentRecord,
     subnet: IpNetwork,
 ) -> Option<IpAddr> {
     if !record.auto {
         return None;
     }
-    let given = Vec::from_iter(request.given_ips().chain(request.all_gateways()));
+    let given = Vec::from_iter(
+        request
+            .static_ips_of_both_ends()
+            .chain(request.all_gateways()),
+    );
     let is_static = |ip: &IpAddr| {
         record
             .inherited
@@ -204,9 +222,9 @@ pub(super) fn find_kept_address(
 }
 
 /// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.
-pub(super) fn narrowed(
+pub(super) fn pool_spec_for_request(
     registered: Option<&NetworkSpec>,
-    request: &Attachment,
+    request: &AttachRequest,
 ) -> Result<NetworkSpec> {
     let mut network = registered.cloned().unwrap_or_default();
     if !request.subnets.is_empty() {
@@ -227,9 +245,9 @@ pub(super) fn narrowed(
 }
 
 /// Adds a hint to list the address spaces that fill the pool, since those of one segment share it.
-fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
+fn add_ip_list_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
     let holds = |name: &&NetworkName| {
-        let taken = network::taken(ctx, Some(name));
+        let taken = network::list_allocated_addresses(ctx, Some(name));
         taken.is_ok_and(|taken| !taken.is_empty())
     };
     let lists = spaces.iter().filter(holds);
@@ -238,34 +256,34 @@ fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error 
         .collect();
     match lists.is_empty() {
         true => error,
-        false => error.hint_instead(format!("see {}, or add a subnet", lists.join(" and "))),
+        false => error.replace_hints(format!("see {}, or add a subnet", lists.join(" and "))),
     }
 }
 
 /// For a network without subnets, suggests the subnet of its link.
-fn suggest_subnet(
-    site: &mut Site<'_>,
-    request: &Attachment,
+fn add_subnet_hint(
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
     name: &NetworkName,
     error: Error,
 ) -> Error {
     let Ok(Some(link)) = links::find(&mut site.host, &request.link.name) else {
         return error;
     };
-    let held = links::addresses(&mut site.host).unwrap_or_default();
+    let held = links::list_addresses(&mut site.host).unwrap_or_default();
     let mut own = held.into_iter().filter(|held| held.link == link.index);
     let subnet = own.find(|held| !held.link_scope && check_host_address(held.ip).is_ok());
     let Some(ip) = subnet.map(|held| held.ip) else {
         return error;
     };
     let subnet = format!("{}/{}", ip.network(), ip.prefix());
-    error.hint_instead(format!(
+    error.replace_hints(format!(
         "pass --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
     ))
 }
 
 /// A warning about addresses outside all subnets of their network.
-pub fn outside(
+pub fn outside_subnet_warnings(
     network: Option<(&NetworkName, &NetworkSpec)>,
     addresses: &[IpNetwork],
 ) -> Vec<String> {
@@ -273,26 +291,26 @@ pub fn outside(
         return Vec::new();
     };
     let is_in = |ip: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(ip.ip()));
-    let subnets = netpipe_spec::listed(&spec.subnets);
+    let subnets = netpipe_spec::join_with_commas(&spec.subnets);
     let outside = addresses.iter().filter(|ip| !is_in(ip));
     let warn = |ip| format!("{ip} is in no subnet of network `{name}`, which has {subnets}");
     outside.map(warn).collect()
 }
 
 /// The addresses that are in use although no address space records them.
-fn in_use(
+fn list_unregistered_ips_in_use(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
-    own: Option<&Owner>,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    own: Option<&AttachmentId>,
 ) -> Result<Vec<IpAddr>> {
     let mut used = request.all_gateways();
-    used.extend(request.given_ips());
+    used.extend(request.static_ips_of_both_ends());
     if let (None, Some(ifname)) = (own, &request.ifname) {
         // An attachment that gains addresses keeps its gateways.
         let known = ctx
             .registry()?
-            .attachment(&ctx.owner(&site.place.target, ifname))?;
+            .attachment(&ctx.attachment_id(&site.place.target, ifname))?;
         used.extend(known.into_iter().flat_map(|record| record.gateways));
     }
     let own_link = own
@@ -306,8 +324,8 @@ fn in_use(
     used.extend(elsewhere.map(|held| held.ip.ip()));
     // The host is not on a routed network.
     if request.link.kind != Some(LinkKind::Routed) {
-        used.extend(occupied::of_host(ctx, &mut site.host)?);
+        used.extend(occupied::list_host_and_gateway_ips(ctx, &mut site.host)?);
     }
-    used.extend(ctx.probes.taken());
+    used.extend(ctx.probes.addresses_in_use());
     Ok(used)
 }

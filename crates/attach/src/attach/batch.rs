@@ -3,32 +3,33 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::Outcome;
-use super::group::{self, Job, OPERATIONS};
+use super::AttachOutcome;
+use super::group::{self, MAX_TXN_OPS, TargetAttachJob};
 use crate::attach;
 use crate::change::resolver;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_spec::{Attachment, Target};
+use netpipe_spec::{AttachRequest, Target};
 use netpipe_sys::lock;
 
 /// Attaches in groups, reports the count to `progress`, and returns the outcomes in request order.
 /// Requests for one target keep their order, so that each plan sees the previous one's result.
 pub fn attach_all(
     ctx: &Context,
-    requests: &[Attachment],
+    requests: &[AttachRequest],
     progress: impl Fn(usize),
-) -> Vec<Result<Outcome>> {
+) -> Vec<Result<AttachOutcome>> {
     let mut queues: BTreeMap<&Target, VecDeque<usize>> = BTreeMap::new();
     for (index, request) in requests.iter().enumerate() {
         queues.entry(&request.target).or_default().push_back(index);
     }
-    let mut outcomes: BTreeMap<usize, Result<Outcome>> = BTreeMap::new();
+    let mut outcomes: BTreeMap<usize, Result<AttachOutcome>> = BTreeMap::new();
     while outcomes.len() < requests.len() {
-        let picked = pick(ctx, requests, &mut queues, &mut outcomes);
-        let (indices, jobs): (Vec<Vec<usize>>, Vec<Job<'_>>) = picked.into_iter().unzip();
-        let done = match together(&jobs) {
-            true => group::attach(ctx, &jobs),
+        let picked = dequeue_next_group(ctx, requests, &mut queues, &mut outcomes);
+        let (indices, jobs): (Vec<Vec<usize>>, Vec<TargetAttachJob<'_>>) =
+            picked.into_iter().unzip();
+        let done = match can_share_transaction(&jobs) {
+            true => group::try_attach_targets(ctx, &jobs),
             false => None,
         };
         let mut done = done.map(Vec::into_iter);
@@ -36,7 +37,7 @@ pub fn attach_all(
             match done.as_mut().and_then(Iterator::next) {
                 Some(Ok(mut done)) => {
                     for outcome in &mut done {
-                        resolver::offer(ctx, &mut outcome.record);
+                        resolver::add_nameserver(ctx, &mut outcome.record);
                     }
                     outcomes.extend(indices.into_iter().zip(done.into_iter().map(Ok)));
                 }
@@ -47,7 +48,7 @@ pub fn attach_all(
                 // each gets its own result.
                 _ => {
                     let each = job.requests.iter();
-                    let each = each.map(|request| attach::attach(ctx, request, None));
+                    let each = each.map(|request| attach::attach_target(ctx, request, None));
                     outcomes.extend(indices.into_iter().zip(each));
                 }
             }
@@ -57,18 +58,22 @@ pub fn attach_all(
     outcomes.into_values().collect()
 }
 
-fn together(jobs: &[Job<'_>]) -> bool {
+fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
     let mut all = jobs.iter().flat_map(|job| &job.requests);
     let several = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
-    several && all.all(|request| group::is_plain(request))
+    several && all.all(|request| group::is_batchable(request))
 }
 
 /// Takes the queue's first request and, if it is plain, the following plain ones that fit.
-fn take(requests: &[Attachment], queue: &mut VecDeque<usize>, room: &mut usize) -> Vec<usize> {
+fn dequeue_requests(
+    requests: &[AttachRequest],
+    queue: &mut VecDeque<usize>,
+    room: &mut usize,
+) -> Vec<usize> {
     let mut taken: Vec<usize> = Vec::new();
     while let Some(index) = queue.front().copied() {
-        let size = group::size(&requests[index]);
-        let is_plain = |index: usize| group::is_plain(&requests[index]);
+        let size = group::count_txn_ops(&requests[index]);
+        let is_plain = |index: usize| group::is_batchable(&requests[index]);
         let fits = match taken.first() {
             None => true,
             Some(first) => is_plain(*first) && is_plain(index) && size <= *room,
@@ -86,38 +91,39 @@ fn take(requests: &[Attachment], queue: &mut VecDeque<usize>, room: &mut usize) 
 /// The next group, by target: as many requests as fit into one transaction, from targets that do
 /// not share a lock file. A request that is not plain runs alone. One whose target is missing fails
 /// here.
-fn pick<'r>(
+fn dequeue_next_group<'r>(
     ctx: &Context,
-    requests: &'r [Attachment],
+    requests: &'r [AttachRequest],
     queues: &mut BTreeMap<&Target, VecDeque<usize>>,
-    outcomes: &mut BTreeMap<usize, Result<Outcome>>,
-) -> Vec<(Vec<usize>, Job<'r>)> {
-    let mut picked: Vec<(Vec<usize>, Job<'r>)> = Vec::new();
+    outcomes: &mut BTreeMap<usize, Result<AttachOutcome>>,
+) -> Vec<(Vec<usize>, TargetAttachJob<'r>)> {
+    let mut picked: Vec<(Vec<usize>, TargetAttachJob<'r>)> = Vec::new();
     let mut buckets = BTreeSet::new();
-    let mut room = OPERATIONS;
+    let mut room = MAX_TXN_OPS;
     for (target, queue) in queues.iter_mut() {
         let Some(first) = queue.front().map(|index| &requests[*index]) else {
             continue;
         };
-        let alone = !group::is_plain(first);
-        if !picked.is_empty() && (alone || group::size(first) > room) {
+        let alone = !group::is_batchable(first);
+        if !picked.is_empty() && (alone || group::count_txn_ops(first) > room) {
             break;
         }
-        let place = match ctx.place(target, None) {
-            Ok(place) if buckets.insert(lock::bucket(&place.target.to_string())) => place,
+        let place = match ctx.resolve_target(target, None) {
+            Ok(place) if buckets.insert(lock::name_to_bucket(&place.target.to_string())) => place,
             // It shares a lock file with a target in this group, or is the same target: defer it.
             Ok(_) => continue,
             Err(error) => {
                 if let Some(index) = queue.pop_front() {
-                    let doing = format!("cannot attach `{target}` to `{}`", first.plug());
-                    outcomes.insert(index, Err(error.while_doing(&doing)));
+                    let doing =
+                        format!("cannot attach `{target}` to `{}`", first.format_link_arg());
+                    outcomes.insert(index, Err(error.with_prefix(&doing)));
                 }
                 continue;
             }
         };
-        let indices = take(requests, queue, &mut room);
+        let indices = dequeue_requests(requests, queue, &mut room);
         let requests = indices.iter().map(|index| &requests[*index]).collect();
-        picked.push((indices, Job { place, requests }));
+        picked.push((indices, TargetAttachJob { place, requests }));
         if alone {
             break;
         }
@@ -127,24 +133,24 @@ fn pick<'r>(
 }
 
 /// The signal that caused an error, if one did.
-pub fn signal(error: &Error) -> Option<i32> {
+pub fn error_to_signal(error: &Error) -> Option<i32> {
     match error.kind() {
-        Kind::Interrupted(signal) => Some(signal),
+        ErrorKind::Interrupted(signal) => Some(signal),
         _ => None,
     }
 }
 
 /// Combines the errors of many input lines, each with its line number.
-pub fn failures(errors: Vec<(usize, Error)>, total: usize) -> Result<()> {
+pub fn combine_line_errors(errors: Vec<(usize, Error)>, total: usize) -> Result<()> {
     if errors.is_empty() {
         return Ok(());
     }
-    let mut all = match errors.iter().find_map(|(_, error)| signal(error)) {
+    let mut all = match errors.iter().find_map(|(_, error)| error_to_signal(error)) {
         Some(signal) => Error::interrupted(signal),
         None => Error::failed(format!("{} of {total} failed", errors.len())),
     };
     for (line, error) in errors {
-        all = all.hint(format!("line {line}: {error}"));
+        all = all.with_hint(format!("line {line}: {error}"));
     }
     Err(all)
 }

@@ -3,32 +3,32 @@
 //! The agent gives a recreated container the links of its predecessor. A script that calls `pipework` again expects a
 //! container without links, as the original tool leaves it.
 
-use super::compare::counterpart;
+use super::compare::find_matching_attachment;
 use crate::change::remove;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::target_state::Presence;
-use netpipe_registry::record::{AttachmentRecord, State};
-use netpipe_resolve::Place;
-use netpipe_spec::Attachment;
+use netpipe_context::targets::target_state::TargetPresence;
+use netpipe_registry::record::{AttachmentRecord, RecordState};
+use netpipe_resolve::ResolvedTarget;
+use netpipe_spec::AttachRequest;
 
 /// Runs `work` with the target's remaining records, and restores the removed links if it fails.
-pub(super) fn without_inherited_links<T>(
+pub(super) fn remove_predecessor_links_then<T>(
     ctx: &Context,
-    place: &Place,
-    request: &Attachment,
+    place: &ResolvedTarget,
+    request: &AttachRequest,
     records: Vec<AttachmentRecord>,
     work: impl FnOnce(&[AttachmentRecord]) -> Result<T>,
 ) -> Result<T> {
     let mut removed = Vec::new();
-    let remaining = remove_inherited_links(ctx, place, request, records, &mut removed);
+    let remaining = remove_predecessor_links(ctx, place, request, records, &mut removed);
     remaining
         .and_then(|records| work(&records))
         .map_err(|mut error| {
             for record in &removed {
-                if let Err(why) = restore_link(&ctx.uninterruptible(), place, record) {
+                if let Err(why) = restore_removed_link(&ctx.to_uninterruptible(), place, record) {
                     let ifname = &record.owner.ifname;
-                    error = error.hint(format!(
+                    error = error.with_hint(format!(
                         "`{ifname}` of the earlier container is removed: {why}"
                     ));
                 }
@@ -37,22 +37,27 @@ pub(super) fn without_inherited_links<T>(
         })
 }
 
-fn restore_link(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
+fn restore_removed_link(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<()> {
     let pending = AttachmentRecord {
-        state: State::Pending,
+        state: RecordState::Pending,
         restoring: true,
         ..record.clone()
     };
     let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
-    ctx.registry()?.reserve(&pending, None, &addresses)??;
-    super::put_back(ctx, place, record)
+    ctx.registry()?
+        .reserve_attachment(&pending, None, &addresses)??;
+    super::restore_from_record(ctx, place, record)
 }
 
 /// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.
-fn remove_inherited_links(
+fn remove_predecessor_links(
     ctx: &Context,
-    place: &Place,
-    request: &Attachment,
+    place: &ResolvedTarget,
+    request: &AttachRequest,
     records: Vec<AttachmentRecord>,
     removed: &mut Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
@@ -63,8 +68,8 @@ fn remove_inherited_links(
     else {
         return Ok(records);
     };
-    let unchanged = counterpart(request, &records).filter(|(record, difference)| {
-        difference.is_none()
+    let unchanged = find_matching_attachment(request, &records).filter(|(record, difference)| {
+        difference.is_satisfied()
             && record.addresses.len() + record.leasing.asks.len() == request.addresses.len()
     });
     let unchanged = unchanged.map(|(record, _)| &record.owner);
@@ -75,7 +80,7 @@ fn remove_inherited_links(
             .as_ref()
             .is_some_and(|id| id != container);
         if is_inherited && Some(&record.owner) != unchanged {
-            remove::record(ctx, Presence::Here(place), record)?;
+            remove::remove_attachment(ctx, TargetPresence::Here(place), record)?;
             removed.push(record.clone());
         }
     }
@@ -84,7 +89,7 @@ fn remove_inherited_links(
     }
 
     // A removal passes what it has displaced on to the other records.
-    let mut remaining = ctx.registry()?.of_target(&place.target)?;
+    let mut remaining = ctx.registry()?.attachments_of_target(&place.target)?;
     remaining.retain(|now| records.iter().any(|it| it.owner == now.owner));
     Ok(remaining)
 }

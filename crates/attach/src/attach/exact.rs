@@ -4,32 +4,35 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::slice::from_ref;
 use std::time::Duration;
 
-use super::compare::{counterpart, difference};
-use super::draft::{Common, Draft, Planned};
-use super::neighbour_mtu::NeighbourResize;
-use super::omitted::{can_keep_link, describe_surplus};
-use super::open::open;
-use super::{Change, Outcome, fresh, in_target, preview, replace, until_free, with_holder};
+use super::compare::{diff_request, find_matching_attachment};
+use super::draft::{AttachmentDraft, HostSnapshot, PlannedAttachment};
+use super::neighbour_mtu::NeighbourMtuUpdate;
+use super::omitted::{can_change_in_place, describe_unrequested_settings};
+use super::open::open_target_for_requests;
+use super::{
+    AttachChangeKind, AttachOutcome, create_attachment, dry_run_with_snapshot, replace_attachment,
+    retry_on_address_conflict, update_dns_and_restart_renewer, with_locked_recovered_target,
+};
 use crate::change::update_steps;
 use crate::change::{remove, repair, update};
-use crate::inspect::self_managed::is_site_self_managed;
+use crate::inspect::self_managed::is_target_self_managed;
 use crate::link::veth;
 use crate::multihomed;
-use netpipe_base::{Kind, Result};
-use netpipe_context::locks::Links;
-use netpipe_context::messages::commands;
-use netpipe_context::targets::site::Site;
-use netpipe_context::{Context, Origin};
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::locks::HostLinksByName;
+use netpipe_context::messages::steps_to_commands;
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::{Context, RequestOrigin};
 use netpipe_plan::default_routes;
-use netpipe_plan::update::{find_freed_addresses, keep_displaced};
+use netpipe_plan::update::{config_still_displaced, find_freed_addresses};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_resolve::host::AttachPoint;
-use netpipe_spec::{Attachment, LEAST_MTU_OF_IPV6, LinkKind};
+use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 use netpipe_tenants::services;
 
 #[derive(Clone, Copy)]
-struct RequestedEdit<'a> {
-    request: &'a Attachment,
+struct ExactChangeInput<'a> {
+    request: &'a AttachRequest,
     before: &'a AttachmentRecord,
     /// All records of the target.
     records: &'a [AttachmentRecord],
@@ -38,89 +41,97 @@ struct RequestedEdit<'a> {
 /// Changes the attachment that the request refers to, and removes the settings that the request omits.
 pub fn attach_exactly(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     wait: Option<Duration>,
-) -> Result<Outcome> {
-    let result = in_target(ctx, request, wait, |site, request, records| {
-        if let Some(resize) = plan_neighbours(ctx, request, records)? {
+) -> Result<AttachOutcome> {
+    let result = with_locked_recovered_target(ctx, request, wait, |site, request, records| {
+        if let Some(resize) = plan_neighbour_mtu_update(ctx, request, records)? {
             return Ok(Continue(resize));
         }
-        create_or_change(ctx, site, request, records).map(Break)
+        create_or_update_attachment(ctx, site, request, records).map(Break)
     });
 
     // The neighbours are locked without this target, so that two such commands cannot block each other.
     let result = result.and_then(|progress| match progress {
         Break(outcome) => Ok(outcome),
-        Continue(resize) => resize.run_before(ctx, || {
-            in_target(ctx, request, wait, |site, request, records| {
-                create_or_change(ctx, site, request, records)
+        Continue(resize) => resize.apply_then_run(ctx, || {
+            with_locked_recovered_target(ctx, request, wait, |site, request, records| {
+                create_or_update_attachment(ctx, site, request, records)
             })
         }),
     });
-    with_holder(ctx, request, result)
+    update_dns_and_restart_renewer(ctx, request, result)
 }
 
-fn plan_neighbours(
+fn plan_neighbour_mtu_update(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     records: &[AttachmentRecord],
-) -> Result<Option<NeighbourResize>> {
-    match counterpart(request, records) {
-        Some((record, _)) if ctx.origin.may_change(record).is_ok() => {
-            NeighbourResize::plan(ctx, request, record)
+) -> Result<Option<NeighbourMtuUpdate>> {
+    match find_matching_attachment(request, records) {
+        Some((record, _)) if ctx.origin.reject_engine_managed_link(record).is_ok() => {
+            NeighbourMtuUpdate::plan(ctx, request, record)
         }
         _ => Ok(None),
     }
 }
 
-fn create_or_change(
+fn create_or_update_attachment(
     ctx: &Context,
-    mut site: Site<'_>,
-    request: &Attachment,
+    mut site: OpenTarget<'_>,
+    request: &AttachRequest,
     records: &[AttachmentRecord],
-) -> Result<Outcome> {
-    let Some((record, _)) = counterpart(request, records) else {
-        return fresh(ctx, &mut site, request, records, None);
+) -> Result<AttachOutcome> {
+    let Some((record, _)) = find_matching_attachment(request, records) else {
+        return create_attachment(ctx, &mut site, request, records, None);
     };
-    ctx.origin.may_change(record)?;
+    ctx.origin.reject_engine_managed_link(record)?;
 
     let mut record = record.clone();
-    let mut common = Common::read(ctx, Links::new())?;
-    if can_keep_link(request, &record, &common.networks) && update::has_link(ctx, &site, &record)? {
-        match repair::record(ctx, &mut site, &record, records, repair::InsideRepair::Skip) {
+    let mut common = HostSnapshot::read(ctx, HostLinksByName::new())?;
+    if can_change_in_place(request, &record, &common.networks)
+        && update::is_link_in_target(ctx, &site, &record)?
+    {
+        match repair::repair_attachment(
+            ctx,
+            &mut site,
+            &record,
+            records,
+            repair::NetAdminRepairMode::Skip,
+        ) {
             Ok(repaired) => {
                 record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
-                let edit = RequestedEdit {
+                let edit = ExactChangeInput {
                     request,
                     before: &record,
                     records,
                 };
                 if let Some(mut outcome) = change_in_place(ctx, &mut site, &mut common, edit)? {
-                    if repaired.is_some() && outcome.change == Change::Unchanged {
-                        outcome.change = Change::Repaired;
+                    if repaired.is_some() && outcome.change == AttachChangeKind::Unchanged {
+                        outcome.change = AttachChangeKind::Repaired;
                     }
                     return Ok(outcome);
                 }
             }
-            Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
+            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
             // The request may well remove the setting that cannot be restored.
             Err(error) => tracing::debug!(%error, "the link cannot be repaired"),
         }
     }
 
-    remove::recall_if_away(ctx, &mut site, request)?;
+    remove::reclaim_nic_if_needed(ctx, &mut site, request)?;
     recreate_link(ctx, site, request, &record)
 }
 
 /// After a command, the new link still belongs to the topology or the container's label that has made the old one.
 fn recreate_link(
     ctx: &Context,
-    site: Site<'_>,
-    request: &Attachment,
+    site: OpenTarget<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
-) -> Result<Outcome> {
-    if !matches!(ctx.origin, Origin::Typed(_)) {
-        return replace(ctx, site, request, record);
+) -> Result<AttachOutcome> {
+    if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
+        return replace_attachment(ctx, site, request, record);
     }
 
     let mut request = request.clone();
@@ -128,32 +139,32 @@ fn recreate_link(
     let origin = record
         .topology
         .clone()
-        .map_or_else(|| ctx.origin.clone(), Origin::Topology);
-    replace(&ctx.for_origin(origin), site, &request, record)
+        .map_or_else(|| ctx.origin.clone(), RequestOrigin::Topology);
+    replace_attachment(&ctx.for_origin(origin), site, &request, record)
 }
 
 /// Returns none, with nothing changed, if the new record turns out to need a new link.
 fn change_in_place(
     ctx: &Context,
-    site: &mut Site<'_>,
-    common: &mut Common,
-    edit: RequestedEdit<'_>,
-) -> Result<Option<Outcome>> {
-    let RequestedEdit {
+    site: &mut OpenTarget<'_>,
+    common: &mut HostSnapshot,
+    edit: ExactChangeInput<'_>,
+) -> Result<Option<AttachOutcome>> {
+    let ExactChangeInput {
         request, before, ..
     } = edit;
     let change = classify_change(ctx, request, before, common);
-    until_free(ctx, site, request, |site| {
-        let Some(planned) = plan_change(ctx, site, common, edit)? else {
+    retry_on_address_conflict(ctx, site, request, |site| {
+        let Some(planned) = plan_in_place_change(ctx, site, common, edit)? else {
             return Ok(Ok(None));
         };
-        ctx.probes.complete()?;
+        ctx.probes.fail_and_schedule_if_pending()?;
 
         let updated = update::update_attachment(ctx, Some(site.place), before, planned.record)?;
         Ok(updated.map(|record| {
-            Some(Outcome {
+            Some(AttachOutcome {
                 change: if record == *before {
-                    Change::Unchanged
+                    AttachChangeKind::Unchanged
                 } else {
                     change
                 },
@@ -168,65 +179,77 @@ fn change_in_place(
 
 fn classify_change(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     record: &AttachmentRecord,
-    common: &Common,
-) -> Change {
-    let found = difference(request, record);
+    common: &HostSnapshot,
+) -> AttachChangeKind {
+    let found = diff_request(request, record);
     if !found.conflicts.is_empty()
-        || !describe_surplus(ctx, request, record, &common.networks).is_empty()
+        || !describe_unrequested_settings(ctx, request, record, &common.networks).is_empty()
     {
-        Change::Replaced
+        AttachChangeKind::Replaced
     } else if found.addresses.is_empty() {
-        Change::Updated
+        AttachChangeKind::Updated
     } else {
-        Change::Extended
+        AttachChangeKind::Extended
     }
 }
 
 /// The new record and the steps to it; none if it needs a new link.
-fn plan_change(
+fn plan_in_place_change(
     ctx: &Context,
-    site: &mut Site<'_>,
-    common: &mut Common,
-    edit: RequestedEdit<'_>,
-) -> Result<Option<Planned>> {
-    let RequestedEdit {
+    site: &mut OpenTarget<'_>,
+    common: &mut HostSnapshot,
+    edit: ExactChangeInput<'_>,
+) -> Result<Option<PlannedAttachment>> {
+    let ExactChangeInput {
         request,
         before,
         records,
     } = edit;
     let attach_point = match &before.home {
-        Some(home) => AttachPoint::Nic(before.kind, home.link(&before.link)),
-        None => common.segment(ctx, &mut site.host, request)?.attach_point,
+        Some(home) => AttachPoint::Nic(before.kind, home.to_link(&before.link)),
+        None => {
+            common
+                .resolve_link_cached(ctx, &mut site.host, request)?
+                .attach_point
+        }
     };
     if attach_point.kind() != before.kind {
         return Ok(None);
     }
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
-    site.inside.is_self_managed = is_site_self_managed(ctx, site, before)?;
-    let draft = Draft::revise(ctx, site, request, before, &others, attach_point, common);
+    site.inside.is_self_managed = is_target_self_managed(ctx, site, before)?;
+    let draft = AttachmentDraft::for_in_place_change(
+        ctx,
+        site,
+        request,
+        before,
+        &others,
+        attach_point,
+        common,
+    );
     site.inside.is_self_managed = false;
     let draft = draft?;
     let is_renamed = site.inside.link(&before.owner.ifname).is_none();
     if needs_new_link(before, &draft.record)
-        || is_renamed && update_steps::changes_inside(before, &draft.record)
-        || needs_default_route_back(before, &draft.record, &others)
+        || is_renamed && update_steps::netns_config_differs(before, &draft.record)
+        || must_reclaim_default_route(before, &draft.record, &others)
     {
         return Ok(None);
     }
 
-    let mut warnings = draft.list_revision_warnings(before);
+    let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
-    record.saved = keep_displaced(before, &record);
-    let mut site = Site::open(ctx, site.place, |inside| {
-        update_steps::list_sysctls(before, &record, inside)
+    record.saved = config_still_displaced(before, &record);
+    let mut site = OpenTarget::open(ctx, site.place, |inside| {
+        update_steps::list_needed_sysctl_keys(before, &record, inside)
     })?;
     let plan = update_steps::plan_update(ctx, &mut site, &draft.attach_point, before, &record)?;
     let steps = [plan.before_tables, plan.steps].concat();
-    warnings.extend(multihomed::cut(&steps, &others));
-    Ok(Some(Planned {
+    warnings.extend(multihomed::lost_default_route_warning(&steps, &others));
+    Ok(Some(PlannedAttachment {
         record,
         steps,
         warnings,
@@ -239,59 +262,70 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
         [before, after].map(|it| (&it.gateways, it.default_route, it.metric));
     let needs_new_lease = !before.leasing.asks.is_empty() && old_default != new_default;
     // Below this MTU, the kernel discards the link's IPv6 settings (`addrconf_notify` in net/ipv6/addrconf.c).
-    let gains_ipv6 = before.mtu < LEAST_MTU_OF_IPV6 && after.mtu >= LEAST_MTU_OF_IPV6;
-    let loses_ipv6 = before.mtu >= LEAST_MTU_OF_IPV6 && after.mtu < LEAST_MTU_OF_IPV6;
+    let gains_ipv6 = before.mtu < IPV6_MIN_MTU && after.mtu >= IPV6_MIN_MTU;
+    let loses_ipv6 = before.mtu >= IPV6_MIN_MTU && after.mtu < IPV6_MIN_MTU;
     let changes_far_end = before.kind == LinkKind::Veth && before.mtu != after.mtu;
 
     needs_new_lease || gains_ipv6 || loses_ipv6 || changes_far_end || before.tenant != after.tenant
 }
 
 /// Whether the first published ports need a default route that a later interface has taken. A new link takes it back.
-fn needs_default_route_back(
+fn must_reclaim_default_route(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> bool {
-    let [needed_route, needs_route] =
-        [before, after].map(|it| multihomed::dependent(from_ref(it)).next().is_some());
+    let [needed_route, needs_route] = [before, after].map(|it| {
+        multihomed::attachments_needing_default_route(from_ref(it))
+            .next()
+            .is_some()
+    });
     needs_route
         && !needed_route
-        && default_routes::in_effect(before, others) != default_routes::recorded(before)
+        && default_routes::list_not_displaced(before, others)
+            != default_routes::list_recorded(before)
 }
 
 /// The steps of [`attach_exactly`], as commands. `may_leave` selects the addresses that will be free by then.
-pub fn preview_exactly(
+pub fn dry_run_exact_attach(
     ctx: &Context,
-    request: &Attachment,
-    mut common: Common,
+    request: &AttachRequest,
+    mut common: HostSnapshot,
     may_leave: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
-    let (place, far) = veth::places(ctx, request, None)?;
-    let request = &veth::canonical(request, far.as_ref());
-    let records = ctx.registry()?.of_target(&place.target)?;
-    let mut site = open(ctx, &place, far, &[request], &records)?;
-    let resize = plan_neighbours(ctx, request, &records)?;
-    let mut lines = resize.map(|it| it.list_commands()).unwrap_or_default();
+    let (place, far) = veth::resolve_targets(ctx, request, None)?;
+    let request = &veth::with_canonical_peer_name(request, far.as_ref());
+    let records = ctx.registry()?.attachments_of_target(&place.target)?;
+    let mut site = open_target_for_requests(ctx, &place, far, &[request], &records)?;
+    let resize = plan_neighbour_mtu_update(ctx, request, &records)?;
+    let mut lines = resize
+        .map(|it| it.to_dry_run_commands())
+        .unwrap_or_default();
 
-    if let Some((record, _)) = counterpart(request, &records)
-        && can_keep_link(request, record, &common.networks)
-        && update::has_link(ctx, &site, record)?
-        && let Some(planned) = plan_change(
+    if let Some((record, _)) = find_matching_attachment(request, &records)
+        && can_change_in_place(request, record, &common.networks)
+        && update::is_link_in_target(ctx, &site, record)?
+        && let Some(planned) = plan_in_place_change(
             ctx,
             &mut site,
             &mut common,
-            RequestedEdit {
+            ExactChangeInput {
                 request,
-                before: &record.activated(),
+                before: &record.to_active(),
                 records: &records,
             },
         )?
     {
-        netpipe_host::address::foresee(ctx, &planned.record, &common.networks, may_leave)?;
-        services::admit::foresee_record(ctx, &planned.record, &common.networks)?;
-        lines.extend(commands(&planned.steps, &place.enter()));
+        netpipe_host::address::dry_run_reservation(
+            ctx,
+            &planned.record,
+            &common.networks,
+            may_leave,
+        )?;
+        services::admit::simulate_services_for_record(ctx, &planned.record, &common.networks)?;
+        lines.extend(steps_to_commands(&planned.steps, &place.nsenter_command()));
     } else {
-        lines.extend(preview(ctx, request, None, true, common)?);
+        lines.extend(dry_run_with_snapshot(ctx, request, None, true, common)?);
     }
     Ok(lines)
 }

@@ -2,34 +2,34 @@
 
 use ipnetwork::IpNetwork;
 
-use super::addresses::{check_parts, outside, wanted_addresses};
-use super::compare::Difference;
+use super::addresses::{check_gateways_and_mtu, choose_and_validate_ips, outside_subnet_warnings};
+use super::compare::AttachRequestDiff;
 use super::served;
 use crate::link::{displaced, nic, nic_side, steps};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::site::Site;
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_plan::{Step, kind, lease, policy_step, update};
-use netpipe_registry::record::{AttachmentRecord, State};
+use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_resolve::host::AttachPoint;
-use netpipe_spec::{Attachment, LinkKind};
+use netpipe_spec::{AttachRequest, LinkKind};
 
 /// The additions of a request to an existing attachment.
-pub struct Extension {
+pub struct PlannedAdditions {
     pub pending: AttachmentRecord,
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
 }
 
 /// The pending record with the additions.
-fn extended(
+fn copy_record_with_additions(
     record: &AttachmentRecord,
-    request: &Attachment,
-    difference: &Difference,
+    request: &AttachRequest,
+    difference: &AttachRequestDiff,
     added: &[IpNetwork],
 ) -> AttachmentRecord {
     let mut pending = record.clone();
-    pending.state = State::Pending;
+    pending.state = RecordState::Pending;
     pending.addresses.extend(added);
     if let Some(inherited) = pending.inherited.as_mut().filter(|_| record.auto) {
         inherited
@@ -43,10 +43,10 @@ fn extended(
     pending.adding = added.to_vec();
     pending
         .reserved
-        .retain(|ip| record.holds(record.network.as_ref(), *ip));
-    pending.reserved.extend(request.may_be_reserved());
+        .retain(|ip| record.has_address(record.network.as_ref(), *ip));
+    pending.reserved.extend(request.requested_reserved_ips());
     if pending.leasing.asks.is_empty() {
-        pending.leasing.told = request.dhcp();
+        pending.leasing.told = request.dhcp_options();
     }
     pending.leasing.unprobed |= request.no_probe;
     pending.leasing.asks.extend(&difference.asks);
@@ -55,13 +55,13 @@ fn extended(
 }
 
 /// Plans the addresses and leases that a request adds to an attachment.
-pub fn extension(
+pub fn plan_additions(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
-    difference: &Difference,
-) -> Result<Extension> {
+    difference: &AttachRequestDiff,
+) -> Result<PlannedAdditions> {
     let networks = ctx.registry()?.readable_networks()?;
     let spec = match &record.network {
         Some(name) => ctx.registry()?.network(name)?,
@@ -69,22 +69,26 @@ pub fn extension(
     };
     // A moved NIC can no longer be looked up on the host.
     let on = match difference.adds_addresses() && record.kind != LinkKind::Phys {
-        true => nic::attach_point_of(ctx, &mut site.host, request, None)?,
+        true => nic::resolve_attach_point(ctx, &mut site.host, request, None)?,
         false => AttachPoint::Nothing,
     };
     let mut named = request.clone();
     named.ifname = Some(record.owner.ifname.clone());
-    let added = wanted_addresses(ctx, site, &named, difference, record, &on, &networks)?;
-    let mut pending = extended(record, request, difference, &added);
-    check_parts(&pending)?;
+    let added = choose_and_validate_ips(ctx, site, &named, difference, record, &on, &networks)?;
+    let mut pending = copy_record_with_additions(record, request, difference, &added);
+    check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
-    served::check_addresses(&pending, network)?;
-    policy_step::refuse_clash(&pending, &site.inside)?;
-    let mut steps = steps::addressing_steps(&pending, &[], &added, &site.inside)?;
+    served::check_addresses_fit_network(&pending, network)?;
+    policy_step::reject_route_conflict(&pending, &site.inside)?;
+    let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &site.inside)?;
     // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
-    steps.splice(..0, update::plan_host_side(Some(record), &pending)?);
-    steps.extend(nic_side::routes_to(&mut site.host, &pending, &added)?);
+    steps.splice(..0, update::host_side_update_steps(Some(record), &pending)?);
+    steps.extend(nic_side::plan_shim_routes(
+        &mut site.host,
+        &pending,
+        &added,
+    )?);
     if let AttachPoint::Router(router) = &on {
         let is_new = |ip: &&IpNetwork| !record.addresses.iter().any(|own| own.contains(ip.ip()));
         if let Some(ip) = added.iter().find(is_new) {
@@ -92,14 +96,24 @@ pub fn extension(
                 "`{}` has no routes for the subnet of {ip}",
                 record.owner.ifname
             ))
-            .hint("repeat the command with all its addresses and options, and --exact"));
+            .with_hint("repeat the command with all its addresses and options, and --exact"));
         }
-        steps.splice(..0, kind::routed::routes_to(&pending, router, &added)?);
+        steps.splice(
+            ..0,
+            kind::routed::router_port_config_steps(&pending, router, &added)?,
+        );
     }
-    steps.extend(lease::questions(&pending, &difference.asks, &site.inside));
-    pending.saved = displaced::both(&record.saved, displaced::by_steps(&pending, &steps));
-    Ok(Extension {
-        warnings: outside(network, &added),
+    steps.extend(lease::request_steps(
+        &pending,
+        &difference.asks,
+        &site.inside,
+    ));
+    pending.saved = displaced::merge_configs(
+        &record.saved,
+        displaced::collect_from_steps(&pending, &steps),
+    );
+    Ok(PlannedAdditions {
+        warnings: outside_subnet_warnings(network, &added),
         pending,
         steps,
     })

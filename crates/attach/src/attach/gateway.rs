@@ -6,12 +6,12 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::links;
-use netpipe_host::address::neighbours::is_host_there;
+use netpipe_host::address::neighbours::is_host_in_vlan;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::host::{AttachPoint, Bridge};
-use netpipe_spec::{NicMode, PortVlan, shown};
+use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_spec::{NicMode, PortVlanMode, escape_truncated};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
@@ -20,17 +20,17 @@ use netpipe_sys::route;
 ///
 /// # Errors
 /// The link needs a router and there is none.
-pub fn find(
+pub fn find_for_default_route(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
     on: &AttachPoint,
 ) -> Result<Vec<IpAddr>> {
-    if !record.default_route || !needs_router(record, on) {
+    if !record.default_route || !link_needs_gateway(record, on) {
         return Ok(Vec::new());
     }
     let is_given = |ip: &&IpNetwork| match ip.is_ipv4() {
-        true => record.leasing.asks_v4(),
-        false => record.leasing.asks_v6(),
+        true => record.leasing.requests_ipv4(),
+        false => record.leasing.requests_ipv6(),
     };
     let is_known = |ip: &&IpNetwork| {
         let mut known = record.gateways.iter();
@@ -43,70 +43,74 @@ pub fn find(
         return Ok(Vec::new());
     };
     let mut found: Vec<IpAddr> = Vec::new();
-    for own in bridges_own(host, on, record.vlan.as_ref())? {
+    for own in list_bridge_addresses(host, on, record.vlan.as_ref())? {
         let is_new = !found.iter().any(|other| other.is_ipv4() == own.is_ipv4());
         if is_new && open.iter().any(|ip| ip.contains(own)) {
             found.push(own);
         }
     }
     match found.is_empty() && record.gateways.is_empty() {
-        true => Err(unknown(host, record, on, *first)?),
+        true => Err(no_gateway_error(host, record, on, *first)?),
         false => Ok(found),
     }
 }
 
 /// Whether the link is a shared segment. A point-to-point, dummy or host-routed link accepts
 /// packets for any destination.
-fn needs_router(record: &AttachmentRecord, on: &AttachPoint) -> bool {
+fn link_needs_gateway(record: &AttachmentRecord, on: &AttachPoint) -> bool {
     match on {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
-        AttachPoint::OnNic(_) => !record.mode().is_some_and(NicMode::is_routed),
+        AttachPoint::OnNic(_) => !record.nic_mode().is_some_and(NicMode::is_routed),
         // A moved virtual link is a veth pair or a tunnel.
         AttachPoint::Nic(_, link) => link.kind.is_none(),
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }
 }
 
-fn bridges_own(
+fn list_bridge_addresses(
     host: &mut NetlinkSocket,
     on: &AttachPoint,
-    vlan: Option<&PortVlan>,
+    vlan: Option<&PortVlanMode>,
 ) -> Result<Vec<IpAddr>> {
     let link = match on {
-        AttachPoint::Bridge(Bridge::Existing(link)) if is_host_there(vlan, link) => Some(link),
+        AttachPoint::Bridge(BridgeLookup::Existing(link)) if is_host_in_vlan(vlan, link) => {
+            Some(link)
+        }
         AttachPoint::Ovs(bridge) if vlan.is_none() => bridge.link.as_ref(),
         _ => None,
     };
     let Some(Link { index, .. }) = link else {
         return Ok(Vec::new());
     };
-    let mut held = links::addresses(host)?;
+    let mut held = links::list_addresses(host)?;
     held.retain(|held| held.link == *index && !held.link_scope);
     Ok(held.into_iter().map(|held| held.ip.ip()).collect())
 }
 
 /// The error for a missing gateway, which suggests the host's own router on that link if it fits.
-fn unknown(
+fn no_gateway_error(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
     on: &AttachPoint,
     ip: IpNetwork,
 ) -> Result<Error> {
-    let name = shown(record.link.as_str());
-    let refused = Error::usage(match on.link().is_some_and(Link::is_bridge) {
+    let name = escape_truncated(record.link.as_str());
+    let refused = Error::usage(match on.host_link().is_some_and(Link::is_bridge) {
         true => format!(
             "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
         ),
         false => format!("--default-route needs a gateway, and none is known for `{name}`"),
     });
-    let routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
-    let link = on.link().map(|link| link.index);
+    let routes = route::list(host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let link = on.host_link().map(|link| link.index);
     let mut near = routes.iter().filter(|route| Some(route.link) == link);
     let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
     Ok(match near {
-        Some(gateway) => refused.hint(format!(
+        Some(gateway) => refused.with_hint(format!(
             "specify the gateway; the host's own router there is --gateway {gateway}"
         )),
-        None => refused.hint("specify it with --gateway IP, or register it: netpipe network add"),
+        None => {
+            refused.with_hint("specify it with --gateway IP, or register it: netpipe network add")
+        }
     })
 }

@@ -1,26 +1,26 @@
 //! Warns of what the `attach` command leaves in place, although the user probably meant to remove it.
 
-use super::omitted::describe_surplus;
+use super::omitted::describe_unrequested_settings;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Attachment, LinkKind, commas};
+use netpipe_spec::{AttachRequest, LinkKind, comma_list_or_dash};
 
 /// The warning for a request that has resulted in `record`. The target had the `earlier` attachments.
-pub(super) fn describe_leftovers(
+pub(super) fn kept_settings_warning(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     record: &AttachmentRecord,
     earlier: &[AttachmentRecord],
 ) -> Option<String> {
     if earlier.iter().all(|old| old.owner != record.owner) {
-        return describe_old_interface(request, record, earlier);
+        return old_interface_stays_warning(request, record, earlier);
     }
-    if record.engine_network.is_some() || is_partial_update(request) {
+    if record.engine_network.is_some() || is_lists_or_services_only(request) {
         return None;
     }
 
     let networks = ctx.registry().ok()?.readable_networks().ok()?;
-    let surplus = describe_surplus(ctx, request, record, &networks);
+    let surplus = describe_unrequested_settings(ctx, request, record, &networks);
     (!surplus.is_empty()).then(|| {
         format!(
             "`{}` keeps what this command omits ({}); to remove that, repeat the command with --exact",
@@ -31,16 +31,17 @@ pub(super) fn describe_leftovers(
 }
 
 /// Whether a request is the documented way to change only access lists or services.
-fn is_partial_update(request: &Attachment) -> bool {
-    let updates = !request.lists().is_empty() || !request.services.is_empty() || request.no_service;
+fn is_lists_or_services_only(request: &AttachRequest) -> bool {
+    let updates =
+        !request.access_lists().is_empty() || !request.services.is_empty() || request.no_service;
     let lists_more =
         !request.publish.is_empty() || !request.aliases.is_empty() || !request.routes.is_empty();
     updates && !lists_more && !request.replace
 }
 
 /// A second interface is probably a failed move if the command has `--replace`, or if both are on one link.
-fn describe_old_interface(
-    request: &Attachment,
+fn old_interface_stays_warning(
+    request: &AttachRequest,
     new: &AttachmentRecord,
     earlier: &[AttachmentRecord],
 ) -> Option<String> {
@@ -57,9 +58,9 @@ fn describe_old_interface(
     Some(format!(
         "`{ifname}` stays in {}{} with {}; to remove it, run `netpipe detach {} {ifname}`; with \
          --exact, `attach` moves an interface instead of adding one",
-        old.plug(),
+        old.link_label(),
         vlan.unwrap_or_default(),
-        commas(old.own_addresses()),
+        comma_list_or_dash(old.static_and_leased_addresses()),
         old.owner.target,
     ))
 }

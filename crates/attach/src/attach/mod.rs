@@ -22,50 +22,50 @@ pub mod served;
 #[cfg(test)]
 mod tests;
 
-pub use exact::{attach_exactly, preview_exactly};
-pub use preview::{dry_run, preview};
-pub use request::{request, resolve_network_name};
+pub use exact::{attach_exactly, dry_run_exact_attach};
+pub use preview::{dry_run_attach, dry_run_with_snapshot};
+pub use request::{build_request, resolve_link_arg_as_network};
 
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use crate::change::transaction::{self, Reservation};
+use crate::change::transaction::{self, RecordReservation};
 use crate::change::{recover, remove, repair};
-use crate::inspect::self_managed::has_own_default_route;
+use crate::inspect::self_managed::has_container_set_default_route;
 use crate::link::veth;
 use crate::services::{backend, offer};
 use crate::{access, dhcp};
-use compare::{Difference, conflict, counterpart};
-use earlier_script::without_inherited_links;
-use extend::extension;
-use group::{New, ReplacedRecord};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::messages::while_doing;
-use netpipe_context::targets::site::Site;
-use netpipe_context::targets::target_state::Presence;
-use netpipe_context::{Context, Origin};
+use compare::{AttachRequestDiff, already_attached_error, find_matching_attachment};
+use earlier_script::remove_predecessor_links_then;
+use extend::plan_additions;
+use group::{ReplacedRecord, TargetRequests};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::messages::with_error_context;
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::target_state::TargetPresence;
+use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::address::neighbours;
-use netpipe_host::bridge::repair as bridge_upkeep;
+use netpipe_host::bridge::repair as bridge_repair;
 use netpipe_host::firewall;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::{TRIES, Taken};
-use netpipe_resolve::Place;
-use netpipe_spec::Attachment;
-use netpipe_tenants::{Scope, services};
-use open::open;
+use netpipe_registry::{AddressConflict, MAX_CAS_ATTEMPTS};
+use netpipe_resolve::ResolvedTarget;
+use netpipe_spec::AttachRequest;
+use netpipe_tenants::{ConvergeScope, services};
+use open::open_target_for_requests;
 
 /// The number of retries to restore a replaced attachment while the store is unreachable.
-const RETURNS: u32 = 5;
+const MAX_RESTORE_RETRIES: u32 = 5;
 
-const BY_LABEL: &str = "give the container the label netpipe.in or netpipe.out, or change the network's \
+const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netpipe.out, or change the network's \
                         default: netpipe network add NAME --in LIST";
 
-const BY_SERVICE_LABEL: &str = "give the container the label netpipe.service";
+const SERVICE_LABEL_HINT: &str = "give the container the label netpipe.service";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Change {
+pub enum AttachChangeKind {
     Attached,
     Extended,
     Repaired,
@@ -77,7 +77,7 @@ pub enum Change {
     Unchanged,
 }
 
-impl Change {
+impl AttachChangeKind {
     /// Whether the link may have been created or recreated.
     pub fn is_new_link(self) -> bool {
         matches!(self, Self::Attached | Self::Repaired | Self::Replaced)
@@ -85,8 +85,8 @@ impl Change {
 }
 
 #[derive(Debug)]
-pub struct Outcome {
-    pub change: Change,
+pub struct AttachOutcome {
+    pub change: AttachChangeKind,
     pub record: AttachmentRecord,
     /// The replaced attachment's addresses that this one does not have.
     pub freed: Vec<IpNetwork>,
@@ -95,8 +95,8 @@ pub struct Outcome {
     pub changed_in_place: Option<Box<AttachmentRecord>>,
 }
 
-impl Outcome {
-    pub fn new(change: Change, record: AttachmentRecord) -> Self {
+impl AttachOutcome {
+    pub fn new(change: AttachChangeKind, record: AttachmentRecord) -> Self {
         Self {
             change,
             record,
@@ -108,44 +108,56 @@ impl Outcome {
 
     /// Whether the previous link's lease holder may still be running, about to exit. A repair has
     /// already waited for it.
-    pub fn outlives_holder(&self) -> bool {
-        let is_held = self.change == Change::Repaired && self.record.leasing.held;
+    pub fn may_have_stale_renewer(&self) -> bool {
+        let is_held = self.change == AttachChangeKind::Repaired && self.record.leasing.held;
         self.change.is_new_link() && !is_held && self.changed_in_place.is_none()
     }
 }
 
 /// Attaches a target to a link, atomically and idempotently.
-pub fn attach(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
-    let plugged = plug(ctx, request, wait, None);
-    with_holder(ctx, request, plugged)
+pub fn attach_target(
+    ctx: &Context,
+    request: &AttachRequest,
+    wait: Option<Duration>,
+) -> Result<AttachOutcome> {
+    let plugged = attach_or_update(ctx, request, wait, None);
+    update_dns_and_restart_renewer(ctx, request, plugged)
 }
 
 /// Attaches an engine's container whose record of an earlier run was just removed, with its leases.
-pub fn after(
+pub fn attach_with_previous_leases(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     earlier: Option<&AttachmentRecord>,
-) -> Result<Outcome> {
-    with_holder(ctx, request, plug(ctx, request, None, earlier))
+) -> Result<AttachOutcome> {
+    update_dns_and_restart_renewer(ctx, request, attach_or_update(ctx, request, None, earlier))
 }
 
 /// Restarts the background lease holder of the new attachment, or of the restored one.
-fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) -> Result<Outcome> {
+fn update_dns_and_restart_renewer(
+    ctx: &Context,
+    request: &AttachRequest,
+    plugged: Result<AttachOutcome>,
+) -> Result<AttachOutcome> {
     if plugged.is_err() && request.replace {
-        dhcp::hold::resume_replaced(ctx, request);
+        dhcp::hold::restart_after_failed_replace(ctx, request);
     }
     let mut outcome = plugged?;
-    crate::change::resolver::offer(ctx, &mut outcome.record);
+    crate::change::resolver::add_nameserver(ctx, &mut outcome.record);
     // `status` reports the same, so an engine that fails now costs only this warning.
-    let bypasses = access::bypass::find_bypasses(ctx, &outcome.record);
+    let bypasses = access::bypass::find_bypass_warnings(ctx, &outcome.record);
     outcome.warnings.extend(bypasses.unwrap_or_default());
-    if outcome.record.is_host() {
-        firewall::warn(ctx, |survey| survey.member(&outcome.record));
+    if outcome.record.is_host_target() {
+        firewall::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_host_inbound_ports(&outcome.record)
+        });
     }
-    let is_new = matches!(outcome.change, Change::Repaired | Change::Replaced)
-        && outcome.changed_in_place.is_none();
+    let is_new = matches!(
+        outcome.change,
+        AttachChangeKind::Repaired | AttachChangeKind::Replaced
+    ) && outcome.changed_in_place.is_none();
     if outcome.record.leasing.held
-        && let Err(error) = dhcp::hold::resume(ctx, &outcome.record.owner, is_new)
+        && let Err(error) = dhcp::hold::restart_if_needed(ctx, &outcome.record.owner, is_new)
     {
         let why = format!("no process renews its leases: {error}");
         outcome.warnings.push(why);
@@ -153,109 +165,123 @@ fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) ->
     Ok(outcome)
 }
 
-fn plug(
+fn attach_or_update(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     wait: Option<Duration>,
     earlier: Option<&AttachmentRecord>,
-) -> Result<Outcome> {
-    in_target(ctx, request, wait, |mut site, request, records| {
+) -> Result<AttachOutcome> {
+    with_locked_recovered_target(ctx, request, wait, |mut site, request, records| {
         site.earlier = earlier.cloned().map(Box::new);
-        let mut outcome = create_or_extend(ctx, site, request, records)?;
-        if matches!(ctx.origin, Origin::Typed(_)) {
-            let warning = leftovers::describe_leftovers(ctx, request, &outcome.record, records);
+        let mut outcome = create_update_or_replace(ctx, site, request, records)?;
+        if matches!(ctx.origin, RequestOrigin::Typed(_)) {
+            let warning = leftovers::kept_settings_warning(ctx, request, &outcome.record, records);
             outcome.warnings.extend(warning);
         }
         Ok(outcome)
     })
 }
 
-fn create_or_extend(
+fn create_update_or_replace(
     ctx: &Context,
-    mut site: Site<'_>,
-    request: &Attachment,
+    mut site: OpenTarget<'_>,
+    request: &AttachRequest,
     records: &[AttachmentRecord],
-) -> Result<Outcome> {
-    let Some((record, difference)) = counterpart(request, records) else {
-        return fresh(ctx, &mut site, request, records, None);
+) -> Result<AttachOutcome> {
+    let Some((record, difference)) = find_matching_attachment(request, records) else {
+        return create_attachment(ctx, &mut site, request, records, None);
     };
-    if !difference.is_none() {
-        let allowed = ctx.origin.may_change(record);
+    if !difference.is_satisfied() {
+        let allowed = ctx.origin.reject_engine_managed_link(record);
         allowed.map_err(|error| match difference.lists {
-            Some(_) => error.hint_instead(BY_LABEL),
-            None if difference.services.is_some() => error.hint_instead(BY_SERVICE_LABEL),
+            Some(_) => error.replace_hints(ACCESS_LABEL_HINT),
+            None if difference.services.is_some() => error.replace_hints(SERVICE_LABEL_HINT),
             None => error,
         })?;
     }
     if difference.conflicts.is_empty() {
-        return in_place(ctx, &mut site, request, record, records, difference);
+        return update_in_place(ctx, &mut site, request, record, records, difference);
     }
-    remove::recall_if_away(ctx, &mut site, request)?;
+    remove::reclaim_nic_if_needed(ctx, &mut site, request)?;
     if !request.replace {
-        return Err(conflict(record, &difference));
+        return Err(already_attached_error(record, &difference));
     }
-    replace(ctx, site, &in_place_of(request, record), record)
+    replace_attachment(
+        ctx,
+        site,
+        &build_replacement_request(request, record),
+        record,
+    )
 }
 
 /// The request that replaces an attachment, pinned to its interface.
-fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
-    let mut request = compare::keep_lists(compare::keep_lasting(request, record), record);
-    request.config.services = compare::wanted_services(&request, record);
+fn build_replacement_request(request: &AttachRequest, record: &AttachmentRecord) -> AttachRequest {
+    let mut request = compare::with_previous_access_lists(
+        compare::with_previous_shape_and_security(request, record),
+        record,
+    );
+    request.config.services = compare::compute_desired_services(&request, record);
     request.ifname = Some(record.owner.ifname.clone());
     request
 }
 
 /// Recreates the attachment that the request refers to, even if the request is only a subset of it.
-pub fn anew(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
-    let made = in_target(ctx, request, wait, |mut site, request, records| {
-        let Some((record, _)) = counterpart(request, records) else {
-            return fresh(ctx, &mut site, request, records, None);
+pub fn recreate_attachment(
+    ctx: &Context,
+    request: &AttachRequest,
+    wait: Option<Duration>,
+) -> Result<AttachOutcome> {
+    let made = with_locked_recovered_target(ctx, request, wait, |mut site, request, records| {
+        let Some((record, _)) = find_matching_attachment(request, records) else {
+            return create_attachment(ctx, &mut site, request, records, None);
         };
-        remove::recall_if_away(ctx, &mut site, request)?;
-        replace(ctx, site, request, record)
+        remove::reclaim_nic_if_needed(ctx, &mut site, request)?;
+        replace_attachment(ctx, site, request, record)
     });
-    with_holder(ctx, request, made)
+    update_dns_and_restart_renewer(ctx, request, made)
 }
 
 /// Locks, recovers and opens a request's target, and runs `work` with its records.
-fn in_target<T>(
+fn with_locked_recovered_target<T>(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     wait: Option<Duration>,
-    work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<T>,
+    work: impl FnOnce(OpenTarget<'_>, &AttachRequest, &[AttachmentRecord]) -> Result<T>,
 ) -> Result<T> {
     let target = match ctx.origin.leaves_link_on_host() {
         true => "the container".to_owned(),
         false => format!("`{}`", request.target),
     };
-    while_doing(
-        &format!("cannot attach {target} to `{}`", request.plug()),
+    with_error_context(
+        &format!("cannot attach {target} to `{}`", request.format_link_arg()),
         || {
             // The repairs below come before the target is opened.
-            ctx.require_kernel()?;
-            let (place, far, _locks) = veth::locked(ctx, request, wait)?;
-            let request = &veth::canonical(request, far.as_ref());
-            let records = recover::target(ctx, &place)?;
+            ctx.require_supported_kernel()?;
+            let (place, far, _locks) = veth::resolve_and_lock_targets(ctx, request, wait)?;
+            let request = &veth::with_canonical_peer_name(request, far.as_ref());
+            let records = recover::recover_pending_records(ctx, &place)?;
             let link = &request.link.name;
-            let revived = bridge_upkeep::revive(ctx, link)?;
-            netpipe_tenants::converge(ctx, Scope::ForRequest(request))?;
-            recover::free_ports(ctx, &place.target, request)?;
-            let done = without_inherited_links(ctx, &place, request, records, |records| {
+            let revived = bridge_repair::recreate_if_missing(ctx, link)?;
+            netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
+            recover::reclaim_abandoned_ports(ctx, &place.target, request)?;
+            let done = remove_predecessor_links_then(ctx, &place, request, records, |records| {
                 work(
-                    open(ctx, &place, far, &[request], records)?,
+                    open_target_for_requests(ctx, &place, far, &[request], records)?,
                     request,
                     records,
                 )
             });
-            done.map_err(|error| mended(error, revived, &format!("the bridge `{link}`")))
+            done.map_err(|error| {
+                add_was_repaired_hint(error, revived, &format!("the bridge `{link}`"))
+            })
         },
     )
 }
 
 /// Tells of a repair that came before a failure. It stays, as `check --repair` would make it too.
-fn mended(error: Error, did: bool, what: &str) -> Error {
+fn add_was_repaired_hint(error: Error, did: bool, what: &str) -> Error {
     match did {
-        true => error.hint(format!(
+        true => error.with_hint(format!(
             "{what} differed from its record, and has been repaired"
         )),
         false => error,
@@ -263,63 +289,71 @@ fn mended(error: Error, did: bool, what: &str) -> Error {
 }
 
 /// Retries while other processes take the addresses that `auto` chose.
-fn until_free<T>(
+fn retry_on_address_conflict<T>(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
-    mut attempt: impl FnMut(&mut Site<'_>) -> Result<Result<T, Taken>>,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    mut attempt: impl FnMut(&mut OpenTarget<'_>) -> Result<Result<T, AddressConflict>>,
 ) -> Result<T> {
     // No link is locked between attempts: freeing an address may need the same lock, and probes are
     // slow.
-    while site.lost < TRIES {
+    while site.lost < MAX_CAS_ATTEMPTS {
         match attempt(site) {
             Ok(Ok(outcome)) => return Ok(outcome),
-            Ok(Err(taken)) => make_way(ctx, request, taken)?,
-            Err(_) if neighbours::ask(ctx)? => continue,
-            Err(_) if recover::make_room(ctx, &std::mem::take(&mut site.full))? => continue,
+            Ok(Err(taken)) => free_conflicting_ip_or_fail(ctx, request, taken)?,
+            Err(_) if neighbours::send_probes(ctx)? => continue,
+            Err(_)
+                if recover::reclaim_abandoned_addresses(ctx, &std::mem::take(&mut site.full))? =>
+            {
+                continue;
+            }
             Err(error) => return Err(error),
         }
         site.lost += 1;
     }
-    Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
+    Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
 }
 
 /// Creates a new attachment, possibly in place of a removed one.
-fn fresh(
+fn create_attachment(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
     records: &[AttachmentRecord],
     replaced: Option<ReplacedRecord<'_>>,
-) -> Result<Outcome> {
-    until_free(ctx, site, request, |site| {
-        let new = New {
+) -> Result<AttachOutcome> {
+    retry_on_address_conflict(ctx, site, request, |site| {
+        let new = TargetRequests {
             site,
             requests: &[request],
             records,
             replaced,
         };
-        transaction::only(group::make(ctx, vec![new], true)?)
+        transaction::extract_single_result(group::create_attachments(ctx, vec![new], true)?)
     })
 }
 
 /// Succeeds if a taken address is worth a retry: `auto` chose it, or a crashed netpipe on this host
 /// had left it behind.
-fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
-    let given = request.given_ips().any(|ip| ip == taken.ip);
-    if !given || recover::free_abandoned(ctx, &taken)? {
+fn free_conflicting_ip_or_fail(
+    ctx: &Context,
+    request: &AttachRequest,
+    taken: AddressConflict,
+) -> Result<()> {
+    let given = request.static_ips_of_both_ends().any(|ip| ip == taken.ip);
+    if !given || recover::reclaim_address_best_effort(ctx, &taken)? {
         return Ok(());
     }
     if taken.held.holder.is_some()
-        || taken.held.service().is_some()
-        || (taken.held.is_engines() && ctx.origin.network().is_none())
+        || taken.held.service_name().is_some()
+        || (taken.held.is_engine_reservation() && ctx.origin.engine_network().is_none())
     {
         return Err(taken.into());
     }
     match (&taken.held.owner, request.reserved) {
         // The reservation changed concurrently.
         (None, true) => Ok(()),
-        (None, false) => Err(Error::from(taken).hint(
+        (None, false) => Err(Error::from(taken).with_hint(
             "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
         )),
         (Some(_), _) => Err(taken.into()),
@@ -327,14 +361,14 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
 }
 
 /// Updates `named`, `unprobed` and `own_port_security` from a repeated request. Returns the record if it changed.
-fn told(
+fn update_record_flags(
     ctx: &Context,
-    site: &Site<'_>,
-    request: &Attachment,
+    site: &OpenTarget<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
     let mut told = record.clone();
-    if request.ifname.is_some() && !record.is_of(ctx.boot_id()?, site.inside.cookie) {
+    if request.ifname.is_some() && !record.is_in_netns(ctx.boot_id()?, site.inside.cookie) {
         told.named = Some(true);
     }
     if request.is_from_pipework && told.pipework_for.is_some() {
@@ -347,62 +381,64 @@ fn told(
     if told == *record {
         return Ok(None);
     }
-    ctx.registry()?.update(record, &told)?;
+    ctx.registry()?.update_attachment(record, &told)?;
     Ok(Some(told))
 }
 
 /// Changes an attachment that does not conflict with the request. Its access lists and services come first, so that
 /// a link which is repaired or extended never has the earlier ones.
-fn in_place(
+fn update_in_place(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
-    mut difference: Difference,
-) -> Result<Outcome> {
-    if !difference.is_update() {
-        return extend_or_keep(ctx, site, request, record, records, &difference);
+    mut difference: AttachRequestDiff,
+) -> Result<AttachOutcome> {
+    if !difference.changes_lists_or_services() {
+        return repair_and_extend(ctx, site, request, record, records, &difference);
     }
     let (lists, services) = (difference.lists.take(), difference.services.take());
     let (network, names) = (
         record.network.as_ref(),
         services.as_deref().unwrap_or_default(),
     );
-    services::admit::admit_in(ctx, names, network)?;
-    let new = services::admit::missing(ctx, network, names)?;
+    services::admit::validate_backend_by_network_name(ctx, names, network)?;
+    let new = services::admit::find_missing_services(ctx, network, names)?;
     let mut updated = record.clone();
     let update = || {
         if let Some(lists) = lists {
-            updated = access::set(ctx, record, lists, |_| {})?;
+            updated = access::set_access_lists_and_names(ctx, record, lists, |_| {})?;
         }
         if let Some(services) = &services {
-            updated = offer::with_services(ctx, site, record, services)?;
+            updated = offer::set_services_and_routes(ctx, site, record, services)?;
         }
         let current = |one: &AttachmentRecord| match one.owner == updated.owner {
             true => updated.clone(),
             false => one.clone(),
         };
         let records = Vec::from_iter(records.iter().map(current));
-        extend_or_keep(ctx, site, request, &updated, &records, &difference)
+        repair_and_extend(ctx, site, request, &updated, &records, &difference)
     };
     match update() {
-        Ok(outcome) if outcome.change == Change::Unchanged => Ok(Outcome {
-            change: Change::Updated,
+        Ok(outcome) if outcome.change == AttachChangeKind::Unchanged => Ok(AttachOutcome {
+            change: AttachChangeKind::Updated,
             ..outcome
         }),
         Ok(outcome) => Ok(outcome),
         Err(mut error) => {
-            ctx.interrupt.clear();
+            ctx.interrupt.clear_received_signal();
             if updated.backend != record.backend
-                && let Err(why) = backend::restore(ctx, record)
+                && let Err(why) = backend::restore_services(ctx, record)
             {
-                error = error.hint(format!("the new services stay: {why}"));
+                error = error.with_hint(format!("the new services stay: {why}"));
             }
-            if let Err(why) = access::set(ctx, record, record.lists(), |_| {}) {
-                error = error.hint(format!("the new access lists stay: {why}"));
+            if let Err(why) =
+                access::set_access_lists_and_names(ctx, record, record.own_access_lists(), |_| {})
+            {
+                error = error.with_hint(format!("the new access lists stay: {why}"));
             }
-            new.undo(ctx);
+            new.remove_if_unused(ctx);
             Err(error)
         }
     }
@@ -410,41 +446,43 @@ fn in_place(
 
 /// Repairs an existing attachment that does not conflict with the request, and adds what is
 /// missing.
-fn extend_or_keep(
+fn repair_and_extend(
     ctx: &Context,
-    site: &mut Site<'_>,
-    request: &Attachment,
+    site: &mut OpenTarget<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
-    difference: &Difference,
-) -> Result<Outcome> {
-    let told = told(ctx, site, request, record)?;
+    difference: &AttachRequestDiff,
+) -> Result<AttachOutcome> {
+    let told = update_record_flags(ctx, site, request, record)?;
     let record = told.as_ref().unwrap_or(record);
-    let repaired = repair::record(ctx, site, record, records, repair::InsideRepair::Skip)?;
+    let repaired =
+        repair::repair_attachment(ctx, site, record, records, repair::NetAdminRepairMode::Skip)?;
     let record = repaired.as_ref().unwrap_or(record);
-    if difference.is_none() {
+    if difference.is_satisfied() {
         let change = match repaired {
-            Some(_) => Change::Repaired,
-            None => Change::Unchanged,
+            Some(_) => AttachChangeKind::Repaired,
+            None => AttachChangeKind::Unchanged,
         };
-        return Ok(Outcome::new(change, record.clone()));
+        return Ok(AttachOutcome::new(change, record.clone()));
     }
-    until_free(ctx, site, request, |site| {
-        let extension = extension(ctx, site, request, record, difference)?;
-        ctx.probes.complete()?;
-        let reservation = Reservation {
+    retry_on_address_conflict(ctx, site, request, |site| {
+        let extension = plan_additions(ctx, site, request, record, difference)?;
+        ctx.probes.fail_and_schedule_if_pending()?;
+        let reservation = RecordReservation {
             pending: &extension.pending,
             known: Some(record),
             fresh: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
         };
-        let done = transaction::install(ctx, site, &extension.steps, reservation, None)?;
-        Ok(done.map(|record| Outcome {
+        let done =
+            transaction::commit_single_attachment(ctx, site, &extension.steps, reservation, None)?;
+        Ok(done.map(|record| AttachOutcome {
             warnings: extension.warnings,
-            ..Outcome::new(Change::Extended, record)
+            ..AttachOutcome::new(AttachChangeKind::Extended, record)
         }))
     })
     .map_err(|error| {
-        mended(
+        add_was_repaired_hint(
             error,
             repaired.is_some(),
             &format!("`{}`", record.owner.ifname),
@@ -454,66 +492,71 @@ fn extend_or_keep(
 
 /// Takes the old attachment down and creates the new one; restores the old one on failure. One of
 /// them is always recorded, and the old addresses stay reserved until the new one is complete.
-fn replace(
+fn replace_attachment(
     ctx: &Context,
-    site: Site<'_>,
-    request: &Attachment,
+    site: OpenTarget<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
-) -> Result<Outcome> {
-    access::admit(ctx, &request.lists(), request.network.as_ref()).map_err(|error| {
-        if record.lists().is_empty() {
-            return error;
-        }
-        error.hint("to drop the access lists, omit them and pass --exact")
-    })?;
-    services::admit::admit_in(ctx, &request.services, request.network.as_ref()).map_err(
-        |error| match request.services == record.service_names() {
-            true => {
-                error.hint("a replacement keeps the services; to leave them, pass --no-service")
+) -> Result<AttachOutcome> {
+    access::validate_access_lists(ctx, &request.access_lists(), request.network.as_ref()).map_err(
+        |error| {
+            if record.own_access_lists().is_empty() {
+                return error;
             }
-            false => error,
+            error.with_hint("to drop the access lists, omit them and pass --exact")
         },
     )?;
-    let keeps_own_default = has_own_default_route(ctx, &site, record)?;
+    services::admit::validate_backend_by_network_name(
+        ctx,
+        &request.services,
+        request.network.as_ref(),
+    )
+    .map_err(|error| match request.services == record.service_names() {
+        true => {
+            error.with_hint("a replacement keeps the services; to leave them, pass --no-service")
+        }
+        false => error,
+    })?;
+    let keeps_own_default = has_container_set_default_route(ctx, &site, record)?;
     let place = site.place;
     let far = site.far.map(|far| far.place);
     // The old attachment's far end may be in a third target.
-    let _locks = ctx.lock_ends(record)?;
-    let given_up = dhcp::given_up(record, request);
+    let _locks = ctx.lock_target_and_peer(record)?;
+    let given_up = dhcp::find_leases_to_release(record, request);
     // Release the leases while the link can still send.
-    let broken = remove::give_back(ctx, Presence::Here(place), record, &given_up).pop();
+    let broken = remove::release_leases(ctx, TargetPresence::Here(place), record, &given_up).pop();
     let room = match broken {
         Some((_, error)) => Err(error),
-        None => remove::make_room(ctx, place, record),
+        None => remove::tear_down_for_replacement(ctx, place, record),
     };
     let replaced = room.and_then(|leaving| {
-        let mut others = ctx.registry()?.of_target(&place.target)?;
+        let mut others = ctx.registry()?.attachments_of_target(&place.target)?;
         others.retain(|other| other.owner != record.owner);
-        let mut again = open(ctx, place, far, &[request], &others)?;
+        let mut again = open_target_for_requests(ctx, place, far, &[request], &others)?;
         again.inside.is_self_managed = keeps_own_default;
         let replaced = ReplacedRecord {
             before: record,
             leaving: &leaving,
         };
-        fresh(ctx, &mut again, request, &others, Some(replaced))
+        create_attachment(ctx, &mut again, request, &others, Some(replaced))
     });
     match replaced {
         Ok(outcome) => {
-            crate::change::resolver::forget(ctx, record);
+            crate::change::resolver::remove_unreachable_nameserver(ctx, record);
             let has = |ip: &&IpNetwork| {
                 let mut held = outcome.record.all_addresses();
                 held.any(|held| held.ip() == ip.ip())
             };
             let freed = record.all_addresses().filter(|ip| !has(ip));
-            Ok(Outcome {
-                change: Change::Replaced,
+            Ok(AttachOutcome {
+                change: AttachChangeKind::Replaced,
                 freed: freed.copied().collect(),
                 ..outcome
             })
         }
-        Err(error) => Err(match put_back_patiently(ctx, place, record) {
-            Ok(()) => error.hint("the previous attachment has been restored"),
-            Err(why) => error.hint(format!(
+        Err(error) => Err(match restore_with_retries(ctx, place, record) {
+            Ok(()) => error.with_hint("the previous attachment has been restored"),
+            Err(why) => error.with_hint(format!(
                 "the previous attachment could not be restored ({why}); repair it: \
                  netpipe check {} --repair",
                 place.target
@@ -523,35 +566,43 @@ fn replace(
 }
 
 /// Restores the old attachment, retrying while the store is unreachable.
-fn put_back_patiently(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
-    ctx.interrupt.clear();
-    let mut back = put_back(ctx, place, record);
-    for _ in 0..RETURNS {
-        let away = matches!(&back, Err(why) if why.kind() == Kind::Unreachable);
-        if !away || ctx.interrupt.pause(Duration::from_secs(1)).is_err() {
+fn restore_with_retries(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    ctx.interrupt.clear_received_signal();
+    let mut back = restore_from_record(ctx, place, record);
+    for _ in 0..MAX_RESTORE_RETRIES {
+        let away = matches!(&back, Err(why) if why.kind() == ErrorKind::Unreachable);
+        if !away || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
             break;
         }
-        back = put_back(ctx, place, record);
+        back = restore_from_record(ctx, place, record);
     }
     back
 }
 
 /// Restores an attachment, however much of it has been taken down.
-pub fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
+pub fn restore_from_record(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(now) = registry.attachment(&record.owner)? else {
         return Err(Error::failed("its record no longer exists"));
     };
-    let mut site = Site::recorded(ctx, place, &now)?;
-    let records = registry.of_target(&place.target)?;
-    match repair::record(
+    let mut site = OpenTarget::open_for_record(ctx, place, &now)?;
+    let records = registry.attachments_of_target(&place.target)?;
+    match repair::repair_attachment(
         ctx,
         &mut site,
         &now,
         &records,
-        repair::InsideRepair::Restore,
+        repair::NetAdminRepairMode::Restore,
     )? {
-        None if now.is_unfinished() => registry.activate(&now).map(drop),
+        None if now.is_unfinished() => registry.activate_attachment(&now).map(drop),
         _ => Ok(()),
     }
 }

@@ -2,24 +2,24 @@
 //!
 //! A bridge without an MTU of its own has that of its narrowest port, and gives it to each new attachment.
 
-use crate::change::update::edit_attachment;
+use crate::change::update::lock_and_update_attachment;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::host_bridge::{self, LinuxBridge};
 use netpipe_host::bridge::mtu::find_port_mtu;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{Attachment, LEAST_MTU_OF_IPV6, LinkKind};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 
-pub struct NeighbourResize {
+pub struct NeighbourMtuUpdate {
     neighbours: Vec<AttachmentRecord>,
     mtu: u32,
 }
 
-impl NeighbourResize {
+impl NeighbourMtuUpdate {
     /// Returns none if changing `record` to `request` concerns no neighbour.
     pub fn plan(
         ctx: &Context,
-        request: &Attachment,
+        request: &AttachRequest,
         record: &AttachmentRecord,
     ) -> Result<Option<Self>> {
         let stays = request.link.name == record.link;
@@ -28,7 +28,7 @@ impl NeighbourResize {
     }
 
     /// The same for the removal of `record`.
-    pub fn plan_removal(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+    pub fn plan_for_detach(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         Self::plan_for_mtu(ctx, None, record)
     }
 
@@ -49,12 +49,13 @@ impl NeighbourResize {
             return Ok(None);
         };
         // An administrator may have fixed another bridge at this MTU.
-        let Some(bridge) = host_bridge::find(ctx, &record.link)?.filter(LinuxBridge::is_ours)
+        let Some(bridge) =
+            host_bridge::find(ctx, &record.link)?.filter(LinuxBridge::is_owned_by_netpipe)
         else {
             return Ok(None);
         };
 
-        let mut neighbours = ctx.registry()?.users_of(&record.link)?;
+        let mut neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
         neighbours.retain(|it| {
             it.kind == LinkKind::Bridge && it.own_mtu == Some(false) && it.port_mtu() == inherited
         });
@@ -74,27 +75,34 @@ impl NeighbourResize {
 
     /// Resizes the neighbours and then runs `change`: all or nothing. In this order, the repeat of a killed command
     /// still finds the old MTU. The caller holds no lock of a target.
-    pub fn run_before<T>(&self, ctx: &Context, change: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub fn apply_then_run<T>(
+        &self,
+        ctx: &Context,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let resized = self
             .neighbours
             .iter()
-            .try_for_each(|it| replace_mtu(ctx, &it.owner, it.mtu, self.mtu));
+            .try_for_each(|it| update_inherited_mtu(ctx, &it.owner, it.mtu, self.mtu));
 
         resized.and_then(|()| change()).map_err(|mut error| {
             for AttachmentRecord { owner, mtu, .. } in &self.neighbours {
-                if let Err(why) = replace_mtu(&ctx.uninterruptible(), owner, self.mtu, *mtu) {
-                    error = error.hint(format!("{owner} may keep the MTU {}: {why}", self.mtu));
+                if let Err(why) =
+                    update_inherited_mtu(&ctx.to_uninterruptible(), owner, self.mtu, *mtu)
+                {
+                    error =
+                        error.with_hint(format!("{owner} may keep the MTU {}: {why}", self.mtu));
                 }
             }
             error
         })
     }
 
-    pub fn list_commands(&self) -> Vec<String> {
+    pub fn to_dry_run_commands(&self) -> Vec<String> {
         let mtu = self.mtu;
         let mut commands = Vec::new();
         for record in &self.neighbours {
-            let Owner { target, ifname, .. } = &record.owner;
+            let AttachmentId { target, ifname, .. } = &record.owner;
             commands.extend(
                 record
                     .host_ifname
@@ -110,21 +118,21 @@ impl NeighbourResize {
 }
 
 /// Leaves an attachment alone that another command has changed meanwhile.
-fn replace_mtu(ctx: &Context, owner: &Owner, old: u32, new: u32) -> Result<()> {
+fn update_inherited_mtu(ctx: &Context, owner: &AttachmentId, old: u32, new: u32) -> Result<()> {
     let edit = |record: &mut AttachmentRecord| {
         if record.own_mtu == Some(false) && record.mtu == old {
             record.mtu = new;
         }
         Ok(())
     };
-    edit_attachment(ctx, owner, edit).map(drop)
+    lock_and_update_attachment(ctx, owner, edit).map(drop)
 }
 
 /// The bridge's MTU after one port has gone from `old` to `new`, but none that would cost a neighbour its IPv6.
 fn choose_inherited_mtu(old: u32, new: u32, other_ports: impl IntoIterator<Item = u32>) -> u32 {
     let narrowest = other_ports.into_iter().fold(new, u32::min);
-    if old >= LEAST_MTU_OF_IPV6 {
-        narrowest.max(LEAST_MTU_OF_IPV6)
+    if old >= IPV6_MIN_MTU {
+        narrowest.max(IPV6_MIN_MTU)
     } else {
         narrowest
     }

@@ -2,83 +2,84 @@
 
 use std::collections::BTreeSet;
 
-use super::compare::counterpart;
-use super::draft::ifname;
+use super::compare::find_matching_attachment;
+use super::draft::choose_ifname;
 use crate::link::displaced;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::site::{Far, Site};
-use netpipe_plan::addressing::{self, Families};
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{Attachment, IfName};
+use netpipe_context::targets::site::{OpenPeer, OpenTarget};
+use netpipe_plan::addressing::{self, IpFamilySet};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
+use netpipe_spec::{AttachRequest, IfName};
 
 /// Opens a target for these requests, and the far target of a veth pair. Reads the veth pairs that
 /// end in it from the store.
-pub fn open<'a>(
+pub fn open_target_for_requests<'a>(
     ctx: &Context,
-    place: &'a Place,
-    far: Option<Place>,
-    requests: &[&Attachment],
+    place: &'a ResolvedTarget,
+    far: Option<ResolvedTarget>,
+    requests: &[&AttachRequest],
     records: &[AttachmentRecord],
-) -> Result<Site<'a>> {
-    let veths = ctx.registry()?.veths_to(&place.target)?;
-    let mut site = open_among(ctx, place, requests, records, veths)?;
+) -> Result<OpenTarget<'a>> {
+    let veths = ctx.registry()?.veth_peers_in_target(&place.target)?;
+    let mut site = open_target_with_veths(ctx, place, requests, records, veths)?;
     let pair = requests.iter().find(|request| request.peer.is_some());
     if let (Some(pair), Some(far)) = (pair, far) {
-        site.far = Some(Far::requested(far, &pair.peer_addresses)?);
+        site.far = Some(OpenPeer::open_for_request(far, &pair.peer_addresses)?);
     }
     Ok(site)
 }
 
-/// Like [`open`], with the veth pairs' far ends supplied by the caller.
-pub fn open_among<'a>(
+/// Like [`open_target_for_requests`], with the veth pairs' far ends supplied by the caller.
+pub fn open_target_with_veths<'a>(
     ctx: &Context,
-    place: &'a Place,
-    requests: &[&Attachment],
+    place: &'a ResolvedTarget,
+    requests: &[&AttachRequest],
     records: &[AttachmentRecord],
-    veths: Vec<(IfName, Owner)>,
-) -> Result<Site<'a>> {
-    ctx.require_kernel()?;
-    let site = Site::open(ctx, place, |inside| {
+    veths: Vec<(IfName, AttachmentId)>,
+) -> Result<OpenTarget<'a>> {
+    ctx.require_supported_kernel()?;
+    let site = OpenTarget::open(ctx, place, |inside| {
         let keys = requests
             .iter()
-            .flat_map(|request| settings(request, place, inside, records, &veths));
+            .flat_map(|request| list_needed_sysctl_keys(request, place, inside, records, &veths));
         // Deduplicate, since each costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
-    Ok(Site { veths, ..site })
+    Ok(OpenTarget { veths, ..site })
 }
 
 /// The sysctls that a request's plan needs: those of its recorded interface, or else of the new
 /// one.
-fn settings(
-    request: &Attachment,
-    place: &Place,
-    inside: &Inside,
+fn list_needed_sysctl_keys(
+    request: &AttachRequest,
+    place: &ResolvedTarget,
+    inside: &NetnsSnapshot,
     records: &[AttachmentRecord],
-    veths: &[(IfName, Owner)],
+    veths: &[(IfName, AttachmentId)],
 ) -> Vec<String> {
-    let auto = request.wants_auto();
-    let given = Families {
-        v4: auto || request.asks_network(true),
-        v6: auto || request.asks_network(false),
+    let auto = request.wants_auto_address();
+    let given = IpFamilySet {
+        v4: auto || request.wants_lease_for_family(true),
+        v6: auto || request.wants_lease_for_family(false),
     };
-    let families = Families::of(request.static_addresses().map(|address| address.ip)) | given;
+    let families =
+        IpFamilySet::from_addresses(request.static_addresses().map(|address| address.ip)) | given;
     let of = |dev: &IfName, is_there| {
-        addressing::settings(dev, families, &request.sysctls, inside, is_there)
+        addressing::sysctl_keys_to_read(dev, families, &request.sysctls, inside, is_there)
     };
-    let Some((record, _)) = counterpart(request, records) else {
-        let dev = ifname(request, place, inside, records, veths);
+    let Some((record, _)) = find_matching_attachment(request, records) else {
+        let dev = choose_ifname(request, place, inside, records, veths);
         return of(&dev, inside.link(&dev).is_some());
     };
     let dev = &record.owner.ifname;
-    let mut settings = addressing::settings_of(record, inside);
+    let mut settings = addressing::sysctl_keys_for_attachment(record, inside);
     settings.extend(of(dev, inside.link(dev).is_some()));
     if request.replace {
         // A recreated interface starts with the defaults.
         settings.extend(of(dev, false));
     }
-    settings.extend(displaced::settings(record));
+    settings.extend(displaced::list_saved_sysctl_keys(record));
     settings
 }

@@ -2,17 +2,27 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_spec::{AddressSpec, AttachArgs, Attachment, LinkArg, LinkSpec, Target, is_ovs_name};
-use netpipe_tenants::ipam::network::{self, Meant};
+use netpipe_spec::{
+    AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkSpec, Target, has_ovs_prefix,
+};
+use netpipe_tenants::ipam::network::{self, ResolvedLink};
 
 /// Looks up the link, and checks that the options agree with it and with each other.
-pub fn request(ctx: &Context, target: Target, args: AttachArgs) -> Result<Attachment> {
-    on_link(target, network::link(ctx, args.link.clone())?, args)
+pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
+    build_for_resolved_link(
+        target,
+        network::resolve_link_arg(ctx, args.link.clone())?,
+        args,
+    )
 }
 
 /// The request for a link that was looked up.
-pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<Attachment> {
-    let mut request = Attachment::new(target, meant.link, args.addresses);
+pub(super) fn build_for_resolved_link(
+    target: Target,
+    meant: ResolvedLink,
+    args: AttachLinkArgs,
+) -> Result<AttachRequest> {
+    let mut request = AttachRequest::new(target, meant.link, args.addresses);
     request.config = args.options;
     request.peer = meant.peer;
     if let Some(network) = meant.network {
@@ -21,7 +31,7 @@ pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<
             request.addresses.push(AddressSpec::Auto);
         }
     }
-    request.join_vlan(meant.vlan)?;
+    request.inherit_network_vlan(meant.vlan)?;
     request.default_route |= meant.gives_default_route && request.metric.is_some();
     let of_peer = [
         ("--peer-ifname", request.peer_ifname.is_some()),
@@ -31,27 +41,32 @@ pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<
     if let (None, Some((option, _))) = (&request.peer, of_peer.iter().find(|(_, given)| *given)) {
         let link = &request.link;
         let needs = format!("{option} needs the link `veth:TARGET`, not `{link}`");
-        return Err(Error::usage(needs).hint("specify the other target as the link: `veth:TARGET`"));
+        return Err(
+            Error::usage(needs).with_hint("specify the other target as the link: `veth:TARGET`")
+        );
     }
-    super::member::fit(&mut request)?;
+    super::member::validate_and_adapt_request(&mut request)?;
     request.validated()
 }
 
 /// Reads a bare LINK as `net:NAME` if it would fail as the name of a link. Only then is the store read.
-pub fn resolve_network_name(ctx: &Context, mut args: AttachArgs) -> Result<AttachArgs> {
+pub fn resolve_link_arg_as_network(
+    ctx: &Context,
+    mut args: AttachLinkArgs,
+) -> Result<AttachLinkArgs> {
     let LinkArg::Link(LinkSpec { kind: None, name }) = &args.link else {
         return Ok(args);
     };
     // Only a network needs no address.
     if !args.addresses.is_empty() {
-        let is_created = name.as_str().starts_with("br") || is_ovs_name(name);
-        if is_created || ctx.has_link(name)? {
+        let is_created = name.as_str().starts_with("br") || has_ovs_prefix(name);
+        if is_created || ctx.has_host_link(name)? {
             return Ok(args);
         }
     }
 
     let name = name.as_str().parse()?;
-    if ctx.records.exist()
+    if ctx.records.store_exists()
         && let Some(network) = ctx.registry()?.network(&name)?
         && (network.bridge.is_some() || network.is_routed())
     {

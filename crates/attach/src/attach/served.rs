@@ -6,20 +6,20 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::link::names;
-use crate::multihomed::{self, BEHIND, INTERNAL};
+use crate::multihomed::{self, BACKUP_DEFAULT_ROUTE_METRIC, INTERNAL_DEFAULT_ROUTE_METRIC};
 use crate::publish;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
+use netpipe_spec::{AttachRequest, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_tenants::served;
 
-type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
+type NamedNetwork<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
 /// Whether an attachment is on the link where a served network has its gateway.
-pub fn is_member(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
-    spec.is_served() && HostSideLink::of(record).has_gateway_of(spec)
+pub fn is_on_gateway_link(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+    spec.is_managed() && HostSideLink::from_record(record).has_gateway_of(spec)
 }
 
 /// The link on the host that an attachment is plugged into.
@@ -30,7 +30,7 @@ struct HostSideLink<'a> {
 }
 
 impl<'a> HostSideLink<'a> {
-    fn of(record: &'a AttachmentRecord) -> Self {
+    fn from_record(record: &'a AttachmentRecord) -> Self {
         let (kind, name, vlan) = (record.kind, &record.link, record.access_vlan());
         Self { kind, name, vlan }
     }
@@ -46,16 +46,15 @@ impl<'a> HostSideLink<'a> {
 }
 
 /// Refuses a link that does not lead to the network's gateway, and a lease where no server can answer.
-fn check_link(
+fn check_link_fits_network(
     link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
-    network: Network<'_>,
+    network: NamedNetwork<'_>,
 ) -> Result<()> {
-    let Some((name, spec)) = network.filter(|(_, spec)| spec.is_served()) else {
+    let Some((name, spec)) = network.filter(|(_, spec)| spec.is_managed()) else {
         return match link.kind {
-            LinkKind::Routed => {
-                Err(Error::usage("a routed link needs its network").hint("leave --no-register out"))
-            }
+            LinkKind::Routed => Err(Error::usage("a routed link needs its network")
+                .with_hint("leave --no-register out")),
             _ => Ok(()),
         };
     };
@@ -63,7 +62,7 @@ fn check_link(
         return Err(Error::conflict(format!(
             "the addresses would be of network `{name}`, whose gateway is not on this link"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "attach to `net:{name}`, or specify another network with --network"
         )));
     }
@@ -71,31 +70,40 @@ fn check_link(
         Some(kind) => Err(Error::usage(format!(
             "`{kind}` needs broadcasts, and network `{name}` is routed"
         ))
-        .hint("leave the address out, or specify a fixed one")),
+        .with_hint("leave the address out, or specify a fixed one")),
         None => Ok(()),
     }
 }
 
 /// Makes a record a member of its network, before it has addresses.
-pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result<()> {
-    let link = HostSideLink::of(record);
+pub fn fill_record_tenant_and_port(
+    record: &mut AttachmentRecord,
+    spec: Option<&NetworkSpec>,
+) -> Result<()> {
+    let link = HostSideLink::from_record(record);
     let network = record.network.as_ref().zip(spec);
-    check_link(&link, record.leasing.asks.first().copied(), network)?;
+    check_link_fits_network(&link, record.leasing.asks.first().copied(), network)?;
     if record.kind == LinkKind::Routed {
-        record.router_port = Some(names::host_ifname(&record.owner, record.netns_cookie)?);
+        record.router_port = Some(names::derive_host_ifname(
+            &record.owner,
+            record.netns_cookie,
+        )?);
     }
     record.tenant = network.and_then(|(_, spec)| spec.tenant.clone());
     Ok(())
 }
 
-/// The checks of [`join`] and [`route`], for a request whose target and link may not exist yet.
-pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
+/// The checks of [`fill_record_tenant_and_port`] and [`fill_record_routes_and_ports`], for a request whose target and link may not exist yet.
+pub fn validate_request(request: &AttachRequest, network: NamedNetwork<'_>) -> Result<()> {
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
-    let lease = request.addresses.iter().find_map(LeaseKind::of);
+    let lease = request
+        .addresses
+        .iter()
+        .find_map(LeaseKind::from_address_spec);
     let (name, vlan) = (&request.link.name, request.vlan);
-    check_link(&HostSideLink { kind, name, vlan }, lease, network)?;
+    check_link_fits_network(&HostSideLink { kind, name, vlan }, lease, network)?;
     // A subnet stands in for the address that `auto` will choose in it.
-    let chosen = network.filter(|_| request.wants_auto());
+    let chosen = network.filter(|_| request.wants_auto_address());
     let chosen = chosen
         .into_iter()
         .flat_map(|(_, spec)| spec.subnets.iter().copied());
@@ -104,26 +112,29 @@ pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
         .map(|one| one.ip)
         .chain(chosen)
         .collect();
-    check_routed(
+    check_routed_addressing(
         &addresses,
         &request.all_gateways(),
         lease.is_some(),
         network,
     )?;
-    publish::check(&request.publish, &addresses, network.map(|(_, spec)| spec))
+    publish::validate_ports(&request.publish, &addresses, network.map(|(_, spec)| spec))
 }
 
 /// Refuses addresses that the router would not route, or that would take others' packets.
-pub fn check_addresses(record: &AttachmentRecord, network: Network<'_>) -> Result<()> {
+pub fn check_addresses_fit_network(
+    record: &AttachmentRecord,
+    network: NamedNetwork<'_>,
+) -> Result<()> {
     let has_lease = !record.leasing.asks.is_empty();
-    check_routed(&record.addresses, &record.gateways, has_lease, network)
+    check_routed_addressing(&record.addresses, &record.gateways, has_lease, network)
 }
 
-fn check_routed(
+fn check_routed_addressing(
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
     has_lease: bool,
-    network: Network<'_>,
+    network: NamedNetwork<'_>,
 ) -> Result<()> {
     let Some((name, spec)) = network.filter(|(_, spec)| spec.is_routed()) else {
         return Ok(());
@@ -132,7 +143,7 @@ fn check_routed(
         let mut subnets = spec.subnets.iter();
         subnets.any(|subnet| subnet.contains(own.ip()) && subnet.prefix() == own.prefix())
     };
-    let subnets = netpipe_spec::listed(&spec.subnets);
+    let subnets = netpipe_spec::join_with_commas(&spec.subnets);
     let why = if let Some(own) = addresses.iter().find(|own| !is_in(own)) {
         format!("{own} is not an address of network `{name}`, which has {subnets}")
     } else if let Some(own) = addresses
@@ -147,45 +158,45 @@ fn check_routed(
     } else {
         return Ok(());
     };
-    Err(Error::usage(why).hint("leave the address and the gateway out: netpipe chooses them"))
+    Err(Error::usage(why).with_hint("leave the address and the gateway out: netpipe chooses them"))
 }
 
 /// Adds the routes and checks the ports, once the addresses are chosen. With `own_routes` it adds no
 /// default route.
-pub fn route(
+pub fn fill_record_routes_and_ports(
     record: &mut AttachmentRecord,
     spec: Option<&NetworkSpec>,
     own_routes: bool,
 ) -> Result<()> {
     if let Some(spec) = spec.filter(|_| record.default_route) {
-        add_gateways(record, spec);
+        add_network_gateways_to_record(record, spec);
     }
     let name = record.network.clone();
-    check_addresses(record, name.as_ref().zip(spec))?;
-    publish::fit(record, spec)?;
+    check_addresses_fit_network(record, name.as_ref().zip(spec))?;
+    publish::prepare_record_for_ports(record, spec)?;
     // In other networks, Docker's own gateway counts.
     let is_dockers = record.is_routed_by_docker();
-    let Some(spec) = spec.filter(|it| it.is_served() || it.default_route && !is_dockers) else {
+    let Some(spec) = spec.filter(|it| it.is_managed() || it.default_route && !is_dockers) else {
         return Ok(());
     };
     if !own_routes {
-        add_gateways(record, spec);
+        add_network_gateways_to_record(record, spec);
     }
     if spec.internal && !record.gateways.is_empty() {
-        record.metric.get_or_insert(INTERNAL);
+        record.metric.get_or_insert(INTERNAL_DEFAULT_ROUTE_METRIC);
     }
     let is_used = |to: IpNetwork| record.addresses.iter().any(|own| own.contains(to.ip()));
-    let mut routes = served::routes_inside(spec);
+    let mut routes = served::ipv6_subnet_routes_via_gateway(spec);
     routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
     if record.backend.is_some() {
-        multihomed::add_answers(record, spec);
+        multihomed::add_reply_routes_to_record(record, spec);
     }
     Ok(())
 }
 
 /// Adds the network's gateway for each address family that has none.
-fn add_gateways(record: &mut AttachmentRecord, spec: &NetworkSpec) {
+fn add_network_gateways_to_record(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     for own in &record.addresses {
         let mut known = record.gateways.iter();
         if !known.any(|gateway| gateway.is_ipv4() == own.is_ipv4()) {
@@ -195,42 +206,55 @@ fn add_gateways(record: &mut AttachmentRecord, spec: &NetworkSpec) {
 }
 
 /// Whether its own network, or another one on its segment, asks for port security.
-pub(super) fn is_secured<'n>(
+pub(super) fn requires_port_security<'n>(
     ctx: &Context,
     record: &AttachmentRecord,
     own: Option<&NetworkSpec>,
     mut all: impl Iterator<Item = &'n NetworkSpec>,
 ) -> bool {
     own.is_some_and(|spec| spec.port_security)
-        || all.any(|spec| ctx.records.link_names.is_secured_by(record, spec))
+        || all.any(|spec| {
+            ctx.records
+                .link_names
+                .is_on_port_security_network(record, spec)
+        })
 }
 
-/// A record without the routes that [`route`] has added, and without the port security of any network.
-pub fn as_asked<'n>(
+/// A record without the routes that [`fill_record_routes_and_ports`] has added, and without the port security of any network.
+pub fn copy_without_network_defaults<'n>(
     ctx: &Context,
     record: &AttachmentRecord,
     spec: Option<&NetworkSpec>,
     all: impl Iterator<Item = &'n NetworkSpec>,
 ) -> AttachmentRecord {
     let mut asked = record.clone();
-    let is_default = is_secured(ctx, record, spec, all);
+    let is_default = requires_port_security(ctx, record, spec, all);
     asked.port_security.take_if(|on| *on && is_default);
     // A metric needs its gateway beside it, unless the link is named by its network.
-    let is_given =
-        |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);
-    if let Some(spec) = spec.filter(|spec| is_member(record, spec) || is_given(spec)) {
+    let is_given = |spec: &NetworkSpec| {
+        spec.default_route
+            && record
+                .metric
+                .is_none_or(|it| it == BACKUP_DEFAULT_ROUTE_METRIC)
+    };
+    if let Some(spec) = spec.filter(|spec| is_on_gateway_link(record, spec) || is_given(spec)) {
         let implied = [
-            served::routes_inside(spec),
-            multihomed::answers(record, spec),
+            served::ipv6_subnet_routes_via_gateway(spec),
+            multihomed::build_backend_reply_routes(record, spec),
         ]
         .concat();
         asked
             .routes
-            .retain(|route| !implied.contains(route) && !multihomed::leads_to_service(route));
+            .retain(|route| !implied.contains(route) && !multihomed::is_service_route(route));
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
-        asked
-            .metric
-            .take_if(|metric| *metric == if spec.internal { INTERNAL } else { BEHIND });
+        asked.metric.take_if(|metric| {
+            *metric
+                == if spec.internal {
+                    INTERNAL_DEFAULT_ROUTE_METRIC
+                } else {
+                    BACKUP_DEFAULT_ROUTE_METRIC
+                }
+        });
     }
     asked
 }

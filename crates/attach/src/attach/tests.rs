@@ -2,46 +2,51 @@
 
 use serde_json::json;
 
-use super::addresses::{check_parts, narrowed, outside};
-use super::compare::{Difference, blocks_new_link, counterpart, difference};
-use super::draft::{check_link, record};
+use super::addresses::{check_gateways_and_mtu, outside_subnet_warnings, pool_spec_for_request};
+use super::compare::{
+    AttachRequestDiff, conflicts_with_second_link, diff_request, find_matching_attachment,
+};
+use super::draft::{build_base_record, validate_link_options};
 use super::exact::needs_new_link;
-use super::omitted::{can_keep_link, describe_pinned_values};
-use super::request::on_link;
+use super::omitted::{can_change_in_place, describe_inheritance_diffs};
+use super::request::build_for_resolved_link;
 use super::served;
 use crate::link::names;
 use netpipe_base::Result;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::host::{AttachPoint, Bridge};
-use netpipe_resolve::nic::Nic;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_resolve::nic::ParentNic;
 use netpipe_spec::{
-    Attachment, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, PeerSpec, samples,
+    AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, VethPeerSpec, samples,
 };
 use netpipe_sys::link::Link;
-use netpipe_tenants::ipam::network::Meant;
+use netpipe_tenants::ipam::network::ResolvedLink;
 
 /// The request for what follows `netpipe attach web`.
-fn request(line: &str) -> Attachment {
-    let args = samples::parse(line);
+fn parse_request(line: &str) -> AttachRequest {
+    let args = samples::parse_attach_args(line);
     let (link, peer) = match args.link.clone() {
         LinkArg::Link(link) => (link, None),
-        LinkArg::Veth(target) => ("veth:wire".parse().unwrap(), Some(PeerSpec::new(target))),
+        LinkArg::Veth(target) => (
+            "veth:wire".parse().unwrap(),
+            Some(VethPeerSpec::new(target)),
+        ),
         other => panic!("{other:?} needs a host"),
     };
-    let meant = Meant {
+    let meant = ResolvedLink {
         link,
         network: None,
         vlan: None,
         peer,
         gives_default_route: false,
     };
-    on_link("web".parse().unwrap(), meant, args).unwrap()
+    build_for_resolved_link("web".parse().unwrap(), meant, args).unwrap()
 }
 
 /// Its record with the static addresses, on a host whose NICs have an MTU of 9000.
-fn drafted(line: &str) -> Result<AttachmentRecord> {
-    let request = request(line);
-    let (name, mac) = (request.link.name.to_string(), Some(Mac::derived(b"NIC")));
+fn draft_record(line: &str) -> Result<AttachmentRecord> {
+    let request = parse_request(line);
+    let (name, mac) = (request.link.name.to_string(), Some(Mac::from_seed(b"NIC")));
     let nic = Link {
         name,
         mac,
@@ -49,15 +54,15 @@ fn drafted(line: &str) -> Result<AttachmentRecord> {
         ..Link::default()
     };
     let on = match request.link.kind {
-        None => AttachPoint::Bridge(Bridge::Missing(request.link.name.clone())),
+        None => AttachPoint::Bridge(BridgeLookup::Missing(request.link.name.clone())),
         Some(LinkKind::Dummy) => AttachPoint::Nothing,
         Some(LinkKind::Veth) => AttachPoint::Veth,
         Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),
-        Some(kind) => AttachPoint::OnNic(Box::new(Nic::new(kind, nic))),
+        Some(kind) => AttachPoint::OnNic(Box::new(ParentNic::new(kind, nic))),
     };
-    let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth(1));
+    let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth_numbered(1));
     let (host, target) = ("h".into(), request.target.clone());
-    let owner = Owner {
+    let owner = AttachmentId {
         host,
         target,
         ifname: name(&request.ifname),
@@ -66,18 +71,18 @@ fn drafted(line: &str) -> Result<AttachmentRecord> {
         let mac = request
             .peer_mac
             .as_ref()
-            .map_or(Mac::derived(b"far"), |mac| mac.0);
+            .map_or(Mac::from_seed(b"far"), |mac| mac.0);
         let end = json!({"target": peer.target, "ifname": name(&request.peer_ifname), "mac": mac,
                 "addresses": request.peer_addresses, "netns_cookie": 2});
         serde_json::from_value(end).unwrap()
     });
-    let on_nic = check_link(&request, &on)?;
-    let mut record = record(&request, owner, 1, &on, on_nic, peer, &[])?;
+    let on_nic = validate_link_options(&request, &on)?;
+    let mut record = build_base_record(&request, owner, 1, &on, on_nic, peer, &[])?;
     record.addresses = request.static_addresses().map(|given| given.ip).collect();
     Ok(record)
 }
 
-fn network(subnets: &str) -> NetworkSpec {
+fn network_with_subnets(subnets: &str) -> NetworkSpec {
     let subnets = subnets.split(' ').map(|net| net.parse().unwrap()).collect();
     NetworkSpec {
         subnets,
@@ -87,15 +92,21 @@ fn network(subnets: &str) -> NetworkSpec {
 
 #[test]
 fn what_is_not_requested_comes_from_the_owner_and_the_link() {
-    let port = drafted("br0 none --vlan=10").unwrap();
-    assert_eq!((port.mac, port.mtu), (names::mac(&port.owner), 1500));
-    assert_eq!(port.host_ifname, names::host_ifname(&port.owner, 1).ok());
+    let port = draft_record("br0 none --vlan=10").unwrap();
+    assert_eq!(
+        (port.mac, port.mtu),
+        (names::derive_target_mac(&port.owner), 1500)
+    );
+    assert_eq!(
+        port.host_ifname,
+        names::derive_host_ifname(&port.owner, 1).ok()
+    );
     assert_eq!(port.network, "br0.10".parse().ok());
-    let ipvlan = drafted("ipvlan:eth0 none --no-register").unwrap();
-    assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::derived(b"NIC"), 9000));
-    assert_eq!(ipvlan.mode(), Some(NicMode::L2));
+    let ipvlan = draft_record("ipvlan:eth0 none --no-register").unwrap();
+    assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::from_seed(b"NIC"), 9000));
+    assert_eq!(ipvlan.nic_mode(), Some(NicMode::L2));
     assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
-    assert!(port.announce && !drafted("ipoib:ib0 none").unwrap().announce);
+    assert!(port.announce && !draft_record("ipoib:ib0 none").unwrap().announce);
 }
 
 #[test]
@@ -109,35 +120,42 @@ fn options_for_another_kind_of_link_are_refused() {
         ("ipvlan:eth0 none --mac=U:web", "it has the MAC of `eth0`"),
         ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
     ] {
-        let error = drafted(line).unwrap_err().to_string();
+        let error = draft_record(line).unwrap_err().to_string();
         assert!(error.contains(why), "{line}: {error}");
     }
 }
 
 #[test]
 fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
-    let mut lan = network("10.0.0.0/24 fd00::/64");
+    let mut lan = network_with_subnets("10.0.0.0/24 fd00::/64");
     lan.gateways = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
     let gateways = |line| {
-        let mut record = drafted(line).unwrap();
-        served::route(&mut record, Some(&lan), false).unwrap();
-        netpipe_spec::listed(record.gateways)
+        let mut record = draft_record(line).unwrap();
+        served::fill_record_routes_and_ports(&mut record, Some(&lan), false).unwrap();
+        netpipe_spec::join_with_commas(record.gateways)
     };
     assert_eq!(gateways("br0 10.0.0.5/24"), "");
     let both = gateways("br0 10.0.0.5/24@10.0.0.9 fd00::5/64 --default-route");
     assert_eq!(both, "10.0.0.9, fd00::1");
 }
 
-fn compared(asked: &str, made: &str) -> Difference {
-    difference(&request(asked), &drafted(made).unwrap())
+fn diff_command_lines(asked: &str, made: &str) -> AttachRequestDiff {
+    diff_request(&parse_request(asked), &draft_record(made).unwrap())
 }
 
 #[test]
 fn every_option_is_recorded_and_compared() {
-    for [without, option, conflict, extra] in samples::all() {
+    for [without, option, conflict, extra] in samples::sample_rows() {
         let with = format!("{without} {option}");
-        assert_eq!(compared(&with, &with), Difference::default(), "{with}");
-        let (more, less) = (compared(&with, without), compared(without, &with));
+        assert_eq!(
+            diff_command_lines(&with, &with),
+            AttachRequestDiff::default(),
+            "{with}"
+        );
+        let (more, less) = (
+            diff_command_lines(&with, without),
+            diff_command_lines(without, &with),
+        );
         for (found, start) in [(more.conflicts, conflict), (less.extras, extra)] {
             let is_expected = found.is_empty() == start.is_empty();
             assert!(
@@ -151,13 +169,13 @@ fn every_option_is_recorded_and_compared() {
 #[test]
 fn access_lists_change_in_place_and_stay_unless_named() {
     let made = "br0 10.0.0.5/24 --network=br0 --in=web --out=none";
-    assert!(compared("br0 10.0.0.5/24", made).is_none());
-    let records = [drafted(made).unwrap()];
+    assert!(diff_command_lines("br0 10.0.0.5/24", made).is_satisfied());
+    let records = [draft_record(made).unwrap()];
     for asked in ["br0 10.0.0.5/24", "br0 auto --network=br0"] {
-        let asked = request(&format!("{asked} --in=any"));
-        let (_, found) = counterpart(&asked, &records).unwrap();
-        assert!(found.is_same_link() && !found.is_none());
-        let options = found.lists.unwrap().options();
+        let asked = parse_request(&format!("{asked} --in=any"));
+        let (_, found) = find_matching_attachment(&asked, &records).unwrap();
+        assert!(found.leaves_link_unchanged() && !found.is_satisfied());
+        let options = found.lists.unwrap().to_shell_options();
         assert_eq!(options, ["--in 'any'", "--out 'none'"]);
     }
 }
@@ -165,26 +183,26 @@ fn access_lists_change_in_place_and_stay_unless_named() {
 #[test]
 fn services_change_in_place_and_stay_unless_named() {
     let made = "br0 10.0.0.5/24 --network=br0 --service=api";
-    assert!(compared("br0 10.0.0.5/24", made).is_none());
-    let records = [drafted(made).unwrap()];
-    let mut asked = request("br0 auto --network=br0 --service=web");
-    let (_, found) = counterpart(&asked, &records).unwrap();
-    assert!(found.is_same_link());
+    assert!(diff_command_lines("br0 10.0.0.5/24", made).is_satisfied());
+    let records = [draft_record(made).unwrap()];
+    let mut asked = parse_request("br0 auto --network=br0 --service=web");
+    let (_, found) = find_matching_attachment(&asked, &records).unwrap();
+    assert!(found.leaves_link_unchanged());
     assert_eq!(found.services.as_ref(), Some(&asked.services));
     (asked.config.services, asked.no_service) = (Vec::new(), true);
-    let (_, found) = counterpart(&asked, &records).unwrap();
+    let (_, found) = find_matching_attachment(&asked, &records).unwrap();
     assert_eq!(found.services, Some(Vec::new()));
 }
 
 #[test]
 fn further_addresses_are_no_conflict() {
-    let found = compared(
+    let found = diff_command_lines(
         "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
         "br0 10.0.0.5/24",
     );
     assert!(found.conflicts.is_empty() && found.auto && found.asks.len() == 1);
     assert_eq!(found.addresses, ["10.0.0.6/24".parse().unwrap()]);
-    let extras = compared("br0 none", "br0 10.0.0.5/24 dhcp").extras;
+    let extras = diff_command_lines("br0 none", "br0 10.0.0.5/24 dhcp").extras;
     assert_eq!(
         extras,
         ["it has the address 10.0.0.5/24", "it requests dhcp"]
@@ -193,9 +211,9 @@ fn further_addresses_are_no_conflict() {
 
 #[test]
 fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
-    let records = ["br0 10.0.0.5/24 -i a", "br1 none -i b"].map(|line| drafted(line).unwrap());
+    let records = ["br0 10.0.0.5/24 -i a", "br1 none -i b"].map(|line| draft_record(line).unwrap());
     let meant = |line| {
-        let (record, found) = counterpart(&request(line), &records)?;
+        let (record, found) = find_matching_attachment(&parse_request(line), &records)?;
         Some(format!(
             "{}: {}",
             record.owner.ifname,
@@ -217,27 +235,30 @@ fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
 
 #[test]
 fn a_request_narrows_the_network_that_auto_chooses_from() {
-    let mut lan = network("10.0.0.0/24 10.0.1.0/24");
+    let mut lan = network_with_subnets("10.0.0.0/24 10.0.1.0/24");
     lan.ranges = ["10.0.0.8-10.0.0.9", "10.0.1.8-10.0.1.9"]
         .map(|range| range.parse().unwrap())
         .into();
-    assert_eq!(narrowed(Some(&lan), &request("br0 auto")).unwrap(), lan);
-    let mut asked = request("br0 auto --subnet=10.0.1.0/24");
-    let second = narrowed(Some(&lan), &asked).unwrap();
+    assert_eq!(
+        pool_spec_for_request(Some(&lan), &parse_request("br0 auto")).unwrap(),
+        lan
+    );
+    let mut asked = parse_request("br0 auto --subnet=10.0.1.0/24");
+    let second = pool_spec_for_request(Some(&lan), &asked).unwrap();
     assert_eq!(second.subnets, lan.subnets[1..]);
     assert_eq!(second.ranges, lan.ranges[1..]);
     asked.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
     asked.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
-    let own = narrowed(Some(&lan), &asked).unwrap();
+    let own = pool_spec_for_request(Some(&lan), &asked).unwrap();
     assert_eq!((own.ranges, own.exclude), (asked.ranges, asked.exclude));
 }
 
 #[test]
 fn chosen_addresses_must_fit_gateway_mtu_and_network() {
     let check = |options: &str, chosen: &str| {
-        let mut record = drafted(&format!("br0 auto {options}")).unwrap();
+        let mut record = draft_record(&format!("br0 auto {options}")).unwrap();
         record.addresses.push(chosen.parse().unwrap());
-        check_parts(&record).is_ok()
+        check_gateways_and_mtu(&record).is_ok()
     };
     assert!(check("--gateway=10.0.0.1", "10.0.0.5/24"));
     assert!(!check("--gateway=10.0.0.1", "10.0.1.5/24"));
@@ -245,15 +266,18 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
     assert!(!check("slaac --gateway=10.0.0.1", "10.0.1.5/24"));
     assert!(check("--mtu=1280", "fd00::5/64") && !check("--mtu=1279", "fd00::5/64"));
 
-    let (name, lan) = ("lan".parse().unwrap(), network("10.0.0.0/24"));
+    let (name, lan) = ("lan".parse().unwrap(), network_with_subnets("10.0.0.0/24"));
     let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
     let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
-    assert_eq!(outside(Some((&name, &lan)), &ips), [warning]);
+    assert_eq!(
+        outside_subnet_warnings(Some((&name, &lan)), &ips),
+        [warning]
+    );
 }
 
 #[test]
 fn only_some_changes_need_a_new_link() {
-    let before = drafted("br0 10.0.0.5/24").unwrap();
+    let before = draft_record("br0 10.0.0.5/24").unwrap();
     for (line, stays) in [
         ("br0 10.0.0.7/24@10.0.0.1 --port-security", true),
         ("br0 10.0.0.5/24 --mtu 1280", true),
@@ -262,8 +286,8 @@ fn only_some_changes_need_a_new_link() {
         ("br0 10.0.0.5/24 --mac U:web", false),
         ("br1 10.0.0.5/24", false),
     ] {
-        let found = can_keep_link(&request(line), &before, &[])
-            && !needs_new_link(&before, &drafted(line).unwrap());
+        let found = can_change_in_place(&parse_request(line), &before, &[])
+            && !needs_new_link(&before, &draft_record(line).unwrap());
         assert_eq!(found, stays, "{line}");
     }
 }
@@ -273,7 +297,8 @@ fn an_mtu_that_equals_the_default_differs_from_none() {
     let lines = ["br0 10.0.0.5/24", "br0 10.0.0.5/24 --mtu 1500"];
     for old in lines {
         for new in lines {
-            let found = describe_pinned_values(&request(new), &drafted(old).unwrap());
+            let found =
+                describe_inheritance_diffs(&parse_request(new), &draft_record(old).unwrap());
             assert_eq!(found.is_empty(), old == new);
         }
     }
@@ -281,7 +306,7 @@ fn an_mtu_that_equals_the_default_differs_from_none() {
 
 #[test]
 fn a_shared_address_or_subnet_blocks_a_second_link() {
-    let record = drafted("br0 10.0.0.5/24").unwrap();
+    let record = draft_record("br0 10.0.0.5/24").unwrap();
     for (line, is_blocked) in [
         ("br1 10.0.0.7/24", true),
         ("br1 10.0.0.7/24 --same-subnet", false),
@@ -289,7 +314,7 @@ fn a_shared_address_or_subnet_blocks_a_second_link() {
         ("br0 10.1.0.5/24", false),
     ] {
         assert_eq!(
-            blocks_new_link(&request(line), &record),
+            conflicts_with_second_link(&parse_request(line), &record),
             is_blocked,
             "{line}"
         );

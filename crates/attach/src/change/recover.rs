@@ -1,26 +1,26 @@
 //! Crash recovery: completes or rolls back the records of operations whose process is gone.
 
 use super::{remove, transaction, update};
-use crate::inspect::{self, drift, settings};
+use crate::inspect::{self, find_drift, list_sysctl_keys};
 use crate::link::{displaced, phys};
 use crate::publish;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::site::Site;
-use netpipe_context::targets::target_state::{self, Presence, TargetState};
-use netpipe_context::undo::done;
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
+use netpipe_context::undo::first_error;
 use netpipe_exec::Executor;
-use netpipe_plan::update::plan_host_side;
+use netpipe_plan::update::host_side_update_steps;
 use netpipe_plan::{Step, teardown};
-use netpipe_registry::Taken;
-use netpipe_registry::lifecycle::Phase;
+use netpipe_registry::AddressConflict;
+use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_resolve::Place;
-use netpipe_spec::{Attachment, NetworkName, Target};
-use netpipe_tenants::Scope;
+use netpipe_resolve::ResolvedTarget;
+use netpipe_spec::{AttachRequest, NetworkName, Target};
+use netpipe_tenants::ConvergeScope;
 
 #[derive(Debug)]
-pub enum Recovered {
+pub enum AttachmentRecoveryOutcome {
     /// The kernel had the whole attachment, so the record is now active.
     Completed(AttachmentRecord),
     /// It is from an earlier boot, and is kept for a repair.
@@ -35,8 +35,8 @@ pub enum Recovered {
     Detached,
 }
 
-impl Recovered {
-    pub fn remaining(self) -> Option<AttachmentRecord> {
+impl AttachmentRecoveryOutcome {
+    pub fn into_remaining_record(self) -> Option<AttachmentRecord> {
         match self {
             Self::Completed(record)
             | Self::Kept(record)
@@ -48,7 +48,7 @@ impl Recovered {
     }
 }
 
-impl std::fmt::Display for Recovered {
+impl std::fmt::Display for AttachmentRecoveryOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let target = match self {
             Self::Completed(_) => return f.write_str("completed"),
@@ -85,28 +85,32 @@ impl std::fmt::Display for Recovered {
 /// # Errors
 /// A leftover cannot be removed; a conflict if the earlier container still exists under another
 /// name.
-pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
+pub fn recover_pending_records(
+    ctx: &Context,
+    place: &ResolvedTarget,
+) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let mut active = Vec::new();
-    for record in registry.of_target(&place.target)? {
-        target_state::refuse_elsewhere(ctx, &record)?;
+    for record in registry.attachments_of_target(&place.target)? {
+        target_state::reject_other_host_netns(ctx, &record)?;
         if record.sandbox.is_some() != place.sandbox.is_some() {
             // Either the record or this command is an engine's, and the other the user's: leave it.
-            if record.is_of(ctx.boot_id()?, place.netns.cookie()?) {
+            if record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?) {
                 active.push(record);
             }
         } else if record.container != place.container {
-            target_state::refuse_alive(ctx, &record)?;
-            remove::record(ctx, Presence::Gone, &record)?;
-        } else if place.target.is_of_process()
-            && !record.is_of(ctx.boot_id()?, place.netns.cookie()?)
+            target_state::reject_if_container_exists(ctx, &record)?;
+            remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
+        } else if place.target.is_pid_based()
+            && !record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?)
         {
             // The process id was reused, so the record belongs to another process.
-            remove::record(ctx, Presence::Gone, &record)?;
+            remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
         } else if !record.is_unfinished() {
             active.push(record);
         } else {
-            active.extend(recover(ctx, Some(place), &record)?.remaining());
+            active
+                .extend(complete_or_roll_back(ctx, Some(place), &record)?.into_remaining_record());
         }
     }
     Ok(active)
@@ -114,78 +118,93 @@ pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
 
 /// Completes a pending record if the kernel has all of it, and otherwise rolls it back. Finishes an
 /// interrupted detach. The caller holds the target's lock.
-pub fn recover(
+pub fn complete_or_roll_back(
     ctx: &Context,
-    place: Option<&Place>,
+    place: Option<&ResolvedTarget>,
     record: &AttachmentRecord,
-) -> Result<Recovered> {
-    if record.phase() == Phase::Leaving {
-        return remove::record(ctx, presence(place), record).map(|()| Recovered::Detached);
+) -> Result<AttachmentRecoveryOutcome> {
+    if record.phase() == LifecyclePhase::Leaving {
+        return remove::remove_attachment(ctx, target_to_presence(place), record)
+            .map(|()| AttachmentRecoveryOutcome::Detached);
     }
     if record.boot_id != ctx.boot_id()? {
         // The reboot removed the link, but success may have been reported, so keep the record. A
         // later repair creates the link, or gc finds the target gone.
-        return transaction::finish(ctx, record).map(Recovered::Kept);
+        return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Kept);
     }
-    if record.phase() == Phase::Updating {
-        return update::resume_update(ctx, place, record).map(Recovered::Completed);
+    if record.phase() == LifecyclePhase::Updating {
+        return update::resume_interrupted_update(ctx, place, record)
+            .map(AttachmentRecoveryOutcome::Completed);
     }
     let Some(place) = place else {
-        return roll_back(ctx, None, record);
+        return roll_back_pending_record(ctx, None, record);
     };
-    let mut site = Site::open(ctx, place, |_| settings(record))?;
-    let host = inspect::host_side(ctx, &mut site.host, record)?;
-    let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
-    if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
-        netpipe_tenants::converge(ctx, Scope::Attachments(&[record]))?;
-        return transaction::finish(ctx, record).map(Recovered::Completed);
+    let mut site = OpenTarget::open(ctx, place, |_| list_sysctl_keys(record))?;
+    let host = inspect::read_host_side(ctx, &mut site.host, record)?;
+    let others = ctx
+        .registry()?
+        .attachment_list_of_target(&record.owner.target)?
+        .records;
+    if find_drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
+        netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
+        return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
-    roll_back(ctx, Some(site), record)
+    roll_back_pending_record(ctx, Some(site), record)
 }
 
 /// Rolls back a pending record even if the kernel has all of it. The caller holds the target's
 /// lock.
-pub fn take_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
-    let site = Site::open(ctx, place, |_| settings(record))?;
-    roll_back(ctx, Some(site), record).map(drop)
-}
-
-fn presence(place: Option<&Place>) -> Presence<'_> {
-    place.map_or(Presence::Gone, Presence::Here)
-}
-
-fn roll_back(
+pub fn force_roll_back(
     ctx: &Context,
-    site: Option<Site<'_>>,
+    place: &ResolvedTarget,
     record: &AttachmentRecord,
-) -> Result<Recovered> {
-    let presence = presence(site.as_ref().map(|site| site.place));
+) -> Result<()> {
+    let site = OpenTarget::open(ctx, place, |_| list_sysctl_keys(record))?;
+    roll_back_pending_record(ctx, Some(site), record).map(drop)
+}
+
+fn target_to_presence(place: Option<&ResolvedTarget>) -> TargetPresence<'_> {
+    place.map_or(TargetPresence::Gone, TargetPresence::Here)
+}
+
+fn roll_back_pending_record(
+    ctx: &Context,
+    site: Option<OpenTarget<'_>>,
+    record: &AttachmentRecord,
+) -> Result<AttachmentRecoveryOutcome> {
+    let presence = target_to_presence(site.as_ref().map(|site| site.place));
     if let Some(before) = &record.replaces {
-        remove::take_back(ctx, presence, record, before)?;
-        return Ok(Recovered::PutBack((**before).clone()));
+        remove::roll_back_replacement(ctx, presence, record, before)?;
+        return Ok(AttachmentRecoveryOutcome::PutBack((**before).clone()));
     }
     match record.phase() {
-        Phase::Restoring => {
-            let before = record.activated();
-            take_down(ctx, site, record, &before, &teardown::leave(record)?)?;
-            Ok(Recovered::Unmade(before))
+        LifecyclePhase::Restoring => {
+            let before = record.to_active();
+            run_rollback_steps(
+                ctx,
+                site,
+                record,
+                &before,
+                &teardown::detach_link_steps(record)?,
+            )?;
+            Ok(AttachmentRecoveryOutcome::Unmade(before))
         }
-        Phase::Extending => {
-            let before = without_additions(record);
-            let mut steps = teardown::extension(record);
-            steps.extend(plan_host_side(Some(record), &before)?);
-            take_down(ctx, site, record, &before, &steps)?;
-            Ok(Recovered::Shortened(before))
+        LifecyclePhase::Extending => {
+            let before = copy_record_without_additions(record);
+            let mut steps = teardown::roll_back_added_address_steps(record);
+            steps.extend(host_side_update_steps(Some(record), &before)?);
+            run_rollback_steps(ctx, site, record, &before, &steps)?;
+            Ok(AttachmentRecoveryOutcome::Shortened(before))
         }
         _ => {
-            remove::record(ctx, presence, record)?;
-            Ok(Recovered::RolledBack)
+            remove::remove_attachment(ctx, presence, record)?;
+            Ok(AttachmentRecoveryOutcome::RolledBack)
         }
     }
 }
 
-fn without_additions(record: &AttachmentRecord) -> AttachmentRecord {
-    let mut before = record.activated();
+fn copy_record_without_additions(record: &AttachmentRecord) -> AttachmentRecord {
+    let mut before = record.to_active();
     before.addresses.retain(|ip| !record.adding.contains(ip));
     if let Some(inherited) = &mut before.inherited {
         inherited
@@ -206,59 +225,70 @@ fn without_additions(record: &AttachmentRecord) -> AttachmentRecord {
 }
 
 /// Runs the rollback steps, restores the earlier record, and frees the added addresses.
-fn take_down(
+fn run_rollback_steps(
     ctx: &Context,
-    site: Option<Site<'_>>,
+    site: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
     before: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<()> {
-    let restoring = record.phase() == Phase::Restoring;
+    let restoring = record.phase() == LifecyclePhase::Restoring;
     let place = site.as_ref().map(|site| site.place);
     let mut failed = match site {
-        Some(mut site) if record.is_of(ctx.boot_id()?, site.inside.cookie) => {
-            site.executor(ctx).run_all(steps)
+        Some(mut site) if record.is_in_netns(ctx.boot_id()?, site.inside.cookie) => {
+            site.executor(ctx).run_steps_best_effort(steps)
         }
         // The link went with its namespace, but may have left objects on the host.
-        _ if restoring && record.leaves_traces() => {
-            Executor::new(&mut ctx.host_netlink()?, None, &ctx.interrupt).run_all(steps)
+        _ if restoring && record.has_host_side_link() => {
+            Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
+                .run_steps_best_effort(steps)
         }
         _ => Vec::new(),
     };
     if let Some(place) = place.filter(|_| restoring) {
         // Until the link is recreated, the target gets its displaced routes and sysctls back.
-        failed.extend(displaced::restore(ctx, place, record)?);
+        failed.extend(displaced::restore_routes_and_sysctls(ctx, place, record)?);
     }
-    failed = phys::excuse(ctx, &mut ctx.host_netlink()?, record, failed)?;
+    failed = phys::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
     // An unreachable Open vSwitch does not block this: `gc` finds the port by its mark.
-    failed.retain(|(step, why)| !(matches!(step, Step::Ovs(_)) && why.kind() == Kind::Unreachable));
-    done(failed)?;
-    ctx.registry()?.update(record, before)?;
-    publish::withdraw(ctx, &[record])?;
+    failed.retain(|(step, why)| {
+        !(matches!(step, Step::Ovs(_)) && why.kind() == ErrorKind::Unreachable)
+    });
+    first_error(failed)?;
+    ctx.registry()?.update_attachment(record, before)?;
+    publish::withdraw_published_ports(ctx, &[record])?;
     let mut gone = record.adding.clone();
     gone.extend(record.leasing.addresses());
-    gone.retain(|ip| !before.holds(before.network.as_ref(), ip.ip()));
-    ctx.registry()?.free(record, &gone)
+    gone.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
+    ctx.registry()?.free_addresses(record, &gone)
 }
 
 /// Frees the addresses of vanished targets in these address spaces, or else those of services without backends.
 /// Returns whether it freed any.
-pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
+pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
     let mut freed = false;
     for space in spaces {
-        for (network, ip, held) in registry.each_taken(Some(space))?.into_iter().flatten() {
-            ctx.interrupt.check()?;
-            let taken = registry.taken_by(held, &network, ip);
-            match free_held(ctx, &taken) {
+        for (network, ip, held) in registry
+            .used_address_results(Some(space))?
+            .into_iter()
+            .flatten()
+        {
+            ctx.interrupt.fail_if_interrupted()?;
+            let taken = registry.build_address_conflict(held, &network, ip);
+            match reclaim_address_if_abandoned(ctx, &taken) {
                 Ok(is_free) => freed |= is_free,
                 // Stop: each further container would wait for the same timeout.
-                Err(error) if error.kind() == Kind::Unreachable => return Ok(freed),
+                Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(freed),
                 Err(_) => {}
             }
         }
         if !freed {
-            freed = netpipe_tenants::services::admit::reclaim_unused(ctx, space, &[])?;
+            freed = netpipe_tenants::services::admit::reclaim_unused_service_addresses(
+                ctx,
+                space,
+                &[],
+            )?;
         }
     }
     Ok(freed)
@@ -266,27 +296,27 @@ pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
 
 /// Frees a taken address if its holder is gone, or a netpipe on this host crashed while holding it.
 /// Returns whether it did. A target that is locked or in an unknown state is left alone.
-pub fn free_abandoned(ctx: &Context, taken: &Taken) -> Result<bool> {
-    match free_held(ctx, taken) {
-        Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => Err(error),
+pub fn reclaim_address_best_effort(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
+    match reclaim_address_if_abandoned(ctx, taken) {
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         freed => Ok(freed.unwrap_or(false)),
     }
 }
 
-fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
-    if let Some(entry) = taken.of_host() {
-        return ctx.registry()?.is_left_over(&entry, true);
+fn reclaim_address_if_abandoned(ctx: &Context, taken: &AddressConflict) -> Result<bool> {
+    if let Some(entry) = taken.as_host_address() {
+        return ctx.registry()?.find_or_free_stale_address(&entry, true);
     }
     let owner = taken.held.owner.as_ref();
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);
     };
     let registry = ctx.registry()?;
-    let is_at_work = ctx.holds_target(&owner.target);
+    let is_at_work = ctx.holds_target_lock(&owner.target);
     let seen = registry.attachment(owner)?;
     let target_state = seen
         .as_ref()
-        .map(|seen| target_state::ahead(ctx, seen))
+        .map(|seen| target_state::query_before_locking(ctx, seen))
         .transpose()?;
     let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
         return Ok(false);
@@ -296,7 +326,7 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
         return Ok(false);
     }
     let (Some(record), Some(target_state)) = (record, target_state) else {
-        return registry.free_orphan(&taken.network, taken.ip, owner);
+        return registry.free_orphan_address(&taken.network, taken.ip, owner);
     };
     let _far = match &record.peer {
         Some(peer) => match ctx.try_lock_target(&peer.target)? {
@@ -305,30 +335,34 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
         },
         None => None,
     };
-    if target_state::is_abandoned(ctx, &record, &target_state)? {
-        release_gone(ctx, &record)?;
+    if target_state::is_record_abandoned(ctx, &record, &target_state)? {
+        remove_orphaned_attachment(ctx, &record)?;
     } else if record.is_unfinished() && !is_at_work && !matches!(target_state, TargetState::Gone(_))
     {
-        recover(ctx, target_state.place().as_deref(), &record)?;
+        complete_or_roll_back(ctx, target_state.into_resolved().as_deref(), &record)?;
     } else {
         return Ok(false);
     }
-    Ok(!registry.is_taken(&taken.network, taken.ip)?)
+    Ok(!registry.is_address_used(&taken.network, taken.ip)?)
 }
 
 /// Frees those of a request's ports that attachments of other targets hold which are gone or were never finished.
 /// The caller holds no lock of a link.
-pub fn free_ports(ctx: &Context, target: &Target, request: &Attachment) -> Result<()> {
+pub fn reclaim_abandoned_ports(
+    ctx: &Context,
+    target: &Target,
+    request: &AttachRequest,
+) -> Result<()> {
     let ports = &request.publish;
     if ports.is_empty() {
         return Ok(());
     }
-    for record in ctx.registry()?.published()? {
+    for record in ctx.registry()?.attachments_publishing_ports()? {
         let is_same = record.network == request.network
-            && record.service_of_ports() == request.services.first();
-        let service = record.sharer().filter(|_| is_same);
+            && record.published_ports_service() == request.services.first();
+        let service = record.published_ports_service_id().filter(|_| is_same);
         let is_in_the_way = record.owner.target != *target
-            && publish::rival(ports, service.as_ref(), [&record]).is_some();
+            && publish::find_conflicting_owner(ports, service.as_ref(), [&record]).is_some();
         let (Some(network), Some(ip)) = (
             &record.network,
             record.addresses.first().filter(|_| is_in_the_way),
@@ -336,14 +370,18 @@ pub fn free_ports(ctx: &Context, target: &Target, request: &Attachment) -> Resul
             continue;
         };
         // The ports go with the attachment, as its addresses do.
-        let held = AddressRecord::owned_by(&record.owner);
-        free_abandoned(ctx, &ctx.registry()?.taken_by(held, network, ip.ip()))?;
+        let held = AddressRecord::new_owned_by(&record.owner);
+        reclaim_address_best_effort(
+            ctx,
+            &ctx.registry()?
+                .build_address_conflict(held, network, ip.ip()),
+        )?;
     }
     Ok(())
 }
 
 /// Removes what is left of an attachment whose target is gone.
-pub fn release_gone(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    phys::await_home(ctx, record)?;
-    remove::record(ctx, Presence::Gone, record)
+pub fn remove_orphaned_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    phys::wait_for_nic_return_or_fail(ctx, record)?;
+    remove::remove_attachment(ctx, TargetPresence::Gone, record)
 }

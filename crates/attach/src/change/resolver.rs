@@ -1,40 +1,40 @@
 //! netpipe's line in the resolv.conf of a running container that gains or loses a link.
 
-use std::io::ErrorKind;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{Kind, Result};
+use netpipe_base::{ErrorKind, Result};
 use netpipe_containers::starting;
 use netpipe_context::{Context, agent};
-use netpipe_exec::dns::resolver::{Listed, ResolvConf};
-use netpipe_host::dns::server::{is_refused, needs_netpipe_dns, server_for};
+use netpipe_exec::dns::resolver::{NetpipeNameserver, ResolvConf};
+use netpipe_host::dns::server::{choose_nameserver, is_disabled_by_label, needs_netpipe_dns};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::LinkKind;
-use netpipe_tenants::{Scope, converge};
+use netpipe_tenants::{ConvergeScope, converge};
 
 /// Lists netpipe first for a running container on a served network, unless the container asks netpipe
 /// already. One with servers of its own gets netpipe only in the place of Docker's server. A list `out` that
 /// needs netpipe makes it the only server in every case. The record gets the file. The link stays if this fails.
-pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
+pub fn add_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the hook name the servers of the containers that they connect.
     let is_engines = record.engine_network.is_some() || record.at_start.is_some();
     if is_engines
-        || ctx.origin.is_engine()
+        || ctx.origin.is_from_engine()
         || record.container.is_none()
-        || server::served(ctx, record).is_none()
+        || server::find_managed_network(ctx, record).is_none()
     {
         return;
     }
     let is_alone = needs_netpipe_dns(ctx, record);
-    if !is_alone && !server::serves_dns(ctx) {
+    if !is_alone && !server::is_dns_enabled(ctx) {
         return;
     }
-    let listed = list(ctx, record, is_alone);
-    agent::await_dns(&ctx.state_dir, record.netns_cookie);
+    let listed = configure_container_dns(ctx, record, is_alone);
+    agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
     match listed {
-        Err(error) if error.kind() != Kind::NotFound => {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
             let target = &record.owner.target;
             ctx.warn(format!(
                 "`{target}` does not ask the agent for names: {error}"
@@ -44,36 +44,46 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     }
 }
 
-fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<()> {
+fn configure_container_dns(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    is_alone: bool,
+) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
-    let found = ctx.engine_of(record)?.inspect(id, &ctx.interrupt)?;
+    let found = ctx
+        .connect_engine_for_record(record)?
+        .inspect_container(id, &ctx.interrupt)?;
     let Some(file) = found
         .resolv_conf
-        .filter(|_| is_alone || !is_refused(&found.labels))
+        .filter(|_| is_alone || !is_disabled_by_label(&found.labels))
     else {
         return Ok(());
     };
     if !found.dns.is_empty() {
-        let has_dockers = ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_dockers());
+        let has_dockers =
+            ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_docker_nameserver());
         if has_dockers || is_alone {
-            note_servers(ctx, record, &found.dns, found.pid);
+            save_upstream_servers(ctx, record, &found.dns, found.pid);
         }
         if has_dockers || !is_alone {
             return Ok(());
         }
     }
-    let Some(server) = server_for(ctx, record) else {
+    let Some(server) = choose_nameserver(ctx, record) else {
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
     // netpipe finds the engine's own server by the file, so the record comes first.
-    let Some(noted) = note(ctx, record, |it| it.resolv_conf = Some(file.clone()))? else {
+    let Some(noted) =
+        update_record_and_converge(ctx, record, |it| it.resolv_conf = Some(file.clone()))?
+    else {
         return Ok(());
     };
     *record = noted;
     let process = found.pid;
-    edit(ctx, &file, |conf| {
-        conf.listed.get_or_insert(Listed { server, process });
+    edit_or_warn(ctx, &file, |conf| {
+        conf.listed
+            .get_or_insert(NetpipeNameserver { server, process });
         conf.is_alone |= is_alone;
     });
     Ok(())
@@ -81,7 +91,7 @@ fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<
 
 /// Records a container's own DNS servers, to which netpipe then forwards its other names. With `process`, the
 /// server answers in that process's namespace, in the place of Docker's server. The link stays if this fails.
-pub fn note_servers(
+pub fn save_upstream_servers(
     ctx: &Context,
     record: &AttachmentRecord,
     servers: &[IpAddr],
@@ -94,7 +104,9 @@ pub fn note_servers(
     });
     let target = &record.owner.target;
     let noted = ctx.lock_targets([target]);
-    if let Err(error) = noted.and_then(|_lock| note(ctx, record, |it| it.dns = Some(dns))) {
+    if let Err(error) =
+        noted.and_then(|_lock| update_record_and_converge(ctx, record, |it| it.dns = Some(dns)))
+    {
         ctx.warn(format!(
             "cannot record the DNS servers of `{target}`: {error}"
         ));
@@ -102,7 +114,7 @@ pub fn note_servers(
 }
 
 /// Changes the current record of a locked target, and returns it; none if it has been detached.
-fn note(
+fn update_record_and_converge(
     ctx: &Context,
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
@@ -114,8 +126,8 @@ fn note(
     let mut noted = now.clone();
     change(&mut noted);
     if noted != now {
-        registry.update(&now, &noted)?;
-        converge(ctx, Scope::Renamed(&now, &noted))?;
+        registry.update_attachment(&now, &noted)?;
+        converge(ctx, ConvergeScope::Renamed(&now, &noted))?;
     }
     Ok(Some(noted))
 }
@@ -123,38 +135,44 @@ fn note(
 /// Takes netpipe out of the resolv.conf of a container that has reached it only by an attachment
 /// that is removed or replaced. Each of its questions would wait for netpipe first. The gateway of
 /// another served network takes its place.
-pub fn forget(ctx: &Context, former: &AttachmentRecord) {
+pub fn remove_unreachable_nameserver(ctx: &Context, former: &AttachmentRecord) {
     let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
-    let Some(file) = file_of(ctx, former).filter(is_listed) else {
+    let Some(file) = find_resolv_conf_path(ctx, former).filter(is_listed) else {
         return;
     };
-    edit(ctx, &file, |conf| {
+    edit_or_warn(ctx, &file, |conf| {
         let Some(listed) = conf.listed else { return };
         let reaches = |record: &AttachmentRecord| {
-            let own = record.own_addresses();
+            let own = record.static_and_leased_addresses();
             own.iter().any(|own| own.contains(listed.server))
         };
-        let left = || ctx.registry()?.of_target(&former.owner.target);
+        let left = || ctx.registry()?.attachments_of_target(&former.owner.target);
         if reaches(former)
             && let Ok(left) = left()
             && !left.iter().any(reaches)
         {
-            let next = left.iter().find_map(|it| server::gateway_for(ctx, it));
-            conf.listed = next.map(|server| Listed { server, ..listed });
+            let next = left
+                .iter()
+                .find_map(|it| server::find_attachment_gateway(ctx, it));
+            conf.listed = next.map(|server| NetpipeNameserver { server, ..listed });
         }
     });
-    guard::hide_others(ctx, former);
+    guard::sync_hidden_nameservers(ctx, former);
 }
 
 /// Lists the new gateway of a served network in the place of the old one.
-pub(super) fn follow_gateway(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) {
+pub(super) fn update_nameserver_to_new_gateway(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) {
     let [old, new] = [before, after].map(|record| {
         let inherited = record.inherited.as_ref();
         inherited.map_or(&record.gateways, |it| &it.settings.gateways)
     });
     // The target is locked, so its engine must not be asked for the file.
     let knows_file = before.described_in.is_some() || before.resolv_conf.is_some();
-    if old == new || !knows_file || server::served(ctx, after).is_none() {
+    if old == new || !knows_file || server::find_managed_network(ctx, after).is_none() {
         return;
     }
 
@@ -162,9 +180,9 @@ pub(super) fn follow_gateway(ctx: &Context, before: &AttachmentRecord, after: &A
         .iter()
         .filter(|ip| after.addresses.iter().any(|it| it.contains(**ip)));
     if let Some(server) = reached.min_by_key(|ip| ip.is_ipv6())
-        && let Some(file) = file_of(ctx, before)
+        && let Some(file) = find_resolv_conf_path(ctx, before)
     {
-        edit(ctx, &file, |conf| {
+        edit_or_warn(ctx, &file, |conf| {
             if let Some(listed) = conf.listed.as_mut().filter(|it| old.contains(&it.server)) {
                 listed.server = *server;
             }
@@ -172,15 +190,15 @@ pub(super) fn follow_gateway(ctx: &Context, before: &AttachmentRecord, after: &A
     }
 }
 
-fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
-    if let Err(error) = ResolvConf::edit(file, edit)
-        && error.kind() != ErrorKind::NotFound
+fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
+    if let Err(error) = ResolvConf::edit_file(file, edit)
+        && error.kind() != io::ErrorKind::NotFound
     {
         ctx.warn(format!("`{}` is as before: {error}", file.display()));
     }
 }
 
-fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
+fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
     // On an engine's network, the engine or the agent names the next server.
     if !leads_to_agent || record.engine_network.is_some() {
@@ -188,13 +206,16 @@ fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     }
     let id = record.container.as_ref()?;
     match &record.described_in {
-        Some(all) => starting::resolv_conf(all, id),
+        Some(all) => starting::find_resolv_conf(all, id),
         None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
-        None if ctx.origin.is_engine() => None,
+        None if ctx.origin.is_from_engine() => None,
         // A link that was added later may be the last way to netpipe.
         None => {
-            let mut engine = ctx.engine_of(record).ok()?;
-            engine.inspect(id, &ctx.interrupt).ok()?.resolv_conf
+            let mut engine = ctx.connect_engine_for_record(record).ok()?;
+            engine
+                .inspect_container(id, &ctx.interrupt)
+                .ok()?
+                .resolv_conf
         }
     }
 }

@@ -7,26 +7,26 @@ use ipnetwork::IpNetwork;
 
 use crate::link::displaced;
 use crate::{dhcp, publish};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::targets::site::Site;
-use netpipe_context::undo::with_leftover;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_context::{Context, agent};
 use netpipe_exec::{Executor, fault};
 use netpipe_host::bridge::filtering;
 use netpipe_host::dns::guard;
 use netpipe_plan::Step;
 use netpipe_plan::router::names;
-use netpipe_registry::Taken;
+use netpipe_registry::AddressConflict;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_resolve::{Inside, Place};
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::NetworkSpec;
-use netpipe_sys::lock::Lock;
+use netpipe_sys::lock::FileLock;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::{Scope, services};
+use netpipe_tenants::{ConvergeScope, services};
 
 /// A pending record to be written.
-pub struct Reservation<'a> {
+pub struct RecordReservation<'a> {
     pub pending: &'a AttachmentRecord,
     /// The current record, which is restored on failure.
     pub known: Option<&'a AttachmentRecord>,
@@ -34,11 +34,11 @@ pub struct Reservation<'a> {
     pub fresh: Vec<IpAddr>,
 }
 
-impl<'a> Reservation<'a> {
+impl<'a> RecordReservation<'a> {
     /// A reservation that replaces `known`, if any.
     pub fn new(pending: &'a AttachmentRecord, known: Option<&'a AttachmentRecord>) -> Self {
         let network = pending.network.as_ref();
-        let has = |ip: &IpAddr| known.is_some_and(|known| known.holds(network, *ip));
+        let has = |ip: &IpAddr| known.is_some_and(|known| known.has_address(network, *ip));
         let all = pending.all_addresses().map(|ip| ip.ip());
         Self {
             pending,
@@ -49,14 +49,14 @@ impl<'a> Reservation<'a> {
 }
 
 /// The atomic work in one target.
-pub struct Work<'a, 'p> {
-    pub site: &'a mut Site<'p>,
+pub struct TargetChanges<'a, 'p> {
+    pub site: &'a mut OpenTarget<'p>,
     pub steps: &'a [Step],
-    pub reservations: Vec<Reservation<'a>>,
+    pub reservations: Vec<RecordReservation<'a>>,
 }
 
 /// Reserves for all targets in one transaction, runs each one's steps, and activates the finished
-/// records in another. Returns each target's active records or its error, rolled back; or [`Taken`]
+/// records in another. Returns each target's active records or its error, rolled back; or [`AddressConflict`]
 /// if an address was taken.
 ///
 /// On a bridge with spanning tree, a port takes up to a minute to forward, and earlier
@@ -65,50 +65,56 @@ pub struct Work<'a, 'p> {
 ///
 /// # Errors
 /// The reservation failed. Nothing has changed then, nor if an address was taken.
-pub fn run(
+pub fn reserve_apply_and_commit(
     ctx: &Context,
-    works: Vec<Work<'_, '_>>,
-    mut bridges: Vec<Lock>,
-) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, Taken>> {
-    ctx.interrupt.check()?;
-    if let Err(taken) = reserve(ctx, &works)? {
+    works: Vec<TargetChanges<'_, '_>>,
+    mut bridges: Vec<FileLock>,
+) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, AddressConflict>> {
+    ctx.interrupt.fail_if_interrupted()?;
+    if let Err(taken) = reserve_records(ctx, &works)? {
         return Ok(Err(taken));
     }
     let works = works.into_iter();
-    let mut all: Vec<Result<Begun<'_>>> = works
-        .map(|work| Begun::run(ctx, work, &mut bridges))
+    let mut all: Vec<Result<OpenTransaction<'_>>> = works
+        .map(|work| OpenTransaction::begin_and_run_steps(ctx, work, &mut bridges))
         .collect();
-    if let Err(error) = mark(ctx, &mut all)
+    if let Err(error) = activate_records(ctx, &mut all)
         && let [Ok(begun)] = all.as_mut_slice()
     {
-        all = vec![Err(begun.take_back(ctx, error))];
+        all = vec![Err(begun.roll_back(ctx, error))];
     }
     drop(bridges);
-    let ended = all.into_iter().map(|one| one?.end(ctx));
+    let ended = all.into_iter().map(|one| one?.commit_and_announce(ctx));
     Ok(Ok(ended.collect()))
 }
 
-/// [`run`] for one attachment.
+/// [`reserve_apply_and_commit`] for one attachment.
 ///
 /// # Errors
 /// The failed step; everything has been undone, unless the error says otherwise.
-pub fn install(
+pub fn commit_single_attachment(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     steps: &[Step],
-    reservation: Reservation<'_>,
-    bridge: Option<Lock>,
-) -> Result<Result<AttachmentRecord, Taken>> {
-    let work = Work {
+    reservation: RecordReservation<'_>,
+    bridge: Option<FileLock>,
+) -> Result<Result<AttachmentRecord, AddressConflict>> {
+    let work = TargetChanges {
         site,
         steps,
         reservations: vec![reservation],
     };
-    only(run(ctx, vec![work], Vec::from_iter(bridge))?)
+    extract_single_result(reserve_apply_and_commit(
+        ctx,
+        vec![work],
+        Vec::from_iter(bridge),
+    )?)
 }
 
 /// The result of an attachment that was attached alone.
-pub fn only<T>(done: Result<Vec<Result<Vec<T>>>, Taken>) -> Result<Result<T, Taken>> {
+pub fn extract_single_result<T>(
+    done: Result<Vec<Result<Vec<T>>>, AddressConflict>,
+) -> Result<Result<T, AddressConflict>> {
     let done = match done {
         Ok(done) => done.into_iter().collect::<Result<Vec<_>>>()?,
         Err(taken) => return Ok(Err(taken)),
@@ -118,15 +124,18 @@ pub fn only<T>(done: Result<Vec<Result<Vec<T>>>, Taken>) -> Result<Result<T, Tak
         .ok_or_else(|| Error::failed("nothing was attached"))
 }
 
-fn reserve(ctx: &Context, works: &[Work<'_, '_>]) -> Result<Result<(), Taken>> {
+fn reserve_records(
+    ctx: &Context,
+    works: &[TargetChanges<'_, '_>],
+) -> Result<Result<(), AddressConflict>> {
     let registry = ctx.registry()?;
     let all: Vec<_> = works.iter().flat_map(|work| &work.reservations).collect();
     if let [one] = all.as_slice() {
-        let _ports = publish::admit(ctx, one.pending, one.known)?;
-        return registry.reserve(one.pending, one.known, &one.fresh);
+        let _ports = publish::lock_and_check_ports(ctx, one.pending, one.known)?;
+        return registry.reserve_attachment(one.pending, one.known, &one.fresh);
     }
     let records: Vec<_> = all.iter().map(|one| one.pending).collect();
-    match registry.reserve_all(&records)? {
+    match registry.reserve_attachments(&records)? {
         true => Ok(Ok(())),
         false => Err(Error::conflict("another process was faster")),
     }
@@ -134,24 +143,24 @@ fn reserve(ctx: &Context, works: &[Work<'_, '_>]) -> Result<Result<(), Taken>> {
 
 /// Activates the finished records. If that fails, the next command on the target completes it. Only
 /// a single target is rolled back, and only if the store is reachable.
-fn mark(ctx: &Context, all: &mut [Result<Begun<'_>>]) -> Result<()> {
+fn activate_records(ctx: &Context, all: &mut [Result<OpenTransaction<'_>>]) -> Result<()> {
     let is_single = all.len() == 1;
     let done = all.iter().flatten().flat_map(|begun| &begun.leased);
     let done: Vec<_> = done.map(|(record, _)| record).collect();
     let marked = match done.as_slice() {
         [] => return Ok(()),
-        [one] => finish(ctx, one).map(|record| vec![record]),
-        several => ctx.registry()?.activate_all(several),
+        [one] => activate_record(ctx, one).map(|record| vec![record]),
+        several => ctx.registry()?.activate_attachments(several),
     };
     let noted = marked.and_then(|active| {
         let leased = all.iter_mut().flatten().flat_map(|begun| &mut begun.leased);
         leased
             .zip(active)
             .for_each(|((record, _), active)| *record = active);
-        fault::point("the commit")
+        fault::inject_if_due("the commit")
     });
     match noted {
-        Err(error) if !is_single || error.kind() == Kind::Unreachable => {
+        Err(error) if !is_single || error.kind() == ErrorKind::Unreachable => {
             ctx.warn(format!("the record may still say pending: {error}"));
             Ok(())
         }
@@ -160,9 +169,9 @@ fn mark(ctx: &Context, all: &mut [Result<Begun<'_>>]) -> Result<()> {
 }
 
 /// The steps that have run in a target and can still be undone.
-struct Begun<'a> {
+struct OpenTransaction<'a> {
     executor: Executor<'a>,
-    reservations: Vec<Reservation<'a>>,
+    reservations: Vec<RecordReservation<'a>>,
     /// The records with their leases, each with the addresses that it no longer needs.
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
     later: &'a [Step],
@@ -171,18 +180,22 @@ struct Begun<'a> {
     needs_netpipe_dns: bool,
 }
 
-impl<'a> Begun<'a> {
+impl<'a> OpenTransaction<'a> {
     /// Requests leases. That can be slow, so the bridges' locks are released first; the ports exist
     /// by now.
-    fn ask(&mut self, steps: &[Step], bridges: &mut Vec<Lock>) -> Result<()> {
+    fn request_leases(&mut self, steps: &[Step], bridges: &mut Vec<FileLock>) -> Result<()> {
         if !steps.is_empty() {
             bridges.clear();
         }
-        self.executor.run(steps)
+        self.executor.run_steps(steps)
     }
 
-    fn run(ctx: &'a Context, work: Work<'a, '_>, bridges: &mut Vec<Lock>) -> Result<Self> {
-        let Site {
+    fn begin_and_run_steps(
+        ctx: &'a Context,
+        work: TargetChanges<'a, '_>,
+        bridges: &mut Vec<FileLock>,
+    ) -> Result<Self> {
+        let OpenTarget {
             place,
             inside,
             target,
@@ -190,58 +203,64 @@ impl<'a> Begun<'a> {
             far,
             ..
         } = work.site;
-        let place: &Place = place;
+        let place: &ResolvedTarget = place;
         let far = far.as_mut();
         let (far_place, far) = far
             .map(|far| (&far.place, (&far.place.netns, &mut far.netlink)))
             .unzip();
         let target = Some((&place.netns, target));
-        let (steps, later) = split(work.steps, |step| {
+        let (steps, later) = split_steps_before(work.steps, |step| {
             matches!(step, Step::AwaitForwarding { .. })
         });
-        let (made, asked) = split(steps, |step| matches!(step, Step::Dhcp(_)));
+        let (made, asked) = split_steps_before(steps, |step| matches!(step, Step::Dhcp(_)));
         let mut begun = Self {
-            executor: Executor::new(host, target, &ctx.interrupt).with_far(far),
+            executor: Executor::new(host, target, &ctx.interrupt).with_peer_netns(far),
             reservations: work.reservations,
             leased: Vec::new(),
             later,
             netns: &place.netns,
             needs_netpipe_dns: false,
         };
-        let pending = Vec::from_iter(begun.pending());
-        let done = fault::point("the reservation")
+        let pending = Vec::from_iter(begun.pending_records());
+        let done = fault::inject_if_due("the reservation")
             .and_then(|()| {
                 pending
                     .iter()
-                    .try_for_each(|record| begun.prepare(ctx, record))
+                    .try_for_each(|record| begun.claim_ports_and_guard_dns(ctx, record))
             })
             // Before the links, so that the tables are ready for the first packet.
-            .and_then(|()| netpipe_tenants::converge(ctx, Scope::NewAttachments(&pending)))
-            .and_then(|_| begun.executor.run(made))
-            .and_then(|()| netpipe_tenants::converge(ctx, Scope::Linked(&pending)))
-            .and_then(|_| begun.ask(asked, bridges))
-            .and_then(|()| place.still_there())
-            .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
+            .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending)))
+            .and_then(|_| begun.executor.run_steps(made))
+            .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending)))
+            .and_then(|_| begun.request_leases(asked, bridges))
+            .and_then(|()| place.require_alive())
+            .and_then(|()| far_place.map_or(Ok(()), ResolvedTarget::require_alive))
             .and_then(|()| begun.apply_leases(ctx, inside));
         match done {
             Ok(()) => Ok(begun),
-            Err(error) => Err(begun.take_back(ctx, error)),
+            Err(error) => Err(begun.roll_back(ctx, error)),
         }
     }
 
     /// Confirms a link's network and services, and guards the container's DNS before the link exists.
-    fn prepare(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-        let network = confirm_network(ctx, record)?;
-        services::admit::confirm(ctx, record)?;
-        port_claims::claim(ctx, record)?;
-        let list = network.as_ref().and_then(|it| record.outbound_list(it));
+    fn claim_ports_and_guard_dns(
+        &mut self,
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Result<()> {
+        let network = check_network_unchanged(ctx, record)?;
+        services::admit::ensure_services_still_exist(ctx, record)?;
+        port_claims::claim_fabric_ports(ctx, record)?;
+        let list = network
+            .as_ref()
+            .and_then(|it| record.effective_outbound_list(it));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
-        self.needs_netpipe_dns |=
-            !record.awaits_engine() && (uses_exit || list.is_some_and(|it| it.needs_netpipe_dns()));
-        guard::prepare(record, network.as_ref(), self.netns)
+        self.needs_netpipe_dns |= !record.awaits_engine_move()
+            && (uses_exit || list.is_some_and(|it| it.needs_netpipe_dns()));
+        guard::install_for_new_link(record, network.as_ref(), self.netns)
     }
 
-    fn apply_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
+    fn apply_leases(&mut self, ctx: &Context, inside: &NetnsSnapshot) -> Result<()> {
         for one in &mut self.reservations {
             let executor = &mut self.executor;
             let leased = dhcp::apply_leases(ctx, executor, inside, one.pending, &mut one.fresh)?;
@@ -250,38 +269,38 @@ impl<'a> Begun<'a> {
         Ok(())
     }
 
-    fn take_back(&mut self, ctx: &Context, error: Error) -> Error {
+    fn roll_back(&mut self, ctx: &Context, error: Error) -> Error {
         let leftover = self.executor.roll_back();
         let new = self.reservations.iter().filter(|one| one.known.is_none());
         for one in new.filter(|_| self.needs_netpipe_dns) {
-            if let Err(error) = guard::release(one.pending, self.netns) {
+            if let Err(error) = guard::remove_for_link(one.pending, self.netns) {
                 ctx.warn(error.to_string());
             }
         }
         let mut all = self.reservations.iter();
-        let forgotten = all.try_for_each(|one| forget(ctx, one));
-        let error = with_leftover(error, leftover, forgotten);
-        publish::undo(ctx, &Vec::from_iter(self.pending()), error)
+        let forgotten = all.try_for_each(|one| undo_reservation(ctx, one));
+        let error = add_failed_undo_hints(error, leftover, forgotten);
+        publish::roll_back_published_ports(ctx, &Vec::from_iter(self.pending_records()), error)
     }
 
-    fn pending(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
+    fn pending_records(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
         self.reservations.iter().map(|one| one.pending)
     }
 
     /// Frees unused addresses and runs the steps that follow the commit.
-    fn end(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+    fn commit_and_announce(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
         self.executor.commit();
         for (record, gone) in &self.leased {
             if !gone.is_empty() {
-                ctx.registry()?.free(record, gone)?;
+                ctx.registry()?.free_addresses(record, gone)?;
             }
         }
         // The agent may still know the address's last holder, which had another list.
         if let Some((record, _)) = self.leased.first().filter(|_| self.needs_netpipe_dns) {
-            agent::await_dns(&ctx.state_dir, record.netns_cookie);
+            agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
         }
-        if let Err(error) = self.executor.run(self.later)
-            && !matches!(error.kind(), Kind::Interrupted(_))
+        if let Err(error) = self.executor.run_steps(self.later)
+            && !matches!(error.kind(), ErrorKind::Interrupted(_))
         {
             ctx.warn(format!("attached, but not announced: {error}"));
         }
@@ -291,7 +310,7 @@ impl<'a> Begun<'a> {
 
 /// Refuses an attachment whose served network was removed after it was planned. From its reservation on, its
 /// addresses keep the network. Returns the network of a tenant, or of published ports.
-pub(super) fn confirm_network(
+pub(super) fn check_network_unchanged(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<NetworkSpec>> {
@@ -304,11 +323,11 @@ pub(super) fn confirm_network(
         let is_there = match &spec.bridge {
             Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
             None => {
-                router.map(names::uplink).as_ref() == Some(&record.link)
+                router.map(names::host_uplink_ifname).as_ref() == Some(&record.link)
                     && record.addresses.iter().all(is_in)
             }
         };
-        spec.is_served() && spec.tenant == record.tenant && is_there
+        spec.is_managed() && spec.tenant == record.tenant && is_there
     };
     if let Some(network) = ctx.registry()?.network_record(name)?.filter(is_same) {
         return Ok(Some(network.spec));
@@ -316,29 +335,36 @@ pub(super) fn confirm_network(
     Err(Error::conflict(format!(
         "another process has removed or changed network `{name}`"
     ))
-    .hint("see `netpipe network list`"))
+    .with_hint("see `netpipe network list`"))
 }
 
 /// Splits the steps before the first one that matches.
-fn split(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
+fn split_steps_before(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
     steps.split_at(steps.iter().position(is).unwrap_or(steps.len()))
 }
 
 /// Activates a pending record. The attachment that it replaces passes on what it had displaced.
-pub fn finish(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
+pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
-        displaced::bequeath(ctx, before)?;
-        let mut host = ctx.host_netlink()?;
-        let steps = filtering::last_user(ctx, &mut host, before, std::slice::from_ref(before))?;
-        for (_, error) in Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps) {
+        displaced::transfer_to_other_attachments(ctx, before)?;
+        let mut host = ctx.open_host_netlink()?;
+        let steps = filtering::plan_disable_after_detach(
+            ctx,
+            &mut host,
+            before,
+            std::slice::from_ref(before),
+        )?;
+        for (_, error) in
+            Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps)
+        {
             ctx.warn(error.to_string());
         }
     }
-    ctx.registry()?.activate(pending)
+    ctx.registry()?.activate_attachment(pending)
 }
 
 /// Undoes a reservation: restores the previous record and frees the fresh addresses.
-fn forget(ctx: &Context, reservation: &Reservation<'_>) -> Result<()> {
+fn undo_reservation(ctx: &Context, reservation: &RecordReservation<'_>) -> Result<()> {
     let pending = reservation.pending;
     let registry = ctx.registry()?;
     // The record may have been activated before the failure.
@@ -346,10 +372,10 @@ fn forget(ctx: &Context, reservation: &Reservation<'_>) -> Result<()> {
         return Ok(());
     };
     let Some(known) = reservation.known else {
-        return registry.release(&now);
+        return registry.delete_attachment(&now);
     };
-    registry.update(&now, known)?;
+    registry.update_attachment(&now, known)?;
     let mut fresh: Vec<_> = now.all_addresses().copied().collect();
     fresh.retain(|ip| reservation.fresh.contains(&ip.ip()));
-    registry.free(pending, &fresh)
+    registry.free_addresses(pending, &fresh)
 }

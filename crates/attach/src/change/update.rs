@@ -7,53 +7,54 @@
 use std::collections::BTreeSet;
 
 use super::resolver;
-use super::transaction::{self, Reservation};
-use super::update_steps::{self, LinkUpdate};
+use super::transaction::{self, RecordReservation};
+use super::update_steps::{self, LinkUpdatePlan};
 use crate::link::{displaced, nic};
 use crate::{fabric_port, inspect, publish};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::targets::site::Site;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::targets::target_state;
-use netpipe_context::undo::commit_or_undo;
+use netpipe_context::undo::commit_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, fault, pretend};
-use netpipe_host::bridge::mtu::resize_bridge;
+use netpipe_host::bridge::mtu::update_bridge_mtu;
 use netpipe_host::dns::guard;
-use netpipe_plan::{Side, Step, port_security, update};
-use netpipe_registry::Taken;
-use netpipe_registry::lifecycle::Phase;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::Place;
+use netpipe_plan::{NetnsSide, Step, port_security, update};
+use netpipe_registry::AddressConflict;
+use netpipe_registry::lifecycle::LifecyclePhase;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::ResolvedTarget;
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{LinkKind, Sysctl};
-use netpipe_tenants::{Scope, converge, lookup, services};
+use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 
 /// Locks the target, edits its current record, and changes the link to match: all or nothing. If the link does not
 /// exist, as in a stopped container, it gets the settings when it is created. Returns none if the attachment is gone.
 ///
 /// The caller holds no lock of a link.
-pub fn edit_attachment(
+pub fn lock_and_update_attachment(
     ctx: &Context,
-    owner: &Owner,
+    owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<Option<AttachmentRecord>> {
     let Some(seen) = ctx.registry()?.attachment(owner)? else {
         return Ok(None);
     };
-    let Some(locked) = target_state::locked(ctx, &seen)? else {
+    let Some(locked) = target_state::query_and_lock(ctx, &seen)? else {
         return Ok(None);
     };
-    let place = locked.target_state.place();
+    let place = locked.target_state.into_resolved();
     let before = match locked.record.phase() {
-        Phase::Active => locked.record,
-        Phase::Updating => resume_update(ctx, place.as_deref(), &locked.record)?,
-        Phase::Leaving => return Ok(None),
+        LifecyclePhase::Active => locked.record,
+        LifecyclePhase::Updating => {
+            resume_interrupted_update(ctx, place.as_deref(), &locked.record)?
+        }
+        LifecyclePhase::Leaving => return Ok(None),
         _ => {
-            let Owner { target, ifname, .. } = owner;
+            let AttachmentId { target, ifname, .. } = owner;
             let why = format!("a command for `{ifname}` of `{target}` was interrupted");
-            return Err(
-                Error::conflict(why).hint(format!("first run: netpipe check {target} --repair"))
-            );
+            return Err(Error::conflict(why)
+                .with_hint(format!("first run: netpipe check {target} --repair")));
         }
     };
 
@@ -70,62 +71,65 @@ pub fn edit_attachment(
 /// Changes an active attachment whose target is locked. Returns the new record, or the address that is taken.
 pub fn update_attachment(
     ctx: &Context,
-    place: Option<&Place>,
+    place: Option<&ResolvedTarget>,
     before: &AttachmentRecord,
     mut after: AttachmentRecord,
-) -> Result<Result<AttachmentRecord, Taken>> {
+) -> Result<Result<AttachmentRecord, AddressConflict>> {
     if after == *before {
         return Ok(Ok(after));
     }
-    after.saved = update::keep_displaced(before, &after);
+    after.saved = update::config_still_displaced(before, &after);
     let prepared = PreparedUpdate::plan(ctx, place, before, &after)?;
     let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
-    let mut displaced = displaced::by_steps(&after, &steps);
+    let mut displaced = displaced::collect_from_steps(&after, &steps);
     displaced.routes.retain(|it| {
         let is_also_added = steps.contains(&Step::AddRoute(it.clone()));
         it.dev != after.owner.ifname && !is_also_added
     });
     displaced
         .sysctls
-        .retain(|it| after.needs(&it.key).is_some());
-    after.saved = displaced::both(&after.saved, displaced);
+        .retain(|it| after.required_sysctl_value(&it.key).is_some());
+    after.saved = displaced::merge_configs(&after.saved, displaced);
 
-    ctx.interrupt.check()?;
-    let claimed = services::admit::claim(ctx, &mut after)?;
+    ctx.interrupt.fail_if_interrupted()?;
+    let claimed = services::admit::ensure_backend_services(ctx, &mut after)?;
     after.replaces = Some(Box::new(before.clone()));
-    let result = reserve_and_run(ctx, place, prepared, before, &after);
+    let result = reserve_and_apply_update(ctx, place, prepared, before, &after);
     if !matches!(result, Ok(Ok(_))) {
-        claimed.undo(ctx);
+        claimed.remove_if_unused(ctx);
     }
     result
 }
 
-fn reserve_and_run(
+fn reserve_and_apply_update(
     ctx: &Context,
-    place: Option<&Place>,
+    place: Option<&ResolvedTarget>,
     prepared: PreparedUpdate<'_>,
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
-) -> Result<Result<AttachmentRecord, Taken>> {
-    let fresh = Reservation::new(pending, Some(before)).fresh;
-    let ports_lock = publish::admit(ctx, pending, Some(before))?;
-    if let Err(taken) = ctx.registry()?.reserve(pending, Some(before), &fresh)? {
+) -> Result<Result<AttachmentRecord, AddressConflict>> {
+    let fresh = RecordReservation::new(pending, Some(before)).fresh;
+    let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
+    if let Err(taken) = ctx
+        .registry()?
+        .reserve_attachment(pending, Some(before), &fresh)?
+    {
         return Ok(Err(taken));
     }
     drop(ports_lock);
 
     let run = || {
-        fault::point("the reservation")?;
+        fault::inject_if_due("the reservation")?;
         if !fresh.is_empty() {
-            transaction::confirm_network(ctx, pending)?;
+            transaction::check_network_unchanged(ctx, pending)?;
         }
-        prepared.run(ctx, before, pending)
+        prepared.apply_and_activate(ctx, before, pending)
     };
     run()
         .map(Ok)
         .map_err(|error| match undo_update(ctx, place, before, pending) {
-            Ok(_) => error.hint("the attachment has not changed"),
-            Err(why) => error.hint(format!(
+            Ok(_) => error.with_hint("the attachment has not changed"),
+            Err(why) => error.with_hint(format!(
                 "the change could not be undone ({why}); run: netpipe check {} --repair",
                 before.owner.target
             )),
@@ -133,9 +137,9 @@ fn reserve_and_run(
 }
 
 /// Finishes an interrupted change, or undoes it if it fails. The caller holds the target's lock.
-pub(super) fn resume_update(
+pub(super) fn resume_interrupted_update(
     ctx: &Context,
-    place: Option<&Place>,
+    place: Option<&ResolvedTarget>,
     pending: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let Some(before) = &pending.replaces else {
@@ -147,12 +151,17 @@ pub(super) fn resume_update(
             prepared
                 .plan
                 .steps
-                .extend(prepared.reset_promotion(pending));
+                .extend(prepared.promote_secondaries_reset_step(pending));
         }
-        prepared.run(ctx, before, pending)
+        prepared.apply_and_activate(ctx, before, pending)
     };
     match resume() {
-        Err(error) if !matches!(error.kind(), Kind::Interrupted(_) | Kind::Unreachable) => {
+        Err(error)
+            if !matches!(
+                error.kind(),
+                ErrorKind::Interrupted(_) | ErrorKind::Unreachable
+            ) =>
+        {
             let restored = undo_update(ctx, place, before, pending)?;
             ctx.warn(format!(
                 "an interrupted change of {} was undone: {error}",
@@ -166,40 +175,41 @@ pub(super) fn resume_update(
 
 fn undo_update(
     ctx: &Context,
-    place: Option<&Place>,
+    place: Option<&ResolvedTarget>,
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
-    let ctx = &ctx.uninterruptible();
-    let failed = pending.activated();
+    let ctx = &ctx.to_uninterruptible();
+    let failed = pending.to_active();
     let mut returning = before.clone();
     returning.replaces = Some(Box::new(failed.clone()));
 
-    ctx.registry()?.update(pending, &returning)?;
-    PreparedUpdate::plan(ctx, place, &failed, &returning)?.run(ctx, &failed, &returning)
+    ctx.registry()?.update_attachment(pending, &returning)?;
+    PreparedUpdate::plan(ctx, place, &failed, &returning)?
+        .apply_and_activate(ctx, &failed, &returning)
 }
 
 struct PreparedUpdate<'p> {
     /// None if the link is not in the target.
-    site: Option<Site<'p>>,
-    plan: LinkUpdate,
+    site: Option<OpenTarget<'p>>,
+    plan: LinkUpdatePlan,
 }
 
 impl<'p> PreparedUpdate<'p> {
     fn plan(
         ctx: &Context,
-        place: Option<&'p Place>,
+        place: Option<&'p ResolvedTarget>,
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<Self> {
         if let Some(place) = place {
-            let mut site = Site::open(ctx, place, |inside| {
-                update_steps::list_sysctls(before, after, inside)
+            let mut site = OpenTarget::open(ctx, place, |inside| {
+                update_steps::list_needed_sysctl_keys(before, after, inside)
             })?;
-            if has_link(ctx, &site, before)? {
+            if is_link_in_target(ctx, &site, before)? {
                 let attach_point = match after.kind {
                     LinkKind::Routed | LinkKind::Ovs => {
-                        nic::attach_point_of_record(ctx, &mut site.host, after)?
+                        nic::resolve_recorded_attach_point(ctx, &mut site.host, after)?
                     }
                     _ => AttachPoint::Nothing,
                 };
@@ -213,111 +223,131 @@ impl<'p> PreparedUpdate<'p> {
 
         // The host's end exists while an engine is about to move the link, or if the container has renamed it.
         let has_lost_port = match after.host_end() {
-            Ok((name, mac)) => !links::find(&mut ctx.host_netlink()?, name)?
-                .is_some_and(|port| port.is_proven(Some(mac), Some(&after.mark()))),
+            Ok((name, mac)) => {
+                !links::find(&mut ctx.open_host_netlink()?, name)?.is_some_and(|port| {
+                    port.matches_mac_or_owner_mark(Some(mac), Some(&after.owner_mark()))
+                })
+            }
             Err(_) => false,
         };
         let before_tables = if has_lost_port {
-            Vec::from_iter(port_security::forget(before))
+            Vec::from_iter(port_security::delete_table_step(before))
         } else {
-            update::plan_host_side(Some(before), after)?
+            update::host_side_update_steps(Some(before), after)?
         };
-        let plan = LinkUpdate {
+        let plan = LinkUpdatePlan {
             before_tables,
-            ..LinkUpdate::default()
+            ..LinkUpdatePlan::default()
         };
         Ok(Self { site: None, plan })
     }
 
     /// An interrupted change may have left this sysctl on.
-    fn reset_promotion(&self, record: &AttachmentRecord) -> Option<Step> {
+    fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
         let sysctls = &self.site.as_ref()?.inside.sysctls;
-        let key = update::format_promotion_key(record.owner.ifname.as_str());
-        let default = sysctls.get(&update::format_promotion_key("default"))?;
+        let key = update::promote_secondaries_key(record.owner.ifname.as_str());
+        let default = sysctls.get(&update::promote_secondaries_key("default"))?;
         let current = sysctls.get(&key)?;
 
-        let is_left = current != default && record.needs(&key).is_none();
-        is_left.then(|| Step::set(Side::Target, Sysctl::new(key, default.clone()), current))
+        let is_left = current != default && record.required_sysctl_value(&key).is_none();
+        is_left.then(|| {
+            Step::new_set_sysctl(
+                NetnsSide::Target,
+                Sysctl::new(key, default.clone()),
+                current,
+            )
+        })
     }
 
-    fn run(
+    fn apply_and_activate(
         mut self,
         ctx: &Context,
         before: &AttachmentRecord,
         pending: &AttachmentRecord,
     ) -> Result<AttachmentRecord> {
         // The plan for the other direction undoes these.
-        Executor::new(&mut ctx.host_netlink()?, None, &ctx.interrupt)
-            .run(&self.plan.before_tables)?;
-        update_tables(ctx, before, pending, self.site.is_some())?;
+        Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
+            .run_steps(&self.plan.before_tables)?;
+        update_lists_services_and_ports(ctx, before, pending, self.site.is_some())?;
 
         if let Some(site) = &mut self.site {
             let mut executor = site.executor(ctx);
-            let outcome = executor.run(&self.plan.steps);
-            commit_or_undo(executor, outcome, || Ok(()))?;
-            let failed = site.executor(ctx).run_all(&self.plan.optional_steps);
+            let outcome = executor.run_steps(&self.plan.steps);
+            commit_or_roll_back(executor, outcome, || Ok(()))?;
+            let failed = site
+                .executor(ctx)
+                .run_steps_best_effort(&self.plan.optional_steps);
             if let Some((_, error)) = failed.first() {
-                update_steps::warn_of_skipped_inside(ctx, pending, error);
+                update_steps::warn_settings_need_restart(ctx, pending, error);
             }
-            converge(ctx, Scope::Linked(&[pending]))?;
+            converge(ctx, ConvergeScope::Linked(&[pending]))?;
         }
         if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
-            resize_bridge(ctx, &pending.link)?;
+            update_bridge_mtu(ctx, &pending.link)?;
         }
-        forget_connections(ctx, before, pending)?;
-        resolver::follow_gateway(ctx, before, pending);
+        delete_flows_of_freed_ips(ctx, before, pending)?;
+        resolver::update_nameserver_to_new_gateway(ctx, before, pending);
 
         let registry = ctx.registry()?;
         for (other, heir) in &self.plan.heirs {
-            registry.update(other, heir)?;
+            registry.update_attachment(other, heir)?;
         }
-        let active = registry.activate(pending)?;
+        let active = registry.activate_attachment(pending)?;
         if self.site.is_some() && before.addresses != active.addresses {
-            resolver::forget(ctx, before);
+            resolver::remove_unreachable_nameserver(ctx, before);
         }
         Ok(active)
     }
 }
 
 /// Whether the record's link is in the target's current namespace. A container with `NET_ADMIN` may have renamed it.
-pub(crate) fn has_link(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<bool> {
-    if !record.is_of(ctx.boot_id()?, site.inside.cookie) {
+pub(crate) fn is_link_in_target(
+    ctx: &Context,
+    site: &OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<bool> {
+    if !record.is_in_netns(ctx.boot_id()?, site.inside.cookie) {
         return Ok(false);
     }
     let link = site.inside.link(&record.owner.ifname);
-    if link.is_some_and(|link| inspect::is_its(record, link)) {
+    if link.is_some_and(|link| inspect::is_attachment_link(record, link)) {
         return Ok(true);
     }
     Ok(
-        inspect::self_managed::is_site_self_managed(ctx, site, record)?
-            && inspect::find_moved_link(record, &mut ctx.host_netlink()?, &site.inside)?.is_some(),
+        inspect::self_managed::is_target_self_managed(ctx, site, record)?
+            && inspect::find_link_ignoring_name(
+                record,
+                &mut ctx.open_host_netlink()?,
+                &site.inside,
+            )?
+            .is_some(),
     )
 }
 
 /// Updates the access lists, names, services and published ports.
-fn update_tables(
+fn update_lists_services_and_ports(
     ctx: &Context,
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
     has_link: bool,
 ) -> Result<()> {
-    services::admit::confirm(ctx, pending)?;
-    fabric_port::follow(ctx, before, pending)?;
+    services::admit::ensure_services_still_exist(ctx, pending)?;
+    fabric_port::update_claims(ctx, before, pending)?;
     if !has_link {
-        return converge(ctx, Scope::Attachments(&[pending])).map(drop);
+        return converge(ctx, ConvergeScope::Attachments(&[pending])).map(drop);
     }
 
-    let update_router = || converge(ctx, Scope::NewAttachments(&[pending])).map(drop);
+    let update_router = || converge(ctx, ConvergeScope::NewAttachments(&[pending])).map(drop);
     let is_same_client =
         before.outbound == pending.outbound && before.addresses == pending.addresses;
-    if is_same_client || pending.tenant.is_none() || pending.is_host() {
+    if is_same_client || pending.tenant.is_none() || pending.is_host_target() {
         return update_router();
     }
-    guard::change(ctx, pending, update_router)
+    guard::apply_access_list_change(ctx, pending, update_router)
 }
 
 /// The next holder of a freed address must not get the answers to this container's connections.
-fn forget_connections(
+fn delete_flows_of_freed_ips(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -326,10 +356,10 @@ fn forget_connections(
     let freed = BTreeSet::from_iter(freed.iter().map(|address| address.ip()));
     if let Some(tenant) = &before.tenant
         && !freed.is_empty()
-        && !pretend::is_on()
-        && let Some(router) = lookup::open_router(ctx, tenant)?
+        && !pretend::is_enabled()
+        && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
-        router.run(|| netpipe_exec::access::forget(&freed))??;
+        router.run_inside(|| netpipe_exec::access::delete_conntrack_flows_of_ips(&freed))??;
     }
     Ok(())
 }

@@ -2,27 +2,27 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::inspect::self_managed::is_site_self_managed;
+use crate::inspect::self_managed::is_target_self_managed;
 use crate::link::{displaced, nic_side, steps};
-use netpipe_base::{Context as _, Error, Kind, Result};
-use netpipe_context::targets::site::Site;
-use netpipe_context::{Context, Origin, links};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::{Context, RequestOrigin, links};
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::update::{self, RouterPortSteps};
 use netpipe_plan::{
-    DevRoute, PolicyStep, Side, Step, addressing, default_routes, policy_step, port_security,
-    shape, teardown,
+    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes, policy_step,
+    port_security, shape, teardown,
 };
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::Inside;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_resolve::host::AttachPoint;
-use netpipe_spec::{LEAST_MTU_OF_IPV6, Sysctl};
+use netpipe_spec::{IPV6_MIN_MTU, Sysctl};
 use netpipe_sys::qdisc;
 
-const IPV6_OF_NEW_LINKS: &str = "net/ipv6/conf/default/disable_ipv6";
+const DEFAULT_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/default/disable_ipv6";
 
 #[derive(Debug, Default)]
-pub struct LinkUpdate {
+pub struct LinkUpdatePlan {
     /// The steps that precede the change of the access lists and published ports.
     pub before_tables: Vec<Step>,
     pub steps: Vec<Step>,
@@ -34,15 +34,15 @@ pub struct LinkUpdate {
 }
 
 /// The sysctls whose values [`plan_update`] must know.
-pub fn list_sysctls(
+pub fn list_needed_sysctl_keys(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Vec<String> {
-    let mut keys = addressing::settings_of(before, inside);
-    keys.extend(addressing::settings_of(after, inside));
-    keys.extend(displaced::settings(before));
-    keys.extend([after.owner.ifname.as_str(), "default"].map(update::format_promotion_key));
+    let mut keys = addressing::sysctl_keys_for_attachment(before, inside);
+    keys.extend(addressing::sysctl_keys_for_attachment(after, inside));
+    keys.extend(displaced::list_saved_sysctl_keys(before));
+    keys.extend([after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_key));
     keys.sort();
     keys.dedup();
     keys
@@ -50,19 +50,19 @@ pub fn list_sysctls(
 
 /// Frames that CNI's `bandwidth` redirects skip port security. That plugin fails on a port that is secured from the
 /// start, so only a later change needs this check.
-fn refuse_redirected_port(
-    site: &mut Site<'_>,
+fn reject_port_security_tc_bypass(
+    site: &mut OpenTarget<'_>,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
     if !before.has_port_security()
-        && let Some(port) = SecuredPort::of(after).filter(|port| port.is_chained)
+        && let Some(port) = SecuredPort::from_record(after).filter(|port| port.is_chained)
         && let Some(link) = links::find(&mut site.host, &port.name)?
         && qdisc::has_ingress_filters(&mut site.host, link.index)
-            .or_failed(|| format!("cannot read the tc filters of `{}`", port.name))?
+            .or_fail_with(|| format!("cannot read the tc filters of `{}`", port.name))?
     {
         let why = format!("the tc filters of `{}` may bypass port security", port.name);
-        return Err(Error::conflict(why).hint(
+        return Err(Error::conflict(why).with_hint(
             "remove the egress limit of CNI's `bandwidth` plugin, and restart the container",
         ));
     }
@@ -71,65 +71,70 @@ fn refuse_redirected_port(
 
 pub fn plan_update(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-) -> Result<LinkUpdate> {
+) -> Result<LinkUpdatePlan> {
     if let AttachPoint::Ovs(bridge) = attach_point {
-        port_security::check_switch(after, bridge)?;
+        port_security::reject_userspace_ovs(after, bridge)?;
     }
-    refuse_redirected_port(site, before, after)?;
+    reject_port_security_tc_bypass(site, before, after)?;
 
     let router = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
-            update::plan_router_port(before, after, port, router)
+            update::router_port_update_steps(before, after, port, router)
         }
         _ => RouterPortSteps::default(),
     };
-    let mut plan = LinkUpdate {
+    let mut plan = LinkUpdatePlan {
         before_tables: [
-            update::plan_host_side(Some(before), after)?,
+            update::host_side_update_steps(Some(before), after)?,
             router.before_lists,
         ]
         .concat(),
         steps: router.after_lists,
-        ..LinkUpdate::default()
+        ..LinkUpdatePlan::default()
     };
 
-    if !is_site_self_managed(ctx, site, before)? {
-        let inside = plan_inside(ctx, before, after, &site.inside)?;
+    if !is_target_self_managed(ctx, site, before)? {
+        let inside = plan_netns_changes(ctx, before, after, &site.inside)?;
         plan.steps.extend(inside.steps);
         plan.heirs = inside.heirs;
-    } else if changes_inside(before, after) {
-        let is_requested = matches!(ctx.origin, Origin::Typed(_) | Origin::Topology(_));
-        let mut planned = plan_inside(ctx, before, after, &site.inside);
+    } else if netns_config_differs(before, after) {
+        let is_requested = matches!(
+            ctx.origin,
+            RequestOrigin::Typed(_) | RequestOrigin::Topology(_)
+        );
+        let mut planned = plan_netns_changes(ctx, before, after, &site.inside);
         if let Ok(inside) = &mut planned {
             inside
                 .steps
-                .retain(|step| !bypasses_vpn(step, before, &site.inside, is_requested));
+                .retain(|step| !step_would_bypass_vpn(step, before, &site.inside, is_requested));
         }
         match planned {
             Ok(inside) if is_requested => {
                 (plan.steps, plan.heirs) = ([plan.steps, inside.steps].concat(), inside.heirs);
             }
             Ok(inside) => (plan.optional_steps, plan.heirs) = (inside.steps, inside.heirs),
-            Err(error) if is_requested || error.kind() == Kind::Unreachable => return Err(error),
-            Err(error) => warn_of_skipped_inside(ctx, after, &error),
+            Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
+                return Err(error);
+            }
+            Err(error) => warn_settings_need_restart(ctx, after, &error),
         }
     }
 
-    let host_routes = nic_side::routes_to(&mut site.host, after, &after.addresses)?;
+    let host_routes = nic_side::plan_shim_routes(&mut site.host, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
 }
 
 /// Whether a step could lead the traffic of a container with `NET_ADMIN` past its VPN. Only a request for this very
 /// container may replace a default route, and only to give the link its first one.
-fn bypasses_vpn(
+fn step_would_bypass_vpn(
     step: &Step,
     before: &AttachmentRecord,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
     is_requested: bool,
 ) -> bool {
     let dev = &before.owner.ifname;
@@ -157,7 +162,7 @@ fn bypasses_vpn(
 }
 
 /// Whether two records differ in anything that netpipe sets inside the target.
-pub fn changes_inside(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
+pub fn netns_config_differs(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     before.addresses != after.addresses
         || before.gateways != after.gateways
         || before.default_route != after.default_route
@@ -168,22 +173,22 @@ pub fn changes_inside(before: &AttachmentRecord, after: &AttachmentRecord) -> bo
         || before.shape != after.shape
 }
 
-pub fn warn_of_skipped_inside(ctx: &Context, record: &AttachmentRecord, error: &Error) {
-    let Owner { target, ifname, .. } = &record.owner;
+pub fn warn_settings_need_restart(ctx: &Context, record: &AttachmentRecord, error: &Error) {
+    let AttachmentId { target, ifname, .. } = &record.owner;
     ctx.warn_once(format!(
         "`{target}` has changed `{ifname}` itself, so some new settings apply only after its restart: {error}"
     ));
 }
 
 /// The steps in the target, and the heirs of what they displace.
-fn plan_inside(
+fn plan_netns_changes(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &Inside,
-) -> Result<LinkUpdate> {
-    policy_step::refuse_clash(after, inside)?;
-    let mut plan = LinkUpdate::default();
+    inside: &NetnsSnapshot,
+) -> Result<LinkUpdatePlan> {
+    policy_step::reject_route_conflict(after, inside)?;
+    let mut plan = LinkUpdatePlan::default();
 
     // What a detach would restore for the settings that go.
     let mut released = before.clone();
@@ -196,13 +201,16 @@ fn plan_inside(
         .saved
         .sysctls
         .retain(|it| !after.saved.sysctls.contains(it));
-    let shared = displaced::shared_settings(ctx, &released)?;
-    let restoring = teardown::restore(&released, &shared, inside);
+    let shared = displaced::load_shared_sysctl_keys(ctx, &released)?;
+    let restoring = teardown::restore_displaced_config_steps(&released, &shared, inside);
 
-    let mut others = ctx.registry()?.all_of_target(&after.owner.target)?.records;
+    let mut others = ctx
+        .registry()?
+        .attachment_list_of_target(&after.owner.target)?
+        .records;
     others.retain(|other| other.owner != after.owner);
     for other in &mut others {
-        let heir = update_heir(other, &released, after);
+        let heir = recompute_displaced_config(other, &released, after);
         if heir != *other {
             plan.heirs
                 .push((std::mem::replace(other, heir.clone()), heir));
@@ -210,23 +218,23 @@ fn plan_inside(
     }
 
     plan.steps
-        .extend(plan_link_settings(before, after, inside)?);
+        .extend(plan_mtu_and_shaping(before, after, inside)?);
     plan.steps
         .extend(plan_addressing(before, after, &others, restoring, inside)?);
-    plan.steps.extend(plan_end_of_ipv6(before, after, inside));
+    plan.steps.extend(plan_disable_ipv6(before, after, inside));
     Ok(plan)
 }
 
 /// An attachment that has displaced a default route of this link will restore its successor, or else what that route
 /// had displaced.
-fn update_heir(
+fn recompute_displaced_config(
     other: &AttachmentRecord,
     released: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> AttachmentRecord {
     let [old, new] = [released, after].map(update::list_default_routes);
     let mut heir = other.clone();
-    heir.saved.sysctls = displaced::inherited(other, released).sysctls;
+    heir.saved.sysctls = displaced::compute_transferred_config(other, released).sysctls;
     heir.saved.routes.clear();
 
     for saved in &other.saved.routes {
@@ -237,7 +245,7 @@ fn update_heir(
         }
         let destination = saved.route.destination;
         let successors = new.iter().filter(|it| it.metric == saved.route.metric);
-        let successors = successors.map(|route| DevRoute {
+        let successors = successors.map(|route| RouteWithIfName {
             dev: saved.dev.clone(),
             route: route.clone(),
         });
@@ -249,10 +257,10 @@ fn update_heir(
     heir
 }
 
-fn plan_link_settings(
+fn plan_mtu_and_shaping(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &after.owner.ifname;
     let mut steps = Vec::new();
@@ -260,29 +268,31 @@ fn plan_link_settings(
         return Ok(steps);
     };
 
-    if before.mtu != after.mtu && link.mtu != after.inner_mtu() {
-        steps.push(Step::set_mtu(
-            Side::Target,
+    if before.mtu != after.mtu && link.mtu != after.target_side_mtu() {
+        steps.push(Step::new_set_mtu(
+            NetnsSide::Target,
             dev,
-            after.inner_mtu(),
+            after.target_side_mtu(),
             link.mtu,
         ));
     }
     // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in net/ipv6/addrconf.c).
-    let regains_ipv6 = link.mtu < LEAST_MTU_OF_IPV6 && after.inner_mtu() >= LEAST_MTU_OF_IPV6;
-    if regains_ipv6
-        && before.mtu < LEAST_MTU_OF_IPV6
-        && inside.has_ipv6()
-        && !after.follows_routers()
-    {
+    let regains_ipv6 = link.mtu < IPV6_MIN_MTU && after.target_side_mtu() >= IPV6_MIN_MTU;
+    if regains_ipv6 && before.mtu < IPV6_MIN_MTU && inside.has_ipv6() && !after.accepts_ra() {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
-        steps.push(Step::set(Side::Target, Sysctl::new(key, "0"), "0"));
+        steps.push(Step::new_set_sysctl(
+            NetnsSide::Target,
+            Sysctl::new(key, "0"),
+            "0",
+        ));
     }
 
-    let wanted = shape::wanted(after)?;
-    let current = inside.root(link.index).ours();
-    if (before.shape != after.shape || before.mtu != after.mtu) && !wanted.has_become(&current) {
-        steps.push(shape::step(dev, wanted, current));
+    let wanted = shape::desired_qdiscs(after)?;
+    let current = inside.root_qdisc(link.index).netpipe_shaping();
+    if (before.shape != after.shape || before.mtu != after.mtu)
+        && !wanted.matches_within_rounding(&current)
+    {
+        steps.push(shape::set_qdiscs_step(dev, wanted, current));
     }
     Ok(steps)
 }
@@ -292,7 +302,7 @@ fn plan_addressing(
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
     restoring: Vec<Step>,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &after.owner.ifname;
     let index = inside.link(dev).map(|link| link.index);
@@ -306,7 +316,7 @@ fn plan_addressing(
 
     // A table that goes stays in use until its successor is complete.
     let is_in_the_way = |step: &Step| {
-        matches!(step, Step::Policy(PolicyStep::DelRoute { route, .. })
+        matches!(step, Step::Policy(PolicyRoutingStep::DelRoute { route, .. })
             if after.routes.iter().any(|it| it.table == Some(route.table)))
     };
     let removals = policy_step::plan_removals(before, after, inside).into_iter();
@@ -316,15 +326,15 @@ fn plan_addressing(
     steps.extend(stale.into_iter().map(Step::DelRoute));
     steps.extend(restoring);
     let mut inside = inside.clone();
-    steps::foresee(&mut inside, &steps);
+    steps::simulate_steps(&mut inside, &steps);
 
-    let mut defaults = default_routes::in_effect(after, others);
+    let mut defaults = default_routes::list_not_displaced(after, others);
     defaults.retain(|default| {
-        let route = default.route(default_routes::metric(after));
+        let route = default.to_route(default_routes::metrics_for_attachment(after));
         !after.is_routed_by_docker() && !route.is_ok_and(|it| inside.has_route(dev, &it))
     });
     let mut routing = Vec::new();
-    for step in steps::addressing_steps(after, &defaults, &missing, &inside)? {
+    for step in steps::plan_addresses_and_routes(after, &defaults, &missing, &inside)? {
         match &step {
             Step::AddAddress { .. } => {}
             Step::AddRoute(new) if inside.has_route(dev, &new.route) => {}
@@ -334,7 +344,7 @@ fn plan_addressing(
         }
     }
 
-    let addresses = update::plan_addresses(before, after, &missing, &inside);
+    let addresses = update::address_update_steps(before, after, &missing, &inside);
     Ok([
         addresses.add_stand_ins,
         steps,
@@ -347,16 +357,16 @@ fn plan_addressing(
 }
 
 /// Turns IPv6 off again on a link that had it only for its addresses.
-fn plan_end_of_ipv6(
+fn plan_disable_ipv6(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Option<Step> {
     let [had, has] = [before, after]
-        .map(|it| it.addresses.iter().any(IpNetwork::is_ipv6) || it.leasing.asks_v6());
+        .map(|it| it.addresses.iter().any(IpNetwork::is_ipv6) || it.leasing.requests_ipv6());
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
-    let default = inside.sysctls.get(IPV6_OF_NEW_LINKS)?;
+    let default = inside.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
-    let ends = had && !has && default != "0" && after.needs(&key).is_none();
-    ends.then(|| Step::set(Side::Target, Sysctl::new(key, default.clone()), "0"))
+    let ends = had && !has && default != "0" && after.required_sysctl_value(&key).is_none();
+    ends.then(|| Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default.clone()), "0"))
 }

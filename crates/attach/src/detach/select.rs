@@ -2,13 +2,15 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::targets::listed::{is_identified_by, retain_named};
-use netpipe_context::targets::names::is_called;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{IfName, ListedName, Target, listed, shown};
+use netpipe_context::targets::listed::{
+    matches_ip_mac_or_host_ifname, retain_records_matching_name,
+};
+use netpipe_context::targets::names::matches_name_or_alias;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_spec::{IfName, ListedName, Target, escape_truncated, join_with_commas};
 
 /// The most attachments that an error lists.
-const MOST_LISTED: usize = 5;
+const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 
 /// The target's interface that has this name, or this link, network or address. Returns none if
 /// nothing has the name, and no interface could have it.
@@ -17,16 +19,16 @@ pub fn select_interface(
     target: &Target,
     name: &ListedName,
 ) -> Result<Option<IfName>> {
-    let mut found = ctx.list_interfaces(target)?;
-    retain_named(&mut found, name);
+    let mut found = ctx.list_target_interfaces(target)?;
+    retain_records_matching_name(&mut found, name);
 
     let ifname = match &found[..] {
         [] => return Ok(name.to_ifname()),
         [only] => &only.owner.ifname,
         several => {
-            let names = listed(several.iter().map(|record| &record.owner.ifname));
+            let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
             let why = format!("`{name}` matches several interfaces of `{target}`: {names}");
-            return Err(Error::usage(why).hint("specify one of them"));
+            return Err(Error::usage(why).with_hint("specify one of them"));
         }
     };
 
@@ -35,9 +37,8 @@ pub fn select_interface(
         let why = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
         );
-        return Err(
-            Error::usage(why).hint(format!("to detach that: netpipe detach {target} {ifname}"))
-        );
+        return Err(Error::usage(why)
+            .with_hint(format!("to detach that: netpipe detach {target} {ifname}")));
     }
     Ok(Some(ifname.clone()))
 }
@@ -52,22 +53,22 @@ fn is_default_ifname(name: &ListedName) -> bool {
 ///
 /// # Errors
 /// If the name is in use in another way, such as for a link, whose containers must not all be detached.
-pub fn select_owner(
+pub fn select_attachment_by_name(
     ctx: &Context,
     name: &ListedName,
     narrowing: Option<&ListedName>,
-) -> Result<Option<Owner>> {
-    let mut found = ctx.find_listed_here(name)?;
+) -> Result<Option<AttachmentId>> {
+    let mut found = ctx.find_local_attachments(name)?;
     if found.is_empty() && name.to_ip().is_some() {
-        found = ctx.find_listed_elsewhere(name)?;
+        found = ctx.find_remote_attachments(name)?;
     }
     let Some(first) = found.first() else {
         return Ok(None);
     };
     if first.owner.host != ctx.host {
-        let host = shown(&first.owner.host);
+        let host = escape_truncated(&first.owner.host);
         return Err(Error::not_found(format!("`{name}` is not on this host"))
-            .hint(format!("host `{host}` has it: run the command there")));
+            .with_hint(format!("host `{host}` has it: run the command there")));
     }
 
     // A container often has the name of its network, tenant or service, and scripts detach it after
@@ -78,15 +79,15 @@ pub fn select_owner(
         let mut networks = record.network.iter().map(|it| it.as_str());
         networks.any(|it| it == name.as_str() && !it.starts_with(record.link.as_str()))
             || record.tenant.iter().any(|it| it.as_str() == name.as_str())
-            || is_called(record, &word)
+            || matches_name_or_alias(record, &word)
     });
 
-    let refusal = describe_users(name, first, &found);
+    let refusal = not_a_container_error(name, first, &found);
     if let Some(narrowing) = narrowing {
-        retain_named(&mut found, narrowing);
+        retain_records_matching_name(&mut found, narrowing);
     }
     match &found[..] {
-        [only] if is_identified_by(only, name) => Ok(Some(only.owner.clone())),
+        [only] if matches_ip_mac_or_host_ifname(only, name) => Ok(Some(only.owner.clone())),
         _ if may_be_removed_container => {
             ctx.warn(format!("{refusal}; {}", refusal.hints().join("; ")));
             Ok(None)
@@ -95,17 +96,21 @@ pub fn select_owner(
     }
 }
 
-fn describe_users(name: &ListedName, first: &AttachmentRecord, all: &[AttachmentRecord]) -> Error {
+fn not_a_container_error(
+    name: &ListedName,
+    first: &AttachmentRecord,
+    all: &[AttachmentRecord],
+) -> Error {
     let describe = |it: &AttachmentRecord| format!("{} {}", it.owner.target, it.owner.ifname);
-    let mut users = listed(all.iter().take(MOST_LISTED).map(describe));
-    if all.len() > MOST_LISTED {
-        users += &format!(" and {} more", all.len() - MOST_LISTED);
+    let mut users = join_with_commas(all.iter().take(MAX_ATTACHMENTS_IN_ERROR).map(describe));
+    if all.len() > MAX_ATTACHMENTS_IN_ERROR {
+        users += &format!(" and {} more", all.len() - MAX_ATTACHMENTS_IN_ERROR);
     }
 
     Error::usage(format!(
         "`{name}` is not a container, but is in use by {users}"
     ))
-    .hint(format!(
+    .with_hint(format!(
         "specify the container, as in: netpipe detach {}",
         describe(first)
     ))

@@ -10,43 +10,43 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::inspect::self_managed::is_site_self_managed;
+use crate::inspect::self_managed::is_target_self_managed;
 use crate::link::{displaced, nic_side};
-use judge::{Bench, judge};
-use netpipe_base::{Error, Result, now};
+use judge::{LeaseValidator, response_to_valid_leases};
+use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
-use netpipe_context::messages::while_doing;
-use netpipe_context::targets::site::Site;
+use netpipe_context::messages::with_error_context;
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::with_leftover;
+use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::Executor;
 use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes, update};
-use netpipe_registry::lease::{Lease, LeaseKind};
-use netpipe_registry::record::{AttachmentRecord, Owner, State};
-use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{Attachment, IfName, Target, listed};
-use netpipe_sys::dhcp::Given;
+use netpipe_registry::lease::{AddressLease, LeaseKind};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
+use netpipe_spec::{AttachRequest, IfName, Target, join_with_commas};
+use netpipe_sys::dhcp::AcquiredLease;
 
 /// Validates the servers' answers and turns them into leases.
-fn judged(
+fn validate_responses(
     ctx: &Context,
     record: &AttachmentRecord,
-    inside: &Inside,
-    given: &[Given],
-) -> Result<Vec<Lease>> {
-    let bench = Bench {
+    inside: &NetnsSnapshot,
+    given: &[AcquiredLease],
+) -> Result<Vec<AddressLease>> {
+    let bench = LeaseValidator {
         record,
         inside,
-        defaults: plan::takes_defaults(record, inside),
+        defaults: plan::accepts_offered_default_routes(record, inside),
     };
-    let mut all: Vec<Lease> = Vec::new();
+    let mut all: Vec<AddressLease> = Vec::new();
     for one in given {
-        let (leases, left_out) = judge(&bench, one)?;
+        let (leases, left_out) = response_to_valid_leases(&bench, one)?;
         left_out.into_iter().for_each(|text| ctx.warn(text));
         for lease in leases {
             // A DHCPv6 address may be in a prefix that routers advertise.
-            let has = |other: &Lease| other.address.ip() == lease.address.ip();
+            let has = |other: &AddressLease| other.address.ip() == lease.address.ip();
             if !all.iter().any(has) {
                 all.push(lease);
             }
@@ -56,7 +56,7 @@ fn judged(
 }
 
 /// The changes that new leases of some kinds cause.
-struct Change {
+struct LeaseUpdate {
     after: AttachmentRecord,
     steps: Vec<Step>,
     fresh: Vec<IpAddr>,
@@ -65,19 +65,19 @@ struct Change {
     is_lifetime_only: bool,
 }
 
-impl Change {
-    fn of(
+impl LeaseUpdate {
+    fn plan(
         record: &AttachmentRecord,
         kinds: &[LeaseKind],
-        new: Vec<Lease>,
-        inside: &Inside,
+        new: Vec<AddressLease>,
+        inside: &NetnsSnapshot,
     ) -> Result<Self> {
         let all = record.leasing.leases.iter().cloned();
-        let (old, kept): (Vec<Lease>, Vec<Lease>) =
+        let (old, kept): (Vec<AddressLease>, Vec<AddressLease>) =
             all.partition(|lease| kinds.contains(&lease.kind));
-        let on_link = |lease: &Lease| plan::is_on(record, lease, inside);
+        let on_link = |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, inside);
         // A recreated link has none of the old leases yet.
-        let there: Vec<Lease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
+        let there: Vec<AddressLease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
         let change = plan::LeaseChange {
             record,
             old: &there,
@@ -89,14 +89,14 @@ impl Change {
             && is_renewal(&old, &new)
             && !has_new_router(record, &old, &new, inside);
         let mut steps = match is_lifetime_only {
-            true => change.extend_lifetimes(now()),
-            false => change.steps(now())?,
+            true => change.extend_lifetime_steps(unix_now_secs()),
+            false => change.plan_steps(unix_now_secs())?,
         };
         let mut after = record.clone();
         after.leasing.leases = kept;
         after.leasing.leases.extend(new);
         after.leasing.leases.sort_by_key(|lease| lease.kind);
-        steps.splice(..0, update::plan_host_side(Some(record), &after)?);
+        steps.splice(..0, update::host_side_update_steps(Some(record), &after)?);
         // The replaced attachment holds its addresses until the replacement is complete.
         let replaced = record.replaces.iter();
         let replaced = replaced.flat_map(|before| before.all_addresses());
@@ -116,22 +116,23 @@ impl Change {
 
     /// Runs the steps once the addresses are reserved. Returns the updated record and the addresses
     /// to free.
-    fn run(
+    fn apply(
         self,
         executor: &mut Executor<'_>,
         ways: &[Step],
     ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
-        executor.run(&self.steps)?;
-        executor.run(ways)?;
-        if let Some(step) = self.announcement() {
-            executor.run(&[step])?;
+        executor.run_steps(&self.steps)?;
+        executor.run_steps(ways)?;
+        if let Some(step) = self.announce_step() {
+            executor.run_steps(&[step])?;
         }
         Ok((self.after, self.gone))
     }
 
-    fn announcement(&self) -> Option<Step> {
+    fn announce_step(&self) -> Option<Step> {
         let new: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
-        let tell = self.after.announces() && !new.is_empty() && !self.is_lifetime_only;
+        let tell =
+            self.after.should_announce_addresses() && !new.is_empty() && !self.is_lifetime_only;
         tell.then(|| Step::Announce {
             dev: self.after.owner.ifname.clone(),
             port: self.after.host_ifname.clone(),
@@ -144,9 +145,9 @@ impl Change {
 /// Whether the server names another router, while the link still has its default route through the old one.
 fn has_new_router(
     record: &AttachmentRecord,
-    old: &[Lease],
-    new: &[Lease],
-    inside: &Inside,
+    old: &[AddressLease],
+    new: &[AddressLease],
+    inside: &NetnsSnapshot,
 ) -> bool {
     let [before, now] = [old, new].map(|all| all.iter().find_map(|lease| lease.default_via));
     let link = inside.link(&record.owner.ifname).map(|link| link.index);
@@ -158,9 +159,11 @@ fn has_new_router(
 }
 
 /// Whether `new` extends leases that are still valid.
-fn is_renewal(old: &[Lease], new: &[Lease]) -> bool {
-    let valid = old.iter().filter(|lease| !lease.is_over(now()));
-    let addresses = |lease: &Lease| lease.address;
+fn is_renewal(old: &[AddressLease], new: &[AddressLease]) -> bool {
+    let valid = old
+        .iter()
+        .filter(|lease| !lease.is_expired(unix_now_secs()));
+    let addresses = |lease: &AddressLease| lease.address;
     !new.is_empty() && valid.map(addresses).eq(new.iter().map(addresses))
 }
 
@@ -173,67 +176,70 @@ fn is_renewal(old: &[Lease], new: &[Lease]) -> bool {
 pub fn apply_leases(
     ctx: &Context,
     executor: &mut Executor<'_>,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
     record: &AttachmentRecord,
     fresh: &mut Vec<IpAddr>,
 ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
-    let kept = silence::kept(ctx, executor);
+    let kept = silence::take_reused_leases(ctx, executor);
     for times in 0.. {
-        let given = executor.given();
+        let given = executor.acquired_leases();
         if given.is_empty() {
             break;
         }
-        let refusal = match taken::on_segment(ctx, executor, record)? {
+        let refusal = match taken::probe_for_conflict(ctx, executor, record)? {
             Some(refusal) => refusal,
             None => {
-                let (change, ways) = changed(ctx, executor, inside, record, &given, &kept)?;
-                let reserved =
-                    ctx.registry()?
-                        .reserve(&change.after, Some(record), &change.fresh)?;
+                let (change, ways) =
+                    plan_lease_update(ctx, executor, inside, record, &given, &kept)?;
+                let reserved = ctx.registry()?.reserve_attachment(
+                    &change.after,
+                    Some(record),
+                    &change.fresh,
+                )?;
                 let Err(taken) = reserved else {
                     fresh.extend(&change.fresh);
-                    return change.run(executor, &ways);
+                    return change.apply(executor, &ways);
                 };
-                taken::in_registry(ctx, taken)?
+                taken::reason_from_registry_conflict(ctx, taken)?
             }
         };
-        taken::another(executor, record, refusal, times)?;
+        taken::decline_and_request_another(executor, record, refusal, times)?;
     }
     Ok((record.clone(), Vec::new()))
 }
 
 /// The changes that new leases cause, and the host's routes to them.
-fn changed(
+fn plan_lease_update(
     ctx: &Context,
     executor: &mut Executor<'_>,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
     record: &AttachmentRecord,
-    given: &[Given],
-    kept: &[Lease],
-) -> Result<(Change, Vec<Step>)> {
-    let kinds: Vec<LeaseKind> = given.iter().map(kind_of).collect();
-    let mut new = judged(ctx, record, inside, given)?;
-    silence::backdate(ctx, record, &mut new, kept);
-    for error in leased_routes::unreached(record, &new) {
+    given: &[AcquiredLease],
+    kept: &[AddressLease],
+) -> Result<(LeaseUpdate, Vec<Step>)> {
+    let kinds: Vec<LeaseKind> = given.iter().map(response_to_lease_kind).collect();
+    let mut new = validate_responses(ctx, record, inside, given)?;
+    silence::backdate_reused_leases(ctx, record, &mut new, kept);
+    for error in leased_routes::unreachable_gateway_errors(record, &new) {
         // A new attachment is all or nothing; an existing one survives a move to another subnet.
-        if record.state == State::Pending && !record.restoring {
+        if record.state == RecordState::Pending && !record.restoring {
             return Err(error);
         }
         ctx.warn(format!("left out: {error}"));
     }
-    let mut change = Change::of(record, &kinds, new, inside)?;
+    let mut change = LeaseUpdate::plan(record, &kinds, new, inside)?;
     let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
-    let ways = nic_side::routes_to(executor.host(), &change.after, &added)?;
-    let replaced = displaced::by_steps(record, &change.steps);
-    change.after.saved = displaced::both(&record.saved, replaced);
+    let ways = nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
+    let replaced = displaced::collect_from_steps(record, &change.steps);
+    change.after.saved = displaced::merge_configs(&record.saved, replaced);
     Ok((change, ways))
 }
 
-fn kind_of(given: &Given) -> LeaseKind {
+fn response_to_lease_kind(given: &AcquiredLease) -> LeaseKind {
     match given {
-        Given::V4(_) => LeaseKind::Dhcp,
-        Given::V6(_) => LeaseKind::Dhcp6,
-        Given::Routers(_) => LeaseKind::Slaac,
+        AcquiredLease::V4(_) => LeaseKind::Dhcp,
+        AcquiredLease::V6(_) => LeaseKind::Dhcp6,
+        AcquiredLease::Routers(_) => LeaseKind::Slaac,
     }
 }
 
@@ -242,176 +248,197 @@ fn kind_of(given: &Given) -> LeaseKind {
 ///
 /// # Errors
 /// The failed step; everything is as before.
-pub fn change(
+pub fn update_leases(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     questions: &[Step],
-    given: Option<Given>,
+    given: Option<AcquiredLease>,
 ) -> Result<AttachmentRecord> {
-    site.inside.is_self_managed = is_site_self_managed(ctx, site, record)?;
+    site.inside.is_self_managed = is_target_self_managed(ctx, site, record)?;
     let registry = ctx.registry()?;
     let target = Some((&site.place.netns, &mut site.target));
     let mut executor = Executor::new(&mut site.host, target, &ctx.interrupt);
     let mut fresh = Vec::new();
-    let done = executor.run(questions).and_then(|()| {
+    let done = executor.run_steps(questions).and_then(|()| {
         if let Some(given) = given {
-            executor.take(given);
+            executor.add_acquired_lease(given);
         }
         apply_leases(ctx, &mut executor, &site.inside, record, &mut fresh)
     });
     match done {
         Ok((after, gone)) => {
             executor.commit();
-            registry.free(&after, &gone)?;
+            registry.free_addresses(&after, &gone)?;
             Ok(after)
         }
         Err(error) => {
             let leftover = executor.roll_back();
             let forgotten = match registry.attachment(&record.owner)? {
-                Some(now) if now != *record => registry.update(&now, record).and_then(|()| {
-                    let mut gone: Vec<_> = now.all_addresses().copied().collect();
-                    gone.retain(|ip| fresh.contains(&ip.ip()));
-                    registry.free(&now, &gone)
-                }),
+                Some(now) if now != *record => {
+                    registry.update_attachment(&now, record).and_then(|()| {
+                        let mut gone: Vec<_> = now.all_addresses().copied().collect();
+                        gone.retain(|ip| fresh.contains(&ip.ip()));
+                        registry.free_addresses(&now, &gone)
+                    })
+                }
                 _ => Ok(()),
             };
-            Err(with_leftover(error, leftover, forgotten))
+            Err(add_failed_undo_hints(error, leftover, forgotten))
         }
     }
 }
 
 /// Removes leases from the link and the record. With `tell`, also releases them at the servers.
-fn drop_leases(
+fn remove_leases(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
     tell: bool,
 ) -> Result<AttachmentRecord> {
     let inside = &site.inside;
-    let change = Change::of(record, kinds, Vec::new(), inside)?;
+    let change = LeaseUpdate::plan(record, kinds, Vec::new(), inside)?;
     let mut steps = Vec::new();
     if tell {
         // Release first, while the routes to the servers exist.
-        let back = plan::give_back(record, kinds);
+        let back = plan::release_steps(record, kinds);
         let release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
         steps.extend(back.into_iter().filter(release));
     }
     steps.extend(change.steps);
     // Continue despite failures: the end of a lease cannot be undone.
-    let failed = site.executor(ctx).run_all(&steps);
+    let failed = site.executor(ctx).run_steps_best_effort(&steps);
     for (step, why) in failed {
-        let command = step.command(&site.place.enter());
+        let command = step.to_shell_command(&site.place.nsenter_command());
         ctx.warn(format!("not done: `{command}`: {why}"));
     }
     let registry = ctx.registry()?;
-    registry.update(record, &change.after)?;
-    registry.free(record, &change.gone)?;
+    registry.update_attachment(record, &change.after)?;
+    registry.free_addresses(record, &change.gone)?;
     Ok(change.after)
 }
 
 /// The replaced attachment's leases that the new one does not continue. Another link has another
 /// server, and another client id gets another lease.
-pub fn given_up(record: &AttachmentRecord, request: &Attachment) -> Vec<LeaseKind> {
+pub fn find_leases_to_release(
+    record: &AttachmentRecord,
+    request: &AttachRequest,
+) -> Vec<LeaseKind> {
     let same = record.link == request.link.name
         && record.vlan == request.port_vlan()
         && record.leasing.told.client_id == request.dhcp_client_id;
-    let asked: Vec<_> = request.addresses.iter().filter_map(LeaseKind::of).collect();
+    let asked: Vec<_> = request
+        .addresses
+        .iter()
+        .filter_map(LeaseKind::from_address_spec)
+        .collect();
     let mut kinds = record.leasing.asks.clone();
     kinds.retain(|kind| !same || !asked.contains(kind));
     kinds
 }
 
-fn meant(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
+fn require_lease_kinds(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     match record.leasing.asks.is_empty() {
         false => Ok(record.leasing.asks.clone()),
         true => Err(Error::usage(format!(
             "`{}` of `{}` has fixed addresses only",
             record.owner.ifname, record.owner.target
         ))
-        .hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS")),
+        .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS")),
     }
 }
 
 /// The named attachment of a target, or else its only one with leases.
-pub fn owner(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<Owner> {
-    let name = ctx.recorded(target)?;
+pub fn select_attachment(
+    ctx: &Context,
+    target: &Target,
+    ifname: Option<&IfName>,
+) -> Result<AttachmentId> {
+    let name = ctx.recorded_target_name(target)?;
     if let Some(ifname) = ifname {
-        return Ok(ctx.owner(&name, ifname));
+        return Ok(ctx.attachment_id(&name, ifname));
     }
-    let mut all = ctx.registry()?.of_target(&name)?;
+    let mut all = ctx.registry()?.attachments_of_target(&name)?;
     all.retain(|record| !record.leasing.asks.is_empty());
     match all.as_slice() {
         [one] => Ok(one.owner.clone()),
         [] => Err(
             Error::not_found(format!("`{target}` has no attachment with leases"))
-                .hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
+                .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
         ),
         several => {
-            let names = listed(several.iter().map(|record| &record.owner.ifname));
+            let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
             let why = format!("it has several interfaces with leases: {names}");
-            Err(Error::usage(why).hint("name one"))
+            Err(Error::usage(why).with_hint("name one"))
         }
     }
 }
 
 /// The record of an attachment of this host that has leases.
-fn recorded(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+fn load_leased_record(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let record = ctx.registry()?.attachment(owner)?;
     let record = record.ok_or_else(|| {
         Error::not_found(format!(
             "`{}` has no attachment `{}`",
             owner.target, owner.ifname
         ))
-        .hint("`netpipe list` shows all attachments")
+        .with_hint("`netpipe list` shows all attachments")
     })?;
-    meant(&record)?;
+    require_lease_kinds(&record)?;
     Ok(record)
 }
 
 /// An attachment's place; an error if its link is not there as recorded.
-fn linked(ctx: &Context, record: &AttachmentRecord, target_state: TargetState) -> Result<Place> {
-    let Owner { target, ifname, .. } = &record.owner;
-    let place = target_state.or_refuse(target)?;
-    if !record.is_of(ctx.boot_id()?, place.netns.cookie()?) || record.is_unfinished() {
+fn require_attached_target(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    target_state: TargetState,
+) -> Result<ResolvedTarget> {
+    let AttachmentId { target, ifname, .. } = &record.owner;
+    let place = target_state.into_resolved_or_error(target)?;
+    if !record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?) || record.is_unfinished() {
         return Err(
             Error::failed(format!("`{ifname}` is not in `{target}` as it is recorded"))
-                .hint(format!("restore it: netpipe check {target} --repair")),
+                .with_hint(format!("restore it: netpipe check {target} --repair")),
         );
     }
     Ok(*place)
 }
 
 /// Records whether the leases are to be there at all times. The caller holds the target's lock.
-fn set_held(ctx: &Context, record: &AttachmentRecord, held: bool) -> Result<AttachmentRecord> {
+fn save_keep_renewed_flag(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    held: bool,
+) -> Result<AttachmentRecord> {
     let mut after = record.clone();
     after.leasing.held = held;
     if after != *record {
-        ctx.registry()?.update(record, &after)?;
+        ctx.registry()?.update_attachment(record, &after)?;
     }
     Ok(after)
 }
 
 /// An attachment's place and record, under the locks of its ends.
-fn locked_record(
+fn lock_and_load_record(
     ctx: &Context,
-    owner: &Owner,
-) -> Result<(Place, AttachmentRecord, Vec<TargetLock>)> {
-    let locked = target_state::locked(ctx, &recorded(ctx, owner)?)?;
+    owner: &AttachmentId,
+) -> Result<(ResolvedTarget, AttachmentRecord, Vec<TargetLock>)> {
+    let locked = target_state::query_and_lock(ctx, &load_leased_record(ctx, owner)?)?;
     let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
-    let place = linked(ctx, &locked.record, locked.target_state)?;
+    let place = require_attached_target(ctx, &locked.record, locked.target_state)?;
     Ok((place, locked.record, locked.locks))
 }
 
 /// Renews all of an attachment's leases, keeping the addresses if the servers agree.
-pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let doing = format!("cannot renew the leases of `{}`", owner.target);
-    while_doing(&doing, || {
-        let (place, record, _locks) = locked_record(ctx, owner)?;
-        let mut site = Site::open(ctx, &place, |_| Vec::new())?;
-        let questions = plan::questions(&record, &record.leasing.asks, &site.inside);
-        change(ctx, &mut site, &record, &questions, None)
+    with_error_context(&doing, || {
+        let (place, record, _locks) = lock_and_load_record(ctx, owner)?;
+        let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
+        let questions = plan::request_steps(&record, &record.leasing.asks, &site.inside);
+        update_leases(ctx, &mut site, &record, &questions, None)
     })
 }
 
@@ -420,32 +447,39 @@ pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
 /// # Errors
 /// Not found; a conflict if a holder is running, which would request them again; or a failure of
 /// the store or the kernel.
-pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let doing = format!("cannot release the leases of `{}`", owner.target);
-    while_doing(&doing, || {
-        if let Some(pid) = hold::holder(ctx, owner) {
+    with_error_context(&doing, || {
+        if let Some(pid) = hold::find_renewer_pid(ctx, owner) {
             return Err(Error::conflict(format!("process {pid} renews them"))
-                .hint(format!("`kill {pid}` stops it, and it then releases them")));
+                .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
         }
-        let (place, record, _locks) = locked_record(ctx, owner)?;
-        release_at(ctx, &place, &set_held(ctx, &record, false)?)
+        let (place, record, _locks) = lock_and_load_record(ctx, owner)?;
+        release_leases_in_target(ctx, &place, &save_keep_renewed_flag(ctx, &record, false)?)
     })
 }
 
 /// Releases the leases in an open namespace. The caller holds the target's lock.
-fn release_at(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<AttachmentRecord> {
+fn release_leases_in_target(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<AttachmentRecord> {
     let mut kinds = record.leasing.asks.clone();
     // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
-    let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    drop_leases(ctx, &mut site, record, &kinds, true)
+    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    remove_leases(ctx, &mut site, record, &kinds, true)
 }
 
 /// The attachments with DHCP or SLAAC, of one target or of all.
-pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {
+pub fn list_leased_attachments(
+    ctx: &Context,
+    target: Option<&Target>,
+) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let mut all = match target {
-        Some(target) => registry.of_target(&ctx.recorded(target)?)?,
+        Some(target) => registry.attachments_of_target(&ctx.recorded_target_name(target)?)?,
         None => registry.attachments()?.records,
     };
     all.retain(|record| !record.leasing.asks.is_empty());

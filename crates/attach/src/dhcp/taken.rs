@@ -4,99 +4,113 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_exec::Executor;
 use netpipe_plan::lease;
-use netpipe_registry::Taken;
+use netpipe_registry::AddressConflict;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Mac;
-use netpipe_sys::dhcp::{Given, Given4, PAUSE};
+use netpipe_sys::dhcp::{AcquiredLease, Dhcp4Lease, RETRY_DELAY};
 
 /// The reason to decline a leased address.
-pub struct Refusal {
+pub struct DeclineReason {
     ip: IpAddr,
     why: Error,
 }
 
 /// Probes the leased DHCPv4 address, and returns a refusal if another machine answers.
-pub fn on_segment(
+pub fn probe_for_conflict(
     ctx: &Context,
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
-) -> Result<Option<Refusal>> {
-    let Some(given) = given4(executor).filter(|_| !record.leasing.unprobed) else {
+) -> Result<Option<DeclineReason>> {
+    let Some(given) = find_acquired_dhcp4_lease(executor).filter(|_| !record.leasing.unprobed)
+    else {
         return Ok(None);
     };
     let ip = IpAddr::V4(given.address);
-    let Some(mac) = executor.other_holder(&lease::client(record), ip)? else {
+    let Some(mac) = executor.probe_for_ip_conflict(&lease::dhcp_client_identity(record), ip)?
+    else {
         return Ok(None);
     };
     let held = match &record.network {
-        Some(network) => ctx.registry()?.holder_on(network, ip)?,
+        Some(network) => ctx.registry()?.find_owner_on_segment(network, ip)?,
         None => None,
     };
     let known = held.filter(|(_, held)| held.owner.as_ref() != Some(&record.owner));
     let why = match known {
-        Some((network, held)) => Error::from(Taken {
+        Some((network, held)) => Error::from(AddressConflict {
             network,
             ip,
             held,
             host: ctx.host.clone(),
         }),
         None => Error::conflict("a host on this link answers for it, and it is not registered")
-            .hint("check which host has that MAC, and which addresses the DHCP server assigns")
-            .hint("to use it anyway, pass --no-probe"),
+            .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
+            .with_hint("to use it anyway, pass --no-probe"),
     };
-    let why = told(ip, Some(mac), why);
-    Ok(Some(Refusal { ip, why }))
+    let why = address_in_use_error(ip, Some(mac), why);
+    Ok(Some(DeclineReason { ip, why }))
 }
 
 /// The refusal for an address that is recorded for another owner.
-pub fn in_registry(ctx: &Context, taken: Taken) -> Result<Refusal> {
+pub fn reason_from_registry_conflict(
+    ctx: &Context,
+    taken: AddressConflict,
+) -> Result<DeclineReason> {
     let ip = taken.ip;
     let holder = match &taken.held.owner {
         Some(owner) => ctx.registry()?.attachment(owner)?,
         None => None,
     };
     let mac = holder.map(|holder| holder.mac);
-    let why = told(ip, mac, taken.into());
-    Ok(Refusal { ip, why })
+    let why = address_in_use_error(ip, mac, taken.into());
+    Ok(DeclineReason { ip, why })
 }
 
-fn told(ip: IpAddr, mac: Option<Mac>, why: Error) -> Error {
+fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, why: Error) -> Error {
     let by = mac.map_or_else(String::new, |mac| format!(" by {mac}"));
-    why.while_doing(&format!("a server gave `{ip}`, which is taken{by}"))
+    why.with_prefix(&format!("a server gave `{ip}`, which is taken{by}"))
 }
 
-fn given4(executor: &Executor<'_>) -> Option<Given4> {
-    executor.given().into_iter().find_map(|given| match given {
-        Given::V4(given) => Some(given),
-        Given::V6(_) | Given::Routers(_) => None,
-    })
+fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
+    executor
+        .acquired_leases()
+        .into_iter()
+        .find_map(|given| match given {
+            AcquiredLease::V4(given) => Some(given),
+            AcquiredLease::V6(_) | AcquiredLease::Routers(_) => None,
+        })
 }
 
 /// Declines the address and requests another. `times` counts the earlier attempts.
 ///
 /// # Errors
 /// The reason for the refusal, if no other address comes in time or it is not from DHCPv4.
-pub fn another(
+pub fn decline_and_request_another(
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
-    refusal: Refusal,
+    refusal: DeclineReason,
     times: u32,
 ) -> Result<()> {
-    let Refusal { ip, why } = refusal;
-    let Some(given) = given4(executor).filter(|given| IpAddr::V4(given.address) == ip) else {
+    let DeclineReason { ip, why } = refusal;
+    let Some(given) =
+        find_acquired_dhcp4_lease(executor).filter(|given| IpAddr::V4(given.address) == ip)
+    else {
         return Err(why);
     };
     tracing::debug!(%why, "asking for another address");
-    let question = lease::question(record, LeaseKind::Dhcp, None);
+    let question = lease::build_request(record, LeaseKind::Dhcp, None);
     // Pause, so that a server which repeats its offer is not flooded.
-    let pause = if times == 0 { Duration::ZERO } else { PAUSE };
-    match executor.ask_another(&question, &given, pause) {
-        Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => Err(why),
+    let pause = if times == 0 {
+        Duration::ZERO
+    } else {
+        RETRY_DELAY
+    };
+    match executor.decline_and_request_another(&question, &given, pause) {
+        Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(why),
         asked => asked,
     }
 }

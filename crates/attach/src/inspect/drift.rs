@@ -3,13 +3,13 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::link::ovs_side::SwitchDrift;
-use netpipe_plan::nic_step::Manner;
+use crate::link::ovs_side::OvsDrift;
+use netpipe_plan::nic_step::NicLinkMode;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, shown};
-use netpipe_sys::firewall::BridgeRule;
-use netpipe_sys::qdisc::{Root, Shaping};
+use netpipe_spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, escape_truncated};
+use netpipe_sys::firewall::BridgeAcceptRule;
+use netpipe_sys::qdisc::{RootQdisc, ShapingQdiscs};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
@@ -44,7 +44,7 @@ pub enum Drift {
     Mtu(IfName, u32, u32),
     Mac(IfName),
     /// The mode or the source MACs differ: interface, actual, wanted.
-    Manner(IfName, Manner, Manner),
+    Manner(IfName, NicLinkMode, NicLinkMode),
     NoShim(IfName),
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),
@@ -65,19 +65,19 @@ pub enum Drift {
     /// This default route takes precedence over the interface's own.
     Overtaken(String),
     /// The shape differs: interface, actual and wanted.
-    Shape(IfName, Box<(Root, Shaping)>),
+    Shape(IfName, Box<(RootQdisc, ShapingQdiscs)>),
     /// A requested sysctl differs: wanted, actual.
     Sysctl(Sysctl, String),
-    NoRule(Box<BridgeRule>),
-    Switch(SwitchDrift),
+    NoRule(Box<BridgeAcceptRule>),
+    Switch(OvsDrift),
     Far(Box<Drift>),
 }
 
 impl Drift {
     /// Whether the link must be recreated. Other drift is repaired in place.
-    fn needs_rebuild(&self) -> bool {
+    fn needs_new_link(&self) -> bool {
         if let Self::Far(drift) = self {
-            return drift.needs_rebuild();
+            return drift.needs_new_link();
         }
         matches!(
             self,
@@ -87,7 +87,7 @@ impl Drift {
                 | Self::NoParent(_)
                 | Self::NotOn(_)
                 | Self::NoRouterPort(_)
-        ) || matches!(self, Self::Manner(_, is, wanted) if !is.can_become(wanted))
+        ) || matches!(self, Self::Manner(_, is, wanted) if !is.can_change_in_place_to(wanted))
     }
 }
 
@@ -158,14 +158,14 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
                 (_, wanted) if wanted.is_empty() => {
                     write!(f, "`{name}` has a shape that is not recorded")
                 }
-                (Root::Plain, _) => write!(f, "`{name}` has lost its shape"),
-                (Root::Ours(_), _) => write!(f, "the shape of `{name}` differs from the record"),
-                (root @ Root::Foreign(..), _) => {
+                (RootQdisc::Plain, _) => write!(f, "`{name}` has lost its shape"),
+                (RootQdisc::Ours(_), _) => write!(f, "the shape of `{name}` differs from the record"),
+                (root @ RootQdisc::Foreign(..), _) => {
                     write!(f, "the shape of `{name}` was replaced by `{root}`")
                 }
             },
             Self::Sysctl(Sysctl { key, value }, is) => {
-                write!(f, "the sysctl `{key}` is {}, not {value}", shown(is))
+                write!(f, "the sysctl `{key}` is {}, not {value}", escape_truncated(is))
             }
             Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
             Self::Switch(drift) => drift.fmt(f),
@@ -176,8 +176,8 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
 
 /// Whether the link must be recreated. A port with VLANs is never moved back into its bridge, where
 /// it would briefly be in the default VLAN.
-pub fn needs_rebuild(record: &AttachmentRecord, found: &[Drift]) -> bool {
+pub fn needs_new_link(record: &AttachmentRecord, found: &[Drift]) -> bool {
     let moves = |one: &Drift| matches!(one, Drift::NoBridge(_) | Drift::NotInBridge(_));
     let leaks = record.vlan.is_some() && found.iter().any(moves);
-    leaks || found.iter().any(Drift::needs_rebuild)
+    leaks || found.iter().any(Drift::needs_new_link)
 }

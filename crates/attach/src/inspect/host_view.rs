@@ -2,17 +2,17 @@
 
 use std::collections::HashMap;
 
-use super::{BridgeSide, HostSide};
+use super::{BridgeSideState, HostSideState};
 use crate::inspect;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind};
-use netpipe_sys::firewall::{self, BridgeRule};
+use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-pub struct HostView<'a> {
+pub struct HostLinkSnapshot<'a> {
     ctx: &'a Context,
     netlink: NetlinkSocket,
     links: HashMap<String, Link>,
@@ -20,12 +20,12 @@ pub struct HostView<'a> {
     /// The kernel's names by alternative name.
     others: HashMap<String, String>,
     /// A cache of each bridge's missing firewall rules.
-    rules: HashMap<IfName, Vec<BridgeRule>>,
+    rules: HashMap<IfName, Vec<BridgeAcceptRule>>,
 }
 
-impl<'a> HostView<'a> {
+impl<'a> HostLinkSnapshot<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
-        let mut netlink = ctx.host_netlink()?;
+        let mut netlink = ctx.open_host_netlink()?;
         let all = links::list(&mut netlink)?;
         let names = all.iter().map(|link| (link.index, link.name.clone()));
         let others = all.iter().flat_map(|link| {
@@ -45,20 +45,20 @@ impl<'a> HostView<'a> {
         })
     }
 
-    fn link(&self, name: &IfName) -> Option<&Link> {
+    fn link_by_name(&self, name: &IfName) -> Option<&Link> {
         let other = || self.links.get(self.others.get(name.as_str())?);
         self.links.get(name.as_str()).or_else(other)
     }
 
-    pub fn side(&mut self, record: &AttachmentRecord) -> Result<HostSide> {
+    pub fn read_host_side(&mut self, record: &AttachmentRecord) -> Result<HostSideState> {
         if record.kind != LinkKind::Bridge {
-            return inspect::host_side(self.ctx, &mut self.netlink, record);
+            return inspect::read_host_side(self.ctx, &mut self.netlink, record);
         }
         let (name, _) = record.host_end()?;
-        let port = self.link(name).cloned();
-        let bridge = self.link(&record.link).cloned();
+        let port = self.link_by_name(name).cloned();
+        let bridge = self.link_by_name(&record.link).cloned();
         let rules = match record.firewall {
-            true => self.rules_of(&record.link, bridge.as_ref())?,
+            true => self.missing_firewall_rules(&record.link, bridge.as_ref())?,
             false => Vec::new(),
         };
         let (names, links) = (&self.names, &self.links);
@@ -67,10 +67,15 @@ impl<'a> HostView<'a> {
             Ok(name.and_then(|name| links.get(name)).cloned())
         };
         let netlink = &mut self.netlink;
-        BridgeSide::of(netlink, record, port, bridge, rules, by_index).map(HostSide::Bridge)
+        BridgeSideState::from_links(netlink, record, port, bridge, rules, by_index)
+            .map(HostSideState::Bridge)
     }
 
-    fn rules_of(&mut self, name: &IfName, bridge: Option<&Link>) -> Result<Vec<BridgeRule>> {
+    fn missing_firewall_rules(
+        &mut self,
+        name: &IfName,
+        bridge: Option<&Link>,
+    ) -> Result<Vec<BridgeAcceptRule>> {
         if let Some(known) = self.rules.get(name) {
             return Ok(known.clone());
         }
@@ -79,7 +84,7 @@ impl<'a> HostView<'a> {
             .map(|bridge| bridge.nf_call)
             .unwrap_or_default();
         let kernels = bridge.map_or(name.as_str(), |bridge| &bridge.name);
-        let rules = firewall::needed(kernels, nf_call)?;
+        let rules = firewall::missing_bridge_rules(kernels, nf_call)?;
         self.rules.insert(name.clone(), rules.clone());
         Ok(rules)
     }

@@ -3,42 +3,43 @@
 use std::net::IpAddr;
 
 use super::drift::Drift;
-use netpipe_base::now;
+use netpipe_base::unix_now_secs;
 use netpipe_plan::addressing::DefaultRoute;
-use netpipe_plan::default_routes::{metric, stands};
-use netpipe_registry::lease::{Lease, LeaseKind};
+use netpipe_plan::default_routes::{is_not_displaced, metrics_for_attachment};
+use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::RouteSpec;
 use netpipe_sys::link::Link;
 
-fn describe_expiry(lease: &Lease) -> Option<String> {
-    let at = now();
+fn describe_expiry(lease: &AddressLease) -> Option<String> {
+    let at = unix_now_secs();
     // Router advertisements renew SLAAC addresses without netpipe.
-    (lease.is_over(at) && lease.kind != LeaseKind::Slaac).then(|| {
+    (lease.is_expired(at) && lease.kind != LeaseKind::Slaac).then(|| {
         let past = at - lease.obtained - u64::from(lease.seconds);
         format!("the lease of {} ended {past} s ago", lease.address)
     })
 }
 
 /// Describes how a lease has expired, or which part of it the link has lost.
-fn lost(
+fn describe_lease_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &Inside,
-    lease: &Lease,
+    inside: &NetnsSnapshot,
+    lease: &AddressLease,
 ) -> Option<String> {
     if let Some(expiry) = describe_expiry(lease) {
         return Some(expiry);
     }
     let address = lease.address;
-    let mut held = inside.addresses_of(link.index);
+    let mut held = inside.addresses_on_link(link.index);
     if !held.any(|held| held.ip == address) {
         return Some(format!("address {address} is missing"));
     }
     let default = lease.default_via.filter(IpAddr::is_ipv4);
-    let has_default = |via| has_default(record, others, link, inside, DefaultRoute::Via(via));
+    let has_default =
+        |via| is_default_route_satisfied(record, others, link, inside, DefaultRoute::Via(via));
     if default.is_some_and(|via| !has_default(via)) {
         return Some("its default route is missing".into());
     }
@@ -48,33 +49,35 @@ fn lost(
 }
 
 /// Whether the link has the route, with any metric.
-pub fn has_route(link: &Link, inside: &Inside, wanted: &RouteSpec) -> bool {
+pub fn has_route(link: &Link, inside: &NetnsSnapshot, wanted: &RouteSpec) -> bool {
     let mut own = inside.routes.iter().filter(|it| it.link == link.index);
     own.any(|it| it.destination == wanted.destination && it.gateway == wanted.via)
 }
 
 /// The drift of the leases. The clock decides whether a lease has expired, not the kernel's state.
-pub fn drift(
+pub fn find_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    compare_leases(record, |lease| lost(record, others, link, inside, lease))
+    collect_lease_drift(record, |lease| {
+        describe_lease_drift(record, others, link, inside, lease)
+    })
 }
 
 /// The leases that the attachment lacks or that have expired, whatever the link has.
 pub fn find_expired(record: &AttachmentRecord) -> Vec<Drift> {
-    compare_leases(record, describe_expiry)
+    collect_lease_drift(record, describe_expiry)
 }
 
-fn compare_leases(
+fn collect_lease_drift(
     record: &AttachmentRecord,
-    describe_loss: impl Fn(&Lease) -> Option<String>,
+    describe_loss: impl Fn(&AddressLease) -> Option<String>,
 ) -> Vec<Drift> {
     let mut found = Vec::new();
     for kind in &record.leasing.asks {
-        let mut leases = record.leasing.of(*kind).peekable();
+        let mut leases = record.leasing.leases_of_kind(*kind).peekable();
         if leases.peek().is_none() {
             found.push(Drift::Lease(*kind, "it has no lease".into()));
         }
@@ -86,14 +89,14 @@ fn compare_leases(
 }
 
 /// Whether a default route exists, or another attachment of the target has displaced it.
-pub fn has_default(
+pub fn is_default_route_satisfied(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
     default: DefaultRoute,
 ) -> bool {
-    let Ok(wanted) = default.route(metric(record)) else {
+    let Ok(wanted) = default.to_route(metrics_for_attachment(record)) else {
         return true;
     };
     let present = inside.routes.iter().any(|route| {
@@ -102,5 +105,5 @@ pub fn has_default(
             && route.gateway == wanted.gateway
             && route.destination.is_ipv4() == wanted.destination.is_ipv4()
     });
-    present || !stands(record, others, default)
+    present || !is_not_displaced(record, others, default)
 }

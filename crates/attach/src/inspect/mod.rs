@@ -8,68 +8,80 @@ pub mod self_managed;
 
 use std::collections::BTreeSet;
 
-use crate::link::nic_side::NicSide;
-use crate::link::ovs_side::{self, OvsSide};
-use crate::link::security::unsecured;
+use crate::link::nic_side::NicSideState;
+use crate::link::ovs_side::{self, OvsSideState};
+use crate::link::security::find_unsecured_port;
 use drift::Drift;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state;
 use netpipe_context::{Context, links};
-use netpipe_plan::nic_step::Manner;
-use netpipe_plan::{Side, default_routes, policy_step, shape};
+use netpipe_plan::nic_step::NicLinkMode;
+use netpipe_plan::{NetnsSide, default_routes, policy_step, shape};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_resolve::router::OpenRouter;
-use netpipe_spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};
+use netpipe_spec::{IfName, LinkKind, PortVlans, Sysctl, sysctl_values_equal};
 use netpipe_sys::bridge_vlan;
-use netpipe_sys::firewall::{self, BridgeRule};
-use netpipe_sys::link::{self, Link, NfCall};
+use netpipe_sys::firewall::{self, BridgeAcceptRule};
+use netpipe_sys::link::{self, BridgeNfCall, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 
-pub fn host_side(
+pub fn read_host_side(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
-) -> Result<HostSide> {
+) -> Result<HostSideState> {
     Ok(match record.kind {
-        LinkKind::Bridge => HostSide::Bridge(bridge_side(netlink, record)?),
-        LinkKind::Ovs => HostSide::Ovs(ovs_side::read(ctx, netlink, record)?),
+        LinkKind::Bridge => HostSideState::Bridge(read_bridge_side(netlink, record)?),
+        LinkKind::Ovs => HostSideState::Ovs(ovs_side::read_state(ctx, netlink, record)?),
         // A moved NIC has no part on the host.
-        LinkKind::Dummy | LinkKind::Phys => HostSide::Nothing,
-        LinkKind::Routed => HostSide::Router(router_drift(ctx, record)?),
-        LinkKind::Veth => HostSide::Far(far_drift(ctx, record)?),
-        _ if record.nic.is_some() => HostSide::OnNic(Box::new(NicSide::find(netlink, record)?)),
-        _ => HostSide::Nic(links::find(netlink, &record.link)?),
+        LinkKind::Dummy | LinkKind::Phys => HostSideState::Nothing,
+        LinkKind::Routed => HostSideState::Router(find_router_drift(ctx, record)?),
+        LinkKind::Veth => HostSideState::Far(find_peer_drift(ctx, record)?),
+        _ if record.nic.is_some() => {
+            HostSideState::OnNic(Box::new(NicSideState::read(netlink, record)?))
+        }
+        _ => HostSideState::Nic(links::find(netlink, &record.link)?),
     })
 }
 
 /// All else in the router is compared with the router.
-fn router_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
+fn find_router_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
     let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
         return Ok(None);
     };
-    let router = OpenRouter::open(&netpipe_plan::router::names::netns(tenant, ctx.store_id()?))?;
+    let router = OpenRouter::open(&netpipe_plan::router::names::router_netns_name(
+        tenant,
+        ctx.store_id()?,
+    ))?;
     let found = router.map(|mut router| links::find(&mut router.netlink, port));
     let is_missing = found.transpose()?.flatten().is_none();
     Ok(is_missing.then(|| Drift::NoRouterPort(tenant.clone())))
 }
 
 /// The drift of a veth pair's far end; empty for other attachments.
-fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-    let Some(far) = record.far() else {
+fn find_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+    let Some(far) = record.peer_view() else {
         return Ok(Vec::new());
     };
-    let state = target_state::of(ctx, &far)?;
+    let state = target_state::query_for_record(ctx, &far)?;
     if matches!(state, target_state::TargetState::Stopped) {
         return Ok(vec![Drift::Stopped(Some(far.owner.target.to_string()))]);
     }
-    Ok(match state.or_why(&far.owner.target) {
+    Ok(match state.into_resolved_or_reason(&far.owner.target) {
         Ok(place) => {
-            let (mut inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
+            let (mut inside, _) = NetnsSnapshot::read(&place.netns, |_| list_sysctl_keys(&far))?;
             let processes = place.container_processes();
-            let host = &HostSide::Nothing;
-            self_managed::find_drift(ctx, processes.as_ref(), &far, &[], host, &mut inside)?
+            let host = &HostSideState::Nothing;
+            self_managed::find_drift_in_managed_parts(
+                ctx,
+                processes.as_ref(),
+                &far,
+                &[],
+                host,
+                &mut inside,
+            )?
         }
         Err(why) => vec![Drift::TargetGone(why)],
     })
@@ -77,36 +89,38 @@ fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
 
 /// Compares a record with the kernel. `others` may hold the target's other records, so that what
 /// they displaced does not count as missing.
-pub fn drift(
+pub fn find_drift(
     boot_id: &str,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    host: &HostSide,
-    inside: &Inside,
+    host: &HostSideState,
+    inside: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    if !record.is_of(boot_id, inside.cookie) {
+    if !record.is_in_netns(boot_id, inside.cookie) {
         return vec![Drift::NewNamespace];
     }
     let dev = &record.owner.ifname;
     let link = match inside.is_self_managed {
-        true => find_own_link(record, inside),
-        false => inside.link(dev).filter(|link| is_its(record, link)),
+        true => find_attachment_link(record, inside),
+        false => inside
+            .link(dev)
+            .filter(|link| is_attachment_link(record, link)),
     };
     let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
     let mut found = match host {
-        HostSide::Bridge(side) => bridge_drift(record, side),
-        HostSide::OnNic(side) => nic_drift(record, side, link),
-        HostSide::Nic(parent) => parent_drift(record, parent.as_ref(), link),
-        HostSide::Ovs(side) => {
-            let switch = ovs_side::drift(record, side);
+        HostSideState::Bridge(side) => find_bridge_drift(record, side),
+        HostSideState::OnNic(side) => find_nic_drift(record, side, link),
+        HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
+        HostSideState::Ovs(side) => {
+            let switch = ovs_side::find_drift(record, side);
             let mut found = Vec::from_iter(side.unsecured.clone().map(Drift::Unsecured));
             found.extend(switch.into_iter().map(Drift::Switch));
-            found.extend(end_drift(record, side.link.as_ref()));
+            found.extend(find_host_end_drift(record, side.link.as_ref()));
             found
         }
-        HostSide::Router(drift) => Vec::from_iter(drift.clone()),
-        HostSide::Nothing => Vec::new(),
-        HostSide::Far(drift) => drift.iter().map(far).collect(),
+        HostSideState::Router(drift) => Vec::from_iter(drift.clone()),
+        HostSideState::Nothing => Vec::new(),
+        HostSideState::Far(drift) => drift.iter().map(far).collect(),
     };
     if inside.is_self_managed {
         found.retain(|one| !matches!(one, Drift::Manner(..)));
@@ -119,52 +133,63 @@ pub fn drift(
     }
     match link {
         None => found.push(Drift::NoLink(dev.clone())),
-        Some(link) => found.extend(inside_drift(record, others, link, inside)),
+        Some(link) => found.extend(find_target_side_drift(record, others, link, inside)),
     }
-    found.retain(|one| !chain::may_be_meant(record, inside, one));
+    found.retain(|one| !chain::may_be_plugin_change(record, inside, one));
     found
 }
 
 /// Whether a link in the target is the attachment's. One without a host end needs its own MAC or
 /// mark as proof.
-pub fn is_its(record: &AttachmentRecord, link: &Link) -> bool {
-    match record.handle() {
-        (Side::Host, ..) => true,
-        (Side::Target, _, mac) => link.is_proven(mac, Some(&record.mark())),
+pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
+    match record.primary_link() {
+        (NetnsSide::Host, ..) => true,
+        (NetnsSide::Target, _, mac) => {
+            link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))
+        }
     }
 }
 
 /// Finds an attachment's link in a target, whatever its name is there.
-pub fn find_renamed<'i>(record: &AttachmentRecord, inside: &'i Inside) -> Option<&'i Link> {
-    let mark = Some(record.mark());
-    inside.links.iter().find(|link| match record.shares_mac() {
-        true => link.alias == mark,
-        false => link.mac == Some(record.mac),
-    })
+pub fn find_link_by_mac_or_alias<'i>(
+    record: &AttachmentRecord,
+    inside: &'i NetnsSnapshot,
+) -> Option<&'i Link> {
+    let mark = Some(record.owner_mark());
+    inside
+        .links
+        .iter()
+        .find(|link| match record.shares_parent_mac() {
+            true => link.alias == mark,
+            false => link.mac == Some(record.mac),
+        })
 }
 
 /// Finds an attachment's link in a target that may have changed its name or its MAC.
-pub fn find_own_link<'i>(record: &AttachmentRecord, inside: &'i Inside) -> Option<&'i Link> {
-    let mark = Some(record.mark());
+pub fn find_attachment_link<'i>(
+    record: &AttachmentRecord,
+    inside: &'i NetnsSnapshot,
+) -> Option<&'i Link> {
+    let mark = Some(record.owner_mark());
     let by_name = inside.link(&record.owner.ifname);
     // A bridge in the container takes the MAC of its port.
-    let by_mac = || find_renamed(record, inside).filter(|link| !link.is_bridge());
+    let by_mac = || find_link_by_mac_or_alias(record, inside).filter(|link| !link.is_bridge());
     (inside.links.iter().find(|link| link.alias == mark))
         .or_else(by_mac)
-        .or(by_name.filter(|link| is_its(record, link)))
+        .or(by_name.filter(|link| is_attachment_link(record, link)))
 }
 
 /// Finds a record's link in a target without its name: an engine chooses one, and the container may change both name
 /// and MAC.
-pub fn find_moved_link<'i>(
+pub fn find_link_ignoring_name<'i>(
     record: &AttachmentRecord,
     host: &mut NetlinkSocket,
-    inside: &'i Inside,
+    inside: &'i NetnsSnapshot,
 ) -> Result<Option<&'i Link>> {
-    let mark = Some(record.mark());
+    let mark = Some(record.owner_mark());
     let marked = inside.links.iter().find(|link| link.alias == mark);
     // A bridge in the container takes the MAC of its port.
-    let by_mac = find_renamed(record, inside).filter(|link| !link.is_bridge());
+    let by_mac = find_link_by_mac_or_alias(record, inside).filter(|link| !link.is_bridge());
     if let Some(link) = marked.or(by_mac) {
         return Ok(Some(link));
     }
@@ -180,38 +205,42 @@ pub fn find_moved_link<'i>(
     Ok(inside.links.iter().find(is_other_end))
 }
 
-fn parent_drift(
+fn find_parent_link_drift(
     record: &AttachmentRecord,
     parent: Option<&Link>,
     link: Option<&Link>,
 ) -> Vec<Drift> {
     match (parent, link) {
-        (None, _) => vec![Drift::NoParent(record.uplink().clone())],
+        (None, _) => vec![Drift::NoParent(record.parent_link().clone())],
         (Some(parent), Some(link)) if link.peer != Some(parent.index) => {
-            vec![Drift::NotOn(record.uplink().clone())]
+            vec![Drift::NotOn(record.parent_link().clone())]
         }
         _ => Vec::new(),
     }
 }
 
-fn nic_drift(record: &AttachmentRecord, side: &NicSide, link: Option<&Link>) -> Vec<Drift> {
+fn find_nic_drift(
+    record: &AttachmentRecord,
+    side: &NicSideState,
+    link: Option<&Link>,
+) -> Vec<Drift> {
     let Some(parent) = &side.parent else {
-        return vec![Drift::NoParent(record.uplink().clone())];
+        return vec![Drift::NoParent(record.parent_link().clone())];
     };
-    let mut found = parent_drift(record, Some(parent), link);
+    let mut found = find_parent_link_drift(record, Some(parent), link);
     // The NIC's own state is up to the administrator, but its VLANs were set up for this
     // attachment. The outer VLAN must come up before the inner one.
     let outer = side.outer.as_ref().filter(|outer| !outer.up);
     found.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
-    if record.uplink() != &record.link && !parent.up {
-        found.push(Drift::Down(record.uplink().clone()));
+    if record.parent_link() != &record.link && !parent.up {
+        found.push(Drift::Down(record.parent_link().clone()));
     }
     if let (Some(on), Some(link)) = (&record.nic, link) {
-        let wanted = Manner {
+        let wanted = NicLinkMode {
             mode: on.mode,
             sources: on.sources.clone(),
         };
-        let is = link.nic_mode.map(|mode| Manner {
+        let is = link.nic_mode.map(|mode| NicLinkMode {
             mode,
             sources: link.sources.clone(),
         });
@@ -220,15 +249,19 @@ fn nic_drift(record: &AttachmentRecord, side: &NicSide, link: Option<&Link>) -> 
         }
     }
     if let Some(site) = &side.shim {
-        if !site.is_whole() || !site.found.as_ref().is_some_and(|link| link.up) {
+        if !site.is_fully_configured() || !site.found.as_ref().is_some_and(|link| link.up) {
             found.push(Drift::NoShim(site.shim.name.clone()));
         }
-        found.extend(side.unreached(record).into_iter().map(Drift::NoHostRoute));
+        found.extend(
+            side.addresses_without_shim_route(record)
+                .into_iter()
+                .map(Drift::NoHostRoute),
+        );
     }
     found
 }
 
-fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
+fn find_bridge_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Drift> {
     let mut found = Vec::from_iter(host.unsecured.clone().map(Drift::Unsecured));
     match &host.bridge {
         None => found.push(Drift::NoBridge(record.link.clone())),
@@ -242,13 +275,13 @@ fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
     if host.link.as_ref().is_some_and(outside) {
         found.push(Drift::NotInBridge(record.link.clone()));
     }
-    found.extend(vlan_drift(record, host));
-    found.extend(end_drift(record, host.link.as_ref()));
+    found.extend(find_vlan_drift(record, host));
+    found.extend(find_host_end_drift(record, host.link.as_ref()));
     let (Some(port), Some(_)) = (&record.host_ifname, &host.link) else {
         return found;
     };
     for flag in &record.bridge_flags {
-        let (name, link) = match flag.is_of_port() {
+        let (name, link) = match flag.is_port_flag() {
             true => (port, &host.link),
             false => (&record.link, &host.bridge),
         };
@@ -263,7 +296,7 @@ fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
 
 /// The drift from the requested VLANs. If none were requested, the bridge and its administrator
 /// decide.
-fn vlan_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
+fn find_vlan_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Drift> {
     let mut found = Vec::new();
     let (Some(port), Some(wanted)) = (
         &record.host_ifname,
@@ -282,7 +315,7 @@ fn vlan_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
 }
 
 /// The drift of a veth pair's host end.
-fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
+fn find_host_end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
     let Some(name) = &record.host_ifname else {
         return Vec::new();
     };
@@ -300,18 +333,18 @@ fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
 }
 
 /// The drift of the link's state, MTU and MAC.
-fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
+fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     let mut found = Vec::new();
     let dev = &record.owner.ifname;
     if !link.up {
         found.push(Drift::Down(dev.clone()));
     }
-    if link.mtu != record.inner_mtu() {
-        found.push(Drift::Mtu(dev.clone(), link.mtu, record.inner_mtu()));
+    if link.mtu != record.target_side_mtu() {
+        found.push(Drift::Mtu(dev.clone(), link.mtu, record.target_side_mtu()));
     }
     // A link that shares the NIC's MAC follows it. An InfiniBand NIC assigns its children's 20-byte
     // addresses.
-    let own_mac = !record.shares_mac() && record.kind != LinkKind::Ipoib;
+    let own_mac = !record.shares_parent_mac() && record.kind != LinkKind::Ipoib;
     if own_mac && link.mac != Some(record.mac) {
         found.push(Drift::Mac(dev.clone()));
     }
@@ -320,17 +353,20 @@ fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
 
 /// The routes that the kernel made for the link's addresses, and that somebody has deleted. A later CNI
 /// plugin may have moved them to another table.
-pub fn lost_subnets(record: &AttachmentRecord, inside: &Inside) -> Vec<Route> {
+pub fn find_missing_connected_routes(
+    record: &AttachmentRecord,
+    inside: &NetnsSnapshot,
+) -> Vec<Route> {
     let link = inside.link(&record.owner.ifname);
-    let link = link.filter(|link| link.has_main_routes() && !chain::is_chained(record));
+    let link = link.filter(|link| link.uses_main_route_table() && !chain::is_chained(record));
     let held = link
         .into_iter()
-        .flat_map(|link| inside.addresses_of(link.index));
+        .flat_map(|link| inside.addresses_on_link(link.index));
     let own = held
         .filter(|held| held.prefix_route)
         .map(|held| held.ip)
         .filter(|ip| record.addresses.contains(ip));
-    let mut lost = route::lost_connected(own, &inside.routes);
+    let mut lost = route::missing_connected_routes(own, &inside.routes);
     lost.retain(|route| {
         record
             .routes
@@ -340,42 +376,42 @@ pub fn lost_subnets(record: &AttachmentRecord, inside: &Inside) -> Vec<Route> {
     lost
 }
 
-fn inside_drift(
+fn find_target_side_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     link: &Link,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    let mut found = link_drift(record, link);
+    let mut found = find_link_attribute_drift(record, link);
     let held: Vec<_> = inside
-        .addresses_of(link.index)
+        .addresses_on_link(link.index)
         .map(|held| held.ip)
         .collect();
     let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
     found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
-    let failed = inside.addresses_of(link.index);
+    let failed = inside.addresses_on_link(link.index);
     let failed = failed.filter(|held| held.duplicate && record.addresses.contains(&held.ip));
     found.extend(failed.map(|held| Drift::Duplicate(held.ip)));
-    found.extend(leases::drift(record, others, link, inside));
-    let lost = lost_subnets(record, inside).into_iter();
+    found.extend(leases::find_drift(record, others, link, inside));
+    let lost = find_missing_connected_routes(record, inside).into_iter();
     found
         .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
     let defaults = match record.is_routed_by_docker() {
         true => Vec::new(),
-        false => default_routes::in_effect(record, others),
+        false => default_routes::list_not_displaced(record, others),
     };
     for default in defaults {
-        if !leases::has_default(record, others, link, inside, default) {
-            let wanted = default.route(default_routes::metric(record));
+        if !leases::is_default_route_satisfied(record, others, link, inside, default) {
+            let wanted = default.to_route(default_routes::metrics_for_attachment(record));
             found.extend(
                 wanted.map(|wanted| Drift::NoRoute(wanted.destination, wanted.to_string())),
             );
         }
-        let first = default_routes::overtaking(record, others, default, inside);
+        let first = default_routes::find_overriding_engine_route(record, others, default, inside);
         found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
     }
-    let policy = policy_step::missing(record, inside).into_iter();
-    found.extend(policy.map(|step| Drift::NoPolicy(step.command(""))));
+    let policy = policy_step::plan_additions(record, inside).into_iter();
+    found.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
     for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
         if !leases::has_route(link, inside, wanted) {
             found.push(Drift::NoRoute(
@@ -384,55 +420,55 @@ fn inside_drift(
             ));
         }
     }
-    let shape = shape::difference(record, link, inside);
+    let shape = shape::find_qdisc_mismatch(record, link, inside);
     found.extend(shape.map(|differ| Drift::Shape(record.owner.ifname.clone(), differ)));
-    found.extend(changed_settings(record, others, inside));
+    found.extend(find_sysctl_drift(record, others, inside));
     found
 }
 
 /// The requested sysctls that have another value. If a target's attachments disagree about one, any
 /// value is accepted.
-fn changed_settings(
+fn find_sysctl_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let agreed = |setting: &&Sysctl| {
         others
             .iter()
             .filter(|other| other.owner != record.owner)
-            .filter_map(|other| other.needs(&setting.key))
-            .all(|needed| same_value(needed, &setting.value))
+            .filter_map(|other| other.required_sysctl_value(&setting.key))
+            .all(|needed| sysctl_values_equal(needed, &setting.value))
     };
     let changed = |setting: &Sysctl| {
         let is = inside.sysctls.get(&setting.key)?;
-        let differs = !same_value(is, &setting.value);
+        let differs = !sysctl_values_equal(is, &setting.value);
         differs.then(|| Drift::Sysctl(setting.clone(), is.clone()))
     };
     let asked = record.sysctls.iter();
     asked.filter(agreed).filter_map(changed).collect()
 }
 
-/// The [`settings`] of all attachments of a target, deduplicated because each costs a read.
-pub fn settings_of(records: &[AttachmentRecord]) -> Vec<String> {
-    let all: BTreeSet<String> = records.iter().flat_map(settings).collect();
+/// The [`list_sysctl_keys`] of all attachments of a target, deduplicated because each costs a read.
+pub fn list_sysctl_keys_of_records(records: &[AttachmentRecord]) -> Vec<String> {
+    let all: BTreeSet<String> = records.iter().flat_map(list_sysctl_keys).collect();
     all.into_iter().collect()
 }
 
-/// The settings that [`drift()`] must know the values of.
-pub fn settings(record: &AttachmentRecord) -> Vec<String> {
+/// The settings that [`find_drift()`] must know the values of.
+pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
     let keys = record.sysctls.iter().map(|setting| setting.key.clone());
     keys.collect()
 }
 
 /// The host's part of an attachment.
 #[derive(Debug)]
-pub enum HostSide {
-    Bridge(BridgeSide),
-    OnNic(Box<NicSide>),
+pub enum HostSideState {
+    Bridge(BridgeSideState),
+    OnNic(Box<NicSideState>),
     /// The parent NIC of a link in the target, if it exists.
     Nic(Option<Link>),
-    Ovs(OvsSide),
+    Ovs(OvsSideState),
     Router(Option<Drift>),
     /// The whole attachment is in the target.
     Nothing,
@@ -442,47 +478,50 @@ pub enum HostSide {
 
 /// The host's part of an attachment to a bridge.
 #[derive(Debug, Default)]
-pub struct BridgeSide {
+pub struct BridgeSideState {
     pub link: Option<Link>,
     pub bridge: Option<Link>,
     /// The host end's master, if it is not the recorded bridge.
     pub elsewhere: Option<IfName>,
     /// The host end's VLANs, if any were requested and it is in the bridge.
     pub vlans: Option<PortVlans>,
-    pub missing_rules: Vec<BridgeRule>,
+    pub missing_rules: Vec<BridgeAcceptRule>,
     /// It comes before other drift, whose repair may let frames pass.
     pub unsecured: Option<IfName>,
 }
 
-fn bridge_side(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<BridgeSide> {
+fn read_bridge_side(
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<BridgeSideState> {
     let (name, _) = record.host_end()?;
     let port = links::find(netlink, name)?;
     let found = links::find(netlink, &record.link)?;
     let bridge = found.as_ref().filter(|link| link.is_bridge());
     let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
     let called = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
-    let rules = missing_rules(record, called, nf_call)?;
-    BridgeSide::of(netlink, record, port, found, rules, |netlink, index| {
+    let rules = find_missing_firewall_rules(record, called, nf_call)?;
+    BridgeSideState::from_links(netlink, record, port, found, rules, |netlink, index| {
         link::get_by_index(netlink, index)
-            .or_failed(|| format!("cannot look up what `{name}` is a port of"))
+            .or_fail_with(|| format!("cannot look up what `{name}` is a port of"))
     })
 }
 
-impl BridgeSide {
+impl BridgeSideState {
     /// Builds it from the links named like the host end and the bridge. `by_index` looks up another
     /// master.
-    pub fn of(
+    pub fn from_links(
         netlink: &mut NetlinkSocket,
         record: &AttachmentRecord,
         port: Option<Link>,
         bridge: Option<Link>,
-        missing_rules: Vec<BridgeRule>,
+        missing_rules: Vec<BridgeAcceptRule>,
         by_index: impl FnOnce(&mut NetlinkSocket, u32) -> Result<Option<Link>>,
     ) -> Result<Self> {
         let (name, mac) = record.host_end()?;
-        let mark = record.mark();
+        let mark = record.owner_mark();
         // A name alone does not prove that the link is this attachment's.
-        let link = port.filter(|link| link.is_proven(Some(mac), Some(&mark)));
+        let link = port.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
         let bridge = bridge.filter(Link::is_bridge);
         let master = link.as_ref().and_then(|link| link.master);
         let own = bridge.as_ref().map(|bridge| bridge.index);
@@ -492,13 +531,13 @@ impl BridgeSide {
         };
         let vlans = match &link {
             Some(link) if record.vlan.is_some() && master.is_some() && elsewhere.is_none() => {
-                let vlans = bridge_vlan::get(netlink, link.index);
-                Some(vlans.or_failed(|| format!("cannot read the VLANs of `{name}`"))?)
+                let vlans = bridge_vlan::get_port_vlans(netlink, link.index);
+                Some(vlans.or_fail_with(|| format!("cannot read the VLANs of `{name}`"))?)
             }
             _ => None,
         };
         Ok(Self {
-            unsecured: unsecured(record, link.as_ref())?,
+            unsecured: find_unsecured_port(record, link.as_ref())?,
             link,
             bridge,
             elsewhere,
@@ -509,13 +548,13 @@ impl BridgeSide {
 }
 
 /// The firewall rules that the record's bridge needs and lacks.
-pub fn missing_rules(
+pub fn find_missing_firewall_rules(
     record: &AttachmentRecord,
     bridge: &str,
-    nf_call: NfCall,
-) -> Result<Vec<BridgeRule>> {
+    nf_call: BridgeNfCall,
+) -> Result<Vec<BridgeAcceptRule>> {
     match record.firewall {
-        true => firewall::needed(bridge, nf_call),
+        true => firewall::missing_bridge_rules(bridge, nf_call),
         false => Ok(Vec::new()),
     }
 }

@@ -4,13 +4,13 @@
 //! link in it once, and then compares and repairs only the host's side. Isolation is all on that side.
 
 use super::drift::Drift;
-use super::{HostSide, drift, find_own_link};
+use super::{HostSideState, find_attachment_link, find_drift};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::site::Site;
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_plan::update::list_default_routes;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_resolve::processes::NetnsProcesses;
 
 /// Whether netpipe has finished configuring the record's link, and must leave the rest to the container.
@@ -18,11 +18,11 @@ pub fn is_self_managed(
     ctx: &Context,
     processes: Option<&NetnsProcesses>,
     record: &AttachmentRecord,
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Result<bool> {
-    if ctx.origin.restores_inside()
+    if ctx.origin.forces_netns_repair()
         || record.is_unfinished()
-        || !record.is_of(ctx.boot_id()?, inside.cookie)
+        || !record.is_in_netns(ctx.boot_id()?, inside.cookie)
     {
         return Ok(false);
     }
@@ -30,9 +30,9 @@ pub fn is_self_managed(
 }
 
 /// The same for a target that is open.
-pub fn is_site_self_managed(
+pub fn is_target_self_managed(
     ctx: &Context,
-    site: &Site<'_>,
+    site: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let processes = site.place.container_processes();
@@ -40,36 +40,36 @@ pub fn is_site_self_managed(
 }
 
 /// Whether such a container has a default route on another link, although netpipe gave it one on the record's.
-pub fn has_own_default_route(
+pub fn has_container_set_default_route(
     ctx: &Context,
-    site: &Site<'_>,
+    site: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let leases = &record.leasing.leases;
     let was_given_one =
         !list_default_routes(record).is_empty() || leases.iter().any(|it| it.default_via.is_some());
-    let own_link = find_own_link(record, &site.inside).map(|link| link.index);
+    let own_link = find_attachment_link(record, &site.inside).map(|link| link.index);
     let mut routes = site.inside.routes.iter();
     let has_other = routes.any(|route| route.is_default() && Some(route.link) != own_link);
-    Ok(was_given_one && has_other && is_site_self_managed(ctx, site, record)?)
+    Ok(was_given_one && has_other && is_target_self_managed(ctx, site, record)?)
 }
 
 /// Compares a record with the kernel, and sets [`Inside::is_self_managed`] if that decides the result. The
 /// container's capabilities are read only if something differs.
-pub fn find_drift(
+pub fn find_drift_in_managed_parts(
     ctx: &Context,
     processes: Option<&NetnsProcesses>,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    host: &HostSide,
-    inside: &mut Inside,
+    host: &HostSideState,
+    inside: &mut NetnsSnapshot,
 ) -> Result<Vec<Drift>> {
     inside.is_self_managed = false;
-    let found = drift(ctx.boot_id()?, record, others, host, inside);
+    let found = find_drift(ctx.boot_id()?, record, others, host, inside);
     if found.is_empty() || !is_self_managed(ctx, processes, record, inside)? {
         return Ok(found);
     }
 
     inside.is_self_managed = true;
-    Ok(drift(ctx.boot_id()?, record, others, host, inside))
+    Ok(find_drift(ctx.boot_id()?, record, others, host, inside))
 }

@@ -1,57 +1,60 @@
 //! Macvlans and ipvlans on a NIC: resolving a request, and checking that the NIC allows it.
 
 use super::ovs_side;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::hints::missing;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::port;
-use netpipe_registry::on_nic::{OnNic, auto_vlan};
-use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::on_nic::{NicLinkRecord, auto_vlan_owner_mark};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_resolve::host::{self, AttachPoint};
-use netpipe_resolve::nic::{Nic, ShimState};
+use netpipe_resolve::nic::{ParentNic, ShimState};
 use netpipe_spec::{
-    Attachment, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlan, VlanId, VlanProtocol,
+    AttachRequest, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlanMode, VlanId, VlanProtocol,
 };
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Resolves a request's link and VLANs. `known` is the result of an earlier look-up by name.
-pub fn attach_point_of(
+pub fn resolve_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    request: &Attachment,
+    request: &AttachRequest,
     known: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
     if request.link.kind == Some(LinkKind::Routed) {
-        let (link, router) = netpipe_tenants::lookup::gateway(ctx, request.network.as_ref())?;
+        let (link, router) =
+            netpipe_tenants::lookup::find_routed_network_gateway(ctx, request.network.as_ref())?;
         if link != request.link.name || request.port_vlan().is_some() {
             return Err(Error::usage(
                 "a routed link has no other network than its own, and no VLAN",
             )
-            .hint("leave --network, --vlan and --trunk out"));
+            .with_hint("leave --network, --vlan and --trunk out"));
         }
         return Ok(AttachPoint::Router(router));
     }
     let (name, vlan) = (&request.link.name, request.port_vlan());
-    host::attach_point(netlink, &request.link, known, &ctx.ovs())
+    host::resolve_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
         .and_then(|attach_point| {
-            with_vlans(netlink, attach_point, vlan.as_ref(), request.svlan, name)
+            resolve_vlans(netlink, attach_point, vlan.as_ref(), request.svlan, name)
         })
-        .map_err(|error| missing::link(ctx, netlink, request, error))
+        .map_err(|error| missing::add_missing_link_hint(ctx, netlink, request, error))
 }
 
-pub fn attach_point_of_record(
+pub fn resolve_recorded_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<AttachPoint> {
     if record.kind == LinkKind::Routed {
-        let (_, router) = netpipe_tenants::lookup::gateway(ctx, record.network.as_ref())?;
-        let now = netpipe_plan::router::names::tenant_of(&router.netns, ctx.store_id()?);
+        let (_, router) =
+            netpipe_tenants::lookup::find_routed_network_gateway(ctx, record.network.as_ref())?;
+        let now =
+            netpipe_plan::router::names::parse_tenant_from_netns(&router.netns, ctx.store_id()?);
         if now != record.tenant {
             return Err(Error::conflict("its network belongs to another tenant now")
-                .hint("detach it, and attach it again"));
+                .with_hint("detach it, and attach it again"));
         }
         return Ok(AttachPoint::Router(router));
     }
@@ -60,9 +63,9 @@ pub fn attach_point_of_record(
         name: record.link.clone(),
     };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
-    let access = ovs_side::access(ctx, record);
-    let attach_point = host::attach_point(netlink, &spec, None, &access)?;
-    with_vlans(
+    let access = ovs_side::build_connect_options(ctx, record);
+    let attach_point = host::resolve_link_spec(netlink, &spec, None, &access)?;
+    resolve_vlans(
         netlink,
         attach_point,
         record.vlan.as_ref(),
@@ -71,48 +74,48 @@ pub fn attach_point_of_record(
     )
 }
 
-fn with_vlans(
+fn resolve_vlans(
     netlink: &mut NetlinkSocket,
     mut attach_point: AttachPoint,
-    vlan: Option<&PortVlan>,
+    vlan: Option<&PortVlanMode>,
     svlan: Option<VlanId>,
     name: &IfName,
 ) -> Result<AttachPoint> {
     let inner = match (&attach_point, vlan) {
-        (AttachPoint::OnNic(_), Some(PortVlan::Trunk(_))) => {
+        (AttachPoint::OnNic(_), Some(PortVlanMode::Trunk(_))) => {
             return Err(Error::usage(format!(
                 "--trunk is for bridge ports, and `{name}` is a network interface"
             ))
-            .hint(
+            .with_hint(
                 "a link on a network interface has one VLAN: attach once for each, with --vlan",
             ));
         }
         (AttachPoint::Nothing, Some(_)) => {
             return Err(Error::usage("a dummy has no link, so it has no VLAN"));
         }
-        (_, Some(PortVlan::Access(id))) => Some(*id),
+        (_, Some(PortVlanMode::Access(id))) => Some(*id),
         _ => None,
     };
     if let AttachPoint::OnNic(nic) = &mut attach_point {
-        refuse_cut_name(netlink, &nic.link)?;
+        reject_truncated_vlan_name(netlink, &nic.link)?;
         let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
         let inner = inner.map(|id| (id, VlanProtocol::Dot1q));
         let ids: Vec<_> = outer.into_iter().chain(inner).collect();
-        nic.find_vlans(netlink, &ids)?;
+        nic.load_vlan_links(netlink, &ids)?;
     }
     Ok(attach_point)
 }
 
 /// Refuses one of netpipe's VLAN links by its shortened name, which does not show its NIC.
-fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
-    let is_auto = |alias: &str| alias.starts_with(&auto_vlan(None));
+fn reject_truncated_vlan_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
+    let is_auto = |alias: &str| alias.starts_with(&auto_vlan_owner_mark(None));
     let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
         return Ok(());
     };
     if !link.alias.as_deref().is_some_and(is_auto) {
         return Ok(());
     }
-    let Some(below) = by_index(netlink, below)? else {
+    let Some(below) = find_link_by_index(netlink, below)? else {
         return Ok(());
     };
     if link.name == format!("{}.{id}", below.name) {
@@ -122,25 +125,28 @@ fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
         "`{}` is netpipe's own name for VLAN {id} of `{}`",
         link.name, below.name
     ))
-    .hint(format!(
+    .with_hint(format!(
         "specify the network interface: {} --vlan {id}",
         below.name
     )))
 }
 
-fn by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
-    link::get_by_index(netlink, index).or_failed(|| format!("cannot look up link {index}"))
+fn find_link_by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
+    link::get_by_index(netlink, index).or_fail_with(|| format!("cannot look up link {index}"))
 }
 
 /// The record's NIC part; none for other links.
-pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnNic>> {
-    let mode = request.mode_for(attach_point.kind())?;
+pub fn build_subinterface_config(
+    request: &AttachRequest,
+    attach_point: &AttachPoint,
+) -> Result<Option<NicLinkRecord>> {
+    let mode = request.validated_nic_mode(attach_point.kind())?;
     let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
         return Ok(None);
     };
     let mut sources = request.source_macs.clone();
     sources.sort_unstable();
-    Ok(Some(OnNic {
+    Ok(Some(NicLinkRecord {
         mode,
         sources,
         svlan: request.svlan,
@@ -151,33 +157,33 @@ pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option
 
 /// The link's MAC: the requested one, or the NIC's if the mode shares it. None means that it is to
 /// be derived.
-pub fn mac(
-    request: &Attachment,
+pub fn choose_requested_or_parent_mac(
+    request: &AttachRequest,
     attach_point: &AttachPoint,
-    on: Option<&OnNic>,
+    on: Option<&NicLinkRecord>,
 ) -> Result<Option<Mac>> {
     let asked = request.mac.as_ref().map(|mac| mac.0);
     let (Some(on), AttachPoint::OnNic(nic)) = (on, attach_point) else {
         return Ok(asked);
     };
-    if !on.mode.shares_mac() {
+    if !on.mode.shares_parent_mac() {
         return Ok(asked);
     }
     let name = &nic.link.name;
     if asked.is_some() {
-        let what = describe(nic.kind, on.mode);
+        let what = describe_link_kind(nic.kind, on.mode);
         return Err(Error::usage(format!(
             "--mac is not for {what}: it has the MAC of `{name}`"
         ))
-        .hint("leave --mac out, or attach as `macvlan:` in another mode"));
+        .with_hint("leave --mac out, or attach as `macvlan:` in another mode"));
     }
-    let own = nic.top().mac;
+    let own = nic.topmost_existing_link().mac;
     own.map(Some)
         .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
 /// Checks that the NIC allows the new link, and looks up its shim.
-pub fn prepare(
+pub fn validate_and_find_shim(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     attach_point: &mut AttachPoint,
@@ -186,31 +192,31 @@ pub fn prepare(
     let AttachPoint::OnNic(nic) = attach_point else {
         return Ok(());
     };
-    check_nic(nic, record.mtu)?;
-    if let Some(parent) = nic.parent().cloned() {
-        check_parent(ctx, netlink, &parent)?;
-        check_others(ctx, netlink, &parent, record)?;
+    check_nic_type_state_and_mtu(nic, record.mtu)?;
+    if let Some(parent) = nic.parent_link().cloned() {
+        check_usable_as_parent(ctx, netlink, &parent)?;
+        check_sibling_conflicts(ctx, netlink, &parent, record)?;
     }
-    if let Some(shim) = record.shim()? {
-        nic.shim = Some(ShimState::find(netlink, shim)?);
+    if let Some(shim) = record.host_shim()? {
+        nic.shim = Some(ShimState::read(netlink, shim)?);
     }
     Ok(())
 }
 
-pub(crate) fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
-    let (name, top) = (&nic.link.name, nic.top());
+pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<()> {
+    let (name, top) = (&nic.link.name, nic.topmost_existing_link());
     if nic.link.hardware != libc::ARPHRD_ETHER {
         return Err(Error::usage(format!(
             "`{name}` is not an Ethernet interface, and a {} needs one",
             nic.kind
         ))
-        .hint("see `ip link`: Ethernet interfaces have link/ether"));
+        .with_hint("see `ip link`: Ethernet interfaces have link/ether"));
     }
     if !nic.vlans.is_empty() && !nic.link.up {
         // `vlan_dev_open` in net/8021q/vlan_dev.c.
         return Err(
             Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
-                .hint(format!("set it up first: ip link set {name} up")),
+                .with_hint(format!("set it up first: ip link set {name} up")),
         );
     }
     if mtu > top.mtu {
@@ -218,7 +224,7 @@ pub(crate) fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
             "an MTU of {mtu} is larger than that of `{}`, which is {}",
             top.name, top.mtu
         ))
-        .hint(format!(
+        .with_hint(format!(
             "pass a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
             top.name
         )));
@@ -227,27 +233,29 @@ pub(crate) fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
 }
 
 /// Refuses a parent that can carry no macvlan or ipvlan at all.
-fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
+fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
     let name = &parent.name;
-    if is_on_nic(parent) {
+    if is_macvlan_or_ipvlan(parent) {
         let kind = parent.kind.as_deref().unwrap_or_default();
         let below = parent.peer.filter(|_| !parent.peer_elsewhere);
-        let below = below.map(|index| by_index(netlink, index)).transpose()?;
+        let below = below
+            .map(|index| find_link_by_index(netlink, index))
+            .transpose()?;
         let refused = Error::conflict(format!(
             "`{name}` is a link of kind {kind}, not a network interface"
         ));
         return Err(match below.flatten() {
-            Some(nic) => refused.hint(format!(
+            Some(nic) => refused.with_hint(format!(
                 "specify the network interface itself: {}",
                 nic.name
             )),
-            None => refused.hint("specify the network interface itself; see `ip link`"),
+            None => refused.with_hint("specify the network interface itself; see `ip link`"),
         });
     }
     let Some(master) = parent.master else {
         return Ok(());
     };
-    let master = by_index(netlink, master)?;
+    let master = find_link_by_index(netlink, master)?;
     // A VRF takes only the host's own packets.
     let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
     if master.as_ref().is_some_and(is_vrf) {
@@ -266,24 +274,24 @@ fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Re
     Err(Error::conflict(format!(
         "`{name}` is {what}, and a port can have neither macvlans nor ipvlans"
     ))
-    .hint(format!("{hint}: {}", port::way_out(ctx, name))))
+    .with_hint(format!("{hint}: {}", port::port_removal_hint(ctx, name))))
 }
 
-fn is_on_nic(link: &Link) -> bool {
+fn is_macvlan_or_ipvlan(link: &Link) -> bool {
     let kinds = ["macvlan", "macvtap", "ipvlan", "ipvtap"];
     link.kind
         .as_deref()
         .is_some_and(|kind| kinds.contains(&kind))
 }
 
-struct Other {
+struct SiblingLink {
     who: String,
     kind: LinkKind,
     mode: NicMode,
     hint: String,
 }
 
-fn describe(kind: LinkKind, mode: NicMode) -> String {
+fn describe_link_kind(kind: LinkKind, mode: NicMode) -> String {
     match (kind, mode == NicMode::Passthru) {
         (LinkKind::Ipvlan, _) => "an ipvlan".into(),
         (_, true) => "a macvlan in mode `passthru`".into(),
@@ -293,18 +301,22 @@ fn describe(kind: LinkKind, mode: NicMode) -> String {
 
 /// Refuses a link that cannot coexist with the NIC's others. The kernel would say only "device or
 /// resource busy" or "invalid argument", or would change the others.
-fn check_others(
+fn check_sibling_conflicts(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     parent: &Link,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    let Some(mode) = record.mode() else {
+    let Some(mode) = record.nic_mode() else {
         return Ok(());
     };
     let name = &parent.name;
-    for other in others(ctx, netlink, parent, record)? {
-        let what = format!("{} (`{}`)", describe(other.kind, other.mode), other.who);
+    for other in find_sibling_links(ctx, netlink, parent, record)? {
+        let what = format!(
+            "{} (`{}`)",
+            describe_link_kind(other.kind, other.mode),
+            other.who
+        );
         let why = if other.kind != record.kind {
             format!(
                 "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"
@@ -322,62 +334,64 @@ fn check_others(
         } else {
             continue;
         };
-        return Err(Error::conflict(why).hint(other.hint));
+        return Err(Error::conflict(why).with_hint(other.hint));
     }
     Ok(())
 }
 
 /// The other links on the same NIC: the host's own, and netpipe's, which come from the records
 /// because they are in containers.
-fn others(
+fn find_sibling_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     parent: &Link,
     record: &AttachmentRecord,
-) -> Result<Vec<Other>> {
+) -> Result<Vec<SiblingLink>> {
     let mut found = Vec::new();
     let may_conflict = |other: &AttachmentRecord| {
         let is_alike = |mode: NicMode| {
-            mode.kind() == record.kind && Some(mode) == record.mode() && mode != NicMode::Passthru
+            mode.link_kind() == record.kind
+                && Some(mode) == record.nic_mode()
+                && mode != NicMode::Passthru
         };
-        other.owner != record.owner && !other.mode().is_none_or(is_alike)
+        other.owner != record.owner && !other.nic_mode().is_none_or(is_alike)
     };
     for other in ctx
         .registry()?
-        .users_where(&parent.name.parse()?, may_conflict)?
+        .find_attachments_on_link(&parent.name.parse()?, may_conflict)?
     {
-        let Some(mode) = other.mode() else {
+        let Some(mode) = other.nic_mode() else {
             continue;
         };
         // A compatible link is no obstacle, and neither is the record of a vanished target.
-        let target_state = target_state::of(ctx, &other);
+        let target_state = target_state::query_for_record(ctx, &other);
         if matches!(
             target_state,
             Ok(TargetState::Gone(_) | TargetState::Recreated(_))
         ) {
             continue;
         }
-        let Owner { target, ifname, .. } = &other.owner;
-        found.push(Other {
+        let AttachmentId { target, ifname, .. } = &other.owner;
+        found.push(SiblingLink {
             who: format!("{ifname} of {target}"),
             kind: other.kind,
             mode,
             hint: format!("detach that one first: netpipe detach {target} {ifname}"),
         });
     }
-    found.extend(others_of_host(netlink, parent, record)?);
+    found.extend(find_host_sibling_links(netlink, parent, record)?);
     Ok(found)
 }
 
-fn others_of_host(
+fn find_host_sibling_links(
     netlink: &mut NetlinkSocket,
     parent: &Link,
     record: &AttachmentRecord,
-) -> Result<Vec<Other>> {
+) -> Result<Vec<SiblingLink>> {
     let mut found = Vec::new();
     let links = links::list(netlink)?;
-    let shim = record.shim()?;
-    for link in links.iter().filter(|link| is_on_nic(link)) {
+    let shim = record.host_shim()?;
+    for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
         let on_it = link.peer == Some(parent.index) && !link.peer_elsewhere;
         let Some(mode) = link.nic_mode.filter(|_| on_it) else {
             continue;
@@ -388,9 +402,9 @@ fn others_of_host(
         {
             continue;
         }
-        found.push(Other {
+        found.push(SiblingLink {
             who: format!("{} of the host", link.name),
-            kind: mode.kind(),
+            kind: mode.link_kind(),
             mode,
             hint: format!("delete that one first: ip link del {}", link.name),
         });
@@ -400,19 +414,22 @@ fn others_of_host(
 
 /// Updates the parts of a record that depend on the NIC's current state: the VLAN's name and the
 /// shared MAC.
-pub fn renew(record: &mut AttachmentRecord, attach_point: &AttachPoint) -> Result<()> {
+pub fn refresh_record_parent_and_mac(
+    record: &mut AttachmentRecord,
+    attach_point: &AttachPoint,
+) -> Result<()> {
     let (Some(on), AttachPoint::OnNic(nic)) = (&mut record.nic, attach_point) else {
         return Ok(());
     };
     on.parent = nic.parent_name()?;
-    if on.mode.shares_mac() {
-        record.mac = nic.top().mac.unwrap_or(record.mac);
+    if on.mode.shares_parent_mac() {
+        record.mac = nic.topmost_existing_link().mac.unwrap_or(record.mac);
     }
     Ok(())
 }
 
 /// A warning if the NIC is down.
-pub fn warning(nic: &Nic) -> Option<String> {
+pub fn link_down_warning(nic: &ParentNic) -> Option<String> {
     let link = &nic.link;
     (!link.up).then(|| {
         format!(

@@ -3,19 +3,19 @@
 use crate::{amend, fabric_port, publish};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{Health, ServiceName};
-use netpipe_tenants::services::admit::Claimed;
-use netpipe_tenants::{Scope, converge, services};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_spec::{BackendHealth, ServiceName};
+use netpipe_tenants::services::admit::CreatedServices;
+use netpipe_tenants::{ConvergeScope, converge, services};
 
 /// Makes an attachment a backend of exactly these services, all or nothing. Its link stays. Returns the new record.
-pub fn set(
+pub fn set_services(
     ctx: &Context,
     record: &AttachmentRecord,
     services: &[ServiceName],
-    health: Health,
+    health: BackendHealth,
 ) -> Result<AttachmentRecord> {
-    change(ctx, &record.owner, |record| {
+    update_and_apply(ctx, &record.owner, |record| {
         record.set_services(services);
         record.set_health(health);
         Ok(())
@@ -23,41 +23,42 @@ pub fn set(
 }
 
 /// Gives an attachment the services and the health of its earlier record back.
-pub fn restore(ctx: &Context, before: &AttachmentRecord) -> Result<AttachmentRecord> {
-    change(ctx, &before.owner, |now| {
+pub fn restore_services(ctx: &Context, before: &AttachmentRecord) -> Result<AttachmentRecord> {
+    update_and_apply(ctx, &before.owner, |now| {
         now.backend.clone_from(&before.backend);
         Ok(())
     })
 }
 
 /// Gives the store those services of a backend that it has lost, and the backend the addresses that they have now.
-pub fn reclaim(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
-    change(ctx, owner, |_| Ok(()))
+pub fn republish_services(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
+    update_and_apply(ctx, owner, |_| Ok(()))
 }
 
 /// Edits the record in one change: claims its services, admits its ports, and has the router follow.
-pub fn change(
+pub fn update_and_apply(
     ctx: &Context,
-    owner: &Owner,
+    owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<AttachmentRecord> {
-    let mut claimed = Claimed::default();
+    let mut claimed = CreatedServices::default();
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         edit(after)?;
-        claimed = services::admit::claim(ctx, after)?;
-        match before.service_of_ports() == after.service_of_ports()
+        claimed = services::admit::ensure_backend_services(ctx, after)?;
+        match before.published_ports_service() == after.published_ports_service()
             && before.publish == after.publish
         {
             true => Ok(None),
-            false => publish::admit(ctx, after, Some(before)),
+            false => publish::lock_and_check_ports(ctx, after, Some(before)),
         }
     };
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
-        services::admit::confirm(ctx, after)?;
-        fabric_port::follow(ctx, before, after)?;
-        converge(ctx, Scope::Attachments(&[before, after])).map(drop)
+        services::admit::ensure_services_still_exist(ctx, after)?;
+        fabric_port::update_claims(ctx, before, after)?;
+        converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop)
     };
-    amend::run(ctx, owner, "its services", change, follow).inspect_err(|_| claimed.undo(ctx))
+    amend::write_and_apply(ctx, owner, "its services", change, follow)
+        .inspect_err(|_| claimed.remove_if_unused(ctx))
 }
 
 /// Records a backend's health, and has this host's router follow. Returns the record, or none if it is no backend.
@@ -65,11 +66,11 @@ pub fn change(
 /// The health is a fact and no request, so a failure of the router does not take it back.
 pub fn set_health(
     ctx: &Context,
-    owner: &Owner,
-    health: Health,
+    owner: &AttachmentId,
+    health: BackendHealth,
 ) -> Result<Option<AttachmentRecord>> {
-    let after = amend::record_only(ctx, owner, |record| record.set_health(health))?;
+    let after = amend::write_without_applying(ctx, owner, |record| record.set_health(health))?;
     let after = after.filter(|record| record.backend.is_some());
-    converge(ctx, Scope::Backends(&Vec::from_iter(&after)))?;
+    converge(ctx, ConvergeScope::Backends(&Vec::from_iter(&after)))?;
     Ok(after)
 }

@@ -5,54 +5,58 @@ use std::path::PathBuf;
 use netpipe_containers::{awake, endpoint};
 use netpipe_context::{Context, agent};
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
-use netpipe_resolve::Place;
-use netpipe_spec::{Health, Target};
+use netpipe_resolve::ResolvedTarget;
+use netpipe_spec::{BackendHealth, Target};
 
 /// Sets the health of a backend that gets a link in a namespace for the first time.
-pub(crate) fn begin(ctx: &Context, place: &Place, record: &mut AttachmentRecord) {
+pub(crate) fn set_initial_status(
+    ctx: &Context,
+    place: &ResolvedTarget,
+    record: &mut AttachmentRecord,
+) {
     if record.backend.is_some() {
-        record.set_health(initial(ctx, place));
+        record.set_health(choose_initial_status(ctx, place));
     }
 }
 
 /// Outside Docker's networks, a container that no agent follows counts as healthy, because it would otherwise never get
 /// a connection.
-fn initial(ctx: &Context, place: &Place) -> Health {
-    let expected = match (ctx.origin.network().map(|it| &it.name), place.check) {
+fn choose_initial_status(ctx: &Context, place: &ResolvedTarget) -> BackendHealth {
+    let expected = match (ctx.origin.engine_network().map(|it| &it.name), place.check) {
         // The agent itself is Docker's driver.
-        (Some(EngineNetworkName::Docker(_)), _) => return Health::Starting,
-        (Some(EngineNetworkName::Podman(_)), _) => Health::Starting,
-        _ if ctx.origin.starting().is_some() => Health::Starting,
+        (Some(EngineNetworkName::Docker(_)), _) => return BackendHealth::Starting,
+        (Some(EngineNetworkName::Podman(_)), _) => BackendHealth::Starting,
+        _ if ctx.origin.starting_container().is_some() => BackendHealth::Starting,
         (_, Some(check)) => check,
-        (_, None) => return Health::Healthy,
+        (_, None) => return BackendHealth::Healthy,
     };
-    if is_followed(ctx, place.engine.as_deref()) {
+    if agent_watches_engine(ctx, place.engine.as_deref()) {
         return expected;
     }
     if place.check.is_some() {
-        ctx.warn_once(unfollowed(&place.target));
+        ctx.warn_once(unmonitored_warning(&place.target));
     }
-    Health::Healthy
+    BackendHealth::Healthy
 }
 
 /// Whether an agent gets the events of the engine at this socket, or without one, those of Podman.
-pub fn is_followed(ctx: &Context, engine: Option<&str>) -> bool {
-    if agent::process(&ctx.state_dir).is_none() {
+pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
+    if agent::running_pid(&ctx.state_dir).is_none() {
         return false;
     }
     let is_it = |socket: &PathBuf| match engine {
-        Some(engine) => endpoint::is_same(socket, engine),
+        Some(engine) => endpoint::is_same_socket(socket, engine),
         None => socket.to_string_lossy().contains("podman"),
     };
-    match agent::status(&ctx.state_dir) {
-        Ok(status) => (status.engines.iter()).any(|it| is_it(it) && awake::answers(it)),
+    match agent::query_status(&ctx.state_dir) {
+        Ok(status) => (status.engines.iter()).any(|it| is_it(it) && awake::is_engine_running(it)),
         // It is about to listen.
         Err(_) => true,
     }
 }
 
 /// The warning for a backend whose health check nobody follows.
-pub fn unfollowed(target: &Target) -> String {
+pub fn unmonitored_warning(target: &Target) -> String {
     format!(
         "`{target}` gets connections even if its health check fails, because no agent follows its \
          engine; start netpipe-agent.service, and for Podman also podman.socket"

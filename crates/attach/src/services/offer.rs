@@ -7,32 +7,32 @@ use std::net::IpAddr;
 
 use crate::services::{backend, health};
 use crate::{multihomed, publish};
-use netpipe_base::{Kind, Result};
-use netpipe_context::targets::site::Site;
-use netpipe_context::{Context, Origin};
-use netpipe_registry::query::Having;
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::{Context, RequestOrigin};
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::labels::{PUBLISH, add_ports};
+use netpipe_spec::labels::{PUBLISH_LABEL, merge_published_ports};
 use netpipe_spec::{
-    Attachment, NetworkSpec, Publish, ServiceName, ServicesAndPorts, Target, TenantName,
+    AttachRequest, NetworkSpec, PortMapping, ServiceName, ServicesAndPorts, Target, TenantName,
 };
 use netpipe_sys::syslog;
 
 /// Another link of the same container.
 #[derive(Debug, Default)]
-pub struct Other {
+pub struct OtherContainerLink {
     /// The tenant in which it is a backend.
     backend_in: Option<TenantName>,
     has_way_out: bool,
-    ports: Vec<Publish>,
+    ports: Vec<PortMapping>,
 }
 
-impl Other {
-    pub fn of_request(request: &Attachment, network: &NetworkSpec) -> Self {
+impl OtherContainerLink {
+    pub fn from_request(request: &AttachRequest, network: &NetworkSpec) -> Self {
         let is_backend = !request.services.is_empty();
         Self {
             backend_in: network.tenant.clone().filter(|_| is_backend),
-            has_way_out: network.has_way_out(),
+            has_way_out: network.has_outbound_nat(),
             ports: request.publish.clone(),
         }
     }
@@ -41,11 +41,11 @@ impl Other {
         self.backend_in.is_some() && self.backend_in == network.tenant
     }
 
-    pub fn of_records(ctx: &Context, all: &[AttachmentRecord]) -> Result<Vec<Self>> {
+    pub fn from_records(ctx: &Context, all: &[AttachmentRecord]) -> Result<Vec<Self>> {
         let each = all.iter().map(|record| {
             Ok(Self {
                 backend_in: record.tenant.clone().filter(|_| record.backend.is_some()),
-                has_way_out: network_of(ctx, record)?.has_way_out(),
+                has_way_out: read_effective_network(ctx, record)?.has_outbound_nat(),
                 ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
             })
         });
@@ -54,7 +54,7 @@ impl Other {
 }
 
 /// The network of an attachment, which is also internal if the engine's network is.
-pub fn network_of(ctx: &Context, record: &AttachmentRecord) -> Result<NetworkSpec> {
+pub fn read_effective_network(ctx: &Context, record: &AttachmentRecord) -> Result<NetworkSpec> {
     let mut network = match &record.network {
         Some(name) => ctx.registry()?.network(name)?.unwrap_or_default(),
         None => NetworkSpec::default(),
@@ -65,45 +65,51 @@ pub fn network_of(ctx: &Context, record: &AttachmentRecord) -> Result<NetworkSpe
 
 /// The part of an offer that a link in `network` gets. A link with outbound access takes the services from an
 /// internal one, which cannot have ports.
-pub fn share(
+pub fn select_for_link(
     offer: &ServicesAndPorts,
     network: &NetworkSpec,
-    others: &[Other],
+    others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let is_preferred = |other: &Other| {
-        other.is_backend_in(network) && (other.has_way_out || !network.has_way_out())
+    let is_preferred = |other: &OtherContainerLink| {
+        other.is_backend_in(network) && (other.has_way_out || !network.has_outbound_nat())
     };
-    let serves = network.why_unrouted().is_none() && !others.iter().any(is_preferred);
-    let publishes = network.has_way_out() && (serves || offer.services.is_empty());
+    let serves = network.router_bypass_reason().is_none() && !others.iter().any(is_preferred);
+    let publishes = network.has_outbound_nat() && (serves || offer.services.is_empty());
     ServicesAndPorts {
         services: Vec::from_iter(offer.services.iter().filter(|_| serves).cloned()),
         ports: match publishes {
-            true => left(offer, others).ports,
+            true => find_unassigned_services_ports(offer, others).ports,
             false => Vec::new(),
         },
     }
 }
 
 /// The part of an offer that none of these links has.
-pub fn left(offer: &ServicesAndPorts, links: &[Other]) -> ServicesAndPorts {
+pub fn find_unassigned_services_ports(
+    offer: &ServicesAndPorts,
+    links: &[OtherContainerLink],
+) -> ServicesAndPorts {
     let mut left = offer.clone();
     if links.iter().any(|link| link.backend_in.is_some()) {
         left.services.clear();
     }
     let held = || links.iter().flat_map(|link| &link.ports);
     left.ports
-        .retain(|port| held().all(|other| other.clash(port).is_none()));
+        .retain(|port| held().all(|other| other.conflicting_host_port(port).is_none()));
     left
 }
 
-/// [`share`] for a container's last link. It also gets all that no link can have, so that the checks of its
+/// [`select_for_link`] for a container's last link. It also gets all that no link can have, so that the checks of its
 /// network refuse the container with the cause.
-pub fn last_share(
+pub fn select_for_last_link(
     offer: &ServicesAndPorts,
     network: &NetworkSpec,
-    others: &[Other],
+    others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let (own, mut left) = (share(offer, network, others), left(offer, others));
+    let (own, mut left) = (
+        select_for_link(offer, network, others),
+        find_unassigned_services_ports(offer, others),
+    );
     if !own.services.is_empty() {
         left.services = own.services;
     }
@@ -111,38 +117,52 @@ pub fn last_share(
 }
 
 /// The attachments that engines' networks have in the network namespace with this cookie.
-pub fn connected(ctx: &Context, cookie: u64) -> Result<Vec<AttachmentRecord>> {
-    let netns = Having::Netns(ctx.boot_id()?, cookie);
-    let mut links = ctx.registry()?.select(&[netns])?;
+pub fn list_engine_attachments_in_netns(
+    ctx: &Context,
+    cookie: u64,
+) -> Result<Vec<AttachmentRecord>> {
+    let netns = AttachmentFilter::Netns(ctx.boot_id()?, cookie);
+    let mut links = ctx.registry()?.find_attachments(&[netns])?;
     links.retain(|link| link.engine_network.is_some());
     Ok(links)
 }
 
-/// Adds its share of an offer to the request of a plugin. Returns the container's other links, for [`retire`].
-pub fn add(
+/// Adds its share of an offer to the request of a plugin. Returns the container's other links, for [`remove_duplicate_backends`].
+pub fn apply_to_request(
     ctx: &Context,
     offer: &ServicesAndPorts,
-    request: &mut Attachment,
+    request: &mut AttachRequest,
     network: &NetworkSpec,
     is_last: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     if offer.is_empty() {
         return Ok(Vec::new());
     }
-    let mut links = connected(ctx, ctx.place(&request.target, None)?.netns.cookie()?)?;
+    let mut links = list_engine_attachments_in_netns(
+        ctx,
+        ctx.resolve_target(&request.target, None)?.netns.cookie()?,
+    )?;
     links.retain(|link| Some(&link.owner.ifname) != request.ifname.as_ref());
-    let choose = if is_last { last_share } else { share };
-    let own = choose(offer, network, &Other::of_records(ctx, &links)?);
+    let choose = if is_last {
+        select_for_last_link
+    } else {
+        select_for_link
+    };
+    let own = choose(
+        offer,
+        network,
+        &OtherContainerLink::from_records(ctx, &links)?,
+    );
     if !own.services.is_empty() {
         request.services = own.services;
     }
     let bound = request.publish.len();
-    add_ports(&mut request.config.publish, &own.ports);
+    merge_published_ports(&mut request.config.publish, &own.ports);
     // Podman binds the ports of `-p` to find out whether they are free, but it does not know those of a label.
     let mut labelled = request.publish[bound..].to_vec();
     // The attach checks a port on every host, unless the service has it already.
     labelled.retain(|port| !port.fabric);
-    publish::refuse_hosts(&ctx.for_origin(Origin::Netpipe), &labelled)?;
+    publish::check_host_can_bind(&ctx.for_origin(RequestOrigin::Netpipe), &labelled)?;
     Ok(links)
 }
 
@@ -156,9 +176,12 @@ pub fn connect_with_optional_ports<T>(
 ) -> Result<T> {
     let is_optional = offer.services.is_empty() && !offer.ports.is_empty();
     match connect(offer) {
-        Err(error) if is_optional && matches!(error.kind(), Kind::Usage | Kind::Conflict) => {
+        Err(error)
+            if is_optional && matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) =>
+        {
             connect(&ServicesAndPorts::default()).inspect(|_| {
-                let warning = format!("the label {PUBLISH} of `{target}` has no effect: {error}");
+                let warning =
+                    format!("the label {PUBLISH_LABEL} of `{target}` has no effect: {error}");
                 syslog::warn(&warning);
                 ctx.warn(warning);
             })
@@ -169,14 +192,18 @@ pub fn connect_with_optional_ports<T>(
 
 /// Takes the services from a container's other links in the tenant of a new backend. A failure is a warning,
 /// because the container then only counts twice.
-pub fn retire(ctx: &Context, new: &AttachmentRecord, others: &[AttachmentRecord]) {
+pub fn remove_duplicate_backends(
+    ctx: &Context,
+    new: &AttachmentRecord,
+    others: &[AttachmentRecord],
+) {
     let is_rival = |other: &&AttachmentRecord| {
         let is_engines = other.engine_network.is_some() || other.at_start.is_some();
         is_engines && other.tenant == new.tenant && other.service_names() == new.service_names()
     };
     for other in others.iter().filter(is_rival) {
         if let Some(own) = &other.backend
-            && let Err(error) = backend::set(ctx, other, &[], own.health)
+            && let Err(error) = backend::set_services(ctx, other, &[], own.health)
         {
             ctx.warn(format!("{} stays a backend: {error}", other.owner));
         }
@@ -184,7 +211,7 @@ pub fn retire(ctx: &Context, new: &AttachmentRecord, others: &[AttachmentRecord]
 }
 
 /// The addresses of those services that exist. The others will get theirs in the network of their first backend.
-pub fn addresses(
+pub fn list_service_addresses(
     ctx: &Context,
     network: &NetworkSpec,
     services: &[ServiceName],
@@ -199,28 +226,30 @@ pub fn addresses(
 
 /// Changes the services of an attachment. A new backend with further links gets the routes for its answers, which the
 /// repair then adds.
-pub(crate) fn with_services(
+pub(crate) fn set_services_and_routes(
     ctx: &Context,
-    site: &Site<'_>,
+    site: &OpenTarget<'_>,
     record: &AttachmentRecord,
     services: &[ServiceName],
 ) -> Result<AttachmentRecord> {
-    let (network, inside) = (network_of(ctx, record)?, &site.inside);
+    let (network, inside) = (read_effective_network(ctx, record)?, &site.inside);
     let own = inside.link(&record.owner.ifname).map(|link| link.index);
     let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
-    let addresses = addresses(ctx, &network, services)?;
-    let others = ctx.registry()?.of_target(&record.owner.target)?;
-    backend::change(ctx, &record.owner, |now| {
+    let addresses = list_service_addresses(ctx, &network, services)?;
+    let others = ctx
+        .registry()?
+        .attachments_of_target(&record.owner.target)?;
+    backend::update_and_apply(ctx, &record.owner, |now| {
         let is_new = now.backend.is_none();
         now.set_services(services);
         if is_new {
-            health::begin(ctx, site.place, now);
+            health::set_initial_status(ctx, site.place, now);
         }
         if is_new && has_others {
-            multihomed::add_answers(now, &network);
+            multihomed::add_reply_routes_to_record(now, &network);
         }
         if has_others {
-            multihomed::add_service_routes(now, &network, &addresses, &others);
+            multihomed::add_service_routes_to_record(now, &network, &addresses, &others);
         }
         Ok(())
     })
@@ -228,9 +257,11 @@ pub(crate) fn with_services(
 
 #[cfg(test)]
 mod tests {
-    use super::{NetworkSpec, Other, ServicesAndPorts, last_share, share};
+    use super::{
+        NetworkSpec, OtherContainerLink, ServicesAndPorts, select_for_last_link, select_for_link,
+    };
 
-    fn network(tenant: &str, internal: bool, layer2: bool) -> NetworkSpec {
+    fn tenant_network(tenant: &str, internal: bool, layer2: bool) -> NetworkSpec {
         NetworkSpec {
             tenant: tenant.parse().ok(),
             internal,
@@ -245,13 +276,19 @@ mod tests {
             services: vec!["api".parse().unwrap()],
             ports: vec!["80:80".parse().unwrap()],
         };
-        let backend = |has_way_out: bool| Other {
+        let backend = |has_way_out: bool| OtherContainerLink {
             backend_in: "a".parse().ok(),
             has_way_out,
             ports: offer.ports[..usize::from(has_way_out)].to_vec(),
         };
-        let (open, inner) = (network("a", false, false), network("a", true, false));
-        let (far, flat) = (network("b", false, false), network("a", false, true));
+        let (open, inner) = (
+            tenant_network("a", false, false),
+            tenant_network("a", true, false),
+        );
+        let (far, flat) = (
+            tenant_network("b", false, false),
+            tenant_network("a", false, true),
+        );
         let count = |it: ServicesAndPorts| (it.services.len(), it.ports.len());
         for (case, network, other, own, as_last) in [
             ("the first", &open, None, (1, 1), (1, 1)),
@@ -269,9 +306,13 @@ mod tests {
             ("also layer 2", &flat, Some(backend(true)), (0, 0), (0, 0)),
         ] {
             let others = other.as_slice();
-            assert_eq!(count(share(&offer, network, others)), own, "{case}");
             assert_eq!(
-                count(last_share(&offer, network, others)),
+                count(select_for_link(&offer, network, others)),
+                own,
+                "{case}"
+            );
+            assert_eq!(
+                count(select_for_last_link(&offer, network, others)),
                 as_last,
                 "{case}"
             );

@@ -10,27 +10,27 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::health::Check;
-use crate::starting::Mount;
-use netpipe_spec::labels::{IN, OUT, SERVICE};
+use crate::health::HealthcheckConfig;
+use crate::starting::OciMount;
+use netpipe_spec::labels::{IN_LABEL, OUT_LABEL, SERVICE_LABEL};
 
 /// The start of a document.
-const BEGIN: &str = r#"{"spec":"#;
+const CONFIG_JSON_PREFIX: &str = r#"{"spec":"#;
 
-const VOLUMES_FROM: &str = "io.podman.annotations.volumes-from";
+const VOLUMES_FROM_ANNOTATION: &str = "io.podman.annotations.volumes-from";
 
-pub(super) type Labels = BTreeMap<String, String>;
+pub(super) type PodmanLabels = BTreeMap<String, String>;
 
 #[derive(Deserialize)]
-pub(super) struct Config {
+pub(super) struct PodmanContainerConfig {
     pub id: String,
     pub name: String,
     #[serde(default)]
     pub pod: String,
     #[serde(default, rename = "dnsServer")]
     pub dns_servers: Vec<IpAddr>,
-    pub labels: Option<Labels>,
-    pub spec: Spec,
+    pub labels: Option<PodmanLabels>,
+    pub spec: PodmanOciSpec,
     #[serde(default, rename = "rootfsImageID")]
     pub image: String,
     /// The directory of `--rootfs`, which a container has in place of an image.
@@ -42,9 +42,9 @@ pub(super) struct Config {
     /// The container whose network it uses.
     #[serde(default, rename = "netNsCtr")]
     pub network_of: String,
-    pub healthcheck: Option<Check>,
+    pub healthcheck: Option<HealthcheckConfig>,
     #[serde(default, rename = "namedVolumes")]
-    pub volumes: Vec<Mount>,
+    pub volumes: Vec<OciMount>,
     /// The networks up to Podman 5. Only the SQLite database has them here.
     #[serde(rename = "newNetworks")]
     networks_by_name: Option<BTreeMap<String, IgnoredAny>>,
@@ -56,25 +56,29 @@ pub(super) struct Config {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Spec {
+pub(super) struct PodmanOciSpec {
     pub hostname: Option<String>,
     #[serde(default)]
-    pub annotations: Labels,
+    pub annotations: PodmanLabels,
     #[serde(default)]
-    pub mounts: Vec<Mount>,
+    pub mounts: Vec<OciMount>,
     #[serde(flatten)]
     unread: BTreeMap<String, Value>,
 }
 
-impl Config {
+impl PodmanContainerConfig {
     pub(super) fn count_networks(&self) -> usize {
         let by_name = self.networks_by_name.as_ref().map_or(0, BTreeMap::len);
         by_name.max(self.ordered_networks.as_ref().map_or(0, Vec::len))
     }
 
     /// The containers of `--volumes-from`, each as `ID` or `ID:MODE`.
-    pub(super) fn list_volume_sources(&self) -> Vec<String> {
-        let all = self.spec.annotations.get(VOLUMES_FROM).into_iter();
+    pub(super) fn list_volumes_from_containers(&self) -> Vec<String> {
+        let all = self
+            .spec
+            .annotations
+            .get(VOLUMES_FROM_ANNOTATION)
+            .into_iter();
         all.flat_map(|text| text.split(';'))
             .map(str::to_owned)
             .collect()
@@ -84,30 +88,31 @@ impl Config {
     fn has_known_format(&self) -> bool {
         let has_root = !self.image.is_empty() || !self.rootfs.is_empty();
         let mut unread = self.unread.values().chain(self.spec.unread.values());
-        has_root && !unread.any(holds_guard_label)
+        has_root && !unread.any(has_access_or_service_label)
     }
 }
 
 /// Whether a value has, at any depth, a label that restricts a container or makes it a backend.
-fn holds_guard_label(value: &Value) -> bool {
+fn has_access_or_service_label(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(name, value)| {
-            [IN, OUT, SERVICE].contains(&name.as_str()) || holds_guard_label(value)
+            [IN_LABEL, OUT_LABEL, SERVICE_LABEL].contains(&name.as_str())
+                || has_access_or_service_label(value)
         }),
-        Value::Array(items) => items.iter().any(holds_guard_label),
+        Value::Array(items) => items.iter().any(has_access_or_service_label),
         _ => false,
     }
 }
 
 /// The documents in a text that are of the container with this id, or of one that uses its network.
-pub(super) fn find_documents(text: &str, id: &str) -> Vec<Config> {
+pub(super) fn find_container_configs(text: &str, id: &str) -> Vec<PodmanContainerConfig> {
     let mut found = Vec::new();
     for key in ["id", "netNsCtr"] {
         for (at, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
-            let begin = text[..at].rfind(BEGIN).unwrap_or(at);
+            let begin = text[..at].rfind(CONFIG_JSON_PREFIX).unwrap_or(at);
             let mut documents = serde_json::Deserializer::from_str(&text[begin..]).into_iter();
             let document = documents.next().and_then(Result::ok);
-            found.extend(document.filter(Config::has_known_format));
+            found.extend(document.filter(PodmanContainerConfig::has_known_format));
         }
     }
     found
@@ -115,30 +120,30 @@ pub(super) fn find_documents(text: &str, id: &str) -> Vec<Config> {
 
 #[cfg(test)]
 mod tests {
-    use super::find_documents;
+    use super::find_container_configs;
 
-    const DOCUMENT: &str = r#"{"spec":{"annotations":{"netpipe.in":"none"}},"id":"ab","name":"web","pause":false,
+    const SAMPLE_CONFIG_JSON: &str = r#"{"spec":{"annotations":{"netpipe.in":"none"}},"id":"ab","name":"web","pause":false,
         "rootfsImageID":"1","dnsServer":["10.1.0.53"],"labels":{"netpipe.out":"none"},
         "newNetworks":{"a":{"options":{"netpipe.in":"any"}},"b":{}}}"#;
 
     #[test]
     fn documents_are_found_among_other_bytes() {
-        let guest = DOCUMENT.replace(r#""id":"ab""#, r#""id":"cd","netNsCtr":"ab""#);
-        let text = format!("x{DOCUMENT}config{guest}{{");
-        let found = find_documents(&text, "ab");
+        let guest = SAMPLE_CONFIG_JSON.replace(r#""id":"ab""#, r#""id":"cd","netNsCtr":"ab""#);
+        let text = format!("x{SAMPLE_CONFIG_JSON}config{guest}{{");
+        let found = find_container_configs(&text, "ab");
         let ids = Vec::from_iter(found.iter().map(|config| config.id.as_str()));
         assert_eq!(ids, ["ab", "cd"]);
         assert_eq!(found[0].dns_servers.len(), 1);
-        assert!(find_documents(&text, "a").is_empty());
-        assert!(find_documents(&text[..80], "ab").is_empty());
+        assert!(find_container_configs(&text, "a").is_empty());
+        assert!(find_container_configs(&text[..80], "ab").is_empty());
     }
 
     #[test]
     fn networks_are_counted_in_the_formats_of_podman_5_and_6() {
-        let (start, _) = DOCUMENT.split_once(r#""newNetworks""#).unwrap();
+        let (start, _) = SAMPLE_CONFIG_JSON.split_once(r#""newNetworks""#).unwrap();
         let ordered = format!(r#"{start}"orderedNetworks":[{{"name":"a"}},{{"name":"b"}}]}}"#);
-        for text in [DOCUMENT, &ordered] {
-            assert_eq!(find_documents(text, "ab")[0].count_networks(), 2);
+        for text in [SAMPLE_CONFIG_JSON, &ordered] {
+            assert_eq!(find_container_configs(text, "ab")[0].count_networks(), 2);
         }
     }
 
@@ -153,8 +158,8 @@ mod tests {
             "labels",
             "annotations",
         ] {
-            let text = DOCUMENT.replace(&format!(r#""{field}":"#), r#""renamed":"#);
-            assert!(find_documents(&text, "ab").is_empty(), "{field}");
+            let text = SAMPLE_CONFIG_JSON.replace(&format!(r#""{field}":"#), r#""renamed":"#);
+            assert!(find_container_configs(&text, "ab").is_empty(), "{field}");
         }
     }
 }

@@ -6,107 +6,110 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::naming::Naming;
-use super::{Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, read_json};
-use crate::connected::{NetworkSettings, dns_servers};
+use super::naming::NetworkAliases;
+use super::{
+    EngineContainersDir, OciConfig, OciState, StartingContainer, docker_resolv_conf_path,
+    is_full_container_id, read_json,
+};
+use crate::connected::{ContainerNetworkSettings, parse_dns_servers};
 use crate::container::Container;
-use crate::health::Check;
+use crate::health::HealthcheckConfig;
 use crate::labels::EngineLabels;
-use netpipe_base::{Context, Error, Result};
-use netpipe_spec::labels::{depends_on_image, is_netpipes, set_aside};
+use netpipe_base::{Error, Result, ResultExt};
+use netpipe_spec::labels::{is_distrusted_from_image, is_netpipe_label, strip_image_labels};
 
-const FILE: &str = "config.v2.json";
+const CONFIG_V2_FILE: &str = "config.v2.json";
 
 /// netpipe's copy of the image's labels that matter to it. It is in the container's directory, so Docker removes
 /// it with the container.
-const OF_IMAGE: &str = "netpipe-image-labels.json";
+const IMAGE_LABELS_CACHE_FILE: &str = "netpipe-image-labels.json";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Described {
+struct ConfigV2File {
     /// `sha256:HEX`
     #[serde(default)]
     image: String,
     /// In containerd's store of images.
     #[serde(default)]
-    image_manifest: Option<Digest>,
+    image_manifest: Option<BlobDescriptor>,
     #[serde(default)]
     has_been_started_before: bool,
     #[serde(rename = "ID")]
     id: String,
     name: String,
-    config: Config,
+    config: DockerContainerConfig,
     #[serde(default)]
-    network_settings: NetworkSettings,
+    network_settings: ContainerNetworkSettings,
 }
 
 /// The part of the same file on which no access list depends.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Summary {
+struct ConfigV2Summary {
     #[serde(rename = "ID")]
     id: String,
     name: String,
     #[serde(default)]
-    state: Process,
+    state: ContainerProcessState,
     #[serde(default)]
-    config: LegacyMac,
+    config: LegacyMacConfig,
     #[serde(default)]
-    network_settings: NetworkSettings,
+    network_settings: ContainerNetworkSettings,
 }
 
 /// Where Docker before 25 has the value of `--mac-address`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct LegacyMac {
+struct LegacyMacConfig {
     mac_address: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Process {
+struct ContainerProcessState {
     running: bool,
     pid: i64,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Config {
+struct DockerContainerConfig {
     hostname: Option<String>,
     /// Docker writes this field even if it is empty. A file without it is refused, and never read as "no labels".
     #[serde(deserialize_with = "Option::deserialize")]
     labels: Option<BTreeMap<String, String>>,
-    healthcheck: Option<Check>,
+    healthcheck: Option<HealthcheckConfig>,
 }
 
 /// The options of a container, in `hostconfig.json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Options {
+struct DockerHostConfig {
     dns: Option<Vec<String>>,
     volumes_from: Option<Vec<String>>,
     annotations: Option<BTreeMap<String, String>>,
 }
 
-fn read_options(directory: &Path) -> Options {
+fn read_host_config(directory: &Path) -> DockerHostConfig {
     read_json(&directory.join("hostconfig.json")).unwrap_or_default()
 }
 
 /// The directory of a container. Docker has its root file system and the files that it mounts into
 /// it, such as /etc/hostname, below the same data root.
-pub(super) fn directory(id: &str, bundle: &Bundle) -> Option<PathBuf> {
-    let above = bundle.directories();
+pub(super) fn find_container_dir(id: &str, bundle: &OciConfig) -> Option<PathBuf> {
+    let above = bundle.mount_source_ancestors();
     let mut all = above.flat_map(|path| [path.join("containers").join(id), path.join(id)]);
-    all.find(|directory| directory.join(FILE).exists())
+    all.find(|directory| directory.join(CONFIG_V2_FILE).exists())
 }
 
 /// Whether a container has a label for netpipe, its own or its image's. A file of unknown format is searched as text.
 pub(super) fn has_netpipe_label(directory: &Path) -> bool {
-    let file = directory.join(FILE);
-    match read_json::<Described>(&file) {
+    let file = directory.join(CONFIG_V2_FILE);
+    match read_json::<ConfigV2File>(&file) {
         Ok(described) => {
             let labels = described.config.labels.unwrap_or_default();
-            labels.keys().any(|name| is_netpipes(name))
+            labels.keys().any(|name| is_netpipe_label(name))
         }
         Err(_) => fs::read_to_string(file).is_ok_and(|text| text.contains("\"netpipe.")),
     }
@@ -114,28 +117,31 @@ pub(super) fn has_netpipe_label(directory: &Path) -> bool {
 
 /// Gives the container of a `pre_start` hook the labels of its service. `read_labels` returns those of a container
 /// in a directory.
-fn inherit_from_service(
+fn inherit_compose_service_labels(
     labels: &mut EngineLabels,
     directory: &Path,
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
 ) -> Result<()> {
-    let sources = read_options(directory).volumes_from.unwrap_or_default();
-    let Some(id) = labels.find_hooked_container(&sources)? else {
+    let sources = read_host_config(directory).volumes_from.unwrap_or_default();
+    let Some(id) = labels.find_hook_service_container(&sources)? else {
         return Ok(());
     };
     let service = directory.with_file_name(id);
     // A container that was started with `--volumes-from` may outlive that container.
     if service.exists() {
-        let annotations = read_options(&service).annotations.unwrap_or_default();
-        labels.inherit_from_service(&EngineLabels::of_own(read_labels(&service)?, annotations));
+        let annotations = read_host_config(&service).annotations.unwrap_or_default();
+        labels.inherit_compose_service_labels(&EngineLabels::from_container_labels(
+            read_labels(&service)?,
+            annotations,
+        ));
     }
     Ok(())
 }
 
 /// The labels of the containers that a Docker before 28 may be connecting: it has just written their /etc/hosts
 /// (`setupResolutionFiles` in moby's libnetwork), and they have no process yet.
-pub fn about_to_start(data_root: &Path) -> Vec<Result<EngineLabels>> {
-    const LATELY: std::time::Duration = std::time::Duration::from_secs(5);
+pub fn read_starting_container_labels(data_root: &Path) -> Vec<Result<EngineLabels>> {
+    const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
     let all = fs::read_dir(data_root.join("containers"))
         .into_iter()
         .flatten()
@@ -143,29 +149,30 @@ pub fn about_to_start(data_root: &Path) -> Vec<Result<EngineLabels>> {
     let starting = all.filter_map(|entry| {
         let written = |name| fs::metadata(entry.path().join(name)).ok()?.modified().ok();
         // Docker writes its file again when the container has started, and when it has ended.
-        let hosts = written("hosts").filter(|it| it.elapsed().is_ok_and(|age| age < LATELY))?;
-        written(FILE).filter(|it| *it <= hosts)?;
-        let is_running =
-            read_json::<Summary>(&entry.path().join(FILE)).is_ok_and(|it| it.state.pid != 0);
-        (!is_running).then(|| read_merged_labels(&entry.path()))
+        let hosts =
+            written("hosts").filter(|it| it.elapsed().is_ok_and(|age| age < MAX_HOSTS_FILE_AGE))?;
+        written(CONFIG_V2_FILE).filter(|it| *it <= hosts)?;
+        let is_running = read_json::<ConfigV2Summary>(&entry.path().join(CONFIG_V2_FILE))
+            .is_ok_and(|it| it.state.pid != 0);
+        (!is_running).then(|| read_labels_including_image(&entry.path()))
     });
     starting.collect()
 }
 
 /// The labels of the container in a directory, with those of its image.
-fn read_merged_labels(directory: &Path) -> Result<EngineLabels> {
+fn read_labels_including_image(directory: &Path) -> Result<EngineLabels> {
     let read_labels = |directory: &Path| {
-        let described: Described = read_json(&directory.join(FILE))?;
+        let described: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
         Ok(described.config.labels.unwrap_or_default())
     };
-    let mut labels = EngineLabels::of_own(read_labels(directory)?, BTreeMap::new());
-    inherit_from_service(&mut labels, directory, read_labels)?;
+    let mut labels = EngineLabels::from_container_labels(read_labels(directory)?, BTreeMap::new());
+    inherit_compose_service_labels(&mut labels, directory, read_labels)?;
     Ok(labels)
 }
 
 /// An image, as far as it matters here.
 #[derive(Default, Deserialize)]
-struct Image {
+struct ImageMetadata {
     #[serde(default)]
     config: ImageConfig,
 }
@@ -179,29 +186,33 @@ struct ImageConfig {
 
 /// `sha256:HEX`, the name of a file.
 #[derive(Deserialize)]
-struct Digest {
+struct BlobDescriptor {
     digest: String,
 }
 
 /// The manifest of an image: where its settings are.
 #[derive(Deserialize)]
-struct Manifest {
-    config: Digest,
+struct ImageManifest {
+    config: BlobDescriptor,
 }
 
 /// The labels that an image brings, which Docker adds to those of its containers. They are copied at the
 /// container's first start, because the image may be removed later: in containerd's store, a rebuild does that.
-fn of_image(described: &Described, all: &Path, bundle: &Path) -> Result<BTreeMap<String, String>> {
-    let copy = all.join(&described.id).join(OF_IMAGE);
+fn read_and_cache_image_labels(
+    described: &ConfigV2File,
+    all: &Path,
+    bundle: &Path,
+) -> Result<BTreeMap<String, String>> {
+    let copy = all.join(&described.id).join(IMAGE_LABELS_CACHE_FILE);
     if let Ok(labels) = read_json(&copy) {
         return Ok(labels);
     }
-    let image: Image = match &described.image_manifest {
-        Some(manifest) => in_containerd(bundle, &manifest.digest)?,
-        None => read_json(&in_docker(all, &described.image)?)?,
+    let image: ImageMetadata = match &described.image_manifest {
+        Some(manifest) => read_containerd_image(bundle, &manifest.digest)?,
+        None => read_json(&find_docker_image_file(all, &described.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
-    labels.retain(|name, _| depends_on_image(name));
+    labels.retain(|name, _| is_distrusted_from_image(name));
     // A missing or partial copy is written again at the next start.
     if let Ok(text) = serde_json::to_vec(&labels) {
         let _ = fs::write(copy, text);
@@ -210,57 +221,60 @@ fn of_image(described: &Described, all: &Path, bundle: &Path) -> Result<BTreeMap
 }
 
 /// The file of an image in Docker's own store, one directory for each storage driver.
-fn in_docker(all: &Path, image: &str) -> Result<PathBuf> {
+fn find_docker_image_file(all: &Path, image: &str) -> Result<PathBuf> {
     let stores = fs::read_dir(all.with_file_name("image"));
     let stores = stores.into_iter().flatten().flatten();
-    let hex = hex(image)?;
+    let hex = digest_to_hex(image)?;
     let mut files = stores.map(|store| store.path().join("imagedb/content/sha256").join(hex));
     let found = files.find(|file| file.exists());
     found.ok_or_else(|| Error::not_found("its image is not there any more"))
 }
 
 /// An image in containerd's store, whose directory is found by the bundle's link into it.
-fn in_containerd(bundle: &Path, manifest: &str) -> Result<Image> {
+fn read_containerd_image(bundle: &Path, manifest: &str) -> Result<ImageMetadata> {
     let cannot = || "cannot find containerd's images".to_owned();
-    let work = fs::read_link(bundle.join("work")).or_failed(cannot)?;
-    let is_own = |path: &&Path| path.join(CONTENT).is_dir();
+    let work = fs::read_link(bundle.join("work")).or_fail_with(cannot)?;
+    let is_own = |path: &&Path| path.join(CONTAINERD_BLOBS_DIR).is_dir();
     let root = work
         .ancestors()
         .find(is_own)
         .ok_or_else(|| Error::not_found(cannot()))?;
-    let blob = |digest: &str| Ok::<_, Error>(root.join(CONTENT).join(hex(digest)?));
-    let manifest: Manifest = read_json(&blob(manifest)?)?;
+    let blob =
+        |digest: &str| Ok::<_, Error>(root.join(CONTAINERD_BLOBS_DIR).join(digest_to_hex(digest)?));
+    let manifest: ImageManifest = read_json(&blob(manifest)?)?;
     read_json(&blob(&manifest.config.digest)?)
 }
 
-const CONTENT: &str = "io.containerd.content.v1.content/blobs/sha256";
+const CONTAINERD_BLOBS_DIR: &str = "io.containerd.content.v1.content/blobs/sha256";
 
-fn hex(digest: &str) -> Result<&str> {
-    let hex = digest.strip_prefix("sha256:").filter(|hex| is_id(hex));
+fn digest_to_hex(digest: &str) -> Result<&str> {
+    let hex = digest
+        .strip_prefix("sha256:")
+        .filter(|hex| is_full_container_id(hex));
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
 /// A container's labels without those of its image.
-fn separate_labels(
-    described: &Described,
+fn labels_without_image_labels(
+    described: &ConfigV2File,
     all: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
     let mut labels = described.config.labels.clone().unwrap_or_default();
-    if labels.keys().any(|name| depends_on_image(name)) {
-        match of_image(described, all, bundle) {
-            Ok(of_image) => set_aside(&mut labels, |name, value| {
+    if labels.keys().any(|name| is_distrusted_from_image(name)) {
+        match read_and_cache_image_labels(described, all, bundle) {
+            Ok(of_image) => strip_image_labels(&mut labels, |name, value| {
                 of_image.get(name).is_some_and(|it| it == value)
             }),
-            Err(_) if !labels.keys().any(|name| is_netpipes(name)) => {
-                labels.retain(|name, _| !depends_on_image(name));
+            Err(_) if !labels.keys().any(|name| is_netpipe_label(name)) => {
+                labels.retain(|name, _| !is_distrusted_from_image(name));
             }
             Err(error) => {
                 return Err(error
-                    .while_doing(
+                    .with_prefix(
                         "cannot distinguish the container's labels from those of its image",
                     )
-                    .hint(
+                    .with_hint(
                         "create the container again, or use `--annotation` instead of the labels",
                     ));
             }
@@ -269,54 +283,68 @@ fn separate_labels(
     Ok(labels)
 }
 
-pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
-    let described: Described = read_json(&directory.join(FILE))?;
+pub(super) fn read_starting_container(
+    state: &OciState,
+    bundle: &OciConfig,
+    directory: &Path,
+) -> Result<StartingContainer> {
+    let described: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
     let all = directory.parent().unwrap_or(directory);
-    let labels = separate_labels(&described, all, &state.bundle)?;
+    let labels = labels_without_image_labels(&described, all, &state.bundle)?;
     // Annotations come from `docker run --annotation` alone; Docker takes none from images.
-    let mut labels = EngineLabels::of_own(labels, state.annotations.clone());
-    inherit_from_service(&mut labels, directory, |service| {
-        separate_labels(&read_json(&service.join(FILE))?, all, &state.bundle)
+    let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
+    inherit_compose_service_labels(&mut labels, directory, |service| {
+        labels_without_image_labels(
+            &read_json(&service.join(CONFIG_V2_FILE))?,
+            all,
+            &state.bundle,
+        )
     })?;
 
-    let own = dockers_resolv_conf(all, &state.id);
-    Ok(Starting {
+    let own = docker_resolv_conf_path(all, &state.id);
+    Ok(StartingContainer {
         container: Container {
             hostname: described.config.hostname,
             labels,
-            check: described.config.healthcheck.and_then(|it| it.at_start()),
-            networks: described.network_settings.count(),
-            dns: dns_servers(read_options(directory).dns),
-            resolv_conf: (bundle.resolv_conf() == Some(own.as_path())).then_some(own),
+            check: described
+                .config
+                .healthcheck
+                .and_then(|it| it.initial_health()),
+            networks: described.network_settings.interface_count(),
+            dns: parse_dns_servers(read_host_config(directory).dns),
+            resolv_conf: (bundle.resolv_conf_source() == Some(own.as_path())).then_some(own),
             ..Container::new(described.id, &described.name, state.pid.into())
         },
         devices: Vec::new(),
         is_new: !described.has_been_started_before,
-        gets_dockers_server: described.network_settings.has_users(),
-        shares_network: bundle.joins_network(),
-        naming: Naming {
+        gets_dockers_server: described.network_settings.has_user_defined_network(),
+        shares_network: bundle.joins_existing_netns(),
+        naming: NetworkAliases {
             networks: described.network_settings.networks.unwrap_or_default(),
         },
-        siblings: Siblings::Docker(all.to_owned()),
+        siblings: EngineContainersDir::Docker(all.to_owned()),
     })
 }
 
 /// The container of that name or id; none if Docker has none. Those that are being removed have no
 /// description any more.
-pub(super) fn find(all: &Path, name: &str) -> Result<Option<Container>> {
-    if is_id(name) {
-        let file = all.join(name).join(FILE);
-        return file.exists().then(|| described(&file)).transpose();
+pub(super) fn find_container(all: &Path, name: &str) -> Result<Option<Container>> {
+    if is_full_container_id(name) {
+        let file = all.join(name).join(CONFIG_V2_FILE);
+        return file
+            .exists()
+            .then(|| read_container_file(&file))
+            .transpose();
     }
-    let directories = fs::read_dir(all).or_cannot("look into", all)?.flatten();
-    let files = directories.map(|entry| entry.path().join(FILE));
-    let mut containers = files.filter_map(|file| described(&file).ok());
+    let directories = fs::read_dir(all).or_file_error("look into", all)?.flatten();
+    let files = directories.map(|entry| entry.path().join(CONFIG_V2_FILE));
+    let mut containers = files.filter_map(|file| read_container_file(&file).ok());
     Ok(containers.find(|container| container.name == name))
 }
 
-fn described(file: &Path) -> Result<Container> {
-    let summary: Summary = read_json(file)?;
-    let Process { running, pid } = summary.state;
+fn read_container_file(file: &Path) -> Result<Container> {
+    let summary: ConfigV2Summary = read_json(file)?;
+    let ContainerProcessState { running, pid } = summary.state;
     let pid = if running { pid } else { 0 };
 
     let networks = summary.network_settings.networks.into_iter().flatten();
@@ -330,17 +358,23 @@ fn described(file: &Path) -> Result<Container> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Described, Summary};
+    use super::{ConfigV2File, ConfigV2Summary};
 
-    const DOCUMENT: &str = r#"{"ID":"ab","Name":"/web","Config":{"Labels":null}}"#;
+    const SAMPLE_CONFIG_JSON: &str = r#"{"ID":"ab","Name":"/web","Config":{"Labels":null}}"#;
 
     #[test]
     fn a_file_without_the_field_for_labels_is_refused() {
-        assert!(serde_json::from_str::<Described>(DOCUMENT).is_ok());
+        assert!(serde_json::from_str::<ConfigV2File>(SAMPLE_CONFIG_JSON).is_ok());
         for field in ["Config", "Labels"] {
-            let text = DOCUMENT.replace(field, "Renamed");
-            assert!(serde_json::from_str::<Described>(&text).is_err(), "{field}");
-            assert!(serde_json::from_str::<Summary>(&text).is_ok(), "{field}");
+            let text = SAMPLE_CONFIG_JSON.replace(field, "Renamed");
+            assert!(
+                serde_json::from_str::<ConfigV2File>(&text).is_err(),
+                "{field}"
+            );
+            assert!(
+                serde_json::from_str::<ConfigV2Summary>(&text).is_ok(),
+                "{field}"
+            );
         }
     }
 }

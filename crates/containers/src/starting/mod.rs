@@ -11,23 +11,23 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-pub use docker::about_to_start;
+pub use docker::read_starting_container_labels;
 
-use crate::container::{Container, holds_data};
-use crate::created::is_id;
+use crate::container::{Container, is_data_mount_path};
+use crate::created::is_full_container_id;
 use crate::endpoint;
-use netpipe_base::{Context, Error, Result, file};
-use netpipe_spec::labels::is_netpipes;
-use netpipe_spec::shown;
+use netpipe_base::{Error, Result, ResultExt, file};
+use netpipe_spec::escape_truncated;
+use netpipe_spec::labels::is_netpipe_label;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::procfile;
 
 /// The most bytes of a file that describes a container, and of the state that a runtime tells.
-pub const LONGEST: u64 = 16 << 20;
+pub const MAX_CONTAINER_JSON_BYTES: u64 = 16 << 20;
 
 /// The start of a container: what only the engine's files tell about it, and where the engine keeps the others.
 #[derive(Debug, Clone)]
-pub struct Starting {
+pub struct StartingContainer {
     pub container: Container,
     /// The networks whose devices it has.
     pub devices: Vec<String>,
@@ -37,20 +37,20 @@ pub struct Starting {
     pub gets_dockers_server: bool,
     /// Whether Docker gives it the network of another container.
     pub shares_network: bool,
-    pub naming: naming::Naming,
-    siblings: Siblings,
+    pub naming: naming::NetworkAliases,
+    siblings: EngineContainersDir,
 }
 
 /// Where an engine describes all of its containers.
 #[derive(Debug, Clone)]
-enum Siblings {
+enum EngineContainersDir {
     Docker(PathBuf),
     Podman(PathBuf),
 }
 
 /// The state that an OCI runtime writes to a hook (runtime-spec, runtime.md).
 #[derive(Debug, Deserialize)]
-struct State {
+struct OciState {
     id: String,
     #[serde(default)]
     pid: u32,
@@ -62,37 +62,37 @@ struct State {
 /// The configuration of a container for its runtime (runtime-spec, config.md).
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Bundle {
+struct OciConfig {
     hostname: Option<String>,
-    mounts: Vec<Mount>,
-    hooks: Hooks,
-    root: Root,
+    mounts: Vec<OciMount>,
+    hooks: OciHooks,
+    root: OciRootfs,
     annotations: BTreeMap<String, String>,
-    linux: Linux,
-    process: Process,
+    linux: OciLinuxConfig,
+    process: OciProcess,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Process {
-    capabilities: Capabilities,
+struct OciProcess {
+    capabilities: OciCapabilities,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Capabilities {
+struct OciCapabilities {
     bounding: Option<Vec<String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Linux {
-    namespaces: Vec<Namespace>,
+struct OciLinuxConfig {
+    namespaces: Vec<OciNamespace>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Namespace {
+struct OciNamespace {
     #[serde(rename = "type")]
     kind: String,
     /// Empty for a new one.
@@ -101,14 +101,14 @@ struct Namespace {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Root {
+struct OciRootfs {
     path: PathBuf,
 }
 
-impl Bundle {
+impl OciConfig {
     /// The directories above the container's files. The engine's own is among them, whatever the user
     /// has mounted.
-    fn directories(&self) -> impl Iterator<Item = &Path> {
+    fn mount_source_ancestors(&self) -> impl Iterator<Item = &Path> {
         let sources = self.mounts.iter().map(|mount| &mount.source);
         let all = std::iter::once(&self.root.path).chain(sources);
         all.filter(|path| path.is_absolute())
@@ -116,13 +116,13 @@ impl Bundle {
     }
 
     /// Whether the container enters a network namespace that exists already.
-    fn joins_network(&self) -> bool {
+    fn joins_existing_netns(&self) -> bool {
         let mut all = self.linux.namespaces.iter();
         all.any(|one| one.kind == "network" && !one.path.is_empty())
     }
 
     /// The file that is mounted as /etc/resolv.conf.
-    fn resolv_conf(&self) -> Option<&Path> {
+    fn resolv_conf_source(&self) -> Option<&Path> {
         let mut mounts = self.mounts.iter();
         let last = mounts.rfind(|mount| mount.destination == Path::new("/etc/resolv.conf"));
         last.map(|mount| mount.source.as_path())
@@ -131,7 +131,7 @@ impl Bundle {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Mount {
+pub(super) struct OciMount {
     source: PathBuf,
     /// Podman's named volumes have the other key, and no source.
     #[serde(alias = "dest")]
@@ -139,187 +139,197 @@ pub(super) struct Mount {
     options: Vec<String>,
 }
 
-impl Mount {
-    pub(super) fn holds_data(&self) -> bool {
+impl OciMount {
+    pub(super) fn is_writable_data_volume(&self) -> bool {
         let is_writable = !self.options.iter().any(|it| it == "ro" || it == "rro");
-        is_writable && self.source != Path::new("tmpfs") && holds_data(&self.destination)
+        is_writable && self.source != Path::new("tmpfs") && is_data_mount_path(&self.destination)
     }
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Hooks {
-    create_runtime: Vec<Hook>,
+struct OciHooks {
+    create_runtime: Vec<OciHook>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Hook {
+struct OciHook {
     args: Vec<String>,
     env: Vec<String>,
 }
 
-impl Starting {
+impl StartingContainer {
     /// Reads the state that a runtime has written, and what the engine has on disk.
-    pub fn read(state: &[u8]) -> Result<Self> {
-        let state: State = serde_json::from_slice(state)
-            .or_failed(|| "this is not the state of a container".into())
-            .map_err(|error| error.hint(CALLED_BY_ENGINES))?;
-        if state.pid == 0 || !is_id(&state.id) {
-            let id = shown(&state.id);
-            return Err(
-                Error::failed(format!("container `{id}` has no process")).hint(CALLED_BY_ENGINES)
-            );
+    pub fn from_oci_state_json(state: &[u8]) -> Result<Self> {
+        let state: OciState = serde_json::from_slice(state)
+            .or_fail_with(|| "this is not the state of a container".into())
+            .map_err(|error| error.with_hint(CALLED_BY_ENGINES_HINT))?;
+        if state.pid == 0 || !is_full_container_id(&state.id) {
+            let id = escape_truncated(&state.id);
+            return Err(Error::failed(format!("container `{id}` has no process"))
+                .with_hint(CALLED_BY_ENGINES_HINT));
         }
-        let bundle: Bundle = read_json(&state.bundle.join("config.json"))?;
-        Self::of(&state, bundle)
+        let bundle: OciConfig = read_json(&state.bundle.join("config.json"))?;
+        Self::from_engine_files(&state, bundle)
     }
 
-    /// [`Self::identify`] for a caller that can do without the container.
-    pub fn in_namespace(netns: &Netns) -> Option<Self> {
-        Self::identify(netns).ok().flatten()
+    /// [`Self::find_by_netns`] for a caller that can do without the container.
+    pub fn find_by_netns_or_none(netns: &Netns) -> Option<Self> {
+        Self::find_by_netns(netns).ok().flatten()
     }
 
     /// The container of Docker's for which this network namespace was created; none if no container is in it.
-    pub fn identify(netns: &Netns) -> Result<Option<Self>> {
-        let names = std::fs::read_dir("/proc").or_failed(|| "cannot read /proc".into())?;
+    pub fn find_by_netns(netns: &Netns) -> Result<Option<Self>> {
+        let names = std::fs::read_dir("/proc").or_fail_with(|| "cannot read /proc".into())?;
         let names = names.flatten().map(|entry| entry.file_name());
         let mut pids: Vec<u32> = names
             .filter_map(|name| name.to_str()?.parse().ok())
             .collect();
         pids.sort_unstable();
-        let host = Netns::here()?;
+        let host = Netns::current()?;
         // A starting container is among the newest processes. A running one may have children and sidecars there.
         for pid in pids.into_iter().rev() {
-            let is_inside = netns.is_at(&of_process(pid, "ns/net"));
-            let Some((id, path)) = is_inside.then(|| bundle_of(pid, &host)).flatten() else {
+            let is_inside = netns.is_at_path(&proc_pid_path(pid, "ns/net"));
+            let Some((id, path)) = is_inside
+                .then(|| find_oci_bundle_of_pid(pid, &host))
+                .flatten()
+            else {
                 continue;
             };
-            let bundle: Bundle = read_json(&path.join("config.json"))?;
-            if bundle.joins_network() {
+            let bundle: OciConfig = read_json(&path.join("config.json"))?;
+            if bundle.joins_existing_netns() {
                 continue;
             }
             // The processes of `docker exec` have the same parent.
             let first = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
-            let state = State {
+            let state = OciState {
                 id,
                 pid: first.trim().parse().unwrap_or(pid),
                 bundle: path,
                 annotations: bundle.annotations.clone(),
             };
-            return Self::of(&state, bundle).map(Some);
+            return Self::from_engine_files(&state, bundle).map(Some);
         }
         Ok(None)
     }
 
-    fn of(state: &State, bundle: Bundle) -> Result<Self> {
-        let mut starting = match docker::directory(&state.id, &bundle) {
-            Some(directory) => docker::starting(state, &bundle, &directory)?,
-            None => podman::starting(state, &bundle)?,
+    fn from_engine_files(state: &OciState, bundle: OciConfig) -> Result<Self> {
+        let mut starting = match docker::find_container_dir(&state.id, &bundle) {
+            Some(directory) => docker::read_starting_container(state, &bundle, &directory)?,
+            None => podman::read_starting_container(state, &bundle)?,
         };
-        starting.container.has_volume = bundle.mounts.iter().any(Mount::holds_data);
+        starting.container.has_volume = bundle.mounts.iter().any(OciMount::is_writable_data_volume);
         let hooks = bundle.hooks.create_runtime.into_iter();
-        starting.devices = hooks.filter_map(|hook| device(&hook)).collect();
+        starting.devices = hooks
+            .filter_map(|hook| network_in_hook_args(&hook))
+            .collect();
         Ok(starting)
     }
 
     /// Counts Podman's networks again, without these interfaces.
-    pub fn leave_out(&mut self, known: &[&str]) {
+    pub fn recount_networks_excluding(&mut self, known: &[&str]) {
         if let Some(pid) = self.container.pid {
-            self.container.networks = podman::connected(pid, known);
+            self.container.networks = podman::count_other_interfaces(pid, known);
         }
     }
 
     /// The file that Docker mounts as /etc/hosts, unless the user mounts another.
-    pub fn dockers_hosts_file(&self) -> PathBuf {
-        self.directory().join(&self.container.id).join("hosts")
+    pub fn docker_hosts_file(&self) -> PathBuf {
+        self.containers_dir().join(&self.container.id).join("hosts")
     }
 
-    pub fn is_dockers(&self) -> bool {
-        matches!(self.siblings, Siblings::Docker(_))
+    pub fn is_docker(&self) -> bool {
+        matches!(self.siblings, EngineContainersDir::Docker(_))
     }
 
     /// The address of its engine. Docker and Podman read the same file of devices, and so the same
     /// options: a socket that is named there is Docker's, unless its name says otherwise.
-    pub fn engine(&self, given: Option<String>) -> String {
+    pub fn engine_url(&self, given: Option<String>) -> String {
         let (usual, is_podman) = match self.siblings {
-            Siblings::Docker(_) => (endpoint::DOCKER, false),
-            Siblings::Podman(_) => (endpoint::PODMAN, true),
+            EngineContainersDir::Docker(_) => (endpoint::DOCKER_SOCKET, false),
+            EngineContainersDir::Podman(_) => (endpoint::PODMAN_SOCKET, true),
         };
         let given = given.filter(|url| url.contains("podman") == is_podman);
         given.unwrap_or_else(|| format!("unix://{usual}"))
     }
 
     /// Where its engine describes its containers.
-    pub(super) fn directory(&self) -> &Path {
-        let (Siblings::Docker(directory) | Siblings::Podman(directory)) = &self.siblings;
+    pub(super) fn containers_dir(&self) -> &Path {
+        let (EngineContainersDir::Docker(directory) | EngineContainersDir::Podman(directory)) =
+            &self.siblings;
         directory
     }
 
     /// The container of that name or id, of the same engine.
-    pub fn container(&self, name: &str) -> Result<Container> {
+    pub fn find_container(&self, name: &str) -> Result<Container> {
         if name == self.container.name || name == self.container.id {
             return Ok(self.container.clone());
         }
-        let found = described(self.directory(), name)?;
-        let missing = || Error::not_found(format!("there is no container `{}`", shown(name)));
+        let found = find_container_on_disk(self.containers_dir(), name)?;
+        let missing = || {
+            Error::not_found(format!(
+                "there is no container `{}`",
+                escape_truncated(name)
+            ))
+        };
         found.ok_or_else(missing)
     }
 }
 
-fn of_process(pid: u32, name: &str) -> PathBuf {
+fn proc_pid_path(pid: u32, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/{name}"))
 }
 
 /// The id and the bundle of a container, if the parent of this process is containerd's shim, which works in the
 /// bundle (containerd, core/runtime/v2/README.md).
-fn bundle_of(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
-    let stat = procfile::read(of_process(pid, "stat")).ok()?;
+fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
+    let stat = procfile::read(proc_pid_path(pid, "stat")).ok()?;
     let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
     // A process of the container would choose its directory itself.
-    let is_hosts = host.is_at(&of_process(parent, "ns/net"));
-    let path = std::fs::read_link(of_process(parent, "cwd")).ok()?;
+    let is_hosts = host.is_at_path(&proc_pid_path(parent, "ns/net"));
+    let path = std::fs::read_link(proc_pid_path(parent, "cwd")).ok()?;
     let id = path.file_name()?.to_str()?.to_owned();
-    (is_hosts && is_id(&id)).then_some((id, path))
+    (is_hosts && is_full_container_id(&id)).then_some((id, path))
 }
 
 /// The container of that name or id as its engine describes it in that directory; none if there is
 /// none.
-pub fn described(directory: &Path, name: &str) -> Result<Option<Container>> {
-    match podman::is_storage(directory) {
-        true => podman::find(directory, name),
-        false => docker::find(directory, name),
+pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Container>> {
+    match podman::is_storage_dir(directory) {
+        true => podman::find_container(directory, name),
+        false => docker::find_container(directory, name),
     }
 }
 
 /// The resolv.conf that an engine has made for the container with this id.
-pub fn resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
-    match podman::is_storage(directory) {
-        true => podman::resolv_conf(id, &podman::bundle(directory, id).ok()?),
-        false => Some(dockers_resolv_conf(directory, id)),
+pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
+    match podman::is_storage_dir(directory) {
+        true => podman::find_resolv_conf(id, &podman::read_oci_config(directory, id).ok()?),
+        false => Some(docker_resolv_conf_path(directory, id)),
     }
 }
 
 /// The resolv.conf of a running container of Podman's, in Podman's default `runroot`.
-pub fn find_podmans_resolv_conf(id: &str) -> Option<PathBuf> {
+pub fn find_podman_resolv_conf(id: &str) -> Option<PathBuf> {
     let stores = std::fs::read_dir("/run/containers/storage")
         .ok()
-        .filter(|_| is_id(id))?;
+        .filter(|_| is_full_container_id(id))?;
     let mut files = stores
         .flatten()
         .map(|store| store.path().join(id).join("userdata/resolv.conf"));
     files.find(|file| file.exists())
 }
 
-fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
+fn docker_resolv_conf_path(directory: &Path, id: &str) -> PathBuf {
     directory.join(id).join("resolv.conf")
 }
 
 /// Whether the container of a bundle is known to have a label or an annotation for netpipe.
-pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
-    read_json::<Bundle>(&bundle.join("config.json")).is_ok_and(|bundle| {
-        let directory = docker::directory(id, &bundle);
-        bundle.annotations.keys().any(|name| is_netpipes(name))
+pub fn has_netpipe_labels(bundle: &Path, id: &str) -> bool {
+    read_json::<OciConfig>(&bundle.join("config.json")).is_ok_and(|bundle| {
+        let directory = docker::find_container_dir(id, &bundle);
+        bundle.annotations.keys().any(|name| is_netpipe_label(name))
             || directory.is_some_and(|directory| docker::has_netpipe_label(&directory))
     })
 }
@@ -327,7 +337,7 @@ pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
 /// Whether a directory is the bundle of a container that starts with this capability, such as `CAP_NET_ADMIN`.
 pub fn grants_capability(bundle: &Path, capability: &str) -> bool {
     let file = bundle.join("config.json");
-    let bundle = file.is_file().then(|| read_json::<Bundle>(&file).ok());
+    let bundle = file.is_file().then(|| read_json::<OciConfig>(&file).ok());
     let granted = bundle
         .flatten()
         .and_then(|it| it.process.capabilities.bounding);
@@ -335,12 +345,12 @@ pub fn grants_capability(bundle: &Path, capability: &str) -> bool {
 }
 
 /// The hint for a hook that was called by hand.
-pub const CALLED_BY_ENGINES: &str =
+pub const CALLED_BY_ENGINES_HINT: &str =
     "container engines call this: see `netpipe setup`; by hand, use `netpipe attach`";
 
 /// The network that a hook of netpipe's is for, as `netpipe setup` writes it:
 /// `netpipe hook NETWORK OPTION…`.
-fn device(hook: &Hook) -> Option<String> {
+fn network_in_hook_args(hook: &OciHook) -> Option<String> {
     let [program, word, network, ..] = hook.args.as_slice() else {
         return None;
     };
@@ -350,10 +360,15 @@ fn device(hook: &Hook) -> Option<String> {
 
 /// Reads a file that an engine wrote. One that is longer than any is refused.
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let cannot = || format!("cannot read `{}`", shown(&path.to_string_lossy()));
-    let text = file::read_start(path, LONGEST + 1).or_failed(cannot)?;
-    if text.len() as u64 > LONGEST {
-        return Err(Error::failed(cannot()).hint("it is longer than 16 MiB"));
+    let cannot = || {
+        format!(
+            "cannot read `{}`",
+            escape_truncated(&path.to_string_lossy())
+        )
+    };
+    let text = file::read_first_bytes(path, MAX_CONTAINER_JSON_BYTES + 1).or_fail_with(cannot)?;
+    if text.len() as u64 > MAX_CONTAINER_JSON_BYTES {
+        return Err(Error::failed(cannot()).with_hint("it is longer than 16 MiB"));
     }
-    serde_json::from_slice(&text).or_failed(cannot)
+    serde_json::from_slice(&text).or_fail_with(cannot)
 }

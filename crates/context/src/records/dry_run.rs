@@ -1,18 +1,18 @@
 //! A store wrapper for dry runs: every change reports success, and none is made.
 
 use netpipe_store::{
-    Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Result, Revision, Txn,
+    Kv, KvResult, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Revision, Txn,
     TxnResponse,
 };
 
 pub struct DryRunStore(pub Box<dyn Kv>);
 
 impl Kv for DryRunStore {
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         self.0.range(request)
     }
 
-    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let mut ops = txn.success.iter().chain(&txn.failure);
         if txn.compares.is_empty() && ops.all(|op| matches!(op, Op::Range(_))) {
             return self.0.txn(txn);
@@ -23,28 +23,28 @@ impl Kv for DryRunStore {
         })
     }
 
-    fn compact(&self, revision: Revision) -> Result<Revision> {
+    fn compact(&self, revision: Revision) -> KvResult<Revision> {
         Ok(revision)
     }
 
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
+    fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
         let revision = Revision::default();
         Ok(LeaseGrant { id, ttl, revision })
     }
 
-    fn lease_revoke(&self, _id: LeaseId) -> Result<Revision> {
+    fn lease_revoke(&self, _id: LeaseId) -> KvResult<Revision> {
         Ok(Revision::default())
     }
 
-    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
+    fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {
         self.0.lease_time_to_live(id, false).map(|lease| lease.ttl)
     }
 
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
+    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
         self.0.lease_time_to_live(id, keys)
     }
 
-    fn leases(&self) -> Result<Vec<LeaseId>> {
-        self.0.leases()
+    fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
+        self.0.list_leases()
     }
 }

@@ -4,7 +4,7 @@
 //! back, and a reboot removes it together with the links that it describes. It is never synced.
 //!
 //! The first line is the position: the revision of the host's last change. The second one is the
-//! [`Header`], and each further one a change.
+//! [`JournalHeader`], and each further one a change.
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result};
@@ -15,30 +15,30 @@ use std::path::{Path, PathBuf};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
-use netpipe_registry::entry::Entry;
-use netpipe_registry::own::Pairs;
+use netpipe_registry::entry::HostRegistration;
+use netpipe_registry::own::KeyValueMap;
 use netpipe_spec::StoreId;
 use netpipe_store::{Op, Revision};
 
-const DIRECTORY: &str = "/run/netpipe/journal";
+const JOURNAL_DIR: &str = "/run/netpipe/journal";
 
 /// The position while the store is known to lack changes.
-pub const LOST: Revision = Revision::MAX;
+pub const CHANGES_LOST_POSITION: Revision = Revision::MAX;
 
-const DIGITS: usize = 20;
+const POSITION_DIGITS: usize = 20;
 
 /// The maximum size of the first two lines, in bytes.
-const HEAD: usize = 4096;
+const MAX_HEAD_BYTES: usize = 4096;
 
 /// The journal is rewritten when it has doubled, and grown by this many bytes.
-const SLACK: u64 = 256 << 10;
+const REWRITE_SLACK_BYTES: u64 = 256 << 10;
 
 /// A rewrite keeps this many of the latest deletions, which the local copy may still lack.
-const KEPT_DELETIONS: usize = 1000;
+const MAX_KEPT_DELETIONS: usize = 1000;
 
 /// The store that a journal belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct JournalHeader {
     pub boot: String,
     pub id: StoreId,
     /// The prefix of a shared store; none for the embedded one.
@@ -55,23 +55,23 @@ pub struct Header {
     pub restored: u64,
 }
 
-impl Header {
-    pub fn is_same(&self, other: &Self) -> bool {
+impl JournalHeader {
+    pub fn is_same_boot_and_store(&self, other: &Self) -> bool {
         (&self.boot, self.id, &self.prefix) == (&other.boot, other.id, &other.prefix)
     }
 }
 
-pub struct Head {
+pub struct JournalHead {
     pub position: Revision,
-    pub header: Header,
+    pub header: JournalHeader,
     /// The bytes of the changes when it was last rewritten.
     base: u64,
 }
 
-impl Head {
+impl JournalHead {
     /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
     /// is not in the journal yet. But while revisions are being reused, it may be another backup.
-    pub fn is_lost_by(&self, store: &Entry) -> bool {
+    pub fn store_lacks_changes(&self, store: &HostRegistration) -> bool {
         let position = store.position;
         position < self.position
             || position > self.position && position <= self.header.lost_at
@@ -79,49 +79,54 @@ impl Head {
     }
 
     /// Whether the store is reusing revisions that it had reached before a restore.
-    pub fn reuses_revisions(&self) -> bool {
+    pub fn store_reuses_revisions(&self) -> bool {
         self.position < self.header.lost_at
     }
 }
 
 /// A revision, a key and its new value.
-type Change<T> = (Revision, T, Option<T>);
+type JournalEntry<T> = (Revision, T, Option<T>);
 
-pub struct Journal(File);
+pub struct RecordJournal(File);
 
 /// Keeps other writers out until it is dropped.
-pub struct Locked<'a>(&'a File);
+pub struct JournalLockGuard<'a>(&'a File);
 
-impl Drop for Locked<'_> {
+impl Drop for JournalLockGuard<'_> {
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
 }
 
 /// Several state directories, host names and host namespaces may share one /run.
-pub fn path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
+pub fn file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
     let state_dir = std::path::absolute(state_dir).unwrap_or_default();
     let state_dir: PathBuf = state_dir.components().collect();
     let digest = Md5::new_with_prefix(format!("{host_cookie}/{host}/"));
     let digest = digest.chain_update(state_dir.as_os_str().as_bytes());
     let name = u128::from_be_bytes(digest.finalize().into());
-    Path::new(DIRECTORY).join(format!("{name:032x}"))
+    Path::new(JOURNAL_DIR).join(format!("{name:032x}"))
 }
 
-fn line(text: &mut Vec<u8>, revision: Revision, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+fn serialize_entry(
+    text: &mut Vec<u8>,
+    revision: Revision,
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> Result<()> {
     let value = value.map(String::from_utf8_lossy);
     // The line break comes first, so that a torn line spoils no other.
     text.push(b'\n');
-    let change: Change<_> = (revision, String::from_utf8_lossy(key), value);
+    let change: JournalEntry<_> = (revision, String::from_utf8_lossy(key), value);
     Ok(serde_json::to_writer(text, &change)?)
 }
 
-impl Journal {
+impl RecordJournal {
     pub fn open(path: &Path) -> Result<Self> {
         File::open(path).map(Self)
     }
 
-    pub fn create(path: &Path) -> Result<Self> {
+    pub fn open_or_create(path: &Path) -> Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).mode(0o600);
         match options.open(path) {
@@ -135,23 +140,23 @@ impl Journal {
         }
     }
 
-    pub fn lock(&self) -> Result<Locked<'_>> {
+    pub fn lock(&self) -> Result<JournalLockGuard<'_>> {
         loop {
             match self.0.lock() {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                locked => return locked.map(|()| Locked(&self.0)),
+                locked => return locked.map(|()| JournalLockGuard(&self.0)),
             }
         }
     }
 
     /// None if the journal is empty, or is being rewritten.
-    pub fn head(&self) -> Option<Head> {
-        let mut text = [0; HEAD];
+    pub fn read_head(&self) -> Option<JournalHead> {
+        let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
         let mut lines = text[..length].split(|byte| *byte == b'\n');
         let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
         let (header, base) = serde_json::from_slice(lines.next()?).ok()?;
-        Some(Head {
+        Some(JournalHead {
             position,
             header,
             base,
@@ -159,82 +164,87 @@ impl Journal {
     }
 
     /// The same after a rewrite has ended. The caller does not hold the lock.
-    pub fn await_head(&self) -> Option<Head> {
-        self.head()
-            .or_else(|| self.lock().ok().and_then(|_lock| self.head()))
+    pub fn read_head_blocking(&self) -> Option<JournalHead> {
+        self.read_head()
+            .or_else(|| self.lock().ok().and_then(|_lock| self.read_head()))
     }
 
-    pub fn length(&self) -> Result<u64> {
+    pub fn file_size(&self) -> Result<u64> {
         Ok(self.0.metadata()?.len())
     }
 
-    pub fn set_position(&self, position: Revision) -> Result<()> {
-        let digits = format!("{position:0DIGITS$}");
+    pub fn write_position(&self, position: Revision) -> Result<()> {
+        let digits = format!("{position:0POSITION_DIGITS$}");
         self.0.write_all_at(digits.as_bytes(), 0)
     }
 
     /// The records after all changes. Two processes may have appended in another order than the store's.
-    pub fn pairs(&self) -> Result<Pairs> {
-        let all = self.latest()?.into_iter();
+    pub fn read_current_records(&self) -> Result<KeyValueMap> {
+        let all = self.read_latest_entry_per_key()?.into_iter();
         Ok(all
             .filter_map(|(_, key, value)| Some((key, value?)))
             .collect())
     }
 
     /// The last change of each key.
-    pub fn latest(&self) -> Result<Vec<Change<Vec<u8>>>> {
-        let length = usize::try_from(self.length()?).unwrap_or_default();
+    pub fn read_latest_entry_per_key(&self) -> Result<Vec<JournalEntry<Vec<u8>>>> {
+        let length = usize::try_from(self.file_size()?).unwrap_or_default();
         let mut text = vec![0; length];
         self.0.read_exact_at(&mut text, 0)?;
         let lines = text.split(|byte| *byte == b'\n').skip(2);
         let changes = lines.filter_map(|line| serde_json::from_slice(line).ok());
-        let mut changes: Vec<Change<String>> = changes.collect();
+        let mut changes: Vec<JournalEntry<String>> = changes.collect();
         changes.sort_by(|a, b| (&a.1, b.0).cmp(&(&b.1, a.0)));
         changes.dedup_by(|older, newer| older.1 == newer.1);
-        let bytes = |(revision, key, value): Change<String>| {
+        let bytes = |(revision, key, value): JournalEntry<String>| {
             (revision, key.into_bytes(), value.map(String::into_bytes))
         };
         Ok(changes.into_iter().map(bytes).collect())
     }
 
     /// Replaces all contents. The caller holds the lock.
-    pub fn write(&self, header: &Header, position: Revision, pairs: Pairs) -> Result<()> {
+    pub fn replace_contents(
+        &self,
+        header: &JournalHeader,
+        position: Revision,
+        pairs: KeyValueMap,
+    ) -> Result<()> {
         let all = pairs.into_iter().map(|(key, value)| (0, key, Some(value)));
         self.rewrite(header, position, all.collect())
     }
 
     fn rewrite(
         &self,
-        header: &Header,
+        header: &JournalHeader,
         position: Revision,
-        mut all: Vec<Change<Vec<u8>>>,
+        mut all: Vec<JournalEntry<Vec<u8>>>,
     ) -> Result<()> {
         let (mut changes, mut deletions) = (Vec::new(), 0);
         all.sort_by_key(|(revision, ..)| -revision);
         for (revision, key, value) in all {
             deletions += usize::from(value.is_none());
-            if value.is_some() || deletions <= KEPT_DELETIONS {
-                line(&mut changes, revision, &key, value.as_deref())?;
+            if value.is_some() || deletions <= MAX_KEPT_DELETIONS {
+                serialize_entry(&mut changes, revision, &key, value.as_deref())?;
             }
         }
         let header = serde_json::to_string(&(header, changes.len()))?;
-        let head = format!("{position:0DIGITS$}\n{header}");
+        let head = format!("{position:0POSITION_DIGITS$}\n{header}");
         self.0.set_len(0)?;
         let written = self
             .0
             .write_all_at(&[head.into_bytes(), changes].concat(), 0);
-        written.inspect_err(|_| self.discard())
+        written.inspect_err(|_| self.truncate())
     }
 
     /// A journal that lacks a change would undo it, so the next command starts a new journal.
-    pub fn discard(&self) {
+    pub fn truncate(&self) {
         let _ = self.0.set_len(0);
     }
 
     /// Adds the changes of a transaction, which has brought the store to `position`.
     pub fn append(
         &self,
-        header: &Header,
+        header: &JournalHeader,
         revision: Revision,
         position: Revision,
         ops: &[Op],
@@ -242,30 +252,33 @@ impl Journal {
         let mut text = Vec::new();
         for op in ops {
             match op {
-                Op::Put(put) => line(&mut text, revision, &put.key, Some(&put.value))?,
-                Op::DeleteRange(delete) => line(&mut text, revision, &delete.key, None)?,
+                Op::Put(put) => serialize_entry(&mut text, revision, &put.key, Some(&put.value))?,
+                Op::DeleteRange(delete) => serialize_entry(&mut text, revision, &delete.key, None)?,
                 Op::Range(_) | Op::Txn(_) => {}
             }
         }
         let _lock = self.lock()?;
-        let Some(head) = self.head().filter(|head| head.header.is_same(header)) else {
+        let Some(head) = self
+            .read_head()
+            .filter(|head| head.header.is_same_boot_and_store(header))
+        else {
             return Ok(());
         };
-        let (end, position) = (self.length()?, position.max(head.position));
+        let (end, position) = (self.file_size()?, position.max(head.position));
         self.0.write_all_at(&text, end)?;
-        if end > 2 * head.base + SLACK {
-            return self.rewrite(&head.header, position, self.latest()?);
+        if end > 2 * head.base + REWRITE_SLACK_BYTES {
+            return self.rewrite(&head.header, position, self.read_latest_entry_per_key()?);
         }
-        self.set_position(position)
+        self.write_position(position)
     }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{Header, Journal, Op, Pairs, SLACK};
+    use super::{JournalHeader, KeyValueMap, Op, REWRITE_SLACK_BYTES, RecordJournal};
 
-    pub fn header() -> Header {
-        Header {
+    pub fn sample_header() -> JournalHeader {
+        JournalHeader {
             boot: "b".into(),
             id: "0123abcd".parse().unwrap(),
             prefix: None,
@@ -280,29 +293,35 @@ pub(super) mod tests {
     fn the_latest_change_counts_and_the_file_stays_small() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("below/journal");
-        let journal = Journal::create(&path).unwrap();
-        assert!(journal.head().is_none());
-        let header = header();
-        let pairs = |all: &[(&str, &str)]| -> Pairs {
+        let journal = RecordJournal::open_or_create(&path).unwrap();
+        assert!(journal.read_head().is_none());
+        let header = sample_header();
+        let pairs = |all: &[(&str, &str)]| -> KeyValueMap {
             let bytes = |text: &str| text.as_bytes().to_vec();
             all.iter().map(|(k, v)| (bytes(k), bytes(v))).collect()
         };
         let first = pairs(&[("gone", "1"), ("kept", "a\n\"b\"")]);
-        journal.write(&header, 3, first).unwrap();
+        journal.replace_contents(&header, 3, first).unwrap();
         let append = |at, op| journal.append(&header, at, at, &[op]).unwrap();
         append(4, Op::delete("early"));
         append(6, Op::put("passed", "on"));
         append(5, Op::delete("passed"));
-        assert_eq!(journal.head().unwrap().position, 6);
+        assert_eq!(journal.read_head().unwrap().position, 6);
         for at in 7..600 {
             append(at, Op::put("gone", "x".repeat(1000)));
         }
         append(600, Op::delete("gone"));
         let left = pairs(&[("kept", "a\n\"b\""), ("passed", "on")]);
-        assert_eq!(journal.pairs().unwrap(), left);
+        assert_eq!(journal.read_current_records().unwrap(), left);
         let is_deletion =
-            |(_, key, value): &super::Change<Vec<u8>>| key == b"early" && value.is_none();
-        assert!(journal.latest().unwrap().iter().any(is_deletion));
-        assert!(path.metadata().unwrap().len() < SLACK + 10_000);
+            |(_, key, value): &super::JournalEntry<Vec<u8>>| key == b"early" && value.is_none();
+        assert!(
+            journal
+                .read_latest_entry_per_key()
+                .unwrap()
+                .iter()
+                .any(is_deletion)
+        );
+        assert!(path.metadata().unwrap().len() < REWRITE_SLACK_BYTES + 10_000);
     }
 }

@@ -2,25 +2,28 @@
 
 use std::path::PathBuf;
 
-use super::membership::{File, Membership};
+use super::membership::{FabricFile, FabricMembership};
 use netpipe_store::KvUrl;
 use netpipe_store::access::MemberDirectory;
 
 /// The managers in the host's membership file, which the controller keeps current.
 #[derive(Debug)]
-pub struct CurrentManagers {
+pub struct ManagerEndpointSource {
     pub state_dir: PathBuf,
     /// The membership that the process has started with.
-    pub first: Membership,
+    pub first: FabricMembership,
 }
 
-impl MemberDirectory for CurrentManagers {
+impl MemberDirectory for ManagerEndpointSource {
     fn list_members(&self) -> Vec<KvUrl> {
         // Another fabric or epoch is another store, in which the process's revisions mean nothing.
-        let store_of = |it: &Membership| (it.fabric.id, it.fabric.epoch());
-        let now = Membership::read(&self.state_dir).ok().flatten();
+        let store_of = |it: &FabricMembership| (it.fabric.id, it.fabric.epoch());
+        let now = FabricMembership::read(&self.state_dir).ok().flatten();
         let now = now.filter(|now| store_of(now) == store_of(&self.first));
-        let remote = now.and_then(|now| now.remote(&self.state_dir, File::Certificate).ok());
+        let remote = now.and_then(|now| {
+            now.shared_store_config(&self.state_dir, FabricFile::Certificate)
+                .ok()
+        });
         remote.map(|it| it.access.endpoints).unwrap_or_default()
     }
 }

@@ -9,30 +9,30 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::remote::Remote;
+use super::remote::SharedStoreConfig;
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Result};
-use netpipe_plan::router::Overlay;
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::{self, FabricRecord};
-use netpipe_registry::record::{VERSION, decode, encode};
+use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::IfName;
-use netpipe_store::Access;
-use netpipe_store::access::{Tls, User};
+use netpipe_store::KvClientConfig;
+use netpipe_store::access::{ClientTlsFiles, UserCredentials};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 
 /// The name in the certificates of managers. Their addresses may change.
-pub const MANAGER: &str = "manager.netpipe.internal";
+pub const MANAGER_TLS_NAME: &str = "manager.netpipe.internal";
 
 /// How long a healthy member may take to answer a read.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const MEMBER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The lock that `leave` takes while it moves the host's records to the local store. Docker's calls share it.
-pub const SWITCH: (&str, &str) = ("switch", "the host's records");
+pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 
 /// The files of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum File {
+pub enum FabricFile {
     /// A host is in a fabric while this file exists.
     Membership,
     /// The membership of a host that has begun to leave, until the fabric has removed it.
@@ -80,25 +80,27 @@ pub enum File {
     EtcdPassword,
 }
 
-pub fn directory(state_dir: &Path) -> PathBuf {
+pub fn fabric_dir_path(state_dir: &Path) -> PathBuf {
     state_dir.join("fabric")
 }
 
 /// The daily backups, and the data of former members. Leaving a fabric does not remove this directory.
-pub fn backups(state_dir: &Path) -> PathBuf {
+pub fn backup_dir_path(state_dir: &Path) -> PathBuf {
     state_dir.join("backups")
 }
 
 /// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.
-pub fn restore_hint(state_dir: &Path, condition: &str) -> String {
-    let latest = daily_backups(state_dir).pop();
+pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
+    let latest = list_daily_backups(state_dir).pop();
     let file = latest.map_or("FILE".into(), |path| path.display().to_string());
     format!("{condition}: netpipe fabric restore {file}")
 }
 
 /// The daily backups, oldest first. One from the future was made by a wrong clock, and counts as older than all others.
-pub fn daily_backups(state_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(backups(state_dir)).into_iter().flatten();
+pub fn list_daily_backups(state_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(backup_dir_path(state_dir))
+        .into_iter()
+        .flatten();
     let mut all: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     all.retain(|path| path.extension().is_some_and(|ending| ending == "backup"));
     let tomorrow = SystemTime::now() + Duration::from_hours(24);
@@ -108,20 +110,20 @@ pub fn daily_backups(state_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Removes a directory, in which an agent that has not noticed the end of the membership may still make a file.
-pub fn remove_all(directory: &Path) -> Result<()> {
+pub fn remove_dir_with_retries(directory: &Path) -> Result<()> {
     use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
     loop {
         match std::fs::remove_dir_all(directory) {
             Err(error) if error.kind() == DirectoryNotEmpty => {}
             Err(error) if error.kind() == NotFound => return Ok(()),
-            done => return done.or_cannot("remove", directory),
+            done => return done.or_file_error("remove", directory),
         }
     }
 }
 
-impl File {
+impl FabricFile {
     pub fn path(self, state_dir: &Path) -> PathBuf {
-        directory(state_dir).join(match self {
+        fabric_dir_path(state_dir).join(match self {
             Self::Membership => "membership.json",
             Self::Leaving => "leaving.json",
             Self::Ca => "ca.crt",
@@ -153,7 +155,7 @@ impl File {
     }
 
     /// None if it is missing.
-    pub fn find(self, state_dir: &Path) -> Result<Option<String>> {
+    pub fn read_if_exists(self, state_dir: &Path) -> Result<Option<String>> {
         let path = self.path(state_dir);
         match fs::read_to_string(&path) {
             Err(error)
@@ -161,31 +163,33 @@ impl File {
             {
                 Ok(None)
             }
-            text => text.map(Some).or_cannot("read", &path),
+            text => text.map(Some).or_file_error("read", &path),
         }
     }
 
     /// The value in a file of JSON; none if the file is missing.
-    pub fn json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
-        let parsed = self.find(state_dir)?.map(|it| serde_json::from_str(&it));
+    pub fn read_json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
+        let parsed = self
+            .read_if_exists(state_dir)?
+            .map(|it| serde_json::from_str(&it));
         let parsed = parsed.transpose();
-        parsed.or_cannot("read", &self.path(state_dir))
+        parsed.or_file_error("read", &self.path(state_dir))
     }
 
     pub fn read(self, state_dir: &Path) -> Result<String> {
         let path = self.path(state_dir);
-        fs::read_to_string(&path).or_cannot("read", &path)
+        fs::read_to_string(&path).or_file_error("read", &path)
     }
 
     /// Replaces the file atomically and durably. Only its owner can read it.
     pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
-        let (path, above) = (self.path(state_dir), directory(state_dir));
+        let (path, above) = (self.path(state_dir), fabric_dir_path(state_dir));
         // No parents: a state directory that was removed stays away.
         match fs::DirBuilder::new().mode(0o700).create(&above) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            made => made.or_cannot("write", &path)?,
+            made => made.or_file_error("write", &path)?,
         }
-        file::replace(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
+        file::write_atomically(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
     }
 
     pub fn remove(self, state_dir: &Path) -> Result<()> {
@@ -194,35 +198,37 @@ impl File {
             Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
             _ => fs::remove_file(&path),
         };
-        file::optional(removed).map(drop).or_cannot("remove", &path)
+        file::none_if_not_found(removed)
+            .map(drop)
+            .or_file_error("remove", &path)
     }
 }
 
 /// The etcd that a fabric lives in, without its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Etcd {
+pub struct ExternalEtcdConfig {
     pub urls: String,
     pub prefix: String,
     pub server_name: Option<String>,
     pub user: Option<String>,
     #[serde(default)]
-    pub sources: TlsSources,
+    pub sources: TlsSourcePaths,
 }
 
 /// The files that `fabric init` was given. A host that has them follows their renewals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TlsSources {
+pub struct TlsSourcePaths {
     pub ca: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
+pub struct FabricMembership {
     pub version: u32,
     pub fabric: FabricRecord,
     /// None if the fabric has members of its own.
-    pub etcd: Option<Etcd>,
+    pub etcd: Option<ExternalEtcdConfig>,
     pub name: String,
     pub number: u16,
     /// The address that its packets leave with, and that which the others see.
@@ -238,13 +244,13 @@ pub struct Membership {
     #[serde(default)]
     pub is_member_superseded: bool,
     #[serde(default)]
-    pub fixed: Fixed,
+    pub fixed: PinnedUnderlay,
 }
 
 /// What a host keeps to when its network changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Fixed {
+pub struct PinnedUnderlay {
     /// Whether `--advertise` has named one of its own addresses. It then waits for that one, and takes no other.
     pub is_given: bool,
     /// The interface that alone may carry its unencrypted packets, because that may be a VPN's.
@@ -253,11 +259,11 @@ pub struct Fixed {
     pub port: Option<u16>,
 }
 
-impl Membership {
+impl FabricMembership {
     /// A host that does not vote, and that others reach at its own address. It has the number of the first host.
     pub fn new(fabric: FabricRecord, name: &str, local: IpAddr, mtu: u32) -> Self {
         Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             fabric,
             etcd: None,
             name: name.to_owned(),
@@ -269,27 +275,27 @@ impl Membership {
             chosen: (local, mtu),
             votes: false,
             is_member_superseded: false,
-            fixed: Fixed::default(),
+            fixed: PinnedUnderlay::default(),
         }
     }
 
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
-        let path = File::Membership.path(state_dir);
+        let path = FabricFile::Membership.path(state_dir);
         // Other users have no store here either, and are told so.
         if !path.exists() {
             return Ok(None);
         }
-        let text = File::Membership.find(state_dir)?;
+        let text = FabricFile::Membership.read_if_exists(state_dir)?;
         let read = |text: String| decode(path.as_os_str().as_encoded_bytes(), text.as_bytes());
         text.map(read).transpose()
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<()> {
-        File::Membership.write(state_dir, encode(self)?)
+        FabricFile::Membership.write(state_dir, encode(self)?)
     }
 
     /// Changes the file, if the host is in a fabric. Returns it as it is afterwards.
-    pub fn change(state_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Option<Self>> {
+    pub fn update_file(state_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Option<Self>> {
         let _lock = Self::lock(state_dir)?;
         let Some(before) = Self::read(state_dir)? else {
             return Ok(None);
@@ -303,18 +309,18 @@ impl Membership {
     }
 
     /// Removes the file, so that no change brings it back.
-    pub fn remove(state_dir: &Path) -> Result<()> {
+    pub fn remove_file(state_dir: &Path) -> Result<()> {
         let _lock = Self::lock(state_dir)?;
-        File::Membership.remove(state_dir)
+        FabricFile::Membership.remove(state_dir)
     }
 
-    fn lock(state_dir: &Path) -> Result<lock::Lock> {
-        lock::take(state_dir, "membership", "", &Interrupt::default())
+    fn lock(state_dir: &Path) -> Result<lock::FileLock> {
+        lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())
     }
 
     /// Adopts the fabric's record from the store or a manager, unless that record is older. A later epoch ends
     /// this host's member, which could otherwise form a second store with the other former voters.
-    pub fn follow(&mut self, fabric: FabricRecord) {
+    pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
         if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
             if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
                 (self.votes, self.is_member_superseded) = (false, true);
@@ -323,8 +329,8 @@ impl Membership {
         }
     }
 
-    pub fn overlay(&self) -> Overlay {
-        Overlay {
+    pub fn overlay_config(&self) -> LocalOverlayConfig {
+        LocalOverlayConfig {
             transport: self.fabric.transport,
             port: self.fixed.port.or(self.fabric.port),
             fabric_port: self.fabric.port,
@@ -335,7 +341,7 @@ impl Membership {
         }
     }
 
-    pub fn loopback(&self) -> IpAddr {
+    pub fn loopback_address(&self) -> IpAddr {
         match self.local {
             IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
@@ -343,36 +349,49 @@ impl Membership {
     }
 
     /// The managers, as this host reaches them. A voter's own comes first, and works at any address.
-    pub fn managers(&self) -> Vec<IpAddr> {
+    pub fn manager_addresses(&self) -> Vec<IpAddr> {
         let others = self.fabric.managers.iter().copied();
         let others = others.filter(|ip| !self.votes || *ip != self.address);
-        let own = self.votes.then(|| self.loopback());
+        let own = self.votes.then(|| self.loopback_address());
         own.into_iter().chain(others).collect()
     }
 
     /// The addresses of the managers other than this host.
-    pub fn other_managers(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn other_manager_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let all = self.fabric.managers.iter().copied();
         all.filter(|ip| *ip != self.address)
     }
 
     /// Whether the member at this address has the fabric's latest data. A member that lags, or has no majority, cannot
     /// answer such a read.
-    pub fn member_answers(&self, state_dir: &Path, certificate: File, ip: IpAddr) -> bool {
+    pub fn probe_store_member(
+        &self,
+        state_dir: &Path,
+        certificate: FabricFile,
+        ip: IpAddr,
+    ) -> bool {
         let mut single = self.clone();
         (single.votes, single.fabric.managers) = (false, vec![ip]);
-        let read = |mut remote: Remote| {
-            remote.access.request_timeout = ANSWER_TIMEOUT / 2;
-            fabric::record(&*remote.open(&self.name, Some(ANSWER_TIMEOUT))?)
+        let read = |mut remote: SharedStoreConfig| {
+            remote.access.request_timeout = MEMBER_READ_TIMEOUT / 2;
+            fabric::read_fabric_record(&*remote.connect(&self.name, Some(MEMBER_READ_TIMEOUT))?)
         };
-        let stored = single.remote(state_dir, certificate).and_then(read);
+        let stored = single
+            .shared_store_config(state_dir, certificate)
+            .and_then(read);
         stored.is_ok_and(|stored| stored.is_some_and(|stored| stored.id == self.fabric.id))
     }
 
     /// Asks the members at these addresses at once.
-    pub fn members_answer(&self, state_dir: &Path, certificate: File, all: &[IpAddr]) -> Vec<bool> {
+    pub fn probe_store_members(
+        &self,
+        state_dir: &Path,
+        certificate: FabricFile,
+        all: &[IpAddr],
+    ) -> Vec<bool> {
         std::thread::scope(|scope| {
-            let ask = |&ip| scope.spawn(move || self.member_answers(state_dir, certificate, ip));
+            let ask =
+                |&ip| scope.spawn(move || self.probe_store_member(state_dir, certificate, ip));
             let asked: Vec<_> = all.iter().map(ask).collect();
             Vec::from_iter(
                 asked
@@ -383,35 +402,39 @@ impl Membership {
     }
 
     /// The store's endpoints, with one of the host's certificates.
-    pub fn remote(&self, state_dir: &Path, certificate: File) -> Result<Remote> {
-        let state_dir = &std::path::absolute(state_dir).or_cannot("find", state_dir)?;
-        let there = |file: File| Some(file.path(state_dir)).filter(|path| path.exists());
+    pub fn shared_store_config(
+        &self,
+        state_dir: &Path,
+        certificate: FabricFile,
+    ) -> Result<SharedStoreConfig> {
+        let state_dir = &std::path::absolute(state_dir).or_file_error("find", state_dir)?;
+        let there = |file: FabricFile| Some(file.path(state_dir)).filter(|path| path.exists());
         let Some(etcd) = &self.etcd else {
             let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
-            let urls: Vec<_> = self.managers().into_iter().map(url).collect();
-            let mut access = Access::parse(&urls.join(","))?;
-            access.tls = Tls {
-                ca: Some(File::Ca.path(state_dir)),
+            let urls: Vec<_> = self.manager_addresses().into_iter().map(url).collect();
+            let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
+            access.tls = ClientTlsFiles {
+                ca: Some(FabricFile::Ca.path(state_dir)),
                 cert: Some(certificate.path(state_dir)),
-                key: Some(File::Key.path(state_dir)),
-                server_name: Some(MANAGER.into()),
+                key: Some(FabricFile::Key.path(state_dir)),
+                server_name: Some(MANAGER_TLS_NAME.into()),
             };
             let prefix = String::new();
-            return Ok(Remote { access, prefix });
+            return Ok(SharedStoreConfig { access, prefix });
         };
-        let mut access = Access::parse(&etcd.urls)?;
-        access.tls = Tls {
-            ca: there(File::EtcdCa),
-            cert: there(File::EtcdCertificate),
-            key: there(File::EtcdKey),
+        let mut access = KvClientConfig::parse_endpoints(&etcd.urls)?;
+        access.tls = ClientTlsFiles {
+            ca: there(FabricFile::EtcdCa),
+            cert: there(FabricFile::EtcdCertificate),
+            key: there(FabricFile::EtcdKey),
             server_name: etcd.server_name.clone(),
         };
         if let Some(name) = etcd.user.clone() {
-            let password = File::EtcdPassword.read(state_dir)?;
-            access.user = Some(User { name, password });
+            let password = FabricFile::EtcdPassword.read(state_dir)?;
+            access.user = Some(UserCredentials { name, password });
         }
         let prefix = etcd.prefix.clone();
-        Ok(Remote { access, prefix })
+        Ok(SharedStoreConfig { access, prefix })
     }
 }
 
@@ -427,7 +450,7 @@ mod tests {
             std::thread::scope(|scope| {
                 write(0).unwrap();
                 scope.spawn(|| (1..50).try_for_each(write));
-                super::remove_all(&directory).unwrap();
+                super::remove_dir_with_retries(&directory).unwrap();
             });
             assert!(!directory.exists());
         }

@@ -1,7 +1,7 @@
-//! This host's records. [`Records::open`] takes a [`Purpose`], which decides whether the store, the
+//! This host's records. [`RecordStore::open`] takes a [`StoreAccess`], which decides whether the store, the
 //! process's cache or the local copy answers, and what happens while a shared store is unreachable.
 //!
-//! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`Current`].
+//! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`UpToDateRegistry`].
 
 mod applied;
 mod catch_up;
@@ -28,33 +28,33 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_exec::pretend;
 use netpipe_registry::Registry;
-use netpipe_registry::cache::{Addresses, RecordCache};
-use netpipe_registry::segment::Names;
-use netpipe_spec::{Hex32, StoreId};
+use netpipe_registry::cache::{AddressIndex, RecordCache};
+use netpipe_registry::segment::LinkNameCache;
+use netpipe_spec::{HexBytes32, StoreId};
 use netpipe_store::Kv;
-use netpipe_store::local::make_directory;
+use netpipe_store::local::ensure_state_dir;
 use netpipe_sys::{boot, store_id};
-use remote::Remote;
+use remote::SharedStoreConfig;
 
-pub use embedded::host_name;
-pub use loss::{BEHIND, RECOVERY_PERIOD};
-pub use shared::with_way_back;
+pub use embedded::resolve_host_name;
+pub use loss::{LOSS_RECOVERY_PERIOD_SECS, STORE_BEHIND_WARNING};
+pub use shared::add_fabric_status_hint;
 
 /// How long work that can use the local copy waits for a shared store: enough to elect a leader.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The same for work that holds up a boot, when the network may not be up yet.
-pub const BOOT_TIMEOUT: Duration = Duration::from_millis(300);
+pub const STORE_TIMEOUT_AT_BOOT: Duration = Duration::from_millis(300);
 
 /// The time in which a store that has ended or hangs is replaced.
-pub const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
+pub const STORE_RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// What the records are opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum StoreAccess {
     /// Only reads, and creates no store. In a process with a cache, reads may lag behind the store.
     Read,
     /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
@@ -67,16 +67,16 @@ pub enum Purpose {
     Claim,
 }
 
-impl Purpose {
+impl StoreAccess {
     pub const RESTORE: Self = Self::Restore { timeout: None };
 
-    pub const fn restore_within(timeout: Duration) -> Self {
+    pub const fn restore_with_timeout(timeout: Duration) -> Self {
         let timeout = Some(timeout);
         Self::Restore { timeout }
     }
 
     /// The purpose of a command that either only shows something, or changes it.
-    pub fn read_if(only_shows: bool) -> Self {
+    pub fn from_read_only_flag(only_shows: bool) -> Self {
         if only_shows { Self::Read } else { Self::Claim }
     }
 
@@ -84,13 +84,13 @@ impl Purpose {
         matches!(self, Self::Read | Self::Report)
     }
 
-    fn allows_copy(self) -> bool {
+    fn allows_local_copy(self) -> bool {
         matches!(self, Self::Report | Self::Restore { .. })
     }
 
     /// Whether the local copy is used without trying the store first.
-    pub fn skips_store(self) -> bool {
-        self == Self::restore_within(Duration::ZERO)
+    pub fn skips_shared_store(self) -> bool {
+        self == Self::restore_with_timeout(Duration::ZERO)
     }
 }
 
@@ -101,9 +101,9 @@ pub struct StoreConfig {
     pub host: String,
     pub host_cookie: u64,
     /// The shared store, if one is configured. It replaces the embedded one.
-    pub remote: Option<Remote>,
+    pub remote: Option<SharedStoreConfig>,
     /// The id of the fabric whose store that is.
-    pub fabric: Option<Hex32>,
+    pub fabric: Option<HexBytes32>,
     /// Whether the embedded store was asked for by name.
     pub is_embedded: bool,
     /// Whether the host name was not given explicitly, and is saved with the embedded store.
@@ -112,9 +112,9 @@ pub struct StoreConfig {
 }
 
 /// A registry whose reads come from the store itself, and so include what other hosts have written.
-pub struct Current<'a>(Registry<'a>);
+pub struct UpToDateRegistry<'a>(Registry<'a>);
 
-impl<'a> Deref for Current<'a> {
+impl<'a> Deref for UpToDateRegistry<'a> {
     type Target = Registry<'a>;
 
     fn deref(&self) -> &Registry<'a> {
@@ -123,35 +123,35 @@ impl<'a> Deref for Current<'a> {
 }
 
 /// The records as one request uses them.
-pub struct Records {
+pub struct RecordStore {
     config: StoreConfig,
-    purpose: Purpose,
+    purpose: StoreAccess,
     kv: OnceCell<Box<dyn Kv>>,
     /// The shared store's members, if the store was found unreachable.
     unreachable: OnceCell<String>,
     is_full: Cell<bool>,
-    touched: store::Touched,
-    findings: Arc<loss::Findings>,
+    touched: store::TouchedKeys,
+    findings: Arc<loss::LossReport>,
     boot_id: OnceCell<String>,
     store_id: OnceCell<StoreId>,
     /// A cache of the links' alternative names, under which records may be stored.
-    pub link_names: Names,
+    pub link_names: LinkNameCache,
 }
 
-impl Records {
+impl RecordStore {
     /// Does no I/O: the first read connects to the store.
-    pub fn open(config: StoreConfig, purpose: Purpose) -> Self {
+    pub fn open(config: StoreConfig, purpose: StoreAccess) -> Self {
         Self {
             config,
             purpose,
             kv: OnceCell::new(),
             unreachable: OnceCell::new(),
             is_full: Cell::new(false),
-            touched: store::Touched::default(),
+            touched: store::TouchedKeys::default(),
             findings: Arc::default(),
             boot_id: OnceCell::new(),
             store_id: OnceCell::new(),
-            link_names: Names::default(),
+            link_names: LinkNameCache::default(),
         }
     }
 
@@ -159,12 +159,12 @@ impl Records {
         &self.config
     }
 
-    pub fn purpose(&self) -> Purpose {
+    pub fn purpose(&self) -> StoreAccess {
         self.purpose
     }
 
     /// The shared store, if one is configured.
-    pub fn remote(&self) -> Option<&Remote> {
+    pub fn shared_store_config(&self) -> Option<&SharedStoreConfig> {
         self.config.remote.as_ref()
     }
 
@@ -172,60 +172,62 @@ impl Records {
         self.config.remote.is_some()
     }
 
-    /// The newest records that the purpose allows. They may be stale: see [`Purpose`].
+    /// The newest records that the purpose allows. They may be stale: see [`StoreAccess`].
     pub fn registry(&self) -> Result<Registry<'_>> {
-        let registry = Registry::new(self.kv()?, &self.config.host).knowing(&self.link_names);
+        let registry =
+            Registry::new(self.kv()?, &self.config.host).with_link_names(&self.link_names);
         // The releases of an outage are noted when they are replayed.
-        let registry = registry.noting_freed(self.config.fabric.is_some() && !self.is_offline());
+        let registry = registry
+            .with_freed_address_tracking(self.config.fabric.is_some() && !self.is_offline());
         if self.is_shared() && self.config.cache.is_none() && !self.is_offline() {
-            return Ok(registry.with_copy(self));
+            return Ok(registry.with_local_copy(self));
         }
         Ok(registry)
     }
 
     /// The records as the store has them now; none if only the cache or the local copy can be read.
-    pub fn current(&self) -> Result<Option<Current<'_>>> {
+    pub fn up_to_date_registry(&self) -> Result<Option<UpToDateRegistry<'_>>> {
         let registry = self.registry()?;
-        let is_stale = self.is_offline() || self.lagging_cache().is_some();
-        Ok((!is_stale).then_some(Current(registry)))
+        let is_stale = self.is_offline() || self.cache_if_read_only().is_some();
+        Ok((!is_stale).then_some(UpToDateRegistry(registry)))
     }
 
-    /// The keys and values below [`Records::registry`], and as stale as that.
+    /// The keys and values below [`RecordStore::registry`], and as stale as that.
     pub fn kv(&self) -> Result<&dyn Kv> {
         if let Some(kv) = self.kv.get() {
             return Ok(&**kv);
         }
-        let mut kv = match (self.lagging_cache(), self.remote()) {
-            (Some(cache), _) => self.open_cached(cache)?,
-            (None, Some(remote)) => self.open_shared(remote)?,
+        let mut kv = match (self.cache_if_read_only(), self.shared_store_config()) {
+            (Some(cache), _) => self.open_cache_or_local_copy(cache)?,
+            (None, Some(remote)) => self.open_shared_or_local_copy(remote)?,
             (None, None) => self.open_embedded()?,
         };
-        if pretend::is_on() {
+        if pretend::is_enabled() {
             kv = Box::new(dry_run::DryRunStore(kv));
         }
         Ok(&**self.kv.get_or_init(|| kv))
     }
 
     /// Reads the taken addresses of all address spaces, from the cache's index if possible.
-    pub fn addresses<T>(&self, read: impl Fn(&Addresses) -> T) -> Result<T> {
+    pub fn with_allocated_addresses<T>(&self, read: impl Fn(&AddressIndex) -> T) -> Result<T> {
         let (kv, may_lag) = (self.kv()?, self.purpose.is_read_only());
         let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
         if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
             if !may_lag {
-                cache.sync_with(kv)?;
+                cache.wait_until_current_with(kv)?;
             }
-            if let Some(found) = cache.addresses(&self.config.host, &read) {
+            if let Some(found) = cache.with_address_index(&self.config.host, &read) {
                 return Ok(found);
             }
         }
-        Ok(read(&self.registry()?.addresses()?))
+        Ok(read(&self.registry()?.build_address_index()?))
     }
 
     /// The error for new claims, if an earlier read has found the shared store unreachable.
-    pub fn outage(&self) -> Option<Error> {
+    pub fn outage_error(&self) -> Option<Error> {
         let members = self.unreachable.get()?;
-        Some(if self.is_removed() {
-            Error::unreachable(removed::REMOVED).hint(removed::REJOIN)
+        Some(if self.is_host_removed() {
+            Error::unreachable(removed::HOST_REMOVED_MESSAGE).with_hint(removed::REJOIN_HINT)
         } else if self.is_full() {
             full::full_store_error()
         } else {
@@ -244,13 +246,13 @@ impl Records {
     }
 
     /// The cache, if it answers without catching up with the store first.
-    fn lagging_cache(&self) -> Option<&RecordCache> {
+    fn cache_if_read_only(&self) -> Option<&RecordCache> {
         let cache = self.config.cache.as_ref();
         cache.filter(|_| self.purpose.is_read_only())
     }
 
     /// Takes the warnings collected since the last call.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn take_warnings(&self) -> Vec<String> {
         self.findings.take_warnings()
     }
 
@@ -258,7 +260,7 @@ impl Records {
         if let Some(known) = self.boot_id.get() {
             return Ok(known);
         }
-        let id = boot::id()?;
+        let id = boot::read_boot_id()?;
         Ok(self.boot_id.get_or_init(|| id))
     }
 
@@ -272,17 +274,22 @@ impl Records {
         let found = match store_id::read(dir) {
             Ok(None) if is_read_only => Ok(self.journal_store_id()),
             Ok(None) => {
-                make_directory(dir)?;
+                ensure_state_dir(dir)?;
                 let id = self.journal_store_id().unwrap_or_else(StoreId::random);
-                store_id::make(dir, id).map(Some)
+                store_id::create_if_absent(dir, id).map(Some)
             }
             found => found,
         };
         let id = match found {
             Err(_) if is_read_only => StoreId::random(),
             found => found
-                .or_failed(|| format!("cannot read `{}`", dir.join(store_id::NAME).display()))
-                .map_err(|error| error.hint("remove it if it is not netpipe's symbolic link"))?
+                .or_fail_with(|| {
+                    format!(
+                        "cannot read `{}`",
+                        dir.join(store_id::SYMLINK_NAME).display()
+                    )
+                })
+                .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))?
                 .unwrap_or_else(StoreId::random),
         };
         Ok(*self.store_id.get_or_init(|| id))
@@ -292,7 +299,7 @@ impl Records {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use netpipe_store::local::FILE_NAME;
+    use netpipe_store::local::STORE_FILE_NAME;
 
     #[test]
     fn reading_creates_no_store_and_is_current_without_a_cache() {
@@ -307,12 +314,12 @@ mod tests {
             saves_host_name: true,
             cache: None,
         };
-        for purpose in [Purpose::Read, Purpose::Report] {
-            let records = Records::open(config.clone(), purpose);
-            let current = records.current().unwrap().unwrap();
+        for purpose in [StoreAccess::Read, StoreAccess::Report] {
+            let records = RecordStore::open(config.clone(), purpose);
+            let current = records.up_to_date_registry().unwrap().unwrap();
             assert!(current.networks().unwrap().is_empty());
             records.store_id().unwrap();
-            assert!(!directory.path().join(FILE_NAME).exists());
+            assert!(!directory.path().join(STORE_FILE_NAME).exists());
             assert!(store_id::read(directory.path()).unwrap().is_none());
         }
     }

@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 use super::full::full_store_error;
 use netpipe_base::Error;
 use netpipe_registry::keys;
-use netpipe_registry::own::Pairs;
+use netpipe_registry::own::KeyValueMap;
 use netpipe_store::{
-    Kv, KvError, LocalKv, Op, RangeRequest, RangeResponse, Result, Txn, TxnResponse,
+    Kv, KvError, KvResult, LocalKv, Op, RangeRequest, RangeResponse, Txn, TxnResponse,
 };
-use netpipe_sys::lock::{self, Lock};
+use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 
 /// The key prefix of the saved previous values.
-pub const PREVIOUS: &[u8] = b"before";
+pub const PREVIOUS_VALUE_PREFIX: &[u8] = b"before";
 
 /// The error for work that needs the shared store at `members`.
 pub fn outage_error(members: &str) -> Error {
     Error::unreachable(format!(
         "the shared store at {members} does not answer; nothing new can be recorded until it does"
     ))
-    .hint("start it, or restore the way to it; recorded links work without it")
+    .with_hint("start it, or restore the way to it; recorded links work without it")
 }
 
 pub struct OfflineStore {
@@ -32,16 +32,16 @@ pub struct OfflineStore {
 }
 
 impl OfflineStore {
-    fn refused(&self) -> KvError {
+    fn unavailable_error(&self) -> KvError {
         if self.is_store_full {
-            return KvError::storage(full_store_error());
+            return KvError::from_storage_error(full_store_error());
         }
-        KvError::storage(outage_error(&self.members))
+        KvError::from_storage_error(outage_error(&self.members))
     }
 
     /// The operations that save each key's previous value, once per key. None if the transaction
     /// needs the shared store.
-    fn save_previous(&self, txn: &Txn) -> Result<Option<Vec<Op>>> {
+    fn build_previous_value_ops(&self, txn: &Txn) -> KvResult<Option<Vec<Op>>> {
         let mut notes = Vec::new();
         for op in &txn.success {
             let (key, is_put) = match op {
@@ -51,10 +51,10 @@ impl OfflineStore {
                 _ => return Ok(None),
             };
             let before = self.copy.get(key)?.map(|pair| pair.value);
-            let (place, text) = previous_entry(key, before.as_deref());
+            let (place, text) = build_previous_value_entry(key, before.as_deref());
             let noted = self.copy.get(&place)?;
             let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
-            if !may_change(key, is_put && in_store.is_empty()) {
+            if !may_change_offline(key, is_put && in_store.is_empty()) {
                 return Ok(None);
             }
             if noted.is_none() {
@@ -69,38 +69,42 @@ impl OfflineStore {
 /// host's. Only the store knows whether an address is free, and whether other hosts use a network. New
 /// attachments are allowed, because engines recreate them at each start with recorded addresses. New
 /// addresses of the host are allowed too, because a port may get another one by DHCP after a reboot.
-fn may_change(key: &[u8], is_new: bool) -> bool {
+fn may_change_offline(key: &[u8], is_new: bool) -> bool {
     if is_new {
-        keys::is_index(key) || keys::parse_attachment(key).is_some() || keys::is_host_address(key)
+        keys::is_index_key(key)
+            || keys::parse_attachment(key).is_some()
+            || keys::is_host_address(key)
     } else {
-        !key.starts_with(&keys::networks())
+        !key.starts_with(&keys::networks_prefix())
     }
 }
 
 /// The values that the changed keys with a prefix have in the shared store.
-pub fn previous_values(copy: &dyn Kv, prefix: &[u8]) -> Result<Pairs> {
-    let notes = copy.prefix(&[PREVIOUS, prefix].concat())?.into_iter();
+pub fn read_previous_values(copy: &dyn Kv, prefix: &[u8]) -> KvResult<KeyValueMap> {
+    let notes = copy
+        .get_prefix(&[PREVIOUS_VALUE_PREFIX, prefix].concat())?
+        .into_iter();
     let pairs = notes.filter_map(|note| {
         let value = note.value.strip_prefix(b"=")?.to_vec();
-        Some((note.key[PREVIOUS.len()..].to_vec(), value))
+        Some((note.key[PREVIOUS_VALUE_PREFIX.len()..].to_vec(), value))
     });
     Ok(pairs.collect())
 }
 
 impl Kv for OfflineStore {
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         self.copy.range(request)
     }
 
-    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         // Other containers may start concurrently and save their changes too.
-        let _lock = lock_copy(&self.state_dir).map_err(KvError::storage)?;
-        let Some(notes) = self.save_previous(txn)? else {
+        let _lock = lock_local_copy(&self.state_dir).map_err(KvError::from_storage_error)?;
+        let Some(notes) = self.build_previous_value_ops(txn)? else {
             // If the comparisons fail locally, the caller can name the holder on this host.
             let tried = Txn::when(txn.compares.clone());
             let answer = self.copy.txn(&tried)?;
             return match answer.succeeded {
-                true => Err(self.refused()),
+                true => Err(self.unavailable_error()),
                 false => Ok(answer),
             };
         };
@@ -108,21 +112,21 @@ impl Kv for OfflineStore {
         noted.success.extend(notes);
         // No sync: a power failure also removes the links, and the shared store has their earlier
         // records.
-        let mut answer = self.copy.txn_later(&noted)?;
+        let mut answer = self.copy.txn_unsynced(&noted)?;
         if answer.succeeded {
             answer.responses.truncate(txn.success.len());
         }
         Ok(answer)
     }
 
-    fn inner(&self) -> Result<&dyn Kv> {
-        Err(self.refused())
+    fn wrapped_store(&self) -> KvResult<&dyn Kv> {
+        Err(self.unavailable_error())
     }
 }
 
 /// Locks the copy against other processes.
-pub fn lock_copy(state_dir: &Path) -> netpipe_base::Result<Lock> {
-    lock::take(
+pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
+    lock::acquire_exclusive(
         state_dir,
         "copy",
         "the copy of the store",
@@ -131,7 +135,7 @@ pub fn lock_copy(state_dir: &Path) -> netpipe_base::Result<Lock> {
 }
 
 /// The key and value that save a record's previous value.
-pub fn previous_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+pub fn build_previous_value_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
-    ([PREVIOUS, key].concat(), text)
+    ([PREVIOUS_VALUE_PREFIX, key].concat(), text)
 }

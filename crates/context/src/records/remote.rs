@@ -4,37 +4,38 @@ use std::ffi::OsString;
 use std::path::{Path, absolute};
 use std::time::Duration;
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_registry::keys;
-use netpipe_spec::listed;
-use netpipe_store::local::taken::was_taken;
-use netpipe_store::{Access, Kv, Location, own_member};
+use netpipe_spec::join_with_commas;
+use netpipe_store::local::taken::is_taken_over_by_member;
+use netpipe_store::{Kv, KvClientConfig, StoreLocation, own_member};
 
 /// The connect timeout of callers that wait for a limited time.
-const SOON_DIALLED: Duration = Duration::from_secs(1);
+const SHORT_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The environment variable with the store user's password.
-pub const PASSWORD: &str = "NETPIPE_KV_PASSWORD";
+pub const KV_PASSWORD_ENV_VAR: &str = "NETPIPE_KV_PASSWORD";
 
 /// The shared store's endpoints, credentials and key prefix.
 #[derive(Debug, Clone)]
-pub struct Remote {
-    pub access: Access,
+pub struct SharedStoreConfig {
+    pub access: KvClientConfig,
     /// The prefix of all keys; empty if the store is netpipe's alone.
     pub prefix: String,
 }
 
-impl Remote {
+impl SharedStoreConfig {
     /// The member on this host that has taken over a state directory's store, if any, and behind it
     /// the other members that it knows.
-    pub fn of_host(state_dir: &Path) -> Option<Self> {
-        let socket = was_taken(state_dir).then(|| own_member::socket(state_dir))?;
-        let (access, prefix) = (own_member::access(&socket)?, String::new());
+    pub fn for_local_member(state_dir: &Path) -> Option<Self> {
+        let socket = is_taken_over_by_member(state_dir)
+            .then(|| own_member::takeover_socket_path(state_dir))?;
+        let (access, prefix) = (own_member::load_client_config(&socket)?, String::new());
         Some(Self { access, prefix })
     }
 
     /// Whether both are the same keys, as far as the members' addresses tell.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same_store(&self, other: &Self) -> bool {
         let mut own = self.access.endpoints.iter();
         self.prefix == other.prefix && own.any(|url| other.access.endpoints.contains(url))
     }
@@ -44,13 +45,13 @@ impl Remote {
     }
 
     /// The members' URLs, for a message.
-    pub fn members(&self) -> String {
-        listed(&self.access.endpoints)
+    pub fn format_member_urls(&self) -> String {
+        join_with_commas(&self.access.endpoints)
     }
 
     /// The store as a cache opens it, whose changes write the key `mark`.
-    pub fn location(&self, mark: Vec<u8>) -> Location {
-        Location::Shared {
+    pub fn to_store_location(&self, mark: Vec<u8>) -> StoreLocation {
+        StoreLocation::Shared {
             access: Box::new(self.access.clone()),
             prefix: self.prefix.clone(),
             mark,
@@ -58,20 +59,20 @@ impl Remote {
     }
 
     /// Opens the store; with a limit, only if a majority of its members answers within it.
-    pub fn open(&self, host: &str, limit: Option<Duration>) -> Result<Box<dyn Kv>> {
+    pub fn connect(&self, host: &str, limit: Option<Duration>) -> Result<Box<dyn Kv>> {
         let mut access = self.access.clone();
         if limit.is_some() {
-            access.dial_timeout = access.dial_timeout.min(SOON_DIALLED);
+            access.dial_timeout = access.dial_timeout.min(SHORT_DIAL_TIMEOUT);
             access.answer_within = limit.min(access.answer_within.or(limit));
         }
-        access.open(&self.prefix, keys::mark(host))
+        access.open_store(&self.prefix, keys::write_marker_key(host))
     }
 
     /// The command line options for this store, with absolute paths and without the password.
-    pub fn words(&self) -> Result<Vec<OsString>> {
+    pub fn to_cli_args(&self) -> Result<Vec<OsString>> {
         let (tls, user) = (&self.access.tls, &self.access.user);
         let mut words: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
-        let full = |path: &Path| absolute(path).or_cannot("find", path);
+        let full = |path: &Path| absolute(path).or_file_error("find", path);
         for (name, path) in [
             ("--kv-cacert", &tls.ca),
             ("--kv-cert", &tls.cert),

@@ -3,130 +3,135 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Records;
-use super::membership::File;
+use super::RecordStore;
+use super::membership::FabricFile;
 use netpipe_base::{Error, Result};
 use netpipe_registry::keys;
 use netpipe_registry::record::{decode, encode};
-use netpipe_registry::trust::Removed;
-use netpipe_spec::Hex32;
+use netpipe_registry::trust::RemovedHosts;
+use netpipe_spec::HexBytes32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Kv, KvError, Op, RangeRequest, RangeResponse, Txn, TxnResponse};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 
-pub const REMOVED: &str = "this host was removed from the fabric";
-pub const REJOIN: &str = "run `netpipe fabric leave` here, and then join again";
+pub const HOST_REMOVED_MESSAGE: &str = "this host was removed from the fabric";
+pub const REJOIN_HINT: &str = "run `netpipe fabric leave` here, and then join again";
 
-pub fn error() -> Error {
-    Error::not_found(REMOVED).hint(REJOIN)
+pub fn host_removed_error() -> Error {
+    Error::not_found(HOST_REMOVED_MESSAGE).with_hint(REJOIN_HINT)
 }
 
 /// The removals that this host has learned of.
-pub fn read(state_dir: &Path) -> Result<Removed> {
-    Ok(File::Removed.json(state_dir)?.unwrap_or_default())
+pub fn read_removals(state_dir: &Path) -> Result<RemovedHosts> {
+    Ok(FabricFile::Removed
+        .read_json(state_dir)?
+        .unwrap_or_default())
 }
 
 /// Adds removals. None is taken back, because a restored store may have lost it.
-pub fn learn(state_dir: &Path, news: &Removed) -> Result<()> {
+pub fn save_removals(state_dir: &Path, news: &RemovedHosts) -> Result<()> {
     if news.0.is_empty() {
         return Ok(());
     }
-    let _lock = lock::take(state_dir, "membership", "", &Interrupt::default())?;
+    let _lock = lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())?;
     // A damaged file is replaced.
-    let before = read(state_dir).unwrap_or_default();
+    let before = read_removals(state_dir).unwrap_or_default();
     let mut after = before.clone();
     after.0.extend(news.0.clone());
-    after.trim();
-    if after == before || !File::Membership.path(state_dir).exists() {
+    after.evict_oldest();
+    if after == before || !FabricFile::Membership.path(state_dir).exists() {
         return Ok(());
     }
-    File::Removed.write(state_dir, encode(&after)?)
+    FabricFile::Removed.write(state_dir, encode(&after)?)
 }
 
 /// Whether this host has learned of its own removal.
-pub fn own(state_dir: &Path) -> bool {
-    let Ok(Some(text)) = File::Removed.find(state_dir) else {
+pub fn is_this_host_removed(state_dir: &Path) -> bool {
+    let Ok(Some(text)) = FabricFile::Removed.read_if_exists(state_dir) else {
         return false;
     };
     // Every command asks this, and digests are the only text of that length in the file.
-    own_key(state_dir).is_some_and(|key| text.contains(&format!("\"{key}\":")))
+    read_host_key_digest(state_dir).is_some_and(|key| text.contains(&format!("\"{key}\":")))
 }
 
 /// The digest of this host's public key. That key is the last 65 bytes of the private key's PKCS #8 encoding
 /// (RFC 5915, section 3).
 #[cfg(feature = "etcd")]
-pub fn own_key(state_dir: &Path) -> Option<Hex32> {
+pub fn read_host_key_digest(state_dir: &Path) -> Option<HexBytes32> {
     use base64::Engine as _;
-    let pem = File::Key.read(state_dir).ok()?;
+    let pem = FabricFile::Key.read(state_dir).ok()?;
     let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
     let der = base64::engine::general_purpose::STANDARD
         .decode(body)
         .ok()?;
-    der.last_chunk::<65>().map(|point| Hex32::digest(point))
+    der.last_chunk::<65>()
+        .map(|point| HexBytes32::sha256(point))
 }
 
 /// A build without the client of etcd is in no fabric.
 #[cfg(not(feature = "etcd"))]
-pub fn own_key(_state_dir: &Path) -> Option<Hex32> {
+pub fn read_host_key_digest(_state_dir: &Path) -> Option<HexBytes32> {
     None
 }
 
 /// Makes each change depend on this host not being removed.
-pub struct Fence {
+pub struct RemovalFence {
     state_dir: PathBuf,
-    key: Hex32,
+    key: HexBytes32,
 }
 
-impl Records {
+impl RecordStore {
     /// Whether this host knows that it was removed from its fabric.
-    pub fn is_removed(&self) -> bool {
-        self.config.fabric.is_some() && own(&self.config.state_dir)
+    pub fn is_host_removed(&self) -> bool {
+        self.config.fabric.is_some() && is_this_host_removed(&self.config.state_dir)
     }
 
     /// The fence of a host in a fabric.
-    pub fn fence(&self) -> Option<Fence> {
+    pub fn removal_fence(&self) -> Option<RemovalFence> {
         let state_dir = self.config.fabric.map(|_| self.config.state_dir.clone())?;
-        own_key(&state_dir).map(|key| Fence { state_dir, key })
+        read_host_key_digest(&state_dir).map(|key| RemovalFence { state_dir, key })
     }
 }
 
-impl Fence {
+impl RemovalFence {
     /// `prefix` is what netpipe's keys begin with in `kv`.
-    pub fn around(fence: Option<Self>, kv: Box<dyn Kv>, prefix: &str) -> Box<dyn Kv> {
+    pub fn wrap_store(fence: Option<Self>, kv: Box<dyn Kv>, prefix: &str) -> Box<dyn Kv> {
         let Some(fence) = fence else {
             return kv;
         };
-        let removal = [prefix.as_bytes(), &keys::removal(fence.key)].concat();
-        Box::new(Fenced { kv, fence, removal })
+        let removal = [prefix.as_bytes(), &keys::removed_host_key(fence.key)].concat();
+        Box::new(FencedStore { kv, fence, removal })
     }
 }
 
-struct Fenced {
+struct FencedStore {
     kv: Box<dyn Kv>,
-    fence: Fence,
+    fence: RemovalFence,
     /// The key of this host's removal.
     removal: Vec<u8>,
 }
 
-type KvResult<T> = netpipe_store::Result<T>;
+type KvResult<T> = netpipe_store::KvResult<T>;
 
-impl Fenced {
-    fn refuse_if_removed(&self) -> KvResult<()> {
+impl FencedStore {
+    fn fail_and_save_if_removed(&self) -> KvResult<()> {
         let Some(pair) = self.kv.get(&self.removal)? else {
             return Ok(());
         };
         let record = decode(&pair.key, &pair.value).map(|record| (self.fence.key, record));
         // The next attempt meets the fence again if this fails.
-        let _ = learn(
+        let _ = save_removals(
             &self.fence.state_dir,
-            &Removed(record.into_iter().collect()),
+            &RemovedHosts(record.into_iter().collect()),
         );
-        Err(KvError::storage(error().as_failed()))
+        Err(KvError::from_storage_error(
+            host_removed_error().into_generic_failure(),
+        ))
     }
 }
 
-impl Kv for Fenced {
+impl Kv for FencedStore {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         self.kv.range(request)
     }
@@ -138,18 +143,22 @@ impl Kv for Fenced {
         }
         // The client adds a condition of its own.
         if txn.compares.len() + 2 > MAX_TXN_OPS || !only_reads(&txn.failure) {
-            return self.refuse_if_removed().and_then(|()| self.kv.txn(txn));
+            return self
+                .fail_and_save_if_removed()
+                .and_then(|()| self.kv.txn(txn));
         }
         let mut fenced = txn.clone();
-        fenced.compares.push(Compare::missing(self.removal.clone()));
+        fenced
+            .compares
+            .push(Compare::key_missing(self.removal.clone()));
         let answer = self.kv.txn(&fenced)?;
         if !answer.succeeded {
-            self.refuse_if_removed()?;
+            self.fail_and_save_if_removed()?;
         }
         Ok(answer)
     }
 
-    fn inner(&self) -> KvResult<&dyn Kv> {
+    fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         Ok(&*self.kv)
     }
 }

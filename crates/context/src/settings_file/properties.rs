@@ -1,7 +1,7 @@
 //! A file of settings is read, or refused with one of its lines.
 
 use super::SettingsFile;
-use netpipe_fuzz::assert_told;
+use netpipe_fuzz::assert_error_printable;
 
 #[test]
 fn settings() {
@@ -12,7 +12,7 @@ fn settings() {
     let parse = |text: &str| SettingsFile::parse("/a/b.toml".into(), text.into());
     assert!(samples.iter().all(|sample| parse(sample).is_ok()));
     let member = "[member]\nname = \"a\"\nsnapshot-count = 500\nclient-cert-auth = true\n";
-    netpipe_fuzz::texts(200, &[samples[0], samples[1], member], &|text| {
+    netpipe_fuzz::fuzz_text(200, &[samples[0], samples[1], member], &|text| {
         let is_line = |place: &str| {
             let number: usize = place.split(':').next().unwrap().parse().unwrap();
             (1..=text.split('\n').count()).contains(&number)
@@ -23,7 +23,7 @@ fn settings() {
                 assert!(places.all(|place| is_line(place.strip_prefix("/a/b.toml:").unwrap())));
             }
             Err(error) => {
-                assert_told(&error);
+                assert_error_printable(&error);
                 let told = error.to_string();
                 assert!(is_line(told.strip_prefix("`/a/b.toml`, line ").unwrap()));
             }

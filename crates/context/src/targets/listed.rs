@@ -1,14 +1,14 @@
 //! Finds attachments by the names that `netpipe ls` and `netpipe show` print for them.
 
-use super::names::is_called;
+use super::names::matches_name_or_alias;
 use crate::Context;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ListedName, Target};
 
 /// Whether the name is the attachment's address, MAC or end on the host. Those name one interface,
 /// while a link or a network names all that are connected to it.
-pub fn is_identified_by(record: &AttachmentRecord, name: &ListedName) -> bool {
+pub fn matches_ip_mac_or_host_ifname(record: &AttachmentRecord, name: &ListedName) -> bool {
     let mut ends = record.host_ifname.iter().chain(&record.router_port);
     has_address(record, name)
         || ends.any(|end| end.as_str() == name.as_str())
@@ -16,12 +16,17 @@ pub fn is_identified_by(record: &AttachmentRecord, name: &ListedName) -> bool {
 }
 
 fn has_address(record: &AttachmentRecord, name: &ListedName) -> bool {
-    let has_ip = |ip| record.own_addresses().iter().any(|own| own.ip() == ip);
+    let has_ip = |ip| {
+        record
+            .static_and_leased_addresses()
+            .iter()
+            .any(|own| own.ip() == ip)
+    };
     name.to_ip().is_some_and(has_ip)
 }
 
 /// Whether the name is one of those that mean the same on all hosts.
-fn has_shared_name(record: &AttachmentRecord, name: &ListedName) -> bool {
+fn matches_ip_network_or_tenant(record: &AttachmentRecord, name: &ListedName) -> bool {
     let text = name.as_str();
     let network = text.strip_prefix("net:").unwrap_or(text);
     has_address(record, name)
@@ -30,7 +35,7 @@ fn has_shared_name(record: &AttachmentRecord, name: &ListedName) -> bool {
 }
 
 /// Whether the attachment has this name, apart from the name of its target.
-fn has_listed_name(record: &AttachmentRecord, name: &ListedName) -> bool {
+fn matches_listed_name(record: &AttachmentRecord, name: &ListedName) -> bool {
     let text = name.as_str();
     let link = match &record.peer {
         Some(peer) => format!("{}:{}", record.kind, peer.target),
@@ -38,44 +43,55 @@ fn has_listed_name(record: &AttachmentRecord, name: &ListedName) -> bool {
     };
     let container = Target::Container(text.to_owned());
 
-    [record.owner.ifname.as_str(), &record.plug(), &link].contains(&text)
-        || is_identified_by(record, name)
-        || has_shared_name(record, name)
+    [record.owner.ifname.as_str(), &record.link_label(), &link].contains(&text)
+        || matches_ip_mac_or_host_ifname(record, name)
+        || matches_ip_network_or_tenant(record, name)
         || record.publish.iter().any(|port| port.to_string() == text)
-        || record.owner.target != container && is_called(record, &container)
+        || record.owner.target != container && matches_name_or_alias(record, &container)
 }
 
 /// An attachment as each of its ends sees it. Only a veth pair between two targets has two.
-fn list_ends(record: AttachmentRecord) -> impl Iterator<Item = AttachmentRecord> {
-    let far = record.far();
+fn list_record_and_peer(record: AttachmentRecord) -> impl Iterator<Item = AttachmentRecord> {
+    let far = record.peer_view();
     std::iter::once(record).chain(far)
 }
 
 impl Context {
     /// The target as another kind of name, if it is a bare word that no container has.
-    pub fn reinterpret_target(&self, target: &Target) -> Result<Option<ListedName>> {
+    pub fn unknown_target_as_listed_name(&self, target: &Target) -> Result<Option<ListedName>> {
         let Some(name) = ListedName::from_target(target) else {
             return Ok(None);
         };
-        if self.registry()?.knows(&self.recorded(target)?)? {
+        if self
+            .registry()?
+            .target_has_attachments(&self.recorded_target_name(target)?)?
+        {
             return Ok(None);
         }
-        let failure = self.place(target, None).err().map(|error| error.kind());
-        Ok(matches!(failure, Some(Kind::NotFound | Kind::Unreachable)).then_some(name))
+        let failure = self
+            .resolve_target(target, None)
+            .err()
+            .map(|error| error.kind());
+        Ok(matches!(failure, Some(ErrorKind::NotFound | ErrorKind::Unreachable)).then_some(name))
     }
 
     /// Adds a hint to "target not found" if the word is a container's address, alias or service.
-    pub fn suggest_owner(&self, word: &Target, error: Error) -> Error {
-        let is_unknown = matches!(error.kind(), Kind::NotFound | Kind::Unreachable);
+    pub fn add_owning_target_hint(&self, word: &Target, error: Error) -> Error {
+        let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
         let name = ListedName::from_target(word);
-        let Some(name) = name.filter(|_| is_unknown && self.records.exist()) else {
+        let Some(name) = name.filter(|_| is_unknown && self.records.store_exists()) else {
             return error;
         };
 
-        let mut all = self.find_listed_here(&name).unwrap_or_default().into_iter();
-        let found = all.find(|end| is_identified_by(end, &name) || is_called(end, word));
+        let mut all = self
+            .find_local_attachments(&name)
+            .unwrap_or_default()
+            .into_iter();
+        let found = all.find(|end| {
+            matches_ip_mac_or_host_ifname(end, &name) || matches_name_or_alias(end, word)
+        });
         match found.map(|end| end.owner.target).filter(|it| it != word) {
-            Some(owner) => error.hint(format!(
+            Some(owner) => error.with_hint(format!(
                 "`{word}` belongs to `{owner}`: specify that as the target"
             )),
             None => error,
@@ -83,37 +99,43 @@ impl Context {
     }
 
     /// The ends of this host's attachments that have the name.
-    pub fn find_listed_here(&self, name: &ListedName) -> Result<Vec<AttachmentRecord>> {
+    pub fn find_local_attachments(&self, name: &ListedName) -> Result<Vec<AttachmentRecord>> {
         let records = self.registry()?.attachments()?.records;
-        let ends = records.into_iter().flat_map(list_ends);
-        Ok(ends.filter(|end| has_listed_name(end, name)).collect())
+        let ends = records.into_iter().flat_map(list_record_and_peer);
+        Ok(ends.filter(|end| matches_listed_name(end, name)).collect())
     }
 
     /// The ends of other hosts' attachments with this address, network or tenant. Reads all records.
-    pub fn find_listed_elsewhere(&self, name: &ListedName) -> Result<Vec<AttachmentRecord>> {
-        let mut records = self.registry()?.everything()?.attachments.records;
+    pub fn find_remote_attachments(&self, name: &ListedName) -> Result<Vec<AttachmentRecord>> {
+        let mut records = self
+            .registry()?
+            .read_all_hosts_records()?
+            .attachments
+            .records;
         records.retain(|record| record.owner.host != self.host);
-        let ends = records.into_iter().flat_map(list_ends);
-        Ok(ends.filter(|end| has_shared_name(end, name)).collect())
+        let ends = records.into_iter().flat_map(list_record_and_peer);
+        Ok(ends
+            .filter(|end| matches_ip_network_or_tenant(end, name))
+            .collect())
     }
 
     /// The interfaces of a target: its attachments, and the far ends of other targets' veth pairs.
-    pub fn list_interfaces(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
+    pub fn list_target_interfaces(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let registry = self.registry()?;
-        let target = self.recorded(target)?;
-        let mut all = registry.all_of_target(&target)?.records;
-        let pairs = registry.veth_records_to(&target)?;
-        all.extend(pairs.iter().filter_map(AttachmentRecord::far));
+        let target = self.recorded_target_name(target)?;
+        let mut all = registry.attachment_list_of_target(&target)?.records;
+        let pairs = registry.attachments_with_peer_in(&target)?;
+        all.extend(pairs.iter().filter_map(AttachmentRecord::peer_view));
         Ok(all)
     }
 }
 
 /// Keeps the interfaces of that name, or else the attachments that have it as another name.
-pub fn retain_named(records: &mut Vec<AttachmentRecord>, name: &ListedName) {
+pub fn retain_records_matching_name(records: &mut Vec<AttachmentRecord>, name: &ListedName) {
     let is_interface = |record: &AttachmentRecord| record.owner.ifname.as_str() == name.as_str();
     if records.iter().any(is_interface) {
         records.retain(is_interface);
     } else {
-        records.retain(|record| has_listed_name(record, name));
+        records.retain(|record| matches_listed_name(record, name));
     }
 }

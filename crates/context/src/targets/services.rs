@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::Context;
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Target, listed};
+use netpipe_spec::{Target, join_with_commas};
 
 /// The names of the containers of each service.
 pub type ServiceContainers = BTreeMap<String, Vec<String>>;
@@ -13,7 +13,7 @@ pub type ServiceContainers = BTreeMap<String, Vec<String>>;
 impl Context {
     /// The context for a command that runs in a hook of a project with these services.
     #[must_use]
-    pub fn with_services(&self, services: ServiceContainers) -> Self {
+    pub fn with_compose_services(&self, services: ServiceContainers) -> Self {
         Self {
             services: Rc::new(services),
             ..self.clone()
@@ -21,7 +21,7 @@ impl Context {
     }
 
     /// The containers of the service that a target names; none if it names no service.
-    pub fn expand_service(&self, target: &Target) -> Option<Vec<Target>> {
+    pub fn compose_service_containers(&self, target: &Target) -> Option<Vec<Target>> {
         let Target::Container(name) = target else {
             return None;
         };
@@ -36,18 +36,21 @@ impl Context {
     }
 
     /// The only container of a service. Any other target stays as it is.
-    pub fn resolve_service(&self, target: &Target) -> Result<Target> {
-        match self.expand_service(target).as_deref() {
+    pub fn resolve_compose_service(&self, target: &Target) -> Result<Target> {
+        match self.compose_service_containers(target).as_deref() {
             None => Ok(target.clone()),
             Some([only]) => Ok(only.clone()),
             Some([]) => Err(
                 Error::not_found(format!("service `{target}` has no container"))
-                    .hint(format!("start it: docker compose up -d {target}")),
+                    .with_hint(format!("start it: docker compose up -d {target}")),
             ),
-            Some(several) => Err(Error::usage(format!(
-                "service `{target}` has several containers"
-            ))
-            .hint(format!("specify one of them: {}", listed(several)))),
+            Some(several) => {
+                Err(
+                    Error::usage(format!("service `{target}` has several containers")).with_hint(
+                        format!("specify one of them: {}", join_with_commas(several)),
+                    ),
+                )
+            }
         }
     }
 }

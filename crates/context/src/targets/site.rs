@@ -5,24 +5,24 @@ use super::target_state::{self, TargetState};
 use crate::{Context, links};
 use netpipe_base::{Error, Result};
 use netpipe_exec::Executor;
-use netpipe_plan::addressing::{self, Families};
-use netpipe_plan::kind::veth::FarEnd;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::{Inside, Place};
+use netpipe_plan::addressing::{self, IpFamilySet};
+use netpipe_plan::kind::veth::VethPeerTarget;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::{IfName, NetworkName, StaticAddress};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
 
 /// A target that is open for changes.
 #[derive(Debug)]
-pub struct Site<'a> {
-    pub place: &'a Place,
-    pub inside: Inside,
+pub struct OpenTarget<'a> {
+    pub place: &'a ResolvedTarget,
+    pub inside: NetnsSnapshot,
     pub target: NetlinkSocket,
     pub host: NetlinkSocket,
-    pub far: Option<Far>,
+    pub far: Option<OpenPeer>,
     /// The far ends of veth pairs in it, each with its near end. Read only for new attachments.
-    pub veths: Vec<(IfName, Owner)>,
+    pub veths: Vec<(IfName, AttachmentId)>,
     /// How often another process took an `auto` address first.
     pub lost: u32,
     /// The address spaces in which `auto` found no free address.
@@ -31,25 +31,28 @@ pub struct Site<'a> {
     pub earlier: Option<Box<AttachmentRecord>>,
 }
 
-impl<'a> Site<'a> {
+impl<'a> OpenTarget<'a> {
     /// Opens a target, and reads its state with the named sysctls.
     pub fn open(
         ctx: &Context,
-        place: &'a Place,
-        settings: impl FnOnce(&Inside) -> Vec<String> + Send,
+        place: &'a ResolvedTarget,
+        settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
         let (mut inside, target) = match ctx.origin.leaves_link_on_host() {
-            true => (not_there_yet(ctx, settings)?, ctx.host_netlink()?),
-            false => Inside::read(&place.netns, settings)?,
+            true => (
+                build_placeholder_snapshot(ctx, settings)?,
+                ctx.open_host_netlink()?,
+            ),
+            false => NetnsSnapshot::read(&place.netns, settings)?,
         };
-        if let Some(starting) = ctx.origin.starting() {
-            inside.expect_networks(starting.container.networks);
+        if let Some(starting) = ctx.origin.starting_container() {
+            inside.reserve_engine_ifnames(starting.container.networks);
         }
         Ok(Self {
             place,
             inside,
             target,
-            host: ctx.host_netlink()?,
+            host: ctx.open_host_netlink()?,
             far: None,
             veths: Vec::new(),
             lost: 0,
@@ -59,8 +62,14 @@ impl<'a> Site<'a> {
     }
 
     /// Opens a target for work on a recorded attachment.
-    pub fn recorded(ctx: &Context, place: &'a Place, record: &AttachmentRecord) -> Result<Self> {
-        Self::open(ctx, place, |inside| addressing::settings_of(record, inside))
+    pub fn open_for_record(
+        ctx: &Context,
+        place: &'a ResolvedTarget,
+        record: &AttachmentRecord,
+    ) -> Result<Self> {
+        Self::open(ctx, place, |inside| {
+            addressing::sysctl_keys_for_attachment(record, inside)
+        })
     }
 
     /// An executor for steps in this target, on the host and at the far end.
@@ -68,25 +77,28 @@ impl<'a> Site<'a> {
         let far = self.far.as_mut();
         let far = far.map(|far| (&far.place.netns, &mut far.netlink));
         let target = Some((&self.place.netns, &mut self.target));
-        Executor::new(&mut self.host, target, &ctx.interrupt).with_far(far)
+        Executor::new(&mut self.host, target, &ctx.interrupt).with_peer_netns(far)
     }
 }
 
 /// The open target at the far end of a veth pair.
 #[derive(Debug)]
-pub struct Far {
-    pub place: Place,
+pub struct OpenPeer {
+    pub place: ResolvedTarget,
     /// The command prefix that runs a program there, for users.
     pub enter: String,
-    pub inside: Inside,
+    pub inside: NetnsSnapshot,
     pub netlink: NetlinkSocket,
 }
 
-impl Far {
-    fn open(place: Place, settings: impl FnOnce(&Inside) -> Vec<String> + Send) -> Result<Self> {
-        let (inside, netlink) = Inside::read(&place.netns, settings)?;
+impl OpenPeer {
+    fn open(
+        place: ResolvedTarget,
+        settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
+    ) -> Result<Self> {
+        let (inside, netlink) = NetnsSnapshot::read(&place.netns, settings)?;
         Ok(Self {
-            enter: place.enter(),
+            enter: place.nsenter_command(),
             place,
             inside,
             netlink,
@@ -94,21 +106,21 @@ impl Far {
     }
 
     /// Opens the far target of a requested veth pair.
-    pub fn requested(place: Place, addresses: &[StaticAddress]) -> Result<Self> {
-        let families = Families::of(addresses.iter().map(|address| address.ip));
-        let any = IfName::eth(0);
+    pub fn open_for_request(place: ResolvedTarget, addresses: &[StaticAddress]) -> Result<Self> {
+        let families = IpFamilySet::from_addresses(addresses.iter().map(|address| address.ip));
+        let any = IfName::eth_numbered(0);
         Self::open(place, |inside| {
-            addressing::settings(&any, families, &[], inside, false)
+            addressing::sysctl_keys_to_read(&any, families, &[], inside, false)
         })
     }
 
     /// Opens the far target of a recorded veth pair.
-    pub fn recorded(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
-        let Some(far) = record.far() else {
+    pub fn open_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+        let Some(far) = record.peer_view() else {
             return Ok(None);
         };
         let target = &far.owner.target;
-        let place = match target_state::of(ctx, &far)? {
+        let place = match target_state::query_for_record(ctx, &far)? {
             TargetState::Here(place)
             | TargetState::Renewed(place)
             | TargetState::Recreated(place) => place,
@@ -116,18 +128,21 @@ impl Far {
                 return Err(Error::failed(format!(
                     "container `{target}`, the other end, is not running"
                 ))
-                .hint("start it"));
+                .with_hint("start it"));
             }
             TargetState::Gone(why) => {
                 return Err(Error::failed(format!("the other end is not there: {why}"))
-                    .hint("`netpipe gc` removes what was recorded"));
+                    .with_hint("`netpipe gc` removes what was recorded"));
             }
         };
-        Self::open(*place, |inside| addressing::settings_of(&far, inside)).map(Some)
+        Self::open(*place, |inside| {
+            addressing::sysctl_keys_for_attachment(&far, inside)
+        })
+        .map(Some)
     }
 
-    pub fn end(&self) -> FarEnd<'_> {
-        FarEnd {
+    pub fn as_peer_end(&self) -> VethPeerTarget<'_> {
+        VethPeerTarget {
             enter: &self.enter,
             inside: &self.inside,
         }
@@ -135,11 +150,14 @@ impl Far {
 }
 
 /// A stand-in snapshot for a namespace that does not exist yet, or is unknown.
-fn not_there_yet(ctx: &Context, settings: impl FnOnce(&Inside) -> Vec<String>) -> Result<Inside> {
-    let lo = links::find(&mut ctx.host_netlink()?, &"lo".parse()?)?;
-    let mut inside = Inside {
+fn build_placeholder_snapshot(
+    ctx: &Context,
+    settings: impl FnOnce(&NetnsSnapshot) -> Vec<String>,
+) -> Result<NetnsSnapshot> {
+    let lo = links::find(&mut ctx.open_host_netlink()?, &"lo".parse()?)?;
+    let mut inside = NetnsSnapshot {
         links: Vec::from_iter(lo),
-        ..Inside::default()
+        ..NetnsSnapshot::default()
     };
     // The host's sysctls at least show which ones exist.
     let known = settings(&inside).into_iter();

@@ -3,22 +3,22 @@
 
 use crate::locks::TargetLock;
 use crate::{Context, links};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_containers::{Container, Engine, starting};
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::{Place, Wait};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_containers::{Container, EngineClient, starting};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_spec::{LinkKind, Target};
 use netpipe_sys::netns::Netns;
 
 /// The current state of a record's target.
 #[derive(Debug)]
 pub enum TargetState {
-    Here(Box<Place>),
+    Here(Box<ResolvedTarget>),
     /// The target's name or path now refers to another namespace.
-    Renewed(Box<Place>),
+    Renewed(Box<ResolvedTarget>),
     /// The container is gone and a new one runs under its name, perhaps of another image. A repair
     /// attaches it.
-    Recreated(Box<Place>),
+    Recreated(Box<ResolvedTarget>),
     /// The container is not running. Its attachments wait for it.
     Stopped,
     /// The target is gone for good, for this reason.
@@ -26,7 +26,7 @@ pub enum TargetState {
 }
 
 impl TargetState {
-    pub fn place(self) -> Option<Box<Place>> {
+    pub fn into_resolved(self) -> Option<Box<ResolvedTarget>> {
         match self {
             Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Some(place),
             Self::Stopped | Self::Gone(_) => None,
@@ -34,7 +34,10 @@ impl TargetState {
     }
 
     /// The place, or why there is none.
-    pub fn or_why(self, target: &Target) -> std::result::Result<Box<Place>, String> {
+    pub fn into_resolved_or_reason(
+        self,
+        target: &Target,
+    ) -> std::result::Result<Box<ResolvedTarget>, String> {
         match self {
             Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Ok(place),
             Self::Stopped => Err(format!("container `{target}` is not running")),
@@ -43,20 +46,21 @@ impl TargetState {
     }
 
     /// The place, or an error with a hint.
-    pub fn or_refuse(self, target: &Target) -> Result<Box<Place>> {
+    pub fn into_resolved_or_error(self, target: &Target) -> Result<Box<ResolvedTarget>> {
         let is_gone = matches!(self, Self::Gone(_));
-        self.or_why(target).map_err(|why| match is_gone {
-            true => Error::not_found(why).hint("`netpipe gc` removes what was recorded"),
-            false => Error::failed(why).hint("start it"),
-        })
+        self.into_resolved_or_reason(target)
+            .map_err(|why| match is_gone {
+                true => Error::not_found(why).with_hint("`netpipe gc` removes what was recorded"),
+                false => Error::failed(why).with_hint("start it"),
+            })
     }
 }
 
 /// Whether a target exists, as far as is known.
 #[derive(Debug, Clone, Copy)]
-pub enum Presence<'a> {
+pub enum TargetPresence<'a> {
     /// It exists, with this namespace.
-    Here(&'a Place),
+    Here(&'a ResolvedTarget),
     /// It is gone or not running.
     Gone,
     /// Its engine is unreachable.
@@ -67,48 +71,50 @@ pub enum Presence<'a> {
 ///
 /// # Errors
 /// The state is unknown, so the record must be left alone.
-pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
-    refuse_elsewhere(ctx, record)?;
-    if record.awaits_engine() {
+pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    reject_other_host_netns(ctx, record)?;
+    if record.awaits_engine_move() {
         return Ok(match record.boot_id == ctx.boot_id()? {
             true => TargetState::Stopped,
             false => TargetState::Gone("its engine did not come to connect it".into()),
         });
     }
     if let Some(sandbox) = &record.sandbox {
-        return in_sandbox(ctx, record, sandbox);
+        return query_sandbox_state(ctx, record, sandbox);
     }
     match &record.owner.target {
-        Target::Container(name) => container(ctx, record, name),
+        Target::Container(name) => query_container_state(ctx, record, name),
         // The host outlasts its boots.
-        Target::Host => Ok(TargetState::Here(Box::new(ctx.place(&Target::Host, None)?))),
-        _ => namespace(ctx, record),
+        Target::Host => Ok(TargetState::Here(Box::new(
+            ctx.resolve_target(&Target::Host, None)?,
+        ))),
+        _ => query_netns_state(ctx, record),
     }
 }
 
 /// A record under the locks of its ends, with its target's state.
-pub struct Locked {
+pub struct LockedAttachment {
     pub record: AttachmentRecord,
     pub target_state: TargetState,
     pub locks: Vec<TargetLock>,
 }
 
-/// Like [`of`], for a record whose ends are about to be locked. While an engine starts a container,
+/// Like [`query_for_record`], for a record whose ends are about to be locked. While an engine starts a container,
 /// it answers only after the hook has ended, and the hook waits for the same lock. So both ends are
 /// queried first, and the answers are cached for use under the locks.
-pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
-    if let Some(far) = record.far() {
-        of(ctx, &far)?;
+pub fn query_before_locking(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    if let Some(far) = record.peer_view() {
+        query_for_record(ctx, &far)?;
     }
-    of(ctx, record)
+    query_for_record(ctx, record)
 }
 
 /// Finds the target's state and locks the record's ends; none if the record is gone by then.
-pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> {
+pub fn query_and_lock(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<LockedAttachment>> {
     let mut seen = seen.clone();
     loop {
-        let target_state = ahead(ctx, &seen)?;
-        let locks = ctx.lock_ends(&seen)?;
+        let target_state = query_before_locking(ctx, &seen)?;
+        let locks = ctx.lock_target_and_peer(&seen)?;
         let Some(record) = ctx.registry()?.attachment(&seen.owner)? else {
             return Ok(None);
         };
@@ -120,45 +126,49 @@ pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> 
         let is_current = match &target_state {
             TargetState::Here(place)
             | TargetState::Renewed(place)
-            | TargetState::Recreated(place) => place.is_current(),
+            | TargetState::Recreated(place) => place.still_has_same_netns(),
             TargetState::Stopped | TargetState::Gone(_) => true,
         };
         if is_current && made(&record) == made(&seen) {
-            return Ok(Some(Locked {
+            return Ok(Some(LockedAttachment {
                 record,
                 target_state,
                 locks,
             }));
         }
-        ctx.interrupt.check()?;
+        ctx.interrupt.fail_if_interrupted()?;
         seen = record;
     }
 }
 
 /// Refuses a record from another host network namespace, whose target may look gone from here.
-pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if !ctx.is_elsewhere(&record.boot_id, record.host_cookie)? {
+pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if !ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(());
     }
-    let Owner { target, ifname, .. } = &record.owner;
+    let AttachmentId { target, ifname, .. } = &record.owner;
     Err(Error::failed(format!(
         "`{ifname}` of `{target}` was attached from another host network namespace"
     ))
-    .hint("run netpipe there, or pass another --state-dir here"))
+    .with_hint("run netpipe there, or pass another --state-dir here"))
 }
 
 /// The state of a container whose engine supplied the namespace. After a restart it has another
 /// one.
-fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Result<TargetState> {
-    let wait = Wait::default();
-    match Place::in_sandbox(&record.owner.target, sandbox, &wait) {
-        Ok(place) if record.is_of(ctx.boot_id()?, place.netns.cookie()?) => {
+fn query_sandbox_state(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    sandbox: &Target,
+) -> Result<TargetState> {
+    let wait = ContainerWaitOptions::default();
+    match ResolvedTarget::from_sandbox(&record.owner.target, sandbox, &wait) {
+        Ok(place) if record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?) => {
             Ok(TargetState::Here(Box::new(place)))
         }
         Ok(_) => Ok(TargetState::Gone(format!("`{sandbox}` is another one now"))),
-        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
-            let is_there =
-                record.boot_id == ctx.boot_id()? && ctx.namespace(record.netns_cookie).is_some();
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
+            let is_there = record.boot_id == ctx.boot_id()?
+                && ctx.find_netns_path(record.netns_cookie).is_some();
             match is_there {
                 // A netpipe in a container may not see later mounts.
                 true => Err(Error::failed(format!(
@@ -172,20 +182,20 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
 }
 
 /// Asks an engine about a target's container. Under the target's lock, a cached answer is used.
-fn ask_engine(
+fn inspect_container_cached(
     ctx: &Context,
     target: &Target,
-    engine: &mut Engine,
+    engine: &mut EngineClient,
     asked: &str,
 ) -> Result<Option<Container>> {
-    let question = (engine.address(), asked.to_owned());
-    if ctx.holds_target(target)
+    let question = (engine.canonical_socket_path(), asked.to_owned());
+    if ctx.holds_target_lock(target)
         && let Some(known) = ctx.engine_answers.borrow().get(&question)
     {
         return Ok(known.clone());
     }
-    let found = match engine.container(asked, &ctx.interrupt) {
-        Err(error) if error.kind() == Kind::NotFound => None,
+    let found = match engine.find_container(asked, &ctx.interrupt) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
         found => Some(found?),
     };
     ctx.engine_answers
@@ -194,31 +204,38 @@ fn ask_engine(
     Ok(found)
 }
 
-fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<TargetState> {
+fn query_container_state(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    name: &str,
+) -> Result<TargetState> {
     let target = &record.owner.target;
     let asked = record.container.as_deref().unwrap_or(name);
-    let mut engine = ctx.engine_of(record)?;
+    let mut engine = ctx.connect_engine_for_record(record)?;
     // A netpipe that runs in a container may not see the directory.
     let directory = record.described_in.as_ref().filter(|path| path.is_dir());
-    let found = match (ask_engine(ctx, target, &mut engine, asked)?, directory) {
-        (None, Some(directory)) => starting::described(directory, asked)?,
+    let found = match (
+        inspect_container_cached(ctx, target, &mut engine, asked)?,
+        directory,
+    ) {
+        (None, Some(directory)) => starting::find_container_on_disk(directory, asked)?,
         (found, _) => found,
     };
     if let Some(found) = found {
-        return existing(ctx, record, &mut engine, found);
+        return query_existing_container(ctx, record, &mut engine, found);
     }
     let heir = match directory {
         // Another engine may have a container of the same name.
-        Some(directory) => starting::described(directory, name),
+        Some(directory) => starting::find_container_on_disk(directory, name),
         None => {
-            may_know(ctx, record, &engine)?;
-            ask_engine(ctx, target, &mut engine, name)
+            require_owning_engine(ctx, record, &engine)?;
+            inspect_container_cached(ctx, target, &mut engine, name)
         }
     };
     match heir? {
-        Some(heir) => recreated(ctx, record, &mut engine, heir),
+        Some(heir) => query_recreated_container(ctx, record, &mut engine, heir),
         None => {
-            doubt_engine(ctx, record, &mut engine)?;
+            reject_if_engine_lost_data(ctx, record, &mut engine)?;
             Ok(TargetState::Gone(format!("there is no container `{name}`")))
         }
     }
@@ -226,66 +243,70 @@ fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<Tar
 
 /// Refuses an engine's word that a container is gone if the engine may have lost its data, as when it has
 /// started before their disk was mounted.
-fn doubt_engine(ctx: &Context, record: &AttachmentRecord, engine: &mut Engine) -> Result<()> {
-    let why = if has_process(ctx, record)? {
+fn reject_if_engine_lost_data(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+) -> Result<()> {
+    let why = if has_container_process(ctx, record)? {
         "its processes still run"
-    } else if !ctx.origin.blocks_engine()
+    } else if !ctx.origin.blocks_engine_api()
         && engine
-            .abilities(&ctx.interrupt)
-            .is_ok_and(|it| it.is_blank())
+            .query_info(&ctx.interrupt)
+            .is_ok_and(|it| it.has_no_images_or_containers())
     {
         "it has no images and no containers at all, as with an empty data directory"
     } else {
         return Ok(());
     };
-    let (address, target) = (engine.address(), &record.owner.target);
+    let (address, target) = (engine.canonical_socket_path(), &record.owner.target);
     Err(Error::failed(format!(
         "the engine at {address} has no container `{target}`, but {why}"
     ))
-    .hint(format!(
+    .with_hint(format!(
         "start it with its data; if the container no longer exists: netpipe detach {target} --all"
     )))
 }
 
 /// Whether the link is there, beside a process in a control group that is named after the container.
-fn has_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn has_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(id) = record.container.as_deref() else {
         return Ok(false);
     };
-    let has_no_link = record.host_end().is_ok() && !has_link(ctx, record)?;
+    let has_no_link = record.host_end().is_ok() && !host_end_exists(ctx, record)?;
     if has_no_link || record.boot_id != ctx.boot_id()? {
         return Ok(false);
     }
-    let file = ctx.namespace(record.netns_cookie);
+    let file = ctx.find_netns_path(record.netns_cookie);
     let process = file.as_ref().and_then(|file| file.ancestors().nth(2));
     let groups = process.and_then(|it| std::fs::read_to_string(it.join("cgroup")).ok());
     Ok(groups.is_some_and(|groups| groups.contains(id)))
 }
 
-fn existing(
+fn query_existing_container(
     ctx: &Context,
     record: &AttachmentRecord,
-    engine: &mut Engine,
+    engine: &mut EngineClient,
     found: Container,
 ) -> Result<TargetState> {
     let recorded = record.container.as_ref();
     if let Some(id) = recorded.filter(|id| **id != found.id) {
         return Err(Error::unreachable(format!(
             "the engine at {} answered with another container than `{id}`",
-            engine.address()
+            engine.canonical_socket_path()
         )));
     }
     if found.pid.is_none() {
         return Ok(TargetState::Stopped);
     }
-    match Place::of_found(engine, found, &ctx.interrupt) {
+    match ResolvedTarget::from_container(engine, found, &ctx.interrupt) {
         Ok(mut place) => {
             // Records and locks keep their name, even if the container was renamed.
             place.target.clone_from(&record.owner.target);
             Ok(TargetState::Here(Box::new(place)))
         }
         // The container has just stopped.
-        Err(error) if matches!(error.kind(), Kind::Failed | Kind::NotFound) => {
+        Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
             Ok(TargetState::Stopped)
         }
         Err(error) => Err(error),
@@ -293,22 +314,22 @@ fn existing(
 }
 
 /// The state of a record whose container is gone, given the container that has its name now.
-fn recreated(
+fn query_recreated_container(
     ctx: &Context,
     record: &AttachmentRecord,
-    engine: &mut Engine,
+    engine: &mut EngineClient,
     heir: Container,
 ) -> Result<TargetState> {
     // A container that was found by its id or id prefix has another name.
     let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
     let is_update = same_name && record.at_start.is_none() && heir.compose_role().is_some();
     let place = match same_name {
-        true => Place::of_found(engine, heir, &ctx.interrupt),
+        true => ResolvedTarget::from_container(engine, heir, &ctx.interrupt),
         false => Err(Error::not_found("it is not running")),
     };
     match place {
         // Had it asked for the link, its hook would have made the record its own.
-        Ok(_) if record.at_start.is_some() && ctx.origin.starting().is_none() => {
+        Ok(_) if record.at_start.is_some() && ctx.origin.starting_container().is_none() => {
             Ok(TargetState::Gone(
                 "another container has its name now, and has not asked for it".into(),
             ))
@@ -317,7 +338,12 @@ fn recreated(
             place.described_in.clone_from(&record.described_in);
             Ok(TargetState::Recreated(Box::new(place)))
         }
-        Err(error) if matches!(error.kind(), Kind::Interrupted(_) | Kind::Unreachable) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::Interrupted(_) | ErrorKind::Unreachable
+            ) =>
+        {
             Err(error)
         }
         // A Compose service may crash after an update, and no hook runs for the next update.
@@ -330,19 +356,23 @@ fn recreated(
 
 /// Accepts "no such container" only from the container's own engine. If the record names no engine,
 /// the kernel must confirm it: the link disappears with the container's namespace, and at a reboot.
-fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result<()> {
-    let asked = engine.address();
+fn require_owning_engine(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &EngineClient,
+) -> Result<()> {
+    let asked = engine.canonical_socket_path();
     match &record.engine {
-        Some(made) if !engine.is_at(made) => Err(Error::failed(format!(
+        Some(made) if !engine.is_at_socket(made) => Err(Error::failed(format!(
             "its container belongs to the engine at {made}, but only the one at {asked} answers"
         ))
-        .hint("start it, or pass --engine if it has another socket now")),
-        None if has_link(ctx, record)? => Err(Error::failed(format!(
+        .with_hint("start it, or pass --engine if it has another socket now")),
+        None if host_end_exists(ctx, record)? => Err(Error::failed(format!(
             "the engine at {asked} has no such container, but its link for `{}` still exists, and \
              the record does not name the engine",
             record.owner.ifname
         ))
-        .hint(format!(
+        .with_hint(format!(
             "pass the --engine on which it runs; if the container no longer exists: netpipe detach \
              {} --all",
             record.owner.target
@@ -352,25 +382,30 @@ fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result
 }
 
 /// Whether the host end still exists, and therefore the namespace of its peer.
-fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.boot_id != ctx.boot_id()? {
         return Ok(false);
     }
     let Ok((name, mac)) = record.host_end() else {
         return Ok(false);
     };
-    let found = links::find(&mut ctx.host_netlink()?, name)?;
-    Ok(found.is_some_and(|link| link.is_proven(Some(mac), Some(&record.mark()))))
+    let found = links::find(&mut ctx.open_host_netlink()?, name)?;
+    Ok(found
+        .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
 }
 
 /// Whether others may take a record's addresses and ports. A namespace that is not found by its name may
 /// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
 /// link's end on the host proves the opposite.
-pub fn is_abandoned(ctx: &Context, record: &AttachmentRecord, state: &TargetState) -> Result<bool> {
-    is_abandoned_to(ctx, record, state, ctx.origin.is_engine())
+pub fn is_record_abandoned(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    state: &TargetState,
+) -> Result<bool> {
+    is_abandoned_for_caller(ctx, record, state, ctx.origin.is_from_engine())
 }
 
-fn is_abandoned_to(
+fn is_abandoned_for_caller(
     ctx: &Context,
     record: &AttachmentRecord,
     state: &TargetState,
@@ -384,44 +419,45 @@ fn is_abandoned_to(
     }
     Ok(match &record.owner.target {
         // The sandbox of another engine is found by its path too.
-        Target::Container(_) if record.sandbox.is_some() && ctx.origin.blocks_engine() => {
-            !has_link(ctx, record)?
+        Target::Container(_) if record.sandbox.is_some() && ctx.origin.blocks_engine_api() => {
+            !host_end_exists(ctx, record)?
         }
         Target::Container(_) => true,
-        target if is_engines_call && !target.is_of_process() => {
-            matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !has_link(ctx, record)?
+        target if is_engines_call && !target.is_pid_based() => {
+            matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
+                && !host_end_exists(ctx, record)?
         }
-        _ => ctx.namespace(record.netns_cookie).is_none(),
+        _ => ctx.find_netns_path(record.netns_cookie).is_none(),
     })
 }
 
 /// Whether an engine's call could take a record's addresses now.
-pub fn is_abandoned_to_engines(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    is_abandoned_to(ctx, record, &of(ctx, record)?, true)
+pub fn is_reclaimable_by_engine_call(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    is_abandoned_for_caller(ctx, record, &query_for_record(ctx, record)?, true)
 }
 
-fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
-    match ctx.place(&record.owner.target, None) {
+fn query_netns_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    match ctx.resolve_target(&record.owner.target, None) {
         Ok(place) => {
             let cookie = place.netns.cookie()?;
-            Ok(if record.is_of(ctx.boot_id()?, cookie) {
+            Ok(if record.is_in_netns(ctx.boot_id()?, cookie) {
                 TargetState::Here(Box::new(place))
-            } else if record.owner.target.is_of_process() {
+            } else if record.owner.target.is_pid_based() {
                 TargetState::Gone("another process has its id now, or it left its namespace".into())
             } else {
                 TargetState::Renewed(Box::new(place))
             })
         }
-        Err(error) if error.kind() == Kind::Usage && is_own(record)? => {
+        Err(error) if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? => {
             // A reused process id may belong to a host process. For any other target, this means
             // that netpipe is not running where the record was created.
-            let sure = record.owner.target.is_of_process() && record.host_cookie != 0;
+            let sure = record.owner.target.is_pid_based() && record.host_cookie != 0;
             match sure {
                 true => Ok(TargetState::Gone(error.to_string())),
                 false => Err(error),
             }
         }
-        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             Ok(TargetState::Gone(error.to_string()))
         }
         Err(error) => Err(error),
@@ -429,15 +465,19 @@ fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
 }
 
 /// Whether the record's target refers to netpipe's own namespace.
-fn is_own(record: &AttachmentRecord) -> Result<bool> {
-    let there = record.owner.target.path().map(|path| Netns::open(&path));
+fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
+    let there = record
+        .owner
+        .target
+        .netns_path()
+        .map(|path| Netns::open(&path));
     let there = there.and_then(Result::ok);
-    there.map_or(Ok(false), |it| it.is_here())
+    there.map_or(Ok(false), |it| it.is_current())
 }
 
 /// Refuses to drop a record while its container still exists.
-pub fn refuse_alive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if let TargetState::Gone(_) | TargetState::Recreated(_) = of(ctx, record)? {
+pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if let TargetState::Gone(_) | TargetState::Recreated(_) = query_for_record(ctx, record)? {
         return Ok(());
     }
     let target = &record.owner.target;
@@ -446,5 +486,5 @@ pub fn refuse_alive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     Err(Error::conflict(format!(
         "`{target}` is recorded for container {id}, which still exists under another name"
     ))
-    .hint(format!("detach that one first: netpipe detach {id} --all")))
+    .with_hint(format!("detach that one first: netpipe detach {id} --all")))
 }

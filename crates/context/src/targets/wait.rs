@@ -3,22 +3,22 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result, ResultExt};
 use netpipe_spec::IfName;
 use netpipe_sys::link::{self, Link};
-use netpipe_sys::monitor::LinkEvents;
+use netpipe_sys::monitor::LinkMonitor;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::signal::Interrupt;
 
 /// The reason why an interface is not usable yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Lacks {
+enum NotReadyReason {
     Link,
     Up,
     Carrier,
 }
 
-impl fmt::Display for Lacks {
+impl fmt::Display for NotReadyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Link => "there is no such interface",
@@ -29,7 +29,7 @@ impl fmt::Display for Lacks {
 }
 
 /// Waits until one of the interfaces is up and has carrier in this namespace, and returns it.
-pub fn wait<'n>(
+pub fn wait_until_any_ready<'n>(
     names: &'n [IfName],
     timeout: Option<Duration>,
     interrupt: &Interrupt,
@@ -39,37 +39,43 @@ pub fn wait<'n>(
     let cannot = || format!("cannot wait for {named}");
     let end = timeout.map(|timeout| Instant::now() + timeout);
     // Subscribe before looking, so that no change in between is missed.
-    let events = LinkEvents::subscribe().or_failed(cannot)?;
-    let mut netlink = NetlinkSocket::open().or_failed(cannot)?;
+    let events = LinkMonitor::subscribe().or_fail_with(cannot)?;
+    let mut netlink = NetlinkSocket::open().or_fail_with(cannot)?;
     loop {
-        interrupt.check()?;
+        interrupt.fail_if_interrupted()?;
         let mut nearest = None;
         for name in names {
-            let found = link::find(&mut netlink, name.as_str()).or_failed(cannot)?;
-            match lacks(found.as_ref()) {
+            let found = link::find(&mut netlink, name.as_str()).or_fail_with(cannot)?;
+            match find_not_ready_reason(found.as_ref()) {
                 None => return Ok(name),
                 Some(lacks) => nearest = nearest.max(Some((lacks, name))),
             }
         }
         if end.is_some_and(|end| Instant::now() >= end) {
-            return Err(late(&named, timeout.unwrap_or_default(), nearest));
+            return Err(timeout_error(&named, timeout.unwrap_or_default(), nearest));
         }
         tracing::debug!(%named, ?nearest, "waiting");
-        events.sleep(interrupt, end).or_failed(cannot)?;
+        events
+            .wait_for_change(interrupt, end)
+            .or_fail_with(cannot)?;
     }
 }
 
-fn lacks(link: Option<&Link>) -> Option<Lacks> {
+fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
     match link {
-        None => Some(Lacks::Link),
-        Some(link) if !link.up => Some(Lacks::Up),
+        None => Some(NotReadyReason::Link),
+        Some(link) if !link.up => Some(NotReadyReason::Up),
         // A new link counts as running until the kernel has checked its carrier.
-        Some(link) if !(link.running && link.carrier) => Some(Lacks::Carrier),
+        Some(link) if !(link.running && link.carrier) => Some(NotReadyReason::Carrier),
         Some(_) => None,
     }
 }
 
-fn late(named: &str, timeout: Duration, nearest: Option<(Lacks, &IfName)>) -> Error {
+fn timeout_error(
+    named: &str,
+    timeout: Duration,
+    nearest: Option<(NotReadyReason, &IfName)>,
+) -> Error {
     let Some((lacks, ifname)) = nearest else {
         return Error::usage("no interface is named");
     };
@@ -78,20 +84,20 @@ fn late(named: &str, timeout: Duration, nearest: Option<(Lacks, &IfName)>) -> Er
         seconds => format!("{named} was not ready within {seconds} s: {lacks}"),
     });
     match lacks {
-        Lacks::Link => error.hint(format!(
+        NotReadyReason::Link => error.with_hint(format!(
             "on the host: netpipe attach CONTAINER LINK --ifname {ifname}"
         )),
-        Lacks::Up => error.hint(format!("set it up: ip link set {ifname} up")),
-        Lacks::Carrier => error.hint("its other end, or the host's link, is down"),
+        NotReadyReason::Up => error.with_hint(format!("set it up: ip link set {ifname} up")),
+        NotReadyReason::Carrier => error.with_hint("its other end, or the host's link, is down"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Lacks, lacks};
+    use super::{NotReadyReason, find_not_ready_reason};
     use netpipe_sys::link::Link;
 
-    fn link(up: bool, running: bool, carrier: bool) -> Link {
+    fn link_with_flags(up: bool, running: bool, carrier: bool) -> Link {
         Link {
             up,
             running,
@@ -102,18 +108,24 @@ mod tests {
 
     #[test]
     fn only_a_link_with_carrier_is_ready() {
-        assert_eq!(lacks(None), Some(Lacks::Link));
-        assert_eq!(lacks(Some(&link(false, false, false))), Some(Lacks::Up));
+        assert_eq!(find_not_ready_reason(None), Some(NotReadyReason::Link));
         assert_eq!(
-            lacks(Some(&link(true, true, false))),
-            Some(Lacks::Carrier),
+            find_not_ready_reason(Some(&link_with_flags(false, false, false))),
+            Some(NotReadyReason::Up)
+        );
+        assert_eq!(
+            find_not_ready_reason(Some(&link_with_flags(true, true, false))),
+            Some(NotReadyReason::Carrier),
             "fresh links run without carrier"
         );
         assert_eq!(
-            lacks(Some(&link(true, false, true))),
-            Some(Lacks::Carrier),
+            find_not_ready_reason(Some(&link_with_flags(true, false, true))),
+            Some(NotReadyReason::Carrier),
             "dormant links have carrier but do not run"
         );
-        assert_eq!(lacks(Some(&link(true, true, true))), None);
+        assert_eq!(
+            find_not_ready_reason(Some(&link_with_flags(true, true, true))),
+            None
+        );
     }
 }

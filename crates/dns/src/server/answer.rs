@@ -4,202 +4,257 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::Server;
-use super::forward::Client;
-use super::histories::hosts_domains;
-use super::names::Known;
-use super::outside::Outside;
-use super::serve::{At, Place};
-use crate::{Account, Asker, Container, Message, Names, Policy, Reply, Resolves, View, wire};
-use netpipe_base::locked;
+use super::DnsServer;
+use super::forward::ForwardingContext;
+use super::histories::read_host_search_domains;
+use super::names::NameCacheState;
+use super::outside::RestrictedQuery;
+use super::serve::{ListenerLocation, ListenerNetns};
+use crate::{
+    ClientNameView, ClientQuotaKey, DnsClient, DnsContainer, DnsMessage, LocalLookupOutcome,
+    NamePolicyVerdict, NameTable, OutboundDnsPolicy, wire,
+};
+use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
 
 /// What is left to do for a query after a look at the names.
-enum Next {
+enum QueryAction {
     Send(Vec<u8>),
     /// With the answer to give if the engine's server does not know the name.
-    Forward(Client, Option<Vec<u8>>),
+    Forward(ForwardingContext, Option<Vec<u8>>),
     /// Sends the answer, unless Docker has one in these subnets.
-    Compare(Client, Vec<u8>, Vec<IpNetwork>),
+    Compare(ForwardingContext, Vec<u8>, Vec<IpNetwork>),
     /// Forwards the query if the client's lists `out` allow that.
-    Judge(Outside),
+    Judge(RestrictedQuery),
 }
 
-impl Server {
+impl DnsServer {
     /// Answers containers and this host. Other machines on the segment have servers of their own, unless
     /// it is a tenant's.
-    pub(super) async fn answer(&self, question: &[u8], asker: Asker, at: &At) -> Option<Vec<u8>> {
-        self.names.follow_copy().await;
+    pub(super) async fn answer_query(
+        &self,
+        question: &[u8],
+        asker: DnsClient,
+        at: &ListenerLocation,
+    ) -> Option<Vec<u8>> {
+        self.names.reload_local_copy_if_offline().await;
         // A container's start waits for the probe, and the names may not have that container yet.
-        let is_admitted = matches!(at.place, Place::Container(_)) || crate::is_probe(question);
-        if !is_admitted && !self.names.knows(at.tenant(), asker.address).await {
+        let is_admitted = matches!(at.place, ListenerNetns::Container(_))
+            || crate::is_netpipe_probe_query(question);
+        if !is_admitted
+            && !self
+                .names
+                .refresh_and_check_client_known(at.tenant(), asker.address)
+                .await
+        {
             return None;
         }
-        let mut next = self.look_up(question, asker, at)?;
-        if matches!(&next, Next::Judge(outside) if outside.resolves == Resolves::No) {
+        let mut next = self.choose_query_action(question, asker, at)?;
+        if matches!(&next, QueryAction::Judge(outside) if outside.resolves == NamePolicyVerdict::No)
+        {
             // The name may be that of a new container, or in a new list.
             self.names.refresh().await;
-            next = self.look_up(question, asker, at)?;
+            next = self.choose_query_action(question, asker, at)?;
         }
-        let query = || Message::parse(question);
+        let query = || DnsMessage::parse(question);
         let answer = match next {
-            Next::Send(answer) => Some(answer),
-            Next::Forward(client, own) => self.ask_others(&query()?, asker, &client, own).await,
-            Next::Judge(outside) => self.answer_outside(&outside, &query()?, asker).await,
-            Next::Compare(client, own, subnets) => {
+            QueryAction::Send(answer) => Some(answer),
+            QueryAction::Forward(client, own) => {
+                self.resolve_via_hosts_or_upstream(&query()?, asker, &client, own)
+                    .await
+            }
+            QueryAction::Judge(outside) => {
+                self.resolve_and_allowlist(&outside, &query()?, asker).await
+            }
+            QueryAction::Compare(client, own, subnets) => {
                 let query = query()?;
-                let told = self.others.dockers_in(&subnets, &query, &client).await;
-                told.and_then(|it| query.fitted(&it, asker.by_tcp))
+                let told = self
+                    .others
+                    .query_docker_dns_within_subnets(&subnets, &query, &client)
+                    .await;
+                told.and_then(|it| query.adapt_response_to_query(&it, asker.by_tcp))
                     .or(Some(own))
             }
         };
-        answer.or_else(|| crate::failure(question))
+        answer.or_else(|| crate::build_servfail_response(question))
     }
 
     /// The answer of the host's /etc/hosts or of other servers. Only Docker's server comes before netpipe's `own`.
-    pub(super) async fn ask_others(
+    pub(super) async fn resolve_via_hosts_or_upstream(
         &self,
-        query: &Message<'_>,
-        asker: Asker,
-        client: &Client,
+        query: &DnsMessage<'_>,
+        asker: DnsClient,
+        client: &ForwardingContext,
         own: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
         let own = own.or_else(|| {
             client
                 .asks_host
-                .then(|| self.ask_hosts_file(query, asker))?
+                .then(|| self.answer_from_hosts_file(query, asker))?
         });
         let told = match own {
-            Some(_) => self.others.known_to_docker(query, client).await,
+            Some(_) => self.others.query_docker_dns(query, client).await,
             None => self.others.forward(query, client).await,
         };
-        let told = told.and_then(|told| query.fitted(&told, asker.by_tcp));
+        let told = told.and_then(|told| query.adapt_response_to_query(&told, asker.by_tcp));
         told.or(own)
     }
 
-    fn look_up(&self, question: &[u8], asker: Asker, at: &At) -> Option<Next> {
-        let (known, address) = (self.names.read(), asker.address);
-        let names = known.of(at.tenant())?;
-        let (account, container) = identify(&known, names, address, at);
+    fn choose_query_action(
+        &self,
+        question: &[u8],
+        asker: DnsClient,
+        at: &ListenerLocation,
+    ) -> Option<QueryAction> {
+        let (known, address) = (self.names.read_lock(), asker.address);
+        let names = known.names_for_tenant(at.tenant())?;
+        let (account, container) = identify_client(&known, names, address, at);
         let policy = match &container {
-            Some(container) => Policy::of(&known, container),
-            None => Policy::at(&known, at.tenant(), address),
+            Some(container) => OutboundDnsPolicy::for_container(&known, container),
+            None => OutboundDnsPolicy::for_client_address(&known, at.tenant(), address),
         };
         let view = match &container {
-            Some(container) => View::of_container(&known, container),
-            None => View::of_address(names, address, asker.server),
+            Some(container) => ClientNameView::for_container(&known, container),
+            None => ClientNameView::for_address(names, address, asker.server),
         };
         let view = view
-            .with_hosts(&known.liveness, &known.withheld)
-            .with_owners(&known.owners);
+            .with_host_liveness(&known.liveness, &known.withheld)
+            .with_name_owners(&known.owners);
         // The host may name netpipe as its server, which gives a tenant no names but its own.
-        let reply = match account == Account::Host && self.others.is_tenants(question) {
-            true => Reply::Forward,
-            false => self.reply(&known, &view, container.as_ref(), question, asker),
+        let reply = match account == ClientQuotaKey::Host
+            && self.others.is_looped_back_tenant_query(question)
+        {
+            true => LocalLookupOutcome::Forward,
+            false => self.answer_locally_and_record_name(
+                &known,
+                &view,
+                container.as_ref(),
+                question,
+                asker,
+            ),
         };
-        let name = (!policy.exits.is_empty()).then(|| crate::name(question));
-        if let Some(name) = name.as_ref().filter(|_| reply != Reply::Forward) {
-            self.histories.note(&known, &policy, name, false);
+        let name = (!policy.exits.is_empty()).then(|| crate::lowercase_qname(question));
+        if let Some(name) = name
+            .as_ref()
+            .filter(|_| reply != LocalLookupOutcome::Forward)
+        {
+            self.histories.record_query(&known, &policy, name, false);
         }
         let (own, rivals) = match reply {
-            Reply::Answer(answer) => return Some(Next::Send(answer)),
-            Reply::AfterDocker(answer) | Reply::UnlessDocker(answer, _)
-                if policy.closes_docker() =>
+            LocalLookupOutcome::Answer(answer) => return Some(QueryAction::Send(answer)),
+            LocalLookupOutcome::AfterDocker(answer)
+            | LocalLookupOutcome::UnlessDocker(answer, _)
+                if policy.blocks_docker_dns() =>
             {
-                return Some(Next::Send(answer));
+                return Some(QueryAction::Send(answer));
             }
             // The missing record may have a list.
-            Reply::Forward if known.lacks(at.tenant(), address) => {
-                return crate::failure(question).map(Next::Send);
+            LocalLookupOutcome::Forward if known.is_client_record_missing(at.tenant(), address) => {
+                return crate::build_servfail_response(question).map(QueryAction::Send);
             }
-            Reply::Nothing => return None,
-            Reply::AfterDocker(answer) => (Some(answer), None),
-            Reply::UnlessDocker(answer, subnets) => (None, Some((answer, subnets))),
-            Reply::Forward => (None, None),
+            LocalLookupOutcome::Nothing => return None,
+            LocalLookupOutcome::AfterDocker(answer) => (Some(answer), None),
+            LocalLookupOutcome::UnlessDocker(answer, subnets) => (None, Some((answer, subnets))),
+            LocalLookupOutcome::Forward => (None, None),
         };
         // A container's own server may be netpipe, which then gets its own query back.
-        let has_own_servers = container.as_ref().is_some_and(Container::has_own_servers)
-            && !self.others.is_own(question);
-        let is_internal = container.is_none() && names.is_internal(address);
-        let client = Client {
+        let has_own_servers = container
+            .as_ref()
+            .is_some_and(DnsContainer::has_custom_dns_servers)
+            && !self.others.is_looped_back_query(question);
+        let is_internal = container.is_none() && names.is_client_on_internal_network(address);
+        let client = ForwardingContext {
             address,
             account,
-            sandbox: container.as_ref().and_then(Container::sandbox),
-            server: view.bridge_server(),
-            is_tenants: view.has_tenant(),
-            asks_host: view.may_ask_host() && !is_internal && !has_own_servers,
+            sandbox: container
+                .as_ref()
+                .and_then(DnsContainer::forwarding_sandbox),
+            server: view.bridge_listen_address(),
+            is_tenants: view.has_tenant_network(),
+            asks_host: view.may_use_host_resolvers() && !is_internal && !has_own_servers,
             router: None,
         };
         let client = match &policy.by_exit_of {
-            Some(tenant) => self.by_exit(tenant, &client, container.as_ref()),
+            Some(tenant) => self.forwarding_context_via_exit(tenant, &client, container.as_ref()),
             None => client,
         };
         Some(match (rivals, name.filter(|_| own.is_none())) {
-            (Some((answer, subnets)), _) => Next::Compare(client, answer, subnets),
-            (None, Some(name)) => {
-                Next::Judge(Outside::new(policy, name, client, container.as_ref()))
-            }
-            (None, None) => Next::Forward(client, own),
+            (Some((answer, subnets)), _) => QueryAction::Compare(client, answer, subnets),
+            (None, Some(name)) => QueryAction::Judge(RestrictedQuery::new(
+                policy,
+                name,
+                client,
+                container.as_ref(),
+            )),
+            (None, None) => QueryAction::Forward(client, own),
         })
     }
 
     /// The server's own reply. For a reserved name, only the host's /etc/hosts and the client's engine have a say.
-    fn reply(
+    fn answer_locally_and_record_name(
         &self,
-        known: &Known,
-        view: &View<'_>,
-        container: Option<&Container>,
+        known: &NameCacheState,
+        view: &ClientNameView<'_>,
+        container: Option<&DnsContainer>,
         question: &[u8],
-        asker: Asker,
-    ) -> Reply {
-        let (reply, name) = (crate::answer(view, question, asker), crate::name(question));
-        let mut reserved = locked(&self.reserved);
-        if reply != Reply::Forward {
-            reserved.remember(view, &name);
-            return match (reply, container.filter(|_| view.has_tenant())) {
+        asker: DnsClient,
+    ) -> LocalLookupOutcome {
+        let (reply, name) = (
+            crate::answer_from_local_names(view, question, asker),
+            crate::lowercase_qname(question),
+        );
+        let mut reserved = lock_ignoring_poison(&self.reserved);
+        if reply != LocalLookupOutcome::Forward {
+            reserved.record_answered_name(view, &name);
+            return match (reply, container.filter(|_| view.has_tenant_network())) {
                 // An answer outside the client's networks is that of a public server.
-                (Reply::AfterDocker(own), Some(it)) => Reply::UnlessDocker(own, it.subnets(true)),
+                (LocalLookupOutcome::AfterDocker(own), Some(it)) => {
+                    LocalLookupOutcome::UnlessDocker(own, it.read_connected_subnets(true))
+                }
                 (reply, _) => reply,
             };
         }
-        if !known.has_networks && reserved.may_have(&name) {
-            return crate::failure(question).map_or(Reply::Nothing, Reply::Answer);
+        if !known.has_networks && reserved.may_be_reserved(&name) {
+            return crate::build_servfail_response(question)
+                .map_or(LocalLookupOutcome::Nothing, LocalLookupOutcome::Answer);
         }
-        let Some(query) =
-            Message::parse(question).filter(|_| reserved.has(view, &name, hosts_domains))
+        let Some(query) = DnsMessage::parse(question)
+            .filter(|_| reserved.is_reserved_for_client(view, &name, read_host_search_domains))
         else {
             return reply;
         };
         let own = view
-            .may_ask_host()
-            .then(|| self.ask_hosts_file(&query, asker));
-        let own = own.flatten().unwrap_or_else(|| wire::absence(&query));
+            .may_use_host_resolvers()
+            .then(|| self.answer_from_hosts_file(&query, asker));
+        let own = own
+            .flatten()
+            .unwrap_or_else(|| wire::build_nxdomain_response(&query));
         // Docker knows a starting container's names before its record has them.
         let is_starting = known.starting > 0 && !name.starts_with("tasks.");
-        let subnets = container.map(|it| it.subnets(is_starting));
+        let subnets = container.map(|it| it.read_connected_subnets(is_starting));
         match subnets.filter(|all| !all.is_empty()) {
-            Some(subnets) => Reply::UnlessDocker(own, subnets),
-            None => Reply::Answer(own),
+            Some(subnets) => LocalLookupOutcome::UnlessDocker(own, subnets),
+            None => LocalLookupOutcome::Answer(own),
         }
     }
 
-    fn ask_hosts_file(&self, query: &Message<'_>, asker: Asker) -> Option<Vec<u8>> {
-        let mut hosts = locked(&self.hosts);
-        hosts.follow();
-        crate::from_hosts(&hosts, query, asker)
+    fn answer_from_hosts_file(&self, query: &DnsMessage<'_>, asker: DnsClient) -> Option<Vec<u8>> {
+        let mut hosts = lock_ignoring_poison(&self.hosts);
+        hosts.reload_if_changed();
+        crate::build_hosts_file_response(&hosts, query, asker)
     }
 
     /// The same client, with only those servers that are asked from inside its tenant. An engine's server and a
     /// server on the host would pass the query on by the host's own route.
-    fn by_exit(
+    fn forwarding_context_via_exit(
         &self,
         tenant: &TenantName,
-        client: &Client,
-        container: Option<&Container>,
-    ) -> Client {
-        let router = locked(&self.routers).get(tenant).cloned();
-        Client {
-            sandbox: container.and_then(Container::own_servers),
+        client: &ForwardingContext,
+        container: Option<&DnsContainer>,
+    ) -> ForwardingContext {
+        let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
+        ForwardingContext {
+            sandbox: container.and_then(DnsContainer::sandbox_with_custom_dns_servers),
             server: None,
             asks_host: client.asks_host && router.is_some(),
             router,
@@ -209,25 +264,28 @@ impl Server {
 }
 
 /// The client's account, and its container if that is one of this host's.
-fn identify(
-    known: &Known,
-    names: &Names,
+fn identify_client(
+    known: &NameCacheState,
+    names: &NameTable,
     address: IpAddr,
-    at: &At,
-) -> (Account, Option<Container>) {
-    if let Place::Container(cookie) = at.place {
-        return (Account::Container(cookie), Some(known.container(cookie)));
+    at: &ListenerLocation,
+) -> (ClientQuotaKey, Option<DnsContainer>) {
+    if let ListenerNetns::Container(cookie) = at.place {
+        return (
+            ClientQuotaKey::Container(cookie),
+            Some(known.container_by_netns_cookie(cookie)),
+        );
     }
-    let cookie = names.cookie_at(address, &known.joined);
-    let container = cookie.map(|cookie| known.container(cookie));
-    let container = container.filter(|it| it.has(at.tenant(), address));
+    let cookie = names.netns_cookie_by_address(address, &known.joined);
+    let container = cookie.map(|cookie| known.container_by_netns_cookie(cookie));
+    let container = container.filter(|it| it.has_address(at.tenant(), address));
     // Unless the network is routed, a neighbour can take the address of a container with other tenants.
     let is_proven = names
-        .network_at(address)
+        .network_containing(address)
         .is_some_and(|it| it.vlan.is_none() && !it.layer2);
     let container = container.map(|it| match is_proven {
         true => it,
-        false => it.within(at.tenant()),
+        false => it.restricted_to_tenant(at.tenant()),
     });
-    (names.account(address), container)
+    (names.quota_key_for(address), container)
 }

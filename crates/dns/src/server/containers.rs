@@ -12,141 +12,162 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::Server;
-use super::serve::{At, Place, Serving};
-use super::sockets::{FORGETS, Sockets, close_aside, close_unclaimed};
-use crate::sandbox::{Sandbox, Started};
-use crate::{Notice, View};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::agent::{Problem, set_warnings};
-use netpipe_exec::dns::divert::{self, DOCKERS};
+use super::DnsServer;
+use super::serve::{ListenerHandle, ListenerLocation, ListenerNetns};
+use super::sockets::{
+    SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_in_background, close_unused_inherited_sockets,
+};
+use crate::sandbox::{ForwardingSandbox, ManagedResolvConf};
+use crate::{ClientNameView, ContainerChangeNotice};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::agent::{AgentProblem, replace_active_warnings};
+use netpipe_exec::dns::divert::{self, DOCKER_DNS_IP};
 use netpipe_exec::dns::docker;
-use netpipe_exec::dns::port::OWN;
+use netpipe_exec::dns::port::NETPIPE_DNS_PORT;
 use netpipe_sys::capability::{self, Capability};
-use netpipe_sys::inherited::{self, Kept};
+use netpipe_sys::inherited::{self, StoredFdGuard};
 use netpipe_sys::watch;
 
 /// The first pause before another attempt, and how often it doubles.
-const SOON: Duration = Duration::from_millis(4);
-const RETRIES: u32 = 11;
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(4);
+const MAX_RETRIES: u32 = 11;
 
-struct Served {
-    table: (OwnedFd, Kept),
-    serving: Serving,
+struct ContainerListener {
+    table: (OwnedFd, StoredFdGuard),
+    serving: ListenerHandle,
     /// The process whose end is awaited.
     watched: Option<u32>,
 }
 
 /// The containers in which the server answers, by cookie.
 #[derive(Default)]
-pub(super) struct Inside {
-    served: BTreeMap<u64, Served>,
+pub(super) struct ContainerListeners {
+    served: BTreeMap<u64, ContainerListener>,
     /// Those whose rules of Docker's are to be removed when no container waits.
-    tracked: BTreeMap<u64, Sandbox>,
+    tracked: BTreeMap<u64, ForwardingSandbox>,
 }
 
-impl Drop for Inside {
+impl Drop for ContainerListeners {
     fn drop(&mut self) {
         for served in std::mem::take(&mut self.served).into_values() {
-            close_aside(Some(served.table), Duration::ZERO);
+            close_in_background(Some(served.table), Duration::ZERO);
         }
     }
 }
 
 /// Listens in the containers as they come and go.
-pub(super) async fn follow(
-    server: &Arc<Server>,
-    inside: &mut Inside,
-    mut notices: UnboundedReceiver<Notice>,
+pub(super) async fn maintain_listeners(
+    server: &Arc<DnsServer>,
+    inside: &mut ContainerListeners,
+    mut notices: UnboundedReceiver<ContainerChangeNotice>,
 ) {
-    let mut noted = server.fallbacks.cookies();
+    let mut noted = server.fallbacks.tracked_netns_cookies();
     let mut retries = JoinSet::new();
     loop {
         // The former server's containers may have ended, or have lost their links.
-        if server.names.read().has_networks {
+        if server.names.read_lock().has_networks {
             noted
                 .drain(..)
-                .for_each(|it| server.names.read().joined.notify(it));
+                .for_each(|it| server.names.read_lock().joined.notify_container_changed(it));
         }
         while notices.is_empty()
             && !*server.is_ending.borrow()
             && let Some((_, sandbox)) = inside.tracked.pop_first()
         {
-            let _ = spawn_blocking(move || sandbox.run(docker::remove_rules)).await;
+            let _ =
+                spawn_blocking(move || sandbox.run_in_netns(docker::remove_docker_nat_rules)).await;
         }
-        let (Notice { cookie, reply }, attempt) = tokio::select! {
+        let (ContainerChangeNotice { cookie, reply }, attempt) = tokio::select! {
             Some(notice) = notices.recv() => (notice, 0),
             Some(Ok(retry)) = retries.join_next() => retry,
             else => return,
         };
-        let wanted = || server.names.read().replaced(cookie);
+        let wanted = || {
+            server
+                .names
+                .read_lock()
+                .sandbox_if_replacing_docker_dns(cookie)
+        };
         // The driver may have written the container's record just now.
         if reply.is_some() && wanted().is_none() {
-            server.names.catch_up().await;
+            server.names.wait_for_latest_records().await;
         }
-        if !server.names.read().has_networks && wanted().is_none() {
+        if !server.names.read_lock().has_networks && wanted().is_none() {
             noted.push(cookie);
             continue;
         }
-        let container = server.names.read().container(cookie);
-        let outcome = set(server, inside, cookie, wanted()).await;
+        let container = server.names.read_lock().container_by_netns_cookie(cookie);
+        let outcome = start_or_stop_listener(server, inside, cookie, wanted()).await;
         let is_served = matches!(outcome, Ok(true));
         // A client whose queries are not forwarded needs its other servers.
-        let hides = |_: &&Started| {
-            !is_served && View::of_container(&server.names.read(), &container).may_ask_host()
+        let hides = |_: &&ManagedResolvConf| {
+            !is_served
+                && ClientNameView::for_container(&server.names.read_lock(), &container)
+                    .may_use_host_resolvers()
         };
-        let file = container.listed().filter(hides).and_then(Started::file);
-        server.fallbacks.hide_others(cookie, file.as_deref());
+        let file = container
+            .managed_resolv_conf()
+            .filter(hides)
+            .and_then(ManagedResolvConf::find_path);
+        server
+            .fallbacks
+            .set_other_nameservers_hidden(cookie, file.as_deref());
         if let Some(reply) = reply {
             let _ = reply.send(is_served);
         }
-        let is_settled = is_served || outcome.is_ok() && container.listed().is_none();
-        if !is_settled && attempt < RETRIES {
+        let is_settled = is_served || outcome.is_ok() && container.managed_resolv_conf().is_none();
+        if !is_settled && attempt < MAX_RETRIES {
             retries.spawn(async move {
-                tokio::time::sleep(SOON * (1 << attempt)).await;
+                tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << attempt)).await;
                 let reply = None;
-                (Notice { cookie, reply }, attempt + 1)
+                (ContainerChangeNotice { cookie, reply }, attempt + 1)
             });
             continue;
         }
         let error = outcome
             .err()
-            .inspect(|_| _ = server.fallbacks.open_docker(cookie));
+            .inspect(|_| _ = server.fallbacks.unblock_docker_dns(cookie));
         let found = error.zip(container.links.first()).map(|(error, link)| {
             let (name, hint) = (&link.target, "remove the cause, and restart the container");
-            let detail = format!("cannot serve DNS at {DOCKERS} in container `{name}`: {error}");
-            Problem::new("container", name, detail, hint)
+            let detail =
+                format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
+            AgentProblem::new("container", name, detail, hint)
         });
-        set_warnings(&format!("netns {cookie}"), found).inspect(|text| tracing::warn!("{text}"));
+        replace_active_warnings(&format!("netns {cookie}"), found)
+            .inspect(|text| tracing::warn!("{text}"));
     }
 }
 
 /// Listens in a container's sandbox, or stops that. Returns whether the server answers there.
-async fn set(
-    server: &Arc<Server>,
-    inside: &mut Inside,
+async fn start_or_stop_listener(
+    server: &Arc<DnsServer>,
+    inside: &mut ContainerListeners,
     cookie: u64,
-    wanted: Option<Sandbox>,
+    wanted: Option<ForwardingSandbox>,
 ) -> Result<bool> {
-    let process = wanted.as_ref().and_then(Sandbox::process);
+    let process = wanted.as_ref().and_then(ForwardingSandbox::pid);
     // Opened before the sandbox is checked, so that it is not of a later process with the same id.
-    let end = process.map(watch::process).transpose();
+    let end = process.map(watch::open_pidfd).transpose();
     let cannot = || "cannot follow a container".to_owned();
-    let Some(sandbox) = wanted.filter(|sandbox| sandbox.run(|| ()).is_some()) else {
+    let Some(sandbox) = wanted.filter(|sandbox| sandbox.run_in_netns(|| ()).is_some()) else {
         inside.tracked.remove(&cookie);
         let fallbacks = server.fallbacks.clone();
-        let runs = spawn_blocking(move || fallbacks.open_docker(cookie))
+        let runs = spawn_blocking(move || fallbacks.unblock_docker_dns(cookie))
             .await
-            .or_failed(cannot)?;
-        let delay = if runs { Duration::ZERO } else { FORGETS };
-        close_aside(inside.served.remove(&cookie).map(|it| it.table), delay);
-        close_unclaimed(&format!("c{cookie:x}/"));
+            .or_fail_with(cannot)?;
+        let delay = if runs {
+            Duration::ZERO
+        } else {
+            SYSTEMD_FD_CLOSE_DELAY
+        };
+        close_in_background(inside.served.remove(&cookie).map(|it| it.table), delay);
+        close_unused_inherited_sockets(&format!("c{cookie:x}/"));
         return Ok(false);
     };
-    let end = end.and_then(|end| end.map(watch::readable).transpose());
-    let end = end.or_failed(cannot)?;
+    let end = end.and_then(|end| end.map(watch::register_async_fd).transpose());
+    let end = end.or_fail_with(cannot)?;
     if !inside.served.contains_key(&cookie) {
-        let served = listen(server, cookie, sandbox.clone()).await?;
+        let served = start_listener(server, cookie, sandbox.clone()).await?;
         inside.served.extend(served.map(|it| (cookie, it)));
     }
     let Some(served) = inside.served.get_mut(&cookie) else {
@@ -154,46 +175,56 @@ async fn set(
     };
     if let Some(end) = end.filter(|_| served.watched != process) {
         served.watched = process;
-        let joined = server.names.read().joined.clone();
+        let joined = server.names.read_lock().joined.clone();
         served.serving.tasks.spawn(async move {
             let _ = end.readable().await;
-            joined.notify(cookie);
+            joined.notify_container_changed(cookie);
         });
     }
     // A container with a firewall of its own may build on Docker's rules, as kind's nodes do.
-    let is_plain = process.is_some_and(|pid| capability::is_denied(pid, Capability::NetAdmin));
-    if server.fallbacks.add(cookie, &sandbox.path) && is_plain {
+    let is_plain =
+        process.is_some_and(|pid| capability::is_outside_bounding_set(pid, Capability::NetAdmin));
+    if server.fallbacks.track_netns(cookie, &sandbox.path) && is_plain {
         inside.tracked.insert(cookie, sandbox);
     }
     Ok(true)
 }
 
 /// Returns none if the container has ended meanwhile.
-async fn listen(server: &Arc<Server>, cookie: u64, sandbox: Sandbox) -> Result<Option<Served>> {
-    let (own, name) = (SocketAddr::new(DOCKERS, OWN), format!("c{cookie:x}/"));
+async fn start_listener(
+    server: &Arc<DnsServer>,
+    cookie: u64,
+    sandbox: ForwardingSandbox,
+) -> Result<Option<ContainerListener>> {
+    let (own, name) = (
+        SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT),
+        format!("c{cookie:x}/"),
+    );
     let cannot = move || format!("cannot listen at {own}");
     let fallbacks = server.fallbacks.clone();
     // The container's own changes of nftables may keep this waiting.
     let opened = spawn_blocking(move || {
         let close_docker = |_: &OwnedFd| {
-            fallbacks.add(cookie, &sandbox.path);
-            fallbacks.visit(cookie, docker::close);
+            fallbacks.track_netns(cookie, &sandbox.path);
+            fallbacks.run_in_netns(cookie, docker::block_embedded_dns);
         };
-        sandbox.run(|| {
-            let sockets = Sockets::bind(&name, own).or_failed(cannot)?;
-            let table = inherited::take_or_make(&name, || divert::create().inspect(close_docker))?;
+        sandbox.run_in_netns(|| {
+            let sockets = UdpAndTcpSockets::inherit_or_bind(&name, own).or_fail_with(cannot)?;
+            let table = inherited::claim_or_create_fd(&name, || {
+                divert::create_nft_table().inspect(close_docker)
+            })?;
             Ok::<_, Error>((sockets, table))
         })
     });
-    let Some((sockets, table)) = opened.await.or_failed(cannot)?.transpose()? else {
+    let Some((sockets, table)) = opened.await.or_fail_with(cannot)?.transpose()? else {
         return Ok(None);
     };
-    let at = At {
-        place: Place::Container(cookie),
-        address: DOCKERS.into(),
+    let at = ListenerLocation {
+        place: ListenerNetns::Container(cookie),
+        address: DOCKER_DNS_IP.into(),
     };
-    let serving = server.serve(sockets, at).or_failed(cannot)?;
-    Ok(Some(Served {
+    let serving = server.spawn_listener(sockets, at).or_fail_with(cannot)?;
+    Ok(Some(ContainerListener {
         table,
         serving,
         watched: None,

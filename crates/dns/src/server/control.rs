@@ -11,18 +11,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::Server;
-use crate::Sandboxes;
-use netpipe_context::agent::{self, DnsRequest};
+use super::DnsServer;
+use crate::DockerEndpointFiles;
+use netpipe_context::agent::{self, DnsControlRequest};
 
 /// The time for a request and its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after a connection could not be accepted, which is for lack of descriptors.
-const PAUSE: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The most bytes of a request.
-const LONGEST: u64 = 16 << 10;
+const MAX_REQUEST_BYTES: u64 = 16 << 10;
 
 /// Creates the socket, which only root can use.
 pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
@@ -32,74 +32,86 @@ pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
     Ok(listener.into_std()?.into())
 }
 
-pub(super) async fn serve(server: &Arc<Server>, listener: UnixListener) {
+pub(super) async fn serve(server: &Arc<DnsServer>, listener: UnixListener) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => drop(tokio::spawn(timeout(
-                PATIENCE,
-                answer(Arc::clone(server), stream),
+                REQUEST_TIMEOUT,
+                handle_request(Arc::clone(server), stream),
             ))),
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
-async fn answer(server: Arc<Server>, mut stream: UnixStream) -> io::Result<()> {
+async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::Result<()> {
     let mut request = Vec::new();
     (&mut stream)
-        .take(LONGEST)
+        .take(MAX_REQUEST_BYTES)
         .read_to_end(&mut request)
         .await?;
     let (request, joined) = (
         serde_json::from_slice(&request)?,
-        server.names.read().joined.clone(),
+        server.names.read_lock().joined.clone(),
     );
-    if let DnsRequest::Lookups
-    | DnsRequest::Ended
-    | DnsRequest::Prepare { .. }
-    | DnsRequest::Follow(_) = request
+    if let DnsControlRequest::Lookups
+    | DnsControlRequest::Ended
+    | DnsControlRequest::Prepare { .. }
+    | DnsControlRequest::Follow(_) = request
     {
-        server.names.catch_up().await;
+        server.names.wait_for_latest_records().await;
     }
     let answer = match request {
-        DnsRequest::Lookups => serde_json::to_vec(&server.histories.report(&server.names.read())),
-        DnsRequest::Ended => serde_json::to_vec(&Vec::from_iter(
-            server.names.read().ended.iter().map(|it| it.1),
+        DnsControlRequest::Lookups => serde_json::to_vec(
+            &server
+                .histories
+                .build_lookup_reports(&server.names.read_lock()),
+        ),
+        DnsControlRequest::Ended => serde_json::to_vec(&Vec::from_iter(
+            server.names.read_lock().ended.iter().map(|it| it.1),
         )),
-        DnsRequest::Prepare {
+        DnsControlRequest::Prepare {
             tenant,
             clients,
             list,
         } => {
-            for learnt in server.histories.to_learn(&tenant, &clients, &list) {
-                server.learner.learn(&tenant, learnt).await;
+            for learnt in server
+                .histories
+                .build_allowlist_entries(&tenant, &clients, &list)
+            {
+                server.learner.write_entries(&tenant, learnt).await;
             }
             return Ok(());
         }
-        DnsRequest::Follow(cookie) => serde_json::to_vec(&joined.is_answered_in(cookie).await),
-        DnsRequest::Endpoint(id) => {
-            let cookie = joined.set(&id, Sandboxes::new(&server.settings.state_dir).read(&id));
+        DnsControlRequest::Follow(cookie) => {
+            serde_json::to_vec(&joined.request_container_listener(cookie).await)
+        }
+        DnsControlRequest::Endpoint(id) => {
+            let cookie = joined.update_endpoint(
+                &id,
+                DockerEndpointFiles::new(&server.settings.state_dir).read(&id),
+            );
             serde_json::to_vec(&match cookie {
-                Some(cookie) => joined.is_answered_in(cookie).await,
+                Some(cookie) => joined.request_container_listener(cookie).await,
                 None => false,
             })
         }
-        DnsRequest::Claim(project, service) => {
-            let owners = &server.names.read().owners;
-            owners.note_compose_service(project.as_str(), service.as_str());
+        DnsControlRequest::Claim(project, service) => {
+            let owners = &server.names.read_lock().owners;
+            owners.record_compose_service(project.as_str(), service.as_str());
             serde_json::to_vec(&())
         }
-        DnsRequest::FollowAll => {
+        DnsControlRequest::FollowAll => {
             server
                 .fallbacks
-                .cookies()
+                .tracked_netns_cookies()
                 .into_iter()
-                .for_each(|it| joined.notify(it));
+                .for_each(|it| joined.notify_container_changed(it));
             return Ok(());
         }
-        DnsRequest::Warnings => serde_json::to_vec(&agent::warnings()),
-        DnsRequest::Identity => Ok(server.identity.clone()),
-        DnsRequest::Restart | DnsRequest::Stop | DnsRequest::Retire => {
+        DnsControlRequest::Warnings => serde_json::to_vec(&agent::list_active_warnings()),
+        DnsControlRequest::Identity => Ok(server.identity.clone()),
+        DnsControlRequest::Restart | DnsControlRequest::Stop | DnsControlRequest::Retire => {
             let _ = server.orders.try_send(request);
             // The connection ends with the process, which is what the client waits for.
             std::mem::forget(stream);

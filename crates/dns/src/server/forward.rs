@@ -11,76 +11,76 @@ use ipnetwork::IpNetwork;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::exchange::{Peer, Told};
+use super::exchange::{UpstreamResponse, UpstreamServer};
 use super::limits;
-use crate::quota::Quota;
-use crate::sandbox::Sandbox;
-use crate::{Account, Message, Upstream, Verdict};
-use netpipe_base::locked;
+use crate::quota::PerClientQuota;
+use crate::sandbox::ForwardingSandbox;
+use crate::{ClientQuotaKey, DnsMessage, DnsResponseStatus, UpstreamDnsConfig};
+use netpipe_base::lock_ignoring_poison;
 
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 
 /// The time in which Docker answers for a name of its own. Clients wait 5 s for netpipe's answer after it.
-const DOCKERS_OWN: Duration = Duration::from_secs(2);
+const DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The same for a name that netpipe knows too. Docker asks outside servers about one that only other hosts have.
-const DOCKERS_TOO: Duration = Duration::from_millis(500);
+const SHORT_DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longest time for which a server is asked alone.
-const HEAD_START: Duration = Duration::from_secs(1);
+const MAX_DELAY_BEFORE_NEXT_SERVER: Duration = Duration::from_secs(1);
 
-/// How long a server that was waited for in vain gets no more than a [`GLANCE`].
-const SILENT: Duration = Duration::from_secs(30);
-const GLANCE: Duration = Duration::from_millis(200);
+/// How long a server that was waited for in vain gets no more than a [`UNRESPONSIVE_SERVER_WAIT`].
+const UNRESPONSIVE_MARK_TTL: Duration = Duration::from_secs(30);
+const UNRESPONSIVE_SERVER_WAIT: Duration = Duration::from_millis(200);
 
 /// A client whose question is passed on.
 #[derive(Clone)]
-pub struct Client {
+pub struct ForwardingContext {
     pub address: IpAddr,
     /// The host's address on its bridge, where another server may listen too.
     pub server: Option<IpAddr>,
     pub is_tenants: bool,
-    pub account: Account,
+    pub account: ClientQuotaKey,
     /// Where its engine's server, or its own, answer for it.
-    pub sandbox: Option<Sandbox>,
+    pub sandbox: Option<ForwardingSandbox>,
     /// Whether the host's servers are for it: it has none of its own, and a way outside through this host.
     pub asks_host: bool,
     /// The router from which the host's servers are asked, if its tenant has an exit.
-    pub router: Option<Sandbox>,
+    pub router: Option<ForwardingSandbox>,
 }
 
 /// The servers that get a question; Docker's comes first.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Route {
+struct UpstreamSelection {
     docker: bool,
     host: bool,
 }
 
 /// A question that is with other servers. A client that asks it again waits for the same answer. So
 /// a forger has one id to hit (RFC 5452 section 5), and a loop through other servers ends here.
-struct Flight {
+struct InFlightQuery {
     /// Tenants have the same addresses, but not the same accounts.
-    client: (Account, IpAddr),
+    client: (ClientQuotaKey, IpAddr),
     is_tenants: bool,
-    route: Route,
+    route: UpstreamSelection,
     /// The id under which it was sent.
     id: u16,
-    told: OnceCell<Option<Told>>,
+    told: OnceCell<Option<UpstreamResponse>>,
 }
 
-/// The flights by [`Message::key`].
-type Flights = Mutex<HashMap<Vec<u8>, Vec<Arc<Flight>>>>;
+/// The flights by [`DnsMessage::deduplication_key`].
+type InFlightQueryMap = Mutex<HashMap<Vec<u8>, Vec<Arc<InFlightQuery>>>>;
 
 /// One of those who wait for a flight.
-struct Waiting<'f> {
-    flights: &'f Flights,
+struct InFlightWaiter<'f> {
+    flights: &'f InFlightQueryMap,
     key: Vec<u8>,
-    flight: Arc<Flight>,
+    flight: Arc<InFlightQuery>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for InFlightWaiter<'_> {
     fn drop(&mut self) {
-        let mut flights = locked(self.flights);
+        let mut flights = lock_ignoring_poison(self.flights);
         // The map has the other reference.
         let is_over = self.flight.told.initialized() || Arc::strong_count(&self.flight) <= 2;
         if is_over && let Some(alike) = flights.get_mut(&self.key) {
@@ -92,96 +92,121 @@ impl Drop for Waiting<'_> {
     }
 }
 
-pub struct Forwarder {
-    sockets: Quota<Account>,
-    flights: Flights,
+pub struct DnsForwarder {
+    sockets: PerClientQuota<ClientQuotaKey>,
+    flights: InFlightQueryMap,
     /// The host's servers that were waited for in vain, and when.
     silent: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
-impl Forwarder {
+impl DnsForwarder {
     pub fn new() -> Self {
         Self {
-            sockets: limits::sockets(),
+            sockets: limits::new_upstream_socket_quota(),
             flights: Mutex::default(),
             silent: Mutex::default(),
         }
     }
 
     /// The answer of Docker's server in the client's sandbox, or else of the host's servers.
-    pub async fn forward(&self, query: &Message<'_>, client: &Client) -> Option<Vec<u8>> {
-        let told = self.fly(query, client, client.asks_host).await;
+    pub async fn forward(
+        &self,
+        query: &DnsMessage<'_>,
+        client: &ForwardingContext,
+    ) -> Option<Vec<u8>> {
+        let told = self
+            .forward_deduplicated(query, client, client.asks_host)
+            .await;
         told.map(|(_, answer)| answer)
     }
 
     /// Docker's answer, if the name is one of its own.
-    pub async fn known_to_docker(&self, query: &Message<'_>, client: &Client) -> Option<Vec<u8>> {
+    pub async fn query_docker_dns(
+        &self,
+        query: &DnsMessage<'_>,
+        client: &ForwardingContext,
+    ) -> Option<Vec<u8>> {
         let asked = async {
-            let (verdict, answer) = self.fly(query, client, false).await?;
-            if verdict == Verdict::Found {
+            let (verdict, answer) = self.forward_deduplicated(query, client, false).await?;
+            if verdict == DnsResponseStatus::Found {
                 return Some(answer);
             }
             // It has no IPv6 address of most of its names, and may say the same of unknown ones.
-            let for_ipv4 = crate::for_ipv4(query)?;
-            let (verdict, _) = self.fly(&Message::parse(&for_ipv4)?, client, false).await?;
-            (verdict == Verdict::Found).then_some(answer)
+            let for_ipv4 = crate::copy_as_type_a_query(query)?;
+            let (verdict, _) = self
+                .forward_deduplicated(&DnsMessage::parse(&for_ipv4)?, client, false)
+                .await?;
+            (verdict == DnsResponseStatus::Found).then_some(answer)
         };
-        timeout(DOCKERS_OWN, asked).await.ok()?
+        timeout(DOCKER_LOOKUP_TIMEOUT, asked).await.ok()?
     }
 
     /// Docker's answer, if the name has an IPv4 address in one of these subnets there.
-    pub async fn dockers_in(
+    pub async fn query_docker_dns_within_subnets(
         &self,
         subnets: &[IpNetwork],
-        query: &Message<'_>,
-        client: &Client,
+        query: &DnsMessage<'_>,
+        client: &ForwardingContext,
     ) -> Option<Vec<u8>> {
         let asked = async {
-            let for_ipv4 = crate::for_ipv4(query);
-            let first = Message::parse(for_ipv4.as_deref().unwrap_or(query.bytes()))?;
-            let (_, answer) = self.fly(&first, client, false).await?;
+            let for_ipv4 = crate::copy_as_type_a_query(query);
+            let first = DnsMessage::parse(for_ipv4.as_deref().unwrap_or(query.bytes()))?;
+            let (_, answer) = self.forward_deduplicated(&first, client, false).await?;
             let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
-            crate::addresses(&answer).into_iter().find(is_inside)?;
+            crate::extract_answer_addresses(&answer)
+                .into_iter()
+                .find(is_inside)?;
             match for_ipv4 {
-                Some(_) => Some(self.fly(query, client, false).await?.1),
+                Some(_) => Some(self.forward_deduplicated(query, client, false).await?.1),
                 None => Some(answer),
             }
         };
-        timeout(DOCKERS_TOO, asked).await.ok()?
+        timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, asked).await.ok()?
     }
 
-    async fn fly(&self, query: &Message<'_>, client: &Client, host: bool) -> Option<Told> {
+    async fn forward_deduplicated(
+        &self,
+        query: &DnsMessage<'_>,
+        client: &ForwardingContext,
+        host: bool,
+    ) -> Option<UpstreamResponse> {
         let docker = client.sandbox.is_some();
-        let waiting = self.join(query, client, Route { docker, host })?;
+        let waiting =
+            self.join_or_add_in_flight_query(query, client, UpstreamSelection { docker, host })?;
         let flight = &waiting.flight;
         let told = flight.told.get_or_init(|| async {
-            let (sent, router) = (query.with_id(flight.id), client.router.as_ref());
-            let options = router.map_or_else(Upstream::read, |_| Upstream::beyond_host());
+            let (sent, router) = (query.copy_with_id(flight.id), client.router.as_ref());
+            let options = router.map_or_else(UpstreamDnsConfig::read, |_| {
+                UpstreamDnsConfig::read_non_local_servers()
+            });
             let sandbox = client.sandbox.as_ref().filter(|_| flight.route.docker);
             let dockers = sandbox.into_iter().flat_map(|it| &it.servers);
-            let dockers = dockers.map(|ip| (SocketAddr::new(*ip, PORT), sandbox));
+            let dockers = dockers.map(|ip| (SocketAddr::new(*ip, DNS_PORT), sandbox));
             let hosts = options.servers.iter().filter(|_| flight.route.host);
             let peers = dockers.chain(hosts.map(|at| (*at, router)));
-            let peers = peers.map(|(address, sandbox)| Peer { address, sandbox });
+            let peers = peers.map(|(address, sandbox)| UpstreamServer { address, sandbox });
             let peers: Vec<_> = peers.collect();
-            let round = Round {
+            let round = ForwardingAttempt {
                 forwarder: self,
                 account: client.account,
-                query: Message::parse(&sent)?,
+                query: DnsMessage::parse(&sent)?,
                 due: Instant::now() + options.timeout * 9 / 10,
                 is_docker_cut_off: flight.is_tenants
                     && flight.route.host
                     && sandbox.is_some()
-                    && options.servers.first().is_some_and(is_closed_to_tenants),
+                    && options
+                        .servers
+                        .first()
+                        .is_some_and(is_unreachable_from_tenants),
                 is_by_exit: router.is_some() && flight.route.host,
                 options,
             };
-            let told = round.in_turn(&peers).await;
+            let told = round.query_servers_staggered(&peers).await;
             if flight.route.host
-                && client.account != Account::Host
+                && client.account != ClientQuotaKey::Host
                 && let Some(server) = client.server
             {
-                return round.or_beside(told, server).await;
+                return round.fall_back_to_colocated_server(told, server).await;
             }
             told
         });
@@ -189,27 +214,42 @@ impl Forwarder {
     }
 
     /// Whether a question is one that netpipe has passed on for a tenant.
-    pub fn is_tenants(&self, question: &[u8]) -> bool {
-        self.has_sent(question, |flight| flight.is_tenants)
+    pub fn is_looped_back_tenant_query(&self, question: &[u8]) -> bool {
+        self.matches_in_flight_query(question, |flight| flight.is_tenants)
     }
 
     /// Whether a question is one that netpipe has passed on.
-    pub fn is_own(&self, question: &[u8]) -> bool {
-        self.has_sent(question, |_| true)
+    pub fn is_looped_back_query(&self, question: &[u8]) -> bool {
+        self.matches_in_flight_query(question, |_| true)
     }
 
-    fn has_sent(&self, question: &[u8], is_meant: impl Fn(&Flight) -> bool) -> bool {
-        Message::parse(question).is_some_and(|query| {
-            let flights = locked(&self.flights);
-            let mut alike = flights.get(&query.key()).into_iter().flatten();
+    fn matches_in_flight_query(
+        &self,
+        question: &[u8],
+        is_meant: impl Fn(&InFlightQuery) -> bool,
+    ) -> bool {
+        DnsMessage::parse(question).is_some_and(|query| {
+            let flights = lock_ignoring_poison(&self.flights);
+            let mut alike = flights
+                .get(&query.deduplication_key())
+                .into_iter()
+                .flatten();
             alike.any(|flight| is_meant(flight) && flight.id == query.id())
         })
     }
 
     /// The flight that answers a question; none if no server is left for it.
-    fn join(&self, query: &Message<'_>, client: &Client, mut route: Route) -> Option<Waiting<'_>> {
+    fn join_or_add_in_flight_query(
+        &self,
+        query: &DnsMessage<'_>,
+        client: &ForwardingContext,
+        mut route: UpstreamSelection,
+    ) -> Option<InFlightWaiter<'_>> {
         let (is_tenants, client) = (client.is_tenants, (client.account, client.address));
-        let (key, mut flights) = (query.key(), locked(&self.flights));
+        let (key, mut flights) = (
+            query.deduplication_key(),
+            lock_ignoring_poison(&self.flights),
+        );
         let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
         // With the id of a flight it is netpipe's own question. Docker passes that back if netpipe
         // is its server; otherwise the host names netpipe as one of its own.
@@ -220,9 +260,9 @@ impl Forwarder {
         if !route.docker && !route.host {
             return None;
         }
-        let is_same = |it: &&Arc<Flight>| it.client == client && it.route == route;
+        let is_same = |it: &&Arc<InFlightQuery>| it.client == client && it.route == route;
         let flight = alike.iter().find(is_same).cloned().unwrap_or_else(|| {
-            let flight = Arc::new(Flight {
+            let flight = Arc::new(InFlightQuery {
                 client,
                 is_tenants,
                 route,
@@ -234,22 +274,22 @@ impl Forwarder {
             alike.push(Arc::clone(&flight));
             flight
         });
-        Some(Waiting {
+        Some(InFlightWaiter {
             flights: &self.flights,
             key,
             flight,
         })
     }
 
-    fn is_silent(&self, peer: Peer<'_>) -> bool {
-        let mut silent = locked(&self.silent);
-        silent.retain(|_, since| since.elapsed() < SILENT);
+    fn is_server_unresponsive(&self, peer: UpstreamServer<'_>) -> bool {
+        let mut silent = lock_ignoring_poison(&self.silent);
+        silent.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
         peer.sandbox.is_none() && silent.contains_key(&peer.address)
     }
 
     /// Each container has its own server of Docker's, so these are not remembered.
-    fn set_silent(&self, peer: Peer<'_>, is_silent: bool) {
-        let mut silent = locked(&self.silent);
+    fn set_server_unresponsive(&self, peer: UpstreamServer<'_>, is_silent: bool) {
+        let mut silent = lock_ignoring_poison(&self.silent);
         match (peer.sandbox, is_silent) {
             (Some(_), _) => {}
             (None, true) => {
@@ -263,11 +303,11 @@ impl Forwarder {
 }
 
 /// One question on its way through the servers.
-struct Round<'r> {
-    forwarder: &'r Forwarder,
-    account: Account,
-    query: Message<'r>,
-    options: Upstream,
+struct ForwardingAttempt<'r> {
+    forwarder: &'r DnsForwarder,
+    account: ClientQuotaKey,
+    query: DnsMessage<'r>,
+    options: UpstreamDnsConfig,
     /// Shortly before a client with the host's options gives up.
     due: Instant,
     /// Whether Docker's server waits in vain for any name but its own.
@@ -278,7 +318,7 @@ struct Round<'r> {
 
 /// Whether a server is link-local, as in some clouds, or the host itself. Docker asks it from the
 /// container's namespace, unless it is on the loopback, and a tenant's packets for it are dropped.
-fn is_closed_to_tenants(server: &SocketAddr) -> bool {
+fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
     let ip = server.ip();
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -287,87 +327,111 @@ fn is_closed_to_tenants(server: &SocketAddr) -> bool {
     is_link_local || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok()
 }
 
-type Answer<'a> = Pin<Box<dyn Future<Output = Option<Told>> + Send + 'a>>;
+type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
 
-fn verdict(told: Option<&Told>) -> Option<Verdict> {
+fn response_status(told: Option<&UpstreamResponse>) -> Option<DnsResponseStatus> {
     told.map(|(verdict, _)| *verdict)
 }
 
 /// Whether libc asks no further server after it.
-fn settles(told: Option<&Told>) -> bool {
-    verdict(told) >= Some(Verdict::Absent)
+fn is_definitive_response(told: Option<&UpstreamResponse>) -> bool {
+    response_status(told) >= Some(DnsResponseStatus::Absent)
 }
 
 /// The answer of the earlier server, unless it leaves the question to the later ones.
-fn better(earlier: Option<Told>, later: Option<Told>) -> Option<Told> {
-    match settles(earlier.as_ref()) || verdict(earlier.as_ref()) >= verdict(later.as_ref()) {
+fn choose_better_response(
+    earlier: Option<UpstreamResponse>,
+    later: Option<UpstreamResponse>,
+) -> Option<UpstreamResponse> {
+    match is_definitive_response(earlier.as_ref())
+        || response_status(earlier.as_ref()) >= response_status(later.as_ref())
+    {
         true => earlier,
         false => later,
     }
 }
 
-impl Round<'_> {
-    async fn ask(&self, peer: Peer<'_>) -> Option<Told> {
-        let place = self.forwarder.sockets.take(self.account).await;
-        let told = place.hold(peer.ask(&self.query, &self.options)).await??;
-        self.forwarder.set_silent(peer, false);
+impl ForwardingAttempt<'_> {
+    async fn query_server(&self, peer: UpstreamServer<'_>) -> Option<UpstreamResponse> {
+        let place = self.forwarder.sockets.acquire(self.account).await;
+        let told = place
+            .run_until_evicted(peer.query(&self.query, &self.options))
+            .await??;
+        self.forwarder.set_server_unresponsive(peer, false);
         Some(told)
     }
 
     /// The answer of the host's servers, unless only a server that shares netpipe's address has the
     /// name: without netpipe, the client would have asked that one. It knows its own names at once.
-    async fn or_beside(&self, told: Option<Told>, server: IpAddr) -> Option<Told> {
-        if verdict(told.as_ref()) == Some(Verdict::Found) || !crate::is_shared(server) {
+    async fn fall_back_to_colocated_server(
+        &self,
+        told: Option<UpstreamResponse>,
+        server: IpAddr,
+    ) -> Option<UpstreamResponse> {
+        if response_status(told.as_ref()) == Some(DnsResponseStatus::Found)
+            || !crate::is_port_53_bound_on_host(server)
+        {
             return told;
         }
-        let (address, sandbox) = (SocketAddr::new(server, PORT), None);
-        let patience = if settles(told.as_ref()) {
-            GLANCE
+        let (address, sandbox) = (SocketAddr::new(server, DNS_PORT), None);
+        let patience = if is_definitive_response(told.as_ref()) {
+            UNRESPONSIVE_SERVER_WAIT
         } else {
-            HEAD_START
+            MAX_DELAY_BEFORE_NEXT_SERVER
         };
-        let other = timeout(patience, self.ask(Peer { address, sandbox })).await;
+        let other = timeout(
+            patience,
+            self.query_server(UpstreamServer { address, sandbox }),
+        )
+        .await;
         let other = other.ok().flatten();
-        match verdict(other.as_ref()) {
-            Some(Verdict::Found) => other,
-            _ => better(told, other),
+        match response_status(other.as_ref()) {
+            Some(DnsResponseStatus::Found) => other,
+            _ => choose_better_response(told, other),
         }
     }
 
     /// Asks the first server, and the others once it has failed or had its head start. A client waits
     /// no longer for netpipe than the host waits for one server, so these times have to overlap.
-    fn in_turn<'a>(&'a self, peers: &'a [Peer<'a>]) -> Answer<'a> {
+    fn query_servers_staggered<'a>(
+        &'a self,
+        peers: &'a [UpstreamServer<'a>],
+    ) -> ResponseFuture<'a> {
         Box::pin(async move {
             let (&first, others) = peers.split_first()?;
             let is_cut_off = self.is_by_exit || self.is_docker_cut_off && first.sandbox.is_some();
-            let (head_start, due) = match is_cut_off || self.forwarder.is_silent(first) {
-                true => (GLANCE, Instant::now()),
-                false => (HEAD_START.min(self.options.timeout / 5), self.due),
+            let (head_start, due) = match is_cut_off || self.forwarder.is_server_unresponsive(first)
+            {
+                true => (UNRESPONSIVE_SERVER_WAIT, Instant::now()),
+                false => (
+                    MAX_DELAY_BEFORE_NEXT_SERVER.min(self.options.timeout / 5),
+                    self.due,
+                ),
             };
-            let mut own = pin!(self.ask(first));
-            let mut later = self.in_turn(others);
+            let mut own = pin!(self.query_server(first));
+            let mut later = self.query_servers_staggered(others);
             let told = match timeout(head_start, &mut own).await {
                 Ok(told) => told,
                 Err(_) => tokio::select! {
                     biased;
                     told = &mut own => told,
-                    later = &mut later => return match verdict(later.as_ref()) {
-                        Some(Verdict::Found) => later,
+                    later = &mut later => return match response_status(later.as_ref()) {
+                        Some(DnsResponseStatus::Found) => later,
                         None => own.await,
                         // The first may be slow, and the only one that knows the name.
                         Some(_) => match timeout_at(due, own).await {
-                            Ok(told) => better(told, later),
+                            Ok(told) => choose_better_response(told, later),
                             Err(_) => {
-                                self.forwarder.set_silent(first, true);
+                                self.forwarder.set_server_unresponsive(first, true);
                                 later
                             }
                         },
                     },
                 },
             };
-            match settles(told.as_ref()) {
+            match is_definitive_response(told.as_ref()) {
                 true => told,
-                false => better(told, later.await),
+                false => choose_better_response(told, later.await),
             }
         })
     }

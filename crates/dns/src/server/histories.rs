@@ -7,72 +7,91 @@ use std::sync::Mutex;
 
 use ipnetwork::IpNetwork;
 
-use super::names::Known;
-use crate::lookups::Lookups;
-use crate::policy::{covers, to_learn};
-use crate::{History, Policy, Resolves};
-use netpipe_base::locked;
+use super::names::NameCacheState;
+use crate::lookups::DnsLookupReport;
+use crate::policy::{build_allowlist_entries, domain_matches_query};
+use crate::{DnsQueryHistory, NamePolicyVerdict, OutboundDnsPolicy};
+use netpipe_base::lock_ignoring_poison;
 use netpipe_exec::dns::resolver;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{OutList, TenantName};
-use netpipe_tenants::access::wanted::{Learnt, Told};
+use netpipe_spec::{OutboundList, TenantName};
+use netpipe_tenants::access::wanted::{DnsAllowlistEntry, DnsAnswerValue};
 
 /// A link by its tenant and its addresses.
-type Key = (TenantName, Vec<IpAddr>);
+type AttachmentKey = (TenantName, Vec<IpAddr>);
 
 /// Each history with the cookie of its container, so that it does not pass to the next holder of the addresses.
 #[derive(Default)]
-pub(super) struct Histories(Mutex<BTreeMap<Key, (Option<u64>, History)>>);
+pub(super) struct DnsQueryHistories(Mutex<BTreeMap<AttachmentKey, (Option<u64>, DnsQueryHistory)>>);
 
-pub(super) fn hosts_domains() -> Vec<String> {
+pub(super) fn read_host_search_domains() -> Vec<String> {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let all = resolver::domains(&text).into_iter();
+    let all = resolver::parse_search_domains(&text).into_iter();
     all.map(|domain| domain.trim_end_matches('.').to_ascii_lowercase())
         .collect()
 }
 
-fn cookie_of(known: &Known, (tenant, clients): &Key) -> Option<u64> {
-    let names = known.of(Some(tenant))?;
-    names.cookie_at(*clients.first()?, &known.joined)
+fn find_netns_cookie(known: &NameCacheState, (tenant, clients): &AttachmentKey) -> Option<u64> {
+    let names = known.names_for_tenant(Some(tenant))?;
+    names.netns_cookie_by_address(*clients.first()?, &known.joined)
 }
 
-fn ended<'k>(known: &'k Known, (tenant, clients): &Key) -> Option<&'k AttachmentRecord> {
+fn find_removed_attachment<'k>(
+    known: &'k NameCacheState,
+    (tenant, clients): &AttachmentKey,
+) -> Option<&'k AttachmentRecord> {
     known.ended.get(&(tenant.clone(), *clients.first()?))
 }
 
 /// Whether a link is still the last one that has had its addresses.
-fn is_current(known: &Known, key: &Key, cookie: Option<u64>) -> bool {
+fn is_latest_address_owner(
+    known: &NameCacheState,
+    key: &AttachmentKey,
+    cookie: Option<u64>,
+) -> bool {
     match cookie {
-        _ if ended(known, key)
-            .is_some_and(|it| cookie.is_none_or(|own| own == known.joined.last_cookie(it))) =>
+        _ if find_removed_attachment(known, key).is_some_and(|it| {
+            cookie.is_none_or(|own| own == known.joined.last_known_netns_cookie(it))
+        }) =>
         {
             true
         }
-        Some(_) => cookie == cookie_of(known, key),
+        Some(_) => cookie == find_netns_cookie(known, key),
         None => key
             .1
             .iter()
-            .any(|client| !known.lacks(Some(&key.0), *client)),
+            .any(|client| !known.is_client_record_missing(Some(&key.0), *client)),
     }
 }
 
-impl Histories {
-    pub(super) fn note(&self, known: &Known, policy: &Policy, name: &str, is_refused: bool) {
-        self.edit(known, policy, |it| {
-            it.note(name, is_refused, &hosts_domains);
+impl DnsQueryHistories {
+    pub(super) fn record_query(
+        &self,
+        known: &NameCacheState,
+        policy: &OutboundDnsPolicy,
+        name: &str,
+        is_refused: bool,
+    ) {
+        self.update_client_histories(known, policy, |it| {
+            it.record_query(name, is_refused, &read_host_search_domains);
         });
     }
 
-    pub(super) fn edit(&self, known: &Known, policy: &Policy, edit: impl Fn(&mut History)) {
-        let mut all = locked(&self.0);
+    pub(super) fn update_client_histories(
+        &self,
+        known: &NameCacheState,
+        policy: &OutboundDnsPolicy,
+        edit: impl Fn(&mut DnsQueryHistory),
+    ) {
+        let mut all = lock_ignoring_poison(&self.0);
         for exit in &policy.exits {
             let key = (exit.tenant.clone(), exit.clients.clone());
-            let cookie = cookie_of(known, &key);
+            let cookie = find_netns_cookie(known, &key);
             if all
                 .get(&key)
                 .is_none_or(|(own, _)| own.is_some() && *own != cookie)
             {
-                all.retain(|key, (own, _)| is_current(known, key, *own));
+                all.retain(|key, (own, _)| is_latest_address_owner(known, key, *own));
             }
             let (own, history) = all.entry(key).or_default();
             *own = cookie;
@@ -81,14 +100,14 @@ impl Histories {
     }
 
     /// The elements with which a list would allow the addresses that the links in these subnets have resolved.
-    pub(super) fn to_learn(
+    pub(super) fn build_allowlist_entries(
         &self,
         tenant: &TenantName,
         subnets: &[IpNetwork],
-        list: &OutList,
-    ) -> Vec<Vec<Learnt>> {
+        list: &OutboundList,
+    ) -> Vec<Vec<DnsAllowlistEntry>> {
         let is_meant = |client: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*client));
-        let all = locked(&self.0);
+        let all = lock_ignoring_poison(&self.0);
         let meant = all
             .iter()
             .filter(|((own, clients), _)| own == tenant && clients.iter().any(is_meant));
@@ -96,10 +115,11 @@ impl Histories {
             let resolved = history.resolved.iter();
             resolved
                 .flat_map(|((to, name), ())| {
-                    to_learn(
-                        list.domains().filter(|it| covers(it, name.as_str())),
+                    build_allowlist_entries(
+                        list.domains()
+                            .filter(|it| domain_matches_query(it, name.as_str())),
                         clients,
-                        &[Told::Address(*to)],
+                        &[DnsAnswerValue::Address(*to)],
                     )
                 })
                 .collect()
@@ -107,25 +127,26 @@ impl Histories {
         each.collect()
     }
 
-    pub(super) fn report(&self, known: &Known) -> Vec<Lookups> {
-        let all = locked(&self.0);
+    pub(super) fn build_lookup_reports(&self, known: &NameCacheState) -> Vec<DnsLookupReport> {
+        let all = lock_ignoring_poison(&self.0);
         let each = all.iter().filter_map(|(key, (cookie, history))| {
-            let policy = match ended(known, key) {
-                Some(record) => Policy::of_ended(known, record),
-                None => Policy::at(known, Some(&key.0), *key.1.first()?),
+            let policy = match find_removed_attachment(known, key) {
+                Some(record) => OutboundDnsPolicy::for_removed_attachment(known, record),
+                None => OutboundDnsPolicy::for_client_address(known, Some(&key.0), *key.1.first()?),
             };
-            if policy.exits.is_empty() || !is_current(known, key, *cookie) {
+            if policy.exits.is_empty() || !is_latest_address_owner(known, key, *cookie) {
                 return None;
             }
             let refused = history.refused.iter();
             let refused = refused.filter(|(name, _)| {
-                policy.is_watched() || policy.resolves(name.as_str()) != Resolves::Yes
+                policy.has_watch_mode_list()
+                    || policy.verdict_for_name(name.as_str()) != NamePolicyVerdict::Yes
             });
             let mut resolved = BTreeMap::<_, BTreeSet<_>>::new();
             for ((address, name), ()) in history.resolved.iter() {
                 resolved.entry(*address).or_default().insert(name.clone());
             }
-            Some(Lookups {
+            Some(DnsLookupReport {
                 tenant: key.0.clone(),
                 clients: key.1.clone(),
                 refused: refused
@@ -137,7 +158,7 @@ impl Histories {
                     .iter()
                     .map(|(name, ())| name.clone())
                     .collect(),
-                is_watched: policy.is_watched(),
+                is_watched: policy.has_watch_mode_list(),
             })
         });
         each.collect()

@@ -7,39 +7,44 @@ use std::time::Instant;
 
 use tokio::task::spawn_blocking;
 
-use crate::Newest;
-use netpipe_base::{Result, locked};
-use netpipe_context::{Purpose, Settings};
+use crate::BoundedMap;
+use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_context::{HostSettings, StoreAccess};
 use netpipe_plan::router::names;
-use netpipe_spec::access::Domain;
+use netpipe_spec::access::DomainPattern;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::access::wanted::{LEARNT_FOR, Learnt};
-use netpipe_tenants::access::{has_learnt, learn};
+use netpipe_tenants::access::wanted::{DNS_ALLOWLIST_TIMEOUT, DnsAllowlistEntry};
+use netpipe_tenants::access::{find_in_dns_allowlist, update_dns_allowlist};
 
 /// The most unused addresses of one listed name, for one address of a container. docs/access.md states this number.
-const MOST: usize = 1024;
+const MAX_ADDRESSES_PER_DOMAIN: usize = 1024;
 
 /// The learnt addresses of one client and name, and the time of its last answer.
-type Account = (Instant, Newest<Learnt, ()>);
+type ClientDomainEntries = (Instant, BoundedMap<DnsAllowlistEntry, ()>);
 
 #[derive(Default)]
-struct Ledger(BTreeMap<(TenantName, IpAddr, Domain), Account>);
+struct AllowlistLru(BTreeMap<(TenantName, IpAddr, DomainPattern), ClientDomainEntries>);
 
-impl Ledger {
+impl AllowlistLru {
     /// Notes an answer's addresses. Returns those to write, and those that have to make room for them.
-    fn note(&mut self, tenant: &TenantName, all: Vec<Learnt>) -> (Vec<Learnt>, Vec<Learnt>) {
+    fn insert_and_evict(
+        &mut self,
+        tenant: &TenantName,
+        all: Vec<DnsAllowlistEntry>,
+    ) -> (Vec<DnsAllowlistEntry>, Vec<DnsAllowlistEntry>) {
         let (mut new, mut gone) = (BTreeSet::new(), Vec::new());
         // Clients try an answer's first addresses, so those are the last to go.
-        for learnt in all.into_iter().take(MOST).rev() {
+        for learnt in all.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
             let key = (tenant.clone(), learnt.client, learnt.domain.clone());
             if !self.0.contains_key(&key) {
-                self.0.retain(|_, (last, _)| last.elapsed() < LEARNT_FOR);
+                self.0
+                    .retain(|_, (last, _)| last.elapsed() < DNS_ALLOWLIST_TIMEOUT);
             }
-            let empty = || (Instant::now(), Newest::default());
+            let empty = || (Instant::now(), BoundedMap::default());
             let (last, own) = self.0.entry(key).or_insert_with(empty);
             *last = Instant::now();
-            gone.extend(own.insert(learnt.clone(), (), MOST));
+            gone.extend(own.insert(learnt.clone(), (), MAX_ADDRESSES_PER_DOMAIN));
             new.insert(learnt);
         }
         gone.retain(|it| !new.contains(it));
@@ -47,64 +52,72 @@ impl Ledger {
     }
 }
 
-struct State {
-    settings: Settings,
+struct WriterState {
+    settings: HostSettings,
     /// None until the first answer.
     store: Option<StoreId>,
-    ledger: Ledger,
+    ledger: AllowlistLru,
 }
 
-impl State {
-    fn router(&mut self, tenant: &TenantName) -> Result<String> {
+impl WriterState {
+    fn router_netns_name(&mut self, tenant: &TenantName) -> Result<String> {
         let store = match self.store {
             Some(store) => store,
             None => self
                 .settings
-                .context(Purpose::Claim, Interrupt::default())?
+                .build_context(StoreAccess::Claim, Interrupt::default())?
                 .store_id()?,
         };
         self.store = Some(store);
-        Ok(names::netns(tenant, store))
+        Ok(names::router_netns_name(tenant, store))
     }
 
-    fn learn(&mut self, tenant: &TenantName, all: Vec<Learnt>) -> Result<()> {
-        let (new, gone) = self.ledger.note(tenant, all);
-        learn(&self.router(tenant)?, &new, &gone)
+    fn write_entries(&mut self, tenant: &TenantName, all: Vec<DnsAllowlistEntry>) -> Result<()> {
+        let (new, gone) = self.ledger.insert_and_evict(tenant, all);
+        update_dns_allowlist(&self.router_netns_name(tenant)?, &new, &gone)
     }
 }
 
 /// The lock covers the kernel's change too, so that an address is not removed after a later answer has renewed it.
-pub(super) struct Learner(Arc<Mutex<State>>);
+pub(super) struct DnsAllowlistWriter(Arc<Mutex<WriterState>>);
 
-impl Learner {
-    pub(super) fn new(settings: Settings) -> Self {
-        Self(Arc::new(Mutex::new(State {
+impl DnsAllowlistWriter {
+    pub(super) fn new(settings: HostSettings) -> Self {
+        Self(Arc::new(Mutex::new(WriterState {
             settings,
             store: None,
-            ledger: Ledger::default(),
+            ledger: AllowlistLru::default(),
         })))
     }
 
     /// Those of these that the tenant's router has.
-    pub(super) async fn known(&self, tenant: &TenantName, all: Vec<Learnt>) -> Vec<Learnt> {
+    pub(super) async fn find_existing_entries(
+        &self,
+        tenant: &TenantName,
+        all: Vec<DnsAllowlistEntry>,
+    ) -> Vec<DnsAllowlistEntry> {
         if all.is_empty() {
             return all;
         }
         let (state, own) = (Arc::clone(&self.0), tenant.clone());
         let found = spawn_blocking(move || {
-            let router = locked(&state).router(&own)?;
-            has_learnt(&router, all)
+            let router = lock_ignoring_poison(&state).router_netns_name(&own)?;
+            find_in_dns_allowlist(&router, all)
         });
         found.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Returns once the tenant's router lets the clients reach these addresses; none after a failure.
-    pub(super) async fn learn(&self, tenant: &TenantName, all: Vec<Learnt>) -> Option<()> {
+    pub(super) async fn write_entries(
+        &self,
+        tenant: &TenantName,
+        all: Vec<DnsAllowlistEntry>,
+    ) -> Option<()> {
         if all.is_empty() {
             return Some(());
         }
         let (state, own) = (Arc::clone(&self.0), tenant.clone());
-        let done = spawn_blocking(move || locked(&state).learn(&own, all))
+        let done = spawn_blocking(move || lock_ignoring_poison(&state).write_entries(&own, all))
             .await
             .ok()?;
         done.inspect_err(|error| tracing::warn!(%error, %tenant, "cannot allow a DNS answer's addresses, so the query fails")).ok()
@@ -116,20 +129,30 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use netpipe_spec::OutList;
+    use netpipe_spec::OutboundList;
 
     #[test]
     fn a_client_past_the_limit_loses_only_its_own_oldest_address() {
-        let list: OutList = "api.test".parse().unwrap();
-        let learnt = |client: u8, nth: usize| Learnt {
+        let list: OutboundList = "api.test".parse().unwrap();
+        let learnt = |client: u8, nth: usize| DnsAllowlistEntry {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
-            told: netpipe_tenants::access::wanted::Told::Address(Ipv4Addr::from(nth as u32).into()),
+            told: netpipe_tenants::access::wanted::DnsAnswerValue::Address(
+                Ipv4Addr::from(nth as u32).into(),
+            ),
         };
-        let (mut ledger, tenant) = (Ledger::default(), "acme".parse().unwrap());
-        let mut gone = |client, nth| ledger.note(&tenant, vec![learnt(client, nth)]).1;
+        let (mut ledger, tenant) = (AllowlistLru::default(), "acme".parse().unwrap());
+        let mut gone = |client, nth| {
+            ledger
+                .insert_and_evict(&tenant, vec![learnt(client, nth)])
+                .1
+        };
         assert_eq!(gone(1, 0), []);
-        assert!((0..MOST).chain([0]).all(|nth| gone(2, nth).is_empty()));
-        assert_eq!(gone(2, MOST), [learnt(2, 1)]);
+        assert!(
+            (0..MAX_ADDRESSES_PER_DOMAIN)
+                .chain([0])
+                .all(|nth| gone(2, nth).is_empty())
+        );
+        assert_eq!(gone(2, MAX_ADDRESSES_PER_DOMAIN), [learnt(2, 1)]);
     }
 }

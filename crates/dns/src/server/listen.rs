@@ -8,33 +8,37 @@ use std::{fmt::Display, io};
 
 use ipnetwork::IpNetwork;
 
-use super::Server;
-use super::serve::{At, Place, Serving};
-use super::sockets::{FORGETS, Sockets, close_unclaimed};
-use netpipe_context::agent::{Problem, set_failure, set_warnings};
-use netpipe_exec::dns::port::{DNS, OWN, Redirect, Wanted};
+use super::DnsServer;
+use super::serve::{ListenerHandle, ListenerLocation, ListenerNetns};
+use super::sockets::{SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_unused_inherited_sockets};
+use netpipe_context::agent::{AgentProblem, replace_active_warnings, set_failure_warning};
+use netpipe_exec::dns::port::{DNS_PORT, DnsRedirectAddresses, DnsRedirectTable, NETPIPE_DNS_PORT};
 
-const RESTART: &str = "systemctl restart netpipe-dns";
+const RESTART_HINT: &str = "systemctl restart netpipe-dns";
 
 #[derive(Default)]
-pub(super) struct Listeners {
-    served: HashMap<IpNetwork, (u16, Serving)>,
+pub(super) struct HostListeners {
+    served: HashMap<IpNetwork, (u16, ListenerHandle)>,
     /// The addresses at which the last attempt to listen has failed.
-    refused: Vec<Problem>,
+    refused: Vec<AgentProblem>,
     /// None while no address is served, and on a kernel without such tables.
-    redirect: Option<Redirect>,
+    redirect: Option<DnsRedirectTable>,
     /// Whether the table lacks a change.
     is_behind: bool,
 }
 
-impl Listeners {
+impl HostListeners {
     /// Whether something has failed that may work later: another server may end.
-    pub(super) fn is_incomplete(&self) -> bool {
+    pub(super) fn needs_retry(&self) -> bool {
         !self.refused.is_empty() || self.is_behind
     }
 
     /// Listens at these addresses, and at no others.
-    pub(super) async fn set(&mut self, server: &Arc<Server>, wanted: &[IpNetwork]) {
+    pub(super) async fn set_listen_addresses(
+        &mut self,
+        server: &Arc<DnsServer>,
+        wanted: &[IpNetwork],
+    ) {
         let gone = self
             .served
             .extract_if(|address, _| !wanted.contains(address));
@@ -42,10 +46,10 @@ impl Listeners {
             // The address may come back at once, with another prefix, and systemd has its sockets too.
             serving.tasks.shutdown().await;
             drop(serving);
-            tokio::time::sleep(FORGETS).await;
+            tokio::time::sleep(SYSTEMD_FD_CLOSE_DELAY).await;
         }
         if self.served.is_empty() && (wanted.is_empty() || self.refused.is_empty()) {
-            self.renew_table(!wanted.is_empty());
+            self.create_or_drop_redirect_table(!wanted.is_empty());
         }
         self.refused.clear();
         let mut new = Vec::new();
@@ -53,27 +57,30 @@ impl Listeners {
             if self.served.contains_key(&address) {
                 continue;
             }
-            match self.listen(server, address) {
+            match self.start_listener(server, address) {
                 Ok(served) => {
                     self.served.insert(address, served);
                     new.push(address);
                 }
-                Err(error) => self.refused.push(cannot_serve(at(address), error)),
+                Err(error) => self
+                    .refused
+                    .push(listen_failure_warning(port_53_address(address), error)),
             }
         }
-        set_warnings("bridges", self.refused.clone()).inspect(|text| tracing::warn!("{text}"));
-        close_unclaimed("h");
-        self.follow_containers(server);
+        replace_active_warnings("bridges", self.refused.clone())
+            .inspect(|text| tracing::warn!("{text}"));
+        close_unused_inherited_sockets("h");
+        self.update_redirect_table(server);
         for address in new {
-            tracing::info!(at = %at(address), "DNS is answered");
+            tracing::info!(at = %port_53_address(address), "DNS is answered");
         }
     }
 
-    fn renew_table(&mut self, is_needed: bool) {
+    fn create_or_drop_redirect_table(&mut self, is_needed: bool) {
         if !is_needed {
             self.redirect = None;
         } else if self.redirect.is_none() {
-            let made = Redirect::create(&crate::asks_itself());
+            let made = DnsRedirectTable::create_or_inherit(&crate::build_probe_query());
             if let Err(error) = &made {
                 tracing::warn!(%error, "cannot redirect queries, so the DNS server needs port 53 for itself");
             }
@@ -81,53 +88,68 @@ impl Listeners {
         }
     }
 
-    fn listen(&self, server: &Arc<Server>, address: IpNetwork) -> io::Result<(u16, Serving)> {
+    fn start_listener(
+        &self,
+        server: &Arc<DnsServer>,
+        address: IpNetwork,
+    ) -> io::Result<(u16, ListenerHandle)> {
         let own = match self.redirect {
-            Some(_) => bind(address.ip(), OWN).ok(),
+            Some(_) => bind_sockets(address.ip(), NETPIPE_DNS_PORT).ok(),
             None => None,
         };
         let (port, sockets) = match own {
-            Some(both) => (OWN, both),
-            None => (DNS, bind(address.ip(), DNS)?),
+            Some(both) => (NETPIPE_DNS_PORT, both),
+            None => (DNS_PORT, bind_sockets(address.ip(), DNS_PORT)?),
         };
-        let place = Place::Host;
-        Ok((port, server.serve(sockets, At { place, address })?))
+        let place = ListenerNetns::Host;
+        Ok((
+            port,
+            server.spawn_listener(sockets, ListenerLocation { place, address })?,
+        ))
     }
 
     /// Tells the kernel netpipe's addresses, and those of the containers that ask there.
-    pub(super) fn follow_containers(&mut self, server: &Server) {
+    pub(super) fn update_redirect_table(&mut self, server: &DnsServer) {
         let Some(redirect) = &mut self.redirect else {
             return;
         };
-        let mut wanted = Wanted::default();
-        for (address, _) in self.served.iter().filter(|(_, (port, _))| *port == OWN) {
-            let names = server.names.read();
+        let mut wanted = DnsRedirectAddresses::default();
+        for (address, _) in self
+            .served
+            .iter()
+            .filter(|(_, (port, _))| *port == NETPIPE_DNS_PORT)
+        {
+            let names = server.names.read_lock();
             let near = names
                 .plain
-                .clients()
+                .local_client_addresses()
                 .filter(|client| address.contains(*client));
             wanted
                 .askers
                 .extend(near.map(|client| (client, address.ip())));
             wanted.servers.insert(address.ip());
         }
-        let (what, done) = ("cannot redirect DNS queries", redirect.set(wanted));
+        let (what, done) = (
+            "cannot redirect DNS queries",
+            redirect.write_addresses(wanted),
+        );
         self.is_behind = done.is_err();
-        set_failure(what, done.err(), RESTART).inspect(|text| tracing::warn!("{text}"));
+        set_failure_warning(what, done.err(), RESTART_HINT)
+            .inspect(|text| tracing::warn!("{text}"));
     }
 }
 
-pub(super) fn cannot_serve(name: impl Display, error: impl Display) -> Problem {
+pub(super) fn listen_failure_warning(name: impl Display, error: impl Display) -> AgentProblem {
     let detail = format!("cannot serve DNS at {name}: {error}");
-    Problem::new("dns", name, detail, "stop any other DNS server there")
+    AgentProblem::new("dns", name, detail, "stop any other DNS server there")
 }
 
-fn at(address: IpNetwork) -> SocketAddr {
-    SocketAddr::new(address.ip(), DNS)
+fn port_53_address(address: IpNetwork) -> SocketAddr {
+    SocketAddr::new(address.ip(), DNS_PORT)
 }
 
-fn bind(address: IpAddr, port: u16) -> io::Result<Sockets> {
-    Sockets::bind(
+fn bind_sockets(address: IpAddr, port: u16) -> io::Result<UdpAndTcpSockets> {
+    UdpAndTcpSockets::inherit_or_bind(
         &format!("h{address}/{port}"),
         SocketAddr::new(address, port),
     )

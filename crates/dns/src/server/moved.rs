@@ -6,34 +6,34 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::Container;
-use crate::sandbox::Started;
+use crate::DnsContainer;
+use crate::sandbox::ManagedResolvConf;
 use netpipe_containers::starting;
-use netpipe_exec::dns::resolver::{self, Listed, ResolvConf};
+use netpipe_exec::dns::resolver::{self, NetpipeNameserver, ResolvConf};
 use netpipe_spec::IfName;
 
-type Servers = [(IfName, IpNetwork)];
+type BridgeListenAddresses = [(IfName, IpNetwork)];
 
 #[derive(Default)]
-pub(super) struct AddressFollower {
+pub(super) struct ResolvConfUpdater {
     /// None before the first call.
     servers: Option<Vec<(IfName, IpNetwork)>>,
     /// The addresses at which this process has answered, and no longer does.
     former: BTreeSet<IpAddr>,
     /// netpipe's entries that were removed because the host has no address in the container's subnet, by cookie.
-    unlisted: BTreeMap<u64, Listed>,
+    unlisted: BTreeMap<u64, NetpipeNameserver>,
 }
 
-impl AddressFollower {
-    pub(super) fn has_changed(&self, servers: &Servers) -> bool {
+impl ResolvConfUpdater {
+    pub(super) fn have_listen_addresses_changed(&self, servers: &BridgeListenAddresses) -> bool {
         self.servers.as_deref() != Some(servers)
     }
 
     /// Updates the files of these containers, and returns the cookies of those that list netpipe again.
-    pub(super) fn follow(
+    pub(super) fn update_container_files(
         &mut self,
-        servers: &Servers,
-        containers: &[(u64, Container)],
+        servers: &BridgeListenAddresses,
+        containers: &[(u64, DnsContainer)],
     ) -> Vec<u64> {
         let before = self.servers.replace(servers.to_vec()).unwrap_or_default();
         self.former.extend(before.iter().map(|(_, it)| it.ip()));
@@ -44,20 +44,23 @@ impl AddressFollower {
 
         let mut relisted = Vec::new();
         for (cookie, container) in containers {
-            let next = find_server(servers, container);
+            let next = find_nameserver_for_container(servers, container);
             // A container may have gone, or have made its file its own.
-            if let Some(file) = container.listed().and_then(Started::file) {
-                let _ = ResolvConf::edit(&file, |conf| {
-                    if self.update_listing(conf, *cookie, container, servers) {
+            if let Some(file) = container
+                .managed_resolv_conf()
+                .and_then(ManagedResolvConf::find_path)
+            {
+                let _ = ResolvConf::edit_file(&file, |conf| {
+                    if self.update_nameserver_entry(conf, *cookie, container, servers) {
                         relisted.push(*cookie);
                     }
                 });
             } else if let Some(next) = next.filter(|_| !self.former.is_empty())
                 && let Some(id) = container.links.iter().find_map(|it| it.plugin_id.as_ref())
-                && let Some(file) = starting::find_podmans_resolv_conf(id)
+                && let Some(file) = starting::find_podman_resolv_conf(id)
             {
-                let _ = ResolvConf::edit(&file, |conf| {
-                    conf.engines = replace_servers(&conf.engines, &self.former, next);
+                let _ = ResolvConf::edit_file(&file, |conf| {
+                    conf.engines = replace_nameservers_in_text(&conf.engines, &self.former, next);
                 });
             }
         }
@@ -65,19 +68,19 @@ impl AddressFollower {
     }
 
     /// Returns whether netpipe is listed again.
-    fn update_listing(
+    fn update_nameserver_entry(
         &mut self,
         conf: &mut ResolvConf,
         cookie: u64,
-        container: &Container,
-        servers: &Servers,
+        container: &DnsContainer,
+        servers: &BridgeListenAddresses,
     ) -> bool {
-        let next = find_server(servers, container);
+        let next = find_nameserver_for_container(servers, container);
         let Some(listed) = conf.listed else {
             let earlier = next.and_then(|_| self.unlisted.remove(&cookie));
             conf.listed = earlier
                 .zip(next)
-                .map(|(listed, server)| Listed { server, ..listed });
+                .map(|(listed, server)| NetpipeNameserver { server, ..listed });
             return conf.listed.is_some();
         };
 
@@ -89,7 +92,7 @@ impl AddressFollower {
             return false;
         }
         match next {
-            Some(server) => conf.listed = Some(Listed { server, ..listed }),
+            Some(server) => conf.listed = Some(NetpipeNameserver { server, ..listed }),
             // A list `out` allows no other server.
             None if conf.is_alone => {}
             None => self
@@ -101,7 +104,10 @@ impl AddressFollower {
 }
 
 /// The first address at which netpipe answers on a bridge of the container, and in its subnet there.
-fn find_server(servers: &Servers, container: &Container) -> Option<IpAddr> {
+fn find_nameserver_for_container(
+    servers: &BridgeListenAddresses,
+    container: &DnsContainer,
+) -> Option<IpAddr> {
     let is_near = |(bridge, server): &&(IfName, IpNetwork)| {
         let links = container.links.iter();
         let mut links = links.filter(|link| link.tenant.is_none() && link.bridge == *bridge);
@@ -110,8 +116,8 @@ fn find_server(servers: &Servers, container: &Container) -> Option<IpAddr> {
     servers.iter().find(is_near).map(|(_, server)| server.ip())
 }
 
-fn replace_servers(text: &str, former: &BTreeSet<IpAddr>, next: IpAddr) -> String {
-    let update = |line: &str| match resolver::servers(line).first() {
+fn replace_nameservers_in_text(text: &str, former: &BTreeSet<IpAddr>, next: IpAddr) -> String {
+    let update = |line: &str| match resolver::parse_nameservers(line).first() {
         Some(server) if former.contains(server) => format!("nameserver {next}\n"),
         _ => line.to_owned(),
     };
@@ -124,7 +130,8 @@ mod tests {
     fn only_a_former_address_of_the_host_is_replaced() {
         let former = ["192.0.2.10".parse().unwrap()].into();
         let text = "search lan\nnameserver 192.0.2.10\nnameserver 192.0.2.1\n";
-        let updated = super::replace_servers(text, &former, "192.0.2.11".parse().unwrap());
+        let updated =
+            super::replace_nameservers_in_text(text, &former, "192.0.2.11".parse().unwrap());
         assert_eq!(updated, text.replace(".10", ".11"));
     }
 }

@@ -2,44 +2,50 @@
 
 use std::net::IpAddr;
 
-use super::Server;
-use super::forward::Client;
-use crate::policy::{covers, to_learn};
-use crate::sandbox::Sandbox;
-use crate::{Asker, Container, Message, Policy, Resolves, Subject, Verdict};
-use netpipe_tenants::access::lan;
-use netpipe_tenants::access::wanted::Told;
+use super::DnsServer;
+use super::forward::ForwardingContext;
+use crate::policy::{build_allowlist_entries, domain_matches_query};
+use crate::sandbox::ForwardingSandbox;
+use crate::{
+    DnsClient, DnsContainer, DnsMessage, DnsQueryKind, DnsResponseStatus, NamePolicyVerdict,
+    OutboundDnsPolicy,
+};
+use netpipe_tenants::access::read_host_lan;
+use netpipe_tenants::access::wanted::DnsAnswerValue;
 
 /// A query that netpipe has no own answer for.
-pub(super) struct Outside {
-    policy: Policy,
+pub(super) struct RestrictedQuery {
+    policy: OutboundDnsPolicy,
     /// In lower case; empty if no list could have it.
     name: String,
-    pub(super) resolves: Resolves,
+    pub(super) resolves: NamePolicyVerdict,
     /// The routes to try, in turn.
-    routes: Vec<Client>,
+    routes: Vec<ForwardingContext>,
 }
 
-impl Outside {
+impl RestrictedQuery {
     pub(super) fn new(
-        policy: Policy,
+        policy: OutboundDnsPolicy,
         name: String,
-        client: Client,
-        container: Option<&Container>,
+        client: ForwardingContext,
+        container: Option<&DnsContainer>,
     ) -> Self {
         // Docker's server asks the host's servers from the container's address, where the list would stop or note
         // each query. It comes first only for names that may be its own.
-        let is_dockers = client.sandbox.as_ref().is_some_and(Sandbox::is_dockers);
+        let is_dockers = client
+            .sandbox
+            .as_ref()
+            .is_some_and(ForwardingSandbox::uses_docker_dns);
         let is_outside = || {
-            name.contains('.') && container.is_some_and(|it| it.recent_foreign_subnets().is_empty())
+            name.contains('.') && container.is_some_and(|it| it.cached_foreign_subnets().is_empty())
         };
-        let direct = Client {
-            sandbox: container.and_then(Container::own_servers),
+        let direct = ForwardingContext {
+            sandbox: container.and_then(DnsContainer::sandbox_with_custom_dns_servers),
             ..client.clone()
         };
-        let routes = if policy.closes_docker() {
+        let routes = if policy.blocks_docker_dns() {
             vec![direct]
-        } else if is_dockers && policy.judges_queries() && is_outside() {
+        } else if is_dockers && policy.may_filter_docker_dns_traffic() && is_outside() {
             let mut inside = client;
             inside.asks_host = false;
             vec![direct, inside]
@@ -47,7 +53,7 @@ impl Outside {
             vec![client]
         };
         Self {
-            resolves: policy.resolves(&name),
+            resolves: policy.verdict_for_name(&name),
             policy,
             name,
             routes,
@@ -56,40 +62,51 @@ impl Outside {
 }
 
 /// Whether there are addresses, and all are in `lan`.
-fn is_lan(addresses: &[IpAddr]) -> bool {
-    !addresses.is_empty() && lan().is_ok_and(|lan| addresses.iter().all(|ip| lan.contains(*ip)))
+fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
+    !addresses.is_empty()
+        && read_host_lan().is_ok_and(|lan| addresses.iter().all(|ip| lan.contains(*ip)))
 }
 
-fn is_settled(answer: &[u8]) -> bool {
-    Message::parse(answer).is_some_and(|answer| answer.verdict() > Verdict::Failed)
+fn is_usable_response(answer: &[u8]) -> bool {
+    DnsMessage::parse(answer)
+        .is_some_and(|answer| answer.classify_response() > DnsResponseStatus::Failed)
 }
 
-impl Server {
+impl DnsServer {
     /// The answer's addresses are in the router before the client has them.
-    pub(super) async fn answer_outside(
+    pub(super) async fn resolve_and_allowlist(
         &self,
-        outside: &Outside,
-        query: &Message<'_>,
-        asker: Asker,
+        outside: &RestrictedQuery,
+        query: &DnsMessage<'_>,
+        asker: DnsClient,
     ) -> Option<Vec<u8>> {
-        let Outside { policy, name, .. } = outside;
+        let RestrictedQuery { policy, name, .. } = outside;
         let refuse = |may_exist: bool| {
             self.histories
-                .note(&self.names.read(), policy, name, !may_exist);
-            Some(crate::refusal(query, may_exist))
+                .record_query(&self.names.read_lock(), policy, name, !may_exist);
+            Some(crate::build_blocked_name_response(query, may_exist))
         };
-        let (subject, mut resolves) = (crate::subject(query), outside.resolves);
+        let (subject, mut resolves) = (crate::classify_query(query), outside.resolves);
         // For each list, the domains that cover the name, or whose answers have led the client to it.
         let mut domains = Vec::new();
         for exit in &policy.exits {
-            let (own, others): (Vec<_>, Vec<_>) =
-                exit.list.domains().partition(|it| covers(it, name));
-            let asked = to_learn(others, &exit.clients, &[Told::Name(name.clone())]);
-            let leading = self.learner.known(&exit.tenant, asked).await;
+            let (own, others): (Vec<_>, Vec<_>) = exit
+                .list
+                .domains()
+                .partition(|it| domain_matches_query(it, name));
+            let asked = build_allowlist_entries(
+                others,
+                &exit.clients,
+                &[DnsAnswerValue::Name(name.clone())],
+            );
+            let leading = self
+                .learner
+                .find_existing_entries(&exit.tenant, asked)
+                .await;
             resolves = if leading.is_empty() {
                 resolves
             } else {
-                Resolves::Yes
+                NamePolicyVerdict::Yes
             };
             domains.push(Vec::from_iter(
                 own.into_iter()
@@ -98,43 +115,58 @@ impl Server {
             ));
         }
         // A name in `lan` has other records too. musl would take "no such name" for its IPv4 address as well.
-        let may_exist = !matches!(subject, Subject::Ipv4 | Subject::Reverse(_));
+        let may_exist = !matches!(subject, DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_));
         match (resolves, subject) {
-            (Resolves::Yes, _) | (Resolves::InLan, Subject::Ipv4 | Subject::Ipv6) => {}
-            (Resolves::InLan, Subject::Reverse(address)) if is_lan(&[address]) => {}
-            (Resolves::InLan, _) => return refuse(may_exist),
-            (Resolves::No, _) => return refuse(false),
+            (NamePolicyVerdict::Yes, _)
+            | (NamePolicyVerdict::InLan, DnsQueryKind::Ipv4 | DnsQueryKind::Ipv6) => {}
+            (NamePolicyVerdict::InLan, DnsQueryKind::Reverse(address))
+                if are_all_lan_addresses(&[address]) => {}
+            (NamePolicyVerdict::InLan, _) => return refuse(may_exist),
+            (NamePolicyVerdict::No, _) => return refuse(false),
         }
         let mut answer: Option<Vec<u8>> = None;
         for client in &outside.routes {
-            answer = self.ask_others(query, asker, client, None).await.or(answer);
-            if answer.as_deref().is_some_and(is_settled) {
+            answer = self
+                .resolve_via_hosts_or_upstream(query, asker, client, None)
+                .await
+                .or(answer);
+            if answer.as_deref().is_some_and(is_usable_response) {
                 break;
             }
         }
         let answer = answer?;
-        let addresses = crate::addresses(&answer);
+        let addresses = crate::extract_answer_addresses(&answer);
         // An empty answer stays as it is, because the name may have a LAN address of the other family.
-        if resolves == Resolves::InLan && !addresses.is_empty() && !is_lan(&addresses) {
+        if resolves == NamePolicyVerdict::InLan
+            && !addresses.is_empty()
+            && !are_all_lan_addresses(&addresses)
+        {
             return refuse(may_exist);
         }
-        let targets = crate::wire::targets(&answer);
+        let targets = crate::wire::extract_target_names(&answer);
         // A client that asks only for a target keeps the right to.
         let led = (resolves != outside.resolves).then_some(name);
-        let names = targets.iter().chain(led).cloned().map(Told::Name);
-        let told = Vec::from_iter(addresses.iter().copied().map(Told::Address).chain(names));
+        let names = targets.iter().chain(led).cloned().map(DnsAnswerValue::Name);
+        let told = Vec::from_iter(
+            addresses
+                .iter()
+                .copied()
+                .map(DnsAnswerValue::Address)
+                .chain(names),
+        );
         for (exit, domains) in policy.exits.iter().zip(&domains) {
-            let learnt = to_learn(domains, &exit.clients, &told);
-            self.learner.learn(&exit.tenant, learnt).await?;
+            let learnt = build_allowlist_entries(domains, &exit.clients, &told);
+            self.learner.write_entries(&exit.tenant, learnt).await?;
         }
-        let known = self.names.read();
+        let known = self.names.read_lock();
         // A program may need a name to which it never connects.
-        let is_needed =
-            policy.is_watched() && Message::parse(&answer).is_some_and(|it| it.has_name());
-        self.histories.note(&known, policy, name, is_needed);
-        self.histories.edit(&known, policy, |it| {
-            it.note_answer(name, &targets, &addresses);
-        });
+        let is_needed = policy.has_watch_mode_list()
+            && DnsMessage::parse(&answer).is_some_and(|it| it.is_noerror());
+        self.histories.record_query(&known, policy, name, is_needed);
+        self.histories
+            .update_client_histories(&known, policy, |it| {
+                it.record_response(name, &targets, &addresses);
+            });
         Some(answer)
     }
 }

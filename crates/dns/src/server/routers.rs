@@ -15,13 +15,13 @@ use nix::sys::inotify::{AddWatchFlags, Inotify};
 use nix::sys::stat::fstat;
 use tokio::io::unix::AsyncFd;
 
-use super::serve::{At, Place, Serving};
-use super::sockets::{Sockets, close_unclaimed};
-use super::{Server, listen::cannot_serve};
-use crate::sandbox::Sandbox;
-use netpipe_base::{Context as _, Kind, Result, locked};
-use netpipe_context::{Purpose, agent::set_warnings};
-use netpipe_exec::dns::port::DNS;
+use super::serve::{ListenerHandle, ListenerLocation, ListenerNetns};
+use super::sockets::{UdpAndTcpSockets, close_unused_inherited_sockets};
+use super::{DnsServer, listen::listen_failure_warning};
+use crate::sandbox::ForwardingSandbox;
+use netpipe_base::{ErrorKind, Result, ResultExt as _, lock_ignoring_poison};
+use netpipe_context::{StoreAccess, agent::replace_active_warnings};
+use netpipe_exec::dns::port::DNS_PORT;
 use netpipe_plan::router::names;
 use netpipe_spec::{NETNS_DIR, StoreId, TenantName};
 use netpipe_sys::netns::Netns;
@@ -30,42 +30,42 @@ use netpipe_sys::watch;
 
 /// The first and the longest pause before another attempt. A namespace is mounted on its name a moment
 /// after that is made, and inotify(7) tells of no mounts.
-const SOON: Duration = Duration::from_millis(2);
-const LATE: Duration = Duration::from_secs(2);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-struct Router {
+struct RouterListener {
     /// That of its namespace, which no other gets while a socket is there.
     inode: u64,
-    gateways: BTreeMap<IpAddr, Serving>,
+    gateways: BTreeMap<IpAddr, ListenerHandle>,
 }
 
 /// The names in /run/netns, as they come and go.
-struct Watch {
+struct NetnsDirWatcher {
     store: StoreId,
     inotify: Inotify,
     readable: AsyncFd<OwnedFd>,
 }
 
-impl Watch {
-    fn start(server: &Server) -> Result<Self> {
+impl NetnsDirWatcher {
+    fn start(server: &DnsServer) -> Result<Self> {
         let store = server
             .settings
-            .context(Purpose::Claim, Interrupt::default())?
+            .build_context(StoreAccess::Claim, Interrupt::default())?
             .store_id()?;
         let start = || {
-            let inotify = watch::directory(Path::new(NETNS_DIR))?;
-            let readable = watch::readable(inotify.as_fd().try_clone_to_owned()?)?;
+            let inotify = watch::open_directory_watch(Path::new(NETNS_DIR))?;
+            let readable = watch::register_async_fd(inotify.as_fd().try_clone_to_owned()?)?;
             io::Result::Ok(Self {
                 store,
                 inotify,
                 readable,
             })
         };
-        start().or_failed(|| format!("cannot watch `{NETNS_DIR}`"))
+        start().or_fail_with(|| format!("cannot watch `{NETNS_DIR}`"))
     }
 
     /// Waits for a change, and gives its tenants; none if events are lost, or the directory is gone.
-    async fn next(&self) -> Option<Vec<TenantName>> {
+    async fn wait_for_changed_tenants(&self) -> Option<Vec<TenantName>> {
         loop {
             let mut ready = self.readable.readable().await.ok()?;
             let Ok(events) = self.inotify.read_events() else {
@@ -77,80 +77,92 @@ impl Watch {
                 return None;
             }
             let files = events.iter().filter_map(|it| it.name.as_ref()?.to_str());
-            let tenants = files.filter_map(|file| names::tenant_of(file, self.store));
+            let tenants = files.filter_map(|file| names::parse_tenant_from_netns(file, self.store));
             return Some(tenants.collect());
         }
     }
 }
 
 #[derive(Default)]
-struct Routers {
-    served: BTreeMap<TenantName, Router>,
+struct RouterListeners {
+    served: BTreeMap<TenantName, RouterListener>,
     /// None until there is a tenant.
-    watch: Option<Watch>,
+    watch: Option<NetnsDirWatcher>,
 }
 
 /// Listens in the routers as they come, go and are made anew.
-pub(super) async fn follow(server: &Arc<Server>) {
-    let networks_changed = Arc::clone(&server.names.read().tenants_changed);
-    let (mut routers, mut due, mut pause) = (Routers::default(), BTreeSet::new(), SOON);
+pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
+    let networks_changed = Arc::clone(&server.names.read_lock().tenants_changed);
+    let (mut routers, mut due, mut pause) = (
+        RouterListeners::default(),
+        BTreeSet::new(),
+        INITIAL_RETRY_DELAY,
+    );
     loop {
-        due.append(&mut server.names.changed_tenants());
+        due.append(&mut server.names.take_changed_tenants());
         due.retain(|tenant| {
-            let failure = routers.set(server, tenant).err();
-            if failure.is_none() || pause == LATE {
+            let failure = routers.sync_tenant_listeners(server, tenant).err();
+            if failure.is_none() || pause == MAX_RETRY_DELAY {
                 let name = format!("router of {tenant}");
-                let found = failure.as_ref().map(|error| cannot_serve(&name, error));
-                set_warnings(&name, found).inspect(|text| tracing::warn!("{text}"));
+                let found = failure
+                    .as_ref()
+                    .map(|error| listen_failure_warning(&name, error));
+                replace_active_warnings(&name, found).inspect(|text| tracing::warn!("{text}"));
             }
             failure.is_some()
         });
-        if server.names.read().has_networks {
-            close_unclaimed("r");
+        if server.names.read_lock().has_networks {
+            close_unused_inherited_sockets("r");
         }
         let files_changed = async {
             match &routers.watch {
-                Some(watch) => watch.next().await,
+                Some(watch) => watch.wait_for_changed_tenants().await,
                 None => std::future::pending().await,
             }
         };
         let (tenants, next_pause) = tokio::select! {
-            () = networks_changed.notified() => (Some(Vec::new()), SOON),
-            tenants = files_changed => (tenants, SOON),
-            () = tokio::time::sleep(pause), if !due.is_empty() => (Some(Vec::new()), LATE.min(pause * 2)),
+            () = networks_changed.notified() => (Some(Vec::new()), INITIAL_RETRY_DELAY),
+            tenants = files_changed => (tenants, INITIAL_RETRY_DELAY),
+            () = tokio::time::sleep(pause), if !due.is_empty() => (Some(Vec::new()), MAX_RETRY_DELAY.min(pause * 2)),
         };
         pause = next_pause;
         due.extend(tenants.unwrap_or_else(|| {
             routers.watch = None;
-            let known = server.names.read();
-            let all = known.all().filter_map(|names| names.tenant().cloned());
+            let known = server.names.read_lock();
+            let all = known
+                .all_name_tables()
+                .filter_map(|names| names.tenant().cloned());
             all.collect()
         }));
     }
 }
 
-impl Routers {
+impl RouterListeners {
     /// Listens at the gateways of a tenant, if it has a router here, and nowhere else for it.
-    fn set(&mut self, server: &Arc<Server>, tenant: &TenantName) -> Result<()> {
-        let wanted = server.names.read().gateways(tenant);
+    fn sync_tenant_listeners(
+        &mut self,
+        server: &Arc<DnsServer>,
+        tenant: &TenantName,
+    ) -> Result<()> {
+        let wanted = server.names.read_lock().tenant_gateways(tenant);
         let before = self.served.remove(tenant);
         if wanted.is_empty() {
-            locked(&server.routers).remove(tenant);
+            lock_ignoring_poison(&server.routers).remove(tenant);
             return Ok(());
         }
         let watch = match &mut self.watch {
             Some(watch) => watch,
-            none => none.insert(Watch::start(server)?),
+            none => none.insert(NetnsDirWatcher::start(server)?),
         };
-        let path = Path::new(NETNS_DIR).join(names::netns(tenant, watch.store));
+        let path = Path::new(NETNS_DIR).join(names::router_netns_name(tenant, watch.store));
         let netns = match Netns::open(&path) {
-            Err(error) if error.kind() == Kind::NotFound => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             netns => netns?,
         };
-        let sandbox = Sandbox::router(path, netns.cookie()?);
-        locked(&server.routers).insert(tenant.clone(), sandbox);
+        let sandbox = ForwardingSandbox::for_tenant_router(path, netns.cookie()?);
+        lock_ignoring_poison(&server.routers).insert(tenant.clone(), sandbox);
         let inode = fstat(&netns)
-            .or_failed(|| "cannot look at the router".into())?
+            .or_fail_with(|| "cannot look at the router".into())?
             .st_ino;
         let same = before.filter(|router| router.inode == inode);
         let mut gateways = same.map(|router| router.gateways).unwrap_or_default();
@@ -158,33 +170,33 @@ impl Routers {
         let mut outcome = Ok(());
         for gateway in wanted {
             if !gateways.contains_key(&gateway) {
-                match listen(server, tenant, &netns, gateway) {
+                match start_listener(server, tenant, &netns, gateway) {
                     Ok(task) => gateways.extend([(gateway, task)]),
                     Err(error) => outcome = Err(error),
                 }
             }
         }
         self.served
-            .insert(tenant.clone(), Router { inode, gateways });
+            .insert(tenant.clone(), RouterListener { inode, gateways });
         outcome
     }
 }
 
-fn listen(
-    server: &Arc<Server>,
+fn start_listener(
+    server: &Arc<DnsServer>,
     tenant: &TenantName,
     netns: &Netns,
     gateway: IpAddr,
-) -> Result<Serving> {
-    let own = SocketAddr::new(gateway, DNS);
+) -> Result<ListenerHandle> {
+    let own = SocketAddr::new(gateway, DNS_PORT);
     let name = format!("r{:x}/{gateway}", netns.cookie()?);
-    let sockets = netns.run(|| Sockets::bind(&name, own))?;
-    let at = At {
-        place: Place::Router(tenant.clone()),
+    let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&name, own))?;
+    let at = ListenerLocation {
+        place: ListenerNetns::Router(tenant.clone()),
         address: gateway.into(),
     };
-    let serving = sockets.and_then(|sockets| server.serve(sockets, at));
-    let serving = serving.or_failed(|| format!("cannot listen at {own}"))?;
+    let serving = sockets.and_then(|sockets| server.spawn_listener(sockets, at));
+    let serving = serving.or_fail_with(|| format!("cannot listen at {own}"))?;
     tracing::info!(at = %own, %tenant, "DNS is answered");
     Ok(serving)
 }

@@ -12,50 +12,50 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
-use super::Server;
-use super::exchange::{receive, send};
-use super::limits::Backlog;
-use super::sockets::Sockets;
-use crate::{Account, Asker, DATAGRAM};
+use super::DnsServer;
+use super::exchange::{read_tcp_message, write_tcp_message};
+use super::limits::FairDatagramQueue;
+use super::sockets::UdpAndTcpSockets;
+use crate::{ClientQuotaKey, DnsClient, MAX_EDNS_UDP_BYTES};
 use netpipe_spec::TenantName;
-use netpipe_sys::inherited::Kept;
+use netpipe_sys::inherited::StoredFdGuard;
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
-const NO_ROOM: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The time in which a connection must bring its next question, and take an answer (RFC 7766 section 6.2.3).
-const IDLE: Duration = Duration::from_secs(10);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The open questions of one connection; the next ones are read when these have their answers.
-const PIPELINED: usize = 128;
+const MAX_PIPELINED_QUERIES: usize = 128;
 
 /// The datagrams that are read before other work has its turn.
-const READS: usize = 1024;
+const MAX_DATAGRAMS_PER_READ: usize = 1024;
 
 /// The bytes of datagrams that the kernel keeps for the server. Its default holds about 250 questions.
-const RECEIVED: usize = 4 << 20;
+const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// The bytes that the kernel keeps of answers that a connection's client does not read.
-const UNREAD: usize = 32 << 10;
+const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
 /// Where a socket listens.
-pub(super) struct At {
-    pub(super) place: Place,
+pub(super) struct ListenerLocation {
+    pub(super) place: ListenerNetns,
     pub(super) address: IpNetwork,
 }
 
 /// The network namespace of a socket.
-pub(super) enum Place {
+pub(super) enum ListenerNetns {
     Host,
     Router(TenantName),
     /// By its cookie.
     Container(u64),
 }
 
-impl At {
+impl ListenerLocation {
     pub(super) fn tenant(&self) -> Option<&TenantName> {
         match &self.place {
-            Place::Router(tenant) => Some(tenant),
+            ListenerNetns::Router(tenant) => Some(tenant),
             _ => None,
         }
     }
@@ -63,51 +63,63 @@ impl At {
 
 /// The server answers at an address until this is dropped. Its open questions and connections end then too, since each
 /// socket would keep a deleted router alive.
-pub(super) struct Serving {
-    _kept: [Kept; 2],
+pub(super) struct ListenerHandle {
+    _kept: [StoredFdGuard; 2],
     pub(super) tasks: JoinSet<()>,
 }
 
-impl Server {
-    pub(super) fn serve(self: &Arc<Self>, sockets: Sockets, at: At) -> io::Result<Serving> {
-        let (socket, listener, kept) = sockets.register()?;
+impl DnsServer {
+    pub(super) fn spawn_listener(
+        self: &Arc<Self>,
+        sockets: UdpAndTcpSockets,
+        at: ListenerLocation,
+    ) -> io::Result<ListenerHandle> {
+        let (socket, listener, kept) = sockets.into_tokio_sockets()?;
         let (this, at, mut tasks) = (Arc::clone(self), Arc::new(at), JoinSet::new());
         tasks.spawn(async move {
             tokio::join!(
-                this.datagrams(Arc::new(socket), &at),
-                this.streams(listener, &at)
+                this.serve_udp(Arc::new(socket), &at),
+                this.serve_tcp(listener, &at)
             );
         });
-        Ok(Serving { _kept: kept, tasks })
+        Ok(ListenerHandle { _kept: kept, tasks })
     }
 
     /// The account of a client. Others than the bridge's own segment, or the tenant's subnets, have none
     /// and get no answer, so that nobody else is sent any.
-    fn account(&self, at: &At, client: IpAddr) -> Option<Account> {
-        if let Place::Container(cookie) = at.place {
-            return Some(Account::Container(cookie));
+    fn quota_key_if_client_allowed(
+        &self,
+        at: &ListenerLocation,
+        client: IpAddr,
+    ) -> Option<ClientQuotaKey> {
+        if let ListenerNetns::Container(cookie) = at.place {
+            return Some(ClientQuotaKey::Container(cookie));
         }
-        let known = self.names.read();
-        let names = known.of(at.tenant())?;
-        let is_near = at.address.contains(client) || names.network_at(client).is_some();
-        is_near.then(|| names.account(client))
+        let known = self.names.read_lock();
+        let names = known.names_for_tenant(at.tenant())?;
+        let is_near = at.address.contains(client) || names.network_containing(client).is_some();
+        is_near.then(|| names.quota_key_for(client))
     }
 
-    async fn datagrams(self: &Arc<Self>, socket: Arc<UdpSocket>, at: &Arc<At>) {
-        if setsockopt(&*socket, sockopt::RcvBufForce, &RECEIVED).is_err() {
-            let _ = setsockopt(&*socket, sockopt::RcvBuf, &RECEIVED);
+    async fn serve_udp(self: &Arc<Self>, socket: Arc<UdpSocket>, at: &Arc<ListenerLocation>) {
+        if setsockopt(&*socket, sockopt::RcvBufForce, &UDP_RECEIVE_BUFFER_BYTES).is_err() {
+            let _ = setsockopt(&*socket, sockopt::RcvBuf, &UDP_RECEIVE_BUFFER_BYTES);
         }
-        let (mut backlog, mut open) = (Backlog::new(), JoinSet::new());
-        while !backlog.is_empty() || reaping(&mut open, socket.readable()).await.is_ok() {
+        let (mut backlog, mut open) = (FairDatagramQueue::new(), JoinSet::new());
+        while !backlog.is_empty()
+            || await_while_reaping_tasks(&mut open, socket.readable())
+                .await
+                .is_ok()
+        {
             while open.try_join_next().is_some() {}
             match *self.is_ending.borrow() {
                 false => self.read_datagrams(&socket, at, &mut backlog),
                 true if backlog.is_empty() => break,
                 true => {}
             }
-            for (account, (from, question)) in backlog.turn() {
+            for (account, (from, question)) in backlog.pop_batch() {
                 let (this, socket, at) = (Arc::clone(self), Arc::clone(&socket), Arc::clone(at));
-                let asker = Asker {
+                let asker = DnsClient {
                     address: from.ip(),
                     server: at.address,
                     by_tcp: false,
@@ -115,9 +127,9 @@ impl Server {
                 let unanswered = self.is_ending.subscribe();
                 open.spawn(async move {
                     let _unanswered = unanswered;
-                    let place = this.questions.take(account).await;
-                    let answered = place.hold(async {
-                        let answer = this.answer(&question, asker, &at).await?;
+                    let place = this.questions.acquire(account).await;
+                    let answered = place.run_until_evicted(async {
+                        let answer = this.answer_query(&question, asker, &at).await?;
                         socket.send_to(&answer, from).await.ok()
                     });
                     answered.await;
@@ -131,14 +143,14 @@ impl Server {
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
-        at: &At,
-        backlog: &mut Backlog<(SocketAddr, Vec<u8>)>,
+        at: &ListenerLocation,
+        backlog: &mut FairDatagramQueue<(SocketAddr, Vec<u8>)>,
     ) {
-        let mut question = [0; DATAGRAM];
-        for _ in 0..READS {
+        let mut question = [0; MAX_EDNS_UDP_BYTES];
+        for _ in 0..MAX_DATAGRAMS_PER_READ {
             match socket.try_recv_from(&mut question) {
                 Ok((length, from)) => {
-                    if let Some(account) = self.account(at, from.ip()) {
+                    if let Some(account) = self.quota_key_if_client_allowed(at, from.ip()) {
                         backlog.push(account, || (from, question[..length].to_vec()));
                     }
                 }
@@ -149,41 +161,46 @@ impl Server {
         }
     }
 
-    async fn streams(self: &Arc<Self>, listener: TcpListener, at: &Arc<At>) {
+    async fn serve_tcp(self: &Arc<Self>, listener: TcpListener, at: &Arc<ListenerLocation>) {
         let mut open = JoinSet::new();
         while !*self.is_ending.borrow() {
-            let (stream, from) = match reaping(&mut open, listener.accept()).await {
+            let (stream, from) = match await_while_reaping_tasks(&mut open, listener.accept()).await
+            {
                 Ok(accepted) => accepted,
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
                 Err(_) => {
-                    tokio::time::sleep(NO_ROOM).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
-            let asker = Asker {
+            let asker = DnsClient {
                 address: from.ip(),
                 server: at.address,
                 by_tcp: true,
             };
-            let Some(account) = self.account(at, from.ip()) else {
+            let Some(account) = self.quota_key_if_client_allowed(at, from.ip()) else {
                 continue;
             };
             let unanswered = self.is_ending.subscribe();
-            let place = self.connections.take(account).await;
-            let served =
-                place.hold(Arc::clone(self).stream(stream, asker, account, Arc::clone(at)));
+            let place = self.connections.acquire(account).await;
+            let served = place.run_until_evicted(Arc::clone(self).serve_tcp_connection(
+                stream,
+                asker,
+                account,
+                Arc::clone(at),
+            ));
             open.spawn(async move { (served.await, drop(unanswered)) });
         }
         open.detach_all();
     }
 
     /// Answers the questions of a connection, each as soon as it can (RFC 7766 section 6.2.1.1).
-    async fn stream(
+    async fn serve_tcp_connection(
         self: Arc<Self>,
         mut stream: TcpStream,
-        asker: Asker,
-        account: Account,
-        at: Arc<At>,
+        asker: DnsClient,
+        account: ClientQuotaKey,
+        at: Arc<ListenerLocation>,
     ) -> io::Result<()> {
         // If the process is killed, glibc repeats its query after a reset, but not after an orderly close.
         let resets = |l_onoff| nix::libc::linger {
@@ -192,20 +209,24 @@ impl Server {
         };
         setsockopt(&stream, sockopt::Linger, &resets(1))?;
         stream.set_nodelay(true)?;
-        setsockopt(&stream, sockopt::SndBuf, &UNREAD)?;
+        setsockopt(&stream, sockopt::SndBuf, &TCP_SEND_BUFFER_BYTES)?;
         let (mut from, mut to) = stream.split();
         // An answer that waits here keeps its question's place, which bounds the memory.
         let (queue, mut answers) = mpsc::channel::<Vec<u8>>(1);
-        let open = Arc::new(Semaphore::new(PIPELINED));
+        let open = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
         let read = async move {
             while let Ok(turn) = Arc::clone(&open).acquire_owned().await
-                && let Ok(Ok(question)) = timeout(IDLE, receive(&mut from, DATAGRAM)).await
+                && let Ok(Ok(question)) = timeout(
+                    TCP_IDLE_TIMEOUT,
+                    read_tcp_message(&mut from, MAX_EDNS_UDP_BYTES),
+                )
+                .await
             {
                 let (this, queue, at) = (Arc::clone(&self), queue.clone(), Arc::clone(&at));
                 tokio::spawn(async move {
-                    let place = this.questions.take(account).await;
-                    let answered = place.hold(async {
-                        let answer = this.answer(&question, asker, &at).await?;
+                    let place = this.questions.acquire(account).await;
+                    let answered = place.run_until_evicted(async {
+                        let answer = this.answer_query(&question, asker, &at).await?;
                         queue.send(answer).await.ok()
                     });
                     answered.await;
@@ -219,7 +240,7 @@ impl Server {
         };
         let write = async {
             while let Some(answer) = answers.recv().await {
-                timeout(IDLE, send(&mut to, &answer)).await??;
+                timeout(TCP_IDLE_TIMEOUT, write_tcp_message(&mut to, &answer)).await??;
             }
             io::Result::Ok(())
         };
@@ -229,7 +250,10 @@ impl Server {
 }
 
 /// Waits for `next`, and frees the tasks that end meanwhile.
-async fn reaping<T: 'static, N: Future>(tasks: &mut JoinSet<T>, next: N) -> N::Output {
+async fn await_while_reaping_tasks<T: 'static, N: Future>(
+    tasks: &mut JoinSet<T>,
+    next: N,
+) -> N::Output {
     let mut next = std::pin::pin!(next);
     loop {
         tokio::select! {

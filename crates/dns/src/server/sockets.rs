@@ -8,24 +8,25 @@ use std::{io, thread};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 
-use netpipe_sys::inherited::{self, Kept};
+use netpipe_sys::inherited::{self, StoredFdGuard};
 
 /// The time in which systemd closes its descriptor of a socket that is no longer kept.
-pub(super) const FORGETS: Duration = Duration::from_millis(50);
+pub(super) const SYSTEMD_FD_CLOSE_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) struct Sockets {
+pub(super) struct UdpAndTcpSockets {
     datagrams: OwnedFd,
     streams: OwnedFd,
-    kept: [Kept; 2],
+    kept: [StoredFdGuard; 2],
 }
 
-impl Sockets {
+impl UdpAndTcpSockets {
     /// Takes those that the former server has left under a name, or binds both in the network namespace of this
     /// thread. No link needs to have the address: a command may be about to add it, or may have just removed it.
-    pub(super) fn bind(name: &str, at: SocketAddr) -> io::Result<Self> {
+    pub(super) fn inherit_or_bind(name: &str, at: SocketAddr) -> io::Result<Self> {
         let name = name.replace(':', "-");
-        let open =
-            |letter, kind| inherited::take_or_make(&format!("{name}{letter}"), || bind(at, kind));
+        let open = |letter, kind| {
+            inherited::claim_or_create_fd(&format!("{name}{letter}"), || bind_socket(at, kind))
+        };
         let ((datagrams, one), (streams, other)) =
             (open('u', SockType::Datagram)?, open('t', SockType::Stream)?);
         Ok(Self {
@@ -36,7 +37,9 @@ impl Sockets {
     }
 
     /// Hands them to the runtime of this thread.
-    pub(super) fn register(self) -> io::Result<(UdpSocket, TcpListener, [Kept; 2])> {
+    pub(super) fn into_tokio_sockets(
+        self,
+    ) -> io::Result<(UdpSocket, TcpListener, [StoredFdGuard; 2])> {
         Ok((
             UdpSocket::from_std(self.datagrams.into())?,
             TcpListener::from_std(self.streams.into())?,
@@ -46,20 +49,20 @@ impl Sockets {
 }
 
 /// Closes what the former server has left under names with this start, and nobody needs any more.
-pub(super) fn close_unclaimed(start: &str) {
-    for name in inherited::unclaimed(start) {
-        close_aside(inherited::take(&name), Duration::ZERO);
+pub(super) fn close_unused_inherited_sockets(start: &str) {
+    for name in inherited::list_unclaimed_names(start) {
+        close_in_background(inherited::claim_inherited_fd(&name), Duration::ZERO);
     }
 }
 
 /// The kernel waits some milliseconds when a table's socket is closed. After a `delay`, that does not hold up systemd.
-pub(super) fn close_aside(socket: Option<(OwnedFd, Kept)>, delay: Duration) {
+pub(super) fn close_in_background(socket: Option<(OwnedFd, StoredFdGuard)>, delay: Duration) {
     if let Some((socket, _kept)) = socket {
         let _ = thread::Builder::new().spawn(move || (thread::sleep(delay), drop(socket)));
     }
 }
 
-fn bind(at: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
+fn bind_socket(at: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
     let family = match at {
         SocketAddr::V4(_) => AddressFamily::Inet,
         SocketAddr::V6(_) => AddressFamily::Inet6,
@@ -84,7 +87,10 @@ mod tests {
     #[tokio::test]
     async fn an_address_that_no_link_has_is_bound() {
         let gone: SocketAddr = "203.0.113.77:0".parse().unwrap();
-        let (datagrams, streams, _) = Sockets::bind("gone", gone).unwrap().register().unwrap();
+        let (datagrams, streams, _) = UdpAndTcpSockets::inherit_or_bind("gone", gone)
+            .unwrap()
+            .into_tokio_sockets()
+            .unwrap();
         assert_eq!(datagrams.local_addr().unwrap().ip(), gone.ip());
         assert_eq!(streams.local_addr().unwrap().ip(), gone.ip());
     }

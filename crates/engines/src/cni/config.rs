@@ -6,16 +6,16 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::call::{Call, Refused, VERSIONS};
+use super::call::{CniCall, CniError, SUPPORTED_VERSIONS};
 use netpipe_base::{Error, Result, file};
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 
 /// The most bytes of a configuration.
-const LONGEST: u64 = 4 << 20;
+const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
 /// The keys of the specification and of the reference plugins. Those are written in Go, which reads
 /// a key in any case, and an empty text as no value.
-const OF_GO: &str =
+const CASE_INSENSITIVE_KEYS: &str =
     "advmss aliases args bcqueuelen bridge capabilities cniVersion containerPort dataDir
     device deviceID disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode
     hostIP hostPort hwaddr id ipam portMappings protocol
@@ -25,35 +25,35 @@ const OF_GO: &str =
     vlan vlanId vlanTrunk";
 
 /// The keys that runtimes and meta plugins keep for themselves, and those that people use for remarks.
-const OF_OTHERS: &str =
+const IGNORED_KEYS: &str =
     "capabilities cniVersions comment description deviceID disableCheck disableGC
     loadOnlyInlinedPlugins nerdctlID nerdctlLabels plugins";
 
 /// Keys with their values.
-pub type Section = BTreeMap<String, Value>;
+pub type CniConfigSection = BTreeMap<String, Value>;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Config {
+pub struct CniConfig {
     cni_version: Option<String>,
     #[serde(default)]
     pub name: String,
     #[serde(rename = "type", default)]
     pub kind: String,
-    pub ipam: Option<Section>,
+    pub ipam: Option<CniConfigSection>,
     pub prev_result: Option<Value>,
     pub dns: Option<Value>,
     #[serde(default)]
-    pub runtime_config: ForContainer,
+    pub runtime_config: CniRuntimeConfig,
     #[serde(default)]
-    args: Args,
+    args: ArgsSection,
     #[serde(rename = "cni.dev/valid-attachments", default)]
-    valid: Vec<Valid>,
+    valid: Vec<GcValidAttachment>,
     /// The name in the first edition of version 1.1.0. libcni sends both.
     #[serde(rename = "cni.dev/attachments", default)]
-    also_valid: Vec<Valid>,
+    also_valid: Vec<GcValidAttachment>,
     #[serde(flatten)]
-    others: Section,
+    others: CniConfigSection,
     /// The configuration as it came, for other plugins.
     #[serde(skip)]
     pub text: Vec<u8>,
@@ -62,7 +62,7 @@ pub struct Config {
 /// The wishes for one container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct ForContainer {
+pub(crate) struct CniRuntimeConfig {
     ips: Vec<String>,
     mac: Option<String>,
     pub ip_ranges: Option<Value>,
@@ -78,101 +78,113 @@ pub(crate) struct ForContainer {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Args {
-    cni: ForContainer,
+struct ArgsSection {
+    cni: CniRuntimeConfig,
 }
 
 #[derive(Debug, Deserialize)]
-struct Valid {
+struct GcValidAttachment {
     #[serde(rename = "containerID")]
     container: String,
     ifname: String,
 }
 
-/// A value with its keys spelled as [`OF_GO`] has them, and without those that have no value. An empty
+/// A value with its keys spelled as [`CASE_INSENSITIVE_KEYS`] has them, and without those that have no value. An empty
 /// `master` stays, because it tells that the link is on a network interface.
-fn as_go_reads(value: Value) -> Value {
+fn normalize_like_go_json(value: Value) -> Value {
     let entry = |(key, value): (String, Value)| {
-        let mut known = OF_GO.split_whitespace();
+        let mut known = CASE_INSENSITIVE_KEYS.split_whitespace();
         let known = known.find(|known| known.eq_ignore_ascii_case(&key));
         let is_empty = known.is_some_and(|key| key != "master") && value == "";
         let key = known.map_or(key, str::to_owned);
-        (!value.is_null() && !is_empty).then(|| (key, as_go_reads(value)))
+        (!value.is_null() && !is_empty).then(|| (key, normalize_like_go_json(value)))
     };
     match value {
         Value::Object(all) => Value::Object(all.into_iter().filter_map(entry).collect()),
-        Value::Array(all) => all.into_iter().map(as_go_reads).collect(),
+        Value::Array(all) => all.into_iter().map(normalize_like_go_json).collect(),
         value => value,
     }
 }
 
 /// Reads the value of a key.
-pub fn typed<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
+pub fn deserialize_value<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
     serde_json::from_value(value)
-        .map_err(|error| Error::usage(format!("`{key}`: {}", shown(&error.to_string()))))
+        .map_err(|error| Error::usage(format!("`{key}`: {}", escape_truncated(&error.to_string()))))
 }
 
 /// Takes a key out of a section.
-pub fn take<T: DeserializeOwned>(all: &mut Section, key: &str) -> Result<Option<T>> {
-    all.remove(key).map(|value| typed(key, value)).transpose()
+pub fn take_typed_key<T: DeserializeOwned>(
+    all: &mut CniConfigSection,
+    key: &str,
+) -> Result<Option<T>> {
+    all.remove(key)
+        .map(|value| deserialize_value(key, value))
+        .transpose()
 }
 
 /// The keys that are meant for netpipe.
-fn own(all: &Section) -> Section {
+fn without_ignored_keys(all: &CniConfigSection) -> CniConfigSection {
     let is_others = |key: &str| {
         key.contains('.')
             || key.starts_with(['_', '#', '/'])
-            || OF_OTHERS.split_whitespace().any(|other| other == key)
+            || IGNORED_KEYS.split_whitespace().any(|other| other == key)
     };
     let mut all = all.clone();
     all.retain(|key, _| !is_others(key));
     all
 }
 
-impl Config {
-    pub fn read() -> Result<Self, Refused> {
-        let error = match file::read_up_to(std::io::stdin(), LONGEST + 1) {
-            Ok(text) if text.len() as u64 <= LONGEST => return Self::of(text),
+impl CniConfig {
+    pub fn read_from_stdin() -> Result<Self, CniError> {
+        let error = match file::read_up_to(std::io::stdin(), MAX_CONFIG_BYTES + 1) {
+            Ok(text) if text.len() as u64 <= MAX_CONFIG_BYTES => {
+                return Self::from_json_bytes(text);
+            }
             Ok(_) => Error::usage("the configuration is longer than 4 MiB"),
-            Err(error) => Error::failed("cannot read the configuration").because(error),
+            Err(error) => Error::failed("cannot read the configuration").with_cause(error),
         };
-        Err(Refused::undecoded(error))
+        Err(CniError::decode_failure(error))
     }
 
-    pub fn of(text: Vec<u8>) -> Result<Self, Refused> {
-        let config = serde_json::from_slice(&text).map(as_go_reads);
+    pub fn from_json_bytes(text: Vec<u8>) -> Result<Self, CniError> {
+        let config = serde_json::from_slice(&text).map(normalize_like_go_json);
         match config.and_then(serde_json::from_value::<Self>) {
             Ok(config) => Ok(Self { text, ..config }),
-            Err(error) => Err(Refused::undecoded(
-                Error::usage("this is no configuration of a network").because(error),
+            Err(error) => Err(CniError::decode_failure(
+                Error::usage("this is no configuration of a network").with_cause(error),
             )),
         }
     }
 
     /// Its version, if netpipe has it.
-    pub fn version(&self) -> Result<&'static str, Refused> {
+    pub fn require_supported_version(&self) -> Result<&'static str, CniError> {
         let version = self.cni_version.as_deref().unwrap_or("0.1.0");
-        let known = VERSIONS.into_iter().find(|known| *known == version);
+        let known = SUPPORTED_VERSIONS
+            .into_iter()
+            .find(|known| *known == version);
         known.ok_or_else(|| {
-            let why = format!("version {} of CNI is not supported", shown(version));
-            let hint = format!("those that are: {}", VERSIONS.join(", "));
-            Refused::version(Error::usage(why).hint(hint))
+            let why = format!(
+                "version {} of CNI is not supported",
+                escape_truncated(version)
+            );
+            let hint = format!("those that are: {}", SUPPORTED_VERSIONS.join(", "));
+            CniError::incompatible_version(Error::usage(why).with_hint(hint))
         })
     }
 
     /// The plugin that `ipam` names.
-    pub fn ipam_kind(&self) -> Option<&str> {
+    pub fn ipam_type(&self) -> Option<&str> {
         self.ipam.as_ref()?.get("type")?.as_str()
     }
 
     /// The keys beside `ipam`.
-    pub fn keys(&self) -> Section {
-        own(&self.others)
+    pub fn top_level_options(&self) -> CniConfigSection {
+        without_ignored_keys(&self.others)
     }
 
     /// The keys with a dot. They are for other programs, unless they are labels of netpipe's. A value that is no
     /// text is kept as an empty one, so that an access list of another type is refused and not lost.
-    pub fn dotted_keys(&self) -> BTreeMap<String, String> {
+    pub fn dotted_keys_as_labels(&self) -> BTreeMap<String, String> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let all = self.others.iter().filter(|(key, _)| key.contains('.'));
         all.map(|(key, value)| (key.clone(), text(value))).collect()
@@ -184,21 +196,25 @@ impl Config {
     }
 
     /// The keys below `ipam`.
-    pub fn ipam_keys(&self) -> Section {
-        let mut all = self.ipam.as_ref().map(own).unwrap_or_default();
+    pub fn ipam_options(&self) -> CniConfigSection {
+        let mut all = self
+            .ipam
+            .as_ref()
+            .map(without_ignored_keys)
+            .unwrap_or_default();
         all.retain(|key, _| !["name", "type"].contains(&key.as_str()));
         all
     }
 
     /// Whether `ipam` names the plugin that makes the link.
-    pub fn is_own_ipam(&self) -> bool {
-        self.ipam_kind() == Some(self.kind.as_str())
+    pub fn uses_same_plugin_for_ipam(&self) -> bool {
+        self.ipam_type() == Some(self.kind.as_str())
     }
 
     /// The addresses that were asked for this container. For each family, the first source that names
     /// one decides: nerdctl passes `--ip` in one and `--ip6` in another.
-    pub fn ips(&self, call: &Call) -> Vec<String> {
-        let of_args = Vec::from_iter(call.arg("IP").map(str::to_owned));
+    pub fn requested_ips(&self, call: &CniCall) -> Vec<String> {
+        let of_args = Vec::from_iter(call.get_cni_arg("IP").map(str::to_owned));
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &of_args];
         let of_family = |v6: bool| {
             let mut each = sources.into_iter().map(|source| {
@@ -214,14 +230,14 @@ impl Config {
         [of_family(false), of_family(true)].concat()
     }
 
-    pub fn mac<'c>(&'c self, call: &'c Call) -> Option<&'c str> {
+    pub fn requested_mac<'c>(&'c self, call: &'c CniCall) -> Option<&'c str> {
         let asked = [&self.runtime_config.mac, &self.args.cni.mac];
         let asked = asked.into_iter().find_map(Option::as_deref);
-        asked.or_else(|| call.arg("MAC"))
+        asked.or_else(|| call.get_cni_arg("MAC"))
     }
 
     /// Whether the runtime still has the container in this network, in a call of GC.
-    pub fn is_valid(&self, container: &str, ifname: &str) -> bool {
+    pub fn is_in_valid_attachments(&self, container: &str, ifname: &str) -> bool {
         let mut valid = self.valid.iter().chain(&self.also_valid);
         valid.any(|one| one.container == container && one.ifname == ifname)
     }

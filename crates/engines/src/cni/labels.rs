@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::call::Call;
-use super::config::{Config, typed};
+use super::call::CniCall;
+use super::config::{CniConfig, deserialize_value};
 use netpipe_base::{Error, Result};
-use netpipe_containers::podman_database::find_callers_container;
-use netpipe_spec::labels::{EntryPoint, IN, OUT, PUBLISH, SERVICE, keep_supported};
-use netpipe_spec::{ComposeRole, ContainerLabels, Lists};
+use netpipe_containers::podman_database::find_container_of_calling_podman;
+use netpipe_spec::labels::{
+    AttachEntryPoint, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, remove_unsupported,
+};
+use netpipe_spec::{AccessLists, ComposeIdentity, ContainerLabels};
 
 /// A label as CNI's conventions have it.
 #[derive(Deserialize)]
@@ -20,17 +22,22 @@ struct Label {
 }
 
 /// The places where runtimes put labels, in the order of their precedence.
-fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 4]> {
+fn collect_label_sources(
+    call: &CniCall,
+    config: &CniConfig,
+) -> Result<[BTreeMap<String, String>; 4]> {
     let annotations = config.runtime_config.annotations.clone();
-    let annotations = annotations.map(|all| typed("pod-annotations", all));
-    let labels = config.labels().map(|all| typed("args.cni.labels", all));
+    let annotations = annotations.map(|all| deserialize_value("pod-annotations", all));
+    let labels = config
+        .labels()
+        .map(|all| deserialize_value("args.cni.labels", all));
     let labels: Vec<Label> = labels.transpose()?.unwrap_or_default();
     let args = call.args.iter().map(|(key, value)| {
         let key = match key.as_str() {
-            "NETPIPE_IN" => IN,
-            "NETPIPE_OUT" => OUT,
-            "NETPIPE_SERVICE" => SERVICE,
-            "NETPIPE_PUBLISH" => PUBLISH,
+            "NETPIPE_IN" => IN_LABEL,
+            "NETPIPE_OUT" => OUT_LABEL,
+            "NETPIPE_SERVICE" => SERVICE_LABEL,
+            "NETPIPE_PUBLISH" => PUBLISH_LABEL,
             key => key,
         };
         (key.to_owned(), value.clone())
@@ -39,36 +46,38 @@ fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 4]
         annotations.transpose()?.unwrap_or_default(),
         labels.into_iter().map(|it| (it.key, it.value)).collect(),
         args.collect(),
-        config.dotted_keys(),
+        config.dotted_keys_as_labels(),
     ])
 }
 
 /// For each label, the first source that has it decides. The keys `in` and `out` come after all sources.
-pub(super) fn read(
-    call: &Call,
-    config: &Config,
+pub(super) fn read_container_labels(
+    call: &CniCall,
+    config: &CniConfig,
     warn: &dyn Fn(&str),
-) -> Result<(ContainerLabels, Option<Box<ComposeRole>>)> {
-    let podmans = find_callers_container(&call.container, warn)
+) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
+    let podmans = find_container_of_calling_podman(&call.container, warn)
         .transpose()?
         .unwrap_or_default();
-    let mut sources = Vec::from(sources(call, config)?);
+    let mut sources = Vec::from(collect_label_sources(call, config)?);
     // Podman's labels come before the configuration's.
     sources.insert(3, BTreeMap::clone(&podmans.labels));
     // A mistake in an access list is an error even if another source overrides that list.
-    let lists = sources.iter().try_fold(Lists::default(), |first, source| {
-        Ok(first.or(ContainerLabels::parse(source).lists?))
-    });
+    let lists = sources
+        .iter()
+        .try_fold(AccessLists::default(), |first, source| {
+            Ok(first.with_defaults(ContainerLabels::parse(source).lists?))
+        });
     let mut all = sources.into_iter().rev().flatten().collect();
     let entry = if podmans.id.is_empty() {
-        EntryPoint::Cni
+        AttachEntryPoint::Cni
     } else {
-        EntryPoint::Podman
+        AttachEntryPoint::Podman
     };
-    keep_supported(&mut all, entry, warn);
+    remove_unsupported(&mut all, entry, warn);
     let role = podmans
         .compose_role()
-        .or_else(|| ComposeRole::parse(&all, false).map(Box::new));
+        .or_else(|| ComposeIdentity::parse(&all, false).map(Box::new));
     Ok((
         ContainerLabels {
             lists,
@@ -79,12 +88,16 @@ pub(super) fn read(
 }
 
 /// Refuses lists where another plugin makes the link.
-pub(super) fn refuse_lists(call: &Call, config: &Config) -> Result<()> {
-    let keys = config.keys();
-    let lists = read(call, config, &|_| ())?.0.lists?;
-    if lists.chosen().is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
+pub(super) fn reject_access_lists(call: &CniCall, config: &CniConfig) -> Result<()> {
+    let keys = config.top_level_options();
+    let lists = read_container_labels(call, config, &|_| ())?.0.lists?;
+    if lists.without_image_lists().is_empty()
+        && !keys.contains_key("in")
+        && !keys.contains_key("out")
+    {
         return Ok(());
     }
     let why = "access lists cannot be enforced, because another plugin creates the link";
-    Err(Error::usage(why).hint("write `\"type\": \"netpipe\"`, and specify a tenant's `network`"))
+    Err(Error::usage(why)
+        .with_hint("write `\"type\": \"netpipe\"`, and specify a tenant's `network`"))
 }

@@ -5,30 +5,30 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 
-use super::call::{Call, Refused};
-use super::config::{Config, Section, typed};
-use super::ipam::wanted;
-use super::keys::{Keys, Unnamed, interface_of};
-use super::ranges::Ranges;
-use super::result::{Answer, Ip, Route};
-use crate::options::{NetworkOptions, set_once};
+use super::call::{CniCall, CniError};
+use super::config::{CniConfig, CniConfigSection, deserialize_value};
+use super::ipam::parse_requested_ips;
+use super::keys::{ImplicitLink, ReferencePluginOptions, find_ifname_of_device};
+use super::ranges::HostLocalConfig;
+use super::result::{CniIpConfig, CniResult, CniRoute};
+use crate::options::{PluginNetworkOptions, set_or_fail_if_present};
 use netpipe_attach::{attach, engine_host};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::choose;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LEAST_MTU_OF_IPV6, LinkArg, LinkConfig, Lists,
-    NetworkName, NetworkSpec, StaticAddress, Sysctl, shown,
+    AccessLists, AddressSpec, AttachLinkArgs, AttachRequest, IPV6_MIN_MTU, LinkArg, LinkConfig,
+    NetworkName, NetworkSpec, StaticAddress, Sysctl, escape_truncated,
 };
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
 
-pub struct Network<'a> {
-    call: &'a Call,
-    config: &'a Config,
-    options: NetworkOptions,
-    pub keys: Keys,
-    ranges: Ranges,
+pub struct CniNetwork<'a> {
+    call: &'a CniCall,
+    config: &'a CniConfig,
+    options: PluginNetworkOptions,
+    pub keys: ReferencePluginOptions,
+    ranges: HostLocalConfig,
     /// The value of `address`.
     addresses: Vec<String>,
 }
@@ -37,22 +37,22 @@ pub struct Network<'a> {
 #[derive(Default)]
 pub struct AddressPlan {
     /// The subnets with their gateways, the routes and the DNS settings.
-    pub given: Answer,
+    pub given: CniResult,
     pub pool: Option<NetworkSpec>,
 }
 
 /// The keys for netpipe. Those of its own addresses may stand below `ipam`.
-pub(crate) fn all_keys(config: &Config) -> Section {
-    let mut all = config.keys();
-    if config.is_own_ipam() {
-        all.extend(config.ipam_keys());
+pub(crate) fn merged_config_options(config: &CniConfig) -> CniConfigSection {
+    let mut all = config.top_level_options();
+    if config.uses_same_plugin_for_ipam() {
+        all.extend(config.ipam_options());
     }
     all
 }
 
 /// The same link without addresses, and without the options that need them.
-pub fn bare(args: &AttachArgs) -> AttachArgs {
-    AttachArgs {
+pub fn args_without_addresses(args: &AttachLinkArgs) -> AttachLinkArgs {
+    AttachLinkArgs {
         link: args.link.clone(),
         addresses: vec![AddressSpec::None],
         options: LinkConfig {
@@ -71,39 +71,47 @@ pub fn bare(args: &AttachArgs) -> AttachArgs {
     }
 }
 
-pub fn fixed(ip: IpNetwork) -> Result<AddressSpec> {
+pub fn ip_to_static_address(ip: IpNetwork) -> Result<AddressSpec> {
     netpipe_spec::check_host_address(ip)?;
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
 }
 
-impl<'a> Network<'a> {
-    pub fn of(call: &'a Call, config: &'a Config) -> Result<Self, Refused> {
-        let (mut all, mut ipam) = (config.keys(), config.ipam_keys());
-        let mut ranges = Ranges::default();
-        if config.is_own_ipam() {
+impl<'a> CniNetwork<'a> {
+    pub fn from_config(call: &'a CniCall, config: &'a CniConfig) -> Result<Self, CniError> {
+        let (mut all, mut ipam) = (config.top_level_options(), config.ipam_options());
+        let mut ranges = HostLocalConfig::default();
+        if config.uses_same_plugin_for_ipam() {
             // Without `routes`, this is netpipe's option too, which makes the default route.
             let gateway = ipam.get("gateway").filter(|_| !ipam.contains_key("routes"));
             let gateway = gateway.and_then(|ip| ip.as_str()?.parse().ok());
-            ranges = Ranges::take(&mut ipam, config)?;
+            ranges = HostLocalConfig::take_from_ipam_section(&mut ipam, config)?;
             let is_taken = !ipam.contains_key("gateway");
             ranges
                 .routes
-                .extend(gateway.filter(|_| is_taken).map(Route::default_via));
+                .extend(gateway.filter(|_| is_taken).map(CniRoute::default_via));
             all.extend(ipam);
-        } else if let (None, Some(key)) = (config.ipam_kind(), ipam.keys().next()) {
-            let why = format!("`ipam` has `{}`, but no `type`", shown(key));
-            return Err(Error::usage(why).hint("add `\"type\": \"netpipe\"`").into());
+        } else if let (None, Some(key)) = (config.ipam_type(), ipam.keys().next()) {
+            let why = format!("`ipam` has `{}`, but no `type`", escape_truncated(key));
+            return Err(Error::usage(why)
+                .with_hint("add `\"type\": \"netpipe\"`")
+                .into());
         }
         let addresses: Vec<String> = match all.remove("address") {
             Some(Value::String(one)) => vec![one],
-            other => other.map_or(Ok(Vec::new()), |list| typed("address", list))?,
+            other => other.map_or(Ok(Vec::new()), |list| deserialize_value("address", list))?,
         };
-        if !addresses.is_empty() && config.ipam_kind().is_some() && !config.is_own_ipam() {
+        if !addresses.is_empty()
+            && config.ipam_type().is_some()
+            && !config.uses_same_plugin_for_ipam()
+        {
             let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
-            return Err(error.hint("leave one of the two out").into());
+            return Err(error.with_hint("leave one of the two out").into());
         }
-        let keys = Keys::take(&mut all, config.runtime_config.device.as_deref())?;
-        let options = NetworkOptions::of(all).map_err(Refused::config)?;
+        let keys = ReferencePluginOptions::take_from_config(
+            &mut all,
+            config.runtime_config.device.as_deref(),
+        )?;
+        let options = PluginNetworkOptions::parse(all).map_err(CniError::invalid_config)?;
         let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
             call,
@@ -115,103 +123,121 @@ impl<'a> Network<'a> {
         })
     }
 
-    fn link(&self, ctx: &Context) -> Result<LinkArg> {
+    fn resolve_link(&self, ctx: &Context) -> Result<LinkArg> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.unnamed {
-            None => Ok(self.options.args(Vec::new(), hint)?.link),
-            Some(Unnamed::OfDevice(key, path)) => {
-                format!("phys:{}", interface_of(key, path)?).parse()
+            None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
+            Some(ImplicitLink::OfDevice(key, path)) => {
+                format!("phys:{}", find_ifname_of_device(key, path)?).parse()
             }
-            Some(Unnamed::OnUplink(kind)) => match engine_host::uplink(ctx)? {
-                Some(name) => format!("{kind}:{name}").parse(),
-                None => Err(Error::not_found(
-                    "there is no `master`, and the host has no default route",
-                )
-                .hint("name the network interface: `\"master\": \"eth0\"`")),
-            },
+            Some(ImplicitLink::OnUplink(kind)) => {
+                match engine_host::find_default_route_interface(ctx)? {
+                    Some(name) => format!("{kind}:{name}").parse(),
+                    None => Err(Error::not_found(
+                        "there is no `master`, and the host has no default route",
+                    )
+                    .with_hint("name the network interface: `\"master\": \"eth0\"`")),
+                }
+            }
         }
     }
 
     /// Whether `ipam` is there and names no plugin.
     fn has_empty_ipam(&self) -> bool {
-        self.config.ipam.is_some() && self.config.ipam_kind().is_none()
+        self.config.ipam.is_some() && self.config.ipam_type().is_none()
     }
 
     /// The arguments for the container, with the access lists of its labels and without addresses.
-    pub fn args(&self, ctx: &Context, labelled: Lists) -> Result<AttachArgs> {
+    pub fn build_attach_args(
+        &self,
+        ctx: &Context,
+        labelled: AccessLists,
+    ) -> Result<AttachLinkArgs> {
         let mut options = self.options.attach.clone();
-        let lists = labelled.or(options.lists());
+        let lists = labelled.with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // A container may be in one subnet twice, as with the reference plugins.
         options.same_subnet = true;
-        if let Some(mac) = self.config.mac(self.call) {
+        if let Some(mac) = self.config.requested_mac(self.call) {
             options.mac = Some(mac.parse()?);
         }
         if !self.call.ifname.is_empty() {
-            set_once("ifname", &mut options.ifname, self.call.ifname.parse()?)?;
+            set_or_fail_if_present("ifname", &mut options.ifname, self.call.ifname.parse()?)?;
             // The reference plugins leave it to the kernel to follow a LAN's routers.
             let key = format!("net/ipv6/conf/{}/accept_ra", self.call.ifname);
             if (self.keys.is_on_lan || self.has_empty_ipam())
                 && !self.addresses.iter().any(|text| text == "slaac")
                 && options.sysctls.iter().all(|setting| setting.key != key)
-                && options.mtu.is_none_or(|mtu| mtu.0 >= LEAST_MTU_OF_IPV6)
+                && options.mtu.is_none_or(|mtu| mtu.0 >= IPV6_MIN_MTU)
                 && sysctl::get("net/ipv6/conf/default/accept_ra").is_some()
             {
                 options.sysctls.push(Sysctl::new(key, "1"));
             }
         }
-        let (link, addresses) = (self.link(ctx)?, Vec::new());
-        Ok(AttachArgs {
+        let (link, addresses) = (self.resolve_link(ctx)?, Vec::new());
+        Ok(AttachLinkArgs {
             link,
             addresses,
             options,
         })
     }
 
-    pub fn request(&self, ctx: &Context, args: AttachArgs) -> Result<Attachment, Refused> {
-        let mut request = attach::request(ctx, self.call.target()?, args)?;
+    pub fn build_attach_request(
+        &self,
+        ctx: &Context,
+        args: AttachLinkArgs,
+    ) -> Result<AttachRequest, CniError> {
+        let mut request = attach::build_request(ctx, self.call.container_target()?, args)?;
         request.bridge_flags.clone_from(&self.keys.flags);
         Ok(request)
     }
 
     /// The request for the link alone, and the network that these addresses are in.
-    pub fn registered(
+    pub fn resolve_link_and_network(
         &self,
         ctx: &Context,
-        args: &AttachArgs,
-    ) -> Result<(Attachment, NetworkName, NetworkSpec), Refused> {
-        let mut request = self.request(ctx, bare(args))?;
+        args: &AttachLinkArgs,
+    ) -> Result<(AttachRequest, NetworkName, NetworkSpec), CniError> {
+        let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
         request.addresses.clone_from(&args.addresses);
-        let (name, spec) = engine_host::network_of(ctx, &request)?;
+        let (name, spec) = engine_host::find_network_for_request(ctx, &request)?;
         Ok((request, name, spec))
     }
 
     /// Puts netpipe's own addresses into the arguments: the container's, those of `address`, or `auto`.
-    pub fn offer(&self, ctx: &Context, args: &mut AttachArgs) -> Result<AddressPlan, Refused> {
-        let asked = self.config.ips(self.call);
+    pub fn fill_address_args(
+        &self,
+        ctx: &Context,
+        args: &mut AttachLinkArgs,
+    ) -> Result<AddressPlan, CniError> {
+        let asked = self.config.requested_ips(self.call);
         let texts = if asked.is_empty() {
             &self.addresses
         } else {
             &asked
         };
-        let mut request = self.request(ctx, bare(args))?;
+        let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
         // Among several networks on a bridge, an address selects its own.
         let ips = texts
             .iter()
             .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
-        request.addresses = ips.filter_map(|ip| fixed(ip.into()).ok()).collect();
+        request.addresses = ips
+            .filter_map(|ip| ip_to_static_address(ip.into()).ok())
+            .collect();
         request
             .addresses
             .extend(texts.is_empty().then_some(AddressSpec::Auto));
-        let (name, mut network) = engine_host::network_of(ctx, &request)?;
+        let (name, mut network) = engine_host::find_network_for_request(ctx, &request)?;
         let mut pool = NetworkSpec {
             subnets: std::mem::take(&mut args.options.subnets),
             ..NetworkSpec::default()
         };
-        if !self.ranges.is_empty() {
-            let wanted = wanted(self.call, self.config)?;
+        if !self.ranges.has_no_ranges() {
+            let wanted = parse_requested_ips(self.call, self.config)?;
             let more = pool.subnets;
-            pool = self.ranges.pool(ctx, &name, &network, &wanted)?;
+            pool = self
+                .ranges
+                .build_address_pool(ctx, &name, &network, &wanted)?;
             pool.subnets.extend(more);
         }
         let is_inline = !pool.subnets.is_empty();
@@ -219,15 +245,25 @@ impl<'a> Network<'a> {
             network = network.with_pool(&pool);
         }
         for text in texts {
-            let known = |ip| ipam::in_subnet(&self.with_own_subnets(&network), &name, ip);
+            let known = |ip| {
+                ipam::address_with_subnet_prefix(
+                    &self.with_static_address_subnets(&network),
+                    &name,
+                    ip,
+                )
+            };
             args.addresses.push(match text.parse::<IpAddr>() {
-                Ok(ip) => fixed(known(ip)?)?,
+                Ok(ip) => ip_to_static_address(known(ip)?)?,
                 Err(_) => text.parse().map_err(|error: Error| {
-                    error.while_doing(&format!("address `{}`", shown(text)))
+                    error.with_prefix(&format!("address `{}`", escape_truncated(text)))
                 })?,
             });
         }
-        let own: Vec<_> = args.addresses.iter().filter_map(static_ip).collect();
+        let own: Vec<_> = args
+            .addresses
+            .iter()
+            .filter_map(address_to_static_ip)
+            .collect();
         // Each of the configuration's subnets gives an address, also if another has the wanted one.
         if !asked.is_empty() {
             pool.subnets
@@ -236,7 +272,8 @@ impl<'a> Network<'a> {
                 .extend((!pool.subnets.is_empty()).then_some(AddressSpec::Auto));
         }
         if args.addresses.is_empty() {
-            let has_source = is_inline || request.network.is_some() || self.config.is_own_ipam();
+            let has_source =
+                is_inline || request.network.is_some() || self.config.uses_same_plugin_for_ipam();
             let is_bare = !has_source && (self.has_empty_ipam() || network.subnets.is_empty());
             if is_bare && self.config.ipam.is_none() {
                 ctx.warn(format!("there is no `ipam`, and network `{name}` has no subnet: the interface gets no address"));
@@ -253,15 +290,18 @@ impl<'a> Network<'a> {
         if !args.addresses.contains(&AddressSpec::Auto) {
             pool.subnets.clear();
         }
-        let mut given = self.ranges.answer()?;
+        let mut given = self.ranges.build_routes_and_dns_result()?;
         for ip in own.iter().chain(&pool.subnets) {
             let gateway = self
                 .ranges
                 .gateway_for(ip.ip())
                 .or(network.gateway_for(*ip));
-            let gateway = gateway.or(self.keys.gateway.map(|_| choose::gateway(*ip)));
+            let gateway = gateway.or(self
+                .keys
+                .gateway
+                .map(|_| choose::default_gateway_for_subnet(*ip)));
             pool.gateways.extend(gateway);
-            given.ips.push(Ip::new(*ip, gateway));
+            given.ips.push(CniIpConfig::new(*ip, gateway));
         }
         if is_inline {
             args.options.subnets.clone_from(&pool.subnets);
@@ -271,11 +311,11 @@ impl<'a> Network<'a> {
     }
 
     /// The network with the subnets of `address`, which tell the length of a wanted address too.
-    fn with_own_subnets(&self, network: &NetworkSpec) -> NetworkSpec {
+    fn with_static_address_subnets(&self, network: &NetworkSpec) -> NetworkSpec {
         let own = self
             .addresses
             .iter()
-            .filter_map(|text| static_ip(&text.parse().ok()?));
+            .filter_map(|text| address_to_static_ip(&text.parse().ok()?));
         NetworkSpec {
             subnets: network.subnets.iter().copied().chain(own).collect(),
             ..NetworkSpec::default()
@@ -283,7 +323,7 @@ impl<'a> Network<'a> {
     }
 }
 
-fn static_ip(address: &AddressSpec) -> Option<IpNetwork> {
+fn address_to_static_ip(address: &AddressSpec) -> Option<IpNetwork> {
     match address {
         AddressSpec::Static(address) => Some(address.ip),
         _ => None,

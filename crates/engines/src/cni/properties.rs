@@ -2,16 +2,16 @@
 
 use serde_json::{Value, json};
 
-use super::call::{Call, Refused, VERSIONS};
-use super::config::Config;
-use super::network::Network;
-use super::result::Answer;
+use super::call::{CniCall, CniError, SUPPORTED_VERSIONS};
+use super::config::CniConfig;
+use super::network::CniNetwork;
+use super::result::CniResult;
 use super::routes;
-use netpipe_fuzz::assert_plain;
-use netpipe_resolve::Inside;
+use netpipe_fuzz::assert_printable;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::{LinkConfig, RouteSpec};
 
-const CONFIGURATIONS: [&str; 4] = [
+const SAMPLE_CONFIGS: [&str; 4] = [
     r#"{"cniVersion":"1.1.0","name":"a","type":"netpipe","bridge":"br0","address":["10.0.0.5/24"],
     "mtu":1400,"route":"10.1.0.0/16","runtimeConfig":{"ips":["10.0.0.6/24"],"mac":"U:a"}}"#,
     r#"{"cniVersion":"0.3.1","name":"a","type":"netpipe","isGateway":true,"hairpinMode":true,
@@ -23,19 +23,19 @@ const CONFIGURATIONS: [&str; 4] = [
     "cni.dev/valid-attachments":[{"containerID":"c","ifname":"eth0"}],"prevResult":{"ips":[]}}"#,
 ];
 
-const RESULT: &str = r#"{"interfaces":[{"name":"eth0","sandbox":"/a","mtu":1500}],
+const SAMPLE_RESULT: &str = r#"{"interfaces":[{"name":"eth0","sandbox":"/a","mtu":1500}],
     "ips":[{"address":"10.0.0.5/24","gateway":"10.0.0.1","interface":0},{"address":"fd00::5/64"}],
     "routes":[{"dst":"0.0.0.0/0"},{"dst":"10.1.0.0/16","gw":"10.0.0.2","priority":5,"table":9},
     {"dst":"fd01::/48","scope":253,"mtu":1400},{"dst":"0.0.0.0/0","gw":"10.0.0.3"}],"dns":{}}"#;
 
 /// A refusal has one of the codes for bad input (CNI 1.1, section 5, "Error"), and plain words.
-fn refusal(refused: &Refused) -> Value {
-    let told = refused.as_json(None);
+fn assert_bad_input_error(refused: &CniError) -> Value {
+    let told = refused.to_json(None);
     assert!(
         [1, 2, 6, 7].map(Value::from).contains(&told["code"]),
         "{told}"
     );
-    assert_plain(&format!(
+    assert_printable(&format!(
         "{} {}",
         told["msg"].as_str().unwrap(),
         told["details"].as_str().unwrap()
@@ -43,27 +43,33 @@ fn refusal(refused: &Refused) -> Value {
     told["code"].clone()
 }
 
-fn read(text: &[u8]) -> Result<(), Refused> {
-    let config = Config::of(text.into())?;
-    config.version()?;
-    Answer::before(&config)?;
-    Network::of(&Call::default(), &config).map(drop)
+fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
+    let config = CniConfig::from_json_bytes(text.into())?;
+    config.require_supported_version()?;
+    CniResult::parse_prev_result(&config)?;
+    CniNetwork::from_config(&CniCall::default(), &config).map(drop)
 }
 
 #[test]
 fn configurations() {
-    let samples = CONFIGURATIONS.map(Vec::<u8>::from);
+    let samples = SAMPLE_CONFIGS.map(Vec::<u8>::from);
     for sample in &samples {
-        assert_eq!(read(sample).map_err(|why| why.as_json(None)), Ok(()));
+        assert_eq!(
+            parse_and_validate_config(sample).map_err(|why| why.to_json(None)),
+            Ok(())
+        );
     }
-    netpipe_fuzz::bytes(400, &samples, &|text| {
-        let outcome = read(text).map_err(|why| refusal(&why));
+    netpipe_fuzz::fuzz_bytes(400, &samples, &|text| {
+        let outcome = parse_and_validate_config(text).map_err(|why| assert_bad_input_error(&why));
         // A runtime adds keys of its own and writes the text anew: that changes nothing.
         match serde_json::from_slice::<Value>(text) {
             Ok(Value::Object(mut all)) => {
                 all.insert("cni.dev/other".into(), json!({ "a": null }));
                 let again = serde_json::to_vec_pretty(&all).unwrap();
-                assert_eq!(read(&again).map_err(|why| refusal(&why)), outcome);
+                assert_eq!(
+                    parse_and_validate_config(&again).map_err(|why| assert_bad_input_error(&why)),
+                    outcome
+                );
             }
             Ok(_) => {}
             Err(_) => assert_eq!(outcome, Err(6.into())),
@@ -74,15 +80,15 @@ fn configurations() {
 /// A result is passed on with its addresses and routes, and no two of its routes collide.
 #[test]
 fn results() {
-    netpipe_fuzz::bytes(1500, &[RESULT.into()], &|text| {
-        let read = || serde_json::from_slice::<Answer>(text);
+    netpipe_fuzz::fuzz_bytes(1500, &[SAMPLE_RESULT.into()], &|text| {
+        let read = || serde_json::from_slice::<CniResult>(text);
         let Ok(given) = read() else {
             return;
         };
-        let version = VERSIONS[text.len() % VERSIONS.len()];
+        let version = SUPPORTED_VERSIONS[text.len() % SUPPORTED_VERSIONS.len()];
         let told = read().unwrap().into_json(version);
-        let again: Answer = serde_json::from_value(told.clone()).unwrap();
-        let parts = |all: &Answer| {
+        let again: CniResult = serde_json::from_value(told.clone()).unwrap();
+        let parts = |all: &CniResult| {
             let ips = all.ips.iter().map(|ip| (ip.address, ip.gateway));
             (ips.collect::<Vec<_>>(), json!(all.routes))
         };
@@ -90,8 +96,8 @@ fn results() {
         assert_eq!(again.into_json(version), told);
 
         let mut options = LinkConfig::default();
-        let added = routes::add(&given, &Inside::default(), &mut options);
-        let Ok(defaults) = added.map_err(|why| refusal(&why)) else {
+        let added = routes::merge_into_link_config(&given, &NetnsSnapshot::default(), &mut options);
+        let Ok(defaults) = added.map_err(|why| assert_bad_input_error(&why)) else {
             return;
         };
         let all: Vec<RouteSpec> = [options.routes, defaults].concat();

@@ -6,28 +6,28 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::call::Refused;
-use super::config::Config;
-use netpipe_attach::engine_network::Listed;
+use super::call::CniError;
+use super::config::CniConfig;
+use netpipe_attach::engine_network::CniPrevResult;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Mac, RouteSpec, everywhere};
+use netpipe_spec::{Mac, RouteSpec, default_route_prefix};
 
 /// The scope of a route without a next hop (linux/rtnetlink.h).
-pub(super) const LINK: u32 = 253;
+pub(super) const RT_SCOPE_LINK: u32 = 253;
 
 /// The parts of a result that netpipe reads and writes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Answer {
+pub struct CniResult {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     interfaces: Vec<Value>,
-    pub ips: Vec<Ip>,
-    pub routes: Vec<Route>,
+    pub ips: Vec<CniIpConfig>,
+    pub routes: Vec<CniRoute>,
     pub dns: Option<Value>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Ip {
+pub struct CniIpConfig {
     /// `4` or `6`, before version 1.0.0.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     version: Option<String>,
@@ -39,7 +39,7 @@ pub struct Ip {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Route {
+pub struct CniRoute {
     pub dst: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gw: Option<IpAddr>,
@@ -48,19 +48,19 @@ pub struct Route {
     pub others: Map<String, Value>,
 }
 
-impl Route {
+impl CniRoute {
     pub fn default_via(gateway: IpAddr) -> Self {
         Self {
-            dst: everywhere(gateway),
+            dst: default_route_prefix(gateway),
             gw: Some(gateway),
             others: Map::new(),
         }
     }
 
-    fn of(spec: &RouteSpec) -> Self {
+    fn from_spec(spec: &RouteSpec) -> Self {
         let numbers = [
             // A route without `gw` would be taken for one by the gateway.
-            ("scope", spec.via.is_none().then_some(LINK)),
+            ("scope", spec.via.is_none().then_some(RT_SCOPE_LINK)),
             ("priority", spec.metric),
             ("table", spec.table),
             ("mtu", spec.mtu.map(u32::from)),
@@ -76,7 +76,7 @@ impl Route {
     }
 }
 
-impl Ip {
+impl CniIpConfig {
     pub fn new(address: IpNetwork, gateway: Option<IpAddr>) -> Self {
         Self {
             version: None,
@@ -87,10 +87,10 @@ impl Ip {
     }
 }
 
-impl Answer {
+impl CniResult {
     /// The result for an attachment in the namespace of that path. A Linux bridge comes first, with its
     /// MAC: the plugin `firewall` takes the first interface for the bridge.
-    pub fn of(record: &AttachmentRecord, netns: &str, bridge: Option<Mac>) -> Self {
+    pub fn from_attachment(record: &AttachmentRecord, netns: &str, bridge: Option<Mac>) -> Self {
         let (ifname, mac) = (&record.owner.ifname, record.mac);
         let bridge = bridge.map(|mac| (&record.link, mac));
         let on_host = bridge.into_iter().chain(record.host_end().ok());
@@ -99,23 +99,26 @@ impl Answer {
         interfaces.push(json!({ "name": ifname, "mac": mac, "mtu": record.mtu, "sandbox": netns }));
         let own = interfaces.len() - 1;
         let gateways = || record.gateways.iter().copied();
-        let ips = record.own_addresses().into_iter().map(|ip| Ip {
-            interface: Some(own),
-            ..Ip::new(ip, gateways().find(|gateway| ip.contains(*gateway)))
-        });
-        let defaults = gateways().map(Route::default_via);
+        let ips = record
+            .static_and_leased_addresses()
+            .into_iter()
+            .map(|ip| CniIpConfig {
+                interface: Some(own),
+                ..CniIpConfig::new(ip, gateways().find(|gateway| ip.contains(*gateway)))
+            });
+        let defaults = gateways().map(CniRoute::default_via);
         Self {
             interfaces,
             ips: ips.collect(),
             routes: defaults
-                .chain(record.routes.iter().map(Route::of))
+                .chain(record.routes.iter().map(CniRoute::from_spec))
                 .collect(),
             dns: None,
         }
     }
 
     /// The first gateway of a family.
-    pub fn gateway(&self, v4: bool) -> Option<IpAddr> {
+    pub fn gateway_for_family(&self, v4: bool) -> Option<IpAddr> {
         let mut all = self.ips.iter().filter_map(|ip| ip.gateway);
         all.find(|gateway| gateway.is_ipv4() == v4)
     }
@@ -130,14 +133,17 @@ impl Answer {
     }
 
     /// Adds a default route for each family that has a gateway and no such route.
-    pub fn add_defaults(&mut self) {
-        for gateway in [self.gateway(true), self.gateway(false)]
-            .into_iter()
-            .flatten()
+    pub fn add_default_routes(&mut self) {
+        for gateway in [
+            self.gateway_for_family(true),
+            self.gateway_for_family(false),
+        ]
+        .into_iter()
+        .flatten()
         {
-            let default = Route::default_via(gateway);
+            let default = CniRoute::default_via(gateway);
             let is_same =
-                |route: &Route| route.dst == default.dst && !route.others.contains_key("table");
+                |route: &CniRoute| route.dst == default.dst && !route.others.contains_key("table");
             if !self.routes.iter().any(is_same) {
                 self.routes.push(default);
             }
@@ -145,7 +151,7 @@ impl Answer {
     }
 
     /// Takes the gateways from the addresses, or the subnets, that were given.
-    pub fn add_gateways(&mut self, given: &Self) {
+    pub fn copy_gateways_from(&mut self, given: &Self) {
         for ip in &mut self.ips {
             let same = given.ips.iter().find(|one| one.address == ip.address);
             let near = same.or_else(|| {
@@ -159,12 +165,12 @@ impl Answer {
     }
 
     /// What it says of the container's interface of that name.
-    pub fn listed(&self, ifname: &str) -> Listed {
-        let is_own = |ip: &&Ip| {
+    pub fn addresses_and_routes_of(&self, ifname: &str) -> CniPrevResult {
+        let is_own = |ip: &&CniIpConfig| {
             let interface = ip.interface.and_then(|nth| self.interfaces.get(nth));
             interface.is_some_and(|one| one["name"] == ifname && one["sandbox"].is_string())
         };
-        Listed {
+        CniPrevResult {
             addresses: self
                 .ips
                 .iter()
@@ -177,7 +183,11 @@ impl Answer {
 
     /// This result after that of the plugins before it, with the first of these DNS settings that says
     /// something, or else the earlier ones.
-    pub fn after(self, before: Option<Self>, dns: impl Iterator<Item = Value>) -> Self {
+    pub fn merged_with_prev_result(
+        self,
+        before: Option<Self>,
+        dns: impl Iterator<Item = Value>,
+    ) -> Self {
         // The reference plugins drop the result of `loopback`, and later ones would take `lo` for the
         // bridge and 127.0.0.1 for the container's address.
         let is_loopback =
@@ -185,7 +195,7 @@ impl Answer {
         let mut all = before.filter(|all| !is_loopback(all)).unwrap_or_default();
         let others = all.interfaces.len();
         all.interfaces.extend(self.interfaces);
-        all.ips.extend(self.ips.into_iter().map(|ip| Ip {
+        all.ips.extend(self.ips.into_iter().map(|ip| CniIpConfig {
             interface: ip.interface.map(|own| own + others),
             ..ip
         }));
@@ -213,9 +223,9 @@ impl Answer {
     }
 
     /// The result of the plugins before this one, or of the whole chain for CHECK.
-    pub fn before(config: &Config) -> Result<Option<Self>, Refused> {
+    pub fn parse_prev_result(config: &CniConfig) -> Result<Option<Self>, CniError> {
         let before = config.prev_result.clone().map(serde_json::from_value);
         let before = before.transpose();
-        before.map_err(|error| Refused::of_other(6, &format!("`prevResult`: {error}")))
+        before.map_err(|error| CniError::from_other_plugin(6, &format!("`prevResult`: {error}")))
     }
 }

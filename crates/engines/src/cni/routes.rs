@@ -8,22 +8,22 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 
-use super::call::Refused;
-use super::config::typed;
-use super::result::{Answer, LINK, Route};
+use super::call::CniError;
+use super::config::deserialize_value;
+use super::result::{CniResult, CniRoute, RT_SCOPE_LINK};
 use netpipe_base::{Error, Result};
-use netpipe_resolve::Inside;
-use netpipe_spec::{LinkConfig, RouteSpec, shown};
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_spec::{LinkConfig, RouteSpec, escape_truncated};
 use netpipe_sys::route;
 
 /// The main table, and the usual scope of a route (linux/rtnetlink.h).
-const MAIN: u32 = 254;
-const UNIVERSE: u32 = 0;
+const RT_TABLE_MAIN: u32 = 254;
+const RT_SCOPE_UNIVERSE: u32 = 0;
 
 /// What no two routes can share: table, destination and metric.
-type Place = (Option<u32>, IpNetwork, u32);
+type RouteKey = (Option<u32>, IpNetwork, u32);
 
-fn place(spec: RouteSpec) -> Place {
+fn route_to_key(spec: RouteSpec) -> RouteKey {
     (
         spec.table,
         spec.destination,
@@ -32,19 +32,21 @@ fn place(spec: RouteSpec) -> Place {
 }
 
 /// A route as netpipe has it. One without a next hop takes `near`, the gateway of its family.
-fn translated(route: &Route, near: Option<IpAddr>) -> Result<RouteSpec, Refused> {
+fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec, CniError> {
     let mut others = route.others.clone();
     let mut number = |key: &str| -> Result<Option<u32>> {
-        let number = others.remove(key).map(|value: Value| typed(key, value));
+        let number = others
+            .remove(key)
+            .map(|value: Value| deserialize_value(key, value));
         Ok(number.transpose()?.filter(|number| *number != 0))
     };
-    let via = match (number("scope")?.unwrap_or(UNIVERSE), route.gw) {
-        (UNIVERSE | LINK, Some(gw)) if gw.is_unspecified() => None,
-        (UNIVERSE, gw) => gw.or(near),
-        (LINK, None) => None,
+    let via = match (number("scope")?.unwrap_or(RT_SCOPE_UNIVERSE), route.gw) {
+        (RT_SCOPE_UNIVERSE | RT_SCOPE_LINK, Some(gw)) if gw.is_unspecified() => None,
+        (RT_SCOPE_UNIVERSE, gw) => gw.or(near),
+        (RT_SCOPE_LINK, None) => None,
         (scope, _) => {
             let hint = "a route has scope 0, or 253 if it has no `gw`";
-            return Err(Refused::unsupported("scope", scope, hint));
+            return Err(CniError::unsupported_field("scope", scope, hint));
         }
     };
     let parts = [
@@ -53,7 +55,7 @@ fn translated(route: &Route, near: Option<IpAddr>) -> Result<RouteSpec, Refused>
         (
             "table",
             number("table")?
-                .filter(|n| *n != MAIN)
+                .filter(|n| *n != RT_TABLE_MAIN)
                 .map(|n| n.to_string()),
         ),
         ("mtu", number("mtu")?.map(|n| n.to_string())),
@@ -61,7 +63,11 @@ fn translated(route: &Route, near: Option<IpAddr>) -> Result<RouteSpec, Refused>
     ];
     if let Some((key, value)) = others.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
-        return Err(Refused::unsupported(&shown(key), value, hint));
+        return Err(CniError::unsupported_field(
+            &escape_truncated(key),
+            value,
+            hint,
+        ));
     }
     // The grammar has the checks, and a record must pass it when it is read.
     let parts = parts
@@ -69,11 +75,15 @@ fn translated(route: &Route, near: Option<IpAddr>) -> Result<RouteSpec, Refused>
         .filter_map(|(key, value)| Some(format!(",{key}={}", value?)));
     let to = format!("{}/{}", route.dst.network(), route.dst.prefix());
     let spec = format!("{to}{}", parts.collect::<String>()).parse();
-    Ok(spec.map_err(|error: Error| error.while_doing(&format!("the route to {to}")))?)
+    Ok(spec.map_err(|error: Error| error.with_prefix(&format!("the route to {to}")))?)
 }
 
 /// The places of the container's routes, and of those that the request and its addresses bring.
-fn taken(given: &Answer, inside: &Inside, options: &LinkConfig) -> Vec<Place> {
+fn list_used_route_keys(
+    given: &CniResult,
+    inside: &NetnsSnapshot,
+    options: &LinkConfig,
+) -> Vec<RouteKey> {
     let main = inside.routes.iter().map(|route| (None, route));
     let others = inside
         .policy
@@ -88,29 +98,34 @@ fn taken(given: &Answer, inside: &Inside, options: &LinkConfig) -> Vec<Place> {
         Some((None, subnet, 0))
     });
     let gateways = options.gateways.iter().map(|gateway| {
-        let mut default = RouteSpec::new(netpipe_spec::everywhere(*gateway), None);
+        let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
         default.metric = options.metric;
-        place(default)
+        route_to_key(default)
     });
-    let own = options.routes.iter().copied().map(place).chain(gateways);
+    let own = options
+        .routes
+        .iter()
+        .copied()
+        .map(route_to_key)
+        .chain(gateways);
     there.chain(subnets).chain(own).collect()
 }
 
 /// Adds the given routes to the options. Returns the default routes that no option can express.
-pub fn add(
-    given: &Answer,
-    inside: &Inside,
+pub fn merge_into_link_config(
+    given: &CniResult,
+    inside: &NetnsSnapshot,
     options: &mut LinkConfig,
-) -> Result<Vec<RouteSpec>, Refused> {
-    let mut taken = taken(given, inside, options);
+) -> Result<Vec<RouteSpec>, CniError> {
+    let mut taken = list_used_route_keys(given, inside, options);
     let (mut seen, mut defaults) = (Vec::new(), Vec::new());
     for route in &given.routes {
-        let mut spec = translated(route, given.gateway(route.dst.is_ipv4()))?;
+        let mut spec = cni_route_to_spec(route, given.gateway_for_family(route.dst.is_ipv4()))?;
         if seen.contains(&spec) {
             continue;
         }
         seen.push(spec);
-        let (table, to, mut metric) = place(spec);
+        let (table, to, mut metric) = route_to_key(spec);
         let is_default = spec.is_default() && table.is_none();
         let rivals = taken
             .iter()
@@ -124,7 +139,7 @@ pub fn add(
         let is_placed = (options.default_route || options.metric.is_some()) && !has_gateway;
         if let Some(via) = spec.via
             && is_default
-            && spec.is_plain()
+            && spec.has_no_extra_options()
             && (is_placed || last.is_none())
         {
             options.gateways.push(via);
@@ -149,11 +164,11 @@ pub fn add(
 
 #[cfg(test)]
 mod tests {
-    use netpipe_resolve::Inside;
+    use netpipe_resolve::NetnsSnapshot;
     use netpipe_spec::{LinkConfig, RouteSpec};
 
     /// The container's routes, the given ones, and the gateways and routes that come of them.
-    const ROUTES: &str = r#"
+    const ROUTE_CASES: &str = r#"
  | {"dst": "0.0.0.0/0"}, {"dst": "0.0.0.0/0", "gw": "10.0.0.1"} | 10.0.0.1
 0.0.0.0/0 | {"dst": "0.0.0.0/0"} | 0.0.0.0/0,via=10.0.0.1,metric=1
 0.0.0.0/0,metric=100 | {"dst": "0.0.0.0/0"} | 0.0.0.0/0,via=10.0.0.1,metric=101
@@ -169,21 +184,21 @@ mod tests {
 
     #[test]
     fn a_route_stands_behind_those_of_its_destination() {
-        for line in ROUTES.lines().skip(1) {
+        for line in ROUTE_CASES.lines().skip(1) {
             let [there, routes, wanted] = line.split(" | ").collect::<Vec<_>>()[..] else {
                 panic!("{line}")
             };
             let there = there.split_whitespace();
-            let inside = Inside {
+            let inside = NetnsSnapshot {
                 routes: there
                     .map(|text| text.parse::<RouteSpec>().unwrap().into())
                     .collect(),
-                ..Inside::default()
+                ..NetnsSnapshot::default()
             };
             let ips = r#"[{"address": "10.0.0.5/24", "gateway": "10.0.0.1"}]"#;
             let given = format!(r#"{{"ips": {ips}, "routes": [{routes}]}}"#);
             let mut options = LinkConfig::default();
-            let found = match super::add(
+            let found = match super::merge_into_link_config(
                 &serde_json::from_str(&given).unwrap(),
                 &inside,
                 &mut options,
@@ -197,7 +212,7 @@ mod tests {
                         .map(ToString::to_string);
                     gateways.chain(routes).collect::<Vec<_>>().join(" ")
                 }
-                Err(refused) => refused.as_json(None)["msg"].as_str().unwrap().to_owned(),
+                Err(refused) => refused.to_json(None)["msg"].as_str().unwrap().to_owned(),
             };
             assert_eq!(found, wanted, "{line}");
         }

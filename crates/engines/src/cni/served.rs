@@ -7,21 +7,23 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
-use super::call::{Call, Refused};
-use super::config::{Config, typed};
-use super::keys::Keys;
-use super::result::Answer;
-use crate::options::add_aliases;
+use super::call::{CniCall, CniError};
+use super::config::{CniConfig, deserialize_value};
+use super::keys::ReferencePluginOptions;
+use super::result::CniResult;
+use crate::options::push_valid_aliases;
 use netpipe_attach::{engine_nat, publish};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::bridge::is_ours;
-use netpipe_spec::{Attachment, IfName, LinkConfig, LinkKind, NetworkName, NetworkSpec, Publish};
-use netpipe_sys::lock::{self, Lock};
+use netpipe_plan::kind::bridge::is_created_by_netpipe;
+use netpipe_spec::{
+    AttachRequest, IfName, LinkConfig, LinkKind, NetworkName, NetworkSpec, PortMapping,
+};
+use netpipe_sys::lock::{self, FileLock};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct PortMapping {
+struct CniPortMapping {
     #[serde(default)]
     host_port: u16,
     container_port: u16,
@@ -32,7 +34,7 @@ struct PortMapping {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Aliases {
+enum CniAliases {
     /// As CNI's conventions have them.
     All(Vec<String>),
     /// As Podman and nerdctl have them.
@@ -40,16 +42,16 @@ enum Aliases {
 }
 
 /// The ports that the runtime wants published for the container.
-fn ports(config: &Config) -> Result<Vec<Publish>> {
+fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
     let Some(all) = config.runtime_config.port_mappings.clone() else {
         return Ok(Vec::new());
     };
     let mut ports = Vec::new();
     // Kubernetes lists the container's other ports too, without one of the host.
-    let all = typed::<Vec<PortMapping>>("portMappings", all)?;
+    let all = deserialize_value::<Vec<CniPortMapping>>("portMappings", all)?;
     for one in all.into_iter().filter(|one| one.host_port != 0) {
         let protocol = one.protocol.as_deref().unwrap_or("tcp");
-        ports.push(Publish {
+        ports.push(PortMapping {
             fabric: false,
             address: one.address,
             host: one.host_port,
@@ -58,31 +60,39 @@ fn ports(config: &Config) -> Result<Vec<Publish>> {
             protocol: protocol.to_ascii_lowercase().parse()?,
         });
     }
-    Ok(Publish::leave_ipv6_to_named(Publish::joined(ports)))
+    Ok(PortMapping::restrict_overlaps_to_ipv4(
+        PortMapping::merge_into_ranges(ports),
+    ))
 }
 
 /// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,
 /// which a runtime may connect at the same time, from taking the same ports.
-pub(super) fn add_wishes(
+pub(super) fn add_port_and_alias_options(
     ctx: &Context,
-    call: &Call,
-    config: &Config,
+    call: &CniCall,
+    config: &CniConfig,
     name: &NetworkName,
     network: &NetworkSpec,
     options: &mut LinkConfig,
-) -> Result<Option<Lock>, Refused> {
+) -> Result<Option<FileLock>, CniError> {
     let mut lock = None;
-    if ports(config).is_ok_and(|all| all.is_empty()) {
+    if parse_port_mappings(config).is_ok_and(|all| all.is_empty()) {
         // There is nothing to publish.
-    } else if network.has_way_out() {
-        lock = Some(lock::take(
+    } else if network.has_outbound_nat() {
+        lock = Some(lock::acquire_exclusive(
             &ctx.state_dir,
             "ports",
             &call.container,
             &ctx.interrupt,
         )?);
-        let (target, ifname) = (call.target()?, call.interface()?);
-        let ports = publish::left_for(ctx, &target, &ifname, network, ports(config)?)?;
+        let (target, ifname) = (call.container_target()?, call.parse_ifname()?);
+        let ports = publish::select_ports_for_network(
+            ctx,
+            &target,
+            &ifname,
+            network,
+            parse_port_mappings(config)?,
+        )?;
         options.publish.extend(ports);
     } else if network.internal {
         // Not an error, for another network of the container may publish them.
@@ -97,29 +107,29 @@ pub(super) fn add_wishes(
         ));
     }
     if let Some(aliases) = config.runtime_config.aliases.clone() {
-        let names = match typed("aliases", aliases)? {
-            Aliases::All(names) => names,
-            Aliases::ByNetwork(mut all) => all.remove(&config.name).unwrap_or_default(),
+        let names = match deserialize_value("aliases", aliases)? {
+            CniAliases::All(names) => names,
+            CniAliases::ByNetwork(mut all) => all.remove(&config.name).unwrap_or_default(),
         };
-        add_aliases(ctx, &mut options.aliases, &names);
+        push_valid_aliases(ctx, &mut options.aliases, &names);
     }
     Ok(lock)
 }
 
-fn no_masquerading(hint: &str) -> Refused {
-    Refused::unsupported("ipMasq", true, hint)
+fn ip_masq_unsupported_error(hint: &str) -> CniError {
+    CniError::unsupported_field("ipMasq", true, hint)
 }
 
 /// Refuses `ipMasq` on a link where the host cannot be the gateway.
-pub(super) fn check_link(
-    request: &Attachment,
+pub(super) fn check_link_supports_nat(
+    request: &AttachRequest,
     network: &NetworkSpec,
     delegates_dhcp: bool,
-) -> Result<(), Refused> {
+) -> Result<(), CniError> {
     let kind = request.link.kind;
     let hint = if delegates_dhcp || request.wants_lease() {
         "the network's own server names the router: write false"
-    } else if network.has_way_out() {
+    } else if network.has_outbound_nat() {
         return Ok(());
     } else if network.internal {
         "the network is internal: write false"
@@ -132,39 +142,43 @@ pub(super) fn check_link(
     } else {
         return Ok(());
     };
-    Err(no_masquerading(hint))
+    Err(ip_masq_unsupported_error(hint))
 }
 
 /// Makes the request's network one with NAT for the given addresses.
-pub(super) fn masquerade(
+pub(super) fn ensure_nat_network(
     ctx: &Context,
-    keys: &Keys,
+    keys: &ReferencePluginOptions,
     name: &NetworkName,
     bridge: &IfName,
-    given: &Answer,
-) -> Result<(), Refused> {
+    given: &CniResult,
+) -> Result<(), CniError> {
     let gateways = given.gateways();
     if gateways.is_empty() {
         let hint = "NAT needs a subnet, of which the host is the gateway: specify one in `ipam`";
-        return Err(no_masquerading(hint));
+        return Err(ip_masq_unsupported_error(hint));
     }
-    if keys.gateway.is_none() && !may_take(ctx, bridge, &gateways)? {
+    if keys.gateway.is_none() && !may_host_take_gateway_ips(ctx, bridge, &gateways)? {
         let hint = "NAT needs the host as the gateway, and the bridge does not have that address: \
                     set `isGateway`";
-        return Err(no_masquerading(hint));
+        return Err(ip_masq_unsupported_error(hint));
     }
-    let done = engine_nat::ensure(ctx, name, bridge, &gateways);
-    Ok(done.map_err(|error| error.while_doing("`ipMasq`"))?)
+    let done = engine_nat::create_or_extend_network(ctx, name, bridge, &gateways);
+    Ok(done.map_err(|error| error.with_prefix("`ipMasq`"))?)
 }
 
 /// Whether the host may have the gateways' addresses unasked. On someone else's bridge they may be
 /// those of a router.
-fn may_take(ctx: &Context, bridge: &IfName, gateways: &[IpNetwork]) -> Result<bool> {
-    let mut host = ctx.host_netlink()?;
-    if links::find(&mut host, bridge)?.is_none_or(|link| is_ours(&link)) {
+fn may_host_take_gateway_ips(
+    ctx: &Context,
+    bridge: &IfName,
+    gateways: &[IpNetwork],
+) -> Result<bool> {
+    let mut host = ctx.open_host_netlink()?;
+    if links::find(&mut host, bridge)?.is_none_or(|link| is_created_by_netpipe(&link)) {
         return Ok(true);
     }
-    let held = links::addresses(&mut host)?;
+    let held = links::list_addresses(&mut host)?;
     let is_held = |ip: &IpNetwork| held.iter().any(|held| held.ip.ip() == ip.ip());
     Ok(gateways.iter().all(is_held))
 }

@@ -4,7 +4,7 @@
 use clap::{Arg, ArgAction, Args};
 use serde::Serialize;
 
-use super::options::Options;
+use super::options::ProviderOptions;
 
 /// One option. Compose silently drops undeclared options.
 #[derive(Serialize)]
@@ -38,8 +38,8 @@ impl From<&Arg> for Parameter {
     }
 }
 
-pub fn text() -> String {
-    let definition = Options::augment_args(clap::Command::new("up"));
+pub fn build_json() -> String {
+    let definition = ProviderOptions::augment_args(clap::Command::new("up"));
     let parameters: Vec<_> = definition.get_arguments().map(Parameter::from).collect();
     // `down` and `stop` need no options: the records have all that `up` created.
     let metadata = serde_json::json!({

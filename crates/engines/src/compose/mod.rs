@@ -10,19 +10,19 @@ pub use support::ComposeProvider;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::compose::{AddressKey, ComposeRecord};
-use netpipe_spec::{ComposeName, Segment, commas, variable_of};
+use netpipe_spec::{ComposeName, ProviderRequest, comma_list_or_dash, label_to_env_name};
 use netpipe_tenants::compose;
 use netpipe_tenants::users::SharedObject;
 
 /// One line for Compose.
-pub enum Message {
+pub enum ProviderMessage {
     Info(String),
     Error(String),
     /// `NAME=VALUE`, for the services that depend on this one.
     SetEnv(String),
 }
 
-impl Message {
+impl ProviderMessage {
     /// An error with its hints on one line: Compose shows no more.
     pub fn error(message: &str, hints: &[String]) -> Self {
         Self::Error(match hints.is_empty() {
@@ -32,7 +32,7 @@ impl Message {
     }
 
     /// The fields `type` and `message`.
-    pub fn fields(&self) -> (&str, &str) {
+    pub fn type_and_text(&self) -> (&str, &str) {
         match self {
             Self::Info(text) => ("info", text),
             Self::Error(text) => ("error", text),
@@ -42,37 +42,38 @@ impl Message {
 }
 
 /// Creates what is missing. The variables are set on every call: dependents need them each time.
-pub fn up(
+pub fn handle_up(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &Segment,
-) -> Result<Vec<Message>> {
-    if let Some(known) = compose::find(ctx, project, service)?
-        && compose::is_edited(&known, wanted)
+    wanted: &ProviderRequest,
+) -> Result<Vec<ProviderMessage>> {
+    if let Some(known) = compose::find_service_record(ctx, project, service)?
+        && compose::has_changed_options(&known, wanted)
         && let Err(error) = support::release_removed_containers(ctx, &known)
     {
         ctx.warn(format!(
             "cannot release the attachments of removed containers: {error}"
         ));
     }
-    let up = compose::up(ctx, &ComposeProvider, project, service, wanted)?;
-    netpipe_tenants::follow_host_routing(ctx);
+    let up = compose::bring_up_service(ctx, &ComposeProvider, project, service, wanted)?;
+    netpipe_tenants::sync_nat_with_host_routing(ctx);
 
-    let mut all: Vec<_> = infos("removed", &up.removed)
-        .chain(infos("changed", &up.changed))
-        .chain(infos("made", &up.made))
+    let mut all: Vec<_> = build_info_messages("removed", &up.removed)
+        .chain(build_info_messages("changed", &up.changed))
+        .chain(build_info_messages("made", &up.made))
         .collect();
-    let mut set = |name: &str, value: String| all.push(Message::SetEnv(format!("{name}={value}")));
+    let mut set =
+        |name: &str, value: String| all.push(ProviderMessage::SetEnv(format!("{name}={value}")));
     let bridge = wanted.bridge_name();
     bridge
         .iter()
         .for_each(|bridge| set("BRIDGE", bridge.to_string()));
     if let Some((name, spec)) = &wanted.network {
         set("NETWORK", name.to_string());
-        set("SUBNET", commas(wanted.subnets()));
+        set("SUBNET", comma_list_or_dash(wanted.subnets()));
         if !spec.gateways.is_empty() {
-            set("GATEWAY", commas(&spec.gateways));
+            set("GATEWAY", comma_list_or_dash(&spec.gateways));
         }
     }
     match (&wanted.network, bridge) {
@@ -90,23 +91,33 @@ pub fn up(
     for (nth, (label, ip)) in (1..).zip(&up.addresses) {
         set(&format!("ADDRESS_{nth}"), ip.to_string());
         if let Some(label) = label {
-            set(&format!("ADDRESS_{}", variable_of(label)), ip.to_string());
+            set(
+                &format!("ADDRESS_{}", label_to_env_name(label)),
+                ip.to_string(),
+            );
         }
     }
     Ok(all)
 }
 
-pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<Message>> {
-    let done = compose::down(ctx, project, service)?;
-    netpipe_tenants::follow_host_routing(ctx);
-    let all = infos("removed", &done.removed).chain(infos("left", &done.left));
-    Ok(all.chain(infos("goes later:", &done.stays)).collect())
+pub fn handle_down(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+) -> Result<Vec<ProviderMessage>> {
+    let done = compose::take_down_service(ctx, project, service)?;
+    netpipe_tenants::sync_nat_with_host_routing(ctx);
+    let all = build_info_messages("removed", &done.removed)
+        .chain(build_info_messages("left", &done.left));
+    Ok(all
+        .chain(build_info_messages("goes later:", &done.stays))
+        .collect())
 }
 
 /// The netpipe commands equivalent to `down`.
-pub fn removal_commands(ctx: &Context, record: &ComposeRecord) -> Result<Vec<String>> {
+pub fn dry_run_down(ctx: &Context, record: &ComposeRecord) -> Result<Vec<String>> {
     let mut commands = Vec::new();
-    for AddressKey { network, ip } in compose::reserved(ctx, record)? {
+    for AddressKey { network, ip } in compose::list_reserved_addresses(ctx, record)? {
         commands.push(format!("netpipe ip release {network} {ip}"));
     }
     for object in compose::removable_objects(ctx, record)? {
@@ -119,16 +130,20 @@ pub fn removal_commands(ctx: &Context, record: &ComposeRecord) -> Result<Vec<Str
     Ok(commands)
 }
 
-pub fn stop(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<Message>> {
-    let text = match compose::find(ctx, project, service)? {
+pub fn build_stop_reply(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+) -> Result<Vec<ProviderMessage>> {
+    let text = match compose::find_service_record(ctx, project, service)? {
         Some(_) => "stays until it is taken down",
         None => "not up",
     };
-    Ok(vec![Message::Info(text.into())])
+    Ok(vec![ProviderMessage::Info(text.into())])
 }
 
-fn infos(verb: &str, things: &[String]) -> impl Iterator<Item = Message> {
+fn build_info_messages(verb: &str, things: &[String]) -> impl Iterator<Item = ProviderMessage> {
     things
         .iter()
-        .map(move |thing| Message::Info(format!("{verb} {thing}")))
+        .map(move |thing| ProviderMessage::Info(format!("{verb} {thing}")))
 }

@@ -3,22 +3,22 @@
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
-use super::spelling::ServicePart;
+use super::spelling::ProviderOptionGroup;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    BridgeOptions, IfName, LinkSpec, NetworkAddOptions, NetworkName, NetworkSpec, Reservation,
-    Segment, SegmentBridge, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanId,
-    format_options,
+    BridgeOptions, IfName, LinkSpec, NetworkAddOptions, NetworkName, NetworkSpec, ProviderBridge,
+    ProviderRequest, ReservationSpec, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec,
+    VlanId, format_options,
 };
 
 /// The options of a service. `metadata` returns the help text of each.
 #[derive(Debug, Clone, Args)]
-pub struct Options {
+pub struct ProviderOptions {
     /// The bridge, created if it is missing: NAME, bridge:NAME, or ovs:NAME for Open vSwitch
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<LinkSpec>,
     #[command(flatten)]
-    bridge_part: ServicePart<BridgeOptions>,
+    bridge_part: ProviderOptionGroup<BridgeOptions>,
     /// The VLAN of the network on the bridge, and of a tunnel without a trunk
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
@@ -26,11 +26,11 @@ pub struct Options {
     #[arg(long, value_name = "NAME")]
     network: Option<NetworkName>,
     #[command(flatten)]
-    network_part: ServicePart<NetworkAddOptions>,
+    network_part: ProviderOptionGroup<NetworkAddOptions>,
     /// An address of the network to reserve, [LABEL=]IP or [LABEL=]auto; may be a list
     #[arg(long, value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
-    address: Vec<Reservation>,
+    address: Vec<ReservationSpec>,
     /// The tunnel to another host, created if it is missing; becomes a port of the bridge
     #[arg(long, value_name = "NAME")]
     tunnel: Option<IfName>,
@@ -38,7 +38,7 @@ pub struct Options {
     #[arg(long, value_name = "KIND", default_value = "gretap")]
     kind: TunnelKind,
     #[command(flatten)]
-    ends: ServicePart<TunnelOptions>,
+    ends: ProviderOptionGroup<TunnelOptions>,
     /// The VLANs that the tunnel carries with tags, such as 10,20-29; may be a list
     #[arg(long, value_name = "LIST")]
     trunk: Vec<String>,
@@ -46,7 +46,7 @@ pub struct Options {
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
     #[command(flatten)]
-    tunnel_link: ServicePart<TunnelLinkOptions>,
+    tunnel_link: ProviderOptionGroup<TunnelLinkOptions>,
     // Compose drops options that are not declared, so these two would be ignored in silence.
     /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]
@@ -56,26 +56,26 @@ pub struct Options {
     outbound: Vec<String>,
 }
 
-fn format_values<T: std::fmt::Display>(
+fn format_name_value_pairs<T: std::fmt::Display>(
     name: &str,
     values: impl IntoIterator<Item = T>,
 ) -> Vec<String> {
     Vec::from_iter(values.into_iter().map(|value| format!("{name}={value}")))
 }
 
-impl Options {
-    fn trunk(&self) -> Option<String> {
+impl ProviderOptions {
+    fn trunk_as_text(&self) -> Option<String> {
         (!self.trunk.is_empty()).then(|| self.trunk.join(","))
     }
 
     /// The given options as `name=value`. `up` compares them with those that any release has recorded.
-    fn list_asked(&self) -> Result<Vec<String>> {
-        let mut asked = format_values("vlan", self.vlan);
-        asked.extend(format_values("address", &self.address));
+    fn to_name_value_pairs(&self) -> Result<Vec<String>> {
+        let mut asked = format_name_value_pairs("vlan", self.vlan);
+        asked.extend(format_name_value_pairs("address", &self.address));
 
         let mut of_tunnel = [&self.ends.asked[..], &self.tunnel_link.asked].concat();
-        of_tunnel.extend(format_values("trunk", self.trunk()));
-        of_tunnel.extend(format_values("learning", self.learning));
+        of_tunnel.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
+        of_tunnel.extend(format_name_value_pairs("learning", self.learning));
         // The record of each tunnel has these two, as the kernel's numbers.
         of_tunnel.retain(|word| !word.starts_with("ttl=") && !word.starts_with("tos="));
         if self.tunnel.is_some() {
@@ -84,16 +84,22 @@ impl Options {
             of_tunnel.push(format!("tos={}", self.ends.options.tos.0));
         }
 
-        let bridge = format_values("bridge", &self.bridge);
-        let network = format_values("network", &self.network);
+        let bridge = format_name_value_pairs("bridge", &self.bridge);
+        let network = format_name_value_pairs("network", &self.network);
         for (what, name, options) in [
             ("bridge", bridge, &self.bridge_part.asked),
             ("network", network, &self.network_part.asked),
-            ("tunnel", format_values("tunnel", &self.tunnel), &of_tunnel),
+            (
+                "tunnel",
+                format_name_value_pairs("tunnel", &self.tunnel),
+                &of_tunnel,
+            ),
         ] {
             if name.is_empty() && !options.is_empty() {
                 let text = format!("there are options of a {what}, but no name");
-                return Err(Error::usage(text).hint(format!("pass the option `{what}` as well")));
+                return Err(
+                    Error::usage(text).with_hint(format!("pass the option `{what}` as well"))
+                );
             }
             asked.extend(name);
             asked.extend_from_slice(options);
@@ -101,19 +107,21 @@ impl Options {
         Ok(asked)
     }
 
-    pub fn segment(&self) -> Result<Segment> {
+    pub fn to_validated_request(&self) -> Result<ProviderRequest> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let why = "access lists cannot be enforced: a provider's network belongs to no tenant";
-            return Err(Error::usage(why).hint(
+            return Err(Error::usage(why).with_hint(
                 "declare the network with `driver: netpipe` and `driver_opts: {tenant: NAME, in: LIST}`",
             ));
         }
-        self.clone().into_segment(self.list_asked()?)?.validated()
+        self.clone()
+            .into_request(self.to_name_value_pairs()?)?
+            .validated()
     }
 
-    fn into_segment(self, asked: Vec<String>) -> Result<Segment> {
-        let trunk = self.trunk().map(|text| text.parse()).transpose()?;
-        let bridge = self.bridge.map(|link| SegmentBridge {
+    fn into_request(self, asked: Vec<String>) -> Result<ProviderRequest> {
+        let trunk = self.trunk_as_text().map(|text| text.parse()).transpose()?;
+        let bridge = self.bridge.map(|link| ProviderBridge {
             link,
             options: self.bridge_part.options,
         });
@@ -128,15 +136,17 @@ impl Options {
         let link = self.tunnel_link.options;
         let tunnel = self.tunnel.map(|name| TunnelSpec {
             learning: self.learning.unwrap_or(true),
-            bridge: bridge_name.filter(|_| self.kind.has_frames()),
-            ..link.add_to(self.ends.options.spec(self.kind, name))
+            bridge: bridge_name.filter(|_| self.kind.carries_ethernet()),
+            ..link.merge_into_spec(self.ends.options.into_spec(self.kind, name))
         });
-        let vlan = self.vlan.filter(|_| self.kind.has_frames());
-        Ok(Segment {
+        let vlan = self.vlan.filter(|_| self.kind.carries_ethernet());
+        Ok(ProviderRequest {
             bridge,
             network,
             vlan: self.vlan,
-            tunnel: tunnel.map(|it| it.for_network(vlan, trunk)).transpose()?,
+            tunnel: tunnel
+                .map(|it| it.with_network_vlan(vlan, trunk))
+                .transpose()?,
             addresses: self.address,
             asked,
         })
@@ -144,14 +154,14 @@ impl Options {
 }
 
 /// The netpipe commands equivalent to `up`, for a service's options and their segment.
-pub fn commands(service: &Options, segment: &Segment) -> Vec<String> {
+pub fn dry_run_up(service: &ProviderOptions, segment: &ProviderRequest) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(bridge) = &segment.bridge {
         let options = format_options(&bridge.options);
         all.push(format!("netpipe bridge add {}{options}", bridge.link));
     }
     if let Some((name, spec)) = &segment.network {
-        all.push(spec.format_command(name));
+        all.push(spec.format_add_command(name));
     }
     if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &segment.tunnel {
         let ends = format_options(&service.ends.options);
@@ -159,7 +169,7 @@ pub fn commands(service: &Options, segment: &Segment) -> Vec<String> {
             no_learning: !tunnel.learning,
             bridge: tunnel.bridge.clone(),
             vlan: tunnel.vlan,
-            trunk: tunnel.vlans.trunk(),
+            trunk: tunnel.vlans.as_trunk(),
             ..service.tunnel_link.options.clone()
         });
         all.push(format!("netpipe tunnel add {kind} {name}{ends}{link}"));

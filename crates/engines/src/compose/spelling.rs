@@ -9,24 +9,24 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use serde::Serialize;
 use serde_json::Value;
 
-use netpipe_spec::options::{Given, Options};
+use netpipe_spec::options::{DriverOptions, SettableOptions};
 use netpipe_spec::{
     BridgeOptions, NetworkAddOptions, TunnelLinkOptions, TunnelOptions, list_options,
 };
 
 /// An option's name in its command, its name in a service, and its help there.
-type Spelling = (&'static str, &'static str, &'static str);
+type OptionRename = (&'static str, &'static str, &'static str);
 
-pub(super) trait ProviderSpelling: Options + Serialize {
+pub(super) trait ProviderOptionNames: SettableOptions + Serialize {
     /// The options that a service lacks, or that it declares itself.
-    const OMITTED: &str = "";
-    const SPELLINGS: &[Spelling] = &[];
+    const OMITTED_OPTIONS: &str = "";
+    const RENAMED_OPTIONS: &[OptionRename] = &[];
 }
 
-impl ProviderSpelling for BridgeOptions {
-    const OMITTED: &str = "ovs mac vlan-protocol";
+impl ProviderOptionNames for BridgeOptions {
+    const OMITTED_OPTIONS: &str = "ovs mac vlan-protocol";
     #[rustfmt::skip]
-    const SPELLINGS: &[Spelling] = &[
+    const RENAMED_OPTIONS: &[OptionRename] = &[
         ("address", "bridge-address", "An address of the host on the bridge; may be a list"),
         ("mtu", "bridge-mtu", "The bridge's MTU in bytes"),
         ("port", "bridge-port", "An interface of the host that becomes a port of the bridge; may be a list"),
@@ -36,10 +36,11 @@ impl ProviderSpelling for BridgeOptions {
     ];
 }
 
-impl ProviderSpelling for NetworkAddOptions {
-    const OMITTED: &str = "bridge vlan tenant internal layer2 nat ipv6 default-route in out exit";
+impl ProviderOptionNames for NetworkAddOptions {
+    const OMITTED_OPTIONS: &str =
+        "bridge vlan tenant internal layer2 nat ipv6 default-route in out exit";
     #[rustfmt::skip]
-    const SPELLINGS: &[Spelling] = &[
+    const RENAMED_OPTIONS: &[OptionRename] = &[
         ("subnet", "subnet", "A subnet of the network; may be a list"),
         ("gateway", "gateway", "The router of a subnet; may be a list"),
         ("range", "range", "Addresses that `auto` assigns, FIRST-LAST; may be a list"),
@@ -48,12 +49,12 @@ impl ProviderSpelling for NetworkAddOptions {
     ];
 }
 
-impl ProviderSpelling for TunnelOptions {}
+impl ProviderOptionNames for TunnelOptions {}
 
-impl ProviderSpelling for TunnelLinkOptions {
-    const OMITTED: &str = "bridge vlan trunk no-learning";
+impl ProviderOptionNames for TunnelLinkOptions {
+    const OMITTED_OPTIONS: &str = "bridge vlan trunk no-learning";
     #[rustfmt::skip]
-    const SPELLINGS: &[Spelling] = &[
+    const RENAMED_OPTIONS: &[OptionRename] = &[
         ("address", "tunnel-address", "An address of this host on a tunnel without a bridge; may be a list"),
         ("route", "route", "A subnet behind the other host of a gre tunnel; may be a list"),
     ];
@@ -61,27 +62,31 @@ impl ProviderSpelling for TunnelLinkOptions {
 
 /// The options of `T` among those of a service.
 #[derive(Debug, Clone)]
-pub(super) struct ServicePart<T> {
+pub(super) struct ProviderOptionGroup<T> {
     pub options: T,
     /// The given options as the service's record has them: `name=value`.
     pub asked: Vec<String>,
 }
 
 /// Each option of `T` that a service has: its declaration, and the service's form of it.
-fn respell_args<T: ProviderSpelling>() -> Vec<(Arg, Arg)> {
+fn build_renamed_clap_args<T: ProviderOptionNames>() -> Vec<(Arg, Arg)> {
     let find_row = |arg: &Arg| {
-        T::SPELLINGS
+        T::RENAMED_OPTIONS
             .iter()
             .position(|row| arg.get_long() == Some(row.0))
     };
     let command = T::augment_args(Command::new("up"));
     let mut declared = Vec::from_iter(command.get_arguments());
-    declared.retain(|arg| !T::OMITTED.split(' ').any(|key| arg.get_long() == Some(key)));
+    declared.retain(|arg| {
+        !T::OMITTED_OPTIONS
+            .split(' ')
+            .any(|key| arg.get_long() == Some(key))
+    });
     declared.sort_by_key(|arg| find_row(arg).unwrap_or(usize::MAX));
 
     let respell = |declared: &Arg| {
         let mut arg = declared.clone().display_order(None);
-        if let Some((_, name, help)) = find_row(declared).map(|row| T::SPELLINGS[row]) {
+        if let Some((_, name, help)) = find_row(declared).map(|row| T::RENAMED_OPTIONS[row]) {
             arg = arg.id(name).long(name).help(help);
         }
         if !declared.get_action().takes_values() {
@@ -97,9 +102,13 @@ fn respell_args<T: ProviderSpelling>() -> Vec<(Arg, Arg)> {
     declared.into_iter().map(respell).collect()
 }
 
-impl<T: ProviderSpelling> Args for ServicePart<T> {
+impl<T: ProviderOptionNames> Args for ProviderOptionGroup<T> {
     fn augment_args(command: Command) -> Command {
-        command.args(respell_args::<T>().into_iter().map(|(_, arg)| arg))
+        command.args(
+            build_renamed_clap_args::<T>()
+                .into_iter()
+                .map(|(_, arg)| arg),
+        )
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -107,9 +116,9 @@ impl<T: ProviderSpelling> Args for ServicePart<T> {
     }
 }
 
-impl<T: ProviderSpelling> FromArgMatches for ServicePart<T> {
+impl<T: ProviderOptionNames> FromArgMatches for ProviderOptionGroup<T> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let args = respell_args::<T>();
+        let args = build_renamed_clap_args::<T>();
         let mut values = BTreeMap::new();
         let mut names = BTreeMap::new();
         for (declared, arg) in &args {
@@ -126,7 +135,7 @@ impl<T: ProviderSpelling> FromArgMatches for ServicePart<T> {
             values.insert(key.to_owned(), value);
             names.insert(key, arg.get_long().unwrap_or_default());
         }
-        let options = Given::new(values).take::<T>();
+        let options = DriverOptions::new(values).take_options::<T>();
         let options = options.map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
 
         let mut asked = Vec::new();

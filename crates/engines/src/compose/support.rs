@@ -2,17 +2,17 @@
 
 use clap::Parser;
 
-use super::options::Options;
+use super::options::ProviderOptions;
 use netpipe_attach::change::recover;
 use netpipe_attach::network_change;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state;
 use netpipe_registry::compose::ComposeRecord;
-use netpipe_registry::query::Having;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{NetworkName, Segment};
-use netpipe_tenants::compose::ProviderSupport;
+use netpipe_spec::{NetworkName, ProviderRequest};
+use netpipe_tenants::compose::ProviderEditCallbacks;
 
 pub struct ComposeProvider;
 
@@ -20,11 +20,11 @@ pub struct ComposeProvider;
 #[command(no_binary_name = true)]
 struct RecordedOptions {
     #[command(flatten)]
-    options: Options,
+    options: ProviderOptions,
 }
 
-impl ProviderSupport for ComposeProvider {
-    fn parse_options(&self, asked: &[String]) -> Result<Segment> {
+impl ProviderEditCallbacks for ComposeProvider {
+    fn parse_options(&self, asked: &[String]) -> Result<ProviderRequest> {
         let unreadable = "cannot read the service's recorded options";
         // These two are recorded as the kernel's numbers, which their options do not all accept.
         let (numbers, words): (Vec<_>, Vec<_>) = asked
@@ -33,10 +33,10 @@ impl ProviderSupport for ComposeProvider {
         let parsed = RecordedOptions::try_parse_from(words.iter().map(|word| format!("--{word}")));
         let parsed = parsed.map_err(|error| {
             Error::failed(format!("{unreadable}: {}", error.kind()))
-                .hint("run `docker compose down` first")
+                .with_hint("run `docker compose down` first")
         })?;
 
-        let mut segment = parsed.options.segment()?;
+        let mut segment = parsed.options.to_validated_request()?;
         if let Some(tunnel) = &mut segment.tunnel {
             for (name, number) in numbers.iter().filter_map(|word| word.split_once('=')) {
                 let field = if name == "ttl" {
@@ -44,7 +44,7 @@ impl ProviderSupport for ComposeProvider {
                 } else {
                     &mut tunnel.tos
                 };
-                *field = number.parse::<u8>().or_failed(|| unreadable.into())?;
+                *field = number.parse::<u8>().or_fail_with(|| unreadable.into())?;
             }
         }
         Ok(segment)
@@ -57,7 +57,7 @@ impl ProviderSupport for ComposeProvider {
         before: &NetworkRecord,
         after: &NetworkRecord,
     ) -> Result<()> {
-        network_change::change_network(ctx, name, before, after, &[])
+        network_change::update_network_and_members(ctx, name, before, after, &[])
     }
 }
 
@@ -67,21 +67,21 @@ pub(super) fn release_removed_containers(ctx: &Context, service: &ComposeRecord)
     let registry = ctx.registry()?;
     let mut attachments = Vec::new();
     if let Some(claim) = &service.bridge {
-        attachments.extend(registry.users_of(&claim.name)?);
+        attachments.extend(registry.attachments_on_link(&claim.name)?);
     }
     if let Some(claim) = &service.network {
-        attachments.extend(registry.select(&[Having::Network(&claim.name)])?);
+        attachments.extend(registry.find_attachments(&[AttachmentFilter::Network(&claim.name)])?);
     }
 
     for seen in attachments {
         let is_of_other_project = seen
-            .compose()
+            .compose_project_and_service()
             .is_some_and(|(project, _)| project != service.project.as_str());
         if !is_of_other_project
-            && let Some(locked) = target_state::locked(ctx, &seen)?
-            && target_state::is_abandoned(ctx, &locked.record, &locked.target_state)?
+            && let Some(locked) = target_state::query_and_lock(ctx, &seen)?
+            && target_state::is_record_abandoned(ctx, &locked.record, &locked.target_state)?
         {
-            recover::release_gone(ctx, &locked.record)?;
+            recover::remove_orphaned_attachment(ctx, &locked.record)?;
         }
     }
     Ok(())

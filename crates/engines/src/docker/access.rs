@@ -7,79 +7,87 @@
 use std::sync::atomic::Ordering;
 
 use super::offer::JoiningContainer;
-use super::{Driver, records};
-use crate::one_line;
+use super::{DockerDriver, records};
+use crate::format_error_line;
 use netpipe_attach::access;
-use netpipe_base::{Error, Result, locked};
+use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_containers::Container;
-use netpipe_containers::{Starting, about_to_start, created};
+use netpipe_containers::{StartingContainer, created, read_starting_container_labels};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
-use netpipe_spec::access::List;
-use netpipe_spec::labels::{compose_alias, compose_names};
-use netpipe_spec::{Alias, ContainerLabels, Lists, NetworkSpec, shown};
+use netpipe_spec::access::AccessList;
+use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
+use netpipe_spec::{AccessLists, Alias, ContainerLabels, NetworkSpec, escape_truncated};
 use netpipe_sys::netns::Netns;
 
-const CLOSED: Lists = Lists {
-    inbound: Some(List::NONE),
-    outbound: Some(List::NONE),
+const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
+    inbound: Some(AccessList::NONE),
+    outbound: Some(AccessList::NONE),
 };
 
 /// The network of an attachment, if access lists can hold there.
-fn guarded_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
-    let network = records::served_by(ctx, record)?;
+fn network_if_lists_enforceable(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<NetworkSpec>> {
+    let network = records::managed_network_of_attachment(ctx, record)?;
     Ok(network.filter(|spec| spec.is_routed() && !spec.layer2))
 }
 
 /// Records the lists and the names of the container in `sandbox`, which joins the network with the id `network`.
 /// Returns the container if it has labels for services or ports. An error fails the start.
-pub(super) fn join(
-    driver: &Driver,
+pub(super) fn apply_lists_and_names_at_join(
+    driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
     network: &str,
     sandbox: &str,
 ) -> Result<Option<JoiningContainer>> {
     let netns = Netns::open(sandbox.as_ref()).ok();
-    let can_hold = guarded_network(ctx, record)?.is_some();
+    let can_hold = network_if_lists_enforceable(ctx, record)?.is_some();
     let responds = driver.api_responds.load(Ordering::Relaxed);
-    let found = match netns.as_ref().map(Starting::identify) {
+    let found = match netns.as_ref().map(StartingContainer::find_by_netns) {
         Some(Ok(Some(found))) => found,
         _ if !can_hold => return Ok(None),
         // Before Docker 28, no process waits for its networks.
-        None if responds && guess(driver, ctx, record)? => return Ok(None),
-        None if created::ids().is_empty() => return Ok(None),
-        Some(Err(why)) => return close(ctx, record, responds, &why).map(|()| None),
+        None if responds && apply_provisional_access_lists(driver, ctx, record)? => {
+            return Ok(None);
+        }
+        None if created::list_starting_container_ids().is_empty() => return Ok(None),
+        Some(Err(why)) => {
+            return block_unidentified_container(ctx, record, responds, &why).map(|()| None);
+        }
         // Only Docker's API could open the link again, and an agent may never reach it.
         _ if !responds => return Ok(None),
         _ => {
-            let why = format!("no process was found in `{}`", shown(sandbox));
-            return close(ctx, record, responds, &Error::not_found(why)).map(|()| None);
+            let why = format!("no process was found in `{}`", escape_truncated(sandbox));
+            return block_unidentified_container(ctx, record, responds, &Error::not_found(why))
+                .map(|()| None);
         }
     };
     let labels = &found.container.labels;
     let parsed = labels.parse();
     let lists = match found.is_new {
-        true => parsed.lists?.if_meant()?,
+        true => parsed.lists?.reject_misleading()?,
         false => parsed.lists?,
     };
     // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
-    let has_offer = labels.has_offer();
+    let has_offer = labels.has_services_or_ports();
     if lists.is_empty() && !has_offer && !can_hold && responds {
         return Ok(None);
     }
     // Docker's start event replaces these names, so a container that is renamed later does not keep them.
-    let names = names(ctx, &found, record, network, responds);
-    let service = compose_alias(labels);
+    let names = collect_container_dns_names(ctx, &found, record, network, responds);
+    let service = compose_dns_alias(labels);
     let dns = ContainerDns {
         service: service.filter(|name| names.contains(name)),
-        compose: compose_names(labels),
+        compose: compose_project_and_service(labels),
         names,
         ..ContainerDns::default()
     };
-    let (has_lists, name) = (!lists.is_empty(), shown(&found.container.name));
+    let (has_lists, name) = (!lists.is_empty(), escape_truncated(&found.container.name));
     let known = (Some(Box::new(dns)), found.container.compose_role());
-    match access::set(ctx, record, lists, |after| {
+    match access::set_access_lists_and_names(ctx, record, lists, |after| {
         (after.dns, after.compose) = known;
     }) {
         Err(error) if has_lists => return Err(error),
@@ -97,39 +105,50 @@ pub(super) fn join(
 
 /// With Docker before 28, gives a link the lists of the containers that are starting, until Docker reports whose it is.
 /// Returns whether Docker is that old.
-fn guess(driver: &Driver, ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+fn apply_provisional_access_lists(
+    driver: &DockerDriver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<bool> {
     let daemon = driver.daemon.load(Ordering::Relaxed);
-    let mut known = locked(&driver.data_root);
+    let mut known = lock_ignoring_poison(&driver.data_root);
     if known.as_ref().is_none_or(|(of, _)| *of != daemon) {
-        *known = ctx.engine().ok().and_then(|mut engine| {
-            let is_old = !engine.creates_before_connecting(&ctx.interrupt).ok()?;
-            let root = engine.abilities(&ctx.interrupt).ok()?.data_root();
+        *known = ctx.connect_engine().ok().and_then(|mut engine| {
+            let is_old = !engine
+                .creates_process_before_networks(&ctx.interrupt)
+                .ok()?;
+            let root = engine.query_info(&ctx.interrupt).ok()?.data_root();
             Some((daemon, root.filter(|_| is_old)))
         });
     }
     let Some((_, Some(root))) = &*known else {
         return Ok(false);
     };
-    let all = about_to_start(root);
+    let all = read_starting_container_labels(root);
     drop(known);
     let each = all.into_iter().map(|labels| {
         let lists = labels.and_then(|labels| ContainerLabels::parse(&labels).lists);
-        lists.unwrap_or(CLOSED)
+        lists.unwrap_or(DENY_ALL_ACCESS_LISTS)
     });
-    let lists = Lists::until_started(&Vec::from_iter(each));
+    let lists = AccessLists::provisional_for_starting(&Vec::from_iter(each));
     if !lists.is_empty() {
-        access::set(ctx, record, lists, |_| {})?;
+        access::set_access_lists_and_names(ctx, record, lists, |_| {})?;
     }
     Ok(true)
 }
 
 /// Closes the link of an unknown container until Docker reports it, unless no container has lists.
-fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) -> Result<()> {
+fn block_unidentified_container(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    responds: bool,
+    why: &Error,
+) -> Result<()> {
     let may_have_lists = || -> Result<bool> {
-        let mut engine = ctx.engine()?;
-        let labelled = engine.list(&[], &ctx.interrupt)?;
-        Ok(labelled.iter().any(|it| it.labels.has_lists())
-            && engine.creates_before_connecting(&ctx.interrupt)?)
+        let mut engine = ctx.connect_engine()?;
+        let labelled = engine.list_containers(&[], &ctx.interrupt)?;
+        Ok(labelled.iter().any(|it| it.labels.has_access_lists())
+            && engine.creates_process_before_networks(&ctx.interrupt)?)
     };
     if responds && matches!(may_have_lists(), Ok(false)) {
         return Ok(());
@@ -138,27 +157,29 @@ fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) 
         "cannot read the labels of a starting container, so its traffic is blocked until Docker \
          reports the start: {why}"
     ));
-    access::set(ctx, record, CLOSED, |_| {}).map(drop)
+    access::set_access_lists_and_names(ctx, record, DENY_ALL_ACCESS_LISTS, |_| {}).map(drop)
 }
 
 /// The names that a container has in the network that it joins. The first is its short id.
-fn names(
+fn collect_container_dns_names(
     ctx: &Context,
-    found: &Starting,
+    found: &StartingContainer,
     record: &AttachmentRecord,
     network: &str,
     responds: bool,
 ) -> Vec<Alias> {
     let usual = record.network.as_ref().map(ToString::to_string);
     let asked = || {
-        let mut engine = ctx.engine().ok().filter(|_| responds)?;
-        let all = engine.docker_networks(None, &ctx.interrupt).ok()??;
+        let mut engine = ctx.connect_engine().ok().filter(|_| responds)?;
+        let all = engine.list_docker_networks(None, &ctx.interrupt).ok()??;
         Some(all.into_iter().find(|one| one.id == network)?.name)
     };
-    let aliases = found.naming.aliases(network, usual.as_deref(), asked);
+    let aliases = found
+        .naming
+        .aliases_in_network(network, usual.as_deref(), asked);
     let container = &found.container;
     let own = [
-        container.id.get(..created::SHORT),
+        container.id.get(..created::SHORT_ID_LEN),
         Some(container.name.as_str()),
         container.hostname.as_deref(),
     ];
@@ -174,44 +195,52 @@ fn names(
 
 /// Applies the labels of a running container that `Join` has not identified. It is too late to fail the start,
 /// so a mistake closes the link.
-pub(super) fn follow(
+pub(super) fn apply_access_lists_after_start(
     ctx: &Context,
     record: &AttachmentRecord,
     found: &Container,
 ) -> Result<AttachmentRecord> {
-    let is_known = !record.awaits_engine() || record.dns.is_some();
-    let hooked = found.labels.find_hooked_container(&found.volumes_from);
-    let may_have_lists = found.labels.has_lists() || !matches!(hooked, Ok(None));
-    if is_known || !may_have_lists && record.lists().is_empty() {
+    let is_known = !record.awaits_engine_move() || record.dns.is_some();
+    let hooked = found
+        .labels
+        .find_hook_service_container(&found.volumes_from);
+    let may_have_lists = found.labels.has_access_lists() || !matches!(hooked, Ok(None));
+    if is_known || !may_have_lists && record.own_access_lists().is_empty() {
         return Ok(record.clone());
     }
     // Elsewhere, the agent reports the labels as having no effect.
-    let Some(network) = guarded_network(ctx, record)? else {
+    let Some(network) = network_if_lists_enforceable(ctx, record)? else {
         return Ok(record.clone());
     };
-    let name = shown(&found.name);
+    let name = escape_truncated(&found.name);
     let (lists, role) = match hooked {
         Ok(_) => {
-            let labels = ctx.engine()?.read_effective_labels(found, &ctx.interrupt)?;
+            let labels = ctx
+                .connect_engine()?
+                .read_effective_labels(found, &ctx.interrupt)?;
             let role = found.with_labels(labels.clone()).compose_role();
             (labels.parse().lists, role)
         }
         Err(error) => (Err(error), None),
     };
     let lists = lists.unwrap_or_else(|error| {
-        let why = one_line(&error);
+        let why = format_error_line(&error);
         ctx.warn(format!(
             "all connections to and from container `{name}` are blocked: {why}"
         ));
-        CLOSED
+        DENY_ALL_ACCESS_LISTS
     });
-    let before = record.lists().or(network.lists());
-    let was_open =
-        lists.inbound.is_some() && record.inbound.is_none() && before.inbound != CLOSED.inbound
-            || lists.outbound.is_some()
-                && record.outbound.is_none()
-                && before.outbound != CLOSED.outbound;
-    let after = access::set(ctx, record, lists, |after| after.compose = role)?;
+    let before = record
+        .own_access_lists()
+        .with_defaults(network.default_access_lists());
+    let was_open = lists.inbound.is_some()
+        && record.inbound.is_none()
+        && before.inbound != DENY_ALL_ACCESS_LISTS.inbound
+        || lists.outbound.is_some()
+            && record.outbound.is_none()
+            && before.outbound != DENY_ALL_ACCESS_LISTS.outbound;
+    let after =
+        access::set_access_lists_and_names(ctx, record, lists, |after| after.compose = role)?;
     if let Some(network) = record.network.as_ref().filter(|_| was_open) {
         ctx.warn(format!(
             "the access lists of `{name}` took effect only after its start, as can happen before Docker 28; \

@@ -13,39 +13,39 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::holder::{self, Held};
-use super::pool::Pool;
+use super::holder::{self, ContainerReservation};
+use super::pool::DockerPool;
 use super::tenant::pending;
-use super::{Cleanup, Driver, parse_ip};
-use crate::builtin::first_of;
-use netpipe_base::{Error, Kind, Result, locked};
+use super::{DockerCleanupTask, DockerDriver, parse_ip};
+use crate::builtin::first_host_address;
+use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
 use netpipe_containers::created;
 use netpipe_context::Context;
 use netpipe_host::unshared;
-use netpipe_registry::TRIES;
-use netpipe_registry::docker::DockerNetwork;
-use netpipe_registry::note::Holder;
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::docker::DockerNetworkRecord;
+use netpipe_registry::note::DockerAddressOwner;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
-use netpipe_tenants::ipam::{self, container, in_subnet, network};
+use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container, network};
 
 /// Docker's options of a request for an address.
-const TYPE: &str = "RequestAddressType";
-const GATEWAY: &str = "com.docker.network.gateway";
+const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
+const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 /// Only requests for containers have it; Docker sends it because of `RequiresMACAddress`.
-const MAC: &str = "com.docker.network.endpoint.macaddress";
+const ENDPOINT_MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 /// The name of the container, from Docker 29.
-const NAME: &str = "com.docker.network.endpoint.name";
+const ENDPOINT_NAME_OPTION: &str = "com.docker.network.endpoint.name";
 
 /// In a subnet with more addresses than this, one is kept free for a router.
-const LEAST: usize = 7;
+const SMALL_SUBNET_MAX_ADDRESSES: usize = 7;
 
 /// A call about an address or its pool.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Request {
+pub struct IpamAddressRequest {
     #[serde(rename = "PoolID")]
     pub pool: String,
     address: String,
@@ -53,7 +53,7 @@ pub struct Request {
 }
 
 /// What Docker says about the container in an address request.
-struct Asker<'a> {
+struct RequestingContainer<'a> {
     /// The fixed address (`--ip`).
     ip: Option<IpAddr>,
     name: Option<&'a str>,
@@ -61,33 +61,52 @@ struct Asker<'a> {
 }
 
 /// `RequestAddress`: for a gateway, an auxiliary address or a container.
-pub fn request(driver: &Driver, ctx: &Context, wanted: &Request, is_again: bool) -> Result<Value> {
-    let pool: Pool = wanted.pool.parse()?;
+pub fn handle_request_address(
+    driver: &DockerDriver,
+    ctx: &Context,
+    wanted: &IpamAddressRequest,
+    is_again: bool,
+) -> Result<Value> {
+    let pool: DockerPool = wanted.pool.parse()?;
     let ip = parse_ip(&wanted.address)?;
     let option = |name: &str| wanted.options.as_ref().and_then(|all| all.get(name));
-    let is_gateway = option(TYPE).is_some_and(|kind| kind == GATEWAY);
-    let spared = || driver.spared.gateway(pool.subnet, Instant::now());
-    let is_unnamed = pool.is_unnamed();
+    let is_gateway = option(ADDRESS_TYPE_OPTION).is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE);
+    let spared = || {
+        driver
+            .spared
+            .allocate_for_subnet(pool.subnet, Instant::now())
+    };
+    let is_unnamed = pool.has_placeholder_network();
     let address = match ip {
-        _ if is_unnamed && is_gateway => driver.pending.gateway(&pool, ip)?,
+        _ if is_unnamed && is_gateway => driver.pending.allocate_gateway(&pool, ip)?,
         // `CreateNetwork` has the auxiliary addresses too.
-        Some(ip) if is_unnamed && option(MAC).is_none() => {
+        Some(ip) if is_unnamed && option(ENDPOINT_MAC_OPTION).is_none() => {
             IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into())
         }
         None if is_gateway && let Some(spared) = spared() => spared,
-        _ if is_gateway => pool.gateway(ctx, ip)?,
-        Some(ip) if option(MAC).is_none() => {
+        _ if is_gateway => pool.reserve_gateway(ctx, ip)?,
+        Some(ip) if option(ENDPOINT_MAC_OPTION).is_none() => {
             // `--aux-address`
-            pool.exclude(ctx, ip, false)?;
-            in_subnet(&ipam::network(ctx, &pool.network)?, &pool.network, ip)?
+            pool.exclude_address(ctx, ip, false)?;
+            address_with_subnet_prefix(
+                &ipam::require_network(ctx, &pool.network)?,
+                &pool.network,
+                ip,
+            )?
         }
         _ => {
-            let name = option(NAME).map(String::as_str);
-            let mac = option(MAC).and_then(|mac| mac.parse().ok());
-            driver.boot.keep_addresses(ctx)?;
-            let pool = pending::named(ctx, &pool, true)?;
-            let address = allocate(driver, ctx, &pool, &Asker { ip, name, mac }, is_again)?;
-            locked(&driver.allocated).push((pool.network, address.ip()));
+            let name = option(ENDPOINT_NAME_OPTION).map(String::as_str);
+            let mac = option(ENDPOINT_MAC_OPTION).and_then(|mac| mac.parse().ok());
+            driver.boot.retain_previous_boot_addresses(ctx)?;
+            let pool = pending::resolve_or_create_pool_network(ctx, &pool, true)?;
+            let address = allocate_container_address(
+                driver,
+                ctx,
+                &pool,
+                &RequestingContainer { ip, name, mac },
+                is_again,
+            )?;
+            lock_ignoring_poison(&driver.allocated).push((pool.network, address.ip()));
             address
         }
     };
@@ -95,19 +114,19 @@ pub fn request(driver: &Driver, ctx: &Context, wanted: &Request, is_again: bool)
 }
 
 /// A container's address: its previous one, the requested one, or a free one.
-fn allocate(
-    driver: &Driver,
+fn allocate_container_address(
+    driver: &DockerDriver,
     ctx: &Context,
-    pool: &Pool,
-    asker: &Asker<'_>,
+    pool: &DockerPool,
+    asker: &RequestingContainer<'_>,
     is_again: bool,
 ) -> Result<IpNetwork> {
-    let spec = ipam::network(ctx, &pool.network)?;
-    for _ in 0..TRIES {
-        let held = holder::in_pool(ctx, pool)?;
-        let ids = candidates(&held, asker);
-        let (id, name) = identify(driver, ctx, &ids, &held, asker);
-        let starting = Holder {
+    let spec = ipam::require_network(ctx, &pool.network)?;
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let held = holder::list_pool_reservations(ctx, pool)?;
+        let ids = list_candidate_container_ids(&held, asker);
+        let (id, name) = identify_requesting_container(driver, ctx, &ids, &held, asker);
+        let starting = DockerAddressOwner {
             uses: true,
             fixed: asker.ip.is_some(),
             id,
@@ -116,17 +135,25 @@ fn allocate(
             mac: asker.mac,
         };
         // An earlier attempt at this call may have got an address.
-        let is_given = |Held { ip, holder, .. }: &&Held| {
-            let is_starting = || holder.id.is_empty() || created::ids().contains(&holder.id);
+        let is_given = |ContainerReservation { ip, holder, .. }: &&ContainerReservation| {
+            let is_starting = || {
+                holder.id.is_empty() || created::list_starting_container_ids().contains(&holder.id)
+            };
             (is_again && holder.mac == asker.mac)
                 && asker.name.is_none_or(|name| holder.name == name)
                 && asker.ip.map_or_else(is_starting, |asked| asked == *ip)
-                && matches!(holder::newcomer(ctx, &pool.network, *ip), Ok(Some(_)))
+                && matches!(
+                    holder::find_owner_of_new_address(ctx, &pool.network, *ip),
+                    Ok(Some(_))
+                )
         };
         let given = held.iter().find(is_given).map(|it| (it, it.holder.clone()));
-        let ip = match (given.or_else(|| kept(&held, &starting, asker)), asker.ip) {
-            (Some((own, holder)), _) if own.transfer(ctx, &holder)? => {
-                match check_kept(ctx, &spec, own, holder)? {
+        let ip = match (
+            given.or_else(|| find_retained_address(&held, &starting, asker)),
+            asker.ip,
+        ) {
+            (Some((own, holder)), _) if own.transfer_to_owner(ctx, &holder)? => {
+                match probe_and_free_if_in_use(ctx, &spec, own, holder)? {
                     true => own.ip,
                     false => continue,
                 }
@@ -134,58 +161,82 @@ fn allocate(
             // A concurrently starting container was mistaken for the same one and won. The next
             // round tells them apart.
             (Some(_), _) => continue,
-            _ if ctx.overlay().is_some()
+            _ if ctx.fabric_overlay().is_some()
                 && spec.tenant.is_some()
-                && let Some(ip) = take_from_other_host(ctx, pool, asker.ip, &starting)? =>
+                && let Some(ip) = take_address_from_other_host(ctx, pool, asker.ip, &starting)? =>
             {
                 ip
             }
-            (None, None) => return choose(driver, ctx, pool, spec, &held, &starting),
+            (None, None) => {
+                return allocate_or_reclaim_address(driver, ctx, pool, spec, &held, &starting);
+            }
             (None, Some(ip)) => {
-                let (note, link) = (starting.note(&ctx.host), link_towards(ctx, &spec, ip)?);
-                container::Request::on(ctx, &pool.network, &spec, &note, link.as_ref())?
-                    .take(&[ip])?;
+                let (note, link) = (
+                    starting.to_note(&ctx.host),
+                    find_host_link_for_ip(ctx, &spec, ip)?,
+                );
+                container::ContainerAddressRequest::new_on_link(
+                    ctx,
+                    &pool.network,
+                    &spec,
+                    &note,
+                    link.as_ref(),
+                )?
+                .reserve_addresses(&[ip])?;
                 ip
             }
         };
-        return in_subnet(&spec, &pool.network, ip);
+        return address_with_subnet_prefix(&spec, &pool.network, ip);
     }
-    Err(Error::failed("the addresses of the network change all the time").hint("try again"))
+    Err(Error::failed("the addresses of the network change all the time").with_hint("try again"))
 }
 
 /// Probes a kept address that has just gone to `holder`, and returns whether it is still free. One that another
 /// machine has taken is given up, unless the container asks for that very address.
-fn check_kept(ctx: &Context, spec: &NetworkSpec, before: &Held, holder: Holder) -> Result<bool> {
+fn probe_and_free_if_in_use(
+    ctx: &Context,
+    spec: &NetworkSpec,
+    before: &ContainerReservation,
+    holder: DockerAddressOwner,
+) -> Result<bool> {
     // A routed network has no machines without a record.
     if spec.is_routed() {
         return Ok(true);
     }
     let (network, ip) = (before.network.clone(), before.ip);
-    let (note, link) = (holder.note(&ctx.host), link_towards(ctx, spec, ip)?);
-    let request = container::Request::on(ctx, &network, spec, &note, link.as_ref());
-    let Err(error) = request.and_then(|request| request.check_kept(ip)) else {
+    let (note, link) = (
+        holder.to_note(&ctx.host),
+        find_host_link_for_ip(ctx, spec, ip)?,
+    );
+    let request =
+        container::ContainerAddressRequest::new_on_link(ctx, &network, spec, &note, link.as_ref());
+    let Err(error) = request.and_then(|request| request.check_reserved_address_free(ip)) else {
         return Ok(true);
     };
-    let now = Held {
+    let now = ContainerReservation {
         network,
         ip,
         holder,
     };
-    if error.kind() != Kind::Conflict || now.holder.fixed {
-        now.transfer(ctx, &before.holder)?;
+    if error.kind() != ErrorKind::Conflict || now.holder.fixed {
+        now.transfer_to_owner(ctx, &before.holder)?;
         return Err(error);
     }
-    let name = netpipe_spec::shown(&now.holder.name);
+    let name = netpipe_spec::escape_truncated(&now.holder.name);
     ctx.warn(format!("container `{name}` gets a new address: {error}"));
     now.free(ctx).map(|()| false)
 }
 
 /// The short ids of the starting containers that may have made this request.
-fn candidates(held: &[Held], asker: &Asker<'_>) -> Vec<String> {
+fn list_candidate_container_ids(
+    held: &[ContainerReservation],
+    asker: &RequestingContainer<'_>,
+) -> Vec<String> {
     // A container with a fixed address would have requested it.
-    let is_other =
-        |holder: &Holder| holder.uses || holder.fixed && asker.ip.is_none() && asker.name.is_none();
-    let mut ids = created::ids();
+    let is_other = |holder: &DockerAddressOwner| {
+        holder.uses || holder.fixed && asker.ip.is_none() && asker.name.is_none()
+    };
+    let mut ids = created::list_starting_container_ids();
     let holders = || held.iter().map(|held| &held.holder);
     ids.retain(|id| !holders().any(|holder| holder.id == *id && is_other(holder)));
     ids
@@ -194,12 +245,12 @@ fn candidates(held: &[Held], asker: &Asker<'_>) -> Vec<String> {
 /// The short id and name of the container that Docker is starting; recent versions name it. Otherwise
 /// it is certain only if just one is starting. Of several, one that was in this network before is
 /// preferred.
-fn identify(
-    driver: &Driver,
+fn identify_requesting_container(
+    driver: &DockerDriver,
     ctx: &Context,
     ids: &[String],
-    held: &[Held],
-    asker: &Asker<'_>,
+    held: &[ContainerReservation],
+    asker: &RequestingContainer<'_>,
 ) -> (String, String) {
     let holders = held.iter().map(|held| &held.holder);
     let named = holders.filter(|holder| asker.name.is_none_or(|name| holder.name == name));
@@ -210,28 +261,29 @@ fn identify(
     let responds = || driver.api_responds.load(Ordering::Relaxed);
     let list = |key, values: &[String]| {
         let is_asked = !values.is_empty() && responds();
-        let found = is_asked.then(|| holder::containers(ctx, Some((key, values)), responds))?;
+        let found = is_asked
+            .then(|| holder::list_containers_with_retries(ctx, Some((key, values)), responds))?;
         found
             .inspect_err(|_| driver.api_responds.store(false, Ordering::Relaxed))
             .ok()
     };
     let Some(name) = asker.name.map(str::to_owned) else {
-        return likeliest(list("id", ids), ids, held, asker).unwrap_or_default();
+        return pick_likeliest_container(list("id", ids), ids, held, asker).unwrap_or_default();
     };
     let listed = list("name", std::slice::from_ref(&name)).unwrap_or_default();
     let found = listed.iter().find(|container| container.name == name);
-    let id = found.and_then(|container| container.id.get(..created::SHORT));
+    let id = found.and_then(|container| container.id.get(..created::SHORT_ID_LEN));
     (id.unwrap_or_default().into(), name)
 }
 
 /// The short id and name of the only Docker container among these ids, or else of the first that
 /// replaces one of its name with a kept address. Podman, Kubernetes and other daemons use runc too.
 /// Docker answers this query even while it starts a container.
-fn likeliest(
+fn pick_likeliest_container(
     known: Option<Vec<ListedContainer>>,
     ids: &[String],
-    held: &[Held],
-    asker: &Asker<'_>,
+    held: &[ContainerReservation],
+    asker: &RequestingContainer<'_>,
 ) -> Option<(String, String)> {
     let Some(known) = known else {
         return (ids.len() == 1).then(|| (ids[0].clone(), String::new()));
@@ -248,16 +300,23 @@ fn likeliest(
 }
 
 /// The address that a container has kept, with its old and new holder.
-fn kept<'h>(held: &'h [Held], starting: &Holder, asker: &Asker<'_>) -> Option<(&'h Held, Holder)> {
+fn find_retained_address<'h>(
+    held: &'h [ContainerReservation],
+    starting: &DockerAddressOwner,
+    asker: &RequestingContainer<'_>,
+) -> Option<(&'h ContainerReservation, DockerAddressOwner)> {
     let (wanted, named) = (asker.ip, asker.name);
-    let is_again =
-        |holder: &Holder| named.is_some() && !holder.id.is_empty() && holder.id == starting.id;
-    let is_own = |Held { ip, holder, .. }: &&Held| match wanted {
+    let is_again = |holder: &DockerAddressOwner| {
+        named.is_some() && !holder.id.is_empty() && holder.id == starting.id
+    };
+    let is_own = |ContainerReservation { ip, holder, .. }: &&ContainerReservation| match wanted {
         // A request for a kept address comes from its holder, unless Docker names another
         // container.
-        Some(wanted) => !holder.uses && wanted == *ip && (named.is_none() || holder.is(starting)),
+        Some(wanted) => {
+            !holder.uses && wanted == *ip && (named.is_none() || holder.is_same_container(starting))
+        }
         // A named container may ask again if it missed the first answer.
-        None => holder.is(starting) && (!holder.uses || is_again(holder)),
+        None => holder.is_same_container(starting) && (!holder.uses || is_again(holder)),
     };
     let own = held.iter().find(is_own)?;
     let mut holder = starting.clone();
@@ -269,15 +328,17 @@ fn kept<'h>(held: &'h [Held], starting: &Holder, asker: &Asker<'_>) -> Option<(&
 
 /// Takes the address that a stopped container of another host has kept: the one that is asked for, or else
 /// that of the same name.
-fn take_from_other_host(
+fn take_address_from_other_host(
     ctx: &Context,
-    pool: &Pool,
+    pool: &DockerPool,
     asked: Option<IpAddr>,
-    starting: &Holder,
+    starting: &DockerAddressOwner,
 ) -> Result<Option<IpAddr>> {
-    let (registry, network, after) = (ctx.registry()?, &pool.network, starting.note(&ctx.host));
-    for (ip, before) in registry.kept_by_other_hosts(network, asked, &starting.name)? {
-        if pool.subnet.contains(ip) && registry.change_note(network, ip, &before, &after)? {
+    let (registry, network, after) = (ctx.registry()?, &pool.network, starting.to_note(&ctx.host));
+    for (ip, before) in registry.remote_stopped_container_ips(network, asked, &starting.name)? {
+        if pool.subnet.contains(ip)
+            && registry.replace_reservation_note(network, ip, &before, &after)?
+        {
             return Ok(Some(ip));
         }
     }
@@ -286,21 +347,22 @@ fn take_from_other_host(
 
 /// Whether a request without a known holder may be an existing container's, whose own address has gone to another
 /// one that started at the same time. A starting Docker starts only existing containers.
-fn may_be_mistaken(driver: &Driver, held: &[Held]) -> bool {
-    let ids = created::ids();
-    let is_starting = |held: &Held| held.holder.uses && ids.contains(&held.holder.id);
+fn may_be_misidentified_container(driver: &DockerDriver, held: &[ContainerReservation]) -> bool {
+    let ids = created::list_starting_container_ids();
+    let is_starting =
+        |held: &ContainerReservation| held.holder.uses && ids.contains(&held.holder.id);
     !driver.api_responds.load(Ordering::Relaxed) || held.iter().any(is_starting)
 }
 
-fn choose(
-    driver: &Driver,
+fn allocate_or_reclaim_address(
+    driver: &DockerDriver,
     ctx: &Context,
-    pool: &Pool,
+    pool: &DockerPool,
     mut spec: NetworkSpec,
-    held: &[Held],
-    starting: &Holder,
+    held: &[ContainerReservation],
+    starting: &DockerAddressOwner,
 ) -> Result<IpNetwork> {
-    let note = starting.note(&ctx.host);
+    let note = starting.to_note(&ctx.host);
     spec.subnets = vec![pool.subnet];
     if let Some(range) = pool.range {
         let (first, last) = (range.network(), range.broadcast());
@@ -311,24 +373,35 @@ fn choose(
     let mut beside = Vec::new();
     if spec.tenant.is_none() {
         let networks = ctx.registry()?.networks()?;
-        beside = ctx
-            .records
-            .addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
+        beside = ctx.records.with_allocated_addresses(|all| {
+            all.networks_using_subnet(pool.subnet).cloned().collect()
+        })?;
         beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
     }
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
         // Skip the first address, where most networks have their router.
-        used.extend(first_of(pool.subnet).filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
+        used.extend(
+            first_host_address(pool.subnet)
+                .filter(|_| pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_some()),
+        );
     }
-    let link = link_towards(ctx, &spec, pool.subnet.network())?;
+    let link = find_host_link_for_ip(ctx, &spec, pool.subnet.network())?;
     if link.is_none() && !spec.is_routed() {
-        warn_if_unshared(ctx, pool, &spec)?;
+        warn_if_no_shared_store(ctx, pool, &spec)?;
     }
-    let request = container::Request::on(ctx, &pool.network, &spec, &note, link.as_ref())?;
-    let full = match request.choose(&used, &beside) {
-        Err(full) if full.kind() == Kind::Conflict => full,
+    let request = container::ContainerAddressRequest::new_on_link(
+        ctx,
+        &pool.network,
+        &spec,
+        &note,
+        link.as_ref(),
+    )?;
+    let full = match request.reserve_free_addresses(&used, &beside) {
+        Err(full) if full.kind() == ErrorKind::Conflict => full,
         // No new address can be had without the store, and Docker does not try a failed start again.
-        Err(error) if ctx.records.is_offline() && may_be_mistaken(driver, held) => error,
+        Err(error) if ctx.records.is_offline() && may_be_misidentified_container(driver, held) => {
+            error
+        }
         chosen => {
             let none = || Error::failed(format!("no address of {} was chosen", pool.subnet));
             return chosen?.first().copied().ok_or_else(none);
@@ -338,42 +411,45 @@ fn choose(
     for held in held {
         if !held.holder.uses
             && !held.holder.fixed
-            && held.transfer(ctx, starting)?
-            && check_kept(ctx, &spec, held, starting.clone())?
+            && held.transfer_to_owner(ctx, starting)?
+            && probe_and_free_if_in_use(ctx, &spec, held, starting.clone())?
         {
-            return in_subnet(&spec, &pool.network, held.ip);
+            return address_with_subnet_prefix(&spec, &pool.network, held.ip);
         }
     }
     Err(full)
 }
 
 /// Docker does not say which of the networks with the pool's subnet is asking.
-fn warn_if_unshared(ctx: &Context, pool: &Pool, spec: &NetworkSpec) -> Result<()> {
-    let mut segments = Vec::from_iter(Segment::of_network(&pool.network, Some(spec)));
+fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec) -> Result<()> {
+    let mut segments = Vec::from_iter(Segment::from_network(&pool.network, Some(spec)));
     let all = ctx.registry()?.docker_networks()?.into_iter();
     for network in all.filter(|it| it.subnets.contains(&pool.subnet)) {
-        if let (Ok(LinkArg::Link(link)), Ok(options)) = (network.link(), network.options()) {
+        if let (Ok(LinkArg::Link(link)), Ok(options)) = (network.link_arg(), network.link_config())
+        {
             segments.push(Segment::new(&link.name, options.vlan));
         }
     }
-    segments.iter().for_each(|it| unshared::warn(ctx, it, spec));
+    segments
+        .iter()
+        .for_each(|it| unshared::warn_if_peers_may_collide(ctx, it, spec));
     Ok(())
 }
 
 /// The host's link to the machines with which a Docker network shares an address's subnet.
-fn link_towards(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<IfName>> {
-    if spec.is_served() {
+fn find_host_link_for_ip(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<IfName>> {
+    if spec.is_managed() {
         // It names its own bridge, and another tenant may have the same subnet.
         return Ok(None);
     }
-    let is_near = |network: &DockerNetwork| {
+    let is_near = |network: &DockerNetworkRecord| {
         network.subnets.iter().any(|subnet| subnet.contains(ip))
             && network
-                .options()
+                .link_config()
                 .is_ok_and(|all| all.vlan.is_none() && !all.vlan_filtering)
     };
     let near = ctx.registry()?.docker_networks()?.into_iter().find(is_near);
-    Ok(match near.map(|network| network.link()).transpose()? {
+    Ok(match near.map(|network| network.link_arg()).transpose()? {
         Some(LinkArg::Network(name)) => network::find(ctx, &name)?
             .filter(|spec| spec.vlan.is_none())
             .and_then(|spec| spec.bridge),
@@ -385,49 +461,54 @@ fn link_towards(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<
 }
 
 /// `ReleaseAddress`: a stopped container keeps the address for its next start.
-pub fn release(driver: &Driver, call: &Request) -> Result<()> {
+pub fn handle_release_address(driver: &DockerDriver, call: &IpamAddressRequest) -> Result<()> {
     let ip = parse_ip(&call.address)?.ok_or_else(|| Error::usage("no address is named"))?;
-    let pool: Pool = call.pool.parse()?;
-    let released = driver.on_records(|ctx| {
-        let pool = match pending::named(ctx, &pool, false) {
+    let pool: DockerPool = call.pool.parse()?;
+    let released = driver.run_with_store_or_copy(|ctx| {
+        let pool = match pending::resolve_or_create_pool_network(ctx, &pool, false) {
             // Its network has gone, or has never had a container.
-            Err(error) if error.kind() == Kind::NotFound => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             named => named?,
         };
-        let held = holder::in_pool(ctx, &pool)?;
+        let held = holder::list_pool_reservations(ctx, &pool)?;
         let held = held.iter().find(|held| held.ip == ip);
-        held.map_or(Ok(()), |held| held.release(ctx))
+        held.map_or(Ok(()), |held| held.retain_for_restart_or_free(ctx))
     });
-    released.inspect_err(|_| (driver.queue)(Cleanup::Addresses))
+    released.inspect_err(|_| (driver.queue)(DockerCleanupTask::Addresses))
 }
 
-impl Driver {
+impl DockerDriver {
     /// Whether any address may still lack the name of its container.
-    pub fn has_unnamed_addresses(&self) -> bool {
-        !locked(&self.allocated).is_empty()
+    pub fn has_addresses_without_owner(&self) -> bool {
+        !lock_ignoring_poison(&self.allocated).is_empty()
     }
 
     /// Adds a container's name to its addresses that were allocated without one. If netpipe creates no
     /// link for them, nothing else shows their owner.
-    pub fn name_addresses(&self, ctx: &Context, container: &str) -> Result<()> {
-        let lately = locked(&self.allocated).clone();
+    pub fn record_address_owners(&self, ctx: &Context, container: &str) -> Result<()> {
+        let lately = lock_ignoring_poison(&self.allocated).clone();
         let mut found = None;
         for (network, ip) in lately {
             // An id without a name is a guess from when Docker's API did not respond.
-            if holder::newcomer(ctx, &network, ip)?.is_some_and(|holder| holder.name.is_empty()) {
+            if holder::find_owner_of_new_address(ctx, &network, ip)?
+                .is_some_and(|holder| holder.name.is_empty())
+            {
                 // Docker sends the connect event before its list has the address; an inspect call waits
                 // for it.
                 let found: &Container = match &found {
                     Some(found) => found,
-                    None => found.insert(ctx.engine()?.inspect(container, &ctx.interrupt)?),
+                    None => found.insert(
+                        ctx.connect_engine()?
+                            .inspect_container(container, &ctx.interrupt)?,
+                    ),
                 };
                 if !found.addresses.contains(&ip) {
                     continue;
                 }
-                holder::identify(ctx, &network, ip, found)?;
+                holder::record_container_as_owner(ctx, &network, ip, found)?;
             }
             // Remove only one entry, since the address may have been allocated again meanwhile.
-            let (mut left, done) = (locked(&self.allocated), (network, ip));
+            let (mut left, done) = (lock_ignoring_poison(&self.allocated), (network, ip));
             if let Some(at) = left.iter().position(|entry| *entry == done) {
                 left.remove(at);
             }
@@ -442,7 +523,9 @@ mod tests {
 
     #[test]
     fn a_kept_address_goes_back_only_to_its_container() {
-        let parse = |state| Holder::of("h", &format!("netpipe:h/docker{state}/7f")).unwrap();
+        let parse = |state| {
+            DockerAddressOwner::from_note("h", &format!("netpipe:h/docker{state}/7f")).unwrap()
+        };
         let ip = IpAddr::from([10, 0, 0, 5]);
         for (before, starting, is_returned) in [
             ("-stopped/web/4f", "//4f", true),
@@ -454,14 +537,14 @@ mod tests {
             ("/web/4f", "/web/9a", false),
         ] {
             let (network, holder, new) = ("lan".parse().unwrap(), parse(before), parse(starting));
-            let held = [Held {
+            let held = [ContainerReservation {
                 network,
                 ip,
                 holder,
             }];
             let name = Some(new.name.as_str()).filter(|name| !name.is_empty());
             let (ip, mac) = (new.fixed.then_some(ip), None);
-            let found = kept(&held, &new, &Asker { ip, name, mac });
+            let found = find_retained_address(&held, &new, &RequestingContainer { ip, name, mac });
             assert_eq!(found.is_some(), is_returned, "{before} {starting}");
         }
     }

@@ -14,22 +14,22 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
-use super::{Driver, access, dns, gateway, holder, ifname, offer, records, tenant};
-use netpipe_attach::detach::{self, Which};
+use super::{DockerDriver, access, dns, gateway, holder, ifname, offer, records, tenant};
+use netpipe_attach::detach::{self, InterfaceSelector};
 use netpipe_attach::{attach, stray};
-use netpipe_base::{Error, Kind, Result, locked};
-use netpipe_context::targets::site::Site;
+use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::done;
-use netpipe_context::{Context, DriverCall, Origin, links};
+use netpipe_context::undo::first_error;
+use netpipe_context::{Context, DriverCall, RequestOrigin, links};
 use netpipe_host::address::neighbours;
-use netpipe_plan::{DevRoute, Step, default_routes};
-use netpipe_registry::TRIES;
-use netpipe_registry::docker::DockerNetwork;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::Place;
+use netpipe_plan::{RouteWithIfName, Step, default_routes};
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::docker::DockerNetworkRecord;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_resolve::ResolvedTarget;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
+    AddressSpec, AttachLinkArgs, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
     StaticAddress,
 };
 use netpipe_tenants::ipam::network;
@@ -37,12 +37,12 @@ use netpipe_tenants::ipam::network;
 /// A call about a network or one of its endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Request {
+pub struct EndpointRequest {
     #[serde(rename = "NetworkID")]
     pub network: String,
     #[serde(rename = "EndpointID", default)]
     pub endpoint: String,
-    interface: Option<Interface>,
+    interface: Option<EndpointInterface>,
     /// The file of the container's network namespace.
     #[serde(default)]
     pub sandbox_key: String,
@@ -51,7 +51,7 @@ pub struct Request {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Interface {
+struct EndpointInterface {
     address: String,
     #[serde(rename = "AddressIPv6")]
     address_v6: String,
@@ -59,36 +59,42 @@ struct Interface {
 }
 
 /// `CreateEndpoint`: creates the link, and leaves it on the host.
-pub fn create(driver: &Driver, ctx: &Context, call: &Request, is_again: bool) -> Result<Value> {
+pub fn create(
+    driver: &DockerDriver,
+    ctx: &Context,
+    call: &EndpointRequest,
+    is_again: bool,
+) -> Result<Value> {
     if is_again {
         delete(driver, ctx, &call.endpoint)?;
     }
-    let mut network = records::network(ctx, &call.network)?;
-    let none = Interface::default();
+    let mut network = records::load_network(ctx, &call.network)?;
+    let none = EndpointInterface::default();
     let own = call.interface.as_ref().unwrap_or(&none);
     let all = call.options.clone().unwrap_or_default();
-    match EndpointOptions::refuse_unknown(&all) {
+    match EndpointOptions::reject_unknown(&all) {
         Err(error) if !network.strict => ctx.warn(error.to_string()),
         known => known?,
     }
     let asked = EndpointOptions::parse(&all)?;
     let mut offered = own.addresses()?;
     let is_unaddressed = offered.is_empty();
-    let joined = tenant::join(ctx, &mut network)?.filter(|_| !network.gives_addresses);
+    let joined =
+        tenant::create_or_join_network(ctx, &mut network)?.filter(|_| !network.gives_addresses);
     if let Some((_, spec)) = joined.as_ref().filter(|_| is_unaddressed) {
         // `--ipam-driver null` leaves the choice to the driver.
-        offered = tenant::addresses::any(spec);
+        offered = tenant::addresses::wildcard_address_per_family(spec);
         offered.retain(|ip| ip.is_ipv4() || network.declaration.iter().any(|it| it.ipv6));
     }
     offered.retain(|ip| ip.is_ipv4() || !asked.lacks_ipv6);
     let mac = (!own.mac_address.is_empty()).then(|| own.mac_address.parse());
-    let link = NewLink {
+    let link = EndpointLinkRequest {
         network: &network,
         endpoint: &call.endpoint,
         mac: mac.transpose()?,
     };
     if let Some(name) = &asked.ifname {
-        ifname::keep(ctx, &call.endpoint, "", name)?;
+        ifname::save_requested_name(ctx, &call.endpoint, "", name)?;
     }
     let attached = match &joined {
         Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered),
@@ -96,15 +102,16 @@ pub fn create(driver: &Driver, ctx: &Context, call: &Request, is_again: bool) ->
             .attach(ctx, &offered, None)
             .map_err(|error| match error.kind() {
                 // Docker's own allocator offers the same address again and again.
-                Kind::Conflict if !network.gives_addresses => error
-                    .hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free"),
+                ErrorKind::Conflict if !network.gives_addresses => error.with_hint(
+                    "with `--ipam-driver netpipe`, Docker gets only addresses that are free",
+                ),
                 _ => error,
             }),
     };
-    let record = attached.inspect_err(|_| ifname::forget(ctx, &call.endpoint))?;
+    let record = attached.inspect_err(|_| ifname::delete_state_file(ctx, &call.endpoint))?;
     // Docker refuses an answer with a field that it has set itself.
     let mut answer = json!({});
-    if link.mac.is_none() && !record.shares_mac() {
+    if link.mac.is_none() && !record.shares_parent_mac() {
         answer["Interface"]["MacAddress"] = json!(record.mac);
     }
     for ip in record.addresses.iter().filter(|_| is_unaddressed) {
@@ -114,7 +121,7 @@ pub fn create(driver: &Driver, ctx: &Context, call: &Request, is_again: bool) ->
     Ok(answer)
 }
 
-impl Interface {
+impl EndpointInterface {
     fn addresses(&self) -> Result<Vec<IpNetwork>> {
         let texts = [&self.address, &self.address_v6].into_iter();
         let texts = texts.filter(|text| !text.is_empty());
@@ -125,34 +132,40 @@ impl Interface {
 }
 
 /// The link that Docker asks for.
-struct NewLink<'a> {
-    network: &'a DockerNetwork,
+struct EndpointLinkRequest<'a> {
+    network: &'a DockerNetworkRecord,
     endpoint: &'a str,
     mac: Option<Mac>,
 }
 
-impl NewLink<'_> {
+impl EndpointLinkRequest<'_> {
     /// Attaches with addresses that are free on all hosts, in place of those that Docker has `offered`.
     fn attach_to_tenant(
         &self,
-        driver: &Driver,
+        driver: &DockerDriver,
         ctx: &Context,
         name: &NetworkName,
         spec: &NetworkSpec,
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
-        let local = tenant::addresses::local(ctx, spec, offered)?;
+        let local = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
         // Such a network gives a starting Docker no earlier reason to load the driver.
         if !driver.api_responds.load(Ordering::Relaxed) {
-            delete_ended(driver, ctx)?;
+            delete_stale_endpoints(driver, ctx)?;
         }
         let mut lost = 0;
         loop {
-            let choose = || tenant::addresses::choose(driver, ctx, name, spec, offered, lost);
-            let chosen = past_ended(driver, ctx, choose)?;
+            let choose = || {
+                tenant::addresses::choose_or_reclaim_addresses(
+                    driver, ctx, name, spec, offered, lost,
+                )
+            };
+            let chosen = retry_after_deleting_stale(driver, ctx, choose)?;
             match self.attach(ctx, &chosen, local) {
                 // Another container has just taken one of them.
-                Err(error) if error.kind() == Kind::Conflict && lost < TRIES => lost += 1,
+                Err(error) if error.kind() == ErrorKind::Conflict && lost < MAX_CAS_ATTEMPTS => {
+                    lost += 1;
+                }
                 attached => return attached,
             }
         }
@@ -169,28 +182,30 @@ impl NewLink<'_> {
             endpoint,
             mac,
         } = *self;
-        let (link, mut options) = (network.link()?, network.options()?);
-        options.ifname = Some(records::link_name(endpoint)?);
+        let (link, mut options) = (network.link_arg()?, network.link_config()?);
+        options.ifname = Some(records::endpoint_link_name(endpoint)?);
         options.mac = mac.map(MacSpec).or(options.mac);
         if network.gives_addresses {
             // The IPAM driver has reserved and probed them.
             (options.reserved, options.no_probe) = (true, true);
             if let Some(first) = addresses.first().map(IpNetwork::ip) {
-                match records::served_network(ctx, &link)? {
-                    Some((name, _)) if !ctx.registry()?.is_taken(&name, first)? => {
+                match records::managed_network_of_link(ctx, &link)? {
+                    Some((name, _)) if !ctx.registry()?.is_address_used(&name, first)? => {
                         let why = format!("{first} is not from network `{name}`");
                         let hint =
                             format!("create Docker's network with --ipam-opt network={name}");
-                        return Err(Error::usage(why).hint(hint).hint(super::pool::FOR_COMPOSE));
+                        return Err(Error::usage(why)
+                            .with_hint(hint)
+                            .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT));
                     }
                     None if options.network.is_none() => {
-                        options.network = address_space_of(ctx, first, mac)?;
+                        options.network = find_network_of_reserved_ip(ctx, first, mac)?;
                     }
                     _ => {}
                 }
             }
         }
-        let mut called = records::called(endpoint)?;
+        let mut called = records::placeholder_driver_call(endpoint)?;
         called.network.internal = network.internal;
         called.network.local_address = local_address;
         let addresses = addresses.iter().map(|ip| ip.to_string().parse());
@@ -198,26 +213,30 @@ impl NewLink<'_> {
         if addresses.is_empty() {
             addresses.push(AddressSpec::None);
         }
-        let args = AttachArgs {
+        let args = AttachLinkArgs {
             link,
             addresses,
             options,
         };
-        let request = attach::request(ctx, called.target.clone(), args)?;
-        let ctx = &ctx.for_origin(Origin::Driver(called));
-        Ok(attach::attach(ctx, &request, None)?.record)
+        let request = attach::build_request(ctx, called.target.clone(), args)?;
+        let ctx = &ctx.for_origin(RequestOrigin::Driver(called));
+        Ok(attach::attach_target(ctx, &request, None)?.record)
     }
 }
 
 /// The address space in which netpipe reserved an address for a Docker link. Several may have the
 /// same subnet, in different VLANs.
-fn address_space_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Option<NetworkName>> {
+fn find_network_of_reserved_ip(
+    ctx: &Context,
+    ip: IpAddr,
+    mac: Option<Mac>,
+) -> Result<Option<NetworkName>> {
     let mut found = None;
     for (name, spec) in network::list(ctx)? {
         if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
             continue;
         }
-        match holder::newcomer(ctx, &name, ip)? {
+        match holder::find_owner_of_new_address(ctx, &name, ip)? {
             Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
             // Notes of earlier releases have no MAC.
             Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
@@ -229,7 +248,7 @@ fn address_space_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Optio
 
 /// The path by which this process finds a sandbox. A Docker with mounts of its own, as in Ubuntu's snap, leaves only
 /// an empty file outside them.
-pub(super) fn reachable(driver: &Driver, sandbox: &str) -> String {
+pub(super) fn resolve_sandbox_path(driver: &DockerDriver, sandbox: &str) -> String {
     let daemon = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
     // An absolute link would lead back to this process's mounts.
     let inside = format!(
@@ -245,36 +264,44 @@ pub(super) fn reachable(driver: &Driver, sandbox: &str) -> String {
 }
 
 /// `Join`: tells Docker which link to move into the container, and the routes there.
-pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
-    let sandbox = reachable(driver, &call.sandbox_key);
-    driver.sandboxes.join(&call.endpoint, &sandbox);
-    let mut network = records::network(ctx, &call.network)?;
+pub fn handle_join(driver: &DockerDriver, ctx: &Context, call: &EndpointRequest) -> Result<Value> {
+    let sandbox = resolve_sandbox_path(driver, &call.sandbox_key);
+    driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
+    let mut network = records::load_network(ctx, &call.network)?;
     let missing = || Error::not_found("netpipe has created no link for this container");
-    let record = records::attachment(ctx, &call.endpoint)?
-        .ok_or_else(|| ctx.records.outage().unwrap_or_else(missing))?;
-    let labelled = access::join(driver, ctx, &record, &call.network, &sandbox)?;
+    let record = records::find_endpoint_attachment(ctx, &call.endpoint)?
+        .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(missing))?;
+    let labelled =
+        access::apply_lists_and_names_at_join(driver, ctx, &record, &call.network, &sandbox)?;
     if let Some(joining) = labelled {
-        offer::join(driver, ctx, &record, joining, || delete_ended(driver, ctx))?;
-        offer::make_way(driver, ctx, &record, &ifname::place(&sandbox)?)?;
+        offer::apply_at_join(driver, ctx, &record, joining, || {
+            delete_stale_endpoints(driver, ctx)
+        })?;
+        offer::remove_conflicting_routes(
+            driver,
+            ctx,
+            &record,
+            &ifname::resolve_sandbox_target(&sandbox)?,
+        )?;
     }
-    let served = records::served_by(ctx, &record)?;
+    let served = records::managed_network_of_attachment(ctx, &record)?;
     let routers = match &served {
         Some(spec) if spec.internal => {
             // Docker would prefer a gateway of both families to an outbound gateway of one family: see `finish_join`.
             network.internal = true;
             Vec::new()
         }
-        Some(spec) if !network.internal => records::gateways(spec, &record),
+        Some(spec) if !network.internal => records::gateways_for_attachment(spec, &record),
         _ => {
-            gateway::settle(ctx, &mut network, record.uplink())?;
-            routers(ctx, &network, &record)?
+            gateway::remove_nonexistent_gateways(ctx, &mut network, record.parent_link())?;
+            list_usable_gateways(ctx, &network, &record)?
         }
     };
-    dns::guard(ctx, &record, served.as_ref(), &sandbox)?;
-    let prefix = ifname::prefix(ctx, &call.endpoint, &sandbox)?;
+    dns::block_embedded_dns_if_needed(ctx, &record, served.as_ref(), &sandbox)?;
+    let prefix = ifname::choose_prefix_and_save_rename(ctx, &call.endpoint, &sandbox)?;
     let prefix = prefix.as_deref().or(network.prefix.as_deref());
     let prefix = prefix.unwrap_or("eth");
-    let mut routes = routes(&record);
+    let mut routes = build_static_routes_json(&record);
     if network.declaration.is_some() && !network.gives_addresses {
         // Docker adds the default routes while the link has Docker's addresses, which may be of other subnets.
         let to = |ip: &IpAddr| json!({ "Destination": IpNetwork::from(*ip), "RouteType": 1 });
@@ -289,7 +316,7 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
         }));
     }
     let mut answer = json!({
-        "InterfaceName": { "SrcName": records::link_name(&call.endpoint)?, "DstPrefix": prefix },
+        "InterfaceName": { "SrcName": records::endpoint_link_name(&call.endpoint)?, "DstPrefix": prefix },
         "StaticRoutes": routes,
         "DisableGatewayService": network.internal || network.on_link,
     });
@@ -303,22 +330,22 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
 /// The gateways that a network's containers reach over it. There are none if the gateway is the
 /// host or unreachable; Docker then connects the container to its own gateway network, which also
 /// publishes ports.
-fn routers(
+fn list_usable_gateways(
     ctx: &Context,
-    network: &DockerNetwork,
+    network: &DockerNetworkRecord,
     record: &AttachmentRecord,
 ) -> Result<Vec<IpAddr>> {
     if network.internal || network.gateways.is_empty() {
         return Ok(Vec::new());
     }
-    let mut host = ctx.host_netlink()?;
-    let held = links::addresses(&mut host)?;
+    let mut host = ctx.open_host_netlink()?;
+    let held = links::list_addresses(&mut host)?;
     let is_gateway = |ip: IpNetwork| network.gateways.contains(&ip.ip());
     let is_here = held.iter().any(|held| is_gateway(held.ip));
     let leads_out = match record.kind {
         LinkKind::Bridge => {
-            let bridge = links::there(&mut host, &record.link)?;
-            neighbours::leads_out(ctx, &mut host, &bridge)?
+            let bridge = links::require_link(&mut host, &record.link)?;
+            neighbours::has_external_ports(ctx, &mut host, &bridge)?
         }
         _ => true,
     };
@@ -330,19 +357,26 @@ fn routers(
 }
 
 /// The routes that Docker can add before the container's first instruction.
-fn routes(record: &AttachmentRecord) -> Vec<Value> {
+fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
     let static_route = |route: &RouteSpec| match route.via {
         Some(via) => json!({ "Destination": route.destination, "RouteType": 0, "NextHop": via }),
         None => json!({ "Destination": route.destination, "RouteType": 1 }),
     };
-    let plain = record.routes.iter().filter(|route| route.is_plain());
+    let plain = record
+        .routes
+        .iter()
+        .filter(|route| route.has_no_extra_options());
     plain.map(static_route).collect()
 }
 
 /// `EndpointOperInfo`. Ports in the answer would not reach `docker port`: Docker takes only its own
 /// Go types for them (`getEndpointPortMapInfo` in moby's daemon/network.go).
-pub fn info(driver: &Driver, ctx: &Context, call: &Request) -> Value {
-    let network = records::network(ctx, &call.network);
+pub fn finish_join_on_oper_info(
+    driver: &DockerDriver,
+    ctx: &Context,
+    call: &EndpointRequest,
+) -> Value {
+    let network = records::load_network(ctx, &call.network);
     let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
     // Docker would not show the error.
     if let Err(error) = finish_join(driver, ctx, &call.endpoint, is_declared) {
@@ -352,87 +386,103 @@ pub fn info(driver: &Driver, ctx: &Context, call: &Request) -> Value {
 }
 
 /// Does what Docker cannot, after it has moved a link and before the container's first instruction.
-fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool) -> Result<()> {
-    let renamed = ifname::rename(ctx, endpoint);
+fn finish_join(
+    driver: &DockerDriver,
+    ctx: &Context,
+    endpoint: &str,
+    is_declared: bool,
+) -> Result<()> {
+    let renamed = ifname::apply_pending_rename(ctx, endpoint);
     // Without it, as before Docker 28, the repair after the start does the rest.
-    let Some(sandbox) = driver.sandboxes.path_if_new(endpoint) else {
+    let Some(sandbox) = driver.sandboxes.netns_path_if_unconnected(endpoint) else {
         return renamed;
     };
-    ifname::forget(ctx, endpoint);
-    let Some(record) = records::attachment(ctx, endpoint)? else {
+    ifname::delete_state_file(ctx, endpoint);
+    let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? else {
         return renamed;
     };
-    let served = records::served_by(ctx, &record)?;
+    let served = records::managed_network_of_attachment(ctx, &record)?;
     if is_declared && served.is_some() {
-        tenant::addresses::replace(ctx, &record, &sandbox)?;
+        tenant::addresses::replace_docker_addresses(ctx, &record, &sandbox)?;
     }
     if served.is_some_and(|spec| spec.internal) {
-        route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
+        add_internal_default_routes(
+            ctx,
+            &record,
+            &ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?,
+        )?;
     }
-    let answers = offer::put_back(driver, ctx, &record, &sandbox);
+    let answers = offer::restore_service_routes(driver, ctx, &record, &sandbox);
     renamed
         .and(answers)
-        .and(dns::has_joined(driver, ctx, &record, &sandbox))
+        .and(dns::set_up_after_join(driver, ctx, &record, &sandbox))
 }
 
 /// Gives the link of an internal network its default routes, if Docker has moved it to this place. They
 /// stand behind any others by their metric, which Docker cannot set.
-fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
-    let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    let Some(link) = site.inside.link_with(record.mac) else {
+fn add_internal_default_routes(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    place: &ResolvedTarget,
+) -> Result<()> {
+    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    let Some(link) = site.inside.link_by_mac(record.mac) else {
         return Ok(());
     };
     let mut steps = Vec::new();
-    for default in default_routes::recorded(record) {
-        let route = default.route(default_routes::metric(record))?;
+    for default in default_routes::list_recorded(record) {
+        let route = default.to_route(default_routes::metrics_for_attachment(record))?;
         let key = (route.destination, route.metric);
         let mut routes = site.inside.routes.iter();
         if !routes.any(|other| (other.destination, other.metric) == key) {
             let dev = link.name.parse()?;
-            steps.push(Step::AddRoute(DevRoute { dev, route }));
+            steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
     }
-    done(site.executor(ctx).run_all(&steps))
+    first_error(site.executor(ctx).run_steps_best_effort(&steps))
 }
 
 /// `DeleteEndpoint`: removes the link, and succeeds if there is none.
-pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
-    ifname::forget(ctx, endpoint);
+pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
+    ifname::delete_state_file(ctx, endpoint);
     driver.sandboxes.remove(endpoint);
     let mut has_run = false;
     // The agent may rename its record meanwhile.
-    while let Some(record) = records::attachment(ctx, endpoint)? {
-        has_run |= !record.awaits_engine();
+    while let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? {
+        has_run |= !record.awaits_engine_move();
         if record.host_ifname.is_none() {
-            stray::remove_returned(ctx, records::link_name(endpoint)?)?;
+            stray::delete_docker_returned_link(ctx, records::endpoint_link_name(endpoint)?)?;
         }
-        let is_here = matches!(target_state::of(ctx, &record), Ok(TargetState::Here(_)));
+        let is_here = matches!(
+            target_state::query_for_record(ctx, &record),
+            Ok(TargetState::Here(_))
+        );
         let sandbox = match &record.sandbox {
             // The process id may have been reused, so name one that cannot exist.
             Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
             sandbox => sandbox.clone(),
         };
-        let Owner { target, ifname, .. } = record.owner;
-        let ctx = &ctx.for_origin(Origin::Driver(DriverCall {
+        let AttachmentId { target, ifname, .. } = record.owner;
+        let ctx = &ctx.for_origin(RequestOrigin::Driver(DriverCall {
             target: target.clone(),
             sandbox,
-            ..records::called(endpoint)?
+            ..records::placeholder_driver_call(endpoint)?
         }));
-        detach::detach(ctx, &target, &Which::Named(ifname))?;
+        detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
     }
     // `late_sandbox` may have written the note meanwhile.
     driver.sandboxes.remove(endpoint);
-    offer::leave(driver, ctx, endpoint, has_run);
-    stray::remove_returned(ctx, records::link_name(endpoint)?).map(drop)
+    offer::clean_up_deleted_endpoint(driver, ctx, endpoint, has_run);
+    stray::delete_docker_returned_link(ctx, records::endpoint_link_name(endpoint)?).map(drop)
 }
 
 /// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver
 /// that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
-fn delete_ended(driver: &Driver, ctx: &Context) -> Result<()> {
-    let _turn = locked(&driver.deletes_ended);
-    for record in records::attachments(ctx)? {
-        let state = || target_state::of(ctx, &record);
-        if !record.awaits_engine()
+fn delete_stale_endpoints(driver: &DockerDriver, ctx: &Context) -> Result<()> {
+    let _turn = lock_ignoring_poison(&driver.deletes_ended);
+    for record in records::list_attachments(ctx)? {
+        let state = || target_state::query_for_record(ctx, &record);
+        if !record.awaits_engine_move()
             && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
             && let Err(error) = delete(driver, ctx, records::endpoint_id(&record))
         {
@@ -443,10 +493,14 @@ fn delete_ended(driver: &Driver, ctx: &Context) -> Result<()> {
 }
 
 /// Tries again after a conflict, which may be with a container that has ended.
-pub fn past_ended<T>(driver: &Driver, ctx: &Context, work: impl Fn() -> Result<T>) -> Result<T> {
+pub fn retry_after_deleting_stale<T>(
+    driver: &DockerDriver,
+    ctx: &Context,
+    work: impl Fn() -> Result<T>,
+) -> Result<T> {
     match work() {
-        Err(error) if error.kind() == Kind::Conflict => {
-            delete_ended(driver, ctx).and_then(|()| work())
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            delete_stale_endpoints(driver, ctx).and_then(|()| work())
         }
         done => done,
     }

@@ -12,57 +12,65 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
-use super::options::NetworkOptions;
+use super::options::DockerNetworkOptions;
 use super::records;
-use crate::builtin::first_of;
-use netpipe_base::{Error, Result, locked};
+use crate::builtin::first_host_address;
+use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{neighbours, occupied};
-use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::{IfName, LinkArg, LinkKind};
-use netpipe_tenants::ipam::network::{self, Meant};
+use netpipe_tenants::ipam::network::{self, ResolvedLink};
 
 /// The time in which Docker goes on from its question to the creation of that network.
-const WINDOW: Duration = Duration::from_secs(5);
+const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Set while Docker creates a network whose gateway only keeps the first address free: when that began,
 /// and the gateways that netpipe's allocator has answered since. They are neither reserved nor recorded.
 #[derive(Default)]
-pub(super) struct Spared(Mutex<Option<(Instant, Vec<IpAddr>)>>);
+pub(super) struct PlaceholderGateways(Mutex<Option<(Instant, Vec<IpAddr>)>>);
 
-impl Spared {
+impl PlaceholderGateways {
     /// Begins a new network at this time, or ends the current one.
     pub fn reset(&self, began: Option<Instant>) {
-        *locked(&self.0) = began.map(|began| (began, Vec::new()));
+        *lock_ignoring_poison(&self.0) = began.map(|began| (began, Vec::new()));
     }
 
     /// The gateway to answer with, if Docker asks for one only to keep the first address free.
-    pub fn gateway(&self, subnet: IpNetwork, now: Instant) -> Option<IpNetwork> {
-        let mut state = locked(&self.0);
-        let (_, answered) = state.as_mut().filter(|(began, _)| now < *began + WINDOW)?;
-        let first = first_of(subnet)?;
+    pub fn allocate_for_subnet(&self, subnet: IpNetwork, now: Instant) -> Option<IpNetwork> {
+        let mut state = lock_ignoring_poison(&self.0);
+        let (_, answered) = state
+            .as_mut()
+            .filter(|(began, _)| now < *began + NETWORK_CREATION_TIMEOUT)?;
+        let first = first_host_address(subnet)?;
         answered.push(first);
         IpNetwork::new(first, subnet.prefix()).ok()
     }
 
     /// Docker releases the pools of a network that it fails to create. The next network, which may be
     /// another driver's, needs a real gateway.
-    pub fn release(&self, subnet: IpNetwork) {
-        locked(&self.0).take_if(|(_, answered)| answered.iter().any(|ip| subnet.contains(*ip)));
+    pub fn clear_for_released_subnet(&self, subnet: IpNetwork) {
+        lock_ignoring_poison(&self.0)
+            .take_if(|(_, answered)| answered.iter().any(|ip| subnet.contains(*ip)));
     }
 
     /// Removes the answered gateways from those of the new network.
-    pub fn remove_from(&self, gateways: &mut Vec<IpNetwork>) {
-        if let Some((_, answered)) = locked(&self.0).take() {
+    pub fn remove_from_gateway_list(&self, gateways: &mut Vec<IpNetwork>) {
+        if let Some((_, answered)) = lock_ignoring_poison(&self.0).take() {
             gateways.retain(|gateway| !answered.contains(&gateway.ip()));
         }
     }
 }
 
 /// `GwAllocCheck`: tells Docker for which families to allocate a gateway.
-pub(super) fn check(spared: &Spared, ctx: &Context, wanted: &NetworkOptions) -> Result<Value> {
-    let is_served =
-        |link: &str| Ok::<_, Error>(records::served_network(ctx, &link.parse()?)?.is_some());
+pub(super) fn handle_gw_alloc_check(
+    spared: &PlaceholderGateways,
+    ctx: &Context,
+    wanted: &DockerNetworkOptions,
+) -> Result<Value> {
+    let is_served = |link: &str| {
+        Ok::<_, Error>(records::managed_network_of_link(ctx, &link.parse()?)?.is_some())
+    };
     if wanted.tenant.is_some() || wanted.link.as_deref().map_or(Ok(false), is_served)? {
         // It has gateways. The agent creates such networks at any time, so nothing is noted for them.
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
@@ -71,9 +79,9 @@ pub(super) fn check(spared: &Spared, ctx: &Context, wanted: &NetworkOptions) -> 
         (Some(_), _) => [true; 2],
         (None, None) => [false; 2],
         (None, Some(link)) => {
-            let mut meant = network::link(ctx, link.parse()?)?;
+            let mut meant = network::resolve_link_arg(ctx, link.parse()?)?;
             meant.vlan = wanted.options.vlan.or(meant.vlan);
-            let has_first = |v4| has_first(ctx, &meant, v4);
+            let has_first = |v4| is_first_address_in_use(ctx, &meant, v4);
             [has_first(true)?, has_first(false)?]
         }
     };
@@ -83,7 +91,7 @@ pub(super) fn check(spared: &Spared, ctx: &Context, wanted: &NetworkOptions) -> 
 
 /// What the host knows about the first address of a link's subnet, without a probe.
 #[derive(PartialEq, Eq)]
-enum First {
+enum FirstAddressUsage {
     IsUsed(bool),
     /// Nothing is known, so a router is assumed, as in the usual LAN behind a NIC.
     Assumed,
@@ -91,39 +99,48 @@ enum First {
     OneOf(Vec<IpAddr>),
 }
 
-fn first_address(ctx: &Context, meant: &Meant, v4: bool) -> Result<First> {
+fn infer_first_address_usage(
+    ctx: &Context,
+    meant: &ResolvedLink,
+    v4: bool,
+) -> Result<FirstAddressUsage> {
     let registered = meant.network.as_ref().map(|name| network::find(ctx, name));
     let spec = registered.transpose()?.flatten().unwrap_or_default();
     if let Some(gateway) = spec.gateways.iter().find(|ip| ip.is_ipv4() == v4) {
-        let mut firsts = spec.subnets.iter().copied().filter_map(first_of);
-        return Ok(First::IsUsed(firsts.any(|first| first == *gateway)));
+        let mut firsts = spec.subnets.iter().copied().filter_map(first_host_address);
+        return Ok(FirstAddressUsage::IsUsed(
+            firsts.any(|first| first == *gateway),
+        ));
     }
-    let mut host = ctx.host_netlink()?;
+    let mut host = ctx.open_host_netlink()?;
     let Some(link) = links::find(&mut host, &meant.link.name)? else {
-        return Ok(First::IsUsed(false));
+        return Ok(FirstAddressUsage::IsUsed(false));
     };
-    let mut held = links::addresses(&mut host)?;
+    let mut held = links::list_addresses(&mut host)?;
     held.retain(|held| held.link == link.index && !held.link_scope && held.ip.is_ipv4() == v4);
-    let firsts: Vec<_> = held.iter().filter_map(|held| first_of(held.ip)).collect();
+    let firsts: Vec<_> = held
+        .iter()
+        .filter_map(|held| first_host_address(held.ip))
+        .collect();
     let is_nic = match meant.link.kind {
         Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
         None => !link.is_bridge(),
     };
     Ok(match (firsts.is_empty() || meant.vlan.is_some(), is_nic) {
-        (false, _) => First::OneOf(firsts),
-        (true, true) => First::Assumed,
-        (true, false) => First::IsUsed(false),
+        (false, _) => FirstAddressUsage::OneOf(firsts),
+        (true, true) => FirstAddressUsage::Assumed,
+        (true, false) => FirstAddressUsage::IsUsed(false),
     })
 }
 
 /// Whether something on a link has the first address of its subnet, as far as the host can tell.
-fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
-    match first_address(ctx, meant, v4)? {
-        First::IsUsed(is_used) => Ok(is_used),
-        First::Assumed => Ok(true),
-        First::OneOf(firsts) => {
+fn is_first_address_in_use(ctx: &Context, meant: &ResolvedLink, v4: bool) -> Result<bool> {
+    match infer_first_address_usage(ctx, meant, v4)? {
+        FirstAddressUsage::IsUsed(is_used) => Ok(is_used),
+        FirstAddressUsage::Assumed => Ok(true),
+        FirstAddressUsage::OneOf(firsts) => {
             for first in firsts {
-                if is_there(ctx, &meant.link.name, first)? {
+                if is_address_in_use(ctx, &meant.link.name, first)? {
                     return Ok(true);
                 }
             }
@@ -132,42 +149,56 @@ fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
     }
 }
 
-/// Whether [`check`] has let Docker make up this gateway without knowing that a machine has it.
-fn may_be_assumed(ctx: &Context, network: &DockerNetwork, gateway: IpAddr) -> Result<bool> {
-    let mut firsts = network.subnets.iter().copied().filter_map(first_of);
+/// Whether [`handle_gw_alloc_check`] has let Docker make up this gateway without knowing that a machine has it.
+fn may_be_auto_assigned_gateway(
+    ctx: &Context,
+    network: &DockerNetworkRecord,
+    gateway: IpAddr,
+) -> Result<bool> {
+    let mut firsts = network
+        .subnets
+        .iter()
+        .copied()
+        .filter_map(first_host_address);
     if !firsts.any(|first| first == gateway) {
         return Ok(false);
     }
-    let mut meant = network::link(ctx, network.link()?)?;
-    meant.vlan = network.options()?.vlan.or(meant.vlan);
-    Ok(first_address(ctx, &meant, gateway.is_ipv4())? == First::Assumed)
+    let mut meant = network::resolve_link_arg(ctx, network.link_arg()?)?;
+    meant.vlan = network.link_config()?.vlan.or(meant.vlan);
+    Ok(infer_first_address_usage(ctx, &meant, gateway.is_ipv4())? == FirstAddressUsage::Assumed)
 }
 
-fn is_there(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
-    let own = occupied::of_host(ctx, &mut ctx.host_netlink()?)?;
-    Ok(own.contains(&ip) || neighbours::is_used(ctx, ip, link)?)
+fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
+    let own = occupied::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
+    Ok(own.contains(&ip) || neighbours::is_address_in_use(ctx, ip, link)?)
 }
 
 /// Removes from a network the gateways that Docker has made up and that no machine on `link` has. While
 /// Docker or the link cannot be asked, they count, and the next container asks again.
 ///
 /// A gateway that may be either Docker's or the user's counts from the first time that it answers.
-pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) -> Result<()> {
+pub(super) fn remove_nonexistent_gateways(
+    ctx: &Context,
+    network: &mut DockerNetworkRecord,
+    link: &IfName,
+) -> Result<()> {
     if !network.unsure {
         return Ok(());
     }
-    let found = links::find(&mut ctx.host_netlink()?, link)?;
-    let engine = ctx.engine().ok();
+    let found = links::find(&mut ctx.open_host_netlink()?, link)?;
+    let engine = ctx.connect_engine().ok();
     let engine = engine.filter(|_| found.is_some_and(|link| link.carrier));
-    let Some(given) = engine.and_then(|mut engine| engine.gateways_of(&network.id, &ctx.interrupt))
+    let Some(given) =
+        engine.and_then(|mut engine| engine.query_network_gateways(&network.id, &ctx.interrupt))
     else {
         return Ok(());
     };
     let mut is_settled = true;
     for ip in std::mem::take(&mut network.gateways) {
         let is_listed = given.listed.contains(&ip);
-        let is_doubtful = is_listed && given.may_be_made_up && may_be_assumed(ctx, network, ip)?;
-        if is_listed && !is_doubtful || is_there(ctx, link, ip)? {
+        let is_doubtful =
+            is_listed && given.may_be_made_up && may_be_auto_assigned_gateway(ctx, network, ip)?;
+        if is_listed && !is_doubtful || is_address_in_use(ctx, link, ip)? {
             network.gateways.push(ip);
         } else if is_doubtful {
             ctx.warn(format!(
@@ -177,7 +208,7 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
             is_settled = false;
         }
     }
-    if let (true, LinkArg::Network(name)) = (network.gateways.is_empty(), network.link()?) {
+    if let (true, LinkArg::Network(name)) = (network.gateways.is_empty(), network.link_arg()?) {
         network.gateways = network::find(ctx, &name)?.unwrap_or_default().gateways;
     }
     if !is_settled {
@@ -193,25 +224,28 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
 
 #[cfg(test)]
 mod tests {
-    use super::{Instant, Spared, WINDOW};
+    use super::{Instant, NETWORK_CREATION_TIMEOUT, PlaceholderGateways};
 
     #[test]
     fn a_gateway_is_spared_for_one_network_only() {
         let [subnet, other, first] =
             ["10.0.0.0/24", "10.1.0.0/24", "10.0.0.1/24"].map(|text| text.parse().unwrap());
-        let (spared, now) = (Spared::default(), Instant::now());
+        let (spared, now) = (PlaceholderGateways::default(), Instant::now());
         spared.reset(Some(now));
-        assert_eq!(spared.gateway(subnet, now + WINDOW), None);
-        assert_eq!(spared.gateway(subnet, now), Some(first));
-        spared.release(other);
+        assert_eq!(
+            spared.allocate_for_subnet(subnet, now + NETWORK_CREATION_TIMEOUT),
+            None
+        );
+        assert_eq!(spared.allocate_for_subnet(subnet, now), Some(first));
+        spared.clear_for_released_subnet(other);
         let mut gateways = vec![first, other];
-        spared.remove_from(&mut gateways);
+        spared.remove_from_gateway_list(&mut gateways);
         assert_eq!(gateways, [other]);
-        assert_eq!(spared.gateway(subnet, now), None);
+        assert_eq!(spared.allocate_for_subnet(subnet, now), None);
 
         spared.reset(Some(now));
-        assert_eq!(spared.gateway(subnet, now), Some(first));
-        spared.release(subnet);
-        assert_eq!(spared.gateway(other, now), None);
+        assert_eq!(spared.allocate_for_subnet(subnet, now), Some(first));
+        spared.clear_for_released_subnet(subnet);
+        assert_eq!(spared.allocate_for_subnet(other, now), None);
     }
 }

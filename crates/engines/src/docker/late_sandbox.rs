@@ -8,54 +8,69 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::endpoint::{Request, reachable};
-use super::{Driver, dns, records};
+use super::endpoint::{EndpointRequest, resolve_sandbox_path};
+use super::{DockerDriver, dns, records};
 use netpipe_base::Result;
-use netpipe_containers::Starting;
-use netpipe_context::{Context, Purpose};
-use netpipe_host::dns::fallback::Fallbacks;
-use netpipe_host::dns::server::is_refused;
+use netpipe_containers::StartingContainer;
+use netpipe_context::{Context, StoreAccess};
+use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::server::is_disabled_by_label;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::mounts;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
 
 /// The time for which a start is awaited. A failed one creates no namespace.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits in the background for the namespace of an endpoint that has joined without one.
-pub(super) fn await_start(driver: &Arc<Driver>, ctx: &Context, call: Request) -> Result<()> {
-    let is_late = driver.sandboxes.path(&call.endpoint).is_none();
+pub(super) fn spawn_dns_setup_if_needed(
+    driver: &Arc<DockerDriver>,
+    ctx: &Context,
+    call: EndpointRequest,
+) -> Result<()> {
+    let is_late = driver.sandboxes.read_netns_path(&call.endpoint).is_none();
     if is_late
-        && Fallbacks::of(&ctx.state_dir).is_in_charge()
-        && let Some(record) = records::attachment(ctx, &call.endpoint)?
+        && FallbackDnsBlocker::new(&ctx.state_dir).is_active()
+        && let Some(record) = records::find_endpoint_attachment(ctx, &call.endpoint)?
     {
         let driver = Arc::clone(driver);
         // After a failure, the repair that follows the start does the same.
-        let _ = std::thread::Builder::new().spawn(move || serve_names(&driver, &call, &record));
+        let _ = std::thread::Builder::new()
+            .spawn(move || await_sandbox_and_set_up_dns(&driver, &call, &record));
     }
     Ok(())
 }
 
-fn serve_names(driver: &Driver, call: &Request, record: &AttachmentRecord) -> Option<()> {
+fn await_sandbox_and_set_up_dns(
+    driver: &DockerDriver,
+    call: &EndpointRequest,
+    record: &AttachmentRecord,
+) -> Option<()> {
     let ctx = driver
         .settings
-        .context(Purpose::Report, Interrupt::default())
+        .build_context(StoreAccess::Report, Interrupt::default())
         .ok()?;
     let daemon = driver.daemon.load(Ordering::Relaxed);
-    let (sandbox, netns) = mounts::await_mount(daemon, TIMEOUT, || {
-        let path = reachable(driver, &call.sandbox_key);
+    let (sandbox, netns) = mounts::wait_for_mount(daemon, SANDBOX_WAIT_TIMEOUT, || {
+        let path = resolve_sandbox_path(driver, &call.sandbox_key);
         Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
     })?;
-    Starting::in_namespace(&netns).filter(|it| !is_refused(&it.container.labels))?;
-    let (fallbacks, cookie) = (Fallbacks::of(&ctx.state_dir), netns.cookie().ok()?);
-    fallbacks.hold_queries(cookie, sandbox.as_ref());
-    driver.sandboxes.join(&call.endpoint, &sandbox);
-    if dns::has_joined(driver, &ctx, record, sandbox.as_ref()).is_err() {
-        fallbacks.open_docker(cookie);
+    StartingContainer::find_by_netns_or_none(&netns)
+        .filter(|it| !is_disabled_by_label(&it.container.labels))?;
+    let (fallbacks, cookie) = (
+        FallbackDnsBlocker::new(&ctx.state_dir),
+        netns.cookie().ok()?,
+    );
+    fallbacks.block_docker_dns(cookie, sandbox.as_ref());
+    driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
+    if dns::set_up_after_join(driver, &ctx, record, sandbox.as_ref()).is_err() {
+        fallbacks.unblock_docker_dns(cookie);
     }
     // The container may have ended before its note was written.
-    if let Ok(None) = driver.on_records(|ctx| records::attachment(ctx, &call.endpoint)) {
+    if let Ok(None) =
+        driver.run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, &call.endpoint))
+    {
         driver.sandboxes.remove(&call.endpoint);
     }
     Some(())

@@ -3,44 +3,49 @@
 
 use serde_json::Value;
 
-use super::read;
-use crate::builtin::{self, BRIDGE_NAME, Map, only, take, take_switch, undone};
-use crate::options::{names_link, take_attach, take_link};
+use super::deserialize_request;
+use crate::builtin::{
+    self, BRIDGE_NAME_OPTION, DriverOptionMap, take_bool_option, take_requiring_value,
+    take_text_option, unsupported_option_error,
+};
+use crate::options::{has_link_option, take_attach_options, take_link_option};
 use netpipe_base::{Error, Result};
-use netpipe_containers::networks::TENANT;
+use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::HostOptions;
-use netpipe_spec::options::Given;
+use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{
-    Exit, IfName, LinkConfig, Lists, NicMode, TenantName, Trunk, TunnelOptions, shown,
+    AccessLists, IfName, LinkConfig, NicMode, TenantExit, TenantName, Trunk, TunnelOptions,
+    escape_truncated,
 };
 
-const INTERNAL: &str = "com.docker.network.internal";
-const GIVEN: &str = "com.docker.network.generic";
-const PREFIX: &str = "com.docker.network.container_iface_prefix";
-const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
-const INHIBIT_IPV4: &str = "com.docker.network.bridge.inhibit_ipv4";
-const GATEWAY_MODES: [&str; 2] = [
+const INTERNAL_OPTION: &str = "com.docker.network.internal";
+const USER_OPTIONS_KEY: &str = "com.docker.network.generic";
+const IFNAME_PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
+const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
+const INHIBIT_IPV4_OPTION: &str = "com.docker.network.bridge.inhibit_ipv4";
+const GATEWAY_MODE_OPTIONS: [&str; 2] = [
     "com.docker.network.bridge.gateway_mode_ipv4",
     "com.docker.network.bridge.gateway_mode_ipv6",
 ];
-const IFNAME: &str = "com.docker.network.endpoint.ifname";
-const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
+const ENDPOINT_IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
+const ENDPOINT_SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
 /// Options that Docker carries out itself, for any driver.
-const DONE_BY_DOCKER: [&str; 4] = [
+const OPTIONS_HANDLED_BY_DOCKER: [&str; 4] = [
     "com.docker.network.advertise_addr_ms",
     "com.docker.network.advertise_addr_nmsgs",
     "com.docker.network.enable_ipv4",
     "com.docker.network.enable_ipv6",
 ];
 
-const BY_GWBRIDGE: &str = "leave it out: containers go out by Docker's `docker_gwbridge`, with NAT";
+const GWBRIDGE_NAT_HINT: &str =
+    "leave it out: containers go out by Docker's `docker_gwbridge`, with NAT";
 
-const BY_EXIT: &str =
+const USE_TENANT_EXIT_HINT: &str =
     "leave it out; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
 
 /// Options of Docker's bridge driver, each with the one value that netpipe does, and the hint for others.
-const ONLY: [(&str, &str, &str); 6] = [
+const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 6] = [
     (
         "com.docker.network.bridge.default_bridge",
         "false",
@@ -61,16 +66,16 @@ const ONLY: [(&str, &str, &str); 6] = [
         "",
         "leave it out, and allow these interfaces in the host's firewall",
     ),
-    ("com.docker.network.host_ipv4", "", BY_EXIT),
-    ("com.docker.network.host_ipv6", "", BY_EXIT),
+    ("com.docker.network.host_ipv4", "", USE_TENANT_EXIT_HINT),
+    ("com.docker.network.host_ipv6", "", USE_TENANT_EXIT_HINT),
 ];
 
 /// Docker asks for an address before the link exists, and never for another.
-pub(super) const FOR_DHCP: &str = "for an address by DHCP, use no network of Docker's, but `docker run \
+pub(super) const DHCP_ALTERNATIVE_HINT: &str = "for an address by DHCP, use no network of Docker's, but `docker run \
     --network none --device netpipe/net=label --label netpipe.attach='macvlan:eth0 dhcp'`";
 
 /// Options of `netpipe attach` that Docker has for each network or container itself.
-const DOCKERS: [(&str, &str); 10] = [
+const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
     ("address", "docker run --ip"),
     ("alias", "docker run --network-alias"),
     ("default-route", "docker network create --gateway"),
@@ -85,7 +90,7 @@ const DOCKERS: [(&str, &str); 10] = [
 
 /// What the options of a new network ask for.
 #[derive(Debug)]
-pub(super) struct NetworkOptions {
+pub(super) struct DockerNetworkOptions {
     /// The LINK; none for a bridge that is named after the network or its tunnel.
     pub link: Option<String>,
     /// The `options` as records store them.
@@ -104,73 +109,76 @@ pub(super) struct NetworkOptions {
     /// The tenant in which the network of the same name is created or joined.
     pub tenant: Option<TenantName>,
     /// The default access lists of that network.
-    pub lists: Lists,
+    pub lists: AccessLists,
     /// The exit of that tenant.
-    pub exit: Option<Exit>,
+    pub exit: Option<TenantExit>,
 }
 
 /// The user's options (`-o`) among those of a call.
-pub(super) fn of_user(options: &Map) -> Result<Map> {
-    match options.get(GIVEN) {
-        None | Some(Value::Null) => Ok(Map::new()),
-        Some(options) => read(options),
+pub(super) fn get_user_options(options: &DriverOptionMap) -> Result<DriverOptionMap> {
+    match options.get(USER_OPTIONS_KEY) {
+        None | Some(Value::Null) => Ok(DriverOptionMap::new()),
+        Some(options) => deserialize_request(options),
     }
 }
 
-pub(super) fn is_internal(options: &Map) -> bool {
-    options.get(INTERNAL) == Some(&Value::Bool(true))
+pub(super) fn is_internal_network(options: &DriverOptionMap) -> bool {
+    options.get(INTERNAL_OPTION) == Some(&Value::Bool(true))
 }
 
-impl NetworkOptions {
-    pub fn parse(mut all: Map, mut internal: bool) -> Result<Self> {
-        refuse_dhcp(&all)?;
-        let bridge = builtin::translate(&mut all)?;
-        let has_tunnel = TUNNELS.iter().any(|key| all.contains_key(*key));
-        let mut is_plain = !names_link(&all) && !has_tunnel;
-        let mode = builtin::mode(&all);
-        if bridge.is_some() && all.contains_key(TENANT) {
+impl DockerNetworkOptions {
+    pub fn parse(mut all: DriverOptionMap, mut internal: bool) -> Result<Self> {
+        reject_dhcp_options(&all)?;
+        let bridge = builtin::rewrite_as_netpipe_options(&mut all)?;
+        let has_tunnel = TUNNEL_OPTION_KEYS.iter().any(|key| all.contains_key(*key));
+        let mut is_plain = !has_link_option(&all) && !has_tunnel;
+        let mode = builtin::get_nic_mode(&all);
+        if bridge.is_some() && all.contains_key(TENANT_OPTION) {
             let why = format!(
-                "a tenant's network has no bridge, so `{BRIDGE_NAME}` cannot be combined with `tenant`"
+                "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with `tenant`"
             );
-            return Err(Error::usage(why).hint(
+            return Err(Error::usage(why).with_hint(
                 "leave that option out; in an override file, write `driver_opts: !override`",
             ));
         }
-        let tenant = take_tenant(&mut all, !is_plain || mode.is_some())?;
-        let lists = take_lists(&mut all, tenant.is_some())?;
-        let exit = take_exit(&mut all, tenant.is_some())?;
+        let tenant = take_tenant_option(&mut all, !is_plain || mode.is_some())?;
+        let lists = take_access_lists(&mut all, tenant.is_some())?;
+        let exit = take_exit_option(&mut all, tenant.is_some())?;
         is_plain &= tenant.is_none();
         if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
-            without_parent(&mut all, mode)?;
+            drop_mode_without_parent(&mut all, mode)?;
             (is_plain, internal) = (false, true);
         }
         let has_parent = all.contains_key("parent");
-        let on_host = take_bridges(&mut all, internal, has_parent)?;
-        let prefix = take(&mut all, PREFIX).filter(|prefix| !prefix.is_empty());
+        let on_host = take_bridge_driver_options(&mut all, internal, has_parent)?;
+        let prefix =
+            take_text_option(&mut all, IFNAME_PREFIX_OPTION).filter(|prefix| !prefix.is_empty());
         if let Some(Err(error)) = prefix
             .as_ref()
             .map(|prefix| format!("{prefix}0").parse::<IfName>())
         {
-            return Err(error.while_doing(&format!("option `{PREFIX}`")));
+            return Err(error.with_prefix(&format!("option `{IFNAME_PREFIX_OPTION}`")));
         }
         if let Some(name) = bridge {
             let other = all.insert("bridge".into(), name.as_str().into());
             if has_parent || other.is_some_and(|other| other != name.as_str()) {
-                let why = format!("`{BRIDGE_NAME}` names a second link");
-                return Err(Error::usage(why).hint("leave one of the two out"));
+                let why = format!("`{BRIDGE_NAME_OPTION}` names a second link");
+                return Err(Error::usage(why).with_hint("leave one of the two out"));
             }
         }
         let is_tunnels = has_tunnel && all.contains_key("vlan");
-        let trunk = is_tunnels.then(|| take(&mut all, "trunk")).flatten();
-        let mut given = Given::new(all);
-        refuse_others(&given)?;
-        let link = take_link(&mut given)?;
-        let words = given.words::<LinkConfig>()?;
-        let options = take_attach(&mut given)?;
+        let trunk = is_tunnels
+            .then(|| take_text_option(&mut all, "trunk"))
+            .flatten();
+        let mut given = DriverOptions::new(all);
+        reject_non_network_options(&given)?;
+        let link = take_link_option(&mut given)?;
+        let words = given.to_args::<LinkConfig>()?;
+        let options = take_attach_options(&mut given)?;
         options.check_port_security(tenant.as_ref().map(|_| netpipe_spec::LinkKind::Routed))?;
-        let has_tunnel = given.any_of::<TunnelOptions>().is_some();
-        let ends = Some(given.take::<TunnelOptions>()?).filter(|_| has_tunnel);
-        given.finish()?;
+        let has_tunnel = given.first_present_key::<TunnelOptions>().is_some();
+        let ends = Some(given.take_options::<TunnelOptions>()?).filter(|_| has_tunnel);
+        given.reject_unknown()?;
         let has_vlans = options.vlan.is_some() || options.trunk.is_some();
         Ok(Self {
             link,
@@ -189,17 +197,19 @@ impl NetworkOptions {
     }
 }
 
-fn take_tenant(all: &mut Map, names_link: bool) -> Result<Option<TenantName>> {
-    let Some(tenant) = take(all, TENANT) else {
+fn take_tenant_option(all: &mut DriverOptionMap, names_link: bool) -> Result<Option<TenantName>> {
+    let Some(tenant) = take_text_option(all, TENANT_OPTION) else {
         return Ok(None);
     };
     let tenant = tenant
         .parse()
-        .map_err(|error: Error| error.while_doing("option `tenant`"))?;
+        .map_err(|error: Error| error.with_prefix("option `tenant`"))?;
     if names_link || ["vlan", "trunk"].iter().any(|key| all.contains_key(*key)) {
         let why = "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
-        let others = netpipe_spec::listed(all.keys().map(|key| netpipe_spec::shown(key)));
-        return Err(Error::usage(why).hint(format!(
+        let others = netpipe_spec::join_with_commas(
+            all.keys().map(|key| netpipe_spec::escape_truncated(key)),
+        );
+        return Err(Error::usage(why).with_hint(format!(
             "leave `tenant` out, or the option among these: {others}"
         )));
     }
@@ -207,97 +217,123 @@ fn take_tenant(all: &mut Map, names_link: bool) -> Result<Option<TenantName>> {
 }
 
 /// Takes `in` and `out`, which are defaults of the tenant's network and not options of each link.
-fn take_lists(all: &mut Map, has_tenant: bool) -> Result<Lists> {
+fn take_access_lists(all: &mut DriverOptionMap, has_tenant: bool) -> Result<AccessLists> {
     let given = ["in", "out"].map(|key| all.remove_entry(key));
-    let given: Map = given.into_iter().flatten().collect();
+    let given: DriverOptionMap = given.into_iter().flatten().collect();
     if let Some(key) = given.keys().next().filter(|_| !has_tenant) {
         let why = format!("the option `{key}` needs the option `tenant`");
-        return Err(Error::usage(why).hint(format!(
+        return Err(Error::usage(why).with_hint(format!(
             "access lists work only in tenants; for an existing tenant's network: netpipe network \
              add NAME --{key} LIST"
         )));
     }
-    Ok(Given::new(given).take::<LinkConfig>()?.lists())
+    Ok(DriverOptions::new(given)
+        .take_options::<LinkConfig>()?
+        .access_lists())
 }
 
-fn take_exit(all: &mut Map, has_tenant: bool) -> Result<Option<Exit>> {
-    let Some(text) = take(all, "exit") else {
+fn take_exit_option(all: &mut DriverOptionMap, has_tenant: bool) -> Result<Option<TenantExit>> {
+    let Some(text) = take_text_option(all, "exit") else {
         return Ok(None);
     };
     if !has_tenant {
         return Err(Error::usage("the option `exit` needs the option `tenant`")
-            .hint("for an existing tenant: netpipe tenant set TENANT --exit EXIT"));
+            .with_hint("for an existing tenant: netpipe tenant set TENANT --exit EXIT"));
     }
     let exit = text
         .parse()
-        .map_err(|error: Error| error.while_doing("option `exit`"));
+        .map_err(|error: Error| error.with_prefix("option `exit`"));
     exit.map(Some)
 }
 
-fn refuse_dhcp(all: &Map) -> Result<()> {
+fn reject_dhcp_options(all: &DriverOptionMap) -> Result<()> {
     let asks = |(key, value): &(&String, &Value)| {
         key.starts_with("dhcp") || ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp"
     };
     let found = all.iter().find(asks);
-    found.map_or(Ok(()), |(key, _)| Err(no_dhcp(key)))
+    found.map_or(Ok(()), |(key, _)| Err(dhcp_unsupported_error(key)))
 }
 
-pub(super) fn no_dhcp(key: &str) -> Error {
-    let why = format!("`{}`: a network of Docker's has no DHCP", shown(key));
-    Error::usage(why).hint(FOR_DHCP)
+pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
+    let why = format!(
+        "`{}`: a network of Docker's has no DHCP",
+        escape_truncated(key)
+    );
+    Error::usage(why).with_hint(DHCP_ALTERNATIVE_HINT)
 }
 
 /// The options of which a tunnel has at least one.
-const TUNNELS: [&str; 4] = ["group", "key", "remote", "vni"];
+const TUNNEL_OPTION_KEYS: [&str; 4] = ["group", "key", "remote", "vni"];
 
 /// Docker puts a macvlan or ipvlan without a parent on a dummy link, where containers reach only each
 /// other. A bridge does the same.
-fn without_parent(all: &mut Map, mode: NicMode) -> Result<()> {
+fn drop_mode_without_parent(all: &mut DriverOptionMap, mode: NicMode) -> Result<()> {
     all.remove("mode");
     match mode {
         NicMode::Bridge | NicMode::L2 | NicMode::L3 | NicMode::L3s => Ok(()),
         _ => Err(
             Error::usage(format!("the mode `{mode}` needs a network interface"))
-                .hint("name one: -o parent=eth0"),
+                .with_hint("name one: -o parent=eth0"),
         ),
     }
 }
 
 /// Takes the options of Docker's bridge driver, and those that Docker carries out itself. Returns
 /// whether the host may have the gateway's address, of IPv4 and of IPv6.
-fn take_bridges(all: &mut Map, internal: bool, has_parent: bool) -> Result<[bool; 2]> {
-    all.retain(|key, _| !DONE_BY_DOCKER.contains(&key.as_str()));
-    for (key, done, hint) in ONLY {
-        only(all, key, done, hint)?;
+fn take_bridge_driver_options(
+    all: &mut DriverOptionMap,
+    internal: bool,
+    has_parent: bool,
+) -> Result<[bool; 2]> {
+    all.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
+    for (key, done, hint) in FIXED_VALUE_OPTIONS {
+        take_requiring_value(all, key, done, hint)?;
     }
-    if take_switch(all, MASQUERADE)? == Some(false) && !internal && !has_parent {
-        return Err(undone(MASQUERADE, "false", BY_GWBRIDGE).hint("or pass --internal"));
+    if take_bool_option(all, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
+        return Err(
+            unsupported_option_error(MASQUERADE_OPTION, "false", GWBRIDGE_NAT_HINT)
+                .with_hint("or pass --internal"),
+        );
     }
-    let mut on_host = [take_switch(all, INHIBIT_IPV4)? != Some(true), true];
-    for (key, on_host) in GATEWAY_MODES.into_iter().zip(&mut on_host) {
-        match take(all, key).as_deref() {
+    let mut on_host = [
+        take_bool_option(all, INHIBIT_IPV4_OPTION)? != Some(true),
+        true,
+    ];
+    for (key, on_host) in GATEWAY_MODE_OPTIONS.into_iter().zip(&mut on_host) {
+        match take_text_option(all, key).as_deref() {
             None | Some("nat") => {}
             Some("isolated") if internal => *on_host = false,
-            Some("isolated") => return Err(undone(key, "isolated", "pass --internal as well")),
-            Some(mode) => return Err(undone(key, mode, BY_GWBRIDGE)),
+            Some("isolated") => {
+                return Err(unsupported_option_error(
+                    key,
+                    "isolated",
+                    "pass --internal as well",
+                ));
+            }
+            Some(mode) => return Err(unsupported_option_error(key, mode, GWBRIDGE_NAT_HINT)),
         }
     }
     Ok(on_host)
 }
 
 /// Refuses the options that are the agent's, or that Docker has in another place.
-fn refuse_others(given: &Given) -> Result<()> {
+fn reject_non_network_options(given: &DriverOptions) -> Result<()> {
     let refused =
         |key: &str| Error::usage(format!("`{key}` is no option of a network of Docker's"));
     let of_output = ["json", "verbose"].into_iter().find(|key| given.has(key));
-    let of_host = given.any_of::<HostOptions>();
+    let of_host = given.first_present_key::<HostOptions>();
     if let Some(key) = of_host.as_deref().or(of_output) {
-        return Err(refused(key).hint("it is one of the agent, which serves all networks"));
+        return Err(refused(key).with_hint("it is one of the agent, which serves all networks"));
     }
-    match DOCKERS.into_iter().find(|(key, _)| given.has(key)) {
+    match OPTIONS_WITH_DOCKER_EQUIVALENT
+        .into_iter()
+        .find(|(key, _)| given.has(key))
+    {
         None => Ok(()),
-        Some((key, "")) => Err(refused(key).hint("leave it out: it is for one container")),
-        Some((key, instead)) => Err(refused(key).hint(format!("Docker has its own: {instead}"))),
+        Some((key, "")) => Err(refused(key).with_hint("leave it out: it is for one container")),
+        Some((key, instead)) => {
+            Err(refused(key).with_hint(format!("Docker has its own: {instead}")))
+        }
     }
 }
 
@@ -310,34 +346,37 @@ pub(super) struct EndpointOptions {
 }
 
 impl EndpointOptions {
-    pub fn refuse_unknown(all: &Map) -> Result<()> {
+    pub fn reject_unknown(all: &DriverOptionMap) -> Result<()> {
         if let Some(key) = all.keys().find(|key| !key.starts_with("com.docker.")) {
-            let why = format!("`{}` is no option of a container's connection", shown(key));
-            return Err(Error::usage(why).hint("netpipe's options are those of the network"));
+            let why = format!(
+                "`{}` is no option of a container's connection",
+                escape_truncated(key)
+            );
+            return Err(Error::usage(why).with_hint("netpipe's options are those of the network"));
         }
         Ok(())
     }
 
-    pub fn parse(all: &Map) -> Result<Self> {
+    pub fn parse(all: &DriverOptionMap) -> Result<Self> {
         let text = |key: &str| all.get(key).and_then(Value::as_str).unwrap_or_default();
         let is_off =
             |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
-        let name = Some(text(IFNAME)).filter(|name| !name.is_empty());
+        let name = Some(text(ENDPOINT_IFNAME_OPTION)).filter(|name| !name.is_empty());
         let ifname = name.map(str::parse::<IfName>).transpose();
         Ok(Self {
-            ifname: ifname.map_err(|error| error.while_doing("option `interface_name`"))?,
-            lacks_ipv6: text(SYSCTLS).split(',').any(is_off),
+            ifname: ifname.map_err(|error| error.with_prefix("option `interface_name`"))?,
+            lacks_ipv6: text(ENDPOINT_SYSCTLS_OPTION).split(',').any(is_off),
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{EndpointOptions, Map, NetworkOptions};
-    use crate::one_line;
+    use super::{DockerNetworkOptions, DriverOptionMap, EndpointOptions};
+    use crate::format_error_line;
 
     /// Options as `KEY=VALUE` words, in which `~` stands for Docker's prefix.
-    fn map(line: &str) -> Map {
+    fn options_from_text(line: &str) -> DriverOptionMap {
         let line = line.replace('~', "com.docker.network.");
         let pairs = line
             .split_whitespace()
@@ -345,9 +384,9 @@ mod tests {
         pairs.map(|(key, text)| (key.into(), text.into())).collect()
     }
 
-    fn wanted(line: &str) -> Result<NetworkOptions, String> {
-        NetworkOptions::parse(map(line), line.contains("--internal"))
-            .map_err(|error| one_line(&error))
+    fn parse_network_options(line: &str) -> Result<DockerNetworkOptions, String> {
+        DockerNetworkOptions::parse(options_from_text(line), line.contains("--internal"))
+            .map_err(|error| format_error_line(&error))
     }
 
     #[test]
@@ -374,12 +413,16 @@ mod tests {
             ("parent=eth0 ~bridge.enable_ip_masquerade=false", "eth0", ""),
             ("macvlan_mode=bridge", "", ""),
         ] {
-            let found = wanted(line).unwrap();
+            let found = parse_network_options(line).unwrap();
             let found = (found.link.unwrap_or_default(), found.words.join(" "));
             assert_eq!(found, (link.into(), words.into()), "{line}");
         }
-        assert!(wanted("ipvlan_mode=l2").unwrap().internal);
-        assert!(wanted("parent=eth0 ipvlan_mode=l3s").unwrap().on_link);
+        assert!(parse_network_options("ipvlan_mode=l2").unwrap().internal);
+        assert!(
+            parse_network_options("parent=eth0 ipvlan_mode=l3s")
+                .unwrap()
+                .on_link
+        );
     }
 
     #[test]
@@ -396,7 +439,11 @@ mod tests {
             ("macvlan_mode=bridge", None),
             ("~bridge.name=lan vni=7 remote=192.0.2.2", None),
         ] {
-            assert_eq!(wanted(line).unwrap().on_host, on_host, "{line}");
+            assert_eq!(
+                parse_network_options(line).unwrap().on_host,
+                on_host,
+                "{line}"
+            );
         }
     }
 
@@ -427,7 +474,7 @@ mod tests {
             "out=db tenant=acme",
             "in= tenant=acme",
         ] {
-            let why = wanted(option).unwrap_err();
+            let why = parse_network_options(option).unwrap_err();
             let key = option
                 .split(['=', '~'])
                 .find(|word| !word.is_empty())
@@ -438,7 +485,10 @@ mod tests {
 
     #[test]
     fn an_endpoint_has_dockers_options_alone() {
-        let of = |line: &str| EndpointOptions::parse(&map(line)).map_err(|error| one_line(&error));
+        let of = |line: &str| {
+            EndpointOptions::parse(&options_from_text(line))
+                .map_err(|error| format_error_line(&error))
+        };
         let off = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
         let found = of(&format!("~endpoint.ifname=wan {off}")).unwrap();
         assert_eq!((found.ifname, found.lacks_ipv6), ("wan".parse().ok(), true));

@@ -12,22 +12,24 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::options::{FOR_DHCP, no_dhcp};
-use netpipe_base::{Context as _, Error, Kind, Result};
+use super::options::{DHCP_ALTERNATIVE_HINT, dhcp_unsupported_error};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::{Context, links};
-use netpipe_registry::TRIES;
-use netpipe_registry::docker::UNNAMED;
-use netpipe_registry::record::{KeptOff, NetworkRecord};
-use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown};
-use netpipe_tenants::ipam::{self, in_subnet, network};
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::docker::PLACEHOLDER_NETWORK_NAME;
+use netpipe_registry::record::{EngineExcludedAddress, NetworkRecord};
+use netpipe_spec::{
+    IfName, NetworkName, NetworkSpec, VlanId, check_host_address, escape_truncated, subnets_overlap,
+};
+use netpipe_tenants::ipam::{self, address_with_subnet_prefix, network};
 use netpipe_tenants::users::{ObjectUser, SharedObject, release_object};
 
 /// The placeholder user of a network that was just added.
-const NEW: &str = "new";
+const NEW_NETWORK_PLACEHOLDER_USER: &str = "new";
 
 /// A Docker network's address space and subnet, which Docker passes back as the pool id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Pool {
+pub struct DockerPool {
     pub network: NetworkName,
     pub subnet: IpNetwork,
     /// The part of the subnet from which addresses are chosen.
@@ -37,19 +39,24 @@ pub struct Pool {
 }
 
 /// The id holds the whole pool, so that Docker stores it and netpipe need not.
-impl fmt::Display for Pool {
+impl fmt::Display for DockerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let range = self.range.map_or("-".into(), |range| range.to_string());
         write!(f, "{} {} {range} {}", self.network, self.subnet, self.token)
     }
 }
 
-impl FromStr for Pool {
+impl FromStr for DockerPool {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let words: Vec<&str> = text.split(' ').collect();
-        let unknown = || Error::usage(format!("`{}` is no pool of netpipe's", shown(text)));
+        let unknown = || {
+            Error::usage(format!(
+                "`{}` is no pool of netpipe's",
+                escape_truncated(text)
+            ))
+        };
         let subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown());
         let [network, own, range, token] = words[..] else {
             return Err(unknown());
@@ -65,7 +72,7 @@ impl FromStr for Pool {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct NewPool {
+pub struct IpamPoolRequest {
     pool: String,
     sub_pool: String,
     v6: bool,
@@ -74,27 +81,34 @@ pub struct NewPool {
 
 /// `RequestPool`: uses the named network, or the one that has the subnet, or else a new one. While
 /// Docker creates a network `for_tenant`, the pool gets its network later.
-pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Value> {
+pub fn handle_request_pool(
+    ctx: &Context,
+    wanted: &IpamPoolRequest,
+    for_tenant: bool,
+) -> Result<Value> {
     let subnet = |text: &str| {
         let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
-        let why = || format!("`{}` is no subnet", shown(text));
-        subnet.transpose().or_failed(why)
+        let why = || format!("`{}` is no subnet", escape_truncated(text));
+        subnet.transpose().or_fail_with(why)
     };
     let mut named = None;
     for (key, value) in wanted.options.iter().flatten() {
         match key.as_str() {
             "network" => named = Some(value.parse::<NetworkName>()?),
-            dhcp if dhcp.starts_with("dhcp") => return Err(no_dhcp(dhcp)),
+            dhcp if dhcp.starts_with("dhcp") => return Err(dhcp_unsupported_error(dhcp)),
             _ => {
-                return Err(Error::usage(format!("there is no option `{}`", shown(key)))
-                    .hint("the one that there is: --ipam-opt network=NAME"));
+                return Err(Error::usage(format!(
+                    "there is no option `{}`",
+                    escape_truncated(key)
+                ))
+                .with_hint("the one that there is: --ipam-opt network=NAME"));
             }
         }
     }
     let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
     let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
     let answer = |network: NetworkName, subnet: IpNetwork| {
-        let pool = Pool {
+        let pool = DockerPool {
             network,
             subnet,
             range,
@@ -105,35 +119,44 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
     if for_tenant && named.is_none() {
         let any = subnet(if wanted.v6 { "::/0" } else { "0.0.0.0/0" })?;
         if let Some(subnet) = own.filter(|own| !own.ip().is_unspecified()).or(any) {
-            return Ok(answer(UNNAMED.parse()?, subnet));
+            return Ok(answer(PLACEHOLDER_NETWORK_NAME.parse()?, subnet));
         }
     }
     if let Some(any) = own.filter(|own| own.ip().is_unspecified()) {
         // From Docker 29 on, this asks for any subnet of that size.
         let why = format!("netpipe does not choose a subnet for {any}");
-        return Err(Error::usage(why).hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64"));
+        return Err(
+            Error::usage(why).with_hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64")
+        );
     }
     if own.is_none() && !wanted.v6 {
         return Err(Error::usage("no subnet is given for IPv4")
-            .hint("pass --subnet 10.0.0.0/24")
-            .hint("the option `tenant`, which chooses a subnet, needs Docker 28 or later")
-            .hint(FOR_DHCP));
+            .with_hint("pass --subnet 10.0.0.0/24")
+            .with_hint("the option `tenant`, which chooses a subnet, needs Docker 28 or later")
+            .with_hint(DHCP_ALTERNATIVE_HINT));
     }
     // Docker before 27 retries for ever if it dislikes a subnet that it did not name.
-    let subnet = own.ok_or_else(|| Error::usage("no subnet is given").hint("pass --subnet"))?;
-    for _ in 0..TRIES {
+    let subnet =
+        own.ok_or_else(|| Error::usage("no subnet is given").with_hint("pass --subnet"))?;
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let network = match &named {
-            None => find_or_add(ctx, subnet)?,
-            Some(name) if ipam::network(ctx, name)?.subnets.contains(&subnet) => name.clone(),
+            None => find_or_create_network(ctx, subnet)?,
+            Some(name) if ipam::require_network(ctx, name)?.subnets.contains(&subnet) => {
+                name.clone()
+            }
             Some(name) => {
                 let why = format!("network `{name}` has no subnet {subnet}");
-                return Err(Error::usage(why).hint(format!("see `netpipe network show {name}`")));
+                return Err(
+                    Error::usage(why).with_hint(format!("see `netpipe network show {name}`"))
+                );
             }
         };
         // Only a network that was registered for Docker has users.
-        change(ctx, &network, |NetworkRecord { users, .. }| {
+        update_network_record(ctx, &network, |NetworkRecord { users, .. }| {
             if !users.is_empty() {
-                users.retain(|user| user != NEW && user != NetworkRecord::LEFT);
+                users.retain(|user| {
+                    user != NEW_NETWORK_PLACEHOLDER_USER && user != NetworkRecord::PLACEHOLDER_USER
+                });
                 users.push(token.clone());
             }
         })?;
@@ -142,14 +165,14 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
             return Ok(answer(network, subnet));
         }
     }
-    Err(Error::failed(format!("the network of {subnet} comes and goes")).hint("try again"))
+    Err(Error::failed(format!("the network of {subnet} comes and goes")).with_hint("try again"))
 }
 
 /// Compose 2 does not pass `ipam.options` on to Docker.
-pub(super) const FOR_COMPOSE: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with `external: true`";
+pub(super) const COMPOSE_IPAM_OPTION_HINT: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with `external: true`";
 
 /// Finds or registers the network for a subnet.
-fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
+fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let all = network::list(ctx)?.into_iter();
     let (known, of_tenants): (Vec<_>, Vec<_>) = all.partition(|(_, spec)| spec.tenant.is_none());
     let has_subnet = |spec: &NetworkSpec| spec.subnets.contains(&subnet);
@@ -159,90 +182,94 @@ fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
         (Some((first, _)), Some((second, _))) => {
             let why = format!("{subnet} is in the networks `{first}` and `{second}`");
             return Err(Error::usage(why)
-                .hint(format!("name one: --ipam-opt network={first}"))
-                .hint(FOR_COMPOSE));
+                .with_hint(format!("name one: --ipam-opt network={first}"))
+                .with_hint(COMPOSE_IPAM_OPTION_HINT));
         }
         _ => {}
     }
     // Docker does not say which link the addresses are for, and a tenant's are for no other than its own.
     if let Some((name, _)) = of_tenants.iter().find(|(_, spec)| has_subnet(spec)) {
         let why = format!("{subnet} is in the network `{name}` of a tenant");
-        return Err(Error::usage(why).hint(format!(
+        return Err(Error::usage(why).with_hint(format!(
             "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
              network add NAME --subnet {subnet}"
-        )).hint(FOR_COMPOSE));
+        )).with_hint(COMPOSE_IPAM_OPTION_HINT));
     }
     for (name, spec) in &known {
-        if let Some(other) = spec.subnets.iter().find(|other| overlap(**other, subnet)) {
+        if let Some(other) = spec
+            .subnets
+            .iter()
+            .find(|other| subnets_overlap(**other, subnet))
+        {
             let why = format!("{subnet} overlaps {other} of the network `{name}`");
             let hint = format!("for a part of it, pass --subnet {other} --ip-range {subnet}");
-            return Err(Error::conflict(why).hint(hint));
+            return Err(Error::conflict(why).with_hint(hint));
         }
     }
-    let name = name_for(ctx, subnet)?;
+    let name = choose_network_name(ctx, subnet)?;
     let spec = NetworkSpec {
         subnets: vec![subnet],
         ..NetworkSpec::default()
     };
-    network::add_for(ctx, &name, spec, &[NEW])?;
+    network::add_for_engine_networks(ctx, &name, spec, &[NEW_NETWORK_PLACEHOLDER_USER])?;
     // Another host may have registered the subnet concurrently, under the name of its own link.
-    match ctx.registry()?.first_with(subnet)? {
+    match ctx.registry()?.oldest_network_with_subnet(subnet)? {
         Some(first) if first != name => {
-            network::del(ctx, &name)?;
+            network::delete(ctx, &name)?;
             Ok(first)
         }
         _ => Ok(name),
     }
 }
 
-impl Pool {
+impl DockerPool {
     /// Whether it is for a Docker network with the option `tenant`, whose name Docker had not told yet.
-    pub fn is_unnamed(&self) -> bool {
-        self.network.as_str() == UNNAMED
+    pub fn has_placeholder_network(&self) -> bool {
+        self.network.as_str() == PLACEHOLDER_NETWORK_NAME
     }
 
     /// A network's gateway. Every host requests it and gets the same one.
-    pub fn gateway(&self, ctx: &Context, wanted: Option<IpAddr>) -> Result<IpNetwork> {
-        let spec = ipam::network(ctx, &self.network)?;
+    pub fn reserve_gateway(&self, ctx: &Context, wanted: Option<IpAddr>) -> Result<IpNetwork> {
+        let spec = ipam::require_network(ctx, &self.network)?;
         let mut gateways = spec.gateways.iter().copied();
         let known = gateways.find(|ip| self.subnet.contains(*ip));
         let ip = match wanted.or(known) {
             Some(ip) => ip,
-            None => self.first_free(ctx, &spec)?,
+            None => self.find_first_free_address(ctx, &spec)?,
         };
-        if !(spec.is_served() && known == Some(ip)) {
-            self.exclude(ctx, ip, known.is_none())?;
+        if !(spec.is_managed() && known == Some(ip)) {
+            self.exclude_address(ctx, ip, known.is_none())?;
         }
-        in_subnet(&spec, &self.network, ip)
+        address_with_subnet_prefix(&spec, &self.network, ip)
     }
 
-    fn first_free(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
-        let taken = ctx
-            .records
-            .addresses(|all| all.taken(&self.network).collect::<HashSet<_>>())?;
+    fn find_first_free_address(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
+        let taken = ctx.records.with_allocated_addresses(|all| {
+            all.used_addresses(&self.network).collect::<HashSet<_>>()
+        })?;
         let is_free = |ip: &IpAddr| {
             let address = IpNetwork::new(*ip, self.subnet.prefix());
             address.is_ok_and(|address| check_host_address(address).is_ok())
                 && !taken.contains(ip)
-                && !is_excluded(spec, *ip)
+                && !is_gateway_or_excluded(spec, *ip)
         };
         let found = self.subnet.iter().find(is_free);
         found.ok_or_else(|| Error::conflict(format!("{} has no free address", self.subnet)))
     }
 
     /// Excludes an address from allocation for as long as the pool exists, unless it is in use.
-    pub fn exclude(&self, ctx: &Context, ip: IpAddr, is_gateway: bool) -> Result<()> {
+    pub fn exclude_address(&self, ctx: &Context, ip: IpAddr, is_gateway: bool) -> Result<()> {
         let Some(before) = ctx.registry()?.network_record(&self.network)? else {
             return Ok(());
         };
-        if !is_excluded(&before.spec, ip) {
-            network::admit_gateways(ctx, &self.network, &before.spec, &[ip])?;
+        if !is_gateway_or_excluded(&before.spec, ip) {
+            network::require_gateway_ips_free(ctx, &self.network, &before.spec, &[ip])?;
         }
         let user = self.token.clone();
-        let kept = KeptOff { ip, user };
-        change(ctx, &self.network, |record| {
+        let kept = EngineExcludedAddress { ip, user };
+        update_network_record(ctx, &self.network, |record| {
             let NetworkRecord { spec, kept_off, .. } = record;
-            if is_excluded(spec, ip) {
+            if is_gateway_or_excluded(spec, ip) {
                 // An exclusion in the network's own definition must outlast the pool.
                 if kept_off.contains(&kept) || !kept_off.iter().any(|other| other.ip == ip) {
                     return;
@@ -258,10 +285,12 @@ impl Pool {
 
     /// Lifts the exclusions that only this pool needed, and removes the network with its last user.
     pub fn unregister(&self, ctx: &Context) -> Result<()> {
-        change(ctx, &self.network, |record| {
+        update_network_record(ctx, &self.network, |record| {
             let (spec, users) = (&mut record.spec, &mut record.users);
-            let is_own = |kept: &mut KeptOff| kept.user == self.token;
-            for KeptOff { ip, .. } in Vec::from_iter(record.kept_off.extract_if(.., is_own)) {
+            let is_own = |kept: &mut EngineExcludedAddress| kept.user == self.token;
+            for EngineExcludedAddress { ip, .. } in
+                Vec::from_iter(record.kept_off.extract_if(.., is_own))
+            {
                 if !record.kept_off.iter().any(|other| other.ip == ip) {
                     spec.gateways.retain(|gateway| *gateway != ip);
                     spec.exclude
@@ -271,21 +300,21 @@ impl Pool {
             let had_users = !users.is_empty();
             users.retain(|user| *user != self.token);
             if had_users && users.is_empty() {
-                users.push(NetworkRecord::LEFT.into());
+                users.push(NetworkRecord::PLACEHOLDER_USER.into());
             }
         })?;
-        remove_unused(ctx)
+        remove_unused_networks(ctx)
     }
 }
 
 /// Whether an address is a gateway or in an excluded range.
-pub(super) fn is_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
+pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 
 /// Sets the bridge of a network that was registered for Docker, so that other attachments to that
 /// bridge allocate from it too.
-pub fn set_bridge(
+pub fn set_network_bridge(
     ctx: &Context,
     subnet: IpNetwork,
     bridge: &IfName,
@@ -293,8 +322,8 @@ pub fn set_bridge(
 ) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
         let is_free = !record.users.is_empty() && record.spec.bridge.is_none();
-        if is_free && !record.spec.is_served() && record.spec.subnets.contains(&subnet) {
-            change(ctx, &name, |record| {
+        if is_free && !record.spec.is_managed() && record.spec.subnets.contains(&subnet) {
+            update_network_record(ctx, &name, |record| {
                 record.spec.bridge = Some(bridge.clone());
                 record.spec.vlan = vlan;
             })?;
@@ -304,21 +333,21 @@ pub fn set_bridge(
 }
 
 /// Removes the networks that were registered for Docker and have no users or addresses left.
-pub fn remove_unused(ctx: &Context) -> Result<()> {
+pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     // The copy does not show the addresses of other hosts.
-    let Some(registry) = ctx.records.current()? else {
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
     for (name, record) in registry.network_records()? {
-        if record.users == [NetworkRecord::LEFT] {
+        if record.users == [NetworkRecord::PLACEHOLDER_USER] {
             // The store's transactions order the users of a network, so this needs no lock.
             match release_object(
                 ctx,
                 &SharedObject::Network(name),
-                &ObjectUser::Pool(NetworkRecord::LEFT.into()),
+                &ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into()),
                 false,
             ) {
-                Err(error) if error.kind() != Kind::Conflict => return Err(error),
+                Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
                 _ => {}
             }
         }
@@ -327,18 +356,22 @@ pub fn remove_unused(ctx: &Context) -> Result<()> {
 }
 
 /// Changes a network's record, retrying if another host changes it concurrently.
-fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) -> Result<()> {
+fn update_network_record(
+    ctx: &Context,
+    name: &NetworkName,
+    work: impl Fn(&mut NetworkRecord),
+) -> Result<()> {
     let registry = ctx.registry()?;
     let read = || registry.network_record(name);
     let mut now = read()?;
-    for left in (0..TRIES).rev() {
+    for left in (0..MAX_CAS_ATTEMPTS).rev() {
         let Some(before) = now else { return Ok(()) };
         let mut after = before.clone();
         work(&mut after);
         if after == before {
             return Ok(());
         }
-        let changed = registry.change_network(name, &before, &after);
+        let changed = registry.update_network(name, &before, &after);
         now = read()?;
         if changed.is_ok() || left == 0 || now.as_ref() == Some(&before) {
             return changed;
@@ -347,9 +380,9 @@ fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) 
     Ok(())
 }
 
-fn name_for(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
-    let mut host = ctx.host_netlink()?;
-    let addresses = links::outer_addresses(&mut host)?;
+fn choose_network_name(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
+    let mut host = ctx.open_host_netlink()?;
+    let addresses = links::list_non_tenant_addresses(&mut host)?;
     let near = addresses.iter().find(|held| subnet.contains(held.ip.ip()));
     if let Some(near) = near {
         let links = links::list(&mut host)?;

@@ -1,9 +1,9 @@
 //! The options of a network of Docker's are refused in plain words, or kept as words that mean the same.
 
-use super::options::NetworkOptions;
-use netpipe_fuzz::assert_told;
+use super::options::DockerNetworkOptions;
+use netpipe_fuzz::assert_error_printable;
 use netpipe_spec::LinkConfig;
-use netpipe_spec::options::Given;
+use netpipe_spec::options::DriverOptions;
 
 #[test]
 fn options() {
@@ -16,13 +16,15 @@ fn options() {
     let read = |text: &str| {
         let all = text.split('|').filter_map(|option| option.split_once('='));
         let all = all.map(|(key, value)| (key.into(), value.into()));
-        NetworkOptions::parse(all.collect(), false)
+        DockerNetworkOptions::parse(all.collect(), false)
     };
     assert!(samples.iter().all(|sample| read(sample).is_ok()));
     let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();
-    netpipe_fuzz::texts(150, &samples, &|text| {
-        if let Ok(wanted) = read(text).inspect_err(assert_told) {
-            let again: LinkConfig = Given::of_words(&wanted.words).take().unwrap();
+    netpipe_fuzz::fuzz_text(150, &samples, &|text| {
+        if let Ok(wanted) = read(text).inspect_err(assert_error_printable) {
+            let again: LinkConfig = DriverOptions::from_args(&wanted.words)
+                .take_options()
+                .unwrap();
             assert_eq!(format!("{again:?}"), format!("{:?}", wanted.options));
         }
     });

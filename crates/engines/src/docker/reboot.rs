@@ -8,37 +8,37 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{holder, records};
 use netpipe_attach::change::recover;
-use netpipe_base::{Context as _, Result, locked};
+use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::Context;
 
 /// A symbolic link in the state directory. Its text is the last boot in which Docker was served.
-const LAST_BOOT: &str = "docker-boot";
+const LAST_BOOT_ID_FILE: &str = "docker-boot";
 
 #[derive(Default)]
-pub struct Boot {
+pub struct RebootRecovery {
     /// Whether this process is the first to serve Docker after a reboot.
     pub is_new: AtomicBool,
     /// Locked while the addresses are being kept, so that requests wait for that.
     is_done: Mutex<bool>,
 }
 
-impl Boot {
+impl RebootRecovery {
     /// Keeps the addresses of an earlier boot for their containers. It works once in a boot, and must have
     /// succeeded before Docker gets an address: a note does not say of which boot it is.
-    pub fn keep_addresses(&self, ctx: &Context) -> Result<()> {
-        let mut is_done = locked(&self.is_done);
+    pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
+        let mut is_done = lock_ignoring_poison(&self.is_done);
         if *is_done {
             return Ok(());
         }
-        let (file, now) = (ctx.state_dir.join(LAST_BOOT), ctx.boot_id()?);
+        let (file, now) = (ctx.state_dir.join(LAST_BOOT_ID_FILE), ctx.boot_id()?);
         // Without the file, an earlier release has served Docker, perhaps in this boot.
         let last = fs::read_link(&file).ok();
         if last.as_deref() != Some(Path::new(now)) {
             if last.is_some() {
                 self.is_new.store(true, Ordering::Relaxed);
-                release_all(ctx, now)?;
+                release_previous_boot_state(ctx, now)?;
             }
-            note(&file, now)?;
+            write_boot_id(&file, now)?;
         }
         *is_done = true;
         Ok(())
@@ -46,22 +46,22 @@ impl Boot {
 }
 
 /// Does what Docker's calls would have done at the shutdown.
-fn release_all(ctx: &Context, boot_id: &str) -> Result<()> {
-    let records = records::attachments(ctx)?;
+fn release_previous_boot_state(ctx: &Context, boot_id: &str) -> Result<()> {
+    let records = records::list_attachments(ctx)?;
     for record in records.iter().filter(|record| record.boot_id != boot_id) {
         // One record must not keep all containers from starting.
-        if let Err(error) = recover::release_gone(ctx, record) {
+        if let Err(error) = recover::remove_orphaned_attachment(ctx, record) {
             tracing::warn!(%error, owner = %record.owner, "cannot keep a container's address after the reboot");
         }
     }
-    let mut used = holder::all(ctx)?
+    let mut used = holder::list_reservations(ctx)?
         .into_iter()
         .filter(|held| held.holder.uses);
-    used.try_for_each(|held| held.release(ctx))
+    used.try_for_each(|held| held.retain_for_restart_or_free(ctx))
 }
 
-fn note(file: &Path, boot_id: &str) -> Result<()> {
+fn write_boot_id(file: &Path, boot_id: &str) -> Result<()> {
     let directory = file.parent().map_or(Ok(()), fs::create_dir_all);
-    directory.or_cannot("write", file)?;
-    netpipe_base::file::replace_link(file, boot_id)
+    directory.or_file_error("write", file)?;
+    netpipe_base::file::replace_symlink(file, boot_id)
 }

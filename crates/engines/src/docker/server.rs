@@ -19,42 +19,42 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Cleanup, Driver, refused};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::{HostOptions, Settings};
-use netpipe_sys::{inherited, unanswered::Unanswered, watch, watchdog};
+use super::{DockerCleanupTask, DockerDriver, error_response};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::{HostOptions, HostSettings};
+use netpipe_sys::{inherited, unanswered::RestartSafeStream, watch, watchdog};
 
 /// The start of the names of Docker's connections in systemd's descriptor store.
-const CALL: &str = "call.";
+const FD_STORE_NAME_PREFIX: &str = "call.";
 
 /// Docker lists each port of a range, in about 130 bytes. This is room for all ports of TCP and UDP.
-const MAX_BODY: usize = 32 << 20;
+const MAX_BODY_BYTES: usize = 32 << 20;
 
 /// The most connections at once. Others wait in the socket's backlog, where they take no file.
-const CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 
 /// Removals mostly wait for one lock, and each that has begun holds a connection to the store.
-static REMOVALS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+static REMOVAL_SEMAPHORE: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
 
 /// The time in which the head of a request must have come, and then its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-const PAUSE: Duration = Duration::from_secs(1);
+const ERROR_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long running calls may take at shutdown. Without systemd, they are cut off then, and Docker repeats
 /// them without their bodies, which fails the start of a container.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// Serves Docker's calls until it is dropped.
-pub struct Server {
-    pub driver: Arc<Driver>,
+pub struct DockerPluginServer {
+    pub driver: Arc<DockerDriver>,
     /// The agent's own socket. Docker would try for 15 seconds to reach one that nobody serves.
     path: Option<PathBuf>,
     /// Stops the server, and signals that it has stopped.
     end: Option<(oneshot::Sender<()>, Receiver<()>)>,
 }
 
-impl Drop for Server {
+impl Drop for DockerPluginServer {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
             let _ = fs::remove_file(path);
@@ -81,9 +81,10 @@ fn is_in_container() -> bool {
 }
 
 /// Listens at the default socket, if this agent is the host's own and systemd does not keep that socket.
-fn listen_default(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
+fn listen_default(settings: &HostSettings) -> Option<(UnixListener, &'static Path)> {
     let path = Path::new(DEFAULT_SOCKET);
-    let is_own = settings.state_dir == HostOptions::default().directory() && !is_in_container();
+    let is_own =
+        settings.state_dir == HostOptions::default().state_dir_or_default() && !is_in_container();
     let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
     let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
     let listener = listener.inspect_err(|error| tracing::info!(%error, "Docker is not served"));
@@ -93,28 +94,30 @@ fn listen_default(settings: &Settings) -> Option<(UnixListener, &'static Path)> 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
 pub fn start(
     options: &HostOptions,
-    settings: &Settings,
+    settings: &HostSettings,
     path: Option<&Path>,
-    queue: impl Fn(Cleanup) + Send + Sync + 'static,
+    queue: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,
-) -> Result<Server> {
+) -> Result<DockerPluginServer> {
     let found = match path {
         Some(path) => Some((listen(path)?, Some(path))),
-        None => match inherited::listener() {
+        None => match inherited::socket_activated_listener() {
             Some(listener) => Some((listener, None)),
             None => listen_default(settings).map(|(listener, path)| (listener, Some(path))),
         },
     };
-    let driver = Arc::new(Driver {
+    let driver = Arc::new(DockerDriver {
         settings: settings.clone(),
-        alone: Settings {
+        alone: HostSettings {
             host_name: settings.host_name.clone(),
-            ..options.completed()?.without_fabric()?
+            ..options
+                .with_settings_file_defaults()?
+                .to_settings_without_fabric()?
         },
         queue: Box::new(queue),
         warn: Box::new(warn),
         is_serving: found.is_some(),
-        sandboxes: netpipe_dns::Sandboxes::new(&settings.state_dir),
+        sandboxes: netpipe_dns::DockerEndpointFiles::new(&settings.state_dir),
         serve_asker: Default::default(),
         started: Instant::now(),
         api_responds: false.into(),
@@ -131,73 +134,82 @@ pub fn start(
     });
     let Some((listener, path)) = found else {
         let (path, end) = (None, None);
-        return Ok(Server { driver, path, end });
+        return Ok(DockerPluginServer { driver, path, end });
     };
     let path = path.map(Into::into);
     let cannot = || "cannot serve Docker".to_owned();
-    listener.set_nonblocking(true).or_failed(cannot)?;
-    let runtime = watch::runtime()?;
+    listener.set_nonblocking(true).or_fail_with(cannot)?;
+    let runtime = watch::new_current_thread_runtime()?;
     let serving = Arc::clone(&driver);
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        runtime.spawn(watchdog::start());
-        serving.recover();
-        if let Err(error) = runtime.block_on(serve(listener, serving, is_over)) {
+        runtime.spawn(watchdog::start_if_systemd_enabled());
+        serving.recover_at_startup();
+        if let Err(error) = runtime.block_on(run_accept_loop(listener, serving, is_over)) {
             tracing::error!(%error, "cannot answer Docker's calls any more");
         }
         let _ = tell.send(());
     });
     let end = Some((end, ended));
-    Ok(Server { driver, path, end })
+    Ok(DockerPluginServer { driver, path, end })
 }
 
 /// Tells the calls that wait in systemd's socket why the agent does not start. Unanswered, each would
 /// hold Docker's own start for 15 seconds.
-pub fn refuse(error: &Error) {
-    let listener = inherited::listener().filter(|socket| socket.set_nonblocking(true).is_ok());
-    let body = refused(&error.to_string()).to_string();
+pub fn fail_waiting_requests(error: &Error) {
+    let listener = inherited::socket_activated_listener()
+        .filter(|socket| socket.set_nonblocking(true).is_ok());
+    let body = error_response(&error.to_string()).to_string();
     let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
-    let left = inherited::unclaimed(CALL).into_iter();
-    let left = left.filter_map(|name| Some(UnixStream::from(inherited::take(&name)?.0)));
+    let left = inherited::list_unclaimed_names(FD_STORE_NAME_PREFIX).into_iter();
+    let left =
+        left.filter_map(|name| Some(UnixStream::from(inherited::claim_inherited_fd(&name)?.0)));
     let new = listener.iter().flat_map(UnixListener::incoming);
     for mut call in left.chain(new.map_while(io::Result::ok)) {
-        let _ = call.set_read_timeout(Some(PAUSE));
+        let _ = call.set_read_timeout(Some(ERROR_WAIT_INTERVAL));
         // Go's client takes an answer before its request for a broken connection.
         let _ = call.read(&mut [0; 4096]);
         let _ = write!(call, "{head}: {}\r\n\r\n{body}", body.len());
-        let _ = io::copy(&mut call.take(MAX_BODY as u64), &mut io::sink());
+        let _ = io::copy(&mut call.take(MAX_BODY_BYTES as u64), &mut io::sink());
     }
 }
 
 fn listen(path: &Path) -> Result<UnixListener> {
     let cannot = || format!("cannot listen at `{}`", path.display());
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).or_failed(cannot)?;
+        fs::create_dir_all(directory).or_fail_with(cannot)?;
     }
     if UnixStream::connect(path).is_ok() {
         let busy = format!("another program listens at `{}`", path.display());
-        return Err(Error::conflict(busy).hint("netpipe agent status"));
+        return Err(Error::conflict(busy).with_hint("netpipe agent status"));
     }
     // An agent that was killed leaves its socket behind.
     let _ = fs::remove_file(path);
-    let listener = UnixListener::bind(path).or_failed(cannot)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).or_failed(cannot)?;
+    let listener = UnixListener::bind(path).or_fail_with(cannot)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).or_fail_with(cannot)?;
     Ok(listener)
 }
 
-async fn serve(
+async fn run_accept_loop(
     listener: UnixListener,
-    driver: Arc<Driver>,
+    driver: Arc<DockerDriver>,
     mut is_over: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let left = Unanswered::inherited(CALL).map(|it| call(Ok(it), Arc::clone(&driver), true));
+    let left = RestartSafeStream::claim_inherited(FD_STORE_NAME_PREFIX)
+        .map(|it| serve_connection(Ok(it), Arc::clone(&driver), true));
     let mut connections = JoinSet::from_iter(left);
-    let new = |stream| call(Unanswered::new(CALL, stream), Arc::clone(&driver), false);
+    let new = |stream| {
+        serve_connection(
+            RestartSafeStream::register_in_fd_store(FD_STORE_NAME_PREFIX, stream),
+            Arc::clone(&driver),
+            false,
+        )
+    };
     loop {
         let accepted = tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS => accepted,
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
             _ = &mut is_over => break,
             Some(_) = connections.join_next() => continue,
         };
@@ -206,7 +218,7 @@ async fn serve(
             // Out of descriptors: trying again at once would spin.
             Err(error) => {
                 tracing::warn!(%error, "cannot accept Docker's connection");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ERROR_WAIT_INTERVAL).await;
             }
         }
     }
@@ -220,12 +232,17 @@ async fn serve(
 
 /// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
 /// writes to it.
-async fn call(stream: io::Result<Unanswered>, driver: Arc<Driver>, is_repeated: bool) {
+async fn serve_connection(
+    stream: io::Result<RestartSafeStream>,
+    driver: Arc<DockerDriver>,
+    is_repeated: bool,
+) {
     let Ok(stream) = stream else { return };
     if let Some(pid) = stream.socket.peer_cred().ok().and_then(|it| it.pid()) {
         driver.daemon.store(pid, Ordering::Relaxed);
     }
-    let service = service_fn(move |request| answer(request, Arc::clone(&driver), is_repeated));
+    let service =
+        service_fn(move |request| handle_http_request(request, Arc::clone(&driver), is_repeated));
     let mut http = http1::Builder::new();
     let connection = http
         .keep_alive(false)
@@ -237,42 +254,47 @@ async fn call(stream: io::Result<Unanswered>, driver: Arc<Driver>, is_repeated: 
     }
 }
 
-async fn answer(
+async fn handle_http_request(
     request: Request<Incoming>,
-    driver: Arc<Driver>,
+    driver: Arc<DockerDriver>,
     is_repeated: bool,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let body = Limited::new(request.into_body(), MAX_BODY).collect();
+    let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
     let (status, answer) = match tokio::time::timeout(READ_TIMEOUT, body).await {
         Ok(Err(error)) if error.is::<LengthLimitError>() => (
             StatusCode::PAYLOAD_TOO_LARGE,
-            refused("netpipe: the request is longer than 32 MiB: the container has too many ports"),
+            error_response(
+                "netpipe: the request is longer than 32 MiB: the container has too many ports",
+            ),
         ),
         Err(_) | Ok(Err(_)) => (
             StatusCode::PAYLOAD_TOO_LARGE,
-            refused("the request cannot be read"),
+            error_response("the request cannot be read"),
         ),
         Ok(Ok(body)) => {
             let body = body.to_bytes();
             let is_removal = ["Delete", "Release", "Revoke"].map(|it| method.contains(it));
             let work = move || {
                 let begin = Instant::now();
-                let answer = driver.answer(&method, &body, is_repeated);
+                let answer = driver.handle_request(&method, &body, is_repeated);
                 tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
                 answer
             };
             // A task of its own goes on if Docker gives the call up.
             let work = tokio::spawn(async move {
-                let _turn = REMOVALS
+                let _turn = REMOVAL_SEMAPHORE
                     .acquire_many(is_removal.contains(&true).into())
                     .await;
                 // The work blocks on locks and on the network.
                 tokio::task::spawn_blocking(work).await
             });
-            work.await
-                .flatten()
-                .unwrap_or_else(|_| (StatusCode::INTERNAL_SERVER_ERROR, refused("netpipe failed")))
+            work.await.flatten().unwrap_or_else(|_| {
+                (
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    error_response("netpipe failed"),
+                )
+            })
         }
     };
     let mut response = Response::new(Full::new(answer.to_string().into()));

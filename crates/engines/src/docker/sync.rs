@@ -4,33 +4,35 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::holder::{self, Held};
+use super::holder::{self, ContainerReservation};
 use super::records::{self, endpoint_id};
-use super::{Driver, access, dns, endpoint, offer, ports};
+use super::{DockerDriver, access, dns, endpoint, offer, ports};
 use netpipe_attach::change::{remove, repair};
-use netpipe_attach::engine_network::{self, another_has, marked, rename_running};
+use netpipe_attach::engine_network::{
+    self, build_owner_mark_step, name_conflict_error, rename_running_attachment,
+};
 use netpipe_attach::inspect;
-use netpipe_base::{Result, locked};
+use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
-use netpipe_containers::connected::Endpoint;
+use netpipe_containers::connected::ContainerEndpoint;
 use netpipe_context::Context;
-use netpipe_context::targets::site::Site;
-use netpipe_context::targets::target_state::{self, Presence, TargetState};
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_plan::Step;
-use netpipe_registry::query::Having;
-use netpipe_registry::record::{AttachmentRecord, EngineNetworkName, Owner};
-use netpipe_resolve::{Place, Wait};
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, EngineNetworkName};
+use netpipe_resolve::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_spec::Target;
-use netpipe_tenants::{Scope, converge};
+use netpipe_tenants::{ConvergeScope, converge};
 
 /// The time in which Docker takes a link or address that it asked for, unless it was killed.
-const CLAIM_TIME: Duration = Duration::from_secs(20);
+const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The differences between the records and Docker's list of containers.
 #[derive(Default)]
-pub struct Differences {
-    /// The containers that need [`Driver::sync`].
+pub struct DockerRecordDiff {
+    /// The containers that need [`DockerDriver::sync_container`].
     pub containers: BTreeSet<String>,
     /// The endpoints that have a link but are unknown to Docker.
     pub unclaimed: Vec<String>,
@@ -38,39 +40,48 @@ pub struct Differences {
 
 /// The links and addresses that no container had at one time.
 #[derive(Default)]
-pub(super) struct Unclaimed {
+pub(super) struct UnclaimedResources {
     endpoints: Vec<String>,
-    addresses: Vec<Held>,
+    addresses: Vec<ContainerReservation>,
 }
 
 /// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
-pub fn compare(ctx: &Context) -> Result<Differences> {
-    if !ctx.registry()?.has_any(Having::DockerNetwork)? {
-        return Ok(Differences::default());
+pub fn compare_records_with_docker(ctx: &Context) -> Result<DockerRecordDiff> {
+    if !ctx
+        .registry()?
+        .has_matching_attachment(AttachmentFilter::DockerNetwork)?
+    {
+        return Ok(DockerRecordDiff::default());
     }
-    let listed = holder::containers(ctx, None, || true)?;
-    Ok(differences(&records::attachments(ctx)?, &listed))
+    let listed = holder::list_containers_with_retries(ctx, None, || true)?;
+    Ok(diff_records_and_containers(
+        &records::list_attachments(ctx)?,
+        &listed,
+    ))
 }
 
 /// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
-fn is_complete(record: &AttachmentRecord) -> bool {
-    !record.awaits_engine() && record.dns.is_some()
+fn has_container_details(record: &AttachmentRecord) -> bool {
+    !record.awaits_engine_move() && record.dns.is_some()
 }
 
-fn differences(records: &[AttachmentRecord], listed: &[ListedContainer]) -> Differences {
+fn diff_records_and_containers(
+    records: &[AttachmentRecord],
+    listed: &[ListedContainer],
+) -> DockerRecordDiff {
     let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
     for container in listed {
         by_name.insert(container.name.as_str(), container);
         by_endpoint.extend(container.endpoints.iter().map(|it| (&*it.id, container)));
     }
-    let mut found = Differences::default();
+    let mut found = DockerRecordDiff::default();
     for record in records {
         let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
         let stale = match by_endpoint.get(endpoint) {
-            Some(container) if is_complete(record) && container.name == name => None,
+            Some(container) if has_container_details(record) && container.name == name => None,
             Some(container) => Some(container),
             None => {
-                let unclaimed = record.awaits_engine().then(|| endpoint.to_owned());
+                let unclaimed = record.awaits_engine_move().then(|| endpoint.to_owned());
                 found.unclaimed.extend(unclaimed);
                 by_name.get(name.as_str())
             }
@@ -80,7 +91,7 @@ fn differences(records: &[AttachmentRecord], listed: &[ListedContainer]) -> Diff
     found
 }
 
-impl Driver {
+impl DockerDriver {
     /// Frees the links and addresses that the engine at `socket` has not claimed in two comparisons,
     /// 20 seconds apart. Returns the time until the next one, if anything still waits.
     pub fn free_unclaimed(
@@ -90,74 +101,97 @@ impl Driver {
         mut endpoints: Vec<String>,
         keeps_addresses: impl FnOnce() -> bool,
     ) -> Result<Option<Duration>> {
-        let before = locked(&self.unclaimed).remove(socket);
+        let before = lock_ignoring_poison(&self.unclaimed).remove(socket);
         let (mut overdue, waiting) = match before {
-            Some((since, before)) if since.elapsed() >= CLAIM_TIME => (before, None),
-            waiting => (Unclaimed::default(), waiting),
+            Some((since, before)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => (before, None),
+            waiting => (UnclaimedResources::default(), waiting),
         };
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
-            self.delete_missed(ctx, &id)?;
+            self.delete_orphaned_endpoint(ctx, &id)?;
         }
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
-        let addresses = holder::collect(ctx, &overdue.addresses, false)?;
+        let addresses = holder::free_unused_addresses(ctx, &overdue.addresses, false)?;
         if endpoints.is_empty() && addresses.is_empty() {
             return Ok(None);
         }
-        let unclaimed = Unclaimed {
+        let unclaimed = UnclaimedResources {
             endpoints,
             addresses,
         };
         let waiting = waiting.unwrap_or((Instant::now(), unclaimed));
-        let left = CLAIM_TIME.saturating_sub(waiting.0.elapsed());
-        locked(&self.unclaimed).insert(socket.into(), waiting);
+        let left = UNCLAIMED_GRACE_PERIOD.saturating_sub(waiting.0.elapsed());
+        lock_ignoring_poison(&self.unclaimed).insert(socket.into(), waiting);
         Ok(Some(left))
     }
 
     /// Deletes an endpoint whose `DeleteEndpoint` never arrived.
-    fn delete_missed(&self, ctx: &Context, id: &str) -> Result<()> {
-        let own = ctx.reopen(ctx.interrupt.clone());
+    fn delete_orphaned_endpoint(&self, ctx: &Context, id: &str) -> Result<()> {
+        let own = ctx.with_new_store_connection(ctx.interrupt.clone());
         let deleted = endpoint::delete(self, &own, id);
-        own.records.refresh_copy(&deleted);
-        own.warnings().into_iter().for_each(|text| ctx.warn(text));
+        own.records.refresh_local_copy(&deleted);
+        own.take_warnings()
+            .into_iter()
+            .for_each(|text| ctx.warn(text));
         deleted
     }
 
     /// Updates a container's records from Docker: where it moved the links that netpipe left on the
     /// host, the container's current name, and disconnects that were missed. Returns the result for
     /// each changed record.
-    pub fn sync(&self, ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
-        if !ctx.registry()?.has_any(Having::DockerNetwork)? {
+    pub fn sync_container(
+        &self,
+        ctx: &Context,
+        container: &str,
+    ) -> Result<Vec<Result<AttachmentRecord>>> {
+        if !ctx
+            .registry()?
+            .has_matching_attachment(AttachmentFilter::DockerNetwork)?
+        {
             return Ok(Vec::new());
         }
-        let found = ctx.engine()?.inspect(container, &ctx.interrupt)?;
+        let found = ctx
+            .connect_engine()?
+            .inspect_container(container, &ctx.interrupt)?;
         let Some(pid) = found.pid else {
             return Ok(Vec::new());
         };
         let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
-        let ids = found.endpoints.iter().map(|it| Having::EngineId(&it.id));
-        let any = Vec::from_iter(ids.chain([Having::Sandbox(&sandbox)]));
-        let mut records = ctx.registry()?.select(&any)?;
-        records.retain(AttachmentRecord::is_dockers);
+        let ids = found
+            .endpoints
+            .iter()
+            .map(|it| AttachmentFilter::EngineId(&it.id));
+        let any = Vec::from_iter(ids.chain([AttachmentFilter::Sandbox(&sandbox)]));
+        let mut records = ctx.registry()?.find_attachments(&any)?;
+        records.retain(AttachmentRecord::is_docker_endpoint);
         if records.is_empty() {
             return Ok(Vec::new());
         }
         let synced = records.into_iter().filter_map(|record| {
-            let is_recorded = |endpoint: &&Endpoint| endpoint.id == endpoint_id(&record);
+            let is_recorded = |endpoint: &&ContainerEndpoint| endpoint.id == endpoint_id(&record);
             match found.endpoints.iter().find(is_recorded) {
                 Some(endpoint) => {
                     sync_endpoint(ctx, &record, &found, endpoint, &sandbox).transpose()
                 }
-                None if record.sandbox.as_ref() == Some(&sandbox) => {
-                    self.delete_missed(ctx, endpoint_id(&record)).err().map(Err)
-                }
+                None if record.sandbox.as_ref() == Some(&sandbox) => self
+                    .delete_orphaned_endpoint(ctx, endpoint_id(&record))
+                    .err()
+                    .map(Err),
                 None => None,
             }
         });
         let mut synced: Vec<_> = synced.collect();
-        synced.extend(offer::follow(ctx, &found).err().map(Err));
-        synced.extend(ports::follow(ctx, &found, &sandbox).err().map(Err));
+        synced.extend(
+            offer::apply_to_running_container(ctx, &found)
+                .err()
+                .map(Err),
+        );
+        synced.extend(
+            ports::publish_after_route_change(ctx, &found, &sandbox)
+                .err()
+                .map(Err),
+        );
         Ok(synced)
     }
 }
@@ -166,11 +200,11 @@ fn sync_endpoint(
     ctx: &Context,
     record: &AttachmentRecord,
     found: &Container,
-    endpoint: &Endpoint,
+    endpoint: &ContainerEndpoint,
     sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(found.name.clone());
-    if is_complete(record) && record.owner.target == *target {
+    if has_container_details(record) && record.owner.target == *target {
         return Ok(None);
     }
     let locks = ctx.lock_targets([&record.owner.target, target])?;
@@ -178,26 +212,26 @@ fn sync_endpoint(
     if registry.attachment(&record.owner)?.as_ref() != Some(record) {
         // The container that takes its former name may have set it aside.
         drop(locks);
-        let now = records::attachment(ctx, &endpoint.id)?.filter(|now| now != record);
+        let now = records::find_endpoint_attachment(ctx, &endpoint.id)?.filter(|now| now != record);
         return now.map_or(Ok(None), |now| {
             sync_endpoint(ctx, &now, found, endpoint, sandbox)
         });
     }
-    let record = &access::follow(ctx, record, found)?;
-    let dns = Some(Box::new(dns::settings(found, endpoint)));
+    let record = &access::apply_access_lists_after_start(ctx, record, found)?;
+    let dns = Some(Box::new(dns::build_container_dns_settings(found, endpoint)));
     let compose = record.compose.clone().or_else(|| found.compose_role());
-    if !record.awaits_engine() && record.owner.target == *target {
+    if !record.awaits_engine_move() && record.owner.target == *target {
         let after = AttachmentRecord {
             dns,
             compose,
             ..record.clone()
         };
-        registry.update(record, &after)?;
-        return converge(ctx, Scope::Renamed(record, &after)).map(|_| None);
+        registry.update_attachment(record, &after)?;
+        return converge(ctx, ConvergeScope::Renamed(record, &after)).map(|_| None);
     }
-    let place = Place::in_sandbox(target, sandbox, &Wait::default())?;
-    let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
-    let Some(after) = moved(ctx, record, &mut site, endpoint)? else {
+    let place = ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
+    let mut site = OpenTarget::open(ctx, &place, |_| inspect::list_sysctl_keys(record))?;
+    let Some(after) = build_record_for_moved_link(ctx, record, &mut site, endpoint)? else {
         return Ok(None);
     };
     let after = AttachmentRecord {
@@ -205,30 +239,31 @@ fn sync_endpoint(
         compose,
         ..after
     };
-    drop_former(ctx, &after.owner)?;
-    registry.rename(record, &after)?;
-    converge(ctx, Scope::Renamed(record, &after))?;
-    site.executor(ctx).run(&[marked(record, &after)])?;
+    evict_record_with_same_name(ctx, &after.owner)?;
+    registry.rename_attachment(record, &after)?;
+    converge(ctx, ConvergeScope::Renamed(record, &after))?;
+    site.executor(ctx)
+        .run_steps(&[build_owner_mark_step(record, &after)])?;
     if let Some(space) = &after.network {
         for ip in &after.reserved {
-            holder::identify(ctx, space, *ip, found)?;
+            holder::record_container_as_owner(ctx, space, *ip, found)?;
         }
     }
-    let all = registry.of_target(target)?;
-    let repaired = repair::record(
+    let all = registry.attachments_of_target(target)?;
+    let repaired = repair::repair_attachment(
         ctx,
         &mut site,
         &after,
         &all,
-        repair::InsideRepair::AddMissing,
+        repair::NetAdminRepairMode::AddMissing,
     )?;
     let after = repaired.unwrap_or(after);
     let link = site.inside.link(&after.owner.ifname);
-    let is_as_docker_left_it =
-        link.is_some_and(|link| link.up && (after.shares_mac() || link.mac == Some(after.mac)));
-    if after.announces() && is_as_docker_left_it {
+    let is_as_docker_left_it = link
+        .is_some_and(|link| link.up && (after.shares_parent_mac() || link.mac == Some(after.mac)));
+    if after.should_announce_addresses() && is_as_docker_left_it {
         // Neighbours may still map the addresses to the previous start's MAC.
-        site.executor(ctx).run(&[Step::Announce {
+        site.executor(ctx).run_steps(&[Step::Announce {
             dev: after.owner.ifname.clone(),
             port: after.host_ifname.clone(),
             mac: after.mac,
@@ -239,13 +274,13 @@ fn sync_endpoint(
 }
 
 /// The updated record of a link that Docker has moved into this target; none if it is not there.
-fn moved(
+fn build_record_for_moved_link(
     ctx: &Context,
     record: &AttachmentRecord,
-    site: &mut Site<'_>,
-    endpoint: &Endpoint,
+    site: &mut OpenTarget<'_>,
+    endpoint: &ContainerEndpoint,
 ) -> Result<Option<AttachmentRecord>> {
-    let Some(link) = inspect::find_moved_link(record, &mut site.host, &site.inside)? else {
+    let Some(link) = inspect::find_link_ignoring_name(record, &mut site.host, &site.inside)? else {
         return Ok(None);
     };
     let inside = &site.inside;
@@ -272,23 +307,23 @@ fn moved(
 
 /// Frees a name that another container's record has. That container may run under a new name, which
 /// Docker will report, or may have ended without an event.
-fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
+fn evict_record_with_same_name(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(former) = registry.attachment(owner)? else {
         return Ok(());
     };
-    let place = match target_state::of(ctx, &former)? {
-        TargetState::Here(place) if former.is_dockers() => place,
+    let place = match target_state::query_for_record(ctx, &former)? {
+        TargetState::Here(place) if former.is_docker_endpoint() => place,
         TargetState::Here(place) if former.engine_network.is_some() => {
-            return engine_network::set_aside(ctx, &former, &place);
+            return engine_network::rename_record_to_id_with_alias(ctx, &former, &place);
         }
-        TargetState::Here(_) | TargetState::Stopped if !former.is_dockers() => {
-            return Err(another_has(owner));
+        TargetState::Here(_) | TargetState::Stopped if !former.is_docker_endpoint() => {
+            return Err(name_conflict_error(owner));
         }
-        _ => return remove::record(ctx, Presence::Gone, &former),
+        _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
     };
-    let aside = records::called(endpoint_id(&former))?.target;
-    rename_running(ctx, &former, &place, aside)
+    let aside = records::placeholder_driver_call(endpoint_id(&former))?.target;
+    rename_running_attachment(ctx, &former, &place, aside)
 }
 
 #[cfg(test)]
@@ -311,9 +346,9 @@ mod tests {
         let listed = [ListedContainer {
             id: "4f".into(),
             name: "web".into(),
-            endpoints: vec![Endpoint {
+            endpoints: vec![ContainerEndpoint {
                 id: "e1".into(),
-                ..Endpoint::default()
+                ..ContainerEndpoint::default()
             }],
             ..ListedContainer::default()
         }];
@@ -325,7 +360,7 @@ mod tests {
             ("never taken", ("docker-e2", "e2", false), false, true),
             ("removed", ("db", "e2", true), false, false),
         ] {
-            let found = differences(&[record(recorded)], &listed);
+            let found = diff_records_and_containers(&[record(recorded)], &listed);
             assert_eq!(found.containers.contains("4f"), is_stale, "{case}");
             assert_eq!(found.unclaimed == ["e2"], is_unclaimed, "{case}");
         }

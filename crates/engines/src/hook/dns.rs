@@ -14,34 +14,39 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use netpipe_attach::change::resolver::note_servers;
-use netpipe_containers::Starting;
+use netpipe_attach::change::resolver::save_upstream_servers;
+use netpipe_containers::StartingContainer;
 use netpipe_context::{Context, agent};
-use netpipe_dns::{needs_netpipe_dns, sandbox, server_for};
-use netpipe_exec::dns::resolver::{self, Listed, ResolvConf};
-use netpipe_host::dns::fallback::Fallbacks;
-use netpipe_host::dns::server::is_refused;
+use netpipe_dns::{choose_nameserver, needs_netpipe_dns, sandbox};
+use netpipe_exec::dns::resolver::{self, NetpipeNameserver, ResolvConf};
+use netpipe_host::dns::fallback::FallbackDnsBlocker;
+use netpipe_host::dns::server::is_disabled_by_label;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
 
 /// How long an engine may take to connect a container, and to name its servers.
-const CONNECTS: Duration = Duration::from_secs(60);
+const RESOLV_CONF_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The files from which engines take a container's servers.
-const HOSTS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+const HOST_RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// What engines write if the host has no server that containers reach.
-const DEFAULTS: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
-const DEFAULTS_OF_IPV6: &str = "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
+const FALLBACK_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
+const FALLBACK_NAMESERVERS_IPV6: &str =
+    "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
 /// Lists netpipe first in a starting container's resolv.conf. A container with its own DNS servers keeps its
 /// file, and gets netpipe only in the place of Docker's server. A list `out` that needs netpipe makes it the only
 /// server in every case.
-pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
+pub fn set_agent_as_first_nameserver(
+    ctx: &Context,
+    starting: &StartingContainer,
+    records: &[&AttachmentRecord],
+) {
     let needy = records.iter().find(|record| needs_netpipe_dns(ctx, record));
     let is_alone = needy.is_some();
-    if is_refused(&starting.container.labels) && !is_alone {
+    if is_disabled_by_label(&starting.container.labels) && !is_alone {
         return;
     }
     let own = &starting.container.dns;
@@ -50,11 +55,11 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
         false => starting.gets_dockers_server && !own.is_empty(),
     };
     for record in records.iter().filter(|_| is_noted) {
-        note_servers(ctx, record, own, starting.container.pid);
+        save_upstream_servers(ctx, record, own, starting.container.pid);
     }
     if let Some(record) = needy.filter(|_| is_noted) {
         // The first query may go to 127.0.0.11, where Docker's server is closed.
-        agent::await_dns(&ctx.state_dir, record.netns_cookie);
+        agent::sync_dns_for_container(&ctx.state_dir, record.netns_cookie);
     }
     let may_change = own.is_empty() || is_alone && !starting.gets_dockers_server;
     let Some(file) = starting
@@ -73,26 +78,30 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
             record.tenant.as_ref().and(record.metric),
         )
     });
-    let Some(server) = records.iter().find_map(|record| server_for(ctx, record)) else {
+    let Some(server) = records
+        .iter()
+        .find_map(|record| choose_nameserver(ctx, record))
+    else {
         return;
     };
     let process = starting.container.pid;
-    let listed = Listed { server, process };
-    let engines = match (starting.is_dockers(), starting.gets_dockers_server) {
-        (true, true) => Engines::DockersServer,
-        (true, false) => Engines::DockersCopy,
-        (false, _) => Engines::Podmans,
+    let listed = NetpipeNameserver { server, process };
+    let engines = match (starting.is_docker(), starting.gets_dockers_server) {
+        (true, true) => ResolvConfSource::DockersServer,
+        (true, false) => ResolvConfSource::DockersCopy,
+        (false, _) => ResolvConfSource::Podmans,
     };
     let cookie = records[0].netns_cookie;
-    agent::await_dns(&ctx.state_dir, cookie);
-    let done = Listing {
-        hides_fallback: Fallbacks::of(&ctx.state_dir).hides_others(cookie),
+    agent::sync_dns_for_container(&ctx.state_dir, cookie);
+    let done = ResolvConfEdit {
+        hides_fallback: FallbackDnsBlocker::new(&ctx.state_dir)
+            .are_other_nameservers_hidden(cookie),
         file,
         listed,
         is_alone,
         engines,
     }
-    .now_or_later();
+    .apply_now_or_in_background();
     if let Err(error) = done {
         ctx.warn(format!("cannot set {server} as its DNS server: {error}"));
     }
@@ -100,13 +109,13 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
 
 /// Whether the servers of a file are those that an engine gives by itself, and nobody's choice. It
 /// leaves out those of loopback, and may leave out those of IPv6.
-fn is_inherited(text: &str, hosts: &[String]) -> bool {
-    let told = resolver::servers(text);
-    let defaults = format!("{DEFAULTS}{DEFAULTS_OF_IPV6}");
+fn has_only_inherited_nameservers(text: &str, hosts: &[String]) -> bool {
+    let told = resolver::parse_nameservers(text);
+    let defaults = format!("{FALLBACK_NAMESERVERS_IPV4}{FALLBACK_NAMESERVERS_IPV6}");
     let mut sources = hosts.iter().chain([&defaults]);
     told.is_empty()
         || sources.any(|source| {
-            let all = resolver::servers(source);
+            let all = resolver::parse_nameservers(source);
             let far = all.iter().copied().filter(|server| !server.is_loopback());
             all == told
                 || far.clone().eq(told.clone())
@@ -115,19 +124,23 @@ fn is_inherited(text: &str, hosts: &[String]) -> bool {
 }
 
 /// Does what Docker 28 does after the hook to a file that nobody has changed (`TransformForLegacyNw`).
-fn without_loopback(text: &str) -> String {
-    let is_far = |line: &&str| !resolver::servers(line).iter().any(IpAddr::is_loopback);
+fn without_loopback_nameservers(text: &str) -> String {
+    let is_far = |line: &&str| {
+        !resolver::parse_nameservers(line)
+            .iter()
+            .any(IpAddr::is_loopback)
+    };
     let far = text.lines().filter(is_far).flat_map(|line| [line, "\n"]);
     let far: String = far.collect();
-    match resolver::servers(&far).is_empty() {
-        true => far + DEFAULTS,
+    match resolver::parse_nameservers(&far).is_empty() {
+        true => far + FALLBACK_NAMESERVERS_IPV4,
         false => far,
     }
 }
 
 /// The lines that an engine gives a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Engines {
+enum ResolvConfSource {
     DockersServer,
     /// The host's file, or the servers in Docker's configuration.
     DockersCopy,
@@ -136,68 +149,78 @@ enum Engines {
 
 /// The listing of netpipe before the engine's servers.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Listing {
+pub struct ResolvConfEdit {
     file: PathBuf,
-    listed: Listed,
+    listed: NetpipeNameserver,
     /// Whether netpipe takes the place of all other servers.
     #[serde(default)]
     is_alone: bool,
     #[serde(default)]
     hides_fallback: bool,
-    engines: Engines,
+    engines: ResolvConfSource,
 }
 
-impl Listing {
+impl ResolvConfEdit {
     /// The option of `netpipe hook` that has one of these, as JSON.
-    pub const OPTION: &str = "listing";
+    pub const CLI_OPTION_NAME: &str = "listing";
 
-    fn now_or_later(&self) -> io::Result<()> {
-        if self.is_done()? {
+    fn apply_now_or_in_background(&self) -> io::Result<()> {
+        if self.apply_if_file_ready()? {
             return Ok(());
         }
-        let option = format!("--{}={}", Self::OPTION, serde_json::to_string(self)?);
-        process::start_again(&["hook".into(), option.into()], None).map(drop)
+        let option = format!(
+            "--{}={}",
+            Self::CLI_OPTION_NAME,
+            serde_json::to_string(self)?
+        );
+        process::spawn_self_detached(&["hook".into(), option.into()], None).map(drop)
     }
 
-    fn is_done(&self) -> io::Result<bool> {
+    fn apply_if_file_ready(&self) -> io::Result<bool> {
         // Closing a file that is open for writing is a change to inotify.
         let conf = ResolvConf::read(&self.file)?;
         let is_written = match self.engines {
-            Engines::DockersServer => conf.has_only_dockers(),
-            Engines::DockersCopy => true,
-            Engines::Podmans => !conf.engines.is_empty(),
+            ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
+            ResolvConfSource::DockersCopy => true,
+            ResolvConfSource::Podmans => !conf.engines.is_empty(),
         };
         if is_written {
-            ResolvConf::edit(&self.file, |conf| self.list(conf))?;
+            ResolvConf::edit_file(&self.file, |conf| self.insert_agent_nameserver(conf))?;
         }
         Ok(is_written)
     }
 
-    fn list(&self, conf: &mut ResolvConf) {
-        let hosts = || HOSTS.map(|path| fs::read_to_string(path).unwrap_or_default());
-        let is_hosts = || conf.listed.is_none() && is_inherited(&conf.engines, &hosts());
+    fn insert_agent_nameserver(&self, conf: &mut ResolvConf) {
+        let hosts =
+            || HOST_RESOLV_CONF_FILES.map(|path| fs::read_to_string(path).unwrap_or_default());
+        let is_hosts =
+            || conf.listed.is_none() && has_only_inherited_nameservers(&conf.engines, &hosts());
         let is_nobodys_choice = match self.engines {
-            Engines::DockersServer => conf.has_only_dockers(),
-            Engines::DockersCopy => is_hosts(),
-            Engines::Podmans => sandbox::podmans_server(conf).is_some() || is_hosts(),
+            ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
+            ResolvConfSource::DockersCopy => is_hosts(),
+            ResolvConfSource::Podmans => {
+                sandbox::find_podman_dns_server(conf).is_some() || is_hosts()
+            }
         };
         if is_nobodys_choice || self.is_alone {
             (conf.listed, conf.is_alone) = (Some(self.listed), self.is_alone);
-            conf.hides_fallback = self.hides_fallback && !conf.has_only_dockers();
-            if self.engines == Engines::DockersCopy {
-                conf.engines = without_loopback(&conf.engines);
+            conf.hides_fallback = self.hides_fallback && !conf.has_only_docker_nameserver();
+            if self.engines == ResolvConfSource::DockersCopy {
+                conf.engines = without_loopback_nameservers(&conf.engines);
             }
         }
     }
 
     /// Waits until the engine has named its servers, and lists netpipe.
-    pub fn wait(&self) -> io::Result<()> {
-        let end = Instant::now() + CONNECTS;
-        let changes = watch::directory(self.file.parent().unwrap_or(&self.file))?;
+    pub fn wait_and_apply(&self) -> io::Result<()> {
+        let end = Instant::now() + RESOLV_CONF_WAIT_TIMEOUT;
+        let changes = watch::open_directory_watch(self.file.parent().unwrap_or(&self.file))?;
         while Instant::now() < end {
-            watch::forget(&changes);
-            match self.is_done() {
-                Ok(false) => Interrupt::default().sleep(&[changes.as_fd()], Some(end))?,
+            watch::discard_inotify_events(&changes);
+            match self.apply_if_file_ready() {
+                Ok(false) => {
+                    Interrupt::default().wait_any_readable(&[changes.as_fd()], Some(end))?;
+                }
                 // The container has been removed.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
                 done => return done.map(drop),
@@ -209,20 +232,22 @@ impl Listing {
 
 /// The search list for a container whose engine takes netpipe as its only server: with the
 /// domains of its leases, or else the host's.
-pub fn search_list(leased: &[String]) -> Vec<String> {
+pub fn choose_search_domains(leased: &[String]) -> Vec<String> {
     let text = match leased {
-        [] => fs::read_to_string(HOSTS[0]).unwrap_or_default(),
+        [] => fs::read_to_string(HOST_RESOLV_CONF_FILES[0]).unwrap_or_default(),
         _ => format!("search {}", leased.join(" ")),
     };
-    let all = resolver::search(&text).into_iter();
+    let all = resolver::build_search_list(&text).into_iter();
     all.map(ToOwned::to_owned).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DEFAULTS, is_inherited, without_loopback};
+    use super::{
+        FALLBACK_NAMESERVERS_IPV4, has_only_inherited_nameservers, without_loopback_nameservers,
+    };
 
-    fn file(servers: &str) -> String {
+    fn resolv_conf_text(servers: &str) -> String {
         let lines = servers.split_whitespace();
         lines
             .map(|one| ["nameserver ", one, "\n"].concat())
@@ -231,7 +256,10 @@ mod tests {
 
     #[test]
     fn servers_that_somebody_asked_for_are_told_from_the_hosts() {
-        let hosts = [file("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"), file("")];
+        let hosts = [
+            resolv_conf_text("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"),
+            resolv_conf_text(""),
+        ];
         for (servers, wanted) in [
             ("", true),
             ("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2", true),
@@ -244,14 +272,21 @@ mod tests {
             ("127.0.0.1", false),
             ("127.0.0.11", false),
         ] {
-            assert_eq!(is_inherited(&file(servers), &hosts), wanted, "{servers}");
+            assert_eq!(
+                has_only_inherited_nameservers(&resolv_conf_text(servers), &hosts),
+                wanted,
+                "{servers}"
+            );
         }
     }
 
     #[test]
     fn the_hosts_loopback_is_not_the_containers() {
-        assert_eq!(without_loopback(&file("::1 192.0.2.1")), file("192.0.2.1"));
-        let own = without_loopback("nameserver 127.0.0.53\nsearch lan");
-        assert_eq!(own, format!("search lan\n{DEFAULTS}"));
+        assert_eq!(
+            without_loopback_nameservers(&resolv_conf_text("::1 192.0.2.1")),
+            resolv_conf_text("192.0.2.1")
+        );
+        let own = without_loopback_nameservers("nameserver 127.0.0.53\nsearch lan");
+        assert_eq!(own, format!("search lan\n{FALLBACK_NAMESERVERS_IPV4}"));
     }
 }

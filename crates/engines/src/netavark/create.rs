@@ -8,21 +8,26 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 
-use super::network::{ASSUMED, GIVEN, Network, ON_HOST, SERVERS, Subnet, Translated};
+use super::network::{
+    ASSUMED_GATEWAYS_KEY, BRIDGE_ADDRESSES_KEY, DNS_SERVERS_KEY, NetavarkNetwork, NetavarkSubnet,
+    TranslatedOptions, USER_GATEWAYS_KEY,
+};
 use crate::bridge;
-use crate::builtin::{self, Map, first_of};
-use crate::options::names_link;
+use crate::builtin::{self, DriverOptionMap, first_host_address};
+use crate::options::has_link_option;
 use netpipe_attach::engine_host;
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::{Context, Purpose, Warn, links};
-use netpipe_spec::{AttachArgs, IfName, LinkArg, NetworkName, overlap, shown};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::{Context, StoreAccess, WarningPrinter, links};
+use netpipe_spec::{
+    AttachLinkArgs, IfName, LinkArg, NetworkName, escape_truncated, subnets_overlap,
+};
 use netpipe_sys::route::{self, Route};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::ipam::network as networks;
 
 /// Who has chosen the link.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Link {
+enum LinkChoice {
     /// The user, by an option that only netpipe has.
     Named,
     /// It leads to a LAN, as the parent of Podman's macvlan does.
@@ -31,172 +36,195 @@ enum Link {
     Own,
 }
 
-pub(super) fn run(mut network: Network, warn: Warn<'_>) -> Result<Value> {
-    let host = network.options()?.host;
-    let ctx = host.context(Purpose::RESTORE, Interrupt::install()?)?;
-    ctx.finish(warn, |ctx| complete(ctx, &mut network))?;
-    serde_json::to_value(&network).or_failed(|| "cannot write the network".into())
+pub(super) fn build_network_reply(
+    mut network: NetavarkNetwork,
+    warn: WarningPrinter<'_>,
+) -> Result<Value> {
+    let host = network.parse_options()?.host;
+    let ctx = host.build_context(StoreAccess::RESTORE, Interrupt::install_handlers()?)?;
+    ctx.run_final_operation(warn, |ctx| validate_and_fill_defaults(ctx, &mut network))?;
+    serde_json::to_value(&network).or_fail_with(|| "cannot write the network".into())
 }
 
-fn complete(ctx: &Context, network: &mut Network) -> Result<()> {
-    check_driver(network)?;
+fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> Result<()> {
+    check_ipam_driver(network)?;
     for one in network.subnets.iter_mut().flatten() {
         let subnet = IpNetwork::new(one.subnet.network(), one.subnet.prefix());
         one.subnet = subnet.unwrap_or(one.subnet);
     }
-    let link = choose_link(ctx, network)?;
-    let (_, args) = network.args(&[], &IfName::eth(0))?;
+    let link = fill_link_option(ctx, network)?;
+    let (_, args) = network.build_attach_args(&[], &IfName::eth_numbered(0))?;
     let registered = match &args.link {
         LinkArg::Network(name) => Some(name),
         _ => args.options.network.as_ref(),
     };
     if let Some(name) = registered {
-        builtin::keep_to(ctx, name, &subnets(network), "")?;
+        builtin::require_subnets_in_network(ctx, name, &list_subnets(network), "")?;
     }
     let has_addresses = registered.is_some() || !args.options.subnets.is_empty();
-    let driver = match network.driver() {
+    let driver = match network.ipam_driver() {
         Some("dhcp") => "dhcp",
         Some("none") => "none",
-        None if link == Link::Lan && !has_addresses && !is_registered(ctx, &args)? => "dhcp",
+        None if link == LinkChoice::Lan
+            && !has_addresses
+            && !has_registered_network(ctx, &args)? =>
+        {
+            "dhcp"
+        }
         // Podman allocates no addresses for a driver that it does not know.
         _ => "netpipe",
     };
     let mut notes = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
     // Podman later makes up a gateway for a subnet without one: note which are real.
     let given: Vec<_> = network.subnets().filter_map(|one| one.gateway).collect();
-    notes.insert(GIVEN.into(), listed(&given));
-    if link == Link::Own && driver == "netpipe" {
-        add_subnets(ctx, network, has_addresses)?;
+    notes.insert(USER_GATEWAYS_KEY.into(), join_ips_with_spaces(&given));
+    if link == LinkChoice::Own && driver == "netpipe" {
+        fill_missing_subnets(ctx, network, has_addresses)?;
     }
     let has_gateways =
         registered.is_some() || !args.options.gateways.iter().all(|ip| given.contains(ip));
-    if link != Link::Named && !has_gateways {
-        notes.insert(ASSUMED.into(), listed(&assume_gateways(ctx, network)?));
+    if link != LinkChoice::Named && !has_gateways {
+        notes.insert(
+            ASSUMED_GATEWAYS_KEY.into(),
+            join_ips_with_spaces(&fill_missing_gateways(ctx, network)?),
+        );
     }
     let gateways: Vec<_> = network.subnets().filter_map(|one| one.gateway).collect();
-    if link == Link::Own && args.options.vlan.is_none() && !gateways.is_empty() {
-        notes.insert(ON_HOST.into(), listed(&gateways));
+    if link == LinkChoice::Own && args.options.vlan.is_none() && !gateways.is_empty() {
+        notes.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&gateways));
     }
     // Podman refuses DNS servers for a network without its own DNS.
     if let Some(servers) = network.network_dns_servers.take() {
-        notes.insert(SERVERS.into(), listed(&servers));
+        notes.insert(DNS_SERVERS_KEY.into(), join_ips_with_spaces(&servers));
     }
-    warn_of_limits(ctx, network, link);
+    warn_of_missing_features(ctx, network, link);
     (network.dns_enabled, network.ipam_options) = (false, Some(notes));
-    network.args(&[], &IfName::eth(0)).map(drop)
+    network
+        .build_attach_args(&[], &IfName::eth_numbered(0))
+        .map(drop)
 }
 
-fn listed(all: &[IpAddr]) -> String {
+fn join_ips_with_spaces(all: &[IpAddr]) -> String {
     let all: Vec<_> = all.iter().map(ToString::to_string).collect();
     all.join(" ")
 }
 
-fn subnets(network: &Network) -> Vec<IpNetwork> {
+fn list_subnets(network: &NetavarkNetwork) -> Vec<IpNetwork> {
     network.subnets().map(|one| one.subnet).collect()
 }
 
-fn check_driver(network: &Network) -> Result<()> {
+fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     let mut keys = network.ipam_options.iter().flat_map(BTreeMap::keys);
-    if let Some(key) = keys.find(|key| !["driver", GIVEN].contains(&key.as_str())) {
-        let why = format!("there is no IPAM option `{}`", shown(key));
-        return Err(Error::usage(why).hint("leave it out"));
+    if let Some(key) = keys.find(|key| !["driver", USER_GATEWAYS_KEY].contains(&key.as_str())) {
+        let why = format!("there is no IPAM option `{}`", escape_truncated(key));
+        return Err(Error::usage(why).with_hint("leave it out"));
     }
-    match network.driver() {
+    match network.ipam_driver() {
         Some(driver @ ("dhcp" | "none")) if network.subnets().next().is_some() => {
             let why = format!("--ipam-driver {driver} cannot be used with --subnet");
-            Err(Error::usage(why).hint("leave one of the two out"))
+            Err(Error::usage(why).with_hint("leave one of the two out"))
         }
         None | Some("dhcp" | "host-local" | "netpipe" | "none") => Ok(()),
-        Some(driver) => Err(
-            Error::usage(format!("there is no IPAM driver `{}`", shown(driver)))
-                .hint("those for netpipe are dhcp, host-local and none"),
-        ),
+        Some(driver) => Err(Error::usage(format!(
+            "there is no IPAM driver `{}`",
+            escape_truncated(driver)
+        ))
+        .with_hint("those for netpipe are dhcp, host-local and none")),
     }
 }
 
 /// Writes the link into the options, so that it is the same at each start.
-fn choose_link(ctx: &Context, network: &mut Network) -> Result<Link> {
-    let translated = network.translated()?;
+fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<LinkChoice> {
+    let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
-    let link = if names_link(&translated.all) {
+    let link = if has_link_option(&translated.all) {
         let named = |name: &&IfName| translated.all.values().any(|value| value == name.as_str());
         if let Some(name) = translated.interface.as_ref().filter(|name| !named(name)) {
             ctx.warn(format!(
                 "the interface name `{name}` is not used, because an option specifies the link"
             ));
         }
-        builtin::split_parent(ctx, &mut options)?;
+        builtin::split_vlan_from_parent_option(ctx, &mut options)?;
         match translated.all.contains_key("parent") {
-            true => Link::Lan,
-            false => Link::Named,
+            true => LinkChoice::Lan,
+            false => LinkChoice::Named,
         }
     } else {
-        as_podman(ctx, network, &translated, &mut options)?
+        fill_podman_default_link(ctx, network, &translated, &mut options)?
     };
     network.options = Some(options);
     Ok(link)
 }
 
 /// The link that Podman's own drivers would take. Which of them was meant shows in the other options.
-fn as_podman(
+fn fill_podman_default_link(
     ctx: &Context,
-    network: &Network,
-    told: &Translated,
-    options: &mut Map,
-) -> Result<Link> {
-    let is_on_nic = builtin::mode(&told.all).is_some() || network.driver() == Some("dhcp");
+    network: &NetavarkNetwork,
+    told: &TranslatedOptions,
+    options: &mut DriverOptionMap,
+) -> Result<LinkChoice> {
+    let is_on_nic =
+        builtin::get_nic_mode(&told.all).is_some() || network.ipam_driver() == Some("dhcp");
     let found = told.interface.as_ref();
-    let found = found.map(|name| links::find(&mut ctx.host_netlink()?, name));
+    let found = found.map(|name| links::find(&mut ctx.open_host_netlink()?, name));
     let found = found.transpose()?.flatten();
     let has_vlan = told.all.contains_key("vlan");
     // A VLAN of a bridge may have the subnet that the host has elsewhere.
-    let shared = builtin::of_host(ctx, &subnets(network))?.filter(|_| !has_vlan);
-    let uplink = engine_host::uplink(ctx)?;
+    let shared =
+        builtin::find_host_subnet_overlap(ctx, &list_subnets(network))?.filter(|_| !has_vlan);
+    let uplink = engine_host::find_default_route_interface(ctx)?;
     // Podman refuses a bridge in a subnet of the host.
     let both = shared.as_ref().zip(uplink.as_ref());
     let is_in_lan = both.is_some_and(|((_, link), name)| link.name == name.as_str());
     let is_managed = !(is_on_nic || told.is_unmanaged || has_vlan || network.internal);
     let lacks_gateway = is_managed && shared.is_none() && network.subnets().next().is_some();
     if let Some(bridge) = found.as_ref().filter(|it| it.is_bridge() && lacks_gateway) {
-        let name = shown(&bridge.name);
+        let name = escape_truncated(&bridge.name);
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, give it \
              one: netpipe bridge add {name} --address ADDRESS"
         ));
     }
     let (key, name, link) = match (&told.interface, shared) {
-        (Some(name), _) if told.is_unmanaged => ("bridge", name.clone(), Link::Lan),
-        (Some(name), _) if found.is_some() || is_on_nic => ("parent", name.clone(), Link::Lan),
+        (Some(name), _) if told.is_unmanaged => ("bridge", name.clone(), LinkChoice::Lan),
+        (Some(name), _) if found.is_some() || is_on_nic => {
+            ("parent", name.clone(), LinkChoice::Lan)
+        }
         (None, _) if is_on_nic || is_in_lan => {
             let missing =
                 || Error::usage("the network names no parent, and the host has no default route");
-            let name = uplink.ok_or_else(|| missing().hint("name one: -o parent=eth0"))?;
-            ("parent", name, Link::Lan)
+            let name = uplink.ok_or_else(|| missing().with_hint("name one: -o parent=eth0"))?;
+            ("parent", name, LinkChoice::Lan)
         }
-        (_, Some((subnet, link))) => return Err(builtin::taken_subnet(subnet, &link)),
-        (Some(name), None) => ("bridge", name.clone(), Link::Own),
-        (None, None) => match bridge::name_for(&network.id) {
-            Some(name) => ("bridge", name, Link::Own),
+        (_, Some((subnet, link))) => return Err(builtin::subnet_in_use_error(subnet, &link)),
+        (Some(name), None) => ("bridge", name.clone(), LinkChoice::Own),
+        (None, None) => match bridge::name_for_network_id(&network.id) {
+            Some(name) => ("bridge", name, LinkChoice::Own),
             // The check of the request says that it names no link.
-            None => return Ok(Link::Named),
+            None => return Ok(LinkChoice::Named),
         },
     };
     options.insert(key.into(), name.as_str().into());
-    if has_vlan && found.is_some_and(|link| link.is_bridge()) && builtin::mode(&told.all).is_none()
+    if has_vlan
+        && found.is_some_and(|link| link.is_bridge())
+        && builtin::get_nic_mode(&told.all).is_none()
     {
         options.insert("vlan-filtering".into(), "true".into());
     }
     Ok(link)
 }
 
-fn routes(ctx: &Context) -> Result<Vec<Route>> {
-    route::list(&mut ctx.host_netlink()?).or_failed(|| "cannot read the host's routes".into())
+fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
+    route::list(&mut ctx.open_host_netlink()?)
+        .or_fail_with(|| "cannot read the host's routes".into())
 }
 
 /// Whether the link has a registered network, whose addresses go before those of DHCP.
-fn is_registered(ctx: &Context, args: &AttachArgs) -> Result<bool> {
-    let link = networks::link(ctx, args.link.clone())?.link.name;
-    let own = NetworkName::of_link(&link, args.options.vlan);
+fn has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
+    let link = networks::resolve_link_arg(ctx, args.link.clone())?
+        .link
+        .name;
+    let own = NetworkName::default_for_link(&link, args.options.vlan);
     let mut all = networks::list(ctx)?.into_iter();
     Ok(all.any(|(name, spec)| {
         name == own || spec.bridge.as_ref() == Some(&link) && spec.vlan == args.options.vlan
@@ -205,11 +233,17 @@ fn is_registered(ctx: &Context, args: &AttachArgs) -> Result<bool> {
 
 /// Gives a bridge's network the subnets that it lacks. A plugin is not told those of Podman's other
 /// networks. Podman takes the lowest free one from 10.89.0.0 on, so these are random ones far above.
-fn add_subnets(ctx: &Context, network: &mut Network, has_addresses: bool) -> Result<()> {
-    let own = subnets(network);
+fn fill_missing_subnets(
+    ctx: &Context,
+    network: &mut NetavarkNetwork,
+    has_addresses: bool,
+) -> Result<()> {
+    let own = list_subnets(network);
     let lacks = |v4: bool| network.ipv6_enabled && own.iter().all(|one| one.is_ipv4() != v4);
     let wanted = [!has_addresses || lacks(true), lacks(false)];
-    let routes = routes(ctx)?.into_iter().filter(|one| !one.is_default());
+    let routes = list_host_routes(ctx)?
+        .into_iter()
+        .filter(|one| !one.is_default());
     let mut used: Vec<_> = routes.map(|one| one.destination).collect();
     used.extend(
         networks::list(ctx)?
@@ -218,23 +252,27 @@ fn add_subnets(ctx: &Context, network: &mut Network, has_addresses: bool) -> Res
     );
     let dice = RandomState::new();
     for (v4, _) in [true, false].into_iter().zip(wanted).filter(|(_, is)| *is) {
-        let mut tried = (0..TRIES).filter_map(|nth| private_subnet(v4, dice.hash_one(nth)));
-        let free = tried.find(|one| !used.iter().any(|other| overlap(*one, *other)));
+        let mut tried = (0..MAX_RANDOM_SUBNET_ATTEMPTS)
+            .filter_map(|nth| private_subnet_from_bits(v4, dice.hash_one(nth)));
+        let free = tried.find(|one| !used.iter().any(|other| subnets_overlap(*one, *other)));
         let full =
-            || Error::conflict("the host leaves no private subnet free").hint("pass --subnet");
-        network.subnets.get_or_insert_default().push(Subnet {
-            subnet: free.ok_or_else(full)?,
-            gateway: None,
-            lease_range: None,
-        });
+            || Error::conflict("the host leaves no private subnet free").with_hint("pass --subnet");
+        network
+            .subnets
+            .get_or_insert_default()
+            .push(NetavarkSubnet {
+                subnet: free.ok_or_else(full)?,
+                gateway: None,
+                lease_range: None,
+            });
     }
     Ok(())
 }
 
-const TRIES: u32 = 256;
+const MAX_RANDOM_SUBNET_ATTEMPTS: u32 = 256;
 
 /// A /24 of 10.128.0.0/9, or a /64 of fd00::/8 (RFC 4193).
-fn private_subnet(v4: bool, bits: u64) -> Option<IpNetwork> {
+fn private_subnet_from_bits(v4: bool, bits: u64) -> Option<IpNetwork> {
     let [a, b, ..] = bits.to_be_bytes();
     match v4 {
         true => IpNetwork::new(Ipv4Addr::new(10, 128 | a, b, 0).into(), 24).ok(),
@@ -247,15 +285,15 @@ fn private_subnet(v4: bool, bits: u64) -> Option<IpNetwork> {
 
 /// Gives each subnet without a gateway the host's router there, or else its first address, as Podman
 /// does. Returns these.
-fn assume_gateways(ctx: &Context, network: &mut Network) -> Result<Vec<IpAddr>> {
-    let defaults = routes(ctx)?.into_iter().filter(Route::is_default);
+fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Vec<IpAddr>> {
+    let defaults = list_host_routes(ctx)?.into_iter().filter(Route::is_default);
     let routers: Vec<_> = defaults.filter_map(|route| route.gateway).collect();
     let mut assumed = Vec::new();
     for one in network.subnets.iter_mut().flatten() {
         if one.gateway.is_none() {
             let subnet = one.subnet;
             let router = routers.iter().copied().find(|ip| subnet.contains(*ip));
-            one.gateway = router.or_else(|| first_of(subnet));
+            one.gateway = router.or_else(|| first_host_address(subnet));
             assumed.extend(one.gateway);
         }
     }
@@ -263,8 +301,8 @@ fn assume_gateways(ctx: &Context, network: &mut Network) -> Result<Vec<IpAddr>> 
 }
 
 /// Says what Podman's own drivers would have done, and netpipe does not.
-fn warn_of_limits(ctx: &Context, network: &Network, link: Link) {
-    if link == Link::Own && !network.internal {
+fn warn_of_missing_features(ctx: &Context, network: &NetavarkNetwork, link: LinkChoice) {
+    if link == LinkChoice::Own && !network.internal {
         ctx.warn(
             "this network has no NAT: its containers reach each other and the host, but not \
              external networks; `netpipe network add` with --nat or --tenant creates a network \
@@ -272,14 +310,14 @@ fn warn_of_limits(ctx: &Context, network: &Network, link: Link) {
                 .into(),
         );
     }
-    if link == Link::Own && network.dns_enabled {
+    if link == LinkChoice::Own && network.dns_enabled {
         ctx.warn(
             "DNS names of containers resolve in this network only while `netpipe agent` \
              runs"
                 .into(),
         );
     }
-    let subnets = subnets(network);
+    let subnets = list_subnets(network);
     if network.ipv6_enabled && !subnets.is_empty() && !subnets.iter().any(IpNetwork::is_ipv6) {
         ctx.warn("--ipv6 gives no address without a --subnet for IPv6".into());
     }

@@ -3,11 +3,11 @@
 use serde::Deserialize;
 
 use netpipe_base::Result;
-use netpipe_spec::Publish;
+use netpipe_spec::PortMapping;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct PortMapping {
+pub(super) struct NetavarkPortMapping {
     host_ip: String,
     host_port: u16,
     container_port: u16,
@@ -17,14 +17,14 @@ pub(super) struct PortMapping {
     protocol: String,
 }
 
-pub(super) fn published(all: &[PortMapping]) -> Result<Vec<Publish>> {
+pub(super) fn parse_port_mappings(all: &[NetavarkPortMapping]) -> Result<Vec<PortMapping>> {
     let mut ports = Vec::new();
     for one in all {
         let address = Some(one.host_ip.as_str()).filter(|text| !text.is_empty());
-        let address = address.map(netpipe_spec::ip).transpose()?;
+        let address = address.map(netpipe_spec::parse_ip).transpose()?;
         for protocol in one.protocol.split(',') {
             let protocol = Some(protocol).filter(|word| !word.is_empty());
-            ports.push(Publish {
+            ports.push(PortMapping {
                 fabric: false,
                 address,
                 host: one.host_port,
@@ -34,5 +34,5 @@ pub(super) fn published(all: &[PortMapping]) -> Result<Vec<Publish>> {
             });
         }
     }
-    Ok(Publish::leave_ipv6_to_named(ports))
+    Ok(PortMapping::restrict_overlaps_to_ipv4(ports))
 }

@@ -1,24 +1,24 @@
 //! A network of Podman's means the same after Podman has stored it, or is refused in plain words.
 
-use super::network::Network;
-use netpipe_fuzz::assert_told;
+use super::network::NetavarkNetwork;
+use netpipe_fuzz::assert_error_printable;
 use netpipe_spec::IfName;
 
-const NETWORK: &str = r#"{"name":"a","id":"1","driver":"netpipe","network_interface":"eth0",
+const SAMPLE_NETWORK_JSON: &str = r#"{"name":"a","id":"1","driver":"netpipe","network_interface":"eth0",
     "subnets":[{"subnet":"10.0.0.0/24","gateway":"10.0.0.1","lease_range":{"start_ip":"10.0.0.9"}},
     {"subnet":"fd00::/64"}],"routes":[{"destination":"10.1.0.0/16","gateway":"10.0.0.2","metric":5}],
     "options":{"mode":"bridge","mtu":"1400"},"ipam_options":{"gateways":"10.0.0.1"}}"#;
 
 #[test]
 fn networks() {
-    let meaning = |network: &Network| {
-        let args = network.args(&[[10, 0, 0, 5].into()], &IfName::eth(0));
-        let args = args.inspect_err(assert_told).ok();
-        args.map(|(_, args)| format!("{args:?} {:?}", network.ranges()))
+    let meaning = |network: &NetavarkNetwork| {
+        let args = network.build_attach_args(&[[10, 0, 0, 5].into()], &IfName::eth_numbered(0));
+        let args = args.inspect_err(assert_error_printable).ok();
+        args.map(|(_, args)| format!("{args:?} {:?}", network.lease_ranges()))
     };
-    meaning(&serde_json::from_str(NETWORK).unwrap()).unwrap();
-    netpipe_fuzz::bytes(400, &[NETWORK.into()], &|text| {
-        if let Ok(network) = serde_json::from_slice::<Network>(text) {
+    meaning(&serde_json::from_str(SAMPLE_NETWORK_JSON).unwrap()).unwrap();
+    netpipe_fuzz::fuzz_bytes(400, &[SAMPLE_NETWORK_JSON.into()], &|text| {
+        if let Ok(network) = serde_json::from_slice::<NetavarkNetwork>(text) {
             let stored = serde_json::to_vec(&network).unwrap();
             let again = serde_json::from_slice(&stored).unwrap();
             assert_eq!(meaning(&again), meaning(&network));

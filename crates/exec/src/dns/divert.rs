@@ -6,88 +6,114 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
-use crate::dns::port::{BEFORE_ENGINES, DNS, FIRST, LAST, OWN, with_port};
-use netpipe_base::{Context as _, Result};
+use crate::dns::port::{
+    DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT, PRIORITY_FIRST, PRIORITY_LAST,
+    build_port_rewrite_rules,
+};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_sys::conntrack;
-use netpipe_sys::firewall::{At, End, Family, NftChain, OwnTable, Term, Transport, Verdict};
+use netpipe_sys::firewall::{
+    IpFamily, L4Protocol, NfHook, NftChain, NftExpr, NftVerdict, PacketSide, SocketOwnedTable,
+};
 
 /// The address of Docker's embedded DNS server in each container's namespace.
-pub const DOCKERS: IpAddr = IpAddr::V4(DOCKERS_IPV4);
-pub(super) const DOCKERS_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub const DOCKER_DNS_IP: IpAddr = IpAddr::V4(DOCKER_DNS_IPV4);
+pub(super) const DOCKER_DNS_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Where the agent answers Docker's API in a container with the label `netpipe.discovery`.
-pub const DISCOVERY: SocketAddr = SocketAddr::new(DOCKERS, 2375);
+pub const DISCOVERY_API_ADDR: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, 2375);
 
 /// The source from which netpipe itself asks Docker's server.
-pub const FORWARDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
+pub const FORWARDER_SOURCE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 
 /// Creates the table in the network namespace of this thread. It ends with the returned socket.
-pub fn create() -> Result<OwnedFd> {
-    let create = |chains: &[NftChain]| OwnTable::create("resolver", &[], chains);
+pub fn create_nft_table() -> Result<OwnedFd> {
+    let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", &[], chains);
     // Recent kernels rewrite no port in a user namespace.
     let by_nat = |_| {
-        let chain = for_queries(BEFORE_ENGINES - 1, &Term::Dnat(DOCKERS_IPV4, OWN));
-        create(&[chain]).inspect(|_| forget_queries())
+        let chain = build_query_nat_chain(
+            PRIORITY_BEFORE_ENGINE_NAT - 1,
+            &NftExpr::Dnat(DOCKER_DNS_IPV4, NETPIPE_DNS_PORT),
+        );
+        create(&[chain]).inspect(|_| delete_dns_conntrack_flows())
     };
-    (create(&rewriting()).or_else(by_nat))
-        .or_failed(|| "cannot create the nftables table `netpipe-resolver`".into())
+    (create(&build_port_rewrite_chains()).or_else(by_nat))
+        .or_fail_with(|| "cannot create the nftables table `netpipe-resolver`".into())
 }
 
 /// Has a client that keeps its socket, as nginx does, follow a change of the translation.
-pub(super) fn forget_queries() {
-    let _ = conntrack::forget_udp(Family::V4, |it| it.destination == (DOCKERS, DNS).into());
+pub(super) fn delete_dns_conntrack_flows() {
+    let _ = conntrack::delete_stale_udp_flows(IpFamily::V4, |it| {
+        it.destination == (DOCKER_DNS_IP, DNS_PORT).into()
+    });
 }
 
-pub(super) fn spare_forwarder() -> Vec<Term> {
-    vec![Term::Within(End::Source, FORWARDER.into()), Term::Accept]
+pub(super) fn build_forwarder_accept_rule() -> Vec<NftExpr> {
+    vec![
+        NftExpr::Within(PacketSide::Source, FORWARDER_SOURCE_IP.into()),
+        NftExpr::Accept,
+    ]
 }
 
 /// A NAT chain that does one thing with the container's queries.
-pub(super) fn for_queries(priority: i32, action: &Term) -> NftChain {
-    let [udp, tcp] = [Transport::Udp, Transport::Tcp].map(|transport| {
-        let port = Term::Port(transport, End::Destination, DNS);
+pub(super) fn build_query_nat_chain(priority: i32, action: &NftExpr) -> NftChain {
+    let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
+        let port = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
         vec![
-            Term::Within(End::Destination, DOCKERS.into()),
+            NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into()),
             port,
             action.clone(),
         ]
     });
     NftChain {
         is_nat: true,
-        ..NftChain::base(
+        ..NftChain::new_base(
             "queries",
-            At::Output,
+            NfHook::Output,
             priority,
-            vec![spare_forwarder(), udp, tcp],
+            vec![build_forwarder_accept_rule(), udp, tcp],
         )
     }
 }
 
-fn rewriting() -> [NftChain; 4] {
-    let (mut sent, mut received) = (vec![spare_forwarder()], vec![spare_forwarder()]);
-    for transport in [Transport::Udp, Transport::Tcp] {
+fn build_port_rewrite_chains() -> [NftChain; 4] {
+    let (mut sent, mut received) = (
+        vec![build_forwarder_accept_rule()],
+        vec![build_forwarder_accept_rule()],
+    );
+    for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
         let at = |end, port| {
-            let address = Term::Within(end, DOCKERS.into());
-            vec![address, Term::Port(transport, end, port)]
+            let address = NftExpr::Within(end, DOCKER_DNS_IP.into());
+            vec![address, NftExpr::Port(transport, end, port)]
         };
-        let untracked = |end, port| [at(end, port), vec![Term::NoTrack]].concat();
-        sent.push(untracked(End::Destination, DNS));
-        let answer = untracked(End::Source, OWN);
-        sent.extend(with_port(&answer, transport, End::Source, DNS));
-        let query = at(End::Destination, DNS);
-        received.extend(with_port(&query, transport, End::Destination, OWN));
+        let untracked = |end, port| [at(end, port), vec![NftExpr::NoTrack]].concat();
+        sent.push(untracked(PacketSide::Destination, DNS_PORT));
+        let answer = untracked(PacketSide::Source, NETPIPE_DNS_PORT);
+        sent.extend(build_port_rewrite_rules(
+            &answer,
+            transport,
+            PacketSide::Source,
+            DNS_PORT,
+        ));
+        let query = at(PacketSide::Destination, DNS_PORT);
+        received.extend(build_port_rewrite_rules(
+            &query,
+            transport,
+            PacketSide::Destination,
+            NETPIPE_DNS_PORT,
+        ));
     }
     // All packets of the container pass the base chains, and all these rules are about the loopback's addresses.
     let only = |end, chain: &str| {
-        let goto = Term::Verdict(Verdict::Goto(chain.into()));
-        vec![Term::MayBeLoopback(end), goto]
+        let goto = NftExpr::Verdict(NftVerdict::Goto(chain.into()));
+        vec![NftExpr::MayBeLoopback(end), goto]
     };
-    let output = [End::Destination, End::Source].map(|end| only(end, "sent"));
-    let input = vec![only(End::Destination, "received")];
+    let output = [PacketSide::Destination, PacketSide::Source].map(|end| only(end, "sent"));
+    let input = vec![only(PacketSide::Destination, "received")];
     [
-        NftChain::branch("sent", sent),
-        NftChain::branch("received", received),
-        NftChain::base("output", At::Output, FIRST, output.into()),
-        NftChain::base("input", At::Input, LAST, input),
+        NftChain::new_regular("sent", sent),
+        NftChain::new_regular("received", received),
+        NftChain::new_base("output", NfHook::Output, PRIORITY_FIRST, output.into()),
+        NftChain::new_base("input", NfHook::Input, PRIORITY_LAST, input),
     ]
 }

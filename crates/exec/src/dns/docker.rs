@@ -1,70 +1,82 @@
 //! Closes and opens Docker's DNS server for the container whose network namespace this thread is in. That server
 //! would ask public servers for netpipe's names, so the table that closes it outlasts netpipe's server.
 
-use crate::dns::divert::{self, DISCOVERY, DOCKERS, DOCKERS_IPV4};
-use crate::dns::port::{BEFORE_ENGINES, DNS, OWN};
-use netpipe_base::{Context as _, Result};
-use netpipe_sys::firewall::docker_dns::{self, DockersRules};
-use netpipe_sys::firewall::{At, End, NftChain, NftTable, Term, Transport};
+use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
+use crate::dns::port::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_sys::firewall::docker_dns::{self, DockerDnsRulesState};
+use netpipe_sys::firewall::{L4Protocol, NfHook, NftChain, NftExpr, NftTable, PacketSide};
 use netpipe_sys::listeners;
 
-const TABLE: &str = "netpipe-no-fallback";
+const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
 /// Closes the server behind [`divert`]'s table. A NAT chain sees no untracked packet, and its drop fails a
 /// query at once.
-pub fn close() -> Result<()> {
-    write(divert::for_queries(BEFORE_ENGINES, &Term::Drop))
+pub fn block_embedded_dns() -> Result<()> {
+    write_block_table(divert::build_query_nat_chain(
+        PRIORITY_BEFORE_ENGINE_NAT,
+        &NftExpr::Drop,
+    ))
 }
 
 /// Closes the server until netpipe's comes. Queries get no error, so that clients repeat them.
-pub fn close_silently() -> Result<()> {
-    let to_server = Term::Within(End::Destination, DOCKERS.into());
+pub fn block_embedded_dns_silently() -> Result<()> {
+    let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
     let rules = vec![
-        divert::spare_forwarder(),
-        vec![to_server, Term::Translated, Term::Drop],
+        divert::build_forwarder_accept_rule(),
+        vec![to_server, NftExpr::Translated, NftExpr::Drop],
     ];
-    write(NftChain::base("queries", At::Input, 0, rules))
+    write_block_table(NftChain::new_base("queries", NfHook::Input, 0, rules))
 }
 
-fn write(chain: NftChain) -> Result<()> {
-    let written = NftTable::new(TABLE, "netpipe".into(), vec![chain]).write();
-    written.or_failed(|| format!("cannot write the nftables table `{TABLE}`"))
+fn write_block_table(chain: NftChain) -> Result<()> {
+    let written =
+        NftTable::new(NO_FALLBACK_TABLE, "netpipe".into(), vec![chain]).create_or_replace();
+    written.or_fail_with(|| format!("cannot write the nftables table `{NO_FALLBACK_TABLE}`"))
 }
 
-pub fn open() -> Result<()> {
-    let restored = restore_rules();
-    let deleted = NftTable::delete(TABLE);
-    divert::forget_queries();
+pub fn unblock_embedded_dns() -> Result<()> {
+    let restored = restore_docker_nat_rules();
+    let deleted = NftTable::delete(NO_FALLBACK_TABLE);
+    divert::delete_dns_conntrack_flows();
     deleted
-        .or_failed(|| format!("cannot delete the nftables table `{TABLE}`"))
+        .or_fail_with(|| format!("cannot delete the nftables table `{NO_FALLBACK_TABLE}`"))
         .and(restored)
 }
 
 /// The ports at which to ask the server; none for port 53, which the container's own rules may lead elsewhere.
-pub fn choose_ports() -> Option<[u16; 2]> {
-    match docker_dns::read().ok()? {
-        DockersRules::Missed if close().and_then(|()| restore_rules()).is_ok() => None,
-        DockersRules::Unknown => None,
-        _ => find_ports(),
+pub fn repair_nat_or_find_dns_ports() -> Option<[u16; 2]> {
+    match docker_dns::read_rules_state().ok()? {
+        DockerDnsRulesState::Missed
+            if block_embedded_dns()
+                .and_then(|()| restore_docker_nat_rules())
+                .is_ok() =>
+        {
+            None
+        }
+        DockerDnsRulesState::Unknown => None,
+        _ => find_embedded_dns_ports(),
     }
 }
 
 /// The server's random ports of UDP and TCP.
-fn find_ports() -> Option<[u16; 2]> {
-    let [udp, tcp] = [Transport::Udp, Transport::Tcp].map(|transport| {
-        let mut all = listeners::get_ports_at(transport, DOCKERS);
-        all.retain(|port| ![DNS, OWN, DISCOVERY.port()].contains(port));
+fn find_embedded_dns_ports() -> Option<[u16; 2]> {
+    let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
+        let mut all = listeners::list_ports_bound_to_address(transport, DOCKER_DNS_IP);
+        all.retain(|port| ![DNS_PORT, NETPIPE_DNS_PORT, DISCOVERY_API_ADDR.port()].contains(port));
         all.last().copied()
     });
     Some([udp?, tcp?])
 }
 
 /// Removes Docker's rules, if they can be restored, which closes the server too. A failure only costs speed.
-pub fn remove_rules() {
-    let _ = find_ports().map(|_| docker_dns::remove(TABLE));
+pub fn remove_docker_nat_rules() {
+    let _ = find_embedded_dns_ports().map(|_| docker_dns::remove_nat_rules(NO_FALLBACK_TABLE));
 }
 
-pub fn restore_rules() -> Result<()> {
-    let restored = find_ports().map_or(Ok(()), |ports| docker_dns::restore(DOCKERS_IPV4, ports));
-    restored.or_failed(|| "cannot restore Docker's rules for DNS".into())
+pub fn restore_docker_nat_rules() -> Result<()> {
+    let restored = find_embedded_dns_ports().map_or(Ok(()), |ports| {
+        docker_dns::restore_nat_rules(DOCKER_DNS_IPV4, ports)
+    });
+    restored.or_fail_with(|| "cannot restore Docker's rules for DNS".into())
 }

@@ -9,106 +9,126 @@
 
 use std::collections::BTreeSet;
 
-use crate::dns::divert::{DISCOVERY, DOCKERS};
-use crate::dns::port::{DNS, OWN};
+use crate::dns::divert::{DISCOVERY_API_ADDR, DOCKER_DNS_IP};
+use crate::dns::port::{DNS_PORT, NETPIPE_DNS_PORT};
 use crate::pretend;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{
-    At, Element, End, Layer, NftChain, NftRule, NftTable, SeenTable, Set, Term, Transport, Type,
-    Value,
+    L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet, NftTable,
+    NftTableSnapshot, NftValue, PacketSide, SetElement,
 };
 use netpipe_sys::netns::Netns;
 
-const TABLE: &str = "netpipe-dns-guard";
+const DNS_GUARD_TABLE: &str = "netpipe-dns-guard";
 
 /// The links that need the table, each by its port in the router or on a bridge.
-const LINKS: &str = "links";
+const GUARDED_LINKS_SET: &str = "links";
 
-fn element(port: &IfName) -> Element {
-    Element::new(LINKS, &[Value::Link(port.to_string())], &[])
+fn link_to_set_element(port: &IfName) -> SetElement {
+    SetElement::new(GUARDED_LINKS_SET, &[NftValue::Link(port.to_string())], &[])
 }
 
-fn table(elements: BTreeSet<Element>) -> NftTable {
+fn build_guard_table(elements: BTreeSet<SetElement>) -> NftTable {
     let mut rules = Vec::new();
     for (transport, refusal) in [
-        (Transport::Udp, Term::Prohibit),
-        (Transport::Tcp, Term::Reset),
+        (L4Protocol::Udp, NftExpr::Prohibit),
+        (L4Protocol::Tcp, NftExpr::Reset),
     ] {
-        let rule = |why, rest: &[Term]| {
-            let to_server = Term::Within(End::Destination, DOCKERS.into());
-            let quickly = Term::MayBeLoopback(End::Destination);
-            let terms = [&[quickly, to_server, Term::Protocol(transport as u8)], rest].concat();
+        let rule = |why, rest: &[NftExpr]| {
+            let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
+            let quickly = NftExpr::MayBeLoopback(PacketSide::Destination);
+            let terms = [
+                &[quickly, to_server, NftExpr::Protocol(transport as u8)],
+                rest,
+            ]
+            .concat();
             NftRule { why, terms }
         };
-        let to_port = |port| [Term::Port(transport, End::Destination, port), Term::Accept];
-        if transport == Transport::Tcp {
-            rules.push(rule("requests for discovery", &to_port(DISCOVERY.port())));
+        let to_port = |port| {
+            [
+                NftExpr::Port(transport, PacketSide::Destination, port),
+                NftExpr::Accept,
+            ]
+        };
+        if transport == L4Protocol::Tcp {
+            rules.push(rule(
+                "requests for discovery",
+                &to_port(DISCOVERY_API_ADDR.port()),
+            ));
         }
         rules.extend([
-            rule("queries for the agent", &to_port(DNS)),
-            rule("the same in a user namespace", &to_port(OWN)),
+            rule("queries for the agent", &to_port(DNS_PORT)),
+            rule("the same in a user namespace", &to_port(NETPIPE_DNS_PORT)),
             rule("Docker's server would pass the list out", &[refusal]),
-            rule("the same on a kernel that cannot reject", &[Term::Drop]),
+            rule("the same on a kernel that cannot reject", &[NftExpr::Drop]),
         ]);
     }
     let chain = NftChain {
         name: "queries",
-        hook: Some((At::Input, 0)),
+        hook: Some((NfHook::Input, 0)),
         is_nat: false,
         rules,
     };
     NftTable {
-        sets: vec![Set::new(LINKS, &[Type::Link], &[])],
+        sets: vec![NftSet::new(GUARDED_LINKS_SET, &[NftDataType::Link], &[])],
         elements,
-        ..NftTable::new(TABLE, "netpipe".into(), vec![chain])
+        ..NftTable::new(DNS_GUARD_TABLE, "netpipe".into(), vec![chain])
     }
 }
 
 /// The table as a namespace has it.
 #[derive(Debug, Default)]
-pub struct Guard {
-    links: BTreeSet<Element>,
+pub struct DnsGuardState {
+    links: BTreeSet<SetElement>,
     /// Whether the table exists, and whether its rules are intact.
     is_intact: Option<bool>,
 }
 
-impl Guard {
+impl DnsGuardState {
     pub fn read(netns: &Netns) -> Result<Self> {
-        let found = netns.run(|| SeenTable::read(Layer::Inet, TABLE, true))?;
-        let found = found.or_failed(|| format!("cannot read the nftables table `{TABLE}`"))?;
+        let found =
+            netns.run_inside(|| NftTableSnapshot::read(NftFamily::Inet, DNS_GUARD_TABLE, true))?;
+        let found =
+            found.or_fail_with(|| format!("cannot read the nftables table `{DNS_GUARD_TABLE}`"))?;
         Ok(found.map_or_else(Self::default, |found| Self {
-            is_intact: Some(found.difference(&table(found.elements.clone())).is_none()),
+            is_intact: Some(
+                found
+                    .diff_against_desired(&build_guard_table(found.elements.clone()))
+                    .is_none(),
+            ),
             links: found.elements,
         }))
     }
 
     /// Whether it is as a link needs it.
-    pub fn suits(&self, port: &IfName, is_needed: bool) -> bool {
-        self.links.contains(&element(port)) == is_needed
+    pub fn is_correct_for_link(&self, port: &IfName, is_needed: bool) -> bool {
+        self.links.contains(&link_to_set_element(port)) == is_needed
             && (!is_needed || self.is_intact == Some(true))
     }
 }
 
 /// Removes the links `gone` and adds the link `new`. The table goes with its last link. Returns whether anything
 /// has changed.
-pub fn edit(netns: &Netns, gone: &[&IfName], new: Option<&IfName>) -> Result<bool> {
+pub fn update_guarded_links(netns: &Netns, gone: &[&IfName], new: Option<&IfName>) -> Result<bool> {
     // The link of a host that is a member is there, and so is one that Docker has yet to move.
-    if netns.is_here()? {
+    if netns.is_current()? {
         return Ok(false);
     }
-    let before = Guard::read(netns)?;
+    let before = DnsGuardState::read(netns)?;
     let mut links = before.links.clone();
-    links.retain(|link| !gone.iter().any(|port| element(port) == *link));
-    links.extend(new.map(element));
+    links.retain(|link| !gone.iter().any(|port| link_to_set_element(port) == *link));
+    links.extend(new.map(link_to_set_element));
     let wanted = (!links.is_empty()).then_some(true);
-    if (&links, wanted) == (&before.links, before.is_intact) || pretend::is_on() {
+    if (&links, wanted) == (&before.links, before.is_intact) || pretend::is_enabled() {
         return Ok(false);
     }
-    let done = netns.run(|| match links.is_empty() {
-        true => NftTable::delete(TABLE).map(drop),
-        false => table(links).write(),
+    let done = netns.run_inside(|| match links.is_empty() {
+        true => NftTable::delete(DNS_GUARD_TABLE).map(drop),
+        false => build_guard_table(links).create_or_replace(),
     })?;
-    done.or_failed(|| format!("cannot write the nftables table `{TABLE}` in the container"))?;
+    done.or_fail_with(|| {
+        format!("cannot write the nftables table `{DNS_GUARD_TABLE}` in the container")
+    })?;
     Ok(true)
 }

@@ -9,10 +9,10 @@ use crate::dns::resolver;
 use crate::pretend;
 
 /// Gives the names of the first address of each pair to the second.
-pub fn replace(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
-    let (file, before) = resolver::open(path, true)?;
-    let after = replaced(&before, pairs);
-    if after == before || pretend::is_on() {
+pub fn rewrite_addresses(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
+    let (file, before) = resolver::open_and_read(path, true)?;
+    let after = replace_addresses_in_text(&before, pairs);
+    if after == before || pretend::is_enabled() {
         return Ok(());
     }
     // The engine has mounted this very file, so it is written and not replaced.
@@ -20,7 +20,7 @@ pub fn replace(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
     file.set_len(after.len() as u64)
 }
 
-fn replaced(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
+fn replace_addresses_in_text(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
     let line = |line: &str| {
         let (address, names) = line.split_once('\t')?;
         let address: IpAddr = address.parse().ok()?;
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn only_whole_addresses_are_replaced() {
         let pair = ([172, 18, 0, 2].into(), [10, 64, 0, 9].into());
-        let text = super::replaced("172.18.0.22\tdb\n172.18.0.2\tweb\n", &[pair]);
+        let text = super::replace_addresses_in_text("172.18.0.22\tdb\n172.18.0.2\tweb\n", &[pair]);
         assert_eq!(text, "172.18.0.22\tdb\n10.64.0.9\tweb\n");
     }
 }

@@ -11,139 +11,168 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_sys::firewall::{
-    At, Element, End, Family, Field, NftChain, OwnTable, Set, Term, Transport, Type, Value,
+    IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftSet, NftValue, PacketSide,
+    SetElement, SetKeyField, SocketOwnedTable,
 };
-use netpipe_sys::inherited::{self, Kept};
+use netpipe_sys::inherited::{self, StoredFdGuard};
 
-pub const DNS: u16 = 53;
+pub const DNS_PORT: u16 = 53;
 
 /// netpipe's port, above those that the kernel gives to clients by default.
-pub const OWN: u16 = 61053;
+pub const NETPIPE_DNS_PORT: u16 = 61053;
 
 /// Before the translations of the engines, which are at -100.
-pub(super) const BEFORE_ENGINES: i32 = -110;
+pub(super) const PRIORITY_BEFORE_ENGINE_NAT: i32 = -110;
 /// Before connection tracking and the table `raw`.
-pub(super) const FIRST: i32 = -450;
-pub(super) const LAST: i32 = 1 << 30;
+pub(super) const PRIORITY_FIRST: i32 = -450;
+pub(super) const PRIORITY_LAST: i32 = 1 << 30;
 
-const SERVERS: &str = "servers";
-const ASKERS: &str = "askers";
+const SERVERS_SET: &str = "servers";
+const CLIENTS_SET: &str = "askers";
 
 /// The addresses at which netpipe listens, and each container with the one that it asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DnsRedirectAddresses {
     pub servers: BTreeSet<IpAddr>,
     pub askers: BTreeSet<(IpAddr, IpAddr)>,
 }
 
-pub struct Redirect {
-    _kept: Kept,
-    table: OwnTable,
-    now: Wanted,
+pub struct DnsRedirectTable {
+    _kept: StoredFdGuard,
+    table: SocketOwnedTable,
+    now: DnsRedirectAddresses,
 }
 
-impl Redirect {
+impl DnsRedirectTable {
     /// Makes the table, or takes the former server's. `probe` is the question by which commands find the server.
-    pub fn create(probe: &[u8]) -> Result<Self> {
+    pub fn create_or_inherit(probe: &[u8]) -> Result<Self> {
         let cannot = || "cannot create the nftables table `netpipe-dns`".to_owned();
-        let create = || OwnTable::create("dns", &sets(), &chains(probe));
-        let (socket, kept) = inherited::take_or_make("h", create).or_failed(cannot)?;
+        let create = || SocketOwnedTable::create("dns", &build_sets(), &build_chains(probe));
+        let (socket, kept) = inherited::claim_or_create_fd("h", create).or_fail_with(cannot)?;
         Ok(Self {
             _kept: kept,
-            table: OwnTable::of("dns", socket).or_failed(cannot)?,
-            now: Wanted::default(),
+            table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(cannot)?,
+            now: DnsRedirectAddresses::default(),
         })
     }
 
-    pub fn set(&mut self, wanted: Wanted) -> Result<()> {
+    pub fn write_addresses(&mut self, wanted: DnsRedirectAddresses) -> Result<()> {
         if wanted == self.now {
             return Ok(());
         }
         let element = |stem, addresses: &[IpAddr]| {
-            let key = Vec::from_iter(addresses.iter().copied().map(Value::Address));
-            Element::new(Set::name_for(stem, Family::of(addresses[0])), &key, &[])
+            let key = Vec::from_iter(addresses.iter().copied().map(NftValue::Address));
+            SetElement::new(
+                NftSet::name_with_family_suffix(stem, IpFamily::from_ip(addresses[0])),
+                &key,
+                &[],
+            )
         };
-        let mut all = Vec::from_iter(wanted.servers.iter().map(|ip| element(SERVERS, &[*ip])));
+        let mut all = Vec::from_iter(wanted.servers.iter().map(|ip| element(SERVERS_SET, &[*ip])));
         for (from, to) in &wanted.askers {
-            all.push(element(ASKERS, &[*from, *to]));
+            all.push(element(CLIENTS_SET, &[*from, *to]));
         }
-        let filled = self.table.fill(&sets(), &all);
-        filled.or_failed(|| "cannot change the nftables table `netpipe-dns`".into())?;
+        let filled = self.table.replace_set_elements(&build_sets(), &all);
+        filled.or_fail_with(|| "cannot change the nftables table `netpipe-dns`".into())?;
         self.now = wanted;
         Ok(())
     }
 }
 
-fn sets() -> Vec<Set> {
+fn build_sets() -> Vec<NftSet> {
     let both = |family| {
-        let set = |stem, key: &[Type]| Set::new(Set::name_for(stem, family), key, &[]);
-        let address = Type::Address(family);
-        [set(SERVERS, &[address]), set(ASKERS, &[address, address])]
+        let set = |stem, key: &[NftDataType]| {
+            NftSet::new(NftSet::name_with_family_suffix(stem, family), key, &[])
+        };
+        let address = NftDataType::Address(family);
+        [
+            set(SERVERS_SET, &[address]),
+            set(CLIENTS_SET, &[address, address]),
+        ]
     };
-    Family::ALL.into_iter().flat_map(both).collect()
+    IpFamily::ALL.into_iter().flat_map(both).collect()
 }
 
-fn is_in(stem: &str, family: Family, ends: &[End]) -> Term {
-    let key = ends.iter().map(|end| Field::Address(family, *end));
-    Term::In(Set::name_for(stem, family), key.collect())
+fn build_set_match(stem: &str, family: IpFamily, ends: &[PacketSide]) -> NftExpr {
+    let key = ends.iter().map(|end| SetKeyField::Address(family, *end));
+    NftExpr::In(NftSet::name_with_family_suffix(stem, family), key.collect())
 }
 
-fn chains(probe: &[u8]) -> [NftChain; 4] {
+fn build_chains(probe: &[u8]) -> [NftChain; 4] {
     let (mut keep, mut take, mut rest, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for transport in [Transport::Udp, Transport::Tcp] {
-        let asks = Term::Port(transport, End::Destination, DNS);
-        let to_agent = |rule: &Vec<Term>| with_port(rule, transport, End::Destination, OWN);
-        rest.push(vec![asks.clone(), Term::HasSocket, Term::Accept]);
-        for family in Family::ALL {
-            let to_server = vec![asks.clone(), is_in(SERVERS, family, &[End::Destination])];
-            let is_asker = is_in(ASKERS, family, &[End::Source, End::Destination]);
+    for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
+        let asks = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
+        let to_agent = |rule: &Vec<NftExpr>| {
+            build_port_rewrite_rules(rule, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
+        };
+        rest.push(vec![asks.clone(), NftExpr::HasSocket, NftExpr::Accept]);
+        for family in IpFamily::ALL {
+            let to_server = vec![
+                asks.clone(),
+                build_set_match(SERVERS_SET, family, &[PacketSide::Destination]),
+            ];
+            let is_asker = build_set_match(
+                CLIENTS_SET,
+                family,
+                &[PacketSide::Source, PacketSide::Destination],
+            );
             let mut own = vec![vec![asks.clone(), is_asker]];
-            if transport == Transport::Udp {
-                own.push(then(&to_server, Term::Datagram(probe.to_vec())));
+            if transport == L4Protocol::Udp {
+                own.push(build_rule(&to_server, NftExpr::Datagram(probe.to_vec())));
             }
             // Otherwise `docker run -p 53:53` would take them.
             keep.extend(
                 own.iter()
-                    .map(|rule| then(rule, Term::KeepDestination(family))),
+                    .map(|rule| build_rule(rule, NftExpr::KeepDestination(family))),
             );
             take.extend(own.iter().flat_map(to_agent));
             rest.extend(to_agent(&to_server));
             let answer = [
-                Term::Port(transport, End::Source, OWN),
-                is_in(SERVERS, family, &[End::Source]),
+                NftExpr::Port(transport, PacketSide::Source, NETPIPE_DNS_PORT),
+                build_set_match(SERVERS_SET, family, &[PacketSide::Source]),
             ];
-            back.extend(with_port(&answer, transport, End::Source, DNS));
+            back.extend(build_port_rewrite_rules(
+                &answer,
+                transport,
+                PacketSide::Source,
+                DNS_PORT,
+            ));
         }
     }
     take.extend(rest);
     let chain = |name, hook, priority, rules| NftChain {
-        is_nat: priority == BEFORE_ENGINES,
-        ..NftChain::base(name, hook, priority, rules)
+        is_nat: priority == PRIORITY_BEFORE_ENGINE_NAT,
+        ..NftChain::new_base(name, hook, priority, rules)
     };
     [
-        chain("keep", At::Prerouting, BEFORE_ENGINES, keep.clone()),
-        chain("keep_own", At::Output, BEFORE_ENGINES, keep),
-        chain("questions", At::Input, LAST, take),
-        chain("answers", At::Output, FIRST, back),
+        chain(
+            "keep",
+            NfHook::Prerouting,
+            PRIORITY_BEFORE_ENGINE_NAT,
+            keep.clone(),
+        ),
+        chain("keep_own", NfHook::Output, PRIORITY_BEFORE_ENGINE_NAT, keep),
+        chain("questions", NfHook::Input, PRIORITY_LAST, take),
+        chain("answers", NfHook::Output, PRIORITY_FIRST, back),
     ]
 }
 
 /// The rules that rewrite a port. `matches` must test that port, so that only one of them applies.
-pub(super) fn with_port(
-    matches: &[Term],
-    transport: Transport,
-    end: End,
+pub(super) fn build_port_rewrite_rules(
+    matches: &[NftExpr],
+    transport: L4Protocol,
+    end: PacketSide,
     port: u16,
-) -> Vec<Vec<Term>> {
-    let bare = (transport == Transport::Udp).then_some(Term::SetPortWithoutChecksum(end, port));
+) -> Vec<Vec<NftExpr>> {
+    let bare = (transport == L4Protocol::Udp).then_some(NftExpr::SetPortWithoutChecksum(end, port));
     let all = bare
         .into_iter()
-        .chain([Term::SetPort(transport, end, port)]);
-    all.map(|last| then(matches, last)).collect()
+        .chain([NftExpr::SetPort(transport, end, port)]);
+    all.map(|last| build_rule(matches, last)).collect()
 }
 
-fn then(matches: &[Term], last: Term) -> Vec<Term> {
+fn build_rule(matches: &[NftExpr], last: NftExpr) -> Vec<NftExpr> {
     [matches, &[last]].concat()
 }

@@ -6,94 +6,109 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::admin::Admin;
+use crate::admin::FabricAdmin;
 use crate::ca;
-use netpipe_base::{Context as _, Result, create_private_dir, file, now};
-use netpipe_context::Remote;
-use netpipe_context::records::membership::{self, Membership};
-use netpipe_registry::fabric::Hosts;
+use netpipe_base::{Result, ResultExt as _, create_private_dir, file, unix_now_secs};
+use netpipe_context::SharedStoreConfig;
+use netpipe_context::records::membership::{self, FabricMembership};
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::encode;
-use netpipe_spec::Hex32;
+use netpipe_spec::HexBytes32;
 
 /// The number of days whose backups are kept.
-const KEPT: usize = 7;
+const RETENTION_DAYS: usize = 7;
 
 /// The least time between two attempts, so that many joins cause few backups.
-const INTERVAL: Duration = Duration::from_secs(10);
+const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct Daily {
+pub struct DailyBackupScheduler {
     attempted: Option<Instant>,
 }
 
-impl Daily {
+impl DailyBackupScheduler {
     /// Makes today's backup, unless it exists.
-    pub fn keep(
+    pub fn back_up_and_prune(
         &mut self,
-        admin: &Admin,
-        etcd: Option<&Remote>,
+        admin: &FabricAdmin,
+        etcd: Option<&SharedStoreConfig>,
         state_dir: &Path,
-        own: &Membership,
-        hosts: &Hosts,
+        own: &FabricMembership,
+        hosts: &FabricHosts,
     ) -> Result<()> {
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
-        let state = Hex32::digest(&encode(&(keys, ca::trusted(state_dir)?))?).to_string();
-        let today = (rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now())).date();
-        let directory = membership::backups(state_dir);
-        let path = directory.join(format!("{today}{}{state:.8}.backup", infix(own)));
-        if path.exists() || self.attempted.is_some_and(|at| at.elapsed() < INTERVAL) {
+        let state =
+            HexBytes32::sha256(&encode(&(keys, ca::read_trusted_digest(state_dir)?))?).to_string();
+        let today =
+            (rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_now_secs())).date();
+        let directory = membership::backup_dir_path(state_dir);
+        let path = directory.join(format!("{today}{}{state:.8}.backup", fabric_id_infix(own)));
+        if path.exists()
+            || self
+                .attempted
+                .is_some_and(|at| at.elapsed() < MIN_ATTEMPT_INTERVAL)
+        {
             return Ok(());
         }
         self.attempted = Some(Instant::now());
-        create_private_dir(&directory).or_cannot("create", &directory)?;
-        super::take(admin, state_dir, etcd)?.write(&path)?;
-        remove(&outdated(all(state_dir, own), &path))
+        create_private_dir(&directory).or_file_error("create", &directory)?;
+        super::read_store_into_backup(admin, state_dir, etcd)?.write(&path)?;
+        remove_files(&select_outdated(list_backups(state_dir, own), &path))
     }
 }
 
 /// Deletes the backups of a host that stops being a manager, because they have the CA's key.
-pub fn remove_all(state_dir: &Path, own: &Membership) -> Result<()> {
-    remove(&all(state_dir, own))?;
-    let entries = std::fs::read_dir(membership::backups(state_dir));
+pub fn remove_all(state_dir: &Path, own: &FabricMembership) -> Result<()> {
+    remove_files(&list_backups(state_dir, own))?;
+    let entries = std::fs::read_dir(membership::backup_dir_path(state_dir));
     let mut unfinished =
         Vec::from_iter(entries.into_iter().flatten().flatten().map(|it| it.path()));
-    unfinished.retain(|it| name(it).contains(&infix(own)) && name(it).ends_with(".new"));
-    remove(&unfinished)?;
+    unfinished.retain(|it| {
+        file_name_str(it).contains(&fabric_id_infix(own)) && file_name_str(it).ends_with(".new")
+    });
+    remove_files(&unfinished)?;
     // The directory stays if it has anything else.
-    let _ = std::fs::remove_dir(membership::backups(state_dir));
+    let _ = std::fs::remove_dir(membership::backup_dir_path(state_dir));
     Ok(())
 }
 
-fn infix(own: &Membership) -> String {
+fn fabric_id_infix(own: &FabricMembership) -> String {
     format!("-{:.8}-", own.fabric.id.to_string())
 }
 
-fn name(path: &Path) -> &str {
+fn file_name_str(path: &Path) -> &str {
     path.file_name()
         .and_then(|name| name.to_str())
         .unwrap_or_default()
 }
 
 /// The daily backups of this fabric, oldest first. Those of a fabric that the host was in earlier are left alone.
-fn all(state_dir: &Path, own: &Membership) -> Vec<PathBuf> {
-    let (mut all, infix) = (membership::daily_backups(state_dir), infix(own));
-    all.retain(|path| name(path).contains(&infix));
+fn list_backups(state_dir: &Path, own: &FabricMembership) -> Vec<PathBuf> {
+    let (mut all, infix) = (
+        membership::list_daily_backups(state_dir),
+        fabric_id_infix(own),
+    );
+    all.retain(|path| file_name_str(path).contains(&infix));
     all
 }
 
 /// The backups that `latest` replaces: the others of its day, and the oldest.
-fn outdated(all: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
-    let day = |path: &Path| name(path).rsplit_once('-').map(|(day, _)| day.to_owned());
+fn select_outdated(all: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
+    let day = |path: &Path| {
+        file_name_str(path)
+            .rsplit_once('-')
+            .map(|(day, _)| day.to_owned())
+    };
     let others = all.into_iter().filter(|path| path != latest);
     let (mut outdated, mut earlier): (Vec<_>, Vec<_>) =
         others.partition(|path| day(path) == day(latest));
-    earlier.truncate(earlier.len().saturating_sub(KEPT - 1));
+    earlier.truncate(earlier.len().saturating_sub(RETENTION_DAYS - 1));
     outdated.append(&mut earlier);
     outdated
 }
 
-fn remove(all: &[PathBuf]) -> Result<()> {
-    all.iter().try_for_each(|path| file::remove(path))
+fn remove_files(all: &[PathBuf]) -> Result<()> {
+    all.iter().try_for_each(|path| file::remove_if_exists(path))
 }
 
 #[cfg(test)]
@@ -107,9 +122,9 @@ mod tests {
         let mut all: Vec<_> = (1..=9).map(|day| file(day, "b")).collect();
         all.push(file(9, "a"));
         assert_eq!(
-            outdated(all, &file(9, "a")),
+            select_outdated(all, &file(9, "a")),
             [file(9, "b"), file(1, "b"), file(2, "b")]
         );
-        assert!(outdated(vec![file(1, "a"), file(30, "a")], &file(30, "a")).is_empty());
+        assert!(select_outdated(vec![file(1, "a"), file(30, "a")], &file(30, "a")).is_empty());
     }
 }

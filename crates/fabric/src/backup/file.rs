@@ -6,51 +6,51 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ca::Ca;
-use crate::credentials::Credentials;
+use crate::ca::FabricCa;
+use crate::credentials::EtcdCredentials;
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_registry::fabric::{FabricRecord, Hosts};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord};
 use netpipe_registry::record::encode;
-use netpipe_registry::trust::Removed;
+use netpipe_registry::trust::RemovedHosts;
 use netpipe_registry::{keys, restored};
-use netpipe_spec::Hex32;
+use netpipe_spec::HexBytes32;
 use netpipe_store::Revision;
 
 const MAGIC: &str = "netpipe fabric backup ";
-const FORMAT: &str = "1";
+const FORMAT_VERSION: &str = "1";
 
 /// The size limit of a backup. The records of 10,000 containers take about 20 MiB.
-const MAX_SIZE: u64 = 1 << 30;
+const MAX_BACKUP_BYTES: u64 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
-pub struct Backup {
+pub struct FabricBackup {
     /// Seconds since 1970.
     pub taken: u64,
     pub revision: Revision,
     pub fabric: FabricRecord,
-    pub ca: Ca,
+    pub ca: FabricCa,
     /// None if the fabric has members of its own.
-    pub etcd: Option<Credentials>,
+    pub etcd: Option<EtcdCredentials>,
     /// The store's keys and values, in the order of the keys.
-    pub pairs: Vec<(Bytes, Bytes)>,
+    pub pairs: Vec<(TextOrBytes, TextOrBytes)>,
 }
 
 /// Records are text, but `netpipe kv put` stores any bytes.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Bytes {
+pub enum TextOrBytes {
     Text(String),
     Other(Vec<u8>),
 }
 
-impl From<Vec<u8>> for Bytes {
+impl From<Vec<u8>> for TextOrBytes {
     fn from(bytes: Vec<u8>) -> Self {
         String::from_utf8(bytes).map_or_else(|error| Self::Other(error.into_bytes()), Self::Text)
     }
 }
 
-impl AsRef<[u8]> for Bytes {
+impl AsRef<[u8]> for TextOrBytes {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Text(text) => text.as_bytes(),
@@ -59,35 +59,38 @@ impl AsRef<[u8]> for Bytes {
     }
 }
 
-impl Backup {
-    pub fn pairs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+impl FabricBackup {
+    pub fn key_values(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.pairs
             .iter()
             .map(|(key, value)| (key.as_ref(), value.as_ref()))
     }
 
-    pub fn hosts(&self) -> Hosts {
-        Hosts::of(self.pairs())
+    pub fn hosts(&self) -> FabricHosts {
+        FabricHosts::from_key_values(self.key_values())
     }
 
     /// The time of the store's last restore before this backup, and its revision.
-    pub fn moment(&self) -> (u64, Revision) {
-        let key = keys::restored();
-        let record = self.pairs().find(|pair| pair.0 == key);
-        (restored::time(record.map(|pair| pair.1)), self.revision)
+    pub fn restore_time_and_revision(&self) -> (u64, Revision) {
+        let key = keys::last_restore_key();
+        let record = self.key_values().find(|pair| pair.0 == key);
+        (
+            restored::decode_restore_time(record.map(|pair| pair.1)),
+            self.revision,
+        )
     }
 
-    pub fn removed(&self) -> Removed {
-        Removed::of(self.pairs())
+    pub fn removed_hosts(&self) -> RemovedHosts {
+        RemovedHosts::from_key_values(self.key_values())
     }
 
     /// Replaces the file atomically and durably. Only its owner can read it.
     pub fn write(&self, path: &Path) -> Result<()> {
-        let bytes = seal(&encode(self)?);
-        if bytes.len() as u64 > MAX_SIZE {
-            return Err(too_large());
+        let bytes = prepend_checksum_header(&encode(self)?);
+        if bytes.len() as u64 > MAX_BACKUP_BYTES {
+            return Err(too_large_error());
         }
-        file::replace(path, &bytes, FileMode::Private, Durability::Synced)
+        file::write_atomically(path, &bytes, FileMode::Private, Durability::Synced)
     }
 
     /// Also reads from a pipe.
@@ -96,40 +99,43 @@ impl Backup {
             let file = fs::File::open(path)?;
             let mut bytes = file::read_up_to(&file, MAGIC.len() as u64)?;
             if bytes == MAGIC.as_bytes() {
-                file.take(MAX_SIZE).read_to_end(&mut bytes)?;
+                file.take(MAX_BACKUP_BYTES).read_to_end(&mut bytes)?;
             }
             io::Result::Ok(bytes)
         };
-        let bytes = read().or_cannot("read", path)?;
+        let bytes = read().or_file_error("read", path)?;
         let parse =
-            |body| serde_json::from_slice(body).or_failed(|| "the backup is damaged".into());
-        unseal(&bytes)
+            |body| serde_json::from_slice(body).or_fail_with(|| "the backup is damaged".into());
+        verify_and_strip_header(&bytes)
             .and_then(parse)
-            .map_err(|error| error.while_doing(&format!("cannot use `{}`", path.display())))
+            .map_err(|error| error.with_prefix(&format!("cannot use `{}`", path.display())))
     }
 }
 
-fn too_large() -> Error {
-    Error::failed(format!("a backup has at most {} MiB", MAX_SIZE >> 20))
+fn too_large_error() -> Error {
+    Error::failed(format!(
+        "a backup has at most {} MiB",
+        MAX_BACKUP_BYTES >> 20
+    ))
 }
 
-fn seal(body: &[u8]) -> Vec<u8> {
-    let header = format!("{MAGIC}{FORMAT} {}\n", Hex32::digest(body));
+fn prepend_checksum_header(body: &[u8]) -> Vec<u8> {
+    let header = format!("{MAGIC}{FORMAT_VERSION} {}\n", HexBytes32::sha256(body));
     [header.as_bytes(), body].concat()
 }
 
-fn unseal(bytes: &[u8]) -> Result<&[u8]> {
+fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
-        return Err(Error::failed("it is not a backup of a fabric").hint(
+        return Err(Error::failed("it is not a backup of a fabric").with_hint(
             "specify a file of `netpipe fabric backup`, or a daily backup from `backups` in a manager's state directory",
         ));
     };
-    if bytes.len() as u64 > MAX_SIZE {
-        return Err(too_large());
+    if bytes.len() as u64 > MAX_BACKUP_BYTES {
+        return Err(too_large_error());
     }
     let damaged = || {
         Error::failed("the backup is damaged or incomplete: its checksum is wrong")
-            .hint("copy the file again, or use an earlier backup")
+            .with_hint("copy the file again, or use an earlier backup")
     };
     let end = rest
         .iter()
@@ -137,31 +143,33 @@ fn unseal(bytes: &[u8]) -> Result<&[u8]> {
         .ok_or_else(damaged)?;
     let (line, body) = (String::from_utf8_lossy(&rest[..end]), &rest[end + 1..]);
     match line.split_once(' ') {
-        Some((FORMAT, digest)) if digest == Hex32::digest(body).to_string() => Ok(body),
-        Some((format, _)) if format != FORMAT && format.parse::<u16>().is_ok() => {
+        Some((FORMAT_VERSION, digest)) if digest == HexBytes32::sha256(body).to_string() => {
+            Ok(body)
+        }
+        Some((format, _)) if format != FORMAT_VERSION && format.parse::<u16>().is_ok() => {
             Err(Error::failed(format!(
-                "the backup has format {format}, and this netpipe knows format {FORMAT}"
+                "the backup has format {format}, and this netpipe knows format {FORMAT_VERSION}"
             ))
-            .hint("use the netpipe that wrote it, or a newer one"))
+            .with_hint("use the netpipe that wrote it, or a newer one"))
         }
         _ => Err(damaged()),
     }
 }
 
 /// A backup replaces only an earlier backup, or an empty file such as `mktemp` makes.
-pub fn refuse_other_file(path: &Path) -> Result<()> {
+pub fn require_safe_to_overwrite(path: &Path) -> Result<()> {
     let Ok(about) = path.symlink_metadata() else {
         return Ok(());
     };
     let is_backup = |start: Vec<u8>| start.is_empty() || start == MAGIC.as_bytes();
-    if about.is_file() && file::read_start(path, MAGIC.len() as u64).is_ok_and(is_backup) {
+    if about.is_file() && file::read_first_bytes(path, MAGIC.len() as u64).is_ok_and(is_backup) {
         return Ok(());
     }
     Err(Error::conflict(format!(
         "`{}` exists, and is not a backup of a fabric",
         path.display()
     ))
-    .hint("specify the name of a new file"))
+    .with_hint("specify the name of a new file"))
 }
 
 #[cfg(test)]
@@ -170,17 +178,21 @@ mod tests {
 
     #[test]
     fn every_changed_or_missing_byte_is_noticed() {
-        let whole = seal(br#"{"some":"records"}"#);
-        assert_eq!(unseal(&whole).unwrap(), br#"{"some":"records"}"#);
+        let whole = prepend_checksum_header(br#"{"some":"records"}"#);
+        assert_eq!(
+            verify_and_strip_header(&whole).unwrap(),
+            br#"{"some":"records"}"#
+        );
         for at in 0..whole.len() {
             let mut changed = whole.clone();
             changed[at] ^= 1;
             assert!(
-                unseal(&changed).is_err() && unseal(&whole[..at]).is_err(),
+                verify_and_strip_header(&changed).is_err()
+                    && verify_and_strip_header(&whole[..at]).is_err(),
                 "{at}"
             );
         }
-        let cause = |bytes: &[u8]| unseal(bytes).unwrap_err().to_string();
+        let cause = |bytes: &[u8]| verify_and_strip_header(bytes).unwrap_err().to_string();
         assert!(cause(b"").contains("not a backup"));
         assert!(cause(&whole[..whole.len() - 1]).contains("damaged"));
         assert!(cause(b"netpipe fabric backup 2 any\n").contains("format 2"));
@@ -189,9 +201,11 @@ mod tests {
     #[test]
     fn bytes_that_are_no_text_are_kept() {
         for bytes in [&b"text"[..], b"", b"\xff\x00"] {
-            let json = serde_json::to_vec(&Bytes::from(bytes.to_vec())).unwrap();
+            let json = serde_json::to_vec(&TextOrBytes::from(bytes.to_vec())).unwrap();
             assert_eq!(
-                serde_json::from_slice::<Bytes>(&json).unwrap().as_ref(),
+                serde_json::from_slice::<TextOrBytes>(&json)
+                    .unwrap()
+                    .as_ref(),
                 bytes
             );
         }

@@ -2,77 +2,84 @@
 
 use std::collections::BTreeSet;
 
-use super::file::Backup;
-use super::survey::put_host;
-use crate::admin::Admin;
-use crate::admit::Applicant;
-use crate::wire::Application;
+use super::file::FabricBackup;
+use super::survey::build_host_put_ops;
+use crate::admin::FabricAdmin;
+use crate::admit::JoiningHost;
+use crate::wire::JoinRequest;
 use netpipe_base::Result;
-use netpipe_context::records::membership::Membership;
-use netpipe_registry::fabric::{self, Hosts};
+use netpipe_context::records::membership::FabricMembership;
+use netpipe_registry::fabric::{self, FabricHosts};
 use netpipe_registry::record::encode;
-use netpipe_registry::trust::Removed;
+use netpipe_registry::trust::RemovedHosts;
 use netpipe_registry::{Registry, keys, restored};
-use netpipe_spec::Hex32;
+use netpipe_spec::HexBytes32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
 
 /// What the restored store gets.
-pub struct Contents<'b> {
-    pub backup: &'b Backup,
+pub struct RestoreContents<'b> {
+    pub backup: &'b FabricBackup,
     /// The hosts as they are now, the restoring one included.
-    pub hosts: Hosts,
-    pub removed: Removed,
+    pub hosts: FabricHosts,
+    pub removed: RemovedHosts,
     /// The digest of the CA that the restoring host has.
-    pub ca: Hex32,
+    pub ca: HexBytes32,
     /// The records of a restoring host that was in no fabric.
-    pub newcomer: Option<Application>,
+    pub newcomer: Option<JoinRequest>,
 }
 
-impl Admin {
+impl FabricAdmin {
     /// Makes `own` the manager of the backup's fabric in this store. An etcd that still has the fabric keeps its
     /// records, which are later than the backup's. The fabric's settings come last, so a repeated call finishes an
     /// interrupted one.
-    pub(super) fn import(&self, contents: &Contents<'_>, own: &Membership) -> Result<()> {
-        let Contents {
+    pub(super) fn import_backup(
+        &self,
+        contents: &RestoreContents<'_>,
+        own: &FabricMembership,
+    ) -> Result<()> {
+        let RestoreContents {
             backup,
             hosts,
             removed,
             ..
         } = contents;
-        let is_lost = fabric::record(&self.kv)?.is_none();
+        let is_lost = fabric::read_fabric_record(&self.kv)?.is_none();
         if is_lost {
-            self.put_missing(backup)?;
+            self.put_missing_keys(backup)?;
         }
         let mut own_key = None;
         if let Some((node, vtep)) = hosts.0.get(&own.name) {
-            let member = self.has_members.then(|| self.members()).transpose()?;
+            let member = self.has_members.then(|| self.list_members()).transpose()?;
             let member = member.and_then(|all| all.first().map(|member| member.id));
             let mut node = node.clone();
             node.member = member;
-            self.kv.txn(&Txn::all(put_host(&own.name, &node, vtep)?))?;
-            self.grant(&own.name, node.key)?;
+            self.kv.txn(&Txn::unconditional(build_host_put_ops(
+                &own.name, &node, vtep,
+            )?))?;
+            self.grant_host_access(&own.name, node.key)?;
             own_key = Some(node.key);
         }
         if let Some((application, key)) = contents.newcomer.as_ref().zip(own_key) {
             // The entry names the machine that had this name before.
-            self.kv.delete(&keys::host(&own.name))?;
-            let applicant = Applicant {
+            self.kv.delete(&keys::host_key(&own.name))?;
+            let applicant = JoiningHost {
                 name: &own.name,
                 key,
                 token: None,
             };
-            self.admit(&applicant, application)?;
+            self.add_joining_host(&applicant, application)?;
         }
         for (key, record) in &removed.0 {
-            self.kv.put(&keys::removal(*key), &encode(record)?)?;
+            self.kv
+                .put(&keys::removed_host_key(*key), &encode(record)?)?;
         }
         if is_lost {
             self.restore_hosts(contents, &own.name)?;
-            restored::note(&self.kv, backup.taken, backup.revision)?;
+            restored::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
         }
-        self.kv.put(&keys::fabric(), &encode(&own.fabric)?)?;
-        let changed = self.change_ca(|record| {
+        self.kv.put(&keys::fabric_key(), &encode(&own.fabric)?)?;
+        let changed = self.update_ca_record(|record| {
             (record.digest, record.maker) = (contents.ca, None);
             // Any host may have been a manager since the backup.
             if is_lost {
@@ -81,21 +88,21 @@ impl Admin {
             }
             record.holders.extend(own_key);
         });
-        changed.and_then(|_| self.revoke_managers(removed))
+        changed.and_then(|_| self.revoke_removed_managers(removed))
     }
 
     /// Registers the hosts, and frees the records of those that were removed after the backup, even if a later host has
     /// the same name. A new machine that restores under a host's name takes over that host's records.
-    fn restore_hosts(&self, contents: &Contents<'_>, own: &str) -> Result<()> {
+    fn restore_hosts(&self, contents: &RestoreContents<'_>, own: &str) -> Result<()> {
         for (name, records) in &contents.hosts.0 {
-            self.add_host(name, records)?;
+            self.add_host_if_missing(name, records)?;
         }
         let registry = Registry::new(&self.kv, "");
         for (name, (node, _)) in &contents.backup.hosts().0 {
             let is_taken_over = name == own && contents.newcomer.is_some();
-            if contents.hosts.with_key(node.key).is_none() && !is_taken_over {
-                self.retire(&registry, name)?;
-                self.kv.delete(&keys::host(name))?;
+            if contents.hosts.find_by_key_digest(node.key).is_none() && !is_taken_over {
+                self.delete_host_records(&registry, name)?;
+                self.kv.delete(&keys::host_key(name))?;
             }
         }
         Ok(())
@@ -103,18 +110,19 @@ impl Admin {
 
     /// Writes the backup's keys, except the lists of hosts. Running hosts may have given records back to an etcd
     /// that lost its data, and those stay.
-    fn put_missing(&self, backup: &Backup) -> Result<()> {
+    fn put_missing_keys(&self, backup: &FabricBackup) -> Result<()> {
         let there = self.kv.range(&RangeRequest {
             keys_only: true,
-            ..RangeRequest::prefix(keys::all())
+            ..RangeRequest::for_prefix(keys::root_prefix())
         })?;
         let there: BTreeSet<_> = there.kvs.into_iter().map(|pair| pair.key).collect();
-        let is_rebuilt = |key: &[u8]| key == keys::fabric() || keys::parse_of_fabric(key).is_some();
-        let missing = backup.pairs();
+        let is_rebuilt =
+            |key: &[u8]| key == keys::fabric_key() || keys::parse_node_or_vtep(key).is_some();
+        let missing = backup.key_values();
         let missing = missing.filter(|(key, _)| !is_rebuilt(key) && !there.contains(*key));
         let puts = Vec::from_iter(missing.map(|(key, value)| Op::put(key, value)));
-        for part in netpipe_store::batches(&puts, MAX_TXN_OPS / 2, Op::size) {
-            self.kv.txn(&Txn::all(part.to_vec()))?;
+        for part in netpipe_store::split_into_batches(&puts, MAX_TXN_OPS / 2, Op::put_value_len) {
+            self.kv.txn(&Txn::unconditional(part.to_vec()))?;
         }
         Ok(())
     }

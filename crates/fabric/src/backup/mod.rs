@@ -6,30 +6,30 @@ mod import;
 mod restore;
 pub(super) mod survey;
 
-pub use restore::{Restored, restore};
+pub use restore::{FabricRestoreOutcome, restore};
 
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use crate::admin::Admin;
-use crate::ca::Ca;
-use crate::credentials::Credentials;
-use file::Backup;
-use netpipe_base::{Error, Kind, Result, now};
+use crate::admin::FabricAdmin;
+use crate::ca::FabricCa;
+use crate::credentials::EtcdCredentials;
+use file::FabricBackup;
+use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
 use netpipe_context::records::membership;
-use netpipe_context::{Context, Remote};
+use netpipe_context::{Context, SharedStoreConfig};
 use netpipe_registry::fabric::BackupRecord;
-use netpipe_registry::record::{VERSION, encode};
+use netpipe_registry::record::{RECORD_VERSION, encode};
 use netpipe_registry::{announced, keys};
 use netpipe_store::{Kv as _, RangeRequest};
 
 /// The number of keys that one request reads.
-const PAGE: i64 = 500;
+const KEYS_PER_PAGE: i64 = 500;
 
 /// What `fabric backup` has saved. The field names are stable.
 #[derive(Debug, Serialize)]
-pub struct Saved {
+pub struct BackupSummary {
     pub file: PathBuf,
     pub hosts: usize,
     pub keys: usize,
@@ -37,28 +37,32 @@ pub struct Saved {
 }
 
 /// Writes a backup to `path`, and notes in the store that the administrator has one.
-pub fn save(ctx: &Context, path: &Path) -> Result<Saved> {
-    file::refuse_other_file(path)?;
-    let take = |admin: Admin| Ok((take(&admin, &ctx.state_dir, ctx.records.remote())?, admin));
-    let taken = Admin::for_command(ctx, "create a backup").and_then(take);
-    let (backup, admin) =
-        taken.map_err(
-            |error: Error| match membership::daily_backups(&ctx.state_dir).pop() {
-                Some(latest) if error.kind() == Kind::Unreachable => {
-                    error.hint(format!("the latest daily backup is {}", latest.display()))
-                }
-                _ => error,
-            },
-        )?;
+pub fn save(ctx: &Context, path: &Path) -> Result<BackupSummary> {
+    file::require_safe_to_overwrite(path)?;
+    let take = |admin: FabricAdmin| {
+        Ok((
+            read_store_into_backup(&admin, &ctx.state_dir, ctx.records.shared_store_config())?,
+            admin,
+        ))
+    };
+    let taken = FabricAdmin::open_for_command(ctx, "create a backup").and_then(take);
+    let (backup, admin) = taken.map_err(|error: Error| {
+        match membership::list_daily_backups(&ctx.state_dir).pop() {
+            Some(latest) if error.kind() == ErrorKind::Unreachable => {
+                error.with_hint(format!("the latest daily backup is {}", latest.display()))
+            }
+            _ => error,
+        }
+    })?;
     backup.write(path)?;
-    let (version, at, ca) = (VERSION, backup.taken, backup.ca.digest()?);
+    let (version, at, ca) = (RECORD_VERSION, backup.taken, backup.ca.digest()?);
     let record = encode(&BackupRecord { version, at, ca })?;
-    if let Err(error) = admin.kv.put(&keys::backup(), &record) {
+    if let Err(error) = admin.kv.put(&keys::last_backup_key(), &record) {
         ctx.warn(format!(
             "the backup is complete, but the store has not recorded it: {error}"
         ));
     }
-    Ok(Saved {
+    Ok(BackupSummary {
         file: path.into(),
         hosts: backup.hosts().0.len(),
         keys: backup.pairs.len(),
@@ -68,24 +72,30 @@ pub fn save(ctx: &Context, path: &Path) -> Result<Saved> {
 
 /// Whether a key is of use in a restored store. A token may be used up or revoked by then, and marks hold revisions
 /// of this store.
-fn is_kept(key: &[u8]) -> bool {
-    !key.starts_with(&keys::tokens()) && !key.starts_with(&keys::marks())
+fn should_back_up_key(key: &[u8]) -> bool {
+    !key.starts_with(&keys::tokens_prefix()) && !key.starts_with(&keys::write_markers_prefix())
 }
 
 /// Reads the store at one revision: all of the fabric's own, and netpipe's keys in an etcd that others may share.
-fn take(admin: &Admin, state_dir: &Path, etcd: Option<&Remote>) -> Result<Backup> {
-    let ca = Ca::read(state_dir)?;
+fn read_store_into_backup(
+    admin: &FabricAdmin,
+    state_dir: &Path,
+    etcd: Option<&SharedStoreConfig>,
+) -> Result<FabricBackup> {
+    let ca = FabricCa::recover_and_read(state_dir)?;
     if ca.key.is_none() {
-        return Err(Error::failed("this manager does not have the CA's key yet").hint("try again"));
+        return Err(
+            Error::failed("this manager does not have the CA's key yet").with_hint("try again")
+        );
     }
     let prefixes = if admin.has_members {
         vec![Vec::new()]
     } else {
-        vec![keys::all(), announced::ADDRESSES.into()]
+        vec![keys::root_prefix(), announced::SERVICES_KEY_PREFIX.into()]
     };
-    let (taken, mut revision, mut pairs) = (now(), 0, Vec::new());
+    let (taken, mut revision, mut pairs) = (unix_now_secs(), 0, Vec::new());
     for prefix in prefixes {
-        let mut request = RangeRequest::prefix(prefix).limit(PAGE);
+        let mut request = RangeRequest::for_prefix(prefix).with_limit(KEYS_PER_PAGE);
         loop {
             request.revision = revision;
             let page = admin.kv.range(&request)?;
@@ -97,19 +107,19 @@ fn take(admin: &Admin, state_dir: &Path, etcd: Option<&Remote>) -> Result<Backup
             let kept = page
                 .kvs
                 .into_iter()
-                .filter(|pair| pair.lease == 0 && is_kept(&pair.key));
+                .filter(|pair| pair.lease == 0 && should_back_up_key(&pair.key));
             pairs.extend(kept.map(|pair| (pair.key.into(), pair.value.into())));
             let Some(next) = next else { break };
             request.key = next;
         }
     }
     let etcd = etcd.filter(|_| !admin.has_members);
-    Ok(Backup {
+    Ok(FabricBackup {
         taken,
         revision,
-        fabric: admin.fabric()?,
+        fabric: admin.read_fabric_record()?,
         ca,
-        etcd: etcd.map(Credentials::from_remote).transpose()?,
+        etcd: etcd.map(EtcdCredentials::from_store_config).transpose()?,
         pairs,
     })
 }

@@ -9,34 +9,34 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::file::Backup;
-use super::import::Contents;
-use super::survey::{self, Answers, Knowledge};
-use crate::admin::{self, Admin};
-use crate::ca::{self, Ca, Files};
-use crate::enter::{self, Entered, Host, UnderlayOptions};
+use super::file::FabricBackup;
+use super::import::RestoreContents;
+use super::survey::{self, HostListResponses, HostListSnapshot};
+use crate::admin::{self, FabricAdmin};
+use crate::ca::{self, FabricCa, LockedCaFiles};
+use crate::enter::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
 use crate::pki::PublicKey;
-use crate::wire::Application;
+use crate::wire::JoinRequest;
 use crate::{admit, init, join, listener, member, process, recover, underlay};
-use netpipe_base::{Context as _, Error, Result, now};
+use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
 use netpipe_context::HostOptions;
-use netpipe_context::records::membership::{self, File, Membership};
+use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
 use netpipe_context::records::removed;
-use netpipe_registry::fabric::{self, FabricRecord, Hosts, NodeRecord, VtepRecord};
+use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::host;
-use netpipe_registry::record::VERSION;
-use netpipe_registry::trust::RemovalRecord;
-use netpipe_spec::{Hex32, shown};
-use netpipe_sys::patience::tell;
+use netpipe_registry::record::RECORD_VERSION;
+use netpipe_registry::trust::HostRemovalRecord;
+use netpipe_spec::{HexBytes32, escape_truncated};
+use netpipe_sys::patience::print;
 use netpipe_sys::signal::Interrupt;
 
 /// How long the command waits for the hosts that have answered to use the new store.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(20);
+const HOST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub struct Restored {
-    pub entered: Entered,
+pub struct FabricRestoreOutcome {
+    pub entered: EnrolmentOutcome,
     /// When the backup was made, in seconds since 1970.
     pub backup_at: u64,
     /// The hosts that do not use the new store yet.
@@ -48,82 +48,90 @@ pub fn restore(
     path: &Path,
     asked: UnderlayOptions,
     interrupt: &Interrupt,
-) -> Result<Restored> {
+) -> Result<FabricRestoreOutcome> {
     let unchanged = |error: Error| {
-        if error.hints().iter().any(|hint| hint.starts_with(IN_ETCD)) {
+        if error
+            .hints()
+            .iter()
+            .any(|hint| hint.starts_with(PARTIAL_ETCD_RESTORE_HINT))
+        {
             error
         } else {
-            error.hint("nothing has changed")
+            error.with_hint("nothing has changed")
         }
     };
-    let backup = Backup::read(path).map_err(unchanged)?;
-    let host = Host::open(options, interrupt)?;
-    let stage = Stage::new(&host, &backup).map_err(unchanged)?;
-    tell("asking the other hosts, and building the store from the backup");
-    let prepared = stage.prepare(asked).map_err(unchanged)?;
-    tell("switching this host to the restored store");
+    let backup = FabricBackup::read(path).map_err(unchanged)?;
+    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
+    let stage = RestoreStagingDir::create(&host, &backup).map_err(unchanged)?;
+    print("asking the other hosts, and building the store from the backup");
+    let prepared = stage.build_restored_store(asked).map_err(unchanged)?;
+    print("switching this host to the restored store");
     let entered = match &host.membership {
-        Some(_) => stage.switch_member(&prepared.own)?,
-        None => stage.enter(&prepared)?,
+        Some(_) => stage.switch_to_restored_store(&prepared.own)?,
+        None => stage.enrol_new_host(&prepared)?,
     };
-    tell("waiting for the other hosts to reconnect");
-    Ok(Restored {
-        missing: await_hosts(&entered, &prepared.answered)?,
+    print("waiting for the other hosts to reconnect");
+    Ok(FabricRestoreOutcome {
+        missing: wait_for_hosts_to_reconnect(&entered, &prepared.answered)?,
         backup_at: backup.taken,
         entered,
     })
 }
 
 /// An etcd cannot be built aside.
-const IN_ETCD: &str = "the etcd may have a part of the backup; run the same command again";
+const PARTIAL_ETCD_RESTORE_HINT: &str =
+    "the etcd may have a part of the backup; run the same command again";
 
-const UNFINISHED: &str = "the store is restored; to finish, run: netpipe fabric init";
+const FINISH_RESTORE_HINT: &str = "the store is restored; to finish, run: netpipe fabric init";
 
 /// A state directory of its own, in which this host is a manager of the backup's fabric. Dropping it removes it.
-struct Stage<'a> {
-    host: &'a Host<'a>,
-    backup: &'a Backup,
+struct RestoreStagingDir<'a> {
+    host: &'a LockedLocalHost<'a>,
+    backup: &'a FabricBackup,
     directory: PathBuf,
-    ca: Ca,
+    ca: FabricCa,
     key: rcgen::KeyPair,
 }
 
 /// A complete store, and what this host needs to use it.
-struct Prepared {
-    own: Membership,
+struct StagedStore {
+    own: FabricMembership,
     /// The private key of a new host.
-    wireguard: Option<Hex32>,
+    wireguard: Option<HexBytes32>,
     brought: usize,
     answered: BTreeSet<String>,
 }
 
-impl Drop for Stage<'_> {
+impl Drop for RestoreStagingDir<'_> {
     fn drop(&mut self) {
-        let _ = membership::remove_all(&self.directory);
+        let _ = membership::remove_dir_with_retries(&self.directory);
     }
 }
 
-impl<'a> Stage<'a> {
-    fn new(host: &'a Host<'a>, backup: &'a Backup) -> Result<Self> {
-        let (ca, directory) = (usable_ca(host, backup)?, host.state_dir().join("restore"));
-        membership::remove_all(&directory)?;
+impl<'a> RestoreStagingDir<'a> {
+    fn create(host: &'a LockedLocalHost<'a>, backup: &'a FabricBackup) -> Result<Self> {
+        let (ca, directory) = (
+            choose_trusted_ca(host, backup)?,
+            host.state_dir().join("restore"),
+        );
+        membership::remove_dir_with_retries(&directory)?;
         let made = std::fs::DirBuilder::new().mode(0o700).create(&directory);
-        made.or_cannot("create", &directory)?;
+        made.or_file_error("create", &directory)?;
         let stage = Self {
             host,
             backup,
             directory,
             ca,
-            key: host.key()?,
+            key: host.load_or_generate_key()?,
         };
         let no_key = || Error::failed("the backup is damaged: it does not have the CA's key");
-        let authority = stage.ca.authority()?.ok_or_else(no_key)?;
+        let authority = stage.ca.signer()?.ok_or_else(no_key)?;
         let (directory, key) = (&stage.directory, PublicKey::from_pair(&stage.key));
-        File::Key.write(directory, stage.key.serialize_pem())?;
+        FabricFile::Key.write(directory, stage.key.serialize_pem())?;
         stage.ca.install(directory)?;
-        File::ManagerCertificate.write(
+        FabricFile::ManagerCertificate.write(
             directory,
-            authority.for_manager(&key, [127, 0, 0, 1].into())?,
+            authority.issue_manager_certificate(&key, [127, 0, 0, 1].into())?,
         )?;
         if let Some(credentials) = backup.etcd.clone() {
             credentials.save(directory)?;
@@ -131,56 +139,60 @@ impl<'a> Stage<'a> {
         Ok(stage)
     }
 
-    fn key(&self) -> Hex32 {
+    fn host_key_digest(&self) -> HexBytes32 {
         PublicKey::from_pair(&self.key).digest()
     }
 
-    fn prepare(&self, asked: UnderlayOptions) -> Result<Prepared> {
+    fn build_restored_store(&self, asked: UnderlayOptions) -> Result<StagedStore> {
         let (host, backup, state_dir) = (self.host, self.backup, self.host.state_dir());
-        let known = Knowledge {
+        let known = HostListSnapshot {
             fabric: backup.fabric.clone(),
-            moment: backup.moment(),
+            moment: backup.restore_time_and_revision(),
             hosts: backup.hosts(),
-            removed: backup.removed(),
+            removed: backup.removed_hosts(),
         };
-        let own = host
-            .membership
-            .iter()
-            .map(|own| (self.key(), Knowledge::read(state_dir, own)));
-        let answers = survey::ask_all(&self.directory, &self.ca, &known, own.collect())?;
-        let (hosts, removed) = survey::merge(&known, &answers);
-        let answered = answers.keys().filter_map(|key| hosts.with_key(*key));
+        let own = host.membership.iter().map(|own| {
+            (
+                self.host_key_digest(),
+                HostListSnapshot::read(state_dir, own),
+            )
+        });
+        let answers = survey::query_all_hosts(&self.directory, &self.ca, &known, own.collect())?;
+        let (hosts, removed) = survey::merge_host_lists(&known, &answers);
+        let answered = answers
+            .keys()
+            .filter_map(|key| hosts.find_by_key_digest(*key));
         let answered: BTreeSet<_> = answered.map(|(name, _)| name.to_owned()).collect();
         let mut own = match &host.membership {
-            Some(own) => self.changed(own, asked)?,
-            None => self.newcomer(&hosts, asked)?,
+            Some(own) => self.stage_updated_membership(own, asked)?,
+            None => self.build_new_host_membership(&hosts, asked)?,
         };
-        join::refuse_other_store(host, &own)?;
+        join::require_same_store(host, &own)?;
         if own.etcd.is_none() {
-            self.refuse_working_store(&own, &hosts)?;
+            self.require_store_down(&own, &hosts)?;
         }
         let generations = answers.values().map(|answer| answer.fabric.generation);
         own.fabric.generation = generations.fold(own.fabric.generation, u64::max);
-        own.fabric.begin_epoch(own.address, now());
+        own.fabric.begin_epoch(own.address, unix_now_secs());
         own.votes = own.etcd.is_none();
-        let mut contents = Contents {
+        let mut contents = RestoreContents {
             backup,
             hosts,
             removed,
             ca: self.ca.digest()?,
             newcomer: None,
         };
-        let wireguard = self.add_own(&own, &answered, &mut contents)?;
-        host.alone.interrupt.check()?;
+        let wireguard = self.add_self_as_manager(&own, &answered, &mut contents)?;
+        host.alone.interrupt.fail_if_interrupted()?;
         if own.etcd.is_some() {
-            self.fill_etcd(&own, &contents, &answers)?;
+            self.import_into_external_etcd(&own, &contents, &answers)?;
         } else {
-            self.fill_member(&own, &contents)?;
+            self.import_into_staged_member(&own, &contents)?;
         }
         let brought = contents
             .newcomer
-            .map_or(0, |own| enter::count(&own.records));
-        Ok(Prepared {
+            .map_or(0, |own| enter::count_attachments_and_networks(&own.records));
+        Ok(StagedStore {
             own,
             wireguard,
             brought,
@@ -189,13 +201,17 @@ impl<'a> Stage<'a> {
     }
 
     /// The membership of a host of the fabric, with `--advertise` and `--mtu`.
-    fn changed(&self, own: &Membership, asked: UnderlayOptions) -> Result<Membership> {
+    fn stage_updated_membership(
+        &self,
+        own: &FabricMembership,
+        asked: UnderlayOptions,
+    ) -> Result<FabricMembership> {
         own.write(&self.directory)?;
-        asked.apply(&self.directory, own)?;
-        let own = Membership::read(&self.directory)?.filter(|own| !own.behind_nat);
+        asked.save_to_membership(&self.directory, own)?;
+        let own = FabricMembership::read(&self.directory)?.filter(|own| !own.behind_nat);
         own.ok_or_else(|| {
             Error::failed("this host is behind NAT, so other hosts cannot reach a store on it")
-                .hint(
+                .with_hint(
                     "run this on a host that they can reach, or pass such an address to \
                     --advertise",
                 )
@@ -203,7 +219,11 @@ impl<'a> Stage<'a> {
     }
 
     /// The membership of a host that is in no fabric. If the backup has its name, it takes that host's place.
-    fn newcomer(&self, hosts: &Hosts, asked: UnderlayOptions) -> Result<Membership> {
+    fn build_new_host_membership(
+        &self,
+        hosts: &FabricHosts,
+        asked: UnderlayOptions,
+    ) -> Result<FabricMembership> {
         let (name, fabric) = (&self.host.alone.host, &self.backup.fabric);
         let peers = hosts
             .0
@@ -215,65 +235,71 @@ impl<'a> Stage<'a> {
             .collect();
         let addresses: Vec<_> = peers.iter().map(|(ip, _)| *ip).collect();
         let ipv6 = fabric.managers.iter().any(IpAddr::is_ipv6);
-        let source =
-            || underlay::source_towards(&addresses, ipv6)?.map_or_else(underlay::first_address, Ok);
-        let (local, address) = asked.addresses(source)?;
+        let source = || {
+            underlay::source_address_towards(&addresses, ipv6)?
+                .map_or_else(underlay::choose_default_address, Ok)
+        };
+        let (local, address) = asked.local_and_advertised_addresses(source)?;
         if local.is_ipv6() != ipv6 {
             return Err(Error::usage(format!(
                 "{local} has another IP version than the fabric's addresses"
             ))
-            .hint("pass an address of the fabric's IP version to --advertise"));
+            .with_hint("pass an address of the fabric's IP version to --advertise"));
         }
-        let mtu = asked.mtu.map_or_else(|| underlay::mtu(local, &peers), Ok)?;
+        let mtu = asked
+            .mtu
+            .map_or_else(|| underlay::probe_path_mtu(local, &peers), Ok)?;
         let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
-        let free = admit::free_number(&used, now());
+        let free = admit::pick_free_host_number(&used, unix_now_secs());
         let number = hosts.0.get(name).map(|(node, _)| node.number).or(free);
-        Ok(Membership {
+        Ok(FabricMembership {
             etcd: self.backup.etcd.as_ref().map(|it| it.etcd.clone()),
             number: number
                 .ok_or_else(|| Error::conflict("the fabric has no room for another host"))?,
             address,
-            fixed: asked.fixed(self.host, fabric, local)?,
-            ..Membership::new(fabric.clone(), name, local, mtu)
+            fixed: asked.choose_pinned_underlay(self.host, fabric, local)?,
+            ..FabricMembership::new(fabric.clone(), name, local, mtu)
         })
     }
 
     /// A store that works has later data than any backup.
-    fn refuse_working_store(&self, own: &Membership, hosts: &Hosts) -> Result<()> {
+    fn require_store_down(&self, own: &FabricMembership, hosts: &FabricHosts) -> Result<()> {
         let others = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
         let others: Vec<_> = others.map(|(_, vtep)| vtep.address).collect();
-        let answers = |some| own.members_answer(&self.directory, File::ManagerCertificate, some);
+        let answers =
+            |some| own.probe_store_members(&self.directory, FabricFile::ManagerCertificate, some);
         if others.chunks(64).flat_map(answers).any(|does| does)
-            || self.host.membership.is_some() && recover::is_store_up(self.host)?
+            || self.host.membership.is_some()
+                && recover::start_controller_and_probe_store(self.host)?
         {
-            return Err(works());
+            return Err(store_still_works_error());
         }
         Ok(())
     }
 
     /// Makes this host the manager among the hosts. Returns the WireGuard key of a new host.
-    fn add_own(
+    fn add_self_as_manager(
         &self,
-        own: &Membership,
+        own: &FabricMembership,
         answered: &BTreeSet<String>,
-        contents: &mut Contents<'_>,
-    ) -> Result<Option<Hex32>> {
-        let (name, key) = (&own.name, self.key());
+        contents: &mut RestoreContents<'_>,
+    ) -> Result<Option<HexBytes32>> {
+        let (name, key) = (&own.name, self.host_key_digest());
         let node = NodeRecord {
-            version: VERSION,
+            version: RECORD_VERSION,
             number: own.number,
             key,
             manager: true,
             member: None,
         };
         if contents.removed.0.contains_key(&key) {
-            return Err(removed::error());
+            return Err(removed::host_removed_error());
         }
         let before = contents.hosts.0.remove(name);
         if self.host.membership.is_some() {
             let (_, vtep) = before
                 .filter(|(before, _)| before.key == key)
-                .ok_or_else(removed::error)?;
+                .ok_or_else(removed::host_removed_error)?;
             let vtep = VtepRecord {
                 address: own.address,
                 behind_nat: false,
@@ -286,186 +312,198 @@ impl<'a> Stage<'a> {
             if answered.contains(name) {
                 return Err(Error::conflict(format!(
                     "the fabric's host `{}` runs, at {}",
-                    shown(name),
+                    escape_truncated(name),
                     vtep.address
                 ))
-                .hint("run this there, or give this host another name: --host-name NAME"));
+                .with_hint("run this there, or give this host another name: --host-name NAME"));
             }
-            let removal = RemovalRecord {
-                version: VERSION,
+            let removal = HostRemovalRecord {
+                version: RECORD_VERSION,
                 name: name.clone(),
                 address: Some(vtep.address),
-                at: now(),
+                at: unix_now_secs(),
             };
             contents.removed.0.insert(before.key, removal);
         }
-        let (vtep, wireguard) = enter::vtep(&self.host.alone, own)?;
+        let (vtep, wireguard) = enter::check_host_and_build_vtep(&self.host.alone, own)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
-        contents.newcomer = Some(Application {
+        contents.newcomer = Some(JoinRequest {
             vtep,
-            records: self.host.records()?,
+            records: self.host.read_local_records()?,
         });
         Ok(wireguard)
     }
 
     /// Runs a member in the stage until it has the contents. The controller corrects its address later.
-    fn fill_member(&self, own: &Membership, contents: &Contents<'_>) -> Result<()> {
+    fn import_into_staged_member(
+        &self,
+        own: &FabricMembership,
+        contents: &RestoreContents<'_>,
+    ) -> Result<()> {
         let mut staged = own.clone();
-        staged.address = own.loopback();
+        staged.address = own.loopback_address();
         staged.fabric = FabricRecord {
-            control_port: unused_ports(own.local)?,
+            control_port: find_free_port_range(own.local)?,
             managers: Vec::new(),
             ..staged.fabric
         };
-        let (admin, _member) = init::open_new_store(self.host, &self.directory, &staged)?;
+        let (admin, _member) = init::start_or_open_store(self.host, &self.directory, &staged)?;
         admin.enable_auth()?;
-        admin.import(contents, own)
+        admin.import_backup(contents, own)
     }
 
-    fn fill_etcd(
+    fn import_into_external_etcd(
         &self,
-        own: &Membership,
-        contents: &Contents<'_>,
-        answers: &Answers,
+        own: &FabricMembership,
+        contents: &RestoreContents<'_>,
+        answers: &HostListResponses,
     ) -> Result<()> {
         // A host of the fabric may have later credentials than the backup.
         let files = match self.host.membership {
             Some(_) => self.host.state_dir(),
             None => self.directory.as_path(),
         };
-        let remote = admin::remote(files, own, self.host.alone.records.remote())?;
-        let admin = Admin::open(&remote, false)?;
-        let (stored, agents) = (admin.hosts()?, host::agents(&admin.kv)?);
+        let remote =
+            admin::manager_store_config(files, own, self.host.alone.records.shared_store_config())?;
+        let admin = FabricAdmin::open(&remote, false)?;
+        let (stored, agents) = (admin.read_hosts()?, host::list_running_agents(&admin.kv)?);
         // An interrupted restore leaves this host a manager without the CA's key.
         let runs = |name: &String, node: &NodeRecord| {
-            if node.key == self.key() {
-                File::CaKey.path(self.host.state_dir()).exists()
+            if node.key == self.host_key_digest() {
+                FabricFile::CaKey.path(self.host.state_dir()).exists()
             } else {
                 answers.contains_key(&node.key) || agents.contains_key(name)
             }
         };
         let mut hosts = stored.0.iter();
         let is_in_use = hosts.any(|(name, (node, _))| {
-            (node.manager || *name == own.name && node.key != self.key()) && runs(name, node)
+            (node.manager || *name == own.name && node.key != self.host_key_digest())
+                && runs(name, node)
         });
-        let is_known = |ca: Hex32| ca == contents.ca || self.ca.succeeds(ca);
-        match fabric::record(&admin.kv)? {
+        let is_known = |ca: HexBytes32| ca == contents.ca || self.ca.is_successor_of(ca);
+        match fabric::read_fabric_record(&admin.kv)? {
             Some(other) if other.id != own.fabric.id => {
-                Err(Error::conflict("the etcd has another fabric").hint(
+                Err(Error::conflict("the etcd has another fabric").with_hint(
                     "if all its hosts are permanently lost: netpipe kv del --prefix \
                         /netpipe/v1/fabric/",
                 ))
             }
-            Some(_) if is_in_use => Err(works()),
-            Some(_) if !is_known(admin.ca()?.digest) => Err(survey::replaced_ca()),
+            Some(_) if is_in_use => Err(store_still_works_error()),
+            Some(_) if !is_known(admin.read_ca_record()?.digest) => {
+                Err(survey::ca_replaced_error())
+            }
             _ => {
-                let imported = admin.import(contents, own);
-                imported.map_err(|error| error.hint(IN_ETCD))
+                let imported = admin.import_backup(contents, own);
+                imported.map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))
             }
         }
     }
 
-    fn move_member(&self, to: File) -> Result<()> {
-        let from = File::Member.path(&self.directory);
+    fn move_member_data_dir(&self, to: FabricFile) -> Result<()> {
+        let from = FabricFile::Member.path(&self.directory);
         let to = to.path(self.host.state_dir());
-        std::fs::rename(from, &to).or_cannot("create", &to)
+        std::fs::rename(from, &to).or_file_error("create", &to)
     }
 
     /// Hands the new store to the controller of a host that is in the fabric. The change of the membership decides.
-    fn switch_member(&self, own: &Membership) -> Result<Entered> {
+    fn switch_to_restored_store(&self, own: &FabricMembership) -> Result<EnrolmentOutcome> {
         let state_dir = self.host.state_dir();
         if own.votes {
-            File::RestoredMember.remove(state_dir)?;
-            self.move_member(File::RestoredMember)?;
+            FabricFile::RestoredMember.remove(state_dir)?;
+            self.move_member_data_dir(FabricFile::RestoredMember)?;
         }
         self.ca.install(state_dir)?;
-        Membership::change(state_dir, |stored| {
-            *stored = Membership {
+        FabricMembership::update_file(state_dir, |stored| {
+            *stored = FabricMembership {
                 is_member_superseded: own.votes,
                 ..own.clone()
             };
         })?;
         let has_switched = || {
-            Membership::read(state_dir).map(|own| own.is_none_or(|own| !own.is_member_superseded))
+            FabricMembership::read(state_dir)
+                .map(|own| own.is_none_or(|own| !own.is_member_superseded))
         };
         process::start(state_dir)?;
-        let deadline = Interrupt::default().deadline(RETURN_TIMEOUT, PAUSE);
-        while !has_switched()? && deadline.wait()? {}
-        join::resume(self.host, own, UnderlayOptions::default())
-            .map_err(|error| error.hint(UNFINISHED))
+        let deadline = Interrupt::default().retry_deadline(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
+        while !has_switched()? && deadline.sleep_before_retry()? {}
+        join::resume_enrolment(self.host, own, UnderlayOptions::default())
+            .map_err(|error| error.with_hint(FINISH_RESTORE_HINT))
     }
 
     /// Takes a new host into the fabric, as `init` does.
-    fn enter(&self, prepared: &Prepared) -> Result<Entered> {
-        let Prepared { own, wireguard, .. } = prepared;
+    fn enrol_new_host(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
+        let StagedStore { own, wireguard, .. } = prepared;
         let (host, state_dir) = (self.host, self.host.state_dir());
         let work = || {
-            let setup = host.setup()?;
-            File::Key.write(state_dir, self.key.serialize_pem())?;
+            let setup = host.plan_setup()?;
+            FabricFile::Key.write(state_dir, self.key.serialize_pem())?;
             self.ca.install(state_dir)?;
-            let authority = self.ca.authority()?;
+            let authority = self.ca.signer()?;
             authority.map_or(Ok(()), |authority| {
-                Files::lock(state_dir)?.sign_due(&authority, own)
+                LockedCaFiles::lock_and_recover(state_dir)?.renew_due_certificates(&authority, own)
             })?;
             wireguard.map_or(Ok(()), |key| {
-                File::WireguardKey.write(state_dir, key.to_string())
+                FabricFile::WireguardKey.write(state_dir, key.to_string())
             })?;
             if let Some(credentials) = self.backup.etcd.clone() {
                 credentials.save(state_dir)?;
             } else {
-                member::set_aside(state_dir)?;
-                self.move_member(File::Member)?;
+                member::archive_data_dir(state_dir)?;
+                self.move_member_data_dir(FabricFile::Member)?;
             }
-            host.switch(own, setup, prepared.brought)
+            host.switch_to_fabric_store(own, setup, prepared.brought)
         };
         let failed = |error: Error| {
             // Other hosts may follow the new store already, so it must stay.
-            if File::Membership.path(state_dir).exists() {
-                error.hint(UNFINISHED)
+            if FabricFile::Membership.path(state_dir).exists() {
+                error.with_hint(FINISH_RESTORE_HINT)
             } else if own.etcd.is_some() {
-                let _ = host.forget();
-                error.hint(IN_ETCD)
+                let _ = host.delete_membership();
+                error.with_hint(PARTIAL_ETCD_RESTORE_HINT)
             } else {
-                host.undone(error, Ok(()))
+                host.roll_back_after_error(error, Ok(()))
             }
         };
         work().map_err(failed)
     }
 }
 
-fn works() -> Error {
+fn store_still_works_error() -> Error {
     Error::conflict("the fabric's store works, so there is nothing to restore")
-        .hint("see `netpipe fabric status` on a manager; a new host joins with a token from `netpipe fabric token`")
+        .with_hint("see `netpipe fabric status` on a manager; a new host joins with a token from `netpipe fabric token`")
 }
 
 /// The CA that the other hosts trust: a manager's own, which may be later than the backup's.
-fn usable_ca(host: &Host<'_>, backup: &Backup) -> Result<Ca> {
+fn choose_trusted_ca(host: &LockedLocalHost<'_>, backup: &FabricBackup) -> Result<FabricCa> {
     let Some(own) = &host.membership else {
         return Ok(backup.ca.clone());
     };
     if own.fabric.id != backup.fabric.id {
         return Err(
-            Error::conflict("the backup is of another fabric than this host's").hint(
+            Error::conflict("the backup is of another fabric than this host's").with_hint(
                 "specify a backup of this fabric, or remove this host from its fabric first: \
                  netpipe fabric leave",
             ),
         );
     }
-    if removed::own(host.state_dir()) {
-        return Err(removed::error());
+    if removed::is_this_host_removed(host.state_dir()) {
+        return Err(removed::host_removed_error());
     }
-    let (ca, trusted) = (Ca::read(host.state_dir())?, ca::trusted(host.state_dir())?);
-    if backup.ca.digest()? == trusted || backup.ca.succeeds(trusted) {
+    let (ca, trusted) = (
+        FabricCa::recover_and_read(host.state_dir())?,
+        ca::read_trusted_digest(host.state_dir())?,
+    );
+    if backup.ca.digest()? == trusted || backup.ca.is_successor_of(trusted) {
         Ok(backup.ca.clone())
     } else if ca.key.is_some() {
         Ok(ca)
     } else {
-        Err(survey::replaced_ca())
+        Err(survey::ca_replaced_error())
     }
 }
 
 /// A control port whose next two ports are free.
-fn unused_ports(local: IpAddr) -> Result<u16> {
+fn find_free_port_range(local: IpAddr) -> Result<u16> {
     let attempt = || {
         let first = listener::bind(local, 0).ok()?;
         let port = first.local_addr().ok()?.port();
@@ -478,16 +516,26 @@ fn unused_ports(local: IpAddr) -> Result<u16> {
 }
 
 /// Waits for the agents of the hosts that are known to run, and returns all hosts that are still missing.
-fn await_hosts(Entered { ctx, .. }: &Entered, running: &BTreeSet<String>) -> Result<Vec<String>> {
-    let deadline = ctx.interrupt.deadline(RETURN_TIMEOUT, PAUSE);
+fn wait_for_hosts_to_reconnect(
+    EnrolmentOutcome { ctx, .. }: &EnrolmentOutcome,
+    running: &BTreeSet<String>,
+) -> Result<Vec<String>> {
+    let deadline = ctx
+        .interrupt
+        .retry_deadline(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
     let missing = || {
         let kv = ctx.records.kv()?;
-        let (hosts, agents) = (Hosts::read(kv)?.0.into_keys(), host::agents(kv)?);
+        let (hosts, agents) = (
+            FabricHosts::read(kv)?.0.into_keys(),
+            host::list_running_agents(kv)?,
+        );
         let missing = hosts.filter(|name| *name != ctx.host && !agents.contains_key(name));
         Ok::<Vec<_>, Error>(missing.collect())
     };
     let mut last = missing()?;
-    while last.iter().any(|name| running.contains(name)) && deadline.wait().unwrap_or(false) {
+    while last.iter().any(|name| running.contains(name))
+        && deadline.sleep_before_retry().unwrap_or(false)
+    {
         // The voters change meanwhile, and a request may fail.
         last = missing().unwrap_or(last);
     }

@@ -3,15 +3,15 @@
 use super::Controller;
 use crate::underlay;
 use netpipe_base::Result;
-use netpipe_context::records::membership::Membership;
+use netpipe_context::records::membership::FabricMembership;
 
 impl Controller {
-    pub(super) fn follow_address(&mut self, own: &mut Membership) -> Result<()> {
-        let link = underlay::private_link(own, &self.hosts)?;
+    pub(super) fn update_address_and_mtu(&mut self, own: &mut FabricMembership) -> Result<()> {
+        let link = underlay::choose_private_link(own, &self.hosts)?;
         if link != own.fixed.link {
-            self.change(own, |own| own.fixed.link = link)?;
+            self.update_membership(own, |own| own.fixed.link = link)?;
         }
-        let wanted = underlay::wanted_vtep(own, &self.hosts)?;
+        let wanted = underlay::desired_address_and_mtu(own, &self.hosts)?;
         let Some((local, mtu)) = wanted.filter(|pair| *pair != (own.local, own.mtu)) else {
             return Ok(());
         };
@@ -23,7 +23,7 @@ impl Controller {
             // The watches' connections use the old source address.
             (self.view, self.admin) = (None, None);
         }
-        self.change(own, |own| {
+        self.update_membership(own, |own| {
             // Keep an advertised address that belongs to a NAT.
             if own.address == own.local {
                 own.address = local;

@@ -1,41 +1,45 @@
 //! Renews this host's certificates, and follows removals and replacements of the CA.
 
 use super::Controller;
-use crate::admin::change_in;
-use crate::ca::{self, Files};
+use crate::admin::update_record_with_cas;
+use crate::ca::{self, LockedCaFiles};
 use crate::pki;
-use crate::wire::{self, Renewal, Request};
+use crate::wire::{self, CertRenewalResponse, ControlRequest};
 use netpipe_base::Result;
-use netpipe_context::records::membership::{File, Membership};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_context::records::removed;
 use netpipe_registry::fabric::VtepRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
-use netpipe_registry::trust::{CaRecord, Removed};
-use netpipe_store::Cache;
+use netpipe_registry::trust::{CaRecord, RemovedHosts};
+use netpipe_store::KvCache;
 
 impl Controller {
-    pub(super) fn renew(&self, own: &Membership) -> Result<()> {
+    pub(super) fn renew_certificates_if_due(&self, own: &FabricMembership) -> Result<()> {
         let state_dir = &self.state_dir;
-        let files = Files::lock(state_dir)?;
-        if let Some(authority) = files.read()?.authority()? {
-            return files.sign_due(&authority, own);
+        let files = LockedCaFiles::lock_and_recover(state_dir)?;
+        if let Some(authority) = files.read()?.signer()? {
+            return files.renew_due_certificates(&authority, own);
         }
         drop(files);
-        if !pki::is_due(File::Certificate, state_dir, None) {
+        if !pki::needs_renewal(FabricFile::Certificate, state_dir, None) {
             return Ok(());
         }
-        let renewed = wire::ask_managers::<Renewal>(state_dir, own, &Request::Renew);
-        let renewed = renewed.map_err(|error| error.while_doing("cannot renew the certificate"))?;
-        let files = Files::lock(state_dir)?;
-        pki::require_fresh(&renewed.certificate, &files.read()?.certificate)?;
-        File::Certificate.write(state_dir, &renewed.certificate)
+        let renewed = wire::call_known_managers::<CertRenewalResponse>(
+            state_dir,
+            own,
+            &ControlRequest::Renew,
+        );
+        let renewed = renewed.map_err(|error| error.with_prefix("cannot renew the certificate"))?;
+        let files = LockedCaFiles::lock_and_recover(state_dir)?;
+        pki::require_fresh_certificate(&renewed.certificate, &files.read()?.certificate)?;
+        FabricFile::Certificate.write(state_dir, &renewed.certificate)
     }
 
     /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.
-    pub(super) fn fetch_ca_key(&self, own: &Membership) -> Result<()> {
-        let key = wire::ask_managers(&self.state_dir, own, &Request::AuthorityKey)?;
-        let files = Files::lock(&self.state_dir)?;
+    pub(super) fn fetch_and_install_ca_key(&self, own: &FabricMembership) -> Result<()> {
+        let key = wire::call_known_managers(&self.state_dir, own, &ControlRequest::AuthorityKey)?;
+        let files = LockedCaFiles::lock_and_recover(&self.state_dir)?;
         let mut ca = files.read()?;
         ca.key = Some(key);
         files.install(&ca, None)
@@ -43,23 +47,29 @@ impl Controller {
 
     /// Keeps the removals, and tells the fabric which CA this host has. While the store is silent or names another
     /// CA, the managers are asked.
-    pub(super) fn follow_trust(&self, own: &Membership, cache: &Cache) -> Result<()> {
+    pub(super) fn sync_removals_and_ca(
+        &self,
+        own: &FabricMembership,
+        cache: &KvCache,
+    ) -> Result<()> {
         let state_dir = &self.state_dir;
         let managers = self.hosts.0.values().filter(|(node, _)| node.manager);
         let managers = managers.map(|(_, vtep)| vtep.address);
-        let news = cache.read(|all| Removed::of(all.prefix(&keys::removals())));
-        removed::learn(state_dir, &news)?;
-        let (trusted, key) = (ca::trusted(state_dir)?, keys::ca());
-        let record = cache.read(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
+        let news = cache.with_contents(|all| {
+            RemovedHosts::from_key_values(all.iter_prefix(&keys::removed_hosts_prefix()))
+        });
+        removed::save_removals(state_dir, &news)?;
+        let (trusted, key) = (ca::read_trusted_digest(state_dir)?, keys::ca_key());
+        let record = cache.with_contents(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
-            self.inquirer.doubt(own, managers);
+            self.inquirer.resume_polling(own, managers);
             return Ok(());
         }
-        self.inquirer.rest();
-        let key = keys::vtep(&own.name);
-        let vtep = cache.read(|all| decode::<VtepRecord>(&key, &all.get(&key)?).ok());
+        self.inquirer.pause_polling();
+        let key = keys::vtep_key(&own.name);
+        let vtep = cache.with_contents(|all| decode::<VtepRecord>(&key, &all.get(&key)?).ok());
         if vtep.is_some_and(|vtep| vtep.ca != Some(trusted)) {
-            change_in(cache, &key, |vtep: &mut VtepRecord| vtep.ca = Some(trusted))?;
+            update_record_with_cas(cache, &key, |vtep: &mut VtepRecord| vtep.ca = Some(trusted))?;
         }
         Ok(())
     }

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use netpipe_base::Result;
-use netpipe_context::Remote;
+use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{File, Membership};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_registry::fabric;
 
 /// An attempt takes seconds, in which the controller does nothing else.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-pub(super) struct RefusedFiles {
-    changes: Vec<(File, String)>,
+pub(super) struct RejectedTlsFiles {
+    changes: Vec<(FabricFile, String)>,
     at: Instant,
 }
 
@@ -23,20 +23,20 @@ pub(super) struct RefusedFiles {
 /// same path may have another purpose.
 pub(super) fn copy_renewed_files(
     state_dir: &Path,
-    own: &Membership,
-    refused: &mut Option<RefusedFiles>,
+    own: &FabricMembership,
+    refused: &mut Option<RejectedTlsFiles>,
 ) -> Result<()> {
     let Some(etcd) = &own.etcd else {
         return Ok(());
     };
-    let mut renewed = own.remote(state_dir, File::Certificate)?;
+    let mut renewed = own.shared_store_config(state_dir, FabricFile::Certificate)?;
     let tls = &mut renewed.access.tls;
     let mut changes = Vec::new();
     for (copy, source, used) in [
-        (File::EtcdCa, &etcd.sources.ca, &mut tls.ca),
-        (File::EtcdKey, &etcd.sources.key, &mut tls.key),
+        (FabricFile::EtcdCa, &etcd.sources.ca, &mut tls.ca),
+        (FabricFile::EtcdKey, &etcd.sources.key, &mut tls.key),
         (
-            File::EtcdCertificate,
+            FabricFile::EtcdCertificate,
             &etcd.sources.certificate,
             &mut tls.cert,
         ),
@@ -47,20 +47,20 @@ pub(super) fn copy_renewed_files(
         if let Some(text) = source
             .as_deref()
             .filter(is_newer)
-            .and_then(read_trusted_file)
-            && copy.find(state_dir)?.as_ref() != Some(&text)
+            .and_then(read_root_owned_file)
+            && copy.read_if_exists(state_dir)?.as_ref() != Some(&text)
         {
             used.clone_from(source);
             changes.push((copy, text));
         }
     }
 
-    let is_known = |it: &RefusedFiles| it.changes == changes && it.at.elapsed() < RETRY_AFTER;
+    let is_known = |it: &RejectedTlsFiles| it.changes == changes && it.at.elapsed() < RETRY_AFTER;
     if changes.is_empty() || refused.as_ref().is_some_and(is_known) {
         return Ok(());
     }
-    if !reaches_fabric(&renewed, own) {
-        *refused = Some(RefusedFiles {
+    if !can_read_fabric_record(&renewed, own) {
+        *refused = Some(RejectedTlsFiles {
             changes,
             at: Instant::now(),
         });
@@ -72,7 +72,7 @@ pub(super) fn copy_renewed_files(
 }
 
 /// The path comes from another host. Here, it may be in a directory in which any user could plant a CA.
-fn read_trusted_file(path: &Path) -> Option<String> {
+fn read_root_owned_file(path: &Path) -> Option<String> {
     let file = path.is_file().then(|| std::fs::File::open(path))?.ok()?;
     let metadata = file.metadata().ok()?;
     let is_trusted = metadata.uid() == 0 && metadata.mode() & 0o002 == 0;
@@ -83,8 +83,11 @@ fn read_change_time(path: &Path) -> Option<(i64, i64)> {
     path.metadata().ok().map(|it| (it.ctime(), it.ctime_nsec()))
 }
 
-fn reaches_fabric(remote: &Remote, own: &Membership) -> bool {
-    let kv = remote.open(&own.name, Some(ELECTION_TIMEOUT));
-    let stored = kv.and_then(|kv| fabric::record(&*kv)).ok().flatten();
+fn can_read_fabric_record(remote: &SharedStoreConfig, own: &FabricMembership) -> bool {
+    let kv = remote.connect(&own.name, Some(ELECTION_TIMEOUT));
+    let stored = kv
+        .and_then(|kv| fabric::read_fabric_record(&*kv))
+        .ok()
+        .flatten();
     stored.is_some_and(|record| record.id == own.fabric.id)
 }

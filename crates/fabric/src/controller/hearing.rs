@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use netpipe_base::{Context as _, Result};
-use netpipe_context::records::membership::Membership;
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_plan::router::names;
-use netpipe_registry::fabric::{Hosts, VtepRecord};
+use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_resolve::router;
 use netpipe_sys::store_id;
 use netpipe_tenants::hub::peers;
 
 /// The time between two rounds of pings.
-pub const INTERVAL: Duration = Duration::from_secs(4);
+pub const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
-pub struct Hearing {
+pub struct NatPeerProber {
     /// When the last round has ended.
     ended: Option<Instant>,
     /// The hosts that did not answer in it.
@@ -24,26 +24,30 @@ pub struct Hearing {
     hears: BTreeSet<u16>,
 }
 
-impl Hearing {
+impl NatPeerProber {
     /// The hosts that this one hears. Each change moves traffic, so a host must miss two rounds to be dropped.
-    pub fn update(
+    pub fn refresh_reachable_hosts(
         &mut self,
         state_dir: &Path,
-        own: &Membership,
-        hosts: &Hosts,
+        own: &FabricMembership,
+        hosts: &FabricHosts,
         stored: &VtepRecord,
     ) -> Result<BTreeSet<u16>> {
         if !own.behind_nat {
             return Ok(BTreeSet::new());
         }
-        if self.ended.is_some_and(|at| at.elapsed() < INTERVAL) {
+        if self.ended.is_some_and(|at| at.elapsed() < PING_INTERVAL) {
             return Ok(self.hears.clone());
         }
-        let mut watched = netpipe_tenants::hub::wireguard::peers(&own.overlay(), hosts);
+        let mut watched =
+            netpipe_tenants::hub::wireguard::build_desired_peers(&own.overlay_config(), hosts);
         watched.retain(|_, peer| peer.is_watched);
-        let store = store_id::read(state_dir).or_failed(|| "cannot read the store's id".into())?;
-        let hub = store.map_or(Ok(None), |store| router::find(&names::hub(store)))?;
-        let answering = hub.map(|hub| peers::answering(&hub, &watched));
+        let store =
+            store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
+        let hub = store.map_or(Ok(None), |store| {
+            router::find_netns(&names::hub_netns_name(store))
+        })?;
+        let answering = hub.map(|hub| peers::ping_peers_directly(&hub, &watched));
         let answering = answering.transpose()?.unwrap_or_default();
         let missed = BTreeSet::from_iter(watched.into_keys().filter(|it| !answering.contains(it)));
         let spared = missed.difference(&self.missed);

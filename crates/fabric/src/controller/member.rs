@@ -4,27 +4,27 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::{Controller, FAILED, MANAGING};
-use crate::admin::Admin;
+use super::{Controller, FAILURE_RETRY_INTERVAL, MANAGER_ROUND_INTERVAL};
+use crate::admin::FabricAdmin;
 use crate::member::{self, MemberProcess};
-use netpipe_base::{Context as _, Error, Result, now};
-use netpipe_context::records::membership::{File, Membership};
+use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_sys::{watch, watchdog};
 
 /// A member that has run for this long has started successfully.
-const STEADY: Duration = Duration::from_secs(15);
+const MIN_STABLE_UPTIME: Duration = Duration::from_secs(15);
 
 /// A voter that answers no read for this long, while another voter does, cannot keep up.
-const LAG: Duration = Duration::from_secs(20);
+const LAG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a host reports that its member fails, after the last failure.
-const REPORTED: Duration = Duration::from_mins(1);
+const FAILURE_REPORT_DURATION: Duration = Duration::from_mins(1);
 
 /// What the controller knows about the health of the member.
 #[derive(Default)]
-pub(super) struct Health {
+pub(super) struct LocalMemberHealth {
     /// The number of consecutive early exits, and the time of the last one.
     exits: Option<(usize, Instant)>,
     /// The last exit with a failure.
@@ -39,59 +39,65 @@ pub(super) struct Health {
 
 /// Who answers a read that needs the latest data.
 #[derive(Debug, Clone, Copy)]
-enum Answering {
+enum RespondingVoters {
     Own,
     OnlyOthers,
     Nobody,
 }
 
-impl Health {
+impl LocalMemberHealth {
     /// Whether the managers should replace the member.
-    pub fn fails(&self) -> bool {
-        let keeps_exiting =
-            |(count, last): (usize, Instant)| count >= 3 && last.elapsed() < REPORTED;
+    pub fn needs_replacement(&self) -> bool {
+        let keeps_exiting = |(count, last): (usize, Instant)| {
+            count >= 3 && last.elapsed() < FAILURE_REPORT_DURATION
+        };
         self.is_held || self.exits.is_some_and(keeps_exiting)
     }
 
     /// Whether the member has crashed or lagged so lately that the managers may have replaced it for that reason.
-    pub(super) fn has_failed(&self) -> bool {
-        self.is_held || self.crashed.is_some_and(|at| at.elapsed() < 10 * REPORTED)
+    pub(super) fn has_failed_recently(&self) -> bool {
+        self.is_held
+            || self
+                .crashed
+                .is_some_and(|at| at.elapsed() < 10 * FAILURE_REPORT_DURATION)
     }
 
     /// While nobody answers, the store may need this member's vote, however slow the member is.
-    fn note(&mut self, answering: Answering, now: Instant) {
+    fn record_read_probe(&mut self, answering: RespondingVoters, now: Instant) {
         self.lags_since = match answering {
-            Answering::OnlyOthers => self.lags_since.or(Some(now)),
-            Answering::Own | Answering::Nobody => None,
+            RespondingVoters::OnlyOthers => self.lags_since.or(Some(now)),
+            RespondingVoters::Own | RespondingVoters::Nobody => None,
         };
-        self.is_held = self.lags_since.is_some_and(|since| now - since >= LAG);
+        self.is_held = self
+            .lags_since
+            .is_some_and(|since| now - since >= LAG_TIMEOUT);
     }
 }
 
-fn answering(state_dir: &Path, own: &Membership) -> Answering {
-    let answers = |ip| own.member_answers(state_dir, File::Certificate, ip);
-    if answers(own.loopback()) {
-        Answering::Own
-    } else if own.other_managers().any(answers) {
-        Answering::OnlyOthers
+fn probe_voters(state_dir: &Path, own: &FabricMembership) -> RespondingVoters {
+    let answers = |ip| own.probe_store_member(state_dir, FabricFile::Certificate, ip);
+    if answers(own.loopback_address()) {
+        RespondingVoters::Own
+    } else if own.other_manager_addresses().any(answers) {
+        RespondingVoters::OnlyOthers
     } else {
-        Answering::Nobody
+        RespondingVoters::Nobody
     }
 }
 
 impl Controller {
     /// Keeps the member running while it has data, because the quorum needs it until it is removed.
-    pub(super) fn keep_member(&mut self, own: &mut Membership) -> Result<()> {
+    pub(super) fn supervise_member(&mut self, own: &mut FabricMembership) -> Result<()> {
         if own.is_member_superseded {
-            self.replace_superseded(own)?;
+            self.replace_superseded_member(own)?;
         }
-        let is_asked = File::Recover.path(&self.state_dir).exists();
+        let is_asked = FabricFile::Recover.path(&self.state_dir).exists();
         if is_asked && !self.health.is_recovering {
-            (self.member, self.health) = (None, Health::default());
+            (self.member, self.health) = (None, LocalMemberHealth::default());
         }
         self.health.is_recovering = is_asked;
         if !is_asked {
-            self.check_lag(own);
+            self.update_lag_state(own);
         }
         if self.health.is_held {
             self.member = None;
@@ -103,20 +109,22 @@ impl Controller {
             let ended = member
                 .0
                 .try_wait()
-                .or_failed(|| "cannot watch the member".into())?;
+                .or_fail_with(|| "cannot watch the member".into())?;
             match ended {
-                None if started.elapsed() < STEADY => return Ok(()),
+                None if started.elapsed() < MIN_STABLE_UPTIME => return Ok(()),
                 None => {
                     self.health.exits = None;
                     return Ok(());
                 }
-                Some(status) if !status.success() && started.elapsed() < FAILED => {
+                Some(status) if !status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
                     return Err(Error::failed(format!(
                         "the member of the store has ended: {status}"
                     )));
                 }
                 // The member exits with 0 both when it is removed and on a signal. The store shows which.
-                Some(status) if status.success() && started.elapsed() < FAILED => return Ok(()),
+                Some(status) if status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
+                    return Ok(());
+                }
                 Some(status) => {
                     if !status.success() {
                         self.health.crashed = Some(Instant::now());
@@ -134,35 +142,37 @@ impl Controller {
         }
     }
 
-    fn check_lag(&mut self, own: &Membership) {
+    fn update_lag_state(&mut self, own: &FabricMembership) {
         let health = &mut self.health;
-        if !own.votes || own.other_managers().next().is_none() {
-            health.note(Answering::Own, Instant::now());
-        } else if health.checked.get_or_insert_with(Instant::now).elapsed() >= MANAGING {
-            health.note(answering(&self.state_dir, own), Instant::now());
+        if !own.votes || own.other_manager_addresses().next().is_none() {
+            health.record_read_probe(RespondingVoters::Own, Instant::now());
+        } else if health.checked.get_or_insert_with(Instant::now).elapsed()
+            >= MANAGER_ROUND_INTERVAL
+        {
+            health.record_read_probe(probe_voters(&self.state_dir, own), Instant::now());
             health.checked = None;
         }
     }
 
     /// Gives up the member of an earlier store, and takes the data that `fabric restore` has prepared on this host.
     /// Each step can be repeated after a crash.
-    fn replace_superseded(&mut self, own: &mut Membership) -> Result<()> {
+    fn replace_superseded_member(&mut self, own: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        if !own.votes || File::RestoredMember.path(&state_dir).exists() {
-            self.give_up_member("the fabric has a newer store")?;
+        if !own.votes || FabricFile::RestoredMember.path(&state_dir).exists() {
+            self.stop_and_archive_member("the fabric has a newer store")?;
         }
         if own.votes {
-            member::take_restored(&state_dir)?;
+            member::install_restored_data(&state_dir)?;
         }
-        (self.view, self.admin, self.health) = (None, None, Health::default());
-        self.change(own, |own| own.is_member_superseded = false)
+        (self.view, self.admin, self.health) = (None, None, LocalMemberHealth::default());
+        self.update_membership(own, |own| own.is_member_superseded = false)
     }
 
     /// Stops the member, and moves its data aside.
-    pub(super) fn give_up_member(&mut self, why: &str) -> Result<()> {
+    pub(super) fn stop_and_archive_member(&mut self, why: &str) -> Result<()> {
         self.member = None;
-        File::Recover.remove(&self.state_dir)?;
-        if let Some(path) = member::set_aside(&self.state_dir)? {
+        FabricFile::Recover.remove(&self.state_dir)?;
+        if let Some(path) = member::archive_data_dir(&self.state_dir)? {
             tracing::warn!(
                 "this host's member of the store has stopped, because {why}; its data is now in `{}`",
                 path.display()
@@ -176,42 +186,50 @@ impl Controller {
     ///
     /// The new epoch tells the former voters to stop. This host adopts the epoch before the store has it, because a
     /// host that hears of a later epoch from others gives up its member.
-    pub(super) fn claim_store(&mut self, own: &mut Membership) -> Result<bool> {
+    pub(super) fn begin_epoch_if_sole_member(
+        &mut self,
+        own: &mut FabricMembership,
+    ) -> Result<bool> {
         let state_dir = self.state_dir.clone();
-        let has_key = File::CaKey.path(&state_dir).exists();
-        let Some(id) = member::id(&state_dir).filter(|_| has_key) else {
+        let has_key = FabricFile::CaKey.path(&state_dir).exists();
+        let Some(id) = member::read_member_id(&state_dir).filter(|_| has_key) else {
             return Ok(false);
         };
         let admin = self.open_admin(own)?;
-        if !admin.members()?.iter().map(|member| member.id).eq([id]) {
+        if !admin
+            .list_members()?
+            .iter()
+            .map(|member| member.id)
+            .eq([id])
+        {
             return Ok(false);
         }
-        let stored = admin.fabric()?.generation;
-        self.change(own, |own| {
+        let stored = admin.read_fabric_record()?.generation;
+        self.update_membership(own, |own| {
             own.fabric.generation = own.fabric.generation.max(stored);
-            own.fabric.begin_epoch(own.address, now());
+            own.fabric.begin_epoch(own.address, unix_now_secs());
             own.votes = true;
         })?;
-        admin.change(&keys::fabric(), |fabric: &mut FabricRecord| {
+        admin.update_record(&keys::fabric_key(), |fabric: &mut FabricRecord| {
             fabric.clone_from(&own.fabric);
         })?;
-        admin.change(&keys::node(&own.name), |node: &mut NodeRecord| {
+        admin.update_record(&keys::node_key(&own.name), |node: &mut NodeRecord| {
             (node.manager, node.member) = (true, Some(id));
         })?;
-        File::Recover.remove(&state_dir).map(|()| true)
+        FabricFile::Recover.remove(&state_dir).map(|()| true)
     }
 
     pub(super) fn is_recovering(&self) -> bool {
         self.health.is_recovering
     }
 
-    fn start_member(&mut self, own: &Membership, others: &[String]) -> Result<()> {
+    fn start_member(&mut self, own: &FabricMembership, others: &[String]) -> Result<()> {
         let member = MemberProcess::start(&self.state_dir, own, others, Stdio::inherit())?;
         let pid = member.0.id();
-        let (ended, wake) = (watch::process(pid), self.wake.clone());
+        let (ended, wake) = (watch::open_pidfd(pid), self.wake.clone());
         std::thread::spawn(move || {
-            let _ = ended.map(|ended| watchdog::guard(pid, &ended));
-            std::thread::sleep(FAILED);
+            let _ = ended.map(|ended| watchdog::watch_process_and_kill_if_hung(pid, &ended));
+            std::thread::sleep(FAILURE_RETRY_INTERVAL);
             wake.try_send(())
         });
         self.member = Some((member, Instant::now()));
@@ -219,9 +237,14 @@ impl Controller {
     }
 
     /// Starts a new member. A member that has lost its data is removed instead, and added again later.
-    pub(super) fn join_members(&mut self, admin: &Admin, own: &Membership, id: u64) -> Result<()> {
+    pub(super) fn join_or_remove_empty_member(
+        &mut self,
+        admin: &FabricAdmin,
+        own: &FabricMembership,
+        id: u64,
+    ) -> Result<()> {
         let (own_member, others): (Vec<_>, Vec<_>) = admin
-            .members()?
+            .list_members()?
             .into_iter()
             .partition(|member| member.id == id);
         match own_member.first() {
@@ -237,12 +260,12 @@ impl Controller {
 
 #[cfg(test)]
 mod tests {
-    use super::Answering::{Nobody, OnlyOthers, Own};
+    use super::RespondingVoters::{Nobody, OnlyOthers, Own};
     use super::*;
 
     #[test]
     fn a_member_is_stopped_only_while_the_store_works_without_it() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let (mut health, start) = (LocalMemberHealth::default(), Instant::now());
         for (seconds, answering, is_held) in [
             (0, OnlyOthers, false),
             (15, Own, false),
@@ -254,8 +277,8 @@ mod tests {
             (99, Nobody, false),
             (100, OnlyOthers, false),
         ] {
-            health.note(answering, start + Duration::from_secs(seconds));
-            assert_eq!(health.fails(), is_held, "after {seconds} s");
+            health.record_read_probe(answering, start + Duration::from_secs(seconds));
+            assert_eq!(health.needs_replacement(), is_held, "after {seconds} s");
         }
     }
 }

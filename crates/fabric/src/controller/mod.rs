@@ -13,71 +13,71 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
 
-use crate::admin::{self, Admin};
-use crate::answer::Handler;
-use crate::backup::daily::{self, Daily};
-use crate::member::{self as data, MemberProcess};
-use crate::seek::Seeker;
-use crate::standing::Inquirer;
-use crate::underlay::Publisher;
+use crate::admin::{self, FabricAdmin};
+use crate::answer::ControlRequestHandler;
+use crate::backup::daily::{self, DailyBackupScheduler};
+use crate::member::{self as member_process, MemberProcess};
+use crate::seek::StoreLocator;
+use crate::standing::MembershipPoller;
+use crate::underlay::VtepPublisher;
 use crate::{listener, manage, process};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::records::membership::{File, Membership};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_context::records::removed;
-use netpipe_context::{HostOptions, Remote};
-use netpipe_registry::fabric::{FabricRecord, Hosts, NodeRecord};
+use netpipe_context::{HostOptions, SharedStoreConfig};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
-use netpipe_store::{Cache, KeyRange};
-use netpipe_sys::events::RouteEvents;
+use netpipe_store::{KeyRange, KvCache};
+use netpipe_sys::events::RtnetlinkSubscription;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{watch, watchdog};
 use netpipe_tenants::mesh;
 
 /// The interval between rounds: while the managers change, after a failure, on a manager (which times unreachable
 /// hosts), and on any other host.
-const BUSY: Duration = Duration::from_millis(100);
-const FAILED: Duration = Duration::from_secs(1);
-const MANAGING: Duration = Duration::from_secs(5);
-const IDLE: Duration = Duration::from_mins(10);
+const BUSY_ROUND_INTERVAL: Duration = Duration::from_millis(100);
+const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MANAGER_ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_ROUND_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Caches of the fabric's records and, on a manager, of the agents. A single watch would also receive all keys
 /// between the two prefixes.
-struct View {
-    remote: Remote,
+struct StoreWatchCaches {
+    remote: SharedStoreConfig,
     /// The certificate with which the watches connected. They must reconnect after a renewal.
     certificate: String,
     started: Instant,
-    hosts: Cache,
-    agents: Option<Cache>,
+    hosts: KvCache,
+    agents: Option<KvCache>,
 }
 
 struct Controller {
     state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
-    etcd: Option<Remote>,
-    refused_files: Option<etcd_files::RefusedFiles>,
+    etcd: Option<SharedStoreConfig>,
+    refused_files: Option<etcd_files::RejectedTlsFiles>,
     wake: SyncSender<()>,
-    view: Option<View>,
+    view: Option<StoreWatchCaches>,
     /// The last known hosts.
-    hosts: Hosts,
+    hosts: FabricHosts,
     member: Option<(MemberProcess, Instant)>,
-    health: member::Health,
-    admin: Option<Admin>,
-    publisher: Publisher,
-    seeker: Seeker,
-    daily: Daily,
-    inquirer: Inquirer,
-    hearing: hearing::Hearing,
-    timers: manage::Timers,
+    health: member::LocalMemberHealth,
+    admin: Option<FabricAdmin>,
+    publisher: VtepPublisher,
+    seeker: StoreLocator,
+    daily: DailyBackupScheduler,
+    inquirer: MembershipPoller,
+    hearing: hearing::NatPeerProber,
+    timers: manage::ActingManagerState,
 }
 
 /// Runs until a signal arrives, or the host is in no fabric any more.
 pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
-    let settings = options.settings()?;
+    let settings = options.load_settings()?;
     let state_dir = settings.state_dir;
-    let own = Membership::read(&state_dir)?.ok_or_else(crate::no_fabric)?;
-    let Some(_only) = process::claim(&state_dir)? else {
+    let own = FabricMembership::read(&state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+    let Some(_only) = process::try_lock_instance(&state_dir)? else {
         return Ok(());
     };
     let etcd = settings
@@ -86,18 +86,18 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
     let (wake, woken) = mpsc::sync_channel(1);
     let listener = listener::bind(own.local, own.fabric.control_port)?;
     let waker = wake.clone();
-    let handler = Handler {
+    let handler = ControlRequestHandler {
         state_dir: state_dir.clone(),
         etcd: etcd.clone(),
         wake: Box::new(move || _ = waker.try_send(())),
     };
-    listener::serve(listener, move |tcp| handler.answer(tcp));
-    wake_at_events(&state_dir, &own, interrupt.clone(), wake.clone())?;
-    let hosts = mesh::saved(&state_dir)
+    listener::serve(listener, move |tcp| handler.serve_connection(tcp));
+    spawn_wakeup_watchers(&state_dir, &own, interrupt.clone(), wake.clone())?;
+    let hosts = mesh::read_saved_mesh(&state_dir)
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
     let mut controller = Controller {
-        inquirer: Inquirer::start(state_dir.clone()),
+        inquirer: MembershipPoller::start(state_dir.clone()),
         state_dir,
         etcd,
         wake,
@@ -105,57 +105,67 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         view: None,
         hosts,
         member: None,
-        health: member::Health::default(),
+        health: member::LocalMemberHealth::default(),
         admin: None,
-        publisher: Publisher::default(),
-        seeker: Seeker::default(),
-        daily: Daily::default(),
-        hearing: hearing::Hearing::default(),
-        timers: manage::Timers::default(),
+        publisher: VtepPublisher::default(),
+        seeker: StoreLocator::default(),
+        daily: DailyBackupScheduler::default(),
+        hearing: hearing::NatPeerProber::default(),
+        timers: manage::ActingManagerState::default(),
     };
-    if data::has_data(&controller.state_dir) {
-        controller.seek(&own, &BTreeSet::new(), FAILED);
+    if member_process::has_data(&controller.state_dir) {
+        controller.discover_newer_store(&own, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
     }
     let mut logged = Vec::new();
-    while interrupt.check().is_ok()
-        && let Some(own) = Membership::read(&controller.state_dir)?
+    while interrupt.fail_if_interrupted().is_ok()
+        && let Some(own) = FabricMembership::read(&controller.state_dir)?
     {
-        let (pause, errors) = controller.round(own);
+        let (pause, errors) = controller.reconcile_once(own);
         let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
             tracing::warn!("{error}");
         }
         logged = errors;
         // Let a burst of events gather. A failure may itself cause events.
-        std::thread::sleep(if logged.is_empty() { BUSY / 5 } else { BUSY });
+        std::thread::sleep(if logged.is_empty() {
+            BUSY_ROUND_INTERVAL / 5
+        } else {
+            BUSY_ROUND_INTERVAL
+        });
         let end = Instant::now() + pause;
-        while woken.recv_timeout(pause.min(watchdog::PULSE)).is_err() && Instant::now() < end {}
+        while woken
+            .recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL))
+            .is_err()
+            && Instant::now() < end
+        {}
     }
     Ok(())
 }
 
 /// Wakes the controller on a signal, and when the host's addresses, its routes, its clock, the fabric's files or
 /// etcd's certificates change.
-fn wake_at_events(
+fn spawn_wakeup_watchers(
     state_dir: &std::path::Path,
-    own: &Membership,
+    own: &FabricMembership,
     interrupt: Interrupt,
     wake: SyncSender<()>,
 ) -> Result<()> {
     use std::os::fd::AsFd as _;
     let cannot = || "cannot subscribe to the kernel's events".to_owned();
-    let mut routes = RouteEvents::subscribe().or_failed(cannot)?;
-    let files = watch::directory(&netpipe_context::records::membership::directory(state_dir))
-        .or_failed(cannot)?;
+    let mut routes = RtnetlinkSubscription::subscribe().or_fail_with(cannot)?;
+    let files = watch::open_directory_watch(
+        &netpipe_context::records::membership::fabric_dir_path(state_dir),
+    )
+    .or_fail_with(cannot)?;
     for sources in own.etcd.iter().map(|etcd| &etcd.sources) {
         let paths = [&sources.ca, &sources.certificate, &sources.key];
         for directory in paths.into_iter().flatten().filter_map(|path| path.parent()) {
             // If the directory is missing, a later round finds its files.
-            let _ = files.add_watch(directory, watch::CHANGES);
+            let _ = files.add_watch(directory, watch::DIRECTORY_CHANGE_MASK);
         }
     }
     // A machine that resumes after months has expired certificates.
-    let clock = watch::clock().or_failed(cannot)?;
+    let clock = watch::open_clock_change_watch().or_fail_with(cannot)?;
     let waker = wake.clone();
     std::thread::spawn(move || {
         while clock.wait().is_ok() {
@@ -163,16 +173,20 @@ fn wake_at_events(
         }
     });
     std::thread::spawn(move || {
-        while interrupt.check().is_ok()
+        while interrupt.fail_if_interrupted().is_ok()
             && interrupt
-                .sleep(&[routes.as_fd(), files.as_fd()], None)
+                .wait_any_readable(&[routes.as_fd(), files.as_fd()], None)
                 .is_ok()
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
             let is_other = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
             let is_own = names.any(|name| !is_other(name.as_encoded_bytes()));
-            if routes.read().is_ok_and(|all| !all.is_empty()) || is_own {
+            if routes
+                .read_pending_events()
+                .is_ok_and(|all| !all.is_empty())
+                || is_own
+            {
                 let _ = wake.try_send(());
             }
         }
@@ -183,58 +197,81 @@ fn wake_at_events(
 
 impl Controller {
     /// Reconciles everything once. A failure in one part does not stop the others.
-    fn round(&mut self, mut own: Membership) -> (Duration, Vec<Error>) {
-        if removed::own(&self.state_dir) {
-            self.inquirer.rest();
+    fn reconcile_once(&mut self, mut own: FabricMembership) -> (Duration, Vec<Error>) {
+        if removed::is_this_host_removed(&self.state_dir) {
+            self.inquirer.pause_polling();
             (self.view, self.admin) = (None, None);
-            return match self.withdraw(&mut own) {
-                Ok(()) => (IDLE, vec![removed::error()]),
-                Err(error) => (FAILED, vec![error]),
+            return match self.tear_down_after_removal(&mut own) {
+                Ok(()) => (IDLE_ROUND_INTERVAL, vec![removed::host_removed_error()]),
+                Err(error) => (FAILURE_RETRY_INTERVAL, vec![error]),
             };
         }
         let mut errors = Vec::new();
-        errors.extend(self.follow_address(&mut own).err());
+        errors.extend(self.update_address_and_mtu(&mut own).err());
         errors.extend(
             etcd_files::copy_renewed_files(&self.state_dir, &own, &mut self.refused_files).err(),
         );
-        errors.extend(self.renew(&own).err());
-        errors.extend(self.keep_member(&mut own).err());
-        let pause = self.follow_store(&mut own).unwrap_or_else(|error| {
+        errors.extend(self.renew_certificates_if_due(&own).err());
+        errors.extend(self.supervise_member(&mut own).err());
+        let pause = self.reconcile_with_store(&mut own).unwrap_or_else(|error| {
             // The members may have changed.
             self.admin = None;
             errors.push(error);
-            FAILED
+            FAILURE_RETRY_INTERVAL
         });
-        let is_member_down = self.member.is_none() && data::has_data(&self.state_dir);
+        let is_member_down = self.member.is_none() && member_process::has_data(&self.state_dir);
         if errors.is_empty() && !is_member_down {
             (pause, errors)
         } else {
-            (pause.min(FAILED), errors)
+            (pause.min(FAILURE_RETRY_INTERVAL), errors)
         }
     }
 
-    fn change(&self, own: &mut Membership, change: impl FnOnce(&mut Membership)) -> Result<()> {
-        *own = Membership::change(&self.state_dir, change)?.ok_or_else(crate::no_fabric)?;
+    fn update_membership(
+        &self,
+        own: &mut FabricMembership,
+        change: impl FnOnce(&mut FabricMembership),
+    ) -> Result<()> {
+        *own = FabricMembership::update_file(&self.state_dir, change)?
+            .ok_or_else(crate::not_in_fabric_error)?;
         Ok(())
     }
 
     /// Asks the hosts that are not known to use this store whether the fabric has a newer one.
-    fn seek(&mut self, own: &Membership, live: &BTreeSet<String>, wait: Duration) {
+    fn discover_newer_store(
+        &mut self,
+        own: &FabricMembership,
+        live: &BTreeSet<String>,
+        wait: Duration,
+    ) {
         let hosts = self.hosts.0.iter();
         let hosts = hosts.filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
-        let mut all: Vec<_> = own.other_managers().filter(|_| live.is_empty()).collect();
+        let mut all: Vec<_> = own
+            .other_manager_addresses()
+            .filter(|_| live.is_empty())
+            .collect();
         for (name, (_, vtep)) in hosts {
             if *name != own.name && !all.contains(&vtep.address) {
                 all.push(vtep.address);
             }
         }
-        self.seeker
-            .ask(&self.state_dir, own, &all, live.is_empty(), wait);
+        self.seeker.poll_hosts_and_update_managers(
+            &self.state_dir,
+            own,
+            &all,
+            live.is_empty(),
+            wait,
+        );
     }
 
-    fn watch(&self, remote: &Remote, name: &str, prefix: Vec<u8>) -> Result<Cache> {
-        let location = remote.location(keys::presence_mark(name));
-        let cache = Cache::start(location, [KeyRange::prefix(prefix)])?;
+    fn start_prefix_watch(
+        &self,
+        remote: &SharedStoreConfig,
+        name: &str,
+        prefix: Vec<u8>,
+    ) -> Result<KvCache> {
+        let location = remote.to_store_location(keys::heartbeat_marker_key(name));
+        let cache = KvCache::start(location, [KeyRange::from_prefix(prefix)])?;
         let wake = self.wake.clone();
         cache.subscribe(move |_, _| _ = wake.try_send(()));
         Ok(cache)
@@ -247,12 +284,12 @@ impl Controller {
 
     /// Reconciles the host with its records and, on the acting manager, the fabric too. Returns the time until the
     /// next round.
-    fn follow_store(&mut self, own: &mut Membership) -> Result<Duration> {
-        let remote = self
-            .etcd
-            .clone()
-            .map_or_else(|| own.remote(&self.state_dir, File::Certificate), Ok)?;
-        let certificate = File::Certificate.read(&self.state_dir)?;
+    fn reconcile_with_store(&mut self, own: &mut FabricMembership) -> Result<Duration> {
+        let remote = self.etcd.clone().map_or_else(
+            || own.shared_store_config(&self.state_dir, FabricFile::Certificate),
+            Ok,
+        )?;
+        let certificate = FabricFile::Certificate.read(&self.state_dir)?;
         let kept = self.view.take().filter(|view| {
             view.remote.access.endpoints == remote.access.endpoints
                 && view.certificate == certificate
@@ -261,8 +298,8 @@ impl Controller {
             view
         } else {
             self.admin = None;
-            let hosts = self.watch(&remote, &own.name, keys::of_fabric())?;
-            View {
+            let hosts = self.start_prefix_watch(&remote, &own.name, keys::fabric_prefix())?;
+            StoreWatchCaches {
                 remote,
                 certificate,
                 started: Instant::now(),
@@ -271,22 +308,24 @@ impl Controller {
             }
         };
         let cache = self.view.insert(view).hosts.clone();
-        self.follow_trust(own, &cache)?;
-        if removed::own(&self.state_dir) {
+        self.sync_removals_and_ca(own, &cache)?;
+        if removed::is_this_host_removed(&self.state_dir) {
             // The next round finds that out.
-            return Ok(BUSY);
+            return Ok(BUSY_ROUND_INTERVAL);
         }
         if !cache.is_current() {
-            if self.has_watched_for(FAILED) {
-                self.seek(own, &BTreeSet::new(), Duration::ZERO);
+            if self.has_watched_for(FAILURE_RETRY_INTERVAL) {
+                self.discover_newer_store(own, &BTreeSet::new(), Duration::ZERO);
             }
-            return self.resign_if_removed(own).map(|()| MANAGING);
+            return self.resign_if_removed(own).map(|()| MANAGER_ROUND_INTERVAL);
         }
-        let key = keys::fabric();
-        let fabric = cache.read(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
-        self.hosts = cache.read(|all| Hosts::of(all.prefix(&keys::of_fabric())));
+        let key = keys::fabric_key();
+        let fabric = cache.with_contents(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
+        self.hosts = cache.with_contents(|all| {
+            FabricHosts::from_key_values(all.iter_prefix(&keys::fabric_prefix()))
+        });
         let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&own.name).cloned()) else {
-            self.seek(own, &BTreeSet::new(), Duration::ZERO);
+            self.discover_newer_store(own, &BTreeSet::new(), Duration::ZERO);
             return Err(Error::failed(
                 "the fabric does not know this host: see `netpipe fabric status`",
             ));
@@ -297,27 +336,27 @@ impl Controller {
         let is_stale = fabric.epoch() < own.fabric.epoch()
             && own.etcd.is_none()
             && !own.fabric.managers.contains(&own.address)
-            && data::has_data(&self.state_dir);
-        self.change(own, |own| {
-            own.follow(fabric);
+            && member_process::has_data(&self.state_dir);
+        self.update_membership(own, |own| {
+            own.adopt_newer_fabric_record(fabric);
             own.is_member_superseded |= is_stale;
             // A voter whose address has changed still votes until the list of managers is updated.
             let votes = votes || own.votes && node.manager && node.member.is_some();
             own.votes = votes && !own.is_member_superseded;
         })?;
         if own.is_member_superseded {
-            return Ok(BUSY);
+            return Ok(BUSY_ROUND_INTERVAL);
         }
-        let member_fails = self.health.fails();
-        let hears = self
-            .hearing
-            .update(&self.state_dir, own, &self.hosts, &vtep)?;
+        let member_fails = self.health.needs_replacement();
+        let hears =
+            self.hearing
+                .refresh_reachable_hosts(&self.state_dir, own, &self.hosts, &vtep)?;
         self.publisher
             .publish(&cache, own, member_fails, &hears, &vtep)?;
-        let pause = self.follow_role(own, &node, &cache)?;
+        let pause = self.reconcile_manager_role(own, &node, &cache)?;
         // The report of a failure ends by time.
         Ok(if member_fails {
-            pause.min(MANAGING)
+            pause.min(MANAGER_ROUND_INTERVAL)
         } else {
             pause
         })
@@ -325,138 +364,147 @@ impl Controller {
 
     /// Gives up the manager role if a manager of an older release, which leaves no record of it, has removed this
     /// host. The store rejects a removed host, so another manager has to be asked.
-    fn resign_if_removed(&mut self, own: &mut Membership) -> Result<()> {
+    fn resign_if_removed(&mut self, own: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        let is_manager = own.etcd.is_none() && File::CaKey.path(&state_dir).exists();
+        let is_manager = own.etcd.is_none() && FabricFile::CaKey.path(&state_dir).exists();
         // Nobody can have removed the only manager, which may just be waiting for its own member.
         let has_others = own.fabric.managers.iter().any(|ip| *ip != own.address);
-        if !is_manager || !has_others || !self.has_watched_for(MANAGING) {
+        if !is_manager || !has_others || !self.has_watched_for(MANAGER_ROUND_INTERVAL) {
             return Ok(());
         }
-        let Some(removal) = crate::removal(&state_dir, own) else {
+        let Some(removal) = crate::query_removal_via_renewal(&state_dir, own) else {
             return Ok(());
         };
-        self.withdraw(own).and(Err(removal))
+        self.tear_down_after_removal(own).and(Err(removal))
     }
 
     /// Ends all that a removed host did for the fabric.
-    fn withdraw(&mut self, own: &mut Membership) -> Result<()> {
-        self.give_up_member("this host was removed")?;
+    fn tear_down_after_removal(&mut self, own: &mut FabricMembership) -> Result<()> {
+        self.stop_and_archive_member("this host was removed")?;
         daily::remove_all(&self.state_dir, own)?;
-        self.resign()?;
-        self.change(own, |own| own.votes = false)
+        self.delete_manager_credentials()?;
+        self.update_membership(own, |own| own.votes = false)
     }
 
     /// Deletes the CA's key and the certificate of a manager.
-    fn resign(&self) -> Result<()> {
-        File::ManagerCertificate.remove(&self.state_dir)?;
-        File::CaKey.remove(&self.state_dir)
+    fn delete_manager_credentials(&self) -> Result<()> {
+        FabricFile::ManagerCertificate.remove(&self.state_dir)?;
+        FabricFile::CaKey.remove(&self.state_dir)
     }
 
-    fn open_admin(&mut self, own: &Membership) -> Result<Admin> {
+    fn open_admin(&mut self, own: &FabricMembership) -> Result<FabricAdmin> {
         let open = || {
-            let remote = admin::remote(&self.state_dir, own, self.etcd.as_ref())?;
-            Admin::open(&remote, own.etcd.is_none())
+            let remote = admin::manager_store_config(&self.state_dir, own, self.etcd.as_ref())?;
+            FabricAdmin::open(&remote, own.etcd.is_none())
         };
         self.admin.take().map_or_else(open, Ok)
     }
 
-    fn follow_role(
+    fn reconcile_manager_role(
         &mut self,
-        own: &mut Membership,
+        own: &mut FabricMembership,
         node: &NodeRecord,
-        cache: &Cache,
+        cache: &KvCache,
     ) -> Result<Duration> {
         let state_dir = self.state_dir.clone();
-        let has_key = File::CaKey.path(&state_dir).exists();
+        let has_key = FabricFile::CaKey.path(&state_dir).exists();
         let is_obsolete = match node.member {
-            None => File::Member.path(&state_dir).exists() || has_key && !node.manager,
-            Some(id) => data::id(&state_dir).is_some_and(|old| old != id),
+            None => FabricFile::Member.path(&state_dir).exists() || has_key && !node.manager,
+            Some(id) => member_process::read_member_id(&state_dir).is_some_and(|old| old != id),
         };
-        if (is_obsolete || self.is_recovering()) && self.claim_store(own)? {
-            return Ok(BUSY);
+        if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(own)? {
+            return Ok(BUSY_ROUND_INTERVAL);
         }
         if is_obsolete {
             // The cache may be stale, so confirm before giving anything up.
-            cache.sync()?;
-            let key = keys::node(&own.name);
-            let stored: Option<NodeRecord> = cache.read(|all| decode(&key, &all.get(&key)?).ok());
+            cache.wait_until_current()?;
+            let key = keys::node_key(&own.name);
+            let stored: Option<NodeRecord> =
+                cache.with_contents(|all| decode(&key, &all.get(&key)?).ok());
             if stored.as_ref() != Some(node) {
-                return Ok(BUSY);
+                return Ok(BUSY_ROUND_INTERVAL);
             }
-            self.give_up_member("the store no longer has it")?;
-            self.change(own, |own| own.votes = false)?;
+            self.stop_and_archive_member("the store no longer has it")?;
+            self.update_membership(own, |own| own.votes = false)?;
             if node.manager {
                 // The next member begins with new data.
-                self.health = member::Health::default();
+                self.health = member::LocalMemberHealth::default();
             } else {
                 // The backups have the CA's key too, but a failing store is the time when they are needed.
-                if !self.health.has_failed() {
+                if !self.health.has_failed_recently() {
                     daily::remove_all(&state_dir, own)?;
                 }
-                self.resign()?;
+                self.delete_manager_credentials()?;
             }
         }
         // Two managers of an earlier release can dismiss each other, and then nobody appoints a new one.
         if has_key && !is_obsolete && self.hosts.managers().next().is_none() {
             let appoint = |node: &mut NodeRecord| node.manager = true;
             self.open_admin(own)?
-                .change(&keys::node(&own.name), appoint)?;
-            return Ok(BUSY);
+                .update_record(&keys::node_key(&own.name), appoint)?;
+            return Ok(BUSY_ROUND_INTERVAL);
         }
         if !node.manager {
             self.view.iter_mut().for_each(|view| view.agents = None);
             return Ok(if own.behind_nat {
-                hearing::INTERVAL
+                hearing::PING_INTERVAL
             } else {
-                IDLE
+                IDLE_ROUND_INTERVAL
             });
         }
         if !has_key {
-            self.fetch_ca_key(own)?;
+            self.fetch_and_install_ca_key(own)?;
         }
         let admin = self.open_admin(own)?;
         if let Some(id) = node
             .member
-            .filter(|_| self.member.is_none() && !data::has_data(&state_dir))
+            .filter(|_| self.member.is_none() && !member_process::has_data(&state_dir))
         {
-            self.join_members(&admin, own, id)?;
+            self.join_or_remove_empty_member(&admin, own, id)?;
         }
-        let live = self.live(&own.name)?;
+        let live = self.hosts_with_live_agents(&own.name)?;
         if let Some(live) = &live {
-            self.seek(own, live, Duration::ZERO);
+            self.discover_newer_store(own, live, Duration::ZERO);
         }
-        let live = live.filter(|live| manage::acts(&own.name, &self.hosts, live));
+        let live = live.filter(|live| manage::is_acting_manager(&own.name, &self.hosts, live));
         let is_busy = match live {
-            Some(live) => self.timers.act(&admin, &state_dir, &own.name, &live)?,
+            Some(live) => self
+                .timers
+                .run_next_step(&admin, &state_dir, &own.name, &live)?,
             None => {
-                self.timers.pause();
+                self.timers.reset_unreachable_timers();
                 false
             }
         };
         // A backup waits until the voters have settled.
-        let remote = admin::remote(&state_dir, own, self.etcd.as_ref())?;
+        let remote = admin::manager_store_config(&state_dir, own, self.etcd.as_ref())?;
         let (etcd, daily) = (Some(&remote), &mut self.daily);
-        if !is_busy && let Err(error) = daily.keep(&admin, etcd, &state_dir, own, &self.hosts) {
+        if !is_busy
+            && let Err(error) = daily.back_up_and_prune(&admin, etcd, &state_dir, own, &self.hosts)
+        {
             tracing::warn!("cannot create the daily backup: {error}");
         }
         self.admin = Some(admin);
-        Ok(if is_busy { BUSY } else { MANAGING })
+        Ok(if is_busy {
+            BUSY_ROUND_INTERVAL
+        } else {
+            MANAGER_ROUND_INTERVAL
+        })
     }
 
     /// The hosts whose agents are running, or `None` while that is unknown.
-    fn live(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
+    fn hosts_with_live_agents(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
         let Some(mut view) = self.view.take() else {
             return Ok(None);
         };
-        let agents = view
-            .agents
-            .take()
-            .map_or_else(|| self.watch(&view.remote, name, keys::agents()), Ok)?;
-        let prefix = keys::agents();
+        let agents = view.agents.take().map_or_else(
+            || self.start_prefix_watch(&view.remote, name, keys::agents_prefix()),
+            Ok,
+        )?;
+        let prefix = keys::agents_prefix();
         let names = || {
-            agents.read(|all| {
-                all.prefix(&prefix)
+            agents.with_contents(|all| {
+                all.iter_prefix(&prefix)
                     .filter_map(|(key, _)| keys::parse_agent(key))
                     .collect()
             })

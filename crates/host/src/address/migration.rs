@@ -11,37 +11,45 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::pretend;
 
-const NOTE: &str = "owners";
+const DONE_MARKER_FILE: &str = "owners";
 
-fn store(ctx: &Context) -> String {
-    match ctx.records.remote() {
-        Some(remote) => format!("{} {} {}", ctx.host, remote.members(), remote.prefix),
+fn format_store_identity(ctx: &Context) -> String {
+    match ctx.records.shared_store_config() {
+        Some(remote) => format!(
+            "{} {} {}",
+            ctx.host,
+            remote.format_member_urls(),
+            remote.prefix
+        ),
         None => ctx.host.clone(),
     }
 }
 
-/// [`run`], unless it has been done for this store.
-pub(super) fn once(ctx: &Context) -> Result<()> {
-    let noted = fs::read_link(ctx.state_dir.join(NOTE));
-    match noted.is_ok_and(|noted| noted == Path::new(&store(ctx))) {
+/// [`backfill_host_addresses`], unless it has been done for this store.
+pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
+    let noted = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE));
+    match noted.is_ok_and(|noted| noted == Path::new(&format_store_identity(ctx))) {
         true => Ok(()),
-        false => run(ctx),
+        false => backfill_host_addresses(ctx),
     }
 }
 
 /// Adds the entries that this host's records lack. Repairs do so each time, since an earlier release
 /// may have been at work in between.
-pub fn run(ctx: &Context) -> Result<()> {
-    let writes = !ctx.records.purpose().is_read_only() && !pretend::is_on();
-    let Some(registry) = ctx.records.current()?.filter(|_| writes) else {
+pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
+    let writes = !ctx.records.purpose().is_read_only() && !pretend::is_enabled();
+    let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| writes) else {
         return Ok(());
     };
-    let (note, store) = (ctx.state_dir.join(NOTE), store(ctx));
+    let (note, store) = (
+        ctx.state_dir.join(DONE_MARKER_FILE),
+        format_store_identity(ctx),
+    );
     let is_first = !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store));
-    registry.add_missing_entries(is_first)?;
+    registry.add_missing_host_addresses(is_first)?;
     if is_first {
         // Without the note, the next command only looks again.
-        let _ = netpipe_base::file::replace_link(&note, store);
+        let _ = netpipe_base::file::replace_symlink(&note, store);
     }
     Ok(())
 }

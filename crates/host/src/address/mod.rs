@@ -1,4 +1,4 @@
-//! Who may have an address. Every way to one passes [`admit`], which asks the networks for their
+//! Who may have an address. Every way to one passes [`reclaim_check_and_queue_probes`], which asks the networks for their
 //! gateways, the registry, the host's kernel and the LAN.
 //!
 //! Admission takes nothing: the record of the new owner does. That of a container is written on the
@@ -12,22 +12,22 @@ pub mod of_link;
 mod rivals;
 pub mod twice;
 
-pub use rivals::is_gone;
+pub use rivals::is_owner_gone;
 
 use std::net::IpAddr;
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_registry::host_address::HostLink;
+use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_registry::segment::{Networks, Segment};
+use netpipe_registry::segment::{NamedNetworkSpecs, Segment};
 use netpipe_spec::NetworkName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Who asks for an address.
 #[derive(Debug, Clone, Copy)]
-pub enum Taker<'a> {
+pub enum AddressRequester<'a> {
     /// An attachment, which may use these addresses although they are reserved or a gateway.
     Attachment(&'a [IpAddr]),
     /// A container whose engine asks for the address alone, with the note of its reservation.
@@ -38,12 +38,12 @@ pub enum Taker<'a> {
     Service,
     /// A network, for its router: a link of a host, or any machine without a record.
     Gateway,
-    Link(&'a HostLink, Stage),
+    Link(&'a HostLinkId, AddressCheckStage),
 }
 
 /// How far a link of the host has come with its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum AddressCheckStage {
     /// Nothing is recorded yet, and no probe is sent.
     Planned,
     /// The record lists the addresses, and the kernel is about to get them.
@@ -53,21 +53,21 @@ pub enum Stage {
 }
 
 /// A request for addresses.
-pub struct Wanted<'a> {
-    pub taker: Taker<'a>,
+pub struct AddressRequest<'a> {
+    pub taker: AddressRequester<'a>,
     pub ips: &'a [IpAddr],
     /// The address spaces in which a holder would be recorded.
     pub spaces: &'a [NetworkName],
-    pub networks: &'a Networks,
+    pub networks: &'a NamedNetworkSpecs,
     /// The host's link on the segment, if the kernel is to be asked.
     pub near: Option<&'a Link>,
     /// The links on which to probe.
     pub asked_by: &'a [Link],
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> AddressRequest<'a> {
     /// A request that only the records decide.
-    pub fn new(taker: Taker<'a>, ips: &'a [IpAddr], spaces: &'a [NetworkName]) -> Self {
+    pub fn new(taker: AddressRequester<'a>, ips: &'a [IpAddr], spaces: &'a [NetworkName]) -> Self {
         Self {
             taker,
             ips,
@@ -79,7 +79,7 @@ impl<'a> Wanted<'a> {
     }
 
     /// The gateways of the segment's networks.
-    pub fn gateways(&self) -> impl Iterator<Item = (&NetworkName, IpAddr)> {
+    pub fn segment_gateways(&self) -> impl Iterator<Item = (&NetworkName, IpAddr)> {
         let here = self.networks.iter();
         let here = here.filter(|(name, _)| self.spaces.contains(name));
         here.flat_map(|(name, spec)| spec.gateways.iter().map(move |ip| (name, *ip)))
@@ -87,14 +87,14 @@ impl<'a> Wanted<'a> {
 }
 
 /// The address spaces of a segment, and that of a network which is used on it.
-pub fn spaces(
+pub fn list_address_spaces(
     ctx: &Context,
-    networks: &Networks,
+    networks: &NamedNetworkSpecs,
     segment: Option<&Segment>,
     network: Option<&NetworkName>,
 ) -> Result<Vec<NetworkName>> {
     let registry = ctx.registry()?;
-    let all = segment.map(|segment| registry.spaces_among(segment, networks));
+    let all = segment.map(|segment| registry.segment_address_spaces(segment, networks));
     let mut all = all.unwrap_or_default();
     all.extend(network.filter(|name| !all.contains(name)).cloned());
     Ok(all)
@@ -105,53 +105,74 @@ pub fn spaces(
 ///
 /// # Errors
 /// A conflict that names the holder.
-pub fn admit(ctx: &Context, host: &mut NetlinkSocket, wanted: &Wanted<'_>) -> Result<()> {
+pub fn reclaim_check_and_queue_probes(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    wanted: &AddressRequest<'_>,
+) -> Result<()> {
     if wanted.ips.is_empty() {
         return Ok(());
     }
-    migration::once(ctx)?;
+    migration::backfill_host_addresses_once(ctx)?;
     // The transaction of an attachment asks the registry, which saves a read.
-    if !matches!(wanted.taker, Taker::Attachment(_)) {
-        rivals::refuse(ctx, wanted)?;
+    if !matches!(wanted.taker, AddressRequester::Attachment(_)) {
+        rivals::reject_or_reclaim_used_ips(ctx, wanted)?;
     }
-    occupied::refuse_of_host(ctx, host, wanted)?;
-    refuse_gateways(wanted)?;
-    neighbours::check(ctx, wanted)
+    occupied::reject_host_or_gateway_ip(ctx, host, wanted)?;
+    reject_gateway_addresses(wanted)?;
+    neighbours::reject_used_or_queue_probes(ctx, wanted)
 }
 
 /// The same with the probes sent at once.
-pub fn admit_now(ctx: &Context, host: &mut NetlinkSocket, wanted: &Wanted<'_>) -> Result<()> {
+pub fn reclaim_probe_and_check_free(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    wanted: &AddressRequest<'_>,
+) -> Result<()> {
     loop {
-        admit(ctx, host, wanted)?;
-        if ctx.probes.complete().is_ok() {
+        reclaim_check_and_queue_probes(ctx, host, wanted)?;
+        if ctx.probes.fail_and_schedule_if_pending().is_ok() {
             return Ok(());
         }
-        neighbours::ask(ctx)?;
+        neighbours::send_probes(ctx)?;
     }
 }
 
 /// For a preview: refuses what the transaction of a drafted attachment would. `may_leave` tells the
 /// holders that earlier changes of the same run may take away.
-pub fn foresee(
+pub fn dry_run_reservation(
     ctx: &Context,
     record: &AttachmentRecord,
-    networks: &Networks,
+    networks: &NamedNetworkSpecs,
     may_leave: impl Fn(&AddressRecord) -> bool,
 ) -> Result<()> {
     let Some(network) = &record.network else {
         return Ok(());
     };
-    let spaces = spaces(ctx, networks, Segment::of(record).as_ref(), Some(network))?;
-    let ips: Vec<_> = record.own_addresses().iter().map(|own| own.ip()).collect();
-    let wanted = Wanted::new(Taker::Attachment(&record.reserved), &ips, &spaces);
-    for taken in rivals::recorded(ctx, &wanted)? {
+    let spaces = list_address_spaces(
+        ctx,
+        networks,
+        Segment::from_attachment(record).as_ref(),
+        Some(network),
+    )?;
+    let ips: Vec<_> = record
+        .static_and_leased_addresses()
+        .iter()
+        .map(|own| own.ip())
+        .collect();
+    let wanted = AddressRequest::new(
+        AddressRequester::Attachment(&record.reserved),
+        &ips,
+        &spaces,
+    );
+    for taken in rivals::find_owners_and_prune_stale(ctx, &wanted)? {
         let held = &taken.held;
         let is_free = match &held.owner {
-            Some(owner) => *owner == record.owner || rivals::is_gone(ctx, owner)?,
+            Some(owner) => *owner == record.owner || rivals::is_owner_gone(ctx, owner)?,
             None => {
                 held.holder.is_none()
-                    && !held.is_engines()
-                    && held.service().is_none()
+                    && !held.is_engine_reservation()
+                    && held.service_name().is_none()
                     && record.reserved.contains(&taken.ip)
             }
         };
@@ -162,21 +183,24 @@ pub fn foresee(
     Ok(())
 }
 
-fn refuse_gateways(wanted: &Wanted<'_>) -> Result<()> {
+fn reject_gateway_addresses(wanted: &AddressRequest<'_>) -> Result<()> {
     let meant: &[IpAddr] = match wanted.taker {
-        Taker::Attachment(reserved) => reserved,
-        Taker::Container(_) => &[],
-        Taker::Reservation | Taker::Service | Taker::Gateway | Taker::Link(..) => return Ok(()),
+        AddressRequester::Attachment(reserved) => reserved,
+        AddressRequester::Container(_) => &[],
+        AddressRequester::Reservation
+        | AddressRequester::Service
+        | AddressRequester::Gateway
+        | AddressRequester::Link(..) => return Ok(()),
     };
-    let mut gateways = wanted.gateways();
+    let mut gateways = wanted.segment_gateways();
     let found = gateways.find(|(_, ip)| wanted.ips.contains(ip) && !meant.contains(ip));
     let Some((network, ip)) = found else {
         return Ok(());
     };
     let error = Error::conflict(format!("{ip} is the gateway of network `{network}`"))
-        .hint("specify another address");
+        .with_hint("specify another address");
     Err(match wanted.taker {
-        Taker::Attachment(_) => error.hint(
+        AddressRequester::Attachment(_) => error.with_hint(
             "if this is the network's router, pass --reserved, or `reserved: true` in a topology",
         ),
         _ => error,

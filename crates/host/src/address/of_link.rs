@@ -2,64 +2,71 @@
 
 use std::net::IpAddr;
 
-pub use super::Stage;
-use super::{Taker, Wanted, admit_now, neighbours, rivals, spaces};
+pub use super::AddressCheckStage;
+use super::{
+    AddressRequest, AddressRequester, list_address_spaces, neighbours,
+    reclaim_probe_and_check_free, rivals,
+};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_registry::host_address::{HostAddress, HostLink};
+use netpipe_registry::host_address::{HostAddress, HostLinkId};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// [`super::admit`] for a link of this host. `ports` are the interfaces that are about to join it.
-pub fn admit(
+/// [`super::reclaim_check_and_queue_probes`] for a link of this host. `ports` are the interfaces that are about to join it.
+pub fn reclaim_and_check_addresses(
     ctx: &Context,
-    link: &HostLink,
-    stage: Stage,
+    link: &HostLinkId,
+    stage: AddressCheckStage,
     ips: &[IpAddr],
     ports: &[IfName],
 ) -> Result<()> {
     if ips.is_empty() {
         return Ok(());
     }
-    let mut host = ctx.host_netlink()?;
+    let mut host = ctx.open_host_netlink()?;
     let found = links::find(&mut host, &link.link)?;
     found
         .iter()
-        .for_each(|found| ctx.records.link_names.learn(found));
+        .for_each(|found| ctx.records.link_names.insert_link(found));
     let networks = ctx.registry()?.readable_networks()?;
-    let spaces = spaces(ctx, &networks, Some(&link.segment()), None)?;
-    let wanted = Wanted {
+    let spaces = list_address_spaces(ctx, &networks, Some(&link.segment()), None)?;
+    let wanted = AddressRequest {
         networks: &networks,
-        ..Wanted::new(Taker::Link(link, stage), ips, &spaces)
+        ..AddressRequest::new(AddressRequester::Link(link, stage), ips, &spaces)
     };
     let asked_by = match stage {
-        Stage::Planned => Vec::new(),
-        _ => asked_by(ctx, &mut host, &wanted, found, ports)?,
+        AddressCheckStage::Planned => Vec::new(),
+        _ => find_probe_links(ctx, &mut host, &wanted, found, ports)?,
     };
     let asked_by = &asked_by;
-    admit_now(ctx, &mut host, &Wanted { asked_by, ..wanted })
+    reclaim_probe_and_check_free(ctx, &mut host, &AddressRequest { asked_by, ..wanted })
 }
 
 /// The same for the addresses that one record lists.
-pub fn admit_listed(ctx: &Context, listed: &[HostAddress], stage: Stage) -> Result<()> {
+pub fn reclaim_and_check_record_ips(
+    ctx: &Context,
+    listed: &[HostAddress],
+    stage: AddressCheckStage,
+) -> Result<()> {
     let Some(HostAddress { holder, .. }) = listed.first() else {
         return Ok(());
     };
     let ips: Vec<_> = listed.iter().map(|one| one.ip).collect();
-    admit(ctx, holder, stage, &ips, &[])
+    reclaim_and_check_addresses(ctx, holder, stage, &ips, &[])
 }
 
 /// The links behind which a machine may have one of the addresses. Another host's entry for one is
 /// a reason to ask too: only a probe shows for sure whether the two links are connected.
-fn asked_by(
+fn find_probe_links(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    wanted: &Wanted<'_>,
+    wanted: &AddressRequest<'_>,
     found: Option<Link>,
     ports: &[IfName],
 ) -> Result<Vec<Link>> {
-    let held = links::addresses(host)?;
+    let held = links::list_addresses(host)?;
     if wanted
         .ips
         .iter()
@@ -73,11 +80,13 @@ fn asked_by(
     }
     if let Some(bridge) = found.filter(|link| link.is_bridge() && link.carrier) {
         let is_far = |host: &String| *host != ctx.host;
-        let is_elsewhere = rivals::recorded(ctx, wanted)?.iter().any(|taken| {
-            taken.held.holder.iter().any(|link| is_far(&link.host))
-                || taken.held.owner.iter().any(|owner| is_far(&owner.host))
-        });
-        if is_elsewhere || neighbours::leads_out(ctx, host, &bridge)? {
+        let is_elsewhere = rivals::find_owners_and_prune_stale(ctx, wanted)?
+            .iter()
+            .any(|taken| {
+                taken.held.holder.iter().any(|link| is_far(&link.host))
+                    || taken.held.owner.iter().any(|owner| is_far(&owner.host))
+            });
+        if is_elsewhere || neighbours::has_external_ports(ctx, host, &bridge)? {
             all.push(bridge);
         }
     }

@@ -1,48 +1,59 @@
 //! The recorded holders that stand in the way of a request for addresses.
 
-use super::{Stage, Taker, Wanted};
-use netpipe_base::{Error, Kind, Result};
+use super::{AddressCheckStage, AddressRequest, AddressRequester};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_registry::host_address::HostLink;
-use netpipe_registry::record::{AddressRecord, AttachmentRecord, Owner};
+use netpipe_registry::host_address::HostLinkId;
+use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::Segment;
-use netpipe_registry::{Taken, retire};
-use netpipe_spec::shown;
+use netpipe_registry::{AddressConflict, retire};
+use netpipe_spec::escape_truncated;
 
 /// The entries of the wanted addresses, without those that an earlier release has left over.
-pub(super) fn recorded(ctx: &Context, wanted: &Wanted<'_>) -> Result<Vec<Taken>> {
+pub(super) fn find_owners_and_prune_stale(
+    ctx: &Context,
+    wanted: &AddressRequest<'_>,
+) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
     let ips = wanted.ips.iter();
     let places = ips.flat_map(|ip| wanted.spaces.iter().map(move |space| (space, *ip)));
     let mut all = Vec::new();
-    for taken in registry.holders(places)? {
-        match taken.of_host() {
+    for taken in registry.find_address_owners(places)? {
+        match taken.as_host_address() {
             Some(entry)
-                if registry.is_left_over(&entry, !ctx.records.purpose().is_read_only())? => {}
+                if registry.find_or_free_stale_address(
+                    &entry,
+                    !ctx.records.purpose().is_read_only(),
+                )? => {}
             _ => all.push(taken),
         }
     }
     Ok(all)
 }
 
-pub(super) fn refuse(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
-    let mut all = recorded(ctx, wanted)?;
-    if let Taker::Link(link, _) = wanted.taker {
-        all.extend(outside(ctx, wanted, link)?);
+pub(super) fn reject_or_reclaim_used_ips(ctx: &Context, wanted: &AddressRequest<'_>) -> Result<()> {
+    let mut all = find_owners_and_prune_stale(ctx, wanted)?;
+    if let AddressRequester::Link(link, _) = wanted.taker {
+        all.extend(find_owners_outside_spaces(ctx, wanted, link)?);
     }
     for taken in all {
         match wanted.taker {
-            Taker::Container(note) if taken.held.note.as_deref() == Some(note) => {}
-            Taker::Reservation if taken.held.holder.is_some() => {}
-            Taker::Attachment(_) | Taker::Container(_) | Taker::Reservation | Taker::Service => {
+            AddressRequester::Container(note) if taken.held.note.as_deref() == Some(note) => {}
+            AddressRequester::Reservation if taken.held.holder.is_some() => {}
+            AddressRequester::Attachment(_)
+            | AddressRequester::Container(_)
+            | AddressRequester::Reservation
+            | AddressRequester::Service => {
                 return Err(taken.into());
             }
-            Taker::Gateway => refuse_for_gateway(ctx, &taken)?,
-            Taker::Link(link, stage) if bars_link(ctx, &taken, link, stage)? => {
-                return Err(for_link(taken));
+            AddressRequester::Gateway => reject_gateway_in_use(ctx, &taken)?,
+            AddressRequester::Link(link, stage)
+                if detect_conflict_or_reclaim(ctx, &taken, link, stage)? =>
+            {
+                return Err(host_link_conflict_error(taken));
             }
-            Taker::Link(..) => {}
+            AddressRequester::Link(..) => {}
         }
     }
     Ok(())
@@ -50,18 +61,30 @@ pub(super) fn refuse(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
 
 /// The attachments on a link whose addresses are in none of its address spaces: this host's with
 /// `--no-register`, and those of other hosts in a network that names no bridge.
-fn outside(ctx: &Context, wanted: &Wanted<'_>, link: &HostLink) -> Result<Vec<Taken>> {
+fn find_owners_outside_spaces(
+    ctx: &Context,
+    wanted: &AddressRequest<'_>,
+    link: &HostLinkId,
+) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
-    let segment = registry.canonical(&link.segment());
+    let segment = registry.canonical_segment(&link.segment());
     let is_here = |record: &AttachmentRecord| {
-        Segment::of(record).is_some_and(|own| registry.canonical(&own) == segment)
+        Segment::from_attachment(record)
+            .is_some_and(|own| registry.canonical_segment(&own) == segment)
     };
     let mut all = Vec::new();
-    for record in registry.users_where(&link.link, |one| one.network.is_none() && is_here(one))? {
-        let own = record.own_addresses().into_iter().map(|own| own.ip());
-        let held = || AddressRecord::owned_by(&record.owner);
+    for record in registry
+        .find_attachments_on_link(&link.link, |one| one.network.is_none() && is_here(one))?
+    {
+        let own = record
+            .static_and_leased_addresses()
+            .into_iter()
+            .map(|own| own.ip());
+        let held = || AddressRecord::new_owned_by(&record.owner);
         let own = own.filter(|ip| wanted.ips.contains(ip));
-        all.extend(own.map(|ip| registry.taken_by(held(), &segment.space(), ip)));
+        all.extend(own.map(|ip| {
+            registry.build_address_conflict(held(), &segment.default_address_space(), ip)
+        }));
     }
     let networks = wanted.networks.iter();
     let apart = networks.filter(|(name, _)| !wanted.spaces.contains(name));
@@ -70,7 +93,7 @@ fn outside(ctx: &Context, wanted: &Wanted<'_>, link: &HostLink) -> Result<Vec<Ta
         let inside = ips.filter(move |ip| spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         inside.map(move |ip| (name, ip))
     });
-    for taken in registry.holders(places)? {
+    for taken in registry.find_address_owners(places)? {
         if let Some(owner) = &taken.held.owner
             && registry.attachment(owner)?.as_ref().is_some_and(is_here)
         {
@@ -81,21 +104,21 @@ fn outside(ctx: &Context, wanted: &Wanted<'_>, link: &HostLink) -> Result<Vec<Ta
 }
 
 /// The state of an attachment of this host; none if that cannot be found out.
-fn state(ctx: &Context, record: &AttachmentRecord) -> Result<Option<TargetState>> {
-    match target_state::of(ctx, record) {
-        Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => Err(error),
+fn try_read_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<Option<TargetState>> {
+    match target_state::query_for_record(ctx, record) {
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         state => Ok(state.ok()),
     }
 }
 
 /// Whether an owner is known to be gone for good. Only its own host can tell.
-pub fn is_gone(ctx: &Context, owner: &Owner) -> Result<bool> {
+pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     if owner.host != ctx.host {
         return Ok(false);
     }
     Ok(match ctx.registry()?.attachment(owner)? {
-        Some(record) => match state(ctx, &record)? {
-            Some(state) => target_state::is_abandoned(ctx, &record, &state)?,
+        Some(record) => match try_read_target_state(ctx, &record)? {
+            Some(state) => target_state::is_record_abandoned(ctx, &record, &state)?,
             None => false,
         },
         None => true,
@@ -103,30 +126,37 @@ pub fn is_gone(ctx: &Context, owner: &Owner) -> Result<bool> {
 }
 
 /// Whether an attachment of this host uses its addresses at this moment.
-fn runs(ctx: &Context, owner: &Owner) -> Result<bool> {
+fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     match ctx.registry()?.attachment(owner)? {
         Some(record) if owner.host == ctx.host && record.boot_id == ctx.boot_id()? => Ok(matches!(
-            state(ctx, &record)?,
+            try_read_target_state(ctx, &record)?,
             None | Some(TargetState::Here(_))
         )),
         _ => Ok(false),
     }
 }
 
-fn bars_link(ctx: &Context, taken: &Taken, link: &HostLink, stage: Stage) -> Result<bool> {
+fn detect_conflict_or_reclaim(
+    ctx: &Context,
+    taken: &AddressConflict,
+    link: &HostLinkId,
+    stage: AddressCheckStage,
+) -> Result<bool> {
     let held = &taken.held;
     match (&held.holder, &held.owner) {
         // A link keeps what it has on record, unless that would disturb a running container.
-        (_, Some(owner)) if stage == Stage::Restoring => runs(ctx, owner),
-        _ if stage == Stage::Restoring || held.is_users() => Ok(false),
-        (Some(other), _) => Ok(other.host != link.host && ctx.registry()?.are_joined(link, other)?),
-        (None, Some(owner)) if !held.reserved && is_gone(ctx, owner)? => {
-            if stage == Stage::Recorded {
+        (_, Some(owner)) if stage == AddressCheckStage::Restoring => is_owner_running(ctx, owner),
+        _ if stage == AddressCheckStage::Restoring || held.is_manual_reservation() => Ok(false),
+        (Some(other), _) => {
+            Ok(other.host != link.host && ctx.registry()?.are_connected_by_tunnel(link, other)?)
+        }
+        (None, Some(owner)) if !held.reserved && is_owner_gone(ctx, owner)? => {
+            if stage == AddressCheckStage::Recorded {
                 // A record without its address could never be repaired.
                 if let Some(record) = ctx.registry()?.attachment(owner)? {
-                    ctx.registry()?.release(&record)?;
+                    ctx.registry()?.delete_attachment(&record)?;
                 }
-                ctx.registry()?.dispossess(taken)?;
+                ctx.registry()?.free_abandoned_address(taken)?;
             }
             Ok(false)
         }
@@ -134,8 +164,8 @@ fn bars_link(ctx: &Context, taken: &Taken, link: &HostLink, stage: Stage) -> Res
     }
 }
 
-fn for_link(taken: Taken) -> Error {
-    let Some(Owner {
+fn host_link_conflict_error(taken: AddressConflict) -> Error {
+    let Some(AttachmentId {
         host,
         target,
         ifname,
@@ -146,39 +176,43 @@ fn for_link(taken: Taken) -> Error {
     let (place, gone) = match *host == taken.host {
         true => (String::new(), None),
         false => (
-            format!(" on host `{}`", shown(host)),
-            Some(retire::hint(host)),
+            format!(" on host `{}`", escape_truncated(host)),
+            Some(retire::host_del_hint(host)),
         ),
     };
     let error = Error::conflict(format!(
         "`{ifname}` of `{target}` has the address {}{place}",
         taken.ip
     ))
-    .hint("specify another address; `netpipe ip list` shows the addresses in use");
-    gone.into_iter().fold(error, Error::hint)
+    .with_hint("specify another address; `netpipe ip list` shows the addresses in use");
+    gone.into_iter().fold(error, Error::with_hint)
 }
 
 /// Refuses a container's address, unless it was attached as a router: with `--reserved`.
-fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
-    let Taken { ip, held, .. } = taken;
-    let is_bound = held.is_engines() || held.service().is_some();
+fn reject_gateway_in_use(ctx: &Context, taken: &AddressConflict) -> Result<()> {
+    let AddressConflict { ip, held, .. } = taken;
+    let is_bound = held.is_engine_reservation() || held.service_name().is_some();
     let is_used = match &held.owner {
         _ if is_bound => true,
         Some(owner) => {
             let record = ctx.registry()?.attachment(owner)?;
-            !record.is_some_and(|record| record.reserved.contains(ip)) && !is_gone(ctx, owner)?
+            !record.is_some_and(|record| record.reserved.contains(ip))
+                && !is_owner_gone(ctx, owner)?
         }
         None => false,
     };
     if !is_used {
         return Ok(());
     }
-    let error = Error::conflict(format!("{ip} is in use: {} has it", held.described()))
-        .hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
-    let gone = held.host().filter(|host| *host != ctx.host);
-    let error = gone.map(retire::hint).into_iter().fold(error, Error::hint);
+    let error = Error::conflict(format!("{ip} is in use: {} has it", held.describe_owner()))
+        .with_hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
+    let gone = held.owner_host().filter(|host| *host != ctx.host);
+    let error = gone
+        .map(retire::host_del_hint)
+        .into_iter()
+        .fold(error, Error::with_hint);
     if is_bound {
         return Err(error);
     }
-    Err(error.hint("if it is the router, repeat its `attach` command with --reserved --exact"))
+    Err(error.with_hint("if it is the router, repeat its `attach` command with --reserved --exact"))
 }

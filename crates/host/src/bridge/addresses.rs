@@ -4,20 +4,20 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{NewBridge, owner};
-use crate::address::of_link::{self, Stage};
+use super::{BridgeRequest, owner};
+use crate::address::of_link::{self, AddressCheckStage};
 use netpipe_base::Result;
-use netpipe_context::messages::while_doing;
-use netpipe_context::undo::run_or_undo;
+use netpipe_context::messages::with_error_context;
+use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::{LanStep, Side, Step};
-use netpipe_registry::host_address::{HostLink, Role};
+use netpipe_plan::{HostNetworkStep, NetnsSide, Step};
+use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::addr::Address;
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::sysctl;
 
 /// The address that a step gives a link.
-pub(super) fn added_by(step: &Step) -> Option<IpAddr> {
+pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
     match step {
         Step::AddAddress { ip, .. } => Some(ip.ip()),
         _ => None,
@@ -25,14 +25,21 @@ pub(super) fn added_by(step: &Step) -> Option<IpAddr> {
 }
 
 /// The wanted addresses that the bridge lacks in its record, or gets by these steps.
-pub(super) fn new(ctx: &Context, wanted: &NewBridge, steps: &[Step]) -> Result<Vec<IpAddr>> {
+pub(super) fn find_new_addresses(
+    ctx: &Context,
+    wanted: &BridgeRequest,
+    steps: &[Step],
+) -> Result<Vec<IpAddr>> {
     if wanted.addresses.is_empty() {
         return Ok(Vec::new());
     }
-    let made = owner::of(ctx, &wanted.name)?.and_then(|record| record.made);
+    let made = owner::find(ctx, &wanted.name)?.and_then(|record| record.made);
     let recorded = made.map(|made| made.addresses).unwrap_or_default();
     let is_new = |ip: &&IpNetwork| {
-        !recorded.contains(ip) || steps.iter().any(|step| added_by(step) == Some(ip.ip()))
+        !recorded.contains(ip)
+            || steps
+                .iter()
+                .any(|step| ip_added_by_step(step) == Some(ip.ip()))
     };
     Ok(wanted
         .addresses
@@ -42,13 +49,18 @@ pub(super) fn new(ctx: &Context, wanted: &NewBridge, steps: &[Step]) -> Result<V
         .collect())
 }
 
-pub(super) fn admit(ctx: &Context, bridge: &NewBridge, ips: &[IpAddr], stage: Stage) -> Result<()> {
-    let link = HostLink::new(&ctx.host, Role::Bridge, &bridge.name);
-    of_link::admit(ctx, &link, stage, ips, &bridge.ports)
+pub(super) fn reclaim_and_check_addresses(
+    ctx: &Context,
+    bridge: &BridgeRequest,
+    ips: &[IpAddr],
+    stage: AddressCheckStage,
+) -> Result<()> {
+    let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, &bridge.name);
+    of_link::reclaim_and_check_addresses(ctx, &link, stage, ips, &bridge.ports)
 }
 
 /// A bridge's addresses, except those of link scope; none if it is missing.
-pub fn held(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
     Ok(read_addresses(ctx, name)?
         .iter()
         .map(|held| held.ip)
@@ -64,10 +76,10 @@ pub(super) fn list_static(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>
         .collect())
 }
 
-fn read_addresses(ctx: &Context, name: &IfName) -> Result<Vec<Address>> {
-    let mut netlink = ctx.host_netlink()?;
+fn read_addresses(ctx: &Context, name: &IfName) -> Result<Vec<InterfaceAddress>> {
+    let mut netlink = ctx.open_host_netlink()?;
     let index = links::find(&mut netlink, name)?.map(|link| link.index);
-    let mut all = links::addresses(&mut netlink)?;
+    let mut all = links::list_addresses(&mut netlink)?;
     all.retain(|held| Some(held.link) == index && !held.link_scope);
     Ok(all)
 }
@@ -76,27 +88,30 @@ fn read_addresses(ctx: &Context, name: &IfName) -> Result<Vec<Address>> {
 ///
 /// With the first IPv4 address of a subnet the kernel deletes the others, unless it is told to
 /// promote one (`__inet_del_ifa` in net/ipv4/devinet.c).
-pub fn removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<Step> {
-    let delete = |ip: &IpNetwork| Step::del_address(Side::Host, name, *ip);
+pub fn plan_removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<Step> {
+    let delete = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
     let mut steps: Vec<Step> = leaving.iter().map(delete).collect();
     let is_beside = |ip: &IpNetwork| leaving.iter().any(|gone| gone.contains(ip.ip()));
     let is_at_risk = |ip: &IpNetwork| ip.is_ipv4() && !leaving.contains(ip) && is_beside(ip);
     let key = format!("net/ipv4/conf/{name}/promote_secondaries");
     if held.iter().any(is_at_risk) && sysctl::get(&key).is_some_and(|now| now.trim() == "0") {
-        let set = |to: &str, from| Step::set(Side::Host, Sysctl::new(key.clone(), to), from);
+        let set = |to: &str, from| {
+            Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key.clone(), to), from)
+        };
         steps.insert(0, set("1", "0"));
         steps.push(set("0", "1"));
     }
     steps
 }
 
-/// The step that resets the setting which a killed [`removal`] of these addresses may have left on.
-pub(crate) fn plan_promotion_reset(name: &IfName, leaving: &[IpNetwork]) -> Option<Step> {
+/// The step that resets the setting which a killed [`plan_removal`] of these addresses may have left on.
+pub(crate) fn plan_promote_secondaries_reset(name: &IfName, leaving: &[IpNetwork]) -> Option<Step> {
     let key = |link: &str| format!("net/ipv4/conf/{link}/promote_secondaries");
     let is_on = |link: &str| sysctl::get(&key(link)).is_some_and(|now| now.trim() == "1");
     let is_left_on =
         leaving.iter().any(IpNetwork::is_ipv4) && is_on(name.as_str()) && !is_on("default");
-    is_left_on.then(|| Step::set(Side::Host, Sysctl::new(key(name.as_str()), "0"), "1"))
+    is_left_on
+        .then(|| Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key(name.as_str()), "0"), "1"))
 }
 
 /// Removes addresses from the record and then from the bridge, under the bridge's lock.
@@ -105,11 +120,11 @@ pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()>
         return Ok(());
     }
     let doing = format!("cannot remove addresses from bridge `{name}`");
-    while_doing(&doing, || {
+    with_error_context(&doing, || {
         let _lock = ctx.lock_bridge(name)?;
-        let steps = removal(name, &held(ctx, name)?, leaving);
-        owner::without_addresses(ctx, name, leaving, || {
-            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+        let steps = plan_removal(name, &list_current(ctx, name)?, leaving);
+        owner::unrecord_then_remove_addresses(ctx, name, leaving, || {
+            run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
         })
     })
 }
@@ -137,8 +152,8 @@ pub(crate) fn plan_replacement(
             .find(|new| new.is_ipv6() && new.ip() == before.ip())
         {
             Some(&ip) => {
-                additions.retain(|step| added_by(step) != Some(ip.ip()));
-                steps.push(Step::Lan(LanStep::SetPrefix {
+                additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
+                steps.push(Step::Lan(HostNetworkStep::SetPrefix {
                     dev: name.clone(),
                     ip,
                     before,
@@ -148,7 +163,7 @@ pub(crate) fn plan_replacement(
         }
     }
 
-    let mut removals = removal(name, &[held, wanted].concat(), &last);
+    let mut removals = plan_removal(name, &[held, wanted].concat(), &last);
     // The undo of an addition needs the promotion too, because the new address is the first of its subnet by then.
     if matches!(removals.first(), Some(Step::SetSysctl { .. })) {
         steps.push(removals.remove(0));
@@ -168,12 +183,12 @@ pub(super) fn split_off_removals(steps: &[Step]) -> (&[Step], &[Step]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{LanStep, Side, Step, plan_replacement, split_off_removals};
+    use super::{HostNetworkStep, NetnsSide, Step, plan_replacement, split_off_removals};
 
     fn plan_change(old: &str, new: &str) -> Vec<Step> {
         let name = "absent0".parse().unwrap();
         let [old, new] = [old, new].map(|ip| ip.parse().unwrap());
-        let addition = Step::add_address(Side::Host, &name, new);
+        let addition = Step::new_add_address(NetnsSide::Host, &name, new);
         plan_replacement(&name, &[old], &[old], &[new], vec![addition])
     }
 
@@ -189,6 +204,9 @@ mod tests {
     #[test]
     fn an_ipv6_prefix_changes_in_one_step() {
         let steps = plan_change("fd00::1/64", "fd00::1/48");
-        assert!(matches!(steps[..], [Step::Lan(LanStep::SetPrefix { .. })]));
+        assert!(matches!(
+            steps[..],
+            [Step::Lan(HostNetworkStep::SetPrefix { .. })]
+        ));
     }
 }

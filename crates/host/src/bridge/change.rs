@@ -4,24 +4,25 @@ use ipnetwork::IpNetwork;
 
 use super::mtu::{self, MtuLimits};
 use super::{
-    Added, NewBridge, addresses, loops, ovs_bridge, owner, port, recorded_vlans, repair, transition,
+    BridgeAddOutcome, BridgeRequest, addresses, loops, ovs_bridge, owner, port, recorded_vlans,
+    repair, transition,
 };
-use crate::address::of_link::Stage;
-use crate::lifecycle::refuse_made_elsewhere;
+use crate::address::of_link::AddressCheckStage;
+use crate::lifecycle::require_same_host_netns;
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{commands, while_doing};
-use netpipe_context::undo::with_leftover;
+use netpipe_context::messages::{steps_to_commands, with_error_context};
+use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, fault};
 use netpipe_plan::Step;
-use netpipe_registry::bridge::{BridgeRecord, MadeBridge, ReplacedSettings};
+use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig, ReplacedBridgeSettings};
 use netpipe_spec::IfName;
 
 /// A checked change of a bridge.
 #[derive(Debug)]
 pub struct BridgeChange {
     before: Option<BridgeRecord>,
-    after: MadeBridge,
+    after: RecordedBridgeConfig,
     steps: Vec<Step>,
     /// How the bridge differs from the request.
     pub reasons: Vec<String>,
@@ -30,65 +31,75 @@ pub struct BridgeChange {
 
 /// Creates a bridge, or changes it so that it has only these options. It keeps its owner, the gateways of networks,
 /// and the NICs of `bridge port add`. The caller holds no lock.
-pub fn set_exactly(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
-    set_exactly_with(ctx, wanted, || Ok(()))
+pub fn apply_exact_options(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
+    apply_exact_options_then(ctx, wanted, || Ok(()))
 }
 
 /// The same with further work, whose failure undoes the change of an existing bridge.
-pub fn set_exactly_with(
+pub fn apply_exact_options_then(
     ctx: &Context,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
     further_work: impl FnOnce() -> Result<()>,
-) -> Result<Added> {
+) -> Result<BridgeAddOutcome> {
     let name = &wanted.name;
     let change_lock = ctx.lock_link_changes()?;
     let lock = ctx.lock_bridge(name)?;
     let Some(change) = plan_change(ctx, wanted)? else {
         drop((lock, change_lock));
-        let added = add_or_complete(ctx, wanted)?;
+        let added = create_or_complete_bridge(ctx, wanted)?;
         return further_work().map(|()| added);
     };
 
-    let mut netlink = ctx.host_netlink()?;
+    let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
     let is_new = change
         .before
         .as_ref()
-        .is_none_or(|record| !record.owns_bridge());
+        .is_none_or(|record| !record.records_bridge_itself());
     let mut record = owner::draft_record(ctx, name, is_new, change.before.as_ref());
     record.made = Some(change.after.clone());
-    let new_addresses = addresses::new(ctx, wanted, &change.steps)?;
-    ctx.registry()?.replace(change.before.as_ref(), &record)?;
+    let new_addresses = addresses::find_new_addresses(ctx, wanted, &change.steps)?;
+    ctx.registry()?
+        .upsert_record(change.before.as_ref(), &record)?;
 
     let (first_steps, removals) = addresses::split_off_removals(&change.steps);
-    let outcome = fault::point("the record")
-        .and_then(|()| addresses::admit(ctx, wanted, &new_addresses, Stage::Recorded))
-        .and_then(|()| executor.run(first_steps))
-        .and_then(|()| recorded_vlans::settle_ports(ctx, &mut executor, name, false))
-        .and_then(|()| change.refuse_loop(ctx, name));
+    let outcome = fault::inject_if_due("the record")
+        .and_then(|()| {
+            addresses::reclaim_and_check_addresses(
+                ctx,
+                wanted,
+                &new_addresses,
+                AddressCheckStage::Recorded,
+            )
+        })
+        .and_then(|()| executor.run_steps(first_steps))
+        .and_then(|()| recorded_vlans::apply_and_check_loops(ctx, &mut executor, name, false))
+        .and_then(|()| change.check_no_bridge_loop(ctx, name));
     // After a failure the lock stays, so that nothing builds on what is about to be undone.
     let lock = outcome.is_err().then_some(lock);
     let outcome = outcome
-        .and_then(|()| transition::resize_attachments(ctx, name, &change.after))
+        .and_then(|()| transition::update_attachment_mtus(ctx, name, &change.after))
         .and_then(|()| further_work())
         .and_then(|()| ctx.lock_bridge(name))
-        .and_then(|_lock| executor.run(removals))
+        .and_then(|_lock| executor.run_steps(removals))
         .and_then(|()| transition::commit_change(ctx, name, &change.after));
 
     if let Err(error) = outcome {
-        ctx.interrupt.clear();
+        ctx.interrupt.clear_received_signal();
         let lock = lock.map_or_else(|| ctx.lock_bridge_uninterruptibly(name), Ok)?;
         let failed_mtu = mtu::find_port_mtu(ctx, name).ok().flatten();
         let leftover = executor.roll_back();
-        let restored = ctx.registry()?.restore(&record, change.before.as_ref());
+        let restored = ctx
+            .registry()?
+            .roll_back_record(&record, change.before.as_ref());
         drop(lock);
 
-        let error = with_leftover(error, leftover, Ok(()))
-            .while_doing(&format!("cannot change bridge `{name}`"));
+        let error = add_failed_undo_hints(error, leftover, Ok(()))
+            .with_prefix(&format!("cannot change bridge `{name}`"));
         return Err(
-            match restored.and_then(|()| change.restore_ports(ctx, name, failed_mtu)) {
+            match restored.and_then(|()| change.roll_back_ports(ctx, name, failed_mtu)) {
                 Ok(()) => error,
-                Err(why) => error.hint(format!(
+                Err(why) => error.with_hint(format!(
                     "the bridge is not fully restored ({why}); run `netpipe check --repair`"
                 )),
             },
@@ -96,63 +107,63 @@ pub fn set_exactly_with(
     }
 
     executor.commit();
-    crate::direct_route::admit(ctx, name);
-    super::warn_of_managers(ctx, wanted, false);
-    crate::firewall::warn(ctx, |survey| survey.bridge(name.as_str(), &[]));
-    Ok(Added {
+    crate::direct_route::enable_forwarding_on(ctx, name);
+    super::warn_of_network_managers(ctx, wanted, false);
+    crate::firewall::warn_of_blocking_rules(ctx, |survey| survey.check_bridge(name.as_str(), &[]));
+    Ok(BridgeAddOutcome {
         made: false,
         changes: change.commands,
     })
 }
 
-fn add_or_complete(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
+fn create_or_complete_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
     // A tunnel or a NIC may have given a permanent bridge another MTU or MAC than its record has.
-    let rest = NewBridge {
+    let rest = BridgeRequest {
         mtu: None,
         mac: None,
         ..wanted.clone()
     };
-    if super::would_merge(ctx, &rest).unwrap_or(false) {
+    if super::would_merge_with_record(ctx, &rest).unwrap_or(false) {
         return super::add(ctx, &rest);
     }
     super::add(ctx, wanted)
 }
 
-/// Plans [`set_exactly`]; none if the bridge is missing, or has only these options.
-pub fn plan_change(ctx: &Context, wanted: &NewBridge) -> Result<Option<BridgeChange>> {
+/// Plans [`apply_exact_options`]; none if the bridge is missing, or has only these options.
+pub fn plan_change(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<BridgeChange>> {
     let name = &wanted.name;
-    while_doing(&format!("cannot change bridge `{name}`"), || {
-        let before = owner::of(ctx, name)?;
+    with_error_context(&format!("cannot change bridge `{name}`"), || {
+        let before = owner::find(ctx, name)?;
         let Some(present) = read_settings(ctx, wanted, before.as_ref())? else {
             return Ok(None);
         };
-        refuse_made_elsewhere(ctx, &present.boot_id, present.host_cookie)?;
+        require_same_host_netns(ctx, &present.boot_id, present.host_cookie)?;
 
         let asked = owner::build_settings(ctx, wanted)?;
-        let replaced = find_replaced(ctx, name, &present, &asked)?;
+        let replaced = find_replaced_settings(ctx, name, &present, &asked)?;
         let reasons = describe_changes(&present, &asked, &replaced);
         if reasons.is_empty() {
             return Ok(None);
         }
         let earlier_mtu = replaced.mtu;
-        let after = MadeBridge {
+        let after = RecordedBridgeConfig {
             compose: present.compose,
             replaces: Some(replaced),
             ..asked
         };
 
         let steps = transition::plan_steps(ctx, name, &after)?;
-        check_settings(ctx, name, &present, &after)?;
-        addresses::admit(
+        validate_new_settings(ctx, name, &present, &after)?;
+        addresses::reclaim_and_check_addresses(
             ctx,
             wanted,
-            &addresses::new(ctx, wanted, &steps)?,
-            Stage::Planned,
+            &addresses::find_new_addresses(ctx, wanted, &steps)?,
+            AddressCheckStage::Planned,
         )?;
 
-        let mut commands = commands(&steps, "");
+        let mut commands = steps_to_commands(&steps, "");
         if let Some(earlier) = earlier_mtu {
-            let mut more = preview_mtus(ctx, name, &after, earlier)?;
+            let mut more = dry_run_mtu_changes(ctx, name, &after, earlier)?;
             more.retain(|command| !commands.contains(command));
             commands.extend(more);
         }
@@ -167,11 +178,11 @@ pub fn plan_change(ctx: &Context, wanted: &NewBridge) -> Result<Option<BridgeCha
 }
 
 /// Warns about the options that the bridge has kept although a plain `bridge add` did not name them.
-pub fn warn_of_kept_options(ctx: &Context, wanted: &NewBridge) -> Result<()> {
-    let Some(made) = owner::of(ctx, &wanted.name)?.and_then(|record| record.made) else {
+pub fn warn_of_kept_options(ctx: &Context, wanted: &BridgeRequest) -> Result<()> {
+    let Some(made) = owner::find(ctx, &wanted.name)?.and_then(|record| record.made) else {
         return Ok(());
     };
-    super::warn_of_kept(
+    super::warn_of_kept_settings(
         ctx,
         &format!("bridge `{}`", wanted.name),
         &list_kept_options(&made, wanted),
@@ -180,7 +191,7 @@ pub fn warn_of_kept_options(ctx: &Context, wanted: &NewBridge) -> Result<()> {
 }
 
 /// The recorded options that a request does not name.
-pub fn list_kept_options(made: &MadeBridge, wanted: &NewBridge) -> Vec<String> {
+pub fn list_kept_options(made: &RecordedBridgeConfig, wanted: &BridgeRequest) -> Vec<String> {
     let addresses = made
         .addresses
         .iter()
@@ -210,21 +221,21 @@ pub fn list_kept_options(made: &MadeBridge, wanted: &NewBridge) -> Vec<String> {
 /// The recorded settings of an existing bridge, with STP as it runs.
 fn read_settings(
     ctx: &Context,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
     record: Option<&BridgeRecord>,
-) -> Result<Option<MadeBridge>> {
+) -> Result<Option<RecordedBridgeConfig>> {
     let name = &wanted.name;
-    let Some(link) = links::find(&mut ctx.host_netlink()?, name)? else {
+    let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)? else {
         return Ok(None);
     };
     // `bridge::add` refuses a foreign bridge, and finishes one whose creation was killed.
     let runs_stp = if wanted.ovs {
         let found = ovs_bridge::find(ctx, name)?.map(|found| found.bridge);
         found
-            .filter(super::ovs_owner::is_ours)
+            .filter(super::ovs_owner::is_netpipe_bridge)
             .map(|bridge| bridge.stp)
     } else {
-        (link.is_bridge() && super::host_bridge::is_ours(&link)).then_some(link.stp)
+        (link.is_bridge() && super::host_bridge::is_created_by_netpipe(&link)).then_some(link.stp)
     };
     let Some(runs_stp) = runs_stp else {
         return Ok(None);
@@ -232,9 +243,9 @@ fn read_settings(
 
     let mut present = match record.and_then(|record| record.made.clone()) {
         Some(made) => made,
-        None => MadeBridge {
+        None => RecordedBridgeConfig {
             compose: wanted.compose,
-            ..owner::build_settings(ctx, &NewBridge::plain(name))?
+            ..owner::build_settings(ctx, &BridgeRequest::with_defaults(name))?
         },
     };
     present.stp |= runs_stp && !wanted.stp;
@@ -242,18 +253,18 @@ fn read_settings(
 }
 
 /// What the bridge loses, including what a killed change has left.
-fn find_replaced(
+fn find_replaced_settings(
     ctx: &Context,
     name: &IfName,
-    present: &MadeBridge,
-    asked: &MadeBridge,
-) -> Result<ReplacedSettings> {
+    present: &RecordedBridgeConfig,
+    asked: &RecordedBridgeConfig,
+) -> Result<ReplacedBridgeSettings> {
     let mut replaced = present.replaces.clone().unwrap_or_default();
     replaced.mac = asked.mac.is_none() && (replaced.mac || present.mac.is_some());
     replaced.vlan_filtering =
         asked.vlans.is_none() && (replaced.vlan_filtering || present.vlans.is_some());
 
-    let nics = port::records_of(ctx, name)?;
+    let nics = port::list_records(ctx, name)?;
     replaced.ports.extend_from_slice(&present.ports);
     replaced.ports.retain(|port| {
         !asked.ports.contains(port) && nics.iter().all(|record| record.nic != *port)
@@ -295,9 +306,9 @@ fn find_replaced(
 }
 
 fn describe_changes(
-    present: &MadeBridge,
-    asked: &MadeBridge,
-    replaced: &ReplacedSettings,
+    present: &RecordedBridgeConfig,
+    asked: &RecordedBridgeConfig,
+    replaced: &ReplacedBridgeSettings,
 ) -> Vec<String> {
     fn describe_option<T: PartialEq + std::fmt::Display>(
         what: &str,
@@ -366,22 +377,22 @@ fn describe_changes(
     reasons
 }
 
-fn check_settings(
+fn validate_new_settings(
     ctx: &Context,
     name: &IfName,
-    present: &MadeBridge,
-    after: &MadeBridge,
+    present: &RecordedBridgeConfig,
+    after: &RecordedBridgeConfig,
 ) -> Result<()> {
     for nic in after
         .ports
         .iter()
         .filter(|nic| !present.ports.contains(nic))
     {
-        links::there(&mut ctx.host_netlink()?, nic)?;
+        links::require_link(&mut ctx.open_host_netlink()?, nic)?;
     }
 
     if present.stp && !after.stp {
-        loops::refuse_ending_stp(ctx, name)?;
+        loops::check_can_disable_stp(ctx, name)?;
     }
     let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
     if after.stp
@@ -392,11 +403,11 @@ fn check_settings(
             "the spanning tree protocol (STP) would separate two hosts of the mesh `{}`",
             mesh.name
         ))
-        .hint("a mesh has no loop: leave --stp out"));
+        .with_hint("a mesh has no loop: leave --stp out"));
     }
 
     if let Some(mtu) = after.mtu {
-        let mut kept = addresses::held(ctx, name)?;
+        let mut kept = addresses::list_current(ctx, name)?;
         kept.retain(|ip| {
             after
                 .replaces
@@ -404,22 +415,22 @@ fn check_settings(
                 .all(|replaced| !replaced.addresses.contains(ip))
         });
         kept.extend(&after.addresses);
-        mtu::refuse_losing_ipv6(name, &kept, mtu)?;
+        mtu::check_mtu_allows_ipv6(name, &kept, mtu)?;
     }
     Ok(())
 }
 
 /// The commands by which the attachments follow. It refuses an MTU that one of them cannot have.
-fn preview_mtus(
+fn dry_run_mtu_changes(
     ctx: &Context,
     name: &IfName,
-    after: &MadeBridge,
+    after: &RecordedBridgeConfig,
     earlier: u32,
 ) -> Result<Vec<String>> {
     let Some(mut limits) = MtuLimits::read(ctx, name)? else {
         return Ok(Vec::new());
     };
-    if port::has_taken_addresses(ctx, name)? {
+    if port::bridge_has_nic_addresses(ctx, name)? {
         ctx.warn_once(format!(
             "`{name}` has the MTU of the NIC whose addresses it has taken"
         ));
@@ -432,59 +443,61 @@ fn preview_mtus(
     for nic in &after.ports {
         limits
             .ports
-            .extend(links::find(&mut ctx.host_netlink()?, nic)?);
+            .extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
     }
 
-    for (record, mtu) in limits.list_resized(ctx, earlier)? {
+    for (record, mtu) in limits.list_attachments_to_resize(ctx, earlier)? {
         let doing = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
-        mtu::check_resizable(&record, mtu)
-            .map_err(|error| error.while_doing(&doing).hint("pass a larger --mtu"))?;
+        mtu::check_attachment_accepts_mtu(&record, mtu)
+            .map_err(|error| error.with_prefix(&doing).with_hint("pass a larger --mtu"))?;
     }
-    limits.preview(ctx, earlier)
+    limits.dry_run_commands(ctx, earlier)
 }
 
 impl BridgeChange {
     /// A new port may close a loop, and so may a port that STP has blocked.
-    fn refuse_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
+    fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
         let before = self.before.as_ref().and_then(|record| record.made.as_ref());
         let is_new = |nic| before.is_none_or(|made| !made.ports.contains(nic));
         if self.after.ports.iter().any(is_new)
             || before.is_some_and(|made| made.stp && !self.after.stp)
         {
-            loops::refuse(ctx, name)?;
+            loops::check_no_loop(ctx, name)?;
         }
         Ok(())
     }
 
     /// Undoes what the steps' inverses do not: the ports of Open vSwitch, the VLANs of ports, and the attachments' MTU.
-    fn restore_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
+    fn roll_back_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
         let Some(replaced) = &self.after.replaces else {
             return Ok(());
         };
         if !replaced.ports.is_empty() {
-            repair::restore_parts(ctx, name)?;
+            repair::restore_missing_parts(ctx, name)?;
         }
-        replaced
-            .mtu
-            .and(failed_mtu)
-            .map_or(Ok(()), |failed| mtu::follow_limits(ctx, name, failed))
+        replaced.mtu.and(failed_mtu).map_or(Ok(()), |failed| {
+            mtu::update_bridge_and_port_mtus(ctx, name, failed)
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{MadeBridge, NewBridge, ReplacedSettings, describe_changes, list_kept_options};
+    use super::{
+        BridgeRequest, RecordedBridgeConfig, ReplacedBridgeSettings, describe_changes,
+        list_kept_options,
+    };
 
-    fn parse_settings(fields: &str) -> MadeBridge {
+    fn parse_settings(fields: &str) -> RecordedBridgeConfig {
         serde_json::from_str(&format!(r#"{{"boot_id":"b",{fields}}}"#)).unwrap()
     }
 
     #[test]
     fn a_repeat_keeps_only_what_it_omits() {
         let made = parse_settings(r#""mtu":1400,"stp":true,"ports":["eth0"]"#);
-        let wanted = NewBridge {
+        let wanted = BridgeRequest {
             stp: true,
-            ..NewBridge::plain(&"br0".parse().unwrap())
+            ..BridgeRequest::with_defaults(&"br0".parse().unwrap())
         };
         assert_eq!(
             list_kept_options(&made, &wanted),
@@ -499,7 +512,7 @@ mod tests {
             describe_changes(
                 &parse_settings(fields),
                 &asked,
-                &ReplacedSettings::default(),
+                &ReplacedBridgeSettings::default(),
             )
         };
         assert!(describe(r#""mtu":1400"#).is_empty());

@@ -1,20 +1,20 @@
 //! Turns a bridge's VLAN filtering on and off.
 
 use super::{host_bridge, owner};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::host::{AttachPoint, Bridge};
-use netpipe_spec::{Attachment, IfName, PortVlans, VlanId, VlanProtocol};
-use netpipe_sys::bridge_vlan::{self, Membership};
+use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_spec::{AttachRequest, IfName, PortVlans, VlanId, VlanProtocol};
+use netpipe_sys::bridge_vlan::{self, PortVlanMembership};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// The steps that turn VLAN filtering on. Ports that are untagged in the default VLAN, as the
 /// kernel sets them up, keep working. Any other foreign port would be cut off, so the bridge is
 /// refused.
-pub fn turn_on(
+pub fn plan_enable(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     link: Option<&Link>,
@@ -35,14 +35,18 @@ pub fn turn_on(
     }
     // On a kernel without VLAN filtering, the step itself reports the error.
     if let Some(link) = link.filter(|link| link.knows_vlans) {
-        let members = members(netlink)?;
-        nobody_is_cut_off(link, ports, &members)?;
+        let members = list_vlan_memberships(netlink)?;
+        check_no_port_cut_off(link, ports, &members)?;
     }
-    steps.push(Step::Vlan(VlanStep::filter(name)));
+    steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     Ok(steps)
 }
 
-fn nobody_is_cut_off(bridge: &Link, ports: &[Link], members: &[Membership]) -> Result<()> {
+fn check_no_port_cut_off(
+    bridge: &Link,
+    ports: &[Link],
+    members: &[PortVlanMembership],
+) -> Result<()> {
     let common = |vlans: &PortVlans| {
         let untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
         vlans.pvid.filter(untagged).is_some() && vlans.pvid == bridge.default_pvid
@@ -50,7 +54,7 @@ fn nobody_is_cut_off(bridge: &Link, ports: &[Link], members: &[Membership]) -> R
     for port in ports {
         let member = members.iter().find(|member| member.index == port.index);
         let stays = member.is_some_and(|member| common(&member.vlans));
-        if links::is_marked(port) || stays {
+        if links::has_owner_mark(port) || stays {
             continue;
         }
         let default = bridge.default_pvid.map_or(1, VlanId::get);
@@ -58,7 +62,7 @@ fn nobody_is_cut_off(bridge: &Link, ports: &[Link], members: &[Membership]) -> R
             "with VLAN filtering its port `{}` would be cut off: it is not in VLAN {default}, untagged",
             port.name
         ))
-        .hint(format!(
+        .with_hint(format!(
             "add it to a VLAN: netpipe vlan add {} {} {default} --pvid --untagged",
             bridge.name, port.name
         )));
@@ -67,67 +71,71 @@ fn nobody_is_cut_off(bridge: &Link, ports: &[Link], members: &[Membership]) -> R
 }
 
 /// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
-pub(crate) fn refuse_foreign(bridge: &Link) -> Result<()> {
-    if bridge.vlan_filtering || host_bridge::is_ours(bridge) {
+pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
+    if bridge.vlan_filtering || host_bridge::is_created_by_netpipe(bridge) {
         return Ok(());
     }
     let name = &bridge.name;
     Err(Error::conflict(format!(
         "`{name}` has VLAN filtering off, and it is not netpipe's"
     ))
-    .hint(format!(
+    .with_hint(format!(
         "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
     )))
 }
 
-pub fn members(netlink: &mut NetlinkSocket) -> Result<Vec<Membership>> {
-    bridge_vlan::list(netlink).or_failed(|| "cannot read the VLANs of bridges".into())
+pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<PortVlanMembership>> {
+    bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
 
 /// Checks that an attachment with VLANs can be made here. Filtering is turned on for a foreign
 /// bridge only if `may` is set.
-pub fn check(netlink: &mut NetlinkSocket, attach_point: &AttachPoint, may: bool) -> Result<()> {
+pub fn check_can_enable(
+    netlink: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+    may: bool,
+) -> Result<()> {
     let link = match attach_point {
-        AttachPoint::Bridge(Bridge::Existing(link)) => link,
-        AttachPoint::Bridge(Bridge::Missing(_)) => return Ok(()),
+        AttachPoint::Bridge(BridgeLookup::Existing(link)) => link,
+        AttachPoint::Bridge(BridgeLookup::Missing(_)) => return Ok(()),
         other if may => {
             let kind = other.kind();
             return Err(Error::usage(format!(
                 "--vlan-filtering is for a bridge, and this is a {kind}"
             ))
-            .hint("leave it out"));
+            .with_hint("leave it out"));
         }
         _ => return Ok(()),
     };
     if link.vlan_filtering {
         return Ok(());
     }
-    if !may && !host_bridge::is_ours(link) {
+    if !may && !host_bridge::is_created_by_netpipe(link) {
         let name = &link.name;
         return Err(Error::conflict(format!(
             "`{name}` has VLAN filtering off, and it is not netpipe's"
         ))
-        .hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
+        .with_hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }
     if link.knows_vlans {
-        let ports = link::ports(netlink, link.index)
-            .or_failed(|| format!("cannot look up the ports of `{}`", link.name))?;
-        nobody_is_cut_off(link, &ports, &members(netlink)?)?;
+        let ports = link::list_bridge_ports(netlink, link.index)
+            .or_fail_with(|| format!("cannot look up the ports of `{}`", link.name))?;
+        check_no_port_cut_off(link, &ports, &list_vlan_memberships(netlink)?)?;
     }
     Ok(())
 }
 
 /// Whether a foreign bridge has VLAN filtering only for netpipe's attachments, this new one or an
 /// existing one.
-pub fn is_for_attachments(
+pub fn is_enabled_for_attachments(
     ctx: &Context,
-    request: &Attachment,
+    request: &AttachRequest,
     attach_point: &AttachPoint,
 ) -> Result<bool> {
-    let AttachPoint::Bridge(Bridge::Existing(link)) = attach_point else {
+    let AttachPoint::Bridge(BridgeLookup::Existing(link)) = attach_point else {
         return Ok(false);
     };
-    if request.port_vlan().is_none() || host_bridge::is_ours(link) {
+    if request.port_vlan().is_none() || host_bridge::is_created_by_netpipe(link) {
         return Ok(false);
     }
     if !link.vlan_filtering {
@@ -135,22 +143,22 @@ pub fn is_for_attachments(
     }
     let filtering = ctx
         .registry()?
-        .users_where(&request.link.name, |other| other.filters)?;
+        .find_attachments_on_link(&request.link.name, |other| other.filters)?;
     Ok(!filtering.is_empty())
 }
 
 /// Whether any port, except those of `gone`, has other VLANs than the default.
-fn has_vlans(
+fn has_non_default_vlans(
     netlink: &mut NetlinkSocket,
     bridge: &Link,
     gone: &[AttachmentRecord],
 ) -> Result<bool> {
-    let usual = PortVlans::default_of(bridge.default_pvid);
+    let usual = PortVlans::from_default_pvid(bridge.default_pvid);
     let is_port_of = |record: &AttachmentRecord, port: &str| {
         let own = record.host_ifname.as_ref();
         own.is_some_and(|own| own.as_str() == port)
     };
-    Ok(members(netlink)?.into_iter().any(|member| {
+    Ok(list_vlan_memberships(netlink)?.into_iter().any(|member| {
         let leaves = gone.iter().any(|one| is_port_of(one, &member.name));
         member.bridge == bridge.index && member.vlans != usual && !leaves
     }))
@@ -158,7 +166,7 @@ fn has_vlans(
 
 /// The steps that turn a foreign bridge's VLAN filtering off after the last attachment that needed
 /// it. It stays on if someone has put a port into VLANs since.
-pub fn last_user(
+pub fn plan_disable_after_detach(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -170,19 +178,19 @@ pub fn last_user(
     let found = ctx.registry()?.attachments()?;
     let is_gone = |other: &AttachmentRecord| gone.iter().any(|one| one.owner == other.owner);
     let others = found.records.iter().filter(|other| !is_gone(other));
-    let mut users = others.chain(in_its_place(record, &found.records));
+    let mut users = others.chain(find_successor_attachment(record, &found.records));
     let needs = |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
     if !found.broken.is_empty() || users.any(needs) {
         return Ok(Vec::new());
     }
     let name = &record.link;
     let bridge = link::find(netlink, name.as_str())
-        .or_failed(|| format!("cannot look up bridge `{name}`"))?
-        .filter(|link| link.vlan_filtering && !host_bridge::is_ours(link));
+        .or_fail_with(|| format!("cannot look up bridge `{name}`"))?
+        .filter(|link| link.vlan_filtering && !host_bridge::is_created_by_netpipe(link));
     let Some(bridge) = bridge else {
         return Ok(Vec::new());
     };
-    if has_vlans(netlink, &bridge, gone)? {
+    if has_non_default_vlans(netlink, &bridge, gone)? {
         return Ok(Vec::new());
     }
     Ok(vec![Step::Vlan(VlanStep::SetFiltering {
@@ -194,22 +202,23 @@ pub fn last_user(
 
 /// The step that turns off the VLAN filtering of a bridge of netpipe's, if no port and no record needs it. The caller
 /// has checked the bridge's own option.
-pub(crate) fn plan_turning_off(ctx: &Context, name: &IfName) -> Result<Option<Step>> {
-    let netlink = &mut ctx.host_netlink()?;
+pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Option<Step>> {
+    let netlink = &mut ctx.open_host_netlink()?;
     let bridge = links::find(netlink, name)?;
-    let Some(bridge) = bridge.filter(|link| link.vlan_filtering && host_bridge::is_ours(link))
+    let Some(bridge) =
+        bridge.filter(|link| link.vlan_filtering && host_bridge::is_created_by_netpipe(link))
     else {
         return Ok(None);
     };
 
     let registry = ctx.registry()?;
     let mut tunnels = registry.tunnels()?.into_iter();
-    let is_needed = has_vlans(netlink, &bridge, &[])?
+    let is_needed = has_non_default_vlans(netlink, &bridge, &[])?
         || tunnels
             .any(|tunnel| tunnel.bridge.as_ref() == Some(name) && tunnel.port_vlans().is_some())
-        || owner::of(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty())
+        || owner::find(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty())
         || !registry
-            .users_where(name, |user| user.vlan.is_some())?
+            .find_attachments_on_link(name, |user| user.vlan.is_some())?
             .is_empty();
     Ok((!is_needed).then(|| {
         Step::Vlan(VlanStep::SetFiltering {
@@ -222,7 +231,7 @@ pub(crate) fn plan_turning_off(ctx: &Context, name: &IfName) -> Result<Option<St
 
 /// The record that succeeds a detached attachment: its replacement, or the one that it was to
 /// replace.
-fn in_its_place<'a>(
+fn find_successor_attachment<'a>(
     record: &'a AttachmentRecord,
     all: &'a [AttachmentRecord],
 ) -> Option<&'a AttachmentRecord> {

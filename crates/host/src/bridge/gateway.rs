@@ -2,20 +2,20 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{NewBridge, addresses};
-use crate::address::Stage;
+use super::{BridgeRequest, addresses};
+use crate::address::AddressCheckStage;
 use netpipe_base::{Error, Result};
-use netpipe_context::undo::{commit_or_undo, run_or_undo};
+use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_plan::kind::bridge::is_ours;
-use netpipe_plan::{Side, Step};
+use netpipe_plan::kind::bridge::is_created_by_netpipe;
+use netpipe_plan::{NetnsSide, Step};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::{forwarding, sysctl};
 
 /// The addresses of a bridge that are in the way of these gateways: any other of IPv4, and of IPv6
 /// those whose subnets overlap.
-fn rivals(held: &[IpNetwork], gateways: &[IpNetwork]) -> Vec<IpNetwork> {
+fn find_conflicting_addresses(held: &[IpNetwork], gateways: &[IpNetwork]) -> Vec<IpNetwork> {
     let is_rival = |held: &&IpNetwork| {
         let mut missing = gateways.iter();
         !gateways.contains(held)
@@ -30,25 +30,30 @@ fn rivals(held: &[IpNetwork], gateways: &[IpNetwork]) -> Vec<IpNetwork> {
 /// Gives the bridge the addresses that it lacks of `gateways`, and has the host forward their
 /// families. The addresses in their way are removed if `replaces` is set, and refused otherwise.
 /// All of it stays when the containers go, because the host may serve others by then.
-pub fn serve(ctx: &Context, name: &IfName, gateways: &[IpNetwork], replaces: bool) -> Result<()> {
-    let held = addresses::held(ctx, name)?;
+pub fn configure_host_as_gateway(
+    ctx: &Context,
+    name: &IfName,
+    gateways: &[IpNetwork],
+    replaces: bool,
+) -> Result<()> {
+    let held = addresses::list_current(ctx, name)?;
     let mut missing = gateways.to_vec();
     missing.retain(|gateway| !held.contains(gateway));
-    let mut leaving = rivals(&held, &missing);
+    let mut leaving = find_conflicting_addresses(&held, &missing);
     leaving.retain(|ip| !gateways.contains(ip));
     if let (Some(other), Some(gateway), false) = (leaving.first(), missing.first(), replaces) {
         return Err(Error::conflict(format!(
             "bridge `{name}` has the address {other}, and not the gateway's {gateway}"
         )));
     }
-    forwarding_with(ctx, gateways, || {
-        give(ctx, name, missing)?;
+    enable_forwarding_then(ctx, gateways, || {
+        add_bridge_addresses(ctx, name, missing)?;
         addresses::remove(ctx, name, &leaving)
     })
 }
 
 /// Turns forwarding on for the families of these addresses, and off again if `then` fails.
-pub fn forwarding_with(
+pub fn enable_forwarding_then(
     ctx: &Context,
     addresses: &[IpNetwork],
     then: impl FnOnce() -> Result<()>,
@@ -57,45 +62,49 @@ pub fn forwarding_with(
     let keys = [false, true]
         .into_iter()
         .filter(is_used)
-        .map(forwarding::global_key);
+        .map(forwarding::global_sysctl_key);
     let off = keys.filter(|key| sysctl::get(key).is_some_and(|value| value == "0"));
     let steps: Vec<_> = off
-        .map(|key| Step::set(Side::Host, Sysctl::new(key, "1"), "0"))
+        .map(|key| Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, "1"), "0"))
         .collect();
-    let mut netlink = ctx.host_netlink()?;
+    let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-    let outcome = executor.run(&steps).and_then(|()| then());
-    commit_or_undo(executor, outcome, || Ok(()))
+    let outcome = executor.run_steps(&steps).and_then(|()| then());
+    commit_or_roll_back(executor, outcome, || Ok(()))
 }
 
 /// A bridge of netpipe's gets a record with the addresses, as from `bridge add`.
-fn give(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -> Result<()> {
+fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    let wanted = NewBridge {
+    let wanted = BridgeRequest {
         addresses: missing,
-        ..NewBridge::plain(name)
+        ..BridgeRequest::with_defaults(name)
     };
-    let mut netlink = ctx.host_netlink()?;
-    let bridge = links::there(&mut netlink, name)?;
-    if is_ours(&bridge) {
+    let mut netlink = ctx.open_host_netlink()?;
+    let bridge = links::require_link(&mut netlink, name)?;
+    if is_created_by_netpipe(&bridge) {
         return super::add(ctx, &wanted).map(drop);
     }
     let _lock = ctx.lock_bridge(name)?;
     let ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
-    addresses::admit(ctx, &wanted, &ips, Stage::Recorded)?;
+    addresses::reclaim_and_check_addresses(ctx, &wanted, &ips, AddressCheckStage::Recorded)?;
     // Another container's call may have been faster.
-    let mut held = links::addresses(&mut netlink)?;
+    let mut held = links::list_addresses(&mut netlink)?;
     held.retain(|held| held.link == bridge.index);
-    run_or_undo(ctx, &mut netlink, &super::furnish(&wanted, &held, true))
+    run_steps_or_roll_back(
+        ctx,
+        &mut netlink,
+        &super::plan_addresses_and_link_up(&wanted, &held, true),
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use ipnetwork::IpNetwork;
 
-    fn all(text: &str) -> Vec<IpNetwork> {
+    fn parse_addresses(text: &str) -> Vec<IpNetwork> {
         text.split_whitespace()
             .map(|ip| ip.parse().unwrap())
             .collect()
@@ -103,13 +112,16 @@ mod tests {
 
     #[test]
     fn a_bridge_has_one_gateway_of_ipv4_and_one_in_each_subnet_of_ipv6() {
-        let held = all("10.0.0.1/24 fd00::1/64 fd01::1/64");
+        let held = parse_addresses("10.0.0.1/24 fd00::1/64 fd01::1/64");
         for (gateways, rivals) in [
             ("10.0.0.1/24 fd02::1/64", ""),
             ("10.1.0.1/24", "10.0.0.1/24"),
             ("fd00::2/48", "fd00::1/64"),
         ] {
-            assert_eq!(super::rivals(&held, &all(gateways)), all(rivals));
+            assert_eq!(
+                super::find_conflicting_addresses(&held, &parse_addresses(gateways)),
+                parse_addresses(rivals)
+            );
         }
     }
 }

@@ -19,25 +19,27 @@ pub use host_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
 
-use crate::address::of_link::Stage;
+use crate::address::of_link::AddressCheckStage;
 use crate::manager;
-use host_bridge::{accept_ra, own_mac};
+use host_bridge::{default_mac, read_default_accept_ra};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{commands, while_doing};
-use netpipe_context::undo::{commit_or_undo, run_or_undo};
+use netpipe_context::messages::{steps_to_commands, with_error_context};
+use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::kind::bridge as plan;
-use netpipe_plan::{Side, Step};
-use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
+use netpipe_plan::{NetnsSide, Step};
+use netpipe_registry::record::{
+    PERMANENT_BRIDGE_OWNER_MARK, format_owner_mark, is_auto_bridge_mark,
+};
 use netpipe_spec::topology::BridgeItem;
-use netpipe_spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
-use netpipe_sys::addr::Address;
+use netpipe_spec::{Datapath, IfName, Mac, OWNER_MARK_PREFIX, VlanProtocol};
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{firewall, sysctl};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewBridge {
+pub struct BridgeRequest {
     pub name: IfName,
     pub addresses: Vec<IpNetwork>,
     pub mtu: Option<u32>,
@@ -54,7 +56,7 @@ pub struct NewBridge {
     pub compose: bool,
 }
 
-impl From<&BridgeItem> for NewBridge {
+impl From<&BridgeItem> for BridgeRequest {
     /// Leaves out the ports that need `bridge port add`.
     fn from(item: &BridgeItem) -> Self {
         let plain = item.ports.iter().filter(|port| port.take.is_none());
@@ -73,9 +75,9 @@ impl From<&BridgeItem> for NewBridge {
     }
 }
 
-impl NewBridge {
+impl BridgeRequest {
     /// A Linux bridge without addresses, ports or options.
-    pub fn plain(name: &IfName) -> Self {
+    pub fn with_defaults(name: &IfName) -> Self {
         Self {
             name: name.clone(),
             addresses: Vec::new(),
@@ -93,7 +95,7 @@ impl NewBridge {
 
 /// What [`add`] did.
 #[derive(Debug)]
-pub struct Added {
+pub struct BridgeAddOutcome {
     pub made: bool,
     /// What an existing bridge lacked, as commands.
     pub changes: Vec<String>,
@@ -101,118 +103,126 @@ pub struct Added {
 
 /// Creates a bridge. An existing bridge of netpipe's is accepted if it matches the request, and gets
 /// what it lacks; an automatic one becomes permanent.
-pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
-    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+pub fn add(ctx: &Context, wanted: &BridgeRequest) -> Result<BridgeAddOutcome> {
+    with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
         let _lock = ctx.lock_bridge(&wanted.name)?;
-        let (mark, steps) = plan(ctx, wanted)?;
-        let new = addresses::new(ctx, wanted, &steps)?;
-        addresses::admit(ctx, wanted, &new, Stage::Planned)?;
+        let (mark, steps) = plan_add(ctx, wanted)?;
+        let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
+        addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Planned)?;
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
-        owner::made_as(ctx, wanted, !is_permanent(&mark), || {
-            addresses::admit(ctx, wanted, &new, Stage::Recorded)?;
-            run_on_bridge(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
+        owner::record_then_create(ctx, wanted, !is_permanent(&mark), || {
+            addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Recorded)?;
+            apply_bridge_steps(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
         })?;
-        crate::direct_route::admit(ctx, &wanted.name);
-        warn_of_managers(ctx, wanted, mark.is_none());
-        crate::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
-        Ok(Added {
+        crate::direct_route::enable_forwarding_on(ctx, &wanted.name);
+        warn_of_network_managers(ctx, wanted, mark.is_none());
+        crate::firewall::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_bridge(wanted.name.as_str(), &[])
+        });
+        Ok(BridgeAddOutcome {
             made: mark.is_none(),
-            changes: mark.map_or_else(Vec::new, |_| commands(&steps, "")),
+            changes: mark.map_or_else(Vec::new, |_| steps_to_commands(&steps, "")),
         })
     })
 }
 
 /// Runs steps and restores the ports' VLANs, atomically. If they `connect` something to the bridge, a loop undoes them.
-pub(crate) fn run_on_bridge(
+pub(crate) fn apply_bridge_steps(
     ctx: &Context,
     bridge: &IfName,
     steps: &[Step],
     connect: bool,
 ) -> Result<()> {
-    let mut netlink = ctx.host_netlink()?;
+    let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
     let probes = connect && !steps.is_empty();
     let done = executor
-        .run(steps)
-        .and_then(|()| recorded_vlans::settle_ports(ctx, &mut executor, bridge, probes));
-    commit_or_undo(executor, done, || Ok(()))
+        .run_steps(steps)
+        .and_then(|()| recorded_vlans::apply_and_check_loops(ctx, &mut executor, bridge, probes));
+    commit_or_roll_back(executor, done, || Ok(()))
 }
 
-fn warn_of_managers(ctx: &Context, wanted: &NewBridge, is_new: bool) {
+fn warn_of_network_managers(ctx: &Context, wanted: &BridgeRequest, is_new: bool) {
     // An older bridge may have the host's addresses from that very file.
-    let own = [(wanted.name.as_str(), "bridge"), manager::VETHS];
-    let own = is_new.then(|| manager::catch_all(&own)).flatten();
+    let own = [(wanted.name.as_str(), "bridge"), manager::VETH_LINK_PATTERN];
+    let own = is_new
+        .then(|| manager::find_catch_all_config(&own))
+        .flatten();
     let ports = wanted.ports.iter();
-    let ports = ports.filter_map(|nic| port::plain_advice(ctx, &wanted.name, nic));
+    let ports = ports.filter_map(|nic| port::build_unrecorded_port_advice(ctx, &wanted.name, nic));
     for advice in own.into_iter().chain(ports) {
         ctx.warn(advice.to_string());
     }
 }
 
 fn is_permanent(mark: &Option<Option<String>>) -> bool {
-    mark.iter().flatten().any(|mark| !is_auto_bridge(mark))
+    mark.iter().flatten().any(|mark| !is_auto_bridge_mark(mark))
 }
 
 /// Whether [`add`] would merge this request with the bridge's record, and not replace that.
-pub fn would_merge(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
-    Ok(is_permanent(&plan(ctx, wanted)?.0))
+pub fn would_merge_with_record(ctx: &Context, wanted: &BridgeRequest) -> Result<bool> {
+    Ok(is_permanent(&plan_add(ctx, wanted)?.0))
 }
 
 /// The steps [`add`] would run, as commands. Nothing is changed.
-pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
-    let steps = plan(ctx, wanted)?.1;
-    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
-        let new = addresses::new(ctx, wanted, &steps)?;
-        addresses::admit(ctx, wanted, &new, Stage::Planned)
+pub fn dry_run_add(ctx: &Context, wanted: &BridgeRequest) -> Result<Vec<String>> {
+    let steps = plan_add(ctx, wanted)?.1;
+    with_error_context(&format!("cannot add bridge `{}`", wanted.name), || {
+        let new = addresses::find_new_addresses(ctx, wanted, &steps)?;
+        addresses::reclaim_and_check_addresses(ctx, wanted, &new, AddressCheckStage::Planned)
     })?;
-    Ok(commands(&steps, ""))
+    Ok(steps_to_commands(&steps, ""))
 }
 
 /// The existing bridge's mark, if any, and the steps.
-fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
+fn plan_add(ctx: &Context, wanted: &BridgeRequest) -> Result<(Option<Option<String>>, Vec<Step>)> {
     if wanted.ovs {
         let found = ovs_bridge::find(ctx, &wanted.name)?;
-        let steps = ovs_bridge::add_steps(ctx, found.as_ref(), wanted)?;
-        let mark = found.map(|found| found.bridge.mark().map(str::to_owned));
+        let steps = ovs_bridge::plan_add(ctx, found.as_ref(), wanted)?;
+        let mark = found.map(|found| found.bridge.owner_mark().map(str::to_owned));
         return Ok((mark, steps));
     }
-    let found = there(ctx, wanted)?;
-    let steps = add_steps(ctx, found.as_ref(), wanted)?;
+    let found = find_existing_bridge(ctx, wanted)?;
+    let steps = plan_linux_bridge_add(ctx, found.as_ref(), wanted)?;
     Ok((found.map(|found| found.link.alias), steps))
 }
 
-/// Looks up the bridge, with as much detail as `add_steps` needs.
-pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<LinuxBridge>> {
+/// Looks up the bridge, with as much detail as `plan_add` needs.
+pub fn find_existing_bridge(ctx: &Context, wanted: &BridgeRequest) -> Result<Option<LinuxBridge>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),
-        None => host_bridge::without_ports(ctx, &wanted.name),
+        None => host_bridge::find_without_ports(ctx, &wanted.name),
     }
 }
 
 /// The steps that add a bridge's missing addresses and set it up.
-pub fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<Step> {
-    let (side, name) = (Side::Host, &wanted.name);
+pub fn plan_addresses_and_link_up(
+    wanted: &BridgeRequest,
+    held: &[InterfaceAddress],
+    is_up: bool,
+) -> Vec<Step> {
+    let (side, name) = (NetnsSide::Host, &wanted.name);
     let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
     let addresses = wanted.addresses.iter().filter(lacks);
-    let addresses = addresses.map(|ip| Step::add_address(side, name, *ip));
-    let up = (!is_up).then(|| Step::up(side, name));
+    let addresses = addresses.map(|ip| Step::new_add_address(side, name, *ip));
+    let up = (!is_up).then(|| Step::new_link_up(side, name));
     addresses.chain(up).collect()
 }
 
 /// Refuses an existing object that differs from the request.
-pub(crate) fn refuse_different(differs: &[String]) -> Result<()> {
+pub(crate) fn reject_differing_options(differs: &[String]) -> Result<()> {
     if differs.is_empty() {
         return Ok(());
     }
     Err(
-        Error::conflict(format!("it exists, and {}", differs.join("; "))).hint(
+        Error::conflict(format!("it exists, and {}", differs.join("; "))).with_hint(
             "to change it, pass --exact with all its options, or use `netpipe apply --prune`",
         ),
     )
 }
 
 /// Tells what a repeated command has left in place.
-pub(crate) fn warn_of_kept(ctx: &Context, object: &str, kept: &[String]) {
+pub(crate) fn warn_of_kept_settings(ctx: &Context, object: &str, kept: &[String]) {
     if !kept.is_empty() {
         ctx.warn(format!(
             "{object} keeps {}; to remove what the command does not name, pass --exact",
@@ -222,43 +232,49 @@ pub(crate) fn warn_of_kept(ctx: &Context, object: &str, kept: &[String]) {
 }
 
 /// The error for a link that is already a port of another device.
-pub(crate) fn taken_port(ctx: &Context, port: &IfName) -> Error {
-    Error::conflict(format!("`{port}` is a port of another device already")).hint(format!(
+pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
+    Error::conflict(format!("`{port}` is a port of another device already")).with_hint(format!(
         "take it out first: {}",
-        port::way_out(ctx, port.as_str())
+        port::port_removal_hint(ctx, port.as_str())
     ))
 }
 
-pub(crate) fn add_steps(
+pub(crate) fn plan_linux_bridge_add(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
 ) -> Result<Vec<Step>> {
-    let mut netlink = ctx.host_netlink()?;
-    let mut steps = beginning(ctx, existing, wanted)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let mut steps = plan_creation_and_settings(ctx, existing, wanted)?;
     let held = existing.map_or(&[][..], |found| &found.addresses);
     let is_up = existing.is_some_and(|found| found.link.up);
-    steps.extend(furnish(wanted, held, is_up));
+    steps.extend(plan_addresses_and_link_up(wanted, held, is_up));
     // Turn filtering on before adding ports, which start in the default VLAN.
     if let Some(protocol) = wanted.vlans {
         let link = existing.map(|found| &found.link);
         let ports = existing.map_or(&[][..], |found| &found.ports);
         let name = &wanted.name;
-        let on = filtering::turn_on(&mut netlink, name, link, ports, Some(protocol));
+        let on = filtering::plan_enable(&mut netlink, name, link, ports, Some(protocol));
         steps.extend(on?);
     }
     for port in &wanted.ports {
-        steps.extend(port_step(ctx, &mut netlink, existing, &wanted.name, port)?);
+        steps.extend(plan_enslave_port(
+            ctx,
+            &mut netlink,
+            existing,
+            &wanted.name,
+            port,
+        )?);
     }
     // The mark comes last, so a bridge without it is recognised as left by a crash.
     let before = existing
         .and_then(|found| found.link.alias.clone())
         .unwrap_or_default();
-    if before != OWN_BRIDGE {
+    if before != PERMANENT_BRIDGE_OWNER_MARK {
         steps.push(Step::SetAlias {
-            side: Side::Host,
+            side: NetnsSide::Host,
             name: wanted.name.clone(),
-            alias: OWN_BRIDGE.into(),
+            alias: PERMANENT_BRIDGE_OWNER_MARK.into(),
             before,
         });
     }
@@ -266,17 +282,17 @@ pub(crate) fn add_steps(
 }
 
 /// The steps that create a bridge if it is missing, and apply its own settings.
-fn beginning(
+fn plan_creation_and_settings(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let mac = wanted.mac.unwrap_or_else(|| own_mac(ctx, &wanted.name));
+    let mac = wanted.mac.unwrap_or_else(|| default_mac(ctx, &wanted.name));
     match existing {
         Some(found) => {
-            let is_newborn = plan::is_unfinished(&found.link, Some(ctx.store_id()?));
-            check_equal(found, wanted, mac, is_newborn)?;
+            let is_newborn = plan::is_half_created(&found.link, Some(ctx.store_id()?));
+            check_matches_request(found, wanted, mac, is_newborn)?;
         }
         None => steps.push(Step::AddBridge {
             name: wanted.name.clone(),
@@ -287,43 +303,56 @@ fn beginning(
         }),
     }
     let accept_ra = match existing {
-        None => accept_ra(),
+        None => read_default_accept_ra(),
         // A crash left this bridge unfinished.
         Some(found) if found.link.alias.is_none() => {
             sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", wanted.name))
         }
         Some(_) => None,
     };
-    steps.extend(plan::ignore_ra(&wanted.name, accept_ra.as_deref()));
+    steps.extend(plan::disable_accept_ra_step(
+        &wanted.name,
+        accept_ra.as_deref(),
+    ));
     // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
     // and adjusts it to the bridge's ports.
     let mtu = existing.map_or(1500, |found| found.link.mtu);
     if let Some(wanted_mtu) = wanted.mtu.filter(|wanted| *wanted != mtu) {
-        steps.push(Step::set_mtu(Side::Host, &wanted.name, wanted_mtu, mtu));
+        steps.push(Step::new_set_mtu(
+            NetnsSide::Host,
+            &wanted.name,
+            wanted_mtu,
+            mtu,
+        ));
     }
     Ok(steps)
 }
 
 /// The step that enslaves a link, unless it already is a port of this bridge.
-fn port_step(
+fn plan_enslave_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: Option<&LinuxBridge>,
     name: &IfName,
     port: &IfName,
 ) -> Result<Option<Step>> {
-    let found = links::there(netlink, port)?;
+    let found = links::require_link(netlink, port)?;
     match found.master {
         Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
-        Some(_) => Err(taken_port(ctx, port)),
-        None => Ok(Some(Step::set_master(port, Some(name), None))),
+        Some(_) => Err(already_enslaved_error(ctx, port)),
+        None => Ok(Some(Step::new_set_master(port, Some(name), None))),
     }
 }
 
 /// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
 /// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
 /// (`is_newborn`).
-fn check_equal(found: &LinuxBridge, wanted: &NewBridge, mac: Mac, is_newborn: bool) -> Result<()> {
+fn check_matches_request(
+    found: &LinuxBridge,
+    wanted: &BridgeRequest,
+    mac: Mac,
+    is_newborn: bool,
+) -> Result<()> {
     let link = &found.link;
     let mut differs = Vec::new();
     let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
@@ -343,72 +372,71 @@ fn check_equal(found: &LinuxBridge, wanted: &NewBridge, mac: Mac, is_newborn: bo
         let is = link.vlan_protocol;
         differs.push(format!("its VLAN protocol is {is}, not {wanted}"));
     }
-    if !(found.is_ours() || unmarked) {
+    if !(found.is_owned_by_netpipe() || unmarked) {
         return Err(Error::conflict(format!(
             "there is a bridge `{}`, and it is not netpipe's",
             link.name
         ))
-        .hint("attach to it as it is, or specify another name"));
+        .with_hint("attach to it as it is, or specify another name"));
     }
-    refuse_different(&differs)
+    reject_differing_options(&differs)
 }
 
 /// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether it existed.
-pub fn del(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
-    while_doing(&format!("cannot remove bridge `{name}`"), || {
+pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
+    with_error_context(&format!("cannot remove bridge `{name}`"), || {
         let _lock = ctx.lock_bridge(name)?;
         if ctx.is_link_used(name)? {
-            return Err(
-                Error::conflict("attachments use it").hint("see `netpipe list`; detach them first")
-            );
+            return Err(Error::conflict("attachments use it")
+                .with_hint("see `netpipe list`; detach them first"));
         }
         let mut networks = ctx.registry()?.readable_networks()?.into_iter();
         if let Some((network, _)) =
-            networks.find(|(_, spec)| spec.is_served() && spec.bridge.as_ref() == Some(name))
+            networks.find(|(_, spec)| spec.is_managed() && spec.bridge.as_ref() == Some(name))
         {
             return Err(
                 Error::conflict(format!("the gateway of network `{network}` is on it"))
-                    .hint(format!("remove that first: netpipe network del {network}")),
+                    .with_hint(format!("remove that first: netpipe network del {network}")),
             );
         }
         match ovs {
-            true => ovs_bridge::del(ctx, name),
-            false => del_own(ctx, name),
+            true => ovs_bridge::delete(ctx, name),
+            false => delete_linux_bridge(ctx, name),
         }
     })
 }
 
-fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
-    port::refuse_holder(ctx, name)?;
+fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+    port::require_no_moved_addresses(ctx, name)?;
     let mut steps = Vec::new();
-    let rules = firewall::owned(Some(name.as_str()))?;
+    let rules = firewall::list_own_bridge_rules(Some(name.as_str()))?;
     if !rules.is_empty() {
         steps.push(Step::DelRules(rules));
     }
     let found = find(ctx, name)?;
     if let Some(found) = &found {
-        let is_unfinished = host_bridge::is_unfinished(ctx, &found.link, name);
-        if !found.is_ours() && !is_unfinished {
-            return forget_lost(ctx, name);
+        let is_unfinished = host_bridge::is_half_created(ctx, &found.link, name);
+        if !found.is_owned_by_netpipe() && !is_unfinished {
+            return delete_stale_bridge_record(ctx, name);
         }
-        refuse_tunnels(ctx, name)?;
-        refuse_others_ports(ctx, found)?;
+        require_no_tunnel_ports(ctx, name)?;
+        reject_unrecorded_attachments(ctx, found)?;
         // Foreign ports are released, not deleted.
         steps.extend(found.ports.iter().filter_map(|port| {
             let port: IfName = port.name.parse().ok()?;
-            Some(Step::set_master(&port, None, Some(name)))
+            Some(Step::new_set_master(&port, None, Some(name)))
         }));
         steps.push(Step::DelLink {
-            side: Side::Host,
+            side: NetnsSide::Host,
             name: name.clone(),
             mac: found.link.mac.filter(|_| is_unfinished),
             mark: found.link.alias.clone(),
         });
     }
-    let was_made = owner::without(ctx, name, || {
-        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+    let was_made = owner::delete_record_then_bridge(ctx, name, || {
+        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     })?;
-    port::forget_all(ctx, name)?;
+    port::delete_records_of_bridge(ctx, name)?;
     Ok(was_made || found.is_some())
 }
 
@@ -416,10 +444,12 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
 ///
 /// # Errors
 /// A conflict if there is no such record.
-fn forget_lost(ctx: &Context, name: &IfName) -> Result<bool> {
-    if !owner::of(ctx, name)?.is_some_and(|it| it.owns_bridge()) || !owner::forget(ctx, name)? {
+fn delete_stale_bridge_record(ctx: &Context, name: &IfName) -> Result<bool> {
+    if !owner::find(ctx, name)?.is_some_and(|it| it.records_bridge_itself())
+        || !owner::delete(ctx, name)?
+    {
         return Err(Error::conflict("it is not netpipe's, so it stays")
-            .hint(format!("remove it yourself: ip link del {name}")));
+            .with_hint(format!("remove it yourself: ip link del {name}")));
     }
     ctx.warn(format!(
         "the bridge `{name}` that is there now is not netpipe's: it stays"
@@ -427,14 +457,14 @@ fn forget_lost(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(true)
 }
 
-fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
+fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
     let port = tunnels
         .iter()
         .find(|one| one.bridge.as_ref() == Some(bridge));
     port.map_or(Ok(()), |port| {
         Err(
-            Error::conflict(format!("the tunnel `{}` is its port", port.name)).hint(format!(
+            Error::conflict(format!("the tunnel `{}` is its port", port.name)).with_hint(format!(
                 "remove that first: netpipe tunnel del {}",
                 port.name
             )),
@@ -444,24 +474,24 @@ fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
 
 /// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
 /// caller has found no record of them.
-fn refuse_others_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
-    let own = mark(Some(ctx.store_id()?), "");
+fn reject_unrecorded_attachments(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
+    let own = format_owner_mark(Some(ctx.store_id()?), "");
     let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
-    if !marks.any(|alias| alias.starts_with(MARK) && !alias.starts_with(&own)) {
+    if !marks.any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own)) {
         let is_in_use =
-            |port: &&netpipe_sys::link::Link| port.peer_elsewhere && links::is_marked(port);
+            |port: &&netpipe_sys::link::Link| port.peer_elsewhere && links::has_owner_mark(port);
         let Some(port) = bridge.ports.iter().find(is_in_use) else {
             return Ok(());
         };
         return Err(Error::conflict(format!(
             "its port `{}` leads into a container, and has no record",
-            netpipe_spec::shown(&port.name)
+            netpipe_spec::escape_truncated(&port.name)
         ))
-        .hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"));
+        .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"));
     }
     let name = &bridge.link.name;
     Err(
-        Error::conflict("attachments of another state directory use it").hint(format!(
+        Error::conflict("attachments of another state directory use it").with_hint(format!(
             "detach them with that --state-dir; to list them: netpipe bridge show {name}"
         )),
     )

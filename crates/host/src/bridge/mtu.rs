@@ -4,21 +4,21 @@
 
 use ipnetwork::IpNetwork;
 
-use super::host_bridge::{self, is_ours};
+use super::host_bridge::{self, is_created_by_netpipe};
 use super::{ovs_bridge, owner, port};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::commands;
-use netpipe_context::targets::site::Site;
+use netpipe_context::messages::steps_to_commands;
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::{commit_or_undo, run_or_undo};
+use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::USUAL_MTU;
-use netpipe_plan::kind::bridge::ignore_ra;
-use netpipe_plan::router::{Item, names};
-use netpipe_plan::{RouterStep, Side, Step, Within};
+use netpipe_plan::kind::DEFAULT_MTU;
+use netpipe_plan::kind::bridge::disable_accept_ra_step;
+use netpipe_plan::router::{NetnsObject, names};
+use netpipe_plan::{NetnsSide, RouterStep, Step, StepNetns};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, LinkKind};
+use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
 use netpipe_sys::link::Link;
 use netpipe_sys::sysctl;
 
@@ -34,60 +34,68 @@ pub(crate) struct MtuLimits {
 
 /// The MTU that an attachment without `--mtu` gets on a fresh host; none if there is no such bridge.
 pub fn find_port_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
-    Ok(MtuLimits::read(ctx, bridge)?.map(|limits| limits.port_mtu()))
+    Ok(MtuLimits::read(ctx, bridge)?.map(|limits| limits.default_attachment_mtu()))
 }
 
 /// Applies the recorded limits after the limit `earlier` has changed. After a failure, restore the records and call
 /// it again.
-pub(crate) fn follow_limits(ctx: &Context, bridge: &IfName, earlier: u32) -> Result<()> {
+pub(crate) fn update_bridge_and_port_mtus(
+    ctx: &Context,
+    bridge: &IfName,
+    earlier: u32,
+) -> Result<()> {
     let Some(limits) = MtuLimits::read(ctx, bridge)? else {
         return Ok(());
     };
-    limits.resize_ports(ctx, earlier, |_| true)?;
-    resize_bridge(ctx, bridge)?;
-    restore_ra_guard(ctx, bridge, earlier)
+    limits.update_port_mtus(ctx, earlier, |_| true)?;
+    update_bridge_mtu(ctx, bridge)?;
+    disable_accept_ra_again(ctx, bridge, earlier)
 }
 
 /// Makes a bridge of netpipe's ignore router advertisements again, if it has regained IPv6 since it had the MTU
 /// `earlier`.
-pub fn restore_ra_guard(ctx: &Context, bridge: &IfName, earlier: u32) -> Result<()> {
-    if earlier >= LEAST_MTU_OF_IPV6 {
+pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, earlier: u32) -> Result<()> {
+    if earlier >= IPV6_MIN_MTU {
         return Ok(());
     }
-    let netlink = &mut ctx.host_netlink()?;
-    let is_own = links::find(netlink, bridge)?.is_some_and(|link| is_ours(&link))
-        || owner::of(ctx, bridge)?
+    let netlink = &mut ctx.open_host_netlink()?;
+    let is_own = links::find(netlink, bridge)?.is_some_and(|link| is_created_by_netpipe(&link))
+        || owner::find(ctx, bridge)?
             .and_then(|record| record.made)
             .is_some_and(|made| made.ovs);
-    if !is_own || port::has_taken_addresses(ctx, bridge)? {
+    if !is_own || port::bridge_has_nic_addresses(ctx, bridge)? {
         return Ok(());
     }
 
     let accept_ra = sysctl::get(&format!("net/ipv6/conf/{bridge}/accept_ra"));
-    run_or_undo(
+    run_steps_or_roll_back(
         ctx,
         netlink,
-        ignore_ra(bridge, accept_ra.as_deref()).as_slice(),
+        disable_accept_ra_step(bridge, accept_ra.as_deref()).as_slice(),
     )
 }
 
 /// Refuses an MTU with which the kernel would delete one of these addresses of a bridge.
-pub(crate) fn refuse_losing_ipv6(bridge: &IfName, addresses: &[IpNetwork], mtu: u32) -> Result<()> {
+pub(crate) fn check_mtu_allows_ipv6(
+    bridge: &IfName,
+    addresses: &[IpNetwork],
+    mtu: u32,
+) -> Result<()> {
     match addresses
         .iter()
-        .find(|ip| ip.is_ipv6() && mtu < LEAST_MTU_OF_IPV6)
+        .find(|ip| ip.is_ipv6() && mtu < IPV6_MIN_MTU)
     {
         Some(ip) => Err(Error::conflict(format!(
-            "the address {ip} of `{bridge}` needs an MTU of {LEAST_MTU_OF_IPV6}"
+            "the address {ip} of `{bridge}` needs an MTU of {IPV6_MIN_MTU}"
         ))
-        .hint("pass a larger --mtu")),
+        .with_hint("pass a larger --mtu")),
         None => Ok(()),
     }
 }
 
 /// Sets the MTU of a Linux bridge of netpipe's. The kernel does that itself only until somebody has set one
 /// (`br_mtu_auto_adjust` in net/bridge/br_if.c).
-pub fn resize_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub fn update_bridge_mtu(ctx: &Context, bridge: &IfName) -> Result<()> {
     let _lock = ctx.lock_bridge(bridge)?;
     let Some(limits) = MtuLimits::read(ctx, bridge)?.filter(MtuLimits::is_own_linux_bridge) else {
         return Ok(());
@@ -96,34 +104,38 @@ pub fn resize_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
     let narrowest = limits.ports.iter().map(|port| port.mtu).min();
     let mtu = narrowest
         .filter(|_| limits.chosen.is_none())
-        .unwrap_or_else(|| limits.port_mtu());
-    run_or_undo(
+        .unwrap_or_else(|| limits.default_attachment_mtu());
+    run_steps_or_roll_back(
         ctx,
-        &mut ctx.host_netlink()?,
+        &mut ctx.open_host_netlink()?,
         &plan_bridge_mtu(bridge, mtu, limits.link.mtu),
     )
 }
 
 pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Step> {
-    let mut steps =
-        Vec::from_iter((mtu != before).then(|| Step::set_mtu(Side::Host, bridge, mtu, before)));
+    let mut steps = Vec::from_iter(
+        (mtu != before).then(|| Step::new_set_mtu(NetnsSide::Host, bridge, mtu, before)),
+    );
     // A link that regains IPv6 has the default settings again (`addrconf_notify` in net/ipv6/addrconf.c).
-    if before < LEAST_MTU_OF_IPV6 && mtu >= LEAST_MTU_OF_IPV6 {
-        steps.extend(ignore_ra(bridge, host_bridge::accept_ra().as_deref()));
+    if before < IPV6_MIN_MTU && mtu >= IPV6_MIN_MTU {
+        steps.extend(disable_accept_ra_step(
+            bridge,
+            host_bridge::read_default_accept_ra().as_deref(),
+        ));
     }
     steps
 }
 
 /// Drops the MTU that the removal of a tunnel would give back to the bridge, which a change has outdated. The caller
 /// holds the bridge's lock.
-pub(crate) fn forget_saved_mtus(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub(crate) fn clear_saved_bridge_mtus(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
         if tunnel.bridge.as_ref() == Some(bridge)
             && tunnel.bridge_mtu.is_some()
             && tunnel.replaces.is_none()
         {
-            registry.swap(
+            registry.update_record(
                 &tunnel,
                 &TunnelRecord {
                     bridge_mtu: None,
@@ -143,10 +155,10 @@ impl MtuLimits {
         let mut tunnels = ctx.registry()?.tunnels()?;
         tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
 
-        let chosen = match owner::of(ctx, name)?.and_then(|record| record.made) {
-            Some(_) if port::has_taken_addresses(ctx, name)? => None,
+        let chosen = match owner::find(ctx, name)?.and_then(|record| record.made) {
+            Some(_) if port::bridge_has_nic_addresses(ctx, name)? => None,
             Some(made) => made.mtu,
-            None if is_ours(&link) => None,
+            None if is_created_by_netpipe(&link) => None,
             // Its administrator has set an MTU that is not that of its narrowest port.
             None => {
                 Some(link.mtu).filter(|mtu| ports.iter().map(|port| port.mtu).min() != Some(*mtu))
@@ -162,30 +174,33 @@ impl MtuLimits {
     }
 
     fn is_own_linux_bridge(&self) -> bool {
-        self.link.is_bridge() && is_ours(&self.link)
+        self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
 
     /// The MTU of an attachment that has none of its own.
-    pub fn port_mtu(&self) -> u32 {
-        let nics = self.ports.iter().filter(|port| !links::is_marked(port));
+    pub fn default_attachment_mtu(&self) -> u32 {
+        let nics = self
+            .ports
+            .iter()
+            .filter(|port| !links::has_owner_mark(port));
         let own = self.chosen.or_else(|| nics.map(|nic| nic.mtu).min());
         // Only a Linux bridge rises to the MTU of its tunnels.
-        let own = own.or((!self.link.is_bridge()).then_some(USUAL_MTU));
+        let own = own.or((!self.link.is_bridge()).then_some(DEFAULT_MTU));
         let tunnels = self.tunnels.iter().map(|tunnel| tunnel.mtu);
-        tunnels.chain(own).min().unwrap_or(USUAL_MTU)
+        tunnels.chain(own).min().unwrap_or(DEFAULT_MTU)
     }
 
     /// The attachments whose MTU has to change, each with its new one.
-    pub fn list_resized(
+    pub fn list_attachments_to_resize(
         &self,
         ctx: &Context,
         earlier: u32,
     ) -> Result<Vec<(AttachmentRecord, u32)>> {
-        let limit = self.port_mtu();
-        let is_foreign = self.link.is_bridge() && !is_ours(&self.link);
+        let limit = self.default_attachment_mtu();
+        let is_foreign = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
 
         let mut resized = Vec::new();
-        for record in ctx.registry()?.users_of(&self.name)? {
+        for record in ctx.registry()?.attachments_on_link(&self.name)? {
             let mtu =
                 choose_attachment_mtu(record.own_mtu, record.mtu, record.asked_mtu, earlier, limit);
             // The kernel does not tell whether an administrator has fixed the bridge at this port's MTU.
@@ -201,17 +216,17 @@ impl MtuLimits {
     }
 
     /// Resizes the attachments and the routers' links whose present MTU passes `selects_mtu`.
-    pub fn resize_ports(
+    pub fn update_port_mtus(
         &self,
         ctx: &Context,
         earlier: u32,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<()> {
-        let mut resized = self.list_resized(ctx, earlier)?;
+        let mut resized = self.list_attachments_to_resize(ctx, earlier)?;
         resized.retain(|(record, _)| selects_mtu(record.mtu));
         for (record, mtu) in resized {
-            match check_resizable(&record, mtu) {
-                Ok(()) => resize_attachment(ctx, &record, mtu)?,
+            match check_attachment_accepts_mtu(&record, mtu) {
+                Ok(()) => set_attachment_mtu(ctx, &record, mtu)?,
                 Err(why) => ctx.warn(format!(
                     "`{}` of `{}` keeps its MTU of {}: {why}",
                     record.owner.ifname, record.owner.target, record.mtu
@@ -219,39 +234,42 @@ impl MtuLimits {
             }
         }
 
-        run_or_undo(
+        run_steps_or_roll_back(
             ctx,
-            &mut ctx.host_netlink()?,
-            &self.plan_router_links(ctx, selects_mtu)?,
+            &mut ctx.open_host_netlink()?,
+            &self.plan_router_link_mtus(ctx, selects_mtu)?,
         )
     }
 
     /// A router's link into a bridge has the same name at both ends.
-    fn plan_router_links(
+    fn plan_router_link_mtus(
         &self,
         ctx: &Context,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<Vec<Step>> {
         // A gateway must not lose its IPv6 address.
-        let mtu = self.port_mtu().max(LEAST_MTU_OF_IPV6);
+        let mtu = self.default_attachment_mtu().max(IPV6_MIN_MTU);
         let mut steps = Vec::new();
         for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
-            if let Some((store, tenant)) = port.alias.as_deref().and_then(names::of_mark)
+            if let Some((store, tenant)) = port
+                .alias
+                .as_deref()
+                .and_then(names::parse_router_owner_mark)
                 && store == ctx.store_id()?
                 && let Ok(name) = port.name.parse::<IfName>()
             {
-                let router = Within::Router(names::netns(&tenant, store));
-                steps.push(Step::set_mtu(Side::Host, &name, mtu, port.mtu));
-                steps.push(router.step(RouterStep::Add(Item::Mtu(name, mtu))));
+                let router = StepNetns::Router(names::router_netns_name(&tenant, store));
+                steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtu, port.mtu));
+                steps.push(router.wrap_step(RouterStep::Add(NetnsObject::Mtu(name, mtu))));
             }
         }
         Ok(steps)
     }
 
-    /// The work of [`follow_limits`], as commands.
-    pub fn preview(&self, ctx: &Context, earlier: u32) -> Result<Vec<String>> {
+    /// The work of [`update_bridge_and_port_mtus`], as commands.
+    pub fn dry_run_commands(&self, ctx: &Context, earlier: u32) -> Result<Vec<String>> {
         let mut all = Vec::new();
-        for (record, mtu) in self.list_resized(ctx, earlier)? {
+        for (record, mtu) in self.list_attachments_to_resize(ctx, earlier)? {
             let owner = &record.owner;
             all.push(format!(
                 "netpipe exec {} ip link set {} mtu {mtu}",
@@ -264,25 +282,30 @@ impl MtuLimits {
             );
         }
 
-        let mut steps = self.plan_router_links(ctx, |mtu| mtu != self.port_mtu())?;
+        let mut steps =
+            self.plan_router_link_mtus(ctx, |mtu| mtu != self.default_attachment_mtu())?;
         if self.is_own_linux_bridge() {
-            steps.extend(plan_bridge_mtu(&self.name, self.port_mtu(), self.link.mtu));
+            steps.extend(plan_bridge_mtu(
+                &self.name,
+                self.default_attachment_mtu(),
+                self.link.mtu,
+            ));
         }
-        all.extend(commands(&steps, ""));
+        all.extend(steps_to_commands(&steps, ""));
         Ok(all)
     }
 }
 
 /// The link of a Linux or Open vSwitch bridge, and those of its ports.
 fn read_ports(ctx: &Context, name: &IfName) -> Result<Option<(Link, Vec<Link>)>> {
-    let netlink = &mut ctx.host_netlink()?;
+    let netlink = &mut ctx.open_host_netlink()?;
     let Some(link) = links::find(netlink, name)? else {
         return Ok(None);
     };
     if link.is_bridge() {
         return Ok(host_bridge::find(ctx, name)?.map(|found| (found.link, found.ports)));
     }
-    if !ovs_bridge::has(ctx, name)? {
+    if !ovs_bridge::exists(ctx, name)? {
         return Ok(None);
     }
 
@@ -291,8 +314,8 @@ fn read_ports(ctx: &Context, name: &IfName) -> Result<Option<(Link, Vec<Link>)>>
         ports.retain(|link| {
             found
                 .bridge
-                .others()
-                .any(|port| port.is_link() && port.name == link.name)
+                .ports_except_local()
+                .any(|port| port.is_system_port() && port.name == link.name)
         });
         (link, ports)
     }))
@@ -316,28 +339,32 @@ fn choose_attachment_mtu(
     }
 }
 
-pub(super) fn check_resizable(record: &AttachmentRecord, mtu: u32) -> Result<()> {
-    if mtu >= LEAST_MTU_OF_IPV6 {
+pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
+    if mtu >= IPV6_MIN_MTU {
         return Ok(());
     }
     let of_link = format!("/{}/", record.owner.ifname);
     let mut keys = record.sysctls.iter().map(|setting| &setting.key);
     if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&of_link)) {
         return Err(Error::failed(format!(
-            "it has IPv6 settings, which need an MTU of {LEAST_MTU_OF_IPV6}"
+            "it has IPv6 settings, which need an MTU of {IPV6_MIN_MTU}"
         )));
     }
-    if record.own_addresses().iter().any(IpNetwork::is_ipv6) {
+    if record
+        .static_and_leased_addresses()
+        .iter()
+        .any(IpNetwork::is_ipv6)
+    {
         return Err(Error::failed(format!(
-            "it has IPv6 addresses, which need an MTU of {LEAST_MTU_OF_IPV6}"
+            "it has IPv6 addresses, which need an MTU of {IPV6_MIN_MTU}"
         )));
     }
     Ok(())
 }
 
 /// Sets the MTU of both ends of an attachment. The record changes last, so a repeat after a crash finds it again.
-pub(crate) fn resize_attachment(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
-    let Some(locked) = target_state::locked(ctx, seen)? else {
+pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
+    let Some(locked) = target_state::query_and_lock(ctx, seen)? else {
         return Ok(());
     };
     let record = &locked.record;
@@ -346,9 +373,9 @@ pub(crate) fn resize_attachment(ctx: &Context, seen: &AttachmentRecord, mtu: u32
             "a command that worked on `{}` did not finish",
             record.owner.target
         ))
-        .hint("`netpipe check --repair` settles it"));
+        .with_hint("`netpipe check --repair` settles it"));
     }
-    check_resizable(record, mtu)?;
+    check_attachment_accepts_mtu(record, mtu)?;
 
     let registry = ctx.registry()?;
     let resized = AttachmentRecord {
@@ -361,38 +388,38 @@ pub(crate) fn resize_attachment(ctx: &Context, seen: &AttachmentRecord, mtu: u32
     };
     // A stopped target gets the MTU from its record when it starts.
     let TargetState::Here(place) = &locked.target_state else {
-        return registry.update(record, &resized);
+        return registry.update_attachment(record, &resized);
     };
 
-    let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    let steps = plan_both_ends(&mut site, &resized, mtu > record.mtu)?;
+    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
+    let steps = plan_veth_pair_mtu(&mut site, &resized, mtu > record.mtu)?;
     let mut executor = site.executor(ctx);
     let outcome = executor
-        .run(&steps)
-        .and_then(|()| registry.update(record, &resized));
-    commit_or_undo(executor, outcome, || Ok(()))
+        .run_steps(&steps)
+        .and_then(|()| registry.update_attachment(record, &resized));
+    commit_or_roll_back(executor, outcome, || Ok(()))
 }
 
-fn plan_both_ends(
-    site: &mut Site<'_>,
+fn plan_veth_pair_mtu(
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     rises: bool,
 ) -> Result<Vec<Step>> {
     // An end that somebody else has lowered even further stays so.
     let plan_end = |side, name, mtu: u32, link: &Link| {
         (link.mtu > mtu || rises && link.mtu < mtu)
-            .then(|| Step::set_mtu(side, name, mtu, link.mtu))
+            .then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
     };
 
     let dev = &record.owner.ifname;
     let inner = site.inside.link(dev);
     let mut steps = Vec::from_iter(
-        inner.and_then(|link| plan_end(Side::Target, dev, record.inner_mtu(), link)),
+        inner.and_then(|link| plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link)),
     );
     if let Some(name) = &record.host_ifname
         && let Some(link) = links::find(&mut site.host, name)?
     {
-        steps.extend(plan_end(Side::Host, name, record.port_mtu(), &link));
+        steps.extend(plan_end(NetnsSide::Host, name, record.port_mtu(), &link));
     }
     // The container never sends more than the host's end takes.
     if rises {

@@ -2,59 +2,66 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::host_bridge::{self, own_addresses};
-use super::ovs_owner::{OWN_PORT, OWN_TUNNEL, PortOwner, is_ours};
-use super::{NewBridge, furnish, owner, refuse_different, taken_port};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::undo::run_or_undo;
+use super::host_bridge::{self, global_addresses_of_link};
+use super::ovs_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
+use super::{
+    BridgeRequest, already_enslaved_error, owner, plan_addresses_and_link_up,
+    reject_differing_options,
+};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_plan::kind::bridge as plan;
 use netpipe_plan::{OvsStep, Step};
-use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, auto_bridge};
-use netpipe_resolve::ovs::{datapath, may_be_local};
-use netpipe_spec::{Datapath, IfName, is_ovs_name, shown};
-use netpipe_sys::addr::{self, Address};
+use netpipe_registry::record::{
+    AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK, auto_bridge_owner_mark,
+};
+use netpipe_resolve::ovs::{choose_datapath_type, may_be_internal_port};
+use netpipe_spec::{Datapath, IfName, escape_truncated, has_ovs_prefix};
+use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{self, Bridge, Client};
+use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsdbClient};
 use netpipe_sys::sysctl;
 
 /// An Open vSwitch bridge, with its kernel link and addresses.
 #[derive(Debug)]
 pub struct OvsBridgeState {
-    pub bridge: Bridge,
+    pub bridge: OvsBridgeRow,
     pub link: Option<Link>,
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<InterfaceAddress>,
     /// For each port but the local one: its owner, and whether its link is gone.
-    pub owners: Vec<(PortOwner, bool)>,
+    pub owners: Vec<(OvsPortOwner, bool)>,
 }
 
 /// The step that creates the bridge, or makes an automatic one permanent; none if it already is.
-fn own_step(
+fn plan_create_or_make_permanent(
     ctx: &Context,
-    client: &mut Client,
+    client: &mut OvsdbClient,
     existing: Option<&OvsBridgeState>,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
 ) -> Result<Option<OvsStep>> {
-    let (db, name) = (ctx.ovs_db(), wanted.name.clone());
+    let (db, name) = (ctx.ovsdb_address(), wanted.name.clone());
     if let Some(found) = existing {
-        check_equal(found, wanted)?;
-        let before = found.bridge.mark().unwrap_or_default();
-        return Ok((before != OWN_BRIDGE).then(|| OvsStep::MarkBridge {
-            db,
-            name,
-            mark: OWN_BRIDGE.into(),
-            before: before.to_owned(),
-        }));
+        check_matches_request(found, wanted)?;
+        let before = found.bridge.owner_mark().unwrap_or_default();
+        return Ok(
+            (before != PERMANENT_BRIDGE_OWNER_MARK).then(|| OvsStep::MarkBridge {
+                db,
+                name,
+                mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
+                before: before.to_owned(),
+            }),
+        );
     }
-    let facts = ovsdb::facts(client, name.as_str())?;
+    let facts = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
     let mac = wanted.mac;
-    let bridge = ovsdb::NewBridge {
-        datapath_type: datapath(&facts, wanted.datapath)?,
-        mac: mac.unwrap_or_else(|| host_bridge::own_mac(ctx, &name)),
+    let bridge = ovsdb::OvsBridgeConfig {
+        datapath_type: choose_datapath_type(&facts, wanted.datapath)?,
+        mac: mac.unwrap_or_else(|| host_bridge::default_mac(ctx, &name)),
         mtu: wanted.mtu,
         stp: wanted.stp,
-        mark: OWN_BRIDGE.into(),
+        mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
         name,
     };
     Ok(Some(OvsStep::AddBridge { db, bridge }))
@@ -62,36 +69,40 @@ fn own_step(
 
 /// The steps that create an Open vSwitch bridge. An existing bridge of netpipe's is accepted if it
 /// matches the request.
-pub(crate) fn add_steps(
+pub(crate) fn plan_add(
     ctx: &Context,
     existing: Option<&OvsBridgeState>,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
 ) -> Result<Vec<Step>> {
-    let mut client = ctx.switch()?;
+    let mut client = ctx.connect_ovsdb()?;
     let name = &wanted.name;
-    let own = own_step(ctx, &mut client, existing, wanted)?;
+    let own = plan_create_or_make_permanent(ctx, &mut client, existing, wanted)?;
     let mut steps = Vec::from_iter(own.map(Step::Ovs));
     let accept_ra = match existing {
-        None => host_bridge::accept_ra(),
+        None => host_bridge::read_default_accept_ra(),
         Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
     };
-    steps.extend(plan::ignore_ra(name, accept_ra.as_deref()));
+    steps.extend(plan::disable_accept_ra_step(name, accept_ra.as_deref()));
     let held = existing.map_or(&[][..], |found| &found.addresses);
     let link = existing.and_then(|found| found.link.as_ref());
-    steps.extend(furnish(wanted, held, link.is_some_and(|link| link.up)));
-    let mut netlink = ctx.host_netlink()?;
+    steps.extend(plan_addresses_and_link_up(
+        wanted,
+        held,
+        link.is_some_and(|link| link.up),
+    ));
+    let mut netlink = ctx.open_host_netlink()?;
     for port in &wanted.ports {
         if is_new_port(ctx, &mut netlink, &mut client, name, port)? {
-            let port = ovsdb::NewPort {
+            let port = ovsdb::OvsPortConfig {
                 bridge: name.clone(),
                 name: port.clone(),
                 kind: None,
                 options: [].into(),
                 vlan: None,
                 protected: false,
-                mark: OWN_PORT.into(),
+                mark: PORT_OWNER_MARK.into(),
             };
-            let db = ctx.ovs_db();
+            let db = ctx.ovsdb_address();
             steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
         }
     }
@@ -102,34 +113,34 @@ pub(crate) fn add_steps(
 fn is_new_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    client: &mut Client,
+    client: &mut OvsdbClient,
     name: &IfName,
     port: &IfName,
 ) -> Result<bool> {
-    match ovsdb::port_of(client, port.as_str())? {
+    match ovsdb::find_port_and_bridge(client, port.as_str())? {
         Some((bridge, _)) if bridge == name.as_str() => return Ok(false),
         Some((bridge, _)) => {
             return Err(Error::conflict(format!(
                 "`{port}` is a port of the Open vSwitch bridge `{}` already",
-                shown(&bridge)
+                escape_truncated(&bridge)
             ))
-            .hint(format!("take it out first: ovs-vsctl del-port {port}")));
+            .with_hint(format!("take it out first: ovs-vsctl del-port {port}")));
         }
         None => {}
     }
-    match links::there(netlink, port)?.master {
-        Some(_) => Err(taken_port(ctx, port)),
+    match links::require_link(netlink, port)?.master {
+        Some(_) => Err(already_enslaved_error(ctx, port)),
         None => Ok(true),
     }
 }
 
-fn check_equal(found: &OvsBridgeState, wanted: &NewBridge) -> Result<()> {
+fn check_matches_request(found: &OvsBridgeState, wanted: &BridgeRequest) -> Result<()> {
     let name = &wanted.name;
-    if !is_ours(&found.bridge) {
+    if !is_netpipe_bridge(&found.bridge) {
         return Err(Error::conflict(format!(
             "there is an Open vSwitch bridge `{name}`, and it is not netpipe's"
         ))
-        .hint("attach to it as it is, or specify another name"));
+        .with_hint("attach to it as it is, or specify another name"));
     }
     let mut differs = Vec::new();
     let link = found.link.as_ref();
@@ -147,53 +158,57 @@ fn check_equal(found: &OvsBridgeState, wanted: &NewBridge) -> Result<()> {
         differs.push("it is not running the spanning tree protocol".into());
     }
     let userspace = |kind| kind == Datapath::Netdev;
-    if (wanted.datapath).is_some_and(|kind| userspace(kind) != found.bridge.is_userspace()) {
+    if (wanted.datapath)
+        .is_some_and(|kind| userspace(kind) != found.bridge.has_userspace_datapath())
+    {
         return Err(
-            Error::conflict("it exists, and its datapath is of another type").hint(format!(
+            Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
                 "a bridge keeps its datapath; remove it first: netpipe bridge del {name}"
             )),
         );
     }
-    refuse_different(&differs)
+    reject_differing_options(&differs)
 }
 
 /// Removes an Open vSwitch bridge. The caller holds its lock and has checked that no attachment
 /// uses it.
-pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
+pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(found) = find(ctx, name)? else {
-        return owner::forget(ctx, name);
+        return owner::delete(ctx, name);
     };
-    if !is_ours(&found.bridge) {
+    if !is_netpipe_bridge(&found.bridge) {
         return Err(Error::conflict("it is not netpipe's, so it stays")
-            .hint(format!("remove it yourself: ovs-vsctl del-br {name}")));
+            .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")));
     }
-    for (port, (owner, _)) in found.bridge.others().zip(&found.owners) {
-        let shown = shown(&port.name);
-        if matches!(owner, PortOwner::Attachment(..)) {
+    for (port, (owner, _)) in found.bridge.ports_except_local().zip(&found.owners) {
+        let shown = escape_truncated(&port.name);
+        if matches!(owner, OvsPortOwner::Attachment(..)) {
             return Err(Error::conflict(format!(
                 "attachments of another state directory use it: port `{shown}` is {owner}"
             ))
-            .hint("detach them with that --state-dir"));
+            .with_hint("detach them with that --state-dir"));
         }
-        if !port.is_link() {
-            let kind = port.interface().map_or("", |interface| &interface.kind);
+        if !port.is_system_port() {
+            let kind = port
+                .first_interface()
+                .map_or("", |interface| &interface.kind);
             return Err(Error::conflict(format!(
                 "its port `{shown}`, of type {kind}, would go with it"
             ))
-            .hint(match port.mark() == Some(OWN_TUNNEL) {
+            .with_hint(match port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
                 true => format!("take it out first: netpipe tunnel del {shown}"),
                 false => format!("take it out first: ovs-vsctl del-port {shown}"),
             }));
         }
     }
     let step = Step::Ovs(OvsStep::DelBridge {
-        db: ctx.ovs_db(),
+        db: ctx.ovsdb_address(),
         name: name.clone(),
-        mark: found.bridge.mark().unwrap_or_default().to_owned(),
+        mark: found.bridge.owner_mark().unwrap_or_default().to_owned(),
         only_unused: false,
     });
-    let remove = || run_or_undo(ctx, &mut ctx.host_netlink()?, &[step]);
-    owner::without(ctx, name, remove).map(|_| true)
+    let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
+    owner::delete_record_then_bridge(ctx, name, remove).map(|_| true)
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
@@ -203,30 +218,36 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
     if found.is_some() {
         return Ok(found);
     }
-    match links::find(&mut ctx.host_netlink()?, name)? {
+    match links::find(&mut ctx.open_host_netlink()?, name)? {
         None => Ok(None),
-        Some(link) => Err(host_bridge::is_not(name, &link, "an Open vSwitch bridge")
-            .hint("see `netpipe bridge list`")),
+        Some(link) => {
+            Err(
+                host_bridge::wrong_link_kind_error(name, &link, "an Open vSwitch bridge")
+                    .with_hint("see `netpipe bridge list`"),
+            )
+        }
     }
 }
 
 pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
-    let bridges = ovsdb::bridges(&mut ctx.switch()?)?;
-    let mut netlink = ctx.host_netlink()?;
+    let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
+    let mut netlink = ctx.open_host_netlink()?;
     let cannot = || "cannot list bridges".to_owned();
-    let links = link::list(&mut netlink).or_failed(cannot)?;
-    let addresses = addr::list(&mut netlink).or_failed(cannot)?;
+    let links = link::list(&mut netlink).or_fail_with(cannot)?;
+    let addresses = addr::list(&mut netlink).or_fail_with(cannot)?;
     let named = links.iter().map(|link| (link.name.as_str(), link));
     let by_name: HashMap<&str, &Link> = named.collect();
     let found = bridges.into_iter().map(|bridge| {
         let link = by_name.get(bridge.name.as_str()).copied();
-        let owners = bridge.others().map(|port| {
-            let gone = port.is_link() && !by_name.contains_key(port.name.as_str());
-            (PortOwner::of(port), gone)
+        let owners = bridge.ports_except_local().map(|port| {
+            let gone = port.is_system_port() && !by_name.contains_key(port.name.as_str());
+            (OvsPortOwner::from_port(port), gone)
         });
         OvsBridgeState {
             owners: owners.collect(),
-            addresses: link.map_or_else(Vec::new, |link| own_addresses(&addresses, link.index)),
+            addresses: link.map_or_else(Vec::new, |link| {
+                global_addresses_of_link(&addresses, link.index)
+            }),
             link: link.cloned(),
             bridge,
         }
@@ -235,38 +256,38 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
 }
 
 /// Whether Open vSwitch has a bridge of that name. A host link of that name proves nothing.
-pub fn has(ctx: &Context, name: &IfName) -> Result<bool> {
-    if !ctx.has_switch() {
+pub fn exists(ctx: &Context, name: &IfName) -> Result<bool> {
+    if !ctx.has_ovs() {
         return Ok(false);
     }
-    let link = links::find(&mut ctx.host_netlink()?, name)?;
+    let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     // Most links can be ruled out without asking the database, which may hang.
-    if link.is_some_and(|link| !may_be_local(&link)) {
+    if link.is_some_and(|link| !may_be_internal_port(&link)) {
         return Ok(false);
     }
-    let facts = ovsdb::facts(&mut ctx.switch()?, name.as_str())?;
+    let facts = ovsdb::query_bridge_and_datapaths(&mut ctx.connect_ovsdb()?, name.as_str())?;
     Ok(facts.bridge.is_some())
 }
 
 /// Whether a name refers to an Open vSwitch bridge. If no such link exists, the name decides. The
 /// database is not asked about links of other kinds.
-pub fn is_meant(ctx: &Context, name: &IfName) -> Result<bool> {
-    match links::find(&mut ctx.host_netlink()?, name)? {
-        Some(_) => has(ctx, name),
-        None => Ok(is_ovs_name(name)),
+pub fn name_refers_to_ovs(ctx: &Context, name: &IfName) -> Result<bool> {
+    match links::find(&mut ctx.open_host_netlink()?, name)? {
+        Some(_) => exists(ctx, name),
+        None => Ok(has_ovs_prefix(name)),
     }
 }
 
-pub fn links_of(netlink: &mut NetlinkSocket) -> Result<HashSet<String>> {
+pub fn list_host_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet<String>> {
     let links = links::list(netlink)?;
     Ok(links.into_iter().map(|link| link.name).collect())
 }
 
 /// A snapshot of the Open vSwitch bridges that some attachments use.
 #[derive(Debug, Default)]
-pub struct Switched(Vec<Bridge>);
+pub struct OvsBridgesSnapshot(Vec<OvsBridgeRow>);
 
-impl Switched {
+impl OvsBridgesSnapshot {
     /// Reads the databases that the records name, if any.
     pub fn read(ctx: &Context, records: &[AttachmentRecord]) -> Result<Self> {
         let mut databases: Vec<_> = records.iter().filter_map(|r| r.ovs_db.as_ref()).collect();
@@ -274,29 +295,38 @@ impl Switched {
         databases.dedup();
         let mut all = Vec::new();
         for db in databases {
-            all.extend(ovsdb::bridges(&mut Client::connect(db, &ctx.interrupt)?)?);
+            all.extend(ovsdb::list_bridges(&mut OvsdbClient::connect(
+                db,
+                &ctx.interrupt,
+            )?)?);
         }
         Ok(Self(all))
     }
 
     /// Whether an attachment's host end is a port with its mark.
     pub fn has_port(&self, record: &AttachmentRecord) -> bool {
-        let mark = record.mark();
-        let mut ports = self.0.iter().flat_map(Bridge::others);
+        let mark = record.owner_mark();
+        let mut ports = self.0.iter().flat_map(OvsBridgeRow::ports_except_local);
         ports.any(|port| {
-            record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name) && port.is_of(&mark)
+            record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name)
+                && port.matches_owner_mark(&mark)
         })
     }
 
     /// Whether the attachment's bridge is automatic and has no ports except those of `gone`.
-    pub fn is_unused(&self, record: &AttachmentRecord, gone: &[AttachmentRecord]) -> bool {
-        let leaves = |port: &ovsdb::Port| {
+    pub fn is_unused_auto_bridge(
+        &self,
+        record: &AttachmentRecord,
+        gone: &[AttachmentRecord],
+    ) -> bool {
+        let leaves = |port: &ovsdb::OvsPortRow| {
             let mut ends = gone.iter().filter_map(|record| record.host_ifname.as_ref());
             ends.any(|end| end.as_str() == port.name)
         };
         let mut named = self.0.iter().filter(|b| b.name == record.link.as_str());
         named.any(|bridge| {
-            bridge.mark() == Some(&auto_bridge(record.store)) && bridge.others().all(leaves)
+            bridge.owner_mark() == Some(&auto_bridge_owner_mark(record.store))
+                && bridge.ports_except_local().all(leaves)
         })
     }
 }

@@ -3,17 +3,17 @@
 use std::fmt;
 
 use netpipe_resolve::host::is_bridge_mark;
-use netpipe_spec::{MARK, StoreId, shown};
-use netpipe_sys::ovsdb::{Bridge, Port};
+use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_truncated};
+use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 
 /// The mark of a port from `netpipe bridge add --port`, which is removed with its bridge.
-pub const OWN_PORT: &str = "netpipe:port";
+pub const PORT_OWNER_MARK: &str = "netpipe:port";
 
 /// The mark of a port that is a tunnel of netpipe's.
-pub const OWN_TUNNEL: &str = "netpipe:tunnel";
+pub const TUNNEL_OWNER_MARK: &str = "netpipe:tunnel";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PortOwner {
+pub enum OvsPortOwner {
     /// An attachment: its store, and `host/target/ifname`.
     Attachment(Option<StoreId>, String),
     /// Another netpipe command.
@@ -31,10 +31,16 @@ pub enum PortOwner {
     Unknown,
 }
 
-impl PortOwner {
-    pub fn of(port: &Port) -> Self {
-        if let Some(mark) = port.mark().and_then(|mark| mark.strip_prefix(MARK)) {
-            return match (port.mark().and_then(StoreId::of_mark), mark.split_once('/')) {
+impl OvsPortOwner {
+    pub fn from_port(port: &OvsPortRow) -> Self {
+        if let Some(mark) = port
+            .owner_mark()
+            .and_then(|mark| mark.strip_prefix(OWNER_MARK_PREFIX))
+        {
+            return match (
+                port.owner_mark().and_then(StoreId::from_owner_mark),
+                mark.split_once('/'),
+            ) {
                 (Some(store), Some((_, owner))) => Self::Attachment(Some(store), owner.to_owned()),
                 (None, Some(_)) => Self::Attachment(None, mark.to_owned()),
                 _ => Self::Netpipe,
@@ -48,11 +54,11 @@ impl PortOwner {
         if let (Some(container), Some(ifname)) = (noted("container_id"), noted("container_iface")) {
             return Self::OvsDocker { container, ifname };
         }
-        pipework(&port.name).unwrap_or(Self::Unknown)
+        parse_pipework_port_name(&port.name).unwrap_or(Self::Unknown)
     }
 
     /// The foreign tool that manages the port.
-    pub fn tool(&self) -> Option<&'static str> {
+    pub fn foreign_tool_name(&self) -> Option<&'static str> {
         match self {
             Self::OvsDocker { .. } => Some("ovs-docker"),
             Self::Pipework { .. } => Some("pipework"),
@@ -62,57 +68,57 @@ impl PortOwner {
 }
 
 /// Parses pipework's name for a host end (`LOCAL_IFNAME` in its script).
-fn pipework(name: &str) -> Option<PortOwner> {
+fn parse_pipework_port_name(name: &str) -> Option<OvsPortOwner> {
     let (ifname, pid) = name.strip_prefix('v')?.rsplit_once("pl")?;
     let digits = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
     let pid = pid.parse().ok().filter(|_| digits)?;
-    (!ifname.is_empty()).then(|| PortOwner::Pipework {
+    (!ifname.is_empty()).then(|| OvsPortOwner::Pipework {
         pid,
         ifname: ifname.to_owned(),
     })
 }
 
-impl fmt::Display for PortOwner {
+impl fmt::Display for OvsPortOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Attachment(_, owner) => write!(f, "netpipe: {}", shown(owner)),
+            Self::Attachment(_, owner) => write!(f, "netpipe: {}", escape_truncated(owner)),
             Self::Netpipe => f.write_str("netpipe"),
             Self::OvsDocker { container, ifname } => write!(
                 f,
                 "ovs-docker: {} of container {}",
-                shown(ifname),
-                shown(container)
+                escape_truncated(ifname),
+                escape_truncated(container)
             ),
             Self::Pipework { pid, ifname } => {
-                write!(f, "pipework: {} of process {pid}", shown(ifname))
+                write!(f, "pipework: {} of process {pid}", escape_truncated(ifname))
             }
             Self::Unknown => f.write_str("-"),
         }
     }
 }
 
-pub fn is_ours(bridge: &Bridge) -> bool {
-    bridge.mark().is_some_and(is_bridge_mark)
+pub fn is_netpipe_bridge(bridge: &OvsBridgeRow) -> bool {
+    bridge.owner_mark().is_some_and(is_bridge_mark)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::PortOwner;
-    use netpipe_sys::ovsdb::{Interface, MARK_KEY, Port};
+    use super::OvsPortOwner;
+    use netpipe_sys::ovsdb::{OWNER_MARK_EXTERNAL_ID, OvsInterfaceRow, OvsPortRow};
 
-    fn port(name: &str, mark: Option<&str>, noted: &[(&str, &str)]) -> Port {
+    fn sample_port(name: &str, mark: Option<&str>, noted: &[(&str, &str)]) -> OvsPortRow {
         let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
-        Port {
+        OvsPortRow {
             name: name.into(),
             external_ids: mark
-                .map(|mark| (MARK_KEY.into(), mark.into()))
+                .map(|mark| (OWNER_MARK_EXTERNAL_ID.into(), mark.into()))
                 .into_iter()
                 .collect(),
-            interfaces: vec![Interface {
+            interfaces: vec![OvsInterfaceRow {
                 external_ids: noted.iter().map(owned).collect(),
-                ..Interface::default()
+                ..OvsInterfaceRow::default()
             }],
-            ..Port::default()
+            ..OvsPortRow::default()
         }
     }
 
@@ -121,28 +127,28 @@ mod tests {
         let noted = [("container_id", "web"), ("container_iface", "eth1")];
         for (port, said) in [
             (
-                port("x", Some("netpipe:0123abcd/h1/web/eth1"), &[]),
+                sample_port("x", Some("netpipe:0123abcd/h1/web/eth1"), &[]),
                 "netpipe: h1/web/eth1",
             ),
             (
-                port("x", Some("netpipe:h1/web/eth1"), &[]),
+                sample_port("x", Some("netpipe:h1/web/eth1"), &[]),
                 "netpipe: h1/web/eth1",
             ),
-            (port("x", Some("netpipe:port"), &noted), "netpipe"),
+            (sample_port("x", Some("netpipe:port"), &noted), "netpipe"),
             (
-                port("ab12_l", None, &noted),
+                sample_port("ab12_l", None, &noted),
                 "ovs-docker: eth1 of container web",
             ),
-            (port("ab12_l", None, &noted[..1]), "-"),
+            (sample_port("ab12_l", None, &noted[..1]), "-"),
             (
-                port("veth1pl4242", None, &[]),
+                sample_port("veth1pl4242", None, &[]),
                 "pipework: eth1 of process 4242",
             ),
-            (port("veth1pl", None, &[]), "-"),
-            (port("vpl12", None, &[]), "-"),
-            (port("veth1", Some("somebody"), &[]), "-"),
+            (sample_port("veth1pl", None, &[]), "-"),
+            (sample_port("vpl12", None, &[]), "-"),
+            (sample_port("veth1", Some("somebody"), &[]), "-"),
         ] {
-            assert_eq!(PortOwner::of(&port).to_string(), said);
+            assert_eq!(OvsPortOwner::from_port(&port).to_string(), said);
         }
     }
 }

@@ -3,45 +3,45 @@
 
 use ipnetwork::IpNetwork;
 
-use super::NewBridge;
+use super::BridgeRequest;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::fault;
-use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
+use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
 use netpipe_spec::IfName;
 
 /// Records a bridge's options, then creates it. For an existing bridge they are merged with the
 /// recorded ones.
-pub fn made_as<T>(
+pub fn record_then_create<T>(
     ctx: &Context,
-    wanted: &NewBridge,
+    wanted: &BridgeRequest,
     is_new: bool,
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let before = of(ctx, &wanted.name)?;
+    let before = find(ctx, &wanted.name)?;
     let mut record = draft_record(ctx, &wanted.name, is_new, before.as_ref());
     let asked = build_settings(ctx, wanted)?;
     record.made = Some(match record.made.filter(|_| !is_new) {
-        Some(earlier) => earlier.and(asked),
+        Some(earlier) => earlier.merged_with(asked),
         None => asked,
     });
-    recorded(ctx, before.as_ref(), &record, make)
+    write_record_then_apply(ctx, before.as_ref(), &record, make)
 }
 
 /// Drops addresses from a bridge's record, then removes them; restores the record if that fails.
-pub fn without_addresses(
+pub fn unrecord_then_remove_addresses(
     ctx: &Context,
     name: &IfName,
     leaving: &[IpNetwork],
     remove: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let before = of(ctx, name)?;
+    let before = find(ctx, name)?;
     let mut record = draft_record(ctx, name, false, before.as_ref());
     if let Some(made) = &mut record.made {
         made.addresses.retain(|ip| !leaving.contains(ip));
     }
-    recorded(ctx, before.as_ref(), &record, remove)
+    write_record_then_apply(ctx, before.as_ref(), &record, remove)
 }
 
 pub(super) fn draft_record(
@@ -52,14 +52,17 @@ pub(super) fn draft_record(
 ) -> BridgeRecord {
     let new = || BridgeRecord::new(&ctx.host, name);
     let mut record = before.cloned().unwrap_or_else(new);
-    if let Some(topology) = ctx.origin.topology().filter(|_| is_new) {
+    if let Some(topology) = ctx.origin.topology_name().filter(|_| is_new) {
         record.topology = Some(topology.clone());
     }
     record
 }
 
-pub(super) fn build_settings(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
-    Ok(MadeBridge {
+pub(super) fn build_settings(
+    ctx: &Context,
+    wanted: &BridgeRequest,
+) -> Result<RecordedBridgeConfig> {
+    Ok(RecordedBridgeConfig {
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         ovs: wanted.ovs,
@@ -76,35 +79,40 @@ pub(super) fn build_settings(ctx: &Context, wanted: &NewBridge) -> Result<MadeBr
 }
 
 /// Writes the record and runs `make`; restores the previous record if that fails.
-pub(crate) fn recorded<T>(
+pub(crate) fn write_record_then_apply<T>(
     ctx: &Context,
     before: Option<&BridgeRecord>,
     record: &BridgeRecord,
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let is_empty = !record.owns_bridge() && record.port_vlans.is_empty();
+    let is_empty = !record.records_bridge_itself() && record.port_vlans.is_empty();
     if before.map_or(is_empty, |before| before == record) {
         return make();
     }
     let registry = ctx.registry()?;
     match is_empty {
-        true => registry.forget(record)?,
-        false => registry.replace(before, record)?,
+        true => registry.delete_record(record)?,
+        false => registry.upsert_record(before, record)?,
     }
-    let made = fault::point("the record").and_then(|()| make());
+    let made = fault::inject_if_due("the record").and_then(|()| make());
     if made.is_err() {
-        registry.restore(record, before)?;
+        registry.roll_back_record(record, before)?;
     }
     made
 }
 
-pub fn of(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
-    ctx.registry()?.single(&keys::bridge(&ctx.host, name))
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
+    ctx.registry()?
+        .get_record(&keys::bridge_key(&ctx.host, name))
 }
 
 /// Changes a bridge's recorded options, if it has any. The caller holds the bridge's lock.
-pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)) -> Result<()> {
-    let Some(before) = of(ctx, name)? else {
+pub fn update_options(
+    ctx: &Context,
+    name: &IfName,
+    change: impl FnOnce(&mut RecordedBridgeConfig),
+) -> Result<()> {
+    let Some(before) = find(ctx, name)? else {
         return Ok(());
     };
     let mut after = before.clone();
@@ -113,20 +121,24 @@ pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)
     }
     match after == before {
         true => Ok(()),
-        false => ctx.registry()?.swap(&before, &after),
+        false => ctx.registry()?.update_record(&before, &after),
     }
 }
 
 /// Deletes a bridge's record and then the bridge, so that no repair recreates it if this process is
 /// killed. Restores the record on failure. Returns whether it had options, not just a topology.
-pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>) -> Result<bool> {
-    let Some(record) = of(ctx, name)? else {
+pub fn delete_record_then_bridge(
+    ctx: &Context,
+    name: &IfName,
+    remove: impl FnOnce() -> Result<()>,
+) -> Result<bool> {
+    let Some(record) = find(ctx, name)? else {
         return remove().map(|()| false);
     };
     let registry = ctx.registry()?;
-    registry.forget(&record)?;
+    registry.delete_record(&record)?;
     if let Err(error) = remove() {
-        registry.restore(&record, Some(&record))?;
+        registry.roll_back_record(&record, Some(&record))?;
         return Err(error);
     }
     Ok(record.made.is_some())
@@ -134,15 +146,15 @@ pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>
 
 /// Deletes the record of a bridge that is gone. Returns whether it had options, not just a
 /// topology.
-pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
-    without(ctx, name, || Ok(()))
+pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
+    delete_record_then_bridge(ctx, name, || Ok(()))
 }
 
 /// Drops the recorded VLANs of an automatic bridge that went with its last user, so that no later one inherits them.
-pub fn forget_automatic(ctx: &Context, name: &IfName) -> Result<()> {
-    let record = of(ctx, name)?.filter(|it| !it.owns_bridge());
-    if record.is_some() && links::find(&mut ctx.host_netlink()?, name)?.is_none() {
-        forget(ctx, name)?;
+pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
+    let record = find(ctx, name)?.filter(|it| !it.records_bridge_itself());
+    if record.is_some() && links::find(&mut ctx.open_host_netlink()?, name)?.is_none() {
+        delete(ctx, name)?;
     }
     Ok(())
 }
@@ -150,25 +162,30 @@ pub fn forget_automatic(ctx: &Context, name: &IfName) -> Result<()> {
 /// Points the claims of the Compose services that made a bridge at its new link. This takes no lock
 /// of Compose's, which would come before all others: any process that changes such a record
 /// meanwhile has looked at the bridge.
-pub fn renew_claims(ctx: &Context, name: &IfName) -> Result<()> {
-    for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
+pub fn update_compose_claims(ctx: &Context, name: &IfName) -> Result<()> {
+    for record in ctx
+        .registry()?
+        .list_compose_records()?
+        .into_iter()
+        .flatten()
+    {
         let mut after = record.clone();
         let claim = after.bridge.as_mut();
         let Some(claim) = claim.filter(|claim| claim.made && claim.name == *name) else {
             continue;
         };
-        if ctx.is_elsewhere(&record.boot_id, record.host_cookie)? {
+        if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
             continue;
         }
         // The claim of an Open vSwitch bridge has no index.
         if !claim.ovs
-            && let Some(link) = links::find(&mut ctx.host_netlink()?, name)?
+            && let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)?
         {
             claim.index = link.index;
         }
         (after.boot_id, after.host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
-        if let Err(error) = ctx.registry()?.swap(&record, &after) {
-            tracing::info!(%error, service = record.name(), "its record was changed meanwhile");
+        if let Err(error) = ctx.registry()?.update_record(&record, &after) {
+            tracing::info!(%error, service = record.qualified_name(), "its record was changed meanwhile");
         }
     }
     Ok(())

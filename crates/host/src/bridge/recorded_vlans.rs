@@ -6,26 +6,26 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, VlanStep};
-use netpipe_registry::bridge::{BridgeRecord, RecordedVlans};
+use netpipe_registry::bridge::{BridgeRecord, RecordedPortVlans};
 use netpipe_spec::{IfName, VlanEdits};
 
 /// The bridge's record, and the same with other edits for one port.
-pub(crate) fn with_edits(
+pub(crate) fn build_edited_record(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
     edits: VlanEdits,
 ) -> Result<(Option<BridgeRecord>, BridgeRecord)> {
-    let before = owner::of(ctx, bridge)?;
+    let before = owner::find(ctx, bridge)?;
     let mut after = before
         .clone()
         .unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
     match after.port_vlans.iter_mut().find(|one| one.port == *port) {
         Some(known) => known.edits = edits,
-        None => after.port_vlans.push(RecordedVlans {
+        None => after.port_vlans.push(RecordedPortVlans {
             port: port.clone(),
             edits,
-            topology: ctx.origin.topology().cloned(),
+            topology: ctx.origin.topology_name().cloned(),
         }),
     }
     after.port_vlans.retain(|one| !one.edits.is_empty());
@@ -34,7 +34,7 @@ pub(crate) fn with_edits(
 
 /// The steps that give the ports their recorded VLANs. A command names its port, with the edits that
 /// no longer hold.
-pub(crate) fn steps(
+pub(crate) fn plan_port_vlans(
     ctx: &Context,
     record: &BridgeRecord,
     outdated: Option<(&IfName, &VlanEdits)>,
@@ -46,8 +46,8 @@ pub(crate) fn steps(
     let Some(mut bridge) = host_bridge::find(ctx, &record.name)? else {
         return Ok(steps);
     };
-    let (netlink, default) = (&mut ctx.host_netlink()?, bridge.link.default_pvid);
-    let members = filtering::members(netlink)?;
+    let (netlink, default) = (&mut ctx.open_host_netlink()?, bridge.link.default_pvid);
+    let members = filtering::list_vlan_memberships(netlink)?;
     let mut needs_filtering = false;
     for link in std::mem::take(&mut bridge.ports)
         .into_iter()
@@ -60,9 +60,9 @@ pub(crate) fn steps(
         let before = member.map(|one| one.vlans.clone()).unwrap_or_default();
         let mut wanted = before.clone();
         if let Some((_, edits)) = outdated.filter(|(name, _)| **name == port) {
-            wanted = edits.revert_on(wanted, default);
+            wanted = edits.reverted_from(wanted, default);
         }
-        match record.vlans_of(&port) {
+        match record.vlans_of_port(&port) {
             // A tunnel may have taken the name of a port that is gone.
             Some(recorded)
                 if ctx
@@ -70,7 +70,7 @@ pub(crate) fn steps(
                     .tunnel(&port)?
                     .is_none_or(|it| it.bridge.is_none()) =>
             {
-                wanted = recorded.edits.apply_to(wanted, default);
+                wanted = recorded.edits.applied_to(wanted, default);
                 needs_filtering |= !recorded.edits.added.is_empty();
             }
             // Filtering must not cut these off.
@@ -85,8 +85,8 @@ pub(crate) fn steps(
             }));
         }
     }
-    if needs_filtering && bridge.is_ours() {
-        match filtering::turn_on(
+    if needs_filtering && bridge.is_owned_by_netpipe() {
+        match filtering::plan_enable(
             netlink,
             &record.name,
             Some(&bridge.link),
@@ -102,23 +102,23 @@ pub(crate) fn steps(
 }
 
 /// Gives the ports that have just joined their VLANs. With `probes`, fails if the bridge has a loop then.
-pub(crate) fn settle_ports(
+pub(crate) fn apply_and_check_loops(
     ctx: &Context,
     executor: &mut Executor<'_>,
     bridge: &IfName,
     probes: bool,
 ) -> Result<()> {
-    if let Some(record) = owner::of(ctx, bridge)? {
-        executor.run(&steps(ctx, &record, None)?)?;
+    if let Some(record) = owner::find(ctx, bridge)? {
+        executor.run_steps(&plan_port_vlans(ctx, &record, None)?)?;
     }
     match probes {
-        true => loops::refuse(ctx, bridge),
+        true => loops::check_no_loop(ctx, bridge),
         false => Ok(()),
     }
 }
 
 /// Drops the record of a port that has left the bridge.
-pub(crate) fn forget(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
-    let (before, after) = with_edits(ctx, bridge, port, VlanEdits::default())?;
-    owner::recorded(ctx, before.as_ref(), &after, || Ok(()))
+pub(crate) fn remove_port(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
+    let (before, after) = build_edited_record(ctx, bridge, port, VlanEdits::default())?;
+    owner::write_record_then_apply(ctx, before.as_ref(), &after, || Ok(()))
 }

@@ -2,20 +2,23 @@
 
 use ipnetwork::IpNetwork;
 
-use super::host_bridge::{self, own_mac};
+use super::host_bridge::{self, default_mac};
 use super::mtu::{self, MtuLimits};
-use super::ovs_owner::OWN_PORT;
-use super::{NewBridge, add_steps, addresses, filtering, ovs_bridge, owner, port, recorded_vlans};
-use crate::lifecycle::refuse_made_elsewhere;
+use super::ovs_owner::PORT_OWNER_MARK;
+use super::{
+    BridgeRequest, addresses, filtering, ovs_bridge, owner, plan_linux_bridge_add, port,
+    recorded_vlans,
+};
+use crate::lifecycle::require_same_host_netns;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_plan::kind::USUAL_MTU;
-use netpipe_plan::{LanStep, OvsStep, Step, VlanStep};
-use netpipe_registry::bridge::{BridgeRecord, MadeBridge, ReplacedSettings};
+use netpipe_plan::kind::DEFAULT_MTU;
+use netpipe_plan::{HostNetworkStep, OvsStep, Step, VlanStep};
+use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig, ReplacedBridgeSettings};
 use netpipe_spec::{IfName, Mac};
-use netpipe_sys::ovsdb::BridgeSetting;
+use netpipe_sys::ovsdb::OvsBridgeSetting;
 
-pub(super) fn is_under_way(record: &BridgeRecord) -> bool {
+pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
     record.made.iter().any(|made| made.replaces.is_some())
 }
 
@@ -23,18 +26,22 @@ pub(super) fn is_under_way(record: &BridgeRecord) -> bool {
 ///
 /// # Errors
 /// A conflict if the bridge is not netpipe's.
-pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<Vec<Step>> {
-    let netlink = &mut ctx.host_netlink()?;
+pub(super) fn plan_steps(
+    ctx: &Context,
+    name: &IfName,
+    made: &RecordedBridgeConfig,
+) -> Result<Vec<Step>> {
+    let netlink = &mut ctx.open_host_netlink()?;
     let Some(link) = links::find(netlink, name)? else {
         return Ok(Vec::new());
     };
     let replaced = made.replaces.clone().unwrap_or_default();
 
-    let mut parts = NewBridge {
+    let mut parts = BridgeRequest {
         addresses: made.addresses.clone(),
         vlans: made.vlans,
         datapath: made.datapath,
-        ..NewBridge::plain(name)
+        ..BridgeRequest::with_defaults(name)
     };
     // A NIC that has been unplugged does not block a change; `check` reports it.
     for nic in &made.ports {
@@ -44,12 +51,12 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
     }
     let mut mac = made
         .mac
-        .or_else(|| replaced.mac.then(|| own_mac(ctx, name)));
-    if mac == link.mac || port::has_taken_addresses(ctx, name)? {
+        .or_else(|| replaced.mac.then(|| default_mac(ctx, name)));
+    if mac == link.mac || port::bridge_has_nic_addresses(ctx, name)? {
         mac = None;
     }
 
-    let target = BridgeTarget {
+    let target = DesiredBridge {
         parts: &parts,
         made,
         replaced: &replaced,
@@ -62,14 +69,14 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
     };
 
     // Neighbours would go on sending to the old MAC, or to an address's earlier owner.
-    let held = addresses::held(ctx, name)?;
+    let held = addresses::list_current(ctx, name)?;
     let moved = held
         .iter()
         .filter(|ip| mac.is_some() && !replaced.addresses.contains(ip));
     let new = made.addresses.iter().filter(|ip| !held.contains(ip));
     let announced = Vec::from_iter(moved.chain(new).map(IpNetwork::ip));
     if let Some(mac) = mac.or(link.mac).filter(|_| !announced.is_empty()) {
-        steps.push(Step::Lan(LanStep::Announce {
+        steps.push(Step::Lan(HostNetworkStep::Announce {
             dev: name.clone(),
             mac,
             addresses: announced,
@@ -77,26 +84,32 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
     }
 
     steps = addresses::plan_replacement(name, &held, &replaced.addresses, &made.addresses, steps);
-    if owner::of(ctx, name)?.as_ref().is_some_and(is_under_way) {
-        steps.extend(addresses::plan_promotion_reset(name, &replaced.addresses));
+    if owner::find(ctx, name)?
+        .as_ref()
+        .is_some_and(is_change_in_progress)
+    {
+        steps.extend(addresses::plan_promote_secondaries_reset(
+            name,
+            &replaced.addresses,
+        ));
     }
     Ok(steps)
 }
 
 /// What a bridge of either kind is to become.
-struct BridgeTarget<'a> {
+struct DesiredBridge<'a> {
     /// The options that a plain `bridge add` can give it.
-    parts: &'a NewBridge,
-    made: &'a MadeBridge,
-    replaced: &'a ReplacedSettings,
+    parts: &'a BridgeRequest,
+    made: &'a RecordedBridgeConfig,
+    replaced: &'a ReplacedBridgeSettings,
     /// The new MAC and the present one, if they differ.
     macs: Option<(Mac, Mac)>,
 }
 
-fn plan_linux_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step>> {
+fn plan_linux_steps(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
     let name = &target.parts.name;
-    let BridgeTarget { made, replaced, .. } = target;
-    let mut found = host_bridge::existing(ctx, name)?;
+    let DesiredBridge { made, replaced, .. } = target;
+    let mut found = host_bridge::require_bridge(ctx, name)?;
     let mut steps = Vec::new();
 
     // Old ports leave before new ones join, which may lead into the same LAN.
@@ -107,7 +120,7 @@ fn plan_linux_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step
             .position(|port| port.name == nic.as_str())
         {
             found.ports.remove(at);
-            steps.push(Step::set_master(nic, None, Some(name)));
+            steps.push(Step::new_set_master(nic, None, Some(name)));
         }
     }
 
@@ -118,7 +131,7 @@ fn plan_linux_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step
         });
     }
     if let Some((mac, before)) = target.macs {
-        steps.push(Step::Lan(LanStep::SetMac {
+        steps.push(Step::Lan(HostNetworkStep::SetMac {
             name: name.clone(),
             mac,
             before,
@@ -126,13 +139,13 @@ fn plan_linux_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step
     }
     // Before the attachments follow: the kernel does not fix an MTU that the bridge already has from its ports.
     if made.mtu.is_some()
-        && !port::has_taken_addresses(ctx, name)?
+        && !port::bridge_has_nic_addresses(ctx, name)?
         && let Some(mut limits) = MtuLimits::read(ctx, name)?
     {
         limits.chosen = made.mtu;
         steps.extend(mtu::plan_bridge_mtu(
             name,
-            limits.port_mtu(),
+            limits.default_attachment_mtu(),
             found.link.mtu,
         ));
     }
@@ -147,35 +160,39 @@ fn plan_linux_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step
         }));
     }
     if replaced.vlan_filtering {
-        steps.extend(filtering::plan_turning_off(ctx, name)?);
+        steps.extend(filtering::plan_disable_if_unused(ctx, name)?);
     }
 
-    steps.extend(add_steps(ctx, Some(&found), target.parts)?);
+    steps.extend(plan_linux_bridge_add(ctx, Some(&found), target.parts)?);
     Ok(steps)
 }
 
-fn plan_ovs_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step>> {
-    use BridgeSetting::{Mac, Mtu, Stp};
+fn plan_ovs_steps(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
+    use OvsBridgeSetting::{Mac, Mtu, Stp};
     let name = &target.parts.name;
-    let BridgeTarget { made, replaced, .. } = target;
+    let DesiredBridge { made, replaced, .. } = target;
     let Some(found) = ovs_bridge::find(ctx, name)? else {
         return Ok(Vec::new());
     };
 
     let mut steps = Vec::new();
     for nic in &replaced.ports {
-        if found.bridge.others().any(|port| port.name == nic.as_str()) {
+        if found
+            .bridge
+            .ports_except_local()
+            .any(|port| port.name == nic.as_str())
+        {
             steps.push(Step::Ovs(OvsStep::DelPort {
-                db: ctx.ovs_db(),
+                db: ctx.ovsdb_address(),
                 name: nic.clone(),
-                mark: OWN_PORT.into(),
+                mark: PORT_OWNER_MARK.into(),
             }));
         }
     }
 
     let mut set = |setting, before| {
         steps.push(Step::Ovs(OvsStep::SetBridge {
-            db: ctx.ovs_db(),
+            db: ctx.ovsdb_address(),
             name: name.clone(),
             setting,
             before,
@@ -188,7 +205,7 @@ fn plan_ovs_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step>>
         set(Mac(mac), Mac(before));
     }
     if replaced.mtu.is_some() {
-        let recorded = owner::of(ctx, name)?.and_then(|record| record.made?.mtu);
+        let recorded = owner::find(ctx, name)?.and_then(|record| record.made?.mtu);
         // Without a request, the switch keeps the last MTU until a port changes. So the change, and its undo, pass
         // through the MTU of the ports.
         let mut before = recorded;
@@ -198,28 +215,28 @@ fn plan_ovs_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step>>
                 .flat_map(|limits| limits.ports);
             let ports =
                 ports.filter(|port| replaced.ports.iter().all(|nic| nic.as_str() != port.name));
-            before = Some(ports.map(|port| port.mtu).min().unwrap_or(USUAL_MTU));
+            before = Some(ports.map(|port| port.mtu).min().unwrap_or(DEFAULT_MTU));
             set(Mtu(before), Mtu(recorded));
         }
         set(Mtu(made.mtu), Mtu(before));
     }
 
-    steps.extend(ovs_bridge::add_steps(ctx, Some(&found), target.parts)?);
+    steps.extend(ovs_bridge::plan_add(ctx, Some(&found), target.parts)?);
     Ok(steps)
 }
 
 /// Runs the steps that a killed change has left, and returns its settings.
-pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<MadeBridge>> {
+pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<RecordedBridgeConfig>> {
     let _lock = ctx.lock_bridge(name)?;
-    let Some(made) = owner::of(ctx, name)?
-        .filter(is_under_way)
+    let Some(made) = owner::find(ctx, name)?
+        .filter(is_change_in_progress)
         .and_then(|record| record.made)
     else {
         return Ok(None);
     };
-    refuse_made_elsewhere(ctx, &made.boot_id, made.host_cookie)?;
+    require_same_host_netns(ctx, &made.boot_id, made.host_cookie)?;
 
-    super::run_on_bridge(
+    super::apply_bridge_steps(
         ctx,
         name,
         &plan_steps(ctx, name, &made)?,
@@ -228,23 +245,33 @@ pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<MadeB
     Ok(Some(made))
 }
 
-pub(super) fn resize_attachments(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<()> {
+pub(super) fn update_attachment_mtus(
+    ctx: &Context,
+    name: &IfName,
+    made: &RecordedBridgeConfig,
+) -> Result<()> {
     let earlier = made.replaces.as_ref().and_then(|replaced| replaced.mtu);
-    earlier.map_or(Ok(()), |earlier| mtu::follow_limits(ctx, name, earlier))
+    earlier.map_or(Ok(()), |earlier| {
+        mtu::update_bridge_and_port_mtus(ctx, name, earlier)
+    })
 }
 
 /// Records that the change is complete.
-pub(super) fn commit_change(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<()> {
+pub(super) fn commit_change(
+    ctx: &Context,
+    name: &IfName,
+    made: &RecordedBridgeConfig,
+) -> Result<()> {
     let Some(replaced) = &made.replaces else {
         return Ok(());
     };
     let _lock = ctx.lock_bridge(name)?;
 
     for nic in &replaced.ports {
-        recorded_vlans::forget(ctx, name, nic)?;
+        recorded_vlans::remove_port(ctx, name, nic)?;
     }
     if replaced.mtu.is_some() {
-        mtu::forget_saved_mtus(ctx, name)?;
+        mtu::clear_saved_bridge_mtus(ctx, name)?;
     }
-    owner::change(ctx, name, |now| now.replaces = None)
+    owner::update_options(ctx, name, |now| now.replaces = None)
 }

@@ -7,21 +7,21 @@ use netpipe_base::file;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::way;
 
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 
 /// The servers that systemd-resolved asks.
-const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
+const SYSTEMD_RESOLV_CONF_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
 /// The most bytes that are read of the file.
-const LONGEST: u64 = 1 << 20;
+const MAX_RESOLV_CONF_BYTES: u64 = 1 << 20;
 
 /// glibc's MAXNS, RES_MAXRETRANS and RES_MAXRETRY.
-const MOST_SERVERS: usize = 3;
-const MOST_SECONDS: u32 = 30;
-const MOST_ATTEMPTS: u32 = 5;
+const MAX_NAMESERVERS: usize = 3;
+const MAX_TIMEOUT_SECS: u32 = 30;
+const MAX_QUERY_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Upstream {
+pub struct UpstreamDnsConfig {
     /// In the order in which they are asked.
     pub servers: Vec<SocketAddr>,
     /// The time that a server has for an answer.
@@ -31,18 +31,18 @@ pub struct Upstream {
     pub only_tcp: bool,
 }
 
-impl Upstream {
+impl UpstreamDnsConfig {
     /// Reads the file. Doing so for each question follows every way in which it changes, mounts too.
     pub fn read() -> Self {
-        Self::of_file("/etc/resolv.conf")
+        Self::from_file("/etc/resolv.conf")
     }
 
     /// The same with only the servers that another namespace can ask, which may be none. systemd-resolved's own
     /// servers take the place of its stub.
-    pub fn beyond_host() -> Self {
+    pub fn read_non_local_servers() -> Self {
         let mut found = Self::read();
         if found.servers.iter().any(|server| server.ip().is_loopback()) {
-            let mut behind = Self::of_file(RESOLVED).servers;
+            let mut behind = Self::from_file(SYSTEMD_RESOLV_CONF_FILE).servers;
             behind.retain(|server| !found.servers.contains(server));
             found.servers.extend(behind);
         }
@@ -50,7 +50,7 @@ impl Upstream {
         let mut netlink = NetlinkSocket::open().ok();
         let mut is_elsewhere = |ip| {
             let netlink = netlink.as_mut();
-            netlink.is_some_and(|it| !way::get(it, ip, None).is_ok_and(|way| way.is_own))
+            netlink.is_some_and(|it| !way::find_route(it, ip, None).is_ok_and(|way| way.is_own))
         };
         found.servers.retain(|server| match server.ip() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
@@ -60,15 +60,15 @@ impl Upstream {
     }
 
     /// The addresses of the host's name servers, and of those that systemd-resolved asks for it.
-    pub fn addresses() -> impl Iterator<Item = IpAddr> {
-        let both = [Self::read(), Self::of_file(RESOLVED)];
+    pub fn read_nameserver_ips() -> impl Iterator<Item = IpAddr> {
+        let both = [Self::read(), Self::from_file(SYSTEMD_RESOLV_CONF_FILE)];
         let servers = both.into_iter().flat_map(|file| file.servers);
         servers.map(|server| server.ip())
     }
 
-    fn of_file(path: &str) -> Self {
+    fn from_file(path: &str) -> Self {
         // A missing file says as much as an empty one.
-        let bytes = file::read_start(path, LONGEST).unwrap_or_default();
+        let bytes = file::read_first_bytes(path, MAX_RESOLV_CONF_BYTES).unwrap_or_default();
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         Self::parse(&String::from_utf8_lossy(&bytes), index_of)
     }
@@ -86,21 +86,23 @@ impl Upstream {
             let keyword = words.next();
             let mut words = words.filter(|word| !word.is_empty());
             match keyword {
-                Some("nameserver") if found.servers.len() < MOST_SERVERS => {
-                    let server = words.next().and_then(|word| server(word, &index_of));
+                Some("nameserver") if found.servers.len() < MAX_NAMESERVERS => {
+                    let server = words
+                        .next()
+                        .and_then(|word| parse_nameserver(word, &index_of));
                     found.servers.extend(server);
                 }
-                Some("options") => words.for_each(|option| found.set(option)),
+                Some("options") => words.for_each(|option| found.apply_option(option)),
                 _ => {}
             }
         }
         if found.servers.is_empty() {
-            found.servers.push((Ipv4Addr::LOCALHOST, PORT).into());
+            found.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         }
         found
     }
 
-    fn set(&mut self, option: &str) {
+    fn apply_option(&mut self, option: &str) {
         let number = |text: &str, most: u32| {
             let digits = text.chars().map_while(|digit| digit.to_digit(10));
             let number = digits.fold(0, |number, digit| most.min(number * 10 + digit));
@@ -108,25 +110,25 @@ impl Upstream {
         };
         match option.split_once(':') {
             Some(("timeout", text)) => {
-                self.timeout = Duration::from_secs(number(text, MOST_SECONDS).into());
+                self.timeout = Duration::from_secs(number(text, MAX_TIMEOUT_SECS).into());
             }
-            Some(("attempts", text)) => self.attempts = number(text, MOST_ATTEMPTS),
+            Some(("attempts", text)) => self.attempts = number(text, MAX_QUERY_ATTEMPTS),
             _ => self.only_tcp |= option.starts_with("use-vc"),
         }
     }
 }
 
-fn server(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
+fn parse_nameserver(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     if let Some(address) = inet_aton(word) {
-        return Some((address, PORT).into());
+        return Some((address, DNS_PORT).into());
     }
     let (address, zone) = word.split_once('%').unwrap_or((word, ""));
     match address.parse::<Ipv6Addr>().ok()?.to_canonical() {
-        IpAddr::V4(address) => Some((address, PORT).into()),
+        IpAddr::V4(address) => Some((address, DNS_PORT).into()),
         IpAddr::V6(address) => {
             let named = Some(zone).filter(|zone| !zone.is_empty());
             let scope = named.and_then(|zone| index_of(zone).or_else(|| zone.parse().ok()));
-            Some(SocketAddrV6::new(address, PORT, 0, scope.unwrap_or(0)).into())
+            Some(SocketAddrV6::new(address, DNS_PORT, 0, scope.unwrap_or(0)).into())
         }
     }
 }
@@ -152,10 +154,10 @@ fn inet_aton(word: &str) -> Option<Ipv4Addr> {
 
 #[cfg(test)]
 mod tests {
-    use super::Upstream;
+    use super::UpstreamDnsConfig;
 
-    fn parsed(text: &str) -> Upstream {
-        Upstream::parse(text, |name| (name == "up0").then_some(7))
+    fn parse_resolv_conf(text: &str) -> UpstreamDnsConfig {
+        UpstreamDnsConfig::parse(text, |name| (name == "up0").then_some(7))
     }
 
     #[test]
@@ -176,7 +178,7 @@ mod tests {
                 "[::1]:53 [::2]:53 [::3]:53",
             ),
         ] {
-            let found: Vec<_> = parsed(text)
+            let found: Vec<_> = parse_resolv_conf(text)
                 .servers
                 .iter()
                 .map(|it| it.to_string())
@@ -195,7 +197,11 @@ mod tests {
             "nameserver 192.0.2.1.5",
             "nameserver 192.0.2.08",
         ] {
-            assert_eq!(parsed(none), parsed("nameserver 127.0.0.1"), "{none}");
+            assert_eq!(
+                parse_resolv_conf(none),
+                parse_resolv_conf("nameserver 127.0.0.1"),
+                "{none}"
+            );
         }
     }
 
@@ -210,7 +216,7 @@ mod tests {
             ("options timeout:99999999999999 attempts:9", (30, 5, false)),
             ("options timeout:0 attempts:x", (1, 1, false)),
         ] {
-            let found = parsed(text);
+            let found = parse_resolv_conf(text);
             let found = (found.timeout.as_secs(), found.attempts, found.only_tcp);
             assert_eq!(found, options, "{text}");
         }

@@ -5,38 +5,40 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-pub use netpipe_context::typed::quoted;
+pub use netpipe_context::typed::shell_quote;
 
 /// The most bytes read of a file.
-const LONGEST: u64 = 256 * 1024;
+const MAX_FILE_BYTES: u64 = 256 * 1024;
 
 /// A file's text; empty if it cannot be read.
-pub fn read(path: &Path) -> String {
-    let bytes = path.is_file().then(|| file::read_start(path, LONGEST).ok());
+pub fn read_or_empty(path: &Path) -> String {
+    let bytes = path
+        .is_file()
+        .then(|| file::read_first_bytes(path, MAX_FILE_BYTES).ok());
     String::from_utf8_lossy(&bytes.flatten().unwrap_or_default()).into_owned()
 }
 
 /// A directory's entries, sorted by name.
-pub fn entries(directory: impl AsRef<Path>) -> Vec<PathBuf> {
+pub fn list_dir_sorted(directory: impl AsRef<Path>) -> Vec<PathBuf> {
     let all = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut all: Vec<_> = all.map(|entry| entry.path()).collect();
     all.sort();
     all
 }
 
-pub fn name(path: &Path) -> &str {
+pub fn file_name(path: &Path) -> &str {
     let name = path.file_name().and_then(|name| name.to_str());
     name.unwrap_or_default()
 }
 
 /// Whether systemd runs a service. A manager's files in /run outlive it.
-pub fn runs(service: &str) -> bool {
+pub fn is_service_running(service: &str) -> bool {
     fs::symlink_metadata(format!("/run/systemd/units/invocation:{service}.service")).is_ok()
 }
 
 /// Whether this is the network namespace of the managers. In another, their indices and names mean
 /// other links.
-pub fn is_hosts_namespace() -> bool {
+pub fn is_in_init_netns() -> bool {
     let id = |task| fs::metadata(format!("/proc/{task}/ns/net")).map(|file| file.ino());
     id("1")
         .ok()
@@ -45,18 +47,18 @@ pub fn is_hosts_namespace() -> bool {
 
 /// A line `key=value` in the syntax of systemd.syntax(7), which keyfiles share.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setting {
+pub struct IniEntry {
     pub section: String,
     pub key: String,
     pub value: String,
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Settings(pub Vec<Setting>);
+pub struct IniFile(pub Vec<IniEntry>);
 
-impl Settings {
+impl IniFile {
     pub fn read(path: impl AsRef<Path>) -> Self {
-        Self::parse(&read(path.as_ref()))
+        Self::parse(&read_or_empty(path.as_ref()))
     }
 
     pub fn parse(text: &str) -> Self {
@@ -66,11 +68,11 @@ impl Settings {
             if let Some(name) = line.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
                 section = name;
                 // Sections such as [Route] repeat, so each header is kept, as a setting without a key.
-                all.push(Setting::new(section, "", ""));
+                all.push(IniEntry::new(section, "", ""));
             } else if let Some((key, value)) = line.split_once('=')
                 && !line.starts_with(['#', ';', '='])
             {
-                all.push(Setting::new(section, key, value));
+                all.push(IniEntry::new(section, key, value));
             }
         }
         Self(all)
@@ -86,14 +88,17 @@ impl Settings {
     }
 
     /// The keys and values of a section.
-    pub fn of<'a>(&'a self, section: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    pub fn section_entries<'a>(
+        &'a self,
+        section: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> {
         let all = self.0.iter();
         let all = all.filter(move |one| one.section == section && !one.key.is_empty());
         all.map(|one| (one.key.as_str(), one.value.as_str()))
     }
 }
 
-impl Setting {
+impl IniEntry {
     fn new(section: &str, key: &str, value: &str) -> Self {
         Self {
             section: section.to_owned(),
@@ -104,24 +109,33 @@ impl Setting {
 }
 
 /// Words, each quoted for a shell.
-pub fn words<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
-    let all = all.into_iter().map(|one| quoted(one.as_ref()).into_owned());
+pub fn shell_join<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
+    let all = all
+        .into_iter()
+        .map(|one| shell_quote(one.as_ref()).into_owned());
     all.collect::<Vec<_>>().join(" ")
 }
 
 /// The command that writes a file with these lines.
-pub fn writing<T: AsRef<str>>(path: &str, lines: impl IntoIterator<Item = T>) -> String {
-    format!("printf '%s\\n' {} >{}", words(lines), quoted(path))
+pub fn format_write_file_command<T: AsRef<str>>(
+    path: &str,
+    lines: impl IntoIterator<Item = T>,
+) -> String {
+    format!(
+        "printf '%s\\n' {} >{}",
+        shell_join(lines),
+        shell_quote(path)
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Settings, writing};
+    use super::{IniFile, format_write_file_command};
 
     #[test]
     fn the_last_value_counts_and_comments_do_not() {
         let text = "A=0\n[One]\r\n A = 1\n#A=2\n[Two]\nB=x \\\ny\n[One]\nA=3\nC=1\nC=\n[\n=\n";
-        let settings = Settings::parse(text);
+        let settings = IniFile::parse(text);
         assert_eq!(settings.get("", "A"), Some("0"));
         assert_eq!(settings.get("One", "A"), Some("3"));
         assert_eq!(settings.get("One", "C"), None);
@@ -130,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_shell_expands_nothing_of_a_file() {
-        let command = writing("/a b", ["[Match]", "Name=$(id)"]);
+        let command = format_write_file_command("/a b", ["[Match]", "Name=$(id)"]);
         assert_eq!(command, r"printf '%s\n' '[Match]' 'Name=$(id)' >'/a b'");
     }
 }

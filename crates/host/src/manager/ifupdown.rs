@@ -2,25 +2,25 @@
 
 use std::path::{Path, PathBuf};
 
-use super::files::{self, quoted, words};
-use super::{Bridging, Claim, Manager};
+use super::files::{self, shell_join, shell_quote};
+use super::{BridgeAdviceRequest, LinkManagement, LinkManager};
 use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
 
 /// The most files read: they may include each other.
-const MOST: usize = 256;
+const MAX_INCLUDED_FILES: usize = 256;
 
-const MAIN: &str = "/etc/network/interfaces";
+const INTERFACES_FILE: &str = "/etc/network/interfaces";
 
 /// The options that mean the same on a bridge, beside those of resolvconf (`dns-*`).
-const ADDRESSING: &str = "address netmask network broadcast gateway metric pointopoint scope \
+const ADDRESSING_OPTIONS: &str = "address netmask network broadcast gateway metric pointopoint scope \
     hostname client vendor leasetime dhcp autoconf accept_ra privext request_prefix \
     preferred-lifetime dad-attempts dad-interval";
 
 /// The files with stanzas that give a link addresses.
 #[derive(Debug, Clone, Default)]
-pub struct Stanza {
+pub struct IfupdownStanza {
     paths: Vec<PathBuf>,
     /// Whether they have nothing but addressing, so that they can be the bridge's as they are.
     pub(super) is_plain: bool,
@@ -28,7 +28,7 @@ pub struct Stanza {
 
 /// What one file says about a link.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Said {
+struct ParsedLinkConfig {
     is_started: bool,
     gives_addresses: bool,
     /// Whether there is more than addressing: another option, a template or an alias.
@@ -37,25 +37,25 @@ struct Said {
     sources: Vec<String>,
 }
 
-pub fn claim(link: &Link) -> Claim {
+pub fn detect_management(link: &Link) -> LinkManagement {
     // It exists once ifup has run, if only for the loopback.
     let state = Path::new("/run/network/ifstate");
     if !state.exists() {
-        return Claim::Free;
+        return LinkManagement::Free;
     }
     let is_its = |line: &str| line.split('=').next() == Some(&link.name);
-    let mut is_started = files::read(state).lines().any(is_its);
-    let (mut all, mut paths) = (vec![PathBuf::from(MAIN)], Vec::new());
+    let mut is_started = files::read_or_empty(state).lines().any(is_its);
+    let (mut all, mut paths) = (vec![PathBuf::from(INTERFACES_FILE)], Vec::new());
     let mut is_plain = true;
-    for nth in 0..MOST {
+    for nth in 0..MAX_INCLUDED_FILES {
         let Some(path) = all.get(nth).cloned() else {
             break;
         };
-        let said = parse(&files::read(&path), &link.name);
+        let said = parse_interfaces_file(&files::read_or_empty(&path), &link.name);
         for source in said.sources {
             let pattern = path.with_file_name(source);
-            let mut found = files::entries(pattern.parent().unwrap_or(&pattern));
-            found.retain(|it| glob::matches(files::name(&pattern), files::name(it)));
+            let mut found = files::list_dir_sorted(pattern.parent().unwrap_or(&pattern));
+            found.retain(|it| glob::matches(files::file_name(&pattern), files::file_name(it)));
             found.retain(|it| !all.contains(it));
             all.extend(found);
         }
@@ -64,13 +64,15 @@ pub fn claim(link: &Link) -> Claim {
         paths.extend(said.gives_addresses.then_some(path));
     }
     match is_started && !paths.is_empty() {
-        true => Claim::Addressed(Manager::Ifupdown(Stanza { paths, is_plain })),
-        false => Claim::Free,
+        true => {
+            LinkManagement::Addressed(LinkManager::Ifupdown(IfupdownStanza { paths, is_plain }))
+        }
+        false => LinkManagement::Free,
     }
 }
 
-fn parse(text: &str, name: &str) -> Said {
-    let (mut said, mut is_inside) = (Said::default(), false);
+fn parse_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
+    let (mut said, mut is_inside) = (ParsedLinkConfig::default(), false);
     for line in text.replace("\\\n", " ").lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["auto" | "allow-auto" | "allow-hotplug", ref names @ ..] => {
@@ -89,7 +91,8 @@ fn parse(text: &str, name: &str) -> Said {
                 let is_harmless = ["#", "dns-", "allow-"]
                     .iter()
                     .any(|it| option.starts_with(it));
-                said.has_more |= !is_harmless && !ADDRESSING.split(' ').any(|it| it == option);
+                said.has_more |=
+                    !is_harmless && !ADDRESSING_OPTIONS.split(' ').any(|it| it == option);
             }
             _ => {}
         }
@@ -97,26 +100,26 @@ fn parse(text: &str, name: &str) -> Said {
     said
 }
 
-impl Stanza {
+impl IfupdownStanza {
     /// The start of a command that runs once the files are saved. In interfaces.d a copy would count.
-    fn saving(&self) -> String {
+    fn format_backup_command(&self) -> String {
         let others = self.paths.iter().map(|path| path.to_string_lossy());
-        let others = others.filter(|path| path != MAIN);
-        let all = words(others.chain([MAIN.into()]));
+        let others = others.filter(|path| path != INTERFACES_FILE);
+        let all = shell_join(others.chain([INTERFACES_FILE.into()]));
         format!("mkdir -p /var/backups && cp --backup=numbered {all} /var/backups &&")
     }
 
     /// The command that edits the `iface` lines of a link.
-    fn editing(&self, nic: &IfName, replacement: &str) -> String {
+    fn format_iface_edit_command(&self, nic: &IfName, replacement: &str) -> String {
         let nic = nic.as_str().replace('.', "[.]");
         let script = format!("s/^[[:blank:]]*iface[[:blank:]]+{nic}[[:blank:]]/{replacement}/");
         let paths = self.paths.iter().map(|path| path.to_string_lossy());
-        format!("sed -E -i {} {}", quoted(&script), words(paths))
+        format!("sed -E -i {} {}", shell_quote(&script), shell_join(paths))
     }
 
     /// The commands are a group, so that a remote shell has read all before the first cuts it off.
-    pub(super) fn bridging(&self, wanted: &Bridging<'_>) -> Vec<String> {
-        let Bridging {
+    pub(super) fn format_bridge_commands(&self, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
+        let BridgeAdviceRequest {
             bridge, nic, mac, ..
         } = wanted;
         // Stanzas of one link run in their order, so this one comes before all others.
@@ -126,11 +129,11 @@ impl Stanza {
              pre-up ip link set {nic} master {bridge} up || true\\n\
              iface {nic} inet manual\\n  post-up ip link set {nic} master {bridge} || true"
         );
-        let name = quoted(bridge.as_str());
+        let name = shell_quote(bridge.as_str());
         vec![
-            self.saving(),
-            format!("(ifdown {}", quoted(nic.as_str())),
-            self.editing(nic, &format!("iface {bridge} ")),
+            self.format_backup_command(),
+            format!("(ifdown {}", shell_quote(nic.as_str())),
+            self.format_iface_edit_command(nic, &format!("iface {bridge} ")),
             format!(
                 "sed -i '{}' /etc/network/interfaces",
                 first.replace('\'', "'\\''")
@@ -139,21 +142,21 @@ impl Stanza {
         ]
     }
 
-    pub(super) fn releasing(&self, nic: &IfName) -> Vec<String> {
+    pub(super) fn format_unmanage_commands(&self, nic: &IfName) -> Vec<String> {
         let unused = format!("iface {nic} inet manual\\niface {nic}-unused ");
         vec![
-            self.saving(),
-            format!("(ifdown {}", quoted(nic.as_str())),
-            self.editing(nic, &unused),
-            format!("ifup {})", quoted(nic.as_str())),
+            self.format_backup_command(),
+            format!("(ifdown {}", shell_quote(nic.as_str())),
+            self.format_iface_edit_command(nic, &unused),
+            format!("ifup {})", shell_quote(nic.as_str())),
         ]
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Link, Manager, sample_bridging};
-    use super::{Said, Stanza, parse};
+    use super::super::{Link, LinkManager, sample_bridge_commands};
+    use super::{IfupdownStanza, ParsedLinkConfig, parse_interfaces_file};
 
     #[test]
     fn only_addressing_may_move_to_the_bridge() {
@@ -166,7 +169,7 @@ mod tests {
             ("iface eth0 inet6 auto inherits lan", true),
             ("iface eth0:1 inet static", true),
         ] {
-            let said = parse(&format!("iface eth0 inet static\n{lines}"), "eth0");
+            let said = parse_interfaces_file(&format!("iface eth0 inet static\n{lines}"), "eth0");
             assert_eq!(said.has_more, has_more, "{lines}");
         }
     }
@@ -180,8 +183,8 @@ mod tests {
                 ..Link::default()
             };
             let paths = vec!["/etc/network/interfaces.d/a".into()];
-            let manager = Manager::Ifupdown(Stanza { paths, is_plain });
-            sample_bridging(|wanted| manager.bridging(&link, wanted))
+            let manager = LinkManager::Ifupdown(IfupdownStanza { paths, is_plain });
+            sample_bridge_commands(|wanted| manager.format_bridge_commands(&link, wanted))
         };
         let saved = "interfaces.d/a /etc/network/interfaces /var/backups &&\n(ifdown eth0\n";
         assert!(commands("veth", true).contains(saved));
@@ -193,13 +196,13 @@ mod tests {
     fn a_manual_stanza_and_a_comment_give_no_addresses() {
         let text = "source d/*\nsource-directory e\nauto lo \\\n eth0\n\
                     #iface eth1 inet dhcp\niface eth1 inet manual\n iface eth0 inet6 auto\n";
-        let said = |is_started, gives_addresses| Said {
+        let said = |is_started, gives_addresses| ParsedLinkConfig {
             is_started,
             gives_addresses,
             has_more: false,
             sources: vec!["d/*".into(), "e/*".into()],
         };
-        assert_eq!(parse(text, "eth0"), said(true, true));
-        assert_eq!(parse(text, "eth1"), said(false, false));
+        assert_eq!(parse_interfaces_file(text, "eth0"), said(true, true));
+        assert_eq!(parse_interfaces_file(text, "eth1"), said(false, false));
     }
 }

@@ -11,20 +11,20 @@ use std::path::Path;
 
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::link::Link;
-pub use networkd::catch_all;
+pub use networkd::find_catch_all_config;
 
 /// The names and kinds of the host's ends of veth pairs, and of its shims.
-pub const VETHS: (&str, &str) = ("np????????????", "veth");
-pub const SHIMS: (&str, &str) = ("nh????????????", "macvlan");
+pub const VETH_LINK_PATTERN: (&str, &str) = ("np????????????", "veth");
+pub const SHIM_LINK_PATTERN: (&str, &str) = ("nh????????????", "macvlan");
 
 /// A problem with a network manager, and the shell commands that end it.
 #[derive(Debug)]
-pub struct Advice {
+pub struct NetworkManagerAdvice {
     pub problem: String,
     pub commands: Vec<String>,
 }
 
-impl Advice {
+impl NetworkManagerAdvice {
     /// Without commands, the problem ends with what to do `by_hand`.
     pub fn new(mut problem: String, commands: Vec<String>, by_hand: &str) -> Self {
         if commands.is_empty() {
@@ -35,7 +35,7 @@ impl Advice {
     }
 }
 
-impl std::fmt::Display for Advice {
+impl std::fmt::Display for NetworkManagerAdvice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.problem)?;
         if !self.commands.is_empty() {
@@ -51,44 +51,48 @@ impl std::fmt::Display for Advice {
 
 /// What the host's network managers do with a link.
 #[derive(Debug, Clone, Default)]
-pub enum Claim {
+pub enum LinkManagement {
     #[default]
     Free,
     /// A manager runs that may yet configure it.
     Undecided,
     /// A manager configures it, but as a port or without addresses.
     Plain,
-    Addressed(Manager),
+    Addressed(LinkManager),
 }
 
 /// A manager, with its configuration of one link.
 #[derive(Debug, Clone)]
-pub enum Manager {
-    Networkd(networkd::Network),
-    NetworkManager(network_manager::Profile),
-    Ifupdown(ifupdown::Stanza),
+pub enum LinkManager {
+    Networkd(networkd::NetworkdConfig),
+    NetworkManager(network_manager::NmProfile),
+    Ifupdown(ifupdown::IfupdownStanza),
 }
 
 /// A bridge that is to get the addresses of its port from a manager.
 #[derive(Debug)]
-pub struct Bridging<'a> {
+pub struct BridgeAdviceRequest<'a> {
     pub bridge: &'a IfName,
     pub nic: &'a IfName,
     pub mac: Mac,
     pub is_leased: bool,
 }
 
-pub fn claim(link: &Link) -> Claim {
-    if !files::is_hosts_namespace() {
-        return Claim::Free;
+pub fn detect_link_manager(link: &Link) -> LinkManagement {
+    if !files::is_in_init_netns() {
+        return LinkManagement::Free;
     }
-    let rank = |claim: &Claim| match claim {
-        Claim::Free => 0,
-        Claim::Undecided => 1,
-        Claim::Plain => 2,
-        Claim::Addressed(_) => 3,
+    let rank = |claim: &LinkManagement| match claim {
+        LinkManagement::Free => 0,
+        LinkManagement::Undecided => 1,
+        LinkManagement::Plain => 2,
+        LinkManagement::Addressed(_) => 3,
     };
-    let all = [ifupdown::claim, network_manager::claim, networkd::claim];
+    let all = [
+        ifupdown::detect_management,
+        network_manager::detect_management,
+        networkd::detect_management,
+    ];
     let all = all.into_iter().map(|claim| claim(link));
     all.max_by_key(rank).unwrap_or_default()
 }
@@ -103,8 +107,8 @@ fn is_ethernet(link: &Link) -> bool {
         && !radio.exists()
 }
 
-impl Claim {
-    pub fn manager(&self) -> Option<&Manager> {
+impl LinkManagement {
+    pub fn manager(&self) -> Option<&LinkManager> {
         match self {
             Self::Addressed(manager) => Some(manager),
             _ => None,
@@ -112,10 +116,10 @@ impl Claim {
     }
 }
 
-impl Manager {
+impl LinkManager {
     pub fn name(&self) -> &'static str {
         match self {
-            _ if self.netplans_entry().is_some() => "netplan",
+            _ if self.netplan_id().is_some() => "netplan",
             Self::Networkd(_) => "systemd-networkd",
             Self::NetworkManager(_) => "NetworkManager",
             Self::Ifupdown(_) => "ifupdown",
@@ -124,63 +128,71 @@ impl Manager {
 
     /// Whether it has not finished with the link. networkd never finishes once an address is taken
     /// from it, and systemd-networkd-wait-online then holds the boot for two minutes.
-    pub fn is_busy(&self) -> bool {
+    pub fn is_still_configuring(&self) -> bool {
         matches!(self, Self::Networkd(network) if network.is_busy)
     }
 
-    fn netplans_entry(&self) -> Option<&str> {
+    fn netplan_id(&self) -> Option<&str> {
         match self {
-            Self::Networkd(network) => netplan::entry(&network.path),
-            Self::NetworkManager(profile) => netplan::entry(&profile.path),
+            Self::Networkd(network) => netplan::id_from_generated_file(&network.path),
+            Self::NetworkManager(profile) => netplan::id_from_generated_file(&profile.path),
             Self::Ifupdown(_) => None,
         }
     }
 
     /// Whether netpipe's commands keep all that the link needs. Wrong ones take a host off the LAN
     /// for good, so there are none in doubt.
-    fn has_commands(&self, link: &Link) -> bool {
-        let entry = self.netplans_entry();
+    fn can_suggest_commands(&self, link: &Link) -> bool {
+        let entry = self.netplan_id();
         match self {
-            Self::Networkd(_) => entry.is_none_or(|it| is_ethernet(link) && !netplan::logs_in(it)),
-            Self::NetworkManager(profile) => is_ethernet(link) && profile.is_plain(),
+            Self::Networkd(_) => {
+                entry.is_none_or(|it| is_ethernet(link) && !netplan::uses_802_1x(it))
+            }
+            Self::NetworkManager(profile) => is_ethernet(link) && profile.is_plain_ethernet(),
             Self::Ifupdown(stanza) => is_ethernet(link) && stanza.is_plain,
         }
     }
 
     /// Shell commands after which the manager makes the bridge and configures it in the port's place.
-    pub fn bridging(&self, link: &Link, wanted: &Bridging<'_>) -> Vec<String> {
-        if !self.has_commands(link) {
+    pub fn format_bridge_commands(
+        &self,
+        link: &Link,
+        wanted: &BridgeAdviceRequest<'_>,
+    ) -> Vec<String> {
+        if !self.can_suggest_commands(link) {
             return Vec::new();
         }
-        if let Some(entry) = self.netplans_entry() {
-            return netplan::bridging(entry, wanted);
+        if let Some(entry) = self.netplan_id() {
+            return netplan::format_bridge_commands(entry, wanted);
         }
         match self {
-            Self::Networkd(network) => network.bridging(wanted),
-            Self::NetworkManager(profile) => profile.bridging(wanted),
-            Self::Ifupdown(stanza) => stanza.bridging(wanted),
+            Self::Networkd(network) => network.format_bridge_commands(wanted),
+            Self::NetworkManager(profile) => profile.format_bridge_commands(wanted),
+            Self::Ifupdown(stanza) => stanza.format_bridge_commands(wanted),
         }
     }
 
     /// Shell commands after which the manager leaves the link alone.
-    pub fn releasing(&self, link: &Link, nic: &IfName) -> Vec<String> {
-        if !self.has_commands(link) {
+    pub fn format_unmanage_commands(&self, link: &Link, nic: &IfName) -> Vec<String> {
+        if !self.can_suggest_commands(link) {
             return Vec::new();
         }
-        if let Some(entry) = self.netplans_entry() {
-            return netplan::releasing(entry);
+        if let Some(entry) = self.netplan_id() {
+            return netplan::format_unmanage_commands(entry);
         }
         match self {
-            Self::Networkd(network) => networkd::releasing(&network.path, [nic.as_str()]),
-            Self::NetworkManager(_) => network_manager::releasing(nic),
-            Self::Ifupdown(stanza) => stanza.releasing(nic),
+            Self::Networkd(network) => {
+                networkd::format_unmanage_commands(&network.path, [nic.as_str()])
+            }
+            Self::NetworkManager(_) => network_manager::format_unmanage_commands(nic),
+            Self::Ifupdown(stanza) => stanza.format_unmanage_commands(nic),
         }
     }
 }
 
 #[cfg(test)]
-fn sample_bridging(lines: impl FnOnce(&Bridging<'_>) -> Vec<String>) -> String {
-    let all = lines(&Bridging {
+fn sample_bridge_commands(lines: impl FnOnce(&BridgeAdviceRequest<'_>) -> Vec<String>) -> String {
+    let all = lines(&BridgeAdviceRequest {
         bridge: &"br0".parse().unwrap(),
         nic: &"eth0".parse().unwrap(),
         mac: "02:00:00:00:00:10".parse().unwrap(),

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use super::Bridging;
-use super::files::{self, quoted, words};
+use super::BridgeAdviceRequest;
+use super::files::{self, shell_join, shell_quote};
 
 /// The keys that move from a link to its bridge.
-const KEYS: [&str; 11] = [
+const ADDRESSING_KEYS: [&str; 11] = [
     "dhcp4",
     "dhcp6",
     "dhcp-identifier",
@@ -21,7 +21,7 @@ const KEYS: [&str; 11] = [
 ];
 
 /// The entry from which netplan has generated a file, if it has. It need not be the link's name.
-pub fn entry(path: &Path) -> Option<&str> {
+pub fn id_from_generated_file(path: &Path) -> Option<&str> {
     let name = path.file_stem()?.to_str()?.trim_start_matches("10-");
     let entry = name.strip_prefix("netplan-")?;
     // NetworkManager keeps its own profiles there too, and nmcli changes those.
@@ -29,22 +29,26 @@ pub fn entry(path: &Path) -> Option<&str> {
 }
 
 /// Whether an entry has 802.1X, for which netplan configures wpa_supplicant beside networkd.
-pub fn logs_in(entry: &str) -> bool {
+pub fn uses_802_1x(entry: &str) -> bool {
     Path::new(&format!("/run/netplan/wpa-{entry}.conf")).exists()
 }
 
 /// A dot separates the parts of netplan's keys.
-fn key(entry: &str) -> String {
+fn format_ethernet_key(entry: &str) -> String {
     format!("ethernets.{}", entry.replace('.', "\\."))
 }
 
-fn clearing(entry: &str) -> String {
-    let keys = KEYS.map(|key| format!("{key}: null")).join(", ");
-    words(["netplan", "set", &format!("{}={{{keys}}}", key(entry))])
+fn format_clear_addressing_command(entry: &str) -> String {
+    let keys = ADDRESSING_KEYS.map(|key| format!("{key}: null")).join(", ");
+    shell_join([
+        "netplan",
+        "set",
+        &format!("{}={{{keys}}}", format_ethernet_key(entry)),
+    ])
 }
 
-pub fn bridging(entry: &str, wanted: &Bridging<'_>) -> Vec<String> {
-    let Bridging { bridge, mac, .. } = wanted;
+pub fn format_bridge_commands(entry: &str, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
+    let BridgeAdviceRequest { bridge, mac, .. } = wanted;
     let path = format!("/etc/netplan/90-netpipe-{bridge}.yaml");
     let lines = [
         "network:".to_owned(),
@@ -56,25 +60,31 @@ pub fn bridging(entry: &str, wanted: &Bridging<'_>) -> Vec<String> {
         format!("   macaddress: \"{mac}\""),
         "   parameters: {stp: false}".to_owned(),
     ];
-    let (key, file) = (words([key(entry)]), quoted(&path));
-    let keys = KEYS.join("|");
+    let (key, file) = (shell_join([format_ethernet_key(entry)]), shell_quote(&path));
+    let keys = ADDRESSING_KEYS.join("|");
     vec![
-        format!("{}; chmod 600 {file}", files::writing(&path, lines)),
+        format!(
+            "{}; chmod 600 {file}",
+            files::format_write_file_command(&path, lines)
+        ),
         format!(
             "netplan get {key} | awk '/^[a-z]/ {{own = /^({keys}):/}} own {{print \"   \" $0}}' >>{file}"
         ),
-        clearing(entry),
+        format_clear_addressing_command(entry),
         "netplan apply".into(),
     ]
 }
 
-pub fn releasing(entry: &str) -> Vec<String> {
-    vec![clearing(entry), "netplan apply".into()]
+pub fn format_unmanage_commands(entry: &str) -> Vec<String> {
+    vec![
+        format_clear_addressing_command(entry),
+        "netplan apply".into(),
+    ]
 }
 
 #[cfg(test)]
 mod tests {
-    use super::entry;
+    use super::id_from_generated_file;
 
     #[test]
     fn a_generated_file_names_its_entry() {
@@ -90,7 +100,7 @@ mod tests {
             ),
             ("/etc/systemd/network/10-netplan-eth0.network", None),
         ] {
-            assert_eq!(entry(path.as_ref()), own);
+            assert_eq!(id_from_generated_file(path.as_ref()), own);
         }
     }
 }

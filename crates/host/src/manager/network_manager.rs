@@ -2,55 +2,58 @@
 
 use std::path::PathBuf;
 
-use super::files::{self, Settings, words, writing};
-use super::{Bridging, Claim, Manager};
+use super::files::{self, IniFile, format_write_file_command, shell_join};
+use super::{BridgeAdviceRequest, LinkManagement, LinkManager};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
 /// The profile that is active on a link. Its path is empty if it is not a keyfile.
 #[derive(Debug, Clone, Default)]
-pub struct Profile {
+pub struct NmProfile {
     pub(super) path: PathBuf,
-    settings: Settings,
+    settings: IniFile,
 }
 
-pub fn claim(link: &Link) -> Claim {
-    if !files::runs("NetworkManager") {
-        return Claim::Free;
+pub fn detect_management(link: &Link) -> LinkManagement {
+    if !files::is_service_running("NetworkManager") {
+        return LinkManagement::Free;
     }
-    let state = Settings::read(format!("/run/NetworkManager/devices/{}", link.index));
+    let state = IniFile::read(format!("/run/NetworkManager/devices/{}", link.index));
     let uuid = state.get("device", "connection-uuid");
-    let is_active = |one: &Profile| uuid.is_some() && one.get("uuid") == uuid;
+    let is_active = |one: &NmProfile| uuid.is_some() && one.connection_setting("uuid") == uuid;
     // The state names a profile only once it is active, which on a bridge takes a port.
-    let is_bridges = |one: &Profile| {
+    let is_bridges = |one: &NmProfile| {
         link.is_bridge()
-            && one.get("interface-name") == Some(&link.name)
-            && one.get("autoconnect") != Some("false")
+            && one.connection_setting("interface-name") == Some(&link.name)
+            && one.connection_setting("autoconnect") != Some("false")
             && !one.is_external()
     };
-    let all = profiles();
+    let all = read_profiles();
     let found = all.iter().find(|one| is_bridges(one));
     match found.or_else(|| all.iter().find(|one| is_active(one))) {
-        None if uuid.is_some() => Claim::Addressed(Manager::NetworkManager(Profile::default())),
-        None => Claim::Undecided,
-        Some(profile) if profile.is_external() => Claim::Undecided,
-        Some(profile) if !profile.gives_addresses() => Claim::Plain,
-        Some(profile) => Claim::Addressed(Manager::NetworkManager(profile.clone())),
+        None if uuid.is_some() => {
+            LinkManagement::Addressed(LinkManager::NetworkManager(NmProfile::default()))
+        }
+        None => LinkManagement::Undecided,
+        Some(profile) if profile.is_external() => LinkManagement::Undecided,
+        Some(profile) if !profile.configures_addresses() => LinkManagement::Plain,
+        Some(profile) => LinkManagement::Addressed(LinkManager::NetworkManager(profile.clone())),
     }
 }
 
-fn profiles() -> Vec<Profile> {
+fn read_profiles() -> Vec<NmProfile> {
     let places = ["/run", "/etc", "/usr/lib"];
-    let all = places.map(|it| files::entries(format!("{it}/NetworkManager/system-connections")));
-    let read = |path| Profile {
-        settings: Settings::read(&path),
+    let all =
+        places.map(|it| files::list_dir_sorted(format!("{it}/NetworkManager/system-connections")));
+    let read = |path| NmProfile {
+        settings: IniFile::read(&path),
         path,
     };
     all.into_iter().flatten().map(read).collect()
 }
 
-impl Profile {
-    fn get(&self, key: &str) -> Option<&str> {
+impl NmProfile {
+    fn connection_setting(&self, key: &str) -> Option<&str> {
         self.settings.get("connection", key)
     }
 
@@ -60,26 +63,29 @@ impl Profile {
     }
 
     /// Whether it is known to be for Ethernet without 802.1X.
-    pub(super) fn is_plain(&self) -> bool {
+    pub(super) fn is_plain_ethernet(&self) -> bool {
         matches!(
-            self.get("type"),
+            self.connection_setting("type"),
             Some("ethernet" | "802-3-ethernet" | "veth")
-        ) && self.settings.of("802-1x").next().is_none()
+        ) && self.settings.section_entries("802-1x").next().is_none()
     }
 
-    fn gives_addresses(&self) -> bool {
+    fn configures_addresses(&self) -> bool {
         let gives = |family| {
             let method = self.settings.get(family, "method");
             !matches!(method, Some("disabled" | "ignore" | "link-local"))
         };
-        self.get("controller").or(self.get("master")).is_none() && (gives("ipv4") || gives("ipv6"))
+        self.connection_setting("controller")
+            .or(self.connection_setting("master"))
+            .is_none()
+            && (gives("ipv4") || gives("ipv6"))
     }
 
     /// The settings of one family, as nmcli names and spells them.
-    fn properties(&self, family: &str) -> Vec<String> {
+    fn nmcli_ip_args(&self, family: &str) -> Vec<String> {
         let mut all = Vec::new();
         let mut put = |key: &str, value: &str| all.extend([key.to_owned(), value.to_owned()]);
-        for (key, value) in self.settings.of(family) {
+        for (key, value) in self.settings.section_entries(family) {
             match key.trim_end_matches(|c: char| c.is_ascii_digit()) {
                 "address" | "addresses" => {
                     let (address, gateway) = value.split_once(',').unwrap_or((value, ""));
@@ -107,16 +113,16 @@ impl Profile {
         all
     }
 
-    pub(super) fn bridging(&self, wanted: &Bridging<'_>) -> Vec<String> {
+    pub(super) fn format_bridge_commands(&self, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
         let (bridge, nic) = (wanted.bridge.as_str(), wanted.nic.as_str());
-        let mut own = [self.properties("ipv4"), self.properties("ipv6")].concat();
-        if let Some(zone) = self.get("zone") {
+        let mut own = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
+        if let Some(zone) = self.connection_setting("zone") {
             own.extend(["connection.zone".into(), zone.into()]);
         }
         let mtu = self.settings.get("ethernet", "mtu");
-        let mtu = mtu.map(|mtu| format!(" {}", words(["ethernet.mtu", mtu])));
+        let mtu = mtu.map(|mtu| format!(" {}", shell_join(["ethernet.mtu", mtu])));
         // NetworkManager has a profile with the bridge's own name already, of what it sees.
-        let [name, port] = [bridge, nic].map(|link| words([format!("netpipe-{link}")]));
+        let [name, port] = [bridge, nic].map(|link| shell_join([format!("netpipe-{link}")]));
         let mac = wanted.mac;
         // Otherwise a bridge that the agent restores counts as somebody else's, and gets no address.
         let lines = [
@@ -125,8 +131,8 @@ impl Profile {
             "keep-configuration=no",
         ];
         let file = format!("/etc/NetworkManager/conf.d/netpipe-{bridge}.conf");
-        let takes_over = writing(&file, lines);
-        let (bridge, nic, own) = (words([bridge]), words([nic]), words(own));
+        let takes_over = format_write_file_command(&file, lines);
+        let (bridge, nic, own) = (shell_join([bridge]), shell_join([nic]), shell_join(own));
         vec![
             takes_over,
             "nmcli general reload conf".into(),
@@ -144,13 +150,13 @@ impl Profile {
     }
 }
 
-pub fn releasing(nic: &IfName) -> Vec<String> {
+pub fn format_unmanage_commands(nic: &IfName) -> Vec<String> {
     let lines = [
         "[keyfile]",
         &format!("unmanaged-devices+=interface-name:{nic}"),
     ];
     vec![
-        writing(
+        format_write_file_command(
             &format!("/etc/NetworkManager/conf.d/netpipe-{nic}.conf"),
             lines,
         ),
@@ -160,28 +166,31 @@ pub fn releasing(nic: &IfName) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample_bridging;
-    use super::{Profile, Settings};
+    use super::super::sample_bridge_commands;
+    use super::{IniFile, NmProfile};
 
-    fn profile(text: &str) -> Profile {
-        Profile {
-            settings: Settings::parse(text),
-            ..Profile::default()
+    fn parse_profile(text: &str) -> NmProfile {
+        NmProfile {
+            settings: IniFile::parse(text),
+            ..NmProfile::default()
         }
     }
 
     #[test]
     fn a_port_gets_no_addresses() {
-        assert!(profile("[ipv4]\nmethod=auto").gives_addresses());
-        assert!(!profile("[connection]\ncontroller=br0").gives_addresses());
-        assert!(!profile("[ipv4]\nmethod=disabled\n[ipv6]\nmethod=ignore").gives_addresses());
+        assert!(parse_profile("[ipv4]\nmethod=auto").configures_addresses());
+        assert!(!parse_profile("[connection]\ncontroller=br0").configures_addresses());
+        assert!(
+            !parse_profile("[ipv4]\nmethod=disabled\n[ipv6]\nmethod=ignore").configures_addresses()
+        );
     }
 
     #[test]
     fn the_bridge_gets_the_settings_of_the_profile() {
         let text = "[ipv4]\naddress1=10.0.0.2/24,10.0.0.1\ndns=1.1.1.1;9.9.9.9;\n\
                     route1=10.1.0.0/16,10.0.0.9,5\nroute1_options=table=7\n";
-        let lines = sample_bridging(|wanted| profile(text).bridging(wanted));
+        let lines =
+            sample_bridge_commands(|wanted| parse_profile(text).format_bridge_commands(wanted));
         let own = "+ipv4.addresses 10.0.0.2/24 ipv4.gateway 10.0.0.1 ipv4.dns 1.1.1.1,9.9.9.9 \
                    +ipv4.routes '10.1.0.0/16 10.0.0.9 5 table=7'\n";
         assert!(lines.contains(own), "{lines}");
@@ -189,9 +198,11 @@ mod tests {
 
     #[test]
     fn only_ethernet_without_a_login_is_plain() {
-        assert!(profile("[connection]\ntype=ethernet").is_plain());
-        assert!(!profile("[connection]\ntype=ethernet\n[802-1x]\neap=tls;").is_plain());
-        assert!(!profile("[connection]\ntype=bond").is_plain());
-        assert!(!Profile::default().is_plain());
+        assert!(parse_profile("[connection]\ntype=ethernet").is_plain_ethernet());
+        assert!(
+            !parse_profile("[connection]\ntype=ethernet\n[802-1x]\neap=tls;").is_plain_ethernet()
+        );
+        assert!(!parse_profile("[connection]\ntype=bond").is_plain_ethernet());
+        assert!(!NmProfile::default().is_plain_ethernet());
     }
 }

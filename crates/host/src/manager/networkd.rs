@@ -3,50 +3,50 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::files::{self, Settings, quoted, writing};
-use super::{Advice, Bridging, Claim, Manager};
+use super::files::{self, IniFile, format_write_file_command, shell_quote};
+use super::{BridgeAdviceRequest, LinkManagement, LinkManager, NetworkManagerAdvice};
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
 
-const SERVICE: &str = "systemd-networkd";
+const SERVICE_NAME: &str = "systemd-networkd";
 
 /// The start of the paths of proposed files, if one sorts before the user's file. The first file that
 /// matches a link counts, so the user's needs no change.
-fn before(users: &Path) -> Option<String> {
-    let is_first = |start: &&str| format!("{start}-~").as_str() < files::name(users);
+fn path_prefix_sorting_before(users: &Path) -> Option<String> {
+    let is_first = |start: &&str| format!("{start}-~").as_str() < files::file_name(users);
     let start = ["00-netpipe", "0-netpipe"].into_iter().find(is_first)?;
     Some(format!("/etc/systemd/network/{start}"))
 }
 
 /// The `.network` file of a link, with its drop-ins.
 #[derive(Debug, Clone)]
-pub struct Network {
+pub struct NetworkdConfig {
     pub(super) path: PathBuf,
     pub(super) is_busy: bool,
-    settings: Settings,
+    settings: IniFile,
 }
 
-pub fn claim(link: &Link) -> Claim {
-    if !files::runs(SERVICE) {
-        return Claim::Free;
+pub fn detect_management(link: &Link) -> LinkManagement {
+    if !files::is_service_running(SERVICE_NAME) {
+        return LinkManagement::Free;
     }
-    let state = Settings::read(format!("/run/systemd/netif/links/{}", link.index));
+    let state = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
     let phase = state.get("", "ADMIN_STATE");
     let Some(path) = state.get("", "NETWORK_FILE").map(PathBuf::from) else {
         return match phase {
-            Some("unmanaged") => Claim::Free,
-            _ => Claim::Undecided,
+            Some("unmanaged") => LinkManagement::Free,
+            _ => LinkManagement::Undecided,
         };
     };
-    let mut settings = Settings::read(&path);
+    let mut settings = IniFile::read(&path);
     let more = state.get("", "NETWORK_FILE_DROPINS").unwrap_or_default();
     for path in more.trim_matches('"').split(':') {
-        settings.0.extend(Settings::read(path).0);
+        settings.0.extend(IniFile::read(path).0);
     }
     match phase {
-        Some("unmanaged") => Claim::Free,
-        _ if !gives_addresses(&settings) => Claim::Plain,
-        _ => Claim::Addressed(Manager::Networkd(Network {
+        Some("unmanaged") => LinkManagement::Free,
+        _ if !has_address_config(&settings) => LinkManagement::Plain,
+        _ => LinkManagement::Addressed(LinkManager::Networkd(NetworkdConfig {
             path,
             is_busy: !matches!(phase, Some("configured" | "failed")),
             settings,
@@ -54,24 +54,24 @@ pub fn claim(link: &Link) -> Claim {
     }
 }
 
-fn is_on(value: Option<&str>) -> bool {
+fn is_enabled_value(value: Option<&str>) -> bool {
     let is_off = |value: &str| ["no", "n", "false", "f", "off", "0", "none"].contains(&value);
     value.is_some_and(|value| !is_off(&value.to_ascii_lowercase()))
 }
 
-fn gives_addresses(settings: &Settings) -> bool {
+fn has_address_config(settings: &IniFile) -> bool {
     let get = |key| settings.get("Network", key);
     let is_static = get("Address").or(settings.get("Address", "Address"));
-    let is_dynamic = is_on(get("DHCP")) || is_on(get("IPv6AcceptRA"));
+    let is_dynamic = is_enabled_value(get("DHCP")) || is_enabled_value(get("IPv6AcceptRA"));
     get("Bridge").is_none() && (is_static.is_some() || is_dynamic)
 }
 
-impl Network {
-    pub(super) fn bridging(&self, wanted: &Bridging<'_>) -> Vec<String> {
-        let Bridging {
+impl NetworkdConfig {
+    pub(super) fn format_bridge_commands(&self, wanted: &BridgeAdviceRequest<'_>) -> Vec<String> {
+        let BridgeAdviceRequest {
             bridge, nic, mac, ..
         } = wanted;
-        let Some(start) = before(&self.path) else {
+        let Some(start) = path_prefix_sorting_before(&self.path) else {
             return Vec::new();
         };
         let (name, mac) = (format!("Name={bridge}"), format!("MACAddress={mac}"));
@@ -88,20 +88,20 @@ impl Network {
         }
         let network = format!("{start}-{bridge}.network");
         let mut all = vec![
-            writing(
+            format_write_file_command(
                 &format!("{start}-{bridge}.netdev"),
                 ["[NetDev]", &name, "Kind=bridge", &mac],
             ),
-            writing(&format!("{start}-{nic}.network"), port),
-            writing(&network, own),
+            format_write_file_command(&format!("{start}-{nic}.network"), port),
+            format_write_file_command(&network, own),
         ];
         // The default client id depends on the link's name, and a server may know the host by it.
         let has_id = ["IAID", "ClientIdentifier"].map(|key| self.settings.get("DHCPv4", key));
         if wanted.is_leased && has_id == [None, None] {
             all.push(format!(
                 r"networkctl status -n0 {} | sed -n 's/.*v4 Client ID: IAID:\(0x[0-9a-f]*\).*/[DHCPv4]\nIAID=\1/p' >>{}",
-                quoted(nic.as_str()),
-                quoted(&network)
+                shell_quote(nic.as_str()),
+                shell_quote(&network)
             ));
         }
         all.push("networkctl reload".into());
@@ -111,13 +111,16 @@ impl Network {
 
 /// The commands after which networkd leaves the links alone whose names match these patterns,
 /// although the file `users` matches them.
-pub fn releasing<'a>(users: &Path, patterns: impl IntoIterator<Item = &'a str>) -> Vec<String> {
-    let Some(start) = before(users) else {
+pub fn format_unmanage_commands<'a>(
+    users: &Path,
+    patterns: impl IntoIterator<Item = &'a str>,
+) -> Vec<String> {
+    let Some(start) = path_prefix_sorting_before(users) else {
         return Vec::new();
     };
     let file = |pattern: &str| {
         let path = format!("{start}-{}.network", pattern.trim_end_matches('?'));
-        writing(
+        format_write_file_command(
             &path,
             [
                 "[Match]",
@@ -133,25 +136,31 @@ pub fn releasing<'a>(users: &Path, patterns: impl IntoIterator<Item = &'a str>) 
 
 /// Finds files by which networkd would manage links of netpipe's without naming them. Each link is
 /// given by its name, with `?` for any digit, and its kind. It need not exist.
-pub fn catch_all(links: &[(&str, &str)]) -> Option<Advice> {
-    if links.is_empty() || !files::runs(SERVICE) || !files::is_hosts_namespace() {
+pub fn find_catch_all_config(links: &[(&str, &str)]) -> Option<NetworkManagerAdvice> {
+    if links.is_empty() || !files::is_service_running(SERVICE_NAME) || !files::is_in_init_netns() {
         return None;
     }
     let places = ["/usr/lib", "/usr/local/lib", "/run", "/etc"];
-    let all = places.map(|place| files::entries(Path::new(place).join("systemd/network")));
+    let all = places.map(|place| files::list_dir_sorted(Path::new(place).join("systemd/network")));
     let all = all.into_iter().flatten();
-    let all = all.filter(|path| files::name(path).ends_with(".network"));
-    let all: BTreeMap<_, _> = all.map(|it| (files::name(&it).to_owned(), it)).collect();
+    let all = all.filter(|path| files::file_name(path).ends_with(".network"));
+    let all: BTreeMap<_, _> = all
+        .map(|it| (files::file_name(&it).to_owned(), it))
+        .collect();
     let all: Vec<_> = all
         .values()
-        .map(|path| (path, Settings::read(path)))
+        .map(|path| (path, IniFile::read(path)))
         .collect();
     let catching = |(pattern, kind): &(&str, &str)| {
         let name = pattern.replace('?', "0");
-        let (path, settings) = all.iter().find(|(_, it)| matches(it, &name, kind))?;
-        let mut names = settings.of("Match").filter(|(key, _)| *key == "Name");
+        let (path, settings) = all
+            .iter()
+            .find(|(_, it)| match_section_applies(it, &name, kind))?;
+        let mut names = settings
+            .section_entries("Match")
+            .filter(|(key, _)| *key == "Name");
         let is_meant = names.any(|(_, value)| value.split_whitespace().any(|word| word == name));
-        (!is_meant && !is_on(settings.get("Link", "Unmanaged"))).then_some(path)
+        (!is_meant && !is_enabled_value(settings.get("Link", "Unmanaged"))).then_some(path)
     };
     let paths = links.iter().filter_map(catching);
     let path = paths.min_by_key(|path| path.file_name())?;
@@ -161,14 +170,20 @@ pub fn catch_all(links: &[(&str, &str)]) -> Option<Advice> {
          removes their addresses, and waits for them at the boot",
         path.display()
     );
-    let commands = releasing(path, caught.map(|(pattern, _)| *pattern));
-    Some(Advice::new(problem, commands, "narrow its [Match]"))
+    let commands = format_unmanage_commands(path, caught.map(|(pattern, _)| *pattern));
+    Some(NetworkManagerAdvice::new(
+        problem,
+        commands,
+        "narrow its [Match]",
+    ))
 }
 
 /// Whether a file's [Match] fits a virtual link. Other keys than these are taken not to fit.
-fn matches(settings: &Settings, name: &str, kind: &str) -> bool {
+fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
     let fits = |wanted: &str, own: &str| {
-        let lists = settings.of("Match").filter(|(key, _)| *key == wanted);
+        let lists = settings
+            .section_entries("Match")
+            .filter(|(key, _)| *key == wanted);
         let (mut is_listed, mut has_list) = (false, false);
         for (_, list) in lists {
             let mut patterns = list.trim_start_matches('!').split_whitespace();
@@ -193,15 +208,20 @@ fn matches(settings: &Settings, name: &str, kind: &str) -> bool {
         ("Type", device),
     ];
     let is_known = |key: &str| known.iter().any(|(own, _)| *own == key);
-    settings.of("Match").next().is_some()
-        && settings.of("Match").all(|(key, _)| is_known(key))
+    settings.section_entries("Match").next().is_some()
+        && settings
+            .section_entries("Match")
+            .all(|(key, _)| is_known(key))
         && known.iter().all(|(key, own)| fits(key, own))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Link, Manager, sample_bridging};
-    use super::{Network, Settings, before, gives_addresses, matches};
+    use super::super::{Link, LinkManager, sample_bridge_commands};
+    use super::{
+        IniFile, NetworkdConfig, has_address_config, match_section_applies,
+        path_prefix_sorting_before,
+    };
 
     #[test]
     fn proposed_files_sort_before_the_users() {
@@ -212,7 +232,7 @@ mod tests {
             ("/run/0-eth0.network", None),
         ] {
             let path = start.map(|start| format!("/etc/systemd/network/{start}"));
-            assert_eq!(before(users.as_ref()), path, "{users}");
+            assert_eq!(path_prefix_sorting_before(users.as_ref()), path, "{users}");
         }
     }
 
@@ -226,16 +246,16 @@ mod tests {
             ("[Network]\nDHCP=yes\nBridge=br0", false),
             ("[Network]\nKeepMaster=yes", false),
         ] {
-            assert_eq!(gives_addresses(&Settings::parse(text)), gives, "{text}");
+            assert_eq!(has_address_config(&IniFile::parse(text)), gives, "{text}");
         }
     }
 
     #[test]
     fn netplan_gets_commands_only_for_ethernet() {
-        let manager = Manager::Networkd(Network {
+        let manager = LinkManager::Networkd(NetworkdConfig {
             path: "/run/systemd/network/10-netplan-id0.network".into(),
             is_busy: false,
-            settings: Settings::default(),
+            settings: IniFile::default(),
         });
         for (kind, has_none) in [("veth", false), ("bond", true), ("vlan", true)] {
             let link = Link {
@@ -243,9 +263,10 @@ mod tests {
                 hardware: libc::ARPHRD_ETHER,
                 ..Link::default()
             };
-            let lines = sample_bridging(|wanted| manager.bridging(&link, wanted));
+            let lines =
+                sample_bridge_commands(|wanted| manager.format_bridge_commands(&link, wanted));
             assert_eq!(lines.is_empty(), has_none, "{kind}");
-            let lines = manager.releasing(&link, &"eth0".parse().unwrap());
+            let lines = manager.format_unmanage_commands(&link, &"eth0".parse().unwrap());
             assert_eq!(lines.is_empty(), has_none, "{kind}");
         }
     }
@@ -263,20 +284,24 @@ mod tests {
             ("Name=*\nMACAddress=02:00:00:00:00:10", false),
             ("", false),
         ] {
-            let settings = Settings::parse(&format!("[Match]\n{lines}"));
-            assert_eq!(matches(&settings, "np00", "veth"), fits, "{lines}");
+            let settings = IniFile::parse(&format!("[Match]\n{lines}"));
+            assert_eq!(
+                match_section_applies(&settings, "np00", "veth"),
+                fits,
+                "{lines}"
+            );
         }
     }
 
     #[test]
     fn the_bridge_gets_every_section_but_the_match() {
         let text = "[Match]\nType=ether\n[Route]\nGateway=a\n[Route]\nGateway=b\n";
-        let network = Network {
+        let network = NetworkdConfig {
             path: "/etc/systemd/network/a.network".into(),
             is_busy: false,
-            settings: Settings::parse(text),
+            settings: IniFile::parse(text),
         };
-        let lines = sample_bridging(|wanted| network.bridging(wanted));
+        let lines = sample_bridge_commands(|wanted| network.format_bridge_commands(wanted));
         let own = "'[Match]' Name=br0 '[Route]' Gateway=a '[Route]' Gateway=b >";
         assert!(lines.contains(own), "{lines}");
     }

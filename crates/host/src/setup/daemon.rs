@@ -4,33 +4,35 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
-use super::runtime::HOOK_OPTION;
-use netpipe_base::{Context as _, Error, Result};
+use super::runtime::HOOK_OPTION_PREFIX;
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// The runtime's name in Docker's settings.
-pub const NAME: &str = "netpipe";
+pub const RUNTIME_NAME: &str = "netpipe";
 
-const RUNTIMES: &str = "runtimes";
+const RUNTIMES_KEY: &str = "runtimes";
 
 /// The key of Docker's default runtime.
-const DEFAULT: &str = "default-runtime";
+const DEFAULT_RUNTIME_KEY: &str = "default-runtime";
 
 /// The path of `netpipe-runc`, and the options for its hook.
-pub struct Runtime {
+pub struct DockerRuntimeEntry {
     path: PathBuf,
     arguments: Vec<String>,
 }
 
-impl Runtime {
+impl DockerRuntimeEntry {
     pub fn new(program: &Path, options: &[String]) -> Self {
-        let arguments = options.iter().map(|word| format!("{HOOK_OPTION}{word}"));
+        let arguments = options
+            .iter()
+            .map(|word| format!("{HOOK_OPTION_PREFIX}{word}"));
         Self {
             path: program.with_file_name("netpipe-runc"),
             arguments: arguments.collect(),
         }
     }
 
-    pub fn beside(program: &Path) -> Self {
+    pub fn next_to_program(program: &Path) -> Self {
         Self::new(program, &[])
     }
 
@@ -40,10 +42,10 @@ impl Runtime {
 
     /// The settings with this runtime added. If they have it already, the text is returned
     /// unchanged.
-    pub(super) fn added_to(&self, text: Option<String>) -> Result<String> {
+    pub(super) fn render_daemon_json(&self, text: Option<String>) -> Result<String> {
         let text = text.unwrap_or_default();
         let mut settings = parse(&text)?;
-        let runtimes = settings.entry(RUNTIMES).or_insert_with(|| json!({}));
+        let runtimes = settings.entry(RUNTIMES_KEY).or_insert_with(|| json!({}));
         let Some(runtimes) = runtimes.as_object_mut() else {
             return Err(Error::failed(
                 "`runtimes` in Docker's settings is not a JSON object",
@@ -53,36 +55,44 @@ impl Runtime {
         if !self.arguments.is_empty() {
             own["runtimeArgs"] = json!(self.arguments);
         }
-        if runtimes.get(NAME) == Some(&own) {
+        if runtimes.get(RUNTIME_NAME) == Some(&own) {
             return Ok(text);
         }
-        runtimes.insert(NAME.to_owned(), own);
+        runtimes.insert(RUNTIME_NAME.to_owned(), own);
         Ok(format!("{:#}\n", Value::Object(settings)))
     }
 }
 
 pub(super) fn has_runtime(text: &str) -> bool {
-    parse(text).is_ok_and(|all| all.get(RUNTIMES).is_some_and(|it| it[NAME].is_object()))
+    parse(text).is_ok_and(|all| {
+        all.get(RUNTIMES_KEY)
+            .is_some_and(|it| it[RUNTIME_NAME].is_object())
+    })
 }
 
 /// The settings without netpipe's runtime.
-pub(super) fn without_runtime(text: &str) -> Result<String> {
+pub(super) fn render_without_runtime(text: &str) -> Result<String> {
     // Settings that do not mention netpipe need not be valid JSON.
-    if !text.contains(NAME) {
+    if !text.contains(RUNTIME_NAME) {
         return Ok(text.to_owned());
     }
     let mut settings = parse(text)?;
-    let runtimes = settings.get_mut(RUNTIMES).and_then(Value::as_object_mut);
-    let Some(runtimes) = runtimes.filter(|all| all.contains_key(NAME)) else {
+    let runtimes = settings
+        .get_mut(RUNTIMES_KEY)
+        .and_then(Value::as_object_mut);
+    let Some(runtimes) = runtimes.filter(|all| all.contains_key(RUNTIME_NAME)) else {
         return Ok(text.to_owned());
     };
-    runtimes.remove(NAME);
+    runtimes.remove(RUNTIME_NAME);
     if runtimes.is_empty() {
-        settings.remove(RUNTIMES);
+        settings.remove(RUNTIMES_KEY);
     }
     // Docker refuses to start with an unknown default runtime.
-    if settings.get(DEFAULT).is_some_and(|name| name == NAME) {
-        settings.remove(DEFAULT);
+    if settings
+        .get(DEFAULT_RUNTIME_KEY)
+        .is_some_and(|name| name == RUNTIME_NAME)
+    {
+        settings.remove(DEFAULT_RUNTIME_KEY);
     }
     Ok(format!("{:#}\n", Value::Object(settings)))
 }
@@ -90,7 +100,7 @@ pub(super) fn without_runtime(text: &str) -> Result<String> {
 fn parse(text: &str) -> Result<Map<String, Value>> {
     let text = if text.trim().is_empty() { "{}" } else { text };
     let settings: Value =
-        serde_json::from_str(text).or_failed(|| "Docker's settings are not JSON".into())?;
+        serde_json::from_str(text).or_fail_with(|| "Docker's settings are not JSON".into())?;
     match settings {
         Value::Object(settings) => Ok(settings),
         _ => Err(Error::failed("Docker's settings are not a JSON object")),

@@ -5,16 +5,16 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use super::Places;
+use super::SetupPaths;
 use netpipe_context::settings_file::SettingsFile;
 
-pub struct Exposed {
+pub struct InsecureFile {
     pub what: String,
     pub fix: String,
 }
 
 /// Whether users other than root have a right, given as its bit for "others".
-fn others_may(path: &Path, right: u32) -> bool {
+fn non_root_has_permission(path: &Path, right: u32) -> bool {
     fs::metadata(path).is_ok_and(|about| {
         let group = if about.gid() == 0 { 0 } else { right << 3 };
         // Nobody can replace another's file in a sticky directory.
@@ -23,7 +23,11 @@ fn others_may(path: &Path, right: u32) -> bool {
 }
 
 /// The keys that others can read, and the programs and directories that they can write.
-pub fn of_host(file: &SettingsFile, places: &Places, program: &Path) -> Vec<Exposed> {
+pub fn find_insecure_files(
+    file: &SettingsFile,
+    places: &SetupPaths,
+    program: &Path,
+) -> Vec<InsecureFile> {
     let remote = &file.options.remote;
     let member = file.member.iter().flatten();
     let of_member = member.filter(|(key, _)| key.ends_with("key-file"));
@@ -32,15 +36,15 @@ pub fn of_host(file: &SettingsFile, places: &Places, program: &Path) -> Vec<Expo
         .map(AsRef::as_ref)
         .chain(of_member.map(|(_, it)| Path::new(it)));
     let keys = keys
-        .filter(|path| others_may(path, 0o4))
-        .map(|path| Exposed {
+        .filter(|path| non_root_has_permission(path, 0o4))
+        .map(|path| InsecureFile {
             what: format!("other users can read the secret `{}`", path.display()),
             fix: format!("chmod go-rwx {}", path.display()),
         });
     let files = [
-        places.devices(),
-        places.hook(),
-        places.unit("any"),
+        places.cdi_spec_file(),
+        places.oci_hook_file(),
+        places.unit_file("any"),
         file.path.clone(),
     ];
     let directories = files.iter().map(AsRef::as_ref).chain([program]);
@@ -48,8 +52,8 @@ pub fn of_host(file: &SettingsFile, places: &Places, program: &Path) -> Vec<Expo
         .filter_map(Path::parent)
         .chain([program, &file.path]);
     let run = run
-        .filter(|path| others_may(path, 0o2))
-        .map(|path| Exposed {
+        .filter(|path| non_root_has_permission(path, 0o2))
+        .map(|path| InsecureFile {
             what: format!(
                 "other users can write `{}`, and so become root",
                 path.display()

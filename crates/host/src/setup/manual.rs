@@ -4,17 +4,17 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::files::{make_above, read, remove};
-use super::{Change, Places, Step, units};
-use netpipe_base::{Context as _, Result};
+use super::files::{create_parent_dirs, read_if_exists, remove_if_exists};
+use super::{SetupFileChange, SetupFileStep, SetupPaths, units};
+use netpipe_base::{Result, ResultExt as _};
 
-pub(super) const PAGES: &str = "usr/local/share/man/man1";
+pub(super) const MAN_PAGES_DIR: &str = "usr/local/share/man/man1";
 
 /// The end of each page's title, which tells netpipe's pages from others.
-pub const TITLE: &str = "\"netpipe manual\"";
+pub const MAN_PAGE_TITLE: &str = "\"netpipe manual\"";
 
 /// Each shell, and where it finds completions that an administrator has installed.
-pub const SHELLS: [(&str, &str); 3] = [
+pub const SHELL_COMPLETION_PATHS: [(&str, &str); 3] = [
     (
         "bash",
         "usr/local/share/bash-completion/completions/netpipe",
@@ -27,26 +27,26 @@ pub const SHELLS: [(&str, &str); 3] = [
 ];
 
 /// The variable by which each script asks netpipe, which tells it from a script of somebody else's.
-pub const ASKED: &str = "NETPIPE_COMPLETE";
+pub const COMPLETION_ENV_VAR: &str = "NETPIPE_COMPLETE";
 
 #[derive(Debug, Default)]
-pub struct Manual {
+pub struct ManPagesAndCompletions {
     /// File names and texts.
     pub pages: Vec<(String, String)>,
-    /// The paths of [`SHELLS`], and their scripts.
+    /// The paths of [`SHELL_COMPLETION_PATHS`], and their scripts.
     pub scripts: Vec<(&'static str, String)>,
 }
 
 /// Whether a package has installed them. Copies would hide those of its next version.
-pub fn is_packaged(places: &Places) -> bool {
-    places.packaged_unit(units::AGENT).exists()
+pub fn is_installed_by_package(places: &SetupPaths) -> bool {
+    places.packaged_unit_file(units::AGENT_UNIT).exists()
 }
 
-impl Manual {
+impl ManPagesAndCompletions {
     /// Writes these files, and removes all others of netpipe's. All pages together are one step. What is
     /// neither there nor wanted has none.
-    pub fn install(&self, places: &Places, dry_run: bool) -> Result<Vec<Step>> {
-        let directory = places.root.join(PAGES);
+    pub fn install(&self, places: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
+        let directory = places.root.join(MAN_PAGES_DIR);
         let there = fs::read_dir(&directory).into_iter().flatten().flatten();
         let there = there.filter_map(|entry| entry.file_name().into_string().ok());
         let is_wanted = |name: &str| self.pages.iter().any(|(own, _)| own == name);
@@ -58,16 +58,30 @@ impl Manual {
             .map(|(name, text)| (name.clone(), Some(text)))
             .chain(stale)
         {
-            changes.extend(put(&directory.join(name), text, TITLE, dry_run)?);
+            changes.extend(write_or_remove_file(
+                &directory.join(name),
+                text,
+                MAN_PAGE_TITLE,
+                dry_run,
+            )?);
         }
-        let order = [Change::Written, Change::Removed, Change::Unchanged];
+        let order = [
+            SetupFileChange::Written,
+            SetupFileChange::Removed,
+            SetupFileChange::Unchanged,
+        ];
         let change = order.into_iter().find(|one| changes.contains(one));
-        let mut steps = Vec::from_iter(change.map(|change| Step::of(directory, change)));
-        for (_, path) in SHELLS {
+        let mut steps = Vec::from_iter(change.map(|change| SetupFileStep::new(directory, change)));
+        for (_, path) in SHELL_COMPLETION_PATHS {
             let script = self.scripts.iter().find(|(own, _)| *own == path);
             let path = places.root.join(path);
-            let change = put(&path, script.map(|(_, text)| text), ASKED, dry_run)?;
-            steps.extend(change.map(|change| Step::of(path, change)));
+            let change = write_or_remove_file(
+                &path,
+                script.map(|(_, text)| text),
+                COMPLETION_ENV_VAR,
+                dry_run,
+            )?;
+            steps.extend(change.map(|change| SetupFileStep::new(path, change)));
         }
         Ok(steps)
     }
@@ -75,22 +89,27 @@ impl Manual {
 
 /// Makes a file have a text, or go. One without the mark is not netpipe's. Nothing is synced: these are
 /// many, and the next `setup` mends what a power cut has emptied.
-fn put(path: &Path, text: Option<&String>, mark: &str, dry_run: bool) -> Result<Option<Change>> {
+fn write_or_remove_file(
+    path: &Path,
+    text: Option<&String>,
+    mark: &str,
+    dry_run: bool,
+) -> Result<Option<SetupFileChange>> {
     let is_foreign = |there: &String| !there.is_empty() && !there.contains(mark);
-    let there = match read(path) {
+    let there = match read_if_exists(path) {
         Ok(there) if !path.is_symlink() && !there.as_ref().is_some_and(is_foreign) => there,
-        _ => return Ok(text.map(|_| Change::Kept)),
+        _ => return Ok(text.map(|_| SetupFileChange::Kept)),
     };
     match (there, text) {
         (None, None) => Ok(None),
-        (Some(_), None) if dry_run => Ok(Some(Change::Removed)),
-        (Some(_), None) => remove(path).map(|()| Some(Change::Removed)),
-        (Some(there), Some(text)) if there == *text => Ok(Some(Change::Unchanged)),
-        (_, Some(_)) if dry_run => Ok(Some(Change::Written)),
-        (_, Some(text)) => make_above(path)
+        (Some(_), None) if dry_run => Ok(Some(SetupFileChange::Removed)),
+        (Some(_), None) => remove_if_exists(path).map(|()| Some(SetupFileChange::Removed)),
+        (Some(there), Some(text)) if there == *text => Ok(Some(SetupFileChange::Unchanged)),
+        (_, Some(_)) if dry_run => Ok(Some(SetupFileChange::Written)),
+        (_, Some(text)) => create_parent_dirs(path)
             .and_then(|()| fs::write(path, text).inspect_err(|_| drop(fs::remove_file(path))))
             .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o644)))
-            .map(|()| Some(Change::Written))
-            .or_failed(|| format!("cannot write `{}`", path.display())),
+            .map(|()| Some(SetupFileChange::Written))
+            .or_fail_with(|| format!("cannot write `{}`", path.display())),
     }
 }

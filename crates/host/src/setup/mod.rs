@@ -17,25 +17,25 @@ mod store_move;
 pub mod systemd;
 pub mod units;
 
-pub use daemon::{NAME as RUNTIME, Runtime};
-pub use devices::refresh;
-pub use places::{Places, program_in};
-pub use plan::{Plan, adopt};
-pub use snapshot::Snapshot;
+pub use daemon::{DockerRuntimeEntry, RUNTIME_NAME};
+pub use devices::sync_devices_or_warn;
+pub use places::{SetupPaths, read_configured_program};
+pub use plan::{SetupPlan, write_missing_setup_files};
+pub use snapshot::SetupSnapshot;
 
 use std::path::PathBuf;
 
 use serde::Serialize;
 
-use files::{is_closed, read, remove, replace};
+use files::{is_writable_only_by_owner, read_if_exists, remove_if_exists, write_atomically};
 use netpipe_base::Result;
-use netpipe_containers::abilities::{Abilities, Devices};
+use netpipe_containers::abilities::{CdiSupport, EngineInfo};
 
-const FILE: &str = "netpipe.json";
+const OCI_HOOK_FILE: &str = "netpipe.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Change {
+pub enum SetupFileChange {
     Written,
     Unchanged,
     Removed,
@@ -45,74 +45,78 @@ pub enum Change {
 
 /// A file and the change to it.
 #[derive(Debug, Clone, Serialize)]
-pub struct Step {
+pub struct SetupFileStep {
     pub path: PathBuf,
-    pub change: Change,
+    pub change: SetupFileChange,
     #[serde(skip)]
     text: String,
 }
 
-impl Step {
-    fn of(path: PathBuf, change: Change) -> Self {
+impl SetupFileStep {
+    fn new(path: PathBuf, change: SetupFileChange) -> Self {
         let text = String::new();
         Self { path, change, text }
     }
 
-    fn write(path: PathBuf, text: String) -> Result<Self> {
-        let is_so = read(&path)?.is_some_and(|before| before == text) && is_closed(&path);
+    fn plan_write(path: PathBuf, text: String) -> Result<Self> {
+        let is_so = read_if_exists(&path)?.is_some_and(|before| before == text)
+            && is_writable_only_by_owner(&path);
         let change = if is_so {
-            Change::Unchanged
+            SetupFileChange::Unchanged
         } else {
-            Change::Written
+            SetupFileChange::Written
         };
         Ok(Self { path, change, text })
     }
 
-    fn remove(path: PathBuf) -> Self {
+    fn plan_remove(path: PathBuf) -> Self {
         match path.exists() {
-            true => Self::of(path, Change::Removed),
-            false => Self::of(path, Change::Unchanged),
+            true => Self::new(path, SetupFileChange::Removed),
+            false => Self::new(path, SetupFileChange::Unchanged),
         }
     }
 
-    pub fn changes(&self) -> bool {
-        matches!(self.change, Change::Written | Change::Removed)
+    pub fn is_change(&self) -> bool {
+        matches!(
+            self.change,
+            SetupFileChange::Written | SetupFileChange::Removed
+        )
     }
 
     /// Describes what a step of an undo removes.
-    pub fn removal(&self) -> Option<String> {
+    pub fn describe_removal(&self) -> Option<String> {
         let path = self.path.display();
         match self.change {
-            Change::Removed => Some(path.to_string()),
-            Change::Written if self.path.ends_with("daemon.json") => {
-                Some(format!("the runtime {RUNTIME} from {path}"))
+            SetupFileChange::Removed => Some(path.to_string()),
+            SetupFileChange::Written if self.path.ends_with("daemon.json") => {
+                Some(format!("the runtime {RUNTIME_NAME} from {path}"))
             }
             _ => None,
         }
     }
 
-    fn run(&self) -> Result<()> {
+    fn apply(&self) -> Result<()> {
         match self.change {
-            Change::Written => replace(&self.path, &self.text),
-            Change::Removed => remove(&self.path),
-            Change::Unchanged | Change::Kept => Ok(()),
+            SetupFileChange::Written => write_atomically(&self.path, &self.text),
+            SetupFileChange::Removed => remove_if_exists(&self.path),
+            SetupFileChange::Unchanged | SetupFileChange::Kept => Ok(()),
         }
     }
 }
 
 /// Describes how an engine's containers can request links, with advice if setup is missing.
-pub fn offered(engine: &Abilities) -> (String, Option<&'static str>) {
-    let name = engine.name();
-    match engine.devices() {
-        Devices::In(_) => (format!("{name} takes `--device netpipe/net=NETWORK`"), None),
-        Devices::Off => (
+pub fn describe_engine_cdi_support(engine: &EngineInfo) -> (String, Option<&'static str>) {
+    let name = engine.name_with_version();
+    match engine.cdi_support() {
+        CdiSupport::In(_) => (format!("{name} takes `--device netpipe/net=NETWORK`"), None),
+        CdiSupport::Off => (
             format!("{name} takes devices only if its settings say so"),
             Some(
                 "put `\"features\": {\"cdi\": true}` into /etc/docker/daemon.json, or use \
                  `netpipe setup --docker-runtime`",
             ),
         ),
-        Devices::Unknown => (
+        CdiSupport::Unknown => (
             format!("{name} takes no devices, but a runtime"),
             Some("netpipe setup --docker-runtime"),
         ),

@@ -6,71 +6,71 @@ use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 use serde_json::Value;
 
-use super::FILE;
-use super::files::read;
+use super::OCI_HOOK_FILE;
+use super::files::read_if_exists;
 use netpipe_base::{Error, Result};
-use netpipe_context::settings_file::DEVICES;
+use netpipe_context::settings_file::CDI_SPEC_FILE;
 
 #[derive(Debug, Clone)]
-pub struct Places {
+pub struct SetupPaths {
     pub root: PathBuf,
     /// Whether the root is this host's.
     pub is_host: bool,
 }
 
-impl Places {
+impl SetupPaths {
     /// The paths below `root`, which may be another system's root.
-    pub fn below(root: &Path) -> Self {
+    pub fn under_root(root: &Path) -> Self {
         let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
         let is_host = root == Path::new("/");
         Self { root, is_host }
     }
 
-    pub fn of_host() -> Self {
-        Self::below("/".as_ref())
+    pub fn for_this_host() -> Self {
+        Self::under_root("/".as_ref())
     }
 
     /// The file in the CDI directory of Docker and Podman.
-    pub fn devices(&self) -> PathBuf {
-        self.root.join(DEVICES)
+    pub fn cdi_spec_file(&self) -> PathBuf {
+        self.root.join(CDI_SPEC_FILE)
     }
 
-    pub fn hook(&self) -> PathBuf {
-        hooks(&self.root).join(FILE)
+    pub fn oci_hook_file(&self) -> PathBuf {
+        find_oci_hooks_dir(&self.root).join(OCI_HOOK_FILE)
     }
 
     /// A drop-in for all of Quadlet's containers (podman-systemd.unit(5)).
-    pub(super) fn quadlet(&self) -> PathBuf {
+    pub(super) fn quadlet_drop_in(&self) -> PathBuf {
         self.root
             .join("etc/containers/systemd/container.d/netpipe.conf")
     }
 
     /// A drop-in for all units whose names begin as Podman's scopes do (systemd.unit(5)).
-    pub(super) fn podman_scopes(&self) -> PathBuf {
-        self.unit("libpod-.scope.d/netpipe.conf")
+    pub(super) fn podman_scopes_drop_in(&self) -> PathBuf {
+        self.unit_file("libpod-.scope.d/netpipe.conf")
     }
 
     /// The drop-in that chooses the format of the agent's log.
-    pub(super) fn log_format(&self) -> PathBuf {
-        self.unit("netpipe-agent.service.d/netpipe.conf")
+    pub(super) fn log_format_drop_in(&self) -> PathBuf {
+        self.unit_file("netpipe-agent.service.d/netpipe.conf")
     }
 
-    pub(super) fn daemon(&self) -> PathBuf {
+    pub(super) fn docker_daemon_json(&self) -> PathBuf {
         self.root.join("etc/docker/daemon.json")
     }
 
     /// The path of a unit in the administrator's directory.
-    pub(super) fn unit(&self, name: &str) -> PathBuf {
+    pub(super) fn unit_file(&self, name: &str) -> PathBuf {
         self.root.join("etc/systemd/system").join(name)
     }
 
-    pub(super) fn packaged_unit(&self, name: &str) -> PathBuf {
+    pub(super) fn packaged_unit_file(&self, name: &str) -> PathBuf {
         self.root.join("usr/lib/systemd/system").join(name)
     }
 
     /// The file of a unit that systemd uses.
-    pub fn unit_in_use(&self, name: &str) -> PathBuf {
-        let (own, packaged) = (self.unit(name), self.packaged_unit(name));
+    pub fn effective_unit_file(&self, name: &str) -> PathBuf {
+        let (own, packaged) = (self.unit_file(name), self.packaged_unit_file(name));
         if !own.exists() && packaged.exists() {
             packaged
         } else {
@@ -81,7 +81,7 @@ impl Places {
 
 /// Podman reads hooks below /usr. If that is read-only, they go below /etc, and Podman's
 /// `hooks_dir` must name that directory.
-fn hooks(root: &Path) -> PathBuf {
+fn find_oci_hooks_dir(root: &Path) -> PathBuf {
     let usual = root.join("usr/share/containers/oci/hooks.d");
     let there = usual.ancestors().find(|path| path.exists());
     match there.map(|path| access(path, AccessFlags::W_OK)) {
@@ -91,8 +91,8 @@ fn hooks(root: &Path) -> PathBuf {
 }
 
 /// The program that one of setup's files names; none if the file does not exist.
-pub fn program_in(path: &Path) -> Result<Option<PathBuf>> {
-    let Some(text) = read(path)? else {
+pub fn read_configured_program(path: &Path) -> Result<Option<PathBuf>> {
+    let Some(text) = read_if_exists(path)? else {
         return Ok(None);
     };
     let named = match serde_json::from_str::<Value>(&text) {
@@ -116,13 +116,13 @@ pub fn program_in(path: &Path) -> Result<Option<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use super::program_in;
+    use super::read_configured_program;
 
     #[test]
     fn every_file_names_its_program() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        assert_eq!(program_in(&path).unwrap(), None);
+        assert_eq!(read_configured_program(&path).unwrap(), None);
         for (text, program) in [
             (
                 "[Service]\nExecStart=/a/netpipe agent\n",
@@ -137,7 +137,7 @@ mod tests {
             ("", None),
         ] {
             std::fs::write(&path, text).unwrap();
-            let found = program_in(&path).ok().flatten();
+            let found = read_configured_program(&path).ok().flatten();
             assert_eq!(found.as_deref(), program.map(AsRef::as_ref), "{text}");
         }
     }

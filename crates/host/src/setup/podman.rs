@@ -11,23 +11,23 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::files::{remove, replace};
-use netpipe_base::{Context as _, Result};
+use super::files::{remove_if_exists, write_atomically};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_spec::{NetworkName, NetworkSpec};
 
 /// The label of the networks that are kept here.
-const LABEL: &str = "netpipe.network";
+const NETWORK_LABEL: &str = "netpipe.network";
 
 /// The name of the plugin, and so of the driver.
-const DRIVER: &str = "netpipe";
+const DRIVER_NAME: &str = "netpipe";
 
-const PROGRAMS: [&str; 3] = ["usr/bin/podman", "usr/local/bin/podman", "bin/podman"];
+const PODMAN_BINARY_PATHS: [&str; 3] = ["usr/bin/podman", "usr/local/bin/podman", "bin/podman"];
 
 /// Podman's defaults (containers.conf(5)). netpipe puts its link into the first directory for plugins,
 /// and the manual has people use the second.
-const NETWORKS: &str = "/etc/containers/networks";
-const PLUGINS: [&str; 4] = [
+const DEFAULT_NETWORK_CONFIG_DIR: &str = "/etc/containers/networks";
+const DEFAULT_PLUGIN_DIRS: [&str; 4] = [
     "/usr/local/lib/netavark",
     "/usr/local/libexec/netavark",
     "/usr/libexec/netavark",
@@ -35,10 +35,11 @@ const PLUGINS: [&str; 4] = [
 ];
 
 /// The words that `podman run --network` does not take for a file's network.
-const RESERVED: &str = "bridge container default host none ns pasta podman private slirp4netns";
+const RESERVED_NETWORK_NAMES: &str =
+    "bridge container default host none ns pasta podman private slirp4netns";
 
 /// The directories of a host's Podman.
-pub struct Podman {
+pub struct PodmanInstall {
     networks: PathBuf,
     plugins: Vec<PathBuf>,
     is_installed: bool,
@@ -48,7 +49,7 @@ pub struct Podman {
 
 /// The files of root's settings, the last of which counts (containers-config(5) of Podman 6). Earlier versions
 /// read a part of these.
-fn settings(root: &Path) -> Vec<PathBuf> {
+fn list_containers_conf_files(root: &Path) -> Vec<PathBuf> {
     let places = ["usr/share", "etc", "root/.config"].map(|it| root.join(it).join("containers"));
     // Drop-in files are sorted by name, and one replaces that of the same name in an earlier directory.
     let mut drop_ins = BTreeMap::new();
@@ -63,45 +64,47 @@ fn settings(root: &Path) -> Vec<PathBuf> {
     main.chain(drop_ins.into_values().filter(is_conf)).collect()
 }
 
-fn json_in(path: &Path) -> Value {
+fn read_json_file(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
 }
 
-fn id_of(name: &str) -> String {
-    format!("{:x}", Sha256::digest(format!("{LABEL}={name}")))
+fn derive_network_id(name: &str) -> String {
+    format!("{:x}", Sha256::digest(format!("{NETWORK_LABEL}={name}")))
 }
 
 /// Anybody can give a network the label, but Podman chooses the ids of its own at random.
-fn is_kept(network: &Value) -> bool {
+fn is_mirrored_network(network: &Value) -> bool {
     let name = network["name"].as_str();
-    name.is_some_and(|name| network["id"] == id_of(name))
+    name.is_some_and(|name| network["id"] == derive_network_id(name))
 }
 
 /// Whether Podman takes a name (`NameRegex` in libnetwork/types).
-fn is_name(name: &NetworkName) -> bool {
+fn is_valid_network_name(name: &NetworkName) -> bool {
     let (name, is_plain) = (name.as_str(), |c: char| c.is_ascii_alphanumeric());
     name.starts_with(is_plain)
         && name.chars().all(|c| is_plain(c) || "_-.".contains(c))
-        && RESERVED.split(' ').all(|word| word != name)
+        && RESERVED_NETWORK_NAMES.split(' ').all(|word| word != name)
 }
 
-impl Podman {
+impl PodmanInstall {
     /// The directories that netpipe's first network would create.
     pub(super) fn missing_directories(&self) -> Vec<PathBuf> {
         let all = self.plugins.iter().take(1).chain([&self.networks]);
-        all.flat_map(|directory| super::files::missing_above(&directory.join(DRIVER)))
-            .collect()
+        all.flat_map(|directory| {
+            super::files::list_missing_parent_dirs(&directory.join(DRIVER_NAME))
+        })
+        .collect()
     }
 
-    pub fn below(root: &Path) -> Self {
+    pub fn detect_under_root(root: &Path) -> Self {
         let below = |path: &str| root.join(path.trim_start_matches('/'));
         let mut podman = Self {
-            networks: below(NETWORKS),
-            plugins: PLUGINS.map(below).into(),
-            is_installed: PROGRAMS.iter().any(|path| below(path).exists()),
+            networks: below(DEFAULT_NETWORK_CONFIG_DIR),
+            plugins: DEFAULT_PLUGIN_DIRS.map(below).into(),
+            is_installed: PODMAN_BINARY_PATHS.iter().any(|path| below(path).exists()),
             is_host: root == Path::new("/"),
         };
-        for path in settings(root) {
+        for path in list_containers_conf_files(root) {
             let text = fs::read_to_string(path).unwrap_or_default();
             let file: toml_edit::DocumentMut = text.parse().unwrap_or_default();
             let get = |key: &str| file.get("network")?.get(key);
@@ -117,13 +120,13 @@ impl Podman {
         podman
     }
 
-    fn file(&self, name: &NetworkName) -> PathBuf {
+    fn network_file_path(&self, name: &NetworkName) -> PathBuf {
         self.networks.join(format!("{name}.json"))
     }
 
     /// The files of the networks that have netpipe as their driver, with their contents.
-    pub(super) fn driven(&self) -> BTreeMap<PathBuf, Value> {
-        self.read_networks(DRIVER)
+    pub(super) fn read_netpipe_networks(&self) -> BTreeMap<PathBuf, Value> {
+        self.read_networks(DRIVER_NAME)
     }
 
     /// The bridges of Podman's own networks.
@@ -140,48 +143,58 @@ impl Podman {
         let files = fs::read_dir(&self.networks).into_iter().flatten().flatten();
         let files = files.map(|file| file.path());
         let files = files.filter(|path| path.extension().is_some_and(|end| end == "json"));
-        let read = files.map(|path| (json_in(&path), path));
+        let read = files.map(|path| (read_json_file(&path), path));
         read.filter(|(network, _)| network["driver"] == driver)
             .map(|(network, path)| (path, network))
             .collect()
     }
 
     /// The files that the served networks need, whoever has them now.
-    pub fn wanted(&self, ctx: &Context) -> Result<BTreeMap<PathBuf, Value>> {
+    pub fn desired_network_files(&self, ctx: &Context) -> Result<BTreeMap<PathBuf, Value>> {
         if !self.is_installed {
             return Ok(BTreeMap::new());
         }
         let all = ctx.registry()?.network_records()?.into_iter();
-        let served = all.filter(|(name, record)| record.is_for_all_engines() && is_name(name));
+        let served = all.filter(|(name, record)| {
+            record.is_mirrored_to_engines() && is_valid_network_name(name)
+        });
         Ok(served
-            .map(|(name, record)| (self.file(&name), self.network(ctx, &name, &record.spec)))
+            .map(|(name, record)| {
+                (
+                    self.network_file_path(&name),
+                    self.build_network_json(ctx, &name, &record.spec),
+                )
+            })
             .collect())
     }
 
-    fn network(&self, ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Value {
+    fn build_network_json(&self, ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Value {
         let mut options = json!({ "network": name });
         if !self.is_host {
             options["state-dir"] = ctx.state_dir.display().to_string().into();
         }
         json!({
             "name": name,
-            "id": id_of(name.as_str()),
-            "driver": DRIVER,
+            "id": derive_network_id(name.as_str()),
+            "driver": DRIVER_NAME,
             "ipv6_enabled": spec.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6),
             "internal": spec.internal,
             "dns_enabled": false,
-            "labels": { LABEL: name },
+            "labels": { NETWORK_LABEL: name },
             "options": options,
-            "ipam_options": { "driver": DRIVER },
+            "ipam_options": { "driver": DRIVER_NAME },
         })
     }
 
     /// The files to write, each with its contents, and those to remove.
-    pub(super) fn changes(&self, ctx: &Context) -> Result<Vec<(PathBuf, Option<Value>)>> {
-        let mut kept = self.driven();
-        kept.retain(|_, network| is_kept(network));
+    pub(super) fn plan_network_file_changes(
+        &self,
+        ctx: &Context,
+    ) -> Result<Vec<(PathBuf, Option<Value>)>> {
+        let mut kept = self.read_netpipe_networks();
+        kept.retain(|_, network| is_mirrored_network(network));
         let mut changes = Vec::new();
-        for (path, wanted) in self.wanted(ctx)? {
+        for (path, wanted) in self.desired_network_files(ctx)? {
             let differs = match kept.remove(&path) {
                 Some(now) => now != wanted,
                 // Any other file of that name is someone else's.
@@ -194,39 +207,39 @@ impl Podman {
     }
 
     /// Where netpipe makes the link by which netavark finds it.
-    pub(super) fn plugin(&self) -> Option<PathBuf> {
-        Some(self.plugins.first()?.join(DRIVER))
+    pub(super) fn plugin_symlink_path(&self) -> Option<PathBuf> {
+        Some(self.plugins.first()?.join(DRIVER_NAME))
     }
 
     /// Brings the files up to date. `program` is netpipe's.
-    pub(super) fn renew(&self, ctx: &Context, program: &Path) -> Result<()> {
-        for (path, network) in self.changes(ctx)? {
+    pub(super) fn sync_network_files(&self, ctx: &Context, program: &Path) -> Result<()> {
+        for (path, network) in self.plan_network_file_changes(ctx)? {
             let Some(network) = network else {
-                remove(&path)?;
+                remove_if_exists(&path)?;
                 continue;
             };
-            self.link_plugin(program)?;
-            replace(&path, format!("{network:#}\n"))?;
+            self.ensure_plugin_symlink(program)?;
+            write_atomically(&path, format!("{network:#}\n"))?;
         }
         Ok(())
     }
 
-    fn link_plugin(&self, program: &Path) -> Result<()> {
-        let is_there = self.plugins.iter().any(|it| it.join(DRIVER).exists());
-        let Some(link) = self.plugin().filter(|_| !is_there) else {
+    fn ensure_plugin_symlink(&self, program: &Path) -> Result<()> {
+        let is_there = self.plugins.iter().any(|it| it.join(DRIVER_NAME).exists());
+        let Some(link) = self.plugin_symlink_path().filter(|_| !is_there) else {
             return Ok(());
         };
-        super::files::link(&link, program).or_cannot("create", &link)
+        super::files::replace_symlink(&link, program).or_file_error("create", &link)
     }
 
     /// Says why Podman has no network for a served one.
-    pub fn warn_if_none(&self, ctx: &Context, name: &NetworkName) {
-        let file = self.file(name);
+    pub fn warn_if_not_mirrored(&self, ctx: &Context, name: &NetworkName) {
+        let file = self.network_file_path(name);
         let why = if !self.is_installed {
             return;
-        } else if !is_name(name) {
+        } else if !is_valid_network_name(name) {
             "Podman does not take that name for a network"
-        } else if file.exists() && !is_kept(&json_in(&file)) {
+        } else if file.exists() && !is_mirrored_network(&read_json_file(&file)) {
             "Podman has another network of that name, which stays as it is"
         } else {
             return;
@@ -240,7 +253,7 @@ impl Podman {
 
 #[cfg(test)]
 mod tests {
-    use super::{Podman, fs};
+    use super::{PodmanInstall, fs};
 
     #[test]
     fn each_further_file_of_settings_wins() {
@@ -260,7 +273,7 @@ mod tests {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, format!("[network]\nnetwork_config_dir = '/{nth}'")).unwrap();
-            let found = Podman::below(root.path()).networks;
+            let found = PodmanInstall::detect_under_root(root.path()).networks;
             assert_eq!(found, root.path().join(nth.to_string()), "{file}");
         }
     }

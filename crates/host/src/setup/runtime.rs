@@ -8,48 +8,49 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_containers::starting;
 use netpipe_sys::{process, syslog};
 
 /// The wrapped runtime, unless NETPIPE_RUNTIME names another.
-const RUNC: &str = "runc";
+const DEFAULT_RUNTIME: &str = "runc";
 
 /// How long the engine waits for the hook, in seconds.
-pub const HOOK_TIMEOUT: u32 = 60;
+pub const HOOK_TIMEOUT_SECS: u32 = 60;
 
 /// The prefix of runtime arguments that are passed to the hook.
-pub const HOOK_OPTION: &str = "--netpipe-hook=";
+pub const HOOK_OPTION_PREFIX: &str = "--netpipe-hook=";
 
 /// The variable that tells the hook of a container without netpipe's labels not to fail. It has the
 /// container's id. The runtime also gets what is no container of Docker's, such as its plugins.
-pub const UNASKED: &str = "NETPIPE_HOOK_UNASKED";
+pub const HOOK_IGNORE_ERRORS_ENV_VAR: &str = "NETPIPE_HOOK_UNASKED";
 
 /// Adds the hook if a container is being created, then executes runc. Returns only on failure.
-pub fn become_runc(arguments: &[OsString]) -> Error {
-    let option = |word: &OsString| Some(word.to_str()?.strip_prefix(HOOK_OPTION)?.to_owned());
+pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
+    let option =
+        |word: &OsString| Some(word.to_str()?.strip_prefix(HOOK_OPTION_PREFIX)?.to_owned());
     let options: Vec<String> = arguments.iter().filter_map(option).collect();
     let arguments = arguments.iter().filter(|word| option(word).is_none());
     let arguments: Vec<OsString> = arguments.cloned().collect();
-    if let (Some(bundle), Some(id)) = (bundle(&arguments), arguments.last()) {
+    if let (Some(bundle), Some(id)) = (parse_bundle_dir(&arguments), arguments.last()) {
         let id = id.to_string_lossy();
-        let unasked = (!starting::has_own_labels(&bundle, &id)).then_some(&*id);
-        match add_hook(&bundle.join("config.json"), &options, unasked) {
+        let unasked = (!starting::has_netpipe_labels(&bundle, &id)).then_some(&*id);
+        match add_hook_to_bundle(&bundle.join("config.json"), &options, unasked) {
             Err(error) if unasked.is_none() => return error,
             Err(error) => syslog::warn(&error.to_string()),
             Ok(()) => {}
         }
     }
-    let runtime = std::env::var_os("NETPIPE_RUNTIME").unwrap_or_else(|| RUNC.into());
+    let runtime = std::env::var_os("NETPIPE_RUNTIME").unwrap_or_else(|| DEFAULT_RUNTIME.into());
     let name = runtime.to_string_lossy().into_owned();
-    let error = process::replace(&runtime, &arguments);
+    let error = process::exec_program(&runtime, &arguments);
     Error::failed(format!("cannot run `{name}`"))
-        .because(error)
-        .hint("install runc, or name the runtime in NETPIPE_RUNTIME")
+        .with_cause(error)
+        .with_hint("install runc, or name the runtime in NETPIPE_RUNTIME")
 }
 
 /// The bundle directory, if the runc command line creates a container.
-fn bundle(arguments: &[OsString]) -> Option<PathBuf> {
+fn parse_bundle_dir(arguments: &[OsString]) -> Option<PathBuf> {
     let creates = |word: &OsString| word == "create" || word == "run";
     let at = arguments.iter().position(creates)?;
     let mut words = arguments[at + 1..].iter();
@@ -67,11 +68,11 @@ fn bundle(arguments: &[OsString]) -> Option<PathBuf> {
     Some(PathBuf::from("."))
 }
 
-fn add_hook(config: &Path, options: &[String], unasked: Option<&str>) -> Result<()> {
+fn add_hook_to_bundle(config: &Path, options: &[String], unasked: Option<&str>) -> Result<()> {
     let cannot = || format!("cannot add a hook to `{}`", config.display());
-    let text = fs::read(config).or_failed(cannot)?;
-    let mut bundle: Map<String, Value> = serde_json::from_slice(&text).or_failed(cannot)?;
-    let own = hook(&program()?, options, unasked);
+    let text = fs::read(config).or_fail_with(cannot)?;
+    let mut bundle: Map<String, Value> = serde_json::from_slice(&text).or_fail_with(cannot)?;
+    let own = build_hook_json(&current_exe_path()?, options, unasked);
     let stages = bundle.entry("hooks").or_insert(Value::Null);
     if !stages.is_object() {
         *stages = json!({});
@@ -80,36 +81,36 @@ fn add_hook(config: &Path, options: &[String], unasked: Option<&str>) -> Result<
         Value::Array(hooks) => hooks.push(own),
         hooks => *hooks = json!([own]),
     }
-    let mode = FileMode::Exact(fs::metadata(config).or_failed(cannot)?.mode());
-    let text = serde_json::to_vec(&bundle).or_failed(cannot)?;
-    file::replace(config, &text, mode, Durability::Unsynced)
+    let mode = FileMode::Exact(fs::metadata(config).or_fail_with(cannot)?.mode());
+    let text = serde_json::to_vec(&bundle).or_fail_with(cannot)?;
+    file::write_atomically(config, &text, mode, Durability::Unsynced)
 }
 
 /// The canonical path of this program.
-pub fn program() -> Result<PathBuf> {
-    std::env::current_exe().or_failed(|| "cannot find this program".into())
+pub fn current_exe_path() -> Result<PathBuf> {
+    std::env::current_exe().or_fail_with(|| "cannot find this program".into())
 }
 
 /// An OCI hook entry, which inherits this process's PATH and NETPIPE_* variables.
-fn hook(program: &Path, options: &[String], unasked: Option<&str>) -> Value {
+fn build_hook_json(program: &Path, options: &[String], unasked: Option<&str>) -> Value {
     let own = |name: &OsStr| name.to_string_lossy().starts_with("NETPIPE_");
     let variables = std::env::vars_os().filter(|(name, _)| own(name) || name == "PATH");
     let variables = variables
         .map(|(name, value)| format!("{}={}", name.to_string_lossy(), value.to_string_lossy()));
-    let variables = variables.chain(unasked.map(|id| format!("{UNASKED}={id}")));
+    let variables = variables.chain(unasked.map(|id| format!("{HOOK_IGNORE_ERRORS_ENV_VAR}={id}")));
     let words = ["netpipe", "hook"].into_iter();
     let words = words.chain(options.iter().map(String::as_str));
     json!({
         "path": program,
         "args": words.collect::<Vec<_>>(),
         "env": variables.collect::<Vec<_>>(),
-        "timeout": HOOK_TIMEOUT,
+        "timeout": HOOK_TIMEOUT_SECS,
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::bundle;
+    use super::parse_bundle_dir;
 
     #[test]
     fn the_bundle_is_where_runc_looks_for_it() {
@@ -123,7 +124,7 @@ mod tests {
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
             assert_eq!(
-                bundle(&words).as_deref(),
+                parse_bundle_dir(&words).as_deref(),
                 wanted.map(AsRef::as_ref),
                 "{line}"
             );

@@ -3,17 +3,19 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use super::files::read;
-use super::{Change, Places, Step};
+use super::files::read_if_exists;
+use super::{SetupFileChange, SetupFileStep, SetupPaths};
 use netpipe_base::Result;
 use netpipe_context::{Context, HostOptions};
 
 /// Hosts without a setup copy these two files.
-const DEFINITION: &str = include_str!("../../../../examples/compose/provider/netpipe.yaml");
-const SCRIPT: &str = include_str!("../../../../examples/compose/provider/netpipe-hook");
+const COMPOSE_YAML_TEMPLATE: &str =
+    include_str!("../../../../examples/compose/provider/netpipe.yaml");
+const HOOK_SCRIPT: &str = include_str!("../../../../examples/compose/provider/netpipe-hook");
 
 /// Tells netpipe's files from an administrator's own of the same names.
-const MARK: &str = "# `netpipe setup` writes this file, and overwrites any changes.\n";
+const GENERATED_FILE_COMMENT: &str =
+    "# `netpipe setup` writes this file, and overwrites any changes.\n";
 
 const SETTINGS_DIRECTORY: &str = "/etc/netpipe";
 
@@ -25,49 +27,50 @@ struct SidecarPaths {
     engine: PathBuf,
 }
 
-pub(super) fn list_files(places: &Places) -> [PathBuf; 2] {
+pub(super) fn list_files(places: &SetupPaths) -> [PathBuf; 2] {
     ["compose.yaml", "compose-hook"].map(|name| places.root.join("etc/netpipe").join(name))
 }
 
-fn is_foreign(path: &Path) -> bool {
-    !read(path).is_ok_and(|text| text.is_none_or(|text| text.contains(MARK)))
+fn is_foreign_file(path: &Path) -> bool {
+    !read_if_exists(path)
+        .is_ok_and(|text| text.is_none_or(|text| text.contains(GENERATED_FILE_COMMENT)))
 }
 
 pub(super) fn plan_install(
     ctx: &Context,
     options: &HostOptions,
-    places: &Places,
+    places: &SetupPaths,
     program: &Path,
-) -> Result<Vec<Step>> {
-    let definition = render_definition(&find_paths(ctx, options, places, program));
-    let script = SCRIPT.replacen('\n', &format!("\n{MARK}"), 1);
+) -> Result<Vec<SetupFileStep>> {
+    let definition = render_compose_yaml(&find_paths(ctx, options, places, program));
+    let script = HOOK_SCRIPT.replacen('\n', &format!("\n{GENERATED_FILE_COMMENT}"), 1);
 
     let mut steps = Vec::new();
     for (path, text) in list_files(places).into_iter().zip([definition, script]) {
-        if is_foreign(&path) {
+        if is_foreign_file(&path) {
             ctx.warn(format!(
                 "`{}` is not netpipe's file; to use Compose hooks, move it and run `netpipe setup` again",
                 path.display()
             ));
-            steps.push(Step::of(path, Change::Kept));
+            steps.push(SetupFileStep::new(path, SetupFileChange::Kept));
         } else {
-            steps.push(Step::write(path, text)?);
+            steps.push(SetupFileStep::plan_write(path, text)?);
         }
     }
     Ok(steps)
 }
 
-pub(super) fn plan_removal(places: &Places) -> impl Iterator<Item = Step> {
+pub(super) fn plan_removal(places: &SetupPaths) -> impl Iterator<Item = SetupFileStep> {
     list_files(places)
         .into_iter()
-        .filter(|path| !is_foreign(path))
-        .map(Step::remove)
+        .filter(|path| !is_foreign_file(path))
+        .map(SetupFileStep::plan_remove)
 }
 
 fn find_paths(
     ctx: &Context,
     options: &HostOptions,
-    places: &Places,
+    places: &SetupPaths,
     program: &Path,
 ) -> SidecarPaths {
     let engine = options
@@ -94,8 +97,8 @@ fn quote_path(path: &Path) -> String {
 }
 
 /// The example's definition, up to its volumes, followed by those of this host.
-fn render_definition(paths: &SidecarPaths) -> String {
-    let common = DEFINITION
+fn render_compose_yaml(paths: &SidecarPaths) -> String {
+    let common = COMPOSE_YAML_TEMPLATE
         .split("    volumes:\n")
         .next()
         .unwrap_or_default();
@@ -108,7 +111,7 @@ fn render_definition(paths: &SidecarPaths) -> String {
         (&paths.state_dir, paths.state_dir.as_path()),
     ];
 
-    let mut text = format!("{MARK}{common}    volumes:\n");
+    let mut text = format!("{GENERATED_FILE_COMMENT}{common}    volumes:\n");
     for (source, target) in volumes {
         let _ = writeln!(
             text,
@@ -123,11 +126,11 @@ fn render_definition(paths: &SidecarPaths) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{SidecarPaths, render_definition};
+    use super::{SidecarPaths, render_compose_yaml};
 
     #[test]
     fn the_definition_has_the_hosts_paths_as_text() {
-        let text = render_definition(&SidecarPaths {
+        let text = render_compose_yaml(&SidecarPaths {
             program: "/opt/$a: \"b\"/netpipe".into(),
             settings: "/etc/netpipe".into(),
             state_dir: "/srv/state".into(),

@@ -5,40 +5,47 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::files::read;
-use super::{Places, Step};
+use super::files::read_if_exists;
+use super::{SetupFileStep, SetupPaths};
 use netpipe_base::Result;
 use netpipe_containers::awake;
 use netpipe_context::Context;
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 
 /// The colon makes the address no URL; Docker would try to reach any other text.
-const TEXT: &str =
+const STUB_JSON: &str =
     "{\"Name\": \"netpipe\", \"Addr\": \"netpipe is not set up: this network needs it\"}\n";
 
 /// Docker's own record of its networks, for the time when it is stopped.
-const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
+const DOCKER_NETWORK_DB_FILE: &str = "/var/lib/docker/network/files/local-kv.db";
 
-pub(super) fn path(places: &Places) -> PathBuf {
+pub(super) fn stub_file_path(places: &SetupPaths) -> PathBuf {
     places.root.join("etc/docker/plugins/netpipe.json")
 }
 
 /// The step that removes it, if it is there.
-pub(super) fn removing(places: &Places) -> Option<Step> {
-    let is_own = read(&path(places)).is_ok_and(|text| text.as_deref() == Some(TEXT));
-    is_own.then(|| Step::remove(path(places)))
+pub(super) fn plan_removal(places: &SetupPaths) -> Option<SetupFileStep> {
+    let is_own = read_if_exists(&stub_file_path(places))
+        .is_ok_and(|text| text.as_deref() == Some(STUB_JSON));
+    is_own.then(|| SetupFileStep::plan_remove(stub_file_path(places)))
 }
 
 /// The step that removes it, if Docker has no network left that needs it.
-pub(super) fn removing_unused(ctx: &Context, places: &Places) -> Option<Step> {
-    removing(places).filter(|_| networks(ctx).is_none())
+pub(super) fn plan_removal_if_unused(ctx: &Context, places: &SetupPaths) -> Option<SetupFileStep> {
+    plan_removal(places).filter(|_| describe_dependent_networks(ctx).is_none())
 }
 
 /// The step that writes it, if Docker has networks that need netpipe.
-pub(super) fn writing(ctx: &Context, places: &Places) -> Result<Option<Step>> {
-    let path = path(places);
+pub(super) fn plan_install_if_needed(
+    ctx: &Context,
+    places: &SetupPaths,
+) -> Result<Option<SetupFileStep>> {
+    let path = stub_file_path(places);
     let is_wanted = places.is_host && !path.exists();
-    let Some(networks) = is_wanted.then(|| networks(ctx)).flatten() else {
+    let Some(networks) = is_wanted
+        .then(|| describe_dependent_networks(ctx))
+        .flatten()
+    else {
         return Ok(None);
     };
     ctx.warn(format!(
@@ -48,19 +55,22 @@ pub(super) fn writing(ctx: &Context, places: &Places) -> Result<Option<Step>> {
         "Docker can remove them only while netpipe is set up; until then `{}` stays",
         path.display()
     ));
-    Step::write(path, TEXT.into()).map(Some)
+    SetupFileStep::plan_write(path, STUB_JSON.into()).map(Some)
 }
 
 /// Their names in words. A question would start a Docker that is stopped.
-fn networks(ctx: &Context) -> Option<String> {
-    let engine = ctx.engine().ok();
-    let engine = engine.filter(|engine| awake::answers(Path::new(&engine.address())));
-    if let Some(names) = engine.and_then(|mut it| it.networks_of("netpipe", &ctx.interrupt)) {
-        let names: Vec<_> = names.iter().map(|name| shown(name)).collect();
+fn describe_dependent_networks(ctx: &Context) -> Option<String> {
+    let engine = ctx.connect_engine().ok();
+    let engine = engine
+        .filter(|engine| awake::is_engine_running(Path::new(&engine.canonical_socket_path())));
+    if let Some(names) =
+        engine.and_then(|mut it| it.list_networks_using_plugin("netpipe", &ctx.interrupt))
+    {
+        let names: Vec<_> = names.iter().map(|name| escape_truncated(name)).collect();
         return (!names.is_empty()).then(|| names.join(" "));
     }
     let word = b"\"netpipe\"";
-    let records = fs::read(NETWORKS).unwrap_or_default();
+    let records = fs::read(DOCKER_NETWORK_DB_FILE).unwrap_or_default();
     let is_named = records.windows(word.len()).any(|part| part == word);
     is_named.then(|| "see `docker network ls`".into())
 }

@@ -5,27 +5,27 @@
 
 use std::collections::BTreeSet;
 
-use crate::transfer::import::{ImportLog, import_records, read_counterparts};
-use crate::transfer::merge::{is_imported, merge};
-use crate::transfer::select::keep_own_records;
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::settings_file::{MemberSettings, SettingsFile};
-use netpipe_context::{Context, HostOptions, Purpose};
+use crate::transfer::import::{ImportUndoLog, import_records, read_destination_records};
+use crate::transfer::merge::{is_transferable_key, plan_merge};
+use crate::transfer::select::filter_to_own_records;
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::settings_file::{KvServeSettings, SettingsFile};
+use netpipe_context::{Context, HostOptions, StoreAccess};
 use netpipe_exec::fault;
-use netpipe_registry::entry::{Claimant, Entry};
-use netpipe_registry::own::Pairs;
+use netpipe_registry::entry::{HostNameClaimant, HostRegistration};
+use netpipe_registry::own::KeyValueMap;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::{host, keys, restore};
-use netpipe_spec::{NetworkName, listed, shown};
-use netpipe_store::local::taken::was_taken;
+use netpipe_spec::{NetworkName, escape_truncated, join_with_commas};
+use netpipe_store::local::taken::is_taken_over_by_member;
 use netpipe_store::{KeyValue, Kv, LocalKv, Op, Txn};
 use netpipe_sys::boot;
 
-const NEW_STORE: &str = "the new store";
+const NEW_STORE_LABEL: &str = "the new store";
 
 pub(super) struct StoreMove {
     former: Context,
-    records: Pairs,
+    records: KeyValueMap,
     /// What the host left in the new store when it moved out of it earlier.
     outdated: Vec<KeyValue>,
 }
@@ -38,7 +38,8 @@ pub(super) fn open_former_store(
 ) -> Option<Context> {
     // Another state directory is another registry, and a fabric moves its records itself.
     if ctx.membership.is_some()
-        || file.text.is_some() && options.directory() != file.options.directory()
+        || file.text.is_some()
+            && options.state_dir_or_default() != file.options.state_dir_or_default()
     {
         return None;
     }
@@ -48,86 +49,96 @@ pub(super) fn open_former_store(
         ..options.clone()
     };
     let former = match saved
-        .checked()
-        .and_then(|settings| settings.context(Purpose::Report, ctx.interrupt.clone()))
+        .to_settings_with_fabric()
+        .and_then(|settings| settings.build_context(StoreAccess::Report, ctx.interrupt.clone()))
     {
         Ok(former) => former,
         Err(error) => {
-            if !options.remote.is_same(&saved.remote) {
-                warn_of_unreadable(ctx, &error);
+            if !options.remote.is_same_store(&saved.remote) {
+                warn_of_unreadable_store(ctx, &error);
             }
             return None;
         }
     };
 
-    let is_same = match (former.records.remote(), ctx.records.remote()) {
-        (Some(old), Some(new)) => old.is_same(new),
+    let is_same = match (
+        former.records.shared_store_config(),
+        ctx.records.shared_store_config(),
+    ) {
+        (Some(old), Some(new)) => old.is_same_store(new),
         // Commands with --kv have used the store before the settings named it.
         (None, Some(_)) => {
-            ctx.records.copy().is_some() && former.records.refuse_second_registry().is_err()
+            ctx.records.open_local_copy().is_some()
+                && former.records.check_embedded_store_allowed().is_err()
         }
         (old, None) => old.is_none(),
     };
-    (!is_same && former.records.exist()).then_some(former)
+    (!is_same && former.records.store_exists()).then_some(former)
 }
 
-fn warn_of_unreadable(ctx: &Context, error: &Error) {
+fn warn_of_unreadable_store(ctx: &Context, error: &Error) {
     ctx.warn(format!(
         "no records come along, because the former store cannot be read: {error}"
     ));
 }
 
-fn refuse_unreachable_store(error: Error, member: Option<&MemberSettings>) -> Error {
+fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Error {
     let error = error
-        .while_doing("cannot bring this host's records into the new store")
-        .hint("nothing was changed: start that store first");
+        .with_prefix("cannot bring this host's records into the new store")
+        .with_hint("nothing was changed: start that store first");
     if member.is_some() {
-        return error
-            .hint("to start only this host's member, repeat the command without the --kv options");
+        return error.with_hint(
+            "to start only this host's member, repeat the command without the --kv options",
+        );
     }
     error
 }
 
 impl StoreMove {
     /// Checks that the new store can take the records, and changes nothing. None if there is nothing to move.
-    pub fn prepare(
+    pub fn plan(
         ctx: &Context,
         former: Context,
         file: &SettingsFile,
-        member: Option<&MemberSettings>,
+        member: Option<&KvServeSettings>,
     ) -> Result<Option<Self>> {
         if let Err(error) = former.records.kv() {
-            warn_of_unreadable(ctx, &error);
+            warn_of_unreadable_store(ctx, &error);
             return Ok(None);
         }
-        let records = read_records(&former)?;
+        let records = read_records_to_move(&former)?;
 
         let opened = ctx
             .records
             .kv()
-            .and_then(|kv| ctx.records.outage().map_or(Ok(kv), Err));
+            .and_then(|kv| ctx.records.outage_error().map_or(Ok(kv), Err));
         let (kv, position) =
-            match opened.and_then(|kv| Ok((kv, kv.get(&keys::mark(&former.host))?))) {
-                Err(error) if error.kind() == Kind::Unreachable => {
-                    if records.is_empty() || is_kept_by_member(&former, file, member) {
+            match opened.and_then(|kv| Ok((kv, kv.get(&keys::write_marker_key(&former.host))?))) {
+                Err(error) if error.kind() == ErrorKind::Unreachable => {
+                    if records.is_empty() || local_member_keeps_records(&former, file, member) {
                         return Ok(None);
                     }
-                    return Err(refuse_unreachable_store(error, member));
+                    return Err(unreachable_store_error(error, member));
                 }
                 opened => opened?,
             };
-        let outdated = find_outdated(ctx, kv)?;
+        let outdated = find_outdated_records(ctx, kv)?;
 
         // A move that failed leaves a position too, but does not register the machine.
         let knows_host = position.is_some()
-            && (boot::machine().is_none() || kv.get(&keys::host(&former.host))?.is_some());
+            && (boot::hashed_machine_id().is_none()
+                || kv.get(&keys::host_key(&former.host))?.is_some());
         // The store may only have another address. If it is from a backup, the journal gives it what it lacks.
         let is_same_store = outdated.is_empty()
             && ctx.records.is_shared()
             && former.records.is_shared()
             && knows_host
             && (former.records.is_offline()
-                || former.records.kv()?.get(&keys::mark(&former.host))? == position);
+                || former
+                    .records
+                    .kv()?
+                    .get(&keys::write_marker_key(&former.host))?
+                    == position);
         if is_same_store || records.is_empty() && outdated.is_empty() {
             return Ok(None);
         }
@@ -138,73 +149,73 @@ impl StoreMove {
             outdated,
         };
         planned
-            .refuse_conflicts(ctx, kv)
-            .map_err(|error| error.hint("nothing was changed"))?;
-        planned.warn_of_leftovers(ctx)?;
-        planned.warn_of_returning_records(ctx, kv)?;
+            .check_no_conflicts(ctx, kv)
+            .map_err(|error| error.with_hint("nothing was changed"))?;
+        planned.warn_of_unmoved_records(ctx)?;
+        planned.warn_of_reappearing_records(ctx, kv)?;
         // The new store was just found to lack the host's changes, which the move mends.
-        ctx.records.warnings();
+        ctx.records.take_warnings();
         Ok(Some(planned))
     }
 
-    fn refuse_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        let mut names = host::names(self.former.records.kv()?)?;
+    fn check_no_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
+        let mut names = host::list_host_names(self.former.records.kv()?)?;
         names.retain(|name| *name == self.former.host || !self.former.records.is_shared());
         if let Some(name) = names.first().filter(|_| !names.contains(&ctx.host)) {
-            let name = shown(name);
+            let name = escape_truncated(name);
             return Err(Error::conflict(format!(
                 "this host's records have the name `{name}`, not `{}`",
                 ctx.host
             ))
-            .hint(format!("pass --host-name {name}")));
+            .with_hint(format!("pass --host-name {name}")));
         }
 
-        if let Some(remote) = ctx.records.remote() {
+        if let Some(remote) = ctx.records.shared_store_config() {
             // This fails if another machine has the name.
-            Entry::read(kv, &ctx.host)?.is_of(&Claimant {
+            HostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
                 host: &ctx.host,
-                machine: boot::machine(),
+                machine: boot::hashed_machine_id(),
                 boot: ctx.boot_id()?,
                 prefix: &remote.prefix,
             })?;
         }
 
-        let mut stored = Pairs::new();
-        if ctx.records.exist() {
-            stored = read_counterparts(kv, &self.records)?;
+        let mut stored = KeyValueMap::new();
+        if ctx.records.store_exists() {
+            stored = read_destination_records(kv, &self.records)?;
         }
         for pair in &self.outdated {
             stored.remove(&pair.key);
         }
-        merge(&ctx.host, &self.records, &stored, NEW_STORE).map(drop)
+        plan_merge(&ctx.host, &self.records, &stored, NEW_STORE_LABEL).map(drop)
     }
 
-    fn warn_of_leftovers(&self, ctx: &Context) -> Result<()> {
+    fn warn_of_unmoved_records(&self, ctx: &Context) -> Result<()> {
         if self.former.records.is_offline() {
             ctx.warn("the former store does not answer, and its local copy lacks the addresses of `ip reserve`: reserve them again".into());
         }
 
         let mut left = Vec::new();
-        for (name, _) in self.former.registry()?.each_network()? {
-            let key = keys::network(&name);
+        for (name, _) in self.former.registry()?.network_record_results()? {
+            let key = keys::network_key(&name);
             if !self.records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
                 left.push(name);
             }
         }
         if !left.is_empty() {
-            ctx.warn(format!("networks in which this host has no address stay with the other hosts of the former store: {}", listed(&left)));
+            ctx.warn(format!("networks in which this host has no address stay with the other hosts of the former store: {}", join_with_commas(&left)));
         }
         Ok(())
     }
 
     /// Networks and reservations of a shared store belong to all of its users, so a host that returns finds those
     /// again that it has deleted meanwhile.
-    fn warn_of_returning_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
+    fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         let Some(departure) = self.outdated.last().filter(|_| ctx.records.is_shared()) else {
             return Ok(());
         };
-        let mut pairs = kv.prefix(&keys::networks())?;
-        pairs.extend(kv.prefix(&keys::all_addresses())?);
+        let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
+        pairs.extend(kv.get_prefix(&keys::all_addresses_prefix())?);
         pairs.retain(|pair| {
             pair.create_revision < departure.mod_revision && !self.records.contains_key(&pair.key)
         });
@@ -214,25 +225,25 @@ impl StoreMove {
             ctx.warn(format!(
                 "the new store still has these from before this host left it: {}; remove unwanted \
                  ones with `netpipe network del` and `netpipe ip release`",
-                listed(&returning)
+                join_with_commas(&returning)
             ));
         }
         Ok(())
     }
 
-    pub fn count_records(&self) -> usize {
+    pub fn count_records_to_move(&self) -> usize {
         self.records
             .keys()
-            .filter(|key| !keys::is_index(key))
+            .filter(|key| !keys::is_index_key(key))
             .count()
     }
 
     /// Turns the new store's networks into those that it has after the move.
-    pub fn update_networks(&self, networks: &mut Vec<NetworkName>) {
+    pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
         networks.retain(|name| {
             self.outdated
                 .iter()
-                .all(|pair| pair.key != keys::network(name))
+                .all(|pair| pair.key != keys::network_key(name))
         });
         networks.extend(
             self.records
@@ -246,11 +257,11 @@ impl StoreMove {
     /// Writes the records, and then lets `switch` change the settings. A failure takes the records out again.
     pub fn run<T>(&self, ctx: &Context, switch: impl FnOnce() -> Result<T>) -> Result<T> {
         let kv = &*open_for_writing(ctx)?;
-        let mut log = ImportLog::default();
+        let mut log = ImportUndoLog::default();
         let written = self.write_records(ctx, kv, &mut log);
 
         let error = match written
-            .map_err(|error| error.hint("the host keeps its former store"))
+            .map_err(|error| error.with_hint("the host keeps its former store"))
             .and_then(|()| switch())
         {
             Ok(switched) => {
@@ -265,47 +276,53 @@ impl StoreMove {
         // An agent that was started meanwhile may have made a copy of the new store.
         let undone = log
             .undo(kv)
-            .and_then(|()| discard_traces_of_other_store(&self.former));
+            .and_then(|()| discard_journal_and_local_copy(&self.former));
         Err(match undone {
             Ok(()) => error,
-            Err(why) => error.hint(format!(
+            Err(why) => error.with_hint(format!(
                 "the new store keeps some of this host's records: {why}"
             )),
         })
     }
 
-    fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportLog) -> Result<()> {
+    fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
         for pair in &self.outdated {
             log.delete_key(kv, pair)?;
         }
-        import_records(kv, &ctx.host, &self.records, NEW_STORE, log)?;
-        fault::point("the import")?;
-        ctx.interrupt.check()?;
+        import_records(kv, &ctx.host, &self.records, NEW_STORE_LABEL, log)?;
+        fault::inject_if_due("the import")?;
+        ctx.interrupt.fail_if_interrupted()?;
 
-        ctx.records.discard_journal();
+        ctx.records.truncate_journal();
         Ok(())
     }
 
     fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         // A member that has just started may have taken the embedded store over.
-        let is_taken = !self.former.records.is_shared() && was_taken(&ctx.state_dir);
+        let is_taken = !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
         if !is_taken && !self.former.records.is_offline() {
             // A container may have started during the move. Its network gives it the tenant's new number.
-            let mut late = read_records(&self.former)?;
+            let mut late = read_records_to_move(&self.former)?;
             if late != self.records {
                 late.retain(|key, value| {
                     keys::parse_network(key).is_some() || self.records.get(key) != Some(value)
                 });
-                import_records(kv, &ctx.host, &late, NEW_STORE, &mut ImportLog::default())?;
+                import_records(
+                    kv,
+                    &ctx.host,
+                    &late,
+                    NEW_STORE_LABEL,
+                    &mut ImportUndoLog::default(),
+                )?;
             }
 
             let moved = Op::put(
-                keys::moved_host(&self.former.host),
+                keys::moved_host_key(&self.former.host),
                 ctx.store_id()?.to_string(),
             );
-            open_for_writing(&self.former)?.txn(&Txn::all([moved]))?;
+            open_for_writing(&self.former)?.txn(&Txn::unconditional([moved]))?;
         }
-        discard_traces_of_other_store(ctx)
+        discard_journal_and_local_copy(ctx)
     }
 }
 
@@ -317,27 +334,27 @@ fn describe_shared_record(pair: &KeyValue) -> Option<String> {
     let (network, ip) = keys::parse_address(&pair.key)?;
     let record: AddressRecord = decode(&pair.key, &pair.value).ok()?;
     let is_reservation =
-        record.host().is_none() && record.of.is_none() && record.service().is_none();
+        record.owner_host().is_none() && record.of.is_none() && record.service_name().is_none();
     is_reservation.then(|| format!("{ip} in {network}"))
 }
 
 /// A shared store replaces the copy of another one by itself.
-fn discard_traces_of_other_store(ctx: &Context) -> Result<()> {
-    ctx.records.discard_journal();
+fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
+    ctx.records.truncate_journal();
     if !ctx.records.is_shared() {
-        ctx.records.discard_copy()?;
+        ctx.records.delete_local_copy()?;
     }
     Ok(())
 }
 
 /// Whether the host's own member has the records, or will take the embedded store over or else refuse to start.
-fn is_kept_by_member(
+fn local_member_keeps_records(
     former: &Context,
     file: &SettingsFile,
-    member: Option<&MemberSettings>,
+    member: Option<&KvServeSettings>,
 ) -> bool {
     if former.records.is_shared() {
-        return file.member.is_some() || was_taken(&former.state_dir);
+        return file.member.is_some() || is_taken_over_by_member(&former.state_dir);
     }
     member
         .or(file.member.as_ref())
@@ -346,49 +363,50 @@ fn is_kept_by_member(
 
 /// Opens a store without the journal and the local copy, which belong to the store of the settings.
 fn open_for_writing(ctx: &Context) -> Result<Box<dyn Kv>> {
-    match ctx.records.remote() {
-        Some(remote) => remote.open(&ctx.host, None),
+    match ctx.records.shared_store_config() {
+        Some(remote) => remote.connect(&ctx.host, None),
         None => Ok(Box::new(LocalKv::open(&ctx.state_dir)?)),
     }
 }
 
-fn read_records(former: &Context) -> Result<Pairs> {
+fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     let kv = former.records.kv()?;
-    let mut records = restore::read(kv, &former.host, None)?;
+    let mut records = restore::read_records_to_republish(kv, &former.host, None)?;
     if !former.records.is_shared() {
-        records.retain(|key, _| is_imported(&former.host, key));
+        records.retain(|key, _| is_transferable_key(&former.host, key));
         return Ok(records);
     }
 
     // The last host to leave takes the networks that nobody uses.
     let mut is_last = true;
-    for name in host::names(kv)? {
-        is_last &= name == former.host || kv.get(&keys::moved_host(&name))?.is_some();
+    for name in host::list_host_names(kv)? {
+        is_last &= name == former.host || kv.get(&keys::moved_host_key(&name))?.is_some();
     }
-    keep_own_records(&mut records, &former.host, is_last, &BTreeSet::new())?;
+    filter_to_own_records(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)
 }
 
 /// The records that the host left behind in a store, and last the key that says so. Without that key its records
 /// there are valid, as after a loss of its settings.
-fn find_outdated(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
+fn find_outdated_records(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
     let own_id = ctx.store_id()?.to_string();
     let Some(moved) = kv
-        .get(&keys::moved_host(&ctx.host))?
+        .get(&keys::moved_host_key(&ctx.host))?
         .filter(|pair| pair.value == own_id.as_bytes())
     else {
         return Ok(Vec::new());
     };
 
-    let mut outdated = kv.prefix(&keys::all_addresses())?;
+    let mut outdated = kv.get_prefix(&keys::all_addresses_prefix())?;
     if ctx.records.is_shared() {
-        let is_own = |held: AddressRecord| held.host() == Some(&ctx.host) && held.rival.is_none();
+        let is_own =
+            |held: AddressRecord| held.owner_host() == Some(&ctx.host) && held.rival.is_none();
         outdated.retain(|pair| decode(&pair.key, &pair.value).is_ok_and(is_own));
     } else {
-        outdated.extend(kv.prefix(&keys::networks())?);
+        outdated.extend(kv.get_prefix(&keys::networks_prefix())?);
     }
-    for prefix in keys::of_host(&ctx.host) {
-        outdated.extend(kv.prefix(&prefix)?);
+    for prefix in keys::host_record_prefixes(&ctx.host) {
+        outdated.extend(kv.get_prefix(&prefix)?);
     }
 
     outdated.retain(|pair| pair.mod_revision < moved.mod_revision);

@@ -4,20 +4,20 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::units::{AGENT, DRAIN, SOCKET};
-use netpipe_base::{Context as _, Error, Result};
+use super::units::{AGENT_SOCKET_UNIT, AGENT_UNIT, DRAIN_UNIT};
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// The path at which Docker looks for the plugin.
-pub const PLUGIN: &str = "/run/docker/plugins/netpipe.sock";
+pub const DOCKER_PLUGIN_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
 /// Whether systemd is this host's init (sd_booted(3)).
-pub fn runs() -> bool {
+pub fn is_init_system() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
 /// What systemd knows of a unit, in the words of `systemctl show`.
 #[derive(Debug, Clone, Default)]
-pub struct Unit {
+pub struct UnitStatus {
     pub name: &'static str,
     pub load: String,
     pub active: String,
@@ -28,10 +28,10 @@ pub struct Unit {
     pub is_outdated: bool,
 }
 
-impl Unit {
-    pub fn ask(name: &'static str) -> Result<Self> {
+impl UnitStatus {
+    pub fn query(name: &'static str) -> Result<Self> {
         let asked = "--property=LoadState,ActiveState,UnitFileState,NeedDaemonReload,MainPID";
-        let text = systemctl(&["show", asked], &[name])?;
+        let text = run_systemctl(&["show", asked], &[name])?;
         let value = |key: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
             let found = pairs.find(|(name, _)| *name == key);
@@ -39,14 +39,14 @@ impl Unit {
         };
         let program = fs::read_link(format!("/proc/{}/exe", value("MainPID")));
         let is_replaced = program.is_ok_and(|it| it.to_string_lossy().ends_with(" (deleted)"));
-        let is_listening = name == SOCKET && value("ActiveState") == "active";
+        let is_listening = name == AGENT_SOCKET_UNIT && value("ActiveState") == "active";
         Ok(Self {
             name,
             load: value("LoadState"),
             active: value("ActiveState"),
             file: value("UnitFileState"),
             needs_reload: value("NeedDaemonReload") == "yes",
-            is_outdated: is_replaced || is_listening && !Path::new(PLUGIN).exists(),
+            is_outdated: is_replaced || is_listening && !Path::new(DOCKER_PLUGIN_SOCKET).exists(),
         })
     }
 
@@ -64,7 +64,7 @@ impl Unit {
 }
 
 /// Runs nothing for no units.
-pub fn systemctl(words: &[&str], units: &[&str]) -> Result<String> {
+pub fn run_systemctl(words: &[&str], units: &[&str]) -> Result<String> {
     if units.is_empty() && words != ["daemon-reload"] {
         return Ok(String::new());
     }
@@ -74,7 +74,7 @@ pub fn systemctl(words: &[&str], units: &[&str]) -> Result<String> {
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .output();
-    let ended = ended.or_failed(|| "cannot run systemctl".into())?;
+    let ended = ended.or_fail_with(|| "cannot run systemctl".into())?;
     if ended.status.success() {
         return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
     }
@@ -84,83 +84,121 @@ pub fn systemctl(words: &[&str], units: &[&str]) -> Result<String> {
     Err(Error::failed(format!("systemctl {line}: {why}")))
 }
 
-fn names(units: &[Unit], which: impl Fn(&Unit) -> bool) -> Vec<&'static str> {
+fn filter_unit_names(
+    units: &[UnitStatus],
+    which: impl Fn(&UnitStatus) -> bool,
+) -> Vec<&'static str> {
     let units = units.iter().filter(|unit| which(unit));
     units.map(|unit| unit.name).collect()
 }
 
 /// Enables and starts units, given in their order and as they were. Those that have `changed` start
 /// again.
-pub(super) fn start(units: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()> {
+pub(super) fn enable_and_start_units(
+    units: &[UnitStatus],
+    changed: impl Fn(&str) -> bool,
+) -> Result<()> {
     // A reload takes longer than all the rest.
-    let is_new = |it: &Unit| !it.is_enabled() || it.needs_reload || changed(it.name);
+    let is_new = |it: &UnitStatus| !it.is_enabled() || it.needs_reload || changed(it.name);
     if units.iter().any(is_new) {
         // The links may still lead to a copy of the packaged unit.
-        let all = names(units, |_| true);
-        systemctl(&["enable", "--force", "--no-reload"], &all)?;
-        reload()?;
+        let all = filter_unit_names(units, |_| true);
+        run_systemctl(&["enable", "--force", "--no-reload"], &all)?;
+        daemon_reload()?;
     }
     // It fails for a unit that is not loaded, which has no failures to forget.
-    let _ = systemctl(&["reset-failed"], &names(units, |it| !it.is_active()));
+    let _ = run_systemctl(
+        &["reset-failed"],
+        &filter_unit_names(units, |it| !it.is_active()),
+    );
     for unit in units {
         // systemd refuses a socket whose service runs.
-        if unit.name == SOCKET && !unit.is_active() {
-            systemctl(&["stop"], &names(units, |it| it.name == AGENT))?;
+        if unit.name == AGENT_SOCKET_UNIT && !unit.is_active() {
+            run_systemctl(
+                &["stop"],
+                &filter_unit_names(units, |it| it.name == AGENT_UNIT),
+            )?;
         }
         // Docker's calls wait in the socket while the agent restarts.
-        let again = unit.is_outdated || unit.name != SOCKET && changed(unit.name);
+        let again = unit.is_outdated || unit.name != AGENT_SOCKET_UNIT && changed(unit.name);
         let mut words = vec![if again { "restart" } else { "start" }];
         // Its order only matters at the shutdown, and an engine may be waiting for the unit that runs this setup.
-        words.extend((unit.name == DRAIN).then_some("--job-mode=ignore-dependencies"));
-        let started = systemctl(&words, &[unit.name]);
-        started.map_err(|_| not_started(unit.name))?;
+        words.extend((unit.name == DRAIN_UNIT).then_some("--job-mode=ignore-dependencies"));
+        let started = run_systemctl(&words, &[unit.name]);
+        started.map_err(|_| start_failed_error(unit.name))?;
     }
     Ok(())
 }
 
 pub fn restart(unit: &str) -> Result<()> {
-    let restarted = systemctl(&["restart"], &[unit]);
-    restarted.map(drop).map_err(|_| not_started(unit))
+    let restarted = run_systemctl(&["restart"], &[unit]);
+    restarted.map(drop).map_err(|_| start_failed_error(unit))
 }
 
-fn not_started(unit: &str) -> Error {
+fn start_failed_error(unit: &str) -> Error {
     Error::failed(format!("{unit} does not start"))
-        .hint(format!("its reason is in: journalctl -e -u {unit}"))
+        .with_hint(format!("its reason is in: journalctl -e -u {unit}"))
 }
 
 /// Disables and stops units.
-pub(super) fn stop(units: &[Unit]) -> Result<()> {
-    systemctl(&["stop"], &names(units, |it| it.load == "loaded"))?;
-    systemctl(&["disable"], &names(units, Unit::is_enabled))?;
-    let _ = systemctl(&["reset-failed"], &names(units, |it| it.active == "failed"));
+pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
+    run_systemctl(
+        &["stop"],
+        &filter_unit_names(units, |it| it.load == "loaded"),
+    )?;
+    run_systemctl(
+        &["disable"],
+        &filter_unit_names(units, UnitStatus::is_enabled),
+    )?;
+    let _ = run_systemctl(
+        &["reset-failed"],
+        &filter_unit_names(units, |it| it.active == "failed"),
+    );
     Ok(())
 }
 
 /// Disables a unit that is enabled and has been stopped.
-pub(super) fn retire(name: &'static str) -> Result<()> {
-    let unit = [Unit::ask(name)?];
-    let is_stopped = |it: &Unit| it.is_enabled() && it.active == "inactive";
-    systemctl(&["disable"], &names(&unit, is_stopped)).map(drop)
+pub(super) fn disable_if_stopped(name: &'static str) -> Result<()> {
+    let unit = [UnitStatus::query(name)?];
+    let is_stopped = |it: &UnitStatus| it.is_enabled() && it.active == "inactive";
+    run_systemctl(&["disable"], &filter_unit_names(&unit, is_stopped)).map(drop)
 }
 
-pub(super) fn reload() -> Result<()> {
-    systemctl(&["daemon-reload"], &[]).map(drop)
+pub(super) fn daemon_reload() -> Result<()> {
+    run_systemctl(&["daemon-reload"], &[]).map(drop)
 }
 
 /// Takes back what was started or enabled, while its files are still there.
-pub(super) fn retract(before: &[Unit]) {
-    let new = names(before, |it| !it.is_active());
-    let _ = systemctl(&["stop"], &new);
-    let _ = systemctl(&["reset-failed"], &new);
-    let _ = systemctl(&["disable"], &names(before, |it| !it.is_enabled()));
+pub(super) fn undo_start_and_enable(before: &[UnitStatus]) {
+    let new = filter_unit_names(before, |it| !it.is_active());
+    let _ = run_systemctl(&["stop"], &new);
+    let _ = run_systemctl(&["reset-failed"], &new);
+    let _ = run_systemctl(
+        &["disable"],
+        &filter_unit_names(before, |it| !it.is_enabled()),
+    );
 }
 
 /// Brings back what ran or was enabled, once its files are as they were.
-pub(super) fn restore(before: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()> {
-    reload()?;
-    systemctl(&["enable", "--force"], &names(before, Unit::is_enabled))?;
-    let _ = systemctl(&["reset-failed"], &names(before, Unit::is_active));
-    let again = |it: &Unit| it.is_active() && it.name != SOCKET && changed(it.name);
-    systemctl(&["restart"], &names(before, again))?;
-    systemctl(&["start"], &names(before, Unit::is_active)).map(drop)
+pub(super) fn restore_unit_states(
+    before: &[UnitStatus],
+    changed: impl Fn(&str) -> bool,
+) -> Result<()> {
+    daemon_reload()?;
+    run_systemctl(
+        &["enable", "--force"],
+        &filter_unit_names(before, UnitStatus::is_enabled),
+    )?;
+    let _ = run_systemctl(
+        &["reset-failed"],
+        &filter_unit_names(before, UnitStatus::is_active),
+    );
+    let again =
+        |it: &UnitStatus| it.is_active() && it.name != AGENT_SOCKET_UNIT && changed(it.name);
+    run_systemctl(&["restart"], &filter_unit_names(before, again))?;
+    run_systemctl(
+        &["start"],
+        &filter_unit_names(before, UnitStatus::is_active),
+    )
+    .map(drop)
 }

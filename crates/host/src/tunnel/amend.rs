@@ -1,18 +1,20 @@
 //! Changes the peers and the VLANs of an existing tunnel.
 
-use super::{Added, holder, lock_bridge_of, mesh, mtu, ovs_tunnel, port_mtu, upkeep};
+use super::{
+    TunnelAddOutcome, holder, lock_bridge_if_any, mesh, mtu, ovs_tunnel, port_mtu, upkeep,
+};
 use crate::bridge::{loops, repair};
-use crate::lifecycle::WriteGuards;
+use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::undo::{commit_or_undo, run_or_undo};
+use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
 use netpipe_exec::{Executor, fault};
 use netpipe_plan::{Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
 
 /// The record with the request's further peers and VLANs.
-pub fn extended(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
+pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut after = record.clone();
     for host in spec.remotes() {
         if !after.has_remote(host) {
@@ -25,13 +27,13 @@ pub fn extended(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
         || spec.vlans.no_default
         || !spec.vlans.added.untagged.is_empty()
     {
-        after.vlans = record.vlans.and(&spec.vlans);
+        after.vlans = record.vlans.merged_with(&spec.vlans);
     }
     after
 }
 
 /// A checked change of a tunnel.
-pub struct Amendment {
+pub struct TunnelAmendment {
     before: TunnelRecord,
     /// The peers and VLANs that the tunnel loses unless it keeps them: the recorded ones, and any that
     /// the command names.
@@ -40,36 +42,43 @@ pub struct Amendment {
     warnings: Vec<String>,
 }
 
-impl Amendment {
+impl TunnelAmendment {
     pub fn new(ctx: &Context, before: &TunnelRecord, mut after: TunnelRecord) -> Result<Self> {
-        let netlink = &mut ctx.host_netlink()?;
-        let mut warnings = mesh::check(ctx, netlink, Some(before), &after)?;
-        warnings.extend(mtu::adjust(ctx, netlink, before, &mut after)?);
+        let netlink = &mut ctx.open_host_netlink()?;
+        let mut warnings = mesh::check_peers_and_vlans(ctx, netlink, Some(before), &after)?;
+        warnings.extend(mtu::fit_record_to_path_mtu(
+            ctx, netlink, before, &mut after,
+        )?);
         Ok(Self {
             before: before.clone(),
             outdated: before.clone(),
-            after: upkeep::renewed(ctx, netlink, &after)?,
+            after: upkeep::build_refreshed_record(ctx, netlink, &after)?,
             warnings,
         })
     }
 
-    pub fn steps(&self, ctx: &Context) -> Result<Vec<Step>> {
-        let rest = upkeep::steps(ctx, &mut ctx.host_netlink()?, &self.outdated, &self.after)?;
-        Ok([self.removals(ctx), rest].concat())
+    pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
+        let rest = upkeep::plan_steps(
+            ctx,
+            &mut ctx.open_host_netlink()?,
+            &self.outdated,
+            &self.after,
+        )?;
+        Ok([self.plan_peer_removals(ctx), rest].concat())
     }
 
-    fn removals(&self, ctx: &Context) -> Vec<Step> {
+    fn plan_peer_removals(&self, ctx: &Context) -> Vec<Step> {
         let Self {
             outdated, after, ..
         } = self;
         if outdated.is_mesh() {
             let gone = outdated
-                .links()
+                .per_link_records()
                 .into_iter()
                 .filter(|link| !after.has_link(link.name.as_str()));
             let delete = |link| match after.ovs {
-                true => ovs_tunnel::delete(ctx, &link),
-                false => plan::delete(&link),
+                true => ovs_tunnel::plan_port_deletion(ctx, &link),
+                false => plan::delete_link_step(&link),
             };
             return gone.map(delete).collect();
         }
@@ -84,46 +93,55 @@ impl Amendment {
 
     /// Links go before the record changes, and come after it, so a crash leaves none without a record.
     /// The caller holds the locks of the tunnel and its bridge.
-    pub(super) fn run(self, ctx: &Context, write_guards: WriteGuards) -> Result<Added> {
+    pub(super) fn apply(
+        self,
+        ctx: &Context,
+        write_guards: WriteFirewallGuardsFn,
+    ) -> Result<TunnelAddOutcome> {
         let (before, after) = (&self.before, &self.after);
-        let (registry, steps) = (ctx.registry()?, self.steps(ctx)?);
-        let (removals, rest) = steps.split_at(self.removals(ctx).len());
+        let (registry, steps) = (ctx.registry()?, self.plan_steps(ctx)?);
+        let (removals, rest) = steps.split_at(self.plan_peer_removals(ctx).len());
         let grows = after.remotes().any(|host| !before.has_remote(host))
-            || !after.vlans.added.all().is_within(&before.vlans.added.all());
-        let mut netlink = ctx.host_netlink()?;
+            || !after
+                .vlans
+                .added
+                .all_vlans()
+                .is_subset(&before.vlans.added.all_vlans());
+        let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
         let mut is_written = false;
-        let done = executor.run(removals).and_then(|()| {
+        let done = executor.run_steps(removals).and_then(|()| {
             if before != after {
-                registry.swap(before, after)?;
+                registry.update_record(before, after)?;
                 is_written = true;
-                fault::point("the record")?;
+                fault::inject_if_due("the record")?;
             }
             write_guards(ctx)?;
-            executor.run(rest)?;
+            executor.run_steps(rest)?;
             after
                 .bridge
                 .iter()
                 .filter(|_| grows)
-                .try_for_each(|bridge| loops::refuse(ctx, bridge))
+                .try_for_each(|bridge| loops::check_no_loop(ctx, bridge))
         });
         let restore = || {
             if is_written {
-                registry.swap(after, before)?;
+                registry.update_record(after, before)?;
             }
             // A deletion has no inverse.
             let deletes = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
             if removals.is_empty() && !rest.iter().any(deletes) {
                 return Ok(());
             }
-            let (ctx, netlink) = (&ctx.uninterruptible(), &mut ctx.host_netlink()?);
-            let deleted = upkeep::steps(ctx, netlink, before, before)?;
-            run_or_undo(ctx, netlink, &deleted)
+            let (ctx, netlink) = (&ctx.to_uninterruptible(), &mut ctx.open_host_netlink()?);
+            let deleted = upkeep::plan_steps(ctx, netlink, before, before)?;
+            run_steps_or_roll_back(ctx, netlink, &deleted)
         };
-        commit_or_undo(executor, done, restore).map_err(|error| holder::name(ctx, after, error))?;
+        commit_or_roll_back(executor, done, restore)
+            .map_err(|error| holder::explain_key_conflict(ctx, after, error))?;
         let made = !steps.is_empty() || before.peers != after.peers;
         self.warnings.into_iter().for_each(|text| ctx.warn(text));
-        Ok(Added {
+        Ok(TunnelAddOutcome {
             record: self.after,
             made,
         })
@@ -131,39 +149,40 @@ impl Amendment {
 }
 
 /// For a change that leaves the ends of a tunnel alone.
-pub(crate) const KEEP_GUARDS: WriteGuards = |_| Ok(());
+pub(crate) const NO_FIREWALL_GUARD_UPDATE: WriteFirewallGuardsFn = |_| Ok(());
 
 /// Locks a tunnel, and makes the change that `draft` derives from its record.
-pub fn change(
+pub fn lock_and_apply(
     ctx: &Context,
     name: &IfName,
-    write_guards: WriteGuards,
-    draft: impl FnOnce(&TunnelRecord) -> Result<Amendment>,
-) -> Result<Added> {
+    write_guards: WriteFirewallGuardsFn,
+    draft: impl FnOnce(&TunnelRecord) -> Result<TunnelAmendment>,
+) -> Result<TunnelAddOutcome> {
     if let Some(bridge) = ctx.registry()?.tunnel(name)?.and_then(|it| it.bridge) {
-        repair::revive(ctx, &bridge)?;
+        repair::recreate_if_missing(ctx, &bridge)?;
     }
     let changed = {
         let _lock = ctx.lock_tunnel(name)?;
-        ovs_tunnel::adopt(ctx, name)?;
-        let record = upkeep::known(ctx, name)?.ok_or_else(|| missing(name))?;
+        ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
+        let record =
+            upkeep::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
         if record.replaces.is_some() {
             return Err(
                 Error::conflict(format!("a command that changed `{name}` did not finish"))
-                    .hint("`netpipe check --repair` finishes it"),
+                    .with_hint("`netpipe check --repair` finishes it"),
             );
         }
-        let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
-        draft(&record)?.run(ctx, write_guards)?
+        let _bridge = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+        draft(&record)?.apply(ctx, write_guards)?
     };
     if changed.record.asked_mtu.is_some() {
-        port_mtu::fit(ctx, &changed.record);
+        port_mtu::lower_attachment_mtus(ctx, &changed.record);
     }
     Ok(changed)
 }
 
 /// Lowers the MTU for a tag if the port is a tunnel that has joined the bridge like any other link.
-pub(crate) fn fit_plain_port(
+pub(crate) fn lower_mtu_for_vlan_tag(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -177,22 +196,22 @@ pub(crate) fn fit_plain_port(
         vlans,
         ..before.clone()
     };
-    if let Some(warning) = mesh::describe_shared_learning(&joined) {
+    if let Some(warning) = mesh::shared_mac_learning_warning(&joined) {
         ctx.warn(warning);
     }
-    mtu::adjust(ctx, &mut ctx.host_netlink()?, &before, &mut joined)?;
+    mtu::fit_record_to_path_mtu(ctx, &mut ctx.open_host_netlink()?, &before, &mut joined)?;
     if joined.mtu != before.mtu {
-        change(ctx, port, KEEP_GUARDS, |record| {
+        lock_and_apply(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();
             (after.mtu, after.asked_mtu) = (joined.mtu, joined.asked_mtu);
-            Amendment::new(ctx, record, after)
+            TunnelAmendment::new(ctx, record, after)
         })?;
-        port_mtu::fit(ctx, &joined);
+        port_mtu::lower_attachment_mtus(ctx, &joined);
     }
     Ok(())
 }
 
-pub(super) fn missing(name: &IfName) -> Error {
+pub(super) fn tunnel_not_found_error(name: &IfName) -> Error {
     Error::not_found(format!("there is no tunnel `{name}` of netpipe's"))
-        .hint("see `netpipe tunnel list`")
+        .with_hint("see `netpipe tunnel list`")
 }

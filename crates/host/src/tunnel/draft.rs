@@ -2,34 +2,34 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{amend, bare_record, holder, mesh, mtu, ovs_tunnel};
-use crate::address::of_link::{self, Stage};
-use crate::bridge::{host_bridge, refuse_different};
+use super::{amend, build_minimal_record, holder, mesh, mtu, ovs_tunnel};
+use crate::address::of_link::{self, AddressCheckStage};
+use crate::bridge::{host_bridge, reject_differing_options};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, tunnel as plan};
-use netpipe_registry::record::State;
-use netpipe_registry::single::Single as _;
+use netpipe_registry::record::RecordState;
+use netpipe_registry::single::KeyedRecord as _;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::{self, Have};
+use netpipe_resolve::underlay::{self, TunnelKernelState};
 use netpipe_spec::{IfName, Mac, TunnelSpec};
-use netpipe_sys::firewall::{self, Subnet};
+use netpipe_sys::firewall::{self, RuleSubnet};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{forwarding, module, tunnel};
 
 #[derive(Debug)]
-pub struct Draft {
+pub struct TunnelDraft {
     pub record: TunnelRecord,
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
 }
 
-fn refuse_taken_name(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
+fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
     let other = links::find(netlink, &spec.name)?;
     // The first tunnel loads its module, which takes the name then.
-    let is_coming = || spec.kind.is_gre() && module::loadable("gre").is_some();
-    if tunnel::is_kernels_own(spec.name.as_str())
+    let is_coming = || spec.kind.is_gre() && module::find_unloaded_for_link_kind("gre").is_some();
+    if tunnel::is_fallback_device(spec.name.as_str())
         && other
             .as_ref()
             .map_or_else(is_coming, |it| it.alias.is_none())
@@ -38,14 +38,16 @@ fn refuse_taken_name(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSp
             "the kernel reserves the name `{}` for a link of its own",
             spec.name
         ))
-        .hint("specify another name, such as tun1"));
+        .with_hint("specify another name, such as tun1"));
     }
     if let Some(other) = other {
-        return Err(match holder::is_marked(ctx, other.alias.as_deref())? {
-            true => Error::conflict("it exists, but has lost its record")
-                .hint("`netpipe gc` removes it"),
-            false => underlay::foreign(&other),
-        });
+        return Err(
+            match holder::is_own_tunnel_mark(ctx, other.alias.as_deref())? {
+                true => Error::conflict("it exists, but has lost its record")
+                    .with_hint("`netpipe gc` removes it"),
+                false => underlay::foreign_link_error(&other),
+            },
+        );
     }
     Ok(())
 }
@@ -53,56 +55,70 @@ fn refuse_taken_name(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSp
 /// Drafts a tunnel. With `anew`, an existing link of that name is ignored.
 ///
 /// # Errors
-/// As [`underlay::find`]; a conflict if name, key or VNI is taken.
-pub fn new(
+/// As [`underlay::resolve_for_tunnel_spec`]; a conflict if name, key or VNI is taken.
+pub fn plan_new_tunnel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     spec: &TunnelSpec,
     ovs: bool,
     anew: bool,
-) -> Result<Draft> {
-    super::refuse_peer_link(ctx, &spec.name)?;
+) -> Result<TunnelDraft> {
+    super::reject_mesh_peer_link(ctx, &spec.name)?;
     if !anew && !ovs {
-        refuse_taken_name(ctx, netlink, spec)?;
+        reject_name_in_use(ctx, netlink, spec)?;
     }
-    let bridge = bridge_of(netlink, spec.bridge.as_ref().filter(|_| !ovs))?;
-    let below = underlay::find(netlink, spec)?;
+    let bridge = find_requested_bridge(netlink, spec.bridge.as_ref().filter(|_| !ovs))?;
+    let below = underlay::resolve_for_tunnel_spec(netlink, spec)?;
     let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, below.local);
     let mac = match spec.bridge {
-        Some(_) => Mac::derived_for_port(seed.as_bytes()),
-        None => Mac::derived(seed.as_bytes()),
+        Some(_) => Mac::from_seed_for_bridge_port(seed.as_bytes()),
+        None => Mac::from_seed(seed.as_bytes()),
     };
     let single = TunnelRecord {
-        state: State::Pending,
+        state: RecordState::Pending,
         chosen_local: below.local.filter(|_| spec.local.is_none()),
         dev: spec.dev.clone(),
-        mac: (spec.kind.has_frames() && !ovs).then_some(mac),
+        mac: (spec.kind.carries_ethernet() && !ovs).then_some(mac),
         ovs,
         ovs_db: ctx.ovs_db.clone().filter(|_| ovs),
         bridge: spec.bridge.clone(),
         vlan: spec.vlan,
         addresses: spec.addresses.iter().map(|address| address.ip).collect(),
         routes: spec.routes.clone(),
-        topology: ctx.origin.topology().cloned(),
-        ..bare_record(ctx, &spec.name, spec.encap(below.local))?
+        topology: ctx.origin.topology_name().cloned(),
+        ..build_minimal_record(ctx, &spec.name, spec.encap(below.local))?
     };
-    let mut record = amend::extended(&single, spec);
-    let mut warnings = mesh::check(ctx, netlink, None, &record)?;
-    warnings.extend(mtu::choose(ctx, netlink, &mut record, spec.mtu, below)?);
-    warnings.extend(not_forwarding(spec));
-    warnings.extend(not_let_through(spec));
-    record.bridge_mtu = plan::lowered(bridge.as_ref(), record.mtu);
-    of_link::admit_listed(ctx, &record.host_addresses(), Stage::Planned)?;
-    let have = Have {
+    let mut record = amend::with_requested_peers_and_vlans(&single, spec);
+    let mut warnings = mesh::check_peers_and_vlans(ctx, netlink, None, &record)?;
+    warnings.extend(mtu::choose_for_new_tunnel(
+        ctx,
+        netlink,
+        &mut record,
+        spec.mtu,
+        below,
+    )?);
+    warnings.extend(forwarding_disabled_warning(spec));
+    warnings.extend(firewall_drop_warnings(spec));
+    record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
+    of_link::reclaim_and_check_record_ips(
+        ctx,
+        &record.host_addresses(),
+        AddressCheckStage::Planned,
+    )?;
+    let have = TunnelKernelState {
         bridge,
-        accept_ra: host_bridge::accept_ra(),
-        ..Have::default()
+        accept_ra: host_bridge::read_default_accept_ra(),
+        ..TunnelKernelState::default()
     };
     let steps = match ovs {
-        true => ovs_tunnel::steps(ctx, &record, &record, anew)?,
-        false => plan::steps(&record, &record, &vec![have; record.links().len()]),
+        true => ovs_tunnel::plan_steps(ctx, &record, &record, anew)?,
+        false => plan::converge_steps(
+            &record,
+            &record,
+            &vec![have; record.per_link_records().len()],
+        ),
     };
-    Ok(Draft {
+    Ok(TunnelDraft {
         record,
         steps,
         warnings,
@@ -111,28 +127,33 @@ pub fn new(
 
 /// The named bridge; none if none is requested or it is to be created. As with `attach`, a missing
 /// bridge is created if its name starts with `br`.
-fn bridge_of(netlink: &mut NetlinkSocket, name: Option<&IfName>) -> Result<Option<Link>> {
+fn find_requested_bridge(
+    netlink: &mut NetlinkSocket,
+    name: Option<&IfName>,
+) -> Result<Option<Link>> {
     let Some(name) = name else {
         return Ok(None);
     };
     match links::find(netlink, name)? {
         Some(link) if link.is_bridge() => Ok(Some(link)),
-        Some(link) => Err(host_bridge::is_not(name, &link, "a bridge")
-            .hint("specify a bridge, or a new name that starts with `br` to create one")),
+        Some(link) => Err(host_bridge::wrong_link_kind_error(name, &link, "a bridge")
+            .with_hint("specify a bridge, or a new name that starts with `br` to create one")),
         None if name.as_str().starts_with("br") => Ok(None),
         None => Err(
             Error::not_found(format!("there is no bridge `{name}` on this host"))
-                .hint(format!("create it first: netpipe bridge add {name}")),
+                .with_hint(format!("create it first: netpipe bridge add {name}")),
         ),
     }
 }
 
 /// Warns if the tunnel has routes but the host does not forward packets.
-fn not_forwarding(spec: &TunnelSpec) -> Option<String> {
+fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
     let off: Vec<String> = [false, true]
         .into_iter()
         .filter(|ipv6| spec.routes.iter().any(|route| route.is_ipv6() == *ipv6))
-        .filter_map(|ipv6| forwarding::missing(ipv6, forwarding::DEFAULT))
+        .filter_map(|ipv6| {
+            forwarding::find_disabled_sysctl(ipv6, forwarding::DEFAULT_CONF_INTERFACE)
+        })
         .map(|key| format!("sysctl -w {key}=1"))
         .collect();
     (!off.is_empty()).then(|| {
@@ -144,11 +165,11 @@ fn not_forwarding(spec: &TunnelSpec) -> Option<String> {
 }
 
 /// Warns if the host's firewall may drop packets forwarded to the tunnel's routes.
-fn not_let_through(spec: &TunnelSpec) -> Vec<String> {
+fn firewall_drop_warnings(spec: &TunnelSpec) -> Vec<String> {
     let needs_rules = |route: &&IpNetwork| {
-        let subnet = Subnet::new(**route).ok();
+        let subnet = RuleSubnet::new(**route).ok();
         // An unreadable setting does not prevent the tunnel.
-        let rules = subnet.and_then(|subnet| firewall::needed_for_route(subnet).ok());
+        let rules = subnet.and_then(|subnet| firewall::required_route_rules(subnet).ok());
         rules.is_some_and(|rules| !rules.is_empty())
     };
     let hindered = spec.routes.iter().filter(needs_rules);
@@ -163,17 +184,17 @@ fn not_let_through(spec: &TunnelSpec) -> Vec<String> {
 }
 
 /// Refuses a request that contradicts the record. Options that are not given keep their values.
-pub fn check_equal(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
-    refuse_different(&describe_differences(
+pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
+    reject_differing_options(&describe_differences(
         record,
-        &overlay_request(record, spec),
+        &build_requested_record(record, spec),
     ))
     .map_err(|error| {
         match spec
             .remotes()
             .find(|host| record.bridge.is_some() && !record.has_remote(*host))
         {
-            Some(host) => error.hint(format!(
+            Some(host) => error.with_hint(format!(
                 "or add that host: netpipe tunnel peer add {} {host}",
                 record.name
             )),
@@ -182,7 +203,7 @@ pub fn check_equal(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     })
 }
 
-fn row<T: ToString>(
+fn build_comparison_row<T: ToString>(
     what: &'static str,
     have: Option<T>,
     asked: Option<T>,
@@ -192,7 +213,7 @@ fn row<T: ToString>(
 }
 
 /// The record with those values of a request that a plain repeat cannot add to it.
-fn overlay_request(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
+fn build_requested_record(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut asked = TunnelRecord {
         encap: spec.encap(spec.local.or(record.encap.local)),
         dev: spec.dev.clone().or_else(|| record.dev.clone()),
@@ -234,33 +255,33 @@ pub(super) fn describe_differences(record: &TunnelRecord, wanted: &TunnelRecord)
     let id = if have.kind.is_gre() { "key" } else { "VNI" };
 
     let rows = [
-        row(
+        build_comparison_row(
             "kind",
-            Some(have.as_kept().kind),
-            Some(asked.as_kept().kind),
+            Some(have.to_kernel_form().kind),
+            Some(asked.to_kernel_form().kind),
         ),
-        row("local end", have.local, asked.local),
-        row("remote end", have.remote, asked.remote),
-        row(id, have.id, asked.id),
-        row("UDP port", have.port, asked.port),
-        row("TTL", Some(have.ttl), Some(asked.ttl)),
-        row("type of service", Some(have.tos), Some(asked.tos)),
-        row(
+        build_comparison_row("local end", have.local, asked.local),
+        build_comparison_row("remote end", have.remote, asked.remote),
+        build_comparison_row(id, have.id, asked.id),
+        build_comparison_row("UDP port", have.port, asked.port),
+        build_comparison_row("TTL", Some(have.ttl), Some(asked.ttl)),
+        build_comparison_row("type of service", Some(have.tos), Some(asked.tos)),
+        build_comparison_row(
             "learning",
             learning(have.learning),
             learning(asked.learning),
         ),
-        row("device", record.dev.as_ref(), wanted.dev.as_ref()),
-        row("MTU", Some(record.mtu), Some(wanted.mtu)),
-        row("bridge", record.bridge.as_ref(), wanted.bridge.as_ref()),
-        row("VLAN", record.vlan, wanted.vlan),
-        row("trunk", record.vlans.trunk(), wanted.vlans.trunk()),
-        row(
+        build_comparison_row("device", record.dev.as_ref(), wanted.dev.as_ref()),
+        build_comparison_row("MTU", Some(record.mtu), Some(wanted.mtu)),
+        build_comparison_row("bridge", record.bridge.as_ref(), wanted.bridge.as_ref()),
+        build_comparison_row("VLAN", record.vlan, wanted.vlan),
+        build_comparison_row("trunk", record.vlans.as_trunk(), wanted.vlans.as_trunk()),
+        build_comparison_row(
             "address list",
             list(&record.addresses),
             list(&wanted.addresses),
         ),
-        row("route list", list(&record.routes), list(&wanted.routes)),
+        build_comparison_row("route list", list(&record.routes), list(&wanted.routes)),
     ];
     rows.into_iter()
         .filter(|(_, have, asked)| have != asked)

@@ -2,13 +2,16 @@
 
 use std::net::IpAddr;
 
-use super::{Added, amend, draft, link_changes, mtu, port_mtu, resolve, transition, upkeep};
+use super::{
+    TunnelAddOutcome, amend, draft, link_changes, mtu, normalize_request, port_mtu, transition,
+    upkeep,
+};
 use crate::bridge::mtu::MtuLimits;
 use crate::bridge::{self, repair};
-use crate::lifecycle::WriteGuards;
+use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::messages::{commands, while_doing};
+use netpipe_context::messages::{steps_to_commands, with_error_context};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{TunnelSpec, VlanEdits};
 
@@ -22,17 +25,17 @@ pub struct TunnelChange {
 }
 
 /// Creates a tunnel, or changes it so that it has only these options, all or nothing. The caller holds no lock.
-pub fn set_exactly(
+pub fn apply_exact_options(
     ctx: &Context,
     request: &TunnelSpec,
-    write_guards: WriteGuards,
-) -> Result<Added> {
-    let (spec, ovs) = &resolve(ctx, request)?;
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<TunnelAddOutcome> {
+    let (spec, ovs) = &normalize_request(ctx, request)?;
     if !ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
         return super::add(ctx, request, write_guards);
     }
     if let Some(bridge) = &spec.bridge {
-        repair::revive(ctx, bridge)?;
+        repair::recreate_if_missing(ctx, bridge)?;
     }
 
     let mut warnings = Vec::new();
@@ -45,7 +48,7 @@ pub fn set_exactly(
         }))
     };
     let doing = format!("cannot change tunnel `{}`", spec.name);
-    let Some(record) = while_doing(&doing, || {
+    let Some(record) = with_error_context(&doing, || {
         transition::change_tunnel(ctx, &spec.name, write_guards, draft)
     })?
     else {
@@ -53,22 +56,22 @@ pub fn set_exactly(
     };
 
     if narrows_bridge {
-        port_mtu::fit(ctx, &record);
+        port_mtu::lower_attachment_mtus(ctx, &record);
     }
-    crate::direct_route::admit(ctx, &spec.name);
+    crate::direct_route::enable_forwarding_on(ctx, &spec.name);
     warnings.into_iter().for_each(|text| ctx.warn(text));
     super::warn_of_host_settings(ctx, spec, &record);
-    Ok(Added { record, made: true })
+    Ok(TunnelAddOutcome { record, made: true })
 }
 
-/// Plans [`set_exactly`] for a recorded tunnel; none if it has only these options.
+/// Plans [`apply_exact_options`] for a recorded tunnel; none if it has only these options.
 pub fn plan_change(
     ctx: &Context,
     before: &TunnelRecord,
     request: &TunnelSpec,
 ) -> Result<Option<TunnelChange>> {
-    let (mut spec, ovs) = resolve(ctx, request)?;
-    let contradicts = draft::check_equal(before, &spec).is_err();
+    let (mut spec, ovs) = normalize_request(ctx, request)?;
+    let contradicts = draft::check_matches_request(before, &spec).is_err();
     // A request that says nothing of VLANs leaves those of `vlan add` alone.
     if spec.vlans.is_empty()
         && spec.vlan.is_none()
@@ -78,43 +81,53 @@ pub fn plan_change(
         spec.vlans = before.vlans.clone();
     }
 
-    let netlink = &mut ctx.host_netlink()?;
-    let fresh = match draft::new(&super::context_of(ctx, before), netlink, &spec, ovs, true) {
+    let netlink = &mut ctx.open_host_netlink()?;
+    let fresh = match draft::plan_new_tunnel(
+        &super::context_with_tunnel_ovs_db(ctx, before),
+        netlink,
+        &spec,
+        ovs,
+        true,
+    ) {
         // An unchanged tunnel needs no route to its peers right now.
         Err(_)
             if !contradicts
-                && amend::extended(before, &spec) == *before
+                && amend::with_requested_peers_and_vlans(before, &spec) == *before
                 && list_kept_options(before, &spec).is_empty() =>
         {
             return Ok(None);
         }
         fresh => fresh?,
     };
-    let mut after = merge_records(before, fresh.record);
+    let mut after = build_merged_record(before, fresh.record);
     let reasons = describe_changes(before, &after);
     if reasons.is_empty() {
         return Ok(None);
     }
 
     if let Some(name) = after.bridge.as_ref().filter(|_| !after.ovs)
-        && transition::list_resized_bridges(before, &after).contains(name)
+        && transition::list_bridges_with_mtu_change(before, &after).contains(name)
     {
-        bridge::mtu::refuse_losing_ipv6(name, &bridge::addresses::held(ctx, name)?, after.mtu)?;
+        bridge::mtu::check_mtu_allows_ipv6(
+            name,
+            &bridge::addresses::list_current(ctx, name)?,
+            after.mtu,
+        )?;
     }
 
     // A topology that replaces another's tunnel owns the new one.
-    if contradicts && let Some(topology) = ctx.origin.topology() {
+    if contradicts && let Some(topology) = ctx.origin.topology_name() {
         after.topology = Some(topology.clone());
     }
     Ok(Some(TunnelChange {
-        after: upkeep::renewed(ctx, netlink, &after)?,
+        after: upkeep::build_refreshed_record(ctx, netlink, &after)?,
         warnings: fresh.warnings,
         reasons,
     }))
 }
 
 /// The settings of a `fresh` tunnel, with the owners of the present one, and those of its choices that still hold.
-fn merge_records(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
+fn build_merged_record(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
     let mut after = TunnelRecord {
         state: before.state,
         topology: before.topology.clone(),
@@ -193,7 +206,7 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
         rest.encap.remote = before.encap.remote;
     }
     reasons.extend(draft::describe_differences(before, &rest));
-    if before.vlans != after.vlans && before.vlans.trunk() == after.vlans.trunk() {
+    if before.vlans != after.vlans && before.vlans.as_trunk() == after.vlans.as_trunk() {
         reasons.push(format!("its VLANs are {}", before.vlans.added));
     }
     if before.encap.local == after.encap.local
@@ -211,14 +224,14 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
 
 impl TunnelChange {
     /// The change as commands.
-    pub fn preview(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
+    pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
         let after = &self.after;
         self.warnings
             .iter()
             .for_each(|text| ctx.warn_once(text.clone()));
-        let mut all = commands(&link_changes::plan_steps(ctx, before, after)?, "");
+        let mut all = steps_to_commands(&link_changes::plan_steps(ctx, before, after)?, "");
 
-        for bridge in transition::list_resized_bridges(before, after) {
+        for bridge in transition::list_bridges_with_mtu_change(before, after) {
             let Some(mut limits) = MtuLimits::read(ctx, bridge)? else {
                 continue;
             };
@@ -226,13 +239,13 @@ impl TunnelChange {
             limits
                 .tunnels
                 .extend((after.bridge.as_ref() == Some(bridge)).then(|| after.clone()));
-            let mut more = limits.preview(ctx, before.mtu)?;
+            let mut more = limits.dry_run_commands(ctx, before.mtu)?;
             more.retain(|command| !all.contains(command));
             all.extend(more);
         }
 
-        all.extend(commands(
-            &link_changes::plan_leaving_bridge(ctx, before, after)?,
+        all.extend(steps_to_commands(
+            &link_changes::plan_unused_bridge_deletion(ctx, before, after)?,
             "",
         ));
         Ok(all)
@@ -244,13 +257,13 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
     let mut kept = list_kept_options(record, spec);
     if spec.mtu.is_none()
         && record.asked_mtu.is_none()
-        && let Some(path) = mtu::narrowest_path(&mut ctx.host_netlink()?, record)
+        && let Some(path) = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, record)
         && record.encap.remote.is_some()
-        && record.mtu < mtu::room(record, &path)
+        && record.mtu < mtu::max_unfragmented_mtu(record, &path)
     {
         kept.push(format!("the MTU {}", record.mtu));
     }
-    bridge::warn_of_kept(ctx, &format!("tunnel `{}`", record.name), &kept);
+    bridge::warn_of_kept_settings(ctx, &format!("tunnel `{}`", record.name), &kept);
     Ok(())
 }
 
@@ -264,9 +277,9 @@ fn list_kept_options(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
         mut added,
         no_default,
     } = record.vlans.clone();
-    added.remove(&spec.vlans.added.all());
+    added.remove(&spec.vlans.added.all_vlans());
     if !added.is_empty() && (no_default || !spec.vlans.is_empty()) {
-        kept.push(format!("the VLANs {}", added.all()));
+        kept.push(format!("the VLANs {}", added.all_vlans()));
     }
 
     if spec.local.is_none() && record.chosen_local.is_none() {

@@ -6,20 +6,20 @@ use super::{ovs_tunnel, upkeep};
 use crate::bridge::addresses;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::tunnel_step::LinkIdentity;
+use netpipe_plan::tunnel_step::MeshLinkIdentity;
 use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::{self, Have};
+use netpipe_resolve::underlay::{self, TunnelKernelState};
 use netpipe_spec::{Encap, IfName, TunnelKind};
 use netpipe_sys::boot;
 
 /// A link that one of the two records names, with its state in the kernel.
-struct NamedLink {
+struct TunnelLinkState {
     record: TunnelRecord,
-    have: Have,
+    have: TunnelKernelState,
 }
 
-impl NamedLink {
+impl TunnelLinkState {
     fn remote(&self) -> Option<IpAddr> {
         self.have.tunnel.as_ref()?.encap.remote
     }
@@ -34,27 +34,27 @@ pub(super) fn plan_steps(
     let mut is_moved = false;
     let mut is_promoted = false;
     if before.ovs {
-        for port in ovs_tunnel::ports_of(ctx, before)? {
+        for port in ovs_tunnel::list_ports_of_tunnel(ctx, before)? {
             let is_elsewhere =
                 !after.ovs || after.bridge.as_ref().map(IfName::as_str) != Some(&port.bridge);
             is_moved |= is_elsewhere;
             if is_elsewhere || !after.has_link(&port.name) {
                 let link = before
-                    .links()
+                    .per_link_records()
                     .into_iter()
                     .find(|link| link.name.as_str() == port.name);
                 is_promoted |= !is_elsewhere && port.encap.remote == after.encap.remote;
-                steps.extend(link.map(|link| ovs_tunnel::delete(ctx, &link)));
+                steps.extend(link.map(|link| ovs_tunnel::plan_port_deletion(ctx, &link)));
             }
         }
     } else if after.ovs {
-        let found = underlay::have_links(&mut ctx.host_netlink()?, before)?;
+        let found = underlay::read_tunnel_link_states(&mut ctx.open_host_netlink()?, before)?;
         is_moved = found.iter().any(|have| have.tunnel.is_some());
-        steps.extend(before.links().iter().map(plan::delete));
+        steps.extend(before.per_link_records().iter().map(plan::delete_link_step));
     }
 
     steps.extend(if after.ovs {
-        ovs_tunnel::steps(ctx, before, after, is_moved)?
+        ovs_tunnel::plan_steps(ctx, before, after, is_moved)?
     } else {
         let mut found = read_links(ctx, before, after)?;
         let mut handover = Vec::new();
@@ -69,10 +69,10 @@ pub(super) fn plan_steps(
     });
     if let Some(remote) = after.encap.remote.filter(|_| is_promoted)
         && before.chosen_local.is_some() == after.chosen_local.is_some()
-        && let Ok(path) = underlay::path_to(&mut ctx.host_netlink()?, after, remote)
+        && let Ok(path) = underlay::find_path_to_peer(&mut ctx.open_host_netlink()?, after, remote)
         && let Some(local) = path.local
     {
-        insert_port_handover(&mut steps, &after.name, local);
+        insert_ovs_handover_step(&mut steps, &after.name, local);
     }
     Ok(steps)
 }
@@ -80,7 +80,7 @@ pub(super) fn plan_steps(
 /// Lets the `first` port reach its new peer before that peer's port is deleted. Open vSwitch neither renames a port
 /// nor accepts two with the same ends (`tnl_port_add__` in ofproto/tunnel.c), so only one of them names the local end
 /// meanwhile. Doing both in one transaction loses packets.
-fn insert_port_handover(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
+fn insert_ovs_handover_step(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
     let handover = steps.iter_mut().find_map(|step| match step {
         Step::Ovs(OvsStep::SetPort { db, port, before }) if port.name == *first => {
             let mut interim = port.clone();
@@ -102,7 +102,7 @@ fn insert_port_handover(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
 }
 
 /// The step that removes the tunnel's earlier bridge, if that was automatic and is unused now.
-pub(super) fn plan_leaving_bridge(
+pub(super) fn plan_unused_bridge_deletion(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -125,29 +125,29 @@ fn read_links(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
-) -> Result<Vec<NamedLink>> {
-    let netlink = &mut ctx.host_netlink()?;
+) -> Result<Vec<TunnelLinkState>> {
+    let netlink = &mut ctx.open_host_netlink()?;
     let outdated = before
-        .links()
+        .per_link_records()
         .into_iter()
         .filter(|link| !after.has_link(link.name.as_str()));
 
     let mut found = Vec::new();
-    for link in after.links().into_iter().chain(outdated) {
+    for link in after.per_link_records().into_iter().chain(outdated) {
         let record = TunnelRecord {
             bridge: after.bridge.clone(),
             dev: after.dev.clone(),
             routes: [&before.routes[..], &after.routes].concat(),
             ..link
         };
-        let have = underlay::have(netlink, &record)?;
-        found.push(NamedLink { record, have });
+        let have = underlay::read_tunnel_state(netlink, &record)?;
+        found.push(TunnelLinkState { record, have });
     }
     Ok(found)
 }
 
 /// Whether a link differs from `after` only in what the kernel can change.
-fn is_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &Have) -> bool {
+fn is_link_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &TunnelKernelState) -> bool {
     have.tunnel.as_ref().is_some_and(|found| {
         let encap = Encap {
             remote: after.encap.remote,
@@ -156,7 +156,7 @@ fn is_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &Have) -> bool
         let is_in_bridge =
             have.vlans.is_some() || after.bridge.is_none() && found.link.master.is_none();
         // A killed handover may have left a GRE link with another device.
-        encap.as_kept() == after.encap.as_kept()
+        encap.to_kernel_form() == after.encap.to_kernel_form()
             && found.encap.is_over_ipv6() == after.encap.is_over_ipv6()
             && found.fragments == after.fragments
             && (found.dev == have.dev || before.dev == after.dev && !after.encap.kind.is_gre())
@@ -166,22 +166,23 @@ fn is_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &Have) -> bool
 
 /// Whether the tunnel's links can be renamed while they carry traffic.
 pub(super) fn can_rename_links(record: &TunnelRecord) -> bool {
-    !record.ovs && boot::renames_links_that_are_up(&boot::kernel_release())
+    !record.ovs && boot::can_rename_up_links(&boot::kernel_release())
 }
 
 /// Gives the first link of a GRE mesh, whose peer leaves, the peer of another link. Enters the effect in `found`.
 fn plan_link_handover(
     before: &TunnelRecord,
     after: &TunnelRecord,
-    found: &mut [NamedLink],
+    found: &mut [TunnelLinkState],
 ) -> Option<[Step; 2]> {
     let remote = after.encap.remote?;
     let (first, others) = found.split_first_mut()?;
     let promoted = others
         .iter_mut()
         .find(|link| link.remote() == Some(remote))?;
-    let is_usable =
-        |link: &NamedLink| link.have.vlans.is_some() && is_reusable(before, after, &link.have);
+    let is_usable = |link: &TunnelLinkState| {
+        link.have.vlans.is_some() && is_link_reusable(before, after, &link.have)
+    };
     if !after.encap.kind.is_gre()
         || after.encap.local.is_none()
         || after.has_remote(first.remote()?)
@@ -199,29 +200,38 @@ fn plan_link_handover(
         from: promoted.record.name.clone(),
         remote,
     };
-    Some([Step::Tunnel(take_over), plan::delete(&promoted.record)])
+    Some([
+        Step::Tunnel(take_over),
+        plan::delete_link_step(&promoted.record),
+    ])
 }
 
 /// A link stays with its peer, even if it gets another name, so that peer loses no packet.
 fn plan_kernel_steps(
     before: &TunnelRecord,
     after: &TunnelRecord,
-    mut found: Vec<NamedLink>,
+    mut found: Vec<TunnelLinkState>,
 ) -> Vec<Step> {
-    let wanted = after.links();
+    let wanted = after.per_link_records();
     // The state of each wanted link after the steps so far.
-    let mut states = Vec::from_iter(found.iter().take(wanted.len()).map(|link| Have {
-        tunnel: None,
-        ..link.have.clone()
-    }));
+    let mut states =
+        Vec::from_iter(
+            found
+                .iter()
+                .take(wanted.len())
+                .map(|link| TunnelKernelState {
+                    tunnel: None,
+                    ..link.have.clone()
+                }),
+        );
     found.retain(|link| link.have.tunnel.is_some());
     let has_first_remote = found.iter().any(|link| link.remote() == after.encap.remote);
 
     let mut steps = Vec::new();
     let mut edits = Vec::new();
     for mut link in found {
-        let is_reusable = is_reusable(before, after, &link.have);
-        let find_place = |link: &NamedLink| {
+        let is_reusable = is_link_reusable(before, after, &link.have);
+        let find_place = |link: &TunnelLinkState| {
             wanted
                 .iter()
                 .position(|one| one.encap.remote == link.remote())
@@ -238,7 +248,7 @@ fn plan_kernel_steps(
                 edits.extend(plan_rename(&mut link, &wanted[place]));
                 states[place] = link.have;
             }
-            None => steps.push(plan::delete(&link.record)),
+            None => steps.push(plan::delete_link_step(&link.record)),
         }
     }
     steps.extend(edits);
@@ -250,13 +260,13 @@ fn plan_kernel_steps(
             .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
     }
 
-    let additions = plan::steps(before, after, &states);
+    let additions = plan::converge_steps(before, after, &states);
     match states
         .first()
-        .filter(|have| plan::is_as_recorded(after, have))
+        .filter(|have| plan::link_matches_record(after, have))
     {
         Some(first) => {
-            steps.extend(plan_removals(before, after, first));
+            steps.extend(plan_peer_and_route_removals(before, after, first));
             steps.extend(addresses::plan_replacement(
                 &after.name,
                 &first.addresses,
@@ -271,7 +281,11 @@ fn plan_kernel_steps(
 }
 
 /// Removes the peers and routes that only `before` has from the tunnel's first link.
-fn plan_removals(before: &TunnelRecord, after: &TunnelRecord, first: &Have) -> Vec<Step> {
+fn plan_peer_and_route_removals(
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+    first: &TunnelKernelState,
+) -> Vec<Step> {
     let name = &after.name;
     let mut steps = Vec::new();
     for host in before
@@ -297,7 +311,7 @@ fn plan_removals(before: &TunnelRecord, after: &TunnelRecord, first: &Have) -> V
 }
 
 /// Plans the step, and enters its effect in `have`. A multicast group needs a new link.
-fn plan_new_remote(have: &mut Have, after: &TunnelRecord) -> Option<Step> {
+fn plan_new_remote(have: &mut TunnelKernelState, after: &TunnelRecord) -> Option<Step> {
     // Changing a Geneve link pauses all links of its UDP port (`geneve_quiesce` in drivers/net/geneve.c). A bridge
     // port has no routes to lose, so it is recreated instead.
     if after.encap.kind == TunnelKind::Geneve && after.bridge.is_some() {
@@ -320,22 +334,22 @@ fn plan_new_remote(have: &mut Have, after: &TunnelRecord) -> Option<Step> {
 }
 
 /// Plans the step, and enters its effect in `link`.
-fn plan_rename(link: &mut NamedLink, wanted: &TunnelRecord) -> Option<Step> {
+fn plan_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step> {
     let found = &mut link.have.tunnel.as_mut()?.link;
     if link.record.name == wanted.name {
         return None;
     }
 
-    let before = LinkIdentity {
+    let before = MeshLinkIdentity {
         name: link.record.name.clone(),
-        alias: link.record.mark(),
+        alias: link.record.owner_mark(),
         mac: found.mac,
     };
-    found.alias = Some(wanted.mark());
+    found.alias = Some(wanted.owner_mark());
     found.mac = wanted.mac;
-    let wanted = LinkIdentity {
+    let wanted = MeshLinkIdentity {
         name: wanted.name.clone(),
-        alias: wanted.mark(),
+        alias: wanted.owner_mark(),
         mac: wanted.mac,
     };
     Some(Step::Tunnel(TunnelStep::Rename { wanted, before }))
@@ -343,10 +357,13 @@ fn plan_rename(link: &mut NamedLink, wanted: &TunnelRecord) -> Option<Step> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Have, NamedLink, Step, TunnelRecord, plan_kernel_steps, plan_link_handover};
+    use super::{
+        Step, TunnelKernelState, TunnelLinkState, TunnelRecord, plan_kernel_steps,
+        plan_link_handover,
+    };
     use netpipe_spec::{PortVlans, VlanId};
     use netpipe_sys::link::Link;
-    use netpipe_sys::tunnel::SeenTunnel;
+    use netpipe_sys::tunnel::KernelTunnel;
 
     fn build_record(kind: &str, hosts: &[u8]) -> TunnelRecord {
         let hosts = Vec::from_iter(hosts.iter().map(|last| format!("192.0.2.{last}")));
@@ -358,28 +375,32 @@ mod tests {
         serde_json::from_value(record).unwrap()
     }
 
-    fn build_links(record: &TunnelRecord) -> Vec<NamedLink> {
+    fn build_links(record: &TunnelRecord) -> Vec<TunnelLinkState> {
         let build_link = |record: TunnelRecord| {
             let link = Link {
-                alias: Some(record.mark()),
+                alias: Some(record.owner_mark()),
                 mtu: record.mtu,
                 up: true,
                 ..Link::default()
             };
-            let have = Have {
-                tunnel: Some(SeenTunnel {
+            let have = TunnelKernelState {
+                tunnel: Some(KernelTunnel {
                     link,
                     encap: record.encap.clone(),
                     dev: None,
                     fragments: false,
                 }),
                 peers: record.remotes().collect(),
-                vlans: Some(PortVlans::default_of(Some(VlanId::DEFAULT))),
-                ..Have::default()
+                vlans: Some(PortVlans::from_default_pvid(Some(VlanId::DEFAULT))),
+                ..TunnelKernelState::default()
             };
-            NamedLink { record, have }
+            TunnelLinkState { record, have }
         };
-        record.links().into_iter().map(build_link).collect()
+        record
+            .per_link_records()
+            .into_iter()
+            .map(build_link)
+            .collect()
     }
 
     /// The names of the tunnel's steps while the kernel has the peers `present`.

@@ -14,36 +14,39 @@ mod port_mtu;
 mod transition;
 mod upkeep;
 
-pub use peer::{PeerRemoval, add as add_peer, del as del_peer, list as peers, list_peer_removals};
-pub use upkeep::{adopt, drift, remove_unrecorded, unrecorded};
+pub use peer::{
+    PeerRemovalCommand, add as add_peer, delete as delete_peer, list as list_peers,
+    list_peer_removal_commands,
+};
+pub use upkeep::{adopt_unrecorded, find_drift, list_unrecorded, remove_unrecorded};
 
 use crate::bridge::{self, ovs_bridge};
-use crate::lifecycle::{self, Resource as _, WriteGuards};
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::messages::{commands, planned, while_doing};
+use crate::lifecycle::{self, HostResource as _, WriteFirewallGuardsFn};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::messages::{plan_to_commands, steps_to_commands, with_error_context};
 use netpipe_context::{Context, links};
-use netpipe_registry::record::{State, VERSION};
+use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{Encap, IfName, TunnelKind, TunnelSpec, VlanEdits};
-use netpipe_sys::lock::Lock;
-use netpipe_sys::tunnel::{self, SeenTunnel};
-use ovs_tunnel::TunnelPort;
+use netpipe_sys::lock::FileLock;
+use netpipe_sys::tunnel::{self, KernelTunnel};
+use ovs_tunnel::OvsTunnelPort;
 
 #[derive(Debug)]
-pub struct Added {
+pub struct TunnelAddOutcome {
     pub record: TunnelRecord,
     pub made: bool,
 }
 
 #[derive(Debug, Default)]
-pub struct Listed {
+pub struct TunnelListEntry {
     pub record: Option<TunnelRecord>,
-    pub found: Option<SeenTunnel>,
+    pub found: Option<KernelTunnel>,
     /// Set for an Open vSwitch tunnel, which has no kernel link.
-    pub port: Option<TunnelPort>,
+    pub port: Option<OvsTunnelPort>,
 }
 
-impl Listed {
+impl TunnelListEntry {
     pub fn name(&self) -> &str {
         match (&self.record, &self.found, &self.port) {
             (Some(record), ..) => record.name.as_str(),
@@ -55,11 +58,14 @@ impl Listed {
 }
 
 /// The validated request, and whether it is for Open vSwitch.
-fn resolve(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
+fn normalize_request(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
     let mut spec = spec.clone();
-    spec.bridge = spec.bridge.map(|name| ctx.link_name(&name)).transpose()?;
+    spec.bridge = spec
+        .bridge
+        .map(|name| ctx.canonical_link_name(&name))
+        .transpose()?;
     let ovs = match &spec.bridge {
-        Some(bridge) => ovs_bridge::is_meant(ctx, bridge)?,
+        Some(bridge) => ovs_bridge::name_refers_to_ovs(ctx, bridge)?,
         None => false,
     };
     // Open vSwitch's gre carries Ethernet frames.
@@ -68,12 +74,14 @@ fn resolve(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
     }
     let spec = spec.validated()?;
     if ovs {
-        while_doing(&doing(&spec), || ovs_tunnel::check(&spec))?;
+        with_error_context(&format_error_context(&spec), || {
+            ovs_tunnel::reject_unsupported_options(&spec)
+        })?;
     }
     Ok((spec, ovs))
 }
 
-fn doing(spec: &TunnelSpec) -> String {
+fn format_error_context(spec: &TunnelSpec) -> String {
     format!("cannot add tunnel `{}`", spec.name)
 }
 
@@ -82,15 +90,21 @@ fn doing(spec: &TunnelSpec) -> String {
 /// # Errors
 /// A conflict if the name, key or VNI is taken, or if the existing tunnel differs. After any other
 /// error nothing is changed.
-pub fn add(ctx: &Context, spec: &TunnelSpec, write_guards: WriteGuards) -> Result<Added> {
-    let (spec, ovs) = &resolve(ctx, spec)?;
+pub fn add(
+    ctx: &Context,
+    spec: &TunnelSpec,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<TunnelAddOutcome> {
+    let (spec, ovs) = &normalize_request(ctx, spec)?;
     transition::resume_change(ctx, &spec.name, write_guards)?;
     if let Some(name) = &spec.bridge {
-        bridge::repair::revive(ctx, name)?;
+        bridge::repair::recreate_if_missing(ctx, name)?;
     }
-    let added = while_doing(&doing(spec), || add_inner(ctx, spec, *ovs, write_guards))?;
-    port_mtu::fit(ctx, &added.record);
-    crate::direct_route::admit(ctx, &spec.name);
+    let added = with_error_context(&format_error_context(spec), || {
+        lock_and_add(ctx, spec, *ovs, write_guards)
+    })?;
+    port_mtu::lower_attachment_mtus(ctx, &added.record);
+    crate::direct_route::enable_forwarding_on(ctx, &spec.name);
     warn_of_host_settings(ctx, spec, &added.record);
     Ok(added)
 }
@@ -101,42 +115,46 @@ fn warn_of_host_settings(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord
         crate::firewall::warn_of_routes_to_nat(ctx);
     }
     let own = [(spec.name.as_str(), record.encap.link_kind())];
-    if let Some(advice) = crate::manager::catch_all(&own).filter(|_| !record.ovs) {
+    if let Some(advice) = crate::manager::find_catch_all_config(&own).filter(|_| !record.ovs) {
         ctx.warn(advice.to_string());
     }
-    crate::firewall::warn(ctx, |survey| {
+    crate::firewall::warn_of_blocking_rules(ctx, |survey| {
         let name = spec.name.as_str();
-        survey.tunnel(name, &record.encap, &record.peers)?;
+        survey.check_tunnel(name, &record.encap, &record.peers)?;
         spec.routes
             .iter()
-            .try_for_each(|subnet| survey.route(name, *subnet))?;
+            .try_for_each(|subnet| survey.check_routed_subnet(name, *subnet))?;
         spec.bridge
             .iter()
             .filter(|_| !record.ovs)
-            .try_for_each(|bridge| survey.bridge(bridge.as_str(), &[]))
+            .try_for_each(|bridge| survey.check_bridge(bridge.as_str(), &[]))
     });
 }
 
-fn add_inner(
+fn lock_and_add(
     ctx: &Context,
     spec: &TunnelSpec,
     ovs: bool,
-    write_guards: WriteGuards,
-) -> Result<Added> {
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<TunnelAddOutcome> {
     let _lock = ctx.lock_tunnel(&spec.name)?;
     if ovs {
-        ovs_tunnel::adopt(ctx, &spec.name)?;
+        ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
     }
-    let known = upkeep::known(ctx, &spec.name)?;
-    let _bridge = lock_bridge_of(ctx, spec.bridge.as_ref())?;
-    let mut netlink = ctx.host_netlink()?;
+    let known = upkeep::load_and_recover(ctx, &spec.name)?;
+    let _bridge = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
+    let mut netlink = ctx.open_host_netlink()?;
     if let Some(record) = known {
-        draft::check_equal(&record, spec)?;
-        let amendment = amend::Amendment::new(ctx, &record, amend::extended(&record, spec))?;
-        return amendment.run(ctx, write_guards);
+        draft::check_matches_request(&record, spec)?;
+        let amendment = amend::TunnelAmendment::new(
+            ctx,
+            &record,
+            amend::with_requested_peers_and_vlans(&record, spec),
+        )?;
+        return amendment.apply(ctx, write_guards);
     }
-    let drafted = draft::new(ctx, &mut netlink, spec, ovs, false)?;
-    let record = lifecycle::install_guarded(
+    let drafted = draft::plan_new_tunnel(ctx, &mut netlink, spec, ovs, false)?;
+    let record = lifecycle::install_with_firewall_guards(
         ctx,
         &mut netlink,
         None,
@@ -144,42 +162,47 @@ fn add_inner(
         &drafted.steps,
         write_guards,
     )
-    .map_err(|error| holder::name(ctx, &drafted.record, error))?;
+    .map_err(|error| holder::explain_key_conflict(ctx, &drafted.record, error))?;
     if let Some(name) = &record.bridge {
-        bridge::recorded_vlans::forget(ctx, name, &record.name)?;
+        bridge::recorded_vlans::remove_port(ctx, name, &record.name)?;
     }
     drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
-    Ok(Added { record, made: true })
+    Ok(TunnelAddOutcome { record, made: true })
 }
 
 /// The commands that [`add`] would run. With `anew`, an existing tunnel is ignored.
-pub fn preview(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
-    let (spec, ovs) = &resolve(ctx, spec)?;
-    planned(&doing(spec), || {
+pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
+    let (spec, ovs) = &normalize_request(ctx, spec)?;
+    plan_to_commands(&format_error_context(spec), || {
         let known = match ovs {
             true => find(ctx, &spec.name)?,
             false => ctx.registry()?.tunnel(&spec.name)?,
         };
         if let Some(record) = known.filter(|_| !anew) {
-            draft::check_equal(&record, spec)?;
-            return amend::Amendment::new(ctx, &record, amend::extended(&record, spec))?.steps(ctx);
+            draft::check_matches_request(&record, spec)?;
+            return amend::TunnelAmendment::new(
+                ctx,
+                &record,
+                amend::with_requested_peers_and_vlans(&record, spec),
+            )?
+            .plan_steps(ctx);
         }
-        let drafted = draft::new(ctx, &mut ctx.host_netlink()?, spec, *ovs, anew)?;
+        let drafted = draft::plan_new_tunnel(ctx, &mut ctx.open_host_netlink()?, spec, *ovs, anew)?;
         drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
         Ok(drafted.steps)
     })
 }
 
-/// netpipe's tunnels on this host, with those of [`ovs_tunnel::unrecorded`] if Open vSwitch answers.
-pub fn records(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    let unrecorded = ovs_tunnel::unrecorded(ctx).unwrap_or_default();
+/// netpipe's tunnels on this host, with those of [`ovs_tunnel::list_unrecorded`] if Open vSwitch answers.
+pub fn list_records(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+    let unrecorded = ovs_tunnel::list_unrecorded(ctx).unwrap_or_default();
     Ok([ctx.registry()?.tunnels()?, unrecorded].concat())
 }
 
-/// One of [`records`].
+/// One of [`list_records`].
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     match ctx.registry()?.tunnel(name)? {
-        None => Ok(ovs_tunnel::unrecorded(ctx)?
+        None => Ok(ovs_tunnel::list_unrecorded(ctx)?
             .into_iter()
             .find(|one| one.name == *name)),
         found => Ok(found),
@@ -187,43 +210,43 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
 }
 
 /// Refuses the tunnel of a network without a VLAN if it exists as a trunk that drops such frames.
-pub fn refuse_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> {
+pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> {
     let trunk = ctx
         .registry()?
         .tunnel(&spec.name)?
-        .and_then(|it| it.vlans.trunk());
+        .and_then(|it| it.vlans.as_trunk());
     match trunk.filter(|it| it.native().is_none() && spec.vlans.is_empty()) {
         None => Ok(()),
         Some(trunk) => Err(Error::conflict(format!(
             "the tunnel `{}` carries only the VLANs {trunk}",
             spec.name
         ))
-        .hint("specify the options `vlan` and `trunk`, or another key or VNI")),
+        .with_hint("specify the options `vlan` and `trunk`, or another key or VNI")),
     }
 }
 
 /// Refuses the name of a mesh's link, which only commands about the whole tunnel may change.
-pub(crate) fn refuse_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
+pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
     let mut all = ctx.registry()?.tunnels()?.into_iter();
     let mesh = all.find(|one| one.name != *name && one.has_link(name.as_str()));
     mesh.map_or(Ok(()), |TunnelRecord { name: mesh, .. }| {
         Err(
-            Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).hint(format!(
-                "specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"
-            )),
+            Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(
+                format!("specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"),
+            ),
         )
     })
 }
 
 /// Finishes the part of a killed change or removal that concerns attachments, before a repair takes the tunnel's lock.
-pub fn resume_command(
+pub fn resume_interrupted_command(
     ctx: &Context,
     record: &TunnelRecord,
-    write_guards: WriteGuards,
+    write_guards: WriteFirewallGuardsFn,
 ) -> Result<()> {
     if record.removing {
-        lifecycle::refuse_elsewhere(ctx, record)?;
-        port_mtu::release_ports(ctx, record);
+        lifecycle::reject_record_of_other_netns(ctx, record)?;
+        port_mtu::raise_attachment_mtus(ctx, record);
     }
     if record.replaces.is_some() {
         transition::resume_change(ctx, &record.name, write_guards)?;
@@ -231,23 +254,23 @@ pub fn resume_command(
     Ok(())
 }
 
-pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
-    draft::check_equal(record, spec).err()
+pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
+    draft::check_matches_request(record, spec).err()
 }
 
 /// Removes a tunnel that netpipe created, and returns whether it existed.
 ///
 /// # Errors
 /// A conflict if the tunnel is not netpipe's, or the step that failed.
-pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
-    while_doing(&format!("cannot remove tunnel `{name}`"), || {
+pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
+    with_error_context(&format!("cannot remove tunnel `{name}`"), || {
         let _change = ctx.lock_link_changes()?;
         let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
         };
-        port_mtu::release_ports(ctx, &record);
+        port_mtu::raise_attachment_mtus(ctx, &record);
 
-        let netlink = &mut ctx.host_netlink()?;
+        let netlink = &mut ctx.open_host_netlink()?;
         let _lock = ctx.lock_tunnel(name)?;
         // A repair may have finished the removal meanwhile.
         if let Some(record) = ctx
@@ -255,17 +278,17 @@ pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
             .tunnel(name)?
             .filter(|record| record.removing)
         {
-            lifecycle::remove(ctx, netlink, &record)?;
+            lifecycle::remove_resource(ctx, netlink, &record)?;
         }
 
         if let Some(bridge) = &record.bridge {
             if !record.ovs
                 && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == record.mtu)
             {
-                bridge::mtu::resize_bridge(ctx, bridge)?;
+                bridge::mtu::update_bridge_mtu(ctx, bridge)?;
             }
-            bridge::mtu::restore_ra_guard(ctx, bridge, record.mtu)?;
-            bridge::owner::forget_automatic(ctx, bridge)?;
+            bridge::mtu::disable_accept_ra_again(ctx, bridge, record.mtu)?;
+            bridge::owner::delete_if_auto_bridge_gone(ctx, bridge)?;
         }
         Ok(true)
     })
@@ -274,69 +297,71 @@ pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
 fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let _lock = ctx.lock_tunnel(name)?;
     if ctx.registry()?.tunnel(name)?.is_none() {
-        refuse_foreign(ctx, name)?;
-        ovs_tunnel::adopt(ctx, name)?;
+        reject_foreign_tunnel(ctx, name)?;
+        ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
     }
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
     };
-    lifecycle::refuse_elsewhere(ctx, &record)?;
+    lifecycle::reject_record_of_other_netns(ctx, &record)?;
 
-    let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
-    let leaving = record.with_lifecycle(record.lifecycle().leaving());
-    ctx.registry()?.swap(&record, &leaving)?;
+    let _bridge = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+    let leaving = record.with_lifecycle(record.lifecycle().to_leaving());
+    ctx.registry()?.update_record(&record, &leaving)?;
     Ok(Some(leaving))
 }
 
-pub fn dry_run_del(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
+pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
     let Some(record) = find(ctx, name)? else {
-        return refuse_foreign(ctx, name).map(|()| Vec::new());
+        return reject_foreign_tunnel(ctx, name).map(|()| Vec::new());
     };
-    let steps = upkeep::teardown_steps(ctx, &record)?;
-    Ok(commands(&steps, ""))
+    let steps = upkeep::plan_full_teardown(ctx, &record)?;
+    Ok(steps_to_commands(&steps, ""))
 }
 
-fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
-    refuse_peer_link(ctx, name)?;
-    let found = tunnel::find(&mut ctx.host_netlink()?, name.as_str());
-    match found.or_failed(|| format!("cannot look up the link `{name}`"))? {
-        None => ovs_tunnel::refuse_foreign(ctx, name),
-        Some(found) if holder::is_unrecorded(ctx, &found)? => {
-            Err(Error::conflict("it has lost its record").hint("`netpipe gc` removes it"))
+fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
+    reject_mesh_peer_link(ctx, name)?;
+    let found = tunnel::find(&mut ctx.open_host_netlink()?, name.as_str());
+    match found.or_fail_with(|| format!("cannot look up the link `{name}`"))? {
+        None => ovs_tunnel::reject_foreign_port(ctx, name),
+        Some(found) if holder::is_own_unrecorded_tunnel(ctx, &found)? => {
+            Err(Error::conflict("it has lost its record").with_hint("`netpipe gc` removes it"))
         }
-        Some(_) if tunnel::is_kernels_own(name.as_str()) => Err(Error::conflict(
+        Some(_) if tunnel::is_fallback_device(name.as_str()) => Err(Error::conflict(
             "it is the kernel's own, which carries nothing and cannot be removed",
         )),
         Some(_) => Err(Error::conflict("it is not netpipe's, so it stays")
-            .hint(format!("remove it yourself: ip link del {name}"))),
+            .with_hint(format!("remove it yourself: ip link del {name}"))),
     }
 }
 
 /// All tunnels of the host, with a warning for each unreadable record.
-pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
-    let found = tunnel::list(&mut ctx.host_netlink()?);
-    let mut found = found.or_failed(|| "cannot list tunnels".into())?;
+pub fn list(ctx: &Context) -> Result<Vec<TunnelListEntry>> {
+    let found = tunnel::list(&mut ctx.open_host_netlink()?);
+    let mut found = found.or_fail_with(|| "cannot list tunnels".into())?;
     // The kernel's tunnels are listed even if Open vSwitch does not answer.
     let mut ports = ovs_tunnel::list(ctx).unwrap_or_else(|error| {
         ctx.warn(format!("without those of Open vSwitch: {error}"));
         Vec::new()
     });
     let mut all = Vec::new();
-    for record in ctx.registry()?.each_tunnel()? {
+    for record in ctx.registry()?.tunnel_record_results()? {
         match record {
             Ok(record) => {
-                let links = record.links();
-                let is_link = |one: &mut SeenTunnel| {
-                    links.iter().any(|link| one.link.alias == Some(link.mark()))
+                let links = record.per_link_records();
+                let is_link = |one: &mut KernelTunnel| {
+                    links
+                        .iter()
+                        .any(|link| one.link.alias == Some(link.owner_mark()))
                 };
-                let is_port = |one: &mut TunnelPort| one.owned && record.has_link(&one.name);
+                let is_port = |one: &mut OvsTunnelPort| one.owned && record.has_link(&one.name);
                 let own = Vec::from_iter(found.extract_if(.., is_link));
                 let own_ports = Vec::from_iter(ports.extract_if(.., is_port));
                 let is_whole = own.len() + own_ports.len() == links.len();
-                all.push(Listed {
+                all.push(TunnelListEntry {
                     found: own
                         .into_iter()
-                        .find(|one| is_whole && one.link.alias == Some(record.mark())),
+                        .find(|one| is_whole && one.link.alias == Some(record.owner_mark())),
                     port: own_ports
                         .into_iter()
                         .find(|one| is_whole && one.name == record.name.as_str()),
@@ -346,40 +371,41 @@ pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
             Err((_, error)) => ctx.warn(error.to_string()),
         }
     }
-    all.extend(found.into_iter().map(|found| Listed {
+    all.extend(found.into_iter().map(|found| TunnelListEntry {
         found: Some(found),
-        ..Listed::default()
+        ..TunnelListEntry::default()
     }));
-    all.extend(ports.into_iter().map(|port| Listed {
+    all.extend(ports.into_iter().map(|port| TunnelListEntry {
         port: Some(port),
-        ..Listed::default()
+        ..TunnelListEntry::default()
     }));
     all.sort_by(|one, other| one.name().cmp(other.name()));
     Ok(all)
 }
 
-pub fn show(ctx: &Context, name: &IfName) -> Result<Listed> {
+pub fn require_list_entry(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
     // Here an unreadable record is an error, not a warning.
     ctx.registry()?.tunnel(name)?;
     let found = list(ctx)?
         .into_iter()
         .find(|one| one.name() == name.as_str());
     found.ok_or_else(|| {
-        Error::not_found(format!("there is no tunnel `{name}`")).hint("see `netpipe tunnel list`")
+        Error::not_found(format!("there is no tunnel `{name}`"))
+            .with_hint("see `netpipe tunnel list`")
     })
 }
 
-fn lock_bridge_of(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<Lock>> {
+fn lock_bridge_if_any(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<FileLock>> {
     bridge.map(|bridge| ctx.lock_bridge(bridge)).transpose()
 }
 
 /// The record of an active tunnel that has only its ends.
-fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecord> {
+fn build_minimal_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecord> {
     Ok(TunnelRecord {
-        version: VERSION,
+        version: RECORD_VERSION,
         host: ctx.host.clone(),
         name: name.clone(),
-        state: State::Active,
+        state: RecordState::Active,
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         store: ctx.store_id()?,
@@ -407,7 +433,7 @@ fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecor
 }
 
 /// The context with the tunnel's own switch.
-fn context_of(ctx: &Context, record: &TunnelRecord) -> Context {
+fn context_with_tunnel_ovs_db(ctx: &Context, record: &TunnelRecord) -> Context {
     let mut own = ctx.clone();
     own.ovs_db = record.ovs_db.clone().or(own.ovs_db);
     own

@@ -2,18 +2,18 @@
 
 use std::net::IpAddr;
 
-use super::amend::{self, Amendment};
+use super::amend::{self, TunnelAmendment};
 use super::{ovs_tunnel, transition};
-use crate::lifecycle::WriteGuards;
+use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::while_doing;
+use netpipe_context::messages::with_error_context;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay;
-use netpipe_spec::{IfName, TunnelKind, check_end};
+use netpipe_spec::{IfName, TunnelKind, check_tunnel_endpoint};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub struct TunnelPeer {
     pub host: IpAddr,
     /// Whether it is the tunnel's own `--remote` or `--group`.
     pub is_default: bool,
@@ -24,20 +24,28 @@ pub struct Peer {
 ///
 /// # Errors
 /// A usage error if the address cannot be a peer of this tunnel; not found if there is no tunnel.
-pub fn add(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards) -> Result<bool> {
-    while_doing(&format!("cannot add the peer {host} to `{name}`"), || {
-        check_end("the peer", host, "specify another host's address")?;
+pub fn add(
+    ctx: &Context,
+    name: &IfName,
+    host: IpAddr,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<bool> {
+    with_error_context(&format!("cannot add the peer {host} to `{name}`"), || {
+        check_tunnel_endpoint("the peer", host, "specify another host's address")?;
         transition::resume_change(ctx, name, write_guards)?;
-        let added = amend::change(ctx, name, write_guards, |record| {
-            record.encap.kind.check_peers(record.bridge.is_some())?;
+        let added = amend::lock_and_apply(ctx, name, write_guards, |record| {
+            record
+                .encap
+                .kind
+                .check_supports_peers(record.bridge.is_some())?;
             let mut after = record.clone();
             after
                 .peers
                 .extend((!record.has_remote(host)).then_some(host));
-            Amendment::new(ctx, record, after)
+            TunnelAmendment::new(ctx, record, after)
         })?;
-        crate::firewall::warn(ctx, |survey| {
-            survey.tunnel(name.as_str(), &added.record.encap, &[host])
+        crate::firewall::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_tunnel(name.as_str(), &added.record.encap, &[host])
         });
         Ok(added.made)
     })
@@ -47,7 +55,12 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards
 ///
 /// # Errors
 /// A conflict if it is the tunnel's group or only `--remote`; not found if there is no tunnel.
-pub fn del(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards) -> Result<bool> {
+pub fn delete(
+    ctx: &Context,
+    name: &IfName,
+    host: IpAddr,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<bool> {
     let doing = format!("cannot remove the peer {host} of `{name}`");
     let promote_next_peer = |record: &TunnelRecord| {
         if record.encap.remote != Some(host) || record.peers.is_empty() || host.is_multicast() {
@@ -57,7 +70,7 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards
         after.encap.remote = Some(after.peers.remove(0));
         Ok(Some(after))
     };
-    let promoted = while_doing(&doing, || {
+    let promoted = with_error_context(&doing, || {
         transition::change_tunnel(ctx, name, write_guards, promote_next_peer)
     })?;
     if promoted.is_some() {
@@ -66,37 +79,39 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards
 
     let mut existed = false;
     let draft = |record: &TunnelRecord| {
-        let is_there = reached(ctx, record)?.contains(&host);
+        let is_there = read_live_peers(ctx, record)?.contains(&host);
         let is_recorded = record.has_remote(host);
         existed = is_there || is_recorded;
         let mut after = record.clone();
         after.peers.retain(|known| *known != host);
         if record.encap.remote == Some(host) {
             return Err(Error::conflict("it is the --remote of the tunnel")
-                .hint(
+                .with_hint(
                     "to replace it, repeat `netpipe tunnel add` with another --remote and --exact",
                 )
-                .hint(format!("or remove the tunnel: netpipe tunnel del {name}")));
+                .with_hint(format!("or remove the tunnel: netpipe tunnel del {name}")));
         }
-        let mut amendment = Amendment::new(ctx, record, after)?;
+        let mut amendment = TunnelAmendment::new(ctx, record, after)?;
         amendment
             .outdated
             .peers
             .extend((is_there && !is_recorded).then_some(host));
         Ok(amendment)
     };
-    while_doing(&doing, || amend::change(ctx, name, write_guards, draft))?;
+    with_error_context(&doing, || {
+        amend::lock_and_apply(ctx, name, write_guards, draft)
+    })?;
     Ok(existed)
 }
 
-pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
-    let record = super::find(ctx, name)?.ok_or_else(|| amend::missing(name))?;
-    let reached = reached(ctx, &record)?;
+pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
+    let record = super::find(ctx, name)?.ok_or_else(|| amend::tunnel_not_found_error(name))?;
+    let reached = read_live_peers(ctx, &record)?;
     let unrecorded = reached
         .iter()
         .copied()
         .filter(|host| !record.has_remote(*host));
-    let peers = record.remotes().chain(unrecorded).map(|host| Peer {
+    let peers = record.remotes().chain(unrecorded).map(|host| TunnelPeer {
         host,
         is_default: Some(host) == record.encap.remote,
         is_there: reached.contains(&host),
@@ -106,7 +121,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
 
 /// A command that takes a removed host out of another host's tunnel.
 #[derive(Debug)]
-pub struct PeerRemoval {
+pub struct PeerRemovalCommand {
     /// The host on which to run it.
     pub host: String,
     pub command: String,
@@ -114,11 +129,11 @@ pub struct PeerRemoval {
 
 /// The commands that remove a host as a peer. It is known by the local ends of its own tunnels, and by its address in
 /// a fabric.
-pub fn list_peer_removals(
+pub fn list_peer_removal_commands(
     ctx: &Context,
     host: &str,
     in_fabric: Option<IpAddr>,
-) -> Result<Vec<PeerRemoval>> {
+) -> Result<Vec<PeerRemovalCommand>> {
     let tunnels = ctx.registry()?.tunnels_of_all_hosts()?;
     let (own, others): (Vec<_>, Vec<_>) =
         tunnels.into_iter().partition(|tunnel| tunnel.host == host);
@@ -133,7 +148,7 @@ pub fn list_peer_removals(
     for tunnel in &others {
         let name = &tunnel.name;
         let mut add = |command| {
-            removals.push(PeerRemoval {
+            removals.push(PeerRemovalCommand {
                 host: tunnel.host.clone(),
                 command,
             });
@@ -150,13 +165,17 @@ pub fn list_peer_removals(
 }
 
 /// The hosts that the kernel or the switch sends to.
-fn reached(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> {
-    record.encap.kind.check_peers(record.bridge.is_some())?;
+fn read_live_peers(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> {
+    record
+        .encap
+        .kind
+        .check_supports_peers(record.bridge.is_some())?;
     if record.ovs {
-        let ports = ovs_tunnel::ports_of(ctx, record)?.into_iter();
+        let ports = ovs_tunnel::list_ports_of_tunnel(ctx, record)?.into_iter();
         return Ok(ports.filter_map(|port| port.encap.remote).collect());
     }
-    let links = underlay::have_links(&mut ctx.host_netlink()?, record)?.into_iter();
+    let links =
+        underlay::read_tunnel_link_states(&mut ctx.open_host_netlink()?, record)?.into_iter();
     Ok(match record.encap.kind {
         TunnelKind::Vxlan => links.flat_map(|have| have.peers).collect(),
         _ => links.filter_map(|have| have.tunnel?.encap.remote).collect(),

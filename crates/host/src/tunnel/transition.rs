@@ -5,31 +5,31 @@
 
 use std::collections::BTreeSet;
 
-use super::{context_of, holder, link_changes, ovs_tunnel, upkeep};
-use crate::address::of_link::{self, Stage};
-use crate::bridge::recorded_vlans::{self, settle_ports};
+use super::{context_with_tunnel_ovs_db, holder, link_changes, ovs_tunnel, upkeep};
+use crate::address::of_link::{self, AddressCheckStage};
+use crate::bridge::recorded_vlans::{self, apply_and_check_loops};
 use crate::bridge::{addresses, filtering, mtu, owner, repair};
-use crate::lifecycle::{self, WriteGuards};
+use crate::lifecycle::{self, WriteFirewallGuardsFn};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::undo::{commit_or_undo, run_or_undo};
+use netpipe_context::undo::{commit_or_roll_back, run_steps_or_roll_back};
 use netpipe_exec::{Executor, fault};
-use netpipe_registry::single::Single as _;
+use netpipe_registry::single::KeyedRecord as _;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
-use netpipe_sys::lock::Lock;
+use netpipe_sys::lock::FileLock;
 
 #[derive(Clone, Copy)]
 struct TunnelTransition<'a> {
     ctx: &'a Context,
     before: &'a TunnelRecord,
     after: &'a TunnelRecord,
-    write_guards: WriteGuards,
-    run: TransitionRun,
+    write_guards: WriteFirewallGuardsFn,
+    run: TransitionMode,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TransitionRun {
+enum TransitionMode {
     First,
     /// After a crash. A signal leaves the change to the next repair.
     Resumed,
@@ -42,27 +42,27 @@ enum TransitionRun {
 pub(super) fn change_tunnel(
     ctx: &Context,
     name: &IfName,
-    write_guards: WriteGuards,
+    write_guards: WriteFirewallGuardsFn,
     draft: impl FnOnce(&TunnelRecord) -> Result<Option<TunnelRecord>>,
 ) -> Result<Option<TunnelRecord>> {
     let _change = ctx.lock_link_changes()?;
     finish_killed_change(ctx, name, write_guards)?;
     let lock = ctx.lock_tunnel(name)?;
-    ovs_tunnel::adopt(ctx, name)?;
-    let Some(before) = upkeep::known(ctx, name)? else {
+    ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
+    let Some(before) = upkeep::load_and_recover(ctx, name)? else {
         return Ok(None);
     };
     let Some(after) = draft(&before)? else {
         return Ok(None);
     };
 
-    ctx.interrupt.check()?;
+    ctx.interrupt.fail_if_interrupted()?;
     let transition = TunnelTransition {
         ctx,
         before: &before,
         after: &after,
         write_guards,
-        run: TransitionRun::First,
+        run: TransitionMode::First,
     };
     transition.write_record(&before)?;
     transition.finish_or_undo(lock)?;
@@ -70,7 +70,11 @@ pub(super) fn change_tunnel(
 }
 
 /// Waits for a running change. Finishes a killed one, or undoes it if it fails. The caller holds no lock.
-pub(super) fn resume_change(ctx: &Context, name: &IfName, write_guards: WriteGuards) -> Result<()> {
+pub(super) fn resume_change(
+    ctx: &Context,
+    name: &IfName,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<()> {
     if ctx
         .registry()?
         .tunnel(name)?
@@ -82,7 +86,11 @@ pub(super) fn resume_change(ctx: &Context, name: &IfName, write_guards: WriteGua
     finish_killed_change(ctx, name, write_guards)
 }
 
-fn finish_killed_change(ctx: &Context, name: &IfName, write_guards: WriteGuards) -> Result<()> {
+fn finish_killed_change(
+    ctx: &Context,
+    name: &IfName,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<()> {
     let lock = ctx.lock_tunnel(name)?;
     if let Some(mut after) = ctx
         .registry()?
@@ -90,25 +98,25 @@ fn finish_killed_change(ctx: &Context, name: &IfName, write_guards: WriteGuards)
         .filter(|record| !record.removing)
         && let Some(before) = after.replaces.take()
     {
-        lifecycle::refuse_elsewhere(ctx, &after)?;
+        lifecycle::reject_record_of_other_netns(ctx, &after)?;
         TunnelTransition {
             ctx,
             before: &before,
             after: &after,
             write_guards,
-            run: TransitionRun::Resumed,
+            run: TransitionMode::Resumed,
         }
         .finish_or_undo(lock)?;
     }
     Ok(())
 }
 
-fn changed_meanwhile() -> Error {
-    Error::conflict("another command has changed it meanwhile").hint("repeat the command")
+fn concurrent_change_error() -> Error {
+    Error::conflict("another command has changed it meanwhile").with_hint("repeat the command")
 }
 
 /// The bridges whose MTU may change with the tunnel.
-pub(super) fn list_resized_bridges<'r>(
+pub(super) fn list_bridges_with_mtu_change<'r>(
     before: &'r TunnelRecord,
     after: &'r TunnelRecord,
 ) -> BTreeSet<&'r IfName> {
@@ -124,7 +132,7 @@ impl TunnelTransition<'_> {
             replaces: Some(Box::new(self.before.clone())),
             ..self.after.clone()
         };
-        self.ctx.registry()?.swap(present, &changing)
+        self.ctx.registry()?.update_record(present, &changing)
     }
 
     /// The stored record, if it still belongs to this change.
@@ -136,23 +144,23 @@ impl TunnelTransition<'_> {
         }))
     }
 
-    fn finish_or_undo(self, lock: Lock) -> Result<()> {
-        let outcome = fault::point("the record").and_then(|()| self.change_links());
+    fn finish_or_undo(self, lock: FileLock) -> Result<()> {
+        let outcome = fault::inject_if_due("the record").and_then(|()| self.change_links());
         drop(lock);
-        let Err(error) = outcome.and_then(|()| self.resize_and_commit()) else {
+        let Err(error) = outcome.and_then(|()| self.update_mtus_and_commit()) else {
             return Ok(());
         };
 
-        if self.run == TransitionRun::Resumed {
-            self.ctx.interrupt.check()?;
+        if self.run == TransitionMode::Resumed {
+            self.ctx.interrupt.fail_if_interrupted()?;
         }
-        let error = holder::name(self.ctx, self.after, error);
-        self.ctx.interrupt.clear();
+        let error = holder::explain_key_conflict(self.ctx, self.after, error);
+        self.ctx.interrupt.clear_received_signal();
         Err(match self.undo() {
-            Ok(()) => error.hint("the previous tunnel has been restored"),
+            Ok(()) => error.with_hint("the previous tunnel has been restored"),
             Err(why) => error
-                .hint(format!("the previous tunnel could not be restored: {why}"))
-                .hint("run `netpipe check --repair`"),
+                .with_hint(format!("the previous tunnel could not be restored: {why}"))
+                .with_hint("run `netpipe check --repair`"),
         })
     }
 
@@ -161,17 +169,17 @@ impl TunnelTransition<'_> {
         let back = Self {
             before: self.after,
             after: self.before,
-            run: TransitionRun::Undo,
+            run: TransitionMode::Undo,
             ..self
         };
-        back.write_record(&self.read_record()?.ok_or_else(changed_meanwhile)?)?;
+        back.write_record(&self.read_record()?.ok_or_else(concurrent_change_error)?)?;
         back.change_links()?;
         drop(lock);
 
-        back.resize_and_commit()
+        back.update_mtus_and_commit()
     }
 
-    fn lock_bridges(self) -> Result<Vec<Lock>> {
+    fn lock_bridges(self) -> Result<Vec<FileLock>> {
         let names = self
             .before
             .bridge
@@ -180,7 +188,7 @@ impl TunnelTransition<'_> {
             .collect();
         Ok(self
             .ctx
-            .lock_links(&mut self.ctx.host_netlink()?, &names)?
+            .lock_links(&mut self.ctx.open_host_netlink()?, &names)?
             .0)
     }
 
@@ -189,52 +197,67 @@ impl TunnelTransition<'_> {
             ctx, before, after, ..
         } = self;
         if let Some(bridge) = &after.bridge {
-            repair::revive(ctx, bridge)?;
+            repair::recreate_if_missing(ctx, bridge)?;
         }
         let _bridges = self.lock_bridges()?;
         // The guards cover both records, so an undo needs no others.
-        if self.run != TransitionRun::Undo {
+        if self.run != TransitionMode::Undo {
             if before.addresses != after.addresses {
-                of_link::admit_listed(ctx, &after.host_addresses(), Stage::Recorded)?;
+                of_link::reclaim_and_check_record_ips(
+                    ctx,
+                    &after.host_addresses(),
+                    AddressCheckStage::Recorded,
+                )?;
             }
             (self.write_guards)(ctx)?;
         }
 
-        let may_close_loop = self.run != TransitionRun::Undo
+        let may_close_loop = self.run != TransitionMode::Undo
             && (before.bridge != after.bridge
                 || before.encap.id != after.encap.id
                 || before.port_vlans() != after.port_vlans()
                 || after.remotes().any(|host| !before.has_remote(host)));
         let mut steps = link_changes::plan_steps(ctx, before, after)?;
-        if self.run == TransitionRun::Resumed && !after.ovs {
-            steps.extend(addresses::plan_promotion_reset(
+        if self.run == TransitionMode::Resumed && !after.ovs {
+            steps.extend(addresses::plan_promote_secondaries_reset(
                 &after.name,
                 &before.addresses,
             ));
         }
-        let mut netlink = ctx.host_netlink()?;
+        let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-        let outcome = executor.run(&steps).and_then(|()| match &after.bridge {
-            Some(bridge) => settle_ports(ctx, &mut executor, bridge, may_close_loop),
-            // The kernel deletes a link's routes with its last IPv4 address.
-            None => executor.run(&upkeep::steps(ctx, &mut ctx.host_netlink()?, after, after)?),
-        });
-        commit_or_undo(executor, outcome, || Ok(()))
+        let outcome = executor
+            .run_steps(&steps)
+            .and_then(|()| match &after.bridge {
+                Some(bridge) => apply_and_check_loops(ctx, &mut executor, bridge, may_close_loop),
+                // The kernel deletes a link's routes with its last IPv4 address.
+                None => executor.run_steps(&upkeep::plan_steps(
+                    ctx,
+                    &mut ctx.open_host_netlink()?,
+                    after,
+                    after,
+                )?),
+            });
+        commit_or_roll_back(executor, outcome, || Ok(()))
     }
 
-    fn resize_and_commit(self) -> Result<()> {
+    fn update_mtus_and_commit(self) -> Result<()> {
         let Self {
             ctx, before, after, ..
         } = self;
-        for bridge in list_resized_bridges(before, after) {
-            mtu::follow_limits(&context_of(ctx, after), bridge, before.mtu)?;
+        for bridge in list_bridges_with_mtu_change(before, after) {
+            mtu::update_bridge_and_port_mtus(
+                &context_with_tunnel_ovs_db(ctx, after),
+                bridge,
+                before.mtu,
+            )?;
         }
 
         let _lock = ctx.lock_tunnel(&after.name)?;
         let _bridges = self.lock_bridges()?;
-        let record = self.read_record()?.ok_or_else(changed_meanwhile)?;
-        self.clean_up_bridges()?;
-        ctx.registry()?.swap(
+        let record = self.read_record()?.ok_or_else(concurrent_change_error)?;
+        self.remove_old_bridge_settings()?;
+        ctx.registry()?.update_record(
             &record,
             &TunnelRecord {
                 replaces: None,
@@ -244,25 +267,27 @@ impl TunnelTransition<'_> {
     }
 
     /// Removes what the bridges had only for the earlier settings.
-    fn clean_up_bridges(self) -> Result<()> {
+    fn remove_old_bridge_settings(self) -> Result<()> {
         let Self {
             ctx, before, after, ..
         } = self;
         if let Some(bridge) = &before.bridge {
             let mut steps = Vec::new();
-            let own_filtering = owner::of(ctx, bridge)?.and_then(|record| record.made?.vlans);
+            let own_filtering = owner::find(ctx, bridge)?.and_then(|record| record.made?.vlans);
             if before.port_vlans().is_some() && own_filtering.is_none() {
-                steps.extend(filtering::plan_turning_off(ctx, bridge)?);
+                steps.extend(filtering::plan_disable_if_unused(ctx, bridge)?);
             }
-            steps.extend(link_changes::plan_leaving_bridge(ctx, before, after)?);
-            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)?;
-            owner::forget_automatic(ctx, bridge)?;
+            steps.extend(link_changes::plan_unused_bridge_deletion(
+                ctx, before, after,
+            )?);
+            run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
+            owner::delete_if_auto_bridge_gone(ctx, bridge)?;
         }
 
         if let Some(bridge) = &after.bridge {
-            recorded_vlans::forget(ctx, bridge, &after.name)?;
+            recorded_vlans::remove_port(ctx, bridge, &after.name)?;
         }
-        let mut resized = list_resized_bridges(before, after).into_iter();
-        resized.try_for_each(|bridge| mtu::forget_saved_mtus(ctx, bridge))
+        let mut resized = list_bridges_with_mtu_change(before, after).into_iter();
+        resized.try_for_each(|bridge| mtu::clear_saved_bridge_mtus(ctx, bridge))
     }
 }

@@ -2,47 +2,47 @@
 
 use std::net::IpAddr;
 
-use super::{bare_record, holder, lock_bridge_of, ovs_tunnel};
-use crate::bridge::recorded_vlans::settle_ports;
-use crate::lifecycle::{self, Resource};
+use super::{build_minimal_record, holder, lock_bridge_if_any, ovs_tunnel};
+use crate::bridge::recorded_vlans::apply_and_check_loops;
+use crate::lifecycle::{self, HostResource};
 use crate::subnets;
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::messages::not_so;
-use netpipe_context::undo::{done, run_or_undo};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_context::messages::describe_drift_fixed_by_step;
+use netpipe_context::undo::{first_error, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_plan::{LanStep, Step, TunnelStep, tunnel as plan};
+use netpipe_plan::{HostNetworkStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::keys;
 use netpipe_registry::lifecycle::Lifecycle;
 use netpipe_registry::record::decode;
-use netpipe_registry::tunnel::{TunnelRecord, peer_link};
-use netpipe_resolve::underlay::{self, Source};
+use netpipe_registry::tunnel::{TunnelRecord, peer_link_name};
+use netpipe_resolve::underlay::{self, SourceAddressStatus};
 use netpipe_spec::{IfName, VlanEdits};
-use netpipe_sys::lock::Lock;
+use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::tunnel::{self, SeenTunnel};
+use netpipe_sys::tunnel::{self, KernelTunnel};
 use netpipe_sys::{bridge_vlan, fdb};
 
 /// The steps that bring the host to `record`, and take away what only `earlier` has set up on its links.
-pub(super) fn steps(
+pub(super) fn plan_steps(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     earlier: &TunnelRecord,
     record: &TunnelRecord,
 ) -> Result<Vec<Step>> {
     match record.ovs {
-        true => ovs_tunnel::steps(ctx, earlier, record, false),
-        false => Ok(plan::steps(
+        true => ovs_tunnel::plan_steps(ctx, earlier, record, false),
+        false => Ok(plan::converge_steps(
             earlier,
             record,
-            &underlay::have_links(netlink, record)?,
+            &underlay::read_tunnel_link_states(netlink, record)?,
         )),
     }
 }
 
 /// Describes how the kernel differs from the record, by the steps that a repair would run.
-pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
-    lifecycle::refuse_elsewhere(ctx, record)?;
+pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
+    lifecycle::reject_record_of_other_netns(ctx, record)?;
     // The command may still be running.
     if record.replaces.is_some()
         && let Ok(_change) = ctx.lock_link_changes()
@@ -57,44 +57,53 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     if record.replaces.is_some() {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
-    let mut netlink = ctx.host_netlink()?;
+    let mut netlink = ctx.open_host_netlink()?;
     let name = &record.name;
-    let mut lines = broken_links(ctx, &mut netlink, record)?;
+    let mut lines = describe_broken_links(ctx, &mut netlink, record)?;
     if lines.is_empty() {
-        let routes = subnets::restore(&mut netlink, name, &record.addresses)?;
-        let mut steps = steps(ctx, &mut netlink, record, record)?;
-        steps.retain(|step| !matches!(step, Step::Lan(LanStep::SetAdmin { .. })));
-        lines.extend(steps.iter().chain(&routes).map(not_so));
+        let routes = subnets::plan_missing_subnet_routes(&mut netlink, name, &record.addresses)?;
+        let mut steps = plan_steps(ctx, &mut netlink, record, record)?;
+        steps.retain(|step| !matches!(step, Step::Lan(HostNetworkStep::SetAdmin { .. })));
+        lines.extend(
+            steps
+                .iter()
+                .chain(&routes)
+                .map(describe_drift_fixed_by_step),
+        );
     }
-    lines.extend(subnets::unusable(&mut netlink, name, &record.addresses)?);
-    match underlay::source(&mut netlink, record)? {
-        Source::Recorded => {}
-        Source::Moved { from, to } => {
+    lines.extend(subnets::describe_dad_failures(
+        &mut netlink,
+        name,
+        &record.addresses,
+    )?);
+    match underlay::read_source_address_status(&mut netlink, record)? {
+        SourceAddressStatus::Recorded => {}
+        SourceAddressStatus::Moved { from, to } => {
             lines.push(format!(
                 "it sends from {from}, but the host's address is {to}"
             ));
         }
-        Source::Lost(local) => lines.push(lost(local)),
+        SourceAddressStatus::Lost(local) => lines.push(format_lost_local_address(local)),
     }
     Ok(lines)
 }
 
-fn broken_links(
+fn describe_broken_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<Vec<String>> {
     if record.ovs {
-        let ports = ovs_tunnel::ports_of(ctx, record)?.into_iter();
+        let ports = ovs_tunnel::list_ports_of_tunnel(ctx, record)?.into_iter();
         return Ok(ports
             .filter_map(|port| Some(format!("Open vSwitch: {}", port.error?)))
             .collect());
     }
     let links = record
-        .links()
+        .per_link_records()
         .into_iter()
-        .zip(underlay::have_links(netlink, record)?);
-    let broken = links.filter(|(link, have)| !plan::is_as_recorded(link, have));
+        .zip(underlay::read_tunnel_link_states(netlink, record)?);
+    let broken = links.filter(|(link, have)| !plan::link_matches_record(link, have));
     let lines = broken.map(|(TunnelRecord { name, .. }, have)| match have.tunnel {
         None => format!("the link `{name}` is missing"),
         Some(_) => format!("the link `{name}` has other ends than recorded"),
@@ -103,26 +112,26 @@ fn broken_links(
 }
 
 /// Whether a link belongs to the mesh of this name.
-fn is_peer_link(found: &SeenTunnel, mesh: &str) -> bool {
+fn is_mesh_peer_link(found: &KernelTunnel, mesh: &str) -> bool {
     found
         .encap
         .remote
-        .is_some_and(|peer| peer_link(mesh, peer) == found.link.name)
+        .is_some_and(|peer| peer_link_name(mesh, peer) == found.link.name)
 }
 
-fn lost(local: IpAddr) -> String {
+fn format_lost_local_address(local: IpAddr) -> String {
     format!("it sends from {local}, which is no address of this host")
 }
 
 /// The names of the tunnels that have netpipe's mark but no record, not even an unreadable one.
-pub fn unrecorded(ctx: &Context) -> Result<Vec<String>> {
-    let records = ctx.registry()?.each_tunnel()?.into_iter();
+pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
+    let records = ctx.registry()?.tunnel_record_results()?.into_iter();
     let unreadable: Vec<_> = records.filter_map(|one| Some(one.err()?.0)).collect();
-    let found = tunnel::list(&mut ctx.host_netlink()?);
+    let found = tunnel::list(&mut ctx.open_host_netlink()?);
     let mut names = Vec::new();
-    for found in found.or_failed(|| "cannot list tunnels".into())? {
-        let owns = |name: &String| *name == found.link.name || is_peer_link(&found, name);
-        if !unreadable.iter().any(owns) && holder::is_unrecorded(ctx, &found)? {
+    for found in found.or_fail_with(|| "cannot list tunnels".into())? {
+        let owns = |name: &String| *name == found.link.name || is_mesh_peer_link(&found, name);
+        if !unreadable.iter().any(owns) && holder::is_own_unrecorded_tunnel(ctx, &found)? {
             names.push(found.link.name);
         }
     }
@@ -133,9 +142,9 @@ pub fn unrecorded(ctx: &Context) -> Result<Vec<String>> {
 pub fn remove_unrecorded(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
     let cannot = || format!("cannot look up the link `{name}`");
-    let mut netlink = ctx.host_netlink()?;
-    let found = match tunnel::find(&mut netlink, name.as_str()).or_failed(cannot)? {
-        Some(found) if holder::is_unrecorded(ctx, &found)? => found,
+    let mut netlink = ctx.open_host_netlink()?;
+    let found = match tunnel::find(&mut netlink, name.as_str()).or_fail_with(cannot)? {
+        Some(found) if holder::is_own_unrecorded_tunnel(ctx, &found)? => found,
         _ => return Ok(false),
     };
     let step = Step::Tunnel(TunnelStep::Del {
@@ -143,54 +152,56 @@ pub fn remove_unrecorded(ctx: &Context, name: &IfName) -> Result<bool> {
         mark: found.link.alias,
         group: 0,
     });
-    done(Executor::new(&mut netlink, None, &ctx.interrupt).run_all(&[step])).map(|()| true)
+    first_error(Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]))
+        .map(|()| true)
 }
 
 /// Records a marked tunnel that has no record: as the host remembers it, or else as the kernel has it.
-pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
+pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
     let cannot = || format!("cannot look up the link `{name}`");
-    let mut netlink = ctx.host_netlink()?;
-    let found = match tunnel::find(&mut netlink, name.as_str()).or_failed(cannot)? {
-        Some(found) if holder::is_unrecorded(ctx, &found)? => found,
+    let mut netlink = ctx.open_host_netlink()?;
+    let found = match tunnel::find(&mut netlink, name.as_str()).or_fail_with(cannot)? {
+        Some(found) if holder::is_own_unrecorded_tunnel(ctx, &found)? => found,
         _ => return Ok(()),
     };
-    let tunnels = tunnel::list(&mut netlink).or_failed(cannot)?;
+    let tunnels = tunnel::list(&mut netlink).or_fail_with(cannot)?;
     if tunnels
         .iter()
-        .any(|mesh| is_peer_link(&found, &mesh.link.name))
+        .any(|mesh| is_mesh_peer_link(&found, &mesh.link.name))
     {
         // It is recorded together with the mesh's first link.
         return Ok(());
     }
-    let key = keys::tunnel(&ctx.host, name);
+    let key = keys::tunnel_key(&ctx.host, name);
     if let Some(value) = ctx.records.journal_records().get(&key) {
         return ctx
             .registry()?
-            .put_new(&decode::<TunnelRecord>(&key, value)?);
+            .insert_record(&decode::<TunnelRecord>(&key, value)?);
     }
     let all = links::list(&mut netlink)?;
     let named = |index: Option<u32>| -> Option<IfName> {
         let link = all.iter().find(|link| Some(link.index) == index)?;
         link.name.parse().ok()
     };
-    let mut addresses = links::addresses(&mut netlink)?;
+    let mut addresses = links::list_addresses(&mut netlink)?;
     addresses.retain(|one| one.link == found.link.index && !one.link_scope && !one.temporary);
-    let mut peers = fdb::list(&mut netlink, found.link.index).unwrap_or_default();
+    let mut peers = fdb::list_flood_remotes(&mut netlink, found.link.index).unwrap_or_default();
     peers.retain(|peer| Some(*peer) != found.encap.remote && !peer.is_multicast());
     let further = tunnels
         .iter()
-        .filter(|one| is_peer_link(one, name.as_str()));
+        .filter(|one| is_mesh_peer_link(one, name.as_str()));
     peers.extend(further.filter_map(|one| one.encap.remote));
     let mut vlans = VlanEdits::default();
     if let Some(bridge) = all
         .iter()
         .find(|it| Some(it.index) == found.link.master && it.vlan_filtering)
     {
-        let now = bridge_vlan::get(&mut netlink, found.link.index).or_failed(cannot)?;
-        vlans = vlans.after_command(&now.all(), &now, bridge.default_pvid);
+        let now =
+            bridge_vlan::get_port_vlans(&mut netlink, found.link.index).or_fail_with(cannot)?;
+        vlans = vlans.updated_for_vlan_command(&now.all_vlans(), &now, bridge.default_pvid);
     }
-    ctx.registry()?.put_new(&TunnelRecord {
+    ctx.registry()?.insert_record(&TunnelRecord {
         dev: named(found.dev),
         mac: found.link.mac,
         mtu: found.link.mtu,
@@ -199,13 +210,13 @@ pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
         vlans,
         addresses: addresses.iter().map(|one| one.ip).collect(),
         peers,
-        ..bare_record(ctx, name, found.encap)?
+        ..build_minimal_record(ctx, name, found.encap)?
     })
 }
 
-impl Resource for TunnelRecord {
-    const REMOVED: &'static str = "removed, to finish an interrupted command";
-    const OUTLASTS_BOOT: bool = true;
+impl HostResource for TunnelRecord {
+    const REMOVED_MESSAGE: &'static str = "removed, to finish an interrupted command";
+    const REUSES_RECORD_AFTER_REBOOT: bool = true;
 
     fn lifecycle(&self) -> Lifecycle {
         self.as_lifecycle()
@@ -221,86 +232,97 @@ impl Resource for TunnelRecord {
         }
     }
 
-    fn name(&self) -> String {
+    fn display_name(&self) -> String {
         format!("tunnel {}", self.name)
     }
 
-    fn lock(&self, ctx: &Context) -> Result<Vec<Lock>> {
+    fn lock(&self, ctx: &Context) -> Result<Vec<FileLock>> {
         Ok(vec![ctx.lock_tunnel(&self.name)?])
     }
 
-    fn lock_more(&self, ctx: &Context) -> Result<Option<Lock>> {
-        lock_bridge_of(ctx, self.bridge.as_ref())
+    fn lock_for_removal(&self, ctx: &Context) -> Result<Option<FileLock>> {
+        lock_bridge_if_any(ctx, self.bridge.as_ref())
     }
 
-    fn finish(&self, ctx: &Context, executor: &mut Executor<'_>, is_new: bool) -> Result<()> {
+    fn finish_install(
+        &self,
+        ctx: &Context,
+        executor: &mut Executor<'_>,
+        is_new: bool,
+    ) -> Result<()> {
         self.bridge
             .iter()
-            .try_for_each(|bridge| settle_ports(ctx, executor, bridge, is_new))
+            .try_for_each(|bridge| apply_and_check_loops(ctx, executor, bridge, is_new))
     }
 
-    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+    fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let mut record = self.clone();
         // A pending record is judged as it was written.
         if !self.is_unfinished()
-            && let Source::Moved { to, .. } = underlay::source(netlink, self)?
+            && let SourceAddressStatus::Moved { to, .. } =
+                underlay::read_source_address_status(netlink, self)?
         {
             record.encap.local = Some(to);
         }
-        steps(ctx, netlink, &record, &record)
+        plan_steps(ctx, netlink, &record, &record)
     }
 
-    fn unmake(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        teardown_steps(ctx, self)
+    fn plan_deletion(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        plan_full_teardown(ctx, self)
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
-        let _bridge = self.lock_more(ctx)?;
-        let record = renewed(ctx, netlink, self)?;
+        let _bridge = self.lock_for_removal(ctx)?;
+        let record = build_refreshed_record(ctx, netlink, self)?;
         if record != *self {
-            ctx.registry()?.swap(self, &record)?;
+            ctx.registry()?.update_record(self, &record)?;
         }
-        let steps = steps(ctx, netlink, &record, &record)?;
-        run_or_undo(ctx, netlink, &steps).map_err(|error| holder::name(ctx, &record, error))?;
-        if let Some(why) = broken_links(ctx, netlink, &record)?.pop() {
-            return Err(
-                Error::failed(why).hint(format!("recreate it: netpipe tunnel del {}", self.name))
-            );
+        let steps = plan_steps(ctx, netlink, &record, &record)?;
+        run_steps_or_roll_back(ctx, netlink, &steps)
+            .map_err(|error| holder::explain_key_conflict(ctx, &record, error))?;
+        if let Some(why) = describe_broken_links(ctx, netlink, &record)?.pop() {
+            return Err(Error::failed(why)
+                .with_hint(format!("recreate it: netpipe tunnel del {}", self.name)));
         }
-        let routes = subnets::restore(netlink, &record.name, &record.addresses)?;
-        run_or_undo(ctx, netlink, &routes)?;
-        crate::direct_route::admit(ctx, &record.name);
-        match underlay::source(netlink, &record)? {
-            Source::Lost(local) => Err(Error::failed(lost(local)).hint(
-                "give the host that address again, or repeat `netpipe tunnel add` with --exact",
-            )),
+        let routes = subnets::plan_missing_subnet_routes(netlink, &record.name, &record.addresses)?;
+        run_steps_or_roll_back(ctx, netlink, &routes)?;
+        crate::direct_route::enable_forwarding_on(ctx, &record.name);
+        match underlay::read_source_address_status(netlink, &record)? {
+            SourceAddressStatus::Lost(local) => {
+                Err(Error::failed(format_lost_local_address(local)).with_hint(
+                    "give the host that address again, or repeat `netpipe tunnel add` with --exact",
+                ))
+            }
             _ => Ok(()),
         }
     }
 
-    fn abandoned(
+    fn gc_reason(
         &self,
         ctx: &Context,
         _netlink: &mut NetlinkSocket,
     ) -> Result<Option<&'static str>> {
-        lifecycle::refuse_elsewhere(ctx, self).map(|()| None)
+        lifecycle::reject_record_of_other_netns(ctx, self).map(|()| None)
     }
 
-    fn forget(&self, ctx: &Context) -> Result<()> {
-        ctx.registry()?.forget_tunnel(self)
+    fn delete_record(&self, ctx: &Context) -> Result<()> {
+        ctx.registry()?.delete_tunnel(self)
     }
 }
 
-pub fn known(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
+pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
     };
-    Ok(lifecycle::recover(ctx, &mut ctx.host_netlink()?, &record)?.remaining())
+    Ok(
+        lifecycle::recover_after_crash(ctx, &mut ctx.open_host_netlink()?, &record)?
+            .into_remaining_record(),
+    )
 }
 
 /// The record from which its links are recreated: with this boot's id, the host's address, and the
 /// bridge's current MTU, which removing the tunnel restores.
-pub(super) fn renewed(
+pub(super) fn build_refreshed_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -309,7 +331,7 @@ pub(super) fn renewed(
         .bridge
         .as_ref()
         .map(|name| links::find(netlink, name));
-    let lowered = plan::lowered(bridge.transpose()?.flatten().as_ref(), record.mtu);
+    let lowered = plan::bridge_mtu_if_too_large(bridge.transpose()?.flatten().as_ref(), record.mtu);
     // A bridge MTU from an earlier boot is stale.
     let same_boot = record.boot_id == ctx.boot_id()?;
     let noted = record.bridge_mtu.filter(|_| same_boot);
@@ -319,15 +341,17 @@ pub(super) fn renewed(
         bridge_mtu: noted.or(lowered),
         ..record.clone()
     };
-    if let Source::Moved { to, .. } = underlay::source(netlink, record)? {
+    if let SourceAddressStatus::Moved { to, .. } =
+        underlay::read_source_address_status(netlink, record)?
+    {
         after.encap.local = Some(to);
     }
     Ok(after)
 }
 
-pub fn teardown_steps(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
+pub fn plan_full_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    for version in record.with_replaced() {
+    for version in record.current_and_replaced() {
         steps.extend(plan_teardown(ctx, version)?);
     }
     Ok(steps)
@@ -335,7 +359,7 @@ pub fn teardown_steps(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>>
 
 pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
     if record.ovs {
-        return ovs_tunnel::teardown(ctx, record);
+        return ovs_tunnel::plan_teardown(ctx, record);
     }
     // A bridge with foreign ports stays anyway. One with recorded attachments is removed with the
     // last of them.
@@ -343,5 +367,5 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         Some(name) => ctx.registry()?.link_is_used_on_machine(name)?,
         None => false,
     };
-    Ok(plan::teardown(record, used))
+    Ok(plan::teardown_steps(record, used))
 }

@@ -4,11 +4,11 @@ mod ovs_trunk;
 
 use std::collections::HashMap;
 
-use crate::bridge::filtering::{self, members};
+use crate::bridge::filtering::{self, list_vlan_memberships};
 use crate::bridge::{self, LinuxBridge, host_bridge, ovs_bridge, owner, recorded_vlans};
-use crate::tunnel::amend::{self, Amendment};
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::messages::{commands, while_doing};
+use crate::tunnel::amend::{self, TunnelAmendment};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::messages::{steps_to_commands, with_error_context};
 use netpipe_context::{Context, links};
 use netpipe_plan::Step;
 use netpipe_registry::bridge::BridgeRecord;
@@ -17,13 +17,13 @@ use netpipe_registry::port::PortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanSet};
-use netpipe_sys::bridge_vlan::Membership;
+use netpipe_sys::bridge_vlan::PortVlanMembership;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// A requested change to a port's VLANs.
 #[derive(Debug, Clone)]
-pub struct Change {
+pub struct VlanChangeRequest {
     pub bridge: IfName,
     /// The port, or the bridge's own name for the host's membership.
     pub port: IfName,
@@ -33,44 +33,54 @@ pub struct Change {
     pub untagged: bool,
 }
 
-/// The direction of a [`Change`].
+/// The direction of a [`VlanChangeRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum VlanOp {
     Add,
     Del,
 }
 
 /// Adds a port to VLANs or removes it from them, unless this is a dry run. Returns the commands that
 /// equal the change.
-pub fn change(ctx: &Context, way: Way, wanted: &Change, dry_run: bool) -> Result<Vec<String>> {
-    let Change {
+pub fn change_port_vlans(
+    ctx: &Context,
+    way: VlanOp,
+    wanted: &VlanChangeRequest,
+    dry_run: bool,
+) -> Result<Vec<String>> {
+    let VlanChangeRequest {
         bridge,
         port,
         vlans,
         ..
     } = wanted;
-    while_doing(&doing(way, wanted), || {
-        let is_ovs = ovs_bridge::has(ctx, bridge)?;
-        if is_ovs && tunnel_of(ctx, bridge, port)?.is_none_or(|it| it.vlans.is_empty()) {
-            refuse_attachments(ctx, port)?;
+    with_error_context(&format_error_context(way, wanted), || {
+        let is_ovs = ovs_bridge::exists(ctx, bridge)?;
+        if is_ovs && find_tunnel_for_port(ctx, bridge, port)?.is_none_or(|it| it.vlans.is_empty()) {
+            reject_attachment_port(ctx, port)?;
             let how = match way {
-                Way::Add if wanted.pvid || wanted.untagged => ovs_trunk::Wanted::Untagged,
-                Way::Add => ovs_trunk::Wanted::Tagged,
-                Way::Del => ovs_trunk::Wanted::Absent,
+                VlanOp::Add if wanted.pvid || wanted.untagged => {
+                    ovs_trunk::DesiredVlanMembership::Untagged
+                }
+                VlanOp::Add => ovs_trunk::DesiredVlanMembership::Tagged,
+                VlanOp::Del => ovs_trunk::DesiredVlanMembership::Absent,
             };
-            return ovs_trunk::confirm(ctx, bridge, port, vlans, how).map(|()| Vec::new());
+            return ovs_trunk::require_vlans_as_requested(ctx, bridge, port, vlans, how)
+                .map(|()| Vec::new());
         }
-        edit(ctx, bridge, port, dry_run, |edits| {
+        update_port_and_record(ctx, bridge, port, dry_run, |edits| {
             let mut after = edits.clone();
             match way {
-                Way::Add if is_ovs => after.added = added(&edits.added, wanted)?,
-                Way::Add => {}
-                Way::Del => after.added.remove(vlans),
+                VlanOp::Add if is_ovs => {
+                    after.added = compute_vlans_after_add(&edits.added, wanted)?;
+                }
+                VlanOp::Add => {}
+                VlanOp::Del => after.added.remove(vlans),
             }
             if !is_ovs {
-                match edit_linux_port(ctx, way, wanted, edits) {
+                match compute_linux_port_edits(ctx, way, wanted, edits) {
                     // The port has gone, and only its record is left.
-                    Err(error) if error.kind() == Kind::NotFound && after != *edits => {}
+                    Err(error) if error.kind() == ErrorKind::NotFound && after != *edits => {}
                     edited => after = edited?,
                 }
             }
@@ -80,36 +90,42 @@ pub fn change(ctx: &Context, way: Way, wanted: &Change, dry_run: bool) -> Result
     })
 }
 
-/// Like [`change`], but replaces all recorded edits of a Linux bridge's port. A port that is missing gets
+/// Like [`change_port_vlans`], but replaces all recorded edits of a Linux bridge's port. A port that is missing gets
 /// them when it joins.
-pub fn replace(
+pub fn replace_port_vlans(
     ctx: &Context,
     bridge: &IfName,
     name: &IfName,
     edits: &VlanEdits,
     dry_run: bool,
 ) -> Result<Vec<String>> {
-    let derive = |_: &mut VlanEdits| match find_port(ctx, bridge, name) {
-        Err(error) if error.kind() != Kind::NotFound && !edits.is_empty() => Err(error),
+    let derive = |_: &mut VlanEdits| match require_editable_port(ctx, bridge, name) {
+        Err(error) if error.kind() != ErrorKind::NotFound && !edits.is_empty() => Err(error),
         _ => Ok(edits.clone()),
     };
     let doing = format!("cannot set the VLANs of `{name}` of `{bridge}`");
-    while_doing(&doing, || edit(ctx, bridge, name, dry_run, derive))
+    with_error_context(&doing, || {
+        update_port_and_record(ctx, bridge, name, dry_run, derive)
+    })
 }
 
 /// The edits in the record of a tunnel, or else of the bridge.
-pub fn recorded(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanEdits> {
-    if let Some(tunnel) = tunnel_of(ctx, bridge, port)? {
+pub fn read_recorded_edits(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanEdits> {
+    if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
         return Ok(tunnel.vlans);
     }
-    let record = owner::of(ctx, bridge)?;
+    let record = owner::find(ctx, bridge)?;
     Ok(record
-        .and_then(|it| Some(it.vlans_of(port)?.edits.clone()))
+        .and_then(|it| Some(it.vlans_of_port(port)?.edits.clone()))
         .unwrap_or_default())
 }
 
-fn tunnel_of(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Option<TunnelRecord>> {
-    crate::tunnel::refuse_peer_link(ctx, port)?;
+fn find_tunnel_for_port(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+) -> Result<Option<TunnelRecord>> {
+    crate::tunnel::reject_mesh_peer_link(ctx, port)?;
     Ok(ctx
         .registry()?
         .tunnel(port)?
@@ -118,7 +134,7 @@ fn tunnel_of(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Option<Tun
 
 /// Changes a port and its record under their locks. `derive` gets the recorded edits, which are
 /// reverted with whatever it adds to them, and returns the new ones.
-fn edit(
+fn update_port_and_record(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -126,92 +142,99 @@ fn edit(
     derive: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
 ) -> Result<Vec<String>> {
     let mut steps: Vec<Step> = Vec::new();
-    if let Some(tunnel) = tunnel_of(ctx, bridge, port)? {
+    if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
         let mut draft = |record: &TunnelRecord| {
             let (mut outdated, mut after) = (record.vlans.clone(), record.clone());
             after.vlans = derive(&mut outdated)?;
-            let mut amendment = Amendment::new(ctx, record, after)?;
+            let mut amendment = TunnelAmendment::new(ctx, record, after)?;
             amendment.outdated.vlans = outdated;
-            steps = amendment.steps(ctx)?;
+            steps = amendment.plan_steps(ctx)?;
             Ok(amendment)
         };
         if dry_run {
             draft(&tunnel)?;
         } else {
-            amend::change(ctx, port, amend::KEEP_GUARDS, draft)?;
+            amend::lock_and_apply(ctx, port, amend::NO_FIREWALL_GUARD_UPDATE, draft)?;
         }
-        return Ok(commands(&steps, ""));
+        return Ok(steps_to_commands(&steps, ""));
     }
     let lock = (!dry_run).then(|| ctx.lock_bridge(bridge)).transpose()?;
-    let mut outdated = recorded(ctx, bridge, port)?;
-    let had = outdated.added.all();
+    let mut outdated = read_recorded_edits(ctx, bridge, port)?;
+    let had = outdated.added.all_vlans();
     let edits = derive(&mut outdated)?;
-    let grows = !edits.added.all().is_within(&had);
-    let (before, after) = recorded_vlans::with_edits(ctx, bridge, port, edits.clone())?;
-    steps = recorded_vlans::steps(ctx, &after, Some((port, &outdated)))?;
+    let grows = !edits.added.all_vlans().is_subset(&had);
+    let (before, after) = recorded_vlans::build_edited_record(ctx, bridge, port, edits.clone())?;
+    steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
     if !dry_run {
-        owner::recorded(ctx, before.as_ref(), &after, || {
-            bridge::run_on_bridge(ctx, bridge, &steps, grows)
+        owner::write_record_then_apply(ctx, before.as_ref(), &after, || {
+            bridge::apply_bridge_steps(ctx, bridge, &steps, grows)
         })?;
         drop(lock);
-        if let Err(error) = amend::fit_plain_port(ctx, bridge, port, edits) {
+        if let Err(error) = amend::lower_mtu_for_vlan_tag(ctx, bridge, port, edits) {
             ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
         }
     }
-    Ok(commands(&steps, ""))
+    Ok(steps_to_commands(&steps, ""))
 }
 
-fn doing(way: Way, wanted: &Change) -> String {
-    let Change { port, bridge, .. } = wanted;
+fn format_error_context(way: VlanOp, wanted: &VlanChangeRequest) -> String {
+    let VlanChangeRequest { port, bridge, .. } = wanted;
     match way {
-        Way::Add => format!("cannot add VLANs to `{port}` of `{bridge}`"),
-        Way::Del => format!("cannot remove VLANs from `{port}` of `{bridge}`"),
+        VlanOp::Add => format!("cannot add VLANs to `{port}` of `{bridge}`"),
+        VlanOp::Del => format!("cannot remove VLANs from `{port}` of `{bridge}`"),
     }
 }
 
-fn vlans_of(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
-    let mut members = members(netlink)?.into_iter();
+fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
+    let mut members = list_vlan_memberships(netlink)?.into_iter();
     let member = members.find(|member| member.index == port.index);
     Ok(member.map(|member| member.vlans).unwrap_or_default())
 }
 
 /// A Linux bridge, and that of its ports whose VLANs a command may set.
-pub fn find_port(ctx: &Context, bridge: &IfName, name: &IfName) -> Result<(LinuxBridge, Link)> {
-    let found = host_bridge::existing(ctx, bridge)?;
-    filtering::refuse_foreign(&found.link)?;
+pub fn require_editable_port(
+    ctx: &Context,
+    bridge: &IfName,
+    name: &IfName,
+) -> Result<(LinuxBridge, Link)> {
+    let found = host_bridge::require_bridge(ctx, bridge)?;
+    filtering::require_enabled_if_foreign(&found.link)?;
     let link = match name == bridge {
         true => found.link.clone(),
-        false => port(&mut ctx.host_netlink()?, &found, name)?.clone(),
+        false => require_bridge_port(&mut ctx.open_host_netlink()?, &found, name)?.clone(),
     };
-    refuse_attachments(ctx, name)?;
-    refuse_tunnel(ctx, name)?;
+    reject_attachment_port(ctx, name)?;
+    reject_access_vlan_tunnel(ctx, name)?;
     Ok((found, link))
 }
 
-fn edit_linux_port(
+fn compute_linux_port_edits(
     ctx: &Context,
-    way: Way,
-    wanted: &Change,
+    way: VlanOp,
+    wanted: &VlanChangeRequest,
     edits: &VlanEdits,
 ) -> Result<VlanEdits> {
-    let (bridge, port) = find_port(ctx, &wanted.bridge, &wanted.port)?;
+    let (bridge, port) = require_editable_port(ctx, &wanted.bridge, &wanted.port)?;
     let default = bridge.link.default_pvid;
-    let before = edits.apply_to(vlans_of(&mut ctx.host_netlink()?, &port)?, default);
+    let before = edits.applied_to(
+        read_port_vlans(&mut ctx.open_host_netlink()?, &port)?,
+        default,
+    );
     let after = match way {
-        Way::Add => added(&before, wanted)?,
-        Way::Del => removed(&before, wanted, &bridge, &port)?,
+        VlanOp::Add => compute_vlans_after_add(&before, wanted)?,
+        VlanOp::Del => compute_vlans_after_delete(&before, wanted, &bridge, &port)?,
     };
     if let Some(old) = before
         .pvid
         .filter(|old| after.pvid != Some(*old) && after.untagged.contains(*old))
     {
-        let Change { bridge, port, .. } = wanted;
+        let VlanChangeRequest { bridge, port, .. } = wanted;
         ctx.warn(format!("`{port}` still gets the frames of VLAN {old}; to stop that: netpipe vlan del {bridge} {port} {old}"));
     }
-    Ok(edits.after_command(&wanted.vlans, &after, default))
+    Ok(edits.updated_for_vlan_command(&wanted.vlans, &after, default))
 }
 
-fn port<'a>(
+fn require_bridge_port<'a>(
     netlink: &mut NetlinkSocket,
     bridge: &'a LinuxBridge,
     name: &IfName,
@@ -222,16 +245,18 @@ fn port<'a>(
     let of = &bridge.link.name;
     let known = links::find(netlink, name)?;
     Err(match known {
-        Some(_) => Error::not_found(format!("`{name}` is not a port of `{of}`")).hint(format!(
-            "see `netpipe bridge show {of}`; for the host itself, specify the bridge twice"
-        )),
+        Some(_) => {
+            Error::not_found(format!("`{name}` is not a port of `{of}`")).with_hint(format!(
+                "see `netpipe bridge show {of}`; for the host itself, specify the bridge twice"
+            ))
+        }
         None => Error::not_found(format!("there is no link `{name}` on this host"))
-            .hint(format!("see `netpipe bridge show {of}`")),
+            .with_hint(format!("see `netpipe bridge show {of}`")),
     })
 }
 
 /// Refuses an attachment's port: its record defines the VLANs, and a repair would revert a change.
-fn refuse_attachments(ctx: &Context, port: &IfName) -> Result<()> {
+fn reject_attachment_port(ctx: &Context, port: &IfName) -> Result<()> {
     let found = ctx.registry()?.attachments()?;
     let mut records = found.records.iter();
     match records.find(|record| record.host_ifname.as_ref() == Some(port)) {
@@ -242,7 +267,7 @@ fn refuse_attachments(ctx: &Context, port: &IfName) -> Result<()> {
                 "the port belongs to the attachment `{}` of `{}`",
                 owner.ifname, owner.target
             ))
-            .hint(format!(
+            .with_hint(format!(
                 "repeat its command with the new VLAN: netpipe attach {} {link} … --ifname {} --vlan N --exact",
                 owner.target, owner.ifname
             )))
@@ -251,24 +276,24 @@ fn refuse_attachments(ctx: &Context, port: &IfName) -> Result<()> {
 }
 
 /// Refuses a tunnel whose record defines a VLAN, for the same reason.
-fn refuse_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
+fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     let record = ctx.registry()?.tunnel(port)?;
     match record.filter(|record| record.vlan.is_some()) {
         None => Ok(()),
         Some(_) => Err(Error::conflict(format!(
             "the port is the tunnel `{port}`, which has a VLAN"
         ))
-        .hint("repeat `netpipe tunnel add` with another --vlan or --trunk, and --exact")),
+        .with_hint("repeat `netpipe tunnel add` with another --vlan or --trunk, and --exact")),
     }
 }
 
 /// A port's VLANs after an addition, which never makes an untagged VLAN tagged.
-fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
+fn compute_vlans_after_add(before: &PortVlans, wanted: &VlanChangeRequest) -> Result<PortVlans> {
     let odd = wanted.vlans.ids().find(|id| before.untagged.contains(*id));
     if let Some(id) = odd.filter(|_| !wanted.untagged) {
         let (bridge, port) = (&wanted.bridge, &wanted.port);
         return Err(
-            Error::conflict(format!("it is in VLAN {id} already, untagged")).hint(format!(
+            Error::conflict(format!("it is in VLAN {id} already, untagged")).with_hint(format!(
                 "pass --untagged too, or take it out first: netpipe vlan del {bridge} {port} {id}"
             )),
         );
@@ -282,15 +307,15 @@ fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
 }
 
 /// A port's VLANs after a removal. On a foreign bridge, removing the PVID needs --pvid.
-fn removed(
+fn compute_vlans_after_delete(
     before: &PortVlans,
-    wanted: &Change,
+    wanted: &VlanChangeRequest,
     bridge: &LinuxBridge,
     port: &Link,
 ) -> Result<PortVlans> {
     let mut after = before.clone();
     after.remove(&wanted.vlans);
-    let of_netpipe = bridge.is_ours() || links::is_marked(port);
+    let of_netpipe = bridge.is_owned_by_netpipe() || links::has_owner_mark(port);
     if let Some(pvid) = before.pvid.filter(|pvid| after.pvid != Some(*pvid))
         && !of_netpipe
         && !wanted.pvid
@@ -298,25 +323,25 @@ fn removed(
         return Err(Error::conflict(format!(
             "VLAN {pvid} is its PVID, and the bridge is not netpipe's"
         ))
-        .hint("pass --pvid to remove it anyway"));
+        .with_hint("pass --pvid to remove it anyway"));
     }
     Ok(after)
 }
 
 /// One port's VLANs in a listing.
 #[derive(Debug)]
-pub struct Listed {
+pub struct VlanListEntry {
     pub bridge: Link,
-    pub member: Membership,
+    pub member: PortVlanMembership,
     pub attachment: Option<AttachmentRecord>,
 }
 
 /// The port VLANs of one bridge, or of all bridges with VLAN filtering.
-pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
-    let mut netlink = ctx.host_netlink()?;
+pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>> {
+    let mut netlink = ctx.open_host_netlink()?;
     let bridges: HashMap<u32, Link> = match bridge {
         Some(name) => {
-            let found = host_bridge::existing(ctx, name)?;
+            let found = host_bridge::require_bridge(ctx, name)?;
             if !found.link.vlan_filtering {
                 ctx.warn(format!("`{name}` has VLAN filtering off"));
             }
@@ -334,35 +359,41 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
         Some((end, record))
     };
     let mut records: HashMap<_, _> = found.records.into_iter().filter_map(named).collect();
-    let mut listed: Vec<Listed> = members(&mut netlink)?
+    let mut listed: Vec<VlanListEntry> = list_vlan_memberships(&mut netlink)?
         .into_iter()
         .filter_map(|member| {
             let bridge = bridges.get(&member.bridge)?.clone();
             let record = records.remove(&member.name);
             let attachment = record.filter(|record| record.link.as_str() == bridge.name);
-            Some(Listed {
+            Some(VlanListEntry {
                 bridge,
                 member,
                 attachment,
             })
         })
         .collect();
-    listed.sort_by_key(|one| (one.member.bridge, !one.member.is_own(), one.member.index));
+    listed.sort_by_key(|one| {
+        (
+            one.member.bridge,
+            !one.member.is_bridge_itself(),
+            one.member.index,
+        )
+    });
     Ok(listed)
 }
 
 /// The VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
 /// no record of the VLANs.
-pub fn unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
-    let (registry, netlink) = (ctx.registry()?, &mut ctx.host_netlink()?);
+pub fn list_unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
+    let (registry, netlink) = (ctx.registry()?, &mut ctx.open_host_netlink()?);
     let tunnels = registry
         .tunnels()?
         .into_iter()
         .filter(|it| it.vlan.is_none());
     let mut ports = Vec::from_iter(tunnels.filter_map(|it| Some((it.bridge?, it.name))));
-    let nics = registry.singles::<PortRecord>(&keys::ports(&ctx.host))?;
+    let nics = registry.list_records::<PortRecord>(&keys::ports_prefix(&ctx.host))?;
     ports.extend(nics.into_iter().flatten().map(|it| (it.bridge, it.nic)));
-    let bridges = registry.singles(&keys::bridges(&ctx.host))?;
+    let bridges = registry.list_records(&keys::bridges_prefix(&ctx.host))?;
     for BridgeRecord { name, made, .. } in bridges.into_iter().flatten() {
         let own = made.iter().flat_map(|it| it.ports.iter().chain([&name]));
         ports.extend(own.map(|port| (name.clone(), port.clone())));
@@ -371,8 +402,8 @@ pub fn unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
     for (bridge, port) in ports {
         let filtering = links::find(netlink, &bridge)?.filter(|it| it.vlan_filtering);
         if let Some((master, link)) = filtering.zip(links::find(netlink, &port)?) {
-            let mut lost = vlans_of(netlink, &link)?;
-            lost.remove(&recorded(ctx, &bridge, &port)?.added.all());
+            let mut lost = read_port_vlans(netlink, &link)?;
+            lost.remove(&read_recorded_edits(ctx, &bridge, &port)?.added.all_vlans());
             lost.remove(&master.default_pvid.into_iter().collect());
             all.extend((!lost.is_empty()).then_some((bridge, port, lost)));
         }

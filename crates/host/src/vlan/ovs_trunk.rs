@@ -4,41 +4,45 @@ use crate::bridge::ovs_bridge;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_spec::{IfName, VlanId, VlanSet};
-use netpipe_sys::ovsdb::Port;
+use netpipe_sys::ovsdb::OvsPortRow;
 
 /// What a port is to do with some VLANs.
 #[derive(Clone, Copy)]
-pub(super) enum Wanted {
+pub(super) enum DesiredVlanMembership {
     Tagged,
     Untagged,
     Absent,
 }
 
 /// Succeeds if the port is as the request wants it, and otherwise names the command that makes it so.
-pub(super) fn confirm(
+pub(super) fn require_vlans_as_requested(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
     vlans: &VlanSet,
-    wanted: Wanted,
+    wanted: DesiredVlanMembership,
 ) -> Result<()> {
     let all = ovs_bridge::find(ctx, bridge)?.map(|found| found.bridge.ports);
     let mut all = all.into_iter().flatten();
     let found = all.find(|it| it.name == port.as_str()).ok_or_else(|| {
         Error::not_found(format!("`{port}` is no port of `{bridge}`"))
-            .hint(format!("see `netpipe bridge show {bridge}`"))
+            .with_hint(format!("see `netpipe bridge show {bridge}`"))
     })?;
-    remedy(&found, vlans, wanted).map_or(Ok(()), |settings| {
+    format_missing_port_settings(&found, vlans, wanted).map_or(Ok(()), |settings| {
         Err(
-            Error::conflict("netpipe does not change the trunks of Open vSwitch").hint(format!(
-                "do it yourself: ovs-vsctl set port {port} {settings}"
-            )),
+            Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(
+                format!("do it yourself: ovs-vsctl set port {port} {settings}"),
+            ),
         )
     })
 }
 
 /// The settings that a port lacks (`vlan_mode` in ovs-vswitchd.conf.db(5)).
-fn remedy(port: &Port, vlans: &VlanSet, wanted: Wanted) -> Option<String> {
+fn format_missing_port_settings(
+    port: &OvsPortRow,
+    vlans: &VlanSet,
+    wanted: DesiredVlanMembership,
+) -> Option<String> {
     let usual = port.tag.map_or("trunk", |_| "access");
     let mode = port.vlan_mode.as_deref().unwrap_or(usual);
     let is_trunk = mode == "trunk" || mode.starts_with("native-");
@@ -47,12 +51,12 @@ fn remedy(port: &Port, vlans: &VlanSet, wanted: Wanted) -> Option<String> {
     let carries_all = is_trunk && port.trunks.is_empty();
     let first = vlans.ids().next().map(VlanId::get);
     match wanted {
-        Wanted::Untagged => {
+        DesiredVlanMembership::Untagged => {
             let is_so = port.tag == first && matches!(mode, "access" | "native-untagged");
             (!is_so).then_some(format!("vlan_mode=native-untagged tag={}", first?))
         }
-        Wanted::Tagged if carries_all || vlans.is_within(&trunks) => None,
-        Wanted::Tagged => {
+        DesiredVlanMembership::Tagged if carries_all || vlans.is_subset(&trunks) => None,
+        DesiredVlanMembership::Tagged => {
             trunks.insert_all(vlans);
             let ids = Vec::from_iter(trunks.ids().map(|id| id.to_string()));
             let mode = if is_trunk {
@@ -62,7 +66,7 @@ fn remedy(port: &Port, vlans: &VlanSet, wanted: Wanted) -> Option<String> {
             };
             Some(format!("{mode}trunks={}", ids.join(",")))
         }
-        Wanted::Absent => {
+        DesiredVlanMembership::Absent => {
             trunks.insert_all(&port.tag.and_then(VlanId::new).into_iter().collect());
             let has_any = carries_all || vlans.ids().any(|id| trunks.contains(id));
             has_any.then(|| "trunks=VLAN,… tag=VLAN, with those that are to stay".into())

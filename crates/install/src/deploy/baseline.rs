@@ -5,18 +5,18 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::uninstall::Uninstall;
-use netpipe_base::{Context as _, Result};
-use netpipe_context::records::membership::{self, File};
-use netpipe_context::{HostOptions, Purpose, agent};
+use crate::uninstall::Uninstaller;
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::records::membership::{self, FabricFile};
+use netpipe_context::{HostOptions, StoreAccess, agent};
 use netpipe_engines::docker::kept;
-use netpipe_host::setup::{Places, Snapshot};
+use netpipe_host::setup::{SetupPaths, SetupSnapshot};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::drain::Wait;
+use netpipe_tenants::drain::DrainWaiter;
 
-pub struct Baseline {
+pub struct PreInstallSnapshot {
     options: HostOptions,
-    snapshot: Snapshot,
+    snapshot: SetupSnapshot,
     was_in_fabric: bool,
     had_agent: bool,
     backups: BTreeSet<PathBuf>,
@@ -24,45 +24,45 @@ pub struct Baseline {
     pub was_unused: bool,
 }
 
-fn runs_deleted_file(pid: u32) -> bool {
+fn is_running_deleted_binary(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
     program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
 }
 
 /// The directory of backups and its entries, if it exists.
-fn backups(options: &HostOptions) -> BTreeSet<PathBuf> {
-    let directory = membership::backups(&options.directory());
+fn list_backup_paths(options: &HostOptions) -> BTreeSet<PathBuf> {
+    let directory = membership::backup_dir_path(&options.state_dir_or_default());
     let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path()).chain([directory]);
     paths.filter(|path| path.exists()).collect()
 }
 
 /// Leaves the fabric without waiting for connections to end.
-pub fn leave(options: &HostOptions, force: bool) -> Result<()> {
+pub fn leave_fabric_without_drain(options: &HostOptions, force: bool) -> Result<()> {
     let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
-    let wait = Wait { timeout, progress };
+    let wait = DrainWaiter { timeout, progress };
     netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
 }
 
-impl Baseline {
-    pub fn take(options: &HostOptions) -> Result<Self> {
-        let options = options.completed()?;
-        let state_dir = options.directory();
+impl PreInstallSnapshot {
+    pub fn capture(options: &HostOptions) -> Result<Self> {
+        let options = options.with_settings_file_defaults()?;
+        let state_dir = options.state_dir_or_default();
         Ok(Self {
-            snapshot: Snapshot::take(Places::of_host(), &state_dir)?,
-            was_in_fabric: File::Membership.path(&state_dir).exists(),
-            had_agent: agent::process(&state_dir).is_some(),
-            backups: backups(&options),
-            was_unused: options.own_directory().is_none()
+            snapshot: SetupSnapshot::capture(SetupPaths::for_this_host(), &state_dir)?,
+            was_in_fabric: FabricFile::Membership.path(&state_dir).exists(),
+            had_agent: agent::running_pid(&state_dir).is_some(),
+            backups: list_backup_paths(&options),
+            was_unused: options.custom_state_dir().is_none()
                 && !state_dir.exists()
-                && !options.file()?.path.exists(),
+                && !options.read_settings_file()?.path.exists(),
             options,
         })
     }
 
     /// A host that has been a voter keeps a copy of the store when it leaves.
     fn remove_new_backups(&self) -> Result<()> {
-        let now = backups(&self.options);
+        let now = list_backup_paths(&self.options);
         // A directory is sorted before its entries.
         for path in now.iter().rev().filter(|it| !self.backups.contains(*it)) {
             let removed = if path.is_dir() {
@@ -70,7 +70,7 @@ impl Baseline {
             } else {
                 fs::remove_file(path)
             };
-            removed.or_cannot("remove", path)?;
+            removed.or_file_error("remove", path)?;
         }
         Ok(())
     }
@@ -79,8 +79,10 @@ impl Baseline {
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
         let (options, interrupt) = (&self.options, Interrupt::default());
         let (mut outcome, mut _suspended) = (Ok(()), None);
-        if !self.was_in_fabric && membership::directory(&options.directory()).exists() {
-            let leave = |force| leave(options, force);
+        if !self.was_in_fabric
+            && membership::fabric_dir_path(&options.state_dir_or_default()).exists()
+        {
+            let leave = |force| leave_fabric_without_drain(options, force);
             outcome = match leave(false) {
                 Ok(()) => self.remove_new_backups(),
                 Err(_) if self.was_unused => leave(true).and_then(|()| self.remove_new_backups()),
@@ -88,19 +90,21 @@ impl Baseline {
                 Err(_) => leave(true),
             };
         }
-        if self.was_unused && options.directory().exists() {
-            let removed = Uninstall::new(options, Places::of_host())
+        if self.was_unused && options.state_dir_or_default().exists() {
+            let removed = Uninstaller::new(options, SetupPaths::for_this_host())
                 .and_then(|it| it.run(&interrupt, &|_| ()));
             outcome = outcome.and(removed.map(drop));
-        } else if !self.had_agent && agent::process(&options.directory()).is_some() {
+        } else if !self.had_agent && agent::running_pid(&options.state_dir_or_default()).is_some() {
             // Docker can remove the networks that the agent has created only while the agent runs.
-            let ctx = options.context(Purpose::Claim, interrupt);
-            _suspended = ctx.and_then(|ctx| kept::remove_idle(&ctx)).ok();
+            let ctx = options.build_context(StoreAccess::Claim, interrupt);
+            _suspended = ctx
+                .and_then(|ctx| kept::suspend_and_remove_unused(&ctx))
+                .ok();
         }
         outcome = outcome.and(self.snapshot.restore(restore_programs));
         // An agent that has crashed leaves its controller running, and the next agent would adopt it.
-        let state_dir = options.directory();
-        if netpipe_fabric::process::running(&state_dir).is_some_and(runs_deleted_file) {
+        let state_dir = options.state_dir_or_default();
+        if netpipe_fabric::process::running_pid(&state_dir).is_some_and(is_running_deleted_binary) {
             outcome = outcome.and(netpipe_fabric::process::stop(&state_dir));
         }
         outcome

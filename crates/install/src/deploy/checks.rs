@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::{Facts, USUAL};
-use super::programs::Method;
+use super::facts::{DEFAULT_PROGRAM_PATH, DeployHostFacts};
+use super::programs::InstallMethod;
 use super::release::VERSION;
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Hex32, shown};
+use netpipe_spec::{HexBytes32, escape_truncated};
 
 /// The fabric as this host knows it.
 #[derive(Default)]
-pub struct Known {
+pub struct KnownFabricHosts {
     /// None if the fabric is yet to be created.
-    pub id: Option<Hex32>,
+    pub id: Option<HexBytes32>,
     /// This host's [`Facts::machine`].
     pub machine: String,
     /// This host's name.
@@ -21,68 +21,72 @@ pub struct Known {
     pub hosts: BTreeMap<String, u16>,
 }
 
-impl Known {
-    fn contains(&self, facts: &Facts) -> bool {
+impl KnownFabricHosts {
+    fn contains_host(&self, facts: &DeployHostFacts) -> bool {
         let place = self.id.zip(self.hosts.get(&facts.name).copied());
         place.is_some() && place == facts.fabric
     }
 
     /// Whether a host has to join; false if it is in the fabric already. `earlier` has the hosts that come before
     /// it on the command line, with their labels.
-    pub fn must_join(&self, facts: &Facts, earlier: &[(&str, &Facts)]) -> Result<bool> {
-        let name = shown(&facts.name);
+    pub fn check_host_needs_join(
+        &self,
+        facts: &DeployHostFacts,
+        earlier: &[(&str, &DeployHostFacts)],
+    ) -> Result<bool> {
+        let name = escape_truncated(&facts.name);
         let rename = "rename one of the two, for example with `hostnamectl set-hostname NAME`";
         if facts.machine == self.machine {
-            return Err(Error::usage("it is this host").hint("list only the other hosts"));
+            return Err(Error::usage("it is this host").with_hint("list only the other hosts"));
         }
         if let Some((other, _)) = earlier.iter().find(|(_, it)| it.machine == facts.machine) {
             let why = format!("it is the same machine as `{other}`");
-            return Err(Error::usage(why).hint("list each host once"));
+            return Err(Error::usage(why).with_hint("list each host once"));
         }
         match facts.fabric {
-            Some(_) if self.contains(facts) => return Ok(false),
+            Some(_) if self.contains_host(facts) => return Ok(false),
             Some((id, _)) if Some(id) != self.id => {
                 return Err(Error::conflict("it is in another fabric")
-                    .hint("run `netpipe fabric leave` there first"));
+                    .with_hint("run `netpipe fabric leave` there first"));
             }
             // The installer leaves this fabric first: a power cut during a join has left the host in it, for example.
             _ => {}
         }
         if facts.name == self.name {
             let why = format!("it has the same host name as this host, `{name}`");
-            return Err(Error::conflict(why).hint(rename));
+            return Err(Error::conflict(why).with_hint(rename));
         }
         if self.hosts.contains_key(&facts.name) {
             let why = format!("the fabric already has a host named `{name}`");
             let remove = format!("if this machine replaces that host: netpipe host del {name}");
-            return Err(Error::conflict(why).hint(rename).hint(remove));
+            return Err(Error::conflict(why).with_hint(rename).with_hint(remove));
         }
         if let Some((other, _)) = earlier.iter().find(|(_, it)| it.name == facts.name) {
             let why = format!("the list already has a host named `{name}`, which is `{other}`");
-            return Err(Error::conflict(why).hint(rename));
+            return Err(Error::conflict(why).with_hint(rename));
         }
         if !facts.has_engine {
             return Err(Error::failed("it has neither Docker nor Podman")
-                .hint("install one of them there, for example with `apt install docker.io`"));
+                .with_hint("install one of them there, for example with `apt install docker.io`"));
         }
         Ok(true)
     }
 
     /// Refuses a machine that is not the fabric's host of this name.
-    pub fn require_host(&self, name: &str, facts: &Facts) -> Result<()> {
-        if facts.name == name && self.contains(facts) {
+    pub fn require_expected_host(&self, name: &str, facts: &DeployHostFacts) -> Result<()> {
+        if facts.name == name && self.contains_host(facts) {
             return Ok(());
         }
-        let (name, found) = (shown(name), shown(&facts.name));
+        let (name, found) = (escape_truncated(name), escape_truncated(&facts.name));
         Err(Error::conflict(format!(
             "the destination is another machine, named `{found}`"
         ))
-        .hint(format!("specify the right one: --ssh {name}=USER@HOST")))
+        .with_hint(format!("specify the right one: --ssh {name}=USER@HOST")))
     }
 }
 
 /// Refuses to replace a later release.
-pub fn refuse_downgrade(version: &str) -> Result<()> {
+pub fn reject_downgrade(version: &str) -> Result<()> {
     let numbers = |text: &str| {
         let parts = text.split(['.', '-', '+']).take(3);
         Vec::from_iter(parts.map(|part| part.parse::<u64>().unwrap_or(0)))
@@ -90,48 +94,48 @@ pub fn refuse_downgrade(version: &str) -> Result<()> {
     if numbers(version) <= numbers(VERSION) {
         return Ok(());
     }
-    let version = shown(version);
+    let version = escape_truncated(version);
     let why = format!("it has netpipe {version}, which is newer than {VERSION}");
-    Err(Error::conflict(why).hint(format!("install netpipe {version} on this host first")))
+    Err(Error::conflict(why).with_hint(format!("install netpipe {version} on this host first")))
 }
 
 /// How a host gets the programs. `is_package` tells that they were taken from a Debian package.
-pub fn method(facts: &Facts, is_package: bool) -> Result<Method> {
-    match choose(facts, is_package)? {
-        Method::Copy(path) if facts.is_read_only => {
+pub fn choose_install_method(facts: &DeployHostFacts, is_package: bool) -> Result<InstallMethod> {
+    match preferred_install_method(facts, is_package)? {
+        InstallMethod::Copy(path) if facts.is_read_only => {
             let why = format!("`{}` is on a read-only file system", path.display());
-            Err(Error::failed(why).hint("make it writable, or install the programs in another directory there and run `netpipe setup`"))
+            Err(Error::failed(why).with_hint("make it writable, or install the programs in another directory there and run `netpipe setup`"))
         }
         method => Ok(method),
     }
 }
 
-fn choose(facts: &Facts, is_package: bool) -> Result<Method> {
+fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result<InstallMethod> {
     if !facts.has_systemd {
         return Err(Error::failed("it does not run systemd")
-            .hint("install netpipe there by hand, and keep `netpipe agent` running; `netpipe fabric join` adds the host"));
+            .with_hint("install netpipe there by hand, and keep `netpipe agent` running; `netpipe fabric join` adds the host"));
     }
     let Some(installed) = &facts.installed else {
         return Ok(if is_package && facts.accepts_package {
-            Method::Package
+            InstallMethod::Package
         } else {
-            Method::Copy(USUAL.into())
+            InstallMethod::Copy(DEFAULT_PROGRAM_PATH.into())
         });
     };
-    refuse_downgrade(&installed.version)?;
+    reject_downgrade(&installed.version)?;
     let path = installed.path.clone();
     if installed.is_same {
-        Ok(Method::Keep(path))
+        Ok(InstallMethod::Keep(path))
     } else if !installed.is_packaged {
-        Ok(Method::Copy(path))
+        Ok(InstallMethod::Copy(path))
     } else if facts.has_package {
-        Ok(Method::Package)
+        Ok(InstallMethod::Package)
     } else if installed.version == VERSION {
-        Ok(Method::Keep(path))
+        Ok(InstallMethod::Keep(path))
     } else {
-        let version = shown(&installed.version);
+        let version = escape_truncated(&installed.version);
         Err(
-            Error::conflict(format!("it has netpipe {version} from a Debian package")).hint(
+            Error::conflict(format!("it has netpipe {version} from a Debian package")).with_hint(
                 format!("pass the package of {VERSION} with --from, or install that package there"),
             ),
         )
@@ -140,50 +144,71 @@ fn choose(facts: &Facts, is_package: bool) -> Result<Method> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::facts::Installed;
+    use super::super::facts::InstalledProgram;
     use super::*;
 
-    const ID: Hex32 = Hex32([1; 32]);
+    const FABRIC_ID: HexBytes32 = HexBytes32([1; 32]);
 
-    fn known() -> Known {
-        Known {
-            id: Some(ID),
+    fn sample_fabric() -> KnownFabricHosts {
+        KnownFabricHosts {
+            id: Some(FABRIC_ID),
             machine: "m1".into(),
             name: "h1".into(),
             hosts: [("h1".into(), 1), ("h2".into(), 2)].into(),
         }
     }
 
-    fn host(name: &str, machine: &str, fabric: Option<(Hex32, u16)>) -> Facts {
-        Facts {
+    fn sample_host_facts(
+        name: &str,
+        machine: &str,
+        fabric: Option<(HexBytes32, u16)>,
+    ) -> DeployHostFacts {
+        DeployHostFacts {
             name: name.into(),
             machine: machine.into(),
             fabric,
             has_systemd: true,
             has_engine: true,
             accepts_package: true,
-            ..Facts::default()
+            ..DeployHostFacts::default()
         }
     }
 
     #[test]
     fn only_a_new_machine_with_a_new_name_joins() {
-        let first = host("h3", "m3", None);
-        let decide = |facts: &Facts| known().must_join(facts, &[("first", &first)]);
-        assert!(decide(&host("h4", "m4", None)).unwrap());
-        assert!(decide(&host("h4", "m4", Some((ID, 7)))).unwrap());
-        assert!(!decide(&host("h2", "m2", Some((ID, 2)))).unwrap());
-        let mut without_engine = host("h4", "m4", None);
+        let first = sample_host_facts("h3", "m3", None);
+        let decide = |facts: &DeployHostFacts| {
+            sample_fabric().check_host_needs_join(facts, &[("first", &first)])
+        };
+        assert!(decide(&sample_host_facts("h4", "m4", None)).unwrap());
+        assert!(decide(&sample_host_facts("h4", "m4", Some((FABRIC_ID, 7)))).unwrap());
+        assert!(!decide(&sample_host_facts("h2", "m2", Some((FABRIC_ID, 2)))).unwrap());
+        let mut without_engine = sample_host_facts("h4", "m4", None);
         without_engine.has_engine = false;
         for (facts, why) in [
-            (host("h1", "m1", Some((ID, 1))), "is this host"),
-            (host("h3", "m3", None), "same machine as `first`"),
-            (host("h1", "m4", None), "same host name as this host"),
-            (host("h3", "m4", None), "the list already has"),
-            (host("h2", "m4", None), "the fabric already has"),
-            (host("h2", "m4", Some((ID, 7))), "the fabric already has"),
             (
-                host("h2", "m4", Some((Hex32([2; 32]), 2))),
+                sample_host_facts("h1", "m1", Some((FABRIC_ID, 1))),
+                "is this host",
+            ),
+            (
+                sample_host_facts("h3", "m3", None),
+                "same machine as `first`",
+            ),
+            (
+                sample_host_facts("h1", "m4", None),
+                "same host name as this host",
+            ),
+            (sample_host_facts("h3", "m4", None), "the list already has"),
+            (
+                sample_host_facts("h2", "m4", None),
+                "the fabric already has",
+            ),
+            (
+                sample_host_facts("h2", "m4", Some((FABRIC_ID, 7))),
+                "the fabric already has",
+            ),
+            (
+                sample_host_facts("h2", "m4", Some((HexBytes32([2; 32]), 2))),
                 "another fabric",
             ),
             (without_engine, "neither Docker nor Podman"),
@@ -195,43 +220,56 @@ mod tests {
 
     #[test]
     fn an_upgrade_needs_the_very_host() {
-        let is_h2 = |facts| known().require_host("h2", &facts).is_ok();
-        assert!(is_h2(host("h2", "m", Some((ID, 2)))));
-        assert!(!is_h2(host("h1", "m", Some((ID, 1)))));
-        assert!(!is_h2(host("h2", "m", None)));
+        let is_h2 = |facts| sample_fabric().require_expected_host("h2", &facts).is_ok();
+        assert!(is_h2(sample_host_facts("h2", "m", Some((FABRIC_ID, 2)))));
+        assert!(!is_h2(sample_host_facts("h1", "m", Some((FABRIC_ID, 1)))));
+        assert!(!is_h2(sample_host_facts("h2", "m", None)));
     }
 
     #[test]
     fn versions_are_compared_as_numbers() {
         for version in ["", "0.2.0", "0.2.99", VERSION] {
-            refuse_downgrade(version).unwrap();
+            reject_downgrade(version).unwrap();
         }
-        assert!(refuse_downgrade("100.0.0-rc.1").is_err());
+        assert!(reject_downgrade("100.0.0-rc.1").is_err());
     }
 
     #[test]
     fn only_dpkg_replaces_a_packaged_program() {
-        let mut facts = host("h", "m", None);
-        assert_eq!(method(&facts, false).unwrap(), Method::Copy(USUAL.into()));
-        assert_eq!(method(&facts, true).unwrap(), Method::Package);
-        let (keep, copy) = (Method::Keep("/p".into()), Method::Copy("/p".into()));
+        let mut facts = sample_host_facts("h", "m", None);
+        assert_eq!(
+            choose_install_method(&facts, false).unwrap(),
+            InstallMethod::Copy(DEFAULT_PROGRAM_PATH.into())
+        );
+        assert_eq!(
+            choose_install_method(&facts, true).unwrap(),
+            InstallMethod::Package
+        );
+        let (keep, copy) = (
+            InstallMethod::Keep("/p".into()),
+            InstallMethod::Copy("/p".into()),
+        );
         for (version, is_packaged, is_same, has_package, expected) in [
             ("0.2.0", false, false, true, Some(copy)),
-            ("0.2.0", true, false, true, Some(Method::Package)),
+            ("0.2.0", true, false, true, Some(InstallMethod::Package)),
             ("0.2.0", true, false, false, None),
             (VERSION, true, false, false, Some(keep.clone())),
             (VERSION, true, true, true, Some(keep)),
             ("100.0.0", false, false, false, None),
         ] {
             facts.has_package = has_package;
-            facts.installed = Some(Installed {
+            facts.installed = Some(InstalledProgram {
                 path: "/p".into(),
                 version: version.into(),
                 is_packaged,
                 is_same,
                 is_running: true,
             });
-            assert_eq!(method(&facts, has_package).ok(), expected, "{facts:?}");
+            assert_eq!(
+                choose_install_method(&facts, has_package).ok(),
+                expected,
+                "{facts:?}"
+            );
         }
     }
 }

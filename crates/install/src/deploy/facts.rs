@@ -8,31 +8,31 @@ use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 
 use super::package;
-use super::release::member_of;
+use super::release::find_member_binary;
 use netpipe_base::{Result, file};
 use netpipe_context::{Context, agent};
-use netpipe_host::setup::{Places, program_in, runtime, systemd, units};
+use netpipe_host::setup::{SetupPaths, read_configured_program, runtime, systemd, units};
 use netpipe_observe::finding::{Finding, FindingId};
-use netpipe_observe::health::{Extent, Health};
-use netpipe_spec::Hex32;
+use netpipe_observe::health::{HealthCheckScope, HealthReport};
+use netpipe_spec::HexBytes32;
 
 /// The path of the program on a host that has none yet.
-pub const USUAL: &str = "/usr/local/bin/netpipe";
+pub const DEFAULT_PROGRAM_PATH: &str = "/usr/local/bin/netpipe";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Facts {
+pub struct DeployHostFacts {
     /// The host's name in a fabric.
     pub name: String,
     /// Identifies the running system. Cloned machines may have the same machine-id.
     pub machine: String,
     /// The id of its fabric, and its number there.
-    pub fabric: Option<(Hex32, u16)>,
+    pub fabric: Option<(HexBytes32, u16)>,
     pub has_systemd: bool,
     pub has_engine: bool,
     pub accepts_package: bool,
     /// Whether a Debian package was sent with the programs.
     pub has_package: bool,
-    pub installed: Option<Installed>,
+    pub installed: Option<InstalledProgram>,
     /// Whether the directory of the program, or the one in which it would be installed, is read-only.
     pub is_read_only: bool,
     /// Its problems in a fabric. The new release finds them, so that a new check does not blame the upgrade.
@@ -40,7 +40,7 @@ pub struct Facts {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Installed {
+pub struct InstalledProgram {
     pub path: PathBuf,
     /// Empty if the program does not run.
     pub version: String,
@@ -51,7 +51,7 @@ pub struct Installed {
     pub is_running: bool,
 }
 
-pub fn machine(ctx: &Context) -> Result<String> {
+pub fn running_system_id(ctx: &Context) -> Result<String> {
     Ok(format!("{} {}", ctx.boot_id()?, ctx.host_cookie))
 }
 
@@ -61,11 +61,11 @@ fn is_in_path(name: &str) -> bool {
 }
 
 /// Whether a process runs another file than the one that is at `program` now.
-pub fn is_outdated(pid: u32, program: &Path) -> bool {
+pub fn is_running_old_binary(pid: u32, program: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|running| running != program)
 }
 
-fn are_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
+fn are_files_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
     let (one, other) = (fs::File::open(one)?, fs::File::open(other)?);
     let part = |file| file::read_up_to(file, 1 << 20);
     loop {
@@ -77,12 +77,12 @@ fn are_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
     }
 }
 
-impl Installed {
+impl InstalledProgram {
     /// The program that the agent's unit starts, or else the package's, or else the one in the usual place.
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
-        let unit = Places::of_host().unit_in_use(units::AGENT);
-        let in_unit = program_in(&unit).ok().flatten();
-        let usual = [package::PROGRAM, USUAL].map(PathBuf::from);
+        let unit = SetupPaths::for_this_host().effective_unit_file(units::AGENT_UNIT);
+        let in_unit = read_configured_program(&unit).ok().flatten();
+        let usual = [package::PROGRAM_PATH, DEFAULT_PROGRAM_PATH].map(PathBuf::from);
         let mut places = in_unit.into_iter().chain(usual);
         let path = places.find_map(|path| path.canonicalize().ok())?;
         let mut command = Command::new(&path);
@@ -90,39 +90,44 @@ impl Installed {
         let printed = printed.map(|it| it.stdout).unwrap_or_default();
         let printed = String::from_utf8_lossy(&printed);
         let version = printed.trim().strip_prefix("netpipe ");
-        let is_equal = |one: &Path, other: &Path| are_equal(one, other).unwrap_or(false);
-        let is_current = |pid| !is_outdated(pid, &path);
+        let is_equal = |one: &Path, other: &Path| are_files_equal(one, other).unwrap_or(false);
+        let is_current = |pid| !is_running_old_binary(pid, &path);
         Some(Self {
             version: version.unwrap_or_default().into(),
-            is_packaged: package::owns(&path),
-            is_same: is_equal(&path, staged) && is_equal(&member_of(&path), &member_of(staged)),
-            is_running: agent::process(&ctx.state_dir).is_some_and(is_current)
-                && netpipe_fabric::process::running(&ctx.state_dir).is_none_or(is_current),
+            is_packaged: package::is_owned_by_dpkg(&path),
+            is_same: is_equal(&path, staged)
+                && is_equal(&find_member_binary(&path), &find_member_binary(staged)),
+            is_running: agent::running_pid(&ctx.state_dir).is_some_and(is_current)
+                && netpipe_fabric::process::running_pid(&ctx.state_dir).is_none_or(is_current),
             path,
         })
     }
 }
 
-impl Facts {
+impl DeployHostFacts {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let staged = runtime::program()?;
-        let package = fs::metadata(package::beside(&staged));
-        let installed = Installed::find(ctx, &staged);
+        let staged = runtime::current_exe_path()?;
+        let package = fs::metadata(package::staged_package_path(&staged));
+        let installed = InstalledProgram::find(ctx, &staged);
         let path = installed
             .as_ref()
-            .map_or(USUAL.as_ref(), |it| it.path.as_path());
+            .map_or(DEFAULT_PROGRAM_PATH.as_ref(), |it| it.path.as_path());
         let directory = path.ancestors().skip(1).find(|it| it.exists());
-        let judge = |_| Health::judge(ctx, &Places::of_host(), Extent::OwnView).findings;
+        let judge = |_| {
+            HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView)
+                .findings
+        };
         let problems = ctx.membership.iter().flat_map(judge);
         Ok(Self {
             problems: Vec::from_iter(problems.filter(Finding::is_problem).map(|it| it.id())),
             is_read_only: directory.is_some_and(|it| access(it, AccessFlags::W_OK).is_err()),
             name: ctx.host.clone(),
-            machine: machine(ctx)?,
+            machine: running_system_id(ctx)?,
             fabric: (ctx.membership.as_ref()).map(|own| (own.fabric.id, own.number)),
-            has_systemd: systemd::runs(),
+            has_systemd: systemd::is_init_system(),
             // Podman works without its socket.
-            has_engine: ctx.engine().is_ok() || ["dockerd", "podman"].into_iter().any(is_in_path),
+            has_engine: ctx.connect_engine().is_ok()
+                || ["dockerd", "podman"].into_iter().any(is_in_path),
             accepts_package: package::is_installable(),
             has_package: package.is_ok_and(|about| about.len() > 0),
             installed,

@@ -20,15 +20,15 @@ mod release;
 mod session;
 mod upgrade;
 
-pub use add::{Add, AddReport};
-pub use destination::Destination;
-pub use release::{Releases, VERSION};
-pub use upgrade::{Upgrade, Upgraded};
+pub use add::{FabricAddCommand, FabricAddReport};
+pub use destination::SshDestination;
+pub use release::{AvailableReleases, VERSION};
+pub use upgrade::{FabricUpgradeCommand, UpgradedHost};
 
 /// The result for one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub enum HostDeployOutcome {
     Added,
     Upgraded,
     Unchanged,

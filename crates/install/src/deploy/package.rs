@@ -4,24 +4,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::release::architecture;
-use netpipe_base::{Context as _, Error, Result};
+use super::release::uname_to_release_arch;
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// The path of the packaged program.
-pub const PROGRAM: &str = "/usr/bin/netpipe";
+pub const PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
-const NAME: &str = "netpipe";
+const PACKAGE_NAME: &str = "netpipe";
 
 /// The package that was sent with a staged program.
-pub fn beside(staged: &Path) -> PathBuf {
+pub fn staged_package_path(staged: &Path) -> PathBuf {
     staged.with_file_name("netpipe.deb")
 }
 
 /// Runs a program of dpkg, and returns its output.
-fn run(command: &mut Command) -> Result<String> {
+fn run_dpkg_command(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
     let ended = command.stdin(Stdio::null()).output();
-    let ended = ended.or_failed(|| format!("cannot run {name}"))?;
+    let ended = ended.or_fail_with(|| format!("cannot run {name}"))?;
     if !ended.status.success() {
         let errors = String::from_utf8_lossy(&ended.stderr);
         let words = Vec::from_iter(errors.split_whitespace().take(60));
@@ -33,27 +33,31 @@ fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
 }
 
-fn query(words: &[&str]) -> Result<String> {
-    run(Command::new("dpkg-query").args(words).arg(NAME))
+fn run_dpkg_query(words: &[&str]) -> Result<String> {
+    run_dpkg_command(Command::new("dpkg-query").args(words).arg(PACKAGE_NAME))
 }
 
-pub fn owns(path: &Path) -> bool {
-    run(Command::new("dpkg-query").arg("--search").arg(path)).is_ok()
+pub fn is_owned_by_dpkg(path: &Path) -> bool {
+    run_dpkg_command(Command::new("dpkg-query").arg("--search").arg(path)).is_ok()
 }
 
 /// Whether a first installation may use the package. 32-bit Raspberry Pi OS runs the programs for arm64, but its dpkg
 /// refuses them. The package would also remove that of pipework, which no undo could bring back.
 pub fn is_installable() -> bool {
-    let own = run(Command::new("dpkg").arg("--print-architecture"));
-    let pipework = run(Command::new("dpkg-query").args(["--status", "pipework"]));
-    own.is_ok_and(|own| own.trim() == architecture(std::env::consts::ARCH)) && pipework.is_err()
+    let own = run_dpkg_command(Command::new("dpkg").arg("--print-architecture"));
+    let pipework = run_dpkg_command(Command::new("dpkg-query").args(["--status", "pipework"]));
+    own.is_ok_and(|own| own.trim() == uname_to_release_arch(std::env::consts::ARCH))
+        && pipework.is_err()
 }
 
 /// Builds a package from the installed files, because dpkg keeps no copy of the package itself.
-fn repack(directory: &Path) -> Result<PathBuf> {
+fn repack_installed_package(directory: &Path) -> Result<PathBuf> {
     let (root, package) = (directory.join("earlier"), directory.join("earlier.deb"));
-    let (files, status) = (query(&["--listfiles"])?, query(&["--status"])?);
-    let scripts = query(&["--control-path"])?;
+    let (files, status) = (
+        run_dpkg_query(&["--listfiles"])?,
+        run_dpkg_query(&["--status"])?,
+    );
+    let scripts = run_dpkg_query(&["--control-path"])?;
     let copy = || {
         let control = root.join("DEBIAN");
         fs::create_dir_all(&control)?;
@@ -76,34 +80,40 @@ fn repack(directory: &Path) -> Result<PathBuf> {
         let fields = Vec::from_iter(status.lines().filter(|line| !is_state(line)));
         fs::write(control.join("control"), fields.join("\n") + "\n")
     };
-    copy().or_failed(|| "cannot save the installed package".into())?;
+    copy().or_fail_with(|| "cannot save the installed package".into())?;
     let mut build = Command::new("dpkg-deb");
-    run(build.args(["-Znone", "--build"]).arg(&root).arg(&package))?;
+    run_dpkg_command(build.args(["-Znone", "--build"]).arg(&root).arg(&package))?;
     Ok(package)
 }
 
 /// The package's state before an installation.
-pub struct Earlier {
+pub struct PackageBackup {
     /// The output of `dpkg-query --status`; none if dpkg does not know the package.
     status: Option<String>,
     package: Option<PathBuf>,
     is_replaced: bool,
 }
 
-impl Earlier {
+impl PackageBackup {
     pub fn save(staged: &Path) -> Result<Self> {
-        let directory = staged.parent().filter(|_| owns(PROGRAM.as_ref()));
+        let directory = staged
+            .parent()
+            .filter(|_| is_owned_by_dpkg(PROGRAM_PATH.as_ref()));
         Ok(Self {
-            status: query(&["--status"]).ok(),
-            package: directory.map(repack).transpose()?,
+            status: run_dpkg_query(&["--status"]).ok(),
+            package: directory.map(repack_installed_package).transpose()?,
             is_replaced: false,
         })
     }
 
-    pub fn replace(&mut self, staged: &Path) -> Result<()> {
-        let done = run(Command::new("dpkg").arg("--install").arg(beside(staged)));
+    pub fn install_new_package(&mut self, staged: &Path) -> Result<()> {
+        let done = run_dpkg_command(
+            Command::new("dpkg")
+                .arg("--install")
+                .arg(staged_package_path(staged)),
+        );
         // dpkg changes nothing if it is locked, for example.
-        self.is_replaced = done.is_ok() || query(&["--status"]).ok() != self.status;
+        self.is_replaced = done.is_ok() || run_dpkg_query(&["--status"]).ok() != self.status;
         done.map(drop)
     }
 
@@ -113,9 +123,9 @@ impl Earlier {
         match &self.package {
             _ if !self.is_replaced => return Ok(()),
             Some(package) => dpkg.arg("--install").arg(package),
-            None if may_purge => dpkg.args(["--purge", NAME]),
-            None => dpkg.args(["--remove", NAME]),
+            None if may_purge => dpkg.args(["--purge", PACKAGE_NAME]),
+            None => dpkg.args(["--remove", PACKAGE_NAME]),
         };
-        run(&mut dpkg).map(drop)
+        run_dpkg_command(&mut dpkg).map(drop)
     }
 }

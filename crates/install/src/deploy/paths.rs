@@ -2,51 +2,57 @@
 
 use std::net::IpAddr;
 
-use super::protocol::{Reply, Request};
-use super::session::{Session, unexpected};
+use super::protocol::{InstallerReply, InstallerRequest};
+use super::session::{InstallerSession, unexpected_reply_error};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_fabric::Requirements;
-use netpipe_host::firewall::anybody;
-use netpipe_registry::fabric::Hosts;
-use netpipe_spec::is_public;
-use netpipe_sys::patience::tell;
+use netpipe_fabric::FabricRequirements;
+use netpipe_host::firewall::sample_address;
+use netpipe_registry::fabric::FabricHosts;
+use netpipe_spec::is_public_ip;
+use netpipe_sys::patience::print;
 
-fn ask(host: &mut Session, request: &Request) -> Result<Reply> {
-    let reply = host.query(request);
-    reply.map_err(|error| error.while_doing(&format!("cannot add `{}`", host.label)))
+fn query_host(host: &mut InstallerSession, request: &InstallerRequest) -> Result<InstallerReply> {
+    let reply = host.send_and_receive(request);
+    reply.map_err(|error| error.with_prefix(&format!("cannot add `{}`", host.label)))
 }
 
 /// The addresses from which the host at `own` gets the packets of the other hosts.
-fn seen_by(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
+fn peer_addresses_seen_by(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
     // A private address is translated on its way to a public one, and the result is not known here.
-    let seen = |&ip: &IpAddr| match is_public(own) && !is_public(ip) {
-        true => anybody(own.is_ipv6()),
+    let seen = |&ip: &IpAddr| match is_public_ip(own) && !is_public_ip(ip) {
+        true => sample_address(own.is_ipv6()),
         false => ip,
     };
     hosts.iter().filter(|ip| **ip != own).map(seen).collect()
 }
 
 /// Plans a new fabric at the address that SSH has reported, if a host cannot reach this one's own.
-fn pass_nat(needs: &mut Requirements, host: &mut Session) {
+fn choose_address_behind_nat(needs: &mut FabricRequirements, host: &mut InstallerSession) {
     let own = needs.managers()[0];
     let differs = |ip: &IpAddr| *ip != own && ip.is_ipv6() == own.is_ipv6();
     if let Some(seen) = host.client.filter(differs)
-        && host.ask(&Request::Connect(needs.clone())).is_err()
+        && host
+            .send_and_expect_done(&InstallerRequest::Connect(needs.clone()))
+            .is_err()
     {
-        needs.advertise(seen);
+        needs.set_manager_address(seen);
         // If a firewall stops both, its rules have to name the public address.
-        let is_likely = is_public(seen) && !is_public(own);
-        if !is_likely && host.ask(&Request::Connect(needs.clone())).is_err() {
-            needs.advertise(own);
+        let is_likely = is_public_ip(seen) && !is_public_ip(own);
+        if !is_likely
+            && host
+                .send_and_expect_done(&InstallerRequest::Connect(needs.clone()))
+                .is_err()
+        {
+            needs.set_manager_address(own);
         }
     }
 }
 
 /// The hint for a host that reaches no manager. Another address would cut this host off from any others.
-/// `is_guessed` tells that [`pass_nat`] has chosen the address.
-fn other_way(
-    needs: &Requirements,
+/// `is_guessed` tells that [`choose_address_behind_nat`] has chosen the address.
+fn unreachable_manager_hint(
+    needs: &FabricRequirements,
     seen: Option<IpAddr>,
     has_others: bool,
     is_guessed: bool,
@@ -69,42 +75,51 @@ fn other_way(
 }
 
 /// Fails if a new host certainly could not join, with the rules that all hosts' firewalls lack.
-pub fn check(
+pub fn check_new_hosts(
     ctx: &Context,
-    needs: &mut Requirements,
-    mut new: Vec<&mut Session>,
+    needs: &mut FabricRequirements,
+    mut new: Vec<&mut InstallerSession>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
     let planned = needs.managers().to_vec();
     let mut all = if ctx.membership.is_some() {
-        let hosts = Hosts::read(ctx.records.kv()?)?.0;
+        let hosts = FabricHosts::read(ctx.records.kv()?)?.0;
         hosts.values().map(|(_, it)| it.address).collect()
     } else {
-        new.iter_mut().for_each(|host| pass_nat(needs, host));
+        new.iter_mut()
+            .for_each(|host| choose_address_behind_nat(needs, host));
         needs.managers().to_vec()
     };
     let (known, is_guessed) = (all.len(), needs.managers() != planned);
     for host in &mut new {
-        let Reply::Address(address) = ask(host, &Request::Check(needs.clone()))? else {
-            return Err(unexpected());
+        let InstallerReply::Address(address) =
+            query_host(host, &InstallerRequest::Check(needs.clone()))?
+        else {
+            return Err(unexpected_reply_error());
         };
         all.push(advertise.unwrap_or(address));
     }
     let own = ctx.membership.as_ref().map_or(all[0], |own| own.address);
-    let here = needs.check_firewall(ctx, &seen_by(own, &all[known..]));
+    let here = needs.check_firewall(ctx, &peer_addresses_seen_by(own, &all[known..]));
     // Only the path to this host decides whether a host joins.
     let mut is_fatal = here.blocked.iter().any(|ip| all.contains(ip));
     let mut closed = vec![("this host".to_owned(), here)];
     let mut failure = None;
     for (host, address) in new.iter_mut().zip(&all[known..]) {
-        let request = Request::Firewall(needs.clone(), seen_by(*address, &all));
-        if let Reply::Closed(found) = ask(host, &request)? {
+        let request =
+            InstallerRequest::Firewall(needs.clone(), peer_addresses_seen_by(*address, &all));
+        if let InstallerReply::Closed(found) = query_host(host, &request)? {
             is_fatal |= found.blocked.contains(&own);
             closed.push((format!("`{}`", host.label), found));
         }
         failure = failure.or_else(|| {
-            let error = ask(host, &Request::Connect(needs.clone())).err()?;
-            Some(error.hint(other_way(needs, host.client, known > 1, is_guessed)))
+            let error = query_host(host, &InstallerRequest::Connect(needs.clone())).err()?;
+            Some(error.with_hint(unreachable_manager_hint(
+                needs,
+                host.client,
+                known > 1,
+                is_guessed,
+            )))
         });
     }
     closed.retain(|(_, it)| !it.rules.is_empty());
@@ -121,14 +136,17 @@ pub fn check(
     let dropped = is_fatal.then(|| Error::failed("a firewall drops the tunnel's packets"));
     match failure.or(dropped) {
         Some(error) if rules.is_empty() => return Err(error),
-        Some(error) => return Err(error.hint(rules.join("\n"))),
+        Some(error) => return Err(error.with_hint(rules.join("\n"))),
         None => {}
     }
-    let exposed = needs.transport().exposure(&all).filter(|_| !new.is_empty());
+    let exposed = needs
+        .transport()
+        .unencrypted_traffic_warning(&all)
+        .filter(|_| !new.is_empty());
     let exposed = exposed
         .map(|it| format!("{it}; to encrypt it, create the fabric with --transport wireguard"));
     for text in rules.into_iter().chain(exposed) {
-        tell(&format!("warning: {text}"));
+        print(&format!("warning: {text}"));
     }
     Ok(())
 }

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::package;
-use super::release::member_of;
-use netpipe_base::file::{self, Durability, FileMode, NewFile};
-use netpipe_base::{Context as _, Result};
+use super::release::find_member_binary;
+use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_host::setup::runtime;
 
 /// How a host gets its programs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Method {
+pub enum InstallMethod {
     /// The program at this path stays.
     Keep(PathBuf),
     /// The program is copied to this path.
@@ -21,58 +21,58 @@ pub enum Method {
     Package,
 }
 
-impl Method {
+impl InstallMethod {
     /// The path of the program after the installation.
-    pub fn program(&self) -> &Path {
+    pub fn program_path(&self) -> &Path {
         match self {
             Self::Keep(path) | Self::Copy(path) => path,
-            Self::Package => package::PROGRAM.as_ref(),
+            Self::Package => package::PROGRAM_PATH.as_ref(),
         }
     }
 }
 
 /// The changes so far.
 #[derive(Default)]
-pub struct Programs {
+pub struct BinaryInstallation {
     /// Each file that was written, and the other name of the file that it has replaced.
     files: Vec<(PathBuf, Option<PathBuf>)>,
     /// The directories that were created, the deepest first.
     directories: Vec<PathBuf>,
-    package: Option<package::Earlier>,
+    package: Option<package::PackageBackup>,
 }
 
-impl Programs {
-    pub fn install(&mut self, method: &Method) -> Result<()> {
-        let staged = runtime::program()?;
+impl BinaryInstallation {
+    pub fn install(&mut self, method: &InstallMethod) -> Result<()> {
+        let staged = runtime::current_exe_path()?;
         match method {
-            Method::Keep(_) => Ok(()),
-            Method::Copy(path) => {
+            InstallMethod::Keep(_) => Ok(()),
+            InstallMethod::Copy(path) => {
                 let files = [
-                    (member_of(&staged), member_of(path)),
+                    (find_member_binary(&staged), find_member_binary(path)),
                     (staged, path.clone()),
                 ];
                 files.iter().try_for_each(|(from, to)| {
-                    let copied = self.copy(from, to);
-                    copied.or_cannot("write", to)
+                    let copied = self.copy_with_backup(from, to);
+                    copied.or_file_error("write", to)
                 })
             }
-            Method::Package => {
-                let earlier = self.package.insert(package::Earlier::save(&staged)?);
-                earlier.replace(&staged)
+            InstallMethod::Package => {
+                let earlier = self.package.insert(package::PackageBackup::save(&staged)?);
+                earlier.install_new_package(&staged)
             }
         }
     }
 
     /// Engines may run the program at any moment, so the path always has a whole one. The new file is created in
     /// its directory, from which it gets its SELinux label.
-    fn copy(&mut self, from: &Path, to: &Path) -> std::io::Result<()> {
+    fn copy_with_backup(&mut self, from: &Path, to: &Path) -> std::io::Result<()> {
         let missing = to.ancestors().skip(1).take_while(|it| !it.exists());
         self.directories.extend(missing.map(Path::to_owned));
         to.parent().map_or(Ok(()), fs::create_dir_all)?;
         let name = to.file_name().unwrap_or_default().display();
         let (earlier, had_file) = (to.with_file_name(format!(".{name}.earlier")), to.exists());
         let _ = fs::remove_file(&earlier);
-        let mut new = NewFile::create(to, FileMode::Exact(0o755))?;
+        let mut new = AtomicFile::create(to, FileMode::Exact(0o755))?;
         std::io::copy(&mut fs::File::open(from)?, &mut new.file)?;
         if had_file && fs::hard_link(to, &earlier).is_err() {
             fs::copy(to, &earlier).inspect_err(|_| drop(fs::remove_file(&earlier)))?;
@@ -92,8 +92,8 @@ impl Programs {
         for (path, earlier) in self.files.iter().rev() {
             let restored = earlier.as_ref().map_or(Ok(()), |it| fs::rename(it, path));
             // A rename between two links to one file leaves both.
-            let remove = |()| file::remove(earlier.as_ref().unwrap_or(path));
-            outcome = outcome.and(restored.or_cannot("restore", path).and_then(remove));
+            let remove = |()| file::remove_if_exists(earlier.as_ref().unwrap_or(path));
+            outcome = outcome.and(restored.or_file_error("restore", path).and_then(remove));
         }
         for directory in &self.directories {
             let _ = fs::remove_dir(directory);
@@ -116,14 +116,14 @@ mod tests {
             let count = fs::read_dir(&directory).unwrap().count();
             (fs::read_to_string(&old).unwrap(), count)
         };
-        let mut programs = Programs::default();
-        programs.copy(&new, &old).unwrap();
-        programs.copy(&new, &added).unwrap();
+        let mut programs = BinaryInstallation::default();
+        programs.copy_with_backup(&new, &old).unwrap();
+        programs.copy_with_backup(&new, &added).unwrap();
         programs.undo(false).unwrap();
         assert_eq!(state(), ("old".into(), 2));
 
-        let mut programs = Programs::default();
-        programs.copy(&new, &old).unwrap();
+        let mut programs = BinaryInstallation::default();
+        programs.copy_with_backup(&new, &old).unwrap();
         programs.commit();
         assert_eq!(state(), ("new".into(), 2));
     }

@@ -7,29 +7,29 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::facts::Facts;
-use super::programs::Method;
-use netpipe_base::{Context as _, Error, Kind, Result};
-use netpipe_fabric::{Closed, Requirements};
+use super::facts::DeployHostFacts;
+use super::programs::InstallMethod;
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_fabric::{FabricRequirements, MissingFirewallRules};
 use netpipe_sys::signal::Interrupt;
 
 /// Precedes each message from a host, whose login shell and sudo print other text too.
-pub const MARK: &str = "@netpipe ";
+pub const MESSAGE_PREFIX: &str = "@netpipe ";
 
-const MAX_LINE: usize = 1 << 16;
+const MAX_LINE_BYTES: usize = 1 << 16;
 
 /// It has no `Debug`, because it may contain a token.
 #[derive(Serialize, Deserialize)]
-pub enum Request {
+pub enum InstallerRequest {
     /// Checks the host's kernel and ports, and asks for its address. Like the next two, it changes nothing.
-    Check(Requirements),
+    Check(FabricRequirements),
     /// Asks for the rules that its firewall lacks for the hosts at these addresses.
-    Firewall(Requirements, Vec<IpAddr>),
+    Firewall(FabricRequirements, Vec<IpAddr>),
     /// Checks that it reaches a manager.
-    Connect(Requirements),
+    Connect(FabricRequirements),
     /// Installs the programs, and joins the fabric if there is a token.
     Install {
-        method: Method,
+        method: InstallMethod,
         token: Option<String>,
         advertise: Option<IpAddr>,
         /// How long to wait for `Commit` afterwards.
@@ -40,61 +40,61 @@ pub enum Request {
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum Reply {
+pub enum InstallerReply {
     /// The installer's first message.
-    Facts(Box<Facts>),
+    Facts(Box<DeployHostFacts>),
     Progress(String),
     Warning(String),
     Done,
     Address(IpAddr),
-    Closed(Closed),
-    Failed(Failure),
+    Closed(MissingFirewallRules),
+    Failed(InstallerError),
     /// The answer to `Undo`, with the reason if it is incomplete.
-    Undone(Option<Failure>),
+    Undone(Option<InstallerError>),
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Failure {
+pub struct InstallerError {
     message: String,
     hints: Vec<String>,
     is_conflict: bool,
 }
 
-impl From<Error> for Failure {
+impl From<Error> for InstallerError {
     fn from(error: Error) -> Self {
         Self {
             message: error.to_string(),
             hints: error.hints().to_vec(),
-            is_conflict: error.kind() == Kind::Conflict,
+            is_conflict: error.kind() == ErrorKind::Conflict,
         }
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<InstallerError> for Error {
+    fn from(failure: InstallerError) -> Self {
         let error = if failure.is_conflict {
             Self::conflict(failure.message)
         } else {
             Self::failed(failure.message)
         };
-        failure.hints.into_iter().fold(error, Self::hint)
+        failure.hints.into_iter().fold(error, Self::with_hint)
     }
 }
 
 /// Reads lines of a bounded length, and stops at a signal.
-pub struct Lines<R> {
+pub struct InterruptibleLineReader<R> {
     input: R,
     buffer: Vec<u8>,
 }
 
-impl<R: Read + AsFd> Lines<R> {
+impl<R: Read + AsFd> InterruptibleLineReader<R> {
     pub fn new(input: R) -> Self {
         let buffer = Vec::new();
         Self { input, buffer }
     }
 
     /// The next line; none at the end of the input, or after a silence of `patience`.
-    pub fn read(
+    pub fn read_line(
         &mut self,
         interrupt: &Interrupt,
         patience: Option<Duration>,
@@ -105,17 +105,19 @@ impl<R: Read + AsFd> Lines<R> {
                 self.buffer.drain(..=end);
                 return Ok(Some(line));
             }
-            if self.buffer.len() > MAX_LINE {
+            if self.buffer.len() > MAX_LINE_BYTES {
                 return Err(Error::failed("received a line that is too long"));
             }
-            while !interrupt.wait_for(&self.input, patience.unwrap_or(Duration::from_hours(1)))? {
+            while !interrupt
+                .wait_readable(&self.input, patience.unwrap_or(Duration::from_hours(1)))?
+            {
                 if patience.is_some() {
                     return Ok(None);
                 }
             }
             let mut part = [0; 4096];
             let read = self.input.read(&mut part);
-            match read.or_failed(|| "cannot read the input".into())? {
+            match read.or_fail_with(|| "cannot read the input".into())? {
                 0 => return Ok(None),
                 length => self.buffer.extend(&part[..length]),
             }

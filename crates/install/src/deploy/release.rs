@@ -5,13 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use netpipe_base::{Context as _, Error, Result, file};
+use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_host::setup::runtime;
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-pub(super) struct Release {
+pub(super) struct ReleaseBinaries {
     /// Describes the source in messages.
     pub source: String,
     pub netpipe: Vec<u8>,
@@ -23,13 +23,13 @@ pub(super) struct Release {
 }
 
 /// This host's programs, and those of `--from` by architecture.
-pub struct Releases {
-    own: Release,
-    given: BTreeMap<&'static str, Release>,
+pub struct AvailableReleases {
+    own: ReleaseBinaries,
+    given: BTreeMap<&'static str, ReleaseBinaries>,
 }
 
 /// The name that release files have for a machine of uname(1).
-pub(super) fn architecture(machine: &str) -> &str {
+pub(super) fn uname_to_release_arch(machine: &str) -> &str {
     match machine {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -38,7 +38,7 @@ pub(super) fn architecture(machine: &str) -> &str {
 }
 
 /// The architecture of a program, from `e_machine` in its header (elf(5)).
-fn architecture_of(program: &[u8]) -> Option<&'static str> {
+fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
     match program.strip_prefix(b"\x7fELF")?.get(14..16)? {
         [62, 0] => Some("amd64"),
         [183, 0] => Some("arm64"),
@@ -47,7 +47,7 @@ fn architecture_of(program: &[u8]) -> Option<&'static str> {
 }
 
 /// The path of the `netpipe-member` that belongs to a `netpipe`.
-pub(super) fn member_of(program: &Path) -> PathBuf {
+pub(super) fn find_member_binary(program: &Path) -> PathBuf {
     let places = ["netpipe-member", "../lib/netpipe/netpipe-member"];
     let [beside, apart] = places.map(|place| program.with_file_name(place));
     if !beside.exists() && apart.exists() {
@@ -57,19 +57,19 @@ pub(super) fn member_of(program: &Path) -> PathBuf {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).or_cannot("read", path)
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    fs::read(path).or_file_error("read", path)
 }
 
 /// One file of an archive or a package; none if it is missing or the archive is damaged.
-fn extract(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>> {
-    let file = fs::File::open(path).or_cannot("read", path)?;
+fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>> {
+    let file = fs::File::open(path).or_file_error("read", path)?;
     let (mut tar, mut unpacker) = (Command::new("tar"), None);
     if is_package {
         let mut command = Command::new("dpkg-deb");
         command.args(["--fsys-tarfile", "/dev/stdin"]).stdin(file);
         let started = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let child = unpacker.insert(started.or_failed(|| "cannot run dpkg-deb".into())?);
+        let child = unpacker.insert(started.or_fail_with(|| "cannot run dpkg-deb".into())?);
         tar.stdin(child.stdout.take().map_or_else(Stdio::null, Stdio::from));
     } else {
         tar.arg("-z").stdin(file);
@@ -78,14 +78,15 @@ fn extract(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>>
     // The command holds the pipe, on which dpkg-deb would otherwise wait.
     drop(tar);
     let _ = unpacker.map(|mut child| child.wait());
-    let ended = ended.or_failed(|| "cannot run tar".into())?;
+    let ended = ended.or_fail_with(|| "cannot run tar".into())?;
     Ok(ended.status.success().then_some(ended.stdout))
 }
 
-impl Release {
+impl ReleaseBinaries {
     fn from_file(path: &Path) -> Result<(&'static str, Self)> {
         let source = format!("`{}`", path.display());
-        let is_package = file::read_start(path, 8).or_cannot("read", path)? == b"!<arch>\n";
+        let is_package =
+            file::read_first_bytes(path, 8).or_file_error("read", path)? == b"!<arch>\n";
         let layouts: &[[&str; 2]] = if is_package {
             &[["./usr/bin/netpipe", "./usr/lib/netpipe/netpipe-member"]]
         } else {
@@ -95,11 +96,11 @@ impl Release {
             ]
         };
         for [netpipe, member] in layouts {
-            if let Some(netpipe) = extract(path, is_package, netpipe)?
-                && let Some(member) = extract(path, is_package, member)?
-                && let Some(architecture) = architecture_of(&netpipe)
+            if let Some(netpipe) = read_file_from_archive(path, is_package, netpipe)?
+                && let Some(member) = read_file_from_archive(path, is_package, member)?
+                && let Some(architecture) = parse_elf_arch(&netpipe)
             {
-                let package = is_package.then(|| read(path)).transpose()?;
+                let package = is_package.then(|| read_file(path)).transpose()?;
                 let release = Self {
                     source,
                     netpipe,
@@ -111,13 +112,13 @@ impl Release {
             }
         }
         let why = format!("{source} is not a release archive or a Debian package of netpipe");
-        Err(Error::usage(why).hint(format!(
+        Err(Error::usage(why).with_hint(format!(
             "pass a file such as netpipe-{VERSION}-linux-arm64.tar.gz, and compare it with SHA256SUMS"
         )))
     }
 
     /// Combines an archive and a package of one architecture. None for two files of one kind or of two releases.
-    fn combined(self, other: Self) -> Option<Self> {
+    fn merge_archive_and_package(self, other: Self) -> Option<Self> {
         if self.netpipe != other.netpipe {
             return None;
         }
@@ -131,26 +132,26 @@ impl Release {
     }
 }
 
-impl Releases {
+impl AvailableReleases {
     pub fn read(files: &[PathBuf]) -> Result<Self> {
-        let mut given = BTreeMap::<_, Release>::new();
+        let mut given = BTreeMap::<_, ReleaseBinaries>::new();
         for file in files {
-            let (architecture, mut release) = Release::from_file(file)?;
+            let (architecture, mut release) = ReleaseBinaries::from_file(file)?;
             if let Some(earlier) = given.remove(architecture) {
-                release = earlier.combined(release).ok_or_else(|| {
+                release = earlier.merge_archive_and_package(release).ok_or_else(|| {
                     Error::usage(format!(
                         "--from has conflicting files for {architecture}"
                     ))
-                    .hint("pass at most one archive and one package for each architecture, both of one release")
+                    .with_hint("pass at most one archive and one package for each architecture, both of one release")
                 })?;
             }
             given.insert(architecture, release);
         }
-        let program = runtime::program()?;
-        let own = Release {
+        let program = runtime::current_exe_path()?;
+        let own = ReleaseBinaries {
             source: "this host".into(),
-            netpipe: read(&program)?,
-            member: read(&member_of(&program))?,
+            netpipe: read_file(&program)?,
+            member: read_file(&find_member_binary(&program))?,
             package: Vec::new(),
             is_package: false,
         };
@@ -158,11 +159,14 @@ impl Releases {
     }
 
     /// The programs for a host with this `uname -m`.
-    pub(super) fn for_machine(&self, machine: &str) -> Result<&Release> {
-        let (wanted, own) = (architecture(machine), architecture(std::env::consts::ARCH));
+    pub(super) fn for_architecture(&self, machine: &str) -> Result<&ReleaseBinaries> {
+        let (wanted, own) = (
+            uname_to_release_arch(machine),
+            uname_to_release_arch(std::env::consts::ARCH),
+        );
         let found = self.given.get(wanted);
         found.or((wanted == own).then_some(&self.own)).ok_or_else(|| {
-            let wanted = shown(wanted);
+            let wanted = escape_truncated(wanted);
             let hint = match &*wanted {
                 "amd64" | "arm64" => format!(
                     "pass the release file for it: --from netpipe-{VERSION}-linux-{wanted}.tar.gz"
@@ -170,7 +174,7 @@ impl Releases {
                 _ => "release files exist only for amd64 and arm64, with a 64-bit kernel".into(),
             };
             let why = format!("its architecture is {wanted}, and this host's programs are for {own}");
-            Error::failed(why).hint(hint)
+            Error::failed(why).with_hint(hint)
         })
     }
 }
@@ -179,8 +183,8 @@ impl Releases {
 mod tests {
     use super::*;
 
-    fn release(source: &str, is_package: bool) -> Release {
-        Release {
+    fn sample_release(source: &str, is_package: bool) -> ReleaseBinaries {
+        ReleaseBinaries {
             source: source.into(),
             netpipe: Vec::new(),
             member: Vec::new(),
@@ -192,32 +196,47 @@ mod tests {
     #[test]
     fn the_header_tells_the_architecture() {
         let program = |machine: u8| [&b"\x7fELF"[..], &[0; 14], &[machine, 0]].concat();
-        assert_eq!(architecture_of(&program(62)), Some("amd64"));
-        assert_eq!(architecture_of(&program(183)), Some("arm64"));
-        assert_eq!(architecture_of(&program(40)), None);
-        assert_eq!(architecture_of(b"\x7fELF"), None);
+        assert_eq!(parse_elf_arch(&program(62)), Some("amd64"));
+        assert_eq!(parse_elf_arch(&program(183)), Some("arm64"));
+        assert_eq!(parse_elf_arch(&program(40)), None);
+        assert_eq!(parse_elf_arch(b"\x7fELF"), None);
     }
 
     #[test]
     fn a_given_file_comes_before_the_own_programs() {
-        let (own, given) = (release("own", false), BTreeMap::new());
-        let mut all = Releases { own, given };
+        let (own, given) = (sample_release("own", false), BTreeMap::new());
+        let mut all = AvailableReleases { own, given };
         let machine = std::env::consts::ARCH;
-        assert_eq!(all.for_machine(machine).unwrap().source, "own");
-        assert!(all.for_machine("armv7l").is_err());
-        all.given
-            .insert(architecture(machine), release("file", false));
-        assert_eq!(all.for_machine(machine).unwrap().source, "file");
+        assert_eq!(all.for_architecture(machine).unwrap().source, "own");
+        assert!(all.for_architecture("armv7l").is_err());
+        all.given.insert(
+            uname_to_release_arch(machine),
+            sample_release("file", false),
+        );
+        assert_eq!(all.for_architecture(machine).unwrap().source, "file");
     }
 
     #[test]
     fn an_architecture_has_at_most_one_archive_and_one_package() {
-        let both = release("a", true).combined(release("b", false)).unwrap();
+        let both = sample_release("a", true)
+            .merge_archive_and_package(sample_release("b", false))
+            .unwrap();
         assert!(both.source == "b" && !both.package.is_empty());
-        assert!(both.combined(release("c", true)).is_none());
-        let mut later = release("c", true);
+        assert!(
+            both.merge_archive_and_package(sample_release("c", true))
+                .is_none()
+        );
+        let mut later = sample_release("c", true);
         later.netpipe.push(1);
-        assert!(release("a", false).combined(later).is_none());
-        assert!(release("a", false).combined(release("b", false)).is_none());
+        assert!(
+            sample_release("a", false)
+                .merge_archive_and_package(later)
+                .is_none()
+        );
+        assert!(
+            sample_release("a", false)
+                .merge_archive_and_package(sample_release("b", false))
+                .is_none()
+        );
     }
 }

@@ -13,20 +13,20 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::destination::Destination;
-use super::facts::Facts;
+use super::destination::SshDestination;
+use super::facts::DeployHostFacts;
 use super::password;
-use super::protocol::{Lines, MARK, Reply, Request};
-use super::release::{Release, Releases, VERSION};
-use netpipe_base::{Context as _, Error, Kind, Result};
-use netpipe_spec::shown;
+use super::protocol::{InstallerReply, InstallerRequest, InterruptibleLineReader, MESSAGE_PREFIX};
+use super::release::{AvailableReleases, ReleaseBinaries, VERSION};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_spec::escape_truncated;
 use netpipe_sys::caller;
-use netpipe_sys::patience::tell;
+use netpipe_sys::patience::print;
 use netpipe_sys::signal::Interrupt;
 
 /// Replaces the shell by one of root's. sudo's prompt is a mark too, so no script handles the password. A sudo
 /// that refuses quotes the command, which therefore has its mark in two parts.
-const BECOME_ROOT: &str = r#"{
+const BECOME_ROOT_SCRIPT: &str = r#"{
 echo "@netpipe connected $SSH_CONNECTION"
 root='echo "@netpipe"" root $(uname -s) $(uname -m)"; exec sh'
 [ "$(id -u)" != 0 ] || exec sh -c "$root" 2>&1
@@ -37,7 +37,7 @@ exec sudo -S -p '@netpipe password
 "#;
 
 /// Receives the files into a directory that has room and allows programs to run, starts the installer, and cleans up.
-const STAGE: &str = r#"{
+const STAGE_BINARIES_SCRIPT: &str = r#"{
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin stage=
 umask 022; cd /
 trap 'rm -rf "$stage"' EXIT; trap 'exit 1' HUP INT TERM PIPE
@@ -71,25 +71,25 @@ const SSH_OPTIONS: [&str; 4] = [
     "-oServerAliveInterval=15",
 ];
 
-const LOG_IN: &str = "check that `ssh` alone can log in there from this shell";
+const SSH_LOGIN_HINT: &str = "check that `ssh` alone can log in there from this shell";
 
 /// How long the host may take to remove its temporary directory.
-const CLEAN_UP: Duration = Duration::from_secs(20);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a host may be silent or refuse input. The slowest step is an installation with dpkg on a memory card.
-const SILENCE: Duration = Duration::from_mins(10);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The same for a commit, which only deletes two files.
-const COMMIT: Duration = Duration::from_secs(60);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval of progress lines during a slow copy.
-const PROGRESS: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pipes to a shell on the host.
-struct Shell {
+struct RemoteShell {
     child: Child,
     input: Option<ChildStdin>,
-    output: Lines<ChildStdout>,
+    output: InterruptibleLineReader<ChildStdout>,
     /// The last line without a mark, which explains a failure.
     last_line: String,
     /// The longest silence; none until the login is done, because ssh may be asking the user.
@@ -97,16 +97,16 @@ struct Shell {
     interrupt: Interrupt,
 }
 
-impl Shell {
+impl RemoteShell {
     fn start(mut command: Command, interrupt: &Interrupt) -> Result<Self> {
         let program = command.get_program().display().to_string();
         let cannot = || format!("cannot run {program}");
         let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = started.or_failed(cannot)?;
+        let mut child = started.or_fail_with(cannot)?;
         let output = child.stdout.take().ok_or_else(|| Error::failed(cannot()))?;
         Ok(Self {
             input: child.stdin.take(),
-            output: Lines::new(output),
+            output: InterruptibleLineReader::new(output),
             child,
             last_line: String::new(),
             patience: None,
@@ -119,36 +119,36 @@ impl Shell {
         // A pipe that has room accepts this much without blocking (pipe(7)).
         for part in bytes.chunks(libc::PIPE_BUF) {
             let Some(input) = &mut self.input else { return };
-            match self.interrupt.wait_for_room(input, SILENCE) {
+            match self.interrupt.wait_writable(input, IDLE_TIMEOUT) {
                 Ok(true) if input.write_all(part).is_ok() => {}
                 Ok(true) => self.input = None,
-                Ok(false) => self.give_up(),
+                Ok(false) => self.close_input(),
                 Err(_) => return,
             }
         }
     }
 
     /// Closes the input, which has the host undo its changes, and waits for no further answer.
-    fn give_up(&mut self) {
+    fn close_input(&mut self) {
         self.input = None;
         self.patience = self.patience.and(Some(Duration::ZERO));
     }
 
     /// The text after the next mark.
-    fn receive(&mut self) -> Result<String> {
-        while let Some(line) = self.output.read(&self.interrupt, self.patience)? {
-            match line.split_once(MARK) {
+    fn receive_message(&mut self) -> Result<String> {
+        while let Some(line) = self.output.read_line(&self.interrupt, self.patience)? {
+            match line.split_once(MESSAGE_PREFIX) {
                 Some((_, message)) => return Ok(message.trim_end().into()),
                 None if line.trim().is_empty() => {}
                 None => self.last_line = line.trim().chars().take(300).collect(),
             }
         }
-        self.give_up();
+        self.close_input();
         Err(match (self.patience.is_some(), self.last_line.as_str()) {
-            (false, "") => Error::unreachable("ssh has failed").hint(LOG_IN),
+            (false, "") => Error::unreachable("ssh has failed").with_hint(SSH_LOGIN_HINT),
             (false, line) => {
                 Error::unreachable(format!("ssh has failed, and the host says: {line}"))
-                    .hint(LOG_IN)
+                    .with_hint(SSH_LOGIN_HINT)
             }
             (true, "") => {
                 Error::unreachable("the connection was lost, or the host is not responding")
@@ -157,25 +157,27 @@ impl Shell {
         })
     }
 
-    fn expect(&mut self, word: &str) -> Result<String> {
-        let message = self.receive()?;
-        let rest = message.strip_prefix(word).ok_or_else(unexpected)?;
+    fn expect_message(&mut self, word: &str) -> Result<String> {
+        let message = self.receive_message()?;
+        let rest = message
+            .strip_prefix(word)
+            .ok_or_else(unexpected_reply_error)?;
         Ok(rest.trim().into())
     }
 
     /// Returns the host's machine type, and the addresses of the client and the server as its SSH server sees them.
     fn become_root(&mut self, label: &str) -> Result<(String, [Option<IpAddr>; 2])> {
-        self.send(BECOME_ROOT.as_bytes());
-        let connection = self.expect("connected")?;
+        self.send(BECOME_ROOT_SCRIPT.as_bytes());
+        let connection = self.expect_message("connected")?;
         let ends = [0, 2].map(|nth| connection.split(' ').nth(nth)?.parse().ok());
-        self.patience = Some(SILENCE);
+        self.patience = Some(IDLE_TIMEOUT);
         self.last_line.clear();
         let mut prompt = format!("Password for sudo on {label}: ");
         loop {
-            let message = self.receive().map_err(|error| match error.kind() {
-                Kind::Unreachable if !self.last_line.is_empty() => {
+            let message = self.receive_message().map_err(|error| match error.kind() {
+                ErrorKind::Unreachable if !self.last_line.is_empty() => {
                     Error::failed(format!("sudo has refused: {}", self.last_line))
-                        .hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
+                        .with_hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
                 }
                 _ => error,
             })?;
@@ -183,51 +185,53 @@ impl Shell {
                 ["root", "Linux", machine] => return Ok((machine.into(), ends)),
                 ["root", ..] => return Err(Error::failed("it does not run Linux")),
                 ["password"] => {
-                    let typed = password::ask(&prompt, &self.interrupt)?;
+                    let typed = password::prompt_on_terminal(&prompt, &self.interrupt)?;
                     self.send(format!("{typed}\n").as_bytes());
                     prompt = format!("Try again. Password for sudo on {label}: ");
                 }
                 ["no-sudo"] => {
                     let why = "the user there is not root, and sudo is not installed";
-                    return Err(Error::failed(why).hint("log in as root, or install sudo there"));
+                    return Err(
+                        Error::failed(why).with_hint("log in as root, or install sudo there")
+                    );
                 }
-                _ => return Err(unexpected()),
+                _ => return Err(unexpected_reply_error()),
             }
         }
     }
 
     /// Copies the programs and starts the installer.
-    fn stage(&mut self, label: &str, release: &Release) -> Result<()> {
+    fn upload_and_start_installer(&mut self, label: &str, release: &ReleaseBinaries) -> Result<()> {
         self.last_line.clear();
-        self.send(STAGE.as_bytes());
+        self.send(STAGE_BINARIES_SCRIPT.as_bytes());
         let files = [&release.netpipe, &release.member, &release.package];
         let total: usize = files.iter().map(|file| file.len()).sum();
         let size = format!("{} MiB", total.div_ceil(1 << 20));
-        tell(&format!("{label}: copying the programs ({size})"));
-        self.expect("total")?;
+        print(&format!("{label}: copying the programs ({size})"));
+        self.expect_message("total")?;
         self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
         let (mut sent, mut told) = (0, Instant::now());
         for file in files {
-            if self.receive()? == "no-room" {
+            if self.receive_message()? == "no-room" {
                 let why = format!(
                     "it has no room for {size} of programs in /var/tmp, /usr/local/lib or /run"
                 );
                 return Err(Error::failed(why)
-                    .hint("free some space in one of these that is not mounted `noexec`"));
+                    .with_hint("free some space in one of these that is not mounted `noexec`"));
             }
             self.send(format!("{}\n", file.len()).as_bytes());
-            self.expect("data")?;
+            self.expect_message("data")?;
             for part in file.chunks(1 << 16) {
-                self.interrupt.check()?;
+                self.interrupt.fail_if_interrupted()?;
                 self.send(part);
                 sent += part.len();
-                if told.elapsed() > PROGRESS {
-                    tell(&format!("{label}: copied {} %", sent * 100 / total));
+                if told.elapsed() > PROGRESS_INTERVAL {
+                    print(&format!("{label}: copied {} %", sent * 100 / total));
                     told = Instant::now();
                 }
             }
         }
-        let (source, message) = (&release.source, self.receive()?);
+        let (source, message) = (&release.source, self.receive_message()?);
         let hint = format!("pass a release archive of netpipe {VERSION} with --from");
         let why = match message.strip_prefix("version netpipe ") {
             Some(VERSION) => {
@@ -236,27 +240,28 @@ impl Shell {
             }
             Some(other) => format!(
                 "{source} has version {}, and this program has {VERSION}",
-                shown(other)
+                escape_truncated(other)
             ),
             None => format!(
                 "the programs of {source} do not run there: {}",
                 self.last_line
             ),
         };
-        Err(Error::failed(why).hint(hint))
+        Err(Error::failed(why).with_hint(hint))
     }
 
-    fn reply(&mut self) -> Result<Reply> {
-        serde_json::from_str(&self.receive()?).map_err(|_| unexpected())
+    fn receive_reply(&mut self) -> Result<InstallerReply> {
+        serde_json::from_str(&self.receive_message()?).map_err(|_| unexpected_reply_error())
     }
 }
 
-impl Drop for Shell {
+impl Drop for RemoteShell {
     fn drop(&mut self) {
         self.input = None;
-        let deadline = Interrupt::default().deadline(CLEAN_UP, Duration::from_millis(10));
+        let deadline =
+            Interrupt::default().retry_deadline(CLEANUP_TIMEOUT, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {
-            if self.patience.is_none() || !deadline.wait().unwrap_or(false) {
+            if self.patience.is_none() || !deadline.sleep_before_retry().unwrap_or(false) {
                 // Unlike SIGKILL, this lets ssh restore the terminal after a prompt.
                 let _ = kill(
                     Pid::from_raw(self.child.id().cast_signed()),
@@ -268,14 +273,14 @@ impl Drop for Shell {
     }
 }
 
-pub fn unexpected() -> Error {
+pub fn unexpected_reply_error() -> Error {
     Error::failed("it has sent an unexpected answer")
 }
 
-pub struct Session {
+pub struct InstallerSession {
     /// The host's name in messages.
     pub label: String,
-    pub facts: Facts,
+    pub facts: DeployHostFacts,
     /// The address at which the host's SSH server was reached.
     pub server: Option<IpAddr>,
     /// The address from which it was reached: that of this host, of a NAT, or of a jump host.
@@ -284,36 +289,36 @@ pub struct Session {
     pub is_package: bool,
     /// The warnings that were shown.
     warnings: BTreeSet<String>,
-    shell: Shell,
+    shell: RemoteShell,
 }
 
-impl Session {
+impl InstallerSession {
     /// Connects to a destination, or without one to this host.
     pub fn open(
         label: &str,
-        destination: Option<&Destination>,
-        releases: &Releases,
+        destination: Option<&SshDestination>,
+        releases: &AvailableReleases,
         interrupt: &Interrupt,
     ) -> Result<Self> {
-        tell(&format!("{label}: connecting"));
+        print(&format!("{label}: connecting"));
         // Ctrl-C must not end the connection, which is needed to undo the changes.
         let mut command = Command::new(destination.map_or("sh", |_| "ssh"));
         if let Some(destination) = destination {
             command.args(SSH_OPTIONS);
             command.args(["--", &destination.to_string(), "sh"]);
-            caller::prepare(&mut command)?;
+            caller::set_command_user_and_env(&mut command)?;
         } else {
             command.process_group(0);
         }
-        let mut shell = Shell::start(command, interrupt)?;
+        let mut shell = RemoteShell::start(command, interrupt)?;
         let (machine, [client, server]) = shell.become_root(label)?;
-        let release = releases.for_machine(&machine)?;
-        shell.stage(label, release)?;
-        tell(&format!("{label}: checking the host"));
-        let facts = match shell.reply()? {
-            Reply::Facts(facts) => *facts,
-            Reply::Failed(failure) => return Err(failure.into()),
-            _ => return Err(unexpected()),
+        let release = releases.for_architecture(&machine)?;
+        shell.upload_and_start_installer(label, release)?;
+        print(&format!("{label}: checking the host"));
+        let facts = match shell.receive_reply()? {
+            InstallerReply::Facts(facts) => *facts,
+            InstallerReply::Failed(failure) => return Err(failure.into()),
+            _ => return Err(unexpected_reply_error()),
         };
         Ok(Self {
             label: label.into(),
@@ -326,20 +331,21 @@ impl Session {
         })
     }
 
-    fn send(&mut self, request: &Request) -> Result<()> {
-        let line = serde_json::to_string(request).or_failed(|| "cannot write a request".into())?;
+    fn send_request(&mut self, request: &InstallerRequest) -> Result<()> {
+        let line =
+            serde_json::to_string(request).or_fail_with(|| "cannot write a request".into())?;
         self.shell.send(format!("{line}\n").as_bytes());
         Ok(())
     }
 
     /// The next reply, after showing the progress and the warnings before it.
-    fn answer(&mut self) -> Result<Reply> {
+    fn receive_final_reply(&mut self) -> Result<InstallerReply> {
         loop {
-            match self.shell.reply()? {
-                Reply::Progress(text) => tell(&format!("{}: {text}", self.label)),
-                Reply::Warning(text) => {
+            match self.shell.receive_reply()? {
+                InstallerReply::Progress(text) => print(&format!("{}: {text}", self.label)),
+                InstallerReply::Warning(text) => {
                     if self.warnings.insert(text.clone()) {
-                        tell(&format!("warning: {}: {text}", self.label));
+                        print(&format!("warning: {}: {text}", self.label));
                     }
                 }
                 reply => return Ok(reply),
@@ -347,17 +353,17 @@ impl Session {
         }
     }
 
-    pub fn ask(&mut self, request: &Request) -> Result<()> {
-        match self.query(request)? {
-            Reply::Done => Ok(()),
-            _ => Err(unexpected()),
+    pub fn send_and_expect_done(&mut self, request: &InstallerRequest) -> Result<()> {
+        match self.send_and_receive(request)? {
+            InstallerReply::Done => Ok(()),
+            _ => Err(unexpected_reply_error()),
         }
     }
 
-    pub fn query(&mut self, request: &Request) -> Result<Reply> {
-        self.send(request)?;
-        match self.answer()? {
-            Reply::Failed(failure) => Err(failure.into()),
+    pub fn send_and_receive(&mut self, request: &InstallerRequest) -> Result<InstallerReply> {
+        self.send_request(request)?;
+        match self.receive_final_reply()? {
+            InstallerReply::Failed(failure) => Err(failure.into()),
             reply => Ok(reply),
         }
     }
@@ -365,29 +371,29 @@ impl Session {
     /// Makes the changes permanent. A signal does not stop this, because the outcome would be unknown.
     pub fn commit(&mut self) -> Result<()> {
         let interrupt = std::mem::take(&mut self.shell.interrupt);
-        self.shell.patience = Some(COMMIT);
-        let done = self.ask(&Request::Commit);
+        self.shell.patience = Some(COMMIT_TIMEOUT);
+        let done = self.send_and_expect_done(&InstallerRequest::Commit);
         self.shell.interrupt = interrupt;
         let hint = "the host may have kept or undone the changes; see `netpipe fabric status`";
-        done.map_err(|error| error.hint(hint))
+        done.map_err(|error| error.with_hint(hint))
     }
 
     /// Undoes the changes after `error`, and adds the outcome to its hints. `undone` is the hint for success.
     pub fn undo(&mut self, error: Error, undone: &str) -> Error {
-        tell(&format!("{}: undoing the changes", self.label));
+        print(&format!("{}: undoing the changes", self.label));
         // A second signal ends the wait.
-        self.shell.interrupt.clear();
+        self.shell.interrupt.clear_received_signal();
         let mut outcome = || {
-            self.send(&Request::Undo)?;
+            self.send_request(&InstallerRequest::Undo)?;
             loop {
                 // The answer to an interrupted request comes first.
-                if let Reply::Undone(failure) = self.answer()? {
+                if let InstallerReply::Undone(failure) = self.receive_final_reply()? {
                     return Ok::<_, Error>(failure.map(Error::from));
                 }
             }
         };
         let (outcome, label) = (outcome(), &self.label);
-        error.hint(match outcome {
+        error.with_hint(match outcome {
             Ok(None) => undone.into(),
             Ok(Some(why)) => format!("not all changes on `{label}` were undone: {why}"),
             Err(_) => format!(

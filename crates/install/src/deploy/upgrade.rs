@@ -6,25 +6,25 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::destination::{self, Destination};
-use super::monitor::{FabricMonitor, MARGIN, error_of};
-use super::programs::Method;
-use super::protocol::Request;
-use super::release::Releases;
-use super::session::Session;
-use super::{Action, checks};
+use super::destination::{self, SshDestination};
+use super::monitor::{COMMIT_TIMEOUT_MARGIN, FabricMonitor, finding_to_error};
+use super::programs::InstallMethod;
+use super::protocol::InstallerRequest;
+use super::release::AvailableReleases;
+use super::session::InstallerSession;
+use super::{HostDeployOutcome, checks};
 use netpipe_base::{Error, Result};
 use netpipe_context::HostOptions;
 use netpipe_registry::host;
-use netpipe_spec::{listed, shown};
-use netpipe_sys::patience::tell;
+use netpipe_spec::{escape_truncated, join_with_commas};
+use netpipe_sys::patience::print;
 use netpipe_sys::signal::Interrupt;
 
-pub struct Upgrade<'a> {
+pub struct FabricUpgradeCommand<'a> {
     pub options: &'a HostOptions,
-    pub releases: &'a Releases,
+    pub releases: &'a AvailableReleases,
     /// The destinations of `--ssh`, by host name.
-    pub destinations: &'a BTreeMap<String, Destination>,
+    pub destinations: &'a BTreeMap<String, SshDestination>,
     pub user: Option<&'a str>,
     /// How long each host may take to become healthy.
     pub timeout: Duration,
@@ -32,62 +32,69 @@ pub struct Upgrade<'a> {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Upgraded {
+pub struct UpgradedHost {
     pub host: String,
     /// The version that its agent had.
     pub from: String,
-    pub action: Action,
+    pub action: HostDeployOutcome,
 }
 
 /// A host that has passed the checks.
-struct Checked {
-    session: Session,
-    method: Method,
+struct CheckedHost {
+    session: InstallerSession,
+    method: InstallMethod,
     from: String,
 }
 
-fn cannot(name: &str) -> impl Fn(Error) -> Error {
-    move |error| error.while_doing(&format!("cannot upgrade `{}`", shown(name)))
+fn cannot_upgrade_error(name: &str) -> impl Fn(Error) -> Error {
+    move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_truncated(name)))
 }
 
 /// The destination of a host: the given one, else the saved one, else its address. `user` applies unless the given
 /// destination has a user.
-fn choose(
-    given: Option<&Destination>,
-    saved: Option<&Destination>,
+fn choose_ssh_destination(
+    given: Option<&SshDestination>,
+    saved: Option<&SshDestination>,
     address: Option<IpAddr>,
     user: Option<&str>,
-) -> Result<Option<Destination>> {
+) -> Result<Option<SshDestination>> {
     let found = given.or(saved).cloned().or(address.map(Into::into));
-    match user.filter(|_| !given.is_some_and(Destination::has_user)) {
+    match user.filter(|_| !given.is_some_and(SshDestination::has_user)) {
         Some(user) => found.map(|it| it.with_user(user)).transpose(),
         None => Ok(found),
     }
 }
 
-impl Upgrade<'_> {
-    fn monitor(&self) -> FabricMonitor<'_> {
+impl FabricUpgradeCommand<'_> {
+    fn fabric_monitor(&self) -> FabricMonitor<'_> {
         let (options, interrupt) = (self.options, self.interrupt);
         FabricMonitor { options, interrupt }
     }
 
     /// `report` gets the hosts that are done, also if a later one fails.
-    pub fn run(&self, report: &mut Vec<Upgraded>) -> Result<()> {
-        if self.monitor().context()?.membership.is_none() {
-            return Err(netpipe_fabric::no_fabric());
+    pub fn run(&self, report: &mut Vec<UpgradedHost>) -> Result<()> {
+        if self.fabric_monitor().open_context()?.membership.is_none() {
+            return Err(netpipe_fabric::not_in_fabric_error());
         }
-        let hosts = self.check().map_err(|it| it.hint("no host was changed"))?;
+        let hosts = self
+            .connect_and_check_hosts()
+            .map_err(|it| it.with_hint("no host was changed"))?;
         let names = Vec::from_iter(hosts.iter().map(|it| it.session.facts.name.clone()));
         for (name, host) in names.iter().zip(hosts) {
-            match self.upgrade(name, host).map_err(cannot(name)) {
+            match self
+                .upgrade_host(name, host)
+                .map_err(cannot_upgrade_error(name))
+            {
                 Ok(upgraded) => report.push(upgraded),
                 Err(mut error) => {
                     let (done, rest) = names.split_at(report.len());
-                    let list = |names: &[String]| listed(names.iter().map(|name| shown(name)));
+                    let list = |names: &[String]| {
+                        join_with_commas(names.iter().map(|name| escape_truncated(name)))
+                    };
                     if !done.is_empty() {
-                        error = error.hint(format!("upgraded: {}", list(done)));
+                        error = error.with_hint(format!("upgraded: {}", list(done)));
                     }
-                    return Err(error.hint(format!("not upgraded: {}", list(rest))).hint(
+                    return Err(error.with_hint(format!("not upgraded: {}", list(rest))).with_hint(
                         "see `journalctl -u netpipe-agent` on that host, and run the same command again to continue",
                     ));
                 }
@@ -97,23 +104,28 @@ impl Upgrade<'_> {
     }
 
     /// The hosts of a healthy fabric in the order of the upgrade. This host has no destination.
-    fn destinations(&self) -> Result<Vec<(String, Option<Destination>)>> {
-        let mut status = self.monitor().calm(Duration::ZERO)?;
+    fn list_hosts_in_upgrade_order(&self) -> Result<Vec<(String, Option<SshDestination>)>> {
+        let mut status = self.fabric_monitor().wait_until_stable(Duration::ZERO)?;
         if let Some(fault) = status.faults.first() {
-            let error = error_of(fault).while_doing("the fabric has a fault");
+            let error = finding_to_error(fault).with_prefix("the fabric has a fault");
             return Err(
-                error.hint("an upgrade needs a healthy fabric; see `netpipe fabric status`")
+                error.with_hint("an upgrade needs a healthy fabric; see `netpipe fabric status`")
             );
         }
         let is_known = |name: &&String| status.hosts.iter().any(|host| host.name == **name);
         if let Some(name) = self.destinations.keys().find(|name| !is_known(name)) {
             let why = format!(
                 "--ssh specifies `{}`, which is not a host of the fabric",
-                shown(name)
+                escape_truncated(name)
             );
-            return Err(Error::not_found(why).hint("see `netpipe fabric status`"));
+            return Err(Error::not_found(why).with_hint("see `netpipe fabric status`"));
         }
-        let saved = destination::saved(&self.options.completed()?.directory());
+        let saved = destination::load_saved(
+            &self
+                .options
+                .with_settings_file_defaults()?
+                .state_dir_or_default(),
+        );
         status.hosts.sort_by_key(|host| host.this_host);
         let all = status.hosts.into_iter().map(|host| {
             if host.this_host {
@@ -122,34 +134,45 @@ impl Upgrade<'_> {
             // The address of a host behind NAT is its router's.
             let (name, address) = (&host.name, (!host.behind_nat).then_some(host.address));
             let given = self.destinations.get(name);
-            match choose(given, saved.get(name), address, self.user)? {
-                None => Err(cannot(name)(Error::usage("it is behind NAT")).hint(format!(
-                    "specify its destination: --ssh {}=USER@HOST",
-                    shown(name)
-                ))),
+            match choose_ssh_destination(given, saved.get(name), address, self.user)? {
+                None => Err(cannot_upgrade_error(name)(Error::usage("it is behind NAT"))
+                    .with_hint(format!(
+                        "specify its destination: --ssh {}=USER@HOST",
+                        escape_truncated(name)
+                    ))),
                 found => Ok((host.name, found)),
             }
         });
         all.collect()
     }
 
-    fn check(&self) -> Result<Vec<Checked>> {
-        let (all, known) = (self.destinations()?, self.monitor().known()?);
-        let agents = host::agents(self.monitor().context()?.records.kv()?)?;
+    fn connect_and_check_hosts(&self) -> Result<Vec<CheckedHost>> {
+        let (all, known) = (
+            self.list_hosts_in_upgrade_order()?,
+            self.fabric_monitor().read_known_hosts()?,
+        );
+        let agents =
+            host::list_running_agents(self.fabric_monitor().open_context()?.records.kv()?)?;
         for (name, agent) in &agents {
-            checks::refuse_downgrade(&agent.release).map_err(cannot(name))?;
+            checks::reject_downgrade(&agent.release).map_err(cannot_upgrade_error(name))?;
         }
-        let check = |name: &str, destination: Option<&Destination>| {
-            let opened = Session::open(&shown(name), destination, self.releases, self.interrupt);
+        let check = |name: &str, destination: Option<&SshDestination>| {
+            let opened = InstallerSession::open(
+                &escape_truncated(name),
+                destination,
+                self.releases,
+                self.interrupt,
+            );
             let session = opened.map_err(|error| match destination {
-                Some(tried) if error.kind() == netpipe_base::Kind::Unreachable => error.hint(
-                    format!("the destination was `{tried}`; --user and --ssh specify another one"),
-                ),
+                Some(tried) if error.kind() == netpipe_base::ErrorKind::Unreachable => error
+                    .with_hint(format!(
+                        "the destination was `{tried}`; --user and --ssh specify another one"
+                    )),
                 _ => error,
             })?;
-            known.require_host(name, &session.facts)?;
-            Ok(Checked {
-                method: checks::method(&session.facts, session.is_package)?,
+            known.require_expected_host(name, &session.facts)?;
+            Ok(CheckedHost {
+                method: checks::choose_install_method(&session.facts, session.is_package)?,
                 from: agents
                     .get(name)
                     .map(|it| it.release.clone())
@@ -158,55 +181,58 @@ impl Upgrade<'_> {
             })
         };
         let all = all.iter();
-        all.map(|(name, it)| check(name, it.as_ref()).map_err(cannot(name)))
+        all.map(|(name, it)| check(name, it.as_ref()).map_err(cannot_upgrade_error(name)))
             .collect()
     }
 
-    fn upgrade(&self, name: &str, host: Checked) -> Result<Upgraded> {
-        let Checked {
+    fn upgrade_host(&self, name: &str, host: CheckedHost) -> Result<UpgradedHost> {
+        let CheckedHost {
             mut session,
             method,
             from,
         } = host;
-        self.interrupt.check()?;
-        let outcome = |action| Upgraded {
+        self.interrupt.fail_if_interrupted()?;
+        let outcome = |action| UpgradedHost {
             host: name.into(),
             from: from.clone(),
             action,
         };
-        let keeps_programs = matches!(method, Method::Keep(_));
+        let keeps_programs = matches!(method, InstallMethod::Keep(_));
         if keeps_programs && (session.facts.installed.as_ref()).is_some_and(|it| it.is_running) {
-            return Ok(outcome(Action::Unchanged));
+            return Ok(outcome(HostDeployOutcome::Unchanged));
         }
-        let request = Request::Install {
+        let request = InstallerRequest::Install {
             method,
             token: None,
             advertise: None,
-            patience: self.timeout + MARGIN,
+            patience: self.timeout + COMMIT_TIMEOUT_MARGIN,
         };
-        let healthy = session.ask(&request).and_then(|()| {
-            tell(&format!(
+        let healthy = session.send_and_expect_done(&request).and_then(|()| {
+            print(&format!(
                 "{}: waiting until the host is healthy",
                 session.label
             ));
             let known = &session.facts.problems;
-            self.monitor().await_upgraded(name, known, self.timeout)
+            self.fabric_monitor()
+                .wait_until_upgraded(name, known, self.timeout)
         });
         let Err(error) = healthy else {
-            return session.commit().map(|()| outcome(Action::Upgraded));
+            return session
+                .commit()
+                .map(|()| outcome(HostDeployOutcome::Upgraded));
         };
         let undone = if keeps_programs {
             "keeps the new programs, because they were installed before this command"
         } else {
             "has its earlier programs again"
         };
-        Err(session.undo(error, &format!("`{}` {undone}", shown(name))))
+        Err(session.undo(error, &format!("`{}` {undone}", escape_truncated(name))))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::choose;
+    use super::choose_ssh_destination;
 
     #[test]
     fn the_most_specific_destination_and_user_are_used() {
@@ -218,7 +244,7 @@ mod tests {
             (None, None, Some("c"), "c@192.0.2.1"),
         ] {
             let [given, saved] = [given, saved].map(|it| it.map(|text| text.parse().unwrap()));
-            let found = choose(
+            let found = choose_ssh_destination(
                 given.as_ref(),
                 saved.as_ref(),
                 "192.0.2.1".parse().ok(),
@@ -226,6 +252,9 @@ mod tests {
             );
             assert_eq!(found.unwrap().unwrap().to_string(), expected);
         }
-        assert_eq!(choose(None, None, None, Some("c")).unwrap(), None);
+        assert_eq!(
+            choose_ssh_destination(None, None, None, Some("c")).unwrap(),
+            None
+        );
     }
 }

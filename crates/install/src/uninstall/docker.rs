@@ -5,22 +5,26 @@ use std::path::PathBuf;
 
 use netpipe_base::{Error, Result};
 use netpipe_containers::endpoint;
-use netpipe_containers::networks::DRIVER;
+use netpipe_containers::networks::DRIVER_NAME;
 use netpipe_context::{Context, agent};
 use netpipe_engines::docker::kept;
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 
-pub(super) struct Network {
+pub(super) struct DockerNetworkToRemove {
     socket: PathBuf,
     name: String,
     containers: Vec<String>,
 }
 
-impl fmt::Display for Network {
+impl fmt::Display for DockerNetworkToRemove {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Docker's network {}", shown(&self.name))?;
+        write!(f, "Docker's network {}", escape_truncated(&self.name))?;
         if !self.containers.is_empty() {
-            let names: Vec<_> = self.containers.iter().map(|name| shown(name)).collect();
+            let names: Vec<_> = self
+                .containers
+                .iter()
+                .map(|name| escape_truncated(name))
+                .collect();
             write!(f, ", which disconnects {}", names.join(", "))?;
         }
         Ok(())
@@ -28,12 +32,13 @@ impl fmt::Display for Network {
 }
 
 /// The sockets at which a Docker answers.
-fn sockets(ctx: &Context) -> Vec<PathBuf> {
-    let mut sockets = agent::status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
+fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
+    let mut sockets =
+        agent::query_status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
     if sockets.is_empty() {
         sockets.extend(endpoint::find(ctx.engine.as_deref()));
     }
-    kept::awake(&sockets).cloned().collect()
+    kept::running_docker_sockets(&sockets).cloned().collect()
 }
 
 fn is_installed() -> bool {
@@ -41,16 +46,16 @@ fn is_installed() -> bool {
     std::env::split_paths(&path).any(|directory| directory.join("docker").exists())
 }
 
-fn listed(ctx: &Context) -> Result<Vec<Network>> {
+fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
     let mut all = Vec::new();
-    for socket in &sockets(ctx) {
-        let mut engine = kept::engine_at(socket)?;
-        let names = engine.networks_of(DRIVER, &ctx.interrupt);
+    for socket in &list_live_sockets(ctx) {
+        let mut engine = kept::connect_to_engine(socket)?;
+        let names = engine.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
         let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
         for name in names {
-            all.push(Network {
+            all.push(DockerNetworkToRemove {
                 socket: socket.clone(),
-                containers: engine.containers_in(&name, &ctx.interrupt)?,
+                containers: engine.list_containers_in_network(&name, &ctx.interrupt)?,
                 name,
             });
         }
@@ -60,30 +65,36 @@ fn listed(ctx: &Context) -> Result<Vec<Network>> {
 
 /// # Errors
 /// A conflict if Docker has networks that it cannot remove, because it or the agent is stopped.
-pub(super) fn networks(ctx: &Context) -> Result<Vec<Network>> {
-    let all = listed(ctx)?;
-    let is_served = agent::status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
+pub(super) fn list_removable_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
+    let all = list_netpipe_networks(ctx)?;
+    let is_served = agent::query_status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
     if !all.is_empty() && !is_served {
         let why = "Docker can remove its netpipe networks only while the agent's plugin is running";
-        return Err(Error::conflict(why).hint("run `netpipe setup` first"));
+        return Err(Error::conflict(why).with_hint("run `netpipe setup` first"));
     }
-    if sockets(ctx).is_empty() && is_installed() && !ctx.registry()?.docker_networks()?.is_empty() {
+    if list_live_sockets(ctx).is_empty()
+        && is_installed()
+        && !ctx.registry()?.docker_networks()?.is_empty()
+    {
         let why = "Docker has netpipe networks, and cannot remove them while it is stopped";
-        return Err(Error::conflict(why).hint("start Docker first"));
+        return Err(Error::conflict(why).with_hint("start Docker first"));
     }
     Ok(all)
 }
 
-pub(super) fn remove_all(ctx: &Context) -> Result<()> {
-    for network in listed(ctx)? {
-        let (mut engine, name) = (kept::engine_at(&network.socket)?, &network.name);
+pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
+    for network in list_netpipe_networks(ctx)? {
+        let (mut engine, name) = (kept::connect_to_engine(&network.socket)?, &network.name);
         for container in &network.containers {
             // The container may have gone meanwhile. If it is still connected, the removal says so.
-            let _ = engine.disconnect(name, container, &ctx.interrupt);
+            let _ = engine.disconnect_container(name, container, &ctx.interrupt);
         }
-        let doing = format!("cannot remove Docker's network `{}`", shown(name));
+        let doing = format!(
+            "cannot remove Docker's network `{}`",
+            escape_truncated(name)
+        );
         let removed = engine.remove_network(name, &ctx.interrupt);
-        removed.map_err(|error| error.while_doing(&doing))?;
+        removed.map_err(|error| error.with_prefix(&doing))?;
     }
     Ok(())
 }

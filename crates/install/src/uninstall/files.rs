@@ -4,24 +4,28 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::HostOptions;
 use netpipe_context::records::membership;
 
 /// Whether a state directory is netpipe's alone. Any but the default one may have the user's files too.
-fn is_own(state_dir: &Path) -> bool {
-    state_dir == HostOptions::default().directory()
+fn is_default_state_dir(state_dir: &Path) -> bool {
+    state_dir == HostOptions::default().state_dir_or_default()
 }
 
-pub(super) fn describe(state_dir: &Path) -> Option<String> {
+pub(super) fn describe_state_dir(state_dir: &Path) -> Option<String> {
     let text = format!(
         "{}, with its records, keys and backups",
         state_dir.display()
     );
-    (is_own(state_dir) && state_dir.exists()).then_some(text)
+    (is_default_state_dir(state_dir) && state_dir.exists()).then_some(text)
 }
 
-pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)) -> Result<()> {
+pub(super) fn remove_state_and_journals(
+    state_dir: &Path,
+    journals: &[PathBuf],
+    warn: &dyn Fn(&str),
+) -> Result<()> {
     for journal in journals {
         let _ = fs::remove_file(journal);
         // The directories stay while another state directory has its journal there.
@@ -34,22 +38,22 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
     let Ok(own) = fs::metadata(state_dir) else {
         return Ok(());
     };
-    if !is_own(state_dir) {
+    if !is_default_state_dir(state_dir) {
         keep(state_dir, "it may contain files that are not netpipe's");
         return Ok(());
     }
-    let entries = fs::read_dir(state_dir).or_cannot("remove", state_dir)?;
+    let entries = fs::read_dir(state_dir).or_file_error("remove", state_dir)?;
     for entry in entries.flatten() {
         let path = entry.path();
-        let about = entry.metadata().or_cannot("remove", &path)?;
+        let about = entry.metadata().or_file_error("remove", &path)?;
         if !about.is_dir() {
-            fs::remove_file(&path).or_cannot("remove", &path)?;
+            fs::remove_file(&path).or_file_error("remove", &path)?;
         } else if about.dev() != own.dev() {
             keep(&path, "it is a mount point");
-        } else if has_members_data(&path) {
+        } else if has_raft_member_data(&path) {
             keep(&path, "it has the data of a member");
         } else {
-            fs::remove_dir_all(&path).or_cannot("remove", &path)?;
+            fs::remove_dir_all(&path).or_file_error("remove", &path)?;
         }
     }
     // It may be a mount point, or a link to one.
@@ -59,17 +63,17 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
 
 /// Removes the backups, with the copies of the store that former members have left there.
 pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
-    let path = membership::backups(state_dir);
+    let path = membership::backup_dir_path(state_dir);
     let device = |path: &Path| fs::symlink_metadata(path).ok().map(|about| about.dev());
-    if is_own(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
-        fs::remove_dir_all(&path).or_cannot("remove", &path)?;
+    if is_default_state_dir(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
+        fs::remove_dir_all(&path).or_file_error("remove", &path)?;
     }
     Ok(())
 }
 
 /// Whether a directory has a member's data, also such that `fabric leave --force` has set aside. It may be the
 /// last copy of other hosts' records.
-fn has_members_data(path: &Path) -> bool {
+fn has_raft_member_data(path: &Path) -> bool {
     let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
     path.ends_with("cluster")
         || path.join("member.json").exists()
@@ -78,7 +82,7 @@ fn has_members_data(path: &Path) -> bool {
 
 pub(super) fn remove_settings(path: &Path) -> Result<()> {
     if path.exists() {
-        fs::remove_file(path).or_cannot("remove", path)?;
+        fs::remove_file(path).or_file_error("remove", path)?;
     }
     // The directory stays if it has the user's keys.
     let _ = path.parent().map(fs::remove_dir);

@@ -14,61 +14,63 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::File;
+use netpipe_context::records::membership::FabricFile;
 use netpipe_context::settings_file::{self, SettingsFile};
-use netpipe_context::{Context, HostOptions, Purpose, Settings, agent};
+use netpipe_context::{Context, HostOptions, HostSettings, StoreAccess, agent};
 use netpipe_engines::docker::kept;
-use netpipe_host::setup::{Places, Plan, Step, systemd};
-use netpipe_spec::shown;
-use netpipe_store::local::taken::was_taken;
+use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
+use netpipe_spec::escape_truncated;
+use netpipe_store::local::taken::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 use netpipe_tenants::mesh;
 
 /// The time that an agent without systemd gets to exit.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct Uninstall {
+pub struct Uninstaller {
     /// The given options, completed by the host's settings.
     options: HostOptions,
-    places: Places,
+    places: SetupPaths,
 }
 
-impl Uninstall {
+impl Uninstaller {
     /// # Errors
     /// A conflict on the host of a member, whose data other hosts may need.
-    pub fn new(given: &HostOptions, places: Places) -> Result<Self> {
-        let file = SettingsFile::below(&places.root)?;
-        let options = given.over(&file.options);
-        if !places.is_host && options.own_directory().is_none() {
+    pub fn new(given: &HostOptions, places: SetupPaths) -> Result<Self> {
+        let file = SettingsFile::load_from_root(&places.root)?;
+        let options = given.with_defaults_from(&file.options);
+        if !places.is_host && options.custom_state_dir().is_none() {
             let why = "--all removes the links of this host, but --root names another system";
-            return Err(Error::usage(why).hint("leave one of the two out"));
+            return Err(Error::usage(why).with_hint("leave one of the two out"));
         }
-        if file.member.is_some() || was_taken(&options.directory()) {
+        if file.member.is_some() || is_taken_over_by_member(&options.state_dir_or_default()) {
             return Err(
                 Error::conflict("this host runs a member of a shared store, which other hosts may need")
-                    .hint("remove the member from its cluster (netpipe kv member remove), or return the last member's records to its host (netpipe kv take-back)")
-                    .hint(format!("then delete the table [member] in `{}`", file.path.display())),
+                    .with_hint("remove the member from its cluster (netpipe kv member remove), or return the last member's records to its host (netpipe kv take-back)")
+                    .with_hint(format!("then delete the table [member] in `{}`", file.path.display())),
             );
         }
         Ok(Self { options, places })
     }
 
-    fn context(&self, purpose: Purpose, interrupt: &Interrupt) -> Result<Context> {
-        self.options.checked()?.context(purpose, interrupt.clone())
+    fn open_context(&self, purpose: StoreAccess, interrupt: &Interrupt) -> Result<Context> {
+        self.options
+            .to_settings_with_fabric()?
+            .build_context(purpose, interrupt.clone())
     }
 
-    fn plan(&self, interrupt: &Interrupt) -> Result<Plan> {
-        Plan::undo_all(&self.options, self.places.clone(), interrupt.clone())
+    fn plan_setup_undo(&self, interrupt: &Interrupt) -> Result<SetupPlan> {
+        SetupPlan::plan_undo_all(&self.options, self.places.clone(), interrupt.clone())
     }
 
     /// Describes each thing that [`Self::run`] removes. It changes nothing.
-    pub fn list(&self, warn: &dyn Fn(&str)) -> Result<Vec<String>> {
+    pub fn describe_removals(&self, warn: &dyn Fn(&str)) -> Result<Vec<String>> {
         let interrupt = Interrupt::default();
-        let ctx = self.context(Purpose::Report, &interrupt)?;
+        let ctx = self.open_context(StoreAccess::Report, &interrupt)?;
         let mut all = Vec::new();
         if ctx.membership.is_some() {
-            if mesh::hosts(&ctx)?.0.len() > 1 {
+            if mesh::read_hosts(&ctx)?.0.len() > 1 {
                 all.push("this host from its fabric, whose other hosts keep their networks".into());
             } else {
                 all.push("the whole fabric, since this is its last host".into());
@@ -76,43 +78,52 @@ impl Uninstall {
                 all.extend(networks.iter().map(|(name, _)| format!("network {name}")));
             }
         }
-        all.extend(docker::networks(&ctx)?.iter().map(ToString::to_string));
-        all.extend(objects::all(&ctx)?.iter().map(ToString::to_string));
-        if let Some(pid) = agent::process(&ctx.state_dir) {
+        all.extend(
+            docker::list_removable_networks(&ctx)?
+                .iter()
+                .map(ToString::to_string),
+        );
+        all.extend(
+            objects::list_in_removal_order(&ctx)?
+                .iter()
+                .map(ToString::to_string),
+        );
+        if let Some(pid) = agent::running_pid(&ctx.state_dir) {
             all.push(format!("the running agent, process {pid}"));
         }
-        let steps = self.plan(&interrupt)?.steps;
-        all.extend(steps.iter().filter_map(Step::removal));
-        all.extend(files::describe(&ctx.state_dir));
-        ctx.warnings().iter().for_each(|text| warn(text));
+        let steps = self.plan_setup_undo(&interrupt)?.steps;
+        all.extend(steps.iter().filter_map(SetupFileStep::describe_removal));
+        all.extend(files::describe_state_dir(&ctx.state_dir));
+        ctx.take_warnings().iter().for_each(|text| warn(text));
         Ok(all)
     }
 
     /// Removes everything, and returns the steps of the setup's files.
-    pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<Step>> {
-        let state_dir = self.options.directory();
+    pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
+        let state_dir = self.options.state_dir_or_default();
         let mut journals = vec![
-            self.context(Purpose::Report, interrupt)?
+            self.open_context(StoreAccess::Report, interrupt)?
                 .records
                 .journal_path(),
         ];
-        let was_member = File::Membership.path(&state_dir).exists();
-        let files = [File::Membership, File::Leaving, File::Key];
+        let was_member = FabricFile::Membership.path(&state_dir).exists();
+        let files = [FabricFile::Membership, FabricFile::Leaving, FabricFile::Key];
         if files.iter().any(|file| file.path(&state_dir).exists()) {
-            self.leave(interrupt, warn)?;
+            self.leave_fabric(interrupt, warn)?;
         }
         let reported = |ctx: &Context, result: Result<()>| {
-            ctx.warnings().iter().for_each(|text| warn(text));
-            result.map_err(|error| error.hint("run the command again to remove the rest"))
+            ctx.take_warnings().iter().for_each(|text| warn(text));
+            result.map_err(|error| error.with_hint("run the command again to remove the rest"))
         };
 
         // Docker needs the agent to remove its networks, and Podman its plugin.
-        let ctx = self.context(Purpose::Claim, interrupt)?;
-        let suspended = kept::suspend(&ctx)?;
-        let removed = docker::remove_all(&ctx).and_then(|()| objects::remove_all(&ctx));
+        let ctx = self.open_context(StoreAccess::Claim, interrupt)?;
+        let suspended = kept::suspend_mirroring(&ctx)?;
+        let removed =
+            docker::remove_netpipe_networks(&ctx).and_then(|()| objects::remove_all(&ctx));
         reported(&ctx, removed)?;
         if ctx.records.is_shared() {
-            let host = shown(&ctx.host);
+            let host = escape_truncated(&ctx.host);
             warn(&format!(
                 "the shared store still lists this host; on another host, run: netpipe host del {host}"
             ));
@@ -121,26 +132,26 @@ impl Uninstall {
         drop(ctx);
 
         // A second attempt needs the settings, so they go last.
-        let settings = self.places.root.join(settings_file::PATH);
-        let mut plan = self.plan(interrupt)?;
+        let settings = self.places.root.join(settings_file::SETTINGS_FILE);
+        let mut plan = self.plan_setup_undo(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
-        let undone = plan.run(self.places.is_host && systemd::runs());
+        let undone = plan.run(self.places.is_host && systemd::is_init_system());
         let stopped = undone.and_then(|_| stop_agent(&state_dir, interrupt));
         reported(&plan.ctx, stopped)?;
         drop(suspended);
-        netpipe_host::dns::fallback::retire_server(&state_dir);
+        netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(&state_dir);
         for kind in ["endpoints", "disconnected", "flows"] {
-            let _ = std::fs::remove_dir_all(agent::notes(&state_dir, kind));
+            let _ = std::fs::remove_dir_all(agent::runtime_dir_path(&state_dir, kind));
         }
 
         // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
-        let alone = Settings {
+        let alone = HostSettings {
             remote: None,
             is_embedded: true,
-            ..self.options.without_fabric()?
+            ..self.options.to_settings_without_fabric()?
         };
-        let ctx = alone.context(Purpose::Claim, interrupt.clone())?;
-        let removed = objects::remove_all(&ctx).and_then(|()| objects::collect(&ctx));
+        let ctx = alone.build_context(StoreAccess::Claim, interrupt.clone())?;
+        let removed = objects::remove_all(&ctx).and_then(|()| objects::remove_orphans(&ctx));
         reported(&ctx, removed)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
@@ -148,16 +159,16 @@ impl Uninstall {
             // The fabric has agreed to the leave, so no copy of its store here is the last one.
             files::remove_backups(&state_dir)?;
         }
-        files::remove(&state_dir, &journals, warn)?;
+        files::remove_state_and_journals(&state_dir, &journals, warn)?;
         files::remove_settings(&settings)?;
         Ok(plan.steps)
     }
 
     #[cfg(feature = "cluster")]
-    fn leave(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
-        let wait = netpipe_tenants::drain::Wait {
-            timeout: netpipe_tenants::drain::TIMEOUT,
-            progress: &netpipe_sys::patience::tell,
+    fn leave_fabric(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
+        let wait = netpipe_tenants::drain::DrainWaiter {
+            timeout: netpipe_tenants::drain::DEFAULT_DRAIN_TIMEOUT,
+            progress: &netpipe_sys::patience::print,
         };
         let (_, warnings) = netpipe_fabric::leave(&self.options, false, wait, interrupt)?;
         warnings.iter().for_each(|text| warn(text));
@@ -166,7 +177,7 @@ impl Uninstall {
 
     #[cfg(not(feature = "cluster"))]
     #[allow(clippy::unused_self, reason = "it stands in for the method above")]
-    fn leave(&self, _interrupt: &Interrupt, _warn: &dyn Fn(&str)) -> Result<()> {
+    fn leave_fabric(&self, _interrupt: &Interrupt, _warn: &dyn Fn(&str)) -> Result<()> {
         Err(Error::usage(
             "this netpipe was built without fabrics, and cannot leave one",
         ))
@@ -175,19 +186,21 @@ impl Uninstall {
 
 /// Stops an agent that is no service of systemd's, since it would write its files again.
 fn stop_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<()> {
-    let Some(pid) = agent::process(state_dir) else {
+    let Some(pid) = agent::running_pid(state_dir) else {
         return Ok(());
     };
     // An agent in a container has noted an id that may be another program's here.
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     if name.starts_with("netpipe")
-        && let Ok(ended) = watch::process(pid)
+        && let Ok(ended) = watch::open_pidfd(pid)
         && kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).is_ok()
     {
-        interrupt.wait_for(&ended, AGENT_TIMEOUT)?;
+        interrupt.wait_readable(&ended, AGENT_EXIT_TIMEOUT)?;
     }
-    match agent::process(state_dir) {
+    match agent::running_pid(state_dir) {
         None => Ok(()),
-        Some(_) => Err(Error::failed("the agent still runs").hint("stop it, or its container")),
+        Some(_) => {
+            Err(Error::failed("the agent still runs").with_hint("stop it, or its container"))
+        }
     }
 }

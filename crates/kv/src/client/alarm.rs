@@ -10,20 +10,21 @@ use netpipe_store::proto::etcdserverpb::alarm_request::AlarmAction;
 ///
 /// NOSPACE: the database of a member has reached its size limit. CORRUPT: the members' data differ.
 #[derive(Debug, Subcommand)]
-pub enum Alarm {
+pub enum AlarmSubcommand {
     /// List the alarms
     List,
     /// Clear all alarms, and list them
     Disarm,
 }
 
-impl Alarm {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+impl AlarmSubcommand {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let action = match self {
             Self::List => AlarmAction::Get,
             Self::Disarm => AlarmAction::Deactivate,
         };
-        let mut found = rpc!(remote.call(maintenance.alarm(pb::AlarmRequest::default())))?;
+        let mut found =
+            call_rpc!(remote.call_at_most_once(maintenance.alarm(pb::AlarmRequest::default())))?;
         if action == AlarmAction::Deactivate {
             for alarm in &found.alarms {
                 let end = pb::AlarmRequest {
@@ -31,41 +32,45 @@ impl Alarm {
                     member_id: alarm.member_id,
                     alarm: alarm.alarm,
                 };
-                found.header = rpc!(remote.call(maintenance.alarm(end)))?.header;
+                found.header = call_rpc!(remote.call_at_most_once(maintenance.alarm(end)))?.header;
             }
         }
         printer.print(&found)
     }
 }
 
-impl Answer for pb::AlarmResponse {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for pb::AlarmResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         for alarm in &self.alarms {
             let name = alarm.alarm().as_str_name();
-            page.line(format!("memberID:{} alarm:{name} ", alarm.member_id));
+            page.push_line(format!("memberID:{} alarm:{name} ", alarm.member_id));
         }
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
         for alarm in &self.alarms {
-            page.id("MemberID", alarm.member_id);
-            page.field("AlarmType", alarm.alarm().as_str_name());
-            page.line("");
+            page.push_id_field("MemberID", alarm.member_id);
+            page.push_field("AlarmType", alarm.alarm().as_str_name());
+            page.push_line("");
         }
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let alarms = self.alarms.iter().map(|alarm| {
-            object! { "memberID": alarm.member_id, "alarm": i64::from(alarm.alarm) }.set()
+            json_object! { "memberID": alarm.member_id, "alarm": i64::from(alarm.alarm) }
+                .without_default_fields()
         });
-        headed(self.header, object! { "alarms": Json::list(alarms) })
+        json_with_header(
+            self.header,
+            json_object! { "alarms": OrderedJson::from_items(alarms) },
+        )
     }
 
-    fn json(&self) -> Json {
+    fn to_json(&self) -> OrderedJson {
         let alarms = self.alarms.iter().map(|alarm| {
-            object! { "member": json::id(alarm.member_id), "alarm": alarm.alarm().as_str_name() }
+            json_object! { "member": json::id_to_hex_json(alarm.member_id), "alarm": alarm.alarm().as_str_name() }
         });
-        object! { "alarms": Json::list(alarms) }
+        json_object! { "alarms": OrderedJson::from_items(alarms) }
     }
 }

@@ -6,7 +6,7 @@ use super::prelude::*;
 
 /// Enable or disable authentication
 #[derive(Debug, Subcommand)]
-pub enum Auth {
+pub enum AuthSubcommand {
     /// Require clients to log in, and restrict them to the permissions of their roles
     ///
     /// The user `root` must exist. It gets the role `root`, which is created if it is missing.
@@ -21,28 +21,38 @@ Example:
     Status,
 }
 
-impl Auth {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+impl AuthSubcommand {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
-            Self::Enable => enable(&remote, printer).await,
+            Self::Enable => enable_auth(&remote, printer).await,
             Self::Disable => {
-                let done = rpc!(remote.call(auth.auth_disable(pb::AuthDisableRequest {})))?;
-                let json = object! { "enabled": false };
-                printer.print(&Done::new(done.header, "Authentication Disabled", json))
+                let done = call_rpc!(
+                    remote.call_at_most_once(auth.auth_disable(pb::AuthDisableRequest {}))
+                )?;
+                let json = json_object! { "enabled": false };
+                printer.print(&SuccessOutput::new(
+                    done.header,
+                    "Authentication Disabled",
+                    json,
+                ))
             }
-            Self::Status => printer.print(&rpc!(
-                remote.call(auth.auth_status(pb::AuthStatusRequest {}))
+            Self::Status => printer.print(&call_rpc!(
+                remote.call_at_most_once(auth.auth_status(pb::AuthStatusRequest {}))
             )?),
         }
     }
 }
 
-async fn enable(remote: &Remote, printer: Printer<'_>) -> Result<()> {
-    let enable = || async { rpc!(remote.call(auth.auth_enable(pb::AuthEnableRequest {}))) };
+async fn enable_auth(remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+    let enable = || async {
+        call_rpc!(remote.call_at_most_once(auth.auth_enable(pb::AuthEnableRequest {})))
+    };
     let done = match enable().await {
-        Err(error) if lacks_the_role(&error) => {
+        Err(error) if is_missing_root_role_error(&error) => {
             let name = || "root".to_owned();
-            match rpc!(remote.call(auth.role_add(pb::AuthRoleAddRequest { name: name() }))) {
+            match call_rpc!(
+                remote.call_at_most_once(auth.role_add(pb::AuthRoleAddRequest { name: name() }))
+            ) {
                 Err(error) if !error.to_string().contains("already exists") => return Err(error),
                 _ => {}
             }
@@ -50,40 +60,44 @@ async fn enable(remote: &Remote, printer: Printer<'_>) -> Result<()> {
                 user: name(),
                 role: name(),
             };
-            rpc!(remote.call(auth.user_grant_role(grant)))?;
+            call_rpc!(remote.call_at_most_once(auth.user_grant_role(grant)))?;
             enable().await?
         }
         done => done?,
     };
-    let json = object! { "enabled": true };
-    printer.print(&Done::new(done.header, "Authentication Enabled", json))
+    let json = json_object! { "enabled": true };
+    printer.print(&SuccessOutput::new(
+        done.header,
+        "Authentication Enabled",
+        json,
+    ))
 }
 
 /// Whether the error is that the user `root` lacks the role `root`.
-fn lacks_the_role(error: &Error) -> bool {
+fn is_missing_root_role_error(error: &Error) -> bool {
     error
         .to_string()
         .contains("root user does not have root role")
 }
 
-impl Answer for pb::AuthStatusResponse {
-    fn simple(&self, page: &mut Page) {
-        page.line(format!("Authentication Status: {}", self.enabled));
-        page.line(format!("AuthRevision: {}", self.auth_revision));
+impl PrintableResponse for pb::AuthStatusResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(format!("Authentication Status: {}", self.enabled));
+        page.push_line(format!("AuthRevision: {}", self.auth_revision));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
-        page.field("Enabled", self.enabled);
-        page.field("AuthRevision", self.auth_revision);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
+        page.push_field("Enabled", self.enabled);
+        page.push_field("AuthRevision", self.auth_revision);
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let fields = object! { "enabled": self.enabled, "authRevision": self.auth_revision };
-        headed(self.header, fields)
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let fields = json_object! { "enabled": self.enabled, "authRevision": self.auth_revision };
+        json_with_header(self.header, fields)
     }
 
-    fn json(&self) -> Json {
-        object! { "enabled": self.enabled, "auth_revision": self.auth_revision }
+    fn to_json(&self) -> OrderedJson {
+        json_object! { "enabled": self.enabled, "auth_revision": self.auth_revision }
     }
 }

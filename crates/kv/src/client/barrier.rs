@@ -4,19 +4,19 @@ use std::ffi::OsString;
 
 use clap::Subcommand;
 
-use super::changes::{Changes, Turns};
-use super::lease::AGAIN;
+use super::changes::{ExactlyOnceStore, KeyRangeWatcher};
+use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
-use super::session::Session;
-use super::store::Store;
-use super::value::bytes;
-use netpipe_base::Kind;
-use netpipe_store::types::prefix_end;
+use super::session::LeaseSession;
+use super::store::LocalOrRemoteStore;
+use super::value::arg_to_bytes;
+use netpipe_base::ErrorKind;
+use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
 
 /// Synchronize programs on several hosts with barriers
 #[derive(Debug, Subcommand)]
-pub enum Barrier {
+pub enum BarrierSubcommand {
     /// Close a barrier, so that `barrier wait` blocks
     #[command(after_long_help = "\
 Example:
@@ -60,103 +60,114 @@ Example:
     },
 }
 
-impl Barrier {
-    pub fn run(self, store: Store, printer: Printer<'_>) -> Result<()> {
+impl BarrierSubcommand {
+    pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Close { name } => {
-                let key = bytes(name);
-                let kv = Turns::of(store, &key)?.kv;
-                let close = Txn::when([Compare::missing(key.clone())]).then([Op::put(key, "")]);
+                let key = arg_to_bytes(name);
+                let kv = ExactlyOnceStore::from_store(store, &key)?.kv;
+                let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
                 match kv.txn(&close)?.succeeded {
-                    true => done("closed", printer),
+                    true => print_barrier_state("closed", printer),
                     false => Err(Error::conflict("the barrier is already closed")),
                 }
             }
             Self::Open { name } => {
-                let key = bytes(name);
-                match Turns::of(store, &key)?.kv.delete(&key)? {
-                    true => done("open", printer),
+                let key = arg_to_bytes(name);
+                match ExactlyOnceStore::from_store(store, &key)?.kv.delete(&key)? {
+                    true => print_barrier_state("open", printer),
                     false => Err(Error::not_found("the barrier is not closed")),
                 }
             }
             Self::Wait { name } => {
-                let key = bytes(name);
-                let turns = Turns::of(store, &key)?;
+                let key = arg_to_bytes(name);
+                let turns = ExactlyOnceStore::from_store(store, &key)?;
                 loop {
-                    let found = turns.kv.range(&RangeRequest::key(key.clone()))?;
+                    let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
                     if found.kvs.is_empty() {
-                        return done("open", printer);
+                        return print_barrier_state("open", printer);
                     }
                     let range = (key.clone(), Vec::new());
-                    turns.wait("barrier wait", range, found.revision)?;
+                    turns.wait_for_change("barrier wait", range, found.revision)?;
                 }
             }
             Self::Meet { name, count, ttl } => {
-                let server = store.server("barrier meet")?;
-                server.run(|remote| meet(remote, bytes(name), count, ttl))?;
-                done("met", printer)
+                let server = store.into_server("barrier meet")?;
+                server.connect_and_run(|remote| {
+                    enter_and_wait_for_group(remote, arg_to_bytes(name), count, ttl)
+                })?;
+                print_barrier_state("met", printer)
             }
         }
     }
 }
 
-fn done(state: &str, printer: Printer<'_>) -> Result<()> {
-    printer.print(&Done::new(None, state, object! { "state": state }))
+fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> {
+    printer.print(&SuccessOutput::new(
+        None,
+        state,
+        json_object! { "state": state },
+    ))
 }
 
 /// Waits at a place as one of `count`. Below `NAME/here/`, each has a key of its own for as long as it
 /// waits. `NAME/gone` has the revision up to which those who came have gone on.
-async fn meet(remote: Remote, name: Vec<u8>, count: u32, ttl: i64) -> Result<()> {
-    let mut session = Session::begin(&remote, ttl).await?;
-    let place = Place {
+async fn enter_and_wait_for_group(
+    remote: KvServerConnection,
+    name: Vec<u8>,
+    count: u32,
+    ttl: i64,
+) -> Result<()> {
+    let mut session = LeaseSession::start(&remote, ttl).await?;
+    let place = RendezvousBarrier {
         here: [&name, &b"/here/"[..]].concat(),
         gone: [&name, &b"/gone"[..]].concat(),
         count: count as usize,
     };
-    let own = format!("{:016x}", session.lease());
+    let own = format!("{:016x}", session.lease_id());
     let own = [&place.here, own.as_bytes()].concat();
     let request = pb::PutRequest {
         key: own.clone(),
-        lease: session.lease(),
+        lease: session.lease_id(),
         ..pb::PutRequest::default()
     };
     let waited = async {
-        rpc!(remote.ask(kv.put(request)))?;
-        let range = (place.gone.clone(), prefix_end(&place.here));
-        let mut changes = Changes::new(&remote, range);
+        call_rpc!(remote.call_with_failover(kv.put(request)))?;
+        let range = (place.gone.clone(), prefix_range_end(&place.here));
+        let mut changes = KeyRangeWatcher::new(&remote, range);
         loop {
-            let found = changes.next().await?;
-            if place.has_let_go(&own, &found.kvs)? {
+            let found = changes.next_snapshot().await?;
+            if place.is_waiter_released(&own, &found.kvs)? {
                 return Ok(());
             }
-            if let Some(group) = place.group(&found.kvs) {
+            if let Some(group) = place.build_group_release_txn(&found.kvs) {
                 // Another one may have done it already, which this one then sees.
-                while let Err(error) = rpc!(remote.ask(kv.txn(group.clone()))) {
-                    if error.kind() != Kind::Unreachable {
+                while let Err(error) = call_rpc!(remote.call_with_failover(kv.txn(group.clone()))) {
+                    if error.kind() != ErrorKind::Unreachable {
                         return Err(error);
                     }
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
     };
-    let waited = session.until(waited).await;
+    let waited = session.run_with_keep_alive(waited).await;
     // The lease ends by itself if it cannot be ended now.
-    let _ = session.end().await;
+    let _ = session.revoke_lease().await;
     waited
 }
 
-struct Place {
+struct RendezvousBarrier {
     here: Vec<u8>,
     gone: Vec<u8>,
     count: usize,
 }
 
-type Keys = [netpipe_store::proto::mvccpb::KeyValue];
+type KeyValueSlice = [netpipe_store::proto::mvccpb::KeyValue];
 
-impl Place {
+impl RendezvousBarrier {
     /// The revision up to which all have gone on, and that at which this was written.
-    fn last(&self, kvs: &Keys) -> (i64, i64) {
+    fn last_release_revisions(&self, kvs: &KeyValueSlice) -> (i64, i64) {
         let gone = kvs.iter().find(|kv| kv.key == self.gone);
         let revision = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
         gone.map_or((0, 0), |kv| {
@@ -164,21 +175,21 @@ impl Place {
         })
     }
 
-    fn has_let_go(&self, own: &[u8], kvs: &Keys) -> Result<bool> {
+    fn is_waiter_released(&self, own: &[u8], kvs: &KeyValueSlice) -> Result<bool> {
         let own = kvs.iter().find(|kv| kv.key == own);
         let own = own.ok_or_else(|| Error::failed("this program lost its place at the barrier"))?;
-        Ok(own.create_revision <= self.last(kvs).0)
+        Ok(own.create_revision <= self.last_release_revisions(kvs).0)
     }
 
     /// Lets the next group go on, if it is complete.
-    fn group(&self, kvs: &Keys) -> Option<pb::TxnRequest> {
-        let (gone, written) = self.last(kvs);
+    fn build_group_release_txn(&self, kvs: &KeyValueSlice) -> Option<pb::TxnRequest> {
+        let (gone, written) = self.last_release_revisions(kvs);
         let here = kvs.iter().filter(|kv| kv.key.starts_with(&self.here));
         let mut here: Vec<i64> = here.map(|kv| kv.create_revision).collect();
         here.retain(|revision| *revision > gone);
         here.sort_unstable();
         let last = here.get(self.count - 1)?;
-        let same = Compare::mod_revision(self.gone.clone(), written);
+        let same = Compare::mod_revision_equals(self.gone.clone(), written);
         let gone = Op::put(self.gone.clone(), last.to_string());
         Some(Txn::when([same]).then([gone]).into())
     }

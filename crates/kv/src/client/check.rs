@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand, ValueEnum};
 use futures_util::future::{join, join_all, try_join_all};
 
-use super::defrag::defragment;
+use super::defrag::defragment_endpoint;
 use super::prelude::*;
-use super::value::duration;
-use netpipe_store::types::prefix_end;
+use super::value::parse_duration;
+use netpipe_store::types::prefix_range_end;
 
 /// The size of keys and values, as in etcdctl.
-const KEY: usize = 256;
-const VALUE: usize = 1024;
+const KEY_BYTES: usize = 256;
+const VALUE_BYTES: usize = 1024;
 /// The limits for the slowest put, and for the standard deviation.
-const SLOWEST: f64 = 0.5;
-const DEVIATION: f64 = 0.1;
+const MAX_PUT_LATENCY_SECS: f64 = 0.5;
+const MAX_STDDEV_SECS: f64 = 0.1;
 
 /// Check the performance of the cluster
 #[derive(Debug, Subcommand)]
-pub enum Check {
+pub enum KvCheckSubcommand {
     /// Write at a fixed rate, and check that the cluster keeps up
     ///
     /// The load `s` has 50 clients and 150 writes per second, `m` has 200 and 1,000, `l` has 500
@@ -30,19 +30,19 @@ pub enum Check {
     #[command(after_long_help = "\
 Example:
   netpipe kv check perf --load m --auto-compact")]
-    Perf(Perf),
+    Perf(CheckPerfArgs),
 }
 
 #[derive(Debug, Args)]
-pub struct Perf {
+pub struct CheckPerfArgs {
     /// The size of the workload
     #[arg(long, value_name = "s|m|l|xl", default_value = "s")]
-    load: Load,
+    load: WorkloadSize,
     /// The prefix of the keys
     #[arg(long, value_name = "KEY", default_value = "/etcdctl-check-perf/")]
     prefix: String,
     /// The duration of the check
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "60s")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "60s")]
     duration: Duration,
     /// Compact the history after the check
     #[arg(long)]
@@ -53,7 +53,7 @@ pub struct Perf {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum Load {
+pub enum WorkloadSize {
     #[value(name = "s", alias = "small")]
     Small,
     #[value(name = "m", alias = "medium")]
@@ -64,9 +64,9 @@ pub enum Load {
     Xlarge,
 }
 
-impl Load {
+impl WorkloadSize {
     /// The number of clients, and of puts a second.
-    fn numbers(self) -> (usize, u32) {
+    fn clients_and_rate(self) -> (usize, u32) {
         match self {
             Self::Small => (50, 150),
             Self::Medium => (200, 1_000),
@@ -76,23 +76,25 @@ impl Load {
     }
 }
 
-impl Check {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+impl KvCheckSubcommand {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self::Perf(perf) = self;
         perf.run(&remote, printer).await
     }
 }
 
-impl Perf {
-    async fn run(self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
-        self.nothing_is_there(remote).await?;
-        let (count, rate) = self.load.numbers();
-        let clients = try_join_all((0..count).map(|_| remote.another())).await?;
+impl CheckPerfArgs {
+    async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+        self.require_empty_prefix(remote).await?;
+        let (count, rate) = self.load.clients_and_rate();
+        let clients = try_join_all((0..count).map(|_| remote.open_new_connection())).await?;
         let found = PutResults::default();
-        let pace = Pace::new(rate, self.duration);
+        let pace = RateLimiter::new(rate, self.duration);
         let seconds = usize::try_from(self.duration.as_secs()).unwrap_or(usize::MAX);
-        let bar = printer.out.progress(seconds, "seconds");
-        let puts = clients.iter().map(|client| self.put(client, &pace, &found));
+        let bar = printer.out.progress_bar(seconds, "seconds");
+        let puts = clients
+            .iter()
+            .map(|client| self.send_rate_limited_puts(client, &pace, &found));
         let time = self.duration;
         let ticks = async {
             let begin = Instant::now();
@@ -106,67 +108,82 @@ impl Perf {
             _ = tokio::signal::ctrl_c() => true,
         };
         bar.finish_and_clear();
-        let cleaned = self.clean(remote, printer).await;
+        let cleaned = self.clean_up_test_keys(remote, printer).await;
         if interrupted {
             return Err(Error::interrupted(nix::libc::SIGINT));
         }
         cleaned?;
-        found.report(rate, pace.begin.elapsed(), printer)
+        found.print_report(rate, pace.begin.elapsed(), printer)
     }
 
-    async fn nothing_is_there(&self, remote: &Remote) -> Result<()> {
-        let keys = RangeRequest::range(self.prefix.clone(), prefix_end(self.prefix.as_bytes()));
-        let request = pb::RangeRequest::from(keys.limit(1));
-        match rpc!(remote.call(kv.range(request)))?.kvs.is_empty() {
+    async fn require_empty_prefix(&self, remote: &KvServerConnection) -> Result<()> {
+        let keys = RangeRequest::for_range(
+            self.prefix.clone(),
+            prefix_range_end(self.prefix.as_bytes()),
+        );
+        let request = pb::RangeRequest::from(keys.with_limit(1));
+        match call_rpc!(remote.call_at_most_once(kv.range(request)))?
+            .kvs
+            .is_empty()
+        {
             true => Ok(()),
             false => {
-                let prefix = netpipe_spec::shown(&self.prefix);
+                let prefix = netpipe_spec::escape_truncated(&self.prefix);
                 Err(Error::conflict(format!("prefix `{prefix}` has keys"))
-                    .hint(format!("delete them: netpipe kv del --prefix {prefix}")))
+                    .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
             }
         }
     }
 
     /// One client, which puts at the given rate.
-    async fn put(&self, client: &Remote, pace: &Pace, found: &PutResults) {
-        let value = vec![0; VALUE];
-        while let Some(number) = pace.next().await {
+    async fn send_rate_limited_puts(
+        &self,
+        client: &KvServerConnection,
+        pace: &RateLimiter,
+        found: &PutResults,
+    ) {
+        let value = vec![0; VALUE_BYTES];
+        while let Some(number) = pace.wait_for_next_slot().await {
             // Scattered over the prefix: the golden ratio's multiples fill an interval evenly.
             let scattered = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY - 16);
+            let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY_BYTES - 16);
             let request = pb::PutRequest {
                 key: key.into(),
                 value: value.clone(),
                 ..pb::PutRequest::default()
             };
             let begin = Instant::now();
-            let outcome = rpc!(client.call(kv.put(request)));
-            found.note(begin.elapsed(), outcome.err());
+            let outcome = call_rpc!(client.call_at_most_once(kv.put(request)));
+            found.record_result(begin.elapsed(), outcome.err());
         }
     }
 
-    async fn clean(&self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
+    async fn clean_up_test_keys(
+        &self,
+        remote: &KvServerConnection,
+        printer: ResponsePrinter<'_>,
+    ) -> Result<()> {
         let request = pb::DeleteRangeRequest {
             key: self.prefix.clone().into(),
-            range_end: prefix_end(self.prefix.as_bytes()),
+            range_end: prefix_range_end(self.prefix.as_bytes()),
             prev_kv: false,
         };
-        let deleted = rpc!(remote.call(kv.delete_range(request)))?;
+        let deleted = call_rpc!(remote.call_at_most_once(kv.delete_range(request)))?;
         if self.auto_compact {
-            let revision = revision(deleted.header);
+            let revision = header_revision(deleted.header);
             let request = pb::CompactionRequest {
                 revision,
                 physical: true,
             };
-            rpc!(remote.call(kv.compact(request)))?;
+            call_rpc!(remote.call_at_most_once(kv.compact(request)))?;
             let text = format!("Compacted with revision {revision}");
-            printer.out.line(&text);
+            printer.out.print_line(&text);
         }
         if self.auto_defrag {
-            for one in remote.each().await? {
+            for one in remote.connect_each_endpoint().await? {
                 let text = format!("Defragmented {:?}", one.name);
-                defragment(one.remote).await?;
-                printer.out.line(&text);
+                defragment_endpoint(one.remote).await?;
+                printer.out.print_line(&text);
             }
         }
         Ok(())
@@ -174,7 +191,7 @@ impl Perf {
 }
 
 /// Limits the rate of requests, without bursts.
-struct Pace {
+struct RateLimiter {
     begin: Instant,
     end: Instant,
     gap: Duration,
@@ -182,7 +199,7 @@ struct Pace {
     count: Cell<u64>,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(rate: u32, time: Duration) -> Self {
         let begin = Instant::now();
         Self {
@@ -195,7 +212,7 @@ impl Pace {
     }
 
     /// Waits until the next request is due; none after the end of the check.
-    async fn next(&self) -> Option<u64> {
+    async fn wait_for_next_slot(&self) -> Option<u64> {
         let slot = self.next.get().max(Instant::now());
         if slot >= self.end {
             return None;
@@ -215,7 +232,7 @@ struct PutResults {
 }
 
 impl PutResults {
-    fn note(&self, time: Duration, error: Option<Error>) {
+    fn record_result(&self, time: Duration, error: Option<Error>) {
         match error {
             None => self.took.borrow_mut().push(time.as_secs_f64()),
             Some(error) => {
@@ -225,12 +242,12 @@ impl PutResults {
         }
     }
 
-    fn report(self, rate: u32, time: Duration, printer: Printer<'_>) -> Result<()> {
+    fn print_report(self, rate: u32, time: Duration, printer: ResponsePrinter<'_>) -> Result<()> {
         let (took, errors) = (self.took.into_inner(), self.errors.into_inner());
         let rate_found = took.len() as f64 / time.as_secs_f64();
         let slowest = took.iter().copied().fold(0.0, f64::max);
-        let deviation = deviation(&took);
-        let say = |text: String| printer.out.line(&text);
+        let deviation = standard_deviation(&took);
+        let say = |text: String| printer.out.print_line(&text);
         if !errors.is_empty() {
             say("FAIL: too many errors".into());
             let each = errors.iter();
@@ -241,33 +258,33 @@ impl PutResults {
             true => format!("PASS: Throughput is {rate_found:.0} writes/s"),
             false => format!("FAIL: Throughput too low: {rate_found:.0} writes/s"),
         });
-        let quick = slowest <= SLOWEST;
+        let quick = slowest <= MAX_PUT_LATENCY_SECS;
         say(match quick {
             true => format!("PASS: Slowest request took {slowest:.6}s"),
             false => format!("Slowest request took too long: {slowest:.6}s"),
         });
-        let even = deviation <= DEVIATION;
+        let even = deviation <= MAX_STDDEV_SECS;
         say(match even {
             true => format!("PASS: Stddev is {deviation:.6}s"),
             false => format!("Stddev too high: {deviation:.6}s"),
         });
         let passed = errors.is_empty() && fast && quick && even;
         say(if passed { "PASS" } else { "FAIL" }.into());
-        let number = |value: f64| Json::Text(format!("{value:.6}"));
-        printer.out.json(&object! {
+        let number = |value: f64| OrderedJson::Text(format!("{value:.6}"));
+        printer.out.print_json(&json_object! {
             "passed": passed, "puts": took.len() as u64, "errors": errors.values().sum::<u64>(),
             "puts_per_second": number(rate_found), "slowest_seconds": number(slowest),
             "stddev_seconds": number(deviation),
         });
         if !passed {
-            printer.out.exit_with(1);
+            printer.out.set_exit_status(1);
         }
         Ok(())
     }
 }
 
 /// The standard deviation.
-fn deviation(values: &[f64]) -> f64 {
+fn standard_deviation(values: &[f64]) -> f64 {
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;
     (values

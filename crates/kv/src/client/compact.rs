@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::prelude::*;
-use super::store::Store;
+use super::store::LocalOrRemoteStore;
 
 /// Delete the history of keys before a revision
 ///
@@ -12,7 +12,7 @@ use super::store::Store;
 #[command(after_long_help = "\
 Example:
   netpipe kv compact 1200 --physical")]
-pub struct Compact {
+pub struct CompactArgs {
     /// The oldest revision to keep
     revision: i64,
     /// Wait until the history is deleted on disk; a large compaction needs a longer --command-timeout
@@ -20,14 +20,14 @@ pub struct Compact {
     physical: bool,
 }
 
-impl Compact {
-    pub fn run(self, store: &Store, printer: Printer<'_>) -> Result<()> {
+impl CompactArgs {
+    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self { revision, physical } = self;
         let response = store.compact(pb::CompactionRequest { revision, physical })?;
-        printer.print(&Done::new(
+        printer.print(&SuccessOutput::new(
             response.header,
             format!("compacted revision {revision}"),
-            object! { "compact_revision": revision },
+            json_object! { "compact_revision": revision },
         ))
     }
 }

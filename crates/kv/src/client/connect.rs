@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::Args;
 
 use super::password;
-use super::print::Form;
-use super::value::duration;
+use super::print::WriteOutFormat;
+use super::value::parse_duration;
 use netpipe_base::Result;
-use netpipe_console::Global;
-use netpipe_context::Settings;
-use netpipe_context::records::membership::File;
-use netpipe_store::etcd::{Access, User};
-use netpipe_store::local::FILE_NAME;
+use netpipe_console::GlobalOptions;
+use netpipe_context::HostSettings;
+use netpipe_context::records::membership::FabricFile;
+use netpipe_store::etcd::{KvClientConfig, UserCredentials};
+use netpipe_store::local::STORE_FILE_NAME;
 
 /// The default endpoint, as for etcdctl.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
@@ -21,7 +21,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The options of all client subcommands.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection and output options")]
-pub struct Connect {
+pub struct KvConnectionArgs {
     /// The servers to connect to, separated by commas
     #[arg(long, global = true, value_name = "URL", value_delimiter = ',')]
     #[arg(env = "ETCDCTL_ENDPOINTS")]
@@ -53,11 +53,11 @@ pub struct Connect {
     #[arg(env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<String>,
     /// The timeout for connecting to a server [default: 2s]
-    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     #[arg(env = "ETCDCTL_DIAL_TIMEOUT")]
     pub dial_timeout: Option<Duration>,
     /// The timeout for a response [default: 5s]
-    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     #[arg(env = "ETCDCTL_COMMAND_TIMEOUT")]
     pub command_timeout: Option<Duration>,
     /// The output format, as for etcdctl
@@ -69,33 +69,36 @@ pub struct Connect {
         default_value = "simple"
     )]
     #[arg(env = "ETCDCTL_WRITE_OUT")]
-    pub write_out: Form,
+    pub write_out: WriteOutFormat,
     /// Print keys, values and ids in hexadecimal
     #[arg(long, global = true, env = "ETCDCTL_HEX")]
     pub hex: bool,
 }
 
-impl Connect {
+impl KvConnectionArgs {
     /// The endpoints and the credentials; none if the options name no server and this host has a
     /// store.
-    pub fn access(&self, global: &Global) -> Result<Option<Access>> {
-        let mut access = match self.named()? {
+    pub fn resolve_client_config(&self, global: &GlobalOptions) -> Result<Option<KvClientConfig>> {
+        let mut access = match self.config_from_endpoint_flags()? {
             Some(access) => access,
-            None => match global.settings()? {
+            None => match global.load_settings()? {
                 // A manager may do everything in its fabric's own store.
-                Settings {
+                HostSettings {
                     membership: Some(own),
                     state_dir,
                     ..
-                } if own.etcd.is_none() && File::ManagerCertificate.path(&state_dir).exists() => {
-                    own.remote(&state_dir, File::ManagerCertificate)?.access
+                } if own.etcd.is_none()
+                    && FabricFile::ManagerCertificate.path(&state_dir).exists() =>
+                {
+                    own.shared_store_config(&state_dir, FabricFile::ManagerCertificate)?
+                        .access
                 }
-                Settings {
+                HostSettings {
                     remote: Some(shared),
                     ..
                 } => shared.access,
-                own if own.state_dir.join(FILE_NAME).exists() => return Ok(None),
-                _ => Access::parse(DEFAULT_ENDPOINT)?,
+                own if own.state_dir.join(STORE_FILE_NAME).exists() => return Ok(None),
+                _ => KvClientConfig::parse_endpoints(DEFAULT_ENDPOINT)?,
             },
         };
         // Some commands ask one member, and no other may answer for it.
@@ -110,7 +113,7 @@ impl Connect {
                 file.clone_from(given);
             }
         }
-        if let Some(user) = self.account()? {
+        if let Some(user) = self.get_or_prompt_credentials()? {
             access.user = Some(user);
         }
         if let Some(patience) = self.dial_timeout {
@@ -122,27 +125,27 @@ impl Connect {
         Ok(Some(access))
     }
 
-    fn named(&self) -> Result<Option<Access>> {
+    fn config_from_endpoint_flags(&self) -> Result<Option<KvClientConfig>> {
         if let Some(domain) = &self.discovery_srv {
             let name = self.discovery_srv_name.iter();
             let name: String = name.map(|name| format!("/{name}")).collect();
-            return Access::parse(&format!("srv:{domain}{name}")).map(Some);
+            return KvClientConfig::parse_endpoints(&format!("srv:{domain}{name}")).map(Some);
         }
         let endpoints = self.endpoints.iter().map(|url| url.trim().parse());
         let endpoints = endpoints.collect::<Result<Vec<_>>>()?;
-        Ok((!endpoints.is_empty()).then(|| Access::new(endpoints)))
+        Ok((!endpoints.is_empty()).then(|| KvClientConfig::new(endpoints)))
     }
 
-    fn account(&self) -> Result<Option<User>> {
+    fn get_or_prompt_credentials(&self) -> Result<Option<UserCredentials>> {
         let Some(user) = &self.user else {
             return Ok(None);
         };
         let (name, password) = match (&self.password, user.split_once(':')) {
             (Some(password), _) => (user.as_str(), password.clone()),
             (None, Some((name, password))) => (name, password.to_owned()),
-            (None, None) => (user.as_str(), password::ask("Password: ")?),
+            (None, None) => (user.as_str(), password::prompt_without_echo("Password: ")?),
         };
         let name = name.to_owned();
-        Ok(Some(User { name, password }))
+        Ok(Some(UserCredentials { name, password }))
     }
 }

@@ -5,8 +5,8 @@ use std::time::Instant;
 use clap::Args;
 
 use super::prelude::*;
-use super::remote::Endpoint;
-use super::value::took;
+use super::remote::EndpointConnection;
+use super::value::format_go_duration;
 
 /// Defragment the database to free the disk space of deleted keys
 ///
@@ -16,35 +16,37 @@ use super::value::took;
 #[command(after_long_help = "\
 Example:
   netpipe kv defrag --cluster --command-timeout 60s")]
-pub struct Defrag {
+pub struct DefragArgs {
     /// Defragment all members of the cluster
     #[arg(long)]
     cluster: bool,
 }
 
-impl Defrag {
-    pub fn run(self, server: Server, printer: Printer<'_>) -> Result<()> {
-        server.run_each(self.cluster, |all| async move {
+impl DefragArgs {
+    pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
+        server.run_with_all_endpoints(self.cluster, |all| async move {
             let mut done = Vec::new();
             let mut failed = 0;
-            for Endpoint { name, remote } in all {
+            for EndpointConnection { name, remote } in all {
                 let begin = Instant::now();
-                let outcome = defragment(remote).await;
-                let time = took(begin.elapsed());
+                let outcome = defragment_endpoint(remote).await;
+                let time = format_go_duration(begin.elapsed());
                 match &outcome {
                     Ok(()) => {
                         let what = "Finished defragmenting etcd member";
-                        printer.out.line(&format!("{what}[{name}]. took {time}"));
+                        printer
+                            .out
+                            .print_line(&format!("{what}[{name}]. took {time}"));
                     }
                     Err(error) => {
                         failed += 1;
                         let text = format!("cannot defragment {name}, in {time}: {error}");
-                        printer.out.warn(&text);
+                        printer.out.print_warning(&text);
                     }
                 }
-                done.push(object! { "endpoint": name, "took": time, "done": outcome.is_ok() });
+                done.push(json_object! { "endpoint": name, "took": time, "done": outcome.is_ok() });
             }
-            printer.out.json(&Json::list(done));
+            printer.out.print_json(&OrderedJson::from_items(done));
             match failed {
                 0 => Ok(()),
                 failed => Err(Error::failed(format!("{failed} of the endpoints failed"))),
@@ -54,7 +56,7 @@ impl Defrag {
 }
 
 /// Defragments one endpoint.
-pub async fn defragment(remote: Result<Remote>) -> Result<()> {
+pub async fn defragment_endpoint(remote: Result<KvServerConnection>) -> Result<()> {
     let remote = remote?;
     let call = || async {
         remote
@@ -64,7 +66,7 @@ pub async fn defragment(remote: Result<Remote>) -> Result<()> {
     };
     // After a timeout, the next member would stop answering while this one still does not.
     remote
-        .within_the_given_time(remote.call(call))
+        .with_command_timeout_if_set(remote.call_at_most_once(call))
         .await
         .map(drop)
 }

@@ -2,10 +2,10 @@
 
 use clap::Args;
 
-use super::json::{etcd_key_value, key_value};
+use super::json::{kv_to_etcdctl_json, kv_to_json};
 use super::prelude::*;
-use super::store::Store;
-use super::value::Keys;
+use super::store::LocalOrRemoteStore;
+use super::value::KeyRangeArgs;
 
 /// Delete a key, or the keys of a range
 ///
@@ -16,9 +16,9 @@ Examples:
   netpipe kv del config/mtu
   netpipe kv del config/ --prefix --prev-kv
   netpipe kv del a c")]
-pub struct Del {
+pub struct KvDelArgs {
     #[command(flatten)]
-    keys: Keys,
+    keys: KeyRangeArgs,
     /// Print the deleted keys and values
     #[arg(long)]
     prev_kv: bool,
@@ -27,9 +27,9 @@ pub struct Del {
     range: bool,
 }
 
-impl Del {
-    pub fn request(self) -> pb::DeleteRangeRequest {
-        let (key, range_end) = self.keys.span();
+impl KvDelArgs {
+    pub fn into_request(self) -> pb::DeleteRangeRequest {
+        let (key, range_end) = self.keys.into_key_range();
         pb::DeleteRangeRequest {
             key,
             range_end,
@@ -37,36 +37,36 @@ impl Del {
         }
     }
 
-    pub fn run(self, store: &Store, printer: Printer<'_>) -> Result<()> {
-        printer.print(&store.delete(self.request())?)
+    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+        printer.print(&store.delete(self.into_request())?)
     }
 }
 
-impl Answer for pb::DeleteRangeResponse {
-    fn simple(&self, page: &mut Page) {
-        page.line(self.deleted.to_string());
-        self.prev_kvs.iter().for_each(|kv| page.key_value(kv));
+impl PrintableResponse for pb::DeleteRangeResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(self.deleted.to_string());
+        self.prev_kvs.iter().for_each(|kv| page.push_key_value(kv));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
-        page.field("Deleted", self.deleted);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
+        page.push_field("Deleted", self.deleted);
         let kvs = self.prev_kvs.iter();
-        kvs.for_each(|kv| page.key_value_fields("Prev", kv));
+        kvs.for_each(|kv| page.push_key_value_fields("Prev", kv));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let kvs = Json::list(self.prev_kvs.iter().map(etcd_key_value));
-        headed(
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let kvs = OrderedJson::from_items(self.prev_kvs.iter().map(kv_to_etcdctl_json));
+        json_with_header(
             self.header,
-            object! { "deleted": self.deleted, "prev_kvs": kvs },
+            json_object! { "deleted": self.deleted, "prev_kvs": kvs },
         )
     }
 
-    fn json(&self) -> Json {
-        object! {
-            "revision": revision(self.header), "deleted": self.deleted,
-            "prev_kvs": Json::list(self.prev_kvs.iter().map(key_value)),
+    fn to_json(&self) -> OrderedJson {
+        json_object! {
+            "revision": header_revision(self.header), "deleted": self.deleted,
+            "prev_kvs": OrderedJson::from_items(self.prev_kvs.iter().map(kv_to_json)),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::prelude::*;
 
 /// Use this store as the discovery service for the members of a new cluster
 #[derive(Debug, Subcommand)]
-pub enum Discovery {
+pub enum KvDiscoverySubcommand {
     /// Create a discovery URL for a new cluster
     ///
     /// Start each member with `netpipe kv serve --discovery URL`. The members wait until all of
@@ -24,12 +24,12 @@ Example:
     },
 }
 
-impl Discovery {
-    pub fn run(self, server: Server, printer: Printer<'_>) -> Result<()> {
+impl KvDiscoverySubcommand {
+    pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self::New { size } = self;
-        let urls = server.access().endpoints.iter();
+        let urls = server.client_config().endpoints.iter();
         let urls: Vec<_> = urls
-            .map(|url| url.url(server.access().tls.is_given()))
+            .map(|url| url.format_url(server.client_config().tls.is_configured()))
             .collect();
         let draw = || RandomState::new().hash_one(size);
         let token = format!("{:016x}{:016x}", draw(), draw());
@@ -38,7 +38,9 @@ impl Discovery {
             value: size.to_string().into(),
             ..pb::PutRequest::default()
         };
-        server.run(|remote| async move { rpc!(remote.call(kv.put(request))) })?;
+        server.connect_and_run(|remote| async move {
+            call_rpc!(remote.call_at_most_once(kv.put(request)))
+        })?;
         let url = format!("{}/{token}", urls.join(","));
         let is_here = |url: &String| {
             let hosts = ["unix:", "://127.", "://localhost", "://[::1]"];
@@ -47,9 +49,9 @@ impl Discovery {
         if urls.iter().any(is_here) {
             let text =
                 "members on other hosts cannot use this URL: specify this store with --endpoints";
-            printer.out.warn(text);
+            printer.out.print_warning(text);
         }
-        let fields = object! { "url": &url, "token": &token, "size": i64::from(size) };
-        printer.print(&Done::new(None, url, fields))
+        let fields = json_object! { "url": &url, "token": &token, "size": i64::from(size) };
+        printer.print(&SuccessOutput::new(None, url, fields))
     }
 }

@@ -6,11 +6,11 @@ use clap::Args;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
-use super::lease::AGAIN;
+use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
-use super::session::{Session, Stop};
-use super::value::bytes;
-use netpipe_base::Kind;
+use super::session::{LeaseSession, SessionStopReason};
+use super::value::arg_to_bytes;
+use netpipe_base::ErrorKind;
 use netpipe_store::proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ResignRequest,
 };
@@ -25,7 +25,7 @@ use netpipe_store::proto::v3electionpb::{
 Examples:
   netpipe kv elect gateway host-a
   netpipe kv elect gateway --listen")]
-pub struct Elect {
+pub struct ElectArgs {
     /// The name of the election
     name: OsString,
     /// The value that --listen shows while this client is the leader
@@ -39,57 +39,62 @@ pub struct Elect {
     ttl: i64,
 }
 
-impl Elect {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
-        let name = bytes(self.name);
-        let Some(value) = self.value.map(bytes) else {
-            return observe(&remote, name, printer).await;
+impl ElectArgs {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+        let name = arg_to_bytes(self.name);
+        let Some(value) = self.value.map(arg_to_bytes) else {
+            return print_leader_changes(&remote, name, printer).await;
         };
         let ask = |lease| {
             let (name, value, remote) = (name.clone(), value.clone(), &remote);
             let request = CampaignRequest { name, lease, value };
             // Without a timeout: another client may be the leader.
-            async move { rpc!(remote.call(election.campaign(request))) }
+            async move { call_rpc!(remote.call_at_most_once(election.campaign(request))) }
         };
-        let (mut session, won) = Session::in_turn(&remote, self.ttl, ask).await?;
+        let (mut session, won) = LeaseSession::start_and_acquire(&remote, self.ttl, ask).await?;
         let leader = won.leader.unwrap_or_default();
-        let outcome = hold(&remote, &mut session, leader, printer).await;
-        let ended = session.end().await;
+        let outcome = lead_until_signal(&remote, &mut session, leader, printer).await;
+        let ended = session.revoke_lease().await;
         outcome.and(ended)
     }
 }
 
 /// Stays the leader until a signal, then resigns.
-async fn hold(
-    remote: &Remote,
-    session: &mut Session<'_>,
+async fn lead_until_signal(
+    remote: &KvServerConnection,
+    session: &mut LeaseSession<'_>,
     leader: LeaderKey,
-    printer: Printer<'_>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let request = pb::RangeRequest::from(RangeRequest::key(leader.key.clone()));
-    printer.print_next(&rpc!(remote.call(kv.range(request)))?)?;
-    if let Stop::Lost(error) = session.stop().await {
+    let request = pb::RangeRequest::from(RangeRequest::for_key(leader.key.clone()));
+    printer.print_stream_item(&call_rpc!(remote.call_at_most_once(kv.range(request)))?)?;
+    if let SessionStopReason::Lost(error) = session.keep_alive_until_stopped().await {
         return Err(error);
     }
     let request = ResignRequest {
         leader: Some(leader),
     };
-    rpc!(remote.call(election.resign(request))).map(drop)
+    call_rpc!(remote.call_at_most_once(election.resign(request))).map(drop)
 }
 
-async fn observe(remote: &Remote, name: Vec<u8>, printer: Printer<'_>) -> Result<()> {
+async fn print_leader_changes(
+    remote: &KvServerConnection,
+    name: Vec<u8>,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
     let request = LeaderRequest { name };
     let mut newest = 0;
     let mut observed = false;
     loop {
-        let mut leaders = match rpc!(remote.ask(election.observe(request.clone()))) {
-            Ok(leaders) => leaders,
-            Err(error) if observed && error.kind() == Kind::Unreachable => {
-                tokio::time::sleep(AGAIN).await;
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
+        let mut leaders =
+            match call_rpc!(remote.call_with_failover(election.observe(request.clone()))) {
+                Ok(leaders) => leaders,
+                Err(error) if observed && error.kind() == ErrorKind::Unreachable => {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
         observed = true;
         while let Some(leader) = leaders.next().await {
             let leader = match leader {
@@ -97,7 +102,7 @@ async fn observe(remote: &Remote, name: Vec<u8>, printer: Printer<'_>) -> Result
                 // The connection broke; a refusal of the server's has no cause.
                 Err(status) if status.code() == Code::Unavailable => break,
                 Err(status) if std::error::Error::source(&status).is_some() => break,
-                Err(status) => return Err(remote.refused(&status)),
+                Err(status) => return Err(remote.status_to_error(&status)),
             };
             // Another server begins with the leader that there is.
             let revision = leader.kv.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -111,8 +116,8 @@ async fn observe(remote: &Remote, name: Vec<u8>, printer: Printer<'_>) -> Result
                 kvs: leader.kv.into_iter().collect(),
                 more: false,
             };
-            printer.print_next(&found)?;
+            printer.print_stream_item(&found)?;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

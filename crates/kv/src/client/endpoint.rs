@@ -6,11 +6,11 @@ use clap::{Args, Subcommand};
 
 use super::json;
 use super::prelude::*;
-use super::remote::Endpoint as One;
-use super::value::{quoted, size, took};
+use super::remote::EndpointConnection;
+use super::value::{format_byte_size, format_go_duration, format_go_quoted};
 
 #[derive(Debug, Args)]
-pub struct Which {
+pub struct EndpointSelectionArgs {
     /// Query all members of the cluster
     #[arg(long)]
     cluster: bool,
@@ -20,14 +20,14 @@ pub struct Which {
 ///
 /// The endpoints are those of --endpoints, or of all members with --cluster.
 #[derive(Debug, Subcommand)]
-pub enum Endpoint {
+pub enum EndpointSubcommand {
     /// Check that each endpoint answers a linearizable read
     ///
     /// The exit status is 1 if an endpoint does not answer.
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint health --cluster")]
-    Health(Which),
+    Health(EndpointSelectionArgs),
     /// Show the version, the database size and the Raft state of each endpoint
     ///
     /// The columns are endpoint, id, version, database size, whether it is the leader, whether it
@@ -35,54 +35,58 @@ Example:
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint status --cluster --write-out table")]
-    Status(Which),
+    Status(EndpointSelectionArgs),
     /// Show the hash of each endpoint's keys, which is the same on all members
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint hashkv --cluster --rev 1200")]
     Hashkv {
         #[command(flatten)]
-        which: Which,
+        which: EndpointSelectionArgs,
         /// The revision to hash; 0 means the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0)]
         rev: i64,
     },
 }
 
-impl Endpoint {
-    pub fn run(self, server: Server, printer: Printer<'_>) -> Result<()> {
+impl EndpointSubcommand {
+    pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
-            Self::Health(which) => server.run_each(which.cluster, |all| async move {
-                let asked = all.into_iter().map(health);
-                report(&futures_util::future::join_all(asked).await, printer)
+            Self::Health(which) => server.run_with_all_endpoints(which.cluster, |all| async move {
+                let asked = all.into_iter().map(measure_endpoint_health);
+                print_health_report(&futures_util::future::join_all(asked).await, printer)
             }),
-            Self::Status(which) => server.run_each(which.cluster, |all| async move {
-                let ask = async |remote: Remote| {
-                    rpc!(remote.ask(maintenance.status(pb::StatusRequest {})))
+            Self::Status(which) => server.run_with_all_endpoints(which.cluster, |all| async move {
+                let ask = async |remote: KvServerConnection| {
+                    call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
                 };
-                each(all, "status", ask, printer).await
+                query_and_print_endpoints(all, "status", ask, printer).await
             }),
-            Self::Hashkv { which, rev } => server.run_each(which.cluster, |all| async move {
-                let request = pb::HashKvRequest { revision: rev };
-                let ask = async |remote: Remote| rpc!(remote.ask(maintenance.hash_kv(request)));
-                each(all, "hash", ask, printer).await
-            }),
+            Self::Hashkv { which, rev } => {
+                server.run_with_all_endpoints(which.cluster, |all| async move {
+                    let request = pb::HashKvRequest { revision: rev };
+                    let ask = async |remote: KvServerConnection| {
+                        call_rpc!(remote.call_with_failover(maintenance.hash_kv(request)))
+                    };
+                    query_and_print_endpoints(all, "hash", ask, printer).await
+                })
+            }
         }
     }
 }
 
 /// Queries each endpoint, and prints all answers together.
-async fn each<T>(
-    all: Vec<One>,
+async fn query_and_print_endpoints<T>(
+    all: Vec<EndpointConnection>,
     what: &str,
-    ask: impl AsyncFn(Remote) -> Result<T>,
-    printer: Printer<'_>,
+    ask: impl AsyncFn(KvServerConnection) -> Result<T>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()>
 where
-    Vec<(String, T)>: Answer,
+    Vec<(String, T)>: PrintableResponse,
 {
     let (mut found, mut failed) = (Vec::new(), 0);
-    for One { name, remote } in all {
+    for EndpointConnection { name, remote } in all {
         let told = match remote {
             Ok(remote) => ask(remote).await,
             Err(error) => Err(error),
@@ -92,7 +96,7 @@ where
             Err(error) => {
                 failed += 1;
                 let text = format!("cannot get the {what} of endpoint {name}: {error}");
-                printer.out.warn(&text);
+                printer.out.print_warning(&text);
             }
         }
     }
@@ -105,16 +109,16 @@ where
 }
 
 /// The health of one endpoint.
-struct Health {
+struct EndpointHealth {
     endpoint: String,
     took: Duration,
     error: Option<String>,
 }
 
-async fn health(one: One) -> Health {
+async fn measure_endpoint_health(one: EndpointConnection) -> EndpointHealth {
     let begin = Instant::now();
-    let error = illness(one.remote).await.err();
-    Health {
+    let error = check_read_and_alarms(one.remote).await.err();
+    EndpointHealth {
         endpoint: one.name,
         took: begin.elapsed(),
         error: error.map(|error| error.to_string()),
@@ -123,15 +127,16 @@ async fn health(one: One) -> Health {
 
 /// Fails if an endpoint does not answer a linearizable read, or has an alarm. "Permission denied"
 /// is an answer too.
-async fn illness(one: Result<Remote>) -> Result<()> {
+async fn check_read_and_alarms(one: Result<KvServerConnection>) -> Result<()> {
     let one = one?;
-    let request = pb::RangeRequest::from(RangeRequest::key(b"health".to_vec()));
-    if let Err(error) = rpc!(one.ask(kv.range(request)))
+    let request = pb::RangeRequest::from(RangeRequest::for_key(b"health".to_vec()));
+    if let Err(error) = call_rpc!(one.call_with_failover(kv.range(request)))
         && !error.to_string().contains("permission denied")
     {
         return Err(error);
     }
-    let alarms = rpc!(one.ask(maintenance.alarm(pb::AlarmRequest::default())))?.alarms;
+    let alarms =
+        call_rpc!(one.call_with_failover(maintenance.alarm(pb::AlarmRequest::default())))?.alarms;
     let names: Vec<_> = alarms
         .iter()
         .map(|alarm| match alarm.alarm() {
@@ -149,14 +154,14 @@ async fn illness(one: Result<Remote>) -> Result<()> {
     }
 }
 
-fn report(found: &Vec<Health>, printer: Printer<'_>) -> Result<()> {
-    if printer.is_simple() {
+fn print_health_report(found: &Vec<EndpointHealth>, printer: ResponsePrinter<'_>) -> Result<()> {
+    if printer.is_simple_format() {
         for one in found {
             if let Some(error) = &one.error {
                 let what = "is unhealthy: failed to commit proposal";
                 printer
                     .out
-                    .warn(&format!("{} {what}: {error}", one.endpoint));
+                    .print_warning(&format!("{} {what}: {error}", one.endpoint));
             }
         }
     }
@@ -168,58 +173,58 @@ fn report(found: &Vec<Health>, printer: Printer<'_>) -> Result<()> {
     }
 }
 
-impl Answer for Vec<Health> {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for Vec<EndpointHealth> {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         for one in self.iter().filter(|one| one.error.is_none()) {
-            page.line(format!(
+            page.push_line(format!(
                 "{} is healthy: successfully committed proposal: took = {}",
                 one.endpoint,
-                took(one.took)
+                format_go_duration(one.took)
             ));
         }
     }
 
-    fn fields(&self, page: &mut Page) {
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
         for one in self {
-            page.field("Endpoint", quoted(one.endpoint.as_bytes()));
-            page.field("Health", one.error.is_none());
-            page.field("Took", took(one.took));
-            page.field("Error", one.error.as_deref().unwrap_or_default());
-            page.line("");
+            page.push_field("Endpoint", format_go_quoted(one.endpoint.as_bytes()));
+            page.push_field("Health", one.error.is_none());
+            page.push_field("Took", format_go_duration(one.took));
+            page.push_field("Error", one.error.as_deref().unwrap_or_default());
+            page.push_line("");
         }
     }
 
-    fn table(&self) -> Option<Table> {
+    fn to_table(&self) -> Option<ResponseTable> {
         let rows = self.iter().map(|one| {
             vec![
                 one.endpoint.clone(),
                 one.error.is_none().to_string(),
-                took(one.took),
+                format_go_duration(one.took),
                 one.error.clone().unwrap_or_default(),
             ]
         });
         Some(("ENDPOINT|HEALTH|TOOK|ERROR", rows.collect()))
     }
 
-    fn json(&self) -> Json {
-        Json::list(self.iter().map(|one| {
+    fn to_json(&self) -> OrderedJson {
+        OrderedJson::from_items(self.iter().map(|one| {
             let healthy = one.error.is_none();
-            object! { "endpoint": &one.endpoint, "health": healthy, "took": took(one.took) }
-                .and(object! { "error": one.error.as_deref() }.set())
+            json_object! { "endpoint": &one.endpoint, "health": healthy, "took": format_go_duration(one.took) }
+                .with_fields(json_object! { "error": one.error.as_deref() }.without_default_fields())
         }))
     }
 }
 
-type Statuses = Vec<(String, pb::StatusResponse)>;
+type EndpointStatuses = Vec<(String, pb::StatusResponse)>;
 
-fn rows(statuses: &Statuses) -> Vec<Vec<String>> {
+fn format_status_rows(statuses: &EndpointStatuses) -> Vec<Vec<String>> {
     let row = |(endpoint, status): &(String, pb::StatusResponse)| {
         let id = status.header.map_or(0, |header| header.member_id);
         vec![
             endpoint.clone(),
             format!("{id:x}"),
             status.version.clone(),
-            size(status.db_size),
+            format_byte_size(status.db_size),
             (status.leader == id).to_string(),
             status.is_learner.to_string(),
             status.raft_term.to_string(),
@@ -231,100 +236,102 @@ fn rows(statuses: &Statuses) -> Vec<Vec<String>> {
     statuses.iter().map(row).collect()
 }
 
-impl Answer for Statuses {
-    fn simple(&self, page: &mut Page) {
-        rows(self).iter().for_each(|row| page.line(row.join(", ")));
+impl PrintableResponse for EndpointStatuses {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        format_status_rows(self)
+            .iter()
+            .for_each(|row| page.push_line(row.join(", ")));
     }
 
-    fn fields(&self, page: &mut Page) {
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
         for (endpoint, status) in self {
-            page.header(status.header);
-            page.field("Version", quoted(status.version.as_bytes()));
-            page.field("DBSize", status.db_size);
-            page.id("Leader", status.leader);
-            page.field("IsLearner", status.is_learner);
-            page.field("RaftIndex", status.raft_index);
-            page.field("RaftTerm", status.raft_term);
-            page.field("RaftAppliedIndex", status.raft_applied_index);
-            page.field("Errors", format_args!("[{}]", status.errors.join(" ")));
-            page.field("Endpoint", quoted(endpoint.as_bytes()));
-            page.line("");
+            page.push_header_fields(status.header);
+            page.push_field("Version", format_go_quoted(status.version.as_bytes()));
+            page.push_field("DBSize", status.db_size);
+            page.push_id_field("Leader", status.leader);
+            page.push_field("IsLearner", status.is_learner);
+            page.push_field("RaftIndex", status.raft_index);
+            page.push_field("RaftTerm", status.raft_term);
+            page.push_field("RaftAppliedIndex", status.raft_applied_index);
+            page.push_field("Errors", format_args!("[{}]", status.errors.join(" ")));
+            page.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
+            page.push_line("");
         }
     }
 
-    fn table(&self) -> Option<Table> {
-        const HEAD: &str = "ENDPOINT|ID|VERSION|DB SIZE|IS LEADER|IS LEARNER|RAFT TERM|RAFT INDEX|RAFT APPLIED INDEX|ERRORS";
-        Some((HEAD, rows(self)))
+    fn to_table(&self) -> Option<ResponseTable> {
+        const TABLE_HEADER: &str = "ENDPOINT|ID|VERSION|DB SIZE|IS LEADER|IS LEARNER|RAFT TERM|RAFT INDEX|RAFT APPLIED INDEX|ERRORS";
+        Some((TABLE_HEADER, format_status_rows(self)))
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        Json::list(self.iter().map(|(endpoint, status)| {
-            let fields = object! {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        OrderedJson::from_items(self.iter().map(|(endpoint, status)| {
+            let fields = json_object! {
                 "version": &status.version, "dbSize": status.db_size, "leader": status.leader,
                 "raftIndex": status.raft_index, "raftTerm": status.raft_term,
                 "raftAppliedIndex": status.raft_applied_index,
-                "errors": Json::list(&status.errors), "dbSizeInUse": status.db_size_in_use,
+                "errors": OrderedJson::from_items(&status.errors), "dbSizeInUse": status.db_size_in_use,
                 "isLearner": status.is_learner, "storageVersion": &status.storage_version,
                 "dbSizeQuota": status.db_size_quota,
             };
-            object! { "Endpoint": endpoint, "Status": headed(status.header, fields) }
+            json_object! { "Endpoint": endpoint, "Status": json_with_header(status.header, fields) }
         }))
     }
 
-    fn json(&self) -> Json {
-        Json::list(self.iter().map(|(endpoint, status)| {
+    fn to_json(&self) -> OrderedJson {
+        OrderedJson::from_items(self.iter().map(|(endpoint, status)| {
             let header = status.header.unwrap_or_default();
-            object! {
-                "endpoint": endpoint, "member": json::id(header.member_id),
-                "cluster": json::id(header.cluster_id), "revision": header.revision,
+            json_object! {
+                "endpoint": endpoint, "member": json::id_to_hex_json(header.member_id),
+                "cluster": json::id_to_hex_json(header.cluster_id), "revision": header.revision,
                 "version": &status.version, "db_size": status.db_size,
-                "db_size_in_use": status.db_size_in_use, "leader": json::id(status.leader),
+                "db_size_in_use": status.db_size_in_use, "leader": json::id_to_hex_json(status.leader),
                 "is_leader": status.leader == header.member_id, "is_learner": status.is_learner,
                 "raft_term": status.raft_term, "raft_index": status.raft_index,
                 "raft_applied_index": status.raft_applied_index,
-                "errors": Json::list(&status.errors),
+                "errors": OrderedJson::from_items(&status.errors),
             }
         }))
     }
 }
 
-impl Answer for Vec<(String, pb::HashKvResponse)> {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for Vec<(String, pb::HashKvResponse)> {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         for (endpoint, found) in self {
-            page.line(format!("{endpoint}, {}", found.hash));
+            page.push_line(format!("{endpoint}, {}", found.hash));
         }
     }
 
-    fn fields(&self, page: &mut Page) {
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
         for (endpoint, found) in self {
-            page.header(found.header);
-            page.field("Endpoint", quoted(endpoint.as_bytes()));
-            page.field("Hash", found.hash);
-            page.line("");
+            page.push_header_fields(found.header);
+            page.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
+            page.push_field("Hash", found.hash);
+            page.push_line("");
         }
     }
 
-    fn table(&self) -> Option<Table> {
+    fn to_table(&self) -> Option<ResponseTable> {
         let rows = self.iter();
         let rows = rows.map(|(endpoint, found)| vec![endpoint.clone(), found.hash.to_string()]);
         Some(("ENDPOINT|HASH", rows.collect()))
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        Json::list(self.iter().map(|(endpoint, found)| {
-            let fields = object! {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        OrderedJson::from_items(self.iter().map(|(endpoint, found)| {
+            let fields = json_object! {
                 "hash": found.hash, "compact_revision": found.compact_revision,
                 "hash_revision": found.hash_revision,
             };
-            object! { "Endpoint": endpoint, "HashKV": headed(found.header, fields) }
+            json_object! { "Endpoint": endpoint, "HashKV": json_with_header(found.header, fields) }
         }))
     }
 
-    fn json(&self) -> Json {
-        Json::list(self.iter().map(|(endpoint, found)| {
+    fn to_json(&self) -> OrderedJson {
+        OrderedJson::from_items(self.iter().map(|(endpoint, found)| {
             let header = found.header.unwrap_or_default();
-            object! {
-                "endpoint": endpoint, "member": json::id(header.member_id),
+            json_object! {
+                "endpoint": endpoint, "member": json::id_to_hex_json(header.member_id),
                 "revision": header.revision, "hash": found.hash,
                 "compact_revision": found.compact_revision,
             }

@@ -2,10 +2,10 @@
 
 use clap::{Args, ValueEnum};
 
-use super::json::{etcd_key_value, key_value};
+use super::json::{kv_to_etcdctl_json, kv_to_json};
 use super::prelude::*;
-use super::store::Store;
-use super::value::Keys;
+use super::store::LocalOrRemoteStore;
+use super::value::KeyRangeArgs;
 use netpipe_store::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 /// Print a key, or the keys of a range
@@ -18,9 +18,9 @@ Examples:
   netpipe kv get config/mtu
   netpipe kv get config/ --prefix --keys-only
   netpipe kv get a c --rev 12 --sort-by modify --order descend")]
-pub struct Get {
+pub struct KvGetArgs {
     #[command(flatten)]
-    keys: Keys,
+    keys: KeyRangeArgs,
     /// Read the keys as of this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
@@ -29,10 +29,10 @@ pub struct Get {
     limit: i64,
     /// The field to sort by
     #[arg(long, value_name = "TARGET", ignore_case = true)]
-    sort_by: Option<Target>,
+    sort_by: Option<SortByArg>,
     /// The sort order
     #[arg(long, ignore_case = true)]
-    order: Option<Order>,
+    order: Option<SortOrderArg>,
     /// Print only the keys
     #[arg(long, conflicts_with = "count_only")]
     keys_only: bool,
@@ -44,7 +44,7 @@ pub struct Get {
     print_value_only: bool,
     /// The consistency of the answer: linearizable or serializable
     #[arg(long, value_name = "l|s", default_value = "l")]
-    consistency: Consistency,
+    consistency: ReadConsistency,
     /// Return only keys that were created at this revision or later
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     min_create_rev: i64,
@@ -61,7 +61,7 @@ pub struct Get {
 
 /// The consistency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Consistency {
+pub enum ReadConsistency {
     /// The latest data.
     #[value(name = "l", alias = "linearizable")]
     Linearizable,
@@ -71,7 +71,7 @@ pub enum Consistency {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Target {
+enum SortByArg {
     Create,
     Key,
     Modify,
@@ -80,14 +80,14 @@ enum Target {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Order {
+enum SortOrderArg {
     Ascend,
     Descend,
 }
 
-impl Get {
+impl KvGetArgs {
     /// The request for the server.
-    pub fn request(&self) -> Result<pb::RangeRequest> {
+    pub fn to_request(&self) -> Result<pb::RangeRequest> {
         for (name, least, most) in [
             ("create", self.min_create_rev, self.max_create_rev),
             ("mod", self.min_mod_rev, self.max_mod_rev),
@@ -97,18 +97,18 @@ impl Get {
                 return Err(Error::usage(text));
             }
         }
-        let (key, range_end) = self.keys.clone().span();
+        let (key, range_end) = self.keys.clone().into_key_range();
         let order = match self.order {
             None => SortOrder::None,
-            Some(Order::Ascend) => SortOrder::Ascend,
-            Some(Order::Descend) => SortOrder::Descend,
+            Some(SortOrderArg::Ascend) => SortOrder::Ascend,
+            Some(SortOrderArg::Descend) => SortOrder::Descend,
         };
         let target = match self.sort_by {
-            None | Some(Target::Key) => SortTarget::Key,
-            Some(Target::Create) => SortTarget::Create,
-            Some(Target::Modify) => SortTarget::Mod,
-            Some(Target::Value) => SortTarget::Value,
-            Some(Target::Version) => SortTarget::Version,
+            None | Some(SortByArg::Key) => SortTarget::Key,
+            Some(SortByArg::Create) => SortTarget::Create,
+            Some(SortByArg::Modify) => SortTarget::Mod,
+            Some(SortByArg::Value) => SortTarget::Value,
+            Some(SortByArg::Version) => SortTarget::Version,
         };
         Ok(pb::RangeRequest {
             key,
@@ -117,7 +117,7 @@ impl Get {
             revision: self.rev.max(0),
             sort_order: order.into(),
             sort_target: target.into(),
-            serializable: self.consistency == Consistency::Serializable,
+            serializable: self.consistency == ReadConsistency::Serializable,
             keys_only: self.keys_only,
             count_only: self.count_only,
             min_mod_revision: self.min_mod_rev,
@@ -127,41 +127,43 @@ impl Get {
         })
     }
 
-    pub fn run(self, store: &Store, mut printer: Printer<'_>) -> Result<()> {
+    pub fn run(self, store: &LocalOrRemoteStore, mut printer: ResponsePrinter<'_>) -> Result<()> {
         printer.value_only = self.print_value_only;
-        let response = store.range(self.request()?)?;
-        if self.count_only && printer.is_simple() {
-            printer.out.line(&response.count.to_string());
+        let response = store.range(self.to_request()?)?;
+        if self.count_only && printer.is_simple_format() {
+            printer.out.print_line(&response.count.to_string());
             return Ok(());
         }
         printer.print(&response)
     }
 }
 
-impl Answer for pb::RangeResponse {
-    fn simple(&self, page: &mut Page) {
-        self.kvs.iter().for_each(|kv| page.key_value(kv));
+impl PrintableResponse for pb::RangeResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        self.kvs.iter().for_each(|kv| page.push_key_value(kv));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
-        self.kvs.iter().for_each(|kv| page.key_value_fields("", kv));
-        page.field("More", self.more);
-        page.field("Count", self.count);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
+        self.kvs
+            .iter()
+            .for_each(|kv| page.push_key_value_fields("", kv));
+        page.push_field("More", self.more);
+        page.push_field("Count", self.count);
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let kvs = Json::list(self.kvs.iter().map(etcd_key_value));
-        headed(
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let kvs = OrderedJson::from_items(self.kvs.iter().map(kv_to_etcdctl_json));
+        json_with_header(
             self.header,
-            object! { "kvs": kvs, "more": self.more, "count": self.count },
+            json_object! { "kvs": kvs, "more": self.more, "count": self.count },
         )
     }
 
-    fn json(&self) -> Json {
-        object! {
-            "revision": revision(self.header), "count": self.count, "more": self.more,
-            "kvs": Json::list(self.kvs.iter().map(key_value)),
+    fn to_json(&self) -> OrderedJson {
+        json_object! {
+            "revision": header_revision(self.header), "count": self.count, "more": self.more,
+            "kvs": OrderedJson::from_items(self.kvs.iter().map(kv_to_json)),
         }
     }
 }

@@ -4,20 +4,20 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 
-use super::json::{self, header_fields};
+use super::json::{self, header_to_json};
 use super::prelude::*;
-use super::store::{Need, Store};
-use super::value::{lease_id, quoted};
+use super::store::{LocalOrRemoteStore, StoreOpenMode};
+use super::value::{format_go_quoted, parse_lease_id};
 
 /// The pause before a server that did not answer is asked again.
-pub const AGAIN: Duration = Duration::from_millis(500);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Manage leases, which delete their keys when they expire
 ///
 /// A lease expires if it is not renewed within its TTL. Its keys (`put --lease`) are deleted with
 /// it. Lease ids are hexadecimal.
 #[derive(Debug, Subcommand)]
-pub enum Lease {
+pub enum LeaseSubcommand {
     /// Create a lease
     #[command(after_long_help = "\
 Example:
@@ -32,7 +32,7 @@ Example:
   netpipe kv lease revoke 694d77aa9e38260f")]
     Revoke {
         /// The id of the lease
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: i64,
     },
     /// Show the remaining time of a lease
@@ -42,7 +42,7 @@ Example:
   netpipe kv lease timetolive 694d77aa9e38260f --keys")]
     TimeToLive {
         /// The id of the lease
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: i64,
         /// Also show the keys that are attached to the lease
         #[arg(long)]
@@ -56,7 +56,7 @@ Example:
   netpipe kv lease keep-alive 694d77aa9e38260f --once")]
     KeepAlive {
         /// The id of the lease
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_lease_id)]
         lease: i64,
         /// Renew the lease only once
         #[arg(long)]
@@ -64,16 +64,16 @@ Example:
     },
 }
 
-impl Lease {
+impl LeaseSubcommand {
     /// Whether it changes something.
-    pub fn need(&self) -> Need {
+    pub fn required_open_mode(&self) -> StoreOpenMode {
         match self {
-            Self::TimeToLive { .. } | Self::List => Need::Read,
-            _ => Need::Write,
+            Self::TimeToLive { .. } | Self::List => StoreOpenMode::Read,
+            _ => StoreOpenMode::Write,
         }
     }
 
-    pub fn run(self, store: Store, printer: Printer<'_>) -> Result<()> {
+    pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Grant { ttl } => {
                 let response = store.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })?;
@@ -81,18 +81,18 @@ impl Lease {
             }
             Self::Revoke { lease } => {
                 let response = store.lease_revoke(pb::LeaseRevokeRequest { id: lease })?;
-                printer.print(&Done::new(
+                printer.print(&SuccessOutput::new(
                     response.header,
                     format!("lease {lease:016x} revoked"),
-                    object! { "lease": json::lease(lease) },
+                    json_object! { "lease": json::lease_id_to_json(lease) },
                 ))
             }
             Self::TimeToLive { lease, keys } => {
                 let request = pb::LeaseTimeToLiveRequest { id: lease, keys };
                 let response = store.lease_time_to_live(request)?;
-                printer.print(&Left { response, keys })
+                printer.print(&TimeToLiveOutput { response, keys })
             }
-            Self::List => printer.print(&store.leases()?),
+            Self::List => printer.print(&store.list_leases()?),
             Self::KeepAlive { lease, once: true } => {
                 let response = store.lease_keep_alive(lease)?;
                 match response.ttl {
@@ -100,32 +100,35 @@ impl Lease {
                     _ => printer.print(&response),
                 }
             }
-            Self::KeepAlive { lease, once: false } => {
-                store.server("lease keep-alive")?.run(|remote| async move {
-                    keep_alive(&remote, lease, |answer| printer.print_next(&answer)).await?;
-                    if printer.is_simple() {
+            Self::KeepAlive { lease, once: false } => store
+                .into_server("lease keep-alive")?
+                .connect_and_run(|remote| async move {
+                    run_keep_alive_loop(&remote, lease, |answer| {
+                        printer.print_stream_item(&answer)
+                    })
+                    .await?;
+                    if printer.is_simple_format() {
                         let text = format!("lease {lease:016x} expired or revoked.");
-                        printer.out.line(&text);
+                        printer.out.print_line(&text);
                     }
                     Ok(())
-                })
-            }
+                }),
         }
     }
 }
 
 /// Renews a lease three times in its time, and hands each answer on; returns when the lease has
 /// ended. A server that does not answer is asked again while the lease can still be alive.
-pub async fn keep_alive(
-    remote: &Remote,
+pub async fn run_keep_alive_loop(
+    remote: &KvServerConnection,
     lease: i64,
     mut heard: impl FnMut(pb::LeaseKeepAliveResponse) -> Result<()>,
 ) -> Result<()> {
     let mut ends: Option<Instant> = None;
-    let mut patience = remote.patience();
+    let mut patience = remote.request_timeout();
     loop {
         let asked = Instant::now();
-        let renewed = remote.renew_lease(lease, patience);
+        let renewed = remote.renew_lease_with_failover(lease, patience);
         let renewed = match ends {
             // A later answer is too late.
             Some(ends) => tokio::time::timeout_at(ends.into(), renewed)
@@ -144,78 +147,87 @@ pub async fn keep_alive(
                 patience = time / 3;
                 patience
             }
-            Err(_) if ends.is_some_and(|ends| Instant::now() < ends) => AGAIN,
+            Err(_) if ends.is_some_and(|ends| Instant::now() < ends) => RETRY_INTERVAL,
             Err(error) => return Err(error),
         };
         tokio::time::sleep(pause).await;
     }
 }
 
-impl Remote {
+impl KvServerConnection {
     /// Renews a lease once; each member has the given time to answer. Repeating it is harmless.
-    pub async fn renew_lease(&self, id: i64, each: Duration) -> Result<pb::LeaseKeepAliveResponse> {
-        self.ask(|| self.keep_alive(id, each)).await
+    pub async fn renew_lease_with_failover(
+        &self,
+        id: i64,
+        each: Duration,
+    ) -> Result<pb::LeaseKeepAliveResponse> {
+        self.call_with_failover(|| self.renew_lease(id, each)).await
     }
 }
 
 /// A lease as netpipe's JSON has it.
-fn own(id: i64, ttl: i64) -> Json {
-    object! { "lease": format!("{id:016x}"), "ttl": ttl }
+fn lease_to_json(id: i64, ttl: i64) -> OrderedJson {
+    json_object! { "lease": format!("{id:016x}"), "ttl": ttl }
 }
 
-fn head(page: &mut Page, header: Option<pb::ResponseHeader>, id: i64, ttl: i64) {
-    page.header(header);
-    page.lease("ID", id);
-    page.field("TTL", ttl);
+fn push_lease_fields(
+    page: &mut OutputBuffer,
+    header: Option<pb::ResponseHeader>,
+    id: i64,
+    ttl: i64,
+) {
+    page.push_header_fields(header);
+    page.push_lease_field("ID", id);
+    page.push_field("TTL", ttl);
 }
 
-impl Answer for pb::LeaseGrantResponse {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for pb::LeaseGrantResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         let Self { id, ttl, .. } = self;
-        page.line(format!("lease {id:016x} granted with TTL({ttl}s)"));
+        page.push_line(format!("lease {id:016x} granted with TTL({ttl}s)"));
     }
 
-    fn fields(&self, page: &mut Page) {
-        head(page, self.header, self.id, self.ttl);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        push_lease_fields(page, self.header, self.id, self.ttl);
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let lease = object! { "ID": self.id, "TTL": self.ttl, "Error": &self.error };
-        header_fields(self.header).and(lease)
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let lease = json_object! { "ID": self.id, "TTL": self.ttl, "Error": &self.error };
+        header_to_json(self.header).with_fields(lease)
     }
 
-    fn json(&self) -> Json {
-        own(self.id, self.ttl)
+    fn to_json(&self) -> OrderedJson {
+        lease_to_json(self.id, self.ttl)
     }
 }
 
-impl Answer for pb::LeaseKeepAliveResponse {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for pb::LeaseKeepAliveResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         let Self { id, ttl, .. } = self;
-        page.line(format!("lease {id:016x} keepalived with TTL({ttl})"));
+        page.push_line(format!("lease {id:016x} keepalived with TTL({ttl})"));
     }
 
-    fn fields(&self, page: &mut Page) {
-        head(page, self.header, self.id, self.ttl);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        push_lease_fields(page, self.header, self.id, self.ttl);
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        header_fields(self.header).and(object! { "ID": self.id, "TTL": self.ttl })
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        header_to_json(self.header).with_fields(json_object! { "ID": self.id, "TTL": self.ttl })
     }
 
-    fn json(&self) -> Json {
-        own(self.id, self.ttl)
+    fn to_json(&self) -> OrderedJson {
+        lease_to_json(self.id, self.ttl)
     }
 }
 
 /// The remaining time of a lease, and whether its keys were requested.
-struct Left {
+struct TimeToLiveOutput {
     response: pb::LeaseTimeToLiveResponse,
     keys: bool,
 }
 
-impl Answer for Left {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for TimeToLiveOutput {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         let pb::LeaseTimeToLiveResponse {
             id,
             ttl,
@@ -224,7 +236,7 @@ impl Answer for Left {
             ..
         } = &self.response;
         if *granted == 0 && *ttl == -1 {
-            return page.line(format!("lease {id:016x} already expired"));
+            return page.push_line(format!("lease {id:016x} already expired"));
         }
         let mut line =
             format!("lease {id:016x} granted with TTL({granted}s), remaining({ttl}s)").into_bytes();
@@ -233,58 +245,66 @@ impl Answer for Left {
             line.extend_from_slice(&keys.join(&b' '));
             line.extend_from_slice(b"])");
         }
-        page.line(line);
+        page.push_line(line);
     }
 
-    fn fields(&self, page: &mut Page) {
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
         let found = &self.response;
-        head(page, found.header, found.id, found.ttl);
-        page.field("GrantedTTL", found.granted_ttl);
+        push_lease_fields(page, found.header, found.id, found.ttl);
+        page.push_field("GrantedTTL", found.granted_ttl);
         let keys = found.keys.iter();
-        keys.for_each(|key| page.field("Key", quoted(key)));
+        keys.for_each(|key| page.push_field("Key", format_go_quoted(key)));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let found = &self.response;
-        let keys = found.keys.iter().map(|key| json::base64(key));
-        let keys = (!found.keys.is_empty()).then(|| Json::list(keys));
-        header_fields(found.header).and(object! {
+        let keys = found.keys.iter().map(|key| json::encode_base64(key));
+        let keys = (!found.keys.is_empty()).then(|| OrderedJson::from_items(keys));
+        header_to_json(found.header).with_fields(json_object! {
             "id": found.id, "ttl": found.ttl, "granted-ttl": found.granted_ttl, "keys": keys,
         })
     }
 
-    fn json(&self) -> Json {
+    fn to_json(&self) -> OrderedJson {
         let found = &self.response;
-        let lease = own(found.id, found.ttl).and(object! { "granted_ttl": found.granted_ttl });
+        let lease = lease_to_json(found.id, found.ttl)
+            .with_fields(json_object! { "granted_ttl": found.granted_ttl });
         let keys = found.keys.iter();
-        let keys = keys.map(|key| Json::bytes("key", "key_base64", key));
+        let keys = keys.map(|key| OrderedJson::text_or_base64_field("key", "key_base64", key));
         match self.keys {
-            true => lease.and(object! { "keys": Json::list(keys) }),
+            true => lease.with_fields(json_object! { "keys": OrderedJson::from_items(keys) }),
             false => lease,
         }
     }
 }
 
-impl Answer for pb::LeaseLeasesResponse {
-    fn simple(&self, page: &mut Page) {
-        page.line(format!("found {} leases", self.leases.len()));
+impl PrintableResponse for pb::LeaseLeasesResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(format!("found {} leases", self.leases.len()));
         let leases = self.leases.iter();
-        leases.for_each(|lease| page.line(format!("{:016x}", lease.id)));
+        leases.for_each(|lease| page.push_line(format!("{:016x}", lease.id)));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
         let leases = self.leases.iter();
-        leases.for_each(|lease| page.lease("ID", lease.id));
+        leases.for_each(|lease| page.push_lease_field("ID", lease.id));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let leases = self.leases.iter().map(|lease| object! { "id": lease.id });
-        header_fields(self.header).and(object! { "leases": Json::list(leases) })
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let leases = self
+            .leases
+            .iter()
+            .map(|lease| json_object! { "id": lease.id });
+        header_to_json(self.header)
+            .with_fields(json_object! { "leases": OrderedJson::from_items(leases) })
     }
 
-    fn json(&self) -> Json {
-        let leases = self.leases.iter().map(|lease| json::lease(lease.id));
-        object! { "leases": Json::list(leases) }
+    fn to_json(&self) -> OrderedJson {
+        let leases = self
+            .leases
+            .iter()
+            .map(|lease| json::lease_id_to_json(lease.id));
+        json_object! { "leases": OrderedJson::from_items(leases) }
     }
 }

@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 
 use super::prelude::*;
-use super::run::Program;
-use super::session::{Session, Stop};
-use super::value::bytes;
+use super::run::SupervisedChild;
+use super::session::{LeaseSession, SessionStopReason};
+use super::value::arg_to_bytes;
 use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 
 /// Acquire a lock, and hold it while a command runs
@@ -21,7 +21,7 @@ use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 Examples:
   netpipe kv lock nightly
   netpipe kv lock nightly -- backup --all")]
-pub struct Lock {
+pub struct KvLockArgs {
     /// The name of the lock
     name: OsString,
     /// The command and its arguments
@@ -32,101 +32,105 @@ pub struct Lock {
     ttl: i64,
 }
 
-impl Lock {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
-        let name = bytes(self.name);
+impl KvLockArgs {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+        let name = arg_to_bytes(self.name);
         let ask = |lease| {
             let name = name.clone();
             let remote = &remote;
             // Without a timeout: another client may hold it.
-            async move { rpc!(remote.call(lock.lock(LockRequest { name, lease }))) }
+            async move { call_rpc!(remote.call_at_most_once(lock.lock(LockRequest { name, lease }))) }
         };
-        let (mut session, held) = Session::in_turn(&remote, self.ttl, ask).await?;
+        let (mut session, held) = LeaseSession::start_and_acquire(&remote, self.ttl, ask).await?;
         let runs = !self.command.is_empty();
-        let outcome = hold(&self.command, held, &remote, &mut session, printer).await;
-        let ended = session.end().await;
-        outcome.and(if runs { told(ended, printer) } else { ended })
+        let outcome = hold_then_unlock(&self.command, held, &remote, &mut session, printer).await;
+        let ended = session.revoke_lease().await;
+        outcome.and(if runs {
+            warn_if_unlock_failed(ended, printer)
+        } else {
+            ended
+        })
     }
 }
 
 /// Holds the lock while the command runs or until a signal, then releases it.
-async fn hold(
+async fn hold_then_unlock(
     command: &[OsString],
     held: LockResponse,
-    remote: &Remote,
-    session: &mut Session<'_>,
-    printer: Printer<'_>,
+    remote: &KvServerConnection,
+    session: &mut LeaseSession<'_>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let outcome = match command.split_first() {
-        Some(program) => work(program, &held, session, printer).await,
-        None => wait(&held, remote, session, printer).await,
+        Some(program) => run_command_under_lock(program, &held, session, printer).await,
+        None => print_key_and_wait_for_signal(&held, remote, session, printer).await,
     };
     let request = UnlockRequest { key: held.key };
-    let unlocked = rpc!(remote.call(lock.unlock(request))).map(drop);
+    let unlocked = call_rpc!(remote.call_at_most_once(lock.unlock(request))).map(drop);
     outcome.and(match command {
         [] => unlocked,
-        _ => told(unlocked, printer),
+        _ => warn_if_unlock_failed(unlocked, printer),
     })
 }
 
 /// The exit status is the command's, so a failure to release the lock is only a warning.
-fn told(ended: Result<()>, printer: Printer<'_>) -> Result<()> {
+fn warn_if_unlock_failed(ended: Result<()>, printer: ResponsePrinter<'_>) -> Result<()> {
     if let Err(error) = ended {
         let text = format!("cannot release the lock, which will expire automatically: {error}");
-        printer.out.warn(&text);
+        printer.out.print_warning(&text);
     }
     Ok(())
 }
 
 /// Prints the key, and waits for a signal.
-async fn wait(
+async fn print_key_and_wait_for_signal(
     held: &LockResponse,
-    remote: &Remote,
-    session: &mut Session<'_>,
-    printer: Printer<'_>,
+    remote: &KvServerConnection,
+    session: &mut LeaseSession<'_>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let request = pb::RangeRequest::from(RangeRequest::key(held.key.clone()));
-    let found = rpc!(remote.call(kv.range(request)))?;
+    let request = pb::RangeRequest::from(RangeRequest::for_key(held.key.clone()));
+    let found = call_rpc!(remote.call_at_most_once(kv.range(request)))?;
     if found.kvs.is_empty() {
         return Err(Error::failed(
             "the lock was lost right after it was acquired",
         ));
     }
-    printer.print_next(&found)?;
-    match session.stop().await {
-        Stop::Signal(_) => Ok(()),
-        Stop::Lost(error) => Err(error),
+    printer.print_stream_item(&found)?;
+    match session.keep_alive_until_stopped().await {
+        SessionStopReason::Signal(_) => Ok(()),
+        SessionStopReason::Lost(error) => Err(error),
     }
 }
 
 /// Runs the program, and passes signals on to it.
-async fn work(
+async fn run_command_under_lock(
     program: (&OsString, &[OsString]),
     held: &LockResponse,
-    session: &mut Session<'_>,
-    printer: Printer<'_>,
+    session: &mut LeaseSession<'_>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let revision = revision(held.header);
+    let revision = header_revision(held.header);
     let key = OsString::from_vec(held.key.clone());
     let variables = [
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", revision.to_string().into()),
     ];
-    let mut program = Program::start(program, &variables)?;
+    let mut program = SupervisedChild::start(program, &variables)?;
     let mut lost = false;
     let status = loop {
         tokio::select! {
-            status = program.end() => break status?,
-            stop = session.stop() => match stop {
-                Stop::Signal(signal) => program.signal(signal),
-                Stop::Lost(error) => {
+            status = program.wait_for_exit() => break status?,
+            stop = session.keep_alive_until_stopped() => match stop {
+                SessionStopReason::Signal(signal) => program.forward_signal(signal),
+                SessionStopReason::Lost(error) => {
                     lost = true;
-                    printer.out.warn(&format!("lost the lock while the command runs: {error}"));
+                    printer.out.print_warning(&format!("lost the lock while the command runs: {error}"));
                 }
             },
         }
     };
     // Another client may have acquired the lock before the command ended.
-    printer.out.exit_with(status.max(lost.into()));
+    printer.out.set_exit_status(status.max(lost.into()));
     Ok(())
 }

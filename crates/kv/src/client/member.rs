@@ -2,16 +2,16 @@
 
 use clap::Subcommand;
 
-use super::get::Consistency;
-use super::json::{self, etcd_member, headed_in};
+use super::get::ReadConsistency;
+use super::json::{self, json_with_header_maybe_hex, member_to_etcdctl_json};
 use super::prelude::*;
-use super::value::{member_id, quoted};
+use super::value::{format_go_quoted, parse_member_id};
 
 /// Add, remove, change and list the members of the cluster
 ///
 /// MEMBER is the hexadecimal id from `netpipe kv member list`.
 #[derive(Debug, Subcommand)]
-pub enum MemberVerb {
+pub enum MemberSubcommand {
     /// Add a member to the cluster, before you start it
     ///
     /// Prints the options with which to start the new member.
@@ -34,7 +34,7 @@ Example:
   netpipe kv member remove 8e9e05c52164694d")]
     Remove {
         /// The id of the member
-        #[arg(value_parser = member_id)]
+        #[arg(value_parser = parse_member_id)]
         member: u64,
     },
     /// Change the peer URLs of a member
@@ -43,7 +43,7 @@ Example:
   netpipe kv member update 8e9e05c52164694d --peer-urls https://10.0.0.9:2380")]
     Update {
         /// The id of the member
-        #[arg(value_parser = member_id)]
+        #[arg(value_parser = parse_member_id)]
         member: u64,
         /// The URLs at which other members reach this member
         #[arg(long, value_name = "URL", value_delimiter = ',', required = true)]
@@ -55,7 +55,7 @@ Example:
   netpipe kv member promote 8e9e05c52164694d")]
     Promote {
         /// The id of the member
-        #[arg(value_parser = member_id)]
+        #[arg(value_parser = parse_member_id)]
         member: u64,
     },
     /// List the members
@@ -67,29 +67,32 @@ Example:
     List {
         /// The consistency of the list: linearizable or serializable
         #[arg(long, value_name = "l|s", default_value = "l")]
-        consistency: Consistency,
+        consistency: ReadConsistency,
     },
 }
 
-impl MemberVerb {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+impl MemberSubcommand {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let (id, what, header, members) = match self {
             Self::Add {
                 name,
                 peer_urls,
                 learner,
             } => {
-                let added = Added::new(&remote, name, peer_urls, learner).await?;
+                let added =
+                    MemberAddOutput::send_add_request(&remote, name, peer_urls, learner).await?;
                 return printer.print(&added);
             }
             Self::List { consistency } => {
-                let linearizable = consistency == Consistency::Linearizable;
+                let linearizable = consistency == ReadConsistency::Linearizable;
                 let request = pb::MemberListRequest { linearizable };
-                return printer.print(&rpc!(remote.call(cluster.member_list(request)))?);
+                return printer.print(&call_rpc!(
+                    remote.call_at_most_once(cluster.member_list(request))
+                )?);
             }
             Self::Remove { member: id } => {
                 let request = pb::MemberRemoveRequest { id };
-                let done = rpc!(remote.call(cluster.member_remove(request)))?;
+                let done = call_rpc!(remote.call_at_most_once(cluster.member_remove(request)))?;
                 (id, "removed from", done.header, done.members)
             }
             Self::Update {
@@ -97,30 +100,30 @@ impl MemberVerb {
                 peer_urls: peer_ur_ls,
             } => {
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-                let done = rpc!(remote.call(cluster.member_update(request)))?;
+                let done = call_rpc!(remote.call_at_most_once(cluster.member_update(request)))?;
                 (id, "updated in", done.header, done.members)
             }
             Self::Promote { member: id } => {
                 let request = pb::MemberPromoteRequest { id };
-                let done = rpc!(remote.call(cluster.member_promote(request)))?;
+                let done = call_rpc!(remote.call_at_most_once(cluster.member_promote(request)))?;
                 (id, "promoted in", done.header, done.members)
             }
         };
         let list = pb::MemberListResponse { header, members };
-        printer.print(&Changed { id, what, list })
+        printer.print(&MemberChangeOutput { id, what, list })
     }
 }
 
 /// A new member, and the name given for it.
-struct Added {
+struct MemberAddOutput {
     response: pb::MemberAddResponse,
     name: String,
     peer_urls: Vec<String>,
 }
 
-impl Added {
-    async fn new(
-        remote: &Remote,
+impl MemberAddOutput {
+    async fn send_add_request(
+        remote: &KvServerConnection,
         name: String,
         peer_urls: Vec<String>,
         is_learner: bool,
@@ -130,7 +133,7 @@ impl Added {
             peer_ur_ls,
             is_learner,
         };
-        let response = rpc!(remote.call(cluster.member_add(request)))?;
+        let response = call_rpc!(remote.call_at_most_once(cluster.member_add(request)))?;
         Ok(Self {
             response,
             name,
@@ -138,13 +141,13 @@ impl Added {
         })
     }
 
-    fn member(&self) -> pb::Member {
+    fn added_member(&self) -> pb::Member {
         self.response.member.clone().unwrap_or_default()
     }
 
     /// The `--initial-cluster` option for the new member.
-    fn initial_cluster(&self) -> String {
-        let new = self.member().id;
+    fn format_initial_cluster(&self) -> String {
+        let new = self.added_member().id;
         let members = self.response.members.iter();
         let each = members.flat_map(|member| {
             let name = if member.id == new {
@@ -159,117 +162,127 @@ impl Added {
     }
 }
 
-impl Answer for Added {
-    fn simple(&self, page: &mut Page) {
-        let id = self.member().id;
-        let cluster = cluster(self.response.header);
-        page.line(format!("Member {id:16x} added to cluster {cluster:16x}"));
-        page.line("");
-        let text = |text: &str| quoted(text.as_bytes());
-        page.line(format!("ETCD_NAME={}", text(&self.name)));
-        let cluster = text(&self.initial_cluster());
-        page.line(format!("ETCD_INITIAL_CLUSTER={cluster}"));
+impl PrintableResponse for MemberAddOutput {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        let id = self.added_member().id;
+        let cluster = header_cluster_id(self.response.header);
+        page.push_line(format!("Member {id:16x} added to cluster {cluster:16x}"));
+        page.push_line("");
+        let text = |text: &str| format_go_quoted(text.as_bytes());
+        page.push_line(format!("ETCD_NAME={}", text(&self.name)));
+        let cluster = text(&self.format_initial_cluster());
+        page.push_line(format!("ETCD_INITIAL_CLUSTER={cluster}"));
         let urls = text(&self.peer_urls.join(","));
-        page.line(format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"));
-        page.line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+        page.push_line(format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"));
+        page.push_line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     }
 
-    fn etcd(&self, hex: bool) -> Json {
+    fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
         let pb::MemberAddResponse {
             header,
             member,
             members,
         } = &self.response;
         let members = members.iter().filter(|_| member.is_some());
-        let fields = object! {
-            "member": member.as_ref().map(|one| etcd_member(one, hex)),
-            "members": Json::list(members.map(|one| etcd_member(one, hex))),
+        let fields = json_object! {
+            "member": member.as_ref().map(|one| member_to_etcdctl_json(one, hex)),
+            "members": OrderedJson::from_items(members.map(|one| member_to_etcdctl_json(one, hex))),
         };
-        headed_in(hex, *header, fields)
+        json_with_header_maybe_hex(hex, *header, fields)
     }
 
-    fn json(&self) -> Json {
-        let more = object! { "name": &self.name, "initial_cluster": self.initial_cluster() };
-        own(&self.member()).and(more)
+    fn to_json(&self) -> OrderedJson {
+        let more =
+            json_object! { "name": &self.name, "initial_cluster": self.format_initial_cluster() };
+        member_to_json(&self.added_member()).with_fields(more)
     }
 }
 
 /// A member in netpipe's JSON; a new one has no name until it starts.
-fn own(member: &pb::Member) -> Json {
-    let name = object! { "name": &member.name }.set();
-    object! { "id": json::id(member.id) }
-        .and(name)
-        .and(object! {
-            "started": !member.name.is_empty(), "peer_urls": Json::list(&member.peer_ur_ls),
-            "client_urls": Json::list(&member.client_ur_ls), "learner": member.is_learner,
+fn member_to_json(member: &pb::Member) -> OrderedJson {
+    let name = json_object! { "name": &member.name }.without_default_fields();
+    json_object! { "id": json::id_to_hex_json(member.id) }
+        .with_fields(name)
+        .with_fields(json_object! {
+            "started": !member.name.is_empty(), "peer_urls": OrderedJson::from_items(&member.peer_ur_ls),
+            "client_urls": OrderedJson::from_items(&member.client_ur_ls), "learner": member.is_learner,
         })
 }
 
 /// A changed member, and the current list of members.
-struct Changed {
+struct MemberChangeOutput {
     id: u64,
     what: &'static str,
     list: pb::MemberListResponse,
 }
 
-impl Answer for Changed {
-    fn simple(&self, page: &mut Page) {
-        let (id, what, cluster) = (self.id, self.what, cluster(self.list.header));
-        page.line(format!("Member {id:16x} {what} cluster {cluster:16x}"));
+impl PrintableResponse for MemberChangeOutput {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        let (id, what, cluster) = (self.id, self.what, header_cluster_id(self.list.header));
+        page.push_line(format!("Member {id:16x} {what} cluster {cluster:16x}"));
     }
 
-    fn etcd(&self, hex: bool) -> Json {
-        self.list.etcd(hex)
+    fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
+        self.list.to_etcdctl_json(hex)
     }
 
-    fn json(&self) -> Json {
-        let members = self.list.members.iter().map(own);
-        object! { "id": json::id(self.id), "members": Json::list(members) }
+    fn to_json(&self) -> OrderedJson {
+        let members = self.list.members.iter().map(member_to_json);
+        json_object! { "id": json::id_to_hex_json(self.id), "members": OrderedJson::from_items(members) }
     }
 }
 
-impl Answer for pb::MemberListResponse {
-    fn simple(&self, page: &mut Page) {
-        rows(self).iter().for_each(|row| page.line(row.join(", ")));
+impl PrintableResponse for pb::MemberListResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        format_member_rows(self)
+            .iter()
+            .for_each(|row| page.push_line(row.join(", ")));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
         for member in &self.members {
-            page.id("ID", member.id);
-            page.field("Name", quoted(member.name.as_bytes()));
-            let urls = |page: &mut Page, name, urls: &[String]| {
+            page.push_id_field("ID", member.id);
+            page.push_field("Name", format_go_quoted(member.name.as_bytes()));
+            let urls = |page: &mut OutputBuffer, name, urls: &[String]| {
                 let urls = urls.iter();
-                urls.for_each(|url| page.field(name, quoted(url.as_bytes())));
+                urls.for_each(|url| page.push_field(name, format_go_quoted(url.as_bytes())));
             };
             urls(page, "PeerURL", &member.peer_ur_ls);
             urls(page, "ClientURL", &member.client_ur_ls);
-            page.field("IsLearner", member.is_learner);
-            page.line("");
+            page.push_field("IsLearner", member.is_learner);
+            page.push_line("");
         }
     }
 
-    fn table(&self) -> Option<Table> {
-        const HEAD: &str = "ID|STATUS|NAME|PEER ADDRS|CLIENT ADDRS|IS LEARNER";
-        Some((HEAD, rows(self)))
+    fn to_table(&self) -> Option<ResponseTable> {
+        const TABLE_HEADER: &str = "ID|STATUS|NAME|PEER ADDRS|CLIENT ADDRS|IS LEARNER";
+        Some((TABLE_HEADER, format_member_rows(self)))
     }
 
-    fn etcd(&self, hex: bool) -> Json {
-        let members = self.members.iter().map(|one| etcd_member(one, hex));
-        headed_in(hex, self.header, object! { "members": Json::list(members) })
+    fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
+        let members = self
+            .members
+            .iter()
+            .map(|one| member_to_etcdctl_json(one, hex));
+        json_with_header_maybe_hex(
+            hex,
+            self.header,
+            json_object! { "members": OrderedJson::from_items(members) },
+        )
     }
 
-    fn json(&self) -> Json {
-        let members = self.members.iter().map(own);
-        object! { "cluster": json::id(cluster(self.header)), "members": Json::list(members) }
+    fn to_json(&self) -> OrderedJson {
+        let members = self.members.iter().map(member_to_json);
+        json_object! { "cluster": json::id_to_hex_json(header_cluster_id(self.header)), "members": OrderedJson::from_items(members) }
     }
 }
 
-fn cluster(header: Option<pb::ResponseHeader>) -> u64 {
+fn header_cluster_id(header: Option<pb::ResponseHeader>) -> u64 {
     header.map_or(0, |header| header.cluster_id)
 }
 
-fn rows(answer: &pb::MemberListResponse) -> Vec<Vec<String>> {
+fn format_member_rows(answer: &pb::MemberListResponse) -> Vec<Vec<String>> {
     let row = |member: &pb::Member| {
         let status = match member.name.is_empty() {
             true => "unstarted",

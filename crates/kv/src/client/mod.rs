@@ -39,86 +39,88 @@ use std::os::unix::net::UnixStream;
 
 use clap::Subcommand;
 
-pub use connect::Connect;
+pub use connect::KvConnectionArgs;
 use netpipe_base::{Error, Result};
-use netpipe_console::Global;
+use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
-use netpipe_store::local::taken::was_taken;
+use netpipe_store::local::taken::is_taken_over_by_member;
 use netpipe_store::own_member;
-use print::Printer;
-use remote::Server;
-pub use service::{Service, ServiceList, TenantServices};
-use store::{Need, Store};
+use print::ResponsePrinter;
+use remote::KvServerConnector;
+pub use service::{ServiceList, ServiceSubcommand, TenantServices};
+use store::{LocalOrRemoteStore, StoreOpenMode};
 
 /// The names that the file of every verb imports.
 mod prelude {
-    pub(super) use super::json::{Json, headed, object, revision};
-    pub(super) use super::print::{Answer, Done, Page, Printer, Table};
-    pub(super) use super::remote::{Remote, Server, rpc};
-    pub(super) use netpipe_base::{Context as _, Error, Result};
+    pub(super) use super::json::{OrderedJson, header_revision, json_object, json_with_header};
+    pub(super) use super::print::{
+        OutputBuffer, PrintableResponse, ResponsePrinter, ResponseTable, SuccessOutput,
+    };
+    pub(super) use super::remote::{KvServerConnection, KvServerConnector, call_rpc};
+    pub(super) use netpipe_base::{Error, Result, ResultExt as _};
     pub(super) use netpipe_store::RangeRequest;
     pub(super) use netpipe_store::proto::etcdserverpb as pb;
 }
 
 /// The subcommands that work on a store.
 #[derive(Debug, Subcommand)]
-pub enum Verb {
-    Get(get::Get),
-    Put(put::Put),
-    Del(del::Del),
-    Txn(txn::Txn),
-    Watch(watch::Watch),
+pub enum KvClientCommand {
+    Get(get::KvGetArgs),
+    Put(put::KvPutArgs),
+    Del(del::KvDelArgs),
+    Txn(txn::KvTxnArgs),
+    Watch(watch::KvWatchArgs),
     #[command(alias = "compaction")]
-    Compact(compact::Compact),
+    Compact(compact::CompactArgs),
     #[command(subcommand)]
-    Lease(lease::Lease),
-    Lock(lock::Lock),
-    Elect(elect::Elect),
+    Lease(lease::LeaseSubcommand),
+    Lock(lock::KvLockArgs),
+    Elect(elect::ElectArgs),
     #[command(subcommand)]
-    Queue(queue::Queue),
+    Queue(queue::QueueSubcommand),
     #[command(subcommand)]
-    Barrier(barrier::Barrier),
-    Status(status::Status),
+    Barrier(barrier::BarrierSubcommand),
+    Status(status::KvStatusArgs),
     #[command(subcommand)]
-    Discovery(discovery::Discovery),
+    Discovery(discovery::KvDiscoverySubcommand),
     #[command(subcommand)]
-    Service(service::Service),
+    Service(service::ServiceSubcommand),
     #[command(subcommand)]
-    Member(member::MemberVerb),
+    Member(member::MemberSubcommand),
     #[command(subcommand)]
-    Endpoint(endpoint::Endpoint),
-    MoveLeader(move_leader::MoveLeader),
+    Endpoint(endpoint::EndpointSubcommand),
+    MoveLeader(move_leader::MoveLeaderArgs),
     #[command(subcommand)]
-    Snapshot(snapshot::Snapshot),
-    Defrag(defrag::Defrag),
+    Snapshot(snapshot::SnapshotSubcommand),
+    Defrag(defrag::DefragArgs),
     #[command(subcommand)]
-    Alarm(alarm::Alarm),
+    Alarm(alarm::AlarmSubcommand),
     #[command(subcommand)]
-    Auth(auth::Auth),
+    Auth(auth::AuthSubcommand),
     #[command(subcommand)]
-    User(user::User),
+    User(user::UserSubcommand),
     #[command(subcommand)]
-    Role(role::Role),
+    Role(role::RoleSubcommand),
     #[command(subcommand)]
-    Check(check::Check),
+    Check(check::KvCheckSubcommand),
 }
 
 /// Refuses `--kv-prefix` where keys are given: here they are whole, and without their prefix others
 /// would be meant.
-fn refuse_prefix(global: &Global) -> Result<()> {
+fn reject_kv_prefix_option(global: &GlobalOptions) -> Result<()> {
     match &global.remote.kv_prefix {
         Some(prefix) if !prefix.is_empty() => Err(Error::usage(
             "`netpipe kv` uses full keys, so --kv-prefix (NETPIPE_KV_PREFIX) does not apply",
         )
-        .hint("include the prefix in the keys, and pass --kv-prefix ''")),
+        .with_hint("include the prefix in the keys, and pass --kv-prefix ''")),
         _ => Ok(()),
     }
 }
 
-impl Verb {
+impl KvClientCommand {
     /// Whether it is about keys.
-    fn has_keys(&self) -> bool {
-        use Verb::{Barrier, Del, Elect, Get, Lock, Put, Queue, Txn, Watch};
+    fn has_key_arguments(&self) -> bool {
+        use KvClientCommand::{Barrier, Del, Elect, Get, Lock, Put, Queue, Txn, Watch};
         matches!(
             self,
             Get(_)
@@ -135,59 +137,69 @@ impl Verb {
 
     pub fn run(
         self,
-        connect: &Connect,
-        global: &Global,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
         out: &Output,
         tenants: &dyn TenantServices,
     ) -> Result<()> {
-        let printer = Printer {
+        let printer = ResponsePrinter {
             out,
             form: connect.write_out,
             hex: connect.hex,
             value_only: false,
         };
         let is_named = !connect.endpoints.is_empty() || connect.discovery_srv.is_some();
-        let connect = &or_own_member(connect, global, self.maintains())?;
-        if self.has_keys() && connect.endpoints.is_empty() {
-            refuse_prefix(global)?;
+        let connect = &with_local_member_default(connect, global, self.is_maintenance_command())?;
+        if self.has_key_arguments() && connect.endpoints.is_empty() {
+            reject_kv_prefix_option(global)?;
         }
-        let store = |need| Store::open(connect, global, need);
-        let server = |verb| Server::of(connect, global, verb);
+        let store = |need| LocalOrRemoteStore::open(connect, global, need);
+        let server = |verb| KvServerConnector::from_options(connect, global, verb);
         match self {
-            Self::Get(verb) => verb.run(&store(Need::Read)?, printer),
-            Self::Put(verb) => verb.run(&store(Need::Write)?, printer),
-            Self::Del(verb) => verb.run(&store(Need::Write)?, printer),
-            Self::Txn(verb) => verb.run(&store(Need::Write)?, printer),
-            Self::Compact(verb) => verb.run(&store(Need::Write)?, printer),
+            Self::Get(verb) => verb.run(&store(StoreOpenMode::Read)?, printer),
+            Self::Put(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Del(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Txn(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
+            Self::Compact(verb) => verb.run(&store(StoreOpenMode::Write)?, printer),
             Self::Lease(verb) => {
-                let store = store(verb.need())?;
+                let store = store(verb.required_open_mode())?;
                 verb.run(store, printer)
             }
-            Self::Watch(verb) => server("watch")?.run(|remote| verb.run(remote, printer)),
-            Self::Lock(verb) => server("lock")?.run(|remote| verb.run(remote, printer)),
-            Self::Elect(verb) => server("elect")?.run(|remote| verb.run(remote, printer)),
-            Self::Queue(verb) => verb.run(store(Need::Write)?, printer),
-            Self::Barrier(verb) => verb.run(store(Need::Write)?, printer),
+            Self::Watch(verb) => {
+                server("watch")?.connect_and_run(|remote| verb.run(remote, printer))
+            }
+            Self::Lock(verb) => server("lock")?.connect_and_run(|remote| verb.run(remote, printer)),
+            Self::Elect(verb) => {
+                server("elect")?.connect_and_run(|remote| verb.run(remote, printer))
+            }
+            Self::Queue(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
+            Self::Barrier(verb) => verb.run(store(StoreOpenMode::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
             Self::Service(verb) => verb.run(connect, global, is_named, printer, tenants),
-            Self::Member(verb) => server("member")?.run(|remote| verb.run(remote, printer)),
+            Self::Member(verb) => {
+                server("member")?.connect_and_run(|remote| verb.run(remote, printer))
+            }
             Self::Endpoint(verb) => verb.run(server("endpoint")?, printer),
             Self::MoveLeader(verb) => verb.run(server("move-leader")?, printer),
             Self::Snapshot(verb) => verb.run(|| server("snapshot save"), printer),
             Self::Defrag(verb) => verb.run(server("defrag")?, printer),
-            Self::Alarm(verb) => server("alarm")?.run(|remote| verb.run(remote, printer)),
-            Self::Auth(verb) => server("auth")?.run(|remote| verb.run(remote, printer)),
-            Self::User(verb) => server("user")?.run(|remote| verb.run(remote, printer)),
-            Self::Role(verb) => server("role")?.run(|remote| verb.run(remote, printer)),
-            Self::Check(verb) => server("check")?.run(|remote| verb.run(remote, printer)),
+            Self::Alarm(verb) => {
+                server("alarm")?.connect_and_run(|remote| verb.run(remote, printer))
+            }
+            Self::Auth(verb) => server("auth")?.connect_and_run(|remote| verb.run(remote, printer)),
+            Self::User(verb) => server("user")?.connect_and_run(|remote| verb.run(remote, printer)),
+            Self::Role(verb) => server("role")?.connect_and_run(|remote| verb.run(remote, printer)),
+            Self::Check(verb) => {
+                server("check")?.connect_and_run(|remote| verb.run(remote, printer))
+            }
         }
     }
 }
 
-impl Verb {
+impl KvClientCommand {
     /// Whether it is about a server itself, and not about the keys that the host's records are among.
-    fn maintains(&self) -> bool {
+    fn is_maintenance_command(&self) -> bool {
         matches!(
             self,
             Self::Status(_)
@@ -203,23 +215,28 @@ impl Verb {
 
 /// Where to connect to if no server is named: the member that has taken over the store of this host,
 /// and the other members while it is down. To be maintained, any member that runs here will do.
-fn or_own_member(connect: &Connect, global: &Global, maintains: bool) -> Result<Connect> {
+fn with_local_member_default(
+    connect: &KvConnectionArgs,
+    global: &GlobalOptions,
+    maintains: bool,
+) -> Result<KvConnectionArgs> {
     let mut connect = connect.clone();
     if !connect.endpoints.is_empty() || connect.discovery_srv.is_some() {
         return Ok(connect);
     }
-    let settings = global.settings()?;
+    let settings = global.load_settings()?;
     if settings.remote.is_some() {
         return Ok(connect);
     }
-    let is_taken = was_taken(&settings.state_dir);
+    let is_taken = is_taken_over_by_member(&settings.state_dir);
     let socket = match is_taken {
-        true => own_member::socket(&settings.state_dir),
-        false if maintains => own_member::socket_beside(&settings.state_dir),
+        true => own_member::takeover_socket_path(&settings.state_dir),
+        false if maintains => own_member::standalone_socket_path(&settings.state_dir),
         false => return Ok(connect),
     };
     let runs = UnixStream::connect(&socket).is_ok();
-    let Some(mut access) = own_member::access(&socket).filter(|_| runs || is_taken) else {
+    let Some(mut access) = own_member::load_client_config(&socket).filter(|_| runs || is_taken)
+    else {
         return Ok(connect);
     };
     // Some verbs work on each endpoint that they are given.

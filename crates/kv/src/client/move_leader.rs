@@ -4,8 +4,8 @@ use clap::Args;
 
 use super::json;
 use super::prelude::*;
-use super::value::member_id;
-use netpipe_base::Kind;
+use super::value::parse_member_id;
+use netpipe_base::ErrorKind;
 
 /// Make another member the leader of the cluster
 ///
@@ -14,50 +14,53 @@ use netpipe_base::Kind;
 #[command(after_long_help = "\
 Example:
   netpipe kv move-leader 8e9e05c52164694d --cluster")]
-pub struct MoveLeader {
+pub struct MoveLeaderArgs {
     /// The id of the new leader
-    #[arg(value_parser = member_id)]
+    #[arg(value_parser = parse_member_id)]
     member: u64,
     /// Find the current leader among all members of the cluster
     #[arg(long)]
     cluster: bool,
 }
 
-impl MoveLeader {
-    pub fn run(self, server: Server, printer: Printer<'_>) -> Result<()> {
-        server.run_each(self.cluster, |all| async move {
+impl MoveLeaderArgs {
+    pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
+        server.run_with_all_endpoints(self.cluster, |all| async move {
             let target = self.member;
             let mut unheard = None;
             for one in all {
-                match hand_over(one.remote, target).await {
+                match transfer_if_leader(one.remote, target).await {
                     Ok(None) => {}
                     Ok(Some(done)) => return printer.print(&done),
                     // Another endpoint may be the leader.
-                    Err(error) if error.kind() == Kind::Unreachable => unheard = Some(error),
+                    Err(error) if error.kind() == ErrorKind::Unreachable => unheard = Some(error),
                     Err(error) => return Err(error),
                 }
             }
             Err(unheard.unwrap_or_else(|| {
                 Error::failed("no leader endpoint given")
-                    .hint("pass --cluster, or the leader's endpoint")
+                    .with_hint("pass --cluster, or the leader's endpoint")
             }))
         })
     }
 }
 
 /// Asks an endpoint to hand the leadership over, if it is the leader.
-async fn hand_over(remote: Result<Remote>, target: u64) -> Result<Option<Done>> {
+async fn transfer_if_leader(
+    remote: Result<KvServerConnection>,
+    target: u64,
+) -> Result<Option<SuccessOutput>> {
     let remote = remote?;
-    let status = rpc!(remote.ask(maintenance.status(pb::StatusRequest {})))?;
+    let status = call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))?;
     let leader = status.leader;
     if status.header.map_or(0, |header| header.member_id) != leader {
         return Ok(None);
     }
     let request = pb::MoveLeaderRequest { target_id: target };
-    let done = rpc!(remote.call(maintenance.move_leader(request)))?;
-    Ok(Some(Done::new(
+    let done = call_rpc!(remote.call_at_most_once(maintenance.move_leader(request)))?;
+    Ok(Some(SuccessOutput::new(
         done.header,
         format!("Leadership transferred from {leader:x} to {target:x}"),
-        object! { "from": json::id(leader), "to": json::id(target) },
+        json_object! { "from": json::id_to_hex_json(leader), "to": json::id_to_hex_json(target) },
     )))
 }

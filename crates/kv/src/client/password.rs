@@ -4,16 +4,16 @@ use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// Reads the first line of stdin.
-pub fn from_stdin() -> Result<String> {
+pub fn read_from_stdin() -> Result<String> {
     let mut line = String::new();
     io::stdin()
         .lock()
         .take(4096)
         .read_line(&mut line)
-        .or_failed(|| "cannot read the password from stdin".into())?;
+        .or_fail_with(|| "cannot read the password from stdin".into())?;
     let password = line.trim_end_matches(['\r', '\n']);
     match password.is_empty() {
         true => Err(Error::usage("empty password")),
@@ -22,24 +22,24 @@ pub fn from_stdin() -> Result<String> {
 }
 
 /// Asks for a password; what is typed is not shown.
-pub fn ask(prompt: &str) -> Result<String> {
+pub fn prompt_without_echo(prompt: &str) -> Result<String> {
     if !io::stdin().is_terminal() {
         return Err(
             Error::usage("cannot prompt for the password without a terminal")
-                .hint("pass the password as NAME:PASSWORD, or with the password option"),
+                .with_hint("pass the password as NAME:PASSWORD, or with the password option"),
         );
     }
-    let hidden = Hidden::new()?;
+    let hidden = EchoOffGuard::disable_echo()?;
     let _ = write!(io::stderr(), "{prompt}");
-    let password = from_stdin();
+    let password = read_from_stdin();
     let _ = writeln!(io::stderr());
     drop(hidden);
     password
 }
 
-pub fn ask_twice(account: &str) -> Result<String> {
-    let first = ask(&format!("Password of {account}: "))?;
-    let second = ask(&format!(
+pub fn prompt_and_confirm(account: &str) -> Result<String> {
+    let first = prompt_without_echo(&format!("Password of {account}: "))?;
+    let second = prompt_without_echo(&format!(
         "Type password of {account} again for confirmation: "
     ))?;
     match first == second {
@@ -49,20 +49,20 @@ pub fn ask_twice(account: &str) -> Result<String> {
 }
 
 /// A terminal that shows nothing of what is typed, until this is dropped.
-struct Hidden(Termios);
+struct EchoOffGuard(Termios);
 
-impl Hidden {
-    fn new() -> Result<Self> {
+impl EchoOffGuard {
+    fn disable_echo() -> Result<Self> {
         let cannot = || "cannot hide what is typed".to_owned();
-        let before = tcgetattr(io::stdin()).or_failed(cannot)?;
+        let before = tcgetattr(io::stdin()).or_fail_with(cannot)?;
         let mut silent = before.clone();
         silent.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &silent).or_failed(cannot)?;
+        tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &silent).or_fail_with(cannot)?;
         Ok(Self(before))
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoOffGuard {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
     }

@@ -2,16 +2,16 @@
 
 use clap::ValueEnum;
 
-use super::json::{Json, headed, object};
-use super::value::{hex, quoted};
-use netpipe_base::{Context as _, Error, Result};
+use super::json::{OrderedJson, json_object, json_with_header};
+use super::value::{format_go_quoted, format_hex_escaped};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
 use netpipe_store::proto::mvccpb::KeyValue;
 
 /// etcdctl's forms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum Form {
+pub enum WriteOutFormat {
     /// Plain lines
     #[default]
     Simple,
@@ -24,35 +24,35 @@ pub enum Form {
 }
 
 /// The answer of a subcommand, in all formats.
-pub trait Answer {
+pub trait PrintableResponse {
     /// etcdctl's lines.
-    fn simple(&self, page: &mut Page);
+    fn write_simple_format(&self, page: &mut OutputBuffer);
 
     /// etcdctl's fields, if it has any.
-    fn fields(&self, page: &mut Page) {
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
         page.has_no_form = true;
     }
 
     /// etcdctl's table, if it has one.
-    fn table(&self) -> Option<Table> {
+    fn to_table(&self) -> Option<ResponseTable> {
         None
     }
 
     /// etcdctl's JSON; ids of members are text in hexadecimal if `hex` is set.
-    fn etcd(&self, _hex: bool) -> Json {
-        self.json()
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        self.to_json()
     }
 
     /// netpipe's JSON.
-    fn json(&self) -> Json;
+    fn to_json(&self) -> OrderedJson;
 }
 
 /// A table: the names of the columns, with `|` between them, and the rows.
-pub type Table = (&'static str, Vec<Vec<String>>);
+pub type ResponseTable = (&'static str, Vec<Vec<String>>);
 
 /// Lines that may hold any bytes.
 #[derive(Debug, Default)]
-pub struct Page {
+pub struct OutputBuffer {
     text: Vec<u8>,
     /// Whether keys, values and ids are in hexadecimal.
     pub hex: bool,
@@ -62,123 +62,123 @@ pub struct Page {
     has_no_form: bool,
 }
 
-impl Page {
-    pub fn line(&mut self, text: impl AsRef<[u8]>) {
+impl OutputBuffer {
+    pub fn push_line(&mut self, text: impl AsRef<[u8]>) {
         self.text.extend_from_slice(text.as_ref());
         self.text.push(b'\n');
     }
 
     /// Adds a key's line, and its value's.
-    pub fn key_value(&mut self, kv: &KeyValue) {
+    pub fn push_key_value(&mut self, kv: &KeyValue) {
         if !self.value_only {
-            self.bytes(&kv.key);
+            self.push_raw_or_hex_line(&kv.key);
         }
-        self.bytes(&kv.value);
+        self.push_raw_or_hex_line(&kv.value);
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
+    fn push_raw_or_hex_line(&mut self, bytes: &[u8]) {
         match self.hex {
-            true => self.line(hex(bytes)),
-            false => self.line(bytes),
+            true => self.push_line(format_hex_escaped(bytes)),
+            false => self.push_line(bytes),
         }
     }
 
-    pub fn field(&mut self, name: &str, value: impl std::fmt::Display) {
-        self.line(format!("\"{name}\" : {value}"));
+    pub fn push_field(&mut self, name: &str, value: impl std::fmt::Display) {
+        self.push_line(format!("\"{name}\" : {value}"));
     }
 
     /// Adds a member's or a cluster's id.
-    pub fn id(&mut self, name: &str, id: u64) {
+    pub fn push_id_field(&mut self, name: &str, id: u64) {
         match self.hex {
-            true => self.field(name, format_args!("{id:x}")),
-            false => self.field(name, id),
+            true => self.push_field(name, format_args!("{id:x}")),
+            false => self.push_field(name, id),
         }
     }
 
     /// Adds a lease's id.
-    pub fn lease(&mut self, name: &str, id: i64) {
+    pub fn push_lease_field(&mut self, name: &str, id: i64) {
         match self.hex {
-            true => self.field(name, format_args!("{id:016x}")),
-            false => self.field(name, id),
+            true => self.push_field(name, format_args!("{id:016x}")),
+            false => self.push_field(name, id),
         }
     }
 
-    pub fn header(&mut self, header: Option<ResponseHeader>) {
+    pub fn push_header_fields(&mut self, header: Option<ResponseHeader>) {
         let header = header.unwrap_or_default();
-        self.id("ClusterID", header.cluster_id);
-        self.id("MemberID", header.member_id);
-        self.field("Revision", header.revision);
-        self.field("RaftTerm", header.raft_term);
+        self.push_id_field("ClusterID", header.cluster_id);
+        self.push_id_field("MemberID", header.member_id);
+        self.push_field("Revision", header.revision);
+        self.push_field("RaftTerm", header.raft_term);
     }
 
     /// Adds the fields of a key; their names begin with `before`.
-    pub fn key_value_fields(&mut self, before: &str, kv: &KeyValue) {
-        self.field(&format!("{before}Key"), quoted(&kv.key));
-        self.field(&format!("{before}CreateRevision"), kv.create_revision);
-        self.field(&format!("{before}ModRevision"), kv.mod_revision);
-        self.field(&format!("{before}Version"), kv.version);
-        self.field(&format!("{before}Value"), quoted(&kv.value));
-        self.lease(&format!("{before}Lease"), kv.lease);
+    pub fn push_key_value_fields(&mut self, before: &str, kv: &KeyValue) {
+        self.push_field(&format!("{before}Key"), format_go_quoted(&kv.key));
+        self.push_field(&format!("{before}CreateRevision"), kv.create_revision);
+        self.push_field(&format!("{before}ModRevision"), kv.mod_revision);
+        self.push_field(&format!("{before}Version"), kv.version);
+        self.push_field(&format!("{before}Value"), format_go_quoted(&kv.value));
+        self.push_lease_field(&format!("{before}Lease"), kv.lease);
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Printer<'a> {
+pub struct ResponsePrinter<'a> {
     pub out: &'a Output,
     /// The format, unless --json was given.
-    pub form: Form,
+    pub form: WriteOutFormat,
     /// Whether keys, values and ids are in hexadecimal.
     pub hex: bool,
     /// Whether the simple form has no keys.
     pub value_only: bool,
 }
 
-impl Printer<'_> {
+impl ResponsePrinter<'_> {
     /// Prints a single answer.
-    pub fn print(&self, answer: &dyn Answer) -> Result<()> {
+    pub fn print(&self, answer: &dyn PrintableResponse) -> Result<()> {
         match self.out.is_json() {
             true => {
-                self.out.json(&answer.json());
+                self.out.print_json(&answer.to_json());
                 Ok(())
             }
-            false => self.print_etcds(answer),
+            false => self.print_etcdctl_format(answer),
         }
     }
 
     /// Prints one answer of many: JSON is a line each.
-    pub fn print_next(&self, answer: &dyn Answer) -> Result<()> {
+    pub fn print_stream_item(&self, answer: &dyn PrintableResponse) -> Result<()> {
         match self.out.is_json() {
-            true => self.json_line(&answer.json())?,
-            false => self.print_etcds(answer)?,
+            true => self.print_json_line(&answer.to_json())?,
+            false => self.print_etcdctl_format(answer)?,
         }
-        self.out.check()
+        self.out.check_stdout_open()
     }
 
-    pub fn json_line(&self, value: &Json) -> Result<()> {
-        let line = serde_json::to_string(value).or_failed(|| "cannot write JSON".into())?;
-        self.out.raw(format!("{line}\n").as_bytes());
+    pub fn print_json_line(&self, value: &OrderedJson) -> Result<()> {
+        let line = serde_json::to_string(value).or_fail_with(|| "cannot write JSON".into())?;
+        self.out.write_raw(format!("{line}\n").as_bytes());
         Ok(())
     }
 
     /// Whether the output is for people: neither JSON nor fields.
-    pub fn is_simple(&self) -> bool {
-        self.form == Form::Simple && !self.out.is_json()
+    pub fn is_simple_format(&self) -> bool {
+        self.form == WriteOutFormat::Simple && !self.out.is_json()
     }
 
-    fn print_etcds(&self, answer: &dyn Answer) -> Result<()> {
-        let mut page = Page {
+    fn print_etcdctl_format(&self, answer: &dyn PrintableResponse) -> Result<()> {
+        let mut page = OutputBuffer {
             hex: self.hex,
             value_only: self.value_only,
-            ..Page::default()
+            ..OutputBuffer::default()
         };
         match self.form {
-            Form::Simple => answer.simple(&mut page),
-            Form::Fields => answer.fields(&mut page),
-            Form::Json => return self.json_line(&answer.etcd(self.hex)),
-            Form::Table => match answer.table() {
+            WriteOutFormat::Simple => answer.write_simple_format(&mut page),
+            WriteOutFormat::Fields => answer.write_fields_format(&mut page),
+            WriteOutFormat::Json => return self.print_json_line(&answer.to_etcdctl_json(self.hex)),
+            WriteOutFormat::Table => match answer.to_table() {
                 Some((head, rows)) => {
                     let head: Vec<_> = head.split('|').collect();
-                    self.out.boxed_table(&head, rows);
+                    self.out.print_boxed_table(&head, rows);
                 }
                 None => page.has_no_form = true,
             },
@@ -187,44 +187,44 @@ impl Printer<'_> {
             let form = format!("{:?}", self.form).to_lowercase();
             return Err(
                 Error::usage(format!("this subcommand has no output format `{form}`"))
-                    .hint("use `--write-out simple`, `--write-out json` or `--json`"),
+                    .with_hint("use `--write-out simple`, `--write-out json` or `--json`"),
             );
         }
-        self.out.bytes(&page.text);
+        self.out.print_bytes(&page.text);
         Ok(())
     }
 }
 
 /// An answer that only reports success.
 #[derive(Debug)]
-pub struct Done {
+pub struct SuccessOutput {
     header: Option<ResponseHeader>,
     text: String,
-    json: Json,
+    json: OrderedJson,
 }
 
-impl Done {
+impl SuccessOutput {
     /// One with its line for people, and its fields for programs.
-    pub fn new(header: Option<ResponseHeader>, text: impl Into<String>, json: Json) -> Self {
+    pub fn new(header: Option<ResponseHeader>, text: impl Into<String>, json: OrderedJson) -> Self {
         let text = text.into();
         Self { header, text, json }
     }
 }
 
-impl Answer for Done {
-    fn simple(&self, page: &mut Page) {
-        page.line(&self.text);
+impl PrintableResponse for SuccessOutput {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(&self.text);
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        headed(self.header, object! {})
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        json_with_header(self.header, json_object! {})
     }
 
-    fn json(&self) -> Json {
+    fn to_json(&self) -> OrderedJson {
         self.json.clone()
     }
 }

@@ -5,14 +5,14 @@ use std::io;
 
 use clap::Args;
 
-use super::json::{etcd_key_value, key_value};
+use super::json::{kv_to_etcdctl_json, kv_to_json};
 use super::prelude::*;
-use super::store::Store;
-use super::value::{bytes, lease_id};
+use super::store::LocalOrRemoteStore;
+use super::value::{arg_to_bytes, parse_lease_id};
 use netpipe_base::file;
 
 /// The maximum size of a value: the largest request that a server can be set to accept.
-pub const MOST: u64 = 16 << 20;
+pub const MAX_VALUE_BYTES: u64 = 16 << 20;
 
 /// Set the value of a key
 ///
@@ -23,14 +23,14 @@ Examples:
   netpipe kv put config/mtu 1450
   netpipe kv put motd </etc/motd
   netpipe kv put host/a up --lease 694d77aa9e38260f")]
-pub struct Put {
+pub struct KvPutArgs {
     /// The key
     key: OsString,
     /// The value
     #[arg(conflicts_with = "ignore_value")]
     value: Option<OsString>,
     /// Attach the key to the lease with this hexadecimal ID; the key is deleted when the lease ends
-    #[arg(long, value_name = "ID", value_parser = lease_id, default_value = "0")]
+    #[arg(long, value_name = "ID", value_parser = parse_lease_id, default_value = "0")]
     lease: i64,
     /// Print the previous value too
     #[arg(long)]
@@ -43,16 +43,16 @@ pub struct Put {
     ignore_lease: bool,
 }
 
-impl Put {
+impl KvPutArgs {
     /// The request for the server. `missing` gives the value if there is no VALUE argument.
-    pub fn request(self, missing: impl FnOnce() -> Result<Vec<u8>>) -> Result<pb::PutRequest> {
+    pub fn into_request(self, missing: impl FnOnce() -> Result<Vec<u8>>) -> Result<pb::PutRequest> {
         let value = match self.value {
-            Some(value) => bytes(value),
+            Some(value) => arg_to_bytes(value),
             None if self.ignore_value => Vec::new(),
             None => missing()?,
         };
         Ok(pb::PutRequest {
-            key: bytes(self.key),
+            key: arg_to_bytes(self.key),
             value,
             lease: self.lease,
             prev_kv: self.prev_kv,
@@ -61,45 +61,45 @@ impl Put {
         })
     }
 
-    pub fn run(self, store: &Store, printer: Printer<'_>) -> Result<()> {
-        let response = store.put(self.request(from_stdin)?)?;
+    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+        let response = store.put(self.into_request(read_value_from_stdin)?)?;
         printer.print(&response)
     }
 }
 
-pub fn from_stdin() -> Result<Vec<u8>> {
-    let value = file::read_up_to(io::stdin(), MOST + 1)
-        .or_failed(|| "cannot read the value from stdin".into())?;
+pub fn read_value_from_stdin() -> Result<Vec<u8>> {
+    let value = file::read_up_to(io::stdin(), MAX_VALUE_BYTES + 1)
+        .or_fail_with(|| "cannot read the value from stdin".into())?;
     match value.len() as u64 {
         0 => Err(
             Error::usage("no value was given as an argument or on stdin")
-                .hint("for an empty value, pass '' as the argument"),
+                .with_hint("for an empty value, pass '' as the argument"),
         ),
-        1..=MOST => Ok(value),
+        1..=MAX_VALUE_BYTES => Ok(value),
         _ => Err(Error::usage("the value is longer than 16 MiB")),
     }
 }
 
-impl Answer for pb::PutResponse {
-    fn simple(&self, page: &mut Page) {
-        page.line("OK");
-        self.prev_kv.iter().for_each(|kv| page.key_value(kv));
+impl PrintableResponse for pb::PutResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line("OK");
+        self.prev_kv.iter().for_each(|kv| page.push_key_value(kv));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
         self.prev_kv
             .iter()
-            .for_each(|kv| page.key_value_fields("Prev", kv));
+            .for_each(|kv| page.push_key_value_fields("Prev", kv));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let before = self.prev_kv.as_ref().map(etcd_key_value);
-        headed(self.header, object! { "prev_kv": before })
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let before = self.prev_kv.as_ref().map(kv_to_etcdctl_json);
+        json_with_header(self.header, json_object! { "prev_kv": before })
     }
 
-    fn json(&self) -> Json {
-        let before = self.prev_kv.as_ref().map(key_value);
-        object! { "revision": revision(self.header), "prev_kv": before }
+    fn to_json(&self) -> OrderedJson {
+        let before = self.prev_kv.as_ref().map(kv_to_json);
+        json_object! { "revision": header_revision(self.header), "prev_kv": before }
     }
 }

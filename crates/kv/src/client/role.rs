@@ -2,200 +2,214 @@
 
 use clap::{Arg, Args, Subcommand, ValueEnum};
 
-use super::json::base64;
+use super::json::encode_base64;
 use super::prelude::*;
-use super::value::{Keys, quoted};
+use super::value::{KeyRangeArgs, format_go_quoted};
 use netpipe_store::proto::authpb::Permission;
 use netpipe_store::proto::authpb::permission::Type;
-use netpipe_store::types::prefix_end;
+use netpipe_store::types::prefix_range_end;
 
 /// Manage roles: permissions to read and write keys
 ///
 /// A role has permissions for keys, and a user has roles. The role `root` has all permissions.
 #[derive(Debug, Subcommand)]
-pub enum Role {
+pub enum RoleSubcommand {
     /// Create a role
-    Add(Name),
+    Add(RoleNameArgs),
     /// Delete a role
-    Delete(Name),
+    Delete(RoleNameArgs),
     /// Show the permissions of a role
-    Get(Name),
+    Get(RoleNameArgs),
     /// List the roles
     List,
     /// Grant a permission to a role
     #[command(after_long_help = "\
 Example:
   netpipe kv role grant-permission web readwrite config/web/ --prefix")]
-    #[command(mut_args(told))]
+    #[command(mut_args(override_key_arg_help))]
     GrantPermission {
         /// The role
         role: String,
         /// The kind of permission
         #[arg(ignore_case = true)]
-        permission: Kind,
+        permission: PermissionTypeArg,
         #[command(flatten)]
-        keys: Keys,
+        keys: KeyRangeArgs,
     },
     /// Revoke a permission; specify the same keys as for `grant-permission`
     #[command(after_long_help = "\
 Example:
   netpipe kv role revoke-permission web config/web/ --prefix")]
-    #[command(mut_args(told))]
+    #[command(mut_args(override_key_arg_help))]
     RevokePermission {
         /// The role
         role: String,
         #[command(flatten)]
-        keys: Keys,
+        keys: KeyRangeArgs,
     },
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct RoleNameArgs {
     /// The role
     role: String,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum Kind {
+pub enum PermissionTypeArg {
     Read,
     Write,
     Readwrite,
 }
 
 /// The key range of a permission, which always has a first key.
-fn interval(keys: Keys) -> (Vec<u8>, Vec<u8>) {
-    match keys.span() {
+fn keys_to_permission_range(keys: KeyRangeArgs) -> (Vec<u8>, Vec<u8>) {
+    match keys.into_key_range() {
         (key, end) if key.is_empty() => (vec![0], end),
         interval => interval,
     }
 }
 
 /// The help texts for keys, as a permission needs them.
-fn told(arg: Arg) -> Arg {
+fn override_key_arg_help(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "key" => arg.help("The key, or the first of a range"),
         _ => arg,
     }
 }
 
-impl Role {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+impl RoleSubcommand {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
-            Self::Add(Name { role }) => {
+            Self::Add(RoleNameArgs { role }) => {
                 let request = pb::AuthRoleAddRequest { name: role.clone() };
-                let header = rpc!(remote.call(auth.role_add(request)))?.header;
+                let header = call_rpc!(remote.call_at_most_once(auth.role_add(request)))?.header;
                 let text = format!("Role {role} created");
-                printer.print(&Done::new(header, text, named(&role)))
+                printer.print(&SuccessOutput::new(header, text, role_name_to_json(&role)))
             }
-            Self::Delete(Name { role }) => {
+            Self::Delete(RoleNameArgs { role }) => {
                 let request = pb::AuthRoleDeleteRequest { role: role.clone() };
-                let header = rpc!(remote.call(auth.role_delete(request)))?.header;
+                let header = call_rpc!(remote.call_at_most_once(auth.role_delete(request)))?.header;
                 let text = format!("Role {role} deleted");
-                printer.print(&Done::new(header, text, named(&role)))
+                printer.print(&SuccessOutput::new(header, text, role_name_to_json(&role)))
             }
-            Self::Get(Name { role }) => printer.print(&get(&remote, role).await?),
+            Self::Get(RoleNameArgs { role }) => printer.print(&fetch_details(&remote, role).await?),
             Self::List => {
                 let request = pb::AuthRoleListRequest {};
-                printer.print(&rpc!(remote.call(auth.role_list(request)))?)
+                printer.print(&call_rpc!(
+                    remote.call_at_most_once(auth.role_list(request))
+                )?)
             }
             Self::GrantPermission {
                 role,
                 permission,
                 keys,
-            } => grant(&remote, role, permission, keys, printer).await,
-            Self::RevokePermission { role, keys } => revoke(&remote, role, keys, printer).await,
+            } => grant_permission(&remote, role, permission, keys, printer).await,
+            Self::RevokePermission { role, keys } => {
+                revoke_permission(&remote, role, keys, printer).await
+            }
         }
     }
 }
 
-fn named(role: &str) -> Json {
-    object! { "role": role }
+fn role_name_to_json(role: &str) -> OrderedJson {
+    json_object! { "role": role }
 }
 
-async fn grant(
-    remote: &Remote,
+async fn grant_permission(
+    remote: &KvServerConnection,
     role: String,
-    permission: Kind,
-    keys: Keys,
-    printer: Printer<'_>,
+    permission: PermissionTypeArg,
+    keys: KeyRangeArgs,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let kind = match permission {
-        Kind::Read => Type::Read,
-        Kind::Write => Type::Write,
-        Kind::Readwrite => Type::Readwrite,
+        PermissionTypeArg::Read => Type::Read,
+        PermissionTypeArg::Write => Type::Write,
+        PermissionTypeArg::Readwrite => Type::Readwrite,
     };
-    let (key, range_end) = interval(keys);
+    let (key, range_end) = keys_to_permission_range(keys);
     let perm = Permission {
         perm_type: kind.into(),
         key,
         range_end,
     };
-    let json = named(&role).and(object! { "permission": own(&perm) });
+    let json = role_name_to_json(&role)
+        .with_fields(json_object! { "permission": permission_to_json(&perm) });
     let request = pb::AuthRoleGrantPermissionRequest {
         name: role.clone(),
         perm: Some(perm),
     };
-    let header = rpc!(remote.call(auth.role_grant_permission(request)))?.header;
-    printer.print(&Done::new(header, format!("Role {role} updated"), json))
+    let header = call_rpc!(remote.call_at_most_once(auth.role_grant_permission(request)))?.header;
+    printer.print(&SuccessOutput::new(
+        header,
+        format!("Role {role} updated"),
+        json,
+    ))
 }
 
-async fn revoke(remote: &Remote, role: String, keys: Keys, printer: Printer<'_>) -> Result<()> {
-    let (key, range_end) = interval(keys);
+async fn revoke_permission(
+    remote: &KvServerConnection,
+    role: String,
+    keys: KeyRangeArgs,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    let (key, range_end) = keys_to_permission_range(keys);
     let shown = String::from_utf8_lossy(&key).into_owned();
     let of = match range_end.as_slice() {
         [] => format!("key {shown}"),
         [0] => format!("range [{shown}, <open ended>"),
         end => format!("range [{shown}, {})", String::from_utf8_lossy(end)),
     };
-    let json = named(&role).and(range(&key, &range_end));
+    let json = role_name_to_json(&role).with_fields(key_range_to_json(&key, &range_end));
     let text = format!("Permission of {of} is revoked from role {role}");
     let request = pb::AuthRoleRevokePermissionRequest {
         role,
         key,
         range_end,
     };
-    let header = rpc!(remote.call(auth.role_revoke_permission(request)))?.header;
-    printer.print(&Done::new(header, text, json))
+    let header = call_rpc!(remote.call_at_most_once(auth.role_revoke_permission(request)))?.header;
+    printer.print(&SuccessOutput::new(header, text, json))
 }
 
 /// A role and its permissions.
-pub struct Described {
+pub struct RoleDetails {
     name: String,
     response: pb::AuthRoleGetResponse,
 }
 
-pub async fn get(remote: &Remote, name: String) -> Result<Described> {
+pub async fn fetch_details(remote: &KvServerConnection, name: String) -> Result<RoleDetails> {
     let request = pb::AuthRoleGetRequest { role: name.clone() };
-    let response = rpc!(remote.call(auth.role_get(request)))?;
-    Ok(Described { name, response })
+    let response = call_rpc!(remote.call_at_most_once(auth.role_get(request)))?;
+    Ok(RoleDetails { name, response })
 }
 
-fn range(key: &[u8], end: &[u8]) -> Json {
-    let end = Json::bytes("range_end", "range_end_base64", end);
-    Json::bytes("key", "key_base64", key).and(end)
+fn key_range_to_json(key: &[u8], end: &[u8]) -> OrderedJson {
+    let end = OrderedJson::text_or_base64_field("range_end", "range_end_base64", end);
+    OrderedJson::text_or_base64_field("key", "key_base64", key).with_fields(end)
 }
 
 /// A permission as netpipe's JSON has it.
-fn own(permission: &Permission) -> Json {
-    object! { "type": permission.perm_type().as_str_name().to_lowercase() }
-        .and(range(&permission.key, &permission.range_end))
+fn permission_to_json(permission: &Permission) -> OrderedJson {
+    json_object! { "type": permission.perm_type().as_str_name().to_lowercase() }
+        .with_fields(key_range_to_json(&permission.key, &permission.range_end))
 }
 
-impl Described {
-    fn lists(&self, page: &mut Page, title: &str, kind: Type) {
-        page.line(title);
+impl RoleDetails {
+    fn write_permission_section(&self, page: &mut OutputBuffer, title: &str, kind: Type) {
+        page.push_line(title);
         if self.name == "root" && self.response.perm.is_empty() {
-            return page.line("\t[, <open ended>");
+            return page.push_line("\t[, <open ended>");
         }
         for permission in &self.response.perm {
             if [kind, Type::Readwrite].contains(&permission.perm_type()) {
-                page.line(line(permission));
+                page.push_line(format_permission_range(permission));
             }
         }
     }
 }
 
-fn line(permission: &Permission) -> String {
+fn format_permission_range(permission: &Permission) -> String {
     let Permission { key, range_end, .. } = permission;
     let [first, end] = [key, range_end].map(|bytes| String::from_utf8_lossy(bytes));
     let mut line = match range_end.as_slice() {
@@ -203,69 +217,73 @@ fn line(permission: &Permission) -> String {
         [0] => format!("\t[{first}, <open ended>"),
         _ => format!("\t[{first}, {end})"),
     };
-    if !key.is_empty() && prefix_end(key) == *range_end {
+    if !key.is_empty() && prefix_range_end(key) == *range_end {
         line += &format!(" (prefix {first})");
     }
     line
 }
 
-impl Answer for Described {
-    fn simple(&self, page: &mut Page) {
-        page.line(format!("Role {}", self.name));
-        self.lists(page, "KV Read:", Type::Read);
-        self.lists(page, "KV Write:", Type::Write);
+impl PrintableResponse for RoleDetails {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(format!("Role {}", self.name));
+        self.write_permission_section(page, "KV Read:", Type::Read);
+        self.write_permission_section(page, "KV Write:", Type::Write);
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.response.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.response.header);
         for permission in &self.response.perm {
             // With two blanks, as etcdctl has it.
-            page.line(format!(
+            page.push_line(format!(
                 "\"PermType\" :  {}",
                 permission.perm_type().as_str_name()
             ));
-            page.field("Key", quoted(&permission.key));
-            page.field("RangeEnd", quoted(&permission.range_end));
+            page.push_field("Key", format_go_quoted(&permission.key));
+            page.push_field("RangeEnd", format_go_quoted(&permission.range_end));
         }
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let permissions = self.response.perm.iter().map(|permission| {
-            let (key, end) = (base64(&permission.key), base64(&permission.range_end));
+            let (key, end) = (
+                encode_base64(&permission.key),
+                encode_base64(&permission.range_end),
+            );
             let kind = i64::from(permission.perm_type);
-            object! { "permType": kind, "key": key, "range_end": end }.set()
+            json_object! { "permType": kind, "key": key, "range_end": end }.without_default_fields()
         });
-        headed(
+        json_with_header(
             self.response.header,
-            object! { "perm": Json::list(permissions) },
+            json_object! { "perm": OrderedJson::from_items(permissions) },
         )
     }
 
-    fn json(&self) -> Json {
-        let permissions = self.response.perm.iter().map(own);
-        named(&self.name).and(object! { "permissions": Json::list(permissions) })
+    fn to_json(&self) -> OrderedJson {
+        let permissions = self.response.perm.iter().map(permission_to_json);
+        role_name_to_json(&self.name)
+            .with_fields(json_object! { "permissions": OrderedJson::from_items(permissions) })
     }
 }
 
-impl Answer for pb::AuthRoleListResponse {
-    fn simple(&self, page: &mut Page) {
-        self.roles.iter().for_each(|role| page.line(role));
+impl PrintableResponse for pb::AuthRoleListResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        self.roles.iter().for_each(|role| page.push_line(role));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
         let roles = self.roles.iter();
         let roles: String = roles
-            .map(|role| format!(" {}", quoted(role.as_bytes())))
+            .map(|role| format!(" {}", format_go_quoted(role.as_bytes())))
             .collect();
-        page.line(format!("\"Roles\" :{roles}"));
+        page.push_line(format!("\"Roles\" :{roles}"));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        headed(self.header, self.json())
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        json_with_header(self.header, self.to_json())
     }
 
-    fn json(&self) -> Json {
-        object! { "roles": Json::list(&self.roles) }
+    fn to_json(&self) -> OrderedJson {
+        json_object! { "roles": OrderedJson::from_items(&self.roles) }
     }
 }

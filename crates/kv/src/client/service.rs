@@ -8,25 +8,25 @@ use std::hash::{BuildHasher as _, RandomState};
 use clap::{Args, Subcommand};
 use tokio::sync::Notify;
 
-use super::changes::Changes;
-use super::connect::Connect;
-use super::lease::{AGAIN, keep_alive};
+use super::changes::KeyRangeWatcher;
+use super::connect::KvConnectionArgs;
+use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
 use super::prelude::*;
-use super::print::Form;
-use super::run::Program;
-use super::session::{Session, Signals, Stop};
+use super::print::WriteOutFormat;
+use super::run::SupervisedChild;
+use super::session::{LeaseSession, SessionStopReason, TerminationSignals};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, finish};
-use netpipe_context::{Context, Purpose};
-use netpipe_registry::announced::{ADDRESSES, key, value};
+use netpipe_console::{GlobalOptions, run_and_print_warnings};
+use netpipe_context::{Context, StoreAccess};
+use netpipe_registry::announced::{SERVICES_KEY_PREFIX, endpoint_json, endpoint_key};
 use netpipe_spec::TenantName;
-use netpipe_store::types::prefix_end;
+use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
 /// A service at an address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct AnnouncedAddress {
     service: String,
     /// `HOST:PORT`
     address: String,
@@ -41,7 +41,7 @@ struct Place {
 /// services/NAME/, in the format that the resolver of etcd's Go client reads, so a gRPC client can
 /// find it at etcd:///services/NAME.
 #[derive(Debug, Subcommand)]
-pub enum Service {
+pub enum ServiceSubcommand {
     /// List the services with their addresses and backends
     ///
     /// Each announced address is printed as a line `NAME HOST:PORT`. A table of the tenants'
@@ -55,7 +55,7 @@ JSON:
 Examples:
   netpipe service list
   netpipe service list --tenant shop")]
-    List(List),
+    List(ServiceListArgs),
     /// Show a service's addresses and ports, and the host, state and connections of each backend
     ///
     /// Only a `healthy` backend gets new connections. The other states are `starting`, `unhealthy`, `paused`,
@@ -72,7 +72,7 @@ Examples:
   netpipe service show api --tenant shop --json")]
     Show {
         /// The name of the service, or NAME.TENANT
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_service_name)]
         name: String,
         /// The tenant of the service, if several tenants have a service with that name
         #[arg(long, value_name = "NAME")]
@@ -85,14 +85,14 @@ Examples:
 Examples:
   netpipe service register shop 10.0.0.5:8080
   netpipe service register shop 10.0.0.5:8080 -- shop-server --port 8080")]
-    Register(Register),
+    Register(ServiceRegisterArgs),
     /// Print the addresses that are announced under a name, and then each addition and removal
     #[command(after_long_help = "\
 Example:
   netpipe service watch shop")]
     Watch {
         /// The announced name
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_service_name)]
         name: String,
     },
     /// Print one of the addresses that are announced under a name
@@ -106,7 +106,7 @@ Examples:
   netpipe service resolve database -- sh -c 'backup --from $SERVICE_ADDRESS'")]
     Resolve {
         /// The announced name
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_service_name)]
         name: String,
         /// The command that uses the address, and its arguments
         #[arg(last = true)]
@@ -115,9 +115,9 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ServiceListArgs {
     /// List only this service
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_service_name)]
     name: Option<String>,
     /// List only the services of this tenant, without announced addresses
     #[arg(long, value_name = "NAME")]
@@ -125,12 +125,12 @@ pub struct List {
 }
 
 #[derive(Debug, Args)]
-pub struct Register {
+pub struct ServiceRegisterArgs {
     /// The name under which the address is announced
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_service_name)]
     name: String,
     /// The address, as HOST:PORT
-    #[arg(value_parser = host_and_port)]
+    #[arg(value_parser = parse_host_and_port)]
     address: String,
     /// The time after which the address of a failed host expires
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
@@ -141,19 +141,19 @@ pub struct Register {
 }
 
 /// Where the addresses are, and who uses them.
-const USES: &str = "service-uses/";
+const USAGE_KEY_PREFIX: &str = "service-uses/";
 
 /// The time after which a dead user of an address does not count any more, in seconds.
-const USE: i64 = 30;
+const USAGE_LEASE_TTL_SECS: i64 = 30;
 
-fn name(text: &str) -> Result<String, String> {
-    match netpipe_spec::Announced::is_name(text) {
+fn parse_service_name(text: &str) -> Result<String, String> {
+    match netpipe_spec::AnnouncedPort::is_valid_name(text) {
         true => Ok(text.to_owned()),
         false => Err("a service name may contain only letters, digits, '.', '-' and '_'".into()),
     }
 }
 
-fn address(text: &str) -> Result<String, String> {
+fn parse_address(text: &str) -> Result<String, String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
     match (1..=253).contains(&text.len()) && text.chars().all(fits) {
         true => Ok(text.to_owned()),
@@ -162,31 +162,35 @@ fn address(text: &str) -> Result<String, String> {
 }
 
 /// An address that callers can use. Others may have announced more.
-fn host_and_port(text: &str) -> Result<String, String> {
+fn parse_host_and_port(text: &str) -> Result<String, String> {
     let parts = text.rsplit_once(':');
     let has_port = parts.is_some_and(|(host, port)| {
         !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
-    address(if has_port { text } else { "" })
+    parse_address(if has_port { text } else { "" })
 }
 
 /// The addresses of a service, or of all.
-async fn places(changes: &mut Changes<'_>) -> Result<BTreeSet<Place>> {
-    let found = changes.next().await?.kvs.into_iter();
+async fn read_next_announced_addresses(
+    changes: &mut KeyRangeWatcher<'_>,
+) -> Result<BTreeSet<AnnouncedAddress>> {
+    let found = changes.next_snapshot().await?.kvs.into_iter();
     let place = |key: &[u8]| {
-        let text = std::str::from_utf8(key).ok()?.strip_prefix(ADDRESSES)?;
+        let text = std::str::from_utf8(key)
+            .ok()?
+            .strip_prefix(SERVICES_KEY_PREFIX)?;
         let (service, address) = text.split_once('/')?;
         let address = address.split('/').next()?;
-        Some(Place {
-            service: name(service).ok()?,
-            address: self::address(address).ok()?,
+        Some(AnnouncedAddress {
+            service: parse_service_name(service).ok()?,
+            address: self::parse_address(address).ok()?,
         })
     };
     Ok(found.filter_map(|kv| place(&kv.key)).collect())
 }
 
-fn range(prefix: String) -> (Vec<u8>, Vec<u8>) {
-    let end = prefix_end(prefix.as_bytes());
+fn prefix_to_key_range(prefix: String) -> (Vec<u8>, Vec<u8>) {
+    let end = prefix_range_end(prefix.as_bytes());
     (prefix.into(), end)
 }
 
@@ -198,7 +202,7 @@ pub trait TenantServices {
         name: Option<&str>,
         tenant: Option<&TenantName>,
     ) -> Result<ServiceList>;
-    fn show(
+    fn print_details(
         &self,
         ctx: &Context,
         name: &str,
@@ -213,68 +217,81 @@ pub struct ServiceList {
     pub print_table: Box<dyn FnOnce(&Output)>,
 }
 
-impl Service {
+impl ServiceSubcommand {
     /// `is_named` tells whether the options name servers, which need not have this host's records.
     pub fn run(
         self,
-        connect: &Connect,
-        global: &Global,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
         is_named: bool,
-        printer: Printer<'_>,
+        printer: ResponsePrinter<'_>,
         tenants: &dyn TenantServices,
     ) -> Result<()> {
-        let server = || Server::of(connect, global, "service");
+        let server = || KvServerConnector::from_options(connect, global, "service");
         match self {
             Self::List(list) if is_named && list.tenant.is_none() => {
-                printer.print(&list.announced(connect, global)?)
+                printer.print(&list.fetch_announced_addresses(connect, global)?)
             }
             Self::List(list) => list.run(connect, global, printer, tenants),
             Self::Show { name, tenant } => {
-                let as_json = (printer.form == Form::Json).then(|| Output::new(true));
+                let as_json = (printer.form == WriteOutFormat::Json).then(|| Output::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
-                let ctx = global.context(Purpose::Report, Interrupt::default())?;
-                finish(ctx, out, |ctx| {
-                    tenants.show(ctx, &name, tenant.as_ref(), out)
+                let ctx = global.build_context(StoreAccess::Report, Interrupt::default())?;
+                run_and_print_warnings(ctx, out, |ctx| {
+                    tenants.print_details(ctx, &name, tenant.as_ref(), out)
                 })
             }
             Self::Register(verb) => {
-                server()?.run(|remote| async move { verb.run(&remote, printer).await })
+                server()?.connect_and_run(|remote| async move { verb.run(&remote, printer).await })
             }
-            Self::Watch { name } => {
-                server()?.run(|remote| async move { watch(&remote, &name, printer).await })
-            }
-            Self::Resolve { name, command } => server()?
-                .run(|remote| async move { resolve(&remote, &name, &command, printer).await }),
+            Self::Watch { name } => server()?.connect_and_run(|remote| async move {
+                print_address_changes(&remote, &name, printer).await
+            }),
+            Self::Resolve { name, command } => server()?.connect_and_run(|remote| async move {
+                pick_address_and_print_or_run(&remote, &name, &command, printer).await
+            }),
         }
     }
 }
 
-impl List {
+impl ServiceListArgs {
     /// A store without a server has none, because they need leases.
-    fn announced(&self, connect: &Connect, global: &Global) -> Result<Vec<Place>> {
-        let Some(access) = connect.access(global)? else {
+    fn fetch_announced_addresses(
+        &self,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+    ) -> Result<Vec<AnnouncedAddress>> {
+        let Some(access) = connect.resolve_client_config(global)? else {
             return Ok(Vec::new());
         };
         let name = self.name.as_ref();
-        let prefix = name.map_or_else(|| ADDRESSES.into(), |name| format!("{ADDRESSES}{name}/"));
-        let server = Server::new(access, connect.command_timeout)?;
-        let found = server
-            .run(|remote| async move { places(&mut Changes::new(&remote, range(prefix))).await })?;
+        let prefix = name.map_or_else(
+            || SERVICES_KEY_PREFIX.into(),
+            |name| format!("{SERVICES_KEY_PREFIX}{name}/"),
+        );
+        let server = KvServerConnector::new(access, connect.command_timeout)?;
+        let found = server.connect_and_run(|remote| async move {
+            read_next_announced_addresses(&mut KeyRangeWatcher::new(
+                &remote,
+                prefix_to_key_range(prefix),
+            ))
+            .await
+        })?;
         Ok(found.into_iter().collect())
     }
 
     /// Without a tenant's service, the output and the errors are those of the announced addresses alone.
     fn run(
         self,
-        connect: &Connect,
-        global: &Global,
-        printer: Printer<'_>,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+        printer: ResponsePrinter<'_>,
         tenants: &dyn TenantServices,
     ) -> Result<()> {
         let (out, tenant) = (printer.out, self.tenant.as_ref());
-        let ctx = global.context(Purpose::Report, Interrupt::default());
+        let ctx = global.build_context(StoreAccess::Report, Interrupt::default());
         let found = ctx.and_then(|ctx| {
-            ctx.finish(&|warning| out.warn(warning), |ctx| {
+            ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
                 Ok((
                     tenants.list(ctx, self.name.as_deref(), tenant)?,
                     ctx.records.is_offline(),
@@ -287,29 +304,31 @@ impl List {
             {
                 (Vec::new(), services)
             }
-            Ok((services, _)) => (self.announced(connect, global)?, services),
-            Err(error) if tenant.is_some() || connect.access(global)?.is_none() => {
+            Ok((services, _)) => (self.fetch_announced_addresses(connect, global)?, services),
+            Err(error) if tenant.is_some() || connect.resolve_client_config(global)?.is_none() => {
                 return Err(error);
             }
             Err(error) => {
-                let places = self.announced(connect, global)?;
-                out.warn(&format!("the tenants' services are not listed: {error}"));
+                let places = self.fetch_announced_addresses(connect, global)?;
+                out.print_warning(&format!("the tenants' services are not listed: {error}"));
                 return printer.print(&places);
             }
         };
         if services.json.is_empty() {
             return printer.print(&places);
         }
-        let announced = places.iter().map(|one| serde_json::json!(json(one)));
+        let announced = places
+            .iter()
+            .map(|one| serde_json::json!(address_to_json(one)));
         let all = Vec::from_iter(announced.chain(services.json));
         if out.is_json() {
-            out.json(&all);
-        } else if printer.form == Form::Json {
-            Output::new(true).json_line(&all);
+            out.print_json(&all);
+        } else if printer.form == WriteOutFormat::Json {
+            Output::new(true).print_json_line(&all);
         } else {
             if !places.is_empty() {
                 printer.print(&places)?;
-                out.line("");
+                out.print_line("");
             }
             (services.print_table)(out);
         }
@@ -317,163 +336,193 @@ impl List {
     }
 }
 
-impl Register {
-    async fn run(self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
+impl ServiceRegisterArgs {
+    async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let (lease, announced) = (Cell::new(0), Notify::new());
-        let mut signals = Signals::handle()?;
+        let mut signals = TerminationSignals::install_handlers()?;
         let mut program = None;
-        let announce = self.announce(remote, &lease, &announced);
+        let announce = self.keep_address_announced(remote, &lease, &announced);
         tokio::pin!(announce);
         let outcome = loop {
             tokio::select! {
                 ended = &mut announce => break ended.map(|()| 0),
                 () = announced.notified() => match self.command.split_first() {
-                    Some(command) => match Program::start(command, &[]) {
+                    Some(command) => match SupervisedChild::start(command, &[]) {
                         Ok(started) => program = Some(started),
                         Err(error) => break Err(error),
                     },
                     None => {
-                        let place = Place { service: self.name.clone(), address: self.address.clone() };
-                        if let Err(error) = printer.print_next(&vec![place]) {
+                        let place = AnnouncedAddress { service: self.name.clone(), address: self.address.clone() };
+                        if let Err(error) = printer.print_stream_item(&vec![place]) {
                             break Err(error);
                         }
                     }
                 },
-                signal = signals.next() => match &program {
-                    Some(program) => program.signal(signal),
+                signal = signals.wait_for_signal() => match &program {
+                    Some(program) => program.forward_signal(signal),
                     None if self.command.is_empty() => break Ok(0),
                     None => break Err(Error::interrupted(signal as i32)),
                 },
-                status = Program::end_of(&mut program) => break status,
+                status = SupervisedChild::wait_for_exit_if_started(&mut program) => break status,
             }
         };
         if lease.get() != 0 {
             let request = pb::LeaseRevokeRequest { id: lease.get() };
-            if let Err(error) = rpc!(remote.call(lease.lease_revoke(request))) {
+            if let Err(error) = call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
                 let text = format!(
                     "the address stays registered for up to {} seconds: {error}",
                     self.ttl
                 );
-                printer.out.warn(&text);
+                printer.out.print_warning(&text);
             }
         }
-        printer.out.exit_with(outcome?);
+        printer.out.set_exit_status(outcome?);
         Ok(())
     }
 
     /// Announces the address under a lease, and again under another one if it was lost. Fails only if the
     /// first time does.
-    async fn announce(&self, remote: &Remote, lease: &Cell<i64>, announced: &Notify) -> Result<()> {
+    async fn keep_address_announced(
+        &self,
+        remote: &KvServerConnection,
+        lease: &Cell<i64>,
+        announced: &Notify,
+    ) -> Result<()> {
         loop {
-            match self.put(remote).await {
+            match self.grant_lease_and_announce(remote).await {
                 Ok(granted) => {
                     let again = lease.replace(granted) != 0;
                     if !again {
                         announced.notify_one();
                     }
-                    let ended = keep_alive(remote, granted, |_| Ok(())).await;
+                    let ended = run_keep_alive_loop(remote, granted, |_| Ok(())).await;
                     tracing::info!("the address is announced again: {ended:?}");
                 }
                 Err(error) if lease.get() == 0 => return Err(error),
-                Err(_) => tokio::time::sleep(AGAIN).await,
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    async fn put(&self, remote: &Remote) -> Result<i64> {
+    async fn grant_lease_and_announce(&self, remote: &KvServerConnection) -> Result<i64> {
         let request = pb::LeaseGrantRequest {
             ttl: self.ttl,
             id: 0,
         };
-        let lease = rpc!(remote.ask(lease.lease_grant(request)))?.id;
-        put(remote, &self.name, &self.address, lease).await?;
+        let lease = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
+        write_announcement(remote, &self.name, &self.address, lease).await?;
         Ok(lease)
     }
 }
 
 /// Announces an address under a lease, as etcd's naming/endpoints has it.
-async fn put(remote: &Remote, service: &str, address: &str, lease: i64) -> Result<()> {
+async fn write_announcement(
+    remote: &KvServerConnection,
+    service: &str,
+    address: &str,
+    lease: i64,
+) -> Result<()> {
     let request = pb::PutRequest {
-        key: key(service, address, lease),
-        value: value(address),
+        key: endpoint_key(service, address, lease),
+        value: endpoint_json(address),
         lease,
         ..pb::PutRequest::default()
     };
-    rpc!(remote.ask(kv.put(request))).map(drop)
+    call_rpc!(remote.call_with_failover(kv.put(request))).map(drop)
 }
 
-async fn watch(remote: &Remote, name: &str, printer: Printer<'_>) -> Result<()> {
-    let mut changes = Changes::new(remote, range(format!("{ADDRESSES}{name}/")));
+async fn print_address_changes(
+    remote: &KvServerConnection,
+    name: &str,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    let mut changes = KeyRangeWatcher::new(
+        remote,
+        prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
+    );
     let mut before = BTreeSet::new();
     loop {
-        let now = places(&mut changes).await?;
+        let now = read_next_announced_addresses(&mut changes).await?;
         for (event, mark, places) in [
             ("removed", '-', before.difference(&now)),
             ("added", '+', now.difference(&before)),
         ] {
-            for Place { service, address } in places {
-                let fields = object! { "event": event, "service": service, "address": address };
-                printer.print_next(&Done::new(None, format!("{mark} {address}"), fields))?;
+            for AnnouncedAddress { service, address } in places {
+                let fields =
+                    json_object! { "event": event, "service": service, "address": address };
+                printer.print_stream_item(&SuccessOutput::new(
+                    None,
+                    format!("{mark} {address}"),
+                    fields,
+                ))?;
             }
         }
         before = now;
     }
 }
 
-async fn resolve(
-    remote: &Remote,
+async fn pick_address_and_print_or_run(
+    remote: &KvServerConnection,
     name: &str,
     command: &[OsString],
-    printer: Printer<'_>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let found = places(&mut Changes::new(
+    let found = read_next_announced_addresses(&mut KeyRangeWatcher::new(
         remote,
-        range(format!("{ADDRESSES}{name}/")),
+        prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
     ))
     .await?;
-    let mut found: Vec<Place> = found.into_iter().collect();
+    let mut found: Vec<AnnouncedAddress> = found.into_iter().collect();
     if found.is_empty() {
         let text = format!("there is no address of the service `{name}`");
-        return Err(Error::not_found(text).hint("see `netpipe service list`"));
+        return Err(Error::not_found(text).with_hint("see `netpipe service list`"));
     }
     let any = RandomState::new().hash_one(name) % found.len() as u64;
     found.rotate_left(usize::try_from(any).unwrap_or(0));
     let Some(command) = command.split_first() else {
         found.truncate(1);
-        return printer.print(&Resolved(found.remove(0)));
+        return printer.print(&ResolvedAddressOutput(found.remove(0)));
     };
-    let mut session = Session::begin(remote, USE).await?;
+    let mut session = LeaseSession::start(remote, USAGE_LEASE_TTL_SECS).await?;
     let outcome = async {
-        let address = least_used(remote, name, &found, session.lease()).await?;
-        let mut program = Some(Program::start(
+        let address = claim_least_used_address(remote, name, &found, session.lease_id()).await?;
+        let mut program = Some(SupervisedChild::start(
             command,
             &[("SERVICE_ADDRESS", address.into())],
         )?);
         loop {
             tokio::select! {
-                status = Program::end_of(&mut program) => return status,
-                stop = session.stop() => if let (Stop::Signal(signal), Some(program)) = (stop, &program) {
-                    program.signal(signal);
+                status = SupervisedChild::wait_for_exit_if_started(&mut program) => return status,
+                stop = session.keep_alive_until_stopped() => if let (SessionStopReason::Signal(signal), Some(program)) = (stop, &program) {
+                    program.forward_signal(signal);
                 },
             }
         }
     };
     let outcome = outcome.await;
     // If it cannot be told now, it is known after the lease's time.
-    let _ = session.end().await;
-    printer.out.exit_with(outcome?);
+    let _ = session.revoke_lease().await;
+    printer.out.set_exit_status(outcome?);
     Ok(())
 }
 
 /// Notes the use of the address with the fewest, and returns it. All who choose write one key, so that two
 /// at the same time see each other.
-async fn least_used(remote: &Remote, name: &str, found: &[Place], lease: i64) -> Result<String> {
-    let turn = format!("{USES}{name}");
+async fn claim_least_used_address(
+    remote: &KvServerConnection,
+    name: &str,
+    found: &[AnnouncedAddress],
+    lease: i64,
+) -> Result<String> {
+    let turn = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
-        let (key, range_end) = (turn.clone().into_bytes(), range(format!("{turn}/")).1);
-        let request = pb::RangeRequest::from(RangeRequest::range(key, range_end));
-        let uses = rpc!(remote.ask(kv.range(request)))?.kvs;
-        let used = |place: &&Place| {
+        let (key, range_end) = (
+            turn.clone().into_bytes(),
+            prefix_to_key_range(format!("{turn}/")).1,
+        );
+        let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
+        let uses = call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs;
+        let used = |place: &&AnnouncedAddress| {
             let prefix = format!("{turn}/{}/", place.address);
             let uses = uses.iter();
             uses.filter(|kv| kv.key.starts_with(prefix.as_bytes()))
@@ -482,46 +531,46 @@ async fn least_used(remote: &Remote, name: &str, found: &[Place], lease: i64) ->
         let least = found.iter().min_by_key(used);
         let address = least.map(|place| place.address.clone()).unwrap_or_default();
         let last = uses.iter().find(|kv| kv.key == turn.as_bytes());
-        let same = Compare::mod_revision(turn.clone(), last.map_or(0, |kv| kv.mod_revision));
+        let same = Compare::mod_revision_equals(turn.clone(), last.map_or(0, |kv| kv.mod_revision));
         let own = format!("{turn}/{address}/{lease:016x}");
         let note = [Op::put(turn.clone(), ""), Op::put_leased(own, "", lease)];
         let request: pb::TxnRequest = Txn::when([same]).then(note).into();
-        if rpc!(remote.ask(kv.txn(request)))?.succeeded {
+        if call_rpc!(remote.call_with_failover(kv.txn(request)))?.succeeded {
             return Ok(address);
         }
     }
 }
 
-impl Answer for Vec<Place> {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for Vec<AnnouncedAddress> {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         let places = self.iter();
-        places.for_each(|one| page.line(format!("{} {}", one.service, one.address)));
+        places.for_each(|one| page.push_line(format!("{} {}", one.service, one.address)));
     }
 
-    fn table(&self) -> Option<Table> {
+    fn to_table(&self) -> Option<ResponseTable> {
         let rows = self.iter();
         let rows = rows.map(|one| vec![one.service.clone(), one.address.clone()]);
         Some(("SERVICE|ADDRESS", rows.collect()))
     }
 
-    fn json(&self) -> Json {
-        Json::list(self.iter().map(json))
+    fn to_json(&self) -> OrderedJson {
+        OrderedJson::from_items(self.iter().map(address_to_json))
     }
 }
 
-fn json(place: &Place) -> Json {
-    object! { "service": &place.service, "address": &place.address }
+fn address_to_json(place: &AnnouncedAddress) -> OrderedJson {
+    json_object! { "service": &place.service, "address": &place.address }
 }
 
 /// One address, for a script to use.
-struct Resolved(Place);
+struct ResolvedAddressOutput(AnnouncedAddress);
 
-impl Answer for Resolved {
-    fn simple(&self, page: &mut Page) {
-        page.line(&self.0.address);
+impl PrintableResponse for ResolvedAddressOutput {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(&self.0.address);
     }
 
-    fn json(&self) -> Json {
-        json(&self.0)
+    fn to_json(&self) -> OrderedJson {
+        address_to_json(&self.0)
     }
 }

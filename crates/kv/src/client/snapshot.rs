@@ -8,16 +8,16 @@ use clap::Subcommand;
 use tokio_stream::StreamExt;
 
 use super::prelude::*;
-use super::value::size;
+use super::value::format_byte_size;
 use netpipe_base::create_private_dir;
-use netpipe_base::file::{self, Durability, FileMode, NewFile};
+use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 #[cfg(feature = "cluster")]
 use netpipe_console::output::Output;
-use netpipe_store::bolt::{self, Bolt, BoltRow, Checksum};
+use netpipe_store::bolt::{self, BoltReader, BoltRow, SnapshotChecksum};
 
 /// Back up and restore the data of a cluster
 #[derive(Debug, Subcommand)]
-pub enum Snapshot {
+pub enum SnapshotSubcommand {
     /// Save the data of a member to a file
     ///
     /// The file appears only when it is complete, verified and synced to disk. There is no time
@@ -43,10 +43,10 @@ Example:
         file: PathBuf,
     },
     #[cfg(feature = "cluster")]
-    Restore(super::super::member::Restore),
+    Restore(super::super::member::SnapshotRestoreArgs),
 }
 
-impl Snapshot {
+impl SnapshotSubcommand {
     /// Runs `restore`, in the program `netpipe-member`.
     #[cfg(feature = "cluster")]
     pub fn restore(self, out: &Output) -> Result<()> {
@@ -59,15 +59,19 @@ impl Snapshot {
     }
 
     /// Runs the subcommand; `server` gives the server, where one is needed.
-    pub fn run(self, server: impl FnOnce() -> Result<Server>, printer: Printer<'_>) -> Result<()> {
+    pub fn run(
+        self,
+        server: impl FnOnce() -> Result<KvServerConnector>,
+        printer: ResponsePrinter<'_>,
+    ) -> Result<()> {
         match self {
             #[cfg(feature = "cluster")]
-            Self::Restore(_) => crate::member::start(),
-            Self::Status { file } => printer.print(&Status::of(&file)?),
-            Self::Save { file, keep } => server()?.run(|remote| async move {
+            Self::Restore(_) => crate::member::exec_member_binary(),
+            Self::Status { file } => printer.print(&SnapshotFileStatus::read_from_file(&file)?),
+            Self::Save { file, keep } => server()?.connect_and_run(|remote| async move {
                 let saved = match keep {
-                    Some(count) => save_among(&remote, &file, count.into()).await?,
-                    None => save(&remote, &file).await?,
+                    Some(count) => save_and_rotate(&remote, &file, count.into()).await?,
+                    None => save_to_file(&remote, &file).await?,
                 };
                 printer.print(&saved)
             }),
@@ -75,35 +79,40 @@ impl Snapshot {
     }
 }
 
-struct Saved {
+struct SnapshotSaveOutput {
     file: PathBuf,
     size: u64,
     version: String,
 }
 
-async fn save(remote: &Remote, path: &Path) -> Result<Saved> {
-    let mut new = NewFile::create(path, FileMode::Private).or_cannot("write", path)?;
-    let (mut sum, mut size, mut version) = (Checksum::default(), 0, String::new());
+async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<SnapshotSaveOutput> {
+    let mut new = AtomicFile::create(path, FileMode::Private).or_file_error("write", path)?;
+    let (mut sum, mut size, mut version) = (SnapshotChecksum::default(), 0, String::new());
     let receive = async {
-        let mut pieces = rpc!(remote.call(maintenance.snapshot(pb::SnapshotRequest {})))?;
+        let mut pieces =
+            call_rpc!(remote.call_at_most_once(maintenance.snapshot(pb::SnapshotRequest {})))?;
         while let Some(piece) = pieces.next().await {
-            let piece: pb::SnapshotResponse = piece.map_err(|status| remote.refused(&status))?;
-            new.file.write_all(&piece.blob).or_cannot("write", path)?;
-            sum.add(&piece.blob);
+            let piece: pb::SnapshotResponse =
+                piece.map_err(|status| remote.status_to_error(&status))?;
+            new.file
+                .write_all(&piece.blob)
+                .or_file_error("write", path)?;
+            sum.update(&piece.blob);
             size += piece.blob.len() as u64;
             version = piece.version;
         }
         Ok::<(), Error>(())
     };
-    remote.within_the_given_time(receive).await?;
-    if !sum.matches() {
+    remote.with_command_timeout_if_set(receive).await?;
+    if !sum.matches_trailer() {
         return Err(Error::failed(
             "the snapshot arrived damaged: its checksum is wrong",
         ));
     }
-    new.commit(Durability::Synced).or_cannot("write", path)?;
+    new.commit(Durability::Synced)
+        .or_file_error("write", path)?;
     let file = path.to_owned();
-    Ok(Saved {
+    Ok(SnapshotSaveOutput {
         file,
         size,
         version,
@@ -111,41 +120,45 @@ async fn save(remote: &Remote, path: &Path) -> Result<Saved> {
 }
 
 /// Saves a snapshot in a directory of them, and removes the oldest ones.
-async fn save_among(remote: &Remote, directory: &Path, count: usize) -> Result<Saved> {
+async fn save_and_rotate(
+    remote: &KvServerConnection,
+    directory: &Path,
+    count: usize,
+) -> Result<SnapshotSaveOutput> {
     let cannot = || format!("cannot use the directory `{}`", directory.display());
-    create_private_dir(directory).or_failed(cannot)?;
-    let lock = File::open(directory).or_failed(cannot)?;
+    create_private_dir(directory).or_fail_with(cannot)?;
+    let lock = File::open(directory).or_fail_with(cannot)?;
     if lock.try_lock().is_err() {
         let text = format!("another backup to `{}` is running", directory.display());
         return Err(Error::conflict(text));
     }
     let new = directory.join("new.db");
-    let mut saved = save(remote, &new).await?;
-    let Status { revision, hash, .. } = Status::of(&new)?;
+    let mut saved = save_to_file(remote, &new).await?;
+    let SnapshotFileStatus { revision, hash, .. } = SnapshotFileStatus::read_from_file(&new)?;
     // A store that was restored has the same revisions with other contents.
     saved.file = directory.join(format!("revision-{revision}-{hash:08x}.db"));
-    fs::rename(&new, &saved.file).or_failed(cannot)?;
-    file::sync_dir(directory).or_failed(cannot)?;
+    fs::rename(&new, &saved.file).or_fail_with(cannot)?;
+    file::sync_dir(directory).or_fail_with(cannot)?;
     let mut all = Vec::new();
-    for entry in fs::read_dir(directory).or_failed(cannot)? {
-        let entry = entry.or_failed(cannot)?;
+    for entry in fs::read_dir(directory).or_fail_with(cannot)? {
+        let entry = entry.or_fail_with(cannot)?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if is_own_name(&name) && entry.path() != saved.file {
+        if is_rotated_snapshot_name(&name) && entry.path() != saved.file {
             let written = entry.metadata().and_then(|about| about.modified());
-            all.push((written.or_failed(cannot)?, entry.path()));
+            all.push((written.or_fail_with(cannot)?, entry.path()));
         }
     }
     all.sort_unstable();
     let old = (all.len() + 1).saturating_sub(count);
     for (_, path) in all.drain(..old) {
-        fs::remove_file(&path).or_cannot("remove", &path)?;
+        fs::remove_file(&path).or_file_error("remove", &path)?;
     }
     Ok(saved)
 }
 
-/// Whether it is `revision-REVISION-HASH.db`, as [`save_among`] names files.
-fn is_own_name(name: &str) -> bool {
+/// Whether it is `revision-REVISION-HASH.db`, as [`save_and_rotate`] names files.
+fn is_rotated_snapshot_name(name: &str) -> bool {
     let parts = name
         .strip_prefix("revision-")
         .and_then(|name| name.strip_suffix(".db"));
@@ -158,28 +171,28 @@ fn is_own_name(name: &str) -> bool {
 }
 
 /// The contents of a snapshot file.
-struct Status {
+struct SnapshotFileStatus {
     hash: u32,
     revision: i64,
     keys: u64,
     size: u64,
 }
 
-impl Status {
-    fn of(path: &Path) -> Result<Self> {
-        let database = Bolt::open(path)?;
-        bolt::verify(path)?;
+impl SnapshotFileStatus {
+    fn read_from_file(path: &Path) -> Result<Self> {
+        let database = BoltReader::open(path)?;
+        bolt::verify_checksum(path)?;
         let mut hash = !0;
         let (mut revision, mut keys, mut is_history) = (0, 0, false);
-        database.each(&mut |found| {
+        database.for_each_row(&mut |found| {
             match found {
                 BoltRow::Bucket(name) => {
                     is_history = name == b"key";
-                    hash = crc32c(hash, name);
+                    hash = update_crc32c(hash, name);
                 }
                 BoltRow::Pair(key, value) => {
                     keys += 1;
-                    hash = crc32c(crc32c(hash, key), value);
+                    hash = update_crc32c(update_crc32c(hash, key), value);
                     // A revision is its main number, `_`, and which change of it this is.
                     if let Some(main) = key.first_chunk().filter(|_| is_history) {
                         revision = i64::from_be_bytes(*main);
@@ -192,15 +205,15 @@ impl Status {
             hash: !hash,
             revision,
             keys,
-            size: database.size(),
+            size: database.size_bytes(),
         })
     }
 }
 
 /// CRC-32C (Castagnoli, RFC 3720 appendix B.4), which etcd hashes a snapshot with; to be begun
 /// with all bits set and inverted at the end.
-fn crc32c(sum: u32, bytes: &[u8]) -> u32 {
-    const TABLE: [u32; 256] = {
+fn update_crc32c(sum: u32, bytes: &[u8]) -> u32 {
+    const CRC32C_TABLE: [u32; 256] = {
         let mut table = [0; 256];
         let mut index = 0;
         while index < 256 {
@@ -219,62 +232,62 @@ fn crc32c(sum: u32, bytes: &[u8]) -> u32 {
         table
     };
     bytes.iter().fold(sum, |sum, byte| {
-        (sum >> 8) ^ TABLE[((sum ^ u32::from(*byte)) & 0xff) as usize]
+        (sum >> 8) ^ CRC32C_TABLE[((sum ^ u32::from(*byte)) & 0xff) as usize]
     })
 }
 
-impl Answer for Saved {
-    fn simple(&self, page: &mut Page) {
-        page.line(format!("Snapshot saved at {}", self.file.display()));
+impl PrintableResponse for SnapshotSaveOutput {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(format!("Snapshot saved at {}", self.file.display()));
     }
 
-    fn fields(&self, page: &mut Page) {
-        self.simple(page);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        self.write_simple_format(page);
     }
 
-    fn json(&self) -> Json {
+    fn to_json(&self) -> OrderedJson {
         let file = self.file.to_string_lossy().into_owned();
-        object! { "file": file, "size": self.size, "server_version": &self.version }
+        json_object! { "file": file, "size": self.size, "server_version": &self.version }
     }
 }
 
-impl Status {
-    fn row(&self) -> Vec<String> {
+impl SnapshotFileStatus {
+    fn to_table_row(&self) -> Vec<String> {
         vec![
             format!("{:x}", self.hash),
             self.revision.to_string(),
             self.keys.to_string(),
-            size(i64::try_from(self.size).unwrap_or(i64::MAX)),
+            format_byte_size(i64::try_from(self.size).unwrap_or(i64::MAX)),
         ]
     }
 }
 
-impl Answer for Status {
-    fn simple(&self, page: &mut Page) {
-        page.line(self.row().join(", "));
+impl PrintableResponse for SnapshotFileStatus {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(self.to_table_row().join(", "));
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.field("Hash", self.hash);
-        page.field("Revision", self.revision);
-        page.field("Keys", self.keys);
-        page.field("Size", self.size);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_field("Hash", self.hash);
+        page.push_field("Revision", self.revision);
+        page.push_field("Keys", self.keys);
+        page.push_field("Size", self.size);
     }
 
-    fn table(&self) -> Option<Table> {
-        const HEAD: &str = "HASH|REVISION|TOTAL KEYS|TOTAL SIZE";
-        Some((HEAD, vec![self.row()]))
+    fn to_table(&self) -> Option<ResponseTable> {
+        const TABLE_HEADER: &str = "HASH|REVISION|TOTAL KEYS|TOTAL SIZE";
+        Some((TABLE_HEADER, vec![self.to_table_row()]))
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        object! {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        json_object! {
             "hash": self.hash, "revision": self.revision,
             "totalKey": self.keys, "totalSize": self.size,
         }
     }
 
-    fn json(&self) -> Json {
-        object! {
+    fn to_json(&self) -> OrderedJson {
+        json_object! {
             "hash": self.hash, "revision": self.revision, "keys": self.keys, "size": self.size,
         }
     }
@@ -282,11 +295,14 @@ impl Answer for Status {
 
 #[cfg(test)]
 mod tests {
-    use super::crc32c;
+    use super::update_crc32c;
 
     #[test]
     fn the_hash_is_rfc_3720s() {
-        assert_eq!(!crc32c(!0, &[0; 32]), 0x8a91_36aa);
-        assert_eq!(!crc32c(crc32c(!0, b"1234"), b"56789"), 0xe306_9283);
+        assert_eq!(!update_crc32c(!0, &[0; 32]), 0x8a91_36aa);
+        assert_eq!(
+            !update_crc32c(update_crc32c(!0, b"1234"), b"56789"),
+            0xe306_9283
+        );
     }
 }

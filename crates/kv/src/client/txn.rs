@@ -6,20 +6,20 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::del::Del;
-use super::get::Get;
+use super::del::KvDelArgs;
+use super::get::KvGetArgs;
 use super::prelude::*;
-use super::put::Put;
-use super::store::Store;
-use netpipe_spec::options::mistake;
-use netpipe_spec::shown;
+use super::put::KvPutArgs;
+use super::store::LocalOrRemoteStore;
+use netpipe_spec::escape_truncated;
+use netpipe_spec::options::format_clap_error;
 use netpipe_store::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use netpipe_store::proto::etcdserverpb::request_op::Request;
 use netpipe_store::proto::etcdserverpb::response_op::Response;
 use netpipe_store::proto::etcdserverpb::{Compare, RequestOp};
 
 /// The maximum size of the input; servers accept less.
-const MOST: u64 = 16 << 20;
+const MAX_INPUT_BYTES: u64 = 16 << 20;
 
 /// Run several requests as one transaction, depending on conditions
 ///
@@ -34,26 +34,26 @@ Example:
   Register a name unless it is taken:
   printf '%s\\n' 'create(\"name/web\") = \"0\"' '' \\
     'put name/web host-a' '' 'get name/web' | netpipe kv txn")]
-pub struct Txn {
+pub struct KvTxnArgs {
     /// Prompt for each part
     #[arg(short, long)]
     interactive: bool,
 }
 
-impl Txn {
-    pub fn run(self, store: &Store, printer: Printer<'_>) -> Result<()> {
-        let mut input = io::stdin().lock().take(MOST);
+impl KvTxnArgs {
+    pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
+        let mut input = io::stdin().lock().take(MAX_INPUT_BYTES);
         let ask = |what: &str| {
             if self.interactive {
-                printer.out.line(what);
+                printer.out.print_line(what);
             }
         };
         ask("compares:");
-        let compare = section::<pb::Compare>(&mut input, compare)?;
+        let compare = read_section::<pb::Compare>(&mut input, parse_compare_line)?;
         ask("success requests (get, put, del):");
-        let success = section::<pb::RequestOp>(&mut input, operation)?;
+        let success = read_section::<pb::RequestOp>(&mut input, parse_request_line)?;
         ask("failure requests (get, put, del):");
-        let failure = section::<pb::RequestOp>(&mut input, operation)?;
+        let failure = read_section::<pb::RequestOp>(&mut input, parse_request_line)?;
         if input.limit() == 0 {
             return Err(Error::usage("the transaction is longer than 16 MiB"));
         }
@@ -67,12 +67,12 @@ impl Txn {
 }
 
 /// Reads lines up to an empty one, or the end.
-fn section<T>(input: &mut impl BufRead, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
+fn read_section<T>(input: &mut impl BufRead, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
     let mut found = Vec::new();
     loop {
         let mut line = String::new();
         let read = input.read_line(&mut line);
-        read.or_failed(|| "cannot read the transaction from stdin".into())?;
+        read.or_fail_with(|| "cannot read the transaction from stdin".into())?;
         match line.trim() {
             "" => return Ok(found),
             line => found.push(parse(line)?),
@@ -84,7 +84,9 @@ fn section<T>(input: &mut impl BufRead, parse: fn(&str) -> Result<T>) -> Result<
 }
 
 /// An answer, with the names of its kind in netpipe's JSON and in etcd's.
-fn named(response: &Response) -> (&'static str, &'static str, &dyn Answer) {
+fn response_with_json_labels(
+    response: &Response,
+) -> (&'static str, &'static str, &dyn PrintableResponse) {
     match response {
         Response::ResponseRange(answer) => ("get", "response_range", answer),
         Response::ResponsePut(answer) => ("put", "response_put", answer),
@@ -93,47 +95,47 @@ fn named(response: &Response) -> (&'static str, &'static str, &dyn Answer) {
     }
 }
 
-fn answers(
+fn labelled_responses(
     txn: &pb::TxnResponse,
-) -> impl Iterator<Item = (&'static str, &'static str, &dyn Answer)> {
+) -> impl Iterator<Item = (&'static str, &'static str, &dyn PrintableResponse)> {
     let responses = txn.responses.iter();
-    responses.filter_map(|op| op.response.as_ref().map(named))
+    responses.filter_map(|op| op.response.as_ref().map(response_with_json_labels))
 }
 
-impl Answer for pb::TxnResponse {
-    fn simple(&self, page: &mut Page) {
-        page.line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
-        for (.., answer) in answers(self) {
-            page.line("");
-            answer.simple(page);
+impl PrintableResponse for pb::TxnResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
+        for (.., answer) in labelled_responses(self) {
+            page.push_line("");
+            answer.write_simple_format(page);
         }
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
-        page.field("Succeeded", self.succeeded);
-        answers(self).for_each(|(.., answer)| answer.fields(page));
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
+        page.push_field("Succeeded", self.succeeded);
+        labelled_responses(self).for_each(|(.., answer)| answer.write_fields_format(page));
     }
 
-    fn etcd(&self, hex: bool) -> Json {
-        let responses = answers(self).map(|(_, kind, answer)| {
-            let one = Json::Object(vec![(kind, answer.etcd(hex))]);
-            object! { "Response": one }
+    fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
+        let responses = labelled_responses(self).map(|(_, kind, answer)| {
+            let one = OrderedJson::Object(vec![(kind, answer.to_etcdctl_json(hex))]);
+            json_object! { "Response": one }
         });
-        let responses = Json::list(responses);
-        headed(
+        let responses = OrderedJson::from_items(responses);
+        json_with_header(
             self.header,
-            object! { "succeeded": self.succeeded, "responses": responses },
+            json_object! { "succeeded": self.succeeded, "responses": responses },
         )
     }
 
-    fn json(&self) -> Json {
-        let responses = answers(self);
+    fn to_json(&self) -> OrderedJson {
+        let responses = labelled_responses(self);
         let responses =
-            responses.map(|(kind, _, answer)| Json::Object(vec![(kind, answer.json())]));
-        object! {
-            "revision": revision(self.header), "succeeded": self.succeeded,
-            "responses": Json::list(responses),
+            responses.map(|(kind, _, answer)| OrderedJson::Object(vec![(kind, answer.to_json())]));
+        json_object! {
+            "revision": header_revision(self.header), "succeeded": self.succeeded,
+            "responses": OrderedJson::from_items(responses),
         }
     }
 }
@@ -145,32 +147,34 @@ impl Answer for pb::TxnResponse {
     disable_help_flag = true,
     disable_help_subcommand = true
 )]
-struct Line {
+struct TxnRequestLine {
     #[command(subcommand)]
-    operation: Operation,
+    operation: TxnOperation,
 }
 
 #[derive(Debug, Subcommand)]
-enum Operation {
-    Get(Get),
-    Put(Put),
-    Del(Del),
+enum TxnOperation {
+    Get(KvGetArgs),
+    Put(KvPutArgs),
+    Del(KvDelArgs),
 }
 
 /// Reads a line such as `put key "a value" --prev-kv`.
-fn operation(line: &str) -> Result<RequestOp> {
+fn parse_request_line(line: &str) -> Result<RequestOp> {
     let wrong = |why: String| {
         let hint = "a line is `put KEY VALUE`, `get KEY` or `del KEY`, with their options";
-        Error::usage(format!("cannot read `{}`: {why}", shown(line))).hint(hint)
+        Error::usage(format!("cannot read `{}`: {why}", escape_truncated(line))).with_hint(hint)
     };
-    let words = words(line).ok_or_else(|| wrong("a quoted word is malformed".into()))?;
-    let parsed = Line::try_parse_from(words).map_err(|error| wrong(mistake(&error)))?;
+    let words =
+        split_quoted_args(line).ok_or_else(|| wrong("a quoted word is malformed".into()))?;
+    let parsed =
+        TxnRequestLine::try_parse_from(words).map_err(|error| wrong(format_clap_error(&error)))?;
     let request = match parsed.operation {
-        Operation::Get(get) => Request::RequestRange(get.request()?),
-        Operation::Put(put) => {
-            Request::RequestPut(put.request(|| Err(wrong("it has no value".into())))?)
+        TxnOperation::Get(get) => Request::RequestRange(get.to_request()?),
+        TxnOperation::Put(put) => {
+            Request::RequestPut(put.into_request(|| Err(wrong("it has no value".into())))?)
         }
-        Operation::Del(del) => Request::RequestDeleteRange(del.request()),
+        TxnOperation::Del(del) => Request::RequestDeleteRange(del.into_request()),
     };
     Ok(RequestOp {
         request: Some(request),
@@ -179,12 +183,12 @@ fn operation(line: &str) -> Result<RequestOp> {
 
 /// Splits a line into words. A word in double quotes has Go's escapes, one in single quotes is
 /// as it stands; other words end with a blank. None if an escape is wrong.
-pub fn words(line: &str) -> Option<Vec<OsString>> {
+pub fn split_quoted_args(line: &str) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
         let (word, after) = match first {
-            '"' => unquoted(rest)?,
+            '"' => parse_go_quoted_string(rest)?,
             '\'' => {
                 let (word, after) = rest.get(1..)?.split_once('\'')?;
                 (word.as_bytes().to_vec(), after)
@@ -201,7 +205,7 @@ pub fn words(line: &str) -> Option<Vec<OsString>> {
     Some(words)
 }
 
-fn result(sign: &str) -> Option<CompareResult> {
+fn parse_compare_operator(sign: &str) -> Option<CompareResult> {
     match sign {
         "=" => Some(CompareResult::Equal),
         "!=" => Some(CompareResult::NotEqual),
@@ -212,7 +216,7 @@ fn result(sign: &str) -> Option<CompareResult> {
 }
 
 /// The compared field of a key, and the value that it is compared with.
-fn target_of(name: &str, value: Vec<u8>) -> Option<(CompareTarget, TargetUnion)> {
+fn parse_compare_target(name: &str, value: Vec<u8>) -> Option<(CompareTarget, TargetUnion)> {
     let number = |radix| {
         let text = std::str::from_utf8(&value).ok()?;
         i64::from_str_radix(text, radix).ok()
@@ -231,22 +235,25 @@ fn target_of(name: &str, value: Vec<u8>) -> Option<(CompareTarget, TargetUnion)>
 }
 
 /// Reads a condition such as `mod("key") > "3"`.
-fn compare(line: &str) -> Result<Compare> {
+fn parse_compare_line(line: &str) -> Result<Compare> {
     let wrong = || {
-        Error::usage(format!("cannot read the condition `{}`", shown(line)))
-            .hint("conditions look like mod(\"key\") > \"3\" and value(\"key\") = \"text\"")
+        Error::usage(format!(
+            "cannot read the condition `{}`",
+            escape_truncated(line)
+        ))
+        .with_hint("conditions look like mod(\"key\") > \"3\" and value(\"key\") = \"text\"")
     };
     let (target, rest) = line.split_once('(').ok_or_else(wrong)?;
-    let (key, rest) = unquoted(rest.trim_start()).ok_or_else(wrong)?;
+    let (key, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(wrong)?;
     let rest = rest.strip_prefix(')').ok_or_else(wrong)?.trim_start();
     let end = rest.find([' ', '\t', '"', '`']).ok_or_else(wrong)?;
     let (sign, rest) = rest.split_at(end);
-    let (value, rest) = unquoted(rest.trim_start()).ok_or_else(wrong)?;
+    let (value, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(wrong)?;
     if !rest.trim().is_empty() {
         return Err(wrong());
     }
-    let result = result(sign).ok_or_else(wrong)?;
-    let (target, union) = target_of(target.trim(), value).ok_or_else(wrong)?;
+    let result = parse_compare_operator(sign).ok_or_else(wrong)?;
+    let (target, union) = parse_compare_target(target.trim(), value).ok_or_else(wrong)?;
     Ok(Compare {
         result: result.into(),
         target: target.into(),
@@ -257,7 +264,7 @@ fn compare(line: &str) -> Result<Compare> {
 }
 
 /// Reads a string as Go quotes it, in double quotes or backquotes; with what follows it.
-fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
+fn parse_go_quoted_string(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         let (word, after) = raw.split_once('`')?;
         return Some((word.as_bytes().to_vec(), after));
@@ -270,13 +277,13 @@ fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
         word.extend_from_slice(plain.as_bytes());
         rest = match more.strip_prefix('\\') {
             None => return Some((word, more.get(1..)?)),
-            Some(escape) => unescaped(escape, &mut word)?,
+            Some(escape) => append_decoded_escape(escape, &mut word)?,
         };
     }
 }
 
 /// Adds what an escape stands for, and returns what follows it.
-fn unescaped<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a str> {
+fn append_decoded_escape<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a str> {
     let kind = escape.chars().next()?;
     let rest = escape.get(kind.len_utf8()..)?;
     let coded = |text: &'a str, length: usize, radix| {
@@ -316,21 +323,21 @@ fn unescaped<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::{TargetUnion, compare, operation, words};
+    use super::{TargetUnion, parse_compare_line, parse_request_line, split_quoted_args};
     use netpipe_store::proto::etcdserverpb::request_op::Request;
 
     #[test]
     fn conditions_are_etcdctls() {
-        let found = compare(r#"mod("a\x00\"b") > "12""#).unwrap();
+        let found = parse_compare_line(r#"mod("a\x00\"b") > "12""#).unwrap();
         assert_eq!(found.key, b"a\0\"b");
         assert_eq!((found.result, found.target), (1, 2));
         assert_eq!(found.target_union, Some(TargetUnion::ModRevision(12)));
-        let found = compare("val(`k`)!= \"é\\u00e9\\101\"").unwrap();
+        let found = parse_compare_line("val(`k`)!= \"é\\u00e9\\101\"").unwrap();
         assert_eq!(
             found.target_union,
             Some(TargetUnion::Value("ééA".as_bytes().to_vec()))
         );
-        let lease = compare(r#"lease("k") = "ff""#).unwrap();
+        let lease = parse_compare_line(r#"lease("k") = "ff""#).unwrap();
         assert_eq!(lease.target_union, Some(TargetUnion::Lease(255)));
         for wrong in [
             "",
@@ -345,22 +352,24 @@ mod tests {
             r#"mod("k\q") = "3""#,
             r#"mod("k\xé") = "3""#,
         ] {
-            assert!(compare(wrong).is_err(), "{wrong}");
+            assert!(parse_compare_line(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn operations_are_those_of_the_command_line() {
-        let Some(Request::RequestPut(put)) = operation(r#"put 'a key' "a\nvalue" --prev-kv"#)
-            .unwrap()
-            .request
+        let Some(Request::RequestPut(put)) =
+            parse_request_line(r#"put 'a key' "a\nvalue" --prev-kv"#)
+                .unwrap()
+                .request
         else {
             panic!("no put");
         };
         assert_eq!(put.key, b"a key");
         assert_eq!(put.value, b"a\nvalue");
         assert!(put.prev_kv);
-        let Some(Request::RequestDeleteRange(del)) = operation("del a --prefix").unwrap().request
+        let Some(Request::RequestDeleteRange(del)) =
+            parse_request_line("del a --prefix").unwrap().request
         else {
             panic!("no del");
         };
@@ -373,13 +382,13 @@ mod tests {
             "put \"k v",
             "get k --sideways",
         ] {
-            assert!(operation(wrong).is_err(), "{wrong}");
+            assert!(parse_request_line(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn words_end_with_blanks_and_quotes() {
-        let found = words(r#"watch  a"b "c d"'e f'"#).unwrap();
+        let found = split_quoted_args(r#"watch  a"b "c d"'e f'"#).unwrap();
         assert_eq!(found, ["watch", "a\"b", "c d", "e f"]);
     }
 }

@@ -11,7 +11,7 @@ use netpipe_store::proto::authpb::UserAddOptions;
 /// A user logs in with a password or with a certificate that has the user's name. The
 /// permissions come from the user's roles.
 #[derive(Debug, Subcommand)]
-pub enum User {
+pub enum UserSubcommand {
     /// Create a user
     ///
     /// netpipe prompts for the password twice, unless you pass it in an option or in the argument.
@@ -30,7 +30,7 @@ Examples:
         #[arg(long)]
         no_password: bool,
         #[command(flatten)]
-        how: How,
+        how: PasswordSourceArgs,
     },
     /// Delete a user
     Delete {
@@ -52,7 +52,7 @@ Examples:
         /// The user
         name: String,
         #[command(flatten)]
-        how: How,
+        how: PasswordSourceArgs,
     },
     /// Grant a role to a user
     #[command(after_long_help = "\
@@ -78,24 +78,24 @@ Example:
 
 /// The source of a password.
 #[derive(Debug, Args)]
-pub struct How {
+pub struct PasswordSourceArgs {
     /// Prompt for the password twice in the terminal; `false` reads the first line of stdin instead
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     interactive: bool,
 }
 
-impl How {
-    fn ask(&self, account: &str) -> Result<String> {
+impl PasswordSourceArgs {
+    fn read_password(&self, account: &str) -> Result<String> {
         match self.interactive {
-            true => password::ask_twice(account),
-            false => password::from_stdin(),
+            true => password::prompt_and_confirm(account),
+            false => password::read_from_stdin(),
         }
     }
 }
 
-impl User {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+impl UserSubcommand {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Add {
                 name,
@@ -106,7 +106,7 @@ impl User {
                 let (name, password) = match (no_password, new_user_password) {
                     (true, _) => (name, String::new()),
                     (false, Some(password)) => (name, password),
-                    (false, None) => divided(name, &how)?,
+                    (false, None) => split_or_prompt_password(name, &how)?,
                 };
                 let request = pb::AuthUserAddRequest {
                     name: name.clone(),
@@ -114,82 +114,102 @@ impl User {
                     options: Some(UserAddOptions { no_password }),
                     hashed_password: String::new(),
                 };
-                let header = rpc!(remote.call(auth.user_add(request)))?.header;
+                let header = call_rpc!(remote.call_at_most_once(auth.user_add(request)))?.header;
                 let text = format!("User {name} created");
-                printer.print(&Done::new(header, text, named(&name)))
+                printer.print(&SuccessOutput::new(header, text, user_name_to_json(&name)))
             }
             Self::Passwd { name, how } => {
                 let request = pb::AuthUserChangePasswordRequest {
-                    password: how.ask(&name)?,
+                    password: how.read_password(&name)?,
                     name: name.clone(),
                     hashed_password: String::new(),
                 };
-                let header = rpc!(remote.call(auth.user_change_password(request)))?.header;
-                printer.print(&Done::new(header, "Password updated", named(&name)))
+                let header =
+                    call_rpc!(remote.call_at_most_once(auth.user_change_password(request)))?.header;
+                printer.print(&SuccessOutput::new(
+                    header,
+                    "Password updated",
+                    user_name_to_json(&name),
+                ))
             }
-            Self::Get { name, detail } => get(&remote, name, detail, printer).await,
-            other => other.change(&remote, printer).await,
+            Self::Get { name, detail } => {
+                fetch_and_print_user(&remote, name, detail, printer).await
+            }
+            other => other.run_without_password_input(&remote, printer).await,
         }
     }
 
     /// Runs the subcommands that need no password.
-    async fn change(self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
+    async fn run_without_password_input(
+        self,
+        remote: &KvServerConnection,
+        printer: ResponsePrinter<'_>,
+    ) -> Result<()> {
         let (header, text, json) = match self {
             Self::Delete { name } => {
-                let (text, json) = (format!("User {name} deleted"), named(&name));
+                let (text, json) = (format!("User {name} deleted"), user_name_to_json(&name));
                 let request = pb::AuthUserDeleteRequest { name };
-                let header = rpc!(remote.call(auth.user_delete(request)))?.header;
+                let header = call_rpc!(remote.call_at_most_once(auth.user_delete(request)))?.header;
                 (header, text, json)
             }
             Self::GrantRole { name, role } => {
                 let text = format!("Role {role} is granted to user {name}");
-                let json = named(&name).and(object! { "role": &role });
+                let json = user_name_to_json(&name).with_fields(json_object! { "role": &role });
                 let request = pb::AuthUserGrantRoleRequest { user: name, role };
-                let header = rpc!(remote.call(auth.user_grant_role(request)))?.header;
+                let header =
+                    call_rpc!(remote.call_at_most_once(auth.user_grant_role(request)))?.header;
                 (header, text, json)
             }
             Self::RevokeRole { name, role } => {
                 let text = format!("Role {role} is revoked from user {name}");
-                let json = named(&name).and(object! { "role": &role });
+                let json = user_name_to_json(&name).with_fields(json_object! { "role": &role });
                 let request = pb::AuthUserRevokeRoleRequest { name, role };
-                let header = rpc!(remote.call(auth.user_revoke_role(request)))?.header;
+                let header =
+                    call_rpc!(remote.call_at_most_once(auth.user_revoke_role(request)))?.header;
                 (header, text, json)
             }
             _ => {
                 let request = pb::AuthUserListRequest {};
-                return printer.print(&rpc!(remote.call(auth.user_list(request)))?);
+                return printer.print(&call_rpc!(
+                    remote.call_at_most_once(auth.user_list(request))
+                )?);
             }
         };
-        printer.print(&Done::new(header, text, json))
+        printer.print(&SuccessOutput::new(header, text, json))
     }
 }
 
-fn named(user: &str) -> Json {
-    object! { "user": user }
+fn user_name_to_json(user: &str) -> OrderedJson {
+    json_object! { "user": user }
 }
 
 /// The name and the password of NAME:PASSWORD; asks for the password of a NAME alone.
-fn divided(account: String, how: &How) -> Result<(String, String)> {
+fn split_or_prompt_password(account: String, how: &PasswordSourceArgs) -> Result<(String, String)> {
     match account.split_once(':') {
         Some(("", _)) => Err(Error::usage("the user's name is empty")),
         Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
         None => {
-            let password = how.ask(&account)?;
+            let password = how.read_password(&account)?;
             Ok((account, password))
         }
     }
 }
 
-async fn get(remote: &Remote, name: String, detail: bool, printer: Printer<'_>) -> Result<()> {
+async fn fetch_and_print_user(
+    remote: &KvServerConnection,
+    name: String,
+    detail: bool,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
     let request = pb::AuthUserGetRequest { name: name.clone() };
-    let response = rpc!(remote.call(auth.user_get(request)))?;
+    let response = call_rpc!(remote.call_at_most_once(auth.user_get(request)))?;
     let mut roles = Vec::new();
     if detail {
         for role in &response.roles {
-            roles.push(role::get(remote, role.clone()).await?);
+            roles.push(role::fetch_details(remote, role.clone()).await?);
         }
     }
-    printer.print(&Described {
+    printer.print(&UserDetails {
         name,
         response,
         roles: detail.then_some(roles),
@@ -197,51 +217,51 @@ async fn get(remote: &Remote, name: String, detail: bool, printer: Printer<'_>) 
 }
 
 /// A user, with its roles if they were requested.
-struct Described {
+struct UserDetails {
     name: String,
     response: pb::AuthUserGetResponse,
-    roles: Option<Vec<role::Described>>,
+    roles: Option<Vec<role::RoleDetails>>,
 }
 
-impl Answer for Described {
-    fn simple(&self, page: &mut Page) {
-        page.line(format!("User: {}", self.name));
+impl PrintableResponse for UserDetails {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        page.push_line(format!("User: {}", self.name));
         if let Some(roles) = &self.roles {
             for role in roles {
-                page.line("");
-                role.simple(page);
+                page.push_line("");
+                role.write_simple_format(page);
             }
             return;
         }
         let names = self.response.roles.iter();
         let names: String = names.map(|role| format!(" {role}")).collect();
-        page.line(format!("Roles:{names}"));
+        page.push_line(format!("Roles:{names}"));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        let roles = Json::list(&self.response.roles);
-        headed(self.response.header, object! { "roles": roles })
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        let roles = OrderedJson::from_items(&self.response.roles);
+        json_with_header(self.response.header, json_object! { "roles": roles })
     }
 
-    fn json(&self) -> Json {
+    fn to_json(&self) -> OrderedJson {
         let roles = match &self.roles {
-            Some(roles) => Json::list(roles.iter().map(Answer::json)),
-            None => Json::list(&self.response.roles),
+            Some(roles) => OrderedJson::from_items(roles.iter().map(PrintableResponse::to_json)),
+            None => OrderedJson::from_items(&self.response.roles),
         };
-        named(&self.name).and(object! { "roles": roles })
+        user_name_to_json(&self.name).with_fields(json_object! { "roles": roles })
     }
 }
 
-impl Answer for pb::AuthUserListResponse {
-    fn simple(&self, page: &mut Page) {
-        self.users.iter().for_each(|user| page.line(user));
+impl PrintableResponse for pb::AuthUserListResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
+        self.users.iter().for_each(|user| page.push_line(user));
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
-        headed(self.header, self.json())
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
+        json_with_header(self.header, self.to_json())
     }
 
-    fn json(&self) -> Json {
-        object! { "users": Json::list(&self.users) }
+    fn to_json(&self) -> OrderedJson {
+        json_object! { "users": OrderedJson::from_items(&self.users) }
     }
 }

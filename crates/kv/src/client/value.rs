@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use clap::Args;
 
-use netpipe_store::types::prefix_end;
+use netpipe_store::types::prefix_range_end;
 
-pub fn lease_id(text: &str) -> Result<i64, String> {
+pub fn parse_lease_id(text: &str) -> Result<i64, String> {
     i64::from_str_radix(text, 16).map_err(|_| "a lease's id is a hexadecimal number".into())
 }
 
-pub fn member_id(text: &str) -> Result<u64, String> {
+pub fn parse_member_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| "a member's id is a hexadecimal number".into())
 }
 
-pub fn bytes(argument: OsString) -> Vec<u8> {
+pub fn arg_to_bytes(argument: OsString) -> Vec<u8> {
     argument.into_vec()
 }
 
 /// Reads a time in Go's notation, such as `1m30s` or `500ms`; a bare number is in seconds.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Ok(Duration::from_secs(seconds.into()));
     }
@@ -31,7 +31,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// A time as Go writes it, such as `3.407645ms` or `1m2.5s`.
-pub fn took(time: Duration) -> String {
+pub fn format_go_duration(time: Duration) -> String {
     let nanos = time.as_nanos();
     let decimal = |unit: u128| {
         let fraction = format!("{:0>1$}", nanos % unit, unit.ilog10() as usize);
@@ -61,28 +61,31 @@ pub fn took(time: Duration) -> String {
 }
 
 /// A size as etcdctl writes it, such as `20 kB`.
-pub fn size(bytes: i64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
+pub fn format_byte_size(bytes: i64) -> String {
+    const SIZE_UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");
     }
     #[allow(clippy::cast_precision_loss)]
     let (mut value, mut unit) = (bytes as f64, 0);
-    while value >= 1000.0 && unit + 1 < UNITS.len() {
+    while value >= 1000.0 && unit + 1 < SIZE_UNITS.len() {
         value /= 1000.0;
         unit += 1;
     }
     // Rounded to one digit after the point before that is left out, as etcdctl's library does.
     let value = (value * 10.0 + 0.5).floor() / 10.0;
     let digits = usize::from(value < 10.0);
-    format!("{value:.digits$} {}", UNITS[unit])
+    format!("{value:.digits$} {}", SIZE_UNITS[unit])
 }
 
 /// Bytes as Go's `%q` writes them: quoted, what cannot be shown escaped.
-pub fn quoted(bytes: &[u8]) -> String {
+pub fn format_go_quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| quote(c, &mut out));
+        chunk
+            .valid()
+            .chars()
+            .for_each(|c| push_escaped_char(c, &mut out));
         for byte in chunk.invalid() {
             out.push_str(&format!("\\x{byte:02x}"));
         }
@@ -91,7 +94,7 @@ pub fn quoted(bytes: &[u8]) -> String {
     out
 }
 
-fn quote(c: char, out: &mut String) {
+fn push_escaped_char(c: char, out: &mut String) {
     let short = match c {
         '\u{7}' => 'a',
         '\u{8}' => 'b',
@@ -112,12 +115,12 @@ fn quote(c: char, out: &mut String) {
 }
 
 /// Bytes in hexadecimal as `--hex` writes them: `\x66\x6f`.
-pub fn hex(bytes: &[u8]) -> String {
+pub fn format_hex_escaped(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
 #[derive(Debug, Clone, Args)]
-pub struct Keys {
+pub struct KeyRangeArgs {
     /// The key, or the first of the range
     key: OsString,
     /// The first key after the range
@@ -131,17 +134,17 @@ pub struct Keys {
     from_key: bool,
 }
 
-impl Keys {
+impl KeyRangeArgs {
     /// The key and the range end of a request for them.
-    pub fn span(self) -> (Vec<u8>, Vec<u8>) {
-        let end = self.range_end.map(bytes);
-        span(bytes(self.key), end, self.prefix, self.from_key)
+    pub fn into_key_range(self) -> (Vec<u8>, Vec<u8>) {
+        let end = self.range_end.map(arg_to_bytes);
+        build_key_range(arg_to_bytes(self.key), end, self.prefix, self.from_key)
     }
 }
 
 /// The key and the range end of a request: one key, `[key, end)`, all keys with the prefix, or all
 /// from the key on. An empty key means the first.
-pub fn span(
+pub fn build_key_range(
     key: Vec<u8>,
     end: Option<Vec<u8>>,
     prefix: bool,
@@ -152,7 +155,7 @@ pub fn span(
         Some(end) => (key, end),
         None if from_key => (first(key), vec![0]),
         None if prefix => {
-            let end = prefix_end(&key);
+            let end = prefix_range_end(&key);
             (first(key), end)
         }
         None => (key, Vec::new()),
@@ -161,7 +164,9 @@ pub fn span(
 
 #[cfg(test)]
 mod tests {
-    use super::{duration, quoted, size, span, took};
+    use super::{
+        build_key_range, format_byte_size, format_go_duration, format_go_quoted, parse_duration,
+    };
     use std::time::Duration;
 
     #[test]
@@ -177,10 +182,10 @@ mod tests {
             ("0s", 0),
         ] {
             let time = Duration::from_nanos(nanos);
-            assert_eq!(duration(text), Ok(time));
-            assert_eq!(took(time), text);
+            assert_eq!(parse_duration(text), Ok(time));
+            assert_eq!(format_go_duration(time), text);
         }
-        assert_eq!(duration("7"), Ok(Duration::from_secs(7)));
+        assert_eq!(parse_duration("7"), Ok(Duration::from_secs(7)));
         for wrong in [
             "",
             "s",
@@ -190,7 +195,7 @@ mod tests {
             "1..2s",
             "99999999999999999999h",
         ] {
-            assert!(duration(wrong).is_err(), "{wrong}");
+            assert!(parse_duration(wrong).is_err(), "{wrong}");
         }
     }
 
@@ -205,21 +210,21 @@ mod tests {
             (24_576, "25 kB"),
             (2_147_483_648, "2.1 GB"),
         ] {
-            assert_eq!(size(bytes), text);
+            assert_eq!(format_byte_size(bytes), text);
         }
     }
 
     #[test]
     fn bytes_are_quoted_as_go_does() {
         assert_eq!(
-            quoted(b"a\"\\\n\x00\x7f\xff'\xc3\xa9\xe2\x80\x8b"),
+            format_go_quoted(b"a\"\\\n\x00\x7f\xff'\xc3\xa9\xe2\x80\x8b"),
             r#""a\"\\\n\x00\x7f\xff'é\u200b""#
         );
     }
 
     #[test]
     fn an_empty_key_is_the_first_of_a_prefix_and_nothing_alone() {
-        let of = |key: &str, prefix, from| span(key.into(), None, prefix, from);
+        let of = |key: &str, prefix, from| build_key_range(key.into(), None, prefix, from);
         assert_eq!(of("a", false, false), (b"a".to_vec(), vec![]));
         assert_eq!(of("a", true, false), (b"a".to_vec(), b"b".to_vec()));
         assert_eq!(of("a", false, true), (b"a".to_vec(), vec![0]));

@@ -13,27 +13,27 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
-use super::changes::Changes;
-use super::json::{etcd_key_value, header_fields, key_value};
-use super::lease::AGAIN;
+use super::changes::KeyRangeWatcher;
+use super::json::{header_to_json, kv_to_etcdctl_json, kv_to_json};
+use super::lease::RETRY_INTERVAL;
 use super::prelude::*;
-use super::run::{Program, Running};
-use super::session::Signals;
-use super::txn::words;
-use super::value::{bytes, quoted, span};
-use netpipe_base::file::{Durability, FileMode, NewFile};
-use netpipe_spec::options::mistake;
-use netpipe_spec::shown;
-use netpipe_store::etcd::{is_about_token, open_stream, with_leader};
+use super::run::{SpawnedCommand, SupervisedChild};
+use super::session::TerminationSignals;
+use super::txn::split_quoted_args;
+use super::value::{arg_to_bytes, build_key_range, format_go_quoted};
+use netpipe_base::file::{AtomicFile, Durability, FileMode};
+use netpipe_spec::escape_truncated;
+use netpipe_spec::options::format_clap_error;
+use netpipe_store::etcd::{is_token_error, new_request_stream, request_requiring_leader};
 use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::mvccpb::event::EventType;
 use netpipe_store::proto::mvccpb::{Event, KeyValue};
 
 /// The pause before a reconnection, which grows from the first value to the last.
-const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+const RECONNECT_DELAY_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 /// The maximum number of new tokens for a watch.
-const TOKENS: u32 = 5;
+const MAX_TOKEN_REFRESHES: u32 = 5;
 
 /// Print the changes of a key, or of the keys of a range, as they happen
 ///
@@ -51,20 +51,20 @@ Examples:
 Environment:
   ETCDCTL_WATCH_KEY, ETCDCTL_WATCH_RANGE_END
                             the defaults of KEY and RANGE_END")]
-pub struct Watch {
+pub struct KvWatchArgs {
     #[command(flatten)]
-    what: What,
+    what: WatchRequestArgs,
     /// Read commands from stdin, one per line: `watch [OPTION]... KEY [RANGE_END] [-- COMMAND]` and
     /// `progress`
     #[arg(short, long, conflicts_with = "key")]
     interactive: bool,
     #[command(flatten)]
-    render: Render,
+    render: WatchRenderArgs,
 }
 
 /// A watch, from the command line or a line of stdin.
 #[derive(Debug, Clone, Args)]
-struct What {
+struct WatchRequestArgs {
     /// The key, or the first of the range
     #[arg(env = "ETCDCTL_WATCH_KEY", required_unless_present = "interactive")]
     key: Option<OsString>,
@@ -90,19 +90,19 @@ struct What {
 
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
-struct Line {
+struct InteractiveWatchLine {
     #[command(flatten)]
-    what: What,
+    what: WatchRequestArgs,
     /// Never set: it has `key` required here too.
     #[arg(long, hide = true)]
     interactive: bool,
 }
 
-impl What {
-    fn request(&self) -> pb::WatchCreateRequest {
-        let key = self.key.clone().map(bytes).unwrap_or_default();
-        let end = self.range_end.clone().map(bytes);
-        let (key, range_end) = span(key, end, self.prefix, false);
+impl WatchRequestArgs {
+    fn to_request(&self) -> pb::WatchCreateRequest {
+        let key = self.key.clone().map(arg_to_bytes).unwrap_or_default();
+        let end = self.range_end.clone().map(arg_to_bytes);
+        let (key, range_end) = build_key_range(key, end, self.prefix, false);
         pb::WatchCreateRequest {
             key,
             range_end,
@@ -116,26 +116,32 @@ impl What {
     }
 }
 
-impl Watch {
+impl KvWatchArgs {
     /// Prints changes until the server or a signal ends it.
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
-        match (self.render.file(), self.interactive) {
+    pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+        match (self.render.output_path(), self.interactive) {
             (Some(file), _) => {
-                let range = self.what.request();
+                let range = self.what.to_request();
                 let range = (range.key, range.range_end);
-                let rendered = self
-                    .render
-                    .run(file, &remote, range, &self.what.command, printer);
-                printer.out.exit_with(rendered.await?);
+                let rendered = self.render.keep_file_updated(
+                    file,
+                    &remote,
+                    range,
+                    &self.what.command,
+                    printer,
+                );
+                printer.out.set_exit_status(rendered.await?);
                 Ok(())
             }
-            (None, false) => watch(&remote, &self.what, mpsc::channel(1).1, printer).await,
-            (None, true) => interact(&remote, printer).await,
+            (None, false) => {
+                watch_with_reconnect(&remote, &self.what, mpsc::channel(1).1, printer).await
+            }
+            (None, true) => run_interactive_watches(&remote, printer).await,
         }
     }
 }
 
-fn lines_of_stdin() -> mpsc::Receiver<std::io::Result<String>> {
+fn spawn_stdin_reader() -> mpsc::Receiver<std::io::Result<String>> {
     let (sender, lines) = mpsc::channel(16);
     std::thread::spawn(move || {
         for line in std::io::stdin().lines() {
@@ -148,8 +154,11 @@ fn lines_of_stdin() -> mpsc::Receiver<std::io::Result<String>> {
 }
 
 /// Runs the watches from stdin in parallel, until stdin and all watches have ended.
-async fn interact(remote: &Remote, printer: Printer<'_>) -> Result<()> {
-    let mut lines = lines_of_stdin();
+async fn run_interactive_watches(
+    remote: &KvServerConnection,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    let mut lines = spawn_stdin_reader();
     let mut asking = Vec::new();
     let mut watches = futures_util::stream::FuturesUnordered::new();
     loop {
@@ -161,23 +170,30 @@ async fn interact(remote: &Remote, printer: Printer<'_>) -> Result<()> {
             }
         };
         let Some(line) = line else { break };
-        let line = line.or_failed(|| "cannot read stdin".into())?;
-        let words = words(line.trim()).unwrap_or_default();
+        let line = line.or_fail_with(|| "cannot read stdin".into())?;
+        let words = split_quoted_args(line.trim()).unwrap_or_default();
         match words.split_first() {
             Some((word, [])) if word == "progress" => {
                 asking.retain(|ask: &mpsc::Sender<()>| ask.try_send(()).is_ok());
             }
-            Some((word, rest)) if word == "watch" => match Line::try_parse_from(rest) {
-                Ok(Line { what, .. }) => {
-                    let (sender, asked) = mpsc::channel(1);
-                    asking.push(sender);
-                    watches.push(async move { watch(remote, &what, asked, printer).await });
+            Some((word, rest)) if word == "watch" => {
+                match InteractiveWatchLine::try_parse_from(rest) {
+                    Ok(InteractiveWatchLine { what, .. }) => {
+                        let (sender, asked) = mpsc::channel(1);
+                        asking.push(sender);
+                        watches.push(async move {
+                            watch_with_reconnect(remote, &what, asked, printer).await
+                        });
+                    }
+                    Err(error) => printer.out.print_warning(&format_clap_error(&error)),
                 }
-                Err(error) => printer.out.warn(&mistake(&error)),
-            },
+            }
             _ => {
-                let text = format!("`{}` is neither `watch` nor `progress`", shown(&line));
-                printer.out.warn(&text);
+                let text = format!(
+                    "`{}` is neither `watch` nor `progress`",
+                    escape_truncated(&line)
+                );
+                printer.out.print_warning(&text);
             }
         }
     }
@@ -188,34 +204,36 @@ async fn interact(remote: &Remote, printer: Printer<'_>) -> Result<()> {
 }
 
 /// Watches until the server ends the watch; each message on `asked` requests the revision.
-async fn watch(
-    remote: &Remote,
-    what: &What,
+async fn watch_with_reconnect(
+    remote: &KvServerConnection,
+    what: &WatchRequestArgs,
     mut asked: mpsc::Receiver<()>,
-    printer: Printer<'_>,
+    printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let mut request = what.request();
-    let mut pause = PAUSES[0];
+    let mut request = what.to_request();
+    let mut pause = RECONNECT_DELAY_RANGE[0];
     let mut tried = false;
-    let mut shown = Shown::default();
+    let mut shown = PrintedEventCount::default();
     let mut refused = 0;
     loop {
         let seen = request.start_revision;
-        let ended = follow(remote, what, &mut request, &mut shown, &mut asked, printer).await?;
+        let ended =
+            watch_until_disconnected(remote, what, &mut request, &mut shown, &mut asked, printer)
+                .await?;
         let broken = match ended {
-            Broken::Unreached(error) if !tried => return Err(error),
-            Broken::Refused(error) if refused == TOKENS => return Err(error),
-            Broken::Refused(error) => {
+            StreamEndReason::Unreached(error) if !tried => return Err(error),
+            StreamEndReason::Refused(error) if refused == MAX_TOKEN_REFRESHES => return Err(error),
+            StreamEndReason::Refused(error) => {
                 refused += 1;
                 error
             }
-            Broken::Unreached(error) | Broken::Lost(error) => error,
+            StreamEndReason::Unreached(error) | StreamEndReason::Lost(error) => error,
         };
         tried = true;
         tracing::info!("the watch continues on another endpoint: {broken}");
         pause = match request.start_revision == seen {
-            true => (pause * 2).min(PAUSES[1]),
-            false => PAUSES[0],
+            true => (pause * 2).min(RECONNECT_DELAY_RANGE[1]),
+            false => RECONNECT_DELAY_RANGE[0],
         };
         tokio::time::sleep(pause).await;
         // A server that was started anew may not know the token; what is wrong, the watch says.
@@ -224,7 +242,7 @@ async fn watch(
 }
 
 /// The reason why a stream ended, if a new one can replace it.
-enum Broken {
+enum StreamEndReason {
     /// There was no connection.
     Unreached(Error),
     /// The connection was lost.
@@ -233,8 +251,8 @@ enum Broken {
     Refused(Error),
 }
 
-impl Broken {
-    fn ended() -> Self {
+impl StreamEndReason {
+    fn closed_by_server() -> Self {
         Self::Lost(Error::unreachable("the server ended the watch"))
     }
 }
@@ -242,21 +260,21 @@ impl Broken {
 /// The number of shown events of the last revision: after an interruption within a revision, the
 /// next server sends all of it again.
 #[derive(Debug, Default)]
-struct Shown {
+struct PrintedEventCount {
     revision: i64,
     events: usize,
 }
 
-impl Shown {
+impl PrintedEventCount {
     /// How many of the first events from a revision on were shown already.
-    fn since(&self, revision: i64) -> usize {
+    fn count_at_revision(&self, revision: i64) -> usize {
         match self.revision == revision {
             true => self.events,
             false => 0,
         }
     }
 
-    fn note(&mut self, events: &[Event]) {
+    fn record_events(&mut self, events: &[Event]) {
         for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
             if kv.mod_revision != self.revision {
                 *self = Self {
@@ -270,82 +288,88 @@ impl Shown {
 }
 
 /// Opens a stream with this as the first request; more can be sent.
-async fn open(
-    remote: &Remote,
+async fn open_watch_stream(
+    remote: &KvServerConnection,
     request: &pb::WatchCreateRequest,
 ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
     let create = RequestUnion::CreateRequest(request.clone());
-    let (sender, requests) = open_stream(message(create));
-    let requests = with_leader(requests);
+    let (sender, requests) = new_request_stream(build_watch_request(create));
+    let requests = request_requiring_leader(requests);
     let mut service = remote.watch();
     let opened = async {
         let opened = service.watch(requests).await;
-        opened.map_err(|status| remote.refused(&status))
+        opened.map_err(|status| remote.status_to_error(&status))
     };
-    let answers = remote.in_time(opened).await?;
+    let answers = remote.with_request_timeout(opened).await?;
     Ok((sender, answers.into_inner()))
 }
 
 /// Watches on one stream, and keeps in `request` the revision at which the next one must start.
-async fn follow(
-    remote: &Remote,
-    what: &What,
+async fn watch_until_disconnected(
+    remote: &KvServerConnection,
+    what: &WatchRequestArgs,
     request: &mut pb::WatchCreateRequest,
-    shown: &mut Shown,
+    shown: &mut PrintedEventCount,
     asked: &mut mpsc::Receiver<()>,
-    printer: Printer<'_>,
-) -> Result<Broken> {
-    let mut again = shown.since(request.start_revision);
-    let (sender, mut answers) = match open(remote, request).await {
+    printer: ResponsePrinter<'_>,
+) -> Result<StreamEndReason> {
+    let mut again = shown.count_at_revision(request.start_revision);
+    let (sender, mut answers) = match open_watch_stream(remote, request).await {
         Ok(opened) => opened,
-        Err(error) => return Ok(Broken::Unreached(error)),
+        Err(error) => return Ok(StreamEndReason::Unreached(error)),
     };
     loop {
         let answer = tokio::select! {
             answer = answers.next() => answer,
             Some(()) = asked.recv() => {
                 let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                let _ = sender.send(message(progress)).await;
+                let _ = sender.send(build_watch_request(progress)).await;
                 continue;
             }
         };
         let mut answer = match answer {
             Some(Ok(answer)) => answer,
-            Some(Err(status)) => return Ok(Broken::Lost(remote.refused(&status))),
-            None => return Ok(Broken::ended()),
+            Some(Err(status)) => return Ok(StreamEndReason::Lost(remote.status_to_error(&status))),
+            None => return Ok(StreamEndReason::closed_by_server()),
         };
-        if answer.canceled && remote.has_user() && is_about_token(&answer.cancel_reason) {
-            return Ok(Broken::Refused(Error::failed(answer.cancel_reason)));
+        if answer.canceled && remote.has_user() && is_token_error(&answer.cancel_reason) {
+            return Ok(StreamEndReason::Refused(Error::failed(
+                answer.cancel_reason,
+            )));
         }
-        let tells = hear(&answer, request)?;
+        let tells = advance_resume_revision(&answer, request)?;
         let known = again.min(answer.events.len());
         answer.events.drain(..known);
         again -= known;
-        shown.note(&answer.events);
+        shown.record_events(&answer.events);
         if tells && (known == 0 || !answer.events.is_empty()) {
-            show(what, &answer, printer).await?;
+            print_events_and_run_command(what, &answer, printer).await?;
         }
     }
 }
 
-fn message(union: RequestUnion) -> pb::WatchRequest {
+fn build_watch_request(union: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest {
         request_union: Some(union),
     }
 }
 
 /// Records the progress of a watch; returns whether there is something to show.
-fn hear(answer: &pb::WatchResponse, request: &mut pb::WatchCreateRequest) -> Result<bool> {
-    let revision = revision(answer.header);
+fn advance_resume_revision(
+    answer: &pb::WatchResponse,
+    request: &mut pb::WatchCreateRequest,
+) -> Result<bool> {
+    let revision = header_revision(answer.header);
     if answer.canceled {
         return Err(
             match (answer.compact_revision, answer.cancel_reason.as_str()) {
-                (0, reason) => {
-                    Error::failed(format!("the server ended the watch: {}", shown(reason)))
-                }
+                (0, reason) => Error::failed(format!(
+                    "the server ended the watch: {}",
+                    escape_truncated(reason)
+                )),
                 (compacted, _) => {
                     let text = "etcdserver: mvcc: required revision has been compacted";
-                    Error::failed(text).hint(format!(
+                    Error::failed(text).with_hint(format!(
                         "the oldest revision that can be watched is {compacted}"
                     ))
                 }
@@ -372,86 +396,95 @@ fn hear(answer: &pb::WatchResponse, request: &mut pb::WatchCreateRequest) -> Res
 }
 
 /// Prints an answer, and runs the command for each change in it.
-async fn show(what: &What, answer: &pb::WatchResponse, printer: Printer<'_>) -> Result<()> {
-    let revision = revision(answer.header);
-    if answer.events.is_empty() && printer.is_simple() {
-        printer.out.line(&format!("progress notify: {revision}"));
-        return printer.out.check();
+async fn print_events_and_run_command(
+    what: &WatchRequestArgs,
+    answer: &pb::WatchResponse,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    let revision = header_revision(answer.header);
+    if answer.events.is_empty() && printer.is_simple_format() {
+        printer
+            .out
+            .print_line(&format!("progress notify: {revision}"));
+        return printer.out.check_stdout_open();
     }
-    printer.print_next(answer)?;
+    printer.print_stream_item(answer)?;
     let Some(program) = what.command.split_first() else {
         return Ok(());
     };
     for event in &answer.events {
         let (key, value) = match &event.kv {
-            Some(kv) => (quoted(&kv.key), quoted(&kv.value)),
-            None => (quoted(b""), quoted(b"")),
+            Some(kv) => (format_go_quoted(&kv.key), format_go_quoted(&kv.value)),
+            None => (format_go_quoted(b""), format_go_quoted(b"")),
         };
         let variables = [
             ("ETCD_WATCH_REVISION", revision.to_string().into()),
             (
                 "ETCD_WATCH_EVENT_TYPE",
-                format!("\"{}\"", kind(event)).into(),
+                format!("\"{}\"", event_type_name(event)).into(),
             ),
             ("ETCD_WATCH_KEY", key.into()),
             ("ETCD_WATCH_VALUE", value.into()),
         ];
-        Running::start(program, &variables)?.succeed().await?;
+        SpawnedCommand::start(program, &variables)?
+            .wait_for_success()
+            .await?;
     }
     Ok(())
 }
 
-fn kind(event: &Event) -> &'static str {
+fn event_type_name(event: &Event) -> &'static str {
     match event.r#type() {
         EventType::Put => "PUT",
         EventType::Delete => "DELETE",
     }
 }
 
-impl Answer for pb::WatchResponse {
-    fn simple(&self, page: &mut Page) {
+impl PrintableResponse for pb::WatchResponse {
+    fn write_simple_format(&self, page: &mut OutputBuffer) {
         for event in &self.events {
-            page.line(kind(event));
+            page.push_line(event_type_name(event));
             let kvs = event.prev_kv.iter().chain(&event.kv);
-            kvs.for_each(|kv| page.key_value(kv));
+            kvs.for_each(|kv| page.push_key_value(kv));
         }
     }
 
-    fn fields(&self, page: &mut Page) {
-        page.header(self.header);
+    fn write_fields_format(&self, page: &mut OutputBuffer) {
+        page.push_header_fields(self.header);
         for event in &self.events {
-            page.line(format!("\"Type\" : {}", kind(event)));
+            page.push_line(format!("\"Type\" : {}", event_type_name(event)));
             let before = event.prev_kv.iter();
-            before.for_each(|kv| page.key_value_fields("Prev", kv));
+            before.for_each(|kv| page.push_key_value_fields("Prev", kv));
             let now = event.kv.iter();
-            now.for_each(|kv| page.key_value_fields("", kv));
+            now.for_each(|kv| page.push_key_value_fields("", kv));
         }
     }
 
-    fn etcd(&self, _hex: bool) -> Json {
+    fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let events = self.events.iter().map(|event| {
             let [kv, before] =
-                [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(etcd_key_value));
-            object! { "type": i64::from(event.r#type), "kv": kv, "prev_kv": before }.set()
+                [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(kv_to_etcdctl_json));
+            json_object! { "type": i64::from(event.r#type), "kv": kv, "prev_kv": before }
+                .without_default_fields()
         });
-        object! {
-            "Header": header_fields(self.header), "Events": Json::list(events),
+        json_object! {
+            "Header": header_to_json(self.header), "Events": OrderedJson::from_items(events),
             "CompactRevision": self.compact_revision, "Canceled": self.canceled,
             "Created": self.created,
         }
     }
 
-    fn json(&self) -> Json {
+    fn to_json(&self) -> OrderedJson {
         let events = self.events.iter().map(|event| {
-            let [kv, before] = [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(key_value));
-            object! { "type": kind(event), "kv": kv, "prev_kv": before }
+            let [kv, before] = [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(kv_to_json));
+            json_object! { "type": event_type_name(event), "kv": kv, "prev_kv": before }
         });
-        object! { "revision": revision(self.header), "events": Json::list(events) }
+        json_object! { "revision": header_revision(self.header), "events": OrderedJson::from_items(events) }
     }
 }
 
 #[derive(Debug, Args)]
-pub struct Render {
+pub struct WatchRenderArgs {
     /// Write the value of KEY to this file and keep the file up to date, instead of printing
     /// changes. The values of several keys are written in key order. COMMAND starts when there is a
     /// value, and is signalled after each change
@@ -460,76 +493,76 @@ pub struct Render {
     render: Option<PathBuf>,
     /// The signal that tells COMMAND to read the file again
     #[arg(long, value_name = "NAME", requires = "render", default_value = "HUP")]
-    #[arg(value_parser = signal_name)]
+    #[arg(value_parser = parse_signal_name)]
     signal: Signal,
 }
 
-fn signal_name(text: &str) -> Result<Signal, String> {
+fn parse_signal_name(text: &str) -> Result<Signal, String> {
     let name = text.strip_prefix("SIG").unwrap_or(text);
     format!("SIG{name}")
         .parse()
         .map_err(|_| "write the name of a signal, such as HUP or USR1".into())
 }
 
-impl Render {
-    pub fn file(&self) -> Option<&Path> {
+impl WatchRenderArgs {
+    pub fn output_path(&self) -> Option<&Path> {
         self.render.as_deref()
     }
 
     /// Goes on until the program ends, and returns its status; without one, until a signal.
-    pub async fn run(
+    pub async fn keep_file_updated(
         &self,
         file: &Path,
-        remote: &Remote,
+        remote: &KvServerConnection,
         range: (Vec<u8>, Vec<u8>),
         command: &[OsString],
-        printer: Printer<'_>,
+        printer: ResponsePrinter<'_>,
     ) -> Result<u8> {
-        let mut signals = Signals::handle()?;
-        let mut changes = Changes::new(remote, range);
+        let mut signals = TerminationSignals::install_handlers()?;
+        let mut changes = KeyRangeWatcher::new(remote, range);
         let mut reader = None;
         loop {
             tokio::select! {
-                found = changes.next() => {
+                found = changes.next_snapshot() => {
                     let renewed = match found {
-                        Ok(found) => self.renew(file, &found.kvs, &mut reader, command).await,
+                        Ok(found) => self.write_file_and_notify_command(file, &found.kvs, &mut reader, command).await,
                         Err(error) => Err(error),
                     };
                     match renewed {
                         // The program goes on with what it has.
                         Err(error) if reader.is_some() => {
-                            printer.out.warn(&format!("{} is not updated: {error}", file.display()));
-                            changes.begin_anew();
-                            tokio::time::sleep(AGAIN).await;
+                            printer.out.print_warning(&format!("{} is not updated: {error}", file.display()));
+                            changes.reset();
+                            tokio::time::sleep(RETRY_INTERVAL).await;
                         }
                         renewed => renewed?,
                     }
                 }
-                signal = signals.next() => match &reader {
-                    Some(reader) => reader.signal(signal),
+                signal = signals.wait_for_signal() => match &reader {
+                    Some(reader) => reader.forward_signal(signal),
                     None => return Err(Error::interrupted(signal as i32)),
                 },
-                status = Program::end_of(&mut reader) => return status,
+                status = SupervisedChild::wait_for_exit_if_started(&mut reader) => return status,
             }
         }
     }
 
     /// Writes the file, and starts the program that reads it, or tells it.
-    async fn renew(
+    async fn write_file_and_notify_command(
         &self,
         file: &Path,
         kvs: &[KeyValue],
-        reader: &mut Option<Program>,
+        reader: &mut Option<SupervisedChild>,
         command: &[OsString],
     ) -> Result<()> {
         if kvs.is_empty() {
             return Ok(());
         }
-        let changed = replace(file, &text(kvs));
-        let changed = changed.or_failed(|| format!("cannot write {}", file.display()))?;
+        let changed = replace_file_if_changed(file, &join_values_as_lines(kvs));
+        let changed = changed.or_fail_with(|| format!("cannot write {}", file.display()))?;
         match (reader.as_ref(), command.split_first()) {
-            (None, Some(command)) => *reader = Some(Program::start(command, &[])?),
-            (Some(program), _) if changed => program.tell(self.signal).await,
+            (None, Some(command)) => *reader = Some(SupervisedChild::start(command, &[])?),
+            (Some(program), _) if changed => program.send_signal_when_ready(self.signal).await,
             _ => {}
         }
         Ok(())
@@ -537,7 +570,7 @@ impl Render {
 }
 
 /// The values, each with a line break at its end.
-fn text(kvs: &[KeyValue]) -> Vec<u8> {
+fn join_values_as_lines(kvs: &[KeyValue]) -> Vec<u8> {
     let mut text = Vec::new();
     for kv in kvs {
         text.extend_from_slice(&kv.value);
@@ -550,7 +583,7 @@ fn text(kvs: &[KeyValue]) -> Vec<u8> {
 
 /// Puts a new file in the place of one that holds something else, so that whoever reads it has either
 /// whole; returns whether there was anything to do.
-fn replace(path: &Path, text: &[u8]) -> io::Result<bool> {
+fn replace_file_if_changed(path: &Path, text: &[u8]) -> io::Result<bool> {
     let before = fs::read(path);
     if before.as_ref().is_ok_and(|before| before == text) {
         return Ok(false);
@@ -558,7 +591,7 @@ fn replace(path: &Path, text: &[u8]) -> io::Result<bool> {
     // What a link names is replaced, and not the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     // Nobody else can read the new file until it has the owner and the mode of the old one.
-    let mut new = NewFile::create(&path, FileMode::Private)?;
+    let mut new = AtomicFile::create(&path, FileMode::Private)?;
     new.file.write_all(text)?;
     let old = fs::metadata(&path);
     if let Ok(old) = &old {

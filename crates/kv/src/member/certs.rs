@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_member::certs::{self, CertRequest, Made, Purpose};
+use netpipe_member::certs::{self, CertPurpose, CertRequest, GeneratedCert};
 
 /// Create a CA, and certificates for members and clients
 ///
@@ -33,7 +33,7 @@ Files:
   peer.crt, .key      for --peer-cert-file and --peer-key-file
   client.crt, .key    for clients: the user root
   client-NAME.crt     for clients: the user of --client NAME")]
-pub struct Certs {
+pub struct CertsArgs {
     /// The directory for the files, created with mode 0700 if it is missing
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
@@ -52,28 +52,28 @@ pub struct Certs {
     force: bool,
 }
 
-impl Certs {
+impl CertsArgs {
     pub fn run(self, out: &Output) -> Result<()> {
-        let made = certs::make(&CertRequest {
+        let made = certs::create_certificates(&CertRequest {
             directory: self.directory,
             hosts: self.hosts,
             users: self.users,
             days: self.days,
             force: self.force,
         })?;
-        out.json(&made);
+        out.print_json(&made);
         let header = ["FOR", "NAME", "CERTIFICATE", "KEY", "UNTIL", "HOSTS"];
-        out.table(&header, made.iter().map(cells));
+        out.print_table(&header, made.iter().map(cert_to_table_row));
         Ok(())
     }
 }
 
-fn cells(made: &Made) -> Vec<String> {
+fn cert_to_table_row(made: &GeneratedCert) -> Vec<String> {
     let purpose = match made.purpose {
-        Purpose::Ca => "ca",
-        Purpose::Server => "server",
-        Purpose::Peer => "peer",
-        Purpose::Client => "client",
+        CertPurpose::Ca => "ca",
+        CertPurpose::Server => "server",
+        CertPurpose::Peer => "peer",
+        CertPurpose::Client => "client",
     };
     vec![
         purpose.to_owned(),

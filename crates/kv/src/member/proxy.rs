@@ -8,14 +8,14 @@ use clap::Args;
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 
-use crate::client::Connect;
-use crate::client::value::duration;
-use netpipe_base::{Context as _, Error, Result};
+use crate::client::KvConnectionArgs;
+use crate::client::value::parse_duration;
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, telemetry};
-use netpipe_member::config::TlsFiles;
-use netpipe_member::proxy::{self, Config, Resolver};
-use netpipe_member::tls::Terms;
+use netpipe_console::{GlobalOptions, telemetry};
+use netpipe_member::config::MemberTlsConfig;
+use netpipe_member::proxy::{self, ProxyConfig, ProxyRegistration};
+use netpipe_member::tls::TlsPolicy;
 use netpipe_sys::boot;
 
 /// Run a proxy that forwards requests from a local address to the members of a store
@@ -34,7 +34,7 @@ Examples:
     --cert client.crt --key client.key --listen-addr unix:///run/netpipe/kv.sock
   netpipe kv proxy --endpoints http://10.0.0.1:2379 --namespace shop/
   etcdctl --endpoints 127.0.0.1:23790 get greeting")]
-pub struct Proxy {
+pub struct KvProxyArgs {
     /// The addresses to listen on, as HOST:PORT or unix:///PATH, separated by commas
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     listen_addr: String,
@@ -50,13 +50,13 @@ pub struct Proxy {
     resolver_prefix: Option<String>,
     /// The time for which a proxy stays registered after it stops
     #[arg(long, value_name = "SECONDS", requires = "resolver_prefix")]
-    #[arg(value_parser = netpipe_console::seconds::<u32>(1..=86_400))]
+    #[arg(value_parser = netpipe_console::seconds_parser::<u32>(1..=86_400))]
     resolver_ttl: Option<u32>,
     /// An additional address that serves only /health and /metrics
     #[arg(long, value_name = "ADDRESS")]
     metrics_addr: Option<String>,
     /// The interval between updates of the member list [default: 30s]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     endpoints_auto_sync_interval: Option<Duration>,
     /// The server certificate of the proxy
     #[arg(long, value_name = "FILE")]
@@ -92,10 +92,10 @@ pub struct Proxy {
     #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
     max_concurrent_streams: u32,
     /// The idle time after which a client is pinged; 0 disables pings
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
     grpc_keepalive_interval: Duration,
     /// The time that a client has to answer a ping
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
     grpc_keepalive_timeout: Duration,
     /// The maximum size of a request in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
@@ -110,13 +110,13 @@ pub struct Proxy {
     #[arg(long, hide = true)]
     debug: bool,
     #[command(flatten)]
-    ignored: Ignored,
+    ignored: IgnoredEtcdFlags,
 }
 
 /// Options that tune etcd's proxy and have no counterpart here. Those that promise clients something,
 /// such as --experimental-leasing-prefix, are refused.
 #[derive(Debug, Args)]
-struct Ignored {
+struct IgnoredEtcdFlags {
     #[arg(long, hide = true)]
     dial_keepalive_time: Option<String>,
     #[arg(long, hide = true)]
@@ -133,8 +133,8 @@ struct Ignored {
     permit_without_stream: bool,
 }
 
-impl Ignored {
-    fn warn(&self, out: &Output) {
+impl IgnoredEtcdFlags {
+    fn warn_if_set(&self, out: &Output) {
         let all = [
             ("dial-keepalive-time", self.dial_keepalive_time.is_some()),
             (
@@ -151,15 +151,15 @@ impl Ignored {
             ("permit-without-stream", self.permit_without_stream),
         ];
         for (name, _) in all.iter().filter(|(_, is_given)| *is_given) {
-            out.warn(&format!("--{name} has no effect here"));
+            out.print_warning(&format!("--{name} has no effect here"));
         }
     }
 }
 
 /// A word of etcd's command line, in which Go lets a switch have `=true` or `=false`.
-pub(super) fn switch(word: OsString) -> Option<OsString> {
+pub(super) fn normalize_go_bool_flag(word: OsString) -> Option<OsString> {
     let is_switch = |name| {
-        let all = Proxy::augment_args(clap::Command::new("proxy"));
+        let all = KvProxyArgs::augment_args(clap::Command::new("proxy"));
         let mut all = all.get_arguments();
         all.any(|one| one.get_long() == Some(name) && !one.get_action().takes_values())
     };
@@ -172,41 +172,58 @@ pub(super) fn switch(word: OsString) -> Option<OsString> {
 }
 
 /// The default of --endpoints-auto-sync-interval, which is also taken for etcd's 0.
-const SYNC: Duration = Duration::from_secs(30);
+const DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-impl Proxy {
-    pub fn run(self, connect: &Connect, global: &Global, out: &Output) -> Result<()> {
+impl KvProxyArgs {
+    pub fn run(
+        self,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+        out: &Output,
+    ) -> Result<()> {
         if self.with_parent {
             prctl::set_pdeathsig(Signal::SIGTERM)
-                .or_failed(|| "cannot end with another process".into())?;
+                .or_fail_with(|| "cannot end with another process".into())?;
         }
-        self.ignored.warn(out);
-        telemetry::start_server(if self.debug { "debug" } else { "warn" }, Output::log_line);
-        let config = self.config(connect, global)?;
-        netpipe_sys::watch::runtime()?.block_on(proxy::run(config))
+        self.ignored.warn_if_set(out);
+        telemetry::init_server_log(
+            if self.debug { "debug" } else { "warn" },
+            Output::print_json_log_line,
+        );
+        let config = self.into_config(connect, global)?;
+        netpipe_sys::watch::new_current_thread_runtime()?.block_on(proxy::run_proxy(config))
     }
 
-    fn config(self, connect: &Connect, global: &Global) -> Result<Config> {
-        let access = connect.access(global)?.ok_or_else(|| {
+    fn into_config(
+        self,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+    ) -> Result<ProxyConfig> {
+        let access = connect.resolve_client_config(global)?.ok_or_else(|| {
             Error::usage("this host uses a local store, and no members are specified")
-                .hint("specify members with --endpoints")
+                .with_hint("specify members with --endpoints")
         })?;
-        let (tls, terms) = self.tls()?;
+        let (tls, terms) = self.build_tls_settings()?;
         let namespace = self.namespace.unwrap_or_default();
         let prefix = self.resolver_prefix.map(|own| format!("{namespace}{own}"));
         let resolver = prefix.zip(self.resolver_ttl);
         let sync = self.endpoints_auto_sync_interval;
-        Ok(Config {
+        Ok(ProxyConfig {
             access,
-            sync: sync.filter(|time| !time.is_zero()).unwrap_or(SYNC),
-            listen: proxy::addresses("--listen-addr", &self.listen_addr, &tls)?,
+            sync: sync
+                .filter(|time| !time.is_zero())
+                .unwrap_or(DEFAULT_SYNC_INTERVAL),
+            listen: proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?,
             monitors: match &self.metrics_addr {
-                Some(text) => proxy::addresses("--metrics-addr", text, &tls)?,
+                Some(text) => proxy::parse_listen_addresses("--metrics-addr", text, &tls)?,
                 None => Vec::new(),
             },
             namespace,
-            name: global.completed()?.host_name.map_or_else(boot::host, Ok)?,
-            resolver: resolver.map(|(prefix, ttl)| Resolver { prefix, ttl }),
+            name: global
+                .with_settings_file_defaults()?
+                .host_name
+                .map_or_else(boot::read_hostname, Ok)?,
+            resolver: resolver.map(|(prefix, ttl)| ProxyRegistration { prefix, ttl }),
             advertise: self.advertise_client_url,
             tls,
             terms,
@@ -218,18 +235,21 @@ impl Proxy {
         })
     }
 
-    fn tls(&self) -> Result<(TlsFiles, Terms)> {
+    fn build_tls_settings(&self) -> Result<(MemberTlsConfig, TlsPolicy)> {
         let days = self.self_signed_cert_validity * 365;
-        let files = TlsFiles {
+        let files = MemberTlsConfig {
             cert: self.cert_file.clone(),
             key: self.key_file.clone(),
             client_auth: self.trusted_ca_file.is_some(),
             ca: self.trusted_ca_file.clone(),
             crl: self.client_crl_file.clone(),
             auto: self.auto_tls.then_some(days),
-            ..TlsFiles::default()
+            ..MemberTlsConfig::default()
         };
         let (least, most) = (&self.tls_min_version, &self.tls_max_version);
-        Ok((files, Terms::new(least, most, &self.listen_cipher_suites)?))
+        Ok((
+            files,
+            TlsPolicy::new(least, most, &self.listen_cipher_suites)?,
+        ))
     }
 }

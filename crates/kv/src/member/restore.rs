@@ -6,7 +6,7 @@ use clap::Args;
 
 use netpipe_base::Result;
 use netpipe_console::output::Output;
-use netpipe_member::config::{Config, Given, Style};
+use netpipe_member::config::{DefaultsProfile, MemberConfig, RawFlags};
 use netpipe_member::node::recover;
 
 /// Restore a snapshot into the data directory of a member of a new cluster
@@ -20,7 +20,7 @@ Example:
   netpipe kv snapshot restore /var/backups/kv.db --name a --data-dir /var/lib/kv \\
     --initial-cluster a=http://127.0.0.1:2380
   netpipe kv serve --name a --data-dir /var/lib/kv")]
-pub struct Restore {
+pub struct SnapshotRestoreArgs {
     /// The snapshot file
     file: PathBuf,
     /// The member's name
@@ -47,9 +47,9 @@ pub struct Restore {
     wal_dir: Option<String>,
 }
 
-impl Restore {
+impl SnapshotRestoreArgs {
     pub fn run(self, out: &Output) -> Result<()> {
-        let mut given = Given::from([
+        let mut given = RawFlags::from([
             ("name", self.name),
             ("initial-cluster-token", self.initial_cluster_token),
             (
@@ -60,9 +60,10 @@ impl Restore {
         given.extend(self.initial_cluster.map(|value| ("initial-cluster", value)));
         given.extend(self.data_dir.map(|value| ("data-dir", value)));
         given.extend(self.wal_dir.map(|value| ("wal-dir", value)));
-        let config = Config::new(&given, &Style::Etcd)?;
-        let revision = recover::restore(&self.file, self.skip_hash_check, &config)?;
-        out.outcome(
+        let config = MemberConfig::new(&given, &DefaultsProfile::Etcd)?;
+        let revision =
+            recover::restore_member_from_snapshot(&self.file, self.skip_hash_check, &config)?;
+        out.print_outcome(
             "restored",
             &format!(
                 "restored {} up to revision {revision} as the data of {} in {}",

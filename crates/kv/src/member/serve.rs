@@ -8,23 +8,23 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
-use netpipe_console::{Global, telemetry};
-use netpipe_context::{records::membership::File, settings_file::MemberSettings};
-use netpipe_member::config::{Config, Given, Style};
+use netpipe_console::{GlobalOptions, telemetry};
+use netpipe_context::{records::membership::FabricFile, settings_file::KvServeSettings};
+use netpipe_member::config::{DefaultsProfile, MemberConfig, RawFlags};
 use netpipe_member::serve;
-use netpipe_store::server_flags::{FLAGS, Flag, Kind, find};
+use netpipe_store::server_flags::{FLAGS, FlagValueKind, ServerFlag, find_flag};
 use netpipe_sys::boot;
 
 /// The name under which the program is an etcd.
-const ETCD: &str = "etcd";
+const ETCD_PROGRAM_NAME: &str = "etcd";
 
 /// The hidden option that is added when the program is called `etcd`.
-const AS_ETCD: &str = "as-etcd";
+const AS_ETCD_FLAG: &str = "as-etcd";
 
-const VERSION: &str = "version";
+const VERSION_FLAG: &str = "version";
 
 /// As `etcd --version` begins, for scripts that read it.
-const VERSIONS: &str = concat!(
+const VERSION_TEXT: &str = concat!(
     "etcd Version: 3.5.30\nnetpipe Version: ",
     env!("CARGO_PKG_VERSION"),
     "\n"
@@ -32,70 +32,71 @@ const VERSIONS: &str = concat!(
 
 /// `netpipe kv serve`; its flags come from the table [`FLAGS`], not from fields.
 #[derive(Debug)]
-pub struct Serve {
-    given: Given,
+pub struct KvServeArgs {
+    given: RawFlags,
     as_etcd: bool,
     version: bool,
 }
 
-impl Serve {
-    pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
+impl KvServeArgs {
+    pub(super) fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
         if self.version {
-            out.raw(VERSIONS.as_bytes());
+            out.write_raw(VERSION_TEXT.as_bytes());
             return Ok(());
         }
-        let mut given = variables(out);
+        let mut given = read_flags_from_env(out);
         given.extend(self.given);
         let style = if self.as_etcd {
-            Style::Etcd
+            DefaultsProfile::Etcd
         } else {
-            let file = global.file()?;
-            let options = global.over(&file.options);
-            given = over(given, file.member.unwrap_or_default());
-            Style::Own {
-                state_dir: options.directory(),
-                host: options.host_name.map_or_else(boot::host, Ok)?,
+            let file = global.read_settings_file()?;
+            let options = global.with_defaults_from(&file.options);
+            given = merge_flags_over_settings(given, file.member.unwrap_or_default());
+            DefaultsProfile::Own {
+                state_dir: options.state_dir_or_default(),
+                host: options.host_name.map_or_else(boot::read_hostname, Ok)?,
             }
         };
-        let config = Config::new(&given, &style)?;
+        let config = MemberConfig::new(&given, &style)?;
         // An unset variable in a script must not make a member of the host's own store.
         if config.local.is_some() && given.contains_key("data-dir") {
             let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
-            return Err(
-                error.hint("specify a directory, or omit the option to share this host's store")
-            );
+            return Err(error
+                .with_hint("specify a directory, or omit the option to share this host's store"));
         }
         if let Some(level) = config.log_level {
-            telemetry::start_server(level, Output::log_line);
+            telemetry::init_server_log(level, Output::print_json_log_line);
         }
-        config.notes.iter().for_each(|note| out.warn(note));
-        let runtime = netpipe_sys::watch::runtime()?;
-        runtime.spawn(netpipe_sys::watchdog::start());
-        let is_of_fabric = |dir: &_| File::Member.path(Path::new(dir)) == config.data_dir;
+        config.notes.iter().for_each(|note| out.print_warning(note));
+        let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
+        runtime.spawn(netpipe_sys::watchdog::start_if_systemd_enabled());
+        let is_of_fabric = |dir: &_| FabricFile::Member.path(Path::new(dir)) == config.data_dir;
         let state_dir = config.state_dir.clone().filter(is_of_fabric);
-        runtime.block_on(serve::run(config)).inspect_err(|error| {
-            let _ = state_dir.map(|dir| File::MemberError.write(&dir, error.to_string()));
-        })
+        runtime
+            .block_on(serve::run_member(config))
+            .inspect_err(|error| {
+                let _ = state_dir.map(|dir| FabricFile::MemberError.write(&dir, error.to_string()));
+            })
     }
 }
 
 /// The given flags, and those of the host's settings. Another data directory is another member, which
 /// must not appear under this one's name.
-fn over(given: Given, member: MemberSettings) -> Given {
+fn merge_flags_over_settings(given: RawFlags, member: KvServeSettings) -> RawFlags {
     let directory = given.get("data-dir").map(std::path::absolute);
     let its = member.get("data-dir").map(Path::new);
     if directory.is_some_and(|given| given.ok().as_deref() != its) {
         return given;
     }
     let flags = member.into_iter();
-    let flags = flags.filter_map(|(name, value)| Some((find(name)?.name, value)));
+    let flags = flags.filter_map(|(name, value)| Some((find_flag(name)?.name, value)));
     flags.chain(given).collect()
 }
 
 /// The flags set by environment variables, with a warning for unknown ones (etcd:
 /// `flags.SetFlagsFromEnv`).
-fn variables(out: &Output) -> Given {
-    let mut given = Given::new();
+fn read_flags_from_env(out: &Output) -> RawFlags {
+    let mut given = RawFlags::new();
     for (name, value) in std::env::vars_os() {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
             continue;
@@ -103,25 +104,29 @@ fn variables(out: &Output) -> Given {
         let Some(rest) = name.strip_prefix("ETCD_") else {
             continue;
         };
-        match find(&rest.to_lowercase().replace('_', "-")).filter(|f| f.variable() == *name) {
+        match find_flag(&rest.to_lowercase().replace('_', "-"))
+            .filter(|f| f.env_var_name() == *name)
+        {
             Some(flag) => drop(given.insert(flag.name, value.into())),
             // etcd's packages set these for etcdctl and themselves.
             None if rest == "UNSUPPORTED_ARCH" => {}
-            None => out.warn(&format!("unrecognized environment variable {name}")),
+            None => out.print_warning(&format!("unrecognized environment variable {name}")),
         }
     }
     given
 }
 
 /// The flag's definition for clap.
-fn argument(flag: &Flag) -> Arg {
-    let mut argument = Arg::new(flag.name).long(flag.shown());
+fn flag_to_clap_arg(flag: &ServerFlag) -> Arg {
+    let mut argument = Arg::new(flag.name).long(flag.display_name());
     if flag.own.is_some() {
         argument = argument.visible_alias(flag.name);
     }
     match flag.kind {
-        Kind::Value(word) => argument = argument.value_name(word).action(ArgAction::Append),
-        Kind::Switch => {
+        FlagValueKind::Value(word) => {
+            argument = argument.value_name(word).action(ArgAction::Append);
+        }
+        FlagValueKind::Switch => {
             argument = argument
                 .value_name("BOOL")
                 .num_args(0..=1)
@@ -138,7 +143,7 @@ fn argument(flag: &Flag) -> Arg {
     }
 }
 
-impl Args for Serve {
+impl Args for KvServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
         let command = command
             .about("Run a member of an etcd-compatible store")
@@ -166,21 +171,21 @@ Signals:
             )
             .disable_version_flag(true)
             .arg(
-                Arg::new(VERSION)
-                    .long(VERSION)
+                Arg::new(VERSION_FLAG)
+                    .long(VERSION_FLAG)
                     .short('V')
                     .action(ArgAction::SetTrue)
                     .help("Print the version, and the etcd version that it is compatible with"),
             )
             .arg(
-                Arg::new(AS_ETCD)
-                    .long(AS_ETCD)
+                Arg::new(AS_ETCD_FLAG)
+                    .long(AS_ETCD_FLAG)
                     .action(ArgAction::SetTrue)
                     .hide(true),
             );
         FLAGS
             .iter()
-            .fold(command, |command, flag| command.arg(argument(flag)))
+            .fold(command, |command, flag| command.arg(flag_to_clap_arg(flag)))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -188,9 +193,9 @@ Signals:
     }
 }
 
-impl FromArgMatches for Serve {
+impl FromArgMatches for KvServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
-        let mut given = Given::new();
+        let mut given = RawFlags::new();
         for flag in FLAGS {
             let said = matches.value_source(flag.name) == Some(ValueSource::CommandLine);
             // The last one counts, as Go has it.
@@ -203,8 +208,8 @@ impl FromArgMatches for Serve {
         }
         Ok(Self {
             given,
-            as_etcd: matches.get_flag(AS_ETCD),
-            version: matches.get_flag(VERSION),
+            as_etcd: matches.get_flag(AS_ETCD_FLAG),
+            version: matches.get_flag(VERSION_FLAG),
         })
     }
 
@@ -218,34 +223,39 @@ impl FromArgMatches for Serve {
 }
 
 /// The flags in these options of `netpipe kv serve`.
-pub fn flags(options: &[String]) -> Result<Given> {
+pub fn parse_serve_flags(options: &[String]) -> Result<RawFlags> {
     let line = ["netpipe", "kv", "serve"].into_iter();
     let line = line.chain(options.iter().map(String::as_str));
-    let words = heard(line.map(Into::into).collect());
-    let found = Serve::augment_args(clap::Command::new("serve")).try_get_matches_from(&words[2..]);
-    let serve = found.and_then(|found| Serve::from_arg_matches(&found));
+    let words = normalize_etcd_args(line.map(Into::into).collect());
+    let found =
+        KvServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(&words[2..]);
+    let serve = found.and_then(|found| KvServeArgs::from_arg_matches(&found));
     serve.map(|serve| serve.given).map_err(|error| {
-        Error::usage(netpipe_spec::options::mistake(&error)).hint("see `netpipe kv serve --help`")
+        Error::usage(netpipe_spec::options::format_clap_error(&error))
+            .with_hint("see `netpipe kv serve --help`")
     })
 }
 
 /// The command line as this subcommand reads it, if it is one of a server. A program that is
 /// called `etcd` is one, and takes a flag with one hyphen too, as Go does; `experimental-`, which
 /// etcd 3.6 took off many flags, is taken off here.
-pub fn heard(mut words: Vec<OsString>) -> Vec<OsString> {
+pub fn normalize_etcd_args(mut words: Vec<OsString>) -> Vec<OsString> {
     let program = words.first().map(Path::new).and_then(Path::file_name);
-    let as_etcd = program == Some(ETCD.as_ref());
+    let as_etcd = program == Some(ETCD_PROGRAM_NAME.as_ref());
     let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
     if as_etcd && (word(1), word(2)) == (Some("grpc-proxy"), Some("start")) {
         words.splice(1..3, ["kv", "proxy"].map(OsString::from));
-        return words.into_iter().filter_map(super::proxy::switch).collect();
+        return words
+            .into_iter()
+            .filter_map(super::proxy::normalize_go_bool_flag)
+            .collect();
     }
     if !as_etcd && (word(1), word(2)) != (Some("kv"), Some("serve")) {
         return words;
     }
     let mut out: Vec<OsString> = Vec::with_capacity(words.len() + 3);
     for (at, word) in words.into_iter().enumerate() {
-        out.push(plain(&word, as_etcd).unwrap_or(word));
+        out.push(normalize_flag_spelling(&word, as_etcd).unwrap_or(word));
         if at == 0 && as_etcd {
             out.extend(["kv", "serve", "--as-etcd"].map(OsString::from));
         }
@@ -254,12 +264,12 @@ pub fn heard(mut words: Vec<OsString>) -> Vec<OsString> {
 }
 
 /// The flag as it is defined here, if it is written otherwise.
-fn plain(word: &OsStr, as_etcd: bool) -> Option<OsString> {
+fn normalize_flag_spelling(word: &OsStr, as_etcd: bool) -> Option<OsString> {
     let text = word.to_str()?.strip_prefix('-')?;
     let double = text.strip_prefix('-');
     let flag = double.or_else(|| as_etcd.then_some(text))?;
     let name = flag.split('=').next().unwrap_or_default();
-    let known = find(name)?;
+    let known = find_flag(name)?;
     let rest = flag.strip_prefix(name)?;
     let name = match name.strip_prefix("experimental-") {
         Some(_) => known.name,

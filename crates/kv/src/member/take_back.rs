@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use netpipe_base::Result;
-use netpipe_console::Global;
+use netpipe_console::GlobalOptions;
 use netpipe_console::output::Output;
 use netpipe_member::node::local;
 
@@ -18,22 +18,25 @@ use netpipe_member::node::local;
 Example:
   systemctl disable --now netpipe-member
   netpipe kv take-back")]
-pub struct TakeBack {
+pub struct TakeBackArgs {
     /// The data directory of the member [default: STATE_DIR/cluster]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
-impl TakeBack {
-    pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
-        let file = global.file()?;
-        let state_dir = &global.over(&file.options).directory();
+impl TakeBackArgs {
+    pub(super) fn run(self, global: &GlobalOptions, out: &Output) -> Result<()> {
+        let file = global.read_settings_file()?;
+        let state_dir = &global
+            .with_defaults_from(&file.options)
+            .state_dir_or_default();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
-        netpipe_sys::watch::runtime()?.block_on(local::give_back(state_dir, &data_dir))?;
+        netpipe_sys::watch::new_current_thread_runtime()?
+            .block_on(local::migrate_to_embedded_store(state_dir, &data_dir))?;
         let done = format!("the store of this host is in {} again", state_dir.display());
-        out.outcome("taken_back", &done);
-        if file.member.is_some() || file.options.remote.remote()?.is_some() {
-            out.warn(&format!(
+        out.print_outcome("taken_back", &done);
+        if file.member.is_some() || file.options.remote.shared_store_config()?.is_some() {
+            out.print_warning(&format!(
                 "`{}` still refers to the cluster: delete `[member]` there, and run `netpipe \
                  setup --kv embedded`, which also disables the member's service",
                 file.path.display()

@@ -3,15 +3,15 @@
 //! Every check passes while authentication is off. The rules are those of etcd's
 //! `server/etcdserver/apply_auth.go` and `server/auth/range_perm_cache.go`.
 
-use super::command::{Access, Identity, Permission};
+use super::command::{Permission, PermissionType, UserIdentity};
 use super::state::AuthState;
-use crate::error::Checked;
+use crate::error::EtcdResult;
 use crate::machine::AlarmRequest;
-use crate::{Change, EtcdError};
+use crate::{EtcdError, StateChange};
 use netpipe_store::{DeleteRequest, LeaseId, Op, PutRequest, Txn};
 
 /// Returns the keys attached to a lease; none for an unknown one.
-pub type LeaseKeys<'a> = &'a dyn Fn(LeaseId) -> Checked<Vec<Vec<u8>>>;
+pub type LeaseKeysLookup<'a> = &'a dyn Fn(LeaseId) -> EtcdResult<Vec<Vec<u8>>>;
 
 impl AuthState {
     pub fn enabled(&self) -> bool {
@@ -24,13 +24,13 @@ impl AuthState {
     }
 
     /// Whether there is a user of that name and no role `revocation`, or authentication is off.
-    pub fn knows(&self, user: &str, revocation: &str) -> bool {
+    pub fn has_unrevoked_user(&self, user: &str, revocation: &str) -> bool {
         !self.enabled || self.users.contains_key(user) && !self.roles.contains_key(revocation)
     }
 
     /// Checks that `who` is an administrator: has the role `root`.
-    pub fn check_admin(&self, who: &Identity) -> Checked {
-        if !self.enabled || who.is_member() {
+    pub fn check_admin(&self, who: &UserIdentity) -> EtcdResult {
+        if !self.enabled || who.is_internal() {
             return Ok(());
         }
         if who.user.is_empty() {
@@ -45,8 +45,8 @@ impl AuthState {
 
     /// Checks that `who` is somebody; of all requests that need no right but that (etcd:
     /// `requireAuthInfo`).
-    pub fn check_identified(&self, who: &Identity) -> Checked {
-        if self.enabled && who.is_nobody() {
+    pub fn check_authenticated(&self, who: &UserIdentity) -> EtcdResult {
+        if self.enabled && who.is_anonymous() {
             return Err(EtcdError::UserEmpty);
         }
         Ok(())
@@ -56,34 +56,34 @@ impl AuthState {
     /// reads its range.
     pub fn check_range(
         &self,
-        who: &Identity,
+        who: &UserIdentity,
         key: &[u8],
         range_end: &[u8],
-        access: Access,
-    ) -> Checked {
-        if !self.enabled || who.is_member() {
+        access: PermissionType,
+    ) -> EtcdResult {
+        if !self.enabled || who.is_internal() {
             return Ok(());
         }
-        if who.is_nobody() {
+        if who.is_anonymous() {
             return Err(EtcdError::UserEmpty);
         }
-        self.check_current(who)?;
+        self.check_auth_revision(who)?;
         let user = self.users.get(&who.user);
         if user.ok_or(EtcdError::PermissionDenied)?.is_root() {
             return Ok(());
         }
         let rights = self.rights.get(&who.user);
         let allowed = rights.is_some_and(|rights| {
-            (!access.reads() || rights.read.contain(key, range_end))
-                && (!access.writes() || rights.write.contain(key, range_end))
+            (!access.includes_read() || rights.read.contains_range(key, range_end))
+                && (!access.includes_write() || rights.write.contains_range(key, range_end))
         });
         allowed.then_some(()).ok_or(EtcdError::PermissionDenied)
     }
 
     /// Checks that users and roles did not change since `who` was found out: asked once more
     /// after a read was made.
-    pub fn check_current(&self, who: &Identity) -> Checked {
-        if self.enabled && !who.is_nobody() && who.auth_revision < self.revision {
+    pub fn check_auth_revision(&self, who: &UserIdentity) -> EtcdResult {
+        if self.enabled && !who.is_anonymous() && who.auth_revision < self.revision {
             return Err(EtcdError::AuthOldRevision);
         }
         Ok(())
@@ -92,17 +92,22 @@ impl AuthState {
     /// Checks a command before it is applied. One that changes users and roles is checked as it
     /// is applied.
     /// Compacting takes an administrator, for it takes history from all.
-    pub fn check_change(&self, who: &Identity, change: &Change, leases: LeaseKeys<'_>) -> Checked {
+    pub fn check_change(
+        &self,
+        who: &UserIdentity,
+        change: &StateChange,
+        leases: LeaseKeysLookup<'_>,
+    ) -> EtcdResult {
         match change {
-            Change::Auth(_) => Ok(()),
-            Change::Alarm(AlarmRequest::Get(_)) => self.check_identified(who),
-            Change::Alarm(_) => self.check_admin(who),
-            Change::Txn(txn) => self.check_txn(who, txn, leases),
-            Change::Compact(_) | Change::Downgrade(_) => self.check_admin(who),
-            Change::LeaseGrant { .. } => self.check_identified(who),
-            Change::LeaseRevoke(_) if !self.enabled => Ok(()),
-            Change::LeaseRevoke(id) => {
-                self.check_identified(who)?;
+            StateChange::Auth(_) => Ok(()),
+            StateChange::Alarm(AlarmRequest::Get(_)) => self.check_authenticated(who),
+            StateChange::Alarm(_) => self.check_admin(who),
+            StateChange::Txn(txn) => self.check_txn(who, txn, leases),
+            StateChange::Compact(_) | StateChange::Downgrade(_) => self.check_admin(who),
+            StateChange::LeaseGrant { .. } => self.check_authenticated(who),
+            StateChange::LeaseRevoke(_) if !self.enabled => Ok(()),
+            StateChange::LeaseRevoke(id) => {
+                self.check_authenticated(who)?;
                 self.check_lease_write(who, &leases(*id)?)
             }
         }
@@ -110,40 +115,50 @@ impl AuthState {
 
     /// Checks a put: the right to write the key, to read it if the former value is asked for,
     /// and to write all keys of the lease it is attached to (for they go with the lease).
-    pub fn check_put(&self, who: &Identity, put: &PutRequest, leases: LeaseKeys<'_>) -> Checked {
-        self.check_range(who, &put.key, &[], Access::Write)?;
+    pub fn check_put(
+        &self,
+        who: &UserIdentity,
+        put: &PutRequest,
+        leases: LeaseKeysLookup<'_>,
+    ) -> EtcdResult {
+        self.check_range(who, &put.key, &[], PermissionType::Write)?;
         if self.enabled && put.lease != 0 {
             self.check_lease_write(who, &leases(put.lease)?)?;
         }
         if put.prev_kv {
-            self.check_range(who, &put.key, &[], Access::Read)?;
+            self.check_range(who, &put.key, &[], PermissionType::Read)?;
         }
         Ok(())
     }
 
     /// Checks a delete: the right to write the range, and to read it if what was there is asked
     /// for.
-    pub fn check_delete(&self, who: &Identity, delete: &DeleteRequest) -> Checked {
-        self.check_range(who, &delete.key, &delete.range_end, Access::Write)?;
+    pub fn check_delete(&self, who: &UserIdentity, delete: &DeleteRequest) -> EtcdResult {
+        self.check_range(who, &delete.key, &delete.range_end, PermissionType::Write)?;
         if delete.prev_kv {
-            self.check_range(who, &delete.key, &delete.range_end, Access::Read)?;
+            self.check_range(who, &delete.key, &delete.range_end, PermissionType::Read)?;
         }
         Ok(())
     }
 
     /// Checks a transaction: the rights for its conditions and for all operations of both
     /// branches, whichever is taken.
-    pub fn check_txn(&self, who: &Identity, txn: &Txn, leases: LeaseKeys<'_>) -> Checked {
+    pub fn check_txn(
+        &self,
+        who: &UserIdentity,
+        txn: &Txn,
+        leases: LeaseKeysLookup<'_>,
+    ) -> EtcdResult {
         if !self.enabled {
             return Ok(());
         }
         for compare in &txn.compares {
-            self.check_range(who, &compare.key, &compare.range_end, Access::Read)?;
+            self.check_range(who, &compare.key, &compare.range_end, PermissionType::Read)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 Op::Range(range) => {
-                    self.check_range(who, &range.key, &range.range_end, Access::Read)?;
+                    self.check_range(who, &range.key, &range.range_end, PermissionType::Read)?;
                 }
                 Op::Put(put) => self.check_put(who, put, leases)?,
                 Op::DeleteRange(delete) => self.check_delete(who, delete)?,
@@ -154,16 +169,21 @@ impl AuthState {
     }
 
     /// Checks what ends a lease or keeps it: the right to write all its keys.
-    pub fn check_lease_write(&self, who: &Identity, keys: &[Vec<u8>]) -> Checked {
-        self.check_keys(who, keys, Access::Write)
+    pub fn check_lease_write(&self, who: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
+        self.check_keys(who, keys, PermissionType::Write)
     }
 
     /// Checks what shows a lease's keys: the right to read them all.
-    pub fn check_lease_read(&self, who: &Identity, keys: &[Vec<u8>]) -> Checked {
-        self.check_keys(who, keys, Access::Read)
+    pub fn check_lease_read(&self, who: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
+        self.check_keys(who, keys, PermissionType::Read)
     }
 
-    fn check_keys(&self, who: &Identity, keys: &[Vec<u8>], access: Access) -> Checked {
+    fn check_keys(
+        &self,
+        who: &UserIdentity,
+        keys: &[Vec<u8>],
+        access: PermissionType,
+    ) -> EtcdResult {
         if self.check_admin(who).is_ok() {
             return Ok(());
         }
@@ -172,7 +192,7 @@ impl AuthState {
     }
 
     /// Returns a user's roles; users may ask for themselves.
-    pub fn user_get(&self, who: &Identity, name: &str) -> Checked<Vec<String>> {
+    pub fn user_get(&self, who: &UserIdentity, name: &str) -> EtcdResult<Vec<String>> {
         match self.check_admin(who) {
             Err(refusal) if name != who.user => return Err(refusal),
             _ => {}
@@ -181,13 +201,13 @@ impl AuthState {
         Ok(user.roles.clone())
     }
 
-    pub fn user_list(&self, who: &Identity) -> Checked<Vec<String>> {
+    pub fn user_list(&self, who: &UserIdentity) -> EtcdResult<Vec<String>> {
         self.check_admin(who)?;
         Ok(self.users.keys().cloned().collect())
     }
 
     /// Returns a role's permissions; users may ask for the roles that they have.
-    pub fn role_get(&self, who: &Identity, name: &str) -> Checked<Vec<Permission>> {
+    pub fn role_get(&self, who: &UserIdentity, name: &str) -> EtcdResult<Vec<Permission>> {
         if let Err(refusal) = self.check_admin(who) {
             let user = self.users.get(&who.user);
             if !user.is_some_and(|user| user.has_role(name)) {
@@ -197,7 +217,7 @@ impl AuthState {
         self.roles.get(name).cloned().ok_or(EtcdError::RoleNotFound)
     }
 
-    pub fn role_list(&self, who: &Identity) -> Checked<Vec<String>> {
+    pub fn role_list(&self, who: &UserIdentity) -> EtcdResult<Vec<String>> {
         self.check_admin(who)?;
         Ok(self.roles.keys().cloned().collect())
     }

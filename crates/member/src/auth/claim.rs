@@ -4,14 +4,14 @@ use tonic::metadata::MetadataMap;
 
 /// The claimed sender of a request: found in its metadata and on its connection, not checked yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Claim {
+pub struct RequestCredentials {
     pub token: Option<String>,
     /// The common name of the certificate that the connection was opened with, which the TLS
     /// handshake checked.
     pub common_name: Option<String>,
 }
 
-impl Claim {
+impl RequestCredentials {
     /// Reads the token of a request: `token`, as gRPC clients send it, else `authorization`, as
     /// HTTP clients do (etcd: `rpctypes/metadatafields.go`).
     ///
@@ -34,7 +34,7 @@ impl Claim {
 mod tests {
     use super::*;
 
-    fn claim(
+    fn parse_credentials(
         fields: &[(&'static str, &str)],
         name: Option<&str>,
     ) -> (Option<String>, Option<String>) {
@@ -42,33 +42,36 @@ mod tests {
         for (field, value) in fields {
             metadata.insert(*field, value.parse().unwrap());
         }
-        let claim = Claim::new(&metadata, name);
+        let claim = RequestCredentials::new(&metadata, name);
         (claim.token, claim.common_name)
     }
 
     #[test]
     fn the_token_stands_in_either_field() {
         let token = Some("abc.1".to_owned());
-        assert_eq!(claim(&[("token", "abc.1")], None), (token.clone(), None));
         assert_eq!(
-            claim(&[("authorization", "abc.1")], None),
+            parse_credentials(&[("token", "abc.1")], None),
             (token.clone(), None)
         );
         assert_eq!(
-            claim(&[("authorization", "Bearer abc.1")], None),
+            parse_credentials(&[("authorization", "abc.1")], None),
+            (token.clone(), None)
+        );
+        assert_eq!(
+            parse_credentials(&[("authorization", "Bearer abc.1")], None),
             (token.clone(), None)
         );
         let both = [("authorization", "other.2"), ("token", "abc.1")];
-        assert_eq!(claim(&both, None), (token, None));
-        assert_eq!(claim(&[], None), (None, None));
+        assert_eq!(parse_credentials(&both, None), (token, None));
+        assert_eq!(parse_credentials(&[], None), (None, None));
     }
 
     #[test]
     fn the_certificate_of_a_gateway_is_not_its_clients() {
         let name = Some("alice".to_owned());
-        assert_eq!(claim(&[], Some("alice")), (None, name));
+        assert_eq!(parse_credentials(&[], Some("alice")), (None, name));
         assert_eq!(
-            claim(&[("grpcgateway-accept", "*/*")], Some("alice")),
+            parse_credentials(&[("grpcgateway-accept", "*/*")], Some("alice")),
             (None, None)
         );
     }

@@ -5,40 +5,40 @@ use serde::{Deserialize, Serialize};
 /// The user of a request, as the member that accepted it found out; it goes into the log with the
 /// request and is checked again when that is applied (etcd: `RequestHeader`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct UserIdentity {
     pub user: String,
     /// The revision of the users and roles when the user was found out; 0 without a user.
     pub auth_revision: u64,
 }
 
-impl Identity {
+impl UserIdentity {
     /// Nobody: a request without a token or a certificate. All that is asked for while
     /// authentication is off.
-    pub fn nobody() -> Self {
+    pub fn anonymous() -> Self {
         Self::default()
     }
 
     /// A member itself, as where a lease ran out: it may do everything. No request can be told
     /// to be from a member, for the revisions of users and roles do not get that far.
-    pub fn member() -> Self {
+    pub fn internal() -> Self {
         Self {
             user: String::new(),
             auth_revision: u64::MAX,
         }
     }
 
-    pub fn is_member(&self) -> bool {
+    pub fn is_internal(&self) -> bool {
         self.auth_revision == u64::MAX
     }
 
-    pub fn is_nobody(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.auth_revision == 0
     }
 }
 
 /// The access that a permission allows on its range (etcd: `authpb.Permission.Type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Access {
+pub enum PermissionType {
     /// Reading and watching.
     Read,
     /// Putting and deleting.
@@ -46,12 +46,12 @@ pub enum Access {
     ReadWrite,
 }
 
-impl Access {
-    pub(super) fn reads(self) -> bool {
+impl PermissionType {
+    pub(super) fn includes_read(self) -> bool {
         self != Self::Write
     }
 
-    pub(super) fn writes(self) -> bool {
+    pub(super) fn includes_write(self) -> bool {
         self != Self::Read
     }
 }
@@ -59,7 +59,7 @@ impl Access {
 /// A range of keys and what may be done with it (etcd: `authpb.Permission`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
-    pub access: Access,
+    pub access: PermissionType,
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
 }
@@ -126,7 +126,7 @@ pub enum AuthCommand {
 
 /// The result of an accepted command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct AuthOutcome {
     /// The token, of [`AuthCommand::Authenticate`].
     pub token: Option<String>,
     /// The rows to write in the same transaction as the applied index: a key, and a value or

@@ -8,25 +8,25 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPubl
 use webpki::EndEntityCert;
 use yasna::models::ObjectIdentifier;
 
-use netpipe_base::{Error, Result, shown};
+use netpipe_base::{Error, Result, escape_truncated};
 
 /// A key, with the one way in which it signs.
 #[derive(Debug)]
-pub(super) enum Key {
+pub(super) enum JwtKey {
     /// One secret for both.
     Shared(hmac::Key),
     /// A private key, unless this member only checks, and its public one.
-    Pair(Option<Private>, UnparsedPublicKey<Vec<u8>>),
+    Pair(Option<JwtPrivateKey>, UnparsedPublicKey<Vec<u8>>),
 }
 
 #[derive(Debug)]
-pub(super) enum Private {
+pub(super) enum JwtPrivateKey {
     Rsa(&'static dyn signature::RsaEncoding, Box<RsaKeyPair>),
     Ecdsa(Box<EcdsaKeyPair>),
 }
 
 /// How a key pair signs and is checked.
-enum Way {
+enum SignatureAlgorithm {
     Rsa(
         &'static dyn signature::RsaEncoding,
         &'static signature::RsaParameters,
@@ -37,39 +37,45 @@ enum Way {
     ),
 }
 
-impl Key {
+impl JwtKey {
     /// Reads the keys, which are PEM, or any bytes for a shared one.
     pub(super) fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self> {
         use signature as s;
         let way = match method {
-            "HS256" => return Self::shared(hmac::HMAC_SHA256, private),
-            "HS384" => return Self::shared(hmac::HMAC_SHA384, private),
-            "HS512" => return Self::shared(hmac::HMAC_SHA512, private),
-            "RS256" => Way::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256),
-            "RS384" => Way::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384),
-            "RS512" => Way::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512),
-            "PS256" => Way::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256),
-            "PS384" => Way::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384),
-            "PS512" => Way::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512),
-            "ES256" => Way::Ecdsa(
+            "HS256" => return Self::from_hmac_secret(hmac::HMAC_SHA256, private),
+            "HS384" => return Self::from_hmac_secret(hmac::HMAC_SHA384, private),
+            "HS512" => return Self::from_hmac_secret(hmac::HMAC_SHA512, private),
+            "RS256" => {
+                SignatureAlgorithm::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256)
+            }
+            "RS384" => {
+                SignatureAlgorithm::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384)
+            }
+            "RS512" => {
+                SignatureAlgorithm::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512)
+            }
+            "PS256" => SignatureAlgorithm::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256),
+            "PS384" => SignatureAlgorithm::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384),
+            "PS512" => SignatureAlgorithm::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512),
+            "ES256" => SignatureAlgorithm::Ecdsa(
                 &s::ECDSA_P256_SHA256_FIXED_SIGNING,
                 &s::ECDSA_P256_SHA256_FIXED,
             ),
-            "ES384" => Way::Ecdsa(
+            "ES384" => SignatureAlgorithm::Ecdsa(
                 &s::ECDSA_P384_SHA384_FIXED_SIGNING,
                 &s::ECDSA_P384_SHA384_FIXED,
             ),
             _ => {
-                return Err(Error::usage(format!("there is no sign-method `{}`", shown(method)))
-                    .hint("it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256 and ES384"));
+                return Err(Error::usage(format!("there is no sign-method `{}`", escape_truncated(method)))
+                    .with_hint("it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256 and ES384"));
             }
         };
-        way.pair(private, public)
+        way.parse_key_pair(private, public)
     }
 
-    fn shared(algorithm: hmac::Algorithm, secret: Option<&[u8]>) -> Result<Self> {
+    fn from_hmac_secret(algorithm: hmac::Algorithm, secret: Option<&[u8]>) -> Result<Self> {
         let secret = secret.filter(|secret| !secret.is_empty());
-        let secret = secret.ok_or_else(|| missing("priv-key"))?;
+        let secret = secret.ok_or_else(|| missing_key_error("priv-key"))?;
         Ok(Self::Shared(hmac::Key::new(algorithm, secret)))
     }
 
@@ -78,19 +84,19 @@ impl Key {
         let random = SystemRandom::new();
         match self {
             Self::Shared(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
-            Self::Pair(Some(Private::Rsa(encoding, pair)), _) => {
+            Self::Pair(Some(JwtPrivateKey::Rsa(encoding, pair)), _) => {
                 let mut signature = vec![0; pair.public().modulus_len()];
                 pair.sign(*encoding, &random, text, &mut signature).ok()?;
                 Some(signature)
             }
-            Self::Pair(Some(Private::Ecdsa(pair)), _) => {
+            Self::Pair(Some(JwtPrivateKey::Ecdsa(pair)), _) => {
                 Some(pair.sign(&random, text).ok()?.as_ref().to_vec())
             }
             Self::Pair(None, _) => None,
         }
     }
 
-    pub(super) fn verifies(&self, text: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn is_valid_signature(&self, text: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Shared(key) => hmac::verify(key, text, signature).is_ok(),
             Self::Pair(_, public) => public.verify(text, signature).is_ok(),
@@ -98,13 +104,13 @@ impl Key {
     }
 }
 
-impl Way {
-    fn pair(self, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Key> {
-        let private = private.map(|pem| self.private(pem)).transpose()?;
-        let public = public.map(|pem| self.public(pem)).transpose()?;
+impl SignatureAlgorithm {
+    fn parse_key_pair(self, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<JwtKey> {
+        let private = private.map(|pem| self.parse_private_key(pem)).transpose()?;
+        let public = public.map(|pem| self.parse_public_key(pem)).transpose()?;
         let own = private.as_ref().map(|private| match private {
-            Private::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
-            Private::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
+            JwtPrivateKey::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
+            JwtPrivateKey::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
         });
         if let (Some(own), Some(public)) = (&own, &public)
             && own != public
@@ -113,8 +119,8 @@ impl Way {
         }
         let public = own
             .or(public)
-            .ok_or_else(|| missing("priv-key or pub-key"))?;
-        Ok(Key::Pair(
+            .ok_or_else(|| missing_key_error("priv-key or pub-key"))?;
+        Ok(JwtKey::Pair(
             private,
             match self {
                 Self::Rsa(_, check) => UnparsedPublicKey::new(check, public),
@@ -123,47 +129,47 @@ impl Way {
         ))
     }
 
-    fn public(&self, pem: &[u8]) -> Result<Vec<u8>> {
+    fn parse_public_key(&self, pem: &[u8]) -> Result<Vec<u8>> {
         let kind: &[u64] = match self {
             Self::Rsa(..) => &[1, 2, 840, 113_549, 1, 1, 1],
             Self::Ecdsa(..) => &[1, 2, 840, 10_045, 2, 1],
         };
-        let key = public_key(pem).filter(|(found, _)| found.components() == kind);
+        let key = parse_public_key_info(pem).filter(|(found, _)| found.components() == kind);
         let wrong = || Error::usage("pub-key is not a PEM public key for this sign-method");
         key.map(|(_, key)| key).ok_or_else(wrong)
     }
 
-    fn private(&self, pem: &[u8]) -> Result<Private> {
+    fn parse_private_key(&self, pem: &[u8]) -> Result<JwtPrivateKey> {
         let wrong = || Error::usage("priv-key is not a PEM private key for this sign-method");
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| wrong())?;
         let random = SystemRandom::new();
         let pair = match (self, &key) {
             (Self::Rsa(encoding, _), PrivateKeyDer::Pkcs1(key)) => {
                 RsaKeyPair::from_der(key.secret_pkcs1_der())
-                    .map(|pair| Private::Rsa(*encoding, Box::new(pair)))
+                    .map(|pair| JwtPrivateKey::Rsa(*encoding, Box::new(pair)))
             }
             (Self::Rsa(encoding, _), PrivateKeyDer::Pkcs8(key)) => {
                 RsaKeyPair::from_pkcs8(key.secret_pkcs8_der())
-                    .map(|pair| Private::Rsa(*encoding, Box::new(pair)))
+                    .map(|pair| JwtPrivateKey::Rsa(*encoding, Box::new(pair)))
             }
             (Self::Ecdsa(curve, _), PrivateKeyDer::Pkcs8(key)) => {
                 EcdsaKeyPair::from_pkcs8(curve, key.secret_pkcs8_der(), &random)
-                    .map(|pair| Private::Ecdsa(Box::new(pair)))
+                    .map(|pair| JwtPrivateKey::Ecdsa(Box::new(pair)))
             }
             (Self::Ecdsa(curve, _), PrivateKeyDer::Sec1(key)) => {
-                let (private, public) = sec1(key.secret_sec1_der()).ok_or_else(wrong)?;
+                let (private, public) = parse_sec1_key(key.secret_sec1_der()).ok_or_else(wrong)?;
                 EcdsaKeyPair::from_private_key_and_public_key(curve, &private, &public, &random)
-                    .map(|pair| Private::Ecdsa(Box::new(pair)))
+                    .map(|pair| JwtPrivateKey::Ecdsa(Box::new(pair)))
             }
             _ => return Err(wrong()),
         };
-        pair.map_err(|cause| wrong().because(anyhow::Error::msg(cause)))
+        pair.map_err(|cause| wrong().with_cause(anyhow::Error::msg(cause)))
     }
 }
 
 /// Reads the kind and the bytes of the key from a public key or a certificate (RFC 5280, section
 /// 4.1).
-fn public_key(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
+fn parse_public_key_info(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
     let info = match CertificateDer::from_pem_slice(pem) {
         Ok(certificate) => EndEntityCert::try_from(&certificate)
             .ok()?
@@ -184,7 +190,7 @@ fn public_key(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
 }
 
 /// The private and the public key within openssl's older form for elliptic curves (RFC 5915).
-fn sec1(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+fn parse_sec1_key(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let keys = yasna::parse_der(der, |key| {
         key.read_sequence(|key| {
             key.next().read_u8()?;
@@ -199,6 +205,6 @@ fn sec1(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     keys.ok()
 }
 
-fn missing(what: &str) -> Error {
-    Error::usage(format!("there is no {what}")).hint("specify the file: priv-key=FILE")
+fn missing_key_error(what: &str) -> Error {
+    Error::usage(format!("there is no {what}")).with_hint("specify the file: priv-key=FILE")
 }

@@ -1,14 +1,14 @@
 //! Users, roles, permissions and tokens of a cluster, as etcd's.
 //!
 //! [`AuthState`] is the replicated part: users and roles, changed by [`AuthCommand`]s from the
-//! log and by nothing else. [`Auth`] is what a member has of it in memory, with the tokens, and
+//! log and by nothing else. [`AuthStore`] is what a member has of it in memory, with the tokens, and
 //! is shared by the state machine and the services:
 //!
 //! - The state machine reads it from its rows at the start and from a snapshot
-//!   ([`Auth::install`]), applies commands ([`Auth::apply`]) and writes the rows that it gets
+//!   ([`AuthStore::replace_state`]), applies commands ([`AuthStore::apply`]) and writes the rows that it gets
 //!   back, checks every other command with [`AuthState::check_change`] before it is applied, and
-//!   tells ([`Auth::applied`]) how far it is.
-//! - A service finds out who asks ([`Auth::identify`]) and puts the [`Identity`] into the
+//!   tells ([`AuthStore::set_applied_index`]) how far it is.
+//! - A service finds out who asks ([`AuthStore::identify_user`]) and puts the [`UserIdentity`] into the
 //!   command, or checks it itself, with the `check_…` functions, where nothing enters the log:
 //!
 //!   | request | check |
@@ -40,33 +40,33 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-pub use check::LeaseKeys;
-pub use claim::Claim;
-pub use command::{Access, Applied, AuthCommand, Identity, Permission};
-pub use password::DEFAULT_COST;
-use password::Passwords;
-pub use rows::{ROLE, SETTINGS, USER, settings};
-pub use signed::Signer;
-pub use state::{AuthState, User};
-use token::Tokens;
-pub use token::draw_prefix;
+pub use check::LeaseKeysLookup;
+pub use claim::RequestCredentials;
+pub use command::{AuthCommand, AuthOutcome, Permission, PermissionType, UserIdentity};
+pub use password::DEFAULT_BCRYPT_COST;
+use password::PasswordHasher;
+pub use rows::{ROLE_KEY_PREFIX, SETTINGS_KEY, USER_KEY_PREFIX, encode_settings};
+pub use signed::JwtSigner;
+pub use state::{AuthState, AuthUser};
+use token::SimpleTokens;
+pub use token::generate_token_prefix;
 
-use super::error::{Checked, EtcdError};
-use netpipe_base::locked;
+use super::error::{EtcdError, EtcdResult};
+use netpipe_base::lock_ignoring_poison;
 
 /// How long a token lives after it was last used, unless told otherwise (etcd:
 /// `--auth-token-ttl`).
 pub const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
 
 /// How long a request waits for its token, which this member has not heard of yet.
-const TOKEN_WAIT: Duration = Duration::from_secs(5);
+const TOKEN_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The authentication settings of this member alone.
 #[derive(Debug, Clone)]
 pub struct AuthOptions {
     pub token_ttl: Duration,
     /// The signer of tokens; without one they are random and remembered.
-    pub signer: Option<Arc<Signer>>,
+    pub signer: Option<Arc<JwtSigner>>,
     /// The cost of a password's hash: 4 to 31, each twice the one before.
     pub bcrypt_cost: u32,
     /// Whether the name in a client's certificate says who it is, where there is no token
@@ -79,7 +79,7 @@ impl Default for AuthOptions {
         Self {
             token_ttl: DEFAULT_TOKEN_TTL,
             signer: None,
-            bcrypt_cost: DEFAULT_COST,
+            bcrypt_cost: DEFAULT_BCRYPT_COST,
             client_cert_auth: false,
         }
     }
@@ -87,30 +87,30 @@ impl Default for AuthOptions {
 
 /// A member's users, roles and tokens.
 #[derive(Debug)]
-pub struct Auth {
+pub struct AuthStore {
     /// A copy of the flag in `state`, for the many requests of a store without users.
     enabled: AtomicBool,
     state: RwLock<AuthState>,
-    tokens: Mutex<Tokens>,
-    signer: Option<Arc<Signer>>,
+    tokens: Mutex<SimpleTokens>,
+    signer: Option<Arc<JwtSigner>>,
     /// The index of the last command applied.
     applied: watch::Sender<u64>,
-    passwords: Passwords,
+    passwords: PasswordHasher,
     client_cert_auth: bool,
     token_wait: Duration,
 }
 
-impl Auth {
+impl AuthStore {
     pub fn new(options: &AuthOptions, state: AuthState) -> Self {
         Self {
             enabled: AtomicBool::new(state.enabled()),
             state: RwLock::new(state),
-            tokens: Mutex::new(Tokens::new(options.token_ttl)),
+            tokens: Mutex::new(SimpleTokens::new(options.token_ttl)),
             signer: options.signer.clone(),
             applied: watch::Sender::new(0),
-            passwords: Passwords::new(options.bcrypt_cost),
+            passwords: PasswordHasher::new(options.bcrypt_cost),
             client_cert_auth: options.client_cert_auth,
-            token_wait: TOKEN_WAIT,
+            token_wait: TOKEN_REPLICATION_TIMEOUT,
         }
     }
 
@@ -125,18 +125,23 @@ impl Auth {
 
     /// Takes the users and roles of a snapshot over. The tokens stay, as they are known to the
     /// other members too, unless authentication is off.
-    pub fn install(&self, state: AuthState) {
+    pub fn replace_state(&self, state: AuthState) {
         let enabled = state.enabled();
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
         self.enabled.store(enabled, Ordering::Release);
         if !enabled {
-            locked(&self.tokens).end();
+            lock_ignoring_poison(&self.tokens).revoke_all();
         }
     }
 
     /// Applies the command at `index` of the log, asked for by `who`. The rows that it
     /// returns are to be stored; a refusal changes nothing.
-    pub fn apply(&self, index: u64, who: &Identity, command: &AuthCommand) -> Checked<Applied> {
+    pub fn apply(
+        &self,
+        index: u64,
+        who: &UserIdentity,
+        command: &AuthCommand,
+    ) -> EtcdResult<AuthOutcome> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let applied = state.apply(index, who, command)?;
         let enabled = state.enabled();
@@ -145,13 +150,13 @@ impl Auth {
         match command {
             AuthCommand::Authenticate { user, .. } => {
                 if let Some(token) = &applied.token {
-                    locked(&self.tokens).add(token.clone(), user, Instant::now());
+                    lock_ignoring_poison(&self.tokens).add(token.clone(), user, Instant::now());
                 }
             }
             AuthCommand::UserDelete { name } | AuthCommand::UserChangePassword { name, .. } => {
-                locked(&self.tokens).end_of(name);
+                lock_ignoring_poison(&self.tokens).revoke_for_user(name);
             }
-            AuthCommand::Disable => locked(&self.tokens).end(),
+            AuthCommand::Disable => lock_ignoring_poison(&self.tokens).revoke_all(),
             _ => {}
         }
         Ok(applied)
@@ -159,7 +164,7 @@ impl Auth {
 
     /// Takes note that everything up to `index` of the log is applied: a token that is not known
     /// by then is none.
-    pub fn applied(&self, index: u64) {
+    pub fn set_applied_index(&self, index: u64) {
         self.applied.send_if_modified(|applied| {
             let later = index > *applied;
             *applied = index.max(*applied);
@@ -171,27 +176,31 @@ impl Auth {
     /// if certificates count, else none. There are no users while authentication is off.
     ///
     /// A token that the other members know already is waited for.
-    pub async fn identify(&self, claim: &Claim) -> Checked<Identity> {
+    pub async fn identify_user(&self, claim: &RequestCredentials) -> EtcdResult<UserIdentity> {
         if !self.enabled() {
-            return Ok(Identity::nobody());
+            return Ok(UserIdentity::anonymous());
         }
         let user = match (&claim.token, &claim.common_name) {
             (Some(token), _) => match &self.signer {
-                Some(signer) => return signer.read(token).ok_or(EtcdError::InvalidAuthToken),
-                None => self.owner(token).await?,
+                Some(signer) => {
+                    return signer
+                        .verify_token(token)
+                        .ok_or(EtcdError::InvalidAuthToken);
+                }
+                None => self.resolve_token_user(token).await?,
             },
             (None, Some(name)) if self.client_cert_auth => name.clone(),
-            (None, _) => return Ok(Identity::nobody()),
+            (None, _) => return Ok(UserIdentity::anonymous()),
         };
-        Ok(Identity {
+        Ok(UserIdentity {
             user,
             auth_revision: self.state().revision(),
         })
     }
 
-    async fn owner(&self, token: &str) -> Checked<String> {
-        let index = token::index(token).ok_or(EtcdError::InvalidAuthToken)?;
-        let known = || locked(&self.tokens).user(token, Instant::now());
+    async fn resolve_token_user(&self, token: &str) -> EtcdResult<String> {
+        let index = token::parse_log_index(token).ok_or(EtcdError::InvalidAuthToken)?;
+        let known = || lock_ignoring_poison(&self.tokens).renew_and_get_user(token, Instant::now());
         if let Some(user) = known() {
             return Ok(user);
         }
@@ -203,17 +212,17 @@ impl Auth {
     }
 
     /// The signer of tokens, if they are signed.
-    pub fn signer(&self) -> Option<&Signer> {
+    pub fn signer(&self) -> Option<&JwtSigner> {
         self.signer.as_deref()
     }
 
     /// Hashes a password, away from the thread that serves.
-    pub async fn hash(&self, password: String) -> Checked<Vec<u8>> {
+    pub async fn hash_password(&self, password: String) -> EtcdResult<Vec<u8>> {
         self.passwords.hash(password).await
     }
 
     /// Checks a password; returns the revision of the users and roles as of which it is right.
-    pub async fn check_password(&self, name: &str, password: String) -> Checked<u64> {
+    pub async fn check_password(&self, name: &str, password: String) -> EtcdResult<u64> {
         let (hash, revision) = {
             let state = self.state();
             if !state.enabled() {
@@ -221,11 +230,11 @@ impl Auth {
             }
             let user = state.users.get(name).ok_or(EtcdError::AuthFailed)?;
             if user.no_password {
-                return Err(no_password());
+                return Err(no_password_user_error());
             }
             (user.hash.clone(), state.revision())
         };
-        if self.passwords.matches(password, hash).await? {
+        if self.passwords.verify(password, hash).await? {
             return Ok(revision);
         }
         tracing::info!("a wrong password was given for the user `{name}`");
@@ -235,6 +244,6 @@ impl Auth {
 
 /// etcd's answer to a password for a user without one: an error that is not in its table
 /// (`auth.ErrNoPasswordUser`).
-pub(super) fn no_password() -> EtcdError {
+pub(super) fn no_password_user_error() -> EtcdError {
     EtcdError::unknown("auth: authentication failed, password was given for no password user")
 }

@@ -4,34 +4,34 @@
 
 use prost::Message;
 
-use super::command::{Access, Permission};
-use super::state::{AuthState, User};
+use super::command::{Permission, PermissionType};
+use super::state::{AuthState, AuthUser};
 use netpipe_store::proto::authpb;
-use netpipe_store::{KvError, damaged};
+use netpipe_store::{KvError, damaged_store_error};
 
 /// The key of what is neither a user nor a role.
-pub const SETTINGS: &[u8] = b"settings";
+pub const SETTINGS_KEY: &[u8] = b"settings";
 /// The prefix of a user's key; the name follows.
-pub const USER: &[u8] = b"user/";
+pub const USER_KEY_PREFIX: &[u8] = b"user/";
 /// The prefix of a role's key; the name follows.
-pub const ROLE: &[u8] = b"role/";
+pub const ROLE_KEY_PREFIX: &[u8] = b"role/";
 
 /// A row that was written, or is gone.
-type Row = (Vec<u8>, Option<Vec<u8>>);
+type RowUpdate = (Vec<u8>, Option<Vec<u8>>);
 
-/// The value of [`SETTINGS`]: whether authentication is on, and the revision.
-pub fn settings(enabled: bool, revision: u64) -> Vec<u8> {
+/// The value of [`SETTINGS_KEY`]: whether authentication is on, and the revision.
+pub fn encode_settings(enabled: bool, revision: u64) -> Vec<u8> {
     let mut value = vec![u8::from(enabled)];
     value.extend_from_slice(&revision.to_be_bytes());
     value
 }
 
-pub(super) fn settings_row(state: &AuthState) -> Row {
-    let value = settings(state.enabled, state.revision);
-    (SETTINGS.to_vec(), Some(value))
+pub(super) fn encode_settings_row(state: &AuthState) -> RowUpdate {
+    let value = encode_settings(state.enabled, state.revision);
+    (SETTINGS_KEY.to_vec(), Some(value))
 }
 
-pub(super) fn user(state: &AuthState, name: &str) -> Row {
+pub(super) fn encode_user_row(state: &AuthState, name: &str) -> RowUpdate {
     let value = state.users.get(name).map(|user| {
         authpb::User {
             name: name.into(),
@@ -43,10 +43,10 @@ pub(super) fn user(state: &AuthState, name: &str) -> Row {
         }
         .encode_to_vec()
     });
-    ([USER, name.as_bytes()].concat(), value)
+    ([USER_KEY_PREFIX, name.as_bytes()].concat(), value)
 }
 
-pub(super) fn role(state: &AuthState, name: &str) -> Row {
+pub(super) fn encode_role_row(state: &AuthState, name: &str) -> RowUpdate {
     let value = state.roles.get(name).map(|permissions| {
         authpb::Role {
             name: name.into(),
@@ -54,22 +54,22 @@ pub(super) fn role(state: &AuthState, name: &str) -> Row {
         }
         .encode_to_vec()
     });
-    ([ROLE, name.as_bytes()].concat(), value)
+    ([ROLE_KEY_PREFIX, name.as_bytes()].concat(), value)
 }
 
 impl AuthState {
     /// Returns all rows, sorted by key, which [`AuthState::from_rows`] reads back.
-    pub fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let users = self.users.keys().map(|name| user(self, name));
-        let roles = self.roles.keys().map(|name| role(self, name));
+    pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let users = self.users.keys().map(|name| encode_user_row(self, name));
+        let roles = self.roles.keys().map(|name| encode_role_row(self, name));
         roles
-            .chain([settings_row(self)])
+            .chain([encode_settings_row(self)])
             .chain(users)
             .filter_map(|(key, value)| Some((key, value?)))
             .collect()
     }
 
-    /// Reads what [`AuthState::rows`] or [`super::Applied::rows`] wrote; no rows are the state
+    /// Reads what [`AuthState::to_rows`] or [`super::Applied::rows`] wrote; no rows are the state
     /// of a new store.
     pub fn from_rows<K, V>(rows: impl IntoIterator<Item = (K, V)>) -> Result<Self, KvError>
     where
@@ -79,25 +79,31 @@ impl AuthState {
         let mut state = Self::default();
         for (key, value) in rows {
             state
-                .read(key.as_ref(), value.as_ref())
-                .ok_or_else(|| KvError::storage(damaged("a row of a user or role is damaged")))?;
+                .load_row(key.as_ref(), value.as_ref())
+                .ok_or_else(|| {
+                    KvError::from_storage_error(damaged_store_error(
+                        "a row of a user or role is damaged",
+                    ))
+                })?;
         }
         let names: Vec<_> = state.users.keys().cloned().collect();
-        names.iter().for_each(|name| state.refresh(name));
+        names
+            .iter()
+            .for_each(|name| state.rebuild_user_permissions(name));
         Ok(state)
     }
 
-    fn read(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        if key == SETTINGS {
+    fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        if key == SETTINGS_KEY {
             let (enabled, revision) = value.split_first()?;
             self.enabled = *enabled == 1;
             self.revision = u64::from_be_bytes(revision.try_into().ok()?);
-        } else if let Some(name) = key.strip_prefix(USER) {
+        } else if let Some(name) = key.strip_prefix(USER_KEY_PREFIX) {
             let user = authpb::User::decode(value).ok()?;
             let name = String::from_utf8(name.to_vec()).ok()?;
             self.users.insert(
                 name,
-                User {
+                AuthUser {
                     hash: user.password,
                     no_password: user.options.is_some_and(|options| options.no_password),
                     roles: user.roles,
@@ -105,7 +111,7 @@ impl AuthState {
             );
         } else {
             let role = authpb::Role::decode(value).ok()?;
-            let name = String::from_utf8(key.strip_prefix(ROLE)?.to_vec()).ok()?;
+            let name = String::from_utf8(key.strip_prefix(ROLE_KEY_PREFIX)?.to_vec()).ok()?;
             let permissions = role.key_permission.into_iter();
             let permissions: Result<_, _> = permissions.map(TryInto::try_into).collect();
             self.roles.insert(name, permissions.ok()?);
@@ -117,9 +123,9 @@ impl AuthState {
 impl From<Permission> for authpb::Permission {
     fn from(permission: Permission) -> Self {
         let access = match permission.access {
-            Access::Read => authpb::permission::Type::Read,
-            Access::Write => authpb::permission::Type::Write,
-            Access::ReadWrite => authpb::permission::Type::Readwrite,
+            PermissionType::Read => authpb::permission::Type::Read,
+            PermissionType::Write => authpb::permission::Type::Write,
+            PermissionType::ReadWrite => authpb::permission::Type::Readwrite,
         };
         Self {
             perm_type: access.into(),
@@ -134,9 +140,9 @@ impl TryFrom<authpb::Permission> for Permission {
 
     fn try_from(permission: authpb::Permission) -> Result<Self, Self::Error> {
         let access = match authpb::permission::Type::try_from(permission.perm_type)? {
-            authpb::permission::Type::Read => Access::Read,
-            authpb::permission::Type::Write => Access::Write,
-            authpb::permission::Type::Readwrite => Access::ReadWrite,
+            authpb::permission::Type::Read => PermissionType::Read,
+            authpb::permission::Type::Write => PermissionType::Write,
+            authpb::permission::Type::Readwrite => PermissionType::ReadWrite,
         };
         Ok(Self {
             access,

@@ -11,25 +11,25 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::command::Identity;
-use super::keys::Key;
+use super::command::UserIdentity;
+use super::keys::JwtKey;
 use crate::EtcdError;
-use crate::error::Checked;
-use netpipe_base::{Context as _, Error, Result, duration, now, shown};
+use crate::error::EtcdResult;
+use netpipe_base::{Error, Result, ResultExt as _, duration, escape_truncated, unix_now_secs};
 
 /// How long a token lives (etcd: `DefaultTTL`).
-const TTL: Duration = Duration::from_secs(300);
+const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
-pub struct Signer {
+pub struct JwtSigner {
     method: String,
-    key: Key,
+    key: JwtKey,
     ttl: Duration,
 }
 
 /// The first part of a token: its signing method.
 #[derive(Serialize, Deserialize)]
-struct Header<'a> {
+struct JwtHeader<'a> {
     alg: &'a str,
     #[serde(default)]
     typ: &'a str,
@@ -37,7 +37,7 @@ struct Header<'a> {
 
 /// The second part of a token. Other programs write times with fractions.
 #[derive(Deserialize)]
-struct Claims {
+struct JwtClaims {
     username: String,
     /// That of the users and roles when it was made: after a later one it opens no keys.
     revision: u64,
@@ -47,29 +47,35 @@ struct Claims {
     iat: Option<f64>,
 }
 
-impl Signer {
+impl JwtSigner {
     /// Makes sense of `--auth-token`: `simple` is none, and `jwt` has its options behind it, as in
     /// `jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m`.
-    pub fn asked_for(text: &str) -> Result<Option<Arc<Self>>> {
+    pub fn from_auth_token_flag(text: &str) -> Result<Option<Arc<Self>>> {
         let mut words = text.split(',');
         let kind = words.next().unwrap_or_default();
         let wrong = |why: String| {
             Error::usage(format!("--auth-token: {why}"))
-                .hint("use simple, or jwt,sign-method=RS256,priv-key=FILE")
+                .with_hint("use simple, or jwt,sign-method=RS256,priv-key=FILE")
         };
         let mut options = BTreeMap::new();
         for word in words {
             let option = word.split_once('=').filter(|(_, v)| !v.contains('='));
-            let (name, value) =
-                option.ok_or_else(|| wrong(format!("unknown option `{}`", shown(word))))?;
+            let (name, value) = option
+                .ok_or_else(|| wrong(format!("unknown option `{}`", escape_truncated(word))))?;
             if options.insert(name, value).is_some() {
-                return Err(wrong(format!("`{}` is given twice", shown(name))));
+                return Err(wrong(format!(
+                    "`{}` is given twice",
+                    escape_truncated(name)
+                )));
             }
         }
         match kind {
             "simple" => Ok(None),
             "jwt" => Self::new(&options).map(|signer| Some(Arc::new(signer))),
-            _ => Err(wrong(format!("there is no kind `{}`", shown(kind)))),
+            _ => Err(wrong(format!(
+                "there is no kind `{}`",
+                escape_truncated(kind)
+            ))),
         }
     }
 
@@ -77,24 +83,24 @@ impl Signer {
         let option = |name: &str| options.get(name).filter(|value| !value.is_empty());
         let file = |name: &str| {
             let path = option(name);
-            let read = |path| fs::read(path).or_failed(|| format!("cannot read `{path}`"));
+            let read = |path| fs::read(path).or_fail_with(|| format!("cannot read `{path}`"));
             let bytes = path.map(read).transpose()?;
-            Ok::<_, Error>(bytes.map(netpipe_base::without_mark))
+            Ok::<_, Error>(bytes.map(netpipe_base::strip_bom))
         };
         let ttl = match option("ttl") {
-            None => TTL,
+            None => DEFAULT_JWT_TTL,
             Some(text) => duration::parse(text).ok_or_else(|| {
-                let text = shown(text);
+                let text = escape_truncated(text);
                 Error::usage(format!("--auth-token: the ttl `{text}` is not a duration"))
             })?,
         };
         let method = option("sign-method").copied().unwrap_or_default();
-        let key = Key::new(
+        let key = JwtKey::new(
             method,
             file("priv-key")?.as_deref(),
             file("pub-key")?.as_deref(),
         )
-        .map_err(|error| error.while_doing("--auth-token"))?;
+        .map_err(|error| error.with_prefix("--auth-token"))?;
         Ok(Self {
             method: method.to_owned(),
             key,
@@ -103,14 +109,18 @@ impl Signer {
     }
 
     /// Makes a token for a user whose password was right as of `revision`.
-    pub fn sign(&self, user: &str, revision: u64) -> Checked<String> {
-        let header = Header {
+    pub fn sign(&self, user: &str, revision: u64) -> EtcdResult<String> {
+        let header = JwtHeader {
             alg: &self.method,
             typ: "JWT",
         };
-        let end = now().saturating_add(self.ttl.as_secs());
+        let end = unix_now_secs().saturating_add(self.ttl.as_secs());
         let claims = json!({ "username": user, "revision": revision, "exp": end });
-        let text = format!("{}.{}", part(&header)?, part(&claims)?);
+        let text = format!(
+            "{}.{}",
+            encode_token_part(&header)?,
+            encode_token_part(&claims)?
+        );
         let signature = self.key.sign(text.as_bytes()).ok_or_else(|| {
             EtcdError::unknown("auth: token signing attempted with verify-only key")
         })?;
@@ -119,36 +129,36 @@ impl Signer {
 
     /// The user of a token; `None` if it is not signed with this key and method, has expired, or
     /// does not name a user.
-    pub fn read(&self, token: &str) -> Option<Identity> {
+    pub fn verify_token(&self, token: &str) -> Option<UserIdentity> {
         let (text, signature) = token.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let header = BASE64.decode(header).ok()?;
-        let header: Header<'_> = serde_json::from_slice(&header).ok()?;
+        let header: JwtHeader<'_> = serde_json::from_slice(&header).ok()?;
         // The token does not get to choose.
         if header.alg != self.method {
             return None;
         }
         let signature = BASE64.decode(signature).ok()?;
-        if !self.key.verifies(text.as_bytes(), &signature) {
+        if !self.key.is_valid_signature(text.as_bytes(), &signature) {
             return None;
         }
-        let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
-        let now = now() as f64;
+        let claims: JwtClaims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let now = unix_now_secs() as f64;
         let begun = [claims.nbf, claims.iat]
             .into_iter()
             .flatten()
             .all(|begin| begin <= now);
-        let known = Identity {
+        let known = UserIdentity {
             user: claims.username,
             auth_revision: claims.revision,
         };
         let good = begun && claims.exp.is_none_or(|end| now < end);
         // A member itself has an identity that none may claim.
-        (good && !known.user.is_empty() && !known.is_member()).then_some(known)
+        (good && !known.user.is_empty() && !known.is_internal()).then_some(known)
     }
 }
 
-fn part(value: &impl Serialize) -> Checked<String> {
+fn encode_token_part(value: &impl Serialize) -> EtcdResult<String> {
     let text = serde_json::to_vec(value).map_err(EtcdError::internal)?;
     Ok(BASE64.encode(text))
 }
@@ -164,12 +174,12 @@ mod tests {
         let signer = |ttl: &str| {
             let path = key.path().display();
             let asked = format!("jwt,sign-method=HS256,priv-key={path},ttl={ttl}");
-            Signer::asked_for(&asked).unwrap().unwrap()
+            JwtSigner::from_auth_token_flag(&asked).unwrap().unwrap()
         };
         let read = |ttl: &str, user: &str, revision| {
             let token = signer(ttl).sign(user, revision).unwrap();
             signer("1m")
-                .read(&token)
+                .verify_token(&token)
                 .map(|who| (who.user, who.auth_revision))
         };
         assert_eq!(read("1m", "alice", 3), Some(("alice".into(), 3)));

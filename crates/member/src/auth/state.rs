@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::command::{Applied, AuthCommand, Identity, Permission};
-use super::ranges::{Ranges, is_valid};
+use super::command::{AuthCommand, AuthOutcome, Permission, UserIdentity};
+use super::ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
-use crate::error::{Checked, EtcdError};
+use crate::error::{EtcdError, EtcdResult};
 
 /// How many bytes the permissions of a role may take: they are one row of the state.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_ROLE_PERMISSION_BYTES: usize = 8 << 20;
 
 /// The user who can do everything, and the role that allows it.
-pub(super) const ROOT: &str = "root";
+pub(super) const ROOT_NAME: &str = "root";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct User {
+pub struct AuthUser {
     /// The password's bcrypt hash; empty if there is none.
     pub hash: Vec<u8>,
     /// Whether the user can only come with a certificate.
@@ -24,9 +24,9 @@ pub struct User {
     pub roles: Vec<String>,
 }
 
-impl User {
+impl AuthUser {
     pub(super) fn is_root(&self) -> bool {
-        self.has_role(ROOT)
+        self.has_role(ROOT_NAME)
     }
 
     pub(super) fn has_role(&self, role: &str) -> bool {
@@ -36,9 +36,9 @@ impl User {
 
 /// The permissions of a user, merged from the user's roles.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Rights {
-    pub(super) read: Ranges,
-    pub(super) write: Ranges,
+pub(super) struct MergedPermissions {
+    pub(super) read: KeyRangeSet,
+    pub(super) write: KeyRangeSet,
 }
 
 /// The users, the roles, and whether they are asked for.
@@ -46,10 +46,10 @@ pub(super) struct Rights {
 pub struct AuthState {
     pub(super) enabled: bool,
     pub(super) revision: u64,
-    pub(super) users: BTreeMap<String, User>,
+    pub(super) users: BTreeMap<String, AuthUser>,
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     /// Made from the above: each user's rights.
-    pub(super) rights: HashMap<String, Rights>,
+    pub(super) rights: HashMap<String, MergedPermissions>,
 }
 
 impl Default for AuthState {
@@ -67,14 +67,21 @@ impl Default for AuthState {
 
 impl AuthState {
     /// Applies the command at `index` of the log, asked for by `who`. A refusal changes nothing.
-    pub fn apply(&mut self, index: u64, who: &Identity, command: &AuthCommand) -> Checked<Applied> {
+    pub fn apply(
+        &mut self,
+        index: u64,
+        who: &UserIdentity,
+        command: &AuthCommand,
+    ) -> EtcdResult<AuthOutcome> {
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(who)?;
         }
         match command {
             AuthCommand::Enable => self.enable(),
             AuthCommand::Disable => Ok(self.disable()),
-            AuthCommand::Authenticate { user, prefix } => self.authenticate(user, prefix, index),
+            AuthCommand::Authenticate { user, prefix } => {
+                self.build_simple_token(user, prefix, index)
+            }
             AuthCommand::UserAdd { name, hash } => self.user_add(name, hash.as_deref()),
             AuthCommand::UserDelete { name } => self.user_delete(name),
             AuthCommand::UserChangePassword { name, hash } => self.change_password(name, hash),
@@ -82,44 +89,49 @@ impl AuthState {
             AuthCommand::UserRevokeRole { user, role } => self.revoke_role(user, role),
             AuthCommand::RoleAdd { name } => self.role_add(name),
             AuthCommand::RoleDelete { name } => self.role_delete(name),
-            AuthCommand::RoleGrantPermission { role, permission } => self.grant(role, permission),
+            AuthCommand::RoleGrantPermission { role, permission } => {
+                self.grant_permission(role, permission)
+            }
             AuthCommand::RoleRevokePermission {
                 role,
                 key,
                 range_end,
-            } => self.revoke(role, key, range_end),
+            } => self.revoke_permission(role, key, range_end),
         }
     }
 
-    fn enable(&mut self) -> Checked<Applied> {
+    fn enable(&mut self) -> EtcdResult<AuthOutcome> {
         if self.enabled {
-            return Ok(Applied::default());
+            return Ok(AuthOutcome::default());
         }
-        let root = self.users.get(ROOT).ok_or(EtcdError::RootUserNotExist)?;
+        let root = self
+            .users
+            .get(ROOT_NAME)
+            .ok_or(EtcdError::RootUserNotExist)?;
         if !root.is_root() {
             return Err(EtcdError::RootRoleNotExist);
         }
         self.enabled = true;
-        Ok(Applied {
-            rows: vec![rows::settings_row(self)],
+        Ok(AuthOutcome {
+            rows: vec![rows::encode_settings_row(self)],
             token: None,
         })
     }
 
-    fn disable(&mut self) -> Applied {
+    fn disable(&mut self) -> AuthOutcome {
         if !self.enabled {
-            return Applied::default();
+            return AuthOutcome::default();
         }
         self.enabled = false;
-        self.changed(&[], &[])
+        self.bump_revision_and_encode(&[], &[])
     }
 
-    fn authenticate(&self, user: &str, prefix: &str, index: u64) -> Checked<Applied> {
+    fn build_simple_token(&self, user: &str, prefix: &str, index: u64) -> EtcdResult<AuthOutcome> {
         if !self.enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
         match self.users.get(user) {
-            Some(user) if !user.no_password => Ok(Applied {
+            Some(user) if !user.no_password => Ok(AuthOutcome {
                 token: Some(format!("{prefix}.{index}")),
                 rows: Vec::new(),
             }),
@@ -127,54 +139,54 @@ impl AuthState {
         }
     }
 
-    fn user_add(&mut self, name: &str, hash: Option<&[u8]>) -> Checked<Applied> {
+    fn user_add(&mut self, name: &str, hash: Option<&[u8]>) -> EtcdResult<AuthOutcome> {
         if name.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
         if self.users.contains_key(name) {
             return Err(EtcdError::UserAlreadyExists);
         }
-        let user = User {
+        let user = AuthUser {
             hash: hash.unwrap_or_default().to_vec(),
             no_password: hash.is_none(),
             roles: Vec::new(),
         };
         self.users.insert(name.to_owned(), user);
-        Ok(self.changed(&[name], &[]))
+        Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn user_delete(&mut self, name: &str) -> Checked<Applied> {
-        if self.enabled && name == ROOT {
+    fn user_delete(&mut self, name: &str) -> EtcdResult<AuthOutcome> {
+        if self.enabled && name == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
         self.users.remove(name).ok_or(EtcdError::UserNotFound)?;
-        Ok(self.changed(&[name], &[]))
+        Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn change_password(&mut self, name: &str, hash: &[u8]) -> Checked<Applied> {
+    fn change_password(&mut self, name: &str, hash: &[u8]) -> EtcdResult<AuthOutcome> {
         let user = self.user_mut(name)?;
         if !user.no_password {
             hash.clone_into(&mut user.hash);
         }
-        Ok(self.changed(&[name], &[]))
+        Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> Checked<Applied> {
-        let known = role == ROOT || self.roles.contains_key(role);
+    fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthOutcome> {
+        let known = role == ROOT_NAME || self.roles.contains_key(role);
         let user = self.user_mut(name)?;
         if !known {
             return Err(EtcdError::RoleNotFound);
         }
         if user.has_role(role) {
-            return Ok(Applied::default());
+            return Ok(AuthOutcome::default());
         }
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
-        Ok(self.changed(&[name], &[]))
+        Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> Checked<Applied> {
-        if self.enabled && name == ROOT && role == ROOT {
+    fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<AuthOutcome> {
+        if self.enabled && name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
         let user = self.user_mut(name)?;
@@ -182,10 +194,10 @@ impl AuthState {
             return Err(EtcdError::RoleNotGranted);
         }
         user.roles.retain(|name| name != role);
-        Ok(self.changed(&[name], &[]))
+        Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
-    fn role_add(&mut self, name: &str) -> Checked<Applied> {
+    fn role_add(&mut self, name: &str) -> EtcdResult<AuthOutcome> {
         if name.is_empty() {
             return Err(EtcdError::RoleEmpty);
         }
@@ -193,29 +205,31 @@ impl AuthState {
             return Err(EtcdError::RoleAlreadyExists);
         }
         self.roles.insert(name.to_owned(), Vec::new());
-        Ok(self.changed(&[], &[name]))
+        Ok(self.bump_revision_and_encode(&[], &[name]))
     }
 
-    fn role_delete(&mut self, role: &str) -> Checked<Applied> {
-        if self.enabled && role == ROOT {
+    fn role_delete(&mut self, role: &str) -> EtcdResult<AuthOutcome> {
+        if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
         self.roles.remove(role).ok_or(EtcdError::RoleNotFound)?;
-        let had = self.users_with(role);
+        let had = self.users_with_role(role);
         for name in &had {
             self.user_mut(name)?.roles.retain(|name| name != role);
         }
         let had: Vec<_> = had.iter().map(String::as_str).collect();
-        Ok(self.changed(&had, &[role]))
+        Ok(self.bump_revision_and_encode(&had, &[role]))
     }
 
-    fn grant(&mut self, role: &str, permission: &Permission) -> Checked<Applied> {
-        if !is_valid(&permission.key, &permission.range_end) {
+    fn grant_permission(&mut self, role: &str, permission: &Permission) -> EtcdResult<AuthOutcome> {
+        if !is_valid_permission_range(&permission.key, &permission.range_end) {
             return Err(EtcdError::InvalidAuthMgmt);
         }
         let permissions = self.role_mut(role)?;
         let bytes = |one: &Permission| one.key.len() + one.range_end.len();
-        if permissions.iter().map(bytes).sum::<usize>() + bytes(permission) > MOST_BYTES {
+        if permissions.iter().map(bytes).sum::<usize>() + bytes(permission)
+            > MAX_ROLE_PERMISSION_BYTES
+        {
             return Err(EtcdError::RequestTooLarge);
         }
         let same = permissions
@@ -227,28 +241,28 @@ impl AuthState {
             permissions.push(permission.clone());
             permissions.sort_by(|left, right| left.key.cmp(&right.key));
         }
-        Ok(self.role_changed(role))
+        Ok(self.finish_role_change(role))
     }
 
-    fn revoke(&mut self, role: &str, key: &[u8], end: &[u8]) -> Checked<Applied> {
+    fn revoke_permission(&mut self, role: &str, key: &[u8], end: &[u8]) -> EtcdResult<AuthOutcome> {
         let permissions = self.role_mut(role)?;
         let before = permissions.len();
         permissions.retain(|given| given.key != key || given.range_end != end);
         if permissions.len() == before {
             return Err(EtcdError::PermissionNotGranted);
         }
-        Ok(self.role_changed(role))
+        Ok(self.finish_role_change(role))
     }
 
-    fn user_mut(&mut self, name: &str) -> Checked<&mut User> {
+    fn user_mut(&mut self, name: &str) -> EtcdResult<&mut AuthUser> {
         self.users.get_mut(name).ok_or(EtcdError::UserNotFound)
     }
 
-    fn role_mut(&mut self, name: &str) -> Checked<&mut Vec<Permission>> {
+    fn role_mut(&mut self, name: &str) -> EtcdResult<&mut Vec<Permission>> {
         self.roles.get_mut(name).ok_or(EtcdError::RoleNotFound)
     }
 
-    fn users_with(&self, role: &str) -> Vec<String> {
+    fn users_with_role(&self, role: &str) -> Vec<String> {
         let users = self.users.iter();
         users
             .filter(|(_, user)| user.has_role(role))
@@ -256,31 +270,31 @@ impl AuthState {
             .collect()
     }
 
-    fn role_changed(&mut self, role: &str) -> Applied {
-        for name in self.users_with(role) {
-            self.refresh(&name);
+    fn finish_role_change(&mut self, role: &str) -> AuthOutcome {
+        for name in self.users_with_role(role) {
+            self.rebuild_user_permissions(&name);
         }
-        self.changed(&[], &[role])
+        self.bump_revision_and_encode(&[], &[role])
     }
 
     /// Ends every change: raises the revision, and gathers the rows of what was changed.
-    fn changed(&mut self, users: &[&str], roles: &[&str]) -> Applied {
+    fn bump_revision_and_encode(&mut self, users: &[&str], roles: &[&str]) -> AuthOutcome {
         self.revision += 1;
         for name in users {
-            self.refresh(name);
+            self.rebuild_user_permissions(name);
         }
-        let users = users.iter().map(|name| rows::user(self, name));
-        let roles = roles.iter().map(|name| rows::role(self, name));
-        Applied {
+        let users = users.iter().map(|name| rows::encode_user_row(self, name));
+        let roles = roles.iter().map(|name| rows::encode_role_row(self, name));
+        AuthOutcome {
             token: None,
             rows: users
                 .chain(roles)
-                .chain([rows::settings_row(self)])
+                .chain([rows::encode_settings_row(self)])
                 .collect(),
         }
     }
 
-    pub(super) fn refresh(&mut self, name: &str) {
+    pub(super) fn rebuild_user_permissions(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
             self.rights.remove(name);
             return;
@@ -292,15 +306,15 @@ impl AuthState {
                 .flatten()
         };
         let of = |access: fn(&Permission) -> bool| {
-            Ranges::union(
+            KeyRangeSet::union(
                 given()
                     .filter(|permission| access(permission))
                     .map(|given| (given.key.as_slice(), given.range_end.as_slice())),
             )
         };
-        let rights = Rights {
-            read: of(|permission| permission.access.reads()),
-            write: of(|permission| permission.access.writes()),
+        let rights = MergedPermissions {
+            read: of(|permission| permission.access.includes_read()),
+            write: of(|permission| permission.access.includes_write()),
         };
         self.rights.insert(name.to_owned(), rights);
     }

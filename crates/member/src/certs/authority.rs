@@ -11,50 +11,53 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, anchor_from_trusted_cert};
 
-use super::files::Directory;
-use super::{Made, Purpose, common_name};
-use crate::auth::draw_prefix;
+use super::files::CertDirectory;
+use super::{CertPurpose, GeneratedCert, build_distinguished_name};
+use crate::auth::generate_token_prefix;
 use crate::tls;
 use netpipe_base::{Error, Result, since_epoch};
 
 /// How many days a CA is good for, and a certificate at the most.
-pub(super) const DAYS: u32 = 3650;
+pub(super) const CA_VALIDITY_DAYS: u32 = 3650;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How far before now a certificate begins, as the clocks of hosts differ.
-const EARLIER: Duration = Duration::from_secs(60 * 60);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
-const FILE: &str = "ca";
+const CA_FILE_STEM: &str = "ca";
 
 /// Makes a certificate good from now on, for so many days; returns the last, as `2027-11-23`.
 pub(super) fn set_validity(params: &mut CertificateParams, days: u32) -> String {
     let now = since_epoch();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + now.saturating_sub(EARLIER);
+    params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_ALLOWANCE);
     params.not_after = epoch + now + DAY * days;
     params.not_after.date().to_string()
 }
 
-pub(super) struct Authority {
+pub(super) struct ClusterCa {
     cert: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
     path: String,
 }
 
-impl Authority {
-    pub(super) fn open_or_make(directory: &Directory) -> Result<(Self, Made)> {
-        let (cert, key) = (directory.cert(FILE), directory.key(FILE));
+impl ClusterCa {
+    pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, GeneratedCert)> {
+        let (cert, key) = (
+            directory.cert_path(CA_FILE_STEM),
+            directory.key_path(CA_FILE_STEM),
+        );
         let there = [&cert, &key].map(|path| path.symlink_metadata().is_ok());
         match there {
-            [true, true] => Self::open(directory),
-            [false, false] => Self::make(directory),
+            [true, true] => Self::load(directory),
+            [false, false] => Self::create(directory),
             [true, false] => Err(Error::conflict(format!(
                 "there is a CA, {}, but not its key, {}",
                 cert.display(),
                 key.display()
             ))
-            .hint("create certificates where the CA was created, and copy them")),
+            .with_hint("create certificates where the CA was created, and copy them")),
             [false, true] => Err(Error::conflict(format!(
                 "there is the key of a CA, {}, but not the CA, {}",
                 key.display(),
@@ -63,17 +66,17 @@ impl Authority {
         }
     }
 
-    fn make(directory: &Directory) -> Result<(Self, Made)> {
-        let failed = |cause: rcgen::Error| Error::failed("cannot create a CA").because(cause);
+    fn create(directory: &CertDirectory) -> Result<(Self, GeneratedCert)> {
+        let failed = |cause: rcgen::Error| Error::failed("cannot create a CA").with_cause(cause);
         // Two CAs can be told apart.
-        let name = format!("netpipe CA {}", draw_prefix()?);
+        let name = format!("netpipe CA {}", generate_token_prefix()?);
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = params(&name);
-        let until = set_validity(&mut params, DAYS);
+        let mut params = build_ca_params(&name);
+        let until = set_validity(&mut params, CA_VALIDITY_DAYS);
         let cert = params.self_signed(&key).map_err(failed)?;
-        directory.write_key(FILE, &key.serialize_pem())?;
-        directory.write_cert(FILE, &cert.pem())?;
-        let made = made(directory, &name, Some(until));
+        directory.write_key(CA_FILE_STEM, &key.serialize_pem())?;
+        directory.write_cert(CA_FILE_STEM, &cert.pem())?;
+        let made = build_ca_summary(directory, &name, Some(until));
         let authority = Self {
             cert: cert.der().clone(),
             issuer: Issuer::new(params, key),
@@ -82,14 +85,17 @@ impl Authority {
         Ok((authority, made))
     }
 
-    fn open(directory: &Directory) -> Result<(Self, Made)> {
-        let (path, key) = (directory.cert(FILE), directory.key(FILE));
+    fn load(directory: &CertDirectory) -> Result<(Self, GeneratedCert)> {
+        let (path, key) = (
+            directory.cert_path(CA_FILE_STEM),
+            directory.key_path(CA_FILE_STEM),
+        );
         let unusable = |path: &std::path::Path, cause: anyhow::Error| {
-            Error::failed(format!("cannot use {}", path.display())).because(cause)
+            Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
         };
-        let cert = CertificateDer::from_pem_slice(Directory::read(&path)?.as_bytes())
+        let cert = CertificateDer::from_pem_slice(CertDirectory::read_pem_file(&path)?.as_bytes())
             .map_err(|cause| unusable(&path, cause.into()))?;
-        let pair = KeyPair::from_pem(&Directory::read(&key)?)
+        let pair = KeyPair::from_pem(&CertDirectory::read_pem_file(&key)?)
             .map_err(|cause| unusable(&key, cause.into()))?;
         let subject = EndEntityCert::try_from(&cert).map_err(|e| unusable(&path, e.into()))?;
         if subject.subject_public_key_info().as_ref() != pair.subject_public_key_info() {
@@ -99,11 +105,11 @@ impl Authority {
                 path.display()
             )));
         }
-        let name = tls::common_name(&cert).unwrap_or_default();
-        let made = made(directory, &name, None);
+        let name = tls::parse_common_name(&cert).unwrap_or_default();
+        let made = build_ca_summary(directory, &name, None);
         let authority = Self {
             cert,
-            issuer: Issuer::new(params(&name), pair),
+            issuer: Issuer::new(build_ca_params(&name), pair),
             path: made.cert.display().to_string(),
         };
         Ok((authority, made))
@@ -113,17 +119,20 @@ impl Authority {
         let failed = || Error::failed(format!("the CA {} cannot create a certificate", self.path));
         let signed = params
             .signed_by(key, &self.issuer)
-            .map_err(|cause| failed().because(cause))?;
+            .map_err(|cause| failed().with_cause(cause))?;
         // It was signed with what this CA is said to be; a CA made elsewhere may be more.
-        self.check(signed.der()).map_err(|cause| {
+        self.verify_issued_cert(signed.der()).map_err(|cause| {
             failed()
-                .because(cause)
-                .hint("only CAs that `netpipe kv certs` created can be used here")
+                .with_cause(cause)
+                .with_hint("only CAs that `netpipe kv certs` created can be used here")
         })?;
         Ok(signed)
     }
 
-    fn check(&self, certificate: &CertificateDer<'_>) -> std::result::Result<(), webpki::Error> {
+    fn verify_issued_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+    ) -> std::result::Result<(), webpki::Error> {
         let anchor = anchor_from_trusted_cert(&self.cert)?;
         let algorithms = ring::default_provider().signature_verification_algorithms;
         EndEntityCert::try_from(certificate)?
@@ -140,21 +149,21 @@ impl Authority {
     }
 }
 
-fn made(directory: &Directory, name: &str, until: Option<String>) -> Made {
-    Made {
-        purpose: Purpose::Ca,
+fn build_ca_summary(directory: &CertDirectory, name: &str, until: Option<String>) -> GeneratedCert {
+    GeneratedCert {
+        purpose: CertPurpose::Ca,
         name: name.to_owned(),
-        cert: directory.cert(FILE),
-        key: directory.key(FILE),
+        cert: directory.cert_path(CA_FILE_STEM),
+        key: directory.key_path(CA_FILE_STEM),
         hosts: Vec::new(),
         until,
     }
 }
 
 /// The properties of every netpipe CA, without its times. Certificates name their signer by these.
-fn params(name: &str) -> CertificateParams {
+fn build_ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name = common_name(name);
+    params.distinguished_name = build_distinguished_name(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::*;
 
-fn request(directory: &Path) -> CertRequest {
+fn sample_cert_request(directory: &Path) -> CertRequest {
     CertRequest {
         directory: directory.to_owned(),
         hosts: ["10.0.0.1", "fd00::1", "db1.example.net"]
@@ -17,7 +17,7 @@ fn request(directory: &Path) -> CertRequest {
     }
 }
 
-fn openssl(arguments: &[&str]) -> (bool, String) {
+fn run_openssl(arguments: &[&str]) -> (bool, String) {
     let output = Command::new("openssl").args(arguments).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
     (
@@ -26,22 +26,22 @@ fn openssl(arguments: &[&str]) -> (bool, String) {
     )
 }
 
-fn contents(directory: &Path, file: &str) -> Vec<u8> {
+fn read_file(directory: &Path, file: &str) -> Vec<u8> {
     std::fs::read(directory.join(file)).unwrap()
 }
 
 /// Has openssl verify a certificate in the directory of its authority.
-fn verify(cert: &Path, more: &[&str]) -> (bool, String) {
+fn verify_with_openssl(cert: &Path, more: &[&str]) -> (bool, String) {
     let ca = cert.with_file_name("ca.crt");
     let (ca, cert) = (ca.to_str().unwrap(), cert.to_str().unwrap());
-    openssl(&[&["verify", "-x509_strict", "-CAfile", ca], more, &[cert]].concat())
+    run_openssl(&[&["verify", "-x509_strict", "-CAfile", ca], more, &[cert]].concat())
 }
 
 /// The purposes that a certificate must have.
-fn uses(purpose: Purpose) -> &'static [&'static [&'static str]] {
+fn verify_args_for_purpose(purpose: CertPurpose) -> &'static [&'static [&'static str]] {
     match purpose {
-        Purpose::Ca => &[&["-check_ss_sig"]],
-        Purpose::Server | Purpose::Peer => &[
+        CertPurpose::Ca => &[&["-check_ss_sig"]],
+        CertPurpose::Server | CertPurpose::Peer => &[
             &["-purpose", "sslserver", "-verify_ip", "10.0.0.1"],
             &["-purpose", "sslserver", "-verify_ip", "fd00::1"],
             &["-purpose", "sslserver", "-verify_ip", "127.0.0.1"],
@@ -54,7 +54,7 @@ fn uses(purpose: Purpose) -> &'static [&'static [&'static str]] {
             &["-purpose", "sslserver", "-verify_hostname", "localhost"],
             &["-purpose", "sslclient"],
         ],
-        Purpose::Client => &[&["-purpose", "sslclient"]],
+        CertPurpose::Client => &[&["-purpose", "sslclient"]],
     }
 }
 
@@ -62,29 +62,31 @@ fn uses(purpose: Purpose) -> &'static [&'static [&'static str]] {
 #[ignore = "needs openssl; scripts/test runs it"]
 fn openssl_agrees() {
     let root = tempfile::tempdir().unwrap();
-    let made = make(&request(root.path())).unwrap();
+    let made = create_certificates(&sample_cert_request(root.path())).unwrap();
     assert_eq!(made.len(), 4);
     for one in &made {
-        for more in uses(one.purpose) {
-            let (good, text) = verify(&one.cert, more);
+        for more in verify_args_for_purpose(one.purpose) {
+            let (good, text) = verify_with_openssl(&one.cert, more);
             assert!(good, "{more:?}: {text}");
         }
-        let (good, key) = openssl(&["pkey", "-noout", "-check", "-in", one.key.to_str().unwrap()]);
+        let (good, key) =
+            run_openssl(&["pkey", "-noout", "-check", "-in", one.key.to_str().unwrap()]);
         assert!(good, "{key}");
-        let (_, text) = openssl(&["x509", "-noout", "-text", "-in", one.cert.to_str().unwrap()]);
+        let (_, text) =
+            run_openssl(&["x509", "-noout", "-text", "-in", one.cert.to_str().unwrap()]);
         // OpenSSL before 3.2 prints blanks around the sign.
         let text = text.replace(" = ", "=");
         assert!(text.contains(&format!("CN={}", one.name)), "{text}");
         assert_eq!(
             text.contains("CA:TRUE"),
-            one.purpose == Purpose::Ca,
+            one.purpose == CertPurpose::Ca,
             "{text}"
         );
     }
     let client = root.path().join("client.crt");
-    assert!(!verify(&client, &["-purpose", "sslserver"]).0);
+    assert!(!verify_with_openssl(&client, &["-purpose", "sslserver"]).0);
     let server = root.path().join("server.crt");
-    assert!(!verify(&server, &["-verify_ip", "10.0.0.2"]).0);
+    assert!(!verify_with_openssl(&server, &["-verify_ip", "10.0.0.2"]).0);
 }
 
 #[test]
@@ -92,7 +94,7 @@ fn the_keys_are_for_their_owner() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("new/certs");
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    for one in make(&request(&directory)).unwrap() {
+    for one in create_certificates(&sample_cert_request(&directory)).unwrap() {
         assert_eq!((mode(&one.key), mode(&one.cert)), (0o600, 0o644));
     }
     assert_eq!(mode(&directory), 0o700);
@@ -102,10 +104,10 @@ fn the_keys_are_for_their_owner() {
 #[ignore = "needs openssl; scripts/test runs it"]
 fn they_are_good_for_so_many_days() {
     let root = tempfile::tempdir().unwrap();
-    make(&request(root.path())).unwrap();
+    create_certificates(&sample_cert_request(root.path())).unwrap();
     let ends = |cert: &Path, days: u32| {
         let seconds = (days * 24 * 60 * 60).to_string();
-        !openssl(&[
+        !run_openssl(&[
             "x509",
             "-noout",
             "-checkend",
@@ -125,33 +127,33 @@ fn they_are_good_for_so_many_days() {
 fn nothing_is_overwritten_unasked_and_the_ca_never() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path();
-    make(&request(directory)).unwrap();
+    create_certificates(&sample_cert_request(directory)).unwrap();
     let files = ["ca.crt", "ca.key", "server.crt", "server.key", "client.crt"];
-    let read = || files.map(|file| contents(directory, file));
+    let read = || files.map(|file| read_file(directory, file));
     let before = read();
-    let refused = make(&request(directory)).unwrap_err();
+    let refused = create_certificates(&sample_cert_request(directory)).unwrap_err();
     assert_eq!(refused.exit_code(), 3);
     assert!(refused.to_string().contains("server.crt"), "{refused}");
     assert!(read() == before);
     // A key alone is not overwritten either.
     std::fs::remove_file(directory.join("server.crt")).unwrap();
-    let refused = make(&request(directory)).unwrap_err();
+    let refused = create_certificates(&sample_cert_request(directory)).unwrap_err();
     assert!(refused.to_string().contains("server.key"), "{refused}");
     let forced = CertRequest {
         force: true,
-        ..request(directory)
+        ..sample_cert_request(directory)
     };
     let no_hosts = CertRequest {
         hosts: Vec::new(),
         ..forced.clone()
     };
-    assert_eq!(make(&no_hosts).unwrap_err().exit_code(), 2);
-    make(&forced).unwrap();
+    assert_eq!(create_certificates(&no_hosts).unwrap_err().exit_code(), 2);
+    create_certificates(&forced).unwrap();
     let after = read();
     assert!(after[..2] == before[..2]);
     assert!((2..5).all(|file| after[file] != before[file]));
     let ca = directory.join("ca.crt");
-    let (good, text) = openssl(&[
+    let (good, text) = run_openssl(&[
         "verify",
         "-x509_strict",
         "-CAfile",
@@ -164,18 +166,22 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
 #[test]
 fn users_get_certificates_of_their_own() {
     let root = tempfile::tempdir().unwrap();
-    make(&request(root.path())).unwrap();
+    create_certificates(&sample_cert_request(root.path())).unwrap();
     let users = |users: &[&str]| CertRequest {
         users: users.iter().map(|user| (*user).to_owned()).collect(),
-        ..request(root.path())
+        ..sample_cert_request(root.path())
     };
-    let made = make(&users(&["alice", "bob@example.net"])).unwrap();
+    let made = create_certificates(&users(&["alice", "bob@example.net"])).unwrap();
     let names: Vec<_> = made.iter().map(|one| one.name.as_str()).collect();
     assert_eq!(names[1..], ["alice", "bob@example.net"]);
     assert!(root.path().join("client-alice.crt").exists());
     let long = "x".repeat(65);
     for bad in ["", "a/b", "..//x", "a b", "ä", &long] {
-        assert_eq!(make(&users(&[bad])).unwrap_err().exit_code(), 2, "{bad}");
+        assert_eq!(
+            create_certificates(&users(&[bad])).unwrap_err().exit_code(),
+            2,
+            "{bad}"
+        );
     }
 }
 
@@ -184,16 +190,24 @@ fn what_makes_no_sense_makes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("certs");
     for host in ["", "10.0.0.1:2379", "https://a", "a b", "*", "10.0.0.0/24"] {
-        let mut wrong = request(&directory);
+        let mut wrong = sample_cert_request(&directory);
         wrong.hosts.push(host.to_owned());
-        assert_eq!(make(&wrong).unwrap_err().exit_code(), 2, "{host}");
+        assert_eq!(
+            create_certificates(&wrong).unwrap_err().exit_code(),
+            2,
+            "{host}"
+        );
     }
     for days in [0, 3651] {
         let wrong = CertRequest {
             days,
-            ..request(&directory)
+            ..sample_cert_request(&directory)
         };
-        assert_eq!(make(&wrong).unwrap_err().exit_code(), 2, "{days}");
+        assert_eq!(
+            create_certificates(&wrong).unwrap_err().exit_code(),
+            2,
+            "{days}"
+        );
     }
     assert!(!directory.exists());
 }
@@ -203,17 +217,17 @@ fn what_makes_no_sense_makes_nothing() {
 fn only_a_whole_ca_of_netpipe_is_used() {
     let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let directory = root.path();
-    make(&request(directory)).unwrap();
-    make(&request(other.path())).unwrap();
+    create_certificates(&sample_cert_request(directory)).unwrap();
+    create_certificates(&sample_cert_request(other.path())).unwrap();
     let forced = CertRequest {
         force: true,
-        ..request(directory)
+        ..sample_cert_request(directory)
     };
-    let before = contents(directory, "server.crt");
+    let before = read_file(directory, "server.crt");
     let refused = |why: &str| {
-        let error = make(&forced).unwrap_err().to_string();
+        let error = create_certificates(&forced).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
-        assert!(contents(directory, "server.crt") == before);
+        assert!(read_file(directory, "server.crt") == before);
     };
     // The key of another.
     std::fs::copy(other.path().join("ca.key"), directory.join("ca.key")).unwrap();
@@ -226,7 +240,7 @@ fn only_a_whole_ca_of_netpipe_is_used() {
     let mut arguments: Vec<_> = how.split(' ').collect();
     arguments.extend(["-days", "9", "-keyout", key.to_str().unwrap()]);
     arguments.extend(["-out", cert.to_str().unwrap()]);
-    let (made, text) = openssl(&arguments);
+    let (made, text) = run_openssl(&arguments);
     assert!(made, "{text}");
     refused("cannot create a certificate");
 }
@@ -236,9 +250,9 @@ fn only_a_whole_ca_of_netpipe_is_used() {
 fn a_certificate_of_its_own_is_kept() {
     let root = tempfile::tempdir().unwrap();
     let hosts = ["10.0.0.1".to_owned()];
-    let (cert, key) = make_own(root.path(), &hosts, 365).unwrap();
+    let (cert, key) = ensure_self_signed(root.path(), &hosts, 365).unwrap();
     let first = std::fs::read(&cert).unwrap();
-    let (good, text) = openssl(&[
+    let (good, text) = run_openssl(&[
         "verify",
         "-CAfile",
         cert.to_str().unwrap(),
@@ -248,7 +262,7 @@ fn a_certificate_of_its_own_is_kept() {
     ]);
     assert!(good, "{text}");
     assert_eq!(
-        make_own(root.path(), &hosts, 365).unwrap(),
+        ensure_self_signed(root.path(), &hosts, 365).unwrap(),
         (cert.clone(), key)
     );
     assert!(std::fs::read(cert).unwrap() == first);

@@ -7,62 +7,69 @@ use std::time::Duration;
 
 use tokio_stream::StreamExt as _;
 
-use super::values::Values;
-use super::{Url, url};
-use crate::node::identity::Identity;
-use netpipe_base::{Context as _, Error, Kind, Result};
-use netpipe_store::etcd::{Access, Connection, EtcdKv, User, open_stream, srv};
+use super::values::FlagParser;
+use super::{MemberUrl, url};
+use crate::node::identity::MemberIdentity;
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_store::etcd::{
+    EtcdConnection, EtcdKv, KvClientConfig, UserCredentials, new_request_stream, srv,
+};
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::types::prefix_end;
+use netpipe_store::types::prefix_range_end;
 use netpipe_store::{KeyValue, Kv as _, RangeRequest, SortOrder, SortTarget};
 use xxhash_rust::xxh3::xxh3_64;
 
-type Cluster = BTreeMap<String, Vec<Url>>;
+type PeerUrlsByName = BTreeMap<String, Vec<MemberUrl>>;
 
 /// The key below which a cluster's members are, by its token.
-pub fn registry(token: &str) -> String {
+pub fn registry_key_prefix(token: &str) -> String {
     format!("/_etcd/registry/{token}")
 }
 
 /// The key that says how many members begin a cluster.
-pub fn size_key(token: &str) -> String {
-    format!("{}/_config/size", registry(token))
+pub fn cluster_size_key(token: &str) -> String {
+    format!("{}/_config/size", registry_key_prefix(token))
 }
 
 /// The pause after which the others are looked for again when the store was away.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After how long without a word another member of the store is asked: one without a leader says nothing.
-const SILENCE: Duration = Duration::from_secs(10);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Values<'_> {
+impl FlagParser<'_> {
     /// The first members, if they are to be found; none once this one has begun.
-    pub(super) fn discovered(
+    pub(super) fn register_and_discover_members(
         &self,
         name: &str,
-        own: &[Url],
+        own: &[MemberUrl],
         data: &Path,
-    ) -> Result<Option<Cluster>> {
-        let (domain, at) = (self.text("discovery-srv"), self.registry()?);
-        if domain.is_empty() && at.is_none() || Identity::read(data)?.is_some() {
+    ) -> Result<Option<PeerUrlsByName>> {
+        let (domain, at) = (
+            self.value_or_default("discovery-srv"),
+            self.parse_discovery_flags()?,
+        );
+        if domain.is_empty() && at.is_none() || MemberIdentity::read(data)?.is_some() {
             return Ok(None);
         }
         if own.iter().any(|url| url.port == 0) {
             return Err(Error::usage("the other members must know this one's port")
-                .hint("pass --advertise-peer"));
+                .with_hint("pass --advertise-peer"));
         }
         match at {
-            Some((access, token)) => Registry::new(access, &token)?.join(name, own).map(Some),
-            None => self.in_dns(domain, name, own).map(Some),
+            Some((access, token)) => ClusterDiscoveryClient::new(access, &token)?
+                .register_and_wait_for_members(name, own)
+                .map(Some),
+            None => self.lookup_members_by_srv(domain, name, own).map(Some),
         }
     }
 
     /// Where the keys are, and the token.
-    fn registry(&self) -> Result<Option<(Access, String)>> {
-        let (urls, token) = match self.text("discovery") {
+    fn parse_discovery_flags(&self) -> Result<Option<(KvClientConfig, String)>> {
+        let (urls, token) = match self.value_or_default("discovery") {
             "" => (
-                self.text("discovery-endpoints"),
-                self.text("discovery-token"),
+                self.value_or_default("discovery-endpoints"),
+                self.value_or_default("discovery-token"),
             ),
             url => url.rsplit_once('/').unwrap_or((url, "")),
         };
@@ -72,25 +79,34 @@ impl Values<'_> {
         let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
         if token.is_empty() || token.len() > 64 || !token.chars().all(fits) {
             return Err(Error::usage("--discovery has no token")
-                .hint("`netpipe kv discovery new --size 3` prints the value to use"));
+                .with_hint("`netpipe kv discovery new --size 3` prints the value to use"));
         }
-        let mut access = Access::parse(urls)?;
-        access.tls.ca = self.file("discovery-cacert");
-        access.tls.cert = self.file("discovery-cert");
-        access.tls.key = self.file("discovery-key");
-        if !self.text("discovery-user").is_empty() {
-            access.user = Some(User {
-                name: self.text("discovery-user").into(),
-                password: self.text("discovery-password").into(),
+        let mut access = KvClientConfig::parse_endpoints(urls)?;
+        access.tls.ca = self.parse_path("discovery-cacert");
+        access.tls.cert = self.parse_path("discovery-cert");
+        access.tls.key = self.parse_path("discovery-key");
+        if !self.value_or_default("discovery-user").is_empty() {
+            access.user = Some(UserCredentials {
+                name: self.value_or_default("discovery-user").into(),
+                password: self.value_or_default("discovery-password").into(),
             });
         }
         Ok(Some((access, token.into())))
     }
 
-    fn in_dns(&self, domain: &str, name: &str, own: &[Url]) -> Result<Cluster> {
-        let mut cluster = Cluster::new();
-        for found in srv::servers(srv::MEMBERS, self.text("discovery-srv-name"), domain)? {
-            let url: Url = found.parse()?;
+    fn lookup_members_by_srv(
+        &self,
+        domain: &str,
+        name: &str,
+        own: &[MemberUrl],
+    ) -> Result<PeerUrlsByName> {
+        let mut cluster = PeerUrlsByName::new();
+        for found in srv::lookup_service_urls(
+            srv::PEER_SERVICE_NAME,
+            self.value_or_default("discovery-srv-name"),
+            domain,
+        )? {
+            let url: MemberUrl = found.parse()?;
             // There may be records of the same members with TLS and without.
             if own.iter().all(|own| own.tls != url.tls) {
                 continue;
@@ -114,19 +130,19 @@ impl Values<'_> {
             "the DNS has {} for {domain}, and not this member",
             urls.join(",")
         ))
-        .hint("pass --advertise-peer with the URL that DNS lists for this host"))
+        .with_hint("pass --advertise-peer with the URL that DNS lists for this host"))
     }
 }
 
 /// The keys of one cluster.
-struct Registry {
-    access: Access,
+struct ClusterDiscoveryClient {
+    access: KvClientConfig,
     kv: EtcdKv,
     token: String,
 }
 
-impl Registry {
-    fn new(access: Access, token: &str) -> Result<Self> {
+impl ClusterDiscoveryClient {
+    fn new(access: KvClientConfig, token: &str) -> Result<Self> {
         Ok(Self {
             kv: EtcdKv::open(&access)?,
             access,
@@ -134,24 +150,28 @@ impl Registry {
         })
     }
 
-    fn size(&self) -> Result<usize> {
-        let size = self.kv.get(size_key(&self.token).as_bytes())?;
+    fn read_cluster_size(&self) -> Result<usize> {
+        let size = self.kv.get(cluster_size_key(&self.token).as_bytes())?;
         let size = size.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.trim().parse().ok());
         size.filter(|size| *size > 0).ok_or_else(|| {
             Error::not_found("there is no cluster of that --discovery token")
-                .hint("create one with `netpipe kv discovery new --size 3`")
+                .with_hint("create one with `netpipe kv discovery new --size 3`")
         })
     }
 
     /// Notes this member, and waits until there are enough.
     #[allow(clippy::print_stderr)]
-    fn join(&self, name: &str, own: &[Url]) -> Result<Cluster> {
-        let size = self.size()?;
+    fn register_and_wait_for_members(
+        &self,
+        name: &str,
+        own: &[MemberUrl],
+    ) -> Result<PeerUrlsByName> {
+        let size = self.read_cluster_size()?;
         let urls = own.iter().map(|url| format!("{name}={url}"));
         let told = urls.collect::<Vec<_>>().join(",");
-        let prefix = format!("{}/members/", registry(&self.token));
+        let prefix = format!("{}/members/", registry_key_prefix(&self.token));
         let key = format!("{prefix}{:x}", xxh3_64(told.as_bytes()));
-        let all = RangeRequest::prefix(prefix.clone());
+        let all = RangeRequest::for_prefix(prefix.clone());
         let there = self.kv.range(&all)?.kvs;
         let has_name = format!("{name}=");
         let is_other = |kv: &KeyValue| kv.key != key.as_bytes();
@@ -160,17 +180,17 @@ impl Registry {
             .any(|kv| is_other(kv) && kv.value.starts_with(has_name.as_bytes()))
         {
             let text = format!("another member of the new cluster is called {name}");
-            return Err(Error::conflict(text).hint("pass another --name to this member"));
+            return Err(Error::conflict(text).with_hint("pass another --name to this member"));
         }
         if there.iter().all(is_other) {
             self.kv.put(key.as_bytes(), told.as_bytes())?;
         }
-        let all = all.sorted(SortTarget::Create, SortOrder::Ascend);
+        let all = all.sorted_by(SortTarget::Create, SortOrder::Ascend);
         loop {
             let found = match self.kv.range(&all).map_err(Error::from) {
-                Err(error) if error.kind() == Kind::Unreachable => {
+                Err(error) if error.kind() == ErrorKind::Unreachable => {
                     eprintln!("{error}");
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(RETRY_INTERVAL);
                     continue;
                 }
                 found => found?,
@@ -179,55 +199,57 @@ impl Registry {
             if place.is_none_or(|place| place >= size) {
                 return Err(
                     Error::conflict(format!("the cluster has its {size} members already"))
-                        .hint("add this one with `netpipe kv member add` there"),
+                        .with_hint("add this one with `netpipe kv member add` there"),
                 );
             }
             if found.kvs.len() >= size {
                 let told = found.kvs.iter().take(size);
-                return cluster(told.map(|kv| kv.value.as_slice()));
+                return parse_registrations(told.map(|kv| kv.value.as_slice()));
             }
             eprintln!(
                 "{} of {size} members are there; waiting for the others",
                 found.kvs.len()
             );
-            self.wait(&prefix, found.revision)?;
+            self.wait_for_registration(&prefix, found.revision)?;
         }
     }
 
     /// Returns when another member has come since a revision, or may have.
-    fn wait(&self, prefix: &str, revision: i64) -> Result<()> {
+    fn wait_for_registration(&self, prefix: &str, revision: i64) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
-        let runtime = runtime.or_failed(|| "cannot start a runtime".into())?;
+        let runtime = runtime.or_fail_with(|| "cannot start a runtime".into())?;
         runtime.block_on(async {
             let connection = self.access.connect().await;
             let changed = match &connection {
                 Ok(connection) => {
-                    let changed = changed(connection, prefix, revision);
-                    tokio::time::timeout(SILENCE, changed).await.unwrap_or(true)
+                    let changed = wait_for_prefix_event(connection, prefix, revision);
+                    tokio::time::timeout(WATCH_IDLE_TIMEOUT, changed)
+                        .await
+                        .unwrap_or(true)
                 }
                 Err(_) => false,
             };
             if !changed {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
         Ok(())
     }
 }
 
-async fn changed(connection: &Connection, prefix: &str, revision: i64) -> bool {
+async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revision: i64) -> bool {
     let create = pb::WatchCreateRequest {
         key: prefix.into(),
-        range_end: prefix_end(prefix.as_bytes()),
+        range_end: prefix_range_end(prefix.as_bytes()),
         start_revision: revision + 1,
         ..pb::WatchCreateRequest::default()
     };
     let create = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
     };
-    let (_open, requests) = open_stream(create);
+    let (_open, requests) = new_request_stream(create);
     let Ok(answers) = connection.watch().watch(requests).await else {
         return false;
     };
@@ -244,14 +266,14 @@ async fn changed(connection: &Connection, prefix: &str, revision: i64) -> bool {
 }
 
 /// Reads what each member has told of itself: `NAME=URL[,NAME=URL]…`.
-fn cluster<'a>(told: impl Iterator<Item = &'a [u8]>) -> Result<Cluster> {
-    let mut cluster = Cluster::new();
+fn parse_registrations<'a>(told: impl Iterator<Item = &'a [u8]>) -> Result<PeerUrlsByName> {
+    let mut cluster = PeerUrlsByName::new();
     for text in told {
         let text =
-            std::str::from_utf8(text).or_failed(|| "a member sent an invalid answer".into())?;
+            std::str::from_utf8(text).or_fail_with(|| "a member sent an invalid answer".into())?;
         for part in text.split(',') {
             let (name, url) = part.split_once('=').unwrap_or_default();
-            let urls = url::list(url, false)?;
+            let urls = url::parse_url_list(url, false)?;
             cluster.entry(name.into()).or_default().extend(urls);
         }
     }

@@ -3,14 +3,14 @@
 
 use saphyr_parser::{Event, Parser};
 
-use super::Given;
-use netpipe_base::{Error, Result, shown};
-use netpipe_store::server_flags::{self, Kind};
+use super::RawFlags;
+use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_store::server_flags::{self, FlagValueKind};
 
-pub const LONGEST: u64 = 1 << 20;
+pub const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
 
 /// The keys of durations, which etcd's file has in nanoseconds.
-const DURATIONS: [&str; 7] = [
+const DURATION_KEYS: [&str; 7] = [
     "grpc-keepalive-min-time",
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
@@ -20,23 +20,24 @@ const DURATIONS: [&str; 7] = [
     "corrupt-check-time",
 ];
 
-pub fn parse(text: &str) -> Result<Given> {
+pub fn parse(text: &str) -> Result<RawFlags> {
     // A byte-order mark is no part of the document.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = Reader::default();
+    let mut reader = ConfigFileParser::default();
     for event in Parser::new_from_str(text) {
-        let (event, span) = event
-            .map_err(|cause| Error::usage("the configuration file is not YAML").because(cause))?;
+        let (event, span) = event.map_err(|cause| {
+            Error::usage("the configuration file is not YAML").with_cause(cause)
+        })?;
         reader
-            .take(&event)
-            .map_err(|error| error.while_doing(&format!("line {}", span.start.line())))?;
+            .handle_yaml_event(&event)
+            .map_err(|error| error.with_prefix(&format!("line {}", span.start.line())))?;
     }
     Ok(reader.given)
 }
 
 #[derive(Default)]
-struct Reader {
-    given: Given,
+struct ConfigFileParser {
+    given: RawFlags,
     /// The groups that are open: the empty one is the file's own.
     groups: Vec<String>,
     key: Option<String>,
@@ -44,13 +45,16 @@ struct Reader {
     list: Option<Vec<String>>,
 }
 
-impl Reader {
-    fn take(&mut self, event: &Event<'_>) -> Result<()> {
+impl ConfigFileParser {
+    fn handle_yaml_event(&mut self, event: &Event<'_>) -> Result<()> {
         match event {
             Event::MappingStart(..) => {
                 let group = self.key.take().unwrap_or_default();
                 if self.groups.len() > 1 || self.list.is_some() {
-                    return Err(Error::usage(format!("`{}` has no sections", shown(&group))));
+                    return Err(Error::usage(format!(
+                        "`{}` has no sections",
+                        escape_truncated(&group)
+                    )));
                 }
                 self.groups.push(group);
             }
@@ -58,11 +62,11 @@ impl Reader {
             Event::SequenceStart(..) => self.list = Some(Vec::new()),
             Event::SequenceEnd => {
                 let list = self.list.take().unwrap_or_default();
-                self.set(&list.join(","))?;
+                self.set_flag_value(&list.join(","))?;
             }
             Event::Scalar(value, ..) => match (&mut self.list, &self.key) {
                 (Some(list), _) => list.push(value.to_string()),
-                (None, Some(_)) => self.set(value)?,
+                (None, Some(_)) => self.set_flag_value(value)?,
                 (None, None) => self.key = Some(value.to_string()),
             },
             Event::Alias(_) => return Err(Error::usage("aliases are not supported")),
@@ -71,7 +75,7 @@ impl Reader {
         Ok(())
     }
 
-    fn set(&mut self, value: &str) -> Result<()> {
+    fn set_flag_value(&mut self, value: &str) -> Result<()> {
         let key = self.key.take().unwrap_or_default();
         let group = self.groups.last().map_or("", String::as_str);
         let name = match (group, key.as_str()) {
@@ -83,17 +87,21 @@ impl Reader {
             }
             ("peer-transport-security", _) => format!("peer-{key}"),
             ("" | "client-transport-security", _) => key.clone(),
-            _ => return Err(unknown(group)),
+            _ => return Err(unknown_key_error(group)),
         };
-        let flag = server_flags::find(&name).ok_or_else(|| unknown(&key))?;
+        let flag = server_flags::find_flag(&name).ok_or_else(|| unknown_key_error(&key))?;
         let value = match value {
             "~" | "null" => "",
-            value if DURATIONS.contains(&flag.name) && value.parse::<u64>().is_ok() => {
+            value if DURATION_KEYS.contains(&flag.name) && value.parse::<u64>().is_ok() => {
                 &format!("{value}ns")
             }
             // YAML's other words, as etcd's reader takes them.
-            "yes" | "Yes" | "YES" | "on" | "On" | "ON" if flag.kind == Kind::Switch => "true",
-            "no" | "No" | "NO" | "off" | "Off" | "OFF" if flag.kind == Kind::Switch => "false",
+            "yes" | "Yes" | "YES" | "on" | "On" | "ON" if flag.kind == FlagValueKind::Switch => {
+                "true"
+            }
+            "no" | "No" | "NO" | "off" | "Off" | "OFF" if flag.kind == FlagValueKind::Switch => {
+                "false"
+            }
             value => value,
         };
         self.given.insert(flag.name, value.to_owned());
@@ -101,10 +109,10 @@ impl Reader {
     }
 }
 
-fn unknown(key: &str) -> Error {
+fn unknown_key_error(key: &str) -> Error {
     Error::usage(format!(
         "unknown key `{}` for an etcd configuration file",
-        shown(key)
+        escape_truncated(key)
     ))
 }
 

@@ -11,16 +11,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use url::Url;
-pub(super) use url::of_clients;
+pub use url::MemberUrl;
+pub(super) use url::parse_client_urls;
 
-use super::auth::Signer;
-use super::tls::Terms;
-use netpipe_base::{Context as _, Error, Result};
-use values::Values;
+use super::auth::JwtSigner;
+use super::tls::TlsPolicy;
+use netpipe_base::{Error, Result, ResultExt as _};
+use values::FlagParser;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Style {
+pub enum DefaultsProfile {
     /// `etcd`: everything that is not said is as etcd has it.
     Etcd,
     Own {
@@ -30,7 +30,7 @@ pub enum Style {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bootstrap {
+pub enum InitialClusterState {
     /// The members of `initial_cluster` begin it.
     New,
     /// They are there already and know of this one.
@@ -38,7 +38,7 @@ pub enum Bootstrap {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Compaction {
+pub enum AutoCompaction {
     Off,
     /// Revisions older than this.
     Periodic(Duration),
@@ -48,7 +48,7 @@ pub enum Compaction {
 
 /// The files and demands of TLS, of one of the two sides.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TlsFiles {
+pub struct MemberTlsConfig {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     /// The certificate to show as a client, if another.
@@ -66,7 +66,7 @@ pub struct TlsFiles {
 }
 
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct MemberConfig {
     pub name: String,
     pub data_dir: PathBuf,
     pub log_dir: Option<PathBuf>,
@@ -75,23 +75,23 @@ pub struct Config {
     pub local: Option<PathBuf>,
     /// The state directory of the host, also if the data is elsewhere; none as etcd.
     pub state_dir: Option<PathBuf>,
-    pub listen_client: Vec<Url>,
-    pub advertise_client: Vec<Url>,
-    pub listen_peer: Vec<Url>,
-    pub advertise_peer: Vec<Url>,
-    pub listen_metrics: Vec<Url>,
-    pub initial_cluster: BTreeMap<String, Vec<Url>>,
+    pub listen_client: Vec<MemberUrl>,
+    pub advertise_client: Vec<MemberUrl>,
+    pub listen_peer: Vec<MemberUrl>,
+    pub advertise_peer: Vec<MemberUrl>,
+    pub listen_metrics: Vec<MemberUrl>,
+    pub initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
     /// Whether these were found in the DNS, which knows their URLs and not their names.
     pub by_srv: bool,
     /// The text from which the ids are made.
     pub token: String,
-    pub bootstrap: Bootstrap,
+    pub bootstrap: InitialClusterState,
     /// Listen beyond this host without TLS.
     pub insecure: bool,
     pub force_new_cluster: bool,
-    pub client_tls: TlsFiles,
-    pub peer_tls: TlsFiles,
-    pub tls_terms: Terms,
+    pub client_tls: MemberTlsConfig,
+    pub peer_tls: MemberTlsConfig,
+    pub tls_terms: TlsPolicy,
     /// The origins whose pages may read answers; `*` is all.
     pub origins: Vec<String>,
     /// The names by which clients may call this host without TLS; `*` is all.
@@ -114,12 +114,12 @@ pub struct Config {
     pub keepalive_timeout: Duration,
     /// How often a watch without events hears of progress.
     pub watch_progress: Duration,
-    pub compaction: Compaction,
+    pub compaction: AutoCompaction,
     /// How often the leader compares the members' states; zero is never.
     pub corrupt_check: Duration,
     pub initial_corrupt_check: bool,
     /// The signer of tokens; none if they are random.
-    pub signer: Option<Arc<Signer>>,
+    pub signer: Option<Arc<JwtSigner>>,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     /// Refuse changes of members that would lose the majority.
@@ -137,106 +137,107 @@ pub struct Config {
 }
 
 /// How large a request may be made: it is held in memory several times.
-const MOST_REQUEST: usize = 16 << 20;
+const MAX_REQUEST_LIMIT_BYTES: usize = 16 << 20;
 
 /// Values of flags by etcd's names, as they were given.
-pub type Given = BTreeMap<&'static str, String>;
+pub type RawFlags = BTreeMap<&'static str, String>;
 
-impl Config {
+impl MemberConfig {
     /// Makes sense of the flags that were given, or of the file that they name, which etcd reads in
     /// place of all others.
-    pub fn new(given: &Given, style: &Style) -> Result<Self> {
+    pub fn new(given: &RawFlags, style: &DefaultsProfile) -> Result<Self> {
         let Some(path) = given.get("config-file").filter(|path| !path.is_empty()) else {
-            return Self::of(given, style);
+            return Self::from_flags(given, style);
         };
         let cannot = || format!("cannot read `{path}`");
-        let bytes = netpipe_base::file::read_start(path, file::LONGEST).or_failed(cannot)?;
-        let text = String::from_utf8(bytes).or_failed(cannot)?;
-        let mut given = file::parse(&text).map_err(|error| error.while_doing(&cannot()))?;
+        let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
+            .or_fail_with(cannot)?;
+        let text = String::from_utf8(bytes).or_fail_with(cannot)?;
+        let mut given = file::parse(&text).map_err(|error| error.with_prefix(&cannot()))?;
         given.remove("config-file");
-        Self::of(&given, style)
+        Self::from_flags(&given, style)
     }
 
-    fn of(given: &Given, style: &Style) -> Result<Self> {
-        let of = Values { given };
-        let days = of.own_certs_days()?;
-        let client_tls = of.tls("", days)?;
-        let peer_tls = of.tls("peer-", days)?;
-        let listen_client = of.client_urls("listen-client-urls", client_tls.is_on())?;
-        let listen_peer = of.urls("listen-peer-urls", peer_tls.is_on())?;
-        let name = of.name(style)?;
+    fn from_flags(given: &RawFlags, style: &DefaultsProfile) -> Result<Self> {
+        let of = FlagParser { given };
+        let days = of.self_signed_validity_days()?;
+        let client_tls = of.parse_tls_config("", days)?;
+        let peer_tls = of.parse_tls_config("peer-", days)?;
+        let listen_client = of.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
+        let listen_peer = of.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
+        let name = of.member_name(style)?;
         let advertise_peer =
-            of.advertised("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
+            of.advertised_urls("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
         let config = Self {
             data_dir: of.data_dir(&name, style),
-            log_dir: of.file("wal-dir"),
-            advertise_client: of.advertised_to_clients(&listen_client, &client_tls)?,
-            by_srv: !of.text("discovery-srv").is_empty(),
-            initial_cluster: match of.discovered(
+            log_dir: of.parse_path("wal-dir"),
+            advertise_client: of.advertised_client_urls(&listen_client, &client_tls)?,
+            by_srv: !of.value_or_default("discovery-srv").is_empty(),
+            initial_cluster: match of.register_and_discover_members(
                 &name,
                 &advertise_peer,
                 &of.data_dir(&name, style),
             )? {
                 Some(found) => found,
-                None => of.cluster(&name, &advertise_peer)?,
+                None => of.parse_initial_cluster(&name, &advertise_peer)?,
             },
-            listen_metrics: of.urls("listen-metrics-urls", client_tls.is_on())?,
+            listen_metrics: of.parse_urls("listen-metrics-urls", client_tls.is_enabled())?,
             listen_client,
             listen_peer,
             advertise_peer,
             name,
-            token: of.text("initial-cluster-token").into(),
-            bootstrap: of.bootstrap()?,
-            insecure: of.switch("insecure")?,
-            force_new_cluster: of.switch("force-new-cluster")?,
+            token: of.value_or_default("initial-cluster-token").into(),
+            bootstrap: of.parse_initial_cluster_state()?,
+            insecure: of.parse_bool("insecure")?,
+            force_new_cluster: of.parse_bool("force-new-cluster")?,
             client_tls,
             peer_tls,
-            tls_terms: of.tls_terms()?,
-            origins: of.origins(style),
-            hosts: of.list("host-whitelist"),
-            heartbeat: Duration::from_millis(of.number("heartbeat-interval")?),
-            election: Duration::from_millis(of.number("election-timeout")?),
-            pre_vote: of.switch("pre-vote")?,
-            snapshot_count: of.number("snapshot-count")?,
-            catch_up: of.number("snapshot-catchup-entries")?,
-            quota: of.quota()?,
-            max_txn_ops: of.number("max-txn-ops")?,
-            max_request: of.number("max-request-bytes")?,
-            max_streams: of.number("max-concurrent-streams")?,
-            keepalive: of.duration("grpc-keepalive-interval")?,
-            keepalive_timeout: of.duration("grpc-keepalive-timeout")?,
-            watch_progress: of.watch_progress()?,
-            compaction: of.compaction()?,
-            corrupt_check: of.duration("corrupt-check-time")?,
-            initial_corrupt_check: of.switch("initial-corrupt-check")?,
-            signer: Signer::asked_for(of.text("auth-token"))?,
-            auth_token_ttl: Duration::from_secs(of.number("auth-token-ttl")?),
-            bcrypt_cost: of.number("bcrypt-cost")?,
-            strict_reconfig: of.switch("strict-reconfig-check")?,
-            max_learners: of.number("max-learners")?,
-            known_users_only: of.switch("known-users-only")?,
-            max_segment: of.number("max-segment-size")?,
+            tls_terms: of.parse_tls_policy()?,
+            origins: of.cors_origins(style),
+            hosts: of.parse_list("host-whitelist"),
+            heartbeat: Duration::from_millis(of.parse_number("heartbeat-interval")?),
+            election: Duration::from_millis(of.parse_number("election-timeout")?),
+            pre_vote: of.parse_bool("pre-vote")?,
+            snapshot_count: of.parse_number("snapshot-count")?,
+            catch_up: of.parse_number("snapshot-catchup-entries")?,
+            quota: of.parse_quota()?,
+            max_txn_ops: of.parse_number("max-txn-ops")?,
+            max_request: of.parse_number("max-request-bytes")?,
+            max_streams: of.parse_number("max-concurrent-streams")?,
+            keepalive: of.parse_duration("grpc-keepalive-interval")?,
+            keepalive_timeout: of.parse_duration("grpc-keepalive-timeout")?,
+            watch_progress: of.watch_progress_interval()?,
+            compaction: of.parse_auto_compaction()?,
+            corrupt_check: of.parse_duration("corrupt-check-time")?,
+            initial_corrupt_check: of.parse_bool("initial-corrupt-check")?,
+            signer: JwtSigner::from_auth_token_flag(of.value_or_default("auth-token"))?,
+            auth_token_ttl: Duration::from_secs(of.parse_number("auth-token-ttl")?),
+            bcrypt_cost: of.parse_number("bcrypt-cost")?,
+            strict_reconfig: of.parse_bool("strict-reconfig-check")?,
+            max_learners: of.parse_number("max-learners")?,
+            known_users_only: of.parse_bool("known-users-only")?,
+            max_segment: of.parse_number("max-segment-size")?,
             log_level: of.log_level()?,
-            as_etcd: *style == Style::Etcd,
+            as_etcd: *style == DefaultsProfile::Etcd,
             local: match style {
-                Style::Own { state_dir, .. } if of.file("data-dir").is_none() => {
+                DefaultsProfile::Own { state_dir, .. } if of.parse_path("data-dir").is_none() => {
                     Some(state_dir.clone())
                 }
                 _ => None,
             },
             state_dir: match style {
-                Style::Own { state_dir, .. } => Some(state_dir.clone()),
-                Style::Etcd => None,
+                DefaultsProfile::Own { state_dir, .. } => Some(state_dir.clone()),
+                DefaultsProfile::Etcd => None,
             },
-            notes: of.notes(),
+            notes: of.ignored_flag_warnings(),
         };
-        config.checked()
+        config.validate()
     }
 
     /// Takes over the ports that the kernel chose, where it was to choose, from where the member
     /// listens: into what it advertises, and what it says of itself to begin with.
-    pub(super) fn name_ports(&mut self) {
-        let name = |urls: &mut [Url], listens: &[Url]| {
+    pub(super) fn fill_in_bound_ports(&mut self) {
+        let name = |urls: &mut [MemberUrl], listens: &[MemberUrl]| {
             for (url, listens) in urls.iter_mut().zip(listens) {
                 if url.port == 0 {
                     url.port = listens.port;
@@ -250,7 +251,7 @@ impl Config {
         }
     }
 
-    fn checked(self) -> Result<Self> {
+    fn validate(self) -> Result<Self> {
         let (beat, election) = (self.heartbeat.as_millis(), self.election.as_millis());
         // etcd's own bounds (`Config.Validate`): it wants five heartbeats in a time-out.
         if beat == 0 || election < 5 * beat || election > 50_000 {
@@ -262,9 +263,9 @@ impl Config {
         if self.snapshot_count == 0 {
             return Err(Error::usage("--snapshot-count has to be at least 1"));
         }
-        if self.max_request > MOST_REQUEST {
+        if self.max_request > MAX_REQUEST_LIMIT_BYTES {
             return Err(Error::usage(format!(
-                "--max-request-bytes has to be at most {MOST_REQUEST}"
+                "--max-request-bytes has to be at most {MAX_REQUEST_LIMIT_BYTES}"
             )));
         }
         if !(4..=31).contains(&self.bcrypt_cost) {
@@ -277,9 +278,9 @@ impl Config {
     }
 }
 
-impl TlsFiles {
+impl MemberTlsConfig {
     /// Whether there is a certificate, or one is to be made.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.cert.is_some() || self.auto.is_some()
     }
 }

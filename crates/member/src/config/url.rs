@@ -4,11 +4,11 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use netpipe_base::{Error, shown};
+use netpipe_base::{Error, escape_truncated};
 
 /// `http://HOST:PORT` or `https://HOST:PORT`; for clients also the path of a socket, `unix:///PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Url {
+pub struct MemberUrl {
     pub tls: bool,
     /// A name or an address, without the brackets of IPv6; or the path of a socket.
     pub host: String,
@@ -17,19 +17,19 @@ pub struct Url {
 }
 
 /// How the URL of a socket begins.
-const SOCKET: &str = "unix://";
+const UNIX_SCHEME: &str = "unix://";
 
 /// The longest path that a socket can have (unix(7)).
-const LONGEST_PATH: usize = 107;
+const MAX_SOCKET_PATH_BYTES: usize = 107;
 
-impl Url {
+impl MemberUrl {
     /// The path, if it is a socket of this host.
-    pub fn socket(&self) -> Option<&Path> {
+    pub fn socket_path(&self) -> Option<&Path> {
         self.host.starts_with('/').then_some(Path::new(&self.host))
     }
 
     pub fn authority(&self) -> String {
-        if self.socket().is_some() {
+        if self.socket_path().is_some() {
             self.host.clone()
         } else if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -48,10 +48,10 @@ impl Url {
     }
 }
 
-impl fmt::Display for Url {
+impl fmt::Display for MemberUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = match (self.socket(), self.tls) {
-            (Some(_), _) => SOCKET,
+        let scheme = match (self.socket_path(), self.tls) {
+            (Some(_), _) => UNIX_SCHEME,
             (None, true) => "https://",
             (None, false) => "http://",
         };
@@ -59,13 +59,16 @@ impl fmt::Display for Url {
     }
 }
 
-impl FromStr for Url {
+impl FromStr for MemberUrl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let wrong = || {
-            Error::usage(format!("`{}` is not a member's URL", shown(text)))
-                .hint("write it as http://HOST:PORT or https://HOST:PORT")
+            Error::usage(format!(
+                "`{}` is not a member's URL",
+                escape_truncated(text)
+            ))
+            .with_hint("write it as http://HOST:PORT or https://HOST:PORT")
         };
         let (tls, rest) = match text.split_once("://") {
             Some(("http", rest)) => (false, rest),
@@ -98,30 +101,35 @@ impl FromStr for Url {
 }
 
 /// The same list where clients connect: there may be sockets in it.
-pub fn of_clients(text: &str, tls: bool) -> Result<Vec<Url>, Error> {
+pub fn parse_client_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
     let (sockets, others): (Vec<_>, Vec<_>) = text
         .split(',')
         .map(str::trim)
-        .partition(|word| word.starts_with(SOCKET));
+        .partition(|word| word.starts_with(UNIX_SCHEME));
     let socket = |word: &str| {
-        let path = word.get(SOCKET.len()..).unwrap_or_default();
-        if !path.starts_with('/') || path.len() > LONGEST_PATH || path.contains(char::is_control) {
-            let wrong = format!("`{}` is not the URL of a socket", shown(word));
-            return Err(Error::usage(wrong).hint("write unix:///PATH, as in unix:///run/etcd.sock"));
+        let path = word.get(UNIX_SCHEME.len()..).unwrap_or_default();
+        if !path.starts_with('/')
+            || path.len() > MAX_SOCKET_PATH_BYTES
+            || path.contains(char::is_control)
+        {
+            let wrong = format!("`{}` is not the URL of a socket", escape_truncated(word));
+            return Err(
+                Error::usage(wrong).with_hint("write unix:///PATH, as in unix:///run/etcd.sock")
+            );
         }
-        Ok(Url {
+        Ok(MemberUrl {
             tls: false,
             host: path.into(),
             port: 0,
         })
     };
     let sockets = sockets.into_iter().map(socket);
-    let sockets: Vec<Url> = sockets.collect::<Result<_, _>>()?;
-    Ok([list(&others.join(","), tls)?, sockets].concat())
+    let sockets: Vec<MemberUrl> = sockets.collect::<Result<_, _>>()?;
+    Ok([parse_url_list(&others.join(","), tls)?, sockets].concat())
 }
 
 /// Reads a list separated by commas; a bare `HOST:PORT` is one with TLS if there is a certificate.
-pub(super) fn list(text: &str, tls: bool) -> Result<Vec<Url>, Error> {
+pub(super) fn parse_url_list(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
     let words = text
         .split(',')
         .map(str::trim)

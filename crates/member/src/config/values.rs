@@ -5,80 +5,86 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{Bootstrap, Compaction, Given, Style, TlsFiles, Url, url};
-use crate::tls::Terms;
-use netpipe_base::{Error, Result, duration, shown};
+use super::{
+    AutoCompaction, DefaultsProfile, InitialClusterState, MemberTlsConfig, MemberUrl, RawFlags, url,
+};
+use crate::tls::TlsPolicy;
+use netpipe_base::{Error, Result, duration, escape_truncated};
 use netpipe_store::server_flags;
 
 /// The values, with etcd's where none was given.
-pub(super) struct Values<'a> {
-    pub(super) given: &'a Given,
+pub(super) struct FlagParser<'a> {
+    pub(super) given: &'a RawFlags,
 }
 
-impl Values<'_> {
-    fn given(&self, name: &str) -> Option<&str> {
+impl FlagParser<'_> {
+    fn explicit_value(&self, name: &str) -> Option<&str> {
         let value = self.given.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())
     }
 
-    pub(super) fn text(&self, name: &str) -> &str {
-        let default = || server_flags::find(name).map_or("", |flag| flag.default);
-        self.given(name).unwrap_or_else(default)
+    pub(super) fn value_or_default(&self, name: &str) -> &str {
+        let default = || server_flags::find_flag(name).map_or("", |flag| flag.default);
+        self.explicit_value(name).unwrap_or_else(default)
     }
 
-    fn wrong(name: &str, value: &str, why: &str) -> Error {
-        let shown_as = server_flags::find(name)
-            .map_or_else(|| name.to_owned(), |flag| flag.shown().to_owned());
-        Error::usage(format!("--{shown_as}: `{}` {why}", shown(value)))
+    fn invalid_value_error(name: &str, value: &str, why: &str) -> Error {
+        let shown_as = server_flags::find_flag(name)
+            .map_or_else(|| name.to_owned(), |flag| flag.display_name().to_owned());
+        Error::usage(format!("--{shown_as}: `{}` {why}", escape_truncated(value)))
     }
 
-    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<T> {
-        let value = self.text(name);
+    pub(super) fn parse_number<T: FromStr>(&self, name: &str) -> Result<T> {
+        let value = self.value_or_default(name);
         let number = value.parse();
-        number.map_err(|_| Self::wrong(name, value, "is not a valid number"))
+        number.map_err(|_| Self::invalid_value_error(name, value, "is not a valid number"))
     }
 
     /// etcd takes a negative quota for none at all.
-    pub(super) fn quota(&self) -> Result<u64> {
-        let bytes: i64 = self.number("quota-backend-bytes")?;
+    pub(super) fn parse_quota(&self) -> Result<u64> {
+        let bytes: i64 = self.parse_number("quota-backend-bytes")?;
         Ok(u64::try_from(bytes).unwrap_or(u64::MAX))
     }
 
-    pub(super) fn duration(&self, name: &str) -> Result<Duration> {
-        let value = self.text(name);
+    pub(super) fn parse_duration(&self, name: &str) -> Result<Duration> {
+        let value = self.value_or_default(name);
         duration::parse(value).ok_or_else(|| {
-            Self::wrong(name, value, "is not a duration such as 300ms, 10m or 1h30m")
+            Self::invalid_value_error(name, value, "is not a duration such as 300ms, 10m or 1h30m")
         })
     }
 
-    pub(super) fn switch(&self, name: &str) -> Result<bool> {
-        match self.text(name) {
+    pub(super) fn parse_bool(&self, name: &str) -> Result<bool> {
+        match self.value_or_default(name) {
             // As Go's strconv.ParseBool.
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-            value => Err(Self::wrong(name, value, "is neither true nor false")),
+            value => Err(Self::invalid_value_error(
+                name,
+                value,
+                "is neither true nor false",
+            )),
         }
     }
 
-    pub(super) fn urls(&self, name: &str, tls: bool) -> Result<Vec<Url>> {
-        url::list(self.text(name), tls)
+    pub(super) fn parse_urls(&self, name: &str, tls: bool) -> Result<Vec<MemberUrl>> {
+        url::parse_url_list(self.value_or_default(name), tls)
     }
 
-    pub(super) fn client_urls(&self, name: &str, tls: bool) -> Result<Vec<Url>> {
-        url::of_clients(self.text(name), tls)
+    pub(super) fn parse_client_urls(&self, name: &str, tls: bool) -> Result<Vec<MemberUrl>> {
+        url::parse_client_urls(self.value_or_default(name), tls)
     }
 
     /// The URLs that clients are told; a socket is one only if there is nothing for other hosts.
-    pub(super) fn advertised_to_clients(
+    pub(super) fn advertised_client_urls(
         &self,
-        listens: &[Url],
-        tls: &TlsFiles,
-    ) -> Result<Vec<Url>> {
-        if let Some(urls) = self.given("advertise-client-urls") {
-            return url::of_clients(urls, tls.is_on());
+        listens: &[MemberUrl],
+        tls: &MemberTlsConfig,
+    ) -> Result<Vec<MemberUrl>> {
+        if let Some(urls) = self.explicit_value("advertise-client-urls") {
+            return url::parse_client_urls(urls, tls.is_enabled());
         }
         let mut urls = listens.to_vec();
-        urls.retain(|url| url.socket().is_none());
+        urls.retain(|url| url.socket_path().is_none());
         Ok(if urls.is_empty() {
             listens.to_vec()
         } else {
@@ -86,12 +92,12 @@ impl Values<'_> {
         })
     }
 
-    pub(super) fn file(&self, name: &str) -> Option<PathBuf> {
-        self.given(name).map(PathBuf::from)
+    pub(super) fn parse_path(&self, name: &str) -> Option<PathBuf> {
+        self.explicit_value(name).map(PathBuf::from)
     }
 
-    pub(super) fn list(&self, name: &str) -> Vec<String> {
-        let words = self.text(name).split(',').map(str::trim);
+    pub(super) fn parse_list(&self, name: &str) -> Vec<String> {
+        let words = self.value_or_default(name).split(',').map(str::trim);
         words
             .filter(|word| !word.is_empty())
             .map(Into::into)
@@ -99,124 +105,147 @@ impl Values<'_> {
     }
 
     /// For how many days a certificate is good that a member makes itself.
-    pub(super) fn own_certs_days(&self) -> Result<u32> {
+    pub(super) fn self_signed_validity_days(&self) -> Result<u32> {
         let name = "self-signed-cert-validity";
-        match self.number(name)? {
+        match self.parse_number(name)? {
             years @ 1..=100 => Ok(365 * years),
-            _ => Err(Self::wrong(name, self.text(name), "is not 1 to 100 years")),
+            _ => Err(Self::invalid_value_error(
+                name,
+                self.value_or_default(name),
+                "is not 1 to 100 years",
+            )),
         }
     }
 
     pub(super) fn log_level(&self) -> Result<Option<&'static str>> {
-        let level = self.given("log-level").unwrap_or("warn");
+        let level = self.explicit_value("log-level").unwrap_or("warn");
         let levels = ["debug", "info", "warn", "error"];
         let known = levels.into_iter().find(|known| *known == level);
         // Nothing that is traced is as bad as those.
         let worse = ["dpanic", "panic", "fatal"].contains(&level);
         let level = known.or(worse.then_some("off"));
-        let wrong = || Self::wrong("log-level", self.text("log-level"), "is not a log level");
+        let wrong = || {
+            Self::invalid_value_error(
+                "log-level",
+                self.value_or_default("log-level"),
+                "is not a log level",
+            )
+        };
         level.ok_or_else(wrong).map(Some)
     }
 
     /// How often an idle watch is told how far it is: etcd takes 0 for its default, and nothing
     /// for less than a tenth of a second (`v3rpc.NewWatchServer`).
-    pub(super) fn watch_progress(&self) -> Result<Duration> {
-        let every = self.duration("watch-progress-notify-interval")?;
+    pub(super) fn watch_progress_interval(&self) -> Result<Duration> {
+        let every = self.parse_duration("watch-progress-notify-interval")?;
         Ok(match every {
             Duration::ZERO => Duration::from_secs(600),
             every => every.max(Duration::from_millis(100)),
         })
     }
 
-    pub(super) fn tls_terms(&self) -> Result<Terms> {
-        let (least, most) = (self.text("tls-min-version"), self.text("tls-max-version"));
-        Terms::new(least, most, &self.list("cipher-suites"))
+    pub(super) fn parse_tls_policy(&self) -> Result<TlsPolicy> {
+        let (least, most) = (
+            self.value_or_default("tls-min-version"),
+            self.value_or_default("tls-max-version"),
+        );
+        TlsPolicy::new(least, most, &self.parse_list("cipher-suites"))
     }
 
     /// etcd accepts requests from every web page. netpipe does so only with a flag: otherwise any
     /// page in a browser on this host could use the store.
-    pub(super) fn origins(&self, style: &Style) -> Vec<String> {
-        match (self.given("cors"), style) {
-            (None, Style::Own { .. }) => Vec::new(),
-            _ => self.list("cors"),
+    pub(super) fn cors_origins(&self, style: &DefaultsProfile) -> Vec<String> {
+        match (self.explicit_value("cors"), style) {
+            (None, DefaultsProfile::Own { .. }) => Vec::new(),
+            _ => self.parse_list("cors"),
         }
     }
 
-    pub(super) fn tls(&self, side: &str, own_days: u32) -> Result<TlsFiles> {
-        let file = |name: &str| self.file(&format!("{side}{name}"));
+    pub(super) fn parse_tls_config(&self, side: &str, own_days: u32) -> Result<MemberTlsConfig> {
+        let file = |name: &str| self.parse_path(&format!("{side}{name}"));
         let (hosts, crl) = match side {
             "" => ("client-cert-allowed-hostname", "client-crl-file"),
             _ => ("peer-cert-allowed-hostname", "peer-crl-file"),
         };
-        Ok(TlsFiles {
+        Ok(MemberTlsConfig {
             cert: file("cert-file"),
             key: file("key-file"),
             client_cert: file("client-cert-file"),
             client_key: file("client-key-file"),
             ca: file("trusted-ca-file"),
-            crl: self.file(crl),
-            client_auth: self.switch(&format!("{side}client-cert-auth"))?,
+            crl: self.parse_path(crl),
+            client_auth: self.parse_bool(&format!("{side}client-cert-auth"))?,
             allowed_names: match side {
                 "" => Vec::new(),
-                _ => self.list("peer-cert-allowed-cn"),
+                _ => self.parse_list("peer-cert-allowed-cn"),
             },
-            allowed_hosts: self.list(hosts),
-            auto: self.switch(&format!("{side}auto-tls"))?.then_some(own_days),
+            allowed_hosts: self.parse_list(hosts),
+            auto: self
+                .parse_bool(&format!("{side}auto-tls"))?
+                .then_some(own_days),
         })
     }
 
-    pub(super) fn name(&self, style: &Style) -> Result<String> {
-        let name = match (self.given("name"), style) {
+    pub(super) fn member_name(&self, style: &DefaultsProfile) -> Result<String> {
+        let name = match (self.explicit_value("name"), style) {
             (Some(name), _) => name,
-            (None, Style::Etcd) => "default",
-            (None, Style::Own { host, .. }) => host,
+            (None, DefaultsProfile::Etcd) => "default",
+            (None, DefaultsProfile::Own { host, .. }) => host,
         };
         if name.len() > 253 || name.contains(['=', ',', '/']) || name.contains(char::is_control) {
-            return Err(Self::wrong("name", name, "is not a member's name"));
+            return Err(Self::invalid_value_error(
+                "name",
+                name,
+                "is not a member's name",
+            ));
         }
         Ok(name.into())
     }
 
-    pub(super) fn data_dir(&self, name: &str, style: &Style) -> PathBuf {
-        match (self.file("data-dir"), style) {
+    pub(super) fn data_dir(&self, name: &str, style: &DefaultsProfile) -> PathBuf {
+        match (self.parse_path("data-dir"), style) {
             (Some(path), _) => path,
-            (None, Style::Etcd) => format!("{name}.etcd").into(),
-            (None, Style::Own { state_dir, .. }) => state_dir.join("cluster"),
+            (None, DefaultsProfile::Etcd) => format!("{name}.etcd").into(),
+            (None, DefaultsProfile::Own { state_dir, .. }) => state_dir.join("cluster"),
         }
     }
 
     /// The advertised URLs, which are the listening ones by default.
-    pub(super) fn advertised(
+    pub(super) fn advertised_urls(
         &self,
         name: &str,
-        listens: &[Url],
-        tls: &TlsFiles,
-    ) -> Result<Vec<Url>> {
-        match self.given(name) {
-            Some(urls) => url::list(urls, tls.is_on()),
+        listens: &[MemberUrl],
+        tls: &MemberTlsConfig,
+    ) -> Result<Vec<MemberUrl>> {
+        match self.explicit_value(name) {
+            Some(urls) => url::parse_url_list(urls, tls.is_enabled()),
             None => Ok(listens.to_vec()),
         }
     }
 
-    pub(super) fn cluster(&self, name: &str, own: &[Url]) -> Result<BTreeMap<String, Vec<Url>>> {
-        let Some(text) = self.given("initial-cluster") else {
+    pub(super) fn parse_initial_cluster(
+        &self,
+        name: &str,
+        own: &[MemberUrl],
+    ) -> Result<BTreeMap<String, Vec<MemberUrl>>> {
+        let Some(text) = self.explicit_value("initial-cluster") else {
             return Ok(BTreeMap::from([(name.into(), own.to_vec())]));
         };
-        let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+        let mut members: BTreeMap<String, Vec<MemberUrl>> = BTreeMap::new();
         for part in text.split(',').map(str::trim).filter(|p| !p.is_empty()) {
             let (name, url) = part.split_once('=').ok_or_else(|| {
-                Self::wrong("initial-cluster", part, "is not of the form NAME=URL")
+                Self::invalid_value_error("initial-cluster", part, "is not of the form NAME=URL")
             })?;
             members.entry(name.into()).or_default().push(url.parse()?);
         }
         Ok(members)
     }
 
-    pub(super) fn bootstrap(&self) -> Result<Bootstrap> {
-        match self.text("initial-cluster-state") {
-            "new" => Ok(Bootstrap::New),
-            "existing" => Ok(Bootstrap::Existing),
-            value => Err(Self::wrong(
+    pub(super) fn parse_initial_cluster_state(&self) -> Result<InitialClusterState> {
+        match self.value_or_default("initial-cluster-state") {
+            "new" => Ok(InitialClusterState::New),
+            "existing" => Ok(InitialClusterState::Existing),
+            value => Err(Self::invalid_value_error(
                 "initial-cluster-state",
                 value,
                 "is neither new nor existing",
@@ -224,23 +253,25 @@ impl Values<'_> {
         }
     }
 
-    pub(super) fn compaction(&self) -> Result<Compaction> {
+    pub(super) fn parse_auto_compaction(&self) -> Result<AutoCompaction> {
         let name = "auto-compaction-retention";
-        let length = self.text(name);
-        let wrong = || Self::wrong(name, length, "is not a retention");
+        let length = self.value_or_default(name);
+        let wrong = || Self::invalid_value_error(name, length, "is not a retention");
         if length == "0" {
-            return Ok(Compaction::Off);
+            return Ok(AutoCompaction::Off);
         }
-        match self.text("auto-compaction-mode") {
+        match self.value_or_default("auto-compaction-mode") {
             "periodic" => {
                 // A bare number is hours.
                 let hours = length.parse().ok().map(|hours: u32| hours * 3600);
                 let seconds = hours.map(|seconds| Duration::from_secs(seconds.into()));
                 let length = seconds.or_else(|| duration::parse(length));
-                Ok(Compaction::Periodic(length.ok_or_else(wrong)?))
+                Ok(AutoCompaction::Periodic(length.ok_or_else(wrong)?))
             }
-            "revision" => Ok(Compaction::Revisions(length.parse().map_err(|_| wrong())?)),
-            mode => Err(Self::wrong(
+            "revision" => Ok(AutoCompaction::Revisions(
+                length.parse().map_err(|_| wrong())?,
+            )),
+            mode => Err(Self::invalid_value_error(
                 "auto-compaction-mode",
                 mode,
                 "is neither periodic nor revision",
@@ -249,12 +280,14 @@ impl Values<'_> {
     }
 
     /// Warnings about flags without effect.
-    pub(super) fn notes(&self) -> Vec<String> {
-        let said =
-            |flag: &&server_flags::Flag| self.given(flag.name).is_some_and(|v| v != flag.default);
+    pub(super) fn ignored_flag_warnings(&self) -> Vec<String> {
+        let said = |flag: &&server_flags::ServerFlag| {
+            self.explicit_value(flag.name)
+                .is_some_and(|v| v != flag.default)
+        };
         let ignored = server_flags::FLAGS
             .iter()
-            .filter(|flag| flag.meaning == server_flags::Use::Ignored);
+            .filter(|flag| flag.meaning == server_flags::FlagSupport::Ignored);
         ignored
             .filter(said)
             .map(|flag| format!("--{} has no effect here", flag.name))

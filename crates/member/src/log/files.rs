@@ -9,19 +9,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use netpipe_base::{Error, create_private_dir};
-use netpipe_store::local::disk::Disk;
+use netpipe_store::local::disk::StorageFile;
 
 /// A directory of files. Created, renamed and removed files survive a power cut once
-/// [`Files::sync`] has returned; until then any of it may be undone.
-pub trait Files: Debug + Send + Sync + 'static {
+/// [`LogFileSystem::sync`] has returned; until then any of it may be undone.
+pub trait LogFileSystem: Debug + Send + Sync + 'static {
     /// Returns the names of all files, in any order.
-    fn names(&self) -> io::Result<Vec<String>>;
+    fn list_file_names(&self) -> io::Result<Vec<String>>;
 
     /// Opens a file that is there, to read and write.
-    fn open(&self, name: &str) -> io::Result<Box<dyn Disk>>;
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageFile>>;
 
     /// Makes an empty file, in the place of one that may be there.
-    fn create(&self, name: &str) -> io::Result<Box<dyn Disk>>;
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageFile>>;
 
     /// Gives a file another name, that of another file if there is one.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -37,17 +37,18 @@ pub trait Files: Debug + Send + Sync + 'static {
 
 /// A directory that nobody else has open as such.
 #[derive(Debug)]
-pub struct Directory {
+pub struct LogDirectory {
     path: PathBuf,
     /// Locked for as long as it is open.
     handle: File,
 }
 
-impl Directory {
+impl LogDirectory {
     /// Opens a directory, which it makes if need be (mode 0700), and locks it.
-    pub fn open(path: &Path) -> netpipe_base::Result<Self> {
+    pub fn create_and_lock(path: &Path) -> netpipe_base::Result<Self> {
         let failed = |error: io::Error| {
-            Error::failed(format!("cannot open the Raft log `{}`", path.display())).because(error)
+            Error::failed(format!("cannot open the Raft log `{}`", path.display()))
+                .with_cause(error)
         };
         create_private_dir(path).map_err(failed)?;
         let handle = File::open(path).map_err(failed)?;
@@ -60,7 +61,7 @@ impl Directory {
                 "the Raft log `{}` is in use by another process",
                 path.display()
             ))
-            .hint(
+            .with_hint(
                 "a member is running with this data directory: stop it, or specify another \
                 directory",
             )),
@@ -68,7 +69,7 @@ impl Directory {
         }
     }
 
-    fn file(&self, name: &str, options: &mut OpenOptions) -> io::Result<Box<dyn Disk>> {
+    fn open_file(&self, name: &str, options: &mut OpenOptions) -> io::Result<Box<dyn StorageFile>> {
         let file = options
             .read(true)
             .write(true)
@@ -78,19 +79,19 @@ impl Directory {
     }
 }
 
-impl Files for Directory {
-    fn names(&self) -> io::Result<Vec<String>> {
+impl LogFileSystem for LogDirectory {
+    fn list_file_names(&self) -> io::Result<Vec<String>> {
         fs::read_dir(&self.path)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect()
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn Disk>> {
-        self.file(name, &mut OpenOptions::new())
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
+        self.open_file(name, &mut OpenOptions::new())
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn Disk>> {
-        self.file(name, OpenOptions::new().create(true).truncate(true))
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
+        self.open_file(name, OpenOptions::new().create(true).truncate(true))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -17,28 +17,28 @@ use openraft::storage::IOFlushed;
 use openraft::type_config::TypeConfigExt;
 use tokio::runtime::Handle;
 
-use super::record::Kind;
-use super::state::State;
-use super::{Log, Shared, TypeConfig, again};
+use super::record::LogRecordKind;
+use super::state::RaftLogState;
+use super::{RaftLog, RaftLogInner, TypeConfig, clone_io_error};
 use crate::figures;
 
 /// As many entries are synced by the thread that also serves.
-const INLINE_MOST: u64 = 4;
+const MAX_INLINE_SYNC_ENTRIES: u64 = 4;
 /// A disk whose syncs take longer keeps too many others waiting.
-const INLINE_PACE: Duration = Duration::from_micros(700);
+const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_micros(700);
 /// How long the hint of what is committed may stay in memory; a process that is killed loses it.
-const HINT_AFTER: Duration = Duration::from_millis(20);
+const COMMIT_HINT_DELAY: Duration = Duration::from_millis(20);
 /// Records that are no entries are shorter.
-const SMALL: usize = 256;
+const MAX_NON_ENTRY_RECORD_BYTES: usize = 256;
 
-impl Log {
+impl RaftLog {
     /// Makes a change that is a record or two, and returns when it is on the disk.
-    pub(super) async fn durably(
+    pub(super) async fn update_and_sync(
         &self,
-        change: impl FnOnce(&mut State) -> io::Result<()>,
+        change: impl FnOnce(&mut RaftLogState) -> io::Result<()>,
     ) -> io::Result<()> {
         let (told, flushed) = TypeConfig::oneshot();
-        self.changed(|state| {
+        self.update_and_schedule_flush(|state| {
             change(state)?;
             state.waiters.0.push(IOFlushed::signal(told));
             Ok(true)
@@ -50,112 +50,126 @@ impl Log {
     }
 
     /// Makes a change that is a record or two; it is on the disk with whatever comes after.
-    pub(super) async fn changed(
+    pub(super) async fn update_and_schedule_flush(
         &self,
-        change: impl FnOnce(&mut State) -> io::Result<bool>,
+        change: impl FnOnce(&mut RaftLogState) -> io::Result<bool>,
     ) -> io::Result<()> {
         loop {
             let lacks = {
-                let mut state = self.0.state();
-                state.check()?;
-                let lacks = state.appender.lacks(Kind::Known, [SMALL, SMALL]);
+                let mut state = self.0.lock_state();
+                state.check_not_failed()?;
+                let lacks = state.appender.needed_preallocation_size(
+                    LogRecordKind::Known,
+                    [MAX_NON_ENTRY_RECORD_BYTES, MAX_NON_ENTRY_RECORD_BYTES],
+                );
                 if lacks.is_none() {
                     if change(&mut state)? {
                         drop(state);
-                        self.0.schedule();
+                        self.0.schedule_flush();
                     }
                     return Ok(());
                 }
                 lacks
             };
-            self.0.make_room(lacks.unwrap_or_default()).await?;
+            self.0
+                .preallocate_with_retries(lacks.unwrap_or_default())
+                .await?;
         }
     }
 }
 
-impl Shared {
+impl RaftLogInner {
     /// Starts a flush of the queued records, unless one is running.
-    pub(super) fn schedule(self: &Arc<Self>) {
+    pub(super) fn schedule_flush(self: &Arc<Self>) {
         {
-            let mut state = self.state();
+            let mut state = self.lock_state();
             if state.flushing || state.scheduled {
                 return;
             }
             state.scheduled = true;
         }
         match Handle::try_current() {
-            Ok(handle) if !self.settings.alone => drop(handle.spawn(flush_soon(self.due()))),
-            _ => self.flush_here(),
+            Ok(handle) if !self.settings.alone => {
+                drop(handle.spawn(yield_then_flush(self.flush_on_drop_guard())));
+            }
+            _ => self.flush_all_blocking(),
         }
     }
 
-    fn due(self: &Arc<Self>) -> Due {
-        Due(self.clone(), Self::flush_here)
+    fn flush_on_drop_guard(self: &Arc<Self>) -> RunOnDrop {
+        RunOnDrop(self.clone(), Self::flush_all_blocking)
     }
 
     /// Whether there is so little to write that handing it over would take longer.
-    fn is_light(&self) -> bool {
-        let state = self.state();
-        let quick = state.pace <= INLINE_PACE && !state.appender.begins_segment();
-        state.queued <= INLINE_MOST && quick
+    fn can_flush_inline(&self) -> bool {
+        let state = self.lock_state();
+        let quick =
+            state.pace <= MAX_INLINE_SYNC_LATENCY && !state.appender.has_queued_new_segment();
+        state.queued <= MAX_INLINE_SYNC_ENTRIES && quick
     }
 
     /// Flushes until nothing is left. Only its scheduler calls it.
-    fn flush_here(self: &Arc<Self>) {
+    fn flush_all_blocking(self: &Arc<Self>) {
         {
-            let mut state = self.state();
+            let mut state = self.lock_state();
             state.scheduled = false;
             state.flushing = true;
         }
         while self.flush_once(true) {}
-        self.look_after();
+        self.schedule_segment_maintenance();
     }
 
     /// Writes the queued records; returns whether there are more by then.
     fn flush_once(&self, sync: bool) -> bool {
-        let mut flush = self.state().flush();
-        let sync = sync || flush.is_awaited();
+        let mut flush = self.lock_state().take_pending_flush();
+        let sync = sync || flush.needs_sync();
         let begun = Instant::now();
         let result = flush.batch.write(&*self.files, flush.known.owner, sync);
-        let took = (sync || flush.batch.begins_segment()).then(|| begun.elapsed());
-        took.into_iter().for_each(|took| figures::SYNCS.took(took));
+        let took = (sync || flush.batch.has_new_segment()).then(|| begun.elapsed());
+        took.into_iter()
+            .for_each(|took| figures::LOG_SYNC_LATENCY.observe(took));
         let mut waiters = std::mem::take(&mut flush.waiters);
         let result = match result {
             Ok(()) => {
-                self.state().mark_written(&flush, took, self.settings.cache);
+                self.lock_state()
+                    .mark_written(&flush, took, self.settings.cache);
                 Ok(())
             }
             Err(error) => {
-                flush.batch.wipe();
-                let error = self.cannot_write(&error);
+                flush.batch.zero_first_record_header();
+                let error = self.cannot_write_error(&error);
                 tracing::error!("{error}");
-                waiters.0.extend(self.state().fail(&error).0);
-                self.find_last();
+                waiters
+                    .0
+                    .extend(self.lock_state().mark_failed_and_roll_back(&error).0);
+                self.reload_last_log_id();
                 Err(error)
             }
         };
-        waiters.tell(&result);
-        let mut state = self.state();
+        waiters.notify_all(&result);
+        let mut state = self.lock_state();
         state.flushing = state.failed.is_none() && state.dirty;
         state.flushing
     }
 
     /// Finds out which entry is the last one if that was forgotten.
-    fn find_last(&self) {
+    fn reload_last_log_id(&self) {
         let end = {
-            let state = self.state();
-            let unknown = state.entries.last().is_none() && state.entries.len() > 0;
-            unknown.then(|| state.entries.end())
+            let state = self.lock_state();
+            let unknown = state.entries.last_log_id().is_none() && state.entries.len() > 0;
+            unknown.then(|| state.entries.next_index())
         };
-        let last = end.and_then(|end| self.read(&(end - 1..end), u64::MAX).ok()?.pop());
+        let last = end.and_then(|end| self.read_entries(&(end - 1..end), u64::MAX).ok()?.pop());
         if let Some(last) = last {
-            self.state().entries.set_last(Some(last.log_id()));
+            self.lock_state()
+                .entries
+                .set_last_log_id(Some(last.log_id()));
         }
     }
 
     /// Names the log in an error of its disk. An error of kind [`io::ErrorKind::WouldBlock`] passes
     /// by itself: this process, or all, have too many open files.
-    pub(super) fn cannot_write(&self, error: &io::Error) -> io::Error {
+    pub(super) fn cannot_write_error(&self, error: &io::Error) -> io::Error {
         let path = self.files.path("");
         let path = path.trim_end_matches('/');
         let text = match error.kind() {
@@ -172,20 +186,20 @@ impl Shared {
     }
 
     /// Has the hint of what is committed written soon, if nothing else is.
-    pub(super) fn hint_later(self: &Arc<Self>) {
-        if self.settings.alone || std::mem::replace(&mut self.state().timer, true) {
+    pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
+        if self.settings.alone || std::mem::replace(&mut self.lock_state().timer, true) {
             return;
         }
         match Handle::try_current() {
-            Ok(handle) => drop(handle.spawn(write_hint(Arc::downgrade(self)))),
-            Err(_) => self.state().timer = false,
+            Ok(handle) => drop(handle.spawn(write_commit_hint_after_delay(Arc::downgrade(self)))),
+            Err(_) => self.lock_state().timer = false,
         }
     }
 
     /// Writes the hint if nobody else is about to; returns whether it is done with.
-    fn write_hint(self: &Arc<Self>) -> bool {
+    fn try_write_commit_hint(self: &Arc<Self>) -> bool {
         {
-            let mut state = self.state();
+            let mut state = self.lock_state();
             if !state.hint || state.failed.is_some() {
                 state.timer = false;
                 return true;
@@ -198,7 +212,7 @@ impl Shared {
         }
         // It is not synced: a power cut may take it.
         if self.flush_once(false) {
-            self.flush_here();
+            self.flush_all_blocking();
         }
         true
     }
@@ -206,49 +220,57 @@ impl Shared {
 
 /// Something that has to be done, and is done when this is dropped: at the latest when the runtime
 /// ends that was to do it.
-pub(super) struct Due(pub(super) Arc<Shared>, pub(super) fn(&Arc<Shared>));
+pub(super) struct RunOnDrop(
+    pub(super) Arc<RaftLogInner>,
+    pub(super) fn(&Arc<RaftLogInner>),
+);
 
-impl Drop for Due {
+impl Drop for RunOnDrop {
     fn drop(&mut self) {
         (self.1)(&self.0);
     }
 }
 
 /// Flushes when all that could run has run.
-async fn flush_soon(due: Due) {
+async fn yield_then_flush(due: RunOnDrop) {
     // The first time what has come in is read, the second time it is acted upon.
     for _ in 0..2 {
         tokio::task::yield_now().await;
     }
-    if due.0.is_light() {
+    if due.0.can_flush_inline() {
         drop(due);
     } else {
         tokio::task::spawn_blocking(move || drop(due));
     }
 }
 
-async fn write_hint(shared: Weak<Shared>) {
+async fn write_commit_hint_after_delay(shared: Weak<RaftLogInner>) {
     loop {
-        tokio::time::sleep(HINT_AFTER).await;
-        if shared.upgrade().is_none_or(|shared| shared.write_hint()) {
+        tokio::time::sleep(COMMIT_HINT_DELAY).await;
+        if shared
+            .upgrade()
+            .is_none_or(|shared| shared.try_write_commit_hint())
+        {
             return;
         }
     }
 }
 
-impl Drop for Shared {
+impl Drop for RaftLogInner {
     /// Writes what nobody waits for.
     fn drop(&mut self) {
         let wanted = {
-            let state = self.state();
+            let state = self.lock_state();
             state.failed.is_none() && (state.dirty || state.hint)
         };
         if wanted {
             self.flush_once(true);
         }
-        let waiters = std::mem::take(&mut self.state().waiters);
+        let waiters = std::mem::take(&mut self.lock_state().waiters);
         if !waiters.0.is_empty() {
-            waiters.tell(&Err(again(&io::Error::other("the Raft log was closed"))));
+            waiters.notify_all(&Err(clone_io_error(&io::Error::other(
+                "the Raft log was closed",
+            ))));
         }
     }
 }

@@ -35,11 +35,11 @@ use std::time::Duration;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use serde::{Deserialize, Serialize};
 
-use self::files::{Directory, Files};
-use self::record::Kind;
-use self::state::State;
+use self::files::{LogDirectory, LogFileSystem};
+use self::record::LogRecordKind;
+use self::state::RaftLogState;
 use super::{MemberId, TypeConfig};
-use netpipe_base::{Context as _, Error, locked};
+use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 
 type Entry = EntryOf<TypeConfig>;
 type LogId = LogIdOf<TypeConfig>;
@@ -47,24 +47,24 @@ type Vote = VoteOf<TypeConfig>;
 
 /// The log. Clones are of one log; it is closed when the last of them is dropped.
 #[derive(Debug, Clone)]
-pub struct Log(Arc<Shared>);
+pub struct RaftLog(Arc<RaftLogInner>);
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
-    files: Arc<dyn Files>,
-    settings: Settings,
+struct RaftLogInner {
+    state: Mutex<RaftLogState>,
+    files: Arc<dyn LogFileSystem>,
+    settings: RaftLogSettings,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct LogOwner {
     pub cluster: u64,
     pub member: MemberId,
 }
 
 /// How the log goes about its work. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Settings {
+pub struct RaftLogSettings {
     /// The size of a segment. The disk takes up to two more than the entries need.
     pub segment: u64,
     /// The size of the first segment, for which a new member has to wait.
@@ -75,7 +75,7 @@ pub struct Settings {
     pub alone: bool,
 }
 
-impl Default for Settings {
+impl Default for RaftLogSettings {
     fn default() -> Self {
         Self {
             segment: 16 << 20,
@@ -87,13 +87,13 @@ impl Default for Settings {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Status {
+pub struct RaftLogStatus {
     pub entries: usize,
     pub segments: usize,
     /// Their size on the disk in bytes, including spare ones.
     pub bytes: u64,
     /// The syncs since it was opened.
-    pub syncs: Syncs,
+    pub syncs: SyncStats,
     /// Why there is no room to grow. The log takes what fits into the last segment yet, so no
     /// more should be asked of it than what makes room.
     pub full: Option<String>,
@@ -104,7 +104,7 @@ pub struct Status {
 /// How many syncs there were and how long they took, as etcd counts them
 /// (`etcd_disk_wal_fsync_duration_seconds`, server/storage/wal/metrics.go).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Syncs {
+pub struct SyncStats {
     pub count: u64,
     pub entries: u64,
     /// How long all of them took, the writes before them included.
@@ -115,36 +115,42 @@ pub struct Syncs {
 
 /// All that a log says, but its entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Known {
+struct LogMetadata {
     /// A random number. It makes the sums of what follows others than those of whatever was once
     /// written behind the same records, and lost.
     salt: u64,
-    owner: Option<Owner>,
+    owner: Option<LogOwner>,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
 }
 
-impl Known {
+impl LogMetadata {
     /// The same with another salt.
-    fn anew(&self) -> Self {
+    fn with_new_salt(&self) -> Self {
         Self {
-            salt: segment::random(),
+            salt: segment::random_salt(),
             ..self.clone()
         }
     }
 }
 
-impl Log {
+impl RaftLog {
     /// Opens the log in a directory, which is made if it is not there.
     pub fn open(dir: &Path) -> netpipe_base::Result<Self> {
-        Self::open_with(Arc::new(Directory::open(dir)?), Settings::default())
+        Self::open_with_settings(
+            Arc::new(LogDirectory::create_and_lock(dir)?),
+            RaftLogSettings::default(),
+        )
     }
 
     /// Opens the log in a directory of one's own.
-    pub fn open_with(files: Arc<dyn Files>, settings: Settings) -> netpipe_base::Result<Self> {
-        let state = recover::open(&*files, &settings)?;
-        let shared = Shared {
+    pub fn open_with_settings(
+        files: Arc<dyn LogFileSystem>,
+        settings: RaftLogSettings,
+    ) -> netpipe_base::Result<Self> {
+        let state = recover::replay_or_create_log(&*files, &settings)?;
+        let shared = RaftLogInner {
             state: Mutex::new(state),
             files,
             settings,
@@ -152,28 +158,28 @@ impl Log {
         Ok(Self(Arc::new(shared)))
     }
 
-    pub fn owner(&self) -> Option<Owner> {
-        self.0.state().known.owner
+    pub fn owner(&self) -> Option<LogOwner> {
+        self.0.lock_state().known.owner
     }
 
     /// Makes it a member's, durably; does nothing if it is that member's already.
-    pub async fn claim(&self, owner: Owner) -> netpipe_base::Result<()> {
+    pub async fn persist_owner(&self, owner: LogOwner) -> netpipe_base::Result<()> {
         match self.owner() {
             Some(found) if found == owner => return Ok(()),
-            Some(found) => return Err(self.belongs_to(found, owner)),
+            Some(found) => return Err(self.wrong_owner_error(found, owner)),
             None => {}
         }
-        let claimed = self.durably(|state| {
+        let claimed = self.update_and_sync(|state| {
             state.known.owner = Some(owner);
-            let known = state.known.anew();
-            state.push(Kind::Known, &known)
+            let known = state.known.with_new_salt();
+            state.queue_record(LogRecordKind::Known, &known)
         });
         claimed
             .await
-            .or_failed(|| format!("cannot write the Raft log `{}`", self.path()))
+            .or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
-    fn belongs_to(&self, found: Owner, wanted: Owner) -> Error {
+    fn wrong_owner_error(&self, found: LogOwner, wanted: LogOwner) -> Error {
         Error::conflict(format!(
             "the Raft log `{}` belongs to member {:x} of cluster {:x}, and this is member {:x} of \
              cluster {:x}",
@@ -183,20 +189,20 @@ impl Log {
             wanted.member,
             wanted.cluster
         ))
-        .hint("specify the data directory of this member, or an empty one")
+        .with_hint("specify the data directory of this member, or an empty one")
     }
 
     /// Whether nothing was ever written to it: the member is new, or its directory was wiped.
     pub fn is_new(&self) -> bool {
-        let state = self.0.state();
+        let state = self.0.lock_state();
         let known = &state.known;
         state.entries.len() == 0 && known.purged.is_none() && known.vote.is_none()
     }
 
-    pub fn status(&self) -> Status {
-        let state = self.0.state();
-        let (segments, bytes) = state.appender.extent();
-        Status {
+    pub fn status(&self) -> RaftLogStatus {
+        let state = self.0.lock_state();
+        let (segments, bytes) = state.appender.segment_count_and_bytes();
+        RaftLogStatus {
             entries: state.entries.len(),
             segments,
             bytes,
@@ -207,19 +213,19 @@ impl Log {
     }
 
     /// How many bytes there are for records yet, if the disk is full.
-    pub fn last_room(&self) -> Option<u64> {
-        let state = self.0.state();
-        state.full.is_some().then(|| state.appender.room())
+    pub fn bytes_left_if_disk_full(&self) -> Option<u64> {
+        let state = self.0.lock_state();
+        state.full.is_some().then(|| state.appender.free_bytes())
     }
 
     /// Looks whether a full disk has room again.
-    pub fn look_for_room(&self) {
-        self.0.look_after();
+    pub fn retry_preallocation(&self) {
+        self.0.schedule_segment_maintenance();
     }
 
     /// Says that this member ends: nothing waits for room any more.
-    pub fn stop(&self) {
-        self.0.state().stopped = true;
+    pub fn stop_waiting_for_space(&self) {
+        self.0.lock_state().stopped = true;
     }
 
     fn path(&self) -> String {
@@ -227,13 +233,13 @@ impl Log {
     }
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
+impl RaftLogInner {
+    fn lock_state(&self) -> MutexGuard<'_, RaftLogState> {
+        lock_ignoring_poison(&self.state)
     }
 }
 
 /// An error like another one, for the next who has to be told.
-fn again(error: &io::Error) -> io::Error {
+fn clone_io_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }

@@ -6,40 +6,44 @@ use std::sync::Arc;
 
 use openraft::entry::RaftEntry;
 
-use super::entries::Place;
-use super::files::Files;
-use super::record::{self, Kind};
-use super::segment::{Segment, damaged};
-use super::{Entry, Shared};
+use super::entries::RecordLocation;
+use super::files::LogFileSystem;
+use super::record::{self, LogRecordKind};
+use super::segment::{LogSegment, corrupt_log_error};
+use super::{Entry, RaftLogInner};
 
 /// As much is read at once.
-const SPAN: u32 = 256 << 10;
+const MAX_READ_BYTES: u32 = 256 << 10;
 
-struct Span {
-    segment: Arc<Segment>,
-    places: Vec<Place>,
+struct SegmentReadSpan {
+    segment: Arc<LogSegment>,
+    places: Vec<RecordLocation>,
 }
 
-impl Shared {
+impl RaftLogInner {
     /// Returns the entries of a range as far as there are any; with a limit of bytes only the
     /// first, but one at least.
-    pub(super) fn read(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
+    pub(super) fn read_entries(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let (spans, mut cached, first) = {
-            let state = self.state();
-            let (places, cached) = state.entries.range(range, limit);
+            let state = self.lock_state();
+            let (places, cached) = state.entries.lookup_range(range, limit);
             if places.is_empty() {
                 return Ok(cached);
             }
-            let first = state.entries.first().unwrap_or_default().max(range.start);
+            let first = state
+                .entries
+                .first_index()
+                .unwrap_or_default()
+                .max(range.start);
             (
-                spans(&places, |number| state.appender.segment(number))?,
+                group_into_read_spans(&places, |number| state.appender.find_segment(number))?,
                 cached,
                 first,
             )
         };
         let mut entries = Vec::with_capacity(spans.iter().map(|span| span.places.len()).sum());
         for span in &spans {
-            span.read(&*self.files, &mut entries)?;
+            span.read_entries(&*self.files, &mut entries)?;
         }
         let whole = (first..)
             .zip(&entries)
@@ -55,17 +59,20 @@ impl Shared {
 }
 
 /// Groups places that are near each other.
-fn spans(places: &[Place], segment: impl Fn(u32) -> Option<Arc<Segment>>) -> io::Result<Vec<Span>> {
-    let near = |first: &Place, place: &Place| {
-        place.segment == first.segment && place.offset - first.offset + place.len <= SPAN
+fn group_into_read_spans(
+    places: &[RecordLocation],
+    segment: impl Fn(u32) -> Option<Arc<LogSegment>>,
+) -> io::Result<Vec<SegmentReadSpan>> {
+    let near = |first: &RecordLocation, place: &RecordLocation| {
+        place.segment == first.segment && place.offset - first.offset + place.len <= MAX_READ_BYTES
     };
-    let mut spans: Vec<Span> = Vec::new();
+    let mut spans: Vec<SegmentReadSpan> = Vec::new();
     for place in places {
         match spans.last_mut() {
             Some(span) if span.places.first().is_some_and(|first| near(first, place)) => {
                 span.places.push(*place);
             }
-            _ => spans.push(Span {
+            _ => spans.push(SegmentReadSpan {
                 segment: segment(place.segment)
                     .ok_or_else(|| io::Error::other("a segment of the Raft log is missing"))?,
                 places: vec![*place],
@@ -75,8 +82,8 @@ fn spans(places: &[Place], segment: impl Fn(u32) -> Option<Arc<Segment>>) -> io:
     Ok(spans)
 }
 
-impl Span {
-    fn read(&self, files: &dyn Files, entries: &mut Vec<Entry>) -> io::Result<()> {
+impl SegmentReadSpan {
+    fn read_entries(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.places.first(), self.places.last()) else {
             return Ok(());
         };
@@ -85,23 +92,23 @@ impl Span {
         self.segment.disk.read(first.offset.into(), &mut bytes)?;
         for place in &self.places {
             let at = usize::try_from(place.offset - first.offset).map_err(io::Error::other)?;
-            let seed = self.segment.seed(place.offset.into());
+            let seed = self.segment.checksum_seed(place.offset.into());
             let entry = bytes
                 .get(at..)
                 .and_then(|bytes| record::parse(bytes, place.segment, seed))
-                .filter(|record| record.kind == Kind::Entry)
+                .filter(|record| record.kind == LogRecordKind::Entry)
                 .and_then(|record| postcard::from_bytes(record.body).ok());
-            entries.push(entry.ok_or_else(|| self.damaged(files, *place))?);
+            entries.push(entry.ok_or_else(|| self.corrupt_entry_error(files, *place))?);
         }
         Ok(())
     }
 
-    fn damaged(&self, files: &dyn Files, place: Place) -> io::Error {
-        let name = Segment::name(self.segment.number);
+    fn corrupt_entry_error(&self, files: &dyn LogFileSystem, place: RecordLocation) -> io::Error {
+        let name = LogSegment::file_name(self.segment.number);
         let why = "an entry is damaged";
         io::Error::new(
             io::ErrorKind::InvalidData,
-            damaged(files, &name, place.offset.into(), why),
+            corrupt_log_error(files, &name, place.offset.into(), why),
         )
     }
 }

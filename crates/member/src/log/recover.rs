@@ -5,87 +5,121 @@ use std::io;
 use std::sync::Arc;
 
 use super::appender::Appender;
-use super::entries::{Entries, Place};
-use super::files::Files;
-use super::record::{self, Kind, Record, position};
-use super::segment::{FIRST, Segment, Spare, cannot_read, damaged, unknown};
-use super::state::State;
-use super::upkeep::{spare_name, spare_number};
-use super::{Known, LogId, Settings};
+use super::entries::{EntryIndex, RecordLocation};
+use super::files::LogFileSystem;
+use super::record::{self, LogRecord, LogRecordKind, pack_position};
+use super::segment::{
+    FIRST_RECORD_OFFSET, LogSegment, PreallocatedSegment, cannot_read_error, corrupt_log_error,
+    unknown_record_kind_error,
+};
+use super::state::RaftLogState;
+use super::upkeep::{parse_preallocated_number, preallocated_file_name};
+use super::{LogId, LogMetadata, RaftLogSettings};
 use netpipe_base::Error;
 
-pub(super) fn open(files: &dyn Files, settings: &Settings) -> netpipe_base::Result<State> {
-    let names = files.names().map_err(|e| cannot_read(files, "", e))?;
-    let mut numbers: Vec<u32> = names.iter().filter_map(|n| Segment::number(n)).collect();
+pub(super) fn replay_or_create_log(
+    files: &dyn LogFileSystem,
+    settings: &RaftLogSettings,
+) -> netpipe_base::Result<RaftLogState> {
+    let names = files
+        .list_file_names()
+        .map_err(|e| cannot_read_error(files, "", e))?;
+    let mut numbers: Vec<u32> = names
+        .iter()
+        .filter_map(|n| LogSegment::number_from_file_name(n))
+        .collect();
     numbers.sort_unstable();
     let mut spare = names
         .iter()
-        .filter_map(|n| spare_number(n))
+        .filter_map(|n| parse_preallocated_number(n))
         .max()
         .unwrap_or(0);
     if numbers.is_empty() {
         spare += 1;
-        begin(files, spare_name(spare), settings.first)
-            .map_err(|error| cannot_begin(files, error))?;
+        create_first_segment(files, preallocated_file_name(spare), settings.first)
+            .map_err(|error| cannot_write_error(files, error))?;
         numbers.push(1);
     }
-    let mut log = Replay::new(files);
+    let mut log = ReplayState::new(files);
     for number in numbers {
-        log.segment(number)?;
+        log.replay_segment(number)?;
     }
-    let mut state = log.finish(settings.segment, spare)?;
-    state.appender.spares = spares(files, &names, settings.segment);
+    let mut state = log.verify_sync_and_finish(settings.segment, spare)?;
+    state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment);
     // So that nothing which is behind the end, and which may have been whole once, ever follows
     // what is written now.
-    let known = record::encode(Kind::Known, &state.known.anew());
+    let known = record::encode(LogRecordKind::Known, &state.known.with_new_salt());
     known
         .and_then(|bytes| {
-            if let Some(size) = state.appender.lacks(Kind::Known, [bytes.len()]) {
+            if let Some(size) = state
+                .appender
+                .needed_preallocation_size(LogRecordKind::Known, [bytes.len()])
+            {
                 state.spare += 1;
-                let spare = Spare::create(files, spare_name(state.spare), size)?;
+                let spare =
+                    PreallocatedSegment::create(files, preallocated_file_name(state.spare), size)?;
                 state.appender.spares.push(spare);
             }
-            state.appender.push(Kind::Known, &bytes, &state.known)
+            state
+                .appender
+                .queue_record(LogRecordKind::Known, &bytes, &state.known)
         })
-        .map_err(|error| cannot_begin(files, error))?;
-    state.retire();
+        .map_err(|error| cannot_write_error(files, error))?;
+    state.retire_unused_segments();
     Ok(state)
 }
 
-fn begin(files: &dyn Files, spare: String, size: u64) -> io::Result<()> {
+fn create_first_segment(files: &dyn LogFileSystem, spare: String, size: u64) -> io::Result<()> {
     let name = spare.clone();
-    let segment = Segment::of(Spare::create(files, spare, size)?, 1);
-    let mut known = record::encode(Kind::Known, &Known::default().anew())?;
-    record::seal(&mut known, 0, 0, 1, segment.seed(FIRST));
-    segment.write_head(None)?;
-    segment.disk.write(FIRST, &known)?;
+    let segment =
+        LogSegment::from_preallocated(PreallocatedSegment::create(files, spare, size)?, 1);
+    let mut known = record::encode(
+        LogRecordKind::Known,
+        &LogMetadata::default().with_new_salt(),
+    )?;
+    record::fill_header_and_checksum(
+        &mut known,
+        0,
+        0,
+        1,
+        segment.checksum_seed(FIRST_RECORD_OFFSET),
+    );
+    segment.write_header(None)?;
+    segment.disk.write(FIRST_RECORD_OFFSET, &known)?;
     segment.disk.sync()?;
-    files.rename(&name, &Segment::name(1))?;
+    files.rename(&name, &LogSegment::file_name(1))?;
     files.sync()
 }
 
-fn cannot_begin(files: &dyn Files, error: io::Error) -> Error {
+fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
     let full = error.kind() == io::ErrorKind::StorageFull;
     let path = files.path("");
     let error = Error::failed(format!(
         "cannot write the Raft log `{}`",
         path.trim_end_matches('/')
     ))
-    .because(error);
+    .with_cause(error);
     if full {
-        error.hint("the disk is full: free some space and try again")
+        error.with_hint("the disk is full: free some space and try again")
     } else {
         error
     }
 }
 
 /// Opens the spares that are as they should be, and removes the others.
-fn spares(files: &dyn Files, names: &[String], size: u64) -> Vec<Spare> {
+fn reuse_or_delete_preallocated(
+    files: &dyn LogFileSystem,
+    names: &[String],
+    size: u64,
+) -> Vec<PreallocatedSegment> {
     let mut spares = Vec::new();
-    for name in names.iter().filter(|name| spare_number(name).is_some()) {
+    for name in names
+        .iter()
+        .filter(|name| parse_preallocated_number(name).is_some())
+    {
         let usable = files.open(name).ok().filter(|_| spares.is_empty());
         match usable.filter(|disk| disk.len().is_ok_and(|len| len == size)) {
-            Some(disk) => spares.push(Spare {
+            Some(disk) => spares.push(PreallocatedSegment {
                 name: name.clone(),
                 size,
                 disk,
@@ -97,79 +131,92 @@ fn spares(files: &dyn Files, names: &[String], size: u64) -> Vec<Spare> {
 }
 
 /// The state that results from the segments read so far.
-struct Replay<'f> {
-    files: &'f dyn Files,
-    segments: BTreeMap<u32, Arc<Segment>>,
-    known: Known,
-    entries: Entries,
+struct ReplayState<'f> {
+    files: &'f dyn LogFileSystem,
+    segments: BTreeMap<u32, Arc<LogSegment>>,
+    known: LogMetadata,
+    entries: EntryIndex,
     /// The sum of the last record; `None` if it is in a segment that is no more.
     chain: Option<u64>,
     bytes: Vec<u8>,
     tail: usize,
 }
 
-impl<'f> Replay<'f> {
-    fn new(files: &'f dyn Files) -> Self {
+impl<'f> ReplayState<'f> {
+    fn new(files: &'f dyn LogFileSystem) -> Self {
         Self {
             files,
             segments: BTreeMap::new(),
-            known: Known::default(),
-            entries: Entries::default(),
+            known: LogMetadata::default(),
+            entries: EntryIndex::default(),
             chain: None,
             bytes: Vec::new(),
             tail: 0,
         }
     }
 
-    fn damaged(&self, segment: u32, offset: usize, why: &str) -> Error {
-        damaged(self.files, &Segment::name(segment), offset as u64, why)
+    fn corrupt_log_error(&self, segment: u32, offset: usize, why: &str) -> Error {
+        corrupt_log_error(
+            self.files,
+            &LogSegment::file_name(segment),
+            offset as u64,
+            why,
+        )
     }
 
-    fn segment(&mut self, number: u32) -> netpipe_base::Result<()> {
+    fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
         let before = self.segments.keys().next_back().copied();
         if let Some(before) = before.filter(|before| before + 1 != number) {
-            return Err(self.damaged(before + 1, 0, "the file is missing"));
+            return Err(self.corrupt_log_error(before + 1, 0, "the file is missing"));
         }
-        let segment = Arc::new(Segment::open(self.files, number)?);
-        let name = Segment::name(number);
-        let cannot = |error| cannot_read(self.files, &name, error);
+        let segment = Arc::new(LogSegment::open(self.files, number)?);
+        let name = LogSegment::file_name(number);
+        let cannot = |error| cannot_read_error(self.files, &name, error);
         let size = usize::try_from(segment.size).map_err(|e| cannot(io::Error::other(e)))?;
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.resize(size, 0);
         segment.disk.read(0, &mut bytes).map_err(cannot)?;
-        let first = record_at(&bytes, &segment, FIRST as usize);
-        let Some(first) = first.filter(|record| record.kind == Kind::Known) else {
-            return Err(self.damaged(number, FIRST as usize, "the first record is incomplete"));
+        let first = parse_record_at(&bytes, &segment, FIRST_RECORD_OFFSET as usize);
+        let Some(first) = first.filter(|record| record.kind == LogRecordKind::Known) else {
+            return Err(self.corrupt_log_error(
+                number,
+                FIRST_RECORD_OFFSET as usize,
+                "the first record is incomplete",
+            ));
         };
         // A segment is begun when the one before it is whole and synced.
         if let (Some(before), Some(chain)) = (before, self.chain)
             && first.before != chain
         {
-            return Err(self.damaged(before, self.tail, WRONG_SUM));
+            return Err(self.corrupt_log_error(before, self.tail, BAD_CHECKSUM_MESSAGE));
         }
         self.chain = Some(first.before);
-        self.records(&segment, &bytes)?;
+        self.replay_records(&segment, &bytes)?;
         self.bytes = bytes;
         self.segments.insert(number, segment);
         Ok(())
     }
 
     /// Reads the records of a segment up to the first that is not there.
-    fn records(&mut self, segment: &Segment, bytes: &[u8]) -> netpipe_base::Result<()> {
-        self.tail = FIRST as usize;
-        while let Some(record) = record_at(bytes, segment, self.tail)
+    fn replay_records(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
+        self.tail = FIRST_RECORD_OFFSET as usize;
+        while let Some(record) = parse_record_at(bytes, segment, self.tail)
             && self.chain == Some(record.before)
         {
-            let place = Place {
+            let place = RecordLocation {
                 segment: segment.number,
                 offset: u32::try_from(self.tail).unwrap_or(u32::MAX),
                 len: u32::try_from(record.len).unwrap_or(u32::MAX),
             };
-            if record.kind == Kind::Unknown {
-                return Err(unknown(self.files, segment.number, self.tail));
+            if record.kind == LogRecordKind::Unknown {
+                return Err(unknown_record_kind_error(
+                    self.files,
+                    segment.number,
+                    self.tail,
+                ));
             }
-            self.take(&record, place).ok_or_else(|| {
-                self.damaged(segment.number, self.tail, "a record is invalid there")
+            self.apply_record(&record, place).ok_or_else(|| {
+                self.corrupt_log_error(segment.number, self.tail, "a record is invalid there")
             })?;
             self.chain = Some(record.sum);
             self.tail += record.len;
@@ -178,96 +225,107 @@ impl<'f> Replay<'f> {
     }
 
     /// Makes the change that a record tells of; `None` if it cannot be.
-    fn take(&mut self, record: &Record<'_>, place: Place) -> Option<()> {
+    fn apply_record(&mut self, record: &LogRecord<'_>, place: RecordLocation) -> Option<()> {
         let body = record.body;
         match record.kind {
-            Kind::Known => {
+            LogRecordKind::Known => {
                 self.known = postcard::from_bytes(body).ok()?;
                 self.known
                     .purged
                     .into_iter()
                     .for_each(|id| self.entries.purge(id));
             }
-            Kind::Entry => {
+            LogRecordKind::Entry => {
                 // An entry begins with its id.
                 let (id, _) = postcard::take_from_bytes::<LogId>(body).ok()?;
-                if !self.entries.expects(id.index, None) {
+                if !self.entries.is_next_index(id.index, None) {
                     return None;
                 }
                 self.entries.push(id, place, None);
             }
-            Kind::Vote => self.known.vote = Some(postcard::from_bytes(body).ok()?),
-            Kind::Committed => self.known.committed = postcard::from_bytes(body).ok()?,
-            Kind::Truncated => {
+            LogRecordKind::Vote => self.known.vote = Some(postcard::from_bytes(body).ok()?),
+            LogRecordKind::Committed => self.known.committed = postcard::from_bytes(body).ok()?,
+            LogRecordKind::Truncated => {
                 let last: Option<LogId> = postcard::from_bytes(body).ok()?;
-                self.entries.cut(last.map_or(0, |id| id.index + 1), last);
+                self.entries
+                    .truncate(last.map_or(0, |id| id.index + 1), last);
             }
-            Kind::Purged => {
+            LogRecordKind::Purged => {
                 let until = postcard::from_bytes(body).ok()?;
                 self.known.purged = Some(until);
                 self.entries.purge(until);
             }
-            Kind::Unknown => return None,
+            LogRecordKind::Unknown => return None,
         }
         Some(())
     }
 
     /// Cuts a torn tail off, or says that it is none; returns the log.
-    fn finish(mut self, size: u64, spare: u64) -> netpipe_base::Result<State> {
+    fn verify_sync_and_finish(
+        mut self,
+        size: u64,
+        spare: u64,
+    ) -> netpipe_base::Result<RaftLogState> {
         let Some((&number, last)) = self.segments.last_key_value() else {
-            return Err(self.damaged(1, 0, "the file is missing"));
+            return Err(self.corrupt_log_error(1, 0, "the file is missing"));
         };
-        if durable_beyond(&self.bytes, last, self.tail) {
-            return Err(self.damaged(number, self.tail, WRONG_SUM));
+        if was_synced_beyond_offset(&self.bytes, last, self.tail) {
+            return Err(self.corrupt_log_error(number, self.tail, BAD_CHECKSUM_MESSAGE));
         }
-        self.check_begin()?;
+        self.check_first_segment_present()?;
         // A killed process leaves data that is written and not synced, but readers take it for
         // durable.
-        let name = Segment::name(number);
+        let name = LogSegment::file_name(number);
         last.disk
             .sync()
             .and_then(|()| self.files.sync())
-            .map_err(|error| cannot_read(self.files, &name, error))?;
-        let last_id = self.entries.last().or(self.known.purged);
+            .map_err(|error| cannot_read_error(self.files, &name, error))?;
+        let last_id = self.entries.last_log_id().or(self.known.purged);
         if self.known.committed > last_id {
             self.known.committed = last_id;
         }
         let (last, tail) = (last.clone(), self.tail as u64);
         let chain = self.chain.unwrap_or_default();
         let appender = Appender::new(self.segments, last, tail, chain, size);
-        Ok(State::new(self.known, self.entries, appender, spare))
+        Ok(RaftLogState::new(self.known, self.entries, appender, spare))
     }
 
-    fn check_begin(&self) -> netpipe_base::Result<()> {
+    fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
         let expected = self.known.purged.map_or(0, |id| id.index + 1);
         let oldest = self.segments.keys().next().copied().unwrap_or(1);
-        let found = self.entries.first().unwrap_or(expected);
+        let found = self.entries.first_index().unwrap_or(expected);
         if found > expected && oldest > 1 {
-            return Err(self.damaged(oldest - 1, 0, "the file is missing"));
+            return Err(self.corrupt_log_error(oldest - 1, 0, "the file is missing"));
         }
         Ok(())
     }
 }
 
-const WRONG_SUM: &str = "the checksum of a record is wrong";
+const BAD_CHECKSUM_MESSAGE: &str = "the checksum of a record is wrong";
 
-fn record_at<'b>(bytes: &'b [u8], segment: &Segment, offset: usize) -> Option<Record<'b>> {
+fn parse_record_at<'b>(
+    bytes: &'b [u8],
+    segment: &LogSegment,
+    offset: usize,
+) -> Option<LogRecord<'b>> {
     record::parse(
         bytes.get(offset..)?,
         segment.number,
-        segment.seed(offset as u64),
+        segment.checksum_seed(offset as u64),
     )
 }
 
 /// Whether a record behind an offset proves that more than what is before it was durable.
-fn durable_beyond(bytes: &[u8], segment: &Segment, offset: usize) -> bool {
-    let end = position(segment.number, offset as u64);
-    let blocks = bytes.chunks(BLANK.len()).zip((0..).step_by(BLANK.len()));
+fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
+    let end = pack_position(segment.number, offset as u64);
+    let blocks = bytes
+        .chunks(ZERO_BLOCK.len())
+        .zip((0..).step_by(ZERO_BLOCK.len()));
     blocks
-        .filter(|(block, at)| at + block.len() > offset && *block != &BLANK[..block.len()])
+        .filter(|(block, at)| at + block.len() > offset && *block != &ZERO_BLOCK[..block.len()])
         .flat_map(|(block, at)| (at.max(offset.next_multiple_of(8))..at + block.len()).step_by(8))
-        .filter_map(|at| record_at(bytes, segment, at))
+        .filter_map(|at| parse_record_at(bytes, segment, at))
         .any(|record| record.durable > end)
 }
 
-static BLANK: [u8; 4096] = [0; 4096];
+static ZERO_BLOCK: [u8; 4096] = [0; 4096];

@@ -15,36 +15,36 @@ use std::io;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Owner;
-use super::files::Files;
+use super::LogOwner;
+use super::files::LogFileSystem;
 use netpipe_base::Error;
-use netpipe_store::local::disk::Disk;
+use netpipe_store::local::disk::StorageFile;
 
 /// The version of the layout that this netpipe writes and reads.
-const FORMAT: u32 = 1;
-pub(super) const FIRST: u64 = 512;
+const FORMAT_VERSION: u32 = 1;
+pub(super) const FIRST_RECORD_OFFSET: u64 = 512;
 const MAGIC: &[u8; 8] = b"netplog\n";
-const HEAD: usize = 56;
+const HEADER_BYTES: usize = 56;
 
 #[derive(Debug)]
-pub(super) struct Segment {
+pub(super) struct LogSegment {
     /// Its number; each has one more than that before it.
     pub(super) number: u32,
     pub(super) size: u64,
     /// A random number, another one each time that a file becomes a segment.
     salt: u64,
-    pub(super) disk: Box<dyn Disk>,
+    pub(super) disk: Box<dyn StorageFile>,
 }
 
 #[derive(Debug)]
-pub(super) struct Spare {
+pub(super) struct PreallocatedSegment {
     pub(super) name: String,
     pub(super) size: u64,
-    pub(super) disk: Box<dyn Disk>,
+    pub(super) disk: Box<dyn StorageFile>,
 }
 
-impl Spare {
-    pub(super) fn create(files: &dyn Files, name: String, size: u64) -> io::Result<Self> {
+impl PreallocatedSegment {
+    pub(super) fn create(files: &dyn LogFileSystem, name: String, size: u64) -> io::Result<Self> {
         let made = files.create(&name).and_then(|disk| {
             disk.set_len(size)?;
             disk.sync()?;
@@ -61,35 +61,35 @@ impl Spare {
     }
 }
 
-impl Segment {
-    pub(super) fn of(spare: Spare, number: u32) -> Self {
+impl LogSegment {
+    pub(super) fn from_preallocated(spare: PreallocatedSegment, number: u32) -> Self {
         Self {
             number,
             size: spare.size,
-            salt: random(),
+            salt: random_salt(),
             disk: spare.disk,
         }
     }
 
-    pub(super) fn name(number: u32) -> String {
+    pub(super) fn file_name(number: u32) -> String {
         format!("{number:010}.log")
     }
 
-    pub(super) fn number(name: &str) -> Option<u32> {
+    pub(super) fn number_from_file_name(name: &str) -> Option<u32> {
         let number = name.strip_suffix(".log")?.parse().ok()?;
-        (Self::name(number) == name).then_some(number)
+        (Self::file_name(number) == name).then_some(number)
     }
 
     /// The seed of a record's checksum.
-    pub(super) fn seed(&self, offset: u64) -> u64 {
+    pub(super) fn checksum_seed(&self, offset: u64) -> u64 {
         self.salt.wrapping_add(offset)
     }
 
-    pub(super) fn write_head(&self, owner: Option<Owner>) -> io::Result<()> {
+    pub(super) fn write_header(&self, owner: Option<LogOwner>) -> io::Result<()> {
         let owner = owner.unwrap_or_default();
         let mut head = [
             &MAGIC[..],
-            &FORMAT.to_be_bytes(),
+            &FORMAT_VERSION.to_be_bytes(),
             &self.number.to_be_bytes(),
         ]
         .concat();
@@ -100,14 +100,14 @@ impl Segment {
         self.disk.write(0, &head)
     }
 
-    pub(super) fn open(files: &dyn Files, number: u32) -> netpipe_base::Result<Self> {
-        let name = Self::name(number);
-        let cannot = |error| cannot_read(files, &name, error);
-        let bad = |offset, why| Err(damaged(files, &name, offset, why));
+    pub(super) fn open(files: &dyn LogFileSystem, number: u32) -> netpipe_base::Result<Self> {
+        let name = Self::file_name(number);
+        let cannot = |error| cannot_read_error(files, &name, error);
+        let bad = |offset, why| Err(corrupt_log_error(files, &name, offset, why));
         let disk = files.open(&name).map_err(cannot)?;
         let len = disk.len().map_err(cannot)?;
-        let mut head = [0; HEAD];
-        if len < FIRST {
+        let mut head = [0; HEADER_BYTES];
+        if len < FIRST_RECORD_OFFSET {
             return bad(len, "the file is cut off");
         }
         disk.read(0, &mut head).map_err(cannot)?;
@@ -120,10 +120,11 @@ impl Segment {
         if !head.starts_with(MAGIC) {
             return bad(0, "the file does not start as a segment does");
         }
-        if short(8) > FORMAT && xxh3_64(&head[..HEAD - 8]) == long(HEAD - 8) {
-            return Err(newer(files, &name, short(8)));
+        if short(8) > FORMAT_VERSION && xxh3_64(&head[..HEADER_BYTES - 8]) == long(HEADER_BYTES - 8)
+        {
+            return Err(newer_format_error(files, &name, short(8)));
         }
-        if xxh3_64(&head[..HEAD - 8]) != long(HEAD - 8) || short(12) != number {
+        if xxh3_64(&head[..HEADER_BYTES - 8]) != long(HEADER_BYTES - 8) || short(12) != number {
             return bad(0, "the checksum of the head is wrong");
         }
         let size = long(16);
@@ -140,43 +141,52 @@ impl Segment {
 }
 
 /// A number that nobody can tell beforehand.
-pub(super) fn random() -> u64 {
+pub(super) fn random_salt() -> u64 {
     RandomState::new().hash_one(())
 }
 
-pub(super) fn cannot_read(files: &dyn Files, name: &str, error: io::Error) -> Error {
-    Error::failed(format!("cannot read the Raft log `{}`", files.path(name))).because(error)
+pub(super) fn cannot_read_error(files: &dyn LogFileSystem, name: &str, error: io::Error) -> Error {
+    Error::failed(format!("cannot read the Raft log `{}`", files.path(name))).with_cause(error)
 }
 
-fn newer(files: &dyn Files, name: &str, format: u32) -> Error {
+fn newer_format_error(files: &dyn LogFileSystem, name: &str, format: u32) -> Error {
     Error::failed(format!(
-        "the Raft log `{}` has format {format}, this netpipe knows format {FORMAT}",
+        "the Raft log `{}` has format {format}, this netpipe knows format {FORMAT_VERSION}",
         files.path(name)
     ))
-    .hint(NEWER)
+    .with_hint(NEWER_FORMAT_HINT)
 }
 
 /// Says that there is a record which only a newer netpipe can have written.
-pub(super) fn unknown(files: &dyn Files, number: u32, offset: usize) -> Error {
+pub(super) fn unknown_record_kind_error(
+    files: &dyn LogFileSystem,
+    number: u32,
+    offset: usize,
+) -> Error {
     Error::failed(format!(
         "the Raft log `{}` has a record, at byte {offset}, of a kind that this netpipe does not know",
-        files.path(&Segment::name(number))
+        files.path(&LogSegment::file_name(number))
     ))
-    .hint(NEWER)
+    .with_hint(NEWER_FORMAT_HINT)
 }
 
-const NEWER: &str = "a newer netpipe wrote it: run that one, or add the member again with an empty \
+const NEWER_FORMAT_HINT: &str = "a newer netpipe wrote it: run that one, or add the member again with an empty \
                      data directory";
 
 /// Says that the disk does not have what was written to it.
-pub(super) fn damaged(files: &dyn Files, name: &str, offset: u64, why: &str) -> Error {
+pub(super) fn corrupt_log_error(
+    files: &dyn LogFileSystem,
+    name: &str,
+    offset: u64,
+    why: &str,
+) -> Error {
     Error::failed(format!(
         "the Raft log is damaged: `{}`, byte {offset}: {why}",
         files.path(name)
     ))
-    .hint(
+    .with_hint(
         "the other members have its data: remove this one, and add it again with an empty data \
          directory",
     )
-    .hint("a cluster of one: restore a snapshot with `netpipe kv snapshot restore`")
+    .with_hint("a cluster of one: restore a snapshot with `netpipe kv snapshot restore`")
 }

@@ -7,30 +7,30 @@ use std::ops::{Bound, Range, RangeBounds};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 
-use super::record::{self, Kind};
-use super::{Entry, Log, LogId, TypeConfig, Vote};
+use super::record::{self, LogRecordKind};
+use super::{Entry, LogId, RaftLog, TypeConfig, Vote};
 
 /// As many bytes of entries go to another member in one message, or one entry if it is longer.
-const MESSAGE: u64 = 1 << 20;
+const MAX_APPEND_MESSAGE_BYTES: u64 = 1 << 20;
 
-impl RaftLogReader<TypeConfig> for Log {
+impl RaftLogReader<TypeConfig> for RaftLog {
     async fn try_get_log_entries<B: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: B,
     ) -> io::Result<Vec<Entry>> {
-        self.0.read(&indexes(&range), u64::MAX)
+        self.0.read_entries(&bounds_to_range(&range), u64::MAX)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.0.read(&(start..end), MESSAGE)
+        self.0.read_entries(&(start..end), MAX_APPEND_MESSAGE_BYTES)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.state().known.vote)
+        Ok(self.0.lock_state().known.vote)
     }
 }
 
-fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn bounds_to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),
@@ -44,15 +44,15 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-impl RaftLogStorage<TypeConfig> for Log {
+impl RaftLogStorage<TypeConfig> for RaftLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let state = self.0.state();
+        let state = self.0.lock_state();
         let purged = state.known.purged;
         Ok(LogState {
             last_purged_log_id: purged,
-            last_log_id: state.entries.last().or(purged),
+            last_log_id: state.entries.last_log_id().or(purged),
         })
     }
 
@@ -61,8 +61,8 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.durably(|state| {
-            state.push(Kind::Vote, vote)?;
+        self.update_and_sync(|state| {
+            state.queue_record(LogRecordKind::Vote, vote)?;
             state.known.vote = Some(*vote);
             Ok(())
         })
@@ -70,16 +70,16 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let mut state = self.0.state();
+        let mut state = self.0.lock_state();
         state.known.committed = committed;
         state.hint = true;
         drop(state);
-        self.0.hint_later();
+        self.0.schedule_commit_hint();
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.0.state().known.committed)
+        Ok(self.0.lock_state().known.committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -88,34 +88,40 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(|entry| {
-            let bytes = record::encode(Kind::Entry, &entry)?;
+            let bytes = record::encode(LogRecordKind::Entry, &entry)?;
             Ok((entry, bytes))
         });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;
         loop {
             let lacks = {
-                let mut state = self.0.state();
-                state.check()?;
+                let mut state = self.0.lock_state();
+                state.check_not_failed()?;
                 let lens = entries.iter().map(|(_, bytes)| bytes.len());
-                let lacks = state.appender.lacks(Kind::Entry, lens);
+                let lacks = state
+                    .appender
+                    .needed_preallocation_size(LogRecordKind::Entry, lens);
                 if lacks.is_none() {
-                    state.append(entries)?;
+                    state.queue_entries(entries)?;
                     state.waiters.0.push(callback);
                     break;
                 }
                 lacks
             };
-            self.0.make_room(lacks.unwrap_or_default()).await?;
+            self.0
+                .preallocate_with_retries(lacks.unwrap_or_default())
+                .await?;
         }
-        self.0.schedule();
+        self.0.schedule_flush();
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.changed(|state| state.truncate(last)).await
+        self.update_and_schedule_flush(|state| state.truncate(last))
+            .await
     }
 
     async fn purge(&mut self, until: LogId) -> io::Result<()> {
-        self.changed(|state| state.purge(until)).await
+        self.update_and_schedule_flush(|state| state.purge(until))
+            .await
     }
 }

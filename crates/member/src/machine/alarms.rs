@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::Checked;
-use crate::{Change, EtcdError, MemberId};
+use crate::error::EtcdResult;
+use crate::{EtcdError, MemberId, StateChange};
 use netpipe_base::Error;
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::{KvError, Op, Result, Txn};
+use netpipe_store::{KvError, KvResult, Op, Txn};
 
 /// The reason of an alarm (etcd: `AlarmType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub enum AlarmKind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Alarm {
+pub struct MemberAlarm {
     pub kind: AlarmKind,
     pub member: MemberId,
 }
@@ -30,18 +30,19 @@ pub struct Alarm {
 pub enum AlarmRequest {
     /// Tell those of a kind; of `None` all.
     Get(Option<AlarmKind>),
-    Raise(Alarm),
-    End(Alarm),
+    Raise(MemberAlarm),
+    End(MemberAlarm),
 }
 
-pub(super) type Alarms = BTreeSet<Alarm>;
+pub(super) type AlarmSet = BTreeSet<MemberAlarm>;
 
-pub(super) fn encode(alarms: &Alarms) -> Result<Vec<u8>> {
-    postcard::to_stdvec(alarms)
-        .map_err(|cause| KvError::storage(Error::failed("cannot write the alarms").because(cause)))
+pub(super) fn encode(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
+    postcard::to_stdvec(alarms).map_err(|cause| {
+        KvError::from_storage_error(Error::failed("cannot write the alarms").with_cause(cause))
+    })
 }
 
-impl Alarm {
+impl MemberAlarm {
     /// Reads etcd's message; `None` if it is of a kind that means nothing.
     pub(super) fn from_proto(message: &pb::AlarmMember) -> Option<Self> {
         let kind = match message.alarm() {
@@ -56,8 +57,8 @@ impl Alarm {
     }
 }
 
-impl From<Alarm> for pb::AlarmMember {
-    fn from(alarm: Alarm) -> Self {
+impl From<MemberAlarm> for pb::AlarmMember {
+    fn from(alarm: MemberAlarm) -> Self {
         let kind = match alarm.kind {
             AlarmKind::NoSpace => pb::AlarmType::Nospace,
             AlarmKind::Corrupt => pb::AlarmType::Corrupt,
@@ -70,7 +71,10 @@ impl From<Alarm> for pb::AlarmMember {
 }
 
 /// Answers, and changes the alarms; returns whether they did.
-pub(super) fn apply(alarms: &mut Alarms, request: AlarmRequest) -> (Vec<Alarm>, bool) {
+pub(super) fn apply_request(
+    alarms: &mut AlarmSet,
+    request: AlarmRequest,
+) -> (Vec<MemberAlarm>, bool) {
     match request {
         AlarmRequest::Get(kind) => {
             let asked = alarms
@@ -85,38 +89,38 @@ pub(super) fn apply(alarms: &mut Alarms, request: AlarmRequest) -> (Vec<Alarm>, 
 }
 
 /// Refuses a change that the alarms do not allow (etcd: `applierV3Capped`, `applierV3Corrupt`).
-pub(super) fn check(alarms: &Alarms, change: &Change) -> Checked {
+pub(super) fn check_change_allowed(alarms: &AlarmSet, change: &StateChange) -> EtcdResult {
     if alarms.is_empty() {
         return Ok(());
     }
     let on = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
     match change {
-        Change::Txn(_)
-        | Change::Compact(_)
-        | Change::LeaseGrant { .. }
-        | Change::LeaseRevoke(_)
+        StateChange::Txn(_)
+        | StateChange::Compact(_)
+        | StateChange::LeaseGrant { .. }
+        | StateChange::LeaseRevoke(_)
             if on(AlarmKind::Corrupt) =>
         {
             Err(EtcdError::Corrupt)
         }
-        change if stores(change) && on(AlarmKind::NoSpace) => Err(EtcdError::NoSpace),
+        change if needs_storage_space(change) && on(AlarmKind::NoSpace) => Err(EtcdError::NoSpace),
         _ => Ok(()),
     }
 }
 
 /// Whether a change adds something that takes room.
-pub fn stores(change: &Change) -> bool {
+pub fn needs_storage_space(change: &StateChange) -> bool {
     match change {
-        Change::Txn(txn) => puts(txn),
-        Change::LeaseGrant { .. } => true,
+        StateChange::Txn(txn) => contains_put(txn),
+        StateChange::LeaseGrant { .. } => true,
         _ => false,
     }
 }
 
-fn puts(txn: &Txn) -> bool {
+fn contains_put(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
-        Op::Txn(nested) => puts(nested),
+        Op::Txn(nested) => contains_put(nested),
         Op::DeleteRange(_) | Op::Range(_) => false,
     })
 }

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::alarms;
-use super::state::{ALARMS, AUTH, DOWNGRADE, State};
-use crate::error::Checked;
-use crate::{Change, Command, EtcdError, Outcome, Reply, figures};
-use netpipe_store::state::{Event, Writer};
-use netpipe_store::{KvError, Result};
+use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, AppliedState, DOWNGRADE_KEY};
+use crate::error::EtcdResult;
+use crate::{ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateChange, figures};
+use netpipe_store::state::{KvEvent, MvccWriter};
+use netpipe_store::{KvError, KvResult};
 
-type Replied = Checked<Reply>;
+type ApplyResult = EtcdResult<ApplyResponse>;
 
-impl State {
-    pub(super) fn apply(&mut self, index: u64, command: &Command) -> io::Result<Outcome> {
-        self.check()?;
+impl AppliedState {
+    pub(super) fn apply(&mut self, index: u64, command: &RaftCommand) -> io::Result<ApplyOutcome> {
+        self.check_not_failed()?;
         let result = match self.try_apply(index, command) {
             Ok(result) => result,
             Err(error) => {
@@ -29,45 +29,48 @@ impl State {
             }
         };
         if self.auth.enabled() {
-            self.auth.applied(index);
+            self.auth.set_applied_index(index);
         }
-        Ok(Outcome {
+        Ok(ApplyOutcome {
             revision: self.revision,
             result,
         })
     }
 
-    fn try_apply(&mut self, index: u64, command: &Command) -> Result<Replied> {
-        if let Err(refused) = self.permitted(command)? {
+    fn try_apply(&mut self, index: u64, command: &RaftCommand) -> KvResult<ApplyResult> {
+        if let Err(refused) = self.check_permissions_and_alarms(command)? {
             return Ok(Err(refused));
         }
         match &*command.change {
-            Change::Auth(change) => {
+            StateChange::Auth(change) => {
                 let applied = match self.auth.apply(index, &command.identity, change) {
                     Ok(applied) => applied,
                     Err(refused) => return Ok(Err(refused)),
                 };
                 for (key, row) in &applied.rows {
                     self.tables
-                        .put_system(&[AUTH, key].concat(), row.as_deref());
+                        .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
                 }
-                Ok(Ok(applied.token.map_or(Reply::Done, Reply::Token)))
+                Ok(Ok(applied
+                    .token
+                    .map_or(ApplyResponse::Done, ApplyResponse::Token)))
             }
-            Change::Alarm(request) => {
-                let (told, changed) = alarms::apply(&mut self.alarms, *request);
+            StateChange::Alarm(request) => {
+                let (told, changed) = alarms::apply_request(&mut self.alarms, *request);
                 if changed {
                     let row = alarms::encode(&self.alarms)?;
-                    self.tables.put_system(ALARMS, Some(&row));
+                    self.tables.set_system_row(ALARMS_KEY, Some(&row));
                 }
-                Ok(Ok(Reply::Alarms(told)))
+                Ok(Ok(ApplyResponse::Alarms(told)))
             }
-            Change::Downgrade(on) => {
-                self.tables.put_system(DOWNGRADE, on.then_some(&[1]));
-                Ok(Ok(Reply::Done))
+            StateChange::Downgrade(on) => {
+                self.tables
+                    .set_system_row(DOWNGRADE_KEY, on.then_some(&[1]));
+                Ok(Ok(ApplyResponse::Done))
             }
-            change => match self.store(change) {
+            change => match self.apply_kv_change(change) {
                 Ok(reply) => {
-                    self.note(change, &reply);
+                    self.track_lease_or_compaction(change, &reply);
                     Ok(Ok(reply))
                 }
                 Err(KvError::Storage(error)) => Err(KvError::Storage(error)),
@@ -76,7 +79,7 @@ impl State {
         }
     }
 
-    fn permitted(&self, command: &Command) -> Result<Checked> {
+    fn check_permissions_and_alarms(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
         if self.auth.enabled() {
             let failed = Cell::new(None);
             let keys = |id| {
@@ -97,41 +100,46 @@ impl State {
                 return Ok(checked);
             }
         }
-        Ok(alarms::check(&self.alarms, &command.change))
+        Ok(alarms::check_change_allowed(&self.alarms, &command.change))
     }
 
     /// Changes keys and leases, all of it or nothing.
-    fn store(&mut self, asked: &Change) -> Result<Reply> {
-        let observer = self.observer.clone().filter(|observer| observer.wants());
-        let mut writer = Writer::begin(&mut self.tables, 0)?;
+    fn apply_kv_change(&mut self, asked: &StateChange) -> KvResult<ApplyResponse> {
+        let observer = self
+            .observer
+            .clone()
+            .filter(|observer| observer.needs_events());
+        let mut writer = MvccWriter::begin_and_expire_leases(&mut self.tables, 0)?;
         if observer.is_some() {
-            writer.note_events();
+            writer.start_collecting_events();
         }
-        let reply = change(&mut writer, asked)?;
-        if let Reply::Txn(done) = &reply {
-            figures::count(&done.responses);
+        let reply = write_kv_change(&mut writer, asked)?;
+        if let ApplyResponse::Txn(done) = &reply {
+            figures::record_request_ops(&done.responses);
         }
         let events = writer.take_events();
         self.revision = writer.revision();
-        if alarms::stores(asked) {
+        if alarms::needs_storage_space(asked) {
             self.stored = self.revision;
         }
         writer.finish();
         if let Some(observer) = observer.filter(|_| !events.is_empty()) {
-            observer.happened(self.revision, &Arc::<[Event]>::from(events));
+            observer.on_events_applied(self.revision, &Arc::<[KvEvent]>::from(events));
         }
         Ok(reply)
     }
 
     /// Lets the lessor know, and the next checkpoint.
-    fn note(&mut self, change: &Change, reply: &Reply) {
+    fn track_lease_or_compaction(&mut self, change: &StateChange, reply: &ApplyResponse) {
         match (change, reply) {
-            (_, Reply::Lease(lease)) => self.lessor.grant(lease.id, lease.ttl, Instant::now()),
-            (Change::LeaseRevoke(id), _) => {
+            (_, ApplyResponse::Lease(lease)) => {
+                self.lessor.grant(lease.id, lease.ttl, Instant::now());
+            }
+            (StateChange::LeaseRevoke(id), _) => {
                 self.lessor.revoke(*id);
                 self.lease_ended.notify_waiters();
             }
-            (Change::Compact(_), _) => self.unswept = true,
+            (StateChange::Compact(_), _) => self.unswept = true,
             _ => {}
         }
     }
@@ -139,19 +147,21 @@ impl State {
 
 /// Makes a change of keys or leases. All reasons for a refusal are checked before anything is
 /// changed.
-fn change(writer: &mut Writer<'_>, change: &Change) -> Result<Reply> {
+fn write_kv_change(writer: &mut MvccWriter<'_>, change: &StateChange) -> KvResult<ApplyResponse> {
     Ok(match change {
-        Change::Txn(txn) => Reply::Txn(writer.txn(txn)?),
-        Change::Compact(revision) => {
-            writer.compact_later(*revision)?;
-            Reply::Done
+        StateChange::Txn(txn) => ApplyResponse::Txn(writer.txn(txn)?),
+        StateChange::Compact(revision) => {
+            writer.mark_compacted(*revision)?;
+            ApplyResponse::Done
         }
-        Change::LeaseGrant { id, ttl } => Reply::Lease(writer.lease_grant(*ttl, *id)?),
-        Change::LeaseRevoke(id) => {
+        StateChange::LeaseGrant { id, ttl } => ApplyResponse::Lease(writer.lease_grant(*ttl, *id)?),
+        StateChange::LeaseRevoke(id) => {
             writer.lease_revoke(*id)?;
-            Reply::Done
+            ApplyResponse::Done
         }
         // Not of keys and leases.
-        Change::Auth(_) | Change::Alarm(_) | Change::Downgrade(_) => Reply::Done,
+        StateChange::Auth(_) | StateChange::Alarm(_) | StateChange::Downgrade(_) => {
+            ApplyResponse::Done
+        }
     })
 }

@@ -7,20 +7,23 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 
-use netpipe_store::local::disk::Disk;
+use netpipe_store::local::disk::StorageFile;
 
 #[derive(Debug)]
-struct Behind {
+struct BackgroundSyncFile {
     file: Arc<File>,
     /// Asks for a sync; `false` for the last one.
     asks: SyncSender<bool>,
 }
 
 /// Has `work` write the file, and returns when all of it is on the disk.
-pub(super) fn write<T>(file: File, work: impl FnOnce(Arc<dyn Disk>) -> T) -> io::Result<T> {
+pub(super) fn write_and_sync<T>(
+    file: File,
+    work: impl FnOnce(Arc<dyn StorageFile>) -> T,
+) -> io::Result<T> {
     let file = Arc::new(file);
     let (asks, asked) = mpsc::sync_channel(1);
-    let disk = Arc::new(Behind {
+    let disk = Arc::new(BackgroundSyncFile {
         file: Arc::clone(&file),
         asks: asks.clone(),
     });
@@ -37,17 +40,17 @@ pub(super) fn write<T>(file: File, work: impl FnOnce(Arc<dyn Disk>) -> T) -> io:
     synced.map(|()| done)
 }
 
-impl Disk for Behind {
+impl StorageFile for BackgroundSyncFile {
     fn len(&self) -> io::Result<u64> {
-        Disk::len(&self.file)
+        StorageFile::len(&self.file)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        Disk::read(&self.file, offset, out)
+        StorageFile::read(&self.file, offset, out)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        Disk::write(&self.file, offset, data)
+        StorageFile::write(&self.file, offset, data)
     }
 
     /// Writes no zeroes, for the new blocks are about to be written.

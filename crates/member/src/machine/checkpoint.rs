@@ -6,48 +6,51 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use super::image::{Position, View};
-use super::state::State;
-use super::{Machine, Shared};
+use super::image::{AppliedPosition, CheckpointView};
+use super::state::AppliedState;
+use super::{StateMachine, StateMachineInner};
 use crate::memory;
-use netpipe_store::state::Frozen;
+use netpipe_store::state::FrozenChanges;
 
 /// How many bytes of memory changes take before they are checkpointed into the image. It bounds how
 /// much of the log is applied again at a start, too.
-const CHECKPOINT_BYTES: usize = 16 << 20;
+const CHECKPOINT_THRESHOLD_BYTES: usize = 16 << 20;
 
 /// How many they take before commands wait for the checkpoint under way.
-const MOST_BYTES: usize = 2 * CHECKPOINT_BYTES;
+const BACKPRESSURE_THRESHOLD_BYTES: usize = 2 * CHECKPOINT_THRESHOLD_BYTES;
 
-struct Job {
-    view: View,
-    frozen: Frozen,
-    position: Position,
+struct CheckpointJob {
+    view: CheckpointView,
+    frozen: FrozenChanges,
+    position: AppliedPosition,
 }
 
-impl Job {
+impl CheckpointJob {
     /// Puts aside what there is to be checkpointed.
-    fn begin(state: &mut State) -> Self {
+    fn freeze_pending_changes(state: &mut AppliedState) -> Self {
         state.checkpointing = true;
         state.sweeps = std::mem::take(&mut state.unswept);
         Self {
             view: state.view.clone(),
-            frozen: state.tables.freeze(),
+            frozen: state.tables.freeze_changes(),
             position: state.position.clone(),
         }
     }
 
-    fn run(self, shared: &Weak<Shared>) {
-        let done = self.view.image.checkpoint(&self.frozen, &self.position);
+    fn run(self, shared: &Weak<StateMachineInner>) {
+        let done = self
+            .view
+            .image
+            .write_checkpoint(&self.frozen, &self.position);
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        let mut state = shared.state();
+        let mut state = shared.lock_state();
         (state.checkpointing, state.sweeps) = (false, false);
         let old = match done {
             Ok((view, unswept)) => {
                 state.unswept |= unswept;
-                let old = state.tables.rebase(&view.rows);
+                let old = state.tables.rebase_on_checkpoint(&view.rows);
                 Some((old, std::mem::replace(&mut state.view, view)))
             }
             Err(error) => {
@@ -62,40 +65,40 @@ impl Job {
             .send_modify(|checkpoints| *checkpoints += 1);
         // A large map takes a while to drop.
         drop((self.frozen, self.view, old));
-        memory::give_back();
+        memory::release_freed_memory();
     }
 }
 
-impl Machine {
+impl StateMachine {
     /// Begins a checkpoint if enough has changed; returns whether commands are to wait for one.
-    pub(super) fn checkpoint_if_due(&self, state: &mut State) -> bool {
-        let weight = state.tables.weight();
-        if (weight >= CHECKPOINT_BYTES || state.unswept) && !state.checkpointing {
-            self.start(state);
+    pub(super) fn checkpoint_if_due(&self, state: &mut AppliedState) -> bool {
+        let weight = state.tables.unfrozen_bytes();
+        if (weight >= CHECKPOINT_THRESHOLD_BYTES || state.unswept) && !state.checkpointing {
+            self.start_checkpoint(state);
             return false;
         }
-        weight >= MOST_BYTES
+        weight >= BACKPRESSURE_THRESHOLD_BYTES
     }
 
-    fn start(&self, state: &mut State) {
-        let job = Job::begin(state);
+    fn start_checkpoint(&self, state: &mut AppliedState) {
+        let job = CheckpointJob::freeze_pending_changes(state);
         let shared = Arc::downgrade(&self.shared);
         tokio::task::spawn_blocking(move || job.run(&shared));
     }
 
     /// Waits until the image has all that was applied before the call.
-    pub async fn checkpoint(&self) -> io::Result<()> {
-        let target = self.shared.state().position.applied;
+    pub async fn write_checkpoint(&self) -> io::Result<()> {
+        let target = self.shared.lock_state().position.applied;
         loop {
             let mut checkpoints = self.shared.checkpoints.subscribe();
             {
-                let mut state = self.shared.state();
-                state.check()?;
+                let mut state = self.shared.lock_state();
+                state.check_not_failed()?;
                 if state.view.position.applied >= target {
                     return Ok(());
                 }
                 if !state.checkpointing {
-                    self.start(&mut state);
+                    self.start_checkpoint(&mut state);
                 }
             }
             // The sender lives as long as this does.
@@ -104,46 +107,46 @@ impl Machine {
     }
 
     /// Waits until the image has no more rows that a compaction has ended.
-    pub async fn sweep(&self) -> io::Result<()> {
+    pub async fn delete_compacted_rows(&self) -> io::Result<()> {
         loop {
             let mut checkpoints = self.shared.checkpoints.subscribe();
             {
-                let mut state = self.shared.state();
-                state.check()?;
+                let mut state = self.shared.lock_state();
+                state.check_not_failed()?;
                 if !state.unswept && !state.sweeps {
                     return Ok(());
                 }
                 if !state.checkpointing {
-                    self.start(&mut state);
+                    self.start_checkpoint(&mut state);
                 }
             }
             let _ = checkpoints.changed().await;
         }
     }
 
-    pub(super) async fn checkpointed(&self) -> io::Result<()> {
+    pub(super) async fn wait_for_running_checkpoint(&self) -> io::Result<()> {
         let mut checkpoints = self.shared.checkpoints.subscribe();
         {
-            let state = self.shared.state();
-            state.check()?;
+            let state = self.shared.lock_state();
+            state.check_not_failed()?;
             if !state.checkpointing {
                 return Ok(());
             }
         }
         let _ = checkpoints.changed().await;
-        self.shared.state().check()
+        self.shared.lock_state().check_not_failed()
     }
 
     /// Has nobody write the image until the guard is dropped.
-    pub(super) async fn claim(&self) -> io::Result<Claim> {
+    pub(super) async fn lock_checkpoint_db(&self) -> io::Result<CheckpointLock> {
         loop {
             let mut checkpoints = self.shared.checkpoints.subscribe();
             {
-                let mut state = self.shared.state();
-                state.check()?;
+                let mut state = self.shared.lock_state();
+                state.check_not_failed()?;
                 if !state.checkpointing {
                     state.checkpointing = true;
-                    return Ok(Claim(self.clone()));
+                    return Ok(CheckpointLock(self.clone()));
                 }
             }
             let _ = checkpoints.changed().await;
@@ -152,11 +155,11 @@ impl Machine {
 }
 
 /// The right to write the image.
-pub(super) struct Claim(Machine);
+pub(super) struct CheckpointLock(StateMachine);
 
-impl Drop for Claim {
+impl Drop for CheckpointLock {
     fn drop(&mut self) {
-        self.0.shared.state().checkpointing = false;
+        self.0.shared.lock_state().checkpointing = false;
         self.0
             .shared
             .checkpoints

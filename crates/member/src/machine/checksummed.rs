@@ -20,36 +20,36 @@ use std::time::Duration;
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use netpipe_base::locked;
-use netpipe_store::local::disk::Disk;
+use netpipe_base::lock_ignoring_poison;
+use netpipe_store::local::disk::StorageFile;
 
 /// The version of the layout; a file with another one is refused.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT_VERSION: u32 = 2;
 
 const MAGIC: &[u8; 8] = b"npstate\n";
-const BLOCK: usize = 4096;
-const BLOCK_BYTES: u64 = BLOCK as u64;
+const BLOCK_SIZE: usize = 4096;
+const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
 /// How many blocks follow a block of sums.
-const GROUP: u64 = 512;
+const BLOCKS_PER_GROUP: u64 = 512;
 /// How many sums a sector holds, which is written whole or not at all.
-const SECTOR_SUMS: usize = 64;
+const CHECKSUMS_PER_SECTOR: usize = 64;
 
 /// How often a write that found the disk full is tried again.
-const FULL_RETRY: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A file in which every block has a sum.
 #[derive(Debug)]
-pub(super) struct Checksummed {
-    disk: Arc<dyn Disk>,
-    sums: Mutex<Sums>,
-    waiting: Arc<Waiting>,
+pub(super) struct ChecksummedFile {
+    disk: Arc<dyn StorageFile>,
+    sums: Mutex<BlockChecksums>,
+    waiting: Arc<DiskFullState>,
     /// How many bytes may be on their way to the disk: the log's next sync waits for them.
     unsynced: usize,
 }
 
 /// How it is with a full disk.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct DiskFullState {
     /// Something waits for it to have room.
     pub(super) full: AtomicBool,
     /// Nobody does any more: the member ends.
@@ -57,7 +57,7 @@ pub(super) struct Waiting {
 }
 
 #[derive(Debug, Default)]
-struct Sums {
+struct BlockChecksums {
     /// The checksum of each block; 0 if it was never written and is all zeroes.
     of: Vec<u64>,
     /// The sectors of sums that were changed since the last sync.
@@ -68,60 +68,60 @@ struct Sums {
 
 /// The contents of the first bytes of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Head {
+pub(super) enum StateFileHeader {
     Blank,
     Foreign,
     State(u32),
 }
 
-pub(super) fn head(disk: &dyn Disk) -> io::Result<Head> {
+pub(super) fn read_header(disk: &dyn StorageFile) -> io::Result<StateFileHeader> {
     if disk.len()? < BLOCK_BYTES {
-        return Ok(Head::Blank);
+        return Ok(StateFileHeader::Blank);
     }
     let mut bytes = [0; 12];
     disk.read(0, &mut bytes)?;
     let [magic @ .., f0, f1, f2, f3] = bytes;
     Ok(if bytes == [0; 12] {
-        Head::Blank
+        StateFileHeader::Blank
     } else if magic == *MAGIC {
-        Head::State(u32::from_be_bytes([f0, f1, f2, f3]))
+        StateFileHeader::State(u32::from_be_bytes([f0, f1, f2, f3]))
     } else {
-        Head::Foreign
+        StateFileHeader::Foreign
     })
 }
 
-pub(super) fn clear(disk: &dyn Disk) -> io::Result<()> {
+pub(super) fn reset_to_blank_header(disk: &dyn StorageFile) -> io::Result<()> {
     disk.set_len(BLOCK_BYTES)?;
-    disk.write(0, &[0; BLOCK])
+    disk.write(0, &[0; BLOCK_SIZE])
 }
 
 /// Says in the first bytes that the rest is there.
-pub(super) fn mark(disk: &dyn Disk) -> io::Result<()> {
-    disk.write(0, &[&MAGIC[..], &FORMAT.to_be_bytes()].concat())?;
+pub(super) fn write_header(disk: &dyn StorageFile) -> io::Result<()> {
+    disk.write(0, &[&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat())?;
     disk.sync()
 }
 
-impl Checksummed {
-    /// Opens what [`head`] found to be of this format, or [`clear`] has made.
+impl ChecksummedFile {
+    /// Opens what [`read_header`] found to be of this format, or [`reset_to_blank_header`] has made.
     pub(super) fn open(
-        disk: Arc<dyn Disk>,
-        waiting: Arc<Waiting>,
+        disk: Arc<dyn StorageFile>,
+        waiting: Arc<DiskFullState>,
         unsynced: usize,
     ) -> io::Result<Self> {
-        let blocks = blocks_in(disk.len()?);
+        let blocks = count_data_blocks(disk.len()?);
         let mut of = Vec::new();
-        let mut bytes = vec![0; BLOCK];
-        for group in 0..blocks.div_ceil(GROUP) {
-            disk.read(sums_at(group), &mut bytes)?;
+        let mut bytes = vec![0; BLOCK_SIZE];
+        for group in 0..blocks.div_ceil(BLOCKS_PER_GROUP) {
+            disk.read(checksum_block_offset(group), &mut bytes)?;
             let (sums, _) = bytes.as_chunks();
             of.extend(sums.iter().map(|sum| u64::from_be_bytes(*sum)));
         }
         of.truncate(usize::try_from(blocks).unwrap_or(usize::MAX));
         Ok(Self {
             disk,
-            sums: Mutex::new(Sums {
+            sums: Mutex::new(BlockChecksums {
                 of,
-                ..Sums::default()
+                ..BlockChecksums::default()
             }),
             waiting,
             unsynced,
@@ -130,9 +130,9 @@ impl Checksummed {
 
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = usize::try_from(block).unwrap_or(usize::MAX);
-        let sum = locked(&self.sums).of.get(index).copied();
+        let sum = lock_ignoring_poison(&self.sums).of.get(index).copied();
         let sum = sum.ok_or(io::ErrorKind::UnexpectedEof)?;
-        self.disk.read(place(block), out)?;
+        self.disk.read(block_offset(block), out)?;
         let right = match sum {
             _ if block == 0 => true,
             0 => out.iter().all(|byte| *byte == 0),
@@ -143,18 +143,18 @@ impl Checksummed {
         }
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("the block at byte {} is damaged", place(block)),
+            format!("the block at byte {} is damaged", block_offset(block)),
         ))
     }
 
     fn write_block(&self, block: u64, data: &[u8]) -> io::Result<()> {
         let sum = xxh3_64_with_seed(data, block);
         let index = usize::try_from(block).unwrap_or(usize::MAX);
-        self.patiently(|| self.disk.write(place(block), data))?;
-        let mut sums = locked(&self.sums);
+        self.retry_while_disk_full(|| self.disk.write(block_offset(block), data))?;
+        let mut sums = lock_ignoring_poison(&self.sums);
         *sums.of.get_mut(index).ok_or(io::ErrorKind::UnexpectedEof)? = sum;
-        sums.dirty.insert(index / SECTOR_SUMS);
-        sums.unsynced += BLOCK;
+        sums.dirty.insert(index / CHECKSUMS_PER_SECTOR);
+        sums.unsynced += BLOCK_SIZE;
         if sums.unsynced < self.unsynced {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl Checksummed {
 
     /// Tries again while the disk is full: redb would take the first refusal as the last word, for
     /// readers too, and what is to be written is safe in the log.
-    fn patiently(&self, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    fn retry_while_disk_full(&self, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let mut told = false;
         loop {
             match work() {
@@ -178,7 +178,7 @@ impl Checksummed {
                         told = true;
                         self.waiting.full.store(true, Ordering::Relaxed);
                     }
-                    std::thread::sleep(FULL_RETRY);
+                    std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
                 }
                 done => {
                     if told {
@@ -192,7 +192,7 @@ impl Checksummed {
 
     /// Splits a span into the pieces that lie in one block each: the block, where in it, and
     /// where in the span.
-    fn pieces(
+    fn split_range_by_block(
         offset: u64,
         len: usize,
     ) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
@@ -200,7 +200,7 @@ impl Checksummed {
         std::iter::from_fn(move || {
             let at = offset + done as u64;
             let within = usize::try_from(at % BLOCK_BYTES).unwrap_or(0);
-            let take = (BLOCK - within).min(len - done);
+            let take = (BLOCK_SIZE - within).min(len - done);
             let span = done..done + take;
             done += take;
             (take > 0).then_some((at / BLOCK_BYTES, within, span))
@@ -208,38 +208,40 @@ impl Checksummed {
     }
 }
 
-fn place(block: u64) -> u64 {
-    (1 + block / GROUP * (GROUP + 1) + 1 + block % GROUP) * BLOCK_BYTES
+fn block_offset(block: u64) -> u64 {
+    (1 + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) + 1 + block % BLOCKS_PER_GROUP)
+        * BLOCK_BYTES
 }
 
-fn sums_at(group: u64) -> u64 {
-    (1 + group * (GROUP + 1)) * BLOCK_BYTES
+fn checksum_block_offset(group: u64) -> u64 {
+    (1 + group * (BLOCKS_PER_GROUP + 1)) * BLOCK_BYTES
 }
 
-fn blocks_in(len: u64) -> u64 {
+fn count_data_blocks(len: u64) -> u64 {
     let blocks = (len / BLOCK_BYTES).saturating_sub(1);
-    blocks / (GROUP + 1) * GROUP + (blocks % (GROUP + 1)).saturating_sub(1)
+    blocks / (BLOCKS_PER_GROUP + 1) * BLOCKS_PER_GROUP
+        + (blocks % (BLOCKS_PER_GROUP + 1)).saturating_sub(1)
 }
 
-fn missing() -> io::Error {
+fn unexpected_eof_error() -> io::Error {
     io::ErrorKind::UnexpectedEof.into()
 }
 
-impl StorageBackend for Checksummed {
+impl StorageBackend for ChecksummedFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(locked(&self.sums).of.len() as u64 * BLOCK_BYTES)
+        Ok(lock_ignoring_poison(&self.sums).of.len() as u64 * BLOCK_BYTES)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut whole = [0; BLOCK];
-        for (block, within, span) in Self::pieces(offset, out.len()) {
-            let out = out.get_mut(span).ok_or_else(missing)?;
-            if out.len() == BLOCK {
+        let mut whole = [0; BLOCK_SIZE];
+        for (block, within, span) in Self::split_range_by_block(offset, out.len()) {
+            let out = out.get_mut(span).ok_or_else(unexpected_eof_error)?;
+            if out.len() == BLOCK_SIZE {
                 self.read_block(block, out)?;
             } else {
                 self.read_block(block, &mut whole)?;
                 let part = whole.get(within..within + out.len());
-                out.copy_from_slice(part.ok_or_else(missing)?);
+                out.copy_from_slice(part.ok_or_else(unexpected_eof_error)?);
             }
         }
         Ok(())
@@ -252,14 +254,15 @@ impl StorageBackend for Checksummed {
         let blocks = len / BLOCK_BYTES;
         let end = blocks
             .checked_sub(1)
-            .map_or(BLOCK_BYTES, |last| place(last) + BLOCK_BYTES);
-        self.patiently(|| self.disk.set_len(end))?;
-        let mut sums = locked(&self.sums);
+            .map_or(BLOCK_BYTES, |last| block_offset(last) + BLOCK_BYTES);
+        self.retry_while_disk_full(|| self.disk.set_len(end))?;
+        let mut sums = lock_ignoring_poison(&self.sums);
         let (old, new) = (sums.of.len(), usize::try_from(blocks).unwrap_or(usize::MAX));
         sums.of.resize(new, 0);
-        let changed = old.min(new) / SECTOR_SUMS..old.max(new).div_ceil(SECTOR_SUMS);
+        let changed =
+            old.min(new) / CHECKSUMS_PER_SECTOR..old.max(new).div_ceil(CHECKSUMS_PER_SECTOR);
         // Sums behind the end are never read.
-        let last = new.div_ceil(SECTOR_SUMS);
+        let last = new.div_ceil(CHECKSUMS_PER_SECTOR);
         sums.dirty.extend(changed.filter(|sector| *sector < last));
         sums.dirty = std::mem::take(&mut sums.dirty)
             .into_iter()
@@ -270,36 +273,38 @@ impl StorageBackend for Checksummed {
 
     fn sync_data(&self) -> io::Result<()> {
         let dirty: Vec<_> = {
-            let mut sums = locked(&self.sums);
+            let mut sums = lock_ignoring_poison(&self.sums);
             let dirty = std::mem::take(&mut sums.dirty);
             let sector = |index: usize| {
-                let from = index * SECTOR_SUMS;
-                let sums = sums.of.iter().skip(from).take(SECTOR_SUMS);
+                let from = index * CHECKSUMS_PER_SECTOR;
+                let sums = sums.of.iter().skip(from).take(CHECKSUMS_PER_SECTOR);
                 let mut bytes: Vec<u8> = sums.flat_map(|sum| sum.to_be_bytes()).collect();
-                bytes.resize(SECTOR_SUMS * 8, 0);
+                bytes.resize(CHECKSUMS_PER_SECTOR * 8, 0);
                 (from as u64, bytes)
             };
             dirty.into_iter().map(sector).collect()
         };
         for (from, bytes) in dirty {
-            let at = sums_at(from / GROUP) + from % GROUP * 8;
-            self.patiently(|| self.disk.write(at, &bytes))?;
+            let at = checksum_block_offset(from / BLOCKS_PER_GROUP) + from % BLOCKS_PER_GROUP * 8;
+            self.retry_while_disk_full(|| self.disk.write(at, &bytes))?;
         }
         self.disk.sync()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        for (block, within, span) in Self::pieces(offset, data.len()) {
-            let data = data.get(span).ok_or_else(missing)?;
-            if data.len() == BLOCK {
+        for (block, within, span) in Self::split_range_by_block(offset, data.len()) {
+            let data = data.get(span).ok_or_else(unexpected_eof_error)?;
+            if data.len() == BLOCK_SIZE {
                 self.write_block(block, data)?;
             } else if block == 0 {
-                self.patiently(|| self.disk.write(place(0) + within as u64, data))?;
+                self.retry_while_disk_full(|| {
+                    self.disk.write(block_offset(0) + within as u64, data)
+                })?;
             } else {
-                let mut whole = vec![0; BLOCK];
+                let mut whole = vec![0; BLOCK_SIZE];
                 self.read_block(block, &mut whole)?;
                 let part = whole.get_mut(within..within + data.len());
-                part.ok_or_else(missing)?.copy_from_slice(data);
+                part.ok_or_else(unexpected_eof_error)?.copy_from_slice(data);
                 self.write_block(block, &whole)?;
             }
         }

@@ -11,19 +11,19 @@ use std::time::{Duration, Instant};
 use netpipe_store::LeaseId;
 
 /// How many leases end in a second at most.
-const REVOKE_RATE: usize = 1000;
+const MAX_REVOKES_PER_SECOND: usize = 1000;
 
 /// How often the leader looks for what has expired.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After how long the leader asks again for the end of a lease that is still there.
-const RETRY: Duration = Duration::from_secs(3);
+const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A time that is too far away to come; a lease is granted for 285 years at most.
-const NEVER: Duration = Duration::from_secs(20_000_000_000);
+const MAX_LEASE_DURATION: Duration = Duration::from_secs(20_000_000_000);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Renewal {
+pub(super) enum KeepAliveOutcome {
     /// It lives for so many seconds more.
     Renewed(i64),
     Unknown,
@@ -34,14 +34,14 @@ pub(super) enum Renewal {
 
 #[derive(Debug, Default)]
 pub(super) struct Lessor {
-    leases: HashMap<LeaseId, Running>,
+    leases: HashMap<LeaseId, LeaseTimer>,
     /// The leases by the time at which something is to be done about each.
     due: BTreeSet<(Instant, LeaseId)>,
     leads: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Running {
+struct LeaseTimer {
     ttl: i64,
     /// When it ends; `None` while this member does not lead.
     deadline: Option<Instant>,
@@ -49,8 +49,8 @@ struct Running {
     due: Option<Instant>,
 }
 
-impl Running {
-    fn of(ttl: i64) -> Self {
+impl LeaseTimer {
+    fn from_ttl(ttl: i64) -> Self {
         Self {
             ttl,
             ..Self::default()
@@ -60,19 +60,25 @@ impl Running {
 
 impl Lessor {
     /// Takes over the leases of the tables, with their TTLs.
-    pub(super) fn reset(&mut self, leases: impl IntoIterator<Item = (LeaseId, i64)>, now: Instant) {
+    pub(super) fn replace_leases(
+        &mut self,
+        leases: impl IntoIterator<Item = (LeaseId, i64)>,
+        now: Instant,
+    ) {
         self.due.clear();
         let leases = leases.into_iter();
-        self.leases = leases.map(|(id, ttl)| (id, Running::of(ttl))).collect();
+        self.leases = leases
+            .map(|(id, ttl)| (id, LeaseTimer::from_ttl(ttl)))
+            .collect();
         if self.leads {
-            self.promote(Duration::ZERO, now);
+            self.start_all_timers(Duration::ZERO, now);
         }
     }
 
     pub(super) fn grant(&mut self, id: LeaseId, ttl: i64, now: Instant) {
-        self.leases.insert(id, Running::of(ttl));
+        self.leases.insert(id, LeaseTimer::from_ttl(ttl));
         if self.leads {
-            self.run(id, Duration::ZERO, now);
+            self.restart_timer(id, Duration::ZERO, now);
         }
     }
 
@@ -85,12 +91,12 @@ impl Lessor {
     }
 
     /// Lets a lease run for its whole time, and `more`.
-    fn run(&mut self, id: LeaseId, more: Duration, now: Instant) {
+    fn restart_timer(&mut self, id: LeaseId, more: Duration, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
         };
         let time = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or(0)).saturating_add(more);
-        let deadline = now + time.min(NEVER);
+        let deadline = now + time.min(MAX_LEASE_DURATION);
         if let Some(old) = lease.due.replace(deadline) {
             self.due.remove(&(old, id));
         }
@@ -100,21 +106,21 @@ impl Lessor {
 
     /// This member leads: every lease begins anew, `extend` longer, for its holder may need that
     /// long to find the new leader.
-    pub(super) fn promote(&mut self, extend: Duration, now: Instant) {
+    pub(super) fn start_all_timers(&mut self, extend: Duration, now: Instant) {
         self.leads = true;
         let ids: Vec<_> = self.leases.keys().copied().collect();
         for id in ids {
-            self.run(id, extend, now);
+            self.restart_timer(id, extend, now);
         }
-        if self.leases.len() >= REVOKE_RATE {
-            self.spread(extend, now);
+        if self.leases.len() >= MAX_REVOKES_PER_SECOND {
+            self.spread_deadlines(extend, now);
         }
     }
 
     /// Keeps leases that all begin at once from all ending at once, as etcd does: of what ends
     /// within a second, what is above three quarters of the rate is put off.
-    fn spread(&mut self, extend: Duration, now: Instant) {
-        const TARGET: u32 = (REVOKE_RATE * 3 / 4) as u32;
+    fn spread_deadlines(&mut self, extend: Duration, now: Instant) {
+        const TARGET_EXPIRIES_PER_SECOND: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
         const SECOND: Duration = Duration::from_secs(1);
         let sorted: Vec<_> = self.due.iter().copied().collect();
         let Some(first) = sorted.first() else { return };
@@ -127,16 +133,17 @@ impl Lessor {
                 continue;
             }
             ending += 1;
-            if ending > TARGET {
-                let delay = (SECOND * ending / TARGET).saturating_sub(deadline - base);
+            if ending > TARGET_EXPIRIES_PER_SECOND {
+                let delay =
+                    (SECOND * ending / TARGET_EXPIRIES_PER_SECOND).saturating_sub(deadline - base);
                 window = base + delay;
-                self.run(id, delay + extend, now);
+                self.restart_timer(id, delay + extend, now);
             }
         }
     }
 
     /// Another member leads, or none.
-    pub(super) fn demote(&mut self) {
+    pub(super) fn stop_all_timers(&mut self) {
         self.leads = false;
         self.due.clear();
         for lease in self.leases.values_mut() {
@@ -144,50 +151,50 @@ impl Lessor {
         }
     }
 
-    pub(super) fn renew(&mut self, id: LeaseId, now: Instant) -> Renewal {
+    pub(super) fn renew(&mut self, id: LeaseId, now: Instant) -> KeepAliveOutcome {
         if !self.leads {
-            return Renewal::NotLeader;
+            return KeepAliveOutcome::NotLeader;
         }
         let Some(lease) = self.leases.get(&id) else {
-            return Renewal::Unknown;
+            return KeepAliveOutcome::Unknown;
         };
         if lease.deadline.is_some_and(|deadline| deadline <= now) {
-            return Renewal::Ending;
+            return KeepAliveOutcome::Ending;
         }
         let ttl = lease.ttl;
-        self.run(id, Duration::ZERO, now);
-        Renewal::Renewed(ttl)
+        self.restart_timer(id, Duration::ZERO, now);
+        KeepAliveOutcome::Renewed(ttl)
     }
 
     /// The remaining time of a lease: `None` if this member does not know, because it does not lead
     /// or there is no such lease.
-    pub(super) fn left(&self, id: LeaseId, now: Instant) -> Option<Duration> {
+    pub(super) fn remaining_time(&self, id: LeaseId, now: Instant) -> Option<Duration> {
         let deadline = self.leases.get(&id)?.deadline?;
         Some(deadline.saturating_duration_since(now))
     }
 
     /// The leases, those that end first first; by their ids while this member does not lead.
-    pub(super) fn list(&self) -> Vec<LeaseId> {
+    pub(super) fn ids_by_deadline(&self) -> Vec<LeaseId> {
         let mut all: Vec<_> = self.leases.iter().collect();
         all.sort_unstable_by_key(|(id, lease)| (lease.deadline, **id));
         all.into_iter().map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_primary(&self) -> bool {
         self.leads
     }
 
     /// Takes the leases that have expired, no more than may end between two looks. Each is told of
     /// again after a while, if it is still there.
-    pub(super) fn expired(&mut self, now: Instant) -> Vec<LeaseId> {
+    pub(super) fn take_expired(&mut self, now: Instant) -> Vec<LeaseId> {
         let mut found = Vec::new();
         while let Some(&(due, id)) = self.due.first() {
-            if due > now || found.len() >= REVOKE_RATE / 2 {
+            if due > now || found.len() >= MAX_REVOKES_PER_SECOND / 2 {
                 break;
             }
             self.due.remove(&(due, id));
             if let Some(lease) = self.leases.get_mut(&id) {
-                let again = now + RETRY;
+                let again = now + REVOKE_RETRY_INTERVAL;
                 lease.due = Some(again);
                 self.due.insert((again, id));
                 found.push(id);
@@ -202,11 +209,11 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const NONE: [LeaseId; 0] = [];
+    const NO_LEASES: [LeaseId; 0] = [];
 
-    fn leader(leases: &[(LeaseId, i64)], now: Instant) -> Lessor {
+    fn build_primary_lessor(leases: &[(LeaseId, i64)], now: Instant) -> Lessor {
         let mut lessor = Lessor::default();
-        lessor.promote(Duration::ZERO, now);
+        lessor.start_all_timers(Duration::ZERO, now);
         for (id, ttl) in leases {
             lessor.grant(*id, *ttl, now);
         }
@@ -216,51 +223,61 @@ mod tests {
     #[test]
     fn a_lease_ends_at_its_time_and_is_told_of_again() {
         let now = Instant::now();
-        let mut lessor = leader(&[(1, 5), (2, 10)], now);
-        assert_eq!(lessor.expired(now + SECOND * 4), NONE);
-        assert_eq!(lessor.expired(now + SECOND * 5), [1]);
-        assert_eq!(lessor.expired(now + SECOND * 6), NONE);
-        assert_eq!(lessor.expired(now + SECOND * 8), [1], "it is still there");
+        let mut lessor = build_primary_lessor(&[(1, 5), (2, 10)], now);
+        assert_eq!(lessor.take_expired(now + SECOND * 4), NO_LEASES);
+        assert_eq!(lessor.take_expired(now + SECOND * 5), [1]);
+        assert_eq!(lessor.take_expired(now + SECOND * 6), NO_LEASES);
+        assert_eq!(
+            lessor.take_expired(now + SECOND * 8),
+            [1],
+            "it is still there"
+        );
         lessor.revoke(1);
-        assert_eq!(lessor.expired(now + SECOND * 20), [2]);
+        assert_eq!(lessor.take_expired(now + SECOND * 20), [2]);
     }
 
     #[test]
     fn a_renewal_counts_from_now_and_comes_too_late_for_what_has_expired() {
         let now = Instant::now();
-        let mut lessor = leader(&[(1, 5)], now);
-        assert_eq!(lessor.renew(1, now + SECOND * 4), Renewal::Renewed(5));
-        assert_eq!(lessor.left(1, now + SECOND * 6), Some(SECOND * 3));
-        assert_eq!(lessor.expired(now + SECOND * 8), NONE);
-        assert_eq!(lessor.renew(1, now + SECOND * 9), Renewal::Ending);
-        assert_eq!(lessor.renew(7, now), Renewal::Unknown);
+        let mut lessor = build_primary_lessor(&[(1, 5)], now);
+        assert_eq!(
+            lessor.renew(1, now + SECOND * 4),
+            KeepAliveOutcome::Renewed(5)
+        );
+        assert_eq!(lessor.remaining_time(1, now + SECOND * 6), Some(SECOND * 3));
+        assert_eq!(lessor.take_expired(now + SECOND * 8), NO_LEASES);
+        assert_eq!(lessor.renew(1, now + SECOND * 9), KeepAliveOutcome::Ending);
+        assert_eq!(lessor.renew(7, now), KeepAliveOutcome::Unknown);
     }
 
     #[test]
     fn only_the_leader_lets_leases_run_and_a_new_one_lets_them_begin_anew() {
         let now = Instant::now();
-        let mut lessor = leader(&[(1, 5)], now);
-        lessor.demote();
-        assert_eq!(lessor.expired(now + SECOND * 100), NONE);
-        assert_eq!(lessor.renew(1, now), Renewal::NotLeader);
-        assert_eq!(lessor.left(1, now), None);
+        let mut lessor = build_primary_lessor(&[(1, 5)], now);
+        lessor.stop_all_timers();
+        assert_eq!(lessor.take_expired(now + SECOND * 100), NO_LEASES);
+        assert_eq!(lessor.renew(1, now), KeepAliveOutcome::NotLeader);
+        assert_eq!(lessor.remaining_time(1, now), None);
         lessor.grant(2, 3, now);
         let later = now + SECOND * 100;
-        lessor.promote(SECOND, later);
-        assert_eq!(lessor.left(1, later), Some(SECOND * 6));
-        assert_eq!(lessor.expired(later + SECOND * 5), [2]);
-        assert_eq!(lessor.expired(later + SECOND * 6), [1]);
-        assert_eq!(lessor.list(), [2, 1]);
+        lessor.start_all_timers(SECOND, later);
+        assert_eq!(lessor.remaining_time(1, later), Some(SECOND * 6));
+        assert_eq!(lessor.take_expired(later + SECOND * 5), [2]);
+        assert_eq!(lessor.take_expired(later + SECOND * 6), [1]);
+        assert_eq!(lessor.ids_by_deadline(), [2, 1]);
     }
 
     #[test]
     fn many_leases_of_one_time_end_no_faster_than_the_rate() {
         let now = Instant::now();
         let mut lessor = Lessor::default();
-        lessor.reset((1..=5000).map(|id| (id, 10)), now);
-        lessor.promote(Duration::ZERO, now);
-        assert_eq!(lessor.expired(now + SECOND * 100).len(), REVOKE_RATE / 2);
-        lessor.promote(Duration::ZERO, now);
+        lessor.replace_leases((1..=5000).map(|id| (id, 10)), now);
+        lessor.start_all_timers(Duration::ZERO, now);
+        assert_eq!(
+            lessor.take_expired(now + SECOND * 100).len(),
+            MAX_REVOKES_PER_SECOND / 2
+        );
+        lessor.start_all_timers(Duration::ZERO, now);
         let within = |from: u32, to: u32| {
             let times = lessor.due.iter().map(|(due, _)| *due - now);
             times
@@ -268,15 +285,20 @@ mod tests {
                 .count()
         };
         assert_eq!(within(0, 10), 0, "none ends early");
-        assert!(within(10, 11) <= REVOKE_RATE, "{}", within(10, 11));
+        assert!(
+            within(10, 11) <= MAX_REVOKES_PER_SECOND,
+            "{}",
+            within(10, 11)
+        );
         assert_eq!(within(10, 60), 5000);
     }
 
     #[test]
     fn the_longest_lease_of_all_ends_some_day() {
         let now = Instant::now();
-        let mut lessor = leader(&[(1, netpipe_store::state::MAX_LEASE_TTL)], now);
-        lessor.promote(SECOND, now);
-        assert!(lessor.left(1, now) > Some(SECOND * u32::MAX));
+        let mut lessor =
+            build_primary_lessor(&[(1, netpipe_store::state::MAX_LEASE_TTL_SECS)], now);
+        lessor.start_all_timers(SECOND, now);
+        assert!(lessor.remaining_time(1, now) > Some(SECOND * u32::MAX));
     }
 }

@@ -35,38 +35,41 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
-pub use alarms::{Alarm, AlarmKind, AlarmRequest, stores};
-pub use files::{export_local, has_state, import_local, is_state, restore};
-pub use image::Position;
-pub use observer::Observer;
-pub use snapshot::{Incoming, Pieces, SavedSnapshot, SnapshotData};
+pub use alarms::{AlarmKind, AlarmRequest, MemberAlarm, needs_storage_space};
+pub use files::{
+    export_to_embedded_store, has_state_file, import_embedded_store, is_state_file_name,
+    restore_from_snapshot,
+};
+pub use image::AppliedPosition;
+pub use observer::ApplyObserver;
+pub use snapshot::{IncomingSnapshot, SavedSnapshot, SnapshotChunks, SnapshotData};
 
-use checksummed::Waiting;
-use image::Image;
-use state::{Loaded, State};
+use checksummed::DiskFullState;
+use image::CheckpointDb;
+use state::{AppliedState, LoadedCheckpoint};
 
-use super::Auth;
+use super::AuthStore;
 use super::auth::AuthOptions;
-use netpipe_base::{Context as _, Error, locked};
-use netpipe_store::local::disk::Disk;
-use netpipe_store::state::{Events, EventsRequest, Reader};
-use netpipe_store::{Result, Revision};
+use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
+use netpipe_store::local::disk::StorageFile;
+use netpipe_store::state::{EventsRequest, EventsResponse, MvccReader};
+use netpipe_store::{KvResult, Revision};
 
-pub const FILE_NAME: &str = "state";
+pub const STATE_FILE: &str = "state";
 
 /// How large the state may grow unless told otherwise (etcd: `--quota-backend-bytes`), in bytes.
-pub const DEFAULT_QUOTA: u64 = 2 << 30;
+pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Clone)]
-pub struct MachineOptions {
+pub struct StateMachineOptions {
     pub quota: u64,
     pub auth: AuthOptions,
 }
 
-impl Default for MachineOptions {
+impl Default for StateMachineOptions {
     fn default() -> Self {
         Self {
-            quota: DEFAULT_QUOTA,
+            quota: DEFAULT_QUOTA_BYTES,
             auth: AuthOptions::default(),
         }
     }
@@ -74,75 +77,84 @@ impl Default for MachineOptions {
 
 /// The state machine. Clones are of one state: openraft applies to it, the services read it.
 #[derive(Debug, Clone)]
-pub struct Machine {
-    shared: Arc<Shared>,
+pub struct StateMachine {
+    shared: Arc<StateMachineInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
-    auth: Arc<Auth>,
+struct StateMachineInner {
+    state: Mutex<AppliedState>,
+    auth: Arc<AuthStore>,
     /// Counts how often somebody was done with writing the image.
     checkpoints: watch::Sender<u64>,
     /// Where the image and what is made for its place are; `None` if it is on no file system.
     dir: Option<PathBuf>,
-    waiting: Arc<Waiting>,
+    waiting: Arc<DiskFullState>,
     quota: u64,
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
+impl StateMachineInner {
+    fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
+        lock_ignoring_poison(&self.state)
     }
 }
 
-impl Drop for Shared {
+impl Drop for StateMachineInner {
     fn drop(&mut self) {
         self.waiting.ended.store(true, Ordering::Relaxed);
     }
 }
 
-impl Machine {
+impl StateMachine {
     /// Opens the state in a directory, which must be there; an empty one if there is none. It is as
-    /// of [`Machine::position`]: the log has the rest.
+    /// of [`StateMachine::applied_position`]: the log has the rest.
     ///
     /// # Errors
     /// The state is damaged, of another format, or open elsewhere; or the disk fails.
-    pub fn open(dir: &Path, options: &MachineOptions) -> netpipe_base::Result<Self> {
-        let path = dir.join(FILE_NAME);
+    pub fn open(dir: &Path, options: &StateMachineOptions) -> netpipe_base::Result<Self> {
+        let path = dir.join(STATE_FILE);
         let waiting = Arc::default();
-        let image = Image::open(&path, &waiting)?;
+        let image = CheckpointDb::open_or_create(&path, &waiting)?;
         // No other process has it open, so incomplete files are leftovers.
-        files::tidy(dir).or_failed(|| format!("cannot use the directory {}", dir.display()))?;
-        Self::with(image, waiting, Some(dir.to_owned()), options).map_err(|error| {
+        files::delete_partial_files(dir)
+            .or_fail_with(|| format!("cannot use the directory {}", dir.display()))?;
+        Self::from_checkpoint_db(image, waiting, Some(dir.to_owned()), options).map_err(|error| {
             Error::from(error)
-                .while_doing(&path.display().to_string())
-                .hint("if other members have the data: remove this one, and add it again")
+                .with_prefix(&path.display().to_string())
+                .with_hint("if other members have the data: remove this one, and add it again")
         })
     }
 
     /// Opens the state on a disk of the caller's: no other state can be put in its place.
-    pub fn on(disk: Arc<dyn Disk>, options: &MachineOptions) -> Result<Self> {
+    pub fn open_on_disk(
+        disk: Arc<dyn StorageFile>,
+        options: &StateMachineOptions,
+    ) -> KvResult<Self> {
         let waiting = Arc::default();
-        Self::with(Image::on(disk, &waiting)?, waiting, None, options)
+        Self::from_checkpoint_db(
+            CheckpointDb::open_or_create_on_disk(disk, &waiting)?,
+            waiting,
+            None,
+            options,
+        )
     }
 
-    fn with(
-        image: Image,
-        waiting: Arc<Waiting>,
+    fn from_checkpoint_db(
+        image: CheckpointDb,
+        waiting: Arc<DiskFullState>,
         dir: Option<PathBuf>,
-        options: &MachineOptions,
-    ) -> Result<Self> {
-        let view = Arc::new(image).view()?;
-        let mut loaded = Loaded::new(&view)?;
+        options: &StateMachineOptions,
+    ) -> KvResult<Self> {
+        let view = Arc::new(image).open_read_view()?;
+        let mut loaded = LoadedCheckpoint::new(&view)?;
         let users = std::mem::take(&mut loaded.auth);
-        let auth = Arc::new(Auth::new(&options.auth, users));
+        let auth = Arc::new(AuthStore::new(&options.auth, users));
         if let Some(applied) = &view.position.applied {
-            auth.applied(applied.index);
+            auth.set_applied_index(applied.index);
         }
-        let state = State::new(view, loaded, auth.clone());
+        let state = AppliedState::new(view, loaded, auth.clone());
         Ok(Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(StateMachineInner {
                 state: Mutex::new(state),
                 auth,
                 checkpoints: watch::Sender::new(0),
@@ -153,65 +165,69 @@ impl Machine {
         })
     }
 
-    pub fn auth(&self) -> &Arc<Auth> {
+    pub fn auth(&self) -> &Arc<AuthStore> {
         &self.shared.auth
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state()
+    fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
+        self.shared.lock_state()
     }
 
     /// Reads what was applied so far, as of one moment. Nothing else goes on meanwhile: what may
-    /// take long is for [`Machine::range`] and [`Machine::look`].
-    pub fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
-        let state = self.state();
-        state.check()?;
+    /// take long is for [`StateMachine::read_range`] and [`StateMachine::run_read_only_txn`].
+    pub fn with_reader<T>(&self, work: impl FnOnce(&MvccReader<'_>) -> KvResult<T>) -> KvResult<T> {
+        let state = self.lock_state();
+        state.check_not_failed()?;
         work(&state.reader()?)
     }
 
     pub fn revision(&self) -> Revision {
-        self.state().revision
+        self.lock_state().revision
     }
 
     /// Returns the index of the last entry that was applied; 0 if there is none.
-    pub fn applied(&self) -> u64 {
-        self.state().position.applied.map_or(0, |id| id.index)
+    pub fn applied_index(&self) -> u64 {
+        self.lock_state().position.applied.map_or(0, |id| id.index)
     }
 
     /// Returns how far the log was applied, and the members as of then.
-    pub fn position(&self) -> Position {
-        self.state().position.clone()
+    pub fn applied_position(&self) -> AppliedPosition {
+        self.lock_state().position.clone()
     }
 
     /// Returns what happened from a revision on, a piece at a time.
     ///
     /// # Errors
     /// [`netpipe_store::KvError::Compacted`]: the first revision that there is is
-    /// [`Reader::compacted`]; or a storage failure.
-    pub fn events(&self, request: &EventsRequest) -> Result<Events> {
-        self.read(|reader| reader.events(request))
+    /// [`MvccReader::compacted_revision`]; or a storage failure.
+    pub fn read_events(&self, request: &EventsRequest) -> KvResult<EventsResponse> {
+        self.with_reader(|reader| reader.read_events(request))
     }
 
     /// Has `observer` told of every change from now on, in place of whoever was told before.
-    pub fn observe(&self, observer: Arc<dyn Observer>) {
-        self.state().observer = Some(observer);
+    pub fn set_observer(&self, observer: Arc<dyn ApplyObserver>) {
+        self.lock_state().observer = Some(observer);
     }
 
-    pub fn alarms(&self) -> Vec<Alarm> {
-        self.state().alarms.iter().copied().collect()
+    pub fn alarms(&self) -> Vec<MemberAlarm> {
+        self.lock_state().alarms.iter().copied().collect()
     }
 
-    pub fn is_downgrading(&self) -> netpipe_store::Result<bool> {
-        Ok(!self.state().tables.system(state::DOWNGRADE)?.is_empty())
+    pub fn is_downgrading(&self) -> netpipe_store::KvResult<bool> {
+        Ok(!self
+            .lock_state()
+            .tables
+            .list_system_rows(state::DOWNGRADE_KEY)?
+            .is_empty())
     }
 
     /// Says that this member ends: nobody waits for a full disk any more.
-    pub fn stop(&self) {
+    pub fn stop_waiting_for_space(&self) {
         self.shared.waiting.ended.store(true, Ordering::Relaxed);
     }
 
     /// Whether the disk is full, and the state cannot be written until it is not.
-    pub fn waits_for_disk(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.shared.waiting.full.load(Ordering::Relaxed)
     }
 }

@@ -1,55 +1,61 @@
 //! Reads of ranges. Those that take long are made in pieces, of one revision all the same:
 //! between them commands are applied, and whoever else waits for the state or the thread has it.
 
-use super::Machine;
-use netpipe_store::state::{Reader, Walk};
-use netpipe_store::{KvError, OpResponse, RangeRequest, RangeResponse, Result, Txn, TxnResponse};
+use super::StateMachine;
+use netpipe_store::state::{MvccReader, RangeScan};
+use netpipe_store::{KvError, KvResult, OpResponse, RangeRequest, RangeResponse, Txn, TxnResponse};
 
-/// How much is read at once, as [`Walk::go_on`] counts it: about a thousand rows.
-const PIECE: usize = 1 << 20;
+/// How much is read at once, as [`RangeScan::read_next_chunk`] counts it: about a thousand rows.
+const CHUNK_BUDGET: usize = 1 << 20;
 
 /// How often a read begins anew, because of compactions, before it is made at once.
-const TRIES: usize = 3;
+const MAX_CHUNKED_ATTEMPTS: usize = 3;
 
-impl Machine {
-    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        let walks = self.in_pieces(|reader| Ok([reader.walk(request)?]));
+impl StateMachine {
+    pub async fn read_range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
+        let walks = self.read_in_chunks(|reader| Ok([reader.begin_range_scan(request)?]));
         let [walk] = walks.await?;
-        Ok(walk.finish())
+        Ok(walk.into_response())
     }
 
     /// Answers a transaction that reads alone.
-    pub async fn look(&self, txn: &Txn) -> Result<TxnResponse> {
+    pub async fn run_read_only_txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let mut answer = TxnResponse::default();
-        let walks = self.in_pieces(|reader| {
+        let walks = self.read_in_chunks(|reader| {
             let walks;
-            (answer, walks) = reader.look(txn)?;
+            (answer, walks) = reader.begin_read_only_txn(txn)?;
             Ok(walks)
         });
         let walks = walks.await?.into_iter();
-        answer.responses = walks.map(|walk| OpResponse::Range(walk.finish())).collect();
+        answer.responses = walks
+            .map(|walk| OpResponse::Range(walk.into_response()))
+            .collect();
         Ok(answer)
     }
 
     /// Begins reads of one revision, and makes them. If what is left of them is compacted in
     /// between they begin anew: at a later revision, or they are refused.
-    async fn in_pieces<'a, W: AsMut<[Walk<'a>]>>(
+    async fn read_in_chunks<'a, W: AsMut<[RangeScan<'a>]>>(
         &self,
-        mut begin: impl FnMut(&Reader<'_>) -> Result<W>,
-    ) -> Result<W> {
+        mut begin: impl FnMut(&MvccReader<'_>) -> KvResult<W>,
+    ) -> KvResult<W> {
         let mut tries = 0;
         loop {
             tries += 1;
-            let piece = if tries > TRIES { usize::MAX } else { PIECE };
-            let (mut walks, done) = self.read(|reader| {
+            let piece = if tries > MAX_CHUNKED_ATTEMPTS {
+                usize::MAX
+            } else {
+                CHUNK_BUDGET
+            };
+            let (mut walks, done) = self.with_reader(|reader| {
                 let mut walks = begin(reader)?;
-                let done = go_on(reader, walks.as_mut(), piece)?;
+                let done = read_next_chunk(reader, walks.as_mut(), piece)?;
                 Ok((walks, done))
             })?;
             let mut done = Ok(done);
             while let Ok(false) = done {
                 tokio::task::yield_now().await;
-                done = self.read(|reader| go_on(reader, walks.as_mut(), piece));
+                done = self.with_reader(|reader| read_next_chunk(reader, walks.as_mut(), piece));
             }
             match done {
                 Err(KvError::Compacted) => {}
@@ -59,10 +65,14 @@ impl Machine {
     }
 }
 
-fn go_on(reader: &Reader<'_>, walks: &mut [Walk<'_>], piece: usize) -> Result<bool> {
+fn read_next_chunk(
+    reader: &MvccReader<'_>,
+    walks: &mut [RangeScan<'_>],
+    piece: usize,
+) -> KvResult<bool> {
     let mut left = piece;
     for walk in walks {
-        if !walk.go_on(reader, &mut left)? {
+        if !walk.read_next_chunk(reader, &mut left)? {
             return Ok(false);
         }
     }

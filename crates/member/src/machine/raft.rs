@@ -7,20 +7,20 @@ use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
-use super::{Machine, Position, SnapshotData};
-use crate::{Outcome, TypeConfig};
+use super::{AppliedPosition, SnapshotData, StateMachine};
+use crate::{ApplyOutcome, TypeConfig};
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Self;
 
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
-        let Position {
+        let AppliedPosition {
             applied,
             membership,
-        } = self.position();
+        } = self.applied_position();
         Ok((applied, membership))
     }
 
@@ -30,15 +30,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let (outcome, wait) = {
-                let mut state = self.state();
+                let mut state = self.lock_state();
                 let outcome = match entry.payload {
                     EntryPayload::Normal(command) => state.apply(entry.log_id.index, &command)?,
-                    EntryPayload::Blank => Outcome::nothing(),
+                    EntryPayload::Blank => ApplyOutcome::empty(),
                     EntryPayload::Membership(membership) => {
                         let at = Some(entry.log_id);
                         state.position.membership =
                             StoredMembershipOf::<TypeConfig>::new(at, membership);
-                        Outcome::nothing()
+                        ApplyOutcome::empty()
                     }
                 };
                 state.position.applied = Some(entry.log_id);
@@ -48,7 +48,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 responder.send(outcome);
             }
             if wait {
-                self.checkpointed().await?;
+                self.wait_for_running_checkpoint().await?;
             }
         }
         Ok(())
@@ -63,41 +63,41 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let position = Position {
+        let position = AppliedPosition {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
-        self.install(position, snapshot).await
+        self.install_snapshot_data(position, snapshot).await
     }
 
     /// The image as of the last checkpoint: it costs nothing to have, and is read as it is sent.
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
-        let snapshot = self.snapshot();
+        let snapshot = self.current_snapshot();
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
 
-impl Machine {
-    fn snapshot(&self) -> SnapshotOf<TypeConfig, SnapshotData> {
-        let view = self.state().view.clone();
+impl StateMachine {
+    fn current_snapshot(&self) -> SnapshotOf<TypeConfig, SnapshotData> {
+        let view = self.lock_state().view.clone();
         SnapshotOf::<TypeConfig, SnapshotData> {
             meta: SnapshotMetaOf::<TypeConfig> {
                 last_log_id: view.position.applied,
                 last_membership: view.position.membership.clone(),
             },
-            snapshot: SnapshotData::of(view),
+            snapshot: SnapshotData::from_view(view),
         }
     }
 }
 
 /// A snapshot is the image: to build one is to checkpoint. Then the log is not needed up to there.
-impl RaftSnapshotBuilder<TypeConfig> for Machine {
+impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        self.checkpoint().await?;
-        Ok(self.snapshot())
+        self.write_checkpoint().await?;
+        Ok(self.current_snapshot())
     }
 }

@@ -8,51 +8,54 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ring::digest::{Context, SHA256};
 
-use super::image::{Image, Position, View};
-use super::state::Loaded;
-use super::stream::{Decoder, Encoder};
-use super::{FILE_NAME, Machine, database};
-use netpipe_base::private_file;
-use netpipe_store::state::Copied;
+use super::image::{AppliedPosition, CheckpointDb, CheckpointView};
+use super::state::LoadedCheckpoint;
+use super::stream::{SnapshotDecoder, SnapshotEncoder};
+use super::{STATE_FILE, StateMachine, database};
+use netpipe_base::private_open_options;
+use netpipe_store::state::SnapshotRow;
 
 /// The prefix of the names of files that are useless after a restart.
-pub(super) const PARTIAL: &str = "partial-";
+pub(super) const PARTIAL_FILE_PREFIX: &str = "partial-";
 
 /// A copy of the state: this member's, or one that has arrived from another.
 #[derive(Debug)]
-pub struct SnapshotData(Source);
+pub struct SnapshotData(SnapshotSource);
 
 #[derive(Debug)]
-enum Source {
-    View(View),
-    Received(Partial),
+enum SnapshotSource {
+    View(CheckpointView),
+    Received(TempSnapshotFile),
 }
 
 /// A file that goes when nobody needs it.
 #[derive(Debug)]
-struct Partial {
+struct TempSnapshotFile {
     path: PathBuf,
     file: File,
 }
 
-impl Partial {
-    fn new(dir: &Path) -> io::Result<Self> {
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let path = dir.join(format!("{PARTIAL}{number}"));
-        let file = private_file().create(true).truncate(true).open(&path)?;
+impl TempSnapshotFile {
+    fn create(dir: &Path) -> io::Result<Self> {
+        static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let path = dir.join(format!("{PARTIAL_FILE_PREFIX}{number}"));
+        let file = private_open_options()
+            .create(true)
+            .truncate(true)
+            .open(&path)?;
         Ok(Self { path, file })
     }
 
     /// Reads on; `None` at the end.
-    fn next(&self) -> io::Result<Option<Vec<u8>>> {
+    fn read_chunk(&self) -> io::Result<Option<Vec<u8>>> {
         let mut piece = Vec::new();
         (&self.file).take(256 << 10).read_to_end(&mut piece)?;
         Ok((!piece.is_empty()).then_some(piece))
     }
 }
 
-impl Drop for Partial {
+impl Drop for TempSnapshotFile {
     fn drop(&mut self) {
         // Remaining files are removed at the next start.
         let _ = std::fs::remove_file(&self.path);
@@ -60,17 +63,19 @@ impl Drop for Partial {
 }
 
 impl SnapshotData {
-    pub(super) fn of(view: View) -> Self {
-        Self(Source::View(view))
+    pub(super) fn from_view(view: CheckpointView) -> Self {
+        Self(SnapshotSource::View(view))
     }
 
-    /// The bytes to be sent to another member, for [`Incoming`].
-    pub fn pieces(self) -> io::Result<Pieces> {
-        Ok(Pieces(Some(match self.0 {
-            Source::View(view) => Reading::Image(Encoder::new(&view).map_err(io::Error::other)?),
-            Source::Received(mut partial) => {
+    /// The bytes to be sent to another member, for [`IncomingSnapshot`].
+    pub fn into_chunks(self) -> io::Result<SnapshotChunks> {
+        Ok(SnapshotChunks(Some(match self.0 {
+            SnapshotSource::View(view) => {
+                ChunkReader::Image(SnapshotEncoder::new(&view).map_err(io::Error::other)?)
+            }
+            SnapshotSource::Received(mut partial) => {
                 partial.file.rewind()?;
-                Reading::File(partial)
+                ChunkReader::File(partial)
             }
         })))
     }
@@ -78,28 +83,28 @@ impl SnapshotData {
 
 /// The bytes of a snapshot, in pieces of a quarter of a megabyte or so.
 #[derive(Debug)]
-pub struct Pieces(Option<Reading>);
+pub struct SnapshotChunks(Option<ChunkReader>);
 
-enum Reading {
-    Image(Encoder),
-    File(Partial),
+enum ChunkReader {
+    Image(SnapshotEncoder),
+    File(TempSnapshotFile),
     /// A file, and the sum of what was read of it, which comes last.
-    Summed(Partial, Option<Context>),
+    Summed(TempSnapshotFile, Option<Context>),
 }
 
-impl std::fmt::Debug for Reading {
+impl std::fmt::Debug for ChunkReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reading").finish_non_exhaustive()
     }
 }
 
-impl Reading {
-    fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
+impl ChunkReader {
+    fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         match self {
-            Self::Image(encoder) => encoder.next().map_err(io::Error::other),
-            Self::File(partial) => partial.next(),
+            Self::Image(encoder) => encoder.encode_next_chunk().map_err(io::Error::other),
+            Self::File(partial) => partial.read_chunk(),
             Self::Summed(partial, sum) => {
-                let piece = partial.next()?;
+                let piece = partial.read_chunk()?;
                 if let (Some(piece), Some(sum)) = (&piece, sum.as_mut()) {
                     sum.update(piece);
                 }
@@ -110,12 +115,12 @@ impl Reading {
     }
 }
 
-impl Pieces {
+impl SnapshotChunks {
     /// Reads the next piece, on a thread that may wait for the disk; `None` at the end.
-    pub async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub async fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut reading = self.0.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let (reading, piece) = tokio::task::spawn_blocking(move || {
-            let piece = reading.next();
+            let piece = reading.read_chunk();
             (reading, piece)
         })
         .await?;
@@ -125,13 +130,13 @@ impl Pieces {
 }
 
 #[derive(Debug)]
-pub struct Incoming {
-    partial: Partial,
+pub struct IncomingSnapshot {
+    partial: TempSnapshotFile,
     /// How many bytes more are believed.
     left: u64,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     pub fn write(&mut self, piece: &[u8]) -> io::Result<()> {
         let left = self.left.checked_sub(piece.len() as u64);
         self.left = left.ok_or(io::ErrorKind::FileTooLarge)?;
@@ -139,59 +144,67 @@ impl Incoming {
     }
 
     /// All has arrived. That it is whole is checked when it is installed.
-    pub fn finish(self) -> SnapshotData {
-        SnapshotData(Source::Received(self.partial))
+    pub fn into_snapshot_data(self) -> SnapshotData {
+        SnapshotData(SnapshotSource::Received(self.partial))
     }
 }
 
 /// A snapshot for `snapshot save`: etcd's database, then the SHA-256 of all that.
 #[derive(Debug)]
 pub struct SavedSnapshot {
-    pieces: Pieces,
+    pieces: SnapshotChunks,
     /// The length of the database in bytes.
     pub length: u64,
 }
 
 impl SavedSnapshot {
-    pub async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
-        self.pieces.next().await
+    pub async fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.pieces.read_chunk().await
     }
 }
 
-impl Machine {
-    pub fn receive(&self) -> io::Result<Incoming> {
+impl StateMachine {
+    pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
         // The snapshot of another member may take a little more than the same data here.
-        const LEAST: u64 = 8 << 30;
-        Ok(Incoming {
-            partial: Partial::new(self.dir()?)?,
-            left: self.shared.quota.max(LEAST).saturating_mul(2),
+        const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
+        Ok(IncomingSnapshot {
+            partial: TempSnapshotFile::create(self.dir()?)?,
+            left: self
+                .shared
+                .quota
+                .max(MIN_SNAPSHOT_QUOTA_BYTES)
+                .saturating_mul(2),
         })
     }
 
     /// Makes a snapshot of all that was applied before the call, as a file that is gone when it
     /// was read.
-    pub async fn save(&self) -> io::Result<SavedSnapshot> {
-        self.checkpoint().await?;
-        let view = self.state().view.clone();
+    pub async fn save_etcd_snapshot(&self) -> io::Result<SavedSnapshot> {
+        self.write_checkpoint().await?;
+        let view = self.lock_state().view.clone();
         let dir = self.dir()?.to_owned();
         let (partial, length) = tokio::task::spawn_blocking(move || {
             // Pages are written by their place, so it is still to be read from its begin.
-            let partial = Partial::new(&dir)?;
-            let length = database::write(&view, &partial.file)?;
+            let partial = TempSnapshotFile::create(&dir)?;
+            let length = database::export_state(&view, &partial.file)?;
             io::Result::Ok((partial, length))
         })
         .await??;
         Ok(SavedSnapshot {
-            pieces: Pieces(Some(Reading::Summed(partial, Some(Context::new(&SHA256))))),
+            pieces: SnapshotChunks(Some(ChunkReader::Summed(
+                partial,
+                Some(Context::new(&SHA256)),
+            ))),
             length,
         })
     }
 
     /// Has the state be at another position, with all that was applied before the call.
-    pub async fn move_to(&self, position: Position) -> io::Result<()> {
-        self.checkpoint().await?;
-        let view = self.state().view.clone();
-        self.install(position, SnapshotData::of(view)).await
+    pub async fn rewrite_applied_position(&self, position: AppliedPosition) -> io::Result<()> {
+        self.write_checkpoint().await?;
+        let view = self.lock_state().view.clone();
+        self.install_snapshot_data(position, SnapshotData::from_view(view))
+            .await
     }
 
     pub(super) fn dir(&self) -> io::Result<&Path> {
@@ -200,76 +213,86 @@ impl Machine {
     }
 
     /// Puts the state of a snapshot in place of this member's.
-    pub(super) async fn install(&self, position: Position, data: SnapshotData) -> io::Result<()> {
-        let claim = self.claim().await?;
+    pub(super) async fn install_snapshot_data(
+        &self,
+        position: AppliedPosition,
+        data: SnapshotData,
+    ) -> io::Result<()> {
+        let claim = self.lock_checkpoint_db().await?;
         let machine = self.clone();
         let work = move || {
-            let done = machine.replace(&position, data);
+            let done = machine.replace_state_blocking(&position, data);
             drop(claim);
             done
         };
         tokio::task::spawn_blocking(work).await?
     }
 
-    fn replace(&self, position: &Position, data: SnapshotData) -> io::Result<()> {
+    fn replace_state_blocking(
+        &self,
+        position: &AppliedPosition,
+        data: SnapshotData,
+    ) -> io::Result<()> {
         let made = match data.0 {
-            Source::View(view) => {
-                let rows = netpipe_store::state::copied(&view.rows);
-                self.make_image(position, rows, true)?
+            SnapshotSource::View(view) => {
+                let rows = netpipe_store::state::iter_rows(&view.rows);
+                self.rebuild_checkpoint_db(position, rows, true)?
             }
-            Source::Received(mut partial) => {
+            SnapshotSource::Received(mut partial) => {
                 partial.file.rewind()?;
                 let from = BufReader::with_capacity(256 << 10, &partial.file);
-                let mut decoder = Decoder::new(from).map_err(io::Error::other)?;
-                if decoder.head().position != *position {
+                let mut decoder = SnapshotDecoder::new(from).map_err(io::Error::other)?;
+                if decoder.header().position != *position {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
                         "the snapshot has another position in the log than announced",
                     ));
                 }
-                self.make_image(position, &mut decoder, true)?
+                self.rebuild_checkpoint_db(position, &mut decoder, true)?
             }
         };
         let (view, loaded) = made;
-        let old = self.state().replace(view, loaded);
+        let old = self.lock_state().replace_from_checkpoint(view, loaded);
         drop(old);
         Ok(())
     }
 
     /// Makes an image of rows, in place of the one that there is; whoever calls it has the claim. On a full
     /// disk it waits for room if it is to, and fails if not.
-    pub(super) fn make_image(
+    pub(super) fn rebuild_checkpoint_db(
         &self,
-        position: &Position,
-        rows: impl Iterator<Item = netpipe_store::Result<Copied>>,
+        position: &AppliedPosition,
+        rows: impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>,
         waits: bool,
-    ) -> io::Result<(View, Loaded)> {
+    ) -> io::Result<(CheckpointView, LoadedCheckpoint)> {
         let dir = self.dir()?;
         let failed = |error: netpipe_store::KvError| io::Error::other(error);
-        let partial = Partial::new(dir)?;
+        let partial = TempSnapshotFile::create(dir)?;
         let waiting = &self.shared.waiting;
         let patience = waits.then_some(waiting);
         let mut rows = rows.peekable();
         let fill = |txn: &_| {
             let mut bytes = 0;
             let portion = std::iter::from_fn(|| {
-                let next = rows.next_if(|_| bytes < super::image::PORTION)?;
+                let next = rows.next_if(|_| bytes < super::image::BULK_LOAD_COMMIT_BYTES)?;
                 Some(next.inspect(|one| bytes += one.key.len() + one.row.len()))
             });
             Ok((
-                netpipe_store::state::paste(txn, portion)?,
+                netpipe_store::state::import_rows(txn, portion)?,
                 rows.peek().is_some(),
             ))
         };
-        Image::fill(&partial.path, patience, position, fill).map_err(io::Error::other)?;
-        let image = Image::open(&partial.path, waiting).map_err(io::Error::other)?;
-        let view = Arc::new(image).view().map_err(failed)?;
-        let loaded = Loaded::new(&view).map_err(failed)?;
+        CheckpointDb::bulk_load_file(&partial.path, patience, position, fill)
+            .map_err(io::Error::other)?;
+        let image =
+            CheckpointDb::open_or_create(&partial.path, waiting).map_err(io::Error::other)?;
+        let view = Arc::new(image).open_read_view().map_err(failed)?;
+        let loaded = LoadedCheckpoint::new(&view).map_err(failed)?;
         let names = File::open(dir)?;
-        std::fs::rename(&partial.path, dir.join(FILE_NAME))?;
+        std::fs::rename(&partial.path, dir.join(STATE_FILE))?;
         if let Err(error) = names.sync_all() {
             // The old image has no name any more: nothing may be written to it.
-            self.state().broken = Some(error.to_string());
+            self.lock_state().broken = Some(error.to_string());
             return Err(error);
         }
         Ok((view, loaded))

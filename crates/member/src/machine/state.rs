@@ -6,38 +6,38 @@ use std::time::Instant;
 
 use tokio::sync::Notify;
 
-use super::Observer;
-use super::alarms::Alarms;
-use super::image::{Position, View};
+use super::ApplyObserver;
+use super::alarms::AlarmSet;
+use super::image::{AppliedPosition, CheckpointView};
 use super::lessor::Lessor;
-use crate::Auth;
+use crate::AuthStore;
 use crate::auth::AuthState;
-use netpipe_store::state::{Reader, Tables};
-use netpipe_store::{KvError, LeaseId, Result, Revision};
+use netpipe_store::state::{MvccReader, MvccTables};
+use netpipe_store::{KvError, KvResult, LeaseId, Revision};
 
-pub(super) const ALARMS: &[u8] = b"alarms";
+pub(super) const ALARMS_KEY: &[u8] = b"alarms";
 
 /// The row that is there while the cluster is to go back to the version before.
-pub(super) const DOWNGRADE: &[u8] = b"downgrade";
+pub(super) const DOWNGRADE_KEY: &[u8] = b"downgrade";
 
 /// The prefix of the rows of users and roles.
-pub(super) const AUTH: &[u8] = b"auth/";
+pub(super) const AUTH_KEY_PREFIX: &[u8] = b"auth/";
 
 /// The applied state, and the part of it that is kept in memory.
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) tables: Tables,
+pub(super) struct AppliedState {
+    pub(super) tables: MvccTables,
     /// That of the tables.
     pub(super) revision: Revision,
-    pub(super) alarms: Alarms,
-    pub(super) auth: Arc<Auth>,
+    pub(super) alarms: AlarmSet,
+    pub(super) auth: Arc<AuthStore>,
     pub(super) lessor: Lessor,
     /// Told when a lease was revoked, or this member leads no longer.
     pub(super) lease_ended: Arc<Notify>,
-    pub(super) observer: Option<Arc<dyn Observer>>,
-    pub(super) position: Position,
+    pub(super) observer: Option<Arc<dyn ApplyObserver>>,
+    pub(super) position: AppliedPosition,
     /// The image at the last checkpoint, on which the tables are based.
-    pub(super) view: View,
+    pub(super) view: CheckpointView,
     /// Whether somebody is writing the image, or another one for its place.
     pub(super) checkpointing: bool,
     /// Whether a compaction has left rows for the next checkpoint to remove.
@@ -52,32 +52,35 @@ pub(super) struct State {
 
 /// The part of an image's rows that is kept in memory.
 #[derive(Debug)]
-pub(super) struct Loaded {
-    pub(super) tables: Tables,
+pub(super) struct LoadedCheckpoint {
+    pub(super) tables: MvccTables,
     revision: Revision,
-    pub(super) alarms: Alarms,
+    pub(super) alarms: AlarmSet,
     pub(super) leases: Vec<(LeaseId, i64)>,
     pub(super) auth: AuthState,
 }
 
-impl Loaded {
-    pub(super) fn new(view: &View) -> Result<Self> {
-        let tables = Tables::replicated(&view.rows);
-        let reader = Reader::begin(&tables, 0)?;
+impl LoadedCheckpoint {
+    pub(super) fn new(view: &CheckpointView) -> KvResult<Self> {
+        let tables = MvccTables::new_without_rollback(&view.rows);
+        let reader = MvccReader::begin(&tables, 0)?;
         let revision = reader.revision();
         let ttl = |id| Ok((id, reader.lease_time_to_live(id, false)?.granted_ttl));
         let leases = reader
-            .leases()?
+            .list_leases()?
             .into_iter()
             .map(ttl)
-            .collect::<Result<_>>()?;
-        let alarms = match tables.system(ALARMS)?.first() {
+            .collect::<KvResult<_>>()?;
+        let alarms = match tables.list_system_rows(ALARMS_KEY)?.first() {
             Some((_, row)) => postcard::from_bytes(row).map_err(|cause| {
-                KvError::storage(netpipe_store::damaged("the alarms cannot be read").because(cause))
+                KvError::from_storage_error(
+                    netpipe_store::damaged_store_error("the alarms cannot be read")
+                        .with_cause(cause),
+                )
             })?,
-            None => Alarms::new(),
+            None => AlarmSet::new(),
         };
-        let auth = AuthState::from_rows(tables.system(AUTH)?)?;
+        let auth = AuthState::from_rows(tables.list_system_rows(AUTH_KEY_PREFIX)?)?;
         Ok(Self {
             tables,
             revision,
@@ -88,10 +91,14 @@ impl Loaded {
     }
 }
 
-impl State {
-    pub(super) fn new(view: View, mut loaded: Loaded, auth: Arc<Auth>) -> Self {
+impl AppliedState {
+    pub(super) fn new(
+        view: CheckpointView,
+        mut loaded: LoadedCheckpoint,
+        auth: Arc<AuthStore>,
+    ) -> Self {
         let mut lessor = Lessor::default();
-        lessor.reset(std::mem::take(&mut loaded.leases), Instant::now());
+        lessor.replace_leases(std::mem::take(&mut loaded.leases), Instant::now());
         Self {
             tables: loaded.tables,
             revision: loaded.revision,
@@ -112,30 +119,34 @@ impl State {
 
     /// Takes another image's state over; returns what was there before, which takes a while to
     /// drop.
-    pub(super) fn replace(&mut self, view: View, loaded: Loaded) -> impl Sized + Send + use<> {
-        self.lessor.reset(loaded.leases, Instant::now());
+    pub(super) fn replace_from_checkpoint(
+        &mut self,
+        view: CheckpointView,
+        loaded: LoadedCheckpoint,
+    ) -> impl Sized + Send + use<> {
+        self.lessor.replace_leases(loaded.leases, Instant::now());
         self.lease_ended.notify_waiters();
-        self.auth.install(loaded.auth);
+        self.auth.replace_state(loaded.auth);
         if let Some(applied) = &view.position.applied {
-            self.auth.applied(applied.index);
+            self.auth.set_applied_index(applied.index);
         }
         (self.revision, self.alarms) = (loaded.revision, loaded.alarms);
         self.position = view.position.clone();
         let old = std::mem::replace(&mut self.tables, loaded.tables);
         let old = (old, std::mem::replace(&mut self.view, view));
         if let Some(observer) = &self.observer {
-            observer.replaced(self.revision);
+            observer.on_snapshot_installed(self.revision);
         }
         old
     }
 
     /// The answers to reads. No lease of the tables ends by itself: the leader has them revoked.
-    pub(super) fn reader(&self) -> Result<Reader<'_>> {
-        Reader::begin(&self.tables, 0)
+    pub(super) fn reader(&self) -> KvResult<MvccReader<'_>> {
+        MvccReader::begin(&self.tables, 0)
     }
 
     /// Refuses to go on after a failure of the disk.
-    pub(super) fn check(&self) -> io::Result<()> {
+    pub(super) fn check_not_failed(&self) -> io::Result<()> {
         match &self.broken {
             Some(why) => Err(io::Error::other(why.clone())),
             None => Ok(()),

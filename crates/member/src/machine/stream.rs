@@ -18,75 +18,82 @@ use redb::ReadTransaction;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::image::{Position, View};
+use super::image::{AppliedPosition, CheckpointView};
 use netpipe_base::Error;
-use netpipe_store::state::{Copied, CopyPlace};
-use netpipe_store::{KvError, Result, Revision};
+use netpipe_store::state::{SnapshotCursor, SnapshotRow};
+use netpipe_store::{KvError, KvResult, Revision};
 
 const MAGIC: &[u8; 8] = b"npsnap\r\n";
-const FORMAT: u32 = 2;
+const FORMAT_VERSION: u32 = 2;
 
 /// About how long a block is. The longest has one row more.
-const BLOCK: usize = 256 << 10;
+const TARGET_BLOCK_BYTES: usize = 256 << 10;
 
 /// The most bytes of a block, or of the head, that are believed.
-const MAX_BLOCK: usize = 64 << 20;
+const MAX_BLOCK_BYTES: usize = 64 << 20;
 
 /// The first bytes of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotHead {
-    pub position: Position,
+pub struct SnapshotHeader {
+    pub position: AppliedPosition,
     pub revision: Revision,
     /// The revision of the last compaction, or 0.
     pub compacted: Revision,
 }
 
 #[derive(Debug)]
-pub(super) struct Encoder {
+pub(super) struct SnapshotEncoder {
     rows: Arc<ReadTransaction>,
     /// Until it was sent.
-    head: Option<SnapshotHead>,
-    place: CopyPlace,
+    head: Option<SnapshotHeader>,
+    place: SnapshotCursor,
     chain: u64,
     ended: bool,
 }
 
-impl Encoder {
-    pub(super) fn new(view: &View) -> Result<Self> {
-        let (revision, compacted) = netpipe_store::state::revisions(&view.rows)?;
+impl SnapshotEncoder {
+    pub(super) fn new(view: &CheckpointView) -> KvResult<Self> {
+        let (revision, compacted) = netpipe_store::state::read_revisions(&view.rows)?;
         Ok(Self {
             rows: view.rows.clone(),
-            head: Some(SnapshotHead {
+            head: Some(SnapshotHeader {
                 position: view.position.clone(),
                 revision,
                 compacted,
             }),
-            place: CopyPlace::default(),
+            place: SnapshotCursor::default(),
             chain: 0,
             ended: false,
         })
     }
 
-    pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>> {
+    pub(super) fn encode_next_chunk(&mut self) -> KvResult<Option<Vec<u8>>> {
         if let Some(head) = self.head.take() {
             let head = postcard::to_stdvec(&head).map_err(|cause| {
-                KvError::storage(Error::failed("cannot write a snapshot").because(cause))
+                KvError::from_storage_error(
+                    Error::failed("cannot write a snapshot").with_cause(cause),
+                )
             })?;
-            let mut out = [&MAGIC[..], &FORMAT.to_be_bytes()].concat();
-            out.extend(self.seal(&head));
+            let mut out = [&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat();
+            out.extend(self.frame_with_checksum(&head));
             return Ok(Some(out));
         }
         if self.ended {
             return Ok(None);
         }
-        let mut rows = Vec::with_capacity(BLOCK + (BLOCK >> 3));
-        if netpipe_store::state::copy(&self.rows, &mut self.place, BLOCK, &mut rows)? {
-            return Ok(Some(self.seal(&rows)));
+        let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + (TARGET_BLOCK_BYTES >> 3));
+        if netpipe_store::state::encode_next_rows(
+            &self.rows,
+            &mut self.place,
+            TARGET_BLOCK_BYTES,
+            &mut rows,
+        )? {
+            return Ok(Some(self.frame_with_checksum(&rows)));
         }
         self.ended = true;
         let mut out = Vec::new();
         if !rows.is_empty() {
-            out = self.seal(&rows);
+            out = self.frame_with_checksum(&rows);
         }
         let count = self.place.rows.to_be_bytes();
         out.extend_from_slice(&0_u32.to_be_bytes());
@@ -96,7 +103,7 @@ impl Encoder {
     }
 
     /// A block with its length and its sum.
-    fn seal(&mut self, block: &[u8]) -> Vec<u8> {
+    fn frame_with_checksum(&mut self, block: &[u8]) -> Vec<u8> {
         self.chain = xxh3_64_with_seed(block, self.chain);
         let len = u32::try_from(block.len()).unwrap_or(u32::MAX);
         [&len.to_be_bytes()[..], &self.chain.to_be_bytes(), block].concat()
@@ -104,9 +111,9 @@ impl Encoder {
 }
 
 #[derive(Debug)]
-pub(super) struct Decoder<R> {
+pub(super) struct SnapshotDecoder<R> {
     from: R,
-    head: SnapshotHead,
+    head: SnapshotHeader,
     block: Vec<u8>,
     /// How much of the block was read.
     done: usize,
@@ -115,30 +122,31 @@ pub(super) struct Decoder<R> {
     ended: bool,
 }
 
-impl<R: Read> Decoder<R> {
-    pub(super) fn new(mut from: R) -> Result<Self> {
+impl<R: Read> SnapshotDecoder<R> {
+    pub(super) fn new(mut from: R) -> KvResult<Self> {
         let mut magic = [0; 12];
-        from.read_exact(&mut magic).map_err(cut)?;
+        from.read_exact(&mut magic)
+            .map_err(eof_to_truncated_error)?;
         let [magic @ .., f0, f1, f2, f3] = magic;
         if magic != *MAGIC {
-            return Err(KvError::storage(
+            return Err(KvError::from_storage_error(
                 Error::failed("this is not a netpipe snapshot")
-                    .hint("a snapshot is what `netpipe kv snapshot save` writes"),
+                    .with_hint("a snapshot is what `netpipe kv snapshot save` writes"),
             ));
         }
         let format = u32::from_be_bytes([f0, f1, f2, f3]);
-        if format != FORMAT {
-            return Err(KvError::storage(
+        if format != FORMAT_VERSION {
+            return Err(KvError::from_storage_error(
                 Error::failed(format!(
-                    "the snapshot has format {format}, this netpipe knows format {FORMAT}"
+                    "the snapshot has format {format}, this netpipe knows format {FORMAT_VERSION}"
                 ))
-                .hint("use the version of netpipe that wrote it"),
+                .with_hint("use the version of netpipe that wrote it"),
             ));
         }
         let mut decoder = Self {
             from,
-            head: SnapshotHead {
-                position: Position::default(),
+            head: SnapshotHeader {
+                position: AppliedPosition::default(),
                 revision: 1,
                 compacted: 0,
             },
@@ -149,22 +157,25 @@ impl<R: Read> Decoder<R> {
             ended: false,
         };
         decoder.read_block()?;
-        decoder.head = postcard::from_bytes(&decoder.block).map_err(|_| damaged("its head"))?;
+        decoder.head =
+            postcard::from_bytes(&decoder.block).map_err(|_| corrupt_snapshot_error("its head"))?;
         decoder.done = decoder.block.len();
         Ok(decoder)
     }
 
-    pub(super) fn head(&self) -> &SnapshotHead {
+    pub(super) fn header(&self) -> &SnapshotHeader {
         &self.head
     }
 
-    fn read_block(&mut self) -> Result<()> {
+    fn read_block(&mut self) -> KvResult<()> {
         let mut frame = [0; 12];
-        self.from.read_exact(&mut frame).map_err(cut)?;
+        self.from
+            .read_exact(&mut frame)
+            .map_err(eof_to_truncated_error)?;
         let [l0, l1, l2, l3, sum @ ..] = frame;
         let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
-        if len > MAX_BLOCK {
-            return Err(damaged("a block is too long"));
+        if len > MAX_BLOCK_BYTES {
+            return Err(corrupt_snapshot_error("a block is too long"));
         }
         self.ended = len == 0;
         self.block.clear();
@@ -177,51 +188,51 @@ impl<R: Read> Decoder<R> {
             .take(wanted as u64)
             .read_to_end(&mut self.block);
         if taken? < wanted {
-            return Err(cut(io::ErrorKind::UnexpectedEof.into()));
+            return Err(eof_to_truncated_error(io::ErrorKind::UnexpectedEof.into()));
         }
         self.chain = xxh3_64_with_seed(&self.block, self.chain);
         if self.chain != u64::from_be_bytes(sum) {
-            return Err(damaged("a checksum is wrong"));
+            return Err(corrupt_snapshot_error("a checksum is wrong"));
         }
         Ok(())
     }
 
-    fn next_row(&mut self) -> Result<Option<Copied>> {
+    fn next_row(&mut self) -> KvResult<Option<SnapshotRow>> {
         while !self.ended && self.done >= self.block.len() {
             self.read_block()?;
             if self.ended && self.block != self.rows.to_be_bytes() {
-                return Err(damaged("rows are missing"));
+                return Err(corrupt_snapshot_error("rows are missing"));
             }
         }
         if self.ended {
             return Ok(None);
         }
         let mut rest = self.block.get(self.done..).unwrap_or_default();
-        let row = Copied::take(&mut rest)?;
+        let row = SnapshotRow::decode_next(&mut rest)?;
         self.done = self.block.len() - rest.len();
         self.rows += 1;
         Ok(Some(row))
     }
 }
 
-impl<R: Read> Iterator for &mut Decoder<R> {
-    type Item = Result<Copied>;
+impl<R: Read> Iterator for &mut SnapshotDecoder<R> {
+    type Item = KvResult<SnapshotRow>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.next_row().transpose()
     }
 }
 
-fn damaged(what: &str) -> KvError {
-    KvError::storage(
+fn corrupt_snapshot_error(what: &str) -> KvError {
+    KvError::from_storage_error(
         Error::failed(format!("the snapshot is damaged: {what}"))
-            .hint("take another one, or use an earlier one"),
+            .with_hint("take another one, or use an earlier one"),
     )
 }
 
-fn cut(error: io::Error) -> KvError {
+fn eof_to_truncated_error(error: io::Error) -> KvError {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        damaged("it was cut off")
+        corrupt_snapshot_error("it was cut off")
     } else {
         error.into()
     }

@@ -4,26 +4,26 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;
 use openraft::{Raft, ReadPolicy, ServerState};
 
-use super::Node;
-use crate::machine::Machine;
-use crate::peer::{Answer, Handler, Question};
+use super::RaftNode;
+use crate::machine::StateMachine;
+use crate::peer::{PeerRequest, PeerRequestHandler, PeerResponse};
 use crate::{EtcdError, MemberId, TypeConfig};
-use netpipe_base::locked;
+use netpipe_base::lock_ignoring_poison;
 
-impl Handler for Node {
-    fn raft(&self) -> &Raft<TypeConfig, Machine> {
+impl PeerRequestHandler for RaftNode {
+    fn raft(&self) -> &Raft<TypeConfig, StateMachine> {
         &self.inner.raft
     }
 
-    fn machine(&self) -> &Machine {
+    fn state_machine(&self) -> &StateMachine {
         &self.inner.machine
     }
 
-    fn own(&self) -> (MemberId, u64) {
+    fn member_and_cluster_id(&self) -> (MemberId, u64) {
         (self.inner.id, self.inner.cluster)
     }
 
-    fn admits(&self, id: MemberId) -> bool {
+    fn is_peer_allowed(&self, id: MemberId) -> bool {
         let known = {
             let metrics = self.inner.raft.server_metrics();
             let metrics = metrics.borrow_watched();
@@ -36,41 +36,41 @@ impl Handler for Node {
         // A leader that this member has not heard of yet is a stranger only as long as another
         // one leads.
         let leads = self.leader() == Some(self.inner.id);
-        known || !(leads || self.heard_within(self.inner.config.election))
+        known || !(leads || self.has_heard_leader_within(self.inner.config.election))
     }
 
-    fn has_room(&self) -> bool {
+    fn has_log_space(&self) -> bool {
         !self.is_log_full()
     }
 
-    fn hear(&self) {
-        *locked(&self.inner.heard) = Some(tokio::time::Instant::now());
+    fn record_leader_contact(&self) {
+        *lock_ignoring_poison(&self.inner.heard) = Some(tokio::time::Instant::now());
     }
 
-    async fn answer(&self, from: MemberId, question: Question) -> Answer {
+    async fn handle_request(&self, from: MemberId, question: PeerRequest) -> PeerResponse {
         match question {
-            Question::Who => Answer::Members(self.inner.cluster, self.members()),
-            Question::Removed => {
+            PeerRequest::Who => PeerResponse::Members(self.inner.cluster, self.members()),
+            PeerRequest::Removed => {
                 tracing::info!("the member {from:x} says that this one was removed");
-                self.suspect_removal();
-                Answer::Done
+                self.spawn_removal_check();
+                PeerResponse::Done
             }
-            Question::Hash(revision) => match self.inner.machine.hash_kv(revision).await {
-                Ok(hash) => Answer::Hash(hash.hash, hash.compacted),
-                Err(error) => Answer::Refused(error),
+            PeerRequest::Hash(revision) => match self.inner.machine.hash_kv(revision).await {
+                Ok(hash) => PeerResponse::Hash(hash.hash, hash.compacted),
+                Err(error) => PeerResponse::Refused(error),
             },
-            Question::Leaving => self.let_go(from).await,
+            PeerRequest::Leaving => self.drain_requests_to_old_leader(from).await,
             question if self.is_leader() => {
-                let asked = self.answer_as_leader(question);
-                let answer = tokio::time::timeout(self.patience(), asked).await;
-                answer.unwrap_or(Answer::Refused(EtcdError::Timeout))
+                let asked = self.handle_as_leader(question);
+                let answer = tokio::time::timeout(self.request_timeout(), asked).await;
+                answer.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
             }
-            _ => Answer::NotLeader,
+            _ => PeerResponse::NotLeader,
         }
     }
 }
 
-impl Node {
+impl RaftNode {
     pub(super) fn is_leader(&self) -> bool {
         self.inner.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
@@ -79,51 +79,52 @@ impl Node {
     /// acknowledged, and nobody else votes. Then its state has all that was acknowledged anywhere,
     /// for nothing is before it is applied here. A new voter counts from the moment when this log
     /// has the change of members, so before it can vote.
-    pub(super) fn decides_alone(&self) -> bool {
+    pub(super) fn is_sole_voter_and_leader(&self) -> bool {
         let alone = {
             let metrics = self.inner.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
-        alone && self.inner.machine.leads()
+        alone && self.inner.machine.is_primary_lessor()
     }
 
     /// Answers what only a leader can, or says that it is none.
-    pub(super) async fn answer_as_leader(&self, question: Question) -> Answer {
+    pub(super) async fn handle_as_leader(&self, question: PeerRequest) -> PeerResponse {
         let machine = &self.inner.machine;
         match question {
-            Question::Propose(command) => match self.check_disk(&command.change) {
-                Ok(()) => self.write(command).await,
-                Err(refused) => Answer::Refused(refused),
+            PeerRequest::Propose(command) => match self.check_disk_space(&command.change) {
+                Ok(()) => self.propose_as_leader(command).await,
+                Err(refused) => PeerResponse::Refused(refused),
             },
-            Question::ReadIndex => self.read_index().await,
-            Question::KeepAlive(id) => match machine.lease_keepalive(id).await {
-                Ok(ttl) => Answer::Ttl(ttl),
-                Err(EtcdError::NotLeader) => Answer::NotLeader,
-                Err(error) => Answer::Refused(error),
+            PeerRequest::ReadIndex => self.confirm_read_index().await,
+            PeerRequest::KeepAlive(id) => match machine.lease_keepalive(id).await {
+                Ok(ttl) => PeerResponse::Ttl(ttl),
+                Err(EtcdError::NotLeader) => PeerResponse::NotLeader,
+                Err(error) => PeerResponse::Refused(error),
             },
-            Question::TimeToLive(..) if !machine.leads() => Answer::NotLeader,
-            Question::TimeToLive(id, keys) => match machine.lease_time_to_live(id, keys) {
-                Ok(lease) => Answer::Lease(lease),
-                Err(error) => Answer::Refused(error.into()),
+            PeerRequest::TimeToLive(..) if !machine.is_primary_lessor() => PeerResponse::NotLeader,
+            PeerRequest::TimeToLive(id, keys) => match machine.lease_time_to_live(id, keys) {
+                Ok(lease) => PeerResponse::Lease(lease),
+                Err(error) => PeerResponse::Refused(error.into()),
             },
-            Question::Change(change) => self.change(change).await,
-            Question::MoveLeader(to) => self.hand_over_to(to).await,
-            Question::Who | Question::Removed | Question::Hash(_) | Question::Leaving => {
-                Answer::NotLeader
-            }
+            PeerRequest::Change(change) => self.apply_membership_change(change).await,
+            PeerRequest::MoveLeader(to) => self.transfer_leadership_to(to).await,
+            PeerRequest::Who
+            | PeerRequest::Removed
+            | PeerRequest::Hash(_)
+            | PeerRequest::Leaving => PeerResponse::NotLeader,
         }
     }
 
     /// Up to where the state must be applied to have all that was acknowledged: known once a
     /// majority has said that there is no later leader.
-    async fn read_index(&self) -> Answer {
+    async fn confirm_read_index(&self) -> PeerResponse {
         let raft = &self.inner.raft;
         match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(read) => Answer::Index(read.read_log_id().index()),
-            Err(RaftError::APIError(_)) => Answer::NotLeader,
-            Err(RaftError::Fatal(_)) => Answer::Refused(EtcdError::Stopped),
+            Ok(read) => PeerResponse::Index(read.read_log_id().index()),
+            Err(RaftError::APIError(_)) => PeerResponse::NotLeader,
+            Err(RaftError::Fatal(_)) => PeerResponse::Refused(EtcdError::Stopped),
         }
     }
 }

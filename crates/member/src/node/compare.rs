@@ -4,39 +4,41 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Node;
-use crate::error::Checked;
-use crate::machine::{Alarm, AlarmKind, AlarmRequest, Machine};
-use crate::peer::{Answer, Links, Question};
-use crate::{Change, Command, MemberId};
+use super::RaftNode;
+use crate::error::EtcdResult;
+use crate::machine::{AlarmKind, AlarmRequest, MemberAlarm, StateMachine};
+use crate::peer::{PeerConnectionPool, PeerRequest, PeerResponse};
+use crate::{MemberId, RaftCommand, StateChange};
 use netpipe_base::{Error, Result};
 use netpipe_store::Revision;
 
 /// How long a member is waited for before this one serves.
-const ASK: Duration = Duration::from_secs(5);
+const INITIAL_HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Node {
+impl RaftNode {
     /// Has the leader look for members that differ from it, every `--corrupt-check-time`, and raise
     /// an alarm about each: nothing is written until somebody has ended that.
-    pub(super) async fn compare(self) {
+    pub(super) async fn run_corruption_checks(self) {
         let pause = self.inner.config.corrupt_check;
         while !pause.is_zero() {
             tokio::time::sleep(pause).await;
             if !self.is_leader() {
                 continue;
             }
-            if let Err(error) = self.look_for_difference().await {
+            if let Err(error) = self.raise_alarm_on_hash_mismatch().await {
                 tracing::warn!("cannot compare the members: {error}");
             }
         }
     }
 
-    async fn look_for_difference(&self) -> Checked {
-        let machine = self.linearized().await?;
+    async fn raise_alarm_on_hash_mismatch(&self) -> EtcdResult {
+        let machine = self.wait_for_linearizable_state().await?;
         let (links, own) = (&self.inner.links, self.inner.id);
         let revision = machine.revision();
-        for member in different(machine, links, own, revision, self.patience()).await? {
-            let alarm = Alarm {
+        for member in
+            find_hash_mismatches(machine, links, own, revision, self.request_timeout()).await?
+        {
+            let alarm = MemberAlarm {
                 kind: AlarmKind::Corrupt,
                 member,
             };
@@ -44,21 +46,23 @@ impl Node {
                 continue;
             }
             tracing::error!("the data of member {member:x} differ from this leader's");
-            let change = Change::Alarm(AlarmRequest::Raise(alarm));
-            self.propose(Command::own(change)).await?.result?;
+            let change = StateChange::Alarm(AlarmRequest::Raise(alarm));
+            self.propose(RaftCommand::with_internal_identity(change))
+                .await?
+                .result?;
         }
         Ok(())
     }
 }
 
 /// Fails if the state that a member starts with is not what others have.
-pub(super) async fn refuse_difference(
-    machine: &Machine,
-    links: &Arc<Links>,
+pub(super) async fn check_hash_matches_peers(
+    machine: &StateMachine,
+    links: &Arc<PeerConnectionPool>,
     own: MemberId,
 ) -> Result<()> {
     let revision = machine.revision();
-    let different = different(machine, links, own, revision, ASK).await;
+    let different = find_hash_mismatches(machine, links, own, revision, INITIAL_HASH_TIMEOUT).await;
     let different = different.map_err(|error| Error::failed(error.to_string()))?;
     let Some(other) = different.first() else {
         return Ok(());
@@ -67,7 +71,7 @@ pub(super) async fn refuse_difference(
         "{own:x} found data inconsistency with peers: member {other:x} has other data at revision \
          {revision}"
     ))
-    .hint(
+    .with_hint(
         "if most members agree with that one, remove this member, and add it again with an empty \
          data directory",
     ))
@@ -75,20 +79,21 @@ pub(super) async fn refuse_difference(
 
 /// The other members whose changes up to a revision are not this one's. A member that does not
 /// answer, is behind, or has compacted other revisions cannot be compared.
-async fn different(
-    machine: &Machine,
-    links: &Arc<Links>,
+async fn find_hash_mismatches(
+    machine: &StateMachine,
+    links: &Arc<PeerConnectionPool>,
     own: MemberId,
     revision: Revision,
     within: Duration,
-) -> Checked<Vec<MemberId>> {
+) -> EtcdResult<Vec<MemberId>> {
     let here = machine.hash_kv(revision).await?;
     let mut different = Vec::new();
-    for (&id, member) in machine.position().membership.nodes() {
-        links.note(id, &member.peer_urls);
+    for (&id, member) in machine.applied_position().membership.nodes() {
+        links.set_peer_urls(id, &member.peer_urls);
         if id != own
-            && let Ok(Answer::Hash(hash, compacted)) =
-                links.ask(id, &Question::Hash(revision), within).await
+            && let Ok(PeerResponse::Hash(hash, compacted)) = links
+                .send_request(id, &PeerRequest::Hash(revision), within)
+                .await
             && compacted == here.compacted
             && hash != here.hash
         {

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::Config;
-use crate::{Member, MemberId};
+use crate::config::MemberConfig;
+use crate::{MemberId, RaftMember};
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Error, Result, create_private_dir, private_file};
+use netpipe_base::{Error, Result, ResultExt as _, create_private_dir, private_open_options};
 
 /// The version of what is in a data directory.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct MemberIdentity {
     pub(crate) format: u32,
     pub(crate) cluster: u64,
     pub(crate) member: MemberId,
@@ -25,18 +25,18 @@ pub(crate) struct Identity {
     /// Its peer URLs when it was made.
     pub(crate) peer_urls: Vec<String>,
     /// The members that begin the cluster; empty of one that joined.
-    pub(crate) begins: BTreeMap<MemberId, Member>,
+    pub(crate) begins: BTreeMap<MemberId, RaftMember>,
 }
 
-impl Identity {
+impl MemberIdentity {
     pub(crate) fn new(
         cluster: u64,
         member: MemberId,
-        config: &Config,
-        begins: BTreeMap<MemberId, Member>,
+        config: &MemberConfig,
+        begins: BTreeMap<MemberId, RaftMember>,
     ) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             cluster,
             member,
             name: config.name.clone(),
@@ -51,37 +51,38 @@ impl Identity {
 
     /// Reads who the member of this directory is; none if there was none yet.
     pub(crate) fn read(directory: &Path) -> Result<Option<Self>> {
-        let path = path(directory);
-        let Some(text) = file::optional(fs::read(&path)).or_cannot("read", &path)? else {
+        let path = identity_file_path(directory);
+        let Some(text) = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?
+        else {
             return Ok(None);
         };
         /// The fields that every version has.
         #[derive(Deserialize)]
-        struct Any {
+        struct FormatVersionOnly {
             format: u32,
         }
         let wrong = || format!("{} is damaged", path.display());
-        let any: Any = serde_json::from_slice(&text).or_failed(wrong)?;
-        if any.format != FORMAT {
+        let any: FormatVersionOnly = serde_json::from_slice(&text).or_fail_with(wrong)?;
+        if any.format != FORMAT_VERSION {
             return Err(Error::failed(format!(
-                "the data in {} is of format {}, and this netpipe knows format {FORMAT}",
+                "the data in {} is of format {}, and this netpipe knows format {FORMAT_VERSION}",
                 directory.display(),
                 any.format
             ))
-            .hint("use the netpipe that wrote it, or a newer one"));
+            .with_hint("use the netpipe that wrote it, or a newer one"));
         }
-        serde_json::from_slice(&text).or_failed(wrong).map(Some)
+        serde_json::from_slice(&text).or_fail_with(wrong).map(Some)
     }
 
     /// Writes it, so that it is there as a whole after a power cut or not at all.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
-        let path = path(directory);
-        let text = serde_json::to_vec_pretty(self).or_cannot("write", &path)?;
-        file::replace(&path, &text, FileMode::Private, Durability::Synced)
+        let path = identity_file_path(directory);
+        let text = serde_json::to_vec_pretty(self).or_file_error("write", &path)?;
+        file::write_atomically(&path, &text, FileMode::Private, Durability::Synced)
     }
 
     /// Refuses the data of another member: neither name nor any peer URL is the same.
-    pub(crate) fn check(&self, config: &Config) -> Result<()> {
+    pub(crate) fn check_matches_config(&self, config: &MemberConfig) -> Result<()> {
         let urls = config.advertise_peer.iter().map(ToString::to_string);
         let same =
             self.name == config.name || urls.into_iter().any(|url| self.peer_urls.contains(&url));
@@ -95,7 +96,7 @@ impl Identity {
             self.peer_urls.join(","),
             config.name
         ))
-        .hint(
+        .with_hint(
             "give this member a data directory of its own: two members with the same data destroy \
              it",
         ))
@@ -103,25 +104,25 @@ impl Identity {
 }
 
 /// Whether this is the temporary file of an identity, which a killed process may leave.
-pub(super) fn is_unfinished(name: &std::ffi::OsStr) -> bool {
+pub(super) fn is_temp_identity_file(name: &std::ffi::OsStr) -> bool {
     let name = name.to_string_lossy();
     name.trim_start_matches('.').starts_with("member.") && name.ends_with(".new")
 }
 
-fn path(directory: &Path) -> PathBuf {
+fn identity_file_path(directory: &Path) -> PathBuf {
     directory.join("member.json")
 }
 
 /// Refuses a directory with the data of a real etcd: this member would begin without any of it.
-pub(crate) fn refuse_etcds(directory: &Path) -> Result<()> {
-    if path(directory).exists() || !directory.join("member").is_dir() {
+pub(crate) fn reject_etcd_data_dir(directory: &Path) -> Result<()> {
+    if identity_file_path(directory).exists() || !directory.join("member").is_dir() {
         return Ok(());
     }
     Err(Error::conflict(format!(
         "the data in {} is etcd's own, which netpipe does not take over as it is",
         directory.display()
     ))
-    .hint(
+    .with_hint(
         "save a snapshot with etcd (etcdctl snapshot save FILE), and restore it into another \
          directory: netpipe kv snapshot restore FILE --data-dir DIR",
     ))
@@ -129,34 +130,34 @@ pub(crate) fn refuse_etcds(directory: &Path) -> Result<()> {
 
 /// Keeps other processes off a data directory until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub(crate) struct DataDirLock {
     _file: File,
 }
 
-impl Lock {
-    pub(crate) const FILE: &str = "lock";
+impl DataDirLock {
+    pub(crate) const FILE_NAME: &str = "lock";
 
     /// Makes the directory if need be, for its owner alone, and locks it.
-    pub(crate) fn take(directory: &Path) -> Result<Self> {
+    pub(crate) fn acquire(directory: &Path) -> Result<Self> {
         let failed = || format!("cannot use the data directory {}", directory.display());
-        create_private_dir(directory).or_failed(failed)?;
-        fs::set_permissions(directory, Permissions::from_mode(0o700)).or_failed(failed)?;
-        let file = private_file()
+        create_private_dir(directory).or_fail_with(failed)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o700)).or_fail_with(failed)?;
+        let file = private_open_options()
             .create(true)
             .truncate(false)
-            .open(directory.join(Self::FILE))
-            .or_failed(failed)?;
+            .open(directory.join(Self::FILE_NAME))
+            .or_fail_with(failed)?;
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(TryLockError::WouldBlock) => Err(Error::conflict(format!(
                 "another process uses the data directory {}",
                 directory.display()
             ))
-            .hint(format!(
+            .with_hint(format!(
                 "to find it: fuser -v {}",
-                directory.join(Self::FILE).display()
+                directory.join(Self::FILE_NAME).display()
             ))),
-            Err(TryLockError::Error(error)) => Err(error).or_failed(failed),
+            Err(TryLockError::Error(error)) => Err(error).or_fail_with(failed),
         }
     }
 }

@@ -7,72 +7,75 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant as _};
 
-use super::{Node, unexpected};
-use crate::config::Url;
-use crate::error::Checked;
-use crate::peer::{Answer, MemberChange, Question};
-use crate::{EtcdError, Member, MemberId, ids};
+use super::{RaftNode, unexpected_response_error};
+use crate::config::MemberUrl;
+use crate::error::EtcdResult;
+use crate::peer::{MemberChange, PeerRequest, PeerResponse};
+use crate::{EtcdError, MemberId, RaftMember, ids};
 
 /// How much of the leader's log a learner must have to be promoted (etcd:
 /// `readyPercentThreshold`).
-const READY: f64 = 0.9;
+const LEARNER_READY_RATIO: f64 = 0.9;
 
 /// How many entries one that was added to vote may be behind when it begins to.
-const BEHIND: u64 = 1000;
+const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 1000;
 
-type Members = Vec<(MemberId, Member)>;
+type MemberList = Vec<(MemberId, RaftMember)>;
 
-impl Node {
+impl RaftNode {
     /// Has the leader make a change; returns whom it was about, and all members after it. Refusals
     /// are etcd's: the URLs are none or taken, a learner is behind, the majority would be at risk.
-    pub(crate) async fn ask_change(&self, change: MemberChange) -> Checked<(MemberId, Members)> {
-        match self.ask_leader(Question::Change(change)).await? {
-            Answer::Changed(id, members) => Ok((id, members)),
-            _ => Err(unexpected()),
+    pub(crate) async fn request_membership_change(
+        &self,
+        change: MemberChange,
+    ) -> EtcdResult<(MemberId, MemberList)> {
+        match self.send_to_leader(PeerRequest::Change(change)).await? {
+            PeerResponse::Changed(id, members) => Ok((id, members)),
+            _ => Err(unexpected_response_error()),
         }
     }
 
-    pub(super) async fn change(&self, change: MemberChange) -> Answer {
+    pub(super) async fn apply_membership_change(&self, change: MemberChange) -> PeerResponse {
         let _turn = self.inner.changes.lock().await;
         let done = match change {
-            MemberChange::Add { peer_urls, learner } => self.add(peer_urls, learner).await,
-            MemberChange::Promote(id) => self.promote(id).await,
-            MemberChange::Update { id, peer_urls } => self.update(id, peer_urls).await,
-            MemberChange::Remove(id) => self.remove(id).await,
+            MemberChange::Add { peer_urls, learner } => self.add_member(peer_urls, learner).await,
+            MemberChange::Promote(id) => self.promote_learner(id).await,
+            MemberChange::Update { id, peer_urls } => self.update_peer_urls(id, peer_urls).await,
+            MemberChange::Remove(id) => self.remove_member(id).await,
             MemberChange::Started {
                 id,
                 name,
                 client_urls,
             } => {
-                let started = |member: &mut Member| {
+                let started = |member: &mut RaftMember| {
                     member.name = name;
                     member.client_urls = client_urls;
                 };
-                self.alter(id, started).await
+                self.update_member_info(id, started).await
             }
         };
         match done {
-            Ok(id) => Answer::Changed(id, self.members()),
-            Err(EtcdError::NotLeader) => Answer::NotLeader,
-            Err(error) => Answer::Refused(error),
+            Ok(id) => PeerResponse::Changed(id, self.members()),
+            Err(EtcdError::NotLeader) => PeerResponse::NotLeader,
+            Err(error) => PeerResponse::Refused(error),
         }
     }
 
-    async fn add(&self, peer_urls: Vec<String>, learner: bool) -> Checked<MemberId> {
-        let peer_urls = valid(&peer_urls)?;
+    async fn add_member(&self, peer_urls: Vec<String>, learner: bool) -> EtcdResult<MemberId> {
+        let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
         if self.inner.config.strict_reconfig {
-            let voters = voting(&members);
-            let started = started(&voters);
+            let voters = filter_voters(&members);
+            let started = count_started_members(&voters);
             let restores = started == 1 && voters.len() == 1;
             if !learner && !restores && started < voters.len().div_ceil(2) + 1 {
                 return Err(EtcdError::MemberNotEnoughStarted);
             }
-            if self.connected(&voters) < voters.len() {
+            if self.count_connected(&voters) < voters.len() {
                 return Err(EtcdError::Unhealthy);
             }
         }
-        if taken(&members, None, &peer_urls) {
+        if is_peer_url_in_use(&members, None, &peer_urls) {
             return Err(EtcdError::PeerUrlExists);
         }
         let learners = members.iter().filter(|(_, member)| member.learner).count();
@@ -80,123 +83,137 @@ impl Node {
             return Err(EtcdError::TooManyLearners);
         }
         let token = &self.inner.config.token;
-        let id = ids::fresh(peer_urls.iter().map(String::as_str), token);
+        let id = ids::generate_member_id(peer_urls.iter().map(String::as_str), token);
         if members.iter().any(|(known, _)| *known == id) {
             return Err(EtcdError::MemberExists);
         }
-        let member = Member {
+        let member = RaftMember {
             peer_urls,
             learner,
-            ..Member::default()
+            ..RaftMember::default()
         };
         let added = self.inner.raft.add_learner(id, member, false).await;
-        added.map(|_| id).map_err(|error| refusal(&error))
+        added
+            .map(|_| id)
+            .map_err(|error| raft_error_to_etcd_error(&error))
     }
 
-    async fn promote(&self, id: MemberId) -> Checked<MemberId> {
+    async fn promote_learner(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
-        let member = find(&members, id)?;
+        let member = require_member(&members, id)?;
         if !member.learner {
             return Err(EtcdError::MemberNotLearner);
         }
-        let (has, all) = self.progress(id);
+        let (has, all) = self.replication_progress(id);
         #[allow(clippy::cast_precision_loss)]
-        if (has as f64) < READY * (all as f64) {
+        if (has as f64) < LEARNER_READY_RATIO * (all as f64) {
             return Err(EtcdError::LearnerNotReady);
         }
         if self.inner.config.strict_reconfig {
-            let voters = voting(&members);
-            if started(&voters) + 1 < voters.len().div_ceil(2) + 1 {
+            let voters = filter_voters(&members);
+            if count_started_members(&voters) + 1 < voters.len().div_ceil(2) + 1 {
                 return Err(EtcdError::MemberNotEnoughStarted);
             }
         }
-        self.let_vote(id, member).await
+        self.add_to_voters(id, member).await
     }
 
     /// Has a member vote that has what the others have.
-    async fn let_vote(&self, id: MemberId, mut member: Member) -> Checked<MemberId> {
+    async fn add_to_voters(&self, id: MemberId, mut member: RaftMember) -> EtcdResult<MemberId> {
         member.learner = false;
         let changes = ChangeMembers::Batch(vec![
             ChangeMembers::SetNodes(BTreeMap::from([(id, member)])),
             ChangeMembers::AddVoterIds(BTreeSet::from([id])),
         ]);
-        self.commit(changes, true).await?;
+        self.commit_membership_change(changes, true).await?;
         Ok(id)
     }
 
-    async fn update(&self, id: MemberId, peer_urls: Vec<String>) -> Checked<MemberId> {
-        let peer_urls = valid(&peer_urls)?;
+    async fn update_peer_urls(&self, id: MemberId, peer_urls: Vec<String>) -> EtcdResult<MemberId> {
+        let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
-        find(&members, id)?;
-        if taken(&members, Some(id), &peer_urls) {
+        require_member(&members, id)?;
+        if is_peer_url_in_use(&members, Some(id), &peer_urls) {
             return Err(EtcdError::PeerUrlExists);
         }
-        self.alter(id, |member| member.peer_urls = peer_urls).await
+        self.update_member_info(id, |member| member.peer_urls = peer_urls)
+            .await
     }
 
-    async fn remove(&self, id: MemberId) -> Checked<MemberId> {
+    async fn remove_member(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
-        let member = find(&members, id)?;
+        let member = require_member(&members, id)?;
         if self.inner.config.strict_reconfig && !member.learner {
-            self.may_remove(id, &members)?;
+            self.check_removal_keeps_quorum(id, &members)?;
         }
         let ids = BTreeSet::from([id]);
-        let change = if self.voters().contains(&id) {
+        let change = if self.voter_ids().contains(&id) {
             ChangeMembers::RemoveVoters(ids)
         } else {
             ChangeMembers::RemoveNodes(ids)
         };
-        self.commit(change, false).await?;
+        self.commit_membership_change(change, false).await?;
         if id == self.inner.id {
-            self.suspect_removal();
+            self.spawn_removal_check();
         } else {
-            self.tell_removed(id);
+            self.notify_removed_member(id);
         }
         Ok(id)
     }
 
     /// Refuses to remove a voter if too few would be left (etcd: `mayRemoveMember`).
-    fn may_remove(&self, id: MemberId, members: &Members) -> Checked {
-        let voters = voting(members);
-        let others: Members = voters.iter().filter(|(v, _)| *v != id).cloned().collect();
-        if started(&others) < others.len() / 2 + 1 {
+    fn check_removal_keeps_quorum(&self, id: MemberId, members: &MemberList) -> EtcdResult {
+        let voters = filter_voters(members);
+        let others: MemberList = voters.iter().filter(|(v, _)| *v != id).cloned().collect();
+        if count_started_members(&others) < others.len() / 2 + 1 {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
         if id != self.inner.id && !self.is_connected(id) {
             return Ok(());
         }
-        let rest = self.connected(&voters).saturating_sub(1);
+        let rest = self.count_connected(&voters).saturating_sub(1);
         if rest < 1 + (voters.len() - 1) / 2 {
             return Err(EtcdError::Unhealthy);
         }
         Ok(())
     }
 
-    async fn alter(&self, id: MemberId, change: impl FnOnce(&mut Member)) -> Checked<MemberId> {
-        let mut member = find(&self.members(), id)?;
+    async fn update_member_info(
+        &self,
+        id: MemberId,
+        change: impl FnOnce(&mut RaftMember),
+    ) -> EtcdResult<MemberId> {
+        let mut member = require_member(&self.members(), id)?;
         change(&mut member);
         let nodes = BTreeMap::from([(id, member)]);
-        self.commit(ChangeMembers::SetNodes(nodes), true).await?;
+        self.commit_membership_change(ChangeMembers::SetNodes(nodes), true)
+            .await?;
         Ok(id)
     }
 
-    async fn commit(&self, change: ChangeMembers<MemberId, Member>, retain: bool) -> Checked {
+    async fn commit_membership_change(
+        &self,
+        change: ChangeMembers<MemberId, RaftMember>,
+        retain: bool,
+    ) -> EtcdResult {
         let changed = self.inner.raft.change_membership(change, retain).await;
-        changed.map(drop).map_err(|error| refusal(&error))
+        changed
+            .map(drop)
+            .map_err(|error| raft_error_to_etcd_error(&error))
     }
 
     /// Lets those vote that were added to and have what the others have; for the leader.
-    pub(super) async fn let_ready_vote(&self) {
-        let voters = self.voters();
+    pub(super) async fn promote_caught_up_members(&self) {
+        let voters = self.voter_ids();
         for (id, member) in self.members() {
             let waits = !voters.contains(&id) && !member.learner && !member.name.is_empty();
-            let (has, all) = self.progress(id);
-            if waits && self.is_connected(id) && has + BEHIND >= all {
+            let (has, all) = self.replication_progress(id);
+            if waits && self.is_connected(id) && has + MAX_NEW_VOTER_LAG_ENTRIES >= all {
                 let _turn = self.inner.changes.lock().await;
                 // It may have been changed or removed meanwhile.
                 let now = self.members().into_iter().find(|(known, _)| *known == id);
                 if let Some((id, member)) = now
-                    && let Err(error) = self.let_vote(id, member).await
+                    && let Err(error) = self.add_to_voters(id, member).await
                 {
                     tracing::warn!("cannot make member {id:x} a voter yet: {error}");
                 }
@@ -205,7 +222,7 @@ impl Node {
     }
 
     /// Whether this member votes, or was added only to learn.
-    pub(super) fn is_what_it_shall_be(&self) -> bool {
+    pub(super) fn has_intended_raft_role(&self) -> bool {
         let own = self.inner.id;
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -215,7 +232,7 @@ impl Node {
     }
 
     /// How far a member's log is known to be the leader's, and how far that goes.
-    fn progress(&self, id: MemberId) -> (u64, u64) {
+    fn replication_progress(&self, id: MemberId) -> (u64, u64) {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let all = metrics.last_log_index.unwrap_or_default();
@@ -235,29 +252,29 @@ impl Node {
             .is_some_and(|at| at.elapsed() < 2 * self.inner.config.election)
     }
 
-    fn connected(&self, members: &Members) -> usize {
+    fn count_connected(&self, members: &MemberList) -> usize {
         let connected = members.iter().filter(|(id, _)| self.is_connected(*id));
         connected.count()
     }
 }
 
-fn voting(members: &Members) -> Members {
+fn filter_voters(members: &MemberList) -> MemberList {
     let voting = members.iter().filter(|(_, member)| !member.learner);
     voting.cloned().collect()
 }
 
-fn started(members: &Members) -> usize {
+fn count_started_members(members: &MemberList) -> usize {
     let started = members.iter().filter(|(_, member)| !member.name.is_empty());
     started.count()
 }
 
-fn find(members: &Members, id: MemberId) -> Checked<Member> {
+fn require_member(members: &MemberList, id: MemberId) -> EtcdResult<RaftMember> {
     let found = members.iter().find(|(known, _)| *known == id);
     let found = found.map(|(_, member)| member.clone());
     found.ok_or(EtcdError::MemberNotFound)
 }
 
-fn taken(members: &Members, but: Option<MemberId>, urls: &[String]) -> bool {
+fn is_peer_url_in_use(members: &MemberList, but: Option<MemberId>, urls: &[String]) -> bool {
     members
         .iter()
         .filter(|(id, _)| Some(*id) != but)
@@ -265,8 +282,8 @@ fn taken(members: &Members, but: Option<MemberId>, urls: &[String]) -> bool {
 }
 
 /// The URLs as they are written here, sorted as etcd sorts them.
-fn valid(urls: &[String]) -> Checked<Vec<String>> {
-    let parsed: Result<Vec<Url>, _> = urls.iter().map(|url| url.parse()).collect();
+fn normalize_peer_urls(urls: &[String]) -> EtcdResult<Vec<String>> {
+    let parsed: Result<Vec<MemberUrl>, _> = urls.iter().map(|url| url.parse()).collect();
     let parsed = parsed.map_err(|_| EtcdError::MemberBadUrls)?;
     if parsed.is_empty() || parsed.len() > 16 {
         return Err(EtcdError::MemberBadUrls);
@@ -276,7 +293,9 @@ fn valid(urls: &[String]) -> Checked<Vec<String>> {
     Ok(urls)
 }
 
-fn refusal(error: &RaftError<crate::TypeConfig, ClientWriteError<crate::TypeConfig>>) -> EtcdError {
+fn raft_error_to_etcd_error(
+    error: &RaftError<crate::TypeConfig, ClientWriteError<crate::TypeConfig>>,
+) -> EtcdError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => EtcdError::NotLeader,
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => EtcdError::LeaderChanged,

@@ -25,38 +25,38 @@ use openraft::{Raft, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::config::Config;
-use super::log::Log;
-use super::machine::Machine;
-use super::peer::{Answer, CallError, Links, Question};
-use super::tls::Connector;
-use super::{Command, EtcdError, Member, MemberId, Outcome, TypeConfig};
-use crate::error::Checked;
+use super::config::MemberConfig;
+use super::log::RaftLog;
+use super::machine::StateMachine;
+use super::peer::{PeerCallError, PeerConnectionPool, PeerRequest, PeerResponse};
+use super::tls::PeerConnector;
+use super::{ApplyOutcome, EtcdError, MemberId, RaftCommand, RaftMember, TypeConfig};
+use crate::error::EtcdResult;
 use crate::figures;
-use identity::Lock;
-use netpipe_base::locked;
+use identity::DataDirLock;
+use netpipe_base::lock_ignoring_poison;
 use netpipe_store::{LeaseId, LeaseTtl};
-use reads::Reads;
+use reads::ReadIndexQueue;
 
 /// How long a member waits before it asks again who leads, if nothing tells it.
-const LOOK: Duration = Duration::from_millis(20);
+const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A member: what the services ask for changes and reads. Clones are of one member.
 #[derive(Clone)]
-pub struct Node {
-    inner: Arc<Inner>,
+pub struct RaftNode {
+    inner: Arc<RaftNodeInner>,
 }
 
-struct Inner {
-    raft: Raft<TypeConfig, Machine>,
-    machine: Machine,
-    log: Log,
+struct RaftNodeInner {
+    raft: Raft<TypeConfig, StateMachine>,
+    machine: StateMachine,
+    log: RaftLog,
     id: MemberId,
     cluster: u64,
-    config: Config,
-    connector: Connector,
-    links: Arc<Links>,
-    reads: Reads,
+    config: MemberConfig,
+    connector: PeerConnector,
+    links: Arc<PeerConnectionPool>,
+    reads: ReadIndexQueue,
     /// Changes of members are made one after the other.
     changes: tokio::sync::Mutex<()>,
     /// Shared by each request, from its choice of a leader to that one's answer.
@@ -66,18 +66,18 @@ struct Inner {
     /// When a leader was heard last.
     heard: Mutex<Option<Instant>>,
     leader: watch::Sender<Option<MemberId>>,
-    ending: watch::Sender<Option<Ending>>,
+    ending: watch::Sender<Option<NodeStopReason>>,
     /// Nobody else opens the data while this is held.
-    _lock: Lock,
+    _lock: DataDirLock,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
+pub enum NodeStopReason {
     Removed,
     Failed(String),
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for NodeStopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // etcd's words (`rafthttp.errMemberRemoved`).
@@ -103,55 +103,58 @@ pub struct RaftStatus {
     pub learner: bool,
 }
 
-impl Node {
-    pub fn config(&self) -> &Config {
+impl RaftNode {
+    pub fn config(&self) -> &MemberConfig {
         &self.inner.config
     }
 
     /// Has a change made by the cluster; returns when a majority has it on disk and this member
     /// has applied it. A member that does not lead asks the leader.
-    pub async fn propose(&self, command: Command) -> Checked<Outcome> {
-        let _pending = figures::PENDING.hold();
+    pub async fn propose(&self, command: RaftCommand) -> EtcdResult<ApplyOutcome> {
+        let _pending = figures::PENDING_PROPOSALS.increment_until_drop();
         let done = async {
-            match self.ask_leader(Question::Propose(command)).await? {
-                Answer::Proposed(index, outcome) => {
-                    self.applied(index).await?;
+            match self.send_to_leader(PeerRequest::Propose(command)).await? {
+                PeerResponse::Proposed(index, outcome) => {
+                    self.wait_until_applied(index).await?;
                     Ok(outcome)
                 }
-                _ => Err(unexpected()),
+                _ => Err(unexpected_response_error()),
             }
         };
         let done = done.await;
-        figures::FAILED.add(u64::from(done.is_err()));
+        figures::FAILED_PROPOSALS.add(u64::from(done.is_err()));
         done
     }
 
     /// Returns the state that has all that was acknowledged before the call, anywhere.
-    pub async fn linearized(&self) -> Checked<&Machine> {
-        if !self.decides_alone() {
-            self.inner.reads.wait().await?;
+    pub async fn wait_for_linearizable_state(&self) -> EtcdResult<&StateMachine> {
+        if !self.is_sole_voter_and_leader() {
+            self.inner.reads.wait_until_current().await?;
         }
         Ok(&self.inner.machine)
     }
 
     /// Returns the state as this member knows it, which may be behind.
-    pub fn machine(&self) -> &Machine {
+    pub fn state_machine(&self) -> &StateMachine {
         &self.inner.machine
     }
 
     /// Renews a lease, by the leader; returns its TTL in seconds, 0 if there is none.
-    pub async fn lease_keepalive(&self, id: LeaseId) -> Checked<i64> {
-        match self.ask_leader(Question::KeepAlive(id)).await? {
-            Answer::Ttl(ttl) => Ok(ttl),
-            _ => Err(unexpected()),
+    pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
+        match self.send_to_leader(PeerRequest::KeepAlive(id)).await? {
+            PeerResponse::Ttl(ttl) => Ok(ttl),
+            _ => Err(unexpected_response_error()),
         }
     }
 
     /// The remaining time of a lease, from the leader; a TTL of −1 if there is none.
-    pub async fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Checked<LeaseTtl> {
-        match self.ask_leader(Question::TimeToLive(id, keys)).await? {
-            Answer::Lease(lease) => Ok(lease),
-            _ => Err(unexpected()),
+    pub async fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> EtcdResult<LeaseTtl> {
+        match self
+            .send_to_leader(PeerRequest::TimeToLive(id, keys))
+            .await?
+        {
+            PeerResponse::Lease(lease) => Ok(lease),
+            _ => Err(unexpected_response_error()),
         }
     }
 
@@ -179,13 +182,16 @@ impl Node {
         *self.inner.leader.borrow()
     }
 
-    pub fn leader_changes(&self) -> watch::Receiver<Option<MemberId>> {
+    pub fn watch_leader(&self) -> watch::Receiver<Option<MemberId>> {
         self.inner.leader.subscribe()
     }
 
     /// Returns when there has been no leader for that time.
-    pub fn leaderless(&self, time: Duration) -> impl Future<Output = ()> + Send + 'static {
-        let mut changes = self.leader_changes();
+    pub fn wait_until_leaderless(
+        &self,
+        time: Duration,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        let mut changes = self.watch_leader();
         async move {
             // A removed member has no leader either.
             while changes.wait_for(Option::is_none).await.is_ok() {
@@ -211,7 +217,7 @@ impl Node {
         }
     }
 
-    pub fn members(&self) -> Vec<(MemberId, Member)> {
+    pub fn members(&self) -> Vec<(MemberId, RaftMember)> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let config = &metrics.membership_config;
@@ -223,7 +229,7 @@ impl Node {
     }
 
     /// Calls `each` now, and whenever the members may have changed, until the member stops.
-    pub async fn at_changes_of_members(&self, each: impl Fn()) {
+    pub async fn on_each_membership_change(&self, each: impl Fn()) {
         let mut metrics = self.inner.raft.server_metrics();
         each();
         while metrics.changed().await.is_ok() {
@@ -231,7 +237,7 @@ impl Node {
         }
     }
 
-    pub async fn ended(&self) -> Ending {
+    pub async fn wait_until_stopped(&self) -> NodeStopReason {
         let mut ending = self.inner.ending.subscribe();
         loop {
             if let Some(ending) = ending.borrow_and_update().clone() {
@@ -243,15 +249,15 @@ impl Node {
         }
     }
 
-    async fn applied(&self, index: u64) -> Checked {
+    async fn wait_until_applied(&self, index: u64) -> EtcdResult {
         // The leader's own state mostly has it: its machine gives the answer.
-        if self.inner.machine.applied() >= index {
+        if self.inner.machine.applied_index() >= index {
             return Ok(());
         }
         let mut progress = self.inner.raft.watch_apply_progress();
         let reached =
             progress.wait_until(|applied| applied.is_some_and(|applied| applied.index >= index));
-        match tokio::time::timeout(self.patience(), reached).await {
+        match tokio::time::timeout(self.request_timeout(), reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(EtcdError::Stopped),
             Err(_) => Err(EtcdError::TimeoutWaitAppliedIndex),
@@ -259,14 +265,14 @@ impl Node {
     }
 
     /// How long a request may take (etcd: `ServerConfig.ReqTimeout`).
-    fn patience(&self) -> Duration {
+    fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.inner.config.election
     }
 
     /// Sends a request to the leader, this member or another, until it is answered or the time is
     /// up. A request that may have arrived is repeated only if that does no harm.
-    async fn ask_leader(&self, question: Question) -> Checked<Answer> {
-        let end = Instant::now() + self.patience();
+    async fn send_to_leader(&self, question: PeerRequest) -> EtcdResult<PeerResponse> {
+        let end = Instant::now() + self.request_timeout();
         let mut changes = self.inner.leader.subscribe();
         loop {
             let asking = self.inner.asking.read().await;
@@ -274,30 +280,32 @@ impl Node {
             let left = end.saturating_duration_since(Instant::now());
             let answer = match leader {
                 Some(id) if id == self.inner.id => {
-                    let asked = self.answer_as_leader(question.clone());
+                    let asked = self.handle_as_leader(question.clone());
                     let answer = tokio::time::timeout(left, asked).await;
-                    answer.unwrap_or(Answer::Refused(EtcdError::Timeout))
+                    answer.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
                 }
                 Some(id) => {
-                    let asked = self.inner.links.ask(id, &question, left);
+                    let asked = self.inner.links.send_request(id, &question, left);
                     let answer = tokio::select! {
                         answer = asked => answer,
                         // The one that was asked may be silent for long: another one leads.
-                        Ok(()) = changes.changed(), if question.is_harmless() => continue,
+                        Ok(()) = changes.changed(), if question.is_idempotent() => continue,
                     };
                     match answer {
-                        Err(CallError::NotSent(_)) => Answer::NotLeader,
+                        Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
                         // That the other one has stopped is not true of this one.
-                        Err(_) | Ok(Answer::Refused(EtcdError::Stopped)) => unanswered(&question),
+                        Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
+                            response_for_lost_request(&question)
+                        }
                         Ok(answer) => answer,
                     }
                 }
-                None => Answer::NotLeader,
+                None => PeerResponse::NotLeader,
             };
             drop(asking);
             match answer {
-                Answer::NotLeader => {}
-                Answer::Refused(error) => return Err(error),
+                PeerResponse::NotLeader => {}
+                PeerResponse::Refused(error) => return Err(error),
                 answer => return Ok(answer),
             }
             if Instant::now() >= end {
@@ -306,28 +314,30 @@ impl Node {
                     None => EtcdError::NoLeader,
                 });
             }
-            let _ = tokio::time::timeout(LOOK, changes.changed()).await;
+            let _ = tokio::time::timeout(LEADER_RETRY_INTERVAL, changes.changed()).await;
         }
     }
 
     /// Has a command written to the log, if this member leads.
-    async fn write(&self, command: Command) -> Answer {
+    async fn propose_as_leader(&self, command: RaftCommand) -> PeerResponse {
         match self.inner.raft.client_write(command).await {
-            Ok(written) => Answer::Proposed(written.log_id.index, written.data),
+            Ok(written) => PeerResponse::Proposed(written.log_id.index, written.data),
             // It never got into the log.
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Answer::NotLeader,
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                PeerResponse::NotLeader
+            }
             // The entry was in the log of this leader, which has been replaced: the result is
             // unknown.
-            Err(RaftError::APIError(_)) => Answer::Refused(EtcdError::LeaderChanged),
-            Err(RaftError::Fatal(_)) => Answer::Refused(EtcdError::Stopped),
+            Err(RaftError::APIError(_)) => PeerResponse::Refused(EtcdError::LeaderChanged),
+            Err(RaftError::Fatal(_)) => PeerResponse::Refused(EtcdError::Stopped),
         }
     }
 
-    fn heard_within(&self, time: Duration) -> bool {
-        locked(&self.inner.heard).is_some_and(|at| at.elapsed() < time)
+    fn has_heard_leader_within(&self, time: Duration) -> bool {
+        lock_ignoring_poison(&self.inner.heard).is_some_and(|at| at.elapsed() < time)
     }
 
-    fn end(&self, ending: Ending) {
+    fn signal_stop(&self, ending: NodeStopReason) {
         self.inner.ending.send_if_modified(|now| {
             let first = now.is_none();
             if first {
@@ -338,22 +348,22 @@ impl Node {
     }
 }
 
-impl fmt::Debug for Node {
+impl fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Node({:x})", self.inner.id)
     }
 }
 
-fn unexpected() -> EtcdError {
+fn unexpected_response_error() -> EtcdError {
     EtcdError::internal("a member sent an answer of the wrong kind")
 }
 
 /// The result of a question that another member may have heard, and did not answer: it is asked
 /// again only if it may be heard twice.
-fn unanswered(question: &Question) -> Answer {
-    if question.is_harmless() {
-        Answer::NotLeader
+fn response_for_lost_request(question: &PeerRequest) -> PeerResponse {
+    if question.is_idempotent() {
+        PeerResponse::NotLeader
     } else {
-        Answer::Refused(EtcdError::TimeoutConnectionLost)
+        PeerResponse::Refused(EtcdError::TimeoutConnectionLost)
     }
 }

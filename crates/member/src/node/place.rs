@@ -9,20 +9,20 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use netpipe_base::file::sync_dir;
-use netpipe_base::{Context as _, Error, Result, create_private_dir};
+use netpipe_base::{Error, Result, ResultExt as _, create_private_dir};
 
-const LOG: &str = "log";
+const LOG_DIR_NAME: &str = "log";
 
 /// Beside a log that is elsewhere: of which data directory it is.
-const OF: &str = "log.of";
+const LOG_OWNER_FILE: &str = "log.of";
 
 /// Returns the directory of the log of a data directory; it is made with the log.
 ///
 /// # Errors
 /// It was put elsewhere and is not there, or is that of another data directory: of the one that
 /// this is a copy of.
-pub(super) fn log_of(data_dir: &Path) -> Result<PathBuf> {
-    let log = data_dir.join(LOG);
+pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
+    let log = data_dir.join(LOG_DIR_NAME);
     let Ok(elsewhere) = fs::read_link(&log) else {
         return Ok(log);
     };
@@ -30,20 +30,20 @@ pub(super) fn log_of(data_dir: &Path) -> Result<PathBuf> {
     if !elsewhere.is_dir() {
         return Err(
             Error::failed(format!("the log of this member is missing: {shown}"))
-                .hint("check that its disk is mounted")
-                .hint(format!("or, if it was moved: ln -sfn NEW {link}")),
+                .with_hint("check that its disk is mounted")
+                .with_hint(format!("or, if it was moved: ln -sfn NEW {link}")),
         );
     }
-    let of = elsewhere.with_file_name(OF);
-    if fs::read(&of).ok().as_deref() != Some(name(data_dir)?.as_os_str().as_bytes()) {
+    let of = elsewhere.with_file_name(LOG_OWNER_FILE);
+    if fs::read(&of).ok().as_deref() != Some(canonicalize_dir(data_dir)?.as_os_str().as_bytes()) {
         return Err(Error::conflict(format!(
             "the log in {shown} does not belong to {}, but to the data from which that was copied",
             data_dir.display()
         ))
-        .hint(format!(
+        .with_hint(format!(
             "copy the log too: rm {link} && cp -a {shown} {link}"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "or, if the data was moved: realpath -z {} | tr -d '\\0' > {}",
             data_dir.display(),
             of.display()
@@ -53,16 +53,16 @@ pub(super) fn log_of(data_dir: &Path) -> Result<PathBuf> {
 }
 
 /// Has a log that is not begun yet kept in `elsewhere`.
-pub(super) fn put_log(data_dir: &Path, elsewhere: &Path) -> Result<()> {
+pub(super) fn ensure_external_log_dir(data_dir: &Path, elsewhere: &Path) -> Result<()> {
     let failed = || format!("cannot keep the log in {}", elsewhere.display());
-    let begun = log_of(data_dir)?;
+    let begun = resolve_log_dir(data_dir)?;
     let begun = begun.canonicalize().ok();
     let made = || {
         create_private_dir(elsewhere)?;
         elsewhere.canonicalize()
     };
-    let elsewhere = made().or_failed(failed)?;
-    let log = elsewhere.join(LOG);
+    let elsewhere = made().or_fail_with(failed)?;
+    let log = elsewhere.join(LOG_DIR_NAME);
     if let Some(begun) = begun {
         if begun == log {
             return Ok(());
@@ -72,40 +72,40 @@ pub(super) fn put_log(data_dir: &Path, elsewhere: &Path) -> Result<()> {
             begun.display(),
             elsewhere.display()
         ))
-        .hint("leave out --wal-dir: the member finds its log"));
+        .with_hint("leave out --wal-dir: the member finds its log"));
     }
     if fs::read_dir(&log).is_ok_and(|mut left| left.next().is_some()) {
         return Err(
             Error::conflict(format!("there is a log already: {}", log.display()))
-                .hint("set --wal-dir to a directory that only this member uses"),
+                .with_hint("set --wal-dir to a directory that only this member uses"),
         );
     }
-    link(data_dir, &elsewhere).or_failed(failed)
+    create_and_symlink_log_dir(data_dir, &elsewhere).or_fail_with(failed)
 }
 
 /// Makes the log's directory in `elsewhere`; it and the data directory name each other.
-fn link(data_dir: &Path, elsewhere: &Path) -> std::io::Result<()> {
-    let log = elsewhere.join(LOG);
+fn create_and_symlink_log_dir(data_dir: &Path, elsewhere: &Path) -> std::io::Result<()> {
+    let log = elsewhere.join(LOG_DIR_NAME);
     create_private_dir(&log)?;
     let of = data_dir.canonicalize()?;
-    fs::write(elsewhere.join(OF), of.as_os_str().as_bytes())?;
+    fs::write(elsewhere.join(LOG_OWNER_FILE), of.as_os_str().as_bytes())?;
     sync_dir(elsewhere)?;
-    symlink(&log, data_dir.join(LOG))?;
+    symlink(&log, data_dir.join(LOG_DIR_NAME))?;
     sync_dir(data_dir)
 }
 
 /// Removes a log that is elsewhere and not needed any more.
-pub(super) fn drop_log(data_dir: &Path) {
-    if let Ok(elsewhere) = fs::read_link(data_dir.join(LOG)) {
+pub(super) fn delete_external_log(data_dir: &Path) {
+    if let Ok(elsewhere) = fs::read_link(data_dir.join(LOG_DIR_NAME)) {
         let _ = fs::remove_dir_all(&elsewhere);
-        let _ = fs::remove_file(elsewhere.with_file_name(OF));
+        let _ = fs::remove_file(elsewhere.with_file_name(LOG_OWNER_FILE));
     }
 }
 
 /// The one name of a directory.
-fn name(directory: &Path) -> Result<PathBuf> {
+fn canonicalize_dir(directory: &Path) -> Result<PathBuf> {
     let name = directory.canonicalize();
-    name.or_failed(|| format!("cannot find {}", directory.display()))
+    name.or_fail_with(|| format!("cannot find {}", directory.display()))
 }
 
 #[cfg(test)]
@@ -118,30 +118,33 @@ mod tests {
         let [data, one, two, copy] =
             ["data", "one", "two", "copy"].map(|name| dir.path().join(name));
         fs::create_dir(&data).unwrap();
-        put_log(&data, &one).unwrap();
-        fs::write(log_of(&data).unwrap().join("1"), "").unwrap();
+        ensure_external_log_dir(&data, &one).unwrap();
+        fs::write(resolve_log_dir(&data).unwrap().join("1"), "").unwrap();
         assert!(one.join("log/1").exists());
-        put_log(&data, &one).unwrap();
+        ensure_external_log_dir(&data, &one).unwrap();
         let refused = |result: Result<()>, why: &str| {
             let error = result.unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         };
-        refused(put_log(&data, &two), "not in");
+        refused(ensure_external_log_dir(&data, &two), "not in");
         // Another member's.
         fs::create_dir(&copy).unwrap();
-        refused(put_log(&copy, &one), "there is a log already");
-        assert!(!log_of(&copy).unwrap().exists());
+        refused(
+            ensure_external_log_dir(&copy, &one),
+            "there is a log already",
+        );
+        assert!(!resolve_log_dir(&copy).unwrap().exists());
         // A copy of the data, with the link.
         symlink(one.join("log"), copy.join("log")).unwrap();
-        refused(log_of(&copy).map(drop), "copied");
+        refused(resolve_log_dir(&copy).map(drop), "copied");
         // A disk that is not mounted.
         fs::rename(&one, dir.path().join("away")).unwrap();
         fs::create_dir(&one).unwrap();
-        refused(log_of(&data).map(drop), "is missing");
-        refused(put_log(&data, &one), "is missing");
+        refused(resolve_log_dir(&data).map(drop), "is missing");
+        refused(ensure_external_log_dir(&data, &one), "is missing");
         fs::remove_dir(&one).unwrap();
         fs::rename(dir.path().join("away"), &one).unwrap();
-        drop_log(&data);
+        delete_external_log(&data);
         assert!(fs::read_dir(&one).unwrap().next().is_none());
     }
 }

@@ -2,25 +2,25 @@
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::Node;
+use super::RaftNode;
 use crate::EtcdError;
-use crate::error::Checked;
-use crate::peer::{Answer, Question};
+use crate::error::EtcdResult;
+use crate::peer::{PeerRequest, PeerResponse};
 
-type Waiter = oneshot::Sender<Checked>;
+type ReadWaiter = oneshot::Sender<EtcdResult>;
 
 /// The readers that wait for the next round.
-pub(super) struct Reads(mpsc::UnboundedSender<Waiter>);
+pub(super) struct ReadIndexQueue(mpsc::UnboundedSender<ReadWaiter>);
 
-impl Reads {
-    /// The queue, and what is to be given to [`serve`].
-    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Waiter>) {
+impl ReadIndexQueue {
+    /// The queue, and what is to be given to [`serve_batched_reads`].
+    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<ReadWaiter>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (Self(sender), receiver)
     }
 
     /// Waits until this member's state has all that was acknowledged before the call.
-    pub(super) async fn wait(&self) -> Checked {
+    pub(super) async fn wait_until_current(&self) -> EtcdResult {
         let (done, waits) = oneshot::channel();
         self.0.send(done).map_err(|_| EtcdError::Stopped)?;
         waits.await.map_err(|_| EtcdError::Stopped)?
@@ -29,22 +29,25 @@ impl Reads {
 
 /// Runs rounds as long as there are readers. A reader that comes during a round waits for the next
 /// one, because the current one may have asked before.
-pub(super) async fn serve(node: Node, mut waiting: mpsc::UnboundedReceiver<Waiter>) {
+pub(super) async fn serve_batched_reads(
+    node: RaftNode,
+    mut waiting: mpsc::UnboundedReceiver<ReadWaiter>,
+) {
     while let Some(first) = waiting.recv().await {
         let mut round = vec![first];
         while let Ok(next) = waiting.try_recv() {
             round.push(next);
         }
-        let done = go_round(&node).await;
+        let done = wait_for_read_index(&node).await;
         for waiter in round {
             let _ = waiter.send(done.clone());
         }
     }
 }
 
-async fn go_round(node: &Node) -> Checked {
-    match node.ask_leader(Question::ReadIndex).await? {
-        Answer::Index(index) => node.applied(index).await,
-        _ => Err(super::unexpected()),
+async fn wait_for_read_index(node: &RaftNode) -> EtcdResult {
+    match node.send_to_leader(PeerRequest::ReadIndex).await? {
+        PeerResponse::Index(index) => node.wait_until_applied(index).await,
+        _ => Err(super::unexpected_response_error()),
     }
 }

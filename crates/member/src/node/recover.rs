@@ -11,56 +11,61 @@ use openraft::alias::{CommittedLeaderIdOf, LogIdOf, StoredMembershipOf};
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{LogId, Membership};
 
-use super::identity::{Identity, Lock, is_unfinished};
+use super::identity::{DataDirLock, MemberIdentity, is_temp_identity_file};
 use super::{place, start};
-use crate::config::Config;
-use crate::log::Log;
-use crate::machine::{self, Machine, Position};
-use crate::{Member, MemberId, TypeConfig};
-use netpipe_base::{Context as _, Error, Result};
+use crate::config::MemberConfig;
+use crate::log::RaftLog;
+use crate::machine::{self, AppliedPosition, StateMachine};
+use crate::{MemberId, RaftMember, TypeConfig};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_store::Revision;
-use netpipe_store::bolt::{self, Bolt};
+use netpipe_store::bolt::{self, BoltReader};
 
 /// How many entries are read from the log at once.
-const BATCH: u64 = 1000;
+const REPLAY_BATCH_ENTRIES: u64 = 1000;
 
 /// Where in the log a state is that begins a cluster: not at its begin, so that who has less is
 /// sent the state.
-const FIRST: u64 = 1;
+const INITIAL_LOG_INDEX: u64 = 1;
 
 /// Makes the data of a member that begins a cluster of a snapshot's file (etcdctl: `snapshot
 /// restore`). All members that begin it are made of the same file and the same words. Returns the
 /// revision of the last change.
-pub fn restore(file: &Path, unsummed: bool, config: &Config) -> Result<Revision> {
+pub fn restore_member_from_snapshot(
+    file: &Path,
+    unsummed: bool,
+    config: &MemberConfig,
+) -> Result<Revision> {
     let directory = &config.data_dir;
-    refuse_used(directory)?;
-    let database = Bolt::open(file)?;
-    if !bolt::verify(file)? && !unsummed {
+    require_unused_data_dir(directory)?;
+    let database = BoltReader::open(file)?;
+    if !bolt::verify_checksum(file)? && !unsummed {
         return Err(
-            Error::failed(format!("`{}` has no checksum at its end", file.display())).hint(
+            Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
                 "if it is a copy of a database that no server had open: pass --skip-hash-check",
             ),
         );
     }
-    let (own, members) = start::founders(config)?;
+    let (own, members) = start::resolve_initial_cluster(config)?;
     let existed = directory.exists();
-    let _lock = Lock::take(directory)?;
+    let _lock = DataDirLock::acquire(directory)?;
     // Somebody else may have used it while the file was read.
-    refuse_used(directory)?;
-    empty(directory);
-    let made = machine::restore(&database, directory, &founded(&members))
-        .map_err(|error| error.while_doing(&file.display().to_string()))
-        .and_then(|revision| {
-            let cluster = super::super::ids::cluster(members.keys().copied());
-            Identity::new(cluster, own, config, members).write(directory)?;
-            if let Some(elsewhere) = &config.log_dir {
-                place::put_log(directory, elsewhere)?;
-            }
-            Ok(revision)
-        });
+    require_unused_data_dir(directory)?;
+    delete_files_except_lock(directory);
+    let made =
+        machine::restore_from_snapshot(&database, directory, &build_initial_position(&members))
+            .map_err(|error| error.with_prefix(&file.display().to_string()))
+            .and_then(|revision| {
+                let cluster = super::super::ids::derive_cluster_id(members.keys().copied());
+                MemberIdentity::new(cluster, own, config, members).write(directory)?;
+                if let Some(elsewhere) = &config.log_dir {
+                    place::ensure_external_log_dir(directory, elsewhere)?;
+                }
+                Ok(revision)
+            });
     if made.is_err() {
-        empty(directory);
-        let _ = fs::remove_file(directory.join(Lock::FILE));
+        delete_files_except_lock(directory);
+        let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
         if !existed {
             let _ = fs::remove_dir(directory);
         }
@@ -70,37 +75,41 @@ pub fn restore(file: &Path, unsummed: bool, config: &Config) -> Result<Revision>
 
 /// Refuses a directory that has anything but what a restoration leaves that was killed: a state
 /// without the name of its member is nobody's.
-fn refuse_used(directory: &Path) -> Result<()> {
-    let begun = |name: &OsStr| name == Lock::FILE || is_unfinished(name) || machine::is_state(name);
-    if left(directory).all(|name| begun(&name)) {
+fn require_unused_data_dir(directory: &Path) -> Result<()> {
+    let begun = |name: &OsStr| {
+        name == DataDirLock::FILE_NAME
+            || is_temp_identity_file(name)
+            || machine::is_state_file_name(name)
+    };
+    if list_file_names(directory).all(|name| begun(&name)) {
         return Ok(());
     }
     Err(Error::conflict(format!(
         "data-dir \"{}\" not empty or could not be read",
         directory.display()
     ))
-    .hint("specify another --data-dir, or move this one away"))
+    .with_hint("specify another --data-dir, or move this one away"))
 }
 
-fn empty(directory: &Path) {
-    for name in left(directory).filter(|name| name != Lock::FILE) {
+fn delete_files_except_lock(directory: &Path) {
+    for name in list_file_names(directory).filter(|name| name != DataDirLock::FILE_NAME) {
         let _ = fs::remove_file(directory.join(name));
     }
 }
 
-fn left(directory: &Path) -> impl Iterator<Item = OsString> {
+fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.file_name())
 }
 
 /// The place in the log of a cluster that these members begin.
-pub(super) fn founded(members: &BTreeMap<MemberId, Member>) -> Position {
-    let at = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), FIRST);
+pub(super) fn build_initial_position(members: &BTreeMap<MemberId, RaftMember>) -> AppliedPosition {
+    let at = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), INITIAL_LOG_INDEX);
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
     let membership = Membership::new_with_defaults(vec![voters], []);
     let membership = Membership::new(membership.get_joint_config().clone(), members.clone())
         .unwrap_or(membership);
-    Position {
+    AppliedPosition {
         applied: Some(at),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(at), membership),
     }
@@ -108,45 +117,45 @@ pub(super) fn founded(members: &BTreeMap<MemberId, Member>) -> Position {
 
 /// Has a member be the only one of its cluster, with all that its log has. Entries that no
 /// majority had are kept too: nobody can tell them from those that were acknowledged.
-pub(super) async fn force_new(
-    config: &Config,
-    identity: &Identity,
-    machine: &Machine,
-    log: &mut Log,
+pub(super) async fn force_new_cluster(
+    config: &MemberConfig,
+    identity: &MemberIdentity,
+    machine: &StateMachine,
+    log: &mut RaftLog,
 ) -> Result<()> {
-    let last = catch_up(machine, log)
+    let last = apply_remaining_log_entries(machine, log)
         .await
-        .or_failed(|| format!("cannot read the log in {}", config.data_dir.display()))?;
+        .or_fail_with(|| format!("cannot read the log in {}", config.data_dir.display()))?;
     let Some(last) = last else {
         return Ok(());
     };
     let own = identity.member;
-    let members = machine.position().membership;
+    let members = machine.applied_position().membership;
     if members.nodes().all(|(id, _)| *id == own) {
         return Ok(());
     }
-    let member = Member {
+    let member = RaftMember {
         learner: false,
         ..members.get_node(&own).cloned().unwrap_or_default()
     };
     let alone = BTreeMap::from([(own, member)]);
     let membership = Membership::new(vec![BTreeSet::from([own])], alone)
-        .or_failed(|| "cannot create a cluster from this member".into())?;
-    let position = Position {
+        .or_fail_with(|| "cannot create a cluster from this member".into())?;
+    let position = AppliedPosition {
         applied: Some(last),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(last), membership),
     };
     // A crash leaves the state at the one position or at the other.
-    let moved = machine.move_to(position).await;
-    moved.or_failed(|| format!("cannot write the state in {}", config.data_dir.display()))?;
+    let moved = machine.rewrite_applied_position(position).await;
+    moved.or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
     let purged = log.purge(last).await;
-    purged.or_failed(|| "cannot cut the log".into())
+    purged.or_fail_with(|| "cannot cut the log".into())
 }
 
 /// Applies what the log has and the state has not; returns the last entry of both.
-pub(super) async fn catch_up(
-    machine: &Machine,
-    log: &mut Log,
+pub(super) async fn apply_remaining_log_entries(
+    machine: &StateMachine,
+    log: &mut RaftLog,
 ) -> io::Result<Option<LogIdOf<TypeConfig>>> {
     let mut machine = machine.clone();
     let end = log
@@ -155,12 +164,15 @@ pub(super) async fn catch_up(
         .last_log_id
         .map_or(0, |id| id.index);
     loop {
-        let next = machine.position().applied.map_or(0, |id| id.index + 1);
+        let next = machine
+            .applied_position()
+            .applied
+            .map_or(0, |id| id.index + 1);
         if next > end || end == 0 {
-            return Ok(machine.position().applied);
+            return Ok(machine.applied_position().applied);
         }
         let entries = log
-            .try_get_log_entries(next..=end.min(next + BATCH))
+            .try_get_log_entries(next..=end.min(next + REPLAY_BATCH_ENTRIES))
             .await?;
         if entries.is_empty() {
             return Err(io::Error::other(format!("there is no entry {next}")));

@@ -11,66 +11,67 @@ use openraft::{Raft, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::compare::refuse_difference;
-use super::identity::{self, Identity, Lock};
-use super::reads::{self, Reads};
-use super::{Ending, Inner, Node, local, place, recover};
+use super::compare::check_hash_matches_peers;
+use super::identity::{self, DataDirLock, MemberIdentity};
+use super::reads::{self, ReadIndexQueue};
+use super::{NodeStopReason, RaftNode, RaftNodeInner, local, place, recover};
 use crate::auth::AuthOptions;
-use crate::config::{Bootstrap, Config, Url};
-use crate::log::{Log, Owner};
-use crate::machine::{DEFAULT_QUOTA, Machine, MachineOptions};
-use crate::peer::{self, Answer, Links, Peers};
-use crate::tls::{Connector, Listener};
-use crate::{Member, MemberId, ids};
+use crate::config::{InitialClusterState, MemberConfig, MemberUrl};
+use crate::log::{LogOwner, RaftLog};
+use crate::machine::{DEFAULT_QUOTA_BYTES, StateMachine, StateMachineOptions};
+use crate::peer::{self, PeerConnectionPool, PeerResponse, RaftClientFactory};
+use crate::tls::{ConnectionListener, PeerConnector};
+use crate::{MemberId, RaftMember, ids};
 use netpipe_base::{Error, Result};
 
 /// How long the members of a cluster to join are asked who they are.
-const JOIN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many entries go in one frame. Most are small; what counts in bytes the log bounds.
-const BATCH: u64 = 512;
+const MAX_ENTRIES_PER_APPEND: u64 = 512;
 
-impl Node {
+impl RaftNode {
     /// Starts a member, which is served to others at `listeners`.
     pub async fn start(
-        config: &Config,
-        connector: Connector,
-        listeners: Vec<Listener>,
+        config: &MemberConfig,
+        connector: PeerConnector,
+        listeners: Vec<ConnectionListener>,
     ) -> Result<Self> {
-        identity::refuse_etcds(&config.data_dir)?;
-        let lock = Lock::take(&config.data_dir)?;
-        let identity = own_identity(config, &connector, &listeners).await?;
-        let (reads, waiting) = Reads::new();
-        let node = Self::open(config, connector, &identity, lock, reads).await?;
+        identity::reject_etcd_data_dir(&config.data_dir)?;
+        let lock = DataDirLock::acquire(&config.data_dir)?;
+        let identity = load_or_create_identity(config, &connector, &listeners).await?;
+        let (reads, waiting) = ReadIndexQueue::new();
+        let node =
+            Self::open_storage_and_start_raft(config, connector, &identity, lock, reads).await?;
         for listener in listeners {
-            tokio::spawn(peer::serve(node.clone(), listener));
+            tokio::spawn(peer::serve_peers(node.clone(), listener));
         }
-        node.begin(identity.begins).await?;
-        tokio::spawn(reads::serve(node.clone(), waiting));
-        node.tend();
+        node.bootstrap_cluster_if_new(identity.begins).await?;
+        tokio::spawn(reads::serve_batched_reads(node.clone(), waiting));
+        node.spawn_background_tasks();
         Ok(node)
     }
 
     /// Opens what the member has on disk, where Raft goes on from.
-    async fn open(
-        config: &Config,
-        connector: Connector,
-        identity: &Identity,
-        lock: Lock,
-        reads: Reads,
+    async fn open_storage_and_start_raft(
+        config: &MemberConfig,
+        connector: PeerConnector,
+        identity: &MemberIdentity,
+        lock: DataDirLock,
+        reads: ReadIndexQueue,
     ) -> Result<Self> {
         let (id, cluster) = (identity.member, identity.cluster);
-        let links = Arc::new(Links::new(connector.clone(), cluster, id));
-        let (machine, log) = open_data(config, identity).await?;
+        let links = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
+        let (machine, log) = open_state_and_log(config, identity).await?;
         if config.initial_corrupt_check {
-            refuse_difference(&machine, &links, id).await?;
+            check_hash_matches_peers(&machine, &links, id).await?;
         }
-        let settings = Arc::new(raft_config(config)?);
-        let peers = Peers(Arc::clone(&links));
+        let settings = Arc::new(build_raft_config(config)?);
+        let peers = RaftClientFactory(Arc::clone(&links));
         let raft = Raft::new(id, settings, peers, log.clone(), machine.clone());
-        let raft = raft.await.map_err(|error| failed(&error))?;
+        let raft = raft.await.map_err(|error| start_failed_error(&error))?;
         Ok(Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(RaftNodeInner {
                 raft,
                 machine,
                 log,
@@ -92,19 +93,22 @@ impl Node {
     }
 
     /// Begins the cluster, if it is to and was not begun yet. All who begin it do the same.
-    async fn begin(&self, members: BTreeMap<MemberId, Member>) -> Result<()> {
+    async fn bootstrap_cluster_if_new(
+        &self,
+        members: BTreeMap<MemberId, RaftMember>,
+    ) -> Result<()> {
         let raft = &self.inner.raft;
         let begun = raft
             .is_initialized()
             .await
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| start_failed_error(&error))?;
         if begun && raft.voter_ids().eq([self.inner.id]) {
             // There is nobody to wait for.
             return raft
                 .trigger()
                 .elect(false)
                 .await
-                .map_err(|error| failed(&error));
+                .map_err(|error| start_failed_error(&error));
         }
         if begun || members.is_empty() {
             return Ok(());
@@ -113,12 +117,12 @@ impl Node {
         let is_last = members.len() > 1 && members.keys().next_back() == Some(&self.inner.id);
         match raft.initialize(members).await {
             Ok(()) if is_last => {
-                tokio::spawn(self.clone().stand_first());
+                tokio::spawn(self.clone().trigger_first_election());
                 Ok(())
             }
             // Another one was first, and this one has heard of it.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(start_failed_error(&error)),
         }
     }
 
@@ -126,7 +130,7 @@ impl Node {
     /// itself, so the one with the last id stands again as soon as a pre-vote passes. Later
     /// elections are openraft's: one more would end the one under way. It is asked itself, as its
     /// figures are late while a slow disk keeps the vote.
-    async fn stand_first(self) {
+    async fn trigger_first_election(self) {
         let raft = &self.inner.raft;
         loop {
             tokio::time::sleep(self.inner.config.heartbeat).await;
@@ -140,15 +144,15 @@ impl Node {
 
     /// Waits until this member takes part: there is a leader, all that was acknowledged when it
     /// started is applied here, the others know it, and it votes if it was added to.
-    pub async fn wait_ready(&self) -> std::result::Result<(), Ending> {
+    pub async fn publish_and_wait_ready(&self) -> std::result::Result<(), NodeStopReason> {
         loop {
             let ready = tokio::select! {
-                ready = self.linearized() => ready.is_ok(),
-                ending = self.ended() => return Err(ending),
+                ready = self.wait_for_linearizable_state() => ready.is_ok(),
+                ending = self.wait_until_stopped() => return Err(ending),
             };
             // The others must know that it has taken part, so that it cannot do so twice: see
-            // `refuse_second_start`.
-            if ready && self.make_known().await && self.is_what_it_shall_be() {
+            // `reject_repeated_bootstrap`.
+            if ready && self.publish_name_and_urls().await && self.has_intended_raft_role() {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -157,49 +161,51 @@ impl Node {
 }
 
 /// The identity of this member. At its first start it finds out, and takes over the store of its host.
-async fn own_identity(
-    config: &Config,
-    connector: &Connector,
-    listeners: &[Listener],
-) -> Result<Identity> {
-    if let Some(identity) = Identity::read(&config.data_dir)? {
-        identity.check(config)?;
-        place_log(config)?;
+async fn load_or_create_identity(
+    config: &MemberConfig,
+    connector: &PeerConnector,
+    listeners: &[ConnectionListener],
+) -> Result<MemberIdentity> {
+    if let Some(identity) = MemberIdentity::read(&config.data_dir)? {
+        identity.check_matches_config(config)?;
+        ensure_configured_log_dir(config)?;
         return Ok(identity);
     }
-    let identity = new_identity(config, connector, listeners).await?;
-    place_log(config)?;
-    local::take_over(config, &identity)?;
+    let identity = resolve_new_identity(config, connector, listeners).await?;
+    ensure_configured_log_dir(config)?;
+    local::migrate_to_cluster(config, &identity)?;
     identity.write(&config.data_dir)?;
     Ok(identity)
 }
 
-async fn new_identity(
-    config: &Config,
-    connector: &Connector,
-    listeners: &[Listener],
-) -> Result<Identity> {
-    let (own, members) = founders(config)?;
-    if config.bootstrap == Bootstrap::Existing {
-        return join(config, connector).await;
+async fn resolve_new_identity(
+    config: &MemberConfig,
+    connector: &PeerConnector,
+    listeners: &[ConnectionListener],
+) -> Result<MemberIdentity> {
+    let (own, members) = resolve_initial_cluster(config)?;
+    if config.bootstrap == InitialClusterState::Existing {
+        return fetch_identity_from_peers(config, connector).await;
     }
-    let cluster = ids::cluster(members.keys().copied());
+    let cluster = ids::derive_cluster_id(members.keys().copied());
     let mut answers: FuturesUnordered<_> = listeners
         .iter()
-        .map(|listener| peer::begins(own, cluster, listener))
+        .map(|listener| peer::serve_during_bootstrap(own, cluster, listener))
         .collect();
     tokio::select! {
-        refused = refuse_second_start(config, connector, cluster, own) => refused?,
+        refused = reject_repeated_bootstrap(config, connector, cluster, own) => refused?,
         Some(()) = answers.next() => {}
     }
-    Ok(Identity::new(cluster, own, config, members))
+    Ok(MemberIdentity::new(cluster, own, config, members))
 }
 
 /// The members that begin the cluster, and which of them this one is.
-pub(super) fn founders(config: &Config) -> Result<(MemberId, BTreeMap<MemberId, Member>)> {
-    let members = members(config);
-    let urls = sorted(&config.advertise_peer);
-    let is_own = |member: &Member| match config.by_srv {
+pub(super) fn resolve_initial_cluster(
+    config: &MemberConfig,
+) -> Result<(MemberId, BTreeMap<MemberId, RaftMember>)> {
+    let members = build_initial_members(config);
+    let urls = urls_to_sorted_strings(&config.advertise_peer);
+    let is_own = |member: &RaftMember| match config.by_srv {
         true => member.peer_urls == urls,
         false => member.name == config.name,
     };
@@ -209,7 +215,7 @@ pub(super) fn founders(config: &Config) -> Result<(MemberId, BTreeMap<MemberId, 
             "couldn't find local name \"{}\" in the initial cluster configuration",
             config.name
         ))
-        .hint("use the same name for this member in --initial-cluster and in --name")
+        .with_hint("use the same name for this member in --initial-cluster and in --name")
     })?;
     if member.peer_urls != urls {
         return Err(Error::usage(format!(
@@ -218,16 +224,16 @@ pub(super) fn founders(config: &Config) -> Result<(MemberId, BTreeMap<MemberId, 
             config.name,
             urls.join(",")
         ))
-        .hint("both are the URLs that other members use for this one: make them equal"));
+        .with_hint("both are the URLs that other members use for this one: make them equal"));
     }
     Ok((*own, members))
 }
 
-fn members(config: &Config) -> BTreeMap<MemberId, Member> {
-    let member = |(name, urls): (&String, &Vec<Url>)| {
-        let peer_urls = sorted(urls);
-        let id = ids::member(peer_urls.iter().map(String::as_str), &config.token);
-        let member = Member {
+fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember> {
+    let member = |(name, urls): (&String, &Vec<MemberUrl>)| {
+        let peer_urls = urls_to_sorted_strings(urls);
+        let id = ids::derive_member_id(peer_urls.iter().map(String::as_str), &config.token);
+        let member = RaftMember {
             // All who begin the cluster do so with the same words; each tells its name later.
             name: if config.by_srv {
                 String::new()
@@ -235,20 +241,20 @@ fn members(config: &Config) -> BTreeMap<MemberId, Member> {
                 name.clone()
             },
             peer_urls,
-            ..Member::default()
+            ..RaftMember::default()
         };
         (id, member)
     };
     config.initial_cluster.iter().map(member).collect()
 }
 
-fn sorted(urls: &[Url]) -> Vec<String> {
+fn urls_to_sorted_strings(urls: &[MemberUrl]) -> Vec<String> {
     let mut urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
     urls.sort();
     urls
 }
 
-fn others(config: &Config) -> impl Iterator<Item = &Url> {
+fn list_other_peer_urls(config: &MemberConfig) -> impl Iterator<Item = &MemberUrl> {
     let named = config.initial_cluster.iter();
     named
         .filter(|(name, _)| **name != config.name)
@@ -257,21 +263,25 @@ fn others(config: &Config) -> impl Iterator<Item = &Url> {
 
 /// A member that has taken part and lost its data must not begin again as the same one: what it
 /// has promised is lost, and it would promise the contrary.
-async fn refuse_second_start(
-    config: &Config,
-    connector: &Connector,
+async fn reject_repeated_bootstrap(
+    config: &MemberConfig,
+    connector: &PeerConnector,
     cluster: u64,
     own: MemberId,
 ) -> Result<()> {
-    for url in others(config) {
-        let Ok(Answer::Members(theirs, members)) = peer::who(connector, url).await else {
+    for url in list_other_peer_urls(config) {
+        let Ok(PeerResponse::Members(theirs, members)) =
+            peer::fetch_member_list(connector, url).await
+        else {
             continue;
         };
         if theirs != cluster {
             return Err(Error::conflict(format!(
                 "cluster ID mismatch: {url} is of the cluster {theirs:x}, not of {cluster:x}"
             ))
-            .hint("make --initial-cluster and --initial-cluster-token the same on all members"));
+            .with_hint(
+                "make --initial-cluster and --initial-cluster-token the same on all members",
+            ));
         }
         if members.is_empty() {
             // It begins too.
@@ -279,29 +289,32 @@ async fn refuse_second_start(
         }
         let known = members.iter().find(|(id, _)| *id == own);
         if known.is_none_or(|(_, member)| !member.client_urls.is_empty()) {
-            return Err(bootstrapped(own, url));
+            return Err(already_bootstrapped_error(own, url));
         }
         return Ok(());
     }
     Ok(())
 }
 
-fn bootstrapped(id: MemberId, url: &Url) -> Error {
-    Error::conflict(format!("member {id:x} has already been bootstrapped")).hint(format!(
+fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
+    Error::conflict(format!("member {id:x} has already been bootstrapped")).with_hint(format!(
         "its data is lost: remove it (netpipe kv member remove {id:x} --endpoints …), add it again \
          with `member add`, and start it with --initial-cluster-state existing; {url} says so"
     ))
 }
 
 /// Asks the members of a cluster which of them this one is.
-async fn join(config: &Config, connector: &Connector) -> Result<Identity> {
-    let end = Instant::now() + JOIN;
-    let own = sorted(&config.advertise_peer);
+async fn fetch_identity_from_peers(
+    config: &MemberConfig,
+    connector: &PeerConnector,
+) -> Result<MemberIdentity> {
+    let end = Instant::now() + JOIN_TIMEOUT;
+    let own = urls_to_sorted_strings(&config.advertise_peer);
     let mut told = Error::usage("there is no other member in --initial-cluster to ask");
     loop {
-        for url in others(config) {
-            let (cluster, members) = match peer::who(connector, url).await {
-                Ok(Answer::Members(cluster, members)) => (cluster, members),
+        for url in list_other_peer_urls(config) {
+            let (cluster, members) = match peer::fetch_member_list(connector, url).await {
+                Ok(PeerResponse::Members(cluster, members)) => (cluster, members),
                 Ok(_) => continue,
                 Err(error) => {
                     told = Error::failed(format!(
@@ -313,10 +326,10 @@ async fn join(config: &Config, connector: &Connector) -> Result<Identity> {
             let found = members.iter().find(|(_, member)| member.peer_urls == own);
             match found {
                 Some((id, member)) if member.client_urls.is_empty() => {
-                    return Ok(Identity::new(cluster, *id, config, BTreeMap::new()));
+                    return Ok(MemberIdentity::new(cluster, *id, config, BTreeMap::new()));
                 }
-                Some((id, _)) => return Err(bootstrapped(*id, url)),
-                None => told = not_added(config, url, &own.join(",")),
+                Some((id, _)) => return Err(already_bootstrapped_error(*id, url)),
+                None => told = member_not_added_error(config, url, &own.join(",")),
             }
         }
         if Instant::now() >= end {
@@ -326,30 +339,33 @@ async fn join(config: &Config, connector: &Connector) -> Result<Identity> {
     }
 }
 
-fn not_added(config: &Config, url: &Url, own: &str) -> Error {
-    Error::not_found(format!("the cluster of {url} has no member at {own}")).hint(format!(
+fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own: &str) -> Error {
+    Error::not_found(format!("the cluster of {url} has no member at {own}")).with_hint(format!(
         "add it first: netpipe kv member add {} --peer-urls {own}",
         config.name
     ))
 }
 
 /// Opens the state and the log, as those of a new cluster if they are to become that.
-async fn open_data(config: &Config, identity: &Identity) -> Result<(Machine, Log)> {
+async fn open_state_and_log(
+    config: &MemberConfig,
+    identity: &MemberIdentity,
+) -> Result<(StateMachine, RaftLog)> {
     // The repair of a large database would keep this thread from its pulse.
     let own = config.clone();
-    let machine = tokio::task::spawn_blocking(move || open_state(&own)).await;
-    let machine = machine.map_err(|error| failed(&error))??;
+    let machine = tokio::task::spawn_blocking(move || open_state_machine(&own)).await;
+    let machine = machine.map_err(|error| start_failed_error(&error))??;
     let mut log = open_log(config, identity).await?;
     if config.force_new_cluster {
-        recover::force_new(config, identity, &machine, &mut log).await?;
+        recover::force_new_cluster(config, identity, &machine, &mut log).await?;
     }
     Ok((machine, log))
 }
 
-fn open_state(config: &Config) -> Result<Machine> {
-    let options = MachineOptions {
+fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
+    let options = StateMachineOptions {
         quota: match config.quota {
-            0 => DEFAULT_QUOTA,
+            0 => DEFAULT_QUOTA_BYTES,
             bytes => bytes,
         },
         auth: AuthOptions {
@@ -359,21 +375,21 @@ fn open_state(config: &Config) -> Result<Machine> {
             client_cert_auth: config.client_tls.client_auth,
         },
     };
-    Machine::open(&config.data_dir, &options)
+    StateMachine::open(&config.data_dir, &options)
 }
 
 /// Puts the log where it was asked for, while nothing else is changed that a refusal would leave.
-fn place_log(config: &Config) -> Result<()> {
+fn ensure_configured_log_dir(config: &MemberConfig) -> Result<()> {
     match &config.log_dir {
-        Some(elsewhere) => place::put_log(&config.data_dir, elsewhere),
+        Some(elsewhere) => place::ensure_external_log_dir(&config.data_dir, elsewhere),
         None => Ok(()),
     }
 }
 
 /// Opens the log of a member, which has what followed.
-async fn open_log(config: &Config, identity: &Identity) -> Result<Log> {
-    let log = Log::open(&place::log_of(&config.data_dir)?)?;
-    log.claim(Owner {
+async fn open_log(config: &MemberConfig, identity: &MemberIdentity) -> Result<RaftLog> {
+    let log = RaftLog::open(&place::resolve_log_dir(&config.data_dir)?)?;
+    log.persist_owner(LogOwner {
         cluster: identity.cluster,
         member: identity.member,
     })
@@ -381,7 +397,7 @@ async fn open_log(config: &Config, identity: &Identity) -> Result<Log> {
     Ok(log)
 }
 
-fn raft_config(config: &Config) -> Result<openraft::Config> {
+fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let raft = openraft::Config {
         cluster_name: "netpipe".into(),
@@ -392,7 +408,7 @@ fn raft_config(config: &Config) -> Result<openraft::Config> {
         election_timeout_min: millis(config.election) * 3 / 5,
         election_timeout_max: millis(config.election) * 4 / 5,
         install_snapshot_timeout: 60_000,
-        max_payload_entries: BATCH,
+        max_payload_entries: MAX_ENTRIES_PER_APPEND,
         // See `trim`.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.catch_up,
@@ -408,9 +424,9 @@ fn raft_config(config: &Config) -> Result<openraft::Config> {
         backoff: "50ms 100ms 200ms ..500ms".into(),
         ..openraft::Config::default()
     };
-    raft.validate().map_err(|error| failed(&error))
+    raft.validate().map_err(|error| start_failed_error(&error))
 }
 
-fn failed(error: &impl std::fmt::Display) -> Error {
+fn start_failed_error(error: &impl std::fmt::Display) -> Error {
     Error::failed(format!("cannot start the member: {error}"))
 }

@@ -6,56 +6,63 @@ use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::Instant;
 
-use super::Node;
-use crate::error::Checked;
-use crate::peer::{Answer, Question};
+use super::RaftNode;
+use crate::error::EtcdResult;
+use crate::peer::{PeerRequest, PeerResponse};
 use crate::{EtcdError, MemberId};
 
 /// How long a member that is asked to take over may take before the next one is.
-const TAKES: Duration = Duration::from_millis(300);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a leader that ends waits for an heir at most, and then for the others to let it go.
-const LINGERS: Duration = Duration::from_secs(2);
+const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Node {
+impl RaftNode {
     /// Hands the lead over to a member (etcd: `MoveLeader`), which only the leader can.
-    pub async fn move_leader(&self, to: MemberId) -> Checked {
+    pub async fn move_leader(&self, to: MemberId) -> EtcdResult {
         if !self.is_leader() {
             return Err(EtcdError::NotLeader);
         }
-        match self.hand_over_to(to).await {
-            Answer::Refused(error) => Err(error),
+        match self.transfer_leadership_to(to).await {
+            PeerResponse::Refused(error) => Err(error),
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn hand_over_to(&self, to: MemberId) -> Answer {
-        if !self.voters().contains(&to) {
-            return Answer::Refused(EtcdError::BadLeaderTransferee);
+    pub(super) async fn transfer_leadership_to(&self, to: MemberId) -> PeerResponse {
+        if !self.voter_ids().contains(&to) {
+            return PeerResponse::Refused(EtcdError::BadLeaderTransferee);
         }
         if to == self.inner.id {
-            return Answer::Done;
+            return PeerResponse::Done;
         }
-        let end = Instant::now() + self.patience();
+        let end = Instant::now() + self.request_timeout();
         while Instant::now() < end {
             let _ = self.inner.raft.trigger().transfer_leader(to).await;
-            if self.is_led_within(TAKES, |id| id == to).await {
-                return Answer::Done;
+            if self
+                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id == to)
+                .await
+            {
+                return PeerResponse::Done;
             }
         }
-        Answer::Refused(EtcdError::unknown(
+        PeerResponse::Refused(EtcdError::unknown(
             "etcdserver: request timed out, leader transfer took too long",
         ))
     }
 
-    pub(super) fn voters(&self) -> Vec<MemberId> {
+    pub(super) fn voter_ids(&self) -> Vec<MemberId> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.voter_ids().collect()
     }
 
-    async fn is_led_within(&self, time: Duration, by: impl Fn(MemberId) -> bool) -> bool {
-        let mut changes = self.leader_changes();
+    async fn wait_for_matching_leader(
+        &self,
+        time: Duration,
+        by: impl Fn(MemberId) -> bool,
+    ) -> bool {
+        let mut changes = self.watch_leader();
         let leads = changes.wait_for(|leader| leader.is_some_and(&by));
         tokio::time::timeout(time, leads)
             .await
@@ -63,16 +70,19 @@ impl Node {
     }
 
     /// Has another voter lead, the one that has most of the log if it can; returns whether one does.
-    async fn abdicate(&self) -> bool {
-        let heirs = self.heirs();
+    async fn transfer_leadership_to_any(&self) -> bool {
+        let heirs = self.leader_candidates();
         // An election would be no slower than trying on.
-        let end = Instant::now() + self.inner.config.election.min(LINGERS);
+        let end = Instant::now() + self.inner.config.election.min(SHUTDOWN_HANDOVER_TIMEOUT);
         for (tried, heir) in heirs.iter().cycle().enumerate() {
             if tried >= heirs.len() && Instant::now() >= end {
                 break;
             }
             let _ = self.inner.raft.trigger().transfer_leader(*heir).await;
-            if self.is_led_within(TAKES, |id| id != self.inner.id).await {
+            if self
+                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id)
+                .await
+            {
                 return true;
             }
         }
@@ -80,11 +90,14 @@ impl Node {
     }
 
     /// Answers when this member asks another leader, and has the answers to all it asked before.
-    pub(super) async fn let_go(&self, leaving: MemberId) -> Answer {
-        if self.is_led_within(LINGERS, |id| id != leaving).await {
-            drop(tokio::time::timeout(LINGERS, self.inner.asking.write()).await);
+    pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
+        if self
+            .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
+            .await
+        {
+            drop(tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, self.inner.asking.write()).await);
         }
-        Answer::Done
+        PeerResponse::Done
     }
 
     /// Ends its work. A leader hands over first, and stays until the others have its answers: a
@@ -93,20 +106,22 @@ impl Node {
         if self.is_leader() {
             let mut others: Vec<_> = self.members().into_iter().map(|(id, _)| id).collect();
             others.retain(|id| *id != self.inner.id && self.is_connected(*id));
-            if self.abdicate().await {
-                let (links, leaving) = (&self.inner.links, Question::Leaving);
-                let asked = others.iter().map(|id| links.ask(*id, &leaving, LINGERS));
-                let _ = tokio::time::timeout(LINGERS, join_all(asked)).await;
+            if self.transfer_leadership_to_any().await {
+                let (links, leaving) = (&self.inner.links, PeerRequest::Leaving);
+                let asked = others
+                    .iter()
+                    .map(|id| links.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
+                let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(asked)).await;
             }
         }
         // Requests that wait for a full disk would keep the others from ending.
-        self.inner.log.stop();
-        self.inner.machine.stop();
+        self.inner.log.stop_waiting_for_space();
+        self.inner.machine.stop_waiting_for_space();
         let _ = self.inner.raft.shutdown().await;
     }
 
     /// The other voters that answer, the one with most of the log first.
-    fn heirs(&self) -> Vec<MemberId> {
+    fn leader_candidates(&self) -> Vec<MemberId> {
         let mut heirs: Vec<(u64, MemberId)> = {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();

@@ -16,22 +16,22 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The longest body. A batch of entries is far shorter, for the log reads it in pieces.
-pub(super) const LONGEST: usize = 64 << 20;
+pub(super) const MAX_BODY_BYTES: usize = 64 << 20;
 
 /// The longest body before the other side has identified itself.
-pub(super) const GREETING: usize = 16 << 10;
+pub(super) const MAX_HANDSHAKE_BODY_BYTES: usize = 16 << 10;
 
 /// How much of the writer's backlog goes to the kernel at once.
-const GATHER: usize = 256 << 10;
+const WRITE_BATCH_BYTES: usize = 256 << 10;
 
 /// How much memory is taken for a body before any of it has come.
-const TRUST: usize = 64 << 10;
+const MAX_PREALLOCATED_BODY_BYTES: usize = 64 << 10;
 
-const HEAD: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum PeerFrameKind {
     /// The first one of each side: who it is.
     Hello = 1,
     /// Entries of the leader's log, one of a stream.
@@ -52,7 +52,7 @@ pub(super) enum Kind {
     Failed,
 }
 
-impl Kind {
+impl PeerFrameKind {
     const ALL: [Self; 10] = [
         Self::Hello,
         Self::Append,
@@ -66,43 +66,43 @@ impl Kind {
         Self::Failed,
     ];
 
-    fn of(byte: u8) -> Option<Self> {
+    fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Frame {
-    pub(super) kind: Kind,
+pub(super) struct PeerFrame {
+    pub(super) kind: PeerFrameKind,
     /// Which question, or which stream, this is of.
     pub(super) id: u32,
     pub(super) body: Vec<u8>,
 }
 
-impl Frame {
-    pub(super) fn read<T: DeserializeOwned>(&self) -> io::Result<T> {
-        decode(&self.body)
+impl PeerFrame {
+    pub(super) fn decode_body<T: DeserializeOwned>(&self) -> io::Result<T> {
+        decode_body(&self.body)
     }
 }
 
-pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
+pub(super) fn decode_body<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     postcard::from_bytes(body).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))
 }
 
-pub(super) fn encode(kind: Kind, id: u32, body: &impl Serialize) -> io::Result<Vec<u8>> {
-    let frame = postcard::to_extend(body, vec![0; HEAD]).map_err(io::Error::other)?;
-    seal(kind, id, frame)
+pub(super) fn encode(kind: PeerFrameKind, id: u32, body: &impl Serialize) -> io::Result<Vec<u8>> {
+    let frame = postcard::to_extend(body, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
+    fill_header(kind, id, frame)
 }
 
-pub(super) fn raw(kind: Kind, id: u32, body: &[u8]) -> io::Result<Vec<u8>> {
-    let mut frame = vec![0; HEAD];
+pub(super) fn encode_raw(kind: PeerFrameKind, id: u32, body: &[u8]) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; HEADER_BYTES];
     frame.extend_from_slice(body);
-    seal(kind, id, frame)
+    fill_header(kind, id, frame)
 }
 
-fn seal(kind: Kind, id: u32, mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
-    let (head, body) = frame.split_at_mut(HEAD);
-    if body.len() > LONGEST {
+fn fill_header(kind: PeerFrameKind, id: u32, mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
+    let (head, body) = frame.split_at_mut(HEADER_BYTES);
+    if body.len() > MAX_BODY_BYTES {
         return Err(io::Error::other(format!(
             "a frame of {} bytes is too long",
             body.len()
@@ -112,11 +112,11 @@ fn seal(kind: Kind, id: u32, mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
     head[0..4].copy_from_slice(&length.to_le_bytes());
     head[4] = kind as u8;
     head[8..12].copy_from_slice(&id.to_le_bytes());
-    head[12..16].copy_from_slice(&checksum(kind as u8, id, body).to_le_bytes());
+    head[12..16].copy_from_slice(&compute_checksum(kind as u8, id, body).to_le_bytes());
     Ok(frame)
 }
 
-fn checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
+fn compute_checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
     let seed = u64::from(id) << 8 | u64::from(kind);
     (xxh3_64_with_seed(body, seed) >> 32) as u32
 }
@@ -125,8 +125,8 @@ fn checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
 pub(super) async fn receive(
     from: &mut (impl AsyncRead + Unpin),
     longest: usize,
-) -> io::Result<Option<Frame>> {
-    let mut head = [0; HEAD];
+) -> io::Result<Option<PeerFrame>> {
+    let mut head = [0; HEADER_BYTES];
     if from.read(&mut head[..1]).await? == 0 {
         return Ok(None);
     }
@@ -137,28 +137,29 @@ pub(super) async fn receive(
     };
     let (length, id, sum) = (number(0) as usize, number(8), number(12));
     let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
-    let kind = Kind::of(head[4]).ok_or_else(|| wrong("not a frame of netpipe's members"))?;
+    let kind = PeerFrameKind::from_byte(head[4])
+        .ok_or_else(|| wrong("not a frame of netpipe's members"))?;
     if length > longest {
         return Err(wrong("a frame is too long"));
     }
-    let mut body = Vec::with_capacity(length.min(TRUST));
+    let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BODY_BYTES));
     let read = from.take(length as u64).read_to_end(&mut body).await?;
     if read < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    if checksum(kind as u8, id, &body) != sum {
+    if compute_checksum(kind as u8, id, &body) != sum {
         return Err(wrong("a frame is damaged"));
     }
-    Ok(Some(Frame { kind, id, body }))
+    Ok(Some(PeerFrame { kind, id, body }))
 }
 
 /// Sends what comes through the channel until that or the connection ends.
-pub(super) async fn send_all(
+pub(super) async fn send_queued_frames(
     mut to: impl AsyncWrite + Unpin,
     mut frames: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
     while let Some(mut bytes) = frames.recv().await {
-        while bytes.len() < GATHER {
+        while bytes.len() < WRITE_BATCH_BYTES {
             match frames.try_recv() {
                 Ok(more) => bytes.extend_from_slice(&more),
                 Err(_) => break,
@@ -174,35 +175,41 @@ pub(super) async fn send_all(
 mod tests {
     use super::*;
 
-    async fn received(bytes: &[u8]) -> io::Result<Option<Frame>> {
+    async fn receive_from_bytes(bytes: &[u8]) -> io::Result<Option<PeerFrame>> {
         receive(&mut &*bytes, 1000).await
     }
 
     #[tokio::test]
     async fn a_frame_comes_as_it_went() {
-        let bytes = encode(Kind::Ask, 7, &("what", 5_u64)).unwrap();
-        let frame = received(&bytes).await.unwrap().unwrap();
-        assert_eq!((frame.kind, frame.id), (Kind::Ask, 7));
-        assert_eq!(frame.read::<(String, u64)>().unwrap(), ("what".into(), 5));
-        assert!(received(&[]).await.unwrap().is_none());
+        let bytes = encode(PeerFrameKind::Ask, 7, &("what", 5_u64)).unwrap();
+        let frame = receive_from_bytes(&bytes).await.unwrap().unwrap();
+        assert_eq!((frame.kind, frame.id), (PeerFrameKind::Ask, 7));
+        assert_eq!(
+            frame.decode_body::<(String, u64)>().unwrap(),
+            ("what".into(), 5)
+        );
+        assert!(receive_from_bytes(&[]).await.unwrap().is_none());
     }
 
     #[tokio::test]
     async fn a_flipped_bit_or_a_piece_is_no_frame() {
-        let bytes = raw(Kind::Chunk, 1, b"some bytes").unwrap();
+        let bytes = encode_raw(PeerFrameKind::Chunk, 1, b"some bytes").unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut other = bytes.clone();
             other[bit / 8] ^= 1 << (bit % 8);
             let spare = (5..8).contains(&(bit / 8));
-            assert_eq!(received(&other).await.is_ok(), spare, "bit {bit}");
+            assert_eq!(receive_from_bytes(&other).await.is_ok(), spare, "bit {bit}");
         }
         for length in 1..bytes.len() {
-            assert!(received(&bytes[..length]).await.is_err(), "{length} bytes");
+            assert!(
+                receive_from_bytes(&bytes[..length]).await.is_err(),
+                "{length} bytes"
+            );
         }
-        let long = raw(Kind::Chunk, 1, &[0; 1001]).unwrap();
-        assert!(received(&long).await.is_err());
+        let long = encode_raw(PeerFrameKind::Chunk, 1, &[0; 1001]).unwrap();
+        assert!(receive_from_bytes(&long).await.is_err());
         assert!(
-            received(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            receive_from_bytes(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
                 .await
                 .is_err()
         );

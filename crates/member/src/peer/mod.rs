@@ -13,7 +13,7 @@ mod server;
 mod tests;
 mod wire;
 
-pub(super) use link::{Links, who};
-pub(super) use network::Peers;
-pub(super) use server::{Handler, begins, serve};
-pub(super) use wire::{Answer, CallError, MemberChange, Question};
+pub(super) use link::{PeerConnectionPool, fetch_member_list};
+pub(super) use network::RaftClientFactory;
+pub(super) use server::{PeerRequestHandler, serve_during_bootstrap, serve_peers};
+pub(super) use wire::{MemberChange, PeerCallError, PeerRequest, PeerResponse};

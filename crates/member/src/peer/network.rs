@@ -20,32 +20,37 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::super::machine::SnapshotData;
-use super::super::{Member, MemberId, TypeConfig};
-use super::frame::Kind;
-use super::link::{Channel, Links, Purpose};
-use super::wire::{Begin, CallError};
+use super::super::{MemberId, RaftMember, TypeConfig};
+use super::frame::PeerFrameKind;
+use super::link::{PeerConnectionKind, PeerConnectionPool, PeerStream};
+use super::wire::{PeerCallError, SnapshotStart};
 use crate::figures;
 
 /// How many batches of entries are under way to one member at once.
-const WINDOW: usize = 32;
+const MAX_IN_FLIGHT_APPENDS: usize = 32;
 
 /// How long entries go unanswered before the connection is given up.
-const IDLE: Duration = Duration::from_secs(3);
+const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
-pub(in super::super) struct Peers(pub(in super::super) Arc<Links>);
+pub(in super::super) struct RaftClientFactory(pub(in super::super) Arc<PeerConnectionPool>);
 
 #[derive(Debug)]
-pub(in super::super) struct Peer {
-    links: Arc<Links>,
+pub(in super::super) struct RaftPeerClient {
+    links: Arc<PeerConnectionPool>,
     target: MemberId,
-    purpose: Purpose,
+    purpose: PeerConnectionKind,
 }
 
-impl Peers {
-    fn peer(&self, target: MemberId, node: &Member, purpose: Purpose) -> Peer {
-        self.0.note(target, &node.peer_urls);
-        Peer {
+impl RaftClientFactory {
+    fn create_client(
+        &self,
+        target: MemberId,
+        node: &RaftMember,
+        purpose: PeerConnectionKind,
+    ) -> RaftPeerClient {
+        self.0.set_peer_urls(target, &node.peer_urls);
+        RaftPeerClient {
             links: Arc::clone(&self.0),
             target,
             purpose,
@@ -53,51 +58,57 @@ impl Peers {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Peers {
-    type Network = Peer;
+impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: MemberId, node: &Member) -> Peer {
-        self.peer(target, node, Purpose::Log)
+    async fn new_client(&mut self, target: MemberId, node: &RaftMember) -> RaftPeerClient {
+        self.create_client(target, node, PeerConnectionKind::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, target: MemberId, node: &Member) -> Peer {
-        self.peer(target, node, Purpose::Control)
+    async fn new_heartbeat_client(
+        &mut self,
+        target: MemberId,
+        node: &RaftMember,
+    ) -> RaftPeerClient {
+        self.create_client(target, node, PeerConnectionKind::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: MemberId, node: &Member) -> Peer {
-        self.peer(target, node, Purpose::Snapshot)
+    async fn new_snapshot_client(&mut self, target: MemberId, node: &RaftMember) -> RaftPeerClient {
+        self.create_client(target, node, PeerConnectionKind::Snapshot)
     }
 }
 
-impl From<CallError> for RPCError<TypeConfig> {
-    fn from(error: CallError) -> Self {
+impl From<PeerCallError> for RPCError<TypeConfig> {
+    fn from(error: PeerCallError) -> Self {
         match error {
-            CallError::NotSent(_) => Unreachable::new(&error).into(),
-            CallError::Unknown(_) | CallError::Failed(_) => NetworkError::new(&error).into(),
+            PeerCallError::NotSent(_) => Unreachable::new(&error).into(),
+            PeerCallError::Unknown(_) | PeerCallError::Failed(_) => {
+                NetworkError::new(&error).into()
+            }
         }
     }
 }
 
-fn lost(error: &io::Error) -> RPCError<TypeConfig> {
+fn io_error_to_rpc_error(error: &io::Error) -> RPCError<TypeConfig> {
     NetworkError::new(error).into()
 }
 
-type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Entries under way: what is still to be sent, and how many were not answered.
-struct Pipeline<S> {
-    links: Arc<Links>,
+struct AppendPipeline<S> {
+    links: Arc<PeerConnectionPool>,
     input: Option<S>,
-    channel: Channel,
+    channel: PeerStream,
     pending: usize,
     last: Instant,
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
     /// The next answer; sends meanwhile what there is to be sent. None when all was answered.
-    async fn next(&mut self) -> Option<Appended> {
+    async fn send_until_next_response(&mut self) -> Option<AppendResult> {
         loop {
-            let more = self.input.is_some() && self.pending < WINDOW;
+            let more = self.input.is_some() && self.pending < MAX_IN_FLIGHT_APPENDS;
             if self.input.is_none() && self.pending == 0 {
                 return None;
             }
@@ -106,9 +117,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
                 answer = self.channel.receive(), if self.pending > 0 => {
                     self.pending -= 1;
                     self.last = Instant::now();
-                    return Some(answer.map_err(|error| lost(&error)));
+                    return Some(answer.map_err(|error| io_error_to_rpc_error(&error)));
                 }
-                request = next_of(&mut self.input), if more => match request {
+                request = next_from_optional_stream(&mut self.input), if more => match request {
                     Some(request) => {
                         if self.pending == 0 {
                             self.last = Instant::now();
@@ -116,40 +127,43 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
                         self.pending += 1;
                         let before = request.prev_log_id.as_ref().map_or(0, |id| id.index);
                         // Heartbeats go to everybody.
-                        if !request.entries.is_empty() && self.links.lag.is_left_behind(before) {
-                            return Some(Err(lost(&io::ErrorKind::TimedOut.into())));
+                        if !request.entries.is_empty() && self.links.lag.needs_snapshot(before) {
+                            return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
                         }
-                        if let Err(error) = self.channel.send(Kind::Append, &request).await {
-                            return Some(Err(lost(&error)));
+                        if let Err(error) = self.channel.send(PeerFrameKind::Append, &request).await {
+                            return Some(Err(io_error_to_rpc_error(&error)));
                         }
                     }
                     None => self.input = None,
                 },
-                () = tokio::time::sleep_until(self.last + IDLE), if self.pending > 0 => {
-                    return Some(Err(lost(&io::ErrorKind::TimedOut.into())));
+                () = tokio::time::sleep_until(self.last + APPEND_RESPONSE_TIMEOUT), if self.pending > 0 => {
+                    return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
                 }
             }
         }
     }
 }
 
-async fn next_of<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
+async fn next_from_optional_stream<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     input.as_mut()?.next().await
 }
 
-impl Peer {
+impl RaftPeerClient {
     async fn call<T: DeserializeOwned>(
         &self,
-        kind: Kind,
+        kind: PeerFrameKind,
         question: &impl Serialize,
         within: Duration,
     ) -> Result<T, RPCError<TypeConfig>> {
-        let connection = self.links.connection(self.target, Purpose::Control).await?;
+        let connection = self
+            .links
+            .get_or_connect(self.target, PeerConnectionKind::Control)
+            .await?;
         Ok(connection.call(kind, question, within).await?)
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -167,11 +181,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             Some(answer) => {
                 let answer = answer?;
                 if is_heartbeat {
-                    figures::went(target, begun.elapsed());
+                    figures::record_peer_round_trip(target, begun.elapsed());
                 }
                 Ok(answer.into())
             }
-            None => Err(lost(&io::ErrorKind::UnexpectedEof.into())),
+            None => Err(io_error_to_rpc_error(&io::ErrorKind::UnexpectedEof.into())),
         }
     }
 
@@ -179,27 +193,27 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let connection = self.links.connection(self.target, self.purpose).await?;
-            let pipeline = Pipeline {
+            let connection = self.links.get_or_connect(self.target, self.purpose).await?;
+            let pipeline = AppendPipeline {
                 links: Arc::clone(&self.links),
                 input: Some(input),
-                channel: connection.channel(),
+                channel: connection.open_stream(),
                 pending: 0,
                 last: Instant::now(),
             };
             let answers = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
                 let mut pipeline = pipeline?;
-                let answer = pipeline.next().await?;
+                let answer = pipeline.send_until_next_response().await?;
                 // After an error, what follows on the stream means nothing.
                 let goes_on = matches!(&answer, Ok(Ok(_)));
                 Some((answer, goes_on.then_some(pipeline)))
             });
-            let answers: BoxStream<'s, Appended> = Box::pin(answers);
+            let answers: BoxStream<'s, AppendResult> = Box::pin(answers);
             Ok(answers)
         })
     }
@@ -209,7 +223,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Kind::Vote, &rpc, option.hard_ttl()).await
+        self.call(PeerFrameKind::Vote, &rpc, option.hard_ttl())
+            .await
     }
 
     async fn pre_vote(
@@ -217,7 +232,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Kind::PreVote, &rpc, option.hard_ttl()).await
+        self.call(PeerFrameKind::PreVote, &rpc, option.hard_ttl())
+            .await
     }
 
     async fn full_snapshot(
@@ -227,13 +243,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let _sending = self.links.lag.sending_state();
+        let _sending = self.links.lag.track_snapshot_transfer();
         let connection = self
             .links
-            .connection(self.target, Purpose::Snapshot)
+            .get_or_connect(self.target, PeerConnectionKind::Snapshot)
             .await
             .map_err(RPCError::from)?;
-        let sent = send_snapshot(connection.channel(), vote, snapshot);
+        let sent = send_snapshot(connection.open_stream(), vote, snapshot);
         tokio::select! {
             response = sent => response.map_err(|error| NetworkError::new(&error).into()),
             closed = cancel => Err(closed.into()),
@@ -245,25 +261,26 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Kind::Transfer, &request, option.hard_ttl()).await
+        self.call(PeerFrameKind::Transfer, &request, option.hard_ttl())
+            .await
     }
 }
 
 /// Sends a snapshot piece by piece; the connection's backlog bounds how many are under way.
 async fn send_snapshot(
-    mut channel: Channel,
+    mut channel: PeerStream,
     vote: VoteOf<TypeConfig>,
     snapshot: SnapshotOf<TypeConfig, SnapshotData>,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let begin = Begin {
+    let begin = SnapshotStart {
         vote,
         meta: snapshot.meta,
     };
-    channel.send(Kind::Snapshot, &begin).await?;
-    let mut pieces = snapshot.snapshot.pieces()?;
-    while let Some(piece) = pieces.next().await? {
-        channel.send_raw(Kind::Chunk, &piece).await?;
+    channel.send(PeerFrameKind::Snapshot, &begin).await?;
+    let mut pieces = snapshot.snapshot.into_chunks()?;
+    while let Some(piece) = pieces.read_chunk().await? {
+        channel.send_raw(PeerFrameKind::Chunk, &piece).await?;
     }
-    channel.send_raw(Kind::Chunk, &[]).await?;
+    channel.send_raw(PeerFrameKind::Chunk, &[]).await?;
     channel.receive().await
 }

@@ -8,59 +8,61 @@ use std::time::Duration;
 use openraft::Raft;
 use tokio::net::TcpListener;
 
-use super::link::Purpose;
-use super::{Answer, Handler, Links, Question, frame, serve};
+use super::link::PeerConnectionKind;
+use super::{
+    PeerConnectionPool, PeerRequest, PeerRequestHandler, PeerResponse, frame, serve_peers,
+};
 use crate::certs::{self, CertRequest};
-use crate::machine::Machine;
-use crate::tls::{Connector, Listener, Tls, TlsFiles};
+use crate::machine::StateMachine;
+use crate::tls::{ConnectionListener, PeerConnector, ReloadingTls, TlsLoadOptions};
 use crate::{MemberId, TypeConfig};
 
-const CLUSTER: u64 = 7;
-const ASKER: MemberId = 1;
-const ASKED: MemberId = 2;
+const CLUSTER_ID: u64 = 7;
+const CLIENT_MEMBER_ID: MemberId = 1;
+const SERVER_MEMBER_ID: MemberId = 2;
 
 /// A member that gets another CA between a request and its answer.
 #[derive(Clone)]
-struct Rotating {
-    tls: Arc<Tls>,
+struct CaRotatingHandler {
+    tls: Arc<ReloadingTls>,
     trusted: PathBuf,
     next: PathBuf,
 }
 
-impl Handler for Rotating {
-    fn raft(&self) -> &Raft<TypeConfig, Machine> {
+impl PeerRequestHandler for CaRotatingHandler {
+    fn raft(&self) -> &Raft<TypeConfig, StateMachine> {
         panic!("a question needs no log")
     }
 
-    fn machine(&self) -> &Machine {
+    fn state_machine(&self) -> &StateMachine {
         panic!("a question needs no state")
     }
 
-    fn own(&self) -> (MemberId, u64) {
-        (ASKED, CLUSTER)
+    fn member_and_cluster_id(&self) -> (MemberId, u64) {
+        (SERVER_MEMBER_ID, CLUSTER_ID)
     }
 
-    fn admits(&self, _: MemberId) -> bool {
+    fn is_peer_allowed(&self, _: MemberId) -> bool {
         true
     }
 
-    fn has_room(&self) -> bool {
+    fn has_log_space(&self) -> bool {
         true
     }
 
-    fn hear(&self) {}
+    fn record_leader_contact(&self) {}
 
-    async fn answer(&self, _: MemberId, _: Question) -> Answer {
+    async fn handle_request(&self, _: MemberId, _: PeerRequest) -> PeerResponse {
         // The connection waits for its next frame first, as it does while a snapshot is installed.
         tokio::task::yield_now().await;
         std::fs::rename(&self.next, &self.trusted).unwrap();
-        drop(self.tls.server());
-        Answer::Done
+        drop(self.tls.server_config());
+        PeerResponse::Done
     }
 }
 
 /// Makes a CA, and returns the files of a member.
-fn make(directory: &Path) -> TlsFiles {
+fn create_peer_certs(directory: &Path) -> TlsLoadOptions {
     let request = CertRequest {
         directory: directory.to_owned(),
         hosts: Vec::new(),
@@ -68,12 +70,12 @@ fn make(directory: &Path) -> TlsFiles {
         days: 1,
         force: false,
     };
-    certs::make(&request).unwrap();
-    TlsFiles {
+    certs::create_certificates(&request).unwrap();
+    TlsLoadOptions {
         cert: directory.join("peer.crt"),
         key: directory.join("peer.key"),
         trusted_ca: Some(directory.join("ca.crt")),
-        ..TlsFiles::default()
+        ..TlsLoadOptions::default()
     }
 }
 
@@ -81,25 +83,35 @@ fn make(directory: &Path) -> TlsFiles {
 #[tokio::test]
 async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (files, next) = (make(old.path()), make(new.path()));
-    let member = Rotating {
-        tls: Tls::load(files.clone()).unwrap(),
+    let (files, next) = (create_peer_certs(old.path()), create_peer_certs(new.path()));
+    let member = CaRotatingHandler {
+        tls: ReloadingTls::load(files.clone()).unwrap(),
         trusted: files.trusted_ca.clone().unwrap(),
         next: next.trusted_ca.unwrap(),
     };
     let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("https://{}", tcp.local_addr().unwrap());
-    let listener = Listener::new(tcp, Some(Arc::clone(&member.tls)));
-    tokio::spawn(serve(member, listener));
+    let listener = ConnectionListener::new(tcp, Some(Arc::clone(&member.tls)));
+    tokio::spawn(serve_peers(member, listener));
 
-    let connector = Connector::new(Some(Tls::load(files).unwrap()));
-    let links = Arc::new(Links::new(connector, CLUSTER, ASKER));
-    links.note(ASKED, &[url]);
-    let connection = links.connection(ASKED, Purpose::Snapshot).await.unwrap();
-    let mut channel = connection.channel();
-    let sent = channel.send(frame::Kind::Ask, &Question::Who).await;
+    let connector = PeerConnector::new(Some(ReloadingTls::load(files).unwrap()));
+    let links = Arc::new(PeerConnectionPool::new(
+        connector,
+        CLUSTER_ID,
+        CLIENT_MEMBER_ID,
+    ));
+    links.set_peer_urls(SERVER_MEMBER_ID, &[url]);
+    let connection = links
+        .get_or_connect(SERVER_MEMBER_ID, PeerConnectionKind::Snapshot)
+        .await
+        .unwrap();
+    let mut channel = connection.open_stream();
+    let sent = channel
+        .send(frame::PeerFrameKind::Ask, &PeerRequest::Who)
+        .await;
     sent.unwrap();
-    let answer = tokio::time::timeout(Duration::from_secs(20), channel.receive::<Answer>()).await;
+    let answer =
+        tokio::time::timeout(Duration::from_secs(20), channel.receive::<PeerResponse>()).await;
     let error = answer.expect("the connection stays open").unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }

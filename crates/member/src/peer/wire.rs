@@ -3,15 +3,15 @@
 use openraft::alias::{SnapshotMetaOf, VoteOf};
 use serde::{Deserialize, Serialize};
 
-use super::super::{Command, EtcdError, Member, MemberId, Outcome, TypeConfig};
+use super::super::{ApplyOutcome, EtcdError, MemberId, RaftCommand, RaftMember, TypeConfig};
 use netpipe_store::{LeaseId, LeaseTtl, Revision};
 
 /// The version of all this; members of different ones do not talk.
-pub(super) const VERSION: u16 = 1;
+pub(super) const PROTOCOL_VERSION: u16 = 1;
 
 /// The first message of a member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Hello {
+pub(super) struct PeerHello {
     pub(super) magic: [u8; 8],
     pub(super) version: u16,
     /// The cluster it is of; 0 if it is about to join and may only ask who is there.
@@ -21,11 +21,11 @@ pub(super) struct Hello {
     pub(super) to: MemberId,
 }
 
-impl Hello {
+impl PeerHello {
     pub(super) fn new(cluster: u64, from: MemberId, to: MemberId) -> Self {
         Self {
             magic: MAGIC,
-            version: VERSION,
+            version: PROTOCOL_VERSION,
             cluster,
             from,
             to,
@@ -37,14 +37,14 @@ impl Hello {
 pub(super) const MAGIC: [u8; 8] = *b"netpipe\x01";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) enum Welcome {
+pub(super) enum PeerHelloResponse {
     Yes(MemberId),
     /// It does not talk with whom said hello.
-    No(Refusal),
+    No(HandshakeRejection),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in super::super) enum Refusal {
+pub(in super::super) enum HandshakeRejection {
     /// It speaks this version of the protocol.
     Version(u16),
     Cluster(u64),
@@ -55,7 +55,7 @@ pub(in super::super) enum Refusal {
     Busy,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for HandshakeRejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Version(version) => write!(f, "it speaks version {version} of the protocol"),
@@ -69,11 +69,11 @@ impl std::fmt::Display for Refusal {
 
 /// A request to another member, beside openraft's own for votes and entries.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in super::super) enum Question {
+pub(in super::super) enum PeerRequest {
     /// The list of members: the only question of a member that is about to join.
     Who,
     /// Have this change made. For the leader.
-    Propose(Command),
+    Propose(RaftCommand),
     /// Up to where must a state be applied to have all that was acknowledged? For the leader.
     ReadIndex,
     /// Renew a lease. For the leader.
@@ -117,17 +117,17 @@ pub(in super::super) enum MemberChange {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in super::super) enum Answer {
+pub(in super::super) enum PeerResponse {
     /// The cluster's id, and its members.
-    Members(u64, Vec<(MemberId, Member)>),
+    Members(u64, Vec<(MemberId, RaftMember)>),
     /// The result of a change, and its place in the log.
-    Proposed(u64, Outcome),
+    Proposed(u64, ApplyOutcome),
     Index(u64),
     /// Seconds.
     Ttl(i64),
     Lease(LeaseTtl),
     /// The member that was added or changed, and all members after it.
-    Changed(MemberId, Vec<(MemberId, Member)>),
+    Changed(MemberId, Vec<(MemberId, RaftMember)>),
     Done,
     /// The one asked does not lead, and has done nothing.
     NotLeader,
@@ -137,7 +137,7 @@ pub(in super::super) enum Answer {
 }
 
 #[derive(Debug)]
-pub(in super::super) enum CallError {
+pub(in super::super) enum PeerCallError {
     /// It never left this member.
     NotSent(String),
     /// The connection broke, or the time was up: it may have been heard.
@@ -146,7 +146,7 @@ pub(in super::super) enum CallError {
     Failed(String),
 }
 
-impl std::fmt::Display for CallError {
+impl std::fmt::Display for PeerCallError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::NotSent(why) | Self::Unknown(why) | Self::Failed(why) => f.write_str(why),
@@ -154,17 +154,17 @@ impl std::fmt::Display for CallError {
     }
 }
 
-impl std::error::Error for CallError {}
+impl std::error::Error for PeerCallError {}
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Begin {
+pub(super) struct SnapshotStart {
     pub(super) vote: VoteOf<TypeConfig>,
     pub(super) meta: SnapshotMetaOf<TypeConfig>,
 }
 
-impl Question {
+impl PeerRequest {
     /// Whether it can be asked again when nobody knows if it was heard.
-    pub(in super::super) fn is_harmless(&self) -> bool {
+    pub(in super::super) fn is_idempotent(&self) -> bool {
         !matches!(
             self,
             Self::Propose(_) | Self::Change(_) | Self::MoveLeader(_)

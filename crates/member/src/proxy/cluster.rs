@@ -2,68 +2,71 @@
 
 use tonic::{Request, Response, Status};
 
-use super::resolver::Resolver;
-use super::way::Way;
+use super::resolver::ProxyRegistration;
+use super::way::RequestForwarder;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::cluster_server::Cluster;
 
-type Answered<T> = Result<Response<T>, Status>;
+type GrpcResult<T> = Result<Response<T>, Status>;
 
 /// Changes are passed on. The list of members has this proxy, and those that have registered.
-pub struct Advertised {
-    pub way: Way,
+pub struct ProxyClusterService {
+    pub way: RequestForwarder,
     pub own: pb::Member,
-    pub resolver: Option<Resolver>,
+    pub resolver: Option<ProxyRegistration>,
 }
 
-impl Advertised {
-    fn members(&self) -> ClusterClient<Way> {
+impl ProxyClusterService {
+    fn upstream_client(&self) -> ClusterClient<RequestForwarder> {
         ClusterClient::new(self.way.clone())
     }
 }
 
 #[tonic::async_trait]
-impl Cluster for Advertised {
+impl Cluster for ProxyClusterService {
     async fn member_add(
         &self,
         request: Request<pb::MemberAddRequest>,
-    ) -> Answered<pb::MemberAddResponse> {
-        self.members().member_add(request).await
+    ) -> GrpcResult<pb::MemberAddResponse> {
+        self.upstream_client().member_add(request).await
     }
 
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
-    ) -> Answered<pb::MemberRemoveResponse> {
-        self.members().member_remove(request).await
+    ) -> GrpcResult<pb::MemberRemoveResponse> {
+        self.upstream_client().member_remove(request).await
     }
 
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
-    ) -> Answered<pb::MemberUpdateResponse> {
-        self.members().member_update(request).await
+    ) -> GrpcResult<pb::MemberUpdateResponse> {
+        self.upstream_client().member_update(request).await
     }
 
     async fn member_promote(
         &self,
         request: Request<pb::MemberPromoteRequest>,
-    ) -> Answered<pb::MemberPromoteResponse> {
-        self.members().member_promote(request).await
+    ) -> GrpcResult<pb::MemberPromoteResponse> {
+        self.upstream_client().member_promote(request).await
     }
 
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
-    ) -> Answered<pb::MemberListResponse> {
-        let mut answer = self.members().member_list(request).await?;
+    ) -> GrpcResult<pb::MemberListResponse> {
+        let mut answer = self.upstream_client().member_list(request).await?;
         let mut all = match &self.resolver {
             // The client reaches this one, whatever is known of the others.
-            Some(resolver) => resolver.all(&self.way.members).await.unwrap_or_else(|why| {
-                tracing::warn!("cannot list the other proxies: {}", why.message());
-                Vec::new()
-            }),
+            Some(resolver) => resolver
+                .list_registered_proxies(&self.way.members)
+                .await
+                .unwrap_or_else(|why| {
+                    tracing::warn!("cannot list the other proxies: {}", why.message());
+                    Vec::new()
+                }),
             None => Vec::new(),
         };
         if all

@@ -9,17 +9,17 @@ use tonic::body::Body;
 use tonic::codegen::http::{self, Method, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
-use super::Config;
-use super::cluster::Advertised;
-use super::feeds::Feeds;
-use super::members::Members;
-use super::namespace::{Within, has_keys};
-use super::watches::Watches;
-use super::way::Way;
-use crate::service::{Answer, Gateway, is_grpc, text};
+use super::ProxyConfig;
+use super::cluster::ProxyClusterService;
+use super::feeds::UpstreamWatches;
+use super::members::ProxiedMembers;
+use super::namespace::{NamespacedCall, is_namespaced_method};
+use super::watches::ProxyWatchService;
+use super::way::RequestForwarder;
+use crate::service::{JsonGateway, ServiceResponse, is_grpc, text_response};
 use netpipe_base::Result;
-use netpipe_store::etcd::Namespace;
-use netpipe_store::prometheus::Text;
+use netpipe_store::etcd::KeyNamespace;
+use netpipe_store::prometheus::MetricsText;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_server::ClusterServer;
 use pb::kv_client::KvClient;
@@ -27,102 +27,108 @@ use pb::watch_server::WatchServer;
 
 /// The proxy as clients see it. Clones are of one.
 #[derive(Clone)]
-pub struct Front {
-    parts: Arc<Parts>,
-    serves: Serves,
+pub struct ProxyRequestRouter {
+    parts: Arc<RouterServices>,
+    serves: ServingMode,
 }
 
 #[derive(Clone)]
-enum Serves {
+enum ServingMode {
     All,
-    Within(Namespace),
+    Within(KeyNamespace),
     /// Health and metrics alone.
     Monitors,
 }
 
-struct Parts {
-    way: Way,
-    feeds: Arc<Feeds>,
-    watch: WatchServer<Watches>,
-    cluster: Option<ClusterServer<Advertised>>,
-    gateway: Gateway,
+struct RouterServices {
+    way: RequestForwarder,
+    feeds: Arc<UpstreamWatches>,
+    watch: WatchServer<ProxyWatchService>,
+    cluster: Option<ClusterServer<ProxyClusterService>>,
+    gateway: JsonGateway,
     most: usize,
 }
 
-impl Front {
-    pub fn new(members: &Arc<Members>, config: &Config) -> Result<Self> {
-        let way = Way::new(members, config.most);
-        let feeds = Feeds::new(way.clone());
-        let watches = Watches::new(&feeds, config.most);
-        let advertised = config.advertised().map(|own| Advertised {
+impl ProxyRequestRouter {
+    pub fn new(members: &Arc<ProxiedMembers>, config: &ProxyConfig) -> Result<Self> {
+        let way = RequestForwarder::new(members, config.most);
+        let feeds = UpstreamWatches::new(way.clone());
+        let watches = ProxyWatchService::new(&feeds, config.most);
+        let advertised = config.advertised_member().map(|own| ProxyClusterService {
             way: way.clone(),
             own,
             resolver: config.resolver.clone(),
         });
-        let parts = Arc::new(Parts {
+        let parts = Arc::new(RouterServices {
             way,
             feeds,
             watch: WatchServer::new(watches).max_decoding_message_size(config.most),
             cluster: advertised.map(ClusterServer::new),
-            gateway: Gateway::new()?,
+            gateway: JsonGateway::new()?,
             most: config.most,
         });
         let serves = match config.namespace.as_str() {
-            "" => Serves::All,
-            prefix => Serves::Within(Namespace::new(prefix.into())),
+            "" => ServingMode::All,
+            prefix => ServingMode::Within(KeyNamespace::new(prefix.into())),
         };
         Ok(Self { parts, serves })
     }
 
-    pub fn for_monitors(&self) -> Self {
-        self.serving(Serves::Monitors)
+    pub fn clone_for_metrics_port(&self) -> Self {
+        self.clone_with_mode(ServingMode::Monitors)
     }
 
-    fn serving(&self, serves: Serves) -> Self {
+    fn clone_with_mode(&self, serves: ServingMode) -> Self {
         let parts = Arc::clone(&self.parts);
         Self { parts, serves }
     }
 
-    async fn within(self, namespace: Namespace, request: http::Request<Body>) -> Answer {
-        let method = self.parts.gateway.method(request.uri().path());
+    async fn handle_namespaced_call(
+        self,
+        namespace: KeyNamespace,
+        request: http::Request<Body>,
+    ) -> ServiceResponse {
+        let method = self.parts.gateway.find_method(request.uri().path());
         let path = request.uri().path_and_query().cloned();
         // A call that is not known here might name keys.
         let Some((method, path)) = method.zip(path) else {
             return Status::unimplemented("unknown method").into_http();
         };
-        let mut whole = self.serving(Serves::All);
-        if !has_keys(path.path()) {
+        let mut whole = self.clone_with_mode(ServingMode::All);
+        if !is_namespaced_method(path.path()) {
             let Ok(answer) = whole.call(request).await;
             return answer;
         }
-        let call = Within {
+        let call = NamespacedCall {
             namespace,
             whole,
             method,
             path,
         };
-        call.answer(request, self.parts.most).await
+        call.handle_request(request, self.parts.most).await
     }
 
-    async fn plain(self, request: http::Request<Body>) -> Answer {
+    async fn handle_plain_http(self, request: http::Request<Body>) -> ServiceResponse {
         let path = request.uri().path();
         // A page in a browser could reach this host's store in the name of its visitor.
         let is_page = request.headers().contains_key(header::ORIGIN);
         if is_page && request.method() != Method::GET {
-            return text(StatusCode::FORBIDDEN, "no page may use this store\n");
+            return text_response(StatusCode::FORBIDDEN, "no page may use this store\n");
         }
         match path {
-            "/health" | "/proxy/health" => self.health().await,
-            "/metrics" | "/proxy/metrics" => text(StatusCode::OK, self.metrics()),
-            _ if path.starts_with("/v3/") && !matches!(self.serves, Serves::Monitors) => {
+            "/health" | "/proxy/health" => self.handle_health_check().await,
+            "/metrics" | "/proxy/metrics" => text_response(StatusCode::OK, self.format_metrics()),
+            _ if path.starts_with("/v3/") && !matches!(self.serves, ServingMode::Monitors) => {
                 let gateway = &self.parts.gateway;
-                gateway.answer(&self, self.parts.most, request).await
+                gateway
+                    .handle_request(&self, self.parts.most, request)
+                    .await
             }
-            _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+            _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 
-    async fn health(&self) -> Answer {
+    async fn handle_health_check(&self) -> ServiceResponse {
         let mut members = KvClient::new(self.parts.way.clone());
         let question = pb::RangeRequest {
             key: b"health".to_vec(),
@@ -130,52 +136,61 @@ impl Front {
         };
         match members.range(question).await {
             // A refusal is an answer of the cluster, too.
-            Err(status) if netpipe_store::etcd::is_of_member(&status) => text(
+            Err(status) if netpipe_store::etcd::is_member_unavailable(&status) => text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 r#"{"health":"false","reason":"no member of the store answers"}"#,
             ),
-            _ => text(StatusCode::OK, r#"{"health":"true","reason":""}"#),
+            _ => text_response(StatusCode::OK, r#"{"health":"true","reason":""}"#),
         }
     }
 
-    fn metrics(&self) -> String {
-        let (members, (feeds, watches)) = (&self.parts.way.members, self.parts.feeds.count());
+    fn format_metrics(&self) -> String {
+        let (members, (feeds, watches)) = (
+            &self.parts.way.members,
+            self.parts.feeds.count_watches_and_subscribers(),
+        );
         let rows = [
             (
                 "members",
                 "Members of the store that are known",
                 members.count(),
             ),
-            ("members_away", "Members that do not answer", members.away()),
+            (
+                "members_away",
+                "Members that do not answer",
+                members.count_unreachable(),
+            ),
             ("watches", "Watches of clients", watches),
             ("feeds", "Watches at members, for all clients", feeds),
         ];
-        let mut text = Text::default();
+        let mut text = MetricsText::default();
         for (name, help, value) in rows {
-            text.gauge(&format!("netpipe_proxy_{name}"), help, value);
+            text.write_gauge(&format!("netpipe_proxy_{name}"), help, value);
         }
-        text.finish()
+        text.into_string()
     }
 }
 
-impl Service<http::Request<Body>> for Front {
-    type Response = Answer;
+impl Service<http::Request<Body>> for ProxyRequestRouter {
+    type Response = ServiceResponse;
     type Error = Infallible;
-    type Future = BoxFuture<Answer, Infallible>;
+    type Future = BoxFuture<ServiceResponse, Infallible>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if !is_grpc(&request) || matches!(self.serves, Serves::Monitors) {
+        if !is_grpc(&request) || matches!(self.serves, ServingMode::Monitors) {
             let front = self.clone();
-            return Box::pin(async move { Ok(front.plain(request).await) });
+            return Box::pin(async move { Ok(front.handle_plain_http(request).await) });
         }
-        if let Serves::Within(namespace) = &self.serves
+        if let ServingMode::Within(namespace) = &self.serves
             && !request.uri().path().starts_with("/grpc.health.")
         {
-            let answer = self.clone().within(namespace.clone(), request);
+            let answer = self
+                .clone()
+                .handle_namespaced_call(namespace.clone(), request);
             return Box::pin(async move { Ok(answer.await) });
         }
         let parts = &*self.parts;

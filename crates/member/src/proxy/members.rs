@@ -10,30 +10,32 @@ use tokio::time::{sleep, timeout};
 
 use netpipe_base::Result;
 use netpipe_store::KvUrl;
-use netpipe_store::etcd::{Access, Connection, Transport, is_of_member};
+use netpipe_store::etcd::{
+    EtcdConnection, FailoverTransport, KvClientConfig, is_member_unavailable,
+};
 use netpipe_store::proto::etcdserverpb as pb;
 use tonic::Status;
 
 /// How long a member may be silent about what is soon done, before others are asked instead. Clients have
 /// the patience of a few seconds.
-pub const SLOW: Duration = Duration::from_secs(1);
+pub const SLOW_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request may take that a member works on: its client ends it earlier.
-const LONGEST: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before members are looked at again of which one did not answer.
-const AGAIN: Duration = Duration::from_secs(1);
+const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The least pause: many requests may fail at once.
-const MOMENT: Duration = Duration::from_millis(100);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct ProxiedMember {
     url: KvUrl,
-    transport: Transport,
+    transport: FailoverTransport,
     /// For watches: clients that do not read an answer hold up all that comes by the same connection.
-    watching: Transport,
+    watching: FailoverTransport,
     /// For the proxy's own questions, with its own user.
-    own: Connection,
+    own: EtcdConnection,
     /// As the cluster knows it; 0 until it has answered.
     id: AtomicU64,
     away: AtomicBool,
@@ -45,7 +47,7 @@ pub struct ProxiedMember {
 
 /// Who is to get a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Choice {
+pub enum MemberSelectionPolicy {
     /// Each in turn.
     Any,
     /// The leader while it has no request of this proxy's, for any other one has to ask it before it
@@ -57,8 +59,8 @@ pub enum Choice {
     Leader,
 }
 
-pub struct Members {
-    access: Access,
+pub struct ProxiedMembers {
+    access: KvClientConfig,
     all: RwLock<Vec<Arc<ProxiedMember>>>,
     /// The id of the member that led when it was asked last; 0 if none did.
     leader: AtomicU64,
@@ -67,16 +69,16 @@ pub struct Members {
 }
 
 impl ProxiedMember {
-    fn new(access: &Access, url: &KvUrl, is_given: bool) -> Result<Self> {
+    fn new(access: &KvClientConfig, url: &KvUrl, is_given: bool) -> Result<Self> {
         let mut access = access.clone();
         access.endpoints = vec![url.clone()];
-        access.request_timeout = SLOW;
-        let own = access.later()?;
-        access.request_timeout = LONGEST;
+        access.request_timeout = SLOW_MEMBER_TIMEOUT;
+        let own = access.connect_lazily()?;
+        access.request_timeout = REQUEST_TIMEOUT;
         Ok(Self {
             url: url.clone(),
-            transport: access.transport()?,
-            watching: access.transport()?,
+            transport: access.resolve_and_build_transport()?,
+            watching: access.resolve_and_build_transport()?,
             own,
             id: AtomicU64::new(0),
             away: AtomicBool::new(false),
@@ -85,16 +87,16 @@ impl ProxiedMember {
         })
     }
 
-    pub fn transport(&self) -> Transport {
+    pub fn transport(&self) -> FailoverTransport {
         self.transport.clone()
     }
 
-    pub fn watching(&self) -> Transport {
+    pub fn watch_transport(&self) -> FailoverTransport {
         self.watching.clone()
     }
 
     /// Counts a request as long as the value lives.
-    pub fn asked(&self) -> Arc<()> {
+    pub fn track_in_flight_request(&self) -> Arc<()> {
         Arc::clone(&self.asked)
     }
 
@@ -102,24 +104,24 @@ impl ProxiedMember {
         Arc::strong_count(&self.asked) == 1
     }
 
-    pub fn is_away(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         self.away.load(Ordering::Relaxed)
     }
 
     /// Asks for the members, which only one that hears of the others can tell.
-    pub async fn look(&self) -> Option<pb::MemberListResponse> {
+    pub async fn probe_and_update_health(&self) -> Option<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: true };
         let question = self
             .own
-            .call(|to| async move { to.cluster().member_list(request).await });
-        let answer = timeout(2 * SLOW, question).await;
+            .call_with_reauth(|to| async move { to.cluster().member_list(request).await });
+        let answer = timeout(2 * SLOW_MEMBER_TIMEOUT, question).await;
         if answer.is_err() {
             // The connection may be dead, too.
-            self.transport.leave_member().await;
+            self.transport.switch_to_next_member().await;
         }
         let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("silent")));
         // Who refuses a question is there.
-        let is_away = matches!(&answer, Err(status) if is_of_member(status));
+        let is_away = matches!(&answer, Err(status) if is_member_unavailable(status));
         if self.away.swap(is_away, Ordering::Relaxed) != is_away {
             match is_away {
                 true => tracing::warn!("the store at {} does not answer", self.url),
@@ -133,8 +135,8 @@ impl ProxiedMember {
     }
 }
 
-impl Members {
-    pub fn new(access: &Access) -> Result<Arc<Self>> {
+impl ProxiedMembers {
+    pub fn new(access: &KvClientConfig) -> Result<Arc<Self>> {
         let given = access.endpoints.iter();
         let given = given.map(|url| ProxiedMember::new(access, url, true).map(Arc::new));
         Ok(Arc::new(Self {
@@ -146,33 +148,46 @@ impl Members {
         }))
     }
 
-    fn all(&self) -> RwLockReadGuard<'_, Vec<Arc<ProxiedMember>>> {
+    fn read_members(&self) -> RwLockReadGuard<'_, Vec<Arc<ProxiedMember>>> {
         self.all.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn count(&self) -> usize {
-        self.all().len()
+        self.read_members().len()
     }
 
-    pub fn away(&self) -> usize {
-        self.all().iter().filter(|member| member.is_away()).count()
+    pub fn count_unreachable(&self) -> usize {
+        self.read_members()
+            .iter()
+            .filter(|member| member.is_unreachable())
+            .count()
     }
 
     /// The member for the next request, but none of those; without one that answers, any.
-    pub fn next(&self, tried: &[Arc<ProxiedMember>], choice: Choice) -> Option<Arc<ProxiedMember>> {
-        let all = self.all();
+    pub fn pick_next_member(
+        &self,
+        tried: &[Arc<ProxiedMember>],
+        choice: MemberSelectionPolicy,
+    ) -> Option<Arc<ProxiedMember>> {
+        let all = self.read_members();
         let is_tried = |one: &Arc<ProxiedMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, one));
         let left: Vec<_> = all.iter().filter(|one| !is_tried(one)).collect();
-        let live: Vec<_> = left.iter().filter(|one| !one.is_away()).copied().collect();
+        let live: Vec<_> = left
+            .iter()
+            .filter(|one| !one.is_unreachable())
+            .copied()
+            .collect();
         let these = if live.is_empty() { left } else { live };
         let leader = self.leader.load(Ordering::Relaxed);
         let leads =
             |one: &&Arc<ProxiedMember>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
         let chosen = match choice {
-            Choice::Any => None,
-            Choice::Soonest => these.iter().position(|one| leads(one) && one.is_idle()),
-            Choice::Same => Some(0),
-            Choice::Leader => these.iter().position(leads),
+            MemberSelectionPolicy::Any => None,
+            MemberSelectionPolicy::Soonest => {
+                these.iter().position(|one| leads(one) && one.is_idle())
+            }
+            MemberSelectionPolicy::Same => Some(0),
+            MemberSelectionPolicy::Leader => these.iter().position(leads),
         };
         let turn = || self.turn.fetch_add(1, Ordering::Relaxed);
         let nth = chosen.unwrap_or_else(turn).checked_rem(these.len())?;
@@ -180,40 +195,46 @@ impl Members {
     }
 
     /// A connection for the proxy's own questions.
-    pub fn own(&self) -> Result<Connection, Status> {
-        let member = self.next(&[], Choice::Any);
+    pub fn pick_internal_connection(&self) -> Result<EtcdConnection, Status> {
+        let member = self.pick_next_member(&[], MemberSelectionPolicy::Any);
         let own = member.map(|member| member.own.clone());
         own.ok_or_else(|| Status::unavailable("no member of the store answers"))
     }
 
     /// Notes that a member failed: it gets no more requests until it answers again.
-    pub fn failed(&self, member: &ProxiedMember) {
+    pub fn mark_unreachable(&self, member: &ProxiedMember) {
         member.away.store(true, Ordering::Relaxed);
         self.failed.notify_one();
     }
 
     /// Follows which members there are, and which of them answer.
-    pub async fn follow(&self, every: Duration) {
+    pub async fn run_member_sync(&self, every: Duration) {
         loop {
-            let known = self.all().clone();
-            let answers = join_all(known.iter().map(|member| member.look())).await;
+            let known = self.read_members().clone();
+            let answers =
+                join_all(known.iter().map(|member| member.probe_and_update_health())).await;
             if let Some(answer) = answers.into_iter().flatten().next() {
-                self.adopt(&answer).await;
-                self.find_leader().await;
+                self.apply_member_list(&answer).await;
+                self.refresh_leader_id().await;
             }
-            let pause = if self.away() == 0 { every } else { AGAIN };
+            let pause = if self.count_unreachable() == 0 {
+                every
+            } else {
+                UNREACHABLE_PROBE_INTERVAL
+            };
             let _ = timeout(pause, self.failed.notified()).await;
-            sleep(MOMENT).await;
+            sleep(MIN_PROBE_INTERVAL).await;
         }
     }
 
-    async fn find_leader(&self) {
-        let Ok(member) = self.own() else {
+    async fn refresh_leader_id(&self) {
+        let Ok(member) = self.pick_internal_connection() else {
             return;
         };
-        let question =
-            member.call(|to| async move { to.maintenance().status(pb::StatusRequest {}).await });
-        let status = timeout(SLOW, question).await;
+        let question = member.call_with_reauth(|to| async move {
+            to.maintenance().status(pb::StatusRequest {}).await
+        });
+        let status = timeout(SLOW_MEMBER_TIMEOUT, question).await;
         let leader = status.map_or(0, |status| {
             status.map_or(0, |status| status.into_inner().leader)
         });
@@ -222,10 +243,10 @@ impl Members {
 
     /// Adds the members that the cluster names, and drops those that it had named and that are none any
     /// more. Their URLs may be of use at other hosts alone: one that leads elsewhere is passed over.
-    async fn adopt(&self, answer: &pb::MemberListResponse) {
+    async fn apply_member_list(&self, answer: &pb::MemberListResponse) {
         let cluster = |of: &pb::MemberListResponse| of.header.as_ref().map(|one| one.cluster_id);
         let knows = |id| {
-            self.all()
+            self.read_members()
                 .iter()
                 .any(|one| one.id.load(Ordering::Relaxed) == id)
         };
@@ -244,7 +265,7 @@ impl Members {
                     continue;
                 };
                 let same = new
-                    .look()
+                    .probe_and_update_health()
                     .await
                     .is_some_and(|own| cluster(&own) == cluster(answer));
                 if same && new.id.load(Ordering::Relaxed) == member.id {

@@ -24,36 +24,38 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Server;
 
-use self::front::Front;
-use self::members::Members;
-pub use self::resolver::Resolver;
-use super::config::{TlsFiles, Url, of_clients};
-use super::serve::{MONITORS, listen, told_to_end, within};
+use self::front::ProxyRequestRouter;
+use self::members::ProxiedMembers;
+pub use self::resolver::ProxyRegistration;
+use super::config::{MemberTlsConfig, MemberUrl, parse_client_urls};
+use super::serve::{
+    MAX_METRICS_CONNECTIONS, apply_connection_limit, bind_listeners, install_shutdown_signals,
+};
 use super::service::MAX_STREAMS;
-use super::tls::{self, Listener, Side, Terms};
+use super::tls::{self, ConnectionListener, TlsListenerKind, TlsPolicy};
 use super::{descriptors, notify};
-use netpipe_base::{Error, Result, shown};
-use netpipe_store::etcd::{Access, Gathered};
+use netpipe_base::{Error, Result, escape_truncated};
+use netpipe_store::etcd::{CoalescingStream, KvClientConfig};
 use netpipe_store::proto::etcdserverpb as pb;
 
 #[derive(Debug)]
-pub struct Config {
+pub struct ProxyConfig {
     /// The members, at first: others are found.
-    pub access: Access,
+    pub access: KvClientConfig,
     /// How often they are asked for the others.
     pub sync: Duration,
-    pub listen: Vec<Url>,
+    pub listen: Vec<MemberUrl>,
     /// For health and metrics alone.
-    pub monitors: Vec<Url>,
+    pub monitors: Vec<MemberUrl>,
     /// The prefix of all keys that clients see.
     pub namespace: String,
     /// The name of this proxy in lists of members.
     pub name: String,
-    pub resolver: Option<Resolver>,
+    pub resolver: Option<ProxyRegistration>,
     /// What clients are told that ask for the members; none: the members.
     pub advertise: Option<String>,
-    pub tls: TlsFiles,
-    pub terms: Terms,
+    pub tls: MemberTlsConfig,
+    pub terms: TlsPolicy,
     /// Where a certificate is kept that the proxy makes for itself.
     pub directory: PathBuf,
     /// Listen beyond this host without TLS.
@@ -66,18 +68,25 @@ pub struct Config {
 }
 
 /// The addresses of a flag, separated by commas.
-pub fn addresses(flag: &str, text: &str, tls: &TlsFiles) -> Result<Vec<Url>> {
+pub fn parse_listen_addresses(
+    flag: &str,
+    text: &str,
+    tls: &MemberTlsConfig,
+) -> Result<Vec<MemberUrl>> {
     let is_encrypted = tls.cert.is_some() || tls.auto.is_some();
-    let urls = of_clients(text, is_encrypted).ok();
+    let urls = parse_client_urls(text, is_encrypted).ok();
     urls.filter(|urls| !urls.is_empty()).ok_or_else(|| {
-        Error::usage(format!("{flag}: `{}` is no address", shown(text)))
-            .hint("write HOST:PORT or unix:///PATH, such as 127.0.0.1:23790")
+        Error::usage(format!(
+            "{flag}: `{}` is no address",
+            escape_truncated(text)
+        ))
+        .with_hint("write HOST:PORT or unix:///PATH, such as 127.0.0.1:23790")
     })
 }
 
-impl Config {
+impl ProxyConfig {
     /// This proxy as a member, if clients are to take it for one.
-    fn advertised(&self) -> Option<pb::Member> {
+    fn advertised_member(&self) -> Option<pb::Member> {
         let url = self.advertise.clone()?;
         Some(pb::Member {
             name: self.name.clone(),
@@ -87,26 +96,27 @@ impl Config {
     }
 
     /// The listeners for clients, and those for health and metrics.
-    async fn bind(&mut self) -> Result<[Vec<Listener>; 2]> {
-        let hosts = self.listen.iter().filter(|url| url.socket().is_none());
+    async fn bind_listeners(&mut self) -> Result<[Vec<ConnectionListener>; 2]> {
+        let hosts = self.listen.iter().filter(|url| url.socket_path().is_none());
         let hosts: Vec<_> = hosts.map(|url| url.host.clone()).collect();
-        let tls = tls::asked_for(
-            Side::Client,
+        let tls = tls::load_or_create_from_flags(
+            TlsListenerKind::Client,
             &self.tls,
             &self.terms,
             &self.directory,
             &hosts,
         )?;
         let insecure = self.insecure;
-        let clients = listen("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
-        let monitors = listen("--metrics-addr", &mut self.monitors, tls, insecure).await?;
+        let clients =
+            bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
+        let monitors = bind_listeners("--metrics-addr", &mut self.monitors, tls, insecure).await?;
         Ok([
-            within(clients, descriptors::for_clients()?),
-            within(monitors, MONITORS),
+            apply_connection_limit(clients, descriptors::raise_fd_limit_for_clients()?),
+            apply_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
         ])
     }
 
-    fn server(&self) -> Server {
+    fn build_grpc_server(&self) -> Server {
         let (every, patience) = self.keepalive;
         let pings = !every.is_zero() && !patience.is_zero();
         Server::builder()
@@ -117,47 +127,49 @@ impl Config {
     }
 
     /// The proxy's own work at the members, which has no end.
-    async fn tend(&self, members: &Members) {
+    async fn run_member_sync_and_register(&self, members: &ProxiedMembers) {
         let registered = async {
-            if let (Some(resolver), Some(own)) = (&self.resolver, self.advertised()) {
-                resolver.keep(members, &own).await;
+            if let (Some(resolver), Some(own)) = (&self.resolver, self.advertised_member()) {
+                resolver.keep_registered(members, &own).await;
             }
         };
-        tokio::join!(members.follow(self.sync), registered);
+        tokio::join!(members.run_member_sync(self.sync), registered);
     }
 }
 
 /// Runs a proxy until it is told to end.
-pub async fn run(mut config: Config) -> Result<()> {
-    let [clients, monitors] = config.bind().await?;
-    let told = told_to_end()?;
-    let members = Members::new(&config.access)?;
-    let front = Front::new(&members, &config)?;
+pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
+    let [clients, monitors] = config.bind_listeners().await?;
+    let told = install_shutdown_signals()?;
+    let members = ProxiedMembers::new(&config.access)?;
+    let front = ProxyRequestRouter::new(&members, &config)?;
     let mut serving = JoinSet::new();
-    for (front, listeners) in [(front.for_monitors(), monitors), (front, clients)] {
+    for (front, listeners) in [(front.clone_for_metrics_port(), monitors), (front, clients)] {
         for listener in listeners {
-            let (server, front) = (config.server(), front.clone());
-            let incoming = listener.incoming().map(|one| one.map(Gathered::new));
+            let (server, front) = (config.build_grpc_server(), front.clone());
+            let incoming = listener
+                .start_accepting()
+                .map(|one| one.map(CoalescingStream::new));
             serving.spawn(server.serve_with_incoming(front, incoming));
         }
     }
-    tell_ready(&config);
-    notify::ready();
+    print_ready_message(&config);
+    notify::send_ready();
     let ended = tokio::select! {
         Some(ended) = serving.join_next() => ended,
-        () = config.tend(&members) => Ok(Ok(())),
+        () = config.run_member_sync_and_register(&members) => Ok(Ok(())),
         () = told => Ok(Ok(())),
     };
-    notify::stopping();
+    notify::send_stopping();
     let failed = || Error::failed("cannot serve clients");
     match ended {
-        Ok(ended) => ended.map_err(|cause| failed().because(cause)),
-        Err(cause) => Err(failed().because(cause)),
+        Ok(ended) => ended.map_err(|cause| failed().with_cause(cause)),
+        Err(cause) => Err(failed().with_cause(cause)),
     }
 }
 
 #[allow(clippy::print_stderr)]
-fn tell_ready(config: &Config) {
+fn print_ready_message(config: &ProxyConfig) {
     let members: Vec<_> = config
         .access
         .endpoints

@@ -15,11 +15,11 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::{Request, Response, Status, Streaming, client, server};
 
 use crate::EtcdError;
-use crate::service::{Answer, Answerer, Dynamic};
-use netpipe_store::etcd::Namespace;
+use crate::service::{DynamicCodec, InProcessGrpcService, ServiceResponse};
+use netpipe_store::etcd::KeyNamespace;
 
 /// The calls that name keys. Permissions of roles are not among them, as with etcd's proxy.
-const WITH_KEYS: [&str; 5] = [
+const NAMESPACED_METHOD_PREFIXES: [&str; 5] = [
     "/etcdserverpb.KV/",
     "/etcdserverpb.Watch/",
     "/etcdserverpb.Lease/LeaseTimeToLive",
@@ -27,33 +27,42 @@ const WITH_KEYS: [&str; 5] = [
     "/v3electionpb.Election/",
 ];
 
-pub fn has_keys(path: &str) -> bool {
-    WITH_KEYS.iter().any(|start| path.starts_with(start))
+pub fn is_namespaced_method(path: &str) -> bool {
+    NAMESPACED_METHOD_PREFIXES
+        .iter()
+        .any(|start| path.starts_with(start))
 }
 
 /// One call, on its way to a service that has all keys.
 #[derive(Clone)]
-pub struct Within<S> {
-    pub namespace: Namespace,
+pub struct NamespacedCall<S> {
+    pub namespace: KeyNamespace,
     pub whole: S,
     pub method: MethodDescriptor,
     pub path: PathAndQuery,
 }
 
-type Answers = Response<BoxStream<'static, Result<DynamicMessage, Status>>>;
+type ResponseStream = Response<BoxStream<'static, Result<DynamicMessage, Status>>>;
 
-impl<S: Answerer + 'static> Within<S> {
+impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
     /// On the wire, a call with one message is a stream of one.
-    pub async fn answer(self, request: http::Request<Body>, most: usize) -> Answer {
+    pub async fn handle_request(
+        self,
+        request: http::Request<Body>,
+        most: usize,
+    ) -> ServiceResponse {
         let reads = self.method.input();
-        let mut grpc = server::Grpc::new(Dynamic { reads }).max_decoding_message_size(most);
+        let mut grpc = server::Grpc::new(DynamicCodec { reads }).max_decoding_message_size(most);
         grpc.streaming(self, request).await
     }
 
-    async fn pass(self, request: Request<Streaming<DynamicMessage>>) -> Result<Answers, Status> {
+    async fn rewrite_keys_and_forward(
+        self,
+        request: Request<Streaming<DynamicMessage>>,
+    ) -> Result<ResponseStream, Status> {
         let (head, extensions, mut asked) = request.into_parts();
         let namespace = self.namespace.clone();
-        let entered = move |mut message| enter(&namespace, &mut message).map(|()| message);
+        let entered = move |mut message| add_key_prefix(&namespace, &mut message).map(|()| message);
         // A request that cannot be read ends the call with that error.
         let (refuse, refused) = mpsc::channel(1);
         let asked = match self.method.is_client_streaming() {
@@ -70,9 +79,9 @@ impl<S: Answerer + 'static> Within<S> {
         let request = Request::from_parts(head, extensions, asked);
         let mut grpc = client::Grpc::new(self.whole).max_decoding_message_size(usize::MAX);
         let reads = self.method.output();
-        let answers = grpc.streaming(request, self.path, Dynamic { reads });
+        let answers = grpc.streaming(request, self.path, DynamicCodec { reads });
         let answers = answers.await?.into_inner().map_ok(move |mut answer| {
-            leave(self.namespace.prefix(), &mut answer);
+            strip_key_prefix(self.namespace.prefix(), &mut answer);
             answer
         });
         let refused = ReceiverStream::new(refused).map(Err);
@@ -82,28 +91,30 @@ impl<S: Answerer + 'static> Within<S> {
     }
 }
 
-impl<S: Answerer + 'static> Service<Request<Streaming<DynamicMessage>>> for Within<S> {
-    type Response = Answers;
+impl<S: InProcessGrpcService + 'static> Service<Request<Streaming<DynamicMessage>>>
+    for NamespacedCall<S>
+{
+    type Response = ResponseStream;
     type Error = Status;
-    type Future = BoxFuture<Answers, Status>;
+    type Future = BoxFuture<ResponseStream, Status>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Streaming<DynamicMessage>>) -> Self::Future {
-        Box::pin(self.clone().pass(request))
+        Box::pin(self.clone().rewrite_keys_and_forward(request))
     }
 }
 
 /// Puts the prefix before all keys of a request, and before the names of locks and elections.
-fn enter(namespace: &Namespace, message: &mut DynamicMessage) -> Result<(), Status> {
+fn add_key_prefix(namespace: &KeyNamespace, message: &mut DynamicMessage) -> Result<(), Status> {
     let bytes = |name| Some(message.get_field_by_name(name)?.as_bytes()?.to_vec());
     let (name, key, end) = (bytes("name"), bytes("key"), bytes("range_end"));
     let is_watch = message.descriptor().name() == "WatchCreateRequest";
     let mut set = |name, to: Vec<u8>| message.set_field_by_name(name, Value::Bytes(to.into()));
     if let Some(name) = name {
-        set("name", namespace.key(&name));
+        set("name", namespace.prefixed_key(&name));
     }
     if let Some(mut key) = key {
         if is_watch && key.is_empty() {
@@ -111,18 +122,18 @@ fn enter(namespace: &Namespace, message: &mut DynamicMessage) -> Result<(), Stat
             key.push(0);
         }
         let mut end = end.unwrap_or_default();
-        let entered = namespace.enter(&mut key, &mut end);
+        let entered = namespace.add_prefix_to_range(&mut key, &mut end);
         entered.map_err(EtcdError::from)?;
         set("key", key);
         if !end.is_empty() {
             set("range_end", end);
         }
     }
-    parts(message).try_for_each(|part| enter(namespace, part))
+    nested_messages_mut(message).try_for_each(|part| add_key_prefix(namespace, part))
 }
 
 /// Takes the prefix off all keys of an answer. A lease may have other keys too, which are left out.
-fn leave(prefix: &[u8], message: &mut DynamicMessage) {
+fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
     let strip = |value: &mut Value| {
         let key = value.as_bytes_mut().filter(|key| key.starts_with(prefix));
         key.map(|key| *key = key.slice(prefix.len()..)).is_some()
@@ -134,11 +145,11 @@ fn leave(prefix: &[u8], message: &mut DynamicMessage) {
             _ => {}
         }
     }
-    parts(message).for_each(|part| leave(prefix, part));
+    nested_messages_mut(message).for_each(|part| strip_key_prefix(prefix, part));
 }
 
 /// The messages within a message.
-fn parts(message: &mut DynamicMessage) -> impl Iterator<Item = &mut DynamicMessage> {
+fn nested_messages_mut(message: &mut DynamicMessage) -> impl Iterator<Item = &mut DynamicMessage> {
     let values = message.fields_mut().flat_map(|(_, value)| match value {
         Value::List(all) => all.as_mut_slice(),
         one => std::slice::from_mut(one),

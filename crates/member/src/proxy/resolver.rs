@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::members::{Members, SLOW};
-use netpipe_store::etcd::Connection;
+use super::members::{ProxiedMembers, SLOW_MEMBER_TIMEOUT};
+use netpipe_store::etcd::EtcdConnection;
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::{LeaseId, prefix_end};
+use netpipe_store::{LeaseId, prefix_range_end};
 
 #[derive(Debug, Clone)]
-pub struct Resolver {
+pub struct ProxyRegistration {
     /// The start of the keys of all proxies, without the last slash.
     pub prefix: String,
     /// For how many seconds a proxy stays registered after its end.
@@ -23,7 +23,7 @@ pub struct Resolver {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Endpoint {
+struct RegisteredEndpoint {
     /// 0: added.
     op: u8,
     addr: String,
@@ -31,9 +31,9 @@ struct Endpoint {
     metadata: String,
 }
 
-impl Resolver {
+impl ProxyRegistration {
     /// Keeps a proxy registered, also after the store was away for longer than the lease.
-    pub async fn keep(&self, members: &Members, own: &pb::Member) {
+    pub async fn keep_registered(&self, members: &ProxiedMembers, own: &pb::Member) {
         let third = Duration::from_secs(self.ttl.into()) / 3;
         let mut lease = 0;
         loop {
@@ -41,20 +41,25 @@ impl Resolver {
             if let Err(status) = &kept {
                 tracing::warn!("cannot register the proxy: {}", status.message());
             }
-            sleep(if kept.is_ok() { third } else { third.min(SLOW) }).await;
+            sleep(if kept.is_ok() {
+                third
+            } else {
+                third.min(SLOW_MEMBER_TIMEOUT)
+            })
+            .await;
         }
     }
 
     /// Renews the lease or gets another, and puts the key unless it is there: a client may delete it.
     async fn register(
         &self,
-        members: &Members,
+        members: &ProxiedMembers,
         own: &pb::Member,
         lease: &mut LeaseId,
     ) -> Result<(), Status> {
-        let member = members.own()?;
-        *lease = self.renewed(&member, *lease).await?;
-        let endpoint = Endpoint {
+        let member = members.pick_internal_connection()?;
+        *lease = self.renew_or_grant_lease(&member, *lease).await?;
+        let endpoint = RegisteredEndpoint {
             op: 0,
             addr: own.client_ur_ls.concat(),
             metadata: json!({ "name": own.name }).to_string(),
@@ -69,7 +74,7 @@ impl Resolver {
             key: put.key.clone(),
             ..pb::RangeRequest::default()
         };
-        let found = member.call(|to| async move { to.kv().range(key.clone()).await });
+        let found = member.call_with_reauth(|to| async move { to.kv().range(key.clone()).await });
         if found
             .await?
             .get_ref()
@@ -79,38 +84,50 @@ impl Resolver {
         {
             return Ok(());
         }
-        let done = member.call(|to| async move { to.kv().put(put.clone()).await });
+        let done = member.call_with_reauth(|to| async move { to.kv().put(put.clone()).await });
         done.await.map(drop)
     }
 
-    async fn renewed(&self, member: &Connection, id: LeaseId) -> Result<LeaseId, Status> {
-        let renewed = member.call(|to| async move { to.keep_alive(id, SLOW).await });
+    async fn renew_or_grant_lease(
+        &self,
+        member: &EtcdConnection,
+        id: LeaseId,
+    ) -> Result<LeaseId, Status> {
+        let renewed = member
+            .call_with_reauth(|to| async move { to.renew_lease(id, SLOW_MEMBER_TIMEOUT).await });
         if id != 0 && renewed.await?.get_ref().ttl > 0 {
             return Ok(id);
         }
         let ttl = self.ttl.into();
         let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted = member.call(|to| async move { to.lease().lease_grant(grant).await });
+        let granted =
+            member.call_with_reauth(|to| async move { to.lease().lease_grant(grant).await });
         Ok(granted.await?.get_ref().id)
     }
 
     /// The registered proxies, as if they were members.
-    pub async fn all(&self, members: &Members) -> Result<Vec<pb::Member>, Status> {
+    pub async fn list_registered_proxies(
+        &self,
+        members: &ProxiedMembers,
+    ) -> Result<Vec<pb::Member>, Status> {
         let key = format!("{}/", self.prefix).into_bytes();
         let all = &pb::RangeRequest {
-            range_end: prefix_end(&key),
+            range_end: prefix_range_end(&key),
             key,
             ..pb::RangeRequest::default()
         };
-        let member = members.own()?;
-        let found = member.call(|to| async move { to.kv().range(all.clone()).await });
+        let member = members.pick_internal_connection()?;
+        let found = member.call_with_reauth(|to| async move { to.kv().range(all.clone()).await });
         let found = found.await?.into_inner().kvs;
-        Ok(found.iter().filter_map(|kv| read(&kv.value)).collect())
+        Ok(found
+            .iter()
+            .filter_map(|kv| parse_registered_proxy(&kv.value))
+            .collect())
     }
 }
 
-fn read(value: &[u8]) -> Option<pb::Member> {
-    let endpoint: Endpoint = serde_json::from_slice(value).ok()?;
+fn parse_registered_proxy(value: &[u8]) -> Option<pb::Member> {
+    let endpoint: RegisteredEndpoint = serde_json::from_slice(value).ok()?;
     let about: Value = serde_json::from_str(&endpoint.metadata).ok()?;
     Some(pb::Member {
         name: about["name"].as_str()?.to_owned(),

@@ -12,61 +12,64 @@ use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::feeds::{Feeds, Item, LEADERLESS, Place, Who, Wish, is_about_token};
+use super::feeds::{
+    AuthHeaders, NO_LEADER_TIMEOUT, UpstreamWatchKey, UpstreamWatchUpdate, UpstreamWatches,
+    WatchSubscription, is_token_error,
+};
 use crate::EtcdError;
-use crate::service::fragments;
-use netpipe_base::locked;
+use crate::service::split_into_fragments;
+use netpipe_base::lock_ignoring_poison;
 use netpipe_store::Revision;
-use netpipe_store::etcd::is_of_member;
+use netpipe_store::etcd::is_member_unavailable;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::watch_request::RequestUnion;
 use pb::watch_server::Watch;
 
 /// How many answers of all its watches wait for a client to read them.
-const QUEUE: usize = 16;
+const MAX_QUEUED_RESPONSES: usize = 16;
 
 /// The pause before the members are asked again for the newest revision.
-const AGAIN: Duration = Duration::from_millis(100);
+const REVISION_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The id of no watch (etcd: `clientv3.InvalidWatchID`).
-const NO_WATCH: i64 = -1;
+const INVALID_WATCH_ID: i64 = -1;
 
-type Answer = Result<pb::WatchResponse, Status>;
+type WatchResult = Result<pb::WatchResponse, Status>;
 
 /// Pieces of one answer go together: a client takes nothing else between them.
-type Out = mpsc::Sender<Vec<Answer>>;
+type ResponseSender = mpsc::Sender<Vec<WatchResult>>;
 
 /// The most watches of a client's stream.
-const MOST: usize = 1 << 16;
+const MAX_WATCHES_PER_STREAM: usize = 1 << 16;
 
-pub struct Watches {
-    feeds: Arc<Feeds>,
+pub struct ProxyWatchService {
+    feeds: Arc<UpstreamWatches>,
     /// The most bytes of an answer to a client that takes it in pieces.
     most: usize,
 }
 
-impl Watches {
-    pub fn new(feeds: &Arc<Feeds>, most: usize) -> Self {
+impl ProxyWatchService {
+    pub fn new(feeds: &Arc<UpstreamWatches>, most: usize) -> Self {
         let feeds = Arc::clone(feeds);
         Self { feeds, most }
     }
 }
 
 #[tonic::async_trait]
-impl Watch for Watches {
-    type WatchStream = Pin<Box<dyn Stream<Item = Answer> + Send>>;
+impl Watch for ProxyWatchService {
+    type WatchStream = Pin<Box<dyn Stream<Item = WatchResult> + Send>>;
 
     async fn watch(
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (out, answers) = mpsc::channel(QUEUE);
+        let (out, answers) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let head = request.metadata();
-        let client = Client {
+        let client = ClientWatchStream {
             feeds: Arc::clone(&self.feeds),
             most: self.most,
-            who: Who::of(head),
+            who: AuthHeaders::from_metadata(head),
             needs_leader: head.get("hasleader").is_some_and(|value| value == "true"),
             out,
             watches: HashMap::new(),
@@ -74,37 +77,41 @@ impl Watch for Watches {
             tasks: JoinSet::new(),
             round: Arc::default(),
         };
-        tokio::spawn(client.run(request.into_inner()));
+        tokio::spawn(client.serve_requests(request.into_inner()));
         let answers = ReceiverStream::new(answers).flat_map(stream::iter);
         Ok(Response::new(Box::pin(answers)))
     }
 }
 
 /// A client's stream of watches.
-struct Client {
-    feeds: Arc<Feeds>,
+struct ClientWatchStream {
+    feeds: Arc<UpstreamWatches>,
     most: usize,
-    who: Who,
+    who: AuthHeaders,
     needs_leader: bool,
-    out: Out,
+    out: ResponseSender,
     /// How to end each, and how to ask it for its progress.
     watches: HashMap<i64, (AbortHandle, Arc<Notify>)>,
     next_id: i64,
     tasks: JoinSet<i64>,
-    round: Arc<Mutex<Round>>,
+    round: Arc<Mutex<PendingProgressRequest>>,
 }
 
 /// A question of the client how far all its watches are.
 #[derive(Default)]
-struct Round {
+struct PendingProgressRequest {
     /// Those that have not answered yet.
     left: BTreeSet<i64>,
     least: Option<pb::ResponseHeader>,
 }
 
-impl Round {
+impl PendingProgressRequest {
     /// Notes the answer of one, or its end; gives what is to be told once it was the last.
-    fn told(&mut self, id: i64, header: Option<pb::ResponseHeader>) -> Option<pb::WatchResponse> {
+    fn record_watch_progress(
+        &mut self,
+        id: i64,
+        header: Option<pb::ResponseHeader>,
+    ) -> Option<pb::WatchResponse> {
         if !self.left.remove(&id) {
             return None;
         }
@@ -113,15 +120,15 @@ impl Round {
         let header = self.least.take_if(|_| self.left.is_empty())?;
         Some(pb::WatchResponse {
             header: Some(header),
-            watch_id: NO_WATCH,
+            watch_id: INVALID_WATCH_ID,
             ..pb::WatchResponse::default()
         })
     }
 }
 
-impl Client {
+impl ClientWatchStream {
     /// Works until the client is gone. After the last request, its watches go on.
-    async fn run(mut self, mut requests: Streaming<pb::WatchRequest>) {
+    async fn serve_requests(mut self, mut requests: Streaming<pb::WatchRequest>) {
         let mut asks = true;
         loop {
             let out = self.out.clone();
@@ -130,7 +137,7 @@ impl Client {
                 request = requests.message(), if asks => match request {
                     Ok(Some(request)) => tokio::select! {
                         () = out.closed() => return,
-                        done = self.ask(request) => done,
+                        done = self.handle_request(request) => done,
                     },
                     Ok(None) => {
                         asks = false;
@@ -143,7 +150,7 @@ impl Client {
                     if let Ok((task, id)) = ended
                         && self.watches.get(&id).is_some_and(|(own, _)| own.id() == task)
                     {
-                        self.forget(id).await;
+                        self.remove_watch(id).await;
                     }
                     Ok(())
                 }
@@ -155,16 +162,16 @@ impl Client {
         }
     }
 
-    async fn ask(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+    async fn handle_request(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => return self.create(create).await,
+            Some(RequestUnion::CreateRequest(create)) => return self.create_watch(create).await,
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let Some((task, _)) = self.watches.get(&cancel.watch_id) else {
                     return Ok(());
                 };
                 task.abort();
-                self.forget(cancel.watch_id).await;
-                self.answer(pb::WatchResponse {
+                self.remove_watch(cancel.watch_id).await;
+                self.send_response(pb::WatchResponse {
                     watch_id: cancel.watch_id,
                     canceled: true,
                     ..pb::WatchResponse::default()
@@ -172,7 +179,7 @@ impl Client {
                 .await;
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                *locked(&self.round) = Round {
+                *lock_ignoring_poison(&self.round) = PendingProgressRequest {
                     left: self.watches.keys().copied().collect(),
                     least: None,
                 };
@@ -184,23 +191,23 @@ impl Client {
         Ok(())
     }
 
-    async fn forget(&mut self, id: i64) {
+    async fn remove_watch(&mut self, id: i64) {
         self.watches.remove(&id);
-        let told = locked(&self.round).told(id, None);
+        let told = lock_ignoring_poison(&self.round).record_watch_progress(id, None);
         if let Some(told) = told {
-            self.answer(told).await;
+            self.send_response(told).await;
         }
     }
 
     /// Go's client takes it for granted that there is a header.
-    async fn answer(&self, mut response: pb::WatchResponse) {
+    async fn send_response(&self, mut response: pb::WatchResponse) {
         response.header.get_or_insert_default();
         let _ = self.out.send(vec![Ok(response)]).await;
     }
 
-    async fn refuse(&self, cancel_reason: String) {
-        self.answer(pb::WatchResponse {
-            watch_id: NO_WATCH,
+    async fn send_create_rejection(&self, cancel_reason: String) {
+        self.send_response(pb::WatchResponse {
+            watch_id: INVALID_WATCH_ID,
             created: true,
             canceled: true,
             cancel_reason,
@@ -209,56 +216,63 @@ impl Client {
         .await;
     }
 
-    async fn create(&mut self, create: pb::WatchCreateRequest) -> Result<(), Status> {
+    async fn create_watch(&mut self, create: pb::WatchCreateRequest) -> Result<(), Status> {
         if create.start_revision < 0 {
-            self.refuse(EtcdError::Compacted.text().to_owned()).await;
+            self.send_create_rejection(EtcdError::Compacted.text().to_owned())
+                .await;
             return Ok(());
         }
         let mut filters = create.filters.clone();
         filters.sort_unstable();
-        let wish = Wish {
+        let wish = UpstreamWatchKey {
             key: create.key.clone(),
             range_end: create.range_end.clone(),
             filters,
             prev_kv: create.prev_kv,
             who: self.who.clone(),
         };
-        let now = match self.now(&wish).await? {
+        let now = match self.fetch_current_revision(&wish).await? {
             Ok(now) => now,
             Err(refused) => {
                 // Go's text of a status, as etcd sends it here.
                 let (code, text) = (refused.code(), refused.message());
-                self.refuse(format!("rpc error: code = {code:?} desc = {text}"))
+                self.send_create_rejection(format!("rpc error: code = {code:?} desc = {text}"))
                     .await;
                 return Ok(());
             }
         };
-        if self.watches.len() >= MOST {
+        if self.watches.len() >= MAX_WATCHES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
-        let Some(id) = self.free_id(create.watch_id) else {
+        let Some(id) = self.allocate_watch_id(create.watch_id) else {
             let reason = "mvcc: duplicate watch ID provided on the WatchStream";
-            self.refuse(reason.to_owned()).await;
+            self.send_create_rejection(reason.to_owned()).await;
             return Ok(());
         };
-        self.answer(pb::WatchResponse {
+        self.send_response(pb::WatchResponse {
             header: Some(now),
             watch_id: id,
             created: true,
             ..pb::WatchResponse::default()
         })
         .await;
-        self.begin(id, &create, wish, now.revision);
+        self.spawn_watcher(id, &create, wish, now.revision);
         Ok(())
     }
 
-    fn begin(&mut self, id: i64, create: &pb::WatchCreateRequest, wish: Wish, now: Revision) {
+    fn spawn_watcher(
+        &mut self,
+        id: i64,
+        create: &pb::WatchCreateRequest,
+        wish: UpstreamWatchKey,
+        now: Revision,
+    ) {
         let asked = Arc::new(Notify::new());
         let next = match create.start_revision {
             0 => now + 1,
             start => start,
         };
-        let watcher = Watcher {
+        let watcher = ClientWatcher {
             feeds: Arc::clone(&self.feeds),
             wish: Arc::new(wish),
             id,
@@ -271,8 +285,8 @@ impl Client {
             asked: Arc::clone(&asked),
             round: Arc::clone(&self.round),
         };
-        let task = self.tasks.spawn(watcher.run());
-        let mut round = locked(&self.round);
+        let task = self.tasks.spawn(watcher.forward_updates());
+        let mut round = lock_ignoring_poison(&self.round);
         if !round.left.is_empty() {
             round.left.insert(id);
             asked.notify_one();
@@ -281,7 +295,7 @@ impl Client {
         self.watches.insert(id, (task, asked));
     }
 
-    fn free_id(&mut self, wanted: i64) -> Option<i64> {
+    fn allocate_watch_id(&mut self, wanted: i64) -> Option<i64> {
         if wanted != 0 {
             return (!self.watches.contains_key(&wanted)).then_some(wanted);
         }
@@ -296,7 +310,10 @@ impl Client {
     ///
     /// # Errors
     /// There is no leader, and the client wants to know.
-    async fn now(&self, wish: &Wish) -> Result<Result<pb::ResponseHeader, Status>, Status> {
+    async fn fetch_current_revision(
+        &self,
+        wish: &UpstreamWatchKey,
+    ) -> Result<Result<pb::ResponseHeader, Status>, Status> {
         let first = |key: &[u8]| {
             if key.is_empty() {
                 vec![0]
@@ -307,7 +324,7 @@ impl Client {
         let question = pb::RangeRequest {
             key: first(&wish.key),
             // Where all may read, one key tells as much as all of them.
-            range_end: match self.who.is_anybody() {
+            range_end: match self.who.is_anonymous() {
                 true => Vec::new(),
                 false => wish.range_end.clone(),
             },
@@ -315,26 +332,29 @@ impl Client {
             keys_only: true,
             ..pb::RangeRequest::default()
         };
-        let mut members = KvClient::new(self.feeds.way());
+        let mut members = KvClient::new(self.feeds.forwarder());
         let begin = Instant::now();
         loop {
-            match members.range(self.who.asks(question.clone())).await {
+            match members
+                .range(self.who.build_request(question.clone()))
+                .await
+            {
                 Ok(answer) => return Ok(Ok(answer.into_inner().header.unwrap_or_default())),
-                Err(status) if !is_of_member(&status) => return Ok(Err(status)),
-                Err(status) if self.needs_leader && begin.elapsed() > LEADERLESS => {
+                Err(status) if !is_member_unavailable(&status) => return Ok(Err(status)),
+                Err(status) if self.needs_leader && begin.elapsed() > NO_LEADER_TIMEOUT => {
                     tracing::debug!("no leader: {status}");
                     return Err(EtcdError::NoLeader.into());
                 }
-                Err(_) => sleep(AGAIN).await,
+                Err(_) => sleep(REVISION_RETRY_INTERVAL).await,
             }
         }
     }
 }
 
 /// One watch of a client.
-struct Watcher {
-    feeds: Arc<Feeds>,
-    wish: Arc<Wish>,
+struct ClientWatcher {
+    feeds: Arc<UpstreamWatches>,
+    wish: Arc<UpstreamWatchKey>,
     id: i64,
     /// The first revision whose events the client has not got.
     next: Revision,
@@ -343,40 +363,42 @@ struct Watcher {
     needs_leader: bool,
     /// Whether the client was told of all that had happened.
     is_live: bool,
-    out: Out,
+    out: ResponseSender,
     asked: Arc<Notify>,
-    round: Arc<Mutex<Round>>,
+    round: Arc<Mutex<PendingProgressRequest>>,
 }
 
-impl Watcher {
+impl ClientWatcher {
     /// Tells the client what happens until the watch is over; returns its id.
-    async fn run(mut self) -> i64 {
-        let mut place = self.rejoin(false);
+    async fn forward_updates(mut self) -> i64 {
+        let mut place = self.subscribe_upstream(false);
         let mut is_asked = false;
         loop {
             let item = tokio::select! {
-                item = place.next() => item,
+                item = place.next_update() => item,
                 () = self.asked.notified() => {
                     is_asked = true;
-                    place.ask_progress();
+                    place.request_progress();
                     continue;
                 }
             };
             let Some(item) = item else {
-                place = self.rejoin(is_asked);
+                place = self.subscribe_upstream(is_asked);
                 continue;
             };
-            is_asked &= !matches!(item, Item::Progress(_, true));
+            is_asked &= !matches!(item, UpstreamWatchUpdate::Progress(_, true));
             let is_over = match &item {
                 // Another client of the same feed was behind; this one's past is there.
-                Item::Refused(refused) if (1..self.next).contains(&refused.compact_revision) => {
-                    place = self.rejoin(is_asked);
+                UpstreamWatchUpdate::Refused(refused)
+                    if (1..self.next).contains(&refused.compact_revision) =>
+                {
+                    place = self.subscribe_upstream(is_asked);
                     continue;
                 }
-                Item::Refused(_) => true,
+                UpstreamWatchUpdate::Refused(_) => true,
                 _ => false,
             };
-            let answers = self.answers(item);
+            let answers = self.advance_and_build_responses(item);
             if !answers.is_empty() && self.out.send(answers).await.is_err() {
                 return self.id;
             }
@@ -386,24 +408,28 @@ impl Watcher {
         }
     }
 
-    fn rejoin(&self, is_asked: bool) -> Place {
-        let place = self.feeds.join(&self.wish, self.next, self.is_live);
+    fn subscribe_upstream(&self, is_asked: bool) -> WatchSubscription {
+        let place = self.feeds.subscribe(&self.wish, self.next, self.is_live);
         if is_asked {
-            place.ask_progress();
+            place.request_progress();
         }
         place
     }
 
     /// What the client is told of an item, if anything.
-    fn answers(&mut self, item: Item) -> Vec<Answer> {
+    fn advance_and_build_responses(&mut self, item: UpstreamWatchUpdate) -> Vec<WatchResult> {
         let plain = pb::WatchResponse {
             watch_id: self.id,
             ..pb::WatchResponse::default()
         };
         let answer = match item {
-            Item::Events(all) => return self.events(&all).into_iter().map(Ok).collect(),
-            Item::Progress(header, true) => locked(&self.round).told(self.id, Some(header)),
-            Item::Progress(header, false) => {
+            UpstreamWatchUpdate::Events(all) => {
+                return self.take_unsent_events(&all).into_iter().map(Ok).collect();
+            }
+            UpstreamWatchUpdate::Progress(header, true) => {
+                lock_ignoring_poison(&self.round).record_watch_progress(self.id, Some(header))
+            }
+            UpstreamWatchUpdate::Progress(header, false) => {
                 // One that is to begin in the future has no progress.
                 let is_due = self.tells_progress && header.revision + 1 >= self.next;
                 self.next = self.next.max(header.revision + 1);
@@ -413,21 +439,23 @@ impl Watcher {
                 })
             }
             // It begins anew then, with the next token.
-            Item::Refused(refused) if is_about_token(&refused) => {
+            UpstreamWatchUpdate::Refused(refused) if is_token_error(&refused) => {
                 return vec![Err(Status::unavailable(refused.cancel_reason.clone()))];
             }
-            Item::Refused(refused) => Some(pb::WatchResponse {
+            UpstreamWatchUpdate::Refused(refused) => Some(pb::WatchResponse {
                 watch_id: self.id,
                 created: false,
                 ..pb::WatchResponse::clone(&refused)
             }),
-            Item::Lost if self.needs_leader => return vec![Err(EtcdError::NoLeader.into())],
-            Item::Lost => None,
+            UpstreamWatchUpdate::Lost if self.needs_leader => {
+                return vec![Err(EtcdError::NoLeader.into())];
+            }
+            UpstreamWatchUpdate::Lost => None,
         };
         answer.into_iter().map(Ok).collect()
     }
 
-    fn events(&mut self, all: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
+    fn take_unsent_events(&mut self, all: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
         let revision = |event: &netpipe_store::proto::mvccpb::Event| {
             event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
         };
@@ -451,7 +479,7 @@ impl Watcher {
             ..pb::WatchResponse::default()
         };
         match self.pieces {
-            Some(most) => fragments(answer, most).into(),
+            Some(most) => split_into_fragments(answer, most).into(),
             None => vec![answer],
         }
     }

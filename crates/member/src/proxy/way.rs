@@ -13,19 +13,21 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Bytes, Service, http};
 use tonic::{Code, Status};
 
-use super::members::{Choice, Members, ProxiedMember, SLOW};
-use crate::service::{Answer, last_frame};
-use netpipe_store::etcd::{is_endless, is_of_member, was_not_done, was_not_sent};
+use super::members::{MemberSelectionPolicy, ProxiedMember, ProxiedMembers, SLOW_MEMBER_TIMEOUT};
+use crate::service::{ServiceResponse, status_to_trailers};
+use netpipe_store::etcd::{
+    is_long_running_method, is_member_unavailable, was_not_executed, was_not_sent,
+};
 use netpipe_store::proto::etcdserverpb::RangeRequest;
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
+const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 
 /// The only calls of several messages, besides those that watch: it belongs to one member.
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const KEEP_ALIVE_METHOD: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// What changes nothing, and may be asked again.
-const READS: [&str; 12] = [
-    RANGE,
+const RETRYABLE_READ_METHODS: [&str; 12] = [
+    RANGE_METHOD,
     "/etcdserverpb.Lease/LeaseTimeToLive",
     "/etcdserverpb.Lease/LeaseLeases",
     "/etcdserverpb.Cluster/MemberList",
@@ -40,7 +42,7 @@ const READS: [&str; 12] = [
 ];
 
 /// Refusals of one member before it has done anything, where another one may do it.
-const ELSEWHERE: [&str; 3] = [
+const FAILOVER_ERROR_MESSAGES: [&str; 3] = [
     "etcdserver: not leader",
     "etcdserver: no leader",
     // It may not have heard yet of a token that another one gave.
@@ -49,28 +51,31 @@ const ELSEWHERE: [&str; 3] = [
 
 /// The way to whichever member answers. Clones are of one.
 #[derive(Clone)]
-pub struct Way {
-    pub members: Arc<Members>,
+pub struct RequestForwarder {
+    pub members: Arc<ProxiedMembers>,
     most: usize,
 }
 
-impl Way {
+impl RequestForwarder {
     /// One for requests of so many bytes at most.
-    pub fn new(members: &Arc<Members>, most: usize) -> Self {
+    pub fn new(members: &Arc<ProxiedMembers>, most: usize) -> Self {
         let members = Arc::clone(members);
         Self { members, most }
     }
 
-    async fn pass(self, request: http::Request<Body>) -> Answer {
+    async fn forward(self, request: http::Request<Body>) -> ServiceResponse {
         let (mut head, body) = request.into_parts();
         head.extensions.clear();
         // The server of this call ends it in time.
         head.headers.remove("grpc-timeout");
-        through_a_proxy(&mut head.headers);
+        mark_as_proxied(&mut head.headers);
         let answer = match head.uri.path() {
-            KEEP_ALIVE => self.stream(http::Request::from_parts(head, body)).await,
+            KEEP_ALIVE_METHOD => {
+                self.forward_stream(http::Request::from_parts(head, body))
+                    .await
+            }
             _ => match Limited::new(body, self.most).collect().await {
-                Ok(body) => self.ask(&head, &body.to_bytes()).await,
+                Ok(body) => self.send_with_failover(&head, &body.to_bytes()).await,
                 Err(_) => Err(Status::resource_exhausted(format!(
                     "a request through this proxy has at most {} bytes",
                     self.most
@@ -78,25 +83,31 @@ impl Way {
             },
         };
         match answer {
-            Ok(answer) => answer.map(|body| Body::new(Passed { body, lost: false })),
+            Ok(answer) => answer.map(|body| Body::new(ForwardedResponseBody { body, lost: false })),
             Err(status) => status.into_http(),
         }
     }
 
-    async fn ask(&self, head: &http::request::Parts, body: &Bytes) -> Result<Answer, Status> {
+    async fn send_with_failover(
+        &self,
+        head: &http::request::Parts,
+        body: &Bytes,
+    ) -> Result<ServiceResponse, Status> {
         let path = head.uri.path();
-        let is_read = READS.contains(&path);
+        let is_read = RETRYABLE_READ_METHODS.contains(&path);
         let choice = match is_read {
-            true if path == RANGE && may_be_old(body) => Choice::Same,
-            true => Choice::Soonest,
-            false => Choice::Leader,
+            true if path == RANGE_METHOD && is_serializable_range(body) => {
+                MemberSelectionPolicy::Same
+            }
+            true => MemberSelectionPolicy::Soonest,
+            false => MemberSelectionPolicy::Leader,
         };
         let mut tried = Vec::new();
         let mut last = Err(Status::unavailable("no member of the store answers"));
-        while let Some(member) = self.members.next(&tried, choice) {
+        while let Some(member) = self.members.pick_next_member(&tried, choice) {
             let body = Body::new(Full::new(body.clone()));
             let request = http::Request::from_parts(head.clone(), body);
-            last = self.send(&member, request, is_read).await;
+            last = self.send_to_member(&member, request, is_read).await;
             let refused = match &last {
                 Ok(answer) => Status::from_header_map(answer.headers()),
                 Err(status) => Some(status.clone()),
@@ -104,11 +115,12 @@ impl Way {
             let Some(refused) = refused.filter(|status| status.code() != Code::Ok) else {
                 break;
             };
-            if is_fault(&refused) {
-                self.members.failed(&member);
+            if is_member_failure(&refused) {
+                self.members.mark_unreachable(&member);
             }
-            let not_done = was_not_done(&refused) || ELSEWHERE.contains(&refused.message());
-            let may_repeat = is_read && is_of_member(&refused);
+            let not_done =
+                was_not_executed(&refused) || FAILOVER_ERROR_MESSAGES.contains(&refused.message());
+            let may_repeat = is_read && is_member_unavailable(&refused);
             if !(not_done || may_repeat) {
                 break;
             }
@@ -125,33 +137,33 @@ impl Way {
         })
     }
 
-    async fn send(
+    async fn send_to_member(
         &self,
         member: &ProxiedMember,
         request: http::Request<Body>,
         is_read: bool,
-    ) -> Result<Answer, Status> {
-        let waits = is_endless(request.uri().path());
+    ) -> Result<ServiceResponse, Status> {
+        let waits = is_long_running_method(request.uri().path());
         let mut transport = member.transport();
         let mut exchange = transport.call(request);
         if waits {
             return exchange.await;
         }
-        let _asked = member.asked();
-        if let Ok(answer) = timeout(SLOW, &mut exchange).await {
+        let _asked = member.track_in_flight_request();
+        if let Ok(answer) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
             return answer;
         }
         // Others are not to wait as long. If the member is only slow, it says so soon.
-        self.members.failed(member);
+        self.members.mark_unreachable(member);
         if !is_read {
             return exchange.await;
         }
         loop {
-            match timeout(SLOW, &mut exchange).await {
+            match timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
                 Ok(answer) => return answer,
                 Err(_) => {
-                    member.look().await;
-                    if member.is_away() {
+                    member.probe_and_update_health().await;
+                    if member.is_unreachable() {
                         return Err(Status::unavailable("the member does not answer"));
                     }
                 }
@@ -160,13 +172,19 @@ impl Way {
     }
 
     /// Passes on a call whose messages are still to come, which cannot be sent twice.
-    async fn stream(&self, request: http::Request<Body>) -> Result<Answer, Status> {
+    async fn forward_stream(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<ServiceResponse, Status> {
         let mut tried = Vec::new();
-        while let Some(member) = self.members.next(&tried, Choice::Any) {
-            if member.transport().dialled().await.is_ok() {
+        while let Some(member) = self
+            .members
+            .pick_next_member(&tried, MemberSelectionPolicy::Any)
+        {
+            if member.transport().ensure_connected().await.is_ok() {
                 return member.transport().call(request).await;
             }
-            self.members.failed(&member);
+            self.members.mark_unreachable(&member);
             tried.push(member);
         }
         Err(Status::unavailable("no member of the store answers"))
@@ -174,29 +192,29 @@ impl Way {
 }
 
 /// Has members not take the proxy's certificate for that of who asks (etcd: `AuthInfoFromTLS`).
-pub fn through_a_proxy(head: &mut http::HeaderMap) {
+pub fn mark_as_proxied(head: &mut http::HeaderMap) {
     let any = http::HeaderValue::from_static("*/*");
     head.insert("grpcgateway-accept", any);
 }
 
 /// Whether a failure is the member's, which may have the next request fail too.
-fn is_fault(status: &Status) -> bool {
+fn is_member_failure(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
         || std::error::Error::source(status).is_some()
 }
 
 /// Whether a read may be answered from what one member knows. From another one, the next answer could
 /// be older.
-fn may_be_old(body: &[u8]) -> bool {
+fn is_serializable_range(body: &[u8]) -> bool {
     // A byte that says whether it is compressed, and the length, come first.
     let message = body.get(5..).unwrap_or_default();
     body.first() != Some(&0) || RangeRequest::decode(message).is_ok_and(|read| read.serializable)
 }
 
-impl Service<http::Request<Body>> for Way {
-    type Response = Answer;
+impl Service<http::Request<Body>> for RequestForwarder {
+    type Response = ServiceResponse;
     type Error = Infallible;
-    type Future = BoxFuture<Answer, Infallible>;
+    type Future = BoxFuture<ServiceResponse, Infallible>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -204,18 +222,18 @@ impl Service<http::Request<Body>> for Way {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let way = self.clone();
-        Box::pin(async move { Ok(way.pass(request).await) })
+        Box::pin(async move { Ok(way.forward(request).await) })
     }
 }
 
 /// The body of an answer. If its member dies, it ends as a call of gRPC, so that clients know that they
 /// may ask again.
-struct Passed {
+struct ForwardedResponseBody {
     body: Body,
     lost: bool,
 }
 
-impl http_body::Body for Passed {
+impl http_body::Body for ForwardedResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -232,7 +250,7 @@ impl http_body::Body for Passed {
         };
         self.lost = true;
         let status = Status::unavailable("the connection to the member was lost");
-        Poll::Ready(Some(last_frame(&status)))
+        Poll::Ready(Some(status_to_trailers(&status)))
     }
 
     fn is_end_stream(&self) -> bool {

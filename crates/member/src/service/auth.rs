@@ -6,112 +6,123 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tonic::{Request, Response, Status};
 
-use super::{Answered, Services};
-use crate::auth::{AuthState, Claim, Permission, draw_prefix, no_password};
-use crate::error::Checked;
+use super::{EtcdServices, GrpcResult};
+use crate::auth::{
+    AuthState, Permission, RequestCredentials, generate_token_prefix, no_password_user_error,
+};
+use crate::error::EtcdResult;
 use crate::tls::PeerInfo;
-use crate::{Auth, AuthCommand, Change, Command, EtcdError, Identity, Outcome, Reply};
+use crate::{
+    ApplyOutcome, ApplyResponse, AuthCommand, AuthStore, EtcdError, RaftCommand, StateChange,
+    UserIdentity,
+};
 use netpipe_store::proto::etcdserverpb as pb;
 
 /// How often a password is checked anew because users and roles changed meanwhile.
-const ATTEMPTS: usize = 16;
+const MAX_AUTHENTICATE_ATTEMPTS: usize = 16;
 
-impl Services {
+impl EtcdServices {
     /// Finds out who asks: by the token of the request, or by the certificate of its connection.
-    pub(super) async fn identify<T>(&self, request: &Request<T>) -> Checked<Identity> {
+    pub(super) async fn identify_user<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
         if !self.auth().enabled() {
-            return Ok(Identity::nobody());
+            return Ok(UserIdentity::anonymous());
         }
-        self.auth().identify(&self.claim(request)).await
+        self.auth()
+            .identify_user(&self.extract_credentials(request))
+            .await
     }
 
-    pub(super) fn claim<T>(&self, request: &Request<T>) -> Claim {
+    pub(super) fn extract_credentials<T>(&self, request: &Request<T>) -> RequestCredentials {
         let peer = request.extensions().get::<PeerInfo>();
         let name = peer.and_then(|peer| peer.common_name.as_deref());
-        Claim::new(request.metadata(), name)
+        RequestCredentials::new(request.metadata(), name)
     }
 
-    pub(super) fn auth(&self) -> &Auth {
-        self.node.machine().auth()
+    pub(super) fn auth(&self) -> &AuthStore {
+        self.node.state_machine().auth()
     }
 
     /// Has a change made; returns the header for the answer, and what it returned.
-    async fn change<T: prost::Message>(
+    async fn propose_auth_command<T: prost::Message>(
         &self,
         request: &Request<T>,
         command: AuthCommand,
-    ) -> Result<(Option<pb::ResponseHeader>, Reply), Status> {
-        self.check_size(request.get_ref().encoded_len())?;
-        let identity = self.identify(request).await?;
-        let Outcome { revision, result } = self
+    ) -> Result<(Option<pb::ResponseHeader>, ApplyResponse), Status> {
+        self.check_request_size(request.get_ref().encoded_len())?;
+        let identity = self.identify_user(request).await?;
+        let ApplyOutcome { revision, result } = self
             .node
-            .propose(Command {
+            .propose(RaftCommand {
                 identity,
-                change: Change::Auth(command).into(),
+                change: StateChange::Auth(command).into(),
             })
             .await?;
-        Ok((self.header(revision), result?))
+        Ok((self.response_header(revision), result?))
     }
 
     /// Reads users and roles, with all changes that were acknowledged before.
-    async fn read<T, R>(
+    async fn read_auth_state<T, R>(
         &self,
         request: &Request<T>,
-        work: impl FnOnce(&AuthState, &Identity) -> Checked<R>,
+        work: impl FnOnce(&AuthState, &UserIdentity) -> EtcdResult<R>,
     ) -> Result<(Option<pb::ResponseHeader>, R), Status> {
-        let identity = self.identify(request).await?;
-        let machine = self.node.linearized().await?;
+        let identity = self.identify_user(request).await?;
+        let machine = self.node.wait_for_linearizable_state().await?;
         let found = work(&machine.auth().state(), &identity)?;
         let revision = machine
-            .read(|reader| Ok(reader.revision()))
+            .with_reader(|reader| Ok(reader.revision()))
             .map_err(EtcdError::from)?;
-        Ok((self.header(revision), found))
+        Ok((self.response_header(revision), found))
     }
 
     /// Refuses all but administrators, where more is looked at before the log is asked.
-    async fn only_admin<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let checked = self.read(request, |state, who| state.check_admin(who));
+    async fn require_admin_linearized<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let checked = self.read_auth_state(request, |state, who| state.check_admin(who));
         checked.await.map(drop)
     }
 
     /// Hashes a password for an administrator: the others are refused before it costs a hash.
-    async fn hash<T>(&self, request: &Request<T>, password: String) -> Result<Vec<u8>, Status> {
-        self.only_admin(request).await?;
-        Ok(self.auth().hash(password).await?)
+    async fn hash_password_for_admin<T>(
+        &self,
+        request: &Request<T>,
+        password: String,
+    ) -> Result<Vec<u8>, Status> {
+        self.require_admin_linearized(request).await?;
+        Ok(self.auth().hash_password(password).await?)
     }
 }
 
 /// An answer that is a header and nothing else.
-macro_rules! done {
+macro_rules! propose_and_respond {
     ($self:ident, $request:ident, $answer:ident, $command:expr) => {{
-        let (header, _) = $self.change(&$request, $command).await?;
+        let (header, _) = $self.propose_auth_command(&$request, $command).await?;
         Ok(Response::new(pb::$answer { header }))
     }};
 }
 
 /// Calls that do no more than have a change made: `name(Request { fields }) -> Answer: change;`. They
 /// are written out as `async_trait` does it, which does not see what a macro makes.
-macro_rules! changes {
+macro_rules! define_auth_change_rpcs {
     ($($name:ident($asked:ident { $($field:ident),* }) -> $answer:ident: $command:expr;)*) => {$(
         fn $name<'life0, 'async_trait>(
             &'life0 self,
             mut request: Request<pb::$asked>,
-        ) -> Pin<Box<dyn Future<Output = Answered<pb::$answer>> + Send + 'async_trait>>
+        ) -> Pin<Box<dyn Future<Output = GrpcResult<pb::$answer>> + Send + 'async_trait>>
         where
             'life0: 'async_trait,
             Self: 'async_trait,
         {
             Box::pin(async move {
                 let pb::$asked { $($field),* } = std::mem::take(request.get_mut());
-                done!(self, request, $answer, $command)
+                propose_and_respond!(self, request, $answer, $command)
             })
         }
     )*};
 }
 
 #[tonic::async_trait]
-impl pb::auth_server::Auth for Services {
-    changes! {
+impl pb::auth_server::Auth for EtcdServices {
+    define_auth_change_rpcs! {
         auth_enable(AuthEnableRequest {}) -> AuthEnableResponse: AuthCommand::Enable;
         auth_disable(AuthDisableRequest {}) -> AuthDisableResponse: AuthCommand::Disable;
         user_delete(AuthUserDeleteRequest { name }) -> AuthUserDeleteResponse:
@@ -132,9 +143,9 @@ impl pb::auth_server::Auth for Services {
     async fn auth_status(
         &self,
         request: Request<pb::AuthStatusRequest>,
-    ) -> Answered<pb::AuthStatusResponse> {
+    ) -> GrpcResult<pb::AuthStatusResponse> {
         let (header, (enabled, auth_revision)) = self
-            .read(&request, |state, who| {
+            .read_auth_state(&request, |state, who| {
                 state.check_admin(who)?;
                 Ok((state.enabled(), state.revision()))
             })
@@ -151,30 +162,33 @@ impl pb::auth_server::Auth for Services {
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,
-    ) -> Answered<pb::AuthenticateResponse> {
+    ) -> GrpcResult<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let machine = self.node.linearized().await?;
+        let machine = self.node.wait_for_linearizable_state().await?;
         if let Some(signer) = self.auth().signer() {
             let checked = self.auth().check_password(&name, password).await?;
             let token = signer.sign(&name, checked)?;
-            let revision = machine.read(|reader| Ok(reader.revision()));
+            let revision = machine.with_reader(|reader| Ok(reader.revision()));
             return Ok(Response::new(pb::AuthenticateResponse {
-                header: self.header(revision.map_err(EtcdError::from)?),
+                header: self.response_header(revision.map_err(EtcdError::from)?),
                 token,
             }));
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
             let checked = self.auth().check_password(&name, password.clone()).await?;
-            let prefix = draw_prefix().map_err(EtcdError::from)?;
+            let prefix = generate_token_prefix().map_err(EtcdError::from)?;
             let user = name.clone();
-            let change = Change::Auth(AuthCommand::Authenticate { user, prefix });
-            let outcome = self.node.propose(Command::own(change)).await?;
-            let Reply::Token(token) = outcome.result? else {
+            let change = StateChange::Auth(AuthCommand::Authenticate { user, prefix });
+            let outcome = self
+                .node
+                .propose(RaftCommand::with_internal_identity(change))
+                .await?;
+            let ApplyResponse::Token(token) = outcome.result? else {
                 return Err(EtcdError::internal("no token was assigned").into());
             };
             if self.auth().state().revision() == checked {
                 return Ok(Response::new(pb::AuthenticateResponse {
-                    header: self.header(outcome.revision),
+                    header: self.response_header(outcome.revision),
                     token,
                 }));
             }
@@ -185,14 +199,17 @@ impl pb::auth_server::Auth for Services {
     async fn user_add(
         &self,
         mut request: Request<pb::AuthUserAddRequest>,
-    ) -> Answered<pb::AuthUserAddResponse> {
+    ) -> GrpcResult<pb::AuthUserAddResponse> {
         let asked = std::mem::take(request.get_mut());
         let hash = match asked.options {
             Some(options) if options.no_password => None,
-            _ => Some(self.hash(&request, asked.password).await?),
+            _ => Some(
+                self.hash_password_for_admin(&request, asked.password)
+                    .await?,
+            ),
         };
         let name = asked.name;
-        done!(
+        propose_and_respond!(
             self,
             request,
             AuthUserAddResponse,
@@ -203,10 +220,10 @@ impl pb::auth_server::Auth for Services {
     async fn user_get(
         &self,
         request: Request<pb::AuthUserGetRequest>,
-    ) -> Answered<pb::AuthUserGetResponse> {
+    ) -> GrpcResult<pb::AuthUserGetResponse> {
         let name = &request.get_ref().name;
         let (header, roles) = self
-            .read(&request, |state, who| state.user_get(who, name))
+            .read_auth_state(&request, |state, who| state.user_get(who, name))
             .await?;
         Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
     }
@@ -214,9 +231,9 @@ impl pb::auth_server::Auth for Services {
     async fn user_list(
         &self,
         request: Request<pb::AuthUserListRequest>,
-    ) -> Answered<pb::AuthUserListResponse> {
+    ) -> GrpcResult<pb::AuthUserListResponse> {
         let (header, users) = self
-            .read(&request, |state, who| state.user_list(who))
+            .read_auth_state(&request, |state, who| state.user_list(who))
             .await?;
         Ok(Response::new(pb::AuthUserListResponse { header, users }))
     }
@@ -224,19 +241,20 @@ impl pb::auth_server::Auth for Services {
     async fn user_change_password(
         &self,
         mut request: Request<pb::AuthUserChangePasswordRequest>,
-    ) -> Answered<pb::AuthUserChangePasswordResponse> {
+    ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
         let asked = std::mem::take(request.get_mut());
         let hash = if asked.password.is_empty() {
-            self.only_admin(&request).await?;
+            self.require_admin_linearized(&request).await?;
             // As etcd: a hash that the client made, or none, which no password matches.
             STANDARD
                 .decode(asked.hashed_password)
-                .map_err(|_| no_password())?
+                .map_err(|_| no_password_user_error())?
         } else {
-            self.hash(&request, asked.password).await?
+            self.hash_password_for_admin(&request, asked.password)
+                .await?
         };
         let name = asked.name;
-        done!(
+        propose_and_respond!(
             self,
             request,
             AuthUserChangePasswordResponse,
@@ -247,10 +265,10 @@ impl pb::auth_server::Auth for Services {
     async fn role_get(
         &self,
         request: Request<pb::AuthRoleGetRequest>,
-    ) -> Answered<pb::AuthRoleGetResponse> {
+    ) -> GrpcResult<pb::AuthRoleGetResponse> {
         let name = &request.get_ref().role;
         let (header, permissions) = self
-            .read(&request, |state, who| state.role_get(who, name))
+            .read_auth_state(&request, |state, who| state.role_get(who, name))
             .await?;
         let perm = permissions.into_iter().map(Into::into).collect();
         Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
@@ -259,9 +277,9 @@ impl pb::auth_server::Auth for Services {
     async fn role_list(
         &self,
         request: Request<pb::AuthRoleListRequest>,
-    ) -> Answered<pb::AuthRoleListResponse> {
+    ) -> GrpcResult<pb::AuthRoleListResponse> {
         let (header, roles) = self
-            .read(&request, |state, who| state.role_list(who))
+            .read_auth_state(&request, |state, who| state.role_list(who))
             .await?;
         Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
     }
@@ -269,18 +287,18 @@ impl pb::auth_server::Auth for Services {
     async fn role_grant_permission(
         &self,
         mut request: Request<pb::AuthRoleGrantPermissionRequest>,
-    ) -> Answered<pb::AuthRoleGrantPermissionResponse> {
+    ) -> GrpcResult<pb::AuthRoleGrantPermissionResponse> {
         let asked = std::mem::take(request.get_mut());
         let Some(permission) = asked.perm else {
-            self.only_admin(&request).await?;
+            self.require_admin_linearized(&request).await?;
             return Err(EtcdError::PermissionNotGiven.into());
         };
         let Ok(permission) = Permission::try_from(permission) else {
-            self.only_admin(&request).await?;
+            self.require_admin_linearized(&request).await?;
             return Err(EtcdError::InvalidAuthMgmt.into());
         };
         let role = asked.name;
-        done!(
+        propose_and_respond!(
             self,
             request,
             AuthRoleGrantPermissionResponse,

@@ -6,13 +6,13 @@ use std::ops::ControlFlow;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Method, Request, StatusCode, header};
 
-use super::Services;
-use super::front::Answer;
-use super::gateway::text;
+use super::EtcdServices;
+use super::front::ServiceResponse;
+use super::gateway::text_response;
 use crate::tls::PeerInfo;
 
 /// The headers that allow a page to read an answer.
-const ALLOWED: [(header::HeaderName, &str); 2] = [
+const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
     (
         header::ACCESS_CONTROL_ALLOW_METHODS,
         "POST, GET, OPTIONS, PUT, DELETE",
@@ -24,19 +24,22 @@ const ALLOWED: [(header::HeaderName, &str); 2] = [
 ];
 
 /// The origin whose pages may read the answer.
-pub struct Origin(Option<HeaderValue>);
+pub struct AllowedCorsOrigin(Option<HeaderValue>);
 
-impl Services {
+impl EtcdServices {
     /// Decides who may read the answer to a request, or what is answered instead.
-    pub(super) fn admit(&self, request: &Request<Body>) -> ControlFlow<Answer, Origin> {
+    pub(super) fn check_host_and_origin(
+        &self,
+        request: &Request<Body>,
+    ) -> ControlFlow<ServiceResponse, AllowedCorsOrigin> {
         let config = self.node.config();
         let peer = request.extensions().get::<PeerInfo>();
         if peer.is_none_or(|peer| !peer.encrypted) {
-            let host = host(request);
-            if !allows(&config.hosts, &host) {
-                return ControlFlow::Break(text(
+            let host = extract_host_name(request);
+            if !is_in_allowlist(&config.hosts, &host) {
+                return ControlFlow::Break(text_response(
                     StatusCode::MISDIRECTED_REQUEST,
-                    unknown_host(&host),
+                    format_unknown_host_error(&host),
                 ));
             }
         } else if config.client_tls.client_auth
@@ -46,53 +49,56 @@ impl Services {
         {
             let ignored = "CommonName of client sending a request against gateway will be ignored \
                            and not used as expected\n";
-            return ControlFlow::Break(text(StatusCode::BAD_REQUEST, ignored));
+            return ControlFlow::Break(text_response(StatusCode::BAD_REQUEST, ignored));
         }
         let page = request.headers().contains_key(header::ORIGIN);
         if page && config.origins.is_empty() && request.method() != Method::GET {
             // Refuse the request, because it would have an effect even if the page may not read the
             // answer.
             let refused = "no page may use this store: name those that may with --cors\n";
-            return ControlFlow::Break(text(StatusCode::FORBIDDEN, refused));
+            return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, refused));
         }
-        let origin = Origin::of(request, &config.origins);
+        let origin = AllowedCorsOrigin::from_request(request, &config.origins);
         if request.method() == Method::OPTIONS {
-            return ControlFlow::Break(origin.told(Answer::new(Body::empty())));
+            return ControlFlow::Break(
+                origin.add_cors_headers(ServiceResponse::new(Body::empty())),
+            );
         }
         ControlFlow::Continue(origin)
     }
 }
 
-impl Origin {
+impl AllowedCorsOrigin {
     /// The origin of a request, if it is one of `allowed`.
-    fn of(request: &Request<Body>, allowed: &[String]) -> Self {
-        if allows(allowed, "*") {
+    fn from_request(request: &Request<Body>, allowed: &[String]) -> Self {
+        if is_in_allowlist(allowed, "*") {
             return Self(Some(HeaderValue::from_static("*")));
         }
         let origin = request.headers().get(header::ORIGIN);
         let known = |origin: &&HeaderValue| {
             let origin = origin.to_str();
-            origin.is_ok_and(|origin| allows(allowed, origin))
+            origin.is_ok_and(|origin| is_in_allowlist(allowed, origin))
         };
         Self(origin.filter(known).cloned())
     }
 
-    pub(super) fn told(self, mut answer: Answer) -> Answer {
+    pub(super) fn add_cors_headers(self, mut answer: ServiceResponse) -> ServiceResponse {
         if let Some(origin) = self.0 {
             let headers = answer.headers_mut();
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-            headers.extend(ALLOWED.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            headers
+                .extend(CORS_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
         }
         answer
     }
 }
 
 /// Whether it is in a list, in which `*` is everything.
-fn allows(list: &[String], what: &str) -> bool {
+fn is_in_allowlist(list: &[String], what: &str) -> bool {
     list.iter().any(|one| one == "*" || one == what)
 }
 
-fn host(request: &Request<Body>) -> String {
+fn extract_host_name(request: &Request<Body>) -> String {
     let named = request.headers().get(header::HOST);
     let named = named.and_then(|host| host.to_str().ok()?.parse().ok());
     let host = request.uri().authority().cloned().or(named);
@@ -101,7 +107,7 @@ fn host(request: &Request<Body>) -> String {
 }
 
 /// etcd's words (`errCVE20185702`).
-fn unknown_host(host: &str) -> String {
+fn format_unknown_host_error(host: &str) -> String {
     format!(
         "
 etcd received your request, but the Host header was unrecognized.

@@ -2,18 +2,18 @@
 
 use tonic::{Request, Response};
 
-use super::{Answered, Services};
+use super::{EtcdServices, GrpcResult};
 use crate::peer::MemberChange;
-use crate::{EtcdError, Member, MemberId};
+use crate::{EtcdError, MemberId, RaftMember};
 use netpipe_store::proto::etcdserverpb as pb;
 
 #[tonic::async_trait]
-impl pb::cluster_server::Cluster for Services {
+impl pb::cluster_server::Cluster for EtcdServices {
     async fn member_add(
         &self,
         request: Request<pb::MemberAddRequest>,
-    ) -> Answered<pb::MemberAddResponse> {
-        self.admin(&request).await?;
+    ) -> GrpcResult<pb::MemberAddResponse> {
+        self.require_admin(&request).await?;
         let pb::MemberAddRequest {
             peer_ur_ls,
             is_learner,
@@ -25,33 +25,33 @@ impl pb::cluster_server::Cluster for Services {
             peer_urls: peer_ur_ls,
             learner: is_learner,
         };
-        let (id, members) = self.node.ask_change(change).await?;
+        let (id, members) = self.node.request_membership_change(change).await?;
         let added = members.iter().find(|(member, _)| *member == id);
         Ok(Response::new(pb::MemberAddResponse {
-            header: self.header(0),
-            member: added.cloned().map(to_proto),
-            members: all(members),
+            header: self.response_header(0),
+            member: added.cloned().map(member_to_proto),
+            members: members_to_proto(members),
         }))
     }
 
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
-    ) -> Answered<pb::MemberRemoveResponse> {
-        self.admin(&request).await?;
+    ) -> GrpcResult<pb::MemberRemoveResponse> {
+        self.require_admin(&request).await?;
         let change = MemberChange::Remove(request.into_inner().id);
-        let (_, members) = self.node.ask_change(change).await?;
+        let (_, members) = self.node.request_membership_change(change).await?;
         Ok(Response::new(pb::MemberRemoveResponse {
-            header: self.header(0),
-            members: all(members),
+            header: self.response_header(0),
+            members: members_to_proto(members),
         }))
     }
 
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
-    ) -> Answered<pb::MemberUpdateResponse> {
-        self.admin(&request).await?;
+    ) -> GrpcResult<pb::MemberUpdateResponse> {
+        self.require_admin(&request).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         // Check the member first, and then the change.
         if !self.node.members().iter().any(|(member, _)| *member == id) {
@@ -59,47 +59,47 @@ impl pb::cluster_server::Cluster for Services {
         }
         let peer_urls = peer_ur_ls;
         let change = MemberChange::Update { id, peer_urls };
-        let (_, members) = self.node.ask_change(change).await?;
+        let (_, members) = self.node.request_membership_change(change).await?;
         Ok(Response::new(pb::MemberUpdateResponse {
-            header: self.header(0),
-            members: all(members),
+            header: self.response_header(0),
+            members: members_to_proto(members),
         }))
     }
 
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
-    ) -> Answered<pb::MemberListResponse> {
+    ) -> GrpcResult<pb::MemberListResponse> {
         if request.get_ref().linearizable {
-            self.node.linearized().await?;
+            self.node.wait_for_linearizable_state().await?;
         }
-        let who = self.identify(&request).await?;
-        self.auth().state().check_identified(&who)?;
+        let who = self.identify_user(&request).await?;
+        self.auth().state().check_authenticated(&who)?;
         Ok(Response::new(pb::MemberListResponse {
-            header: self.header(0),
-            members: all(self.node.members()),
+            header: self.response_header(0),
+            members: members_to_proto(self.node.members()),
         }))
     }
 
     async fn member_promote(
         &self,
         request: Request<pb::MemberPromoteRequest>,
-    ) -> Answered<pb::MemberPromoteResponse> {
-        self.admin(&request).await?;
+    ) -> GrpcResult<pb::MemberPromoteResponse> {
+        self.require_admin(&request).await?;
         let change = MemberChange::Promote(request.into_inner().id);
-        let (_, members) = self.node.ask_change(change).await?;
+        let (_, members) = self.node.request_membership_change(change).await?;
         Ok(Response::new(pb::MemberPromoteResponse {
-            header: self.header(0),
-            members: all(members),
+            header: self.response_header(0),
+            members: members_to_proto(members),
         }))
     }
 }
 
-fn all(members: Vec<(MemberId, Member)>) -> Vec<pb::Member> {
-    members.into_iter().map(to_proto).collect()
+fn members_to_proto(members: Vec<(MemberId, RaftMember)>) -> Vec<pb::Member> {
+    members.into_iter().map(member_to_proto).collect()
 }
 
-fn to_proto((id, member): (MemberId, Member)) -> pb::Member {
+fn member_to_proto((id, member): (MemberId, RaftMember)) -> pb::Member {
     pb::Member {
         id,
         name: member.name,

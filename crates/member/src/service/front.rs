@@ -14,57 +14,57 @@ use tonic::{Code, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-use super::gateway::Gateway;
-use super::metrics::{Calls, Method};
-use super::require_leader::needs_leader;
-use super::{Services, http as plain};
+use super::gateway::JsonGateway;
+use super::metrics::{GrpcCallCounters, GrpcMethodCounters};
+use super::require_leader::has_require_leader_header;
+use super::{EtcdServices, http as plain_http};
 use crate::EtcdError;
-use crate::error::Checked;
+use crate::error::EtcdResult;
 use netpipe_store::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 
-pub type Answer = http::Response<Body>;
+pub type ServiceResponse = http::Response<Body>;
 
 /// All services of a member behind one address. Clones are of one.
 #[derive(Clone)]
-pub struct Front(Arc<Parts>);
+pub struct MemberRequestRouter(Arc<RouterServices>);
 
-struct Parts {
-    services: Services,
-    gateway: Gateway,
-    kv: pb::kv_server::KvServer<Services>,
-    watch: pb::watch_server::WatchServer<Services>,
-    auth: pb::auth_server::AuthServer<Services>,
-    lease: pb::lease_server::LeaseServer<Services>,
-    cluster: pb::cluster_server::ClusterServer<Services>,
-    maintenance: pb::maintenance_server::MaintenanceServer<Services>,
-    lock: v3lockpb::lock_server::LockServer<Services>,
-    election: v3electionpb::election_server::ElectionServer<Services>,
+struct RouterServices {
+    services: EtcdServices,
+    gateway: JsonGateway,
+    kv: pb::kv_server::KvServer<EtcdServices>,
+    watch: pb::watch_server::WatchServer<EtcdServices>,
+    auth: pb::auth_server::AuthServer<EtcdServices>,
+    lease: pb::lease_server::LeaseServer<EtcdServices>,
+    cluster: pb::cluster_server::ClusterServer<EtcdServices>,
+    maintenance: pb::maintenance_server::MaintenanceServer<EtcdServices>,
+    lock: v3lockpb::lock_server::LockServer<EtcdServices>,
+    election: v3electionpb::election_server::ElectionServer<EtcdServices>,
     /// Any answer proves that the member serves.
     health: HealthServer<HealthService>,
 }
 
-macro_rules! served {
+macro_rules! build_grpc_service {
     ($server:path, $services:expr) => {
-        <$server>::new($services.clone()).max_decoding_message_size($services.longest_message())
+        <$server>::new($services.clone()).max_decoding_message_size($services.max_message_bytes())
     };
 }
 
-impl Front {
-    pub fn new(services: &Services) -> netpipe_base::Result<Self> {
-        Ok(Self(Arc::new(Parts {
-            gateway: Gateway::new()?,
-            kv: served!(pb::kv_server::KvServer<Services>, services),
-            watch: served!(pb::watch_server::WatchServer<Services>, services),
-            auth: served!(pb::auth_server::AuthServer<Services>, services),
-            lease: served!(pb::lease_server::LeaseServer<Services>, services),
-            cluster: served!(pb::cluster_server::ClusterServer<Services>, services),
-            maintenance: served!(
-                pb::maintenance_server::MaintenanceServer<Services>,
+impl MemberRequestRouter {
+    pub fn new(services: &EtcdServices) -> netpipe_base::Result<Self> {
+        Ok(Self(Arc::new(RouterServices {
+            gateway: JsonGateway::new()?,
+            kv: build_grpc_service!(pb::kv_server::KvServer<EtcdServices>, services),
+            watch: build_grpc_service!(pb::watch_server::WatchServer<EtcdServices>, services),
+            auth: build_grpc_service!(pb::auth_server::AuthServer<EtcdServices>, services),
+            lease: build_grpc_service!(pb::lease_server::LeaseServer<EtcdServices>, services),
+            cluster: build_grpc_service!(pb::cluster_server::ClusterServer<EtcdServices>, services),
+            maintenance: build_grpc_service!(
+                pb::maintenance_server::MaintenanceServer<EtcdServices>,
                 services
             ),
-            lock: served!(v3lockpb::lock_server::LockServer<Services>, services),
-            election: served!(
-                v3electionpb::election_server::ElectionServer<Services>,
+            lock: build_grpc_service!(v3lockpb::lock_server::LockServer<EtcdServices>, services),
+            election: build_grpc_service!(
+                v3electionpb::election_server::ElectionServer<EtcdServices>,
                 services
             ),
             health: HealthServer::new(HealthService::from_health_reporter(HealthReporter::new())),
@@ -72,23 +72,26 @@ impl Front {
         })))
     }
 
-    fn longest_message(&self) -> usize {
-        self.0.services.longest_message()
+    fn max_message_bytes(&self) -> usize {
+        self.0.services.max_message_bytes()
     }
 
-    pub fn grpc(&self, request: http::Request<Body>) -> Counted {
+    pub fn dispatch_grpc(&self, request: http::Request<Body>) -> MeteredGrpcCall {
         let parts = &*self.0;
         let calls = &parts.services.calls;
         let path = request.uri().path();
-        let method = calls.method(path);
+        let method = calls.find_method(path);
         let service = path.get(1..).unwrap_or_default().split('/').next();
         let streams = method.as_ref().is_some_and(|method| method.streams);
-        let led = streams && needs_leader(request.headers());
-        if let Err(refused) = parts.services.check_call(path, request.headers()) {
+        let led = streams && has_require_leader_header(request.headers());
+        if let Err(refused) = parts
+            .services
+            .check_leader_and_learner(path, request.headers())
+        {
             let answer = Status::from(refused).into_http();
-            return Counted::new(Box::pin(ready(Ok(answer))), method);
+            return MeteredGrpcCall::new(Box::pin(ready(Ok(answer))), method);
         }
-        let inner: BoxFuture<Answer, Infallible> = match service {
+        let inner: BoxFuture<ServiceResponse, Infallible> = match service {
             Some("etcdserverpb.KV") => parts.kv.clone().call(request),
             Some("etcdserverpb.Watch") => parts.watch.clone().call(request),
             Some("etcdserverpb.Auth") => parts.auth.clone().call(request),
@@ -98,27 +101,27 @@ impl Front {
             Some("v3lockpb.Lock") => parts.lock.clone().call(request),
             Some("v3electionpb.Election") => parts.election.clone().call(request),
             Some("grpc.health.v1.Health") => parts.health.clone().call(request),
-            _ => Box::pin(ready(Ok(unknown_service(path).into_http()))),
+            _ => Box::pin(ready(Ok(unknown_service_error(path).into_http()))),
         };
         if led {
             let services = parts.services.clone();
-            return Counted::new(
-                Box::pin(async move { services.require_leader(inner).await }),
+            return MeteredGrpcCall::new(
+                Box::pin(async move { services.end_stream_on_leader_loss(inner).await }),
                 method,
             );
         }
-        Counted::new(inner, method)
+        MeteredGrpcCall::new(inner, method)
     }
 }
 
-impl Services {
+impl EtcdServices {
     /// Refuses a call that demands a leader while there is none, and what a learner does not
     /// answer (etcd: `newUnaryInterceptor`, `newStreamInterceptor`).
-    fn check_call(&self, path: &str, head: &http::HeaderMap) -> Checked {
-        if needs_leader(head) && self.node.leader().is_none() {
+    fn check_leader_and_learner(&self, path: &str, head: &http::HeaderMap) -> EtcdResult {
+        if has_require_leader_header(head) && self.node.leader().is_none() {
             return Err(EtcdError::NoLeader);
         }
-        if self.is_learner() && !LEARNER_ANSWERS.contains(&path) {
+        if self.is_learner() && !LEARNER_ALLOWED_METHODS.contains(&path) {
             return Err(EtcdError::NotSupportedForLearner);
         }
         Ok(())
@@ -126,48 +129,48 @@ impl Services {
 }
 
 /// The calls that a learner answers; of range requests, only those that need not be up to date.
-const LEARNER_ANSWERS: [&str; 3] = [
+const LEARNER_ALLOWED_METHODS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
 ];
 
 /// grpc-go's answer for an unknown service.
-fn unknown_service(path: &str) -> Status {
+fn unknown_service_error(path: &str) -> Status {
     let service = path.trim_start_matches('/').split('/').next();
     Status::unimplemented(format!("unknown service {}", service.unwrap_or_default()))
 }
 
-impl Service<http::Request<Body>> for Front {
-    type Response = Answer;
+impl Service<http::Request<Body>> for MemberRequestRouter {
+    type Response = ServiceResponse;
     type Error = Infallible;
-    type Future = Reply;
+    type Future = RouterResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Reply {
+    fn call(&mut self, request: http::Request<Body>) -> RouterResponseFuture {
         if is_grpc(&request) {
-            return Reply::Grpc(self.grpc(request));
+            return RouterResponseFuture::Grpc(self.dispatch_grpc(request));
         }
         let front = self.clone();
-        Reply::Plain(Box::pin(async move {
+        RouterResponseFuture::Plain(Box::pin(async move {
             let parts = &*front.0;
-            let origin = match parts.services.admit(&request) {
+            let origin = match parts.services.check_host_and_origin(&request) {
                 ControlFlow::Continue(origin) => origin,
                 ControlFlow::Break(answer) => return answer,
             };
             let path = request.uri().path();
-            origin.told(
+            origin.add_cors_headers(
                 if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
                     parts
                         .gateway
-                        .answer(&front, front.longest_message(), request)
+                        .handle_request(&front, front.max_message_bytes(), request)
                         .await
                 } else {
                     let (head, _) = request.into_parts();
-                    plain::answer(&parts.services, &head).await
+                    plain_http::handle_request(&parts.services, &head).await
                 },
             )
         }))
@@ -181,13 +184,13 @@ pub fn is_grpc(request: &http::Request<Body>) -> bool {
         && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-pub enum Reply {
-    Grpc(Counted),
-    Plain(Pin<Box<dyn Future<Output = Answer> + Send>>),
+pub enum RouterResponseFuture {
+    Grpc(MeteredGrpcCall),
+    Plain(Pin<Box<dyn Future<Output = ServiceResponse> + Send>>),
 }
 
-impl Future for Reply {
-    type Output = Result<Answer, Infallible>;
+impl Future for RouterResponseFuture {
+    type Output = Result<ServiceResponse, Infallible>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.get_mut() {
@@ -198,22 +201,25 @@ impl Future for Reply {
 }
 
 /// A call whose end is counted, and whose errors are in the words of etcd's gRPC library.
-pub struct Counted {
-    inner: BoxFuture<Answer, Infallible>,
-    method: Option<Arc<Method>>,
+pub struct MeteredGrpcCall {
+    inner: BoxFuture<ServiceResponse, Infallible>,
+    method: Option<Arc<GrpcMethodCounters>>,
 }
 
-impl Counted {
-    fn new(inner: BoxFuture<Answer, Infallible>, method: Option<Arc<Method>>) -> Self {
+impl MeteredGrpcCall {
+    fn new(
+        inner: BoxFuture<ServiceResponse, Infallible>,
+        method: Option<Arc<GrpcMethodCounters>>,
+    ) -> Self {
         if let Some(method) = &method {
-            method.started();
+            method.record_started();
         }
         Self { inner, method }
     }
 }
 
-impl Future for Counted {
-    type Output = Result<Answer, Infallible>;
+impl Future for MeteredGrpcCall {
+    type Output = Result<ServiceResponse, Infallible>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
@@ -223,7 +229,7 @@ impl Future for Counted {
         let code = if answer.headers().contains_key(Status::GRPC_STATUS) {
             let status = Status::from_header_map(answer.headers());
             status.map_or(Code::Unknown, |status| {
-                let (code, worded) = (status.code(), in_etcds_words(&status));
+                let (code, worded) = (status.code(), translate_too_large_error(&status));
                 if let Some(worded) = worded {
                     answer = worded.into_http();
                     return Code::ResourceExhausted;
@@ -235,9 +241,10 @@ impl Future for Counted {
         };
         match this.method.take() {
             Some(method) if code == Code::Ok && method.streams => {
-                answer = answer.map(|body| Body::new(Calls::until_its_end(body, method)));
+                answer = answer
+                    .map(|body| Body::new(GrpcCallCounters::wrap_in_metered_body(body, method)));
             }
-            Some(method) => method.handled(code),
+            Some(method) => method.record_handled(code),
             None => {}
         }
         Poll::Ready(Ok(answer))
@@ -245,7 +252,7 @@ impl Future for Counted {
 }
 
 /// A message that is too long: grpc-go has another code and text for it than tonic.
-pub fn in_etcds_words(status: &Status) -> Option<Status> {
+pub fn translate_too_large_error(status: &Status) -> Option<Status> {
     let text = status
         .message()
         .strip_prefix("Error, decoded message length too large: found ")?;

@@ -9,47 +9,49 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
-use super::front::Answer;
-use super::gateway::{self, text};
-use super::{CLUSTER_VERSION, Services, VERSION};
+use super::front::ServiceResponse;
+use super::gateway::{self, text_response};
+use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices};
 use crate::machine::AlarmKind;
 
-pub async fn answer(services: &Services, request: &Parts) -> Answer {
+pub async fn handle_request(services: &EtcdServices, request: &Parts) -> ServiceResponse {
     let path = request.uri.path();
-    let query = Query::of(request);
+    let query = HealthQueryParams::from_request(request);
     let check = path.split('/').nth(2);
     match path {
         "/health" | "/version" | "/metrics" | "/livez" | "/readyz"
             if request.method != Method::GET =>
         {
-            let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            let mut answer = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             let get = header::HeaderValue::from_static("GET");
             answer.headers_mut().insert(header::ALLOW, get);
             answer
         }
-        "/health" => health(services, &query).await,
-        "/version" => version(services),
-        "/metrics" => text(StatusCode::OK, services.metrics()),
-        "/livez" => checks(services, &["serializable_read"], &query).await,
-        "/readyz" => checks(services, &READY, &query).await,
+        "/health" => handle_health_request(services, &query).await,
+        "/version" => version_response(services),
+        "/metrics" => text_response(StatusCode::OK, services.format_metrics()),
+        "/livez" => handle_livez_or_readyz(services, &["serializable_read"], &query).await,
+        "/readyz" => handle_livez_or_readyz(services, &READINESS_CHECKS, &query).await,
         _ if path.starts_with("/livez/") && check == Some("serializable_read") => {
-            checks(services, &["serializable_read"], &query).await
+            handle_livez_or_readyz(services, &["serializable_read"], &query).await
         }
-        _ if path.starts_with("/readyz/") && check.is_some_and(|name| READY.contains(&name)) => {
-            checks(services, &[check.unwrap_or_default()], &query).await
+        _ if path.starts_with("/readyz/")
+            && check.is_some_and(|name| READINESS_CHECKS.contains(&name)) =>
+        {
+            handle_livez_or_readyz(services, &[check.unwrap_or_default()], &query).await
         }
-        _ => nothing(),
+        _ => not_found_response(),
     }
 }
 
 /// A port for health and metrics alone (etcd: `--listen-metrics-urls`).
 #[derive(Clone)]
-pub struct Monitored(pub Services);
+pub struct MetricsPortService(pub EtcdServices);
 
-impl Service<Request<Body>> for Monitored {
-    type Response = Answer;
+impl Service<Request<Body>> for MetricsPortService {
+    type Response = ServiceResponse;
     type Error = Infallible;
-    type Future = BoxFuture<Answer, Infallible>;
+    type Future = BoxFuture<ServiceResponse, Infallible>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -60,32 +62,32 @@ impl Service<Request<Body>> for Monitored {
         Box::pin(async move {
             let (head, _) = request.into_parts();
             Ok(match head.uri.path() {
-                "/version" => nothing(),
-                _ => answer(&services, &head).await,
+                "/version" => not_found_response(),
+                _ => handle_request(&services, &head).await,
             })
         })
     }
 }
 
-fn nothing() -> Answer {
-    text(StatusCode::NOT_FOUND, "404 page not found\n")
+fn not_found_response() -> ServiceResponse {
+    text_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-const READY: [&str; 4] = [
+const READINESS_CHECKS: [&str; 4] = [
     "data_corruption",
     "serializable_read",
     "linearizable_read",
     "non_learner",
 ];
 
-struct Query<'a> {
+struct HealthQueryParams<'a> {
     excluded: Vec<&'a str>,
     serializable: bool,
     verbose: bool,
 }
 
-impl<'a> Query<'a> {
-    fn of(request: &'a Parts) -> Self {
+impl<'a> HealthQueryParams<'a> {
+    fn from_request(request: &'a Parts) -> Self {
         let fields: Vec<(&str, &str)> = request
             .uri
             .query()
@@ -105,20 +107,26 @@ impl<'a> Query<'a> {
     }
 }
 
-async fn health(services: &Services, query: &Query<'_>) -> Answer {
-    let outcome = healthy(services, query).await;
-    services.counts.healthy(outcome.is_ok());
+async fn handle_health_request(
+    services: &EtcdServices,
+    query: &HealthQueryParams<'_>,
+) -> ServiceResponse {
+    let outcome = check_health(services, query).await;
+    services.counts.record_result(outcome.is_ok());
     match outcome {
-        Ok(()) => text(StatusCode::OK, r#"{"health":"true","reason":""}"#),
+        Ok(()) => text_response(StatusCode::OK, r#"{"health":"true","reason":""}"#),
         Err(reason) => {
             let body = json!({ "health": "false", "reason": reason });
-            text(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"))
+            text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"))
         }
     }
 }
 
-async fn healthy(services: &Services, query: &Query<'_>) -> Result<(), String> {
-    for alarm in services.node.machine().alarms() {
+async fn check_health(
+    services: &EtcdServices,
+    query: &HealthQueryParams<'_>,
+) -> Result<(), String> {
+    for alarm in services.node.state_machine().alarms() {
         let name = alarm_name(alarm.kind);
         if !query.excluded.contains(&name) {
             return Err(format!("ALARM {name}"));
@@ -127,15 +135,15 @@ async fn healthy(services: &Services, query: &Query<'_>) -> Result<(), String> {
     if !query.serializable && services.node.leader().is_none() {
         return Err("RAFT NO LEADER".into());
     }
-    read(services, query.serializable)
+    check_store_readable(services, query.serializable)
         .await
         .map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
-async fn read(services: &Services, serializable: bool) -> Result<(), String> {
-    let machine = services.at_least(serializable).await;
+async fn check_store_readable(services: &EtcdServices, serializable: bool) -> Result<(), String> {
+    let machine = services.state_machine_for_read(serializable).await;
     let machine = machine.map_err(|error| error.text().to_owned())?;
-    let read = machine.read(|reader| Ok(reader.revision()));
+    let read = machine.with_reader(|reader| Ok(reader.revision()));
     read.map(drop).map_err(|error| error.to_string())
 }
 
@@ -146,11 +154,15 @@ pub fn alarm_name(kind: AlarmKind) -> &'static str {
     }
 }
 
-async fn checks(services: &Services, names: &[&str], query: &Query<'_>) -> Answer {
+async fn handle_livez_or_readyz(
+    services: &EtcdServices,
+    names: &[&str],
+    query: &HealthQueryParams<'_>,
+) -> ServiceResponse {
     let mut reason = String::new();
     let mut failed = false;
     for name in names.iter().filter(|name| !query.excluded.contains(name)) {
-        match check(services, name).await {
+        match run_named_health_check(services, name).await {
             Ok(()) => reason.push_str(&format!("[+]{name} ok\n")),
             Err(error) => {
                 failed = true;
@@ -159,18 +171,18 @@ async fn checks(services: &Services, names: &[&str], query: &Query<'_>) -> Answe
         }
     }
     if failed {
-        return text(StatusCode::SERVICE_UNAVAILABLE, reason + "\n");
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, reason + "\n");
     }
     if !query.verbose {
         reason.clear();
     }
-    text(StatusCode::OK, reason + "ok\n")
+    text_response(StatusCode::OK, reason + "ok\n")
 }
 
-async fn check(services: &Services, name: &str) -> Result<(), String> {
+async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(), String> {
     match name {
         "data_corruption" => {
-            let alarms = services.node.machine().alarms();
+            let alarms = services.node.state_machine().alarms();
             let corrupt = alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
             if corrupt {
                 Err("alarm activated: CORRUPT".into())
@@ -180,18 +192,18 @@ async fn check(services: &Services, name: &str) -> Result<(), String> {
         }
         "non_learner" if services.is_learner() => Err("not supported for learner".into()),
         "non_learner" => Ok(()),
-        "linearizable_read" => read(services, false).await,
-        _ => read(services, true).await,
+        "linearizable_read" => check_store_readable(services, false).await,
+        _ => check_store_readable(services, true).await,
     }
 }
 
-fn version(services: &Services) -> Answer {
+fn version_response(services: &EtcdServices) -> ServiceResponse {
     let decided = services.node.leader().is_some();
     let cluster = if decided {
         CLUSTER_VERSION
     } else {
         "not_decided"
     };
-    let body = format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{cluster}"}}"#);
-    gateway::json(StatusCode::OK, body)
+    let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{cluster}"}}"#);
+    gateway::json_response(StatusCode::OK, body)
 }

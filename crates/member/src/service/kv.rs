@@ -3,56 +3,59 @@
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::{Answered, Services};
-use crate::auth::Access;
-use crate::error::Checked;
-use crate::machine::Machine;
-use crate::{Change, Command, EtcdError, Identity, Outcome, Reply, figures};
+use super::{EtcdServices, GrpcResult};
+use crate::auth::PermissionType;
+use crate::error::EtcdResult;
+use crate::machine::StateMachine;
+use crate::{
+    ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateChange, UserIdentity, figures,
+};
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::proto::etcdserverpb::request_op::Request as Asked;
+use netpipe_store::proto::etcdserverpb::request_op::Request as OpRequest;
 use netpipe_store::state::check_txn;
 use netpipe_store::{
     DeleteRequest, Op, OpResponse, PutRequest, RangeRequest, RangeResponse, Txn, TxnResponse,
 };
 
 /// The overhead of a request in the log: at most that of etcd's `InternalRaftRequest`.
-const FRAME_BYTES: usize = 24;
+const RAFT_REQUEST_OVERHEAD_BYTES: usize = 24;
 
 /// The overhead of a key besides itself and its value (etcd: `kvOverhead`).
-const KV_BYTES: usize = 256;
+const KV_OVERHEAD_BYTES: usize = 256;
 
 #[tonic::async_trait]
-impl pb::kv_server::Kv for Services {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Answered<pb::RangeResponse> {
+impl pb::kv_server::Kv for EtcdServices {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
         if request.get_ref().key.is_empty() {
             return Err(EtcdError::EmptyKey.into());
         }
-        let who = self.identify(&request).await?;
+        let who = self.identify_user(&request).await?;
         let range = RangeRequest::try_from(request.into_inner()).map_err(EtcdError::from)?;
         if !range.serializable && self.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
-        let found = self.get(&who, &range).await?;
-        let header = self.header(found.revision);
+        let found = self.read_range(&who, &range).await?;
+        let header = self.response_header(found.revision);
         Ok(Response::new(pb::RangeResponse {
             header,
             ..found.into()
         }))
     }
 
-    async fn put(&self, request: Request<pb::PutRequest>) -> Answered<pb::PutResponse> {
-        check_put(request.get_ref())?;
+    async fn put(&self, request: Request<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
+        validate_put_request(request.get_ref())?;
         let bytes = request.get_ref().key.len() + request.get_ref().value.len();
-        self.check_size(bytes)?;
-        self.check_room(KV_BYTES + bytes).await?;
-        let who = self.identify(&request).await?;
+        self.check_request_size(bytes)?;
+        self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + bytes)
+            .await?;
+        let who = self.identify_user(&request).await?;
         let put = PutRequest::from(request.into_inner());
-        let (revision, done) = self.one(who, Op::Put(put)).await?;
+        let (revision, done) = self.propose_single_op(who, Op::Put(put)).await?;
         let OpResponse::Put(done) = done else {
-            return Err(out_of_place());
+            return Err(unexpected_response_error());
         };
         Ok(Response::new(pb::PutResponse {
-            header: self.header(revision),
+            header: self.response_header(revision),
             prev_kv: done.prev_kv.map(Into::into),
         }))
     }
@@ -60,46 +63,47 @@ impl pb::kv_server::Kv for Services {
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
-    ) -> Answered<pb::DeleteRangeResponse> {
+    ) -> GrpcResult<pb::DeleteRangeResponse> {
         if request.get_ref().key.is_empty() {
             return Err(EtcdError::EmptyKey.into());
         }
-        self.check_size(request.get_ref().encoded_len())?;
-        let who = self.identify(&request).await?;
+        self.check_request_size(request.get_ref().encoded_len())?;
+        let who = self.identify_user(&request).await?;
         let delete = DeleteRequest::from(request.into_inner());
-        let (revision, done) = self.one(who, Op::DeleteRange(delete)).await?;
+        let (revision, done) = self.propose_single_op(who, Op::DeleteRange(delete)).await?;
         let OpResponse::Delete(done) = done else {
-            return Err(out_of_place());
+            return Err(unexpected_response_error());
         };
-        let header = self.header(revision);
+        let header = self.response_header(revision);
         Ok(Response::new(pb::DeleteRangeResponse {
             header,
             ..done.into()
         }))
     }
 
-    async fn txn(&self, request: Request<pb::TxnRequest>) -> Answered<pb::TxnResponse> {
-        check_shape(request.get_ref(), self.node.config().max_txn_ops)?;
-        let who = self.identify(&request).await?;
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
+        validate_txn_request(request.get_ref(), self.node.config().max_txn_ops)?;
+        let who = self.identify_user(&request).await?;
         let size = request.get_ref().encoded_len();
-        let reads = Reads::of(request.get_ref());
+        let reads = TxnReadMode::from_txn(request.get_ref());
         let puts = has_put(request.get_ref());
         let txn = Txn::try_from(request.into_inner()).map_err(EtcdError::from)?;
         let (revision, done) = match reads {
-            Reads::Not => {
-                self.check_size(size)?;
+            TxnReadMode::Not => {
+                self.check_request_size(size)?;
                 if puts {
-                    self.check_room(KV_BYTES + size).await?;
+                    self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
+                        .await?;
                 }
                 check_txn(&txn).map_err(EtcdError::from)?;
-                self.transact(who, txn).await?
+                self.propose_txn(who, txn).await?
             }
             reads => {
-                self.read_only(who, txn, reads == Reads::Serializable)
+                self.run_read_only_txn(who, txn, reads == TxnReadMode::Serializable)
                     .await?
             }
         };
-        let header = self.header(revision);
+        let header = self.response_header(revision);
         Ok(Response::new(pb::TxnResponse {
             header,
             ..done.into()
@@ -109,59 +113,73 @@ impl pb::kv_server::Kv for Services {
     async fn compact(
         &self,
         request: Request<pb::CompactionRequest>,
-    ) -> Answered<pb::CompactionResponse> {
-        let who = self.admin(&request).await?;
+    ) -> GrpcResult<pb::CompactionResponse> {
+        let who = self.require_admin(&request).await?;
         let compact = request.into_inner();
-        let outcome = self.propose(who, Change::Compact(compact.revision)).await?;
+        let outcome = self
+            .propose(who, StateChange::Compact(compact.revision))
+            .await?;
         outcome.result?;
         if compact.physical {
-            let swept = self.node.machine().sweep().await;
+            let swept = self.node.state_machine().delete_compacted_rows().await;
             swept.map_err(EtcdError::internal)?;
         }
         Ok(Response::new(pb::CompactionResponse {
-            header: self.header(outcome.revision),
+            header: self.response_header(outcome.revision),
         }))
     }
 }
 
-impl Services {
+impl EtcdServices {
     /// The state to read: this member's own, or one that has all that was acknowledged.
-    pub(super) async fn at_least(&self, serializable: bool) -> Checked<&Machine> {
+    pub(super) async fn state_machine_for_read(
+        &self,
+        serializable: bool,
+    ) -> EtcdResult<&StateMachine> {
         if serializable {
-            Ok(self.node.machine())
+            Ok(self.node.state_machine())
         } else {
-            self.node.linearized().await
+            self.node.wait_for_linearizable_state().await
         }
     }
 
-    pub(super) async fn get(&self, who: &Identity, range: &RangeRequest) -> Checked<RangeResponse> {
-        figures::RANGES.add(1);
-        let machine = self.at_least(range.serializable).await?;
+    pub(super) async fn read_range(
+        &self,
+        who: &UserIdentity,
+        range: &RangeRequest,
+    ) -> EtcdResult<RangeResponse> {
+        figures::RANGE_COUNT.add(1);
+        let machine = self.state_machine_for_read(range.serializable).await?;
         let auth = machine.auth();
         if !auth.enabled() {
-            return Ok(machine.range(range).await?);
+            return Ok(machine.read_range(range).await?);
         }
         let (key, end) = (&range.key, &range.range_end);
-        auth.state().check_range(who, key, end, Access::Read)?;
-        let found = machine.range(range).await?;
-        auth.state().check_current(who)?;
+        auth.state()
+            .check_range(who, key, end, PermissionType::Read)?;
+        let found = machine.read_range(range).await?;
+        auth.state().check_auth_revision(who)?;
         Ok(found)
     }
 
     /// Finds out who asks for what only administrators may do, and refuses others.
-    pub(super) async fn admin<T>(&self, request: &Request<T>) -> Checked<Identity> {
-        let who = self.identify(request).await?;
+    pub(super) async fn require_admin<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
+        let who = self.identify_user(request).await?;
         self.auth().state().check_admin(&who)?;
         Ok(who)
     }
 
-    pub(super) async fn propose(&self, identity: Identity, change: Change) -> Checked<Outcome> {
+    pub(super) async fn propose(
+        &self,
+        identity: UserIdentity,
+        change: StateChange,
+    ) -> EtcdResult<ApplyOutcome> {
         let change = change.into();
-        self.node.propose(Command { identity, change }).await
+        self.node.propose(RaftCommand { identity, change }).await
     }
 
-    pub(super) fn check_size(&self, bytes: usize) -> Checked {
-        if bytes + FRAME_BYTES > self.node.config().max_request {
+    pub(super) fn check_request_size(&self, bytes: usize) -> EtcdResult {
+        if bytes + RAFT_REQUEST_OVERHEAD_BYTES > self.node.config().max_request {
             return Err(EtcdError::RequestTooLarge);
         }
         Ok(())
@@ -169,60 +187,67 @@ impl Services {
 
     /// Refuses what is to be stored if there is no room for it, and tells all members (etcd:
     /// `quotaAlarmer`).
-    pub(super) async fn check_room(&self, bytes: usize) -> Checked {
-        self.node.make_room(bytes).await;
-        if self.node.machine().has_room(bytes) {
+    pub(super) async fn ensure_quota_or_raise_alarm(&self, bytes: usize) -> EtcdResult {
+        self.node.compact_if_over_quota(bytes).await;
+        if self.node.state_machine().fits_quota(bytes) {
             return Ok(());
         }
         // The request is refused, whether the alarm reaches the other members or not.
-        let _ = self.node.raise_no_space().await;
+        let _ = self.node.raise_no_space_alarm().await;
         Err(EtcdError::NoSpace)
     }
 
-    async fn one(&self, who: Identity, op: Op) -> Result<(i64, OpResponse), Status> {
-        let (revision, done) = self.transact(who, Txn::all([op])).await?;
+    async fn propose_single_op(
+        &self,
+        who: UserIdentity,
+        op: Op,
+    ) -> Result<(i64, OpResponse), Status> {
+        let (revision, done) = self.propose_txn(who, Txn::unconditional([op])).await?;
         let first = done.responses.into_iter().next();
-        Ok((revision, first.ok_or_else(out_of_place)?))
+        Ok((revision, first.ok_or_else(unexpected_response_error)?))
     }
 
-    pub(super) async fn transact(
+    pub(super) async fn propose_txn(
         &self,
-        who: Identity,
+        who: UserIdentity,
         txn: Txn,
     ) -> Result<(i64, TxnResponse), Status> {
-        let outcome = self.propose(who, Change::Txn(txn)).await?;
+        let outcome = self.propose(who, StateChange::Txn(txn)).await?;
         match outcome.result? {
-            Reply::Txn(done) => Ok((outcome.revision, done)),
-            _ => Err(out_of_place()),
+            ApplyResponse::Txn(done) => Ok((outcome.revision, done)),
+            _ => Err(unexpected_response_error()),
         }
     }
 
     /// Answers a transaction that changes nothing; it enters no log.
-    async fn read_only(
+    async fn run_read_only_txn(
         &self,
-        who: Identity,
+        who: UserIdentity,
         txn: Txn,
         serializable: bool,
     ) -> Result<(i64, TxnResponse), Status> {
-        let machine = self.at_least(serializable).await?;
+        let machine = self.state_machine_for_read(serializable).await?;
         let auth = machine.auth();
         if auth.enabled() {
             auth.state().check_txn(&who, &txn, &|_| Ok(Vec::new()))?;
         }
-        let done = machine.look(&txn).await.map_err(EtcdError::from)?;
+        let done = machine
+            .run_read_only_txn(&txn)
+            .await
+            .map_err(EtcdError::from)?;
         if auth.enabled() {
-            auth.state().check_current(&who)?;
+            auth.state().check_auth_revision(&who)?;
         }
         Ok((done.revision, done))
     }
 }
 
 /// The state machine's answer is not to what was asked.
-pub(super) fn out_of_place() -> Status {
+pub(super) fn unexpected_response_error() -> Status {
     Status::internal("etcdserver: the answer does not fit the request")
 }
 
-fn check_put(put: &pb::PutRequest) -> Checked {
+fn validate_put_request(put: &pb::PutRequest) -> EtcdResult {
     if put.key.is_empty() {
         return Err(EtcdError::EmptyKey);
     }
@@ -239,15 +264,15 @@ fn check_put(put: &pb::PutRequest) -> Checked {
 fn has_put(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.any(|op| match &op.request {
-        Some(Asked::RequestPut(_)) => true,
-        Some(Asked::RequestTxn(nested)) => has_put(nested),
+        Some(OpRequest::RequestPut(_)) => true,
+        Some(OpRequest::RequestTxn(nested)) => has_put(nested),
         _ => false,
     })
 }
 
 /// Whether a transaction reads alone, and how.
 #[derive(PartialEq, Eq, Clone, Copy)]
-enum Reads {
+enum TxnReadMode {
     /// It may change something.
     Not,
     /// It is to see all that was acknowledged.
@@ -256,14 +281,14 @@ enum Reads {
     Serializable,
 }
 
-impl Reads {
+impl TxnReadMode {
     /// As etcd's `isTxnReadonly` and `isTxnSerializable`: a nested transaction counts as a change.
-    fn of(txn: &pb::TxnRequest) -> Self {
+    fn from_txn(txn: &pb::TxnRequest) -> Self {
         let mut reads = Self::Serializable;
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
-                Some(Asked::RequestRange(range)) if range.serializable => {}
-                Some(Asked::RequestRange(_)) => reads = Self::Linearizable,
+                Some(OpRequest::RequestRange(range)) if range.serializable => {}
+                Some(OpRequest::RequestRange(_)) => reads = Self::Linearizable,
                 _ => return Self::Not,
             }
         }
@@ -272,7 +297,7 @@ impl Reads {
 }
 
 /// Checks in etcd's order (`checkTxnRequest`), for the first fault is the one that is told.
-fn check_shape(txn: &pb::TxnRequest, max_ops: usize) -> Checked {
+fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
     let longest = txn
         .compare
         .len()
@@ -291,10 +316,10 @@ fn check_shape(txn: &pb::TxnRequest, max_ops: usize) -> Checked {
     };
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.try_for_each(|op| match &op.request {
-        Some(Asked::RequestRange(range)) => empty(&range.key),
-        Some(Asked::RequestPut(put)) => check_put(put),
-        Some(Asked::RequestDeleteRange(delete)) => empty(&delete.key),
-        Some(Asked::RequestTxn(nested)) => check_shape(nested, left),
+        Some(OpRequest::RequestRange(range)) => empty(&range.key),
+        Some(OpRequest::RequestPut(put)) => validate_put_request(put),
+        Some(OpRequest::RequestDeleteRange(delete)) => empty(&delete.key),
+        Some(OpRequest::RequestTxn(nested)) => validate_txn_request(nested, left),
         None => Err(EtcdError::KeyNotFound),
     })
 }

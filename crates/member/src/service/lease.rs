@@ -7,34 +7,34 @@ use futures_util::stream::try_unfold;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::front::in_etcds_words;
-use super::kv::out_of_place;
-use super::{Answered, Services};
-use crate::auth::Claim;
-use crate::error::Checked;
-use crate::{Change, EtcdError, Identity, Reply};
+use super::front::translate_too_large_error;
+use super::kv::unexpected_response_error;
+use super::{EtcdServices, GrpcResult};
+use crate::auth::RequestCredentials;
+use crate::error::EtcdResult;
+use crate::{ApplyResponse, EtcdError, StateChange, UserIdentity};
 use netpipe_store::LeaseId;
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::state::MAX_LEASE_TTL;
+use netpipe_store::state::MAX_LEASE_TTL_SECS;
 
 /// About how much room a lease takes (etcd: `leaseOverhead`).
-const LEASE_BYTES: usize = 64;
+const LEASE_OVERHEAD_BYTES: usize = 64;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl pb::lease_server::Lease for Services {
-    type LeaseKeepAliveStream = Answers<pb::LeaseKeepAliveResponse>;
+impl pb::lease_server::Lease for EtcdServices {
+    type LeaseKeepAliveStream = ResponseStream<pb::LeaseKeepAliveResponse>;
 
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,
-    ) -> Answered<pb::LeaseGrantResponse> {
-        let who = self.identify(&request).await?;
+    ) -> GrpcResult<pb::LeaseGrantResponse> {
+        let who = self.identify_user(&request).await?;
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        let (revision, granted) = self.grant(who, ttl, id).await?;
+        let (revision, granted) = self.grant_lease(who, ttl, id).await?;
         Ok(Response::new(pb::LeaseGrantResponse {
-            header: self.header(revision),
+            header: self.response_header(revision),
             id: granted.id,
             ttl: granted.ttl,
             error: String::new(),
@@ -44,29 +44,30 @@ impl pb::lease_server::Lease for Services {
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
-    ) -> Answered<pb::LeaseRevokeResponse> {
-        let who = self.identify(&request).await?;
-        let change = Change::LeaseRevoke(request.into_inner().id);
+    ) -> GrpcResult<pb::LeaseRevokeResponse> {
+        let who = self.identify_user(&request).await?;
+        let change = StateChange::LeaseRevoke(request.into_inner().id);
         let outcome = self.propose(who, change).await?;
         outcome.result?;
         Ok(Response::new(pb::LeaseRevokeResponse {
-            header: self.header(outcome.revision),
+            header: self.response_header(outcome.revision),
         }))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Answered<Self::LeaseKeepAliveStream> {
-        let claim = self.claim(&request);
+    ) -> GrpcResult<Self::LeaseKeepAliveStream> {
+        let claim = self.extract_credentials(&request);
         let state = (self.clone(), claim, request.into_inner());
         Ok(Response::new(Box::pin(try_unfold(
             state,
             |(services, claim, mut requests)| async move {
                 let asked = requests.message().await;
-                let asked = asked.map_err(|status| in_etcds_words(&status).unwrap_or(status))?;
+                let asked =
+                    asked.map_err(|status| translate_too_large_error(&status).unwrap_or(status))?;
                 let Some(asked) = asked else { return Ok(None) };
-                let answer = services.keep_alive(&claim, asked.id).await?;
+                let answer = services.renew_lease(&claim, asked.id).await?;
                 Ok(Some((answer, (services, claim, requests))))
             },
         ))))
@@ -75,20 +76,20 @@ impl pb::lease_server::Lease for Services {
     async fn lease_time_to_live(
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
-    ) -> Answered<pb::LeaseTimeToLiveResponse> {
-        let who = self.identify(&request).await?;
+    ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
+        let who = self.identify_user(&request).await?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let left = self.node.lease_time_to_live(id, keys).await?;
         let auth = self.auth();
         if auth.enabled() {
             let auth = auth.state();
-            auth.check_identified(&who)?;
+            auth.check_authenticated(&who)?;
             if keys {
                 auth.check_lease_read(&who, &left.keys)?;
-                auth.check_current(&who)?;
+                auth.check_auth_revision(&who)?;
             }
         }
-        let header = self.header(self.node.machine().revision());
+        let header = self.response_header(self.node.state_machine().revision());
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header,
             ..left.into()
@@ -98,10 +99,10 @@ impl pb::lease_server::Lease for Services {
     async fn lease_leases(
         &self,
         request: Request<pb::LeaseLeasesRequest>,
-    ) -> Answered<pb::LeaseLeasesResponse> {
-        let who = self.identify(&request).await?;
-        let machine = self.node.machine();
-        let leases = machine.leases();
+    ) -> GrpcResult<pb::LeaseLeasesResponse> {
+        let who = self.identify_user(&request).await?;
+        let machine = self.node.state_machine();
+        let leases = machine.lease_ids();
         if self.auth().enabled() {
             let mut keys = Vec::new();
             for id in &leases {
@@ -111,11 +112,11 @@ impl pb::lease_server::Lease for Services {
                 keys.extend(lease.keys);
             }
             let auth = self.auth().state();
-            auth.check_identified(&who)?;
+            auth.check_authenticated(&who)?;
             auth.check_lease_read(&who, &keys)?;
         }
         Ok(Response::new(pb::LeaseLeasesResponse {
-            header: self.header(machine.revision()),
+            header: self.response_header(machine.revision()),
             leases: leases
                 .into_iter()
                 .map(|id| pb::LeaseStatus { id })
@@ -124,27 +125,28 @@ impl pb::lease_server::Lease for Services {
     }
 }
 
-impl Services {
+impl EtcdServices {
     /// Grants a lease; an id of 0 is chosen here.
-    pub(super) async fn grant(
+    pub(super) async fn grant_lease(
         &self,
-        who: Identity,
+        who: UserIdentity,
         ttl: i64,
         id: LeaseId,
     ) -> Result<(i64, netpipe_store::LeaseGrant), Status> {
-        if ttl > MAX_LEASE_TTL {
+        if ttl > MAX_LEASE_TTL_SECS {
             return Err(EtcdError::LeaseTtlTooLarge.into());
         }
-        let ttl = ttl.max(self.shortest_ttl());
-        self.check_room(LEASE_BYTES).await?;
+        let ttl = ttl.max(self.min_ttl_secs());
+        self.ensure_quota_or_raise_alarm(LEASE_OVERHEAD_BYTES)
+            .await?;
         let chosen = id != 0;
         loop {
-            let id = if chosen { id } else { draw_id()? };
-            let change = Change::LeaseGrant { id, ttl };
+            let id = if chosen { id } else { generate_lease_id()? };
+            let change = StateChange::LeaseGrant { id, ttl };
             let outcome = self.propose(who.clone(), change).await?;
             match outcome.result {
-                Ok(Reply::Lease(granted)) => return Ok((outcome.revision, granted)),
-                Ok(_) => return Err(out_of_place()),
+                Ok(ApplyResponse::Lease(granted)) => return Ok((outcome.revision, granted)),
+                Ok(_) => return Err(unexpected_response_error()),
                 Err(EtcdError::LeaseExists) if !chosen => {}
                 Err(refused) => return Err(refused.into()),
             }
@@ -153,31 +155,31 @@ impl Services {
 
     /// How many seconds a lease lives at the least: an election must not end it (etcd:
     /// `NewServer`, `minTTL`).
-    fn shortest_ttl(&self) -> i64 {
+    fn min_ttl_secs(&self) -> i64 {
         let config = self.node.config();
         let beat = config.heartbeat.as_millis().max(1);
         let ticks = config.election.as_millis() / beat;
         let least = (3 * ticks / 2 * beat).div_ceil(1000);
-        i64::try_from(least).unwrap_or(MAX_LEASE_TTL)
+        i64::try_from(least).unwrap_or(MAX_LEASE_TTL_SECS)
     }
 
     /// Renews a lease. The header is older than the renewal: so nobody sees a lease renewed at a
     /// revision at which it was gone.
-    pub(super) async fn keep_alive(
+    pub(super) async fn renew_lease(
         &self,
-        claim: &Claim,
+        claim: &RequestCredentials,
         id: LeaseId,
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
-        let machine = self.node.machine();
-        let header = self.header(machine.revision());
+        let machine = self.node.state_machine();
+        let header = self.response_header(machine.revision());
         let auth = self.auth();
         if auth.enabled() {
-            let who = auth.identify(claim).await?;
+            let who = auth.identify_user(claim).await?;
             let lease = machine
                 .lease_time_to_live(id, true)
                 .map_err(EtcdError::from)?;
             let auth = auth.state();
-            auth.check_identified(&who)?;
+            auth.check_authenticated(&who)?;
             auth.check_lease_write(&who, &lease.keys)?;
         }
         let ttl = self.node.lease_keepalive(id).await?;
@@ -186,7 +188,7 @@ impl Services {
 }
 
 /// An id that nobody has chosen: 63 bits of the kernel's random numbers, not 0.
-fn draw_id() -> Checked<LeaseId> {
+fn generate_lease_id() -> EtcdResult<LeaseId> {
     let mut bytes = [0; 8];
     SystemRandom::new()
         .fill(&mut bytes)

@@ -2,67 +2,74 @@
 
 use tonic::{Request, Response, Status};
 
-use super::kv::out_of_place;
-use super::session::{Entry, by_creation, unknown};
-use super::{Answered, Services};
+use super::kv::unexpected_response_error;
+use super::session::{CandidateKeyGuard, build_oldest_or_newest_request, error_to_unknown_status};
+use super::{EtcdServices, GrpcResult};
 use crate::EtcdError;
 use netpipe_store::proto::v3lockpb as pb;
 use netpipe_store::{Compare, KeyValue, Op, OpResponse, RangeRequest, SortOrder, Txn};
 
 #[tonic::async_trait]
-impl pb::lock_server::Lock for Services {
-    async fn lock(&self, request: Request<pb::LockRequest>) -> Answered<pb::LockResponse> {
-        let claim = self.claim(&request);
+impl pb::lock_server::Lock for EtcdServices {
+    async fn lock(&self, request: Request<pb::LockRequest>) -> GrpcResult<pb::LockResponse> {
+        let claim = self.extract_credentials(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
-        let lease = self.session(&claim, lease).await?;
+        let lease = self.renew_or_grant_session_lease(&claim, lease).await?;
         let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
-        let owner = || Op::Range(by_creation(&name, SortOrder::Ascend));
-        let enter = Txn::when([Compare::missing(key.clone())])
+        let owner = || Op::Range(build_oldest_or_newest_request(&name, SortOrder::Ascend));
+        let enter = Txn::when([Compare::key_missing(key.clone())])
             .then([Op::put_leased(key.clone(), "", lease), owner()])
             .otherwise([Op::get(key.clone()), owner()]);
-        let (revision, done) = self.enter(&claim, enter).await?;
+        let (revision, done) = self.propose_txn_as_user(&claim, enter).await?;
         let mut responses = done.responses.into_iter();
         let created = match responses.next() {
             Some(OpResponse::Put(_)) => revision,
-            Some(own) => first(own).ok_or_else(out_of_place)?.create_revision,
-            None => return Err(out_of_place()),
+            Some(own) => {
+                first_kv_of_range(own)
+                    .ok_or_else(unexpected_response_error)?
+                    .create_revision
+            }
+            None => return Err(unexpected_response_error()),
         };
-        let entry = Entry::new(self, key, created);
-        let owner = responses.next().and_then(first);
+        let entry = CandidateKeyGuard::new(self, key, created);
+        let owner = responses.next().and_then(first_kv_of_range);
         if owner.is_none_or(|owner| owner.create_revision == created) {
-            let header = self.header(revision);
-            let key = entry.keep();
+            let header = self.response_header(revision);
+            let key = entry.disarm();
             return Ok(Response::new(pb::LockResponse { header, key }));
         }
-        self.wait_for_those_before(&claim, &name, created).await?;
+        self.wait_for_older_keys_deleted(&claim, &name, created)
+            .await?;
         // The lease may have ended while it waited.
         let own = self
-            .look(&claim, &RangeRequest::key(entry.key.clone()))
+            .read_range_as_user(&claim, &RangeRequest::for_key(entry.key.clone()))
             .await?;
         if own.kvs.is_empty() {
-            entry.keep();
+            entry.disarm();
             return Err(Status::unknown("mutex: session is expired"));
         }
         Ok(Response::new(pb::LockResponse {
-            header: self.header(own.revision),
-            key: entry.keep(),
+            header: self.response_header(own.revision),
+            key: entry.disarm(),
         }))
     }
 
-    async fn unlock(&self, request: Request<pb::UnlockRequest>) -> Answered<pb::UnlockResponse> {
-        let claim = self.claim(&request);
+    async fn unlock(&self, request: Request<pb::UnlockRequest>) -> GrpcResult<pb::UnlockResponse> {
+        let claim = self.extract_credentials(&request);
         let key = request.into_inner().key;
         if key.is_empty() {
-            return Err(unknown(&EtcdError::EmptyKey));
+            return Err(error_to_unknown_status(&EtcdError::EmptyKey));
         }
-        let (revision, _) = self.enter(&claim, Txn::all([Op::delete(key)])).await?;
+        let (revision, _) = self
+            .propose_txn_as_user(&claim, Txn::unconditional([Op::delete(key)]))
+            .await?;
         Ok(Response::new(pb::UnlockResponse {
-            header: self.header(revision),
+            header: self.response_header(revision),
         }))
     }
 }
 
-fn first(response: OpResponse) -> Option<KeyValue> {
+fn first_kv_of_range(response: OpResponse) -> Option<KeyValue> {
     match response {
         OpResponse::Range(found) => found.kvs.into_iter().next(),
         _ => None,

@@ -7,34 +7,34 @@ use futures_util::stream::try_unfold;
 use tonic::{Request, Response, Status};
 
 use super::http::alarm_name;
-use super::kv::out_of_place;
-use super::{Answered, CLUSTER_VERSION, Services, VERSION};
-use crate::error::Checked;
-use crate::machine::{Alarm, AlarmKind, AlarmRequest};
-use crate::{Change, EtcdError, Identity, Reply};
+use super::kv::unexpected_response_error;
+use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices, GrpcResult};
+use crate::error::EtcdResult;
+use crate::machine::{AlarmKind, AlarmRequest, MemberAlarm};
+use crate::{ApplyResponse, EtcdError, StateChange, UserIdentity};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::alarm_request::AlarmAction;
 use netpipe_store::proto::etcdserverpb::downgrade_request::DowngradeAction;
 
 /// The one version that a cluster of [`CLUSTER_VERSION`] could go back to.
-const PREVIOUS: (u64, u64) = (3, 4);
+const DOWNGRADE_TARGET_VERSION: (u64, u64) = (3, 4);
 
 #[tonic::async_trait]
-impl pb::maintenance_server::Maintenance for Services {
+impl pb::maintenance_server::Maintenance for EtcdServices {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
-    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Answered<pb::AlarmResponse> {
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
         let get = request.get_ref().action() == AlarmAction::Get;
         let who = if get {
-            let who = self.identify(&request).await?;
-            self.auth().state().check_identified(&who)?;
+            let who = self.identify_user(&request).await?;
+            self.auth().state().check_authenticated(&who)?;
             who
         } else {
-            self.admin(&request).await?
+            self.require_admin(&request).await?
         };
         let asked = request.into_inner();
-        let kind = kind_of(asked.alarm())?;
-        let alarm = |kind| Alarm {
+        let kind = alarm_type_to_kind(asked.alarm())?;
+        let alarm = |kind| MemberAlarm {
             kind,
             member: asked.member_id,
         };
@@ -45,16 +45,16 @@ impl pb::maintenance_server::Maintenance for Services {
             // etcd notes an alarm of no kind, which means nothing.
             _ => AlarmRequest::Get(Some(AlarmKind::NoSpace)),
         };
-        let (revision, alarms) = self.alarms(who, change).await?;
+        let (revision, alarms) = self.propose_alarm_request(who, change).await?;
         Ok(Response::new(pb::AlarmResponse {
-            header: self.header(revision),
+            header: self.response_header(revision),
             alarms: alarms.into_iter().map(Into::into).collect(),
         }))
     }
 
-    async fn status(&self, request: Request<pb::StatusRequest>) -> Answered<pb::StatusResponse> {
-        self.admin(&request).await?;
-        let machine = self.node.machine();
+    async fn status(&self, request: Request<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
+        self.require_admin(&request).await?;
+        let machine = self.node.state_machine();
         let leader = self.node.leader();
         let mut errors = Vec::new();
         if leader.is_none() {
@@ -68,14 +68,14 @@ impl pb::maintenance_server::Maintenance for Services {
         let raft_status = self.node.raft_status();
         let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(Response::new(pb::StatusResponse {
-            header: self.header(machine.revision()),
-            version: VERSION.to_owned(),
+            header: self.response_header(machine.revision()),
+            version: ETCD_VERSION.to_owned(),
             leader: leader.unwrap_or(0),
             raft_index: raft_status.committed,
             raft_applied_index: raft_status.applied,
             raft_term: self.node.term(),
-            db_size: bytes(machine.size()),
-            db_size_in_use: bytes(machine.size_in_use()),
+            db_size: bytes(machine.db_size()),
+            db_size_in_use: bytes(machine.db_size_in_use()),
             is_learner: raft_status.learner,
             errors,
             ..pb::StatusResponse::default()
@@ -85,28 +85,28 @@ impl pb::maintenance_server::Maintenance for Services {
     async fn defragment(
         &self,
         request: Request<pb::DefragmentRequest>,
-    ) -> Answered<pb::DefragmentResponse> {
-        self.keeper(&request).await?;
-        let done = self.node.machine().defragment().await;
+    ) -> GrpcResult<pb::DefragmentResponse> {
+        self.require_maintenance_admin(&request).await?;
+        let done = self.node.state_machine().defragment().await;
         done.map_err(EtcdError::internal)?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, request: Request<pb::HashRequest>) -> Answered<pb::HashResponse> {
-        self.keeper(&request).await?;
-        let hash = self.node.machine().hash().await?;
+    async fn hash(&self, request: Request<pb::HashRequest>) -> GrpcResult<pb::HashResponse> {
+        self.require_maintenance_admin(&request).await?;
+        let hash = self.node.state_machine().hash_state().await?;
         Ok(Response::new(pb::HashResponse {
-            header: self.header(hash.revision),
+            header: self.response_header(hash.revision),
             hash: hash.hash,
         }))
     }
 
-    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Answered<pb::HashKvResponse> {
-        self.keeper(&request).await?;
-        let machine = self.node.machine();
+    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> GrpcResult<pb::HashKvResponse> {
+        self.require_maintenance_admin(&request).await?;
+        let machine = self.node.state_machine();
         let hash = machine.hash_kv(request.into_inner().revision).await?;
         Ok(Response::new(pb::HashKvResponse {
-            header: self.header(machine.revision()),
+            header: self.response_header(machine.revision()),
             hash: hash.hash,
             compact_revision: hash.compacted,
             hash_revision: 0,
@@ -116,14 +116,14 @@ impl pb::maintenance_server::Maintenance for Services {
     async fn snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
-    ) -> Answered<Self::SnapshotStream> {
-        self.keeper(&request).await?;
-        let saved = self.node.machine().save().await;
+    ) -> GrpcResult<Self::SnapshotStream> {
+        self.require_maintenance_admin(&request).await?;
+        let saved = self.node.state_machine().save_etcd_snapshot().await;
         let saved = saved.map_err(EtcdError::internal)?;
         // The sum behind the data does not count.
         let data = saved.length;
         let pieces = try_unfold((saved, data), |(mut saved, left)| async move {
-            let piece = saved.next().await.map_err(EtcdError::internal)?;
+            let piece = saved.read_chunk().await.map_err(EtcdError::internal)?;
             let Some(blob) = piece else { return Ok(None) };
             let left = left.saturating_sub(blob.len() as u64);
             let response = pb::SnapshotResponse {
@@ -139,8 +139,8 @@ impl pb::maintenance_server::Maintenance for Services {
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
-    ) -> Answered<pb::MoveLeaderResponse> {
-        self.admin(&request).await?;
+    ) -> GrpcResult<pb::MoveLeaderResponse> {
+        self.require_admin(&request).await?;
         if self.node.leader() != Some(self.node.id()) {
             return Err(EtcdError::NotLeader.into());
         }
@@ -155,19 +155,23 @@ impl pb::maintenance_server::Maintenance for Services {
     async fn downgrade(
         &self,
         request: Request<pb::DowngradeRequest>,
-    ) -> Answered<pb::DowngradeResponse> {
-        let who = self.admin(&request).await?;
+    ) -> GrpcResult<pb::DowngradeResponse> {
+        let who = self.require_admin(&request).await?;
         let asked = request.into_inner();
         let action = DowngradeAction::try_from(asked.action)
             .map_err(|_| Status::unknown("etcdserver: unknown method"))?;
         let target = match action {
             DowngradeAction::Cancel => None,
-            _ => Some(version_of(&asked.version)?),
+            _ => Some(parse_major_minor_version(&asked.version)?),
         };
-        let under_way = self.node.linearized().await?.is_downgrading();
+        let under_way = self
+            .node
+            .wait_for_linearizable_state()
+            .await?
+            .is_downgrading();
         let under_way = under_way.map_err(EtcdError::from)?;
         match (target, under_way) {
-            (Some(target), _) if target != PREVIOUS => {
+            (Some(target), _) if target != DOWNGRADE_TARGET_VERSION => {
                 return Err(EtcdError::InvalidDowngradeTargetVersion.into());
             }
             (Some(_), true) => return Err(EtcdError::DowngradeInProcess.into()),
@@ -175,21 +179,21 @@ impl pb::maintenance_server::Maintenance for Services {
             _ => {}
         }
         if action != DowngradeAction::Validate {
-            let change = Change::Downgrade(target.is_some());
+            let change = StateChange::Downgrade(target.is_some());
             self.propose(who, change).await?.result?;
         }
         Ok(Response::new(pb::DowngradeResponse {
-            header: self.header(self.node.machine().revision()),
+            header: self.response_header(self.node.state_machine().revision()),
             version: CLUSTER_VERSION.to_owned(),
         }))
     }
 }
 
-impl Services {
-    /// As [`Services::admin`], for the calls whose refusals etcd hands on as its users' store has
+impl EtcdServices {
+    /// As [`EtcdServices::require_admin`], for the calls whose refusals etcd hands on as its users' store has
     /// them (`authMaintenanceServer`).
-    async fn keeper<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let admin = self.admin(request).await;
+    async fn require_maintenance_admin<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let admin = self.require_admin(request).await;
         admin.map(drop).map_err(|refused| {
             let text = refused.text();
             let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
@@ -197,20 +201,20 @@ impl Services {
         })
     }
 
-    async fn alarms(
+    async fn propose_alarm_request(
         &self,
-        who: Identity,
+        who: UserIdentity,
         asked: AlarmRequest,
-    ) -> Result<(i64, Vec<Alarm>), Status> {
-        let outcome = self.propose(who, Change::Alarm(asked)).await?;
+    ) -> Result<(i64, Vec<MemberAlarm>), Status> {
+        let outcome = self.propose(who, StateChange::Alarm(asked)).await?;
         match outcome.result? {
-            Reply::Alarms(alarms) => Ok((outcome.revision, alarms)),
-            _ => Err(out_of_place()),
+            ApplyResponse::Alarms(alarms) => Ok((outcome.revision, alarms)),
+            _ => Err(unexpected_response_error()),
         }
     }
 }
 
-fn kind_of(alarm: pb::AlarmType) -> Result<Option<AlarmKind>, Status> {
+fn alarm_type_to_kind(alarm: pb::AlarmType) -> Result<Option<AlarmKind>, Status> {
     Ok(match alarm {
         pb::AlarmType::None => None,
         pb::AlarmType::Nospace => Some(AlarmKind::NoSpace),
@@ -219,7 +223,7 @@ fn kind_of(alarm: pb::AlarmType) -> Result<Option<AlarmKind>, Status> {
 }
 
 /// The major and minor version that a text names (etcd: `convertToClusterVersion`).
-fn version_of(text: &str) -> Checked<(u64, u64)> {
+fn parse_major_minor_version(text: &str) -> EtcdResult<(u64, u64)> {
     let mut parts = text.split('.').map(str::parse);
     match (parts.next(), parts.next(), parts.next(), parts.next()) {
         (Some(Ok(major)), Some(Ok(minor)), None | Some(Ok(_)), None) => Ok((major, minor)),

@@ -35,62 +35,63 @@ use tonic::codegen::http::Request;
 use tonic::transport::Server;
 use tonic::{Response, Status};
 
-use self::front::Front;
-pub(crate) use self::front::{Answer, is_grpc};
-pub(crate) use self::gateway::{Answerer, Dynamic, Gateway, text};
-use self::http::Monitored;
-use self::metrics::{Calls, Counts};
-pub(crate) use self::require_leader::last_frame;
-use self::watch::Hub;
-pub(crate) use self::watch::fragments;
-use super::Node;
-use super::tls::{Listener, Welcome};
+use self::front::MemberRequestRouter;
+pub(crate) use self::front::{ServiceResponse, is_grpc};
+pub(crate) use self::gateway::{DynamicCodec, InProcessGrpcService, JsonGateway, text_response};
+use self::http::MetricsPortService;
+use self::metrics::{GrpcCallCounters, HealthCheckCounters};
+pub(crate) use self::require_leader::status_to_trailers;
+use self::watch::WatchDispatcher;
+pub(crate) use self::watch::split_into_fragments;
+use super::RaftNode;
+use super::tls::{ClientCertFilter, ConnectionListener};
 use netpipe_base::Error;
 use netpipe_store::Revision;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
 
-type Answered<T> = Result<Response<T>, Status>;
+type GrpcResult<T> = Result<Response<T>, Status>;
 
 /// The overhead of a message besides the largest request (etcd: `grpcOverheadBytes`).
-const OVERHEAD_BYTES: usize = 512 * 1024;
+const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// The most streams of a connection, if the configuration has no bound: each takes memory.
 pub(crate) const MAX_STREAMS: u32 = 16_384;
 
 /// Which etcd's answers these are.
-const VERSION: &str = "3.5.30";
+const ETCD_VERSION: &str = "3.5.30";
 
 /// The version that all members of the cluster can speak.
 pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
 
 /// The services of one member. Clones are of one.
 #[derive(Clone)]
-pub struct Services(Arc<Inner>);
+pub struct EtcdServices(Arc<EtcdServicesInner>);
 
-pub struct Inner {
-    node: Node,
-    hub: Arc<Hub>,
-    calls: Calls,
-    counts: Counts,
+pub struct EtcdServicesInner {
+    node: RaftNode,
+    hub: Arc<WatchDispatcher>,
+    calls: GrpcCallCounters,
+    counts: HealthCheckCounters,
 }
 
-impl Deref for Services {
-    type Target = Inner;
+impl Deref for EtcdServices {
+    type Target = EtcdServicesInner;
 
-    fn deref(&self) -> &Inner {
+    fn deref(&self) -> &EtcdServicesInner {
         &self.0
     }
 }
 
-impl Services {
+impl EtcdServices {
     /// The services of `node`. There is one set of them a node, for it is the one observer of
     /// what happens.
-    pub fn new(node: Node) -> Self {
-        let hub = Arc::new(Hub::default());
-        node.machine().observe(Arc::clone(&hub) as Arc<_>);
-        let calls = Calls::new();
-        let counts = Counts::default();
-        Self(Arc::new(Inner {
+    pub fn new(node: RaftNode) -> Self {
+        let hub = Arc::new(WatchDispatcher::default());
+        node.state_machine()
+            .set_observer(Arc::clone(&hub) as Arc<_>);
+        let calls = GrpcCallCounters::new();
+        let counts = HealthCheckCounters::default();
+        Self(Arc::new(EtcdServicesInner {
             node,
             hub,
             calls,
@@ -99,37 +100,43 @@ impl Services {
     }
 
     /// Serves clients until the listener fails, in these runtimes.
-    pub async fn serve(
+    pub async fn serve_clients(
         self,
-        listener: Listener,
+        listener: ConnectionListener,
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
         let node = self.node.clone();
-        let is_user = move |client: &super::tls::Client| {
-            node.machine()
+        let is_user = move |client: &super::tls::ClientCertIdentity| {
+            node.state_machine()
                 .auth()
                 .state()
-                .knows(&client.name, &client.revocation)
+                .has_unrevoked_user(&client.name, &client.revocation)
         };
         let only_users = self.node.config().known_users_only;
-        let listener = listener.only(only_users.then(|| Welcome(Arc::new(is_user))));
-        self.answer(&Front::new(&self)?, listener, &runtimes).await
+        let listener =
+            listener.with_client_filter(only_users.then(|| ClientCertFilter(Arc::new(is_user))));
+        self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes)
+            .await
     }
 
     /// Serves health and metrics, and nothing else, until the listener fails.
-    pub async fn serve_metrics(self, listener: Listener) -> netpipe_base::Result<()> {
+    pub async fn serve_metrics(self, listener: ConnectionListener) -> netpipe_base::Result<()> {
         let here = [Handle::current()];
-        self.answer(&Monitored(self.clone()), listener, &here).await
+        self.serve_on_runtimes(&MetricsPortService(self.clone()), listener, &here)
+            .await
     }
 
-    async fn answer<S>(
+    async fn serve_on_runtimes<S>(
         &self,
         service: &S,
-        listener: Listener,
+        listener: ConnectionListener,
         runtimes: &[Handle],
     ) -> netpipe_base::Result<()>
     where
-        S: Service<Request<Body>, Response = Answer, Error = Infallible> + Clone + Send + 'static,
+        S: Service<Request<Body>, Response = ServiceResponse, Error = Infallible>
+            + Clone
+            + Send
+            + 'static,
         S::Future: Send,
     {
         let config = self.node.config();
@@ -140,7 +147,10 @@ impl Services {
             .http2_keepalive_interval(keepalive)
             .http2_keepalive_timeout(Some(config.keepalive_timeout));
         let mut serving = JoinSet::new();
-        for (runtime, connections) in runtimes.iter().zip(listener.spread(runtimes)) {
+        for (runtime, connections) in runtimes
+            .iter()
+            .zip(listener.start_accepting_on_runtimes(runtimes))
+        {
             let served = server
                 .clone()
                 .serve_with_incoming(service.clone(), connections);
@@ -148,13 +158,13 @@ impl Services {
         }
         let failed = || Error::failed("cannot serve clients");
         match serving.join_next().await {
-            Some(Ok(ended)) => ended.map_err(|cause| failed().because(cause)),
-            Some(Err(cause)) => Err(failed().because(cause)),
+            Some(Ok(ended)) => ended.map_err(|cause| failed().with_cause(cause)),
+            Some(Err(cause)) => Err(failed().with_cause(cause)),
             None => Ok(()),
         }
     }
 
-    fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+    fn response_header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.node.cluster_id(),
             member_id: self.node.id(),
@@ -163,8 +173,8 @@ impl Services {
         })
     }
 
-    fn longest_message(&self) -> usize {
-        self.node.config().max_request + OVERHEAD_BYTES
+    fn max_message_bytes(&self) -> usize {
+        self.node.config().max_request + GRPC_OVERHEAD_BYTES
     }
 
     fn is_learner(&self) -> bool {

@@ -9,28 +9,28 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Bytes, http};
 
-use super::Services;
-use super::front::Answer;
+use super::EtcdServices;
+use super::front::ServiceResponse;
 use crate::EtcdError;
 
 /// For how many election time-outs there is no leader when they end (etcd: `maxNoLeaderCnt`).
-const TIMEOUTS: u32 = 3;
+const MAX_NO_LEADER_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Whether a call is refused without a leader.
-pub fn needs_leader(head: &http::HeaderMap) -> bool {
+pub fn has_require_leader_header(head: &http::HeaderMap) -> bool {
     head.get("hasleader").is_some_and(|value| value == "true")
 }
 
-impl Services {
+impl EtcdServices {
     /// The answer of a stream, which ends when there is no leader for long.
-    pub(super) async fn require_leader<E>(
+    pub(super) async fn end_stream_on_leader_loss<E>(
         &self,
-        answer: BoxFuture<Answer, E>,
-    ) -> Result<Answer, E> {
-        let time = TIMEOUTS * self.node.config().election;
-        let lost = Box::pin(self.node.leaderless(time));
+        answer: BoxFuture<ServiceResponse, E>,
+    ) -> Result<ServiceResponse, E> {
+        let time = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election;
+        let lost = Box::pin(self.node.wait_until_leaderless(time));
         let led = |body| {
-            Body::new(RequireLeader {
+            Body::new(RequireLeaderBody {
                 body,
                 lost: Some(lost),
             })
@@ -40,20 +40,20 @@ impl Services {
 }
 
 /// The end of a call that fails after it has begun to answer.
-pub fn last_frame(status: &Status) -> Result<Frame<Bytes>, Status> {
+pub fn status_to_trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = http::HeaderMap::new();
     status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
 }
 
 /// The body of such a stream.
-struct RequireLeader<F> {
+struct RequireLeaderBody<F> {
     body: Body,
     /// Returns when it is to end; none once it has.
     lost: Option<Pin<Box<F>>>,
 }
 
-impl<F: Future<Output = ()>> http_body::Body for RequireLeader<F> {
+impl<F: Future<Output = ()>> http_body::Body for RequireLeaderBody<F> {
     type Data = Bytes;
     type Error = Status;
 
@@ -69,7 +69,7 @@ impl<F: Future<Output = ()>> http_body::Body for RequireLeader<F> {
         }
         self.lost = None;
         self.body = Body::empty();
-        Poll::Ready(Some(last_frame(&EtcdError::NoLeader.into())))
+        Poll::Ready(Some(status_to_trailers(&EtcdError::NoLeader.into())))
     }
 
     fn is_end_stream(&self) -> bool {

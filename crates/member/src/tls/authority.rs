@@ -12,23 +12,23 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// The first bytes of an HTTP/2 client (RFC 9113, section 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A frame's length, kind, flags and stream (RFC 9113, section 4.1).
-const FRAME_HEAD: usize = 9;
-const HEADERS: u8 = 1;
-const PADDED: u8 = 8;
-const PRIORITY: u8 = 0x20;
+const FRAME_HEADER_BYTES: usize = 9;
+const HEADERS_FRAME_TYPE: u8 = 1;
+const PADDED_FLAG: u8 = 8;
+const PRIORITY_FLAG: u8 = 0x20;
 
 /// The longest frame that h2 takes unless it is told otherwise.
-const LONGEST: usize = 16 << 10;
+const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// The place of `:authority` in the table of known fields (RFC 7541, appendix A).
-const AUTHORITY: usize = 1;
+const HPACK_AUTHORITY_INDEX: usize = 1;
 
 /// `http:/`, `https:/` and `unix:/` in the Huffman code (RFC 7541, appendix B), in which Go sends
 /// whatever it makes shorter.
-const SCHEMES: [[u8; 5]; 3] = [
+const HUFFMAN_URL_SCHEMES: [[u8; 5]; 3] = [
     [0x9d, 0x29, 0xae, 0xe3, 0x0c],
     [0x9d, 0x29, 0xad, 0x17, 0x18],
     [0xb6, 0xa3, 0x79, 0xb8, 0xc3],
@@ -36,12 +36,12 @@ const SCHEMES: [[u8; 5]; 3] = [
 
 /// `X`, which fills a byte in that code. So the value does not get longer, and the client's table
 /// of earlier fields, by which it names them later, stays the server's.
-const FILLER: u8 = 0xfc;
+const HUFFMAN_FILLER_BYTE: u8 = 0xfc;
 
 /// The reading side of a connection. It changes only such an authority.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
-    protocol: Protocol,
+pub(super) struct AuthorityRewriter {
+    protocol: FrameScanState,
     /// The beginning of a frame whose rest has not come yet, behind what is `ready`.
     held: Vec<u8>,
     /// So much of what is held can be handed on.
@@ -49,7 +49,7 @@ pub(super) struct Requests {
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-enum Protocol {
+enum FrameScanState {
     #[default]
     Unknown,
     /// HTTP/2, with so many bytes to come of a frame that was looked at.
@@ -57,7 +57,7 @@ enum Protocol {
     Other,
 }
 
-impl Requests {
+impl AuthorityRewriter {
     pub(super) fn poll_read(
         &mut self,
         mut from: Pin<&mut (impl AsyncRead + ?Sized)>,
@@ -76,7 +76,7 @@ impl Requests {
                 let before = buf.filled().len();
                 ready!(from.as_mut().poll_read(cx, buf))?;
                 let new = &mut buf.filled_mut()[before..];
-                let ready = self.protocol.mend(new);
+                let ready = self.protocol.rewrite_authority_in_frames(new);
                 let ended = new.is_empty();
                 self.held.extend_from_slice(&new[ready..]);
                 buf.set_filled(before + ready);
@@ -89,40 +89,42 @@ impl Requests {
             ready!(from.as_mut().poll_read(cx, &mut more))?;
             if more.filled().is_empty() {
                 // The end, within a frame: what that means, h2 says.
-                self.protocol = Protocol::Other;
+                self.protocol = FrameScanState::Other;
             }
             self.held.extend_from_slice(more.filled());
-            self.ready = self.protocol.mend(&mut self.held);
+            self.ready = self.protocol.rewrite_authority_in_frames(&mut self.held);
         }
     }
 }
 
-impl Protocol {
+impl FrameScanState {
     /// Mends what came next; returns how much of it can be handed on, which ends before a frame
     /// that has to be complete first.
-    fn mend(&mut self, bytes: &mut [u8]) -> usize {
+    fn rewrite_authority_in_frames(&mut self, bytes: &mut [u8]) -> usize {
         let mut at = 0;
         loop {
             match self {
-                Self::Unknown if bytes.starts_with(PREFACE) => *self = Self::Frames(PREFACE.len()),
-                Self::Unknown if PREFACE.starts_with(bytes) => return 0,
+                Self::Unknown if bytes.starts_with(HTTP2_PREFACE) => {
+                    *self = Self::Frames(HTTP2_PREFACE.len());
+                }
+                Self::Unknown if HTTP2_PREFACE.starts_with(bytes) => return 0,
                 Self::Unknown => *self = Self::Other,
                 Self::Other => return bytes.len(),
                 Self::Frames(0) => {
                     let Some(&[high, middle, low, kind, flags, ..]) =
-                        bytes.get(at..at + FRAME_HEAD)
+                        bytes.get(at..at + FRAME_HEADER_BYTES)
                     else {
                         return at;
                     };
                     let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                    let end = at + FRAME_HEAD + length;
-                    if kind == HEADERS && length <= LONGEST {
-                        let Some(fields) = bytes.get_mut(at + FRAME_HEAD..end) else {
+                    let end = at + FRAME_HEADER_BYTES + length;
+                    if kind == HEADERS_FRAME_TYPE && length <= MAX_FRAME_BYTES {
+                        let Some(fields) = bytes.get_mut(at + FRAME_HEADER_BYTES..end) else {
                             return at;
                         };
-                        let padding = usize::from(flags & PADDED != 0);
-                        let priority = if flags & PRIORITY != 0 { 5 } else { 0 };
-                        let _ = mend_fields(fields, padding + priority);
+                        let padding = usize::from(flags & PADDED_FLAG != 0);
+                        let priority = if flags & PRIORITY_FLAG != 0 { 5 } else { 0 };
+                        let _ = overwrite_url_authority(fields, padding + priority);
                     }
                     *self = Self::Frames(end - at);
                 }
@@ -141,7 +143,7 @@ impl Protocol {
 
 /// Goes through the fields of a request up to its authority, and overwrites that if it is a URL.
 /// None if there is no more to see.
-fn mend_fields(fields: &mut [u8], mut at: usize) -> Option<()> {
+fn overwrite_url_authority(fields: &mut [u8], mut at: usize) -> Option<()> {
     loop {
         // The kinds of fields (RFC 7541, section 6).
         let (bits, has_value) = match *fields.get(at)? {
@@ -150,21 +152,26 @@ fn mend_fields(fields: &mut [u8], mut at: usize) -> Option<()> {
             0x20.. => (5, false),
             _ => (4, true),
         };
-        let name = number(fields, &mut at, bits)?;
+        let name = read_hpack_integer(fields, &mut at, bits)?;
         if !has_value {
             continue;
         }
         if name == 0 {
-            at += number(fields, &mut at, 7)?;
+            at += read_hpack_integer(fields, &mut at, 7)?;
         }
         let is_coded = fields.get(at)? & 0x80 != 0;
-        let length = number(fields, &mut at, 7)?;
+        let length = read_hpack_integer(fields, &mut at, 7)?;
         let value = fields.get_mut(at..at + length)?;
-        if name == AUTHORITY {
+        if name == HPACK_AUTHORITY_INDEX {
             // A `/` has six bits.
             let is_path = value.first()? >> 2 == 0x60 >> 2;
-            if is_coded && (is_path || SCHEMES.iter().any(|scheme| value.starts_with(scheme))) {
-                value.fill(FILLER);
+            if is_coded
+                && (is_path
+                    || HUFFMAN_URL_SCHEMES
+                        .iter()
+                        .any(|scheme| value.starts_with(scheme)))
+            {
+                value.fill(HUFFMAN_FILLER_BYTE);
             }
             return Some(());
         }
@@ -173,7 +180,7 @@ fn mend_fields(fields: &mut [u8], mut at: usize) -> Option<()> {
 }
 
 /// Reads a number that begins in the last `bits` of a byte (RFC 7541, section 5.1).
-fn number(fields: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
+fn read_hpack_integer(fields: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut found = usize::from(*fields.get(*at)?) & most;
     *at += 1;
@@ -200,7 +207,7 @@ mod tests {
 
     /// Settings; a request with this authority, and data; and a request that names the fields of
     /// the first one by their places.
-    fn sent(authority: &[u8]) -> Vec<u8> {
+    fn build_client_frames(authority: &[u8]) -> Vec<u8> {
         let length = u8::try_from(authority.len()).unwrap();
         let fields = [
             b"\x83\x86\x45\x02/a\x41",
@@ -210,7 +217,7 @@ mod tests {
         ]
         .concat();
         [
-            PREFACE,
+            HTTP2_PREFACE,
             b"\0\0\0\x04\0\0\0\0\0",
             &[0, 0, u8::try_from(fields.len()).unwrap()],
             b"\x01\x04\0\0\0\x01",
@@ -222,10 +229,10 @@ mod tests {
     }
 
     /// The result if `sent` arrives in two parts, through a buffer of that size.
-    async fn read(sent: &[u8], cut: usize, size: usize) -> Vec<u8> {
+    async fn read_in_two_parts(sent: &[u8], cut: usize, size: usize) -> Vec<u8> {
         let (first, second) = sent.split_at(cut);
         let mut from = first.chain(second);
-        let (mut requests, mut got) = (Requests::default(), Vec::new());
+        let (mut requests, mut got) = (AuthorityRewriter::default(), Vec::new());
         loop {
             let mut space = vec![0; size];
             let mut buf = ReadBuf::new(&mut space);
@@ -239,10 +246,10 @@ mod tests {
     }
 
     /// Compares what is read of `sent`, wherever it is cut and however small the buffer is.
-    async fn reads(sent: &[u8], wanted: &[u8]) {
+    async fn assert_output_at_every_split(sent: &[u8], wanted: &[u8]) {
         for cut in 0..sent.len() {
             for size in [1, 24, 4096] {
-                let got = read(sent, cut, size).await;
+                let got = read_in_two_parts(sent, cut, size).await;
                 assert_eq!(got, wanted, "cut at {cut}, read by {size}");
             }
         }
@@ -256,18 +263,22 @@ mod tests {
             b"\xb6\xa3\x79\xb8\xc3\x0c\x26\x9a\xd8\x20\xeb\x5f",
             b"\x61\x34\xd6\xc1\x07\x5f",
         ] {
-            reads(&sent(url), &sent(&vec![FILLER; url.len()])).await;
+            assert_output_at_every_split(
+                &build_client_frames(url),
+                &build_client_frames(&vec![HUFFMAN_FILLER_BYTE; url.len()]),
+            )
+            .await;
         }
     }
 
     #[tokio::test]
     async fn everything_else_stays_as_it_is() {
         // `127.0.0.1:37939`, and a frame that ends too early.
-        let good = sent(b"\x08\x9d\x5c\x0b\x81\x70\xdc\x65\xd7\xd9\x7f");
-        reads(&good, &good).await;
-        reads(&good[..60], &good[..60]).await;
+        let good = build_client_frames(b"\x08\x9d\x5c\x0b\x81\x70\xdc\x65\xd7\xd9\x7f");
+        assert_output_at_every_split(&good, &good).await;
+        assert_output_at_every_split(&good[..60], &good[..60]).await;
         for text in [&b"POST /v3/kv/range HTTP/1.1\r\n\r\n"[..], b"PRI", b"\0\0"] {
-            reads(text, text).await;
+            assert_output_at_every_split(text, text).await;
         }
     }
 }

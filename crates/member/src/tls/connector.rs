@@ -16,30 +16,30 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{Tls, silence};
+use super::{ReloadingTls, silence};
 use netpipe_base::{Error, Result};
 
 /// How long opening a connection may take, TLS included.
-const OPEN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens connections to members: each with the certificate as it is then.
 #[derive(Debug, Clone)]
-pub struct Connector {
-    tls: Option<Arc<Tls>>,
+pub struct PeerConnector {
+    tls: Option<Arc<ReloadingTls>>,
 }
 
-pub trait Opened: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait AsyncByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Opened for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncByteStream for T {}
 
-impl Connector {
-    pub fn new(tls: Option<Arc<Tls>>) -> Self {
+impl PeerConnector {
+    pub fn new(tls: Option<Arc<ReloadingTls>>) -> Self {
         Self { tls }
     }
 
     /// A gRPC channel to the member at `url` (`http://…` or `https://…`), which is opened when
     /// it is used, and again if it breaks.
-    pub fn channel(&self, url: &str) -> Result<Channel> {
+    pub fn lazy_grpc_channel(&self, url: &str) -> Result<Channel> {
         let (https, rest) = match url.split_once("://") {
             Some(("https", rest)) => (true, rest),
             Some(("http", rest)) => (false, rest),
@@ -50,41 +50,45 @@ impl Connector {
             (Some(tls), true) => Some(Arc::clone(tls)),
             (None, true) => {
                 let why = format!("cannot reach the member at {url}: there is no certificate");
-                return Err(Error::usage(why).hint("pass --peer-cert-file and --peer-key-file"));
+                return Err(
+                    Error::usage(why).with_hint("pass --peer-cert-file and --peer-key-file")
+                );
             }
         };
         // TLS is the connector's, of which tonic knows nothing.
         let endpoint = Endpoint::from_shared(format!("http://{rest}"))
-            .map_err(|cause| Error::usage(format!("`{url}` is not a URL")).because(cause))?;
-        let endpoint = endpoint.tcp_nodelay(true).connect_timeout(OPEN);
+            .map_err(|cause| Error::usage(format!("`{url}` is not a URL")).with_cause(cause))?;
+        let endpoint = endpoint.tcp_nodelay(true).connect_timeout(CONNECT_TIMEOUT);
         Ok(endpoint.connect_with_connector_lazy(Self { tls }))
     }
 
-    pub async fn open(&self, host: &str, port: u16) -> Result<Box<dyn Opened>> {
+    pub async fn connect(&self, host: &str, port: u16) -> Result<Box<dyn AsyncByteStream>> {
         let failed = || Error::failed(format!("cannot connect to {host}:{port}"));
         let stream = TcpStream::connect((host, port))
             .await
-            .map_err(|cause| failed().because(cause))?;
+            .map_err(|cause| failed().with_cause(cause))?;
         let _ = stream.set_nodelay(true);
-        silence::notice(&stream);
-        silence::notice_when_sending(&stream);
+        silence::enable(&stream);
+        silence::set_user_timeout(&stream);
         let Some(tls) = &self.tls else {
             return Ok(Box::new(stream));
         };
         let name =
-            ServerName::try_from(host.to_owned()).map_err(|cause| failed().because(cause))?;
-        let stream = TlsConnector::from(tls.client()?)
+            ServerName::try_from(host.to_owned()).map_err(|cause| failed().with_cause(cause))?;
+        let stream = TlsConnector::from(tls.client_config()?)
             .connect(name, stream)
             .await
-            .map_err(|cause| tls.told(failed().because(cause)))?;
-        tls.allows(stream.get_ref().1.peer_certificates())
-            .map_err(|refused| tls.told(refused.while_doing(&failed().to_string())))?;
+            .map_err(|cause| tls.log_handshake_failure(failed().with_cause(cause)))?;
+        tls.check_allowed_names(stream.get_ref().1.peer_certificates())
+            .map_err(|refused| {
+                tls.log_handshake_failure(refused.with_prefix(&failed().to_string()))
+            })?;
         Ok(Box::new(stream))
     }
 }
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Opened>>;
+impl Service<Uri> for PeerConnector {
+    type Response = TokioIo<Box<dyn AsyncByteStream>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -98,7 +102,7 @@ impl Service<Uri> for Connector {
             let host = uri.host().unwrap_or_default();
             // The brackets of an IPv6 address are the URL's.
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let opened = connector.open(host, uri.port_u16().unwrap_or(80)).await;
+            let opened = connector.connect(host, uri.port_u16().unwrap_or(80)).await;
             opened.map(TokioIo::new).map_err(io::Error::other)
         })
     }

@@ -20,23 +20,23 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use super::TlsFiles;
-use netpipe_base::{Context as _, Error, Result, file};
-use netpipe_store::etcd::Trust;
+use super::TlsLoadOptions;
+use netpipe_base::{Error, Result, ResultExt as _, file};
+use netpipe_store::etcd::SelfSignedAwareVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
-const MAX_FILE: u64 = 1 << 20;
+const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
 /// The protocols over TLS: HTTP/2 (gRPC), and HTTP/1.1 for JSON.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The state of the files, to notice changes: length, time of the last change, and inode of each.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Stamp(Vec<Option<(u64, i64, i64, u64)>>);
+pub(super) struct TlsFileVersions(Vec<Option<(u64, i64, i64, u64)>>);
 
-impl Stamp {
+impl TlsFileVersions {
     /// Reads the current state of the files.
-    pub(super) fn of(files: &TlsFiles) -> Self {
+    pub(super) fn stat_files(files: &TlsLoadOptions) -> Self {
         let paths = [Some(&files.cert), Some(&files.key)];
         let paths = paths.into_iter().flatten();
         let dialling = files.dialling.iter().flat_map(|(cert, key)| [cert, key]);
@@ -54,16 +54,16 @@ impl Stamp {
 }
 
 #[derive(Debug)]
-pub(super) struct Made {
+pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
-    /// What `server` checks the other side with.
+    /// What `build_server_config` checks the other side with.
     pub(super) clients: Arc<dyn ClientCertVerifier>,
     /// None if there is nothing to check others against.
     pub(super) client: Option<Arc<ClientConfig>>,
 }
 
 /// The certificate with its key, and what others are checked with.
-struct Parts {
+struct CertsAndKeys {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     dialling: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -73,18 +73,18 @@ struct Parts {
     revoked: Vec<CertificateRevocationListDer<'static>>,
 }
 
-impl Made {
-    pub(super) fn read(files: &TlsFiles) -> Result<Self> {
+impl RustlsConfigs {
+    pub(super) fn read(files: &TlsLoadOptions) -> Result<Self> {
         let provider = Arc::clone(&files.terms.provider);
-        let parts = Parts::read(files)?;
-        let clients = clients(files, &parts, &provider)?;
-        let server = server(files, &parts, &provider, Arc::clone(&clients))?;
+        let parts = CertsAndKeys::read(files)?;
+        let clients = build_client_verifier(files, &parts, &provider)?;
+        let server = build_server_config(files, &parts, &provider, Arc::clone(&clients))?;
         let client = if files.unchecked {
-            Some(client(
+            Some(build_client_config(
                 files,
                 &parts,
                 &provider,
-                Arc::new(Unchecked(Arc::clone(&provider))),
+                Arc::new(AcceptAnyServerCert(Arc::clone(&provider))),
             )?)
         } else if let Some(roots) = &parts.roots {
             let verifier = WebPkiServerVerifier::builder_with_provider(
@@ -95,9 +95,12 @@ impl Made {
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()
-            .map_err(|cause| unusable(roots_of(files), cause))?;
-            let verifier = Trust::<dyn ServerCertVerifier>::new(verifier, parts.themselves());
-            Some(client(files, &parts, &provider, verifier)?)
+            .map_err(|cause| unusable_file_error(ca_or_cert_path(files), cause))?;
+            let verifier = SelfSignedAwareVerifier::<dyn ServerCertVerifier>::new(
+                verifier,
+                parts.unrevoked_ca_certs(),
+            );
+            Some(build_client_config(files, &parts, &provider, verifier)?)
         } else {
             None
         };
@@ -109,21 +112,25 @@ impl Made {
     }
 }
 
-impl Parts {
-    fn read(files: &TlsFiles) -> Result<Self> {
-        let chain = certificates(&files.cert)?;
+impl CertsAndKeys {
+    fn read(files: &TlsLoadOptions) -> Result<Self> {
+        let chain = read_certificates(&files.cert)?;
         let provider = &files.terms.provider;
-        let key = private_key(&files.key, provider)?;
+        let key = read_private_key(&files.key, provider)?;
         let dialling = match &files.dialling {
-            Some((cert, key)) => Some((certificates(cert)?, private_key(key, provider)?)),
+            Some((cert, key)) => Some((read_certificates(cert)?, read_private_key(key, provider)?)),
             None => None,
         };
-        let trusted = files.trusted_ca.as_deref().map(certificates).transpose()?;
+        let trusted = files
+            .trusted_ca
+            .as_deref()
+            .map(read_certificates)
+            .transpose()?;
         let roots = match &trusted {
-            Some(trusted) => Some(roots(roots_of(files), trusted)?),
+            Some(trusted) => Some(build_root_store(ca_or_cert_path(files), trusted)?),
             None => None,
         };
-        let revoked = files.revoked.as_deref().map(revoked).transpose()?;
+        let revoked = files.revoked.as_deref().map(read_crls).transpose()?;
         Ok(Self {
             chain,
             key,
@@ -135,7 +142,7 @@ impl Parts {
     }
 
     /// The CAs that may be a client or member themselves: those that are not revoked.
-    fn themselves(&self) -> Vec<CertificateDer<'static>> {
+    fn unrevoked_ca_certs(&self) -> Vec<CertificateDer<'static>> {
         let valid = self.trusted.iter().filter(|ca| !self.is_revoked(ca));
         valid.cloned().collect()
     }
@@ -154,9 +161,9 @@ impl Parts {
     }
 }
 
-fn clients(
-    files: &TlsFiles,
-    parts: &Parts,
+fn build_client_verifier(
+    files: &TlsLoadOptions,
+    parts: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>> {
     Ok(match &parts.roots {
@@ -168,31 +175,31 @@ fn clients(
                 .only_check_end_entity_revocation()
                 .allow_unknown_revocation_status()
                 .build()
-                .map_err(|cause| unusable(roots_of(files), cause))?;
-            Trust::new(usual, parts.themselves())
+                .map_err(|cause| unusable_file_error(ca_or_cert_path(files), cause))?;
+            SelfSignedAwareVerifier::new(usual, parts.unrevoked_ca_certs())
         }
     })
 }
 
-fn server(
-    files: &TlsFiles,
-    parts: &Parts,
+fn build_server_config(
+    files: &TlsLoadOptions,
+    parts: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&files.terms.versions)
-        .map_err(|cause| unusable(&files.cert, cause))?
+        .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(parts.chain.clone(), parts.key.clone_key())
-        .map_err(|cause| unusable(&files.cert, cause))?;
-    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+        .map_err(|cause| unusable_file_error(&files.cert, cause))?;
+    config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
     Ok(config)
 }
 
-fn client(
-    files: &TlsFiles,
-    parts: &Parts,
+fn build_client_config(
+    files: &TlsLoadOptions,
+    parts: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig> {
@@ -202,24 +209,24 @@ fn client(
     };
     let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&files.terms.versions)
-        .map_err(|cause| unusable(&files.cert, cause))?
+        .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain.clone(), key.clone_key())
-        .map_err(|cause| unusable(&files.cert, cause))?;
-    config.alpn_protocols = vec![PROTOCOLS[0].to_vec()];
+        .map_err(|cause| unusable_file_error(&files.cert, cause))?;
+    config.alpn_protocols = vec![ALPN_PROTOCOLS[0].to_vec()];
     Ok(config)
 }
 
-fn contents(path: &Path) -> Result<Vec<u8>> {
-    let bytes = file::read_start(path, MAX_FILE).or_cannot("read", path)?;
-    Ok(netpipe_base::without_mark(bytes))
+fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
+    let bytes = file::read_first_bytes(path, MAX_PEM_FILE_BYTES).or_file_error("read", path)?;
+    Ok(netpipe_base::strip_bom(bytes))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let bytes = contents(path)?;
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let bytes = read_pem_file(path)?;
     let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|cause| unusable(path, cause))?;
+    let found = found.map_err(|cause| unusable_file_error(path, cause))?;
     if found.is_empty() {
         return Err(Error::failed(format!(
             "there is no certificate in {}",
@@ -229,32 +236,32 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     Ok(found)
 }
 
-fn private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKeyDer<'static>> {
-    let key = PrivateKeyDer::from_pem_slice(&contents(path)?);
-    let key = key.map_err(|cause| unusable(path, cause))?;
+fn read_private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKeyDer<'static>> {
+    let key = PrivateKeyDer::from_pem_slice(&read_pem_file(path)?);
+    let key = key.map_err(|cause| unusable_file_error(path, cause))?;
     match provider.key_provider.load_private_key(key.clone_key()) {
         Ok(_) => Ok(key),
-        Err(cause) => Err(unusable(path, cause)
-            .hint("use an RSA key with 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")),
+        Err(cause) => Err(unusable_file_error(path, cause)
+            .with_hint("use an RSA key with 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")),
     }
 }
 
-fn roots(path: &Path, trusted: &[CertificateDer<'static>]) -> Result<RootCertStore> {
+fn build_root_store(path: &Path, trusted: &[CertificateDer<'static>]) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in trusted {
         roots
             .add(certificate.clone())
-            .map_err(|cause| unusable(path, cause))?;
+            .map_err(|cause| unusable_file_error(path, cause))?;
     }
     Ok(roots)
 }
 
 /// Reads a list of revoked certificates, as text or not.
-fn revoked(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> {
-    let bytes = contents(path)?;
+fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> {
+    let bytes = read_pem_file(path)?;
     let found: std::result::Result<Vec<_>, _> =
         CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|cause| unusable(path, cause))?;
+    let found = found.map_err(|cause| unusable_file_error(path, cause))?;
     Ok(if found.is_empty() {
         vec![bytes.into()]
     } else {
@@ -262,19 +269,19 @@ fn revoked(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> {
     })
 }
 
-fn roots_of(files: &TlsFiles) -> &Path {
+fn ca_or_cert_path(files: &TlsLoadOptions) -> &Path {
     files.trusted_ca.as_deref().unwrap_or(&files.cert)
 }
 
-fn unusable(path: &Path, cause: impl Into<anyhow::Error>) -> Error {
-    Error::failed(format!("cannot use {}", path.display())).because(cause)
+fn unusable_file_error(path: &Path, cause: impl Into<anyhow::Error>) -> Error {
+    Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
 }
 
 /// Takes any certificate; who has the key must still prove it.
 #[derive(Debug)]
-struct Unchecked(Arc<CryptoProvider>);
+struct AcceptAnyServerCert(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unchecked {
+impl ServerCertVerifier for AcceptAnyServerCert {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

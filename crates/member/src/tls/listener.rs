@@ -20,59 +20,61 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use super::authority::Requests;
-use super::standing::{Client, Standing, Welcome};
-use super::{Opened, Tls, names, silence};
+use super::authority::AuthorityRewriter;
+use super::standing::{ClientCertFilter, ClientCertIdentity, ClientCertValidation};
+use super::{AsyncByteStream, ReloadingTls, names, silence};
 use crate::figures;
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After how many seconds of silence a host is asked whether it is there, and how often again; the
 /// kernel gives it up after nine times (etcd: `keepAliveConn`).
-const ALIVE: u32 = 30;
+const TCP_KEEPALIVE_SECS: u32 = 30;
 
 /// So many connections more than others has the first runtime: where few clients wait, to hand
 /// their requests from thread to thread takes longer than to serve them.
-const FEW: usize = 8;
+const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
 
 /// How long nothing is accepted after that failed, as where there are no more descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-pub struct Listener {
-    socket: Socket,
-    tls: Option<Arc<Tls>>,
+pub struct ConnectionListener {
+    socket: ListenSocket,
+    tls: Option<Arc<ReloadingTls>>,
     places: Option<Arc<Semaphore>>,
-    welcome: Option<Welcome>,
+    welcome: Option<ClientCertFilter>,
 }
 
 #[derive(Debug)]
-enum Socket {
+enum ListenSocket {
     Tcp(TcpListener),
     /// On this host alone, for whom the file system lets in.
     Local(UnixListener),
 }
 
-pub type Connections = ReceiverStream<io::Result<Connection>>;
+pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
-pub struct Connection {
-    stream: Box<dyn Opened>,
+pub struct IncomingConnection {
+    stream: Box<dyn AsyncByteStream>,
     peer: PeerInfo,
-    requests: Requests,
-    place: Place,
+    requests: AuthorityRewriter,
+    place: ConnectionPermit,
     /// None if the other side has no certificate.
-    standing: Option<Standing>,
+    standing: Option<ClientCertValidation>,
 }
 
-impl Connection {
-    fn check(&mut self) -> io::Result<()> {
-        self.standing.as_mut().map_or(Ok(()), Standing::check)
+impl IncomingConnection {
+    fn revalidate_client_cert(&mut self) -> io::Result<()> {
+        self.standing
+            .as_mut()
+            .map_or(Ok(()), ClientCertValidation::revalidate)
     }
 }
 
 /// The resources of an open connection.
 #[derive(Debug)]
-struct Place {
+struct ConnectionPermit {
     /// One of those that there may be at once.
     _bounded: Option<OwnedSemaphorePermit>,
     /// One of its lane's.
@@ -81,30 +83,30 @@ struct Place {
     is_clients: bool,
 }
 
-impl Place {
-    fn note(&self, written: &Poll<io::Result<usize>>) {
+impl ConnectionPermit {
+    fn record_bytes_sent(&self, written: &Poll<io::Result<usize>>) {
         if let (true, Poll::Ready(Ok(bytes))) = (self.is_clients, written) {
-            figures::SENT.add(*bytes as u64);
+            figures::CLIENT_BYTES_SENT.add(*bytes as u64);
         }
     }
 }
 
-enum Accepted {
+enum AcceptedSocket {
     Tcp(std::net::TcpStream),
     Local(std::os::unix::net::UnixStream),
 }
 
 /// A runtime that serves connections, and the way there.
-struct Lane {
+struct RuntimeAcceptQueue {
     runtime: Handle,
-    ready: mpsc::Sender<io::Result<Connection>>,
+    ready: mpsc::Sender<io::Result<IncomingConnection>>,
     /// Held by each connection that is open.
     open: Arc<()>,
     is_for_clients: bool,
 }
 
 #[derive(Debug)]
-enum Way {
+enum TransportStream {
     Local(UnixStream),
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
@@ -119,24 +121,24 @@ pub struct PeerInfo {
     pub common_name: Option<Arc<str>>,
 }
 
-impl Listener {
-    pub fn new(tcp: TcpListener, tls: Option<Arc<Tls>>) -> Self {
+impl ConnectionListener {
+    pub fn new(tcp: TcpListener, tls: Option<Arc<ReloadingTls>>) -> Self {
         // Accepted connections inherit the listener's options (Linux: `inet_csk_clone_lock`).
         // Without them the connection of a host that lost its power would stay for good.
         let _ = setsockopt(&tcp, sockopt::KeepAlive, &true);
-        let _ = setsockopt(&tcp, sockopt::TcpKeepIdle, &ALIVE);
-        let _ = setsockopt(&tcp, sockopt::TcpKeepInterval, &ALIVE);
+        let _ = setsockopt(&tcp, sockopt::TcpKeepIdle, &TCP_KEEPALIVE_SECS);
+        let _ = setsockopt(&tcp, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_SECS);
         Self {
-            socket: Socket::Tcp(tcp),
+            socket: ListenSocket::Tcp(tcp),
             tls,
             places: None,
             welcome: None,
         }
     }
 
-    pub fn local(socket: UnixListener) -> Self {
+    pub fn from_unix_socket(socket: UnixListener) -> Self {
         Self {
-            socket: Socket::Local(socket),
+            socket: ListenSocket::Local(socket),
             tls: None,
             places: None,
             welcome: None,
@@ -144,53 +146,55 @@ impl Listener {
     }
 
     /// Has each connection take one of these places while it is open; without one it waits.
-    pub fn within(self, places: &Arc<Semaphore>) -> Self {
+    pub fn with_connection_limit(self, places: &Arc<Semaphore>) -> Self {
         let places = Some(Arc::clone(places));
         Self { places, ..self }
     }
 
     /// Ends the connections of clients as soon as their certificates are not welcome.
-    pub fn only(self, welcome: Option<Welcome>) -> Self {
+    pub fn with_client_filter(self, welcome: Option<ClientCertFilter>) -> Self {
         Self { welcome, ..self }
     }
 
     /// Limits the segments of both sides, unless `bytes` is 0.
-    pub fn limit_segments(&self, bytes: u32) -> io::Result<()> {
+    pub fn set_tcp_mss(&self, bytes: u32) -> io::Result<()> {
         match &self.socket {
-            Socket::Tcp(tcp) if bytes > 0 => Ok(setsockopt(tcp, sockopt::TcpMaxSeg, &bytes)?),
+            ListenSocket::Tcp(tcp) if bytes > 0 => Ok(setsockopt(tcp, sockopt::TcpMaxSeg, &bytes)?),
             _ => Ok(()),
         }
     }
 
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.socket {
-            Socket::Tcp(tcp) => tcp.local_addr(),
-            Socket::Local(_) => Err(io::ErrorKind::AddrNotAvailable.into()),
+            ListenSocket::Tcp(tcp) => tcp.local_addr(),
+            ListenSocket::Local(_) => Err(io::ErrorKind::AddrNotAvailable.into()),
         }
     }
 
     /// Accepts until the stream is dropped. A handshake that is slow or fails holds nobody up.
     /// To be called within a runtime.
-    pub fn incoming(self) -> impl Stream<Item = io::Result<Connection>> + Send + Unpin + 'static {
-        let (lane, connections) = Lane::new(Handle::current(), false);
-        tokio::spawn(self.accept(vec![lane]));
+    pub fn start_accepting(
+        self,
+    ) -> impl Stream<Item = io::Result<IncomingConnection>> + Send + Unpin + 'static {
+        let (lane, connections) = RuntimeAcceptQueue::new(Handle::current(), false);
+        tokio::spawn(self.run_accept_loop(vec![lane]));
         connections
     }
 
     /// The same of clients, for several runtimes: each has a stream of its own, to be served there. The first
     /// is the one that this is called in, and has a few connections before others get any.
-    pub fn spread(self, runtimes: &[Handle]) -> Vec<Connections> {
+    pub fn start_accepting_on_runtimes(self, runtimes: &[Handle]) -> Vec<IncomingConnections> {
         let lanes = runtimes
             .iter()
             .cloned()
-            .map(|runtime| Lane::new(runtime, true));
+            .map(|runtime| RuntimeAcceptQueue::new(runtime, true));
         let (lanes, streams) = lanes.unzip();
-        tokio::spawn(self.accept(lanes));
+        tokio::spawn(self.run_accept_loop(lanes));
         streams
     }
 
-    async fn accept(self, lanes: Vec<Lane>) {
-        while let Some(lane) = Lane::idlest(&lanes) {
+    async fn run_accept_loop(self, lanes: Vec<RuntimeAcceptQueue>) {
+        while let Some(lane) = RuntimeAcceptQueue::least_loaded(&lanes) {
             let accepted = tokio::select! {
                 accepted = self.socket.accept() => accepted,
                 () = lane.ready.closed() => return,
@@ -199,39 +203,42 @@ impl Listener {
                 Ok(socket) => socket,
                 Err(error) => {
                     tracing::warn!("cannot accept a connection: {error}");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
-            let place = Place {
-                _bounded: self.place().await,
+            let place = ConnectionPermit {
+                _bounded: self.acquire_connection_permit().await,
                 _lane: Arc::clone(&lane.open),
                 is_clients: lane.is_for_clients,
             };
             let ready = lane.ready.clone();
-            let served = hand_on(socket, self.tls.clone(), self.welcome.clone(), place, ready);
+            let served =
+                handshake_and_enqueue(socket, self.tls.clone(), self.welcome.clone(), place, ready);
             lane.runtime.spawn(served);
         }
     }
 
     /// The next connection, for whoever does not serve yet; it is one once its handshake is done.
-    pub async fn next(&self) -> Option<impl Future<Output = Option<Connection>> + Send + 'static> {
+    pub async fn accept_one(
+        &self,
+    ) -> Option<impl Future<Output = Option<IncomingConnection>> + Send + 'static> {
         let socket = self.socket.accept().await.ok()?;
         let tls = self.tls.clone();
         let (ready, mut connections) = mpsc::channel(1);
-        let place = Place {
+        let place = ConnectionPermit {
             _bounded: None,
             _lane: Arc::default(),
             is_clients: false,
         };
         Some(async move {
-            hand_on(socket, tls, None, place, ready).await;
+            handshake_and_enqueue(socket, tls, None, place, ready).await;
             connections.recv().await?.ok()
         })
     }
 
     /// A place for a connection, once there is one.
-    async fn place(&self) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_connection_permit(&self) -> Option<OwnedSemaphorePermit> {
         let places = self.places.as_ref()?;
         if places.available_permits() == 0 {
             tracing::warn!("the maximum number of clients is connected: the next one has to wait");
@@ -240,24 +247,29 @@ impl Listener {
     }
 }
 
-impl Socket {
+impl ListenSocket {
     /// Accepts a connection, which belongs to no runtime yet.
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
             Self::Tcp(tcp) => {
                 let (stream, _) = tcp.accept().await?;
                 // A request is answered as soon as it can be, not when more fills the packet.
                 let _ = stream.set_nodelay(true);
-                silence::notice(&stream);
-                stream.into_std().map(Accepted::Tcp)
+                silence::enable(&stream);
+                stream.into_std().map(AcceptedSocket::Tcp)
             }
-            Self::Local(socket) => socket.accept().await?.0.into_std().map(Accepted::Local),
+            Self::Local(socket) => socket
+                .accept()
+                .await?
+                .0
+                .into_std()
+                .map(AcceptedSocket::Local),
         }
     }
 }
 
-impl Lane {
-    fn new(runtime: Handle, is_for_clients: bool) -> (Self, Connections) {
+impl RuntimeAcceptQueue {
+    fn new(runtime: Handle, is_for_clients: bool) -> (Self, IncomingConnections) {
         let (ready, connections) = mpsc::channel(64);
         let open = Arc::default();
         let lane = Self {
@@ -270,9 +282,13 @@ impl Lane {
     }
 
     /// The one with the fewest connections, where the first has some to spare.
-    fn idlest(lanes: &[Self]) -> Option<&Self> {
+    fn least_loaded(lanes: &[Self]) -> Option<&Self> {
         let load = |(number, lane): &(usize, &Self)| {
-            let spared = if *number == 0 { 0 } else { FEW };
+            let spared = if *number == 0 {
+                0
+            } else {
+                MAIN_RUNTIME_EXTRA_CONNECTIONS
+            };
             Arc::strong_count(&lane.open) + spared
         };
         let idlest = lanes.iter().enumerate().min_by_key(load);
@@ -282,26 +298,30 @@ impl Lane {
 
 /// Makes a connection one of the runtime that this runs in, with TLS if it is to have that, and
 /// hands it on.
-async fn hand_on(
-    socket: Accepted,
-    tls: Option<Arc<Tls>>,
-    welcome: Option<Welcome>,
-    place: Place,
-    ready: mpsc::Sender<io::Result<Connection>>,
+async fn handshake_and_enqueue(
+    socket: AcceptedSocket,
+    tls: Option<Arc<ReloadingTls>>,
+    welcome: Option<ClientCertFilter>,
+    place: ConnectionPermit,
+    ready: mpsc::Sender<io::Result<IncomingConnection>>,
 ) {
     // Read before the handshake, so that a reload during it counts.
-    let edition = tls.as_ref().map(|tls| tls.edition());
+    let edition = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
     let way = match (socket, tls.clone()) {
-        (Accepted::Local(socket), _) => UnixStream::from_std(socket).map(Way::Local),
-        (Accepted::Tcp(socket), None) => TcpStream::from_std(socket).map(Way::Plain),
-        (Accepted::Tcp(socket), Some(tls)) => match TcpStream::from_std(socket) {
+        (AcceptedSocket::Local(socket), _) => {
+            UnixStream::from_std(socket).map(TransportStream::Local)
+        }
+        (AcceptedSocket::Tcp(socket), None) => {
+            TcpStream::from_std(socket).map(TransportStream::Plain)
+        }
+        (AcceptedSocket::Tcp(socket), Some(tls)) => match TcpStream::from_std(socket) {
             Ok(stream) => {
                 let from = stream.peer_addr();
-                match shake_hands(&tls, stream).await {
+                match accept_tls_handshake(&tls, stream).await {
                     Ok(way) => Ok(way),
                     Err(error) => {
                         let from = from.map_or("nobody".into(), |from| from.ip().to_string());
-                        return tell_refused(&tls, &from, error);
+                        return log_rejected_connection(&tls, &from, error);
                     }
                 }
             }
@@ -310,27 +330,30 @@ async fn hand_on(
     };
     match way {
         Ok(way) => {
-            let peer = way.peer();
-            let standing = tls
-                .zip(edition)
-                .zip(way.chain())
-                .map(|((tls, edition), chain)| Standing {
-                    client: welcome.map(|it| {
-                        (
-                            Client::new(peer.common_name.clone().unwrap_or_default(), &chain),
-                            it,
-                        )
-                    }),
-                    tls,
-                    chain,
-                    since: UnixTime::now(),
-                    edition,
-                });
-            let connection = Connection {
+            let peer = way.peer_info();
+            let standing =
+                tls.zip(edition)
+                    .zip(way.peer_cert_chain())
+                    .map(|((tls, edition), chain)| ClientCertValidation {
+                        client: welcome.map(|it| {
+                            (
+                                ClientCertIdentity::new(
+                                    peer.common_name.clone().unwrap_or_default(),
+                                    &chain,
+                                ),
+                                it,
+                            )
+                        }),
+                        tls,
+                        chain,
+                        since: UnixTime::now(),
+                        edition,
+                    });
+            let connection = IncomingConnection {
                 peer,
                 standing,
-                stream: way.stream(),
-                requests: Requests::default(),
+                stream: way.into_boxed_stream(),
+                requests: AuthorityRewriter::default(),
                 place,
             };
             drop(ready.send(Ok(connection)).await);
@@ -339,21 +362,27 @@ async fn hand_on(
     }
 }
 
-fn tell_refused(tls: &Tls, from: &str, why: netpipe_base::Error) {
-    tls.told(why.while_doing(&format!("refused a connection from {from}")));
+fn log_rejected_connection(tls: &ReloadingTls, from: &str, why: netpipe_base::Error) {
+    tls.log_handshake_failure(why.with_prefix(&format!("refused a connection from {from}")));
 }
 
-async fn shake_hands(tls: &Tls, stream: TcpStream) -> netpipe_base::Result<Way> {
+async fn accept_tls_handshake(
+    tls: &ReloadingTls,
+    stream: TcpStream,
+) -> netpipe_base::Result<TransportStream> {
     let failed = || netpipe_base::Error::failed("the TLS handshake failed");
-    let stream = timeout(HANDSHAKE, TlsAcceptor::from(tls.server()).accept(stream))
-        .await
-        .map_err(|slow| failed().because(slow))?
-        .map_err(|error| failed().because(error))?;
-    tls.allows(stream.get_ref().1.peer_certificates())?;
-    Ok(Way::Tls(Box::new(stream)))
+    let stream = timeout(
+        HANDSHAKE_TIMEOUT,
+        TlsAcceptor::from(tls.server_config()).accept(stream),
+    )
+    .await
+    .map_err(|slow| failed().with_cause(slow))?
+    .map_err(|error| failed().with_cause(error))?;
+    tls.check_allowed_names(stream.get_ref().1.peer_certificates())?;
+    Ok(TransportStream::Tls(Box::new(stream)))
 }
 
-impl Connected for Connection {
+impl Connected for IncomingConnection {
     type ConnectInfo = PeerInfo;
 
     fn connect_info(&self) -> PeerInfo {
@@ -361,34 +390,36 @@ impl Connected for Connection {
     }
 }
 
-impl Way {
-    fn peer(&self) -> PeerInfo {
+impl TransportStream {
+    fn peer_info(&self) -> PeerInfo {
         match self {
-            Way::Local(_) => PeerInfo::default(),
-            Way::Plain(stream) => PeerInfo {
+            TransportStream::Local(_) => PeerInfo::default(),
+            TransportStream::Plain(stream) => PeerInfo {
                 address: stream.peer_addr().ok(),
                 ..PeerInfo::default()
             },
-            Way::Tls(stream) => {
+            TransportStream::Tls(stream) => {
                 let (stream, session) = stream.get_ref();
                 let certificate = session.peer_certificates().and_then(<[_]>::first);
                 PeerInfo {
                     address: stream.peer_addr().ok(),
                     encrypted: true,
-                    common_name: certificate.and_then(names::common_name).map(Arc::from),
+                    common_name: certificate
+                        .and_then(names::parse_common_name)
+                        .map(Arc::from),
                 }
             }
         }
     }
 
-    fn chain(&self) -> Option<Vec<CertificateDer<'static>>> {
+    fn peer_cert_chain(&self) -> Option<Vec<CertificateDer<'static>>> {
         match self {
             Self::Local(_) | Self::Plain(_) => None,
             Self::Tls(stream) => stream.get_ref().1.peer_certificates().map(Into::into),
         }
     }
 
-    fn stream(self) -> Box<dyn Opened> {
+    fn into_boxed_stream(self) -> Box<dyn AsyncByteStream> {
         match self {
             Self::Local(stream) => Box::new(stream),
             Self::Plain(stream) => Box::new(stream),
@@ -397,33 +428,33 @@ impl Way {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for IncomingConnection {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.check()?;
+        this.revalidate_client_cert()?;
         let before = buf.filled().len();
         let read = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
         if this.place.is_clients {
-            figures::RECEIVED.add((buf.filled().len() - before) as u64);
+            figures::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - before) as u64);
         }
         read
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for IncomingConnection {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.check()?;
+        this.revalidate_client_cert()?;
         let written = Pin::new(&mut this.stream).poll_write(cx, buf);
-        this.place.note(&written);
+        this.place.record_bytes_sent(&written);
         written
     }
 
@@ -433,9 +464,9 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.check()?;
+        this.revalidate_client_cert()?;
         let written = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
-        this.place.note(&written);
+        this.place.record_bytes_sent(&written);
         written
     }
 

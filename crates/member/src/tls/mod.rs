@@ -1,9 +1,9 @@
 //! TLS of the listeners and between members: rustls, from files that are read again when they
 //! change, so that a certificate is renewed without a restart.
 //!
-//! [`asked_for`] makes sense of the flags; [`Tls`] is a set of files and what was made of them.
-//! [`for_listener`] decides what a listener uses, and [`Listener`] accepts clients or members, in
-//! the clear or with TLS; [`Connector`] opens connections to members.
+//! [`load_or_create_from_flags`] makes sense of the flags; [`ReloadingTls`] is a set of files and what was made of them.
+//! [`select_listener_tls`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members, in
+//! the clear or with TLS; [`PeerConnector`] opens connections to members.
 
 mod authority;
 mod connector;
@@ -26,23 +26,25 @@ use std::time::Instant;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
-pub use connector::{Connector, Opened};
-use files::{Made, Stamp};
-pub use flags::{Side, asked_for, for_listener, refuse_plaintext};
-pub use listener::{Connection, Listener, PeerInfo};
-pub(super) use names::common_name;
-use refused::Refused;
-pub use standing::{Client, Welcome};
-pub use terms::Terms;
+pub use connector::{AsyncByteStream, PeerConnector};
+use files::{RustlsConfigs, TlsFileVersions};
+pub use flags::{
+    TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext, select_listener_tls,
+};
+pub use listener::{ConnectionListener, IncomingConnection, PeerInfo};
+pub(super) use names::parse_common_name;
+use refused::HandshakeFailureLog;
+pub use standing::{ClientCertFilter, ClientCertIdentity};
+pub use terms::TlsPolicy;
 
-use netpipe_base::{Error, Result, locked};
+use netpipe_base::{Error, Result, lock_ignoring_poison};
 
 /// How often open connections have the files looked at, in milliseconds.
-const LOOK: u64 = 200;
+const RELOAD_CHECK_INTERVAL_MILLIS: u64 = 200;
 
 /// The files of one side, clients or members, as etcd's flags name them.
 #[derive(Debug, Clone, Default)]
-pub struct TlsFiles {
+pub struct TlsLoadOptions {
     /// The certificate, with those between it and the CA behind it (`--cert-file`).
     pub cert: PathBuf,
     /// Its private key (`--key-file`).
@@ -60,7 +62,7 @@ pub struct TlsFiles {
     /// The names or addresses of which the others' certificates must be for one; any, if there
     /// are none (`--peer-cert-allowed-hostname`).
     pub allowed_hostname: Vec<String>,
-    pub terms: Terms,
+    pub terms: TlsPolicy,
     /// Whether the certificate is one that a member made for itself (`--peer-auto-tls`): it cannot
     /// be checked, so members that connect accept any.
     pub unchecked: bool,
@@ -68,33 +70,33 @@ pub struct TlsFiles {
 
 /// The TLS of one side. Its answers follow the current files.
 #[derive(Debug)]
-pub struct Tls {
-    files: TlsFiles,
-    current: Mutex<Current>,
-    refused: Refused,
+pub struct ReloadingTls {
+    files: TlsLoadOptions,
+    current: Mutex<LoadedTlsState>,
+    refused: HandshakeFailureLog,
     /// It rises with each reload.
     edition: AtomicU64,
     loaded: Instant,
-    /// The last period of [`LOOK`] since `loaded` in which the files were looked at.
+    /// The last period of [`RELOAD_CHECK_INTERVAL_MILLIS`] since `loaded` in which the files were looked at.
     looked: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Current {
-    made: Made,
+struct LoadedTlsState {
+    made: RustlsConfigs,
     /// The state of the last files read, whatever the result was.
-    stamp: Stamp,
+    stamp: TlsFileVersions,
 }
 
-impl Tls {
-    pub fn load(files: TlsFiles) -> Result<Arc<Self>> {
-        let stamp = Stamp::of(&files);
-        let made = Made::read(&files)?;
-        let current = Mutex::new(Current { made, stamp });
+impl ReloadingTls {
+    pub fn load(files: TlsLoadOptions) -> Result<Arc<Self>> {
+        let stamp = TlsFileVersions::stat_files(&files);
+        let made = RustlsConfigs::read(&files)?;
+        let current = Mutex::new(LoadedTlsState { made, stamp });
         Ok(Arc::new(Self {
             files,
             current,
-            refused: Refused::default(),
+            refused: HandshakeFailureLog::default(),
             edition: AtomicU64::new(0),
             loaded: Instant::now(),
             looked: AtomicU64::new(0),
@@ -102,56 +104,57 @@ impl Tls {
     }
 
     /// The configuration for accepted connections.
-    pub fn server(&self) -> Arc<rustls::ServerConfig> {
-        self.made(|made| Arc::clone(&made.server))
+    pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
+        self.with_reloaded_configs(|made| Arc::clone(&made.server))
     }
 
     /// The configuration for connections to members.
-    pub fn client(&self) -> Result<Arc<rustls::ClientConfig>> {
-        self.made(|made| made.client.clone()).ok_or_else(|| {
-            Error::usage("there is no CA to check the other members against")
-                .hint("pass --peer-trusted-ca-file")
-        })
+    pub fn client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
+        self.with_reloaded_configs(|made| made.client.clone())
+            .ok_or_else(|| {
+                Error::usage("there is no CA to check the other members against")
+                    .with_hint("pass --peer-trusted-ca-file")
+            })
     }
 
     /// Whether the other side may be who it is, by its certificate that the handshake checked.
-    pub fn allows(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
-        names::allowed(&self.files, chain)
+    pub fn check_allowed_names(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
+        names::check_allowed_names(&self.files, chain)
     }
 
     /// The number of reloads so far. It is cheap enough for each read and write of a connection.
-    fn edition(&self) -> u64 {
-        let period = self.loaded.elapsed().as_millis() as u64 / LOOK;
+    fn refresh_and_get_generation(&self) -> u64 {
+        let period = self.loaded.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
         if self.looked.load(Ordering::Relaxed) < period
             && self.looked.fetch_max(period, Ordering::Relaxed) < period
         {
-            self.made(|_| ());
+            self.with_reloaded_configs(|_| ());
         }
         self.edition.load(Ordering::Acquire)
     }
 
     /// Whether the current files would have let in a client with this chain at that time.
-    fn verifies(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> bool {
-        let verifier = self.made(|made| Arc::clone(&made.clients));
+    fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> bool {
+        let verifier = self.with_reloaded_configs(|made| Arc::clone(&made.clients));
         let verified = |(own, between)| verifier.verify_client_cert(own, between, at).is_ok();
         chain.split_first().is_some_and(verified)
     }
 
     /// Notes on the log why a handshake failed; returns that.
-    fn told(&self, why: Error) -> Error {
-        self.refused.tell(&why);
+    fn log_handshake_failure(&self, why: Error) -> Error {
+        self.refused.log_rate_limited(&why);
         why
     }
 
     /// Reads the files again if they changed. If the new ones are broken, as while they are
     /// being written, the former ones stay in use.
-    fn made<T>(&self, work: impl FnOnce(&Made) -> T) -> T {
-        let mut current = locked(&self.current);
-        let stamp = Stamp::of(&self.files);
+    fn with_reloaded_configs<T>(&self, work: impl FnOnce(&RustlsConfigs) -> T) -> T {
+        let mut current = lock_ignoring_poison(&self.current);
+        let stamp = TlsFileVersions::stat_files(&self.files);
         if stamp != current.stamp {
             current.stamp = stamp;
             let cert = self.files.cert.display();
-            match Made::read(&self.files) {
+            match RustlsConfigs::read(&self.files) {
                 Ok(made) => {
                     current.made = made;
                     self.edition.fetch_add(1, Ordering::Release);

@@ -3,34 +3,34 @@
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
 
-use super::TlsFiles;
+use super::TlsLoadOptions;
 use netpipe_base::{Error, Result};
-use netpipe_store::certificate::{SEQUENCE, split_element};
+use netpipe_store::certificate::{DER_TAG_SEQUENCE, split_der_element};
 
 /// The object identifier of a common name: 2.5.4.3 (X.520, RFC 5280 appendix A).
-const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
+const COMMON_NAME_OID: [u8; 3] = [0x55, 0x04, 0x03];
 
 /// The tags of the strings that a name is written with (X.680): UTF-8, printable, teletex (as
 /// far as it is UTF-8) and IA5.
-const STRINGS: [u8; 4] = [12, 19, 20, 22];
+const DER_STRING_TAGS: [u8; 4] = [12, 19, 20, 22];
 
-const SET: u8 = 0x31;
-const OBJECT_ID: u8 = 6;
+const DER_SET_TAG: u8 = 0x31;
+const DER_OID_TAG: u8 = 6;
 
 /// The common name of a certificate's subject; the last, if there are several, as Go has it.
-pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut found = None;
     let mut names = certificate.subject();
     while !names.is_empty() {
-        let (mut set, rest) = split_element(names, &[SET])?;
+        let (mut set, rest) = split_der_element(names, &[DER_SET_TAG])?;
         names = rest;
         while !set.is_empty() {
-            let (attribute, rest) = split_element(set, &[SEQUENCE])?;
+            let (attribute, rest) = split_der_element(set, &[DER_TAG_SEQUENCE])?;
             set = rest;
-            let (id, value) = split_element(attribute, &[OBJECT_ID])?;
-            if id == COMMON_NAME {
-                let (text, _) = split_element(value, &STRINGS)?;
+            let (id, value) = split_der_element(attribute, &[DER_OID_TAG])?;
+            if id == COMMON_NAME_OID {
+                let (text, _) = split_der_element(value, &DER_STRING_TAGS)?;
                 found = Some(String::from_utf8(text.to_vec()).ok()?);
             }
         }
@@ -39,7 +39,10 @@ pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
 }
 
 /// Checks a certificate, first of `chain`, against the names that are allowed.
-pub(super) fn allowed(files: &TlsFiles, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
+pub(super) fn check_allowed_names(
+    files: &TlsLoadOptions,
+    chain: Option<&[CertificateDer<'_>]>,
+) -> Result<()> {
     if files.allowed_cn.is_empty() && files.allowed_hostname.is_empty() {
         return Ok(());
     }
@@ -47,7 +50,7 @@ pub(super) fn allowed(files: &TlsFiles, chain: Option<&[CertificateDer<'_>]>) ->
     let Some(certificate) = chain.and_then(<[_]>::first) else {
         return refused("is missing");
     };
-    let name = common_name(certificate).unwrap_or_default();
+    let name = parse_common_name(certificate).unwrap_or_default();
     if !files.allowed_cn.is_empty() && !files.allowed_cn.contains(&name) {
         // A stranger chose the name, and the text goes into a log.
         let name = name.escape_debug();

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::EndEntityCert;
 
-use super::Tls;
-use netpipe_store::own_member::revocation;
+use super::ReloadingTls;
+use netpipe_store::own_member::revocation_role_name;
 
 /// A client, as its certificate describes it.
-pub struct Client {
+pub struct ClientCertIdentity {
     pub name: Arc<str>,
     /// The role whose existence revokes the certificate's key.
     pub revocation: String,
 }
 
-impl Client {
+impl ClientCertIdentity {
     pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
         let certificate = chain
             .first()
@@ -29,39 +29,39 @@ impl Client {
         let hex = Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}")));
         Self {
             name,
-            revocation: revocation(&hex.concat()),
+            revocation: revocation_role_name(&hex.concat()),
         }
     }
 }
 
 /// Tells whether a client is still welcome.
 #[derive(Clone)]
-pub struct Welcome(pub Arc<dyn Fn(&Client) -> bool + Send + Sync>);
+pub struct ClientCertFilter(pub Arc<dyn Fn(&ClientCertIdentity) -> bool + Send + Sync>);
 
-impl fmt::Debug for Welcome {
+impl fmt::Debug for ClientCertFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Welcome")
     }
 }
 
 /// What an accepted connection was let in by.
-pub(super) struct Standing {
-    pub tls: Arc<Tls>,
+pub(super) struct ClientCertValidation {
+    pub tls: Arc<ReloadingTls>,
     pub chain: Vec<CertificateDer<'static>>,
     /// The time of the handshake. A certificate that expires later does not end its connections.
     pub since: UnixTime,
     /// The edition of the files by which the chain was verified last.
     pub edition: u64,
-    pub client: Option<(Client, Welcome)>,
+    pub client: Option<(ClientCertIdentity, ClientCertFilter)>,
 }
 
-impl Standing {
+impl ClientCertValidation {
     /// To be called before each read and write.
-    pub(super) fn check(&mut self) -> io::Result<()> {
+    pub(super) fn revalidate(&mut self) -> io::Result<()> {
         let refused = |why| Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
-        let edition = self.tls.edition();
+        let edition = self.tls.refresh_and_get_generation();
         if edition != self.edition {
-            if !self.tls.verifies(&self.chain, self.since) {
+            if !self.tls.is_client_chain_trusted(&self.chain, self.since) {
                 return refused("its certificate is no longer trusted");
             }
             self.edition = edition;

@@ -11,96 +11,103 @@ pub mod rows;
 mod seen;
 pub mod suggest;
 
-pub use members::State;
-pub use notes::answer;
+pub use members::AccessVerdict;
+pub use notes::publish_deny_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use members::Members;
+use members::AccessSubjects;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::records::question::Subject;
+use netpipe_context::records::question::HostQueryKind;
 use netpipe_registry::record::decode;
 use netpipe_registry::{host, keys};
-use netpipe_spec::{Target, near_miss, shown};
-use netpipe_tenants::access::wanted::{MOST_NOTED, NOTED_AT_ONCE};
+use netpipe_spec::{Target, escape_truncated, find_similar_name};
+use netpipe_tenants::access::wanted::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
-use notes::Notes;
+use notes::HostDenyLog;
 
 /// The notes of all hosts that have answered, and the records to read them by.
-pub struct Survey {
-    members: Members,
-    notes: BTreeMap<String, Notes>,
-    pub gaps: Vec<Gap>,
+pub struct DeniedTraffic {
+    members: AccessSubjects,
+    notes: BTreeMap<String, HostDenyLog>,
+    pub gaps: Vec<DenyLogGap>,
 }
 
 /// A host whose traffic is missing, or some of it.
 #[derive(Debug, Serialize)]
-pub struct Gap {
+pub struct DenyLogGap {
     pub host: String,
     pub why: String,
 }
 
-impl Survey {
-    fn of_host(ctx: &Context, notes: Notes) -> Result<Self> {
+impl DeniedTraffic {
+    fn from_local_log(ctx: &Context, notes: HostDenyLog) -> Result<Self> {
         Ok(Self {
-            members: Members::read(ctx)?.with_stopped(ctx)?,
+            members: AccessSubjects::read(ctx)?.with_stopped_containers(ctx)?,
             notes: [(ctx.host.clone(), notes)].into(),
             gaps: Vec::new(),
         })
     }
 
     /// Asks all hosts, and warns of each gap.
-    pub fn take(ctx: &Context) -> Result<Self> {
-        let mut survey = Self::of_host(ctx, Notes::read(ctx)?)?;
+    pub fn collect_from_all_hosts(ctx: &Context) -> Result<Self> {
+        let mut survey = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
         if ctx.records.is_offline() {
-            let mut others = mesh::hosts(ctx)?.0.into_keys().collect::<BTreeSet<_>>();
+            let mut others = mesh::read_hosts(ctx)?
+                .0
+                .into_keys()
+                .collect::<BTreeSet<_>>();
             others.remove(&ctx.host);
             for host in others {
-                survey.lacks(&host, "was not asked, because the store does not answer");
+                survey.add_gap(&host, "was not asked, because the store does not answer");
             }
         } else {
-            survey.ask(ctx)?;
+            survey.fetch_remote_logs(ctx)?;
         }
-        survey.find_limits();
-        survey.add_ended();
+        survey.add_log_limit_gaps();
+        survey.add_ended_containers();
         for gap in &survey.gaps {
             ctx.warn(gap.why.clone());
         }
         Ok(survey)
     }
 
-    fn lacks(&mut self, host: &str, why: &str) {
+    fn add_gap(&mut self, host: &str, why: &str) {
         let host = host.to_owned();
-        let why = format!("host `{}` {why}", shown(&host));
-        self.gaps.push(Gap { host, why });
+        let why = format!("host `{}` {why}", escape_truncated(&host));
+        self.gaps.push(DenyLogGap { host, why });
     }
 
     /// Only a host with lists has notes. The other hosts of those tenants may have sent probes of `trace`.
-    fn ask(&mut self, ctx: &Context) -> Result<()> {
+    fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
         let others = || {
             let all = self.members.all.iter();
             all.filter(|member| member.host() != ctx.host)
         };
-        let guarding = others().filter(|member| member.has_list());
+        let guarding = others().filter(|member| member.has_access_list());
         let guarding = BTreeSet::from_iter(guarding.map(|member| member.host().to_owned()));
-        let tenants = self.members.guarded_tenants();
+        let tenants = self.members.tenants_with_access_lists();
         let beside = others().filter(|member| tenants.contains(&member.tenant));
         let mut asked = BTreeSet::from_iter(beside.map(|member| member.host().to_owned()));
         if asked.is_empty() {
             return Ok(());
         }
-        let agents = host::agents(ctx.records.kv()?)?;
+        let agents = host::list_running_agents(ctx.records.kv()?)?;
         asked.retain(|host| agents.contains_key(host));
-        let (answers, failure) = match ctx.records.ask(Subject::Denied, &asked, &ctx.interrupt) {
-            Ok(answers) => (answers, None),
-            Err(error) => (BTreeMap::new(), Some(error)),
-        };
-        ctx.interrupt.check()?;
+        let (answers, failure) =
+            match ctx
+                .records
+                .query_hosts(HostQueryKind::Denied, &asked, &ctx.interrupt)
+            {
+                Ok(answers) => (answers, None),
+                Err(error) => (BTreeMap::new(), Some(error)),
+            };
+        ctx.interrupt.fail_if_interrupted()?;
         for (host, value) in answers {
-            if let Ok(notes) = decode(&keys::answer(&host), &value) {
+            if let Ok(notes) = decode(&keys::query_response_key(&host), &value) {
                 self.notes.insert(host, notes);
             }
         }
@@ -111,40 +118,40 @@ impl Survey {
                 Some(error) => format!("could not be asked: {error}"),
                 None => "did not answer in time".to_owned(),
             };
-            self.lacks(&host, &format!("{why}; run `netpipe denied` on that host"));
+            self.add_gap(&host, &format!("{why}; run `netpipe denied` on that host"));
         }
         Ok(())
     }
 
     /// Adds the containers that have ended, if a pair has their address or a suggestion has to repeat their labels.
-    fn add_ended(&mut self) {
+    fn add_ended_containers(&mut self) {
         let pairs = self.notes.values().flat_map(|it| &it.pairs);
         let mut noted = BTreeSet::new();
         for pair in pairs {
             noted.insert((&pair.tenant, pair.own));
-            if let notes::Other::Member(client) = pair.other {
+            if let notes::LoggedPeer::Member(client) = pair.other {
                 noted.insert((&pair.tenant, client));
             }
         }
         let ended = self.notes.values().flat_map(|it| &it.ended);
-        self.members.add_ended(ended.filter(|record| {
+        self.members.add_ended_containers(ended.filter(|record| {
             let is_composed = record.dns.as_ref().is_some_and(|it| it.compose.is_some());
-            let is_noted = record.in_tenant().any(|it| noted.contains(&it));
-            is_noted || is_composed && !record.lists().is_empty()
+            let is_noted = record.tenant_addresses().any(|it| noted.contains(&it));
+            is_noted || is_composed && !record.own_access_lists().is_empty()
         }));
     }
 
-    fn find_limits(&mut self) {
+    fn add_log_limit_gaps(&mut self) {
         let mut all = BTreeSet::new();
         for (host, notes) in &self.notes {
             for (tenant, own) in &notes.full {
                 let why = match own {
                     None => format!(
-                        "has recorded {MOST_NOTED} pairs of tenant `{tenant}`, which is the limit, \
+                        "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which is the limit, \
                          and records no new ones until some expire"
                     ),
                     Some(ip) => format!(
-                        "has recorded {NOTED_AT_ONCE} pairs or more for a list of `{}`, and may \
+                        "has recorded {DENY_LOG_BURST} pairs or more for a list of `{}`, and may \
                          have missed others: it now adds only one a minute",
                         self.members.name_or_address(tenant, *ip)
                     ),
@@ -160,29 +167,39 @@ impl Survey {
             }
         }
         for (host, why) in all {
-            self.lacks(&host, &why);
+            self.add_gap(&host, &why);
         }
     }
 
     /// Whether any container has a list; with a target, any container of its tenants.
-    pub fn has_lists(&self, target: Option<&Target>) -> bool {
-        let tenants = self.members.guarded_tenants();
+    pub fn has_access_lists(&self, target: Option<&Target>) -> bool {
+        let tenants = self.members.tenants_with_access_lists();
         let mut all = self.members.all.iter();
-        all.any(|one| tenants.contains(&one.tenant) && target.is_none_or(|it| one.is_called(it)))
+        all.any(|one| {
+            tenants.contains(&one.tenant) && target.is_none_or(|it| one.matches_target(it))
+        })
     }
 
     /// Refuses a target that no tenant has on any host.
-    pub fn require(&self, target: &Target) -> Result<()> {
-        if self.members.all.iter().any(|one| one.is_called(target)) {
+    pub fn require_known_target(&self, target: &Target) -> Result<()> {
+        if self
+            .members
+            .all
+            .iter()
+            .any(|one| one.matches_target(target))
+        {
             return Ok(());
         }
         let word = target.to_string();
         let names = self.members.all.iter().map(|one| one.label.as_str());
-        let hint = near_miss(&word, names).map_or_else(
+        let hint = find_similar_name(&word, names).map_or_else(
             || "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
             |name| format!("did you mean `{name}`?"),
         );
-        let word = shown(&word);
-        Err(Error::not_found(format!("no tenant has a container or service `{word}`")).hint(hint))
+        let word = escape_truncated(&word);
+        Err(
+            Error::not_found(format!("no tenant has a container or service `{word}`"))
+                .with_hint(hint),
+        )
     }
 }

@@ -6,30 +6,32 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::members::Zone;
-use super::probes::{self, Probe};
+use super::members::ClientZone;
+use super::probes::{self, SentTraceProbe};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::records::question::Subject;
-use netpipe_dns::lookups::{self, Lookups};
-use netpipe_registry::record::{AttachmentRecord, VERSION, encode};
-use netpipe_spec::access::Traffic;
+use netpipe_context::records::question::HostQueryKind;
+use netpipe_dns::lookups::{self, DnsLookupReport};
+use netpipe_registry::record::{AttachmentRecord, RECORD_VERSION, encode};
+use netpipe_spec::access::TrafficKind;
 use netpipe_spec::{Alias, TenantName};
-use netpipe_tenants::access::wanted::{Direction, Lan, MOST_NOTED, NOTED_AT_ONCE, Noted};
+use netpipe_tenants::access::wanted::{
+    AccessDirection, DENY_LOG_BURST, DenyLogEntry, HostLan, MAX_DENY_LOG_ENTRIES,
+};
 use netpipe_tenants::{access, lookup};
 
 /// The most bytes of the pairs in an answer. Every agent's watch of the store receives it.
-const LONGEST: usize = 256 << 10;
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
 /// The most records in an answer.
-const MOST_ENDED: usize = 64;
+const MAX_ENDED_ATTACHMENTS: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Notes {
+pub(super) struct HostDenyLog {
     version: u32,
-    pub pairs: Vec<Pair>,
-    pub probes: Vec<Probe>,
+    pub pairs: Vec<LoggedFlow>,
+    pub probes: Vec<SentTraceProbe>,
     /// The routers that note no new pairs, and the addresses of containers whose lists note few.
     pub full: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of pairs that did not fit into the answer.
@@ -40,12 +42,12 @@ pub(super) struct Notes {
 
 /// The traffic between a container of this host and one other end, at one port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Pair {
+pub(super) struct LoggedFlow {
     pub tenant: TenantName,
     /// The address of the container whose list has noted it.
     pub own: IpAddr,
-    pub other: Other,
-    pub traffic: Traffic,
+    pub other: LoggedPeer,
+    pub traffic: TrafficKind,
     pub packets: u64,
     pub is_watched: bool,
     /// The seconds since its last packet; not known for lookups.
@@ -57,11 +59,11 @@ pub(super) struct Pair {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Other {
+pub(super) enum LoggedPeer {
     /// A client inside the tenant.
     Member(IpAddr),
     /// A client at a published port.
-    Outside(IpAddr, Vec<Zone>),
+    Outside(IpAddr, Vec<ClientZone>),
     Destination {
         address: Option<IpAddr>,
         names: Vec<Alias>,
@@ -69,46 +71,52 @@ pub(super) enum Other {
     },
 }
 
-impl Pair {
-    fn names(&self) -> &[Alias] {
+impl LoggedFlow {
+    fn destination_names(&self) -> &[Alias] {
         match &self.other {
-            Other::Destination { names, .. } => names,
+            LoggedPeer::Destination { names, .. } => names,
             _ => &[],
         }
     }
 }
 
 /// Tells the hosts that ask.
-pub fn answer(ctx: &Context) -> Result<()> {
-    let value = encode(&Notes::read(ctx)?.bounded())?;
-    ctx.records.answer(Subject::Denied, value)
+pub fn publish_deny_log(ctx: &Context) -> Result<()> {
+    let value = encode(&HostDenyLog::read(ctx)?.truncate_for_response())?;
+    ctx.records
+        .publish_query_response(HostQueryKind::Denied, value)
 }
 
-impl Notes {
+impl HostDenyLog {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut notes = Self {
-            version: VERSION,
-            probes: probes::read(ctx),
+            version: RECORD_VERSION,
+            probes: probes::read_recent(ctx),
             ..Self::default()
         };
-        let routers = lookup::routers(ctx)?;
+        let routers = lookup::list_tenants_with_router(ctx)?;
         if routers.is_empty() {
             return Ok(notes);
         }
-        let (lan, lookups) = (access::lan()?, lookups::read(&ctx.state_dir));
+        let (lan, lookups) = (
+            access::read_host_lan()?,
+            lookups::query_lookup_reports(&ctx.state_dir),
+        );
         for tenant in routers {
-            let noted = access::noted(ctx, &tenant)?;
-            let limits = at_limit(&noted).into_iter();
+            let noted = access::read_deny_log(ctx, &tenant)?;
+            let limits = find_log_limit_hits(&noted).into_iter();
             notes.full.extend(limits.map(|own| (tenant.clone(), own)));
             let own = lookups.iter().filter(|link| link.tenant == tenant);
             let by_client = own.flat_map(|link| link.clients.iter().map(move |ip| (*ip, link)));
             let by_client = BTreeMap::from_iter(by_client);
-            let pair = |one: &Noted| pair(&tenant, one, &lan, by_client.get(&one.from).copied());
+            let pair = |one: &DenyLogEntry| {
+                log_entry_to_flow(&tenant, one, &lan, by_client.get(&one.from).copied())
+            };
             notes.pairs.extend(noted.iter().map(pair));
         }
         // With `watch`, the row of a connection stands for the lookup before it.
         let used = BTreeSet::from_iter(notes.pairs.iter().flat_map(|pair| {
-            pair.names()
+            pair.destination_names()
                 .iter()
                 .map(|name| (pair.tenant.clone(), pair.own, name.clone()))
         }));
@@ -119,12 +127,13 @@ impl Notes {
                     .any(|ip| used.contains(&(link.tenant.clone(), *ip, name.clone())))
             };
             notes.pairs.extend(
-                refused(link).filter(|it| !link.is_watched || !it.names().iter().any(is_used)),
+                refused_lookups_to_flows(link)
+                    .filter(|it| !link.is_watched || !it.destination_names().iter().any(is_used)),
             );
         }
-        for record in lookups::ended(&ctx.state_dir) {
+        for record in lookups::query_removed_attachments(&ctx.state_dir) {
             if let Some(tenant) = &record.tenant
-                && (ctx.overlay().is_some() || access::has_table(ctx, tenant)?)
+                && (ctx.fabric_overlay().is_some() || access::has_table(ctx, tenant)?)
             {
                 notes.ended.push(record);
             }
@@ -134,26 +143,26 @@ impl Notes {
 
     /// Leaves out the pairs that do not fit into an answer. The lists take turns, each with its pairs inside the
     /// tenant and its busiest first, so that a scan of one container hides no other.
-    fn bounded(mut self) -> Self {
-        let order = |pair: &Pair| {
-            let is_outside = !matches!(pair.other, Other::Member(_));
+    fn truncate_for_response(mut self) -> Self {
+        let order = |pair: &LoggedFlow| {
+            let is_outside = !matches!(pair.other, LoggedPeer::Member(_));
             (is_outside, Reverse(pair.packets))
         };
         self.pairs.sort_by_key(order);
         let (mut counts, mut turns) = (BTreeMap::new(), Vec::new());
         for pair in std::mem::take(&mut self.pairs) {
-            let is_out = matches!(pair.other, Other::Destination { .. });
+            let is_out = matches!(pair.other, LoggedPeer::Destination { .. });
             let list = (pair.tenant.clone(), pair.own, is_out);
             let count = counts.entry(list).or_insert(0_usize);
             *count += 1;
             turns.push((*count, pair));
         }
         turns.sort_by_key(|(turn, _)| *turn);
-        self.ended.truncate(MOST_ENDED);
+        self.ended.truncate(MAX_ENDED_ATTACHMENTS);
         let (total, mut bytes) = (turns.len(), 0);
-        let fits = |pair: &Pair| {
-            bytes += encode(pair).map_or(LONGEST, |text| text.len() + 1);
-            bytes <= LONGEST
+        let fits = |pair: &LoggedFlow| {
+            bytes += encode(pair).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
+            bytes <= MAX_RESPONSE_BYTES
         };
         let pairs = turns.into_iter().map(|(_, pair)| pair);
         self.pairs = pairs.take_while(fits).collect();
@@ -163,33 +172,39 @@ impl Notes {
 }
 
 /// The address of each container whose list has used up its share of new pairs, and none for a set that is full.
-fn at_limit(noted: &[Noted]) -> Vec<Option<IpAddr>> {
+fn find_log_limit_hits(noted: &[DenyLogEntry]) -> Vec<Option<IpAddr>> {
     let (mut sets, mut lists) = (BTreeMap::new(), BTreeMap::new());
     for one in noted {
         let own = match one.direction {
-            Direction::In => one.to,
-            Direction::Out => one.from,
+            AccessDirection::In => one.to,
+            AccessDirection::Out => one.from,
         };
         let list = (own, one.direction, one.is_watched, one.is_from_outside);
         *lists.entry(list).or_insert(0) += 1;
         *sets.entry((own.is_ipv6(), one.port == 0)).or_insert(0) += 1;
     }
-    lists.retain(|_, count| *count >= NOTED_AT_ONCE);
-    let is_full = sets.values().any(|count| *count >= MOST_NOTED);
+    lists.retain(|_, count| *count >= DENY_LOG_BURST);
+    let is_full = sets.values().any(|count| *count >= MAX_DENY_LOG_ENTRIES);
     let busy = lists.into_keys().map(|(own, ..)| Some(own));
     busy.chain(is_full.then_some(None)).collect()
 }
 
-fn pair(tenant: &TenantName, noted: &Noted, lan: &Lan, lookups: Option<&Lookups>) -> Pair {
+fn log_entry_to_flow(
+    tenant: &TenantName,
+    noted: &DenyLogEntry,
+    lan: &HostLan,
+    lookups: Option<&DnsLookupReport>,
+) -> LoggedFlow {
     let (from, to) = (noted.from, noted.to);
     let (own, other) = match noted.direction {
-        Direction::In if noted.is_from_outside => {
-            (to, Other::Outside(from, Zone::all_of(lan, from)))
-        }
-        Direction::In => (to, Other::Member(from)),
-        Direction::Out => {
+        AccessDirection::In if noted.is_from_outside => (
+            to,
+            LoggedPeer::Outside(from, ClientZone::all_containing(lan, from)),
+        ),
+        AccessDirection::In => (to, LoggedPeer::Member(from)),
+        AccessDirection::Out => {
             let names = lookups.and_then(|link| link.resolved.get(&to));
-            let other = Other::Destination {
+            let other = LoggedPeer::Destination {
                 address: Some(to),
                 names: names.into_iter().flatten().cloned().collect(),
                 is_lan: lan.contains(to),
@@ -197,11 +212,11 @@ fn pair(tenant: &TenantName, noted: &Noted, lan: &Lan, lookups: Option<&Lookups>
             (from, other)
         }
     };
-    Pair {
+    LoggedFlow {
         tenant: tenant.clone(),
         own,
         other,
-        traffic: Traffic::of(noted.protocol, noted.port),
+        traffic: TrafficKind::from_protocol_and_port(noted.protocol, noted.port),
         packets: noted.packets,
         is_watched: noted.is_watched,
         age: Some(noted.age.as_secs()),
@@ -209,17 +224,17 @@ fn pair(tenant: &TenantName, noted: &Noted, lan: &Lan, lookups: Option<&Lookups>
     }
 }
 
-fn refused(link: &Lookups) -> impl Iterator<Item = Pair> {
+fn refused_lookups_to_flows(link: &DnsLookupReport) -> impl Iterator<Item = LoggedFlow> {
     link.refused.iter().filter_map(|(name, queries)| {
-        Some(Pair {
+        Some(LoggedFlow {
             tenant: link.tenant.clone(),
             own: *link.clients.first()?,
-            other: Other::Destination {
+            other: LoggedPeer::Destination {
                 address: None,
                 names: vec![name.clone()],
                 is_lan: false,
             },
-            traffic: Traffic::Lookup,
+            traffic: TrafficKind::Lookup,
             packets: *queries,
             is_watched: link.is_watched,
             age: None,
@@ -235,11 +250,11 @@ mod tests {
 
     #[test]
     fn a_scan_of_one_container_leaves_room_for_the_others_in_an_answer() {
-        let pair = |own: &str, port, packets| Pair {
+        let pair = |own: &str, port, packets| LoggedFlow {
             tenant: "shop".parse().unwrap(),
             own: own.parse().unwrap(),
-            other: Other::Outside("203.0.113.1".parse().unwrap(), vec![Zone::Internet]),
-            traffic: Traffic::of(6, port),
+            other: LoggedPeer::Outside("203.0.113.1".parse().unwrap(), vec![ClientZone::Internet]),
+            traffic: TrafficKind::from_protocol_and_port(6, port),
             packets,
             is_watched: false,
             age: Some(0),
@@ -247,14 +262,14 @@ mod tests {
         };
         let mut pairs = Vec::from_iter((1..=10_000).map(|port| pair("10.1.0.5", port, 100)));
         pairs.push(pair("10.1.0.6", 80, 1));
-        let notes = Notes {
-            version: VERSION,
+        let notes = HostDenyLog {
+            version: RECORD_VERSION,
             pairs,
-            ..Notes::default()
+            ..HostDenyLog::default()
         };
-        let value = encode(&notes.bounded()).unwrap();
-        assert!(value.len() < LONGEST + 100);
-        let read: Notes = decode(b"answer", &value).unwrap();
+        let value = encode(&notes.truncate_for_response()).unwrap();
+        assert!(value.len() < MAX_RESPONSE_BYTES + 100);
+        let read: HostDenyLog = decode(b"answer", &value).unwrap();
         assert_eq!(read.pairs.len() + read.left_out, 10_001);
         assert!(read.pairs.iter().any(|pair| pair.packets == 1));
     }

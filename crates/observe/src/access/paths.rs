@@ -5,27 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::Survey;
-use super::members::{AccessSubject, Peer, State};
-use super::seen::Seen;
+use super::DeniedTraffic;
+use super::members::{AccessSubject, AccessVerdict, FlowPeer};
+use super::seen::DeniedFlow;
 use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
-use netpipe_spec::access::{Ports, Who};
+use netpipe_spec::access::{InboundSource, PortRange};
 
 /// The most destinations without an entry that a service has by name or address. More are `lan` or `internet`.
-const MOST_DESTINATIONS: usize = 5;
+const MAX_NAMED_DESTINATIONS: usize = 5;
 
 /// The paths of one tenant.
 #[derive(Debug, Serialize)]
-pub struct Paths {
+pub struct AccessGraph {
     pub tenant: String,
-    pub nodes: Vec<Node>,
-    pub edges: Vec<Edge>,
+    pub nodes: Vec<AccessNode>,
+    pub edges: Vec<AccessEdge>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum AccessNodeKind {
     /// A Compose service with all its replicas, or a container.
     Service,
     /// Any other word of a list `in`, or a client outside the tenant.
@@ -34,8 +34,8 @@ pub enum Kind {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Node {
-    pub kind: Kind,
+pub struct AccessNode {
+    pub kind: AccessNodeKind,
     pub name: String,
     pub containers: usize,
     pub hosts: BTreeSet<String>,
@@ -50,11 +50,11 @@ pub struct Node {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Edge {
+pub struct AccessEdge {
     /// Indices of nodes.
     pub from: usize,
     pub to: usize,
-    pub state: State,
+    pub state: AccessVerdict,
     /// Empty for all ports and protocols.
     pub ports: Vec<String>,
     /// None for an allowed path, whose packets are not counted.
@@ -62,17 +62,17 @@ pub struct Edge {
 }
 
 #[derive(Default)]
-struct Builder {
-    nodes: Vec<Node>,
-    indices: BTreeMap<(Kind, String), usize>,
-    edges: BTreeMap<(usize, usize, State), Edge>,
+struct AccessGraphBuilder {
+    nodes: Vec<AccessNode>,
+    indices: BTreeMap<(AccessNodeKind, String), usize>,
+    edges: BTreeMap<(usize, usize, AccessVerdict), AccessEdge>,
 }
 
-impl Builder {
-    fn node(&mut self, kind: Kind, name: &str) -> usize {
+impl AccessGraphBuilder {
+    fn ensure_node(&mut self, kind: AccessNodeKind, name: &str) -> usize {
         let known = self.indices.entry((kind, name.to_owned()));
         *known.or_insert_with(|| {
-            self.nodes.push(Node {
+            self.nodes.push(AccessNode {
                 kind,
                 name: name.to_owned(),
                 containers: 0,
@@ -86,14 +86,22 @@ impl Builder {
     }
 
     /// Adds ports to an edge. No ports stand for all, and then the edge keeps none.
-    fn edge(&mut self, (from, to): (usize, usize), state: State, ports: &[String]) -> &mut Edge {
-        let edge = self.edges.entry((from, to, state)).or_insert_with(|| Edge {
-            from,
-            to,
-            state,
-            ports: ports.iter().take(1).cloned().collect(),
-            packets: None,
-        });
+    fn add_or_merge_edge(
+        &mut self,
+        (from, to): (usize, usize),
+        state: AccessVerdict,
+        ports: &[String],
+    ) -> &mut AccessEdge {
+        let edge = self
+            .edges
+            .entry((from, to, state))
+            .or_insert_with(|| AccessEdge {
+                from,
+                to,
+                state,
+                ports: ports.iter().take(1).cloned().collect(),
+                packets: None,
+            });
         if ports.is_empty() || edge.ports.is_empty() {
             edge.ports.clear();
         } else {
@@ -102,8 +110,8 @@ impl Builder {
         edge
     }
 
-    fn service(&mut self, name: &str, members: &[&AccessSubject]) {
-        let index = self.node(Kind::Service, name);
+    fn add_service_node(&mut self, name: &str, members: &[&AccessSubject]) {
+        let index = self.ensure_node(AccessNodeKind::Service, name);
         let (node, all) = (&mut self.nodes[index], || members.iter());
         let containers = all().map(|it| (it.host(), &it.record.owner.target));
         node.containers = BTreeSet::from_iter(containers).len();
@@ -115,109 +123,124 @@ impl Builder {
     }
 
     /// Adds the entries of a container's lists. `named` has the services that each name stands for.
-    fn entries(&mut self, member: &AccessSubject, named: &BTreeMap<Who, BTreeSet<usize>>) {
-        let own = self.node(Kind::Service, &member.label);
+    fn add_allowed_edges(
+        &mut self,
+        member: &AccessSubject,
+        named: &BTreeMap<InboundSource, BTreeSet<usize>>,
+    ) {
+        let own = self.ensure_node(AccessNodeKind::Service, &member.label);
         for entry in member.inbound.iter().flat_map(|list| &list.entries) {
-            let ports = Vec::from_iter(entry.ports.iter().map(Ports::to_string));
+            let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             for who in &entry.from {
                 let services = named.get(who).cloned();
-                let other = || [self.node(Kind::Client, &who.to_string())].into();
+                let other = || [self.ensure_node(AccessNodeKind::Client, &who.to_string())].into();
                 for from in services.unwrap_or_else(other) {
-                    self.edge((from, own), State::Allowed, &ports);
+                    self.add_or_merge_edge((from, own), AccessVerdict::Allowed, &ports);
                 }
             }
         }
         for entry in member.outbound.iter().flat_map(|list| &list.entries) {
-            let to = self.node(Kind::Destination, &entry.to.to_string());
-            let ports = Vec::from_iter(entry.ports.iter().map(Ports::to_string));
-            self.edge((own, to), State::Allowed, &ports);
+            let to = self.ensure_node(AccessNodeKind::Destination, &entry.to.to_string());
+            let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
+            self.add_or_merge_edge((own, to), AccessVerdict::Allowed, &ports);
         }
     }
 
     /// Adds the noted pairs. Clients outside the tenant are drawn as their keyword, since there may be thousands.
-    fn noted(&mut self, all: &[&Seen<'_>]) {
+    fn add_denied_edges(&mut self, all: &[&DeniedFlow<'_>]) {
         let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for seen in all {
-            if matches!(seen.peer, Peer::Destination(_)) {
+            if matches!(seen.peer, FlowPeer::Destination(_)) {
                 let own = destinations.entry(&seen.owner_name).or_default();
                 own.insert(&seen.peer_name);
             }
         }
         for seen in all {
-            let own = self.node(Kind::Service, &seen.owner_name);
+            let own = self.ensure_node(AccessNodeKind::Service, &seen.owner_name);
             let ends = match &seen.peer {
-                Peer::Client(_) if seen.client.is_some() => {
-                    (self.node(Kind::Service, &seen.peer_name), own)
-                }
-                Peer::Client(client) => {
-                    let is_public = client.known_as.contains(&Who::Internet);
+                FlowPeer::Client(_) if seen.client.is_some() => (
+                    self.ensure_node(AccessNodeKind::Service, &seen.peer_name),
+                    own,
+                ),
+                FlowPeer::Client(client) => {
+                    let is_public = client.known_as.contains(&InboundSource::Internet);
                     let who = if is_public {
-                        Who::Internet
+                        InboundSource::Internet
                     } else {
-                        client.word()
+                        client.preferred_source()
                     };
-                    (self.node(Kind::Client, &who.to_string()), own)
+                    (
+                        self.ensure_node(AccessNodeKind::Client, &who.to_string()),
+                        own,
+                    )
                 }
-                Peer::Destination(to) => {
+                FlowPeer::Destination(to) => {
                     let count = destinations.get(seen.owner_name.as_str());
-                    let is_crowd = count.is_some_and(|all| all.len() > MOST_DESTINATIONS);
-                    let zone = to.zone().to_string();
+                    let is_crowd = count.is_some_and(|all| all.len() > MAX_NAMED_DESTINATIONS);
+                    let zone = to.lan_or_internet().to_string();
                     let name = if is_crowd { &zone } else { &seen.peer_name };
-                    (own, self.node(Kind::Destination, name))
+                    (own, self.ensure_node(AccessNodeKind::Destination, name))
                 }
             };
-            let edge = self.edge(ends, seen.state(), &[seen.pair.traffic.to_string()]);
+            let edge =
+                self.add_or_merge_edge(ends, seen.verdict(), &[seen.pair.traffic.to_string()]);
             let packets = edge.packets.get_or_insert_default();
             *packets = packets.saturating_add(seen.pair.packets);
         }
     }
 }
 
-impl Survey {
+impl DeniedTraffic {
     /// The paths of one tenant, or of all tenants that have lists.
-    pub fn paths(&self, tenant: Option<&TenantName>) -> Result<Vec<Paths>> {
+    pub fn build_access_graphs(&self, tenant: Option<&TenantName>) -> Result<Vec<AccessGraph>> {
         let tenants = match tenant {
-            None => self.members.guarded_tenants(),
+            None => self.members.tenants_with_access_lists(),
             Some(tenant) if self.members.tenants().contains(tenant) => [tenant].into(),
             Some(tenant) => {
                 let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
-                return Err(missing.hint("see all tenants: netpipe tenant list"));
+                return Err(missing.with_hint("see all tenants: netpipe tenant list"));
             }
         };
-        let mut seen = self.seen();
-        seen.retain(|one| one.owner.is_some() && !one.is_only_trace());
+        let mut seen = self.still_denied_flows();
+        seen.retain(|one| one.owner.is_some() && !one.is_only_trace_probes());
         let all = tenants.into_iter();
-        Ok(all.map(|tenant| self.paths_of(tenant, &seen)).collect())
+        Ok(all
+            .map(|tenant| self.build_tenant_graph(tenant, &seen))
+            .collect())
     }
 
-    fn paths_of(&self, tenant: &TenantName, seen: &[Seen<'_>]) -> Paths {
-        let (mut builder, mut services) = (Builder::default(), BTreeMap::<_, Vec<_>>::new());
+    fn build_tenant_graph(&self, tenant: &TenantName, seen: &[DeniedFlow<'_>]) -> AccessGraph {
+        let (mut builder, mut services) =
+            (AccessGraphBuilder::default(), BTreeMap::<_, Vec<_>>::new());
         for member in self.members.all.iter().filter(|it| it.tenant == *tenant) {
             services
                 .entry((tenant, member.label.as_str()))
                 .or_default()
                 .push(member);
         }
-        let mut named: BTreeMap<Who, BTreeSet<usize>> = BTreeMap::new();
+        let mut named: BTreeMap<InboundSource, BTreeSet<usize>> = BTreeMap::new();
         for ((_, name), members) in &services {
-            builder.service(name, members);
-            let index = builder.node(Kind::Service, name);
-            for who in members.iter().flat_map(|member| member.known_as()) {
+            builder.add_service_node(name, members);
+            let index = builder.ensure_node(AccessNodeKind::Service, name);
+            for who in members
+                .iter()
+                .flat_map(|member| member.inbound_source_names())
+            {
                 named.entry(who).or_default().insert(index);
             }
         }
         for member in services.values().flatten() {
-            builder.entries(member, &named);
+            builder.add_allowed_edges(member, &named);
         }
         let own = seen.iter().filter(|one| one.pair.tenant == *tenant);
-        builder.noted(&Vec::from_iter(own));
+        builder.add_denied_edges(&Vec::from_iter(own));
         let mut edges = Vec::from_iter(builder.edges.into_values());
         for edge in &mut edges {
-            let order = |text: &String| (text.parse::<Ports>().ok(), text.clone());
+            let order = |text: &String| (text.parse::<PortRange>().ok(), text.clone());
             edge.ports.sort_by_cached_key(order);
             edge.ports.dedup();
         }
-        Paths {
+        AccessGraph {
             tenant: tenant.to_string(),
             nodes: builder.nodes,
             edges,

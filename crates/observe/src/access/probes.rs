@@ -8,24 +8,24 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::saved;
-use netpipe_base::now;
+use netpipe_base::unix_now_secs;
 use netpipe_context::Context;
 use netpipe_spec::TenantName;
-use netpipe_spec::access::Traffic;
-use netpipe_tenants::access::wanted::NOTED_FOR;
+use netpipe_spec::access::TrafficKind;
+use netpipe_tenants::access::wanted::DENY_LOG_TIMEOUT;
 
-const FILE: &str = "probes.json";
+const PROBE_LOG_FILE: &str = "probes.json";
 
 /// The most probes that are remembered.
-const MOST: usize = 256;
+const MAX_LOGGED_PROBES: usize = 256;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Probe {
+pub struct SentTraceProbe {
     pub tenant: TenantName,
     /// The ends as the list sees them.
     pub from: IpAddr,
     pub to: IpAddr,
-    pub traffic: Traffic,
+    pub traffic: TrafficKind,
     /// The most packets that the list has noted for it.
     pub packets: u64,
     /// Seconds since 1970.
@@ -33,24 +33,24 @@ pub struct Probe {
 }
 
 /// The probes that a list may still have noted.
-pub fn read(ctx: &Context) -> Vec<Probe> {
-    let (boot, mut all): (String, Vec<Probe>) =
-        saved::read(&ctx.state_dir.join(FILE)).unwrap_or_default();
+pub fn read_recent(ctx: &Context) -> Vec<SentTraceProbe> {
+    let (boot, mut all): (String, Vec<SentTraceProbe>) =
+        saved::read(&ctx.state_dir.join(PROBE_LOG_FILE)).unwrap_or_default();
     // The counters begin anew at a boot.
     if !ctx.boot_id().is_ok_and(|own| own == boot) {
         return Vec::new();
     }
-    all.retain(|probe| now().saturating_sub(probe.at) <= NOTED_FOR.as_secs());
+    all.retain(|probe| unix_now_secs().saturating_sub(probe.at) <= DENY_LOG_TIMEOUT.as_secs());
     all
 }
 
-pub fn add(ctx: &Context, new: Vec<Probe>) {
+pub fn append(ctx: &Context, new: Vec<SentTraceProbe>) {
     if new.is_empty() {
         return;
     }
-    let mut all = read(ctx);
+    let mut all = read_recent(ctx);
     all.extend(new);
-    let newest = &all[all.len().saturating_sub(MOST)..];
+    let newest = &all[all.len().saturating_sub(MAX_LOGGED_PROBES)..];
     let boot = ctx.boot_id().unwrap_or_default();
-    saved::write(&ctx.state_dir.join(FILE), &(boot, newest));
+    saved::write(&ctx.state_dir.join(PROBE_LOG_FILE), &(boot, newest));
 }

@@ -5,19 +5,19 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use super::Survey;
-use super::members::State;
-use super::notes::{Notes, Other};
-use super::seen::Seen;
+use super::DeniedTraffic;
+use super::members::AccessVerdict;
+use super::notes::{HostDenyLog, LoggedPeer};
+use super::seen::DeniedFlow;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_spec::access::Traffic;
+use netpipe_spec::access::TrafficKind;
 use netpipe_spec::{Target, TenantName};
-use netpipe_tenants::access::wanted::Direction;
+use netpipe_tenants::access::wanted::AccessDirection;
 
 /// The traffic from one client to one destination and port. Replicas and address families are added up.
 #[derive(Debug, Serialize)]
-pub struct Row {
+pub struct DeniedRow {
     pub tenant: TenantName,
     pub from: String,
     pub to: String,
@@ -25,10 +25,10 @@ pub struct Row {
     pub protocol: String,
     pub port: Option<u16>,
     #[serde(skip)]
-    pub traffic: Traffic,
+    pub traffic: TrafficKind,
     pub packets: u64,
-    pub state: State,
-    pub list: Direction,
+    pub state: AccessVerdict,
+    pub list: AccessDirection,
     /// The container or service that has the list.
     pub of: String,
     /// The entry that would allow it.
@@ -46,20 +46,20 @@ pub struct Row {
     pub is_masqueraded: bool,
 }
 
-impl Row {
+impl DeniedRow {
     /// The row that a pair belongs to, with nothing counted.
-    fn of(seen: &Seen<'_>) -> Self {
+    fn empty_for_flow(seen: &DeniedFlow<'_>) -> Self {
         let (traffic, list) = (seen.pair.traffic, seen.peer.direction());
         let (own, other) = (seen.owner_name.clone(), seen.peer_name.clone());
         let (from, to) = match list {
-            Direction::In => (other, own),
-            Direction::Out => (own, other),
+            AccessDirection::In => (other, own),
+            AccessDirection::Out => (own, other),
         };
         let (protocol, port) = match traffic {
-            Traffic::Port(protocol, port) => (protocol.to_string(), Some(port)),
-            Traffic::Ping => ("icmp".to_owned(), None),
-            Traffic::Other(number) => (number.to_string(), None),
-            Traffic::Lookup => ("dns".to_owned(), None),
+            TrafficKind::Port(protocol, port) => (protocol.to_string(), Some(port)),
+            TrafficKind::Ping => ("icmp".to_owned(), None),
+            TrafficKind::Other(number) => (number.to_string(), None),
+            TrafficKind::Lookup => ("dns".to_owned(), None),
         };
         Self {
             tenant: seen.pair.tenant.clone(),
@@ -69,57 +69,61 @@ impl Row {
             port,
             traffic,
             packets: 0,
-            state: seen.state(),
+            state: seen.verdict(),
             list,
             of: seen.owner_name.clone(),
-            entry: seen.peer.entry(traffic),
+            entry: seen.peer.format_allow_entry(traffic),
             hosts: BTreeSet::new(),
             from_addresses: BTreeSet::new(),
             to_addresses: BTreeSet::new(),
             age: None,
             only_trace: true,
-            is_masqueraded: seen.peer.is_behind_uplink(),
+            is_masqueraded: seen.peer.is_masqueraded(),
         }
     }
 
-    fn count(&mut self, seen: &Seen<'_>) {
-        let (from, to) = seen.addresses();
+    fn add_flow(&mut self, seen: &DeniedFlow<'_>) {
+        let (from, to) = seen.source_and_destination();
         self.packets = self.packets.saturating_add(seen.pair.packets);
         self.hosts.insert(seen.host.to_owned());
         self.from_addresses.insert(from);
         self.to_addresses.extend(to);
         self.age = self.age.into_iter().chain(seen.pair.age).min();
-        self.only_trace &= seen.is_only_trace();
+        self.only_trace &= seen.is_only_trace_probes();
     }
 }
 
-impl Survey {
+impl DeniedTraffic {
     /// The rows that this host's lists have denied to their tenants' current containers within so many seconds.
-    pub(crate) fn denied_inside(ctx: &Context, seconds: u64) -> Result<Vec<Row>> {
-        let mut notes = Notes::read(ctx)?;
+    pub(crate) fn recent_intra_tenant_denials(
+        ctx: &Context,
+        seconds: u64,
+    ) -> Result<Vec<DeniedRow>> {
+        let mut notes = HostDenyLog::read(ctx)?;
         notes.pairs.retain(|it| {
-            matches!(it.other, Other::Member(_)) && !it.is_watched && it.age < Some(seconds)
+            matches!(it.other, LoggedPeer::Member(_)) && !it.is_watched && it.age < Some(seconds)
         });
         if notes.pairs.is_empty() {
             return Ok(Vec::new());
         }
-        let survey = Self::of_host(ctx, notes)?;
-        Ok(survey.add_up(|it| it.owner.and(it.client).is_some() && !it.is_only_trace()))
+        let survey = Self::from_local_log(ctx, notes)?;
+        Ok(survey
+            .aggregate_rows(|it| it.owner.and(it.client).is_some() && !it.is_only_trace_probes()))
     }
 
     /// The rows in the order of their lists; with a target, those in which it is the client or the destination.
-    pub fn rows(&self, target: Option<&Target>) -> Vec<Row> {
-        self.add_up(|seen| target.is_none_or(|target| seen.involves(target)))
+    pub fn build_denied_rows(&self, target: Option<&Target>) -> Vec<DeniedRow> {
+        self.aggregate_rows(|seen| target.is_none_or(|target| seen.involves_target(target)))
     }
 
-    fn add_up(&self, counts: impl Fn(&Seen<'_>) -> bool) -> Vec<Row> {
+    fn aggregate_rows(&self, counts: impl Fn(&DeniedFlow<'_>) -> bool) -> Vec<DeniedRow> {
         let mut rows = BTreeMap::new();
-        for seen in self.seen() {
+        for seen in self.still_denied_flows() {
             if counts(&seen) {
-                let row = Row::of(&seen);
+                let row = DeniedRow::empty_for_flow(&seen);
                 let list = (row.tenant.clone(), row.of.clone(), row.list);
                 let key = (list, seen.peer_name.clone(), row.traffic, row.state);
-                rows.entry(key).or_insert(row).count(&seen);
+                rows.entry(key).or_insert(row).add_flow(&seen);
             }
         }
         rows.into_values().collect()

@@ -4,19 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::Survey;
-use super::members::{AccessSubject, Peer, State};
-use super::seen::Seen;
-use netpipe_spec::access::{ECHO_PORT, Fit, List, MOST_ENTRIES, Traffic};
-use netpipe_spec::{InList, OutList, Target, TenantName, listed};
-use netpipe_tenants::access::wanted::Direction;
+use super::DeniedTraffic;
+use super::members::{AccessSubject, AccessVerdict, FlowPeer};
+use super::seen::DeniedFlow;
+use netpipe_spec::access::{
+    AccessList, ExtensionPrecision, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficKind,
+};
+use netpipe_spec::{InboundList, OutboundList, Target, TenantName, join_with_commas};
+use netpipe_tenants::access::wanted::AccessDirection;
 
 /// The most entries that one note repeats.
-const MOST_NAMED: usize = 8;
+const MAX_ENTRIES_PER_NOTE: usize = 8;
 
 /// The complete lists of one service or container.
 #[derive(Debug, Serialize)]
-pub struct Suggestion {
+pub struct AccessListSuggestion {
     pub tenant: TenantName,
     pub service: String,
     /// Its Compose project, and its name in that project's file.
@@ -24,9 +26,9 @@ pub struct Suggestion {
     pub compose_service: Option<String>,
     /// None for a direction without a list, which stays without one.
     #[serde(rename = "in")]
-    pub inbound: Option<InList>,
+    pub inbound: Option<InboundList>,
     #[serde(rename = "out")]
-    pub outbound: Option<OutList>,
+    pub outbound: Option<OutboundList>,
     /// For a host that is a member, and so has no labels, the command that gives it the list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
@@ -37,28 +39,36 @@ pub struct Suggestion {
     pub is_repeated: bool,
 }
 
-impl Survey {
+impl DeniedTraffic {
     /// A suggestion for each service whose lists have `watch` or have denied something, and for each Compose service
     /// with lists of its own.
-    pub fn suggestions(&self, target: Option<&Target>) -> Vec<Suggestion> {
+    pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
         let mut units: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
         for member in &self.members.all {
-            units.entry(member.unit()).or_default().0.push(member);
+            units
+                .entry(member.service_group_key())
+                .or_default()
+                .0
+                .push(member);
         }
-        for seen in self.seen() {
+        for seen in self.still_denied_flows() {
             if let Some(owner) = seen.owner {
-                units.entry(owner.unit()).or_default().1.push(seen);
+                units
+                    .entry(owner.service_group_key())
+                    .or_default()
+                    .1
+                    .push(seen);
             }
         }
         let mut all = Vec::new();
         for (members, seen) in units.values() {
-            if target.is_none_or(|target| members.iter().any(|it| it.is_called(target))) {
+            if target.is_none_or(|target| members.iter().any(|it| it.matches_target(target))) {
                 // A label holds for all links, so a service gets the same lists in each of its tenants.
                 let firsts = BTreeMap::from_iter(members.iter().rev().map(|it| (&it.tenant, *it)));
                 all.extend(
                     firsts
                         .into_values()
-                        .filter_map(|first| suggestion(first, members, seen)),
+                        .filter_map(|first| suggest_for_service(first, members, seen)),
                 );
             }
         }
@@ -66,50 +76,55 @@ impl Survey {
     }
 }
 
-fn suggestion(
+fn suggest_for_service(
     first: &AccessSubject,
     members: &[&AccessSubject],
-    seen: &[Seen<'_>],
-) -> Option<Suggestion> {
-    let inbound = united(members.iter().filter_map(|it| it.inbound.as_ref()));
-    let outbound = united(members.iter().filter_map(|it| it.outbound.as_ref()));
+    seen: &[DeniedFlow<'_>],
+) -> Option<AccessListSuggestion> {
+    let inbound = merge_access_lists(members.iter().filter_map(|it| it.inbound.as_ref()));
+    let outbound = merge_access_lists(members.iter().filter_map(|it| it.outbound.as_ref()));
     let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
         || outbound.as_ref().is_some_and(|list| list.watch);
     let is_repeated = !is_watched && seen.is_empty();
-    if is_repeated && !members.iter().any(|it| it.has_compose_labels()) {
+    if is_repeated && !members.iter().any(|it| it.has_compose_access_labels()) {
         return None;
     }
     let (mut clients, mut destinations) = (Vec::new(), Vec::new());
-    for one in seen.iter().filter(|one| is_taken(one)) {
+    for one in seen.iter().filter(|one| should_suggest_flow(one)) {
         match &one.peer {
-            Peer::Client(client) => clients.push((client, one.pair.traffic)),
-            Peer::Destination(to) => destinations.push((to, one.pair.traffic)),
+            FlowPeer::Client(client) => clients.push((client, one.pair.traffic)),
+            FlowPeer::Destination(to) => destinations.push((to, one.pair.traffic)),
         }
     }
-    let (inbound, in_fit) = inbound.map(|list| list.extended(&clients)).unzip();
-    let (outbound, out_fit) = outbound.map(|list| list.extended(&destinations)).unzip();
-    let mut notes = notes(seen);
-    for (list, fit) in [(Direction::In, in_fit), (Direction::Out, out_fit)] {
-        let list = list.word();
+    let (inbound, in_fit) = inbound.map(|list| list.extended_to_allow(&clients)).unzip();
+    let (outbound, out_fit) = outbound
+        .map(|list| list.extended_to_allow(&destinations))
+        .unzip();
+    let mut notes = format_review_notes(seen);
+    for (list, fit) in [
+        (AccessDirection::In, in_fit),
+        (AccessDirection::Out, out_fit),
+    ] {
+        let list = list.as_str();
         notes.extend(match fit {
-            Some(Fit::Widened) => Some(format!(
-                "`{list}` allows more than was seen, because a list has at most {MOST_ENTRIES} entries"
+            Some(ExtensionPrecision::Widened) => Some(format!(
+                "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} entries"
             )),
-            Some(Fit::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
-            Some(Fit::Exact) | None => None,
+            Some(ExtensionPrecision::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
+            Some(ExtensionPrecision::Exact) | None => None,
         });
     }
-    let host = members.iter().find(|member| member.record.is_host());
+    let host = members.iter().find(|member| member.record.is_host_target());
     let command = host.and_then(|host| {
         let (network, list) = (host.record.network.as_ref()?, inbound.as_ref()?);
         Some(format!("netpipe attach host net:{network} --in '{list}'"))
     });
     let (project, compose_service) = first
         .record
-        .compose()
+        .compose_project_and_service()
         .map(|(one, other)| (one.into(), other.into()))
         .unzip();
-    Some(Suggestion {
+    Some(AccessListSuggestion {
         tenant: first.tenant.clone(),
         service: first.label.clone(),
         project,
@@ -123,9 +138,9 @@ fn suggestion(
 }
 
 /// One list for all links of a service. Their lists differ during an update, and in networks with different defaults.
-fn united<'l, E: Clone + PartialEq + 'l>(
-    lists: impl Iterator<Item = &'l List<E>>,
-) -> Option<List<E>> {
+fn merge_access_lists<'l, E: Clone + PartialEq + 'l>(
+    lists: impl Iterator<Item = &'l AccessList<E>>,
+) -> Option<AccessList<E>> {
     lists.cloned().reduce(|mut all, mut next| {
         next.entries.retain(|entry| !all.entries.contains(entry));
         all.entries.append(&mut next.entries);
@@ -135,27 +150,27 @@ fn united<'l, E: Clone + PartialEq + 'l>(
 }
 
 /// The address of a client that is gone may be any container's tomorrow.
-fn is_taken(seen: &Seen<'_>) -> bool {
-    !seen.is_only_trace()
+fn should_suggest_flow(seen: &DeniedFlow<'_>) -> bool {
+    !seen.is_only_trace_probes()
         && !seen.is_client_gone
-        && !seen.peer.is_behind_uplink()
+        && !seen.peer.is_masqueraded()
         && !seen.pair.is_searched
 }
 
-fn notes(seen: &[Seen<'_>]) -> Vec<String> {
-    let (taken, left_out): (Vec<_>, Vec<_>) = seen.iter().partition(|one| is_taken(one));
+fn format_review_notes(seen: &[DeniedFlow<'_>]) -> Vec<String> {
+    let (taken, left_out): (Vec<_>, Vec<_>) = seen.iter().partition(|one| should_suggest_flow(one));
     // Any entry for the same end allows its lookups, and the pings of a client.
     let with_ports = taken.iter().filter(|it| it.pair.traffic.ports().is_some());
     let with_ports = BTreeSet::from_iter(with_ports.map(|it| (it.peer.direction(), &it.peer_name)));
-    let echo = format!("port {ECHO_PORT} stands for the pings of");
+    let echo = format!("port {PING_PLACEHOLDER_PORT} stands for the pings of");
     let mut all: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     let mut note = |why, text: String| all.entry(why).or_default().insert(text);
     for one in left_out {
-        let why = if one.is_only_trace() {
+        let why = if one.is_only_trace_probes() {
             "left out, because only `netpipe trace` has sent it:"
         } else if one.pair.is_searched {
             "left out, because a resolver has added a search domain; if the name exists, add:"
-        } else if one.peer.is_behind_uplink() {
+        } else if one.peer.is_masqueraded() {
             let why =
                 "left out, because a container or a masqueraded client came by the published port:";
             note(why, one.pair.traffic.to_string());
@@ -163,20 +178,22 @@ fn notes(seen: &[Seen<'_>]) -> Vec<String> {
         } else {
             "left out, because no container has the address any more:"
         };
-        note(why, one.peer.entry(one.pair.traffic));
+        note(why, one.peer.format_allow_entry(one.pair.traffic));
     }
     for one in &taken {
         let (list, traffic) = (one.peer.direction(), one.pair.traffic);
         let is_alone = !with_ports.contains(&(list, &one.peer_name));
-        let entry = || one.peer.entry(traffic);
+        let entry = || one.peer.format_allow_entry(traffic);
         match (list, traffic) {
-            (Direction::In, Traffic::Ping) | (_, Traffic::Lookup) if !is_alone => continue,
-            (Direction::In, Traffic::Ping) => note(echo.as_str(), entry()),
-            (_, Traffic::Lookup) => note("only the name was seen, so add the port:", entry()),
-            (_, Traffic::Port(..)) => false,
+            (AccessDirection::In, TrafficKind::Ping) | (_, TrafficKind::Lookup) if !is_alone => {
+                continue;
+            }
+            (AccessDirection::In, TrafficKind::Ping) => note(echo.as_str(), entry()),
+            (_, TrafficKind::Lookup) => note("only the name was seen, so add the port:", entry()),
+            (_, TrafficKind::Port(..)) => false,
             _ => note("all ports, for pings or another protocol:", entry()),
         };
-        if one.state() == State::Denied {
+        if one.verdict() == AccessVerdict::Denied {
             note("denied so far:", entry());
         }
         if one.probes > 0 {
@@ -184,10 +201,10 @@ fn notes(seen: &[Seen<'_>]) -> Vec<String> {
         }
     }
     let line = |(why, entries): (&str, BTreeSet<String>)| {
-        let more = entries.len().saturating_sub(MOST_NAMED);
+        let more = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
         let more = (more > 0).then(|| format!("and {more} more"));
-        let first = entries.into_iter().take(MOST_NAMED);
-        format!("{why} {}", listed(first.chain(more)))
+        let first = entries.into_iter().take(MAX_ENTRIES_PER_NOTE);
+        format!("{why} {}", join_with_commas(first.chain(more)))
     };
     all.into_iter().map(line).collect()
 }

@@ -3,16 +3,16 @@
 use clap::{Args as _, Command};
 use serde_json::Value;
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_context::settings_file::SettingsFile;
-use netpipe_context::{Context, EMBEDDED, HostOptions};
-use netpipe_host::setup::{Places, exposure, runtime};
+use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostOptions};
+use netpipe_host::setup::{SetupPaths, exposure, runtime};
 
-pub fn examine(
+pub fn check_settings(
     ctx: &Context,
     given: &HostOptions,
     file: &SettingsFile,
-    places: &Places,
+    places: &SetupPaths,
 ) -> Vec<Finding> {
     let (name, path) = ("settings", file.path.display());
     let mut all = vec![match (&file.text, file.path.exists()) {
@@ -22,47 +22,58 @@ pub fn examine(
             Finding::info(name, detail)
         }
         (None, false) => Finding::info(name, format!("there is no {path}"))
-            .fix("netpipe setup")
-            .essential(),
+            .with_fix("netpipe setup")
+            .always_shown(),
     }];
-    let entries = given.over(&file.options).entries().into_iter();
-    for ((key, value), (_, own)) in entries.zip(given.entries()) {
+    let entries = given
+        .with_defaults_from(&file.options)
+        .name_value_pairs()
+        .into_iter();
+    for ((key, value), (_, own)) in entries.zip(given.name_value_pairs()) {
         let source = match (&value, own) {
-            (_, Some(_)) => option_or_variable(key),
+            (_, Some(_)) => format_override_source(key),
             (Some(_), None) => file.places.get(key).cloned().unwrap_or_default(),
             (None, None) => "default".into(),
         };
-        let Some(value) = value.as_ref().map(words).or_else(|| default(ctx, key)) else {
+        let Some(value) = value
+            .as_ref()
+            .map(format_value)
+            .or_else(|| default_value(ctx, key))
+        else {
             continue;
         };
         let detail = format!("{value} ({source})");
         all.push(Finding::info(format!("setting {key}"), detail));
     }
-    let program = runtime::program().unwrap_or_default();
-    let exposed = exposure::of_host(file, places, &program).into_iter();
-    all.extend(exposed.map(|it| Code::HostSetup.about("permissions", it.what).fix(it.fix)));
+    let program = runtime::current_exe_path().unwrap_or_default();
+    let exposed = exposure::find_insecure_files(file, places, &program).into_iter();
+    all.extend(exposed.map(|it| {
+        FindingCode::HostSetup
+            .finding("permissions", it.what)
+            .with_fix(it.fix)
+    }));
     all
 }
 
-fn words(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
-        Value::Array(all) => all.iter().map(words).collect::<Vec<_>>().join(","),
+        Value::Array(all) => all.iter().map(format_value).collect::<Vec<_>>().join(","),
         Value::String(text) => text.escape_debug().to_string(),
         other => other.to_string(),
     }
 }
 
-fn default(ctx: &Context, key: &str) -> Option<String> {
+fn default_value(ctx: &Context, key: &str) -> Option<String> {
     match key {
         "state-dir" => Some(ctx.state_dir.display().to_string()),
         "host-name" => Some(ctx.host.clone()),
         "kv" if ctx.records.is_shared() => Some("this host's member".into()),
-        "kv" => Some(EMBEDDED.into()),
+        "kv" => Some(EMBEDDED_STORE_KEYWORD.into()),
         _ => None,
     }
 }
 
-fn option_or_variable(key: &str) -> String {
+fn format_override_source(key: &str) -> String {
     let option = format!("--{key}");
     let mut typed = std::env::args_os();
     let is_typed = typed.any(|word| word.to_string_lossy().split('=').next() == Some(&option));

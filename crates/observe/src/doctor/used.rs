@@ -4,11 +4,11 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Transport};
-use netpipe_sys::probe::{Discipline, Feature};
+use netpipe_sys::probe::{KernelLinkFeature, QdiscKind};
 use netpipe_tenants::lookup;
 
 #[derive(Debug, Default)]
-pub struct Used {
+pub struct UsedKernelFeatures {
     attachments: Vec<AttachmentRecord>,
     /// The kinds of the tunnels' links.
     tunnels: Vec<&'static str>,
@@ -16,13 +16,13 @@ pub struct Used {
     pub has_tenants: bool,
 }
 
-impl Used {
+impl UsedKernelFeatures {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let (registry, served) = (ctx.registry()?, lookup::networks(ctx)?);
+        let (registry, served) = (ctx.registry()?, lookup::read_managed_networks(ctx)?);
         let tunnels = registry.tunnels()?.into_iter().filter(|it| !it.ovs);
-        let of_fabric = ctx.overlay().map(|overlay| match overlay.transport {
-            Transport::Gre => Feature::Gretap.kind(),
-            _ => Feature::Vxlan.kind(),
+        let of_fabric = ctx.fabric_overlay().map(|overlay| match overlay.transport {
+            Transport::Gre => KernelLinkFeature::Gretap.link_kind(),
+            _ => KernelLinkFeature::Vxlan.link_kind(),
         });
         let tunnels = tunnels.map(|tunnel| tunnel.encap.link_kind());
         Ok(Self {
@@ -33,32 +33,34 @@ impl Used {
         })
     }
 
-    pub fn link(&self, feature: Feature) -> bool {
+    pub fn uses_link_kind(&self, feature: KernelLinkFeature) -> bool {
         let any = |uses: fn(&AttachmentRecord) -> bool| self.attachments.iter().any(uses);
         match feature {
-            Feature::Veth | Feature::Bridge => true,
-            Feature::VlanFiltering => {
+            KernelLinkFeature::Veth | KernelLinkFeature::Bridge => true,
+            KernelLinkFeature::VlanFiltering => {
                 self.has_vlan_network || any(|it| it.kind == LinkKind::Bridge && it.vlan.is_some())
             }
-            Feature::Vlan => any(|it| it.nic.is_some() && it.vlan.is_some()),
-            Feature::ServiceVlan => any(|it| it.nic.as_ref().is_some_and(|it| it.svlan.is_some())),
-            Feature::Macvlan | Feature::Ipvlan | Feature::Dummy => {
-                let mut kinds = self.attachments.iter().map(|it| it.kind.word());
-                kinds.any(|kind| kind == feature.kind())
+            KernelLinkFeature::Vlan => any(|it| it.nic.is_some() && it.vlan.is_some()),
+            KernelLinkFeature::ServiceVlan => {
+                any(|it| it.nic.as_ref().is_some_and(|it| it.svlan.is_some()))
             }
-            Feature::Gre
-            | Feature::Gretap
-            | Feature::Ip6gretap
-            | Feature::Vxlan
-            | Feature::Geneve => self.tunnels.contains(&feature.kind()),
+            KernelLinkFeature::Macvlan | KernelLinkFeature::Ipvlan | KernelLinkFeature::Dummy => {
+                let mut kinds = self.attachments.iter().map(|it| it.kind.as_str());
+                kinds.any(|kind| kind == feature.link_kind())
+            }
+            KernelLinkFeature::Gre
+            | KernelLinkFeature::Gretap
+            | KernelLinkFeature::Ip6gretap
+            | KernelLinkFeature::Vxlan
+            | KernelLinkFeature::Geneve => self.tunnels.contains(&feature.link_kind()),
         }
     }
 
-    pub fn discipline(&self, discipline: Discipline) -> bool {
+    pub fn uses_qdisc(&self, discipline: QdiscKind) -> bool {
         let mut shapes = self.attachments.iter().filter_map(|it| it.shape.as_ref());
         shapes.any(|shape| match discipline {
-            Discipline::Tbf => shape.rate.is_some(),
-            Discipline::Netem => shape.disturbs(),
+            QdiscKind::Tbf => shape.rate.is_some(),
+            QdiscKind::Netem => shape.needs_netem(),
         })
     }
 }

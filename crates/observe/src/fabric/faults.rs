@@ -5,131 +5,151 @@ use std::{net::IpAddr, path::Path, time::Duration};
 
 use serde::Serialize;
 
-use super::{Host, Probe, Role};
-use crate::finding::{Code, Finding};
-use netpipe_base::{Error, Result, now};
-use netpipe_context::records::membership::restore_hint;
-use netpipe_context::records::membership::{self, File, Membership};
-use netpipe_context::records::removed::{self, REJOIN, REMOVED};
-use netpipe_context::{Context, Remote, agent, links};
-use netpipe_plan::router::Overlay;
-use netpipe_registry::fabric::{self, BackupRecord, Hosts};
+use super::{FabricHostRole, FabricHostStatus, HostProbeResult};
+use crate::finding::{Finding, FindingCode};
+use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_context::records::membership::format_restore_hint;
+use netpipe_context::records::membership::{self, FabricFile, FabricMembership};
+use netpipe_context::records::removed::{self, HOST_REMOVED_MESSAGE, REJOIN_HINT};
+use netpipe_context::{Context, SharedStoreConfig, agent, links};
+use netpipe_plan::router::LocalOverlayConfig;
+use netpipe_registry::fabric::{self, BackupRecord, FabricHosts};
 use netpipe_registry::keys;
 use netpipe_registry::trust::CaRecord;
-use netpipe_spec::listed;
-use netpipe_sys::reach::{self, Connection};
-use netpipe_tenants::Part;
+use netpipe_spec::join_with_commas;
+use netpipe_sys::reach::{self, TcpProbeResult};
+use netpipe_tenants::ConvergeComponent;
 
-pub(super) fn blame_host(code: Code, host: &str, what: &str, hint: &str) -> Finding {
-    let found = code.about("", what).in_check("fabric");
-    found.of_host(host).fix(hint)
+pub(super) fn host_finding(code: FindingCode, host: &str, what: &str, hint: &str) -> Finding {
+    let found = code.finding("", what).with_check_name("fabric");
+    found.with_default_host(host).with_fix(hint)
 }
 
 /// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.
-pub(super) fn resurrected(ctx: &Context) -> Result<Vec<Finding>> {
-    let removed = removed::read(&ctx.state_dir).unwrap_or_default();
+pub(super) fn find_removed_hosts_in_store(ctx: &Context) -> Result<Vec<Finding>> {
+    let removed = removed::read_removals(&ctx.state_dir).unwrap_or_default();
     if removed.0.is_empty() || ctx.records.is_offline() {
         return Ok(Vec::new());
     }
-    let mut hosts = Hosts::read(ctx.records.kv()?)?.0;
+    let mut hosts = FabricHosts::read(ctx.records.kv()?)?.0;
     hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
     let fault = |host: String| {
         let what = "it was removed, but the store still has it";
         let hint = format!("on a manager: netpipe host del {host} --force");
-        blame_host(Code::HostRemoved, &host, what, &hint)
+        host_finding(FindingCode::HostRemoved, &host, what, &hint)
     };
     Ok(hosts.into_keys().map(fault).collect())
 }
 
 /// The times of the latest backups that could be restored, in seconds since 1970.
 #[derive(Debug, Serialize)]
-pub struct Backups {
+pub struct LatestBackupTimes {
     /// That of `fabric backup`, on any manager.
     pub saved_at: Option<u64>,
     /// That of this host's daily one.
     pub daily_at: Option<u64>,
 }
 
-impl Backups {
-    pub fn read(ctx: &Context, own: &Membership) -> Result<Self> {
+impl LatestBackupTimes {
+    pub fn read(ctx: &Context, own: &FabricMembership) -> Result<Self> {
         let kv = ctx.records.kv()?;
         let ca = CaRecord::read(kv, &own.fabric)?.digest;
-        let saved = fabric::one::<BackupRecord>(kv, &keys::backup())?;
-        let daily = membership::daily_backups(&ctx.state_dir).pop();
+        let saved = fabric::read_record::<BackupRecord>(kv, &keys::last_backup_key())?;
+        let daily = membership::list_daily_backups(&ctx.state_dir).pop();
         let daily = daily.and_then(|path| path.metadata().ok()?.mtime().try_into().ok());
         Ok(Self {
             saved_at: saved.filter(|it| it.ca == ca).map(|it| it.at),
-            daily_at: daily.filter(|_| File::CaKey.path(&ctx.state_dir).exists()),
+            daily_at: daily.filter(|_| FabricFile::CaKey.path(&ctx.state_dir).exists()),
         })
     }
 }
 
 /// Warns if the loss of one disk would end the fabric, and if this manager's daily backups have stopped.
-pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Finding>> {
-    const DAY: u64 = 24 * 60 * 60;
+pub fn backup_warnings(ctx: &Context, own: &FabricMembership) -> Result<Vec<Finding>> {
+    const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
     let mut all = Vec::new();
     if ctx.records.is_offline() {
         return Ok(all);
     }
-    let Backups { saved_at, daily_at } = Backups::read(ctx, own)?;
+    let LatestBackupTimes { saved_at, daily_at } = LatestBackupTimes::read(ctx, own)?;
     if own.etcd.is_none() && own.fabric.managers.len() == 1 {
-        let hosts = Hosts::read(ctx.records.kv()?)?;
+        let hosts = FabricHosts::read(ctx.records.kv()?)?;
         let manager = hosts
             .0
             .iter()
             .find(|(_, (_, it))| own.fabric.managers.contains(&it.address));
         let manager = manager.map(|(name, _)| name.as_str());
-        if let Some(manager) = manager.filter(|_| saved_at.is_none_or(|at| at + 7 * DAY < now())) {
+        if let Some(manager) =
+            manager.filter(|_| saved_at.is_none_or(|at| at + 7 * SECONDS_PER_DAY < unix_now_secs()))
+        {
             let hint = format!(
                 "on {manager}, run `netpipe fabric backup FILE` and keep the file on another machine"
             );
             let what = "the store has one copy, and no usable backup of the last 7 days other than those on its own disk";
-            let found = Code::BackupMissing.about("", what);
-            all.push(found.of_host(manager).fix(hint));
+            let found = FindingCode::BackupMissing.finding("", what);
+            all.push(found.with_default_host(manager).with_fix(hint));
         }
     }
-    if daily_at.is_some_and(|at| at + 2 * DAY < now()) {
+    if daily_at.is_some_and(|at| at + 2 * SECONDS_PER_DAY < unix_now_secs()) {
         let what = "its last daily backup is older than two days";
-        let found = Code::BackupMissing.about("daily", what);
-        all.push(found.of_host(&own.name).fix(SEE_WHY));
+        let found = FindingCode::BackupMissing.finding("daily", what);
+        all.push(
+            found
+                .with_default_host(&own.name)
+                .with_fix(SEE_AGENT_LOG_HINT),
+        );
     }
     Ok(all)
 }
 
 /// Why this host's member cannot run. It is restarted again and again, so an older error is over.
 fn read_member_error(state_dir: &Path) -> Option<String> {
-    if !File::Member.path(state_dir).join("member.json").exists() {
+    if !FabricFile::Member
+        .path(state_dir)
+        .join("member.json")
+        .exists()
+    {
         return Some("its data is missing".into());
     }
-    let written = File::MemberError.path(state_dir).metadata().ok()?.mtime();
-    let text = File::MemberError.read(state_dir).ok()?;
-    (now().abs_diff(written.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
+    let written = FabricFile::MemberError
+        .path(state_dir)
+        .metadata()
+        .ok()?
+        .mtime();
+    let text = FabricFile::MemberError.read(state_dir).ok()?;
+    (unix_now_secs().abs_diff(written.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
 }
 
 /// The error of a read from the store. The usual short wait for the store hides it.
-fn try_read(mut remote: Remote, host: &str) -> Option<Error> {
+fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Error> {
     [remote.access.dial_timeout, remote.access.request_timeout] = [Duration::from_secs(1); 2];
     remote
-        .open(host, None)
-        .and_then(|kv| fabric::record(&*kv))
+        .connect(host, None)
+        .and_then(|kv| fabric::read_fabric_record(&*kv))
         .err()
 }
 
-fn try_manager_read(state_dir: &Path, mut own: Membership, from: IpAddr) -> Option<String> {
+fn probe_manager_for_error(
+    state_dir: &Path,
+    mut own: FabricMembership,
+    from: IpAddr,
+) -> Option<String> {
     (own.votes, own.fabric.managers) = (false, vec![from]);
-    let remote = own.remote(state_dir, File::Certificate).ok()?;
-    Some(try_read(remote, &own.name)?.to_string())
+    let remote = own
+        .shared_store_config(state_dir, FabricFile::Certificate)
+        .ok()?;
+    Some(probe_store_for_error(remote, &own.name)?.to_string())
 }
 
 /// The cause and the remedy, if a certificate that netpipe does not renew keeps this host from its store.
-pub fn explain_tls_failure(remote: &Remote, host: &str) -> Option<(String, String)> {
+pub fn explain_tls_failure(remote: &SharedStoreConfig, host: &str) -> Option<(String, String)> {
     let tls = &remote.access.tls;
     let uses_tls = remote
         .access
         .endpoints
         .iter()
-        .any(|it| it.url(tls.is_given()).starts_with("https:"));
-    let error = uses_tls.then(|| try_read(remote.clone(), host))??;
+        .any(|it| it.format_url(tls.is_configured()).starts_with("https:"));
+    let error = uses_tls.then(|| probe_store_for_error(remote.clone(), host))??;
     let text = error.to_string();
     if text.contains("invalid peer certificate") {
         return Some((text, error.hints().join("; ")));
@@ -151,143 +171,173 @@ pub fn explain_tls_failure(remote: &Remote, host: &str) -> Option<(String, Strin
 }
 
 /// Why the store does not answer, and the mildest remedy.
-fn explain_outage(ctx: &Context, own: &Membership, hosts: &[Host]) -> (Code, String, String) {
+fn diagnose_store_outage(
+    ctx: &Context,
+    own: &FabricMembership,
+    hosts: &[FabricHostStatus],
+) -> (FindingCode, String, String) {
     let state_dir = &ctx.state_dir;
-    let etcd = ctx.records.remote().filter(|_| own.etcd.is_some());
+    let etcd = ctx
+        .records
+        .shared_store_config()
+        .filter(|_| own.etcd.is_some());
     if let Some((what, fix)) = etcd.and_then(|it| explain_tls_failure(it, &own.name)) {
-        return (Code::CertificateRefused, what, fix);
+        return (FindingCode::CertificateRefused, what, fix);
     }
 
     let (port, peer_port) = (own.fabric.client_port(), own.fabric.peer_port());
     let try_manager = |ip: IpAddr| {
         let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
         let is_up = host.and_then(|it| it.probe).map(|it| it.small);
-        let tcp = (is_up != Some(false)).then(|| reach::connect((ip, port).into()));
+        let tcp = (is_up != Some(false)).then(|| reach::probe_tcp_port((ip, port).into()));
         (ip, host.map_or("a manager", |it| &it.name), is_up, tcp)
     };
-    let all = Vec::from_iter(own.managers().into_iter().map(try_manager));
-    let is_open = |tcp| tcp == Some(Connection::Accepted);
+    let all = Vec::from_iter(own.manager_addresses().into_iter().map(try_manager));
+    let is_open = |tcp| tcp == Some(TcpProbeResult::Accepted);
     // The last is another host if possible: a manager always agrees with its own clock.
     let asked = all.iter().rfind(|it| etcd.is_none() && is_open(it.3));
-    let read = || try_manager_read(state_dir, own.clone(), asked?.0);
+    let read = || probe_manager_for_error(state_dir, own.clone(), asked?.0);
     let crash = read_member_error(state_dir).filter(|_| own.votes);
     let error = crash.clone().or_else(read).unwrap_or_default();
     // Only the text of an error passes gRPC and the member's exit.
     let has = |texts: &str| texts.split('|').any(|it| error.to_lowercase().contains(it));
-    let (names, is_alone) = (listed(all.iter().map(|it| it.1)), all.len() == 1);
-    let restore = restore_hint(state_dir, "only if no intact copy is left");
-    let recover = if is_alone { "" } else { RECOVER };
+    let (names, is_alone) = (join_with_commas(all.iter().map(|it| it.1)), all.len() == 1);
+    let restore = format_restore_hint(state_dir, "only if no intact copy is left");
+    let recover = if is_alone { "" } else { RECOVER_HINT };
     #[rustfmt::skip]
     let (code, cause, fix) = match all.iter().find(|it| !is_open(it.3)) {
-        _ if crash.is_some() && has("damaged|is missing|not a member's state") => (Code::StoreDamaged, format!("this host's copy is unusable: {error}"),
-            if is_alone { restore_hint(state_dir, "use a backup") } else { format!("start the other managers, which replace it; {recover}{restore}") }),
-        _ if crash.is_some() => (Code::StoreStopped, format!("it keeps exiting: {error}"), format!("remove that cause; {recover}{restore}")),
+        _ if crash.is_some() && has("damaged|is missing|not a member's state") => (FindingCode::StoreDamaged, format!("this host's copy is unusable: {error}"),
+            if is_alone { format_restore_hint(state_dir, "use a backup") } else { format!("start the other managers, which replace it; {recover}{restore}") }),
+        _ if crash.is_some() => (FindingCode::StoreStopped, format!("it keeps exiting: {error}"), format!("remove that cause; {recover}{restore}")),
         // A member that refuses this host's certificate may close the connection before its reason is read.
-        _ if has("expired|not valid yet|broken pipe|connection closed") => (Code::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
+        _ if has("expired|not valid yet|broken pipe|connection closed") => (FindingCode::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
             format!("compare `date` here and on {names}, and set the wrong clock: timedatectl set-ntp true")),
-        _ if own.etcd.is_some() => (Code::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS}; {restore}")),
-        Some((_, name, _, Some(Connection::Refused))) => (Code::StoreStopped, format!("{name} refuses connections to TCP port {port}"),
+        _ if own.etcd.is_some() => (FindingCode::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS_HINT}; {restore}")),
+        Some((_, name, _, Some(TcpProbeResult::Refused))) => (FindingCode::StoreStopped, format!("{name} refuses connections to TCP port {port}"),
             format!("on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there shows the cause; {recover}").trim_end_matches("; ").into()),
-        Some((_, name, Some(true), _)) => (Code::StoreBlocked, format!("a firewall drops TCP port {port} to {name}"),
+        Some((_, name, Some(true), _)) => (FindingCode::StoreBlocked, format!("a firewall drops TCP port {port} to {name}"),
             format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} checks its own firewall", own.fabric.control_port)),
-        Some((_, name, ..)) => (Code::StoreStopped, format!("{name} is unreachable"), format!("power {name} on, or repair its network; {recover}{restore}")),
-        None => (Code::StoreHangs, format!("it hangs{} on {names}", if is_alone { "" } else { " or has no leader" }),
+        Some((_, name, ..)) => (FindingCode::StoreStopped, format!("{name} is unreachable"), format!("power {name} on, or repair its network; {recover}{restore}")),
+        None => (FindingCode::StoreHangs, format!("it hangs{} on {names}", if is_alone { "" } else { " or has no leader" }),
             format!("a hung process is replaced within a minute; if this lasts, run `systemctl restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
     };
     let what = format!("the store does not answer, because {cause}");
     (code, what, fix)
 }
 
-pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Finding>> {
+pub(super) fn find_local_faults(
+    ctx: &Context,
+    own: &FabricMembership,
+    hosts: &[FabricHostStatus],
+) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    let mut add = |code, what: &str, hint: &str| all.push(blame_host(code, &own.name, what, hint));
-    let held = links::addresses(&mut ctx.host_netlink()?)?;
+    let mut add =
+        |code, what: &str, hint: &str| all.push(host_finding(code, &own.name, what, hint));
+    let held = links::list_addresses(&mut ctx.open_host_netlink()?)?;
     if held.iter().all(|held| held.ip.ip() != own.local) {
         let what = format!("this host waits for its address {}", own.local);
         let fix =
             "restore that address, or specify another: netpipe fabric init --advertise ADDRESS";
-        add(Code::AddressMissing, &what, fix);
+        add(FindingCode::AddressMissing, &what, fix);
     }
     if ctx.records.is_full() {
         add(
-            Code::StoreDown,
+            FindingCode::StoreDown,
             "the store is full",
-            netpipe_store::FULL_HINT,
+            netpipe_store::STORE_FULL_HINT,
         );
-    } else if ctx.records.is_offline() && !ctx.records.is_removed() {
-        let (code, what, fix) = explain_outage(ctx, own, hosts);
+    } else if ctx.records.is_offline() && !ctx.records.is_host_removed() {
+        let (code, what, fix) = diagnose_store_outage(ctx, own, hosts);
         add(code, &what, &fix);
         // The outage must count as lasting even if its cause changes from look to look.
         let effect = "without the store, traffic continues, but no new addresses can be assigned";
-        add(Code::StoreDown, effect, "remove the cause of the outage");
-    } else if ctx.records.is_removed() || !hosts.iter().any(|host| host.this_host) {
-        add(Code::HostRemoved, REMOVED, REJOIN);
-    } else if hosts.iter().all(|host| host.role == Role::Host) {
+        add(
+            FindingCode::StoreDown,
+            effect,
+            "remove the cause of the outage",
+        );
+    } else if ctx.records.is_host_removed() || !hosts.iter().any(|host| host.this_host) {
+        add(FindingCode::HostRemoved, HOST_REMOVED_MESSAGE, REJOIN_HINT);
+    } else if hosts.iter().all(|host| host.role == FabricHostRole::Host) {
         let fix = "start the agents of its last managers";
-        add(Code::ManagersFail, "the fabric has no manager", fix);
+        add(FindingCode::ManagersFail, "the fabric has no manager", fix);
     } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
-        let fix = match &*listed(Hosts::read(ctx.records.kv()?)?.of_earlier_release()) {
+        let fix = match &*join_with_commas(
+            FabricHosts::read(ctx.records.kv()?)?.hosts_on_old_release(),
+        ) {
             "" => "start the managers' agents, or remove the managers that are lost".into(),
             older => format!("upgrade netpipe and restart its agent on: {older}"),
         };
         let what = "the fabric's CA is to be replaced, and is still in use";
-        add(Code::ManagersFail, what, &fix);
+        add(FindingCode::ManagersFail, what, &fix);
     }
-    if agent::process(&ctx.state_dir).is_none() {
-        add(Code::AgentDown, NO_AGENT, START);
-        if let Some(line) = netpipe_tenants::plan(ctx, &Part::Hub)?.lines().first() {
+    if agent::running_pid(&ctx.state_dir).is_none() {
+        add(FindingCode::AgentDown, NO_AGENT_MESSAGE, START_AGENT_HINT);
+        if let Some(line) = netpipe_tenants::plan_convergence(ctx, &ConvergeComponent::Hub)?
+            .into_descriptions()
+            .first()
+        {
             let what = format!("the hub is not as it should be: {line}");
-            add(Code::LinkDiffers, &what, "netpipe check --repair");
+            add(FindingCode::LinkDiffers, &what, "netpipe check --repair");
         }
     }
     Ok(all)
 }
 
-const RECOVER: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init --recover` on an intact one; ";
-pub const NO_AGENT: &str = "no agent runs here, so changes are not applied";
-pub const START_MEMBERS: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart netpipe-member (or etcd)";
-const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
-const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
+const RECOVER_HINT: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init --recover` on an intact one; ";
+pub const NO_AGENT_MESSAGE: &str = "no agent runs here, so changes are not applied";
+pub const START_MEMBERS_HINT: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart netpipe-member (or etcd)";
+const SEE_AGENT_LOG_HINT: &str =
+    "see why there: `journalctl -u netpipe-agent`, or the agent's output";
+const START_AGENT_HINT: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
 /// The percentage of lost packets at which TCP is hardly usable, and which one unlucky burst does not reach.
-const LOSSY: u16 = 15;
+const LOSS_THRESHOLD_PERCENT: u16 = 15;
 
 /// A tunnel that works, but loses many packets.
-pub fn loss(host: &Host) -> Option<Finding> {
-    let lost = host.probe?.lost_percent.filter(|lost| *lost >= LOSSY)?;
+pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
+    let lost = host
+        .probe?
+        .lost_percent
+        .filter(|lost| *lost >= LOSS_THRESHOLD_PERCENT)?;
     let what = format!("{lost} % of the packets through the tunnel are lost");
     let hint = format!("test the network between the hosts: ping {}", host.address);
-    Some(blame_host(Code::PacketsLost, &host.name, &what, &hint))
+    Some(host_finding(
+        FindingCode::PacketsLost,
+        &host.name,
+        &what,
+        &hint,
+    ))
 }
 
 /// What is wrong with another host, and what helps.
-pub fn fault(own: &Overlay, host: &Host) -> Option<Finding> {
+pub fn diagnose_host(own: &LocalOverlayConfig, host: &FabricHostStatus) -> Option<Finding> {
     let (name, address) = (&host.name, host.address);
     let packets = match own.port.zip(host.port) {
         None => "IP protocol 47 (GRE)".into(),
         Some((ours, theirs)) if ours == theirs => format!("UDP port {ours}"),
         Some((ours, theirs)) => format!("UDP ports {ours} and {theirs}"),
     };
-    let (what, hint) = match host.probe.filter(|it| !it.is_whole()) {
+    let (what, hint) = match host.probe.filter(|it| !it.all_passed()) {
         None if host.member_fails => (
             "its copy of the store fails again and again, or lags".into(),
-            SEE_WHY.into(),
+            SEE_AGENT_LOG_HINT.into(),
         ),
         None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
             "its copy of the store does not answer with the latest data".into(),
-            format!("a manager that lags is replaced within a minute; if this lasts, open the store's TCP ports, or {SEE_WHY}"),
+            format!("a manager that lags is replaced within a minute; if this lasts, open the store's TCP ports, or {SEE_AGENT_LOG_HINT}"),
         ),
         _ if host.this_host => return None,
         None if host.agent == Some(false) => (
             "its agent does not run or cannot reach the store, so it applies no changes".into(),
-            format!("on {name}, `netpipe status` tells which; if the agent does not run, {START}"),
+            format!("on {name}, `netpipe status` tells which; if the agent does not run, {START_AGENT_HINT}"),
         ),
         None => return None,
-        Some(Probe { small: false, .. }) if host.agent == Some(false) => (
+        Some(HostProbeResult { small: false, .. }) if host.agent == Some(false) => (
             "no packet passes, and its agent is silent: it may be off, or cut off from the network".into(),
             format!("power it on, try `ping {address}`, and run `netpipe status` there; if it is permanently lost, on a manager: netpipe host del {name}"),
         ),
-        Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
+        Some(HostProbeResult { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
             Some(relay) => (
                 format!("no packet passes through `{relay}`, which relays between hosts behind NAT"),
                 format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
@@ -297,12 +347,12 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Finding> {
                 format!("in one LAN, allow {packets} between them; for a relay, upgrade netpipe on both and on a host that they reach"),
             ),
         },
-        Some(Probe { small: false, .. }) => (
+        Some(HostProbeResult { small: false, .. }) => (
             format!("no packet passes the tunnel to {address}"),
             format!("run `netpipe status` on {name}; if `ping {address}` fails, check its power and its provider's network; if it answers, let {packets} through between the two hosts, in both directions"),
         ),
-        Some(Probe { full: false, largest, .. }) => {
-            let fits = largest.map(|size| size + own.transport.overhead(address.is_ipv6()));
+        Some(HostProbeResult { full: false, largest, .. }) => {
+            let fits = largest.map(|size| size + own.transport.total_overhead(address.is_ipv6()));
             (
                 format!("packets of {} bytes are lost{}", host.mtu, largest.map(|it| format!(", and {it} pass")).unwrap_or_default()),
                 format!("on this host, or on {name} if all others report it, set the path's MTU: netpipe fabric init --mtu {}", fits.map_or("BYTES".into(), |it| it.to_string())),
@@ -313,9 +363,13 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Finding> {
             "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool -K INTERFACE tx-checksum-ip-generic off".into(),
         ),
     };
-    let code = match host.probe.filter(|it| !it.is_whole()) {
-        Some(probe) => Code::HostUnreachable.or_if(probe.small, Code::PacketsLost),
-        None => Code::StoreLags.or_if(host.agent == Some(false), Code::AgentDown),
+    let code = match host.probe.filter(|it| !it.all_passed()) {
+        Some(probe) => {
+            FindingCode::HostUnreachable.replaced_if(probe.small, FindingCode::PacketsLost)
+        }
+        None => {
+            FindingCode::StoreLags.replaced_if(host.agent == Some(false), FindingCode::AgentDown)
+        }
     };
-    Some(blame_host(code, name, &what, &hint))
+    Some(host_finding(code, name, &what, &hint))
 }

@@ -3,40 +3,45 @@
 mod faults;
 mod settle;
 
-pub use faults::{Backups, NO_AGENT, START_MEMBERS, explain_tls_failure, fault, loss};
-pub use settle::{PROMOTION, is_settling, limit_wait_for_store, settled_status};
+pub use faults::{
+    LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, diagnose_host, explain_tls_failure,
+    packet_loss_finding,
+};
+pub use settle::{
+    VOTER_PROMOTION_TIMEOUT, is_settling, shorten_timeout_if_no_quorum, wait_for_settled_status,
+};
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::finding::{Code, Finding, write_briefly};
+use crate::finding::{Finding, FindingCode, serialize_as_brief_json};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::records::membership::{File, Membership};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::{NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_spec::Transport;
-use netpipe_sys::reach::{self, Connection};
-use netpipe_tenants::hub::wireguard::{relay, relays};
+use netpipe_sys::reach::{self, TcpProbeResult};
+use netpipe_tenants::hub::wireguard::{choose_relay, relay_candidates};
 use netpipe_tenants::{drain, lookup, mesh};
 
 /// The hosts that are probed at once.
-const AT_ONCE: usize = 64;
+const MAX_PARALLEL_PROBES: usize = 64;
 
 /// The size of a small probe.
-const SMALL: u32 = 84;
+const SMALL_PROBE_BYTES: u32 = 84;
 
 /// A port that is closed in every hub. The kernel's refusal is the answer, so no process has to run there.
-const CLOSED: u16 = 9;
+const CLOSED_PROBE_PORT: u16 = 9;
 
 /// The fabric's own store, as opposed to an etcd.
-const MEMBERS: &str = "members";
+const BUILT_IN_STORE_LABEL: &str = "members";
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Status {
+pub struct FabricStatus {
     pub transport: Transport,
     pub port: Option<u16>,
     /// That of containers on this host.
@@ -44,19 +49,19 @@ pub struct Status {
     /// `members`, or the URLs of an etcd.
     pub store: String,
     pub store_answers: bool,
-    pub hosts: Vec<Host>,
-    #[serde(serialize_with = "write_briefly")]
+    pub hosts: Vec<FabricHostStatus>,
+    #[serde(serialize_with = "serialize_as_brief_json")]
     pub faults: Vec<Finding>,
     /// Risks that are no fault yet.
-    #[serde(serialize_with = "write_briefly")]
+    #[serde(serialize_with = "serialize_as_brief_json")]
     pub warnings: Vec<Finding>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Host {
+pub struct FabricHostStatus {
     pub name: String,
     pub address: IpAddr,
-    pub role: Role,
+    pub role: FabricHostRole,
     pub this_host: bool,
     pub behind_nat: bool,
     /// Its UDP port; none for GRE.
@@ -74,12 +79,12 @@ pub struct Host {
     /// The MTU of containers' packets to it.
     pub mtu: u32,
     /// None for this host, and if none was sent.
-    pub probe: Option<Probe>,
+    pub probe: Option<HostProbeResult>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum FabricHostRole {
     /// A manager whose member votes in the store.
     Voter,
     /// A manager without one.
@@ -87,8 +92,8 @@ pub enum Role {
     Host,
 }
 
-impl Role {
-    pub fn word(self) -> &'static str {
+impl FabricHostRole {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Voter => "voter",
             Self::Manager => "manager",
@@ -99,7 +104,7 @@ impl Role {
 
 /// What passed through the tunnel to a host, and back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Probe {
+pub struct HostProbeResult {
     pub small: bool,
     pub full: bool,
     pub tcp: bool,
@@ -110,75 +115,86 @@ pub struct Probe {
     pub lost_percent: Option<u16>,
 }
 
-impl Probe {
-    pub fn is_whole(&self) -> bool {
+impl HostProbeResult {
+    pub fn all_passed(&self) -> bool {
         self.small && self.full && self.tcp
     }
 }
 
 /// Probes one host from the hub, which the calling thread is in.
-fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
-    let to = names::next_hop(number, false);
-    let Some(time) = reach::whole_echo(to, SMALL) else {
-        return Probe::default();
+fn probe_host(number: u16, mtu: u32, measures: bool) -> HostProbeResult {
+    let to = names::host_next_hop_ip(number, false);
+    let Some(time) = reach::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
+        return HostProbeResult::default();
     };
-    let passes = |size| reach::whole_echo(to, size).is_some();
+    let passes = |size| reach::measure_unfragmented_rtt(to, size).is_some();
     let full = passes(mtu);
-    Probe {
+    HostProbeResult {
         small: true,
         full,
-        tcp: reach::connect(SocketAddr::new(to, CLOSED)) != Connection::Silence,
+        tcp: reach::probe_tcp_port(SocketAddr::new(to, CLOSED_PROBE_PORT))
+            != TcpProbeResult::Silence,
         round_trip_ms: Some((time.as_secs_f64() * 1e6).round() / 1e3),
         lost_percent: (full && measures)
-            .then(|| reach::lost_percent(to, time))
+            .then(|| reach::measure_loss_percent(to, time))
             .flatten(),
-        largest: (!full && measures).then(|| reach::widest(SMALL..mtu, passes)),
+        largest: (!full && measures).then(|| reach::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
     }
 }
 
 /// Probes the hosts, each given with its number. Does nothing without a hub.
-fn probe_all(ctx: &Context, hosts: &mut [&mut (u16, Host)], measures: bool) -> Result<()> {
-    let Some(hub) = lookup::open_hub(ctx)? else {
+fn probe_hosts_in_parallel(
+    ctx: &Context,
+    hosts: &mut [&mut (u16, FabricHostStatus)],
+    measures: bool,
+) -> Result<()> {
+    let Some(hub) = lookup::open_hub_netns(ctx)? else {
         return Ok(());
     };
     // A thread is in the namespace of the one that starts it.
-    let some = |some: &mut [&mut (u16, Host)]| {
+    let some = |some: &mut [&mut (u16, FabricHostStatus)]| {
         std::thread::scope(|scope| {
             let threads = some.iter().map(|(number, host)| {
                 let (number, mtu) = (*number, host.mtu);
-                scope.spawn(move || probe(number, mtu, measures))
+                scope.spawn(move || probe_host(number, mtu, measures))
             });
             for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(some) {
                 host.probe = Some(thread.join().unwrap_or_default());
             }
         });
     };
-    hub.run(|| hosts.chunks_mut(AT_ONCE).for_each(some))
+    hub.run_inside(|| hosts.chunks_mut(MAX_PARALLEL_PROBES).for_each(some))
 }
 
-fn role(own: &Membership, node: &NodeRecord, vtep: &VtepRecord) -> Role {
+fn host_role(own: &FabricMembership, node: &NodeRecord, vtep: &VtepRecord) -> FabricHostRole {
     match node.manager {
-        true if node.member.is_some() && own.fabric.managers.contains(&vtep.address) => Role::Voter,
-        true => Role::Manager,
-        false => Role::Host,
+        true if node.member.is_some() && own.fabric.managers.contains(&vtep.address) => {
+            FabricHostRole::Voter
+        }
+        true => FabricHostRole::Manager,
+        false => FabricHostRole::Host,
     }
 }
 
 /// The hosts by their records alone, each with its number.
-fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
-    let (all, overlay) = (mesh::hosts(ctx)?, own.overlay());
+fn list_recorded_hosts(
+    ctx: &Context,
+    own: &FabricMembership,
+) -> Result<Vec<(u16, FabricHostStatus)>> {
+    let (all, overlay) = (mesh::read_hosts(ctx)?, own.overlay_config());
     let agents = (!ctx.records.is_offline())
-        .then(|| host::agents(ctx.records.kv()?))
+        .then(|| host::list_running_agents(ctx.records.kv()?))
         .transpose()?;
-    let drained = drain::all(ctx)?;
-    let (own_records, relays) = (overlay.records(&all), relays(&all));
+    let drained = drain::list_drained_hosts(ctx)?;
+    let (own_records, relays) = (overlay.find_own_host_records(&all), relay_candidates(&all));
     let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
         let (node, vtep) = records;
         let ours = own_records.filter(|_| *name != own.name);
-        let relay = ours.and_then(|ours| all.with_key(relay(ours, records, &relays)?.0.key));
-        let host = Host {
+        let relay = ours
+            .and_then(|ours| all.find_by_key_digest(choose_relay(ours, records, &relays)?.0.key));
+        let host = FabricHostStatus {
             address: vtep.address,
-            role: role(own, node, vtep),
+            role: host_role(own, node, vtep),
             this_host: *name == own.name,
             behind_nat: vtep.behind_nat,
             port: vtep.port.or(own.fabric.port),
@@ -187,7 +203,7 @@ fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
             member_keeps_up: None,
             agent: agents.as_ref().map(|all| all.contains_key(name)),
             drained: drained.contains_key(name),
-            mtu: overlay.mtu_to(vtep.mtu),
+            mtu: overlay.inner_mtu_to_peer(vtep.mtu),
             probe: None,
             name: name.clone(),
         };
@@ -197,45 +213,53 @@ fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
 }
 
 /// All hosts, of which the `chosen` others are probed once. Empty without a fabric.
-pub fn probed(ctx: &Context, measures: bool, chosen: impl Fn(&Host) -> bool) -> Result<Vec<Host>> {
+pub fn list_and_probe_hosts(
+    ctx: &Context,
+    measures: bool,
+    chosen: impl Fn(&FabricHostStatus) -> bool,
+) -> Result<Vec<FabricHostStatus>> {
     let Some(own) = &ctx.membership else {
         return Ok(Vec::new());
     };
-    let mut all = hosts(ctx, own)?;
+    let mut all = list_recorded_hosts(ctx, own)?;
     let due = all.iter_mut().filter(|(_, it)| !it.this_host && chosen(it));
-    probe_all(ctx, &mut Vec::from_iter(due), measures)?;
+    probe_hosts_in_parallel(ctx, &mut Vec::from_iter(due), measures)?;
     Ok(all.into_iter().map(|(_, host)| host).collect())
 }
 
 /// Probes the other hosts, or the first `most` whose agents run. A host that does not answer gets `patience`,
 /// for it may just be hearing of this one.
-pub fn status(
+pub fn collect_status(
     ctx: &Context,
-    own: &Membership,
+    own: &FabricMembership,
     most: Option<usize>,
     patience: Duration,
-) -> Result<Status> {
-    let mut all = hosts(ctx, own)?;
+) -> Result<FabricStatus> {
+    let mut all = list_recorded_hosts(ctx, own)?;
     let end = Instant::now() + patience;
     let due = all
         .iter_mut()
         .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
     let mut due: Vec<_> = due.take(most.unwrap_or(usize::MAX)).collect();
     while !due.is_empty() {
-        probe_all(ctx, &mut due, true)?;
+        probe_hosts_in_parallel(ctx, &mut due, true)?;
         due.retain(|(_, host)| host.probe.is_some_and(|it| !it.small) && Instant::now() < end);
     }
     let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
     if most.is_none() && !ctx.records.is_offline() {
-        ask_voters(ctx, own, &mut hosts);
+        query_voter_health(ctx, own, &mut hosts);
     }
-    let mut faults = faults::own_faults(ctx, own, &hosts)?;
-    faults.extend(hosts.iter().filter_map(|host| fault(&own.overlay(), host)));
-    faults.extend(faults::resurrected(ctx)?);
+    let mut faults = faults::find_local_faults(ctx, own, &hosts)?;
+    faults.extend(
+        hosts
+            .iter()
+            .filter_map(|host| diagnose_host(&own.overlay_config(), host)),
+    );
+    faults.extend(faults::find_removed_hosts_in_store(ctx)?);
     // Right after a join, which asks only some hosts, new managers have had no time to vote.
     let waiting = hosts
         .iter()
-        .filter(|it| it.role == Role::Manager && own.etcd.is_none() && most.is_none())
+        .filter(|it| it.role == FabricHostRole::Manager && own.etcd.is_none() && most.is_none())
         .filter(|it| it.probe.is_none_or(|it| it.small));
     let what = "it is a new manager, and its copy of the store is not ready yet";
     let hint = format!(
@@ -243,15 +267,17 @@ pub fn status(
         own.fabric.control_port,
         own.fabric.peer_port()
     );
-    faults.extend(waiting.map(|it| faults::blame_host(Code::StoreLags, &it.name, what, &hint)));
-    Ok(Status {
+    faults.extend(
+        waiting.map(|it| faults::host_finding(FindingCode::StoreLags, &it.name, what, &hint)),
+    );
+    Ok(FabricStatus {
         transport: own.fabric.transport,
         port: own.fabric.port,
-        mtu: own.overlay().inner_mtu(),
+        mtu: own.overlay_config().inner_mtu(),
         store: own
             .etcd
             .as_ref()
-            .map_or(MEMBERS.into(), |etcd| etcd.urls.clone()),
+            .map_or(BUILT_IN_STORE_LABEL.into(), |etcd| etcd.urls.clone()),
         store_answers: !ctx.records.is_offline(),
         warnings: faults::backup_warnings(ctx, own)?,
         hosts,
@@ -260,30 +286,30 @@ pub fn status(
 }
 
 /// The faults of the tunnels to the other hosts whose agents run. Empty without a fabric.
-pub fn faults_of_tunnels(ctx: &Context) -> Result<Vec<Finding>> {
-    let all = probed(ctx, true, |host| host.agent == Some(true))?;
-    let of_tunnel = |host: &Host| match host.probe?.is_whole() {
-        true => loss(host),
-        false => fault(&ctx.overlay()?, host),
+pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
+    let all = list_and_probe_hosts(ctx, true, |host| host.agent == Some(true))?;
+    let of_tunnel = |host: &FabricHostStatus| match host.probe?.all_passed() {
+        true => packet_loss_finding(host),
+        false => diagnose_host(&ctx.fabric_overlay()?, host),
     };
     Ok(all.iter().filter_map(of_tunnel).collect())
 }
 
 /// A manager that no packet reaches has its fault already, and is not waited for again.
-fn ask_voters(ctx: &Context, own: &Membership, hosts: &mut [Host]) {
+fn query_voter_health(ctx: &Context, own: &FabricMembership, hosts: &mut [FabricHostStatus]) {
     let voters: Vec<_> = hosts
         .iter_mut()
-        .filter(|host| host.role == Role::Voter && host.probe.is_none_or(|it| it.small))
+        .filter(|host| host.role == FabricHostRole::Voter && host.probe.is_none_or(|it| it.small))
         .collect();
-    let at = |host: &&mut Host| {
+    let at = |host: &&mut FabricHostStatus| {
         if host.this_host {
-            own.loopback()
+            own.loopback_address()
         } else {
             host.address
         }
     };
     let addresses: Vec<_> = voters.iter().map(at).collect();
-    let answers = own.members_answer(&ctx.state_dir, File::Certificate, &addresses);
+    let answers = own.probe_store_members(&ctx.state_dir, FabricFile::Certificate, &addresses);
     for (host, answers) in voters.into_iter().zip(answers) {
         host.member_keeps_up = Some(answers);
     }

@@ -5,62 +5,72 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::{MEMBERS, Role, Status, status};
-use netpipe_base::{Result, now};
+use super::{BUILT_IN_STORE_LABEL, FabricHostRole, FabricStatus, collect_status};
+use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{File, Membership};
-use netpipe_context::{Context, Settings};
+use netpipe_context::records::membership::{FabricFile, FabricMembership};
+use netpipe_context::{Context, HostSettings};
 use netpipe_registry::fabric;
 
 /// The time that new managers get to become voters.
-pub const PROMOTION: Duration = Duration::from_secs(15);
+pub const VOTER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time that agents get to restart with a new list of voters.
-const RESTART: Duration = Duration::from_secs(5);
+const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 
 /// Whether problems may end by themselves: the hosts are moving to a restored or recovered store, or all tunnels work
 /// and the voters are changing or have just changed.
-pub fn is_settling(ctx: &Context, found: &Status) -> bool {
+pub fn is_settling(ctx: &Context, found: &FabricStatus) -> bool {
     let hosts = || found.hosts.iter();
     let age = || {
-        let file = File::Membership.path(&ctx.state_dir).metadata().ok()?;
+        let file = FabricFile::Membership
+            .path(&ctx.state_dir)
+            .metadata()
+            .ok()?;
         file.modified().ok()?.elapsed().ok()
     };
     // An epoch is the time of its store's creation, and this host may not have heard of it yet.
-    let stored = ctx.records.kv().and_then(fabric::record).ok().flatten();
+    let stored = ctx
+        .records
+        .kv()
+        .and_then(fabric::read_fabric_record)
+        .ok()
+        .flatten();
     let known = stored.or_else(|| Some(ctx.membership.as_ref()?.fabric.clone()));
-    let is_whole = |host: &super::Host| host.probe.is_none_or(|probe| probe.is_whole());
-    known.is_some_and(|it| now().abs_diff(it.epoch()) < 60)
+    let is_whole =
+        |host: &super::FabricHostStatus| host.probe.is_none_or(|probe| probe.all_passed());
+    known.is_some_and(|it| unix_now_secs().abs_diff(it.epoch()) < 60)
         && hosts().all(|host| is_whole(host) || host.agent == Some(true))
-        || found.store == MEMBERS
+        || found.store == BUILT_IN_STORE_LABEL
             && !found.faults.is_empty()
             && hosts().all(is_whole)
-            && (hosts().any(|host| host.role == Role::Manager)
-                || hosts().count() > 1 && age().is_some_and(|age| age < RESTART))
+            && (hosts().any(|host| host.role == FabricHostRole::Manager)
+                || hosts().count() > 1 && age().is_some_and(|age| age < AGENT_RESTART_GRACE))
 }
 
 /// The state of all hosts. The third host's join gives the store two more voters, and the agents then restart. This
 /// waits for both. `reopen` gives a context with the latest membership.
-pub fn settled_status(
+pub fn wait_for_settled_status(
     ctx: &Context,
-    own: &Membership,
+    own: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
-) -> Result<Status> {
-    let deadline = (ctx.interrupt).deadline(PROMOTION, Duration::from_millis(500));
-    let mut found = status(ctx, own, None, Duration::ZERO)?;
-    while !found.faults.is_empty() && is_settling(ctx, &found) && deadline.wait()? {
+) -> Result<FabricStatus> {
+    let deadline =
+        (ctx.interrupt).retry_deadline(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
+    let mut found = collect_status(ctx, own, None, Duration::ZERO)?;
+    while !found.faults.is_empty() && is_settling(ctx, &found) && deadline.sleep_before_retry()? {
         let ctx = reopen()?;
         let Some(own) = &ctx.membership else { break };
-        found = status(&ctx, own, None, Duration::ZERO)?;
+        found = collect_status(&ctx, own, None, Duration::ZERO)?;
     }
     Ok(found)
 }
 
 /// A manager that has not accepted a connection after this time counts as dead.
-const ACCEPTS: Duration = Duration::from_millis(600);
+const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Shortens the wait for the store if half of its managers are dead, because no election can end it then.
-pub fn limit_wait_for_store(settings: &mut Settings) {
+pub fn shorten_timeout_if_no_quorum(settings: &mut HostSettings) {
     let own = settings
         .membership
         .as_ref()
@@ -68,11 +78,11 @@ pub fn limit_wait_for_store(settings: &mut Settings) {
     let (Some(own), Some(remote)) = (own, &mut settings.remote) else {
         return;
     };
-    let (managers, (tell, accepted)) = (own.managers(), mpsc::channel());
+    let (managers, (tell, accepted)) = (own.manager_addresses(), mpsc::channel());
     for &ip in &managers {
         let (to, tell) = (SocketAddr::new(ip, own.fabric.client_port()), tell.clone());
         std::thread::spawn(move || {
-            TcpStream::connect_timeout(&to, ACCEPTS)
+            TcpStream::connect_timeout(&to, MANAGER_CONNECT_TIMEOUT)
                 .is_ok()
                 .then(|| tell.send(()))
         });
@@ -83,6 +93,6 @@ pub fn limit_wait_for_store(settings: &mut Settings) {
     remote.access.answer_within = Some(if has_majority {
         ELECTION_TIMEOUT
     } else {
-        ACCEPTS / 3
+        MANAGER_CONNECT_TIMEOUT / 3
     });
 }

@@ -14,34 +14,34 @@ pub enum Severity {
     Fatal,
 }
 
-pub struct CodeRule {
+pub struct FindingCodeRule {
     /// The released name of its check. If this is empty, the finding's subject is that name.
     pub check: &'static str,
     pub severity: Severity,
     /// How long it must last to count, because ordinary work causes it for a shorter time.
     pub lasts: Duration,
     /// The codes that hide it: on the same host, and with the same subject or none.
-    pub explained_by: &'static [Code],
+    pub explained_by: &'static [FindingCode],
 }
 
-macro_rules! codes {
+macro_rules! define_finding_codes {
     ($($(#[$serde:meta])? $code:ident $check:literal $severity:ident $lasts:literal $($cause:ident)*,)*) => {
         /// The kind of a finding. The names are stable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
-        pub enum Code { $($(#[$serde])? $code),* }
+        pub enum FindingCode { $($(#[$serde])? $code),* }
 
-        pub(super) static RULES: &[(Code, CodeRule)] = &[$((Code::$code, CodeRule {
+        pub(super) static FINDING_CODE_RULES: &[(FindingCode, FindingCodeRule)] = &[$((FindingCode::$code, FindingCodeRule {
             check: $check,
             severity: Severity::$severity,
             lasts: Duration::from_secs($lasts),
-            explained_by: &[$(Code::$cause),*],
+            explained_by: &[$(FindingCode::$cause),*],
         })),*];
     };
 }
 
-codes! {
-    // Code               check             severity, seconds, explained by
+define_finding_codes! {
+    // FindingCode               check             severity, seconds, explained by
     CheckFailed           ""                Problem  5 StoreFailed StoreDown EngineDown DiskFull StoreFull,
     HostUnusable          ""                Fatal    0,
     HostSetup             ""                Warning  0,

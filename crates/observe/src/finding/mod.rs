@@ -2,18 +2,18 @@
 
 mod codes;
 
-pub use codes::Code;
+pub use codes::FindingCode;
 
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use codes::{CodeRule, RULES, Severity};
+use codes::{FINDING_CODE_RULES, FindingCodeRule, Severity};
 use netpipe_base::{Error, Result};
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Status {
+pub enum FindingStatus {
     Ok,
     Warn,
     Bad,
@@ -25,14 +25,14 @@ pub enum Status {
 #[serde(default)]
 pub struct Finding {
     /// None if the check has found nothing wrong.
-    pub code: Option<Code>,
+    pub code: Option<FindingCode>,
     /// The name of the container, service or other thing. Empty for a whole host.
     pub subject: String,
     /// The host that it is about, unless all hosts share it.
     pub host: Option<String>,
     pub check: String,
     /// Together with `is_risk`, this is the severity.
-    pub status: Status,
+    pub status: FindingStatus,
     #[serde(rename = "risk")]
     pub is_risk: bool,
     #[serde(alias = "what")]
@@ -47,21 +47,25 @@ pub struct Finding {
 }
 
 /// The code, host and subject, by which a finding is recognised again.
-pub type FindingId = (Option<Code>, Option<String>, String);
+pub type FindingId = (Option<FindingCode>, Option<String>, String);
 
 /// Release 0.4.0 sends no codes, and for a tunnel only `host`, `what` and `hint`.
 impl Default for Finding {
     fn default() -> Self {
-        Code::Other.about("", "")
+        FindingCode::Other.finding("", "")
     }
 }
 
-impl Code {
-    pub fn rule(self) -> &'static CodeRule {
-        &RULES[self as usize].1
+impl FindingCode {
+    pub fn rule(self) -> &'static FindingCodeRule {
+        &FINDING_CODE_RULES[self as usize].1
     }
 
-    pub(crate) fn about(self, subject: impl std::fmt::Display, text: impl Into<String>) -> Finding {
+    pub(crate) fn finding(
+        self,
+        subject: impl std::fmt::Display,
+        text: impl Into<String>,
+    ) -> Finding {
         let (rule, subject) = (self.rule(), subject.to_string());
         let check = Some(rule.check).filter(|it| !it.is_empty());
         Finding {
@@ -70,8 +74,8 @@ impl Code {
             subject,
             host: None,
             status: match rule.severity {
-                Severity::Fatal => Status::Bad,
-                _ => Status::Warn,
+                Severity::Fatal => FindingStatus::Bad,
+                _ => FindingStatus::Warn,
             },
             is_risk: rule.severity == Severity::Warning,
             detail: text.into(),
@@ -82,14 +86,14 @@ impl Code {
     }
 
     /// A finding with the error's hints as its remedy.
-    pub(crate) fn of_error(self, subject: &str, error: &Error) -> Finding {
+    pub(crate) fn finding_from_error(self, subject: &str, error: &Error) -> Finding {
         Finding {
             fix: (!error.hints().is_empty()).then(|| error.hints().join("; ")),
-            ..self.about(subject, error.to_string())
+            ..self.finding(subject, error.to_string())
         }
     }
 
-    pub(crate) fn or_if(self, condition: bool, other: Self) -> Self {
+    pub(crate) fn replaced_if(self, condition: bool, other: Self) -> Self {
         if condition { other } else { self }
     }
 }
@@ -99,22 +103,24 @@ impl Finding {
         Self {
             code: None,
             check: check.into(),
-            status: Status::Ok,
+            status: FindingStatus::Ok,
             matters: false,
-            ..Code::Other.about("", detail)
+            ..FindingCode::Other.finding("", detail)
         }
     }
 
     pub(crate) fn info(check: impl Into<String>, detail: impl Into<String>) -> Self {
         let mut finding = Self::ok(check, detail);
-        finding.status = Status::Info;
+        finding.status = FindingStatus::Info;
         finding
     }
 
     /// The findings of a check, or else the one that it could not run.
-    pub(crate) fn of_check(check: &str, result: Result<Vec<Self>>) -> Vec<Self> {
-        let cannot = |error: Error| error.while_doing(&format!("cannot check the {check}"));
-        result.unwrap_or_else(|error| vec![Code::CheckFailed.of_error(check, &cannot(error))])
+    pub(crate) fn from_check_result(check: &str, result: Result<Vec<Self>>) -> Vec<Self> {
+        let cannot = |error: Error| error.with_prefix(&format!("cannot check the {check}"));
+        result.unwrap_or_else(|error| {
+            vec![FindingCode::CheckFailed.finding_from_error(check, &cannot(error))]
+        })
     }
 
     pub fn id(&self) -> FindingId {
@@ -122,15 +128,15 @@ impl Finding {
     }
 
     /// Whether it is a problem or a warning.
-    pub fn is_wrong(&self) -> bool {
+    pub fn is_problem_or_warning(&self) -> bool {
         self.matters && self.code.is_some()
     }
 
     pub fn is_problem(&self) -> bool {
-        self.is_wrong() && !self.is_risk
+        self.is_problem_or_warning() && !self.is_risk
     }
 
-    pub(crate) fn explains(&self, effect: &Self) -> bool {
+    pub(crate) fn is_cause_of(&self, effect: &Self) -> bool {
         let codes = self.code.zip(effect.code);
         codes.is_some_and(|(cause, effect)| effect.rule().explained_by.contains(&cause))
             && self.is_problem()
@@ -138,14 +144,14 @@ impl Finding {
             && (self.subject.is_empty() || self.subject == effect.subject)
     }
 
-    pub fn remedy(&self) -> &str {
+    pub fn fix_hint(&self) -> &str {
         self.fix.as_deref().unwrap_or("netpipe doctor")
     }
 
     /// The detail, for a reader on the host `own`.
-    pub fn seen_from(&self, own: &str) -> String {
+    pub fn detail_with_remote_host(&self, own: &str) -> String {
         match self.host.as_deref().filter(|host| *host != own) {
-            Some(host) => format!("host `{}`: {}", shown(host), self.detail),
+            Some(host) => format!("host `{}`: {}", escape_truncated(host), self.detail),
             None => self.detail.clone(),
         }
     }
@@ -154,41 +160,41 @@ impl Finding {
     pub fn to_brief_json(&self) -> serde_json::Value {
         json!({
             "code": self.code, "subject": self.subject, "host": self.host, "check": self.check,
-            "what": self.detail, "hint": self.remedy(),
+            "what": self.detail, "hint": self.fix_hint(),
         })
     }
 
     /// Gives it a host, unless it is about another one.
-    pub fn of_host(mut self, host: &str) -> Self {
+    pub fn with_default_host(mut self, host: &str) -> Self {
         self.host.get_or_insert_with(|| host.to_owned());
         self
     }
 
     /// Keeps the released name of a check that shares its code with another check.
-    pub(crate) fn in_check(mut self, check: &str) -> Self {
+    pub(crate) fn with_check_name(mut self, check: &str) -> Self {
         check.clone_into(&mut self.check);
         self
     }
 
     /// Shows the check even if it has found nothing wrong.
-    pub(crate) fn essential(mut self) -> Self {
+    pub(crate) fn always_shown(mut self) -> Self {
         self.matters = true;
         self
     }
 
     /// Hides a warning about a feature that this host does not use.
-    pub(crate) fn if_used(mut self, is_used: bool) -> Self {
-        self.matters &= is_used || self.status == Status::Bad;
+    pub(crate) fn hidden_unless_used(mut self, is_used: bool) -> Self {
+        self.matters &= is_used || self.status == FindingStatus::Bad;
         self
     }
 
-    pub(crate) fn fix(mut self, fix: impl Into<String>) -> Self {
+    pub(crate) fn with_fix(mut self, fix: impl Into<String>) -> Self {
         self.fix = Some(fix.into());
         self
     }
 }
 
-pub(crate) fn write_briefly<S: Serializer>(
+pub(crate) fn serialize_as_brief_json<S: Serializer>(
     all: &[Finding],
     to: S,
 ) -> std::result::Result<S::Ok, S::Error> {
@@ -202,7 +208,7 @@ mod tests {
     #[test]
     fn the_manual_has_each_code_with_its_severity_and_time() {
         let page = include_str!("../../../../docs/status.md");
-        for (code, rule) in RULES {
+        for (code, rule) in FINDING_CODE_RULES {
             let kind = match (rule.severity, rule.lasts.as_secs()) {
                 (Severity::Warning, 0) => "warning".into(),
                 (_, 0) => "problem".into(),
@@ -216,9 +222,9 @@ mod tests {
     /// Otherwise all findings of a circle would hide each other.
     #[test]
     fn no_code_explains_itself() {
-        for (code, rule) in RULES {
+        for (code, rule) in FINDING_CODE_RULES {
             let mut causes = rule.explained_by.to_vec();
-            for _ in RULES {
+            for _ in FINDING_CODE_RULES {
                 causes =
                     Vec::from_iter(causes.iter().flat_map(|it| it.rule().explained_by).copied());
                 causes.sort_unstable();
@@ -230,19 +236,25 @@ mod tests {
 
     #[test]
     fn a_cause_explains_only_its_own_host_and_subject() {
-        let on = |code: Code, host, subject| code.about(subject, "").of_host(host);
-        let crash = on(Code::ContainerCrashing, "h1", "web");
-        assert!(crash.explains(&on(Code::LabelMistake, "h1", "web")));
-        assert!(!crash.explains(&on(Code::LabelMistake, "h1", "db")));
-        assert!(!crash.explains(&on(Code::LabelMistake, "h2", "web")));
-        assert!(!crash.explains(&on(Code::FirewallBlocks, "h1", "web")));
-        assert!(on(Code::EngineDown, "h1", "").explains(&on(Code::CheckFailed, "h1", "records")));
+        let on =
+            |code: FindingCode, host, subject| code.finding(subject, "").with_default_host(host);
+        let crash = on(FindingCode::ContainerCrashing, "h1", "web");
+        assert!(crash.is_cause_of(&on(FindingCode::LabelMistake, "h1", "web")));
+        assert!(!crash.is_cause_of(&on(FindingCode::LabelMistake, "h1", "db")));
+        assert!(!crash.is_cause_of(&on(FindingCode::LabelMistake, "h2", "web")));
+        assert!(!crash.is_cause_of(&on(FindingCode::FirewallBlocks, "h1", "web")));
+        assert!(on(FindingCode::EngineDown, "h1", "").is_cause_of(&on(
+            FindingCode::CheckFailed,
+            "h1",
+            "records"
+        )));
     }
 
     #[test]
     fn a_check_that_cannot_run_is_a_problem() {
-        let found = Finding::of_check("firewall", Err(Error::failed("no rules").hint("ask")));
+        let found =
+            Finding::from_check_result("firewall", Err(Error::failed("no rules").with_hint("ask")));
         assert!(found[0].is_problem());
-        assert_eq!((&*found[0].check, found[0].remedy()), ("firewall", "ask"));
+        assert_eq!((&*found[0].check, found[0].fix_hint()), ("firewall", "ask"));
     }
 }

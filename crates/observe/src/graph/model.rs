@@ -3,20 +3,20 @@
 use serde::{Serialize, Serializer};
 
 /// The `about` of an uplink on the terminal.
-pub(super) const NAT: &str = "outbound NAT";
+pub(super) const OUTBOUND_NAT_LABEL: &str = "outbound NAT";
 
 /// Scripts may match the `about` of an uplink, so JSON keeps its released value.
-fn about_in_json<S: Serializer>(about: &Option<String>, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_description<S: Serializer>(about: &Option<String>, out: S) -> Result<S::Ok, S::Error> {
     match about.as_deref() {
-        Some(NAT) => out.serialize_some("way out, by NAT"),
+        Some(OUTBOUND_NAT_LABEL) => out.serialize_some("way out, by NAT"),
         other => other.serialize(out),
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Graph {
-    pub nodes: Vec<Node>,
-    pub edges: Vec<Edge>,
+pub struct NetworkGraph {
+    pub nodes: Vec<GraphNode>,
+    pub edges: Vec<GraphEdge>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -46,12 +46,12 @@ impl NodeKind {
     pub fn label(self) -> &'static str {
         match self {
             Self::Nic => "interface",
-            other => other.word(),
+            other => other.as_str(),
         }
     }
 
     /// The name in ids and in JSON.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Host => "host",
             Self::Bridge => "bridge",
@@ -70,7 +70,7 @@ impl NodeKind {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum GraphElementState {
     Up,
     Down,
     Missing,
@@ -79,8 +79,8 @@ pub enum State {
     Recorded,
 }
 
-impl State {
-    pub fn word(self) -> &'static str {
+impl GraphElementState {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Up => "up",
             Self::Down => "down",
@@ -91,7 +91,7 @@ impl State {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Node {
+pub struct GraphNode {
     pub id: String,
     pub kind: NodeKind,
     pub name: String,
@@ -99,9 +99,9 @@ pub struct Node {
     pub host: Option<String>,
     /// For a VLAN, its bridge or NIC; for a network, its router.
     pub parent: Option<String>,
-    pub state: State,
+    pub state: GraphElementState,
     /// Further details, such as a tunnel's kind and ends.
-    #[serde(serialize_with = "about_in_json")]
+    #[serde(serialize_with = "serialize_description")]
     pub about: Option<String>,
     pub network: Option<String>,
     /// Those of a bridge of this host, or of a service.
@@ -109,9 +109,15 @@ pub struct Node {
     pub addresses: Vec<String>,
 }
 
-impl Node {
+impl GraphNode {
     /// A node without optional details.
-    pub fn plain(kind: NodeKind, id: String, name: &str, host: Option<&str>, state: State) -> Self {
+    pub fn new(
+        kind: NodeKind,
+        id: String,
+        name: &str,
+        host: Option<&str>,
+        state: GraphElementState,
+    ) -> Self {
         Self {
             id,
             kind,
@@ -140,13 +146,13 @@ pub enum EdgeKind {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Edge {
+pub struct GraphEdge {
     pub kind: EdgeKind,
     /// The source node: the container, for an attachment or a veth pair.
     pub from: String,
     /// The destination node; none for an unconnected interface.
     pub to: Option<String>,
-    pub state: State,
+    pub state: GraphElementState,
     pub link: Option<&'static str>,
     pub ifname: Option<String>,
     /// For a veth pair, the interface at the other end.
@@ -168,9 +174,9 @@ pub struct Edge {
     pub backend: Option<&'static str>,
 }
 
-impl Edge {
+impl GraphEdge {
     /// An edge without optional details.
-    pub fn plain(kind: EdgeKind, from: &str, to: &str, state: State) -> Self {
+    pub fn new(kind: EdgeKind, from: &str, to: &str, state: GraphElementState) -> Self {
         Self {
             kind,
             from: from.to_owned(),
@@ -181,25 +187,29 @@ impl Edge {
     }
 
     /// Such as `service api: healthy`, for a backend.
-    pub fn backend_text(&self) -> Option<String> {
+    pub fn format_backend_state(&self) -> Option<String> {
         let state = self.backend?;
         Some(format!("service {}: {state}", self.services.join(", ")))
     }
 }
 
-impl Graph {
-    pub fn node(&self, id: &str) -> Option<&Node> {
+impl NetworkGraph {
+    pub fn find_node(&self, id: &str) -> Option<&GraphNode> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
     /// The nodes of one kind on one host, in order.
-    pub fn of_host<'g>(&'g self, host: &'g str, kind: NodeKind) -> impl Iterator<Item = &'g Node> {
+    pub fn nodes_on_host<'g>(
+        &'g self,
+        host: &'g str,
+        kind: NodeKind,
+    ) -> impl Iterator<Item = &'g GraphNode> {
         let all = self.nodes.iter();
         all.filter(move |node| node.kind == kind && node.host.as_deref() == Some(host))
     }
 
     /// The names of all networks, in order.
-    pub fn networks(&self) -> Vec<&str> {
+    pub fn network_names(&self) -> Vec<&str> {
         let of_nodes = self.nodes.iter().filter_map(|node| node.network.as_deref());
         let of_edges = self.edges.iter().filter_map(|edge| edge.network.as_deref());
         let mut names: Vec<&str> = of_nodes.chain(of_edges).collect();

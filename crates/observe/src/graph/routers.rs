@@ -1,74 +1,84 @@
 //! Routers with their networks and legs, and the ways out.
 
-use super::Draft;
-use super::model::{Edge, EdgeKind, NAT, Node, NodeKind, State};
-use crate::served::Network;
+use super::GraphBuilder;
+use super::model::{
+    EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind, OUTBOUND_NAT_LABEL,
+};
+use crate::served::ManagedNetworkView;
 use netpipe_context::Context;
 use netpipe_context::hints::complete;
 use netpipe_plan::router::names;
 use netpipe_spec::LinkKind;
-use netpipe_tenants::lookup::{needs_router, open_router};
+use netpipe_tenants::lookup::{needs_router, open_router_netns};
 
 /// Adds the served networks of this host, also those without containers.
-pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) {
+pub(super) fn add_to_graph(ctx: &Context, draft: &mut GraphBuilder<'_>) {
     let (here, served) = (draft.here, draft.served);
     for tenant in served.tenants() {
-        let state = match open_router(ctx, tenant) {
-            Ok(Some(_)) => State::Up,
+        let state = match open_router_netns(ctx, tenant) {
+            Ok(Some(_)) => GraphElementState::Up,
             Ok(None) if matches!(needs_router(ctx, tenant), Ok(false)) => continue,
-            Ok(None) => State::Missing,
-            Err(_) => State::Recorded,
+            Ok(None) => GraphElementState::Missing,
+            Err(_) => GraphElementState::Recorded,
         };
-        for network in served.of(tenant) {
-            if let Some(id) = draft.network(here, network, state) {
-                draft.leg(ctx, &id, network);
+        for network in served.networks_of_tenant(tenant) {
+            if let Some(id) = draft.ensure_network_node(here, network, state) {
+                draft.add_vlan_link_edge(ctx, &id, network);
             }
         }
-        if let Some(uplink) = served.uplink(tenant) {
-            let router = draft.thing(NodeKind::Router, here, tenant.as_str(), state);
+        if let Some(uplink) = served.tenant_uplink_name(tenant) {
+            let router = draft.ensure_node_on_host(NodeKind::Router, here, tenant.as_str(), state);
             let router = router.id.clone();
-            let state = draft.link(uplink.as_str());
-            draft.way_out(here, uplink.as_str(), &router, state, None);
+            let state = draft.link_state(uplink.as_str());
+            draft.add_uplink_node(here, uplink.as_str(), &router, state, None);
         }
     }
-    let is_far = |it: &&Node| it.kind == NodeKind::Router && it.host.as_deref() != Some(here);
+    let is_far = |it: &&GraphNode| it.kind == NodeKind::Router && it.host.as_deref() != Some(here);
     for router in Vec::from_iter(draft.nodes.values().filter(is_far).cloned()) {
         let tenant = served
             .tenants()
             .into_iter()
             .find(|it| it.as_str() == router.name);
-        if let (Some(uplink), Some(host)) = (tenant.and_then(|it| served.uplink(it)), &router.host)
-        {
-            draft.way_out(host, uplink.as_str(), &router.id, State::Recorded, None);
+        if let (Some(uplink), Some(host)) = (
+            tenant.and_then(|it| served.tenant_uplink_name(it)),
+            &router.host,
+        ) {
+            draft.add_uplink_node(
+                host,
+                uplink.as_str(),
+                &router.id,
+                GraphElementState::Recorded,
+                None,
+            );
         }
     }
     for network in served.0.iter().filter(|network| network.spec.nat) {
         if let Some(bridge) = &network.spec.bridge {
-            let id = draft.served_bridge(ctx, bridge.as_str());
-            let state = draft.node(NodeKind::Bridge, &id).map(|node| node.state);
+            let id = draft.ensure_network_bridge_node(ctx, bridge.as_str());
+            let state = draft.node_mut(NodeKind::Bridge, &id).map(|node| node.state);
             let name = network.name.as_str();
-            draft.way_out(here, name, &id, state.unwrap_or_default(), Some(name));
+            draft.add_uplink_node(here, name, &id, state.unwrap_or_default(), Some(name));
         }
     }
 }
 
-impl Draft<'_> {
+impl GraphBuilder<'_> {
     /// Adds a tenant's network and its router, and sets the state of both.
-    pub(super) fn network(
+    pub(super) fn ensure_network_node(
         &mut self,
         host: &str,
-        network: &Network,
-        state: State,
+        network: &ManagedNetworkView,
+        state: GraphElementState,
     ) -> Option<String> {
         let (name, spec) = (network.name.as_str(), &network.spec);
         let tenant = spec.tenant.as_ref()?;
-        let router = self.thing(NodeKind::Router, host, tenant.as_str(), state);
+        let router = self.ensure_node_on_host(NodeKind::Router, host, tenant.as_str(), state);
         (router.state, router.about) = (state, Some("router".into()));
         let router = router.id.clone();
         let internal = spec.internal.then(|| "internal".to_owned());
         let subnets = spec.subnets.iter().map(ToString::to_string);
         let about: Vec<_> = internal.into_iter().chain(subnets).collect();
-        let node = self.thing(NodeKind::Network, host, name, state);
+        let node = self.ensure_node_on_host(NodeKind::Network, host, name, state);
         node.state = state;
         node.parent = Some(router);
         node.about = Some(about.join(", "));
@@ -77,26 +87,29 @@ impl Draft<'_> {
     }
 
     /// The bridge of a network, whose record does not tell of which kind that is.
-    fn served_bridge(&mut self, ctx: &Context, name: &str) -> String {
+    fn ensure_network_bridge_node(&mut self, ctx: &Context, name: &str) -> String {
         let is_switched = !self.bridges.contains(name)
-            && ctx.has_switch()
-            && complete::bridges(ctx).iter().any(|it| it == name);
+            && ctx.has_ovs()
+            && complete::list_bridges(ctx).iter().any(|it| it == name);
         let kind = match is_switched {
             true => LinkKind::Ovs,
             false => LinkKind::Bridge,
         };
-        self.bridge(self.here, name, kind)
+        self.ensure_bridge_node(self.here, name, kind)
     }
 
-    fn leg(&mut self, ctx: &Context, from: &str, network: &Network) {
+    fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &ManagedNetworkView) {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;
         };
-        let (name, leg) = (network.name.as_str(), names::leg(&network.name));
-        let bridge = self.served_bridge(ctx, bridge.as_str());
-        let to = self.vlan(&bridge, self.here, &vlan.to_string(), Some(name));
-        let state = self.link(leg.as_str());
-        self.edges.push(Edge {
+        let (name, leg) = (
+            network.name.as_str(),
+            names::vlan_link_ifname(&network.name),
+        );
+        let bridge = self.ensure_network_bridge_node(ctx, bridge.as_str());
+        let to = self.ensure_vlan_node(&bridge, self.here, &vlan.to_string(), Some(name));
+        let state = self.link_state(leg.as_str());
+        self.edges.push(GraphEdge {
             ifname: Some(leg.to_string()),
             addresses: network
                 .spec
@@ -106,15 +119,22 @@ impl Draft<'_> {
                 .collect(),
             vlan: Some(vlan.to_string()),
             network: Some(name.to_owned()),
-            ..Edge::plain(EdgeKind::Leg, from, &to, state)
+            ..GraphEdge::new(EdgeKind::Leg, from, &to, state)
         });
     }
 
-    fn way_out(&mut self, host: &str, name: &str, of: &str, state: State, network: Option<&str>) {
-        let node = self.thing(NodeKind::Uplink, host, name, state);
-        node.about = Some(NAT.into());
+    fn add_uplink_node(
+        &mut self,
+        host: &str,
+        name: &str,
+        of: &str,
+        state: GraphElementState,
+        network: Option<&str>,
+    ) {
+        let node = self.ensure_node_on_host(NodeKind::Uplink, host, name, state);
+        node.about = Some(OUTBOUND_NAT_LABEL.into());
         node.network = network.map(str::to_owned);
         let id = node.id.clone();
-        self.join(EdgeKind::Port, &id, of, state);
+        self.add_edge(EdgeKind::Port, &id, of, state);
     }
 }

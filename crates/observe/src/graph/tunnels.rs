@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::Draft;
-use super::model::{Edge, EdgeKind, Node, NodeKind, State};
+use super::GraphBuilder;
+use super::model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{Encap, LinkKind, PortVlan};
+use netpipe_spec::{Encap, LinkKind, PortVlanMode};
 
-pub(super) struct End {
+pub(super) struct GraphTunnelEnd {
     host: String,
     name: String,
     encap: Encap,
@@ -19,11 +19,11 @@ pub(super) struct End {
     bridge: Option<(String, LinkKind)>,
     vlan: Option<String>,
     addresses: Vec<String>,
-    state: State,
+    state: GraphElementState,
 }
 
-impl End {
-    fn of(record: TunnelRecord, state: State) -> Self {
+impl GraphTunnelEnd {
+    fn from_record(record: TunnelRecord, state: GraphElementState) -> Self {
         let kind = if record.ovs {
             LinkKind::Ovs
         } else {
@@ -31,7 +31,7 @@ impl End {
         };
         let trunk = record
             .port_vlans()
-            .and_then(|all| Some(PortVlan::Trunk(all.as_trunk()?)));
+            .and_then(|all| Some(PortVlanMode::Trunk(all.as_trunk()?)));
         Self {
             host: record.host,
             name: record.name.to_string(),
@@ -40,7 +40,7 @@ impl End {
             bridge: record.bridge.map(|name| (name.to_string(), kind)),
             vlan: record
                 .vlan
-                .map(PortVlan::Access)
+                .map(PortVlanMode::Access)
                 .or(trunk)
                 .map(|it| it.to_string()),
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
@@ -48,11 +48,11 @@ impl End {
         }
     }
 
-    fn id(&self) -> String {
-        format!("{}:{}/{}", NodeKind::Tunnel.word(), self.host, self.name)
+    fn node_id(&self) -> String {
+        format!("{}:{}/{}", NodeKind::Tunnel.as_str(), self.host, self.name)
     }
 
-    fn remotes(&self) -> impl Iterator<Item = IpAddr> {
+    fn remote_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.encap
             .remote
             .into_iter()
@@ -60,13 +60,13 @@ impl End {
     }
 
     /// Whether `other` is on another host and has the same kind and key or VNI.
-    fn is_like(&self, other: &Self) -> bool {
+    fn can_pair_with(&self, other: &Self) -> bool {
         self.host != other.host
-            && self.encap.as_kept().kind == other.encap.as_kept().kind
+            && self.encap.to_kernel_form().kind == other.encap.to_kernel_form().kind
             && self.encap.id == other.encap.id
     }
 
-    fn about(&self) -> String {
+    fn description(&self) -> String {
         let Encap {
             kind,
             local,
@@ -75,7 +75,7 @@ impl End {
             ..
         } = &self.encap;
         let word = if kind.is_gre() { "key" } else { "VNI" };
-        let mut words = vec![kind.word().to_owned()];
+        let mut words = vec![kind.as_str().to_owned()];
         words.extend(id.map(|id| format!("{word} {id}")));
         words.extend(local.map(|ip| format!("from {ip}")));
         words.extend(remote.map(|ip| format!("to {ip}")));
@@ -86,66 +86,73 @@ impl End {
 }
 
 /// All tunnel ends: this host's with their kernel state, other hosts' as recorded.
-pub(super) fn ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<End>> {
+pub(super) fn list_ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<GraphTunnelEnd>> {
     let mut ends = Vec::new();
-    let own = tunnel::records(ctx)?;
+    let own = tunnel::list_records(ctx)?;
     for listed in tunnel::list(ctx)? {
         let of_port = listed.port.as_ref().map(|port| port.error.is_none());
         let state = match listed.found.as_ref().map(|found| found.link.up).or(of_port) {
-            Some(true) => State::Up,
-            Some(false) => State::Down,
-            None => State::Missing,
+            Some(true) => GraphElementState::Up,
+            Some(false) => GraphElementState::Down,
+            None => GraphElementState::Missing,
         };
         let record = own.iter().find(|one| one.name.as_str() == listed.name());
-        ends.extend(record.map(|record| End::of(record.clone(), state)));
+        ends.extend(record.map(|record| GraphTunnelEnd::from_record(record.clone(), state)));
     }
     let others = recorded
         .into_iter()
         .filter(|record| record.host != ctx.host);
-    ends.extend(others.map(|record| End::of(record, State::Recorded)));
+    ends.extend(
+        others.map(|record| GraphTunnelEnd::from_record(record, GraphElementState::Recorded)),
+    );
     Ok(ends)
 }
 
 /// Adds a tunnel end, and the edge to its bridge or VLAN.
-fn plug_in(draft: &mut Draft<'_>, end: &End) {
-    let node = draft.thing(NodeKind::Tunnel, &end.host, &end.name, end.state);
-    node.about = Some(end.about());
+fn add_end_to_graph(draft: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
+    let node = draft.ensure_node_on_host(NodeKind::Tunnel, &end.host, &end.name, end.state);
+    node.about = Some(end.description());
     if let Some((name, kind)) = &end.bridge {
-        let bridge = draft.bridge(&end.host, name, *kind);
+        let bridge = draft.ensure_bridge_node(&end.host, name, *kind);
         let to = match &end.vlan {
-            Some(vlan) => draft.vlan(&bridge, &end.host, vlan, None),
+            Some(vlan) => draft.ensure_vlan_node(&bridge, &end.host, vlan, None),
             None => bridge,
         };
-        let mut edge = Edge::plain(EdgeKind::Port, &end.id(), &to, end.state);
+        let mut edge = GraphEdge::new(EdgeKind::Port, &end.node_id(), &to, end.state);
         edge.vlan.clone_from(&end.vlan);
         draft.edges.push(edge);
     }
 }
 
 /// Adds the tunnels with the edges to their bridges and remote ends.
-pub(super) fn draw(draft: &mut Draft<'_>, ends: &[End]) {
-    ends.iter().for_each(|end| plug_in(draft, end));
+pub(super) fn add_to_graph(draft: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]) {
+    ends.iter().for_each(|end| add_end_to_graph(draft, end));
     for (at, end) in ends.iter().enumerate() {
-        for remote in end.remotes() {
-            let is_reached = |other: &&End| leads_to(end, remote, other, ends);
-            let reached: Vec<&End> = ends.iter().filter(is_reached).collect();
+        for remote in end.remote_addresses() {
+            let is_reached = |other: &&GraphTunnelEnd| is_remote_end(end, remote, other, ends);
+            let reached: Vec<&GraphTunnelEnd> = ends.iter().filter(is_reached).collect();
             // Draw each pair only once.
-            let first = |other: &&End| {
-                let back = other.remotes().any(|ip| leads_to(other, ip, end, ends));
-                !back || ends[..at].iter().all(|before| before.id() != other.id())
+            let first = |other: &&GraphTunnelEnd| {
+                let back = other
+                    .remote_addresses()
+                    .any(|ip| is_remote_end(other, ip, end, ends));
+                !back
+                    || ends[..at]
+                        .iter()
+                        .all(|before| before.node_id() != other.node_id())
             };
             for other in reached.iter().copied().filter(first) {
-                let state = worse(end.state, other.state);
-                draft.join(EdgeKind::Tunnel, &end.id(), &other.id(), state);
+                let state = worse_state(end.state, other.state);
+                draft.add_edge(EdgeKind::Tunnel, &end.node_id(), &other.node_id(), state);
             }
             if reached.is_empty() {
                 let (kind, name) = (NodeKind::Peer, remote.to_string());
-                let id = format!("{}:{name}", kind.word());
-                draft.put(Node {
+                let id = format!("{}:{name}", kind.as_str());
+                draft.insert_node_if_absent(GraphNode {
                     about: remote.is_multicast().then(|| "multicast group".to_owned()),
-                    ..Node::plain(kind, id.clone(), &name, None, State::Recorded)
+                    ..GraphNode::new(kind, id.clone(), &name, None, GraphElementState::Recorded)
                 });
-                draft.join(EdgeKind::Tunnel, &end.id(), &id, end.state);
+                draft.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
             }
         }
     }
@@ -153,8 +160,13 @@ pub(super) fn draw(draft: &mut Draft<'_>, ends: &[End]) {
 
 /// Whether packets that `end` sends to `remote` arrive at `other`: some tunnel of that host has
 /// `remote` as its local address, or both ends are in the same multicast group.
-fn leads_to(end: &End, remote: IpAddr, other: &End, all: &[End]) -> bool {
-    if !end.is_like(other) {
+fn is_remote_end(
+    end: &GraphTunnelEnd,
+    remote: IpAddr,
+    other: &GraphTunnelEnd,
+    all: &[GraphTunnelEnd],
+) -> bool {
+    if !end.can_pair_with(other) {
         return false;
     }
     if remote.is_multicast() {
@@ -168,18 +180,21 @@ fn leads_to(end: &End, remote: IpAddr, other: &End, all: &[End]) -> bool {
     }
 }
 
-fn worse(one: State, other: State) -> State {
-    let rank = |state: &State| match state {
-        State::Missing => 3,
-        State::Down => 2,
-        State::Recorded => 1,
-        State::Up => 0,
+fn worse_state(one: GraphElementState, other: GraphElementState) -> GraphElementState {
+    let rank = |state: &GraphElementState| match state {
+        GraphElementState::Missing => 3,
+        GraphElementState::Down => 2,
+        GraphElementState::Recorded => 1,
+        GraphElementState::Up => 0,
     };
     std::cmp::max_by_key(one, other, rank)
 }
 
 /// Gives each tunnel the network of the bridge or VLAN that it is a port of.
-pub(super) fn coloured(nodes: &mut BTreeMap<(NodeKind, String), Node>, edges: &[Edge]) {
+pub(super) fn set_tunnel_node_networks(
+    nodes: &mut BTreeMap<(NodeKind, String), GraphNode>,
+    edges: &[GraphEdge],
+) {
     for edge in edges.iter().filter(|edge| edge.kind == EdgeKind::Port) {
         let to = edge.to.as_deref();
         let found = nodes.values().find(|node| Some(node.id.as_str()) == to);

@@ -1,36 +1,40 @@
 //! The settings that endanger a bridge's VLANs.
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::kind::bridge::{has_risky_snooping, is_ours};
-use netpipe_resolve::vlan_bridges::{self, VlanBridge, VlanTracking};
-use netpipe_sys::firewall::{self, Family};
+use netpipe_plan::kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
+use netpipe_resolve::vlan_bridges::{self, VlanBridge, VlanConntrackState};
+use netpipe_sys::firewall::{self, IpFamily};
 
-const REPAIR: &str = "netpipe check --repair";
+const REPAIR_HINT: &str = "netpipe check --repair";
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
-    let tracking = VlanTracking::read(&mut ctx.host_netlink()?)?;
+pub fn check_vlan_risks(ctx: &Context) -> Result<Vec<Finding>> {
+    let tracking = VlanConntrackState::read(&mut ctx.open_host_netlink()?)?;
     let mut findings = Vec::new();
     for bridge in &tracking.bridges {
         let name = &bridge.link.name;
-        if has_risky_snooping(&bridge.link) {
+        if has_risky_mcast_snooping(&bridge.link) {
             let detail = format!(
                 "`{name}` has multicast snooping on, so a querier in one VLAN can end IPv6 in the others"
             );
-            let fix = if is_ours(&bridge.link) {
-                REPAIR.into()
+            let fix = if is_created_by_netpipe(&bridge.link) {
+                REPAIR_HINT.into()
             } else {
                 format!("ip link set {name} type bridge mcast_snooping 0")
             };
-            findings.push(Code::MulticastSnooping.about(name, detail).fix(fix));
+            findings.push(
+                FindingCode::MulticastSnooping
+                    .finding(name, detail)
+                    .with_fix(fix),
+            );
         }
 
         if let Some((cause, fix)) = explain_lost_datagrams(bridge, tracking.table.is_some())? {
             let detail = format!(
                 "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
             );
-            findings.push(Code::VlanTracked.about(name, detail).fix(fix));
+            findings.push(FindingCode::VlanTracked.finding(name, detail).with_fix(fix));
         }
     }
     Ok(findings)
@@ -42,11 +46,11 @@ fn explain_lost_datagrams(
     has_table: bool,
 ) -> Result<Option<(&'static str, String)>> {
     let name = &bridge.link.name;
-    for (family, program) in [(Family::V4, "iptables"), (Family::V6, "ip6tables")] {
-        if !bridge.has_trunk || !firewall::is_bridge_filtered(family, bridge.link.nf_call)? {
+    for (family, program) in [(IpFamily::V4, "iptables"), (IpFamily::V6, "ip6tables")] {
+        if !bridge.has_trunk || !firewall::is_bridge_netfilter_on(family, bridge.link.nf_call)? {
             continue;
         }
-        let (cause, command) = if vlan_bridges::are_tags_filtered() {
+        let (cause, command) = if vlan_bridges::is_vlan_br_netfilter_enabled() {
             (
                 "it is set to filter tagged frames",
                 "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0".into(),
@@ -56,18 +60,21 @@ fn explain_lost_datagrams(
                 "a table of the firewall has stateful rules or allowed ports for them, and does not accept them first",
                 format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT"),
             )
-        } else if !has_table && !vlan_bridges::is_supported() {
+        } else if !has_table && !vlan_bridges::is_bridge_notrack_supported() {
             (
                 "the kernel lacks CONFIG_NF_TABLES_BRIDGE or CONFIG_NFT_CT",
                 format!("sysctl -w net.bridge.bridge-nf-call-{program}=0"),
             )
         } else if !has_table {
-            return Ok(Some(("netpipe's table for them is missing", REPAIR.into())));
+            return Ok(Some((
+                "netpipe's table for them is missing",
+                REPAIR_HINT.into(),
+            )));
         } else {
             continue;
         };
         let fix = format!(
-            "if the host need not filter bridged frames, exempt them permanently, as in: {command} && {REPAIR}"
+            "if the host need not filter bridged frames, exempt them permanently, as in: {command} && {REPAIR_HINT}"
         );
         return Ok(Some((cause, fix)));
     }

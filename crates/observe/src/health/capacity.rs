@@ -1,39 +1,44 @@
 //! Checks that a shared store has room. netpipe only prints the remedy, because other programs may need the history.
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_context::Context;
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_registry::keys;
 use netpipe_store::access::MemberInspection;
-use netpipe_store::{RangeRequest, format_space_remedy};
+use netpipe_store::{RangeRequest, format_free_space_commands};
 
 const NEARLY_FULL_PERCENT: f64 = 80.0;
 
 pub fn check_capacity(ctx: &Context, members: &[MemberInspection]) -> Option<Finding> {
-    let remote = ctx.records.remote()?;
+    let remote = ctx.records.shared_store_config()?;
     let usages = members.iter().filter_map(|member| member.usage);
     let percent = usages
         .map(|it| 100.0 * it.used / it.quota)
         .fold(0.0, f64::max);
     // Inside the agent, the records come from a cache, which knows an outage but not its cause.
-    let is_suspect = ctx.settings.cache.as_ref().is_some_and(|it| it.is_silent()) && percent > 0.0;
+    let is_suspect = ctx
+        .settings
+        .cache
+        .as_ref()
+        .is_some_and(|it| it.is_store_unresponsive())
+        && percent > 0.0;
     if percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !is_suspect {
         return None;
     }
 
-    let kv = remote.open(&ctx.host, Some(ELECTION_TIMEOUT)).ok()?;
+    let kv = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT)).ok()?;
     let revision = kv
-        .range(&RangeRequest::key(keys::mark(&ctx.host)))
+        .range(&RangeRequest::for_key(keys::write_marker_key(&ctx.host)))
         .ok()?
         .revision;
     let (code, state) = if kv.is_full() {
         (
-            Code::StoreFull,
+            FindingCode::StoreFull,
             "is full (its quota or a member's disk), so nothing new can be recorded".into(),
         )
     } else if percent >= NEARLY_FULL_PERCENT {
         (
-            Code::StoreNearlyFull,
+            FindingCode::StoreNearlyFull,
             format!("is nearly full, at {percent:.0} % of its quota"),
         )
     } else {
@@ -49,6 +54,6 @@ pub fn check_capacity(ctx: &Context, members: &[MemberInspection]) -> Option<Fin
     } else {
         "the fix needs the store's root user, and drops the history of all keys"
     };
-    let finding = code.about("", format!("the store {state}; {rights}; if current keys fill the store, raise --quota-backend-bytes instead"));
-    Some(finding.fix(format_space_remedy(revision)))
+    let finding = code.finding("", format!("the store {state}; {rights}; if current keys fill the store, raise --quota-backend-bytes instead"));
+    Some(finding.with_fix(format_free_space_commands(revision)))
 }

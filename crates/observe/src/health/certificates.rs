@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::finding::{Code, Finding};
-use netpipe_base::now;
-use netpipe_context::records::membership::File;
+use crate::finding::{Finding, FindingCode};
+use netpipe_base::unix_now_secs;
+use netpipe_context::records::membership::FabricFile;
 use netpipe_context::{Context, HostOptions};
 use netpipe_store::access::MemberInspection;
 use netpipe_store::certificate::{CertificateSummary, find_chain_expiry, parse_certificates};
 
-const DAY: u64 = 24 * 60 * 60;
-const NOTICE: u64 = 30 * DAY;
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+const EXPIRY_WARNING_SECS: u64 = 30 * SECONDS_PER_DAY;
 
-const RENEW: &str = "replace the files; for those of `kv certs`, repeat that command with --force where ca.key is, and copy them to each host";
-const RENEW_CA: &str =
+const RENEW_HINT: &str = "replace the files; for those of `kv certs`, repeat that command with --force where ca.key is, and copy them to each host";
+const RENEW_CA_HINT: &str =
     "create a new CA, add it to the CA file on each host, and then replace the certificates";
 
 struct CertificateFile {
@@ -32,13 +32,13 @@ impl CertificateFile {
             path: path.into(),
             is_ca,
             contents: parse_certificates(fs::read(path).unwrap_or_default()),
-            remedy: if is_ca { RENEW_CA } else { RENEW }.into(),
+            remedy: if is_ca { RENEW_CA_HINT } else { RENEW_HINT }.into(),
         }
     }
 }
 
 /// One finding for this host's expired files, and one for those that expire soon.
-pub fn check_files(ctx: &Context) -> Vec<Finding> {
+pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
     let files = read_files(ctx);
     let chains = files.iter().filter(|file| !file.is_ca);
     let used: Vec<_> = chains.flat_map(|file| file.contents.clone()).collect();
@@ -52,22 +52,25 @@ pub fn check_files(ctx: &Context) -> Vec<Finding> {
             } else {
                 find_chain_expiry(&file.contents)
             };
-            if let Some((found, when)) = expiry.and_then(|at| judge_expiry(at, now()))
+            if let Some((found, when)) = expiry.and_then(|at| classify_expiry(at, unix_now_secs()))
                 && found == code
             {
                 details.insert(format!("certificate {} {when}", file.path.display()));
                 remedies.insert(file.remedy.as_str());
             }
         }
-        let finding = Code::about(code, "", Vec::from_iter(details).join("; "));
-        (!remedies.is_empty()).then(|| finding.fix(Vec::from_iter(remedies).join("; ")))
+        let finding = FindingCode::finding(code, "", Vec::from_iter(details).join("; "));
+        (!remedies.is_empty()).then(|| finding.with_fix(Vec::from_iter(remedies).join("; ")))
     };
-    let codes = [Code::CertificateExpired, Code::CertificateExpiring];
+    let codes = [
+        FindingCode::CertificateExpired,
+        FindingCode::CertificateExpiring,
+    ];
     codes.into_iter().filter_map(report).collect()
 }
 
 /// Checks the certificates that the members present, because their machines may not run netpipe.
-pub fn check_servers(ctx: &Context, members: &[MemberInspection]) -> Vec<Finding> {
+pub fn check_server_expiry(ctx: &Context, members: &[MemberInspection]) -> Vec<Finding> {
     if ctx
         .membership
         .as_ref()
@@ -79,10 +82,10 @@ pub fn check_servers(ctx: &Context, members: &[MemberInspection]) -> Vec<Finding
     let is_local =
         |member: &MemberInspection| files.iter().any(|file| file.contents == member.chain);
     let report = |member: &MemberInspection| {
-        let (code, when) = judge_expiry(find_chain_expiry(&member.chain)?, now())?;
+        let (code, when) = classify_expiry(find_chain_expiry(&member.chain)?, unix_now_secs())?;
         let detail = format!("the certificate of the store at {} {when}", member.url);
         let remedy = "on that machine, replace the files of --cert-file and --peer-cert-file";
-        Some(code.about(&member.url, detail).fix(remedy))
+        Some(code.finding(&member.url, detail).with_fix(remedy))
     };
     members
         .iter()
@@ -97,7 +100,7 @@ fn read_files(ctx: &Context) -> Vec<CertificateFile> {
         .membership
         .as_ref()
         .is_some_and(|own| own.etcd.is_none());
-    if let Some(remote) = ctx.records.remote().filter(|_| !has_own_store) {
+    if let Some(remote) = ctx.records.shared_store_config().filter(|_| !has_own_store) {
         let tls = &remote.access.tls;
         files.extend(tls.ca.iter().map(|path| CertificateFile::read(path, true)));
         files.extend(
@@ -110,7 +113,7 @@ fn read_files(ctx: &Context) -> Vec<CertificateFile> {
         return files;
     };
 
-    let copy = File::EtcdCertificate.path(&ctx.state_dir);
+    let copy = FabricFile::EtcdCertificate.path(&ctx.state_dir);
     for file in files.iter_mut().filter(|file| file.path == copy) {
         let source = own
             .etcd
@@ -126,15 +129,15 @@ fn read_files(ctx: &Context) -> Vec<CertificateFile> {
 
     let overdue = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' clocks";
     for (name, remedy) in [
-        (File::Ca, "on a manager: netpipe fabric rotate-ca"),
-        (File::Certificate, overdue),
-        (File::ManagerCertificate, overdue),
+        (FabricFile::Ca, "on a manager: netpipe fabric rotate-ca"),
+        (FabricFile::Certificate, overdue),
+        (FabricFile::ManagerCertificate, overdue),
     ] {
-        let mut file = CertificateFile::read(&name.path(&ctx.state_dir), name == File::Ca);
+        let mut file = CertificateFile::read(&name.path(&ctx.state_dir), name == FabricFile::Ca);
         file.remedy = remedy.into();
         // These are renewed even after they have expired, and the outage until then has its own finding.
         file.contents
-            .retain(|it| name == File::Ca || it.expires_at >= now());
+            .retain(|it| name == FabricFile::Ca || it.expires_at >= unix_now_secs());
         files.push(file);
     }
     files
@@ -146,7 +149,7 @@ fn read_member_files(ctx: &Context) -> Vec<CertificateFile> {
         state_dir: Some(ctx.state_dir.clone()),
         ..HostOptions::default()
     };
-    let settings = options.file().ok();
+    let settings = options.read_settings_file().ok();
     let member = settings.and_then(|file| file.member).unwrap_or_default();
     let yaml = member
         .get("config-file")
@@ -179,15 +182,15 @@ fn find_bundle_expiry(bundle: &[CertificateSummary], used: &[CertificateSummary]
         .or_else(|| bundle.iter().map(|ca| ca.expires_at).max())
 }
 
-fn judge_expiry(expires_at: u64, now: u64) -> Option<(Code, String)> {
+fn classify_expiry(expires_at: u64, now: u64) -> Option<(FindingCode, String)> {
     let Some(left) = expires_at.checked_sub(now) else {
-        return Some((Code::CertificateExpired, "has expired".into()));
+        return Some((FindingCode::CertificateExpired, "has expired".into()));
     };
-    let when = match left.div_ceil(DAY) {
+    let when = match left.div_ceil(SECONDS_PER_DAY) {
         0 | 1 => "expires within a day".into(),
         days => format!("expires in {days} days"),
     };
-    (left <= NOTICE).then_some((Code::CertificateExpiring, when))
+    (left <= EXPIRY_WARNING_SECS).then_some((FindingCode::CertificateExpiring, when))
 }
 
 #[cfg(test)]
@@ -196,10 +199,16 @@ mod tests {
 
     #[test]
     fn the_warning_begins_30_days_before_the_end() {
-        let judge = |now| judge_expiry(100 * DAY, now).map(|(code, _)| code);
-        assert_eq!(judge(70 * DAY - 1), None);
-        assert_eq!(judge(70 * DAY), Some(Code::CertificateExpiring));
-        assert_eq!(judge(100 * DAY + 1), Some(Code::CertificateExpired));
+        let judge = |now| classify_expiry(100 * SECONDS_PER_DAY, now).map(|(code, _)| code);
+        assert_eq!(judge(70 * SECONDS_PER_DAY - 1), None);
+        assert_eq!(
+            judge(70 * SECONDS_PER_DAY),
+            Some(FindingCode::CertificateExpiring)
+        );
+        assert_eq!(
+            judge(100 * SECONDS_PER_DAY + 1),
+            Some(FindingCode::CertificateExpired)
+        );
     }
 
     #[test]

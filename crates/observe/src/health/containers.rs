@@ -1,31 +1,33 @@
 //! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
 
-use super::hooks::{check_hooks, list_hooked};
+use super::hooks::{check_hooks, list_hook_target_containers};
 use super::listening::find_closed_port;
-use crate::finding::{Code, Finding};
-use netpipe_attach::disconnected::{self, Disconnected};
-use netpipe_base::{Kind, Result};
-use netpipe_containers::{ListedContainer, condition::Condition, networks::DRIVER};
+use crate::finding::{Finding, FindingCode};
+use netpipe_attach::disconnected::{self, DisconnectedTarget};
+use netpipe_base::{ErrorKind, Result};
+use netpipe_containers::{ListedContainer, condition::ContainerRunState, networks::DRIVER_NAME};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::labels::is_netpipes;
-use netpipe_spec::{Target, listed};
+use netpipe_spec::labels::is_netpipe_label;
+use netpipe_spec::{Target, join_with_commas};
 use netpipe_tenants::lookup;
 
-const RECREATE: &str = "with Compose, use `up -d --force-recreate` instead";
-const RUN_HOOKS: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
+const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead";
+const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
                          docker compose up -d --force-recreate netpipe";
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
-    let (mut engine, interrupt) = (ctx.engine()?, &ctx.interrupt);
+pub fn check_container_states(ctx: &Context) -> Result<Vec<Finding>> {
+    let (mut engine, interrupt) = (ctx.connect_engine()?, &ctx.interrupt);
     let records = ctx.registry()?.attachments()?.records;
-    let mut networks = engine.networks_of(DRIVER, interrupt).unwrap_or_default();
-    let served = lookup::networks(ctx)?.networks;
+    let mut networks = engine
+        .list_networks_using_plugin(DRIVER_NAME, interrupt)
+        .unwrap_or_default();
+    let served = lookup::read_managed_networks(ctx)?.networks;
     networks.extend(served.keys().map(ToString::to_string));
-    let unhealthy = engine.list(&[("health", &["unhealthy"])], interrupt)?;
+    let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
     let (mut all, mut stopped) = (Vec::new(), Vec::new());
-    let containers = engine.list(&[], interrupt)?;
-    let hooked = list_hooked(ctx, &containers)?;
+    let containers = engine.list_containers(&[], interrupt)?;
+    let hooked = list_hook_target_containers(ctx, &containers)?;
     all.extend(check_hooks(ctx, &containers)?);
     for container in containers {
         let ListedContainer { name, status, .. } = &container;
@@ -35,7 +37,7 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
         let joined = container.endpoints.iter().map(|it| &it.network);
         let mut joined = joined.chain([&container.network_mode]);
         let network = joined.find(|it| networks.contains(it));
-        let is_labelled = container.labels.keys().any(|it| is_netpipes(it));
+        let is_labelled = container.labels.keys().any(|it| is_netpipe_label(it));
         // The list's text saves a request for each container that has run well for some time.
         let is_steady = container.state == "running"
             && unhealthy.iter().all(|it| it.id != container.id)
@@ -49,35 +51,50 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
         if is_skipped {
             continue;
         }
-        match engine.condition(&container.id, interrupt) {
-            Err(error) if error.kind() == Kind::NotFound => {}
+        match engine.query_run_state(&container.id, interrupt) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
             // One that has kept its links is among the differences from the records.
-            Ok(Condition::Stopped) if links.is_empty() => stopped.push(container.name),
-            Ok(Condition::Running(..)) if links.is_empty() && container.endpoints.is_empty() => {
+            Ok(ContainerRunState::Stopped) if links.is_empty() => stopped.push(container.name),
+            Ok(ContainerRunState::Running(..))
+                if links.is_empty() && container.endpoints.is_empty() =>
+            {
                 let fix = match network {
-                    Some(network) => format!("docker network connect {network} {name}; {RECREATE}"),
-                    None if is_hooked => RUN_HOOKS.into(),
+                    Some(network) => {
+                        format!("docker network connect {network} {name}; {RECREATE_HINT}")
+                    }
+                    None if is_hooked => RERUN_HOOKS_HINT.into(),
                     None => continue,
                 };
                 let detail = format!("container `{name}` is connected to no network");
-                all.push(Code::ContainerDisconnected.about(name, detail).fix(fix));
+                all.push(
+                    FindingCode::ContainerDisconnected
+                        .finding(name, detail)
+                        .with_fix(fix),
+                );
             }
-            condition => all.extend(judge_condition(name, condition?, closed, &links)),
+            condition => all.extend(condition_to_finding(name, condition?, closed, &links)),
         }
     }
     stopped.truncate(8);
     stopped.sort_unstable();
-    let detail = format!("stopped containers do not answer: {}", listed(&stopped));
+    let detail = format!(
+        "stopped containers do not answer: {}",
+        join_with_commas(&stopped)
+    );
     let names = stopped.join(" ");
     let fix = format!("if they are needed: docker start {names}");
-    all.extend((!stopped.is_empty()).then(|| Code::ContainerStopped.about(names, detail).fix(fix)));
+    all.extend((!stopped.is_empty()).then(|| {
+        FindingCode::ContainerStopped
+            .finding(names, detail)
+            .with_fix(fix)
+    }));
     Ok(all)
 }
 
 /// The running targets that netpipe itself has disconnected, and that are not in that network again.
 pub fn find_disconnected(ctx: &Context) -> Result<Vec<Finding>> {
-    let describe = |note: Disconnected| {
-        let Disconnected {
+    let describe = |note: DisconnectedTarget| {
+        let DisconnectedTarget {
             target,
             network,
             reason,
@@ -86,23 +103,26 @@ pub fn find_disconnected(ctx: &Context) -> Result<Vec<Finding>> {
         let detail = format!(
             "netpipe has disconnected `{target}` from network `{network}`, because {reason}"
         );
-        let connect = match note.restart_command() {
+        let connect = match note.format_restart_command() {
             Some(restart) => restart,
             None => format!("netpipe attach {target} net:{network}"),
         };
         let fix = format!(
             "add the network again if it is missing, then: {connect}; to accept this: netpipe detach {target}"
         );
-        Code::ContainerDisconnected
-            .about(target.to_string(), detail)
-            .fix(fix)
+        FindingCode::ContainerDisconnected
+            .finding(target.to_string(), detail)
+            .with_fix(fix)
     };
-    Ok(disconnected::list(ctx)?.into_iter().map(describe).collect())
+    Ok(disconnected::list_still_disconnected(ctx)?
+        .into_iter()
+        .map(describe)
+        .collect())
 }
 
-fn judge_condition(
+fn condition_to_finding(
     name: &str,
-    condition: Condition,
+    condition: ContainerRunState,
     closed: Option<String>,
     links: &[&AttachmentRecord],
 ) -> Option<Finding> {
@@ -111,40 +131,48 @@ fn judge_condition(
     // The finding about its service says whether other backends take over.
     let is_backend = links.iter().any(|it| it.backend.is_some());
     let (code, what, fix) = match condition {
-        Condition::Running(_) if closed.is_none() => return None,
-        Condition::Crashing(count) | Condition::Running(Some(count)) => {
+        ContainerRunState::Running(_) if closed.is_none() => return None,
+        ContainerRunState::Crashing(count) | ContainerRunState::Running(Some(count)) => {
             let what = format!("keeps crashing, and was restarted {count} times");
             let fix = format!("{logs}, then: docker restart {name}");
-            (Code::ContainerCrashing, what, fix)
+            (FindingCode::ContainerCrashing, what, fix)
         }
-        Condition::CannotStart(why) => {
+        ContainerRunState::CannotStart(why) => {
             let what = format!("cannot start: {:.400}", why.replace(char::is_control, " "));
-            (Code::ContainerFailed, what, format!("resolve it, {start}"))
+            (
+                FindingCode::ContainerFailed,
+                what,
+                format!("resolve it, {start}"),
+            )
         }
-        Condition::Ended(code) => {
+        ContainerRunState::Ended(code) => {
             let what = format!("has ended with exit code {code}, and is not restarted");
-            (Code::ContainerFailed, what, format!("{logs}, {start}"))
+            (
+                FindingCode::ContainerFailed,
+                what,
+                format!("{logs}, {start}"),
+            )
         }
-        Condition::Unhealthy if !is_backend => {
-            let fix = advise_on_health(name);
-            (Code::ContainerUnhealthy, "is unhealthy".into(), fix)
+        ContainerRunState::Unhealthy if !is_backend => {
+            let fix = failed_health_check_hint(name);
+            (FindingCode::ContainerUnhealthy, "is unhealthy".into(), fix)
         }
-        Condition::Paused if !is_backend => {
+        ContainerRunState::Paused if !is_backend => {
             let fix = format!("docker unpause {name}");
-            (Code::ContainerPaused, "is paused".into(), fix)
+            (FindingCode::ContainerPaused, "is paused".into(), fix)
         }
-        Condition::Running(None) => {
+        ContainerRunState::Running(None) => {
             let fix = "use the same port in both places, and let its program listen on 0.0.0.0; \
                        if it only starts slowly, give it a health check";
-            (Code::PortClosed, closed?, fix.into())
+            (FindingCode::PortClosed, closed?, fix.into())
         }
         _ => return None,
     };
     let detail = format!("container `{name}` {what}");
-    Some(code.about(name, detail).fix(fix))
+    Some(code.finding(name, detail).with_fix(fix))
 }
 
-pub fn advise_on_health(name: &str) -> String {
+pub fn failed_health_check_hint(name: &str) -> String {
     format!(
         "see why its health check fails: docker logs {name}; docker inspect -f '{{{{json .State.Health}}}}' {name}"
     )

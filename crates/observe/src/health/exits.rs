@@ -1,24 +1,34 @@
 //! Checks that this host can use the exits of its tenants.
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_tenants::exit::faults;
 
-const NAME: &str = "exit";
+const CHECK_NAME: &str = "exit";
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_tenant_exits(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    for report in faults::reports(ctx, None)? {
+    for report in faults::build_exit_reports(ctx, None)? {
         let (tenant, ways) = (report.tenant, report.ways.join(", and "));
         if !ways.is_empty() {
-            all.push(Finding::ok(NAME, format!("tenant `{tenant}` leaves {ways}")).essential());
+            all.push(
+                Finding::ok(CHECK_NAME, format!("tenant `{tenant}` leaves {ways}")).always_shown(),
+            );
         }
         let faults = report.faults.into_iter();
-        all.extend(faults.map(|it| Code::ExitDown.about(&tenant, it.what).fix(it.hint)));
+        all.extend(faults.map(|it| {
+            FindingCode::ExitDown
+                .finding(&tenant, it.what)
+                .with_fix(it.hint)
+        }));
         // The containers may have their own servers.
         let dns = report.dns.into_iter();
-        all.extend(dns.map(|it| Finding::info(NAME, it.what).fix(it.hint).essential()));
+        all.extend(dns.map(|it| {
+            Finding::info(CHECK_NAME, it.what)
+                .with_fix(it.hint)
+                .always_shown()
+        }));
     }
     Ok(all)
 }

@@ -1,42 +1,44 @@
 //! The findings about a fabric. Its faults are warnings of `doctor`, because this host still works.
 
 use crate::fabric;
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 use netpipe_tenants::{access, reused};
 
-const NAME: &str = "fabric";
+const CHECK_NAME: &str = "fabric";
 
 /// The hosts that do not enforce access lists, or keep addresses from being used again.
-pub fn guards(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn find_outdated_or_blocking_hosts(ctx: &Context) -> Result<Vec<Finding>> {
     let mut checks = Vec::new();
     if ctx.membership.is_none() {
         return Ok(checks);
     }
-    for host in access::admit::older_hosts(ctx)? {
+    for host in access::admit::find_hosts_on_older_release(ctx)? {
         let detail = format!(
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
-            shown(&host)
+            escape_truncated(&host)
         );
-        let found = Code::AgentOutdated.about(host, detail).in_check(NAME);
-        checks.push(found.fix("upgrade netpipe on that host"));
+        let found = FindingCode::AgentOutdated
+            .finding(host, detail)
+            .with_check_name(CHECK_NAME);
+        checks.push(found.with_fix("upgrade netpipe on that host"));
     }
-    for block in reused::list(ctx)? {
-        let found = Code::FabricAtRisk.about("addresses", block);
-        checks.push(found.fix("on that host: netpipe doctor"));
+    for block in reused::describe_active_blocks(ctx)? {
+        let found = FindingCode::FabricAtRisk.finding("addresses", block);
+        checks.push(found.with_fix("on that host: netpipe doctor"));
     }
     Ok(checks)
 }
 
-pub fn checks(status: &Result<fabric::Status>) -> Vec<Finding> {
+pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding> {
     let status = match status {
         Ok(status) => status,
-        Err(error) => return vec![Code::CheckFailed.of_error(NAME, error)],
+        Err(error) => return vec![FindingCode::CheckFailed.finding_from_error(CHECK_NAME, error)],
     };
     let mut all = status.faults.clone();
-    all.extend(status.hosts.iter().filter_map(fabric::loss));
+    all.extend(status.hosts.iter().filter_map(fabric::packet_loss_finding));
     if all.is_empty() {
         let detail = match status.hosts.len() {
             1 => format!("only this host, over {}", status.transport),
@@ -45,15 +47,19 @@ pub fn checks(status: &Result<fabric::Status>) -> Vec<Finding> {
                 status.transport
             ),
         };
-        all.push(Finding::ok(NAME, detail).essential());
+        all.push(Finding::ok(CHECK_NAME, detail).always_shown());
     }
     all.extend_from_slice(&status.warnings);
     let addresses = Vec::from_iter(status.hosts.iter().map(|it| it.address));
     let exposed = status
         .transport
-        .exposure(&addresses)
+        .unencrypted_traffic_warning(&addresses)
         .filter(|_| addresses.len() > 1);
     let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add --transport wireguard HOST";
-    all.extend(exposed.map(|it| Code::FabricAtRisk.about("encryption", it).fix(fix)));
+    all.extend(exposed.map(|it| {
+        FindingCode::FabricAtRisk
+            .finding("encryption", it)
+            .with_fix(fix)
+    }));
     all
 }

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::hooks::{HookTarget, RecordedHook, SidecarRun};
-use netpipe_spec::labels::{compose_names, is_one_off};
+use netpipe_spec::labels::{compose_project_and_service, is_one_off};
 
 /// Earlier hooks stay in effect after a failed or unfinished run, so no container shows the fault.
 pub(super) fn check_hooks(ctx: &Context, containers: &[ListedContainer]) -> Result<Vec<Finding>> {
     let mut causes = BTreeMap::new();
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
         let is_member = |it: &ListedContainer| {
-            compose_names(&it.labels).is_some_and(|(project, _)| project == record.project)
+            compose_project_and_service(&it.labels)
+                .is_some_and(|(project, _)| project == record.project)
         };
         if containers.iter().any(is_member)
             && let Some(run) = find_unfinished_run(&record.hooks, containers)
@@ -27,7 +28,8 @@ pub(super) fn check_hooks(ctx: &Context, containers: &[ListedContainer]) -> Resu
     }
     for sidecar in containers.iter().filter(|it| has_failed_hook(it)) {
         causes.extend(
-            compose_names(&sidecar.labels).map(|names| (names, "a hook has failed or was skipped")),
+            compose_project_and_service(&sidecar.labels)
+                .map(|names| (names, "a hook has failed or was skipped")),
         );
     }
 
@@ -37,7 +39,7 @@ pub(super) fn check_hooks(ctx: &Context, containers: &[ListedContainer]) -> Resu
             "in the project, correct any error in `docker compose logs {service}`, and run the hooks again: \
              docker compose up -d --force-recreate {service}"
         );
-        Code::HookFailed.about(project, detail).fix(fix)
+        FindingCode::HookFailed.finding(project, detail).with_fix(fix)
     });
     Ok(findings.collect())
 }
@@ -74,7 +76,10 @@ fn find_unfinished_run<'h>(
 }
 
 /// The first container of each service that Compose hooks should have attached.
-pub(super) fn list_hooked(ctx: &Context, containers: &[ListedContainer]) -> Result<Vec<String>> {
+pub(super) fn list_hook_target_containers(
+    ctx: &Context,
+    containers: &[ListedContainer],
+) -> Result<Vec<String>> {
     let mut names = Vec::new();
     let mut rebooted = Vec::new();
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
@@ -90,20 +95,21 @@ pub(super) fn list_hooked(ctx: &Context, containers: &[ListedContainer]) -> Resu
 
     // The record lacks the hooks after a failed one, which stops the sidecar, and all hooks of 0.5.0's files.
     for container in containers {
-        let is_rebooted = compose_names(&container.labels)
+        let is_rebooted = compose_project_and_service(&container.labels)
             .is_some_and(|(project, _)| rebooted.contains(&project));
         let is_recorded = container.command.contains("NETPIPE_SIDECAR")
             && (container.state == "running" || is_rebooted);
         if !is_recorded {
-            names.extend(list_dependencies(container).unwrap_or_default());
+            names.extend(list_sidecar_dependencies(container).unwrap_or_default());
         }
     }
     Ok(names)
 }
 
 /// If this is the sidecar of a Compose project, the first container of each service that its hooks wait for.
-fn list_dependencies(container: &ListedContainer) -> Option<Vec<String>> {
-    let (project, _) = compose_names(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
+fn list_sidecar_dependencies(container: &ListedContainer) -> Option<Vec<String>> {
+    let (project, _) =
+        compose_project_and_service(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
     let all = container.labels.get("com.docker.compose.depends_on")?;
     let services = all.split(',').filter_map(|it| it.split(':').next());
     Some(services.map(|it| format!("{project}-{it}-1")).collect())

@@ -3,92 +3,108 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_spec::NETNS_DIR;
 use netpipe_sys::capability::{self, Capability};
-use netpipe_sys::firewall::{FamilyState, Filter, ForwardState};
-use netpipe_sys::mounts::{self, Mount};
+use netpipe_sys::firewall::{FamilyFilterState, FilterTableState, ForwardFilterState};
+use netpipe_sys::mounts::{self, MountInfo};
 use netpipe_sys::{netns, sysctl};
 
-fn need(capability: Capability) -> (Code, &'static str) {
+fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static str) {
     match capability {
-        Capability::NetAdmin => (Code::HostUnusable, "no link can be made"),
-        Capability::SysAdmin => (Code::HostUnusable, "no namespace can be entered"),
-        Capability::SysPtrace => (Code::HostSetup, "other users' processes cannot be targets"),
-        Capability::NetRaw => (Code::HostSetup, "addresses cannot be announced"),
+        Capability::NetAdmin => (FindingCode::HostUnusable, "no link can be made"),
+        Capability::SysAdmin => (FindingCode::HostUnusable, "no namespace can be entered"),
+        Capability::SysPtrace => (
+            FindingCode::HostSetup,
+            "other users' processes cannot be targets",
+        ),
+        Capability::NetRaw => (FindingCode::HostSetup, "addresses cannot be announced"),
     }
 }
 
-pub fn capabilities() -> Vec<Finding> {
-    let held = match capability::effective() {
+pub fn check_capabilities() -> Vec<Finding> {
+    let held = match capability::read_effective_set() {
         Ok(held) => held,
-        Err(error) => return vec![Code::HostUnusable.of_error("capabilities", &error)],
+        Err(error) => {
+            return vec![FindingCode::HostUnusable.finding_from_error("capabilities", &error)];
+        }
     };
     let check = |capability: Capability| {
         let name = capability.name();
         if held.contains(&capability) {
             return Finding::ok(name, "in effect");
         }
-        let (code, lack) = need(capability);
-        code.about(name, format!("missing: {lack}"))
-            .fix("run as root")
+        let (code, lack) = missing_capability_impact(capability);
+        code.finding(name, format!("missing: {lack}"))
+            .with_fix("run as root")
     };
     Capability::ALL.into_iter().map(check).collect()
 }
 
 /// Checks that namespaces have cookies, and that named ones are visible in other mount namespaces.
-pub fn namespaces() -> Vec<Finding> {
-    let cookie = match netns::cookie_here() {
-        0 => Code::HostUnusable
-            .about(
+pub fn check_netns_support() -> Vec<Finding> {
+    let cookie = match netns::current_netns_cookie() {
+        0 => FindingCode::HostUnusable
+            .finding(
                 "namespace identity",
                 "kernel has no SO_NETNS_COOKIE: `setup`, `attach` and `agent` refuse to run",
             )
-            .fix("use Linux 5.14 or later"),
+            .with_fix("use Linux 5.14 or later"),
         _ => Finding::ok("namespace identity", "SO_NETNS_COOKIE works"),
     };
-    vec![cookie, named()]
+    vec![cookie, check_netns_dir_mount()]
 }
 
-fn named() -> Finding {
+fn check_netns_dir_mount() -> Finding {
     let name = "named namespaces";
     let point = Path::new(NETNS_DIR);
     let to_come = || {
         let detail = format!("{NETNS_DIR} is made a shared mount by the first `netpipe netns add`");
         Finding::info(name, detail)
     };
-    let found = mounts::list().and_then(|all| Ok(mounts::at(&all, point)?.cloned()));
+    let found = mounts::list().and_then(|all| Ok(mounts::find_mount_at(&all, point)?.cloned()));
     match found {
-        Ok(Some(Mount { shared: true, .. })) => Finding::ok(name, format!("{NETNS_DIR} is shared")),
-        Ok(Some(_)) => Code::HostSetup
-            .about(
+        Ok(Some(MountInfo { shared: true, .. })) => {
+            Finding::ok(name, format!("{NETNS_DIR} is shared"))
+        }
+        Ok(Some(_)) => FindingCode::HostSetup
+            .finding(
                 name,
                 format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
             )
-            .fix(format!("mount --make-shared {NETNS_DIR}")),
+            .with_fix(format!("mount --make-shared {NETNS_DIR}")),
         Ok(None) => to_come(),
         Err(error) if error.kind() == ErrorKind::NotFound => to_come(),
-        Err(error) => Code::HostSetup.about(name, format!("{NETNS_DIR}: {error}")),
+        Err(error) => FindingCode::HostSetup.finding(name, format!("{NETNS_DIR}: {error}")),
     }
 }
 
 /// The policies of FORWARD, and whether frames between two ports of a bridge meet them.
-pub fn firewall() -> Vec<Finding> {
-    let state = match ForwardState::read() {
+pub fn check_forward_policies() -> Vec<Finding> {
+    let state = match ForwardFilterState::read() {
         Ok(state) => state,
-        Err(error) => return vec![Code::HostSetup.of_error("firewall", &error)],
+        Err(error) => return vec![FindingCode::HostSetup.finding_from_error("firewall", &error)],
     };
     let warnings = state.families.iter().filter_map(|one| one.unread.clone());
     let warnings = warnings.map(|warning| Finding {
         fix: warning.fix,
-        ..Code::HostSetup.about("firewall", warning.detail)
+        ..FindingCode::HostSetup.finding("firewall", warning.detail)
     });
-    state.families.iter().map(family).chain(warnings).collect()
+    state
+        .families
+        .iter()
+        .map(forward_policy_finding)
+        .chain(warnings)
+        .collect()
 }
 
-fn family(state: &FamilyState) -> Finding {
+fn forward_policy_finding(state: &FamilyFilterState) -> Finding {
     let name = format!("firewall {}", state.family);
-    let policies: Vec<_> = state.filters.iter().filter_map(policy).collect();
+    let policies: Vec<_> = state
+        .filters
+        .iter()
+        .filter_map(format_forward_policy)
+        .collect();
     let policies = match policies.is_empty() {
         true => "no FORWARD chain".to_owned(),
         false => policies.join(", "),
@@ -107,22 +123,22 @@ fn family(state: &FamilyState) -> Finding {
     Finding::info(name, format!("{bridged}; {policies}"))
 }
 
-fn policy(filter: &Filter) -> Option<String> {
+fn format_forward_policy(filter: &FilterTableState) -> Option<String> {
     let policy = filter.forward_policy?;
     Some(format!("FORWARD policy {policy} ({})", filter.backend))
 }
 
 /// Checks the sysctls that affect traffic.
-pub fn settings() -> Vec<Finding> {
+pub fn check_sysctls() -> Vec<Finding> {
     let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
     let rp_filter = if strict {
-        Code::HostSetup
-            .about(
+        FindingCode::HostSetup
+            .finding(
                 "rp_filter",
                 "strict on all links: packets that come in by another link than they would leave \
              by are dropped",
             )
-            .fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
+            .with_fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
     } else {
         Finding::ok("rp_filter", "not strict on all links")
     };
@@ -140,24 +156,28 @@ pub fn settings() -> Vec<Finding> {
 
 /// Checks the kernel's tables of ARP and neighbour discovery. All namespaces share each, so containers
 /// that talk to many others fill them, and then packets are dropped.
-pub fn neighbours() -> Vec<Finding> {
+pub fn check_neighbour_tables() -> Vec<Finding> {
     let of = |(family, file)| {
         let text = std::fs::read_to_string(format!("/proc/net/stat/{file}"));
-        neighbour_table(family, &text.ok()?)
+        neighbour_overflow_finding(family, &text.ok()?)
     };
     let tables = [("ipv4", "arp_cache"), ("ipv6", "ndisc_cache")];
     tables.into_iter().filter_map(of).collect()
 }
 
 /// The statistics have a line of names, and one of hexadecimal numbers for each processor.
-fn neighbour_table(family: &str, statistics: &str) -> Option<Finding> {
+fn neighbour_overflow_finding(family: &str, statistics: &str) -> Option<Finding> {
     let mut lines = statistics.lines().map(str::split_whitespace);
     let column = lines.next()?.position(|name| name == "table_fulls")?;
     let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(column)?, 16).ok());
     let full = Some(counts.sum::<u64>()).filter(|full| *full > 0)?;
     let detail = format!("the table of {family} has been full {full} times since the boot");
     let fix = format!("sysctl -w net.{family}.neigh.default.gc_thresh3=16384, or more");
-    Some(Code::HostSetup.about("neighbours", detail).fix(fix))
+    Some(
+        FindingCode::HostSetup
+            .finding("neighbours", detail)
+            .with_fix(fix),
+    )
 }
 
 #[cfg(test)]
@@ -170,8 +190,11 @@ mod tests {
             let [one, other] = fulls;
             format!("entries  allocs table_fulls\n00000400 00000abc {one}\n00000400 1 {other}\n")
         };
-        assert_eq!(neighbour_table("ipv4", &table(["00000000"; 2])), None);
-        let found = neighbour_table("ipv6", &table(["00000010", "00000001"])).unwrap();
+        assert_eq!(
+            neighbour_overflow_finding("ipv4", &table(["00000000"; 2])),
+            None
+        );
+        let found = neighbour_overflow_finding("ipv6", &table(["00000010", "00000001"])).unwrap();
         assert!(found.detail.contains("full 17 times"), "{found:?}");
         let setting = "net.ipv6.neigh.default.gc_thresh3";
         assert!(found.fix.unwrap().contains(setting));

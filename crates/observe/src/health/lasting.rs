@@ -3,28 +3,33 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::finding::{Code, Finding, FindingId};
+use crate::finding::{Finding, FindingCode, FindingId};
 
 /// After this time and so many looks, no new problem is waited for: on a busy host one passing problem may follow another.
-const ADMITS: (Duration, usize) = (Duration::from_secs(10), 4);
+const NEW_PROBLEM_WINDOW: (Duration, usize) = (Duration::from_secs(10), 4);
 
 /// The time of the first look since which all looks have had a problem.
 #[derive(Default)]
-pub struct Ages {
+pub struct ProblemDebouncer {
     since: BTreeMap<FindingId, Duration>,
     looks: usize,
     admitted: Duration,
 }
 
-impl Ages {
+impl ProblemDebouncer {
     /// Returns the pause before the next look, if one is needed. If the last look has only problems that are too new to
     /// count, they become warnings.
-    pub fn note_look(&mut self, all: &mut [Finding], now: Duration) -> Option<Duration> {
+    pub fn record_check_round(&mut self, all: &mut [Finding], now: Duration) -> Option<Duration> {
         // A look that lacks an answer ends no problem, and must not be the last one of a run that succeeds.
-        let lacks = [Code::CheckFailed, Code::AgentHangs, Code::EngineDown].map(Some);
+        let lacks = [
+            FindingCode::CheckFailed,
+            FindingCode::AgentHangs,
+            FindingCode::EngineDown,
+        ]
+        .map(Some);
         let is_partial = all.iter().any(|it| lacks.contains(&it.code));
         self.looks += 1;
-        if is_partial || now <= ADMITS.0 || self.looks <= ADMITS.1 {
+        if is_partial || now <= NEW_PROBLEM_WINDOW.0 || self.looks <= NEW_PROBLEM_WINDOW.1 {
             self.admitted = now;
         }
         (self.since)
@@ -49,16 +54,16 @@ mod tests {
 
     /// Each word is a look, a second after the last, with a letter for each subject, or `?` for a failed check.
     /// Returns the number of looks that were needed, and whether a problem has counted.
-    fn watch(code: Code, looks: &str) -> (u64, bool) {
-        let mut ages = Ages::default();
+    fn simulate_check_rounds(code: FindingCode, looks: &str) -> (u64, bool) {
+        let mut ages = ProblemDebouncer::default();
         for (second, look) in (0..).zip(looks.split(' ')) {
             let subjects = look.chars().filter(|it| *it != '-');
             let mut all = Vec::from_iter(subjects.map(|it| {
-                code.or_if(it == '?', Code::CheckFailed)
-                    .about(it, format!("at {second}"))
+                code.replaced_if(it == '?', FindingCode::CheckFailed)
+                    .finding(it, format!("at {second}"))
             }));
             if ages
-                .note_look(&mut all, Duration::from_secs(second))
+                .record_check_round(&mut all, Duration::from_secs(second))
                 .is_none()
             {
                 return (second + 1, all.iter().any(Finding::is_problem));
@@ -69,14 +74,29 @@ mod tests {
 
     #[test]
     fn a_problem_counts_once_it_has_lasted() {
-        assert_eq!(watch(Code::DiskFull, "a"), (1, true));
-        assert_eq!(watch(Code::HostDrained, "a"), (1, false));
-        assert_eq!(watch(Code::PacketsLost, "a a a -"), (4, false));
-        assert_eq!(watch(Code::PacketsLost, "a ? a ? a"), (5, true));
-        assert_eq!(watch(Code::PacketsLost, "a ab ac a"), (4, true));
-        assert_eq!(watch(Code::PacketsLost, "a b a a a a"), (6, true));
+        assert_eq!(simulate_check_rounds(FindingCode::DiskFull, "a"), (1, true));
         assert_eq!(
-            watch(Code::PacketsLost, "a a b b c c a a b b c c d"),
+            simulate_check_rounds(FindingCode::HostDrained, "a"),
+            (1, false)
+        );
+        assert_eq!(
+            simulate_check_rounds(FindingCode::PacketsLost, "a a a -"),
+            (4, false)
+        );
+        assert_eq!(
+            simulate_check_rounds(FindingCode::PacketsLost, "a ? a ? a"),
+            (5, true)
+        );
+        assert_eq!(
+            simulate_check_rounds(FindingCode::PacketsLost, "a ab ac a"),
+            (4, true)
+        );
+        assert_eq!(
+            simulate_check_rounds(FindingCode::PacketsLost, "a b a a a a"),
+            (6, true)
+        );
+        assert_eq!(
+            simulate_check_rounds(FindingCode::PacketsLost, "a a b b c c a a b b c c d"),
             (13, false)
         );
     }

@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{InList, Protocol, Publish, listed};
-use netpipe_sys::reach::{self, Connection};
-use netpipe_sys::{firewall::Transport, listeners, netns::Netns};
+use netpipe_spec::{InboundList, PortMapping, Protocol, join_with_commas};
+use netpipe_sys::reach::{self, TcpProbeResult};
+use netpipe_sys::{firewall::L4Protocol, listeners, netns::Netns};
 
 /// The reason why a link's TCP clients are refused. None also if the container has just ended.
 pub fn find_closed_port(ctx: &Context, link: &AttachmentRecord) -> Option<String> {
@@ -14,37 +14,37 @@ pub fn find_closed_port(ctx: &Context, link: &AttachmentRecord) -> Option<String
     if link.publish.is_empty() && list.is_none() {
         return None;
     }
-    let own = link.own_addresses().first()?.ip();
+    let own = link.static_and_leased_addresses().first()?.ip();
     let look = || {
-        let mut open = listeners::get_servers(Transport::Tcp);
+        let mut open = listeners::list_listen_addresses(L4Protocol::Tcp);
         // That is the DNS server.
         open.retain(|it| it.ip() != IpAddr::from([127, 0, 0, 11]));
-        let (port, role) = compare_ports(&link.publish, list, &open)?;
-        let others =
-            (!open.is_empty()).then(|| format!(", only on {}", listed(open.iter().take(4))));
+        let (port, role) = find_port_without_listener(&link.publish, list, &open)?;
+        let others = (!open.is_empty())
+            .then(|| format!(", only on {}", join_with_commas(open.iter().take(4))));
         let others = others.unwrap_or_default();
         // The container may redirect the port. A connection would appear in its log, so this comes last.
-        let is_refused = reach::connect((own, port).into()) == Connection::Refused;
+        let is_refused = reach::probe_tcp_port((own, port).into()) == TcpProbeResult::Refused;
         is_refused.then(|| format!("does not listen on {own} port {port}, which {role}{others}"))
     };
-    let netns = Netns::open(&ctx.namespace(link.netns_cookie)?).ok()?;
-    netns.run(look).ok()?
+    let netns = Netns::open(&ctx.find_netns_path(link.netns_cookie)?).ok()?;
+    netns.run_inside(look).ok()?
 }
 
 /// Many containers publish or allow more ports than they use, so one closed port proves nothing.
-fn compare_ports(
-    published: &[Publish],
-    list: Option<&InList>,
+fn find_port_without_listener(
+    published: &[PortMapping],
+    list: Option<&InboundList>,
     open: &[SocketAddr],
 ) -> Option<(u16, &'static str)> {
     let reachable = open.iter().filter(|it| !it.ip().is_loopback());
     let ports = Vec::from_iter(reachable.map(SocketAddr::port));
-    let is_closed = |it: &&Publish| {
-        it.protocol == Protocol::Tcp && ports.iter().all(|port| it.host_of(*port).is_none())
+    let is_closed = |it: &&PortMapping| {
+        it.protocol == Protocol::Tcp && ports.iter().all(|port| it.host_port_for(*port).is_none())
     };
     // As with `443:8443` for a program at 443.
     let is_mixed_up =
-        |port| ports.contains(&port) && published.iter().all(|it| it.host_of(port).is_none());
+        |port| ports.contains(&port) && published.iter().all(|it| it.host_port_for(port).is_none());
     let closed = Vec::from_iter(published.iter().filter(is_closed));
     let are_all = closed.len() == published.len();
     if let Some(one) = closed.iter().find(|it| are_all || is_mixed_up(it.host)) {
@@ -79,7 +79,8 @@ mod tests {
             let published =
                 Vec::from_iter(published.split_whitespace().map(|it| it.parse().unwrap()));
             let open = Vec::from_iter(open.split_whitespace().map(|it| it.parse().unwrap()));
-            let found = super::compare_ports(&published, Some(&list.parse().unwrap()), &open);
+            let found =
+                super::find_port_without_listener(&published, Some(&list.parse().unwrap()), &open);
             assert_eq!(
                 found.map(|it| it.0),
                 wanted,

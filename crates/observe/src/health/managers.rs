@@ -1,41 +1,42 @@
 //! Checks that the host's network managers leave netpipe's links alone.
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::port;
-use netpipe_host::manager::{self, Advice};
+use netpipe_host::manager::{self, NetworkManagerAdvice};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 
-const NAME: &str = "network manager";
+const CHECK_NAME: &str = "network manager";
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
-    let check = |advice: Advice| Finding {
+pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
+    let check = |advice: NetworkManagerAdvice| Finding {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
-        ..Code::HostSetup.about(NAME, advice.problem)
+        ..FindingCode::HostSetup.finding(CHECK_NAME, advice.problem)
     };
-    Ok(advice(ctx)?.into_iter().map(check).collect())
+    Ok(collect_config_advice(ctx)?.into_iter().map(check).collect())
 }
 
-fn advice(ctx: &Context) -> Result<Vec<Advice>> {
+fn collect_config_advice(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
     let registry = ctx.registry()?;
     let (mut all, mut with_addresses) = (Vec::new(), Vec::new());
-    let ports = registry.singles(&keys::ports(&ctx.host))?;
+    let ports = registry.list_records(&keys::ports_prefix(&ctx.host))?;
     for record in ports.into_iter().flatten() {
-        all.extend(port::advice(ctx, &record)?);
+        all.extend(port::build_network_manager_advice(ctx, &record)?);
         with_addresses.extend(record.moved.is_some().then_some(record.bridge));
     }
-    let bridges = registry.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+    let bridges = registry.list_records::<BridgeRecord>(&keys::bridges_prefix(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
-    bridges.retain(|bridge| bridge.owns_bridge() && !with_addresses.contains(&bridge.name));
+    bridges
+        .retain(|bridge| bridge.records_bridge_itself() && !with_addresses.contains(&bridge.name));
     for bridge in &bridges {
         for nic in bridge.made.iter().flat_map(|made| &made.ports) {
-            all.extend(port::plain_advice(ctx, &bridge.name, nic));
+            all.extend(port::build_unrecorded_port_advice(ctx, &bridge.name, nic));
         }
     }
     let tunnels = registry.tunnels()?;
-    let mut own = vec![manager::VETHS, manager::SHIMS];
+    let mut own = vec![manager::VETH_LINK_PATTERN, manager::SHIM_LINK_PATTERN];
     own.extend(bridges.iter().map(|it| (it.name.as_str(), "bridge")));
     own.extend(
         tunnels
@@ -43,6 +44,6 @@ fn advice(ctx: &Context) -> Result<Vec<Advice>> {
             .filter(|it| !it.ovs)
             .map(|it| (it.name.as_str(), it.encap.link_kind())),
     );
-    all.extend(manager::catch_all(&own));
+    all.extend(manager::find_catch_all_config(&own));
     Ok(all)
 }

@@ -25,41 +25,44 @@ mod this_host;
 mod tunnels;
 mod uplinks;
 
-pub use lasting::Ages;
-pub use others::answer;
-pub use this_host::Extent;
+pub use lasting::ProblemDebouncer;
+pub use others::publish_local_findings;
+pub use this_host::HealthCheckScope;
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::fabric::{PROMOTION, START_MEMBERS, Status, explain_tls_failure, is_settling, status};
-use crate::finding::{Code, Finding};
-use crate::service::Services;
+use crate::fabric::{
+    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT, collect_status, explain_tls_failure,
+    is_settling,
+};
+use crate::finding::{Finding, FindingCode};
+use crate::service::ServiceOverview;
 use netpipe_base::Result;
-use netpipe_context::{Context, HostOptions, Purpose, Settings};
-use netpipe_host::setup::Places;
+use netpipe_context::{Context, HostOptions, HostSettings, StoreAccess};
+use netpipe_host::setup::SetupPaths;
 use netpipe_sys::signal::Interrupt;
-use others::{Answers, await_thread};
+use others::{HealthResponses, join_thread};
 
-pub struct Health {
+pub struct HealthReport {
     /// The fabric as this host sees it, if it is in one.
-    pub fabric: Option<Result<Status>>,
+    pub fabric: Option<Result<FabricStatus>>,
     /// All findings, those about the fabric first.
     pub findings: Vec<Finding>,
     /// Empty without the store.
-    pub services: Services,
+    pub services: ServiceOverview,
 }
 
-impl Health {
+impl HealthReport {
     /// Examines this host, probes the other hosts and asks their agents, all at the same time, so that a dead host
     /// costs one timeout.
-    pub fn judge(ctx: &Context, places: &Places, extent: Extent) -> Self {
+    pub fn collect(ctx: &Context, places: &SetupPaths, extent: HealthCheckScope) -> Self {
         let (settings, interrupt, silent) = (&*ctx.settings, &ctx.interrupt, &OnceLock::new());
-        let open = || settings.context(Purpose::Report, interrupt.clone());
+        let open = || settings.build_context(StoreAccess::Report, interrupt.clone());
         let probe = |own| {
-            let found = status(&open()?, own, None, Duration::ZERO)?;
+            let found = collect_status(&open()?, own, None, Duration::ZERO)?;
             let hosts = found.hosts.iter();
             let lost = hosts.filter(|host| host.probe.is_some_and(|it| !it.small));
             silent.get_or_init(|| lost.map(|host| host.name.clone()).collect());
@@ -69,38 +72,46 @@ impl Health {
             let membership = settings.membership.as_deref();
             let probing = membership.map(|own| scope.spawn(move || probe(own)));
             let asking = scope.spawn(|| match extent {
-                Extent::OwnView => Ok(Answers::default()),
-                _ => others::ask(&open()?, silent),
+                HealthCheckScope::OwnView => Ok(HealthResponses::default()),
+                _ => others::query_agents(&open()?, silent),
             });
             // A member that is off would delay each command that only adds warnings.
             let remote = ctx
                 .records
-                .remote()
-                .filter(|_| extent != Extent::WithoutRecords);
+                .shared_store_config()
+                .filter(|_| extent != HealthCheckScope::WithoutRecords);
             let inspecting = remote.map(|it| scope.spawn(|| it.access.inspect_members()));
-            let (mut own, services) = examine(ctx, places, extent);
+            let (mut own, services) = check_host_and_shared_state(ctx, places, extent);
 
             let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
             own.extend(capacity::check_capacity(ctx, &members));
-            own.extend(certificates::check_servers(ctx, &members));
+            own.extend(certificates::check_server_expiry(ctx, &members));
             (
                 (own, services),
-                probing.map(await_thread),
-                await_thread(asking),
+                probing.map(join_thread),
+                join_thread(asking),
             )
         });
-        let mut sources = vec![probed.iter().flat_map(fabric::checks).collect(), own];
+        let mut sources = vec![
+            probed.iter().flat_map(fabric::status_to_findings).collect(),
+            own,
+        ];
         let faults = probed.iter().flatten().next().map(|it| &it.faults[..]);
-        let examined = answers.iter().flat_map(Answers::list_answering);
+        let examined = answers.iter().flat_map(HealthResponses::responding_hosts);
         let examined = Vec::from_iter(examined.chain([&ctx.host]).cloned().map(Some));
         // Each thread has its own connection, and a slow store may answer only some of them.
-        match ctx.records.outage().map_or(answers, Err) {
-            Ok(answers) => sources.extend(answers.findings(&ctx.host, faults.unwrap_or_default())),
+        match ctx.records.outage_error().map_or(answers, Err) {
+            Ok(answers) => sources
+                .extend(answers.into_findings_per_host(&ctx.host, faults.unwrap_or_default())),
             Err(_) if probed.iter().flatten().any(|it| !it.store_answers) => {}
             Err(error) => {
-                let error = error.while_doing("cannot ask the other hosts");
+                let error = error.with_prefix("cannot ask the other hosts");
                 let fix = "run `netpipe status` on each manager";
-                sources.push(vec![Code::CheckFailed.of_error("store", &error).fix(fix)]);
+                sources.push(vec![
+                    FindingCode::CheckFailed
+                        .finding_from_error("store", &error)
+                        .with_fix(fix),
+                ]);
             }
         }
         // One source may have several findings about a subject. A later source only repeats them.
@@ -110,7 +121,7 @@ impl Health {
             found.retain(|it| it.code.is_none() || !known.contains(&it.id()));
             findings.extend(found);
         }
-        tunnels::excuse_silence(&mut findings, examined);
+        tunnels::downgrade_unproven_faults(&mut findings, examined);
         Self {
             fabric,
             findings,
@@ -119,54 +130,81 @@ impl Health {
     }
 
     /// The same, after new managers have taken up their role. `ctx` is replaced if that has changed the store's addresses.
-    pub fn settled(options: &HostOptions, ctx: &mut Context, places: &Places) -> Result<Self> {
-        let deadline = (ctx.interrupt).deadline(PROMOTION, Duration::from_millis(500));
+    pub fn collect_when_settled(
+        options: &HostOptions,
+        ctx: &mut Context,
+        places: &SetupPaths,
+    ) -> Result<Self> {
+        let deadline =
+            (ctx.interrupt).retry_deadline(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
         // The agents may restart just after a look without faults, so only a whole judgement ends the wait.
         loop {
-            let health = Self::judge(ctx, places, Extent::Full);
+            let health = Self::collect(ctx, places, HealthCheckScope::Full);
             let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
             let found = found.filter(|_| health.findings.iter().any(Finding::is_problem));
-            if !found.is_some_and(|it| is_settling(ctx, it)) || !deadline.wait()? {
+            if !found.is_some_and(|it| is_settling(ctx, it)) || !deadline.sleep_before_retry()? {
                 return Ok(health);
             }
-            *ctx = options.context(Purpose::Report, ctx.interrupt.clone())?;
+            *ctx = options.build_context(StoreAccess::Report, ctx.interrupt.clone())?;
         }
     }
 
     /// Looks again until a problem has lasted long enough to count, or all have passed. Each look replaces `ctx`, which
     /// remembers what it has read.
-    pub fn confirm(mut self, ctx: &mut Context, extent: Extent) -> Result<Self> {
-        let (began, mut ages) = (Instant::now(), Ages::default());
-        while let Some(pause) = ages.note_look(&mut self.findings, began.elapsed()) {
-            ctx.interrupt.pause(pause)?;
-            *ctx = (ctx.settings).context(Purpose::Report, ctx.interrupt.clone())?;
-            self = Self::judge(ctx, &Places::of_host(), extent);
+    pub fn recheck_until_confirmed(
+        mut self,
+        ctx: &mut Context,
+        extent: HealthCheckScope,
+    ) -> Result<Self> {
+        let (began, mut ages) = (Instant::now(), ProblemDebouncer::default());
+        while let Some(pause) = ages.record_check_round(&mut self.findings, began.elapsed()) {
+            ctx.interrupt.sleep_for(pause)?;
+            *ctx = (ctx.settings).build_context(StoreAccess::Report, ctx.interrupt.clone())?;
+            self = Self::collect(ctx, &SetupPaths::for_this_host(), extent);
         }
         Ok(self)
     }
 
     /// The causes of a confirmed judgement, for a program that keeps running.
-    pub fn find_lasting(settings: &Settings, extent: Extent) -> Vec<Finding> {
-        let ctx = settings.context(Purpose::Report, Interrupt::default());
+    pub fn collect_confirmed_findings(
+        settings: &HostSettings,
+        extent: HealthCheckScope,
+    ) -> Vec<Finding> {
+        let ctx = settings.build_context(StoreAccess::Report, Interrupt::default());
         let health = ctx.and_then(|mut ctx| {
-            Self::judge(&ctx, &Places::of_host(), extent).confirm(&mut ctx, extent)
+            Self::collect(&ctx, &SetupPaths::for_this_host(), extent)
+                .recheck_until_confirmed(&mut ctx, extent)
         });
-        Finding::of_check("host", health.map(|it| it.causes()))
+        Finding::from_check_result("host", health.map(|it| it.root_causes()))
     }
 
     /// Each problem with its remedy, for a command that has just changed or compared this host's records.
-    pub fn warnings(ctx: &Context) -> Vec<String> {
-        let all = Self::judge(ctx, &Places::of_host(), Extent::WithoutRecords).causes();
-        let text = |it: &Finding| format!("{}; {}", it.seen_from(&ctx.host), it.remedy());
+    pub fn collect_problem_messages(ctx: &Context) -> Vec<String> {
+        let all = Self::collect(
+            ctx,
+            &SetupPaths::for_this_host(),
+            HealthCheckScope::WithoutRecords,
+        )
+        .root_causes();
+        let text = |it: &Finding| {
+            format!(
+                "{}; {}",
+                it.detail_with_remote_host(&ctx.host),
+                it.fix_hint()
+            )
+        };
         all.iter().filter(|it| it.is_problem()).map(text).collect()
     }
 
     /// The findings that no other one explains.
-    pub fn causes(&self) -> Vec<Finding> {
+    pub fn root_causes(&self) -> Vec<Finding> {
         let mut all = self.findings.clone();
-        all.retain(|one| !self.findings.iter().any(|it| it.explains(one)));
+        all.retain(|one| !self.findings.iter().any(|it| it.is_cause_of(one)));
         // The lists of all replicas on all hosts name the same missing client.
-        let (lists, mut seen) = ([Code::ListMistake, Code::ListDoubtful], BTreeSet::new());
+        let (lists, mut seen) = (
+            [FindingCode::ListMistake, FindingCode::ListDoubtful],
+            BTreeSet::new(),
+        );
         all.retain(|it| {
             !lists.map(Some).contains(&it.code) || seen.insert((it.code, it.subject.clone()))
         });
@@ -175,28 +213,38 @@ impl Health {
 }
 
 /// The findings about this host, and about the things that all hosts share.
-fn examine(ctx: &Context, places: &Places, extent: Extent) -> (Vec<Finding>, Services) {
-    let (failure, mut read) = (ctx.records.kv().err(), Services::default());
-    let mut all = this_host::examine(ctx, places, failure.is_none(), extent);
-    match (failure, ctx.records.outage()) {
+fn check_host_and_shared_state(
+    ctx: &Context,
+    places: &SetupPaths,
+    extent: HealthCheckScope,
+) -> (Vec<Finding>, ServiceOverview) {
+    let (failure, mut read) = (ctx.records.kv().err(), ServiceOverview::default());
+    let mut all = this_host::run_all_checks(ctx, places, failure.is_none(), extent);
+    match (failure, ctx.records.outage_error()) {
         // The faults of the fabric have the remedy.
         (None, Some(_)) if ctx.membership.is_some() => {}
         (None, Some(error)) => {
             let refusal = ctx
                 .records
-                .remote()
+                .shared_store_config()
                 .and_then(|it| explain_tls_failure(it, &ctx.host));
             let (detail, fix) =
-                refusal.unwrap_or_else(|| (error.to_string(), START_MEMBERS.into()));
-            all.push(Code::StoreFailed.about("", detail).fix(fix));
+                refusal.unwrap_or_else(|| (error.to_string(), START_MEMBERS_HINT.into()));
+            all.push(FindingCode::StoreFailed.finding("", detail).with_fix(fix));
         }
-        (Some(error), _) => all.push(Code::StoreFailed.of_error("", &error)),
+        (Some(error), _) => all.push(FindingCode::StoreFailed.finding_from_error("", &error)),
         (None, None) => {
-            let found = Services::read(ctx).map(|it| read = it);
-            let found = found.map(|()| services::examine(&read));
-            all.extend(Finding::of_check("services", found));
-            all.extend(Finding::of_check("projects", projects::examine(ctx)));
-            all.extend(Finding::of_check("fabric", fabric::guards(ctx)));
+            let found = ServiceOverview::read(ctx).map(|it| read = it);
+            let found = found.map(|()| services::check_backends_and_drains(&read));
+            all.extend(Finding::from_check_result("services", found));
+            all.extend(Finding::from_check_result(
+                "projects",
+                projects::check_name_clashes(ctx),
+            ));
+            all.extend(Finding::from_check_result(
+                "fabric",
+                fabric::find_outdated_or_blocking_hosts(ctx),
+            ));
         }
     }
     (all, read)

@@ -2,82 +2,89 @@
 
 use std::collections::BTreeSet;
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Protocol, listed};
+use netpipe_spec::{Protocol, join_with_commas};
 use netpipe_sys::route::Route;
-use netpipe_sys::{addr::Address, firewall, listeners};
-use netpipe_tenants::ports::wanted::transport;
+use netpipe_sys::{addr::InterfaceAddress, firewall, listeners};
+use netpipe_tenants::ports::wanted::protocol_to_transport;
 
 /// On its own networks, Docker relays IPv6 clients to a container without IPv6.
-fn closed_to_ipv6(
-    own: &[Address],
+fn check_ipv6_reachability(
+    own: &[InterfaceAddress],
     has_ipv4: bool,
     mut all: Vec<AttachmentRecord>,
 ) -> Option<Finding> {
     let public: ipnetwork::IpNetwork = "2000::/3".parse().ok()?;
     own.iter()
         .find(|it| !has_ipv4 || public.contains(it.ip.ip()))?;
-    all.retain(|it| it.publish.iter().any(|port| port.serves(true)));
+    all.retain(|it| it.publish.iter().any(|port| port.covers_ip_family(true)));
     all.retain(|it| it.addresses.iter().all(|own| own.is_ipv4()));
     let names = BTreeSet::from_iter(all.iter().flat_map(|it| &it.network));
     let name = *names.first()?;
-    let names = listed(names.iter().map(|it| format!("`{it}`")));
+    let names = join_with_commas(names.iter().map(|it| format!("`{it}`")));
     let detail = format!("IPv6 clients cannot reach the published ports in {names}");
     let fix = format!(
         "stop the network's containers, run `netpipe network add {name} --ipv6`, and start them; if Compose \
          creates the network, run `down`, set `enable_ipv6: true`, and run `up` instead. For IPv4 alone, publish at 0.0.0.0"
     );
-    Some(Code::PortWithoutIpv6.about(name, detail).fix(fix))
+    Some(
+        FindingCode::PortWithoutIpv6
+            .finding(name, detail)
+            .with_fix(fix),
+    )
 }
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut all = ctx.registry()?.published()?;
+pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut all = ctx.registry()?.attachments_publishing_ports()?;
     let mut found = Vec::new();
     if all.is_empty() {
         return Ok(found);
     }
-    let family = |ipv6| links::of_family(&mut ctx.host_netlink()?, ipv6);
+    let family = |ipv6| links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, ipv6);
     let ((_, ipv4), (own, ipv6)) = (family(false)?, family(true).unwrap_or_default());
     let has_ipv4 = ipv4.iter().any(Route::is_default);
     if ipv6.iter().any(Route::is_default) {
-        found.extend(closed_to_ipv6(&own, has_ipv4, all.clone()));
+        found.extend(check_ipv6_reachability(&own, has_ipv4, all.clone()));
     } else if !has_ipv4 {
         let detail =
             "the host has no default route, so only nearby clients reach its published ports";
         let fix = "ip route add default via GATEWAY";
-        found.push(Code::PortAtRisk.about("", detail).fix(fix));
+        found.push(FindingCode::PortAtRisk.finding("", detail).with_fix(fix));
     }
-    let translated = firewall::get_translated_ports()?;
+    let translated = firewall::list_dnat_ports()?;
     // A program may have taken a port while no agent had bound it. The runtimes of plugins bind their own.
-    all.retain(|it| it.engine_network.is_none() || it.is_dockers());
+    all.retain(|it| it.engine_network.is_none() || it.is_docker_endpoint());
     for by in Protocol::ALL {
-        let taken = listeners::get_ports(transport(by));
+        let taken = listeners::list_bound_ports(protocol_to_transport(by));
         for (record, one) in all
             .iter()
             .flat_map(|it| std::iter::repeat(it).zip(&it.publish))
         {
             let (port, target) = (one.host, &record.owner.target);
-            let is_translated = translated.contains(&(transport(by) as u8, port, port));
+            let is_translated = translated.contains(&(protocol_to_transport(by) as u8, port, port));
             if one.protocol == by && one.address.is_none() && is_translated {
                 let detail = format!("another NAT rule may take port {port}/{by} from `{target}`");
                 let fix =
                     format!("remove that rule; find it with: nft -a list ruleset | grep -w {port}");
-                found.push(Code::PortAtRisk.about(port, detail).fix(fix));
+                found.push(FindingCode::PortAtRisk.finding(port, detail).with_fix(fix));
             }
             if one.protocol == by
                 && !one.fabric
                 && taken.range(one.host_ports()).next().is_some()
-                && let Some((port, holder)) =
-                    listeners::holder(transport(by), one.address, one.host_ports())
+                && let Some((port, holder)) = listeners::find_port_owner(
+                    protocol_to_transport(by),
+                    one.address,
+                    one.host_ports(),
+                )
             {
                 let detail = format!(
                     "{holder} has bound port {port}/{by}, so `{target}` cannot start again"
                 );
                 let fix = "give one of them another port";
-                found.push(Code::PortAtRisk.about(port, detail).fix(fix));
+                found.push(FindingCode::PortAtRisk.finding(port, detail).with_fix(fix));
             }
         }
     }

@@ -3,54 +3,63 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{listed, shown};
+use netpipe_spec::{escape_truncated, join_with_commas};
 
-const SEPARATE: &str =
+const SEPARATE_TENANTS_HINT: &str =
     "unless that is intended, give each project a network in a tenant of its own";
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
-    let all = ctx.registry()?.everything()?;
-    Ok(judge_projects(&all.attachments.records))
+pub fn check_name_clashes(ctx: &Context) -> Result<Vec<Finding>> {
+    let all = ctx.registry()?.read_all_hosts_records()?;
+    Ok(find_name_clashes(&all.attachments.records))
 }
 
 /// Sets of names, by a tenant or a network, and a name in it.
-type Groups<'r> = BTreeMap<(&'r str, &'r str), BTreeSet<&'r str>>;
+type NamesByScopedName<'r> = BTreeMap<(&'r str, &'r str), BTreeSet<&'r str>>;
 
-fn add_to<'r>(groups: &mut Groups<'r>, key: (&'r str, &'r str), name: &'r str) {
+fn insert_into_group<'r>(
+    groups: &mut NamesByScopedName<'r>,
+    key: (&'r str, &'r str),
+    name: &'r str,
+) {
     groups.entry(key).or_default().insert(name);
 }
 
-fn judge_projects(records: &[AttachmentRecord]) -> Vec<Finding> {
-    let [mut backers, mut in_tenant, mut in_network] = [const { Groups::new() }; 3];
-    let [mut members, mut hosts] = [const { Groups::new() }; 2];
+fn find_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
+    let [mut backers, mut in_tenant, mut in_network] = [const { NamesByScopedName::new() }; 3];
+    let [mut members, mut hosts] = [const { NamesByScopedName::new() }; 2];
     // A container is a backend on only one of its links in a tenant.
     let backends = records.iter().filter(|it| it.backend.is_some());
-    let backends = BTreeSet::from_iter(backends.filter_map(AttachmentRecord::compose));
+    let backends =
+        BTreeSet::from_iter(backends.filter_map(AttachmentRecord::compose_project_and_service));
     for record in records {
-        let (Some((project, service)), Some(network)) = (record.compose(), &record.network) else {
+        let (Some((project, service)), Some(network)) =
+            (record.compose_project_and_service(), &record.network)
+        else {
             continue;
         };
         let network = network.as_str();
         let tenant = record.tenant.as_ref().map_or("", |it| it.as_str());
         for backed in record.services() {
-            add_to(&mut backers, (tenant, backed.name.as_str()), project);
+            insert_into_group(&mut backers, (tenant, backed.name.as_str()), project);
         }
-        add_to(&mut members, (network, project), service);
+        insert_into_group(&mut members, (network, project), service);
         if !backends.contains(&(project, service))
             && record.dns_names().contains(&service.to_ascii_lowercase())
         {
-            add_to(&mut in_tenant, (tenant, service), project);
-            add_to(&mut in_network, (network, service), project);
+            insert_into_group(&mut in_tenant, (tenant, service), project);
+            insert_into_group(&mut in_network, (network, service), project);
             if record.compose.as_ref().is_some_and(|it| it.has_volume) {
-                add_to(&mut hosts, (network, service), &record.owner.host);
+                insert_into_group(&mut hosts, (network, service), &record.owner.host);
             }
         }
     }
-    let quoted = |all: &BTreeSet<&str>| listed(all.iter().map(|it| format!("`{}`", shown(it))));
+    let quoted = |all: &BTreeSet<&str>| {
+        join_with_commas(all.iter().map(|it| format!("`{}`", escape_truncated(it))))
+    };
     let mut found = Vec::new();
     for (key @ (tenant, name), mut projects) in backers {
         // A service hides the containers that have its name.
@@ -60,7 +69,11 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Finding> {
                 "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
                 quoted(&projects)
             );
-            found.push(Code::NameShared.about(name, detail).fix(SEPARATE));
+            found.push(
+                FindingCode::NameShared
+                    .finding(name, detail)
+                    .with_fix(SEPARATE_TENANTS_HINT),
+            );
         }
     }
     for (key @ (network, name), projects) in in_network {
@@ -73,7 +86,11 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Finding> {
             let detail = format!(
                 "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
             );
-            found.push(Code::NameShared.about(name, detail).fix(SEPARATE));
+            found.push(
+                FindingCode::NameShared
+                    .finding(name, detail)
+                    .with_fix(SEPARATE_TENANTS_HINT),
+            );
         } else if projects.len() == 1 && hosts.len() > 1 {
             let detail = format!(
                 "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name resolves to all",
@@ -83,7 +100,7 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Finding> {
                 "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps to \
                                `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount with :ro"
             );
-            found.push(Code::NameShared.about(name, detail).fix(fix));
+            found.push(FindingCode::NameShared.finding(name, detail).with_fix(fix));
         }
     }
     found
@@ -93,10 +110,10 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Finding> {
 mod tests {
     use serde_json::json;
 
-    use super::{AttachmentRecord, judge_projects};
+    use super::{AttachmentRecord, find_name_clashes};
 
     /// From `HOST NETWORK PROJECT SERVICE [volume] [backend] [job]`.
-    fn record(text: &str) -> AttachmentRecord {
+    fn parse_test_attachment(text: &str) -> AttachmentRecord {
         let words = Vec::from_iter(text.split(' '));
         let mut record: AttachmentRecord = serde_json::from_value(json!({
             "version": 1, "host": words[0], "target": "c", "ifname": "eth0", "state": "active", "boot_id": "b",
@@ -139,7 +156,9 @@ mod tests {
                 None,
             ),
         ] {
-            let found = judge_projects(&Vec::from_iter(records.split('|').map(record)));
+            let found = find_name_clashes(&Vec::from_iter(
+                records.split('|').map(parse_test_attachment),
+            ));
             assert_eq!(found.len(), usize::from(wanted.is_some()), "{records}");
             assert!(
                 wanted.is_none_or(|it| found[0].detail.contains(it)),

@@ -1,36 +1,36 @@
 //! Finds the services that refuse connections, the hosts that are drained, and containers that discovery lacks.
 
-use super::containers::advise_on_health;
-use crate::finding::{Code, Finding};
-use crate::service::{Backend, Service, Services, lack};
+use super::containers::failed_health_check_hint;
+use crate::finding::{Finding, FindingCode};
+use crate::service::{BackendView, ServiceOverview, ServiceView, no_healthy_backend_message};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::service::State;
-use netpipe_spec::shown;
+use netpipe_registry::service::BackendState;
+use netpipe_spec::escape_truncated;
 
-const NAME: &str = "services";
-const START: &str = "start its containers, or remove the service: netpipe gc";
+const CHECK_NAME: &str = "services";
+const START_CONTAINERS_HINT: &str = "start its containers, or remove the service: netpipe gc";
 
 /// A store without services and drains gives no line.
-pub fn examine(services: &Services) -> Vec<Finding> {
-    let mut all = Vec::from_iter(services.all.iter().flat_map(refusing));
+pub fn check_backends_and_drains(services: &ServiceOverview) -> Vec<Finding> {
+    let mut all = Vec::from_iter(services.all.iter().flat_map(check_service_backends));
     if all.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
-        all.push(Finding::ok(NAME, detail).essential());
+        all.push(Finding::ok(CHECK_NAME, detail).always_shown());
     }
     for host in &services.drained {
-        let host = shown(host);
+        let host = escape_truncated(host);
         let detail = format!("host `{host}` is drained: its backends get no new connections");
         let fix = format!("when its maintenance is over: netpipe host drain {host} --undo");
-        all.push(Code::HostDrained.about(host, detail).fix(fix));
+        all.push(FindingCode::HostDrained.finding(host, detail).with_fix(fix));
     }
     all
 }
 
 /// The containers of this host that the clients of discovery cannot see, although they share a network.
-pub fn unlisted(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut askers = ctx.registry()?.listings()?;
+pub fn find_missing_from_discovery(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut askers = ctx.registry()?.attachments_with_listing()?;
     askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
     if askers.is_empty() {
         return Ok(Vec::new());
@@ -44,41 +44,53 @@ pub fn unlisted(ctx: &Context) -> Result<Vec<Finding>> {
         };
         let target = &record.owner.target;
         let detail = format!("discovery does not list `{target}`");
-        Some(Code::DiscoveryIncomplete.about(target, detail).fix(fix))
+        Some(
+            FindingCode::DiscoveryIncomplete
+                .finding(target, detail)
+                .with_fix(fix),
+        )
     };
     let own = ctx.registry()?.attachments()?.records;
-    let own = own.iter().filter(|it| it.may_be_listed());
+    let own = own.iter().filter(|it| it.is_discovery_candidate());
     Ok(own.filter_map(judge).take(8).collect())
 }
 
 /// The service if it has no healthy backend, or else each backend that has failed. If a backend has stopped, only its own
 /// host can tell whether a person has done that.
-fn refusing(service: &Service) -> Vec<Finding> {
+fn check_service_backends(service: &ServiceView) -> Vec<Finding> {
     let (name, tenant, backends) = (&service.name, &service.tenant, &service.backends);
-    let advise = |one: &Backend| match (shown(&one.host), &one.target, one.state) {
-        (host, it, State::Unhealthy) => Some(format!("on {host}, {}", advise_on_health(it))),
-        (host, it, State::Paused) => Some(format!("on {host}: docker unpause {it}")),
-        (.., State::Unreachable) => Some(service.show_command()),
+    let advise = |one: &BackendView| match (escape_truncated(&one.host), &one.target, one.state) {
+        (host, it, BackendState::Unhealthy) => {
+            Some(format!("on {host}, {}", failed_health_check_hint(it)))
+        }
+        (host, it, BackendState::Paused) => Some(format!("on {host}: docker unpause {it}")),
+        (.., BackendState::Unreachable) => Some(service.show_command_hint()),
         _ => None,
     };
-    let failed = |one: &Backend| {
-        let (target, state) = (&one.target, one.state.word());
+    let failed = |one: &BackendView| {
+        let (target, state) = (&one.target, one.state.as_str());
         let detail = format!("backend `{target}` of service `{name}` is {state}");
-        let code = Code::ServiceIdle.or_if(one.state == State::Unhealthy, Code::ContainerUnhealthy);
-        let found = code.about(target, detail).in_check(NAME);
-        Some(found.of_host(&one.host).fix(advise(one)?))
+        let code = FindingCode::ServiceIdle.replaced_if(
+            one.state == BackendState::Unhealthy,
+            FindingCode::ContainerUnhealthy,
+        );
+        let found = code.finding(target, detail).with_check_name(CHECK_NAME);
+        Some(found.with_default_host(&one.host).with_fix(advise(one)?))
     };
-    if service.healthy().next().is_some() {
+    if service.healthy_backends().next().is_some() {
         return backends.iter().filter_map(failed).collect();
     }
-    let is_drained = backends.iter().any(|it| it.state == State::Drained);
+    let is_drained = backends.iter().any(|it| it.state == BackendState::Drained);
     let (code, fix) = match backends.iter().find_map(advise) {
-        Some(fix) => (Code::ServiceDown, fix),
-        None if is_drained => (Code::ServiceDown, service.show_command()),
-        None if backends.is_empty() => (Code::ServiceIdle, START.into()),
-        None => (Code::ServiceIdle, service.show_command()),
+        Some(fix) => (FindingCode::ServiceDown, fix),
+        None if is_drained => (FindingCode::ServiceDown, service.show_command_hint()),
+        None if backends.is_empty() => (FindingCode::ServiceIdle, START_CONTAINERS_HINT.into()),
+        None => (FindingCode::ServiceIdle, service.show_command_hint()),
     };
-    let lack = lack(backends);
+    let lack = no_healthy_backend_message(backends);
     let detail = format!("service `{name}` of tenant `{tenant}` has {lack}");
-    vec![code.about(format!("{name}.{tenant}"), detail).fix(fix)]
+    vec![
+        code.finding(format!("{name}.{tenant}"), detail)
+            .with_fix(fix),
+    ]
 }

@@ -5,86 +5,89 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 
-use crate::finding::{Code, Finding, Status};
+use crate::finding::{Finding, FindingCode, FindingStatus};
 use netpipe_context::Context;
-use netpipe_spec::listed;
-use netpipe_store::local::{FILE_NAME, FORMAT, LocalKv};
+use netpipe_spec::join_with_commas;
+use netpipe_store::local::{FILE_FORMAT_VERSION, LocalKv, STORE_FILE_NAME};
 use netpipe_store::{Kv, RangeRequest};
 
 /// Free bytes below which the check warns.
-const LITTLE: u64 = 64 << 20;
+const LOW_DISK_SPACE_BYTES: u64 = 64 << 20;
 /// Free bytes below which a commit may fail.
-const NONE: u64 = 1 << 20;
+const CRITICAL_DISK_SPACE_BYTES: u64 = 1 << 20;
 
 /// Checks that the store opens. Creates nothing.
-pub fn contents(ctx: &Context) -> Finding {
-    match ctx.records.refuse_second_registry() {
-        Ok(()) => shared(ctx).unwrap_or_else(|| embedded(&ctx.state_dir)),
-        Err(error) => Code::StoreFailed.of_error("", &error),
+pub fn check_readable(ctx: &Context) -> Finding {
+    match ctx.records.check_embedded_store_allowed() {
+        Ok(()) => check_shared_store(ctx).unwrap_or_else(|| check_embedded_store(&ctx.state_dir)),
+        Err(error) => FindingCode::StoreFailed.finding_from_error("", &error),
     }
 }
 
 /// Checks that the state directory is writable and has space. It has the store, or the copy of this host's records.
-pub fn disk(state_dir: &Path) -> Vec<Finding> {
-    let existing = nearest(state_dir);
-    vec![writable(state_dir, existing), room(existing)]
+pub fn check_state_dir(state_dir: &Path) -> Vec<Finding> {
+    let existing = nearest_existing_ancestor(state_dir);
+    vec![
+        check_state_dir_writable(state_dir, existing),
+        check_free_disk_space(existing),
+    ]
 }
 
 /// Checks the shared store, if one is configured.
-fn shared(ctx: &Context) -> Option<Finding> {
-    let remote = ctx.records.remote()?;
-    let urls = listed(&remote.access.endpoints);
+fn check_shared_store(ctx: &Context) -> Option<Finding> {
+    let remote = ctx.records.shared_store_config()?;
+    let urls = join_with_commas(&remote.access.endpoints);
     // A host of a fabric may read only netpipe's keys.
     let readable = ctx
         .membership
         .as_ref()
-        .map_or("/".into(), |_| netpipe_registry::keys::all());
+        .map_or("/".into(), |_| netpipe_registry::keys::root_prefix());
     let all = RangeRequest {
         count_only: true,
-        ..RangeRequest::prefix(readable)
+        ..RangeRequest::for_prefix(readable)
     };
     let answer = ctx
         .records
-        .connect(remote)
+        .connect_shared_store(remote)
         .and_then(|kv| kv.range(&all).map_err(Into::into));
     Some(match answer {
         Ok(found) => Finding::ok(
             "store",
             format!("{urls}, revision {}, {} keys", found.revision, found.count),
         ),
-        Err(error) => Code::StoreFailed.of_error("", &error),
+        Err(error) => FindingCode::StoreFailed.finding_from_error("", &error),
     })
 }
 
 /// The directory itself, or its nearest existing ancestor.
-fn nearest(state_dir: &Path) -> &Path {
+fn nearest_existing_ancestor(state_dir: &Path) -> &Path {
     let mut above = state_dir.ancestors();
     above.find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
-fn embedded(state_dir: &Path) -> Finding {
-    let path = state_dir.join(FILE_NAME);
+fn check_embedded_store(state_dir: &Path) -> Finding {
+    let path = state_dir.join(STORE_FILE_NAME);
     let shown = path.display();
     if !path.exists() {
         let detail = format!("{shown} is created by the first command that needs it");
         return Finding::info("store", detail);
     }
-    let all = RangeRequest::prefix("/").limit(1);
+    let all = RangeRequest::for_prefix("/").with_limit(1);
     match LocalKv::open_read_only(state_dir).range(&all) {
         Ok(found) => Finding::ok(
             "store",
             format!(
-                "{shown}, format {FORMAT}, revision {}, {} records",
+                "{shown}, format {FILE_FORMAT_VERSION}, revision {}, {} records",
                 found.revision, found.count
             ),
         ),
-        Err(error) => Code::StoreFailed.of_error("", &error.into()),
+        Err(error) => FindingCode::StoreFailed.finding_from_error("", &error.into()),
     }
 }
 
-fn writable(state_dir: &Path, existing: &Path) -> Finding {
+fn check_state_dir_writable(state_dir: &Path, existing: &Path) -> Finding {
     let name = "store writable";
-    let file = state_dir.join(FILE_NAME);
+    let file = state_dir.join(STORE_FILE_NAME);
     let directory = access(existing, AccessFlags::W_OK | AccessFlags::X_OK);
     let file = match file.exists() {
         true => access(&file, AccessFlags::R_OK | AccessFlags::W_OK),
@@ -92,47 +95,49 @@ fn writable(state_dir: &Path, existing: &Path) -> Finding {
     };
     match directory.and(file) {
         Ok(()) => Finding::ok(name, format!("{}", state_dir.display())),
-        Err(errno) => Code::HostUnusable
-            .about(
+        Err(errno) => FindingCode::HostUnusable
+            .finding(
                 name,
                 format!("cannot write {}: {}", existing.display(), errno.desc()),
             )
-            .fix("run as root, or name another directory with --state-dir"),
+            .with_fix("run as root, or name another directory with --state-dir"),
     }
 }
 
-fn room(existing: &Path) -> Finding {
+fn check_free_disk_space(existing: &Path) -> Finding {
     let name = "store room";
     let place = existing.display();
     let free = match statvfs(existing) {
         #[allow(clippy::useless_conversion, reason = "32 bits wide on some machines")]
         Ok(fs) => u64::from(fs.blocks_available()).saturating_mul(u64::from(fs.fragment_size())),
-        Err(errno) => return Code::CheckFailed.about(name, format!("{place}: {}", errno.desc())),
+        Err(errno) => {
+            return FindingCode::CheckFailed.finding(name, format!("{place}: {}", errno.desc()));
+        }
     };
     let left = format!("{} MiB free at {place}", free >> 20);
-    if free >= LITTLE {
+    if free >= LOW_DISK_SPACE_BYTES {
         return Finding::ok(name, left);
     }
-    let mut full = Code::DiskFull.about("", format!("the disk is almost full: {left}"));
-    if free < NONE {
-        full.status = Status::Bad;
+    let mut full = FindingCode::DiskFull.finding("", format!("the disk is almost full: {left}"));
+    if free < CRITICAL_DISK_SPACE_BYTES {
+        full.status = FindingStatus::Bad;
     }
-    full.fix("make room in that file system")
+    full.with_fix("make room in that file system")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{disk, embedded, nearest};
-    use crate::finding::Status;
+    use super::{check_embedded_store, check_state_dir, nearest_existing_ancestor};
+    use crate::finding::FindingStatus;
     use std::path::Path;
 
     #[test]
     fn a_missing_store_is_not_made() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("a/b");
-        assert_eq!(nearest(&state), dir.path());
-        assert_eq!(embedded(&state).status, Status::Info);
-        assert_eq!(disk(&state)[0].status, Status::Ok);
+        assert_eq!(nearest_existing_ancestor(&state), dir.path());
+        assert_eq!(check_embedded_store(&state).status, FindingStatus::Info);
+        assert_eq!(check_state_dir(&state)[0].status, FindingStatus::Ok);
         assert!(!state.exists());
     }
 
@@ -140,11 +145,14 @@ mod tests {
     fn what_is_no_store_is_bad() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("kv.redb"), "x".repeat(10_000)).unwrap();
-        assert_eq!(embedded(dir.path()).status, Status::Bad);
+        assert_eq!(check_embedded_store(dir.path()).status, FindingStatus::Bad);
     }
 
     #[test]
     fn a_directory_that_cannot_be_written_is_bad() {
-        assert_eq!(disk(Path::new("/proc/sys/nope"))[0].status, Status::Bad);
+        assert_eq!(
+            check_state_dir(Path::new("/proc/sys/nope"))[0].status,
+            FindingStatus::Bad
+        );
     }
 }

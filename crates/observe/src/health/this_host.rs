@@ -7,21 +7,21 @@ use super::{
     agent, bridges, certificates, connections, containers, exits, firewall, host, lists, managers,
     ports, services, setup, store, tunnels, uplinks,
 };
-use crate::finding::{Code, Finding, Status};
+use crate::finding::{Finding, FindingCode, FindingStatus};
 use netpipe_base::Result;
-use netpipe_containers::{Engine, awake};
+use netpipe_containers::{EngineClient, awake};
 use netpipe_context::Context;
-use netpipe_host::setup::{Places, systemd};
-use netpipe_reconcile::{Remedy, Scope};
+use netpipe_host::setup::{SetupPaths, systemd};
+use netpipe_reconcile::{DriftRemedy, ReconcileScope};
 use netpipe_spec::Target;
 use netpipe_sys::ovsdb;
 use netpipe_sys::signal::Interrupt;
 
 /// It exists if Docker is meant to run.
-const ENABLED: &str = "/etc/systemd/system/multi-user.target.wants/docker.service";
+const DOCKER_ENABLED_SYMLINK: &str = "/etc/systemd/system/multi-user.target.wants/docker.service";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
+pub enum HealthCheckScope {
     Full,
     /// This host's records are not compared with its kernel, because the caller has done that.
     WithoutRecords,
@@ -31,59 +31,108 @@ pub enum Extent {
 
 /// `has_store` tells whether the records can be read, if only from the local copy. A check is left out only if it
 /// needs something that has a finding of its own.
-pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) -> Vec<Finding> {
+pub fn run_all_checks(
+    ctx: &Context,
+    places: &SetupPaths,
+    has_store: bool,
+    extent: HealthCheckScope,
+) -> Vec<Finding> {
     let is_online = has_store && !ctx.records.is_offline();
-    let compares = has_store && extent != Extent::WithoutRecords;
-    let mut all = store::disk(&ctx.state_dir);
-    all.extend(certificates::check_files(ctx));
-    let (engine, scope) = engine(ctx);
-    let answers = engine.status == Status::Ok;
-    all.push(engine.essential());
-    all.extend(setup::examine(ctx, places, answers));
-    all.extend(agent::examine(ctx, places, has_store));
+    let compares = has_store && extent != HealthCheckScope::WithoutRecords;
+    let mut all = store::check_state_dir(&ctx.state_dir);
+    all.extend(certificates::check_file_expiry(ctx));
+    let (engine, scope) = check_container_engine(ctx);
+    let answers = engine.status == FindingStatus::Ok;
+    all.push(engine.always_shown());
+    all.extend(setup::check_installation(ctx, places, answers));
+    all.extend(agent::check_agent_and_dns(ctx, places, has_store));
     let has_containers = answers && has_store;
     if has_containers {
-        all.extend(Finding::of_check("containers", containers::examine(ctx)));
+        all.extend(Finding::from_check_result(
+            "containers",
+            containers::check_container_states(ctx),
+        ));
     }
     if compares {
-        all.extend(Finding::of_check("records", differences(ctx, scope, &all)));
+        all.extend(Finding::from_check_result(
+            "records",
+            check_records_against_kernel(ctx, scope, &all),
+        ));
     }
-    let has_dns = all.iter().all(|it| it.code != Some(Code::DnsDown));
+    let has_dns = all.iter().all(|it| it.code != Some(FindingCode::DnsDown));
     let mut run = |name, is_due: bool, check: fn(&Context) -> Result<Vec<Finding>>| {
         if is_due {
-            all.extend(Finding::of_check(name, check(ctx)));
+            all.extend(Finding::from_check_result(name, check(ctx)));
         }
     };
-    run("bridges", true, bridges::examine);
-    run("tunnels", compares, tunnels::examine);
-    run("exit", compares, exits::examine);
-    run("ports", compares, ports::examine);
-    run("access lists", compares && is_online, lists::check_entries);
-    run("access labels", has_containers, lists::check_labels);
-    run("access labels", has_store, lists::find_unknown_labels);
+    run("bridges", true, bridges::check_vlan_risks);
+    run("tunnels", compares, tunnels::check_tunnels_and_vlans);
+    run("exit", compares, exits::check_tenant_exits);
+    run("ports", compares, ports::check_published_ports);
+    run(
+        "access lists",
+        compares && is_online,
+        lists::find_unknown_clients,
+    );
+    run(
+        "access labels",
+        has_containers,
+        lists::find_ineffective_labels,
+    );
+    run("access labels", has_store, lists::find_unread_podman_labels);
     run("containers", has_store, containers::find_disconnected);
-    run("denied traffic", is_online && has_dns, lists::find_denials);
-    run("network manager", has_store, managers::examine);
-    run("uplinks", has_store, uplinks::examine);
-    run("connections", has_store, connections::examine);
-    run("discovery", is_online, services::unlisted);
-    let firewall = firewall::examine(ctx, has_store);
-    all.extend(Finding::of_check("firewall", firewall));
-    all.push(switch(ctx));
-    all.extend(host::settings().into_iter().chain(host::neighbours()));
-    all.into_iter().map(|it| it.of_host(&ctx.host)).collect()
+    run(
+        "denied traffic",
+        is_online && has_dns,
+        lists::find_recent_denials,
+    );
+    run(
+        "network manager",
+        has_store,
+        managers::check_for_interference,
+    );
+    run("uplinks", has_store, uplinks::check_routing_conflicts);
+    run(
+        "connections",
+        has_store,
+        connections::check_table_and_limits,
+    );
+    run(
+        "discovery",
+        is_online,
+        services::find_missing_from_discovery,
+    );
+    let firewall = firewall::find_blocked_traffic(ctx, has_store);
+    all.extend(Finding::from_check_result("firewall", firewall));
+    all.push(check_ovs(ctx));
+    all.extend(
+        host::check_sysctls()
+            .into_iter()
+            .chain(host::check_neighbour_tables()),
+    );
+    all.into_iter()
+        .map(|it| it.with_default_host(&ctx.host))
+        .collect()
 }
 
 /// One finding for each kind of thing that `check` would report, without the things that have a `known` problem.
-fn differences(ctx: &Context, scope: Scope<'_>, known: &[Finding]) -> Result<Vec<Finding>> {
+fn check_records_against_kernel(
+    ctx: &Context,
+    scope: ReconcileScope<'_>,
+    known: &[Finding],
+) -> Result<Vec<Finding>> {
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
-    for one in netpipe_reconcile::check(ctx, scope, false, |_, _| {})? {
-        let (is_passing, label, diff) = (one.is_passing(), one.object.label(), one.diff);
-        let target = one.object.attachment().map(|it| &it.owner.target);
+    for one in netpipe_reconcile::check_or_repair(ctx, scope, false, |_, _| {})? {
+        let (is_passing, label, diff) = (
+            one.is_docker_starting_or_stopping(),
+            one.object.label(),
+            one.diff,
+        );
+        let target = one.object.attachment_record().map(|it| &it.owner.target);
         // A container that has failed is known, so a person has stopped or removed this one.
         let is_unused = match diff.remedy {
-            Some(Remedy::Start(_)) => true,
-            Some(Remedy::Prune) => matches!(target, Some(Target::Container(_))),
+            Some(DriftRemedy::Start(_)) => true,
+            Some(DriftRemedy::Prune) => matches!(target, Some(Target::Container(_))),
             _ => is_passing || diff.may_be_meant,
         };
         let name = target.filter(|_| is_unused).map(ToString::to_string);
@@ -91,14 +140,14 @@ fn differences(ctx: &Context, scope: Scope<'_>, known: &[Finding]) -> Result<Vec
         if !diff.lines.is_empty() && !known.iter().any(|it| it.is_problem() && is_cause(it)) {
             let key = (
                 one.kind,
-                Code::LinkDiffers.or_if(is_unused, Code::LinkUnused),
+                FindingCode::LinkDiffers.replaced_if(is_unused, FindingCode::LinkUnused),
             );
             // A repair of the whole host would also undo the routes of unrelated VPN containers.
             let fix = match (&diff.remedy, target) {
-                (Some(Remedy::Repair), Some(target)) => {
+                (Some(DriftRemedy::Repair), Some(target)) => {
                     Some(format!("`netpipe check {target} --repair` restores it"))
                 }
-                (remedy, _) => remedy.as_ref().and_then(Remedy::hint),
+                (remedy, _) => remedy.as_ref().and_then(DriftRemedy::hint),
             };
             kinds.entry(key).or_default().push((label, diff, fix));
         }
@@ -108,53 +157,65 @@ fn differences(ctx: &Context, scope: Scope<'_>, known: &[Finding]) -> Result<Vec
         let more = (more > 0).then(|| format!(" (and {more} more: see `netpipe check`)"));
         let detail = format!("{label}: {}{}", diff.lines[0], more.unwrap_or_default());
         let fix = fix.as_deref().unwrap_or("netpipe check");
-        code.about(label, detail).fix(fix)
+        code.finding(label, detail).with_fix(fix)
     });
     Ok(all.collect())
 }
 
 /// The engine's finding, and the records that can be compared without waking or awaiting it.
-fn engine(ctx: &Context) -> (Finding, Scope<'static>) {
+fn check_container_engine(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
     // Podman needs no socket, and targets such as netns:NAME need no engine.
-    let is_optional = !systemd::runs() || !Path::new(ENABLED).exists();
-    let absent = Code::EngineDown.or_if(is_optional, Code::EngineAbsent);
-    match ctx.engine() {
-        Err(error) => (absent.of_error("", &error), Scope::All),
-        Ok(engine) if awake::is_asleep(engine.address().as_ref()) => {
-            let found = absent.about("", "Docker is stopped");
-            (found.fix("systemctl start docker"), Scope::Host)
+    let is_optional = !systemd::is_init_system() || !Path::new(DOCKER_ENABLED_SYMLINK).exists();
+    let absent = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
+    match ctx.connect_engine() {
+        Err(error) => (absent.finding_from_error("", &error), ReconcileScope::All),
+        Ok(engine) if awake::is_only_systemd_listening(engine.canonical_socket_path().as_ref()) => {
+            let found = absent.finding("", "Docker is stopped");
+            (
+                found.with_fix("systemctl start docker"),
+                ReconcileScope::Host,
+            )
         }
-        Ok(engine) => match version(engine.address()) {
-            Some(Ok(version)) => (Finding::ok("engine", version), Scope::All),
-            Some(Err(error)) => (Code::EngineDown.of_error("", &error), Scope::Host),
+        Ok(engine) => match query_engine_version(engine.canonical_socket_path()) {
+            Some(Ok(version)) => (Finding::ok("engine", version), ReconcileScope::All),
+            Some(Err(error)) => (
+                FindingCode::EngineDown.finding_from_error("", &error),
+                ReconcileScope::Host,
+            ),
             None => {
-                let found = Code::EngineDown.about("", "the container engine hangs");
+                let found = FindingCode::EngineDown.finding("", "the container engine hangs");
                 let fix = "restart it, as in: systemctl restart docker";
-                (found.fix(fix), Scope::Host)
+                (found.with_fix(fix), ReconcileScope::Host)
             }
         },
     }
 }
 
-fn version(socket: String) -> Option<Result<String>> {
-    agent::ask_briefly(move || Engine::connect(Some(&socket))?.version(&Interrupt::default()))
+fn query_engine_version(socket: String) -> Option<Result<String>> {
+    agent::query_with_timeout(move || {
+        EngineClient::from_url(Some(&socket))?.version(&Interrupt::default())
+    })
 }
 
-const NAME: &str = "Open vSwitch";
+const OVS_CHECK_NAME: &str = "Open vSwitch";
 
 /// Checks that Open vSwitch's database answers, and lists its datapath types.
-fn switch(ctx: &Context) -> Finding {
-    if !ctx.has_switch() {
-        let detail = format!("none at `{}`", ctx.ovs_db());
-        return Finding::info(NAME, detail);
+fn check_ovs(ctx: &Context) -> Finding {
+    if !ctx.has_ovs() {
+        let detail = format!("none at `{}`", ctx.ovsdb_address());
+        return Finding::info(OVS_CHECK_NAME, detail);
     }
-    let facts = ctx.switch().and_then(|mut db| ovsdb::facts(&mut db, ""));
+    let facts = ctx
+        .connect_ovsdb()
+        .and_then(|mut db| ovsdb::query_bridge_and_datapaths(&mut db, ""));
     match facts.map(|it| it.datapath_types) {
         Ok(types) if types.is_empty() => {
             let detail = "its database answers, but ovs-vswitchd has never run with it";
-            Code::SwitchDown.about("", detail).fix("start ovs-vswitchd")
+            FindingCode::SwitchDown
+                .finding("", detail)
+                .with_fix("start ovs-vswitchd")
         }
-        Ok(types) => Finding::ok(NAME, format!("datapaths: {}", types.join(", "))),
-        Err(error) => Code::SwitchDown.of_error("", &error),
+        Ok(types) => Finding::ok(OVS_CHECK_NAME, format!("datapaths: {}", types.join(", "))),
+        Err(error) => FindingCode::SwitchDown.finding_from_error("", &error),
     }
 }

@@ -3,63 +3,76 @@
 use std::collections::BTreeSet;
 use std::thread;
 
-use crate::finding::{Code, Finding};
+use crate::finding::{Finding, FindingCode};
 use crate::tunnels::compare::TunnelFault;
-use crate::tunnels::site::{DEFAULT, HostVlan};
-use crate::tunnels::{SeenTunnels, check_loop, check_stp};
+use crate::tunnels::site::{DEFAULT_VLAN, HostVlan};
+use crate::tunnels::{TunnelSnapshot, check_stp_blocks_vlan, probe_for_loop};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::loops;
 use netpipe_host::{tunnel, vlan};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
-use netpipe_spec::listed;
+use netpipe_spec::join_with_commas;
 
 /// How many remotes are probed at a time. Each takes two threads and three sockets.
-const AT_ONCE: usize = 64;
+const MAX_PARALLEL_PROBES: usize = 64;
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+pub fn check_tunnels_and_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = Vec::new();
-    if !tunnel::records(ctx)?.is_empty() {
-        all = find_faults(ctx, &SeenTunnels::read(ctx)?);
+    if !tunnel::list_records(ctx)?.is_empty() {
+        all = find_faults(ctx, &TunnelSnapshot::read(ctx)?);
     }
     // The remotes of a tunnel, and the tunnels of a bridge, may share a fault.
     all.dedup();
     let convert = |it: TunnelFault| {
         let found = match (it.is_risk, it.lost_host) {
-            (true, Some(host)) => Code::TunnelSilent.about("", it.what).of_host(&host),
-            (true, None) => Code::TunnelAtRisk.about(it.subject, it.what),
-            (_, None) => Code::TunnelBroken.about(it.subject, it.what),
-            (_, Some(host)) => Code::HostUnreachable.about("", it.what).of_host(&host),
+            (true, Some(host)) => FindingCode::TunnelSilent
+                .finding("", it.what)
+                .with_default_host(&host),
+            (true, None) => FindingCode::TunnelAtRisk.finding(it.subject, it.what),
+            (_, None) => FindingCode::TunnelBroken.finding(it.subject, it.what),
+            (_, Some(host)) => FindingCode::HostUnreachable
+                .finding("", it.what)
+                .with_default_host(&host),
         };
-        found.in_check("tunnels").fix(it.hint)
+        found.with_check_name("tunnels").with_fix(it.hint)
     };
     let mut all = Vec::from_iter(all.into_iter().map(convert));
-    for (bridge, port, lost) in vlan::unrecorded(ctx)? {
+    for (bridge, port, lost) in vlan::list_unrecorded(ctx)? {
         for (ids, option) in [(lost.tagged, ""), (lost.untagged, " --untagged")] {
             let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
             let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");
-            all.extend((!ids.is_empty()).then(|| Code::TunnelAtRisk.about(&port, what).fix(hint)));
+            all.extend((!ids.is_empty()).then(|| {
+                FindingCode::TunnelAtRisk
+                    .finding(&port, what)
+                    .with_fix(hint)
+            }));
         }
     }
     Ok(all)
 }
 
 /// Silence proves a fault only if the other host is among the `examined` ones, and all its links are in use.
-pub fn excuse_silence(all: &mut [Finding], mut examined: Vec<Option<String>>) {
-    let doubts = [Code::LinkUnused, Code::LinkDiffers, Code::Other].map(Some);
+pub fn downgrade_unproven_faults(all: &mut [Finding], mut examined: Vec<Option<String>>) {
+    let doubts = [
+        FindingCode::LinkUnused,
+        FindingCode::LinkDiffers,
+        FindingCode::Other,
+    ]
+    .map(Some);
     for one in all.iter().filter(|it| doubts.contains(&it.code)) {
         examined.retain(|host| *host != one.host);
     }
     for one in all {
-        if one.code == Some(Code::TunnelSilent) && !examined.contains(&one.host) {
-            (one.code, one.is_risk) = (Some(Code::TunnelAtRisk), true);
+        if one.code == Some(FindingCode::TunnelSilent) && !examined.contains(&one.host) {
+            (one.code, one.is_risk) = (Some(FindingCode::TunnelAtRisk), true);
         }
     }
 }
 
-fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
-    let mut crossings = seen.crossings(ctx);
+fn find_faults(ctx: &Context, seen: &TunnelSnapshot) -> Vec<TunnelFault> {
+    let mut crossings = seen.local_tunnel_paths(ctx);
     // A link that is missing or down is among the differences from the records.
     crossings.retain(|it| match it.port {
         Some((_, port)) => port.link.iter().all(|link| link.up),
@@ -67,9 +80,9 @@ fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
     });
     let (bridges, interrupt) = (Vec::from_iter(seen.bridges.values()), &ctx.interrupt);
     let (mut all, loops) = thread::scope(|scope| {
-        let loops = scope.spawn(|| probe_all(&bridges, |it| check_loop(it, interrupt)));
-        let faults = probe_all(&crossings, |it| {
-            Some(it.find_fault()?.about(it.ours.record.name.as_str()))
+        let loops = scope.spawn(|| probe_in_parallel(&bridges, |it| probe_for_loop(it, interrupt)));
+        let faults = probe_in_parallel(&crossings, |it| {
+            Some(it.find_fault()?.with_subject(it.ours.record.name.as_str()))
         });
         (faults, loops.join().unwrap_or_default())
     });
@@ -80,17 +93,17 @@ fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
     crossings.dedup_by_key(|it| &it.ours.record.name);
     for (ours, (bridge, _)) in crossings.iter().filter_map(|it| Some((it.ours, it.port?))) {
         let mut vlans = seen.site.used_vlans(ours);
-        vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT));
+        vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
         let fault = vlans.into_iter().find_map(|vlan| match bridge.link.stp {
-            true => check_stp(bridge, vlan),
-            false => find_recorded_loop(ctx, seen, ours.at(vlan)),
+            true => check_stp_blocks_vlan(bridge, vlan),
+            false => find_recorded_loop(ctx, seen, ours.host_vlan(vlan)),
         });
-        all.extend(fault.map(|it| it.about(&bridge.link.name)));
+        all.extend(fault.map(|it| it.with_subject(&bridge.link.name)));
     }
     all
 }
 
-fn probe_all<T: Sync>(
+fn probe_in_parallel<T: Sync>(
     all: &[T],
     probe: impl Fn(&T) -> Option<TunnelFault> + Sync,
 ) -> Vec<TunnelFault> {
@@ -100,43 +113,44 @@ fn probe_all<T: Sync>(
             Vec::from_iter(threads.into_iter().filter_map(|it| it.join().ok()?))
         })
     };
-    all.chunks(AT_ONCE).flat_map(run).collect()
+    all.chunks(MAX_PARALLEL_PROBES).flat_map(run).collect()
 }
 
 /// Detects a loop that is only in the records, as it is while one of its hosts is off.
 fn find_recorded_loop(
     ctx: &Context,
-    seen: &SeenTunnels,
+    seen: &TunnelSnapshot,
     start: HostVlan<'_>,
 ) -> Option<TunnelFault> {
-    let reached = Some(seen.site.flood(start)).filter(|all| all.contains(&start))?;
+    let reached = Some(seen.site.simulate_broadcast(start)).filter(|all| all.contains(&start))?;
     let registry = ctx.registry().ok()?;
     let made = |it: &HostVlan<'_>| {
-        let key = keys::bridge(it.0, it.1?);
-        registry.single::<BridgeRecord>(&key).ok()??.made
+        let key = keys::bridge_key(it.0, it.1?);
+        registry.get_record::<BridgeRecord>(&key).ok()??.made
     };
-    let hosts = listed(BTreeSet::from_iter(reached.iter().map(|it| it.0)));
+    let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|it| it.0)));
     let what = format!(
         "the tunnels of `{}` form a loop once all of them work, among the hosts {hosts}",
         start.1?
     );
     let has_tree = reached.iter().filter_map(made).any(|it| it.stp);
-    (!has_tree).then(|| TunnelFault::new(what, loops::REMEDY).risk_if(true))
+    (!has_tree).then(|| TunnelFault::new(what, loops::LOOP_FIX_HINT).warning_only_if(true))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Code;
+    use super::FindingCode;
 
     #[test]
     fn silence_is_a_problem_only_if_the_other_hosts_containers_run() {
         for (other, examined, wanted) in [
-            (Code::HostSetup, "h2", true),
-            (Code::LinkUnused, "h2", false),
-            (Code::HostSetup, "h1", false),
+            (FindingCode::HostSetup, "h2", true),
+            (FindingCode::LinkUnused, "h2", false),
+            (FindingCode::HostSetup, "h1", false),
         ] {
-            let mut all = [Code::TunnelSilent, other].map(|it| it.about("", "").of_host("h2"));
-            super::excuse_silence(&mut all, vec![Some(examined.into())]);
+            let mut all = [FindingCode::TunnelSilent, other]
+                .map(|it| it.finding("", "").with_default_host("h2"));
+            super::downgrade_unproven_faults(&mut all, vec![Some(examined.into())]);
             assert_eq!(all[0].is_problem(), wanted);
         }
     }

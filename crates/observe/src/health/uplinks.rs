@@ -4,40 +4,44 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::finding::{Code, Finding};
-use netpipe_base::{Context as _, Result};
+use crate::finding::{Finding, FindingCode};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links, uplink_range};
 use netpipe_plan::router::names;
-use netpipe_spec::overlap;
+use netpipe_spec::subnets_overlap;
 use netpipe_sys::policy;
 use netpipe_sys::routing_rule::RoutingRule;
 use netpipe_tenants::lookup;
 use netpipe_tenants::nat::uplinks;
-use netpipe_tenants::served::Networks;
+use netpipe_tenants::served::ManagedNetworks;
 
-const NAME: &str = "uplinks";
+const CHECK_NAME: &str = "uplinks";
 
 /// A route to a wider range than this is unlikely to have a machine at a tenant's address.
-const LEAST_PREFIX: u8 = 16;
+const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
-pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
-    let served = &lookup::networks(ctx)?;
-    if !served.nat().has_uplinks() {
+pub fn check_routing_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
+    let served = &lookup::read_managed_networks(ctx)?;
+    if !served.nat_config().has_ipv4_tenant_uplinks() {
         return Ok(Vec::new());
     }
-    let (range, mut host) = (served.uplinks, ctx.host_netlink()?);
-    let rules =
-        policy::selectors(&mut host).or_failed(|| "cannot read the routing rules".into())?;
-    let own = Vec::from_iter(links::addresses(&mut host)?.iter().map(|it| it.ip.ip()));
-    let mut all = missed_rules(served, &rules, &own);
+    let (range, mut host) = (served.uplinks, ctx.open_host_netlink()?);
+    let rules = policy::list_non_exit_rules(&mut host)
+        .or_fail_with(|| "cannot read the routing rules".into())?;
+    let own = Vec::from_iter(
+        links::list_addresses(&mut host)?
+            .iter()
+            .map(|it| it.ip.ip()),
+    );
+    let mut all = find_ineffective_ip_rules(served, &rules, &own);
     let again = format!(
         "rm {} && netpipe check --repair",
-        uplink_range::file(ctx).display()
+        uplink_range::state_file_path(ctx).display()
     );
-    let mut routed = uplinks::routed(ctx)?;
-    routed.retain(|to| range.is_private() && to.prefix() >= LEAST_PREFIX);
+    let mut routed = uplinks::list_host_route_destinations(ctx)?;
+    routed.retain(|to| range.is_private() && to.prefix() >= MIN_CONFLICT_PREFIX_LEN);
     let hidden = served.tenants.iter().find_map(|(tenant, number)| {
-        let address = range.address(*number, false);
+        let address = range.tenant_address(*number, false);
         Some((
             tenant,
             address,
@@ -53,14 +57,16 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
                 "choose another range, which closes the tenants' connections to external networks: \
                  {again}"
             );
-            Code::RouteWrong.about(tenant, detail).fix(fix)
+            FindingCode::RouteWrong
+                .finding(tenant, detail)
+                .with_fix(fix)
         }
-        None if range.is_private() => Finding::ok(NAME, seen),
+        None if range.is_private() => Finding::ok(CHECK_NAME, seen),
         None => {
             let detail = format!("{seen}, which rules for private ranges miss");
             let fix =
                 format!("match only the links `npr*` in your rules for tenants, then: {again}");
-            Finding::info(NAME, detail).fix(fix)
+            Finding::info(CHECK_NAME, detail).with_fix(fix)
         }
     });
     Ok(all)
@@ -68,22 +74,32 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
 /// the host's `own` addresses is meant for the host.
-fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec<Finding> {
+fn find_ineffective_ip_rules(
+    served: &ManagedNetworks,
+    rules: &[RoutingRule],
+    own: &[IpAddr],
+) -> Vec<Finding> {
     let mut all = Vec::new();
-    for (name, spec) in served.networks.iter().filter(|(_, it)| it.has_way_out()) {
+    for (name, spec) in served
+        .networks
+        .iter()
+        .filter(|(_, it)| it.has_outbound_nat())
+    {
         let Some(&number) = spec.tenant.as_ref().and_then(|it| served.tenants.get(it)) else {
             continue;
         };
         for rule in rules {
             let is_meant = |from: &IpNetwork| {
-                spec.subnets.iter().any(|subnet| overlap(*subnet, *from))
+                spec.subnets
+                    .iter()
+                    .any(|subnet| subnets_overlap(*subnet, *from))
                     && !own.iter().any(|ip| from.contains(*ip))
             };
             let Some(from) = rule.from.filter(is_meant) else {
                 continue;
             };
-            let (uplink, ipv6) = (names::uplink(number), from.is_ipv6());
-            let seen = served.uplinks.address(number, ipv6);
+            let (uplink, ipv6) = (names::host_uplink_ifname(number), from.is_ipv6());
+            let seen = served.uplinks.tenant_address(number, ipv6);
             let applies = |other: &RoutingRule| {
                 (other.ipv6, other.table) == (ipv6, rule.table)
                     && (other.input.as_deref() == Some(uplink.as_str())
@@ -98,7 +114,7 @@ fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec
                     .table
                     .map_or("prohibit".into(), |it| format!("table {it}"));
                 let fix = format!("{ip} rule add iif {uplink} {action}");
-                all.push(Code::RouteWrong.about(name, detail).fix(fix));
+                all.push(FindingCode::RouteWrong.finding(name, detail).with_fix(fix));
             }
         }
     }

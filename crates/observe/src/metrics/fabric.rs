@@ -1,34 +1,38 @@
 //! `netpipe_fabric_…`: what `fabric status` shows.
 
-use crate::fabric::{self, Host};
+use crate::fabric::{self, FabricHostStatus};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_store::prometheus::{Kind, Labels, Text};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
 
 /// Writes nothing on a host that is in no fabric.
-pub(super) fn write(ctx: &Context, text: &mut Text) -> Result<()> {
-    let all = fabric::probed(ctx, false, |_| true)?;
+pub(super) fn append_metrics(ctx: &Context, text: &mut MetricsText) -> Result<()> {
+    let all = fabric::list_and_probe_hosts(ctx, false, |_| true)?;
     if all.is_empty() {
         return Ok(());
     }
-    let peer = |host: &Host| Labels::of(&[("peer", &host.name)]);
+    let peer = |host: &FabricHostStatus| MetricLabels::from_pairs(&[("peer", &host.name)]);
     let (name, help) = ("netpipe_fabric_host_info", "A host of the fabric.");
-    text.metric(Kind::Gauge, name, help);
+    text.write_header(MetricKind::Gauge, name, help);
     for host in &all {
-        let labels = peer(host).with("address", &host.address.to_string());
-        text.sample(name, &labels.with("role", host.role.word()), 1);
+        let labels = peer(host).with_label("address", &host.address.to_string());
+        text.write_sample(name, &labels.with_label("role", host.role.as_str()), 1);
     }
     let name = "netpipe_fabric_path_up";
     let help = "Whether a probe passes the tunnel to a host and back.";
-    text.metric(Kind::Gauge, name, help);
+    text.write_header(MetricKind::Gauge, name, help);
     for (host, it) in all.iter().filter_map(|host| Some((host, host.probe?))) {
         for (probe, passes) in [("small", it.small), ("full", it.full), ("tcp", it.tcp)] {
-            text.sample(name, &peer(host).with("probe", probe), u8::from(passes));
+            text.write_sample(
+                name,
+                &peer(host).with_label("probe", probe),
+                u8::from(passes),
+            );
         }
     }
     let all: Vec<_> = all.iter().map(|host| (peer(host), host)).collect();
-    let mut gauge = |name: &str, help: &str, value: fn(&Host) -> Option<f64>| {
-        text.each(Kind::Gauge, name, help, &all, |host| value(host));
+    let mut gauge = |name: &str, help: &str, value: fn(&FabricHostStatus) -> Option<f64>| {
+        text.write_metric_family(MetricKind::Gauge, name, help, &all, |host| value(host));
     };
     let help = "Whether a host's agent runs.";
     gauge("netpipe_fabric_agent_up", help, |it| {

@@ -3,26 +3,26 @@
 use std::collections::BTreeMap;
 
 use crate::finding::Finding;
-use netpipe_store::prometheus::{Kind, Labels, Text};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
 
-pub fn write_findings(all: &[Finding]) -> String {
-    let (mut text, mut counts) = (Text::default(), BTreeMap::<_, u32>::new());
+pub fn render_finding_metrics(all: &[Finding]) -> String {
+    let (mut text, mut counts) = (MetricsText::default(), BTreeMap::<_, u32>::new());
     let problems = all.iter().filter(|it| it.is_problem()).count();
     let help = "The problems that this host sees.";
-    text.gauge("netpipe_problems", help, problems);
-    for one in all.iter().filter(|it| it.is_wrong()) {
+    text.write_gauge("netpipe_problems", help, problems);
+    for one in all.iter().filter(|it| it.is_problem_or_warning()) {
         *counts.entry((one.id(), one.is_risk)).or_default() += 1;
     }
     let (name, help) = ("netpipe_findings", "The findings of netpipe status.");
-    text.metric(Kind::Gauge, name, help);
+    text.write_header(MetricKind::Gauge, name, help);
     for (((code, host, subject), is_risk), count) in counts {
-        let labels = Labels::of(&[
+        let labels = MetricLabels::from_pairs(&[
             ("code", serde_json::json!(code).as_str().unwrap_or_default()),
             ("severity", if is_risk { "warning" } else { "problem" }),
             ("host", &host.unwrap_or_default()),
             ("subject", &subject),
         ]);
-        text.sample(name, &labels, count);
+        text.write_sample(name, &labels, count);
     }
-    text.finish()
+    text.into_string()
 }

@@ -8,24 +8,28 @@ mod own;
 mod services;
 mod tenants;
 
-pub use findings::write_findings;
+pub use findings::render_finding_metrics;
 
 use std::sync::Arc;
 
-use crate::stats::Sampler;
+use crate::stats::StatsSampler;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_store::prometheus::Text;
-use netpipe_sys::procfile::Files;
+use netpipe_store::prometheus::MetricsText;
+use netpipe_sys::procfile::OpenFileCache;
 
 /// Renders the current metrics. An unreadable part is left out with a warning. `files` lets a
 /// repeated caller keep the kernel's files open between scrapes.
-pub fn write(ctx: &Context, files: &Arc<Files>, with_cadvisor: bool) -> Result<String> {
-    let stats = Sampler::without_rates(ctx, files)?.take()?;
-    let mut text = Text::default();
-    own::write(ctx, &stats, &mut text);
+pub fn render_all(
+    ctx: &Context,
+    files: &Arc<OpenFileCache>,
+    with_cadvisor: bool,
+) -> Result<String> {
+    let stats = StatsSampler::without_rates(ctx, files)?.sample()?;
+    let mut text = MetricsText::default();
+    own::append_metrics(ctx, &stats, &mut text);
     if with_cadvisor {
-        cadvisor::write(&stats, files, &mut text)?;
+        cadvisor::append_metrics(&stats, files, &mut text)?;
     }
-    Ok(text.finish())
+    Ok(text.into_string())
 }

@@ -3,47 +3,47 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::access;
-use crate::connections::Counts;
-use crate::list::Listed;
-use crate::served::Served;
-use crate::stats::{Interface, Stats, Traffic};
+use crate::connections::RouterConnCounts;
+use crate::list::ListedAttachment;
+use crate::served::ManagedNetworkList;
+use crate::stats::{InterfaceStats, StatsReport, TrafficStats};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::{Target, TenantName};
-use netpipe_store::prometheus::{Kind, Labels, Text};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
 use netpipe_sys::conntrack;
-use netpipe_tenants::lookup::{self, needs_router, open_router};
+use netpipe_tenants::lookup::{self, needs_router, open_router_netns};
 use netpipe_tenants::rate;
 
-struct Tenant<'a> {
+struct TenantMetrics<'a> {
     networks: usize,
     containers: usize,
     /// None if the host needs none.
     has_router: Option<bool>,
     /// The host's end of the way out.
-    uplink: Option<&'a Interface>,
-    counts: Option<Counts>,
+    uplink: Option<&'a InterfaceStats>,
+    counts: Option<RouterConnCounts>,
     max_connections: u32,
     /// The connections that the host has dropped for their rate.
     too_fast: u64,
 }
 
 /// Writes nothing on a host without tenants and ports.
-pub(super) fn write(
+pub(super) fn append_metrics(
     ctx: &Context,
-    stats: &Stats,
-    attachments: &[(Labels, &Listed)],
-    text: &mut Text,
+    stats: &StatsReport,
+    attachments: &[(MetricLabels, &ListedAttachment)],
+    text: &mut MetricsText,
 ) -> Result<()> {
-    ports(attachments, text);
-    let served = Served::read(ctx)?;
-    access::write(ctx, &served, attachments, text);
-    let all = read(ctx, &served, stats, attachments)?;
+    append_published_port_metrics(attachments, text);
+    let served = ManagedNetworkList::read(ctx)?;
+    access::append_metrics(ctx, &served, attachments, text);
+    let all = collect_tenant_metrics(ctx, &served, stats, attachments)?;
     if all.is_empty() {
         return Ok(());
     }
-    let mut gauge = |name: &str, help: &str, value: fn(&Tenant<'_>) -> usize| {
-        text.each(Kind::Gauge, name, help, &all, |one| Some(value(one)));
+    let mut gauge = |name: &str, help: &str, value: fn(&TenantMetrics<'_>) -> usize| {
+        text.write_metric_family(MetricKind::Gauge, name, help, &all, |one| Some(value(one)));
     };
     let help = "Networks of a tenant.";
     gauge("netpipe_tenant_networks", help, |one| one.networks);
@@ -51,18 +51,18 @@ pub(super) fn write(
     gauge("netpipe_tenant_containers", help, |one| one.containers);
     let help = "Whether a tenant's router is on this host.";
     let name = "netpipe_tenant_router_up";
-    text.each(Kind::Gauge, name, help, &all, |one| {
+    text.write_metric_family(MetricKind::Gauge, name, help, &all, |one| {
         one.has_router.map(u8::from)
     });
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
-    text.each(Kind::Counter, name, help, &all, |one| {
+    text.write_metric_family(MetricKind::Counter, name, help, &all, |one| {
         Some(one.counts.as_ref()?.dropped)
     });
-    connections(&all, text);
-    type Way = fn(&Interface) -> Traffic;
+    append_conntrack_metrics(&all, text);
+    type TrafficDirectionGetter = fn(&InterfaceStats) -> TrafficStats;
     // The host's end receives what the tenant sends.
-    let ways: [(_, _, Way); 2] = [
+    let ways: [(_, _, TrafficDirectionGetter); 2] = [
         ("received", "from", |end| end.sent),
         ("sent", "to", |end| end.received),
     ];
@@ -70,7 +70,7 @@ pub(super) fn write(
         for (unit, is_bytes) in [("bytes", true), ("packets", false)] {
             let name = format!("netpipe_tenant_{verb}_{unit}_total");
             let help = format!("The {unit} that a tenant {verb} {direction} external networks.");
-            text.each(Kind::Counter, &name, &help, &all, |one| {
+            text.write_metric_family(MetricKind::Counter, &name, &help, &all, |one| {
                 let all = traffic(one.uplink?);
                 Some(if is_bytes { all.bytes } else { all.packets })
             });
@@ -79,41 +79,44 @@ pub(super) fn write(
     Ok(())
 }
 
-fn connections(all: &[(Labels, Tenant<'_>)], text: &mut Text) {
+fn append_conntrack_metrics(all: &[(MetricLabels, TenantMetrics<'_>)], text: &mut MetricsText) {
     let name = "netpipe_tenant_tracked_connections";
     let help =
         "Connections that a tenant's router tracks, also closed ones and those within the tenant.";
-    text.each(Kind::Gauge, name, help, all, |one| {
+    text.write_metric_family(MetricKind::Gauge, name, help, all, |one| {
         Some(one.counts.as_ref()?.usage?.entries)
     });
     let name = "netpipe_tenant_max_connections";
     let help = "The limit on a tenant's open connections from this host to external networks.";
-    text.each(Kind::Gauge, name, help, all, |one| {
+    text.write_metric_family(MetricKind::Gauge, name, help, all, |one| {
         Some(one.max_connections)
     });
     let name = "netpipe_tenant_refused_connections_total";
     let help = "Attempts to connect that this limit has dropped.";
-    text.each(Kind::Counter, name, help, all, |one| {
+    text.write_metric_family(MetricKind::Counter, name, help, all, |one| {
         Some(one.counts.as_ref()?.refused + one.too_fast)
     });
-    if let Some(usage) = conntrack::usage() {
+    if let Some(usage) = conntrack::read_table_usage() {
         let help = "Connections that the host tracks.";
-        text.gauge("netpipe_conntrack_entries", help, usage.entries);
+        text.write_gauge("netpipe_conntrack_entries", help, usage.entries);
         let help =
             "The size of the host's conntrack table; when it is full, new connections are dropped.";
-        text.gauge("netpipe_conntrack_entries_limit", help, usage.size);
+        text.write_gauge("netpipe_conntrack_entries_limit", help, usage.size);
     }
 }
 
-fn read<'a>(
+fn collect_tenant_metrics<'a>(
     ctx: &Context,
-    served: &Served,
-    stats: &'a Stats,
-    attachments: &[(Labels, &Listed)],
-) -> Result<Vec<(Labels, Tenant<'a>)>> {
-    let (limits, too_fast) = (lookup::networks(ctx)?, rate::refused().unwrap_or_default());
+    served: &ManagedNetworkList,
+    stats: &'a StatsReport,
+    attachments: &[(MetricLabels, &ListedAttachment)],
+) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {
+    let (limits, too_fast) = (
+        lookup::read_managed_networks(ctx)?,
+        rate::read_drops_by_uplink().unwrap_or_default(),
+    );
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
-    for (_, Listed { record, .. }) in attachments {
+    for (_, ListedAttachment { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {
             targets
                 .entry(tenant)
@@ -122,38 +125,44 @@ fn read<'a>(
         }
     }
     let all = served.tenants().into_iter().map(|name| {
-        let router = open_router(ctx, name).ok().flatten();
+        let router = open_router_netns(ctx, name).ok().flatten();
         let is_due = router.is_some() || needs_router(ctx, name).unwrap_or(true);
         let has_router = is_due.then_some(router.is_some());
-        let uplink = served.uplink(name).and_then(|uplink| {
+        let uplink = served.tenant_uplink_name(name).and_then(|uplink| {
             let mut all = stats.host.as_ref()?.interfaces.iter();
             all.find(|one| one.ifname == uplink.as_str())
         });
-        let tenant = Tenant {
+        let tenant = TenantMetrics {
             too_fast: served
-                .uplink(name)
+                .tenant_uplink_name(name)
                 .and_then(|it| too_fast.get(it.as_str()).copied())
                 .unwrap_or(0),
-            networks: served.of(name).len(),
+            networks: served.networks_of_tenant(name).len(),
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,
             uplink,
-            counts: router.as_ref().and_then(Counts::of),
+            counts: router.as_ref().and_then(RouterConnCounts::read),
             max_connections: limits.max_connections(name),
         };
-        (Labels::of(&[("tenant", name.as_str())]), tenant)
+        (
+            MetricLabels::from_pairs(&[("tenant", name.as_str())]),
+            tenant,
+        )
     });
     Ok(all.collect())
 }
 
-fn ports(attachments: &[(Labels, &Listed)], text: &mut Text) {
+fn append_published_port_metrics(
+    attachments: &[(MetricLabels, &ListedAttachment)],
+    text: &mut MetricsText,
+) {
     let all = attachments.iter().flat_map(|(labels, one)| {
         one.record.publish.iter().map(move |port| {
             let address = port.address.map(|ip| ip.to_string());
-            let mut labels = labels.with("address", &address.unwrap_or_default());
+            let mut labels = labels.with_label("address", &address.unwrap_or_default());
             labels.add("host_port", &port.host.to_string());
             labels.add("port", &port.port.to_string());
-            labels.add("protocol", port.protocol.word());
+            labels.add("protocol", port.protocol.as_str());
             (labels, port.count)
         })
     });
@@ -161,6 +170,6 @@ fn ports(attachments: &[(Labels, &Listed)], text: &mut Text) {
     if !all.is_empty() {
         let help = "Ports of the host that lead to a container: 1, or the length of a range.";
         let name = "netpipe_published_ports";
-        text.each(Kind::Gauge, name, help, &all, |count| Some(*count));
+        text.write_metric_family(MetricKind::Gauge, name, help, &all, |count| Some(*count));
     }
 }

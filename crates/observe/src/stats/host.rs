@@ -8,17 +8,17 @@ use nix::sys::statvfs::statvfs;
 use procfs::{Current, CurrentSI, KernelStats, LoadAverage, Meminfo, Uptime};
 use serde::Serialize;
 
-use super::{Interface, Purpose, rounded};
+use super::{InterfaceStats, SamplingMode, round_to_one_decimal};
 use netpipe_attach::link::names;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_plan::router::names::of_mark;
-use netpipe_sys::counters::{self, Counters};
+use netpipe_plan::router::names::parse_router_owner_mark;
+use netpipe_sys::counters::{self, InterfaceCounters};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::mounts;
 
 #[derive(Debug, Serialize)]
-pub struct Host {
+pub struct HostStats {
     pub host: String,
     pub processors: usize,
     /// 100 is one whole processor.
@@ -26,13 +26,13 @@ pub struct Host {
     /// The load average over 1, 5 and 15 minutes.
     pub load: [f32; 3],
     pub uptime_seconds: u64,
-    pub memory: Memory,
-    pub disks: Vec<Disk>,
-    pub interfaces: Vec<Interface>,
+    pub memory: HostMemoryStats,
+    pub disks: Vec<FilesystemStats>,
+    pub interfaces: Vec<InterfaceStats>,
 }
 
 #[derive(Debug, Serialize)]
-pub struct Memory {
+pub struct HostMemoryStats {
     pub total_bytes: u64,
     /// Memory that programs can get without swapping.
     pub available_bytes: u64,
@@ -42,7 +42,7 @@ pub struct Memory {
 
 /// A file system on a device.
 #[derive(Debug, Serialize)]
-pub struct Disk {
+pub struct FilesystemStats {
     pub mount: String,
     pub device: String,
     pub kind: String,
@@ -59,15 +59,15 @@ pub struct Disk {
 
 /// A sample of the host's counters.
 #[derive(Debug)]
-pub(super) struct HostLook {
+pub(super) struct HostSample {
     /// Total and idle ticks of all processors.
     pub ticks: Option<(u64, u64)>,
     pub processors: usize,
-    pub counters: Vec<Counters>,
+    pub counters: Vec<InterfaceCounters>,
 }
 
-impl HostLook {
-    pub fn now(purpose: Purpose) -> Self {
+impl HostSample {
+    pub fn read(purpose: SamplingMode) -> Self {
         let told = KernelStats::current().ok();
         let ticks = told.as_ref().map(|told| {
             let all = &told.total;
@@ -80,8 +80,10 @@ impl HostLook {
             ticks,
             processors: told.map_or(1, |told| told.cpu_time.len()),
             counters: match purpose {
-                Purpose::Screen => Vec::new(),
-                _ => counters::of_process(Path::new("/proc/thread-self")).unwrap_or_default(),
+                SamplingMode::Screen => Vec::new(),
+                _ => {
+                    counters::read_proc_net_dev(Path::new("/proc/thread-self")).unwrap_or_default()
+                }
             },
         }
     }
@@ -94,68 +96,75 @@ impl HostLook {
         let passed = all.saturating_sub(all_before) as f64;
         let rested = idle.saturating_sub(idle_before) as f64;
         match passed > 0.0 {
-            true => rounded((passed - rested).max(0.0) / passed * 100.0 * self.processors as f64),
+            true => round_to_one_decimal(
+                (passed - rested).max(0.0) / passed * 100.0 * self.processors as f64,
+            ),
             false => 0.0,
         }
     }
 }
 
-impl Host {
+impl HostStats {
     pub(super) fn new(
         ctx: &Context,
-        before: &HostLook,
-        now: &HostLook,
+        before: &HostSample,
+        now: &HostSample,
         seconds: f64,
-        purpose: Purpose,
+        purpose: SamplingMode,
     ) -> Result<Self> {
         let cannot = || "cannot read /proc".to_owned();
-        let load = LoadAverage::current().or_failed(cannot)?;
-        let memory = Meminfo::current().or_failed(cannot)?;
-        let uptime = Uptime::current().or_failed(cannot)?;
+        let load = LoadAverage::current().or_fail_with(cannot)?;
+        let memory = Meminfo::current().or_fail_with(cannot)?;
+        let uptime = Uptime::current().or_fail_with(cannot)?;
         Ok(Self {
             host: ctx.host.clone(),
             processors: now.processors,
             cpu_percent: now.cpu_percent(before),
             load: [load.one, load.five, load.fifteen],
             uptime_seconds: uptime.uptime as u64,
-            memory: Memory {
+            memory: HostMemoryStats {
                 total_bytes: memory.mem_total,
                 available_bytes: memory.mem_available.unwrap_or(memory.mem_free),
                 swap_total_bytes: memory.swap_total,
                 swap_free_bytes: memory.swap_free,
             },
             disks: match purpose {
-                Purpose::Screen => Vec::new(),
-                _ => disks(purpose == Purpose::Metrics),
+                SamplingMode::Screen => Vec::new(),
+                _ => read_filesystem_stats(purpose == SamplingMode::Metrics),
             },
             interfaces: match purpose {
-                Purpose::Stats => interfaces(ctx, now, before, seconds)?,
-                _ => counted(now),
+                SamplingMode::Stats => read_interface_stats(ctx, now, before, seconds)?,
+                _ => interfaces_without_rates(now),
             },
         })
     }
 }
 
 /// Interfaces with counters only, which needs no link dump.
-fn counted(now: &HostLook) -> Vec<Interface> {
-    let own = now.counters.iter().filter(|one| !names::is_end(&one.name));
-    own.map(|now| Interface::new(now, None, 0.0)).collect()
+fn interfaces_without_rates(now: &HostSample) -> Vec<InterfaceStats> {
+    let own = now
+        .counters
+        .iter()
+        .filter(|one| !names::is_generated_host_ifname(&one.name));
+    own.map(|now| InterfaceStats::new(now, None, 0.0)).collect()
 }
 
 /// Disk file systems that have an anonymous device number (major 0).
-const WITHOUT_NUMBER: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
+const ANONYMOUS_DEVICE_FS_TYPES: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 
 /// Lists local file systems only: a network file system may hang, and `statvfs` triggers an
 /// automount.
-fn disks(with_tmpfs: bool) -> Vec<Disk> {
+fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let mounted = mounts::list().unwrap_or_default();
     // A later mount at the same path hides the earlier one.
     let places = mounted.iter().map(|mount| (&mount.point, mount.id));
     let seen: HashMap<_, _> = places.collect();
-    let is_seen = |mount: &mounts::Mount| seen.get(&mount.point) == Some(&mount.id);
-    let is_real = |mount: &mounts::Mount| {
+    let is_seen = |mount: &mounts::MountInfo| seen.get(&mount.point) == Some(&mount.id);
+    let is_real = |mount: &mounts::MountInfo| {
         let kind = mount.kind.as_str();
-        mount.device.0 != 0 || WITHOUT_NUMBER.contains(&kind) || with_tmpfs && kind == "tmpfs"
+        mount.device.0 != 0
+            || ANONYMOUS_DEVICE_FS_TYPES.contains(&kind)
+            || with_tmpfs && kind == "tmpfs"
     };
     let real = mounted.iter().filter(|mount| is_real(mount));
     let mut known = Vec::new();
@@ -166,7 +175,7 @@ fn disks(with_tmpfs: bool) -> Vec<Disk> {
         }
         known.push(mount.device);
         if let Ok(told) = statvfs(&mount.point) {
-            all.push(Disk {
+            all.push(FilesystemStats {
                 mount: mount.point.display().to_string(),
                 device: mount.source.clone(),
                 kind: mount.kind.clone(),
@@ -175,7 +184,7 @@ fn disks(with_tmpfs: bool) -> Vec<Disk> {
                 available_bytes: told.blocks_available() * told.fragment_size(),
                 inodes: told.files(),
                 free_inodes: told.files_free(),
-                number: number_of(mount),
+                number: mount_device_number(mount),
             });
         }
     }
@@ -183,7 +192,7 @@ fn disks(with_tmpfs: bool) -> Vec<Disk> {
 }
 
 /// The device number of the disk below a file system; btrfs reports an anonymous one.
-fn number_of(mount: &mounts::Mount) -> (i32, i32) {
+fn mount_device_number(mount: &mounts::MountInfo) -> (i32, i32) {
     let is_named = mount.device.0 == 0 && mount.source.starts_with("/dev/");
     match is_named.then(|| stat(mount.source.as_str())) {
         Some(Ok(disk)) => (major(disk.st_rdev) as i32, minor(disk.st_rdev) as i32),
@@ -192,41 +201,48 @@ fn number_of(mount: &mounts::Mount) -> (i32, i32) {
 }
 
 /// The host's links, without those that netpipe or Docker named as a container's host end.
-fn described(ctx: &Context, now: &HostLook) -> Result<Vec<Link>> {
+fn list_non_container_links(ctx: &Context, now: &HostSample) -> Result<Vec<Link>> {
     let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
-    let is_end =
-        |name: &str| names::is_end(name) || name.strip_prefix("veth").is_some_and(is_random);
-    let mut host = ctx.host_netlink()?;
+    let is_end = |name: &str| {
+        names::is_generated_host_ifname(name) || name.strip_prefix("veth").is_some_and(is_random)
+    };
+    let mut host = ctx.open_host_netlink()?;
     let own = now.counters.iter().filter(|one| !is_end(&one.name));
     let all = own.filter_map(|one| link::find(&mut host, &one.name).transpose());
     all.collect::<Result<_, _>>()
-        .or_failed(|| "cannot look up the host's links".into())
+        .or_fail_with(|| "cannot look up the host's links".into())
 }
 
 /// The host's own interfaces, and those to routers. Traffic of host ends is reported with their containers.
-fn interfaces(
+fn read_interface_stats(
     ctx: &Context,
-    now: &HostLook,
-    before: &HostLook,
+    now: &HostSample,
+    before: &HostSample,
     seconds: f64,
-) -> Result<Vec<Interface>> {
-    let links = described(ctx, now)?;
-    let tenant = |link: &Link| Some(of_mark(link.alias.as_deref()?)?.1.to_string());
+) -> Result<Vec<InterfaceStats>> {
+    let links = list_non_container_links(ctx, now)?;
+    let tenant = |link: &Link| {
+        Some(
+            parse_router_owner_mark(link.alias.as_deref()?)?
+                .1
+                .to_string(),
+        )
+    };
     let is_end = |link: &Link| link.peer_elsewhere && link.kind.as_deref() == Some("veth");
     let own = links
         .iter()
         .filter(|link| !is_end(link) || tenant(link).is_some());
     let all = own.filter_map(|link| {
-        let is_own = |counters: &&Counters| counters.name == link.name;
+        let is_own = |counters: &&InterfaceCounters| counters.name == link.name;
         let now = now.counters.iter().find(is_own)?;
         let master = link
             .master
             .and_then(|index| links.iter().find(|one| one.index == index));
-        Some(Interface {
+        Some(InterfaceStats {
             link: master.map(|master| master.name.clone()),
             vlan: link.vlan.map(|(id, _)| id.to_string()),
             tenant: tenant(link),
-            ..Interface::new(now, before.counters.iter().find(is_own), seconds)
+            ..InterfaceStats::new(now, before.counters.iter().find(is_own), seconds)
         })
     });
     Ok(all.collect())

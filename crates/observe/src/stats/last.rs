@@ -8,49 +8,49 @@ use std::time::{Duration, Instant};
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use super::host::HostLook;
-use super::spots::{Look, Used};
+use super::host::HostSample;
+use super::spots::{ContainerSample, CounterSnapshot};
 use crate::saved;
 use netpipe_context::Context;
-use netpipe_sys::counters::{Counters, Flow};
-use netpipe_sys::usage::{Disk, Usage};
+use netpipe_sys::counters::{InterfaceCounters, TrafficCounters};
+use netpipe_sys::usage::{CgroupUsage, DiskIoBytes};
 
-const NAME: &str = "stats.last";
+const LAST_SAMPLE_FILE: &str = "stats.last";
 
 /// The maximum age of a sample that is used for current rates.
-const FRESH: Duration = Duration::from_secs(10);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(10);
 
 /// Bytes and packets that an interface received, and sent.
-type Interface = (String, [u64; 4]);
+type SavedInterfaceCounters = (String, [u64; 4]);
 
 #[derive(Serialize, Deserialize)]
-struct Saved {
+struct SavedSample {
     boot: String,
     /// Since the host started.
     at: Duration,
     ticks: Option<(u64, u64)>,
-    host: Vec<Interface>,
+    host: Vec<SavedInterfaceCounters>,
     /// By `Spot::key`.
-    used: HashMap<String, SavedUse>,
+    used: HashMap<String, SavedContainerUsage>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct SavedUse {
+struct SavedContainerUsage {
     /// The processor time, and the bytes read and written.
     usage: Option<(Duration, u64, u64)>,
-    interfaces: Vec<Interface>,
+    interfaces: Vec<SavedInterfaceCounters>,
 }
 
-fn path(ctx: &Context) -> PathBuf {
-    ctx.state_dir.join(NAME)
+fn sample_file_path(ctx: &Context) -> PathBuf {
+    ctx.state_dir.join(LAST_SAMPLE_FILE)
 }
 
-fn since_boot() -> Option<Duration> {
+fn time_since_boot() -> Option<Duration> {
     clock_gettime(ClockId::CLOCK_MONOTONIC).ok().map(Into::into)
 }
 
-fn saved(all: &[Counters]) -> Vec<Interface> {
-    let numbers = |one: &Counters| {
+fn counters_to_saved(all: &[InterfaceCounters]) -> Vec<SavedInterfaceCounters> {
+    let numbers = |one: &InterfaceCounters| {
         let (received, sent) = (one.received, one.sent);
         [received.bytes, received.packets, sent.bytes, sent.packets]
     };
@@ -58,68 +58,70 @@ fn saved(all: &[Counters]) -> Vec<Interface> {
     all.collect()
 }
 
-fn read_back(all: Vec<Interface>) -> Vec<Counters> {
-    let flow = |bytes, packets| Flow {
+fn saved_to_counters(all: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters> {
+    let flow = |bytes, packets| TrafficCounters {
         bytes,
         packets,
-        ..Flow::default()
+        ..TrafficCounters::default()
     };
-    let all = all.into_iter().map(|(name, [a, b, c, d])| Counters {
-        name,
-        received: flow(a, b),
-        sent: flow(c, d),
-    });
+    let all = all
+        .into_iter()
+        .map(|(name, [a, b, c, d])| InterfaceCounters {
+            name,
+            received: flow(a, b),
+            sent: flow(c, d),
+        });
     all.collect()
 }
 
 /// The saved sample, if it is recent.
-pub(super) fn read(ctx: &Context) -> Option<Look> {
-    let saved: Saved = saved::read(&path(ctx))?;
-    let ago = since_boot()?.checked_sub(saved.at)?;
-    if saved.boot != ctx.boot_id().ok()? || ago > FRESH {
+pub(super) fn read(ctx: &Context) -> Option<CounterSnapshot> {
+    let saved: SavedSample = saved::read(&sample_file_path(ctx))?;
+    let ago = time_since_boot()?.checked_sub(saved.at)?;
+    if saved.boot != ctx.boot_id().ok()? || ago > MAX_SAMPLE_AGE {
         return None;
     }
     let all = saved.used.into_iter().map(|(key, saved)| {
-        let usage = saved.usage.map(|(cpu, read, written)| Usage {
+        let usage = saved.usage.map(|(cpu, read, written)| CgroupUsage {
             cpu,
-            disk: Disk { read, written },
-            ..Usage::default()
+            disk: DiskIoBytes { read, written },
+            ..CgroupUsage::default()
         });
-        let used = Used {
+        let used = ContainerSample {
             usage,
-            counters: read_back(saved.interfaces),
+            counters: saved_to_counters(saved.interfaces),
             is_close: true,
         };
         (key, used)
     });
-    Some(Look {
+    Some(CounterSnapshot {
         at: Instant::now().checked_sub(ago)?,
-        host: HostLook {
+        host: HostSample {
             ticks: saved.ticks,
             processors: 1,
-            counters: read_back(saved.host),
+            counters: saved_to_counters(saved.host),
         },
         all: all.collect(),
     })
 }
 
 /// Saves a sample for the next command, which takes two of its own if this fails.
-pub(super) fn write(ctx: &Context, look: &Look) {
+pub(super) fn write(ctx: &Context, look: &CounterSnapshot) {
     let used = look.all.iter().map(|(key, used)| {
         let usage = used.usage.as_ref();
         let usage = usage.map(|usage| (usage.cpu, usage.disk.read, usage.disk.written));
-        let interfaces = saved(&used.counters);
-        (key.clone(), SavedUse { usage, interfaces })
+        let interfaces = counters_to_saved(&used.counters);
+        (key.clone(), SavedContainerUsage { usage, interfaces })
     });
-    let (Some(now), Ok(boot)) = (since_boot(), ctx.boot_id()) else {
+    let (Some(now), Ok(boot)) = (time_since_boot(), ctx.boot_id()) else {
         return;
     };
-    let saved = Saved {
+    let saved = SavedSample {
         boot: boot.to_owned(),
         at: now.saturating_sub(look.at.elapsed()),
         ticks: look.host.ticks,
-        host: saved(&look.host.counters),
+        host: counters_to_saved(&look.host.counters),
         used: used.collect(),
     };
-    saved::write(&path(ctx), &saved);
+    saved::write(&sample_file_path(ctx), &saved);
 }

@@ -2,38 +2,46 @@
 
 use std::net::IpAddr;
 
-use super::end::{End, Leaving};
-use super::wiring::{Port, Segment};
-use super::{Stop, Walk};
+use super::end::{EgressRoute, TraceEndpoint};
+use super::wiring::{TracedBridgePort, TracedSegment};
+use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_spec::BridgeFlag;
-use netpipe_sys::firewall::{self, Flow, Service};
-use netpipe_sys::link::{DISABLED, FORWARDING, Link};
+use netpipe_sys::firewall::{self, FlowProtocol, SimulatedFlow};
+use netpipe_sys::link::{BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
 
-pub(super) fn to_host(link: &Link, source: IpAddr, destination: IpAddr) -> Flow {
+pub(super) fn build_ping_flow_to_host(
+    link: &Link,
+    source: IpAddr,
+    destination: IpAddr,
+) -> SimulatedFlow {
     let what = format!("traffic from `{}` to this host", link.name);
-    Flow::to_host(what, &link.name, source, destination, Service::Ping)
+    SimulatedFlow::new_to_host(what, &link.name, source, destination, FlowProtocol::Ping)
 }
 
-fn port_state(state: u8) -> &'static str {
+fn stp_state_name(state: u8) -> &'static str {
     match state {
-        DISABLED => "disabled",
+        BR_STATE_DISABLED => "disabled",
         1 => "listening",
         2 => "learning",
-        FORWARDING => "forwarding",
+        BR_STATE_FORWARDING => "forwarding",
         _ => "blocking",
     }
 }
 
-impl Walk<'_> {
+impl PathWalker<'_> {
     /// Follows the path from the container's interface over its bridge to the owner of the next
     /// hop.
-    pub(super) fn bridged(&mut self, leaving: &Leaving, next: IpAddr) -> Result<Option<Stop>> {
-        let near = match self.onto_bridge(leaving) {
+    pub(super) fn walk_across_bridge(
+        &mut self,
+        leaving: &EgressRoute,
+        next: IpAddr,
+    ) -> Result<Option<Blockage>> {
+        let near = match self.walk_into_bridge(leaving) {
             Ok(Some(near)) => near,
             Err(stop) => return Ok(Some(stop)),
             Ok(None) => {
-                self.on_nic(&leaving.link, next);
+                self.add_parent_nic_hop(&leaving.link, next);
                 return Ok(None);
             }
         };
@@ -42,112 +50,139 @@ impl Walk<'_> {
             return Ok(None);
         }
         let stop = match self.to {
-            None => self.beyond(&near)?,
-            Some(to) => self.last_part(&leaving.link, &near, to),
+            None => self.walk_through_tunnels(&near)?,
+            Some(to) => self.check_destination_bridge_port(&leaving.link, &near, to),
         };
         if stop.is_some() {
             return Ok(stop);
         }
         let source = leaving.source.unwrap_or(next);
         if self.to.is_some_and(|to| to.is_host) {
-            return self.filter(to_host(bridge, source, next));
+            return self.check_host_firewall(build_ping_flow_to_host(bridge, source, next));
         }
         // Open vSwitch shows netfilter nothing that stays in a bridge.
         if near.is_ovs {
             return Ok(None);
         }
-        match lacks_rule(self, bridge)? {
-            None => self.filter(Flow::bridged(&bridge.name, source, next)),
+        match check_bridge_forward_rule(self, bridge)? {
+            None => {
+                self.check_host_firewall(SimulatedFlow::new_bridged(&bridge.name, source, next))
+            }
             stop => Ok(stop),
         }
     }
 
     /// Follows the path from the container's interface into its bridge, if it has one.
-    pub(super) fn onto_bridge(
+    pub(super) fn walk_into_bridge(
         &mut self,
-        leaving: &Leaving,
-    ) -> std::result::Result<Option<Port>, Stop> {
-        let Some(near) = self.wiring.port(&leaving.link).transpose()? else {
+        leaving: &EgressRoute,
+    ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
+        let Some(near) = self.wiring.find_bridge_port(&leaving.link).transpose()? else {
             return Ok(None);
         };
-        self.port_stop(&near).map_or(Ok(()), Err)?;
+        self.check_port_forwards(&near).map_or(Ok(()), Err)?;
         let told = near
             .segment
             .vlans
             .as_ref()
             .map(|vlans| format!(", VLAN {vlans}"));
         let port = format!("port {}{}", near.end.name, told.unwrap_or_default());
-        self.passes(&self.ctx.host, &near.bridge.name, port);
+        self.add_hop(&self.ctx.host, &near.bridge.name, port);
         Ok(Some(near))
     }
 
     /// A macvlan or similar link has no host end: its next hop is the parent NIC.
-    fn on_nic(&mut self, inner: &Link, next: IpAddr) {
+    fn add_parent_nic_hop(&mut self, inner: &Link, next: IpAddr) {
         let wiring = self.wiring;
-        let Some(parent) = wiring.parent(inner) else {
+        let Some(parent) = wiring.find_parent_nic(inner) else {
             return;
         };
         let kind = inner.kind.as_deref().unwrap_or_default();
-        self.passes(&self.ctx.host, &parent.name, format!("{kind} on it"));
-        if wiring.host.link_with(next) == Some(parent) {
-            self.if_unanswered = Some(self.without_shim(self.from, inner, parent));
+        self.add_hop(&self.ctx.host, &parent.name, format!("{kind} on it"));
+        if wiring.host.link_by_address(next) == Some(parent) {
+            self.if_unanswered = Some(self.missing_host_shim_blockage(self.from, inner, parent));
         }
     }
 
-    pub(super) fn without_shim(&self, end: &End, inner: &Link, parent: &Link) -> Stop {
+    pub(super) fn missing_host_shim_blockage(
+        &self,
+        end: &TraceEndpoint,
+        inner: &Link,
+        parent: &Link,
+    ) -> Blockage {
         let (name, kind) = (&end.name, inner.kind.as_deref().unwrap_or_default());
         let why = format!(
             "`{name}` has a {kind} on `{}`, and the kernel passes nothing between that and the host",
             parent.name
         );
         let hint = format!("repeat the `attach` command of `{name}` with --host-shim --exact");
-        Stop::new(&self.ctx.host, why, hint)
+        Blockage::new(&self.ctx.host, why, hint)
     }
 
-    pub(super) fn port_stop(&self, port: &Port) -> Option<Stop> {
+    pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
         let (own, end, bridge) = (&self.ctx.host, &port.end, &port.bridge);
         // Open vSwitch forwards whatever the state of its own interface is.
         let mut needed = [end].into_iter().chain((!port.is_ovs).then_some(bridge));
         if let Some(link) = needed.find(|link| !link.up) {
             let hint = format!("ip link set {} up", link.name);
-            return Some(Stop::new(own, format!("`{}` is down", link.name), hint));
+            return Some(Blockage::new(own, format!("`{}` is down", link.name), hint));
         }
-        let state = end.port_state.filter(|state| *state != FORWARDING)?;
+        let state = end
+            .port_state
+            .filter(|state| *state != BR_STATE_FORWARDING)?;
         let why = format!(
             "port `{}` of `{}` is {}, not forwarding",
             end.name,
             bridge.name,
-            port_state(state)
+            stp_state_name(state)
         );
         let hint = match bridge.stp {
             true => "wait for the spanning tree: up to 30 seconds".to_owned(),
-            false => format!("bridge link set dev {} state {FORWARDING}", end.name),
+            false => format!(
+                "bridge link set dev {} state {BR_STATE_FORWARDING}",
+                end.name
+            ),
         };
-        Some(Stop::new(own, why, hint))
+        Some(Blockage::new(own, why, hint))
     }
 
-    fn last_part(&self, own: &Link, near: &Port, to: &End) -> Option<Stop> {
-        let inner = match to.interface(self.address) {
+    fn check_destination_bridge_port(
+        &self,
+        own: &Link,
+        near: &TracedBridgePort,
+        to: &TraceEndpoint,
+    ) -> Option<Blockage> {
+        let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
         };
-        let far = match self.wiring.port(inner).filter(|_| !to.is_host)? {
+        let far = match self
+            .wiring
+            .find_bridge_port(inner)
+            .filter(|_| !to.is_host)?
+        {
             Ok(far) => far,
             Err(stop) => return Some(stop),
         };
-        self.apart(&near.segment, to, inner, &far.segment)
-            .or_else(|| self.port_stop(&far))
-            .or_else(|| self.same_mac(to, inner, own))
-            .or_else(|| self.isolated(&near.end, &far.end))
+        self.check_same_segment(&near.segment, to, inner, &far.segment)
+            .or_else(|| self.check_port_forwards(&far))
+            .or_else(|| self.check_duplicate_mac(to, inner, own))
+            .or_else(|| self.check_port_isolation(&near.end, &far.end))
     }
 
     /// Detects ends on different bridges or in different VLANs, which may well be meant.
-    fn apart(&self, ours: &Segment, to: &End, inner: &Link, theirs: &Segment) -> Option<Stop> {
-        if ours.reaches(theirs) {
+    fn check_same_segment(
+        &self,
+        ours: &TracedSegment,
+        to: &TraceEndpoint,
+        inner: &Link,
+        theirs: &TracedSegment,
+    ) -> Option<Blockage> {
+        if ours.can_reach(theirs) {
             return None;
         }
         let (from, name, link) = (&self.from.name, &to.name, &ours.link);
-        let vlans = |one: &Segment| {
+        let vlans = |one: &TracedSegment| {
             one.vlans
                 .as_ref()
                 .map_or("none".into(), ToString::to_string)
@@ -160,7 +195,9 @@ impl Walk<'_> {
             ),
             false => format!("`{from}` is on `{link}` and `{name}` on `{}`", theirs.link),
         };
-        let held = to.addresses().filter(|held| held.link == inner.index);
+        let held = to
+            .global_addresses()
+            .filter(|held| held.link == inner.index);
         let held: Vec<_> = held.map(|held| held.ip.to_string()).collect();
         let vlan = ours.pvid().map(|id| format!(" --vlan {id}"));
         let hint = format!(
@@ -169,11 +206,16 @@ impl Walk<'_> {
             vlan.unwrap_or_default(),
             inner.name
         );
-        Some(Stop::new(&self.ctx.host, why, hint))
+        Some(Blockage::new(&self.ctx.host, why, hint))
     }
 
     /// Detects a duplicate MAC: a bridge forwards to the port where it last saw the address.
-    fn same_mac(&self, to: &End, inner: &Link, own: &Link) -> Option<Stop> {
+    fn check_duplicate_mac(
+        &self,
+        to: &TraceEndpoint,
+        inner: &Link,
+        own: &Link,
+    ) -> Option<Blockage> {
         let is_same = inner.mac.is_some() && inner.mac == own.mac;
         is_same.then(|| {
             let why = format!("`{}` and `{}` have the same MAC", self.from.name, to.name);
@@ -181,11 +223,11 @@ impl Walk<'_> {
                 "repeat the `attach` command of `{}` with another --mac and --exact",
                 to.name
             );
-            Stop::new(&self.ctx.host, why, hint)
+            Blockage::new(&self.ctx.host, why, hint)
         })
     }
 
-    fn isolated(&self, near: &Link, far: &Link) -> Option<Stop> {
+    fn check_port_isolation(&self, near: &Link, far: &Link) -> Option<Blockage> {
         let is_isolated = |port: &Link| port.flags.contains(&BridgeFlag::Isolated);
         (is_isolated(near) && is_isolated(far)).then(|| {
             let why = format!(
@@ -193,19 +235,19 @@ impl Walk<'_> {
                 near.name, far.name
             );
             let hint = format!("bridge link set dev {} isolated off", far.name);
-            Stop::new(&self.ctx.host, why, hint).apart()
+            Blockage::new(&self.ctx.host, why, hint).without_drift_repair_hint()
         })
     }
 }
 
 /// Docker enables br_netfilter, which passes bridged frames to FORWARD, and sets its policy to
 /// drop.
-fn lacks_rule(walk: &Walk<'_>, bridge: &Link) -> Result<Option<Stop>> {
-    let missing = firewall::needed(&bridge.name, bridge.nf_call)?;
+fn check_bridge_forward_rule(walk: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
+    let missing = firewall::missing_bridge_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walk.address.is_ipv4();
     let mut missing = missing
         .iter()
-        .filter(|rule| (rule.family == firewall::Family::V4) == is_v4);
+        .filter(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
     Ok(missing.next().map(|_| {
         let why = format!(
             "br_netfilter shows frames on `{}` to the FORWARD chain, whose policy drops them",
@@ -214,9 +256,9 @@ fn lacks_rule(walk: &Walk<'_>, bridge: &Link) -> Result<Option<Stop>> {
         let program = if is_v4 { "iptables" } else { "ip6tables" };
         let name = &bridge.name;
         let hint = format!("{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless --no-firewall is given");
-        Stop {
+        Blockage {
             is_certain: true,
-            ..Stop::new(&walk.ctx.host, why, hint)
+            ..Blockage::new(&walk.ctx.host, why, hint)
         }
     }))
 }

@@ -2,22 +2,22 @@
 
 use std::net::IpAddr;
 
-use super::Stop;
+use super::Blockage;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_spec::Target;
-use netpipe_sys::addr::Address;
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::lookup::open_router;
+use netpipe_tenants::lookup::open_router_netns;
 
-pub(super) struct End {
+pub(super) struct TraceEndpoint {
     pub name: String,
     pub netns: Netns,
-    pub inside: Inside,
+    pub inside: NetnsSnapshot,
     pub is_host: bool,
     pub container_pid: Option<u32>,
     /// The words before a command that is to run in it.
@@ -25,42 +25,42 @@ pub(super) struct End {
 }
 
 /// The outgoing interface, source address and gateway.
-pub(super) struct Leaving {
+pub(super) struct EgressRoute {
     pub link: Link,
     pub source: Option<IpAddr>,
     pub gateway: Option<IpAddr>,
 }
 
-impl End {
-    pub fn host(ctx: &Context) -> Result<Self> {
-        Self::of(ctx.host.clone(), Netns::here()?, true)
+impl TraceEndpoint {
+    pub fn open_host(ctx: &Context) -> Result<Self> {
+        Self::from_netns(ctx.host.clone(), Netns::current()?, true)
     }
 
-    pub fn of_target(ctx: &Context, target: &Target) -> Result<Self> {
-        let place = ctx.place(target, None)?;
-        let is_host = place.netns.is_here()?;
+    pub fn open_target(ctx: &Context, target: &Target) -> Result<Self> {
+        let place = ctx.resolve_target(target, None)?;
+        let is_host = place.netns.is_current()?;
         Ok(Self {
             container_pid: place.container.as_ref().and(place.pid()),
-            ..Self::of(target.to_string(), place.netns, is_host)?
+            ..Self::from_netns(target.to_string(), place.netns, is_host)?
         })
     }
 
     /// The router of an attachment's tenant, if it is there.
-    pub fn router(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+    pub fn open_tenant_router(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         let (Some(tenant), Some(store)) = (&record.tenant, record.store) else {
             return Ok(None);
         };
-        let Some(netns) = open_router(ctx, tenant)? else {
+        let Some(netns) = open_router_netns(ctx, tenant)? else {
             return Ok(None);
         };
         Ok(Some(Self {
-            enter: format!("ip netns exec {}", names::netns(tenant, store)),
-            ..Self::of(format!("router of {tenant}"), netns, false)?
+            enter: format!("ip netns exec {}", names::router_netns_name(tenant, store)),
+            ..Self::from_netns(format!("router of {tenant}"), netns, false)?
         }))
     }
 
-    fn of(name: String, netns: Netns, is_host: bool) -> Result<Self> {
-        let (inside, _) = Inside::read(&netns, |_| Vec::new())?;
+    fn from_netns(name: String, netns: Netns, is_host: bool) -> Result<Self> {
+        let (inside, _) = NetnsSnapshot::read(&netns, |_| Vec::new())?;
         Ok(Self {
             enter: format!("netpipe exec {name} --"),
             name,
@@ -72,7 +72,7 @@ impl End {
     }
 
     /// The command line that runs `command` in this namespace.
-    pub fn within(&self, command: &str) -> String {
+    pub fn format_command_in_netns(&self, command: &str) -> String {
         match self.is_host {
             true => command.to_owned(),
             false => format!("{} {command}", self.enter),
@@ -80,31 +80,31 @@ impl End {
     }
 
     /// Its addresses, without loopback and link-scope ones.
-    pub fn addresses(&self) -> impl Iterator<Item = &Address> {
-        let is_loopback = |index| self.link_at(index).is_some_and(Link::is_loopback);
+    pub fn global_addresses(&self) -> impl Iterator<Item = &InterfaceAddress> {
+        let is_loopback = |index| self.link_by_index(index).is_some_and(Link::is_loopback);
         let all = self.inside.addresses.iter();
         all.filter(move |held| !held.link_scope && !is_loopback(held.link))
     }
 
-    /// The one of [`Self::addresses`] that is `ip`.
-    pub fn address(&self, ip: IpAddr) -> Option<&Address> {
-        self.addresses().find(|held| held.ip.ip() == ip)
+    /// The one of [`Self::global_addresses`] that is `ip`.
+    pub fn find_address(&self, ip: IpAddr) -> Option<&InterfaceAddress> {
+        self.global_addresses().find(|held| held.ip.ip() == ip)
     }
 
-    pub fn link_at(&self, index: u32) -> Option<&Link> {
+    pub fn link_by_index(&self, index: u32) -> Option<&Link> {
         self.inside.links.iter().find(|link| link.index == index)
     }
 
-    pub fn link_with(&self, ip: IpAddr) -> Option<&Link> {
+    pub fn link_by_address(&self, ip: IpAddr) -> Option<&Link> {
         let mut all = self.inside.addresses.iter();
-        self.link_at(all.find(|held| held.ip.ip() == ip)?.link)
+        self.link_by_index(all.find(|held| held.ip.ip() == ip)?.link)
     }
 
-    pub fn link_named(&self, name: &str) -> Option<&Link> {
+    pub fn link_by_name(&self, name: &str) -> Option<&Link> {
         self.inside.links.iter().find(|link| link.name == name)
     }
 
-    pub fn own_links(&self) -> impl Iterator<Item = &Link> {
+    pub fn non_builtin_links(&self) -> impl Iterator<Item = &Link> {
         // Skip the fallback devices that the kernel creates in each namespace.
         let is_real = |link: &&Link| {
             !link.is_loopback() && (link.up || link.peer.is_some() || link.kind.is_none())
@@ -112,39 +112,39 @@ impl End {
         self.inside.links.iter().filter(is_real)
     }
 
-    pub fn down(&self, link: &Link) -> Stop {
+    pub fn link_down_blockage(&self, link: &Link) -> Blockage {
         let hint = match self.is_host {
             true => format!("ip link set {} up", link.name),
             false => format!("netpipe check {} --repair", self.name),
         };
-        Stop::new(&self.name, format!("`{}` is down", link.name), hint)
+        Blockage::new(&self.name, format!("`{}` is down", link.name), hint)
     }
 
     /// The interface that has the address; a stop if the address is gone, or the interface cannot send or receive.
-    pub fn interface(&self, ip: IpAddr) -> Result<&Link, Stop> {
-        let link = self.link_with(ip).ok_or_else(|| {
+    pub fn require_usable_link(&self, ip: IpAddr) -> Result<&Link, Blockage> {
+        let link = self.link_by_address(ip).ok_or_else(|| {
             let why = format!("it does not have the address {ip}");
             let hint = format!("netpipe check {} --repair", self.name);
-            Stop::new(&self.name, why, hint)
+            Blockage::new(&self.name, why, hint)
         })?;
-        self.link_stop(link).map_or(Ok(link), Err)
+        self.check_link_usable(link).map_or(Ok(link), Err)
     }
 
     /// The reason why an interface cannot send or receive, if any.
-    pub fn link_stop(&self, link: &Link) -> Option<Stop> {
+    pub fn check_link_usable(&self, link: &Link) -> Option<Blockage> {
         if !link.up {
-            return Some(self.down(link));
+            return Some(self.link_down_blockage(link));
         }
         if !link.carrier {
             let why = format!("`{}` has no carrier: its other end is down", link.name);
             let hint = format!("netpipe check {} --repair", self.name);
-            return Some(Stop::new(&self.name, why, hint));
+            return Some(Blockage::new(&self.name, why, hint));
         }
-        let mut held = self.inside.addresses_of(link.index);
+        let mut held = self.inside.addresses_on_link(link.index);
         held.any(|held| held.duplicate).then(|| {
             let why = format!("the address of `{}` is another machine's too", link.name);
             let hint = format!("give {} another address", self.name);
-            Stop::new(&self.name, why, hint)
+            Blockage::new(&self.name, why, hint)
         })
     }
 }

@@ -3,89 +3,112 @@
 
 use std::net::IpAddr;
 
-use super::Spot;
-use super::end::End;
-use super::named::{self, Answer};
-use super::walls::has;
-use super::wiring::Wiring;
-use crate::tunnels::compare::is_like;
-use netpipe_base::{Error, Kind, Result};
+use super::TraceEndpointArg;
+use super::end::TraceEndpoint;
+use super::named::{self, AddressWithAttachment};
+use super::walls::attachment_has_address;
+use super::wiring::HostTopology;
+use crate::tunnels::compare::is_likely_same_network;
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, listed};
+use netpipe_spec::{Target, join_with_commas};
 
-pub(super) struct Destination {
+pub(super) struct TraceDestination {
     pub name: String,
     pub address: IpAddr,
     /// The namespace, if it is on this host.
-    pub end: Option<End>,
+    pub end: Option<TraceEndpoint>,
     /// The attachment, if it is on another host.
     pub far: Option<AttachmentRecord>,
 }
 
-pub(super) fn source(wiring: &Wiring<'_>, spot: &Spot) -> Result<End> {
+pub(super) fn resolve_source(
+    wiring: &HostTopology<'_>,
+    spot: &TraceEndpointArg,
+) -> Result<TraceEndpoint> {
     let ctx = wiring.ctx;
     let ip = match spot {
-        Spot::Host => return End::host(ctx),
-        Spot::Target(target) => {
+        TraceEndpointArg::Host => return TraceEndpoint::open_host(ctx),
+        TraceEndpointArg::Target(target) => {
             // The replicas of one service have the same lists, so the first stands for all.
-            return End::of_target(ctx, target).or_else(|error| {
-                match ctx.replica_here(target)? {
-                    own if own.stored() == ctx.host && is_absent(ctx, &error) => End::host(ctx),
-                    replica => End::of_target(ctx, &replica),
+            return TraceEndpoint::open_target(ctx, target).or_else(|error| {
+                match ctx.resolve_any_local_replica(target)? {
+                    own if own.to_stored_text() == ctx.host
+                        && may_be_on_other_host(ctx, &error) =>
+                    {
+                        TraceEndpoint::open_host(ctx)
+                    }
+                    replica => TraceEndpoint::open_target(ctx, &replica),
                 }
             });
         }
-        Spot::Address(ip) => *ip,
+        TraceEndpointArg::Address(ip) => *ip,
     };
-    let here = holders(ctx, ip)?.into_iter().map(|record| record.owner);
+    let here = find_address_owners(ctx, ip)?
+        .into_iter()
+        .map(|record| record.owner);
     let here = here.filter(|owner| owner.host == ctx.host);
     let mut targets: Vec<Target> = here.map(|owner| owner.target).collect();
     targets.dedup();
     match &targets[..] {
-        [target] => End::of_target(ctx, target),
-        [] if wiring.host.link_with(ip).is_some() => End::host(ctx),
+        [target] => TraceEndpoint::open_target(ctx, target),
+        [] if wiring.host.link_by_address(ip).is_some() => TraceEndpoint::open_host(ctx),
         [] => Err(Error::usage(format!(
             "{ip} is not an address of this host or its containers"
         ))
-        .hint("trace from a container, or from `host`")),
+        .with_hint("trace from a container, or from `host`")),
         several => Err(Error::usage(format!(
             "{ip} is the address of several targets: {}",
-            listed(several)
+            join_with_commas(several)
         ))
-        .hint("give the name of one")),
+        .with_hint("give the name of one")),
     }
 }
 
 /// Whether an error leaves open that a target is somewhere else.
-fn is_absent(ctx: &Context, error: &Error) -> bool {
-    error.kind() == Kind::NotFound || ctx.engine().is_err()
+fn may_be_on_other_host(ctx: &Context, error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }
 
 /// Everything that `to` stands for, which is at least one destination.
-pub(super) fn destinations(wiring: &Wiring<'_>, to: &Spot, from: &End) -> Result<Vec<Destination>> {
+pub(super) fn resolve_destinations(
+    wiring: &HostTopology<'_>,
+    to: &TraceEndpointArg,
+    from: &TraceEndpoint,
+) -> Result<Vec<TraceDestination>> {
     match to {
-        Spot::Address(ip) => Ok(vec![at_address(wiring, *ip, from)?]),
-        Spot::Host => Ok(vec![of_end(wiring, End::host(wiring.ctx)?, from)?]),
-        Spot::Target(target) => of_target(wiring, target, from),
+        TraceEndpointArg::Address(ip) => Ok(vec![destination_for_address(wiring, *ip, from)?]),
+        TraceEndpointArg::Host => Ok(vec![endpoint_to_destination(
+            wiring,
+            TraceEndpoint::open_host(wiring.ctx)?,
+            from,
+        )?]),
+        TraceEndpointArg::Target(target) => destinations_for_target(wiring, target, from),
     }
 }
 
-pub(super) fn at_address(wiring: &Wiring<'_>, ip: IpAddr, from: &End) -> Result<Destination> {
+pub(super) fn destination_for_address(
+    wiring: &HostTopology<'_>,
+    ip: IpAddr,
+    from: &TraceEndpoint,
+) -> Result<TraceDestination> {
     let ctx = wiring.ctx;
-    let mut all = holders(ctx, ip)?;
-    all.retain(|record| wiring.is_meant(from, record, ip));
-    let holder = nearest(wiring, from, all);
-    let tenant = wiring.tenant_towards(from, ip);
-    let is_tenants = tenant.is_some_and(|it| wiring.served.with(it, ip).is_some());
+    let mut all = find_address_owners(ctx, ip)?;
+    all.retain(|record| wiring.is_in_same_address_space(from, record, ip));
+    let holder = pick_nearest_attachment(wiring, from, all);
+    let tenant = wiring.tenant_on_route_to(from, ip);
+    let is_tenants = tenant.is_some_and(|it| wiring.served.find_by_address(it, ip).is_some());
     let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
     let end = match holder.as_ref().filter(|record| !is_far(record)) {
-        Some(record) => End::of_target(ctx, &record.current_target()).ok(),
+        Some(record) => TraceEndpoint::open_target(ctx, &record.current_target()).ok(),
         None if is_tenants => None,
-        None => Some(End::host(ctx)?).filter(|host| host.link_with(ip).is_some()),
+        None => {
+            Some(TraceEndpoint::open_host(ctx)?).filter(|host| host.link_by_address(ip).is_some())
+        }
     };
-    Ok(Destination {
+    Ok(TraceDestination {
         name: end
             .as_ref()
             .map_or_else(|| ip.to_string(), |end| end.name.clone()),
@@ -97,55 +120,71 @@ pub(super) fn at_address(wiring: &Wiring<'_>, ip: IpAddr, from: &End) -> Result<
 
 /// For a tenant's container, the tenant's names come first: a container of that name on this host may be another
 /// customer's. Then come the targets of this host and of others, the names without a tenant, and the outside.
-fn of_target(wiring: &Wiring<'_>, target: &Target, from: &End) -> Result<Vec<Destination>> {
+fn destinations_for_target(
+    wiring: &HostTopology<'_>,
+    target: &Target,
+    from: &TraceEndpoint,
+) -> Result<Vec<TraceDestination>> {
     let (ctx, name) = (wiring.ctx, target.to_string());
     if matches!(target, Target::Container(_)) {
-        let answers = named::in_tenants(wiring, &name, from)?;
+        let answers = named::resolve_in_tenants(wiring, &name, from)?;
         if !answers.is_empty() {
-            return of_answers(ctx, answers);
+            return addresses_to_destinations(ctx, answers);
         }
-        let is_in_tenant = wiring.records_of(from).any(|own| own.tenant.is_some());
-        if is_in_tenant && let Some(stopped) = named::stopped(wiring, target, from) {
+        let is_in_tenant = wiring.attachments_of(from).any(|own| own.tenant.is_some());
+        if is_in_tenant && let Some(stopped) = named::stopped_container_error(wiring, target, from)
+        {
             return Err(stopped);
         }
     }
-    let error = match End::of_target(ctx, target) {
-        Ok(end) => return Ok(vec![of_end(wiring, end, from)?]),
-        Err(error) if is_absent(ctx, &error) => error,
+    let error = match TraceEndpoint::open_target(ctx, target) {
+        Ok(end) => return Ok(vec![endpoint_to_destination(wiring, end, from)?]),
+        Err(error) if may_be_on_other_host(ctx, &error) => error,
         Err(error) => return Err(error),
     };
-    if let Some(found) = elsewhere(wiring, target, from)? {
+    if let Some(found) = find_remote_destination(wiring, target, from)? {
         return Ok(vec![found]);
     }
-    let answers = named::in_plain(wiring, &name, from)?;
+    let answers = named::resolve_in_tenantless_networks(wiring, &name, from)?;
     if !answers.is_empty() {
-        return of_answers(ctx, answers);
+        return addresses_to_destinations(ctx, answers);
     }
-    let called = ctx.all_called(target)?.into_iter();
-    let answers = called.filter_map(|it| Some((it.own_addresses().first()?.ip(), it)));
-    let answers = Vec::from_iter(answers.filter(|(ip, it)| wiring.is_meant(from, it, *ip)));
+    let called = ctx.find_attachments_by_alias(target)?.into_iter();
+    let answers =
+        called.filter_map(|it| Some((it.static_and_leased_addresses().first()?.ip(), it)));
+    let answers =
+        Vec::from_iter(answers.filter(|(ip, it)| wiring.is_in_same_address_space(from, it, *ip)));
     if !answers.is_empty() {
-        return of_answers(ctx, answers);
+        return addresses_to_destinations(ctx, answers);
     }
-    match &named::outside(wiring, &name, from)[..] {
-        [] if let Some(stopped) = named::stopped(wiring, target, from) => Err(stopped),
-        [] if name == ctx.host => destinations(wiring, &Spot::Host, from),
+    match &named::resolve_external_name(wiring, &name, from)[..] {
+        [] if let Some(stopped) = named::stopped_container_error(wiring, target, from) => {
+            Err(stopped)
+        }
+        [] if name == ctx.host => resolve_destinations(wiring, &TraceEndpointArg::Host, from),
         [] if ctx.records.is_shared() => {
-            Err(error.hint("no other host has it running either: see `netpipe ls --all-hosts`"))
+            Err(error
+                .with_hint("no other host has it running either: see `netpipe ls --all-hosts`"))
         }
         [] => Err(error),
-        all => all.iter().map(|ip| at_address(wiring, *ip, from)).collect(),
+        all => all
+            .iter()
+            .map(|ip| destination_for_address(wiring, *ip, from))
+            .collect(),
     }
 }
 
 /// A replica that has stopped and still has its name is a destination that fails. If all have stopped, the first
 /// one's error says so.
-fn of_answers(ctx: &Context, answers: Vec<Answer>) -> Result<Vec<Destination>> {
+fn addresses_to_destinations(
+    ctx: &Context,
+    answers: Vec<AddressWithAttachment>,
+) -> Result<Vec<TraceDestination>> {
     let (mut all, mut errors) = (Vec::new(), Vec::new());
     for (address, record) in answers {
         let is_here = record.owner.host == ctx.host;
-        let end = is_here.then(|| End::of_target(ctx, &record.current_target()));
-        all.push(Destination {
+        let end = is_here.then(|| TraceEndpoint::open_target(ctx, &record.current_target()));
+        all.push(TraceDestination {
             name: record.current_target().to_string(),
             address,
             end: end.and_then(|end| end.map_err(|error| errors.push(error)).ok()),
@@ -158,29 +197,42 @@ fn of_answers(ctx: &Context, answers: Vec<Answer>) -> Result<Vec<Destination>> {
 }
 
 /// The attachments that have an address, on any host.
-fn holders(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
-    let all = ctx.registry()?.everything()?.attachments.records;
-    let both = all.into_iter().flat_map(|it| [it.far(), Some(it)]);
-    Ok(both.flatten().filter(|one| has(one, ip)).collect())
+fn find_address_owners(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
+    let all = ctx
+        .registry()?
+        .read_all_hosts_records()?
+        .attachments
+        .records;
+    let both = all.into_iter().flat_map(|it| [it.peer_view(), Some(it)]);
+    Ok(both
+        .flatten()
+        .filter(|one| attachment_has_address(one, ip))
+        .collect())
 }
 
 /// The attachment in one of the source's networks, or else one of this host.
-fn nearest(
-    wiring: &Wiring<'_>,
-    from: &End,
+fn pick_nearest_attachment(
+    wiring: &HostTopology<'_>,
+    from: &TraceEndpoint,
     all: Vec<AttachmentRecord>,
 ) -> Option<AttachmentRecord> {
     all.into_iter().min_by_key(|record| {
-        let mut own = wiring.records_of(from);
+        let mut own = wiring.attachments_of(from);
         let is_shared = own.any(|own| own.network.is_some() && own.network == record.network);
         let is_on = |ip: IpAddr| {
-            let leaving = from.leave(ip, None, wiring);
+            let leaving = from.look_up_route(ip, None, wiring);
             leaving.is_ok_and(|leaving| leaving.link.name == record.link.as_str())
         };
-        let is_routed = from.is_host && record.own_addresses().iter().any(|held| is_on(held.ip()));
+        let is_routed = from.is_host
+            && record
+                .static_and_leased_addresses()
+                .iter()
+                .any(|held| is_on(held.ip()));
         (
             !is_shared && !is_routed,
-            !wiring.records_of(from).any(|own| is_like(own, record)),
+            !wiring
+                .attachments_of(from)
+                .any(|own| is_likely_same_network(own, record)),
             record.owner.host != wiring.ctx.host,
         )
     })
@@ -188,33 +240,46 @@ fn nearest(
 
 /// Picks the address of `end` that `from` reaches most directly. Addresses from netpipe come first:
 /// a container may also be on an engine's network, which rarely is the broken one.
-fn of_end(wiring: &Wiring<'_>, end: End, from: &End) -> Result<Destination> {
+fn endpoint_to_destination(
+    wiring: &HostTopology<'_>,
+    end: TraceEndpoint,
+    from: &TraceEndpoint,
+) -> Result<TraceDestination> {
     let mut all: Vec<IpAddr> = Vec::new();
     if !end.is_host {
         // Use the record, since the kernel may have lost the address.
-        let records = wiring.ctx.registry()?.of_target(&end.name.parse()?)?;
-        let meant = records.iter().flat_map(AttachmentRecord::own_addresses);
+        let records = wiring
+            .ctx
+            .registry()?
+            .attachments_of_target(&end.name.parse()?)?;
+        let meant = records
+            .iter()
+            .flat_map(AttachmentRecord::static_and_leased_addresses);
         all.extend(meant.map(|held| held.ip()));
     }
-    all.extend(end.addresses().map(|held| held.ip.ip()));
+    all.extend(end.global_addresses().map(|held| held.ip.ip()));
     let distance = |ip: &IpAddr| {
-        let near = from.addresses().find(|held| held.ip.contains(*ip));
-        let ours = near.and_then(|held| from.link_with(held.ip.ip()));
-        let [ours, theirs] = [ours, end.link_with(*ip)].map(|link| wiring.segment(link?));
+        let near = from.global_addresses().find(|held| held.ip.contains(*ip));
+        let ours = near.and_then(|held| from.link_by_address(held.ip.ip()));
+        let [ours, theirs] =
+            [ours, end.link_by_address(*ip)].map(|link| wiring.find_segment(link?));
         let is_apart = ours
             .zip(theirs)
-            .is_some_and(|(ours, theirs)| !ours.reaches(&theirs));
-        let holder = wiring.records_of(&end).find(|record| has(record, *ip));
-        let is_walled = holder.is_some_and(|record| !wiring.is_meant(from, record, *ip));
-        let is_uplink = end.is_host && names::uplinks(ip.is_ipv6()).contains(*ip);
+            .is_some_and(|(ours, theirs)| !ours.can_reach(&theirs));
+        let holder = wiring
+            .attachments_of(&end)
+            .find(|record| attachment_has_address(record, *ip));
+        let is_walled =
+            holder.is_some_and(|record| !wiring.is_in_same_address_space(from, record, *ip));
+        let is_uplink = end.is_host && names::uplink_supernet(ip.is_ipv6()).contains(*ip);
         let is_outside = end.is_host && holder.is_none();
         (is_walled, is_uplink, is_outside, near.is_none(), is_apart)
     };
     let address = all.into_iter().min_by_key(distance).ok_or_else(|| {
-        let hint = wiring.attach_command(&end.name, Some(from));
-        Error::failed(format!("`{}` has no address", end.name)).hint(hint)
+        let hint = wiring.attach_command_hint(&end.name, Some(from));
+        Error::failed(format!("`{}` has no address", end.name)).with_hint(hint)
     })?;
-    Ok(Destination {
+    Ok(TraceDestination {
         name: end.name.clone(),
         address,
         end: Some(end),
@@ -223,16 +288,27 @@ fn of_end(wiring: &Wiring<'_>, end: End, from: &End) -> Result<Destination> {
 }
 
 /// A target of that name on another host that shares the store.
-fn elsewhere(wiring: &Wiring<'_>, target: &Target, from: &End) -> Result<Option<Destination>> {
-    let mut all = wiring.ctx.registry()?.everything()?.attachments.records;
+fn find_remote_destination(
+    wiring: &HostTopology<'_>,
+    target: &Target,
+    from: &TraceEndpoint,
+) -> Result<Option<TraceDestination>> {
+    let mut all = wiring
+        .ctx
+        .registry()?
+        .read_all_hosts_records()?
+        .attachments
+        .records;
     all.retain(|record| record.owner.target == *target && record.owner.host != wiring.ctx.host);
-    all.retain(|record| !record.own_addresses().is_empty());
-    Ok(nearest(wiring, from, all).and_then(|record| {
-        Some(Destination {
-            name: target.to_string(),
-            address: record.own_addresses().first()?.ip(),
-            end: None,
-            far: Some(record),
-        })
-    }))
+    all.retain(|record| !record.static_and_leased_addresses().is_empty());
+    Ok(
+        pick_nearest_attachment(wiring, from, all).and_then(|record| {
+            Some(TraceDestination {
+                name: target.to_string(),
+                address: record.static_and_leased_addresses().first()?.ip(),
+                end: None,
+                far: Some(record),
+            })
+        }),
+    )
 }

@@ -1,71 +1,85 @@
 //! Asks the firewalls of the host and of the destination about the parts of a path that meet them.
 
-use super::end::Leaving;
-use super::{Stop, Walk};
+use super::end::EgressRoute;
+use super::{Blockage, PathWalker};
 use netpipe_base::Result;
-use netpipe_host::firewall::Survey;
-use netpipe_sys::firewall::{Cause, Flow, Obstacle, Probe, Service};
-use netpipe_sys::link::NfCall;
+use netpipe_host::firewall::FirewallCheck;
+use netpipe_sys::firewall::{
+    DropCause, FirewallBlocker, FirewallSimulator, FlowProtocol, SimulatedFlow,
+};
+use netpipe_sys::link::BridgeNfCall;
 
-impl Walk<'_> {
-    /// What stops the pings of a flow, or their answers. The flow is kept for [`Walk::closed`].
-    pub(super) fn filter(&mut self, flow: Flow) -> Result<Option<Stop>> {
-        let service = Service::Ping;
-        let flow = Flow { service, ..flow };
-        let mut survey = Survey::new(self.ctx)?;
-        let there = survey.obstacles(&flow)?.into_iter().next();
+impl PathWalker<'_> {
+    /// What stops the pings of a flow, or their answers. The flow is kept for [`PathWalker::check_firewalls_for_port`].
+    pub(super) fn check_host_firewall(&mut self, flow: SimulatedFlow) -> Result<Option<Blockage>> {
+        let service = FlowProtocol::Ping;
+        let flow = SimulatedFlow { service, ..flow };
+        let mut survey = FirewallCheck::new(self.ctx)?;
+        let there = survey.find_blocking_rules(&flow)?.into_iter().next();
         // The rule for a bridge allows both directions.
         let back = match flow.is_bridged {
             true => None,
-            false => survey.obstacles(&flow.answers())?.into_iter().next(),
+            false => survey
+                .find_blocking_rules(&flow.reply_flow())?
+                .into_iter()
+                .next(),
         };
         self.flow = Some(flow);
         let found = match (there, back) {
             (Some(mut there), Some(back)) if there.is_command && back.is_command => {
-                there.fix = format!("{} && {}", without_comment(&there.fix), back.fix);
+                there.fix = format!("{} && {}", strip_shell_comment(&there.fix), back.fix);
                 Some(there)
             }
             (there, back) => there.or(back),
         };
-        Ok(found.map(|found| stop_at(&self.ctx.host, found)))
+        Ok(found.map(|found| obstacle_to_blockage(&self.ctx.host, found)))
     }
 
     /// What stops connections to a port, although pings pass.
-    pub(super) fn closed(&self, leaving: Option<&Leaving>, port: u16) -> Result<Option<Stop>> {
-        let service = Service::Tcp(port);
+    pub(super) fn check_firewalls_for_port(
+        &self,
+        leaving: Option<&EgressRoute>,
+        port: u16,
+    ) -> Result<Option<Blockage>> {
+        let service = FlowProtocol::Tcp(port);
         let found = match self.flow.clone() {
-            Some(flow) => Survey::new(self.ctx)?.obstacles(&Flow { service, ..flow })?,
+            Some(flow) => FirewallCheck::new(self.ctx)?
+                .find_blocking_rules(&SimulatedFlow { service, ..flow })?,
             None => Vec::new(),
         };
         let here = found.into_iter().next();
-        let here = here.map(|found| stop_at(&self.ctx.host, found));
-        Ok(here.or_else(|| self.filter_inside(leaving?, service)))
+        let here = here.map(|found| obstacle_to_blockage(&self.ctx.host, found));
+        Ok(here.or_else(|| self.check_destination_firewall(leaving?, service)))
     }
 
     /// What the destination's own firewall stops. One that cannot be read stops nothing.
-    pub(super) fn filter_inside(&self, leaving: &Leaving, service: Service) -> Option<Stop> {
+    pub(super) fn check_destination_firewall(
+        &self,
+        leaving: &EgressRoute,
+        service: FlowProtocol,
+    ) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
-        let (link, source) = (to.link_with(self.address)?, leaving.source?);
+        let (link, source) = (to.link_by_address(self.address)?, leaving.source?);
         let what = format!("traffic from {source}");
-        let flow = Flow::to_host(what, &link.name, source, self.address, service);
-        let ask = || Probe::open()?.obstacles(&flow, NfCall::default());
-        let mut found = to.netns.run(ask).ok()?.ok()?.into_iter().next()?;
+        let flow = SimulatedFlow::new_to_host(what, &link.name, source, self.address, service);
+        let ask = || FirewallSimulator::open()?.find_blockers(&flow, BridgeNfCall::default());
+        let mut found = to.netns.run_inside(ask).ok()?.ok()?.into_iter().next()?;
         // What follows the first command is about this host's files.
-        let first = without_comment(&found.fix).split(" && ").next()?;
-        found.fix = to.within(first);
-        Some(stop_at(&to.name, found))
+        let first = strip_shell_comment(&found.fix).split(" && ").next()?;
+        found.fix = to.format_command_in_netns(first);
+        Some(obstacle_to_blockage(&to.name, found))
     }
 }
 
-fn without_comment(command: &str) -> &str {
+fn strip_shell_comment(command: &str) -> &str {
     command
         .split_once(" # ")
         .map_or(command, |(command, _)| command)
 }
 
-pub(super) fn stop_at(at: &str, obstacle: Obstacle) -> Stop {
-    Stop {
-        is_certain: matches!(obstacle.cause, Cause::Policy | Cause::LastRule),
-        ..Stop::new(at, obstacle.detail, obstacle.fix).apart()
+pub(super) fn obstacle_to_blockage(at: &str, obstacle: FirewallBlocker) -> Blockage {
+    Blockage {
+        is_certain: matches!(obstacle.cause, DropCause::Policy | DropCause::LastRule),
+        ..Blockage::new(at, obstacle.detail, obstacle.fix).without_drift_repair_hint()
     }
 }

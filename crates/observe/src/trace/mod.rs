@@ -27,32 +27,32 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
-use crate::tunnels::compare::is_like;
-use crate::tunnels::probe::Crossing;
-use end::{End, Leaving};
-use lists::Gates;
+use crate::tunnels::compare::is_likely_same_network;
+use crate::tunnels::probe::TunnelPath;
+use end::{EgressRoute, TraceEndpoint};
+use lists::AccessListChecks;
 use netpipe_attach::check;
 use netpipe_attach::inspect::drift::Drift;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, TargetArg};
-use netpipe_sys::firewall::{Flow, Service};
+use netpipe_sys::firewall::{FlowProtocol, SimulatedFlow};
 use netpipe_sys::link::Link;
-use wiring::Wiring;
+use wiring::HostTopology;
 
-pub use lists::Unlisted;
+pub use lists::MissingAccessEntry;
 
 /// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Spot {
+pub enum TraceEndpointArg {
     /// This host itself.
     Host,
     Target(Target),
     Address(IpAddr),
 }
 
-impl FromStr for Spot {
+impl FromStr for TraceEndpointArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -67,7 +67,7 @@ impl FromStr for Spot {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Trace {
+pub struct TraceResult {
     pub from: String,
     pub to: String,
     /// The host of the destination, if that is a container.
@@ -76,25 +76,25 @@ pub struct Trace {
     pub address: IpAddr,
     pub reached: bool,
     /// The hops, in order.
-    pub way: Vec<Hop>,
+    pub way: Vec<TraceHop>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stop: Option<Stop>,
+    pub stop: Option<Blockage>,
     /// The access list that has no entry for the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub access: Option<Unlisted>,
+    pub access: Option<MissingAccessEntry>,
     /// Facts about access lists and NAT that the probes do not show.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The service that the destination is.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<crate::service::Service>,
+    pub service: Option<crate::service::ServiceView>,
     /// The traces to the name's further addresses, or to the service's backends.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<Self>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Hop {
+pub struct TraceHop {
     /// A container, this host or another one.
     pub at: String,
     pub link: String,
@@ -103,7 +103,7 @@ pub struct Hop {
 
 /// Where and why packets stop.
 #[derive(Debug, Clone, Serialize)]
-pub struct Stop {
+pub struct Blockage {
     pub at: String,
     pub why: String,
     /// The measurement that confirms it, if one was needed.
@@ -120,7 +120,7 @@ pub struct Stop {
     is_certain: bool,
 }
 
-impl Stop {
+impl Blockage {
     fn new(at: impl Into<String>, why: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             at: at.into(),
@@ -133,19 +133,19 @@ impl Stop {
     }
 
     /// A part of a router or of NAT that differs from the records.
-    fn broken(at: impl Into<String>, why: impl Into<String>) -> Self {
-        Self::new(at, why, "netpipe check --repair").apart()
+    fn with_repair_hint(at: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::new(at, why, "netpipe check --repair").without_drift_repair_hint()
     }
 
     /// Marks the cause as independent of how the ends are attached.
-    fn apart(self) -> Self {
+    fn without_drift_repair_hint(self) -> Self {
         Self {
             is_apart: true,
             ..self
         }
     }
 
-    fn proven(self, proof: impl Into<String>) -> Self {
+    fn with_proof(self, proof: impl Into<String>) -> Self {
         Self {
             proof: Some(proof.into()),
             ..self
@@ -154,28 +154,28 @@ impl Stop {
 }
 
 /// The path found so far.
-struct Walk<'a> {
+struct PathWalker<'a> {
     ctx: &'a Context,
-    wiring: &'a Wiring<'a>,
-    from: &'a End,
+    wiring: &'a HostTopology<'a>,
+    from: &'a TraceEndpoint,
     /// The destination, if it is on this host.
-    to: Option<&'a End>,
+    to: Option<&'a TraceEndpoint>,
     /// The destination's attachment, if it is on another host.
     far: Option<&'a AttachmentRecord>,
     /// Whether only the address was asked for, so that it does not matter who answers.
     is_any: bool,
     address: IpAddr,
-    hops: Vec<Hop>,
+    hops: Vec<TraceHop>,
     /// The packets as the host's firewall sees them, if it does.
-    flow: Option<Flow>,
+    flow: Option<SimulatedFlow>,
     /// The host's way out, if it routes the packets to another machine.
-    exit: Option<Leaving>,
+    exit: Option<EgressRoute>,
     /// The likely reason, should nobody answer for the next hop.
-    if_unanswered: Option<Stop>,
+    if_unanswered: Option<Blockage>,
     /// The tunnels that the path may take.
-    crossings: Vec<Crossing<'a>>,
+    crossings: Vec<TunnelPath<'a>>,
     /// The last router of a tenant on the path.
-    router: Option<End>,
+    router: Option<TraceEndpoint>,
     /// Whether that router answers for all the source's neighbours, so that ARP tells nothing.
     is_proxied: bool,
     /// Whether the path is closed on purpose.
@@ -184,11 +184,11 @@ struct Walk<'a> {
     may_ping: bool,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> PathWalker<'a> {
     fn new(
-        wiring: &'a Wiring<'a>,
-        from: &'a End,
-        found: &'a far::Destination,
+        wiring: &'a HostTopology<'a>,
+        from: &'a TraceEndpoint,
+        found: &'a far::TraceDestination,
         is_any: bool,
     ) -> Self {
         Self {
@@ -213,11 +213,11 @@ impl<'a> Walk<'a> {
 
     fn into_trace(
         self,
-        to: &far::Destination,
+        to: &far::TraceDestination,
         source: Option<IpAddr>,
-        stop: Option<Stop>,
-    ) -> Trace {
-        Trace {
+        stop: Option<Blockage>,
+    ) -> TraceResult {
+        TraceResult {
             from: self.from.name.clone(),
             to: to.name.clone(),
             host: match (&to.far, &to.end) {
@@ -237,20 +237,20 @@ impl<'a> Walk<'a> {
     }
 
     /// The namespaces on the path, without the host in between.
-    fn ends(&self) -> impl Iterator<Item = &End> {
+    fn namespaces_on_path(&self) -> impl Iterator<Item = &TraceEndpoint> {
         [Some(self.from), self.to, self.router.as_ref()]
             .into_iter()
             .flatten()
     }
 
     /// Adds the first hop.
-    fn departs(&mut self, leaving: &Leaving) {
+    fn add_first_hop(&mut self, leaving: &EgressRoute) {
         let source = leaving.source.map(|ip| ip.to_string()).unwrap_or_default();
-        self.passes(&self.from.name, &leaving.link.name, source);
+        self.add_hop(&self.from.name, &leaving.link.name, source);
     }
 
-    fn passes(&mut self, at: &str, link: &str, detail: impl Into<String>) {
-        self.hops.push(Hop {
+    fn add_hop(&mut self, at: &str, link: &str, detail: impl Into<String>) {
+        self.hops.push(TraceHop {
             at: at.to_owned(),
             link: link.to_owned(),
             detail: detail.into(),
@@ -260,17 +260,22 @@ impl<'a> Walk<'a> {
 
 /// Traces to every address of `to`. The result is the first trace that fails, or else the first of all, with the
 /// others in it. So it has `reached` only if all addresses are reached.
-pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
-    let wiring = Wiring::read(ctx)?;
-    let from = far::source(&wiring, from)?;
+pub fn trace_path(
+    ctx: &Context,
+    from: &TraceEndpointArg,
+    to: &TraceEndpointArg,
+    port: Option<u16>,
+) -> Result<TraceResult> {
+    let wiring = HostTopology::read(ctx)?;
+    let from = far::resolve_source(&wiring, from)?;
     let tracer = Tracer {
         wiring: &wiring,
         from: &from,
         port,
     };
-    let mut all = tracer.to_service(to)?;
+    let mut all = tracer.trace_service(to)?;
     if all.is_empty() {
-        all = tracer.to_each(to)?;
+        all = tracer.trace_each_address(to)?;
     }
     let service = all.iter().find_map(|one| one.service.clone());
     for one in &mut all {
@@ -280,11 +285,11 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
     let mut all = all.into_iter();
     let first = all.next();
     let mut first = first.ok_or_else(|| Error::not_found("the destination has no address"))?;
-    if let (Spot::Target(target), true) = (to, first.reached) {
-        first.stop = named::unresolved(&wiring, target, &from)?;
+    if let (TraceEndpointArg::Target(target), true) = (to, first.reached) {
+        first.stop = named::check_source_can_resolve(&wiring, target, &from)?;
         first.reached = first.stop.is_none();
     }
-    Ok(Trace {
+    Ok(TraceResult {
         service,
         others: all.collect(),
         ..first
@@ -293,120 +298,138 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
 
 /// What all traces of one command have in common.
 struct Tracer<'a> {
-    wiring: &'a Wiring<'a>,
-    from: &'a End,
+    wiring: &'a HostTopology<'a>,
+    from: &'a TraceEndpoint,
     port: Option<u16>,
 }
 
 impl Tracer<'_> {
     /// The traces to a destination that is no service's name or address.
-    fn to_each(&self, to: &Spot) -> Result<Vec<Trace>> {
+    fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
         let Self { wiring, from, port } = *self;
-        let (mut all, found) = (Vec::new(), far::destinations(wiring, to, from));
-        for mut found in found.map_err(|error| service::or_foreign(wiring, from, to, error))? {
-            wiring.ctx.interrupt.check()?;
-            if let (Spot::Host, Some(port)) = (to, port) {
-                found.address = wiring.host_at(from, found.address, port);
+        let (mut all, found) = (Vec::new(), far::resolve_destinations(wiring, to, from));
+        for mut found in
+            found.map_err(|error| service::add_other_tenant_hint(wiring, from, to, error))?
+        {
+            wiring.ctx.interrupt.fail_if_interrupted()?;
+            if let (TraceEndpointArg::Host, Some(port)) = (to, port) {
+                found.address = wiring.host_address_for_port(from, found.address, port);
             }
             let outer = port.map(|port| SocketAddr::new(found.address, port));
             if let Some(outer) = outer
-                && let Some(member) = wiring.find_host_behind(from, outer)?
+                && let Some(member) = wiring.find_host_behind_gateway(from, outer)?
             {
-                let mut trace = self.follow(to, far::at_address(wiring, member, from)?)?;
+                let mut trace = self
+                    .trace_destination(to, far::destination_for_address(wiring, member, from)?)?;
                 let note = format!("the router leads {outer} to this host's address {member}");
                 trace.notes.push(note);
                 all.push(trace);
                 continue;
             }
-            let shared = outer.map(|outer| service::at_port(wiring, from, outer));
+            let shared =
+                outer.map(|outer| service::trace_published_service_port(wiring, from, outer));
             match shared.transpose()?.filter(|traces| !traces.is_empty()) {
                 Some(traces) => all.extend(traces),
-                None => all.push(self.follow(to, found)?),
+                None => all.push(self.trace_destination(to, found)?),
             }
         }
         Ok(all)
     }
 
-    fn follow(&self, to: &Spot, mut found: far::Destination) -> Result<Trace> {
+    fn trace_destination(
+        &self,
+        to: &TraceEndpointArg,
+        mut found: far::TraceDestination,
+    ) -> Result<TraceResult> {
         let Self { wiring, from, port } = *self;
         let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
         let outer = port
             .filter(|_| is_host)
             .map(|port| SocketAddr::new(found.address, port));
-        let published = outer.and_then(|outer| wiring.published(from, outer));
+        let published = outer.and_then(|outer| wiring.find_published_port(from, outer));
         if let Some(published) = &published {
             found.name = published.record.owner.target.to_string();
         }
-        let mut walk = Walk::new(wiring, from, &found, matches!(to, Spot::Address(_)));
-        let wall = walk.wall(&found.name, port);
+        let mut walk = PathWalker::new(
+            wiring,
+            from,
+            &found,
+            matches!(to, TraceEndpointArg::Address(_)),
+        );
+        let wall = walk.check_tenant_isolation(&found.name, port);
         let wall = wall
-            .or_else(|| walk.check_separation(&found.name))
+            .or_else(|| walk.check_separate_networks(&found.name))
             .filter(|_| published.is_none());
         let name = match to {
-            Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
+            TraceEndpointArg::Target(Target::Container(name)) if walk.to.is_none() => {
+                Some(name.as_str())
+            }
             _ => None,
         };
         let gates = match wall {
-            Some(_) => Gates::default(),
-            None => walk.gates(
+            Some(_) => AccessListChecks::default(),
+            None => walk.find_access_lists_on_path(
                 published.as_ref().map(|it| (it.record, it.inner)),
                 name,
                 port,
             ),
         };
-        let (source, stop) = match from.leave(found.address, walk.to, wiring) {
-            _ if let Some(published) = &published => walk.published(published, gates.denial())?,
-            _ if wall.is_some() => (None, wall),
-            _ if let Some(link) = from.link_with(found.address) => {
-                (Some(found.address), walk.stays(link, port)?)
+        let (source, stop) = match from.look_up_route(found.address, walk.to, wiring) {
+            _ if let Some(published) = &published => {
+                walk.trace_published_port(published, gates.first_denial())?
             }
-            Err(stop) => (None, Some(walk.unrouted(stop))),
-            Ok(leaving) => (leaving.source, walk.probed(&leaving, &gates, port)?),
+            _ if wall.is_some() => (None, wall),
+            _ if let Some(link) = from.link_by_address(found.address) => {
+                (Some(found.address), walk.trace_to_own_address(link, port)?)
+            }
+            Err(stop) => (None, Some(walk.blame_missing_router(stop))),
+            Ok(leaving) => (leaving.source, walk.walk_and_probe(&leaving, &gates, port)?),
         };
-        gates.remember_probes(wiring);
-        let stop = stop.map(|stop| walk.with_namesake(walk.with_repair(stop)));
+        gates.append_to_probe_log(wiring);
+        let stop = stop
+            .map(|stop| walk.with_other_tenant_explanation(walk.suggest_repair_if_drifted(stop)));
         if let Some(stop) = &stop {
-            walk.end_at(stop, &found.name, gates.denial().is_some());
+            walk.truncate_hops_at_blockage(stop, &found.name, gates.first_denial().is_some());
         }
-        Ok(Trace {
-            access: gates.unlisted(stop.is_none()),
-            notes: gates.notes(wiring.ctx, stop.is_none()),
+        Ok(TraceResult {
+            access: gates.find_missing_entry(stop.is_none()),
+            notes: gates.explanatory_notes(wiring.ctx, stop.is_none()),
             ..walk.into_trace(&found, source, stop)
         })
     }
 }
 
-impl Walk<'_> {
+impl PathWalker<'_> {
     /// Follows the path, and tests it with the probes that its access lists permit.
-    fn probed(
+    fn walk_and_probe(
         &mut self,
-        leaving: &Leaving,
-        gates: &Gates<'_>,
+        leaving: &EgressRoute,
+        gates: &AccessListChecks<'_>,
         port: Option<u16>,
-    ) -> Result<Option<Stop>> {
-        let expected = self.walk(leaving)?;
-        if let Some(stop) = self.find_loop(leaving) {
+    ) -> Result<Option<Blockage>> {
+        let expected = self.walk_configured_path(leaving)?;
+        if let Some(stop) = self.probe_for_bridge_loop(leaving) {
             return Ok(Some(stop));
         }
-        self.may_ping = gates.pass_pings();
+        self.may_ping = gates.allow_pings();
         let has_left = expected.as_ref().is_none_or(|it| it.at != self.from.name);
-        let stop = match (expected, gates.denial(), port) {
-            (Some(stop), ..) if self.is_barred => self.barred(stop, port)?,
-            (_, Some(denial), _) if has_left => self.barred(denial, port)?,
-            (Some(stop), ..) if !self.may_ping => self.barred(stop, port)?,
+        let stop = match (expected, gates.first_denial(), port) {
+            (Some(stop), ..) if self.is_barred => self.probe_intended_blockage(stop, port)?,
+            (_, Some(denial), _) if has_left => self.probe_intended_blockage(denial, port)?,
+            (Some(stop), ..) if !self.may_ping => self.probe_intended_blockage(stop, port)?,
             (None, _, Some(port)) if !self.may_ping => {
-                measured::listens(self, Some(leaving), port)?
+                measured::probe_tcp_port(self, Some(leaving), port)?
             }
-            (expected, ..) => measured::judge(self, leaving, expected, port)?,
+            (expected, ..) => measured::probe_and_diagnose(self, leaving, expected, port)?,
         };
-        if stop.is_none() && !self.has_arrived() {
-            self.arrive();
+        if stop.is_none() && !self.has_destination_hop() {
+            self.add_destination_hop();
         }
         Ok(stop)
     }
 
     /// Removes the hops that the packets do not get to. `name` is the destination's.
-    fn end_at(&mut self, stop: &Stop, name: &str, is_denied: bool) {
+    fn truncate_hops_at_blockage(&mut self, stop: &Blockage, name: &str, is_denied: bool) {
         let router = self.hops.iter().rposition(|hop| hop.at == stop.at);
         if let Some(router) = router.filter(|_| is_denied) {
             self.hops.truncate(router + 1);
@@ -420,26 +443,30 @@ impl Walk<'_> {
     }
 
     /// Traces to one of the source's own addresses, which never leaves the namespace.
-    fn stays(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Stop>> {
+    fn trace_to_own_address(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Blockage>> {
         let (name, address) = (&self.from.name, self.address);
-        self.passes(name, &link.name, address.to_string());
+        self.add_hop(name, &link.name, address.to_string());
         // Containers may share a namespace, with each other or with the host.
-        let is_elsewhere = |to: &&End| !self.is_any && !to.netns.is_same(&self.from.netns);
-        let ours = self.wiring.segment(link);
+        let is_elsewhere =
+            |to: &&TraceEndpoint| !self.is_any && !to.netns.is_same(&self.from.netns);
+        let ours = self.wiring.find_segment(link);
         let (other, theirs) = match (self.to.filter(is_elsewhere), self.far) {
             (Some(to), _) => {
-                let theirs = to.link_with(address).and_then(|it| self.wiring.segment(it));
+                let theirs = to
+                    .link_by_address(address)
+                    .and_then(|it| self.wiring.find_segment(it));
                 let theirs =
-                    theirs.filter(|it| ours.as_ref().is_some_and(|ours| !ours.reaches(it)));
+                    theirs.filter(|it| ours.as_ref().is_some_and(|ours| !ours.can_reach(it)));
                 (to.name.clone(), theirs.map(|theirs| theirs.to_string()))
             }
             (None, Some(far)) if !self.is_any => {
-                let mut own = self.wiring.records_of(self.from);
-                let is_apart = own.all(|own| own.network != far.network || !is_like(own, far));
+                let mut own = self.wiring.attachments_of(self.from);
+                let is_apart =
+                    own.all(|own| own.network != far.network || !is_likely_same_network(own, far));
                 let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
                 (far.owner.target.to_string(), is_apart.then_some(theirs))
             }
-            _ => return port.map_or(Ok(None), |port| measured::listens(self, None, port)),
+            _ => return port.map_or(Ok(None), |port| measured::probe_tcp_port(self, None, port)),
         };
         let (why, hint) = match ours.zip(theirs) {
             Some((ours, theirs)) => (
@@ -455,38 +482,42 @@ impl Walk<'_> {
                 format!("give one of them another address; see {name} in: netpipe ip list"),
             ),
         };
-        Ok(Some(Stop::new(name, why, hint).apart()))
+        Ok(Some(
+            Blockage::new(name, why, hint).without_drift_repair_hint(),
+        ))
     }
 
     /// Explains a source without a route by its missing router, which has taken its link along.
-    fn unrouted(&self, stop: Stop) -> Stop {
-        let tenant = self.wiring.tenant_towards(self.from, self.address);
-        let missing = tenant.and_then(|tenant| self.wiring.lacks_router(tenant));
+    fn blame_missing_router(&self, stop: Blockage) -> Blockage {
+        let tenant = self.wiring.tenant_on_route_to(self.from, self.address);
+        let missing = tenant.and_then(|tenant| self.wiring.check_router_exists(tenant));
         missing.unwrap_or(stop)
     }
 
     /// Adds that an address which nobody has here is in use in another tenant.
-    fn with_namesake(&self, mut stop: Stop) -> Stop {
+    fn with_other_tenant_explanation(&self, mut stop: Blockage) -> Blockage {
         if self.to.is_none() && self.far.is_none() {
-            let ours = self.wiring.tenant_towards(self.from, self.address);
+            let ours = self.wiring.tenant_on_route_to(self.from, self.address);
             stop.why
-                .extend(self.namesake(|tenant| Some(tenant) != ours));
+                .extend(self.describe_address_owner(|tenant| Some(tenant) != ours));
         }
         stop
     }
 
     /// Suggests a repair first if an end has drifted from its record.
-    fn with_repair(&self, stop: Stop) -> Stop {
+    fn suggest_repair_if_drifted(&self, stop: Blockage) -> Blockage {
         let ends = [Some(self.from), self.to].into_iter().flatten();
-        let differs = |end: &&End| {
+        let differs = |end: &&TraceEndpoint| {
             let target = end.name.parse().ok().filter(|_| !end.is_host);
-            let checked = target.and_then(|target| check::show(self.ctx, &target, None).ok());
+            let checked = target.and_then(|target| {
+                check::list_attachments_with_drift(self.ctx, &target, None).ok()
+            });
             let mut drift = checked.iter().flatten().flat_map(|one| &one.drift);
             // The rule of a bridge explains nothing but a firewall's drops.
             drift.any(|one| stop.is_certain || !matches!(one, Drift::NoRule(_)))
         };
         match ends.filter(|_| !stop.is_apart).find(differs) {
-            Some(end) => Stop {
+            Some(end) => Blockage {
                 hint: format!("netpipe check {} --repair", end.name),
                 ..stop
             },
@@ -495,54 +526,58 @@ impl Walk<'_> {
     }
 
     /// Follows the configured path, and returns the first thing that would stop every packet.
-    fn walk(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
+    fn walk_configured_path(&mut self, leaving: &EgressRoute) -> Result<Option<Blockage>> {
         let from = self.from;
-        self.departs(leaving);
+        self.add_first_hop(leaving);
         if let Some(stop) = from
-            .link_stop(&leaving.link)
-            .or_else(|| self.check_source_port(leaving))
+            .check_link_usable(&leaving.link)
+            .or_else(|| self.check_source_port_security(leaving))
         {
             return Ok(Some(stop));
         }
-        if let Some(own) = self.to_router(leaving) {
-            return self.in_tenant(leaving, own);
+        if let Some(own) = self.source_attachment_via_router(leaving) {
+            return self.walk_through_router(leaving, own);
         }
         let stop = match leaving.gateway {
-            _ if from.is_host => self.starts_here(leaving)?,
-            None => self.bridged(leaving, self.address)?,
-            Some(gateway) => self.routed(leaving, gateway)?,
+            _ if from.is_host => self.walk_from_host(leaving)?,
+            None => self.walk_across_bridge(leaving, self.address)?,
+            Some(gateway) => self.walk_via_gateway(leaving, gateway)?,
         };
         if stop.is_none() {
-            self.arrive();
+            self.add_destination_hop();
         }
-        let stop = stop.or_else(|| self.way_back(leaving));
-        let stop = stop.or_else(|| self.check_answering_port(leaving));
-        Ok(stop.or_else(|| self.filter_inside(leaving, Service::Ping)))
+        let stop = stop.or_else(|| self.check_return_route(leaving));
+        let stop = stop.or_else(|| self.check_reply_port_security(leaving));
+        Ok(stop.or_else(|| self.check_destination_firewall(leaving, FlowProtocol::Ping)))
     }
 
-    fn has_arrived(&self) -> bool {
+    fn has_destination_hop(&self) -> bool {
         let last = self.hops.last().filter(|_| self.hops.len() > 1);
         last.is_some_and(|hop| hop.detail == self.address.to_string())
     }
 
-    fn arrive(&mut self) {
+    fn add_destination_hop(&mut self) {
         if let Some(to) = self.to {
-            let link = to.link_with(self.address).map(|link| link.name.clone());
-            self.passes(
+            let link = to
+                .link_by_address(self.address)
+                .map(|link| link.name.clone());
+            self.add_hop(
                 &to.name,
                 &link.unwrap_or_default(),
                 self.address.to_string(),
             );
         } else if let Some(far) = self.far {
-            self.passes(&far.owner.host, "", self.address.to_string());
+            self.add_hop(&far.owner.host, "", self.address.to_string());
         }
     }
 
     /// Checks that the destination has a route back to the source.
-    fn way_back(&self, leaving: &Leaving) -> Option<Stop> {
+    fn check_return_route(&self, leaving: &EgressRoute) -> Option<Blockage> {
         let (to, source) = (self.to?, leaving.source?);
-        let stop = to.leave(source, Some(self.from), self.wiring).err()?;
+        let stop = to
+            .look_up_route(source, Some(self.from), self.wiring)
+            .err()?;
         let why = format!("answers do not come back: {}", stop.why);
-        Some(Stop { why, ..stop })
+        Some(Blockage { why, ..stop })
     }
 }

@@ -2,53 +2,58 @@
 
 use std::net::IpAddr;
 
-use super::end::{End, Leaving};
-use super::{Stop, Walk};
+use super::end::{EgressRoute, TraceEndpoint};
+use super::{Blockage, PathWalker};
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_sys::link::Link;
 
-impl Walk<'_> {
+impl PathWalker<'_> {
     /// Checks the port by which the packets leave their source.
-    pub(super) fn check_source_port(&self, leaving: &Leaving) -> Option<Stop> {
-        self.check_port(self.from, &leaving.link, leaving.source?)
+    pub(super) fn check_source_port_security(&self, leaving: &EgressRoute) -> Option<Blockage> {
+        self.check_port_security(self.from, &leaving.link, leaving.source?)
     }
 
     /// Checks the port by which the answers leave the destination.
-    pub(super) fn check_answering_port(&self, leaving: &Leaving) -> Option<Stop> {
+    pub(super) fn check_reply_port_security(&self, leaving: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let back = to
-            .leave(leaving.source?, Some(self.from), self.wiring)
+            .look_up_route(leaving.source?, Some(self.from), self.wiring)
             .ok()?;
-        self.check_port(to, &back.link, self.address)
+        self.check_port_security(to, &back.link, self.address)
     }
 
     /// Looks for a secured neighbour that has taken the destination's address by itself, so that no record has it.
-    pub(super) fn find_secured_holder(&self, leaving: &Leaving) -> Option<Stop> {
+    pub(super) fn check_unrecorded_address_owner(&self, leaving: &EgressRoute) -> Option<Blockage> {
         if self.to.is_some() || self.far.is_some() || leaving.gateway.is_some() {
             return None;
         }
-        let ours = self.wiring.segment(&leaving.link)?;
+        let ours = self.wiring.find_segment(&leaving.link)?;
         let mut secured = self
             .wiring
             .records
             .iter()
             .filter(|it| it.has_port_security());
         secured.find_map(|record| {
-            let end = End::of_target(self.ctx, &record.owner.target).ok()?;
-            let link = end.link_with(self.address)?;
+            let end = TraceEndpoint::open_target(self.ctx, &record.owner.target).ok()?;
+            let link = end.link_by_address(self.address)?;
             self.wiring
-                .segment(link)
-                .filter(|theirs| ours.reaches(theirs))?;
-            self.check_port(&end, link, self.address)
+                .find_segment(link)
+                .filter(|theirs| ours.can_reach(theirs))?;
+            self.check_port_security(&end, link, self.address)
         })
     }
 
-    fn check_port(&self, end: &End, link: &Link, source: IpAddr) -> Option<Stop> {
-        let host_end = self.wiring.host_end(link)?;
+    fn check_port_security(
+        &self,
+        end: &TraceEndpoint,
+        link: &Link,
+        source: IpAddr,
+    ) -> Option<Blockage> {
+        let host_end = self.wiring.find_host_veth_end(link)?;
         let (record, port) = self
             .wiring
-            .records_of(end)
-            .filter_map(|record| Some((record, SecuredPort::of(record)?)))
+            .attachments_of(end)
+            .filter_map(|record| Some((record, SecuredPort::from_record(record)?)))
             .find(|(_, port)| port.name.as_str() == host_end.name)?;
 
         let (refused, remedy) = match link.mac.filter(|mac| *mac != record.mac) {
@@ -62,9 +67,9 @@ impl Walk<'_> {
             link.name
         );
         let hint = format!("if `{name}` may use it, repeat its `attach` command with {remedy}");
-        Some(Stop {
+        Some(Blockage {
             is_certain: true,
-            ..Stop::new(&self.ctx.host, why, hint)
+            ..Blockage::new(&self.ctx.host, why, hint)
         })
     }
 }

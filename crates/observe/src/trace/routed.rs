@@ -2,101 +2,119 @@
 
 use std::net::IpAddr;
 
-use super::bridged::to_host;
-use super::end::Leaving;
-use super::{Stop, Walk};
+use super::bridged::build_ping_flow_to_host;
+use super::end::EgressRoute;
+use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_host::direct_route;
-use netpipe_host::firewall::reversed;
-use netpipe_sys::firewall::{Flow, Hook, Scope};
+use netpipe_host::firewall::build_reverse_flow;
+use netpipe_sys::firewall::{AllowRuleScope, FilterHook, SimulatedFlow};
 use netpipe_sys::link::Link;
 use netpipe_sys::{conntrack, forwarding, neighbour, reach, sysctl, way};
 
-impl Walk<'_> {
+impl PathWalker<'_> {
     /// Follows the path from the container to its gateway, and onward if the gateway is this host.
-    pub(super) fn routed(&mut self, leaving: &Leaving, gateway: IpAddr) -> Result<Option<Stop>> {
-        if let Some(stop) = self.bridged(leaving, gateway)? {
+    pub(super) fn walk_via_gateway(
+        &mut self,
+        leaving: &EgressRoute,
+        gateway: IpAddr,
+    ) -> Result<Option<Blockage>> {
+        if let Some(stop) = self.walk_across_bridge(leaving, gateway)? {
             return Ok(Some(stop));
         }
         let host = &self.wiring.host;
-        let record = self.wiring.record_on(self.from, &leaving.link);
-        let network = record.and_then(|record| self.wiring.network_of(record));
+        let record = self.wiring.attachment_of_link(self.from, &leaving.link);
+        let network = record.and_then(|record| self.wiring.managed_network_of(record));
         let has_nat = network.is_some_and(|it| it.spec.nat && it.spec.gateways.contains(&gateway));
-        let Some(entry) = host.link_with(gateway).cloned() else {
+        let Some(entry) = host.link_by_address(gateway).cloned() else {
             if has_nat {
                 let why = format!("the gateway {gateway} is missing on its bridge");
-                return Ok(Some(Stop::broken(&self.ctx.host, why)));
+                return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, why)));
             }
-            self.passes("gateway", "", gateway.to_string());
+            self.add_hop("gateway", "", gateway.to_string());
             return Ok(None);
         };
         let own = self.ctx.host.clone();
-        let is_own = host.link_with(self.address).is_some();
-        if !is_own && let Some(key) = forwarding::missing(gateway.is_ipv6(), &entry.name) {
+        let is_own = host.link_by_address(self.address).is_some();
+        if !is_own
+            && let Some(key) = forwarding::find_disabled_sysctl(gateway.is_ipv6(), &entry.name)
+        {
             let why = "this host does not forward packets";
-            return Ok(Some(Stop::new(own, why, format!("sysctl -w {key}=1"))));
+            return Ok(Some(Blockage::new(own, why, format!("sysctl -w {key}=1"))));
         }
-        let on = match host.leave(self.address, self.to, self.wiring) {
+        let on = match host.look_up_route(self.address, self.to, self.wiring) {
             Ok(on) => on,
-            Err(stop) => return Ok(Some(self.in_other_subnet().unwrap_or(stop))),
+            Err(stop) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(stop))),
         };
         // The kernel routes the host's own addresses over `lo`; show the link that has the address.
         let exit = &host
-            .link_with(self.address)
+            .link_by_address(self.address)
             .unwrap_or(&on.link)
             .name
             .clone();
         let detail = match *exit == entry.name {
             true => self.address.to_string(),
             false if has_nat && self.to.is_none() => {
-                format!("routed from {} to {exit}{}", entry.name, on.nat())
+                format!(
+                    "routed from {} to {exit}{}",
+                    entry.name,
+                    on.format_nat_suffix()
+                )
             }
             false => format!("routed from {} to {exit}", entry.name),
         };
-        self.passes(&own, exit, detail);
+        self.add_hop(&own, exit, detail);
         let Some(source) = leaving.source else {
-            return Ok(self.last_port(&on));
+            return Ok(self.walk_host_to_container(&on));
         };
-        if let Some(stop) = self.reversed(source, &entry)?.or(self.last_port(&on)) {
+        if let Some(stop) = self
+            .check_rp_filter(source, &entry)?
+            .or(self.walk_host_to_container(&on))
+        {
             return Ok(Some(stop));
         }
         self.exit = self.to.is_none().then_some(on);
         match is_own {
-            true => self.filter(to_host(&entry, source, self.address)),
-            false => self.filter(self.forwarded(&entry.name, source, exit)),
+            true => self.check_host_firewall(build_ping_flow_to_host(&entry, source, self.address)),
+            false => self.check_host_firewall(self.build_forwarded_flow(&entry.name, source, exit)),
         }
     }
 
     /// The flow of routed packets. Those of a direct route are allowed by its subnet.
-    fn forwarded(&self, entry: &str, source: IpAddr, exit: &str) -> Flow {
-        let mut flow = Flow::routed(entry, source, exit, self.address);
-        let mut routes = direct_route::readable(self.ctx).into_iter().flatten();
+    fn build_forwarded_flow(&self, entry: &str, source: IpAddr, exit: &str) -> SimulatedFlow {
+        let mut flow = SimulatedFlow::new_routed(entry, source, exit, self.address);
+        let mut routes = direct_route::list_readable_records(self.ctx)
+            .into_iter()
+            .flatten();
         if let Some(route) = routes.find(|route| route.subnet.contains(self.address)) {
-            flow.scope = Scope {
+            flow.scope = AllowRuleScope {
                 destination: Some(route.subnet),
-                ..Scope::default()
+                ..AllowRuleScope::default()
             };
         }
         flow
     }
 
     /// Detects two containers that share a bridge but are in different subnets.
-    fn in_other_subnet(&self) -> Option<Stop> {
-        let bridge = |link: &Link| Some(self.wiring.segment(link)?.link);
+    fn check_subnet_mismatch(&self) -> Option<Blockage> {
+        let bridge = |link: &Link| Some(self.wiring.find_segment(link)?.link);
         let to = self.to?;
-        let theirs = to.address(self.address)?;
-        let there = bridge(to.link_with(self.address)?)?;
+        let theirs = to.find_address(self.address)?;
+        let there = bridge(to.link_by_address(self.address)?)?;
         let mut own = self.from.inside.links.iter();
         let own = own.find(|link| bridge(link).as_ref() == Some(&there))?;
         let is_alike = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
-        let mut ours = self.from.addresses();
+        let mut ours = self.from.global_addresses();
         let ours = ours.find(|held| held.link == own.index && is_alike(held.ip.ip()))?;
-        Some(self.from.other_subnet(ours, theirs, self.wiring))
+        Some(
+            self.from
+                .subnet_mismatch_blockage(ours, theirs, self.wiring),
+        )
     }
 
     /// Strict `rp_filter` drops packets that arrive on another interface than the replies would
     /// use.
-    fn reversed(&self, source: IpAddr, entry: &Link) -> Result<Option<Stop>> {
+    fn check_rp_filter(&self, source: IpAddr, entry: &Link) -> Result<Option<Blockage>> {
         let name = &entry.name;
         let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
         let settings = [name.as_str(), "all"].into_iter().map(key);
@@ -106,80 +124,86 @@ impl Walk<'_> {
         if !is_strict || !source.is_ipv4() {
             return Ok(None);
         }
-        let back = way::get(&mut self.ctx.host_netlink()?, source, None);
+        let back = way::find_route(&mut self.ctx.open_host_netlink()?, source, None);
         Ok(back.is_ok_and(|back| back.link != entry.index).then(|| {
             let why = format!(
                 "rp_filter drops packets of {source} that come by `{name}`: the return route uses \
                  another interface"
             );
             let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same of `all`");
-            Stop::new(&self.ctx.host, why, hint)
+            Blockage::new(&self.ctx.host, why, hint)
         }))
     }
 
     /// Follows a path that starts on this host.
-    pub(super) fn starts_here(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
-        let stop = self.last_port(leaving);
+    pub(super) fn walk_from_host(&mut self, leaving: &EgressRoute) -> Result<Option<Blockage>> {
+        let stop = self.walk_host_to_container(leaving);
         let Some(source) = leaving.source.filter(|_| stop.is_none()) else {
             return Ok(stop);
         };
         let what = format!("traffic from this host to `{}`", leaving.link.name);
-        let mut flow = reversed(
-            to_host(&leaving.link, self.address, source),
+        let mut flow = build_reverse_flow(
+            build_ping_flow_to_host(&leaving.link, self.address, source),
             what,
-            Hook::Output,
+            FilterHook::Output,
         );
         flow.scope.destination = Some(self.address.into());
-        self.filter(flow)
+        self.check_host_firewall(flow)
     }
 
     /// Follows the path from the host's interface into the container.
-    pub(super) fn last_port(&mut self, leaving: &Leaving) -> Option<Stop> {
+    pub(super) fn walk_host_to_container(&mut self, leaving: &EgressRoute) -> Option<Blockage> {
         let (to, wiring) = (self.to.filter(|to| !to.is_host)?, self.wiring);
-        let inner = match to.interface(self.address) {
+        let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
         };
         let exit = &leaving.link;
         if leaving.gateway.is_none()
             && wiring
-                .parent(inner)
+                .find_parent_nic(inner)
                 .is_some_and(|it| it.index == exit.index)
         {
-            self.if_unanswered = Some(self.without_shim(to, inner, exit));
+            self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, exit));
         }
-        if wiring.host_end(inner)?.index == exit.index {
+        if wiring.find_host_veth_end(inner)?.index == exit.index {
             return None;
         }
-        let port = match wiring.port(inner)? {
+        let port = match wiring.find_bridge_port(inner)? {
             Ok(port) => port,
             Err(stop) => return Some(stop),
         };
         // The host may have its address on a VLAN of the bridge.
         if [Some(exit.index), exit.peer].contains(&Some(port.bridge.index)) {
-            return self.port_stop(&port);
+            return self.check_port_forwards(&port);
         }
         let why = format!(
             "packets to {} leave by `{}`, and `{}` is on `{}`",
             self.address, exit.name, to.name, port.bridge.name
         );
-        let hint = to.host_joins(self.address, wiring).unwrap_or_else(|| {
-            "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
-        });
-        Some(Stop::new(&self.ctx.host, why, hint))
+        let hint = to
+            .missing_bridge_address_hint(self.address, wiring)
+            .unwrap_or_else(|| {
+                "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
+            });
+        Some(Blockage::new(&self.ctx.host, why, hint))
     }
 
     /// `leaving` is the container's way, and `exit` the host's.
-    pub(super) fn onward(&self, leaving: &Leaving, exit: &Leaving) -> Result<Option<Stop>> {
+    pub(super) fn probe_beyond_host(
+        &self,
+        leaving: &EgressRoute,
+        exit: &EgressRoute,
+    ) -> Result<Option<Blockage>> {
         let (own, to, link) = (&self.ctx.host, self.address, &exit.link);
-        if reach::echoes(to, 8) {
-            return Ok(self.without_way_back(leaving, exit));
+        if reach::probe_echo(to, 8) {
+            return Ok(self.check_missing_masquerade(leaving, exit));
         }
         let next = exit.gateway.unwrap_or(to);
         let by = link
             .mac
-            .map(|mac| neighbour::AskingLink::new(link.index, mac));
-        let ask = |by| neighbour::probe(by, &[next], &self.ctx.interrupt);
+            .map(|mac| neighbour::ProbeLink::new(link.index, mac));
+        let ask = |by| neighbour::probe_addresses_in_use(by, &[next], &self.ctx.interrupt);
         let answers = by.map(ask).transpose()?;
         let why = match answers.is_some_and(|answers| answers.from.is_empty()) {
             true => format!("nobody on `{}` answers for {next}", link.name),
@@ -189,22 +213,26 @@ impl Walk<'_> {
             ),
         };
         Ok(Some(
-            Stop::new(own, why, format!("netpipe trace host {to}")).apart(),
+            Blockage::new(own, why, format!("netpipe trace host {to}")).without_drift_repair_hint(),
         ))
     }
 
     /// Detects a source address that the other side cannot answer to.
-    fn without_way_back(&self, leaving: &Leaving, exit: &Leaving) -> Option<Stop> {
+    fn check_missing_masquerade(
+        &self,
+        leaving: &EgressRoute,
+        exit: &EgressRoute,
+    ) -> Option<Blockage> {
         let (to, source, link) = (self.address, leaving.source?, &exit.link.name);
-        if conntrack::is_translated(source, to, reach::echo_id()).ok()? {
+        if conntrack::is_ping_source_natted(source, to, reach::own_echo_id()).ok()? {
             return None;
         }
-        let record = self.wiring.record_on(self.from, &leaving.link);
-        if record.is_some_and(|record| self.wiring.network_of(record).is_some()) {
+        let record = self.wiring.attachment_of_link(self.from, &leaving.link);
+        if record.is_some_and(|record| self.wiring.managed_network_of(record).is_some()) {
             // netpipe has its own rules for these, which the caller compares with the records.
             return None;
         }
-        let held = self.from.address(source)?.ip;
+        let held = self.from.find_address(source)?.ip;
         let subnet = format!("{}/{}", held.network(), held.prefix());
         let why = format!(
             "{to} answers this host, but not {source}: nothing masquerades {subnet} on `{link}`, and \
@@ -229,6 +257,6 @@ impl Walk<'_> {
                 exit.gateway.unwrap_or(to)
             ),
         };
-        Some(Stop::new(&self.ctx.host, why, hint).apart())
+        Some(Blockage::new(&self.ctx.host, why, hint).without_drift_repair_hint())
     }
 }

@@ -2,32 +2,32 @@
 
 use std::net::IpAddr;
 
-use super::Stop;
-use super::end::{End, Leaving};
-use super::wiring::{Wiring, free_one};
-use netpipe_sys::addr::Address;
+use super::Blockage;
+use super::end::{EgressRoute, TraceEndpoint};
+use super::wiring::{HostTopology, free_address_placeholder};
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::way;
 
-impl End {
+impl TraceEndpoint {
     /// The outgoing interface for an address, or the reason why there is none.
     ///
     /// The kernel does the lookup, so policy rules, multipath routes and VRFs are honoured.
-    pub fn leave(
+    pub fn look_up_route(
         &self,
         to: IpAddr,
         other: Option<&Self>,
-        wiring: &Wiring<'_>,
-    ) -> Result<Leaving, Stop> {
-        let ask = || way::get(&mut NetlinkSocket::open()?, to, None);
-        let way = self.netns.run(ask).ok().and_then(Result::ok);
-        let way = way.ok_or_else(|| self.no_route(to, other, wiring))?;
-        let link = self.link_at(way.link);
-        let link = link.ok_or_else(|| self.no_route(to, other, wiring))?;
-        let own = self.inside.addresses_of(link.index);
+        wiring: &HostTopology<'_>,
+    ) -> Result<EgressRoute, Blockage> {
+        let ask = || way::find_route(&mut NetlinkSocket::open()?, to, None);
+        let way = self.netns.run_inside(ask).ok().and_then(Result::ok);
+        let way = way.ok_or_else(|| self.diagnose_missing_route(to, other, wiring))?;
+        let link = self.link_by_index(way.link);
+        let link = link.ok_or_else(|| self.diagnose_missing_route(to, other, wiring))?;
+        let own = self.inside.addresses_on_link(link.index);
         let mut own = own.filter(|held| held.ip.is_ipv4() == to.is_ipv4() && !held.link_scope);
-        Ok(Leaving {
+        Ok(EgressRoute {
             source: way.source.or_else(|| own.next().map(|held| held.ip.ip())),
             gateway: way.gateway,
             link: link.clone(),
@@ -35,74 +35,96 @@ impl End {
     }
 
     /// The hint for a host that is not in the subnet of this container's address.
-    pub fn host_joins(&self, ip: IpAddr, wiring: &Wiring<'_>) -> Option<String> {
-        let held = self.address(ip)?;
-        let port = wiring.port(self.link_with(ip)?)?.ok()?;
-        let mut own = wiring.host.inside.addresses_of(port.bridge.index);
-        let (bridge, free) = (&port.bridge.name, free_one(&held.ip));
+    pub fn missing_bridge_address_hint(
+        &self,
+        ip: IpAddr,
+        wiring: &HostTopology<'_>,
+    ) -> Option<String> {
+        let held = self.find_address(ip)?;
+        let port = wiring.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
+        let mut own = wiring.host.inside.addresses_on_link(port.bridge.index);
+        let (bridge, free) = (&port.bridge.name, free_address_placeholder(&held.ip));
         let is_missing = !own.any(|own| own.ip.contains(ip));
         is_missing.then(|| format!("netpipe bridge add {bridge} --address {free}"))
     }
 
-    fn no_route(&self, to: IpAddr, other: Option<&Self>, wiring: &Wiring<'_>) -> Stop {
+    fn diagnose_missing_route(
+        &self,
+        to: IpAddr,
+        other: Option<&Self>,
+        wiring: &HostTopology<'_>,
+    ) -> Blockage {
         let name = &self.name;
         if self.is_host {
-            let hint = other.and_then(|other| other.host_joins(to, wiring));
+            let hint = other.and_then(|other| other.missing_bridge_address_hint(to, wiring));
             let hint = hint.unwrap_or_else(|| format!("ip route add {to} via ROUTER"));
-            return Stop::new(name, format!("this host has no route to {to}"), hint);
+            return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
-        let Some(link) = self.own_links().next() else {
-            let hint = wiring.attach_command(name, other);
-            return Stop::new(name, "it has no network interface", hint);
+        let Some(link) = self.non_builtin_links().next() else {
+            let hint = wiring.attach_command_hint(name, other);
+            return Blockage::new(name, "it has no network interface", hint);
         };
-        if let Some(link) = self.down_towards(to).or(Some(link).filter(|link| !link.up)) {
-            return self.down(link);
+        if let Some(link) = self
+            .find_down_link_in_subnet(to)
+            .or(Some(link).filter(|link| !link.up))
+        {
+            return self.link_down_blockage(link);
         }
-        let mut own = self.addresses();
+        let mut own = self.global_addresses();
         let Some(held) = own.find(|held| held.ip.is_ipv4() == to.is_ipv4()) else {
             let why = format!("`{}` has no address of the family of {to}", link.name);
-            let hint = match wiring.record_on(self, link) {
+            let hint = match wiring.attachment_of_link(self, link) {
                 Some(record) => format!(
                     "netpipe attach {name} {} ADDRESS --ifname {}",
-                    record.plug(),
+                    record.link_label(),
                     link.name
                 ),
-                None => wiring.attach_command(name, other),
+                None => wiring.attach_command_hint(name, other),
             };
-            return Stop::new(name, why, hint);
+            return Blockage::new(name, why, hint);
         };
-        let meets = other.and_then(|other| other.address(to));
-        if let Some(near) = self.addresses().find(|held| held.ip.contains(to)) {
+        let meets = other.and_then(|other| other.find_address(to));
+        if let Some(near) = self.global_addresses().find(|held| held.ip.contains(to)) {
             let subnet = format!("{}/{}", near.ip.network(), near.ip.prefix());
             let why = format!("its route to its own subnet {subnet} is missing");
-            let dev = self.inside.name_of(near.link).unwrap_or("INTERFACE");
-            let hint = self.within(&format!("ip route add {subnet} dev {dev}"));
-            return Stop::new(name, why, hint).apart();
+            let dev = self.inside.link_name(near.link).unwrap_or("INTERFACE");
+            let hint = self.format_command_in_netns(&format!("ip route add {subnet} dev {dev}"));
+            return Blockage::new(name, why, hint).without_drift_repair_hint();
         }
         if let Some(theirs) = meets {
-            return self.other_subnet(held, theirs, wiring);
+            return self.subnet_mismatch_blockage(held, theirs, wiring);
         }
-        let hint = self.route_command("default", held, wiring);
-        Stop::new(name, format!("it has no route to {to}"), hint)
+        let hint = self.missing_route_hint("default", held, wiring);
+        Blockage::new(name, format!("it has no route to {to}"), hint)
     }
 
     /// The interface in that subnet, if it is down: the kernel has then removed its routes.
-    fn down_towards(&self, to: IpAddr) -> Option<&Link> {
-        let held = self.addresses().find(|held| held.ip.contains(to))?;
-        self.link_at(held.link).filter(|link| !link.up)
+    fn find_down_link_in_subnet(&self, to: IpAddr) -> Option<&Link> {
+        let held = self.global_addresses().find(|held| held.ip.contains(to))?;
+        self.link_by_index(held.link).filter(|link| !link.up)
     }
 
-    pub fn other_subnet(&self, ours: &Address, theirs: &Address, wiring: &Wiring<'_>) -> Stop {
+    pub fn subnet_mismatch_blockage(
+        &self,
+        ours: &InterfaceAddress,
+        theirs: &InterfaceAddress,
+        wiring: &HostTopology<'_>,
+    ) -> Blockage {
         let (own, far, name) = (ours.ip, theirs.ip, &self.name);
         let why = format!("{own} and {far} are in different subnets, and no route connects them");
         let subnet = format!("{}/{}", far.network(), far.prefix());
-        let route = self.route_command(&subnet, ours, wiring);
+        let route = self.missing_route_hint(&subnet, ours, wiring);
         let hint = format!("give both addresses of one subnet, or add a route: {route}");
-        Stop::new(name, why, hint)
+        Blockage::new(name, why, hint)
     }
 
-    fn route_command(&self, destination: &str, held: &Address, wiring: &Wiring<'_>) -> String {
-        let router = wiring.router(self, held);
+    fn missing_route_hint(
+        &self,
+        destination: &str,
+        held: &InterfaceAddress,
+        wiring: &HostTopology<'_>,
+    ) -> String {
+        let router = wiring.guess_gateway(self, held);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
         format!("netpipe route {} add {destination} via {router}", self.name)
     }

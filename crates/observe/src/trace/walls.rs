@@ -4,126 +4,162 @@
 
 use std::net::IpAddr;
 
-use super::end::End;
-use super::wiring::Wiring;
-use super::{Stop, Walk};
-use crate::served::Network;
+use super::end::TraceEndpoint;
+use super::wiring::HostTopology;
+use super::{Blockage, PathWalker};
+use crate::served::ManagedNetworkView;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Protocol, TenantName};
 use netpipe_sys::link::Link;
-use netpipe_tenants::lookup::open_router;
-use netpipe_tenants::{Part, mesh};
+use netpipe_tenants::lookup::open_router_netns;
+use netpipe_tenants::{ConvergeComponent, mesh};
 
-pub(super) fn has(record: &AttachmentRecord, ip: IpAddr) -> bool {
-    record.own_addresses().iter().any(|held| held.ip() == ip)
+pub(super) fn attachment_has_address(record: &AttachmentRecord, ip: IpAddr) -> bool {
+    record
+        .static_and_leased_addresses()
+        .iter()
+        .any(|held| held.ip() == ip)
 }
 
-impl Wiring<'_> {
+impl HostTopology<'_> {
     /// The attachment that an end's interface is.
-    pub fn record_on<'s>(&'s self, end: &'s End, link: &Link) -> Option<&'s AttachmentRecord> {
-        let mut all = self.records_of(end);
+    pub fn attachment_of_link<'s>(
+        &'s self,
+        end: &'s TraceEndpoint,
+        link: &Link,
+    ) -> Option<&'s AttachmentRecord> {
+        let mut all = self.attachments_of(end);
         all.find(|record| record.owner.ifname.as_str() == link.name)
     }
 
     /// The network of an attachment, if netpipe is its gateway.
-    pub fn network_of(&self, record: &AttachmentRecord) -> Option<&Network> {
-        self.served.named(record.network.as_ref()?)
+    pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&ManagedNetworkView> {
+        self.served.find_by_name(record.network.as_ref()?)
     }
 
     /// The tenant in which an end's packets to an address travel.
-    pub fn tenant_towards<'s>(&'s self, end: &'s End, ip: IpAddr) -> Option<&'s TenantName> {
-        let own = self.records_of(end).filter_map(|one| one.tenant.as_ref());
-        let likely = own.min_by_key(|tenant| self.served.with(tenant, ip).is_none())?;
-        let routed = || Some(end.leave(ip, None, self).ok()?.link);
-        match end.link_with(ip).cloned().or_else(routed) {
-            Some(link) => self.record_on(end, &link)?.tenant.as_ref(),
-            None => Some(likely).filter(|it| !end.is_host || self.served.with(it, ip).is_some()),
+    pub fn tenant_on_route_to<'s>(
+        &'s self,
+        end: &'s TraceEndpoint,
+        ip: IpAddr,
+    ) -> Option<&'s TenantName> {
+        let own = self
+            .attachments_of(end)
+            .filter_map(|one| one.tenant.as_ref());
+        let likely = own.min_by_key(|tenant| self.served.find_by_address(tenant, ip).is_none())?;
+        let routed = || Some(end.look_up_route(ip, None, self).ok()?.link);
+        match end.link_by_address(ip).cloned().or_else(routed) {
+            Some(link) => self.attachment_of_link(end, &link)?.tenant.as_ref(),
+            None => Some(likely)
+                .filter(|it| !end.is_host || self.served.find_by_address(it, ip).is_some()),
         }
     }
 
     /// Whether an end outside all tenants may be in the VLAN of a tenant's attachment.
-    pub fn is_beside(&self, end: &End, record: &AttachmentRecord, ip: IpAddr) -> bool {
+    pub fn may_share_vlan(
+        &self,
+        end: &TraceEndpoint,
+        record: &AttachmentRecord,
+        ip: IpAddr,
+    ) -> bool {
         record.kind != LinkKind::Routed
-            && end.link_with(ip).is_none()
+            && end.link_by_address(ip).is_none()
             && end
-                .leave(ip, None, self)
+                .look_up_route(ip, None, self)
                 .is_ok_and(|way| way.gateway.is_none())
     }
 
     /// Whether an attachment with this address is the one that an end means by it.
-    pub fn is_meant(&self, end: &End, record: &AttachmentRecord, ip: IpAddr) -> bool {
-        match (self.tenant_towards(end, ip), &record.tenant) {
+    pub fn is_in_same_address_space(
+        &self,
+        end: &TraceEndpoint,
+        record: &AttachmentRecord,
+        ip: IpAddr,
+    ) -> bool {
+        match (self.tenant_on_route_to(end, ip), &record.tenant) {
             (Some(ours), Some(theirs)) => ours == theirs,
-            (Some(ours), None) => self.served.with(ours, ip).is_none(),
-            (None, Some(_)) => self.is_beside(end, record, ip),
+            (Some(ours), None) => self.served.find_by_address(ours, ip).is_none(),
+            (None, Some(_)) => self.may_share_vlan(end, record, ip),
             (None, None) => true,
         }
     }
 
     /// How the host's NAT or the routers of these attachments differ from the records, if they do.
-    pub fn drift<'r>(&self, of: impl IntoIterator<Item = &'r AttachmentRecord>) -> Option<Stop> {
+    pub fn check_router_and_nat_drift<'r>(
+        &self,
+        of: impl IntoIterator<Item = &'r AttachmentRecord>,
+    ) -> Option<Blockage> {
         let served: Vec<_> = of
             .into_iter()
-            .filter(|it| self.network_of(it).is_some())
+            .filter(|it| self.managed_network_of(it).is_some())
             .collect();
-        let lines = |part| Some(netpipe_tenants::plan(self.ctx, &part).ok()?.lines());
+        let lines = |part| {
+            Some(
+                netpipe_tenants::plan_convergence(self.ctx, &part)
+                    .ok()?
+                    .into_descriptions(),
+            )
+        };
         let first = |part| lines(part)?.into_iter().next();
         let mut tenants = served.iter().filter_map(|record| record.tenant.as_ref());
         let of_router = tenants.find_map(|tenant| {
-            let line = first(Part::Router(tenant.clone()))?;
+            let line = first(ConvergeComponent::Router(tenant.clone()))?;
             Some(format!(
                 "the router of tenant `{tenant}` is not as recorded: {line}"
             ))
         });
         let why = of_router.or_else(|| {
             served.first()?;
-            let line = first(Part::Nat)?;
+            let line = first(ConvergeComponent::Nat)?;
             Some(format!("the host's NAT is not as recorded: {line}"))
         });
-        Some(Stop::broken(&self.ctx.host, why?))
+        Some(Blockage::with_repair_hint(&self.ctx.host, why?))
     }
 
-    pub fn lacks_router(&self, tenant: &TenantName) -> Option<Stop> {
-        matches!(open_router(self.ctx, tenant), Ok(None)).then(|| {
+    pub fn check_router_exists(&self, tenant: &TenantName) -> Option<Blockage> {
+        matches!(open_router_netns(self.ctx, tenant), Ok(None)).then(|| {
             let why = format!("the router of tenant `{tenant}` is missing");
-            Stop::broken(&self.ctx.host, why)
+            Blockage::with_repair_hint(&self.ctx.host, why)
         })
     }
 }
 
-impl Walk<'_> {
+impl PathWalker<'_> {
     /// Detects a destination that is not in the tenant in which the packets travel.
-    pub(super) fn wall(&self, name: &str, port: Option<u16>) -> Option<Stop> {
+    pub(super) fn check_tenant_isolation(&self, name: &str, port: Option<u16>) -> Option<Blockage> {
         let (wiring, from, ip) = (self.wiring, self.from, self.address);
         let holder = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
-            Some(to) => wiring.records_of(to).find(|record| has(record, ip)),
+            Some(to) => wiring
+                .attachments_of(to)
+                .find(|record| attachment_has_address(record, ip)),
             None => Some(self.far?),
         };
-        let ours = wiring.tenant_towards(from, ip);
+        let ours = wiring.tenant_on_route_to(from, ip);
         let Some((holder, theirs)) = holder.and_then(|it| Some((it, it.tenant.as_ref()?))) else {
-            let (ours, network) = (ours?, &wiring.served.with(ours?, ip)?.name);
+            let (ours, network) = (ours?, &wiring.served.find_by_address(ours?, ip)?.name);
             let why = format!(
                 "`{name}` is in no tenant, and for tenant `{ours}`, {ip} is in its own network \
                  `{network}`"
             );
             let hint = format!("if they are meant to meet: netpipe attach {name} net:{network}");
-            return Some(Stop::new(&from.name, why, hint).apart());
+            return Some(Blockage::new(&from.name, why, hint).without_drift_repair_hint());
         };
-        if wiring.is_meant(from, holder, ip) {
+        if wiring.is_in_same_address_space(from, holder, ip) {
             return None;
         }
-        let mut own = wiring.records_of(from);
+        let mut own = wiring.attachments_of(from);
         if let Some(own) = own.find(|own| own.tenant == holder.tenant) {
             return wiring
-                .lacks_router(theirs)
-                .or_else(|| Some(self.astray(own, theirs)));
+                .check_router_exists(theirs)
+                .or_else(|| Some(self.wrong_egress_link_blockage(own, theirs)));
         }
         let why = match ours {
             Some(ours) => format!(
                 "`{}` is in tenant `{ours}` and `{name}` in `{theirs}`, and tenants are kept apart{}",
                 from.name,
-                self.namesake(|tenant| tenant == ours).unwrap_or_default()
+                self.describe_address_owner(|tenant| tenant == ours)
+                    .unwrap_or_default()
             ),
             None => {
                 format!(
@@ -131,34 +167,42 @@ impl Walk<'_> {
                 )
             }
         };
-        Some(Stop::new(&from.name, why, self.way_in(holder, port)).apart())
+        Some(
+            Blockage::new(&from.name, why, self.cross_tenant_access_hint(holder, port))
+                .without_drift_repair_hint(),
+        )
     }
 
     /// Explains the silence of another host of the fabric towards a tenant. That host drops the packets, so no
     /// counter here shows it.
-    pub(super) fn another_host(&self) -> Option<Stop> {
+    pub(super) fn check_fabric_host_isolation(&self) -> Option<Blockage> {
         let (ctx, ip) = (self.ctx, self.address);
-        let tenant = self.wiring.tenant_towards(self.from, ip);
-        tenant.filter(|it| ctx.overlay().is_some() && self.wiring.served.with(it, ip).is_none())?;
+        let tenant = self.wiring.tenant_on_route_to(self.from, ip);
+        tenant.filter(|it| {
+            ctx.fabric_overlay().is_some() && self.wiring.served.find_by_address(it, ip).is_none()
+        })?;
         let mut hosts = mesh::read(ctx, &[]).ok()?.mesh.hosts.0.into_iter();
         let (name, _) = hosts.find(|(name, (_, vtep))| {
             *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;
         let why = format!("{ip} is a host of the fabric, where tenants reach only published ports");
         let hint = "see the ports that are published there: netpipe ls --all-hosts";
-        Some(Stop::new(name, why, hint).apart())
+        Some(Blockage::new(name, why, hint).without_drift_repair_hint())
     }
 
     /// Explains packets that do not take the source's link into the destination's tenant.
-    fn astray(&self, own: &AttachmentRecord, tenant: &TenantName) -> Stop {
+    fn wrong_egress_link_blockage(&self, own: &AttachmentRecord, tenant: &TenantName) -> Blockage {
         let (from, ip, ifname) = (self.from, self.address, &own.owner.ifname);
-        let link = from.link_named(ifname.as_str());
-        link.and_then(|link| from.link_stop(link))
+        let link = from.link_by_name(ifname.as_str());
+        link.and_then(|link| from.check_link_usable(link))
             .unwrap_or_else(|| {
                 let why = format!(
                     "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
                 );
-                let gateways = self.wiring.network_of(own).map(|it| &it.spec.gateways);
+                let gateways = self
+                    .wiring
+                    .managed_network_of(own)
+                    .map(|it| &it.spec.gateways);
                 let mut gateways = gateways.into_iter().flatten();
                 let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
                 let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
@@ -166,23 +210,26 @@ impl Walk<'_> {
                     "netpipe route {} add {ip} via {via} dev {ifname}",
                     from.name
                 );
-                Stop::new(&from.name, why, hint)
+                Blockage::new(&from.name, why, hint)
             })
     }
 
     /// The end of a sentence that names the holder of the address in one of these tenants.
-    pub(super) fn namesake(&self, among: impl Fn(&TenantName) -> bool) -> Option<String> {
+    pub(super) fn describe_address_owner(
+        &self,
+        among: impl Fn(&TenantName) -> bool,
+    ) -> Option<String> {
         let ip = self.address;
         self.wiring.records.iter().find_map(|record| {
             let tenant = record.tenant.as_ref().filter(|tenant| among(tenant))?;
             let target = &record.owner.target;
-            has(record, ip)
+            attachment_has_address(record, ip)
                 .then(|| format!("; in tenant `{tenant}`, {ip} is the address of `{target}`"))
         })
     }
 
     /// The hint for a way into another tenant's container.
-    fn way_in(&self, holder: &AttachmentRecord, port: Option<u16>) -> String {
+    fn cross_tenant_access_hint(&self, holder: &AttachmentRecord, port: Option<u16>) -> String {
         let all = holder.publish.iter();
         let mut all = all.filter(|one| one.protocol == Protocol::Tcp);
         let found = all.find_map(|one| {

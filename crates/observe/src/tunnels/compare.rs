@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::site::{DEFAULT, TunnelEnd, TunnelSite};
+use super::site::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{Encap, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
@@ -32,40 +32,41 @@ impl TunnelFault {
         }
     }
 
-    pub fn about(mut self, subject: &str) -> Self {
+    pub fn with_subject(mut self, subject: &str) -> Self {
         subject.clone_into(&mut self.subject);
         self
     }
 
-    pub fn risk_if(self, is_risk: bool) -> Self {
+    pub fn warning_only_if(self, is_risk: bool) -> Self {
         Self { is_risk, ..self }
     }
 
-    fn doubtful_if(mut self, is_doubtful: bool) -> Self {
+    fn unconfirmed_if(mut self, is_doubtful: bool) -> Self {
         self.is_doubtful = is_doubtful;
         self
     }
 
-    fn only(mut self, vlan: u16) -> Self {
+    fn limited_to_vlan(mut self, vlan: u16) -> Self {
         self.vlan = Some(vlan);
         self
     }
 }
 
-impl TunnelSite {
+impl TunnelTopology {
     /// The mistakes that keep frames from their place at one remote of a tunnel, the gravest first.
-    pub fn compare(&self, ours: &TunnelEnd, remote: IpAddr) -> Vec<TunnelFault> {
-        let Some(theirs) = self.other_end(ours, remote) else {
+    pub fn find_config_mismatches(&self, ours: &TunnelEnd, remote: IpAddr) -> Vec<TunnelFault> {
+        let Some(theirs) = self.find_remote_end(ours, remote) else {
             // Release 0.4.0 has no records of Open vSwitch's tunnels.
             let on_ovs = self
                 .attachments
                 .iter()
                 .filter(|it| it.kind == LinkKind::Ovs);
             let has_switch = |host: &str| on_ovs.clone().any(|it| it.owner.host == host);
-            let mut known = self.ends_at(remote).map(|it| &it.record);
+            let mut known = self.ends_at_address(remote).map(|it| &it.record);
             let known =
                 known.find(|it| !remote.is_multicast() && (it.ovs || !has_switch(&it.host)));
-            let fault = known.map(|it| report_no_end(ours, &it.host, None).doubtful_if(true));
+            let fault =
+                known.map(|it| missing_remote_end_fault(ours, &it.host, None).unconfirmed_if(true));
             let members = ours.record.remotes().filter(|it| *it != remote);
             let members = String::from_iter(members.map(|it| format!(" --remote {it}")));
             return Vec::from_iter(fault.map(|mut it| {
@@ -73,29 +74,29 @@ impl TunnelSite {
                 it
             }));
         };
-        if ours.settings() != theirs.settings() {
-            return vec![self.explain_mismatch(ours, theirs).doubtful_if(true)];
+        if ours.kind_key_and_port() != theirs.kind_key_and_port() {
+            return vec![self.explain_mismatch(ours, theirs).unconfirmed_if(true)];
         }
-        if !theirs.leads_to(ours) {
-            let is_unknown = |ip| self.ends_at(ip).next().is_none();
+        if !theirs.has_as_remote(ours) {
+            let is_unknown = |ip| self.ends_at_address(ip).next().is_none();
             let may_be_nat = theirs.record.remotes().any(is_unknown);
-            return vec![report_no_peer(theirs, ours).doubtful_if(may_be_nat)];
+            return vec![missing_peer_fault(theirs, ours).unconfirmed_if(may_be_nat)];
         }
         let mut vlans = &self.used_vlans(ours) | &self.used_vlans(theirs);
         let listed = ours.vlan_ids().chain(theirs.vlan_ids());
-        let one_sided = listed.filter(|id| ours.carries(*id) != theirs.carries(*id));
+        let one_sided = listed.filter(|id| ours.carries_vlan(*id) != theirs.carries_vlan(*id));
         vlans.extend(one_sided.take(8));
         let each = || vlans.iter().copied();
-        let joined = each().filter_map(|id| self.check_networks(ours, theirs, id));
-        let lost = each().filter_map(|id| self.check_vlan(ours, theirs, id));
+        let joined = each().filter_map(|id| self.check_cross_connected_networks(ours, theirs, id));
+        let lost = each().filter_map(|id| self.check_vlan_on_both_ends(ours, theirs, id));
         joined.chain(lost).collect()
     }
 
     fn explain_mismatch(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> TunnelFault {
-        let (setting, own, other) = match (ours.settings(), theirs.settings()) {
+        let (setting, own, other) = match (ours.kind_key_and_port(), theirs.kind_key_and_port()) {
             ((a, ..), (b, ..)) if a != b => ("kind", a.to_string(), b.to_string()),
-            ((_, a, _), (_, b, _)) if a != b => ("key", or_none(a), or_none(b)),
-            ((.., a), (.., b)) => ("UDP port", or_none(a), or_none(b)),
+            ((_, a, _), (_, b, _)) if a != b => ("key", format_or_none(a), format_or_none(b)),
+            ((.., a), (.., b)) => ("UDP port", format_or_none(a), format_or_none(b)),
         };
         let (name, far) = (&ours.record.name, theirs.label());
         let what = format!("tunnel `{name}` has {setting} {own}, and {far} has {other}");
@@ -103,8 +104,8 @@ impl TunnelSite {
         let works = |end: &TunnelEnd| self.ends.iter().any(|it| end.pairs_with(it));
         let stays = works(ours) || !works(theirs) && ours.record.host > theirs.record.host;
         let hint = match (stays, works(theirs)) {
-            (false, _) => advise_change(&ours.record, &format!("{setting} {other}")),
-            (true, false) => advise_change(&theirs.record, &format!("{setting} {own}")),
+            (false, _) => setting_change_hint(&ours.record, &format!("{setting} {other}")),
+            (true, false) => setting_change_hint(&theirs.record, &format!("{setting} {own}")),
             (true, true) => format!("use the same {setting} on all hosts of both tunnels"),
         };
         TunnelFault::new(what, hint)
@@ -112,26 +113,33 @@ impl TunnelSite {
 
     /// Detects a tunnel that joins two networks, as swapped keys do. Hosts may use different VLANs and bridges for one
     /// network, so it is certain only if one of the two is also elsewhere on the other host, by its name or VLAN.
-    fn check_networks(
+    fn check_cross_connected_networks(
         &self,
         ours: &TunnelEnd,
         theirs: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let (here, there) = (ours.at(vlan), ours.across(theirs, vlan)?);
-        let (own, other) = (self.attached_to(here), self.attached_to(there));
+        let (here, there) = (ours.host_vlan(vlan), ours.arrival_vlan_at(theirs, vlan)?);
+        let (own, other) = (
+            self.attachments_in_vlan(here),
+            self.attachments_in_vlan(there),
+        );
         let (one, two) = (*own.first()?, *other.first()?);
-        if own.iter().any(|a| other.iter().any(|b| is_like(a, b))) {
+        if own
+            .iter()
+            .any(|a| other.iter().any(|b| is_likely_same_network(a, b)))
+        {
             return None;
         }
         // Unrelated bridges often have the same name.
         let is_certain = self.attachments.iter().filter_map(|it| {
             let pairs = [(there.0, one), (here.0, two)];
             let (_, of) = pairs.into_iter().find(|pair| pair.0 == it.owner.host)?;
-            is_like(it, of)
-                .then(|| named_network(of).is_some() || of.vlan.is_some() && one.vlan != two.vlan)
+            is_likely_same_network(it, of).then(|| {
+                explicit_network_name(of).is_some() || of.vlan.is_some() && one.vlan != two.vlan
+            })
         });
-        let names = named_network(one).zip(named_network(two));
+        let names = explicit_network_name(one).zip(explicit_network_name(two));
         let differs = names.is_some_and(|(own, other)| own != other);
         let is_certain = is_certain.max().or(differs.then_some(false))?;
         let (name, far) = (&ours.record.name, theirs.label());
@@ -139,27 +147,36 @@ impl TunnelSite {
         let what =
             format!("tunnel `{name}` joins {one} with {two}, because its other end is {far}");
         let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe tunnel list` on both";
-        Some(TunnelFault::new(what, hint).risk_if(!is_certain).only(vlan))
+        Some(
+            TunnelFault::new(what, hint)
+                .warning_only_if(!is_certain)
+                .limited_to_vlan(vlan),
+        )
     }
 
     /// Detects a VLAN that one end carries and the other does not take. A member of a mesh needs only its own VLANs.
-    fn check_vlan(&self, ours: &TunnelEnd, theirs: &TunnelEnd, vlan: u16) -> Option<TunnelFault> {
-        let (here, there) = (ours.at(vlan), theirs.at(vlan));
+    fn check_vlan_on_both_ends(
+        &self,
+        ours: &TunnelEnd,
+        theirs: &TunnelEnd,
+        vlan: u16,
+    ) -> Option<TunnelFault> {
+        let (here, there) = (ours.host_vlan(vlan), theirs.host_vlan(vlan));
         let has = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
-        let is_used = |place| !self.attached_to(place).is_empty();
+        let is_used = |place| !self.attachments_in_vlan(place).is_empty();
         let is_needed = is_used(here) && is_used(there);
         let is_lone_trunk = |end: &TunnelEnd| end.record.remotes().count() == 1 && end.is_trunk();
         let matters = is_needed || is_lone_trunk(ours) && is_lone_trunk(theirs);
         // A port is in the default VLAN whether or not anybody has asked for that.
-        let is_asked = vlan != DEFAULT && (has(ours) || has(theirs));
+        let is_asked = vlan != DEFAULT_VLAN && (has(ours) || has(theirs));
         if !(matters && is_asked)
-            || ours.across(theirs, vlan) == Some(there)
-            || self.flood(here).contains(&there)
+            || ours.arrival_vlan_at(theirs, vlan) == Some(there)
+            || self.simulate_broadcast(here).contains(&there)
         {
             return None;
         }
         let (name, far) = (&ours.record.name, theirs.label());
-        let [own, other] = [ours, theirs].map(|end| or_none(end.vlans.as_ref()));
+        let [own, other] = [ours, theirs].map(|end| format_or_none(end.vlans.as_ref()));
         let what = format!(
             "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {own}, and those of {far} are {other}"
         );
@@ -175,47 +192,64 @@ impl TunnelSite {
             _ => "use the same --vlan or --trunk at all ends".into(),
         };
         let fault = TunnelFault::new(what, hint);
-        Some(fault.risk_if(!is_needed).doubtful_if(true).only(vlan))
+        Some(
+            fault
+                .warning_only_if(!is_needed)
+                .unconfirmed_if(true)
+                .limited_to_vlan(vlan),
+        )
     }
 
     /// Detects a host that the other end has in its mesh, and that this one does not reach. The peers of Linux's VXLAN
     /// may be meant as spokes that do not meet.
-    pub fn check_members(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
-        let is_new = |it: &&TunnelEnd| it.record.host != ours.record.host && !ours.leads_to(it);
+    pub fn check_missing_mesh_peer(
+        &self,
+        ours: &TunnelEnd,
+        theirs: &TunnelEnd,
+    ) -> Option<TunnelFault> {
+        let is_new =
+            |it: &&TunnelEnd| it.record.host != ours.record.host && !ours.has_as_remote(it);
         let members = self.ends.iter().filter(|it| theirs.pairs_with(it));
         let missing = members.filter(is_new).find(|member| {
-            let is_cut = |id| Some(!self.flood(ours.at(id)).contains(&ours.across(member, id)?));
+            let is_cut = |id| {
+                Some(
+                    !self
+                        .simulate_broadcast(ours.host_vlan(id))
+                        .contains(&ours.arrival_vlan_at(member, id)?),
+                )
+            };
             self.used_vlans(ours)
                 .iter()
                 .any(|id| is_cut(*id) == Some(true))
         })?;
-        Some(report_no_peer(ours, missing).risk_if(!theirs.record.is_mesh()))
+        Some(missing_peer_fault(ours, missing).warning_only_if(!theirs.record.is_mesh()))
     }
 
     /// Detects ends with different MTUs. A link accepts four bytes more, the size of a tag.
-    pub fn check_mtus(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
+    pub fn check_mtu_mismatch(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
         let (own, other) = (ours.record.mtu, theirs.record.mtu);
         let (wide, mtu) = (if own > other { ours } else { theirs }, own.min(other));
-        let fits = self.container_mtu(wide).is_none_or(|it| it <= mtu + 4);
+        let fits = self.max_container_mtu(wide).is_none_or(|it| it <= mtu + 4);
         let (name, far) = (&ours.record.name, theirs.label());
         let what = format!("tunnel `{name}` has the MTU {own}, and {far} has {other}");
-        let fault = TunnelFault::new(what, advise_mtu(&wide.record, mtu)).risk_if(fits);
+        let fault =
+            TunnelFault::new(what, mtu_change_hint(&wide.record, mtu)).warning_only_if(fits);
         (own.abs_diff(other) > 4 && !(fits && wide.record.ovs)).then_some(fault)
     }
 }
 
-fn or_none(value: Option<impl ToString>) -> String {
+fn format_or_none(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "none".into(), |it| it.to_string())
 }
 
 /// Its network, unless that is only named after its bridge.
-fn named_network(record: &AttachmentRecord) -> Option<&NetworkName> {
-    let implied = NetworkName::of_link(&record.link, record.access_vlan());
+fn explicit_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
+    let implied = NetworkName::default_for_link(&record.link, record.access_vlan());
     record.network.as_ref().filter(|name| **name != implied)
 }
 
 /// Whether two attachments on different hosts look like members of one network.
-pub fn is_like(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
+pub fn is_likely_same_network(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
     one.vlan == two.vlan
         && match one.network.is_some() && two.network.is_some() {
             true => one.network == two.network,
@@ -224,41 +258,49 @@ pub fn is_like(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
 }
 
 pub fn describe_network(record: &AttachmentRecord) -> String {
-    let name = named_network(record).map(|it| format!("network `{it}` on "));
+    let name = explicit_network_name(record).map(|it| format!("network `{it}` on "));
     let vlan = record.access_vlan().map(|id| format!(" in VLAN {id}"));
     let [name, vlan] = [name, vlan].map(Option::unwrap_or_default);
     format!("{name}`{}`{vlan}", record.link)
 }
 
-pub fn report_no_end(ours: &TunnelEnd, host: &str, bridge: Option<&IfName>) -> TunnelFault {
-    let (name, command) = (&ours.record.name, advise_other_end(ours, bridge));
+pub fn missing_remote_end_fault(
+    ours: &TunnelEnd,
+    host: &str,
+    bridge: Option<&IfName>,
+) -> TunnelFault {
+    let (name, command) = (&ours.record.name, missing_remote_end_hint(ours, bridge));
     let what = format!("the store has no other end of tunnel `{name}` on host `{host}`");
     TunnelFault::new(what, format!("on `{host}`: {command}"))
 }
 
-pub fn report_no_peer(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
+pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
     let (record, label, peer) = (&from.record, from.label(), &to.record.host);
-    let address = to.address().map_or("ADDRESS".into(), |ip| ip.to_string());
+    let address = to
+        .local_address()
+        .map_or("ADDRESS".into(), |ip| ip.to_string());
     let what = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
-    let command = match from.settings() == to.settings() && record.encap.kind != TunnelKind::Gre {
+    let command = match from.kind_key_and_port() == to.kind_key_and_port()
+        && record.encap.kind != TunnelKind::Gre
+    {
         true => format!("netpipe tunnel peer add {} {address}", record.name),
-        false => advise_other_end(to, record.bridge.as_ref()) + " # or with another name",
+        false => missing_remote_end_hint(to, record.bridge.as_ref()) + " # or with another name",
     };
     TunnelFault::new(what, format!("on `{}`: {command}", record.host))
 }
 
 /// The command that makes the other end of a tunnel.
-pub fn advise_other_end(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
+pub fn missing_remote_end_hint(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
     let record = &end.record;
     let Encap { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };
-    let port = port.filter(|_| port != kind.usual_port());
+    let port = port.filter(|_| port != kind.default_udp_port());
     let bridge = bridge.or(record.bridge.as_ref());
     let trunk = record.port_vlans().and_then(|it| it.as_trunk());
     let mut words = vec![format!("netpipe tunnel add {kind} {}", record.name)];
     words.extend(match record.encap.remote.filter(IpAddr::is_multicast) {
         Some(group) => Some(format!("--group {group} --dev NIC")),
-        None => end.address().map(|ip| format!("--remote {ip}")),
+        None => end.local_address().map(|ip| format!("--remote {ip}")),
     });
     words.extend(id.map(|id| format!("{key} {id}")));
     words.extend(port.map(|port| format!("--port {port}")));
@@ -269,19 +311,19 @@ pub fn advise_other_end(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
 }
 
 /// This is no command, because one that is derived from the record would drop what the record lacks.
-fn advise_change(TunnelRecord { host, name, .. }: &TunnelRecord, setting: &str) -> String {
+fn setting_change_hint(TunnelRecord { host, name, .. }: &TunnelRecord, setting: &str) -> String {
     format!(
         "on `{host}`: add `{name}` again with {setting} and --exact, and keep its other options, peers and VLANs"
     )
 }
 
 /// A tunnel of Open vSwitch has no MTU of its own.
-pub fn advise_mtu(record: &TunnelRecord, mtu: u32) -> String {
+pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
     let (host, option) = (&record.host, format!("--mtu {mtu}"));
     match record.ovs {
         true => {
             format!("on `{host}`: repeat each `attach` command with {option} --exact")
         }
-        false => advise_change(record, &option),
+        false => setting_change_hint(record, &option),
     }
 }

@@ -9,27 +9,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loops::{LiveBridge, LivePort, REMEDY};
+use netpipe_host::bridge::loops::{LOOP_FIX_HINT, LiveBridge, LivePort};
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::path_to;
+use netpipe_resolve::underlay::find_path_to_peer;
 use netpipe_spec::{IfName, LinkKind, TunnelKind, VlanId};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{fdb, link};
-use probe::Crossing;
-use site::{TunnelEnd, TunnelSite};
+use probe::TunnelPath;
+use site::{TunnelEnd, TunnelTopology};
 
 #[derive(Default)]
-pub struct SeenTunnels {
-    pub site: TunnelSite,
+pub struct TunnelSnapshot {
+    pub site: TunnelTopology,
     /// This host's bridges that have tunnels.
     pub bridges: BTreeMap<IfName, LiveBridge>,
 }
 
-impl SeenTunnels {
+impl TunnelSnapshot {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let (mut seen, mut netlink) = (Self::default(), ctx.host_netlink()?);
-        let mut own = tunnel::records(ctx)?;
+        let (mut seen, mut netlink) = (Self::default(), ctx.open_host_netlink()?);
+        let mut own = tunnel::list_records(ctx)?;
         own.retain(|it| !it.is_unfinished());
         // A bridge and peers may have been added by hand.
         for record in &mut own {
@@ -42,12 +42,13 @@ impl SeenTunnels {
             record.bridge = record.bridge.take().or_else(|| master?.name.parse().ok());
             // UDP is fragmented without being asked, if --mtu is too large for the host's own link.
             let remote = record.remotes().next();
-            let path = remote.and_then(|ip| path_to(&mut netlink, record, ip).ok());
+            let path = remote.and_then(|ip| find_path_to_peer(&mut netlink, record, ip).ok());
             let below = path.and_then(|it| link::find(&mut netlink, &it.link).ok()?);
             record.fragments |= !record.encap.kind.is_gre()
-                && below.is_some_and(|it| record.mtu > record.encap.mtu_over(it.mtu));
+                && below.is_some_and(|it| record.mtu > record.encap.mtu_over_underlay(it.mtu));
             if record.encap.kind == TunnelKind::Vxlan {
-                let mut found = fdb::list(&mut netlink, link.index).unwrap_or_default();
+                let mut found =
+                    fdb::list_flood_remotes(&mut netlink, link.index).unwrap_or_default();
                 found.retain(|ip| !record.has_remote(*ip));
                 record.peers.extend(found);
             }
@@ -55,10 +56,12 @@ impl SeenTunnels {
         let names = BTreeSet::from_iter(own.iter().filter_map(|it| it.bridge.as_ref()));
         let live = |name: &IfName| Some((name.clone(), LiveBridge::read(ctx, name.as_str())?));
         seen.bridges = names.into_iter().filter_map(live).collect();
-        let all = ctx.registry()?.everything()?;
+        let all = ctx.registry()?.read_all_hosts_records()?;
         let others = all.tunnels.into_iter().filter(|it| it.host != ctx.host);
         for record in own.into_iter().chain(others) {
-            let port = seen.port(&record).filter(|_| record.host == ctx.host);
+            let port = seen
+                .find_bridge_port(&record)
+                .filter(|_| record.host == ctx.host);
             let vlans = port.map_or_else(|| record.port_vlans(), |it| it.1.vlans.clone());
             seen.site.ends.push(TunnelEnd { record, vlans });
         }
@@ -70,21 +73,21 @@ impl SeenTunnels {
         Ok(seen)
     }
 
-    fn port(&self, link: &TunnelRecord) -> Option<(&LiveBridge, &LivePort)> {
+    fn find_bridge_port(&self, link: &TunnelRecord) -> Option<(&LiveBridge, &LivePort)> {
         let bridge = self.bridges.get(link.bridge.as_ref()?)?;
         Some(bridge).zip(bridge.uplinks().find(|it| it.name == link.name.as_str()))
     }
 
-    pub fn crossings<'a>(&'a self, ctx: &'a Context) -> Vec<Crossing<'a>> {
+    pub fn local_tunnel_paths<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelPath<'a>> {
         let (site, mut all) = (&self.site, Vec::new());
         for ours in site.ends.iter().filter(|it| it.record.host == ctx.host) {
-            for link in ours.record.links() {
-                all.extend(link.remotes().map(|remote| Crossing {
+            for link in ours.record.per_link_records() {
+                all.extend(link.remotes().map(|remote| TunnelPath {
                     site,
                     ours,
                     remote,
-                    theirs: site.other_end(ours, remote),
-                    port: self.port(&link),
+                    theirs: site.find_remote_end(ours, remote),
+                    port: self.find_bridge_port(&link),
                     interrupt: &ctx.interrupt,
                 }));
             }
@@ -93,18 +96,27 @@ impl SeenTunnels {
     }
 }
 
-pub fn check_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
-    let what = format!("there is a loop: {}", bridge.find_loop(true, interrupt)?);
-    let hint = format!("remove one tunnel or port of the loop; then {REMEDY}");
-    Some(TunnelFault::new(what, hint).about(&bridge.link.name))
+pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
+    let what = format!(
+        "there is a loop: {}",
+        bridge.probe_for_loop(true, interrupt)?
+    );
+    let hint = format!("remove one tunnel or port of the loop; then {LOOP_FIX_HINT}");
+    Some(TunnelFault::new(what, hint).with_subject(&bridge.link.name))
 }
 
 /// Detects a port that the spanning tree blocks, although no other one carries the VLAN: the tree knows no VLANs.
-pub fn check_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
+pub fn check_stp_blocks_vlan(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
-    const BLOCKING: u8 = 4;
-    let is_blocked = |port: &LivePort| port.link.iter().any(|it| it.port_state == Some(BLOCKING));
-    let mut ports = bridge.uplinks().filter(|it| it.carries(VlanId::new(vlan)));
+    const BR_STATE_BLOCKING: u8 = 4;
+    let is_blocked = |port: &LivePort| {
+        port.link
+            .iter()
+            .any(|it| it.port_state == Some(BR_STATE_BLOCKING))
+    };
+    let mut ports = bridge
+        .uplinks()
+        .filter(|it| it.carries_vlan(VlanId::new(vlan)));
     let (name, port) = (&bridge.link.name, &ports.clone().next()?.name);
     let what = format!(
         "the spanning tree (STP) of `{name}` blocks `{port}`, the only tunnel or uplink of VLAN {vlan}"

@@ -8,13 +8,13 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, TunnelKind, VlanId};
 
 /// The VLAN of the frames that are in no other one.
-pub const DEFAULT: u16 = 1;
+pub const DEFAULT_VLAN: u16 = 1;
 
 /// A host, its bridge, and a VLAN there.
 pub type HostVlan<'a> = (&'a str, Option<&'a IfName>, u16);
 
-pub fn vlan_of(record: &AttachmentRecord) -> HostVlan<'_> {
-    let vlan = record.access_vlan().map_or(DEFAULT, VlanId::get);
+pub fn attachment_host_vlan(record: &AttachmentRecord) -> HostVlan<'_> {
+    let vlan = record.access_vlan().map_or(DEFAULT_VLAN, VlanId::get);
     (&record.owner.host, Some(&record.link), vlan)
 }
 
@@ -25,7 +25,7 @@ pub struct TunnelEnd {
 }
 
 impl TunnelEnd {
-    pub fn at(&self, vlan: u16) -> HostVlan<'_> {
+    pub fn host_vlan(&self, vlan: u16) -> HostVlan<'_> {
         (&self.record.host, self.record.bridge.as_ref(), vlan)
     }
 
@@ -37,27 +37,31 @@ impl TunnelEnd {
         self.vlans.iter().any(|it| !it.tagged.is_empty())
     }
 
-    pub fn address(&self) -> Option<IpAddr> {
+    pub fn local_address(&self) -> Option<IpAddr> {
         self.record.encap.local
     }
 
     /// The settings in which both ends must agree.
-    pub fn settings(&self) -> (TunnelKind, Option<u32>, Option<u16>) {
-        let kept = self.record.encap.as_kept();
+    pub fn kind_key_and_port(&self) -> (TunnelKind, Option<u32>, Option<u16>) {
+        let kept = self.record.encap.to_kernel_form();
         (kept.kind, kept.id, kept.port)
     }
 
     /// Whether it gets the packets to an address or group.
-    pub fn is_at(&self, ip: IpAddr) -> bool {
-        self.address() == Some(ip) || ip.is_multicast() && self.record.encap.remote == Some(ip)
+    pub fn receives_on(&self, ip: IpAddr) -> bool {
+        self.local_address() == Some(ip)
+            || ip.is_multicast() && self.record.encap.remote == Some(ip)
     }
 
-    pub fn leads_to(&self, other: &Self) -> bool {
-        self.record.remotes().any(|ip| other.is_at(ip)) && self.record.host != other.record.host
+    pub fn has_as_remote(&self, other: &Self) -> bool {
+        self.record.remotes().any(|ip| other.receives_on(ip))
+            && self.record.host != other.record.host
     }
 
     pub fn pairs_with(&self, other: &Self) -> bool {
-        self.settings() == other.settings() && self.leads_to(other) && other.leads_to(self)
+        self.kind_key_and_port() == other.kind_key_and_port()
+            && self.has_as_remote(other)
+            && other.has_as_remote(self)
     }
 
     pub fn vlan_ids(&self) -> impl Iterator<Item = u16> {
@@ -65,58 +69,62 @@ impl TunnelEnd {
         all.flat_map(|it| it.untagged.ids().chain(it.tagged.ids()).map(VlanId::get))
     }
 
-    pub fn carries(&self, vlan: u16) -> bool {
+    pub fn carries_vlan(&self, vlan: u16) -> bool {
         let both = self.vlans.as_ref().zip(VlanId::new(vlan));
         both.is_none_or(|(own, id)| own.contains(id))
     }
 
     /// Where the frames of a VLAN arrive at the other end, unless one of the two drops them.
-    pub fn across<'a>(&self, other: &'a Self, vlan: u16) -> Option<HostVlan<'a>> {
-        let id = VlanId::new(vlan).filter(|_| self.carries(vlan))?;
+    pub fn arrival_vlan_at<'a>(&self, other: &'a Self, vlan: u16) -> Option<HostVlan<'a>> {
+        let id = VlanId::new(vlan).filter(|_| self.carries_vlan(vlan))?;
         let own = self.vlans.as_ref();
-        let is_tagged = own.map_or(vlan != DEFAULT, |it| it.tagged.contains(id));
+        let is_tagged = own.map_or(vlan != DEFAULT_VLAN, |it| it.tagged.contains(id));
         match &other.vlans {
-            _ if is_tagged => other.carries(vlan).then(|| other.at(vlan)),
-            Some(theirs) => Some(other.at(theirs.pvid?.get())),
-            None => Some(other.at(DEFAULT)),
+            _ if is_tagged => other.carries_vlan(vlan).then(|| other.host_vlan(vlan)),
+            Some(theirs) => Some(other.host_vlan(theirs.pvid?.get())),
+            None => Some(other.host_vlan(DEFAULT_VLAN)),
         }
     }
 }
 
 #[derive(Default)]
-pub struct TunnelSite {
+pub struct TunnelTopology {
     pub ends: Vec<TunnelEnd>,
     /// The attachments to bridges, except trunks.
     pub attachments: Vec<AttachmentRecord>,
 }
 
-impl TunnelSite {
-    pub fn attached_to(&self, place: HostVlan<'_>) -> Vec<&AttachmentRecord> {
-        Vec::from_iter(self.attachments.iter().filter(|it| vlan_of(it) == place))
+impl TunnelTopology {
+    pub fn attachments_in_vlan(&self, place: HostVlan<'_>) -> Vec<&AttachmentRecord> {
+        Vec::from_iter(
+            self.attachments
+                .iter()
+                .filter(|it| attachment_host_vlan(it) == place),
+        )
     }
 
     /// The VLANs that have containers on a tunnel's bridge.
     pub fn used_vlans(&self, end: &TunnelEnd) -> BTreeSet<u16> {
-        let all = self.attachments.iter().map(vlan_of);
-        BTreeSet::from_iter(all.filter(|it| *it == end.at(it.2)).map(|it| it.2))
+        let all = self.attachments.iter().map(attachment_host_vlan);
+        BTreeSet::from_iter(all.filter(|it| *it == end.host_vlan(it.2)).map(|it| it.2))
     }
 
     /// The largest MTU of the containers whose frames a tunnel carries.
-    pub fn container_mtu(&self, end: &TunnelEnd) -> Option<u32> {
+    pub fn max_container_mtu(&self, end: &TunnelEnd) -> Option<u32> {
         let vlans = self
             .used_vlans(end)
             .into_iter()
-            .filter(|id| end.carries(*id));
-        let all = vlans.flat_map(|id| self.attached_to(end.at(id)));
+            .filter(|id| end.carries_vlan(*id));
+        let all = vlans.flat_map(|id| self.attachments_in_vlan(end.host_vlan(id)));
         all.map(|it| it.mtu).max()
     }
 
-    pub fn ends_at(&self, ip: IpAddr) -> impl Iterator<Item = &TunnelEnd> {
-        self.ends.iter().filter(move |it| it.is_at(ip))
+    pub fn ends_at_address(&self, ip: IpAddr) -> impl Iterator<Item = &TunnelEnd> {
+        self.ends.iter().filter(move |it| it.receives_on(ip))
     }
 
     /// The tunnel at an address that belongs best to `ours`, unless it is the other end of another one.
-    pub fn other_end(&self, ours: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
+    pub fn find_remote_end(&self, ours: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
         let is_here = |it: &&TunnelEnd| it.record.host == ours.record.host;
         let is_free = |it: &TunnelEnd| {
             !self
@@ -128,14 +136,17 @@ impl TunnelSite {
         let has_name = |it: &TunnelEnd| it.record.name == ours.record.name;
         // Tunnels that have nothing in common may share a group.
         let is_meant = |it| is_free(it) && (!remote.is_multicast() || has_name(it));
-        self.ends_at(remote)
+        self.ends_at_address(remote)
             .filter(|it| !is_here(it))
-            .filter(|&it| it.settings() == ours.settings() || it.leads_to(ours) && is_meant(it))
+            .filter(|&it| {
+                it.kind_key_and_port() == ours.kind_key_and_port()
+                    || it.has_as_remote(ours) && is_meant(it)
+            })
             .max_by_key(|it| {
                 let has_vlans = it.vlans == ours.vlans;
                 (
                     ours.pairs_with(it),
-                    it.leads_to(ours),
+                    it.has_as_remote(ours),
                     has_name(it),
                     has_vlans,
                 )
@@ -143,18 +154,18 @@ impl TunnelSite {
     }
 
     /// Where a broadcast arrives. That includes its start only if there is a cycle.
-    pub fn flood<'a>(&'a self, start: HostVlan<'a>) -> BTreeSet<HostVlan<'a>> {
+    pub fn simulate_broadcast<'a>(&'a self, start: HostVlan<'a>) -> BTreeSet<HostVlan<'a>> {
         let (mut seen, mut left) = (BTreeSet::new(), vec![(start, None::<&TunnelRecord>)]);
         while let Some((place, came)) = left.pop() {
             // A bridge sends nothing back by the same port, or from one isolated port to another.
             let is_barred = |it: &TunnelRecord| {
                 came.is_some_and(|by| by.name == it.name || by.is_mesh() && it.is_mesh())
             };
-            let outs = self.ends.iter().filter(|it| it.at(place.2) == place);
+            let outs = self.ends.iter().filter(|it| it.host_vlan(place.2) == place);
             for out in outs.filter(|it| place.1.is_some() && !is_barred(&it.record)) {
                 for far in self.ends.iter().filter(|far| out.pairs_with(far)) {
                     let next = out
-                        .across(far, place.2)
+                        .arrival_vlan_at(far, place.2)
                         .filter(|it| seen.insert((*it, &far.record.name)));
                     left.extend(next.map(|it| (it, Some(&far.record))));
                 }
@@ -166,11 +177,11 @@ impl TunnelSite {
 
 #[cfg(test)]
 mod tests {
-    use super::{DEFAULT, TunnelEnd, TunnelSite};
+    use super::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
     use serde_json::json;
 
     /// Tunnels by their host, key and remote hosts.
-    fn site(all: &[(u8, u32, &[u8])]) -> TunnelSite {
+    fn build_topology(all: &[(u8, u32, &[u8])]) -> TunnelTopology {
         let ip = |host: &u8| format!("192.0.2.{host}");
         let ends = all.iter().map(|(host, key, remotes)| {
             let record = json!({
@@ -181,15 +192,15 @@ mod tests {
             });
             TunnelEnd { record: serde_json::from_value(record).unwrap(), vlans: None }
         });
-        TunnelSite {
+        TunnelTopology {
             ends: ends.collect(),
             attachments: Vec::new(),
         }
     }
 
-    fn reached(all: &[(u8, u32, &[u8])]) -> String {
-        let site = site(all);
-        site.flood(site.ends[0].at(DEFAULT))
+    fn hosts_reached_by_broadcast(all: &[(u8, u32, &[u8])]) -> String {
+        let site = build_topology(all);
+        site.simulate_broadcast(site.ends[0].host_vlan(DEFAULT_VLAN))
             .iter()
             .map(|it| it.0)
             .collect()
@@ -198,27 +209,29 @@ mod tests {
     #[test]
     fn a_hub_passes_broadcasts_on_and_a_member_of_a_mesh_does_not() {
         assert_eq!(
-            reached(&[(1, 7, &[2]), (2, 7, &[1]), (2, 7, &[3]), (3, 7, &[2])]),
+            hosts_reached_by_broadcast(&[(1, 7, &[2]), (2, 7, &[1]), (2, 7, &[3]), (3, 7, &[2])]),
             "h2h3"
         );
         assert_eq!(
-            reached(&[(1, 7, &[2]), (2, 7, &[1, 3]), (3, 7, &[2])]),
+            hosts_reached_by_broadcast(&[(1, 7, &[2]), (2, 7, &[1, 3]), (3, 7, &[2])]),
             "h2"
         );
         assert_eq!(
-            reached(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 7, &[1, 2])]),
+            hosts_reached_by_broadcast(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 7, &[1, 2])]),
             "h2h3"
         );
         assert_eq!(
-            reached(&[(1, 7, &[2]), (2, 7, &[1]), (1, 8, &[2]), (2, 8, &[1])]),
+            hosts_reached_by_broadcast(&[(1, 7, &[2]), (2, 7, &[1]), (1, 8, &[2]), (2, 8, &[1])]),
             "h1h2"
         );
     }
 
     #[test]
     fn the_member_with_the_odd_key_is_told_to_change() {
-        let site = site(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 8, &[1, 2])]);
-        let of = |nth: usize, to: u8| site.compare(&site.ends[nth], [192, 0, 2, to].into());
+        let site = build_topology(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 8, &[1, 2])]);
+        let of = |nth: usize, to: u8| {
+            site.find_config_mismatches(&site.ends[nth], [192, 0, 2, to].into())
+        };
         assert!(of(0, 2).is_empty());
         for faults in [of(0, 3), of(2, 1)] {
             let hint = &faults[0].hint;

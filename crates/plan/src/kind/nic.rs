@@ -4,14 +4,14 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{Wanted, mark};
-use crate::new_link::{NewLink, Virtual};
-use crate::nic_step::{HostRoute, NewVlan, NicStep};
-use crate::{Side, Step, teardown};
+use super::{LinkPlanInput, owner_mark_step};
+use crate::new_link::{NewTargetLink, VirtualLinkKind};
+use crate::nic_step::{HostRouteToContainer, NewVlanLink, NicSubinterfaceStep};
+use crate::{NetnsSide, Step, teardown};
 use netpipe_base::{Error, Result};
-use netpipe_registry::on_nic::auto_vlan;
+use netpipe_registry::on_nic::auto_vlan_owner_mark;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::nic::{Nic, ShimState};
+use netpipe_resolve::nic::{ParentNic, ShimState};
 use netpipe_spec::{IfName, Mac, Sysctl};
 use netpipe_sys::link::Link;
 
@@ -20,7 +20,7 @@ use netpipe_sys::link::Link;
 ///
 /// # Errors
 /// Never for the record of a link on a NIC.
-pub fn steps(wanted: &Wanted<'_>, nic: &Nic) -> Result<Vec<Step>> {
+pub fn attach_steps(wanted: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<Step>> {
     let record = wanted.record;
     let Some(on) = &record.nic else {
         return Err(Error::failed(format!(
@@ -28,37 +28,38 @@ pub fn steps(wanted: &Wanted<'_>, nic: &Nic) -> Result<Vec<Step>> {
             record.owner
         )));
     };
-    let mut steps = vlans(record, nic)?;
-    let own_mac = !record.shares_mac();
-    steps.push(Step::AddLink(NewLink {
+    let mut steps = parent_vlan_steps(record, nic)?;
+    let own_mac = !record.shares_parent_mac();
+    steps.push(Step::AddLink(NewTargetLink {
         ifname: record.owner.ifname.clone(),
         mac: own_mac.then_some(record.mac),
-        birth: (!own_mac).then(|| record.mark()),
+        birth: (!own_mac).then(|| record.owner_mark()),
         mtu: record.mtu,
-        what: Virtual::OnNic {
+        what: VirtualLinkKind::OnNic {
             parent: on.parent.clone(),
             mode: on.mode,
             sources: on.sources.clone(),
         },
     }));
-    steps.push(mark(record));
+    steps.push(owner_mark_step(record));
     if let Some(site) = &nic.shim {
-        steps.extend(shim(site));
-        steps.extend(host_routes(record, site, &record.addresses));
+        steps.extend(host_shim_steps(site));
+        steps.extend(add_host_route_steps(record, site, &record.addresses));
     }
     Ok(steps)
 }
 
 /// The steps that make the VLANs which are not there, and set those up which are down.
-fn vlans(record: &AttachmentRecord, nic: &Nic) -> Result<Vec<Step>> {
+fn parent_vlan_steps(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mut parent: IfName = nic.link.name.parse()?;
     for vlan in &nic.vlans {
         let name = vlan.name.clone();
-        let mark = auto_vlan(record.store);
-        let is_newborn = |link: &Link| link.alias.is_none() && link.is_proven(None, Some(&mark));
+        let mark = auto_vlan_owner_mark(record.store);
+        let is_newborn =
+            |link: &Link| link.alias.is_none() && link.matches_mac_or_owner_mark(None, Some(&mark));
         if vlan.found.is_none() {
-            steps.push(Step::Nic(NicStep::AddVlan(NewVlan {
+            steps.push(Step::Nic(NicSubinterfaceStep::AddVlan(NewVlanLink {
                 name: name.clone(),
                 parent,
                 id: vlan.id,
@@ -68,10 +69,10 @@ fn vlans(record: &AttachmentRecord, nic: &Nic) -> Result<Vec<Step>> {
         }
         // One that a crash left unfinished is marked as well.
         if vlan.found.as_ref().is_none_or(is_newborn) {
-            steps.push(Step::mark_newborn(Side::Host, &name, mark));
+            steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, mark));
         }
         if !vlan.found.as_ref().is_some_and(|link| link.up) {
-            steps.push(Step::up(Side::Host, &name));
+            steps.push(Step::new_link_up(NetnsSide::Host, &name));
         }
         parent = name;
     }
@@ -82,36 +83,44 @@ fn vlans(record: &AttachmentRecord, nic: &Nic) -> Result<Vec<Step>> {
 /// of the network's: packets leave it with the NIC's. So it answers for those as well, but
 /// to containers alone, for whose addresses the route leads to it (arp_filter): others would
 /// come to know the host by an address that goes with the last container.
-pub fn shim(site: &ShimState) -> Vec<Step> {
+pub fn host_shim_steps(site: &ShimState) -> Vec<Step> {
     let name = &site.shim.name;
     let mut steps = Vec::new();
-    if !site.is_whole() {
+    if !site.is_fully_configured() {
         // One that a crash left unfinished is made anew.
-        steps.extend(site.found.is_some().then(|| teardown::shim(&site.shim)));
-        steps.push(Step::Nic(NicStep::AddShim {
+        steps.extend(
+            site.found
+                .is_some()
+                .then(|| teardown::delete_host_shim_step(&site.shim)),
+        );
+        steps.push(Step::Nic(NicSubinterfaceStep::AddShim {
             shim: site.shim.clone(),
         }));
-        steps.extend(shim_settings(site));
-        steps.push(Step::up(Side::Host, name));
+        steps.extend(host_shim_sysctl_steps(site));
+        steps.push(Step::new_link_up(NetnsSide::Host, name));
         steps.extend(site.own.iter().filter_map(|own| match own.ip() {
-            IpAddr::V6(ip) => Some(Step::Nic(NicStep::AddProxy {
+            IpAddr::V6(ip) => Some(Step::Nic(NicSubinterfaceStep::AddProxy {
                 dev: name.clone(),
                 ip,
             })),
             IpAddr::V4(_) => None,
         }));
-        steps.push(Step::mark_newborn(Side::Host, name, site.shim.mark.clone()));
+        steps.push(Step::new_mark_created_link(
+            NetnsSide::Host,
+            name,
+            site.shim.mark.clone(),
+        ));
     } else if !site.found.as_ref().is_some_and(|link| link.up) {
-        steps.push(Step::up(Side::Host, name));
+        steps.push(Step::new_link_up(NetnsSide::Host, name));
     }
     steps
 }
 
 /// The steps by which the host answers on its link for the addresses that it has on the NIC.
-fn shim_settings(site: &ShimState) -> Vec<Step> {
+fn host_shim_sysctl_steps(site: &ShimState) -> Vec<Step> {
     let set = |key: &str, value: &str, before: &str| {
         let setting = Sysctl::new(key.replace("NAME", site.shim.name.as_str()), value);
-        Step::set(Side::Host, setting, before)
+        Step::new_set_sysctl(NetnsSide::Host, setting, before)
     };
     let mut steps = vec![set("net/ipv4/conf/NAME/arp_filter", "1", "0")];
     if let Some(accept_ra) = &site.accept_ra {
@@ -130,17 +139,17 @@ fn shim_settings(site: &ShimState) -> Vec<Step> {
 }
 
 /// The steps that give the host its ways to these addresses of the target.
-pub fn host_routes(
+pub fn add_host_route_steps(
     record: &AttachmentRecord,
     site: &ShimState,
     addresses: &[IpNetwork],
 ) -> Vec<Step> {
     let route = |ip: &IpNetwork| {
-        Step::Nic(NicStep::AddHostRoute(HostRoute {
+        Step::Nic(NicSubinterfaceStep::AddHostRoute(HostRouteToContainer {
             dev: site.shim.name.clone(),
             ip: ip.ip(),
-            source: site.source_for(ip.ip()),
-            mac: neighbour(record, site),
+            source: site.source_address_for(ip.ip()),
+            mac: static_neighbour_mac(record, site),
         }))
     };
     let missing = addresses
@@ -151,6 +160,6 @@ pub fn host_routes(
 
 /// With ipvlan the answer to the host's question for a MAC comes in by the NIC, which did
 /// not ask (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). It is the NIC's.
-fn neighbour(record: &AttachmentRecord, site: &ShimState) -> Option<Mac> {
+fn static_neighbour_mac(record: &AttachmentRecord, site: &ShimState) -> Option<Mac> {
     site.shim.mac.is_none().then_some(record.mac)
 }

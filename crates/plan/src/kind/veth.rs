@@ -1,22 +1,24 @@
 //! A veth pair with one end in the target and the other in a second target.
 
-use super::{Wanted, mark};
-use crate::veth_step::{VethPair, VethStep, far};
-use crate::{Side, Step, addressing};
+use super::{LinkPlanInput, owner_mark_step};
+use crate::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
+use crate::{NetnsSide, Step, addressing};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
+use netpipe_resolve::NetnsSnapshot;
 
 /// The other target, for a plan.
 #[derive(Debug, Clone, Copy)]
-pub struct FarEnd<'a> {
+pub struct VethPeerTarget<'a> {
     /// The command prefix that runs a program there, for users.
     pub enter: &'a str,
-    pub inside: &'a Inside,
+    pub inside: &'a NetnsSnapshot,
 }
 
-fn of<'a>(wanted: &Wanted<'a>) -> Result<(FarEnd<'a>, AttachmentRecord)> {
-    match (wanted.far, wanted.record.far()) {
+fn require_peer_end<'a>(
+    wanted: &LinkPlanInput<'a>,
+) -> Result<(VethPeerTarget<'a>, AttachmentRecord)> {
+    match (wanted.far, wanted.record.peer_view()) {
         (Some(end), Some(record)) => Ok((end, record)),
         _ => Err(Error::failed(format!(
             "the other end of `{}` is not known",
@@ -26,12 +28,12 @@ fn of<'a>(wanted: &Wanted<'a>) -> Result<(FarEnd<'a>, AttachmentRecord)> {
 }
 
 /// The steps that make it, with the far end configured; it announces itself later, when the
-/// near end is up ([`announcements`]).
-pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
-    let (end, record) = of(wanted)?;
+/// near end is up ([`peer_announce_steps`]).
+pub fn create_pair_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+    let (end, record) = require_peer_end(wanted)?;
     let near = wanted.record;
     let mut steps = vec![
-        Step::Veth(VethStep::Add(VethPair {
+        Step::Veth(VethStep::Add(TargetToTargetVeth {
             ifname: near.owner.ifname.clone(),
             mac: near.mac,
             peer_ifname: record.owner.ifname.clone(),
@@ -39,23 +41,23 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
             mtu: near.mtu,
             enter: end.enter.to_owned(),
         })),
-        mark(near),
-        far(
+        owner_mark_step(near),
+        step_in_peer_netns(
             end.enter,
-            Step::mark(Side::Target, &record.owner.ifname, record.mark()),
+            Step::new_set_owner_mark(NetnsSide::Target, &record.owner.ifname, record.owner_mark()),
         ),
     ];
-    let own = configuring(&record, &record.addresses, end)?;
+    let own = peer_ip_config_steps(&record, &record.addresses, end)?;
     let is_early = |step: &Step| !matches!(step, Step::Announce { .. });
     let early = own.into_iter().filter(is_early);
-    steps.extend(early.map(|step| far(end.enter, step)));
+    steps.extend(early.map(|step| step_in_peer_netns(end.enter, step)));
     Ok(steps)
 }
 
 /// The steps by which the far end, once it can, tells of its addresses.
-pub fn announcements(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
-    let (end, record) = of(wanted)?;
-    let own = configuring(&record, &record.addresses, end)?;
+pub fn peer_announce_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+    let (end, record) = require_peer_end(wanted)?;
+    let own = peer_ip_config_steps(&record, &record.addresses, end)?;
     let late = own
         .into_iter()
         .filter(|step| matches!(step, Step::Announce { .. }));
@@ -63,29 +65,29 @@ pub fn announcements(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
         enter: end.enter.to_owned(),
         ifname: record.owner.ifname,
     });
-    let late = late.map(|step| far(end.enter, step));
+    let late = late.map(|step| step_in_peer_netns(end.enter, step));
     Ok(std::iter::once(ready).chain(late).collect())
 }
 
 /// The steps that configure the far end, as they are in its own namespace.
-pub fn configuring(
+pub fn peer_ip_config_steps(
     record: &AttachmentRecord,
     addresses: &[ipnetwork::IpNetwork],
-    end: FarEnd<'_>,
+    end: VethPeerTarget<'_>,
 ) -> Result<Vec<Step>> {
-    let wanted = addressing::Wanted {
+    let wanted = addressing::DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
         mtu: record.mtu,
         addresses,
-        families: addressing::Families::of(addresses.iter().copied()),
+        families: addressing::IpFamilySet::from_addresses(addresses.iter().copied()),
         defaults: &[],
-        metric: addressing::Metrics::default(),
+        metric: addressing::DefaultRouteMetrics::default(),
         beside: false,
         routes: &[],
         sysctls: &[],
         announce: record.announce,
         follows_routers: false,
     };
-    addressing::steps(&wanted, end.inside)
+    addressing::ip_config_steps(&wanted, end.inside)
 }

@@ -6,21 +6,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 
-use super::names::{self, MOST_TENANTS, prefixed};
+use super::names::{self, MAX_TENANTS, ip_with_prefix_len};
 use netpipe_base::{Error, Result};
-use netpipe_registry::numbers::{COOLING, Numbers};
+use netpipe_registry::numbers::{REUSE_DELAY_SECS, UsedTenantNumbers};
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{NetworkName, NetworkSpec, TenantName, overlap};
+use netpipe_spec::{NetworkName, NetworkSpec, TenantName, subnets_overlap};
 
 /// A tenant's networks are removed in one transaction, of the 128 operations that etcd allows.
-const MOST_NETWORKS: usize = 100;
+const MAX_NETWORKS_PER_TENANT: usize = 100;
 
 /// The prefix length of a chosen subnet of IPv4: room for 1,021 containers.
-const LENGTH: u8 = 22;
+const AUTO_SUBNET_PREFIX_LEN: u8 = 22;
 
 /// Private ranges outside the default pools of Docker, Podman and Kubernetes. The later ones are for hosts
 /// that route all of 10.0.0.0/8 elsewhere.
-const POOLS: [(Ipv4Addr, u8); 3] = [
+const AUTO_SUBNET_POOLS: [(Ipv4Addr, u8); 3] = [
     (Ipv4Addr::new(10, 64, 0, 0), 12),
     (Ipv4Addr::new(172, 16, 0, 0), 16),
     (Ipv4Addr::new(198, 18, 0, 0), 15),
@@ -28,28 +28,31 @@ const POOLS: [(Ipv4Addr, u8); 3] = [
 
 /// The first subnet that overlaps none of `used`. One of IPv6 is a unique local prefix (RFC 4193), drawn from
 /// `seed`.
-pub fn subnet(ipv6: bool, used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
-    let is_free = |subnet: &IpNetwork| !used.iter().any(|used| overlap(*used, *subnet));
+pub fn find_free_subnet(ipv6: bool, used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
+    let is_free = |subnet: &IpNetwork| !used.iter().any(|used| subnets_overlap(*used, *subnet));
     if ipv6 {
         let drawn = |nth: u8| {
             let random = u128::from_be_bytes(Md5::digest(format!("{seed} {nth}")).into());
             let first = Ipv6Addr::from_bits(0xfd << 120 | random >> 88 << 80);
-            prefixed(first.into(), 64)
+            ip_with_prefix_len(first.into(), 64)
         };
         return (0..u8::MAX).map(drawn).find(is_free);
     }
     // Most of those that are in the way were chosen here, and a set finds them without a search.
     let same: BTreeSet<_> = used.iter().collect();
     let of_pool = |(first, length): (Ipv4Addr, u8)| {
-        let nth = move |nth: u32| Ipv4Addr::from_bits(first.to_bits() + (nth << (32 - LENGTH)));
-        (0..1 << (LENGTH - length)).map(move |at| prefixed(nth(at).into(), LENGTH))
+        let nth = move |nth: u32| {
+            Ipv4Addr::from_bits(first.to_bits() + (nth << (32 - AUTO_SUBNET_PREFIX_LEN)))
+        };
+        (0..1 << (AUTO_SUBNET_PREFIX_LEN - length))
+            .map(move |at| ip_with_prefix_len(nth(at).into(), AUTO_SUBNET_PREFIX_LEN))
     };
-    let mut all = POOLS.into_iter().flat_map(of_pool);
+    let mut all = AUTO_SUBNET_POOLS.into_iter().flat_map(of_pool);
     all.find(|subnet| !same.contains(subnet) && is_free(subnet))
 }
 
 /// The usual gateway of a subnet.
-pub fn gateway(subnet: IpNetwork) -> IpAddr {
+pub fn default_gateway_for_subnet(subnet: IpNetwork) -> IpAddr {
     match subnet.network() {
         IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits() | 1).into(),
         IpAddr::V6(first) => Ipv6Addr::from_bits(first.to_bits() | 1).into(),
@@ -57,10 +60,10 @@ pub fn gateway(subnet: IpNetwork) -> IpAddr {
 }
 
 /// The number of a tenant: the one that its networks have, or else the lowest one that is neither used nor spent.
-pub fn number(
+pub fn choose_tenant_number(
     tenant: &TenantName,
     all: &[(NetworkName, NetworkRecord)],
-    numbers: &Numbers,
+    numbers: &UsedTenantNumbers,
 ) -> Result<u16> {
     let records = || all.iter().map(|(_, record)| record);
     let mut own = records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
@@ -68,26 +71,26 @@ pub fn number(
         return Ok(number);
     }
     let used: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
-    let mut unused = (1..=MOST_TENANTS).filter(|number| !used.contains(number));
+    let mut unused = (1..=MAX_TENANTS).filter(|number| !used.contains(number));
     let is_full = unused.clone().next().is_none();
-    let free = unused.find(|number| !numbers.is_spent(*number));
+    let free = unused.find(|number| !numbers.is_used(*number));
     free.ok_or_else(|| match is_full {
         true => Error::conflict(format!(
-            "there are {MOST_TENANTS} tenants, which is the most"
+            "there are {MAX_TENANTS} tenants, which is the most"
         ))
-        .hint("see `netpipe tenant list`"),
+        .with_hint("see `netpipe tenant list`"),
         false => Error::conflict(
             "no number is free for a new tenant, because hosts may still have the removed tenants",
         )
-        .hint(format!(
+        .with_hint(format!(
             "try again in {} minutes, when `netpipe fabric status` shows an agent on each host",
-            COOLING / 60
+            REUSE_DELAY_SECS / 60
         )),
     })
 }
 
 /// The number of a tenant's network of layer 2: the one that it has, or else the lowest free one.
-pub fn segment(
+pub fn choose_segment_number(
     name: &NetworkName,
     spec: &NetworkSpec,
     all: &[(NetworkName, NetworkRecord)],
@@ -102,27 +105,29 @@ pub fn segment(
             number => used.extend(number),
         }
     }
-    (1..=names::MOST_SEGMENTS).find(|number| !used.contains(number))
+    (1..=names::MAX_SEGMENTS_PER_TENANT).find(|number| !used.contains(number))
 }
 
 /// Refuses a network that would disturb one of the `others`, or the links between routers and host.
-pub fn refuse_clash<'n>(
+pub fn reject_network_conflict<'n>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,
 ) -> Result<()> {
     let link_local = [
-        prefixed(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
-        prefixed(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
-        names::uplinks(true),
+        ip_with_prefix_len(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
+        ip_with_prefix_len(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
+        names::uplink_supernet(true),
     ];
-    if let Some((own, kept)) = meeting(&spec.subnets, &link_local).filter(|_| spec.is_served()) {
+    if let Some((own, kept)) =
+        first_overlap(&spec.subnets, &link_local).filter(|_| spec.is_managed())
+    {
         return Err(Error::usage(format!(
             "subnet {own} overlaps {kept}, which is kept for links between routers and hosts"
         ))
-        .hint("pass another --subnet, or none"));
+        .with_hint("pass another --subnet, or none"));
     }
     let mut siblings = 0;
-    for (name, other) in others.filter(|(_, other)| spec.is_served() || other.is_served()) {
+    for (name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
         let is_beside = spec.bridge.is_some() && spec.bridge == other.bridge;
         let of_tenant = spec.tenant.as_ref().or(other.tenant.as_ref());
         if let (Some(tenant), Some(vlan)) = (
@@ -132,7 +137,7 @@ pub fn refuse_clash<'n>(
             return Err(Error::conflict(format!(
                 "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the VLAN for one network alone"
             ))
-            .hint("pass another --vlan, or `auto`"));
+            .with_hint("pass another --vlan, or `auto`"));
         }
         let is_sibling = spec.tenant.is_some() && spec.tenant == other.tenant;
         siblings += usize::from(is_sibling);
@@ -142,24 +147,24 @@ pub fn refuse_clash<'n>(
             (true, _) | (_, true) if is_beside && of_tenant.is_some() => "on the same bridge",
             _ => continue,
         };
-        if let Some((own, theirs)) = meeting(&spec.subnets, &other.subnets) {
+        if let Some((own, theirs)) = first_overlap(&spec.subnets, &other.subnets) {
             return Err(Error::conflict(format!(
                 "subnet {own} overlaps {theirs} of network `{name}`, {why}"
             ))
-            .hint("pass another --subnet, or none"));
+            .with_hint("pass another --subnet, or none"));
         }
     }
-    if siblings >= MOST_NETWORKS {
-        let why = format!("a tenant has at most {MOST_NETWORKS} networks");
+    if siblings >= MAX_NETWORKS_PER_TENANT {
+        let why = format!("a tenant has at most {MAX_NETWORKS_PER_TENANT} networks");
         return Err(Error::conflict(why));
     }
     Ok(())
 }
 
 /// The first two subnets that overlap.
-pub fn meeting(some: &[IpNetwork], others: &[IpNetwork]) -> Option<(IpNetwork, IpNetwork)> {
+pub fn first_overlap(some: &[IpNetwork], others: &[IpNetwork]) -> Option<(IpNetwork, IpNetwork)> {
     let mut pairs = some
         .iter()
         .flat_map(|own| others.iter().map(move |other| (*own, *other)));
-    pairs.find(|(own, other)| overlap(*own, *other))
+    pairs.find(|(own, other)| subnets_overlap(*own, *other))
 }

@@ -10,7 +10,7 @@ use netpipe_sys::static_route::StaticRoute;
 
 /// One fact about a network namespace. In this order, each can be made after those before it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Item {
+pub enum NetnsObject {
     Setting {
         /// The link that it belongs to; none for one of the whole namespace.
         link: Option<IfName>,
@@ -36,7 +36,7 @@ pub enum Item {
 
 /// The place of which the kernel has only one item, so that a new one replaces the old.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Slot {
+pub enum NetnsObjectKey {
     Mtu(IfName),
     Fdb(IfName, Mac),
     Neighbour(IfName, IpAddr),
@@ -44,44 +44,51 @@ pub enum Slot {
     MarkedRoute(u32, IpNetwork),
 }
 
-impl Item {
+impl NetnsObject {
     /// The MAC of the entries for frames that go to all hosts.
-    pub const FLOOD: Mac = Mac([0; 6]);
+    pub const FLOOD_MAC: Mac = Mac([0; 6]);
 
-    pub fn slot(&self) -> Option<Slot> {
+    pub fn replacement_key(&self) -> Option<NetnsObjectKey> {
         match self {
-            Self::Fdb(link, mac, _) if *mac != Self::FLOOD => Some(Slot::Fdb(link.clone(), *mac)),
-            Self::Neighbour(link, ip, _) => Some(Slot::Neighbour(link.clone(), *ip)),
-            Self::Mtu(link, _) => Some(Slot::Mtu(link.clone())),
-            Self::Route(route) => Some(Slot::Route(route.to)),
-            Self::MarkedRoute(mark, route) => Some(Slot::MarkedRoute(*mark, route.to)),
+            Self::Fdb(link, mac, _) if *mac != Self::FLOOD_MAC => {
+                Some(NetnsObjectKey::Fdb(link.clone(), *mac))
+            }
+            Self::Neighbour(link, ip, _) => Some(NetnsObjectKey::Neighbour(link.clone(), *ip)),
+            Self::Mtu(link, _) => Some(NetnsObjectKey::Mtu(link.clone())),
+            Self::Route(route) => Some(NetnsObjectKey::Route(route.to)),
+            Self::MarkedRoute(mark, route) => Some(NetnsObjectKey::MarkedRoute(*mark, route.to)),
             _ => None,
         }
     }
 
     /// Whether it is a setting of the whole namespace.
-    pub fn is_global(&self) -> bool {
+    pub fn is_global_sysctl(&self) -> bool {
         matches!(self, Self::Setting { link: None, .. })
     }
 
     /// Whether a kernel may lack this setting: it has no IPv6, br_netfilter or connection tracking, or is older.
-    pub fn is_optional(key: &str) -> bool {
+    pub fn is_optional_sysctl(key: &str) -> bool {
         matches!(key.split('/').nth(1), Some("ipv6" | "bridge" | "netfilter"))
     }
 
-    pub fn global(key: &str, value: &'static str) -> Self {
+    pub fn new_global_sysctl(key: &str, value: &'static str) -> Self {
         let (link, key) = (None, format!("net/{key}"));
         Self::Setting { link, key, value }
     }
 
     /// A setting of a link, in a directory such as `ipv4/conf`.
-    pub fn of_link(directory: &str, link: &IfName, name: &str, value: &'static str) -> Self {
+    pub fn new_link_sysctl(
+        directory: &str,
+        link: &IfName,
+        name: &str,
+        value: &'static str,
+    ) -> Self {
         let (key, link) = (format!("net/{directory}/{link}/{name}"), Some(link.clone()));
         Self::Setting { link, key, value }
     }
 
     /// The link with which it goes.
-    pub fn link(&self) -> Option<&IfName> {
+    pub fn link_name(&self) -> Option<&IfName> {
         match self {
             Self::Setting { link, .. } => link.as_ref(),
             Self::Bridge(link)
@@ -97,7 +104,7 @@ impl Item {
     }
 
     /// Says that a namespace lacks it.
-    pub fn missing(&self) -> String {
+    pub fn format_missing_message(&self) -> String {
         match self {
             Self::Setting { key, value, .. } => format!("the sysctl `{key}` is not {value}"),
             Self::NoSnooping(link) => format!("`{link}` has multicast snooping on"),
@@ -108,7 +115,7 @@ impl Item {
     }
 }
 
-impl fmt::Display for Item {
+impl fmt::Display for NetnsObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Setting { key, value, .. } => write!(f, "the sysctl `{key}={value}`"),

@@ -10,7 +10,7 @@ pub mod renumber;
 pub mod stale;
 pub mod uplinks;
 
-pub use forward::{Forward, PortMap};
-pub use item::Item;
-pub use overlay::{Overlay, Tunnel};
-pub use port::port_items;
+pub use forward::{DnatPortMap, PortForward};
+pub use item::NetnsObject;
+pub use overlay::{LocalOverlayConfig, OverlayTunnel};
+pub use port::desired_port_objects;

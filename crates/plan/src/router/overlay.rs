@@ -3,21 +3,21 @@
 
 use std::net::IpAddr;
 
-use super::{Item, names};
-use netpipe_registry::fabric::{Hosts, NodeRecord, VtepRecord};
-use netpipe_spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, StoreId, Transport, TunnelKind};
+use super::{NetnsObject, names};
+use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
+use netpipe_spec::{Encap, IPV6_MIN_MTU, IfName, Mac, StoreId, Transport, TunnelKind};
 use netpipe_sys::static_route::StaticRoute;
 
 /// That of the outer packets. An inherited one would end multicast at the first router.
-pub const TTL: u8 = 64;
+pub const OUTER_TTL: u8 = 64;
 
 /// That of a link of layer 2. A bridge would drop a larger frame in silence; VXLAN fragments it, or tells
 /// its sender what fits (`skb_tunnel_check_pmtu`, since Linux 5.9).
-const BRIDGED_MTU: u32 = 9000;
+const LAYER2_VXLAN_MTU: u32 = 9000;
 
 /// This host's end of a fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Overlay {
+pub struct LocalOverlayConfig {
     pub transport: Transport,
     /// This host's UDP port, and that of the hosts that state none. They differ only with WireGuard.
     pub port: Option<u16>,
@@ -31,7 +31,7 @@ pub struct Overlay {
 
 /// A link in one of netpipe's namespaces whose packets leave from another namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tunnel {
+pub struct OverlayTunnel {
     pub name: IfName,
     /// None for WireGuard.
     pub encap: Option<Encap>,
@@ -41,15 +41,15 @@ pub struct Tunnel {
     pub below: Option<String>,
 }
 
-impl Overlay {
+impl LocalOverlayConfig {
     /// The MTU of containers.
     pub fn inner_mtu(&self) -> u32 {
-        self.mtu_to(self.mtu)
+        self.inner_mtu_to_peer(self.mtu)
     }
 
     /// The same towards a host whose paths have that MTU.
-    pub fn mtu_to(&self, theirs: u32) -> u32 {
-        let overhead = self.transport.overhead(self.local.is_ipv6());
+    pub fn inner_mtu_to_peer(&self, theirs: u32) -> u32 {
+        let overhead = self.transport.total_overhead(self.local.is_ipv6());
         self.mtu.min(theirs).saturating_sub(overhead)
     }
 
@@ -58,114 +58,135 @@ impl Overlay {
         // The kernel does not split the packets of a tunnel over IPv6. Inside a carrier, VXLAN is over IPv4.
         let splits = self.transport != Transport::Vxlan || self.local.is_ipv4();
         if has_ipv6 && splits {
-            self.routed_mtu()
+            self.routed_vxlan_mtu()
         } else {
             self.inner_mtu()
         }
     }
 
     /// That of the link for the routes. A narrower one would lose IPv6, and with it the router's whole plan.
-    fn routed_mtu(&self) -> u32 {
-        self.inner_mtu().max(LEAST_MTU_OF_IPV6)
+    fn routed_vxlan_mtu(&self) -> u32 {
+        self.inner_mtu().max(IPV6_MIN_MTU)
     }
 
     /// This host's own records.
-    pub fn records<'h>(&self, hosts: &'h Hosts) -> Option<&'h (NodeRecord, VtepRecord)> {
+    pub fn find_own_host_records<'h>(
+        &self,
+        hosts: &'h FabricHosts,
+    ) -> Option<&'h (NodeRecord, VtepRecord)> {
         let mut all = hosts.0.values();
         all.find(|(node, _)| node.number == self.number)
     }
 
-    pub fn peers<'h>(
+    pub fn peer_hosts<'h>(
         &self,
-        hosts: &'h Hosts,
+        hosts: &'h FabricHosts,
     ) -> impl Iterator<Item = &'h (NodeRecord, VtepRecord)> + use<'h> {
         let own = self.number;
         hosts.0.values().filter(move |(node, _)| node.number != own)
     }
 
     /// The address between which VXLAN runs: the host's, or its address inside the carrier.
-    fn vtep(&self, number: u16, address: IpAddr) -> IpAddr {
+    fn vtep_address(&self, number: u16, address: IpAddr) -> IpAddr {
         match self.transport {
             Transport::Vxlan => address,
-            Transport::Gre | Transport::Wireguard => names::carried(number),
+            Transport::Gre | Transport::Wireguard => names::host_inner_tunnel_ip(number),
         }
     }
 
-    pub fn vxlan(&self, name: IfName, vni: u32, mac: Mac, store: StoreId) -> Tunnel {
+    pub fn desired_vxlan(&self, name: IfName, vni: u32, mac: Mac, store: StoreId) -> OverlayTunnel {
         let is_carried = self.transport != Transport::Vxlan;
-        let is_routed = name == names::overlay() || name == names::probes();
+        let is_routed = name == names::routed_vxlan_ifname() || name == names::hub_probe_ifname();
         let port = self.port.filter(|_| !is_carried);
-        Tunnel {
+        OverlayTunnel {
             encap: Some(Encap {
                 kind: TunnelKind::Vxlan,
-                local: Some(self.vtep(self.number, self.local)),
+                local: Some(self.vtep_address(self.number, self.local)),
                 remote: None,
                 id: Some(vni),
-                ttl: TTL,
+                ttl: OUTER_TTL,
                 tos: 0,
-                port: port.or(TunnelKind::Vxlan.usual_port()),
+                port: port.or(TunnelKind::Vxlan.default_udp_port()),
                 learning: !is_routed,
             }),
             mtu: if is_routed {
-                self.routed_mtu()
+                self.routed_vxlan_mtu()
             } else {
-                BRIDGED_MTU
+                LAYER2_VXLAN_MTU
             },
             name,
             mac: Some(mac),
-            below: is_carried.then(|| names::hub(store)),
+            below: is_carried.then(|| names::hub_netns_name(store)),
         }
     }
 
     /// The link for the routes to other hosts, with its state. Tenant 0 is the hub.
-    pub fn routed(&self, tenant: u16, store: StoreId) -> (Tunnel, [Item; 2]) {
+    pub fn desired_routed_vxlan(
+        &self,
+        tenant: u16,
+        store: StoreId,
+    ) -> (OverlayTunnel, [NetnsObject; 2]) {
         let name = if tenant == 0 {
-            names::probes()
+            names::hub_probe_ifname()
         } else {
-            names::overlay()
+            names::routed_vxlan_ifname()
         };
-        let mac = names::host_mac(self.number);
+        let mac = names::host_overlay_mac(self.number);
         // It puts the next hops on the link, and is the source of the router's errors.
-        let own = names::prefixed(names::next_hop(self.number, false), names::NEXT_HOPS);
-        let items = [Item::Up(name.clone()), Item::Address(name.clone(), own)];
-        (self.vxlan(name, names::vni(tenant, 0), mac, store), items)
+        let own = names::ip_with_prefix_len(
+            names::host_next_hop_ip(self.number, false),
+            names::NEXT_HOP_PREFIX_LEN,
+        );
+        let items = [
+            NetnsObject::Up(name.clone()),
+            NetnsObject::Address(name.clone(), own),
+        ];
+        (
+            self.desired_vxlan(name, names::tenant_segment_to_vni(tenant, 0), mac, store),
+            items,
+        )
     }
 
     /// The next hop of each other host. Nothing is asked or learnt on that link.
-    pub fn next_hops(&self, link: &IfName, hosts: &Hosts, has_ipv6: bool) -> Vec<Item> {
+    pub fn desired_next_hop_entries(
+        &self,
+        link: &IfName,
+        hosts: &FabricHosts,
+        has_ipv6: bool,
+    ) -> Vec<NetnsObject> {
         let mut items = Vec::new();
-        for (node, vtep) in self.peers(hosts) {
-            let mac = names::host_mac(node.number);
-            let to = self.vtep(node.number, vtep.address);
-            items.push(Item::Fdb(link.clone(), mac, to));
+        for (node, vtep) in self.peer_hosts(hosts) {
+            let mac = names::host_overlay_mac(node.number);
+            let to = self.vtep_address(node.number, vtep.address);
+            items.push(NetnsObject::Fdb(link.clone(), mac, to));
             let families = [false].into_iter().chain(has_ipv6.then_some(true));
-            let hops = families.map(|ipv6| names::next_hop(node.number, ipv6));
-            items.extend(hops.map(|ip| Item::Neighbour(link.clone(), ip, mac)));
+            let hops = families.map(|ipv6| names::host_next_hop_ip(node.number, ipv6));
+            items.extend(hops.map(|ip| NetnsObject::Neighbour(link.clone(), ip, mac)));
         }
         items
     }
 
     /// The entries by which a link of layer 2 sends to all other hosts the frames for unknown MACs.
-    pub fn floods(&self, link: &IfName, hosts: &Hosts) -> Vec<Item> {
-        let ends = self.peers(hosts);
-        let ends = ends.map(|(node, vtep)| self.vtep(node.number, vtep.address));
-        ends.map(|to| Item::Fdb(link.clone(), Item::FLOOD, to))
+    pub fn desired_flood_entries(&self, link: &IfName, hosts: &FabricHosts) -> Vec<NetnsObject> {
+        let ends = self.peer_hosts(hosts);
+        let ends = ends.map(|(node, vtep)| self.vtep_address(node.number, vtep.address));
+        ends.map(|to| NetnsObject::Fdb(link.clone(), NetnsObject::FLOOD_MAC, to))
             .collect()
     }
 
     /// The route to a container of another host.
-    pub fn route(
+    pub fn remote_container_route(
         &self,
         ip: IpAddr,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> StaticRoute<IfName> {
-        let least = if ip.is_ipv6() { LEAST_MTU_OF_IPV6 } else { 0 };
-        let mtu = self.mtu_to(vtep.mtu).max(least);
+        let least = if ip.is_ipv6() { IPV6_MIN_MTU } else { 0 };
+        let mtu = self.inner_mtu_to_peer(vtep.mtu).max(least);
         StaticRoute {
-            via: Some(names::next_hop(node.number, ip.is_ipv6())),
+            via: Some(names::host_next_hop_ip(node.number, ip.is_ipv6())),
             to: ip.into(),
-            link: Some(names::overlay()),
-            mtu: (mtu < self.routed_mtu()).then_some(mtu),
+            link: Some(names::routed_vxlan_ifname()),
+            mtu: (mtu < self.routed_vxlan_mtu()).then_some(mtu),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::Item;
+use super::NetnsObject;
 use netpipe_spec::IfName;
 use netpipe_sys::static_route::StaticRoute;
 
@@ -15,41 +15,45 @@ use netpipe_sys::static_route::StaticRoute;
 /// errors then come from the address that the container knows.
 ///
 /// In a network of layer 2, it is only a port of the network's bridge.
-pub fn port_items(
+pub fn desired_port_objects(
     port: &IfName,
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
     bridge: Option<&IfName>,
-) -> BTreeSet<Item> {
+) -> BTreeSet<NetnsObject> {
     if let Some(bridge) = bridge {
-        return port_of(port, bridge).into();
+        return desired_bridge_port_objects(port, bridge).into();
     }
     let mut items = BTreeSet::from([
-        Item::Up(port.clone()),
-        Item::of_link("ipv4/conf", port, "proxy_arp", "1"),
-        Item::of_link("ipv4/neigh", port, "proxy_delay", "0"),
+        NetnsObject::Up(port.clone()),
+        NetnsObject::new_link_sysctl("ipv4/conf", port, "proxy_arp", "1"),
+        NetnsObject::new_link_sysctl("ipv4/neigh", port, "proxy_delay", "0"),
     ]);
     let is_used = |ip: &&IpAddr| addresses.iter().any(|own| own.contains(**ip));
     let used = gateways.iter().filter(is_used);
-    items.extend(used.map(|ip| Item::Address(port.clone(), (*ip).into())));
+    items.extend(used.map(|ip| NetnsObject::Address(port.clone(), (*ip).into())));
     // A container may still have IPv6 after its network has lost it, and the router has turned it off.
     items.extend(
         addresses
             .iter()
             .filter(|own| own.is_ipv4() || gateways.iter().any(IpAddr::is_ipv6))
-            .map(|own| route(own.ip().into(), Some(port), None)),
+            .map(|own| build_route_object(own.ip().into(), Some(port), None)),
     );
     items
 }
 
-pub fn port_of(port: &IfName, bridge: &IfName) -> [Item; 2] {
+pub fn desired_bridge_port_objects(port: &IfName, bridge: &IfName) -> [NetnsObject; 2] {
     [
-        Item::Master(port.clone(), bridge.clone()),
-        Item::Up(port.clone()),
+        NetnsObject::Master(port.clone(), bridge.clone()),
+        NetnsObject::Up(port.clone()),
     ]
 }
 
-pub fn route(to: IpNetwork, link: Option<&IfName>, via: Option<IpAddr>) -> Item {
+pub fn build_route_object(
+    to: IpNetwork,
+    link: Option<&IfName>,
+    via: Option<IpAddr>,
+) -> NetnsObject {
     let (link, mtu) = (link.cloned(), None);
-    Item::Route(StaticRoute { via, to, link, mtu })
+    NetnsObject::Route(StaticRoute { via, to, link, mtu })
 }

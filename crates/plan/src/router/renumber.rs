@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{choose, names};
 use netpipe_base::Result;
 use netpipe_registry::keys;
-use netpipe_registry::numbers::Numbers;
+use netpipe_registry::numbers::UsedTenantNumbers;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
 use netpipe_spec::{LinkKind, NetworkName};
 
 /// Gives a network numbers that clash with none of `all`. It keeps its own if it can.
-pub fn fitted(
+pub fn network_with_free_numbers(
     name: &NetworkName,
     mut record: NetworkRecord,
     all: &[(NetworkName, NetworkRecord)],
-    numbers: &Numbers,
+    numbers: &UsedTenantNumbers,
 ) -> Result<NetworkRecord> {
     let Some(tenant) = &record.spec.tenant else {
         return Ok(record);
@@ -24,28 +24,35 @@ pub fn fitted(
         others.partition(|other| other.spec.tenant.as_ref() == Some(tenant));
     let is_free = |number| strangers.iter().all(|other| other.router != Some(number));
     if !siblings.is_empty() || !record.router.is_some_and(is_free) {
-        record.router = Some(choose::number(tenant, all, numbers)?);
+        record.router = Some(choose::choose_tenant_number(tenant, all, numbers)?);
     }
     let segments = BTreeSet::from_iter(siblings.iter().filter_map(|other| other.segment));
     if record.segment.is_none_or(|own| segments.contains(&own)) {
-        record.segment = choose::segment(name, &record.spec, all);
+        record.segment = choose::choose_segment_number(name, &record.spec, all);
     }
     Ok(record)
 }
 
 /// Updates the name of the tenant's uplink in a routed attachment or in its index entry. `numbers` has the new number
 /// of each tenant by its old one.
-pub fn renumbered(
+pub fn entry_with_renumbered_uplink(
     key: &[u8],
     value: &[u8],
     numbers: &BTreeMap<u16, u16>,
 ) -> Result<(Vec<u8>, Vec<u8>)> {
     let changed = numbers.iter().filter(|(before, after)| before != after);
-    let changed = changed.map(|(before, after)| (names::uplink(*before), names::uplink(*after)));
-    if let Some(owner) = keys::parse_user(key)
-        && let Some((_, after)) = changed.clone().find(|(link, _)| keys::is_user(key, link))
+    let changed = changed.map(|(before, after)| {
+        (
+            names::host_uplink_ifname(*before),
+            names::host_uplink_ifname(*after),
+        )
+    });
+    if let Some(owner) = keys::parse_link_user(key)
+        && let Some((_, after)) = changed
+            .clone()
+            .find(|(link, _)| keys::is_link_user_key(key, link))
     {
-        return Ok((keys::user(&owner, &after), value.into()));
+        return Ok((keys::link_user_key(&owner, &after), value.into()));
     }
     if keys::parse_attachment(key).is_some()
         && let Ok(mut record) = decode::<AttachmentRecord>(key, value)

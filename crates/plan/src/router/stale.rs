@@ -6,50 +6,50 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use netpipe_sys::firewall::{Family, Set, Transport};
+use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Stale {
-    Holders(Box<StaleHolders>),
-    Flows(StaleFlows),
+pub enum StaleFirewallState {
+    Holders(Box<AddressOwnerChanges>),
+    Flows(StaleServiceFlows),
 }
 
 /// The addresses that change their holders in the access lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StaleHolders {
+pub struct AddressOwnerChanges {
     /// The vacated addresses of this host, and the sets in which they have learnt addresses.
     pub ended: BTreeSet<IpAddr>,
-    pub learnt: Vec<Set>,
+    pub learnt: Vec<NftSet>,
     /// Their tracked connections are deleted.
     pub vacated: BTreeSet<IpAddr>,
     /// Their elements in `notes` are deleted.
     pub taken: BTreeSet<IpAddr>,
     /// The sets of denied and watched pairs, whose elements last for `noted_for`.
-    pub notes: Vec<Set>,
+    pub notes: Vec<NftSet>,
     pub noted_for: Duration,
 }
 
 /// The flows that a change of the services leaves with a wrong backend, or with none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StaleFlows {
+pub struct StaleServiceFlows {
     /// The service addresses that have got their first backend.
     pub first_served: BTreeSet<IpAddr>,
     /// Pairs of a service address and a backend that has left it.
     pub left_addresses: BTreeSet<(IpAddr, IpAddr)>,
     /// Ports, each with a backend that has left it.
-    pub left_ports: BTreeSet<(Transport, u16, SocketAddr)>,
+    pub left_ports: BTreeSet<(L4Protocol, u16, SocketAddr)>,
 }
 
-impl StaleFlows {
-    pub fn families(&self) -> BTreeSet<Family> {
+impl StaleServiceFlows {
+    pub fn affected_ip_families(&self) -> BTreeSet<IpFamily> {
         let addresses = self.left_addresses.iter().map(|it| it.0);
         let backends = self.left_ports.iter().map(|it| it.2.ip());
         let all = addresses.chain(backends).chain(self.first_served.clone());
-        all.map(Family::of).collect()
+        all.map(IpFamily::from_ip).collect()
     }
 
     /// Whether it has the flow to a destination whose answers come from `answerer`.
-    pub fn has(&self, by: Transport, to: SocketAddr, answerer: SocketAddr) -> bool {
+    pub fn contains_flow(&self, by: L4Protocol, to: SocketAddr, answerer: SocketAddr) -> bool {
         if to == answerer {
             return self.first_served.contains(&to.ip());
         }

@@ -9,14 +9,14 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use super::{Item, names, port};
-use netpipe_spec::overlap;
+use super::{NetnsObject, names, port};
+use netpipe_spec::subnets_overlap;
 
-const PREFIX: u8 = 18;
+const RANGE_PREFIX_LEN: u8 = 18;
 
 /// The first addresses of ranges that engines, clouds and home routers do not use by default, in the order of choice.
 /// Many rules for Docker name only 172.16.0.0/12.
-const PRIVATE: [Ipv4Addr; 3] = [
+const CANDIDATE_PRIVATE_RANGES: [Ipv4Addr; 3] = [
     Ipv4Addr::new(172, 16, 192, 0),
     Ipv4Addr::new(10, 251, 192, 0),
     Ipv4Addr::new(10, 173, 192, 0),
@@ -28,9 +28,15 @@ pub struct UplinkRange(Option<Ipv4Addr>);
 
 impl UplinkRange {
     /// The first private range that overlaps none of `used`, or else the link-local one.
-    pub fn choose(used: &[IpNetwork]) -> Self {
-        let is_free = |range: &Self| !used.iter().any(|it| overlap(*it, range.subnet(false)));
-        let mut all = PRIVATE.into_iter().map(|first| Self(Some(first)));
+    pub fn choose_unused(used: &[IpNetwork]) -> Self {
+        let is_free = |range: &Self| {
+            !used
+                .iter()
+                .any(|it| subnets_overlap(*it, range.subnet(false)))
+        };
+        let mut all = CANDIDATE_PRIVATE_RANGES
+            .into_iter()
+            .map(|first| Self(Some(first)));
         all.find(is_free).unwrap_or_default()
     }
 
@@ -41,59 +47,68 @@ impl UplinkRange {
     /// The uplinks' own IPv6 addresses are private already.
     pub fn subnet(self, ipv6: bool) -> IpNetwork {
         match self.0.filter(|_| !ipv6) {
-            Some(first) => names::prefixed(first.into(), PREFIX),
-            None => names::uplinks(ipv6),
+            Some(first) => names::ip_with_prefix_len(first.into(), RANGE_PREFIX_LEN),
+            None => names::uplink_supernet(ipv6),
         }
     }
 
     /// The address of the tenant with this number.
-    pub fn address(self, number: u16, ipv6: bool) -> IpAddr {
-        let [_, own] = names::uplink_ends(number, ipv6);
-        let private = self.private(number).filter(|_| !ipv6);
+    pub fn tenant_address(self, number: u16, ipv6: bool) -> IpAddr {
+        let [_, own] = names::uplink_address_pair(number, ipv6);
+        let private = self.tenant_private_ipv4(number).filter(|_| !ipv6);
         private.map_or(own.ip(), IpAddr::V4)
     }
 
     /// The same for IPv4, if it is not the uplink's own.
-    pub fn private(self, number: u16) -> Option<Ipv4Addr> {
-        match names::uplink_ends(number, false) {
-            [_, IpNetwork::V4(own)] => Some(moved(own.ip(), self.0?)),
+    pub fn tenant_private_ipv4(self, number: u16) -> Option<Ipv4Addr> {
+        match names::uplink_address_pair(number, false) {
+            [_, IpNetwork::V4(own)] => Some(same_offset_in_range(own.ip(), self.0?)),
             _ => None,
         }
     }
 
     /// The host's route to a tenant's private address.
-    pub fn route(self, number: u16) -> Option<Item> {
-        let [_, router] = names::uplink_ends(number, false);
-        let (to, link) = (self.address(number, false), names::uplink(number));
+    pub fn host_route_to_tenant(self, number: u16) -> Option<NetnsObject> {
+        let [_, router] = names::uplink_address_pair(number, false);
+        let (to, link) = (
+            self.tenant_address(number, false),
+            names::host_uplink_ifname(number),
+        );
         self.0
-            .map(|_| port::route(to.into(), Some(&link), Some(router.ip())))
+            .map(|_| port::build_route_object(to.into(), Some(&link), Some(router.ip())))
     }
 }
 
 /// The address at the same place in the range that begins with `first`.
-fn moved(ip: Ipv4Addr, first: Ipv4Addr) -> Ipv4Addr {
-    Ipv4Addr::from_bits(first.to_bits() | ip.to_bits() & u32::MAX >> PREFIX)
+fn same_offset_in_range(ip: Ipv4Addr, first: Ipv4Addr) -> Ipv4Addr {
+    Ipv4Addr::from_bits(first.to_bits() | ip.to_bits() & u32::MAX >> RANGE_PREFIX_LEN)
 }
 
 /// The link-local address of the tenant that has this private one. Connections from before an upgrade still use it.
-pub fn link_local_of(ip: IpAddr) -> Option<IpAddr> {
-    let (IpAddr::V4(ip), IpAddr::V4(first)) = (ip, names::uplinks(false).ip()) else {
+pub fn private_to_link_local(ip: IpAddr) -> Option<IpAddr> {
+    let (IpAddr::V4(ip), IpAddr::V4(first)) = (ip, names::uplink_supernet(false).ip()) else {
         return None;
     };
-    let is_private = PRIVATE.iter().any(|range| moved(ip, *range) == ip);
-    is_private.then(|| moved(ip, first).into())
+    let is_private = CANDIDATE_PRIVATE_RANGES
+        .iter()
+        .any(|range| same_offset_in_range(ip, *range) == ip);
+    is_private.then(|| same_offset_in_range(ip, first).into())
 }
 
 /// Whether a route with this gateway leads to a tenant.
-pub fn is_router(gateway: Option<IpAddr>) -> bool {
-    gateway.is_some_and(|ip| names::uplinks(false).contains(ip))
+pub fn is_tenant_router_address(gateway: Option<IpAddr>) -> bool {
+    gateway.is_some_and(|ip| names::uplink_supernet(false).contains(ip))
 }
 
 impl FromStr for UplinkRange {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let mut all = PRIVATE.map(Some).into_iter().chain([None]).map(Self);
+        let mut all = CANDIDATE_PRIVATE_RANGES
+            .map(Some)
+            .into_iter()
+            .chain([None])
+            .map(Self);
         all.find(|range| range.subnet(false).to_string() == text)
             .ok_or(())
     }
@@ -103,36 +118,39 @@ impl FromStr for UplinkRange {
 mod tests {
     use super::*;
 
-    fn chosen(used: &[&str]) -> String {
+    fn choose_range_as_text(used: &[&str]) -> String {
         let used = Vec::from_iter(used.iter().map(|text| text.parse().unwrap()));
-        UplinkRange::choose(&used).subnet(false).to_string()
+        UplinkRange::choose_unused(&used).subnet(false).to_string()
     }
 
     #[test]
     fn the_first_free_range_is_chosen() {
         assert_eq!(
-            chosen(&["10.0.0.0/16", "172.17.0.0/16", "fd00::/8"]),
+            choose_range_as_text(&["10.0.0.0/16", "172.17.0.0/16", "fd00::/8"]),
             "172.16.192.0/18"
         );
-        assert_eq!(chosen(&["172.16.0.0/16"]), "10.251.192.0/18");
+        assert_eq!(choose_range_as_text(&["172.16.0.0/16"]), "10.251.192.0/18");
         assert_eq!(
-            chosen(&["10.251.255.1", "172.16.0.0/12"]),
+            choose_range_as_text(&["10.251.255.1", "172.16.0.0/12"]),
             "10.173.192.0/18"
         );
-        assert_eq!(chosen(&["10.0.0.0/8", "172.16.0.0/12"]), "169.254.64.0/18");
+        assert_eq!(
+            choose_range_as_text(&["10.0.0.0/8", "172.16.0.0/12"]),
+            "169.254.64.0/18"
+        );
     }
 
     #[test]
     fn each_tenant_has_its_own_address_in_each_range() {
-        for first in PRIVATE {
+        for first in CANDIDATE_PRIVATE_RANGES {
             let range = UplinkRange(Some(first));
             assert_eq!(range.subnet(false).to_string().parse(), Ok(range));
-            for number in 1..=names::MOST_TENANTS {
-                let own = range.address(number, false);
-                let earlier = UplinkRange::default().address(number, false);
+            for number in 1..=names::MAX_TENANTS {
+                let own = range.tenant_address(number, false);
+                let earlier = UplinkRange::default().tenant_address(number, false);
                 assert!(range.subnet(false).contains(own));
-                assert_eq!(link_local_of(own), Some(earlier));
-                assert_eq!(link_local_of(earlier), None);
+                assert_eq!(private_to_link_local(own), Some(earlier));
+                assert_eq!(private_to_link_local(earlier), None);
             }
         }
     }

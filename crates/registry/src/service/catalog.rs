@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{DrainRecord, FabricPort, FabricPorts, ServiceId, ServiceRecord};
+use super::{DrainRecord, FabricPort, FabricPortsRecord, ServiceId, ServiceRecord};
 use crate::keys;
-use crate::lifecycle::Phase;
-use crate::query::Having;
+use crate::lifecycle::LifecyclePhase;
+use crate::query::AttachmentFilter;
 use crate::record::{AttachmentRecord, decode};
 use netpipe_base::Result;
-use netpipe_spec::Health;
+use netpipe_spec::BackendHealth;
 use netpipe_store::Kv;
 
 /// Whether a backend gets new connections from this host, or else why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum BackendState {
     Healthy,
     Starting,
     Unhealthy,
@@ -27,24 +27,33 @@ pub enum State {
     Unreachable,
 }
 
-impl State {
+impl BackendState {
     /// The state of an attachment whose host may be drained or unreachable; none if it is no backend.
-    pub fn of(record: &AttachmentRecord, is_drained: bool, is_unreachable: bool) -> Option<Self> {
+    pub fn from_attachment(
+        record: &AttachmentRecord,
+        is_drained: bool,
+        is_unreachable: bool,
+    ) -> Option<Self> {
         Some(match (record.backend.as_ref()?.health, record.phase()) {
             _ if is_unreachable => Self::Unreachable,
-            (Health::Stopped, _) => Self::Stopped,
-            (Health::Stopping, _) | (_, Phase::Leaving) => Self::Stopping,
-            (Health::Paused, _) => Self::Paused,
-            (Health::Unhealthy, _) => Self::Unhealthy,
-            (Health::Starting, _) | (_, Phase::Pending | Phase::Restoring | Phase::Replacing) => {
-                Self::Starting
-            }
+            (BackendHealth::Stopped, _) => Self::Stopped,
+            (BackendHealth::Stopping, _) | (_, LifecyclePhase::Leaving) => Self::Stopping,
+            (BackendHealth::Paused, _) => Self::Paused,
+            (BackendHealth::Unhealthy, _) => Self::Unhealthy,
+            (BackendHealth::Starting, _)
+            | (
+                _,
+                LifecyclePhase::Pending | LifecyclePhase::Restoring | LifecyclePhase::Replacing,
+            ) => Self::Starting,
             _ if is_drained => Self::Drained,
-            (Health::Healthy, Phase::Active | Phase::Extending | Phase::Updating) => Self::Healthy,
+            (
+                BackendHealth::Healthy,
+                LifecyclePhase::Active | LifecyclePhase::Extending | LifecyclePhase::Updating,
+            ) => Self::Healthy,
         })
     }
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
             Self::Starting => "starting",
@@ -60,7 +69,7 @@ impl State {
 
 /// One service with its backends on all hosts.
 #[derive(Debug, Clone, Default)]
-pub struct Entry {
+pub struct ServiceWithBackends {
     /// None if the store has lost it, until a backend's host gives it back.
     pub record: Option<ServiceRecord>,
     pub backends: Vec<AttachmentRecord>,
@@ -68,25 +77,27 @@ pub struct Entry {
 
 /// All that a store has about services. Reading it costs as much as all attachments, so no start of a container does.
 #[derive(Debug, Clone, Default)]
-pub struct Catalog {
-    pub services: BTreeMap<ServiceId, Entry>,
+pub struct ServiceCatalog {
+    pub services: BTreeMap<ServiceId, ServiceWithBackends>,
     pub ports: Vec<FabricPort>,
     pub drained: BTreeMap<String, DrainRecord>,
 }
 
-impl Catalog {
+impl ServiceCatalog {
     /// A store without services costs one small read.
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let mut pairs = kv.prefix(&keys::of_services())?;
+        let mut pairs = kv.get_prefix(&keys::service_data_prefix())?;
         if !pairs.is_empty() {
-            pairs.extend(kv.prefix(&keys::all_attachments())?);
+            pairs.extend(kv.get_prefix(&keys::all_attachments_prefix())?);
         }
-        Ok(Self::of(pairs.iter().map(|it| (&it.key[..], &it.value))))
+        Ok(Self::from_key_values(
+            pairs.iter().map(|it| (&it.key[..], &it.value)),
+        ))
     }
 
-    /// From the keys behind [`keys::of_services`] and [`keys::all_attachments`]. Unreadable records are left out.
-    pub fn of<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
-        let (mut all, attachments) = (Self::default(), keys::all_attachments());
+    /// From the keys behind [`keys::service_data_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are left out.
+    pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
+        let (mut all, attachments) = (Self::default(), keys::all_attachments_prefix());
         for (key, value) in pairs {
             let value = value.as_ref();
             if key.starts_with(&attachments) {
@@ -97,15 +108,17 @@ impl Catalog {
                 }
             } else if let Some(host) = keys::parse_drain(key) {
                 all.drained.extend(decode(key, value).map(|it| (host, it)));
-            } else if key == keys::fabric_ports() {
-                all.ports = decode::<FabricPorts>(key, value).unwrap_or_default().ports;
+            } else if key == keys::fabric_ports_key() {
+                all.ports = decode::<FabricPortsRecord>(key, value)
+                    .unwrap_or_default()
+                    .ports;
             }
         }
         all
     }
 
     fn add_backend(&mut self, key: &[u8], value: &[u8]) {
-        let Some(record) = AttachmentRecord::backend_at(key, value) else {
+        let Some(record) = AttachmentRecord::decode_if_backend(key, value) else {
             return;
         };
         for id in record.service_ids() {
@@ -115,22 +128,27 @@ impl Catalog {
     }
 
     /// The state of a backend, as a host sees it that does not reach these other hosts.
-    pub fn state(&self, backend: &AttachmentRecord, unreachable: &BTreeSet<String>) -> State {
+    pub fn backend_state(
+        &self,
+        backend: &AttachmentRecord,
+        unreachable: &BTreeSet<String>,
+    ) -> BackendState {
         let host = &backend.owner.host;
         let is_drained = self.drained.contains_key(host);
-        State::of(backend, is_drained, unreachable.contains(host)).unwrap_or(State::Stopped)
+        BackendState::from_attachment(backend, is_drained, unreachable.contains(host))
+            .unwrap_or(BackendState::Stopped)
     }
 }
 
 impl AttachmentRecord {
     /// The attachment in a key and its value, if it is a backend. Other attachments are not decoded.
-    pub fn backend_at(key: &[u8], value: &[u8]) -> Option<Self> {
-        let record = Having::Services.read(key, value);
+    pub fn decode_if_backend(key: &[u8], value: &[u8]) -> Option<Self> {
+        let record = AttachmentFilter::Services.decode_if_matches(key, value);
         record.filter(|record| record.backend.is_some())
     }
 
     /// Whether its record lets it have new connections. Its host may still be drained or unreachable.
     pub fn is_healthy_backend(&self) -> bool {
-        State::of(self, false, false) == Some(State::Healthy)
+        BackendState::from_attachment(self, false, false) == Some(BackendState::Healthy)
     }
 }

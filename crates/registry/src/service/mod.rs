@@ -5,9 +5,9 @@ mod claims;
 mod store;
 
 pub use crate::query::may_be_backend;
-pub use catalog::{Catalog, Entry, State};
-pub use claims::Claims;
-pub use store::{Backends, ServiceId};
+pub use catalog::{BackendState, ServiceCatalog, ServiceWithBackends};
+pub use claims::FabricPortClaims;
+pub use store::{BackendsByService, ServiceId};
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use crate::record::AttachmentRecord;
-use netpipe_spec::{Health, NetworkName, Protocol, ServiceName, TenantName};
+use netpipe_spec::{BackendHealth, NetworkName, Protocol, ServiceName, TenantName};
 
 /// A service of a tenant. Its addresses are reserved in that network, and stay while it has no backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct ServiceRecord {
 /// A service as its backends record it. They have a copy of the [`ServiceRecord`], so a change of one backend needs
 /// no other record, and a host can give the service back to a restored store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
+pub struct BackendService {
     pub name: ServiceName,
     /// Empty in a draft, until the service is claimed.
     #[serde(default)]
@@ -38,29 +38,29 @@ pub struct Service {
 
 /// The part of an attachment's record that makes it a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backend {
+pub struct BackendRecord {
     /// Not empty. The attachment's published ports belong to the first.
-    pub services: Vec<Service>,
-    pub health: Health,
+    pub services: Vec<BackendService>,
+    pub health: BackendHealth,
 }
 
-impl Backend {
+impl BackendRecord {
     /// A healthy backend of services that have yet to be claimed; none without services.
-    pub fn of_services(names: &[ServiceName]) -> Option<Self> {
-        let draft = |name: &ServiceName| Service {
+    pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
+        let draft = |name: &ServiceName| BackendService {
             name: name.clone(),
             addresses: Vec::new(),
         };
         (!names.is_empty()).then(|| Self {
             services: names.iter().map(draft).collect(),
-            health: Health::Healthy,
+            health: BackendHealth::Healthy,
         })
     }
 }
 
 impl AttachmentRecord {
     /// The services that it is a backend of.
-    pub fn services(&self) -> impl Iterator<Item = &Service> {
+    pub fn services(&self) -> impl Iterator<Item = &BackendService> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
 
@@ -76,9 +76,9 @@ impl AttachmentRecord {
 
     /// Makes it a backend of exactly these services. It keeps its health, and the addresses of those that it has.
     pub fn set_services(&mut self, names: &[ServiceName]) {
-        let mut wanted = Backend::of_services(names);
+        let mut wanted = BackendRecord::from_service_names(names);
         if let Some(wanted) = &mut wanted {
-            wanted.health = self.health().unwrap_or_default();
+            wanted.health = self.backend_health().unwrap_or_default();
             for service in &mut wanted.services {
                 if let Some(known) = self.services().find(|it| it.name == service.name) {
                     service.addresses.clone_from(&known.addresses);
@@ -89,12 +89,12 @@ impl AttachmentRecord {
     }
 
     /// None if it is no backend.
-    pub fn health(&self) -> Option<Health> {
+    pub fn backend_health(&self) -> Option<BackendHealth> {
         self.backend.as_ref().map(|backend| backend.health)
     }
 
     /// Has no effect unless it is a backend or has a listing.
-    pub fn set_health(&mut self, health: Health) {
+    pub fn set_health(&mut self, health: BackendHealth) {
         if let Some(listing) = &mut self.listing {
             listing.health = health;
         }
@@ -104,7 +104,7 @@ impl AttachmentRecord {
     }
 
     /// The service whose backends share its published ports.
-    pub fn service_of_ports(&self) -> Option<&ServiceName> {
+    pub fn published_ports_service(&self) -> Option<&ServiceName> {
         self.services().next().map(|service| &service.name)
     }
 }
@@ -120,7 +120,7 @@ pub struct FabricPort {
 
 /// All ports on every host. They are one record, so two services that want one port meet in one compare-and-swap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FabricPorts {
+pub struct FabricPortsRecord {
     pub version: u32,
     pub ports: Vec<FabricPort>,
 }

@@ -1,11 +1,11 @@
 //! Guesses the list that a mistyped one stands for. A guess is only shown as a hint, and never takes effect.
 //! People paste hints, so there is no guess that could allow more than the words were meant to.
 
-use super::outbound::split_ports;
-use super::{Ports, lenient_subnet, subnet_text};
+use super::outbound::split_host_and_ports;
+use super::{PortRange, format_subnet, parse_subnet_lenient};
 
 /// The keyword that a word is a mistake for. Such a word is not taken as a container's name.
-pub(super) fn keyword(word: &str) -> Option<&'static str> {
+pub(super) fn intended_keyword(word: &str) -> Option<&'static str> {
     match word {
         "*" | "all" | "anywhere" | "anyone" | "everyone" | "everything" => Some("any"),
         "localhost" => Some("host"),
@@ -16,15 +16,15 @@ pub(super) fn keyword(word: &str) -> Option<&'static str> {
 }
 
 /// Corrects a keyword, a subnet's host bits, and `tcp/80`. Other words stay.
-fn word(written: &str) -> String {
+fn corrected_word(written: &str) -> String {
     let written = written.trim_matches(['"', '\'']);
     let lower = written.to_ascii_lowercase();
-    if let Some(keyword) = keyword(&lower) {
+    if let Some(keyword) = intended_keyword(&lower) {
         return keyword.to_owned();
     }
-    if let Some(subnet) = lenient_subnet(&lower) {
+    if let Some(subnet) = parse_subnet_lenient(&lower) {
         let first = ipnetwork::IpNetwork::new(subnet.network(), subnet.prefix());
-        return subnet_text(first.unwrap_or(subnet));
+        return format_subnet(first.unwrap_or(subnet));
     }
     match lower.split_once(['/', ':']) {
         Some((protocol @ ("tcp" | "udp"), port)) => format!("{port}/{protocol}"),
@@ -35,9 +35,13 @@ fn word(written: &str) -> String {
 
 /// Adds the entries for the words between two commas. `carried` are the ports of the texts before, which had no
 /// client. None unless each word has a certain place.
-fn add_inbound(text: &str, carried: &mut Vec<String>, all: &mut Vec<String>) -> Option<()> {
+fn push_corrected_inbound(
+    text: &str,
+    carried: &mut Vec<String>,
+    all: &mut Vec<String>,
+) -> Option<()> {
     let (mut ports, mut clients, mut has_from) = (std::mem::take(carried), Vec::new(), false);
-    let words = Vec::from_iter(text.split_ascii_whitespace().map(word));
+    let words = Vec::from_iter(text.split_ascii_whitespace().map(corrected_word));
     let mut end = |ports: &mut Vec<String>, clients: &mut Vec<String>| {
         let [ports, clients] = [ports, clients].map(|it| std::mem::take(it).join(" "));
         all.push(format!("{ports} from {clients}"));
@@ -45,21 +49,21 @@ fn add_inbound(text: &str, carried: &mut Vec<String>, all: &mut Vec<String>) -> 
     for word in &words {
         let is_near = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
         let pair = word.split_once(':');
-        match pair.filter(|(first, port)| *first != "net" && Ports::are_meant(port)) {
+        match pair.filter(|(first, port)| *first != "net" && PortRange::looks_like_ports(port)) {
             _ if word == "from" || is_near && !ports.is_empty() && clients.is_empty() => {
                 // A word before `from` that is no port, such as `icmp`, was meant to narrow the entry.
                 has_from = (clients.is_empty() && !has_from).then_some(true)?;
             }
             _ if word == "watch" => {}
             // `8080:80` has the published port first.
-            Some((first, port)) if Ports::are_meant(first) && clients.is_empty() => {
+            Some((first, port)) if PortRange::looks_like_ports(first) && clients.is_empty() => {
                 ports.push(port.to_owned());
             }
             Some((client, port)) if words.iter().all(|it| it.contains(':')) && ports.is_empty() => {
                 end(&mut vec![port.to_owned()], &mut vec![client.to_owned()]);
             }
             Some(_) => return None,
-            None if !Ports::are_meant(word) => clients.push(word.clone()),
+            None if !PortRange::looks_like_ports(word) => clients.push(word.clone()),
             None if clients.is_empty() && !has_from => ports.push(word.clone()),
             // A comma is missing, as in `22 from lan 443 from any`.
             None if has_from && !ports.is_empty() && !clients.is_empty() => {
@@ -83,21 +87,21 @@ fn add_inbound(text: &str, carried: &mut Vec<String>, all: &mut Vec<String>) -> 
     Some(())
 }
 
-pub(super) fn inbound(entries: &[&str]) -> Option<String> {
+pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
     let (mut all, mut carried) = (Vec::new(), Vec::new());
     for text in entries.iter().flat_map(|entry| entry.split(';')) {
-        add_inbound(text, &mut carried, &mut all)?;
+        push_corrected_inbound(text, &mut carried, &mut all)?;
     }
     carried.is_empty().then(|| all.join(", "))
 }
 
-pub(super) fn outbound(entries: &[&str]) -> Option<String> {
+pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
     // Each destination with its ports.
     let mut all: Vec<(String, Option<String>)> = Vec::new();
     let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
     // In `443 to api.example.com`, the port belongs to the destination after it.
     for at in 2..words.len() {
-        if words[at - 1] == "to" && Ports::are_meant(words[at - 2]) {
+        if words[at - 1] == "to" && PortRange::looks_like_ports(words[at - 2]) {
             words.swap(at - 2, at);
         }
     }
@@ -109,8 +113,8 @@ pub(super) fn outbound(entries: &[&str]) -> Option<String> {
             Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
             _ => (None, None),
         };
-        let (to, ports) = split_ports(rest.unwrap_or(&entry));
-        let ports = ports.or(usual).map(word);
+        let (to, ports) = split_host_and_ports(rest.unwrap_or(&entry));
+        let ports = ports.or(usual).map(corrected_word);
         // `api.example.com :443` is the same as without the colon.
         let to = ports
             .as_deref()
@@ -118,20 +122,20 @@ pub(super) fn outbound(entries: &[&str]) -> Option<String> {
             .unwrap_or(to)
             .to_owned();
         let to = to.as_str();
-        has_loose_port |= Ports::are_meant(to);
+        has_loose_port |= PortRange::looks_like_ports(to);
         match all.last_mut() {
             _ if matches!(to, "" | "to") => {}
-            Some((_, own @ None)) if Ports::are_meant(to) => *own = Some(to.to_owned()),
-            Some((before, _)) if Ports::are_meant(to) => {
+            Some((_, own @ None)) if PortRange::looks_like_ports(to) => *own = Some(to.to_owned()),
+            Some((before, _)) if PortRange::looks_like_ports(to) => {
                 let again = (before.clone(), Some(to.to_owned()));
                 all.push(again);
             }
             // A guess must not open a port to everywhere.
-            None if Ports::are_meant(to) => return None,
+            None if PortRange::looks_like_ports(to) => return None,
             _ if to.len() > 1 && to.starts_with(['.', '*']) => {
                 all.push((format!("*.{}", to.trim_start_matches(['.', '*'])), ports));
             }
-            _ => all.push((word(to), ports)),
+            _ => all.push((corrected_word(to), ports)),
         }
     }
     // In `443 to a.example b.example`, the port may be meant for both.
@@ -147,5 +151,5 @@ pub(super) fn outbound(entries: &[&str]) -> Option<String> {
         Some(ports) => format!("{to}:{ports}"),
         None => to,
     };
-    Some(crate::listed(all.into_iter().map(text)))
+    Some(crate::join_with_commas(all.into_iter().map(text)))
 }

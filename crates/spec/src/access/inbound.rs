@@ -4,25 +4,28 @@ use std::fmt;
 
 use ipnetwork::IpNetwork;
 
-use super::{Entry, List, Ports, correct, doubts, looks_like_address, subnet, subnet_text};
-use crate::{Alias, NetworkName, refused};
+use super::{
+    AccessEntry, AccessList, PortRange, correct, doubts, format_subnet, looks_like_address,
+    parse_subnet,
+};
+use crate::{Alias, NetworkName, invalid_value_error};
 use netpipe_base::Result;
 
-const CLIENTS: &str =
+const SOURCE_SYNTAX_HINT: &str =
     "write a container's name, net:NETWORK, an address, a subnet, host, lan, internet or any";
 
 /// Who may connect to a container.
-pub type InList = List<InEntry>;
+pub type InboundList = AccessList<InboundEntry>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct InEntry {
+pub struct InboundEntry {
     /// The container's own ports, not the published ones. Empty for all ports and protocols.
-    pub ports: Vec<Ports>,
-    pub from: Vec<Who>,
+    pub ports: Vec<PortRange>,
+    pub from: Vec<InboundSource>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Who {
+pub enum InboundSource {
     Any,
     /// A client outside the tenant, with a private address or one in the host's subnets.
     Lan,
@@ -37,8 +40,8 @@ pub enum Who {
     Name(Alias),
 }
 
-impl Who {
-    fn read(word: &str, written: &str) -> Result<Self> {
+impl InboundSource {
+    fn parse(word: &str, written: &str) -> Result<Self> {
         Ok(match word {
             "any" => Self::Any,
             "lan" => Self::Lan,
@@ -46,29 +49,31 @@ impl Who {
             "host" => Self::Host,
             "none" | "watch" => {
                 let hint = format!("`{word}` is a separate entry: put a comma before it");
-                return Err(refused(word, "a client", hint));
+                return Err(invalid_value_error(word, "a client", hint));
             }
             _ if word.starts_with("net:") => Self::Network(written["net:".len()..].parse()?),
-            _ if looks_like_address(word) => Self::Subnet(subnet(word)?),
-            _ if Ports::are_meant(word) => {
+            _ if looks_like_address(word) => Self::Subnet(parse_subnet(word)?),
+            _ if PortRange::looks_like_ports(word) => {
                 let hint = "ports come before `from`, as in `80 443 from proxy`";
-                return Err(refused(word, "a client", hint));
+                return Err(invalid_value_error(word, "a client", hint));
             }
             _ => match word.parse() {
-                Ok(name) if word != "from" && correct::keyword(word).is_none() => Self::Name(name),
-                _ => return Err(refused(written, "a client", CLIENTS)),
+                Ok(name) if word != "from" && correct::intended_keyword(word).is_none() => {
+                    Self::Name(name)
+                }
+                _ => return Err(invalid_value_error(written, "a client", SOURCE_SYNTAX_HINT)),
             },
         })
     }
 }
 
-impl Entry for InEntry {
-    fn split(list: &str) -> Vec<&str> {
+impl AccessEntry for InboundEntry {
+    fn split_entries(list: &str) -> Vec<&str> {
         let all = list.split([',', '\n']).map(str::trim_ascii);
         all.filter(|entry| !entry.is_empty()).collect()
     }
 
-    fn read(text: &str, written: &str) -> Result<Self> {
+    fn parse_entry(text: &str, written: &str) -> Result<Self> {
         let words = text.split_ascii_whitespace();
         let words = Vec::from_iter(words.zip(written.split_ascii_whitespace()));
         let (ports, clients) = match words.iter().position(|(word, _)| *word == "from") {
@@ -76,54 +81,56 @@ impl Entry for InEntry {
             None => (&[][..], &words[..]),
         };
         let ports = ports.iter().map(|(word, _)| word.parse());
-        let from = clients.iter().map(|(word, own)| Who::read(word, own));
+        let from = clients
+            .iter()
+            .map(|(word, own)| InboundSource::parse(word, own));
         let ports = ports.collect::<Result<_>>()?;
-        let from: Vec<Who> = from.collect::<Result<_>>()?;
+        let from: Vec<InboundSource> = from.collect::<Result<_>>()?;
         if from.is_empty() {
             let what = "an entry: it specifies no client";
-            return Err(refused(written, what, CLIENTS));
+            return Err(invalid_value_error(written, what, SOURCE_SYNTAX_HINT));
         }
         Ok(Self { ports, from })
     }
 
-    fn weight(&self) -> usize {
+    fn rule_count(&self) -> usize {
         self.ports.len().max(1) * self.from.len()
     }
 
-    fn guess(list: &str) -> Option<String> {
-        correct::inbound(&Self::split(list))
+    fn suggest_correction(list: &str) -> Option<String> {
+        correct::corrected_inbound_list(&Self::split_entries(list))
     }
 
-    fn check_meaning(&self) -> Result<()> {
-        doubts::refuse_negation(self)
+    fn reject_misleading(&self) -> Result<()> {
+        doubts::reject_negation(self)
     }
 
-    fn doubts(entries: &[Self]) -> Vec<String> {
-        doubts::all(entries)
+    fn lint_warnings(entries: &[Self]) -> Vec<String> {
+        doubts::inbound_warnings(entries)
     }
 
-    fn common(&self, other: &Self) -> Vec<Self> {
-        super::narrow::inbound(self, other)
+    fn intersection(&self, other: &Self) -> Vec<Self> {
+        super::narrow::inbound_intersection(self, other)
     }
 }
 
-impl fmt::Display for InEntry {
+impl fmt::Display for InboundEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut words = Vec::from_iter(self.ports.iter().map(Ports::to_string));
+        let mut words = Vec::from_iter(self.ports.iter().map(PortRange::to_string));
         words.extend((!self.ports.is_empty()).then(|| "from".to_owned()));
-        words.extend(self.from.iter().map(Who::to_string));
+        words.extend(self.from.iter().map(InboundSource::to_string));
         f.write_str(&words.join(" "))
     }
 }
 
-impl fmt::Display for Who {
+impl fmt::Display for InboundSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Any => f.write_str("any"),
             Self::Lan => f.write_str("lan"),
             Self::Internet => f.write_str("internet"),
             Self::Host => f.write_str("host"),
-            Self::Subnet(subnet) => f.write_str(&subnet_text(*subnet)),
+            Self::Subnet(subnet) => f.write_str(&format_subnet(*subnet)),
             Self::Network(name) => write!(f, "net:{name}"),
             Self::Name(name) => name.fmt(f),
         }

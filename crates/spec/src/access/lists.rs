@@ -4,20 +4,23 @@ use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InList, List, MOST_ENTRIES, OutEntry, OutList, Ports, Where};
+use super::{
+    AccessList, InboundList, MAX_ENTRIES, OutboundDestination, OutboundEntry, OutboundList,
+    PortRange,
+};
 use crate::{LinkConfig, NetworkName, NetworkSpec, Protocol, Target};
 use netpipe_base::{Error, Result};
 
 /// An attachment's own lists, or a network's defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lists {
+pub struct AccessLists {
     #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
-    pub inbound: Option<InList>,
+    pub inbound: Option<InboundList>,
     #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
-    pub outbound: Option<OutList>,
+    pub outbound: Option<OutboundList>,
 }
 
-impl Lists {
+impl AccessLists {
     pub fn is_empty(&self) -> bool {
         self.inbound.is_none() && self.outbound.is_none()
     }
@@ -25,10 +28,10 @@ impl Lists {
     /// These lists, with those of `other` for the directions that have none. A list that only narrows does so.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "as `Option::or`")]
-    pub fn or(self, other: Self) -> Self {
+    pub fn with_defaults(self, other: Self) -> Self {
         Self {
-            inbound: List::over(self.inbound.as_ref(), other.inbound.as_ref()),
-            outbound: List::over(self.outbound.as_ref(), other.outbound.as_ref()),
+            inbound: AccessList::effective_list(self.inbound.as_ref(), other.inbound.as_ref()),
+            outbound: AccessList::effective_list(self.outbound.as_ref(), other.outbound.as_ref()),
         }
     }
 
@@ -36,49 +39,59 @@ impl Lists {
     ///
     /// A client that `in` drops tries again, so it admits only those that all lists admit. `out` refuses at once, so it
     /// allows what any list allows. netpipe answers no DNS yet, so a name stands for any address, and queries pass.
-    pub fn until_started(all: &[Self]) -> Self {
+    pub fn provisional_for_starting(all: &[Self]) -> Self {
         let inbound = all.iter().filter_map(|it| it.inbound.clone());
-        let inbound = inbound.map(|list| List {
+        let inbound = inbound.map(|list| AccessList {
             only_narrows: true,
             ..list
         });
-        let inbound = inbound.fold(None, |both, one| List::over(Some(&one), both.as_ref()));
+        let inbound = inbound.fold(None, |both, one| {
+            AccessList::effective_list(Some(&one), both.as_ref())
+        });
         let each: Option<Vec<_>> = all
             .iter()
             .map(|it| it.outbound.as_ref().filter(|list| !list.watch))
             .collect();
         let outbound = each.filter(|all| !all.is_empty()).and_then(|all| {
             let mut entries = Vec::new();
-            for OutEntry { to, ports } in all.iter().flat_map(|list| list.entries.clone()) {
-                let queries = (Where::Any, Some(Ports::one(Protocol::Udp, 53)));
+            for OutboundEntry { to, ports } in all.iter().flat_map(|list| list.entries.clone()) {
+                let queries = (
+                    OutboundDestination::Any,
+                    Some(PortRange::single(Protocol::Udp, 53)),
+                );
                 let wider = match to {
-                    Where::Subnet(_) => vec![(to, ports)],
-                    Where::Domain(_) => vec![(Where::Any, ports), queries],
+                    OutboundDestination::Subnet(_) => vec![(to, ports)],
+                    OutboundDestination::Domain(_) => {
+                        vec![(OutboundDestination::Any, ports), queries]
+                    }
                     _ => vec![(to, ports), queries],
                 };
-                for entry in wider.into_iter().map(|(to, ports)| OutEntry { to, ports }) {
+                for entry in wider
+                    .into_iter()
+                    .map(|(to, ports)| OutboundEntry { to, ports })
+                {
                     entries.extend((!entries.contains(&entry)).then_some(entry));
                 }
             }
-            (entries.len() <= MOST_ENTRIES).then(|| List {
+            (entries.len() <= MAX_ENTRIES).then(|| AccessList {
                 only_narrows: true,
-                ..List::of(entries)
+                ..AccessList::from_entries(entries)
             })
         });
         Self { inbound, outbound }
     }
 
     /// The key of each of these lists that allows less beside a network's default, with the text of the list in force.
-    pub fn narrowed_by(&self, default: Self) -> Vec<(&'static str, String)> {
-        let in_force = self.clone().or(default).texts();
-        let both = self.texts().into_iter().zip(in_force);
+    pub fn narrowed_by_defaults(&self, default: Self) -> Vec<(&'static str, String)> {
+        let in_force = self.clone().with_defaults(default).text_by_direction();
+        let both = self.text_by_direction().into_iter().zip(in_force);
         let changed = both.filter(|(own, now)| own.1.is_some() && own != now);
         Vec::from_iter(changed.filter_map(|(_, (key, now))| Some((key, now?))))
     }
 
     /// These lists without those that may come from an image.
     #[must_use]
-    pub fn chosen(&self) -> Self {
+    pub fn without_image_lists(&self) -> Self {
         Self {
             inbound: self.inbound.clone().filter(|it| !it.only_narrows),
             outbound: self.outbound.clone().filter(|it| !it.only_narrows),
@@ -88,26 +101,30 @@ impl Lists {
     /// These lists for a link in a network. An image's list does not keep a container from a network on which no list
     /// holds.
     #[must_use]
-    pub fn on(self, network: Option<&NetworkSpec>) -> Self {
-        match network.is_some_and(|it| it.why_unrouted().is_none()) {
+    pub fn applicable_to_network(self, network: Option<&NetworkSpec>) -> Self {
+        match network.is_some_and(|it| it.router_bypass_reason().is_none()) {
             true => self,
-            false => self.chosen(),
+            false => self.without_image_lists(),
         }
     }
 
     /// Refuses the lists of a new container if they do not mean what they say.
-    pub fn if_meant(self) -> Result<Self> {
-        let Self { inbound, outbound } = self.chosen();
-        inbound.iter().try_for_each(InList::check_meaning)?;
-        outbound.iter().try_for_each(OutList::check_meaning)?;
+    pub fn reject_misleading(self) -> Result<Self> {
+        let Self { inbound, outbound } = self.without_image_lists();
+        inbound
+            .iter()
+            .try_for_each(InboundList::reject_misleading)?;
+        outbound
+            .iter()
+            .try_for_each(OutboundList::reject_misleading)?;
         Ok(self)
     }
 
     /// A warning for each way in which the lists may not do what their author thinks.
-    pub fn doubts(&self) -> Vec<String> {
-        let all = self.inbound.iter().flat_map(InList::doubts);
+    pub fn lint_warnings(&self) -> Vec<String> {
+        let all = self.inbound.iter().flat_map(InboundList::lint_warnings);
         let all = all.map(|doubt| format!("in the list `in`, {doubt}"));
-        let outbound = self.outbound.iter().flat_map(OutList::doubts);
+        let outbound = self.outbound.iter().flat_map(OutboundList::lint_warnings);
         all.chain(outbound.map(|doubt| format!("in the list `out`, {doubt}")))
             .collect()
     }
@@ -115,15 +132,15 @@ impl Lists {
     /// These lists as those of a target. The host has `in: none` unless it is given another, whatever its network's
     /// default is.
     #[must_use]
-    pub fn of_target(mut self, target: &Target) -> Self {
+    pub fn with_host_default_deny(mut self, target: &Target) -> Self {
         if *target == Target::Host {
-            self.inbound.get_or_insert(InList::NONE);
+            self.inbound.get_or_insert(InboundList::NONE);
         }
         self
     }
 
     /// The key of each direction, with the text of its list.
-    pub fn texts(&self) -> [(&'static str, Option<String>); 2] {
+    pub fn text_by_direction(&self) -> [(&'static str, Option<String>); 2] {
         [
             ("in", self.inbound.as_ref().map(ToString::to_string)),
             ("out", self.outbound.as_ref().map(ToString::to_string)),
@@ -131,14 +148,20 @@ impl Lists {
     }
 
     /// The lists as options for a shell. No list contains a quote.
-    pub fn options(&self) -> Vec<String> {
+    pub fn to_shell_options(&self) -> Vec<String> {
         let option = |(key, text): (_, Option<String>)| Some(format!("--{key} '{}'", text?));
-        self.texts().into_iter().filter_map(option).collect()
+        self.text_by_direction()
+            .into_iter()
+            .filter_map(option)
+            .collect()
     }
 
     /// How these lists differ from the wanted ones, in words.
-    pub fn differences(&self, wanted: &Self) -> Vec<String> {
-        let both = self.texts().into_iter().zip(wanted.texts());
+    pub fn describe_differences(&self, wanted: &Self) -> Vec<String> {
+        let both = self
+            .text_by_direction()
+            .into_iter()
+            .zip(wanted.text_by_direction());
         both.filter_map(|((key, is), (_, wanted))| match (is, wanted) {
             (Some(is), Some(wanted)) if is != wanted => {
                 Some(format!("its list `{key}` is `{is}`, not `{wanted}`"))
@@ -151,25 +174,31 @@ impl Lists {
     }
 
     /// Refuses lists unless each packet of the network passes its tenant's router.
-    pub fn check_network(&self, network: Option<(&NetworkName, &NetworkSpec)>) -> Result<()> {
+    pub fn check_enforceable_on_link(
+        &self,
+        network: Option<(&NetworkName, &NetworkSpec)>,
+    ) -> Result<()> {
         match network {
-            Some((name, spec)) => self.check(&format_args!("network `{name}`"), spec),
-            None => self.check(&"this link", &NetworkSpec::default()),
+            Some((name, spec)) => self.check_enforceable(&format_args!("network `{name}`"), spec),
+            None => self.check_enforceable(&"this link", &NetworkSpec::default()),
         }
     }
 
-    pub fn check(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
-        let lists = match (self.chosen().inbound, self.chosen().outbound) {
+    pub fn check_enforceable(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
+        let lists = match (
+            self.without_image_lists().inbound,
+            self.without_image_lists().outbound,
+        ) {
             (None, None) => return Ok(()),
             (Some(_), None) => "the list `in`",
             (None, Some(_)) => "the list `out`",
             (Some(_), Some(_)) => "the lists `in` and `out`",
         };
-        let Some(why) = spec.why_unrouted() else {
+        let Some(why) = spec.router_bypass_reason() else {
             return Ok(());
         };
         Err(
-            Error::usage(format!("{lists} cannot be enforced: {subject} {why}")).hint(
+            Error::usage(format!("{lists} cannot be enforced: {subject} {why}")).with_hint(
                 "access lists need a tenant's network without --bridge and --layer2: \
                  netpipe network add NAME --tenant TENANT",
             ),
@@ -178,8 +207,8 @@ impl Lists {
 }
 
 impl LinkConfig {
-    pub fn lists(&self) -> Lists {
-        Lists {
+    pub fn access_lists(&self) -> AccessLists {
+        AccessLists {
             inbound: self.inbound.clone(),
             outbound: self.outbound.clone(),
         }
@@ -188,7 +217,7 @@ impl LinkConfig {
 
 impl NetworkSpec {
     /// Says why packets of its containers may not pass a tenant's router; none if they all do.
-    pub fn why_unrouted(&self) -> Option<&'static str> {
+    pub fn router_bypass_reason(&self) -> Option<&'static str> {
         match (&self.tenant, &self.bridge) {
             (None, _) => Some("belongs to no tenant"),
             (_, Some(_)) => {
@@ -200,20 +229,20 @@ impl NetworkSpec {
     }
 
     /// The defaults for its containers.
-    pub fn lists(&self) -> Lists {
-        Lists {
+    pub fn default_access_lists(&self) -> AccessLists {
+        AccessLists {
             inbound: self.inbound.clone(),
             outbound: self.outbound.clone(),
         }
     }
 
-    pub fn has_lists(&self) -> bool {
+    pub fn has_access_lists(&self) -> bool {
         self.inbound.is_some() || self.outbound.is_some()
     }
 
     /// The same network with exactly these defaults.
     #[must_use]
-    pub fn with_lists(&self, Lists { inbound, outbound }: Lists) -> Self {
+    pub fn with_access_lists(&self, AccessLists { inbound, outbound }: AccessLists) -> Self {
         Self {
             inbound,
             outbound,
@@ -222,11 +251,11 @@ impl NetworkSpec {
     }
 
     /// Whether two networks differ at most in their defaults and their exit, which change while containers run.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_access_and_exit(&self, other: &Self) -> bool {
         let exit = other.exit.clone();
         Self {
             exit,
-            ..self.with_lists(other.lists())
+            ..self.with_access_lists(other.default_access_lists())
         } == *other
     }
 }
@@ -235,9 +264,9 @@ impl NetworkSpec {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{Lists, NetworkSpec};
+    use super::{AccessLists, NetworkSpec};
 
-    fn lists(value: Value) -> Lists {
+    fn access_lists_from_json(value: Value) -> AccessLists {
         serde_json::from_value(value).unwrap()
     }
 
@@ -251,9 +280,15 @@ mod tests {
             (json!({ "bridge": "br0", "nat": true }), "no tenant"),
         ] {
             let spec: NetworkSpec = serde_json::from_value(network).unwrap();
-            assert!(Lists::default().check(&"it", &spec).is_ok());
+            assert!(
+                AccessLists::default()
+                    .check_enforceable(&"it", &spec)
+                    .is_ok()
+            );
             for given in [json!({ "in": "any" }), json!({ "out": "none" })] {
-                let found = lists(given).check(&"it", &spec).err();
+                let found = access_lists_from_json(given)
+                    .check_enforceable(&"it", &spec)
+                    .err();
                 let found = found.map(|error| error.to_string()).unwrap_or_default();
                 assert!(found.contains(cause) && found.is_empty() == cause.is_empty());
             }
@@ -262,16 +297,16 @@ mod tests {
 
     #[test]
     fn each_direction_is_kept_and_compared_by_itself() {
-        let has = lists(json!({ "in": "web", "out": "none" }));
-        let wanted = lists(json!({ "in": "80 from api" }));
+        let has = access_lists_from_json(json!({ "in": "web", "out": "none" }));
+        let wanted = access_lists_from_json(json!({ "in": "80 from api" }));
         assert_eq!(
-            has.differences(&wanted),
+            has.describe_differences(&wanted),
             [
                 "its list `in` is `web`, not `80 from api`",
                 "it has the list `out`: none"
             ]
         );
-        let options = wanted.or(has).options();
+        let options = wanted.with_defaults(has).to_shell_options();
         assert_eq!(options, ["--in '80 from api'", "--out 'none'"]);
     }
 }

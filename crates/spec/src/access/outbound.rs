@@ -4,28 +4,31 @@ use std::fmt;
 
 use ipnetwork::IpNetwork;
 
-use super::{Entry, List, Ports, correct, doubts, looks_like_address, subnet, subnet_text};
-use crate::{Alias, refused};
+use super::{
+    AccessEntry, AccessList, PortRange, correct, doubts, format_subnet, looks_like_address,
+    parse_subnet,
+};
+use crate::{Alias, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-const DESTINATIONS: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
+const DESTINATION_SYNTAX_HINT: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
                             with :PORT for one port";
 
-const INSIDE: &str = "`out` is for connections that leave the tenant; to reach a container or the \
+const INSIDE_TENANT_HINT: &str = "`out` is for connections that leave the tenant; to reach a container or the \
                       host, add this client to the destination's list `in`";
 
 /// Where a container may connect outside its tenant.
-pub type OutList = List<OutEntry>;
+pub type OutboundList = AccessList<OutboundEntry>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OutEntry {
-    pub to: Where,
+pub struct OutboundEntry {
+    pub to: OutboundDestination,
     /// None for all ports and protocols.
-    pub ports: Option<Ports>,
+    pub ports: Option<PortRange>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Where {
+pub enum OutboundDestination {
     Any,
     /// The private ranges, and the host's subnets.
     Lan,
@@ -33,22 +36,22 @@ pub enum Where {
     Internet,
     Subnet(IpNetwork),
     /// The addresses that DNS has given the container for these names.
-    Domain(Domain),
+    Domain(DomainPattern),
 }
 
 /// A DNS name, or all names below one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Domain {
+pub struct DomainPattern {
     /// In lower case, without a final dot.
     pub name: Alias,
     /// Whether it is written `*.NAME`.
     pub is_wildcard: bool,
 }
 
-impl Domain {
+impl DomainPattern {
     /// Whether it covers a name in lower case and without a final dot. A wildcard covers names of any depth below
     /// its domain, but not the domain itself.
-    pub fn covers(&self, name: &str) -> bool {
+    pub fn matches_name(&self, name: &str) -> bool {
         match name.strip_suffix(self.name.as_str()) {
             Some(start) if self.is_wildcard => start.len() > 1 && start.ends_with('.'),
             start => start == Some(""),
@@ -56,16 +59,16 @@ impl Domain {
     }
 }
 
-impl Where {
-    fn read(word: &str) -> Result<Self> {
-        let refuse = |hint| Err(refused(word, "a destination", hint));
+impl OutboundDestination {
+    fn parse(word: &str) -> Result<Self> {
+        let refuse = |hint| Err(invalid_value_error(word, "a destination", hint));
         match word {
             "any" => return Ok(Self::Any),
             "lan" => return Ok(Self::Lan),
             "internet" => return Ok(Self::Internet),
-            _ if looks_like_address(word) => return subnet(word).map(Self::Subnet),
-            _ if Ports::are_meant(word) || correct::keyword(word).is_some() => {
-                return refuse(DESTINATIONS);
+            _ if looks_like_address(word) => return parse_subnet(word).map(Self::Subnet),
+            _ if PortRange::looks_like_ports(word) || correct::intended_keyword(word).is_some() => {
+                return refuse(DESTINATION_SYNTAX_HINT);
             }
             _ if doubts::is_negation(word) => {
                 return refuse(
@@ -77,25 +80,27 @@ impl Where {
         let name = word.strip_suffix('.').unwrap_or(word);
         let below = name.strip_prefix("*.");
         match below.unwrap_or(name).parse::<Alias>() {
-            Ok(name) if below.is_none() && !name.as_str().contains('.') => refuse(INSIDE),
-            Ok(name) if is_inside(name.as_str()) => refuse(INSIDE),
-            Ok(name) => Ok(Self::Domain(Domain {
+            Ok(name) if below.is_none() && !name.as_str().contains('.') => {
+                refuse(INSIDE_TENANT_HINT)
+            }
+            Ok(name) if is_internal_dns_name(name.as_str()) => refuse(INSIDE_TENANT_HINT),
+            Ok(name) => Ok(Self::Domain(DomainPattern {
                 name,
                 is_wildcard: below.is_some(),
             })),
-            Err(_) => refuse(DESTINATIONS),
+            Err(_) => refuse(DESTINATION_SYNTAX_HINT),
         }
     }
 }
 
 /// Whether the agent answers a name with an address of the tenant.
-fn is_inside(name: &str) -> bool {
+fn is_internal_dns_name(name: &str) -> bool {
     matches!(name, "host.docker.internal" | "netpipe.internal")
         || name.ends_with(".netpipe.internal")
 }
 
 /// The destination of an entry, and its ports. An IPv6 address with ports stands in brackets.
-pub(super) fn split_ports(text: &str) -> (&str, Option<&str>) {
+pub(super) fn split_host_and_ports(text: &str) -> (&str, Option<&str>) {
     let bracketed = text.strip_prefix('[').and_then(|rest| rest.split_once(']'));
     match (bracketed, text.split_once(':')) {
         (Some((address, "")), _) if address.contains(':') => (address, None),
@@ -107,94 +112,104 @@ pub(super) fn split_ports(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-impl Entry for OutEntry {
-    fn split(list: &str) -> Vec<&str> {
+impl AccessEntry for OutboundEntry {
+    fn split_entries(list: &str) -> Vec<&str> {
         let all = list.split(|c: char| c == ',' || c.is_ascii_whitespace());
         all.filter(|entry| !entry.is_empty()).collect()
     }
 
-    fn read(text: &str, written: &str) -> Result<Self> {
+    fn parse_entry(text: &str, written: &str) -> Result<Self> {
         if text.contains("://") {
-            return Err(refused(written, "a destination", DESTINATIONS));
+            return Err(invalid_value_error(
+                written,
+                "a destination",
+                DESTINATION_SYNTAX_HINT,
+            ));
         }
-        let (to, ports) = split_ports(text);
+        let (to, ports) = split_host_and_ports(text);
         Ok(Self {
-            to: Where::read(to)?,
+            to: OutboundDestination::parse(to)?,
             ports: ports.map(str::parse).transpose()?,
         })
     }
 
-    fn weight(&self) -> usize {
+    fn rule_count(&self) -> usize {
         1
     }
 
-    fn guess(list: &str) -> Option<String> {
-        correct::outbound(&Self::split(list))
+    fn suggest_correction(list: &str) -> Option<String> {
+        correct::corrected_outbound_list(&Self::split_entries(list))
     }
 
-    fn check_meaning(&self) -> Result<()> {
+    fn reject_misleading(&self) -> Result<()> {
         match &self.to {
-            Where::Domain(Domain { name, .. }) if doubts::is_range(name.as_str()) => {
+            OutboundDestination::Domain(DomainPattern { name, .. })
+                if doubts::looks_like_address_range(name.as_str()) =>
+            {
                 Err(Error::usage(format!(
                     "`{name}` allows no address: it counts as a DNS name"
                 ))
-                .hint("write a subnet, or each address"))
+                .with_hint("write a subnet, or each address"))
             }
             _ => Ok(()),
         }
     }
 
-    fn common(&self, other: &Self) -> Vec<Self> {
-        Vec::from_iter(super::narrow::outbound(self, other))
+    fn intersection(&self, other: &Self) -> Vec<Self> {
+        Vec::from_iter(super::narrow::outbound_intersection(self, other))
     }
 }
 
-impl fmt::Display for OutEntry {
+impl fmt::Display for OutboundEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.to, self.ports) {
-            (to @ Where::Subnet(IpNetwork::V6(_)), Some(ports)) => write!(f, "[{to}]:{ports}"),
+            (to @ OutboundDestination::Subnet(IpNetwork::V6(_)), Some(ports)) => {
+                write!(f, "[{to}]:{ports}")
+            }
             (to, Some(ports)) => write!(f, "{to}:{ports}"),
             (to, None) => to.fmt(f),
         }
     }
 }
 
-impl fmt::Display for Where {
+impl fmt::Display for OutboundDestination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Any => f.write_str("any"),
             Self::Lan => f.write_str("lan"),
             Self::Internet => f.write_str("internet"),
-            Self::Subnet(subnet) => f.write_str(&subnet_text(*subnet)),
+            Self::Subnet(subnet) => f.write_str(&format_subnet(*subnet)),
             Self::Domain(domain) => domain.fmt(f),
         }
     }
 }
 
-impl fmt::Display for Domain {
+impl fmt::Display for DomainPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let star = if self.is_wildcard { "*." } else { "" };
         write!(f, "{star}{}", self.name)
     }
 }
 
-impl OutList {
+impl OutboundList {
     /// Its DNS names and wildcards.
-    pub fn domains(&self) -> impl Iterator<Item = &Domain> {
+    pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
         self.entries.iter().filter_map(|entry| match &entry.to {
-            Where::Domain(domain) => Some(domain),
+            OutboundDestination::Domain(domain) => Some(domain),
             _ => None,
         })
     }
 
     /// Whether some names must not resolve. A query alone carries data to the name's owner.
-    pub fn restricts_names(&self) -> bool {
+    pub fn restricts_dns_lookups(&self) -> bool {
         let mut places = self.entries.iter().map(|entry| &entry.to);
-        !self.watch && !places.any(|to| matches!(to, Where::Any | Where::Internet))
+        !self.watch
+            && !places
+                .any(|to| matches!(to, OutboundDestination::Any | OutboundDestination::Internet))
     }
 
     /// Whether the agent has to be the container's only DNS server.
     pub fn needs_netpipe_dns(&self) -> bool {
-        self.restricts_names() || self.domains().next().is_some()
+        self.restricts_dns_lookups() || self.domains().next().is_some()
     }
 }

@@ -3,19 +3,19 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{Protocol, digits, refused};
+use crate::{Protocol, invalid_value_error, parse_digits};
 use netpipe_base::{Error, Result};
 
 /// `80`, `53/udp` or `8000-8099`. Without a protocol, they are TCP's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ports {
+pub struct PortRange {
     pub first: u16,
     pub last: u16,
     pub protocol: Protocol,
 }
 
-impl Ports {
-    pub fn one(protocol: Protocol, port: u16) -> Self {
+impl PortRange {
+    pub fn single(protocol: Protocol, port: u16) -> Self {
         Self {
             first: port,
             last: port,
@@ -28,14 +28,14 @@ impl Ports {
     }
 
     /// Whether a word is meant as ports, and not as a name or an address.
-    pub(super) fn are_meant(word: &str) -> bool {
+    pub(super) fn looks_like_ports(word: &str) -> bool {
         let numbers = word.split('/').next().unwrap_or(word);
         numbers.starts_with(|c: char| c.is_ascii_digit())
             && numbers.chars().all(|c| c == '-' || c.is_ascii_digit())
     }
 }
 
-impl FromStr for Ports {
+impl FromStr for PortRange {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -43,18 +43,18 @@ impl FromStr for Ports {
             let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
             let ports = Self {
-                first: digits(first)?,
-                last: digits(last)?,
+                first: parse_digits(first)?,
+                last: parse_digits(last)?,
                 protocol: protocol.parse().ok()?,
             };
             (1..=ports.last).contains(&ports.first).then_some(ports)
         };
         let hint = "write a number from 1 to 65535, such as 443, 53/udp or 8000-8099";
-        read().ok_or_else(|| refused(text, "a port", hint))
+        read().ok_or_else(|| invalid_value_error(text, "a port", hint))
     }
 }
 
-impl fmt::Display for Ports {
+impl fmt::Display for PortRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.first)?;
         if self.last != self.first {

@@ -3,11 +3,11 @@ use std::str::FromStr;
 
 use super::*;
 use crate::Protocol;
-use netpipe_base::Kind;
-use netpipe_fuzz::{Draw, assert_told};
+use netpipe_base::ErrorKind;
+use netpipe_fuzz::{ValueGenerator, assert_error_printable};
 
 /// A list as it is written | as it is printed.
-const INBOUND: &str = "\
+const INBOUND_SAMPLES: &str = "\
 443 from any, 8080 from lan host | 443 from any, 8080 from lan host
 80/TCP  53/udp 8000-8099 FROM Api net:Shop | 80 53/udp 8000-8099 from api net:Shop
 from proxy,proxy, | proxy
@@ -16,7 +16,7 @@ watch, 80 from 2fa | 80 from 2fa, watch
 none, watch | watch
 None | none";
 
-const OUTBOUND: &str = "\
+const OUTBOUND_SAMPLES: &str = "\
 API.Stripe.com.:443, *.amazonaws.com:443 | api.stripe.com:443, *.amazonaws.com:443
 internet lan:53/udp any:123/udp | internet, lan:53/udp, any:123/udp
 192.0.2.0/24:8000-8099,[2001:db8::/32]:443,[::1] | 192.0.2.0/24:8000-8099, [2001:db8::/32]:443, ::1
@@ -51,47 +51,59 @@ interent | internet
 * | any
 10.1.2.3/8:53 | 10.0.0.0/8:53";
 
-fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
+fn split_table_rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
     table.lines().map(|row| row.split_once(" | ").unwrap())
 }
 
-fn hints<T: FromStr<Err = Error> + Debug>(text: &str) -> String {
+fn parse_error_hints<T: FromStr<Err = Error> + Debug>(text: &str) -> String {
     text.parse::<T>().unwrap_err().hints().join("\n")
 }
 
 #[test]
 fn lists_are_printed_in_one_spelling() {
-    for (written, printed) in rows(INBOUND) {
-        assert_eq!(written.parse::<InList>().unwrap().to_string(), printed);
+    for (written, printed) in split_table_rows(INBOUND_SAMPLES) {
+        assert_eq!(written.parse::<InboundList>().unwrap().to_string(), printed);
     }
-    for (written, printed) in rows(OUTBOUND) {
-        assert_eq!(written.parse::<OutList>().unwrap().to_string(), printed);
+    for (written, printed) in split_table_rows(OUTBOUND_SAMPLES) {
+        assert_eq!(
+            written.parse::<OutboundList>().unwrap().to_string(),
+            printed
+        );
     }
-    let lines: InList = "80 from a\r\n81 from b\n".parse().unwrap();
+    let lines: InboundList = "80 from a\r\n81 from b\n".parse().unwrap();
     assert_eq!(lines.to_string(), "80 from a, 81 from b");
 }
 
 #[test]
 fn a_mistake_is_answered_with_the_corrected_list() {
-    for (written, meant) in rows(INBOUND_MISTAKES) {
-        let hints = hints::<InList>(written);
+    for (written, meant) in split_table_rows(INBOUND_MISTAKES) {
+        let hints = parse_error_hints::<InboundList>(written);
         assert!(hints.contains(&format!("mean `{meant}`?")), "{hints}");
     }
-    for (written, meant) in rows(OUTBOUND_MISTAKES) {
-        let hints = hints::<OutList>(written);
+    for (written, meant) in split_table_rows(OUTBOUND_MISTAKES) {
+        let hints = parse_error_hints::<OutboundList>(written);
         assert!(hints.contains(&format!("mean `{meant}`?")), "{hints}");
     }
     for inside in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
-        assert!(hints::<OutList>(inside).contains("`in`"), "{inside}");
+        assert!(
+            parse_error_hints::<OutboundList>(inside).contains("`in`"),
+            "{inside}"
+        );
     }
     for negated in ["no internet", "internet except lan", "none internet"] {
-        assert!(hints::<OutList>(negated).contains("`none`"), "{negated}");
+        assert!(
+            parse_error_hints::<OutboundList>(negated).contains("`none`"),
+            "{negated}"
+        );
     }
     for range in ["192.0.2.4-192.0.2.9", "192.0.2.4-9:443"] {
-        assert!(hints::<OutList>(range).contains("subnet"), "{range}");
-        assert!(OutList::in_use(range).is_ok());
+        assert!(
+            parse_error_hints::<OutboundList>(range).contains("subnet"),
+            "{range}"
+        );
+        assert!(OutboundList::parse_lenient(range).is_ok());
     }
-    assert!("192.0.2.4-web.example".parse::<OutList>().is_ok());
+    assert!("192.0.2.4-web.example".parse::<OutboundList>().is_ok());
     for bad in [
         "",
         " , ",
@@ -101,7 +113,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
         "80 from",
         "10.0.0.300",
     ] {
-        assert!(bad.parse::<InList>().is_err(), "{bad}");
+        assert!(bad.parse::<InboundList>().is_err(), "{bad}");
     }
     for bad in [
         "",
@@ -111,7 +123,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
         "[a.com]:1",
         "::ffff:1.2.3.4",
     ] {
-        assert!(bad.parse::<OutList>().is_err(), "{bad}");
+        assert!(bad.parse::<OutboundList>().is_err(), "{bad}");
     }
 }
 
@@ -119,21 +131,21 @@ fn a_mistake_is_answered_with_the_corrected_list() {
 fn a_list_past_the_limits_is_refused() {
     let many = |count, entry: fn(usize) -> String| Vec::from_iter((1..=count).map(entry)).join(",");
     let pair = |nth| format!("{nth} from a b");
-    assert!(many(32, pair).parse::<InList>().is_ok());
-    assert!(many(33, pair).parse::<InList>().is_err());
+    assert!(many(32, pair).parse::<InboundList>().is_ok());
+    assert!(many(33, pair).parse::<InboundList>().is_err());
     let name = |nth| format!("n{nth}.example");
-    assert!(many(64, name).parse::<OutList>().is_ok());
-    assert!(many(65, name).parse::<OutList>().is_err());
+    assert!(many(64, name).parse::<OutboundList>().is_ok());
+    assert!(many(65, name).parse::<OutboundList>().is_err());
     // This text fits, but its print has a space after each comma.
     let long = many(64, |nth| format!("n{nth:058}.com"));
-    assert!(long.len() <= LONGEST && long.parse::<OutList>().is_err());
+    assert!(long.len() <= MAX_LIST_BYTES && long.parse::<OutboundList>().is_err());
 }
 
 #[test]
 fn a_wildcard_covers_only_names_below_its_domain() {
-    let list: OutList = "example.com *.example.com".parse().unwrap();
+    let list: OutboundList = "example.com *.example.com".parse().unwrap();
     let covers = |name| {
-        let covers = |it: &OutEntry| matches!(&it.to, Where::Domain(own) if own.covers(name));
+        let covers = |it: &OutboundEntry| matches!(&it.to, OutboundDestination::Domain(own) if own.matches_name(name));
         Vec::from_iter(list.entries.iter().map(covers))
     };
     assert_eq!(covers("example.com"), [true, false]);
@@ -144,26 +156,26 @@ fn a_wildcard_covers_only_names_below_its_domain() {
 }
 
 /// A text is a list whose print means the same, or gets a short error whose correction is a list.
-fn holds<E: Entry + Debug>(text: &str)
+fn assert_round_trip_or_error<E: AccessEntry + Debug>(text: &str)
 where
-    List<E>: FromStr<Err = Error> + Display,
+    AccessList<E>: FromStr<Err = Error> + Display,
 {
-    match text.parse::<List<E>>() {
+    match text.parse::<AccessList<E>>() {
         Ok(list) => {
-            assert!(list.entries.iter().map(E::weight).sum::<usize>() <= MOST_ENTRIES);
-            netpipe_fuzz::assert_plain(&list.to_string());
-            assert_eq!(list.to_string().parse::<List<E>>().unwrap(), list);
+            assert!(list.entries.iter().map(E::rule_count).sum::<usize>() <= MAX_ENTRIES);
+            netpipe_fuzz::assert_printable(&list.to_string());
+            assert_eq!(list.to_string().parse::<AccessList<E>>().unwrap(), list);
         }
         Err(error) => {
-            assert_eq!(error.kind(), Kind::Usage);
-            assert_told(&error);
+            assert_eq!(error.kind(), ErrorKind::Usage);
+            assert_error_printable(&error);
             assert!(error.to_string().len() + error.hints().concat().len() < 2048);
             let last = error.hints().last().unwrap();
             if let Some(meant) = last.strip_prefix("did you mean `") {
                 meant
                     .strip_suffix("`?")
                     .unwrap()
-                    .parse::<List<E>>()
+                    .parse::<AccessList<E>>()
                     .unwrap();
             }
         }
@@ -172,69 +184,90 @@ where
 
 #[test]
 fn any_text_is_a_list_or_a_plain_error() {
-    let tables = [INBOUND, OUTBOUND, INBOUND_MISTAKES, OUTBOUND_MISTAKES];
-    let samples = Vec::from_iter(tables.into_iter().flat_map(rows).map(|(text, _)| text));
-    netpipe_fuzz::texts(4000, &samples, &|text| {
-        holds::<InEntry>(text);
-        holds::<OutEntry>(text);
+    let tables = [
+        INBOUND_SAMPLES,
+        OUTBOUND_SAMPLES,
+        INBOUND_MISTAKES,
+        OUTBOUND_MISTAKES,
+    ];
+    let samples = Vec::from_iter(
+        tables
+            .into_iter()
+            .flat_map(split_table_rows)
+            .map(|(text, _)| text),
+    );
+    netpipe_fuzz::fuzz_text(4000, &samples, &|text| {
+        assert_round_trip_or_error::<InboundEntry>(text);
+        assert_round_trip_or_error::<OutboundEntry>(text);
     });
 }
 
-fn ports(draw: &mut Draw<'_>) -> Ports {
-    let [one, other] = [(); 2].map(|()| u16::from_le_bytes(draw.array()).max(1));
-    Ports {
+fn arbitrary_port_range(draw: &mut ValueGenerator<'_>) -> PortRange {
+    let [one, other] = [(); 2].map(|()| u16::from_le_bytes(draw.gen_byte_array()).max(1));
+    PortRange {
         first: one.min(other),
-        last: if draw.flag() {
+        last: if draw.gen_bool() {
             one.max(other)
         } else {
             one.min(other)
         },
-        protocol: draw.pick(&Protocol::ALL),
+        protocol: draw.pick_one(&Protocol::ALL),
     }
 }
 
-fn any_subnet(draw: &mut Draw<'_>) -> IpNetwork {
-    let is_ipv4 = draw.flag();
-    let ip = draw.ip(is_ipv4).to_canonical();
-    draw.subnet_of(ip)
+fn arbitrary_subnet(draw: &mut ValueGenerator<'_>) -> IpNetwork {
+    let is_ipv4 = draw.gen_bool();
+    let ip = draw.gen_ip(is_ipv4).to_canonical();
+    draw.gen_subnet_around(ip)
 }
 
 #[test]
 fn each_entry_is_read_back_from_its_print() {
-    netpipe_fuzz::choices(1000, &|draw| {
-        let name = |draw: &mut Draw<'_>| format!("x{}", draw.text(20, "abc019_-"));
-        let who = |draw: &mut Draw<'_>| match draw.below(7) {
-            0 => Who::Subnet(any_subnet(draw)),
-            1 => Who::Network(name(draw).parse().unwrap()),
-            2 => Who::Name(name(draw).parse().unwrap()),
-            nth => [Who::Any, Who::Lan, Who::Internet, Who::Host][nth - 3].clone(),
+    netpipe_fuzz::fuzz_generated(1000, &|draw| {
+        let name = |draw: &mut ValueGenerator<'_>| format!("x{}", draw.gen_string(20, "abc019_-"));
+        let who = |draw: &mut ValueGenerator<'_>| match draw.gen_below(7) {
+            0 => InboundSource::Subnet(arbitrary_subnet(draw)),
+            1 => InboundSource::Network(name(draw).parse().unwrap()),
+            2 => InboundSource::Name(name(draw).parse().unwrap()),
+            nth => [
+                InboundSource::Any,
+                InboundSource::Lan,
+                InboundSource::Internet,
+                InboundSource::Host,
+            ][nth - 3]
+                .clone(),
         };
-        let entries = vec![InEntry {
-            ports: draw.up_to(4, ports),
-            from: [vec![who(draw)], draw.up_to(4, who)].concat(),
+        let entries = vec![InboundEntry {
+            ports: draw.gen_vec(4, arbitrary_port_range),
+            from: [vec![who(draw)], draw.gen_vec(4, who)].concat(),
         }];
-        let watch = draw.flag();
-        let list = InList {
+        let watch = draw.gen_bool();
+        let list = InboundList {
             watch,
-            ..InList::of(entries)
+            ..InboundList::from_entries(entries)
         };
-        assert_eq!(list.to_string().parse::<InList>().unwrap(), list);
+        assert_eq!(list.to_string().parse::<InboundList>().unwrap(), list);
 
-        let to = match draw.below(5) {
-            0 => Where::Subnet(any_subnet(draw)),
-            1 => Where::Domain(Domain {
+        let to = match draw.gen_below(5) {
+            0 => OutboundDestination::Subnet(arbitrary_subnet(draw)),
+            1 => OutboundDestination::Domain(DomainPattern {
                 name: format!("{}.com", name(draw)).parse().unwrap(),
-                is_wildcard: draw.flag(),
+                is_wildcard: draw.gen_bool(),
             }),
-            nth => [Where::Any, Where::Lan, Where::Internet][nth - 2].clone(),
+            nth => [
+                OutboundDestination::Any,
+                OutboundDestination::Lan,
+                OutboundDestination::Internet,
+            ][nth - 2]
+                .clone(),
         };
-        let ports = draw.maybe(ports);
-        let entries = vec![OutEntry { to, ports }];
-        let list = OutList {
+        let ports = draw.gen_option(arbitrary_port_range);
+        let entries = vec![OutboundEntry { to, ports }];
+        let list = OutboundList {
             watch,
-            ..OutList::of(entries)
+            ..OutboundList::from_entries(entries)
         };
-        assert_eq!(list.to_string().parse::<OutList>().unwrap(), list);
+        assert_eq!(list.to_string().parse::<OutboundList>().unwrap(), list);
     });
 }
 
@@ -248,9 +281,12 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         "block 203.0.113.7",
         "22 from api block internet",
     ] {
-        assert!(text.parse::<InList>().is_err(), "{text}");
-        let stored: InList = serde_json::from_value(text.into()).unwrap();
-        assert!(stored.doubts()[0].contains("excludes nobody"), "{text}");
+        assert!(text.parse::<InboundList>().is_err(), "{text}");
+        let stored: InboundList = serde_json::from_value(text.into()).unwrap();
+        assert!(
+            stored.lint_warnings()[0].contains("excludes nobody"),
+            "{text}"
+        );
     }
     for (text, doubt) in [
         ("5432 from api, worker", "`worker` may connect to all ports"),
@@ -262,7 +298,11 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         ("80 from drop net:shop", "`drop` excludes nobody"),
         ("block api", "put such a name last"),
     ] {
-        let found = text.parse::<InList>().unwrap().doubts().concat();
+        let found = text
+            .parse::<InboundList>()
+            .unwrap()
+            .lint_warnings()
+            .concat();
         assert!(
             found.contains(doubt) && found.is_empty() == doubt.is_empty(),
             "{text}: {found}"
@@ -270,15 +310,15 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
     }
 }
 
-fn suggested<E: Entry + Debug>(text: &str) -> Option<List<E>> {
-    let error = text.parse::<List<E>>().err()?;
+fn suggested_correction<E: AccessEntry + Debug>(text: &str) -> Option<AccessList<E>> {
+    let error = text.parse::<AccessList<E>>().err()?;
     let meant = error.hints().last()?.strip_prefix("did you mean `")?;
     meant.strip_suffix("`?")?.parse().ok()
 }
 
 /// Whether each entry of `list` allows only traffic that one of `meant` allows.
-fn is_within<E: Entry>(list: &[E], meant: &[E]) -> bool {
-    let is_covered = |one: &E| meant.iter().any(|it| one.common(it).contains(one));
+fn is_subset_of<E: AccessEntry>(list: &[E], meant: &[E]) -> bool {
+    let is_covered = |one: &E| meant.iter().any(|it| one.intersection(it).contains(one));
     list.iter().all(is_covered)
 }
 
@@ -286,7 +326,7 @@ fn is_within<E: Entry>(list: &[E], meant: &[E]) -> bool {
 /// somebody, is meant for no port of a list.
 #[test]
 fn no_suggestion_for_in_allows_more_than_was_meant() {
-    const FORMS: [(&str, bool); 19] = [
+    const ENTRY_TEMPLATES: [(&str, bool); 19] = [
         ("P from C", true),
         ("P form C", true),
         ("P C", true),
@@ -308,38 +348,38 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
         ("P from !C", false),
     ];
     let count = std::sync::atomic::AtomicUsize::new(0);
-    netpipe_fuzz::choices(20_000, &|draw| {
+    netpipe_fuzz::fuzz_generated(20_000, &|draw| {
         let (mut text, mut meant) = (String::new(), Vec::new());
-        for _ in 0..=draw.below(3) {
-            let (form, allows) = draw.pick(&FORMS);
-            let port = draw.pick(&["22", "443", "5432"]);
-            let (typed, client) = draw.pick(&[
+        for _ in 0..=draw.gen_below(3) {
+            let (form, allows) = draw.pick_one(&ENTRY_TEMPLATES);
+            let port = draw.pick_one(&["22", "443", "5432"]);
+            let (typed, client) = draw.pick_one(&[
                 ("api", "api"),
                 ("lan", "lan"),
                 ("any", "any"),
                 ("all", "any"),
             ]);
             // Without a separator, only whole entries can be told apart.
-            let is_whole = form == FORMS[0].0
+            let is_whole = form == ENTRY_TEMPLATES[0].0
                 && text
                     .split([',', ';', '\n'])
                     .next_back()
                     .is_some_and(|it| it.contains("2 from a"));
-            let sign = draw.pick(&[", ", "; ", "\n", if is_whole { " " } else { "," }]);
+            let sign = draw.pick_one(&[", ", "; ", "\n", if is_whole { " " } else { "," }]);
             text += &format!("{sign}{}", form.replace('P', port).replace('C', typed));
-            let entry: InList = format!("{port} from {client}").parse().unwrap();
+            let entry: InboundList = format!("{port} from {client}").parse().unwrap();
             meant.extend(entry.entries.into_iter().filter(|_| allows));
         }
-        if let Some(list) = suggested::<InEntry>(&text) {
+        if let Some(list) = suggested_correction::<InboundEntry>(&text) {
             count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let each = list.entries.iter().flat_map(|it| {
-                it.from.iter().map(|who| InEntry {
+                it.from.iter().map(|who| InboundEntry {
                     ports: it.ports.clone(),
                     from: vec![who.clone()],
                 })
             });
             assert!(
-                !list.watch && is_within(&Vec::from_iter(each), &meant),
+                !list.watch && is_subset_of(&Vec::from_iter(each), &meant),
                 "`{text}` gets `{list}`"
             );
         }
@@ -349,7 +389,7 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
 
 #[test]
 fn no_suggestion_for_out_allows_more_than_was_meant() {
-    const FORMS: [(&str, bool); 13] = [
+    const ENTRY_TEMPLATES: [(&str, bool); 13] = [
         ("D:P", true),
         ("D :P", true),
         ("D: P", true),
@@ -364,12 +404,12 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
         ("not D:P", false),
         ("!D", false),
     ];
-    netpipe_fuzz::choices(20_000, &|draw| {
+    netpipe_fuzz::fuzz_generated(20_000, &|draw| {
         let (mut text, mut meant) = (Vec::new(), Vec::new());
-        for _ in 0..=draw.below(3) {
-            let (form, allows) = draw.pick(&FORMS);
-            let port = draw.pick(&["22", "443"]);
-            let (typed, to) = draw.pick(&[
+        for _ in 0..=draw.gen_below(3) {
+            let (form, allows) = draw.pick_one(&ENTRY_TEMPLATES);
+            let port = draw.pick_one(&["22", "443"]);
+            let (typed, to) = draw.pick_one(&[
                 ("a.example", "a.example"),
                 ("lan", "lan"),
                 ("all", "any"),
@@ -380,24 +420,27 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
                     .replace('D', typed)
                     .replace('E', "e.example"),
             );
-            let entries: OutList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
+            let entries: OutboundList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
             meant.extend(entries.entries.into_iter().filter(|_| allows));
         }
         let text = text.join(", ");
-        if let Some(list) = suggested::<OutEntry>(&text) {
-            assert!(is_within(&list.entries, &meant), "`{text}` gets `{list}`");
+        if let Some(list) = suggested_correction::<OutboundEntry>(&text) {
+            assert!(
+                is_subset_of(&list.entries, &meant),
+                "`{text}` gets `{list}`"
+            );
         }
     });
 }
 
 #[test]
 fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
-    fn narrowed<E: Entry>(own: &str, replaced: &str) -> String {
-        let own = List::<E> {
+    fn narrowed_list_text<E: AccessEntry>(own: &str, replaced: &str) -> String {
+        let own = AccessList::<E> {
             only_narrows: true,
             ..own.parse().unwrap()
         };
-        List::over(Some(&own), replaced.parse().ok().as_ref())
+        AccessList::effective_list(Some(&own), replaced.parse().ok().as_ref())
             .unwrap()
             .to_string()
     }
@@ -414,7 +457,7 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
         ),
         ("81 from any", "80 from any", "none"),
     ] {
-        assert_eq!(narrowed::<InEntry>(own, replaced), both);
+        assert_eq!(narrowed_list_text::<InboundEntry>(own, replaced), both);
     }
     for (own, replaced, both) in [
         ("any", "internet", "internet"),
@@ -425,18 +468,18 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
         ),
         ("x.a.example:80, a.example", "*.a.example", "x.a.example:80"),
     ] {
-        assert_eq!(narrowed::<OutEntry>(own, replaced), both);
+        assert_eq!(narrowed_list_text::<OutboundEntry>(own, replaced), both);
     }
 }
 
 #[test]
 fn containers_that_start_together_get_no_client_and_lose_no_destination() {
-    let lists = |inbound: &str, outbound: &str| Lists {
+    let lists = |inbound: &str, outbound: &str| AccessLists {
         inbound: inbound.parse().ok(),
         outbound: outbound.parse().ok(),
     };
-    let text = |all: &[Lists]| {
-        let Lists { inbound, outbound } = Lists::until_started(all);
+    let text = |all: &[AccessLists]| {
+        let AccessLists { inbound, outbound } = AccessLists::provisional_for_starting(all);
         [
             inbound.map(|it| it.to_string()),
             outbound.map(|it| it.to_string()),

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{COMPOSE_HASH, COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE, SERVICE};
+use super::table::{
+    COMPOSE_HASH_LABEL, COMPOSE_ONE_OFF_LABEL, COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL,
+    SERVICE_LABEL,
+};
 use crate::{Alias, ComposeName, ServiceLabel};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComposeRole {
+pub struct ComposeIdentity {
     pub project: ComposeName,
     pub service: ComposeName,
     /// For a one-off job, the names by which access lists know its Compose service. DNS does not answer them.
@@ -19,10 +22,10 @@ pub struct ComposeRole {
     pub has_volume: bool,
 }
 
-impl ComposeRole {
+impl ComposeIdentity {
     pub fn parse(all: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
-        let (project, service) = compose_names(all)?;
-        let label: Option<ServiceLabel> = all.get(SERVICE).and_then(|text| text.parse().ok());
+        let (project, service) = compose_project_and_service(all)?;
+        let label: Option<ServiceLabel> = all.get(SERVICE_LABEL).and_then(|text| text.parse().ok());
         let backed = label
             .iter()
             .flat_map(|it| &it.services)
@@ -42,17 +45,20 @@ impl ComposeRole {
 }
 
 /// The Compose project and service in these labels, which may be an image's.
-pub fn compose_names(all: &BTreeMap<String, String>) -> Option<(ComposeName, ComposeName)> {
+pub fn compose_project_and_service(
+    all: &BTreeMap<String, String>,
+) -> Option<(ComposeName, ComposeName)> {
     let label = |name| all.get(name)?.parse().ok();
-    label(COMPOSE_PROJECT).zip(label(COMPOSE_SERVICE))
+    label(COMPOSE_PROJECT_LABEL).zip(label(COMPOSE_SERVICE_LABEL))
 }
 
 pub fn is_one_off(all: &BTreeMap<String, String>) -> bool {
-    all.get(COMPOSE_ONE_OFF).is_some_and(|it| it == "True")
+    all.get(COMPOSE_ONE_OFF_LABEL)
+        .is_some_and(|it| it == "True")
 }
 
 /// The Compose service whose DNS name a container has. A one-off job has none.
-pub fn compose_alias(all: &BTreeMap<String, String>) -> Option<Alias> {
-    all.get(COMPOSE_HASH).filter(|_| !is_one_off(all))?;
-    all.get(COMPOSE_SERVICE)?.parse().ok()
+pub fn compose_dns_alias(all: &BTreeMap<String, String>) -> Option<Alias> {
+    all.get(COMPOSE_HASH_LABEL).filter(|_| !is_one_off(all))?;
+    all.get(COMPOSE_SERVICE_LABEL)?.parse().ok()
 }

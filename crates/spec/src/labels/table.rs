@@ -1,30 +1,30 @@
 //! All labels that netpipe reads, and where each of them counts. docs/reference.md shows the same table.
 
-use self::EntryPoint::{Attach, Cni, Device, DockerNetwork, Podman};
+use self::AttachEntryPoint::{Attach, Cni, Device, DockerNetwork, Podman};
 use crate::ServiceLabel;
 
-pub const IN: &str = "netpipe.in";
-pub const OUT: &str = "netpipe.out";
-pub const SERVICE: &str = ServiceLabel::NAME;
-pub const PUBLISH: &str = "netpipe.publish";
-pub const ATTACH: &str = "netpipe.attach";
-pub const ADDRESS: &str = "netpipe.address";
-pub const OPTIONAL: &str = "netpipe.optional";
-pub const DNS: &str = "netpipe.dns";
-pub const DISCOVERY: &str = "netpipe.discovery";
-pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
-pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub const IN_LABEL: &str = "netpipe.in";
+pub const OUT_LABEL: &str = "netpipe.out";
+pub const SERVICE_LABEL: &str = ServiceLabel::LABEL_KEY;
+pub const PUBLISH_LABEL: &str = "netpipe.publish";
+pub const ATTACH_LABEL: &str = "netpipe.attach";
+pub const ADDRESS_LABEL: &str = "netpipe.address";
+pub const OPTIONAL_LABEL: &str = "netpipe.optional";
+pub const DNS_LABEL: &str = "netpipe.dns";
+pub const DISCOVERY_LABEL: &str = "netpipe.discovery";
+pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+pub const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 /// `True` for a container of `docker compose run`.
-pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+pub const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 /// Proves that Compose has created the container. An image that Compose has built names a project and a service too.
-pub const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
+pub const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 
 /// The kind of hook that a container runs, such as `pre_start`. Compose 5.3 does not set it.
-pub const COMPOSE_HOOK: &str = "com.docker.compose.hook";
+pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 
 /// A way in which a container gets a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EntryPoint {
+pub enum AttachEntryPoint {
     DockerNetwork,
     /// The OCI hook, which gets Docker's labels and Podman's annotations.
     Device,
@@ -37,7 +37,7 @@ pub enum EntryPoint {
 
 /// The kind of a label's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Grammar {
+pub enum LabelValueKind {
     AccessList,
     Services,
     Ports,
@@ -51,7 +51,7 @@ pub enum Grammar {
 
 /// The effect of a label if the container's image has it too, with the same value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FromImage {
+pub enum ImageLabelPolicy {
     Ignored,
     /// The list can only narrow the network's default.
     Narrows,
@@ -59,34 +59,34 @@ pub enum FromImage {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct LabelRule {
+pub struct LabelDefinition {
     pub name: &'static str,
-    pub grammar: Grammar,
-    pub from_image: FromImage,
-    pub entry_points: &'static [EntryPoint],
+    pub grammar: LabelValueKind,
+    pub from_image: ImageLabelPolicy,
+    pub entry_points: &'static [AttachEntryPoint],
 }
 
-const ALL: &[EntryPoint] = &[DockerNetwork, Device, Podman, Cni, Attach];
-const ENGINES: &[EntryPoint] = &[DockerNetwork, Device, Podman, Cni];
+const ALL_ENTRY_POINTS: &[AttachEntryPoint] = &[DockerNetwork, Device, Podman, Cni, Attach];
+const ENGINE_ENTRY_POINTS: &[AttachEntryPoint] = &[DockerNetwork, Device, Podman, Cni];
 
 #[rustfmt::skip]
-const TABLE: [(&str, Grammar, FromImage, &[EntryPoint]); 13] = [
-    (ATTACH,          Grammar::Links,      FromImage::Ignored, &[Device]),
-    (ADDRESS,         Grammar::Addresses,  FromImage::Ignored, &[Device]),
-    (PUBLISH,         Grammar::Ports,      FromImage::Ignored, ENGINES),
-    (OPTIONAL,        Grammar::Switch,     FromImage::Ignored, &[Device]),
-    (DNS,             Grammar::Switch,     FromImage::Ignored, &[DockerNetwork, Device, Attach]),
-    (DISCOVERY,       Grammar::Switch,     FromImage::Ignored, &[DockerNetwork, Device, Podman, Attach]),
-    (SERVICE,         Grammar::Services,   FromImage::Ignored, ENGINES),
-    (IN,              Grammar::AccessList, FromImage::Narrows, ALL),
-    (OUT,             Grammar::AccessList, FromImage::Narrows, ALL),
-    (COMPOSE_PROJECT, Grammar::Compose,    FromImage::Counts,  ALL),
-    (COMPOSE_SERVICE, Grammar::Compose,    FromImage::Counts,  ALL),
-    (COMPOSE_ONE_OFF, Grammar::Compose,    FromImage::Ignored, ALL),
-    (COMPOSE_HASH,    Grammar::Compose,    FromImage::Ignored, ALL),
+const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntryPoint]); 13] = [
+    (ATTACH_LABEL,          LabelValueKind::Links,      ImageLabelPolicy::Ignored, &[Device]),
+    (ADDRESS_LABEL,         LabelValueKind::Addresses,  ImageLabelPolicy::Ignored, &[Device]),
+    (PUBLISH_LABEL,         LabelValueKind::Ports,      ImageLabelPolicy::Ignored, ENGINE_ENTRY_POINTS),
+    (OPTIONAL_LABEL,        LabelValueKind::Switch,     ImageLabelPolicy::Ignored, &[Device]),
+    (DNS_LABEL,             LabelValueKind::Switch,     ImageLabelPolicy::Ignored, &[DockerNetwork, Device, Attach]),
+    (DISCOVERY_LABEL,       LabelValueKind::Switch,     ImageLabelPolicy::Ignored, &[DockerNetwork, Device, Podman, Attach]),
+    (SERVICE_LABEL,         LabelValueKind::Services,   ImageLabelPolicy::Ignored, ENGINE_ENTRY_POINTS),
+    (IN_LABEL,              LabelValueKind::AccessList, ImageLabelPolicy::Narrows, ALL_ENTRY_POINTS),
+    (OUT_LABEL,             LabelValueKind::AccessList, ImageLabelPolicy::Narrows, ALL_ENTRY_POINTS),
+    (COMPOSE_PROJECT_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Counts,  ALL_ENTRY_POINTS),
+    (COMPOSE_SERVICE_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Counts,  ALL_ENTRY_POINTS),
+    (COMPOSE_ONE_OFF_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Ignored, ALL_ENTRY_POINTS),
+    (COMPOSE_HASH_LABEL,    LabelValueKind::Compose,    ImageLabelPolicy::Ignored, ALL_ENTRY_POINTS),
 ];
 
-impl LabelRule {
+impl LabelDefinition {
     pub fn all() -> impl Iterator<Item = Self> + Clone {
         let rule = |(name, grammar, from_image, entry_points)| Self {
             name,
@@ -94,7 +94,7 @@ impl LabelRule {
             from_image,
             entry_points,
         };
-        TABLE.into_iter().map(rule)
+        LABEL_DEFINITIONS.into_iter().map(rule)
     }
 
     pub fn find(name: &str) -> Option<Self> {
@@ -102,7 +102,7 @@ impl LabelRule {
     }
 
     /// The warning for this label, unless it counts at one of a container's entry points.
-    pub fn explain_ignored(&self, used: &[EntryPoint]) -> Option<String> {
+    pub fn no_effect_warning(&self, used: &[AttachEntryPoint]) -> Option<String> {
         let is_ignored = !used.iter().any(|it| self.entry_points.contains(it));
         let places = self.entry_points.iter().map(|it| match it {
             DockerNetwork => "netpipe's Docker networks",
@@ -115,7 +115,7 @@ impl LabelRule {
         is_ignored.then(|| {
             format!(
                 "its label {name} has no effect; it works only with {}",
-                crate::listed(places)
+                crate::join_with_commas(places)
             )
         })
     }
@@ -123,7 +123,7 @@ impl LabelRule {
 
 #[cfg(test)]
 mod tests {
-    use super::{ALL, LabelRule};
+    use super::{ALL_ENTRY_POINTS, LabelDefinition};
 
     #[test]
     fn the_reference_has_the_same_table() {
@@ -133,8 +133,8 @@ mod tests {
             .find(|it| it.starts_with("Labels"))
             .unwrap();
         let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
-        assert_eq!(rows.len(), LabelRule::all().count());
-        for rule in LabelRule::all() {
+        assert_eq!(rows.len(), LabelDefinition::all().count());
+        for rule in LabelDefinition::all() {
             let row = rows
                 .iter()
                 .find(|row| row.starts_with(&format!("| `{}` |", rule.name)));
@@ -147,7 +147,7 @@ mod tests {
             };
             let end = format!(
                 "{}| {:?} |",
-                String::from_iter(ALL.iter().map(cell)),
+                String::from_iter(ALL_ENTRY_POINTS.iter().map(cell)),
                 rule.from_image
             );
             assert!(

@@ -4,15 +4,17 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::super::ip::is_link_local;
-use super::super::{RouteSpec, StaticAddress, check_host_address, refused, shown};
-use super::Family;
-use super::dhcp::DhcpWords;
+use super::super::ip::is_ipv6_link_local;
+use super::super::{
+    RouteSpec, StaticAddress, check_host_address, escape_truncated, invalid_value_error,
+};
+use super::PipeworkIpFamily;
+use super::dhcp::DhcpClientArgs;
 use netpipe_base::{Error, Result};
 
 /// The address of a container.
 #[derive(Debug, Clone)]
-pub enum Address {
+pub enum PipeworkAddress {
     /// An address, or none for `0/0`; and the default gateway behind `@`.
     Static {
         /// The address with the length of its prefix.
@@ -21,29 +23,32 @@ pub enum Address {
         gateway: Option<IpAddr>,
     },
     /// An address from a DHCP server.
-    Dhcp(DhcpWords),
+    Dhcp(DhcpClientArgs),
 }
 
-impl Address {
+impl PipeworkAddress {
     /// Reads the word, with warnings of what has no equivalent.
     ///
     /// # Errors
     /// A usage error that says what is wrong with it.
-    pub(super) fn read(word: &str, family: Option<Family>) -> Result<(Self, Vec<String>)> {
-        if let Some((dhcp, mut warnings)) = DhcpWords::read(word)? {
+    pub(super) fn parse(
+        word: &str,
+        family: Option<PipeworkIpFamily>,
+    ) -> Result<(Self, Vec<String>)> {
+        if let Some((dhcp, mut warnings)) = DhcpClientArgs::parse(word)? {
             if family.is_some() {
                 warnings.push("-a is for an address, and is ignored for a DHCP client".into());
             }
             return Ok((Self::Dhcp(dhcp), warnings));
         }
         let mut parts = word.split('@');
-        let ip = address(parts.next().unwrap_or_default())?;
+        let ip = parse_static_address(parts.next().unwrap_or_default())?;
         // The script takes what stands between the first two `@`.
         let given = parts.next().filter(|text| !text.is_empty());
-        let gateway = given.map(|text| gateway(text, ip)).transpose()?;
+        let gateway = given.map(|text| parse_gateway(text, ip)).transpose()?;
         let is_v4 = ip.map(|ip| ip.is_ipv4()).or(gateway.map(|ip| ip.is_ipv4()));
         if let (Some(family), Some(is_v4)) = (family, is_v4)
-            && (family == Family::V4) != is_v4
+            && (family == PipeworkIpFamily::V4) != is_v4
         {
             let (is, asked) = match is_v4 {
                 true => ("IPv4", "6"),
@@ -51,52 +56,58 @@ impl Address {
             };
             return Err(Error::usage(format!(
                 "`{}` is {is}, and -a {asked} is given",
-                shown(word)
+                escape_truncated(word)
             ))
-            .hint("leave -a out: the address says which family it is of"));
+            .with_hint("leave -a out: the address says which family it is of"));
         }
         Ok((Self::Static { ip, gateway }, Vec::new()))
     }
 }
 
 /// The address in front of `@`. `ip address` takes 0/0 too, and the kernel then adds none.
-fn address(text: &str) -> Result<Option<IpNetwork>> {
+fn parse_static_address(text: &str) -> Result<Option<IpNetwork>> {
     if matches!(text, "0/0" | "0.0.0.0/0" | "::/0") {
         return Ok(None);
     }
     if !text.contains('/') {
-        let text = shown(text);
+        let text = escape_truncated(text);
         return Err(
             Error::usage(format!("the address `{text}` should include a netmask"))
-                .hint(format!("maybe you meant {text}/24?")),
+                .with_hint(format!("maybe you meant {text}/24?")),
         );
     }
     text.parse::<StaticAddress>()
         .map(|address| Some(address.ip))
 }
 
-fn gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
+fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
     let what = "an IP address, so not a gateway";
-    let gateway: IpAddr = text.parse().map_err(|_| refused(text, what, hint))?;
+    let gateway: IpAddr = text
+        .parse()
+        .map_err(|_| invalid_value_error(text, what, hint))?;
     check_host_address(IpNetwork::from(gateway))
-        .map_err(|error| error.while_doing("bad gateway"))?;
+        .map_err(|error| error.with_prefix("bad gateway"))?;
     match address {
         Some(ip) if ip.is_ipv4() != gateway.is_ipv4() => Err(Error::usage(format!(
             "the gateway `{gateway}` is not of the family of `{ip}`"
         ))
-        .hint("run pipework once for each family")),
+        .with_hint("run pipework once for each family")),
         Some(ip) if ip.ip() == gateway => Err(Error::usage(format!(
             "the gateway `{gateway}` is the address itself"
         ))
-        .hint("specify the address of the router")),
+        .with_hint("specify the address of the router")),
         _ => Ok(gateway),
     }
 }
 
 /// The route that makes a gateway reachable which is in no subnet of its link: the script
 /// adds it if `ip route get` finds no way there.
-pub(super) fn to_gateway(ip: Option<IpNetwork>, gateway: IpAddr) -> Option<RouteSpec> {
+pub(super) fn onlink_route_for_gateway(
+    ip: Option<IpNetwork>,
+    gateway: IpAddr,
+) -> Option<RouteSpec> {
     let near = ip.is_some_and(|ip| ip.contains(gateway));
-    (!near && !is_link_local(gateway)).then_some(RouteSpec::new(IpNetwork::from(gateway), None))
+    (!near && !is_ipv6_link_local(gateway))
+        .then_some(RouteSpec::new(IpNetwork::from(gateway), None))
 }

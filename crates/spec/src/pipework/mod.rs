@@ -6,37 +6,37 @@ mod plug;
 
 use std::ffi::OsString;
 
-pub use address::Address;
-pub use dhcp::DhcpWords;
-pub use plug::{ExistingLink, HostLink, Meaning, Plug};
+pub use address::PipeworkAddress;
+pub use dhcp::DhcpClientArgs;
+pub use plug::{ExistingLinkKind, HostLinkArg, PipeworkAttachArgs, PipeworkAttachRequest};
 
-use crate::{IfName, Target, refused, shown};
+use crate::{IfName, Target, escape_truncated, invalid_value_error};
 use netpipe_base::{Error, Result};
 
 /// The forms of a command line, as the script shows them, for help and hints.
-pub const FORMS: &str = "\
+pub const USAGE: &str = "\
 pipework [--direct-phys] HOSTIF [-i NAME] [-l NAME] [-a FAMILY] GUEST ADDRESS/LENGTH[@GATEWAY] [MAC][@VLAN]
 pipework [--direct-phys] HOSTIF [-i NAME] [-l NAME] GUEST dhcp|udhcpc|dhclient|dhcpcd[-f][:OPTIONS] [MAC][@VLAN]
 pipework route|rule|tc GUEST ARGUMENTS
 pipework --wait [-i NAME]";
 
 /// The interface inside a container, if no other is asked for.
-const USUAL: &str = "eth1";
+const DEFAULT_IFNAME: &str = "eth1";
 
 /// The request in a command line.
 #[derive(Debug, Clone)]
-pub enum Line {
+pub enum PipeworkAction {
     /// `--wait`: wait, inside a container, for an interface.
     Wait(IfName),
     /// `route`, `rule`, `tc`: run a program of iproute2 in a container's network.
-    Run(Run),
+    Run(GuestIprouteCommand),
     /// Plug a container into something.
-    Plug(Box<Plug>),
+    Plug(Box<PipeworkAttachArgs>),
 }
 
 /// A program to be run in a container's network.
 #[derive(Debug, Clone)]
-pub struct Run {
+pub struct GuestIprouteCommand {
     pub guest: Target,
     /// The program and its arguments.
     pub command: Vec<OsString>,
@@ -44,15 +44,15 @@ pub struct Run {
 
 /// A command line that was read, and what of it was left out.
 #[derive(Debug, Clone)]
-pub struct Parsed {
-    pub line: Line,
+pub struct ParsedCommandLine {
+    pub line: PipeworkAction,
     /// Warnings about words without an equivalent.
     pub warnings: Vec<String>,
 }
 
 /// The words, first to last, with what was left out of them.
 #[derive(Debug)]
-struct Words {
+struct ArgReader {
     left: std::vec::IntoIter<OsString>,
     warnings: Vec<String>,
 }
@@ -60,15 +60,15 @@ struct Words {
 /// The options between the first word and the container. The script wants them in the order
 /// `-i`, `-l`, `-a`; here any order will do.
 #[derive(Debug, Clone, Default)]
-struct Options {
+struct InterfaceOptions {
     ifname: Option<IfName>,
     local: Option<IfName>,
-    family: Option<Family>,
+    family: Option<PipeworkIpFamily>,
 }
 
 /// The family of `-a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Family {
+pub enum PipeworkIpFamily {
     /// IPv4: `4` or `inet`.
     V4,
     /// IPv6: `6` or `inet6`.
@@ -76,28 +76,28 @@ pub enum Family {
 }
 
 /// A usage error with the forms as its hint.
-fn wrong(message: impl Into<String>) -> Error {
-    Error::usage(message).hint(format!("the forms are:\n  {}", FORMS.replace('\n', "\n  ")))
+fn usage_error(message: impl Into<String>) -> Error {
+    Error::usage(message).with_hint(format!("the forms are:\n  {}", USAGE.replace('\n', "\n  ")))
 }
 
 /// Reads a command line: the words behind `pipework`.
 ///
 /// # Errors
 /// A usage error that names the word.
-pub fn parse(words: Vec<OsString>) -> Result<Parsed> {
-    let mut words = Words {
+pub fn parse(words: Vec<OsString>) -> Result<ParsedCommandLine> {
+    let mut words = ArgReader {
         left: words.into_iter(),
         warnings: Vec::new(),
     };
-    let line = line(&mut words)?;
-    Ok(Parsed {
+    let line = parse_action(&mut words)?;
+    Ok(ParsedCommandLine {
         line,
         warnings: words.warnings,
     })
 }
 
 /// The programs that a first word can name instead of a link.
-fn program(word: &str) -> Option<&'static [&'static str]> {
+fn iproute_command_for(word: &str) -> Option<&'static [&'static str]> {
     match word {
         "route" => Some(&["ip", "route"]),
         "rule" => Some(&["ip", "rule"]),
@@ -106,111 +106,119 @@ fn program(word: &str) -> Option<&'static [&'static str]> {
     }
 }
 
-fn line(words: &mut Words) -> Result<Line> {
-    let Some(mut first) = words.text()? else {
-        return Err(wrong("pipework needs arguments"));
+fn parse_action(words: &mut ArgReader) -> Result<PipeworkAction> {
+    let Some(mut first) = words.next_arg()? else {
+        return Err(usage_error("pipework needs arguments"));
     };
     if first == "--wait" {
-        let options = words.options()?;
-        words.refuse_to_hear("behind --wait");
-        return Ok(Line::Wait(
-            options.ifname.map_or_else(|| USUAL.parse(), Ok)?,
+        let options = words.parse_options()?;
+        words.skip_rest_with_warnings("behind --wait");
+        return Ok(PipeworkAction::Wait(
+            options.ifname.map_or_else(|| DEFAULT_IFNAME.parse(), Ok)?,
         ));
     }
     let direct = first == "--direct-phys";
     if direct {
         first = words
-            .text()?
-            .ok_or_else(|| wrong("--direct-phys needs a network interface after it"))?;
+            .next_arg()?
+            .ok_or_else(|| usage_error("--direct-phys needs a network interface after it"))?;
     }
-    let options = words.options()?;
-    let guest = match words.text()? {
+    let options = words.parse_options()?;
+    let guest = match words.next_arg()? {
         Some(guest) if !guest.is_empty() => guest.parse()?,
-        _ => return Err(wrong("no GUEST is given")),
+        _ => return Err(usage_error("no GUEST is given")),
     };
-    if let Some(program) = program(&first) {
+    if let Some(program) = iproute_command_for(&first) {
         let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
         command.extend(words.left.by_ref());
         if command.len() == program.len() {
-            return Err(wrong(format!("`{first}` needs arguments after GUEST")));
+            return Err(usage_error(format!(
+                "`{first}` needs arguments after GUEST"
+            )));
         }
-        return Ok(Line::Run(Run { guest, command }));
+        return Ok(PipeworkAction::Run(GuestIprouteCommand { guest, command }));
     }
-    let address = words.address(options.family)?;
-    let mac = words.text()?.unwrap_or_default();
-    words.refuse_to_hear("after the MAC and VLAN");
-    Ok(Line::Plug(Box::new(Plug::read(
+    let address = words.parse_address(options.family)?;
+    let mac = words.next_arg()?.unwrap_or_default();
+    words.skip_rest_with_warnings("after the MAC and VLAN");
+    Ok(PipeworkAction::Plug(Box::new(PipeworkAttachArgs::parse(
         direct, &first, options, guest, address, &mac,
     )?)))
 }
 
-impl Words {
+impl ArgReader {
     /// The next word.
-    fn text(&mut self) -> Result<Option<String>> {
+    fn next_arg(&mut self) -> Result<Option<String>> {
         let Some(word) = self.left.next() else {
             return Ok(None);
         };
         word.into_string().map(Some).map_err(|word| {
             let word = word.to_string_lossy();
-            refused(&word, "UTF-8", "names and addresses are written in ASCII")
+            invalid_value_error(&word, "UTF-8", "names and addresses are written in ASCII")
         })
     }
 
     /// The options that come next. An empty value is none, as of an unset variable.
-    fn options(&mut self) -> Result<Options> {
-        let mut options = Options::default();
+    fn parse_options(&mut self) -> Result<InterfaceOptions> {
+        let mut options = InterfaceOptions::default();
         while let Some(word) = self.left.as_slice().first() {
             let option = match word.to_str() {
                 Some(option @ ("-i" | "-l" | "-a")) => option.to_owned(),
                 Some(option) if option.starts_with('-') && option.len() > 1 => {
-                    return Err(wrong(format!("there is no option `{}`", shown(option))));
+                    return Err(usage_error(format!(
+                        "there is no option `{}`",
+                        escape_truncated(option)
+                    )));
                 }
                 _ => break,
             };
             self.left.next();
             let value = self
-                .text()?
-                .ok_or_else(|| wrong(format!("{option} needs a value")))?;
+                .next_arg()?
+                .ok_or_else(|| usage_error(format!("{option} needs a value")))?;
             let given = match option.as_str() {
                 _ if value.is_empty() => continue,
                 "-i" => options.ifname.replace(value.parse()?).is_some(),
                 "-l" => options.local.replace(value.parse()?).is_some(),
-                _ => options.family.replace(Family::read(&value)?).is_some(),
+                _ => options
+                    .family
+                    .replace(PipeworkIpFamily::parse(&value)?)
+                    .is_some(),
             };
             if given {
                 return Err(Error::usage(format!("{option} is given twice"))
-                    .hint("run pipework once for each interface"));
+                    .with_hint("run pipework once for each interface"));
             }
         }
         Ok(options)
     }
 
-    fn address(&mut self, family: Option<Family>) -> Result<Address> {
-        let Some(address) = self.text()?.filter(|word| !word.is_empty()) else {
-            return Err(wrong("no ADDRESS is given"));
+    fn parse_address(&mut self, family: Option<PipeworkIpFamily>) -> Result<PipeworkAddress> {
+        let Some(address) = self.next_arg()?.filter(|word| !word.is_empty()) else {
+            return Err(usage_error("no ADDRESS is given"));
         };
-        let (address, left_out) = Address::read(&address, family)?;
+        let (address, left_out) = PipeworkAddress::parse(&address, family)?;
         self.warnings.extend(left_out);
         Ok(address)
     }
 
     /// Warns of the words that are left: the script takes no notice of them either.
-    fn refuse_to_hear(&mut self, place: &str) {
+    fn skip_rest_with_warnings(&mut self, place: &str) {
         for word in self.left.by_ref().filter(|word| !word.is_empty()) {
             let word = word.to_string_lossy();
             self.warnings
-                .push(format!("`{}` {place} is ignored", shown(&word)));
+                .push(format!("`{}` {place} is ignored", escape_truncated(&word)));
         }
     }
 }
 
-impl Family {
-    fn read(text: &str) -> Result<Self> {
+impl PipeworkIpFamily {
+    fn parse(text: &str) -> Result<Self> {
         let hint = "-a takes 4 or 6, or inet or inet6";
         match text {
             "4" | "inet" => Ok(Self::V4),
             "6" | "inet6" => Ok(Self::V6),
-            _ => Err(refused(text, "a family of addresses", hint)),
+            _ => Err(invalid_value_error(text, "a family of addresses", hint)),
         }
     }
 }

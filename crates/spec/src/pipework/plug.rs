@@ -3,20 +3,20 @@
 use std::fmt;
 
 use super::super::{
-    AddressSpec, Attachment, IfName, LinkKind, LinkMode, LinkSpec, Mac, MacSpec, NicMode,
-    StaticAddress, Target, shown,
+    AddressSpec, AttachRequest, IfName, LinkKind, LinkMode, LinkSpec, Mac, MacSpec, NicMode,
+    StaticAddress, Target, escape_truncated,
 };
-use super::address::{Address, to_gateway};
-use super::{Options, USUAL};
+use super::address::{PipeworkAddress, onlink_route_for_gateway};
+use super::{DEFAULT_IFNAME, InterfaceOptions};
 use netpipe_base::{Error, Result};
 
 /// The interface in a container on an InfiniBand NIC, if no other is asked for: the kernel's
 /// driver is fussy about names.
-const USUAL_IPOIB: &str = "ib0";
+const DEFAULT_IPOIB_IFNAME: &str = "ib0";
 
 /// The first word: what of the host a container is plugged into.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HostLink {
+pub enum HostLinkArg {
     /// By its name.
     Name(IfName),
     /// By its address: `mac:26:2e:71:98:60:8f`.
@@ -25,7 +25,7 @@ pub enum HostLink {
 
 /// The host's link of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExistingLink {
+pub enum ExistingLinkKind {
     /// Nothing.
     Missing,
     /// A Linux bridge.
@@ -40,27 +40,27 @@ pub enum ExistingLink {
 
 /// The parts of the request, each well-formed by itself.
 #[derive(Debug, Clone)]
-pub struct Plug {
-    pub link: HostLink,
+pub struct PipeworkAttachArgs {
+    pub link: HostLinkArg,
     direct: bool,
-    options: Options,
+    options: InterfaceOptions,
     guest: Target,
-    address: Address,
+    address: PipeworkAddress,
     mac: Option<MacSpec>,
     vlan: Option<String>,
 }
 
 /// Resolves pipework's link argument on this host.
 #[derive(Debug, Clone)]
-pub struct Meaning {
-    pub request: Attachment,
+pub struct PipeworkAttachRequest {
+    pub request: AttachRequest,
     /// Whether its DHCP client is to stay and renew the lease.
     pub stays: bool,
     /// Warnings about words without an equivalent here.
     pub warnings: Vec<String>,
 }
 
-impl fmt::Display for HostLink {
+impl fmt::Display for HostLinkArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(name) => name.fmt(f),
@@ -69,22 +69,22 @@ impl fmt::Display for HostLink {
     }
 }
 
-impl Plug {
+impl PipeworkAttachArgs {
     /// Reads the words that are not read yet: the first, and the one with MAC and VLAN.
     ///
     /// # Errors
     /// A usage error that names the word.
-    pub(super) fn read(
+    pub(super) fn parse(
         direct: bool,
         link: &str,
-        options: Options,
+        options: InterfaceOptions,
         guest: Target,
-        address: Address,
+        address: PipeworkAddress,
         mac: &str,
     ) -> Result<Self> {
         let link = match link.strip_prefix("mac:") {
-            Some(mac) => HostLink::Nic(mac.parse()?),
-            None => HostLink::Name(link.parse()?),
+            Some(mac) => HostLinkArg::Nic(mac.parse()?),
+            None => HostLinkArg::Name(link.parse()?),
         };
         // As the script has it: the VLAN stands between the first two `@`.
         let mut parts = mac.split('@');
@@ -102,7 +102,7 @@ impl Plug {
     }
 
     /// The name of the NIC to move: with a VLAN, that link of the NIC.
-    fn vlan_link(&self, nic: &IfName) -> Option<IfName> {
+    fn direct_phys_vlan_ifname(&self, nic: &IfName) -> Option<IfName> {
         let vlan = self.vlan.as_ref().filter(|_| self.direct)?;
         format!("{nic}.{vlan}").parse().ok()
     }
@@ -112,32 +112,35 @@ impl Plug {
     /// # Errors
     /// A usage error if the words do not fit that kind of link; not found if there is none and
     /// its name does not say what to make.
-    pub fn meaning(
+    pub fn into_attach_request(
         self,
         name: &IfName,
-        mut found: impl FnMut(&IfName) -> Result<ExistingLink>,
-    ) -> Result<Meaning> {
+        mut found: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
+    ) -> Result<PipeworkAttachRequest> {
         let there = found(name)?;
-        let kind = self.kind(name, there)?;
-        let warnings = self.ignored(name, kind);
-        let own_vlan = match self.vlan_link(name).filter(|_| kind == LinkKind::Phys) {
-            Some(link) if found(&link)? == ExistingLink::Nic => Some(link),
+        let kind = self.infer_link_kind(name, there)?;
+        let warnings = self.ignored_arg_warnings(name, kind);
+        let own_vlan = match self
+            .direct_phys_vlan_ifname(name)
+            .filter(|_| kind == LinkKind::Phys)
+        {
+            Some(link) if found(&link)? == ExistingLinkKind::Nic => Some(link),
             _ => None,
         };
-        let link = link(kind, name);
-        let mut request = Attachment::new(self.guest.clone(), link, Vec::new());
-        request.ifname = Some(self.ifname(kind)?);
+        let link = build_link_spec(kind, name);
+        let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
+        request.ifname = Some(self.guest_ifname(kind)?);
         request.is_from_pipework = true;
         if kind.has_host_end() {
             request.pid_names = self.options.local.is_none();
             request.host_ifname.clone_from(&self.options.local);
         }
         request.mac.clone_from(&self.mac);
-        self.set_vlan(&mut request, kind, own_vlan)?;
+        self.set_request_vlan(&mut request, kind, own_vlan)?;
         // Here is nowhere to allow it but by asking for a VLAN.
-        request.vlan_filtering = there == ExistingLink::Bridge && request.vlan.is_some();
-        let stays = self.set_address(&mut request);
-        Ok(Meaning {
+        request.vlan_filtering = there == ExistingLinkKind::Bridge && request.vlan.is_some();
+        let stays = self.set_request_address(&mut request);
+        Ok(PipeworkAttachRequest {
             request: request.validated()?,
             stays,
             warnings,
@@ -145,7 +148,7 @@ impl Plug {
     }
 
     /// Warnings about the words that have no effect on a link of this kind.
-    fn ignored(&self, name: &IfName, kind: LinkKind) -> Vec<String> {
+    fn ignored_arg_warnings(&self, name: &IfName, kind: LinkKind) -> Vec<String> {
         let mut warnings = Vec::new();
         let mut ignored = |what: &str, why: &str| {
             warnings.push(format!("{what} is ignored: {why}, and `{name}` is not"));
@@ -162,32 +165,32 @@ impl Plug {
         warnings
     }
 
-    fn ifname(&self, kind: LinkKind) -> Result<IfName> {
+    fn guest_ifname(&self, kind: LinkKind) -> Result<IfName> {
         match (&self.options.ifname, kind) {
             (Some(name), _) => Ok(name.clone()),
-            (None, LinkKind::Ipoib) => USUAL_IPOIB.parse(),
-            (None, _) => USUAL.parse(),
+            (None, LinkKind::Ipoib) => DEFAULT_IPOIB_IFNAME.parse(),
+            (None, _) => DEFAULT_IFNAME.parse(),
         }
     }
 
     /// The kind of link it will be: by what is there, or else by the name.
-    fn kind(&self, name: &IfName, there: ExistingLink) -> Result<LinkKind> {
+    fn infer_link_kind(&self, name: &IfName, there: ExistingLinkKind) -> Result<LinkKind> {
         let starts = |word: &str| name.as_str().starts_with(word);
         let kind = match there {
-            ExistingLink::Bridge => LinkKind::Bridge,
-            ExistingLink::Ovs => LinkKind::Ovs,
-            ExistingLink::Infiniband => LinkKind::Ipoib,
-            ExistingLink::Nic if self.direct => LinkKind::Phys,
-            ExistingLink::Nic => LinkKind::Macvlan,
-            ExistingLink::Missing if starts("br") => LinkKind::Bridge,
-            ExistingLink::Missing if starts("ovs") => LinkKind::Ovs,
-            ExistingLink::Missing if starts("dummy") => LinkKind::Dummy,
-            ExistingLink::Missing => {
+            ExistingLinkKind::Bridge => LinkKind::Bridge,
+            ExistingLinkKind::Ovs => LinkKind::Ovs,
+            ExistingLinkKind::Infiniband => LinkKind::Ipoib,
+            ExistingLinkKind::Nic if self.direct => LinkKind::Phys,
+            ExistingLinkKind::Nic => LinkKind::Macvlan,
+            ExistingLinkKind::Missing if starts("br") => LinkKind::Bridge,
+            ExistingLinkKind::Missing if starts("ovs") => LinkKind::Ovs,
+            ExistingLinkKind::Missing if starts("dummy") => LinkKind::Dummy,
+            ExistingLinkKind::Missing => {
                 return Err(Error::not_found(format!(
                     "there is no link `{name}` on this host, and the name does not say which kind \
                      to create"
                 ))
-                .hint(
+                .with_hint(
                     "a new bridge is called `br…`, a new Open vSwitch bridge `ovs…`; see `ip link` \
                      for existing links, or use `dummy`",
                 ));
@@ -197,15 +200,15 @@ impl Plug {
             return Err(Error::usage(format!(
                 "`{name}` is an InfiniBand interface, whose MAC cannot be set"
             ))
-            .hint("leave the MAC out; `@8001` alone is a partition"));
+            .with_hint("leave the MAC out; `@8001` alone is a partition"));
         }
         Ok(kind)
     }
 
     /// Sets the VLAN, which on InfiniBand is a partition. `own_vlan` is the existing VLAN link of a NIC that moves.
-    fn set_vlan(
+    fn set_request_vlan(
         &self,
-        request: &mut Attachment,
+        request: &mut AttachRequest,
         kind: LinkKind,
         own_vlan: Option<IfName>,
     ) -> Result<()> {
@@ -217,15 +220,15 @@ impl Plug {
             (LinkKind::Ipoib, _) => {
                 let key = format!("0x{text}").parse();
                 request.pkey = Some(key.map_err(|_| {
-                    Error::usage(format!("`@{}` is not a partition", shown(text)))
-                        .hint("on an InfiniBand interface it is a key in hex, as in @8001")
+                    Error::usage(format!("`@{}` is not a partition", escape_truncated(text)))
+                        .with_hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
             }
-            (LinkKind::Phys, Some(vlan)) => request.link = self::link(kind, &vlan),
+            (LinkKind::Phys, Some(vlan)) => request.link = self::build_link_spec(kind, &vlan),
             (LinkKind::Phys, _) => {
                 // The script makes that link and moves it. A passthru macvlan on it is as
                 // exclusive, has its MAC, and the link goes with it.
-                request.link = self::link(LinkKind::Macvlan, &request.link.name);
+                request.link = self::build_link_spec(LinkKind::Macvlan, &request.link.name);
                 request.mode = Some(LinkMode::Nic(NicMode::Passthru));
                 request.vlan = Some(text.parse()?);
             }
@@ -235,21 +238,21 @@ impl Plug {
     }
 
     /// Sets addresses, gateway and DHCP client; whether the client is to stay.
-    fn set_address(&self, request: &mut Attachment) -> bool {
+    fn set_request_address(&self, request: &mut AttachRequest) -> bool {
         match &self.address {
-            Address::Static { ip, gateway } => {
+            PipeworkAddress::Static { ip, gateway } => {
                 request.addresses = vec![match *ip {
                     Some(ip) => AddressSpec::Static(StaticAddress { ip, gateway: None }),
                     None => AddressSpec::None,
                 }];
                 request.gateways.extend(gateway);
                 request.routes = gateway
-                    .and_then(|to| to_gateway(*ip, to))
+                    .and_then(|to| onlink_route_for_gateway(*ip, to))
                     .into_iter()
                     .collect();
                 false
             }
-            Address::Dhcp(words) => {
+            PipeworkAddress::Dhcp(words) => {
                 request.addresses = vec![match words.v6 {
                     true => AddressSpec::Dhcp6,
                     false => AddressSpec::Dhcp,
@@ -264,7 +267,7 @@ impl Plug {
 }
 
 /// The link as a command line would name it: its kind is said where the name does not tell.
-fn link(kind: LinkKind, name: &IfName) -> LinkSpec {
+fn build_link_spec(kind: LinkKind, name: &IfName) -> LinkSpec {
     LinkSpec {
         kind: Some(kind).filter(|kind| matches!(kind, LinkKind::Phys | LinkKind::Dummy)),
         name: name.clone(),

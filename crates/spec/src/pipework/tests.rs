@@ -1,63 +1,66 @@
-use super::{ExistingLink, HostLink, Line, Meaning, Parsed, Plug, parse};
+use super::{
+    ExistingLinkKind, HostLinkArg, ParsedCommandLine, PipeworkAction, PipeworkAttachArgs,
+    PipeworkAttachRequest, parse,
+};
 use crate::IfName;
 use netpipe_base::Result;
 
-fn read(line: &str) -> Result<Parsed> {
+fn parse_command_line(line: &str) -> Result<ParsedCommandLine> {
     parse(line.split(' ').map(Into::into).collect())
 }
 
-fn plug(line: &str) -> Plug {
-    let Line::Plug(plug) = read(line).unwrap().line else {
+fn parse_attach_args(line: &str) -> PipeworkAttachArgs {
+    let PipeworkAction::Plug(plug) = parse_command_line(line).unwrap().line else {
         panic!("{line} plugs nothing in");
     };
     *plug
 }
 
 /// The meaning of a line if the first word's link is `there`, and there is no other.
-fn meant(line: &str, there: ExistingLink) -> Result<Meaning> {
-    let plug = plug(line);
+fn line_to_attach_request(line: &str, there: ExistingLinkKind) -> Result<PipeworkAttachRequest> {
+    let plug = parse_attach_args(line);
     let name: IfName = match &plug.link {
-        HostLink::Name(name) => name.clone(),
-        HostLink::Nic(_) => "eth7".parse().unwrap(),
+        HostLinkArg::Name(name) => name.clone(),
+        HostLinkArg::Nic(_) => "eth7".parse().unwrap(),
     };
-    plug.meaning(&name, |asked| {
+    plug.into_attach_request(&name, |asked| {
         Ok(if *asked == name {
             there
         } else {
-            ExistingLink::Missing
+            ExistingLinkKind::Missing
         })
     })
 }
 
-fn some(thing: Option<impl ToString>) -> String {
+fn text_or_dash(thing: Option<impl ToString>) -> String {
     thing.map_or_else(|| "-".into(), |thing| thing.to_string())
 }
 
-fn all(things: impl IntoIterator<Item = impl ToString>) -> String {
+fn comma_joined(things: impl IntoIterator<Item = impl ToString>) -> String {
     let texts: Vec<_> = things.into_iter().map(|one| one.to_string()).collect();
     texts.join(",")
 }
 
-fn shown(meaning: &Meaning) -> String {
+fn format_request(meaning: &PipeworkAttachRequest) -> String {
     let request = &meaning.request;
     [
         request.target.to_string(),
         request.link.to_string(),
-        some(request.ifname.as_ref()),
-        some(request.host_ifname.as_ref()),
-        all(&request.addresses),
-        all(&request.gateways),
-        all(request.routes.iter().map(|route| route.destination)),
-        some(request.mac.as_ref().map(|mac| mac.0)),
-        some(request.port_vlan()),
+        text_or_dash(request.ifname.as_ref()),
+        text_or_dash(request.host_ifname.as_ref()),
+        comma_joined(&request.addresses),
+        comma_joined(&request.gateways),
+        comma_joined(request.routes.iter().map(|route| route.destination)),
+        text_or_dash(request.mac.as_ref().map(|mac| mac.0)),
+        text_or_dash(request.port_vlan()),
     ]
     .join(" ")
 }
 
-use ExistingLink::{Bridge, Infiniband, Missing, Nic, Ovs};
+use ExistingLinkKind::{Bridge, Infiniband, Missing, Nic, Ovs};
 
 /// The state of the first word's link, and lines with their meaning then.
-const FORMS: &[(ExistingLink, &str)] = &[
+const COMMAND_LINE_CASES: &[(ExistingLinkKind, &str)] = &[
     (
         Missing,
         "br1 web 10.0.0.1/24 => web br1 eth1 - 10.0.0.1/24   - -
@@ -101,11 +104,11 @@ const FORMS: &[(ExistingLink, &str)] = &[
 
 #[test]
 fn every_form_has_its_meaning() {
-    for (there, lines) in FORMS {
+    for (there, lines) in COMMAND_LINE_CASES {
         for form in lines.lines() {
             let (line, wanted) = form.trim().split_once(" => ").unwrap();
-            let meaning = meant(line, *there).unwrap();
-            assert_eq!(shown(&meaning), wanted, "{line}");
+            let meaning = line_to_attach_request(line, *there).unwrap();
+            assert_eq!(format_request(&meaning), wanted, "{line}");
             assert!(
                 meaning.warnings.is_empty(),
                 "{line}: {:?}",
@@ -113,16 +116,26 @@ fn every_form_has_its_meaning() {
             );
         }
     }
-    let partition = meant("ib0 web 0/0 @8001", Infiniband).unwrap();
+    let partition = line_to_attach_request("ib0 web 0/0 @8001", Infiniband).unwrap();
     assert_eq!(partition.request.pkey.unwrap().number(), 0x8001);
-    assert!(meant("br1 web 0/0", Bridge).unwrap().request.pid_names);
-    assert!(!meant("br1 -l x web 0/0", Bridge).unwrap().request.pid_names);
+    assert!(
+        line_to_attach_request("br1 web 0/0", Bridge)
+            .unwrap()
+            .request
+            .pid_names
+    );
+    assert!(
+        !line_to_attach_request("br1 -l x web 0/0", Bridge)
+            .unwrap()
+            .request
+            .pid_names
+    );
 }
 
 #[test]
 fn waiting_and_programs_have_words_of_their_own() {
     for (line, ifname) in [("--wait", "eth1"), ("--wait -i ib0", "ib0")] {
-        let Line::Wait(name) = read(line).unwrap().line else {
+        let PipeworkAction::Wait(name) = parse_command_line(line).unwrap().line else {
             panic!("{line}");
         };
         assert_eq!(name.as_str(), ifname);
@@ -138,7 +151,7 @@ fn waiting_and_programs_have_words_of_their_own() {
         ),
         ("tc web -s qdisc show", "tc -s qdisc show"),
     ] {
-        let Line::Run(run) = read(line).unwrap().line else {
+        let PipeworkAction::Run(run) = parse_command_line(line).unwrap().line else {
             panic!("{line}");
         };
         let words: Vec<_> = run
@@ -164,7 +177,10 @@ fn what_has_no_equivalent_is_a_warning() {
         ("eth0 -l app1 web 0/0", Nic, "-l is ignored"),
         ("dummy web 0/0 @10", Missing, "the VLAN is ignored"),
     ] {
-        let warnings = meant(line, there).unwrap().warnings.join("\n");
+        let warnings = line_to_attach_request(line, there)
+            .unwrap()
+            .warnings
+            .join("\n");
         assert!(warnings.contains(wanted), "{line}: {warnings}");
     }
     for (line, wanted) in [
@@ -172,25 +188,25 @@ fn what_has_no_equivalent_is_a_warning() {
         ("--wait -i ib0 web", "`web` behind --wait"),
         ("br1 -a 6 web dhcp", "-a is for an address"),
     ] {
-        let warnings = read(line).unwrap().warnings.join("\n");
+        let warnings = parse_command_line(line).unwrap().warnings.join("\n");
         assert!(warnings.contains(wanted), "{line}: {warnings}");
     }
 }
 
 /// The parts of a DHCP word: host name, client id, seconds to wait and whether it stays; and the
 /// ignored ones.
-fn dhcp(word: &str) -> String {
+fn summarize_dhcp_arg(word: &str) -> String {
     let parsed = parse(vec!["br1".into(), "web".into(), word.into()]).unwrap();
-    let Line::Plug(plug) = parsed.line else {
+    let PipeworkAction::Plug(plug) = parsed.line else {
         panic!("{word}");
     };
     let br1 = "br1".parse().unwrap();
-    let meaning = plug.meaning(&br1, |_| Ok(Bridge)).unwrap();
-    let told = meaning.request.dhcp();
+    let meaning = plug.into_attach_request(&br1, |_| Ok(Bridge)).unwrap();
+    let told = meaning.request.dhcp_options();
     let (hostname, id, seconds) = (
-        some(told.hostname),
-        some(told.client_id),
-        some(told.timeout),
+        text_or_dash(told.hostname),
+        text_or_dash(told.client_id),
+        text_or_dash(told.timeout),
     );
     let stays = if meaning.stays { "stays" } else { "leaves" };
     let mut said = format!("{hostname} {id} {seconds} {stays}");
@@ -220,7 +236,7 @@ fn clients_keep_what_netpipe_has_an_equivalent_for() {
                  dhcpcd:-A -i acme => - - - leaves, -A, -i acme";
     for line in words.lines() {
         let (word, wanted) = line.trim().split_once(" => ").unwrap();
-        assert_eq!(dhcp(word), wanted, "{word}");
+        assert_eq!(summarize_dhcp_arg(word), wanted, "{word}");
     }
 }
 
@@ -236,15 +252,21 @@ fn what_cannot_be_meant_is_refused() {
                  br1 a/b 0/0 | mac:26:2e web 0/0 | a/b web 0/0 | --direct-phys | \
                  --nonsense br1 web 0/0 | route | route web | br1 web udhcpc:-H";
     for bad in lines.split(" | ").chain([""]) {
-        assert!(read(bad).is_err(), "{bad} was accepted");
+        assert!(parse_command_line(bad).is_err(), "{bad} was accepted");
     }
     for (line, there) in [
-        ("eth9 web 0/0", ExistingLink::Missing),
-        ("ib0 web 0/0 02:00:00:00:00:01", ExistingLink::Infiniband),
-        ("ib0 web 0/0 @xyz", ExistingLink::Infiniband),
-        ("br1 web 0/0 @4095", ExistingLink::Bridge),
-        ("br1 web 0/0 @0x10", ExistingLink::Bridge),
+        ("eth9 web 0/0", ExistingLinkKind::Missing),
+        (
+            "ib0 web 0/0 02:00:00:00:00:01",
+            ExistingLinkKind::Infiniband,
+        ),
+        ("ib0 web 0/0 @xyz", ExistingLinkKind::Infiniband),
+        ("br1 web 0/0 @4095", ExistingLinkKind::Bridge),
+        ("br1 web 0/0 @0x10", ExistingLinkKind::Bridge),
     ] {
-        assert!(meant(line, there).is_err(), "{line} was accepted");
+        assert!(
+            line_to_attach_request(line, there).is_err(),
+            "{line} was accepted"
+        );
     }
 }

@@ -3,22 +3,22 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use super::problem::{Problems, Spot};
+use super::problem::{FilePosition, FileProblems};
 use super::{AttachmentItem, Topology};
 use crate::{IfName, LinkArg, NetworkName, Target, VlanId};
 use netpipe_base::Error;
 
 /// Notes whatever two parts of the file contradict each other in.
-pub(super) fn check(topology: &Topology, problems: &mut Problems) {
-    check_interfaces(topology, problems);
-    check_veths(topology, problems);
-    check_addresses(topology, problems);
-    check_networks(topology, problems);
-    check_host(topology, problems);
+pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
+    check_unique_ifnames(topology, problems);
+    check_veths_defined_once(topology, problems);
+    check_unique_addresses(topology, problems);
+    check_network_conflicts(topology, problems);
+    check_host_link_conflicts(topology, problems);
 }
 
 /// Each interface of a target is named once, and so is each end on the host.
-fn check_interfaces(topology: &Topology, problems: &mut Problems) {
+fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
     let mut ends: HashMap<(&Target, &IfName), &str> = HashMap::new();
     let mut host: HashMap<&IfName, &str> = HashMap::new();
     for item in &topology.attachments {
@@ -33,7 +33,7 @@ fn check_interfaces(topology: &Topology, problems: &mut Problems) {
                 let error = Error::usage(format!(
                     "`{ifname}` of `{target}` is the interface of {first} already"
                 ))
-                .hint("give each attachment of a target its own ifname");
+                .with_hint("give each attachment of a target its own ifname");
                 problems.add(item.spot, &item.path, error);
             }
         }
@@ -41,14 +41,14 @@ fn check_interfaces(topology: &Topology, problems: &mut Problems) {
             && let Some(first) = host.insert(name, &item.path)
         {
             let error = Error::usage(format!("`{name}` is the host's end of {first} already"))
-                .hint("give each its own host-ifname, or none");
+                .with_hint("give each its own host-ifname, or none");
             problems.add(item.spot, &item.path, error);
         }
     }
 }
 
 /// A veth pair must be defined at only one of its ends.
-fn check_veths(topology: &Topology, problems: &mut Problems) {
+fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
     let mut veths: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
     for item in &topology.attachments {
         let Some(peer) = &item.request.peer else {
@@ -64,7 +64,7 @@ fn check_veths(topology: &Topology, problems: &mut Problems) {
                 "this is the veth pair of {} again, from its other end",
                 other.path
             ))
-            .hint(
+            .with_hint(
                 "list a veth pair at one of its ends; for two pairs, specify all four interfaces",
             );
             problems.add(item.spot, &item.path, error);
@@ -74,13 +74,13 @@ fn check_veths(topology: &Topology, problems: &mut Problems) {
 }
 
 /// The networks of a file by what they are on, looked up once: a file may have very many.
-struct Registered<'t> {
+struct NetworkIndex<'t> {
     names: HashSet<&'t NetworkName>,
     on: HashMap<(&'t IfName, Option<VlanId>), (&'t NetworkName, usize)>,
 }
 
-impl<'t> Registered<'t> {
-    fn of(topology: &'t Topology) -> Self {
+impl<'t> NetworkIndex<'t> {
+    fn new(topology: &'t Topology) -> Self {
         let mut on = HashMap::new();
         for net in &topology.networks {
             let spec = &net.request.spec;
@@ -94,7 +94,7 @@ impl<'t> Registered<'t> {
     }
 
     /// The network whose addresses an attachment has, as far as the file tells.
-    fn segment(&self, item: &AttachmentItem) -> Option<String> {
+    fn network_of_attachment(&self, item: &AttachmentItem) -> Option<String> {
         if item.request.no_register {
             return None;
         }
@@ -105,7 +105,7 @@ impl<'t> Registered<'t> {
             return None;
         };
         let vlan = item.request.vlan;
-        let own = NetworkName::of_link(&link.name, vlan);
+        let own = NetworkName::default_for_link(&link.name, vlan);
         Some(match self.on.get(&(&link.name, vlan)) {
             Some((only, 1)) if !self.names.contains(&own) => only.to_string(),
             _ => own.to_string(),
@@ -114,11 +114,11 @@ impl<'t> Registered<'t> {
 }
 
 /// No address of a network is given to two.
-fn check_addresses(topology: &Topology, problems: &mut Problems) {
+fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
     let mut held: HashMap<(String, IpAddr), &str> = HashMap::new();
-    let registered = Registered::of(topology);
+    let registered = NetworkIndex::new(topology);
     for item in &topology.attachments {
-        let Some(network) = registered.segment(item) else {
+        let Some(network) = registered.network_of_attachment(item) else {
             continue;
         };
         for address in item.request.static_addresses() {
@@ -127,7 +127,7 @@ fn check_addresses(topology: &Topology, problems: &mut Problems) {
                 let error = Error::usage(format!(
                     "{ip} of network `{network}` is the address of {first} already"
                 ))
-                .hint("give each its own, or `auto`");
+                .with_hint("give each its own, or `auto`");
                 problems.add(item.spot, &item.path, error);
             }
         }
@@ -135,7 +135,7 @@ fn check_addresses(topology: &Topology, problems: &mut Problems) {
 }
 
 /// No two networks are on the same VLAN of a bridge by the same subnet.
-fn check_networks(topology: &Topology, problems: &mut Problems) {
+fn check_network_conflicts(topology: &Topology, problems: &mut FileProblems) {
     let tunnels = topology.tunnels.iter().map(|one| &one.spec.name);
     let tunnels: HashSet<&IfName> = tunnels.collect();
     let mut held = HashMap::new();
@@ -147,7 +147,7 @@ fn check_networks(topology: &Topology, problems: &mut Problems) {
         };
         if tunnels.contains(bridge) {
             let error = Error::usage(format!("`{bridge}` is a tunnel, not a bridge"))
-                .hint("specify the bridge that the tunnel is a port of");
+                .with_hint("specify the bridge that the tunnel is a port of");
             problems.add(net.spot, &path(), error);
         }
         // A VLAN that netpipe chooses has no other network.
@@ -161,14 +161,16 @@ fn check_networks(topology: &Topology, problems: &mut Problems) {
             let error = Error::usage(format!(
                 "network `{other}` has the same subnet on the same bridge"
             ))
-            .hint("let both use one network, or give them VLANs");
+            .with_hint("let both use one network, or give them VLANs");
             problems.add(net.spot, &path(), error);
         }
     }
 }
 
 /// The links of the host that a file tells of: the name of each, its place and its section.
-fn links(topology: &Topology) -> impl Iterator<Item = (&IfName, Spot, &'static str)> {
+fn declared_host_links(
+    topology: &Topology,
+) -> impl Iterator<Item = (&IfName, FilePosition, &'static str)> {
     let bridges = topology.bridges.iter();
     let bridges = bridges.map(|one| (&one.name, one.spot, "bridges"));
     let tunnels = topology.tunnels.iter();
@@ -176,15 +178,15 @@ fn links(topology: &Topology) -> impl Iterator<Item = (&IfName, Spot, &'static s
 }
 
 /// Bridges and tunnels have names of their own, and none is below itself.
-fn check_host(topology: &Topology, problems: &mut Problems) {
+fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
-    for (name, spot, section) in links(topology) {
+    for (name, spot, section) in declared_host_links(topology) {
         let Some(first) = sections.get(name) else {
             sections.insert(name, section);
             continue;
         };
         let error = Error::usage(format!("`{name}` is the name of {first}.{name} already"))
-            .hint("give each link of the host its own name");
+            .with_hint("give each link of the host its own name");
         problems.add(spot, &format!("{section}.{name}"), error);
     }
     let mut ports: HashMap<&IfName, &IfName> = HashMap::new();
@@ -193,7 +195,7 @@ fn check_host(topology: &Topology, problems: &mut Problems) {
             let path = format!("bridges.{}.port", bridge.name);
             if let Some(other) = ports.insert(&port.name, &bridge.name) {
                 let error = Error::usage(format!("`{}` is a port of `{other}` already", port.name))
-                    .hint("a link is a port of one bridge");
+                    .with_hint("a link is a port of one bridge");
                 problems.add(bridge.spot, &path, error);
             }
         }
@@ -207,11 +209,11 @@ fn check_host(topology: &Topology, problems: &mut Problems) {
             problems.add(tunnel.spot, &path, error);
         }
     }
-    check_layers(topology, problems);
+    check_link_cycles(topology, problems);
 }
 
 /// The links below each link of the host, by the file.
-fn check_layers(topology: &Topology, problems: &mut Problems) {
+fn check_link_cycles(topology: &Topology, problems: &mut FileProblems) {
     let mut below: HashMap<&IfName, Vec<&IfName>> = HashMap::new();
     for bridge in &topology.bridges {
         let ports = bridge.ports.iter().map(|port| &port.name);
@@ -224,25 +226,29 @@ fn check_layers(topology: &Topology, problems: &mut Problems) {
             below.entry(bridge).or_default().push(&spec.name);
         }
     }
-    let places: HashMap<&IfName, (Spot, &str)> = links(topology)
+    let places: HashMap<&IfName, (FilePosition, &str)> = declared_host_links(topology)
         .map(|(name, spot, section)| (name, (spot, section)))
         .collect();
     let mut done = HashSet::new();
-    for (name, ..) in links(topology) {
-        for mut way in cycles(name, &below, &mut done) {
+    for (name, ..) in declared_host_links(topology) {
+        for mut way in find_link_cycles(name, &below, &mut done) {
             // From one that the file says more of than that it is there.
             let told = way.iter().position(|one| places.contains_key(one));
             way.rotate_left(told.unwrap_or_default());
             let Some((top, others)) = way.split_first() else {
                 continue;
             };
-            let others: Vec<_> = others.iter().take(SHOWN).map(|one| one.as_str()).collect();
+            let others: Vec<_> = others
+                .iter()
+                .take(CYCLE_REPORT_LIMIT)
+                .map(|one| one.as_str())
+                .collect();
             let by = match others.is_empty() {
                 true => String::new(),
                 false => format!(", by way of {}", others.join(", ")),
             };
             let error = Error::usage(format!("`{top}` would be on top of itself{by}"))
-                .hint("change the parent or the bridge of one of them");
+                .with_hint("change the parent or the bridge of one of them");
             if let Some((spot, section)) = places.get(top) {
                 problems.add(*spot, &format!("{section}.{top}"), error);
             }
@@ -251,11 +257,11 @@ fn check_layers(topology: &Topology, problems: &mut Problems) {
 }
 
 /// How many links of a cycle are named.
-const SHOWN: usize = 8;
+const CYCLE_REPORT_LIMIT: usize = 8;
 
 /// The cycles found on the way down from a link, each from the first of its links that was
 /// come to. Each link is gone through once, so that the time is that of the file's length.
-fn cycles<'t>(
+fn find_link_cycles<'t>(
     start: &'t IfName,
     below: &HashMap<&'t IfName, Vec<&'t IfName>>,
     done: &mut HashSet<&'t IfName>,
@@ -276,7 +282,7 @@ fn cycles<'t>(
                 way.pop();
             }
             Some(child) => match places.get(child) {
-                Some(at) if found.len() < SHOWN => {
+                Some(at) if found.len() < CYCLE_REPORT_LIMIT => {
                     found.push(way[*at..].iter().map(|(name, _)| *name).collect());
                 }
                 Some(_) => {}

@@ -2,34 +2,42 @@
 
 use std::sync::LazyLock;
 
-use super::declared::DeclaredKeys;
-use super::problem::{Problems, Spot};
-use super::reader::{Fields, Keys, boolean, each, fields, join, keys, number, seconds, value};
-use super::tree::{Entry, Node, Value};
-use super::write::Fill;
+use super::declared::OptionKeys;
+use super::problem::{FilePosition, FileProblems};
+use super::reader::{
+    AllowedKeys, MappingFields, join_key_path, keys_from_names, parse_mapping, parse_one_or_many,
+    parse_scalar, parse_u32, parse_wait_seconds, parse_yaml_bool,
+};
+use super::tree::{YamlMapEntry, YamlNode, YamlValue};
+use super::write::MappingBuilder;
 use crate::{
-    AddressSpec, Attachment, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, PeerSpec, Shape,
-    Sysctl, Target, TargetArg,
+    AddressSpec, AttachRequest, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, Sysctl, Target,
+    TargetArg, TrafficShape, VethPeerSpec,
 };
 use netpipe_base::{Error, Result};
 
 /// How long `wait: true` waits, in seconds.
-const USUAL_WAIT: u32 = 60;
+const DEFAULT_WAIT_SECS: u32 = 60;
 
 /// The longest wait, a day.
-const LONGEST_WAIT: u32 = 86_400;
+const MAX_WAIT_SECS: u32 = 86_400;
 
-static OPTIONS: LazyLock<DeclaredKeys<LinkConfig>> = LazyLock::new(DeclaredKeys::new);
-static SHAPE_OPTIONS: LazyLock<DeclaredKeys<Shape>> = LazyLock::new(DeclaredKeys::new);
+static ATTACH_OPTIONS: LazyLock<OptionKeys<LinkConfig>> = LazyLock::new(OptionKeys::new);
+static SHAPE_OPTIONS: LazyLock<OptionKeys<TrafficShape>> = LazyLock::new(OptionKeys::new);
 
 /// The keys of an attachment.
-pub(super) static KEYS: Keys = Keys::new(|| {
-    let others = keys("wait shape peer-shape target");
-    [keys("link address/addresses"), OPTIONS.list_keys(), others].concat()
+pub(super) static ATTACHMENT_KEYS: AllowedKeys = AllowedKeys::new(|| {
+    let others = keys_from_names("wait shape peer-shape target");
+    [
+        keys_from_names("link address/addresses"),
+        ATTACH_OPTIONS.list_keys(),
+        others,
+    ]
+    .concat()
 });
 
 /// The order in which `export` writes keys. Those that are not listed follow.
-const ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
+const EXPORT_KEY_ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
     trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
     default-route metric route sysctl publish alias service in out no-register network same-subnet no-announce
     no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
@@ -37,12 +45,12 @@ const ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname d
 /// One attachment of a file.
 #[derive(Debug, Clone)]
 pub struct AttachmentItem {
-    pub spot: Spot,
+    pub spot: FilePosition,
     /// Its name in messages, such as `attachments.web[0]`.
     pub path: String,
     pub link: LinkArg,
     /// The rest of the request. Its link is the one of `link` only where that says all.
-    pub request: Attachment,
+    pub request: AttachRequest,
     /// Whether its target is the bare word `host`. The request has the container of that name until a host settles it.
     pub is_host_word: bool,
     /// For how many seconds its container is waited for.
@@ -50,78 +58,82 @@ pub struct AttachmentItem {
 }
 
 /// Reads the attachments, grouped by target or each with its own.
-pub(super) fn read(node: Option<&Node>, problems: &mut Problems) -> Vec<AttachmentItem> {
-    const PATH: &str = "attachments";
+pub(super) fn parse_attachments(
+    node: Option<&YamlNode>,
+    problems: &mut FileProblems,
+) -> Vec<AttachmentItem> {
+    const SECTION_KEY: &str = "attachments";
     let Some(node) = node else {
         return Vec::new();
     };
     let entries = match &node.value {
-        Value::Empty => return Vec::new(),
-        Value::List(_) => {
-            return each(node, PATH, |node, path| {
-                read_one(node, path, None, problems)
+        YamlValue::Empty => return Vec::new(),
+        YamlValue::List(_) => {
+            return parse_one_or_many(node, SECTION_KEY, |node, path| {
+                parse_attachment(node, path, None, problems)
             });
         }
-        Value::Map(entries) => entries,
-        Value::Text(_) => {
+        YamlValue::Map(entries) => entries,
+        YamlValue::Text(_) => {
             let error = Error::usage("this is a text, not attachments")
-                .hint("write targets as keys, and below each its attachments: web: - link: …");
-            problems.add(node.spot, PATH, error);
+                .with_hint("write targets as keys, and below each its attachments: web: - link: …");
+            problems.add(node.spot, SECTION_KEY, error);
             return Vec::new();
         }
     };
     let mut items = Vec::new();
-    for Entry { spot, key, node } in entries {
-        let path = join(PATH, key);
-        let Some(target) = problems.sift(*spot, PATH, key.parse()) else {
+    for YamlMapEntry { spot, key, node } in entries {
+        let path = join_key_path(SECTION_KEY, key);
+        let Some(target) = problems.ok_or_add(*spot, SECTION_KEY, key.parse()) else {
             continue;
         };
-        if let Value::List(_) | Value::Map(_) = &node.value {
-            items.extend(each(node, &path, |node, path| {
-                read_one(node, path, Some(&target), problems)
+        if let YamlValue::List(_) | YamlValue::Map(_) = &node.value {
+            items.extend(parse_one_or_many(node, &path, |node, path| {
+                parse_attachment(node, path, Some(&target), problems)
             }));
         } else {
-            let error = Error::usage(format!("this is {}, not a list", node.kind()))
-                .hint("list the target's attachments, each with its keys: - link: …");
+            let error = Error::usage(format!("this is {}, not a list", node.type_description()))
+                .with_hint("list the target's attachments, each with its keys: - link: …");
             problems.add(node.spot, &path, error);
         }
     }
     items
 }
 
-fn read_one(
-    node: &Node,
+fn parse_attachment(
+    node: &YamlNode,
     path: &str,
     target: Option<&TargetArg>,
-    problems: &mut Problems,
+    problems: &mut FileProblems,
 ) -> Option<AttachmentItem> {
-    let found = fields(node, path, &KEYS, problems)?;
+    let found = parse_mapping(node, path, &ATTACHMENT_KEYS, problems)?;
     let before = problems.count();
-    let target = own_target(&found, target, problems);
-    let link: Option<LinkArg> = found.one("link", problems);
-    found.need("link", "specify the link: link: br0", problems);
-    let mut addresses: Vec<AddressSpec> = found.several("address", problems);
-    if found.node("address").is_none() {
+    let target = parse_target(&found, target, problems);
+    let link: Option<LinkArg> = found.parse_one("link", problems);
+    found.require_key("link", "specify the link: link: br0", problems);
+    let mut addresses: Vec<AddressSpec> = found.parse_comma_list("address", problems);
+    if found.value_node("address").is_none() {
         let hint = "specify one, a list, `auto`, or `none` for a bare link";
         match link {
             Some(LinkArg::Network(_)) => addresses.push(AddressSpec::Auto),
-            _ => found.missing("address", hint, problems),
+            _ => found.report_missing_key("address", hint, problems),
         }
     }
-    let config = config(&found, problems);
-    let shapes = ["shape", "peer-shape"].map(|key| shape(&found, key, problems));
-    let wait = found.parsed("wait", problems, wait).flatten();
+    let config = parse_link_config(&found, problems);
+    let shapes = ["shape", "peer-shape"].map(|key| parse_shape(&found, key, problems));
+    let wait = found.parse_one_with("wait", problems, parse_wait).flatten();
     let (target, link) = (target?, link?);
     let is_host_word = target == TargetArg::HostWord;
-    let mut request = request(target.or_container(), &link, addresses, config);
+    let mut request =
+        build_attach_request(target.into_target_as_container(), &link, addresses, config);
     request.shape = shapes[0];
     let mut keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
     if let Some(peer) = &mut request.peer {
         peer.shape = shapes[1];
-    } else if let Some(key) = keys.find(|key| found.node(key).is_some()) {
+    } else if let Some(key) = keys.find(|key| found.value_node(key).is_some()) {
         let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
-            .hint("specify the other target as the link: link: veth:TARGET");
-        found.refuse("link", problems, error);
+            .with_hint("specify the other target as the link: link: veth:TARGET");
+        found.report_error_at_key("link", problems, error);
     }
     if problems.count() > before {
         return None;
@@ -129,7 +141,7 @@ fn read_one(
     // A served network gives the default route that a metric needs. Only the host knows whether it is one.
     let asked = request.default_route;
     request.default_route |= matches!(link, LinkArg::Network(_));
-    let mut request = problems.sift(found.spot, &found.path, request.validated())?;
+    let mut request = problems.ok_or_add(found.spot, &found.path, request.validated())?;
     request.default_route = asked;
     Some(AttachmentItem {
         spot: found.spot,
@@ -142,21 +154,21 @@ fn read_one(
 }
 
 /// The target of an attachment: the key that it is under, or that it names.
-fn own_target(
-    found: &Fields<'_>,
+fn parse_target(
+    found: &MappingFields<'_>,
     above: Option<&TargetArg>,
-    problems: &mut Problems,
+    problems: &mut FileProblems,
 ) -> Option<TargetArg> {
-    let given: Option<TargetArg> = found.one("target", problems);
+    let given: Option<TargetArg> = found.parse_one("target", problems);
     match (above, given) {
         (Some(_), Some(_)) => {
             let error = Error::usage("the target is named twice")
-                .hint("it is the key above: leave `target` out");
-            found.refuse("target", problems, error);
+                .with_hint("it is the key above: leave `target` out");
+            found.report_error_at_key("target", problems, error);
             None
         }
         (None, None) => {
-            found.missing("target", "specify one: target: web", problems);
+            found.report_missing_key("target", "specify one: target: web", problems);
             None
         }
         (above, own) => above.cloned().or(own),
@@ -164,14 +176,14 @@ fn own_target(
 }
 
 /// The request, with as much of its link as is known without the host.
-fn request(
+fn build_attach_request(
     target: Target,
     link: &LinkArg,
     addresses: Vec<AddressSpec>,
     config: LinkConfig,
-) -> Attachment {
-    let (kind, name) = (None, IfName::eth(0));
-    let mut request = Attachment::new(target, LinkSpec { kind, name }, addresses);
+) -> AttachRequest {
+    let (kind, name) = (None, IfName::eth_numbered(0));
+    let mut request = AttachRequest::new(target, LinkSpec { kind, name }, addresses);
     request.config = config;
     match link {
         LinkArg::Link(link) => request.link = link.clone(),
@@ -180,89 +192,93 @@ fn request(
         }
         LinkArg::Veth(target) => {
             request.link.kind = Some(LinkKind::Veth);
-            request.peer = Some(PeerSpec::new(target.clone()));
+            request.peer = Some(VethPeerSpec::new(target.clone()));
         }
         LinkArg::Nic(kind, _) => request.link.kind = *kind,
     }
     request
 }
 
-fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
+fn parse_link_config(found: &MappingFields<'_>, problems: &mut FileProblems) -> LinkConfig {
     // Files have their own message for a bad number, and may give sysctls as a mapping.
-    let options = OPTIONS.read_options(found, &["metric", "sysctl"], problems);
+    let options = ATTACH_OPTIONS.read_options(found, &["metric", "sysctl"], problems);
     let config = LinkConfig {
-        metric: found.parsed("metric", problems, number),
-        sysctls: sysctls(found, problems),
+        metric: found.parse_one_with("metric", problems, parse_u32),
+        sysctls: parse_sysctls(found, problems),
         ..options.unwrap_or_default()
     };
     if config.vlan.is_some() && config.trunk.is_some() {
         let error = Error::usage("`vlan` and `trunk` exclude each other")
-            .hint("a trunk can have an untagged VLAN: trunk: 10,20,native=5");
-        found.refuse("trunk", problems, error);
+            .with_hint("a trunk can have an untagged VLAN: trunk: 10,20,native=5");
+        found.report_error_at_key("trunk", problems, error);
     }
     config
 }
 
 /// Adds the options that are set to an attachment's other keys, and sorts all keys.
-pub fn write_config(out: &mut Fill, config: &LinkConfig) {
+pub fn add_link_config_keys(out: &mut MappingBuilder, config: &LinkConfig) {
     out.add_options(config);
-    out.sort(ORDER);
+    out.sort_keys(EXPORT_KEY_ORDER);
 }
 
 /// Settings as a list of `KEY=VALUE`, or as a mapping.
-fn sysctls(found: &Fields<'_>, problems: &mut Problems) -> Vec<Sysctl> {
-    let Some(Node {
-        value: Value::Map(entries),
+fn parse_sysctls(found: &MappingFields<'_>, problems: &mut FileProblems) -> Vec<Sysctl> {
+    let Some(YamlNode {
+        value: YamlValue::Map(entries),
         ..
-    }) = found.node("sysctl")
+    }) = found.value_node("sysctl")
     else {
-        return found.all("sysctl", problems);
+        return found.parse_list("sysctl", problems);
     };
-    let path = found.path_of("sysctl");
+    let path = found.key_path("sysctl");
     let read = entries.iter().filter_map(|entry| {
-        let path = join(&path, &entry.key);
-        value(&entry.node, &path, problems, |text| {
+        let path = join_key_path(&path, &entry.key);
+        parse_scalar(&entry.node, &path, problems, |text| {
             format!("{}={text}", entry.key).parse()
         })
     });
     read.collect()
 }
 
-fn wait(text: &str) -> Result<Option<u32>> {
+fn parse_wait(text: &str) -> Result<Option<u32>> {
     let hint = "write true, or a number of seconds from 1 to 86400";
-    match boolean(text) {
-        Some(waits) => Ok(waits.then_some(USUAL_WAIT)),
-        None => seconds(text, LONGEST_WAIT, hint).map(Some),
+    match parse_yaml_bool(text) {
+        Some(waits) => Ok(waits.then_some(DEFAULT_WAIT_SECS)),
+        None => parse_wait_seconds(text, MAX_WAIT_SECS, hint).map(Some),
     }
 }
 
-fn shape(found: &Fields<'_>, key: &str, problems: &mut Problems) -> Option<Shape> {
-    let node = found.node(key)?;
-    let path = found.path_of(key);
+fn parse_shape(
+    found: &MappingFields<'_>,
+    key: &str,
+    problems: &mut FileProblems,
+) -> Option<TrafficShape> {
+    let node = found.value_node(key)?;
+    let path = found.key_path(key);
     let before = problems.count();
-    let found = fields(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
+    let found = parse_mapping(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
     let shape = SHAPE_OPTIONS.read_options(&found, &[], problems)?;
     if problems.count() > before {
         return None;
     }
-    problems.sift(node.spot, &path, shape.validated())
+    problems.ok_or_add(node.spot, &path, shape.validated())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Fill, write_config};
-    use crate::topology::Part;
-    use crate::{Topology, listed, samples};
+    use super::{MappingBuilder, add_link_config_keys};
+    use crate::topology::OutputNode;
+    use crate::{Topology, join_with_commas, samples};
 
     #[test]
     fn every_option_is_written_and_read_back() {
-        for [needed, option, ..] in samples::all() {
-            let args = samples::parse(&format!("{needed} {option}"));
-            let mut out = Fill::new();
-            out.value("link", needed.split(' ').next().unwrap());
-            out.value("address", listed(&args.addresses));
-            write_config(&mut out, &args.options);
-            let item = serde_json::to_string(&Part::from(out)).unwrap();
+        for [needed, option, ..] in samples::sample_rows() {
+            let args = samples::parse_attach_args(&format!("{needed} {option}"));
+            let mut out = MappingBuilder::new();
+            out.add_value("link", needed.split(' ').next().unwrap());
+            out.add_value("address", join_with_commas(&args.addresses));
+            add_link_config_keys(&mut out, &args.options);
+            let item = serde_json::to_string(&OutputNode::from(out)).unwrap();
             let file = format!("version: 1\nattachments: {{web: {item}}}");
             let read = Topology::parse(&file).unwrap();
             assert_eq!(read.attachments[0].request.config, args.options, "{item}");

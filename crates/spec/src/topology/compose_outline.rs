@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::Problems;
-use super::tree::{self, Node, Value};
+use super::FileProblems;
+use super::tree::{self, YamlNode, YamlValue};
 use crate::{ComposeName, Mac};
 
 /// The services that a project has at least, each with the number of `post_start` hooks that it has at least.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ComposeOutline(pub BTreeMap<ComposeName, usize>);
 
-fn find_value<'n>(node: &'n Node, key: &str) -> Option<&'n Node> {
-    let Value::Map(entries) = &node.value else {
+fn find_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
+    let YamlValue::Map(entries) = &node.value else {
         return None;
     };
     entries
@@ -24,10 +24,10 @@ fn find_value<'n>(node: &'n Node, key: &str) -> Option<&'n Node> {
 /// a service with `network_mode`.
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
     files.iter().rev().find_map(|text| {
-        let root = tree::parse(text, &mut Problems::default())?;
+        let root = tree::parse(text, &mut FileProblems::default())?;
         let service = find_value(find_value(&root, "services")?, service.as_str())?;
         match &find_value(service, "mac_address")?.value {
-            Value::Text(text) => text.parse().ok(),
+            YamlValue::Text(text) => text.parse().ok(),
             _ => None,
         }
     })
@@ -38,15 +38,16 @@ impl ComposeOutline {
     pub fn parse(files: &[String]) -> Option<Self> {
         let mut outline = Self::default();
         for text in files {
-            let root = tree::parse(text, &mut Problems::default())?;
-            let Some(Value::Map(services)) = find_value(&root, "services").map(|node| &node.value)
+            let root = tree::parse(text, &mut FileProblems::default())?;
+            let Some(YamlValue::Map(services)) =
+                find_value(&root, "services").map(|node| &node.value)
             else {
                 continue;
             };
 
             for service in services {
                 let hooks = match find_value(&service.node, "post_start").map(|node| &node.value) {
-                    Some(Value::List(hooks)) => hooks.len(),
+                    Some(YamlValue::List(hooks)) => hooks.len(),
                     _ => 0,
                 };
                 let known = outline.0.entry(service.key.parse().ok()?).or_default();
@@ -61,7 +62,7 @@ impl ComposeOutline {
 mod tests {
     use super::ComposeOutline;
 
-    fn describe(files: &[&str]) -> Option<String> {
+    fn outline_as_text(files: &[&str]) -> Option<String> {
         let outline =
             ComposeOutline::parse(&Vec::from_iter(files.iter().map(ToString::to_string)))?;
         Some(
@@ -77,15 +78,15 @@ mod tests {
     fn an_outline_never_has_more_than_the_project() {
         let base = "x-net: &net {post_start: [{command: a}, {command: $B}]}\nservices: {web: {profiles: [x]}, net: {<<: *net}}";
 
-        assert_eq!(describe(&[base]).unwrap(), "net=2 web=0 ");
+        assert_eq!(outline_as_text(&[base]).unwrap(), "net=2 web=0 ");
         assert_eq!(
-            describe(&[base, "services: {db: }", "networks: {}"]).unwrap(),
+            outline_as_text(&[base, "services: {db: }", "networks: {}"]).unwrap(),
             "db=0 net=2 web=0 "
         );
         assert_eq!(
-            describe(&[base, "services: {net: {post_start: !reset []}}"]),
+            outline_as_text(&[base, "services: {net: {post_start: !reset []}}"]),
             None
         );
-        assert_eq!(describe(&[base, "services: ["]), None);
+        assert_eq!(outline_as_text(&[base, "services: ["]), None);
     }
 }

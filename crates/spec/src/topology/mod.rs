@@ -10,29 +10,29 @@ mod sections;
 mod tree;
 mod write;
 
-pub use attachment::{AttachmentItem, write_config};
+pub use attachment::{AttachmentItem, add_link_config_keys};
 pub use compose_outline::{ComposeOutline, find_mac_address};
-pub use problem::{Problem, Problems, Spot};
-pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem, VlanItem};
-pub use write::{Fill, Part};
+pub use problem::{FilePosition, FileProblem, FileProblems};
+pub use sections::{BridgeItem, BridgePortItem, NetworkItem, PortVlanItem, TunnelItem};
+pub use write::{MappingBuilder, OutputNode};
 
-use crate::{is_name, name};
+use crate::{is_valid_name, validated_string_type};
 use netpipe_base::Error;
-use reader::{Keys, fields};
+use reader::{AllowedKeys, parse_mapping};
 
 /// The version of the format.
-const VERSION: &str = "1";
+const FORMAT_VERSION: &str = "1";
 
 /// The keys of a file.
-static KEYS: Keys = Keys::new(|| {
-    reader::keys(
+static TOP_LEVEL_KEYS: AllowedKeys = AllowedKeys::new(|| {
+    reader::keys_from_names(
         "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments vlan/vlans",
     )
 });
 
-name! {
+validated_string_type! {
     /// The name of a topology, by which `apply` tells one file's objects from another's.
-    TopologyName, |text| is_name(text, 63, "", "._-"), "the name of a topology",
+    TopologyName, |text| is_valid_name(text, 63, "", "._-"), "the name of a topology",
     "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
 }
 
@@ -45,74 +45,76 @@ pub struct Topology {
     pub bridges: Vec<BridgeItem>,
     pub tunnels: Vec<TunnelItem>,
     /// The VLANs of ports other than the file's tunnels.
-    pub vlans: Vec<VlanItem>,
+    pub vlans: Vec<PortVlanItem>,
     /// Attachments, those of one target in the order of the file.
     pub attachments: Vec<AttachmentItem>,
 }
 
 impl Topology {
-    pub fn parse(text: &str) -> Result<Self, Problems> {
-        let mut problems = Problems::default();
+    pub fn parse(text: &str) -> Result<Self, FileProblems> {
+        let mut problems = FileProblems::default();
         let root = tree::parse(text, &mut problems);
-        let topology = root.and_then(|root| Self::read(&root, &mut problems));
+        let topology = root.and_then(|root| Self::from_yaml_node(&root, &mut problems));
         match topology {
             Some(topology) if problems.is_empty() => Ok(topology),
             _ if problems.is_empty() => {
-                problems.add(Spot { line: 1, column: 1 }, "", empty());
+                problems.add(FilePosition { line: 1, column: 1 }, "", empty_file_error());
                 Err(problems)
             }
             _ => Err(problems),
         }
     }
 
-    fn read(root: &tree::Node, problems: &mut Problems) -> Option<Self> {
-        if matches!(root.value, tree::Value::Empty) {
-            problems.add(root.spot, "", empty());
+    fn from_yaml_node(root: &tree::YamlNode, problems: &mut FileProblems) -> Option<Self> {
+        if matches!(root.value, tree::YamlValue::Empty) {
+            problems.add(root.spot, "", empty_file_error());
             return None;
         }
-        let found = fields(root, "", &KEYS, problems)?;
-        found.parsed("version", problems, |text| match text {
-            VERSION => Ok(()),
-            _ => Err(
-                Error::usage(format!("version `{}` is not known", crate::shown(text)))
-                    .hint(format!("this netpipe reads version {VERSION}")),
-            ),
+        let found = parse_mapping(root, "", &TOP_LEVEL_KEYS, problems)?;
+        found.parse_one_with("version", problems, |text| match text {
+            FORMAT_VERSION => Ok(()),
+            _ => Err(Error::usage(format!(
+                "version `{}` is not known",
+                crate::escape_truncated(text)
+            ))
+            .with_hint(format!("this netpipe reads version {FORMAT_VERSION}"))),
         });
-        found.need("version", "start the file with version: 1", problems);
+        found.require_key("version", "start the file with version: 1", problems);
         let mut topology = Self {
-            name: found.one("name", problems),
-            networks: sections::networks(found.node("network"), problems),
-            bridges: sections::bridges(found.node("bridge"), problems),
-            tunnels: sections::tunnels(found.node("tunnel"), problems),
-            vlans: sections::vlans(found.node("vlan"), problems),
-            attachments: attachment::read(found.node("attachment"), problems),
+            name: found.parse_one("name", problems),
+            networks: sections::parse_networks(found.value_node("network"), problems),
+            bridges: sections::parse_bridges(found.value_node("bridge"), problems),
+            tunnels: sections::parse_tunnels(found.value_node("tunnel"), problems),
+            vlans: sections::parse_vlans(found.value_node("vlan"), problems),
+            attachments: attachment::parse_attachments(found.value_node("attachment"), problems),
         };
         for TunnelItem { spec, .. } in &mut topology.tunnels {
-            let is_own = |item: &mut VlanItem| {
+            let is_own = |item: &mut PortVlanItem| {
                 item.port == spec.name && spec.bridge.as_ref() == Some(&item.bridge)
             };
             for item in topology.vlans.extract_if(.., is_own) {
-                spec.vlans = spec.vlans.and(&item.edits);
+                spec.vlans = spec.vlans.merged_with(&item.edits);
             }
         }
-        agree::check(&topology, problems);
+        agree::check_topology(&topology, problems);
         Some(topology)
     }
 }
 
 /// The keys of the things of a section.
-pub fn keys(section: &str) -> Vec<&'static str> {
+pub fn section_key_names(section: &str) -> Vec<&'static str> {
     let keys = match section {
-        "networks" => &sections::NETWORK,
-        "bridges" => &sections::BRIDGE,
-        "tunnels" => &sections::TUNNEL,
-        _ => &attachment::KEYS,
+        "networks" => &sections::NETWORK_KEYS,
+        "bridges" => &sections::BRIDGE_KEYS,
+        "tunnels" => &sections::TUNNEL_KEYS,
+        _ => &attachment::ATTACHMENT_KEYS,
     };
     keys.iter().map(|key| key.name).collect()
 }
 
-fn empty() -> Error {
-    Error::usage("the file is empty").hint("start it with version: 1; see examples/topology.yaml")
+fn empty_file_error() -> Error {
+    Error::usage("the file is empty")
+        .with_hint("start it with version: 1; see examples/topology.yaml")
 }
 
 #[cfg(test)]

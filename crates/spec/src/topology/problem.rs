@@ -6,13 +6,13 @@ use netpipe_base::{Error, Result};
 
 /// A place in a file, both counted from one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Spot {
+pub struct FilePosition {
     pub line: usize,
     /// The character in it.
     pub column: usize,
 }
 
-impl fmt::Display for Spot {
+impl fmt::Display for FilePosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.line, self.column)
     }
@@ -20,8 +20,8 @@ impl fmt::Display for Spot {
 
 /// One thing that is wrong.
 #[derive(Debug)]
-pub struct Problem {
-    pub spot: Spot,
+pub struct FileProblem {
+    pub spot: FilePosition,
     /// Which part of the topology that is, such as `attachments.web[0].mtu`; empty for the
     /// file as a whole.
     pub path: String,
@@ -29,39 +29,39 @@ pub struct Problem {
     pub error: Error,
 }
 
-impl Problem {
+impl FileProblem {
     /// The same as an error that names file and place.
-    pub fn in_file(self, file: &str) -> Error {
+    pub fn into_located_error(self, file: &str) -> Error {
         let Self { spot, path, error } = self;
         match path.is_empty() {
-            true => error.while_doing(&format!("{file}:{spot}")),
-            false => error.while_doing(&format!("{file}:{spot}: {path}")),
+            true => error.with_prefix(&format!("{file}:{spot}")),
+            false => error.with_prefix(&format!("{file}:{spot}: {path}")),
         }
     }
 }
 
 /// How many are kept: a file that is no topology at all has something wrong in every line.
-const MOST: usize = 50;
+const MAX_PROBLEMS: usize = 50;
 
 /// All that is wrong with a file.
 #[derive(Debug, Default)]
-pub struct Problems {
-    all: Vec<Problem>,
+pub struct FileProblems {
+    all: Vec<FileProblem>,
     left_out: usize,
 }
 
-impl Problems {
-    pub fn add(&mut self, spot: Spot, path: &str, error: Error) {
-        self.add_with(spot, path, || error);
+impl FileProblems {
+    pub fn add(&mut self, spot: FilePosition, path: &str, error: Error) {
+        self.add_lazily(spot, path, || error);
     }
 
     /// Adds one that takes a while to word, if it is kept.
-    pub fn add_with(&mut self, spot: Spot, path: &str, error: impl FnOnce() -> Error) {
-        if self.all.len() == MOST {
+    pub fn add_lazily(&mut self, spot: FilePosition, path: &str, error: impl FnOnce() -> Error) {
+        if self.all.len() == MAX_PROBLEMS {
             self.left_out += 1;
             return;
         }
-        self.all.push(Problem {
+        self.all.push(FileProblem {
             spot,
             path: path.to_owned(),
             error: error(),
@@ -69,7 +69,7 @@ impl Problems {
     }
 
     /// The value, or none after its mistake was added.
-    pub fn sift<T>(&mut self, spot: Spot, path: &str, read: Result<T>) -> Option<T> {
+    pub fn ok_or_add<T>(&mut self, spot: FilePosition, path: &str, read: Result<T>) -> Option<T> {
         read.map_err(|error| self.add(spot, path, error)).ok()
     }
 
@@ -82,7 +82,7 @@ impl Problems {
     }
 
     /// Those that were kept, by their place.
-    pub fn into_sorted(mut self) -> Vec<Problem> {
+    pub fn into_sorted(mut self) -> Vec<FileProblem> {
         self.all.sort_by_key(|problem| problem.spot);
         self.all
     }

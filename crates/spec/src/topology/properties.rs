@@ -1,11 +1,11 @@
 //! What holds for every file, and for everything that `export` can write.
 
-use super::tree::{self, Node, Value};
-use super::{Fill, Part, Problems, Topology};
+use super::tree::{self, YamlNode, YamlValue};
+use super::{FileProblems, MappingBuilder, OutputNode, Topology};
 use crate::{DhcpClientId, IfName, LinkArg, Sysctl, Target};
-use netpipe_fuzz::{Draw, assert_told};
+use netpipe_fuzz::{ValueGenerator, assert_error_printable};
 
-const EVERYTHING: &str = "\
+const FULL_SAMPLE_FILE: &str = "\
 version: 1
 networks:
   lan: {bridge: br0, vlan: 10, subnets: [10.1.0.0/24, 'fd00::/64'], range: 10.1.0.9-10.1.0.99}
@@ -31,19 +31,20 @@ attachments:
 ";
 
 /// Signs of YAML, and characters that it does not take as they are (YAML 1.2.2, section 5.1).
-const ODD: &str = "a1<<:-#'\"\\ \t\n,[]{}&*!|>%@`~?=./é\0\x1b\x7f\u{85}\u{2028}\u{feff}";
+const YAML_SPECIAL_CHARS: &str =
+    "a1<<:-#'\"\\ \t\n,[]{}&*!|>%@`~?=./é\0\x1b\x7f\u{85}\u{2028}\u{feff}";
 
 /// A file is read, or each of its problems is told with a line that the file has.
 #[test]
 fn files() {
     let samples = [
-        EVERYTHING,
+        FULL_SAMPLE_FILE,
         include_str!("../../../../examples/topology.yaml"),
     ];
     for sample in samples {
         Topology::parse(sample).unwrap();
     }
-    netpipe_fuzz::texts(400, &samples, &|text| match Topology::parse(text) {
+    netpipe_fuzz::fuzz_text(400, &samples, &|text| match Topology::parse(text) {
         Ok(topology) => {
             for network in topology.networks {
                 network.request.validated().unwrap();
@@ -59,55 +60,63 @@ fn files() {
             assert!((1..=50).contains(&problems.len()));
             for problem in problems {
                 assert!((1..=lines + 1).contains(&problem.spot.line), "{problem:?}");
-                assert_told(&problem.in_file("file"));
+                assert_error_printable(&problem.into_located_error("file"));
             }
         }
     });
 }
 
-fn word(draw: &mut Draw<'_>) -> String {
-    match draw.below(3) {
-        0 => draw.text(4, ODD),
-        1 => draw.text(6, "ab1.:/@=+-%"),
+fn arbitrary_scalar(draw: &mut ValueGenerator<'_>) -> String {
+    match draw.gen_below(3) {
+        0 => draw.gen_string(4, YAML_SPECIAL_CHARS),
+        1 => draw.gen_string(6, "ab1.:/@=+-%"),
         _ => draw
-            .pick(&["", "null", "~", "<<", "no", "010", "---", "a:"])
+            .pick_one(&["", "null", "~", "<<", "no", "010", "---", "a:"])
             .into(),
     }
 }
 
-fn mapping(draw: &mut Draw<'_>, depth: usize) -> Part {
-    let item = |draw: &mut Draw<'_>| match depth > 0 && draw.flag() {
-        true => mapping(draw, depth - 1),
-        false => Part::Text(word(draw)),
+fn arbitrary_mapping(draw: &mut ValueGenerator<'_>, depth: usize) -> OutputNode {
+    let item = |draw: &mut ValueGenerator<'_>| match depth > 0 && draw.gen_bool() {
+        true => arbitrary_mapping(draw, depth - 1),
+        false => OutputNode::Text(arbitrary_scalar(draw)),
     };
-    let mut entries = draw.up_to(3, |draw| match draw.flag() {
-        true => (word(draw), Part::List(draw.up_to(3, item))),
-        false => (word(draw), item(draw)),
+    let mut entries = draw.gen_vec(3, |draw| match draw.gen_bool() {
+        true => (
+            arbitrary_scalar(draw),
+            OutputNode::List(draw.gen_vec(3, item)),
+        ),
+        false => (arbitrary_scalar(draw), item(draw)),
     });
     entries.sort_by(|one, other| one.0.cmp(&other.0));
     entries.dedup_by(|one, other| one.0 == other.0);
-    Part::Map(entries)
+    OutputNode::Map(entries)
 }
 
-fn part_of(node: &Node) -> Part {
+fn node_to_output(node: &YamlNode) -> OutputNode {
     match &node.value {
-        Value::Empty => panic!("nothing at {}", node.spot),
-        Value::Text(text) => Part::Text(text.clone()),
-        Value::List(list) => Part::List(list.iter().map(|item| part_of(item)).collect()),
-        Value::Map(entries) => {
+        YamlValue::Empty => panic!("nothing at {}", node.spot),
+        YamlValue::Text(text) => OutputNode::Text(text.clone()),
+        YamlValue::List(list) => {
+            OutputNode::List(list.iter().map(|item| node_to_output(item)).collect())
+        }
+        YamlValue::Map(entries) => {
             let each = entries.iter();
-            Part::Map(each.map(|it| (it.key.clone(), part_of(&it.node))).collect())
+            OutputNode::Map(
+                each.map(|it| (it.key.clone(), node_to_output(&it.node)))
+                    .collect(),
+            )
         }
     }
 }
 
 #[test]
 fn written_trees() {
-    netpipe_fuzz::choices(300, &|draw| {
-        let written = mapping(draw, 3);
+    netpipe_fuzz::fuzz_generated(300, &|draw| {
+        let written = arbitrary_mapping(draw, 3);
         for text in [written.to_yaml(), serde_json::to_string(&written).unwrap()] {
-            let mut problems = Problems::default();
-            let read = tree::parse(&text, &mut problems).map(|root| part_of(&root));
+            let mut problems = FileProblems::default();
+            let read = tree::parse(&text, &mut problems).map(|root| node_to_output(&root));
             assert_eq!(read.as_ref(), Some(&written), "{text}\n{problems:?}");
         }
     });
@@ -116,28 +125,36 @@ fn written_trees() {
 /// Each value that its grammar takes comes back, as a key and as a value.
 #[test]
 fn written_values() {
-    netpipe_fuzz::choices(300, &|draw| {
-        let name = word(draw).parse().unwrap_or(IfName::eth(1));
-        let kind = draw.pick(&["", "netns:", "cgroup:", "/"]);
-        let target = format!("{kind}{}", word(draw));
+    netpipe_fuzz::fuzz_generated(300, &|draw| {
+        let name = arbitrary_scalar(draw)
+            .parse()
+            .unwrap_or(IfName::eth_numbered(1));
+        let kind = draw.pick_one(&["", "netns:", "cgroup:", "/"]);
+        let target = format!("{kind}{}", arbitrary_scalar(draw));
         let target = target.parse().unwrap_or(Target::Pid(1));
-        let id: Option<DhcpClientId> = word(draw).parse().ok();
-        let setting: Option<Sysctl> = format!("net.core.x={}", word(draw)).parse().ok();
+        let id: Option<DhcpClientId> = arbitrary_scalar(draw).parse().ok();
+        let setting: Option<Sysctl> = format!("net.core.x={}", arbitrary_scalar(draw))
+            .parse()
+            .ok();
 
-        let mut attachment = Fill::new();
-        attachment.value("link", format!("bridge:{name}"));
-        attachment.value("address", "dhcp");
-        attachment.value("ifname", &name);
-        attachment.some("dhcp-client-id", id.as_ref());
-        attachment.all("sysctl", &setting);
-        let (mut file, mut bridges, mut targets) = (Fill::new(), Fill::new(), Fill::new());
-        bridges.part(format!("bridge:{name}"), Fill::new().into());
-        targets.part(&target, Part::List(vec![attachment.into()]));
-        file.value("version", 1);
-        file.section("bridges", bridges);
-        file.section("attachments", targets);
+        let mut attachment = MappingBuilder::new();
+        attachment.add_value("link", format!("bridge:{name}"));
+        attachment.add_value("address", "dhcp");
+        attachment.add_value("ifname", &name);
+        attachment.add_optional("dhcp-client-id", id.as_ref());
+        attachment.add_values("sysctl", &setting);
+        let (mut file, mut bridges, mut targets) = (
+            MappingBuilder::new(),
+            MappingBuilder::new(),
+            MappingBuilder::new(),
+        );
+        bridges.add_node(format!("bridge:{name}"), MappingBuilder::new().into());
+        targets.add_node(&target, OutputNode::List(vec![attachment.into()]));
+        file.add_value("version", 1);
+        file.add_section("bridges", bridges);
+        file.add_section("attachments", targets);
 
-        let text = Part::from(file).to_yaml();
+        let text = OutputNode::from(file).to_yaml();
         let read = Topology::parse(&text).unwrap_or_else(|why| panic!("{text}\n{why:?}"));
         assert_eq!(read.bridges[0].name, name);
         let request = &read.attachments[0].request;

@@ -2,45 +2,59 @@
 
 use std::sync::LazyLock;
 
-use super::declared::DeclaredKeys;
-use super::problem::{Problems, Spot};
-use super::reader::{Fields, Keys, each, fields, join, keys, seconds, value};
-use super::tree::{Entry, Node, Value};
+use super::declared::OptionKeys;
+use super::problem::{FilePosition, FileProblems};
+use super::reader::{
+    AllowedKeys, MappingFields, join_key_path, keys_from_names, parse_mapping, parse_one_or_many,
+    parse_scalar, parse_wait_seconds,
+};
+use super::tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{
     BridgeOptions, Datapath, IfName, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName,
     NetworkRequest, PortVlans, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanEdits,
-    VlanProtocol, ip,
+    VlanProtocol, parse_ip,
 };
 use netpipe_base::Error;
 
-static NETWORK_OPTIONS: LazyLock<DeclaredKeys<NetworkAddOptions>> =
-    LazyLock::new(DeclaredKeys::new);
-static BRIDGE_OPTIONS: LazyLock<DeclaredKeys<BridgeOptions>> = LazyLock::new(DeclaredKeys::new);
-static TUNNEL_ENDS: LazyLock<DeclaredKeys<TunnelOptions>> = LazyLock::new(DeclaredKeys::new);
-static TUNNEL_LINK: LazyLock<DeclaredKeys<TunnelLinkOptions>> = LazyLock::new(DeclaredKeys::new);
+static NETWORK_OPTIONS: LazyLock<OptionKeys<NetworkAddOptions>> = LazyLock::new(OptionKeys::new);
+static BRIDGE_OPTIONS: LazyLock<OptionKeys<BridgeOptions>> = LazyLock::new(OptionKeys::new);
+static TUNNEL_ENCAP_OPTIONS: LazyLock<OptionKeys<TunnelOptions>> = LazyLock::new(OptionKeys::new);
+static TUNNEL_LINK_OPTIONS: LazyLock<OptionKeys<TunnelLinkOptions>> =
+    LazyLock::new(OptionKeys::new);
 
 /// The keys of a network.
-pub(super) static NETWORK: Keys = Keys::new(|| NETWORK_OPTIONS.list_keys());
+pub(super) static NETWORK_KEYS: AllowedKeys = AllowedKeys::new(|| NETWORK_OPTIONS.list_keys());
 
 /// The keys of a bridge.
-pub(super) static BRIDGE: Keys = Keys::new(|| BRIDGE_OPTIONS.list_keys());
+pub(super) static BRIDGE_KEYS: AllowedKeys = AllowedKeys::new(|| BRIDGE_OPTIONS.list_keys());
 
 /// The keys of a bridge's port that is more than a name.
-static PORT: Keys = Keys::new(|| keys("name take-address confirm"));
+static BRIDGE_PORT_KEYS: AllowedKeys =
+    AllowedKeys::new(|| keys_from_names("name take-address confirm"));
 
 /// The keys of a tunnel.
-pub(super) static TUNNEL: Keys = Keys::new(|| {
-    let declared = [TUNNEL_ENDS.list_keys(), TUNNEL_LINK.list_keys()].concat();
-    [keys("kind"), declared, keys("peer/peers")].concat()
+pub(super) static TUNNEL_KEYS: AllowedKeys = AllowedKeys::new(|| {
+    let declared = [
+        TUNNEL_ENCAP_OPTIONS.list_keys(),
+        TUNNEL_LINK_OPTIONS.list_keys(),
+    ]
+    .concat();
+    [
+        keys_from_names("kind"),
+        declared,
+        keys_from_names("peer/peers"),
+    ]
+    .concat()
 });
 
 /// The keys of a port's VLANs.
-static VLAN: Keys = Keys::new(|| keys("bridge tagged untagged pvid no-default"));
+static VLAN_KEYS: AllowedKeys =
+    AllowedKeys::new(|| keys_from_names("bridge tagged untagged pvid no-default"));
 
 /// A network of a file.
 #[derive(Debug, Clone)]
 pub struct NetworkItem {
-    pub spot: Spot,
+    pub spot: FilePosition,
     pub name: NetworkName,
     /// Its properties, some of which a served network may leave open.
     pub request: NetworkRequest,
@@ -49,7 +63,7 @@ pub struct NetworkItem {
 /// A bridge of a file.
 #[derive(Debug, Clone)]
 pub struct BridgeItem {
-    pub spot: Spot,
+    pub spot: FilePosition,
     pub name: IfName,
     pub ovs: bool,
     pub datapath: Option<Datapath>,
@@ -61,12 +75,12 @@ pub struct BridgeItem {
     /// The VLAN protocol, if VLAN filtering is to be on.
     pub vlans: Option<VlanProtocol>,
     /// Links of the host that are its ports.
-    pub ports: Vec<PortItem>,
+    pub ports: Vec<BridgePortItem>,
 }
 
 /// A port of a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PortItem {
+pub struct BridgePortItem {
     pub name: IfName,
     /// Whether the bridge takes its addresses and routes; none if it is to be a port and no
     /// more, as with `bridge add --port`.
@@ -75,7 +89,7 @@ pub struct PortItem {
     pub confirm: Option<u32>,
 }
 
-impl From<IfName> for PortItem {
+impl From<IfName> for BridgePortItem {
     fn from(name: IfName) -> Self {
         Self {
             name,
@@ -88,59 +102,66 @@ impl From<IfName> for PortItem {
 /// A tunnel of a file.
 #[derive(Debug, Clone)]
 pub struct TunnelItem {
-    pub spot: Spot,
+    pub spot: FilePosition,
     pub spec: TunnelSpec,
 }
 
 /// The VLANs of a bridge port.
 #[derive(Debug, Clone)]
-pub struct VlanItem {
+pub struct PortVlanItem {
     pub bridge: IfName,
     pub port: IfName,
     pub edits: VlanEdits,
 }
 
 /// Reads a section that maps names to things.
-fn named<T>(
-    node: Option<&Node>,
+fn parse_named_entries<T>(
+    node: Option<&YamlNode>,
     path: &str,
-    problems: &mut Problems,
-    read: impl Fn(&Entry, &str, &mut Problems) -> Option<T>,
+    problems: &mut FileProblems,
+    read: impl Fn(&YamlMapEntry, &str, &mut FileProblems) -> Option<T>,
 ) -> Vec<T> {
     let Some(node) = node else {
         return Vec::new();
     };
     match &node.value {
-        Value::Empty => Vec::new(),
-        Value::Map(entries) => {
-            let read = |entry: &Entry| read(entry, &join(path, &entry.key), problems);
+        YamlValue::Empty => Vec::new(),
+        YamlValue::Map(entries) => {
+            let read =
+                |entry: &YamlMapEntry| read(entry, &join_key_path(path, &entry.key), problems);
             entries.iter().filter_map(read).collect()
         }
         _ => {
-            let error = Error::usage(format!("this is {}, not a mapping", node.kind()))
-                .hint("write each name as a key, and its properties below");
+            let error = Error::usage(format!(
+                "this is {}, not a mapping",
+                node.type_description()
+            ))
+            .with_hint("write each name as a key, and its properties below");
             problems.add(node.spot, path, error);
             Vec::new()
         }
     }
 }
 
-pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<NetworkItem> {
-    named(node, "networks", problems, |entry, path, problems| {
-        let name: Option<NetworkName> = problems.sift(entry.spot, path, entry.key.parse());
-        let found = fields(&entry.node, path, &NETWORK, problems)?;
+pub(super) fn parse_networks(
+    node: Option<&YamlNode>,
+    problems: &mut FileProblems,
+) -> Vec<NetworkItem> {
+    parse_named_entries(node, "networks", problems, |entry, path, problems| {
+        let name: Option<NetworkName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let found = parse_mapping(&entry.node, path, &NETWORK_KEYS, problems)?;
         let before = problems.count();
         let options = NETWORK_OPTIONS.read_options(&found, &[], problems)?;
-        if !options.nat && found.node("tenant").is_none() {
+        if !options.nat && found.value_node("tenant").is_none() {
             let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
-            found.need("subnet", hint, problems);
+            found.require_key("subnet", hint, problems);
         }
         if problems.count() > before {
             return None;
         }
 
         let request = options.into_request().and_then(NetworkRequest::validated);
-        let request = problems.sift(found.spot, path, request);
+        let request = problems.ok_or_add(found.spot, path, request);
         Some(NetworkItem {
             spot: entry.spot,
             name: name?,
@@ -149,108 +170,128 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
     })
 }
 
-pub(super) fn bridges(node: Option<&Node>, problems: &mut Problems) -> Vec<BridgeItem> {
-    named(node, "bridges", problems, |entry, path, problems| {
+pub(super) fn parse_bridges(
+    node: Option<&YamlNode>,
+    problems: &mut FileProblems,
+) -> Vec<BridgeItem> {
+    parse_named_entries(node, "bridges", problems, |entry, path, problems| {
         let before = problems.count();
-        let name: Option<LinkSpec> = problems.sift(entry.spot, path, entry.key.parse());
-        let found = fields(&entry.node, path, &BRIDGE, problems)?;
+        let name: Option<LinkSpec> = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let found = parse_mapping(&entry.node, path, &BRIDGE_KEYS, problems)?;
         let options = BRIDGE_OPTIONS.read_options(&found, &["port"], problems)?;
-        let ports = ports(&found, problems);
-        if found.node("vlan-protocol").is_some() && !options.vlan_filtering {
+        let ports = parse_bridge_ports(&found, problems);
+        if found.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
             let error = Error::usage("`vlan-protocol` is for a bridge with VLAN filtering")
-                .hint("specify vlan-filtering: true as well");
-            found.refuse("vlan-protocol", problems, error);
+                .with_hint("specify vlan-filtering: true as well");
+            found.report_error_at_key("vlan-protocol", problems, error);
         }
 
         let item = BridgeItem {
             spot: entry.spot,
             ports,
-            ..problems.sift(found.spot, path, options.into_item(&name?))?
+            ..problems.ok_or_add(found.spot, path, options.into_bridge_item(&name?))?
         };
         (problems.count() == before).then_some(item)
     })
 }
 
 /// The ports of a bridge.
-fn ports(found: &Fields<'_>, problems: &mut Problems) -> Vec<PortItem> {
-    let Some(node) = found.node("port") else {
+fn parse_bridge_ports(
+    found: &MappingFields<'_>,
+    problems: &mut FileProblems,
+) -> Vec<BridgePortItem> {
+    let Some(node) = found.value_node("port") else {
         return Vec::new();
     };
-    each(node, &found.path_of("port"), |node, path| {
-        port(node, path, problems)
+    parse_one_or_many(node, &found.key_path("port"), |node, path| {
+        parse_bridge_port(node, path, problems)
     })
 }
 
 /// A port: its name, or a mapping where there is more to say.
-fn port(node: &Node, path: &str, problems: &mut Problems) -> Option<PortItem> {
-    if !matches!(node.value, Value::Map(_)) {
-        return value(node, path, problems, str::parse::<IfName>).map(PortItem::from);
+fn parse_bridge_port(
+    node: &YamlNode,
+    path: &str,
+    problems: &mut FileProblems,
+) -> Option<BridgePortItem> {
+    if !matches!(node.value, YamlValue::Map(_)) {
+        return parse_scalar(node, path, problems, str::parse::<IfName>).map(BridgePortItem::from);
     }
-    let found = fields(node, path, &PORT, problems)?;
-    found.need("name", "specify the link: name: eth0", problems);
-    let take = found.flag("take-address", problems);
-    let confirm = found.parsed("confirm", problems, |text| {
-        seconds(text, 3600, "write a number of seconds from 1 to 3600")
+    let found = parse_mapping(node, path, &BRIDGE_PORT_KEYS, problems)?;
+    found.require_key("name", "specify the link: name: eth0", problems);
+    let take = found.parse_flag("take-address", problems);
+    let confirm = found.parse_one_with("confirm", problems, |text| {
+        parse_wait_seconds(text, 3600, "write a number of seconds from 1 to 3600")
     });
     if confirm.is_some() && !take {
         let error = Error::usage("`confirm` needs `take-address`")
-            .hint("specify take-address: true as well");
-        found.refuse("confirm", problems, error);
+            .with_hint("specify take-address: true as well");
+        found.report_error_at_key("confirm", problems, error);
     }
-    Some(PortItem {
-        name: found.one("name", problems)?,
+    Some(BridgePortItem {
+        name: found.parse_one("name", problems)?,
         take: Some(take),
         confirm,
     })
 }
 
-pub(super) fn tunnels(node: Option<&Node>, problems: &mut Problems) -> Vec<TunnelItem> {
-    named(node, "tunnels", problems, |entry, path, problems| {
+pub(super) fn parse_tunnels(
+    node: Option<&YamlNode>,
+    problems: &mut FileProblems,
+) -> Vec<TunnelItem> {
+    parse_named_entries(node, "tunnels", problems, |entry, path, problems| {
         let before = problems.count();
-        let name: Option<IfName> = problems.sift(entry.spot, path, entry.key.parse());
-        let found = fields(&entry.node, path, &TUNNEL, problems)?;
-        let spec = tunnel(&found, name, problems)?;
+        let name: Option<IfName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let found = parse_mapping(&entry.node, path, &TUNNEL_KEYS, problems)?;
+        let spec = parse_tunnel(&found, name, problems)?;
         if problems.count() > before {
             return None;
         }
         Some(TunnelItem {
             spot: entry.spot,
-            spec: problems.sift(found.spot, path, spec.validated())?,
+            spec: problems.ok_or_add(found.spot, path, spec.validated())?,
         })
     })
 }
 
-fn tunnel(found: &Fields<'_>, name: Option<IfName>, problems: &mut Problems) -> Option<TunnelSpec> {
-    let kind: Option<TunnelKind> = found.one("kind", problems);
+fn parse_tunnel(
+    found: &MappingFields<'_>,
+    name: Option<IfName>,
+    problems: &mut FileProblems,
+) -> Option<TunnelSpec> {
+    let kind: Option<TunnelKind> = found.parse_one("kind", problems);
     let hint = "it is gre, gretap, ip6gretap, vxlan or geneve";
-    found.need("kind", hint, problems);
-    let ends = TUNNEL_ENDS.read_options(found, &[], problems)?;
-    let link = TUNNEL_LINK.read_options(found, &[], problems)?;
+    found.require_key("kind", hint, problems);
+    let ends = TUNNEL_ENCAP_OPTIONS.read_options(found, &[], problems)?;
+    let link = TUNNEL_LINK_OPTIONS.read_options(found, &[], problems)?;
 
-    let mut spec = link.add_to(ends.spec(kind?, name?));
+    let mut spec = link.merge_into_spec(ends.into_spec(kind?, name?));
     spec.peers
-        .extend(found.several_parsed("peer", problems, ip));
+        .extend(found.parse_comma_list_with("peer", problems, parse_ip));
     Some(spec)
 }
 
-pub(super) fn vlans(node: Option<&Node>, problems: &mut Problems) -> Vec<VlanItem> {
-    named(node, "vlans", problems, |entry, path, problems| {
-        let port = problems.sift(entry.spot, path, entry.key.parse());
-        let found = fields(&entry.node, path, &VLAN, problems)?;
-        found.need("bridge", "specify the port's bridge", problems);
+pub(super) fn parse_vlans(
+    node: Option<&YamlNode>,
+    problems: &mut FileProblems,
+) -> Vec<PortVlanItem> {
+    parse_named_entries(node, "vlans", problems, |entry, path, problems| {
+        let port = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let found = parse_mapping(&entry.node, path, &VLAN_KEYS, problems)?;
+        found.require_key("bridge", "specify the port's bridge", problems);
         let mut added = PortVlans::default();
         for (key, untagged) in [("tagged", false), ("untagged", true)] {
-            let vlans = found.joined(key, ",", problems, str::parse);
+            let vlans = found.parse_joined_list(key, ",", problems, str::parse);
             added.add(&vlans.unwrap_or_default(), untagged);
         }
-        added.pvid = found.one("pvid", problems);
+        added.pvid = found.parse_one("pvid", problems);
         if added.pvid.is_some_and(|id| !added.contains(id)) {
             let error = Error::usage("the port is not in this VLAN");
-            found.refuse("pvid", problems, error.hint("add it to `untagged`"));
+            found.report_error_at_key("pvid", problems, error.with_hint("add it to `untagged`"));
         }
-        let no_default = found.flag("no-default", problems);
-        Some(VlanItem {
-            bridge: found.one("bridge", problems)?,
+        let no_default = found.parse_flag("no-default", problems);
+        Some(PortVlanItem {
+            bridge: found.parse_one("bridge", problems)?,
             port: port?,
             edits: VlanEdits { added, no_default },
         })

@@ -10,40 +10,40 @@ use std::rc::Rc;
 
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Span, Tag};
 
-use super::problem::{Problems, Spot};
-use crate::shown;
+use super::problem::{FilePosition, FileProblems};
+use crate::escape_truncated;
 use netpipe_base::Error;
 
 /// How deep a document may be: a topology needs seven levels.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// The most nodes, those behind aliases included.
-const MOST_NODES: usize = 1 << 19;
+const MAX_NODES: usize = 1 << 19;
 
 /// A part of the document.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct YamlNode {
     /// Where it begins.
-    pub spot: Spot,
-    pub value: Value,
+    pub spot: FilePosition,
+    pub value: YamlValue,
     /// Whether it is a bare `<<`. In quotes that is a text like any other, such as a link's name.
     merges: bool,
 }
 
 /// The value of a node.
 #[derive(Debug)]
-pub(super) enum Value {
+pub(super) enum YamlValue {
     /// Nothing: `key:`, `~` or `null`.
     Empty,
     /// A text, a number or a word.
     Text(String),
-    List(Vec<Rc<Node>>),
+    List(Vec<Rc<YamlNode>>),
     /// A mapping, in the order of the file; no key is there twice.
-    Map(Vec<Entry>),
+    Map(Vec<YamlMapEntry>),
 }
 
-impl Value {
-    fn of_scalar(text: &str, style: ScalarStyle) -> Self {
+impl YamlValue {
+    fn from_scalar(text: &str, style: ScalarStyle) -> Self {
         let nothing = ["", "~", "null", "Null", "NULL"].contains(&text);
         match style == ScalarStyle::Plain && nothing {
             true => Self::Empty,
@@ -54,69 +54,73 @@ impl Value {
 
 /// One key of a mapping with its value.
 #[derive(Debug, Clone)]
-pub(super) struct Entry {
+pub(super) struct YamlMapEntry {
     /// Where the key is.
-    pub spot: Spot,
+    pub spot: FilePosition,
     pub key: String,
-    pub node: Rc<Node>,
+    pub node: Rc<YamlNode>,
 }
 
-impl Node {
+impl YamlNode {
     /// Its type, for a message.
-    pub fn kind(&self) -> &'static str {
+    pub fn type_description(&self) -> &'static str {
         match self.value {
-            Value::Empty => "nothing",
-            Value::Text(_) => "a text",
-            Value::List(_) => "a list",
-            Value::Map(_) => "a mapping",
+            YamlValue::Empty => "nothing",
+            YamlValue::Text(_) => "a text",
+            YamlValue::List(_) => "a list",
+            YamlValue::Map(_) => "a mapping",
         }
     }
 }
 
 /// A node that has been read whole, with what it counts for.
 #[derive(Clone)]
-struct Whole {
-    node: Rc<Node>,
+struct CompletedNode {
+    node: Rc<YamlNode>,
     nodes: usize,
     levels: usize,
 }
 
 /// A list or mapping that is being read.
-struct Open {
-    spot: Spot,
+struct OpenCollection {
+    spot: FilePosition,
     anchor: usize,
     nodes: usize,
     levels: usize,
-    parts: Parts,
+    parts: CollectionItems,
 }
 
-enum Parts {
-    List(Vec<Rc<Node>>),
+enum CollectionItems {
+    List(Vec<Rc<YamlNode>>),
     Map(OpenMapping),
 }
 
 #[derive(Default)]
 struct OpenMapping {
-    entries: Vec<Entry>,
+    entries: Vec<YamlMapEntry>,
     keys: HashSet<String>,
     /// The key whose value comes next, and whether it merges that.
-    key: Option<(Spot, String, bool)>,
+    key: Option<(FilePosition, String, bool)>,
     /// The values of `<<`, merged once all own keys are known.
-    merged: Vec<(Spot, Rc<Node>)>,
+    merged: Vec<(FilePosition, Rc<YamlNode>)>,
 }
 
 impl OpenMapping {
     /// Adds the next node; keys and values take turns.
-    fn push(&mut self, node: Rc<Node>, problems: &mut Problems) -> Result<(), Stop> {
+    fn push_key_or_value(
+        &mut self,
+        node: Rc<YamlNode>,
+        problems: &mut FileProblems,
+    ) -> Result<(), FatalParseError> {
         match self.key.take() {
             None => self.key = Some((node.spot, key_text(&node)?, node.merges)),
             Some((spot, _, true)) => self.merged.push((spot, node)),
             Some((spot, key, _)) if self.keys.insert(key.clone()) => {
-                self.entries.push(Entry { spot, key, node });
+                self.entries.push(YamlMapEntry { spot, key, node });
             }
             Some((spot, key, _)) => {
-                let error = Error::usage(format!("`{}` is given twice", shown(&key)))
-                    .hint("leave one of the two out");
+                let error = Error::usage(format!("`{}` is given twice", escape_truncated(&key)))
+                    .with_hint("leave one of the two out");
                 problems.add(spot, "", error);
             }
         }
@@ -125,12 +129,12 @@ impl OpenMapping {
 }
 
 /// The reason why the reading stops.
-type Stop = (Spot, Error);
+type FatalParseError = (FilePosition, Error);
 
 /// Reads the one document of a text; none if it could not be read to the end. Mistakes are added to
 /// `problems`.
-pub(super) fn parse(text: &str, problems: &mut Problems) -> Option<Rc<Node>> {
-    let mut builder = Builder {
+pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNode>> {
+    let mut builder = TreeBuilder {
         stack: Vec::new(),
         anchors: HashMap::new(),
         nodes: 0,
@@ -143,19 +147,19 @@ pub(super) fn parse(text: &str, problems: &mut Problems) -> Option<Rc<Node>> {
     for event in Parser::new_from_str(text) {
         let took = match event {
             Ok((Event::DocumentStart(_), span)) if has_document => Err((
-                spot(span.start),
+                marker_to_position(span.start),
                 Error::usage("a second document begins here")
-                    .hint("a file holds one topology; give each a file of its own"),
+                    .with_hint("a file holds one topology; give each a file of its own"),
             )),
             Ok((Event::DocumentStart(_), _)) => {
                 has_document = true;
                 Ok(())
             }
-            Ok((event, span)) => builder.take(event, span),
+            Ok((event, span)) => builder.handle_event(event, span),
             Err(error) => Err((
-                spot(*error.marker()),
+                marker_to_position(*error.marker()),
                 Error::usage(format!("this is not YAML: {}", error.info()))
-                    .hint("see examples/topology.yaml for what a topology looks like"),
+                    .with_hint("see examples/topology.yaml for what a topology looks like"),
             )),
         };
         if let Err((spot, error)) = took {
@@ -166,87 +170,93 @@ pub(super) fn parse(text: &str, problems: &mut Problems) -> Option<Rc<Node>> {
     builder.root
 }
 
-fn spot(mark: Marker) -> Spot {
-    Spot {
+fn marker_to_position(mark: Marker) -> FilePosition {
+    FilePosition {
         line: mark.line(),
         column: mark.col() + 1,
     }
 }
 
-struct Builder<'p> {
-    stack: Vec<Open>,
-    anchors: HashMap<usize, Whole>,
+struct TreeBuilder<'p> {
+    stack: Vec<OpenCollection>,
+    anchors: HashMap<usize, CompletedNode>,
     nodes: usize,
-    root: Option<Rc<Node>>,
-    problems: &'p mut Problems,
+    root: Option<Rc<YamlNode>>,
+    problems: &'p mut FileProblems,
 }
 
-impl Builder<'_> {
-    fn take(&mut self, event: Event<'_>, span: Span) -> Result<(), Stop> {
-        let at = spot(span.start);
+impl TreeBuilder<'_> {
+    fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), FatalParseError> {
+        let at = marker_to_position(span.start);
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 check_tag(at, tag.as_deref())?;
-                let value = Value::of_scalar(&text, style);
+                let value = YamlValue::from_scalar(&text, style);
                 let merges = style == ScalarStyle::Plain && text == "<<";
-                let node = Rc::new(Node {
+                let node = Rc::new(YamlNode {
                     spot: at,
                     value,
                     merges,
                 });
-                let whole = Whole {
+                let whole = CompletedNode {
                     node,
                     nodes: 1,
                     levels: 1,
                 };
-                self.count(at, 1)?;
-                self.finish(whole, anchor)
+                self.add_to_node_count(at, 1)?;
+                self.add_completed_node(whole, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
                 check_tag(at, tag.as_deref())?;
-                self.open(at, anchor, Parts::List(Vec::new()))
+                self.open_collection(at, anchor, CollectionItems::List(Vec::new()))
             }
             Event::MappingStart(anchor, tag) => {
                 check_tag(at, tag.as_deref())?;
-                self.open(at, anchor, Parts::Map(OpenMapping::default()))
+                self.open_collection(at, anchor, CollectionItems::Map(OpenMapping::default()))
             }
-            Event::SequenceEnd | Event::MappingEnd => self.close(),
-            Event::Alias(anchor) => self.alias(at, anchor),
+            Event::SequenceEnd | Event::MappingEnd => self.close_collection(),
+            Event::Alias(anchor) => self.expand_alias(at, anchor),
             _ => Ok(()),
         }
     }
 
-    fn alias(&mut self, at: Spot, anchor: usize) -> Result<(), Stop> {
+    fn expand_alias(&mut self, at: FilePosition, anchor: usize) -> Result<(), FatalParseError> {
         let Some(whole) = self.anchors.get(&anchor).cloned() else {
             return Err((
                 at,
-                Error::usage("this alias is inside its own anchor").hint("write the value itself"),
+                Error::usage("this alias is inside its own anchor")
+                    .with_hint("write the value itself"),
             ));
         };
-        self.count(at, whole.nodes)?;
-        self.finish(whole, 0)
+        self.add_to_node_count(at, whole.nodes)?;
+        self.add_completed_node(whole, 0)
     }
 
     /// Counts further nodes against the bounds.
-    fn count(&mut self, at: Spot, more: usize) -> Result<(), Stop> {
+    fn add_to_node_count(&mut self, at: FilePosition, more: usize) -> Result<(), FatalParseError> {
         self.nodes += more;
-        if self.nodes <= MOST_NODES {
+        if self.nodes <= MAX_NODES {
             return Ok(());
         }
         Err((
             at,
-            Error::usage(format!("the file has more than {MOST_NODES} values"))
-                .hint("split it into several; aliases count in full"),
+            Error::usage(format!("the file has more than {MAX_NODES} values"))
+                .with_hint("split it into several; aliases count in full"),
         ))
     }
 
-    fn open(&mut self, at: Spot, anchor: usize, parts: Parts) -> Result<(), Stop> {
-        self.count(at, 1)?;
-        if self.stack.len() == DEEPEST {
-            return Err(too_deep(at));
+    fn open_collection(
+        &mut self,
+        at: FilePosition,
+        anchor: usize,
+        parts: CollectionItems,
+    ) -> Result<(), FatalParseError> {
+        self.add_to_node_count(at, 1)?;
+        if self.stack.len() == MAX_DEPTH {
+            return Err(too_deep_error(at));
         }
-        self.refuse_key(at)?;
-        self.stack.push(Open {
+        self.reject_collection_as_key(at)?;
+        self.stack.push(OpenCollection {
             spot: at,
             anchor,
             nodes: 1,
@@ -257,32 +267,32 @@ impl Builder<'_> {
     }
 
     /// Refuses a list or mapping where a key has to be.
-    fn refuse_key(&self, at: Spot) -> Result<(), Stop> {
+    fn reject_collection_as_key(&self, at: FilePosition) -> Result<(), FatalParseError> {
         match self.stack.last().map(|open| &open.parts) {
-            Some(Parts::Map(OpenMapping { key: None, .. })) => Err((
+            Some(CollectionItems::Map(OpenMapping { key: None, .. })) => Err((
                 at,
                 Error::usage("a list or mapping cannot be a key")
-                    .hint("quote a text that starts with `[` or `{`"),
+                    .with_hint("quote a text that starts with `[` or `{`"),
             )),
             _ => Ok(()),
         }
     }
 
-    fn close(&mut self) -> Result<(), Stop> {
+    fn close_collection(&mut self) -> Result<(), FatalParseError> {
         let Some(open) = self.stack.pop() else {
             return Ok(());
         };
         let value = match open.parts {
-            Parts::List(list) => Value::List(list),
-            Parts::Map(mut map) => {
+            CollectionItems::List(list) => YamlValue::List(list),
+            CollectionItems::Map(mut map) => {
                 for (at, node) in map.merged {
-                    merge(&mut map.entries, &mut map.keys, at, &node)?;
+                    apply_merge_key(&mut map.entries, &mut map.keys, at, &node)?;
                 }
-                Value::Map(map.entries)
+                YamlValue::Map(map.entries)
             }
         };
-        let whole = Whole {
-            node: Rc::new(Node {
+        let whole = CompletedNode {
+            node: Rc::new(YamlNode {
                 spot: open.spot,
                 value,
                 merges: false,
@@ -290,11 +300,15 @@ impl Builder<'_> {
             nodes: open.nodes,
             levels: open.levels,
         };
-        self.finish(whole, open.anchor)
+        self.add_completed_node(whole, open.anchor)
     }
 
     /// Puts a whole node where it belongs.
-    fn finish(&mut self, whole: Whole, anchor: usize) -> Result<(), Stop> {
+    fn add_completed_node(
+        &mut self,
+        whole: CompletedNode,
+        anchor: usize,
+    ) -> Result<(), FatalParseError> {
         if anchor != 0 {
             self.anchors.insert(anchor, whole.clone());
         }
@@ -305,74 +319,83 @@ impl Builder<'_> {
         };
         open.nodes += whole.nodes;
         open.levels = open.levels.max(whole.levels + 1);
-        if depth + whole.levels > DEEPEST + 1 {
-            return Err(too_deep(whole.node.spot));
+        if depth + whole.levels > MAX_DEPTH + 1 {
+            return Err(too_deep_error(whole.node.spot));
         }
         match &mut open.parts {
-            Parts::List(list) => list.push(whole.node),
-            Parts::Map(map) => map.push(whole.node, self.problems)?,
+            CollectionItems::List(list) => list.push(whole.node),
+            CollectionItems::Map(map) => map.push_key_or_value(whole.node, self.problems)?,
         }
         Ok(())
     }
 }
 
-fn too_deep(at: Spot) -> Stop {
+fn too_deep_error(at: FilePosition) -> FatalParseError {
     (
         at,
-        Error::usage(format!("the file is more than {DEEPEST} levels deep"))
-            .hint("see examples/topology.yaml for what a topology looks like"),
+        Error::usage(format!("the file is more than {MAX_DEPTH} levels deep"))
+            .with_hint("see examples/topology.yaml for what a topology looks like"),
     )
 }
 
-fn key_text(node: &Node) -> Result<String, Stop> {
+fn key_text(node: &YamlNode) -> Result<String, FatalParseError> {
     match &node.value {
-        Value::Text(text) => Ok(text.clone()),
+        YamlValue::Text(text) => Ok(text.clone()),
         _ => Err((
             node.spot,
-            Error::usage(format!("{} cannot be a key", node.kind())),
+            Error::usage(format!("{} cannot be a key", node.type_description())),
         )),
     }
 }
 
 /// Adds the keys of `<<`, those that are not given beside it (yaml.org/type/merge.html).
-fn merge(
-    entries: &mut Vec<Entry>,
+fn apply_merge_key(
+    entries: &mut Vec<YamlMapEntry>,
     keys: &mut HashSet<String>,
-    at: Spot,
-    node: &Node,
-) -> Result<(), Stop> {
+    at: FilePosition,
+    node: &YamlNode,
+) -> Result<(), FatalParseError> {
     match &node.value {
-        Value::Map(more) => {
+        YamlValue::Map(more) => {
             let new = more.iter().filter(|entry| keys.insert(entry.key.clone()));
             entries.extend(new.cloned());
             Ok(())
         }
-        Value::List(list) if list.iter().all(|one| matches!(one.value, Value::Map(_))) => list
-            .iter()
-            .try_for_each(|one| merge(entries, keys, at, one)),
+        YamlValue::List(list)
+            if list
+                .iter()
+                .all(|one| matches!(one.value, YamlValue::Map(_))) =>
+        {
+            list.iter()
+                .try_for_each(|one| apply_merge_key(entries, keys, at, one))
+        }
         _ => Err((
             at,
             Error::usage(format!(
                 "`<<` merges a mapping, and this is {}",
-                node.kind()
+                node.type_description()
             ))
-            .hint("write `<<: *NAME`, where `&NAME` is at a mapping"),
+            .with_hint("write `<<: *NAME`, where `&NAME` is at a mapping"),
         )),
     }
 }
 
 /// Refuses a tag that says more than a grammar would.
-fn check_tag(at: Spot, tag: Option<&Tag>) -> Result<(), Stop> {
-    const PLAIN: [&str; 6] = ["str", "int", "bool", "null", "map", "seq"];
+fn check_tag(at: FilePosition, tag: Option<&Tag>) -> Result<(), FatalParseError> {
+    const ALLOWED_TAGS: [&str; 6] = ["str", "int", "bool", "null", "map", "seq"];
     match tag {
-        Some(tag) if !(tag.is_yaml_core_schema() && PLAIN.contains(&tag.suffix.as_str())) => Err((
-            at,
-            Error::usage(format!(
-                "the tag `{}` is not supported",
-                shown(&tag.to_string())
+        Some(tag)
+            if !(tag.is_yaml_core_schema() && ALLOWED_TAGS.contains(&tag.suffix.as_str())) =>
+        {
+            Err((
+                at,
+                Error::usage(format!(
+                    "the tag `{}` is not supported",
+                    escape_truncated(&tag.to_string())
+                ))
+                .with_hint("leave it out; quote a text that starts with `!`"),
             ))
-            .hint("leave it out; quote a text that starts with `!`"),
-        )),
+        }
         _ => Ok(()),
     }
 }

@@ -4,79 +4,79 @@ use std::fmt::Write as _;
 
 use serde::ser::{Serialize, Serializer};
 
-use crate::{list_options, listed};
+use crate::{join_with_commas, list_options};
 
 /// A part of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum OutputNode {
     Text(String),
-    List(Vec<Part>),
+    List(Vec<OutputNode>),
     /// A mapping, in order.
-    Map(Vec<(String, Part)>),
+    Map(Vec<(String, OutputNode)>),
 }
 
 /// A mapping being filled.
 #[derive(Debug, Default)]
-pub struct Fill(Vec<(String, Part)>);
+pub struct MappingBuilder(Vec<(String, OutputNode)>);
 
-impl Fill {
+impl MappingBuilder {
     pub fn new() -> Self {
         Self::default()
     }
 
     #[allow(clippy::needless_pass_by_value)] // Whatever can be written, owned or not.
-    pub fn part(&mut self, key: impl ToString, part: Part) {
+    pub fn add_node(&mut self, key: impl ToString, part: OutputNode) {
         self.0.push((key.to_string(), part));
     }
 
     #[allow(clippy::needless_pass_by_value)] // As above.
-    pub fn value(&mut self, key: &str, value: impl ToString) {
-        self.part(key, Part::Text(value.to_string()));
+    pub fn add_value(&mut self, key: &str, value: impl ToString) {
+        self.add_node(key, OutputNode::Text(value.to_string()));
     }
 
     /// Adds a value if there is one.
-    pub fn some(&mut self, key: &str, value: Option<impl ToString>) {
+    pub fn add_optional(&mut self, key: &str, value: Option<impl ToString>) {
         if let Some(value) = value {
-            self.value(key, value);
+            self.add_value(key, value);
         }
     }
 
     /// Adds a switch if it is on.
-    pub fn flag(&mut self, key: &str, on: bool) {
+    pub fn add_flag(&mut self, key: &str, on: bool) {
         if on {
-            self.value(key, true);
+            self.add_value(key, true);
         }
     }
 
     /// Adds values if there are any: one by itself, several as a list.
-    pub fn all(&mut self, key: &str, values: impl IntoIterator<Item = impl ToString>) {
+    pub fn add_values(&mut self, key: &str, values: impl IntoIterator<Item = impl ToString>) {
         let parts = values
             .into_iter()
-            .map(|value| Part::Text(value.to_string()));
-        let mut parts: Vec<Part> = parts.collect();
+            .map(|value| OutputNode::Text(value.to_string()));
+        let mut parts: Vec<OutputNode> = parts.collect();
         if parts.len() > 1 {
-            self.part(key, Part::List(parts));
+            self.add_node(key, OutputNode::List(parts));
         } else if let Some(part) = parts.pop() {
-            self.part(key, part);
+            self.add_node(key, part);
         }
     }
 
     /// Adds the declared options that differ from their defaults.
     pub fn add_options(&mut self, options: &(impl clap::Args + Serialize)) {
         for option in list_options(options) {
-            self.all(&option.key, option.values);
+            self.add_values(&option.key, option.values);
         }
     }
 
     /// Adds a mapping if anything is in it.
-    pub fn section(&mut self, key: &str, filled: Self) {
+    pub fn add_section(&mut self, key: &str, filled: Self) {
         if !filled.0.is_empty() {
-            self.part(key, filled.into());
+            self.add_node(key, filled.into());
         }
     }
 
     /// Sorts the keys as the words of `order`. Other keys follow.
-    pub fn sort(&mut self, order: &str) {
+    pub fn sort_keys(&mut self, order: &str) {
         let rank = |key: &str| {
             order
                 .split_whitespace()
@@ -91,20 +91,20 @@ impl Fill {
     }
 }
 
-impl From<Fill> for Part {
-    fn from(filled: Fill) -> Self {
+impl From<MappingBuilder> for OutputNode {
+    fn from(filled: MappingBuilder) -> Self {
         Self::Map(filled.0)
     }
 }
 
-impl Part {
+impl OutputNode {
     pub fn to_yaml(&self) -> String {
         let mut out = String::new();
-        self.write(&mut out, 0, false);
+        self.append_yaml(&mut out, 0, false);
         out
     }
 
-    fn is_flat(&self) -> bool {
+    fn is_single_line(&self) -> bool {
         match self {
             Self::Text(_) => true,
             Self::List(list) => list.iter().all(|part| matches!(part, Self::Text(_))),
@@ -113,22 +113,22 @@ impl Part {
     }
 
     /// Writes it at an indentation; `inline` if the line has begun.
-    fn write(&self, out: &mut String, indent: usize, inline: bool) {
+    fn append_yaml(&self, out: &mut String, indent: usize, inline: bool) {
         let pad = " ".repeat(indent);
         match self {
-            Self::Text(text) => out.push_str(&quoted(text)),
-            Self::List(list) if self.is_flat() => {
+            Self::Text(text) => out.push_str(&quote_if_needed(text)),
+            Self::List(list) if self.is_single_line() => {
                 let words = list.iter().map(|part| match part {
-                    Self::Text(text) => quoted(text),
+                    Self::Text(text) => quote_if_needed(text),
                     _ => String::new(),
                 });
-                let _ = write!(out, "[{}]", listed(words));
+                let _ = write!(out, "[{}]", join_with_commas(words));
             }
             Self::List(list) => {
                 for item in list {
                     let _ = write!(out, "{pad}- ");
-                    item.write(out, indent + 2, true);
-                    if item.is_flat() {
+                    item.append_yaml(out, indent + 2, true);
+                    if item.is_single_line() {
                         out.push('\n');
                     }
                 }
@@ -139,14 +139,14 @@ impl Part {
                     if nth > 0 || !inline {
                         out.push_str(&pad);
                     }
-                    let _ = write!(out, "{}:", quoted(key));
-                    if part.is_flat() {
+                    let _ = write!(out, "{}:", quote_if_needed(key));
+                    if part.is_single_line() {
                         out.push(' ');
-                        part.write(out, indent, true);
+                        part.append_yaml(out, indent, true);
                         out.push('\n');
                     } else {
                         out.push('\n');
-                        part.write(out, indent + 2, false);
+                        part.append_yaml(out, indent + 2, false);
                     }
                 }
             }
@@ -155,7 +155,7 @@ impl Part {
 }
 
 /// A text as YAML reads it back: plain where that is beyond doubt, in JSON's quotes else.
-fn quoted(text: &str) -> String {
+fn quote_if_needed(text: &str) -> String {
     let plain = text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "._/:@=+-%".contains(c))
@@ -168,7 +168,7 @@ fn quoted(text: &str) -> String {
     }
 }
 
-impl Serialize for Part {
+impl Serialize for OutputNode {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Text(text) => out.serialize_str(text),
@@ -180,20 +180,22 @@ impl Serialize for Part {
 
 #[cfg(test)]
 mod tests {
-    use super::{Fill, Part};
-    use crate::topology::problem::Problems;
-    use crate::topology::tree::{Node, Value, parse};
+    use super::{MappingBuilder, OutputNode};
+    use crate::topology::problem::FileProblems;
+    use crate::topology::tree::{YamlNode, YamlValue, parse};
 
-    fn part(node: &Node) -> Part {
+    fn node_to_output(node: &YamlNode) -> OutputNode {
         match &node.value {
-            Value::Empty => panic!("{} has no value", node.spot),
-            Value::Text(text) => Part::Text(text.clone()),
-            Value::List(list) => Part::List(list.iter().map(|node| part(node)).collect()),
-            Value::Map(entries) => {
+            YamlValue::Empty => panic!("{} has no value", node.spot),
+            YamlValue::Text(text) => OutputNode::Text(text.clone()),
+            YamlValue::List(list) => {
+                OutputNode::List(list.iter().map(|node| node_to_output(node)).collect())
+            }
+            YamlValue::Map(entries) => {
                 let entries = entries.iter();
-                Part::Map(
+                OutputNode::Map(
                     entries
-                        .map(|one| (one.key.clone(), part(&one.node)))
+                        .map(|one| (one.key.clone(), node_to_output(&one.node)))
                         .collect(),
                 )
             }
@@ -207,17 +209,20 @@ mod tests {
                      *x &x !x << 02:00:00:00:00:01";
         let others = ["", "a: b", "- x", "x #y", "a\nb"];
         for text in words.split_whitespace().chain(others) {
-            let mut one = Fill::new();
-            one.value("key", text);
-            one.all("list", [text, text]);
+            let mut one = MappingBuilder::new();
+            one.add_value("key", text);
+            one.add_values("list", [text, text]);
             // As the ports of a bridge: names, then mappings.
-            let mapping = Part::Map(vec![(text.into(), Part::Text(text.into()))]);
-            one.part("mixed", Part::List(vec![Part::Text(text.into()), mapping]));
-            let mut file = Fill::new();
-            file.part(format!("k{text}"), Part::List(vec![one.into()]));
-            let file = Part::from(file);
-            let root = parse(&file.to_yaml(), &mut Problems::default()).unwrap();
-            assert_eq!(part(&root), file);
+            let mapping = OutputNode::Map(vec![(text.into(), OutputNode::Text(text.into()))]);
+            one.add_node(
+                "mixed",
+                OutputNode::List(vec![OutputNode::Text(text.into()), mapping]),
+            );
+            let mut file = MappingBuilder::new();
+            file.add_node(format!("k{text}"), OutputNode::List(vec![one.into()]));
+            let file = OutputNode::from(file);
+            let root = parse(&file.to_yaml(), &mut FileProblems::default()).unwrap();
+            assert_eq!(node_to_output(&root), file);
         }
     }
 }

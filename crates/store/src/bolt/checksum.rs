@@ -6,20 +6,20 @@ use std::path::Path;
 
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// The block size of a database; the bytes after a multiple of it are its checksum.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 
 /// The sum of what has come so far, which may end with the sum itself.
-pub struct Checksum {
+pub struct SnapshotChecksum {
     /// The checksum of everything before `tail`.
     whole: Context,
     tail: Vec<u8>,
     size: u64,
 }
 
-impl Default for Checksum {
+impl Default for SnapshotChecksum {
     fn default() -> Self {
         Self {
             whole: Context::new(&SHA256),
@@ -29,8 +29,8 @@ impl Default for Checksum {
     }
 }
 
-impl Checksum {
-    pub fn add(&mut self, bytes: &[u8]) {
+impl SnapshotChecksum {
+    pub fn update(&mut self, bytes: &[u8]) {
         self.size += bytes.len() as u64;
         self.tail.extend_from_slice(bytes);
         let ready = self.tail.len().saturating_sub(SHA256_OUTPUT_LEN);
@@ -39,38 +39,38 @@ impl Checksum {
     }
 
     /// Whether what came ends with the checksum of what was before it.
-    pub fn matches(self) -> bool {
-        is_summed(self.size) && self.whole.finish().as_ref() == self.tail
+    pub fn matches_trailer(self) -> bool {
+        has_checksum_trailer(self.size) && self.whole.finish().as_ref() == self.tail
     }
 }
 
 /// Whether a file of this size ends with a checksum.
-fn is_summed(size: u64) -> bool {
-    size % SECTOR == SHA256_OUTPUT_LEN as u64
+fn has_checksum_trailer(size: u64) -> bool {
+    size % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64
 }
 
 /// Compares a file with the checksum at its end; returns whether it has one.
-pub fn verify(path: &Path) -> Result<bool> {
+pub fn verify_checksum(path: &Path) -> Result<bool> {
     let cannot = || format!("cannot read `{}`", path.display());
-    let mut file = File::open(path).or_failed(cannot)?;
-    if !is_summed(file.metadata().or_failed(cannot)?.len()) {
+    let mut file = File::open(path).or_fail_with(cannot)?;
+    if !has_checksum_trailer(file.metadata().or_fail_with(cannot)?.len()) {
         return Ok(false);
     }
-    let (mut sum, mut buffer) = (Checksum::default(), vec![0; 1 << 16]);
+    let (mut sum, mut buffer) = (SnapshotChecksum::default(), vec![0; 1 << 16]);
     loop {
         match file.read(&mut buffer) {
             Ok(0) => break,
-            Ok(length) => sum.add(&buffer[..length]),
+            Ok(length) => sum.update(&buffer[..length]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error).or_failed(cannot),
+            Err(error) => return Err(error).or_fail_with(cannot),
         }
     }
-    match sum.matches() {
+    match sum.matches_trailer() {
         true => Ok(true),
         false => Err(Error::failed(format!(
             "`{}` is damaged: its checksum is wrong",
             path.display()
         ))
-        .hint("take another snapshot, or use an earlier one")),
+        .with_hint("take another snapshot, or use an earlier one")),
     }
 }

@@ -9,26 +9,26 @@ mod checksum;
 mod read;
 mod write;
 
-pub use checksum::{Checksum, verify};
-pub use read::{Bolt, BoltRow};
-pub use write::Writer;
+pub use checksum::{SnapshotChecksum, verify_checksum};
+pub use read::{BoltReader, BoltRow};
+pub use write::BoltWriter;
 
 const MAGIC: u32 = 0xED0C_DAED;
-const VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 2;
 /// The header before a page's elements.
-const PAGE_HEADER: usize = 16;
+const PAGE_HEADER_BYTES: usize = 16;
 /// An element of a branch, and of a leaf.
-const ELEMENT: usize = 16;
+const PAGE_ELEMENT_BYTES: usize = 16;
 /// The header before the leaf of a small bucket.
-const BUCKET_HEADER: usize = 16;
+const BUCKET_HEADER_BYTES: usize = 16;
 /// A meta page up to its checksum.
-const META: usize = 56;
-const BRANCH_PAGE: u16 = 1;
-const LEAF_PAGE: u16 = 2;
-const META_PAGE: u16 = 4;
-const FREELIST_PAGE: u16 = 16;
+const META_CHECKSUM_OFFSET: usize = 56;
+const BRANCH_PAGE_FLAG: u16 = 1;
+const LEAF_PAGE_FLAG: u16 = 2;
+const META_PAGE_FLAG: u16 = 4;
+const FREELIST_PAGE_FLAG: u16 = 16;
 /// The flag of a leaf's element that is a bucket.
-const BUCKET: u32 = 1;
+const BUCKET_LEAF_FLAG: u32 = 1;
 
 /// The 64-bit FNV-1a hash (draft-eastlake-fnv), which guards the meta pages.
 fn fnv1a(bytes: &[u8]) -> u64 {

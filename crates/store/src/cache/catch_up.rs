@@ -4,89 +4,97 @@ use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Progress, Shared, State};
+use super::{CacheInner, ConnectionState, SyncProgress};
 use crate::{
-    Compare, CompareOp, CompareTarget, Kv, KvError, Op, OpResponse, RangeRequest, Result, Revision,
-    Txn,
+    Compare, CompareOp, CompareTarget, Kv, KvError, KvResult, Op, OpResponse, RangeRequest,
+    Revision, Txn,
 };
-use netpipe_base::{Error, locked};
+use netpipe_base::{Error, lock_ignoring_poison};
 
 /// How long the watch has to report the revision, before the store is asked to compare. The time
 /// doubles with each try.
-const FIRST_WAIT: Duration = Duration::from_millis(25);
+const INITIAL_PROGRESS_WAIT: Duration = Duration::from_millis(25);
 
 /// How long a cache may take to catch up with a store that answers; enough for a long list.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Shared {
-    pub(super) fn sync(&self, store: &dyn Kv) -> Result<()> {
-        let known = locked(&self.progress).revision;
+impl CacheInner {
+    pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
+        let known = lock_ignoring_poison(&self.progress).revision;
         // One key of the ranges, because a user may read no others.
         let key = self.ranges.first().map(|range| range.key.clone());
         let request = RangeRequest {
             count_only: true,
-            ..RangeRequest::key(key.unwrap_or_default())
+            ..RangeRequest::for_key(key.unwrap_or_default())
         };
         let revision = store.range(&request)?.revision;
-        let mut progress = locked(&self.progress);
+        let mut progress = lock_ignoring_poison(&self.progress);
         // The store was restored from a backup.
         progress.must_list |= revision < known && progress.revision >= known;
         drop(progress);
-        self.reach(revision)
+        self.wait_for_revision(revision)
     }
 
     /// Returns when contents and subscribers have all changes up to `revision`.
-    pub(super) fn reach(&self, revision: Revision) -> Result<()> {
-        let has_reached = |progress: &Progress| progress.follows() && progress.revision >= revision;
+    pub(super) fn wait_for_revision(&self, revision: Revision) -> KvResult<()> {
+        let has_reached =
+            |progress: &SyncProgress| progress.is_watching() && progress.revision >= revision;
         // A subscriber would wait for its own thread.
-        if has_reached(&locked(&self.progress))
+        if has_reached(&lock_ignoring_poison(&self.progress))
             || self.thread.get() == Some(&thread::current().id())
         {
             return Ok(());
         }
-        let (end, mut wait) = (Instant::now() + PATIENCE, FIRST_WAIT);
+        let (end, mut wait) = (Instant::now() + CATCH_UP_TIMEOUT, INITIAL_PROGRESS_WAIT);
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             self.waker.wake();
-            let waited =
-                self.advanced
-                    .wait_timeout_while(locked(&self.progress), wait.min(left), |now| {
-                        !has_reached(now)
-                    });
+            let waited = self.advanced.wait_timeout_while(
+                lock_ignoring_poison(&self.progress),
+                wait.min(left),
+                |now| !has_reached(now),
+            );
             let progress = *waited.unwrap_or_else(PoisonError::into_inner).0;
-            if has_reached(&progress) || progress.follows() && self.equals_store()? {
+            if has_reached(&progress) || progress.is_watching() && self.advance_if_unchanged()? {
                 return Ok(());
             }
             wait *= 2;
         }
-        Err(KvError::storage(Error::unreachable(format!(
-            "the store answers, but has not sent its changes within {PATIENCE:?}"
+        Err(KvError::from_storage_error(Error::unreachable(format!(
+            "the store answers, but has not sent its changes within {CATCH_UP_TIMEOUT:?}"
         ))))
     }
 
     /// Asks the store whether the ranges are unchanged, for a watch that cannot report progress
     /// past other keys' revisions. If no key was written since, equal counts mean that none was
     /// deleted. The messages are short, but the store visits each key.
-    fn equals_store(&self) -> Result<bool> {
+    fn advance_if_unchanged(&self) -> KvResult<bool> {
         let (known, counts): (_, Vec<_>) = {
             // Subscribers have heard of all that the contents hold while this lock is free.
-            let _subscribers = locked(&self.subscribers);
+            let _subscribers = lock_ignoring_poison(&self.subscribers);
             let contents = self.contents();
-            let counts = self.ranges.iter().map(|range| contents.count(range));
+            let counts = self.ranges.iter().map(|range| contents.count_keys(range));
             (contents.revision, counts.collect())
         };
         let unwritten = self.ranges.iter().map(|range| {
             let older = CompareTarget::Mod(known + 1);
-            Compare::new(range.key.clone(), CompareOp::Less, older).over(range.end.clone())
+            Compare::new(range.key.clone(), CompareOp::Less, older)
+                .with_range_end(range.end.clone())
         });
-        let count = self.ranges.iter().map(|range| Op::Range(range.count()));
-        let answer = self.store.get()?.txn(&Txn::when(unwritten).then(count))?;
+        let count = self
+            .ranges
+            .iter()
+            .map(|range| Op::Range(range.count_request()));
+        let answer = self
+            .store
+            .get_or_open()?
+            .txn(&Txn::when(unwritten).then(count))?;
         let found = answer.responses.iter().map(|response| match response {
             OpResponse::Range(range) => range.count,
             _ => -1,
         });
         let is_equal = answer.succeeded && found.eq(counts);
         if is_equal {
-            self.advance(|progress| {
+            self.update_progress(|progress| {
                 if progress.revision == known {
                     progress.revision = answer.revision.max(known);
                 }
@@ -96,8 +104,8 @@ impl Shared {
     }
 }
 
-impl Progress {
-    pub(super) fn follows(&self) -> bool {
-        self.state == State::Current && !self.must_list
+impl SyncProgress {
+    pub(super) fn is_watching(&self) -> bool {
+        self.state == ConnectionState::Current && !self.must_list
     }
 }

@@ -4,31 +4,31 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::packed::Packed;
-use crate::state::{Event, EventKind};
+use super::packed::CompressedValue;
+use crate::state::{KvEvent, KvEventKind};
 use crate::{
     KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget,
 };
 
 /// The keys of a cache, as of one revision.
 #[derive(Debug, Default)]
-pub struct Contents {
-    entries: BTreeMap<Box<[u8]>, Entry>,
+pub struct CacheContents {
+    entries: BTreeMap<Box<[u8]>, KvCacheEntry>,
     /// 0 before the first list.
     pub(super) revision: Revision,
 }
 
 #[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) value: Packed,
+pub(super) struct KvCacheEntry {
+    pub(super) value: CompressedValue,
     create_revision: Revision,
     mod_revision: Revision,
     version: i64,
     lease: LeaseId,
 }
 
-impl Entry {
-    fn new(pair: &KeyValue, value: Packed) -> Self {
+impl KvCacheEntry {
+    fn new(pair: &KeyValue, value: CompressedValue) -> Self {
         Self {
             value,
             create_revision: pair.create_revision,
@@ -38,11 +38,11 @@ impl Entry {
         }
     }
 
-    fn pair(&self, key: &[u8], with_value: bool) -> KeyValue {
+    fn to_key_value(&self, key: &[u8], with_value: bool) -> KeyValue {
         KeyValue {
             key: key.to_vec(),
             value: match with_value {
-                true => self.value.get().into_owned(),
+                true => self.value.decompress().into_owned(),
                 false => Vec::new(),
             },
             create_revision: self.create_revision,
@@ -53,42 +53,48 @@ impl Entry {
     }
 }
 
-impl Contents {
+impl CacheContents {
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
     pub fn get(&self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
-        self.entries.get(key).map(|entry| entry.value.get())
+        self.entries.get(key).map(|entry| entry.value.decompress())
     }
 
     /// The keys that start with `prefix` and their values, sorted, unpacked one by one.
-    pub fn prefix<'a>(
+    pub fn iter_prefix<'a>(
         &'a self,
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], Cow<'a, [u8]>)> {
-        let entries = self.from(prefix);
+        let entries = self.iter_from(prefix);
         let entries = entries.take_while(move |(key, _)| key.starts_with(prefix));
-        entries.map(|(key, entry)| (key, entry.value.get()))
+        entries.map(|(key, entry)| (key, entry.value.decompress()))
     }
 
-    fn from<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Entry)> + use<'a> {
+    fn iter_from<'a>(
+        &'a self,
+        key: &[u8],
+    ) -> impl Iterator<Item = (&'a [u8], &'a KvCacheEntry)> + use<'a> {
         let bounds = (Bound::Included(key), Bound::Unbounded);
         let entries = self.entries.range::<[u8], _>(bounds);
         entries.map(|(key, entry)| (&**key, entry))
     }
 
-    fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (&'a [u8], &'a Entry)> {
-        let entries = self.from(&range.key);
+    fn iter_range<'a>(
+        &'a self,
+        range: &'a KeyRange,
+    ) -> impl Iterator<Item = (&'a [u8], &'a KvCacheEntry)> {
+        let entries = self.iter_from(&range.key);
         entries.take_while(|(key, _)| range.contains(key))
     }
 
-    pub(super) fn count(&self, range: &KeyRange) -> i64 {
-        i64::try_from(self.within(range).count()).unwrap_or(i64::MAX)
+    pub(super) fn count_keys(&self, range: &KeyRange) -> i64 {
+        i64::try_from(self.iter_range(range).count()).unwrap_or(i64::MAX)
     }
 
-    /// Whether [`Contents::range`] answers this kind of request: the current keys, in their order.
-    pub(super) fn answers(request: &RangeRequest) -> bool {
+    /// Whether [`CacheContents::range`] answers this kind of request: the current keys, in their order.
+    pub(super) fn supports_request(request: &RangeRequest) -> bool {
         let filters = [
             request.min_mod_revision,
             request.max_mod_revision,
@@ -104,15 +110,15 @@ impl Contents {
 
     pub(super) fn range(&self, request: &RangeRequest) -> RangeResponse {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-        let count = self.count(&range);
+        let count = self.count_keys(&range);
         let wanted = match (request.count_only, request.limit) {
             (true, _) => 0,
             (false, ..=0) => count,
             (false, limit) => limit,
         };
-        let entries = self.within(&range);
+        let entries = self.iter_range(&range);
         let entries = entries.take(usize::try_from(wanted).unwrap_or(usize::MAX));
-        let pairs = entries.map(|(key, entry)| entry.pair(key, !request.keys_only));
+        let pairs = entries.map(|(key, entry)| entry.to_key_value(key, !request.keys_only));
         RangeResponse {
             revision: self.revision,
             kvs: pairs.collect(),
@@ -122,26 +128,28 @@ impl Contents {
     }
 
     /// Stores a key; returns the entry that it replaces.
-    pub(super) fn insert(&mut self, pair: &KeyValue) -> Option<Entry> {
+    pub(super) fn insert(&mut self, pair: &KeyValue) -> Option<KvCacheEntry> {
         let up_to = (Bound::Unbounded, Bound::Included(&pair.key[..]));
         let neighbour = self.entries.range::<[u8], _>(up_to).next_back();
-        let value = Packed::new(&pair.value, neighbour.map(|(_, entry)| &entry.value));
+        let value = CompressedValue::new(&pair.value, neighbour.map(|(_, entry)| &entry.value));
         let key = pair.key.as_slice().into();
-        self.entries.insert(key, Entry::new(pair, value))
+        self.entries.insert(key, KvCacheEntry::new(pair, value))
     }
 
     /// Applies an event; returns the entry that it ended.
-    pub(super) fn apply(&mut self, event: &Event) -> Option<Entry> {
+    pub(super) fn apply_event(&mut self, event: &KvEvent) -> Option<KvCacheEntry> {
         let pair = &event.kv;
         match event.kind {
-            EventKind::Put => self.insert(pair),
-            EventKind::Delete => self.entries.remove(&*pair.key),
+            KvEventKind::Put => self.insert(pair),
+            KvEventKind::Delete => self.entries.remove(&*pair.key),
         }
     }
 
     /// The key that was written last.
-    pub(super) fn newest(&self) -> Option<KeyValue> {
-        let newest = self.from(&[]).max_by_key(|(_, entry)| entry.mod_revision);
-        newest.map(|(key, entry)| entry.pair(key, true))
+    pub(super) fn last_modified_key(&self) -> Option<KeyValue> {
+        let newest = self
+            .iter_from(&[])
+            .max_by_key(|(_, entry)| entry.mod_revision);
+        newest.map(|(key, entry)| entry.to_key_value(key, true))
     }
 }

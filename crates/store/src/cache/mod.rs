@@ -10,18 +10,18 @@ use std::sync::{
 };
 use std::thread::{self, ThreadId};
 
-use crate::location::{Handle, Location};
-use crate::watch::Waker;
+use crate::location::{LazyStoreHandle, StoreLocation};
+use crate::watch::WatchWaker;
 use crate::{
-    KeyRange, Kv, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Result, Revision,
+    KeyRange, Kv, KvResult, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision,
     Txn, TxnResponse,
 };
-pub use contents::Contents;
-use netpipe_base::{Context as _, Error, locked};
+pub use contents::CacheContents;
+use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 
-/// What a subscriber of a [`Cache`] is told.
+/// What a subscriber of a [`KvCache`] is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change<'a> {
+pub enum KvCacheEvent<'a> {
     /// A key was written or deleted; the values before and after.
     Key {
         key: &'a [u8],
@@ -37,37 +37,37 @@ pub enum Change<'a> {
     Resumed,
 }
 
-type Subscriber = Box<dyn FnMut(Change<'_>, &Contents) + Send>;
+type SubscriberCallback = Box<dyn FnMut(KvCacheEvent<'_>, &CacheContents) + Send>;
 
 /// Ranges of a store's keys in memory, kept current by a thread that ends with the last clone.
 ///
 /// As a [`Kv`] it answers reads within one of its ranges from memory, also while the store is away.
 /// Such a read sees all earlier writes through this cache, but may lag behind those of others: see
-/// [`Cache::sync`]. All other calls, and reads before the first list, go to the store.
+/// [`KvCache::wait_until_current`]. All other calls, and reads before the first list, go to the store.
 #[derive(Clone)]
-pub struct Cache {
-    shared: Arc<Shared>,
-    _stop: Arc<Stop>,
+pub struct KvCache {
+    shared: Arc<CacheInner>,
+    _stop: Arc<StopThreadOnDrop>,
 }
 
 /// Locks are taken in the order `subscribers`, `contents`, `progress`.
-struct Shared {
-    store: Handle,
+struct CacheInner {
+    store: LazyStoreHandle,
     ranges: Vec<KeyRange>,
     /// Held from a change of the contents until all subscribers have heard of it.
-    subscribers: Mutex<Vec<Subscriber>>,
-    contents: RwLock<Contents>,
-    progress: Mutex<Progress>,
+    subscribers: Mutex<Vec<SubscriberCallback>>,
+    contents: RwLock<CacheContents>,
+    progress: Mutex<SyncProgress>,
     advanced: Condvar,
     /// Why the last attempt to watch the store failed.
     failure: Mutex<String>,
-    waker: Waker,
+    waker: WatchWaker,
     thread: OnceLock<ThreadId>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Progress {
-    state: State,
+struct SyncProgress {
+    state: ConnectionState,
     /// Contents and subscribers have all changes up to this revision.
     revision: Revision,
     /// The revision of this process's last write, which reads must see.
@@ -77,35 +77,35 @@ struct Progress {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ConnectionState {
     Starting,
     Current,
     Lost,
 }
 
-struct Stop(Arc<Shared>);
+struct StopThreadOnDrop(Arc<CacheInner>);
 
-impl Drop for Stop {
+impl Drop for StopThreadOnDrop {
     fn drop(&mut self) {
-        locked(&self.0.progress).stopped = true;
+        lock_ignoring_poison(&self.0.progress).stopped = true;
         self.0.waker.wake();
     }
 }
 
-impl Cache {
+impl KvCache {
     /// Starts to follow these ranges, and returns at once, whether the store answers or not.
     pub fn start(
-        location: Location,
+        location: StoreLocation,
         ranges: impl IntoIterator<Item = KeyRange>,
-    ) -> Result<Self, Error> {
+    ) -> KvResult<Self, Error> {
         let cannot = || "cannot start the cache of the store".to_owned();
-        let shared = Arc::new(Shared {
-            store: Handle::new(location),
+        let shared = Arc::new(CacheInner {
+            store: LazyStoreHandle::new(location),
             ranges: ranges.into_iter().collect(),
             subscribers: Mutex::default(),
             contents: RwLock::default(),
-            progress: Mutex::new(Progress {
-                state: State::Starting,
+            progress: Mutex::new(SyncProgress {
+                state: ConnectionState::Starting,
                 revision: 0,
                 wanted: 0,
                 must_list: true,
@@ -113,7 +113,7 @@ impl Cache {
             }),
             advanced: Condvar::new(),
             failure: Mutex::default(),
-            waker: Waker::new().or_failed(cannot)?,
+            waker: WatchWaker::new().or_fail_with(cannot)?,
             thread: OnceLock::new(),
         });
         let cache = Arc::clone(&shared);
@@ -121,10 +121,10 @@ impl Cache {
             .name("kv-cache".into())
             .spawn(move || {
                 cache.thread.get_or_init(|| thread::current().id());
-                follow::run(&cache);
+                follow::watch_until_stopped(&cache);
             });
-        started.or_failed(cannot)?;
-        let _stop = Arc::new(Stop(Arc::clone(&shared)));
+        started.or_fail_with(cannot)?;
+        let _stop = Arc::new(StopThreadOnDrop(Arc::clone(&shared)));
         Ok(Self { shared, _stop })
     }
 
@@ -133,116 +133,120 @@ impl Cache {
     ///
     /// The contents that it gets have the change, and maybe some later ones that it is told next.
     /// It holds up the cache, so it must be quick, and must not call or own the cache.
-    pub fn subscribe(&self, mut subscriber: impl FnMut(Change<'_>, &Contents) + Send + 'static) {
-        let mut subscribers = locked(&self.shared.subscribers);
-        self.replay(&mut subscriber);
+    pub fn subscribe(
+        &self,
+        mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents) + Send + 'static,
+    ) {
+        let mut subscribers = lock_ignoring_poison(&self.shared.subscribers);
+        self.replay_state_to(&mut subscriber);
         subscribers.push(Box::new(subscriber));
     }
 
     /// For a subscriber that passes changes on to others: `add` gets a new one of these after it has been told what
     /// a late subscriber is told, and before the next change.
-    pub fn catch_up<S>(
+    pub fn add_late_subscriber<S>(
         &self,
         mut late: S,
-        tell: impl Fn(&mut S, Change<'_>, &Contents),
+        tell: impl Fn(&mut S, KvCacheEvent<'_>, &CacheContents),
         add: impl FnOnce(S),
     ) {
-        let _no_changes = locked(&self.shared.subscribers);
-        self.replay(|change, contents| tell(&mut late, change, contents));
+        let _no_changes = lock_ignoring_poison(&self.shared.subscribers);
+        self.replay_state_to(|change, contents| tell(&mut late, change, contents));
         add(late);
     }
 
-    fn replay(&self, mut subscriber: impl FnMut(Change<'_>, &Contents)) {
+    fn replay_state_to(&self, mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents)) {
         let contents = self.shared.contents();
         if contents.revision > 0 {
-            subscriber(Change::Listed, &contents);
+            subscriber(KvCacheEvent::Listed, &contents);
         }
-        if locked(&self.shared.progress).state == State::Lost {
-            subscriber(Change::Lost, &contents);
+        if lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Lost {
+            subscriber(KvCacheEvent::Lost, &contents);
         }
     }
 
     /// Whether contents and subscribers have had the first list.
-    pub fn is_listed(&self) -> bool {
-        locked(&self.shared.progress).revision > 0
+    pub fn has_initial_list(&self) -> bool {
+        lock_ignoring_poison(&self.shared.progress).revision > 0
     }
 
     /// Whether the keys were listed and the store has not been lost since.
     pub fn is_current(&self) -> bool {
-        locked(&self.shared.progress).state == State::Current
+        lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Current
     }
 
     /// Whether the store has stopped answering, or has not answered the first try.
-    pub fn is_lost(&self) -> bool {
-        locked(&self.shared.progress).state == State::Lost
+    pub fn is_disconnected(&self) -> bool {
+        lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Lost
     }
 
-    /// The reason, if the cache [is lost](Cache::is_lost).
-    pub fn failure(&self) -> Option<String> {
-        self.is_lost().then(|| locked(&self.shared.failure).clone())
+    /// The reason, if the cache [is lost](KvCache::is_disconnected).
+    pub fn disconnect_reason(&self) -> Option<String> {
+        self.is_disconnected()
+            .then(|| lock_ignoring_poison(&self.shared.failure).clone())
     }
 
     /// Returns when contents and subscribers have every change that the store had made before this
     /// call. It costs one short read, and a progress request if the cache is behind.
     ///
     /// # Errors
-    /// Those of a read, after as long a wait; [`Cache::is_lost`] does not wait.
-    pub fn sync(&self) -> Result<()> {
-        self.sync_with(&*self.shared.store.get()?)
+    /// Those of a read, after as long a wait; [`KvCache::is_disconnected`] does not wait.
+    pub fn wait_until_current(&self) -> KvResult<()> {
+        self.wait_until_current_with(&*self.shared.store.get_or_open()?)
     }
 
     /// The same for a caller that has opened the cache's store itself, with time limits of its own.
-    pub fn sync_with(&self, store: &dyn Kv) -> Result<()> {
-        self.shared.sync(store)
+    pub fn wait_until_current_with(&self, store: &dyn Kv) -> KvResult<()> {
+        self.shared.wait_until_current(store)
     }
 
     /// Reads the contents in place, without waiting; the cache stands still meanwhile.
-    pub fn read<T>(&self, read: impl FnOnce(&Contents) -> T) -> T {
+    pub fn with_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
         read(&self.shared.contents())
     }
 
     /// Whether a request is for current keys within one of the ranges, in their order.
-    pub fn covers(&self, request: &RangeRequest) -> bool {
+    pub fn covers_request(&self, request: &RangeRequest) -> bool {
         let mut ranges = self.shared.ranges.iter();
-        Contents::answers(request)
-            && ranges.any(|range| range.covers(&request.key, &request.range_end))
+        CacheContents::supports_request(request)
+            && ranges.any(|range| range.contains_range(&request.key, &request.range_end))
     }
 
     /// Answers a read from memory; `None` if only the store can.
-    pub fn cached(&self, request: &RangeRequest) -> Option<RangeResponse> {
-        let progress = *locked(&self.shared.progress);
-        if progress.revision == 0 || !self.covers(request) {
+    pub fn range_from_memory(&self, request: &RangeRequest) -> Option<RangeResponse> {
+        let progress = *lock_ignoring_poison(&self.shared.progress);
+        if progress.revision == 0 || !self.covers_request(request) {
             return None;
         }
-        if progress.wanted > progress.revision && progress.state != State::Lost {
-            self.shared.reach(progress.wanted).ok()?;
+        if progress.wanted > progress.revision && progress.state != ConnectionState::Lost {
+            self.shared.wait_for_revision(progress.wanted).ok()?;
         }
         Some(self.shared.contents().range(request))
     }
 
     /// Has later reads see this revision or a newer one, unless the store is lost.
-    fn expect(&self, revision: Revision) {
-        let mut progress = locked(&self.shared.progress);
+    fn raise_min_read_revision(&self, revision: Revision) {
+        let mut progress = lock_ignoring_poison(&self.shared.progress);
         progress.wanted = progress.wanted.max(revision);
     }
 }
 
-impl Shared {
-    fn contents(&self) -> RwLockReadGuard<'_, Contents> {
+impl CacheInner {
+    fn contents(&self) -> RwLockReadGuard<'_, CacheContents> {
         self.contents.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn contents_mut(&self) -> RwLockWriteGuard<'_, Contents> {
+    fn contents_mut(&self) -> RwLockWriteGuard<'_, CacheContents> {
         let contents = self.contents.write();
         contents.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn advance(&self, change: impl FnOnce(&mut Progress)) {
-        change(&mut locked(&self.progress));
+    fn update_progress(&self, change: impl FnOnce(&mut SyncProgress)) {
+        change(&mut lock_ignoring_poison(&self.progress));
         self.advanced.notify_all();
     }
 
-    fn notify(&self, subscribers: &mut [Subscriber], change: Change<'_>) {
+    fn notify_subscribers(&self, subscribers: &mut [SubscriberCallback], change: KvCacheEvent<'_>) {
         let contents = self.contents();
         for subscriber in subscribers {
             subscriber(change, &contents);
@@ -250,47 +254,50 @@ impl Shared {
     }
 }
 
-impl Kv for Cache {
-    fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        match self.cached(request) {
+impl Kv for KvCache {
+    fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
+        match self.range_from_memory(request) {
             Some(found) => Ok(found),
-            None => self.shared.store.get()?.range(request),
+            None => self.shared.store.get_or_open()?.range(request),
         }
     }
 
     // A transaction whose compares fail counts too: its caller reads again to see why.
-    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
-        let done = self.shared.store.for_writing()?.txn(txn);
-        done.inspect(|done| self.expect(done.revision))
+    fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        let done = self.shared.store.open_for_writing()?.txn(txn);
+        done.inspect(|done| self.raise_min_read_revision(done.revision))
     }
 
-    fn txn_later(&self, txn: &Txn) -> Result<TxnResponse> {
-        let done = self.shared.store.for_writing()?.txn_later(txn);
-        done.inspect(|done| self.expect(done.revision))
+    fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        let done = self.shared.store.open_for_writing()?.txn_unsynced(txn);
+        done.inspect(|done| self.raise_min_read_revision(done.revision))
     }
 
-    fn compact(&self, revision: Revision) -> Result<Revision> {
-        self.shared.store.for_writing()?.compact(revision)
+    fn compact(&self, revision: Revision) -> KvResult<Revision> {
+        self.shared.store.open_for_writing()?.compact(revision)
     }
 
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
-        self.shared.store.for_writing()?.lease_grant(ttl, id)
+    fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
+        self.shared.store.open_for_writing()?.lease_grant(ttl, id)
     }
 
-    fn lease_revoke(&self, id: LeaseId) -> Result<Revision> {
-        let done = self.shared.store.for_writing()?.lease_revoke(id);
-        done.inspect(|revision| self.expect(*revision))
+    fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
+        let done = self.shared.store.open_for_writing()?.lease_revoke(id);
+        done.inspect(|revision| self.raise_min_read_revision(*revision))
     }
 
-    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
-        self.shared.store.for_writing()?.lease_keepalive(id)
+    fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {
+        self.shared.store.open_for_writing()?.lease_keepalive(id)
     }
 
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
-        self.shared.store.get()?.lease_time_to_live(id, keys)
+    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
+        self.shared
+            .store
+            .get_or_open()?
+            .lease_time_to_live(id, keys)
     }
 
-    fn leases(&self) -> Result<Vec<LeaseId>> {
-        self.shared.store.get()?.leases()
+    fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
+        self.shared.store.get_or_open()?.list_leases()
     }
 }

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
 
 /// Shorter values gain less than a second allocation costs.
-const SHORTEST: usize = 128;
+const MIN_BYTES_TO_COMPRESS: usize = 128;
 
 #[derive(Debug)]
-pub(super) struct Packed {
+pub(super) struct CompressedValue {
     base: Arc<[u8]>,
     /// The value as an LZ4 block with `base` as the dictionary; empty if the value is `base`.
     difference: Box<[u8]>,
 }
 
-impl Packed {
+impl CompressedValue {
     /// Shares the base of `neighbour` if that halves the value; otherwise it is a base itself.
     pub(super) fn new(value: &[u8], neighbour: Option<&Self>) -> Self {
         let shared = neighbour
-            .filter(|_| value.len() >= SHORTEST)
+            .filter(|_| value.len() >= MIN_BYTES_TO_COMPRESS)
             .map(|other| Self {
                 base: Arc::clone(&other.base),
                 // A copy, because a shrunk vector leaves a gap in the heap.
@@ -33,7 +33,7 @@ impl Packed {
         })
     }
 
-    pub(super) fn get(&self) -> Cow<'_, [u8]> {
+    pub(super) fn decompress(&self) -> Cow<'_, [u8]> {
         if self.difference.is_empty() {
             return Cow::Borrowed(&self.base);
         }
@@ -45,7 +45,7 @@ impl Packed {
 
 #[cfg(test)]
 mod tests {
-    use super::Packed;
+    use super::CompressedValue;
 
     #[test]
     fn similar_values_take_little_room_and_all_read_back() {
@@ -56,13 +56,16 @@ mod tests {
         };
         // Also beyond the 64 KiB that LZ4 looks back.
         for len in [0, 3, 900, 100_000] {
-            let base = Packed::new(&noise(1, len), None);
+            let base = CompressedValue::new(&noise(1, len), None);
             let similar = [noise(1, len), b"more".to_vec()].concat();
             for value in [&similar, &noise(2, 900), &vec![0; 900], &Vec::new()] {
-                assert!(*Packed::new(value, Some(&base)).get() == **value, "{len}");
+                assert!(
+                    *CompressedValue::new(value, Some(&base)).decompress() == **value,
+                    "{len}"
+                );
             }
             if len == 900 {
-                let room = Packed::new(&similar, Some(&base)).difference.len();
+                let room = CompressedValue::new(&similar, Some(&base)).difference.len();
                 assert!((1..50).contains(&room), "{room}");
             }
         }

@@ -12,10 +12,10 @@ use super::{CompareOp, DeleteRequest, KeyValue, PutRequest, SortOrder, SortTarge
 
 /// How deep transactions may lie within each other. Each level takes one of the 128 operations
 /// that the whole may have, so etcd's own bound is not much higher.
-pub const MAX_DEPTH: usize = 64;
+pub const MAX_TXN_DEPTH: usize = 64;
 
 /// Conversions both ways between types whose fields have the same names.
-macro_rules! same_fields {
+macro_rules! impl_struct_conversions {
     ($($ours:ty, $theirs:ty { $($field:ident),* })*) => {$(
         impl From<$theirs> for $ours {
             fn from(from: $theirs) -> Self {
@@ -32,7 +32,7 @@ macro_rules! same_fields {
 }
 
 /// The same between enums without values.
-macro_rules! same_names {
+macro_rules! impl_enum_conversions {
     ($($ours:ident, $theirs:ty { $($name:ident),* })*) => {$(
         impl From<$theirs> for $ours {
             fn from(from: $theirs) -> Self {
@@ -49,20 +49,20 @@ macro_rules! same_names {
     )*};
 }
 
-same_fields! {
+impl_struct_conversions! {
     KeyValue, mvccpb::KeyValue { key, value, create_revision, mod_revision, version, lease }
     PutRequest, pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
     DeleteRequest, pb::DeleteRangeRequest { key, range_end, prev_kv }
 }
 
-same_names! {
+impl_enum_conversions! {
     SortOrder, pb::range_request::SortOrder { None, Ascend, Descend }
     SortTarget, pb::range_request::SortTarget { Key, Version, Create, Mod, Value }
     CompareOp, pb::compare::CompareResult { Equal, NotEqual, Less, Greater }
 }
 
 /// A header that says only at which revision the store is.
-pub fn header(revision: i64) -> pb::ResponseHeader {
+pub fn revision_to_header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader {
         revision,
         ..pb::ResponseHeader::default()
@@ -70,7 +70,7 @@ pub fn header(revision: i64) -> pb::ResponseHeader {
 }
 
 /// The revision in a header; 0 without one.
-pub fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
+pub fn header_to_revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
@@ -83,7 +83,7 @@ mod tests {
         Txn, TxnResponse,
     };
 
-    fn range() -> RangeRequest {
+    fn sample_range_request() -> RangeRequest {
         RangeRequest {
             key: b"a".to_vec(),
             range_end: b"b".to_vec(),
@@ -101,7 +101,7 @@ mod tests {
         }
     }
 
-    fn txn() -> Txn {
+    fn sample_txn() -> Txn {
         let put = PutRequest {
             key: b"a".to_vec(),
             value: b"v".to_vec(),
@@ -130,17 +130,23 @@ mod tests {
             CompareOp::Equal,
         ];
         let compares = ops.into_iter().zip(targets);
-        Txn::when(compares.map(|(op, target)| Compare::new("k", op, target).over("z")))
+        Txn::when(compares.map(|(op, target)| Compare::new("k", op, target).with_range_end("z")))
             .then([Op::Put(put), Op::DeleteRange(delete)])
-            .otherwise([Op::Range(range()), Op::Txn(Txn::all([Op::get("x")]))])
+            .otherwise([
+                Op::Range(sample_range_request()),
+                Op::Txn(Txn::unconditional([Op::get("x")])),
+            ])
     }
 
     #[test]
     fn requests_come_back_as_they_were() {
-        let sent = pb::RangeRequest::from(range());
-        assert_eq!(RangeRequest::try_from(sent).unwrap(), range());
-        let sent = pb::TxnRequest::from(txn());
-        assert_eq!(Txn::try_from(sent).unwrap(), txn());
+        let sent = pb::RangeRequest::from(sample_range_request());
+        assert_eq!(
+            RangeRequest::try_from(sent).unwrap(),
+            sample_range_request()
+        );
+        let sent = pb::TxnRequest::from(sample_txn());
+        assert_eq!(Txn::try_from(sent).unwrap(), sample_txn());
     }
 
     #[test]
@@ -184,7 +190,7 @@ mod tests {
     fn what_has_no_meaning_is_refused() {
         let odd = pb::RangeRequest {
             sort_order: 9,
-            ..pb::RangeRequest::from(range())
+            ..pb::RangeRequest::from(sample_range_request())
         };
         let refused = RangeRequest::try_from(odd).unwrap_err();
         assert!(matches!(refused, KvError::InvalidSortOption));
@@ -194,8 +200,8 @@ mod tests {
         };
         let refused = Txn::try_from(empty).unwrap_err();
         assert!(matches!(refused, KvError::KeyNotFound));
-        let nest = |inner: Txn| Txn::all([Op::Txn(inner)]);
-        let deep = (0..=super::MAX_DEPTH).fold(Txn::default(), |inner, _| nest(inner));
+        let nest = |inner: Txn| Txn::unconditional([Op::Txn(inner)]);
+        let deep = (0..=super::MAX_TXN_DEPTH).fold(Txn::default(), |inner, _| nest(inner));
         let refused = Txn::try_from(pb::TxnRequest::from(deep)).unwrap_err();
         assert!(matches!(refused, KvError::TooManyOps));
     }

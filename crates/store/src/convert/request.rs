@@ -4,7 +4,7 @@ use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 use pb::range_request as range;
 use pb::request_op::Request;
 
-use super::{MAX_DEPTH, pb};
+use super::{MAX_TXN_DEPTH, pb};
 use crate::{Compare, CompareTarget, KvError, Op, RangeRequest, Txn};
 
 impl TryFrom<pb::RangeRequest> for RangeRequest {
@@ -106,14 +106,16 @@ impl TryFrom<pb::TxnRequest> for Txn {
     type Error = KvError;
 
     fn try_from(from: pb::TxnRequest) -> Result<Self, KvError> {
-        txn(from, MAX_DEPTH)
+        txn_from_proto(from, MAX_TXN_DEPTH)
     }
 }
 
-fn txn(from: pb::TxnRequest, depth: usize) -> Result<Txn, KvError> {
+fn txn_from_proto(from: pb::TxnRequest, depth: usize) -> Result<Txn, KvError> {
     let depth = depth.checked_sub(1).ok_or(KvError::TooManyOps)?;
     let ops = |list: Vec<pb::RequestOp>| -> Result<Vec<Op>, KvError> {
-        list.into_iter().map(|one| op(one, depth)).collect()
+        list.into_iter()
+            .map(|one| op_from_proto(one, depth))
+            .collect()
     };
     let compares = from.compare.into_iter().map(Compare::try_from);
     Ok(Txn {
@@ -123,13 +125,13 @@ fn txn(from: pb::TxnRequest, depth: usize) -> Result<Txn, KvError> {
     })
 }
 
-fn op(from: pb::RequestOp, depth: usize) -> Result<Op, KvError> {
+fn op_from_proto(from: pb::RequestOp, depth: usize) -> Result<Op, KvError> {
     // etcd refuses an operation that is none with this text (`checkRequestOp`).
     Ok(match from.request.ok_or(KvError::KeyNotFound)? {
         Request::RequestRange(range) => Op::Range(range.try_into()?),
         Request::RequestPut(put) => Op::Put(put.into()),
         Request::RequestDeleteRange(delete) => Op::DeleteRange(delete.into()),
-        Request::RequestTxn(nested) => Op::Txn(txn(nested, depth)?),
+        Request::RequestTxn(nested) => Op::Txn(txn_from_proto(nested, depth)?),
     })
 }
 

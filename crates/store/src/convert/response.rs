@@ -2,7 +2,7 @@
 
 use pb::response_op::Response;
 
-use super::{header, pb, revision};
+use super::{header_to_revision, pb, revision_to_header};
 use crate::{
     DeleteResponse, KvError, LeaseGrant, LeaseTtl, OpResponse, PutResponse, RangeResponse,
     TxnResponse,
@@ -10,12 +10,12 @@ use crate::{
 
 /// Conversions both ways between answers with the same fields, but for the header; those in
 /// brackets are lists whose items are converted.
-macro_rules! answers {
+macro_rules! impl_response_conversions {
     ($($ours:ty, $theirs:ty { $($field:ident),* } [$($list:ident)?])*) => {$(
         impl From<$theirs> for $ours {
             fn from(from: $theirs) -> Self {
                 Self {
-                    revision: revision(from.header.as_ref()),
+                    revision: header_to_revision(from.header.as_ref()),
                     $($list: from.$list.into_iter().map(Into::into).collect(),)?
                     $($field: from.$field),*
                 }
@@ -25,7 +25,7 @@ macro_rules! answers {
         impl From<$ours> for $theirs {
             fn from(from: $ours) -> Self {
                 Self {
-                    header: Some(header(from.revision)),
+                    header: Some(revision_to_header(from.revision)),
                     $($list: from.$list.into_iter().map(Into::into).collect(),)?
                     $($field: from.$field),*
                 }
@@ -34,7 +34,7 @@ macro_rules! answers {
     )*};
 }
 
-answers! {
+impl_response_conversions! {
     RangeResponse, pb::RangeResponse { more, count } [kvs]
     DeleteResponse, pb::DeleteRangeResponse { deleted } [prev_kvs]
     LeaseTtl, pb::LeaseTimeToLiveResponse { id, ttl, granted_ttl, keys } []
@@ -43,7 +43,7 @@ answers! {
 impl From<pb::PutResponse> for PutResponse {
     fn from(from: pb::PutResponse) -> Self {
         Self {
-            revision: revision(from.header.as_ref()),
+            revision: header_to_revision(from.header.as_ref()),
             prev_kv: from.prev_kv.map(Into::into),
         }
     }
@@ -52,7 +52,7 @@ impl From<pb::PutResponse> for PutResponse {
 impl From<PutResponse> for pb::PutResponse {
     fn from(from: PutResponse) -> Self {
         Self {
-            header: Some(header(from.revision)),
+            header: Some(revision_to_header(from.revision)),
             prev_kv: from.prev_kv.map(Into::into),
         }
     }
@@ -65,7 +65,7 @@ impl TryFrom<pb::TxnResponse> for TxnResponse {
     fn try_from(from: pb::TxnResponse) -> Result<Self, KvError> {
         let responses = from.responses.into_iter().map(TryInto::try_into);
         Ok(Self {
-            revision: revision(from.header.as_ref()),
+            revision: header_to_revision(from.header.as_ref()),
             succeeded: from.succeeded,
             responses: responses.collect::<Result<_, _>>()?,
         })
@@ -84,7 +84,9 @@ impl TryFrom<pb::ResponseOp> for OpResponse {
             Some(Response::ResponseTxn(nested)) => Self::Txn(nested.try_into()?),
             None => {
                 let empty = "the store's answer lacks a response";
-                return Err(KvError::storage(netpipe_base::Error::failed(empty)));
+                return Err(KvError::from_storage_error(netpipe_base::Error::failed(
+                    empty,
+                )));
             }
         })
     }
@@ -93,7 +95,7 @@ impl TryFrom<pb::ResponseOp> for OpResponse {
 impl From<TxnResponse> for pb::TxnResponse {
     fn from(from: TxnResponse) -> Self {
         Self {
-            header: Some(header(from.revision)),
+            header: Some(revision_to_header(from.revision)),
             succeeded: from.succeeded,
             responses: from.responses.into_iter().map(Into::into).collect(),
         }
@@ -119,7 +121,7 @@ impl From<pb::LeaseGrantResponse> for LeaseGrant {
         Self {
             id: from.id,
             ttl: from.ttl,
-            revision: revision(from.header.as_ref()),
+            revision: header_to_revision(from.header.as_ref()),
         }
     }
 }
@@ -127,7 +129,7 @@ impl From<pb::LeaseGrantResponse> for LeaseGrant {
 impl From<LeaseGrant> for pb::LeaseGrantResponse {
     fn from(from: LeaseGrant) -> Self {
         Self {
-            header: Some(header(from.revision)),
+            header: Some(revision_to_header(from.revision)),
             id: from.id,
             ttl: from.ttl,
             error: String::new(),

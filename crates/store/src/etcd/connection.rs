@@ -8,9 +8,9 @@ use tonic::codegen::http::HeaderValue;
 use tonic::{Code, Response, Status};
 
 use super::fault;
-use super::transport::Transport;
+use super::transport::FailoverTransport;
 use crate::LeaseId;
-use crate::access::User;
+use crate::access::UserCredentials;
 use crate::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use netpipe_base::{Error, Result};
 use pb::auth_client::AuthClient;
@@ -24,17 +24,17 @@ use v3lockpb::lock_client::LockClient;
 
 /// The longest answer that is taken, in bytes. etcd bounds requests, but not answers; this is
 /// more than the largest database that it suggests could fill with one range of interest.
-const LONGEST_ANSWER: usize = 512 << 20;
+const MAX_RESPONSE_BYTES: usize = 512 << 20;
 
 /// How many changes of users and roles in a row may overtake a call.
-const OVERTAKEN: u32 = 64;
+const MAX_STALE_AUTH_RETRIES: u32 = 64;
 
 /// The pause before a question is repeated that no member answered.
-const PAUSE: Duration = Duration::from_millis(50);
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The requests of a call that go on after the first one, as long as the sender is there: a proxy of
 /// etcd's takes their end for that of the answers. If they never ended, the call would not either.
-pub fn open_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
+pub fn new_request_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
     let (sender, requests) = mpsc::channel(4);
     // There is room for it.
     let _ = sender.try_send(first);
@@ -43,28 +43,28 @@ pub fn open_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
 
 /// A connection to whichever member of the store answers; clones share it.
 ///
-/// Each call has the deadline of [`Access`](super::Access), but for those that go on. A call that
+/// Each call has the deadline of [`KvClientConfig`](super::KvClientConfig), but for those that go on. A call that
 /// fails for the member's sake fails; the next one goes to the next member.
 #[derive(Clone)]
-pub struct Connection {
-    transport: Transport,
-    user: Option<User>,
+pub struct EtcdConnection {
+    transport: FailoverTransport,
+    user: Option<UserCredentials>,
 }
 
-macro_rules! services {
+macro_rules! grpc_client_getters {
     ($($name:ident: $client:ident),* $(,)?) => {$(
-        pub fn $name(&self) -> $client<Transport> {
-            $client::new(self.transport.clone()).max_decoding_message_size(LONGEST_ANSWER)
+        pub fn $name(&self) -> $client<FailoverTransport> {
+            $client::new(self.transport.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
         }
     )*};
 }
 
-impl Connection {
-    pub(super) fn new(transport: Transport, user: Option<User>) -> Self {
+impl EtcdConnection {
+    pub(super) fn new(transport: FailoverTransport, user: Option<UserCredentials>) -> Self {
         Self { transport, user }
     }
 
-    services! {
+    grpc_client_getters! {
         kv: KvClient,
         watch: WatchClient,
         lease: LeaseClient,
@@ -75,7 +75,7 @@ impl Connection {
         election: ElectionClient,
     }
 
-    pub fn transport(&self) -> &Transport {
+    pub fn transport(&self) -> &FailoverTransport {
         &self.transport
     }
 
@@ -88,12 +88,12 @@ impl Connection {
             name: user.name.clone(),
             password: user.password.clone(),
         };
-        let mut tries = self.transport.members();
+        let mut tries = self.transport.member_count();
         let answer = loop {
             let answer = self.auth().authenticate(request.clone()).await;
             tries -= 1;
             match answer {
-                Err(status) if tries > 0 && fault::is_of_member(&status) => {}
+                Err(status) if tries > 0 && fault::is_member_unavailable(&status) => {}
                 answer => break answer,
             }
         };
@@ -104,19 +104,19 @@ impl Connection {
                 self.transport.set_token(Some(token));
                 Ok(())
             }
-            Err(status) if fault::has_no_auth(&status) => {
+            Err(status) if fault::is_auth_disabled(&status) => {
                 self.transport.set_token(None);
                 Ok(())
             }
-            Err(status) => Err(fault::error(&self.transport, &status)
-                .while_doing(&format!("cannot log in to the store as `{}`", user.name))),
+            Err(status) => Err(fault::status_to_error(&self.transport, &status)
+                .with_prefix(&format!("cannot log in to the store as `{}`", user.name))),
         }
     }
 
     /// Gets a new token if that is what a call failed for; whether it did. Nothing was done by
     /// such a call, so it can be repeated.
-    pub async fn renew(&self, status: &Status) -> Result<bool> {
-        let wanted = self.user.is_some() && fault::wants_token(status);
+    pub async fn renew_token_if_rejected(&self, status: &Status) -> Result<bool> {
+        let wanted = self.user.is_some() && fault::needs_new_token(status);
         if wanted {
             self.authenticate().await?;
         }
@@ -125,19 +125,19 @@ impl Connection {
 
     /// Renews a lease once, if the member answers within that time; a TTL of 0 says that there is
     /// none.
-    pub async fn keep_alive(
+    pub async fn renew_lease(
         &self,
         id: LeaseId,
         within: Duration,
     ) -> std::result::Result<Response<pb::LeaseKeepAliveResponse>, Status> {
         let exchange = async {
-            let (_open, requests) = open_stream(pb::LeaseKeepAliveRequest { id });
+            let (_open, requests) = new_request_stream(pb::LeaseKeepAliveRequest { id });
             let mut answers = self.lease().lease_keep_alive(requests).await?.into_inner();
             let answer = answers.message().await?;
             answer.ok_or_else(|| Status::unavailable("the server ended the stream"))
         };
         let Ok(answer) = tokio::time::timeout(within, exchange).await else {
-            self.transport.leave_member().await;
+            self.transport.switch_to_next_member().await;
             let text = format!("no answer within {within:?}");
             return Err(Status::deadline_exceeded(text));
         };
@@ -145,42 +145,44 @@ impl Connection {
     }
 
     /// Waits until a member answers a question for which it needs a majority; a refusal is an answer.
-    pub(super) async fn await_answer(&self) {
+    pub(super) async fn wait_for_quorum(&self) {
         let question = pb::RangeRequest {
             key: vec![0],
             ..pb::RangeRequest::default()
         };
         loop {
-            let answer = self.call(|to| {
+            let answer = self.call_with_reauth(|to| {
                 let question = question.clone();
                 async move { to.kv().range(question).await }
             });
             match answer.await {
-                Err(status) if fault::is_of_member(&status) => tokio::time::sleep(PAUSE).await,
+                Err(status) if fault::is_member_unavailable(&status) => {
+                    tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
+                }
                 _ => return,
             }
         }
     }
 
     /// Makes a call, and once more if the token had to be renewed.
-    pub async fn call<T, F, R>(&self, call: F) -> std::result::Result<T, Status>
+    pub async fn call_with_reauth<T, F, R>(&self, call: F) -> std::result::Result<T, Status>
     where
         F: Fn(Self) -> R,
         R: Future<Output = std::result::Result<T, Status>>,
     {
-        let mut tries = 0..OVERTAKEN;
+        let mut tries = 0..MAX_STALE_AUTH_RETRIES;
         let status = loop {
             match call(self.clone()).await {
                 // A certificate's user has no token to renew, and is looked up anew for each call.
                 Err(status)
                     if self.user.is_none()
-                        && fault::is_overtaken(&status)
+                        && fault::is_old_auth_revision(&status)
                         && tries.next().is_some() => {}
                 Err(status) => break status,
                 done => return done,
             }
         };
-        match self.renew(&status).await {
+        match self.renew_token_if_rejected(&status).await {
             Ok(true) => call(self.clone()).await,
             Ok(false) => Err(status),
             Err(error) => Err(Status::new(Code::Unauthenticated, error.to_string())),

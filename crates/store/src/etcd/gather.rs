@@ -11,25 +11,25 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tonic::transport::server::Connected;
 
 /// The most bytes that wait for others.
-const MOST: usize = 4096;
+const WRITE_BUFFER_BYTES: usize = 4096;
 
 /// A stream whose flush first lets the other tasks run that are ready, which may have more to write.
 #[derive(Debug)]
-pub struct Gathered<S: AsyncWrite + Unpin> {
+pub struct CoalescingStream<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
     has_grown: bool,
 }
 
-impl<S: AsyncWrite + Unpin> Gathered<S> {
+impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
     pub fn new(stream: S) -> Self {
         Self {
-            stream: BufWriter::with_capacity(MOST, stream),
+            stream: BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream),
             has_grown: false,
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> Drop for Gathered<S> {
+impl<S: AsyncWrite + Unpin> Drop for CoalescingStream<S> {
     /// TLS writes the alert that says why it ends a connection, and does not flush it.
     fn drop(&mut self) {
         let mut cx = Context::from_waker(Waker::noop());
@@ -37,7 +37,7 @@ impl<S: AsyncWrite + Unpin> Drop for Gathered<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -47,7 +47,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Gathered<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -82,7 +82,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     }
 }
 
-impl<S: AsyncWrite + Connected + Unpin> Connected for Gathered<S> {
+impl<S: AsyncWrite + Connected + Unpin> Connected for CoalescingStream<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {
@@ -97,12 +97,12 @@ mod tests {
 
     use tokio::io::AsyncWrite as _;
 
-    use super::Gathered;
+    use super::CoalescingStream;
 
     #[test]
     fn bytes_leave_once_nobody_adds_any() {
         let mut cx = Context::from_waker(Waker::noop());
-        let mut stream = Gathered::new(Vec::new());
+        let mut stream = CoalescingStream::new(Vec::new());
         for frame in ["head", "message"] {
             let written = Pin::new(&mut stream).poll_write(&mut cx, frame.as_bytes());
             assert!(written.is_ready());
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn last_words_leave_without_a_flush() {
         let (mut cx, mut sent) = (Context::from_waker(Waker::noop()), Vec::new());
-        let mut stream = Gathered::new(&mut sent);
+        let mut stream = CoalescingStream::new(&mut sent);
         assert!(
             Pin::new(&mut stream)
                 .poll_write(&mut cx, b"alert")

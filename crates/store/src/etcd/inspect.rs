@@ -13,24 +13,24 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, Stream};
 
-use super::dial::read;
-use crate::access::{Access, MemberInspection, QuotaUsage};
+use super::dial::read_pem_file;
+use crate::access::{KvClientConfig, MemberInspection, QuotaUsage};
 use crate::certificate::CertificateSummary;
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+const METRICS_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// etcd's metrics take about 200 kB.
-const MAX_RESPONSE: u64 = 4 << 20;
+const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 
-impl Access {
+impl KvClientConfig {
     /// Asks all members at once, and leaves out those that do not answer in time.
     pub fn inspect_members(&self) -> Vec<MemberInspection> {
-        let Ok(access) = self.found() else {
+        let Ok(access) = self.resolve_srv_endpoints() else {
             return Vec::new();
         };
         let (sender, answers) = mpsc::channel();
         for endpoint in &access.endpoints {
-            let url = endpoint.url(access.tls.is_given());
+            let url = endpoint.format_url(access.tls.is_configured());
             let access = access.clone();
             let sender = sender.clone();
             let _ =
@@ -38,7 +38,7 @@ impl Access {
         }
         drop(sender);
 
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + METRICS_FETCH_TIMEOUT;
         let receive = || {
             answers
                 .recv_timeout(deadline.saturating_duration_since(Instant::now()))
@@ -54,13 +54,14 @@ impl Access {
         let usage = match url.split_once("://")? {
             ("unix", path) => {
                 let socket = UnixStream::connect(path).ok()?;
-                socket.set_read_timeout(Some(TIMEOUT)).ok()?;
-                fetch_usage(socket, "localhost")
+                socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
+                fetch_quota_usage(socket, "localhost")
             }
-            ("http", address) => fetch_usage(connect_tcp(address)?, address),
+            ("http", address) => fetch_quota_usage(connect_tcp(address)?, address),
             (_, address) => {
-                let mut tls = self.prepare_tls(address)?;
-                let usage = fetch_usage(Stream::new(&mut tls, &mut connect_tcp(address)?), address);
+                let mut tls = self.build_tls_client(address)?;
+                let usage =
+                    fetch_quota_usage(Stream::new(&mut tls, &mut connect_tcp(address)?), address);
                 let presented = tls.peer_certificates().unwrap_or_default();
                 chain.extend(
                     presented
@@ -73,7 +74,7 @@ impl Access {
         Some(MemberInspection { url, chain, usage })
     }
 
-    fn prepare_tls(&self, address: &str) -> Option<ClientConnection> {
+    fn build_tls_client(&self, address: &str) -> Option<ClientConnection> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .ok()?
@@ -81,9 +82,9 @@ impl Access {
             .with_custom_certificate_verifier(self.load_verifier().ok()?);
         let config = match self.tls.cert.as_ref().zip(self.tls.key.as_ref()) {
             Some((certificate, key)) => {
-                let pem = read(certificate).ok()?;
+                let pem = read_pem_file(certificate).ok()?;
                 let chain = CertificateDer::pem_slice_iter(&pem).map_while(Result::ok);
-                let key = PrivateKeyDer::from_pem_slice(&read(key).ok()?).ok()?;
+                let key = PrivateKeyDer::from_pem_slice(&read_pem_file(key).ok()?).ok()?;
                 builder.with_client_auth_cert(chain.collect(), key).ok()?
             }
             None => builder.with_no_client_auth(),
@@ -97,24 +98,25 @@ impl Access {
 
 fn connect_tcp(address: &str) -> Option<TcpStream> {
     let mut addresses = address.to_socket_addrs().ok()?;
-    let socket = addresses.find_map(|it| TcpStream::connect_timeout(&it, TIMEOUT / 2).ok())?;
-    socket.set_read_timeout(Some(TIMEOUT)).ok()?;
+    let socket =
+        addresses.find_map(|it| TcpStream::connect_timeout(&it, METRICS_FETCH_TIMEOUT / 2).ok())?;
+    socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
     socket.set_nodelay(true).ok()?;
     Some(socket)
 }
 
-fn fetch_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaUsage> {
+fn fetch_quota_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaUsage> {
     // With HTTP/1.0, the response has no chunks.
     let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
 
     // A server may close the connection without TLS's notice, so an error does not void the complete lines.
     let mut response = Vec::new();
-    let _ = stream.take(MAX_RESPONSE).read_to_end(&mut response);
-    parse_usage(&String::from_utf8_lossy(&response))
+    let _ = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
+    parse_quota_usage(&String::from_utf8_lossy(&response))
 }
 
-fn parse_usage(metrics: &str) -> Option<QuotaUsage> {
+fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
     let read_gauge = |name: &str| {
         let (_, rest) = metrics.split_once(&format!("\n{name} "))?;
         rest.split_once('\n')?.0.parse::<f64>().ok()
@@ -129,13 +131,14 @@ fn parse_usage(metrics: &str) -> Option<QuotaUsage> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_usage;
+    use super::parse_quota_usage;
 
     #[test]
     fn only_a_complete_and_positive_quota_counts() {
         let parse = |quota| {
             let used = "\netcd_mvcc_db_total_size_in_bytes 16384";
-            let usage = parse_usage(&format!("{used}\netcd_server_quota_backend_bytes {quota}"));
+            let usage =
+                parse_quota_usage(&format!("{used}\netcd_server_quota_backend_bytes {quota}"));
             usage.map(|it| (it.used, it.quota))
         };
         assert_eq!(parse("2.147483648e+09\n"), Some((16384.0, 2_147_483_648.0)));

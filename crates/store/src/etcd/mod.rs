@@ -1,6 +1,6 @@
 //! The store as a cluster: any that speaks etcd's v3 API.
 //!
-//! [`Access`] says where it is and who asks; a [`Connection`] has its services, and [`EtcdKv`] is
+//! [`KvClientConfig`] says where it is and who asks; a [`EtcdConnection`] has its services, and [`EtcdKv`] is
 //! the store that the rest of netpipe works with.
 
 mod calls;
@@ -17,12 +17,12 @@ mod transport;
 mod trust;
 mod watch;
 
-pub use crate::access::{Access, Tls, User};
-pub use connection::{Connection, open_stream};
-pub use fault::{error, is_about_token, is_of_member, was_not_done};
-pub use gather::Gathered;
-pub use namespace::Namespace;
+pub use crate::access::{ClientTlsFiles, KvClientConfig, UserCredentials};
+pub use connection::{EtcdConnection, new_request_stream};
+pub use fault::{is_member_unavailable, is_token_error, status_to_error, was_not_executed};
+pub use gather::CoalescingStream;
+pub use namespace::KeyNamespace;
 pub use store::EtcdKv;
-pub use transport::{Transport, find_tls_hint, is_endless, was_not_sent};
-pub use trust::Trust;
-pub use watch::with_leader;
+pub use transport::{FailoverTransport, find_tls_hint, is_long_running_method, was_not_sent};
+pub use trust::SelfSignedAwareVerifier;
+pub use watch::request_requiring_leader;

@@ -2,22 +2,22 @@
 //! `client/v3/namespace`).
 
 use crate::{
-    DeleteResponse, KeyValue, KvError, LeaseTtl, Op, OpResponse, PutResponse, RangeRequest,
-    RangeResponse, Result, Txn, TxnResponse, prefix_end,
+    DeleteResponse, KeyValue, KvError, KvResult, LeaseTtl, Op, OpResponse, PutResponse,
+    RangeRequest, RangeResponse, Txn, TxnResponse, prefix_range_end,
 };
 
 /// The prefix of all keys; an empty one stands for the whole store.
 #[derive(Debug, Clone, Default)]
-pub struct Namespace(Vec<u8>);
+pub struct KeyNamespace(Vec<u8>);
 
-impl Namespace {
+impl KeyNamespace {
     pub fn new(prefix: Vec<u8>) -> Self {
         Self(prefix)
     }
 
     /// A key and the end of its range, as they are in the store. An empty key is refused here:
     /// behind a prefix, the store would take it.
-    pub fn enter(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) -> Result<()> {
+    pub fn add_prefix_to_range(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) -> KvResult<()> {
         if key.is_empty() {
             return Err(KvError::EmptyKey);
         }
@@ -25,7 +25,7 @@ impl Namespace {
             return Ok(());
         }
         if end.as_slice() == b"\0" {
-            *end = prefix_end(&self.0);
+            *end = prefix_range_end(&self.0);
         } else if !end.is_empty() {
             end.splice(..0, self.0.iter().copied());
         }
@@ -37,62 +37,80 @@ impl Namespace {
         &self.0
     }
 
-    pub fn key(&self, key: &[u8]) -> Vec<u8> {
+    pub fn prefixed_key(&self, key: &[u8]) -> Vec<u8> {
         [&self.0, key].concat()
     }
 
-    pub(super) fn range(&self, mut request: RangeRequest) -> Result<RangeRequest> {
-        self.enter(&mut request.key, &mut request.range_end)?;
+    pub(super) fn add_prefix_to_request(
+        &self,
+        mut request: RangeRequest,
+    ) -> KvResult<RangeRequest> {
+        self.add_prefix_to_range(&mut request.key, &mut request.range_end)?;
         Ok(request)
     }
 
-    pub(super) fn txn(&self, mut txn: Txn) -> Result<Txn> {
+    pub(super) fn add_prefix_to_txn(&self, mut txn: Txn) -> KvResult<Txn> {
         for compare in &mut txn.compares {
-            self.enter(&mut compare.key, &mut compare.range_end)?;
+            self.add_prefix_to_range(&mut compare.key, &mut compare.range_end)?;
         }
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             match op {
-                Op::Put(put) => self.enter(&mut put.key, &mut Vec::new())?,
-                Op::DeleteRange(delete) => self.enter(&mut delete.key, &mut delete.range_end)?,
-                Op::Range(range) => self.enter(&mut range.key, &mut range.range_end)?,
-                Op::Txn(nested) => *nested = self.txn(std::mem::take(nested))?,
+                Op::Put(put) => self.add_prefix_to_range(&mut put.key, &mut Vec::new())?,
+                Op::DeleteRange(delete) => {
+                    self.add_prefix_to_range(&mut delete.key, &mut delete.range_end)?;
+                }
+                Op::Range(range) => {
+                    self.add_prefix_to_range(&mut range.key, &mut range.range_end)?;
+                }
+                Op::Txn(nested) => *nested = self.add_prefix_to_txn(std::mem::take(nested))?,
             }
         }
         Ok(txn)
     }
 
-    pub(super) fn leave(&self, pair: &mut KeyValue) {
+    pub(super) fn strip_key_prefix(&self, pair: &mut KeyValue) {
         if pair.key.starts_with(&self.0) {
             pair.key.drain(..self.0.len());
         }
     }
 
-    pub(super) fn ranged(&self, mut response: RangeResponse) -> RangeResponse {
-        response.kvs.iter_mut().for_each(|pair| self.leave(pair));
+    pub(super) fn unprefix_range_response(&self, mut response: RangeResponse) -> RangeResponse {
+        response
+            .kvs
+            .iter_mut()
+            .for_each(|pair| self.strip_key_prefix(pair));
         response
     }
 
-    pub(super) fn txned(&self, mut response: TxnResponse) -> TxnResponse {
+    pub(super) fn unprefix_txn_response(&self, mut response: TxnResponse) -> TxnResponse {
         if self.0.is_empty() {
             return response;
         }
         for one in &mut response.responses {
             match one {
                 OpResponse::Put(PutResponse { prev_kv, .. }) => {
-                    prev_kv.iter_mut().for_each(|pair| self.leave(pair));
+                    prev_kv
+                        .iter_mut()
+                        .for_each(|pair| self.strip_key_prefix(pair));
                 }
                 OpResponse::Delete(DeleteResponse { prev_kvs, .. }) => {
-                    prev_kvs.iter_mut().for_each(|pair| self.leave(pair));
+                    prev_kvs
+                        .iter_mut()
+                        .for_each(|pair| self.strip_key_prefix(pair));
                 }
-                OpResponse::Range(range) => *range = self.ranged(std::mem::take(range)),
-                OpResponse::Txn(nested) => *nested = self.txned(std::mem::take(nested)),
+                OpResponse::Range(range) => {
+                    *range = self.unprefix_range_response(std::mem::take(range));
+                }
+                OpResponse::Txn(nested) => {
+                    *nested = self.unprefix_txn_response(std::mem::take(nested));
+                }
             }
         }
         response
     }
 
     /// The keys of a lease, those of the namespace alone.
-    pub(super) fn leased(&self, mut lease: LeaseTtl) -> LeaseTtl {
+    pub(super) fn unprefix_lease_keys(&self, mut lease: LeaseTtl) -> LeaseTtl {
         lease.keys.retain(|key| key.starts_with(&self.0));
         for key in &mut lease.keys {
             key.drain(..self.0.len());
@@ -103,11 +121,13 @@ impl Namespace {
 
 #[cfg(test)]
 mod tests {
-    use super::Namespace;
+    use super::KeyNamespace;
     use crate::{Compare, KvError, Op, RangeRequest, Txn};
 
-    fn ranged(prefix: &[u8], request: RangeRequest) -> (Vec<u8>, Vec<u8>) {
-        let request = Namespace::new(prefix.to_vec()).range(request).unwrap();
+    fn prefixed_range(prefix: &[u8], request: RangeRequest) -> (Vec<u8>, Vec<u8>) {
+        let request = KeyNamespace::new(prefix.to_vec())
+            .add_prefix_to_request(request)
+            .unwrap();
         (request.key, request.range_end)
     }
 
@@ -115,24 +135,42 @@ mod tests {
     fn ranges_stay_within_the_prefix() {
         let both = |key: &[u8], end: &[u8]| (key.to_vec(), end.to_vec());
         for (prefix, request, want) in [
-            (&b"p/"[..], RangeRequest::key("a"), both(b"p/a", b"")),
-            (b"p/", RangeRequest::range("a", "c"), both(b"p/a", b"p/c")),
-            (b"p/", RangeRequest::range("a", "\0"), both(b"p/a", b"p0")),
-            (b"p/", RangeRequest::prefix(""), both(b"p/\0", b"p0")),
-            (b"\xff", RangeRequest::prefix(""), both(b"\xff\0", b"\0")),
-            (b"", RangeRequest::range("a", "\0"), both(b"a", b"\0")),
+            (&b"p/"[..], RangeRequest::for_key("a"), both(b"p/a", b"")),
+            (
+                b"p/",
+                RangeRequest::for_range("a", "c"),
+                both(b"p/a", b"p/c"),
+            ),
+            (
+                b"p/",
+                RangeRequest::for_range("a", "\0"),
+                both(b"p/a", b"p0"),
+            ),
+            (b"p/", RangeRequest::for_prefix(""), both(b"p/\0", b"p0")),
+            (
+                b"\xff",
+                RangeRequest::for_prefix(""),
+                both(b"\xff\0", b"\0"),
+            ),
+            (b"", RangeRequest::for_range("a", "\0"), both(b"a", b"\0")),
         ] {
-            assert_eq!(ranged(prefix, request), want);
+            assert_eq!(prefixed_range(prefix, request), want);
         }
     }
 
     #[test]
     fn empty_keys_do_not_become_the_prefix() {
-        let namespace = Namespace::new(b"p/".to_vec());
-        let empty = |result: crate::Result<Txn>| matches!(result, Err(KvError::EmptyKey));
-        assert!(empty(namespace.txn(Txn::when([Compare::missing("")]))));
-        assert!(empty(namespace.txn(Txn::all([Op::put("", "v")]))));
-        let nested = Op::Txn(Txn::all([Op::delete("")]));
-        assert!(empty(namespace.txn(Txn::when([]).otherwise([nested]))));
+        let namespace = KeyNamespace::new(b"p/".to_vec());
+        let empty = |result: crate::KvResult<Txn>| matches!(result, Err(KvError::EmptyKey));
+        assert!(empty(
+            namespace.add_prefix_to_txn(Txn::when([Compare::key_missing("")]))
+        ));
+        assert!(empty(
+            namespace.add_prefix_to_txn(Txn::unconditional([Op::put("", "v")]))
+        ));
+        let nested = Op::Txn(Txn::unconditional([Op::delete("")]));
+        assert!(empty(
+            namespace.add_prefix_to_txn(Txn::when([]).otherwise([nested]))
+        ));
     }
 }

@@ -11,37 +11,37 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE
 use netpipe_base::{Error, Result};
 
 /// The service for clients.
-pub const CLIENTS: &str = "etcd-client";
+pub const CLIENT_SERVICE_NAME: &str = "etcd-client";
 
 /// The service for other members.
-pub const MEMBERS: &str = "etcd-server";
+pub const PEER_SERVICE_NAME: &str = "etcd-server";
 
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 
 /// How long a server of the DNS has for an answer, and how often all are asked.
-const PATIENCE: Duration = Duration::from_secs(2);
-const TRIES: usize = 2;
+const DNS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const TRIES_PER_NAMESERVER: usize = 2;
 
 /// The most servers that are asked, as the C library has it (resolv.conf(5)).
-const MOST: usize = 3;
+const MAX_NAMESERVERS: usize = 3;
 
 /// The URLs of a service in a domain; of one with a name, if there are several. Those with TLS come first.
 ///
 /// # Errors
 /// There are none, or the DNS does not answer.
-pub fn servers(service: &str, name: &str, domain: &str) -> Result<Vec<String>> {
+pub fn lookup_service_urls(service: &str, name: &str, domain: &str) -> Result<Vec<String>> {
     let name = match name {
         "" => String::new(),
         name => format!("-{name}"),
     };
     let mut urls = Vec::new();
     for (scheme, suffix) in [("https", "-ssl"), ("http", "")] {
-        let found = lookup(&format!("_{service}{suffix}{name}._tcp.{domain}"))?;
+        let found = lookup_srv_targets(&format!("_{service}{suffix}{name}._tcp.{domain}"))?;
         urls.extend(found.iter().map(|server| format!("{scheme}://{server}")));
     }
     if urls.is_empty() {
         let text = format!("the DNS has no SRV record of _{service}{name}._tcp.{domain}");
-        return Err(Error::not_found(text).hint(format!(
+        return Err(Error::not_found(text).with_hint(format!(
             "look with `dig _{service}{name}._tcp.{domain} SRV`"
         )));
     }
@@ -49,11 +49,16 @@ pub fn servers(service: &str, name: &str, domain: &str) -> Result<Vec<String>> {
 }
 
 /// The servers of a name as `HOST:PORT`, the preferred ones first.
-fn lookup(name: &str) -> Result<Vec<String>> {
-    let servers = name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
+    let servers =
+        parse_nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     let (mut failed, mut refused) = (None, false);
-    for server in servers.iter().cycle().take(TRIES * servers.len()) {
-        match ask(SocketAddr::new(*server, PORT), name) {
+    for server in servers
+        .iter()
+        .cycle()
+        .take(TRIES_PER_NAMESERVER * servers.len())
+    {
+        match query_nameserver(SocketAddr::new(*server, DNS_PORT), name) {
             Ok(found) => return Ok(found),
             // dnsmasq refuses a name that it has no record of; another server may have one.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => refused = true,
@@ -65,52 +70,52 @@ fn lookup(name: &str) -> Result<Vec<String>> {
     }
     let error = Error::unreachable(format!("the DNS does not tell the servers of {name}"));
     Err(match failed {
-        Some(cause) => error.because(cause),
+        Some(cause) => error.with_cause(cause),
         None => error,
     })
 }
 
-fn name_servers(text: &str) -> Vec<IpAddr> {
+fn parse_nameservers(text: &str) -> Vec<IpAddr> {
     let servers = text.lines().filter_map(|line| {
         let address = line.trim().strip_prefix("nameserver")?.trim();
         address.parse().ok()
     });
-    let mut servers: Vec<IpAddr> = servers.take(MOST).collect();
+    let mut servers: Vec<IpAddr> = servers.take(MAX_NAMESERVERS).collect();
     if servers.is_empty() {
         servers.push(Ipv4Addr::LOCALHOST.into());
     }
     servers
 }
 
-fn wrong(cause: impl std::fmt::Display) -> io::Error {
+fn invalid_data_error(cause: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, cause.to_string())
 }
 
-fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<String>> {
+fn query_nameserver(server: SocketAddr, name: &str) -> io::Result<Vec<String>> {
     let id = (RandomState::new().hash_one(name) & u64::from(u16::MAX)) as u16;
     let mut question = Packet::new_query(id);
     question.set_flags(PacketFlag::RECURSION_DESIRED);
-    let asked = Name::new(name).map_err(wrong)?;
+    let asked = Name::new(name).map_err(invalid_data_error)?;
     let (kind, class) = (QTYPE::TYPE(TYPE::SRV), QCLASS::CLASS(CLASS::IN));
     question
         .questions
         .push(Question::new(asked, kind, class, false));
-    let question = question.build_bytes_vec().map_err(wrong)?;
-    let answer = by_datagram(server, &question)?;
-    let packet = Packet::parse(&answer).map_err(wrong)?;
+    let question = question.build_bytes_vec().map_err(invalid_data_error)?;
+    let answer = query_over_udp(server, &question)?;
+    let packet = Packet::parse(&answer).map_err(invalid_data_error)?;
     if packet.has_flags(PacketFlag::TRUNCATION) {
-        return told(&by_stream(server, &question)?);
+        return parse_srv_response(&query_over_tcp(server, &question)?);
     }
-    told(&answer)
+    parse_srv_response(&answer)
 }
 
-fn by_datagram(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+fn query_over_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let any: SocketAddr = match server {
         SocketAddr::V4(_) => ([0; 4], 0).into(),
         SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
     };
     let socket = UdpSocket::bind(any)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(DNS_QUERY_TIMEOUT))?;
     // Only its own answers arrive then.
     socket.connect(server)?;
     socket.send(question)?;
@@ -124,10 +129,10 @@ fn by_datagram(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-fn by_stream(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    let length = u16::try_from(question.len()).map_err(wrong)?;
+fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect_timeout(&server, DNS_QUERY_TIMEOUT)?;
+    stream.set_read_timeout(Some(DNS_QUERY_TIMEOUT))?;
+    let length = u16::try_from(question.len()).map_err(invalid_data_error)?;
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
@@ -137,12 +142,12 @@ fn by_stream(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// The servers in an answer.
-fn told(answer: &[u8]) -> io::Result<Vec<String>> {
-    let packet = Packet::parse(answer).map_err(wrong)?;
+fn parse_srv_response(answer: &[u8]) -> io::Result<Vec<String>> {
+    let packet = Packet::parse(answer).map_err(invalid_data_error)?;
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => {}
         RCODE::Refused => return Err(io::ErrorKind::PermissionDenied.into()),
-        code => return Err(wrong(format!("it answers {code:?}"))),
+        code => return Err(invalid_data_error(format!("it answers {code:?}"))),
     }
     let found = packet
         .answers
@@ -164,17 +169,17 @@ fn told(answer: &[u8]) -> io::Result<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::name_servers;
+    use super::parse_nameservers;
 
     #[test]
     fn three_servers_are_asked_or_this_host() {
         let text = "# nameserver 9.9.9.9\nsearch lab\nnameserver 10.0.0.1\nnameserver fd00::1\n\
                     nameserver x\nnameserver 10.0.0.3\nnameserver 10.0.0.4\n";
-        let found = name_servers(text)
+        let found = parse_nameservers(text)
             .iter()
             .map(ToString::to_string)
             .collect::<Vec<_>>();
         assert_eq!(found, ["10.0.0.1", "fd00::1", "10.0.0.3"]);
-        assert_eq!(name_servers("")[0].to_string(), "127.0.0.1");
+        assert_eq!(parse_nameservers("")[0].to_string(), "127.0.0.1");
     }
 }

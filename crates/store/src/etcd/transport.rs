@@ -19,17 +19,17 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status};
 use tower::ServiceExt as _;
 
-use super::Gathered;
+use super::CoalescingStream;
 use netpipe_base::{Error, Result};
 
 /// The metadata in which a token is sent (etcd: `rpctypes.TokenFieldNameGRPC`).
-const TOKEN: &str = "token";
+const TOKEN_HEADER: &str = "token";
 
 /// The method that gives a token. etcd 3.4 refuses it if it comes with a token that has ended.
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+const AUTHENTICATE_METHOD: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// The methods that answer when something happens, or go on: they have no deadline.
-const ENDLESS: [&str; 7] = [
+const LONG_RUNNING_METHODS: [&str; 7] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -40,29 +40,29 @@ const ENDLESS: [&str; 7] = [
 ];
 
 /// Whether a method answers when something happens, or goes on: its silence says nothing of the member.
-pub fn is_endless(method: &str) -> bool {
-    ENDLESS.contains(&method)
+pub fn is_long_running_method(method: &str) -> bool {
+    LONG_RUNNING_METHODS.contains(&method)
 }
 
 /// A gRPC transport to whichever member answers. Clones share the connection.
 #[derive(Clone)]
-pub struct Transport {
-    shared: Arc<Shared>,
+pub struct FailoverTransport {
+    shared: Arc<TransportInner>,
 }
 
 /// Makes the endpoints of the current members, with the files of TLS as they are now.
-pub(super) type Reload = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
+pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
 
-struct Shared {
+struct TransportInner {
     members: Vec<(String, Endpoint)>,
-    reload: Reload,
+    reload: ReloadEndpointsFn,
     dial_timeout: Duration,
     request_timeout: Duration,
-    line: Mutex<Line>,
+    line: Mutex<ConnectionState>,
     token: RwLock<Option<HeaderValue>>,
 }
 
-struct Line {
+struct ConnectionState {
     /// The member to dial next, or that is connected.
     member: usize,
     /// Counts connections, so that a late failure of an old one does not end a new one.
@@ -73,21 +73,21 @@ struct Line {
 
 /// Why nothing was sent: no member takes a connection.
 #[derive(Debug)]
-struct NotSent;
+struct NotSentError;
 
-impl fmt::Display for NotSent {
+impl fmt::Display for NotSentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("nothing was sent")
     }
 }
 
-impl std::error::Error for NotSent {}
+impl std::error::Error for NotSentError {}
 
 /// Whether a request that failed so cannot have reached a member.
 pub fn was_not_sent(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
-        if error.is::<NotSent>() || error.is::<ConnectError>() {
+        if error.is::<NotSentError>() || error.is::<ConnectError>() {
             return true;
         }
         cause = error.source();
@@ -95,21 +95,21 @@ pub fn was_not_sent(status: &Status) -> bool {
     false
 }
 
-impl Transport {
+impl FailoverTransport {
     pub(super) fn new(
         members: Vec<(String, Endpoint)>,
-        reload: Reload,
+        reload: ReloadEndpointsFn,
         dial_timeout: Duration,
         request_timeout: Duration,
     ) -> Self {
-        let line = Line {
+        let line = ConnectionState {
             member: 0,
             number: 0,
             channel: None,
             has_dialled: false,
         };
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(TransportInner {
                 members,
                 reload,
                 dial_timeout,
@@ -120,7 +120,7 @@ impl Transport {
         }
     }
 
-    pub fn members(&self) -> usize {
+    pub fn member_count(&self) -> usize {
         self.shared.members.len()
     }
 
@@ -136,19 +136,19 @@ impl Transport {
     }
 
     /// Has the next request go to another member: this one does not answer what has no deadline.
-    pub async fn leave_member(&self) {
+    pub async fn switch_to_next_member(&self) {
         let number = self.shared.line.lock().await.number;
-        self.shared.leave(number).await;
+        self.shared.switch_to_next_member(number).await;
     }
 
-    pub async fn dialled(&self) -> Result<()> {
-        let answer = self.shared.channel().await;
+    pub async fn ensure_connected(&self) -> Result<()> {
+        let answer = self.shared.get_or_connect_channel().await;
         answer
             .map(drop)
-            .map_err(|status| self.unreachable(status.message()))
+            .map_err(|status| self.unreachable_error(status.message()))
     }
 
-    pub fn unreachable(&self, why: &str) -> Error {
+    pub fn unreachable_error(&self, why: &str) -> Error {
         let urls: Vec<_> = self
             .shared
             .members
@@ -161,11 +161,11 @@ impl Transport {
         };
         let error = Error::unreachable(format!("{which}: {why}"));
         if let Some(hint) = find_tls_hint(why) {
-            return error.hint(hint);
+            return error.with_hint(hint);
         }
-        let error = error.hint("start it, or name members that run with --kv");
+        let error = error.with_hint("start it, or name members that run with --kv");
         match urls.iter().any(|url| url.starts_with("http:")) {
-            true => error.hint("if it uses TLS, write https:// and see --kv-cacert"),
+            true => error.with_hint("if it uses TLS, write https:// and see --kv-cacert"),
             false => error,
         }
     }
@@ -173,11 +173,11 @@ impl Transport {
 
 /// The remedy for a failure of TLS, which shows that the member runs. Only rustls's text passes gRPC.
 pub fn find_tls_hint(why: &str) -> Option<&'static str> {
-    const OTHER_CA: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert (--cacert for `netpipe kv`)";
-    const HINTS: [(&str, &str); 9] = [
-        ("UnknownIssuer", OTHER_CA),
-        ("BadSignature", OTHER_CA),
-        ("CaUsedAsEndEntity", OTHER_CA),
+    const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert (--cacert for `netpipe kv`)";
+    const TLS_ERROR_HINTS: [(&str, &str); 9] = [
+        ("UnknownIssuer", WRONG_CA_HINT),
+        ("BadSignature", WRONG_CA_HINT),
+        ("CaUsedAsEndEntity", WRONG_CA_HINT),
         (
             "not valid for name",
             "use a name from the store's certificate in its URL, or pass one with --kv-server-name",
@@ -203,15 +203,15 @@ pub fn find_tls_hint(why: &str) -> Option<&'static str> {
             "if the store does not use TLS, write http://",
         ),
     ];
-    HINTS
+    TLS_ERROR_HINTS
         .iter()
         .find(|(text, _)| why.contains(text))
         .map(|(_, hint)| *hint)
 }
 
-impl Shared {
+impl TransportInner {
     /// The connection in use, or a new one to the first member that takes it.
-    async fn channel(&self) -> std::result::Result<(Channel, u64), Status> {
+    async fn get_or_connect_channel(&self) -> std::result::Result<(Channel, u64), Status> {
         let mut line = self.line.lock().await;
         if let Some(channel) = &line.channel {
             return Ok((channel.clone(), line.number));
@@ -231,7 +231,7 @@ impl Shared {
                     tracing::debug!("connected to {url}");
                     return Ok((channel, line.number));
                 }
-                Ok(Err(error)) => innermost(&error),
+                Ok(Err(error)) => root_cause_text(&error),
                 Err(_) => format!("no answer within {:?}", self.dial_timeout),
             };
             tracing::debug!("cannot connect to {url}: {why}");
@@ -242,7 +242,7 @@ impl Shared {
             line.member += 1;
         }
         let mut status = Status::unavailable(failures.join("; "));
-        status.set_source(Arc::new(NotSent));
+        status.set_source(Arc::new(NotSentError));
         Err(status)
     }
 
@@ -258,13 +258,14 @@ impl Shared {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.dial_timeout));
-        let gathered = |stream: TokioIo<_>| TokioIo::new(Gathered::new(stream.into_inner()));
+        let gathered =
+            |stream: TokioIo<_>| TokioIo::new(CoalescingStream::new(stream.into_inner()));
         let connector = tcp.map_response(gathered);
         endpoint.connect_with_connector(connector).await
     }
 
     /// Has the next request go to the next member, unless that is so already.
-    async fn leave(&self, number: u64) {
+    async fn switch_to_next_member(&self, number: u64) {
         let mut line = self.line.lock().await;
         if line.number == number && line.channel.is_some() {
             line.channel = None;
@@ -272,17 +273,17 @@ impl Shared {
         }
     }
 
-    async fn send(
+    async fn send_request(
         &self,
         mut request: Request<Body>,
     ) -> std::result::Result<Response<Body>, Status> {
-        let endless = is_endless(request.uri().path());
-        if request.uri().path() != AUTHENTICATE
+        let endless = is_long_running_method(request.uri().path());
+        if request.uri().path() != AUTHENTICATE_METHOD
             && let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner)
         {
-            request.headers_mut().insert(TOKEN, token.clone());
+            request.headers_mut().insert(TOKEN_HEADER, token.clone());
         }
-        let (mut channel, number) = self.channel().await?;
+        let (mut channel, number) = self.get_or_connect_channel().await?;
         let exchange = async {
             std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
@@ -294,23 +295,23 @@ impl Shared {
         let failure = match answer {
             Ok(Ok(response)) => {
                 if is_unavailable(&response) {
-                    self.leave(number).await;
+                    self.switch_to_next_member(number).await;
                 }
                 return Ok(response);
             }
-            Ok(Err(error)) => failed(error),
+            Ok(Err(error)) => transport_error_to_status(error),
             Err(_) => {
                 Status::deadline_exceeded(format!("no answer within {:?}", self.request_timeout))
             }
         };
-        self.leave(number).await;
+        self.switch_to_next_member(number).await;
         Err(failure)
     }
 }
 
 /// A failure of the transport as a status, with the reason in its message.
-fn failed(error: tonic::transport::Error) -> Status {
-    let why = innermost(&error);
+fn transport_error_to_status(error: tonic::transport::Error) -> Status {
+    let why = root_cause_text(&error);
     let found = Status::from_error(Box::new(error));
     let mut status = Status::new(
         match found.code() {
@@ -324,7 +325,7 @@ fn failed(error: tonic::transport::Error) -> Status {
 }
 
 /// The last of a chain of causes, which names the reason: those before it only say that it failed.
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause_text(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(cause) = last.source() {
         last = cause;
@@ -339,7 +340,7 @@ fn is_unavailable(response: &Response<Body>) -> bool {
     status.is_some_and(|status| status.as_bytes() == unavailable.as_bytes())
 }
 
-impl Service<Request<Body>> for Transport {
+impl Service<Request<Body>> for FailoverTransport {
     type Response = Response<Body>;
     type Error = Status;
     type Future = BoxFuture<Response<Body>, Status>;
@@ -350,6 +351,6 @@ impl Service<Request<Body>> for Transport {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let shared = Arc::clone(&self.shared);
-        Box::pin(async move { shared.send(request).await })
+        Box::pin(async move { shared.send_request(request).await })
     }
 }

@@ -23,19 +23,19 @@ use netpipe_base::{Error, Result};
 
 /// Accepts whom another verifier does, and who has one of these certificates itself.
 #[derive(Debug)]
-pub struct Trust<V: ?Sized> {
+pub struct SelfSignedAwareVerifier<V: ?Sized> {
     usual: Arc<V>,
     themselves: Vec<CertificateDer<'static>>,
 }
 
-impl<V: ?Sized> Trust<V> {
+impl<V: ?Sized> SelfSignedAwareVerifier<V> {
     pub fn new(usual: Arc<V>, themselves: Vec<CertificateDer<'static>>) -> Arc<Self> {
         Arc::new(Self { usual, themselves })
     }
 
     /// Whether this is all that was wrong with a certificate. webpki says it of one that is valid
     /// at the time, and before it looks for the certificate's CA; names are checked afterwards.
-    fn is_itself(&self, certificate: &CertificateDer<'_>, refused: &TlsError) -> bool {
+    fn is_trusted_self_signed(&self, certificate: &CertificateDer<'_>, refused: &TlsError) -> bool {
         let TlsError::InvalidCertificate(CertificateError::Other(cause)) = refused else {
             return false;
         };
@@ -48,11 +48,11 @@ impl<V: ?Sized> Trust<V> {
 }
 
 /// Checks servers against the CAs of a PEM file.
-pub(super) fn of_servers(pem: &[u8]) -> Result<Arc<dyn ServerCertVerifier>> {
+pub(super) fn build_server_verifier(pem: &[u8]) -> Result<Arc<dyn ServerCertVerifier>> {
     let unusable = |cause: anyhow::Error| {
         Error::failed("cannot use the certificates of CAs")
-            .because(cause)
-            .hint("they are PEM: see --kv-cacert")
+            .with_cause(cause)
+            .with_hint("they are PEM: see --kv-cacert")
     };
     let trusted: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let trusted = trusted.map_err(|cause| unusable(cause.into()))?;
@@ -61,11 +61,11 @@ pub(super) fn of_servers(pem: &[u8]) -> Result<Arc<dyn ServerCertVerifier>> {
     let provider = Arc::new(ring::default_provider());
     let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let usual: Arc<dyn ServerCertVerifier> = usual.map_err(|cause| unusable(cause.into()))?;
-    Ok(Trust::new(usual, trusted))
+    Ok(SelfSignedAwareVerifier::new(usual, trusted))
 }
 
 /// The proof that the other side has the key is the usual one.
-macro_rules! usual_signatures {
+macro_rules! delegate_signature_checks {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -91,7 +91,7 @@ macro_rules! usual_signatures {
     };
 }
 
-impl ServerCertVerifier for Trust<dyn ServerCertVerifier> {
+impl ServerCertVerifier for SelfSignedAwareVerifier<dyn ServerCertVerifier> {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -102,7 +102,7 @@ impl ServerCertVerifier for Trust<dyn ServerCertVerifier> {
     ) -> std::result::Result<ServerCertVerified, TlsError> {
         let usual = &self.usual;
         match usual.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            Err(refused) if self.is_itself(certificate, &refused) => {
+            Err(refused) if self.is_trusted_self_signed(certificate, &refused) => {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
@@ -110,10 +110,10 @@ impl ServerCertVerifier for Trust<dyn ServerCertVerifier> {
         }
     }
 
-    usual_signatures!();
+    delegate_signature_checks!();
 }
 
-impl ClientCertVerifier for Trust<dyn ClientCertVerifier> {
+impl ClientCertVerifier for SelfSignedAwareVerifier<dyn ClientCertVerifier> {
     fn offer_client_auth(&self) -> bool {
         self.usual.offer_client_auth()
     }
@@ -134,12 +134,12 @@ impl ClientCertVerifier for Trust<dyn ClientCertVerifier> {
     ) -> std::result::Result<ClientCertVerified, TlsError> {
         let usual = &self.usual;
         match usual.verify_client_cert(certificate, intermediates, now) {
-            Err(refused) if self.is_itself(certificate, &refused) => {
+            Err(refused) if self.is_trusted_self_signed(certificate, &refused) => {
                 Ok(ClientCertVerified::assertion())
             }
             decided => decided,
         }
     }
 
-    usual_signatures!();
+    delegate_signature_checks!();
 }

@@ -7,10 +7,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// A file that keeps what is written to it once [`Disk::sync`] has returned; until then a power
+/// A file that keeps what is written to it once [`StorageFile::sync`] has returned; until then a power
 /// cut may keep any part of it, in any order.
 #[allow(clippy::len_without_is_empty)]
-pub trait Disk: Debug + Send + Sync + 'static {
+pub trait StorageFile: Debug + Send + Sync + 'static {
     fn len(&self) -> io::Result<u64>;
 
     /// Fills `out` from `offset`; fails at the end of the file.
@@ -29,9 +29,9 @@ pub trait Disk: Debug + Send + Sync + 'static {
 /// Up to this much is written out as zeroes when a file grows. A sync of blocks that are written
 /// in place takes about half as long as one that must also record where new blocks are (ext4:
 /// 107–166 against 236–490 µs), and a full disk shows here, before a commit has begun.
-const FILL_LIMIT: u64 = 16 << 20;
+const MAX_ZERO_FILL_BYTES: u64 = 16 << 20;
 
-impl Disk for Arc<File> {
+impl StorageFile for Arc<File> {
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
@@ -45,14 +45,15 @@ impl Disk for Arc<File> {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let old = Disk::len(self)?;
+        let old = StorageFile::len(self)?;
         File::set_len(self, len)?;
-        let filled = (old..len.min(old.saturating_add(FILL_LIMIT))).step_by(ZEROES.len());
+        let filled =
+            (old..len.min(old.saturating_add(MAX_ZERO_FILL_BYTES))).step_by(ZERO_FILL_BUFFER.len());
         for offset in filled {
             let size = usize::try_from(len - offset)
                 .unwrap_or(usize::MAX)
-                .min(ZEROES.len());
-            let zeroes = ZEROES.get(..size).unwrap_or(ZEROES);
+                .min(ZERO_FILL_BUFFER.len());
+            let zeroes = ZERO_FILL_BUFFER.get(..size).unwrap_or(ZERO_FILL_BUFFER);
             if let Err(error) = self.write_all_at(zeroes, offset) {
                 // Give back what was taken, or a full disk would stay full.
                 let _ = File::set_len(self, old);
@@ -67,4 +68,4 @@ impl Disk for Arc<File> {
     }
 }
 
-static ZEROES: &[u8] = &[0; 64 << 10];
+static ZERO_FILL_BUFFER: &[u8] = &[0; 64 << 10];

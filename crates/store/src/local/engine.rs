@@ -14,78 +14,80 @@
 use std::io;
 use std::sync::Arc;
 
-use super::disk::Disk;
-use super::head::{self, FORMAT, Head, IMAGE_AT};
-use super::image::{self, STAMP};
-use super::journal::Journal;
-use crate::state::{Copied, Reader, Tables, UnixMillis, Writer, forget};
-use crate::{KvError, Result, Revision};
+use super::disk::StorageFile;
+use super::head::{self, CHECKPOINT_DB_OFFSET, FORMAT_VERSION, StoreFileHeader};
+use super::image::{self, REDB_HEADER_BYTES};
+use super::journal::JournalCursor;
+use crate::state::{
+    MvccReader, MvccTables, MvccWriter, SnapshotRow, UnixMillis, compact_old_revisions,
+};
+use crate::{KvError, KvResult, Revision};
 use netpipe_base::Error;
 
 /// How much of the journal is read at once: all that most hold; and of a store that was read
 /// before, what one change adds.
-const WHOLE: usize = 32 << 10;
-const NEWS: usize = 256;
+const INITIAL_JOURNAL_READ_BYTES: usize = 32 << 10;
+const CATCH_UP_READ_BYTES: usize = 256;
 
 /// How many revisions can be read, and told of, besides the current one. netpipe itself needs none;
 /// without a bound they would be nearly all of the file after a while.
-const HISTORY: Revision = 1000;
+const RETAINED_REVISIONS: Revision = 1000;
 
 /// The store, open on a disk. The caller holds the lock that keeps other openers away.
 #[derive(Debug)]
-pub struct Engine<D: Disk> {
+pub struct StorageEngine<D: StorageFile> {
     disk: Arc<D>,
     /// redb's part as it was read; `None` if nothing was checkpointed yet.
-    image: Option<[u8; STAMP]>,
-    tables: Tables,
+    image: Option<[u8; REDB_HEADER_BYTES]>,
+    tables: MvccTables,
     generation: u64,
-    journal: Journal,
+    journal: JournalCursor,
     made: bool,
     /// The data on the disk could not be read again after a checkpoint: that must succeed before
     /// anything is written.
     stale: bool,
 }
 
-impl<D: Disk> Engine<D> {
+impl<D: StorageFile> StorageEngine<D> {
     /// Opens the store for writing, makes it if the disk is empty, and recovers it if its last
     /// user died. Needs an exclusive lock.
-    pub fn open(disk: D) -> Result<Self> {
+    pub fn open_or_create(disk: D) -> KvResult<Self> {
         let disk = Arc::new(disk);
-        let engine = Self::recovered(&disk)?;
+        let engine = Self::load_or_repair(&disk)?;
         if engine.made {
             return Ok(engine);
         }
-        make(&*disk)?;
-        Self::recovered(&disk)
+        init_empty_store(&*disk)?;
+        Self::load_or_repair(&disk)
     }
 
-    pub fn is_new(&self) -> bool {
+    pub fn is_empty_store(&self) -> bool {
         self.image.is_none() && self.journal.is_empty()
     }
 
     /// Opens the store for reading, and changes nothing; `None` if it must be opened for writing
     /// first, because its last user died. A shared lock is enough.
-    pub fn open_shared(disk: D) -> Result<Option<Self>> {
+    pub fn open_read_only(disk: D) -> KvResult<Option<Self>> {
         Self::load(&Arc::new(disk))
     }
 
-    fn load(disk: &Arc<D>) -> Result<Option<Self>> {
-        let found = inspect(&**disk)?;
+    fn load(disk: &Arc<D>) -> KvResult<Option<Self>> {
+        let found = validate_file_header(&**disk)?;
         let (stamp, read) = match found {
             Some(true) => {
-                let stamp = image::stamp(&**disk)?;
-                match image::read(disk)? {
+                let stamp = image::read_redb_header(&**disk)?;
+                match image::begin_read_txn(disk)? {
                     Some(read) => (Some(stamp), Some(Arc::new(read))),
                     None => return Ok(None),
                 }
             }
             _ => (None, None),
         };
-        let mut tables = Tables::new(read.as_ref());
-        let generation = tables.generation()?;
-        let mut journal = Journal::of(generation);
+        let mut tables = MvccTables::new(read.as_ref());
+        let generation = tables.checkpoint_generation()?;
+        let mut journal = JournalCursor::for_generation(generation);
         if found.is_some() {
-            journal.read_on(&**disk, &mut tables, WHOLE)?;
+            journal.replay_new_entries(&**disk, &mut tables, INITIAL_JOURNAL_READ_BYTES)?;
         }
         Ok(Some(Self {
             disk: disk.clone(),
@@ -100,52 +102,59 @@ impl<D: Disk> Engine<D> {
 
     /// Catches up with the disk after its caller has not had the lock for a while; returns whether
     /// that could be: `false` if the engine is of no use any more.
-    pub fn resume(&mut self) -> Result<bool> {
+    pub fn catch_up_with_disk(&mut self) -> KvResult<bool> {
         if self.stale {
             return Ok(false);
         }
         let same = match self.image {
-            Some(stamp) => image::stamp(&*self.disk)? == stamp,
-            None => self.made && head::read(&*self.disk)? == Head::Store(FORMAT, false),
+            Some(stamp) => image::read_redb_header(&*self.disk)? == stamp,
+            None => {
+                self.made
+                    && head::read(&*self.disk)? == StoreFileHeader::Store(FORMAT_VERSION, false)
+            }
         };
-        let same = same && self.journal.is_on(&*self.disk)?;
+        let same = same && self.journal.matches_disk(&*self.disk)?;
         if same {
-            self.journal.read_on(&*self.disk, &mut self.tables, NEWS)?;
+            self.journal
+                .replay_new_entries(&*self.disk, &mut self.tables, CATCH_UP_READ_BYTES)?;
         }
         Ok(same)
     }
 
     /// Runs `work` on the current state. A shared lock is enough.
-    pub fn read<T>(
+    pub fn with_reader<T>(
         &self,
         now: UnixMillis,
-        work: impl FnOnce(&Reader<'_>) -> Result<T>,
-    ) -> Result<T> {
-        work(&Reader::begin(&self.tables, now)?)
+        work: impl FnOnce(&MvccReader<'_>) -> KvResult<T>,
+    ) -> KvResult<T> {
+        work(&MvccReader::begin(&self.tables, now)?)
     }
 
     /// Returns all rows, for a store whose leases begin at `now`.
-    pub fn rows(&self, now: UnixMillis) -> Result<Vec<Copied>> {
-        self.tables.rows(now)
+    pub fn export_rows(&self, now: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
+        self.tables.export_rows(now)
     }
 
-    pub fn fill(disk: D, rows: impl Iterator<Item = Result<Copied>>) -> Result<()> {
+    pub fn create_from_rows(
+        disk: D,
+        rows: impl Iterator<Item = KvResult<SnapshotRow>>,
+    ) -> KvResult<()> {
         /// How many bytes of memory rows take before they are written.
-        const ENOUGH: usize = 16 << 20;
+        const IMPORT_BATCH_BYTES: usize = 16 << 20;
         let disk = Arc::new(disk);
-        make(&*disk)?;
+        init_empty_store(&*disk)?;
         let mut rows = rows.peekable();
         let mut generation = 1;
         while rows.peek().is_some() || generation == 1 {
-            let mut tables = Tables::new(None);
+            let mut tables = MvccTables::new(None);
             let mut bytes = 0;
-            while bytes < ENOUGH
+            while bytes < IMPORT_BATCH_BYTES
                 && let Some(row) = rows.next().transpose()?
             {
                 bytes += row.key.len() + row.row.len();
-                tables.restore(row.table, &row.key, Some(&row.row));
+                tables.replay_change(row.table, &row.key, Some(&row.row));
             }
-            image::checkpoint(&disk, &mut tables, generation)?;
+            image::write_checkpoint(&disk, &mut tables, generation)?;
             generation += 1;
         }
         head::write(&*disk, true)?;
@@ -157,51 +166,52 @@ impl<D: Disk> Engine<D> {
     pub fn write<T>(
         &mut self,
         now: UnixMillis,
-        work: impl FnOnce(&mut Writer<'_>) -> Result<T>,
-    ) -> Result<T> {
-        self.change(now, true, work)
+        work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>,
+    ) -> KvResult<T> {
+        self.run_write_txn(now, true, work)
     }
 
-    /// As [`Engine::write`], but a power cut may undo the change until the next one is durable. A
+    /// As [`StorageEngine::write`], but a power cut may undo the change until the next one is durable. A
     /// crash of this process does not undo it.
-    pub fn write_later<T>(
+    pub fn write_unsynced<T>(
         &mut self,
         now: UnixMillis,
-        work: impl FnOnce(&mut Writer<'_>) -> Result<T>,
-    ) -> Result<T> {
-        self.change(now, false, work)
+        work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>,
+    ) -> KvResult<T> {
+        self.run_write_txn(now, false, work)
     }
 
-    fn change<T>(
+    fn run_write_txn<T>(
         &mut self,
         now: UnixMillis,
         sync: bool,
-        work: impl FnOnce(&mut Writer<'_>) -> Result<T>,
-    ) -> Result<T> {
+        work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>,
+    ) -> KvResult<T> {
         if self.stale {
-            *self = Self::recovered(&self.disk)?;
+            *self = Self::load_or_repair(&self.disk)?;
         }
-        let done = Writer::begin(&mut self.tables, now).and_then(|mut writer| {
-            let out = work(&mut writer)?;
-            Ok((out, writer.finish()))
-        });
+        let done =
+            MvccWriter::begin_and_expire_leases(&mut self.tables, now).and_then(|mut writer| {
+                let out = work(&mut writer)?;
+                Ok((out, writer.finish()))
+            });
         match done {
             Ok((out, true)) => {
-                self.keep(sync)?;
+                self.persist_changes(sync)?;
                 Ok(out)
             }
             Ok((out, false)) => {
-                self.tables.revert();
+                self.tables.roll_back();
                 Ok(out)
             }
             Err(error) => {
-                self.tables.revert();
+                self.tables.roll_back();
                 Err(error)
             }
         }
     }
 
-    fn keep(&mut self, sync: bool) -> Result<()> {
+    fn persist_changes(&mut self, sync: bool) -> KvResult<()> {
         if self.generation == 1 && self.journal.is_empty() {
             // The process that wrote the image may have died before its mark was synced. Later
             // checkpoints need no such care: redb syncs last.
@@ -209,21 +219,21 @@ impl<D: Disk> Engine<D> {
             self.disk.sync()?;
         }
         if self.journal.append(&*self.disk, &self.tables, sync)? {
-            self.tables.keep();
+            self.tables.commit_in_memory();
             return Ok(());
         }
         let first = self.image.is_none();
         if first {
             // The existing data was left by a process that died here, before it counted.
-            self.disk.set_len(IMAGE_AT)?;
+            self.disk.set_len(CHECKPOINT_DB_OFFSET)?;
         }
-        forget(&mut self.tables, HISTORY)?;
-        image::checkpoint(&self.disk, &mut self.tables, self.generation + 1)?;
+        compact_old_revisions(&mut self.tables, RETAINED_REVISIONS)?;
+        image::write_checkpoint(&self.disk, &mut self.tables, self.generation + 1)?;
         if first {
             head::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
-        match Self::recovered(&self.disk) {
+        match Self::load_or_repair(&self.disk) {
             Ok(engine) => *self = engine,
             // The change is durable all the same.
             Err(_) => self.stale = true,
@@ -232,7 +242,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Loads the store, after redb's recovery if it needs one.
-    fn recovered(disk: &Arc<D>) -> Result<Self> {
+    fn load_or_repair(disk: &Arc<D>) -> KvResult<Self> {
         if let Some(engine) = Self::load(disk)? {
             return Ok(engine);
         }
@@ -240,16 +250,16 @@ impl<D: Disk> Engine<D> {
         let lost = || {
             repaired
                 .err()
-                .unwrap_or_else(|| damaged("it cannot be recovered"))
+                .unwrap_or_else(|| damaged_store_error("it cannot be recovered"))
         };
         Self::load(disk)?.ok_or_else(lost)
     }
 }
 
 /// Makes an empty store. Its first bytes tell that the rest is there.
-fn make(disk: &impl Disk) -> Result<()> {
+fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     disk.set_len(0)?;
-    disk.set_len(IMAGE_AT)?;
+    disk.set_len(CHECKPOINT_DB_OFFSET)?;
     disk.sync()?;
     head::write(disk, false)?;
     Ok(disk.sync()?)
@@ -257,20 +267,24 @@ fn make(disk: &impl Disk) -> Result<()> {
 
 /// Looks at the first bytes: `None` if nothing was ever acknowledged, else whether there is an
 /// image.
-fn inspect(disk: &impl Disk) -> Result<Option<bool>> {
+fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
     let len = disk.len()?;
     if len == 0 {
         return Ok(None);
     }
-    if len < head::JOURNAL_AT {
-        return Err(damaged("the file was cut off"));
+    if len < head::JOURNAL_OFFSET {
+        return Err(damaged_store_error("the file was cut off"));
     }
     match head::read(disk)? {
-        Head::Blank => Ok(None),
-        Head::Foreign => Err(foreign()),
-        Head::Store(format, _) if format != FORMAT => Err(other_format(format)),
-        Head::Store(..) if len < IMAGE_AT => Err(damaged("the file was cut off")),
-        Head::Store(_, image) => Ok(Some(image)),
+        StoreFileHeader::Blank => Ok(None),
+        StoreFileHeader::Foreign => Err(not_a_store_error()),
+        StoreFileHeader::Store(format, _) if format != FORMAT_VERSION => {
+            Err(format_mismatch_error(format))
+        }
+        StoreFileHeader::Store(..) if len < CHECKPOINT_DB_OFFSET => {
+            Err(damaged_store_error("the file was cut off"))
+        }
+        StoreFileHeader::Store(_, image) => Ok(Some(image)),
     }
 }
 
@@ -284,24 +298,24 @@ impl From<io::Error> for KvError {
     }
 }
 
-pub(super) fn damaged(why: &str) -> KvError {
-    KvError::storage(crate::damaged(why))
+pub(super) fn damaged_store_error(why: &str) -> KvError {
+    KvError::from_storage_error(crate::damaged_store_error(why))
 }
 
-fn foreign() -> KvError {
-    KvError::storage(
+fn not_a_store_error() -> KvError {
+    KvError::from_storage_error(
         Error::failed("the file is not a key-value store of netpipe")
-            .hint("move it away, or name another place with --state-dir"),
+            .with_hint("move it away, or name another place with --state-dir"),
     )
 }
 
-fn other_format(format: u32) -> KvError {
+fn format_mismatch_error(format: u32) -> KvError {
     let error = Error::failed(format!(
-        "the key-value store's file has format {format}, this netpipe knows format {FORMAT}"
+        "the key-value store's file has format {format}, this netpipe knows format {FORMAT_VERSION}"
     ));
-    KvError::storage(if format > FORMAT {
-        error.hint("a newer netpipe wrote it: upgrade this one")
+    KvError::from_storage_error(if format > FORMAT_VERSION {
+        error.with_hint("a newer netpipe wrote it: upgrade this one")
     } else {
-        error.hint("a netpipe before the first release wrote it: move it away")
+        error.with_hint("a netpipe before the first release wrote it: move it away")
     })
 }

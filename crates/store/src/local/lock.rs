@@ -9,75 +9,75 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{KvError, Result};
-use netpipe_base::lock_holder::lock_holder;
-use netpipe_base::{Error, private_file};
+use crate::{KvError, KvResult};
+use netpipe_base::lock_holder::find_lock_holder_pid;
+use netpipe_base::{Error, private_open_options};
 
 /// The other openers that a lock keeps out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Share {
+pub(super) enum FlockMode {
     Exclusive,
     Shared,
 }
 
 /// The file, open and locked until this is dropped.
 #[derive(Debug)]
-pub(super) struct Lock {
+pub(super) struct StoreFileLock {
     file: Arc<File>,
-    inode: Inode,
+    inode: DeviceAndInode,
 }
 
 /// The identity of a file: its device, and its inode.
-pub(super) type Inode = (u64, u64);
+pub(super) type DeviceAndInode = (u64, u64);
 
-impl Lock {
+impl StoreFileLock {
     /// Opens and locks the file, waiting up to `wait` for others; `None` if there is no file and
     /// it is not to be made.
-    pub(super) fn take(
+    pub(super) fn acquire(
         path: &Path,
-        share: Share,
+        share: FlockMode,
         create: bool,
         wait: Duration,
-    ) -> Result<Option<Self>> {
+    ) -> KvResult<Option<Self>> {
         let end = Instant::now() + wait;
         loop {
-            let file = match open(path, create) {
+            let file = match open_store_file(path, create) {
                 Ok(file) => file,
                 Err(error) if !create && error.kind() == ErrorKind::NotFound => return Ok(None),
-                Err(error) => return Err(cannot_open(path, error)),
+                Err(error) => return Err(cannot_open_error(path, error)),
             };
             let left = end.saturating_duration_since(Instant::now());
-            let mut lock = match lock_within(file, share, left) {
+            let mut lock = match lock_with_timeout(file, share, left) {
                 Ok(Some(lock)) => lock,
-                Ok(None) => return Err(held_too_long(path, wait)),
-                Err(error) => return Err(cannot_open(path, error)),
+                Ok(None) => return Err(lock_timeout_error(path, wait)),
+                Err(error) => return Err(cannot_open_error(path, error)),
             };
             // The file may have been moved away while this waited; a lock on it locks nobody.
-            lock.inode = inode(&lock.file.metadata()?);
-            if is_at(path, lock.inode) {
+            lock.inode = device_and_inode(&lock.file.metadata()?);
+            if path_has_inode(path, lock.inode) {
                 return Ok(Some(lock));
             }
         }
     }
 
     /// Locks a file that is open, if nobody has a lock in the way and it is still at its place.
-    pub(super) fn retake(
+    pub(super) fn try_reacquire(
         file: &Arc<File>,
         path: &Path,
-        inode: Inode,
-        share: Share,
-    ) -> Result<Option<Self>> {
-        if !attempt(file, share).map_err(|error| cannot_open(path, error))? {
+        inode: DeviceAndInode,
+        share: FlockMode,
+    ) -> KvResult<Option<Self>> {
+        if !try_flock(file, share).map_err(|error| cannot_open_error(path, error))? {
             return Ok(None);
         }
         let lock = Self {
             file: file.clone(),
             inode,
         };
-        Ok(is_at(path, inode).then_some(lock))
+        Ok(path_has_inode(path, inode).then_some(lock))
     }
 
-    pub(super) fn inode(&self) -> Inode {
+    pub(super) fn inode(&self) -> DeviceAndInode {
         self.inode
     }
 
@@ -86,23 +86,23 @@ impl Lock {
     }
 }
 
-fn inode(metadata: &Metadata) -> Inode {
+fn device_and_inode(metadata: &Metadata) -> DeviceAndInode {
     (metadata.dev(), metadata.ino())
 }
 
-fn is_at(path: &Path, wanted: Inode) -> bool {
-    std::fs::metadata(path).is_ok_and(|there| inode(&there) == wanted)
+fn path_has_inode(path: &Path, wanted: DeviceAndInode) -> bool {
+    std::fs::metadata(path).is_ok_and(|there| device_and_inode(&there) == wanted)
 }
 
-impl Drop for Lock {
+impl Drop for StoreFileLock {
     fn drop(&mut self) {
         // Explicitly, for the store keeps the file open.
         let _ = self.file.unlock();
     }
 }
 
-fn open(path: &Path, create: bool) -> io::Result<File> {
-    let mut options = private_file();
+fn open_store_file(path: &Path, create: bool) -> io::Result<File> {
+    let mut options = private_open_options();
     options.create(create).truncate(false);
     let only_read = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
     match options.open(path) {
@@ -115,9 +115,13 @@ fn open(path: &Path, create: bool) -> io::Result<File> {
 /// Locks the file, or gives up. The wait is a thread that blocks in `flock`, so that the lock is
 /// handed over at once and in turn; polling would be later, and unfair. A thread left behind by a
 /// timeout lets go of what it gets, because nobody receives it.
-fn lock_within(file: File, share: Share, wait: Duration) -> io::Result<Option<Lock>> {
-    if attempt(&file, share)? {
-        return Ok(Some(locked(file)));
+fn lock_with_timeout(
+    file: File,
+    share: FlockMode,
+    wait: Duration,
+) -> io::Result<Option<StoreFileLock>> {
+    if try_flock(&file, share)? {
+        return Ok(Some(wrap_locked_file(file)));
     }
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new()
@@ -125,12 +129,12 @@ fn lock_within(file: File, share: Share, wait: Duration) -> io::Result<Option<Lo
         .spawn(move || {
             let result = loop {
                 let result = match share {
-                    Share::Exclusive => file.lock(),
-                    Share::Shared => file.lock_shared(),
+                    FlockMode::Exclusive => file.lock(),
+                    FlockMode::Shared => file.lock_shared(),
                 };
                 match result {
                     Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                    result => break result.map(|()| locked(file)),
+                    result => break result.map(|()| wrap_locked_file(file)),
                 }
             };
             let _ = sender.send(result);
@@ -141,10 +145,10 @@ fn lock_within(file: File, share: Share, wait: Duration) -> io::Result<Option<Lo
 }
 
 /// Locks the file if nobody has a lock in the way; returns whether.
-fn attempt(file: &File, share: Share) -> io::Result<bool> {
+fn try_flock(file: &File, share: FlockMode) -> io::Result<bool> {
     let tried = match share {
-        Share::Exclusive => file.try_lock(),
-        Share::Shared => file.try_lock_shared(),
+        FlockMode::Exclusive => file.try_lock(),
+        FlockMode::Shared => file.try_lock_shared(),
     };
     match tried {
         Ok(()) => Ok(true),
@@ -154,41 +158,43 @@ fn attempt(file: &File, share: Share) -> io::Result<bool> {
 }
 
 /// A lock on a file that is not looked at yet.
-fn locked(file: File) -> Lock {
-    Lock {
+fn wrap_locked_file(file: File) -> StoreFileLock {
+    StoreFileLock {
         file: Arc::new(file),
-        inode: Inode::default(),
+        inode: DeviceAndInode::default(),
     }
 }
 
-fn cannot_open(path: &Path, error: io::Error) -> KvError {
+fn cannot_open_error(path: &Path, error: io::Error) -> KvError {
     let out = Error::failed(format!(
         "cannot open the key-value store {}",
         path.display()
     ));
-    KvError::storage(
+    KvError::from_storage_error(
         match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-                out.hint("run as root, or name another place with --state-dir")
+                out.with_hint("run as root, or name another place with --state-dir")
             }
-            ErrorKind::StorageFull => out.hint("the disk is full: free some space and try again"),
+            ErrorKind::StorageFull => {
+                out.with_hint("the disk is full: free some space and try again")
+            }
             _ => out,
         }
-        .because(error),
+        .with_cause(error),
     )
 }
 
-fn held_too_long(path: &Path, wait: Duration) -> KvError {
+fn lock_timeout_error(path: &Path, wait: Duration) -> KvError {
     let holder = std::fs::metadata(path)
         .ok()
-        .and_then(|file| lock_holder(file.ino()));
+        .and_then(|file| find_lock_holder_pid(file.ino()));
     let who = holder.map_or_else(|| "another process".into(), |pid| format!("process {pid}"));
     let error = Error::failed(format!(
         "cannot lock the key-value store {}: {who} has held it for {wait:?}",
         path.display()
     ));
-    KvError::storage(match holder {
-        Some(pid) => error.hint(format!("to see that process: ps -fp {pid}")),
-        None => error.hint(format!("to find the process: fuser -v {}", path.display())),
+    KvError::from_storage_error(match holder {
+        Some(pid) => error.with_hint(format!("to see that process: ps -fp {pid}")),
+        None => error.with_hint(format!("to find the process: fuser -v {}", path.display())),
     })
 }

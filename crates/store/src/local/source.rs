@@ -4,34 +4,34 @@ use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use super::disk::Disk;
-use netpipe_base::locked;
+use super::disk::StorageFile;
+use netpipe_base::lock_ignoring_poison;
 
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum FileOrMemory {
     File(Arc<File>),
     /// All that was in the file. Writes to it are lost with it.
     Copy(Mutex<Vec<u8>>),
 }
 
-impl Source {
-    pub(super) fn copy(file: &Arc<File>) -> io::Result<Self> {
-        let len = usize::try_from(Disk::len(file)?).map_err(io::Error::other)?;
+impl FileOrMemory {
+    pub(super) fn copy_into_memory(file: &Arc<File>) -> io::Result<Self> {
+        let len = usize::try_from(StorageFile::len(file)?).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];
         file.read(0, &mut bytes)?;
         Ok(Self::Copy(Mutex::new(bytes)))
     }
 }
 
-fn place(offset: u64) -> io::Result<usize> {
+fn offset_to_index(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(io::Error::other)
 }
 
-impl Disk for Source {
+impl StorageFile for FileOrMemory {
     fn len(&self) -> io::Result<u64> {
         match self {
-            Self::File(file) => Disk::len(file),
-            Self::Copy(copy) => Ok(locked(copy).len() as u64),
+            Self::File(file) => StorageFile::len(file),
+            Self::Copy(copy) => Ok(lock_ignoring_poison(copy).len() as u64),
         }
     }
 
@@ -39,7 +39,7 @@ impl Disk for Source {
         match self {
             Self::File(file) => file.read(offset, out),
             Self::Copy(copy) => {
-                let (start, copy) = (place(offset)?, locked(copy));
+                let (start, copy) = (offset_to_index(offset)?, lock_ignoring_poison(copy));
                 let found = copy.get(start..start + out.len());
                 out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
                 Ok(())
@@ -51,7 +51,7 @@ impl Disk for Source {
         match self {
             Self::File(file) => file.write(offset, data),
             Self::Copy(copy) => {
-                let (start, mut copy) = (place(offset)?, locked(copy));
+                let (start, mut copy) = (offset_to_index(offset)?, lock_ignoring_poison(copy));
                 let end = start + data.len();
                 if copy.len() < end {
                     copy.resize(end, 0);
@@ -64,9 +64,9 @@ impl Disk for Source {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         match self {
-            Self::File(file) => Disk::set_len(file, len),
+            Self::File(file) => StorageFile::set_len(file, len),
             Self::Copy(copy) => {
-                locked(copy).resize(place(len)?, 0);
+                lock_ignoring_poison(copy).resize(offset_to_index(len)?, 0);
                 Ok(())
             }
         }

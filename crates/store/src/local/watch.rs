@@ -13,19 +13,21 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
 use super::LocalKv;
 use crate::state::EventsRequest;
-use crate::watch::{Batch, Waker, Watch, Watchable, await_readable, was_woken};
-use crate::{KeyRange, KvError, Result, Revision};
+use crate::watch::{
+    KvWatch, WatchBatch, WatchWaker, WatchableKv, drain_wakeups, wait_until_readable,
+};
+use crate::{KeyRange, KvError, KvResult, Revision};
 use netpipe_base::Error;
 
 /// A command writes several times in a row, and would wait for the lock of a watch that reads after
 /// each write. So the watch reads when the file was left alone for this long...
-const QUIET: Duration = Duration::from_millis(20);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// ...or this long after the first write.
-const LATEST: Duration = Duration::from_millis(100);
+const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
 /// How many changes are read under one lock.
-const AT_ONCE: usize = 1000;
+const MAX_CHANGES_PER_READ: usize = 1000;
 
 struct LocalWatch {
     kv: Arc<LocalKv>,
@@ -40,32 +42,32 @@ struct LocalWatch {
     behind: bool,
 }
 
-impl Watchable for LocalKv {
+impl WatchableKv for LocalKv {
     fn watch(
         self: Arc<Self>,
         range: &KeyRange,
         from: Revision,
-        waker: &Waker,
-    ) -> Result<Box<dyn Watch>> {
+        waker: &WatchWaker,
+    ) -> KvResult<Box<dyn KvWatch>> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC);
         let mut watch = LocalWatch {
-            inotify: inotify.map_err(|cause| cannot_watch(&self.path, cause))?,
+            inotify: inotify.map_err(|cause| cannot_watch_error(&self.path, cause))?,
             kv: self,
             request: EventsRequest {
                 key: range.key.clone(),
                 range_end: range.end.clone(),
                 from,
                 prev_kv: false,
-                limit: AT_ONCE,
+                limit: MAX_CHANGES_PER_READ,
             },
             file: None,
             directory: None,
             woken: waker.receiver.try_clone()?,
             behind: true,
         };
-        watch.subscribe()?;
+        watch.refresh_inotify_watches()?;
         if from <= 0 {
-            watch.request.from = watch.kv.read(|reader| Ok(reader.revision()))? + 1;
+            watch.request.from = watch.kv.with_reader(|reader| Ok(reader.revision()))? + 1;
         }
         Ok(Box::new(watch))
     }
@@ -73,7 +75,7 @@ impl Watchable for LocalKv {
 
 impl LocalWatch {
     /// Subscribes to the file and the directory that are at the store's path now.
-    fn subscribe(&mut self) -> Result<()> {
+    fn refresh_inotify_watches(&mut self) -> KvResult<()> {
         let entries = AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE
             | AddWatchFlags::IN_MOVE
@@ -81,7 +83,7 @@ impl LocalWatch {
         // Until it stays the same: the next directory may have been made meanwhile.
         loop {
             let mut above = self.kv.path.ancestors().skip(1);
-            let nearest = above.find_map(|path| self.add(path, entries).transpose());
+            let nearest = above.find_map(|path| self.add_inotify_watch(path, entries).transpose());
             let nearest = nearest.transpose()?;
             match std::mem::replace(&mut self.directory, nearest) {
                 old if old == nearest => break,
@@ -89,38 +91,42 @@ impl LocalWatch {
                 None => {}
             }
         }
-        let file = self.add(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
+        let file = self.add_inotify_watch(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
         match std::mem::replace(&mut self.file, file) {
-            Some(old) if Some(old) != file => Err(self.replaced()),
+            Some(old) if Some(old) != file => Err(self.store_replaced_error()),
             _ => Ok(()),
         }
     }
 
-    fn add(&self, path: &Path, events: AddWatchFlags) -> Result<Option<WatchDescriptor>> {
+    fn add_inotify_watch(
+        &self,
+        path: &Path,
+        events: AddWatchFlags,
+    ) -> KvResult<Option<WatchDescriptor>> {
         match self.inotify.add_watch(&Path::new(".").join(path), events) {
             Ok(added) => Ok(Some(added)),
             Err(Errno::ENOENT) => Ok(None),
-            Err(cause) => Err(cannot_watch(path, cause)),
+            Err(cause) => Err(cannot_watch_error(path, cause)),
         }
     }
 
-    fn replaced(&self) -> KvError {
+    fn store_replaced_error(&self) -> KvError {
         let path = self.kv.path.display();
-        KvError::storage(Error::failed(format!(
+        KvError::from_storage_error(Error::failed(format!(
             "the key-value store {path} was replaced"
         )))
     }
 
     /// Returns after a series of writes, or at once when woken.
-    fn await_writes(&self) -> Result<()> {
+    fn wait_for_writes(&self) -> KvResult<()> {
         let files = [self.inotify.as_fd(), self.woken.as_fd()];
-        await_readable(&files, None)?;
+        wait_until_readable(&files, None)?;
         let first = Instant::now();
         loop {
             while self.inotify.read_events().is_ok() {}
-            if was_woken(&self.woken)
-                || first.elapsed() >= LATEST
-                || !await_readable(&files, Some(QUIET))?
+            if drain_wakeups(&self.woken)
+                || first.elapsed() >= MAX_DEBOUNCE_DELAY
+                || !wait_until_readable(&files, Some(DEBOUNCE_INTERVAL))?
             {
                 return Ok(());
             }
@@ -128,30 +134,32 @@ impl LocalWatch {
     }
 }
 
-impl Watch for LocalWatch {
-    fn next(&mut self) -> Result<Batch> {
+impl KvWatch for LocalWatch {
+    fn next_batch(&mut self) -> KvResult<WatchBatch> {
         if !self.behind {
-            self.await_writes()?;
-            self.subscribe()?;
+            self.wait_for_writes()?;
+            self.refresh_inotify_watches()?;
         }
-        let found = self.kv.read(|reader| reader.events(&self.request))?;
+        let found = self
+            .kv
+            .with_reader(|reader| reader.read_events(&self.request))?;
         if found.revision + 1 < self.request.from {
-            return Err(self.replaced());
+            return Err(self.store_replaced_error());
         }
         self.request.from = found.next;
         self.behind = found.next <= found.revision;
-        Ok(Batch {
+        Ok(WatchBatch {
             events: found.events,
             revision: found.next - 1,
         })
     }
 }
 
-fn cannot_watch(path: &Path, cause: Errno) -> KvError {
-    let error = Error::failed(format!("cannot watch {}", path.display())).because(cause);
-    KvError::storage(match cause {
-        Errno::EMFILE => error.hint("raise the sysctl fs.inotify.max_user_instances"),
-        Errno::ENOSPC => error.hint("raise the sysctl fs.inotify.max_user_watches"),
+fn cannot_watch_error(path: &Path, cause: Errno) -> KvError {
+    let error = Error::failed(format!("cannot watch {}", path.display())).with_cause(cause);
+    KvError::from_storage_error(match cause {
+        Errno::EMFILE => error.with_hint("raise the sysctl fs.inotify.max_user_instances"),
+        Errno::ENOSPC => error.with_hint("raise the sysctl fs.inotify.max_user_watches"),
         _ => error,
     })
 }

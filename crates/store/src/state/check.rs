@@ -2,21 +2,21 @@
 
 use std::collections::HashSet;
 
-use crate::{DeleteRequest, KvError, Op, PutRequest, RangeRequest, Result, Txn};
+use crate::{DeleteRequest, KvError, KvResult, Op, PutRequest, RangeRequest, Txn};
 
-use super::span::Span;
+use super::span::KeySpan;
 use super::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 
 /// Refuses a transaction that is larger than etcd takes, unless told otherwise. It is for who takes
 /// requests: what was agreed on once is done by all members alike.
 ///
 /// # Errors
-/// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`txn`]'s.
-pub fn limits(txn: &Txn) -> Result<()> {
-    if txn_size(txn) > MAX_REQUEST_BYTES {
+/// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`check_txn`]'s.
+pub fn check_limits(txn: &Txn) -> KvResult<()> {
+    if estimate_txn_bytes(txn) > MAX_REQUEST_BYTES {
         return Err(KvError::RequestTooLarge);
     }
-    check_lists(txn, MAX_TXN_OPS)
+    check_op_count_and_keys(txn, MAX_TXN_OPS)
 }
 
 /// Checks the shape of a transaction: keys, and that none is changed twice.
@@ -24,21 +24,21 @@ pub fn limits(txn: &Txn) -> Result<()> {
 /// # Errors
 /// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
 /// [`KvError::DuplicateKey`].
-pub fn txn(txn: &Txn) -> Result<()> {
-    check_lists(txn, usize::MAX)?;
+pub fn check_txn(txn: &Txn) -> KvResult<()> {
+    check_op_count_and_keys(txn, usize::MAX)?;
     if let ([_] | [], []) = (txn.success.as_slice(), txn.failure.as_slice())
         && !matches!(txn.success.first(), Some(Op::Txn(_)))
     {
         return Ok(());
     }
-    changes(&txn.success)?;
-    changes(&txn.failure)?;
+    check_duplicate_keys(&txn.success)?;
+    check_duplicate_keys(&txn.failure)?;
     Ok(())
 }
 
 /// Checks the limit, which a nested transaction shares with the longest list around it, and each
 /// request.
-fn check_lists(txn: &Txn, limit: usize) -> Result<()> {
+fn check_op_count_and_keys(txn: &Txn, limit: usize) -> KvResult<()> {
     let longest = txn
         .compares
         .len()
@@ -60,11 +60,11 @@ fn check_lists(txn: &Txn, limit: usize) -> Result<()> {
                     Ok(())
                 }
             }
-            Op::Txn(nested) => check_lists(nested, left),
+            Op::Txn(nested) => check_op_count_and_keys(nested, left),
         })
 }
 
-fn check_put(put: &PutRequest) -> Result<()> {
+fn check_put(put: &PutRequest) -> KvResult<()> {
     if put.key.is_empty() {
         return Err(KvError::EmptyKey);
     }
@@ -78,40 +78,44 @@ fn check_put(put: &PutRequest) -> Result<()> {
 }
 
 /// The keys that a list of operations puts, and the spans it deletes.
-type Changes<'a> = (HashSet<&'a [u8]>, Vec<Span<'a>>);
+type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
 
 /// Refuses a list that could change one key twice. Two deletes of a key are fine, for the second
 /// finds nothing; so are changes in the opposite branches of one nested transaction. The order of
 /// the checks is that of etcd's `checkIntervals`, which decides what is refused.
-fn changes(ops: &[Op]) -> Result<Changes<'_>> {
+fn check_duplicate_keys(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
     let mut puts = HashSet::new();
-    let mut deletes: Vec<Span<'_>> = ops
+    let mut deletes: Vec<KeySpan<'_>> = ops
         .iter()
         .filter_map(|op| match op {
-            Op::DeleteRange(delete) => Some(Span::new(&delete.key, &delete.range_end)),
+            Op::DeleteRange(delete) => Some(KeySpan::new(&delete.key, &delete.range_end)),
             _ => None,
         })
         .collect();
     for op in ops {
         let Op::Txn(nested) = op else { continue };
-        let (then_puts, then_deletes) = changes(&nested.success)?;
-        let (else_puts, else_deletes) = changes(&nested.failure)?;
+        let (then_puts, then_deletes) = check_duplicate_keys(&nested.success)?;
+        let (else_puts, else_deletes) = check_duplicate_keys(&nested.failure)?;
         let nested_puts: HashSet<_> = then_puts.union(&else_puts).copied().collect();
         for key in nested_puts {
-            claim(&mut puts, &deletes, key)?;
+            insert_unique_put_key(&mut puts, &deletes, key)?;
         }
         deletes.extend(then_deletes);
         deletes.extend(else_deletes);
     }
     for op in ops {
         if let Op::Put(put) = op {
-            claim(&mut puts, &deletes, &put.key)?;
+            insert_unique_put_key(&mut puts, &deletes, &put.key)?;
         }
     }
     Ok((puts, deletes))
 }
 
-fn claim<'a>(puts: &mut HashSet<&'a [u8]>, deletes: &[Span<'_>], key: &'a [u8]) -> Result<()> {
+fn insert_unique_put_key<'a>(
+    puts: &mut HashSet<&'a [u8]>,
+    deletes: &[KeySpan<'_>],
+    key: &'a [u8],
+) -> KvResult<()> {
     if deletes.iter().any(|span| span.contains(key)) || !puts.insert(key) {
         return Err(KvError::DuplicateKey);
     }
@@ -120,22 +124,22 @@ fn claim<'a>(puts: &mut HashSet<&'a [u8]>, deletes: &[Span<'_>], key: &'a [u8]) 
 
 /// The size of a request: its byte strings, and for each part of it about what its numbers and
 /// its frame take in etcd's encoding.
-fn txn_size(txn: &Txn) -> usize {
-    const FRAME: usize = 8;
+fn estimate_txn_bytes(txn: &Txn) -> usize {
+    const OP_OVERHEAD_BYTES: usize = 8;
     let compares = txn.compares.iter().map(|compare| {
         let value = match &compare.target {
             crate::CompareTarget::Value(value) => value.len(),
             _ => 0,
         };
-        FRAME + compare.key.len() + compare.range_end.len() + value
+        OP_OVERHEAD_BYTES + compare.key.len() + compare.range_end.len() + value
     });
     let ops = txn.success.iter().chain(&txn.failure).map(|op| {
-        FRAME
+        OP_OVERHEAD_BYTES
             + match op {
                 Op::Put(put) => put.key.len() + put.value.len(),
                 Op::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
                 Op::Range(range) => range.key.len() + range.range_end.len(),
-                Op::Txn(nested) => txn_size(nested),
+                Op::Txn(nested) => estimate_txn_bytes(nested),
             }
     });
     compares.chain(ops).sum()

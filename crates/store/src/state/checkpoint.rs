@@ -5,24 +5,26 @@ use std::sync::Arc;
 
 use redb::{ReadTransaction, ReadableTable as _, TableError, WriteTransaction};
 
-use crate::{Result, Revision};
+use crate::{KvResult, Revision};
 
-use super::codec::{change_key, history_key};
-use super::events::Change;
-use super::rows::{self, Layer, definition};
-use super::tables::{CHANGES, HISTORY, META, META_KEY, Meta, NAMES};
+use super::codec::{encode_change_key, encode_history_key};
+use super::events::ChangeLogRow;
+use super::rows::{self, ChangeLayer, table_definition};
+use super::tables::{
+    CHANGES_TABLE, HISTORY_TABLE, META_TABLE, REVISIONS_ROW_KEY, StoreRevisions, TABLE_NAMES,
+};
 
-/// The changes up to a moment: see [`super::Tables::freeze`].
-pub struct Frozen(pub(super) [(&'static str, Arc<Layer>); NAMES.len()]);
+/// The changes up to a moment: see [`super::MvccTables::freeze_changes`].
+pub struct FrozenChanges(pub(super) [(&'static str, Arc<ChangeLayer>); TABLE_NAMES.len()]);
 
-impl Frozen {
+impl FrozenChanges {
     /// Writes the changes into the database; returns by how many bytes its rows are more than
     /// before, or less.
-    pub fn checkpoint(&self, txn: &WriteTransaction) -> Result<i64> {
+    pub fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<i64> {
         let grown = self
             .0
             .iter()
-            .map(|(name, layer)| rows::checkpoint(name, layer, txn));
+            .map(|(name, layer)| rows::write_layer(name, layer, txn));
         grown.sum()
     }
 
@@ -33,24 +35,27 @@ impl Frozen {
 
 /// Removes what the last compaction ended, at most `limit` changes of it, from the database;
 /// returns by how many bytes its rows are less now, and whether there is more to be removed.
-pub fn sweep(txn: &WriteTransaction, limit: usize) -> Result<(i64, bool)> {
-    let compacted = match txn.open_table(definition(META))?.get(META_KEY)? {
-        Some(row) => Meta::decode(row.value())?.compacted,
+pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i64, bool)> {
+    let compacted = match txn
+        .open_table(table_definition(META_TABLE))?
+        .get(REVISIONS_ROW_KEY)?
+    {
+        Some(row) => StoreRevisions::decode(row.value())?.compacted,
         None => return Ok((0, false)),
     };
-    let end = change_key(compacted, 0);
+    let end = encode_change_key(compacted, 0);
     let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
-    let mut changes = txn.open_table(definition(CHANGES))?;
-    let mut history = txn.open_table(definition(HISTORY))?;
+    let mut changes = txn.open_table(table_definition(CHANGES_TABLE))?;
+    let mut history = txn.open_table(table_definition(HISTORY_TABLE))?;
     let mut less = 0;
     let ended = changes.extract_from_if::<&[u8], _>(bounds, |_, _| true)?;
     for entry in ended.take(limit) {
         let (place, row) = entry?;
-        less += rows::size(place.value(), row.value());
-        let change = Change::decode(row.value())?;
-        let version = history_key(change.key, change.ended()?);
+        less += rows::stored_row_bytes(place.value(), row.value());
+        let change = ChangeLogRow::decode(row.value())?;
+        let version = encode_history_key(change.key, change.previous_mod_revision()?);
         if let Some(row) = history.remove(version.as_slice())? {
-            less += rows::size(&version, row.value());
+            less += rows::stored_row_bytes(&version, row.value());
         }
     }
     let more = changes.range::<&[u8]>(bounds)?.next().is_some();
@@ -58,8 +63,8 @@ pub fn sweep(txn: &WriteTransaction, limit: usize) -> Result<(i64, bool)> {
 }
 
 /// Reads one row of the table of numbers about the store.
-pub fn meta_row(txn: &ReadTransaction, key: &[u8]) -> Result<Option<Vec<u8>>> {
-    match txn.open_table(definition(META)) {
+pub fn read_meta_row(txn: &ReadTransaction, key: &[u8]) -> KvResult<Option<Vec<u8>>> {
+    match txn.open_table(table_definition(META_TABLE)) {
         Ok(table) => Ok(table.get(key)?.map(|row| row.value().to_vec())),
         Err(TableError::TableDoesNotExist(_)) => Ok(None),
         Err(error) => Err(error.into()),
@@ -68,16 +73,17 @@ pub fn meta_row(txn: &ReadTransaction, key: &[u8]) -> Result<Option<Vec<u8>>> {
 
 /// Writes one row of the table of numbers about the store: for the owner of the tables, which must
 /// leave `store` and `generation` alone.
-pub fn put_meta_row(txn: &WriteTransaction, key: &[u8], row: &[u8]) -> Result<()> {
-    txn.open_table(definition(META))?.insert(key, row)?;
+pub fn put_meta_row(txn: &WriteTransaction, key: &[u8], row: &[u8]) -> KvResult<()> {
+    txn.open_table(table_definition(META_TABLE))?
+        .insert(key, row)?;
     Ok(())
 }
 
 /// Reads a revision of the database itself: the last, and the last compacted.
-pub fn revisions(txn: &ReadTransaction) -> Result<(Revision, Revision)> {
-    let meta = match meta_row(txn, META_KEY)? {
-        Some(row) => Meta::decode(&row)?,
-        None => Meta::EMPTY,
+pub fn read_revisions(txn: &ReadTransaction) -> KvResult<(Revision, Revision)> {
+    let meta = match read_meta_row(txn, REVISIONS_ROW_KEY)? {
+        Some(row) => StoreRevisions::decode(&row)?,
+        None => StoreRevisions::EMPTY,
     };
     Ok((meta.revision, meta.compacted))
 }

@@ -1,34 +1,34 @@
 //! How keys and records are written: numbers big-endian, so that byte order is numeric order.
 
-use crate::{KeyValue, KvError, LeaseId, Result, Revision};
+use crate::{KeyValue, KvError, KvResult, LeaseId, Revision};
 
 use super::UnixMillis;
 
 /// Reports a row that this code cannot have written.
-pub(super) fn damaged(what: &str) -> KvError {
-    KvError::storage(crate::damaged(what))
+pub(super) fn damaged_store_error(what: &str) -> KvError {
+    KvError::from_storage_error(crate::damaged_store_error(what))
 }
 
-pub(super) fn take_i64(bytes: &[u8]) -> Result<(i64, &[u8])> {
+pub(super) fn split_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
     let (head, rest) = bytes
         .split_first_chunk()
-        .ok_or_else(|| damaged("a row is too short"))?;
+        .ok_or_else(|| damaged_store_error("a row is too short"))?;
     Ok((i64::from_be_bytes(*head), rest))
 }
 
-pub(super) fn take_millis(bytes: &[u8]) -> Result<(UnixMillis, &[u8])> {
+pub(super) fn split_unix_millis(bytes: &[u8]) -> KvResult<(UnixMillis, &[u8])> {
     let (head, rest) = bytes
         .split_first_chunk()
-        .ok_or_else(|| damaged("a row is too short"))?;
+        .ok_or_else(|| damaged_store_error("a row is too short"))?;
     Ok((u64::from_be_bytes(*head), rest))
 }
 
 /// How many bytes of a record come before the value.
-const NUMBERS: usize = 32;
+const RECORD_HEADER_BYTES: usize = 32;
 
 /// Everything of a [`KeyValue`] but the key: a row of `current`.
 pub(super) fn encode_record(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
-    let mut row = Vec::with_capacity(NUMBERS + value.len());
+    let mut row = Vec::with_capacity(RECORD_HEADER_BYTES + value.len());
     for number in [
         numbers.create_revision,
         numbers.mod_revision,
@@ -41,16 +41,16 @@ pub(super) fn encode_record(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
     row
 }
 
-pub(super) fn value_of(record: &[u8]) -> &[u8] {
-    record.get(NUMBERS..).unwrap_or_default()
+pub(super) fn record_value(record: &[u8]) -> &[u8] {
+    record.get(RECORD_HEADER_BYTES..).unwrap_or_default()
 }
 
 /// Reads [`encode_record`]'s row back; the value is copied only if it is wanted.
-pub(super) fn decode_record(key: &[u8], row: &[u8], with_value: bool) -> Result<KeyValue> {
-    let (create_revision, row) = take_i64(row)?;
-    let (mod_revision, row) = take_i64(row)?;
-    let (version, row) = take_i64(row)?;
-    let (lease, row) = take_i64(row)?;
+pub(super) fn decode_record(key: &[u8], row: &[u8], with_value: bool) -> KvResult<KeyValue> {
+    let (create_revision, row) = split_i64(row)?;
+    let (mod_revision, row) = split_i64(row)?;
+    let (version, row) = split_i64(row)?;
+    let (lease, row) = split_i64(row)?;
     let value = if with_value { row.to_vec() } else { Vec::new() };
     Ok(KeyValue {
         key: key.to_vec(),
@@ -77,14 +77,14 @@ pub(super) fn escape_key(key: &[u8]) -> Vec<u8> {
 }
 
 /// A key of `history`: all versions of a key lie together, oldest first.
-pub(super) fn history_key(key: &[u8], revision: Revision) -> Vec<u8> {
+pub(super) fn encode_history_key(key: &[u8], revision: Revision) -> Vec<u8> {
     let mut out = escape_key(key);
     out.extend_from_slice(&revision.to_be_bytes());
     out
 }
 
-/// Reads [`history_key`] back into the key and its mod revision.
-pub(super) fn decode_history_key(row: &[u8]) -> Result<(Vec<u8>, Revision)> {
+/// Reads [`encode_history_key`] back into the key and its mod revision.
+pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
     let mut key = Vec::with_capacity(row.len());
     let mut rest = row;
     loop {
@@ -93,18 +93,18 @@ pub(super) fn decode_history_key(row: &[u8]) -> Result<(Vec<u8>, Revision)> {
                 key.push(0);
                 rest = tail;
             }
-            [0, 1, tail @ ..] => return Ok((key, take_i64(tail)?.0)),
+            [0, 1, tail @ ..] => return Ok((key, split_i64(tail)?.0)),
             [byte, tail @ ..] if *byte != 0 => {
                 key.push(*byte);
                 rest = tail;
             }
-            _ => return Err(damaged("a history key has no end")),
+            _ => return Err(damaged_store_error("a history key has no end")),
         }
     }
 }
 
 /// A key of `changes`: by revision, then by the order within it.
-pub(super) fn change_key(revision: Revision, sub: u32) -> [u8; 12] {
+pub(super) fn encode_change_key(revision: Revision, sub: u32) -> [u8; 12] {
     let mut out = [0; 12];
     let (head, tail) = out.split_at_mut(8);
     head.copy_from_slice(&revision.to_be_bytes());
@@ -113,19 +113,19 @@ pub(super) fn change_key(revision: Revision, sub: u32) -> [u8; 12] {
 }
 
 /// The row of a lease itself in `leases`.
-pub(super) fn lease_key(id: LeaseId) -> Vec<u8> {
+pub(super) fn encode_lease_key(id: LeaseId) -> Vec<u8> {
     [&b"l"[..], &id.to_be_bytes()].concat()
 }
 
 /// The row that ties a key to its lease in `leases`; with an empty key, the start of all of them.
-pub(super) fn attachment_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
+pub(super) fn encode_lease_index_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
     [&b"k"[..], &id.to_be_bytes(), key].concat()
 }
 
 /// The row that sorts a lease by its deadline in `leases`.
-pub(super) fn deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
+pub(super) fn encode_deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
     [&b"d"[..], &deadline.to_be_bytes(), &id.to_be_bytes()].concat()
 }
 
-/// The number of bytes before the key in an [`attachment_key`].
-pub(super) const ATTACHMENT_PREFIX: usize = 9;
+/// The number of bytes before the key in an [`encode_lease_index_key`].
+pub(super) const LEASE_INDEX_PREFIX_BYTES: usize = 9;

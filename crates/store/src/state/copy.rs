@@ -4,20 +4,23 @@ use std::ops::Bound;
 
 use redb::{CursorError, ReadTransaction, Table, TableError, WriteTransaction};
 
-use crate::{KvError, Result};
+use crate::{KvError, KvResult};
 
 use super::UnixMillis;
-use super::codec::{change_key, damaged, deadline_key, take_i64};
-use super::lease::Lease;
-use super::rows::{definition, size};
-use super::tables::{CHANGES, HISTORY, LEASES, META, META_KEY, NAMES, Tables};
+use super::codec::{damaged_store_error, encode_change_key, encode_deadline_key, split_i64};
+use super::lease::LeaseRow;
+use super::rows::{stored_row_bytes, table_definition};
+use super::tables::{
+    CHANGES_TABLE, HISTORY_TABLE, LEASES_TABLE, META_TABLE, MvccTables, REVISIONS_ROW_KEY,
+    TABLE_NAMES,
+};
 
 /// The most bytes that a key or a row can have: twice the largest request that a cluster can be
 /// told to take.
-const MAX_BYTES: usize = 32 << 20;
+const MAX_KEY_OR_ROW_BYTES: usize = 32 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Copied {
+pub struct SnapshotRow {
     pub table: u8,
     pub key: Vec<u8>,
     pub row: Vec<u8>,
@@ -25,7 +28,7 @@ pub struct Copied {
 
 /// Where a copy of all rows has come to.
 #[derive(Debug, Clone, Default)]
-pub struct CopyPlace {
+pub struct SnapshotCursor {
     table: usize,
     after: Option<Vec<u8>>,
     pub rows: u64,
@@ -33,14 +36,14 @@ pub struct CopyPlace {
 
 /// Appends the next rows to `out`, until it holds `enough` bytes; returns whether there are more.
 /// Two members with the same state send the same rows.
-pub fn copy(
+pub fn encode_next_rows(
     txn: &ReadTransaction,
-    place: &mut CopyPlace,
+    place: &mut SnapshotCursor,
     enough: usize,
     out: &mut Vec<u8>,
-) -> Result<bool> {
-    while let Some(name) = NAMES.get(place.table) {
-        let table = match txn.open_table(definition(name)) {
+) -> KvResult<bool> {
+    while let Some(name) = TABLE_NAMES.get(place.table) {
+        let table = match txn.open_table(table_definition(name)) {
             Ok(table) => table,
             Err(TableError::TableDoesNotExist(_)) => {
                 (place.table, place.after) = (place.table + 1, None);
@@ -53,11 +56,11 @@ pub fn copy(
         for entry in table.range::<&[u8]>((from, Bound::Unbounded))? {
             let (key, row) = entry?;
             let (key, row) = (key.value(), row.value());
-            if *name == META && key != META_KEY {
+            if *name == META_TABLE && key != REVISIONS_ROW_KEY {
                 // The other rows of this table belong to the copy itself.
                 continue;
             }
-            append(out, place.table, key, row)?;
+            encode_row(out, place.table, key, row)?;
             place.rows += 1;
             if out.len() >= enough {
                 place.after = Some(key.to_vec());
@@ -69,8 +72,10 @@ pub fn copy(
     Ok(false)
 }
 
-fn append(out: &mut Vec<u8>, table: usize, key: &[u8], row: &[u8]) -> Result<()> {
-    let len = |bytes: &[u8]| u32::try_from(bytes.len()).map_err(|_| damaged("a row is too long"));
+fn encode_row(out: &mut Vec<u8>, table: usize, key: &[u8], row: &[u8]) -> KvResult<()> {
+    let len = |bytes: &[u8]| {
+        u32::try_from(bytes.len()).map_err(|_| damaged_store_error("a row is too long"))
+    };
     out.push(u8::try_from(table).unwrap_or(u8::MAX));
     out.extend_from_slice(&len(key)?.to_be_bytes());
     out.extend_from_slice(&len(row)?.to_be_bytes());
@@ -79,15 +84,18 @@ fn append(out: &mut Vec<u8>, table: usize, key: &[u8], row: &[u8]) -> Result<()>
     Ok(())
 }
 
-impl Copied {
-    /// Takes a row off the front of what [`copy`] wrote.
-    pub fn take(bytes: &mut &[u8]) -> Result<Self> {
-        let torn = || damaged("a row of a snapshot is damaged");
+impl SnapshotRow {
+    /// Takes a row off the front of what [`encode_next_rows`] wrote.
+    pub fn decode_next(bytes: &mut &[u8]) -> KvResult<Self> {
+        let torn = || damaged_store_error("a row of a snapshot is damaged");
         let (&table, rest) = bytes.split_first().ok_or_else(torn)?;
         let (key_len, rest) = rest.split_first_chunk().ok_or_else(torn)?;
         let (row_len, rest) = rest.split_first_chunk().ok_or_else(torn)?;
         let [key_len, row_len] = [key_len, row_len].map(|len| u32::from_be_bytes(*len) as usize);
-        if usize::from(table) >= NAMES.len() || key_len > MAX_BYTES || row_len > MAX_BYTES {
+        if usize::from(table) >= TABLE_NAMES.len()
+            || key_len > MAX_KEY_OR_ROW_BYTES
+            || row_len > MAX_KEY_OR_ROW_BYTES
+        {
             return Err(torn());
         }
         let (key, rest) = rest.split_at_checked(key_len).ok_or_else(torn)?;
@@ -102,35 +110,40 @@ impl Copied {
 }
 
 /// Writes rows into a database that has none; returns about how many bytes they take.
-pub fn paste(txn: &WriteTransaction, rows: impl Iterator<Item = Result<Copied>>) -> Result<u64> {
+pub fn import_rows(
+    txn: &WriteTransaction,
+    rows: impl Iterator<Item = KvResult<SnapshotRow>>,
+) -> KvResult<u64> {
     let mut live = 0_u64;
     let mut rows = rows.peekable();
     while let Some(first) = rows.peek() {
-        let Ok(Copied { table, .. }) = first else {
+        let Ok(SnapshotRow { table, .. }) = first else {
             rows.next().transpose()?;
             continue;
         };
         let table = *table;
-        let name = NAMES.get(usize::from(table)).copied();
-        let name = name.ok_or_else(|| KvError::storage(crate::damaged("a table is unknown")))?;
-        let mut open = txn.open_table(definition(name))?;
-        let same = |next: &Result<Copied>| next.as_ref().is_ok_and(|row| row.table == table);
+        let name = TABLE_NAMES.get(usize::from(table)).copied();
+        let name = name.ok_or_else(|| {
+            KvError::from_storage_error(crate::damaged_store_error("a table is unknown"))
+        })?;
+        let mut open = txn.open_table(table_definition(name))?;
+        let same = |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table);
         let of_table = std::iter::from_fn(|| rows.next_if(same));
-        live = live.saturating_add_signed(fill(&mut open, of_table)?);
+        live = live.saturating_add_signed(insert_table_rows(&mut open, of_table)?);
     }
     Ok(live)
 }
 
 /// Nearly all rows come in order, and redb appends those three times as fast as it inserts others.
-fn fill(
+fn insert_table_rows(
     table: &mut Table<'_, &[u8], &[u8]>,
-    rows: impl Iterator<Item = Result<Copied>>,
-) -> Result<i64> {
+    rows: impl Iterator<Item = KvResult<SnapshotRow>>,
+) -> KvResult<i64> {
     let (mut bytes, mut others) = (0, Vec::new());
     let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
     for row in rows {
         let row = row?;
-        bytes += size(&row.key, &row.row);
+        bytes += stored_row_bytes(&row.key, &row.row);
         match end.insert_before(row.key.as_slice(), row.row.as_slice()) {
             Err(CursorError::UnorderedKey) => others.push(row),
             appended => appended?,
@@ -143,9 +156,9 @@ fn fill(
     Ok(bytes)
 }
 
-pub fn copied(txn: &ReadTransaction) -> impl Iterator<Item = Result<Copied>> {
-    const ENOUGH: usize = 256 << 10;
-    let mut place = CopyPlace::default();
+pub fn iter_rows(txn: &ReadTransaction) -> impl Iterator<Item = KvResult<SnapshotRow>> {
+    const READ_CHUNK_BYTES: usize = 256 << 10;
+    let mut place = SnapshotCursor::default();
     let (mut bytes, mut done, mut more) = (Vec::new(), 0, true);
     std::iter::from_fn(move || {
         while done >= bytes.len() {
@@ -154,7 +167,7 @@ pub fn copied(txn: &ReadTransaction) -> impl Iterator<Item = Result<Copied>> {
             }
             bytes.clear();
             done = 0;
-            match copy(txn, &mut place, ENOUGH, &mut bytes) {
+            match encode_next_rows(txn, &mut place, READ_CHUNK_BYTES, &mut bytes) {
                 Ok(another) => more = another,
                 Err(error) => {
                     more = false;
@@ -163,47 +176,52 @@ pub fn copied(txn: &ReadTransaction) -> impl Iterator<Item = Result<Copied>> {
             }
         }
         let mut rest = bytes.get(done..).unwrap_or_default();
-        let row = Copied::take(&mut rest);
+        let row = SnapshotRow::decode_next(&mut rest);
         done = bytes.len() - rest.len();
         Some(row)
     })
 }
 
-/// The same without those that the last compaction has ended, and [`super::sweep`] not removed yet.
-pub fn copied_swept(txn: &ReadTransaction) -> Result<impl Iterator<Item = Result<Copied>>> {
-    let (_, compacted) = super::revisions(txn)?;
-    let end = change_key(compacted, 0);
-    let is_ended = move |one: &Copied| match NAMES.get(usize::from(one.table)) {
-        Some(&CHANGES) => one.key.as_slice() < end.as_slice(),
-        Some(&HISTORY) => one.row.as_slice() < end.as_slice(),
+/// The same without those that the last compaction has ended, and [`super::purge_compacted_rows`] not removed yet.
+pub fn iter_uncompacted_rows(
+    txn: &ReadTransaction,
+) -> KvResult<impl Iterator<Item = KvResult<SnapshotRow>>> {
+    let (_, compacted) = super::read_revisions(txn)?;
+    let end = encode_change_key(compacted, 0);
+    let is_ended = move |one: &SnapshotRow| match TABLE_NAMES.get(usize::from(one.table)) {
+        Some(&CHANGES_TABLE) => one.key.as_slice() < end.as_slice(),
+        Some(&HISTORY_TABLE) => one.row.as_slice() < end.as_slice(),
         _ => false,
     };
-    Ok(copied(txn).filter(move |row| !row.as_ref().is_ok_and(&is_ended)))
+    Ok(iter_rows(txn).filter(move |row| !row.as_ref().is_ok_and(&is_ended)))
 }
 
-impl Tables {
+impl MvccTables {
     /// All rows, with what is not in the database yet, for a store that counts time from another
     /// moment: every lease begins anew there at `now`.
-    pub fn rows(&self, now: UnixMillis) -> Result<Vec<Copied>> {
+    pub fn export_rows(&self, now: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
         let mut found = Vec::new();
-        for (table, rows) in (0..).zip(self.all()) {
+        for (table, rows) in (0..).zip(self.all_tables()) {
             for entry in rows.range((Bound::Unbounded, Bound::Unbounded))? {
                 let (key, row) = entry?;
-                let copied = |key: &[u8], row: &[u8]| Copied {
+                let copied = |key: &[u8], row: &[u8]| SnapshotRow {
                     table,
                     key: key.to_vec(),
                     row: row.to_vec(),
                 };
                 let (key, row) = (key.value(), row.value());
-                let name = NAMES.get(usize::from(table)).copied().unwrap_or_default();
+                let name = TABLE_NAMES
+                    .get(usize::from(table))
+                    .copied()
+                    .unwrap_or_default();
                 match (name, key.split_first()) {
-                    (META, _) if key != META_KEY => {}
-                    (LEASES, Some((b'd', _))) => {}
-                    (LEASES, Some((b'l', id))) => {
-                        let lease = Lease::starting(take_i64(row)?.0, now);
-                        let (id, _) = take_i64(id)?;
-                        found.push(copied(key, &lease.row()));
-                        found.push(copied(&deadline_key(lease.deadline, id), &[]));
+                    (META_TABLE, _) if key != REVISIONS_ROW_KEY => {}
+                    (LEASES_TABLE, Some((b'd', _))) => {}
+                    (LEASES_TABLE, Some((b'l', id))) => {
+                        let lease = LeaseRow::starting_at(split_i64(row)?.0, now);
+                        let (id, _) = split_i64(id)?;
+                        found.push(copied(key, &lease.encode()));
+                        found.push(copied(&encode_deadline_key(lease.deadline, id), &[]));
                     }
                     _ => found.push(copied(key, row)),
                 }
@@ -219,15 +237,15 @@ mod tests {
 
     use redb::{Database, ReadTransaction, ReadableDatabase as _, backends::InMemoryBackend};
 
-    use super::{Copied, copied, copied_swept};
-    use crate::state::{Tables, Writer, sweep};
+    use super::{SnapshotRow, iter_rows, iter_uncompacted_rows};
+    use crate::state::{MvccTables, MvccWriter, purge_compacted_rows};
     use crate::{Op, Txn};
 
-    fn rows(rows: impl Iterator<Item = crate::Result<Copied>>) -> Vec<Copied> {
-        rows.collect::<crate::Result<_>>().unwrap()
+    fn collect_rows(rows: impl Iterator<Item = crate::KvResult<SnapshotRow>>) -> Vec<SnapshotRow> {
+        rows.collect::<crate::KvResult<_>>().unwrap()
     }
 
-    fn read(db: &Database) -> Arc<ReadTransaction> {
+    fn begin_read_txn(db: &Database) -> Arc<ReadTransaction> {
         Arc::new(db.begin_read().unwrap())
     }
 
@@ -235,8 +253,8 @@ mod tests {
     fn what_is_not_swept_yet_is_left_out() {
         let builder = Database::builder();
         let db = builder.create_with_backend(InMemoryBackend::new()).unwrap();
-        let mut tables = Tables::new(None);
-        let mut writer = Writer::begin(&mut tables, 0).unwrap();
+        let mut tables = MvccTables::new(None);
+        let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for number in 0..20 {
             let op = match number {
                 7 => Op::delete("b"),
@@ -244,18 +262,18 @@ mod tests {
             };
             writer.txn(&Txn::when([]).then([op])).unwrap();
         }
-        writer.compact_later(15).unwrap();
+        writer.mark_compacted(15).unwrap();
         writer.finish();
         let txn = db.begin_write().unwrap();
-        tables.checkpoint(&txn, 1).unwrap();
+        tables.write_checkpoint(&txn, 1).unwrap();
         txn.commit().unwrap();
-        let unswept = read(&db);
-        let left = rows(copied_swept(&unswept).unwrap());
-        assert!(left.len() < rows(copied(&unswept)).len());
+        let unswept = begin_read_txn(&db);
+        let left = collect_rows(iter_uncompacted_rows(&unswept).unwrap());
+        assert!(left.len() < collect_rows(iter_rows(&unswept)).len());
 
         let txn = db.begin_write().unwrap();
-        assert!(!sweep(&txn, usize::MAX).unwrap().1);
+        assert!(!purge_compacted_rows(&txn, usize::MAX).unwrap().1);
         txn.commit().unwrap();
-        assert_eq!(left, rows(copied(&read(&db))));
+        assert_eq!(left, collect_rows(iter_rows(&begin_read_txn(&db))));
     }
 }

@@ -2,58 +2,60 @@
 
 use std::ops::Bound;
 
-use crate::{KeyValue, KvError, Result, Revision};
+use crate::{KeyValue, KvError, KvResult, Revision};
 
-use super::codec::{change_key, damaged, decode_record, history_key, take_i64};
-use super::read::Reader;
-use super::span::Span;
-use super::walk::ROW_BYTES;
-use super::write::{DELETE, PUT};
+use super::codec::{
+    damaged_store_error, decode_record, encode_change_key, encode_history_key, split_i64,
+};
+use super::read::MvccReader;
+use super::span::KeySpan;
+use super::walk::ROW_LOOKUP_COST_BYTES;
+use super::write::{CHANGE_KIND_DELETE, CHANGE_KIND_PUT};
 
 /// The type of an event (etcd: `mvccpb.Event.EventType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EventKind {
+pub enum KvEventKind {
     Put,
     Delete,
 }
 
 /// One thing that happened to one key (etcd: `mvccpb.Event`).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
-    pub kind: EventKind,
+pub struct KvEvent {
+    pub kind: KvEventKind,
     /// The key as it was then; of a delete, the key and the mod revision alone.
     pub kv: KeyValue,
     /// The previous version, if there was one and it is not compacted.
     pub prev_kv: Option<KeyValue>,
 }
 
-impl Event {
+impl KvEvent {
     /// A put of `kv` over what was there before.
-    pub fn put(kv: KeyValue, prev_kv: Option<KeyValue>) -> Self {
+    pub fn new_put(kv: KeyValue, prev_kv: Option<KeyValue>) -> Self {
         Self {
-            kind: EventKind::Put,
+            kind: KvEventKind::Put,
             kv,
             prev_kv,
         }
     }
 
     /// The deletion of a key at a revision.
-    pub fn delete(key: Vec<u8>, revision: Revision, prev_kv: Option<KeyValue>) -> Self {
+    pub fn new_delete(key: Vec<u8>, revision: Revision, prev_kv: Option<KeyValue>) -> Self {
         let kv = KeyValue {
             key,
             mod_revision: revision,
             ..KeyValue::default()
         };
         Self {
-            kind: EventKind::Delete,
+            kind: KvEventKind::Delete,
             kv,
             prev_kv,
         }
     }
 
     /// Whether the key is in the range that a key and a range end stand for, by etcd's rules.
-    pub fn is_in(&self, key: &[u8], range_end: &[u8]) -> bool {
-        Span::new(key, range_end).contains(&self.kv.key)
+    pub fn is_in_range(&self, key: &[u8], range_end: &[u8]) -> bool {
+        KeySpan::new(key, range_end).contains(&self.kv.key)
     }
 }
 
@@ -73,28 +75,28 @@ pub struct EventsRequest {
 
 /// The answer to an [`EventsRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Events {
+pub struct EventsResponse {
     /// The events, in the order in which they happened.
-    pub events: Vec<Event>,
+    pub events: Vec<KvEvent>,
     /// From where to ask on: the first revision that was not looked at.
     pub next: Revision,
     /// The store's revision; `next` is above it when there is no more.
     pub revision: Revision,
 }
 
-impl Reader<'_> {
+impl MvccReader<'_> {
     /// Returns what happened from a revision on.
     ///
     /// # Errors
-    /// [`KvError::Compacted`] below [`Reader::compacted`]; or a storage failure.
-    pub fn events(&self, request: &EventsRequest) -> Result<Events> {
-        if request.from < self.compacted() {
+    /// [`KvError::Compacted`] below [`MvccReader::compacted_revision`]; or a storage failure.
+    pub fn read_events(&self, request: &EventsRequest) -> KvResult<EventsResponse> {
+        if request.from < self.compacted_revision() {
             return Err(KvError::Compacted);
         }
-        let span = Span::new(&request.key, &request.range_end);
-        let start = change_key(request.from.max(0), 0);
+        let span = KeySpan::new(&request.key, &request.range_end);
+        let start = encode_change_key(request.from.max(0), 0);
         let bounds = (Bound::Included(start.as_slice()), Bound::Unbounded);
-        let mut found = Events {
+        let mut found = EventsResponse {
             events: Vec::new(),
             next: request.from.max(self.revision() + 1),
             revision: self.revision(),
@@ -102,71 +104,78 @@ impl Reader<'_> {
         let (mut last, mut seen) = (0, 0);
         for entry in self.tables().changes.range(bounds)? {
             let (place, row) = entry?;
-            let (revision, _) = take_i64(place.value())?;
+            let (revision, _) = split_i64(place.value())?;
             if seen >= request.limit && revision != last {
                 found.next = revision;
                 break;
             }
             last = revision;
-            seen += 1 + row.value().len() / ROW_BYTES;
-            let change = Change::decode(row.value())?;
+            seen += 1 + row.value().len() / ROW_LOOKUP_COST_BYTES;
+            let change = ChangeLogRow::decode(row.value())?;
             if span.contains(change.key) {
                 found
                     .events
-                    .push(self.event(&change, revision, request.prev_kv)?);
+                    .push(self.change_to_event(&change, revision, request.prev_kv)?);
             }
         }
         Ok(found)
     }
 
-    pub(super) fn event(
+    pub(super) fn change_to_event(
         &self,
-        change: &Change<'_>,
+        change: &ChangeLogRow<'_>,
         revision: Revision,
         prev_kv: bool,
-    ) -> Result<Event> {
+    ) -> KvResult<KvEvent> {
         // A version that a compaction at this very revision ended may or may not exist.
-        let prev_kv = if prev_kv && !change.record.is_empty() && revision > self.compacted() {
-            Some(decode_record(change.key, change.record, true)?)
-        } else {
-            None
-        };
+        let prev_kv =
+            if prev_kv && !change.record.is_empty() && revision > self.compacted_revision() {
+                Some(decode_record(change.key, change.record, true)?)
+            } else {
+                None
+            };
         match change.kind {
-            PUT => {
-                let kv = self.version(change.key, revision)?;
-                let kv = kv.ok_or_else(|| damaged("a version of a key is missing"))?;
-                Ok(Event::put(kv, prev_kv))
+            CHANGE_KIND_PUT => {
+                let kv = self.find_key_version(change.key, revision)?;
+                let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
+                Ok(KvEvent::new_put(kv, prev_kv))
             }
-            DELETE => Ok(Event::delete(change.key.to_vec(), revision, prev_kv)),
-            _ => Err(damaged("a change is neither a put nor a delete")),
+            CHANGE_KIND_DELETE => Ok(KvEvent::new_delete(change.key.to_vec(), revision, prev_kv)),
+            _ => Err(damaged_store_error(
+                "a change is neither a put nor a delete",
+            )),
         }
     }
 
-    pub(super) fn version(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>> {
+    pub(super) fn find_key_version(
+        &self,
+        key: &[u8],
+        revision: Revision,
+    ) -> KvResult<Option<KeyValue>> {
         if let Some(row) = self.tables().current.get(key)? {
             let kv = decode_record(key, row.value(), false)?;
             if kv.mod_revision == revision {
                 return decode_record(key, row.value(), true).map(Some);
             }
         }
-        let place = history_key(key, revision);
+        let place = encode_history_key(key, revision);
         let Some(end) = self.tables().history.get(&place)? else {
             return Ok(None);
         };
-        let row = self.tables().end_of(end.value())?;
-        decode_record(key, Change::decode(row.value())?.record, true).map(Some)
+        let row = self.tables().find_superseding_change(end.value())?;
+        decode_record(key, ChangeLogRow::decode(row.value())?.record, true).map(Some)
     }
 }
 
 /// A row of `changes`.
-pub(super) struct Change<'a> {
+pub(super) struct ChangeLogRow<'a> {
     pub(super) kind: u8,
     pub(super) key: &'a [u8],
     /// The version that it ended, as that was in `current`; empty if there was none.
     pub(super) record: &'a [u8],
 }
 
-impl<'a> Change<'a> {
+impl<'a> ChangeLogRow<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut row = Vec::with_capacity(5 + self.key.len() + self.record.len());
         row.push(self.kind);
@@ -179,15 +188,15 @@ impl<'a> Change<'a> {
     }
 
     /// The mod revision of the version that it ended; 0 if there was none.
-    pub(super) fn ended(&self) -> Result<Revision> {
+    pub(super) fn previous_mod_revision(&self) -> KvResult<Revision> {
         if self.record.is_empty() {
             return Ok(0);
         }
         Ok(decode_record(&[], self.record, false)?.mod_revision)
     }
 
-    pub(super) fn decode(row: &'a [u8]) -> Result<Self> {
-        let short = || damaged("a row is too short");
+    pub(super) fn decode(row: &'a [u8]) -> KvResult<Self> {
+        let short = || damaged_store_error("a row is too short");
         let (&kind, rest) = row.split_first().ok_or_else(short)?;
         let (key_len, rest) = rest.split_first_chunk().ok_or_else(short)?;
         let key_len = u32::from_be_bytes(*key_len) as usize;
@@ -199,19 +208,19 @@ impl<'a> Change<'a> {
 #[cfg(test)]
 mod tests {
     use super::EventsRequest;
-    use crate::state::{Reader, Tables, Writer};
+    use crate::state::{MvccReader, MvccTables, MvccWriter};
     use crate::{Op, Txn};
 
     #[test]
     fn of_changes_that_ended_long_values_few_are_looked_at_at_once() {
-        let mut tables = Tables::new(None);
-        let mut writer = Writer::begin(&mut tables, 0).unwrap();
+        let mut tables = MvccTables::new(None);
+        let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for _ in 0..20 {
             let long = Op::put("long", vec![b'x'; 100 << 10]);
-            writer.txn(&Txn::all([long])).unwrap();
+            writer.txn(&Txn::unconditional([long])).unwrap();
         }
         writer.finish();
-        let reader = Reader::begin(&tables, 0).unwrap();
+        let reader = MvccReader::begin(&tables, 0).unwrap();
         let mut request = EventsRequest {
             key: b"other".to_vec(),
             range_end: Vec::new(),
@@ -221,7 +230,7 @@ mod tests {
         };
         let mut asked = 0;
         while request.from <= reader.revision() {
-            request.from = reader.events(&request).unwrap().next;
+            request.from = reader.read_events(&request).unwrap().next;
             asked += 1;
         }
         // The first ended nothing.

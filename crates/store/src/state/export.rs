@@ -3,57 +3,67 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use crate::{Result, Revision};
+use crate::{KvResult, Revision};
 
-use super::codec::{change_key, damaged, decode_history_key, decode_record, take_i64};
-use super::events::{Change, Event};
-use super::read::Reader;
+use super::codec::{
+    damaged_store_error, decode_history_key, decode_record, encode_change_key, split_i64,
+};
+use super::events::{ChangeLogRow, KvEvent};
+use super::read::MvccReader;
 use super::rows;
 
 /// How many bytes of memory the sorting of old versions takes at most.
-const SORTING: usize = 64 << 20;
+const MAX_SORT_MEMORY_BYTES: usize = 64 << 20;
 
 /// The memory of a place beyond its key.
-const OVERHEAD: usize = 64;
+const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// A version of a key: the revision that made it, and the key.
-type Place = (Revision, Vec<u8>);
+type RevisionAndKey = (Revision, Vec<u8>);
 
-impl Reader<'_> {
+impl MvccReader<'_> {
     /// Hands on each change that a store needs to have this one's history, and its place among the
     /// changes of its revision.
-    pub fn changes(&self, visit: &mut dyn FnMut(u32, Event) -> Result<()>) -> Result<()> {
-        self.old_versions(SORTING, visit)?;
-        let start = change_key(self.compacted(), 0);
-        for entry in self.tables().changes.range(rows::from(&start))? {
+    pub fn for_each_change(
+        &self,
+        visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
+    ) -> KvResult<()> {
+        self.visit_pre_compaction_versions(MAX_SORT_MEMORY_BYTES, visit)?;
+        let start = encode_change_key(self.compacted_revision(), 0);
+        for entry in self
+            .tables()
+            .changes
+            .range(rows::bounds_starting_at(&start))?
+        {
             let (place, row) = entry?;
-            let (revision, sub) = take_i64(place.value())?;
+            let (revision, sub) = split_i64(place.value())?;
             let sub = sub
                 .first_chunk()
-                .ok_or_else(|| damaged("a row is too short"))?;
-            let event = self.event(&Change::decode(row.value())?, revision, false)?;
+                .ok_or_else(|| damaged_store_error("a row is too short"))?;
+            let event =
+                self.change_to_event(&ChangeLogRow::decode(row.value())?, revision, false)?;
             visit(u32::from_be_bytes(*sub), event)?;
         }
         Ok(())
     }
 
-    /// Hands on the versions from before the last compaction that it did not end. `changes` has
+    /// Hands on the versions from before the last compaction that it did not end. `for_each_change` has
     /// forgotten them, so they are sorted here, as many at a time as memory is meant for; which of
     /// one revision was first nobody knows any more.
-    fn old_versions(
+    fn visit_pre_compaction_versions(
         &self,
         most: usize,
-        visit: &mut dyn FnMut(u32, Event) -> Result<()>,
-    ) -> Result<()> {
-        let (mut last, mut sub, mut more) = ((0, Vec::new()), 0, self.compacted() > 0);
+        visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
+    ) -> KvResult<()> {
+        let (mut last, mut sub, mut more) = ((0, Vec::new()), 0, self.compacted_revision() > 0);
         while more {
             let places;
-            (places, more) = self.old_places(&last, most)?;
+            (places, more) = self.next_pre_compaction_batch(&last, most)?;
             for place in places {
                 sub = if place.0 == last.0 { sub + 1 } else { 0 };
-                let kv = self.version(&place.1, place.0)?;
-                let kv = kv.ok_or_else(|| damaged("a version of a key is missing"))?;
-                visit(sub, Event::put(kv, None))?;
+                let kv = self.find_key_version(&place.1, place.0)?;
+                let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
+                visit(sub, KvEvent::new_put(kv, None))?;
                 last = place;
             }
         }
@@ -62,21 +72,27 @@ impl Reader<'_> {
 
     /// The first of these versions after a place, which take about `most` bytes, and whether there
     /// are more.
-    fn old_places(&self, after: &Place, most: usize) -> Result<(BTreeSet<Place>, bool)> {
+    fn next_pre_compaction_batch(
+        &self,
+        after: &RevisionAndKey,
+        most: usize,
+    ) -> KvResult<(BTreeSet<RevisionAndKey>, bool)> {
         let all = (Bound::Unbounded, Bound::Unbounded);
         let (mut found, mut size) = (BTreeSet::new(), 0);
         // The first that was left for later, and with it all behind it.
-        let mut end: Option<Place> = None;
-        let mut note = |place: Place| {
+        let mut end: Option<RevisionAndKey> = None;
+        let mut note = |place: RevisionAndKey| {
             let later = end.as_ref().is_some_and(|end| place >= *end);
-            if place.0 >= self.compacted() || place <= *after || later {
+            if place.0 >= self.compacted_revision() || place <= *after || later {
                 return;
             }
-            size += place.1.len() + OVERHEAD;
+            size += place.1.len() + SORT_ENTRY_OVERHEAD_BYTES;
             found.insert(place);
             while size > most && found.len() > 1 {
                 end = found.pop_last();
-                size -= end.as_ref().map_or(0, |(_, key)| key.len() + OVERHEAD);
+                size -= end
+                    .as_ref()
+                    .map_or(0, |(_, key)| key.len() + SORT_ENTRY_OVERHEAD_BYTES);
             }
         };
         for entry in self.tables().current.range(all)? {
@@ -87,7 +103,7 @@ impl Reader<'_> {
         for entry in self.tables().history.range(all)? {
             let (key, row) = entry?;
             let (key, begun) = decode_history_key(key.value())?;
-            if take_i64(row.value())?.0 > self.compacted() {
+            if split_i64(row.value())?.0 > self.compacted_revision() {
                 note((begun, key));
             }
         }
@@ -97,28 +113,30 @@ impl Reader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::{Reader, Tables, Writer};
+    use crate::state::{MvccReader, MvccTables, MvccWriter};
     use crate::{Op, Txn};
 
     #[test]
     fn old_versions_are_the_same_however_many_are_sorted_at_a_time() {
-        let mut tables = Tables::new(None);
-        let mut writer = Writer::begin(&mut tables, 0).unwrap();
+        let mut tables = MvccTables::new(None);
+        let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for number in 0..40 {
             // The order of the keys is not that of the revisions.
             let puts = [7, 11].map(|step| Op::put(format!("{step}/{}", number * step % 13), "v"));
-            writer.txn(&Txn::all(puts)).unwrap();
+            writer.txn(&Txn::unconditional(puts)).unwrap();
         }
         writer.compact(38).unwrap();
         writer.finish();
-        let reader = Reader::begin(&tables, 0).unwrap();
+        let reader = MvccReader::begin(&tables, 0).unwrap();
         let sorted = |most| {
             let mut found = Vec::new();
-            let mut note = |sub, event: crate::state::Event| {
+            let mut note = |sub, event: crate::state::KvEvent| {
                 found.push((event.kv.mod_revision, sub, event.kv.key));
                 Ok(())
             };
-            reader.old_versions(most, &mut note).unwrap();
+            reader
+                .visit_pre_compaction_versions(most, &mut note)
+                .unwrap();
             found
         };
         let all = sorted(usize::MAX);

@@ -4,34 +4,34 @@ use std::ops::Bound;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::{RangeRequest, Result, Revision};
+use crate::{KvResult, RangeRequest, Revision};
 
-use super::codec::{decode_record, take_i64};
-use super::events::Change;
-use super::read::{self, Reader};
-use super::span::Bounds;
-use super::tables::{CHANGES, CURRENT, LEASES, NAMES, SYSTEM};
-use super::write::DELETE;
+use super::codec::{decode_record, split_i64};
+use super::events::ChangeLogRow;
+use super::read::{self, MvccReader};
+use super::span::KeyBounds;
+use super::tables::{CHANGES_TABLE, CURRENT_TABLE, LEASES_TABLE, SYSTEM_TABLE, TABLE_NAMES};
+use super::write::CHANGE_KIND_DELETE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hash {
+pub struct StoreHash {
     pub hash: u32,
     pub revision: Revision,
     /// The revision of the last compaction: hashes can only be compared where this is the same.
     pub compacted: Revision,
 }
 
-const ALL: Bounds<'_> = (Bound::Unbounded, Bound::Unbounded);
+const UNBOUNDED_RANGE: KeyBounds<'_> = (Bound::Unbounded, Bound::Unbounded);
 
 /// A hash in the making. The order in which rows are found depends on which table they are in, and
 /// that on the revision; a sum of the rows' hashes does not.
-struct HashSum {
+struct HashAccumulator {
     sum: u64,
     revision: Revision,
     compacted: Revision,
 }
 
-impl HashSum {
+impl HashAccumulator {
     /// The hash of the keys up to a revision, as far as they are not compacted.
     fn new(revision: Revision, compacted: Revision) -> Self {
         Self {
@@ -42,32 +42,32 @@ impl HashSum {
     }
 
     /// Adds a row of a table, if the same row is on every member.
-    fn add(&mut self, table: &str, key: &[u8], row: &[u8]) -> Result<()> {
+    fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
-            CURRENT if decode_record(&[], row, false)?.mod_revision <= self.revision => {
-                self.note(b'v', key, row);
+            CURRENT_TABLE if decode_record(&[], row, false)?.mod_revision <= self.revision => {
+                self.add_tagged_hash(b'v', key, row);
             }
-            CHANGES => {
-                let (revision, _) = take_i64(key)?;
-                let change = Change::decode(row)?;
+            CHANGES_TABLE => {
+                let (revision, _) = split_i64(key)?;
+                let change = ChangeLogRow::decode(row)?;
                 if revision <= self.compacted {
                     return Ok(());
                 }
-                if (1..=self.revision).contains(&change.ended()?) {
-                    self.note(b'v', change.key, change.record);
+                if (1..=self.revision).contains(&change.previous_mod_revision()?) {
+                    self.add_tagged_hash(b'v', change.key, change.record);
                 }
-                if change.kind == DELETE && revision <= self.revision {
-                    self.note(b'd', change.key, key);
+                if change.kind == CHANGE_KIND_DELETE && revision <= self.revision {
+                    self.add_tagged_hash(b'd', change.key, key);
                 }
             }
-            LEASES => self.note(b'l', key, row),
-            SYSTEM => self.note(b's', key, row),
+            LEASES_TABLE => self.add_tagged_hash(b'l', key, row),
+            SYSTEM_TABLE => self.add_tagged_hash(b's', key, row),
             _ => {}
         }
         Ok(())
     }
 
-    fn note(&mut self, kind: u8, key: &[u8], row: &[u8]) {
+    fn add_tagged_hash(&mut self, kind: u8, key: &[u8], row: &[u8]) {
         let mut hash = Xxh3::new();
         hash.update(&[kind]);
         hash.update(&(key.len() as u64).to_be_bytes());
@@ -76,8 +76,8 @@ impl HashSum {
         self.sum = self.sum.wrapping_add(hash.digest());
     }
 
-    fn finish(&self) -> Hash {
-        Hash {
+    fn finish(&self) -> StoreHash {
+        StoreHash {
             // Both halves count.
             hash: ((self.sum >> 32) ^ (self.sum & u64::from(u32::MAX))) as u32,
             revision: self.revision,
@@ -86,7 +86,7 @@ impl HashSum {
     }
 }
 
-impl Reader<'_> {
+impl MvccReader<'_> {
     /// Hashes all versions of all keys up to a revision (0: the current one), and all deletions,
     /// as far as they are not compacted: so it is the same on every member, whatever of what was
     /// compacted is still in its tables. It reads all of the store.
@@ -94,30 +94,33 @@ impl Reader<'_> {
     /// # Errors
     /// [`crate::KvError::Compacted`], [`crate::KvError::FutureRevision`], or a storage
     /// failure.
-    pub fn hash_kv(&self, revision: Revision) -> Result<Hash> {
-        let asked = RangeRequest::prefix("").at(revision);
-        read::check(&asked, self.meta())?;
+    pub fn hash_kv(&self, revision: Revision) -> KvResult<StoreHash> {
+        let asked = RangeRequest::for_prefix("").at_revision(revision);
+        read::validate_range_request(&asked, self.revisions())?;
         let at = if revision > 0 {
             revision
         } else {
             self.revision()
         };
-        self.sum(at, &[CURRENT, CHANGES])
+        self.hash_tables(at, &[CURRENT_TABLE, CHANGES_TABLE])
     }
 
     /// Hashes everything that is the same on every member that has applied the same entries:
     /// keys, leases, users and roles.
-    pub fn hash(&self) -> Result<Hash> {
-        self.sum(self.revision(), &[CURRENT, CHANGES, LEASES, SYSTEM])
+    pub fn hash_replicated_state(&self) -> KvResult<StoreHash> {
+        self.hash_tables(
+            self.revision(),
+            &[CURRENT_TABLE, CHANGES_TABLE, LEASES_TABLE, SYSTEM_TABLE],
+        )
     }
 
-    fn sum(&self, revision: Revision, tables: &[&str]) -> Result<Hash> {
-        let mut sum = HashSum::new(revision, self.compacted());
-        for (name, rows) in NAMES.into_iter().zip(self.tables().all()) {
+    fn hash_tables(&self, revision: Revision, tables: &[&str]) -> KvResult<StoreHash> {
+        let mut sum = HashAccumulator::new(revision, self.compacted_revision());
+        for (name, rows) in TABLE_NAMES.into_iter().zip(self.tables().all_tables()) {
             if tables.contains(&name) {
-                for entry in rows.range(ALL)? {
+                for entry in rows.range(UNBOUNDED_RANGE)? {
                     let (key, row) = entry?;
-                    sum.add(name, key.value(), row.value())?;
+                    sum.add_row(name, key.value(), row.value())?;
                 }
             }
         }

@@ -2,25 +2,26 @@
 
 use std::ops::Bound;
 
-use crate::{LeaseId, Result};
+use crate::{KvResult, LeaseId};
 
 use super::UnixMillis;
 use super::codec::{
-    ATTACHMENT_PREFIX, attachment_key, deadline_key, lease_key, take_i64, take_millis,
+    LEASE_INDEX_PREFIX_BYTES, encode_deadline_key, encode_lease_index_key, encode_lease_key,
+    split_i64, split_unix_millis,
 };
-use super::rows::{self, Rows};
-use super::tables::Tables;
+use super::rows::{self, LayeredTable};
+use super::tables::MvccTables;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Lease {
+pub(super) struct LeaseRow {
     /// Seconds granted.
     pub(super) ttl: i64,
     pub(super) deadline: UnixMillis,
 }
 
-impl Lease {
+impl LeaseRow {
     /// A lease granted or renewed now.
-    pub(super) fn starting(ttl: i64, now: UnixMillis) -> Self {
+    pub(super) fn starting_at(ttl: i64, now: UnixMillis) -> Self {
         let millis = u64::try_from(ttl).unwrap_or(0).saturating_mul(1000);
         Self {
             ttl,
@@ -28,29 +29,32 @@ impl Lease {
         }
     }
 
-    pub(super) fn row(self) -> Vec<u8> {
+    pub(super) fn encode(self) -> Vec<u8> {
         [self.ttl.to_be_bytes(), self.deadline.to_be_bytes()].concat()
     }
 }
 
 /// Finds a lease, expired or not.
-pub(super) fn find(leases: &Rows, id: LeaseId) -> Result<Option<Lease>> {
-    let Some(row) = leases.get(&lease_key(id))? else {
+pub(super) fn find(leases: &LayeredTable, id: LeaseId) -> KvResult<Option<LeaseRow>> {
+    let Some(row) = leases.get(&encode_lease_key(id))? else {
         return Ok(None);
     };
-    let (ttl, rest) = take_i64(row.value())?;
-    let (deadline, _) = take_millis(rest)?;
-    Ok(Some(Lease { ttl, deadline }))
+    let (ttl, rest) = split_i64(row.value())?;
+    let (deadline, _) = split_unix_millis(rest)?;
+    Ok(Some(LeaseRow { ttl, deadline }))
 }
 
 /// Finds the leases whose time is over, the first to end first.
-pub(super) fn expired(leases: &Rows, now: UnixMillis) -> Result<Vec<(UnixMillis, LeaseId)>> {
+pub(super) fn list_expired(
+    leases: &LayeredTable,
+    now: UnixMillis,
+) -> KvResult<Vec<(UnixMillis, LeaseId)>> {
     if now == 0 {
         // A replicated store, whose leader tells what has expired.
         return Ok(Vec::new());
     }
-    let start = deadline_key(0, 0);
-    let end = deadline_key(now.saturating_add(1), 0);
+    let start = encode_deadline_key(0, 0);
+    let end = encode_deadline_key(now.saturating_add(1), 0);
     let bounds = (
         Bound::Included(start.as_slice()),
         Bound::Excluded(end.as_slice()),
@@ -58,42 +62,42 @@ pub(super) fn expired(leases: &Rows, now: UnixMillis) -> Result<Vec<(UnixMillis,
     let mut found = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, _) = entry?;
-        let (deadline, rest) = take_millis(key.value().get(1..).unwrap_or_default())?;
-        found.push((deadline, take_i64(rest)?.0));
+        let (deadline, rest) = split_unix_millis(key.value().get(1..).unwrap_or_default())?;
+        found.push((deadline, split_i64(rest)?.0));
     }
     Ok(found)
 }
 
 /// Lists the keys of a lease, sorted.
-pub(super) fn keys(leases: &Rows, id: LeaseId) -> Result<Vec<Vec<u8>>> {
-    let start = attachment_key(id, &[]);
+pub(super) fn list_attached_keys(leases: &LayeredTable, id: LeaseId) -> KvResult<Vec<Vec<u8>>> {
+    let start = encode_lease_index_key(id, &[]);
     let mut found = Vec::new();
-    for entry in leases.range(rows::from(&start))? {
+    for entry in leases.range(rows::bounds_starting_at(&start))? {
         let entry = entry?;
         match entry.0.value().strip_prefix(start.as_slice()) {
             Some(key) => found.push(key.to_vec()),
             None => break,
         }
     }
-    assert_eq!(start.len(), ATTACHMENT_PREFIX);
+    assert_eq!(start.len(), LEASE_INDEX_PREFIX_BYTES);
     Ok(found)
 }
 
 /// The whole seconds that are left of a lease, if it is live.
-pub(super) fn seconds_left(lease: Lease, now: UnixMillis) -> Option<i64> {
+pub(super) fn seconds_left(lease: LeaseRow, now: UnixMillis) -> Option<i64> {
     let left = lease.deadline.checked_sub(now).filter(|left| *left > 0)?;
     Some(i64::try_from(left / 1000).unwrap_or(i64::MAX))
 }
 
 /// Lists the live leases, ascending.
-pub(super) fn list(leases: &Rows, now: UnixMillis) -> Result<Vec<LeaseId>> {
-    let start = lease_key(0);
+pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult<Vec<LeaseId>> {
+    let start = encode_lease_key(0);
     let prefix = start.get(..1).unwrap_or_default();
     let mut found = Vec::new();
     for entry in leases.range((Bound::Included(prefix), Bound::Excluded(&b"m"[..])))? {
         let (key, row) = entry?;
-        let (id, _) = take_i64(key.value().get(1..).unwrap_or_default())?;
-        let (deadline, _) = take_millis(row.value().get(8..).unwrap_or_default())?;
+        let (id, _) = split_i64(key.value().get(1..).unwrap_or_default())?;
+        let (deadline, _) = split_unix_millis(row.value().get(8..).unwrap_or_default())?;
         if deadline > now {
             found.push(id);
         }
@@ -102,32 +106,33 @@ pub(super) fn list(leases: &Rows, now: UnixMillis) -> Result<Vec<LeaseId>> {
     Ok(found)
 }
 
-impl Tables {
+impl MvccTables {
     /// Stores a lease in place of what there was under its id.
-    pub(super) fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<()> {
-        self.drop_lease(id)?;
-        self.leases.insert(&lease_key(id), lease.row());
-        let place = deadline_key(lease.deadline, id);
+    pub(super) fn put_lease(&mut self, id: LeaseId, lease: LeaseRow) -> KvResult<()> {
+        self.delete_lease(id)?;
+        self.leases.insert(&encode_lease_key(id), lease.encode());
+        let place = encode_deadline_key(lease.deadline, id);
         self.leases.insert(&place, Vec::new());
         Ok(())
     }
 
     /// Removes a lease; its keys are the caller's to delete.
-    pub(super) fn drop_lease(&mut self, id: LeaseId) -> Result<()> {
+    pub(super) fn delete_lease(&mut self, id: LeaseId) -> KvResult<()> {
         if let Some(lease) = find(&self.leases, id)? {
-            self.leases.remove(&lease_key(id));
-            self.leases.remove(&deadline_key(lease.deadline, id));
+            self.leases.remove(&encode_lease_key(id));
+            self.leases.remove(&encode_deadline_key(lease.deadline, id));
         }
         Ok(())
     }
 
     /// Moves a key from one lease to another; 0 is none.
-    pub(super) fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
+    pub(super) fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
         if from != to && from != 0 {
-            self.leases.remove(&attachment_key(from, key));
+            self.leases.remove(&encode_lease_index_key(from, key));
         }
         if from != to && to != 0 {
-            self.leases.insert(&attachment_key(to, key), Vec::new());
+            self.leases
+                .insert(&encode_lease_index_key(to, key), Vec::new());
         }
     }
 }

@@ -5,38 +5,42 @@ use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use crate::{
-    Compare, CompareOp, CompareTarget, KeyValue, Op, RangeRequest, Result, SortTarget, Txn,
+    Compare, CompareOp, CompareTarget, KeyValue, KvResult, Op, RangeRequest, SortTarget, Txn,
 };
 
 use super::read;
-use super::tables::{Meta, Tables};
+use super::tables::{MvccTables, StoreRevisions};
 
 /// The branch a transaction takes, and those its nested transactions take, in order.
 #[derive(Debug)]
-pub(super) struct Path {
+pub(super) struct ChosenBranches {
     /// Whether the compares hold.
     pub(super) succeeded: bool,
     /// The paths of the transactions in the branch taken.
-    pub(super) nested: Vec<Path>,
+    pub(super) nested: Vec<ChosenBranches>,
 }
 
 /// Evaluates the compares of a transaction and of those within.
-pub(super) fn choose(tables: &Tables, meta: Meta, txn: &Txn) -> Result<Path> {
+pub(super) fn choose_branches(
+    tables: &MvccTables,
+    meta: StoreRevisions,
+    txn: &Txn,
+) -> KvResult<ChosenBranches> {
     let mut succeeded = true;
     for compare in &txn.compares {
-        succeeded = succeeded && holds(tables, meta, compare)?;
+        succeeded = succeeded && evaluate_compare(tables, meta, compare)?;
     }
-    let nested = branch(txn, succeeded)
+    let nested = branch_ops(txn, succeeded)
         .iter()
         .filter_map(|op| match op {
-            Op::Txn(nested) => Some(choose(tables, meta, nested)),
+            Op::Txn(nested) => Some(choose_branches(tables, meta, nested)),
             _ => None,
         })
-        .collect::<Result<_>>()?;
-    Ok(Path { succeeded, nested })
+        .collect::<KvResult<_>>()?;
+    Ok(ChosenBranches { succeeded, nested })
 }
 
-pub(super) fn branch(txn: &Txn, succeeded: bool) -> &[Op] {
+pub(super) fn branch_ops(txn: &Txn, succeeded: bool) -> &[Op] {
     if succeeded {
         &txn.success
     } else {
@@ -44,19 +48,23 @@ pub(super) fn branch(txn: &Txn, succeeded: bool) -> &[Op] {
     }
 }
 
-fn holds(tables: &Tables, meta: Meta, compare: &Compare) -> Result<bool> {
+fn evaluate_compare(
+    tables: &MvccTables,
+    meta: StoreRevisions,
+    compare: &Compare,
+) -> KvResult<bool> {
     let by_value = matches!(compare.target, CompareTarget::Value(_));
-    let mut request = RangeRequest::range(compare.key.clone(), compare.range_end.clone());
+    let mut request = RangeRequest::for_range(compare.key.clone(), compare.range_end.clone());
     request.keys_only = !by_value;
     request.sort_target = SortTarget::Key;
-    let kvs = read::range(tables, meta, &request, &HashSet::new())?.kvs;
+    let kvs = read::read_range(tables, meta, &request, &HashSet::new())?.kvs;
     if kvs.is_empty() {
-        return Ok(!by_value && meets(compare, &KeyValue::default()));
+        return Ok(!by_value && key_satisfies_compare(compare, &KeyValue::default()));
     }
-    Ok(kvs.iter().all(|kv| meets(compare, kv)))
+    Ok(kvs.iter().all(|kv| key_satisfies_compare(compare, kv)))
 }
 
-fn meets(compare: &Compare, kv: &KeyValue) -> bool {
+fn key_satisfies_compare(compare: &Compare, kv: &KeyValue) -> bool {
     let order = match &compare.target {
         CompareTarget::Version(version) => kv.version.cmp(version),
         CompareTarget::Create(revision) => kv.create_revision.cmp(revision),

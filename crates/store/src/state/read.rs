@@ -4,26 +4,26 @@ use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use crate::{
-    KeyValue, KvError, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Result, Revision, SortOrder,
-    SortTarget,
+    KeyValue, KvError, KvResult, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision,
+    SortOrder, SortTarget,
 };
 
 use super::codec::decode_record;
-use super::tables::{Meta, Tables};
-use super::walk::Walk;
+use super::tables::{MvccTables, StoreRevisions};
+use super::walk::RangeScan;
 use super::{UnixMillis, lease};
 
 /// The answers to reads, from one state of the tables at one time.
-pub struct Reader<'t> {
-    tables: &'t Tables,
-    meta: Meta,
+pub struct MvccReader<'t> {
+    tables: &'t MvccTables,
+    meta: StoreRevisions,
     now: UnixMillis,
 }
 
-impl<'t> Reader<'t> {
+impl<'t> MvccReader<'t> {
     /// Reads where the store stands.
-    pub fn begin(tables: &'t Tables, now: UnixMillis) -> Result<Self> {
-        let meta = Meta::load(&tables.meta)?;
+    pub fn begin(tables: &'t MvccTables, now: UnixMillis) -> KvResult<Self> {
+        let meta = StoreRevisions::load(&tables.meta)?;
         Ok(Self { tables, meta, now })
     }
 
@@ -32,27 +32,27 @@ impl<'t> Reader<'t> {
     }
 
     /// Returns the revision of the last compaction; 0 if there was none.
-    pub fn compacted(&self) -> Revision {
+    pub fn compacted_revision(&self) -> Revision {
         self.meta.compacted
     }
 
-    pub(super) fn meta(&self) -> Meta {
+    pub(super) fn revisions(&self) -> StoreRevisions {
         self.meta
     }
 
-    pub(super) fn tables(&self) -> &Tables {
+    pub(super) fn tables(&self) -> &MvccTables {
         self.tables
     }
 
     /// Answers a range request, without the keys of expired leases unless it asks for an earlier
     /// revision, at which they were there.
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        check(request, self.meta)?;
-        range(self.tables, self.meta, request, &self.expired()?)
+    pub fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
+        validate_range_request(request, self.meta)?;
+        read_range(self.tables, self.meta, request, &self.expired_lease_ids()?)
     }
 
     /// Returns what is left of a lease; see [`crate::Kv::lease_time_to_live`].
-    pub fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
+    pub fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
         let unknown = LeaseTtl {
             id,
             ttl: -1,
@@ -67,7 +67,7 @@ impl<'t> Reader<'t> {
             return Ok(unknown);
         };
         let keys = if keys {
-            lease::keys(&self.tables.leases, id)?
+            lease::list_attached_keys(&self.tables.leases, id)?
         } else {
             Vec::new()
         };
@@ -80,12 +80,12 @@ impl<'t> Reader<'t> {
     }
 
     /// Returns the ids of the leases that have not expired, ascending.
-    pub fn leases(&self) -> Result<Vec<LeaseId>> {
-        lease::list(&self.tables.leases, self.now)
+    pub fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
+        lease::list_unexpired(&self.tables.leases, self.now)
     }
 
-    pub(super) fn expired(&self) -> Result<HashSet<LeaseId>> {
-        Ok(lease::expired(&self.tables.leases, self.now)?
+    pub(super) fn expired_lease_ids(&self) -> KvResult<HashSet<LeaseId>> {
+        Ok(lease::list_expired(&self.tables.leases, self.now)?
             .into_iter()
             .map(|(_, id)| id)
             .collect())
@@ -93,7 +93,7 @@ impl<'t> Reader<'t> {
 }
 
 /// Refuses a range request that has no answer.
-pub(super) fn check(request: &RangeRequest, meta: Meta) -> Result<()> {
+pub(super) fn validate_range_request(request: &RangeRequest, meta: StoreRevisions) -> KvResult<()> {
     if request.key.is_empty() {
         Err(KvError::EmptyKey)
     } else if request.revision > meta.revision {
@@ -105,25 +105,25 @@ pub(super) fn check(request: &RangeRequest, meta: Meta) -> Result<()> {
     }
 }
 
-/// Answers a request that [`check`] has passed; `hidden` are the leases whose keys are as good as
+/// Answers a request that [`validate_range_request`] has passed; `hidden` are the leases whose keys are as good as
 /// deleted.
-pub(super) fn range(
-    tables: &Tables,
-    meta: Meta,
+pub(super) fn read_range(
+    tables: &MvccTables,
+    meta: StoreRevisions,
     request: &RangeRequest,
     hidden: &HashSet<LeaseId>,
-) -> Result<RangeResponse> {
-    let mut walk = Walk::new(request, meta);
+) -> KvResult<RangeResponse> {
+    let mut walk = RangeScan::new(request, meta);
     loop {
         let mut left = usize::MAX;
-        if walk.read(tables, meta.revision, hidden, &mut left)? {
-            return Ok(walk.finish());
+        if walk.read_chunk_from_tables(tables, meta.revision, hidden, &mut left)? {
+            return Ok(walk.into_response());
         }
     }
 }
 
 /// The rows of an answer, as they are found in the order of their keys.
-pub(super) struct Picked<'a> {
+pub(super) struct RangeResponseBuilder<'a> {
     request: &'a RangeRequest,
     kvs: Vec<KeyValue>,
     count: i64,
@@ -131,7 +131,7 @@ pub(super) struct Picked<'a> {
     keep: usize,
 }
 
-impl<'a> Picked<'a> {
+impl<'a> RangeResponseBuilder<'a> {
     pub(super) fn new(request: &'a RangeRequest) -> Self {
         // etcd takes the limit before it sorts by a target without an order, but for filters
         // (`rangeLimit` in server/etcdserver/txn/range.go).
@@ -159,7 +159,7 @@ impl<'a> Picked<'a> {
     }
 
     /// Counts a row, and keeps it if it is wanted; returns how many bytes were copied.
-    pub(super) fn take(&mut self, key: &[u8], row: &[u8]) -> Result<usize> {
+    pub(super) fn add_row(&mut self, key: &[u8], row: &[u8]) -> KvResult<usize> {
         self.count += 1;
         if self.request.count_only || self.kvs.len() >= self.keep {
             return Ok(0);
@@ -167,13 +167,13 @@ impl<'a> Picked<'a> {
         let with_value = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
         let kv = decode_record(key, row, with_value)?;
         let copied = kv.key.len() + kv.value.len();
-        if self.passes(&kv) {
+        if self.passes_revision_filters(&kv) {
             self.kvs.push(kv);
         }
         Ok(copied)
     }
 
-    fn passes(&self, kv: &KeyValue) -> bool {
+    fn passes_revision_filters(&self, kv: &KeyValue) -> bool {
         let r = self.request;
         let within = |value, min, max| (min == 0 || value >= min) && (max == 0 || value <= max);
         within(kv.mod_revision, r.min_mod_revision, r.max_mod_revision)
@@ -189,8 +189,8 @@ impl<'a> Picked<'a> {
         if (target, order) != (SortTarget::Key, SortOrder::None) {
             // Stable, so that equal keys stay sorted by key in both directions.
             self.kvs.sort_by(|a, b| match order {
-                SortOrder::Descend => compare_by(target, b, a),
-                SortOrder::None | SortOrder::Ascend => compare_by(target, a, b),
+                SortOrder::Descend => compare_by_sort_target(target, b, a),
+                SortOrder::None | SortOrder::Ascend => compare_by_sort_target(target, a, b),
             });
         }
         let limit = usize::try_from(self.request.limit)
@@ -210,7 +210,7 @@ impl<'a> Picked<'a> {
     }
 }
 
-fn compare_by(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
+fn compare_by_sort_target(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
     match target {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),

@@ -13,45 +13,45 @@ use redb::{
     WriteTransaction,
 };
 
-use crate::Result;
+use crate::KvResult;
 
-use super::span::Bounds;
+use super::span::KeyBounds;
 
-pub(super) type Bytes = &'static [u8];
-type Base = ReadOnlyTable<Bytes, Bytes>;
+pub(super) type RedbBytes = &'static [u8];
+type ReadOnlyBaseTable = ReadOnlyTable<RedbBytes, RedbBytes>;
 
 /// The new state of a row: its value; `None` if it was removed.
-pub(super) type Change = Option<Vec<u8>>;
+pub(super) type ValueOrTombstone = Option<Vec<u8>>;
 
 /// The rows that changed since a moment.
-pub(super) type Layer = BTreeMap<Vec<u8>, Change>;
+pub(super) type ChangeLayer = BTreeMap<Vec<u8>, ValueOrTombstone>;
 
 /// About what a row takes in memory beyond its bytes: its place in the map, and the two blocks of
 /// memory that its bytes are in.
-const ROW_OVERHEAD: usize = 112;
+const ROW_OVERHEAD_BYTES: usize = 112;
 
 /// A table. A change can be taken back until it is kept, if the table was made so.
-pub(super) struct Rows {
+pub(super) struct LayeredTable {
     name: &'static str,
     image: Option<Arc<ReadTransaction>>,
     /// Opened when it is first asked: most work asks two or three of the tables.
-    base: OnceCell<Option<Base>>,
+    base: OnceCell<Option<ReadOnlyBaseTable>>,
     /// Changes that are just being written into redb.
-    frozen: Option<Arc<Layer>>,
-    over: Layer,
+    frozen: Option<Arc<ChangeLayer>>,
+    over: ChangeLayer,
     /// About what `over` takes in memory.
     weight: usize,
-    /// The previous state in `over` of the rows changed since the last [`Rows::keep`]; `None` if no
+    /// The previous state in `over` of the rows changed since the last [`LayeredTable::commit_in_memory`]; `None` if no
     /// change is ever undone.
-    before: Option<BTreeMap<Vec<u8>, Option<Change>>>,
+    before: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
 }
 
 /// About what a change takes in memory.
-fn weight(key: usize, change: &Change) -> usize {
-    ROW_OVERHEAD + key + change.as_ref().map_or(0, Vec::len)
+fn estimate_change_bytes(key: usize, change: &ValueOrTombstone) -> usize {
+    ROW_OVERHEAD_BYTES + key + change.as_ref().map_or(0, Vec::len)
 }
 
-impl Rows {
+impl LayeredTable {
     pub(super) fn new(
         name: &'static str,
         image: Option<Arc<ReadTransaction>>,
@@ -62,7 +62,7 @@ impl Rows {
             image,
             base: OnceCell::new(),
             frozen: None,
-            over: Layer::new(),
+            over: ChangeLayer::new(),
             weight: 0,
             before: revertible.then(BTreeMap::new),
         }
@@ -78,12 +78,12 @@ impl Rows {
         }
     }
 
-    fn base(&self) -> Result<Option<&Base>> {
+    fn base_table(&self) -> KvResult<Option<&ReadOnlyBaseTable>> {
         if self.base.get().is_none() {
             let opened = self
                 .image
                 .as_ref()
-                .map(|txn| txn.open_table(definition(self.name)));
+                .map(|txn| txn.open_table(table_definition(self.name)));
             let table = match opened {
                 Some(Ok(table)) => Some(table),
                 None | Some(Err(TableError::TableDoesNotExist(_))) => None,
@@ -94,44 +94,44 @@ impl Rows {
         Ok(self.base.get().and_then(Option::as_ref))
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Row<'_>>> {
+    pub(super) fn get(&self, key: &[u8]) -> KvResult<Option<RowBytes<'_>>> {
         let frozen = || self.frozen.as_ref().and_then(|layer| layer.get(key));
         if let Some(change) = self.over.get(key).or_else(frozen) {
-            return Ok(change.as_deref().map(Row::Over));
+            return Ok(change.as_deref().map(RowBytes::Over));
         }
-        match self.base()? {
-            Some(base) => Ok(base.get(key)?.map(Row::Base)),
+        match self.base_table()? {
+            Some(base) => Ok(base.get(key)?.map(RowBytes::Base)),
             None => Ok(None),
         }
     }
 
     /// The rows between two bounds, sorted by key. The start must not be after the end.
-    pub(super) fn range(&self, bounds: Bounds<'_>) -> Result<Merged<'_>> {
-        let base = match self.base()? {
+    pub(super) fn range(&self, bounds: KeyBounds<'_>) -> KvResult<MergedRowIter<'_>> {
+        let base = match self.base_table()? {
             Some(base) => Some(base.range::<&[u8]>(bounds)?.peekable()),
             None => None,
         };
         let frozen = self.frozen.as_ref();
-        let over = Changes {
+        let over = MergedLayerIter {
             frozen: frozen.map(|layer| layer.range::<[u8], _>(bounds).peekable()),
             over: self.over.range::<[u8], _>(bounds).peekable(),
         };
-        Ok(Merged {
+        Ok(MergedRowIter {
             base,
             over: over.peekable(),
         })
     }
 
     pub(super) fn insert(&mut self, key: &[u8], row: Vec<u8>) {
-        self.change(key, Some(row));
+        self.set_with_undo(key, Some(row));
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) {
-        self.change(key, None);
+        self.set_with_undo(key, None);
     }
 
-    fn change(&mut self, key: &[u8], change: Change) {
-        let old = self.put(key.to_vec(), change);
+    fn set_with_undo(&mut self, key: &[u8], change: ValueOrTombstone) {
+        let old = self.set_in_top_layer(key.to_vec(), change);
         if let Some(before) = &mut self.before
             && !before.contains_key(key)
         {
@@ -140,44 +140,48 @@ impl Rows {
     }
 
     /// Says what became of a row; returns what was said of it before.
-    fn put(&mut self, key: Vec<u8>, change: Change) -> Option<Change> {
+    fn set_in_top_layer(
+        &mut self,
+        key: Vec<u8>,
+        change: ValueOrTombstone,
+    ) -> Option<ValueOrTombstone> {
         let length = key.len();
-        self.weight += weight(length, &change);
+        self.weight += estimate_change_bytes(length, &change);
         let old = self.over.insert(key, change)?;
-        self.weight -= weight(length, &old);
+        self.weight -= estimate_change_bytes(length, &old);
         Some(old)
     }
 
     /// Takes over a change that was kept before.
-    pub(super) fn restore(&mut self, key: &[u8], row: Option<&[u8]>) {
-        self.put(key.to_vec(), row.map(<[u8]>::to_vec));
+    pub(super) fn replay_change(&mut self, key: &[u8], row: Option<&[u8]>) {
+        self.set_in_top_layer(key.to_vec(), row.map(<[u8]>::to_vec));
     }
 
-    /// The changes since the last [`Rows::keep`].
-    pub(super) fn changed(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+    /// The changes since the last [`LayeredTable::commit_in_memory`].
+    pub(super) fn uncommitted_changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.before.iter().flatten().map(|(key, _)| {
             let now = self.over.get(key).and_then(Option::as_deref);
             (key.as_slice(), now)
         })
     }
 
-    pub(super) fn keep(&mut self) {
+    pub(super) fn commit_in_memory(&mut self) {
         if let Some(before) = &mut self.before {
             before.clear();
         }
     }
 
-    /// Takes back the changes since the last [`Rows::keep`].
-    pub(super) fn revert(&mut self) {
+    /// Takes back the changes since the last [`LayeredTable::commit_in_memory`].
+    pub(super) fn roll_back(&mut self) {
         let Some(before) = &mut self.before else {
             return;
         };
         for (key, old) in std::mem::take(before) {
             match old {
-                Some(change) => drop(self.put(key, change)),
+                Some(change) => drop(self.set_in_top_layer(key, change)),
                 None => {
                     if let Some(change) = self.over.remove(&key) {
-                        self.weight -= weight(key.len(), &change);
+                        self.weight -= estimate_change_bytes(key.len(), &change);
                     }
                 }
             }
@@ -185,18 +189,18 @@ impl Rows {
     }
 
     /// Writes every change into redb.
-    pub(super) fn checkpoint(&self, txn: &WriteTransaction) -> Result<()> {
-        checkpoint(self.name, &self.over, txn).map(drop)
+    pub(super) fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<()> {
+        write_layer(self.name, &self.over, txn).map(drop)
     }
 
     /// About how many bytes of memory the changes take that are not frozen.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn unfrozen_bytes(&self) -> usize {
         self.weight
     }
 
     /// Puts what changed so far aside, for another thread to write into redb. There must be no
     /// frozen layer.
-    pub(super) fn freeze(&mut self) -> (&'static str, Arc<Layer>) {
+    pub(super) fn freeze_changes(&mut self) -> (&'static str, Arc<ChangeLayer>) {
         assert!(self.frozen.is_none());
         let layer = Arc::new(std::mem::take(&mut self.over));
         self.weight = 0;
@@ -206,7 +210,10 @@ impl Rows {
 
     /// Goes on upon what redb holds now, which has the frozen layer in it; returns what is to be
     /// dropped, which takes a while.
-    pub(super) fn rebase(&mut self, image: &Arc<ReadTransaction>) -> Option<Arc<Layer>> {
+    pub(super) fn rebase_on_checkpoint(
+        &mut self,
+        image: &Arc<ReadTransaction>,
+    ) -> Option<Arc<ChangeLayer>> {
         self.image = Some(image.clone());
         self.base = OnceCell::new();
         self.frozen.take()
@@ -214,49 +221,53 @@ impl Rows {
 }
 
 /// Writes a layer into redb; returns by how many bytes the rows are more, or less, than before.
-pub(super) fn checkpoint(name: &str, layer: &Layer, txn: &WriteTransaction) -> Result<i64> {
+pub(super) fn write_layer(
+    name: &str,
+    layer: &ChangeLayer,
+    txn: &WriteTransaction,
+) -> KvResult<i64> {
     if layer.is_empty() {
         return Ok(0);
     }
-    let mut table = txn.open_table(definition(name))?;
+    let mut table = txn.open_table(table_definition(name))?;
     let mut grown = 0;
     for (key, change) in layer {
-        grown += write(&mut table, key, change.as_deref())?;
+        grown += put_or_delete_row(&mut table, key, change.as_deref())?;
     }
     Ok(grown)
 }
 
 /// Writes a row into redb, or removes it; returns by how many bytes the rows are more, or less,
 /// than before.
-pub(super) fn write(
-    table: &mut Table<'_, Bytes, Bytes>,
+pub(super) fn put_or_delete_row(
+    table: &mut Table<'_, RedbBytes, RedbBytes>,
     key: &[u8],
     row: Option<&[u8]>,
-) -> Result<i64> {
+) -> KvResult<i64> {
     let (now, before) = match row {
-        Some(row) => (size(key, row), table.insert(key, row)?),
+        Some(row) => (stored_row_bytes(key, row), table.insert(key, row)?),
         None => (0, table.remove(key)?),
     };
-    Ok(now - before.map_or(0, |row| size(key, row.value())))
+    Ok(now - before.map_or(0, |row| stored_row_bytes(key, row.value())))
 }
 
 /// The size of a row in redb, without its share of pages that are not full.
-pub(super) fn size(key: &[u8], row: &[u8]) -> i64 {
-    const LENGTHS: usize = 8;
-    i64::try_from(key.len() + row.len() + LENGTHS).unwrap_or(i64::MAX)
+pub(super) fn stored_row_bytes(key: &[u8], row: &[u8]) -> i64 {
+    const LENGTH_FIELDS_BYTES: usize = 8;
+    i64::try_from(key.len() + row.len() + LENGTH_FIELDS_BYTES).unwrap_or(i64::MAX)
 }
 
-pub(super) fn definition(name: &str) -> TableDefinition<'_, Bytes, Bytes> {
+pub(super) fn table_definition(name: &str) -> TableDefinition<'_, RedbBytes, RedbBytes> {
     TableDefinition::new(name)
 }
 
 /// A row's bytes, wherever they are.
-pub(super) enum Row<'a> {
-    Base(AccessGuard<'a, Bytes>),
+pub(super) enum RowBytes<'a> {
+    Base(AccessGuard<'a, RedbBytes>),
     Over(&'a [u8]),
 }
 
-impl Row<'_> {
+impl RowBytes<'_> {
     pub(super) fn value(&self) -> &[u8] {
         match self {
             Self::Base(guard) => guard.value(),
@@ -266,13 +277,13 @@ impl Row<'_> {
 }
 
 /// The changes of both layers, sorted by key; the upper layer counts.
-struct Changes<'a> {
-    frozen: Option<Peekable<btree_map::Range<'a, Vec<u8>, Change>>>,
-    over: Peekable<btree_map::Range<'a, Vec<u8>, Change>>,
+struct MergedLayerIter<'a> {
+    frozen: Option<Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>>,
+    over: Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>,
 }
 
-impl<'a> Iterator for Changes<'a> {
-    type Item = (&'a Vec<u8>, &'a Change);
+impl<'a> Iterator for MergedLayerIter<'a> {
+    type Item = (&'a Vec<u8>, &'a ValueOrTombstone);
 
     fn next(&mut self) -> Option<Self::Item> {
         let Some(frozen) = &mut self.frozen else {
@@ -293,15 +304,15 @@ impl<'a> Iterator for Changes<'a> {
     }
 }
 
-/// The rows of a range: see [`Rows::range`].
-pub(super) struct Merged<'a> {
-    base: Option<Peekable<Range<'a, Bytes, Bytes>>>,
-    over: Peekable<Changes<'a>>,
+/// The rows of a range: see [`LayeredTable::range`].
+pub(super) struct MergedRowIter<'a> {
+    base: Option<Peekable<Range<'a, RedbBytes, RedbBytes>>>,
+    over: Peekable<MergedLayerIter<'a>>,
 }
 
-impl Merged<'_> {
+impl MergedRowIter<'_> {
     /// Which of the two has the next key; `None` at the end of both.
-    fn next_in(&mut self) -> Option<Ordering> {
+    fn compare_next_keys(&mut self) -> Option<Ordering> {
         let base = self.base.as_mut().and_then(Peekable::peek);
         Some(match (base, self.over.peek()) {
             (None, None) => return None,
@@ -312,27 +323,27 @@ impl Merged<'_> {
     }
 }
 
-impl<'a> Iterator for Merged<'a> {
-    type Item = Result<(Row<'a>, Row<'a>)>;
+impl<'a> Iterator for MergedRowIter<'a> {
+    type Item = KvResult<(RowBytes<'a>, RowBytes<'a>)>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let order = self.next_in()?;
+            let order = self.compare_next_keys()?;
             if order != Ordering::Greater {
                 let entry = self.base.as_mut()?.next()?;
                 if order == Ordering::Less {
-                    let row = entry.map(|(key, row)| (Row::Base(key), Row::Base(row)));
+                    let row = entry.map(|(key, row)| (RowBytes::Base(key), RowBytes::Base(row)));
                     return Some(row.map_err(Into::into));
                 }
             }
             if let (key, Some(row)) = self.over.next()? {
-                return Some(Ok((Row::Over(key), Row::Over(row))));
+                return Some(Ok((RowBytes::Over(key), RowBytes::Over(row))));
             }
         }
     }
 }
 
 /// Everything from a key on.
-pub(super) fn from(key: &[u8]) -> Bounds<'_> {
+pub(super) fn bounds_starting_at(key: &[u8]) -> KeyBounds<'_> {
     (Bound::Included(key), Bound::Unbounded)
 }

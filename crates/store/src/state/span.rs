@@ -3,11 +3,11 @@
 use std::ops::Bound;
 
 /// The ends of a range of rows, as redb takes them.
-pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+pub(super) type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// The keys that a key and a range end stand for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Span<'a> {
+pub(crate) enum KeySpan<'a> {
     Point(&'a [u8]),
     /// Every key at or after this one.
     From(&'a [u8]),
@@ -15,7 +15,7 @@ pub(crate) enum Span<'a> {
     Between(&'a [u8], &'a [u8]),
 }
 
-impl<'a> Span<'a> {
+impl<'a> KeySpan<'a> {
     /// Reads etcd's rules for `range_end`.
     pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
@@ -34,7 +34,7 @@ impl<'a> Span<'a> {
     }
 
     /// The bounds in a table sorted by key; `None` if the range is empty.
-    pub(super) fn bounds(self) -> Option<Bounds<'a>> {
+    pub(super) fn bounds(self) -> Option<KeyBounds<'a>> {
         match self {
             Self::Point(key) => Some((Bound::Included(key), Bound::Included(key))),
             Self::From(key) => Some((Bound::Included(key), Bound::Unbounded)),

@@ -6,21 +6,21 @@ use std::collections::HashSet;
 use std::iter::Peekable;
 use std::ops::Bound;
 
-use crate::{KvError, LeaseId, RangeRequest, RangeResponse, Result, Revision};
+use crate::{KvError, KvResult, LeaseId, RangeRequest, RangeResponse, Revision};
 
-use super::codec::{decode_history_key, decode_record, escape_key, take_i64};
-use super::events::Change;
-use super::read::{Picked, Reader, check};
-use super::rows::Merged;
-use super::span::Span;
-use super::tables::{Meta, Tables};
+use super::codec::{decode_history_key, decode_record, escape_key, split_i64};
+use super::events::ChangeLogRow;
+use super::read::{MvccReader, RangeResponseBuilder, validate_range_request};
+use super::rows::MergedRowIter;
+use super::span::KeySpan;
+use super::tables::{MvccTables, StoreRevisions};
 
 /// How many bytes can be copied in about the time that it takes to find a row.
-pub(super) const ROW_BYTES: usize = 1024;
+pub(super) const ROW_LOOKUP_COST_BYTES: usize = 1024;
 
 /// A read of a range that is under way.
-pub struct Walk<'a> {
-    span: Span<'a>,
+pub struct RangeScan<'a> {
+    span: KeySpan<'a>,
     /// The revision that is read.
     at: Revision,
     /// The store's, when the read began.
@@ -30,33 +30,33 @@ pub struct Walk<'a> {
     /// Where `history` is to be read on; empty: where the span begins in it. It is never ahead of
     /// `key`, for the next change may move the rows of `current` from there on to `history`.
     version: Vec<u8>,
-    picked: Picked<'a>,
+    picked: RangeResponseBuilder<'a>,
     done: bool,
 }
 
-impl Reader<'_> {
+impl MvccReader<'_> {
     /// Begins to read a range.
-    pub fn walk<'a>(&self, request: &'a RangeRequest) -> Result<Walk<'a>> {
-        check(request, self.meta())?;
-        Ok(Walk::new(request, self.meta()))
+    pub fn begin_range_scan<'a>(&self, request: &'a RangeRequest) -> KvResult<RangeScan<'a>> {
+        validate_range_request(request, self.revisions())?;
+        Ok(RangeScan::new(request, self.revisions()))
     }
 }
 
-impl<'a> Walk<'a> {
-    /// A read that [`check`] has passed.
-    pub(super) fn new(request: &'a RangeRequest, meta: Meta) -> Self {
+impl<'a> RangeScan<'a> {
+    /// A read that [`validate_range_request`] has passed.
+    pub(super) fn new(request: &'a RangeRequest, meta: StoreRevisions) -> Self {
         let at = if request.revision > 0 {
             request.revision
         } else {
             meta.revision
         };
         Self {
-            span: Span::new(&request.key, &request.range_end),
+            span: KeySpan::new(&request.key, &request.range_end),
             at,
             revision: meta.revision,
             key: Some(Cow::Borrowed(&request.key)),
             version: Vec::new(),
-            picked: Picked::new(request),
+            picked: RangeResponseBuilder::new(request),
             done: false,
         }
     }
@@ -66,53 +66,53 @@ impl<'a> Walk<'a> {
     /// # Errors
     /// [`KvError::Compacted`]: what is left to be read is gone since the last piece; or a storage
     /// failure.
-    pub fn go_on(&mut self, reader: &Reader<'_>, left: &mut usize) -> Result<bool> {
-        if !self.done && self.at < reader.compacted() {
+    pub fn read_next_chunk(&mut self, reader: &MvccReader<'_>, left: &mut usize) -> KvResult<bool> {
+        if !self.done && self.at < reader.compacted_revision() {
             return Err(KvError::Compacted);
         }
-        let hidden = reader.expired()?;
-        self.read(reader.tables(), reader.revision(), &hidden, left)
+        let hidden = reader.expired_lease_ids()?;
+        self.read_chunk_from_tables(reader.tables(), reader.revision(), &hidden, left)
     }
 
-    /// As [`Walk::go_on`], of tables at a revision; `hidden` are the leases whose keys are as good
+    /// As [`RangeScan::read_next_chunk`], of tables at a revision; `hidden` are the leases whose keys are as good
     /// as deleted.
-    pub(super) fn read(
+    pub(super) fn read_chunk_from_tables(
         &mut self,
-        tables: &Tables,
+        tables: &MvccTables,
         now: Revision,
         hidden: &HashSet<LeaseId>,
         left: &mut usize,
-    ) -> Result<bool> {
+    ) -> KvResult<bool> {
         if !self.done && *left > 0 {
             self.done = if self.at < now {
-                self.past(tables, left)?
+                self.scan_past_revision(tables, left)?
             } else {
-                self.present(tables, hidden, left)?
+                self.scan_current_revision(tables, hidden, left)?
             };
         }
         Ok(self.done)
     }
 
     /// The answer, once all is read.
-    pub fn finish(self) -> RangeResponse {
+    pub fn into_response(self) -> RangeResponse {
         self.picked.finish(self.revision)
     }
 
-    fn present(
+    fn scan_current_revision(
         &mut self,
-        tables: &Tables,
+        tables: &MvccTables,
         hidden: &HashSet<LeaseId>,
         left: &mut usize,
-    ) -> Result<bool> {
+    ) -> KvResult<bool> {
         // Most often no lease is, and then a row needs no look.
-        let is_hidden = |row: &[u8]| -> Result<bool> {
+        let is_hidden = |row: &[u8]| -> KvResult<bool> {
             Ok(!hidden.is_empty() && hidden.contains(&decode_record(&[], row, false)?.lease))
         };
-        if let Span::Point(key) = self.span {
+        if let KeySpan::Point(key) = self.span {
             if let Some(row) = tables.current.get(key)?
                 && !is_hidden(row.value())?
             {
-                self.pick(key, row.value(), left)?;
+                self.add_row_to_response(key, row.value(), left)?;
             }
             return Ok(true);
         }
@@ -123,10 +123,10 @@ impl<'a> Walk<'a> {
             let (key, row) = entry?;
             if *left == 0 {
                 self.version = escape_key(key.value());
-                return Ok(self.stop_before(key.value()));
+                return Ok(self.set_resume_key(key.value()));
             }
             if !is_hidden(row.value())? {
-                self.pick(key.value(), row.value(), left)?;
+                self.add_row_to_response(key.value(), row.value(), left)?;
             }
         }
         Ok(true)
@@ -134,14 +134,17 @@ impl<'a> Walk<'a> {
 
     /// Reads below the current revision: a version is in `current` if it is the last one, else in
     /// `history`.
-    fn past(&mut self, tables: &Tables, left: &mut usize) -> Result<bool> {
+    fn scan_past_revision(&mut self, tables: &MvccTables, left: &mut usize) -> KvResult<bool> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
         let (first, last) = match self.span {
-            Span::Point(key) => (escape_key(key), Some(after_versions(escape_key(key)))),
-            Span::From(key) => (escape_key(key), None),
-            Span::Between(key, end) => (escape_key(key), Some(escape_key(end))),
+            KeySpan::Point(key) => (
+                escape_key(key),
+                Some(key_after_all_versions(escape_key(key))),
+            ),
+            KeySpan::From(key) => (escape_key(key), None),
+            KeySpan::Between(key, end) => (escape_key(key), Some(escape_key(end))),
         };
         self.version = first.max(std::mem::take(&mut self.version));
         let first = Bound::Included(self.version.as_slice());
@@ -152,33 +155,33 @@ impl<'a> Walk<'a> {
                 let (key, row) = entry?;
                 let (key, row) = (key.value(), row.value());
                 if *left == 0 {
-                    return Ok(self.stop_before(key));
+                    return Ok(self.set_resume_key(key));
                 }
                 if decode_record(&[], row, false)?.mod_revision > self.at {
-                    *left = left.saturating_sub(ROW_BYTES);
+                    *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES);
                     continue;
                 }
                 let place = escape_key(key);
-                if !self.versions(tables, &mut versions, Some(&place), left)? {
-                    return Ok(self.stop_before(key));
+                if !self.scan_history_until(tables, &mut versions, Some(&place), left)? {
+                    return Ok(self.set_resume_key(key));
                 }
-                self.pick(key, row, left)?;
+                self.add_row_to_response(key, row, left)?;
                 // A change before the next piece may move this very version there.
-                self.version = after_versions(place);
+                self.version = key_after_all_versions(place);
             }
         }
-        self.versions(tables, &mut versions, None, left)
+        self.scan_history_until(tables, &mut versions, None, left)
     }
 
     /// Picks from `history` what was current at the revision read, up to a place; returns whether
     /// it came there.
-    fn versions(
+    fn scan_history_until(
         &mut self,
-        tables: &Tables,
-        versions: &mut Peekable<Merged<'_>>,
+        tables: &MvccTables,
+        versions: &mut Peekable<MergedRowIter<'_>>,
         until: Option<&[u8]>,
         left: &mut usize,
-    ) -> Result<bool> {
+    ) -> KvResult<bool> {
         while let Some(entry) = versions.next_if(|entry| match (entry, until) {
             (Ok((place, _)), Some(until)) => place.value() < until,
             _ => true,
@@ -191,35 +194,39 @@ impl<'a> Walk<'a> {
                 }
                 return Ok(false);
             }
-            let (ended, _) = take_i64(row.value())?;
+            let (ended, _) = split_i64(row.value())?;
             if self.at < ended {
                 let (key, begun) = decode_history_key(place.value())?;
                 if begun <= self.at {
-                    let end = tables.end_of(row.value())?;
-                    self.pick(&key, Change::decode(end.value())?.record, left)?;
+                    let end = tables.find_superseding_change(row.value())?;
+                    self.add_row_to_response(
+                        &key,
+                        ChangeLogRow::decode(end.value())?.record,
+                        left,
+                    )?;
                     continue;
                 }
             }
-            *left = left.saturating_sub(ROW_BYTES);
+            *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES);
         }
         Ok(true)
     }
 
-    fn pick(&mut self, key: &[u8], row: &[u8], left: &mut usize) -> Result<()> {
-        let copied = self.picked.take(key, row)?;
-        *left = left.saturating_sub(ROW_BYTES + copied);
+    fn add_row_to_response(&mut self, key: &[u8], row: &[u8], left: &mut usize) -> KvResult<()> {
+        let copied = self.picked.add_row(key, row)?;
+        *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);
         Ok(())
     }
 
     /// Has the next piece begin with a key of `current`; returns that there is more.
-    fn stop_before(&mut self, key: &[u8]) -> bool {
+    fn set_resume_key(&mut self, key: &[u8]) -> bool {
         self.key = Some(Cow::Owned(key.to_vec()));
         false
     }
 }
 
 /// The place after all versions of a key in `history`, from that before them.
-fn after_versions(mut place: Vec<u8>) -> Vec<u8> {
+fn key_after_all_versions(mut place: Vec<u8>) -> Vec<u8> {
     if let Some(last) = place.last_mut() {
         *last += 1;
     }

@@ -3,43 +3,45 @@
 use std::collections::HashSet;
 
 use crate::{
-    DeleteRequest, DeleteResponse, KeyValue, KvError, Op, OpResponse, PutRequest, PutResponse,
-    RangeRequest, Result, Revision, Txn, TxnResponse,
+    DeleteRequest, DeleteResponse, KeyValue, KvError, KvResult, Op, OpResponse, PutRequest,
+    PutResponse, RangeRequest, Revision, Txn, TxnResponse,
 };
 
-use super::codec::{change_key, decode_record, encode_record, history_key, value_of};
-use super::events::{Change, Event};
-use super::paths::{Path, branch, choose};
-use super::rows::Row;
-use super::tables::{META_KEY, Meta, Tables};
+use super::codec::{
+    decode_record, encode_change_key, encode_history_key, encode_record, record_value,
+};
+use super::events::{ChangeLogRow, KvEvent};
+use super::paths::{ChosenBranches, branch_ops, choose_branches};
+use super::rows::RowBytes;
+use super::tables::{MvccTables, REVISIONS_ROW_KEY, StoreRevisions};
 use super::{UnixMillis, check, lease, read};
 
-pub(super) const PUT: u8 = 0;
-pub(super) const DELETE: u8 = 1;
+pub(super) const CHANGE_KIND_PUT: u8 = 0;
+pub(super) const CHANGE_KIND_DELETE: u8 = 1;
 
-/// The state machine at work. Nothing it did lasts unless [`Writer::finish`] returns and its caller
+/// The state machine at work. Nothing it did lasts unless [`MvccWriter::finish`] returns and its caller
 /// keeps the changes of the tables: after an error they must be taken back, or what was half done
 /// would be kept.
-pub struct Writer<'t> {
-    pub(super) tables: &'t mut Tables,
-    pub(super) meta: Meta,
+pub struct MvccWriter<'t> {
+    pub(super) tables: &'t mut MvccTables,
+    pub(super) meta: StoreRevisions,
     /// The meta row as stored; `None` if it was never written.
-    stored: Option<Meta>,
+    stored: Option<StoreRevisions>,
     pub(super) now: UnixMillis,
     /// The changes made so far in the revision under way.
     changes: u32,
     /// Whether rows that no revision counts were changed: leases, compacted history.
     pub(super) touched: bool,
     /// The events so far, if they are requested.
-    events: Option<Vec<Event>>,
+    events: Option<Vec<KvEvent>>,
 }
 
-impl<'t> Writer<'t> {
+impl<'t> MvccWriter<'t> {
     /// Reads where the store stands, and revokes the leases that expired before `now`, each in a
     /// revision of its own, as etcd's leader does.
-    pub fn begin(tables: &'t mut Tables, now: UnixMillis) -> Result<Self> {
-        let meta = Meta::load(&tables.meta)?;
-        let stored = Some(meta).filter(|meta| *meta != Meta::EMPTY);
+    pub fn begin_and_expire_leases(tables: &'t mut MvccTables, now: UnixMillis) -> KvResult<Self> {
+        let meta = StoreRevisions::load(&tables.meta)?;
+        let stored = Some(meta).filter(|meta| *meta != StoreRevisions::EMPTY);
         let mut writer = Self {
             tables,
             meta,
@@ -49,7 +51,7 @@ impl<'t> Writer<'t> {
             touched: false,
             events: None,
         };
-        for (_, id) in lease::expired(&writer.tables.leases, now)? {
+        for (_, id) in lease::list_expired(&writer.tables.leases, now)? {
             writer.lease_revoke(id)?;
         }
         Ok(writer)
@@ -57,20 +59,24 @@ impl<'t> Writer<'t> {
 
     /// Writes the meta row; returns whether there is anything to keep.
     pub fn finish(self) -> bool {
-        if self.stored == Some(self.meta) || (self.stored.is_none() && self.meta == Meta::EMPTY) {
+        if self.stored == Some(self.meta)
+            || (self.stored.is_none() && self.meta == StoreRevisions::EMPTY)
+        {
             return self.touched;
         }
-        self.tables.meta.insert(META_KEY, self.meta.encode());
+        self.tables
+            .meta
+            .insert(REVISIONS_ROW_KEY, self.meta.encode());
         true
     }
 
-    /// Keeps what happens from now on for [`Writer::take_events`].
-    pub fn note_events(&mut self) {
+    /// Keeps what happens from now on for [`MvccWriter::take_events`].
+    pub fn start_collecting_events(&mut self) {
         self.events = Some(Vec::new());
     }
 
-    /// Returns what happened since [`Writer::note_events`].
-    pub fn take_events(&mut self) -> Vec<Event> {
+    /// Returns what happened since [`MvccWriter::start_collecting_events`].
+    pub fn take_events(&mut self) -> Vec<KvEvent> {
         self.events.take().unwrap_or_default()
     }
 
@@ -82,30 +88,31 @@ impl<'t> Writer<'t> {
     ///
     /// # Errors
     /// As [`crate::Kv::txn`]; nothing was changed if the error is not a storage failure.
-    pub fn txn(&mut self, txn: &Txn) -> Result<TxnResponse> {
-        check::txn(txn)?;
-        let path = choose(self.tables, self.meta, txn)?;
+    pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
+        check::check_txn(txn)?;
+        let path = choose_branches(self.tables, self.meta, txn)?;
         self.check_branch(txn, &path)?;
-        let mut response = self.run(txn, &path)?;
+        let mut response = self.execute_branch(txn, &path)?;
         self.end_revision();
         response.revision = self.meta.revision;
         Ok(response)
     }
 
     /// Checks what the branch taken refers to, before any of it is done.
-    fn check_branch(&self, txn: &Txn, path: &Path) -> Result<()> {
+    fn check_branch(&self, txn: &Txn, path: &ChosenBranches) -> KvResult<()> {
         let mut nested = path.nested.iter();
-        for op in branch(txn, path.succeeded) {
+        for op in branch_ops(txn, path.succeeded) {
             match op {
                 Op::Put(put) => {
                     if put.lease != 0 && lease::find(&self.tables.leases, put.lease)?.is_none() {
                         return Err(KvError::LeaseNotFound);
                     }
-                    if (put.ignore_value || put.ignore_lease) && self.find(&put.key)?.is_none() {
+                    if (put.ignore_value || put.ignore_lease) && self.find_key(&put.key)?.is_none()
+                    {
                         return Err(KvError::KeyNotFound);
                     }
                 }
-                Op::Range(range) => read::check(range, self.meta)?,
+                Op::Range(range) => read::validate_range_request(range, self.meta)?,
                 Op::DeleteRange(_) => {}
                 Op::Txn(txn) => {
                     if let Some(path) = nested.next() {
@@ -117,22 +124,22 @@ impl<'t> Writer<'t> {
         Ok(())
     }
 
-    fn run(&mut self, txn: &Txn, path: &Path) -> Result<TxnResponse> {
+    fn execute_branch(&mut self, txn: &Txn, path: &ChosenBranches) -> KvResult<TxnResponse> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
-        for op in branch(txn, path.succeeded) {
+        for op in branch_ops(txn, path.succeeded) {
             responses.push(match op {
                 Op::Put(put) => OpResponse::Put(self.put(put)?),
                 Op::DeleteRange(delete) => OpResponse::Delete(self.delete_range(delete)?),
                 Op::Range(range) => {
-                    let now = Meta {
+                    let now = StoreRevisions {
                         revision: self.visible_revision(),
                         ..self.meta
                     };
-                    OpResponse::Range(read::range(self.tables, now, range, &HashSet::new())?)
+                    OpResponse::Range(read::read_range(self.tables, now, range, &HashSet::new())?)
                 }
                 Op::Txn(txn) => match nested.next() {
-                    Some(path) => OpResponse::Txn(self.run(txn, path)?),
+                    Some(path) => OpResponse::Txn(self.execute_branch(txn, path)?),
                     None => continue,
                 },
             });
@@ -144,16 +151,16 @@ impl<'t> Writer<'t> {
         })
     }
 
-    fn put(&mut self, put: &PutRequest) -> Result<PutResponse> {
+    fn put(&mut self, put: &PutRequest) -> KvResult<PutResponse> {
         let revision = self.meta.revision + 1;
         let previous = self.tables.current.get(&put.key)?;
-        let record = previous.as_ref().map(Row::value);
+        let record = previous.as_ref().map(RowBytes::value);
         let old = record.map(|record| decode_record(&[], record, false));
         let old = old.transpose()?;
-        let numbers = numbers(put, old.as_ref(), revision);
+        let numbers = metadata_after_put(put, old.as_ref(), revision);
         let old = old.unwrap_or_default();
         let value = match record {
-            Some(record) if put.ignore_value => value_of(record),
+            Some(record) if put.ignore_value => record_value(record),
             _ => put.value.as_slice(),
         };
         let row = encode_record(&numbers, value);
@@ -162,29 +169,30 @@ impl<'t> Writer<'t> {
             Some(record) if wanted => Some(decode_record(&put.key, record, true)?),
             _ => None,
         };
-        let change = Change {
-            kind: PUT,
+        let change = ChangeLogRow {
+            kind: CHANGE_KIND_PUT,
             key: &put.key,
             record: record.unwrap_or_default(),
         };
         let change = change.encode();
         if let Some(events) = &mut self.events {
             let kv = decode_record(&put.key, &row, true)?;
-            events.push(Event::put(kv, prev_kv.clone()));
+            events.push(KvEvent::new_put(kv, prev_kv.clone()));
         }
         drop(previous);
         self.tables.current.insert(&put.key, row);
-        self.tables.attach(&put.key, old.lease, numbers.lease);
-        self.note_change(&put.key, old.mod_revision, change);
+        self.tables
+            .move_key_to_lease(&put.key, old.lease, numbers.lease);
+        self.append_to_change_log(&put.key, old.mod_revision, change);
         Ok(PutResponse {
             revision,
             prev_kv: prev_kv.filter(|_| put.prev_kv),
         })
     }
 
-    fn delete_range(&mut self, delete: &DeleteRequest) -> Result<DeleteResponse> {
-        let request = RangeRequest::range(delete.key.clone(), delete.range_end.clone());
-        let found = read::range(self.tables, self.meta, &request, &HashSet::new())?.kvs;
+    fn delete_range(&mut self, delete: &DeleteRequest) -> KvResult<DeleteResponse> {
+        let request = RangeRequest::for_range(delete.key.clone(), delete.range_end.clone());
+        let found = read::read_range(self.tables, self.meta, &request, &HashSet::new())?.kvs;
         for kv in &found {
             self.delete(kv);
         }
@@ -198,24 +206,28 @@ impl<'t> Writer<'t> {
     pub(super) fn delete(&mut self, kv: &KeyValue) {
         let revision = self.meta.revision + 1;
         self.tables.current.remove(&kv.key);
-        self.tables.attach(&kv.key, kv.lease, 0);
-        let change = Change {
-            kind: DELETE,
+        self.tables.move_key_to_lease(&kv.key, kv.lease, 0);
+        let change = ChangeLogRow {
+            kind: CHANGE_KIND_DELETE,
             key: &kv.key,
             record: &encode_record(kv, &kv.value),
         };
-        self.note_change(&kv.key, kv.mod_revision, change.encode());
+        self.append_to_change_log(&kv.key, kv.mod_revision, change.encode());
         if let Some(events) = &mut self.events {
-            events.push(Event::delete(kv.key.clone(), revision, Some(kv.clone())));
+            events.push(KvEvent::new_delete(
+                kv.key.clone(),
+                revision,
+                Some(kv.clone()),
+            ));
         }
     }
 
     /// Records a change of the revision under way, and where the version is that it ended; `ended`
     /// is that one's mod revision, or 0.
-    fn note_change(&mut self, key: &[u8], ended: Revision, change: Vec<u8>) {
-        let place = change_key(self.meta.revision + 1, self.changes);
+    fn append_to_change_log(&mut self, key: &[u8], ended: Revision, change: Vec<u8>) {
+        let place = encode_change_key(self.meta.revision + 1, self.changes);
         if ended > 0 {
-            let version = history_key(key, ended);
+            let version = encode_history_key(key, ended);
             self.tables.history.insert(&version, place.to_vec());
         }
         self.tables.changes.insert(&place, change);
@@ -233,7 +245,7 @@ impl<'t> Writer<'t> {
         self.changes = 0;
     }
 
-    pub(super) fn find(&self, key: &[u8]) -> Result<Option<KeyValue>> {
+    pub(super) fn find_key(&self, key: &[u8]) -> KvResult<Option<KeyValue>> {
         self.tables
             .current
             .get(key)?
@@ -243,7 +255,7 @@ impl<'t> Writer<'t> {
 }
 
 /// The fields of a key beside its value after a put; `old` is the key as it was, if it was there.
-fn numbers(put: &PutRequest, old: Option<&KeyValue>, revision: Revision) -> KeyValue {
+fn metadata_after_put(put: &PutRequest, old: Option<&KeyValue>, revision: Revision) -> KeyValue {
     KeyValue {
         create_revision: old.map_or(revision, |old| old.create_revision),
         mod_revision: revision,

@@ -3,34 +3,38 @@
 
 use netpipe_store::{Kv, LocalKv};
 
-type Damage = fn(&mut Vec<u8>);
+type CorruptFileFn = fn(&mut Vec<u8>);
 
 /// Where the journal and redb's part begin.
-const JOURNAL: usize = 4096;
-const IMAGE: usize = JOURNAL + (128 << 10);
+const JOURNAL_OFFSET: usize = 4096;
+const CHECKPOINT_DB_OFFSET: usize = JOURNAL_OFFSET + (128 << 10);
 
-const TABLE: &[(&str, Damage, &str)] = &[
+const CORRUPTION_CASES: &[(&str, CorruptFileFn, &str)] = &[
     ("cut within the first page", |f| f.truncate(100), "cut off"),
     (
         "cut after the first page",
-        |f| f.truncate(JOURNAL),
+        |f| f.truncate(JOURNAL_OFFSET),
         "cut off",
     ),
     ("cut within the journal", |f| f.truncate(10_000), "cut off"),
-    ("cut after the journal", |f| f.truncate(IMAGE), "cut off"),
+    (
+        "cut after the journal",
+        |f| f.truncate(CHECKPOINT_DB_OFFSET),
+        "cut off",
+    ),
     (
         "cut within redb's header",
-        |file| file.truncate(IMAGE + 100),
+        |file| file.truncate(CHECKPOINT_DB_OFFSET + 100),
         "cut off",
     ),
     (
         "cut within the data",
-        |file| file.truncate(IMAGE + 6000),
+        |file| file.truncate(CHECKPOINT_DB_OFFSET + 6000),
         "damaged",
     ),
     (
         "cut at a page",
-        |file| file.truncate(IMAGE + 5 * 4096),
+        |file| file.truncate(CHECKPOINT_DB_OFFSET + 5 * 4096),
         "damaged",
     ),
     (
@@ -51,12 +55,12 @@ const TABLE: &[(&str, Damage, &str)] = &[
     ),
     (
         "redb's header overwritten",
-        |file| file[IMAGE..IMAGE + 320].fill(7),
+        |file| file[CHECKPOINT_DB_OFFSET..CHECKPOINT_DB_OFFSET + 320].fill(7),
         "damaged",
     ),
     (
         "a plain redb file",
-        |file| drop(file.drain(..IMAGE)),
+        |file| drop(file.drain(..CHECKPOINT_DB_OFFSET)),
         "not a key-value",
     ),
     (
@@ -71,14 +75,14 @@ const TABLE: &[(&str, Damage, &str)] = &[
     ),
     (
         "both commits torn",
-        |file| file[IMAGE + 64..IMAGE + 320].fill(7),
+        |file| file[CHECKPOINT_DB_OFFSET + 64..CHECKPOINT_DB_OFFSET + 320].fill(7),
         "damaged",
     ),
 ];
 
 #[test]
 fn damaged_files_are_refused_with_words() {
-    for (name, damage, want) in TABLE {
+    for (name, damage, want) in CORRUPTION_CASES {
         let dir = tempfile::tempdir().unwrap();
         let path = {
             let store = LocalKv::open(dir.path()).unwrap();
@@ -95,7 +99,7 @@ fn damaged_files_are_refused_with_words() {
         std::fs::write(&path, &file).unwrap();
         let store = LocalKv::open(dir.path()).unwrap();
         for error in [
-            store.prefix(b"").unwrap_err(),
+            store.get_prefix(b"").unwrap_err(),
             store.put(b"a", b"").unwrap_err(),
         ] {
             let error = netpipe_base::Error::from(error);
@@ -118,6 +122,6 @@ fn an_empty_file_is_an_empty_store() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("kv.redb"), "").unwrap();
     let store = LocalKv::open(dir.path()).unwrap();
-    assert_eq!(store.prefix(b"").unwrap(), []);
+    assert_eq!(store.get_prefix(b"").unwrap(), []);
     assert_eq!(store.put(b"a", b"").unwrap(), 2);
 }

@@ -1,7 +1,7 @@
 //! Chance that can be repeated.
 
 /// A small generator, so that a failure comes back with its seed.
-pub fn dice(seed: u64) -> impl FnMut() -> u64 {
+pub fn seeded_rng(seed: u64) -> impl FnMut() -> u64 {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     move || {
         state ^= state << 13;

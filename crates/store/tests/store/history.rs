@@ -1,21 +1,21 @@
 //! How long the embedded store remembers.
 
-use netpipe_store::local::disk::Disk as _;
-use netpipe_store::local::engine::Engine;
+use netpipe_store::local::disk::StorageFile as _;
+use netpipe_store::local::engine::StorageEngine;
 use netpipe_store::{KvError, Op, RangeRequest, Txn};
 
 use crate::disk::FaultDisk;
 
 /// Makes and deletes a record so many times.
-fn turn_over(engine: &mut Engine<FaultDisk>, times: u32) {
+fn put_and_delete_repeatedly(engine: &mut StorageEngine<FaultDisk>, times: u32) {
     for number in 0..times {
         let key = format!("record/{}", number % 7);
         for op in [
             Op::put(key.clone(), vec![number as u8; 500]),
             Op::delete(key),
         ] {
-            let txn = Txn::all([op]);
-            engine.write_later(0, |writer| writer.txn(&txn)).unwrap();
+            let txn = Txn::unconditional([op]);
+            engine.write_unsynced(0, |writer| writer.txn(&txn)).unwrap();
         }
     }
 }
@@ -23,10 +23,10 @@ fn turn_over(engine: &mut Engine<FaultDisk>, times: u32) {
 #[test]
 fn the_file_does_not_grow_with_what_is_gone() {
     let disk = FaultDisk::default();
-    let mut engine = Engine::open(disk.clone()).unwrap();
-    turn_over(&mut engine, 3000);
+    let mut engine = StorageEngine::open_or_create(disk.clone()).unwrap();
+    put_and_delete_repeatedly(&mut engine, 3000);
     let early = disk.len().unwrap();
-    turn_over(&mut engine, 6000);
+    put_and_delete_repeatedly(&mut engine, 6000);
     let late = disk.len().unwrap();
     // Where redb puts what it writes next differs by some pages.
     let same = late < early + early / 10;
@@ -35,14 +35,14 @@ fn the_file_does_not_grow_with_what_is_gone() {
 
 #[test]
 fn the_last_revisions_can_be_read() {
-    let mut engine = Engine::open(FaultDisk::default()).unwrap();
-    turn_over(&mut engine, 2000);
+    let mut engine = StorageEngine::open_or_create(FaultDisk::default()).unwrap();
+    put_and_delete_repeatedly(&mut engine, 2000);
     let read = |revision| {
         let request = RangeRequest {
             revision,
-            ..RangeRequest::prefix("")
+            ..RangeRequest::for_prefix("")
         };
-        let found = engine.read(0, |reader| reader.range(&request));
+        let found = engine.with_reader(0, |reader| reader.range(&request));
         found.map(|found| found.kvs.len())
     };
     // Each put has an even revision; the last is 4001.

@@ -22,7 +22,7 @@ use netpipe_store::LocalKv;
 fn the_embedded_store_conforms() {
     let dir = tempfile::tempdir().unwrap();
     let count = std::cell::Cell::new(0);
-    conformance::run(|| {
+    conformance::run_all_cases(|| {
         count.set(count.get() + 1);
         LocalKv::open(&dir.path().join(count.get().to_string())).unwrap()
     });

@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use netpipe_store::{Compare, Kv, LocalKv, Op, Txn};
 
-const JOB: &str = "NETPIPE_TEST_KV_JOB";
+const JOB_ENV_VAR: &str = "NETPIPE_TEST_KV_JOB";
 
 /// Starts a process that does a job, named below, on the store in `dir`.
-fn start(job: &str, dir: &Path, argument: usize) -> Child {
+fn spawn_job(job: &str, dir: &Path, argument: usize) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "processes::job", "--nocapture"])
-        .env(JOB, format!("{job} {argument} {}", dir.display()))
+        .env(JOB_ENV_VAR, format!("{job} {argument} {}", dir.display()))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap()
 }
 
-fn finish(children: Vec<Child>) {
+fn wait_for_jobs(children: Vec<Child>) {
     for mut child in children {
         // Read to the end, so that the child never waits for room in the pipe.
         std::io::copy(&mut child.stdout.take().unwrap(), &mut std::io::sink()).unwrap();
@@ -33,16 +33,18 @@ fn finish(children: Vec<Child>) {
 /// The jobs of the started processes; without a job, nothing.
 #[test]
 fn job() {
-    let Ok(job) = std::env::var(JOB) else { return };
+    let Ok(job) = std::env::var(JOB_ENV_VAR) else {
+        return;
+    };
     let mut words = job.splitn(3, ' ');
     let (job, argument) = (
         words.next().unwrap(),
         words.next().unwrap().parse().unwrap(),
     );
     let store = LocalKv::open(Path::new(words.next().unwrap())).unwrap();
-    let store = store.lock_wait(Duration::from_secs(30));
+    let store = store.with_lock_timeout(Duration::from_secs(30));
     match job {
-        "increment" => (0..argument).for_each(|_| increment(&store)),
+        "increment" => (0..argument).for_each(|_| increment_counter(&store)),
         "put" => drop(
             store
                 .put(format!("key/{argument}").as_bytes(), b"")
@@ -52,7 +54,7 @@ fn job() {
             for number in argument.. {
                 let text = number.to_string();
                 let ops = [Op::put("counter", text.clone()), Op::put("mirror", text)];
-                store.txn(&Txn::all(ops)).unwrap();
+                store.txn(&Txn::unconditional(ops)).unwrap();
                 writeln!(std::io::stdout().lock(), "done {number}").unwrap();
             }
         }
@@ -60,7 +62,7 @@ fn job() {
     }
 }
 
-fn number(store: &LocalKv, key: &[u8]) -> usize {
+fn read_number(store: &LocalKv, key: &[u8]) -> usize {
     let kv = store.get(key).unwrap();
     kv.map_or(0, |kv| {
         String::from_utf8(kv.value).unwrap().parse().unwrap()
@@ -68,14 +70,14 @@ fn number(store: &LocalKv, key: &[u8]) -> usize {
 }
 
 /// Adds one by compare-and-swap, as often as it takes.
-fn increment(store: &LocalKv) {
+fn increment_counter(store: &LocalKv) {
     loop {
         let found = store.get(b"counter").unwrap();
         let revision = found.as_ref().map_or(0, |kv| kv.mod_revision);
         let next = found.map_or(0, |kv| {
             String::from_utf8(kv.value).unwrap().parse().unwrap()
         }) + 1;
-        let txn = Txn::when([Compare::mod_revision("counter", revision)])
+        let txn = Txn::when([Compare::mod_revision_equals("counter", revision)])
             .then([Op::put("counter", next.to_string())]);
         if store.txn(&txn).unwrap().succeeded {
             return;
@@ -86,9 +88,13 @@ fn increment(store: &LocalKv) {
 #[test]
 fn no_increment_is_lost() {
     let dir = tempfile::tempdir().unwrap();
-    finish((0..6).map(|_| start("increment", dir.path(), 25)).collect());
+    wait_for_jobs(
+        (0..6)
+            .map(|_| spawn_job("increment", dir.path(), 25))
+            .collect(),
+    );
     let store = LocalKv::open(dir.path()).unwrap();
-    assert_eq!(number(&store, b"counter"), 150);
+    assert_eq!(read_number(&store, b"counter"), 150);
     assert_eq!(store.get(b"counter").unwrap().unwrap().version, 150);
 }
 
@@ -101,23 +107,23 @@ fn no_increment_is_lost_between_threads() {
             let (dir, shared) = (dir.path(), &shared);
             scope.spawn(move || {
                 let own = own.then(|| LocalKv::open(dir).unwrap());
-                (0..25).for_each(|_| increment(own.as_ref().unwrap_or(shared)));
+                (0..25).for_each(|_| increment_counter(own.as_ref().unwrap_or(shared)));
             });
         }
     });
-    assert_eq!(number(&shared, b"counter"), 100);
+    assert_eq!(read_number(&shared, b"counter"), 100);
 }
 
 #[test]
 fn forty_cold_puts_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    finish(
+    wait_for_jobs(
         (0..40)
-            .map(|number| start("put", dir.path(), number))
+            .map(|number| spawn_job("put", dir.path(), number))
             .collect(),
     );
     let store = LocalKv::open(dir.path()).unwrap();
-    assert_eq!(store.prefix(b"key/").unwrap().len(), 40);
+    assert_eq!(store.get_prefix(b"key/").unwrap().len(), 40);
     assert_eq!(store.put(b"last", b"").unwrap(), 42);
 }
 
@@ -126,7 +132,7 @@ fn a_killed_writer_loses_nothing_it_was_told_of() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
     for round in 0..6 {
-        let mut child = start("count", dir.path(), last + 1);
+        let mut child = spawn_job("count", dir.path(), last + 1);
         let lines = BufReader::new(child.stdout.take().unwrap())
             .lines()
             .map_while(Result::ok);
@@ -144,9 +150,9 @@ fn a_killed_writer_loses_nothing_it_was_told_of() {
             .unwrap();
         child.wait().unwrap();
         let store = LocalKv::open(dir.path()).unwrap();
-        let found = number(&store, b"counter");
+        let found = read_number(&store, b"counter");
         assert!(found >= told, "told of {told}, found {found}");
-        assert_eq!(number(&store, b"mirror"), found, "half a commit");
+        assert_eq!(read_number(&store, b"mirror"), found, "half a commit");
         last = found;
     }
 }
@@ -156,7 +162,7 @@ fn a_lock_held_too_long_names_the_file_and_the_holder() {
     let dir = tempfile::tempdir().unwrap();
     let store = LocalKv::open(dir.path())
         .unwrap()
-        .lock_wait(Duration::from_millis(50));
+        .with_lock_timeout(Duration::from_millis(50));
     store.put(b"a", b"").unwrap();
     let holder = File::open(store.path()).unwrap();
     holder.lock().unwrap();
@@ -196,13 +202,13 @@ fn reading_makes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
     let store = LocalKv::open_read_only(&state);
-    assert_eq!(store.prefix(b"").unwrap(), []);
-    assert!(store.leases().unwrap().is_empty());
+    assert_eq!(store.get_prefix(b"").unwrap(), []);
+    assert!(store.list_leases().unwrap().is_empty());
     let error = netpipe_base::Error::from(store.put(b"a", b"").unwrap_err());
     assert_eq!(error.exit_code(), 4, "{error}");
     assert!(!state.exists());
     LocalKv::open(&state).unwrap().put(b"a", b"").unwrap();
-    assert_eq!(store.prefix(b"").unwrap().len(), 1);
+    assert_eq!(store.get_prefix(b"").unwrap().len(), 1);
 }
 
 #[test]
@@ -230,12 +236,12 @@ fn a_file_that_was_replaced_is_opened_anew() {
     let store = LocalKv::open(dir.path()).unwrap();
     store.put(b"a", b"").unwrap();
     std::fs::remove_file(store.path()).unwrap();
-    assert_eq!(store.prefix(b"").unwrap(), []);
+    assert_eq!(store.get_prefix(b"").unwrap(), []);
     assert_eq!(store.put(b"b", b"").unwrap(), 2);
     assert_eq!(
         LocalKv::open(dir.path())
             .unwrap()
-            .prefix(b"")
+            .get_prefix(b"")
             .unwrap()
             .len(),
         1

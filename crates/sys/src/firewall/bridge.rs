@@ -9,18 +9,18 @@ use netpipe_base::{Error, Result};
 /// The kernel's `IFNAMSIZ` (linux/if.h), the closing NUL included.
 pub(super) const IFNAMSIZ: usize = 16;
 
-const MARK_PREFIX: &str = "netpipe:";
+const RULE_COMMENT_PREFIX: &str = "netpipe:";
 
 /// The name of a bridge that is safe to write into a rule: an interface name by the
 /// kernel's own rule (`dev_valid_name`, net/core/dev.c), that iptables reads as that one
 /// interface and not as an option, a negation or a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Bridge(String);
+pub struct RuleBridgeName(String);
 
-impl Bridge {
+impl RuleBridgeName {
     pub fn new(name: &str) -> Result<Self> {
-        match objection(name) {
+        match invalid_name_reason(name) {
             None => Ok(Self(name.to_owned())),
             Some(why) => Err(Error::usage(format!(
                 "bridge name {name:?} cannot be used in a firewall rule: {why}"
@@ -32,12 +32,12 @@ impl Bridge {
         &self.0
     }
 
-    pub fn mark(&self) -> String {
-        format!("{MARK_PREFIX}{}", self.0)
+    pub fn owner_comment(&self) -> String {
+        format!("{RULE_COMMENT_PREFIX}{}", self.0)
     }
 }
 
-fn objection(name: &str) -> Option<&'static str> {
+fn invalid_name_reason(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() >= IFNAMSIZ {
         return Some("it must have 1 to 15 bytes");
     }
@@ -61,7 +61,7 @@ fn objection(name: &str) -> Option<&'static str> {
     None
 }
 
-impl TryFrom<String> for Bridge {
+impl TryFrom<String> for RuleBridgeName {
     type Error = Error;
 
     fn try_from(name: String) -> Result<Self> {
@@ -69,7 +69,7 @@ impl TryFrom<String> for Bridge {
     }
 }
 
-impl fmt::Display for Bridge {
+impl fmt::Display for RuleBridgeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -85,11 +85,11 @@ mod tests {
         for bad in [
             "", ".", "..", "a/b", "a b", "a\tb", "a\u{a0}b", "a\0", "-j", "!x", "br+", "*",
         ] {
-            assert!(Bridge::new(bad).is_err(), "{bad:?} was accepted");
+            assert!(RuleBridgeName::new(bad).is_err(), "{bad:?} was accepted");
         }
-        assert!(Bridge::new(&long).is_err());
+        assert!(RuleBridgeName::new(&long).is_err());
         for good in ["br0", "br-1a2b3c", "a+b", "lan.10", &long[1..]] {
-            assert!(Bridge::new(good).is_ok(), "{good:?} was refused");
+            assert!(RuleBridgeName::new(good).is_ok(), "{good:?} was refused");
         }
     }
 }

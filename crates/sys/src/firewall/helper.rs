@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use super::term::{Transport, expression};
-use crate::netlink::attribute::Writer;
+use super::term::{L4Protocol, emit_expression};
+use crate::netlink::attribute::AttributeWriter;
 
 const NFT_OBJECT_CT_HELPER: u32 = 3;
 const NFTA_OBJ_NAME: u16 = 2;
@@ -17,29 +17,29 @@ const NFTA_OBJREF_IMM_TYPE: u16 = 1;
 const NFTA_OBJREF_IMM_NAME: u16 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Helper {
+pub struct ConntrackHelper {
     name: &'static str,
-    pub transport: Transport,
+    pub transport: L4Protocol,
     pub port: u16,
 }
 
-impl Helper {
+impl ConntrackHelper {
     /// SIP's helper is left out, because it breaks phones that cope with NAT by themselves.
     const ALL: [Self; 2] = [
         Self {
             name: "ftp",
-            transport: Transport::Tcp,
+            transport: L4Protocol::Tcp,
             port: 21,
         },
         Self {
             name: "tftp",
-            transport: Transport::Udp,
+            transport: L4Protocol::Udp,
             port: 69,
         },
     ];
 
     /// The helpers that can be used without loading a module. A host that uses one has loaded it.
-    pub fn loaded() -> Vec<Self> {
+    pub fn list_loaded() -> Vec<Self> {
         let has_modules = Path::new("/proc/modules").exists();
         let is_loaded = |helper: &Self| {
             !has_modules || Path::new(&format!("/sys/module/nf_conntrack_{}", helper.name)).exists()
@@ -48,19 +48,19 @@ impl Helper {
     }
 
     /// The attributes of the table's object for it.
-    pub(super) fn write_object(self, body: &mut Writer) {
-        body.string(NFTA_OBJ_NAME, self.name);
-        body.be32(NFTA_OBJ_TYPE, NFT_OBJECT_CT_HELPER);
-        body.nest(NFTA_OBJ_DATA, |data| {
-            data.string(NFTA_CT_HELPER_NAME, self.name);
+    pub(super) fn encode_nft_object(self, body: &mut AttributeWriter) {
+        body.put_str(NFTA_OBJ_NAME, self.name);
+        body.put_be32(NFTA_OBJ_TYPE, NFT_OBJECT_CT_HELPER);
+        body.put_nested(NFTA_OBJ_DATA, |data| {
+            data.put_str(NFTA_CT_HELPER_NAME, self.name);
             data.put(NFTA_CT_HELPER_L4PROTO, &[self.transport as u8]);
         });
     }
 
-    pub(super) fn assign(self, list: &mut Writer) {
-        expression(list, "objref", |data| {
-            data.be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);
-            data.string(NFTA_OBJREF_IMM_NAME, self.name);
+    pub(super) fn encode_objref(self, list: &mut AttributeWriter) {
+        emit_expression(list, "objref", |data| {
+            data.put_be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);
+            data.put_str(NFTA_OBJREF_IMM_NAME, self.name);
         });
     }
 }

@@ -5,50 +5,75 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::nft::Nft;
+use super::nft::NftBackend;
 use super::uapi::*;
-use super::{End, Family, legacy, table};
-use crate::netlink::attribute::Attributes;
+use super::{IpFamily, PacketSide, legacy, table};
+use crate::netlink::attribute::AttributeReader;
 use netpipe_base::Result;
-use netpipe_spec::MARK;
+use netpipe_spec::OWNER_MARK_PREFIX;
 
 /// Each address that a rule compares one of a packet's with; for a subnet its first. Sets are not searched, and
 /// IPv6 subnets may be missing.
-pub fn addresses(family: Family) -> Result<Vec<(End, IpAddr)>> {
-    let of_nft = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
-        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| in_rule(rule, family))
+pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, IpAddr)>> {
+    let of_nft = NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
+        nf.dump(
+            NFT_MSG_GETRULE,
+            0,
+            |_| {},
+            |_, rule| addresses_in_nft_rule(rule, family),
+        )
     })?;
-    let listing = legacy::listing(family)?.unwrap_or_default();
-    let lines = listing.lines().filter(|line| !line.contains(MARK));
+    let listing = legacy::dump_filter_table(family)?.unwrap_or_default();
+    let lines = listing
+        .lines()
+        .filter(|line| !line.contains(OWNER_MARK_PREFIX));
     Ok(Vec::from_iter(
-        lines.flat_map(in_line).chain(of_nft.concat()),
+        lines
+            .flat_map(addresses_in_iptables_line)
+            .chain(of_nft.concat()),
     ))
 }
 
-fn in_rule(rule: Attributes<'_>, family: Family) -> Option<Vec<(End, IpAddr)>> {
-    let is_marked = rule.0.windows(MARK.len()).any(|it| it == MARK.as_bytes());
-    if is_marked || rule.string(NFTA_TABLE)?.starts_with(table::PREFIX) {
+fn addresses_in_nft_rule(
+    rule: AttributeReader<'_>,
+    family: IpFamily,
+) -> Option<Vec<(PacketSide, IpAddr)>> {
+    let is_marked = rule
+        .0
+        .windows(OWNER_MARK_PREFIX.len())
+        .any(|it| it == OWNER_MARK_PREFIX.as_bytes());
+    if is_marked
+        || rule
+            .find_str(NFTA_TABLE)?
+            .starts_with(table::TABLE_NAME_PREFIX)
+    {
         return None;
     }
-    let mut end = End::Destination;
+    let mut end = PacketSide::Destination;
     let compared = |(_, element)| {
-        let element = Attributes(element);
-        let data = element.inside(NFTA_EXPR_DATA)?;
-        match element.string(NFTA_EXPR_NAME)? {
+        let element = AttributeReader(element);
+        let data = element.find_nested(NFTA_EXPR_DATA)?;
+        match element.find_str(NFTA_EXPR_NAME)? {
             "payload" => {
-                let place = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET].map(|it| data.be32(it));
-                let source = [NFT_PAYLOAD_NETWORK_HEADER, End::Source.offset(family)];
+                let place = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET].map(|it| data.find_be32(it));
+                let source = [
+                    NFT_PAYLOAD_NETWORK_HEADER,
+                    PacketSide::Source.ip_header_offset(family),
+                ];
                 end = if place == source.map(Some) {
-                    End::Source
+                    PacketSide::Source
                 } else {
-                    End::Destination
+                    PacketSide::Destination
                 };
                 None
             }
             "cmp" => {
                 // A prefix of whole bytes is compared without the rest.
-                let (value, mut ip) = (data.inside(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?, [0; 4]);
-                if family == Family::V6 {
+                let (value, mut ip) = (
+                    data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?,
+                    [0; 4],
+                );
+                if family == IpFamily::V6 {
                     return Some((end, <[u8; 16]>::try_from(value).ok()?.into()));
                 }
                 ip.get_mut(..value.len())?.copy_from_slice(value);
@@ -58,34 +83,40 @@ fn in_rule(rule: Attributes<'_>, family: Family) -> Option<Vec<(End, IpAddr)>> {
         }
     };
     Some(
-        rule.inside(NFTA_RULE_EXPRESSIONS)?
+        rule.find_nested(NFTA_RULE_EXPRESSIONS)?
             .filter_map(compared)
             .collect(),
     )
 }
 
-fn in_line(line: &str) -> impl Iterator<Item = (End, IpAddr)> {
+fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, IpAddr)> {
     let words = line.split_whitespace();
     words
         .clone()
         .zip(words.skip(1))
         .filter_map(|(option, value)| {
             let end = if option == "-s" {
-                End::Source
+                PacketSide::Source
             } else {
-                End::Destination
+                PacketSide::Destination
             };
             Some((end, value.parse::<IpNetwork>().ok()?.ip()))
         })
 }
 
 /// The ports that engines publish: the IP protocol, and the first and last port, of each rule with DNAT or a redirection.
-pub fn get_translated_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
-    let mut all = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
-        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| translated(rule))
-    })?;
+pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
+    let mut all =
+        NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
+            nf.dump(
+                NFT_MSG_GETRULE,
+                0,
+                |_| {},
+                |_, rule| parse_dnat_port_range(rule),
+            )
+        })?;
     all.extend(
-        legacy::nat()
+        legacy::dump_nat_table()
             .unwrap_or_default()
             .lines()
             .filter_map(|line| {
@@ -100,24 +131,24 @@ pub fn get_translated_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
 }
 
 /// In the engines' rules, the last value of one byte is the protocol, and those of two bytes behind it are ports.
-fn translated(rule: Attributes<'_>) -> Option<(u8, u16, u16)> {
+fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<(u8, u16, u16)> {
     let (mut protocol, mut ports, mut is_dnat) = (0, Vec::new(), false);
-    for (_, element) in rule.inside(NFTA_RULE_EXPRESSIONS)? {
-        let data = Attributes(element).inside(NFTA_EXPR_DATA)?;
-        match Attributes(element).string(NFTA_EXPR_NAME)? {
-            "cmp" => match *data.inside(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)? {
+    for (_, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
+        let data = AttributeReader(element).find_nested(NFTA_EXPR_DATA)?;
+        match AttributeReader(element).find_str(NFTA_EXPR_NAME)? {
+            "cmp" => match *data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)? {
                 [number] => (protocol, ports) = (number, Vec::new()),
                 [high, low] => ports.push(u16::from_be_bytes([high, low])),
                 _ => {}
             },
             // `dpts` in linux/netfilter/xt_tcpudp.h
-            "match" if matches!(data.string(NFTA_MATCH_NAME)?, "tcp" | "udp") => {
+            "match" if matches!(data.find_str(NFTA_MATCH_NAME)?, "tcp" | "udp") => {
                 let both = data.find(NFTA_MATCH_INFO)?.get(4..8)?.chunks(2);
                 ports.extend(both.map(|it| u16::from_ne_bytes([it[0], it[1]])));
             }
-            "target" => is_dnat = matches!(data.string(NFTA_TARGET_NAME)?, "DNAT" | "REDIRECT"),
+            "target" => is_dnat = matches!(data.find_str(NFTA_TARGET_NAME)?, "DNAT" | "REDIRECT"),
             "redir" => is_dnat = true,
-            "nat" => is_dnat = data.be32(NFTA_NAT_TYPE)? == NFT_NAT_DNAT,
+            "nat" => is_dnat = data.find_be32(NFTA_NAT_TYPE)? == NFT_NAT_DNAT,
             _ => {}
         }
     }

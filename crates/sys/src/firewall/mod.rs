@@ -13,15 +13,15 @@
 //!
 //! Rules of others that are appended later come behind netpipe's, and earlier netpipes put
 //! theirs at the head of DOCKER-USER or FORWARD. If such a place keeps packets from a rule that
-//! may stop them, the rule counts as missing, and [`add_all`] moves it to the end.
+//! may stop them, the rule counts as missing, and [`add_accept_rules`] moves it to the end.
 //!
 //! Everything here acts on the network namespace of the calling thread, and blocks.
 //!
-//! - Both packet filters may be active at once ([`Backend`]); each then needs its rule.
+//! - Both packet filters may be active at once ([`FirewallBackend`]); each then needs its rule.
 //! - A rule of somebody else's that accepts the same traffic does not count: it may go
 //!   when its owner likes.
 //! - A drop policy outside the filter tables cannot be answered by a rule in them, and
-//!   gets none. A [`Probe`] finds it, and all else that stops netpipe's traffic.
+//!   gets none. A [`FirewallSimulator`] finds it, and all else that stops netpipe's traffic.
 
 mod bridge;
 mod counted;
@@ -48,55 +48,67 @@ mod uapi;
 
 use std::collections::BTreeSet;
 
-use crate::link::NfCall;
+use crate::link::BridgeNfCall;
 use netpipe_base::Result;
-use nft::Nft;
-use others::is_in_position;
+use nft::NftBackend;
+use others::is_own_rule_after_blockers;
 
-pub use bridge::Bridge;
-pub use counted::{Stopping, grown, stopping};
-pub use helper::Helper;
-pub use legacy_watch::LegacyWatch;
-pub use mentions::{addresses, get_translated_ports};
-pub use nat::NatFlow;
-pub use part::Part;
-pub use probe::{Cause, DOCKERS_TABLE, Flow, Hook, Obstacle, Probe, Scope, Service};
-pub use route::{Direction, RouteRule, Subnet};
-pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
-pub use set::{Edit, Element, Set, Type, Value, Verdict};
-pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
-pub use table::{
-    At, Counted, Difference, Layer, NftChain, NftRule, NftTable, OpenTable, OwnTable, Patch,
-    Pieces, PortTable, SeenTable, docker_dns, remembering,
+pub use bridge::RuleBridgeName;
+pub use counted::{DropRule, list_counted_drop_rules, rules_with_new_drops};
+pub use helper::ConntrackHelper;
+pub use legacy_watch::XtablesLockWatcher;
+pub use mentions::{addresses_in_foreign_rules, list_dnat_ports};
+pub use nat::NatSubnetMatch;
+pub use part::NftFeature;
+pub use probe::{
+    AllowRuleScope, DOCKER_NFT_TABLE, DropCause, FilterHook, FirewallBlocker, FirewallSimulator,
+    FlowProtocol, SimulatedFlow,
 };
-pub use term::{Connection, End, Field, Group, Mark, Term, Transport};
+pub use route::{MatchDirection, RouteAcceptRule, RuleSubnet};
+pub use rule::{
+    AcceptedTraffic, BridgeAcceptRule, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain,
+    IptablesTable,
+};
+pub use set::{NftDataType, NftSet, NftValue, NftVerdict, SetElement, SetElementChanges};
+pub use state::{
+    ChainPolicy, FamilyFilterState, FilterTableState, ForwardFilterState, UnreadableTableWarning,
+};
+pub use table::{
+    ChainsAndElements, CountedSetElement, NfHook, NftChain, NftFamily, NftRule, NftTable,
+    NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable, PortIngressTable,
+    SocketOwnedTable, build_connmark_cache_rules, docker_dns,
+};
+pub use term::{
+    ConnlimitGrouping, ConntrackExpr, FwmarkExpr, L4Protocol, NftExpr, PacketSide, SetKeyField,
+};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///
 /// `own` is what the bridge itself hands to the filters. Empty where br_netfilter is off for
 /// it, which costs two reads of /proc.
-pub fn needed(bridge: &str, own: NfCall) -> Result<Vec<BridgeRule>> {
+pub fn missing_bridge_rules(bridge: &str, own: BridgeNfCall) -> Result<Vec<BridgeAcceptRule>> {
     let mut missing = Vec::new();
-    for family in Family::ALL {
-        if !is_bridge_filtered(family, own)? {
+    for family in IpFamily::ALL {
+        if !is_bridge_netfilter_on(family, own)? {
             continue;
         }
-        let subjects = || Ok(vec![Subject::Bridge(Bridge::new(bridge)?)]);
-        let rules = forward_rules(family, subjects, true)?.into_iter();
-        missing.extend(rules.filter_map(Rule::into_bridge_rule));
+        let subjects = || Ok(vec![AcceptedTraffic::Bridge(RuleBridgeName::new(bridge)?)]);
+        let rules = plan_forward_accept_rules(family, subjects, true)?.into_iter();
+        missing.extend(rules.filter_map(ForwardAcceptRule::into_bridge_rule));
     }
     Ok(missing)
 }
 
 /// Whether br_netfilter hands this family's packets of a bridge with the setting `own` to the filters.
-pub fn is_bridge_filtered(family: Family, own: NfCall) -> Result<bool> {
-    Ok(state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own)))
+pub fn is_bridge_netfilter_on(family: IpFamily, own: BridgeNfCall) -> Result<bool> {
+    Ok(state::read_bridge_nf_call_sysctl(family)?
+        .is_some_and(|all| all || family.is_bridge_nf_call_enabled(own)))
 }
 
 /// Whether nf_tables has a table of somebody other than iptables and the engines. It costs one
 /// question, however many chains there are.
-pub fn has_other_tables() -> Result<bool> {
-    const USUAL: [&str; 7] = [
+pub fn has_third_party_tables() -> Result<bool> {
+    const IPTABLES_AND_ENGINE_TABLES: [&str; 7] = [
         "filter",
         "nat",
         "mangle",
@@ -105,61 +117,78 @@ pub fn has_other_tables() -> Result<bool> {
         "netavark",
         "docker-bridges",
     ];
-    let tables = Nft::open()?.ask("cannot list the nf_tables tables", nfchain::tables)?;
+    let tables = NftBackend::open()?.query_or_default(
+        "cannot list the nf_tables tables",
+        nfchain::list_foreign_tables,
+    )?;
     let is_usual = |(family, name): &(&str, String)| {
-        USUAL.contains(&name.as_str()) && (family.starts_with("ip") || name == "netavark")
+        IPTABLES_AND_ENGINE_TABLES.contains(&name.as_str())
+            && (family.starts_with("ip") || name == "netavark")
     };
     Ok(!tables.iter().all(is_usual))
 }
 
 /// The rules that a route's subnet needs, whether it has them or not.
-pub fn needed_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
-    rules_for_route(subnet, false)
+pub fn required_route_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
+    plan_route_accept_rules(subnet, false)
 }
 
 /// The route's missing or misplaced rules.
-pub fn missing_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
-    rules_for_route(subnet, true)
+pub fn missing_route_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
+    plan_route_accept_rules(subnet, true)
 }
 
-fn rules_for_route(subnet: Subnet, only_missing: bool) -> Result<Vec<RouteRule>> {
-    let both = Direction::BOTH.map(|direction| Subject::Route(subnet, direction));
-    let rules = forward_rules(subnet.family(), || Ok(both.to_vec()), only_missing)?.into_iter();
-    Ok(rules.filter_map(Rule::into_route_rule).collect())
+fn plan_route_accept_rules(subnet: RuleSubnet, only_missing: bool) -> Result<Vec<RouteAcceptRule>> {
+    let both = MatchDirection::BOTH.map(|direction| AcceptedTraffic::Route(subnet, direction));
+    let rules =
+        plan_forward_accept_rules(subnet.family(), || Ok(both.to_vec()), only_missing)?.into_iter();
+    Ok(rules
+        .filter_map(ForwardAcceptRule::into_route_rule)
+        .collect())
 }
 
 /// The missing or misplaced rules for these flows.
-pub fn missing_for_nat(flows: &[NatFlow]) -> Result<Vec<Rule>> {
-    let family = |flow: &NatFlow| Family::of(flow.subnet.ip());
-    let subject = |flow: &NatFlow| {
-        NatFlow::checked(&flow.link, flow.subnet, flow.direction).map(Subject::Nat)
+pub fn missing_nat_accept_rules(flows: &[NatSubnetMatch]) -> Result<Vec<ForwardAcceptRule>> {
+    let family = |flow: &NatSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
+    let subject = |flow: &NatSubnetMatch| {
+        NatSubnetMatch::try_new(&flow.link, flow.subnet, flow.direction).map(AcceptedTraffic::Nat)
     };
     let mut missing = BTreeSet::new();
     for used in BTreeSet::from_iter(flows.iter().map(family)) {
         let own = || flows.iter().filter(|flow| family(flow) == used);
-        missing.extend(forward_rules(used, || own().map(subject).collect(), true)?);
+        missing.extend(plan_forward_accept_rules(
+            used,
+            || own().map(subject).collect(),
+            true,
+        )?);
     }
     Ok(missing.into_iter().collect())
 }
 
 /// A rule for each subject, in each filter of the family whose policy drops forwarded packets. Without such a
 /// filter the subjects are not built, so a name that no rule could have is no error.
-fn forward_rules(
-    family: Family,
-    subjects: impl Fn() -> Result<Vec<Subject>>,
+fn plan_forward_accept_rules(
+    family: IpFamily,
+    subjects: impl Fn() -> Result<Vec<AcceptedTraffic>>,
     only_missing: bool,
-) -> Result<Vec<Rule>> {
-    let (mut nft, mut dropping) = (Nft::open()?, Vec::new());
-    if nft.drops(family)? {
-        dropping.push((Backend::Nft, nft.listed(family)?));
+) -> Result<Vec<ForwardAcceptRule>> {
+    let (mut nft, mut dropping) = (NftBackend::open()?, Vec::new());
+    if nft.is_forward_policy_drop(family)? {
+        dropping.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
     }
-    let legacy = legacy::snapshot(family)?.filter(|legacy| legacy.filter.drops());
-    dropping.extend(legacy.map(|legacy| (Backend::Legacy, legacy.listed)));
+    let legacy =
+        legacy::read_filter_table(family)?.filter(|legacy| legacy.filter.is_forward_policy_drop());
+    dropping.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.listed)));
     let mut rules = Vec::new();
     for (backend, listed) in dropping {
         for subject in subjects()? {
-            if !(only_missing && is_in_position(&listed, &subject)) {
-                rules.push(Rule::new(family, backend, Chain::Forward, subject));
+            if !(only_missing && is_own_rule_after_blockers(&listed, &subject)) {
+                rules.push(ForwardAcceptRule::new(
+                    family,
+                    backend,
+                    IptablesChain::Forward,
+                    subject,
+                ));
             }
         }
     }
@@ -167,15 +196,15 @@ fn forward_rules(
 }
 
 /// Those of these rules for whose packets there is none of netpipe's yet, wherever it is: what
-/// [`add_all`] adds, and does not only move.
-pub fn new_among<R: Clone>(rules: &[R]) -> Result<Vec<R>>
+/// [`add_accept_rules`] adds, and does not only move.
+pub fn rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
-    for<'r> Rule: From<&'r R>,
+    for<'r> ForwardAcceptRule: From<&'r R>,
 {
-    let held = all_owned()?;
+    let held = list_own_rules()?;
     let is_new = |rule: &&R| {
-        let rule = Rule::from(*rule);
-        !held.iter().any(|own| own.is_for_the_same(&rule))
+        let rule = ForwardAcceptRule::from(*rule);
+        !held.iter().any(|own| own.accepts_same_traffic(&rule))
     };
     Ok(rules.iter().filter(is_new).cloned().collect())
 }
@@ -188,22 +217,22 @@ where
 ///
 /// # Errors
 /// The chain does not exist, or the kernel or `iptables-legacy` refuses; nothing changed.
-pub fn add_all<'a, R>(rules: &'a [R]) -> Result<()>
+pub fn add_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
-    Rule: From<&'a R>,
+    ForwardAcceptRule: From<&'a R>,
 {
     // One that is recorded may be an earlier netpipe's, for DOCKER-USER.
-    let chain = Chain::Forward;
-    let rules = rules.iter().map(|rule| Rule {
+    let chain = IptablesChain::Forward;
+    let rules = rules.iter().map(|rule| ForwardAcceptRule {
         chain,
-        ..Rule::from(rule)
+        ..ForwardAcceptRule::from(rule)
     });
     let rules: BTreeSet<_> = rules.collect();
-    let (modern, legacy) = by_backend(&rules);
+    let (modern, legacy) = partition_by_backend(&rules);
     if !modern.is_empty() {
-        Nft::open()?.add(&modern)?;
+        NftBackend::open()?.add_rules(&modern)?;
     }
-    legacy.into_iter().try_for_each(legacy::add)
+    legacy.into_iter().try_for_each(legacy::add_rule)
 }
 
 /// Removes each rule that carries netpipe's mark, and copies of it, should a restored table
@@ -215,57 +244,65 @@ where
 ///
 /// # Errors
 /// The kernel or `iptables-legacy` refuses; the rule may still be there.
-pub fn remove_all<'a, R>(rules: &'a [R]) -> Result<()>
+pub fn remove_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
-    Rule: From<&'a R>,
+    ForwardAcceptRule: From<&'a R>,
 {
-    let rules: BTreeSet<_> = rules.iter().map(Rule::from).collect();
-    let (modern, legacy) = by_backend(&rules);
+    let rules: BTreeSet<_> = rules.iter().map(ForwardAcceptRule::from).collect();
+    let (modern, legacy) = partition_by_backend(&rules);
     let mut outcome = Ok(());
     if !modern.is_empty() {
-        outcome = Nft::open().and_then(|mut nft| nft.remove(&modern));
+        outcome = NftBackend::open().and_then(|mut nft| nft.remove_rules(&modern));
     }
     for rule in legacy {
-        let removed = legacy::remove(rule);
+        let removed = legacy::remove_rule(rule);
         outcome = outcome.and(removed);
     }
     outcome
 }
 
-fn by_backend(rules: &BTreeSet<Rule>) -> (Vec<&Rule>, Vec<&Rule>) {
-    rules.iter().partition(|rule| rule.backend == Backend::Nft)
+fn partition_by_backend(
+    rules: &BTreeSet<ForwardAcceptRule>,
+) -> (Vec<&ForwardAcceptRule>, Vec<&ForwardAcceptRule>) {
+    rules
+        .iter()
+        .partition(|rule| rule.backend == FirewallBackend::Nft)
 }
 
-fn all_owned() -> Result<BTreeSet<Rule>> {
+fn list_own_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
     let mut found = BTreeSet::new();
-    let mut nft = Nft::open()?;
-    for family in Family::ALL {
-        found.extend(nft.owned(family)?);
-        found.extend(legacy::owned(family)?);
+    let mut nft = NftBackend::open()?;
+    for family in IpFamily::ALL {
+        found.extend(nft.list_own_rules(family)?);
+        found.extend(legacy::list_own_rules(family)?);
     }
     Ok(found)
 }
 
 /// Every rule of netpipe's for bridges in this network namespace, or those of one bridge;
 /// each once.
-pub fn owned(bridge: Option<&str>) -> Result<Vec<BridgeRule>> {
-    let rules = all_owned()?.into_iter().filter_map(Rule::into_bridge_rule);
-    let wanted = |rule: &BridgeRule| bridge.is_none_or(|name| rule.bridge.as_str() == name);
+pub fn list_own_bridge_rules(bridge: Option<&str>) -> Result<Vec<BridgeAcceptRule>> {
+    let rules = list_own_rules()?
+        .into_iter()
+        .filter_map(ForwardAcceptRule::into_bridge_rule);
+    let wanted = |rule: &BridgeAcceptRule| bridge.is_none_or(|name| rule.bridge.as_str() == name);
     Ok(rules.filter(wanted).collect())
 }
 
 /// Every rule of netpipe's for subnets behind NAT in this network namespace; each once.
-pub fn owned_for_nat() -> Result<Vec<Rule>> {
-    let rules = all_owned()?.into_iter();
+pub fn list_own_nat_rules() -> Result<Vec<ForwardAcceptRule>> {
+    let rules = list_own_rules()?.into_iter();
     Ok(rules
-        .filter(|rule| matches!(rule.subject, Subject::Nat(_)))
+        .filter(|rule| matches!(rule.subject, AcceptedTraffic::Nat(_)))
         .collect())
 }
 
 /// Every rule of netpipe's for routes in this network namespace, or those of one subnet;
 /// each once.
-pub fn owned_for_routes(subnet: Option<Subnet>) -> Result<Vec<RouteRule>> {
-    let rules = all_owned()?.into_iter().filter_map(Rule::into_route_rule);
-    let wanted = |rule: &RouteRule| subnet.is_none_or(|wanted| rule.subnet == wanted);
+pub fn list_own_route_rules(subnet: Option<RuleSubnet>) -> Result<Vec<RouteAcceptRule>> {
+    let rules = list_own_rules()?
+        .into_iter()
+        .filter_map(ForwardAcceptRule::into_route_rule);
+    let wanted = |rule: &RouteAcceptRule| subnet.is_none_or(|wanted| rule.subnet == wanted);
     Ok(rules.filter(wanted).collect())
 }

@@ -2,43 +2,47 @@
 
 use ipnetwork::IpNetwork;
 
-use super::bridge::Bridge;
-use super::route::{Direction, Subnet};
+use super::bridge::RuleBridgeName;
+use super::route::{MatchDirection, RuleSubnet};
 use netpipe_base::Result;
 
 /// Forwarded packets that come from a subnet through its link, or go there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NatFlow {
+pub struct NatSubnetMatch {
     /// A `*` at the end stands for any end.
     pub link: String,
     pub subnet: IpNetwork,
-    pub direction: Direction,
+    pub direction: MatchDirection,
 }
 
-impl NatFlow {
+impl NatSubnetMatch {
     /// One whose link and subnet iptables reads, and lists, as they are meant.
-    pub(super) fn checked(link: &str, subnet: IpNetwork, direction: Direction) -> Result<Self> {
-        Bridge::new(link.strip_suffix('*').unwrap_or(link))?;
+    pub(super) fn try_new(
+        link: &str,
+        subnet: IpNetwork,
+        direction: MatchDirection,
+    ) -> Result<Self> {
+        RuleBridgeName::new(link.strip_suffix('*').unwrap_or(link))?;
         Ok(Self {
             link: link.to_owned(),
-            subnet: Subnet::new(subnet)?.get(),
+            subnet: RuleSubnet::new(subnet)?.get(),
             direction,
         })
     }
 
-    pub(super) fn mark(&self) -> String {
+    pub(super) fn owner_comment(&self) -> String {
         format!("netpipe:nat:{}", self.subnet)
     }
 
-    pub(super) fn condition(&self) -> Vec<String> {
+    pub(super) fn iptables_match_args(&self) -> Vec<String> {
         let link = match self.link.strip_suffix('*') {
             Some(start) => format!("{start}+"),
             None => self.link.clone(),
         };
         vec![
-            self.direction.option().to_owned(),
+            self.direction.iptables_address_flag().to_owned(),
             self.subnet.to_string(),
-            self.direction.link_option().to_owned(),
+            self.direction.iptables_interface_flag().to_owned(),
             link,
         ]
     }

@@ -2,13 +2,13 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
-use super::nfsock::Nfnetlink;
-use super::rule::{Backend, Chain, Family, Table};
-use super::state::{Filter, Policy};
-use super::table::{PREFIX, family_name};
+use super::nfsock::NfnetlinkSocket;
+use super::rule::{FirewallBackend, IpFamily, IptablesChain, IptablesTable};
+use super::state::{ChainPolicy, FilterTableState};
+use super::table::{TABLE_NAME_PREFIX, family_name};
 use super::uapi::*;
 use crate::netlink::KernelResult;
-use crate::netlink::attribute::Attributes;
+use crate::netlink::attribute::AttributeReader;
 
 /// `NF_INET_FORWARD` and `NF_BR_FORWARD` are the same number.
 const HOOK_FORWARD: u32 = 2;
@@ -16,12 +16,15 @@ const HOOK_FORWARD: u32 = 2;
 /// The filter table that iptables-nft uses; `None` if neither of its two chains is there.
 ///
 /// Asks for the two chains by name, because a node of a Kubernetes cluster has tens of thousands of chains.
-pub(super) fn filter(nf: &mut Nfnetlink, family: Family) -> KernelResult<Option<Filter>> {
-    let forward = ask(nf, family, Chain::Forward)?;
-    let docker_user = ask(nf, family, Chain::DockerUser)?;
+pub(super) fn read_filter_table_state(
+    nf: &mut NfnetlinkSocket,
+    family: IpFamily,
+) -> KernelResult<Option<FilterTableState>> {
+    let forward = query_chain_policy(nf, family, IptablesChain::Forward)?;
+    let docker_user = query_chain_policy(nf, family, IptablesChain::DockerUser)?;
     Ok(
-        (forward.is_some() || docker_user.is_some()).then(|| Filter {
-            backend: Backend::Nft,
+        (forward.is_some() || docker_user.is_some()).then(|| FilterTableState {
+            backend: FirewallBackend::Nft,
             forward_policy: forward.flatten(),
             docker_user: docker_user.is_some(),
         }),
@@ -29,21 +32,34 @@ pub(super) fn filter(nf: &mut Nfnetlink, family: Family) -> KernelResult<Option<
 }
 
 /// Whether the policy of that table's FORWARD drops packets.
-pub(super) fn drops(nf: &mut Nfnetlink, family: Family) -> KernelResult<bool> {
-    let forward = ask(nf, family, Chain::Forward)?;
-    Ok(forward.flatten() == Some(Policy::Drop))
+pub(super) fn is_forward_policy_drop(
+    nf: &mut NfnetlinkSocket,
+    family: IpFamily,
+) -> KernelResult<bool> {
+    let forward = query_chain_policy(nf, family, IptablesChain::Forward)?;
+    Ok(forward.flatten() == Some(ChainPolicy::Drop))
 }
 
-fn ask(nf: &mut Nfnetlink, family: Family, chain: Chain) -> KernelResult<Option<Option<Policy>>> {
-    let mut table = nf.table(family.nfproto(), Table::Filter.as_str());
-    table.chain(chain.as_str(), &|chain| Some(policy_at_forward(chain)))
+fn query_chain_policy(
+    nf: &mut NfnetlinkSocket,
+    family: IpFamily,
+    chain: IptablesChain,
+) -> KernelResult<Option<Option<ChainPolicy>>> {
+    let mut table = nf.table_reader(family.nfproto(), IptablesTable::Filter.as_str());
+    table.get_chain(chain.as_str(), &|chain| Some(parse_forward_policy(chain)))
 }
 
 /// A base chain's policy, if it is hooked where packets are forwarded.
-fn policy_at_forward(chain: Attributes<'_>) -> Option<Policy> {
-    let hook = chain.inside(NFTA_CHAIN_HOOK)?.be32(NFTA_HOOK_HOOKNUM)?;
-    let drops = chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP);
-    (hook == HOOK_FORWARD).then_some(if drops { Policy::Drop } else { Policy::Accept })
+fn parse_forward_policy(chain: AttributeReader<'_>) -> Option<ChainPolicy> {
+    let hook = chain
+        .find_nested(NFTA_CHAIN_HOOK)?
+        .find_be32(NFTA_HOOK_HOOKNUM)?;
+    let drops = chain.find_be32(NFTA_CHAIN_POLICY) == Some(NF_DROP);
+    (hook == HOOK_FORWARD).then_some(if drops {
+        ChainPolicy::Drop
+    } else {
+        ChainPolicy::Accept
+    })
 }
 
 /// A chain that is hooked into the way of packets.
@@ -62,39 +78,43 @@ impl BaseChain {
         family_name(self.family)
     }
 
-    pub(super) fn is_iptables(&self) -> bool {
+    pub(super) fn is_iptables_filter_chain(&self) -> bool {
         matches!(self.family, NFPROTO_IPV4 | NFPROTO_IPV6)
-            && self.table == Table::Filter.as_str()
+            && self.table == IptablesTable::Filter.as_str()
             && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.name.as_str())
     }
 }
 
 /// The family and name of each active table that has hooks for IP, except netpipe's own.
-pub(super) fn tables(nf: &mut Nfnetlink) -> KernelResult<Vec<(&'static str, String)>> {
-    let read = |family, table: Attributes<'_>| {
-        let is_awake = table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
-        let name = table.string(NFTA_TABLE)?;
+pub(super) fn list_foreign_tables(
+    nf: &mut NfnetlinkSocket,
+) -> KernelResult<Vec<(&'static str, String)>> {
+    let read = |family, table: AttributeReader<'_>| {
+        let is_awake = table.find_be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
+        let name = table.find_str(NFTA_TABLE)?;
         let sees_ip = matches!(
             family,
             NFPROTO_INET | NFPROTO_BRIDGE | NFPROTO_IPV4 | NFPROTO_IPV6
         );
-        let counts = is_awake && sees_ip && !name.starts_with(PREFIX);
+        let counts = is_awake && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
         counts.then(|| (family_name(family), name.to_owned()))
     };
     nf.dump(NFT_MSG_GETTABLE, 0, |_| {}, read)
 }
 
 /// The base chains of those tables.
-pub(super) fn bases(nf: &mut Nfnetlink) -> KernelResult<Vec<BaseChain>> {
-    let tables = tables(nf)?;
-    let read = |family, chain: Attributes<'_>| {
-        let table = (family_name(family), chain.string(NFTA_TABLE)?.to_owned());
+pub(super) fn list_foreign_base_chains(nf: &mut NfnetlinkSocket) -> KernelResult<Vec<BaseChain>> {
+    let tables = list_foreign_tables(nf)?;
+    let read = |family, chain: AttributeReader<'_>| {
+        let table = (family_name(family), chain.find_str(NFTA_TABLE)?.to_owned());
         tables.contains(&table).then_some(BaseChain {
             family,
             table: table.1,
-            name: chain.string(NFTA_CHAIN_NAME)?.to_owned(),
-            hook: chain.inside(NFTA_CHAIN_HOOK)?.be32(NFTA_HOOK_HOOKNUM)?,
-            drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
+            name: chain.find_str(NFTA_CHAIN_NAME)?.to_owned(),
+            hook: chain
+                .find_nested(NFTA_CHAIN_HOOK)?
+                .find_be32(NFTA_HOOK_HOOKNUM)?,
+            drops: chain.find_be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
         })
     };
     nf.dump(NFT_MSG_GETCHAIN, 0, |_| {}, read)

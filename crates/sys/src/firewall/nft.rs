@@ -5,67 +5,83 @@ use nix::errno::Errno;
 
 use super::expr;
 use super::nfchain;
-use super::nfsock::{self, Nfnetlink, is_unsupported};
-use super::others::{self, Listed, is_in_position};
-use super::rule::{Backend, Chain, Family, Rule, Table};
-use super::state::Filter;
+use super::nfsock::{self, NfnetlinkSocket, is_nftables_unsupported};
+use super::others::{self, ForwardChainEntry, is_own_rule_after_blockers};
+use super::rule::{FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain, IptablesTable};
+use super::state::FilterTableState;
 use super::uapi::*;
-use crate::netlink::attribute::{Attributes, Writer};
-use crate::netlink::{ATTEMPTS, KernelError, KernelResult, Request};
+use crate::netlink::attribute::{AttributeReader, AttributeWriter};
+use crate::netlink::{KernelError, KernelResult, MAX_REQUEST_ATTEMPTS, NetlinkRequest};
 use netpipe_base::{Error, Result};
 
 /// nf_tables in the network namespace of the thread that opened it. On a kernel without
 /// nf_tables it is open all the same, and empty.
-pub(super) struct Nft {
-    nf: Option<Nfnetlink>,
+pub(super) struct NftBackend {
+    nf: Option<NfnetlinkSocket>,
 }
 
-impl Nft {
+impl NftBackend {
     pub(super) fn open() -> Result<Self> {
-        match Nfnetlink::open() {
+        match NfnetlinkSocket::open() {
             Ok(nf) => Ok(Self { nf: Some(nf) }),
-            Err(error) if is_unsupported(&error) => Ok(Self { nf: None }),
-            Err(error) => Err(failed("cannot open a netfilter socket", error)),
+            Err(error) if is_nftables_unsupported(&error) => Ok(Self { nf: None }),
+            Err(error) => Err(error_with_root_hint(
+                "cannot open a netfilter socket",
+                error,
+            )),
         }
     }
 
-    pub(super) fn filter(&mut self, family: Family) -> Result<Option<Filter>> {
-        self.ask("cannot look up the nf_tables chains", |nf| {
-            nfchain::filter(nf, family)
+    pub(super) fn read_filter_table_state(
+        &mut self,
+        family: IpFamily,
+    ) -> Result<Option<FilterTableState>> {
+        self.query_or_default("cannot look up the nf_tables chains", |nf| {
+            nfchain::read_filter_table_state(nf, family)
         })
     }
 
     /// Whether the policy of the family's FORWARD drops packets.
-    pub(super) fn drops(&mut self, family: Family) -> Result<bool> {
-        self.ask("cannot look up the nf_tables chains", |nf| {
-            nfchain::drops(nf, family)
+    pub(super) fn is_forward_policy_drop(&mut self, family: IpFamily) -> Result<bool> {
+        self.query_or_default("cannot look up the nf_tables chains", |nf| {
+            nfchain::is_forward_policy_drop(nf, family)
         })
     }
 
-    pub(super) fn listed(&mut self, family: Family) -> Result<Vec<Listed>> {
-        self.ask("cannot list the nf_tables rules", |nf| listed(nf, family))
+    pub(super) fn list_forward_rules(
+        &mut self,
+        family: IpFamily,
+    ) -> Result<Vec<ForwardChainEntry>> {
+        self.query_or_default("cannot list the nf_tables rules", |nf| {
+            list_forward_rules(nf, family)
+        })
     }
 
-    pub(super) fn owned(&mut self, family: Family) -> Result<Vec<Rule>> {
-        Ok(others::owned(self.listed(family)?, family, Backend::Nft))
+    pub(super) fn list_own_rules(&mut self, family: IpFamily) -> Result<Vec<ForwardAcceptRule>> {
+        Ok(others::select_own_rules(
+            self.list_forward_rules(family)?,
+            family,
+            FirewallBackend::Nft,
+        ))
     }
 
     /// Appends each rule to its chain and removes earlier ones for the same packets, unless one is
     /// already in position. All rules change in one transaction.
-    pub(super) fn add(&mut self, rules: &[&Rule]) -> Result<()> {
-        let outcome = self.transact(rules, |rule, all| {
-            if is_in_position(all, &rule.subject) {
+    pub(super) fn add_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
+        let outcome = self.commit_edits_with_retry(rules, |rule, all| {
+            if is_own_rule_after_blockers(all, &rule.subject) {
                 return Vec::new();
             }
-            let mut edits = deletions(rule, all, &Chain::ALL);
-            edits.push(append(rule));
+            let mut edits = build_delete_requests(rule, all, &IptablesChain::ALL);
+            edits.push(build_append_request(rule));
             edits
         });
         outcome.map_err(|error| {
             let missing = error.errno == libc::ENOENT;
-            let failed = failed(&format!("cannot add {}", shown(rules)), error);
+            let failed =
+                error_with_root_hint(&format!("cannot add {}", format_rules(rules)), error);
             if missing {
-                failed.hint("the chain or its table no longer exists: try again")
+                failed.with_hint("the chain or its table no longer exists: try again")
             } else {
                 failed
             }
@@ -73,26 +89,28 @@ impl Nft {
     }
 
     /// Deletes each rule, every copy of it, all at once; success if there is none.
-    pub(super) fn remove(&mut self, rules: &[&Rule]) -> Result<()> {
-        let outcome = self.transact(rules, |rule, all| deletions(rule, all, &[rule.chain]));
-        let what = || format!("cannot remove what was added by {}", shown(rules));
+    pub(super) fn remove_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
+        let outcome = self.commit_edits_with_retry(rules, |rule, all| {
+            build_delete_requests(rule, all, &[rule.chain])
+        });
+        let what = || format!("cannot remove what was added by {}", format_rules(rules));
         match outcome {
-            Err(error) if is_unsupported(&error) => Ok(()),
-            other => other.map_err(|error| failed(&what(), error)),
+            Err(error) if is_nftables_unsupported(&error) => Ok(()),
+            other => other.map_err(|error| error_with_root_hint(&what(), error)),
         }
     }
 
-    pub(super) fn ask<T: Default>(
+    pub(super) fn query_or_default<T: Default>(
         &mut self,
         what: &str,
-        question: impl FnOnce(&mut Nfnetlink) -> KernelResult<T>,
+        question: impl FnOnce(&mut NfnetlinkSocket) -> KernelResult<T>,
     ) -> Result<T> {
         let Some(nf) = &mut self.nf else {
             return Ok(T::default());
         };
         match question(nf) {
-            Err(error) if is_unsupported(&error) => Ok(T::default()),
-            other => other.map_err(|error| failed(what, error)),
+            Err(error) if is_nftables_unsupported(&error) => Ok(T::default()),
+            other => other.map_err(|error| error_with_root_hint(what, error)),
         }
     }
 
@@ -100,30 +118,30 @@ impl Nft {
     /// changes all of it in the generation that was looked at: when somebody else's change comes
     /// between, looks and chooses again. So two netpipes that add one rule at one time add
     /// it once.
-    fn transact(
+    fn commit_edits_with_retry(
         &mut self,
-        rules: &[&Rule],
-        edits: impl Fn(&Rule, &[Listed]) -> Vec<Request>,
+        rules: &[&ForwardAcceptRule],
+        edits: impl Fn(&ForwardAcceptRule, &[ForwardChainEntry]) -> Vec<NetlinkRequest>,
     ) -> KernelResult<()> {
         let Some(nf) = &mut self.nf else {
             return Err(Errno::EOPNOTSUPP.into());
         };
         let mut last = KernelError::from(Errno::EBUSY);
-        for _ in 0..ATTEMPTS {
-            let generation = nf.generation()?;
+        for _ in 0..MAX_REQUEST_ATTEMPTS {
+            let generation = nf.get_ruleset_generation()?;
             let mut batch = Vec::new();
-            for family in Family::ALL {
+            for family in IpFamily::ALL {
                 let mut rules = rules.iter().filter(|rule| rule.family == family).peekable();
                 if rules.peek().is_some() {
-                    let all = listed(nf, family)?;
+                    let all = list_forward_rules(nf, family)?;
                     batch.extend(rules.flat_map(|&rule| edits(rule, &all)));
                 }
             }
             if batch.is_empty() {
                 return Ok(());
             }
-            match nf.batch(generation, batch.into_iter()) {
-                Err(error) if error.is_race() => last = error,
+            match nf.commit_batch(generation, batch.into_iter()) {
+                Err(error) if error.is_retryable() => last = error,
                 outcome => return outcome,
             }
         }
@@ -133,65 +151,77 @@ impl Nft {
 
 /// The rules of both chains, in the order in which a packet meets them, without those of others
 /// that stop nothing; none if the chains or their table are missing.
-fn listed(nf: &mut Nfnetlink, family: Family) -> KernelResult<Vec<Listed>> {
-    let mut table = nf.table(family.nfproto(), Table::Filter.as_str());
+fn list_forward_rules(
+    nf: &mut NfnetlinkSocket,
+    family: IpFamily,
+) -> KernelResult<Vec<ForwardChainEntry>> {
+    let mut table = nf.table_reader(family.nfproto(), IptablesTable::Filter.as_str());
     let mut all = Vec::new();
-    for chain in Chain::ALL {
-        let read = |rule: Attributes<'_>| {
-            let own = expr::read(rule).map(|(handle, subject)| Listed::Own {
+    for chain in IptablesChain::ALL {
+        let read = |rule: AttributeReader<'_>| {
+            let own = expr::parse_own_rule(rule).map(|(handle, subject)| ForwardChainEntry::Own {
                 chain,
                 handle,
                 subject,
             });
-            own.or_else(|| others::read(rule))
+            own.or_else(|| others::parse_foreign_rule(rule))
         };
-        all.extend(table.rules(chain.as_str(), &read)?);
+        all.extend(table.list_rules(chain.as_str(), &read)?);
     }
     Ok(all)
 }
 
 /// The requests that delete netpipe's rules for the same packets from these chains.
-fn deletions(rule: &Rule, all: &[Listed], from: &[Chain]) -> Vec<Request> {
-    let deletion = |listed: &Listed| match listed {
-        Listed::Own {
+fn build_delete_requests(
+    rule: &ForwardAcceptRule,
+    all: &[ForwardChainEntry],
+    from: &[IptablesChain],
+) -> Vec<NetlinkRequest> {
+    let deletion = |listed: &ForwardChainEntry| match listed {
+        ForwardChainEntry::Own {
             chain,
             handle,
             subject,
         } if *subject == rule.subject && from.contains(chain) => {
             let family = rule.family.nfproto();
-            Some(nfsock::change(NFT_MSG_DELRULE, 0, family, |body| {
-                write_place(body, rule.table, *chain);
-                body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
-            }))
+            Some(nfsock::build_change_request(
+                NFT_MSG_DELRULE,
+                0,
+                family,
+                |body| {
+                    encode_table_and_chain(body, rule.table, *chain);
+                    body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
+                },
+            ))
         }
         _ => None,
     };
     all.iter().filter_map(deletion).collect()
 }
 
-fn append(rule: &Rule) -> Request {
+fn build_append_request(rule: &ForwardAcceptRule) -> NetlinkRequest {
     let flags = NLM_F_CREATE | NLM_F_APPEND;
-    nfsock::change(NFT_MSG_NEWRULE, flags, rule.family.nfproto(), |body| {
-        write_place(body, rule.table, rule.chain);
-        expr::write(body, &rule.subject);
+    nfsock::build_change_request(NFT_MSG_NEWRULE, flags, rule.family.nfproto(), |body| {
+        encode_table_and_chain(body, rule.table, rule.chain);
+        expr::encode_rule(body, &rule.subject);
     })
 }
 
-fn write_place(body: &mut Writer, table: Table, chain: Chain) {
-    body.string(NFTA_TABLE, table.as_str());
-    body.string(NFTA_RULE_CHAIN, chain.as_str());
+fn encode_table_and_chain(body: &mut AttributeWriter, table: IptablesTable, chain: IptablesChain) {
+    body.put_str(NFTA_TABLE, table.as_str());
+    body.put_str(NFTA_RULE_CHAIN, chain.as_str());
 }
 
-fn shown(rules: &[&Rule]) -> String {
+fn format_rules(rules: &[&ForwardAcceptRule]) -> String {
     let commands: Vec<_> = rules.iter().map(|rule| format!("`{rule}`")).collect();
     commands.join(" and ")
 }
 
-fn failed(what: &str, error: KernelError) -> Error {
+fn error_with_root_hint(what: &str, error: KernelError) -> Error {
     let denied = matches!(error.errno, libc::EPERM | libc::EACCES);
-    let failed = Error::failed(what).because(error);
+    let failed = Error::failed(what).with_cause(error);
     if denied {
-        failed.hint("run it as root (CAP_NET_ADMIN)")
+        failed.with_hint("run it as root (CAP_NET_ADMIN)")
     } else {
         failed
     }

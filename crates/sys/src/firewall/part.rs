@@ -1,13 +1,13 @@
 //! The parts of nf_tables that tenants and NAT need, and that a kernel may be built without.
 
-use super::rule::Family;
-use super::set::{Set, Type};
-use super::table::{At, Layer, NftChain, NftTable};
-use super::term::{End, Field, Group, Term};
+use super::rule::IpFamily;
+use super::set::{NftDataType, NftSet};
+use super::table::{NfHook, NftChain, NftFamily, NftTable};
+use super::term::{ConnlimitGrouping, NftExpr, PacketSide, SetKeyField};
 use crate::netlink::KernelResult;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum NftFeature {
     Tables,
     Tracking,
     Routes,
@@ -20,9 +20,9 @@ pub enum Part {
     Bridge,
 }
 
-impl Part {
+impl NftFeature {
     /// All others need the first.
-    pub const ALL: [Self; 5] = [
+    pub const REQUIRED: [Self; 5] = [
         Self::Tables,
         Self::Tracking,
         Self::Routes,
@@ -46,7 +46,7 @@ impl Part {
     ];
 
     /// Its module, and its option in the kernel's configuration.
-    pub fn module(self) -> (&'static str, &'static str) {
+    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
         match self {
             Self::Tables => ("nf_tables", "CONFIG_NF_TABLES_INET"),
             Self::Tracking => ("nft_ct", "CONFIG_NFT_CT"),
@@ -63,38 +63,38 @@ impl Part {
 
     /// Writes a table that uses this part. The table stays, so the calling thread has to be in a scratch
     /// namespace.
-    pub fn attempt(self) -> KernelResult<()> {
-        let value = [Type::Address(Family::V4), Type::Port];
-        let map = Set::new("ports", &[Type::Port], &value);
-        let key = vec![Field::Port(End::Destination)];
-        let dnat = Term::DnatMap(Family::V4, map.name.clone(), key);
-        let groups = Set::dynamic("groups", Type::Number);
-        let too_many = Term::TooMany(groups.name.clone(), Group::InTurn(1), 1);
+    pub fn create_test_table(self) -> KernelResult<()> {
+        let value = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
+        let map = NftSet::new("ports", &[NftDataType::Port], &value);
+        let key = vec![SetKeyField::Port(PacketSide::Destination)];
+        let dnat = NftExpr::DnatMap(IpFamily::V4, map.name.clone(), key);
+        let groups = NftSet::new_dynamic("groups", NftDataType::Number);
+        let too_many = NftExpr::TooMany(groups.name.clone(), ConnlimitGrouping::InTurn(1), 1);
         let (per_minute, burst) = (1, 1);
         let (at, is_nat, term) = match self {
-            Self::Tables | Self::Arp | Self::Bridge => (At::Input, false, Term::Accept),
-            Self::Connections => (At::Input, false, too_many),
-            Self::Rate => (At::Input, false, Term::TooFast { per_minute, burst }),
-            Self::Rewriting => (At::Input, false, Term::SetHops(Family::V4, 1)),
-            Self::Tracking => (At::Input, false, Term::Established),
-            Self::Routes => (At::Prerouting, false, Term::WrongWay),
-            Self::Ports => (At::Prerouting, true, dnat),
-            Self::Masquerade => (At::Postrouting, true, Term::Masquerade),
+            Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
+            Self::Connections => (NfHook::Input, false, too_many),
+            Self::Rate => (NfHook::Input, false, NftExpr::TooFast { per_minute, burst }),
+            Self::Rewriting => (NfHook::Input, false, NftExpr::SetHops(IpFamily::V4, 1)),
+            Self::Tracking => (NfHook::Input, false, NftExpr::Established),
+            Self::Routes => (NfHook::Prerouting, false, NftExpr::WrongWay),
+            Self::Ports => (NfHook::Prerouting, true, dnat),
+            Self::Masquerade => (NfHook::Postrouting, true, NftExpr::Masquerade),
         };
-        let (name, _) = self.module();
+        let (name, _) = self.module_and_kconfig();
         let chain = NftChain {
             is_nat,
-            ..NftChain::base(name, at, 0, vec![vec![term]])
+            ..NftChain::new_base(name, at, 0, vec![vec![term]])
         };
         let table = NftTable {
             layer: match self {
-                Self::Arp => Layer::Arp,
-                Self::Bridge => Layer::Bridge,
-                _ => Layer::Inet,
+                Self::Arp => NftFamily::Arp,
+                Self::Bridge => NftFamily::Bridge,
+                _ => NftFamily::Inet,
             },
             sets: vec![map, groups],
             ..NftTable::new(name, String::new(), vec![chain])
         };
-        table.write_strictly()
+        table.write_requiring_all_features()
     }
 }

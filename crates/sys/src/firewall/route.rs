@@ -5,18 +5,18 @@ use std::fmt;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::rule::{Backend, Chain, Family, Rule, Table};
-use super::term::End;
+use super::rule::{FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChain, IptablesTable};
+use super::term::PacketSide;
 use netpipe_base::{Error, Result};
 
-const MARK_PREFIX: &str = "netpipe:route:";
+const RULE_COMMENT_PREFIX: &str = "netpipe:route:";
 
 /// A subnet without host bits that is not everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "IpNetwork")]
-pub struct Subnet(IpNetwork);
+pub struct RuleSubnet(IpNetwork);
 
-impl Subnet {
+impl RuleSubnet {
     /// Checks a subnet.
     pub fn new(subnet: IpNetwork) -> Result<Self> {
         if subnet.prefix() == 0 || subnet.ip() != subnet.network() {
@@ -30,16 +30,16 @@ impl Subnet {
         self.0
     }
 
-    pub fn mark(&self) -> String {
-        format!("{MARK_PREFIX}{}", self.0)
+    pub fn owner_comment(&self) -> String {
+        format!("{RULE_COMMENT_PREFIX}{}", self.0)
     }
 
-    pub fn family(&self) -> Family {
-        Family::of(self.0.ip())
+    pub fn family(&self) -> IpFamily {
+        IpFamily::from_ip(self.0.ip())
     }
 }
 
-impl TryFrom<IpNetwork> for Subnet {
+impl TryFrom<IpNetwork> for RuleSubnet {
     type Error = Error;
 
     fn try_from(subnet: IpNetwork) -> Result<Self> {
@@ -47,7 +47,7 @@ impl TryFrom<IpNetwork> for Subnet {
     }
 }
 
-impl fmt::Display for Subnet {
+impl fmt::Display for RuleSubnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -55,68 +55,68 @@ impl fmt::Display for Subnet {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Direction {
+pub enum MatchDirection {
     From,
     To,
 }
 
-impl Direction {
+impl MatchDirection {
     pub const BOTH: [Self; 2] = [Self::From, Self::To];
 
-    pub(super) fn option(self) -> &'static str {
+    pub(super) fn iptables_address_flag(self) -> &'static str {
         match self {
             Self::From => "-s",
             Self::To => "-d",
         }
     }
 
-    pub(super) fn link_option(self) -> &'static str {
+    pub(super) fn iptables_interface_flag(self) -> &'static str {
         match self {
             Self::From => "-i",
             Self::To => "-o",
         }
     }
 
-    pub(super) fn end(self) -> End {
+    pub(super) fn packet_side(self) -> PacketSide {
         match self {
-            Self::From => End::Source,
-            Self::To => End::Destination,
+            Self::From => PacketSide::Source,
+            Self::To => PacketSide::Destination,
         }
     }
 }
 
 /// One rule that accepts forwarded packets from or to a subnet, in one filter of its family.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RouteRule {
-    pub family: Family,
-    pub backend: Backend,
-    pub table: Table,
-    pub chain: Chain,
-    pub subnet: Subnet,
-    pub direction: Direction,
+pub struct RouteAcceptRule {
+    pub family: IpFamily,
+    pub backend: FirewallBackend,
+    pub table: IptablesTable,
+    pub chain: IptablesChain,
+    pub subnet: RuleSubnet,
+    pub direction: MatchDirection,
 }
 
-impl fmt::Display for RouteRule {
+impl fmt::Display for RouteAcceptRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Rule::from(self).fmt(f)
+        ForwardAcceptRule::from(self).fmt(f)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Direction, RouteRule, Subnet};
-    use crate::firewall::{Backend, Chain, Table};
+    use super::{MatchDirection, RouteAcceptRule, RuleSubnet};
+    use crate::firewall::{FirewallBackend, IptablesChain, IptablesTable};
 
     #[test]
     fn shows_the_command_it_equals_and_a_record_smuggles_nothing_in() {
-        let subnet = Subnet::new("10.2.0.0/24".parse().unwrap()).unwrap();
-        let rule = RouteRule {
+        let subnet = RuleSubnet::new("10.2.0.0/24".parse().unwrap()).unwrap();
+        let rule = RouteAcceptRule {
             family: subnet.family(),
-            backend: Backend::Nft,
-            table: Table::Filter,
-            chain: Chain::DockerUser,
+            backend: FirewallBackend::Nft,
+            table: IptablesTable::Filter,
+            chain: IptablesChain::DockerUser,
             subnet,
-            direction: Direction::From,
+            direction: MatchDirection::From,
         };
         assert_eq!(
             rule.to_string(),
@@ -124,13 +124,16 @@ mod tests {
              netpipe:route:10.2.0.0/24 -j ACCEPT"
         );
         let json = serde_json::to_string(&rule).unwrap();
-        assert_eq!(serde_json::from_str::<RouteRule>(&json).unwrap(), rule);
+        assert_eq!(
+            serde_json::from_str::<RouteAcceptRule>(&json).unwrap(),
+            rule
+        );
         for (from, to) in [
             ("10.2.0.0/24", "-j"),
             ("10.2.0.0/24", "0.0.0.0/0"),
             ("filter", "nat"),
         ] {
-            assert!(serde_json::from_str::<RouteRule>(&json.replace(from, to)).is_err());
+            assert!(serde_json::from_str::<RouteAcceptRule>(&json.replace(from, to)).is_err());
         }
     }
 }

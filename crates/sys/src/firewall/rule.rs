@@ -5,25 +5,25 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::bridge::Bridge;
-use super::nat::NatFlow;
-use super::route::{Direction, RouteRule, Subnet};
+use super::bridge::RuleBridgeName;
+use super::nat::NatSubnetMatch;
+use super::route::{MatchDirection, RouteAcceptRule, RuleSubnet};
 use super::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
-use crate::link::NfCall;
+use crate::link::BridgeNfCall;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Family {
+pub enum IpFamily {
     /// IPv4: `table ip filter`, `iptables`.
     V4,
     /// IPv6: `table ip6 filter`, `ip6tables`.
     V6,
 }
 
-impl Family {
+impl IpFamily {
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    pub fn of(address: IpAddr) -> Self {
+    pub fn from_ip(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
@@ -37,14 +37,14 @@ impl Family {
         }
     }
 
-    pub(super) fn is_called(self, own: NfCall) -> bool {
+    pub(super) fn is_bridge_nf_call_enabled(self, own: BridgeNfCall) -> bool {
         match self {
             Self::V4 => own.v4,
             Self::V6 => own.v6,
         }
     }
 
-    pub(super) fn program(self) -> &'static str {
+    pub(super) fn iptables_program(self) -> &'static str {
         match self {
             Self::V4 => "iptables",
             Self::V6 => "ip6tables",
@@ -52,7 +52,7 @@ impl Family {
     }
 }
 
-impl fmt::Display for Family {
+impl fmt::Display for IpFamily {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::V4 => "IPv4",
@@ -65,13 +65,13 @@ impl fmt::Display for Family {
 /// and then a packet needs an accept from each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Backend {
+pub enum FirewallBackend {
     /// nf_tables: `nft`, and `iptables` of the nft flavour.
     Nft,
     Legacy,
 }
 
-impl fmt::Display for Backend {
+impl fmt::Display for FirewallBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Nft => "nf_tables",
@@ -84,12 +84,12 @@ impl fmt::Display for Backend {
 /// and what a record says must never become another table or a program's option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Table {
+pub enum IptablesTable {
     /// `filter`, iptables' default table.
     Filter,
 }
 
-impl Table {
+impl IptablesTable {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Filter => "filter",
@@ -97,9 +97,9 @@ impl Table {
     }
 }
 
-/// The chain a rule sits in; see [`Table`] for why it is a type.
+/// The chain a rule sits in; see [`IptablesTable`] for why it is a type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Chain {
+pub enum IptablesChain {
     /// The chain Docker keeps for its user's rules and never flushes. Earlier netpipes put
     /// their rules there.
     #[serde(rename = "DOCKER-USER")]
@@ -108,7 +108,7 @@ pub enum Chain {
     Forward,
 }
 
-impl Chain {
+impl IptablesChain {
     /// In the order in which a packet meets their rules.
     pub const ALL: [Self; 2] = [Self::DockerUser, Self::Forward];
 
@@ -126,47 +126,50 @@ impl Chain {
 
 /// One rule that accepts traffic from a bridge to itself, in one filter of one family.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BridgeRule {
-    pub family: Family,
-    pub backend: Backend,
-    pub table: Table,
-    pub chain: Chain,
-    pub bridge: Bridge,
+pub struct BridgeAcceptRule {
+    pub family: IpFamily,
+    pub backend: FirewallBackend,
+    pub table: IptablesTable,
+    pub chain: IptablesChain,
+    pub bridge: RuleBridgeName,
 }
 
-impl fmt::Display for BridgeRule {
+impl fmt::Display for BridgeAcceptRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Rule::from(self).fmt(f)
+        ForwardAcceptRule::from(self).fmt(f)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
-    Bridge(Bridge),
-    Route(Subnet, Direction),
-    Nat(NatFlow),
+pub enum AcceptedTraffic {
+    Bridge(RuleBridgeName),
+    Route(RuleSubnet, MatchDirection),
+    Nat(NatSubnetMatch),
 }
 
-impl Subject {
-    pub(super) fn mark(&self) -> String {
+impl AcceptedTraffic {
+    pub(super) fn owner_comment(&self) -> String {
         match self {
-            Self::Bridge(bridge) => bridge.mark(),
-            Self::Route(subnet, _) => subnet.mark(),
-            Self::Nat(flow) => flow.mark(),
+            Self::Bridge(bridge) => bridge.owner_comment(),
+            Self::Route(subnet, _) => subnet.owner_comment(),
+            Self::Nat(flow) => flow.owner_comment(),
         }
     }
 
     /// The condition in the order in which `iptables -S` prints it.
-    fn condition(&self) -> Vec<String> {
+    fn iptables_match_args(&self) -> Vec<String> {
         match self {
             Self::Bridge(bridge) => {
                 let bridge = bridge.as_str();
                 ["-i", bridge, "-o", bridge].map(str::to_owned).to_vec()
             }
             Self::Route(subnet, direction) => {
-                vec![direction.option().to_owned(), subnet.to_string()]
+                vec![
+                    direction.iptables_address_flag().to_owned(),
+                    subnet.to_string(),
+                ]
             }
-            Self::Nat(flow) => flow.condition(),
+            Self::Nat(flow) => flow.iptables_match_args(),
         }
     }
 }
@@ -175,65 +178,70 @@ impl Subject {
 ///
 /// `Display` writes the `iptables` command that adds the same rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rule {
-    pub family: Family,
-    pub backend: Backend,
-    pub table: Table,
-    pub chain: Chain,
-    pub subject: Subject,
+pub struct ForwardAcceptRule {
+    pub family: IpFamily,
+    pub backend: FirewallBackend,
+    pub table: IptablesTable,
+    pub chain: IptablesChain,
+    pub subject: AcceptedTraffic,
 }
 
-impl Rule {
-    pub(super) fn new(family: Family, backend: Backend, chain: Chain, subject: Subject) -> Self {
+impl ForwardAcceptRule {
+    pub(super) fn new(
+        family: IpFamily,
+        backend: FirewallBackend,
+        chain: IptablesChain,
+        subject: AcceptedTraffic,
+    ) -> Self {
         Self {
             family,
             backend,
-            table: Table::Filter,
+            table: IptablesTable::Filter,
             chain,
             subject,
         }
     }
 
-    pub(super) fn is_for_the_same(&self, other: &Self) -> bool {
+    pub(super) fn accepts_same_traffic(&self, other: &Self) -> bool {
         let key = |rule: &Self| (rule.family, rule.backend);
         key(self) == key(other) && self.subject == other.subject
     }
 
     /// The arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the order in
     /// which `iptables -S` prints them; `mark` is the comment as it is written there.
-    pub(super) fn matches(&self, mark: &str) -> Vec<String> {
-        let mut words = self.subject.condition();
+    pub(super) fn iptables_args(&self, mark: &str) -> Vec<String> {
+        let mut words = self.subject.iptables_match_args();
         words.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
         words
     }
 }
 
-impl From<&Self> for Rule {
+impl From<&Self> for ForwardAcceptRule {
     fn from(rule: &Self) -> Self {
         rule.clone()
     }
 }
 
-impl From<&BridgeRule> for Rule {
-    fn from(rule: &BridgeRule) -> Self {
-        let subject = Subject::Bridge(rule.bridge.clone());
+impl From<&BridgeAcceptRule> for ForwardAcceptRule {
+    fn from(rule: &BridgeAcceptRule) -> Self {
+        let subject = AcceptedTraffic::Bridge(rule.bridge.clone());
         Self::new(rule.family, rule.backend, rule.chain, subject)
     }
 }
 
-impl From<&RouteRule> for Rule {
-    fn from(rule: &RouteRule) -> Self {
-        let subject = Subject::Route(rule.subnet, rule.direction);
+impl From<&RouteAcceptRule> for ForwardAcceptRule {
+    fn from(rule: &RouteAcceptRule) -> Self {
+        let subject = AcceptedTraffic::Route(rule.subnet, rule.direction);
         Self::new(rule.family, rule.backend, rule.chain, subject)
     }
 }
 
-impl Rule {
-    pub(super) fn into_bridge_rule(self) -> Option<BridgeRule> {
-        let Subject::Bridge(bridge) = self.subject else {
+impl ForwardAcceptRule {
+    pub(super) fn into_bridge_rule(self) -> Option<BridgeAcceptRule> {
+        let AcceptedTraffic::Bridge(bridge) = self.subject else {
             return None;
         };
-        Some(BridgeRule {
+        Some(BridgeAcceptRule {
             family: self.family,
             backend: self.backend,
             table: self.table,
@@ -242,11 +250,11 @@ impl Rule {
         })
     }
 
-    pub(super) fn into_route_rule(self) -> Option<RouteRule> {
-        let Subject::Route(subnet, direction) = self.subject else {
+    pub(super) fn into_route_rule(self) -> Option<RouteAcceptRule> {
+        let AcceptedTraffic::Route(subnet, direction) = self.subject else {
             return None;
         };
-        Some(RouteRule {
+        Some(RouteAcceptRule {
             family: self.family,
             backend: self.backend,
             table: self.table,
@@ -257,14 +265,14 @@ impl Rule {
     }
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for ForwardAcceptRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flavour = match self.backend {
-            Backend::Nft => "",
-            Backend::Legacy => "-legacy",
+            FirewallBackend::Nft => "",
+            FirewallBackend::Legacy => "-legacy",
         };
-        let (program, chain) = (self.family.program(), self.chain.as_str());
-        let matches = self.matches(&self.subject.mark()).join(" ");
+        let (program, chain) = (self.family.iptables_program(), self.chain.as_str());
+        let matches = self.iptables_args(&self.subject.owner_comment()).join(" ");
         write!(f, "{program}{flavour} -A {chain} {matches}")
     }
 }
@@ -273,12 +281,16 @@ impl fmt::Display for Rule {
 mod tests {
     use super::*;
 
-    fn rule(family: Family, backend: Backend, chain: Chain) -> BridgeRule {
-        let bridge = Bridge::new("br0").unwrap();
-        BridgeRule {
+    fn sample_bridge_rule(
+        family: IpFamily,
+        backend: FirewallBackend,
+        chain: IptablesChain,
+    ) -> BridgeAcceptRule {
+        let bridge = RuleBridgeName::new("br0").unwrap();
+        BridgeAcceptRule {
             family,
             backend,
-            table: Table::Filter,
+            table: IptablesTable::Filter,
             chain,
             bridge,
         }
@@ -286,12 +298,20 @@ mod tests {
 
     #[test]
     fn shows_the_command_it_equals() {
-        let nft = rule(Family::V4, Backend::Nft, Chain::DockerUser);
+        let nft = sample_bridge_rule(
+            IpFamily::V4,
+            FirewallBackend::Nft,
+            IptablesChain::DockerUser,
+        );
         assert_eq!(
             nft.to_string(),
             "iptables -A DOCKER-USER -i br0 -o br0 -m comment --comment netpipe:br0 -j ACCEPT"
         );
-        let legacy = rule(Family::V6, Backend::Legacy, Chain::Forward);
+        let legacy = sample_bridge_rule(
+            IpFamily::V6,
+            FirewallBackend::Legacy,
+            IptablesChain::Forward,
+        );
         assert!(
             legacy
                 .to_string()
@@ -301,19 +321,26 @@ mod tests {
 
     #[test]
     fn a_record_cannot_smuggle_an_option_in() {
-        let good = rule(Family::V6, Backend::Nft, Chain::DockerUser);
+        let good = sample_bridge_rule(
+            IpFamily::V6,
+            FirewallBackend::Nft,
+            IptablesChain::DockerUser,
+        );
         let json = serde_json::to_string(&good).unwrap();
         assert_eq!(
             json,
             r#"{"family":"v6","backend":"nft","table":"filter","chain":"DOCKER-USER","bridge":"br0"}"#
         );
-        assert_eq!(serde_json::from_str::<BridgeRule>(&json).unwrap(), good);
+        assert_eq!(
+            serde_json::from_str::<BridgeAcceptRule>(&json).unwrap(),
+            good
+        );
         for (from, to) in [
             ("DOCKER-USER", "--modprobe=/tmp/x"),
             ("br0", "-j"),
             ("filter", "nat"),
         ] {
-            assert!(serde_json::from_str::<BridgeRule>(&json.replace(from, to)).is_err());
+            assert!(serde_json::from_str::<BridgeAcceptRule>(&json.replace(from, to)).is_err());
         }
     }
 }

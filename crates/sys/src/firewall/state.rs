@@ -1,5 +1,5 @@
 //! The treatment of forwarded packets in this network namespace, read-only: the facts behind
-//! [`needed`](super::needed), and all of them for `netpipe doctor`.
+//! [`missing_bridge_rules`](super::missing_bridge_rules), and all of them for `netpipe doctor`.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -7,21 +7,21 @@ use std::io::ErrorKind;
 use serde::Serialize;
 
 use super::legacy;
-use super::nft::Nft;
-use super::rule::{Backend, Family};
+use super::nft::NftBackend;
+use super::rule::{FirewallBackend, IpFamily};
 use crate::link::{self, Link};
 use crate::netlink::NetlinkSocket;
 use crate::procfile;
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result, ResultExt};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Policy {
+pub enum ChainPolicy {
     Accept,
     Drop,
 }
 
-impl fmt::Display for Policy {
+impl fmt::Display for ChainPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Accept => "ACCEPT",
@@ -31,78 +31,83 @@ impl fmt::Display for Policy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Filter {
-    pub backend: Backend,
+pub struct FilterTableState {
+    pub backend: FirewallBackend,
     /// The policy of FORWARD; `None` if the table has no such base chain.
-    pub forward_policy: Option<Policy>,
+    pub forward_policy: Option<ChainPolicy>,
     pub docker_user: bool,
 }
 
-impl Filter {
-    pub(super) fn drops(&self) -> bool {
-        self.forward_policy == Some(Policy::Drop)
+impl FilterTableState {
+    pub(super) fn is_forward_policy_drop(&self) -> bool {
+        self.forward_policy == Some(ChainPolicy::Drop)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FamilyState {
-    pub family: Family,
+pub struct FamilyFilterState {
+    pub family: IpFamily,
     /// Whether br_netfilter hands bridged packets to this family's filters
     /// (`net.bridge.bridge-nf-call-iptables`, `-ip6tables`).
     pub bridge_netfilter: bool,
     /// The bridges that have it done with their own packets, whatever the setting for all.
     pub bridges: Vec<String>,
-    pub filters: Vec<Filter>,
-    pub unread: Option<Warning>,
+    pub filters: Vec<FilterTableState>,
+    pub unread: Option<UnreadableTableWarning>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Warning {
+pub struct UnreadableTableWarning {
     pub detail: String,
     pub fix: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ForwardState {
+pub struct ForwardFilterState {
     /// IPv4, then IPv6.
-    pub families: Vec<FamilyState>,
+    pub families: Vec<FamilyFilterState>,
 }
 
-impl ForwardState {
+impl ForwardFilterState {
     /// Reads the state of the calling thread's network namespace. Fails if the kernel does
     /// not let this user list chains; a legacy table that cannot be read is no failure but
     /// is noted in [`FamilyState::unread`].
     pub fn read() -> Result<Self> {
-        let mut nft = Nft::open()?;
+        let mut nft = NftBackend::open()?;
         let mut netlink =
-            NetlinkSocket::open().or_failed(|| "cannot open a netlink socket".into())?;
-        let links = link::list(&mut netlink).or_failed(|| "cannot list the links".into())?;
-        let families = Family::ALL
+            NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())?;
+        let links = link::list(&mut netlink).or_fail_with(|| "cannot list the links".into())?;
+        let families = IpFamily::ALL
             .into_iter()
-            .map(|family| family_state(family, &links, &mut nft));
+            .map(|family| read_family_filter_state(family, &links, &mut nft));
         Ok(Self {
             families: families.collect::<Result<_>>()?,
         })
     }
 }
 
-fn family_state(family: Family, links: &[Link], nft: &mut Nft) -> Result<FamilyState> {
-    let mut filters: Vec<Filter> = nft.filter(family)?.into_iter().collect();
+fn read_family_filter_state(
+    family: IpFamily,
+    links: &[Link],
+    nft: &mut NftBackend,
+) -> Result<FamilyFilterState> {
+    let mut filters: Vec<FilterTableState> =
+        nft.read_filter_table_state(family)?.into_iter().collect();
     let mut unread = None;
-    match legacy::snapshot(family) {
+    match legacy::read_filter_table(family) {
         Ok(found) => filters.extend(found.map(|found| found.filter)),
         Err(error) => {
-            unread = Some(Warning {
+            unread = Some(UnreadableTableWarning {
                 detail: error.to_string(),
                 fix: (!error.hints().is_empty()).then(|| error.hints().join("; ")),
             });
         }
     }
-    let for_all = bridge_netfilter(family)?;
+    let for_all = read_bridge_nf_call_sysctl(family)?;
     let own = links
         .iter()
-        .filter(|link| for_all.is_some() && family.is_called(link.nf_call));
-    Ok(FamilyState {
+        .filter(|link| for_all.is_some() && family.is_bridge_nf_call_enabled(link.nf_call));
+    Ok(FamilyFilterState {
         family,
         bridge_netfilter: for_all.unwrap_or(false),
         bridges: own.map(|link| link.name.clone()).collect(),
@@ -114,14 +119,14 @@ fn family_state(family: Family, links: &[Link], nft: &mut Nft) -> Result<FamilyS
 /// Whether br_netfilter hands this family's packets of all bridges to its filters, in the
 /// calling thread's network namespace; none without the module, when the file is missing and
 /// a bridge's own setting has no effect either.
-pub(super) fn bridge_netfilter(family: Family) -> Result<Option<bool>> {
+pub(super) fn read_bridge_nf_call_sysctl(family: IpFamily) -> Result<Option<bool>> {
     let path = match family {
-        Family::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
-        Family::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
+        IpFamily::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
+        IpFamily::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
     };
     match procfile::read(path) {
         Ok(value) => Ok(Some(!value.starts_with('0'))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::failed(format!("cannot read {path}")).because(error)),
+        Err(error) => Err(Error::failed(format!("cannot read {path}")).with_cause(error)),
     }
 }

@@ -12,10 +12,12 @@ use netlink_packet_route::link::{
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
-use crate::netlink::{KernelResult, NetlinkSocket, absent_is_false};
-use netpipe_spec::{BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, birth_group};
+use crate::netlink::{KernelResult, NetlinkSocket, false_if_not_found};
+use netpipe_spec::{
+    BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, creation_group_for_mark,
+};
 
-pub(crate) use parse::{IFINFOMSG, read};
+pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
@@ -46,8 +48,8 @@ pub struct Link {
     pub peer_netns: Option<i32>,
     pub group: u32,
     pub stp: bool,
-    pub snooping: Snooping,
-    pub nf_call: NfCall,
+    pub snooping: MulticastSnooping,
+    pub nf_call: BridgeNfCall,
     /// Whether the kernel was built with VLAN filtering for bridges.
     pub knows_vlans: bool,
     pub vlan_filtering: bool,
@@ -60,7 +62,7 @@ pub struct Link {
     pub vlan: Option<(VlanId, VlanProtocol)>,
     /// Whether what it sends passes a queueing discipline: the kernel's default or another.
     pub queues: bool,
-    /// A bridge port's state ([`FORWARDING`] or less).
+    /// A bridge port's state ([`BR_STATE_FORWARDING`] or less).
     pub port_state: Option<u8>,
     /// The switches that are on.
     pub flags: Vec<BridgeFlag>,
@@ -70,7 +72,7 @@ pub struct Link {
 
 /// A bridge's multicast snooping (net/bridge/br_multicast.c).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Snooping {
+pub enum MulticastSnooping {
     #[default]
     Off,
     /// The kernel's default: it stops flooding in all VLANs once it hears a querier in any.
@@ -86,46 +88,46 @@ pub enum Snooping {
 /// count beside the settings for all (`br_nf_pre_routing` in
 /// net/bridge/br_netfilter_hooks.c).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct NfCall {
+pub struct BridgeNfCall {
     pub v4: bool,
     pub v6: bool,
 }
 
 /// The state of a bridge port without a carrier (`BR_STATE_DISABLED` in linux/if_bridge.h).
-pub const DISABLED: u8 = 0;
+pub const BR_STATE_DISABLED: u8 = 0;
 
 /// The state of a bridge port that forwards (`BR_STATE_FORWARDING` in linux/if_bridge.h).
-pub const FORWARDING: u8 = 3;
+pub const BR_STATE_FORWARDING: u8 = 3;
 
 impl Link {
     /// Whether the routes to its subnets belong in the main table. A master may be a VRF, which has its
     /// own.
-    pub fn has_main_routes(&self) -> bool {
+    pub fn uses_main_route_table(&self) -> bool {
         self.up && self.master.is_none()
     }
 
     /// Whether it is the link that was made with that MAC, or marked with that alias. MACs
     /// depend on the owner alone, so another store may give the same one: of a link that is
     /// marked as another store's it is no proof.
-    pub fn is_proven(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
+    pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
         let same_mac = mac.is_some() && self.mac == mac;
         let same_mark = mark.is_some() && self.alias.as_deref() == mark;
-        let store = |text: Option<&str>| text.and_then(StoreId::of_mark);
+        let store = |text: Option<&str>| text.and_then(StoreId::from_owner_mark);
         let (named, made) = (store(self.alias.as_deref()), store(mark));
         let anothers = named.is_some() && made.is_some() && named != made;
-        same_mark || same_mac && !anothers || self.is_newborn_of(mark)
+        same_mark || same_mac && !anothers || self.is_unmarked_in_creation_group(mark)
     }
 
     /// Whether it was made to be marked so, and has not been yet.
-    pub fn is_newborn_of(&self, mark: Option<&str>) -> bool {
+    pub fn is_unmarked_in_creation_group(&self, mark: Option<&str>) -> bool {
         self.group != 0
             && self.alias.is_none()
-            && mark.is_some_and(|mark| birth_group(mark) == self.group)
+            && mark.is_some_and(|mark| creation_group_for_mark(mark) == self.group)
     }
 
     /// Whether it would suffer if the link with that index went: as its port, or as a
     /// VLAN, macvlan or the like on top of it, which the kernel would delete as well.
-    pub fn depends_on(&self, index: u32) -> bool {
+    pub fn is_port_or_upper_of(&self, index: u32) -> bool {
         let stacked = self.peer == Some(index) && !self.peer_elsewhere;
         self.master == Some(index) || stacked
     }
@@ -141,33 +143,33 @@ impl Link {
 
 /// Asks for no counters: to add them up over all processors takes the kernel longer than
 /// the rest of the answer (RTEXT_FILTER_SKIP_STATS in linux/rtnetlink.h).
-fn without_statistics(builder: LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec> {
+fn with_skip_stats_flag(builder: LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec> {
     builder.append_extra_attribute(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]))
 }
 
 pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Link>> {
-    one(netlink, LinkUnspec::new_with_name(name))
+    query_link(netlink, LinkUnspec::new_with_name(name))
 }
 
-fn one(
+fn query_link(
     netlink: &mut NetlinkSocket,
     wanted: LinkMessageBuilder<LinkUnspec>,
 ) -> KernelResult<Option<Link>> {
-    let message = without_statistics(wanted).build();
-    netlink.find(&RouteNetlinkMessage::GetLink(message), read)
+    let message = with_skip_stats_flag(wanted).build();
+    netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_link_message)
 }
 
 pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Option<Link>> {
-    one(netlink, LinkUnspec::new_with_index(index))
+    query_link(netlink, LinkUnspec::new_with_index(index))
 }
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
-    let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new()).build();
-    netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)
+    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new()).build();
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewBridge<'a> {
+pub struct NewBridgeParams<'a> {
     pub name: &'a IfName,
     pub mac: Mac,
     pub mtu: Option<u32>,
@@ -177,7 +179,7 @@ pub struct NewBridge<'a> {
 }
 
 /// Makes a bridge, down, and without ports or multicast snooping: `ip link add NAME … type bridge`.
-pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridge<'_>) -> KernelResult<()> {
+pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridgeParams<'_>) -> KernelResult<()> {
     let mut builder = LinkBridge::new(bridge.name.as_str())
         .address(bridge.mac.0.to_vec())
         .mcast_snooping(false);
@@ -188,13 +190,13 @@ pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridge<'_>) -> Kernel
         builder = builder.stp_state(BridgeStpState::KernelStp);
     }
     if let Some(mark) = bridge.birth {
-        builder = builder.link_group(birth_group(mark));
+        builder = builder.link_group(creation_group_for_mark(mark));
     }
-    netlink.create(&RouteNetlinkMessage::NewLink(builder.build()))
+    netlink.create_object(&RouteNetlinkMessage::NewLink(builder.build()))
 }
 
 #[derive(Debug)]
-pub struct NewVeth<'a> {
+pub struct NewVethParams<'a> {
     pub name: &'a IfName,
     /// The near end's index, if the kernel is not to choose it.
     pub index: Option<u32>,
@@ -214,9 +216,12 @@ pub struct NewVeth<'a> {
 /// with the default number the kernel waits for an RCU grace period. The far end
 /// cannot be set up in this message (ENOTCONN). Gives the far end's index, if the kernel
 /// echoes a new link (`rtnl_newlink_create` in net/core/rtnetlink.c; since Linux 6.2).
-pub fn add_veth(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> KernelResult<Option<u32>> {
+pub fn add_veth(
+    netlink: &mut NetlinkSocket,
+    veth: &NewVethParams<'_>,
+) -> KernelResult<Option<u32>> {
     let one_queue = || [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
-    let mut peer = named(veth.peer_name)
+    let mut peer = message_builder_for_name(veth.peer_name)
         .mtu(veth.peer_mtu)
         .address(veth.peer_mac.0.to_vec())
         .setns_by_fd(veth.peer_netns.as_raw_fd())
@@ -237,29 +242,34 @@ pub fn add_veth(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> KernelResult
     message.header.index = veth.index.unwrap_or_default();
     message.attributes.extend(one_queue());
     let mut peer = None;
-    netlink.create_echoed(
+    netlink.create_object_with_echo(
         &RouteNetlinkMessage::NewLink(message),
         // An unreadable answer is not an error, because the pair exists. The link of a veth is the
         // other end (`veth_get_iflink` in drivers/net/veth.c).
-        |echo| peer = read(echo).and_then(|link| link.peer.filter(|index| *index != 0)),
+        |echo| {
+            peer = parse_link_message(echo).and_then(|link| link.peer.filter(|index| *index != 0));
+        },
     )?;
     Ok(peer)
 }
 
-fn set(netlink: &mut NetlinkSocket, builder: LinkMessageBuilder<LinkUnspec>) -> KernelResult<()> {
-    netlink.change(&RouteNetlinkMessage::SetLink(builder.build()), 0)
+fn send_setlink(
+    netlink: &mut NetlinkSocket,
+    builder: LinkMessageBuilder<LinkUnspec>,
+) -> KernelResult<()> {
+    netlink.send_change(&RouteNetlinkMessage::SetLink(builder.build()), 0)
 }
 
-fn named(name: &IfName) -> LinkMessageBuilder<LinkUnspec> {
+fn message_builder_for_name(name: &IfName) -> LinkMessageBuilder<LinkUnspec> {
     LinkUnspec::new_with_name(name.as_str())
 }
 
 pub fn set_up(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> {
-    set(netlink, named(name).up())
+    send_setlink(netlink, message_builder_for_name(name).up())
 }
 
 pub fn set_down(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> {
-    set(netlink, named(name).down())
+    send_setlink(netlink, message_builder_for_name(name).down())
 }
 
 /// Sets or, with an empty text, clears the alias of an interface. It is sent without a NUL at its
@@ -267,16 +277,19 @@ pub fn set_down(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> 
 pub fn set_alias(netlink: &mut NetlinkSocket, name: &IfName, alias: &str) -> KernelResult<()> {
     let alias = DefaultNla::new(libc::IFLA_IFALIAS, alias.as_bytes().to_vec());
     let attribute = LinkAttribute::Other(alias);
-    set(netlink, named(name).append_extra_attribute(attribute))
+    send_setlink(
+        netlink,
+        message_builder_for_name(name).append_extra_attribute(attribute),
+    )
 }
 
 pub fn set_master(netlink: &mut NetlinkSocket, name: &IfName, master: u32) -> KernelResult<()> {
-    set(netlink, named(name).controller(master))
+    send_setlink(netlink, message_builder_for_name(name).controller(master))
 }
 
 /// Sets the MTU in bytes.
 pub fn set_mtu(netlink: &mut NetlinkSocket, name: &IfName, mtu: u32) -> KernelResult<()> {
-    set(netlink, named(name).mtu(mtu))
+    send_setlink(netlink, message_builder_for_name(name).mtu(mtu))
 }
 
 /// As any change of what only bridges have: RTM_SETLINK would not read it (`do_setlink` in
@@ -287,16 +300,24 @@ pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> Kernel
         false => BridgeStpState::Disabled,
     };
     let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+    netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-pub fn set_snooping(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
+pub fn set_multicast_snooping(
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    on: bool,
+) -> KernelResult<()> {
     let message = LinkBridge::new(bridge.as_str()).mcast_snooping(on).build();
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+    netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
 /// Renames a link, and keeps its old name as an alternative one.
-pub fn rename(netlink: &mut NetlinkSocket, old: &IfName, new: &IfName) -> KernelResult<()> {
+pub fn rename_keeping_altname(
+    netlink: &mut NetlinkSocket,
+    old: &IfName,
+    new: &IfName,
+) -> KernelResult<()> {
     let link = find(netlink, old.as_str())?.ok_or(Errno::ENODEV)?;
     let it = || LinkUnspec::new_with_index(link.index);
     let other = |name: &IfName| {
@@ -304,13 +325,13 @@ pub fn rename(netlink: &mut NetlinkSocket, old: &IfName, new: &IfName) -> Kernel
         it().append_extra_attribute(names).build()
     };
     if link.other_names.iter().any(|name| name == new.as_str()) {
-        netlink.change(&RouteNetlinkMessage::DelLinkProp(other(new)), 0)?;
+        netlink.send_change(&RouteNetlinkMessage::DelLinkProp(other(new)), 0)?;
     }
-    set(netlink, it().name(new.as_str()))?;
-    netlink.create(&RouteNetlinkMessage::NewLinkProp(other(old)))
+    send_setlink(netlink, it().name(new.as_str()))?;
+    netlink.create_object(&RouteNetlinkMessage::NewLinkProp(other(old)))
 }
 
-pub fn set_flag(
+pub fn set_bridge_flag(
     netlink: &mut NetlinkSocket,
     index: u32,
     flag: BridgeFlag,
@@ -320,14 +341,17 @@ pub fn set_flag(
         BridgeFlag::Hairpin => LinkBridgePort::new(index).hairpin(on),
         BridgeFlag::Isolated => LinkBridgePort::new(index).isolated(on),
         BridgeFlag::Promiscuous => {
-            return set(netlink, LinkUnspec::new_with_index(index).promiscuous(on));
+            return send_setlink(netlink, LinkUnspec::new_with_index(index).promiscuous(on));
         }
     };
-    netlink.change(&RouteNetlinkMessage::NewLink(port.build()), 0)
+    netlink.send_change(&RouteNetlinkMessage::NewLink(port.build()), 0)
 }
 
 pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelResult<()> {
-    set(netlink, named(name).address(mac.0.to_vec()))
+    send_setlink(
+        netlink,
+        message_builder_for_name(name).address(mac.0.to_vec()),
+    )
 }
 
 /// Gives an interface another name.
@@ -335,7 +359,7 @@ pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelRe
 /// # Errors
 /// EEXIST if that is taken, EBUSY if it is up and the kernel is older than 6.2.
 pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> KernelResult<()> {
-    set(
+    send_setlink(
         netlink,
         LinkUnspec::new_with_index(index).name(name.as_str()),
     )
@@ -345,7 +369,7 @@ pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> Kerne
 ///
 /// # Errors
 /// As [`set_name`].
-pub fn set_identity(
+pub fn set_name_alias_and_mac(
     netlink: &mut NetlinkSocket,
     index: u32,
     name: &IfName,
@@ -359,11 +383,11 @@ pub fn set_identity(
     if let Some(mac) = mac {
         builder = builder.address(mac.0.to_vec());
     }
-    set(netlink, builder)
+    send_setlink(netlink, builder)
 }
 
 pub fn set_down_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<()> {
-    set(netlink, LinkUnspec::new_with_index(index).down())
+    send_setlink(netlink, LinkUnspec::new_with_index(index).down())
 }
 
 /// Moves an interface to another namespace, where it has this name and is down. The kernel
@@ -381,19 +405,21 @@ pub fn set_netns(
     let message = LinkUnspec::new_with_index(index)
         .setns_by_fd(netns.as_raw_fd())
         .name(name.as_str());
-    set(netlink, message)
+    send_setlink(netlink, message)
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelLink(named(name).build()))
+    netlink.delete_object(&RouteNetlinkMessage::DelLink(
+        message_builder_for_name(name).build(),
+    ))
 }
 
 pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<bool> {
     let message = LinkUnspec::new_with_index(index).build();
-    netlink.delete(&RouteNetlinkMessage::DelLink(message))
+    netlink.delete_object(&RouteNetlinkMessage::DelLink(message))
 }
 
-pub fn unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
+pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
     let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();
     // Above those that people write into /etc/iproute2/group, and never the default 0.
     let free = (0x6e70_0000..u32::MAX).find(|group| !used.contains(group));
@@ -404,10 +430,13 @@ pub fn unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
 /// and the group is deleted, so that the kernel waits for its RCU barrier once and
 /// not once a link (`rtnl_group_dellink` in net/core/rtnetlink.c). Absent names are
 /// left out. `group` must be used by no other interface.
-pub fn delete_all(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
+pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
     let mut any = false;
     for name in names {
-        any |= absent_is_false(set(netlink, named(name).link_group(group)))?;
+        any |= false_if_not_found(send_setlink(
+            netlink,
+            message_builder_for_name(name).link_group(group),
+        ))?;
     }
     if !any {
         return Ok(());
@@ -416,29 +445,33 @@ pub fn delete_all(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> 
         .link_group(group)
         .build();
     netlink
-        .delete(&RouteNetlinkMessage::DelLink(message))
+        .delete_object(&RouteNetlinkMessage::DelLink(message))
         .map(drop)
 }
 
-pub fn ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>> {
-    let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new())
+pub fn list_bridge_ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>> {
+    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new())
         .controller(bridge)
         .build();
-    let mut links = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
+    let mut links =
+        netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)?;
     links.retain(|link| link.master == Some(bridge));
     Ok(links)
 }
 
 /// The kernel sends no other links, unless it has not loaded the module for bridges.
-pub fn bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
+pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     let kind = InfoKind::Bridge;
-    let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
-    let links = netlink.dump_with(&RouteNetlinkMessage::GetLink(message.build()), read)?;
+    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
+    let links = netlink.dump_with_parser(
+        &RouteNetlinkMessage::GetLink(message.build()),
+        parse_link_message,
+    )?;
     Ok(links.into_iter().filter(Link::is_bridge).collect())
 }
 
 /// The index of an interface that must be there.
-pub fn index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
+pub fn require_index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
     find(netlink, name)?
         .map(|link| link.index)
         .ok_or_else(|| Errno::ENODEV.into())

@@ -2,13 +2,15 @@
 //!
 //! netpipe needs a fifth of the attributes, and parsing all of them takes longer than the kernel takes to write them.
 
-use super::{Link, NfCall, Snooping};
-use crate::netlink::attribute::{Attributes, attribute, number, text, without_end};
-use crate::procfile::escaped;
+use super::{BridgeNfCall, Link, MulticastSnooping};
+use crate::netlink::attribute::{
+    AttributeReader, find_attribute, parse_string_lossy, parse_u32, strip_trailing_nul,
+};
+use crate::procfile::escape_invalid_utf8;
 use netpipe_spec::{BridgeFlag, Mac, NicMode, VlanId, VlanProtocol};
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
-pub(crate) const IFINFOMSG: usize = 16;
+pub(crate) const IFINFOMSG_BYTES: usize = 16;
 
 /// The state of an interface that has not reported one yet (linux/if.h).
 const IF_OPER_UNKNOWN: u8 = 0;
@@ -32,12 +34,12 @@ const IFLA_VLAN_PROTOCOL: u16 = 5;
 const IFLA_BRPORT_STATE: u16 = 1;
 const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
-const BRIDGE: &[u8] = b"bridge";
+const BRIDGE_LINK_KIND: &[u8] = b"bridge";
 
-pub(crate) fn read(body: &[u8]) -> Option<Link> {
-    let flags = number(body.get(8..12)?)?;
+pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
+    let flags = parse_u32(body.get(8..12)?)?;
     let mut link = Link {
-        index: number(body.get(4..8)?)?,
+        index: parse_u32(body.get(4..8)?)?,
         hardware: u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]),
         up: flags & libc::IFF_UP as u32 != 0,
         carrier: flags & libc::IFF_LOWER_UP as u32 != 0,
@@ -47,25 +49,27 @@ pub(crate) fn read(body: &[u8]) -> Option<Link> {
         ..Link::default()
     };
     let mut state = IF_OPER_UNKNOWN;
-    for (kind, value) in Attributes(body.get(IFINFOMSG..)?) {
+    for (kind, value) in AttributeReader(body.get(IFINFOMSG_BYTES..)?) {
         match kind {
-            libc::IFLA_IFNAME => link.name = escaped(without_end(value)),
-            libc::IFLA_PROP_LIST => link.other_names = other_names(value),
+            libc::IFLA_IFNAME => link.name = escape_invalid_utf8(strip_trailing_nul(value)),
+            libc::IFLA_PROP_LIST => link.other_names = parse_altnames(value),
             libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
-            libc::IFLA_MTU => link.mtu = number(value)?,
-            libc::IFLA_MASTER => link.master = number(value),
-            libc::IFLA_IFALIAS => link.alias = Some(text(value)),
+            libc::IFLA_MTU => link.mtu = parse_u32(value)?,
+            libc::IFLA_MASTER => link.master = parse_u32(value),
+            libc::IFLA_IFALIAS => link.alias = Some(parse_string_lossy(value)),
             // Tunnels that are on no link say 0.
-            libc::IFLA_LINK => link.peer = number(value).filter(|index| *index != 0),
+            libc::IFLA_LINK => link.peer = parse_u32(value).filter(|index| *index != 0),
             libc::IFLA_LINK_NETNSID => {
                 link.peer_elsewhere = true;
                 link.peer_netns = value.try_into().ok().map(i32::from_ne_bytes);
             }
             libc::IFLA_OPERSTATE => state = value.first().copied().unwrap_or_default(),
-            libc::IFLA_QDISC => link.queues = !matches!(without_end(value), b"noqueue" | b"noop"),
-            libc::IFLA_GROUP => link.group = number(value)?,
-            libc::IFLA_LINKINFO => read_info(&mut link, value),
-            libc::IFLA_AF_SPEC => link.ipv6 = attribute(value, AF_INET6).is_some(),
+            libc::IFLA_QDISC => {
+                link.queues = !matches!(strip_trailing_nul(value), b"noqueue" | b"noop");
+            }
+            libc::IFLA_GROUP => link.group = parse_u32(value)?,
+            libc::IFLA_LINKINFO => fill_from_linkinfo(&mut link, value),
+            libc::IFLA_AF_SPEC => link.ipv6 = find_attribute(value, AF_INET6).is_some(),
             _ => {}
         }
     }
@@ -76,39 +80,44 @@ pub(crate) fn read(body: &[u8]) -> Option<Link> {
     Some(link)
 }
 
-fn other_names(properties: &[u8]) -> Vec<String> {
-    let names = Attributes(properties).filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME);
-    names.map(|(_, name)| escaped(without_end(name))).collect()
+fn parse_altnames(properties: &[u8]) -> Vec<String> {
+    let names = AttributeReader(properties).filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME);
+    names
+        .map(|(_, name)| escape_invalid_utf8(strip_trailing_nul(name)))
+        .collect()
 }
 
 /// Reads the kind of a link, and the properties that only that kind has.
-fn read_info(link: &mut Link, info: &[u8]) {
-    let kind = attribute(info, libc::IFLA_INFO_KIND).map(without_end);
-    let data = Attributes(attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default());
-    link.kind = kind.map(text);
+fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
+    let kind = find_attribute(info, libc::IFLA_INFO_KIND).map(strip_trailing_nul);
+    let data = AttributeReader(find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default());
+    link.kind = kind.map(parse_string_lossy);
     match kind {
-        Some(BRIDGE) => read_bridge(link, data),
-        Some(b"macvlan" | b"macvtap") => read_macvlan(link, data),
+        Some(BRIDGE_LINK_KIND) => fill_bridge_fields(link, data),
+        Some(b"macvlan" | b"macvtap") => fill_macvlan_fields(link, data),
         Some(b"ipvlan" | b"ipvtap") => {
-            link.nic_mode = match two(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
-                Some(0) => Some(NicMode::L2),
-                Some(1) => Some(NicMode::L3),
-                Some(2) => Some(NicMode::L3s),
-                _ => None,
-            };
+            link.nic_mode =
+                match find_two_byte_attribute(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
+                    Some(0) => Some(NicMode::L2),
+                    Some(1) => Some(NicMode::L3),
+                    Some(2) => Some(NicMode::L3s),
+                    _ => None,
+                };
         }
         Some(b"vlan") => {
-            let id = two(data, IFLA_VLAN_ID).map(u16::from_ne_bytes);
-            let protocol = protocol(two(data, IFLA_VLAN_PROTOCOL));
+            let id = find_two_byte_attribute(data, IFLA_VLAN_ID).map(u16::from_ne_bytes);
+            let protocol = parse_vlan_protocol(find_two_byte_attribute(data, IFLA_VLAN_PROTOCOL));
             link.vlan = id.and_then(VlanId::new).zip(Some(protocol));
         }
         _ => {}
     }
-    if attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(without_end) == Some(BRIDGE) {
-        let port = attribute(info, libc::IFLA_INFO_SLAVE_DATA);
-        let state = port.and_then(|port| attribute(port, IFLA_BRPORT_STATE));
+    if find_attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(strip_trailing_nul)
+        == Some(BRIDGE_LINK_KIND)
+    {
+        let port = find_attribute(info, libc::IFLA_INFO_SLAVE_DATA);
+        let state = port.and_then(|port| find_attribute(port, IFLA_BRPORT_STATE));
         link.port_state = state.and_then(|state| state.first().copied());
-        for (kind, value) in Attributes(port.unwrap_or_default()) {
+        for (kind, value) in AttributeReader(port.unwrap_or_default()) {
             match (kind, value) {
                 (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeFlag::Hairpin),
                 (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeFlag::Isolated),
@@ -118,49 +127,49 @@ fn read_info(link: &mut Link, info: &[u8]) {
     }
 }
 
-fn two(data: Attributes<'_>, kind: u16) -> Option<[u8; 2]> {
+fn find_two_byte_attribute(data: AttributeReader<'_>, kind: u16) -> Option<[u8; 2]> {
     data.find(kind)?.try_into().ok()
 }
 
-fn protocol(value: Option<[u8; 2]>) -> VlanProtocol {
+fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
     let known = value.map(u16::from_be_bytes);
     known
-        .and_then(VlanProtocol::of_ethertype)
+        .and_then(VlanProtocol::from_ethertype)
         .unwrap_or_default()
 }
 
-fn read_bridge(link: &mut Link, data: Attributes<'_>) {
-    let state = data.find(IFLA_BR_STP_STATE).and_then(number);
+fn fill_bridge_fields(link: &mut Link, data: AttributeReader<'_>) {
+    let state = data.find(IFLA_BR_STP_STATE).and_then(parse_u32);
     link.stp = state.is_some_and(|state| state != 0);
     let is_set = |kind| data.find(kind) == Some(&[1]);
     let options = data
         .find(IFLA_BR_MULTI_BOOLOPT)
-        .and_then(|it| number(it.get(..4)?));
+        .and_then(|it| parse_u32(it.get(..4)?));
     link.snooping = if !is_set(IFLA_BR_MCAST_SNOOPING) {
-        Snooping::Off
+        MulticastSnooping::Off
     } else if options.is_some_and(|bits| bits >> BR_BOOLOPT_MCAST_VLAN_SNOOPING & 1 == 1) {
-        Snooping::PerVlan
+        MulticastSnooping::PerVlan
     } else if is_set(IFLA_BR_MCAST_QUERIER) {
-        Snooping::Querying
+        MulticastSnooping::Querying
     } else {
-        Snooping::Passive
+        MulticastSnooping::Passive
     };
-    link.nf_call = NfCall {
+    link.nf_call = BridgeNfCall {
         v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
         v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),
     };
     link.vlan_filtering = is_set(IFLA_BR_VLAN_FILTERING);
     // A kernel without VLAN filtering leaves the next two out (`br_fill_info` in
     // net/bridge/br_netlink.c).
-    let told = two(data, IFLA_BR_VLAN_PROTOCOL);
+    let told = find_two_byte_attribute(data, IFLA_BR_VLAN_PROTOCOL);
     link.knows_vlans = told.is_some();
-    link.vlan_protocol = protocol(told);
-    let pvid = two(data, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
+    link.vlan_protocol = parse_vlan_protocol(told);
+    let pvid = find_two_byte_attribute(data, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
     link.default_pvid = pvid.and_then(VlanId::new);
 }
 
-fn read_macvlan(link: &mut Link, data: Attributes<'_>) {
-    link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(number) {
+fn fill_macvlan_fields(link: &mut Link, data: AttributeReader<'_>) {
+    link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(parse_u32) {
         Some(1) => Some(NicMode::Private),
         Some(2) => Some(NicMode::Vepa),
         Some(4) => Some(NicMode::Bridge),
@@ -168,7 +177,10 @@ fn read_macvlan(link: &mut Link, data: Attributes<'_>) {
         Some(16) => Some(NicMode::Source),
         _ => None,
     };
-    let listed = data.inside(IFLA_MACVLAN_MACADDR_DATA).into_iter().flatten();
+    let listed = data
+        .find_nested(IFLA_MACVLAN_MACADDR_DATA)
+        .into_iter()
+        .flatten();
     let macs = listed.filter(|(kind, _)| *kind == IFLA_MACVLAN_MACADDR);
     let macs = macs.filter_map(|(_, mac)| mac.try_into().ok().map(Mac));
     link.sources = macs.collect();
@@ -177,10 +189,10 @@ fn read_macvlan(link: &mut Link, data: Attributes<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Link, read};
-    use crate::netlink::attribute::written as attribute;
+    use super::{Link, parse_link_message};
+    use crate::netlink::attribute::encode_attribute;
 
-    fn body(parts: &[Vec<u8>]) -> Vec<u8> {
+    fn build_link_message(parts: &[Vec<u8>]) -> Vec<u8> {
         let mut body = vec![0, 0, 1, 0];
         body.extend(7u32.to_ne_bytes());
         body.extend(0x1_0001u32.to_ne_bytes());
@@ -191,16 +203,20 @@ mod tests {
 
     #[test]
     fn a_bridge_is_read() {
-        let stp = attribute(5, &1u32.to_ne_bytes());
-        let info = [attribute(1, b"bridge\0"), attribute(2 | 1 << 15, &stp)].concat();
-        let read = read(&body(&[
-            attribute(3, b"br0\0"),
-            attribute(99, b"what is not known"),
-            attribute(4, &1400u32.to_ne_bytes()),
-            attribute(1, &[2, 0, 0, 0, 0, 1]),
-            attribute(20, b"a\xffb\0"),
-            attribute(18 | 1 << 15, &info),
-            attribute(26 | 1 << 15, &attribute(10, &[])),
+        let stp = encode_attribute(5, &1u32.to_ne_bytes());
+        let info = [
+            encode_attribute(1, b"bridge\0"),
+            encode_attribute(2 | 1 << 15, &stp),
+        ]
+        .concat();
+        let read = parse_link_message(&build_link_message(&[
+            encode_attribute(3, b"br0\0"),
+            encode_attribute(99, b"what is not known"),
+            encode_attribute(4, &1400u32.to_ne_bytes()),
+            encode_attribute(1, &[2, 0, 0, 0, 0, 1]),
+            encode_attribute(20, b"a\xffb\0"),
+            encode_attribute(18 | 1 << 15, &info),
+            encode_attribute(26 | 1 << 15, &encode_attribute(10, &[])),
         ]));
         let wanted = Link {
             index: 7,
@@ -222,12 +238,16 @@ mod tests {
     #[test]
     fn a_bridge_that_tells_vlans_apart_is_read() {
         let data = [
-            attribute(7, &[1]),
-            attribute(8, &[0x88, 0xa8]),
-            attribute(39, &7u16.to_ne_bytes()),
+            encode_attribute(7, &[1]),
+            encode_attribute(8, &[0x88, 0xa8]),
+            encode_attribute(39, &7u16.to_ne_bytes()),
         ];
-        let info = [attribute(1, b"bridge\0"), attribute(2, &data.concat())];
-        let read = read(&body(&[attribute(18, &info.concat())])).unwrap();
+        let info = [
+            encode_attribute(1, b"bridge\0"),
+            encode_attribute(2, &data.concat()),
+        ];
+        let read = parse_link_message(&build_link_message(&[encode_attribute(18, &info.concat())]))
+            .unwrap();
         assert!(read.vlan_filtering && read.knows_vlans);
         assert_eq!(read.vlan_protocol, netpipe_spec::VlanProtocol::Dot1ad);
         assert_eq!(read.default_pvid, netpipe_spec::VlanId::new(7));
@@ -235,10 +255,13 @@ mod tests {
 
     #[test]
     fn alternative_names_are_read() {
-        let names = [attribute(53, b"brlan\0"), attribute(53, b"uplink\0")];
-        let read = read(&body(&[
-            attribute(3, b"br0\0"),
-            attribute(52 | 1 << 15, &names.concat()),
+        let names = [
+            encode_attribute(53, b"brlan\0"),
+            encode_attribute(53, b"uplink\0"),
+        ];
+        let read = parse_link_message(&build_link_message(&[
+            encode_attribute(3, b"br0\0"),
+            encode_attribute(52 | 1 << 15, &names.concat()),
         ]));
         let read = read.unwrap();
         assert_eq!(read.name, "br0");
@@ -247,47 +270,53 @@ mod tests {
 
     #[test]
     fn what_is_on_no_link_has_none_below() {
-        let on = |index: u32| read(&body(&[attribute(5, &index.to_ne_bytes())])).unwrap();
+        let on = |index: u32| {
+            parse_link_message(&build_link_message(&[encode_attribute(
+                5,
+                &index.to_ne_bytes(),
+            )]))
+            .unwrap()
+        };
         assert_eq!((on(0).peer, on(3).peer), (None, Some(3)));
     }
 
     #[test]
     fn an_end_of_a_pair_runs_when_it_says_so() {
-        let info = |kind: &[u8]| attribute(18, &attribute(1, kind));
+        let info = |kind: &[u8]| encode_attribute(18, &encode_attribute(1, kind));
         let read = |kind: &[u8], state: u8| {
-            let mut body = body(&[info(kind), attribute(16, &[state])]);
+            let mut body = build_link_message(&[info(kind), encode_attribute(16, &[state])]);
             // IFF_UP, IFF_RUNNING and IFF_LOWER_UP
             body[8..12].copy_from_slice(&0x1_0041u32.to_ne_bytes());
-            read(&body).unwrap().running
+            parse_link_message(&body).unwrap().running
         };
         assert!(!read(b"veth\0", 0) && read(b"veth\0", 6) && read(b"dummy\0", 0));
     }
 
     #[test]
     fn a_port_is_read() {
-        let port = attribute(1, &[3]);
+        let port = encode_attribute(1, &[3]);
         let info = [
-            attribute(1, b"veth\0"),
-            attribute(4, b"bridge\0"),
-            attribute(5, &port),
+            encode_attribute(1, b"veth\0"),
+            encode_attribute(4, b"bridge\0"),
+            encode_attribute(5, &port),
         ];
-        let read = read(&body(&[
-            attribute(10, &9u32.to_ne_bytes()),
-            attribute(5, &2u32.to_ne_bytes()),
-            attribute(37, &0u32.to_ne_bytes()),
-            attribute(18, &info.concat()),
+        let read = parse_link_message(&build_link_message(&[
+            encode_attribute(10, &9u32.to_ne_bytes()),
+            encode_attribute(5, &2u32.to_ne_bytes()),
+            encode_attribute(37, &0u32.to_ne_bytes()),
+            encode_attribute(18, &info.concat()),
         ]))
         .unwrap();
         assert_eq!((read.master, read.peer), (Some(9), Some(2)));
         assert!(read.peer_elsewhere && !read.stp && !read.ipv6);
-        assert_eq!(read.port_state, Some(crate::link::FORWARDING));
+        assert_eq!(read.port_state, Some(crate::link::BR_STATE_FORWARDING));
     }
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let whole = body(&[attribute(18, &attribute(1, b"bridge\0"))]);
+        let whole = build_link_message(&[encode_attribute(18, &encode_attribute(1, b"bridge\0"))]);
         for end in 0..whole.len() {
-            let _ = read(&whole[..end]);
+            let _ = parse_link_message(&whole[..end]);
         }
     }
 }

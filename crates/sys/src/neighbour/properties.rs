@@ -8,19 +8,19 @@ use etherparse::{
     PacketBuilder, SlicedPacket, TransportSlice,
 };
 
-use super::{Question, sender};
+use super::{NeighbourQuery, parse_reply_sender};
 use netpipe_spec::Mac;
 
-const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
-const V4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 5);
-const V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 5);
+const SAMPLE_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
+const SAMPLE_IPV4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 5);
+const SAMPLE_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 5);
 
-fn answers() -> [Vec<u8>; 2] {
+fn sample_reply_frames() -> [Vec<u8>; 2] {
     let (mut arp, mut advertisement) = (Vec::new(), Vec::new());
     let (ethernet, ipv4) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
-    let (own, reply) = (V4.octets(), ArpOperation::REPLY);
-    let body = ArpPacket::new(ethernet, ipv4, reply, &MAC.0, &own, &[4; 6], &[0; 4]);
-    let head = || PacketBuilder::ethernet2(MAC.0, [4; 6]);
+    let (own, reply) = (SAMPLE_IPV4.octets(), ArpOperation::REPLY);
+    let body = ArpPacket::new(ethernet, ipv4, reply, &SAMPLE_MAC.0, &own, &[4; 6], &[0; 4]);
+    let head = || PacketBuilder::ethernet2(SAMPLE_MAC.0, [4; 6]);
     head().arp(body.unwrap()).write(&mut arp).unwrap();
     let flags = NeighborAdvertisementHeader {
         router: false,
@@ -29,12 +29,13 @@ fn answers() -> [Vec<u8>; 2] {
     };
     let head = head().ipv6([0xfe; 16], [0xff; 16], 255);
     let head = head.icmpv6(Icmpv6Type::NeighborAdvertisement(flags));
-    head.write(&mut advertisement, &V6.octets()).unwrap();
+    head.write(&mut advertisement, &SAMPLE_IPV6.octets())
+        .unwrap();
     [arp, advertisement]
 }
 
 /// The address that a frame answers for; none if the library finds the frame broken or unusual.
-fn by_library(frame: &[u8]) -> Option<Option<(IpAddr, Mac)>> {
+fn parse_sender_with_etherparse(frame: &[u8]) -> Option<Option<(IpAddr, Mac)>> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
     let Some(LinkSlice::Ethernet2(link)) = &packet.link else {
         return None;
@@ -61,14 +62,20 @@ fn by_library(frame: &[u8]) -> Option<Option<(IpAddr, Mac)>> {
 #[test]
 fn frames() {
     let mut samples = Vec::new();
-    for (answer, ip) in answers().into_iter().zip([IpAddr::V4(V4), V6.into()]) {
-        let question = Question::probe(ip).frame(MAC);
-        assert_eq!(by_library(&answer), Some(Some((ip, MAC))));
-        assert_eq!(by_library(&question), Some(None));
+    for (answer, ip) in sample_reply_frames()
+        .into_iter()
+        .zip([IpAddr::V4(SAMPLE_IPV4), SAMPLE_IPV6.into()])
+    {
+        let question = NeighbourQuery::new_dad_probe(ip).build_frame(SAMPLE_MAC);
+        assert_eq!(
+            parse_sender_with_etherparse(&answer),
+            Some(Some((ip, SAMPLE_MAC)))
+        );
+        assert_eq!(parse_sender_with_etherparse(&question), Some(None));
         samples.extend([answer, question]);
     }
-    netpipe_fuzz::bytes(2000, &samples, &|frame| {
-        let read = sender(frame);
-        assert_eq!(read, by_library(frame).unwrap_or(read));
+    netpipe_fuzz::fuzz_bytes(2000, &samples, &|frame| {
+        let read = parse_reply_sender(frame);
+        assert_eq!(read, parse_sender_with_etherparse(frame).unwrap_or(read));
     });
 }

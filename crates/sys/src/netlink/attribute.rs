@@ -4,71 +4,71 @@
 
 use std::net::IpAddr;
 
-const HEADER: usize = 4;
+const NLA_HDRLEN: usize = 4;
 const NLA_F_NESTED: u16 = 0x8000;
 /// Takes the flags off an attribute's type.
 const NLA_TYPE_MASK: u16 = 0x3fff;
 
 /// Walks attributes: pairs of type (without flags) and value.
 #[derive(Clone, Copy)]
-pub struct Attributes<'a>(pub &'a [u8]);
+pub struct AttributeReader<'a>(pub &'a [u8]);
 
-impl<'a> Attributes<'a> {
+impl<'a> AttributeReader<'a> {
     pub fn find(mut self, kind: u16) -> Option<&'a [u8]> {
         self.find_map(|(found, value)| (found == kind).then_some(value))
     }
 
-    pub fn inside(self, kind: u16) -> Option<Self> {
+    pub fn find_nested(self, kind: u16) -> Option<Self> {
         self.find(kind).map(Self)
     }
 
-    pub fn string(self, kind: u16) -> Option<&'a str> {
-        self.find(kind).and_then(c_string)
+    pub fn find_str(self, kind: u16) -> Option<&'a str> {
+        self.find(kind).and_then(parse_c_string)
     }
 
-    pub fn be32(self, kind: u16) -> Option<u32> {
+    pub fn find_be32(self, kind: u16) -> Option<u32> {
         Some(u32::from_be_bytes(*self.find(kind)?.first_chunk()?))
     }
 
-    pub fn be64(self, kind: u16) -> Option<u64> {
+    pub fn find_be64(self, kind: u16) -> Option<u64> {
         Some(u64::from_be_bytes(*self.find(kind)?.first_chunk()?))
     }
 }
 
-impl<'a> Iterator for Attributes<'a> {
+impl<'a> Iterator for AttributeReader<'a> {
     type Item = (u16, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
         let bytes = self.0;
         let length = usize::from(u16::from_ne_bytes(*bytes.first_chunk()?));
         let kind = u16::from_ne_bytes(*bytes.get(2..)?.first_chunk()?);
-        let value = bytes.get(HEADER..length)?;
+        let value = bytes.get(NLA_HDRLEN..length)?;
         self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some((kind & NLA_TYPE_MASK, value))
     }
 }
 
-pub fn attribute(all: &[u8], kind: u16) -> Option<&[u8]> {
-    Attributes(all).find(kind)
+pub fn find_attribute(all: &[u8], kind: u16) -> Option<&[u8]> {
+    AttributeReader(all).find(kind)
 }
 
 /// A C string: the bytes up to the first NUL, if they are UTF-8.
-pub fn c_string(value: &[u8]) -> Option<&str> {
+pub fn parse_c_string(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value.split(|byte| *byte == 0).next()?).ok()
 }
 
-pub fn without_end(value: &[u8]) -> &[u8] {
+pub fn strip_trailing_nul(value: &[u8]) -> &[u8] {
     value.strip_suffix(&[0]).unwrap_or(value)
 }
 
 /// A text of others' choosing: an alias may hold any bytes.
-pub fn text(value: &[u8]) -> String {
-    String::from_utf8_lossy(without_end(value)).into_owned()
+pub fn parse_string_lossy(value: &[u8]) -> String {
+    String::from_utf8_lossy(strip_trailing_nul(value)).into_owned()
 }
 
 /// The body of an rtnetlink message with `?` for all that is not ASCII in its names of interfaces:
 /// the kernel takes any bytes there, and netlink-packet-route refuses what is not UTF-8.
-pub fn in_ascii(message: u16, body: &[u8]) -> Vec<u8> {
+pub fn copy_with_ascii_ifnames(message: u16, body: &[u8]) -> Vec<u8> {
     const FRA_IIFNAME: u16 = 3;
     const FRA_OIFNAME: u16 = 17;
     // The lengths of `struct ifaddrmsg` and `struct fib_rule_hdr`.
@@ -78,8 +78,8 @@ pub fn in_ascii(message: u16, body: &[u8]) -> Vec<u8> {
         _ => return body.to_vec(),
     };
     let (head, rest) = body.split_at(head.min(body.len()));
-    let mut copy = Writer::after(head);
-    for (kind, value) in Attributes(rest) {
+    let mut copy = AttributeWriter::with_header(head);
+    for (kind, value) in AttributeReader(rest) {
         let is_kept = |byte: u8| byte.is_ascii() || !names.contains(&kind);
         let ascii = |byte: &u8| if is_kept(*byte) { *byte } else { b'?' };
         copy.put(kind, &value.iter().map(ascii).collect::<Vec<_>>());
@@ -87,17 +87,17 @@ pub fn in_ascii(message: u16, body: &[u8]) -> Vec<u8> {
     copy.0
 }
 
-pub fn number(value: &[u8]) -> Option<u32> {
+pub fn parse_u32(value: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(value.try_into().ok()?))
 }
 
-pub fn ip(value: &[u8]) -> Option<IpAddr> {
+pub fn parse_ip(value: &[u8]) -> Option<IpAddr> {
     let v4 = || <[u8; 4]>::try_from(value).ok().map(Into::into);
     let v6 = || <[u8; 16]>::try_from(value).ok().map(Into::into);
     v4().or_else(v6)
 }
 
-pub fn octets(ip: IpAddr) -> Vec<u8> {
+pub fn ip_to_bytes(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
@@ -105,40 +105,40 @@ pub fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 #[derive(Default)]
-pub struct Writer(pub Vec<u8>);
+pub struct AttributeWriter(pub Vec<u8>);
 
 #[cfg(test)]
-pub fn written(kind: u16, value: &[u8]) -> Vec<u8> {
-    let mut one = Writer::default();
+pub fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut one = AttributeWriter::default();
     one.put(kind, value);
     one.0
 }
 
-impl Writer {
+impl AttributeWriter {
     /// Starts with the structure that the attributes follow.
-    pub fn after(head: &[u8]) -> Self {
+    pub fn with_header(head: &[u8]) -> Self {
         Self(head.to_vec())
     }
 
     pub fn put(&mut self, kind: u16, value: &[u8]) {
-        self.framed(kind, |inner| inner.0.extend(value));
+        self.put_length_prefixed(kind, |inner| inner.0.extend(value));
     }
 
     /// Writes a string with its closing NUL.
-    pub fn string(&mut self, kind: u16, value: &str) {
+    pub fn put_str(&mut self, kind: u16, value: &str) {
         self.put(kind, &[value.as_bytes(), &[0]].concat());
     }
 
-    pub fn be32(&mut self, kind: u16, value: u32) {
+    pub fn put_be32(&mut self, kind: u16, value: u32) {
         self.put(kind, &value.to_be_bytes());
     }
 
-    pub fn nest(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
-        self.framed(kind | NLA_F_NESTED, body);
+    pub fn put_nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
+        self.put_length_prefixed(kind | NLA_F_NESTED, body);
     }
 
     /// Nothing that netpipe writes comes near 64 KiB.
-    fn framed(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
+    fn put_length_prefixed(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());
@@ -151,34 +151,34 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
-    use super::{Attributes, Writer, attribute};
+    use super::{AttributeReader, AttributeWriter, find_attribute};
 
-    fn sample() -> Vec<u8> {
-        let mut writer = Writer::default();
-        writer.string(1, "filter");
-        writer.nest(4, |inner| inner.be32(1, 2));
+    fn sample_attributes() -> Vec<u8> {
+        let mut writer = AttributeWriter::default();
+        writer.put_str(1, "filter");
+        writer.put_nested(4, |inner| inner.put_be32(1, 2));
         writer.0
     }
 
     #[test]
     fn reads_back_what_it_writes() {
-        let bytes = sample();
-        let all = Attributes(&bytes);
-        assert_eq!(all.string(1), Some("filter"));
-        assert_eq!(all.inside(4).unwrap().be32(1), Some(2));
-        assert_eq!((all.count(), attribute(&bytes, 2)), (2, None));
-        assert_eq!(attribute(&bytes[..bytes.len() - 1], 4), None);
+        let bytes = sample_attributes();
+        let all = AttributeReader(&bytes);
+        assert_eq!(all.find_str(1), Some("filter"));
+        assert_eq!(all.find_nested(4).unwrap().find_be32(1), Some(2));
+        assert_eq!((all.count(), find_attribute(&bytes, 2)), (2, None));
+        assert_eq!(find_attribute(&bytes[..bytes.len() - 1], 4), None);
     }
 
     #[test]
     fn no_damage_to_the_bytes_makes_a_reader_panic_or_loop() {
-        let good = sample();
+        let good = sample_attributes();
         for cut in 0..=good.len() {
             for at in 0..cut {
                 for value in [0, 1, 3, 4, 15, 16, 0x7f, 0xff] {
                     let mut bad = good[..cut].to_vec();
                     bad[at] = value;
-                    assert!(Attributes(&bad).count() <= bad.len());
+                    assert!(AttributeReader(&bad).count() <= bad.len());
                 }
             }
         }

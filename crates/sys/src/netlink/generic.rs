@@ -2,27 +2,27 @@
 
 use netlink_sys::protocols::NETLINK_GENERIC;
 
-use super::attribute::{Writer, attribute};
-use super::{KernelError, KernelResult, NetlinkSocket, Request};
+use super::attribute::{AttributeWriter, find_attribute};
+use super::{KernelError, KernelResult, NetlinkRequest, NetlinkSocket};
 
 const GENL_ID_CTRL: u16 = 16;
 const CTRL_CMD_GETFAMILY: u8 = 3;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
 const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 /// `struct genlmsghdr`: command, version, two bytes reserved.
-pub const GENLMSGHDR: usize = 4;
+pub const GENLMSGHDR_BYTES: usize = 4;
 
 /// A socket, and the number of a family; none if the kernel lacks that.
-pub fn open(name: &str) -> KernelResult<Option<(NetlinkSocket, u16)>> {
-    let mut netlink = NetlinkSocket::open_on(NETLINK_GENERIC)?;
-    let mut body = Writer::after(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
-    body.string(CTRL_ATTR_FAMILY_NAME, name);
-    let found = netlink.ask(Request::new(GENL_ID_CTRL, 0, &body.0), |answer| {
-        let family = attribute(answer.get(GENLMSGHDR..)?, CTRL_ATTR_FAMILY_ID)?;
+pub fn open_family(name: &str) -> KernelResult<Option<(NetlinkSocket, u16)>> {
+    let mut netlink = NetlinkSocket::open_protocol(NETLINK_GENERIC)?;
+    let mut body = AttributeWriter::with_header(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
+    body.put_str(CTRL_ATTR_FAMILY_NAME, name);
+    let found = netlink.send_request(NetlinkRequest::new(GENL_ID_CTRL, 0, &body.0), |answer| {
+        let family = find_attribute(answer.get(GENLMSGHDR_BYTES..)?, CTRL_ATTR_FAMILY_ID)?;
         Some(u16::from_ne_bytes(family.try_into().ok()?))
     });
     let family = match found {
-        Err(error) if error.is_absent() => return Ok(None),
+        Err(error) if error.is_not_found() => return Ok(None),
         found => found?.pop().ok_or_else(|| KernelError {
             errno: libc::EBADMSG,
             text: Some(format!("no number for {name}")),

@@ -8,43 +8,45 @@ use netlink_packet_route::link::{
 };
 use rtnetlink::LinkBridgeVlan;
 
-use super::attribute::{Attributes, Writer};
-use super::{Frames, HEADER, NLMSG_DONE, NLMSG_ERROR, Request};
-use crate::qdisc::{self, Netem, Root, Shaping, Tbf};
+use super::attribute::{AttributeReader, AttributeWriter};
+use super::{NLMSG_DONE, NLMSG_ERROR, NLMSGHDR_BYTES, NetlinkRequest, RawMessageIter};
+use crate::qdisc::{self, Netem, RootQdisc, ShapingQdiscs, Tbf};
 use crate::{bridge_vlan, link, tunnel};
-use netpipe_fuzz::Draw;
+use netpipe_fuzz::ValueGenerator;
 use netpipe_spec::{Encap, Mac, PortVlans, TunnelKind, VlanId, VlanSet};
 
-fn body(link: LinkMessage) -> Vec<u8> {
-    let mut request = Request::route(&RouteNetlinkMessage::NewLink(link), 0);
-    request.bytes.split_off(HEADER)
+fn encode_link_message(link: LinkMessage) -> Vec<u8> {
+    let mut request = NetlinkRequest::from_rtnetlink(&RouteNetlinkMessage::NewLink(link), 0);
+    request.bytes.split_off(NLMSGHDR_BYTES)
 }
 
 /// An error or the end of a dump, with the kernel's words (netlink(7), `NETLINK_EXT_ACK`).
-fn refusal(draw: &mut Draw<'_>) -> Vec<u8> {
-    let (kind, is_capped) = (draw.pick(&[NLMSG_ERROR, NLMSG_DONE]), draw.flag());
-    let mut body = Writer::after(&(-libc::EINVAL).to_ne_bytes());
+fn gen_error_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let (kind, is_capped) = (draw.pick_one(&[NLMSG_ERROR, NLMSG_DONE]), draw.gen_bool());
+    let mut body = AttributeWriter::with_header(&(-libc::EINVAL).to_ne_bytes());
     if kind == NLMSG_ERROR {
         body.0.extend(24u32.to_ne_bytes());
         body.0.resize(if is_capped { 20 } else { 28 }, 0);
     }
-    body.string(1, "no");
+    body.put_str(1, "no");
     let flags = NLM_F_ACK_TLVS | if is_capped { NLM_F_CAPPED } else { 0 };
-    let length = (HEADER + body.0.len()) as u32;
+    let length = (NLMSGHDR_BYTES + body.0.len()) as u32;
     let head = [kind, flags].map(u16::to_ne_bytes).concat();
     [length.to_ne_bytes().into(), head, vec![0; 8], body.0].concat()
 }
 
 #[test]
 fn frames() {
-    let samples = netpipe_fuzz::drawn(8, &|draw| [refusal(draw), refusal(draw)].concat());
-    for frame in samples.iter().flat_map(|sample| Frames(sample)) {
-        let error = frame.status().unwrap_err();
+    let samples = netpipe_fuzz::generate_samples(8, &|draw| {
+        [gen_error_message(draw), gen_error_message(draw)].concat()
+    });
+    for frame in samples.iter().flat_map(|sample| RawMessageIter(sample)) {
+        let error = frame.parse_ack_or_error().unwrap_err();
         assert_eq!((error.errno, error.text), (libc::EINVAL, Some("no".into())));
     }
-    netpipe_fuzz::bytes(1000, &samples, &|datagram| {
+    netpipe_fuzz::fuzz_bytes(1000, &samples, &|datagram| {
         let mut rest = datagram;
-        for frame in Frames(datagram) {
+        for frame in RawMessageIter(datagram) {
             let theirs = NetlinkBuffer::new_checked(rest).unwrap();
             let head = (frame.kind, frame.flags, frame.sequence);
             let same = (
@@ -53,7 +55,12 @@ fn frames() {
                 theirs.sequence_number(),
             );
             assert_eq!((head, frame.body), (same, theirs.payload()));
-            assert!(frame.status().err().is_none_or(|error| error.errno > 0));
+            assert!(
+                frame
+                    .parse_ack_or_error()
+                    .err()
+                    .is_none_or(|error| error.errno > 0)
+            );
             let next = (theirs.length() as usize).next_multiple_of(4);
             rest = rest.get(next..).unwrap_or_default();
         }
@@ -63,25 +70,29 @@ fn frames() {
 
 #[test]
 fn attributes() {
-    let samples = netpipe_fuzz::drawn(8, &|draw| a_link(draw).split_off(16));
-    netpipe_fuzz::bytes(1000, &samples, &|bytes| {
+    let samples =
+        netpipe_fuzz::generate_samples(8, &|draw| gen_and_check_vlan_link(draw).split_off(16));
+    netpipe_fuzz::fuzz_bytes(1000, &samples, &|bytes| {
         let theirs = NlasIterator::new(bytes).map_while(Result::ok);
         let theirs: Vec<_> = theirs.collect();
         let theirs: Vec<_> = theirs.iter().map(|one| (one.kind(), one.value())).collect();
-        assert_eq!(Attributes(bytes).collect::<Vec<_>>(), theirs);
-        let mut again = Writer::default();
+        assert_eq!(AttributeReader(bytes).collect::<Vec<_>>(), theirs);
+        let mut again = AttributeWriter::default();
         for (kind, value) in &theirs {
             again.put(*kind, value);
         }
-        assert_eq!(Attributes(&again.0).collect::<Vec<_>>(), theirs);
+        assert_eq!(AttributeReader(&again.0).collect::<Vec<_>>(), theirs);
     });
 }
 
 /// The message of a VLAN link. This and the next ones claim that theirs is read as it was meant.
-fn a_link(draw: &mut Draw<'_>) -> Vec<u8> {
-    let (name, alias) = (draw.text(15, "eth0.é"), draw.text(40, "ab :/\n"));
-    let (mac, id) = (Mac(draw.array()), draw.below(4096) as u16);
-    let [index, mtu, master, flags] = [(); 4].map(|()| draw.number());
+fn gen_and_check_vlan_link(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let (name, alias) = (
+        draw.gen_string(15, "eth0.é"),
+        draw.gen_string(40, "ab :/\n"),
+    );
+    let (mac, id) = (Mac(draw.gen_byte_array()), draw.gen_below(4096) as u16);
+    let [index, mtu, master, flags] = [(); 4].map(|()| draw.gen_u32());
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.header.flags = LinkFlags::from_bits_retain(flags);
@@ -96,10 +107,10 @@ fn a_link(draw: &mut Draw<'_>) -> Vec<u8> {
             LinkInfo::Data(InfoData::Vlan(vec![InfoVlan::Id(id)])),
         ]),
     ];
-    message.attributes.rotate_left(draw.below(6));
+    message.attributes.rotate_left(draw.gen_below(6));
     let is_up = message.header.flags.contains(LinkFlags::Up);
-    let body = body(message);
-    let link = link::read(&body).unwrap();
+    let body = encode_link_message(message);
+    let link = link::parse_link_message(&body).unwrap();
     assert_eq!((link.index, link.up, link.mtu), (index, is_up, mtu));
     assert_eq!((link.name, link.alias), (name, Some(alias)));
     assert_eq!((link.mac, link.master), (Some(mac), Some(master)));
@@ -107,34 +118,37 @@ fn a_link(draw: &mut Draw<'_>) -> Vec<u8> {
     body
 }
 
-fn a_tunnel(draw: &mut Draw<'_>) -> Vec<u8> {
-    let kind = draw.pick(&TunnelKind::ALL);
-    let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && draw.flag();
-    let mut end = || Some(draw.ip(is_v4)).filter(|ip| !ip.is_unspecified());
+fn gen_and_check_tunnel(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let kind = draw.pick_one(&TunnelKind::ALL);
+    let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && draw.gen_bool();
+    let mut end = || Some(draw.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
     let (local, remote) = (end(), end());
     let encap = Encap {
         kind,
         local: local.filter(|_| kind != TunnelKind::Geneve),
         remote,
-        id: Some(draw.number()).filter(|_| !kind.is_gre() || draw.flag()),
-        ttl: draw.byte(),
-        tos: draw.byte(),
-        port: (!kind.is_gre()).then(|| draw.number() as u16),
-        learning: kind == TunnelKind::Vxlan && draw.flag(),
+        id: Some(draw.gen_u32()).filter(|_| !kind.is_gre() || draw.gen_bool()),
+        ttl: draw.gen_byte(),
+        tos: draw.gen_byte(),
+        port: (!kind.is_gre()).then(|| draw.gen_u32() as u16),
+        learning: kind == TunnelKind::Vxlan && draw.gen_bool(),
     };
-    let mut body = Writer::after(&[0; 16]);
-    body.nest(libc::IFLA_LINKINFO, |info| {
-        info.string(libc::IFLA_INFO_KIND, encap.link_kind());
-        info.put(libc::IFLA_INFO_DATA, &tunnel::data(&encap, None).0);
+    let mut body = AttributeWriter::with_header(&[0; 16]);
+    body.put_nested(libc::IFLA_LINKINFO, |info| {
+        info.put_str(libc::IFLA_INFO_KIND, encap.link_kind());
+        info.put(
+            libc::IFLA_INFO_DATA,
+            &tunnel::encode_info_data(&encap, None).0,
+        );
     });
-    assert_eq!(tunnel::read(&body.0).unwrap().encap, encap);
+    assert_eq!(tunnel::parse_tunnel_message(&body.0).unwrap().encap, encap);
     body.0
 }
 
-fn a_port(draw: &mut Draw<'_>) -> Vec<u8> {
-    let ranges = draw.up_to(4, |draw| {
-        let first = draw.below(4096) as u16;
-        first..=first + u16::from(draw.byte() % 4)
+fn gen_and_check_port_vlans(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let ranges = draw.gen_vec(4, |draw| {
+        let first = draw.gen_below(4096) as u16;
+        first..=first + u16::from(draw.gen_byte() % 4)
     });
     let ids = ranges.into_iter().flatten().filter_map(VlanId::new);
     let tagged: VlanSet = ids.collect();
@@ -146,91 +160,103 @@ fn a_port(draw: &mut Draw<'_>) -> Vec<u8> {
     }
     let mut message = builder.build();
     message.attributes.push(LinkAttribute::Controller(1));
-    let body = body(message);
+    let body = encode_link_message(message);
     let vlans = PortVlans {
         tagged,
         ..PortVlans::default()
     };
-    assert_eq!(bridge_vlan::membership(&body).unwrap().vlans, vlans);
+    assert_eq!(
+        bridge_vlan::parse_vlan_membership(&body).unwrap().vlans,
+        vlans
+    );
     body
 }
 
-fn a_queue(draw: &mut Draw<'_>) -> Vec<u8> {
+fn gen_and_check_qdisc(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
     let netem = Netem {
-        limit: draw.number(),
-        delay: u64::from(draw.number()) * 800,
-        jitter: draw.number().into(),
-        loss: draw.number(),
-        duplicate: draw.number(),
-        corrupt: draw.number(),
-        reorder: draw.number(),
-        gap: draw.number(),
+        limit: draw.gen_u32(),
+        delay: u64::from(draw.gen_u32()) * 800,
+        jitter: draw.gen_u32().into(),
+        loss: draw.gen_u32(),
+        duplicate: draw.gen_u32(),
+        corrupt: draw.gen_u32(),
+        reorder: draw.gen_u32(),
+        gap: draw.gen_u32(),
         odd: false,
     };
-    let rate = 125 + u64::from(draw.number()) * 29;
+    let rate = 125 + u64::from(draw.gen_u32()) * 29;
     let tbf = Tbf {
         rate,
-        burst: u64::from(draw.number()).min(rate) as u32,
-        limit: draw.number(),
+        burst: u64::from(draw.gen_u32()).min(rate) as u32,
+        limit: draw.gen_u32(),
     };
-    let mut wanted = Shaping::default();
-    let (kind, handle, options) = match draw.flag() {
+    let mut wanted = ShapingQdiscs::default();
+    let (kind, handle, options) = match draw.gen_bool() {
         true => (
             "tbf",
-            qdisc::TBF,
-            qdisc::tbf_options(wanted.tbf.insert(tbf)),
+            qdisc::TBF_HANDLE,
+            qdisc::encode_tbf_options(wanted.tbf.insert(tbf)),
         ),
         false => (
             "netem",
-            qdisc::NETEM,
-            qdisc::netem_options(wanted.netem.insert(netem)),
+            qdisc::NETEM_HANDLE,
+            qdisc::encode_netem_options(wanted.netem.insert(netem)),
         ),
     };
-    let mut body = Writer([0, 7, handle, u32::MAX, 0].map(u32::to_ne_bytes).concat());
-    body.string(libc::TCA_KIND, kind);
+    let mut body = AttributeWriter([0, 7, handle, u32::MAX, 0].map(u32::to_ne_bytes).concat());
+    body.put_str(libc::TCA_KIND, kind);
     body.put(libc::TCA_OPTIONS, &options);
-    let found = qdisc::root(&[qdisc::read(&body.0).unwrap()], 7).ours();
-    assert!(wanted.has_become(&found), "{wanted:?} {found:?}");
+    let found =
+        qdisc::find_root(&[qdisc::parse_qdisc_message(&body.0).unwrap()], 7).netpipe_shaping();
+    assert!(
+        wanted.matches_within_rounding(&found),
+        "{wanted:?} {found:?}"
+    );
     body.0
 }
 
-fn any_message(draw: &mut Draw<'_>) -> Vec<u8> {
-    let all: [fn(&mut Draw<'_>) -> Vec<u8>; 4] = [a_link, a_tunnel, a_port, a_queue];
-    draw.pick(&all)(draw)
+fn gen_and_check_any_message(draw: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let all: [fn(&mut ValueGenerator<'_>) -> Vec<u8>; 4] = [
+        gen_and_check_vlan_link,
+        gen_and_check_tunnel,
+        gen_and_check_port_vlans,
+        gen_and_check_qdisc,
+    ];
+    draw.pick_one(&all)(draw)
 }
 
 #[test]
 fn written_messages() {
-    netpipe_fuzz::choices(400, &|draw| drop(any_message(draw)));
+    netpipe_fuzz::fuzz_generated(400, &|draw| drop(gen_and_check_any_message(draw)));
 }
 
 #[test]
 fn damaged_messages() {
-    let mut samples = netpipe_fuzz::drawn(24, &any_message);
+    let mut samples = netpipe_fuzz::generate_samples(24, &gen_and_check_any_message);
     for kind in ["bridge", "macvlan", "ipvlan"] {
-        let mut body = Writer::after(&[0; 16]);
-        body.nest(libc::IFLA_LINKINFO, |info| {
-            info.string(libc::IFLA_INFO_KIND, kind);
-            info.nest(libc::IFLA_INFO_DATA, |data| {
+        let mut body = AttributeWriter::with_header(&[0; 16]);
+        body.put_nested(libc::IFLA_LINKINFO, |info| {
+            info.put_str(libc::IFLA_INFO_KIND, kind);
+            info.put_nested(libc::IFLA_INFO_DATA, |data| {
                 data.put(1, &4u32.to_ne_bytes());
-                data.nest(5, |sources| sources.put(4, &[2; 6]));
+                data.put_nested(5, |sources| sources.put(4, &[2; 6]));
             });
         });
         samples.push(body.0);
     }
-    netpipe_fuzz::bytes(1500, &samples, &|body| {
-        let link = link::read(body);
+    netpipe_fuzz::fuzz_bytes(1500, &samples, &|body| {
+        let link = link::parse_link_message(body);
         assert!(link.iter().all(|link| link.sources.is_sorted()));
-        if let Some(found) = tunnel::read(body) {
+        if let Some(found) = tunnel::parse_tunnel_message(body) {
             assert_eq!(Some(found.link), link);
         }
-        if let Some(port) = bridge_vlan::membership(body) {
+        if let Some(port) = bridge_vlan::parse_vlan_membership(body) {
             let (tagged, untagged) = (&port.vlans.tagged, &port.vlans.untagged);
             assert_eq!(tagged.without(untagged), *tagged);
         }
-        if let Some(queue) = qdisc::read(body) {
-            let root: Root = qdisc::root(std::slice::from_ref(&queue), queue.link);
-            netpipe_fuzz::assert_plain(&root.to_string());
+        if let Some(queue) = qdisc::parse_qdisc_message(body) {
+            let root: RootQdisc = qdisc::find_root(std::slice::from_ref(&queue), queue.link);
+            netpipe_fuzz::assert_printable(&root.to_string());
         }
     });
 }

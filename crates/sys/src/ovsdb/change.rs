@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::client::{Client, Refusal, SWITCH_PATIENCE};
-use super::read::{self, MARK_KEY};
+use super::client::{OvsdbClient, OvsdbTransactionError, VSWITCHD_APPLY_TIMEOUT};
+use super::read::{self, OWNER_MARK_EXTERNAL_ID};
 use super::{value, vlan};
 use crate::signal::Interrupt;
-use netpipe_base::{Context as _, Error, Result};
-use netpipe_spec::{IfName, Mac, PortVlan, shown};
+use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_spec::{IfName, Mac, PortVlanMode, escape_truncated};
 
-const DELETE_PATIENCE: Duration = Duration::from_secs(3);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewBridge {
+pub struct OvsBridgeConfig {
     pub name: IfName,
     /// Where frames are switched: `netdev` for the daemon; the kernel if none.
     pub datapath_type: Option<String>,
@@ -29,7 +29,7 @@ pub struct NewBridge {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewPort {
+pub struct OvsPortConfig {
     pub bridge: IfName,
     pub name: IfName,
     /// `vxlan`, `gre`…; none for a link of the host.
@@ -37,7 +37,7 @@ pub struct NewPort {
     /// The options of its kind, such as `remote_ip`.
     pub options: BTreeMap<String, String>,
     /// Its VLANs; none for a port that carries all, tagged as they are.
-    pub vlan: Option<PortVlan>,
+    pub vlan: Option<PortVlanMode>,
     /// Written only where it is used, because the column is new in Open vSwitch 2.7.
     pub protected: bool,
     pub mark: String,
@@ -45,38 +45,38 @@ pub struct NewPort {
 
 /// A setting that a bridge can change while it is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BridgeSetting {
+pub enum OvsBridgeSetting {
     Stp(bool),
     Mac(Mac),
     /// Without a value, the MTU follows the ports.
     Mtu(Option<u32>),
 }
 
-impl NewBridge {
+impl OvsBridgeConfig {
     /// The first fails if there is one already.
-    fn operations(&self) -> [Value; 5] {
+    fn build_create_ops(&self) -> [Value; 5] {
         let name = self.name.as_str();
         let mut interface = json!({ "name": name, "type": "internal" });
         if let Some(mtu) = self.mtu {
             interface["mtu_request"] = json!(mtu);
         }
-        let port = json!({ "name": name, "interfaces": value::named("interface") });
+        let port = json!({ "name": name, "interfaces": value::encode_named_uuid("interface") });
         let hwaddr = BTreeMap::from([("hwaddr".to_owned(), self.mac.to_string())]);
         let row = json!({
             "name": name,
             "datapath_type": self.datapath_type.as_deref().unwrap_or_default(),
-            "external_ids": marked(&self.mark),
+            "external_ids": owner_mark_external_ids(&self.mark),
             "stp_enable": self.stp,
-            "other_config": value::from_map(&hwaddr),
-            "ports": value::named("port"),
+            "other_config": value::encode_map(&hwaddr),
+            "ports": value::encode_named_uuid("port"),
         });
-        let bridges = value::from_set([value::named("bridge")]);
+        let bridges = value::encode_set([value::encode_named_uuid("bridge")]);
         [
-            absent("Bridge", name),
-            insert_row("Interface", "interface", &interface),
-            insert_row("Port", "port", &port),
-            insert_row("Bridge", "bridge", &row),
-            mutate(
+            build_assert_absent_op("Bridge", name),
+            build_insert_op("Interface", "interface", &interface),
+            build_insert_op("Port", "port", &port),
+            build_insert_op("Bridge", "bridge", &row),
+            build_mutate_op(
                 "Open_vSwitch",
                 &json!([]),
                 &json!([["bridges", "insert", bridges]]),
@@ -85,204 +85,231 @@ impl NewBridge {
     }
 }
 
-impl NewPort {
+impl OvsPortConfig {
     /// The first fails if the bridge is gone, and the second if the port is there.
-    fn operations(&self) -> [Value; 5] {
+    fn build_create_ops(&self) -> [Value; 5] {
         let (name, bridge) = (self.name.as_str(), self.bridge.as_str());
         let interface = json!({
             "name": name,
             "type": self.kind.as_deref().unwrap_or_default(),
-            "options": value::from_map(&self.options),
-            "external_ids": marked(&self.mark),
+            "options": value::encode_map(&self.options),
+            "external_ids": owner_mark_external_ids(&self.mark),
         });
         let mut row = json!({
             "name": name,
-            "interfaces": value::named("interface"),
-            "external_ids": marked(&self.mark),
+            "interfaces": value::encode_named_uuid("interface"),
+            "external_ids": owner_mark_external_ids(&self.mark),
         });
         if self.protected {
             row["protected"] = json!(true);
         }
-        vlan::write(self.vlan.as_ref(), &mut row);
+        vlan::fill_row_columns(self.vlan.as_ref(), &mut row);
         let by_name = json!([["name", "==", bridge]]);
-        let insert = json!([["ports", "insert", value::from_set([value::named("port")])]]);
+        let insert = json!([[
+            "ports",
+            "insert",
+            value::encode_set([value::encode_named_uuid("port")])
+        ]]);
         [
             // A mutation of no row is no error, and then the port would not be kept.
-            wait("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
-            absent("Port", name),
-            insert_row("Interface", "interface", &interface),
-            insert_row("Port", "port", &row),
-            mutate("Bridge", &by_name, &insert),
+            build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
+            build_assert_absent_op("Port", name),
+            build_insert_op("Interface", "interface", &interface),
+            build_insert_op("Port", "port", &row),
+            build_mutate_op("Bridge", &by_name, &insert),
         ]
     }
 }
 
 /// Makes a bridge, and waits until the switch has made its interface on the host.
-pub fn add_bridge(client: &mut Client, bridge: &NewBridge) -> Result<()> {
+pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<()> {
     let name = bridge.name.as_str();
     let cannot = format!("cannot create the Open vSwitch bridge `{name}`");
     let config =
-        commit(client, &bridge.operations())?.map_err(|refusal| match refusal.operation {
-            0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
-            _ => taken_or_failed(&cannot, refusal),
+        commit_and_bump_next_cfg(client, &bridge.build_create_ops())?.map_err(|refusal| {
+            match refusal.operation {
+                0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
+                _ => conflict_or_failure_error(&cannot, refusal),
+            }
         })?;
     let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
                 or let the daemon switch: --datapath netdev";
-    await_applied(client, config, name, &cannot, hint).map_err(|error| {
+    wait_until_applied(client, config, name, &cannot, hint).map_err(|error| {
         let deleted = delete_bridge(client, &bridge.name, &bridge.mark, true);
-        taken_back(error, deleted)
+        with_failed_undo_hint(error, deleted)
     })
 }
 
 /// Makes a port, and waits until the switch has taken it up.
-pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
+pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let (name, bridge) = (port.name.as_str(), port.bridge.as_str());
     let cannot = format!("cannot make `{name}` a port of `{bridge}`");
-    let config =
-        commit(client, &port.operations())?.map_err(|refusal| match refusal.operation {
+    let config = commit_and_bump_next_cfg(client, &port.build_create_ops())?.map_err(
+        |refusal| match refusal.operation {
             0 => Error::failed(format!("{cannot}: the bridge no longer exists"))
-                .hint("something else deleted it while netpipe worked: repeat the command"),
-            1 => elsewhere(client, name),
-            _ => taken_or_failed(&cannot, refusal),
-        })?;
+                .with_hint("something else deleted it while netpipe worked: repeat the command"),
+            1 => port_exists_error(client, name),
+            _ => conflict_or_failure_error(&cannot, refusal),
+        },
+    )?;
     let hint = "see the log of ovs-vswitchd";
-    await_applied(client, config, name, &cannot, hint)
-        .map_err(|error| taken_back(error, delete_port(client, &port.name, &port.mark)))
+    wait_until_applied(client, config, name, &cannot, hint)
+        .map_err(|error| with_failed_undo_hint(error, delete_port(client, &port.name, &port.mark)))
 }
 
 /// Changes a setting of a bridge, and waits until the switch has applied it.
-pub fn set_bridge(
-    client: &mut Client,
+pub fn update_bridge(
+    client: &mut OvsdbClient,
     name: &IfName,
-    setting: BridgeSetting,
-    before: BridgeSetting,
+    setting: OvsBridgeSetting,
+    before: OvsBridgeSetting,
 ) -> Result<()> {
     let by_name = json!([["name", "==", name.as_str()]]);
     let update = |table: &str, row: Value| json!({ "op": "update", "table": table, "where": by_name, "row": row });
     let operation = |setting| match setting {
-        BridgeSetting::Stp(on) => update("Bridge", json!({ "stp_enable": on })),
-        BridgeSetting::Mtu(mtu) => {
-            let mtu = value::from_set(mtu.map(Value::from));
+        OvsBridgeSetting::Stp(on) => update("Bridge", json!({ "stp_enable": on })),
+        OvsBridgeSetting::Mtu(mtu) => {
+            let mtu = value::encode_set(mtu.map(Value::from));
             update("Interface", json!({ "mtu_request": mtu }))
         }
-        BridgeSetting::Mac(mac) => {
+        OvsBridgeSetting::Mac(mac) => {
             let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
             let mutations = json!([
-                ["other_config", "delete", value::from_set([json!("hwaddr")])],
-                ["other_config", "insert", value::from_map(&hwaddr)],
+                [
+                    "other_config",
+                    "delete",
+                    value::encode_set([json!("hwaddr")])
+                ],
+                ["other_config", "insert", value::encode_map(&hwaddr)],
             ]);
-            mutate("Bridge", &by_name, &mutations)
+            build_mutate_op("Bridge", &by_name, &mutations)
         }
     };
 
     let cannot = format!("cannot change the Open vSwitch bridge `{name}`");
-    let config =
-        commit(client, &[operation(setting)])?.map_err(|why| taken_or_failed(&cannot, why))?;
-    await_applied(
+    let config = commit_and_bump_next_cfg(client, &[operation(setting)])?
+        .map_err(|why| conflict_or_failure_error(&cannot, why))?;
+    wait_until_applied(
         client,
         config,
         name.as_str(),
         &cannot,
         "see the log of ovs-vswitchd",
     )
-    .map_err(|error| taken_back(error, commit_undo(client, &[operation(before)])))
+    .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &[operation(before)])))
 }
 
 /// Changes a port in place, so that it keeps the settings that netpipe does not know.
-pub fn set_port(client: &mut Client, port: &NewPort, before: &NewPort) -> Result<()> {
+pub fn update_port(
+    client: &mut OvsdbClient,
+    port: &OvsPortConfig,
+    before: &OvsPortConfig,
+) -> Result<()> {
     let name = port.name.as_str();
-    let updates = |to: &NewPort| {
+    let updates = |to: &OvsPortConfig| {
         let mut row = json!({});
         if port.protected || before.protected {
             row["protected"] = json!(to.protected);
         }
         if port.vlan != before.vlan {
             for column in ["tag", "trunks", "vlan_mode"] {
-                row[column] = value::from_set([]);
+                row[column] = value::encode_set([]);
             }
-            vlan::write(to.vlan.as_ref(), &mut row);
+            vlan::fill_row_columns(to.vlan.as_ref(), &mut row);
         }
-        let interface = json!({ "type": to.kind, "options": value::from_map(&to.options) });
+        let interface = json!({ "type": to.kind, "options": value::encode_map(&to.options) });
         [("Port", row), ("Interface", interface)].map(|(table, row)| {
             json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
         })
     };
     let cannot = format!("cannot change the port `{name}`");
-    let config = commit(client, &updates(port))?.map_err(|why| taken_or_failed(&cannot, why))?;
-    await_applied(client, config, name, &cannot, "see the log of ovs-vswitchd")
-        .map_err(|error| taken_back(error, commit_undo(client, &updates(before))))
+    let config = commit_and_bump_next_cfg(client, &updates(port))?
+        .map_err(|why| conflict_or_failure_error(&cannot, why))?;
+    wait_until_applied(client, config, name, &cannot, "see the log of ovs-vswitchd")
+        .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &updates(before))))
 }
 
 /// Deletes a port that has this mark; whether it was there. Another port of that name is
 /// somebody else's, and stays. No signal ends the wait.
-pub fn delete_port(client: &mut Client, name: &IfName, mark: &str) -> Result<bool> {
-    client.listen_to(&Interrupt::default());
-    let Some((_, port)) = read::port_of(client, name.as_str())? else {
+pub fn delete_port(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<bool> {
+    client.set_interrupt(&Interrupt::default());
+    let Some((_, port)) = read::find_port_and_bridge(client, name.as_str())? else {
         return Ok(false);
     };
-    if !port.is_of(mark) {
+    if !port.matches_owner_mark(mark) {
         tracing::info!(%name, "another port has the name, so it stays");
         return Ok(false);
     }
-    let reference = value::row(&port.uuid);
+    let reference = value::encode_uuid(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
-    let delete = json!([["ports", "delete", value::from_set([reference])]]);
-    removed(client, &[mutate("Bridge", &condition, &delete)], name)
+    let delete = json!([["ports", "delete", value::encode_set([reference])]]);
+    commit_deletion(
+        client,
+        &[build_mutate_op("Bridge", &condition, &delete)],
+        name,
+    )
 }
 
 /// Deletes a bridge that has this mark, or with `only_unused` only if it has no port but
 /// the host's own; whether it did. No signal ends the wait.
 pub fn delete_bridge(
-    client: &mut Client,
+    client: &mut OvsdbClient,
     name: &IfName,
     mark: &str,
     only_unused: bool,
 ) -> Result<bool> {
-    client.listen_to(&Interrupt::default());
-    let Some((bridge, ports)) = read::bridge_row(client, name.as_str())? else {
+    client.set_interrupt(&Interrupt::default());
+    let Some((bridge, ports)) = read::find_bridge_and_port_uuids(client, name.as_str())? else {
         return Ok(false);
     };
-    if bridge.mark() != Some(mark) || only_unused && ports.len() > 1 {
+    if bridge.owner_mark() != Some(mark) || only_unused && ports.len() > 1 {
         tracing::info!(%name, "the bridge is in use or not netpipe's, so it stays");
         return Ok(false);
     }
-    let reference = value::row(&bridge.uuid);
+    let reference = value::encode_uuid(&bridge.uuid);
     let by_uuid = json!([["_uuid", "==", reference]]);
-    let ports = value::from_set(ports.iter().map(|uuid| value::row(uuid)));
-    let delete = json!([["bridges", "delete", value::from_set([reference])]]);
+    let ports = value::encode_set(ports.iter().map(|uuid| value::encode_uuid(uuid)));
+    let delete = json!([["bridges", "delete", value::encode_set([reference])]]);
     let operations = [
         // Nobody gave it another port meanwhile.
-        wait("Bridge", &by_uuid, "ports", &json!([{ "ports": ports }])),
-        mutate("Open_vSwitch", &json!([]), &delete),
+        build_assert_rows_op("Bridge", &by_uuid, "ports", &json!([{ "ports": ports }])),
+        build_mutate_op("Open_vSwitch", &json!([]), &delete),
     ];
-    removed(client, &operations, name)
+    commit_deletion(client, &operations, name)
 }
 
 /// Sets the owner's mark of a bridge; an empty text removes it.
-pub fn set_mark(client: &mut Client, name: &IfName, mark: &str) -> Result<()> {
+pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<()> {
     let by_name = json!([["name", "==", name.as_str()]]);
     let mut mutations = vec![json!([
         "external_ids",
         "delete",
-        value::from_set([json!(MARK_KEY)])
+        value::encode_set([json!(OWNER_MARK_EXTERNAL_ID)])
     ])];
     if !mark.is_empty() {
-        mutations.push(json!(["external_ids", "insert", marked(mark)]));
+        mutations.push(json!([
+            "external_ids",
+            "insert",
+            owner_mark_external_ids(mark)
+        ]));
     }
     let operations = [
-        wait("Bridge", &by_name, "name", &json!([{ "name": name }])),
-        mutate("Bridge", &by_name, &json!(mutations)),
+        build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": name }])),
+        build_mutate_op("Bridge", &by_name, &json!(mutations)),
     ];
     let done = client.transact(&operations)?;
     done.map(drop)
-        .or_failed(|| format!("cannot mark the Open vSwitch bridge `{name}`"))
+        .or_fail_with(|| format!("cannot mark the Open vSwitch bridge `{name}`"))
 }
 
 /// Commits operations as the switch's next configuration; gives its number.
-fn commit(client: &mut Client, operations: &[Value]) -> Result<Result<i64, Refusal>> {
-    client.monitor()?;
+fn commit_and_bump_next_cfg(
+    client: &mut OvsdbClient,
+    operations: &[Value],
+) -> Result<Result<i64, OvsdbTransactionError>> {
+    client.ensure_cur_cfg_monitor()?;
     let mut all = operations.to_vec();
-    all.push(mutate(
+    all.push(build_mutate_op(
         "Open_vSwitch",
         &json!([]),
         &json!([["next_cfg", "+=", 1]]),
@@ -302,26 +329,26 @@ fn commit(client: &mut Client, operations: &[Value]) -> Result<Result<i64, Refus
             "the database at `{}` has no row Open_vSwitch",
             client.remote()
         ))
-        .hint("initialize it: ovs-vsctl --no-wait init")
+        .with_hint("initialize it: ovs-vsctl --no-wait init")
     })
 }
 
 /// Commits the undo of a change. A refusal is a failure too, although it comes as a result (RFC 7047, 4.1.3).
-fn commit_undo(client: &mut Client, operations: &[Value]) -> Result<bool> {
-    commit(client, operations)?
+fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<bool> {
+    commit_and_bump_next_cfg(client, operations)?
         .map(|_| true)
-        .or_failed(|| "cannot undo the change".into())
+        .or_fail_with(|| "cannot undo the change".into())
 }
 
 /// Commits a deletion. A deletion in the database is final, so a switch that does not follow causes
 /// only a warning.
-fn removed(client: &mut Client, operations: &[Value], name: &IfName) -> Result<bool> {
-    let config = commit(client, operations)?.map_err(|refusal| {
+fn commit_deletion(client: &mut OvsdbClient, operations: &[Value], name: &IfName) -> Result<bool> {
+    let config = commit_and_bump_next_cfg(client, operations)?.map_err(|refusal| {
         Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
-            .because(refusal)
-            .hint("something else changed it meanwhile: repeat the command")
+            .with_cause(refusal)
+            .with_hint("something else changed it meanwhile: repeat the command")
     })?;
-    if !client.await_config(config, DELETE_PATIENCE)? {
+    if !client.wait_for_config_applied(config, DELETE_TIMEOUT)? {
         tracing::info!(%name, "gone from the database, but ovs-vswitchd does not follow");
     }
     Ok(true)
@@ -329,62 +356,68 @@ fn removed(client: &mut Client, operations: &[Value], name: &IfName) -> Result<b
 
 /// Waits until the switch has done a configuration, and reads back what it says of an
 /// interface. If the switch cannot use the interface, the error has `cannot`, the reason and `hint`.
-fn await_applied(
-    client: &mut Client,
+fn wait_until_applied(
+    client: &mut OvsdbClient,
     config: i64,
     name: &str,
     cannot: &str,
     hint: &str,
 ) -> Result<()> {
-    if !client.await_config(config, SWITCH_PATIENCE)? {
+    if !client.wait_for_config_applied(config, VSWITCHD_APPLY_TIMEOUT)? {
         return Err(Error::unreachable(format!(
             "ovs-vswitchd has not taken up `{name}` within {} s",
-            SWITCH_PATIENCE.as_secs()
+            VSWITCHD_APPLY_TIMEOUT.as_secs()
         ))
-        .hint("see if ovs-vswitchd runs, and its log"));
+        .with_hint("see if ovs-vswitchd runs, and its log"));
     }
-    let why = match read::interface(client, name)?.map(|found| (found.error, found.ofport)) {
-        Some((Some(text), _)) => shown(&text),
+    let why = match read::find_interface(client, name)?.map(|found| (found.error, found.ofport)) {
+        Some((Some(text), _)) => escape_truncated(&text),
         Some((None, Some(0..))) => return Ok(()),
         Some(_) => "ovs-vswitchd cannot use it".into(),
         None => "something else deleted it meanwhile".into(),
     };
-    Err(Error::failed(format!("{cannot}: {why}")).hint(hint))
+    Err(Error::failed(format!("{cannot}: {why}")).with_hint(hint))
 }
 
 /// The error of a change that was then undone, with a hint if the deletion failed too.
-fn taken_back(error: Error, deleted: Result<bool>) -> Error {
+fn with_failed_undo_hint(error: Error, deleted: Result<bool>) -> Error {
     match deleted {
         Ok(_) => error,
-        Err(why) => error.hint(format!("it is still in the database: {why}")),
+        Err(why) => error.with_hint(format!("it is still in the database: {why}")),
     }
 }
 
-fn elsewhere(client: &mut Client, name: &str) -> Error {
-    let bridge = match read::port_of(client, name) {
-        Ok(Some((bridge, _))) => format!(" of the Open vSwitch bridge `{}`", shown(&bridge)),
+fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
+    let bridge = match read::find_port_and_bridge(client, name) {
+        Ok(Some((bridge, _))) => format!(
+            " of the Open vSwitch bridge `{}`",
+            escape_truncated(&bridge)
+        ),
         _ => " of Open vSwitch".into(),
     };
     Error::conflict(format!("`{name}` is a port{bridge} already"))
-        .hint(format!("take it out first: ovs-vsctl del-port {name}"))
+        .with_hint(format!("take it out first: ovs-vsctl del-port {name}"))
 }
 
-fn taken_or_failed(cannot: &str, refusal: Refusal) -> Error {
+fn conflict_or_failure_error(cannot: &str, refusal: OvsdbTransactionError) -> Error {
     // Two rows of a table cannot have one name.
     match refusal.name.as_str() {
         "constraint violation" => Error::conflict(cannot.to_owned())
-            .because(refusal)
-            .hint("`ovs-vsctl show` lists the object with that name"),
-        _ => Error::failed(cannot.to_owned()).because(refusal),
+            .with_cause(refusal)
+            .with_hint("`ovs-vsctl show` lists the object with that name"),
+        _ => Error::failed(cannot.to_owned()).with_cause(refusal),
     }
 }
 
-fn marked(mark: &str) -> Value {
-    value::from_map(&BTreeMap::from([(MARK_KEY.to_owned(), mark.to_owned())]))
+fn owner_mark_external_ids(mark: &str) -> Value {
+    value::encode_map(&BTreeMap::from([(
+        OWNER_MARK_EXTERNAL_ID.to_owned(),
+        mark.to_owned(),
+    )]))
 }
 
 /// Fails the transaction at once unless the rows of that condition are these.
-fn wait(table: &str, condition: &Value, column: &str, rows: &Value) -> Value {
+fn build_assert_rows_op(table: &str, condition: &Value, column: &str, rows: &Value) -> Value {
     json!({
         "op": "wait", "table": table, "where": condition, "columns": [column],
         "until": "==", "rows": rows, "timeout": 0,
@@ -392,14 +425,14 @@ fn wait(table: &str, condition: &Value, column: &str, rows: &Value) -> Value {
 }
 
 /// Fails the transaction at once if there is a row of that name.
-fn absent(table: &str, name: &str) -> Value {
-    wait(table, &json!([["name", "==", name]]), "name", &json!([]))
+fn build_assert_absent_op(table: &str, name: &str) -> Value {
+    build_assert_rows_op(table, &json!([["name", "==", name]]), "name", &json!([]))
 }
 
-fn insert_row(table: &str, name: &str, row: &Value) -> Value {
+fn build_insert_op(table: &str, name: &str, row: &Value) -> Value {
     json!({ "op": "insert", "table": table, "uuid-name": name, "row": row })
 }
 
-fn mutate(table: &str, condition: &Value, mutations: &Value) -> Value {
+fn build_mutate_op(table: &str, condition: &Value, mutations: &Value) -> Value {
     json!({ "op": "mutate", "table": table, "where": condition, "mutations": mutations })
 }

@@ -5,32 +5,32 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::transport::Transport;
+use super::transport::OvsdbConnection;
 use crate::signal::Interrupt;
 use netpipe_base::{Error, Result};
-use netpipe_spec::{OvsdbRemote, shown};
+use netpipe_spec::{OvsdbRemote, escape_truncated};
 
 /// The database of every Open vSwitch (ovs-vswitchd.conf.db(5)).
-const DATABASE: &str = "Open_vSwitch";
+const DATABASE_NAME: &str = "Open_vSwitch";
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the switch itself may take to do what the database says.
-pub const SWITCH_PATIENCE: Duration = Duration::from_secs(10);
+pub const VSWITCHD_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of the one thing that is monitored: how far the switch has come.
-const MONITOR: &str = "netpipe-cfg";
+const CUR_CFG_MONITOR_ID: &str = "netpipe-cfg";
 
-const YEAR: Duration = Duration::from_hours(365 * 24);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
 /// The values of an object: the tables of an update, their rows, or the old and new form of a row.
-fn members(object: &Value) -> impl Iterator<Item = &Value> {
+fn json_object_values(object: &Value) -> impl Iterator<Item = &Value> {
     object.as_object().into_iter().flat_map(|all| all.values())
 }
 
 #[derive(Debug)]
-pub struct Client {
-    transport: Transport,
+pub struct OvsdbClient {
+    transport: OvsdbConnection,
     remote: OvsdbRemote,
     next_id: u64,
     monitored: bool,
@@ -40,7 +40,7 @@ pub struct Client {
 
 /// The database's error for a transaction that it refused, which changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct OvsdbTransactionError {
     /// Which operation it was, counted from zero; the number of all of them for the commit.
     pub operation: usize,
     /// The error's name, such as `constraint violation`.
@@ -48,21 +48,30 @@ pub struct Refusal {
     pub details: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for OvsdbTransactionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.details.is_empty() {
-            true => write!(f, "{}", shown(&self.name)),
-            false => write!(f, "{}: {}", shown(&self.name), shown(&self.details)),
+            true => write!(f, "{}", escape_truncated(&self.name)),
+            false => write!(
+                f,
+                "{}: {}",
+                escape_truncated(&self.name),
+                escape_truncated(&self.details)
+            ),
         }
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for OvsdbTransactionError {}
 
-impl Client {
+impl OvsdbClient {
     pub fn connect(remote: &OvsdbRemote, interrupt: &Interrupt) -> Result<Self> {
         Ok(Self {
-            transport: Transport::connect(remote, Instant::now() + PATIENCE, interrupt)?,
+            transport: OvsdbConnection::connect(
+                remote,
+                Instant::now() + REQUEST_TIMEOUT,
+                interrupt,
+            )?,
             remote: remote.clone(),
             next_id: 0,
             monitored: false,
@@ -75,65 +84,70 @@ impl Client {
     }
 
     /// From now on a signal ends a wait, or with the default one, none does.
-    pub fn listen_to(&mut self, interrupt: &Interrupt) {
+    pub fn set_interrupt(&mut self, interrupt: &Interrupt) {
         self.transport.interrupt = interrupt.clone();
     }
 
     /// Runs operations as one transaction: their results, or why none of them was done.
-    pub(super) fn transact(&mut self, operations: &[Value]) -> Result<Result<Vec<Value>, Refusal>> {
-        let deadline = Instant::now() + PATIENCE;
-        let mut params = vec![json!(DATABASE)];
+    pub(super) fn transact(
+        &mut self,
+        operations: &[Value],
+    ) -> Result<Result<Vec<Value>, OvsdbTransactionError>> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let mut params = vec![json!(DATABASE_NAME)];
         params.extend_from_slice(operations);
         self.next_id += 1;
         let id = json!(self.next_id);
         let request = json!({ "method": "transact", "params": params, "id": id });
         self.transport.send(&request, deadline)?;
         let answer = loop {
-            if let Some((_, answer)) = self.receive(deadline)?.filter(|(of, _)| *of == id) {
+            if let Some((_, answer)) = self.receive_message(deadline)?.filter(|(of, _)| *of == id) {
                 break answer;
             }
         };
         let Some(results) = answer.as_array() else {
-            return Err(self.transport.garbage());
+            return Err(self.transport.protocol_error());
         };
-        if let Some(refusal) = refusal(results) {
+        if let Some(refusal) = find_transaction_error(results) {
             return Ok(Err(refusal));
         }
         match results.len() == operations.len() {
             true => Ok(Ok(results.clone())),
-            false => Err(self.transport.garbage()),
+            false => Err(self.transport.protocol_error()),
         }
     }
 
     /// Asks to be told how far the switch has come. The answer need not be waited for: it
     /// comes before that of any later request.
-    pub(super) fn monitor(&mut self) -> Result<()> {
+    pub(super) fn ensure_cur_cfg_monitor(&mut self) -> Result<()> {
         if self.monitored {
             return Ok(());
         }
         self.monitored = true;
         let tables = json!({ "Open_vSwitch": { "columns": ["cur_cfg"] } });
         let request = json!({
-            "method": "monitor", "params": [DATABASE, MONITOR, tables], "id": MONITOR
+            "method": "monitor", "params": [DATABASE_NAME, CUR_CFG_MONITOR_ID, tables], "id": CUR_CFG_MONITOR_ID
         });
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.transport.send(&request, deadline)
     }
 
     /// Calls `changed` with the name of each bridge, port and interface: first of all, then of each that
     /// comes, goes or changes. Returns when the connection ends.
-    pub fn follow(&mut self, mut changed: impl FnMut(Vec<String>)) -> Result<()> {
+    pub fn watch_bridges_and_ports(&mut self, mut changed: impl FnMut(Vec<String>)) -> Result<()> {
         let port = ["name", "tag", "trunks", "vlan_mode", "external_ids"];
         let tables = json!({
             "Bridge": { "columns": ["name", "stp_enable"] },
             "Port": { "columns": port },
             "Interface": { "columns": ["name", "error"] },
         });
-        let request = json!({ "method": "monitor", "params": [DATABASE, 0, tables], "id": 0 });
-        let soon = || Instant::now() + PATIENCE;
+        let request = json!({ "method": "monitor", "params": [DATABASE_NAME, 0, tables], "id": 0 });
+        let soon = || Instant::now() + REQUEST_TIMEOUT;
         self.transport.send(&request, soon())?;
         loop {
-            let message = self.transport.receive(Instant::now() + YEAR)?;
+            let message = self
+                .transport
+                .receive(Instant::now() + WATCH_IDLE_TIMEOUT)?;
             let tables = match message["method"].as_str() {
                 Some("echo") => {
                     let (params, id) = (&message["params"], &message["id"]);
@@ -144,7 +158,9 @@ impl Client {
                 Some(_) => &message["params"][1],
                 None => &message["result"],
             };
-            let rows = members(tables).flat_map(members).flat_map(members);
+            let rows = json_object_values(tables)
+                .flat_map(json_object_values)
+                .flat_map(json_object_values);
             let names = rows.filter_map(|row| Some(row["name"].as_str()?.to_owned()));
             changed(names.collect());
         }
@@ -152,13 +168,18 @@ impl Client {
 
     /// Sleeps on the server's events until the switch has completed that configuration;
     /// whether it has by the deadline.
-    pub(super) fn await_config(&mut self, wanted: i64, patience: Duration) -> Result<bool> {
+    pub(super) fn wait_for_config_applied(
+        &mut self,
+        wanted: i64,
+        patience: Duration,
+    ) -> Result<bool> {
         let deadline = Instant::now() + patience;
         while self.done < wanted {
-            match self.receive(deadline) {
+            match self.receive_message(deadline) {
                 Ok(_) => {}
                 Err(_)
-                    if Instant::now() >= deadline && self.transport.interrupt.check().is_ok() =>
+                    if Instant::now() >= deadline
+                        && self.transport.interrupt.fail_if_interrupted().is_ok() =>
                 {
                     return Ok(false);
                 }
@@ -170,7 +191,7 @@ impl Client {
 
     /// Takes one message: an answer with the id of its request, or none if it was the
     /// server's own, which is dealt with.
-    fn receive(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
+    fn receive_message(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
         let mut message = self.transport.receive(deadline)?;
         let mut take = |field: &str| message.get_mut(field).map(Value::take).unwrap_or_default();
         let (id, params) = (take("id"), take("params"));
@@ -180,8 +201,8 @@ impl Client {
                 self.transport.send(&answer, deadline)?;
                 return Ok(None);
             }
-            Some("update") if params.get(0) == Some(&json!(MONITOR)) => {
-                self.note(params.get(1));
+            Some("update") if params.get(0) == Some(&json!(CUR_CFG_MONITOR_ID)) => {
+                self.track_cur_cfg_update(params.get(1));
                 return Ok(None);
             }
             Some(_) => return Ok(None),
@@ -189,19 +210,19 @@ impl Client {
         }
         let error = message.get("error").unwrap_or(&Value::Null);
         if !error.is_null() {
-            return Err(self.refused(error));
+            return Err(self.request_refused_error(error));
         }
         let Some(result) = message.get_mut("result").map(Value::take) else {
-            return Err(self.transport.garbage());
+            return Err(self.transport.protocol_error());
         };
-        if id == MONITOR {
-            self.note(Some(&result));
+        if id == CUR_CFG_MONITOR_ID {
+            self.track_cur_cfg_update(Some(&result));
             return Ok(None);
         }
         Ok(Some((id, result)))
     }
 
-    fn note(&mut self, tables: Option<&Value>) {
+    fn track_cur_cfg_update(&mut self, tables: Option<&Value>) {
         let rows = tables.and_then(|tables| tables.get("Open_vSwitch")?.as_object());
         for row in rows.into_iter().flat_map(serde_json::Map::values) {
             if let Some(done) = row.pointer("/new/cur_cfg").and_then(Value::as_i64) {
@@ -210,7 +231,7 @@ impl Client {
         }
     }
 
-    fn refused(&self, error: &Value) -> Error {
+    fn request_refused_error(&self, error: &Value) -> Error {
         let text = error.get("error").unwrap_or(error);
         let text = text
             .as_str()
@@ -218,15 +239,15 @@ impl Client {
         Error::failed(format!(
             "the OVSDB server at `{}` refuses: {}",
             self.remote,
-            shown(&text)
+            escape_truncated(&text)
         ))
-        .hint("it may be the server of another database, such as OVN's: give the switch's with --ovs-db unix:/PATH")
+        .with_hint("it may be the server of another database, such as OVN's: give the switch's with --ovs-db unix:/PATH")
     }
 }
 
 /// The first error among the results of a transaction. Operations behind a failed one have
 /// no result, and the commit's own error stands behind them all (section 4.1.3).
-fn refusal(results: &[Value]) -> Option<Refusal> {
+fn find_transaction_error(results: &[Value]) -> Option<OvsdbTransactionError> {
     let text = |value: &Value, field: &str| {
         let text = value.get(field).and_then(Value::as_str);
         text.unwrap_or_default().to_owned()
@@ -236,7 +257,7 @@ fn refusal(results: &[Value]) -> Option<Refusal> {
         let error = result.get("error");
         error.is_some_and(|error| !error.is_null())
     })?;
-    Some(Refusal {
+    Some(OvsdbTransactionError {
         operation,
         name: text(found, "error"),
         details: text(found, "details"),

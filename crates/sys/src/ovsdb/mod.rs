@@ -10,12 +10,15 @@ mod value;
 mod vlan;
 
 pub use change::{
-    BridgeSetting, NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete_port,
-    set_bridge, set_mark, set_port,
+    OvsBridgeConfig, OvsBridgeSetting, OvsPortConfig, add_bridge, add_port, delete_bridge,
+    delete_port, set_bridge_owner_mark, update_bridge, update_port,
 };
-pub use client::{Client, Refusal};
-pub use read::{Bridge, Facts, Interface, MARK_KEY, Port, bridges, facts, port_of};
-pub use vlan::columns;
+pub use client::{OvsdbClient, OvsdbTransactionError};
+pub use read::{
+    OWNER_MARK_EXTERNAL_ID, OvsBridgeAndDatapaths, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
+    find_port_and_bridge, list_bridges, query_bridge_and_datapaths,
+};
+pub use vlan::vlan_column_values;
 
 #[cfg(test)]
 mod properties;

@@ -2,31 +2,31 @@
 
 use serde_json::{Value, json};
 
-use super::transport::Splitter;
+use super::transport::JsonMessageSplitter;
 use super::{read, vlan};
-use netpipe_spec::PortVlan;
+use netpipe_spec::PortVlanMode;
 
-const STREAM: &str = r#"{"id":1,"result":[{"rows":[]}],"error":null}
+const SAMPLE_JSON_RPC_STREAM: &str = r#"{"id":1,"result":[{"rows":[]}],"error":null}
  {"method":"echo","params":["}\"]\\"],"id":"echo"}{"a":{"b":[1,2.5,{}]}}"#;
 
-const ROW: &str = r#"{"_uuid":["uuid","1"],"name":"p","tag":["set",[10]],"trunks":["set",[1,4094]],
+const SAMPLE_PORT_ROW: &str = r#"{"_uuid":["uuid","1"],"name":"p","tag":["set",[10]],"trunks":["set",[1,4094]],
 "vlan_mode":"trunk","external_ids":["map",[["netpipe-mark","x"]]],"interfaces":["uuid","1"],
 "type":"gre","options":["map",[["remote_ip","192.0.2.1"]]],"error":["set",[]],"ofport":-1}"#;
 
-fn depth(value: &Value) -> usize {
+fn json_nesting_depth(value: &Value) -> usize {
     match value {
-        Value::Array(all) => 1 + all.iter().map(depth).max().unwrap_or(0),
-        Value::Object(all) => 1 + all.values().map(depth).max().unwrap_or(0),
+        Value::Array(all) => 1 + all.iter().map(json_nesting_depth).max().unwrap_or(0),
+        Value::Object(all) => 1 + all.values().map(json_nesting_depth).max().unwrap_or(0),
         _ => 0,
     }
 }
 
-fn split(stream: &[u8], size: usize) -> Vec<Option<Value>> {
-    let (mut splitter, mut messages) = (Splitter::default(), Vec::new());
+fn split_stream_into_messages(stream: &[u8], size: usize) -> Vec<Option<Value>> {
+    let (mut splitter, mut messages) = (JsonMessageSplitter::default(), Vec::new());
     for piece in stream.chunks(size) {
         splitter.push(piece);
         loop {
-            match splitter.next() {
+            match splitter.take_next_message() {
                 Ok(Some(message)) => messages.push(serde_json::from_slice(&message).ok()),
                 Ok(None) => break,
                 Err(_) => return messages,
@@ -39,37 +39,48 @@ fn split(stream: &[u8], size: usize) -> Vec<Option<Value>> {
 /// The messages are those that serde_json finds, in whatever pieces they arrive.
 #[test]
 fn streams() {
-    netpipe_fuzz::bytes(500, &[STREAM.into(), b"{}\x0c{}".into()], &|stream| {
-        let theirs = serde_json::Deserializer::from_slice(stream).into_iter::<Value>();
-        let is_message = |value: &Value| value.is_object() && depth(value) <= 64;
-        let theirs = theirs.map_while(Result::ok).take_while(is_message);
-        let theirs: Vec<_> = theirs.map(Some).collect();
-        let ours = split(stream, usize::MAX);
-        assert!(ours.starts_with(&theirs), "{ours:?}");
-        assert_eq!(split(stream, 1 + stream.len() % 7), ours);
-    });
+    netpipe_fuzz::fuzz_bytes(
+        500,
+        &[SAMPLE_JSON_RPC_STREAM.into(), b"{}\x0c{}".into()],
+        &|stream| {
+            let theirs = serde_json::Deserializer::from_slice(stream).into_iter::<Value>();
+            let is_message = |value: &Value| value.is_object() && json_nesting_depth(value) <= 64;
+            let theirs = theirs.map_while(Result::ok).take_while(is_message);
+            let theirs: Vec<_> = theirs.map(Some).collect();
+            let ours = split_stream_into_messages(stream, usize::MAX);
+            assert!(ours.starts_with(&theirs), "{ours:?}");
+            assert_eq!(
+                split_stream_into_messages(stream, 1 + stream.len() % 7),
+                ours
+            );
+        },
+    );
 }
 
 /// A port is in the VLANs that netpipe gave it, whatever else its row has.
 #[test]
 fn rows() {
-    let samples = ["10", "trunk:1,20-29", "trunk:10,native=5"].map(|vlan| format!("{vlan}|{ROW}"));
-    netpipe_fuzz::texts(500, &samples.each_ref().map(String::as_str), &|text| {
+    let samples = ["10", "trunk:1,20-29", "trunk:10,native=5"]
+        .map(|vlan| format!("{vlan}|{SAMPLE_PORT_ROW}"));
+    netpipe_fuzz::fuzz_text(500, &samples.each_ref().map(String::as_str), &|text| {
         let (vlan, row) = text.split_once('|').unwrap_or(("", text));
         let Ok(mut row) = serde_json::from_str::<Value>(row) else {
             return;
         };
-        let interface = read::interface_of(&row);
+        let interface = read::parse_interface_row(&row);
         let mut interfaces = [(interface.uuid.clone(), interface)].into();
-        let port = read::port_with(&row, &mut interfaces);
+        let port = read::parse_port_row(&row, &mut interfaces);
         assert_eq!(port.interfaces.len() + interfaces.len(), 1);
-        if let (Ok(vlan), true) = (vlan.parse::<PortVlan>(), row.is_object()) {
+        if let (Ok(vlan), true) = (vlan.parse::<PortVlanMode>(), row.is_object()) {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = json!(["set", []]);
             }
-            vlan::write(Some(&vlan), &mut row);
-            let port = read::port_with(&row, &mut interfaces);
-            assert!(port.is_in(Some(&vlan)) && !port.is_in(None), "{port:?}");
+            vlan::fill_row_columns(Some(&vlan), &mut row);
+            let port = read::parse_port_row(&row, &mut interfaces);
+            assert!(
+                port.matches_vlan_config(Some(&vlan)) && !port.matches_vlan_config(None),
+                "{port:?}"
+            );
         }
     });
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::client::Client;
+use super::client::OvsdbClient;
 use super::value;
 use netpipe_base::{Error, Result};
 
-pub const MARK_KEY: &str = "netpipe-mark";
+pub const OWNER_MARK_EXTERNAL_ID: &str = "netpipe-mark";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Bridge {
+pub struct OvsBridgeRow {
     pub uuid: String,
     /// Its name, and that of the interface which is the host's end of it.
     pub name: String,
@@ -19,11 +19,11 @@ pub struct Bridge {
     pub datapath_type: String,
     pub external_ids: BTreeMap<String, String>,
     pub stp: bool,
-    pub ports: Vec<Port>,
+    pub ports: Vec<OvsPortRow>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Port {
+pub struct OvsPortRow {
     pub uuid: String,
     pub name: String,
     /// The VLAN of its untagged frames.
@@ -35,11 +35,11 @@ pub struct Port {
     /// Whether it exchanges no frames with other protected ports.
     pub protected: bool,
     pub external_ids: BTreeMap<String, String>,
-    pub interfaces: Vec<Interface>,
+    pub interfaces: Vec<OvsInterfaceRow>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Interface {
+pub struct OvsInterfaceRow {
     pub uuid: String,
     pub name: String,
     /// `internal`, `vxlan`…; nothing for a link of the host.
@@ -51,234 +51,280 @@ pub struct Interface {
     pub ofport: Option<i64>,
 }
 
-impl Bridge {
-    pub fn is_userspace(&self) -> bool {
+impl OvsBridgeRow {
+    pub fn has_userspace_datapath(&self) -> bool {
         self.datapath_type == "netdev"
     }
 
-    pub fn mark(&self) -> Option<&str> {
-        self.external_ids.get(MARK_KEY).map(String::as_str)
+    pub fn owner_mark(&self) -> Option<&str> {
+        self.external_ids
+            .get(OWNER_MARK_EXTERNAL_ID)
+            .map(String::as_str)
     }
 
     /// Its ports but for the host's own.
-    pub fn others(&self) -> impl Iterator<Item = &Port> {
+    pub fn ports_except_local(&self) -> impl Iterator<Item = &OvsPortRow> {
         self.ports.iter().filter(|port| port.name != self.name)
     }
 }
 
-impl Port {
+impl OvsPortRow {
     /// Whether it belongs to the owner of this mark. The port of a Docker network keeps the mark from before Docker
     /// named the container, whose target is `docker-` and the endpoint's id.
-    pub fn is_of(&self, mark: &str) -> bool {
+    pub fn matches_owner_mark(&self, mark: &str) -> bool {
         let is_id = |id: &str| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
         let is_early = |(host, rest): (&str, &str)| {
             mark.starts_with(&format!("{host}/")) && rest.split('/').next().is_some_and(is_id)
         };
-        self.mark()
+        self.owner_mark()
             .is_some_and(|own| own == mark || own.rsplit_once("/docker-").is_some_and(is_early))
     }
 
-    pub fn mark(&self) -> Option<&str> {
-        self.external_ids.get(MARK_KEY).map(String::as_str)
+    pub fn owner_mark(&self) -> Option<&str> {
+        self.external_ids
+            .get(OWNER_MARK_EXTERNAL_ID)
+            .map(String::as_str)
     }
 
-    pub fn interface(&self) -> Option<&Interface> {
+    pub fn first_interface(&self) -> Option<&OvsInterfaceRow> {
         self.interfaces.first()
     }
 
-    pub fn is_link(&self) -> bool {
+    pub fn is_system_port(&self) -> bool {
         self.interfaces
             .iter()
             .all(|interface| matches!(interface.kind.as_str(), "" | "system"))
     }
 }
 
-impl Interface {
+impl OvsInterfaceRow {
     pub fn is_tunnel(&self) -> bool {
         self.options.contains_key("remote_ip")
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct OvsBridgeAndDatapaths {
     pub datapath_types: Vec<String>,
-    pub bridge: Option<Bridge>,
+    pub bridge: Option<OvsBridgeRow>,
     pub tunnels: bool,
 }
 
-const BRIDGE: &str = "_uuid name datapath_type external_ids stp_enable";
-const PORTS: &str = "_uuid name datapath_type external_ids stp_enable ports";
-const INTERFACE: &str = "_uuid name type options external_ids error ofport";
+const BRIDGE_COLUMNS: &str = "_uuid name datapath_type external_ids stp_enable";
+const BRIDGE_COLUMNS_WITH_PORTS: &str = "_uuid name datapath_type external_ids stp_enable ports";
+const INTERFACE_COLUMNS: &str = "_uuid name type options external_ids error ofport";
 
 /// The kinds of interface that lead to another host (ovs-vswitchd.conf.db(5)).
-const TUNNELS: [&str; 5] = ["gre", "vxlan", "geneve", "ip6gre", "erspan"];
+const TUNNEL_INTERFACE_TYPES: [&str; 5] = ["gre", "vxlan", "geneve", "ip6gre", "erspan"];
 
 /// The bridge of that name, and what can be made. One question to the server.
-pub fn facts(client: &mut Client, bridge: &str) -> Result<Facts> {
+pub fn query_bridge_and_datapaths(
+    client: &mut OvsdbClient,
+    bridge: &str,
+) -> Result<OvsBridgeAndDatapaths> {
     let mut asked = vec![
-        select("Open_vSwitch", &json!([]), "datapath_types"),
-        select("Bridge", &json!([["name", "==", bridge]]), BRIDGE),
+        build_select_op("Open_vSwitch", &json!([]), "datapath_types"),
+        build_select_op("Bridge", &json!([["name", "==", bridge]]), BRIDGE_COLUMNS),
     ];
-    asked.extend(TUNNELS.map(|kind| select("Interface", &json!([["type", "==", kind]]), "_uuid")));
-    let answers = ask(client, &asked)?;
-    let types = rows(&answers[0]).next().map(|row| &row["datapath_types"]);
+    asked.extend(
+        TUNNEL_INTERFACE_TYPES
+            .map(|kind| build_select_op("Interface", &json!([["type", "==", kind]]), "_uuid")),
+    );
+    let answers = run_selects(client, &asked)?;
+    let types = result_rows(&answers[0])
+        .next()
+        .map(|row| &row["datapath_types"]);
     let text = |value: &Value| value.as_str().map(str::to_owned);
-    Ok(Facts {
+    Ok(OvsBridgeAndDatapaths {
         datapath_types: types
-            .map(|types| value::set(types).into_iter().filter_map(text).collect())
+            .map(|types| {
+                value::parse_set(types)
+                    .into_iter()
+                    .filter_map(text)
+                    .collect()
+            })
             .unwrap_or_default(),
-        bridge: rows(&answers[1])
+        bridge: result_rows(&answers[1])
             .next()
-            .map(|row| bridge_of(row, Vec::new())),
+            .map(|row| parse_bridge_row(row, Vec::new())),
         tunnels: answers[2..]
             .iter()
-            .any(|answer| rows(answer).next().is_some()),
+            .any(|answer| result_rows(answer).next().is_some()),
     })
 }
 
 /// Every bridge with its ports, sorted by name. One question to the server.
-pub fn bridges(client: &mut Client) -> Result<Vec<Bridge>> {
-    let answers = ask(
+pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
+    let answers = run_selects(
         client,
         &[
-            select("Bridge", &json!([]), PORTS),
-            select_ports(&json!([])),
-            select("Interface", &json!([]), INTERFACE),
+            build_select_op("Bridge", &json!([]), BRIDGE_COLUMNS_WITH_PORTS),
+            build_select_ports_op(&json!([])),
+            build_select_op("Interface", &json!([]), INTERFACE_COLUMNS),
         ],
     )?;
-    let mut interfaces: BTreeMap<String, Interface> = rows(&answers[2])
-        .map(|row| (id(row), interface_of(row)))
+    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = result_rows(&answers[2])
+        .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
-    let mut ports: BTreeMap<String, Port> = rows(&answers[1])
-        .map(|row| (id(row), port_with(row, &mut interfaces)))
+    let mut ports: BTreeMap<String, OvsPortRow> = result_rows(&answers[1])
+        .map(|row| (row_uuid(row), parse_port_row(row, &mut interfaces)))
         .collect();
-    let mut all: Vec<Bridge> = rows(&answers[0])
+    let mut all: Vec<OvsBridgeRow> = result_rows(&answers[0])
         .map(|row| {
-            let own = references(&row["ports"]);
+            let own = parse_uuid_set(&row["ports"]);
             let mut own: Vec<_> = own.iter().filter_map(|uuid| ports.remove(uuid)).collect();
             own.sort_by(|one, other| one.name.cmp(&other.name));
-            bridge_of(row, own)
+            parse_bridge_row(row, own)
         })
         .collect();
     all.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(all)
 }
 
-pub fn port_of(client: &mut Client, name: &str) -> Result<Option<(String, Port)>> {
+pub fn find_port_and_bridge(
+    client: &mut OvsdbClient,
+    name: &str,
+) -> Result<Option<(String, OvsPortRow)>> {
     let by_name = json!([["name", "==", name]]);
-    let answers = ask(
+    let answers = run_selects(
         client,
         &[
-            select_ports(&by_name),
-            select("Interface", &by_name, INTERFACE),
+            build_select_ports_op(&by_name),
+            build_select_op("Interface", &by_name, INTERFACE_COLUMNS),
         ],
     )?;
-    let Some(row) = rows(&answers[0]).next() else {
+    let Some(row) = result_rows(&answers[0]).next() else {
         return Ok(None);
     };
-    let mut interfaces = rows(&answers[1])
-        .map(|row| (id(row), interface_of(row)))
+    let mut interfaces = result_rows(&answers[1])
+        .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
-    let port = port_with(row, &mut interfaces);
-    let includes = json!([["ports", "includes", value::row(&port.uuid)]]);
-    let answers = ask(client, &[select("Bridge", &includes, "name")])?;
-    let bridge = rows(&answers[0]).next().map(|row| text(&row["name"]));
+    let port = parse_port_row(row, &mut interfaces);
+    let includes = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
+    let answers = run_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
+    let bridge = result_rows(&answers[0])
+        .next()
+        .map(|row| string_or_empty(&row["name"]));
     Ok(bridge.map(|bridge| (bridge, port)))
 }
 
-pub(super) fn bridge_row(client: &mut Client, name: &str) -> Result<Option<(Bridge, Vec<String>)>> {
+pub(super) fn find_bridge_and_port_uuids(
+    client: &mut OvsdbClient,
+    name: &str,
+) -> Result<Option<(OvsBridgeRow, Vec<String>)>> {
     let by_name = json!([["name", "==", name]]);
-    let answers = ask(client, &[select("Bridge", &by_name, PORTS)])?;
-    let found = rows(&answers[0]).next();
-    Ok(found.map(|row| (bridge_of(row, Vec::new()), references(&row["ports"]))))
+    let answers = run_selects(
+        client,
+        &[build_select_op(
+            "Bridge",
+            &by_name,
+            BRIDGE_COLUMNS_WITH_PORTS,
+        )],
+    )?;
+    let found = result_rows(&answers[0]).next();
+    Ok(found.map(|row| {
+        (
+            parse_bridge_row(row, Vec::new()),
+            parse_uuid_set(&row["ports"]),
+        )
+    }))
 }
 
-pub(super) fn interface(client: &mut Client, name: &str) -> Result<Option<Interface>> {
+pub(super) fn find_interface(
+    client: &mut OvsdbClient,
+    name: &str,
+) -> Result<Option<OvsInterfaceRow>> {
     let by_name = json!([["name", "==", name]]);
-    let answers = ask(client, &[select("Interface", &by_name, INTERFACE)])?;
-    Ok(rows(&answers[0]).next().map(interface_of))
+    let answers = run_selects(
+        client,
+        &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)],
+    )?;
+    Ok(result_rows(&answers[0]).next().map(parse_interface_row))
 }
 
-fn select(table: &str, condition: &Value, columns: &str) -> Value {
+fn build_select_op(table: &str, condition: &Value, columns: &str) -> Value {
     let columns: Vec<_> = columns.split(' ').collect();
     json!({ "op": "select", "table": table, "where": condition, "columns": columns })
 }
 
 /// Asks for all columns, because a server before 2.7 refuses a request that names `protected`.
-fn select_ports(condition: &Value) -> Value {
+fn build_select_ports_op(condition: &Value) -> Value {
     json!({ "op": "select", "table": "Port", "where": condition })
 }
 
-fn ask(client: &mut Client, operations: &[Value]) -> Result<Vec<Value>> {
+fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Value>> {
     client.transact(operations)?.map_err(|refusal| {
         Error::failed(format!("cannot read the database at `{}`", client.remote()))
-            .because(refusal)
-            .hint("it may be older than Open vSwitch 2.4, or belong to another program")
+            .with_cause(refusal)
+            .with_hint("it may be older than Open vSwitch 2.4, or belong to another program")
     })
 }
 
-fn rows(answer: &Value) -> impl Iterator<Item = &Value> {
+fn result_rows(answer: &Value) -> impl Iterator<Item = &Value> {
     let rows = answer.get("rows").and_then(Value::as_array);
     rows.into_iter().flatten()
 }
 
-fn id(row: &Value) -> String {
-    value::uuid(&row["_uuid"]).unwrap_or_default()
+fn row_uuid(row: &Value) -> String {
+    value::parse_uuid(&row["_uuid"]).unwrap_or_default()
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn references(set: &Value) -> Vec<String> {
-    value::set(set)
+fn parse_uuid_set(set: &Value) -> Vec<String> {
+    value::parse_set(set)
         .into_iter()
-        .filter_map(value::uuid)
+        .filter_map(value::parse_uuid)
         .collect()
 }
 
-fn vlan(value: &Value) -> Option<u16> {
+fn parse_vlan_id(value: &Value) -> Option<u16> {
     u16::try_from(value.as_u64()?).ok()
 }
 
-fn bridge_of(row: &Value, ports: Vec<Port>) -> Bridge {
-    Bridge {
-        uuid: id(row),
-        name: text(&row["name"]),
-        datapath_type: text(&row["datapath_type"]),
-        external_ids: value::map(&row["external_ids"]),
+fn parse_bridge_row(row: &Value, ports: Vec<OvsPortRow>) -> OvsBridgeRow {
+    OvsBridgeRow {
+        uuid: row_uuid(row),
+        name: string_or_empty(&row["name"]),
+        datapath_type: string_or_empty(&row["datapath_type"]),
+        external_ids: value::parse_string_map(&row["external_ids"]),
         stp: row["stp_enable"] == true,
         ports,
     }
 }
 
-pub(super) fn port_with(row: &Value, interfaces: &mut BTreeMap<String, Interface>) -> Port {
-    Port {
-        uuid: id(row),
-        name: text(&row["name"]),
-        tag: value::optional(&row["tag"]).and_then(vlan),
-        trunks: value::set(&row["trunks"])
+pub(super) fn parse_port_row(
+    row: &Value,
+    interfaces: &mut BTreeMap<String, OvsInterfaceRow>,
+) -> OvsPortRow {
+    OvsPortRow {
+        uuid: row_uuid(row),
+        name: string_or_empty(&row["name"]),
+        tag: value::parse_optional(&row["tag"]).and_then(parse_vlan_id),
+        trunks: value::parse_set(&row["trunks"])
             .into_iter()
-            .filter_map(vlan)
+            .filter_map(parse_vlan_id)
             .collect(),
-        vlan_mode: value::optional(&row["vlan_mode"]).map(text),
+        vlan_mode: value::parse_optional(&row["vlan_mode"]).map(string_or_empty),
         protected: row["protected"] == true,
-        external_ids: value::map(&row["external_ids"]),
-        interfaces: references(&row["interfaces"])
+        external_ids: value::parse_string_map(&row["external_ids"]),
+        interfaces: parse_uuid_set(&row["interfaces"])
             .iter()
             .filter_map(|uuid| interfaces.remove(uuid))
             .collect(),
     }
 }
 
-pub(super) fn interface_of(row: &Value) -> Interface {
-    Interface {
-        uuid: id(row),
-        name: text(&row["name"]),
-        kind: text(&row["type"]),
-        options: value::map(&row["options"]),
-        external_ids: value::map(&row["external_ids"]),
-        error: value::optional(&row["error"]).map(text),
-        ofport: value::optional(&row["ofport"]).and_then(Value::as_i64),
+pub(super) fn parse_interface_row(row: &Value) -> OvsInterfaceRow {
+    OvsInterfaceRow {
+        uuid: row_uuid(row),
+        name: string_or_empty(&row["name"]),
+        kind: string_or_empty(&row["type"]),
+        options: value::parse_string_map(&row["options"]),
+        external_ids: value::parse_string_map(&row["external_ids"]),
+        error: value::parse_optional(&row["error"]).map(string_or_empty),
+        ofport: value::parse_optional(&row["ofport"]).and_then(Value::as_i64),
     }
 }

@@ -6,24 +6,26 @@ use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use crate::connect::to_listener;
+use crate::connect::connect_with_deadline;
 use crate::signal::Interrupt;
 use netpipe_base::{Error, Result};
 use netpipe_spec::OvsdbRemote;
 
 #[derive(Debug)]
-pub struct Transport {
+pub struct OvsdbConnection {
     /// A socket of either kind that does not block, to read and write as any file.
     socket: File,
-    splitter: Splitter,
+    splitter: JsonMessageSplitter,
     remote: OvsdbRemote,
     pub(super) interrupt: Interrupt,
 }
 
-impl Transport {
+impl OvsdbConnection {
     pub fn connect(remote: &OvsdbRemote, deadline: Instant, interrupt: &Interrupt) -> Result<Self> {
         let socket = match remote {
-            OvsdbRemote::Unix(path) => to_listener(path, deadline, interrupt)?.map(OwnedFd::from),
+            OvsdbRemote::Unix(path) => {
+                connect_with_deadline(path, deadline, interrupt)?.map(OwnedFd::from)
+            }
             OvsdbRemote::Tcp(address) => {
                 // The loopback interface answers at once, one way or the other.
                 let left = deadline.saturating_duration_since(Instant::now());
@@ -35,10 +37,10 @@ impl Transport {
                 })
             }
         };
-        let socket = socket.map_err(|error| not_connected(remote, error))?;
+        let socket = socket.map_err(|error| connect_failed_error(remote, error))?;
         Ok(Self {
             socket: socket.into(),
-            splitter: Splitter::default(),
+            splitter: JsonMessageSplitter::default(),
             remote: remote.clone(),
             interrupt: interrupt.clone(),
         })
@@ -49,16 +51,16 @@ impl Transport {
         let mut rest = text.as_bytes();
         while !rest.is_empty() {
             match self.socket.write(rest) {
-                Ok(0) => return Err(self.closed()),
+                Ok(0) => return Err(self.connection_closed_error()),
                 Ok(written) => rest = &rest[written..],
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     let left = deadline.saturating_duration_since(Instant::now());
-                    if !self.interrupt.wait_for_room(&self.socket, left)? {
-                        return Err(self.silent());
+                    if !self.interrupt.wait_writable(&self.socket, left)? {
+                        return Err(self.timeout_error());
                     }
                 }
-                Err(_) => return Err(self.closed()),
+                Err(_) => return Err(self.connection_closed_error()),
             }
         }
         Ok(())
@@ -67,84 +69,87 @@ impl Transport {
     pub fn receive(&mut self, deadline: Instant) -> Result<serde_json::Value> {
         let mut buffer = [0; 16 << 10];
         loop {
-            match self.splitter.next() {
+            match self.splitter.take_next_message() {
                 Ok(Some(message)) => {
-                    return serde_json::from_slice(&message).map_err(|_| self.garbage());
+                    return serde_json::from_slice(&message).map_err(|_| self.protocol_error());
                 }
                 Ok(None) => {}
-                Err(Broken::NotJson) => return Err(self.garbage()),
-                Err(Broken::TooLong) => {
-                    let why = format!("sends a message of more than {} MiB", LONGEST >> 20);
-                    return Err(self.wrong_server(&why));
+                Err(JsonFramingError::NotJson) => return Err(self.protocol_error()),
+                Err(JsonFramingError::TooLong) => {
+                    let why = format!(
+                        "sends a message of more than {} MiB",
+                        MAX_MESSAGE_BYTES >> 20
+                    );
+                    return Err(self.wrong_server_error(&why));
                 }
             }
             // A peer that never stops sending does not stop the clock either.
-            self.interrupt.check()?;
+            self.interrupt.fail_if_interrupted()?;
             if Instant::now() >= deadline {
-                return Err(self.silent());
+                return Err(self.timeout_error());
             }
             match self.socket.read(&mut buffer) {
-                Ok(0) => return Err(self.closed()),
+                Ok(0) => return Err(self.connection_closed_error()),
                 Ok(size) => self.splitter.push(&buffer[..size]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     let left = deadline.saturating_duration_since(Instant::now());
-                    self.interrupt.wait_for(&self.socket, left)?;
+                    self.interrupt.wait_readable(&self.socket, left)?;
                 }
-                Err(_) => return Err(self.closed()),
+                Err(_) => return Err(self.connection_closed_error()),
             }
         }
     }
 
-    fn lost(&self, why: &str) -> Error {
+    fn server_unreachable_error(&self, why: &str) -> Error {
         Error::unreachable(format!("the OVSDB server at `{}` {why}", self.remote))
     }
 
-    fn closed(&self) -> Error {
-        self.lost("closed the connection")
-            .hint("see the log of ovsdb-server, and whether it is one")
+    fn connection_closed_error(&self) -> Error {
+        self.server_unreachable_error("closed the connection")
+            .with_hint("see the log of ovsdb-server, and whether it is one")
     }
 
-    fn silent(&self) -> Error {
-        self.lost("does not answer")
-            .hint("see if ovsdb-server hangs")
+    fn timeout_error(&self) -> Error {
+        self.server_unreachable_error("does not answer")
+            .with_hint("see if ovsdb-server hangs")
     }
 
-    fn wrong_server(&self, why: &str) -> Error {
-        self.lost(why).hint(
+    fn wrong_server_error(&self, why: &str) -> Error {
+        self.server_unreachable_error(why).with_hint(
             "the program there is not ovsdb-server: give the socket of ovsdb-server with --ovs-db \
              unix:/PATH",
         )
     }
 
-    pub(super) fn garbage(&self) -> Error {
-        self.wrong_server("does not speak OVSDB")
+    pub(super) fn protocol_error(&self) -> Error {
+        self.wrong_server_error("does not speak OVSDB")
     }
 }
 
-fn not_connected(remote: &OvsdbRemote, error: io::Error) -> Error {
+fn connect_failed_error(remote: &OvsdbRemote, error: io::Error) -> Error {
     let kind = error.kind();
     let what = Error::unreachable(format!("cannot reach the OVSDB server at `{remote}`"));
-    let what = what.because(error);
+    let what = what.with_cause(error);
     match kind {
         ErrorKind::NotFound | ErrorKind::NotADirectory => what
-            .hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass its socket with --ovs-db unix:/PATH"),
-        ErrorKind::PermissionDenied => what.hint("run as root, whose socket it is"),
-        ErrorKind::WouldBlock => what.hint("see if ovsdb-server hangs: its queue is full"),
-        _ => what.hint("no program listens there: start ovsdb-server, or pass its socket with \
+            .with_hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass its socket with --ovs-db unix:/PATH"),
+        ErrorKind::PermissionDenied => what.with_hint("run as root, whose socket it is"),
+        ErrorKind::WouldBlock => what.with_hint("see if ovsdb-server hangs: its queue is full"),
+        _ => what.with_hint("no program listens there: start ovsdb-server, or pass its socket with \
                         --ovs-db unix:/PATH"),
     }
 }
 
 /// The most bytes of one message. All of a switch of four thousand ports is some 4 MiB.
-pub const LONGEST: usize = 16 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// The deepest nesting; OVSDB's own messages have about ten levels.
-const DEEPEST: u32 = 64;
+const MAX_JSON_DEPTH: u32 = 64;
 
 /// Finds the ends of JSON objects in bytes as they come, and looks at each byte once.
 #[derive(Debug, Default)]
-pub struct Splitter {
+pub struct JsonMessageSplitter {
     bytes: Vec<u8>,
     seen: usize,
     depth: u32,
@@ -153,21 +158,21 @@ pub struct Splitter {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Broken {
+pub enum JsonFramingError {
     /// Something else than an object stands where one should begin, or it is nested too deep.
     NotJson,
     TooLong,
 }
 
-impl Splitter {
+impl JsonMessageSplitter {
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    pub fn next(&mut self) -> Result<Option<Vec<u8>>, Broken> {
+    pub fn take_next_message(&mut self) -> Result<Option<Vec<u8>>, JsonFramingError> {
         while let Some(byte) = self.bytes.get(self.seen).copied() {
             self.seen += 1;
-            if self.step(byte)? {
+            if self.consume_byte(byte)? {
                 let rest = self.bytes.split_off(self.seen);
                 self.seen = 0;
                 return Ok(Some(std::mem::replace(&mut self.bytes, rest)));
@@ -178,13 +183,13 @@ impl Splitter {
             self.bytes.clear();
             self.seen = 0;
         }
-        match self.bytes.len() > LONGEST {
-            true => Err(Broken::TooLong),
+        match self.bytes.len() > MAX_MESSAGE_BYTES {
+            true => Err(JsonFramingError::TooLong),
             false => Ok(None),
         }
     }
 
-    fn step(&mut self, byte: u8) -> Result<bool, Broken> {
+    fn consume_byte(&mut self, byte: u8) -> Result<bool, JsonFramingError> {
         if self.in_string {
             match byte {
                 _ if self.escaped => self.escaped = false,
@@ -202,10 +207,10 @@ impl Splitter {
             }
             b'"' if self.depth > 0 => self.in_string = true,
             _ if self.depth > 0 || b" \t\n\r".contains(&byte) => {}
-            _ => return Err(Broken::NotJson),
+            _ => return Err(JsonFramingError::NotJson),
         }
-        match self.depth > DEEPEST {
-            true => Err(Broken::NotJson),
+        match self.depth > MAX_JSON_DEPTH {
+            true => Err(JsonFramingError::NotJson),
             false => Ok(false),
         }
     }
@@ -213,14 +218,14 @@ impl Splitter {
 
 #[cfg(test)]
 mod tests {
-    use super::{Broken, LONGEST, Splitter};
+    use super::{JsonFramingError, JsonMessageSplitter, MAX_MESSAGE_BYTES};
 
-    fn all(pieces: &[&str]) -> Result<Vec<String>, Broken> {
-        let mut splitter = Splitter::default();
+    fn split_into_messages(pieces: &[&str]) -> Result<Vec<String>, JsonFramingError> {
+        let mut splitter = JsonMessageSplitter::default();
         let mut found = Vec::new();
         for piece in pieces {
             splitter.push(piece.as_bytes());
-            while let Some(message) = splitter.next()? {
+            while let Some(message) = splitter.take_next_message()? {
                 found.push(String::from_utf8(message).unwrap().trim().to_owned());
             }
         }
@@ -231,22 +236,40 @@ mod tests {
     fn messages_are_told_apart_wherever_they_are_cut() {
         let text = r#"{"a":[{"b":"}{\"\\"}]}  {"c":"["}"#;
         let both = [r#"{"a":[{"b":"}{\"\\"}]}"#, r#"{"c":"["}"#];
-        assert_eq!(all(&[text]).unwrap(), both);
+        assert_eq!(split_into_messages(&[text]).unwrap(), both);
         for at in 0..text.len() {
             let (one, two) = text.split_at(at);
-            assert_eq!(all(&[one, two]).unwrap(), both, "cut at {at}");
+            assert_eq!(
+                split_into_messages(&[one, two]).unwrap(),
+                both,
+                "cut at {at}"
+            );
         }
-        assert!(all(&[r#"{"never": ["ends""#]).unwrap().is_empty());
+        assert!(
+            split_into_messages(&[r#"{"never": ["ends""#])
+                .unwrap()
+                .is_empty()
+        );
     }
 
     #[test]
     fn what_is_no_message_is_refused_at_once() {
         for bad in ["HTTP/1.1 400", "[1]", "null", "}", "\"x\""] {
-            assert_eq!(all(&[bad]), Err(Broken::NotJson), "{bad}");
+            assert_eq!(
+                split_into_messages(&[bad]),
+                Err(JsonFramingError::NotJson),
+                "{bad}"
+            );
         }
         let deep = format!("{{\"a\":{}", "[".repeat(1000));
-        assert_eq!(all(&[&deep]), Err(Broken::NotJson));
-        let long = format!("{{\"a\":\"{}", "x".repeat(LONGEST));
-        assert_eq!(all(&[&long]), Err(Broken::TooLong));
+        assert_eq!(
+            split_into_messages(&[&deep]),
+            Err(JsonFramingError::NotJson)
+        );
+        let long = format!("{{\"a\":\"{}", "x".repeat(MAX_MESSAGE_BYTES));
+        assert_eq!(
+            split_into_messages(&[&long]),
+            Err(JsonFramingError::TooLong)
+        );
     }
 }

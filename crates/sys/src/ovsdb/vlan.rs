@@ -2,26 +2,26 @@
 
 use serde_json::{Value, json};
 
-use super::read::Port;
+use super::read::OvsPortRow;
 use super::value;
-use netpipe_spec::{PortVlan, PortVlans, VlanId, VlanSet};
+use netpipe_spec::{PortVlanMode, PortVlans, VlanId, VlanSet};
 
 /// The mode of a trunk. Without a native VLAN, frames that have no tag are dropped.
-fn mode(native: Option<VlanId>) -> &'static str {
+fn trunk_vlan_mode(native: Option<VlanId>) -> &'static str {
     match native {
         None => "trunk",
         Some(_) => "native-untagged",
     }
 }
 
-pub fn columns(vlan: Option<&PortVlan>) -> Vec<(&'static str, String)> {
+pub fn vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static str, String)> {
     match vlan {
         None => Vec::new(),
-        Some(PortVlan::Access(id)) => vec![("tag", id.to_string())],
-        Some(PortVlan::Trunk(trunk)) => {
+        Some(PortVlanMode::Access(id)) => vec![("tag", id.to_string())],
+        Some(PortVlanMode::Trunk(trunk)) => {
             let native = trunk.native();
             let list: Vec<_> = trunk.tagged().ids().map(|id| id.to_string()).collect();
-            let mut columns = vec![("vlan_mode", mode(native).to_owned())];
+            let mut columns = vec![("vlan_mode", trunk_vlan_mode(native).to_owned())];
             columns.extend(native.map(|native| ("tag", native.to_string())));
             columns.push(("trunks", list.join(",")));
             columns
@@ -29,13 +29,13 @@ pub fn columns(vlan: Option<&PortVlan>) -> Vec<(&'static str, String)> {
     }
 }
 
-pub(super) fn write(vlan: Option<&PortVlan>, row: &mut Value) {
+pub(super) fn fill_row_columns(vlan: Option<&PortVlanMode>, row: &mut Value) {
     match vlan {
         None => {}
-        Some(PortVlan::Access(id)) => row["tag"] = json!(id.get()),
-        Some(PortVlan::Trunk(trunk)) => {
-            row["vlan_mode"] = json!(mode(trunk.native()));
-            row["trunks"] = value::from_set(trunk.tagged().ids().map(|id| json!(id.get())));
+        Some(PortVlanMode::Access(id)) => row["tag"] = json!(id.get()),
+        Some(PortVlanMode::Trunk(trunk)) => {
+            row["vlan_mode"] = json!(trunk_vlan_mode(trunk.native()));
+            row["trunks"] = value::encode_set(trunk.tagged().ids().map(|id| json!(id.get())));
             if let Some(native) = trunk.native() {
                 row["tag"] = json!(native.get());
             }
@@ -43,35 +43,35 @@ pub(super) fn write(vlan: Option<&PortVlan>, row: &mut Value) {
     }
 }
 
-impl Port {
+impl OvsPortRow {
     /// Its one VLAN, or its list; none if it carries all.
-    pub fn vlan(&self) -> Option<PortVlan> {
+    pub fn access_or_trunk_vlan(&self) -> Option<PortVlanMode> {
         let mode = self.vlan_mode.as_deref().unwrap_or_default();
         let tag = self.tag.and_then(VlanId::new).filter(|_| mode != "trunk");
         if tag.is_some() && !mode.starts_with("native") {
-            return tag.map(PortVlan::Access);
+            return tag.map(PortVlanMode::Access);
         }
-        let mut vlans = PortVlans::default_of(tag);
+        let mut vlans = PortVlans::from_default_pvid(tag);
         let listed = self.trunks.iter().copied().filter_map(VlanId::new);
         vlans.tagged = listed.filter(|id| Some(*id) != tag).collect();
-        vlans.as_trunk().map(PortVlan::Trunk)
+        vlans.as_trunk().map(PortVlanMode::Trunk)
     }
 
     /// The same in a Linux bridge's terms. Those lack VLAN 0, the untagged frames, so such a trunk has none.
-    pub fn vlans(&self) -> Option<PortVlans> {
-        let vlans = PortVlans::from(&self.vlan()?);
+    pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
+        let vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
         (vlans.pvid.is_some() || !self.trunks.contains(&0)).then_some(vlans)
     }
 
-    pub fn is_in(&self, vlan: Option<&PortVlan>) -> bool {
+    pub fn matches_vlan_config(&self, vlan: Option<&PortVlanMode>) -> bool {
         let is_mode = |wanted: &[&str]| match self.vlan_mode.as_deref() {
             None => true,
             Some(mode) => wanted.contains(&mode),
         };
         match vlan {
             None => self.tag.is_none() && self.trunks.is_empty(),
-            Some(PortVlan::Access(id)) => self.tag == Some(id.get()) && is_mode(&["access"]),
-            Some(PortVlan::Trunk(trunk)) => {
+            Some(PortVlanMode::Access(id)) => self.tag == Some(id.get()) && is_mode(&["access"]),
+            Some(PortVlanMode::Trunk(trunk)) => {
                 let native = trunk.native();
                 let trunks: VlanSet = self
                     .trunks
@@ -82,7 +82,7 @@ impl Port {
                 // Without a mode, a port with a tag is an access port.
                 let as_made = match native {
                     None => is_mode(&["trunk"]),
-                    Some(_) => self.vlan_mode.as_deref() == Some(mode(native)),
+                    Some(_) => self.vlan_mode.as_deref() == Some(trunk_vlan_mode(native)),
                 };
                 as_made && self.tag == native.map(VlanId::get) && trunks == *trunk.tagged()
             }
@@ -92,32 +92,35 @@ impl Port {
 
 #[cfg(test)]
 mod tests {
-    use super::super::read::Port;
-    use netpipe_spec::PortVlan;
+    use super::super::read::OvsPortRow;
+    use netpipe_spec::PortVlanMode;
 
-    fn port(tag: Option<u16>, trunks: &[u16], mode: Option<&str>) -> Port {
-        Port {
+    fn sample_port(tag: Option<u16>, trunks: &[u16], mode: Option<&str>) -> OvsPortRow {
+        OvsPortRow {
             tag,
             trunks: trunks.to_vec(),
             vlan_mode: mode.map(str::to_owned),
-            ..Port::default()
+            ..OvsPortRow::default()
         }
     }
 
     #[test]
     fn a_port_is_compared_with_what_was_asked_for() {
-        let is = |port: &Port, text: &str| {
-            let vlan: PortVlan = text.parse().unwrap();
-            port.is_in(Some(&vlan))
+        let is = |port: &OvsPortRow, text: &str| {
+            let vlan: PortVlanMode = text.parse().unwrap();
+            port.matches_vlan_config(Some(&vlan))
         };
-        assert!(port(None, &[], None).is_in(None));
-        assert!(!port(Some(1), &[], None).is_in(None));
-        assert!(is(&port(Some(10), &[], None), "10"));
-        assert!(!is(&port(Some(10), &[], Some("native-tagged")), "10"));
-        assert!(!is(&port(Some(11), &[], None), "10"));
-        assert!(is(&port(None, &[20, 10], None), "trunk:10,20"));
-        assert!(!is(&port(None, &[20], None), "trunk:10,20"));
-        let native = port(Some(5), &[10], Some("native-untagged"));
+        assert!(sample_port(None, &[], None).matches_vlan_config(None));
+        assert!(!sample_port(Some(1), &[], None).matches_vlan_config(None));
+        assert!(is(&sample_port(Some(10), &[], None), "10"));
+        assert!(!is(
+            &sample_port(Some(10), &[], Some("native-tagged")),
+            "10"
+        ));
+        assert!(!is(&sample_port(Some(11), &[], None), "10"));
+        assert!(is(&sample_port(None, &[20, 10], None), "trunk:10,20"));
+        assert!(!is(&sample_port(None, &[20], None), "trunk:10,20"));
+        let native = sample_port(Some(5), &[10], Some("native-untagged"));
         assert!(is(&native, "trunk:10,native=5"));
         assert!(!is(&native, "trunk:10"));
     }

@@ -13,31 +13,33 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{Kept, VerbatimRoute, handed_on, to_hex};
-use crate::netlink::attribute::{Attributes, ip, number, octets, text};
+use super::{PreservedAttribute, RawRoute, preserved_attributes_to_nlas, to_hex};
+use crate::netlink::attribute::{
+    AttributeReader, ip_to_bytes, parse_ip, parse_string_lossy, parse_u32,
+};
 use crate::netlink::{KernelResult, NetlinkSocket};
 
 /// The length of `struct ifaddrmsg`.
-const IFADDRMSG: usize = 8;
+const IFADDRMSG_BYTES: usize = 8;
 
 /// The metric of the route to its subnet.
 const IFA_RT_PRIORITY: u16 = 9;
 /// IFA_BROADCAST, IFA_RT_PRIORITY and IFA_PROTO.
-const KEPT: [u16; 3] = [4, IFA_RT_PRIORITY, 11];
+const PRESERVED_ATTRIBUTES: [u16; 3] = [4, IFA_RT_PRIORITY, 11];
 
 /// For an IPv6 address; for an IPv4 one the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
 /// The flags that an address is given, and not those that say how it is: for IPv4
 /// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN, for IPv6 IFA_F_NODAD, IFA_F_OPTIMISTIC,
 /// IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR too.
-const GIVEN_V4: u32 = 0x600;
-const GIVEN_V6: u32 = 0x716;
+const SETTABLE_IPV4_FLAGS: u32 = 0x600;
+const SETTABLE_IPV6_FLAGS: u32 = 0x716;
 
 /// A lifetime without an end (`INFINITY_LIFE_TIME` in net/addrconf.h).
-const FOREVER: u32 = u32::MAX;
+const INFINITY_LIFE_TIME: u32 = u32::MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerbatimAddress {
+pub struct RawAddress {
     pub ip: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<IpAddr>,
@@ -51,25 +53,25 @@ pub struct VerbatimAddress {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub lifetime: Option<(u32, u32)>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept: Vec<Kept>,
+    pub kept: Vec<PreservedAttribute>,
     /// Whether the kernel made it for a while, to be harder to recognize by (RFC 8981).
     #[serde(skip, default)]
     pub passing: bool,
 }
 
-impl VerbatimAddress {
+impl RawAddress {
     /// Whether it is the same address: the kernel knows it by these.
     pub fn is_same(&self, other: &Self) -> bool {
         self.ip == other.ip && self.peer == other.peer
     }
 
     /// Whether it is one that each interface has for itself: fe80::/10.
-    pub fn is_of_the_link(&self) -> bool {
+    pub fn is_ipv6_link_local(&self) -> bool {
         matches!(self.ip.ip(), IpAddr::V6(v6) if v6.is_unicast_link_local())
     }
 
     /// Whether the kernel makes the route to its subnet with it.
-    pub fn makes_route(&self, subnet: IpNetwork) -> bool {
+    pub fn implies_prefix_route(&self, subnet: IpNetwork) -> bool {
         let far = self.peer.unwrap_or(self.ip.ip());
         let own = IpNetwork::new(far, self.ip.prefix());
         let same = own
@@ -80,22 +82,22 @@ impl VerbatimAddress {
     /// The route to its subnet that the kernel made with it and forgets to take away with it:
     /// of an IPv6 address that ends by itself (`check_cleanup_prefix_route` in
     /// net/ipv6/addrconf.c).
-    pub fn orphaned_route(&self) -> Option<VerbatimRoute> {
+    pub fn prefix_route_left_on_delete(&self) -> Option<RawRoute> {
         /// `IP6_RT_PRIO_ADDRCONF` in net/ip6_route.h.
-        const USUAL: u32 = 256;
+        const IP6_RT_PRIO_ADDRCONF: u32 = 256;
         let own = self.flags & IFA_F_NOPREFIXROUTE == 0 && self.lifetime.is_some();
         let subnet = IpNetwork::new(self.ip.network(), self.ip.prefix()).ok()?;
         let metric = self.kept.iter().find(|(kind, _)| *kind == IFA_RT_PRIORITY);
-        let metric = metric.and_then(|(_, value)| number(&super::from_hex(value)?));
-        let route = VerbatimRoute::connected(subnet, metric.unwrap_or(USUAL));
+        let metric = metric.and_then(|(_, value)| parse_u32(&super::from_hex(value)?));
+        let route = RawRoute::new_connected(subnet, metric.unwrap_or(IP6_RT_PRIO_ADDRCONF));
         (own && self.ip.is_ipv6()).then_some(route)
     }
 
     /// The same address for another interface: the label's first part is its name.
     #[must_use]
-    pub fn relabelled(&self, from: &str, to: &str) -> Self {
+    pub fn with_label_for_link(&self, from: &str, to: &str) -> Self {
         /// IFNAMSIZ less the NUL.
-        const LONGEST: usize = 15;
+        const MAX_LABEL_BYTES: usize = 15;
         let rest = self
             .label
             .as_deref()
@@ -103,7 +105,7 @@ impl VerbatimAddress {
         let label = rest.map(|rest| format!("{to}{rest}"));
         Self {
             label: label.map(|label| match label.len() {
-                ..=LONGEST => label,
+                ..=MAX_LABEL_BYTES => label,
                 _ => to.to_owned(),
             }),
             ..self.clone()
@@ -111,7 +113,7 @@ impl VerbatimAddress {
     }
 }
 
-impl fmt::Display for VerbatimAddress {
+impl fmt::Display for RawAddress {
     /// As `ip address add` takes it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.peer {
@@ -120,7 +122,7 @@ impl fmt::Display for VerbatimAddress {
         }
         for (kind, value) in &self.kept {
             let value = super::from_hex(value).unwrap_or_default();
-            match (kind, ip(&value), number(&value)) {
+            match (kind, parse_ip(&value), parse_u32(&value)) {
                 (4, Some(broadcast), _) => write!(f, " brd {broadcast}")?,
                 (9, _, Some(metric)) => write!(f, " metric {metric}")?,
                 _ => {}
@@ -144,37 +146,42 @@ impl fmt::Display for VerbatimAddress {
 
 /// Every address of the namespace, each with the index of its interface, in the kernel's
 /// order: the first of a subnet is its primary one.
-pub fn addresses(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, VerbatimAddress)>> {
+pub fn list_addresses(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawAddress)>> {
     let all = AddressMessage::default();
-    netlink.dump_with(&RouteNetlinkMessage::GetAddress(all), read)
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(all), parse_message)
 }
 
-pub(super) fn read(body: &[u8]) -> Option<(u32, VerbatimAddress)> {
-    let link = number(body.get(4..IFADDRMSG)?)?;
+pub(super) fn parse_message(body: &[u8]) -> Option<(u32, RawAddress)> {
+    let link = parse_u32(body.get(4..IFADDRMSG_BYTES)?)?;
     let mut address = None;
     let mut local = None;
     let mut flags = u32::from(*body.get(2)?);
     let mut label = None;
     let mut lifetime = None;
     let mut kept = Vec::new();
-    for (kind, value) in Attributes(body.get(IFADDRMSG..)?) {
+    for (kind, value) in AttributeReader(body.get(IFADDRMSG_BYTES..)?) {
         match kind {
-            IFA_ADDRESS => address = ip(value),
-            IFA_LOCAL => local = ip(value),
-            IFA_FLAGS => flags = number(value)?,
-            IFA_LABEL => label = Some(text(value)),
+            IFA_ADDRESS => address = parse_ip(value),
+            IFA_LOCAL => local = parse_ip(value),
+            IFA_FLAGS => flags = parse_u32(value)?,
+            IFA_LABEL => label = Some(parse_string_lossy(value)),
             IFA_CACHEINFO => {
-                let preferred = number(value.get(..4)?)?;
-                let valid = number(value.get(4..8)?)?;
-                lifetime = (valid != FOREVER || preferred != FOREVER).then_some((preferred, valid));
+                let preferred = parse_u32(value.get(..4)?)?;
+                let valid = parse_u32(value.get(4..8)?)?;
+                lifetime = (valid != INFINITY_LIFE_TIME || preferred != INFINITY_LIFE_TIME)
+                    .then_some((preferred, valid));
             }
-            kind if KEPT.contains(&kind) => kept.push((kind, to_hex(value))),
+            kind if PRESERVED_ATTRIBUTES.contains(&kind) => kept.push((kind, to_hex(value))),
             _ => {}
         }
     }
     let own = local.or(address)?;
-    let given = if own.is_ipv4() { GIVEN_V4 } else { GIVEN_V6 };
-    let address = VerbatimAddress {
+    let given = if own.is_ipv4() {
+        SETTABLE_IPV4_FLAGS
+    } else {
+        SETTABLE_IPV6_FLAGS
+    };
+    let address = RawAddress {
         ip: IpNetwork::new(own, *body.get(1)?).ok()?,
         peer: address.filter(|far| *far != own),
         scope: *body.get(3)?,
@@ -187,7 +194,7 @@ pub(super) fn read(body: &[u8]) -> Option<(u32, VerbatimAddress)> {
     Some((link, address))
 }
 
-pub(super) fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
+pub(super) fn build_message(link: u32, address: &RawAddress) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = address.ip.ip().into();
     message.header.prefix_len = address.ip.prefix();
@@ -197,15 +204,15 @@ pub(super) fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
     // Detection of duplicates would take the address out of use for a second or two, and
     // the one who has it is this host itself (RFC 4862 section 5.4).
     let flags = match own.is_ipv4() {
-        true => address.flags & GIVEN_V4,
-        false => address.flags & GIVEN_V6 | IFA_F_NODAD,
+        true => address.flags & SETTABLE_IPV4_FLAGS,
+        false => address.flags & SETTABLE_IPV6_FLAGS | IFA_F_NODAD,
     };
     let mut put = |kind, value: Vec<u8>| {
         let attribute = AddressAttribute::Other(DefaultNla::new(kind, value));
         message.attributes.push(attribute);
     };
-    put(IFA_LOCAL, octets(own));
-    put(IFA_ADDRESS, octets(address.peer.unwrap_or(own)));
+    put(IFA_LOCAL, ip_to_bytes(own));
+    put(IFA_ADDRESS, ip_to_bytes(address.peer.unwrap_or(own)));
     put(IFA_FLAGS, flags.to_ne_bytes().to_vec());
     if let Some(label) = &address.label {
         put(IFA_LABEL, [label.as_bytes(), &[0]].concat());
@@ -216,7 +223,8 @@ pub(super) fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
         let times = [preferred, valid, 0, 0].map(u32::to_ne_bytes);
         put(IFA_CACHEINFO, times.concat());
     }
-    let kept = handed_on(&address.kept, &KEPT).map(AddressAttribute::Other);
+    let kept = preserved_attributes_to_nlas(&address.kept, &PRESERVED_ATTRIBUTES)
+        .map(AddressAttribute::Other);
     message.attributes.extend(kept);
     message
 }
@@ -225,27 +233,29 @@ pub(super) fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
 pub fn add_address(
     netlink: &mut NetlinkSocket,
     link: u32,
-    address: &VerbatimAddress,
+    address: &RawAddress,
 ) -> KernelResult<()> {
-    netlink.create(&RouteNetlinkMessage::NewAddress(message(link, address)))
+    netlink.create_object(&RouteNetlinkMessage::NewAddress(build_message(
+        link, address,
+    )))
 }
 
 /// Gives an address new lifetimes. Its routes stay.
 pub fn replace_address(
     netlink: &mut NetlinkSocket,
     link: u32,
-    address: &VerbatimAddress,
+    address: &RawAddress,
 ) -> KernelResult<()> {
-    let message = RouteNetlinkMessage::NewAddress(message(link, address));
-    netlink.change(&message, NLM_F_CREATE | NLM_F_REPLACE)
+    let message = RouteNetlinkMessage::NewAddress(build_message(link, address));
+    netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 pub fn delete_address(
     netlink: &mut NetlinkSocket,
     link: u32,
-    address: &VerbatimAddress,
+    address: &RawAddress,
 ) -> KernelResult<bool> {
-    let mut message = message(link, address);
+    let mut message = build_message(link, address);
     // The label would be compared (`inet_rtm_deladdr`), and says nothing more.
     let told = |attribute: &AddressAttribute| match attribute {
         AddressAttribute::Other(nla) => {
@@ -254,23 +264,23 @@ pub fn delete_address(
         _ => false,
     };
     message.attributes.retain(told);
-    netlink.delete(&RouteNetlinkMessage::DelAddress(message))
+    netlink.delete_object(&RouteNetlinkMessage::DelAddress(message))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{VerbatimAddress, message, read};
+    use super::{RawAddress, build_message, parse_message};
     use netlink_packet_core::Emitable;
 
     #[test]
     fn what_was_read_is_sent_and_a_label_follows_its_interface() {
         let text = r#"{"ip":"10.0.0.2/24","scope":0,"flags":512,"label":"eth0:1",
             "lifetime":[60,120],"kept":[[4,"0a0000ff"],[9,"64000000"],[1,"00"]]}"#;
-        let address: VerbatimAddress = serde_json::from_str(text).unwrap();
-        let sent = message(7, &address);
+        let address: RawAddress = serde_json::from_str(text).unwrap();
+        let sent = build_message(7, &address);
         let mut bytes = vec![0; sent.buffer_len()];
         sent.emit(&mut bytes);
-        let (link, mut back) = read(&bytes).unwrap();
+        let (link, mut back) = parse_message(&bytes).unwrap();
         assert_eq!(link, 7);
         // An attribute of another kind was not sent.
         back.kept.push((1, "00".into()));
@@ -280,7 +290,7 @@ mod tests {
             "10.0.0.2/24 brd 10.0.0.255 metric 100 label eth0:1 valid_lft 120 \
              preferred_lft 60 noprefixroute"
         );
-        let label = |to: &str| address.relabelled("eth0", to).label.unwrap();
+        let label = |to: &str| address.with_label_for_link("eth0", to).label.unwrap();
         assert_eq!(label("br0"), "br0:1");
         assert_eq!(label("abcdefghijklmno"), "abcdefghijklmno");
     }
@@ -288,12 +298,12 @@ mod tests {
     #[test]
     fn what_is_cut_off_never_panics() {
         let text = r#"{"ip":"fd00::2/64","scope":0,"flags":0}"#;
-        let address: VerbatimAddress = serde_json::from_str(text).unwrap();
-        let sent = message(7, &address);
+        let address: RawAddress = serde_json::from_str(text).unwrap();
+        let sent = build_message(7, &address);
         let mut bytes = vec![0; sent.buffer_len()];
         sent.emit(&mut bytes);
         for end in 0..bytes.len() {
-            let _ = read(&bytes[..end]);
+            let _ = parse_message(&bytes[..end]);
         }
     }
 }

@@ -4,15 +4,15 @@
 mod address;
 mod route;
 
-pub use address::{VerbatimAddress, add_address, addresses, delete_address, replace_address};
-pub(super) use route::usual_metric;
-pub use route::{VerbatimRoute, add_route, add_route_first, delete_route, routes};
+pub use address::{RawAddress, add_address, delete_address, list_addresses, replace_address};
+pub(super) use route::default_metric;
+pub use route::{RawRoute, add_route, delete_route, list_routes, prepend_route};
 
 use netlink_packet_core::DefaultNla;
 
 /// An attribute that netpipe hands on without reading it: its kind, and its value in
 /// hexadecimal.
-pub type Kept = (u16, String);
+pub type PreservedAttribute = (u16, String);
 
 pub(super) fn to_hex(value: &[u8]) -> String {
     value.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -29,8 +29,8 @@ pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// The attributes to send; those of other kinds than `known` are left out.
-pub(super) fn handed_on<'a>(
-    kept: &'a [Kept],
+pub(super) fn preserved_attributes_to_nlas<'a>(
+    kept: &'a [PreservedAttribute],
     known: &'a [u16],
 ) -> impl Iterator<Item = DefaultNla> + 'a {
     let known = kept.iter().filter(|(kind, _)| known.contains(kind));

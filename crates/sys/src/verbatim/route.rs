@@ -14,26 +14,26 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{Kept, from_hex, handed_on, to_hex};
-use crate::netlink::attribute::{Attributes, ip, number, octets};
+use super::{PreservedAttribute, from_hex, preserved_attributes_to_nlas, to_hex};
+use crate::netlink::attribute::{AttributeReader, ip_to_bytes, parse_ip, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
 
-const RTMSG: usize = 12;
+const RTMSG_BYTES: usize = 12;
 
 const RTA_EXPIRES: u16 = 23;
 const RTA_NH_ID: u16 = 30;
 /// RTA_SRC, RTA_METRICS, RTA_FLOW, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and
 /// RTA_TTL_PROPAGATE.
-const KEPT: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
+const PRESERVED_ATTRIBUTES: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
 
 const RTNH_F_ONLINK: u32 = 4;
-pub const MAIN: u32 = 254;
-const LOCAL: u32 = 255;
+pub const MAIN_TABLE: u32 = 254;
+const LOCAL_TABLE: u32 = 255;
 /// The kernel's clock ticks as it tells them to programs (`USER_HZ`).
-const TICKS: u32 = 100;
+const TICKS_PER_SECOND: u32 = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerbatimRoute {
+pub struct RawRoute {
     /// Where it leads; a prefix length of 0 is a default route.
     pub destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -57,7 +57,7 @@ pub struct VerbatimRoute {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub expires: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept: Vec<Kept>,
+    pub kept: Vec<PreservedAttribute>,
     /// Whether it is one of several next hops or has a next-hop object: such a route is not
     /// an interface's own.
     #[serde(skip, default)]
@@ -68,14 +68,14 @@ pub struct VerbatimRoute {
     pub next_hop_id: Option<u32>,
 }
 
-impl VerbatimRoute {
+impl RawRoute {
     pub fn new(destination: IpNetwork, gateway: IpAddr, metric: Option<u32>) -> Self {
         Self {
             destination,
             gateway: Some(gateway),
             source: None,
-            metric: metric.unwrap_or(usual_metric(destination)),
-            table: MAIN,
+            metric: metric.unwrap_or(default_metric(destination)),
+            table: MAIN_TABLE,
             protocol: RTPROT_STATIC,
             scope: 0,
             kind: RTN_UNICAST,
@@ -90,16 +90,16 @@ impl VerbatimRoute {
     }
 
     /// The same route to a link's own subnet.
-    pub fn of_connected(route: &crate::route::Route) -> Self {
+    pub fn from_connected_route(route: &crate::route::Route) -> Self {
         Self {
             source: route.source,
             scope: route.scope,
-            ..Self::connected(route.destination, route.metric)
+            ..Self::new_connected(route.destination, route.metric)
         }
     }
 
     /// The route to the subnet of an address, as the kernel makes it.
-    pub(super) fn connected(subnet: IpNetwork, metric: u32) -> Self {
+    pub(super) fn new_connected(subnet: IpNetwork, metric: u32) -> Self {
         Self {
             gateway: None,
             protocol: RTPROT_KERNEL,
@@ -117,29 +117,29 @@ impl VerbatimRoute {
     }
 
     /// Whether a DHCP client added it.
-    pub fn is_leased(&self) -> bool {
+    pub fn is_proto_dhcp(&self) -> bool {
         const RTPROT_DHCP: u8 = 16;
         self.protocol == RTPROT_DHCP
     }
 
     /// Whether a router has advertised it.
-    pub fn is_advertised(&self) -> bool {
+    pub fn is_proto_ra(&self) -> bool {
         const RTPROT_RA: u8 = 9;
         self.protocol == RTPROT_RA
     }
 
-    pub fn is_kernels(&self) -> bool {
+    pub fn is_proto_kernel(&self) -> bool {
         self.protocol == RTPROT_KERNEL
     }
 
     /// Whether the kernel keeps it for an interface of its own: to its addresses, to
     /// multicast groups, and to fe80::/10.
-    pub fn is_of_the_link(&self) -> bool {
+    pub fn is_kernel_local_or_multicast(&self) -> bool {
         let of_link = match self.destination.ip() {
             IpAddr::V4(v4) => v4.is_multicast(),
             IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.is_multicast(),
         };
-        self.is_kernels() && (of_link || self.table == LOCAL)
+        self.is_proto_kernel() && (of_link || self.table == LOCAL_TABLE)
     }
 
     /// Whether packets are sent by it, and neither delivered nor dropped.
@@ -152,13 +152,13 @@ impl VerbatimRoute {
     }
 }
 
-pub(crate) fn usual_metric(destination: IpNetwork) -> u32 {
+pub(crate) fn default_metric(destination: IpNetwork) -> u32 {
     if destination.is_ipv4() { 0 } else { 1024 }
 }
 
 /// The metrics of `struct rtattr`s in RTA_METRICS by iproute2's names (`mx_names` in
 /// ip/iproute.c); those of further kinds are left out.
-fn write_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
+fn fmt_route_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
     let names = [
         (2, "mtu"),
         (3, "window"),
@@ -166,16 +166,16 @@ fn write_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
         (10, "hoplimit"),
         (11, "initcwnd"),
     ];
-    for (kind, value) in Attributes(value) {
+    for (kind, value) in AttributeReader(value) {
         let name = names.iter().find(|(known, _)| *known == kind);
-        if let (Some((_, name)), Some(value)) = (name, number(value)) {
+        if let (Some((_, name)), Some(value)) = (name, parse_u32(value)) {
             write!(f, " {name} {value}")?;
         }
     }
     Ok(())
 }
 
-impl fmt::Display for VerbatimRoute {
+impl fmt::Display for RawRoute {
     /// As `ip route add` takes it, less the interface.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.is_default() {
@@ -185,13 +185,13 @@ impl fmt::Display for VerbatimRoute {
         if let Some(gateway) = self.gateway {
             write!(f, " via {gateway}")?;
         }
-        if self.metric != usual_metric(self.destination) {
+        if self.metric != default_metric(self.destination) {
             write!(f, " metric {}", self.metric)?;
         }
         if let Some(source) = self.source {
             write!(f, " src {source}")?;
         }
-        if self.table != MAIN {
+        if self.table != MAIN_TABLE {
             write!(f, " table {}", self.table)?;
         }
         if self.tos != 0 {
@@ -208,7 +208,7 @@ impl fmt::Display for VerbatimRoute {
         }
         let metrics = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS);
         if let Some(value) = metrics.and_then(|(_, value)| from_hex(value)) {
-            write_metrics(f, &value)?;
+            fmt_route_metrics(f, &value)?;
         }
         if self.onlink {
             f.write_str(" onlink")?;
@@ -221,58 +221,58 @@ impl fmt::Display for VerbatimRoute {
 /// Every route of the namespace with the index of the interface that it leaves by, or 0 if that is
 /// not known. One with several next hops is there once for each; those of IPv6 are routes of their
 /// own, which the kernel shows as one (`rt6_fill_node` in net/ipv6/route.c).
-pub fn routes(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, VerbatimRoute)>> {
+pub fn list_routes(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
     let all = RouteMessage::default();
-    let found = netlink.dump_with(&RouteNetlinkMessage::GetRoute(all), read)?;
+    let found = netlink.dump_with_parser(&RouteNetlinkMessage::GetRoute(all), parse_message)?;
     Ok(found.into_iter().flatten().collect())
 }
 
 /// The route in the header; its destination is everything yet.
-fn header(body: &[u8]) -> Option<VerbatimRoute> {
+fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
     let byte = |at: usize| body.get(at).copied();
     let any: IpAddr = match i32::from(byte(0)?) {
         libc::AF_INET => Ipv4Addr::UNSPECIFIED.into(),
         libc::AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
-    Some(VerbatimRoute {
+    Some(RawRoute {
         table: byte(4)?.into(),
         protocol: byte(5)?,
         scope: byte(6)?,
         kind: byte(7)?,
         tos: byte(3)?,
         source_prefix: byte(2)?,
-        onlink: number(body.get(8..RTMSG)?)? & RTNH_F_ONLINK != 0,
-        ..VerbatimRoute::connected(IpNetwork::new(any, 0).ok()?, 0)
+        onlink: parse_u32(body.get(8..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
+        ..RawRoute::new_connected(IpNetwork::new(any, 0).ok()?, 0)
     })
 }
 
-pub(super) fn read(body: &[u8]) -> Option<Vec<(u32, VerbatimRoute)>> {
-    let mut route = header(body)?;
+pub(super) fn parse_message(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
+    let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
     let (mut links, mut legs) = (Vec::new(), Vec::new());
-    for (kind, value) in Attributes(body.get(RTMSG..)?) {
+    for (kind, value) in AttributeReader(body.get(RTMSG_BYTES..)?) {
         match kind {
-            RTA_DST => destination = ip(value)?,
-            RTA_OIF => links.push(number(value)?),
-            RTA_GATEWAY => route.gateway = ip(value),
-            RTA_PREFSRC => route.source = ip(value),
-            RTA_PRIORITY => route.metric = number(value)?,
-            RTA_TABLE => route.table = number(value)?,
-            RTA_NH_ID => route.next_hop_id = number(value),
-            RTA_MULTIPATH => legs = hops(value),
+            RTA_DST => destination = parse_ip(value)?,
+            RTA_OIF => links.push(parse_u32(value)?),
+            RTA_GATEWAY => route.gateway = parse_ip(value),
+            RTA_PREFSRC => route.source = parse_ip(value),
+            RTA_PRIORITY => route.metric = parse_u32(value)?,
+            RTA_TABLE => route.table = parse_u32(value)?,
+            RTA_NH_ID => route.next_hop_id = parse_u32(value),
+            RTA_MULTIPATH => legs = parse_multipath_hops(value),
             RTA_CACHEINFO => {
                 // `rta_expires` of struct rta_cacheinfo; an IPv4 route has none.
-                let left = value.get(8..12).and_then(number);
+                let left = value.get(8..12).and_then(parse_u32);
                 let left = left.filter(|left| *left != 0 && destination.is_ipv6());
-                route.expires = left.map(|left| left / TICKS);
+                route.expires = left.map(|left| left / TICKS_PER_SECOND);
             }
-            kind if KEPT.contains(&kind) => route.kept.push((kind, to_hex(value))),
+            kind if PRESERVED_ATTRIBUTES.contains(&kind) => route.kept.push((kind, to_hex(value))),
             _ => {}
         }
     }
     route.destination = IpNetwork::new(destination, *body.get(1)?).ok()?;
-    if route.next_hop_id.is_some() && !(route.is_advertised() && links.len() == 1) {
+    if route.next_hop_id.is_some() && !(route.is_proto_ra() && links.len() == 1) {
         route.next_hop_id = None;
         route.shared = true;
     }
@@ -291,30 +291,30 @@ pub(super) fn read(body: &[u8]) -> Option<Vec<(u32, VerbatimRoute)>> {
     Some(of_link.chain(of_legs).collect())
 }
 
-struct Hop {
+struct MultipathNextHop {
     link: u32,
     gateway: Option<IpAddr>,
     onlink: bool,
     is_plain: bool,
 }
 
-fn hops(mut rest: &[u8]) -> Vec<Hop> {
-    const RTNEXTHOP: usize = 8;
+fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
+    const RTNEXTHOP_BYTES: usize = 8;
     let mut all = Vec::new();
-    while let (Some(length), Some(link)) = (rest.first_chunk::<2>(), rest.get(4..RTNEXTHOP)) {
+    while let (Some(length), Some(link)) = (rest.first_chunk::<2>(), rest.get(4..RTNEXTHOP_BYTES)) {
         let length = usize::from(u16::from_ne_bytes(*length));
-        let (Some(own), Some(link)) = (rest.get(RTNEXTHOP..length), number(link)) else {
+        let (Some(own), Some(link)) = (rest.get(RTNEXTHOP_BYTES..length), parse_u32(link)) else {
             break;
         };
-        let mut hop = Hop {
+        let mut hop = MultipathNextHop {
             link,
             gateway: None,
             onlink: u32::from(rest[2]) & RTNH_F_ONLINK != 0,
             is_plain: rest[3] == 0,
         };
-        for (kind, value) in Attributes(own) {
+        for (kind, value) in AttributeReader(own) {
             match kind {
-                RTA_GATEWAY => hop.gateway = ip(value),
+                RTA_GATEWAY => hop.gateway = parse_ip(value),
                 _ => hop.is_plain = false,
             }
         }
@@ -324,7 +324,7 @@ fn hops(mut rest: &[u8]) -> Vec<Hop> {
     all
 }
 
-pub(super) fn message(link: u32, route: &VerbatimRoute) -> RouteMessage {
+pub(super) fn build_message(link: u32, route: &RawRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     header.address_family = route.destination.ip().into();
@@ -343,63 +343,56 @@ pub(super) fn message(link: u32, route: &VerbatimRoute) -> RouteMessage {
         message.attributes.push(attribute);
     };
     if !route.is_default() {
-        put(RTA_DST, octets(route.destination.ip()));
+        put(RTA_DST, ip_to_bytes(route.destination.ip()));
     }
     if let Some(gateway) = route.gateway {
-        put(RTA_GATEWAY, octets(gateway));
+        put(RTA_GATEWAY, ip_to_bytes(gateway));
     }
     if let Some(source) = route.source {
-        put(RTA_PREFSRC, octets(source));
+        put(RTA_PREFSRC, ip_to_bytes(source));
     }
     if route.metric != 0 {
         put(RTA_PRIORITY, route.metric.to_ne_bytes().to_vec());
     }
     put(RTA_TABLE, route.table.to_ne_bytes().to_vec());
     put(RTA_OIF, link.to_ne_bytes().to_vec());
-    let kept = handed_on(&route.kept, &KEPT).map(RouteAttribute::Other);
+    let kept =
+        preserved_attributes_to_nlas(&route.kept, &PRESERVED_ATTRIBUTES).map(RouteAttribute::Other);
     message.attributes.extend(kept);
     message
 }
 
-pub fn add_route(
-    netlink: &mut NetlinkSocket,
-    link: u32,
-    route: &VerbatimRoute,
-) -> KernelResult<()> {
-    add_with(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
+pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
+    add_route_with_flags(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
 }
 
 /// Adds a route by an interface, before those of the same destination and metric by others:
 /// so one can take over from another without a gap. In IPv6 it is one of several next hops
 /// beside them.
-pub fn add_route_first(
-    netlink: &mut NetlinkSocket,
-    link: u32,
-    route: &VerbatimRoute,
-) -> KernelResult<()> {
-    add_with(netlink, link, route, NLM_F_CREATE)
+pub fn prepend_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
+    add_route_with_flags(netlink, link, route, NLM_F_CREATE)
 }
 
-fn add_with(
+fn add_route_with_flags(
     netlink: &mut NetlinkSocket,
     link: u32,
-    route: &VerbatimRoute,
+    route: &RawRoute,
     flags: u16,
 ) -> KernelResult<()> {
-    let mut message = message(link, route);
+    let mut message = build_message(link, route);
     if let Some(left) = route.expires {
         let value = DefaultNla::new(RTA_EXPIRES, left.to_ne_bytes().to_vec());
         message.attributes.push(RouteAttribute::Other(value));
     }
-    netlink.change(&RouteNetlinkMessage::NewRoute(message), flags)
+    netlink.send_change(&RouteNetlinkMessage::NewRoute(message), flags)
 }
 
 pub fn delete_route(
     netlink: &mut NetlinkSocket,
     link: u32,
-    route: &VerbatimRoute,
+    route: &RawRoute,
 ) -> KernelResult<bool> {
-    let mut message = message(link, route);
+    let mut message = build_message(link, route);
     if let Some(id) = route.next_hop_id {
         // The kernel refuses a next-hop object together with an interface or a gateway.
         let attributes = &mut message.attributes;
@@ -407,16 +400,16 @@ pub fn delete_route(
         let id = DefaultNla::new(RTA_NH_ID, id.to_ne_bytes().to_vec());
         attributes.push(RouteAttribute::Other(id));
     }
-    netlink.delete(&RouteNetlinkMessage::DelRoute(message))
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{VerbatimRoute, message, read};
+    use super::{RawRoute, build_message, parse_message};
     use netlink_packet_core::Emitable;
 
-    fn bytes(route: &VerbatimRoute) -> Vec<u8> {
-        let sent = message(7, route);
+    fn route_to_message_bytes(route: &RawRoute) -> Vec<u8> {
+        let sent = build_message(7, route);
         let mut bytes = vec![0; sent.buffer_len()];
         sent.emit(&mut bytes);
         bytes
@@ -427,8 +420,8 @@ mod tests {
         let text = r#"{"destination":"0.0.0.0/0","gateway":"10.0.0.1","source":"10.0.0.2",
             "metric":5,"table":1000,"protocol":16,"scope":0,"kind":1,"tos":16,"onlink":true,
             "kept":[[8,"0800020078050000"]]}"#;
-        let route: VerbatimRoute = serde_json::from_str(text).unwrap();
-        let mut found = read(&bytes(&route)).unwrap();
+        let route: RawRoute = serde_json::from_str(text).unwrap();
+        let mut found = parse_message(&route_to_message_bytes(&route)).unwrap();
         assert_eq!(found.pop(), Some((7, route.clone())));
         assert_eq!(
             route.to_string(),
@@ -439,17 +432,17 @@ mod tests {
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let route = VerbatimRoute::new(
+        let route = RawRoute::new(
             "fd02::/64".parse().unwrap(),
             "fd00::1".parse().unwrap(),
             None,
         );
-        let whole = bytes(&route);
+        let whole = route_to_message_bytes(&route);
         for end in 0..whole.len() {
-            let _ = read(&whole[..end]);
+            let _ = parse_message(&whole[..end]);
         }
         for bad in [&[][..], &[0; 3], &[0; 8], &[4, 0, 0, 0, 1, 0, 0, 0, 9]] {
-            let _ = super::hops(bad);
+            let _ = super::parse_multipath_hops(bad);
         }
     }
 }

@@ -8,8 +8,13 @@ mod table;
 pub mod wanted;
 mod whole;
 
-pub use delta::differs;
-pub(crate) use delta::{attachments, follow, renamed};
-pub use table::{denied, has_learnt, has_table, lan, learn, noted};
-pub use whole::judge_again;
-pub(crate) use whole::{catch_up, host_addresses, plan};
+pub use delta::has_attachment_drift;
+pub(crate) use delta::{
+    apply_remote_name_changes, converge_attachments, converge_renamed_attachment,
+};
+pub use table::{
+    find_in_dns_allowlist, has_table, read_deny_counters, read_deny_log, read_host_lan,
+    update_dns_allowlist,
+};
+pub use whole::recheck_open_connections;
+pub(crate) use whole::{converge_host_address_sets, plan_table_change, reconverge_new_table};

@@ -2,89 +2,115 @@
 
 use ipnetwork::IpNetwork;
 
-use super::wanted::{self, Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets};
-use crate::patched::PatchedTable;
-use netpipe_base::{Context as _, Result};
+use super::wanted::{
+    self, DNS_ALLOWLIST_TIMEOUT, DenyCounters, DenyLogEntry, DnsAllowlistEntry, HostLan,
+    TABLE_NAME, deny_log_sets,
+};
+use crate::patched::IncrementalNftTable;
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_plan::router::names;
-use netpipe_plan::router::stale::Stale;
-use netpipe_resolve::router::find;
+use netpipe_plan::router::stale::StaleFirewallState;
+use netpipe_resolve::router::find_netns;
 use netpipe_spec::TenantName;
-use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::OpenTable;
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::firewall::OpenNftTable;
 use netpipe_sys::netlink::NetlinkSocket;
 
-pub(super) const LISTS: PatchedTable = PatchedTable {
-    name: TABLE,
+pub(super) const ACCESS_TABLE: IncrementalNftTable = IncrementalNftTable {
+    name: TABLE_NAME,
     noun: "access list",
-    layout: wanted::layout,
-    describe: wanted::describe,
-    stale: |patch| Stale::Holders(Box::new(wanted::stale(patch))),
+    layout: wanted::build_table_layout,
+    describe: wanted::describe_patch,
+    stale: |patch| StaleFirewallState::Holders(Box::new(wanted::find_reassigned_addresses(patch))),
 };
 
 pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(LISTS.of_tenant(ctx, tenant)?.is_some())
+    Ok(ACCESS_TABLE.open_for_tenant(ctx, tenant)?.is_some())
 }
 
 /// The LAN of the host whose namespace this thread is in.
-pub fn lan() -> Result<Lan> {
-    let netlink = NetlinkSocket::open().or_failed(|| "cannot read the host's addresses".into());
-    let all = links::outer_addresses(&mut netlink?)?;
-    Ok(Lan::new(all.iter().map(with_subnet)))
+pub fn read_host_lan() -> Result<HostLan> {
+    let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
+    let all = links::list_non_tenant_addresses(&mut netlink?)?;
+    Ok(HostLan::new(all.iter().map(address_with_subnet_prefix)))
 }
 
 /// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
-fn with_subnet(address: &Address) -> IpNetwork {
+fn address_with_subnet_prefix(address: &InterfaceAddress) -> IpNetwork {
     match address.temporary && address.ip.prefix() == 128 {
-        true => names::prefixed(address.ip.ip(), 64),
+        true => names::ip_with_prefix_len(address.ip.ip(), 64),
         false => address.ip,
     }
 }
 
 /// Adds or renews learnt addresses in the router with this name, and deletes those that are `gone` and not in use. It
 /// takes no lock, and does nothing in a router without lists.
-pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
-    let [new, mut gone] =
-        [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
-    LISTS
-        .open(find(router)?.as_ref())?
+pub fn update_dns_allowlist(
+    router: &str,
+    new: &[DnsAllowlistEntry],
+    gone: &[DnsAllowlistEntry],
+) -> Result<()> {
+    let [new, mut gone] = [new, gone]
+        .map(|all| Vec::from_iter(all.iter().filter_map(DnsAllowlistEntry::to_set_element)));
+    ACCESS_TABLE
+        .open_in_netns(find_netns(router)?.as_ref())?
         .map_or(Ok(()), |mut table| {
-            gone.retain(|it| matches!(table.outlasts(it, LEARNT_FOR), Ok(false)));
-            let done = netpipe_exec::access::renew(table, &new, &gone, LEARNT_FOR);
-            done.or_failed(|| {
-                format!("cannot write learnt addresses into the nftables table `{TABLE}`")
+            gone.retain(|it| {
+                matches!(
+                    table.expires_later_than(it, DNS_ALLOWLIST_TIMEOUT),
+                    Ok(false)
+                )
+            });
+            let done = netpipe_exec::access::update_timed_set_elements(
+                table,
+                &new,
+                &gone,
+                DNS_ALLOWLIST_TIMEOUT,
+            );
+            done.or_fail_with(|| {
+                format!("cannot write learnt addresses into the nftables table `{TABLE_NAME}`")
             })
         })
 }
 
 /// Those of these that the router with this name has learnt.
-pub fn has_learnt(router: &str, mut all: Vec<Learnt>) -> Result<Vec<Learnt>> {
-    let mut table = LISTS.open(find(router)?.as_ref())?;
+pub fn find_in_dns_allowlist(
+    router: &str,
+    mut all: Vec<DnsAllowlistEntry>,
+) -> Result<Vec<DnsAllowlistEntry>> {
+    let mut table = ACCESS_TABLE.open_in_netns(find_netns(router)?.as_ref())?;
     all.retain(|one| {
         let left = table
             .as_mut()
-            .zip(one.element())
-            .map(|(table, it)| table.time_left(&it));
+            .zip(one.to_set_element())
+            .map(|(table, it)| table.time_until_expiry(&it));
         matches!(left, Some(Ok(Some(_))))
     });
     Ok(all)
 }
 
 /// The pairs that a tenant's lists have denied or watched on this host.
-pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
+pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DenyLogEntry>> {
     let mut all = Vec::new();
-    if let Some(mut table) = LISTS.of_tenant(ctx, tenant)? {
-        for set in noted_sets() {
-            let counted = table.read_counted(&set).or_failed(LISTS.cannot_read())?;
-            all.extend(counted.iter().filter_map(Noted::read));
+    if let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? {
+        for set in deny_log_sets() {
+            let counted = table
+                .read_element_counters(&set)
+                .or_fail_with(ACCESS_TABLE.read_error_message())?;
+            all.extend(counted.iter().filter_map(DenyLogEntry::from_set_element));
         }
     }
     Ok(all)
 }
 
 /// The totals of those packets. None if the tenant has no lists on this host.
-pub fn denied(ctx: &Context, tenant: &TenantName) -> Result<Option<Denied>> {
-    let read = |mut table: OpenTable| Denied::read(|chain| table.get_packets(chain));
-    let denied = LISTS.of_tenant(ctx, tenant)?.map(read);
-    denied.transpose().or_failed(LISTS.cannot_read())
+pub fn read_deny_counters(ctx: &Context, tenant: &TenantName) -> Result<Option<DenyCounters>> {
+    let read = |mut table: OpenNftTable| {
+        DenyCounters::from_chain_counters(|chain| table.read_chain_packet_count(chain))
+    };
+    let denied = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read);
+    denied
+        .transpose()
+        .or_fail_with(ACCESS_TABLE.read_error_message())
 }

@@ -3,129 +3,157 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::table::{LISTS, has_table, lan};
-use super::wanted::{Facts, has_lists};
-use crate::change::{Change, Plan};
-use crate::served::Networks;
-use crate::site::{self, RouterSite};
+use super::table::{ACCESS_TABLE, has_table, read_host_lan};
+use super::wanted::{AccessTableInputs, has_access_lists};
+use crate::change::{ConvergePlan, PlannedChange};
+use crate::served::ManagedNetworks;
+use crate::site::{self, RouterSnapshot};
 use crate::{access, lookup, mesh};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
-use netpipe_registry::query::Having;
-use netpipe_resolve::router::Contents;
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{OpenTable, Patch, SeenTable};
+use netpipe_sys::firewall::{NftTablePatch, NftTableSnapshot, OpenNftTable};
 
 /// The change that a router's table needs. Unless `is_whole`, a table with an intact frame needs none.
-pub(crate) fn plan(ctx: &Context, site: &RouterSite<'_>, is_whole: bool) -> Result<Option<Change>> {
-    let (mut table, RouterSite { served, tenant, .. }) = (LISTS.open(site.netns)?, site);
+pub(crate) fn plan_table_change(
+    ctx: &Context,
+    site: &RouterSnapshot<'_>,
+    is_whole: bool,
+) -> Result<Option<PlannedChange>> {
+    let (mut table, RouterSnapshot { served, tenant, .. }) =
+        (ACCESS_TABLE.open_in_netns(site.netns)?, site);
     let is_done = match &mut table {
-        Some(table) => !is_whole && has_frame(ctx, table, served, tenant)?,
-        None => !has_lists(served, tenant, site.routed),
+        Some(table) => !is_whole && is_base_ruleset_intact(ctx, table, served, tenant)?,
+        None => !has_access_lists(served, tenant, site.routed),
     };
     if is_done {
         return Ok(None);
     }
     tracing::debug!(%tenant, "comparing all access lists");
-    let wanted = |seen: &mut SeenTable| Ok(facts(ctx, site)?.wanted(seen));
-    LISTS.compare(ctx.store_id()?, tenant, table, wanted)
+    let wanted =
+        |seen: &mut NftTableSnapshot| Ok(read_table_inputs(ctx, site)?.build_desired_ruleset(seen));
+    ACCESS_TABLE.plan_full_sync(ctx.store_id()?, tenant, table, wanted)
 }
 
 /// Whether the table has all that an attachment's lists depend on. The cost does not grow with the attachments.
-pub(super) fn has_frame(
+pub(super) fn is_base_ruleset_intact(
     ctx: &Context,
-    table: &mut OpenTable,
-    served: &Networks,
+    table: &mut OpenNftTable,
+    served: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let wanted = access::wanted::frame(served, tenant, &lan()?, &[]);
-    let mut seen = SeenTable::default();
+    let wanted = access::wanted::build_base_ruleset(served, tenant, &read_host_lan()?, &[]);
+    let mut seen = NftTableSnapshot::default();
     for chain in wanted.chains.keys() {
-        let found = table.read_chain(chain).or_failed(LISTS.cannot_read())?;
+        let found = table
+            .read_rule_comments(chain)
+            .or_fail_with(ACCESS_TABLE.read_error_message())?;
         seen.chains
             .extend(found.map(|found| (chain.clone(), found)));
     }
-    for set in access::wanted::frame_sets() {
-        seen.elements
-            .extend(table.read_set(&set).or_failed(LISTS.cannot_read())?);
+    for set in access::wanted::lan_and_host_sets() {
+        seen.elements.extend(
+            table
+                .read_set_elements(&set)
+                .or_fail_with(ACCESS_TABLE.read_error_message())?,
+        );
     }
-    let patch = Patch::between(access::wanted::layout(ctx.store_id()?), &seen, wanted);
+    let patch = NftTablePatch::from_diff(
+        access::wanted::build_table_layout(ctx.store_id()?),
+        &seen,
+        wanted,
+    );
     Ok(patch.is_empty() && !table.is_dormant)
 }
 
-fn facts<'f>(ctx: &Context, site: &RouterSite<'f>) -> Result<Facts<'f>> {
+fn read_table_inputs<'f>(
+    ctx: &Context,
+    site: &RouterSnapshot<'f>,
+) -> Result<AccessTableInputs<'f>> {
     let (served, tenant, there) = (site.served, site.tenant, site.there);
-    let records = ctx.registry()?.select(&[Having::Tenant(tenant)])?;
+    let records = ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
     let (mut far, mut is_current) = (BTreeMap::new(), true);
     if served.overlay.is_some() {
-        let mut known = mesh::read_members(ctx)?;
+        let mut known = mesh::read_with_members(ctx)?;
         far = known.mesh.members.remove(tenant).unwrap_or_default();
         is_current = known.is_current;
     }
-    Ok(Facts {
+    Ok(AccessTableInputs {
         served,
         tenant,
-        lan: lan()?,
+        lan: read_host_lan()?,
         records,
         links: there.links.values().map(|link| link.name.clone()).collect(),
-        routes: routes_to_ports(there),
+        routes: router_ports_by_address(there),
         far,
         is_current,
     })
 }
 
-fn routes_to_ports(there: &Contents) -> BTreeMap<IpAddr, String> {
+fn router_ports_by_address(there: &RouterNetlinkDump) -> BTreeMap<IpAddr, String> {
     let routes = there.routes.iter().filter_map(|route| {
         let port = &there.links.get(&route.link?)?.name;
-        (!names::is_routers_own(port)).then(|| (route.to.ip(), port.clone()))
+        (!names::is_infrastructure_ifname(port)).then(|| (route.to.ip(), port.clone()))
     });
     routes.collect()
 }
 
 /// Converges the whole table of an existing router. The caller holds the lock of the routes.
-pub(super) fn converge(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change = compare(ctx, tenant)?;
-    let is_first = change.as_ref().is_some_and(Change::creates_lists);
-    let changed = Plan::from(Vec::from_iter(change)).run(ctx, None)?;
+pub(super) fn converge_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let change = plan_full_sync(ctx, tenant)?;
+    let is_first = change
+        .as_ref()
+        .is_some_and(PlannedChange::creates_access_table);
+    let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
     if is_first {
-        catch_up(ctx, tenant)?;
+        reconverge_new_table(ctx, tenant)?;
     }
     Ok(changed)
 }
 
 /// Compares a table that was just created once more. Commands and the agent skip a router without the table, and take
 /// no lock for that. So a name that they have recorded during the first comparison is found only by a second one.
-pub fn catch_up(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change = compare(ctx, tenant)?.filter(|change| !change.creates_lists());
-    Plan::from(Vec::from_iter(change)).run(ctx, None)
+pub fn reconverge_new_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let change = plan_full_sync(ctx, tenant)?.filter(|change| !change.creates_access_table());
+    ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)
 }
 
-fn compare(ctx: &Context, tenant: &TenantName) -> Result<Option<Change>> {
-    let served = lookup::networks(ctx)?;
-    site::read(ctx, served.tenant(tenant), |site| plan(ctx, site, true))
+fn plan_full_sync(ctx: &Context, tenant: &TenantName) -> Result<Option<PlannedChange>> {
+    let served = lookup::read_managed_networks(ctx)?;
+    site::with_snapshot(ctx, served.for_tenant(tenant), |site| {
+        plan_table_change(ctx, site, true)
+    })
 }
 
 /// Brings `lan` and `host` in all routers up to date, after a command has changed the host's addresses.
-pub fn host_addresses(ctx: &Context) -> Result<bool> {
+pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
     let mut changed = false;
-    for tenant in lookup::routers(ctx)? {
+    for tenant in lookup::list_tenants_with_router(ctx)? {
         if has_table(ctx, &tenant)? {
             let _lock = ctx.lock_routes()?;
-            changed |= converge(ctx, &tenant)?;
+            changed |= converge_table(ctx, &tenant)?;
         }
     }
     Ok(changed)
 }
 
 /// Has all routers judge their allowed connections again. An agent of release 0.3.0 removes names without that.
-pub fn judge_again(ctx: &Context) -> Result<()> {
-    for tenant in lookup::routers(ctx)? {
+pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
+    for tenant in lookup::list_tenants_with_router(ctx)? {
         let (store, _lock) = (ctx.store_id()?, ctx.lock_routes()?);
         if has_table(ctx, &tenant)? {
-            let patch = Patch::new_generation(access::wanted::layout(store));
+            let patch =
+                NftTablePatch::new_generation_bump(access::wanted::build_table_layout(store));
             let line = "open connections have not been judged since the agent's start".into();
-            Plan::from(vec![LISTS.change(store, &tenant, line, patch)]).run(ctx, None)?;
+            ConvergePlan::from(vec![
+                ACCESS_TABLE.patch_to_change(store, &tenant, line, patch),
+            ])
+            .apply(ctx, None)?;
         }
     }
     Ok(())

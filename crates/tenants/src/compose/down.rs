@@ -1,16 +1,16 @@
 //! Removes the objects of a Compose service.
 
-use super::is_its_own;
-use crate::users::{SharedObject, UserQuery, release_object};
-use netpipe_base::{Error, Kind, Result};
+use super::is_bridge_created_by_service;
+use crate::users::{ObjectUsageQuery, SharedObject, release_object};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
-use netpipe_host::bridge::{self, NewBridge, owner};
+use netpipe_host::bridge::{self, BridgeRequest, owner};
 use netpipe_registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
-use netpipe_registry::record::Owner;
+use netpipe_registry::record::AttachmentId;
 
 #[derive(Debug, Default)]
-pub struct Down {
+pub struct ComposeDownOutcome {
     pub removed: Vec<String>,
     /// Objects that are still in use and will be removed later, one line each.
     pub stays: Vec<String>,
@@ -18,18 +18,18 @@ pub struct Down {
     pub left: Vec<String>,
 }
 
-impl Down {
+impl ComposeDownOutcome {
     /// Records the result of one removal. A conflict means that the object is still in use.
-    fn note(&mut self, what: String, outcome: Result<bool>) -> Result<bool> {
+    fn record_removal_result(&mut self, what: String, outcome: Result<bool>) -> Result<bool> {
         match outcome {
             Ok(gone) => {
                 if gone {
                     self.removed.push(what);
                 }
-                fault::point("a removal")?;
+                fault::inject_if_due("a removal")?;
                 Ok(true)
             }
-            Err(error) if error.kind() == Kind::Conflict => {
+            Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.stays.push(error.to_string());
                 Ok(false)
             }
@@ -40,19 +40,22 @@ impl Down {
 
 /// Removes the unused objects that were created for a record, and then the record unless an object
 /// stays. The caller holds the lock.
-pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
+pub(super) fn remove_objects_and_record(
+    ctx: &Context,
+    record: &ComposeRecord,
+) -> Result<ComposeDownOutcome> {
     let (left, outcome) = release_claims(ctx, record)?;
     if outcome.stays.is_empty() {
-        ctx.registry()?.forget(record)?;
-        fault::point("the commit")?;
+        ctx.registry()?.delete_record(record)?;
+        fault::inject_if_due("the commit")?;
     } else if left != *record {
-        ctx.registry()?.swap(record, &left)?;
+        ctx.registry()?.update_record(record, &left)?;
     }
     Ok(outcome)
 }
 
 /// Releases the objects that an edit `drops`. Returns the record without them, and what was removed.
-pub(super) fn release_dropped(
+pub(super) fn release_dropped_objects(
     ctx: &Context,
     record: &ComposeRecord,
     drops: impl Fn(&SharedObject) -> bool,
@@ -76,21 +79,24 @@ pub(super) fn release_dropped(
         return Err(Error::conflict(format!(
             "objects of its previous options are still in use: {stays}"
         ))
-        .hint("see `netpipe list` and `netpipe ip list`; remove what uses them"));
+        .with_hint("see `netpipe list` and `netpipe ip list`; remove what uses them"));
     }
     if kept != *record {
-        ctx.registry()?.swap(record, &kept)?;
+        ctx.registry()?.update_record(record, &kept)?;
     }
     Ok((kept, outcome.removed))
 }
 
 /// Returns the record with only the claims of objects that are still in use.
-fn release_claims(ctx: &Context, record: &ComposeRecord) -> Result<(ComposeRecord, Down)> {
-    let mut outcome = Down::default();
-    let others = super::others(ctx, record)?;
-    hand_on(ctx, record, &others)?;
+fn release_claims(
+    ctx: &Context,
+    record: &ComposeRecord,
+) -> Result<(ComposeRecord, ComposeDownOutcome)> {
+    let mut outcome = ComposeDownOutcome::default();
+    let others = super::list_other_active_services(ctx, record)?;
+    transfer_object_ownership(ctx, record, &others)?;
     let mut left = record.clone();
-    addresses(ctx, record, &mut outcome)?;
+    release_reserved_addresses(ctx, record, &mut outcome)?;
     // Remove a port before its bridge.
     if let Some(claim) = &record.tunnel
         && remove_tunnel(ctx, record, claim, &others, &mut outcome)?
@@ -111,13 +117,17 @@ fn release_claims(ctx: &Context, record: &ComposeRecord) -> Result<(ComposeRecor
 }
 
 /// Transfers the objects created for this record to other services that use them.
-fn hand_on(ctx: &Context, record: &ComposeRecord, others: &[ComposeRecord]) -> Result<()> {
+fn transfer_object_ownership(
+    ctx: &Context,
+    record: &ComposeRecord,
+    others: &[ComposeRecord],
+) -> Result<()> {
     for other in others {
         let mut heir = other.clone();
         if let (Some(mine), Some(its)) = (&record.bridge, &mut heir.bridge)
             && mine.made
             && mine.name == its.name
-            && is_first(others, other, bridge_of)
+            && is_first_claimant(others, other, claimed_bridge_name)
         {
             (its.made, its.index) = (true, mine.index);
             // The index identifies the bridge only together with the boot id.
@@ -126,68 +136,72 @@ fn hand_on(ctx: &Context, record: &ComposeRecord, others: &[ComposeRecord]) -> R
         if let (Some(mine), Some(its)) = (&record.network, &mut heir.network)
             && mine.made
             && mine.name == its.name
-            && is_first(others, other, network_of)
+            && is_first_claimant(others, other, claimed_network_name)
         {
             its.made = true;
         }
         if let (Some(mine), Some(its)) = (&record.tunnel, &mut heir.tunnel)
             && mine.made
             && mine.name == its.name
-            && is_first(others, other, tunnel_of)
+            && is_first_claimant(others, other, claimed_tunnel_name)
         {
             its.made = true;
             its.encap.clone_from(&mine.encap);
         }
         if heir != *other {
-            ctx.registry()?.swap(other, &heir)?;
-            fault::point("a hand-over")?;
+            ctx.registry()?.update_record(other, &heir)?;
+            fault::inject_if_due("a hand-over")?;
         }
     }
     Ok(())
 }
 
 /// The name of a record's bridge, network or tunnel.
-type Claimed = fn(&ComposeRecord) -> Option<&str>;
+type ClaimNameGetter = fn(&ComposeRecord) -> Option<&str>;
 
-fn bridge_of(record: &ComposeRecord) -> Option<&str> {
+fn claimed_bridge_name(record: &ComposeRecord) -> Option<&str> {
     record.bridge.as_ref().map(|claim| claim.name.as_str())
 }
 
-fn network_of(record: &ComposeRecord) -> Option<&str> {
+fn claimed_network_name(record: &ComposeRecord) -> Option<&str> {
     record.network.as_ref().map(|claim| claim.name.as_str())
 }
 
-fn tunnel_of(record: &ComposeRecord) -> Option<&str> {
+fn claimed_tunnel_name(record: &ComposeRecord) -> Option<&str> {
     record.tunnel.as_ref().map(|claim| claim.name.as_str())
 }
 
 /// Whether a record is the first of those that share its bridge, network or tunnel.
-fn is_first(all: &[ComposeRecord], one: &ComposeRecord, of: Claimed) -> bool {
+fn is_first_claimant(all: &[ComposeRecord], one: &ComposeRecord, of: ClaimNameGetter) -> bool {
     all.iter().find(|other| of(other) == of(one)) == Some(one)
 }
 
-fn is_used(others: &[ComposeRecord], of: Claimed, name: &str) -> bool {
+fn is_claimed_by_others(others: &[ComposeRecord], of: ClaimNameGetter, name: &str) -> bool {
     others.iter().any(|other| of(other) == Some(name))
 }
 
 /// Frees a record's reserved addresses. One that is in use passes to its attachment and is freed
 /// with it.
-fn addresses(ctx: &Context, record: &ComposeRecord, outcome: &mut Down) -> Result<()> {
+fn release_reserved_addresses(
+    ctx: &Context,
+    record: &ComposeRecord,
+    outcome: &mut ComposeDownOutcome,
+) -> Result<()> {
     let Some(claim) = &record.network else {
         return Ok(());
     };
     let registry = ctx.registry()?;
-    for (ip, _) in registry.reservations_for(record, &claim.name)? {
+    for (ip, _) in registry.compose_reservations(record, &claim.name)? {
         let what = format!("address {ip} of {}", claim.name);
-        let freed = registry.free_for(record, &claim.name, ip)?;
+        let freed = registry.free_compose_reservation(record, &claim.name, ip)?;
         match freed.map(|held| held.owner) {
             Some(Some(owner)) => {
-                let Owner { target, ifname, .. } = owner;
+                let AttachmentId { target, ifname, .. } = owner;
                 let left = format!("{what}, to `{ifname}` of `{target}`");
                 outcome.left.push(left);
-                fault::point("a removal")?;
+                fault::inject_if_due("a removal")?;
             }
-            freed => drop(outcome.note(what, Ok(freed.is_some()))?),
+            freed => drop(outcome.record_removal_result(what, Ok(freed.is_some()))?),
         }
     }
     Ok(())
@@ -199,10 +213,10 @@ fn remove_tunnel(
     record: &ComposeRecord,
     claim: &TunnelClaim,
     others: &[ComposeRecord],
-    outcome: &mut Down,
+    outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
-    if is_used(others, tunnel_of, name.as_str()) {
+    if is_claimed_by_others(others, claimed_tunnel_name, name.as_str()) {
         return Ok(true);
     }
     let known = ctx.registry()?.tunnel(name)?;
@@ -213,7 +227,7 @@ fn remove_tunnel(
 
     let object = SharedObject::Tunnel(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
-    outcome.note(object.to_string(), gone)
+    outcome.record_removal_result(object.to_string(), gone)
 }
 
 /// Unregisters a network. Returns whether the claim can be dropped.
@@ -222,10 +236,10 @@ fn remove_network(
     record: &ComposeRecord,
     claim: &NetworkClaim,
     others: &[ComposeRecord],
-    outcome: &mut Down,
+    outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
-    if is_used(others, network_of, name.as_str()) {
+    if is_claimed_by_others(others, claimed_network_name, name.as_str()) {
         return Ok(true);
     }
     // A Docker pool adds its gateway and exclusions to a network.
@@ -235,7 +249,7 @@ fn remove_network(
 
     let object = SharedObject::Network(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
-    outcome.note(object.to_string(), gone)
+    outcome.record_removal_result(object.to_string(), gone)
 }
 
 /// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim
@@ -245,19 +259,19 @@ fn remove_bridge(
     record: &ComposeRecord,
     claim: &BridgeClaim,
     others: &[ComposeRecord],
-    outcome: &mut Down,
+    outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
-    let is_user = |one: &&ComposeRecord| bridge_of(one) == Some(name.as_str());
+    let is_user = |one: &&ComposeRecord| claimed_bridge_name(one) == Some(name.as_str());
     let users: Vec<_> = others.iter().filter(is_user).collect();
     let object = SharedObject::Bridge(name.clone());
-    let usage = UserQuery::new(ctx).usage_of(&object)?;
+    let usage = ObjectUsageQuery::new(ctx).read_usage(&object)?;
 
     // No repair may make a missing bridge between the look and the end of its record.
     let lock = ctx.lock_bridge(name)?;
-    let found = super::bridge(ctx, claim)?;
-    if found.is_none() && usage.ends_with(&record.into(), claim.made) {
-        return owner::forget(ctx, name).map(|_| true);
+    let found = super::find_claimed_bridge(ctx, claim)?;
+    if found.is_none() && usage.is_removed_when_released_by(&record.into(), claim.made) {
+        return owner::delete(ctx, name).map(|_| true);
     }
     drop(lock);
 
@@ -266,35 +280,35 @@ fn remove_bridge(
         if let Some(found) =
             found.filter(|_| usage.users_besides(&record.into()).len() == users.len())
         {
-            remove_addresses(ctx, record, claim, &users, &found)?;
+            remove_bridge_addresses(ctx, record, claim, &users, &found)?;
         }
         return Ok(true);
     }
 
     let is_creator = match &found {
-        Some(found) => is_its_own(ctx, record, claim, found)?,
+        Some(found) => is_bridge_created_by_service(ctx, record, claim, found)?,
         None => claim.made,
     };
     if is_creator && !claim.ovs && found.is_some_and(|found| !found.stays) {
         // `up` was killed before marking the bridge, or an attachment created it. Finish it as `up`
         // would.
-        let wanted = NewBridge {
+        let wanted = BridgeRequest {
             compose: true,
-            ..NewBridge::plain(name)
+            ..BridgeRequest::with_defaults(name)
         };
         bridge::add(ctx, &wanted)?;
     }
     let gone = release_object(ctx, &object, &record.into(), is_creator);
-    outcome.note(format!("bridge {name}"), gone)
+    outcome.record_removal_result(format!("bridge {name}"), gone)
 }
 
 /// Removes from a shared bridge the addresses that only this service wants.
-fn remove_addresses(
+fn remove_bridge_addresses(
     ctx: &Context,
     record: &ComposeRecord,
     claim: &BridgeClaim,
     users: &[&ComposeRecord],
-    found: &super::Bridge,
+    found: &super::ClaimedBridgeState,
 ) -> Result<()> {
     // A bridge that no service created had its addresses before.
     let all = users.iter().copied().chain([record]);
@@ -307,7 +321,7 @@ fn remove_addresses(
     };
     let only_mine =
         |ip: &ipnetwork::IpNetwork| wants(record, ip) && !users.iter().any(|user| wants(user, ip));
-    let recorded = owner::of(ctx, &claim.name)?.and_then(|bridge| bridge.made);
+    let recorded = owner::find(ctx, &claim.name)?.and_then(|bridge| bridge.made);
     let mut leaving = recorded.map(|made| made.addresses).unwrap_or_default();
     leaving.retain(|ip| !found.addresses.contains(ip));
     leaving.extend(&found.addresses);
@@ -315,13 +329,16 @@ fn remove_addresses(
     bridge::addresses::remove(ctx, &claim.name, &leaving)
 }
 
-pub(super) fn leaving(ctx: &Context, record: &ComposeRecord) -> Result<ComposeRecord> {
+pub(super) fn mark_record_for_removal(
+    ctx: &Context,
+    record: &ComposeRecord,
+) -> Result<ComposeRecord> {
     if record.leaving {
         return Ok(record.clone());
     }
     let mut after = record.clone();
     after.leaving = true;
-    ctx.registry()?.swap(record, &after)?;
-    fault::point("the mark of the removal")?;
+    ctx.registry()?.update_record(record, &after)?;
+    fault::inject_if_due("the mark of the removal")?;
     Ok(after)
 }

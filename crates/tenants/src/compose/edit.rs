@@ -5,25 +5,28 @@
 
 use std::net::IpAddr;
 
-use super::up::{self, Up, bridge_request};
-use super::{down, with_link_names};
-use crate::ipam::change::admit_change;
-use crate::users::{ObjectUser, SharedObject, UserQuery, leave_to_last_user, objects_of_service};
+use super::up::{self, ComposeUpOutcome, build_bridge_request};
+use super::{down, resolve_link_altnames};
+use crate::ipam::change::validate_network_change;
+use crate::users::{
+    ObjectUsageQuery, ObjectUser, SharedObject, mark_removable_by_last_user,
+    objects_of_compose_service,
+};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
-use netpipe_host::bridge::{self, NewBridge};
+use netpipe_host::bridge::{self, BridgeRequest};
 use netpipe_host::tunnel;
 use netpipe_registry::compose::ComposeRecord;
-use netpipe_registry::record::{NetworkRecord, State};
-use netpipe_spec::{NetworkName, NetworkSpec, Segment, listed};
+use netpipe_registry::record::{NetworkRecord, RecordState};
+use netpipe_spec::{NetworkName, NetworkSpec, ProviderRequest, join_with_commas};
 
-const DOWN_FIRST: &str = "take the project down first: docker compose down";
+const COMPOSE_DOWN_FIRST_HINT: &str = "take the project down first: docker compose down";
 
 /// What an edit needs from the crates above this one.
-pub trait ProviderSupport {
+pub trait ProviderEditCallbacks {
     /// Reads the options in a service's record.
-    fn parse_options(&self, asked: &[String]) -> Result<Segment>;
+    fn parse_options(&self, asked: &[String]) -> Result<ProviderRequest>;
 
     /// Changes a network together with its members.
     fn change_network(
@@ -36,7 +39,7 @@ pub trait ProviderSupport {
 }
 
 /// Whether a service's options change in more than its reserved addresses.
-pub fn is_edited(known: &ComposeRecord, wanted: &Segment) -> bool {
+pub fn has_changed_options(known: &ComposeRecord, wanted: &ProviderRequest) -> bool {
     let is_of_object = |option: &&String| !option.starts_with("address=");
     known
         .asked
@@ -48,34 +51,34 @@ pub fn is_edited(known: &ComposeRecord, wanted: &Segment) -> bool {
 /// Applies an edit, all or nothing. The caller holds the lock.
 pub(super) fn apply_edit(
     ctx: &Context,
-    support: &dyn ProviderSupport,
+    support: &dyn ProviderEditCallbacks,
     known: &ComposeRecord,
-    wanted: &Segment,
-) -> Result<Up> {
+    wanted: &ProviderRequest,
+) -> Result<ComposeUpOutcome> {
     let from = &read_former_options(ctx, support, known)?;
-    let to = &with_link_names(ctx, wanted.clone())?;
+    let to = &resolve_link_altnames(ctx, wanted.clone())?;
     let edit = ServiceEdit {
         ctx,
         support,
         from,
         to,
     };
-    edit.check_objects(known)?;
+    edit.validate_object_changes(known)?;
 
     let mut record = known.clone();
     record.edit = Some(wanted.asked.clone());
     if known.leaving {
         record.leaving = false;
-        record.state = State::Pending;
+        record.state = RecordState::Pending;
     }
-    ctx.registry()?.swap(known, &record)?;
+    ctx.registry()?.update_record(known, &record)?;
 
-    fault::point("the mark of the edit").and_then(|()| edit.run(record)).map_err(|error| {
-        let ctx = &ctx.uninterruptible();
+    fault::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record)).map_err(|error| {
+        let ctx = &ctx.to_uninterruptible();
         let undo = ServiceEdit { ctx, support, from: to, to: from };
         match undo.restore_service(known) {
-            Ok(()) => error.hint("the service keeps its previous options"),
-            Err(why) => error.hint(format!("the edit could not be undone ({why}): run `netpipe check --repair`, or `docker compose down`")),
+            Ok(()) => error.with_hint("the service keeps its previous options"),
+            Err(why) => error.with_hint(format!("the edit could not be undone ({why}): run `netpipe check --repair`, or `docker compose down`")),
         }
     })
 }
@@ -83,13 +86,13 @@ pub(super) fn apply_edit(
 /// Returns a service whose edit was killed to its recorded options. The caller holds the lock.
 pub(super) fn undo_edit(
     ctx: &Context,
-    support: &dyn ProviderSupport,
+    support: &dyn ProviderEditCallbacks,
     record: ComposeRecord,
 ) -> Result<ComposeRecord> {
     let Some(edited) = &record.edit else {
         return Ok(record);
     };
-    let from = &with_link_names(ctx, support.parse_options(edited)?)?;
+    let from = &resolve_link_altnames(ctx, support.parse_options(edited)?)?;
     let to = &read_former_options(ctx, support, &record)?;
     Ok(ServiceEdit {
         ctx,
@@ -97,17 +100,17 @@ pub(super) fn undo_edit(
         from,
         to,
     }
-    .run(record)?
+    .apply(record)?
     .record)
 }
 
 /// The recorded options, with the addresses that `auto` has chosen, and without what `down` has removed.
 fn read_former_options(
     ctx: &Context,
-    support: &dyn ProviderSupport,
+    support: &dyn ProviderEditCallbacks,
     record: &ComposeRecord,
-) -> Result<Segment> {
-    let mut former = with_link_names(ctx, support.parse_options(&record.asked)?)?;
+) -> Result<ProviderRequest> {
+    let mut former = resolve_link_altnames(ctx, support.parse_options(&record.asked)?)?;
     former.asked.clone_from(&record.asked);
     if let Some(((name, spec), claim)) = former.network.as_mut().zip(record.network.as_ref())
         && *name == claim.name
@@ -122,7 +125,7 @@ fn read_former_options(
     }
 
     if let Some((name, _)) = &former.network {
-        let mut held = ctx.registry()?.reservations_for(record, name)?;
+        let mut held = ctx.registry()?.compose_reservations(record, name)?;
         held.retain(|(ip, _)| former.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
         for auto in former
             .addresses
@@ -137,20 +140,20 @@ fn read_former_options(
 }
 
 /// The bridge that a service asks for, in a form that can be compared. `up` reports invalid options.
-fn requested_bridge(segment: &Segment) -> Option<NewBridge> {
+fn requested_bridge(segment: &ProviderRequest) -> Option<BridgeRequest> {
     let asked = segment.bridge.as_ref()?;
-    bridge_request(asked, asked.is_ovs()).ok()
+    build_bridge_request(asked, asked.is_ovs()).ok()
 }
 
 /// Ignores the order of the lists that a service's record has only sorted.
-fn has_same_options(object: &SharedObject, one: &Segment, other: &Segment) -> bool {
+fn has_same_options(object: &SharedObject, one: &ProviderRequest, other: &ProviderRequest) -> bool {
     let sorted_bridge = |segment| {
         let mut bridge = requested_bridge(segment)?;
         bridge.addresses.sort();
         bridge.ports.sort();
         Some(bridge)
     };
-    let sorted_tunnel = |segment: &Segment| {
+    let sorted_tunnel = |segment: &ProviderRequest| {
         let mut tunnel = segment.tunnel.clone()?;
         tunnel.peers.extend(tunnel.remote.take());
         tunnel.peers.sort();
@@ -168,14 +171,14 @@ fn has_same_options(object: &SharedObject, one: &Segment, other: &Segment) -> bo
 
 struct ServiceEdit<'a> {
     ctx: &'a Context,
-    support: &'a dyn ProviderSupport,
-    from: &'a Segment,
-    to: &'a Segment,
+    support: &'a dyn ProviderEditCallbacks,
+    from: &'a ProviderRequest,
+    to: &'a ProviderRequest,
 }
 
 impl ServiceEdit<'_> {
     /// Whether the service gives an object up, and does not change it in place.
-    fn drops_object(&self, record: &ComposeRecord, object: &SharedObject) -> bool {
+    fn would_release_object(&self, record: &ComposeRecord, object: &SharedObject) -> bool {
         let is_ovs = |segment| requested_bridge(segment).map(|bridge| bridge.ovs);
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
             let changes_kind =
@@ -200,22 +203,22 @@ impl ServiceEdit<'_> {
         record: &ComposeRecord,
         object: &SharedObject,
     ) -> Result<Vec<ObjectUser>> {
-        let usage = UserQuery::new(self.ctx).usage_of(object)?;
-        if !usage.is_temporary() {
+        let usage = ObjectUsageQuery::new(self.ctx).read_usage(object)?;
+        if !usage.is_removed_with_last_user() {
             return Ok(vec![ObjectUser::Command]);
         }
 
         let mut others = usage.users();
         others.retain(|user| !matches!(user, ObjectUser::Provider { project, .. } if *project == record.project));
         // The project's services may each ask for their own addresses on a bridge, or VLANs on a tunnel.
-        for sibling in super::others(self.ctx, record)? {
+        for sibling in super::list_other_active_services(self.ctx, record)? {
             let user = ObjectUser::from(&sibling);
             if sibling.project != record.project || !usage.users().contains(&user) {
                 continue;
             }
             let its = read_former_options(self.ctx, self.support, &sibling)?;
             let only_names_it = matches!(object, SharedObject::Bridge(name)
-                if requested_bridge(&its) == Some(NewBridge { compose: true, ..NewBridge::plain(name) }));
+                if requested_bridge(&its) == Some(BridgeRequest { compose: true, ..BridgeRequest::with_defaults(name) }));
             if !only_names_it
                 && !has_same_options(object, &its, self.from)
                 && !has_same_options(object, &its, self.to)
@@ -227,25 +230,25 @@ impl ServiceEdit<'_> {
     }
 
     /// Refuses what is known to fail, before any traffic is disturbed.
-    fn check_objects(&self, record: &ComposeRecord) -> Result<()> {
+    fn validate_object_changes(&self, record: &ComposeRecord) -> Result<()> {
         let removable = super::removable_objects(self.ctx, record)?;
-        for (object, _) in objects_of_service(record) {
-            if self.drops_object(record, &object) {
+        for (object, _) in objects_of_compose_service(record) {
+            if self.would_release_object(record, &object) {
                 if removable.contains(&object) {
-                    self.refuse_attachments(record, &object)?;
+                    self.require_no_attachments(record, &object)?;
                 }
             } else if !has_same_options(&object, self.from, self.to) {
-                self.check_change(record, &object)?;
+                self.validate_in_place_change(record, &object)?;
             }
         }
         Ok(())
     }
 
-    fn refuse_attachments(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
+    fn require_no_attachments(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
         let is_used = match object {
             SharedObject::Bridge(name) => self.ctx.is_link_used(name)?,
             SharedObject::Network(name) => {
-                let taken = self.ctx.registry()?.taken(Some(name))?;
+                let taken = self.ctx.registry()?.used_addresses(Some(name))?;
                 taken.iter().any(|(.., held)| held.owner.is_some())
             }
             SharedObject::Tunnel(_) => false,
@@ -257,25 +260,29 @@ impl ServiceEdit<'_> {
         let hint = if record.leaving {
             "see `netpipe list`; detach them"
         } else {
-            DOWN_FIRST
+            COMPOSE_DOWN_FIRST_HINT
         };
         Err(Error::conflict(format!(
             "the new options remove {object}, which has attachments"
         ))
-        .hint(hint))
+        .with_hint(hint))
     }
 
-    fn check_change(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
+    fn validate_in_place_change(
+        &self,
+        record: &ComposeRecord,
+        object: &SharedObject,
+    ) -> Result<()> {
         let ctx = self.ctx;
         let others = self.find_other_users(record, object)?;
         if others.is_empty() {
-            let siblings = UserQuery::new(ctx)
-                .usage_of(object)?
+            let siblings = ObjectUsageQuery::new(ctx)
+                .read_usage(object)?
                 .users_besides(&record.into());
             if !siblings.is_empty() {
                 ctx.warn(format!(
                     "the edit of {object} also affects {}, whose options must agree",
-                    listed(&siblings)
+                    join_with_commas(&siblings)
                 ));
             }
         }
@@ -289,16 +296,18 @@ impl ServiceEdit<'_> {
                 match differing {
                     None => return Ok(()),
                     Some(known) if others.is_empty() => {
-                        return admit_change(ctx, name, &known, spec, &[])
+                        return validate_network_change(ctx, name, &known, spec, &[])
                             .map(drop)
-                            .map_err(|error| error.hint(format!("or {DOWN_FIRST}")));
+                            .map_err(|error| {
+                                error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}"))
+                            });
                     }
                     Some(_) => false,
                 }
             }
             _ if others.is_empty() => return Ok(()),
             (SharedObject::Tunnel(_), _, Some(spec)) => {
-                tunnel::preview(ctx, spec, false).is_ok_and(|steps| steps.is_empty())
+                tunnel::dry_run_add(ctx, spec, false).is_ok_and(|steps| steps.is_empty())
             }
             // `up` never changes such a bridge, and checks that it has what the service needs.
             _ if others == [ObjectUser::Command]
@@ -306,12 +315,12 @@ impl ServiceEdit<'_> {
             {
                 true
             }
-            _ => self.wanted_bridge(record).is_some_and(|wanted| {
-                bridge::dry_run(ctx, &wanted).is_ok_and(|steps| steps.is_empty())
+            _ => self.desired_bridge(record).is_some_and(|wanted| {
+                bridge::dry_run_add(ctx, &wanted).is_ok_and(|steps| steps.is_empty())
             }),
         };
 
-        let others = listed(&others);
+        let others = join_with_commas(&others);
         if is_fulfilled {
             ctx.warn(format!(
                 "{object} stays as it is, because it also belongs to {others}"
@@ -319,38 +328,39 @@ impl ServiceEdit<'_> {
             return Ok(());
         }
         Err(Error::conflict(format!("the new options change {object}, which also belongs to {others}"))
-            .hint("change it for all its users: add --exact to its line of `netpipe compose up --dry-run`")
-            .hint("or remove its other users first"))
+            .with_hint("change it for all its users: add --exact to its line of `netpipe compose up --dry-run`")
+            .with_hint("or remove its other users first"))
     }
 
-    fn wanted_bridge(&self, record: &ComposeRecord) -> Option<NewBridge> {
-        Some(NewBridge {
+    fn desired_bridge(&self, record: &ComposeRecord) -> Option<BridgeRequest> {
+        Some(BridgeRequest {
             ovs: record.bridge.as_ref()?.ovs,
             ..requested_bridge(self.to)?
         })
     }
 
-    fn run(&self, mut record: ComposeRecord) -> Result<Up> {
+    fn apply(&self, mut record: ComposeRecord) -> Result<ComposeUpOutcome> {
         // A bridge that a reboot has removed gets another index, which its repair writes into the claim.
         if let Some(claim) = &record.bridge {
-            bridge::repair::revive(self.ctx, &claim.name)?;
+            bridge::repair::recreate_if_missing(self.ctx, &claim.name)?;
         }
-        record = super::find(self.ctx, &record.project, &record.service)?.unwrap_or(record);
+        record = super::find_service_record(self.ctx, &record.project, &record.service)?
+            .unwrap_or(record);
 
-        let (record, removed) = down::release_dropped(self.ctx, &record, |object| {
-            self.drops_object(&record, object)
+        let (record, removed) = down::release_dropped_objects(self.ctx, &record, |object| {
+            self.would_release_object(&record, object)
         })?;
 
         // The bridge comes first, because the others depend on it.
         let mut changed = Vec::new();
-        for (object, made) in objects_of_service(&record).into_iter().rev() {
-            self.ctx.interrupt.check()?;
+        for (object, made) in objects_of_compose_service(&record).into_iter().rev() {
+            self.ctx.interrupt.fail_if_interrupted()?;
             if !has_same_options(&object, self.from, self.to)
                 && self.find_other_users(&record, &object)?.is_empty()
             {
                 if !made {
                     // Its creator would take the changed object for somebody else's.
-                    leave_to_last_user(self.ctx, &object)?;
+                    mark_removable_by_last_user(self.ctx, &object)?;
                 }
                 self.change_object(&record, &object)?;
                 changed.push(object.to_string());
@@ -358,7 +368,7 @@ impl ServiceEdit<'_> {
         }
 
         let completed = up::complete_edit(self.ctx, &record, self.to)?;
-        Ok(Up {
+        Ok(ComposeUpOutcome {
             changed,
             removed,
             ..completed
@@ -369,10 +379,10 @@ impl ServiceEdit<'_> {
         match object {
             SharedObject::Bridge(name) => {
                 // A missing bridge is created later, under a claim that says so.
-                if let Some(wanted) = self.wanted_bridge(record)
-                    && super::is_there(self.ctx, name)?
+                if let Some(wanted) = self.desired_bridge(record)
+                    && super::link_exists(self.ctx, name)?
                 {
-                    bridge::change::set_exactly(self.ctx, &wanted)?;
+                    bridge::change::apply_exact_options(self.ctx, &wanted)?;
                 }
             }
             SharedObject::Network(name) => {
@@ -382,7 +392,7 @@ impl ServiceEdit<'_> {
             }
             SharedObject::Tunnel(_) => {
                 if let Some(spec) = &self.to.tunnel {
-                    crate::tunnel::set_exactly(self.ctx, spec)?;
+                    crate::tunnel::apply_exact_options(self.ctx, spec)?;
                 }
             }
         }
@@ -403,9 +413,9 @@ impl ServiceEdit<'_> {
         let fits = |ip: IpAddr| {
             spec.subnets.iter().any(|subnet| subnet.contains(ip)) && !spec.gateways.contains(&ip)
         };
-        for (ip, _) in registry.reservations_for(record, name)? {
+        for (ip, _) in registry.compose_reservations(record, name)? {
             if !fits(ip) {
-                registry.free_for(record, name, ip)?;
+                registry.free_compose_reservation(record, name, ip)?;
             }
         }
 
@@ -418,12 +428,13 @@ impl ServiceEdit<'_> {
 
     /// Runs this edit as the undo of a failed one, which found the service as `before`.
     fn restore_service(&self, before: &ComposeRecord) -> Result<()> {
-        let Some(record) = super::find(self.ctx, &before.project, &before.service)? else {
+        let Some(record) = super::find_service_record(self.ctx, &before.project, &before.service)?
+        else {
             return Ok(());
         };
-        let restored = self.run(record)?.record;
+        let restored = self.apply(record)?.record;
         if before.leaving {
-            down::leaving(self.ctx, &restored)?;
+            down::mark_record_for_removal(self.ctx, &restored)?;
         }
         Ok(())
     }

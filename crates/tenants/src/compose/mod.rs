@@ -15,58 +15,61 @@ mod down;
 mod edit;
 mod up;
 
-pub use down::Down;
-pub use edit::{ProviderSupport, is_edited};
-pub use up::Up;
+pub use down::ComposeDownOutcome;
+pub use edit::{ProviderEditCallbacks, has_changed_options};
+pub use up::ComposeUpOutcome;
 
-use crate::users::{self, SharedObject, UserQuery, lock_users};
+use crate::users::{self, ObjectUsageQuery, SharedObject, lock_object_users};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::while_doing;
+use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{host_bridge, ovs_bridge, ovs_owner};
 use netpipe_registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
 use netpipe_registry::keys;
-use netpipe_registry::record::{OWN_BRIDGE, State};
-use netpipe_registry::single::Single as _;
-use netpipe_spec::{ComposeName, IfName, Segment};
+use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, RecordState};
+use netpipe_registry::single::KeyedRecord as _;
+use netpipe_spec::{ComposeName, IfName, ProviderRequest};
 
 /// Creates the objects that a service requests, or those that are missing, and applies edited options.
 ///
 /// # Errors
 /// A conflict if an object belongs to someone else, or if attachments cannot follow an edit.
 /// After any other error nothing is changed.
-pub fn up(
+pub fn bring_up_service(
     ctx: &Context,
-    support: &dyn ProviderSupport,
+    support: &dyn ProviderEditCallbacks,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &Segment,
-) -> Result<Up> {
-    while_doing(&format!("cannot bring up `{project}/{service}`"), || {
-        let _lock = lock_users(ctx)?;
-        let known = match known(ctx, project, service)? {
-            Some(record) => clear_leftovers(ctx, support, record, wanted)?,
+    wanted: &ProviderRequest,
+) -> Result<ComposeUpOutcome> {
+    with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
+        let _lock = lock_object_users(ctx)?;
+        let known = match find_record_in_this_netns(ctx, project, service)? {
+            Some(record) => undo_unfinished_operation(ctx, support, record, wanted)?,
             None => None,
         };
-        if let Some(known) = known.as_ref().filter(|known| is_edited(known, wanted)) {
+        if let Some(known) = known
+            .as_ref()
+            .filter(|known| has_changed_options(known, wanted))
+        {
             return edit::apply_edit(ctx, support, known, wanted);
         }
 
         // A running service keeps the link names with which it came up.
         let wanted = match &known {
             Some(_) => wanted.clone(),
-            None => with_link_names(ctx, wanted.clone())?,
+            None => resolve_link_altnames(ctx, wanted.clone())?,
         };
-        up::up(ctx, known.as_ref(), project, service, &wanted)
+        up::create_service_objects(ctx, known.as_ref(), project, service, &wanted)
     })
 }
 
 /// Removes or undoes what `down` or a killed `up` with other options has left. Returns the record if it remains.
-fn clear_leftovers(
+fn undo_unfinished_operation(
     ctx: &Context,
-    support: &dyn ProviderSupport,
+    support: &dyn ProviderEditCallbacks,
     record: ComposeRecord,
-    wanted: &Segment,
+    wanted: &ProviderRequest,
 ) -> Result<Option<ComposeRecord>> {
     if *record.edit.as_ref().unwrap_or(&record.asked) == wanted.asked {
         return Ok(Some(record));
@@ -74,8 +77,11 @@ fn clear_leftovers(
 
     let mut remaining = Some(record.clone());
     if record.is_unfinished() {
-        down::down(&ctx.uninterruptible(), &down::leaving(ctx, &record)?)?;
-        remaining = find(ctx, &record.project, &record.service)?;
+        down::remove_objects_and_record(
+            &ctx.to_uninterruptible(),
+            &down::mark_record_for_removal(ctx, &record)?,
+        )?;
+        remaining = find_service_record(ctx, &record.project, &record.service)?;
     }
     remaining
         .map(|record| edit::undo_edit(ctx, support, record))
@@ -83,32 +89,32 @@ fn clear_leftovers(
 }
 
 /// Returns a service to the options that it had before a killed edit. Returns whether there was such an edit.
-pub fn undo_killed_edit(
+pub fn undo_interrupted_edit(
     ctx: &Context,
-    support: &dyn ProviderSupport,
+    support: &dyn ProviderEditCallbacks,
     seen: &ComposeRecord,
 ) -> Result<bool> {
-    let _lock = lock_users(ctx)?;
-    let record = known(ctx, &seen.project, &seen.service)?;
+    let _lock = lock_object_users(ctx)?;
+    let record = find_record_in_this_netns(ctx, &seen.project, &seen.service)?;
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
         return Ok(false);
     };
     edit::undo_edit(ctx, support, record)?;
-    crate::follow_host_routing(ctx);
+    crate::sync_nat_with_host_routing(ctx);
     Ok(true)
 }
 
 /// A service's request with alternative link names replaced by the recorded ones.
-fn with_link_names(ctx: &Context, mut wanted: Segment) -> Result<Segment> {
+fn resolve_link_altnames(ctx: &Context, mut wanted: ProviderRequest) -> Result<ProviderRequest> {
     if let Some(bridge) = &mut wanted.bridge {
-        bridge.link.name = ctx.link_name(&bridge.link.name)?;
+        bridge.link.name = ctx.canonical_link_name(&bridge.link.name)?;
     }
     let network = wanted.network.iter_mut();
     let named = network.filter_map(|(_, spec)| spec.bridge.as_mut());
     let tunnel = wanted.tunnel.iter_mut();
     for name in named.chain(tunnel.filter_map(|spec| spec.bridge.as_mut())) {
-        *name = ctx.link_name(name)?;
+        *name = ctx.canonical_link_name(name)?;
     }
     Ok(wanted)
 }
@@ -117,44 +123,51 @@ fn with_link_names(ctx: &Context, mut wanted: Segment) -> Result<Segment> {
 ///
 /// # Errors
 /// A part could not be removed. The same command continues from there.
-pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Down> {
-    while_doing(&format!("cannot take down `{project}/{service}`"), || {
-        let _lock = lock_users(ctx)?;
-        let Some(record) = known(ctx, project, service)? else {
-            return Ok(Down::default());
+pub fn take_down_service(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+) -> Result<ComposeDownOutcome> {
+    with_error_context(&format!("cannot take down `{project}/{service}`"), || {
+        let _lock = lock_object_users(ctx)?;
+        let Some(record) = find_record_in_this_netns(ctx, project, service)? else {
+            return Ok(ComposeDownOutcome::default());
         };
         // The last point at which a signal cancels the command.
-        ctx.interrupt.check()?;
-        let leaving = down::leaving(ctx, &record)?;
-        down::down(&ctx.uninterruptible(), &leaving)
+        ctx.interrupt.fail_if_interrupted()?;
+        let leaving = down::mark_record_for_removal(ctx, &record)?;
+        down::remove_objects_and_record(&ctx.to_uninterruptible(), &leaving)
     })
 }
 
-pub fn find(
+pub fn find_service_record(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Option<ComposeRecord>> {
-    let key = keys::compose_service(&ctx.host, project, service);
-    ctx.registry()?.single(&key)
+    let key = keys::compose_service_key(&ctx.host, project, service);
+    ctx.registry()?.get_record(&key)
 }
 
 /// The addresses reserved for a service.
-pub fn reserved(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>> {
+pub fn list_reserved_addresses(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>> {
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
-    let all = ctx.registry()?.reservations_for(record, &claim.name)?;
+    let all = ctx.registry()?.compose_reservations(record, &claim.name)?;
     let key = |(ip, _): &(std::net::IpAddr, _)| AddressKey::new(&claim.name, *ip);
     Ok(all.iter().map(key).collect())
 }
 
-/// The objects that [`down()`] would remove.
+/// The objects that [`take_down_service()`] would remove.
 pub fn removable_objects(ctx: &Context, record: &ComposeRecord) -> Result<Vec<SharedObject>> {
-    let mut query = UserQuery::new(ctx);
+    let mut query = ObjectUsageQuery::new(ctx);
     let mut objects = Vec::new();
-    for (object, made) in users::objects_of_service(record) {
-        if query.usage_of(&object)?.ends_with(&record.into(), made) {
+    for (object, made) in users::objects_of_compose_service(record) {
+        if query
+            .read_usage(&object)?
+            .is_removed_when_released_by(&record.into(), made)
+        {
             objects.push(object);
         }
     }
@@ -162,9 +175,9 @@ pub fn removable_objects(ctx: &Context, record: &ComposeRecord) -> Result<Vec<Sh
 }
 
 /// The services of projects on this host, with a warning for each unreadable record.
-pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
+pub fn list_service_records(ctx: &Context) -> Result<Vec<ComposeRecord>> {
     let mut all = Vec::new();
-    for record in ctx.registry()?.each_compose()? {
+    for record in ctx.registry()?.list_compose_records()? {
         match record {
             Ok(record) => all.push(record),
             Err(error) => ctx.warn(error.to_string()),
@@ -174,10 +187,15 @@ pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
 }
 
 /// Removes objects that stopped services left because they were in use. Called after a detach.
-pub fn remove_unused(ctx: &Context) -> Result<()> {
-    for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
+pub fn remove_unused_objects(ctx: &Context) -> Result<()> {
+    for record in ctx
+        .registry()?
+        .list_compose_records()?
+        .into_iter()
+        .flatten()
+    {
         if record.leaving {
-            prune(&ctx.uninterruptible(), &record)?;
+            prune_service_objects(&ctx.to_uninterruptible(), &record)?;
         }
     }
     Ok(())
@@ -185,35 +203,39 @@ pub fn remove_unused(ctx: &Context) -> Result<()> {
 
 /// Removes what a service that is down, or a command that was killed, has left and nothing uses.
 /// Returns whether all of it is gone now.
-pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
-    let _lock = lock_users(ctx)?;
-    let Some(record) = ctx.registry()?.single::<ComposeRecord>(&seen.key())? else {
+pub fn prune_service_objects(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
+    let _lock = lock_object_users(ctx)?;
+    let Some(record) = ctx.registry()?.get_record::<ComposeRecord>(&seen.key())? else {
         return Ok(false);
     };
-    if !record.is_unfinished() || ctx.is_elsewhere(&record.boot_id, record.host_cookie)? {
+    if !record.is_unfinished() || ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(false);
     }
-    let left = down::leaving(ctx, &record)?;
-    Ok(down::down(&ctx.uninterruptible(), &left)?.stays.is_empty())
+    let left = down::mark_record_for_removal(ctx, &record)?;
+    Ok(
+        down::remove_objects_and_record(&ctx.to_uninterruptible(), &left)?
+            .stays
+            .is_empty(),
+    )
 }
 
 /// A service's record; an error if it belongs to another network namespace of this host.
-fn known(
+fn find_record_in_this_netns(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Option<ComposeRecord>> {
-    match find(ctx, project, service)? {
-        Some(record) if ctx.is_elsewhere(&record.boot_id, record.host_cookie)? => Err(
+    match find_service_record(ctx, project, service)? {
+        Some(record) if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? => Err(
             Error::conflict("it is up in another network namespace of this host")
-                .hint("take it down from there: `docker compose down`"),
+                .with_hint("take it down from there: `docker compose down`"),
         ),
         known => Ok(known),
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Bridge {
+pub(super) struct ClaimedBridgeState {
     /// The interface index; zero if it is unknown.
     pub index: u32,
     pub ours: bool,
@@ -223,40 +245,47 @@ pub(super) struct Bridge {
     pub ports: Vec<String>,
 }
 
-pub(super) fn bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<Bridge>> {
+pub(super) fn find_claimed_bridge(
+    ctx: &Context,
+    claim: &BridgeClaim,
+) -> Result<Option<ClaimedBridgeState>> {
     if claim.ovs {
         let found = ovs_bridge::find(ctx, &claim.name)?;
-        return Ok(found.map(|found| Bridge {
+        return Ok(found.map(|found| ClaimedBridgeState {
             // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
             index: 0,
-            ours: ovs_owner::is_ours(&found.bridge),
-            stays: found.bridge.mark() == Some(OWN_BRIDGE),
+            ours: ovs_owner::is_netpipe_bridge(&found.bridge),
+            stays: found.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
             addresses: found.addresses.iter().map(|one| one.ip).collect(),
-            ports: found.bridge.others().map(|one| one.name.clone()).collect(),
+            ports: found
+                .bridge
+                .ports_except_local()
+                .map(|one| one.name.clone())
+                .collect(),
         }));
     }
     let found = host_bridge::find(ctx, &claim.name)?;
-    Ok(found.map(|found| Bridge {
+    Ok(found.map(|found| ClaimedBridgeState {
         index: found.link.index,
-        ours: host_bridge::is_ours(&found.link)
-            || host_bridge::is_unfinished(ctx, &found.link, &claim.name),
-        stays: found.link.alias.as_deref() == Some(OWN_BRIDGE),
+        ours: host_bridge::is_created_by_netpipe(&found.link)
+            || host_bridge::is_half_created(ctx, &found.link, &claim.name),
+        stays: found.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
         addresses: found.addresses.iter().map(|one| one.ip).collect(),
         ports: found.ports.iter().map(|one| one.name.clone()).collect(),
     }))
 }
 
-pub(super) fn is_there(ctx: &Context, name: &IfName) -> Result<bool> {
-    Ok(links::find(&mut ctx.host_netlink()?, name)?.is_some())
+pub(super) fn link_exists(ctx: &Context, name: &IfName) -> Result<bool> {
+    Ok(links::find(&mut ctx.open_host_netlink()?, name)?.is_some())
 }
 
 /// Whether the existing bridge is the one created for this record. A bridge's mark names no
 /// service, so the interface index and the boot id decide.
-pub(super) fn is_its_own(
+pub(super) fn is_bridge_created_by_service(
     ctx: &Context,
     record: &ComposeRecord,
     claim: &BridgeClaim,
-    found: &Bridge,
+    found: &ClaimedBridgeState,
 ) -> Result<bool> {
     if !claim.made || !found.ours {
         return Ok(false);
@@ -265,13 +294,22 @@ pub(super) fn is_its_own(
         // Open vSwitch's database survives a reboot.
         return Ok(true);
     }
-    let unknown = claim.index == 0 && (record.state == State::Pending || record.edit.is_some());
+    let unknown =
+        claim.index == 0 && (record.state == RecordState::Pending || record.edit.is_some());
     Ok(record.boot_id == ctx.boot_id()? && (unknown || claim.index == found.index))
 }
 
 /// The other services of this host that are up.
-pub(super) fn others(ctx: &Context, record: &ComposeRecord) -> Result<Vec<ComposeRecord>> {
-    let all = ctx.registry()?.each_compose()?.into_iter().flatten();
-    let other = |one: &ComposeRecord| !one.leaving && one.name() != record.name();
+pub(super) fn list_other_active_services(
+    ctx: &Context,
+    record: &ComposeRecord,
+) -> Result<Vec<ComposeRecord>> {
+    let all = ctx
+        .registry()?
+        .list_compose_records()?
+        .into_iter()
+        .flatten();
+    let other =
+        |one: &ComposeRecord| !one.leaving && one.qualified_name() != record.qualified_name();
     Ok(all.filter(other).collect())
 }

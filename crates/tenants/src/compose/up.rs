@@ -4,23 +4,25 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{down, is_its_own};
+use super::{down, is_bridge_created_by_service};
 use crate::ipam::network;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
-use netpipe_host::address::{Taker, occupied};
-use netpipe_host::bridge::{self, NewBridge, ovs_bridge};
+use netpipe_host::address::{AddressRequester, occupied};
+use netpipe_host::bridge::{self, BridgeRequest, ovs_bridge};
 use netpipe_host::tunnel as tunnels;
 use netpipe_registry::compose::{
     AddressKey, BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim,
 };
-use netpipe_registry::record::{State, VERSION};
+use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::{Registry, pool};
-use netpipe_spec::{ComposeName, NetworkName, NetworkSpec, Segment, SegmentBridge, TunnelSpec};
+use netpipe_spec::{
+    ComposeName, NetworkName, NetworkSpec, ProviderBridge, ProviderRequest, TunnelSpec,
+};
 
 #[derive(Debug)]
-pub struct Up {
+pub struct ComposeUpOutcome {
     pub record: ComposeRecord,
     pub made: Vec<String>,
     pub changed: Vec<String>,
@@ -32,31 +34,31 @@ pub struct Up {
 }
 
 /// Creates the missing objects, and rolls back on failure. The caller holds the lock.
-pub(super) fn up(
+pub(super) fn create_service_objects(
     ctx: &Context,
     known: Option<&ComposeRecord>,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &Segment,
-) -> Result<Up> {
-    let was_up = known.is_some_and(|old| old.state == State::Active && !old.leaving);
-    let mut record = claims(ctx, known, project, service, wanted)?;
+    wanted: &ProviderRequest,
+) -> Result<ComposeUpOutcome> {
+    let was_up = known.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
+    let mut record = prepare_pending_record(ctx, known, project, service, wanted)?;
     if let Some(known) = known.filter(|_| was_up) {
         // The record keeps the old options until all new objects exist.
         record.asked.clone_from(&known.asked);
     }
     if known != Some(&record) {
-        ctx.registry()?.replace(known, &record)?;
+        ctx.registry()?.upsert_record(known, &record)?;
     }
-    let mut work = Work::new(ctx, record);
-    match work.run(wanted, was_up) {
+    let mut work = UpOperation::new(ctx, record);
+    match work.create_and_commit(wanted, was_up) {
         Ok(()) => {
             if let (Some(bridge), Some((_, spec))) = (&wanted.bridge, &wanted.network)
                 && wanted.addresses.iter().any(|it| it.ip.is_none())
             {
                 let segment =
                     netpipe_registry::segment::Segment::new(&bridge.link.name, wanted.vlan);
-                netpipe_host::unshared::warn(ctx, &segment, spec);
+                netpipe_host::unshared::warn_if_peers_may_collide(ctx, &segment, spec);
             }
             Ok(work.outcome)
         }
@@ -65,48 +67,52 @@ pub(super) fn up(
 }
 
 /// Creates the objects that an edit adds, and commits the edit. The caller undoes a failure.
-pub(super) fn complete_edit(ctx: &Context, known: &ComposeRecord, wanted: &Segment) -> Result<Up> {
+pub(super) fn complete_edit(
+    ctx: &Context,
+    known: &ComposeRecord,
+    wanted: &ProviderRequest,
+) -> Result<ComposeUpOutcome> {
     let mut record = ComposeRecord {
         asked: known.asked.clone(),
         edit: known.edit.clone(),
-        ..claims(ctx, Some(known), &known.project, &known.service, wanted)?
+        ..prepare_pending_record(ctx, Some(known), &known.project, &known.service, wanted)?
     };
     // The undo takes the order of the network's lists from its claim, because the options are sorted.
     if let Some((claim, former)) = record.network.as_mut().zip(known.network.as_ref()) {
         claim.spec.clone_from(&former.spec);
     }
-    ctx.registry()?.swap(known, &record)?;
+    ctx.registry()?.update_record(known, &record)?;
 
-    let mut work = Work::new(ctx, record);
-    work.run(wanted, true).map(|()| work.outcome)
+    let mut work = UpOperation::new(ctx, record);
+    work.create_and_commit(wanted, true).map(|()| work.outcome)
 }
 
-pub(super) fn bridge_request(asked: &SegmentBridge, ovs: bool) -> Result<NewBridge> {
-    let item = asked.options.clone().into_item(&asked.link)?;
-    Ok(NewBridge {
+pub(super) fn build_bridge_request(asked: &ProviderBridge, ovs: bool) -> Result<BridgeRequest> {
+    let item = asked.options.clone().into_bridge_item(&asked.link)?;
+    Ok(BridgeRequest {
         ovs,
         compose: true,
-        ..NewBridge::from(&item)
+        ..BridgeRequest::from(&item)
     })
 }
 
 /// Builds the pending record, whose claims say which objects are to be created.
-fn claims(
+fn prepare_pending_record(
     ctx: &Context,
     known: Option<&ComposeRecord>,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &Segment,
+    wanted: &ProviderRequest,
 ) -> Result<ComposeRecord> {
     let mut record = ComposeRecord {
-        version: VERSION,
+        version: RECORD_VERSION,
         host: ctx.host.clone(),
         project: project.clone(),
         service: service.clone(),
         // A service that was leaving comes up like a new one.
         state: match known {
             Some(known) if !known.leaving => known.state,
-            _ => State::Pending,
+            _ => RecordState::Pending,
         },
         leaving: false,
         boot_id: ctx.boot_id()?.to_owned(),
@@ -118,7 +124,7 @@ fn claims(
         tunnel: None,
     };
     if let Some(asked) = &wanted.bridge {
-        record.bridge = Some(bridge_claim(ctx, known, asked)?);
+        record.bridge = Some(restore_bridge_and_build_claim(ctx, known, asked)?);
     }
     if let Some((name, spec)) = &wanted.network {
         let claim = known.and_then(|known| known.network.as_ref());
@@ -129,14 +135,14 @@ fn claims(
     if let Some(spec) = &wanted.tunnel {
         let claim = known.and_then(|known| known.tunnel.as_ref());
         if claim.is_none() && wanted.network.is_some() {
-            tunnels::refuse_trunk(ctx, spec)?;
+            tunnels::reject_tagged_only_trunk(ctx, spec)?;
         }
-        record.tunnel = Some(tunnel_claim(ctx, claim, spec)?);
+        record.tunnel = Some(build_tunnel_claim(ctx, claim, spec)?);
     }
     Ok(record)
 }
 
-fn tunnel_claim(
+fn build_tunnel_claim(
     ctx: &Context,
     known: Option<&TunnelClaim>,
     spec: &TunnelSpec,
@@ -148,10 +154,10 @@ fn tunnel_claim(
     })
 }
 
-fn bridge_claim(
+fn restore_bridge_and_build_claim(
     ctx: &Context,
     known: Option<&ComposeRecord>,
-    asked: &SegmentBridge,
+    asked: &ProviderBridge,
 ) -> Result<BridgeClaim> {
     let name = &asked.link.name;
     // Somebody else's bridge does not become the service's because a reboot has removed it.
@@ -159,11 +165,11 @@ fn bridge_claim(
         .and_then(|known| known.bridge.as_ref())
         .is_some_and(|claim| claim.made);
     if !was_made {
-        bridge::repair::revive(ctx, name)?;
+        bridge::repair::recreate_if_missing(ctx, name)?;
     }
 
     let ovs = match asked.link.kind {
-        None if super::is_there(ctx, name)? => ovs_bridge::has(ctx, name)?,
+        None if super::link_exists(ctx, name)? => ovs_bridge::exists(ctx, name)?,
         _ => asked.is_ovs(),
     };
     let mut claim = BridgeClaim {
@@ -172,14 +178,14 @@ fn bridge_claim(
         made: false,
         index: 0,
     };
-    let Some(found) = super::bridge(ctx, &claim)? else {
+    let Some(found) = super::find_claimed_bridge(ctx, &claim)? else {
         claim.made = true;
         return Ok(claim);
     };
     claim.index = found.index;
     let was = known.and_then(|known| Some((known, known.bridge.as_ref()?)));
     let own = match was {
-        Some((record, claim)) => is_its_own(ctx, record, claim, &found)?,
+        Some((record, claim)) => is_bridge_created_by_service(ctx, record, claim, &found)?,
         None => false,
     };
     // An automatic bridge becomes permanent, as with `bridge add`.
@@ -187,19 +193,19 @@ fn bridge_claim(
     Ok(claim)
 }
 
-struct Work<'a> {
+struct UpOperation<'a> {
     ctx: &'a Context,
-    outcome: Up,
+    outcome: ComposeUpOutcome,
     /// The record as it is in the store.
     stored: ComposeRecord,
 }
 
-impl<'a> Work<'a> {
+impl<'a> UpOperation<'a> {
     fn new(ctx: &'a Context, record: ComposeRecord) -> Self {
         Self {
             ctx,
             stored: record.clone(),
-            outcome: Up {
+            outcome: ComposeUpOutcome {
                 record,
                 made: Vec::new(),
                 changed: Vec::new(),
@@ -210,71 +216,71 @@ impl<'a> Work<'a> {
         }
     }
 
-    fn run(&mut self, wanted: &Segment, was_up: bool) -> Result<()> {
-        fault::point("the reservation")?;
-        self.make(wanted)?;
-        self.ctx.interrupt.check()?;
-        self.commit(wanted)?;
+    fn create_and_commit(&mut self, wanted: &ProviderRequest, was_up: bool) -> Result<()> {
+        fault::inject_if_due("the reservation")?;
+        self.create_objects(wanted)?;
+        self.ctx.interrupt.fail_if_interrupted()?;
+        self.commit_record_and_addresses(wanted)?;
         // A service that was already up has no rollback after the commit.
         match was_up {
             true => Ok(()),
-            false => fault::point("the commit"),
+            false => fault::inject_if_due("the commit"),
         }
     }
 
-    fn make(&mut self, wanted: &Segment) -> Result<()> {
+    fn create_objects(&mut self, wanted: &ProviderRequest) -> Result<()> {
         if let Some(asked) = &wanted.bridge {
-            self.bridge(asked)?;
-            self.passed()?;
+            self.ensure_bridge(asked)?;
+            self.check_interrupt()?;
         }
         if let Some((name, spec)) = &wanted.network {
             if network::add(self.ctx, name, spec.clone())? {
                 self.outcome.made.push(format!("network {name}"));
             }
-            self.passed()?;
+            self.check_interrupt()?;
         }
         if let Some(spec) = &wanted.tunnel {
-            self.tunnel(spec)?;
-            self.passed()?;
+            self.ensure_tunnel(spec)?;
+            self.check_interrupt()?;
         }
         Ok(())
     }
 
     /// The point between two objects at which a signal is handled.
-    fn passed(&self) -> Result<()> {
-        fault::point("a part of a service")?;
-        self.ctx.interrupt.check()
+    fn check_interrupt(&self) -> Result<()> {
+        fault::inject_if_due("a part of a service")?;
+        self.ctx.interrupt.fail_if_interrupted()
     }
 
-    fn bridge(&mut self, asked: &SegmentBridge) -> Result<()> {
+    fn ensure_bridge(&mut self, asked: &ProviderBridge) -> Result<()> {
         let Some(claim) = self.outcome.record.bridge.clone() else {
             return Ok(());
         };
-        let found = super::bridge(self.ctx, &claim)?;
-        let others = super::others(self.ctx, &self.outcome.record)?;
+        let found = super::find_claimed_bridge(self.ctx, &claim)?;
+        let others = super::list_other_active_services(self.ctx, &self.outcome.record)?;
         let of_compose = claim.made
             || others
                 .iter()
                 .filter_map(|other| other.bridge.as_ref())
                 .any(|its| its.made && its.name == claim.name);
         if let Some(found) = found.as_ref().filter(|_| !of_compose) {
-            return check_has(found, asked);
+            return validate_existing_bridge(found, asked);
         }
-        let mut wanted = bridge_request(asked, claim.ovs)?;
+        let mut wanted = build_bridge_request(asked, claim.ovs)?;
         // A tunnel may have lowered an existing bridge's MTU.
         wanted.mtu.take_if(|_| found.is_some());
         if bridge::add(self.ctx, &wanted)?.made {
             self.outcome.made.push(format!("bridge {}", claim.name));
         }
-        let index = super::bridge(self.ctx, &claim)?.map_or(0, |found| found.index);
+        let index = super::find_claimed_bridge(self.ctx, &claim)?.map_or(0, |found| found.index);
         if let Some(claim) = &mut self.outcome.record.bridge {
             claim.index = index;
         }
         Ok(())
     }
 
-    fn tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
-        let tunnels::Added { record, made } = crate::tunnel::add(self.ctx, spec)?;
+    fn ensure_tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
+        let tunnels::TunnelAddOutcome { record, made } = crate::tunnel::add(self.ctx, spec)?;
         if made {
             self.outcome.made.push(format!("tunnel {}", spec.name));
         }
@@ -286,9 +292,9 @@ impl<'a> Work<'a> {
     }
 
     /// Marks the record active, and reserves and frees its addresses, in one transaction.
-    fn commit(&mut self, wanted: &Segment) -> Result<()> {
+    fn commit_record_and_addresses(&mut self, wanted: &ProviderRequest) -> Result<()> {
         let mut done = self.outcome.record.clone();
-        done.state = State::Active;
+        done.state = RecordState::Active;
         done.edit = None;
         if let Some((claim, (_, spec))) = done.network.as_mut().zip(wanted.network.as_ref()) {
             claim.spec.clone_from(spec);
@@ -296,12 +302,14 @@ impl<'a> Work<'a> {
         done.asked.clone_from(&wanted.asked);
         let registry = self.ctx.registry()?;
         loop {
-            self.ctx.interrupt.check()?;
+            self.ctx.interrupt.fail_if_interrupted()?;
             let chosen = match &wanted.network {
-                Some((name, spec)) => Chosen::of(self.ctx, &done, name, spec, wanted)?,
-                None => Chosen::default(),
+                Some((name, spec)) => {
+                    AddressSelection::choose_for_service(self.ctx, &done, name, spec, wanted)?
+                }
+                None => AddressSelection::default(),
             };
-            if registry.commit_compose(&self.stored, &done, &chosen.new, &chosen.free)? {
+            if registry.commit_compose_record(&self.stored, &done, &chosen.new, &chosen.free)? {
                 let new = chosen.new.iter();
                 self.outcome
                     .made
@@ -318,27 +326,30 @@ impl<'a> Work<'a> {
     /// keeps its objects, since it still requests them.
     fn roll_back(&self, before: Option<&ComposeRecord>, error: Error) -> Error {
         let undo = || {
-            let ctx = self.ctx.uninterruptible();
+            let ctx = self.ctx.to_uninterruptible();
             let registry = ctx.registry()?;
             let mut leaving = self.outcome.record.clone();
             if let Some(before) = before {
-                return registry.restore(before, Some(before)).map(|()| Vec::new());
+                return registry
+                    .roll_back_record(before, Some(before))
+                    .map(|()| Vec::new());
             }
             if let Some(claim) = leaving.bridge.as_mut().filter(|claim| claim.index != 0) {
                 // A bridge that was there and is still automatic belongs to its attachments.
-                claim.made &= super::bridge(&ctx, claim)?.is_none_or(|found| found.stays);
+                claim.made &=
+                    super::find_claimed_bridge(&ctx, claim)?.is_none_or(|found| found.stays);
             }
             leaving.leaving = true;
-            registry.restore(&leaving, Some(&leaving))?;
-            down::down(&ctx, &leaving).map(|outcome| outcome.stays)
+            registry.roll_back_record(&leaving, Some(&leaving))?;
+            down::remove_objects_and_record(&ctx, &leaving).map(|outcome| outcome.stays)
         };
         match undo() {
             Ok(stays) => stays.iter().fold(error, |error, stays| {
-                error.hint(format!(
+                error.with_hint(format!(
                     "not all was taken back: {stays}; `netpipe gc` removes it once it is unused"
                 ))
             }),
-            Err(second) => error.hint(format!(
+            Err(second) => error.with_hint(format!(
                 "not everything could be removed again ({second}): run `netpipe gc`"
             )),
         }
@@ -347,7 +358,7 @@ impl<'a> Work<'a> {
 
 /// The addresses chosen for a service.
 #[derive(Default)]
-struct Chosen {
+struct AddressSelection {
     /// All addresses with their labels, in the order of the request.
     all: Vec<(Option<String>, IpAddr)>,
     /// The addresses to reserve, each with its note.
@@ -356,27 +367,30 @@ struct Chosen {
 }
 
 /// The bridge's own addresses and the given ones.
-fn not_for_auto(wanted: &Segment) -> Vec<IpAddr> {
+fn addresses_excluded_from_auto(wanted: &ProviderRequest) -> Vec<IpAddr> {
     let on_bridge = wanted.bridge.iter().flat_map(|bridge| &bridge.addresses);
     let on_bridge = on_bridge.map(|address| address.ip.ip());
     let fixed = wanted.addresses.iter().filter_map(|one| one.ip);
     on_bridge.chain(fixed).collect()
 }
 
-impl Chosen {
-    fn of(
+impl AddressSelection {
+    fn choose_for_service(
         ctx: &Context,
         record: &ComposeRecord,
         name: &NetworkName,
         spec: &NetworkSpec,
-        wanted: &Segment,
+        wanted: &ProviderRequest,
     ) -> Result<Self> {
         let registry = &ctx.registry()?;
-        let mut held = registry.reservations_for(record, name)?;
+        let mut held = registry.compose_reservations(record, name)?;
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
-        let mut used = not_for_auto(wanted);
-        used.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
+        let mut used = addresses_excluded_from_auto(wanted);
+        used.extend(occupied::list_host_and_gateway_ips(
+            ctx,
+            &mut ctx.open_host_netlink()?,
+        )?);
         for one in &wanted.addresses {
             let fits = |(ip, label): &(IpAddr, Option<String>)| {
                 let same = one.ip.map_or(!fixed.contains(ip), |wanted| wanted == *ip);
@@ -385,11 +399,11 @@ impl Chosen {
             let known = held.iter().position(fits).map(|at| held.swap_remove(at).0);
             let ip = match (known, one.ip) {
                 (Some(ip), _) => ip,
-                (None, Some(ip)) => free_or_refused(ctx, record, name, spec, ip)?,
-                (None, None) => next_free(registry, name, spec, &used)?,
+                (None, Some(ip)) => require_address_free(ctx, record, name, spec, ip)?,
+                (None, None) => find_free_address(registry, name, spec, &used)?,
             };
             if known.is_none() {
-                let note = record.note(one.label.as_deref());
+                let note = record.reservation_note(one.label.as_deref());
                 chosen.new.push((AddressKey::new(name, ip), note));
             }
             used.push(ip);
@@ -403,25 +417,25 @@ impl Chosen {
     }
 }
 
-fn next_free(
+fn find_free_address(
     registry: &Registry<'_>,
     name: &NetworkName,
     spec: &NetworkSpec,
     used: &[IpAddr],
 ) -> Result<IpAddr> {
-    let mut beside = registry.spaces_with(name)?;
+    let mut beside = registry.network_address_spaces(name)?;
     beside.retain(|space| space != name);
-    let pool = pool::Pool {
+    let pool = pool::AddressPool {
         beside: &beside,
-        ..pool::Pool::new(name, spec, used)
+        ..pool::AddressPool::new(name, spec, used)
     };
-    let free = pool.choose(registry, 0)?;
+    let free = pool.find_free_addresses(registry, 0)?;
     let none = || Error::conflict(format!("network `{name}` has no free address"));
     free.first().map(IpNetwork::ip).ok_or_else(none)
 }
 
 /// Returns the address unless another owner has it.
-fn free_or_refused(
+fn require_address_free(
     ctx: &Context,
     record: &ComposeRecord,
     name: &NetworkName,
@@ -430,23 +444,26 @@ fn free_or_refused(
 ) -> Result<IpAddr> {
     // Its own reservation in another address space of the segment counts as taken too: it is in use,
     // or another change frees it.
-    let held = ctx.registry()?.holder(name, ip)?;
-    if held.is_none_or(|held| record.label_in(&held).is_none()) {
-        network::admit(ctx, name, Some(spec), Taker::Service, &[ip])?;
+    let held = ctx.registry()?.address_record(name, ip)?;
+    if held.is_none_or(|held| record.reservation_label(&held).is_none()) {
+        network::require_addresses_free(ctx, name, Some(spec), AddressRequester::Service, &[ip])?;
     }
     Ok(ip)
 }
 
 /// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding
 /// it.
-fn check_has(found: &super::Bridge, asked: &SegmentBridge) -> Result<()> {
+fn validate_existing_bridge(
+    found: &super::ClaimedBridgeState,
+    asked: &ProviderBridge,
+) -> Result<()> {
     let name = &asked.link.name;
     let mut addresses = asked.addresses.iter().map(|address| address.ip);
     if let Some(ip) = addresses.find(|ip| !found.addresses.contains(ip)) {
         return Err(Error::conflict(format!(
             "the bridge `{name}` was there before and has no address {ip}"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "add it with `ip address add {ip} dev {name}`, or specify another bridge"
         )));
     }
@@ -455,7 +472,7 @@ fn check_has(found: &super::Bridge, asked: &SegmentBridge) -> Result<()> {
         return Err(Error::conflict(format!(
             "the bridge `{name}` was there before and has no port `{port}`"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "add it with `netpipe bridge port add {name} {port}`, or specify another bridge"
         )));
     }

@@ -2,68 +2,70 @@
 
 mod clients;
 
-pub use clients::Open;
+pub use clients::BackendConnections;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::lookup::open_router;
-use crate::ports::every_host::{self, Conflict};
-use netpipe_base::{Context as _, Error, Result};
+use crate::lookup::open_router_netns;
+use crate::ports::every_host::{self, FabricPortConflict};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_context::records::question::Subject;
+use netpipe_context::records::question::HostQueryKind;
 use netpipe_registry::host;
-use netpipe_registry::record::{VERSION, decode, encode};
+use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct HostConnectionReport {
     version: u32,
     /// One entry for each backend of the host.
-    pub connections: Vec<Open>,
+    pub connections: Vec<BackendConnections>,
     /// The ports on every host that something else holds on this one.
-    pub conflicts: Vec<Conflict>,
+    pub conflicts: Vec<FabricPortConflict>,
     /// On a drained host, the containers whose connections hold up the drain.
-    pub awaited: Option<Vec<Open>>,
+    pub awaited: Option<Vec<BackendConnections>>,
     /// The number of connections that it has closed on request, or why it could not.
     pub closed: Option<std::result::Result<usize, String>>,
 }
 
-impl Report {
-    fn read(ctx: &Context, subject: Subject) -> Result<Self> {
-        let is_drained = ctx.registry()?.drains()?.contains_key(&ctx.host);
-        let closed = (is_drained && subject == Subject::Close).then(|| clients::close(ctx));
+impl HostConnectionReport {
+    fn collect_and_close_if_requested(ctx: &Context, subject: HostQueryKind) -> Result<Self> {
+        let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
+        let closed = (is_drained && subject == HostQueryKind::Close)
+            .then(|| clients::close_connections_blocking_drain(ctx));
         let in_words = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
-        let connections = count_open(ctx)?;
-        let awaited = is_drained.then(|| clients::awaited(ctx, &connections));
+        let connections = count_backend_connections(ctx)?;
+        let awaited =
+            is_drained.then(|| clients::list_connections_blocking_drain(ctx, &connections));
         Ok(Self {
-            version: VERSION,
+            version: RECORD_VERSION,
             // On a kernel that lists no sockets, all tracked connections count.
             awaited: awaited.and_then(Result::ok),
             closed: closed.map(|it| it.map_err(in_words)),
             connections,
-            conflicts: every_host::conflicts(ctx)?,
+            conflicts: every_host::find_conflicts(ctx)?,
         })
     }
 }
 
 /// Counts the connections of this host's backends, with one dump for each router.
-pub fn count_open(ctx: &Context) -> Result<Vec<Open>> {
+pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnections>> {
     let (mut routers, mut all) = (BTreeMap::new(), Vec::new());
-    for record in ctx.registry()?.own_backends()? {
+    for record in ctx.registry()?.local_backends()? {
         let Some(tenant) = &record.tenant else {
             continue;
         };
         if !routers.contains_key(tenant) {
-            routers.insert(tenant.clone(), in_router(ctx, tenant)?);
+            routers.insert(tenant.clone(), count_router_connections(ctx, tenant)?);
         }
-        let own = record.own_addresses().into_iter();
+        let own = record.static_and_leased_addresses().into_iter();
         let open = own.filter_map(|held| routers.get(tenant)?.get(&held.ip()));
-        all.push(Open {
+        all.push(BackendConnections {
             open: open.sum(),
             owner: record.owner.clone(),
             clients: BTreeMap::new(),
@@ -72,41 +74,46 @@ pub fn count_open(ctx: &Context) -> Result<Vec<Open>> {
     Ok(all)
 }
 
-fn in_router(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<IpAddr, usize>> {
-    let Some(router) = open_router(ctx, tenant)? else {
+fn count_router_connections(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<IpAddr, usize>> {
+    let Some(router) = open_router_netns(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
-    let counted = router.run(conntrack::open_connections)?;
-    counted.or_failed(|| format!("cannot list the connections of tenant `{tenant}`"))
+    let counted = router.run_inside(conntrack::count_open_flows_by_server)?;
+    counted.or_fail_with(|| format!("cannot list the connections of tenant `{tenant}`"))
 }
 
 /// Writes this host's report to the store, for the hosts that have asked for it.
-pub fn answer(ctx: &Context, subject: Subject) -> Result<()> {
-    let value = encode(&Report::read(ctx, subject)?)?;
-    ctx.records.answer(subject, value)
+pub fn publish_connection_report(ctx: &Context, subject: HostQueryKind) -> Result<()> {
+    let value = encode(&HostConnectionReport::collect_and_close_if_requested(
+        ctx, subject,
+    )?)?;
+    ctx.records.publish_query_response(subject, value)
 }
 
 /// The reports of these hosts: this host's from its kernel, and the others' from their agents. A host without an
 /// agent is not asked, and one that does not answer in time is missing.
-pub fn gather_reports(
+pub fn query_or_close_connections(
     ctx: &Context,
-    subject: Subject,
+    subject: HostQueryKind,
     hosts: &BTreeSet<String>,
-) -> Result<BTreeMap<String, Report>> {
+) -> Result<BTreeMap<String, HostConnectionReport>> {
     let (mut all, mut others) = (BTreeMap::new(), hosts.clone());
     if others.remove(&ctx.host) {
-        all.insert(ctx.host.clone(), Report::read(ctx, subject)?);
+        all.insert(
+            ctx.host.clone(),
+            HostConnectionReport::collect_and_close_if_requested(ctx, subject)?,
+        );
     }
     if others.is_empty() {
         return Ok(all);
     }
-    let agents = host::agents(ctx.records.kv()?)?;
+    let agents = host::list_running_agents(ctx.records.kv()?)?;
     others.retain(|host| agents.contains_key(host) && !ctx.records.is_offline());
-    let answers = ctx.records.ask(subject, &others, &ctx.interrupt);
-    ctx.interrupt.check()?;
+    let answers = ctx.records.query_hosts(subject, &others, &ctx.interrupt);
+    ctx.interrupt.fail_if_interrupted()?;
     let answers = answers.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
     for (host, value) in answers.unwrap_or_default() {
-        if let Ok(report) = decode(&subject.answer_key(&host), &value) {
+        if let Ok(report) = decode(&subject.response_key(&host), &value) {
             all.insert(host, report);
         }
     }

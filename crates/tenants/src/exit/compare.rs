@@ -2,46 +2,55 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::wanted::{HostState, Outbound, TABLE};
-use crate::change::Change;
-use crate::served::Networks;
-use crate::served::nat::Nat;
+use super::wanted::{HostRoutingState, ResolvedExit, TABLE_NAME};
+use crate::change::PlannedChange;
+use crate::served::ManagedNetworks;
+use crate::served::nat::HostNatConfig;
 use crate::{exit, tables};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
-use netpipe_host::firewall::anybody;
+use netpipe_host::firewall::sample_address;
 use netpipe_plan::router::{names, uplinks};
-use netpipe_plan::{ExitStep, RouterStep, Within};
-use netpipe_spec::{Exit, IfName};
-use netpipe_sys::firewall::Element;
-use netpipe_sys::policy::{self, TableRoute};
+use netpipe_plan::{ExitRoutingStep, RouterStep, StepNetns};
+use netpipe_spec::{IfName, TenantExit};
+use netpipe_sys::firewall::SetElement;
+use netpipe_sys::policy::{self, NonMainTableRoute};
 use netpipe_sys::{exit_rule, link, way};
 
 /// Reads the facts that the exits depend on, and the routes of their own tables.
-pub(crate) fn read(ctx: &Context, served: &Networks) -> Result<(HostState, Vec<TableRoute>)> {
-    let mut host = ctx.host_netlink()?;
-    let (mut routes, others) =
-        policy::list(&mut host).or_failed(|| "cannot read the host's routes".into())?;
+pub(crate) fn read_host_routing_state(
+    ctx: &Context,
+    served: &ManagedNetworks,
+) -> Result<(HostRoutingState, Vec<NonMainTableRoute>)> {
+    let mut host = ctx.open_host_netlink()?;
+    let (mut routes, others) = policy::list_routes_and_rules(&mut host)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
     let (own, others): (Vec<_>, Vec<_>) = others
         .routes
         .into_iter()
-        .partition(|it| exit::wanted::is_table(it.table));
+        .partition(|it| exit::wanted::is_exit_routing_table(it.table));
     if served.exits.is_empty() {
-        return Ok((HostState::default(), own));
+        return Ok((HostRoutingState::default(), own));
     }
     routes.extend(others.into_iter().map(|it| it.route));
-    let usual = [false, true].map(|ipv6| Some(way::get(&mut host, anybody(ipv6), None).ok()?.link));
-    let (addresses, mut found) = (links::outer_addresses(&mut host)?, Vec::new());
-    for name in BTreeSet::from_iter(served.exits.values().filter_map(Exit::link)) {
+    let usual = [false, true].map(|ipv6| {
+        Some(
+            way::find_route(&mut host, sample_address(ipv6), None)
+                .ok()?
+                .link,
+        )
+    });
+    let (addresses, mut found) = (links::list_non_tenant_addresses(&mut host)?, Vec::new());
+    for name in BTreeSet::from_iter(served.exits.values().filter_map(TenantExit::link)) {
         found.extend(links::find(&mut host, name)?);
     }
-    let named = BTreeSet::from_iter(served.exits.values().flat_map(Exit::addresses));
+    let named = BTreeSet::from_iter(served.exits.values().flat_map(TenantExit::addresses));
     let holders = addresses.iter().filter(|it| named.contains(&it.ip.ip()));
     for index in BTreeSet::from_iter(holders.map(|it| it.link)) {
         let link = link::get_by_index(&mut host, index);
-        found.extend(link.or_failed(|| "cannot look up the host's links".into())?);
+        found.extend(link.or_fail_with(|| "cannot look up the host's links".into())?);
     }
-    let state = HostState {
+    let state = HostRoutingState {
         links: found,
         addresses,
         routes,
@@ -51,130 +60,161 @@ pub(crate) fn read(ctx: &Context, served: &Networks) -> Result<(HostState, Vec<T
 }
 
 /// The ways of all tenants with an exit, as this host is now.
-pub fn outbound(ctx: &Context, served: &Networks) -> Result<Vec<Outbound>> {
+pub fn read_and_resolve_exits(
+    ctx: &Context,
+    served: &ManagedNetworks,
+) -> Result<Vec<ResolvedExit>> {
     if served.exits.is_empty() {
         return Ok(Vec::new());
     }
-    Ok(served.outbound(&read(ctx, served)?.0))
+    Ok(served.resolve_exits(&read_host_routing_state(ctx, served)?.0))
 }
 
 /// The exits' share of NAT's plan.
 #[derive(Default)]
-pub(crate) struct Share {
+pub(crate) struct ExitPlan {
     /// The changes of the table, which come before all that forwards.
-    pub guards: Vec<Change>,
+    pub guards: Vec<PlannedChange>,
     /// The sysctls that have to be 1, each with its link.
     pub switches: BTreeMap<String, IfName>,
-    pub routing: Vec<Change>,
+    pub routing: Vec<PlannedChange>,
 }
 
 /// A host without exits looks for leftover routing only in a `whole` comparison.
-pub(crate) fn plan(ctx: &Context, served: &Networks, nat: &Nat, is_whole: bool) -> Result<Share> {
-    let found = tables::read(TABLE, true)?;
+pub(crate) fn plan_exit_changes(
+    ctx: &Context,
+    served: &ManagedNetworks,
+    nat: &HostNatConfig,
+    is_whole: bool,
+) -> Result<ExitPlan> {
+    let found = tables::read_table(TABLE_NAME, true)?;
     if served.exits.is_empty() && found.is_none() && !is_whole {
-        return Ok(Share::default());
+        return Ok(ExitPlan::default());
     }
-    let (state, routes) = read(ctx, served)?;
-    let all = served.outbound(&state);
+    let (state, routes) = read_host_routing_state(ctx, served)?;
+    let all = served.resolve_exits(&state);
     let before = found
         .as_ref()
         .map_or_else(BTreeSet::new, |it| it.elements.clone());
     let (change, after) = if all.is_empty() {
-        let removal = found.map(|found| tables::removal(TABLE, found, "no exit"));
+        let removal = found.map(|found| tables::plan_table_deletion(TABLE_NAME, found, "no exit"));
         (removal, BTreeSet::new())
     } else {
-        let table = exit::wanted::table(&all, nat, ctx.store_id()?);
+        let table = exit::wanted::build_exit_table(&all, nat, ctx.store_id()?);
         let after = table.elements.clone();
-        let change = tables::change(&Within::Host, found, table, Vec::new());
+        let change = tables::plan_table_change(&StepNetns::Host, found, table, Vec::new());
         (change, after)
     };
-    let stale = forget(served, &all, &(&before ^ &after));
+    let stale = plan_stale_flow_deletion(served, &all, &(&before ^ &after));
     // Without it, `rp_filter` looks up the way back of the exit's packets in the main table.
     let switch = |link: &IfName| (format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
     let bound = all
         .iter()
         .filter(|it| it.address.is_ipv4())
-        .filter_map(Outbound::bound);
-    let mut routing = route_changes(&all, &routes);
-    routing.extend(rule_changes(ctx, &all)?);
-    Ok(Share {
+        .filter_map(ResolvedExit::required_egress_link);
+    let mut routing = plan_route_changes(&all, &routes);
+    routing.extend(plan_routing_rule_changes(ctx, &all)?);
+    Ok(ExitPlan {
         guards: change.into_iter().chain(stale).collect(),
         switches: bound.map(|it| switch(&it.link)).collect(),
         routing,
     })
 }
 
-fn change(line: String, step: ExitStep) -> Change {
-    Change::step(line, &Within::Host, RouterStep::Exit(step))
+fn exit_step_to_change(line: String, step: ExitRoutingStep) -> PlannedChange {
+    PlannedChange::from_step(line, &StepNetns::Host, RouterStep::Exit(step))
 }
 
 /// Ends the outbound connections of the tenants whose elements have `changed`. They would keep their earlier source
 /// address, and the table would drop a flow of UDP for as long as its client sends.
-fn forget(served: &Networks, all: &[Outbound], changed: &BTreeSet<Element>) -> Option<Change> {
-    let changed = BTreeSet::from_iter(changed.iter().filter_map(exit::wanted::uplink_of));
+fn plan_stale_flow_deletion(
+    served: &ManagedNetworks,
+    all: &[ResolvedExit],
+    changed: &BTreeSet<SetElement>,
+) -> Option<PlannedChange> {
+    let changed = BTreeSet::from_iter(
+        changed
+            .iter()
+            .filter_map(exit::wanted::uplink_name_in_element),
+    );
     let mut sources = BTreeMap::new();
     let numbers = served.tenants.values().copied();
-    for number in numbers.filter(|it| changed.contains(names::uplink(*it).as_str())) {
-        for address in [false, true].map(|ipv6| served.uplinks.address(number, ipv6)) {
+    for number in numbers.filter(|it| changed.contains(names::host_uplink_ifname(*it).as_str())) {
+        for address in [false, true].map(|ipv6| served.uplinks.tenant_address(number, ipv6)) {
             let own = all.iter().find(|it| it.address == address);
             let source = own.and_then(|it| Some(it.way.as_ref().ok()?.source));
             sources.insert(address, source);
-            sources.extend(uplinks::link_local_of(address).map(|earlier| (earlier, None)));
+            sources.extend(uplinks::private_to_link_local(address).map(|earlier| (earlier, None)));
         }
     }
-    (!sources.is_empty()).then(|| change(String::new(), ExitStep::Forget(sources)).silent())
+    (!sources.is_empty()).then(|| {
+        exit_step_to_change(String::new(), ExitRoutingStep::Forget(sources)).without_description()
+    })
 }
 
-fn route_changes(all: &[Outbound], there: &[TableRoute]) -> Vec<Change> {
-    let key = |TableRoute { table, route }: &TableRoute| {
+fn plan_route_changes(all: &[ResolvedExit], there: &[NonMainTableRoute]) -> Vec<PlannedChange> {
+    let key = |NonMainTableRoute { table, route }: &NonMainTableRoute| {
         (*table, route.destination, route.gateway, route.link)
     };
-    let wanted = BTreeSet::from_iter(all.iter().flat_map(Outbound::routes).map(|it| key(&it)));
+    let wanted = BTreeSet::from_iter(
+        all.iter()
+            .flat_map(ResolvedExit::desired_routes)
+            .map(|it| key(&it)),
+    );
     let mut changes = Vec::new();
     for surplus in there.iter().filter(|it| !wanted.contains(&key(it))) {
         let line = format!(
             "no exit needs route `{}` of table {}",
             surplus.route, surplus.table
         );
-        changes.push(change(line, ExitStep::DelRoute(surplus.clone())));
+        changes.push(exit_step_to_change(
+            line,
+            ExitRoutingStep::DelRoute(surplus.clone()),
+        ));
     }
     let there = BTreeSet::from_iter(there.iter().map(key));
-    for (tenant, bound) in all.iter().filter_map(|it| Some((it, it.bound()?))) {
-        for missing in tenant.routes().filter(|it| !there.contains(&key(it))) {
+    for (tenant, bound) in all
+        .iter()
+        .filter_map(|it| Some((it, it.required_egress_link()?)))
+    {
+        for missing in tenant
+            .desired_routes()
+            .filter(|it| !there.contains(&key(it)))
+        {
             let line = format!(
                 "the exit of tenant `{}` does not have route `{}`",
                 tenant.tenant, missing.route
             );
-            let step = ExitStep::AddRoute(missing, bound.link.to_string());
-            changes.push(change(line, step));
+            let step = ExitRoutingStep::AddRoute(missing, bound.link.to_string());
+            changes.push(exit_step_to_change(line, step));
         }
     }
     changes
 }
 
 /// A rule that moves is added before its old copy is deleted.
-fn rule_changes(ctx: &Context, all: &[Outbound]) -> Result<Vec<Change>> {
-    let (mut host, cannot) = (ctx.host_netlink()?, || {
+fn plan_routing_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
+    let (mut host, cannot) = (ctx.open_host_netlink()?, || {
         "cannot read the routing rules".to_owned()
     });
-    let mut surplus = BTreeSet::from_iter(exit_rule::list(&mut host).or_failed(cannot)?);
-    let others = (!all.is_empty()).then(|| policy::selectors(&mut host));
-    let others = others.transpose().or_failed(cannot)?.unwrap_or_default();
+    let mut surplus = BTreeSet::from_iter(exit_rule::list(&mut host).or_fail_with(cannot)?);
+    let others = (!all.is_empty()).then(|| policy::list_non_exit_rules(&mut host));
+    let others = others.transpose().or_fail_with(cannot)?.unwrap_or_default();
     let mut changes = Vec::new();
     for tenant in all {
-        for rule in tenant.rules(&others) {
+        for rule in tenant.desired_routing_rules(&others) {
             if !surplus.remove(&rule) {
                 let line = format!(
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",
                     tenant.tenant
                 );
-                changes.push(change(line, ExitStep::AddRule(rule)));
+                changes.push(exit_step_to_change(line, ExitRoutingStep::AddRule(rule)));
             }
         }
     }
     for rule in surplus {
         let line = format!("no exit needs the routing rule `{rule}`");
-        changes.push(change(line, ExitStep::DelRule(rule)));
+        changes.push(exit_step_to_change(line, ExitRoutingStep::DelRule(rule)));
     }
     Ok(changes)
 }

@@ -6,76 +6,91 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::gateway;
-use super::wanted::{TABLE, guard};
-use crate::change::{Change, Plan};
-use crate::rules::table_owner;
-use crate::served::Networks;
+use super::wanted::{TABLE_NAME, build_host_filter_table};
+use crate::change::{ConvergePlan, PlannedChange};
+use crate::rules::table_owner_comment;
+use crate::served::ManagedNetworks;
 use crate::{lookup, mesh, tables};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links, uplink_range};
-use netpipe_host::dns::upstream::Upstream;
-use netpipe_plan::Within;
-use netpipe_plan::router::Item;
+use netpipe_host::dns::upstream::UpstreamDnsConfig;
+use netpipe_plan::StepNetns;
+use netpipe_plan::router::NetnsObject;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, overlap, shown};
+use netpipe_spec::{Target, escape_truncated, subnets_overlap};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{policy, static_route, way};
 
 /// A shorter prefix is a default route, or a VPN's half of one.
-const LEAST_PREFIX: u8 = 8;
+const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
 /// Addresses that the host reaches by another way than a member's link, and that way in words.
-pub type Reached = (IpNetwork, String);
+pub type HostDestination = (IpNetwork, String);
 
 /// The host's own attachments.
-pub fn records(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    Ok(ctx.registry()?.all_of_target(&Target::Host)?.records)
+pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+    Ok(ctx
+        .registry()?
+        .attachment_list_of_target(&Target::Host)?
+        .records)
 }
 
 /// Everything that a route by the member's link must not hide from the host.
-pub fn reached(ctx: &Context, member: &AttachmentRecord) -> Result<Vec<Reached>> {
-    let mut host = ctx.host_netlink()?;
+pub fn list_destinations_used_by_host(
+    ctx: &Context,
+    member: &AttachmentRecord,
+) -> Result<Vec<HostDestination>> {
+    let mut host = ctx.open_host_netlink()?;
     let own = links::find(&mut host, &member.owner.ifname)?.map(|link| link.index);
     let mut all = Vec::new();
     // Their links may be missing at the moment.
-    for other in records(ctx)?.iter().filter(|it| it.owner != member.owner) {
-        let what = |ip: &IpNetwork| (*ip, format!("its address {ip} in `{}`", other.plug()));
+    for other in list_host_attachments(ctx)?
+        .iter()
+        .filter(|it| it.owner != member.owner)
+    {
+        let what = |ip: &IpNetwork| (*ip, format!("its address {ip} in `{}`", other.link_label()));
         all.extend(other.addresses.iter().map(what));
     }
-    let found = policy::list(&mut host).or_failed(|| "cannot read the host's routes".into());
+    let found = policy::list_routes_and_rules(&mut host)
+        .or_fail_with(|| "cannot read the host's routes".into());
     let (main, policy) = found?;
     let routes = main
         .into_iter()
         .chain(policy.routes.into_iter().map(|it| it.route));
-    let routes = routes.filter(|it| it.destination.prefix() >= LEAST_PREFIX);
+    let routes = routes.filter(|it| it.destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN);
     let routes = routes.filter(|it| Some(it.link) != own);
     all.extend(routes.map(|it| (it.destination, format!("its route to {it}"))));
-    let held = links::addresses(&mut host)?.into_iter();
+    let held = links::list_addresses(&mut host)?.into_iter();
     let held = held.filter(|it| Some(it.link) != own).map(|it| it.ip.ip());
     all.extend(held.map(|ip| (ip.into(), format!("its address {ip}"))));
-    let range = uplink_range::current(ctx).subnet(false);
+    let range = uplink_range::read_or_default(ctx).subnet(false);
     all.push((range, format!("{range}, in which it sees its tenants")));
     // The host may ask a server inside the network.
-    let servers = Upstream::addresses().filter(|ip| !is_by(&mut host, *ip, own));
+    let servers = UpstreamDnsConfig::read_nameserver_ips()
+        .filter(|ip| !is_routed_via_link(&mut host, *ip, own));
     all.extend(servers.map(|ip| (ip.into(), format!("its DNS server {ip}"))));
-    if ctx.overlay().is_some() {
-        for (name, (_, vtep)) in mesh::hosts(ctx)?.0 {
-            let what = format!("the address {} of host `{}`", vtep.address, shown(&name));
+    if ctx.fabric_overlay().is_some() {
+        for (name, (_, vtep)) in mesh::read_hosts(ctx)?.0 {
+            let what = format!(
+                "the address {} of host `{}`",
+                vtep.address,
+                escape_truncated(&name)
+            );
             all.push((vtep.address.into(), what));
         }
     }
     Ok(all)
 }
 
-fn is_by(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -> bool {
-    way::get(host, ip, None).is_ok_and(|way| Some(way.link) == link)
+fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -> bool {
+    way::find_route(host, ip, None).is_ok_and(|way| Some(way.link) == link)
 }
 
 /// The changes that the host needs. The table comes first, and stays while a link without a record needs it.
-pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
-    let mut members = records(ctx)?;
+pub(crate) fn plan_host_member_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
+    let mut members = list_host_attachments(ctx)?;
     members.retain(|member| !member.detaching);
-    let there = match tables::read(TABLE, true) {
+    let there = match tables::read_table(TABLE_NAME, true) {
         // A host that is no member may lack the right to read tables.
         Err(_) if members.is_empty() => None,
         there => there?,
@@ -83,36 +98,54 @@ pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
     if members.is_empty() && there.is_none() {
         return Ok(Vec::new());
     }
-    let (store, mut host) = (ctx.store_id()?, ctx.host_netlink()?);
+    let (store, mut host) = (ctx.store_id()?, ctx.open_host_netlink()?);
     let is_foreign = there
         .as_ref()
-        .is_some_and(|found| found.is_foreign(&table_owner(store)));
+        .is_some_and(|found| found.has_other_owner(&table_owner_comment(store)));
     if members.is_empty() {
-        let held = links::addresses(&mut host)?;
-        let stays = is_foreign || !links::of_members(&mut host, &held)?.is_empty();
-        let removal = |found| tables::removal(TABLE, found, "no attachment of the host");
+        let held = links::list_addresses(&mut host)?;
+        let stays = is_foreign || !links::find_host_tenant_ifindexes(&mut host, &held)?.is_empty();
+        let removal =
+            |found| tables::plan_table_deletion(TABLE_NAME, found, "no attachment of the host");
         return Ok(Vec::from_iter(there.filter(|_| !stays).map(removal)));
     }
     if is_foreign {
         let how = "has made this host a member of a network, and has";
-        return Err(tables::taken(TABLE, how));
+        return Err(tables::foreign_table_error(TABLE_NAME, how));
     }
-    let table = tables::change(&Within::Host, there, guard(store, &members), Vec::new());
-    let (mut changes, served) = (Vec::from_iter(table), lookup::networks(ctx)?);
+    let table = tables::plan_table_change(
+        &StepNetns::Host,
+        there,
+        build_host_filter_table(store, &members),
+        Vec::new(),
+    );
+    let (mut changes, served) = (Vec::from_iter(table), lookup::read_managed_networks(ctx)?);
     let mut planned = Vec::new();
     for member in &members {
-        changes.extend(routes(ctx, &served, member, &mut planned)?);
+        changes.extend(plan_route_changes(ctx, &served, member, &mut planned)?);
     }
     Ok(changes)
 }
 
 /// The changes of `host-gateway` in the existing routers of the host's tenants, and of those that it may have `left`.
-pub fn gateways(ctx: &Context, left: &[&AttachmentRecord]) -> Result<Plan> {
-    let (members, served, mut changes) = (records(ctx)?, lookup::networks(ctx)?, Vec::new());
+pub fn plan_host_gateway_changes(
+    ctx: &Context,
+    left: &[&AttachmentRecord],
+) -> Result<ConvergePlan> {
+    let (members, served, mut changes) = (
+        list_host_attachments(ctx)?,
+        lookup::read_managed_networks(ctx)?,
+        Vec::new(),
+    );
     let all = members.iter().chain(left.iter().copied());
     for tenant in BTreeSet::from_iter(all.flat_map(|it| &it.tenant)) {
-        if lookup::open_router(ctx, tenant)?.is_some() {
-            changes.extend(gateway::plan(ctx, served.tenant(tenant), &members, false)?);
+        if lookup::open_router_netns(ctx, tenant)?.is_some() {
+            changes.extend(gateway::plan_table_change(
+                ctx,
+                served.for_tenant(tenant),
+                &members,
+                false,
+            )?);
         }
     }
     Ok(changes.into())
@@ -120,21 +153,22 @@ pub fn gateways(ctx: &Context, left: &[&AttachmentRecord]) -> Result<Plan> {
 
 /// The changes of a member's routes to its tenant's other subnets. A subnet that the host reaches in another way is
 /// left out, and so is one that another member's routes have been `planned` for.
-fn routes(
+fn plan_route_changes(
     ctx: &Context,
-    served: &Networks,
+    served: &ManagedNetworks,
     member: &AttachmentRecord,
     planned: &mut Vec<IpNetwork>,
-) -> Result<Vec<Change>> {
-    let (mut host, name) = (ctx.host_netlink()?, &member.owner.ifname);
+) -> Result<Vec<PlannedChange>> {
+    let (mut host, name) = (ctx.open_host_netlink()?, &member.owner.ifname);
     let Some(link) = links::find(&mut host, name)?.filter(|link| link.up) else {
         return Ok(Vec::new());
     };
-    let found = static_route::list(&mut host).or_failed(|| "cannot read the host's routes".into());
+    let found =
+        static_route::list(&mut host).or_fail_with(|| "cannot read the host's routes".into());
     let mut there = found?;
     there.retain(|route| route.link == Some(link.index));
     // The attachment's repair comes first, because the gateways are reached by its addresses and routes.
-    let held = links::addresses(&mut host)?;
+    let held = links::list_addresses(&mut host)?;
     let has_address = |ip| held.iter().any(|it| it.link == link.index && it.ip == ip);
     let has_route = |to| there.iter().any(|route| route.to == to);
     if !member.addresses.iter().copied().all(has_address)
@@ -143,26 +177,30 @@ fn routes(
         return Ok(Vec::new());
     }
     there.retain(|route| member.routes.iter().all(|own| own.destination != route.to));
-    let mut wanted = served.member_routes(member, link.index);
+    let mut wanted = served.host_routes_to_tenant_subnets(member, link.index);
     if !wanted.is_empty() {
-        let reached = reached(ctx, member)?;
+        let reached = list_destinations_used_by_host(ctx, member)?;
         let taken = reached.iter().map(|(to, _)| to).chain(planned.iter());
-        wanted.retain(|route| !taken.clone().any(|to| overlap(*to, route.to)));
+        wanted.retain(|route| !taken.clone().any(|to| subnets_overlap(*to, route.to)));
         planned.extend(wanted.iter().map(|route| route.to));
     }
-    let item = |route: &static_route::StaticRoute<u32>| Item::Route(route.on(Some(name.clone())));
+    let item = |route: &static_route::StaticRoute<u32>| {
+        NetnsObject::Route(route.with_link(Some(name.clone())))
+    };
     let surplus = there.iter().filter(|route| !wanted.contains(route));
-    let surplus = surplus.map(|route| Change::delete(&Within::Host, &item(route)));
+    let surplus =
+        surplus.map(|route| PlannedChange::for_extra_object(&StepNetns::Host, &item(route)));
     let missing = wanted.iter().filter(|route| !there.contains(route));
-    let missing = missing.map(|route| Change::add(&Within::Host, &item(route)));
+    let missing =
+        missing.map(|route| PlannedChange::for_missing_object(&StepNetns::Host, &item(route)));
     Ok(surplus.chain(missing).collect())
 }
 
 /// Makes the changes, and returns whether there were any. A host that is no member takes no lock.
-pub(crate) fn run(ctx: &Context) -> Result<bool> {
-    if plan(ctx)?.is_empty() {
+pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
+    if plan_host_member_changes(ctx)?.is_empty() {
         return Ok(false);
     }
     let _lock = ctx.lock_routes()?;
-    Plan::from(plan(ctx)?).run(ctx, None)
+    ConvergePlan::from(plan_host_member_changes(ctx)?).apply(ctx, None)
 }

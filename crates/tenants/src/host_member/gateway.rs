@@ -4,107 +4,136 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::change::Change;
+use crate::change::PlannedChange;
 use crate::mesh::port_claims;
-use crate::ports::wanted::transport;
-use crate::rules::{DSTNAT, chain, link, rule, table};
-use crate::served::ServedTenant;
+use crate::ports::wanted::protocol_to_transport;
+use crate::rules::{DSTNAT_PRIORITY, base_chain, build_table, match_link, rule};
+use crate::served::TenantNetworks;
 use crate::{lookup, tables};
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
-use netpipe_exec::dns::port::DNS;
-use netpipe_plan::router::names::{self, UPLINK};
-use netpipe_plan::{RouterStep, Within};
+use netpipe_exec::dns::port::DNS_PORT;
+use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
+use netpipe_plan::{RouterStep, StepNetns};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Protocol, TenantName};
-use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::Term::{self, Accept, ToLocal};
+use netpipe_sys::firewall::NftExpr::{self, Accept, ToLocal};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    self, At, Connection, Element, Family, Field, NftTable, SeenTable, Set, Type, Value,
+    self, ConntrackExpr, IpFamily, NfHook, NftDataType, NftSet, NftTable, NftTableSnapshot,
+    NftValue, SetElement, SetKeyField,
 };
 
-const TABLE: &str = "netpipe-host-gateway";
-const PUBLISHED: &str = "published";
+const TABLE_NAME: &str = "netpipe-host-gateway";
+const PUBLISHED_PORTS_SET: &str = "published";
 
 /// Compares the table of a tenant's router. The host's attachment is among `records`, if it has one.
 ///
 /// Docker changes its ports in ordinary work, and a running agent follows them. `is_check` then
 /// leaves them out.
-pub(crate) fn plan(
+pub(crate) fn plan_table_change(
     ctx: &Context,
-    tenant: ServedTenant<'_>,
+    tenant: TenantNetworks<'_>,
     records: &[AttachmentRecord],
     is_check: bool,
-) -> Result<Option<Change>> {
-    let within = Within::Router(names::netns(tenant.name, ctx.store_id()?));
+) -> Result<Option<PlannedChange>> {
+    let within = StepNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
     let found = read_table(ctx, tenant.name)?;
-    let mut members = records.iter().filter(|it| it.is_host() && !it.detaching);
+    let mut members = records
+        .iter()
+        .filter(|it| it.is_host_target() && !it.detaching);
     let member = members.find(|it| it.tenant.as_ref() == Some(tenant.name));
-    if let Some(member) = member.filter(|it| !opened(it).is_empty()) {
-        let mut wanted = wanted(ctx, tenant, member)?;
-        let is_followed = is_check && agent::process(&ctx.state_dir).is_some();
+    if let Some(member) = member.filter(|it| !allowed_inbound_port_ranges(it).is_empty()) {
+        let mut wanted = build_host_gateway_table(ctx, tenant, member)?;
+        let is_followed = is_check && agent::running_pid(&ctx.state_dir).is_some();
         if let Some(found) = found.as_ref().filter(|_| is_followed) {
-            let ports = found.elements.iter().filter(|it| it.set == PUBLISHED);
+            let ports = found
+                .elements
+                .iter()
+                .filter(|it| it.set == PUBLISHED_PORTS_SET);
             wanted.elements.extend(ports.cloned());
         } else {
-            wanted.elements.extend(published(ctx, member)?);
+            wanted
+                .elements
+                .extend(build_published_port_elements(ctx, member)?);
         }
-        return Ok(tables::change(&within, found, wanted, Vec::new()));
+        return Ok(tables::plan_table_change(
+            &within,
+            found,
+            wanted,
+            Vec::new(),
+        ));
     }
-    let line = format!("no open port of the host needs the nftables table `{TABLE}`");
-    Ok(found.map(|_| Change::step(line, &within, RouterStep::DelTable(TABLE, [].into()))))
+    let line = format!("no open port of the host needs the nftables table `{TABLE_NAME}`");
+    Ok(found.map(|_| {
+        PlannedChange::from_step(line, &within, RouterStep::DelTable(TABLE_NAME, [].into()))
+    }))
 }
 
 /// The address of the host's attachment, if its router now leads TCP connections for `to` there.
-pub fn find_destination(
+pub fn find_dnat_destination(
     ctx: &Context,
     member: &AttachmentRecord,
     to: SocketAddr,
 ) -> Result<Option<IpAddr>> {
-    let (tcp, port) = (transport(Protocol::Tcp) as u8, to.port());
+    let (tcp, port) = (protocol_to_transport(Protocol::Tcp) as u8, to.port());
     let has_port = |&(by, first, last): &_| by == tcp && (first..=last).contains(&port);
-    let is_open = opened(member).iter().any(has_port);
-    let Some(tenant) = member.tenant.as_ref().filter(|_| is_open && port != DNS) else {
+    let is_open = allowed_inbound_port_ranges(member).iter().any(has_port);
+    let Some(tenant) = member
+        .tenant
+        .as_ref()
+        .filter(|_| is_open && port != DNS_PORT)
+    else {
         return Ok(None);
     };
     let elements = read_table(ctx, tenant)?
         .map(|it| it.elements)
         .unwrap_or_default();
-    let has = |key: &[Value]| elements.iter().any(|it| it.key == key);
-    let is_led =
-        has(&[Value::Address(to.ip())]) && !has(&[Value::Protocol(tcp), Value::Port(port)]);
+    let has = |key: &[NftValue]| elements.iter().any(|it| it.key == key);
+    let is_led = has(&[NftValue::Address(to.ip())])
+        && !has(&[NftValue::Protocol(tcp), NftValue::Port(port)]);
     let mut own = member.addresses.iter().map(|own| own.ip());
     Ok(own.find(|ip| is_led && ip.is_ipv4() == to.is_ipv4()))
 }
 
-fn read_table(ctx: &Context, tenant: &TenantName) -> Result<Option<SeenTable>> {
-    let router = lookup::open_router(ctx, tenant)?;
-    router.map_or(Ok(None), |netns| netns.run(|| tables::read(TABLE, true))?)
+fn read_table(ctx: &Context, tenant: &TenantName) -> Result<Option<NftTableSnapshot>> {
+    let router = lookup::open_router_netns(ctx, tenant)?;
+    router.map_or(Ok(None), |netns| {
+        netns.run_inside(|| tables::read_table(TABLE_NAME, true))?
+    })
 }
 
 /// The ranges that the host's list opens to any client, each as its IP protocol and its first and last port.
-fn opened(member: &AttachmentRecord) -> Vec<(u8, u16, u16)> {
+fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<(u8, u16, u16)> {
     let entries = member.inbound.iter().flat_map(|list| &list.entries);
     if member.inbound.iter().any(|it| it.watch) || entries.clone().any(|it| it.ports.is_empty()) {
-        return Vec::from(Protocol::ALL.map(|it| (transport(it) as u8, 1, u16::MAX)));
+        return Vec::from(Protocol::ALL.map(|it| (protocol_to_transport(it) as u8, 1, u16::MAX)));
     }
     let ports = entries.flat_map(|entry| &entry.ports);
-    Vec::from_iter(ports.map(|it| (transport(it.protocol) as u8, it.first, it.last)))
+    Vec::from_iter(ports.map(|it| (protocol_to_transport(it.protocol) as u8, it.first, it.last)))
 }
 
 /// Those of the opened ports that netpipe or an engine publishes. They keep their way through the uplink.
-fn published(ctx: &Context, member: &AttachmentRecord) -> Result<Vec<Element>> {
-    let foreign = firewall::get_translated_ports()?.into_iter();
+fn build_published_port_elements(
+    ctx: &Context,
+    member: &AttachmentRecord,
+) -> Result<Vec<SetElement>> {
+    let foreign = firewall::list_dnat_ports()?.into_iter();
     let mut all = Vec::from_iter(foreign.map(|(by, first, last)| (by, first..=last)));
-    let own = ctx.registry()?.published()?.into_iter();
+    let own = ctx.registry()?.attachments_publishing_ports()?.into_iter();
     let own = own.filter(|it| !it.detaching).flat_map(|it| it.publish);
-    all.extend(own.map(|it| (transport(it.protocol) as u8, it.host_ports())));
+    all.extend(own.map(|it| (protocol_to_transport(it.protocol) as u8, it.host_ports())));
     let claims = port_claims::read(ctx)?.0.into_keys();
-    all.extend(claims.map(|(by, port)| (transport(by) as u8, port..=port)));
+    all.extend(claims.map(|(by, port)| (protocol_to_transport(by) as u8, port..=port)));
     let mut elements = Vec::new();
-    for (by, first, last) in opened(member) {
-        let element =
-            |port| Element::new(PUBLISHED, &[Value::Protocol(by), Value::Port(port)], &[]);
+    for (by, first, last) in allowed_inbound_port_ranges(member) {
+        let element = |port| {
+            SetElement::new(
+                PUBLISHED_PORTS_SET,
+                &[NftValue::Protocol(by), NftValue::Port(port)],
+                &[],
+            )
+        };
         let ports = all
             .iter()
             .filter(|it| it.0 == by)
@@ -114,52 +143,76 @@ fn published(ctx: &Context, member: &AttachmentRecord) -> Result<Vec<Element>> {
     Ok(elements)
 }
 
-fn wanted(ctx: &Context, tenant: ServedTenant<'_>, member: &AttachmentRecord) -> Result<NftTable> {
-    let ports = |first, last| Term::Connection(Connection::Ports(Destination, first, last));
-    let mut rules = vec![rule!("from outside" => link(Source, UPLINK), Accept)];
-    for by in Protocol::ALL.map(transport) {
-        rules.push(rule!("the gateway's DNS" => Term::Port(by, Destination, DNS), ToLocal, Accept));
+fn build_host_gateway_table(
+    ctx: &Context,
+    tenant: TenantNetworks<'_>,
+    member: &AttachmentRecord,
+) -> Result<NftTable> {
+    let ports = |first, last| NftExpr::Connection(ConntrackExpr::Ports(Destination, first, last));
+    let mut rules = vec![rule!("from outside" => match_link(Source, ROUTER_UPLINK_IFNAME), Accept)];
+    for by in Protocol::ALL.map(protocol_to_transport) {
+        rules.push(
+            rule!("the gateway's DNS" => NftExpr::Port(by, Destination, DNS_PORT), ToLocal, Accept),
+        );
     }
-    let key = vec![Field::Protocol, Field::Port(Destination)];
-    rules.push(rule!("published ports" => Term::In(PUBLISHED.into(), key), Accept));
-    let (mut table, mut addresses) = (table(TABLE, ctx.store_id()?, Vec::new()), of_docker(ctx)?);
-    for (_, spec) in tenant.served.networks_of(tenant.name) {
+    let key = vec![SetKeyField::Protocol, SetKeyField::Port(Destination)];
+    rules.push(rule!("published ports" => NftExpr::In(PUBLISHED_PORTS_SET.into(), key), Accept));
+    let (mut table, mut addresses) = (
+        build_table(TABLE_NAME, ctx.store_id()?, Vec::new()),
+        find_docker_host_gateway_ips(ctx)?,
+    );
+    for (_, spec) in tenant.served.networks_of_tenant(tenant.name) {
         addresses.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         addresses.extend(&spec.gateways);
     }
-    table.sets = vec![Set::new(PUBLISHED, &[Type::Protocol, Type::Port], &[])];
-    for family in Family::ALL {
-        let (map, kind) = (Set::name_for("host", family), [Type::Address(family)]);
-        let fits = |ip: &IpAddr| Family::of(*ip) == family;
+    table.sets = vec![NftSet::new(
+        PUBLISHED_PORTS_SET,
+        &[NftDataType::Protocol, NftDataType::Port],
+        &[],
+    )];
+    for family in IpFamily::ALL {
+        let (map, kind) = (
+            NftSet::name_with_family_suffix("host", family),
+            [NftDataType::Address(family)],
+        );
+        let fits = |ip: &IpAddr| IpFamily::from_ip(*ip) == family;
         let own = member.addresses.iter().map(|own| own.ip()).find(fits);
-        let value = |ip| [Value::Address(ip)];
-        let element = |ip| Some(Element::new(&map, &value(ip), &value(own?)));
+        let value = |ip| [NftValue::Address(ip)];
+        let element = |ip| Some(SetElement::new(&map, &value(ip), &value(own?)));
         let keys = addresses.iter().copied().filter(fits);
         table.elements.extend(keys.filter_map(element));
-        table.sets.push(Set::new(&map, &kind, &kind));
-        let to = Term::DnatAddressMap(family, map, vec![Field::Address(family, Destination)]);
-        for (by, first, last) in opened(member) {
-            rules.push(rule!("an open port" => Term::Protocol(by), ports(first, last), to.clone()));
+        table.sets.push(NftSet::new(&map, &kind, &kind));
+        let to =
+            NftExpr::DnatAddressMap(family, map, vec![SetKeyField::Address(family, Destination)]);
+        for (by, first, last) in allowed_inbound_port_ranges(member) {
+            rules.push(
+                rule!("an open port" => NftExpr::Protocol(by), ports(first, last), to.clone()),
+            );
         }
     }
-    table.chains = vec![chain("host", At::Prerouting, DSTNAT, rules)];
+    table.chains = vec![base_chain(
+        "host",
+        NfHook::Prerouting,
+        DSTNAT_PRIORITY,
+        rules,
+    )];
     Ok(table)
 }
 
 /// The host's addresses that may be `host-gateway`. Docker's API does not tell it.
-fn of_docker(ctx: &Context) -> Result<Vec<IpAddr>> {
+fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let words = read(&format!("/proc/{}/cmdline", read("/run/docker.pid").trim()));
-    let named = configured(&(words + &read("/etc/docker/daemon.json")));
-    let mut host = ctx.host_netlink()?;
+    let named = parse_host_gateway_ips(&(words + &read("/etc/docker/daemon.json")));
+    let mut host = ctx.open_host_netlink()?;
     let bridge = links::find(&mut host, &"docker0".parse()?)?.map(|link| link.index);
-    let mut held = links::outer_addresses(&mut host)?;
+    let mut held = links::list_non_tenant_addresses(&mut host)?;
     held.retain(|it| Some(it.link) == bridge && !it.link_scope || named.contains(&it.ip.ip()));
     Ok(held.iter().map(|it| it.ip.ip()).collect())
 }
 
 /// The values of `host-gateway-ip` and `host-gateway-ips` in dockerd's options or JSON.
-fn configured(text: &str) -> Vec<IpAddr> {
+fn parse_host_gateway_ips(text: &str) -> Vec<IpAddr> {
     let values = text.split("host-gateway-ip").skip(1).flat_map(|rest| {
         let words = rest.split(|c: char| !c.is_alphanumeric() && !".:".contains(c));
         let words = words.filter(|word| word.len() > 1);
@@ -187,7 +240,11 @@ mod tests {
             ),
             (r#"{"host-gateway-ip": "", "dns": ["10.0.0.2"]}"#, "[]"),
         ] {
-            assert_eq!(format!("{:?}", super::configured(text)), found, "{text}");
+            assert_eq!(
+                format!("{:?}", super::parse_host_gateway_ips(text)),
+                found,
+                "{text}"
+            );
         }
     }
 }

@@ -1,109 +1,127 @@
 //! Compares the hub, and the host's rules for the transport, with the wanted ones.
 
 use super::peers;
-use super::wanted::Hub;
-use crate::change::{Change, Plan};
-use crate::inside::{self, Comparison};
+use super::wanted::DesiredHub;
+use crate::change::{ConvergePlan, PlannedChange};
+use crate::inside::{self, NetnsDiff};
 use crate::services::readiness;
 use crate::{lookup, mesh, transport};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::router::{Tunnel, names};
-use netpipe_plan::{RouterStep, Step, Within};
-use netpipe_resolve::router::{Contents, OpenRouter};
+use netpipe_plan::router::{OverlayTunnel, names};
+use netpipe_plan::{RouterStep, Step, StepNetns};
+use netpipe_resolve::router::{OpenRouter, RouterNetlinkDump};
 use netpipe_spec::{IfName, Transport};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::{netns_file, sysctl};
 
 /// Makes the hub as it should be. Returns whether anything changed.
-pub(crate) fn run(ctx: &Context) -> Result<bool> {
-    let changes = plan(ctx)?;
+pub(crate) fn converge_hub(ctx: &Context) -> Result<bool> {
+    let changes = plan_hub_changes(ctx)?;
     if changes.is_empty() {
         return Ok(false);
     }
-    peers::restore_key(ctx)?;
-    let changed = Plan::from(changes).run(ctx, None)?;
-    peers::publish_key(ctx).map(|()| changed)
+    peers::repair_private_key_file(ctx)?;
+    let changed = ConvergePlan::from(changes).apply(ctx, None)?;
+    peers::publish_public_key(ctx).map(|()| changed)
 }
 
 /// The changes that the hub needs, in order. Without a fabric, what is left of it goes.
-pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
-    let name = names::hub(ctx.store_id()?);
+pub(crate) fn plan_hub_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
+    let name = names::hub_netns_name(ctx.store_id()?);
     let mut open = OpenRouter::open(&name)?;
-    let there = open.as_mut().map(OpenRouter::contents).transpose()?;
+    let there = open.as_mut().map(OpenRouter::read_snapshot).transpose()?;
     let there = there.unwrap_or_default();
-    let Some(overlay) = ctx.overlay() else {
-        return removal(ctx, name, &there);
+    let Some(overlay) = ctx.fabric_overlay() else {
+        return plan_hub_removal(ctx, name, &there);
     };
     let known = mesh::read(ctx, &[])?;
     let is_current = known.is_current;
-    let mut hub = super::wanted::hub(&overlay, &known.mesh.hosts, ctx.store_id()?);
+    let mut hub = super::wanted::build_desired_hub(&overlay, &known.mesh.hosts, ctx.store_id()?);
     // A host that is ready stays so until its next boot, so most plans read no attachment.
-    if (open.as_ref()).map_or(Ok(true), |open| is_withheld(&open.netns))? {
-        hub.set_ready(readiness::is_ready(ctx)?);
+    if (open.as_ref()).map_or(Ok(true), |open| is_advertising_not_ready(&open.netns))? {
+        hub.set_readiness_ttl(readiness::are_backend_records_current(ctx)?);
     }
     // The namespace is the sign that there may be a table, and the table guards what the rest opens.
-    let mut changes = Vec::from_iter(open.is_none().then(|| inside::namespace(&name)));
-    changes.extend(transport::compare::table(
+    let mut changes = Vec::from_iter(open.is_none().then(|| inside::plan_netns_creation(&name)));
+    changes.extend(transport::compare::plan_host_table_change(
         ctx,
         &known.mesh.hosts,
         is_current,
     )?);
     if is_current {
-        changes.extend(surplus(&name, &there, &hub.tunnels));
+        changes.extend(plan_extra_tunnel_deletion(&name, &there, &hub.tunnels));
     }
     let netns = open.as_ref().map(|open| &open.netns);
-    let mut comparison = Comparison::new(&name, hub.items.clone(), netns, &there)?;
-    let mut rest = comparison.settings();
-    rest.extend(comparison.tunnels(&hub.tunnels, &there));
+    let mut comparison = NetnsDiff::new(&name, hub.items.clone(), netns, &there)?;
+    let mut rest = comparison.plan_global_sysctls();
+    rest.extend(comparison.plan_tunnel_changes(&hub.tunnels, &there));
     if overlay.transport == Transport::Wireguard {
-        let kept = netns.filter(|_| !comparison.new.contains(&names::wireguard()));
-        rest.extend(peers::plan(ctx, &overlay, &hub, kept, &known)?);
+        let kept = netns.filter(|_| !comparison.new.contains(&names::wireguard_ifname()));
+        rest.extend(peers::plan_wireguard_change(
+            ctx, &overlay, &hub, kept, &known,
+        )?);
     }
-    rest.extend(comparison.rest(is_current));
+    rest.extend(comparison.plan_remaining_changes(is_current));
     changes.extend(rest.into_iter().map(|change| match open {
         Some(_) => change,
-        None => change.silent(),
+        None => change.without_description(),
     }));
     Ok(changes)
 }
 
-fn surplus(netns: &str, there: &Contents, wanted: &[Tunnel]) -> Vec<Change> {
-    let mut surplus = inside::links(there, names::is_tunnel);
+fn plan_extra_tunnel_deletion(
+    netns: &str,
+    there: &RouterNetlinkDump,
+    wanted: &[OverlayTunnel],
+) -> Vec<PlannedChange> {
+    let mut surplus = inside::link_names_matching(there, names::is_tunnel_ifname);
     for tunnel in wanted {
         surplus.remove(&tunnel.name);
     }
-    let within = Within::Router(netns.into());
+    let within = StepNetns::Router(netns.into());
     let removal = |name: IfName| {
         let line = format!("no host needs its link `{name}`");
-        Change::step(line, &within, RouterStep::DelPort(name))
+        PlannedChange::from_step(line, &within, RouterStep::DelPort(name))
     };
     surplus.into_iter().map(removal).collect()
 }
 
 /// The tunnels go first, because only the table guards them, and a namespace takes a while to end. That includes
 /// the tunnels of routers that have to stay for their containers.
-fn removal(ctx: &Context, name: String, there: &Contents) -> Result<Vec<Change>> {
+fn plan_hub_removal(
+    ctx: &Context,
+    name: String,
+    there: &RouterNetlinkDump,
+) -> Result<Vec<PlannedChange>> {
     if !netns_file::exists(&name) {
         return Ok(Vec::new());
     }
-    let mut all = surplus(&name, there, &[]);
-    for tenant in lookup::routers(ctx)? {
-        let router = names::netns(&tenant, ctx.store_id()?);
+    let mut all = plan_extra_tunnel_deletion(&name, there, &[]);
+    for tenant in lookup::list_tenants_with_router(ctx)? {
+        let router = names::router_netns_name(&tenant, ctx.store_id()?);
         if let Some(mut open) = OpenRouter::open(&router)? {
-            all.extend(surplus(&router, &open.contents()?, &[]));
+            all.extend(plan_extra_tunnel_deletion(
+                &router,
+                &open.read_snapshot()?,
+                &[],
+            ));
         }
     }
-    all.extend(transport::compare::removal(ctx)?);
-    let last = Change::new(
+    all.extend(transport::compare::plan_host_table_deletion(ctx)?);
+    let last = PlannedChange::new(
         "this host is in no fabric".into(),
         vec![Step::DelNetns { name }],
     );
-    Ok(all.into_iter().map(Change::silent).chain([last]).collect())
+    Ok(all
+        .into_iter()
+        .map(PlannedChange::without_description)
+        .chain([last])
+        .collect())
 }
 
 /// Whether a hub tells other hosts that this one is not ready.
-pub fn is_withheld(hub: &Netns) -> Result<bool> {
-    let ttl = hub.run(|| sysctl::get("net/ipv4/ip_default_ttl"))?;
-    Ok(ttl.and_then(|ttl| ttl.parse().ok()) == Some(Hub::TTL_NOT_READY))
+pub fn is_advertising_not_ready(hub: &Netns) -> Result<bool> {
+    let ttl = hub.run_inside(|| sysctl::get("net/ipv4/ip_default_ttl"))?;
+    Ok(ttl.and_then(|ttl| ttl.parse().ok()) == Some(DesiredHub::TTL_NOT_READY))
 }

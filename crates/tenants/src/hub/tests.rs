@@ -1,13 +1,13 @@
 use serde_json::json;
 
-use super::wireguard::peers;
+use super::wireguard::build_desired_peers;
 use crate::hub::wanted;
-use netpipe_plan::router::{Item, Overlay, names};
-use netpipe_registry::fabric::Hosts;
+use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, names};
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{StoreId, Transport};
 
 /// Hosts 1 and 2 are servers. Hosts 3 and 4 are in one home, and host 5 is in another with the same subnet.
-fn fabric(hears: [&[u16]; 3]) -> Hosts {
+fn sample_fabric_hosts(hears: [&[u16]; 3]) -> FabricHosts {
     let host = |number: u16| {
         let key = format!("{number:064x}");
         let at_home = number > 2;
@@ -21,11 +21,11 @@ fn fabric(hears: [&[u16]; 3]) -> Hosts {
         let records = serde_json::from_value(json!([node, vtep])).unwrap();
         (number.to_string(), records)
     };
-    Hosts((1..=5).map(host).collect())
+    FabricHosts((1..=5).map(host).collect())
 }
 
-fn overlay(number: u16) -> Overlay {
-    Overlay {
+fn sample_overlay(number: u16) -> LocalOverlayConfig {
+    LocalOverlayConfig {
         transport: Transport::Wireguard,
         port: Some(51820),
         fabric_port: Some(51820),
@@ -37,9 +37,13 @@ fn overlay(number: u16) -> Overlay {
 }
 
 /// The peer by which one host sends to another, and from which it takes that one's packets.
-fn next(hosts: &Hosts, from: u16, to: u16) -> Option<u16> {
-    let mut peers = peers(&overlay(from), hosts);
-    peers.retain(|_, peer| peer.settings.allowed.contains(&names::carried(to).into()));
+fn next_hop_peer(hosts: &FabricHosts, from: u16, to: u16) -> Option<u16> {
+    let mut peers = build_desired_peers(&sample_overlay(from), hosts);
+    peers.retain(|_, peer| {
+        peer.settings
+            .allowed
+            .contains(&names::host_inner_tunnel_ip(to).into())
+    });
     assert!(peers.len() <= 1);
     peers.into_keys().next()
 }
@@ -47,9 +51,9 @@ fn next(hosts: &Hosts, from: u16, to: u16) -> Option<u16> {
 #[test]
 fn hosts_behind_nat_talk_directly_or_through_the_same_relay() {
     let ways = |hears| {
-        let hosts = fabric(hears);
+        let hosts = sample_fabric_hosts(hears);
         [(3, 4), (4, 3), (3, 5), (5, 3), (3, 2), (2, 3)]
-            .map(|(from, to)| next(&hosts, from, to).unwrap())
+            .map(|(from, to)| next_hop_peer(&hosts, from, to).unwrap())
     };
     assert_eq!(ways([&[], &[], &[]]), [1, 1, 1, 1, 2, 3]);
     assert_eq!(ways([&[1, 2, 4], &[1, 2], &[1, 2]]), [1, 1, 1, 1, 2, 3]);
@@ -58,40 +62,55 @@ fn hosts_behind_nat_talk_directly_or_through_the_same_relay() {
 
 #[test]
 fn a_removed_host_is_neither_relayed_nor_a_relay() {
-    let mut hosts = fabric([&[1, 2], &[1, 2], &[1, 2]]);
+    let mut hosts = sample_fabric_hosts([&[1, 2], &[1, 2], &[1, 2]]);
     hosts.0.remove("5");
-    assert_eq!([next(&hosts, 3, 5), next(&hosts, 1, 5)], [None, None]);
+    assert_eq!(
+        [next_hop_peer(&hosts, 3, 5), next_hop_peer(&hosts, 1, 5)],
+        [None, None]
+    );
     hosts.0.remove("1");
-    assert_eq!([next(&hosts, 3, 4), next(&hosts, 3, 1)], [Some(2), None]);
+    assert_eq!(
+        [next_hop_peer(&hosts, 3, 4), next_hop_peer(&hosts, 3, 1)],
+        [Some(2), None]
+    );
 }
 
 #[test]
 fn a_host_of_an_older_release_keeps_its_peers_and_relays_nothing() {
-    let mut hosts = fabric([&[1, 2], &[1, 2], &[1, 2]]);
+    let mut hosts = sample_fabric_hosts([&[1, 2], &[1, 2], &[1, 2]]);
     for old in ["1", "5"] {
         hosts.0.get_mut(old).unwrap().1.port = None;
     }
-    assert_eq!([next(&hosts, 3, 4), next(&hosts, 3, 5)], [Some(2), Some(5)]);
-    let first = &peers(&overlay(3), &hosts)[&1];
+    assert_eq!(
+        [next_hop_peer(&hosts, 3, 4), next_hop_peer(&hosts, 3, 5)],
+        [Some(2), Some(5)]
+    );
+    let first = &build_desired_peers(&sample_overlay(3), &hosts)[&1];
     assert_eq!(first.settings.endpoint, "192.0.2.1:51820".parse().ok());
 }
 
 #[test]
 fn only_a_host_in_a_home_tries_the_lan() {
-    let hosts = fabric([&[], &[], &[]]);
-    let endpoint = |from, to| peers(&overlay(from), &hosts)[&to].settings.endpoint;
+    let hosts = sample_fabric_hosts([&[], &[], &[]]);
+    let endpoint = |from, to| {
+        build_desired_peers(&sample_overlay(from), &hosts)[&to]
+            .settings
+            .endpoint
+    };
     assert_eq!(endpoint(3, 4), "192.168.1.4:51820".parse().ok());
     assert_eq!(endpoint(1, 4), None);
 }
 
 #[test]
 fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
-    let mut hosts = fabric([&[1], &[1], &[1]]);
+    let mut hosts = sample_fabric_hosts([&[1], &[1], &[1]]);
     hosts.0.get_mut("1").unwrap().1.mtu = 1400;
-    let items = wanted::hub(&overlay(3), &hosts, StoreId::random()).items;
+    let items = wanted::build_desired_hub(&sample_overlay(3), &hosts, StoreId::random()).items;
     let mtu = |number| {
         let route = items.iter().find_map(|item| match item {
-            Item::Route(route) if route.to.ip() == names::carried(number) => Some(route),
+            NetnsObject::Route(route) if route.to.ip() == names::host_inner_tunnel_ip(number) => {
+                Some(route)
+            }
             _ => None,
         });
         route.unwrap().mtu

@@ -5,145 +5,170 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::wireguard::{WireguardPeer, relay, relays};
-use netpipe_plan::router::overlay::TTL;
-use netpipe_plan::router::port::route;
-use netpipe_plan::router::{Item, Overlay, Tunnel, names};
-use netpipe_registry::fabric::{Hosts, VtepRecord};
+use super::wireguard::{WireguardPeer, choose_relay, relay_candidates};
+use netpipe_plan::router::overlay::OUTER_TTL;
+use netpipe_plan::router::port::build_route_object;
+use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, OverlayTunnel, names};
+use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_spec::{Encap, IfName, StoreId, Transport, TunnelKind};
 use netpipe_sys::static_route::StaticRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hub {
+pub struct DesiredHub {
     pub netns: String,
     /// The carriers come first.
-    pub tunnels: Vec<Tunnel>,
-    pub items: BTreeSet<Item>,
+    pub tunnels: Vec<OverlayTunnel>,
+    pub items: BTreeSet<NetnsObject>,
     /// The peers of the WireGuard link, by their hosts' numbers.
     pub peers: BTreeMap<u16, WireguardPeer>,
 }
 
-impl Hub {
+impl DesiredHub {
     /// The TTL of its answers while other hosts must not trust the records of this host's backends. A ping has no
     /// other field that the answering kernel can be told to set.
     pub const TTL_NOT_READY: u8 = 128;
 
-    pub fn set_ready(&mut self, is_ready: bool) {
+    pub fn set_readiness_ttl(&mut self, is_ready: bool) {
         let ttl = if is_ready { "64" } else { "128" };
-        self.items.insert(Item::global("ipv4/ip_default_ttl", ttl));
+        self.items
+            .insert(NetnsObject::new_global_sysctl("ipv4/ip_default_ttl", ttl));
     }
 }
 
-pub fn hub(overlay: &Overlay, hosts: &Hosts, store: StoreId) -> Hub {
-    let mut hub = Hub {
-        netns: names::hub(store),
+pub fn build_desired_hub(
+    overlay: &LocalOverlayConfig,
+    hosts: &FabricHosts,
+    store: StoreId,
+) -> DesiredHub {
+    let mut hub = DesiredHub {
+        netns: names::hub_netns_name(store),
         tunnels: Vec::new(),
         items: BTreeSet::from([
-            Item::Up(names::loopback()),
-            Item::global("ipv4/ip_forward", "0"),
-            Item::global("ipv4/icmp_echo_ignore_all", "0"),
-            Item::global("ipv4/conf/all/rp_filter", "0"),
-            Item::global("ipv4/conf/default/rp_filter", "0"),
-            Item::global("ipv6/conf/default/disable_ipv6", "1"),
+            NetnsObject::Up(names::loopback_ifname()),
+            NetnsObject::new_global_sysctl("ipv4/ip_forward", "0"),
+            NetnsObject::new_global_sysctl("ipv4/icmp_echo_ignore_all", "0"),
+            NetnsObject::new_global_sysctl("ipv4/conf/all/rp_filter", "0"),
+            NetnsObject::new_global_sysctl("ipv4/conf/default/rp_filter", "0"),
+            NetnsObject::new_global_sysctl("ipv6/conf/default/disable_ipv6", "1"),
         ]),
         peers: BTreeMap::new(),
     };
     if overlay.transport != Transport::Vxlan {
-        let own = names::carried(overlay.number).into();
-        hub.items.insert(Item::Address(names::loopback(), own));
+        let own = names::host_inner_tunnel_ip(overlay.number).into();
+        hub.items
+            .insert(NetnsObject::Address(names::loopback_ifname(), own));
     }
     match overlay.transport {
         Transport::Vxlan => {}
-        Transport::Gre => add_gre(overlay, &mut hub, hosts),
-        Transport::Wireguard => add_wireguard(overlay, &mut hub, hosts),
+        Transport::Gre => plan_gre_tunnels(overlay, &mut hub, hosts),
+        Transport::Wireguard => plan_wireguard_tunnel(overlay, &mut hub, hosts),
     }
     let carriers = hub
         .tunnels
         .iter()
-        .map(|tunnel| Item::Up(tunnel.name.clone()));
+        .map(|tunnel| NetnsObject::Up(tunnel.name.clone()));
     hub.items.extend(carriers);
-    let (probes, state) = overlay.routed(0, store);
+    let (probes, state) = overlay.desired_routed_vxlan(0, store);
     hub.tunnels.push(probes);
     hub.items.extend(state);
     hub.items
-        .extend(overlay.next_hops(&names::probes(), hosts, false));
+        .extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, false));
     hub
 }
 
-fn add_gre(overlay: &Overlay, hub: &mut Hub, hosts: &Hosts) {
-    for (node, vtep) in overlay.peers(hosts) {
+fn plan_gre_tunnels(overlay: &LocalOverlayConfig, hub: &mut DesiredHub, hosts: &FabricHosts) {
+    for (node, vtep) in overlay.peer_hosts(hosts) {
         let encap = Encap {
             kind: TunnelKind::Gre,
             local: Some(overlay.local),
             remote: Some(vtep.address),
             id: Some(names::GRE_KEY),
-            ttl: TTL,
+            ttl: OUTER_TTL,
             tos: 0,
             port: None,
             learning: false,
         };
-        let link = names::gre(node.number);
+        let link = names::gre_ifname(node.number);
         hub.tunnels
-            .push(carrier(overlay, link.clone(), Some(encap)));
+            .push(transport_tunnel_spec(overlay, link.clone(), Some(encap)));
         hub.items
-            .insert(carried(overlay, node.number, link, [vtep]));
+            .insert(route_to_host_via_tunnel(overlay, node.number, link, [vtep]));
     }
 }
 
-fn add_wireguard(overlay: &Overlay, hub: &mut Hub, hosts: &Hosts) {
-    let link = names::wireguard();
-    hub.tunnels.push(carrier(overlay, link.clone(), None));
-    hub.peers = super::wireguard::peers(overlay, hosts);
+fn plan_wireguard_tunnel(overlay: &LocalOverlayConfig, hub: &mut DesiredHub, hosts: &FabricHosts) {
+    let link = names::wireguard_ifname();
+    hub.tunnels
+        .push(transport_tunnel_spec(overlay, link.clone(), None));
+    hub.peers = super::wireguard::build_desired_peers(overlay, hosts);
     hub.items.insert(if overlay.behind_nat {
-        Item::Address(names::loopback(), names::direct(overlay.number).into())
+        NetnsObject::Address(
+            names::loopback_ifname(),
+            names::direct_path_probe_ip(overlay.number).into(),
+        )
     } else {
         // Only peers get a packet out of this link, so the hub relays for nobody else.
-        Item::of_link("ipv4/conf", &link, "forwarding", "1")
+        NetnsObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1")
     });
-    let (own, relays) = (overlay.records(hosts), relays(hosts));
-    for host @ (node, vtep) in overlay.peers(hosts) {
+    let (own, relays) = (
+        overlay.find_own_host_records(hosts),
+        relay_candidates(hosts),
+    );
+    for host @ (node, vtep) in overlay.peer_hosts(hosts) {
         let Some(peer) = hub.peers.get(&node.number) else {
             continue;
         };
-        let relay = own.and_then(|own| relay(own, host, &relays));
+        let relay = own.and_then(|own| choose_relay(own, host, &relays));
         let way = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
-        hub.items
-            .insert(carried(overlay, node.number, link.clone(), way));
-        if peer.ping.1 != names::carried(node.number) {
+        hub.items.insert(route_to_host_via_tunnel(
+            overlay,
+            node.number,
+            link.clone(),
+            way,
+        ));
+        if peer.ping.1 != names::host_inner_tunnel_ip(node.number) {
             hub.items
-                .insert(route(peer.ping.1.into(), Some(&link), None));
+                .insert(build_route_object(peer.ping.1.into(), Some(&link), None));
         }
     }
 }
 
 /// The route to a host inside a carrier, by these hosts. WireGuard pads a packet to a multiple of 16 bytes, but
 /// not beyond the MTU of its route (`calculate_skb_padding` in drivers/net/wireguard/send.c).
-fn carried<'v>(
-    overlay: &Overlay,
+fn route_to_host_via_tunnel<'v>(
+    overlay: &LocalOverlayConfig,
     host: u16,
     link: IfName,
     way: impl IntoIterator<Item = &'v VtepRecord>,
-) -> Item {
+) -> NetnsObject {
     let narrowest = way.into_iter().map(|vtep| vtep.mtu).min();
     let narrowest = narrowest.filter(|mtu| *mtu < overlay.mtu);
-    Item::Route(StaticRoute {
+    NetnsObject::Route(StaticRoute {
         via: None,
-        to: names::carried(host).into(),
+        to: names::host_inner_tunnel_ip(host).into(),
         link: Some(link),
-        mtu: narrowest.map(|mtu| carrier_mtu(overlay, mtu)),
+        mtu: narrowest.map(|mtu| transport_tunnel_mtu(overlay, mtu)),
     })
 }
 
-fn carrier_mtu(overlay: &Overlay, path: u32) -> u32 {
-    path.saturating_sub(overlay.transport.carrier_overhead(overlay.local.is_ipv6()))
+fn transport_tunnel_mtu(overlay: &LocalOverlayConfig, path: u32) -> u32 {
+    path.saturating_sub(
+        overlay
+            .transport
+            .outer_tunnel_overhead(overlay.local.is_ipv6()),
+    )
 }
 
-fn carrier(overlay: &Overlay, name: IfName, encap: Option<Encap>) -> Tunnel {
-    Tunnel {
+fn transport_tunnel_spec(
+    overlay: &LocalOverlayConfig,
+    name: IfName,
+    encap: Option<Encap>,
+) -> OverlayTunnel {
+    OverlayTunnel {
         name,
         encap,
         mac: None,
-        mtu: carrier_mtu(overlay, overlay.mtu),
+        mtu: transport_tunnel_mtu(overlay, overlay.mtu),
         below: None,
     }
 }

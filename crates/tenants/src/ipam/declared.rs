@@ -4,45 +4,56 @@
 //! removing a host's records is all that a host's removal has to do.
 
 use super::{network, register};
-use crate::usage::query::UserQuery;
+use crate::usage::query::ObjectUsageQuery;
 use crate::usage::rules::SharedObject;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_host::setup;
-use netpipe_registry::TRIES;
-use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec, listed};
+use netpipe_spec::{
+    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExit, join_with_commas,
+};
 
 /// Creates the network that a Docker network asks for, or joins the existing one.
 ///
 /// # Errors
 /// A conflict if the existing network differs from the request.
-pub fn join(ctx: &Context, name: &NetworkName, docker: &DockerNetwork) -> Result<NetworkSpec> {
+pub fn create_or_join_network(
+    ctx: &Context,
+    name: &NetworkName,
+    docker: &DockerNetworkRecord,
+) -> Result<NetworkSpec> {
     let Some(declaration) = &docker.declaration else {
-        return super::network(ctx, name);
+        return super::require_network(ctx, name);
     };
-    let (request, user) = (declaration.request(docker.internal), docker.as_user());
+    let (request, user) = (
+        declaration.to_network_request(docker.internal),
+        docker.network_user_id(),
+    );
     let registry = ctx.registry()?;
-    for _ in 0..TRIES {
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let before = registry.network_record(name)?;
         let written = match &before {
-            None => network::add_for(ctx, name, request.clone(), &[&user]).map(drop),
+            None => {
+                network::add_for_engine_networks(ctx, name, request.clone(), &[&user]).map(drop)
+            }
             Some(before) => {
-                refuse_other(name, &before.spec, &request)?;
+                reject_mismatched_network(name, &before.spec, &request)?;
                 if !declaration.has_had_lists {
-                    refuse_other_lists(name, &before.spec, &declaration.lists)?;
-                    refuse_other_exit(name, &before.spec, declaration.exit.as_ref())?;
+                    reject_mismatched_access_lists(name, &before.spec, &declaration.lists)?;
+                    reject_mismatched_exit(name, &before.spec, declaration.exit.as_ref())?;
                 }
-                if !before.is_declared() || before.users.contains(&user) {
+                if !before.is_declared_by_docker() || before.users.contains(&user) {
                     return Ok(before.spec.clone());
                 }
                 let mut after = before.clone();
                 after
                     .users
-                    .retain(|other| counts(ctx, other).unwrap_or(true));
+                    .retain(|other| network_user_exists(ctx, other).unwrap_or(true));
                 after.users.push(user.clone());
-                registry.change_network(name, before, &after)
+                registry.update_network(name, before, &after)
             }
         };
         // If the record has changed, another host was faster.
@@ -50,15 +61,19 @@ pub fn join(ctx: &Context, name: &NetworkName, docker: &DockerNetwork) -> Result
             written?;
         }
     }
-    Err(Error::failed("other processes keep changing the networks").hint("try again"))
+    Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
 /// Refuses a request that the existing network does not fulfil.
-fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkRequest) -> Result<()> {
+fn reject_mismatched_network(
+    name: &NetworkName,
+    known: &NetworkSpec,
+    request: &NetworkRequest,
+) -> Result<()> {
     let wanted = &request.spec;
     let has_ipv6 = known.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
     let why = if known.tenant != wanted.tenant {
-        return Err(network::of_other_tenant(name, known));
+        return Err(network::owned_by_other_tenant_error(name, known));
     } else if known.internal != wanted.internal {
         let not = if known.internal { "" } else { "not " };
         format!("is {not}internal")
@@ -67,38 +82,52 @@ fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkReques
             "has no IPv6, which `netpipe network add {name} --ipv6` adds once the project is down"
         )
     } else if let Some(other) = wanted.subnets.iter().find(|it| !known.subnets.contains(it)) {
-        format!("has the subnet {}, not {other}", listed(&known.subnets))
+        format!(
+            "has the subnet {}, not {other}",
+            join_with_commas(&known.subnets)
+        )
     } else if let Some(other) = wanted
         .gateways
         .iter()
         .find(|it| !known.gateways.contains(it))
     {
-        format!("has the gateway {}, not {other}", listed(&known.gateways))
+        format!(
+            "has the gateway {}, not {other}",
+            join_with_commas(&known.gateways)
+        )
     } else {
         return Ok(());
     };
-    Err(Error::conflict(format!("network `{name}` exists and {why}")).hint(format!(
+    Err(Error::conflict(format!("network `{name}` exists and {why}")).with_hint(format!(
         "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts, and detach all else that `netpipe list` shows in it, such as the host"
     )))
 }
 
 /// Refuses default lists that the existing network lacks. Taking them would change them for the containers of all hosts.
-fn refuse_other_lists(name: &NetworkName, known: &NetworkSpec, asked: &Lists) -> Result<()> {
-    let has = known.lists();
-    let differences = has.differences(&asked.clone().or(has.clone()));
+fn reject_mismatched_access_lists(
+    name: &NetworkName,
+    known: &NetworkSpec,
+    asked: &AccessLists,
+) -> Result<()> {
+    let has = known.default_access_lists();
+    let differences = has.describe_differences(&asked.clone().with_defaults(has.clone()));
     if differences.is_empty() {
         return Ok(());
     }
-    let (why, options) = (differences.join("; "), asked.options().join(" "));
+    let (why, options) = (differences.join("; "), asked.to_shell_options().join(" "));
     Err(
-        Error::conflict(format!("network `{name}` exists, and {why}")).hint(format!(
+        Error::conflict(format!("network `{name}` exists, and {why}")).with_hint(format!(
             "change its lists on all hosts: netpipe network add {name} {options}"
         )),
     )
 }
 
 /// The same for an exit.
-fn refuse_other_exit(name: &NetworkName, known: &NetworkSpec, asked: Option<&Exit>) -> Result<()> {
+fn reject_mismatched_exit(
+    name: &NetworkName,
+    known: &NetworkSpec,
+    asked: Option<&TenantExit>,
+) -> Result<()> {
     let Some(asked) = asked.filter(|asked| known.exit.as_ref() != Some(*asked)) else {
         return Ok(());
     };
@@ -107,41 +136,41 @@ fn refuse_other_exit(name: &NetworkName, known: &NetworkSpec, asked: Option<&Exi
         .as_ref()
         .map_or("no exit".into(), |exit| format!("the exit `{exit}`"));
     Err(
-        Error::conflict(format!("network `{name}` exists, and its tenant has {has}")).hint(
+        Error::conflict(format!("network `{name}` exists, and its tenant has {has}")).with_hint(
             format!("change it on all hosts: netpipe network add {name} --exit {asked}"),
         ),
     )
 }
 
 /// Whether a user still needs its network. Users of other kinds remove themselves.
-fn counts(ctx: &Context, user: &str) -> Result<bool> {
-    match DockerNetwork::key_of_user(user) {
+fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
+    match DockerNetworkRecord::user_id_to_key(user) {
         Some(key) => Ok(ctx.records.kv()?.get(&key)?.is_some()),
         None => Ok(true),
     }
 }
 
 /// The networks that have neither a user nor an address left, but for those of services.
-pub fn unused(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
+pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let (registry, mut unused) = (ctx.registry()?, Vec::new());
-    let mut query = UserQuery::new(ctx);
-    'networks: for (name, record) in registry.each_network()? {
+    let mut query = ObjectUsageQuery::new(ctx);
+    'networks: for (name, record) in registry.network_record_results()? {
         let Some(record) = record
             .ok()
-            .filter(|record| record.is_declared() || record.sharing.inherited)
+            .filter(|record| record.is_declared_by_docker() || record.sharing.inherited)
         else {
             continue;
         };
         // A listed user saves reading the records of all hosts.
         for user in &record.users {
-            if counts(ctx, user)? {
+            if network_user_exists(ctx, user)? {
                 continue 'networks;
             }
         }
-        let taken = registry.taken(Some(&name))?;
-        if taken.iter().all(|(.., held)| held.service().is_some())
+        let taken = registry.used_addresses(Some(&name))?;
+        if taken.iter().all(|(.., held)| held.service_name().is_some())
             && query
-                .usage_of(&SharedObject::Network(name.clone()))?
+                .read_usage(&SharedObject::Network(name.clone()))?
                 .users()
                 .is_empty()
         {
@@ -151,17 +180,19 @@ pub fn unused(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     Ok(unused)
 }
 
-/// Removes the [`unused`] networks. Of two hosts that remove their Docker networks at once, at least one sees that
+/// Removes the [`find_unused_networks`] networks. Of two hosts that remove their Docker networks at once, at least one sees that
 /// both are gone, because each deletes its record first.
-pub fn remove_unused(ctx: &Context) -> Result<()> {
+pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     // Neither the local copy nor a store that was just restored has the records of all hosts.
-    if ctx.records.current()?.is_none() || ctx.records.awaits_hosts()? {
+    if ctx.records.up_to_date_registry()?.is_none()
+        || ctx.records.is_awaiting_hosts_after_restore()?
+    {
         return Ok(());
     }
-    for network in unused(ctx)? {
-        match register::delete_unchanged(ctx, network) {
-            Ok(()) => setup::refresh(ctx),
-            Err(error) if error.kind() == Kind::Conflict => {}
+    for network in find_unused_networks(ctx)? {
+        match register::delete_if_unchanged(ctx, network) {
+            Ok(()) => setup::sync_devices_or_warn(ctx),
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
             Err(error) => return Err(error),
         }
     }
@@ -172,7 +203,7 @@ pub fn remove_unused(ctx: &Context) -> Result<()> {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{NetworkRequest, NetworkSpec, refuse_other};
+    use super::{NetworkRequest, NetworkSpec, reject_mismatched_network};
 
     #[test]
     fn a_disagreement_is_named() {
@@ -212,7 +243,8 @@ mod tests {
                 ipv6,
                 ..spec(wanted).into()
             };
-            let found = refuse_other(&"shop".parse().unwrap(), &spec(known.clone()), &request);
+            let found =
+                reject_mismatched_network(&"shop".parse().unwrap(), &spec(known.clone()), &request);
             let found = found
                 .err()
                 .map(|error| error.to_string())

@@ -4,40 +4,47 @@ use super::{change, register, served};
 use crate::exit;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::while_doing;
-use netpipe_registry::docker::DockerNetwork;
+use netpipe_context::messages::with_error_context;
+use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec, shown};
+use netpipe_spec::{
+    AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExit, escape_truncated,
+};
 
 /// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
 /// With `ipv6`, it gets a free IPv6 subnet unless it has one. Returns whether it has changed.
 /// `update_members` is that of [`change::replace_network`].
-pub fn set(
+pub fn set_access_lists_exit_and_ipv6(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
-    lists: Lists,
-    exit: Option<Exit>,
+    lists: AccessLists,
+    exit: Option<TenantExit>,
     ipv6: bool,
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<bool> {
-    while_doing(&format!("cannot change network `{name}`"), || {
-        lists.check_network(Some((name, &before.spec)))?;
-        let mut request = NetworkRequest::from(before.spec.with_lists(lists));
+    with_error_context(&format!("cannot change network `{name}`"), || {
+        lists.check_enforceable_on_link(Some((name, &before.spec)))?;
+        let mut request = NetworkRequest::from(before.spec.with_access_lists(lists));
         (request.spec.exit, request.ipv6) = (exit, ipv6);
         let after = NetworkRecord {
-            spec: served::complete(ctx, name, request, &ctx.registry()?.networks_now()?.1)?,
+            spec: served::complete_network_spec(
+                ctx,
+                name,
+                request,
+                &ctx.registry()?.networks_with_revision()?.1,
+            )?,
             ..before.clone()
         };
         if after.spec.subnets != before.spec.subnets {
-            refuse_declared(ctx, name)?;
+            reject_if_declared_by_docker(ctx, name)?;
         }
         // Unchanged lists are written too, which completes a change that was killed.
         change::replace_network(ctx, name, before, &after, &[], update_members)?;
         // A network that was removed with its last Docker network would come back without them.
-        register::keep(ctx, name)?;
-        netpipe_host::setup::refresh(ctx);
+        register::mark_network_permanent(ctx, name)?;
+        netpipe_host::setup::sync_devices_or_warn(ctx);
         Ok(after != *before)
     })
 }
@@ -49,14 +56,14 @@ pub fn warn_of_kept_settings(
     asked: &NetworkSpec,
     stored: &NetworkSpec,
 ) -> Result<()> {
-    let lists = Lists {
+    let lists = AccessLists {
         inbound: stored.inbound.clone().filter(|_| asked.inbound.is_none()),
         outbound: stored.outbound.clone().filter(|_| asked.outbound.is_none()),
     };
-    let mut kept = lists.options();
+    let mut kept = lists.to_shell_options();
 
     if let (Some(tenant), Some(exit), None) = (&stored.tenant, &stored.exit, &asked.exit) {
-        if has_siblings(ctx, name, stored)? {
+        if tenant_has_other_networks(ctx, name, stored)? {
             ctx.warn(format!(
                 "network `{name}` keeps the exit {exit}, which it shares with its tenant's other networks; to \
                  remove it from all: netpipe tenant set {tenant} --no-exit"
@@ -75,16 +82,24 @@ pub fn warn_of_kept_settings(
 }
 
 /// Refuses `--exact --no-exit` if the tenant's other networks, which `--exact` leaves alone, have an exit.
-pub fn refuse_shared_exit(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+pub fn reject_removing_shared_exit(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<()> {
     match &spec.tenant {
-        Some(tenant) if has_siblings(ctx, name, spec)? => {
-            exit::admit::refuse_other(ctx, tenant, None)
+        Some(tenant) if tenant_has_other_networks(ctx, name, spec)? => {
+            exit::admit::reject_conflicting_exit(ctx, tenant, None)
         }
         _ => Ok(()),
     }
 }
 
-fn has_siblings(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<bool> {
+fn tenant_has_other_networks(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<bool> {
     let all = ctx.registry()?.readable_networks()?;
     Ok(all
         .iter()
@@ -92,16 +107,18 @@ fn has_siblings(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result
 }
 
 /// A Docker network that asked for this one would stay without IPv6, and release 0.4.0 could start no container in it.
-fn refuse_declared(ctx: &Context, name: &NetworkName) -> Result<()> {
-    let all = ctx.registry()?.singles(&keys::all_docker_networks())?;
-    let is_its = |it: &DockerNetwork| it.declared_name().as_ref() == Some(name);
+fn reject_if_declared_by_docker(ctx: &Context, name: &NetworkName) -> Result<()> {
+    let all = ctx
+        .registry()?
+        .list_records(&keys::all_docker_networks_prefix())?;
+    let is_its = |it: &DockerNetworkRecord| it.tenant_network_name().as_ref() == Some(name);
     let Some(docker) = all.into_iter().flatten().find(is_its) else {
         return Ok(());
     };
-    let host = shown(&docker.host);
+    let host = escape_truncated(&docker.host);
     let hint = "run `docker compose down` on all hosts, set `enable_ipv6: true`, and run `docker compose up`";
     Err(Error::conflict(format!(
         "Docker has created it without IPv6 on host `{host}`"
     ))
-    .hint(hint))
+    .with_hint(hint))
 }

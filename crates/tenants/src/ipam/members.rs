@@ -4,26 +4,26 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::multihomed::replace_implied_routes;
-use netpipe_registry::inherited::{Inheritance, MemberSettings};
+use crate::multihomed::update_derived_routes_in_record;
+use netpipe_registry::inherited::{InheritedSettings, NetworkInheritance};
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::{LEAST_MTU_OF_IPV6, NetworkSpec};
+use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
 
 /// What a member has taken from its network. Releases up to 0.5.0 did not record that, so whatever equals the
 /// network's `original` settings counts as taken. None if such a member's network has never changed.
-pub fn find_inheritance(
+pub fn find_inherited_settings(
     record: &AttachmentRecord,
-    original: Option<&MemberSettings>,
-) -> Option<Inheritance> {
+    original: Option<&InheritedSettings>,
+) -> Option<NetworkInheritance> {
     if let Some(recorded) = &record.inherited {
-        return Some(Inheritance::clone(recorded));
+        return Some(NetworkInheritance::clone(recorded));
     }
 
     let original = original?;
     let takes_gateways = original.default_route || record.default_route;
     let mut own_gateways = record.gateways.clone();
     own_gateways.retain(|ip| !takes_gateways || !original.gateways.contains(ip));
-    Some(Inheritance {
+    Some(NetworkInheritance {
         settings: original.clone(),
         own_addresses: Vec::new(),
         // The record does not say whether it had `--subnet`, so it keeps its families.
@@ -35,24 +35,24 @@ pub fn find_inheritance(
 }
 
 /// The settings that the members from releases up to 0.5.0 have, before a network changes; none without such members.
-pub(super) fn choose_original(
+pub(super) fn settings_of_legacy_members(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
-) -> Option<MemberSettings> {
+) -> Option<InheritedSettings> {
     let mut unrecorded = members
         .iter()
         .filter(|it| it.inherited.is_none())
         .peekable();
     unrecorded.peek()?;
-    let mut current = MemberSettings::from(&network.spec);
+    let mut current = InheritedSettings::from(&network.spec);
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
 
     let lags = |member: &AttachmentRecord| {
-        let inherited = find_inheritance(member, Some(original)).unwrap_or_default();
-        is_left_behind(member, original, &network.spec)
-            || preview_settings(member, &inherited, &network.spec) != *member
+        let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
+        is_on_old_bridge_or_vlan(member, original, &network.spec)
+            || simulate_updated_record(member, &inherited, &network.spec) != *member
     };
     if unrecorded.any(lags) {
         return Some(original.clone());
@@ -62,43 +62,47 @@ pub(super) fn choose_original(
     Some(current)
 }
 
-pub(super) fn find_subnet(subnets: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {
+pub(super) fn find_containing_subnet(subnets: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {
     subnets.iter().copied().find(|subnet| subnet.contains(ip))
 }
 
 /// Whether a member is still in the bridge and VLAN that its network has left.
-pub fn is_left_behind(record: &AttachmentRecord, old: &MemberSettings, new: &NetworkSpec) -> bool {
+pub fn is_on_old_bridge_or_vlan(
+    record: &AttachmentRecord,
+    old: &InheritedSettings,
+    new: &NetworkSpec,
+) -> bool {
     let is_in_old = old.bridge.as_ref() == Some(&record.link) && old.vlan == record.access_vlan();
     is_in_old && (old.bridge != new.bridge || old.vlan != new.vlan)
 }
 
-pub fn has_family_of(all: &[IpNetwork], ip: IpAddr) -> bool {
+pub fn has_same_ip_family(all: &[IpNetwork], ip: IpAddr) -> bool {
     all.iter().any(|it| it.is_ipv4() == ip.is_ipv4())
 }
 
 /// Whether the network decides in which address families a member is. An engine would not learn of a change.
-fn follows_families(record: &AttachmentRecord, inherited: &Inheritance) -> bool {
+fn inherits_ip_families(record: &AttachmentRecord, inherited: &NetworkInheritance) -> bool {
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
 }
 
-fn allows_ipv6(record: &AttachmentRecord) -> bool {
+fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
     let mut sysctls = record.sysctls.iter();
-    record.mtu >= LEAST_MTU_OF_IPV6
+    record.mtu >= IPV6_MIN_MTU
         && !sysctls.any(|it| it.key.ends_with("/disable_ipv6") && it.value != "0")
 }
 
 /// The subnets of a new address family in which `auto` has yet to choose.
-pub fn list_missing_subnets(
+pub fn list_subnets_needing_address(
     record: &AttachmentRecord,
-    inherited: &Inheritance,
+    inherited: &NetworkInheritance,
     network: &NetworkSpec,
 ) -> Vec<IpNetwork> {
     let mut subnets = network.subnets.clone();
     subnets.retain(|subnet| {
-        follows_families(record, inherited)
-            && !has_family_of(&inherited.settings.subnets, subnet.ip())
+        inherits_ip_families(record, inherited)
+            && !has_same_ip_family(&inherited.settings.subnets, subnet.ip())
             && !record.all_addresses().any(|it| subnet.contains(it.ip()))
-            && (subnet.is_ipv4() || allows_ipv6(record))
+            && (subnet.is_ipv4() || member_supports_ipv6(record))
     });
     subnets
 }
@@ -106,40 +110,40 @@ pub fn list_missing_subnets(
 /// The member's gateway that netpipe no longer provides, if any.
 pub fn find_moved_gateway(
     record: &AttachmentRecord,
-    old: &MemberSettings,
+    old: &InheritedSettings,
     network: &NetworkSpec,
 ) -> Option<IpAddr> {
     old.gateways.iter().copied().find(|ip| {
-        network.is_served()
+        network.is_managed()
             && !network.gateways.contains(ip)
-            && find_subnet(&record.addresses, *ip).is_some()
+            && find_containing_subnet(&record.addresses, *ip).is_some()
     })
 }
 
-/// Like [`inherit_settings`], but each missing subnet stands in for the address that `auto` will choose in it.
-pub(super) fn preview_settings(
+/// Like [`build_updated_record`], but each missing subnet stands in for the address that `auto` will choose in it.
+pub(super) fn simulate_updated_record(
     record: &AttachmentRecord,
-    inherited: &Inheritance,
+    inherited: &NetworkInheritance,
     network: &NetworkSpec,
 ) -> AttachmentRecord {
-    let missing = list_missing_subnets(record, inherited, network);
-    inherit_settings(record, inherited, network, &missing)
+    let missing = list_subnets_needing_address(record, inherited, network);
+    build_updated_record(record, inherited, network, &missing)
 }
 
 /// The record with the addresses, routes and port security that the network gives now. `added` has an address for
-/// each of [`list_missing_subnets`].
-pub fn inherit_settings(
+/// each of [`list_subnets_needing_address`].
+pub fn build_updated_record(
     record: &AttachmentRecord,
-    inherited: &Inheritance,
+    inherited: &NetworkInheritance,
     network: &NetworkSpec,
     added: &[IpNetwork],
 ) -> AttachmentRecord {
     let mut updated = record.clone();
 
     // Docker sets the addresses and routes of its own endpoints.
-    if !record.is_dockers() {
-        inherit_prefixes(&mut updated, inherited, network);
-        drop_lost_family(&mut updated, inherited, network);
+    if !record.is_docker_endpoint() {
+        inherit_prefix_lengths(&mut updated, inherited, network);
+        drop_addresses_of_removed_family(&mut updated, inherited, network);
         updated.addresses.extend(added);
         if !added.is_empty() {
             sort_addresses(&mut updated, inherited, network);
@@ -149,8 +153,8 @@ pub fn inherit_settings(
         if updated.addresses != record.addresses
             || find_moved_gateway(record, &inherited.settings, network).is_some()
         {
-            let old = inherited.settings.apply_addressing(network);
-            replace_implied_routes(&mut updated, record, &old, network);
+            let old = inherited.settings.spec_with_addressing(network);
+            update_derived_routes_in_record(&mut updated, record, &old, network);
         }
     }
 
@@ -164,10 +168,14 @@ pub fn inherit_settings(
 }
 
 /// Removes what `auto` chose in a family that the network has lost, unless that is all that the member has.
-fn drop_lost_family(record: &mut AttachmentRecord, inherited: &Inheritance, network: &NetworkSpec) {
+fn drop_addresses_of_removed_family(
+    record: &mut AttachmentRecord,
+    inherited: &NetworkInheritance,
+    network: &NetworkSpec,
+) {
     // `auto` chooses one address in a subnet, and older records do not say which of several.
     let is_automatic = |ip| {
-        let subnet = find_subnet(&inherited.settings.subnets, ip);
+        let subnet = find_containing_subnet(&inherited.settings.subnets, ip);
         let count = |subnet: IpNetwork| {
             record
                 .addresses
@@ -181,14 +189,18 @@ fn drop_lost_family(record: &mut AttachmentRecord, inherited: &Inheritance, netw
     };
 
     let mut kept = record.addresses.clone();
-    kept.retain(|it| has_family_of(&network.subnets, it.ip()) || !is_automatic(it.ip()));
-    if follows_families(record, inherited) && !kept.is_empty() {
+    kept.retain(|it| has_same_ip_family(&network.subnets, it.ip()) || !is_automatic(it.ip()));
+    if inherits_ip_families(record, inherited) && !kept.is_empty() {
         record.addresses = kept;
     }
 }
 
 /// A new attachment has its static addresses first, and then the others in the order of the subnets.
-fn sort_addresses(record: &mut AttachmentRecord, inherited: &Inheritance, network: &NetworkSpec) {
+fn sort_addresses(
+    record: &mut AttachmentRecord,
+    inherited: &NetworkInheritance,
+    network: &NetworkSpec,
+) {
     record.addresses.sort_by_key(|address| {
         let position = network
             .subnets
@@ -199,15 +211,19 @@ fn sort_addresses(record: &mut AttachmentRecord, inherited: &Inheritance, networ
 }
 
 /// A prefix length that the user has typed stays, except in a routed network, which allows only its own.
-fn inherit_prefixes(record: &mut AttachmentRecord, inherited: &Inheritance, network: &NetworkSpec) {
+fn inherit_prefix_lengths(
+    record: &mut AttachmentRecord,
+    inherited: &NetworkInheritance,
+    network: &NetworkSpec,
+) {
     for address in &mut record.addresses {
         let ip = address.ip();
         let is_automatic = record.auto && !inherited.own_addresses.contains(&ip);
-        let old_subnet = find_subnet(&inherited.settings.subnets, ip);
+        let old_subnet = find_containing_subnet(&inherited.settings.subnets, ip);
 
         if (is_automatic || network.is_routed())
             && old_subnet.is_some_and(|old| old.prefix() == address.prefix())
-            && let Some(subnet) = find_subnet(&network.subnets, ip)
+            && let Some(subnet) = find_containing_subnet(&network.subnets, ip)
             && let Ok(resized) = IpNetwork::new(ip, subnet.prefix())
         {
             *address = resized;
@@ -218,7 +234,7 @@ fn inherit_prefixes(record: &mut AttachmentRecord, inherited: &Inheritance, netw
 fn inherit_gateways(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
-    inherited: &Inheritance,
+    inherited: &NetworkInheritance,
     network: &NetworkSpec,
 ) {
     let list_offered = |record: &AttachmentRecord, spec: &NetworkSpec, is_default: bool| {
@@ -226,7 +242,7 @@ fn inherit_gateways(
         let addresses = record.addresses.iter().filter(|_| is_wanted);
         Vec::from_iter(addresses.filter_map(|address| spec.gateway_for(*address)))
     };
-    let old_network = inherited.settings.apply_addressing(network);
+    let old_network = inherited.settings.spec_with_addressing(network);
     let old = list_offered(before, &old_network, inherited.settings.default_route);
     let new = list_offered(updated, network, network.gives_default_route());
     if old == new {
@@ -247,10 +263,10 @@ pub(super) mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use netpipe_spec::commas;
+    use netpipe_spec::comma_list_or_dash;
 
     /// A tenant's network with these gateways, each with the prefix length of its subnet.
-    pub fn create_network(gateways: &str) -> NetworkSpec {
+    pub fn sample_network(gateways: &str) -> NetworkSpec {
         let mut spec = NetworkSpec {
             tenant: "acme".parse().ok(),
             ..NetworkSpec::default()
@@ -264,37 +280,37 @@ pub(super) mod tests {
         spec
     }
 
-    pub fn create_member(
+    pub fn sample_member(
         network: &NetworkSpec,
         addresses: &str,
-    ) -> (AttachmentRecord, Inheritance) {
+    ) -> (AttachmentRecord, NetworkInheritance) {
         let record = json!({
             "version": 1, "host": "h", "target": "web", "ifname": "eth0", "state": "active", "boot_id": "b",
             "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,
             "auto": true, "addresses": Vec::from_iter(addresses.split(' ')), "gateways": network.gateways,
         });
         let record = from_value(record).unwrap();
-        let mut inherited = find_inheritance(&record, Some(&network.into())).unwrap();
+        let mut inherited = find_inherited_settings(&record, Some(&network.into())).unwrap();
         inherited.own_subnets = false;
         (record, inherited)
     }
 
     #[test]
     fn a_member_from_an_earlier_release_gains_no_family() {
-        let old = create_network("10.0.0.1/24");
-        let (member, _) = create_member(&old, "10.0.0.2/24");
-        let inherited = find_inheritance(&member, Some(&(&old).into())).unwrap();
-        let new = create_network("10.0.0.1/24 fd00::1/64");
-        assert_eq!(list_missing_subnets(&member, &inherited, &new), []);
+        let old = sample_network("10.0.0.1/24");
+        let (member, _) = sample_member(&old, "10.0.0.2/24");
+        let inherited = find_inherited_settings(&member, Some(&(&old).into())).unwrap();
+        let new = sample_network("10.0.0.1/24 fd00::1/64");
+        assert_eq!(list_subnets_needing_address(&member, &inherited, &new), []);
     }
 
     #[test]
     fn only_an_unrestricted_auto_gains_a_family() {
         let (mut member, mut inherited) =
-            create_member(&create_network("10.0.0.1/24"), "10.0.0.2/24");
-        let network = create_network("10.0.0.1/24 10.1.0.1/24 fd00::1/64");
+            sample_member(&sample_network("10.0.0.1/24"), "10.0.0.2/24");
+        let network = sample_network("10.0.0.1/24 10.1.0.1/24 fd00::1/64");
         assert_eq!(
-            commas(list_missing_subnets(&member, &inherited, &network)),
+            comma_list_or_dash(list_subnets_needing_address(&member, &inherited, &network)),
             "fd00::/64"
         );
 
@@ -306,34 +322,42 @@ pub(super) mod tests {
             member.auto = auto;
             member.mtu = mtu;
             inherited.own_subnets = own_subnets;
-            assert_eq!(list_missing_subnets(&member, &inherited, &network), []);
+            assert_eq!(
+                list_subnets_needing_address(&member, &inherited, &network),
+                []
+            );
         }
     }
 
     #[test]
     fn a_lost_family_takes_only_what_auto_chose() {
-        let old = create_network("10.0.0.1/24 fd00::1/64");
+        let old = sample_network("10.0.0.1/24 fd00::1/64");
         for (addresses, count) in [
             ("10.0.0.2/24 fd00::2/64", 1),
             ("10.0.0.2/24 fd00::2/64 fd00::9/64", 3),
             ("fd00::2/64", 1),
         ] {
-            let (member, inherited) = create_member(&old, addresses);
-            let updated = preview_settings(&member, &inherited, &create_network("10.0.0.1/24"));
+            let (member, inherited) = sample_member(&old, addresses);
+            let updated =
+                simulate_updated_record(&member, &inherited, &sample_network("10.0.0.1/24"));
             assert_eq!(updated.addresses, member.addresses[..count]);
         }
     }
 
     #[test]
     fn a_change_and_its_reverse_restore_the_record() {
-        let old = create_network("10.0.0.1/24");
-        let (member, mut inherited) = create_member(&old, "10.0.0.2/24");
-        let new = create_network("10.0.1.1/23 fd00::1/64");
-        let updated = inherit_settings(&member, &inherited, &new, &["fd00::2/64".parse().unwrap()]);
-        assert_eq!(commas(&updated.addresses), "10.0.0.2/23,fd00::2/64");
+        let old = sample_network("10.0.0.1/24");
+        let (member, mut inherited) = sample_member(&old, "10.0.0.2/24");
+        let new = sample_network("10.0.1.1/23 fd00::1/64");
+        let updated =
+            build_updated_record(&member, &inherited, &new, &["fd00::2/64".parse().unwrap()]);
+        assert_eq!(
+            comma_list_or_dash(&updated.addresses),
+            "10.0.0.2/23,fd00::2/64"
+        );
         assert_eq!(updated.gateways, new.gateways);
 
         inherited.settings = (&new).into();
-        assert_eq!(preview_settings(&updated, &inherited, &old), member);
+        assert_eq!(simulate_updated_record(&updated, &inherited, &old), member);
     }
 }

@@ -17,25 +17,25 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use container::Request;
+use container::ContainerAddressRequest;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_host::unshared;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::segment::Segment;
-use netpipe_spec::{MARK, NetworkName, NetworkSpec};
-pub use network::in_subnet;
+use netpipe_spec::{NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
+pub use network::address_with_subnet_prefix;
 
 /// The note on an address that this host's engine reserved for `holder`.
-fn note(ctx: &Context, holder: &str) -> String {
-    format!("{MARK}{}/{holder}", ctx.host)
+fn format_reservation_note(ctx: &Context, holder: &str) -> String {
+    format!("{OWNER_MARK_PREFIX}{}/{holder}", ctx.host)
 }
 
 /// A registered network; an error if there is none of that name.
-pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
+pub fn require_network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no network `{name}`")).hint(format!(
+        Error::not_found(format!("there is no network `{name}`")).with_hint(format!(
             "see `netpipe network list`, or register it: netpipe network add {name} --subnet SUBNET"
         ))
     })
@@ -43,43 +43,47 @@ pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
 
 /// Returns a holder's addresses in a network. If it has none, reserves those `wanted`, or else one
 /// from each subnet of `spec`. The network need not be registered.
-pub fn take(
+pub fn get_or_reserve_addresses(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
     wanted: &[IpAddr],
     holder: &str,
 ) -> Result<Vec<IpNetwork>> {
-    let note = note(ctx, holder);
-    let held = of(ctx, name, |held| held == note)?;
+    let note = format_reservation_note(ctx, holder);
+    let held = find_unused_reservations(ctx, name, |held| held == note)?;
     if !held.is_empty() {
         return held
             .into_iter()
-            .map(|(ip, _)| in_subnet(spec, name, ip))
+            .map(|(ip, _)| address_with_subnet_prefix(spec, name, ip))
             .collect();
     }
     let wanted = match wanted {
-        [] => &given_back(ctx, name, &note)?,
+        [] => &addresses_owned_before_outage(ctx, name, &note)?,
         wanted => wanted,
     };
-    let request = Request::new(ctx, name, spec, &note)?;
+    let request = ContainerAddressRequest::new(ctx, name, spec, &note)?;
     match wanted.is_empty() {
-        true => request.choose(&[], &[]).inspect(|_| {
+        true => request.reserve_free_addresses(&[], &[]).inspect(|_| {
             if let Some(segment) =
-                Segment::of_network(name, Some(spec)).filter(|it| it.vlan.is_some())
+                Segment::from_network(name, Some(spec)).filter(|it| it.vlan.is_some())
             {
-                unshared::warn(ctx, &segment, spec);
+                unshared::warn_if_peers_may_collide(ctx, &segment, spec);
             }
         }),
-        false => request.take(wanted),
+        false => request.reserve_addresses(wanted),
     }
 }
 
 /// The addresses that a holder gave back while the shared store is unreachable, which still has them as its.
-fn given_back(ctx: &Context, name: &NetworkName, note: &str) -> Result<Vec<IpAddr>> {
+fn addresses_owned_before_outage(
+    ctx: &Context,
+    name: &NetworkName,
+    note: &str,
+) -> Result<Vec<IpAddr>> {
     let before = ctx
         .records
-        .before_outage(&keys::addresses(name))?
+        .read_pre_outage_values(&keys::addresses_prefix(name))?
         .into_iter();
     let own = before.filter_map(|(key, value)| {
         let held: AddressRecord = decode(&key, &value).ok()?;
@@ -90,47 +94,52 @@ fn given_back(ctx: &Context, name: &NetworkName, note: &str) -> Result<Vec<IpAdd
 }
 
 /// The unused reservations whose note matches, with their notes.
-fn of(
+fn find_unused_reservations(
     ctx: &Context,
     name: &NetworkName,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<Vec<(IpAddr, String)>> {
-    let taken = ctx.registry()?.taken(Some(name))?.into_iter();
+    let taken = ctx.registry()?.used_addresses(Some(name))?.into_iter();
     let unused = taken.filter(|(.., held)| held.owner.is_none());
     let noted = unused.filter_map(|(_, ip, held)| Some((ip, held.note?)));
     Ok(noted.filter(|(_, note)| is_meant(note)).collect())
 }
 
 /// Frees a holder's addresses, and succeeds if it has none.
-pub fn give_back(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
-    let note = note(ctx, holder);
-    free(ctx, name, |held| held == note)
+pub fn release_addresses(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
+    let note = format_reservation_note(ctx, holder);
+    release_matching_reservations(ctx, name, |held| held == note)
 }
 
 /// Frees the addresses of holders that have the prefix `begin` and are no longer valid.
-pub fn collect(
+pub fn release_stale_reservations(
     ctx: &Context,
     name: &NetworkName,
     begin: &str,
     is_valid: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    let begin = note(ctx, begin);
-    free(ctx, name, |held| {
+    let begin = format_reservation_note(ctx, begin);
+    release_matching_reservations(ctx, name, |held| {
         held.strip_prefix(&begin)
             .is_some_and(|rest| !is_valid(rest))
     })
 }
 
-fn free(ctx: &Context, name: &NetworkName, is_meant: impl Fn(&str) -> bool) -> Result<()> {
-    for (ip, note) in of(ctx, name, is_meant)? {
+fn release_matching_reservations(
+    ctx: &Context,
+    name: &NetworkName,
+    is_meant: impl Fn(&str) -> bool,
+) -> Result<()> {
+    for (ip, note) in find_unused_reservations(ctx, name, is_meant)? {
         // Compare the note, since the address may have a new holder by now.
-        ctx.registry()?.free_noted(name, ip, &note)?;
+        ctx.registry()?
+            .free_reservation_with_note(name, ip, &note)?;
     }
     Ok(())
 }
 
 /// Whether a holder has any address in the network.
-pub fn has(ctx: &Context, name: &NetworkName, holder: &str) -> Result<bool> {
-    let note = note(ctx, holder);
-    Ok(!of(ctx, name, |held| held == note)?.is_empty())
+pub fn has_reserved_address(ctx: &Context, name: &NetworkName, holder: &str) -> Result<bool> {
+    let note = format_reservation_note(ctx, holder);
+    Ok(!find_unused_reservations(ctx, name, |held| held == note)?.is_empty())
 }

@@ -4,30 +4,30 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::register::{self, Put};
-use crate::{Scope, access, exit, firewall, lookup};
+use super::register::{self, NetworkWriteOutcome};
+use crate::{ConvergeScope, access, exit, firewall, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::address::{self, Taker, Wanted};
+use netpipe_host::address::{self, AddressRequest, AddressRequester};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::setup;
-use netpipe_registry::Taken;
+use netpipe_registry::AddressConflict;
 use netpipe_registry::record::{AddressRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_resolve::host;
 use netpipe_spec::{
-    AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
-    NetworkSpec, PeerSpec, VlanId, listed,
+    AddressSpec, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
+    NetworkSpec, VethPeerSpec, VlanId, join_with_commas,
 };
 
 /// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
 /// definition succeeds, also without the network's access lists and exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
-    add_for(ctx, name, request, &[])
+    add_for_engine_networks(ctx, name, request, &[])
 }
 
 /// Like [`add`], on behalf of an engine's networks (`users`). The network is removed with the last.
-pub fn add_for(
+pub fn add_for_engine_networks(
     ctx: &Context,
     name: &NetworkName,
     request: impl Into<NetworkRequest>,
@@ -35,7 +35,7 @@ pub fn add_for(
 ) -> Result<bool> {
     let request = request.into().validated()?;
     if let Some(bridge) = &request.spec.bridge {
-        refuse_other_link(ctx, name, &ctx.link_name(bridge)?)?;
+        reject_non_bridge_link(ctx, name, &ctx.canonical_link_name(bridge)?)?;
     }
     let record = NetworkRecord {
         spec: NetworkSpec::default(),
@@ -46,21 +46,22 @@ pub fn add_for(
         users: users.iter().map(ToString::to_string).collect(),
         kept_off: Vec::new(),
         compose: false,
-        topology: ctx.origin.topology().cloned(),
+        topology: ctx.origin.topology_name().cloned(),
         sharing: Default::default(),
     };
     let admit = |spec: &NetworkSpec| {
         if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
-            exit::admit::refuse_other(ctx, tenant, Some(wanted))?;
+            exit::admit::reject_conflicting_exit(ctx, tenant, Some(wanted))?;
         }
-        admit_unused(ctx, name, spec)
+        validate_against_existing_state(ctx, name, spec)
     };
     let (known, mut spec) =
-        match register::put(ctx, name, &request, None, &record, admit, &|_| Ok(()))? {
-            Put::Found(both) => *both,
-            Put::Written(spec) => {
+        match register::write_and_converge(ctx, name, &request, None, &record, admit, &|_| Ok(()))?
+        {
+            NetworkWriteOutcome::Found(both) => *both,
+            NetworkWriteOutcome::Written(spec) => {
                 let spec = *spec;
-                added(ctx, name, &spec, users.is_empty());
+                refresh_engine_setup_and_warn(ctx, name, &spec, users.is_empty());
                 return Ok(true);
             }
         };
@@ -73,72 +74,84 @@ pub fn add_for(
         let hint = format!(
             "to change that network, add --tenant {name} --exact; otherwise choose another name"
         );
-        return Err(of_other_tenant(name, &known).hint_instead(hint));
+        return Err(owned_by_other_tenant_error(name, &known).replace_hints(hint));
     }
     if known.tenant.is_some() && known.tenant != spec.tenant {
-        return Err(of_other_tenant(name, &known));
+        return Err(owned_by_other_tenant_error(name, &known));
     }
     spec.exit = spec.exit.or_else(|| known.exit.clone());
-    let spec = spec.with_lists(spec.lists().or(known.lists()));
-    let known = with_link_name(ctx, known)?;
+    let spec = spec.with_access_lists(
+        spec.default_access_lists()
+            .with_defaults(known.default_access_lists()),
+    );
+    let known = resolve_bridge_altname(ctx, known)?;
     if known != spec {
         let differences = known.describe_differences(&spec).join("; ");
         return Err(Error::conflict(format!(
             "network `{name}` is registered already, and differs: {differences}"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "to change it: {} --exact",
-            spec.format_command(name)
+            spec.format_add_command(name)
         )));
     }
     if users.is_empty() {
-        register::keep(ctx, name)?;
+        register::mark_network_permanent(ctx, name)?;
     }
-    if spec.is_served() {
+    if spec.is_managed() {
         let new = [(name.clone(), spec.clone())];
-        crate::converge(ctx, Scope::Networks(&[], &new))?;
-        firewall::warn_of_network(ctx, name, &spec);
+        crate::converge(ctx, ConvergeScope::Networks(&[], &new))?;
+        firewall::warn_if_network_blocked(ctx, name, &spec);
     }
     Ok(false)
 }
 
 /// The error for a name that is in use outside the caller's tenant. Its hint must not lead to that network's removal.
-pub fn of_other_tenant(name: &NetworkName, known: &NetworkSpec) -> Error {
+pub fn owned_by_other_tenant_error(name: &NetworkName, known: &NetworkSpec) -> Error {
     let owner = match &known.tenant {
         Some(tenant) => format!("tenant `{tenant}`"),
         None => "no tenant".into(),
     };
     Error::conflict(format!("network `{name}` exists and belongs to {owner}"))
-        .hint("network names are shared by all tenants, so choose another name")
+        .with_hint("network names are shared by all tenants, so choose another name")
 }
 
-/// The checks of [`add`] that follow those of [`super::served::complete`]. Changes nothing.
-pub fn admit_new(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+/// The checks of [`add`] that follow those of [`super::served::complete_network_spec`]. Changes nothing.
+pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if let Some(bridge) = &spec.bridge {
-        refuse_other_link(ctx, name, bridge)?;
+        reject_non_bridge_link(ctx, name, bridge)?;
     }
-    admit_unused(ctx, name, spec)
+    validate_against_existing_state(ctx, name, spec)
 }
 
-fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
-    access::admit::admit_defaults(ctx, name, None, spec)?;
-    exit::admit::admit(ctx, name, spec)?;
-    refuse_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
-    refuse_members(ctx, name, spec.port_security, "port security")?;
-    refuse_open_ports(ctx, spec, None)?;
-    admit_gateways(ctx, name, spec, &spec.gateways)
+fn validate_against_existing_state(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<()> {
+    access::admit::validate_network_default_lists(ctx, name, None, spec)?;
+    exit::admit::validate_network_exit(ctx, name, spec)?;
+    require_no_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
+    require_no_members(ctx, name, spec.port_security, "port security")?;
+    reject_unsecured_bridge_ports(ctx, spec, None)?;
+    require_gateway_ips_free(ctx, name, spec, &spec.gateways)
 }
 
-fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
-    setup::refresh(ctx);
-    if by_user && !spec.is_served() {
-        setup::devices::warn_if_none(ctx, name);
-    } else if by_user && let Some(podman) = setup::devices::podman_of(ctx) {
-        podman.warn_if_none(ctx, name);
+fn refresh_engine_setup_and_warn(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    by_user: bool,
+) {
+    setup::sync_devices_or_warn(ctx);
+    if by_user && !spec.is_managed() {
+        setup::devices::warn_if_network_has_no_device(ctx, name);
+    } else if by_user && let Some(podman) = setup::devices::find_podman_install(ctx) {
+        podman.warn_if_not_mirrored(ctx, name);
     }
-    firewall::warn_of_network(ctx, name, spec);
-    let is_joined = spec.tenant.is_some() && ctx.overlay().is_some();
-    if spec.is_served() && !is_joined && ctx.records.knows_other_hosts() {
+    firewall::warn_if_network_blocked(ctx, name, spec);
+    let is_joined = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
+    if spec.is_managed() && !is_joined && ctx.records.has_other_hosts_records() {
         ctx.warn(format!(
             "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
         ));
@@ -146,25 +159,25 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
 }
 
 /// Refuses to give a network `what` while it has containers, which would not follow.
-fn refuse_members(ctx: &Context, name: &NetworkName, changes: bool, what: &str) -> Result<()> {
+fn require_no_members(ctx: &Context, name: &NetworkName, changes: bool, what: &str) -> Result<()> {
     if !changes {
         return Ok(());
     }
-    let taken = ctx.registry()?.taken(Some(name))?;
+    let taken = ctx.registry()?.used_addresses(Some(name))?;
     let Some((_, ip, _)) = taken.iter().find(|(.., held)| held.owner.is_some()) else {
         return Ok(());
     };
     Err(Error::conflict(format!(
         "{ip} is in use in network `{name}`, which would get {what}"
     ))
-    .hint(format!(
+    .with_hint(format!(
         "see `netpipe ip list {name}`; detach the containers first"
     )))
 }
 
 /// Refuses port security for a segment on which attachments of this host would stay without it. The members of
 /// the `changing` network will get it.
-pub(super) fn refuse_open_ports(
+pub(super) fn reject_unsecured_bridge_ports(
     ctx: &Context,
     spec: &NetworkSpec,
     changing: Option<&NetworkName>,
@@ -172,19 +185,23 @@ pub(super) fn refuse_open_ports(
     let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
         return Ok(());
     };
-    let mut open = ctx.registry()?.users_of(&ctx.link_name(bridge)?)?;
-    open.retain(|it| it.port_security.is_none() && ctx.records.link_names.is_secured_by(it, spec));
+    let mut open = ctx
+        .registry()?
+        .attachments_on_link(&ctx.canonical_link_name(bridge)?)?;
+    open.retain(|it| {
+        it.port_security.is_none() && ctx.records.link_names.is_on_port_security_network(it, spec)
+    });
     open.retain(|it| changing.is_none() || it.network.as_ref() != changing);
     if open.is_empty() {
         return Ok(());
     }
     let names = Vec::from_iter(open.iter().map(|it| format!("`{}`", it.owner.target))).join(", ");
     let why = format!("{names} would stay on `{bridge}` without port security");
-    Err(Error::conflict(why).hint("detach each, or attach it with --port-security --exact"))
+    Err(Error::conflict(why).with_hint("detach each, or attach it with --port-security --exact"))
 }
 
 /// Refuses addresses that containers on a network's segment have, as its gateways.
-pub fn admit_gateways(
+pub fn require_gateway_ips_free(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -193,40 +210,44 @@ pub fn admit_gateways(
     if ips.is_empty() {
         return Ok(());
     }
-    admit(ctx, name, Some(spec), Taker::Gateway, ips)
+    require_addresses_free(ctx, name, Some(spec), AddressRequester::Gateway, ips)
 }
 
 /// Admits addresses in a network, for a taker that only the records can stop.
-pub fn admit(
+pub fn require_addresses_free(
     ctx: &Context,
     name: &NetworkName,
     spec: Option<&NetworkSpec>,
-    taker: Taker<'_>,
+    taker: AddressRequester<'_>,
     ips: &[IpAddr],
 ) -> Result<()> {
-    learn(ctx, name, spec)?;
-    let segment = Segment::of_network(name, spec);
+    cache_link_altnames(ctx, name, spec)?;
+    let segment = Segment::from_network(name, spec);
     // A routed network shares its addresses with no other.
     let networks = match segment {
         Some(_) => ctx.registry()?.readable_networks()?,
         None => Vec::new(),
     };
-    let spaces = address::spaces(ctx, &networks, segment.as_ref(), Some(name))?;
-    let wanted = Wanted::new(taker, ips, &spaces);
-    address::admit(ctx, &mut ctx.host_netlink()?, &wanted)
+    let spaces = address::list_address_spaces(ctx, &networks, segment.as_ref(), Some(name))?;
+    let wanted = AddressRequest::new(taker, ips, &spaces);
+    address::reclaim_check_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &wanted)
 }
 
 /// Refuses an existing link that is not a bridge: no container could be attached to the network.
-pub(super) fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Result<()> {
-    let Some(link) = links::find(&mut ctx.host_netlink()?, bridge)? else {
+pub(super) fn reject_non_bridge_link(
+    ctx: &Context,
+    name: &NetworkName,
+    bridge: &IfName,
+) -> Result<()> {
+    let Some(link) = links::find(&mut ctx.open_host_netlink()?, bridge)? else {
         return Ok(());
     };
-    if link.is_bridge() || ovs_bridge::is_meant(ctx, bridge)? {
+    if link.is_bridge() || ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
         return Ok(());
     }
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
     Err(
-        Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).hint(format!(
+        Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).with_hint(format!(
             "leave --bridge out, and specify both when you attach: netpipe attach TARGET {bridge} \
              auto --network {name}"
         )),
@@ -234,22 +255,22 @@ pub(super) fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfNa
 }
 
 /// Replaces an alternative name of the network's bridge with the recorded one.
-pub fn with_link_name(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
+pub fn resolve_bridge_altname(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
     if let Some(bridge) = &mut spec.bridge {
-        *bridge = ctx.link_name(bridge)?;
+        *bridge = ctx.canonical_link_name(bridge)?;
     }
     Ok(spec)
 }
 
 /// Unregisters a network, and returns whether it existed.
-pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
+pub fn delete(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let registry = ctx.registry()?;
     let Some(record) = registry.network_record(name)? else {
-        registry.del_networks(&[name])?;
-        return crate::converge(ctx, Scope::Leftovers).map(|_| false);
+        registry.delete_networks(&[name])?;
+        return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| false);
     };
-    register::delete(ctx, &[(name.clone(), record)])?;
-    setup::refresh(ctx);
+    register::delete_networks(ctx, &[(name.clone(), record)])?;
+    setup::sync_devices_or_warn(ctx);
     Ok(true)
 }
 
@@ -263,18 +284,18 @@ pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
 
 /// A resolved LINK argument.
 #[derive(Debug)]
-pub struct Meant {
+pub struct ResolvedLink {
     pub link: LinkSpec,
     pub network: Option<NetworkName>,
     pub vlan: Option<VlanId>,
-    pub peer: Option<PeerSpec>,
+    pub peer: Option<VethPeerSpec>,
     /// Whether the network gives its containers a default route.
     pub gives_default_route: bool,
 }
 
 /// Resolves a LINK argument on this host.
-pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
-    let only = |link| Meant {
+pub fn resolve_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedLink> {
+    let only = |link| ResolvedLink {
         link,
         peer: None,
         network: None,
@@ -284,12 +305,12 @@ pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
     match arg {
         LinkArg::Link(mut link) => {
             if !matches!(link.kind, Some(LinkKind::Dummy | LinkKind::Veth)) {
-                link.name = ctx.link_name(&link.name)?;
+                link.name = ctx.canonical_link_name(&link.name)?;
             }
             Ok(only(link))
         }
         LinkArg::Nic(kind, mac) => {
-            let name = host::nic_with(&mut ctx.host_netlink()?, mac)?;
+            let name = host::find_nic_by_mac(&mut ctx.open_host_netlink()?, mac)?;
             Ok(only(LinkSpec { kind, name }))
         }
         LinkArg::Veth(target) => {
@@ -298,36 +319,40 @@ pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
                 // A placeholder: the real name depends on both ends, which are not known yet.
                 name: "wire".parse()?,
             };
-            Ok(Meant {
-                peer: Some(PeerSpec::new(target)),
+            Ok(ResolvedLink {
+                peer: Some(VethPeerSpec::new(target)),
                 ..only(link)
             })
         }
-        LinkArg::Network(name) => link_of(ctx, name),
+        LinkArg::Network(name) => resolve_network_link(ctx, name),
     }
 }
 
 /// The bridge and the VLAN of a network.
-fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
+fn resolve_network_link(ctx: &Context, name: NetworkName) -> Result<ResolvedLink> {
     let spec = find(ctx, &name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no network `{name}`")).hint("see `netpipe network list`")
+        Error::not_found(format!("there is no network `{name}`"))
+            .with_hint("see `netpipe network list`")
     })?;
     let (kind, link) = match &spec.bridge {
         Some(bridge) => {
-            let bridge = ctx.link_name(bridge)?;
-            match ovs_bridge::is_meant(ctx, &bridge)? {
+            let bridge = ctx.canonical_link_name(bridge)?;
+            match ovs_bridge::name_refers_to_ovs(ctx, &bridge)? {
                 true => (LinkKind::Ovs, bridge),
                 false => (LinkKind::Bridge, bridge),
             }
         }
-        None if spec.is_routed() => (LinkKind::Routed, lookup::gateway(ctx, Some(&name))?.0),
+        None if spec.is_routed() => (
+            LinkKind::Routed,
+            lookup::find_routed_network_gateway(ctx, Some(&name))?.0,
+        ),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
-                .hint("specify the link itself, with --network for the addresses")
-                .hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
+                .with_hint("specify the link itself, with --network for the addresses")
+                .with_hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
         }
     };
-    Ok(Meant {
+    Ok(ResolvedLink {
         link: LinkSpec {
             kind: Some(kind),
             name: link,
@@ -341,16 +366,16 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
 
 /// The default network of an attachment: the one named after its link and VLAN, or the one
 /// registered for them.
-pub fn of_request(
+pub fn default_network_for_request(
     all: &[(NetworkName, NetworkSpec)],
-    request: &Attachment,
+    request: &AttachRequest,
     link: &IfName,
 ) -> Result<NetworkName> {
     let vlan = request.vlan;
     if let (Some(svlan), Some(vlan)) = (request.svlan, vlan) {
         return format!("{link}.{svlan}.{vlan}").parse();
     }
-    let own = NetworkName::of_link(link, vlan);
+    let own = NetworkName::default_for_link(link, vlan);
     if all.iter().any(|(name, _)| *name == own) {
         return Ok(own);
     }
@@ -375,46 +400,65 @@ pub fn of_request(
                     .find(|(_, spec)| has(spec))
                     .map_or(own, |(name, _)| name.clone()));
             }
-            if !request.wants_auto() {
+            if !request.wants_auto_address() {
                 return Ok(own);
             }
-            let names = listed(several);
+            let names = join_with_commas(several);
             Err(Error::usage(format!(
                 "several networks are registered for the bridge `{link}`: {names}"
             ))
-            .hint("specify one with --network, or as the link: `net:NAME`"))
+            .with_hint("specify one with --network, or as the link: `net:NAME`"))
         }
     }
 }
 
 /// Looks up the alternative names of a network's link, since its addresses may be recorded under
 /// any of them.
-pub fn learn(ctx: &Context, name: &NetworkName, spec: Option<&NetworkSpec>) -> Result<()> {
+pub fn cache_link_altnames(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: Option<&NetworkSpec>,
+) -> Result<()> {
     let link = match spec.and_then(|spec| spec.bridge.clone()) {
         Some(bridge) => Some(bridge),
         None => name.as_str().parse().ok(),
     };
-    link.map_or(Ok(()), |link| ctx.link_name(&link).map(drop))
+    link.map_or(Ok(()), |link| ctx.canonical_link_name(&link).map(drop))
 }
 
 /// An address with the prefix length of its subnet.
-pub fn in_subnet(spec: &NetworkSpec, name: &NetworkName, ip: IpAddr) -> Result<IpNetwork> {
+pub fn address_with_subnet_prefix(
+    spec: &NetworkSpec,
+    name: &NetworkName,
+    ip: IpAddr,
+) -> Result<IpNetwork> {
     let mut subnets = spec.subnets.iter();
     let subnet = subnets.find(|subnet| subnet.contains(ip));
     let subnet = subnet.and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());
     subnet.ok_or_else(|| {
         Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-            .hint(format!("see `netpipe network show {name}`"))
+            .with_hint(format!("see `netpipe network show {name}`"))
     })
 }
 
 /// Reserves an address, so that no attachment gets it automatically.
-pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>) -> Result<()> {
+pub fn reserve_address(
+    ctx: &Context,
+    name: &NetworkName,
+    ip: IpAddr,
+    note: Option<&str>,
+) -> Result<()> {
     let spec = find(ctx, name)?;
     if let Some(spec) = &spec {
-        in_subnet(spec, name, ip)?;
+        address_with_subnet_prefix(spec, name, ip)?;
     }
-    admit(ctx, name, spec.as_ref(), Taker::Reservation, &[ip])?;
+    require_addresses_free(
+        ctx,
+        name,
+        spec.as_ref(),
+        AddressRequester::Reservation,
+        &[ip],
+    )?;
     write_reservation(ctx, name, ip, note)
 }
 
@@ -430,9 +474,11 @@ pub(super) fn write_reservation(
         return Ok(());
     }
     // If it is free by now, it was reserved a moment ago.
-    let freed = || (name.clone(), AddressRecord::reservation(None));
-    let (network, held) = registry.holder_on(name, ip)?.unwrap_or_else(freed);
-    Err(Taken {
+    let freed = || (name.clone(), AddressRecord::new_reservation(None));
+    let (network, held) = registry
+        .find_owner_on_segment(name, ip)?
+        .unwrap_or_else(freed);
+    Err(AddressConflict {
         network,
         ip,
         held,
@@ -443,14 +489,14 @@ pub(super) fn write_reservation(
 
 /// Frees a reserved address, and returns whether it was reserved. One that is in use is freed with
 /// its attachment.
-pub fn release(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
+pub fn release_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     let registry = ctx.registry()?;
     if registry.free_reservation(name, ip)?.map_err(Error::from)? {
         return Ok(true);
     }
-    match registry.holder_on(name, ip)? {
+    match registry.find_owner_on_segment(name, ip)? {
         Some((space, held)) if held.holder.is_some() => {
-            Err(registry.taken_by(held, &space, ip).into())
+            Err(registry.build_address_conflict(held, &space, ip).into())
         }
         _ => Ok(false),
     }
@@ -458,21 +504,22 @@ pub fn release(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
 
 /// The registered addresses of one network or of all. That of a host is listed under the network of
 /// its link whose subnet it is in, or else under the link's name.
-pub fn taken(
+pub fn list_allocated_addresses(
     ctx: &Context,
     name: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut found = registry.taken(name)?;
+    let mut found = registry.used_addresses(name)?;
     let spec = networks.iter().find(|(known, _)| Some(known) == name);
-    let segment = name.and_then(|name| Segment::of_network(name, spec.map(|(_, spec)| spec)));
-    if let Some(Segment { link, vlan: None }) = segment.map(|one| registry.canonical(&one)) {
-        found.extend(registry.taken(Some(&NetworkName::of_hosts(&link)))?);
+    let segment = name.and_then(|name| Segment::from_network(name, spec.map(|(_, spec)| spec)));
+    if let Some(Segment { link, vlan: None }) = segment.map(|one| registry.canonical_segment(&one))
+    {
+        found.extend(registry.used_addresses(Some(&NetworkName::for_host_addresses(&link)))?);
     }
     let mut taken = Vec::with_capacity(found.len());
     let each_holder = found.into_iter().flat_map(|(space, ip, held)| {
-        let all = held.holders().into_iter();
+        let all = held.into_owners().into_iter();
         all.map(move |held| (space.clone(), ip, held))
     });
     for (space, ip, held) in each_holder {
@@ -481,11 +528,14 @@ pub fn taken(
             taken.extend(held.of.is_none().then_some((space, ip, held)));
             continue;
         };
-        let spaces = registry.spaces_among(&holder.segment(), &networks);
+        let spaces = registry.segment_address_spaces(&holder.segment(), &networks);
         let own = networks.iter().find(|(name, spec)| {
             spaces.contains(name) && spec.subnets.iter().any(|subnet| subnet.contains(ip))
         });
-        let own = own.map_or_else(|| holder.segment().space(), |(name, _)| name.clone());
+        let own = own.map_or_else(
+            || holder.segment().default_address_space(),
+            |(name, _)| name.clone(),
+        );
         if name.is_none_or(|name| *name == own) {
             taken.push((own, ip, held));
         }

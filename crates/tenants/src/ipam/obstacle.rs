@@ -4,50 +4,54 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::members::{find_subnet, has_family_of, is_left_behind};
+use super::members::{find_containing_subnet, has_same_ip_family, is_on_old_bridge_or_vlan};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::keys;
-use netpipe_registry::record::{AttachmentRecord, Owner, decode};
-use netpipe_spec::{NetworkName, NetworkSpec, check_host_address, overlap, shown};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, decode};
+use netpipe_spec::{
+    NetworkName, NetworkSpec, check_host_address, escape_truncated, subnets_overlap,
+};
 
 /// Why a member cannot follow, as the end of a sentence.
-pub(super) fn find_obstacle(
+pub(super) fn find_member_blocker(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    if let Some(what) = describe_router_change(old, new) {
+    if let Some(what) = describe_disruptive_change(old, new) {
         return Some(format!("cannot follow a change of {what}"));
     }
 
     let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
     let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
-    if is_left_behind(member, &old.into(), new) || gains_bridge && !is_in_new {
+    if is_on_old_bridge_or_vlan(member, &old.into(), new) || gains_bridge && !is_in_new {
         let vlan = member.access_vlan().map(|id| format!("VLAN {id} of "));
         let vlan = vlan.unwrap_or_default();
         return Some(format!("would stay behind in {vlan}`{}`", member.link));
     }
 
     let mut addresses = updated.addresses.iter();
-    if let Some(why) = addresses.find_map(|it| find_address_obstacle(member, it.ip(), old, new)) {
+    if let Some(why) = addresses.find_map(|it| find_address_blocker(member, it.ip(), old, new)) {
         return Some(why);
     }
 
-    let reaches = |record: &AttachmentRecord, ip| find_subnet(&record.addresses, ip).is_some();
+    let reaches =
+        |record: &AttachmentRecord, ip| find_containing_subnet(&record.addresses, ip).is_some();
     let next_hops = updated.routes.iter().filter_map(|route| route.via);
     let mut routers = next_hops.chain(updated.gateways.iter().copied());
     let has_moved =
-        |ip| old.is_served() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
+        |ip| old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
     if let Some(ip) =
         routers.find(|ip| has_moved(*ip) || reaches(member, *ip) && !reaches(updated, *ip))
     {
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
 
-    let loses_family =
-        |ip| has_family_of(&member.addresses, ip) && !has_family_of(&updated.addresses, ip);
+    let loses_family = |ip| {
+        has_same_ip_family(&member.addresses, ip) && !has_same_ip_family(&updated.addresses, ip)
+    };
     if let Some(port) = member
         .publish
         .iter()
@@ -66,12 +70,14 @@ pub(super) fn find_obstacle(
     if member.default_route && (loses_all || member.gateways.iter().any(loses_gateway)) {
         return Some("needs the gateway for its --default-route".into());
     }
-    let secured = updated.config().check_port_security(Some(member.kind));
+    let secured = updated
+        .to_link_config()
+        .check_port_security(Some(member.kind));
     secured.err().map(|error| error.to_string())
 }
 
 /// A container whose interfaces have overlapping subnets could not be attached again at its next start.
-pub(super) fn find_overlap(
+pub(super) fn find_new_subnet_overlap(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -80,12 +86,12 @@ pub(super) fn find_overlap(
         return Ok(None);
     }
 
-    let prefix = keys::of_target(&member.owner.host, &member.owner.target);
-    for pair in ctx.records.kv()?.prefix(&prefix)? {
+    let prefix = keys::target_attachments_prefix(&member.owner.host, &member.owner.target);
+    for pair in ctx.records.kv()?.get_prefix(&prefix)? {
         let other: AttachmentRecord = decode(&pair.key, &pair.value)?;
         let overlaps = |record: &AttachmentRecord| {
             let mut own = record.addresses.iter();
-            own.any(|own| other.all_addresses().any(|it| overlap(*own, *it)))
+            own.any(|own| other.all_addresses().any(|it| subnets_overlap(*own, *it)))
         };
         if other.network != member.network && overlaps(updated) && !overlaps(member) {
             return Ok(Some(format!(
@@ -97,18 +103,19 @@ pub(super) fn find_overlap(
     Ok(None)
 }
 
-fn find_address_obstacle(
+fn find_address_blocker(
     member: &AttachmentRecord,
     ip: IpAddr,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    find_subnet(&old.subnets, ip).filter(|it| changes_subnet(old, new, *it))?;
-    let Some(subnet) = find_subnet(&new.subnets, ip) else {
+    find_containing_subnet(&old.subnets, ip)
+        .filter(|it| changes_subnet_or_gateway(old, new, *it))?;
+    let Some(subnet) = find_containing_subnet(&new.subnets, ip) else {
         return Some(format!("its address {ip} would be in no subnet"));
     };
 
-    if !is_host_address(new, ip) {
+    if !is_assignable_address(new, ip) {
         return Some(format!("{ip} would be no host address of {subnet}"));
     }
     let engine = &member.engine_network.as_ref()?.name;
@@ -117,18 +124,18 @@ fn find_address_obstacle(
     ))
 }
 
-pub(super) fn explain_obstacle(
+pub(super) fn blocked_by_member_error(
     ctx: &Context,
     name: &NetworkName,
     member: &AttachmentRecord,
     obstacle: &str,
 ) -> Error {
-    let Owner {
+    let AttachmentId {
         host,
         target,
         ifname,
     } = &member.owner;
-    let place = describe_host(ctx, host);
+    let place = format_remote_host_suffix(ctx, host);
     let remedy = if member.engine_network.is_some() {
         format!("stop it{place}, repeat this command, and start it again")
     } else {
@@ -138,55 +145,65 @@ pub(super) fn explain_obstacle(
     Error::conflict(format!(
         "`{target}`{place} is in network `{name}`, and {obstacle}"
     ))
-    .hint(remedy)
-    .hint(format!("`netpipe network show {name}` lists all members"))
+    .with_hint(remedy)
+    .with_hint(format!("`netpipe network show {name}` lists all members"))
 }
 
 /// Whether one of the old subnets gets another size or gateway.
-pub(super) fn changes_subnet(old: &NetworkSpec, new: &NetworkSpec, subnet: IpNetwork) -> bool {
+pub(super) fn changes_subnet_or_gateway(
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+    subnet: IpNetwork,
+) -> bool {
     !new.subnets.contains(&subnet) || old.gateway_for(subnet) != new.gateway_for(subnet)
 }
 
 /// Names a change of netpipe's own gateway that no member can follow in place.
-pub(super) fn describe_router_change(old: &NetworkSpec, new: &NetworkSpec) -> Option<&'static str> {
-    let is_served = old.is_served() || new.is_served();
+pub(super) fn describe_disruptive_change(
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<&'static str> {
+    let is_served = old.is_managed() || new.is_managed();
     let changes = [
         (old.tenant != new.tenant, "its tenant"),
         (old.internal != new.internal, "--internal"),
         (old.layer2 != new.layer2, "--layer2"),
         (old.nat && !new.nat, "--nat"),
-        (is_served && changes_segment(old, new), "its bridge or VLAN"),
+        (
+            is_served && changes_bridge_or_vlan(old, new),
+            "its bridge or VLAN",
+        ),
     ];
     let mut changes = changes.into_iter();
     changes.find_map(|(differs, what)| differs.then_some(what))
 }
 
 /// Empty for this host.
-pub(super) fn describe_host(ctx: &Context, host: &str) -> String {
-    let other = (host != ctx.host).then(|| format!(" on host `{}`", shown(host)));
+pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
+    let other = (host != ctx.host).then(|| format!(" on host `{}`", escape_truncated(host)));
     other.unwrap_or_default()
 }
 
-pub(super) fn is_host_address(network: &NetworkSpec, ip: IpAddr) -> bool {
-    let address =
-        find_subnet(&network.subnets, ip).and_then(|it| IpNetwork::new(ip, it.prefix()).ok());
+pub(super) fn is_assignable_address(network: &NetworkSpec, ip: IpAddr) -> bool {
+    let address = find_containing_subnet(&network.subnets, ip)
+        .and_then(|it| IpNetwork::new(ip, it.prefix()).ok());
     address.is_some_and(|it| check_host_address(it).is_ok())
 }
 
-pub(super) fn changes_segment(old: &NetworkSpec, new: &NetworkSpec) -> bool {
+pub(super) fn changes_bridge_or_vlan(old: &NetworkSpec, new: &NetworkSpec) -> bool {
     old.bridge != new.bridge || old.vlan != new.vlan
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipam::members::preview_settings;
-    use crate::ipam::members::tests::{create_member, create_network};
+    use crate::ipam::members::simulate_updated_record;
+    use crate::ipam::members::tests::{sample_member, sample_network};
 
     #[test]
     fn a_member_keeps_what_it_depends_on() {
-        let old = create_network("10.0.0.1/24 fd00::1/64");
-        let (mut member, inherited) = create_member(&old, "10.0.0.127/24 fd00::2/64");
+        let old = sample_network("10.0.0.1/24 fd00::1/64");
+        let (mut member, inherited) = sample_member(&old, "10.0.0.127/24 fd00::2/64");
         member.routes = vec!["10.7.0.0/24,via=10.0.0.1".parse().unwrap()];
         member.publish = vec!["[2001:db8::1]:80:80".parse().unwrap()];
 
@@ -197,9 +214,9 @@ mod tests {
             ("10.0.0.9/24 fd00::1/64", "its own gateway"),
             ("10.0.0.1/24", "for its port"),
         ] {
-            let new = create_network(new);
-            let updated = preview_settings(&member, &inherited, &new);
-            let found = find_obstacle(&member, &updated, &old, &new);
+            let new = sample_network(new);
+            let updated = simulate_updated_record(&member, &inherited, &new);
+            let found = find_member_blocker(&member, &updated, &old, &new);
             assert!(
                 found.as_deref().unwrap_or("none").contains(why),
                 "{why}: {found:?}"

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use super::{defaults, register};
-use crate::{Part, Scope, lookup};
+use crate::{ConvergeComponent, ConvergeScope, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::while_doing;
+use netpipe_context::messages::with_error_context;
 use netpipe_host::setup;
 use netpipe_plan::router::names;
-use netpipe_registry::TRIES;
-use netpipe_registry::query::Having;
+use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Exit, IfName, NetworkName, NetworkSpec, TenantName, near_miss};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantExit, TenantName, find_similar_name};
 
 #[derive(Debug)]
-pub struct Tenant {
+pub struct TenantInfo {
     pub name: TenantName,
     pub networks: Vec<(NetworkName, NetworkSpec)>,
     /// The router's name in /run/netns.
@@ -28,30 +28,33 @@ pub struct Tenant {
     pub uplink: Option<IfName>,
     /// The limit on its connections from this host to the outside.
     pub max_connections: u32,
-    pub exit: Option<Exit>,
+    pub exit: Option<TenantExit>,
     /// Those of this host.
     pub attachments: Vec<AttachmentRecord>,
 }
 
-pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
-    let served = lookup::networks(ctx)?;
+pub fn list(ctx: &Context) -> Result<Vec<TenantInfo>> {
+    let served = lookup::read_managed_networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for record in ctx.registry()?.select(&[Having::AnyTenant])? {
+    for record in ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::AnyTenant])?
+    {
         let tenant = record.tenant.clone();
         attachments.entry(tenant).or_default().push(record);
     }
     let tenant = |(name, number): (&TenantName, &u16)| {
         let networks = served
-            .networks_of(name)
+            .networks_of_tenant(name)
             .map(|(name, spec)| (name.clone(), spec.clone()));
         let networks: Vec<_> = networks.collect();
-        let has_way_out = networks.iter().any(|(_, spec)| spec.has_way_out());
-        Ok(Tenant {
+        let has_way_out = networks.iter().any(|(_, spec)| spec.has_outbound_nat());
+        Ok(TenantInfo {
             name: name.clone(),
-            router: names::netns(name, ctx.store_id()?),
-            is_up: lookup::open_router(ctx, name)?.is_some(),
+            router: names::router_netns_name(name, ctx.store_id()?),
+            is_up: lookup::open_router_netns(ctx, name)?.is_some(),
             is_needed: lookup::needs_router(ctx, name)?,
-            uplink: has_way_out.then(|| names::uplink(*number)),
+            uplink: has_way_out.then(|| names::host_uplink_ifname(*number)),
             max_connections: served.max_connections(name),
             exit: served.exits.get(name).cloned(),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
@@ -61,33 +64,33 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
     served.tenants.iter().map(tenant).collect()
 }
 
-pub fn find(ctx: &Context, name: &TenantName) -> Result<Tenant> {
+pub fn find(ctx: &Context, name: &TenantName) -> Result<TenantInfo> {
     let mut all = list(ctx)?;
     if let Some(at) = all.iter().position(|one| one.name == *name) {
         return Ok(all.swap_remove(at));
     }
     let missing = Error::not_found(format!("there is no tenant `{name}`"));
     Err(
-        match near_miss(name.as_str(), all.iter().map(|one| one.name.as_str())) {
-            Some(near) => missing.hint(format!("did you mean `{near}`?")),
-            None => missing.hint("see `netpipe tenant list`"),
+        match find_similar_name(name.as_str(), all.iter().map(|one| one.name.as_str())) {
+            Some(near) => missing.with_hint(format!("did you mean `{near}`?")),
+            None => missing.with_hint("see `netpipe tenant list`"),
         },
     )
 }
 
 /// Gives a tenant an exit, or none. The change of one network takes the others along.
-pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<Exit>) -> Result<()> {
-    let (_, all) = ctx.registry()?.networks_now()?;
+pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExit>) -> Result<()> {
+    let (_, all) = ctx.registry()?.networks_with_revision()?;
     let own = all
         .iter()
         .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
     // The change makes its network permanent, so one that is permanent already is the first choice.
-    match own.min_by_key(|(_, record)| record.is_declared()) {
-        Some((network, record)) => defaults::set(
+    match own.min_by_key(|(_, record)| record.is_declared_by_docker()) {
+        Some((network, record)) => defaults::set_access_lists_exit_and_ipv6(
             ctx,
             network,
             record,
-            record.spec.lists(),
+            record.spec.default_access_lists(),
             exit,
             false,
             &|_| Ok(()),
@@ -98,29 +101,33 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<Exit>) -> Result<
 }
 
 /// Gives a tenant a limit on its connections, or the default.
-pub fn set_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
+pub fn set_connection_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
     find(ctx, name)?;
-    while_doing(&format!("cannot change tenant `{name}`"), || {
-        register::refuse_unprivileged()?;
-        let before = write_limit(ctx, name, most)?;
-        let part = Part::Router(name.clone());
-        let Err(error) = crate::converge(ctx, Scope::Part(&part)) else {
-            crate::lagging::warn(ctx, name);
+    with_error_context(&format!("cannot change tenant `{name}`"), || {
+        register::require_net_admin()?;
+        let before = write_connection_limit(ctx, name, most)?;
+        let part = ConvergeComponent::Router(name.clone());
+        let Err(error) = crate::converge(ctx, ConvergeScope::Part(&part)) else {
+            crate::lagging::wait_and_warn_of_lagging_hosts(ctx, name);
             return Ok(());
         };
-        let ctx = ctx.uninterruptible();
-        write_limit(&ctx, name, before)?;
+        let ctx = ctx.to_uninterruptible();
+        write_connection_limit(&ctx, name, before)?;
         // What has failed may fail again, and has then left the earlier limit in force.
-        let _ = crate::converge(&ctx, Scope::Part(&part));
-        Err(error.hint("the limit has not changed"))
+        let _ = crate::converge(&ctx, ConvergeScope::Part(&part));
+        Err(error.with_hint("the limit has not changed"))
     })
 }
 
 /// Writes the limit into all networks of a tenant, and returns the earlier one.
-fn write_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<Option<u32>> {
+fn write_connection_limit(
+    ctx: &Context,
+    name: &TenantName,
+    most: Option<u32>,
+) -> Result<Option<u32>> {
     let registry = ctx.registry()?;
-    for _ in 0..TRIES {
-        let (revision, mut all) = registry.networks_now()?;
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let (revision, mut all) = registry.networks_with_revision()?;
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         let mut before = None;
         for (_, record) in &mut all {
@@ -130,20 +137,20 @@ fn write_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<Op
             return Ok(before);
         }
     }
-    Err(Error::failed("other processes keep changing the networks").hint("try again"))
+    Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
 /// Removes all networks of a tenant, or none if one is in use. Returns their names.
-pub fn del(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
-    while_doing(&format!("cannot remove tenant `{name}`"), || {
-        let (_, mut all) = ctx.registry()?.networks_now()?;
+pub fn delete(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
+    with_error_context(&format!("cannot remove tenant `{name}`"), || {
+        let (_, mut all) = ctx.registry()?.networks_with_revision()?;
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         if all.is_empty() {
             // A command that was killed may have left the router.
-            return crate::converge(ctx, Scope::Leftovers).map(|_| Vec::new());
+            return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| Vec::new());
         }
-        register::delete(ctx, &all)?;
-        setup::refresh(ctx);
+        register::delete_networks(ctx, &all)?;
+        setup::sync_devices_or_warn(ctx);
         Ok(all.into_iter().map(|(name, _)| name).collect())
     })
 }

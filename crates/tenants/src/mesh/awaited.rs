@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 use super::model::Mesh;
 use super::services::MeshServices;
 use netpipe_base::Result;
-use netpipe_context::records::RECOVERY_PERIOD;
-use netpipe_context::records::membership::File;
-use netpipe_registry::fabric::Hosts;
+use netpipe_context::records::LOSS_RECOVERY_PERIOD_SECS;
+use netpipe_context::records::membership::FabricFile;
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::encode;
-use netpipe_registry::restored::Restored;
+use netpipe_registry::restored::RestoreRecord;
 use netpipe_store::Revision;
 
 /// The contents of [`File::Mesh`].
 #[derive(Default, Serialize, Deserialize)]
-pub struct Saved {
+pub struct SavedMesh {
     #[serde(flatten)]
     pub mesh: Mesh,
     /// The time of the store's last restore, and its revision. An earlier release saves none.
@@ -28,14 +28,14 @@ pub struct Saved {
     pub moment: Option<(u64, Revision)>,
 }
 
-impl Saved {
+impl SavedMesh {
     pub fn read(state_dir: &Path) -> Option<Self> {
-        serde_json::from_str(&File::Mesh.find(state_dir).ok()??).ok()
+        serde_json::from_str(&FabricFile::Mesh.read_if_exists(state_dir).ok()??).ok()
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Awaited {
+pub struct HostsPendingRepublish {
     /// The time of the restore.
     restored: u64,
     mesh: Mesh,
@@ -43,16 +43,18 @@ pub struct Awaited {
     unknown: BTreeSet<String>,
 }
 
-impl Awaited {
-    pub fn read(state_dir: &Path, restored: &Restored) -> Self {
-        let read = || serde_json::from_str::<Self>(&File::Awaited.find(state_dir).ok()??).ok();
+impl HostsPendingRepublish {
+    pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
+        let read = || {
+            serde_json::from_str::<Self>(&FabricFile::Awaited.read_if_exists(state_dir).ok()??).ok()
+        };
         let kept = read().filter(|kept| kept.restored == restored.at);
-        kept.unwrap_or_else(|| Self::new(Saved::read(state_dir).unwrap_or_default(), restored))
+        kept.unwrap_or_else(|| Self::new(SavedMesh::read(state_dir).unwrap_or_default(), restored))
     }
 
-    fn new(Saved { mesh, moment }: Saved, restored: &Restored) -> Self {
+    fn new(SavedMesh { mesh, moment }: SavedMesh, restored: &RestoreRecord) -> Self {
         let knows_more =
-            |moment: (u64, _)| moment.0 != restored.at && restored.is_older_than(moment);
+            |moment: (u64, _)| moment.0 != restored.at && restored.backup_is_older_than(moment);
         let mesh = Some(mesh).filter(|_| moment.is_none_or(knows_more));
         let mesh = mesh.unwrap_or_default();
         Self {
@@ -63,7 +65,7 @@ impl Awaited {
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<()> {
-        File::Awaited.write(state_dir, encode(self)?)
+        FabricFile::Awaited.write(state_dir, encode(self)?)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -71,9 +73,14 @@ impl Awaited {
     }
 
     /// Forgets the hosts that have given back, were removed or replaced, or have stayed away for too long.
-    pub fn update(&mut self, stored: &Hosts, has_given_back: impl Fn(&str) -> bool, now: u64) {
+    pub fn drop_resolved_hosts(
+        &mut self,
+        stored: &FabricHosts,
+        has_given_back: impl Fn(&str) -> bool,
+        now: u64,
+    ) {
         let numbers = BTreeSet::from_iter(stored.0.values().map(|(node, _)| node.number));
-        let is_recent = now < self.restored.saturating_add(RECOVERY_PERIOD);
+        let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
         self.unknown.retain(|name| !stored.0.contains_key(name));
         let Mesh {
             hosts,
@@ -107,7 +114,7 @@ impl Awaited {
     }
 
     /// Adds the awaited hosts and their containers to the store's mesh, which must have this host's own addresses too.
-    pub fn fill(&self, mesh: &mut Mesh) {
+    pub fn merge_into_mesh(&self, mesh: &mut Mesh) {
         let awaited = &self.mesh.hosts.0;
         for (name, both) in awaited {
             let stored = mesh.hosts.0.entry(name.clone());
@@ -145,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    const RESTORED: Restored = Restored {
+    const SAMPLE_RESTORE_RECORD: RestoreRecord = RestoreRecord {
         version: 1,
         at: 1000,
         backup_at: 500,
@@ -155,7 +162,7 @@ mod tests {
     };
 
     /// The hosts h1, h2…, and the host of each address 10.0.0.N.
-    fn mesh(hosts: &[u16], places: &[(u8, u16)]) -> Mesh {
+    fn sample_mesh(hosts: &[u16], places: &[(u8, u16)]) -> Mesh {
         let host = |number: &u16| {
             let key = format!("{number:064x}");
             let node = json!({ "version": 1, "number": number, "key": key, "manager": false });
@@ -168,47 +175,58 @@ mod tests {
         };
         let place = |(last, host): &(u8, u16)| ([10, 0, 0, *last].into(), format!("h{host}"));
         Mesh {
-            hosts: Hosts(hosts.iter().map(host).collect()),
+            hosts: FabricHosts(hosts.iter().map(host).collect()),
             places: [("shop".parse().unwrap(), places.iter().map(place).collect())].into(),
             ..Mesh::default()
         }
     }
 
-    fn awaited(revision: Revision) -> Awaited {
-        let saved = Saved {
-            mesh: mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 3)]),
+    fn sample_pending_hosts(revision: Revision) -> HostsPendingRepublish {
+        let saved = SavedMesh {
+            mesh: sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 3)]),
             moment: Some((0, revision)),
         };
         let saved = serde_json::from_slice(&encode(&saved).unwrap()).unwrap();
-        Awaited::new(saved, &RESTORED)
+        HostsPendingRepublish::new(saved, &SAMPLE_RESTORE_RECORD)
     }
 
-    fn filled(awaited: &mut Awaited, mut stored: Mesh, back: &str, now: u64) -> Mesh {
-        awaited.update(&stored.hosts, |name| back.contains(name), now);
-        awaited.fill(&mut stored);
+    fn merge_pending_hosts(
+        awaited: &mut HostsPendingRepublish,
+        mut stored: Mesh,
+        back: &str,
+        now: u64,
+    ) -> Mesh {
+        awaited.drop_resolved_hosts(&stored.hosts, |name| back.contains(name), now);
+        awaited.merge_into_mesh(&mut stored);
         stored
     }
 
     #[test]
     fn a_host_keeps_its_routes_until_it_has_given_back_or_is_removed() {
-        let all = &mut awaited(71);
+        let all = &mut sample_pending_hosts(71);
         // 6 has moved from h2 to h3 after the backup, and h1 has got 8 after the restore.
-        let found = filled(all, mesh(&[1, 2, 3], &[(6, 2), (8, 1)]), "h1", 1000);
-        let wanted = mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 1)]);
+        let found =
+            merge_pending_hosts(all, sample_mesh(&[1, 2, 3], &[(6, 2), (8, 1)]), "h1", 1000);
+        let wanted = sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 1)]);
         assert_eq!(found, wanted);
-        let found = filled(all, mesh(&[1, 2, 3, 4], &[]), "h2", 1000);
-        assert_eq!(found, mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)]));
-        let found = filled(all, mesh(&[1, 2], &[]), "", 1000);
-        assert_eq!(found, mesh(&[1, 2], &[]));
+        let found = merge_pending_hosts(all, sample_mesh(&[1, 2, 3, 4], &[]), "h2", 1000);
+        assert_eq!(found, sample_mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)]));
+        let found = merge_pending_hosts(all, sample_mesh(&[1, 2], &[]), "", 1000);
+        assert_eq!(found, sample_mesh(&[1, 2], &[]));
         assert!(all.is_empty());
     }
 
     #[test]
     fn no_host_is_awaited_for_ever_or_from_before_the_backup() {
-        let late = RESTORED.at + RECOVERY_PERIOD;
+        let late = SAMPLE_RESTORE_RECORD.at + LOSS_RECOVERY_PERIOD_SECS;
         for (revision, now) in [(70, 1000), (71, late)] {
-            let found = filled(&mut awaited(revision), mesh(&[1], &[]), "h1", now);
-            assert_eq!(found, mesh(&[1], &[]));
+            let found = merge_pending_hosts(
+                &mut sample_pending_hosts(revision),
+                sample_mesh(&[1], &[]),
+                "h1",
+                now,
+            );
+            assert_eq!(found, sample_mesh(&[1], &[]));
         }
     }
 }

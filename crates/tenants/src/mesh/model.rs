@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use super::member::MeshMember;
 use super::services::{MeshBackend, MeshServices};
-use netpipe_plan::router::Overlay;
-use netpipe_registry::fabric::Hosts;
-use netpipe_registry::record::{AddressRecord, Owner};
+use netpipe_plan::router::LocalOverlayConfig;
+use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_spec::{IfName, NetworkName, TenantName};
 use netpipe_sys::static_route::StaticRoute;
 
 /// All hosts of a fabric, and on which of the others each address is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mesh {
-    pub hosts: Hosts,
+    pub hosts: FabricHosts,
     pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
     /// The names of the other hosts' containers. They are read only for access lists.
     #[serde(default)]
@@ -34,7 +34,7 @@ pub enum MeshChange {
     /// An address belongs to this container of another host.
     Named(IpAddr, MeshMember),
     /// This attachment of another host no longer has the address.
-    Unnamed(IpAddr, Owner),
+    Unnamed(IpAddr, AttachmentId),
     /// A new service has this address.
     ServiceOpened(IpAddr),
     /// A backend of another host is healthy.
@@ -43,18 +43,20 @@ pub enum MeshChange {
 }
 
 /// The other host that has an address. One that this host has too stays here.
-pub fn place<'h>(held: &'h AddressRecord, own: &str) -> Option<&'h str> {
-    held.host().filter(|_| !held.involves(own))
+pub fn remote_host_of_address<'h>(held: &'h AddressRecord, own: &str) -> Option<&'h str> {
+    held.owner_host().filter(|_| !held.has_owner_on_host(own))
 }
 
 impl Mesh {
     /// The routes to the containers of a network.
-    pub fn routes<'m>(
+    pub fn routes_to_remote_containers<'m>(
         &'m self,
-        overlay: &'m Overlay,
+        overlay: &'m LocalOverlayConfig,
         network: &NetworkName,
     ) -> impl Iterator<Item = StaticRoute<IfName>> + use<'m> {
         let all = self.places.get(network).into_iter().flatten();
-        all.filter_map(|(ip, host)| Some(overlay.route(*ip, self.hosts.0.get(host)?)))
+        all.filter_map(|(ip, host)| {
+            Some(overlay.remote_container_route(*ip, self.hosts.0.get(host)?))
+        })
     }
 }

@@ -6,25 +6,25 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_registry::service::{Catalog, FabricPort};
-use netpipe_spec::{Publish, TenantName};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_registry::service::{FabricPort, ServiceCatalog};
+use netpipe_spec::{PortMapping, TenantName};
 
 /// A backend as the routers of all hosts see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshBackend {
     pub tenant: TenantName,
-    pub owner: Owner,
+    pub owner: AttachmentId,
     pub addresses: Vec<IpAddr>,
     /// The addresses of its services.
     pub services: Vec<IpAddr>,
     /// Its ports that every host opens.
-    pub ports: Vec<Publish>,
+    pub ports: Vec<PortMapping>,
 }
 
 impl MeshBackend {
     /// None for an attachment that is no backend. Its health does not count.
-    pub fn of(record: &AttachmentRecord) -> Option<Self> {
+    pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let services = record.backend.as_ref()?.services.iter();
         let ports = record.publish.iter().filter(|it| it.fabric);
         Some(Self {
@@ -37,8 +37,8 @@ impl MeshBackend {
     }
 
     /// The same, but none unless the backend is healthy.
-    pub fn if_healthy(record: &AttachmentRecord) -> Option<Self> {
-        Self::of(record).filter(|_| record.is_healthy_backend())
+    pub fn from_record_if_healthy(record: &AttachmentRecord) -> Option<Self> {
+        Self::from_record(record).filter(|_| record.is_healthy_backend())
     }
 }
 
@@ -54,7 +54,7 @@ pub struct MeshServices {
 
 impl MeshServices {
     /// The caller leaves out the backends of its own host.
-    pub fn of(catalog: Catalog) -> Self {
+    pub fn from_catalog(catalog: ServiceCatalog) -> Self {
         let mut all = Self {
             ports: catalog.ports,
             drained: catalog.drained.into_keys().collect(),
@@ -67,9 +67,9 @@ impl MeshServices {
             }
             // A backend of several services is in the entry of each.
             let backends = entry.backends.iter();
-            let backends = backends.filter(|it| it.service_of_ports() == Some(&name));
+            let backends = backends.filter(|it| it.published_ports_service() == Some(&name));
             all.backends
-                .extend(backends.filter_map(MeshBackend::if_healthy));
+                .extend(backends.filter_map(MeshBackend::from_record_if_healthy));
         }
         all
     }

@@ -5,37 +5,40 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
-use super::engines::BridgeGuard;
+use super::engines::EngineBridgeFilter;
 use super::{forwarding, policy, tunnels, uplinks};
-use crate::change::{Change, Plan};
-use crate::ports::every_host::Share;
+use crate::change::{ConvergePlan, PlannedChange};
+use crate::ports::every_host::LocalFabricPorts;
 use crate::router::leg;
-use crate::rules::{NAT_TABLE, table_owner};
-use crate::served::Networks;
-use crate::served::nat::Nat;
+use crate::rules::{NAT_TABLE, table_owner_comment};
+use crate::served::ManagedNetworks;
+use crate::served::nat::HostNatConfig;
 use crate::{exit, lookup, tables};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::addresses;
-use netpipe_host::lent::Lent;
+use netpipe_host::lent::NatUndoState;
 use netpipe_host::tunnel::ovs_tunnel;
-use netpipe_plan::kind::bridge::is_ours;
-use netpipe_plan::router::{Forward, Item};
-use netpipe_plan::{RouterStep, Side, Step, Within};
+use netpipe_plan::kind::bridge::is_created_by_netpipe;
+use netpipe_plan::router::{NetnsObject, PortForward};
+use netpipe_plan::{NetnsSide, RouterStep, Step, StepNetns};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::firewall::{Difference, Element, NftTable, SeenTable};
+use netpipe_sys::firewall::{NftTable, NftTableDiff, NftTableSnapshot, SetElement};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, sysctl};
 
-fn is_localnet(key: &str) -> bool {
+fn is_route_localnet_sysctl(key: &str) -> bool {
     key.ends_with("/route_localnet")
 }
 
 /// The bridges that need to take answers for 127.0.0.1. That opens the host's loopback to them but for a rule,
 /// so it lasts only while they have such a port.
-fn localnet(nat: &Nat, forwards: &BTreeSet<Forward>) -> BTreeMap<String, IfName> {
+fn required_route_localnet_sysctls(
+    nat: &HostNatConfig,
+    forwards: &BTreeSet<PortForward>,
+) -> BTreeMap<String, IfName> {
     let local = forwards.iter().filter(|forward| {
         forward.to.is_ipv4() && forward.address.is_none_or(|own| own.is_loopback())
     });
@@ -48,249 +51,310 @@ fn localnet(nat: &Nat, forwards: &BTreeSet<Forward>) -> BTreeMap<String, IfName>
 
 /// The changes that the host needs. Without `ports` it reads no attachment and no tunnel, and only tells whether any are
 /// needed. NAT stays while there are routers, even without records.
-pub(crate) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan> {
-    let (nat, before) = (served.nat(), Lent::read(ctx)?);
+pub(crate) fn plan_nat_changes(
+    ctx: &Context,
+    served: &ManagedNetworks,
+    ports: bool,
+) -> Result<ConvergePlan> {
+    let (nat, before) = (served.nat_config(), NatUndoState::read(ctx)?);
     let is_needed = nat.is_needed();
     // A host without NAT may lack the right to read tables.
-    let mut there = match tables::read(NAT_TABLE, ports) {
+    let mut there = match tables::read_table(NAT_TABLE, ports) {
         Err(_) if !is_needed && before.is_none() => None,
         there => there?,
     };
     if !is_needed && there.is_none() && before.is_none() {
-        return Ok(Plan::default());
+        return Ok(ConvergePlan::default());
     }
-    let owner = table_owner(ctx.store_id()?);
-    let is_others = there.take_if(|found| found.is_foreign(&owner)).is_some();
+    let owner = table_owner_comment(ctx.store_id()?);
+    let is_others = there
+        .take_if(|found| found.has_other_owner(&owner))
+        .is_some();
     if is_others && is_needed {
-        return Err(tables::taken(
+        return Err(tables::foreign_table_error(
             NAT_TABLE,
             "has tenants or NAT on this host, in",
         ));
     }
     let is_orphan = |tenant| !served.tenants.contains_key(&tenant);
-    if !is_needed && lookup::routers(ctx)?.into_iter().any(is_orphan) {
-        return Ok(Plan::default());
+    if !is_needed
+        && lookup::list_tenants_with_router(ctx)?
+            .into_iter()
+            .any(is_orphan)
+    {
+        return Ok(ConvergePlan::default());
     }
-    let forwards = ports.then(|| all_ports(ctx, served, there.as_ref()));
+    let forwards = ports.then(|| list_host_port_forwards(ctx, served, there.as_ref()));
     let forwards = forwards.transpose()?;
-    let mut lent = before.clone().map_or_else(|| Lent::empty(ctx), Ok)?;
-    let mut host = ctx.host_netlink()?;
-    let (mut rest, failed) = gateways(ctx, &mut host, &nat, &mut lent)?;
-    let mut needed = forwarding::needed(&mut host, &nat, before.as_ref())?;
-    needed.extend(forwards.iter().flat_map(|all| localnet(&nat, all)));
-    let exits = (!is_others).then(|| exit::compare::plan(ctx, served, &nat, ports));
+    let mut lent = before
+        .clone()
+        .map_or_else(|| NatUndoState::empty(ctx), Ok)?;
+    let mut host = ctx.open_host_netlink()?;
+    let (mut rest, failed) = plan_bridge_gateway_addresses(ctx, &mut host, &nat, &mut lent)?;
+    let mut needed = forwarding::required_forwarding_sysctls(&mut host, &nat, before.as_ref())?;
+    needed.extend(
+        forwards
+            .iter()
+            .flat_map(|all| required_route_localnet_sysctls(&nat, all)),
+    );
+    let exits = (!is_others).then(|| exit::compare::plan_exit_changes(ctx, served, &nat, ports));
     let exits = exits.transpose()?.unwrap_or_default();
     needed.extend(exits.switches);
     needed.retain(|_, link| !failed.contains(link));
-    rest.extend(forwarding::switches(ctx, &needed, &mut lent, |key| {
-        ports || !is_localnet(key)
-    })?);
+    rest.extend(forwarding::plan_sysctl_changes(
+        ctx,
+        &needed,
+        &mut lent,
+        |key| ports || !is_route_localnet_sysctl(key),
+    )?);
     if ports {
-        rest.extend(forwarding::uplink_switches(served));
-        rest.extend(uplinks::missing_routes(ctx, served)?);
+        rest.extend(forwarding::plan_uplink_forwarding_sysctls(served));
+        rest.extend(uplinks::plan_missing_tenant_routes(ctx, served)?);
     }
-    rest.extend(forwarding::global_ipv6(ctx, &mut host, &nat, &mut lent)?);
+    rest.extend(forwarding::plan_global_ipv6_forwarding(
+        ctx, &mut host, &nat, &mut lent,
+    )?);
     let lent_before = before.iter().flat_map(|note| &note.addresses);
     let mut left = BTreeSet::from_iter(lent_before.map(|(link, _)| link));
-    left.retain(|link| !nat.has_gateway_on(link));
+    left.retain(|link| !nat.has_gateway_on_bridge(link));
     for link in left {
-        rest.push(Change::new(String::new(), leg::leave_bridge(ctx, &mut host, link)?).silent());
+        rest.push(
+            PlannedChange::new(
+                String::new(),
+                leg::plan_unused_bridge_deletion(ctx, &mut host, link)?,
+            )
+            .without_description(),
+        );
     }
     if !is_others {
-        rest.extend(policy::rules(&nat)?);
+        rest.extend(policy::plan_accept_rule_changes(&nat)?);
     }
-    if uplinks::is_due(ctx, served) {
+    if uplinks::needs_range_choice(ctx, served) {
         let line = "the range of the tenants' addresses on the host is not chosen";
-        rest.push(Change::new(line.into(), Vec::new()));
+        rest.push(PlannedChange::new(line.into(), Vec::new()));
     }
     rest.extend(exits.routing);
     // The tables guard what the rest opens.
     let mut changes = exits.guards;
     if is_needed {
         let bridges = match there.as_ref().filter(|_| !ports) {
-            Some(found) => BridgeGuard::of_table(found),
-            None => BridgeGuard::read(ctx, &nat, before.as_ref())?,
+            Some(found) => EngineBridgeFilter::from_nft_table(found),
+            None => EngineBridgeFilter::from_host_bridges(ctx, &nat, before.as_ref())?,
         };
-        let mut table = table(ctx, &nat, &lent, &forwards.unwrap_or_default(), &bridges)?;
+        let mut table =
+            build_desired_nat_table(ctx, &nat, &lent, &forwards.unwrap_or_default(), &bridges)?;
         if ports {
-            table.elements.extend(of_tunnels(ctx, there.as_ref())?);
+            table
+                .elements
+                .extend(desired_tunnel_guard_elements(ctx, there.as_ref())?);
         }
-        changes.extend(change(&nat, there, table));
+        changes.extend(plan_nat_table_change(&nat, there, table));
     } else {
-        rest.extend(there.map(|found| tables::removal(NAT_TABLE, found, "no network")));
+        rest.extend(there.map(|found| tables::plan_table_deletion(NAT_TABLE, found, "no network")));
     }
     changes.extend(rest);
     let stays = is_needed || !lent.switches.is_empty() || !lent.ipv6.is_empty();
     let lent = [before, stays.then_some(lent)];
-    Ok(Plan { changes, lent })
+    Ok(ConvergePlan { changes, lent })
 }
 
 /// The ports of the host's attachments, and those on every host.
-fn all_ports(
+fn list_host_port_forwards(
     ctx: &Context,
-    served: &Networks,
-    there: Option<&SeenTable>,
-) -> Result<BTreeSet<Forward>> {
-    let published = ctx.registry()?.published()?;
-    let mut all = served.forwards(&published).host;
-    all.extend(Share::new(ctx, served, &published, there)?.forwards);
+    served: &ManagedNetworks,
+    there: Option<&NftTableSnapshot>,
+) -> Result<BTreeSet<PortForward>> {
+    let published = ctx.registry()?.attachments_publishing_ports()?;
+    let mut all = served.build_port_forwards(&published).host;
+    all.extend(LocalFabricPorts::new(ctx, served, &published, there)?.forwards);
     Ok(all)
 }
 
 /// Only the changes that published ports need. They touch no bridge, so they need no lock of one.
-pub(crate) fn plan_ports(
+pub(crate) fn plan_published_port_changes(
     ctx: &Context,
-    served: &Networks,
+    served: &ManagedNetworks,
     published: &[AttachmentRecord],
-    mut forwards: BTreeSet<Forward>,
-) -> Result<Plan> {
-    let (nat, before) = (served.nat(), Lent::read(ctx)?);
+    mut forwards: BTreeSet<PortForward>,
+) -> Result<ConvergePlan> {
+    let (nat, before) = (served.nat_config(), NatUndoState::read(ctx)?);
     let Some(mut lent) = before.clone().filter(|_| nat.is_needed()) else {
-        return Ok(Plan::default());
+        return Ok(ConvergePlan::default());
     };
-    let mut needed = localnet(&nat, &forwards);
+    let mut needed = required_route_localnet_sysctls(&nat, &forwards);
     needed.retain(|key, _| sysctl::get(key).is_some());
-    let switches = forwarding::switches(ctx, &needed, &mut lent, is_localnet)?;
-    let there = tables::read(NAT_TABLE, true)?;
-    forwards.extend(Share::new(ctx, served, published, there.as_ref())?.forwards);
-    let with = |bridges| table(ctx, &nat, &lent, &forwards, &bridges);
-    let kept = there.as_ref().map(BridgeGuard::of_table);
+    let switches =
+        forwarding::plan_sysctl_changes(ctx, &needed, &mut lent, is_route_localnet_sysctl)?;
+    let there = tables::read_table(NAT_TABLE, true)?;
+    forwards.extend(LocalFabricPorts::new(ctx, served, published, there.as_ref())?.forwards);
+    let with = |bridges| build_desired_nat_table(ctx, &nat, &lent, &forwards, &bridges);
+    let kept = there.as_ref().map(EngineBridgeFilter::from_nft_table);
     let mut table = with(kept.unwrap_or_default())?;
     // A container's start reads the tunnels and bridges only if it has to write the table anew.
-    let is_intact = |found: &&SeenTable| found.difference(&table) != Some(Difference::Definition);
+    let is_intact = |found: &&NftTableSnapshot| {
+        found.diff_against_desired(&table) != Some(NftTableDiff::Definition)
+    };
     let guarded = match there.as_ref().filter(is_intact) {
-        Some(found) => guarded(found).collect(),
+        Some(found) => existing_tunnel_guard_elements(found).collect(),
         None => {
-            table = with(BridgeGuard::read(ctx, &nat, before.as_ref())?)?;
-            of_tunnels(ctx, there.as_ref())?
+            table = with(EngineBridgeFilter::from_host_bridges(
+                ctx,
+                &nat,
+                before.as_ref(),
+            )?)?;
+            desired_tunnel_guard_elements(ctx, there.as_ref())?
         }
     };
     table.elements.extend(guarded);
-    let first = change(&nat, there, table);
-    Ok(Plan {
+    let first = plan_nat_table_change(&nat, there, table);
+    Ok(ConvergePlan {
         changes: first.into_iter().chain(switches).collect(),
         lent: [before, Some(lent)],
     })
 }
 
 /// Only the change of the table that the recorded tunnels need. It touches no bridge either.
-pub(crate) fn plan_tunnel_guards(ctx: &Context) -> Result<Plan> {
-    let served = lookup::networks(ctx)?;
-    let nat = served.nat();
-    let owner = table_owner(ctx.store_id()?);
+pub(crate) fn plan_tunnel_guards(ctx: &Context) -> Result<ConvergePlan> {
+    let served = lookup::read_managed_networks(ctx)?;
+    let nat = served.nat_config();
+    let owner = table_owner_comment(ctx.store_id()?);
     // A missing table translates nothing, and returns with all its elements.
-    let found =
-        tables::read(NAT_TABLE, true)?.filter(|found| nat.is_needed() && !found.is_foreign(&owner));
-    let Some((found, lent)) = found.zip(Lent::read(ctx)?) else {
-        return Ok(Plan::default());
+    let found = tables::read_table(NAT_TABLE, true)?
+        .filter(|found| nat.is_needed() && !found.has_other_owner(&owner));
+    let Some((found, lent)) = found.zip(NatUndoState::read(ctx)?) else {
+        return Ok(ConvergePlan::default());
     };
 
-    let forwards = all_ports(ctx, &served, Some(&found))?;
-    let bridges = BridgeGuard::read(ctx, &nat, Some(&lent))?;
-    let mut table = table(ctx, &nat, &lent, &forwards, &bridges)?;
-    table.elements.extend(of_tunnels(ctx, Some(&found))?);
-    Ok(Plan::from(Vec::from_iter(change(&nat, Some(found), table))))
+    let forwards = list_host_port_forwards(ctx, &served, Some(&found))?;
+    let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, Some(&lent))?;
+    let mut table = build_desired_nat_table(ctx, &nat, &lent, &forwards, &bridges)?;
+    table
+        .elements
+        .extend(desired_tunnel_guard_elements(ctx, Some(&found))?);
+    Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(
+        &nat,
+        Some(found),
+        table,
+    ))))
 }
 
-fn table(
+fn build_desired_nat_table(
     ctx: &Context,
-    nat: &Nat,
-    lent: &Lent,
-    forwards: &BTreeSet<Forward>,
-    bridges: &BridgeGuard,
+    nat: &HostNatConfig,
+    lent: &NatUndoState,
+    forwards: &BTreeSet<PortForward>,
+    bridges: &EngineBridgeFilter,
 ) -> Result<NftTable> {
-    let mut table = nat.table(
+    let mut table = nat.build_nft_table(
         ctx.store_id()?,
-        &forwarding::opened(ctx, nat, lent)?,
+        &forwarding::find_nat_only_forwarding(ctx, nat, lent)?,
         bridges,
     );
-    table.elements.extend(forwards.iter().map(Forward::element));
+    table
+        .elements
+        .extend(forwards.iter().map(PortForward::nft_map_element));
     Ok(table)
 }
 
-fn change(nat: &Nat, found: Option<SeenTable>, table: NftTable) -> Option<Change> {
+fn plan_nat_table_change(
+    nat: &HostNatConfig,
+    found: Option<NftTableSnapshot>,
+    table: NftTable,
+) -> Option<PlannedChange> {
     let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    tables::change(&Within::Host, found, table, translated)
+    tables::plan_table_change(&StepNetns::Host, found, table, translated)
 }
 
-fn guarded(found: &SeenTable) -> impl Iterator<Item = Element> {
+fn existing_tunnel_guard_elements(found: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
     found
         .elements
         .iter()
-        .filter(|it| tunnels::is_element(it))
+        .filter(|it| tunnels::is_tunnel_set_element(it))
         .cloned()
 }
 
 /// The elements for the host's tunnels. While Open vSwitch does not answer, those that the table has stay.
-fn of_tunnels(ctx: &Context, found: Option<&SeenTable>) -> Result<Vec<Element>> {
+fn desired_tunnel_guard_elements(
+    ctx: &Context,
+    found: Option<&NftTableSnapshot>,
+) -> Result<Vec<SetElement>> {
     let mut all = Vec::new();
     for record in ctx
         .registry()?
         .tunnels()?
         .iter()
-        .flat_map(TunnelRecord::with_replaced)
+        .flat_map(TunnelRecord::current_and_replaced)
     {
-        all.extend(tunnels::elements(&record.encap, &record.peers));
+        all.extend(tunnels::build_set_elements(&record.encap, &record.peers));
     }
     match ovs_tunnel::list(ctx) {
         Ok(ports) => {
             let own = ports.iter().filter(|port| port.owned);
-            all.extend(own.flat_map(|port| tunnels::elements(&port.encap, &[])));
+            all.extend(own.flat_map(|port| tunnels::build_set_elements(&port.encap, &[])));
         }
-        Err(_) => all.extend(found.into_iter().flat_map(guarded)),
+        Err(_) => all.extend(found.into_iter().flat_map(existing_tunnel_guard_elements)),
     }
     Ok(all)
 }
 
-fn held(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {
+fn read_link_addresses(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {
     let Some(link) = links::find(host, name)? else {
         return Ok(Vec::new());
     };
-    let held = addr::get(host, link.index)
-        .or_failed(|| format!("cannot read the addresses of `{name}`"))?;
+    let held = addr::list_on_link(host, link.index)
+        .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
     Ok(held.iter().map(|address| address.ip).collect())
 }
 
 /// Gives bridges their gateways, and takes back those that were lent. Also returns the bridges that cannot be
 /// had.
-fn gateways(
+fn plan_bridge_gateway_addresses(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    nat: &Nat,
-    lent: &mut Lent,
-) -> Result<(Vec<Change>, BTreeSet<IfName>)> {
+    nat: &HostNatConfig,
+    lent: &mut NatUndoState,
+) -> Result<(Vec<PlannedChange>, BTreeSet<IfName>)> {
     let (mut changes, mut failed) = (Vec::new(), BTreeSet::new());
     let wanted = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
     let is_over = |(link, ip): &(IfName, IpNetwork)| !wanted.contains(&(link, ip));
     for (link, ip) in lent.addresses.extract_if(.., is_over) {
-        let held = held(host, &link)?;
+        let held = read_link_addresses(host, &link)?;
         if held.contains(&ip) {
             let line = format!("no network needs address {ip} of `{link}`");
-            changes.push(Change::new(line, addresses::removal(&link, &held, &[ip])));
+            changes.push(PlannedChange::new(
+                line,
+                addresses::plan_removal(&link, &held, &[ip]),
+            ));
         }
     }
-    let mut prepared = leg::Prepared::new();
+    let mut prepared = leg::AlreadyPlannedBridges::new();
     for (network, link, ip) in &nat.gateways {
-        let found = leg::bridge(ctx, host, link, &mut prepared);
+        let found = leg::plan_bridge_setup(ctx, host, link, &mut prepared);
         let is_own = found
             .as_ref()
-            .is_ok_and(|(found, _)| found.link().is_none_or(is_ours));
+            .is_ok_and(|(found, _)| found.host_link().is_none_or(is_created_by_netpipe));
         let mut steps = found.map(|(_, steps)| steps);
         if let Ok(steps) = &mut steps
-            && !held(host, link)?.contains(ip)
+            && !read_link_addresses(host, link)?.contains(ip)
         {
             let off = format!("net/ipv6/conf/{link}/disable_ipv6");
             let now =
                 || sysctl::get(&off).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
             if is_own && ip.is_ipv6() && now().is_some_and(|now| now != "0") {
-                steps.push(Step::set(Side::Host, Sysctl::new(off, "0"), "1"));
+                steps.push(Step::new_set_sysctl(
+                    NetnsSide::Host,
+                    Sysctl::new(off, "0"),
+                    "1",
+                ));
             }
-            steps.push(Within::Host.step(RouterStep::Add(Item::Address(link.clone(), *ip))));
+            steps.push(
+                StepNetns::Host.wrap_step(RouterStep::Add(NetnsObject::Address(link.clone(), *ip))),
+            );
             lent.addresses.insert((link.clone(), *ip));
         }
         failed.extend(steps.is_err().then(|| link.clone()));
         let line = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
-        changes.extend(Change::for_network(network, line, steps));
+        changes.extend(PlannedChange::for_network(network, line, steps));
     }
     Ok((changes, failed))
 }

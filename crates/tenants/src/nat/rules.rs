@@ -5,221 +5,302 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::engines::{BRIDGES, BridgeGuard};
+use super::engines::{BRIDGES_SET, EngineBridgeFilter};
 use super::tunnels;
 use crate::rules::{
-    DSTNAT, FILTER, FIRST_SRCNAT, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge,
-    chain, closed, ipv6, link, link_local, loopback, other, published, rule, table,
+    AFTER_SRCNAT_PRIORITY, DSTNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY,
+    LATE_SRCNAT_PRIORITY, NAT_TABLE, NDP_ICMPV6_TYPES, RAW_PRIORITY, base_chain,
+    build_inbound_drop_rules, build_table, link_local_subnets, loopback_subnet, match_any_bridge,
+    match_ipv6, match_link, match_not_link, published_port_dnat_rules, regular_chain, rule,
 };
-use crate::served::nat::Nat;
+use crate::served::nat::HostNatConfig;
 use crate::{access, rate};
-use netpipe_plan::router::PortMap;
-use netpipe_plan::router::names::{UPLINKS, prefixed};
+use netpipe_plan::router::DnatPortMap;
+use netpipe_plan::router::names::{UPLINK_IFNAME_PATTERN, ip_with_prefix_len};
 use netpipe_spec::{IfName, StoreId};
-use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable, Set, Transport, Type};
+use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Masquerade, Translated, Within};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
+use netpipe_sys::firewall::{
+    IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftRule, NftSet, NftTable,
+};
 
-/// The bridges of engines that their names give away. [`BridgeGuard`] finds the others.
-const ENGINES: [&str; 3] = ["docker*", "podman*", "cni-podman*"];
+/// The bridges of engines that their names give away. [`EngineBridgeFilter`] finds the others.
+const ENGINE_BRIDGE_PATTERNS: [&str; 3] = ["docker*", "podman*", "cni-podman*"];
 
 /// The addresses of Tailscale, which masquerades all that the host forwards for it.
-const TAILNET: [(IpAddr, u8); 2] = [
+const TAILSCALE_SUBNETS: [(IpAddr, u8); 2] = [
     (IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
     (IpAddr::V6(Ipv6Addr::from_bits(0xfd7a_115c_a1e0 << 80)), 48),
 ];
 
 /// What the host forwards only because NAT needs it.
 #[derive(Debug, Default)]
-pub struct Opened {
-    pub links: BTreeSet<(IfName, Family)>,
+pub struct NatOnlyForwarding {
+    pub links: BTreeSet<(IfName, IpFamily)>,
     /// Set if IPv6 was turned on for all links at once, with those that may forward for direct routes.
     pub all_ipv6_but: Option<BTreeSet<IfName>>,
 }
 
-impl Nat {
-    pub fn table(&self, store: StoreId, opened: &Opened, bridges: &BridgeGuard) -> NftTable {
-        let [_, local] = link_local();
+impl HostNatConfig {
+    pub fn build_nft_table(
+        &self,
+        store: StoreId,
+        opened: &NatOnlyForwarding,
+        bridges: &EngineBridgeFilter,
+    ) -> NftTable {
+        let [_, local] = link_local_subnets();
         // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
-        let mut publish = published(&[loopback(), local]);
-        let (limits, counted) = self.rates.as_ref().map(rate::Rates::parts).unzip();
+        let mut publish = published_port_dnat_rules(&[loopback_subnet(), local]);
+        let (limits, counted) = self
+            .rates
+            .as_ref()
+            .map(rate::ConnectionRateLimits::build_chains_and_sets)
+            .unzip();
         // A chain of NAT sees only the first packet of each connection.
         let limited = limits
             .iter()
-            .map(|_| rule!("new connections" => link(Source, UPLINKS), Term::Jump(rate::CHAIN)));
+            .map(|_| rule!("new connections" => match_link(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(rate::RATE_LIMIT_CHAIN)));
         publish.splice(..0, limited);
         // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
-        let publish_own = published(&[prefixed(Ipv6Addr::LOCALHOST.into(), 128), local]);
-        let input = closed(UPLINKS, "the host's own services");
-        let guard = tunnels::chain();
+        let publish_own = published_port_dnat_rules(&[
+            ip_with_prefix_len(Ipv6Addr::LOCALHOST.into(), 128),
+            local,
+        ]);
+        let input = build_inbound_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
+        let guard = tunnels::build_drop_chain();
         let guarded = |name| {
-            let is_no_tcp = Term::NotProtocol(Transport::Tcp as u8);
-            rule!("tunnels" => is_no_tcp, link(Source, name), Term::Jump(guard.name))
+            let is_no_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
+            rule!("tunnels" => is_no_tcp, match_link(Source, name), NftExpr::Jump(guard.name))
         };
-        let mut leaving = Vec::from_iter(self.links().into_iter().map(guarded));
+        let mut leaving = Vec::from_iter(self.uplink_and_bridge_names().into_iter().map(guarded));
         let between = opened
             .all_ipv6_but
             .as_ref()
-            .map(|routes| self.between_bridges(routes));
+            .map(|routes| self.build_inter_bridge_ipv6_chain(routes));
         leaving.extend(between.iter().map(|chain| {
-            rule!("routed" => ipv6(), bridge(Source), bridge(Destination), Term::Jump(chain.name))
+            rule!("routed" => match_ipv6(), match_any_bridge(Source), match_any_bridge(Destination), NftExpr::Jump(chain.name))
         }));
-        let engines = bridges.chain();
-        let forward = self.forward(opened, engines.name);
+        let engines = bridges.build_drop_chain();
+        let forward = self.build_forward_rules(opened, engines.name);
         let mut chains = vec![
-            chain("source", At::Prerouting, RAW, self.raw()),
-            chain("publish", At::Prerouting, DSTNAT, publish),
-            chain("publish_own", At::Output, DSTNAT, publish_own),
-            chain("input", At::Input, FILTER, input),
-            chain("forward", At::Forward, FILTER, forward),
-            chain("clients", At::Postrouting, FIRST_SRCNAT, self.clients()),
-            chain("translate", At::Postrouting, LAST_SRCNAT, self.translate()),
-            chain("leaving", At::Postrouting, LEAVING, leaving),
+            base_chain(
+                "source",
+                NfHook::Prerouting,
+                RAW_PRIORITY,
+                self.build_raw_prerouting_rules(),
+            ),
+            base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, publish),
+            base_chain("publish_own", NfHook::Output, DSTNAT_PRIORITY, publish_own),
+            base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
+            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
+            base_chain(
+                "clients",
+                NfHook::Postrouting,
+                EARLY_SRCNAT_PRIORITY,
+                self.build_keep_source_ip_rules(),
+            ),
+            base_chain(
+                "translate",
+                NfHook::Postrouting,
+                LATE_SRCNAT_PRIORITY,
+                self.build_masquerade_rules(),
+            ),
+            base_chain(
+                "leaving",
+                NfHook::Postrouting,
+                AFTER_SRCNAT_PRIORITY,
+                leaving,
+            ),
             guard,
             engines,
         ];
         chains.extend(between.into_iter().chain(limits.into_iter().flatten()));
         NftTable {
             sets: [
-                PortMap::sets(),
-                tunnels::sets(),
-                vec![Set::new(BRIDGES, &[Type::Link], &[])],
+                DnatPortMap::build_all_nft_maps(),
+                tunnels::build_nft_sets(),
+                vec![NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[])],
                 counted.unwrap_or_default(),
             ]
             .concat(),
             elements: bridges.elements.iter().cloned().collect(),
-            ..table(NAT_TABLE, store, chains)
+            ..build_table(NAT_TABLE, store, chains)
         }
     }
 
     /// The uplinks, and the bridges with a gateway.
-    fn links(&self) -> BTreeSet<&str> {
+    fn uplink_and_bridge_names(&self) -> BTreeSet<&str> {
         let bridges = self.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
-        bridges.chain([UPLINKS]).collect()
+        bridges.chain([UPLINK_IFNAME_PATTERN]).collect()
     }
 
-    fn bridges(&self) -> impl Iterator<Item = (&str, IpNetwork)> {
-        let bridges = self.sources.iter().filter(|(link, _)| link != UPLINKS);
+    fn masqueraded_bridge_subnets(&self) -> impl Iterator<Item = (&str, IpNetwork)> {
+        let bridges = self
+            .sources
+            .iter()
+            .filter(|(link, _)| link != UPLINK_IFNAME_PATTERN);
         bridges.map(|(link, subnet)| (link.as_str(), *subnet))
     }
 
-    fn raw(&self) -> Vec<NftRule> {
+    fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
         let mut rules = Vec::new();
         for end in [Source, Destination] {
-            for name in self.links() {
-                let (quickly, from) = (Term::MayBeLoopback(end), link(Source, name));
+            for name in self.uplink_and_bridge_names() {
+                let (quickly, from) = (NftExpr::MayBeLoopback(end), match_link(Source, name));
                 rules.push(
-                    rule!("the host's loopback" => quickly, from, Within(end, loopback()), Drop),
+                    rule!("the host's loopback" => quickly, from, Within(end, loopback_subnet()), Drop),
                 );
             }
             // With br_netfilter, the host would track and translate the frames of all tenants as one.
             for (bridge, subnet) in &self.bridged {
-                let from = link(Source, bridge.as_str());
-                rules.push(rule!("a tenant's VLAN" => from, Within(end, *subnet), Term::NoTrack));
+                let from = match_link(Source, bridge.as_str());
+                rules
+                    .push(rule!("a tenant's VLAN" => from, Within(end, *subnet), NftExpr::NoTrack));
             }
         }
         rules
     }
 
-    fn forward(&self, opened: &Opened, engines: &'static str) -> Vec<NftRule> {
+    fn build_forward_rules(
+        &self,
+        opened: &NatOnlyForwarding,
+        engines: &'static str,
+    ) -> Vec<NftRule> {
         let mut rules = vec![
-            rule!("answers" => Term::Established, Accept),
+            rule!("answers" => NftExpr::Established, Accept),
             rule!("published ports" => Translated, Accept),
-            rule!("no way in" => link(Destination, UPLINKS), Drop),
+            rule!("no way in" => match_link(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
-        for (bridge, subnet) in self.bridges() {
+        for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             let way_in = |comment, from, verdict| {
-                let to = link(Destination, bridge);
+                let to = match_link(Destination, bridge);
                 rule!(comment => from, to, Within(Destination, subnet), verdict)
             };
             if self.open.contains(&subnet) {
-                rules.push(way_in("no way in", link(Source, UPLINKS), Drop));
-                rules.push(way_in("CNI's routes", other(Source, bridge), Accept));
+                rules.push(way_in(
+                    "no way in",
+                    match_link(Source, UPLINK_IFNAME_PATTERN),
+                    Drop,
+                ));
+                rules.push(way_in(
+                    "CNI's routes",
+                    match_not_link(Source, bridge),
+                    Accept,
+                ));
             } else {
-                rules.push(way_in("no way in", other(Source, bridge), Drop));
+                rules.push(way_in("no way in", match_not_link(Source, bridge), Drop));
             }
         }
-        for name in self.links() {
-            let (from, away) = (|| link(Source, name), other(Destination, name));
+        for name in self.uplink_and_bridge_names() {
+            let (from, away) = (
+                || match_link(Source, name),
+                match_not_link(Destination, name),
+            );
             // NAT skips these, so they would leave with their own address.
-            rules.push(rule!("no connection" => from(), away, Term::Invalid, Drop));
+            rules.push(rule!("no connection" => from(), away, NftExpr::Invalid, Drop));
             let is_other = |engine: &&str| !name.starts_with(engine.trim_end_matches('*'));
-            for engine in ENGINES.into_iter().filter(is_other) {
-                rules.push(rule!("an engine's network" => from(), link(Destination, engine), Drop));
+            for engine in ENGINE_BRIDGE_PATTERNS.into_iter().filter(is_other) {
+                rules.push(
+                    rule!("an engine's network" => from(), match_link(Destination, engine), Drop),
+                );
             }
-            rules.push(rule!("other bridges" => from(), Term::Jump(engines)));
+            rules.push(rule!("other bridges" => from(), NftExpr::Jump(engines)));
         }
         for (name, family) in &opened.links {
-            let from = link(Source, name.as_str());
-            let away = other(Destination, name.as_str());
-            rules.push(rule!("the host is no router" => Term::IsFamily(*family), from, away, Drop));
+            let from = match_link(Source, name.as_str());
+            let away = match_not_link(Destination, name.as_str());
+            rules.push(
+                rule!("the host is no router" => NftExpr::IsFamily(*family), from, away, Drop),
+            );
         }
         if let Some(routes) = &opened.all_ipv6_but {
-            rules.extend(self.ipv6_of_containers(routes));
+            rules.extend(self.build_container_ipv6_rules(routes));
             rules.push(
-                rule!("perhaps bridged" => ipv6(), bridge(Source), bridge(Destination), Accept),
+                rule!("perhaps bridged" => match_ipv6(), match_any_bridge(Source), match_any_bridge(Destination), Accept),
             );
-            rules.push(rule!("the host is no router" => ipv6(), Drop));
+            rules.push(rule!("the host is no router" => match_ipv6(), Drop));
         }
         rules
     }
 
-    fn ipv6_of_containers(&self, routes: &BTreeSet<IfName>) -> Vec<NftRule> {
+    fn build_container_ipv6_rules(&self, routes: &BTreeSet<IfName>) -> Vec<NftRule> {
         let routes = routes.iter().map(IfName::as_str);
-        let all = self.links().into_iter().chain(ENGINES).chain(routes);
-        all.map(|name| rule!("containers" => ipv6(), link(Source, name), Accept))
+        let all = self
+            .uplink_and_bridge_names()
+            .into_iter()
+            .chain(ENGINE_BRIDGE_PATTERNS)
+            .chain(routes);
+        all.map(|name| rule!("containers" => match_ipv6(), match_link(Source, name), Accept))
             .collect()
     }
 
     /// The rules for IPv6 from one bridge to another, which `forward` cannot tell from bridged frames.
-    fn between_bridges(&self, routes: &BTreeSet<IfName>) -> NftChain {
+    fn build_inter_bridge_ipv6_chain(&self, routes: &BTreeSet<IfName>) -> NftChain {
         let mut rules = vec![
-            rule!("answers" => Term::Established, Accept),
+            rule!("answers" => NftExpr::Established, Accept),
             rule!("published ports" => Translated, Accept),
         ];
-        rules.extend(self.ipv6_of_containers(routes));
+        rules.extend(self.build_container_ipv6_rules(routes));
         // The kernel's own packets for a link seem to have come by that link.
-        let [_, local] = link_local();
-        let multicast = prefixed(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
+        let [_, local] = link_local_subnets();
+        let multicast = ip_with_prefix_len(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
         let own = [Within(Source, local), Within(Destination, multicast)];
-        let own = own.into_iter().chain(NEIGHBOURS.map(Term::Icmp6));
+        let own = own.into_iter().chain(NDP_ICMPV6_TYPES.map(NftExpr::Icmp6));
         rules.extend(own.map(|term| rule!("neighbour discovery" => term, Accept)));
         rules.push(rule!("the host is no router" => Drop));
-        branch("between_bridges", rules)
+        regular_chain("between_bridges", rules)
     }
 
     /// Keeps other programs from masquerading a tenant's clients, whose addresses its access lists need. Private
     /// ones are left to them: a client in one of the tenant's own subnets gets an answer only that way.
-    fn clients(&self) -> Vec<NftRule> {
-        let mut left = vec![other(Destination, UPLINKS), Term::FromLocal, bridge(Source)];
-        left.extend(self.links().into_iter().map(|name| link(Source, name)));
+    fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
+        let mut left = vec![
+            match_not_link(Destination, UPLINK_IFNAME_PATTERN),
+            NftExpr::FromLocal,
+            match_any_bridge(Source),
+        ];
+        left.extend(
+            self.uplink_and_bridge_names()
+                .into_iter()
+                .map(|name| match_link(Source, name)),
+        );
         let leave = |term| rule!("may be masqueraded" => term, Accept);
         let mut rules = Vec::from_iter(left.into_iter().map(leave));
-        let from = |(ip, length)| Within(Source, prefixed(ip, length));
-        let keep = |term, family| rule!("keeps its address" => term, Term::KeepSource(family));
-        rules.extend(TAILNET.map(|it| keep(from(it), Family::of(it.0))));
-        rules.extend(access::wanted::PRIVATE.map(from).map(leave));
-        rules.extend(Family::ALL.map(|family| keep(Term::IsFamily(family), family)));
+        let from = |(ip, length)| Within(Source, ip_with_prefix_len(ip, length));
+        let keep = |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
+        rules.extend(TAILSCALE_SUBNETS.map(|it| keep(from(it), IpFamily::from_ip(it.0))));
+        rules.extend(access::wanted::PRIVATE_SUBNETS.map(from).map(leave));
+        rules.extend(IpFamily::ALL.map(|family| keep(NftExpr::IsFamily(family), family)));
         rules
     }
 
-    fn translate(&self) -> Vec<NftRule> {
-        let mut rules = vec![rule!("way out" => link(Source, UPLINKS), Masquerade)];
-        for (bridge, subnet) in self.bridges() {
+    fn build_masquerade_rules(&self) -> Vec<NftRule> {
+        let mut rules =
+            vec![rule!("way out" => match_link(Source, UPLINK_IFNAME_PATTERN), Masquerade)];
+        for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             let own = || Within(Source, subnet);
-            rules.push(rule!("way out" => link(Source, bridge), own(), Masquerade));
+            rules.push(rule!("way out" => match_link(Source, bridge), own(), Masquerade));
             // br_netfilter bridges these after their translation, so they come from no link.
-            let (to, inside) = (link(Destination, bridge), Within(Destination, subnet));
+            let (to, inside) = (match_link(Destination, bridge), Within(Destination, subnet));
             rules.push(
                 rule!("ports on the same bridge" => to, own(), inside, Translated, Masquerade),
             );
         }
         // Containers at a published port have the uplink's address, so access lists need another one for the host.
-        let (to, own) = (link(Destination, UPLINKS), Within(Source, loopback()));
-        rules.push(rule!("ports at 127.0.0.1" => to, own, Term::Snat(access::wanted::LOOPBACK)));
-        for name in self.links().into_iter().filter(|name| *name != UPLINKS) {
-            let to = link(Destination, name);
-            rules.push(rule!("ports at 127.0.0.1" => to, Within(Source, loopback()), Masquerade));
+        let (to, own) = (
+            match_link(Destination, UPLINK_IFNAME_PATTERN),
+            Within(Source, loopback_subnet()),
+        );
+        rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::wanted::HOST_LOOPBACK_SNAT_ADDRESS)));
+        for name in self
+            .uplink_and_bridge_names()
+            .into_iter()
+            .filter(|name| *name != UPLINK_IFNAME_PATTERN)
+        {
+            let to = match_link(Destination, name);
+            rules.push(
+                rule!("ports at 127.0.0.1" => to, Within(Source, loopback_subnet()), Masquerade),
+            );
         }
         rules
     }

@@ -6,31 +6,31 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::ingress::TABLE;
-use super::wanted::transport;
-use crate::change::Change;
+use super::ingress::TABLE_NAME;
+use super::wanted::protocol_to_transport;
+use crate::change::PlannedChange;
 use crate::mesh::port_claims;
 use crate::rules::NAT_TABLE;
-use crate::served::{Networks, ServedTenant};
+use crate::served::{ManagedNetworks, TenantNetworks};
 use crate::{lookup, mesh, tables};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::router::{Forward, names};
-use netpipe_plan::{RouterStep, Within};
-use netpipe_registry::fabric::Hosts;
-use netpipe_registry::query::Having;
+use netpipe_plan::router::{PortForward, names};
+use netpipe_plan::{RouterStep, StepNetns};
+use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::service::Claims;
+use netpipe_registry::service::FabricPortClaims;
 use netpipe_spec::{Protocol, ServiceName, TenantName};
-use netpipe_sys::firewall::SeenTable;
+use netpipe_sys::firewall::NftTableSnapshot;
 use netpipe_sys::listeners;
 use netpipe_sys::netns::Netns;
 
-const SOCKET: &str = "a socket of this host";
+const UNNAMED_SOCKET_OWNER_TEXT: &str = "a socket of this host";
 
 /// A port on every host that something else has on this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conflict {
+pub struct FabricPortConflict {
     pub protocol: Protocol,
     pub port: u16,
     pub tenant: TenantName,
@@ -41,7 +41,7 @@ pub struct Conflict {
     pub is_open: bool,
 }
 
-impl fmt::Display for Conflict {
+impl fmt::Display for FabricPortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (port, protocol, holder) = (self.port, self.protocol, &self.holder);
         let service = format!("service `{}` in tenant `{}`", self.service, self.tenant);
@@ -60,87 +60,108 @@ impl fmt::Display for Conflict {
 
 /// This host's share of the ports.
 #[derive(Debug, Default)]
-pub struct Share {
+pub struct LocalFabricPorts {
     /// The elements of the host's NAT.
-    pub forwards: BTreeSet<Forward>,
+    pub forwards: BTreeSet<PortForward>,
     /// Whether NAT lacks one of them.
     pub is_due: bool,
-    /// A socket is not named here; [`conflicts`] looks up its process.
-    pub conflicts: Vec<Conflict>,
+    /// A socket is not named here; [`find_conflicts`] looks up its process.
+    pub conflicts: Vec<FabricPortConflict>,
 }
 
-impl Share {
+impl LocalFabricPorts {
     /// `published` are the host's attachments with ports, and `nat` is its table with the elements.
     pub(crate) fn new(
         ctx: &Context,
-        served: &Networks,
+        served: &ManagedNetworks,
         published: &[AttachmentRecord],
-        nat: Option<&SeenTable>,
+        nat: Option<&NftTableSnapshot>,
     ) -> Result<Self> {
         let (mut claims, mut share) = (port_claims::read(ctx)?, Self::default());
-        claims.fill(Claims::of_backends(published));
+        claims.add_unclaimed(FabricPortClaims::from_backends(published));
         if claims.is_empty() {
             return Ok(share);
         }
         let mut sockets = BTreeSet::new();
         for protocol in Protocol::ALL {
             let is_claimed = |port| claims.0.contains_key(&(protocol, port));
-            let ports = listeners::get_ports_among(transport(protocol), &is_claimed);
+            let ports =
+                listeners::list_bound_ports_matching(protocol_to_transport(protocol), &is_claimed);
             sockets.extend(ports.into_iter().map(|port| (protocol, port)));
         }
-        let is_there = |it: &Forward| nat.is_some_and(|nat| nat.elements.contains(&it.element()));
+        let is_there =
+            |it: &PortForward| nat.is_some_and(|nat| nat.elements.contains(&it.nft_map_element()));
         for ((protocol, port), (tenant, service)) in claims.0 {
-            let forwards = served.to_router(&tenant, protocol, port);
+            let forwards = served.port_forwards_to_router(&tenant, protocol, port);
             let has_it = |record: &&AttachmentRecord| {
                 let mut own = record.publish.iter().filter(|it| !it.fabric);
                 !record.detaching
                     && own.any(|it| it.protocol == protocol && it.host_ports().contains(&port))
             };
             let (holder, is_open) = match published.iter().find(has_it) {
-                Some(record) => (Some(port_claims::describe(record)), false),
+                Some(record) => (Some(port_claims::describe_attachment(record)), false),
                 // Otherwise any user of the host could close the port.
-                None if sockets.contains(&(protocol, port)) => {
-                    (Some(SOCKET.to_owned()), forwards.iter().any(is_there))
-                }
+                None if sockets.contains(&(protocol, port)) => (
+                    Some(UNNAMED_SOCKET_OWNER_TEXT.to_owned()),
+                    forwards.iter().any(is_there),
+                ),
                 None => (None, true),
             };
             if is_open {
                 share.is_due |= !forwards.iter().all(is_there);
                 share.forwards.extend(forwards);
             }
-            share.conflicts.extend(holder.map(|holder| Conflict {
-                protocol,
-                port,
-                tenant,
-                service,
-                holder,
-                is_open,
-            }));
+            share
+                .conflicts
+                .extend(holder.map(|holder| FabricPortConflict {
+                    protocol,
+                    port,
+                    tenant,
+                    service,
+                    holder,
+                    is_open,
+                }));
         }
         Ok(share)
     }
 
-    pub fn of_host(ctx: &Context) -> Result<Self> {
-        if !exist(ctx)? {
+    pub fn read_for_host(ctx: &Context) -> Result<Self> {
+        if !has_fabric_ports(ctx)? {
             return Ok(Self::default());
         }
-        let (served, nat) = (lookup::networks(ctx)?, tables::read(NAT_TABLE, true)?);
-        Self::new(ctx, &served, &ctx.registry()?.published()?, nat.as_ref())
+        let (served, nat) = (
+            lookup::read_managed_networks(ctx)?,
+            tables::read_table(NAT_TABLE, true)?,
+        );
+        Self::new(
+            ctx,
+            &served,
+            &ctx.registry()?.attachments_publishing_ports()?,
+            nat.as_ref(),
+        )
     }
 }
 
 /// Whether the fabric or a backend on this host has such a port.
-pub fn exist(ctx: &Context) -> Result<bool> {
-    Ok(!port_claims::read(ctx)?.is_empty() || ctx.registry()?.has_any(Having::FabricPorts)?)
+pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
+    Ok(!port_claims::read(ctx)?.is_empty()
+        || ctx
+            .registry()?
+            .has_matching_attachment(AttachmentFilter::FabricPorts)?)
 }
 
 /// The conflicts on this host.
-pub fn conflicts(ctx: &Context) -> Result<Vec<Conflict>> {
-    let mut all = Share::of_host(ctx)?.conflicts;
-    for one in all.iter_mut().filter(|one| one.holder == SOCKET) {
-        if let Some((_, words)) =
-            listeners::holder(transport(one.protocol), None, one.port..=one.port)
-        {
+pub fn find_conflicts(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
+    let mut all = LocalFabricPorts::read_for_host(ctx)?.conflicts;
+    for one in all
+        .iter_mut()
+        .filter(|one| one.holder == UNNAMED_SOCKET_OWNER_TEXT)
+    {
+        if let Some((_, words)) = listeners::find_port_owner(
+            protocol_to_transport(one.protocol),
+            None,
+            one.port..=one.port,
+        ) {
             one.holder = words;
         }
     }
@@ -149,53 +170,63 @@ pub fn conflicts(ctx: &Context) -> Result<Vec<Conflict>> {
 
 /// Compares a router's table for these ports. `hosts` is none if the tenant has no such port, and `netns` for a
 /// router that is yet to be created.
-pub(crate) fn table(
+pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
-    ServedTenant {
+    TenantNetworks {
         served,
         name: tenant,
-    }: ServedTenant<'_>,
+    }: TenantNetworks<'_>,
     netns: Option<&Netns>,
-    hosts: Option<&Hosts>,
+    hosts: Option<&FabricHosts>,
     is_current: bool,
-) -> Result<Option<Change>> {
+) -> Result<Option<PlannedChange>> {
     let store = ctx.store_id()?;
-    let within = Within::Router(names::netns(tenant, store));
-    let found = netns.map(|netns| netns.run(|| tables::read(TABLE, false))?);
-    let wanted = hosts.and_then(|hosts| served.ingress_table(tenant, hosts, store));
+    let within = StepNetns::Router(names::router_netns_name(tenant, store));
+    let found = netns.map(|netns| netns.run_inside(|| tables::read_table(TABLE_NAME, false))?);
+    let wanted = hosts.and_then(|hosts| served.build_ingress_table(tenant, hosts, store));
     Ok(match (wanted, found.transpose()?.flatten()) {
         // The kernel may know more hosts.
         (_, Some(_)) if !is_current => None,
-        (Some(wanted), found) => tables::change(&within, found, wanted, Vec::new()),
+        (Some(wanted), found) => tables::plan_table_change(&within, found, wanted, Vec::new()),
         (None, found) => found.map(|_| {
-            let line = format!("no port on every host needs the nftables table `{TABLE}`");
-            Change::step(line, &within, RouterStep::DelTable(TABLE, [].into()))
+            let line = format!("no port on every host needs the nftables table `{TABLE_NAME}`");
+            PlannedChange::from_step(line, &within, RouterStep::DelTable(TABLE_NAME, [].into()))
         }),
     })
 }
 
 /// The changes of an existing router whose tenant has got its first such port, or has lost its last.
-pub(crate) fn plan(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<Vec<Change>> {
-    let Some(netns) = lookup::open_router(ctx, tenant)?.filter(|_| served.overlay.is_some()) else {
+pub(crate) fn plan_router_ingress_changes(
+    ctx: &Context,
+    served: &ManagedNetworks,
+    tenant: &TenantName,
+) -> Result<Vec<PlannedChange>> {
+    let Some(netns) = lookup::open_router_netns(ctx, tenant)?.filter(|_| served.overlay.is_some())
+    else {
         return Ok(Vec::new());
     };
     let is_wanted = port_claims::read(ctx)?.has_tenant(tenant);
-    if netns.run(|| tables::read(TABLE, false))??.is_some() == is_wanted {
+    if netns
+        .run_inside(|| tables::read_table(TABLE_NAME, false))??
+        .is_some()
+        == is_wanted
+    {
         return Ok(Vec::new());
     }
     let known = mesh::read(ctx, &[])?;
     let hosts = is_wanted.then_some(&known.mesh.hosts);
-    let own = served.tenant(tenant);
-    let Some(table) = table(ctx, own, Some(&netns), hosts, known.is_current)? else {
+    let own = served.for_tenant(tenant);
+    let Some(table) = plan_ingress_table_change(ctx, own, Some(&netns), hosts, known.is_current)?
+    else {
         return Ok(Vec::new());
     };
-    let within = Within::Router(names::netns(tenant, ctx.store_id()?));
+    let within = StepNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
     let change = if is_wanted {
-        Change::add
+        PlannedChange::for_missing_object
     } else {
-        Change::delete
+        PlannedChange::for_extra_object
     };
-    let routes = served.ways_back(tenant, &known.mesh.hosts);
+    let routes = served.reply_routes_via_ingress_hosts(tenant, &known.mesh.hosts);
     let routes = routes.iter().map(|item| change(&within, item));
     Ok(routes.chain([table]).collect())
 }

@@ -4,188 +4,245 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::wanted::transport;
-use crate::rules::{FILTER, RAW, SRCNAT, branch, chain, link, other, rule, table};
-use crate::served::Networks;
-use netpipe_plan::router::names::{self, UPLINK};
-use netpipe_plan::router::{Forward, Item, Overlay};
-use netpipe_registry::fabric::Hosts;
+use super::wanted::protocol_to_transport;
+use crate::rules::{
+    FILTER_PRIORITY, RAW_PRIORITY, SRCNAT_PRIORITY, base_chain, build_table, match_link,
+    match_not_link, regular_chain, rule,
+};
+use crate::served::ManagedNetworks;
+use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
+use netpipe_plan::router::{LocalOverlayConfig, NetnsObject, PortForward};
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{Protocol, StoreId, TenantName};
-use netpipe_sys::firewall::End::{self, Destination, Source};
-use netpipe_sys::firewall::Term::{self, Accept, Drop, Jump, Within};
-use netpipe_sys::firewall::{At, Connection, Mark, NftChain, NftRule, NftTable};
+use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Jump, Within};
+use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
+use netpipe_sys::firewall::{ConntrackExpr, FwmarkExpr, NfHook, NftChain, NftRule, NftTable};
 use netpipe_sys::static_route::StaticRoute;
 
-pub const TABLE: &str = "netpipe-ingress";
+pub const TABLE_NAME: &str = "netpipe-ingress";
 
 /// The mark of a connection that came by a published port. If that was another host's, its number is added.
-pub(crate) const OUTSIDE: u32 = 0x7000_0000;
+pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 
 /// The priority that nft calls `mangle`.
-const MANGLE: i32 = libc::NF_IP_PRI_MANGLE;
+const MANGLE_PRIORITY: i32 = libc::NF_IP_PRI_MANGLE;
 
-fn mark_of(host: u16) -> u32 {
-    OUTSIDE | u32::from(host)
+fn connmark_for_host(host: u16) -> u32 {
+    PUBLISHED_PORT_CONNMARK | u32::from(host)
 }
 
-pub(crate) fn is_from_outside() -> Term {
-    Term::Mark(Mark::ConnectionLike(OUTSIDE))
+pub(crate) fn match_published_port_connmark() -> NftExpr {
+    NftExpr::Mark(FwmarkExpr::ConnectionLike(PUBLISHED_PORT_CONNMARK))
 }
 
-fn overlay(end: End) -> Term {
-    link(end, names::overlay().as_str())
+fn match_overlay_link(end: PacketSide) -> NftExpr {
+    match_link(end, names::routed_vxlan_ifname().as_str())
 }
 
-/// Lets the packets pass the router's check of sources that [`TABLE`] has marked. No mark enters a namespace.
-pub(crate) fn exemption() -> NftRule {
-    rule!("clients at other hosts' ports" => overlay(Source), Term::Mark(Mark::Is(OUTSIDE)), Accept)
+/// Lets the packets pass the router's check of sources that [`TABLE_NAME`] has marked. No mark enters a namespace.
+pub(crate) fn source_check_exemption_rule() -> NftRule {
+    rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
 }
 
 /// The IPv6 address under which other hosts see a host's own clients. No uplink has it.
-fn own_clients(host: u16) -> Ipv6Addr {
-    let first = match names::uplinks(true).network() {
+fn local_client_snat_address(host: u16) -> Ipv6Addr {
+    let first = match names::uplink_supernet(true).network() {
         IpAddr::V6(first) => first.to_bits(),
         IpAddr::V4(_) => 0,
     };
     Ipv6Addr::from_bits(first | 1 << 32 | u128::from(host))
 }
 
-impl Networks {
+impl ManagedNetworks {
     /// The host's elements for a port of a tenant, in each family that its router has an uplink for.
-    pub fn to_router(&self, tenant: &TenantName, protocol: Protocol, port: u16) -> Vec<Forward> {
+    pub fn port_forwards_to_router(
+        &self,
+        tenant: &TenantName,
+        protocol: Protocol,
+        port: u16,
+    ) -> Vec<PortForward> {
         let Some(number) = self.tenants.get(tenant) else {
             return Vec::new();
         };
-        let has = |ipv6: &bool| self.has_outbound(tenant, *ipv6);
-        let forward = |ipv6| Forward {
+        let has = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
+        let forward = |ipv6| PortForward {
             address: None,
-            transport: transport(protocol),
+            transport: protocol_to_transport(protocol),
             port,
-            to: SocketAddr::new(self.uplinks.address(*number, ipv6), port),
+            to: SocketAddr::new(self.uplinks.tenant_address(*number, ipv6), port),
         };
         [false, true].into_iter().filter(has).map(forward).collect()
     }
 
     /// The routes by which a tenant's router answers through each other host.
-    pub fn ways_back(&self, tenant: &TenantName, hosts: &Hosts) -> Vec<Item> {
+    pub fn reply_routes_via_ingress_hosts(
+        &self,
+        tenant: &TenantName,
+        hosts: &FabricHosts,
+    ) -> Vec<NetnsObject> {
         let Some(own) = &self.overlay else {
             return Vec::new();
         };
-        let mut subnets = self.networks_of(tenant).flat_map(|(_, spec)| &spec.subnets);
+        let mut subnets = self
+            .networks_of_tenant(tenant)
+            .flat_map(|(_, spec)| &spec.subnets);
         let mut everywhere = vec![IpAddr::from(Ipv4Addr::UNSPECIFIED)];
         if subnets.any(ipnetwork::IpNetwork::is_ipv6) {
             everywhere.push(Ipv6Addr::UNSPECIFIED.into());
         }
         let mut items = Vec::new();
-        for peer in own.peers(hosts) {
+        for peer in own.peer_hosts(hosts) {
             items.extend(everywhere.iter().map(|all| {
                 let route = StaticRoute {
-                    to: names::prefixed(*all, 0),
-                    ..own.route(*all, peer)
+                    to: names::ip_with_prefix_len(*all, 0),
+                    ..own.remote_container_route(*all, peer)
                 };
-                Item::MarkedRoute(mark_of(peer.0.number), route)
+                NetnsObject::MarkedRoute(connmark_for_host(peer.0.number), route)
             }));
         }
         items
     }
 
     /// The table of a tenant that has such ports. None outside a fabric.
-    pub fn ingress_table(
+    pub fn build_ingress_table(
         &self,
         tenant: &TenantName,
-        hosts: &Hosts,
+        hosts: &FabricHosts,
         store: StoreId,
     ) -> Option<NftTable> {
         let own = self.overlay.as_ref()?;
         // An address of the tenant is never behind the uplink, not even a free one.
-        let (outside, mark) = (Mark::SourceBehind(UPLINK), Mark::Set(OUTSIDE));
-        let source = rule!("clients at other hosts' ports" => overlay(Source), Term::Mark(outside), Term::Mark(mark));
+        let (outside, mark) = (
+            FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME),
+            FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK),
+        );
+        let source = rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(outside), NftExpr::Mark(mark));
         // The other hosts would take any further address of a container for a client's.
-        let subnets = self.networks_of(tenant).flat_map(|(_, spec)| &spec.subnets);
+        let subnets = self
+            .networks_of_tenant(tenant)
+            .flat_map(|(_, spec)| &spec.subnets);
         let subnets = subnets.map(|subnet| rule!("members" => Within(Source, *subnet), Accept));
         let rest = rule!("nobody sends as a client" => Drop);
-        let members = branch("members", subnets.chain([rest]).collect());
-        let leaving = rule!("to other hosts" => overlay(Destination), other(Source, UPLINK), Jump(members.name));
+        let members = regular_chain("members", subnets.chain([rest]).collect());
+        let leaving = rule!("to other hosts" => match_overlay_link(Destination), match_not_link(Source, ROUTER_UPLINK_IFNAME), Jump(members.name));
         // The tunnel would choose the host's route by it.
-        let unmark = rule!("the mark stays here" => overlay(Destination), Term::Mark(Mark::Set(0)));
-        let (senders, zones) = (senders(own, hosts), zones(own, hosts));
-        let is_client = Term::Mark(Mark::Is(OUTSIDE));
-        let apart = rule!("each host's clients" => overlay(Source), is_client, Jump(zones.name));
+        let unmark = rule!("the mark stays here" => match_overlay_link(Destination), NftExpr::Mark(FwmarkExpr::Set(0)));
+        let (senders, zones) = (
+            build_ingress_connmark_chain(own, hosts),
+            build_conntrack_zone_chain(own, hosts),
+        );
+        let is_client = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
+        let apart =
+            rule!("each host's clients" => match_overlay_link(Source), is_client, Jump(zones.name));
         let chains = vec![
-            chain("source", At::Prerouting, RAW - 1, vec![source, apart]),
-            chain("arriving", At::Prerouting, MANGLE, arriving(senders.name)),
-            chain("own", At::Output, MANGLE, vec![answers()]),
-            chain("forward", At::Forward, FILTER, vec![leaving]),
-            chain("leaving", At::Postrouting, MANGLE, vec![unmark]),
-            chain("translate", At::Postrouting, SRCNAT, translate(own)),
+            base_chain(
+                "source",
+                NfHook::Prerouting,
+                RAW_PRIORITY - 1,
+                vec![source, apart],
+            ),
+            base_chain(
+                "arriving",
+                NfHook::Prerouting,
+                MANGLE_PRIORITY,
+                build_prerouting_mark_rules(senders.name),
+            ),
+            base_chain(
+                "own",
+                NfHook::Output,
+                MANGLE_PRIORITY,
+                vec![build_reply_fwmark_rule()],
+            ),
+            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, vec![leaving]),
+            base_chain(
+                "leaving",
+                NfHook::Postrouting,
+                MANGLE_PRIORITY,
+                vec![unmark],
+            ),
+            base_chain(
+                "translate",
+                NfHook::Postrouting,
+                SRCNAT_PRIORITY,
+                build_local_client_snat_rules(own),
+            ),
             senders,
             zones,
             members,
         ];
-        Some(table(TABLE, store, chains))
+        Some(build_table(TABLE_NAME, store, chains))
     }
 }
 
-fn answers() -> NftRule {
-    let answer = Term::Connection(Connection::SentBy(Destination));
-    rule!("the way back" => answer, is_from_outside(), Term::Mark(Mark::FromConnection), Accept)
+fn build_reply_fwmark_rule() -> NftRule {
+    let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    rule!("the way back" => answer, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
 }
 
-fn arriving(senders: &'static str) -> Vec<NftRule> {
-    let sent = || Term::Connection(Connection::SentBy(Source));
-    let next_hops = names::prefixed(names::next_hop(0, false), names::NEXT_HOPS);
+fn build_prerouting_mark_rules(senders: &'static str) -> Vec<NftRule> {
+    let sent = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
+    let next_hops = names::ip_with_prefix_len(
+        names::host_next_hop_ip(0, false),
+        names::NEXT_HOP_PREFIX_LEN,
+    );
     let mut rules = vec![
-        answers(),
-        rule!("errors" => Term::Connection(Connection::Related), Accept),
+        build_reply_fwmark_rule(),
+        rule!("errors" => NftExpr::Connection(ConntrackExpr::Related), Accept),
     ];
-    for client in [Term::Mark(Mark::Is(OUTSIDE)), Within(Source, next_hops)] {
-        rules.push(rule!("other hosts' ports" => overlay(Source), sent(), client, Jump(senders)));
+    for client in [
+        NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)),
+        Within(Source, next_hops),
+    ] {
+        rules.push(rule!("other hosts' ports" => match_overlay_link(Source), sent(), client, Jump(senders)));
     }
     rules
 }
 
-fn senders(own: &Overlay, hosts: &Hosts) -> NftChain {
+fn build_ingress_connmark_chain(own: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let note = |number| {
-        let from = Term::Mark(Mark::SentFrom(names::host_mac(number)));
-        rule!("a host" => from, Term::Connection(Connection::SetMark(mark_of(number))), Accept)
+        let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
+        rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_host(number))), Accept)
     };
-    let mut rules = Vec::from_iter(own.peers(hosts).map(|(node, _)| note(node.number)));
+    let mut rules = Vec::from_iter(own.peer_hosts(hosts).map(|(node, _)| note(node.number)));
     rules.push(rule!("no way back" => Drop));
-    branch("senders", rules)
+    regular_chain("senders", rules)
 }
 
 /// A client may use one port of its own towards two hosts. At one backend, both connections then have the same ends.
 /// In zones of their own they stay apart, and the kernel gives the second another port.
-fn zones(own: &Overlay, hosts: &Hosts) -> NftChain {
+fn build_conntrack_zone_chain(own: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let zone = |number| {
-        let from = Term::Mark(Mark::SentFrom(names::host_mac(number)));
-        rule!("a host" => from, Term::Mark(Mark::ClientZone(number)), Accept)
+        let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
+        rule!("a host" => from, NftExpr::Mark(FwmarkExpr::ClientZone(number)), Accept)
     };
-    let rules = own.peers(hosts).map(|(node, _)| zone(node.number));
-    branch("zones", rules.collect())
+    let rules = own.peer_hosts(hosts).map(|(node, _)| zone(node.number));
+    regular_chain("zones", rules.collect())
 }
 
 /// The host's loopback and its containers have the same addresses on all hosts, so a backend could not tell their
 /// connections apart.
-fn translate(own: &Overlay) -> Vec<NftRule> {
-    let ends = [Term::Masquerade, Term::Snat6(own_clients(own.number))];
+fn build_local_client_snat_rules(own: &LocalOverlayConfig) -> Vec<NftRule> {
+    let ends = [
+        NftExpr::Masquerade,
+        NftExpr::Snat6(local_client_snat_address(own.number)),
+    ];
     let rule = |(ipv6, end)| {
-        let from = Within(Source, names::uplinks(ipv6));
-        rule!("the host's own clients" => overlay(Destination), link(Source, UPLINK), from, end)
+        let from = Within(Source, names::uplink_supernet(ipv6));
+        rule!("the host's own clients" => match_overlay_link(Destination), match_link(Source, ROUTER_UPLINK_IFNAME), from, end)
     };
     [false, true].into_iter().zip(ends).map(rule).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{IpAddr, names, own_clients};
+    use super::{IpAddr, local_client_snat_address, names};
 
     #[test]
     fn no_uplink_has_the_address_of_a_hosts_own_clients() {
-        let [_, last] = names::uplink_ends(names::MOST_TENANTS, true);
-        for host in [1, names::MOST_HOSTS] {
-            let own = IpAddr::from(own_clients(host));
-            assert!(names::uplinks(true).contains(own) && own > last.ip());
+        let [_, last] = names::uplink_address_pair(names::MAX_TENANTS, true);
+        for host in [1, names::MAX_HOSTS] {
+            let own = IpAddr::from(local_client_snat_address(host));
+            assert!(names::uplink_supernet(true).contains(own) && own > last.ip());
         }
     }
 }

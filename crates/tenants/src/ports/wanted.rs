@@ -8,52 +8,52 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 
-use crate::served::Networks;
-use netpipe_plan::router::Forward;
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{Protocol, Publish, ServiceName, TenantName};
-use netpipe_sys::firewall::Transport;
+use crate::served::ManagedNetworks;
+use netpipe_plan::router::PortForward;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_spec::{PortMapping, Protocol, ServiceName, TenantName};
+use netpipe_sys::firewall::L4Protocol;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Forwards {
-    pub host: BTreeSet<Forward>,
-    pub routers: BTreeMap<TenantName, BTreeSet<Forward>>,
+pub struct PortForwardMaps {
+    pub host: BTreeSet<PortForward>,
+    pub routers: BTreeMap<TenantName, BTreeSet<PortForward>>,
     /// The ports of backends in each router. They are in the table of services, and several backends may have one.
-    pub shared: BTreeMap<TenantName, Vec<(Owner, Forward)>>,
+    pub shared: BTreeMap<TenantName, Vec<(AttachmentId, PortForward)>>,
 }
 
-pub fn transport(protocol: Protocol) -> Transport {
+pub fn protocol_to_transport(protocol: Protocol) -> L4Protocol {
     match protocol {
-        Protocol::Tcp => Transport::Tcp,
-        Protocol::Udp => Transport::Udp,
+        Protocol::Tcp => L4Protocol::Tcp,
+        Protocol::Udp => L4Protocol::Udp,
     }
 }
 
 /// Whether an attachment, or the one that it replaces, puts elements into a table.
-pub fn has_elements(record: &AttachmentRecord) -> bool {
-    !record.publish.is_empty() || record.replaces.as_deref().is_some_and(has_elements)
+pub fn has_published_ports(record: &AttachmentRecord) -> bool {
+    !record.publish.is_empty() || record.replaces.as_deref().is_some_and(has_published_ports)
 }
 
 /// The same, or whether one of the two is in a tenant, whose access lists may name it.
-pub fn is_in_tables(record: &AttachmentRecord) -> bool {
+pub fn needs_nft_entries(record: &AttachmentRecord) -> bool {
     let is_own = record.tenant.is_some() || !record.publish.is_empty();
-    is_own || record.replaces.as_deref().is_some_and(is_in_tables)
+    is_own || record.replaces.as_deref().is_some_and(needs_nft_entries)
 }
 
 /// These ports as if the host reached them directly, at the first of the addresses in each family.
-pub(crate) fn direct<'p>(
-    ports: impl IntoIterator<Item = &'p Publish>,
+pub(crate) fn build_direct_forwards<'p>(
+    ports: impl IntoIterator<Item = &'p PortMapping>,
     addresses: &[IpAddr],
-) -> Vec<Forward> {
+) -> Vec<PortForward> {
     let first = [false, true].map(|ipv6| addresses.iter().find(|own| own.is_ipv6() == ipv6));
     let mut all = Vec::new();
     for publish in ports {
         let served = first.iter().flatten();
-        for own in served.filter(|own| publish.serves(own.is_ipv6())) {
+        for own in served.filter(|own| publish.covers_ip_family(own.is_ipv6())) {
             let ports = publish.host_ports().zip(publish.port..=u16::MAX);
-            all.extend(ports.map(|(port, inside)| Forward {
+            all.extend(ports.map(|(port, inside)| PortForward {
                 address: publish.address.filter(|own| !own.is_unspecified()),
-                transport: transport(publish.protocol),
+                transport: protocol_to_transport(publish.protocol),
                 port,
                 to: SocketAddr::new(**own, inside),
             }));
@@ -63,33 +63,36 @@ pub(crate) fn direct<'p>(
 }
 
 /// The attachments that have one port of the host: a single one, or backends of one service.
-struct Users<'u> {
+struct PortPublishers<'u> {
     tenant: Option<&'u TenantName>,
     service: Option<&'u ServiceName>,
     /// Not empty.
-    all: Vec<(&'u Owner, Forward)>,
+    all: Vec<(&'u AttachmentId, PortForward)>,
 }
 
 /// A port of the host, by whether it is of IPv6, and with the one address that is meant.
-type HostPort = (bool, Transport, u16, Option<IpAddr>);
+type HostPortKey = (bool, L4Protocol, u16, Option<IpAddr>);
 
-impl Networks {
+impl ManagedNetworks {
     /// If a store that was wrong has given a port twice, the first keeps it.
-    fn users<'u>(&'u self, attachments: &'u [AttachmentRecord]) -> BTreeMap<HostPort, Users<'u>> {
+    fn publishers_by_host_port<'u>(
+        &'u self,
+        attachments: &'u [AttachmentRecord],
+    ) -> BTreeMap<HostPortKey, PortPublishers<'u>> {
         let mut ports = BTreeMap::new();
         for record in attachments.iter().filter(|record| !record.detaching) {
             let network = record.network.as_ref();
             let spec = network.and_then(|name| self.networks.get(name));
-            let Some(spec) = spec.filter(|spec| spec.has_way_out()) else {
+            let Some(spec) = spec.filter(|spec| spec.has_outbound_nat()) else {
                 continue;
             };
-            let (tenant, service) = (spec.tenant.as_ref(), record.service_of_ports());
+            let (tenant, service) = (spec.tenant.as_ref(), record.published_ports_service());
             let own = record.publish.iter().filter(|it| !it.fabric);
             let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
-            for forward in direct(own, &addresses) {
+            for forward in build_direct_forwards(own, &addresses) {
                 let ipv6 = forward.to.is_ipv6();
                 let key = (ipv6, forward.transport, forward.port, forward.address);
-                let users = ports.entry(key).or_insert(Users {
+                let users = ports.entry(key).or_insert(PortPublishers {
                     tenant,
                     service,
                     all: Vec::new(),
@@ -105,9 +108,9 @@ impl Networks {
     }
 
     /// The maps for these attachments of one host, without the ports that every host opens.
-    pub fn forwards(&self, attachments: &[AttachmentRecord]) -> Forwards {
-        let all = self.users(attachments);
-        let (mut given, mut forwards) = (BTreeSet::new(), Forwards::default());
+    pub fn build_port_forwards(&self, attachments: &[AttachmentRecord]) -> PortForwardMaps {
+        let all = self.publishers_by_host_port(attachments);
+        let (mut given, mut forwards) = (BTreeSet::new(), PortForwardMaps::default());
         let asked: BTreeSet<_> = all
             .iter()
             .map(|(&(ipv6, transport, port, _), users)| (users.tenant, ipv6, transport, port))
@@ -128,9 +131,9 @@ impl Networks {
             let Some(port) = ports.find(|port| given.insert(at_router(*port))) else {
                 continue;
             };
-            let to = SocketAddr::new(self.uplinks.address(*number, ipv6), port);
-            forwards.host.insert(Forward { to, ..forward });
-            let inside = |forward| Forward {
+            let to = SocketAddr::new(self.uplinks.tenant_address(*number, ipv6), port);
+            forwards.host.insert(PortForward { to, ..forward });
+            let inside = |forward| PortForward {
                 address: None,
                 port,
                 ..forward

@@ -3,38 +3,38 @@
 use std::collections::BTreeSet;
 
 use super::pair;
-use super::wanted::{Leg, Router};
-use crate::change::Change;
-use crate::served::Named;
-use netpipe_base::{Context as _, Result};
+use super::wanted::{DesiredRouter, RouterVlanLink};
+use crate::change::PlannedChange;
+use crate::served::NamedNetworkSpec;
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{filtering, host_bridge, ovs_bridge};
 use netpipe_plan::kind::{self, bridge, ovs};
 use netpipe_plan::router::names;
-use netpipe_plan::{LanStep, OvsStep, RouterStep, Side, Step, VlanStep, Within};
-use netpipe_registry::record::auto_bridge;
-use netpipe_resolve::host::{self, AttachPoint, Bridge};
+use netpipe_plan::{HostNetworkStep, NetnsSide, OvsStep, RouterStep, Step, StepNetns, VlanStep};
+use netpipe_registry::record::auto_bridge_owner_mark;
+use netpipe_resolve::host::{self, AttachPoint, BridgeLookup};
 use netpipe_resolve::ovs::OvsBridge;
-use netpipe_resolve::router::Contents;
-use netpipe_spec::{IfName, LinkKind, LinkSpec, PortVlan, PortVlans, VlanId};
+use netpipe_resolve::router::RouterNetlinkDump;
+use netpipe_spec::{IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{self, NewPort};
+use netpipe_sys::ovsdb::{self, OvsPortConfig};
 use netpipe_sys::{bridge_vlan, firewall};
 
 /// The bridges that earlier changes of a plan will have made or prepared.
-pub(crate) type Prepared = BTreeSet<IfName>;
+pub(crate) type AlreadyPlannedBridges = BTreeSet<IfName>;
 
 /// A network's bridge, and the steps that make it or set it up. A missing one is made as for an attachment,
 /// so it goes when it has no port and no address.
-pub(crate) fn bridge(
+pub(crate) fn plan_bridge_setup(
     ctx: &Context,
     host: &mut NetlinkSocket,
     name: &IfName,
-    prepared: &mut Prepared,
+    prepared: &mut AlreadyPlannedBridges,
 ) -> Result<(AttachPoint, Vec<Step>)> {
-    let kind = if ovs_bridge::is_meant(ctx, name)? {
+    let kind = if ovs_bridge::name_refers_to_ovs(ctx, name)? {
         LinkKind::Ovs
     } else {
         LinkKind::Bridge
@@ -43,48 +43,59 @@ pub(crate) fn bridge(
         kind: Some(kind),
         name: name.clone(),
     };
-    let found = host::attach_point(host, &spec, None, &ctx.ovs())?;
-    let (store, accept_ra) = (Some(ctx.store_id()?), host_bridge::accept_ra);
-    let is_down = found.link().is_some_and(|link| !link.up);
+    let found = host::resolve_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
+    let (store, accept_ra) = (Some(ctx.store_id()?), host_bridge::read_default_accept_ra);
+    let is_down = found.host_link().is_some_and(|link| !link.up);
     let steps = match &found {
         _ if !prepared.insert(name.clone()) => Vec::new(),
-        AttachPoint::Bridge(Bridge::Missing(_)) => {
-            bridge::make(name, store, &ctx.host, None, accept_ra().as_deref())
+        AttachPoint::Bridge(BridgeLookup::Missing(_)) => {
+            bridge::create_bridge_steps(name, store, &ctx.host, None, accept_ra().as_deref())
         }
-        AttachPoint::Bridge(Bridge::Existing(link)) if bridge::is_unfinished(link, store) => {
-            bridge::finish(link, store, accept_ra().as_deref())?
+        AttachPoint::Bridge(BridgeLookup::Existing(link))
+            if bridge::is_half_created(link, store) =>
+        {
+            bridge::finish_creation_steps(link, store, accept_ra().as_deref())?
         }
         AttachPoint::Ovs(switch) if switch.found.is_none() => {
-            let mac = bridge::pinned_mac(&ctx.host, name);
-            ovs::make(switch, store, mac, None, accept_ra().as_deref())
+            let mac = bridge::derive_bridge_mac(&ctx.host, name);
+            ovs::create_bridge_steps(switch, store, mac, None, accept_ra().as_deref())
         }
-        _ => Vec::from_iter(is_down.then(|| Step::up(Side::Host, name))),
+        _ => Vec::from_iter(is_down.then(|| Step::new_link_up(NetnsSide::Host, name))),
     };
     Ok((found, steps))
 }
 
 /// The change that a leg needs, and whether its pair is made anew.
-pub(crate) fn plan(
+pub(crate) fn plan_vlan_link_change(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    router: &Router,
-    there: &Contents,
-    leg: &Leg,
-    prepared: &mut Prepared,
-) -> (Option<Change>, bool) {
+    router: &DesiredRouter,
+    there: &RouterNetlinkDump,
+    leg: &RouterVlanLink,
+    prepared: &mut AlreadyPlannedBridges,
+) -> (Option<PlannedChange>, bool) {
     let mut is_new = true;
     let mut work = || {
-        let (found, mut steps) = bridge(ctx, host, &leg.bridge, prepared)?;
-        let end = pair::plan(host, router, there, &leg.pair, kind::mtu(&found, None))?;
+        let (found, mut steps) = plan_bridge_setup(ctx, host, &leg.bridge, prepared)?;
+        let end = pair::plan_veth_pair(
+            host,
+            router,
+            there,
+            &leg.pair,
+            kind::choose_link_mtu(&found, None),
+        )?;
         is_new = end.link.is_none();
         let (before, after) = match &found {
-            AttachPoint::Ovs(switch) => (Vec::new(), in_switch(ctx, router, leg, switch, is_new)?),
-            _ => in_bridge(host, leg, &found, end.link.as_ref())?,
+            AttachPoint::Ovs(switch) => (
+                Vec::new(),
+                ovs_port_steps(ctx, router, leg, switch, is_new)?,
+            ),
+            _ => linux_bridge_port_steps(host, leg, &found, end.link.as_ref())?,
         };
         steps.extend(before.into_iter().chain(end.steps).chain(after));
         // Last, so that no frame passes in another VLAN.
         if end.link.is_none_or(|link| !link.up) {
-            steps.push(Step::up(Side::Host, &leg.pair.outside));
+            steps.push(Step::new_link_up(NetnsSide::Host, &leg.pair.outside));
         }
         Ok(steps)
     };
@@ -96,31 +107,31 @@ pub(crate) fn plan(
         }
         _ => format!("the gateway of network `{network}` is not in VLAN {vlan} of `{bridge}`"),
     };
-    let change = Change::for_network(network, line, steps);
+    let change = PlannedChange::for_network(network, line, steps);
     let is_new = is_new && change.is_some();
     (change, is_new)
 }
 
 /// The steps before the pair is made, and those after it.
-fn in_bridge(
+fn linux_bridge_port_steps(
     host: &mut NetlinkSocket,
-    leg: &Leg,
+    leg: &RouterVlanLink,
     found: &AttachPoint,
     end: Option<&Link>,
 ) -> Result<(Vec<Step>, Vec<Step>)> {
-    let (name, port, link) = (&leg.bridge, &leg.pair.outside, found.link());
+    let (name, port, link) = (&leg.bridge, &leg.pair.outside, found.host_link());
     let (mut before, mut after) = (Vec::new(), Vec::new());
     if !link.is_some_and(|link| link.vlan_filtering) {
-        filtering::check(host, found, false).map_err(|error| {
-            if link.is_some_and(bridge::is_ours) {
+        filtering::check_can_enable(host, found, false).map_err(|error| {
+            if link.is_some_and(bridge::is_created_by_netpipe) {
                 return error;
             }
             let command = format!("ip link set {name} type bridge vlan_filtering 1");
-            error.hint_instead(format!("turn it on: {command}"))
+            error.replace_hints(format!("turn it on: {command}"))
         })?;
-        before.push(Step::Vlan(VlanStep::filter(name)));
+        before.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
-    let rules = firewall::needed(
+    let rules = firewall::missing_bridge_rules(
         name.as_str(),
         link.map(|link| link.nf_call).unwrap_or_default(),
     )?;
@@ -128,13 +139,13 @@ fn in_bridge(
     let plugged =
         end.filter(|end| end.master.is_some() && end.master == link.map(|link| link.index));
     let now = match plugged {
-        Some(end) => bridge_vlan::get(host, end.index)
-            .or_failed(|| format!("cannot read the VLANs of `{port}`"))?,
+        Some(end) => bridge_vlan::get_port_vlans(host, end.index)
+            .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?,
         None => {
             if let Some(end) = end.filter(|end| end.up) {
                 // A new port is in the default VLAN at first.
                 let down = |up| {
-                    Step::Lan(LanStep::SetAdmin {
+                    Step::Lan(HostNetworkStep::SetAdmin {
                         name: port.clone(),
                         up,
                     })
@@ -148,10 +159,10 @@ fn in_bridge(
                 before: None,
             };
             after.insert(0, plug);
-            PortVlans::default_of(link.map_or(VlanId::new(1), |link| link.default_pvid))
+            PortVlans::from_default_pvid(link.map_or(VlanId::new(1), |link| link.default_pvid))
         }
     };
-    let wanted = PortVlans::access(leg.vlan);
+    let wanted = PortVlans::for_access_port(leg.vlan);
     if now != wanted {
         let step = VlanStep::SetPortVlans {
             port: port.clone(),
@@ -164,17 +175,17 @@ fn in_bridge(
     Ok((before, after))
 }
 
-fn in_switch(
+fn ovs_port_steps(
     ctx: &Context,
-    router: &Router,
-    leg: &Leg,
+    router: &DesiredRouter,
+    leg: &RouterVlanLink,
     switch: &OvsBridge,
     is_new: bool,
 ) -> Result<Vec<Step>> {
-    let (name, vlan) = (&leg.pair.outside, Some(PortVlan::Access(leg.vlan)));
-    let there = ovsdb::port_of(&mut ctx.switch()?, name.as_str())?;
-    let is_right = |(bridge, port): &(String, ovsdb::Port)| {
-        bridge == leg.bridge.as_str() && port.is_in(vlan.as_ref())
+    let (name, vlan) = (&leg.pair.outside, Some(PortVlanMode::Access(leg.vlan)));
+    let there = ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?;
+    let is_right = |(bridge, port): &(String, ovsdb::OvsPortRow)| {
+        bridge == leg.bridge.as_str() && port.matches_vlan_config(vlan.as_ref())
     };
     if !is_new && there.as_ref().is_some_and(is_right) {
         return Ok(Vec::new());
@@ -182,10 +193,10 @@ fn in_switch(
     let mut steps = Vec::new();
     if switch.is_userspace() {
         let step = RouterStep::WholeChecksums(leg.pair.inside.clone());
-        steps.push(Within::Router(router.netns.clone()).step(step));
+        steps.push(StepNetns::Router(router.netns.clone()).wrap_step(step));
     }
-    steps.extend(there.map(|_| unplug(ctx, name, &router.mark)));
-    let port = NewPort {
+    steps.extend(there.map(|_| delete_ovs_port_step(ctx, name, &router.mark)));
+    let port = OvsPortConfig {
         bridge: leg.bridge.clone(),
         name: name.clone(),
         kind: None,
@@ -201,44 +212,44 @@ fn in_switch(
     Ok(steps)
 }
 
-fn unplug(ctx: &Context, name: &IfName, mark: &str) -> Step {
+fn delete_ovs_port_step(ctx: &Context, name: &IfName, mark: &str) -> Step {
     Step::Ovs(OvsStep::DelPort {
-        db: ctx.ovs_db(),
+        db: ctx.ovsdb_address(),
         name: name.clone(),
         mark: mark.to_owned(),
     })
 }
 
 /// The step that takes a leg out of Open vSwitch, if it is in there. Its row outlasts the link.
-pub(crate) fn leave_switch(ctx: &Context, name: &IfName, mark: &str) -> Option<Step> {
-    let mut client = ctx.has_switch().then(|| ctx.switch().ok())??;
-    let (_, port) = ovsdb::port_of(&mut client, name.as_str()).ok()??;
-    (port.mark() == Some(mark)).then(|| unplug(ctx, name, mark))
+pub(crate) fn plan_ovs_port_removal(ctx: &Context, name: &IfName, mark: &str) -> Option<Step> {
+    let mut client = ctx.has_ovs().then(|| ctx.connect_ovsdb().ok())??;
+    let (_, port) = ovsdb::find_port_and_bridge(&mut client, name.as_str()).ok()??;
+    (port.owner_mark() == Some(mark)).then(|| delete_ovs_port_step(ctx, name, mark))
 }
 
 /// The legs of networks that are gone.
-pub(crate) fn legs_of(gone: &[Named]) -> impl Iterator<Item = IfName> {
+pub(crate) fn vlan_link_names(gone: &[NamedNetworkSpec]) -> impl Iterator<Item = IfName> {
     let bridged = gone.iter().filter(|(_, spec)| spec.vlan.is_some());
-    bridged.map(|(name, _)| names::leg(name))
+    bridged.map(|(name, _)| names::vlan_link_ifname(name))
 }
 
 /// Removes the bridges that were there only for networks that are gone.
-pub(crate) fn leave_bridges(ctx: &Context, gone: &[Named]) -> Result<()> {
+pub(crate) fn delete_unused_bridges(ctx: &Context, gone: &[NamedNetworkSpec]) -> Result<()> {
     let bridges: BTreeSet<_> = gone
         .iter()
         .filter_map(|(_, spec)| spec.bridge.as_ref())
         .collect();
     for name in bridges {
-        let mut host = ctx.host_netlink()?;
-        let steps = leave_bridge(ctx, &mut host, name)?;
-        Executor::new(&mut host, None, &ctx.interrupt).run(&steps)?;
+        let mut host = ctx.open_host_netlink()?;
+        let steps = plan_unused_bridge_deletion(ctx, &mut host, name)?;
+        Executor::new(&mut host, None, &ctx.interrupt).run_steps(&steps)?;
     }
     Ok(())
 }
 
 /// The steps that remove a bridge's firewall rules if nothing needs them, and the bridge if it was made for
 /// its users and is unused by then.
-pub(crate) fn leave_bridge(
+pub(crate) fn plan_unused_bridge_deletion(
     ctx: &Context,
     host: &mut NetlinkSocket,
     name: &IfName,
@@ -250,14 +261,14 @@ pub(crate) fn leave_bridge(
     if ctx.is_link_used(name)? || host_bridge::has_attachments(host, name.as_str())? {
         return Ok(steps);
     }
-    let (name, mark) = (name.clone(), auto_bridge(Some(ctx.store_id()?)));
+    let (name, mark) = (name.clone(), auto_bridge_owner_mark(Some(ctx.store_id()?)));
     if link.is_bridge() {
-        let rules = firewall::owned(Some(name.as_str()))?;
+        let rules = firewall::list_own_bridge_rules(Some(name.as_str()))?;
         steps.extend((!rules.is_empty()).then_some(Step::DelRules(rules)));
-        let mac = Some(bridge::pinned_mac(&ctx.host, &name));
+        let mac = Some(bridge::derive_bridge_mac(&ctx.host, &name));
         steps.push(Step::DelUnusedBridge { name, mac, mark });
-    } else if ovs_bridge::is_meant(ctx, &name)? {
-        let (db, only_unused) = (ctx.ovs_db(), true);
+    } else if ovs_bridge::name_refers_to_ovs(ctx, &name)? {
+        let (db, only_unused) = (ctx.ovsdb_address(), true);
         steps.push(Step::Ovs(OvsStep::DelBridge {
             db,
             name,

@@ -2,61 +2,74 @@
 //! connections, and one of the host's ports.
 
 use crate::rate;
-use crate::rules::{NAT_TABLE, ROUTER_TABLE, branch, rule};
-use crate::served::Networks;
+use crate::rules::{NAT_TABLE, ROUTER_TABLE, regular_chain, rule};
+use crate::served::ManagedNetworks;
 use netpipe_plan::router::names;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{Group, NftChain, Set, Stopping, Term, Type, stopping};
+use netpipe_sys::firewall::{
+    ConnlimitGrouping, DropRule, NftChain, NftDataType, NftExpr, NftSet, list_counted_drop_rules,
+};
 use netpipe_sys::netns::Netns;
 
 /// The chain of a router's table whose rules drop the connections above the limit.
-const CHAIN: &str = "connections";
+const CONNECTION_LIMIT_CHAIN: &str = "connections";
 
 /// A quarter of the ports that NAT has towards one server.
-const DEFAULT: u32 = 16_384;
+const DEFAULT_MAX_CONNECTIONS: u32 = 16_384;
 
 /// The kernel looks up all connections of a group for each new one (`__nf_conncount_add` in
 /// net/netfilter/nf_conncount.c), so groups are small.
-const GROUP: u32 = 128;
+const CONNECTIONS_PER_BUCKET: u32 = 128;
 
-impl Networks {
+impl ManagedNetworks {
     /// The tenant's own limit, or else the default, which leaves three quarters of a small table to others.
     pub fn max_connections(&self, tenant: &TenantName) -> u32 {
-        let share = self.table_size.map_or(DEFAULT, |size| size.div_ceil(4));
+        let share = self
+            .table_size
+            .map_or(DEFAULT_MAX_CONNECTIONS, |size| size.div_ceil(4));
         let own = self.limits.get(tenant).copied();
-        own.unwrap_or(share.min(DEFAULT))
+        own.unwrap_or(share.min(DEFAULT_MAX_CONNECTIONS))
     }
 
     /// The chain for a tenant's new connections, and the set in which it counts.
-    pub(crate) fn limit(&self, tenant: &TenantName) -> (NftChain, Set) {
+    pub(crate) fn build_connection_limit_chain(&self, tenant: &TenantName) -> (NftChain, NftSet) {
         let most = self.max_connections(tenant);
-        let (set, (groups, each)) = (Set::dynamic("groups", Type::Number), groups(most));
-        let too_many = Term::TooMany(set.name.clone(), Group::InTurn(groups), each);
-        let rules = vec![rule!("too many connections" => too_many, Term::Drop)];
-        (branch(CHAIN, rules), set)
+        let (set, (groups, each)) = (
+            NftSet::new_dynamic("groups", NftDataType::Number),
+            split_limit_into_buckets(most),
+        );
+        let too_many = NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::InTurn(groups), each);
+        let rules = vec![rule!("too many connections" => too_many, NftExpr::Drop)];
+        (regular_chain(CONNECTION_LIMIT_CHAIN, rules), set)
     }
 }
 
 /// Whether a rule drops the connections of a tenant that is at a limit.
-pub fn is_limit(rule: &Stopping) -> bool {
+pub fn is_limit_drop_rule(rule: &DropRule) -> bool {
     matches!(
         (rule.table.as_str(), rule.chain.as_str()),
-        (ROUTER_TABLE, CHAIN) | (NAT_TABLE, rate::SHARED)
+        (ROUTER_TABLE, CONNECTION_LIMIT_CHAIN) | (NAT_TABLE, rate::SHARED_QUOTA_CHAIN)
     )
 }
 
 /// Has `doctor` remember the drops of a router that is about to be removed.
-pub(crate) fn remember(router: &Netns, number: u16) {
-    let has_dropped = |all: Vec<Stopping>| all.iter().any(|it| is_limit(it) && it.packets > 0);
-    if matches!(router.run(|| stopping().map(has_dropped)), Ok(Ok(true))) {
-        let _ = rate::remember(&names::uplink(number));
+pub(crate) fn save_drop_history(router: &Netns, number: u16) {
+    let has_dropped = |all: Vec<DropRule>| {
+        all.iter()
+            .any(|it| is_limit_drop_rule(it) && it.packets > 0)
+    };
+    if matches!(
+        router.run_inside(|| list_counted_drop_rules().map(has_dropped)),
+        Ok(Ok(true))
+    ) {
+        let _ = rate::add_to_drop_history(&names::host_uplink_ifname(number));
     }
 }
 
 /// The number of groups, and the connections in each. The number is odd, so that a client which alternates between
 /// short and long connections does not leave half of the groups empty.
-fn groups(most: u32) -> (u32, u32) {
-    let groups = (most / GROUP) | 1;
+fn split_limit_into_buckets(most: u32) -> (u32, u32) {
+    let groups = (most / CONNECTIONS_PER_BUCKET) | 1;
     (groups, most / groups)
 }
 
@@ -67,8 +80,8 @@ mod tests {
     #[test]
     fn the_groups_add_up_to_the_limit() {
         for most in (1..70_000).chain([1 << 22]) {
-            let (groups, each) = groups(most);
-            assert!(each < 2 * GROUP, "{most}");
+            let (groups, each) = split_limit_into_buckets(most);
+            assert!(each < 2 * CONNECTIONS_PER_BUCKET, "{most}");
             assert!(
                 (most - most / 50..=most).contains(&(groups * each)),
                 "{most}"
@@ -80,10 +93,10 @@ mod tests {
     fn the_default_is_at_most_a_quarter_of_the_table() {
         let [tenant, other] = ["acme", "emca"].map(|name| name.parse::<TenantName>().unwrap());
         for (table_size, default) in [(None, 16_384), (Some(262_144), 16_384), (Some(8192), 2048)] {
-            let served = Networks {
+            let served = ManagedNetworks {
                 table_size,
                 limits: [(other.clone(), 50_000)].into(),
-                ..Networks::default()
+                ..ManagedNetworks::default()
             };
             assert_eq!(served.max_connections(&tenant), default);
             assert_eq!(served.max_connections(&other), 50_000);

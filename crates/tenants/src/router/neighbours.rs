@@ -6,17 +6,17 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::rules::{FILTER, RAW, branch, chain, rule, table};
-use netpipe_plan::router::names::NEIGHBOUR_MAC;
+use crate::rules::{FILTER_PRIORITY, RAW_PRIORITY, base_chain, build_table, regular_chain, rule};
+use netpipe_plan::router::names::PROXY_ARP_MAC;
 use netpipe_spec::{NetworkSpec, StoreId};
-use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::Term::{self, Accept, Within};
-use netpipe_sys::firewall::{At, Layer, NftTable};
+use netpipe_sys::firewall::NftExpr::{self, Accept, Within};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
+use netpipe_sys::firewall::{NfHook, NftFamily, NftTable};
 
-pub const NEIGHBOURS_TABLE: &str = "netpipe-neighbours";
+pub const NEIGHBOURS_NFT_TABLE: &str = "netpipe-neighbours";
 
 /// The table that takes the frames comes before the one that asks for them.
-pub(crate) fn tables<'s>(
+pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,
 ) -> [NftTable; 2] {
@@ -25,33 +25,36 @@ pub(crate) fn tables<'s>(
         let subnets = || spec.subnets.iter().copied().filter(IpNetwork::is_ipv4);
         for (from, to) in subnets().flat_map(|from| subnets().map(move |to| (from, to))) {
             let (from, to) = (Within(Source, from), Within(Destination, to));
-            inside.push(rule!("one network" => to, from, Term::TakeAsOwn, Accept));
+            inside.push(rule!("one network" => to, from, NftExpr::TakeAsOwn, Accept));
         }
         for gateway in &spec.gateways {
             if let std::net::IpAddr::V4(ip) = *gateway {
-                gateways.push(rule!("the gateway" => Term::ArpSender(ip, 32), Accept));
+                gateways.push(rule!("the gateway" => NftExpr::ArpSender(ip, 32), Accept));
             }
         }
         for subnet in subnets() {
             if let IpNetwork::V4(subnet) = subnet {
-                let sender = Term::ArpSender(subnet.ip(), subnet.prefix());
-                answers.push(rule!("neighbours" => sender, Term::SetArpSender(NEIGHBOUR_MAC)));
+                let sender = NftExpr::ArpSender(subnet.ip(), subnet.prefix());
+                answers.push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
             }
         }
     }
-    inside.push(rule!("a container is no gateway" => Term::Drop));
-    let inside = branch("inside", inside);
-    let sort = rule!("neighbours" => Term::ToMac(NEIGHBOUR_MAC), Term::Jump(inside.name));
-    let frames = vec![chain("frames", At::Prerouting, RAW, vec![sort]), inside];
-    let answers = vec![chain(
+    inside.push(rule!("a container is no gateway" => NftExpr::Drop));
+    let inside = regular_chain("inside", inside);
+    let sort = rule!("neighbours" => NftExpr::ToMac(PROXY_ARP_MAC), NftExpr::Jump(inside.name));
+    let frames = vec![
+        base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![sort]),
+        inside,
+    ];
+    let answers = vec![base_chain(
         "answers",
-        At::Output,
-        FILTER,
+        NfHook::Output,
+        FILTER_PRIORITY,
         [gateways, answers].concat(),
     )];
     let arp = NftTable {
-        layer: Layer::Arp,
-        ..table(NEIGHBOURS_TABLE, store, answers)
+        layer: NftFamily::Arp,
+        ..build_table(NEIGHBOURS_NFT_TABLE, store, answers)
     };
-    [table(NEIGHBOURS_TABLE, store, frames), arp]
+    [build_table(NEIGHBOURS_NFT_TABLE, store, frames), arp]
 }

@@ -7,19 +7,22 @@ use ipnetwork::IpNetwork;
 use crate::mesh::blocked;
 use crate::ports::ingress;
 use crate::rules::{
-    DSTNAT, FILTER, RAW, ROUTER_TABLE, SRCNAT, branch, chain, closed, link, link_local, other,
-    rule, table,
+    DSTNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, SRCNAT_PRIORITY, base_chain,
+    build_inbound_drop_rules, build_table, link_local_subnets, match_link, match_not_link,
+    regular_chain, rule,
 };
 use crate::transport;
-use netpipe_plan::router::names::UPLINK;
-use netpipe_plan::router::{Overlay, PortMap};
+use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
+use netpipe_plan::router::{DnatPortMap, LocalOverlayConfig};
 use netpipe_spec::StoreId;
-use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, Helper, NftChain, NftTable, Set, Transport, Verdict};
+use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Masquerade, Translated, Within};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
+use netpipe_sys::firewall::{
+    ConntrackHelper, IpFamily, L4Protocol, NfHook, NftChain, NftSet, NftTable, NftVerdict,
+};
 
 /// The metadata services that are not link-local: Alibaba's, Azure's, Amazon's, Google's and Oracle's.
-const METADATA: [IpAddr; 5] = [
+const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
@@ -28,28 +31,31 @@ const METADATA: [IpAddr; 5] = [
 ];
 
 /// Azure serves DNS at the same address. Queries return, because an internal network must still stop them.
-fn metadata() -> NftChain {
-    let dns = |it| rule!("DNS" => Term::Port(it, Destination, 53), Term::Verdict(Verdict::Return));
-    let mut rules = vec![dns(Transport::Udp), dns(Transport::Tcp)];
-    rules.extend(METADATA.map(|ip| rule!("metadata" => Within(Destination, ip.into()), Drop)));
-    branch("metadata", rules)
+fn build_cloud_metadata_drop_chain() -> NftChain {
+    let dns = |it| rule!("DNS" => NftExpr::Port(it, Destination, 53), NftExpr::Verdict(NftVerdict::Return));
+    let mut rules = vec![dns(L4Protocol::Udp), dns(L4Protocol::Tcp)];
+    rules.extend(
+        CLOUD_METADATA_ADDRESSES
+            .map(|ip| rule!("metadata" => Within(Destination, ip.into()), Drop)),
+    );
+    regular_chain("metadata", rules)
 }
 
-pub(crate) struct TableInputs<'t> {
+pub(crate) struct RouterTableInputs<'t> {
     /// The subnets with outbound access, and those without.
     pub translated: &'t [IpNetwork],
     pub internal: &'t [IpNetwork],
     /// The address to which the router translates, if that is not its uplink's own.
     pub private: Option<Ipv4Addr>,
-    pub helpers: &'t [Helper],
-    pub overlay: Option<&'t Overlay>,
-    pub limit: (NftChain, Set),
+    pub helpers: &'t [ConntrackHelper],
+    pub overlay: Option<&'t LocalOverlayConfig>,
+    pub limit: (NftChain, NftSet),
 }
 
 /// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
 /// answers without a look at them.
-pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable {
-    let TableInputs {
+pub(crate) fn build_router_table(store: StoreId, inputs: RouterTableInputs<'_>) -> NftTable {
+    let RouterTableInputs {
         translated,
         internal,
         private,
@@ -57,71 +63,84 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         overlay,
         limit: (limit, groups),
     } = inputs;
-    let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
-    let mut source = Vec::from_iter(overlay.and_then(transport::wanted::unchecked));
-    source.extend(overlay.map(|_| ingress::exemption()));
-    source.push(rule!("nobody sends as another" => Term::WrongWay, other(Source, "lo"), Drop));
+    let (from, to) = (
+        || match_link(Source, ROUTER_UPLINK_IFNAME),
+        || match_link(Destination, ROUTER_UPLINK_IFNAME),
+    );
+    let mut source =
+        Vec::from_iter(overlay.and_then(transport::wanted::build_unverified_vxlan_drop_rule));
+    source.extend(overlay.map(|_| ingress::source_check_exemption_rule()));
+    source.push(
+        rule!("nobody sends as another" => NftExpr::WrongWay, match_not_link(Source, "lo"), Drop),
+    );
     // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
-    let help = |way: Term| {
-        let port = |it: &Helper| Term::Port(it.transport, Destination, it.port);
+    let help = |way: NftExpr| {
+        let port = |it: &ConntrackHelper| NftExpr::Port(it.transport, Destination, it.port);
         Vec::from_iter(
             helpers
                 .iter()
-                .map(|it| rule!("helper" => way.clone(), port(it), Term::Help(*it))),
+                .map(|it| rule!("helper" => way.clone(), port(it), NftExpr::Help(*it))),
         )
     };
     let mut ports = help(from());
-    ports.extend(Family::ALL.map(|family| {
+    ports.extend(IpFamily::ALL.map(|family| {
         let by_address = false;
-        rule!("published ports" => from(), PortMap { family, by_address }.dnat())
+        rule!("published ports" => from(), DnatPortMap { family, by_address }.dnat_expr())
     }));
-    let mut forward = Vec::from_iter(overlay.and_then(transport::wanted::sent_by_tenant));
-    let mut sets = [PortMap::sets(), vec![groups]].concat();
-    let (jumps, reused) = blocked::rules();
+    let mut forward =
+        Vec::from_iter(overlay.and_then(transport::wanted::build_tenant_encap_drop_rule));
+    let mut sets = [DnatPortMap::build_all_nft_maps(), vec![groups]].concat();
+    let (jumps, reused) = blocked::build_drop_rules();
     if overlay.is_some() {
         forward.extend(jumps);
-        sets.extend(Family::ALL.into_iter().flat_map(blocked::sets));
+        sets.extend(IpFamily::ALL.into_iter().flat_map(blocked::build_nft_sets));
     }
     forward.extend([
-        rule!("answers" => Term::Established, Accept),
-        rule!("no connection" => Term::Invalid, Drop),
+        rule!("answers" => NftExpr::Established, Accept),
+        rule!("no connection" => NftExpr::Invalid, Drop),
         rule!("published ports" => from(), Translated, Accept),
         rule!("no way in" => from(), Drop),
     ]);
-    let metadata = metadata();
-    forward.push(rule!("a cloud's services" => to(), Term::Jump(metadata.name)));
-    for subnet in link_local() {
+    let metadata = build_cloud_metadata_drop_chain();
+    forward.push(rule!("a cloud's services" => to(), NftExpr::Jump(metadata.name)));
+    for subnet in link_local_subnets() {
         forward.push(rule!("link-local addresses" => to(), Within(Destination, subnet), Drop));
     }
     for subnet in internal {
         // The client gets an error at once, as in Docker. The second rule is for a kernel that cannot reject.
         let from = || Within(Source, *subnet);
-        forward
-            .extend([Term::Reject, Drop].map(|end| rule!("internal network" => to(), from(), end)));
+        forward.extend(
+            [NftExpr::Reject, Drop].map(|end| rule!("internal network" => to(), from(), end)),
+        );
     }
     if !internal.is_empty() {
         // A container of an internal network may have a second address, from Docker's allocator.
         let allowed = |from| rule!("outbound access" => to(), Within(Source, from), Accept);
         forward.extend(translated.iter().copied().map(allowed));
-        forward.extend([Term::Reject, Drop].map(|end| rule!("internal network" => to(), end)));
+        forward.extend([NftExpr::Reject, Drop].map(|end| rule!("internal network" => to(), end)));
     }
     // A chain of NAT sees only the first packet of each connection.
-    let mut translate = vec![rule!("new connections" => to(), Term::Jump(limit.name))];
+    let mut translate = vec![rule!("new connections" => to(), NftExpr::Jump(limit.name))];
     translate.extend(help(to()));
-    translate.extend(private.map(|ip| rule!("outbound access" => to(), Term::Snat(ip))));
+    translate.extend(private.map(|ip| rule!("outbound access" => to(), NftExpr::Snat(ip))));
     translate.push(rule!("way out" => to(), Masquerade));
     let mut chains = vec![
-        chain("source", At::Prerouting, RAW, source),
-        chain("publish", At::Prerouting, DSTNAT, ports),
-        chain("input", At::Input, FILTER, closed(UPLINK, "no way in")),
-        chain("forward", At::Forward, FILTER, forward),
-        chain("translate", At::Postrouting, SRCNAT, translate),
+        base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
+        base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, ports),
+        base_chain(
+            "input",
+            NfHook::Input,
+            FILTER_PRIORITY,
+            build_inbound_drop_rules(ROUTER_UPLINK_IFNAME, "no way in"),
+        ),
+        base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
+        base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),
         limit,
         metadata,
     ];
     chains.extend(reused.into_iter().filter(|_| overlay.is_some()));
     NftTable {
         sets,
-        ..table(ROUTER_TABLE, store, chains)
+        ..build_table(ROUTER_TABLE, store, chains)
     }
 }

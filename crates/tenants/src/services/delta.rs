@@ -3,16 +3,16 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use super::table::{self, SERVICES};
-use super::wanted::{Front, Fronts, Holder, hairpin};
+use super::table::{self, SERVICES_TABLE};
+use super::wanted::{BackendOwnerHash, Frontend, FrontendMap, hairpin_set_and_key};
 use super::{local, whole};
-use crate::change::{Change, Plan};
+use crate::change::{ConvergePlan, PlannedChange};
 use crate::mesh::model::MeshChange;
 use crate::mesh::services::MeshBackend;
 use crate::mesh::{self, unreachable};
-use crate::patched::by_tenant;
+use crate::patched::group_attachments_by_tenant;
 use crate::{lookup, services};
-use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_exec::fault;
 use netpipe_plan::router::names;
@@ -20,101 +20,115 @@ use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{OpenTable, SeenTable, Value};
+use netpipe_sys::firewall::{NftTableSnapshot, NftValue, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
 /// The part of a router's table that has been read.
-struct Delta {
+struct PartialTableReader {
     router: OpenRouter,
-    table: OpenTable,
-    seen: SeenTable,
+    table: OpenNftTable,
+    seen: NftTableSnapshot,
 }
 
 /// The result of comparing some fronts.
-enum DeltaPlan {
-    Changes(Vec<Change>),
+enum IncrementalPlan {
+    Changes(Vec<PlannedChange>),
     /// The table is missing or damaged.
     NeedsWhole,
 }
 
-impl Delta {
+impl PartialTableReader {
     /// Looks at some fronts of a tenant's router. A missing router gets its table when it is created.
-    fn plan(
+    fn plan_frontend_changes(
         ctx: &Context,
         tenant: &TenantName,
-        wanted: impl FnOnce(&mut Self) -> Result<Fronts>,
-    ) -> Result<DeltaPlan> {
+        wanted: impl FnOnce(&mut Self) -> Result<FrontendMap>,
+    ) -> Result<IncrementalPlan> {
         let store = ctx.store_id()?;
-        let name = names::netns(tenant, store);
+        let name = names::router_netns_name(tenant, store);
         let Some(router) = OpenRouter::open(&name)? else {
-            return Ok(DeltaPlan::Changes(Vec::new()));
+            return Ok(IncrementalPlan::Changes(Vec::new()));
         };
-        let table = SERVICES.open(Some(&router.netns))?;
+        let table = SERVICES_TABLE.open_in_netns(Some(&router.netns))?;
         let Some(table) = table.filter(|it| !it.is_dormant) else {
-            return Ok(DeltaPlan::NeedsWhole);
+            return Ok(IncrementalPlan::NeedsWhole);
         };
-        let seen = SeenTable::default();
+        let seen = NftTableSnapshot::default();
         let mut delta = Self {
             router,
             table,
             seen,
         };
         let fronts = wanted(&mut delta)?;
-        let before = Fronts::read(&delta.seen.elements);
-        let frame = services::wanted::frame().chains;
-        let read = delta.read_rest(&before, &fronts, frame.keys());
-        read.or_failed(SERVICES.cannot_read())?;
-        let mut pieces = fronts.pieces(&delta.seen);
+        let before = FrontendMap::from_set_elements(&delta.seen.elements);
+        let frame = services::wanted::build_base_chains().chains;
+        let read = delta.read_related_chains_and_elements(&before, &fronts, frame.keys());
+        read.or_fail_with(SERVICES_TABLE.read_error_message())?;
+        let mut pieces = fronts.build_chains_and_elements(&delta.seen);
         pieces.chains.extend(frame);
-        let change = SERVICES.patch(store, tenant, &delta.seen, pieces);
-        let changes = table::with_routes(change, name, &before.routes(), &fronts.routes());
-        Ok(DeltaPlan::Changes(changes))
+        let change = SERVICES_TABLE.plan_patch(store, tenant, &delta.seen, pieces);
+        let changes = table::plan_table_and_route_changes(
+            change,
+            name,
+            &before.service_address_routes(),
+            &fronts.service_address_routes(),
+        );
+        Ok(IncrementalPlan::Changes(changes))
     }
 
     /// Reads these fronts, and returns all that have been read.
-    fn read(&mut self, fronts: impl IntoIterator<Item = Front>) -> KernelResult<Fronts> {
+    fn read_frontends(
+        &mut self,
+        fronts: impl IntoIterator<Item = Frontend>,
+    ) -> KernelResult<FrontendMap> {
         for front in BTreeSet::from_iter(fronts) {
-            let (set, key) = front.count_key();
+            let (set, key) = front.backend_count_key();
             let Some(element) = self.table.get_element(&set, &key)? else {
                 continue;
             };
-            let [Value::Number(count)] = element.value[..] else {
+            let [NftValue::Number(count)] = element.value[..] else {
                 continue;
             };
             self.seen.elements.insert(element);
-            for (set, key) in (0..count).flat_map(|position| front.position_keys(position)) {
+            for (set, key) in (0..count).flat_map(|position| front.backend_slot_keys(position)) {
                 let Some(element) = self.table.get_element(&set, &key)? else {
                     break;
                 };
                 self.seen.elements.insert(element);
             }
         }
-        Ok(Fronts::read(&self.seen.elements))
+        Ok(FrontendMap::from_set_elements(&self.seen.elements))
     }
 
     /// Reads all ports that backends of this host share.
-    fn read_shared(&mut self) -> KernelResult<()> {
-        for set in services::wanted::shared_sets() {
-            self.seen.elements.extend(self.table.read_set(&set)?);
+    fn read_shared_port_maps(&mut self) -> KernelResult<()> {
+        for set in services::wanted::shared_port_maps() {
+            self.seen
+                .elements
+                .extend(self.table.read_set_elements(&set)?);
         }
         Ok(())
     }
 
     /// Reads the chains and the other elements that go with the fronts before and after the change.
-    fn read_rest<'f>(
+    fn read_related_chains_and_elements<'f>(
         &mut self,
-        before: &Fronts,
-        after: &Fronts,
+        before: &FrontendMap,
+        after: &FrontendMap,
         frame: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
         let fronts = before.0.iter().chain(&after.0);
-        let backends = fronts.filter(|it| !it.0.is_port()).flat_map(|it| it.1);
+        let backends = fronts
+            .filter(|it| !it.0.is_published_port())
+            .flat_map(|it| it.1);
         let own = backends.filter(|(_, holder)| holder.is_local());
         let own = BTreeSet::from_iter(own.map(|(target, _)| target.ip()));
-        let mut keys = Vec::from_iter(own.into_iter().map(hairpin));
+        let mut keys = Vec::from_iter(own.into_iter().map(hairpin_set_and_key));
         let mut chains = Vec::from_iter(frame.cloned());
-        for ((chain, _), (set, element)) in
-            after.counts().into_iter().map(services::wanted::spreading)
+        for ((chain, _), (set, element)) in after
+            .distinct_backend_counts()
+            .into_iter()
+            .map(services::wanted::build_balancer_chain)
         {
             chains.push(chain);
             keys.push((set, element.key));
@@ -125,20 +139,20 @@ impl Delta {
                 .extend(self.table.get_element(&set, &key)?);
         }
         for chain in chains {
-            let found = self.table.read_chain(&chain)?;
+            let found = self.table.read_rule_comments(&chain)?;
             self.seen.chains.extend(found.map(|found| (chain, found)));
         }
         Ok(())
     }
 
     /// Tells for each of these attachments of this host whether it gets new connections.
-    fn judge<'r>(
+    fn check_backend_eligibility<'r>(
         &mut self,
         all: impl Iterator<Item = &'r AttachmentRecord>,
         is_drained: bool,
     ) -> Result<Vec<(&'r AttachmentRecord, bool)>> {
         let judge = |record: &'r AttachmentRecord| {
-            let port = local::port_if_healthy(record).filter(|_| !is_drained);
+            let port = local::router_port_if_healthy(record).filter(|_| !is_drained);
             let link = port.map(|port| links::find(&mut self.router.netlink, port));
             Ok((record, link.transpose()?.flatten().is_some()))
         };
@@ -148,96 +162,121 @@ impl Delta {
 
 /// Makes the changes. If they do not fit the table, somebody has changed it, and a whole comparison repairs that. The
 /// caller holds the lock of the services.
-fn apply(ctx: &Context, tenant: &TenantName, found: DeltaPlan) -> Result<bool> {
-    if let DeltaPlan::Changes(changes) = found {
-        match Plan::from(changes).run(ctx, None) {
-            Err(error) if is_misfit(&error) => {
+fn apply_or_resync_table(
+    ctx: &Context,
+    tenant: &TenantName,
+    found: IncrementalPlan,
+) -> Result<bool> {
+    if let IncrementalPlan::Changes(changes) = found {
+        match ConvergePlan::from(changes).apply(ctx, None) {
+            Err(error) if error_needs_full_sync(&error) => {
                 tracing::debug!(%error, "a change of backends has failed");
             }
             done => return done,
         }
     }
-    whole::converge(ctx, lookup::networks(ctx)?.tenant(tenant), &OnceCell::new())
+    whole::converge_table(
+        ctx,
+        lookup::read_managed_networks(ctx)?.for_tenant(tenant),
+        &OnceCell::new(),
+    )
 }
 
-fn is_misfit(error: &Error) -> bool {
-    !matches!(error.kind(), Kind::Interrupted(_)) && !fault::is_injected(error)
+fn error_needs_full_sync(error: &Error) -> bool {
+    !matches!(error.kind(), ErrorKind::Interrupted(_)) && !fault::is_injected_error(error)
 }
 
 /// Whether it publishes a port on this host alone.
-fn has_own_ports(record: &AttachmentRecord) -> bool {
+fn has_host_local_ports(record: &AttachmentRecord) -> bool {
     record.publish.iter().any(|port| !port.fabric)
 }
 
-fn is_drained(ctx: &Context) -> Result<bool> {
+fn is_this_host_drained(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
     if ctx.records.is_offline() {
-        let services = mesh::read_services(ctx)?.mesh.services;
+        let services = mesh::read_with_services(ctx)?.mesh.services;
         return Ok(services.drained.contains(&ctx.host));
     }
-    Ok(kv.get(&keys::drain(&ctx.host))?.is_some())
+    Ok(kv.get(&keys::drain_key(&ctx.host))?.is_some())
 }
 
 /// The fronts of these attachments of this host, as their records are now. A given record that is detaching counts
 /// as gone.
-fn of_attachments(
+fn desired_attachment_frontends(
     ctx: &Context,
-    delta: &mut Delta,
+    delta: &mut PartialTableReader,
     tenant: &TenantName,
     given: &[&AttachmentRecord],
-) -> Result<Fronts> {
+) -> Result<FrontendMap> {
     let registry = ctx.registry()?;
     let mut now = Vec::new();
     for owner in BTreeSet::from_iter(given.iter().map(|it| &it.owner)) {
         now.extend(registry.attachment(owner)?);
     }
     let changed = Vec::from_iter(given.iter().copied().chain(&now));
-    let offers = Vec::from_iter(changed.iter().filter_map(|it| MeshBackend::of(it)));
-    let holders = BTreeSet::from_iter(changed.iter().map(|it| Holder::local(it)));
+    let offers = Vec::from_iter(changed.iter().filter_map(|it| MeshBackend::from_record(it)));
+    let holders = BTreeSet::from_iter(
+        changed
+            .iter()
+            .map(|it| BackendOwnerHash::for_local_attachment(it)),
+    );
     // One attachment's ports may move the others to other ports of the uplink.
-    let with_ports = changed.iter().any(|it| has_own_ports(it));
+    let with_ports = changed.iter().any(|it| has_host_local_ports(it));
     if with_ports {
-        delta.read_shared().or_failed(SERVICES.cannot_read())?;
+        delta
+            .read_shared_port_maps()
+            .or_fail_with(SERVICES_TABLE.read_error_message())?;
     }
-    let fronts = delta.read(offers.iter().flat_map(MeshBackend::fronts));
-    let (mut fronts, is_drained) = (fronts.or_failed(SERVICES.cannot_read())?, is_drained(ctx)?);
-    fronts.remove(|holder| holders.contains(&holder));
+    let fronts = delta.read_frontends(offers.iter().flat_map(MeshBackend::frontends));
+    let (mut fronts, is_drained) = (
+        fronts.or_fail_with(SERVICES_TABLE.read_error_message())?,
+        is_this_host_drained(ctx)?,
+    );
+    fronts.remove_backends_if(|holder| holders.contains(&holder));
     let counts = |record: &&AttachmentRecord| {
         let is_gone = given
             .iter()
             .any(|it| it.detaching && it.owner == record.owner);
         record.tenant.as_ref() == Some(tenant) && !is_gone
     };
-    let judged = delta.judge(now.iter().filter(counts), is_drained)?;
-    local::add(&mut fronts, &judged);
+    let judged = delta.check_backend_eligibility(now.iter().filter(counts), is_drained)?;
+    local::add_to_frontends(&mut fronts, &judged);
     if with_ports {
-        let published = registry.published()?;
-        let judged = delta.judge(published.iter().filter(counts), is_drained)?;
-        fronts.close_shared();
-        let served = lookup::networks(ctx)?;
-        local::add_shared(&mut fronts, served.tenant(tenant), &published, &judged);
+        let published = registry.attachments_publishing_ports()?;
+        let judged =
+            delta.check_backend_eligibility(published.iter().filter(counts), is_drained)?;
+        fronts.remove_shared_port_frontends();
+        let served = lookup::read_managed_networks(ctx)?;
+        local::add_to_shared_port_frontends(
+            &mut fronts,
+            served.for_tenant(tenant),
+            &published,
+            &judged,
+        );
     }
     Ok(fronts)
 }
 
 /// Converges the services of these attachments of this host, and of those that they replace.
-pub(crate) fn attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+pub(crate) fn converge_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
-    for (tenant, given) in by_tenant(records) {
-        let has_ports = given.iter().any(|it| has_own_ports(it));
+    for (tenant, given) in group_attachments_by_tenant(records) {
+        let has_ports = given.iter().any(|it| has_host_local_ports(it));
         if given.iter().any(|it| it.backend.is_some())
-            || has_ports && SERVICES.of_tenant(ctx, tenant)?.is_some()
+            || has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some()
         {
             let _lock = ctx.lock_services()?;
-            let found = Delta::plan(ctx, tenant, |it| of_attachments(ctx, it, tenant, &given))?;
-            changed |= apply(ctx, tenant, found)?;
+            let found = PartialTableReader::plan_frontend_changes(ctx, tenant, |it| {
+                desired_attachment_frontends(ctx, it, tenant, &given)
+            })?;
+            changed |= apply_or_resync_table(ctx, tenant, found)?;
         }
     }
     Ok(changed)
 }
 
 /// Takes a backend out of its services, before its link is removed.
-pub(crate) fn leave(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.backend.is_none() {
         return Ok(false);
     }
@@ -246,37 +285,49 @@ pub(crate) fn leave(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
         replaces: None,
         ..record.clone()
     };
-    attachments(ctx, &[&leaving])
+    converge_attachments(ctx, &[&leaving])
 }
 
 /// Whether the router treats an attachment of this host in another way than its record says. It takes no lock.
-pub fn differs(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(tenant) = &record.tenant else {
         return Ok(false);
     };
     if record.backend.is_none() {
-        return is_in_force(ctx, tenant, record);
+        return is_backend_in_table(ctx, tenant, record);
     }
-    let found = Delta::plan(ctx, tenant, |it| of_attachments(ctx, it, tenant, &[record]))?;
-    Ok(!matches!(found, DeltaPlan::Changes(changes) if changes.is_empty()))
+    let found = PartialTableReader::plan_frontend_changes(ctx, tenant, |it| {
+        desired_attachment_frontends(ctx, it, tenant, &[record])
+    })?;
+    Ok(!matches!(found, IncrementalPlan::Changes(changes) if changes.is_empty()))
 }
 
 /// Whether an address of an attachment of this host is in any service.
-fn is_in_force(ctx: &Context, tenant: &TenantName, record: &AttachmentRecord) -> Result<bool> {
-    let table = SERVICES.of_tenant(ctx, tenant)?;
+fn is_backend_in_table(
+    ctx: &Context,
+    tenant: &TenantName,
+    record: &AttachmentRecord,
+) -> Result<bool> {
+    let table = SERVICES_TABLE.open_for_tenant(ctx, tenant)?;
     let Some((mut table, own)) = table.zip(record.addresses.first()) else {
         return Ok(false);
     };
-    let (set, key) = hairpin(own.ip());
+    let (set, key) = hairpin_set_and_key(own.ip());
     let element = table.get_element(&set, &key);
-    Ok(element.or_failed(SERVICES.cannot_read())?.is_some())
+    Ok(element
+        .or_fail_with(SERVICES_TABLE.read_error_message())?
+        .is_some())
 }
 
 /// Applies the changes of services and of other hosts' backends to a tenant's router, in their order.
-pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
+pub(crate) fn apply_remote_changes(
+    ctx: &Context,
+    tenant: &TenantName,
+    all: &[MeshChange],
+) -> Result<bool> {
     let touched = Vec::from_iter(all.iter().flat_map(|change| match change {
-        MeshChange::ServiceOpened(ip) => vec![Front::Address(*ip)],
-        MeshChange::BackendJoined(it) | MeshChange::BackendLeft(it) => it.fronts().collect(),
+        MeshChange::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
+        MeshChange::BackendJoined(it) | MeshChange::BackendLeft(it) => it.frontends().collect(),
         _ => Vec::new(),
     }));
     if touched.is_empty() {
@@ -284,30 +335,42 @@ pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> 
     }
     // A whole comparison, or the creation of a router, that has read the store before these changes ends first.
     let _lock = ctx.lock_services()?;
-    let wanted = |delta: &mut Delta| {
-        let mut fronts = delta.read(touched).or_failed(SERVICES.cannot_read())?;
+    let wanted = |delta: &mut PartialTableReader| {
+        let mut fronts = delta
+            .read_frontends(touched)
+            .or_fail_with(SERVICES_TABLE.read_error_message())?;
         let unreachable = unreachable::read(&ctx.state_dir);
         // A host may have been drained while these changes waited for the lock.
         let cache = ctx.records.config().cache.as_ref();
         let is_drained = |host: &str| {
-            cache.is_some_and(|it| it.read(|all| all.get(&keys::drain(host)).is_some()))
+            cache
+                .is_some_and(|it| it.with_contents(|all| all.get(&keys::drain_key(host)).is_some()))
         };
         let is_out = |host: &str| unreachable.contains(host) || is_drained(host);
         for change in all {
             match change {
-                MeshChange::ServiceOpened(ip) => fronts.open(Front::Address(*ip)),
+                MeshChange::ServiceOpened(ip) => fronts.add_frontend(Frontend::Address(*ip)),
                 MeshChange::BackendJoined(backend) if !is_out(&backend.owner.host) => {
-                    backend.fronts().for_each(|front| fronts.open(front));
-                    fronts.add(Holder::far(&backend.owner), backend.targets());
+                    backend
+                        .frontends()
+                        .for_each(|front| fronts.add_frontend(front));
+                    fronts.add_backend(
+                        BackendOwnerHash::for_remote_attachment(&backend.owner),
+                        backend.dnat_targets(),
+                    );
                 }
                 MeshChange::BackendLeft(backend) => {
-                    let holder = Holder::far(&backend.owner);
-                    fronts.remove(|it| it == holder);
+                    let holder = BackendOwnerHash::for_remote_attachment(&backend.owner);
+                    fronts.remove_backends_if(|it| it == holder);
                 }
                 _ => {}
             }
         }
         Ok(fronts)
     };
-    apply(ctx, tenant, Delta::plan(ctx, tenant, wanted)?)
+    apply_or_resync_table(
+        ctx,
+        tenant,
+        PartialTableReader::plan_frontend_changes(ctx, tenant, wanted)?,
+    )
 }

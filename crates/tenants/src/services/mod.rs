@@ -10,8 +10,10 @@ mod table;
 pub mod wanted;
 mod whole;
 
-pub use delta::differs;
-pub(crate) use delta::{attachments, follow, leave};
-pub use table::in_force;
-pub(crate) use table::routes;
-pub(crate) use whole::{agrees, converge_all, plan};
+pub use delta::has_attachment_drift;
+pub(crate) use delta::{apply_remote_changes, converge_attachments, withdraw_backend};
+pub(crate) use table::existing_service_routes;
+pub use table::read_active_backends;
+pub(crate) use whole::{
+    converge_all_routers, plan_service_changes, table_matches_routes_and_ports,
+};

@@ -9,14 +9,17 @@ use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Whether a record describes a healthy backend or a listed container of an earlier boot.
-pub fn is_outdated(record: &AttachmentRecord, boot: &str) -> bool {
-    record.is_offered() && record.boot_id != boot
+pub fn is_advertised_from_earlier_boot(record: &AttachmentRecord, boot: &str) -> bool {
+    record.gets_new_connections() && record.boot_id != boot
 }
 
 /// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the
 /// backends may have returned as they were. Other listed containers need not, because many never restart.
-pub fn is_ready(ctx: &Context) -> Result<bool> {
-    let (now, boot) = (ctx.registry()?.own_followed()?, ctx.boot_id()?);
+pub fn are_backend_records_current(ctx: &Context) -> Result<bool> {
+    let (now, boot) = (
+        ctx.registry()?.health_tracked_attachments()?,
+        ctx.boot_id()?,
+    );
     let is_back = |old: &AttachmentRecord| {
         now.iter().any(|new| {
             new.is_healthy_backend()
@@ -24,10 +27,14 @@ pub fn is_ready(ctx: &Context) -> Result<bool> {
                 && new.services().eq(old.services())
         })
     };
-    let stored = ctx.records.before_outage(&keys::attachments(&ctx.host))?;
+    let stored = ctx
+        .records
+        .read_pre_outage_values(&keys::attachments_prefix(&ctx.host))?;
     let mut stored = stored
         .iter()
-        .filter_map(|(key, value)| AttachmentRecord::backend_at(key, value));
-    Ok(!now.iter().any(|it| is_outdated(it, boot))
-        && stored.all(|old| !is_outdated(&old, boot) || is_back(&old)))
+        .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
+    Ok(!now
+        .iter()
+        .any(|it| is_advertised_from_earlier_boot(it, boot))
+        && stored.all(|old| !is_advertised_from_earlier_boot(&old, boot) || is_back(&old)))
 }

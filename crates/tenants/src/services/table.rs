@@ -3,60 +3,78 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::wanted::{Front, Fronts, TABLE, describe, layout, stale};
-use crate::change::Change;
-use crate::patched::PatchedTable;
-use netpipe_base::{Context as _, Result};
+use super::wanted::{
+    Frontend, FrontendMap, TABLE_NAME, build_table_layout, describe_patch, find_stale_flows,
+};
+use crate::change::PlannedChange;
+use crate::patched::IncrementalNftTable;
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
-use netpipe_plan::Within;
-use netpipe_plan::router::stale::Stale;
-use netpipe_plan::router::{Item, names};
-use netpipe_resolve::router::Contents;
+use netpipe_plan::StepNetns;
+use netpipe_plan::router::stale::StaleFirewallState;
+use netpipe_plan::router::{NetnsObject, names};
+use netpipe_resolve::router::RouterNetlinkDump;
 use netpipe_spec::TenantName;
 
-pub(super) const SERVICES: PatchedTable = PatchedTable {
-    name: TABLE,
+pub(super) const SERVICES_TABLE: IncrementalNftTable = IncrementalNftTable {
+    name: TABLE_NAME,
     noun: "service",
-    layout,
-    describe,
-    stale: |patch| Stale::Flows(stale(&patch.edit)),
+    layout: build_table_layout,
+    describe: describe_patch,
+    stale: |patch| StaleFirewallState::Flows(find_stale_flows(&patch.edit)),
 };
 
 /// The routes that a router has for service addresses.
-pub(crate) fn routes(there: &Contents) -> BTreeSet<Item> {
-    let Some(index) = there.named(&names::loopback()).map(|link| link.index) else {
+pub(crate) fn existing_service_routes(there: &RouterNetlinkDump) -> BTreeSet<NetnsObject> {
+    let Some(index) = there
+        .link_by_name(&names::loopback_ifname())
+        .map(|link| link.index)
+    else {
         return BTreeSet::new();
     };
     let own = there.routes.iter().filter(|it| it.link == Some(index));
-    own.map(|it| Item::Route(it.on(Some(names::loopback()))))
+    own.map(|it| NetnsObject::Route(it.with_link(Some(names::loopback_ifname()))))
         .collect()
 }
 
 /// A change of the table, with the changes from the routes `before` to those `after`. A route exists only while the
 /// table has its address, because the route alone leads nowhere.
-pub(super) fn with_routes(
-    change: Option<Change>,
+pub(super) fn plan_table_and_route_changes(
+    change: Option<PlannedChange>,
     router: String,
-    before: &BTreeSet<Item>,
-    after: &BTreeSet<Item>,
-) -> Vec<Change> {
-    let (within, is_explained) = (Within::Router(router), change.is_some());
+    before: &BTreeSet<NetnsObject>,
+    after: &BTreeSet<NetnsObject>,
+) -> Vec<PlannedChange> {
+    let (within, is_explained) = (StepNetns::Router(router), change.is_some());
     let gone = before
         .difference(after)
-        .map(|it| Change::delete(&within, it));
-    let new = after.difference(before).map(|it| Change::add(&within, it));
-    let new = new.map(|it| if is_explained { it.silent() } else { it });
+        .map(|it| PlannedChange::for_extra_object(&within, it));
+    let new = after
+        .difference(before)
+        .map(|it| PlannedChange::for_missing_object(&within, it));
+    let new = new.map(|it| {
+        if is_explained {
+            it.without_description()
+        } else {
+            it
+        }
+    });
     gone.chain(change).chain(new).collect()
 }
 
 /// The fronts of a tenant's router on this host, each with the backends that get new connections now.
-pub fn in_force(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<Front, Vec<SocketAddr>>> {
-    let Some(mut table) = SERVICES.of_tenant(ctx, tenant)? else {
+pub fn read_active_backends(
+    ctx: &Context,
+    tenant: &TenantName,
+) -> Result<BTreeMap<Frontend, Vec<SocketAddr>>> {
+    let Some(mut table) = SERVICES_TABLE.open_for_tenant(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
-    let seen = table.read_all(&layout(ctx.store_id()?));
-    let seen = seen.or_failed(SERVICES.cannot_read())?.unwrap_or_default();
-    let all = Fronts::read(&seen.elements).0.into_iter();
+    let seen = table.read_snapshot(&build_table_layout(ctx.store_id()?));
+    let seen = seen
+        .or_fail_with(SERVICES_TABLE.read_error_message())?
+        .unwrap_or_default();
+    let all = FrontendMap::from_set_elements(&seen.elements).0.into_iter();
     Ok(all
         .map(|(front, backends)| (front, backends.into_keys().collect()))
         .collect())

@@ -1,25 +1,25 @@
 //! Finds the users of an object in the records.
 
-use super::rules::{ObjectUsage, ObjectUser, RecordedUsers, SharedObject};
+use super::rules::{ObjectUsage, ObjectUser, RecordedObjectUsers, SharedObject};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::owner;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::compose::ComposeRecord;
-use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::engine_records::EngineRecords;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, NetworkName};
 
 /// An object's record as it was read.
-pub(crate) enum SharedRecord {
+pub(crate) enum SharedObjectRecord {
     Network(NetworkName, Box<NetworkRecord>),
     Bridge(Box<BridgeRecord>),
     Tunnel(Box<TunnelRecord>),
 }
 
-impl SharedRecord {
+impl SharedObjectRecord {
     pub(crate) fn find(ctx: &Context, object: &SharedObject) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match object {
@@ -28,26 +28,27 @@ impl SharedRecord {
                 record.map(|record| Self::Network(name.clone(), Box::new(record)))
             }
             SharedObject::Bridge(name) => {
-                let record = owner::of(ctx, name)?.filter(BridgeRecord::owns_bridge);
+                let record = owner::find(ctx, name)?.filter(BridgeRecord::records_bridge_itself);
                 record.map(Box::new).map(Self::Bridge)
             }
             SharedObject::Tunnel(name) => registry.tunnel(name)?.map(Box::new).map(Self::Tunnel),
         })
     }
 
-    pub(crate) fn users(&self) -> RecordedUsers {
+    pub(crate) fn recorded_users(&self) -> RecordedObjectUsers {
         let (owner, sharing) = match self {
             Self::Network(_, record) => (&record.topology, &record.sharing),
             Self::Bridge(record) => (&record.topology, &record.sharing),
             Self::Tunnel(record) => (&record.topology, &record.sharing),
         };
-        let mut users = RecordedUsers {
+        let mut users = RecordedObjectUsers {
             owner: owner.clone(),
             sharing: sharing.clone(),
         };
         if let Self::Network(_, record) = self {
-            users.sharing.inherited |=
-                record.compose || record.users == [NetworkRecord::LEFT] || record.is_declared();
+            users.sharing.inherited |= record.compose
+                || record.users == [NetworkRecord::PLACEHOLDER_USER]
+                || record.is_declared_by_docker();
         }
         users
     }
@@ -65,13 +66,13 @@ impl From<&ComposeRecord> for ObjectUser {
 
 /// Answers who uses objects. It reads the records of Compose and Docker at most once, and those of other hosts only
 /// for a network.
-pub struct UserQuery<'a> {
+pub struct ObjectUsageQuery<'a> {
     ctx: &'a Context,
     of_this_host: Option<EngineRecords>,
     pub(crate) of_all_hosts: Option<EngineRecords>,
 }
 
-impl<'a> UserQuery<'a> {
+impl<'a> ObjectUsageQuery<'a> {
     pub fn new(ctx: &'a Context) -> Self {
         Self {
             ctx,
@@ -80,24 +81,26 @@ impl<'a> UserQuery<'a> {
         }
     }
 
-    pub fn usage_of(&mut self, object: &SharedObject) -> Result<ObjectUsage> {
-        self.usage_with(object, SharedRecord::find(self.ctx, object)?.as_ref())
+    pub fn read_usage(&mut self, object: &SharedObject) -> Result<ObjectUsage> {
+        self.read_usage_for_record(object, SharedObjectRecord::find(self.ctx, object)?.as_ref())
     }
 
-    pub(crate) fn usage_with(
+    pub(crate) fn read_usage_for_record(
         &mut self,
         object: &SharedObject,
-        record: Option<&SharedRecord>,
+        record: Option<&SharedObjectRecord>,
     ) -> Result<ObjectUsage> {
         let ctx = self.ctx;
-        let engines = self.read_engines(object)?;
+        let engines = self.read_engine_records(object)?;
         let mut usage = ObjectUsage {
-            recorded: record.map(SharedRecord::users).unwrap_or_default(),
+            recorded: record
+                .map(SharedObjectRecord::recorded_users)
+                .unwrap_or_default(),
             ..ObjectUsage::default()
         };
 
         for service in &engines.services {
-            if let Some((_, made)) = objects_of_service(service)
+            if let Some((_, made)) = objects_of_compose_service(service)
                 .iter()
                 .find(|(its, _)| its == object)
             {
@@ -110,22 +113,23 @@ impl<'a> UserQuery<'a> {
 
         for docker in &engines.docker_networks {
             let is_user = match (object, record) {
-                (_, Some(SharedRecord::Network(name, network))) => {
-                    uses_network(docker, name, network)
+                (_, Some(SharedObjectRecord::Network(name, network))) => {
+                    is_used_by_docker_network(docker, name, network)
                 }
                 (SharedObject::Network(_), _) => false,
                 _ => links_of_docker_network(ctx, docker)?.contains(object),
             };
-            usage.is_created_by_engine |= is_created_by(docker, object);
+            usage.is_created_by_engine |= is_created_by_docker_network(docker, object);
             if is_user && !docker.unfinished {
                 usage.engines.push(ObjectUser::Driver(docker.id.clone()));
             }
         }
 
-        if let Some(SharedRecord::Network(_, network)) = record {
+        if let Some(SharedObjectRecord::Network(_, network)) = record {
             usage.is_created_by_engine |= !network.users.is_empty();
             let is_pool = |user: &str| {
-                user != NetworkRecord::LEFT && DockerNetwork::key_of_user(user).is_none()
+                user != NetworkRecord::PLACEHOLDER_USER
+                    && DockerNetworkRecord::user_id_to_key(user).is_none()
             };
             usage.engines.extend(
                 network
@@ -140,13 +144,13 @@ impl<'a> UserQuery<'a> {
             SharedObject::Network(name) => name.as_str(),
             SharedObject::Bridge(name) | SharedObject::Tunnel(name) => name.as_str(),
         };
-        if engines.is_named_in_unreadable(name) {
+        if engines.unreadable_records_mention(name) {
             usage.engines.push(ObjectUser::Unreadable);
         }
         Ok(usage)
     }
 
-    fn read_engines(&mut self, object: &SharedObject) -> Result<&EngineRecords> {
+    fn read_engine_records(&mut self, object: &SharedObject) -> Result<&EngineRecords> {
         let (known, host) = match object {
             SharedObject::Network(_) => (&mut self.of_all_hosts, None),
             _ => (&mut self.of_this_host, Some(self.ctx.host.as_str())),
@@ -159,7 +163,7 @@ impl<'a> UserQuery<'a> {
 }
 
 /// A Compose service's objects in the order of their removal, each with whether it was created for the service.
-pub fn objects_of_service(record: &ComposeRecord) -> Vec<(SharedObject, bool)> {
+pub fn objects_of_compose_service(record: &ComposeRecord) -> Vec<(SharedObject, bool)> {
     let tunnel = record
         .tunnel
         .iter()
@@ -178,21 +182,21 @@ pub fn objects_of_service(record: &ComposeRecord) -> Vec<(SharedObject, bool)> {
 /// The same for a Docker network.
 pub fn objects_of_docker_network(
     ctx: &Context,
-    docker: &DockerNetwork,
+    docker: &DockerNetworkRecord,
 ) -> Result<Vec<(SharedObject, bool)>> {
     let mut objects = links_of_docker_network(ctx, docker)?;
-    for (name, network) in ctx.registry()?.each_network()? {
-        if network.is_ok_and(|network| uses_network(docker, &name, &network)) {
+    for (name, network) in ctx.registry()?.network_record_results()? {
+        if network.is_ok_and(|network| is_used_by_docker_network(docker, &name, &network)) {
             objects.push(SharedObject::Network(name));
         }
     }
     Ok(objects
         .iter()
-        .map(|object| (object.clone(), is_created_by(docker, object)))
+        .map(|object| (object.clone(), is_created_by_docker_network(docker, object)))
         .collect())
 }
 
-fn is_created_by(docker: &DockerNetwork, object: &SharedObject) -> bool {
+fn is_created_by_docker_network(docker: &DockerNetworkRecord, object: &SharedObject) -> bool {
     match object {
         SharedObject::Network(_) => false,
         SharedObject::Bridge(name) => docker.bridge.as_ref() == Some(name),
@@ -200,13 +204,16 @@ fn is_created_by(docker: &DockerNetwork, object: &SharedObject) -> bool {
     }
 }
 
-fn links_of_docker_network(ctx: &Context, docker: &DockerNetwork) -> Result<Vec<SharedObject>> {
-    let bridge = match docker.link() {
+fn links_of_docker_network(
+    ctx: &Context,
+    docker: &DockerNetworkRecord,
+) -> Result<Vec<SharedObject>> {
+    let bridge = match docker.link_arg() {
         Ok(LinkArg::Link(link)) => Some(link.name),
         Ok(LinkArg::Network(name)) if docker.declaration.is_none() => {
             let network = ctx.registry()?.network(&name)?;
             network
-                .filter(|spec| !spec.is_served())
+                .filter(|spec| !spec.is_managed())
                 .and_then(|spec| spec.bridge)
         }
         _ => None,
@@ -218,16 +225,24 @@ fn links_of_docker_network(ctx: &Context, docker: &DockerNetwork) -> Result<Vec<
         .collect())
 }
 
-fn uses_network(docker: &DockerNetwork, name: &NetworkName, network: &NetworkRecord) -> bool {
-    if network.spec.is_served() {
+fn is_used_by_docker_network(
+    docker: &DockerNetworkRecord,
+    name: &NetworkName,
+    network: &NetworkRecord,
+) -> bool {
+    if network.spec.is_managed() {
         // netpipe gives Docker a copy of each such network, which must not keep the original alive.
-        return docker.declared_name().as_ref() == Some(name)
-            || network.users.contains(&docker.as_user());
+        return docker.tenant_network_name().as_ref() == Some(name)
+            || network.users.contains(&docker.network_user_id());
     }
-    if let Ok(LinkArg::Network(named)) = docker.link() {
+    if let Ok(LinkArg::Network(named)) = docker.link_arg() {
         return named == *name;
     }
-    if let Some(named) = docker.options().ok().and_then(|options| options.network) {
+    if let Some(named) = docker
+        .link_config()
+        .ok()
+        .and_then(|options| options.network)
+    {
         return named == *name;
     }
 

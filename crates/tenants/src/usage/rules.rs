@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use netpipe_registry::sharing::Sharing;
-use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, shown};
+use netpipe_registry::sharing::SharedOwnership;
+use netpipe_spec::{ComposeName, IfName, NetworkName, TopologyName, escape_truncated};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SharedObject {
@@ -52,13 +52,13 @@ impl fmt::Display for ObjectUser {
                 write!(
                     f,
                     "the Compose service `{}/{project}/{service}`",
-                    shown(host)
+                    escape_truncated(host)
                 )
             }
             Self::Driver(id) => write!(
                 f,
                 "the Docker network {}",
-                shown(id.get(..12).unwrap_or(id))
+                escape_truncated(id.get(..12).unwrap_or(id))
             ),
             Self::Pool(_) => f.write_str("an address pool of a container engine"),
             Self::Unreadable => f.write_str("a record that this release cannot read"),
@@ -68,15 +68,15 @@ impl fmt::Display for ObjectUser {
 
 /// The part of an object's own record that names its users.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RecordedUsers {
+pub struct RecordedObjectUsers {
     /// The topology that may change it.
     pub owner: Option<TopologyName>,
-    pub sharing: Sharing,
+    pub sharing: SharedOwnership,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct ObjectUsage {
-    pub recorded: RecordedUsers,
+    pub recorded: RecordedObjectUsers,
     /// The users that have records of their own.
     pub(crate) engines: Vec<ObjectUser>,
     /// Whether it was created for one of those, which may be leaving.
@@ -85,7 +85,7 @@ pub struct ObjectUsage {
 
 impl ObjectUsage {
     pub fn users(&self) -> Vec<ObjectUser> {
-        let RecordedUsers { owner, sharing } = &self.recorded;
+        let RecordedObjectUsers { owner, sharing } = &self.recorded;
         let topologies = owner.iter().chain(&sharing.topologies).cloned();
 
         let mut users = Vec::from_iter(sharing.permanent.then_some(ObjectUser::Command));
@@ -101,21 +101,21 @@ impl ObjectUsage {
     }
 
     /// Whether it is removed with its last user. What a command created, or what is not netpipe's, is not.
-    pub fn is_temporary(&self) -> bool {
-        let RecordedUsers { owner, sharing } = &self.recorded;
+    pub fn is_removed_with_last_user(&self) -> bool {
+        let RecordedObjectUsers { owner, sharing } = &self.recorded;
         !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
     }
 
     /// Whether it is removed when this user leaves.
-    pub fn ends_with(&self, user: &ObjectUser, is_creator: bool) -> bool {
+    pub fn is_removed_when_released_by(&self, user: &ObjectUser, is_creator: bool) -> bool {
         (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
     }
 
     /// The record after a topology, or else a command, has asked for the object.
-    pub(crate) fn after_claim(&self, topology: Option<&TopologyName>) -> RecordedUsers {
+    pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
         let mut after = self.recorded.clone();
         match topology {
-            _ if !self.is_temporary() => {}
+            _ if !self.is_removed_with_last_user() => {}
             None => after.sharing.permanent = true,
             Some(name) if self.users().contains(&ObjectUser::Topology(name.clone())) => {}
             Some(name) => after.sharing.topologies.push(name.clone()),
@@ -124,7 +124,11 @@ impl ObjectUsage {
     }
 
     /// The record after a user has left an object that stays.
-    pub(crate) fn after_release(&self, user: &ObjectUser, is_creator: bool) -> RecordedUsers {
+    pub(crate) fn users_after_release(
+        &self,
+        user: &ObjectUser,
+        is_creator: bool,
+    ) -> RecordedObjectUsers {
         let mut after = self.recorded.clone();
         after.sharing.inherited |= is_creator && !after.sharing.permanent;
         if let ObjectUser::Topology(name) = user {
@@ -156,20 +160,20 @@ mod tests {
             is_created_by_engine: true,
             ..ObjectUsage::default()
         };
-        assert!(usage.ends_with(&driver, true));
+        assert!(usage.is_removed_when_released_by(&driver, true));
 
-        usage.recorded = usage.after_claim(Some(&site));
-        assert_eq!(usage.after_claim(Some(&site)), usage.recorded);
-        assert!(!usage.ends_with(&driver, true));
-        assert_eq!(usage.after_release(&driver, true).owner, Some(site));
+        usage.recorded = usage.users_after_claim(Some(&site));
+        assert_eq!(usage.users_after_claim(Some(&site)), usage.recorded);
+        assert!(!usage.is_removed_when_released_by(&driver, true));
+        assert_eq!(usage.users_after_release(&driver, true).owner, Some(site));
     }
 
     #[test]
     fn what_a_command_created_records_no_users_and_stays() {
         let site: TopologyName = "site".parse().unwrap();
         let usage = ObjectUsage::default();
-        assert_eq!(usage.after_claim(None), usage.recorded);
-        assert_eq!(usage.after_claim(Some(&site)), usage.recorded);
-        assert!(!usage.ends_with(&ObjectUser::Topology(site), false));
+        assert_eq!(usage.users_after_claim(None), usage.recorded);
+        assert_eq!(usage.users_after_claim(Some(&site)), usage.recorded);
+        assert!(!usage.is_removed_when_released_by(&ObjectUser::Topology(site), false));
     }
 }

@@ -6,26 +6,29 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use super::links::resolved;
-use super::survey::Survey;
-use super::{Action, Change, Options, Prune, Report, Sort};
+use super::links::resolve_attach_request;
+use super::survey::ApplySnapshot;
+use super::{ApplyOptions, ApplyReport, ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_attach::access::labels;
-use netpipe_attach::attach::compare::{self, Difference, difference};
+use netpipe_attach::attach::compare::{self, AttachRequestDiff, diff_request};
 use netpipe_attach::attach::omitted;
-use netpipe_attach::check::Checker;
+use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_reconcile::Remedy;
+use netpipe_reconcile::DriftRemedy;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::place::canonical;
-use netpipe_resolve::{Inside, Place};
+use netpipe_resolve::place::canonicalize_target;
+use netpipe_resolve::{NetnsSnapshot, ResolvedTarget};
 use netpipe_spec::topology::AttachmentItem;
-use netpipe_spec::{Attachment, IfName, Lists, ServiceName, Shape, Target, Topology, listed};
+use netpipe_spec::{
+    AccessLists, AttachRequest, IfName, ServiceName, Target, Topology, TrafficShape,
+    join_with_commas,
+};
 use netpipe_tenants::ipam::network;
 
 /// The work for one attachment.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum AttachmentAction {
     Same,
     New,
     /// It is recorded as the file says, and the kernel differs.
@@ -42,43 +45,46 @@ pub(super) enum Verdict {
 
 /// One attachment of a file, with its verdict.
 #[derive(Debug)]
-pub(super) struct Item {
-    pub request: Attachment,
-    pub verdict: Verdict,
+pub(super) struct AttachmentTask {
+    pub request: AttachRequest,
+    pub verdict: AttachmentAction,
     pub record: Option<AttachmentRecord>,
     /// The access lists that the record gets before the verdict's own work.
-    pub lists: Option<Lists>,
+    pub lists: Option<AccessLists>,
     /// The services that it gets in place.
     pub services: Option<Vec<ServiceName>>,
-    pub change: Change,
+    pub change: ResourceChange,
 }
 
 #[derive(Debug)]
-pub(super) struct TargetPlan {
+pub(super) struct TargetChangePlan {
     /// The resolved target.
-    pub place: Result<Place>,
+    pub place: Result<ResolvedTarget>,
     pub wait: Option<Duration>,
     /// The attachments that need work, in the order of the file.
-    pub items: Vec<Item>,
+    pub items: Vec<AttachmentTask>,
 }
 
 /// The longest wait that any attachment of a target requests.
-fn patience(items: &[&AttachmentItem], options: &Options) -> Option<Duration> {
+fn container_wait_timeout(items: &[&AttachmentItem], options: &ApplyOptions) -> Option<Duration> {
     let own = items.iter().filter_map(|item| item.wait);
     let own = own.map(|seconds| Duration::from_secs(seconds.into()));
     own.chain(options.wait).max()
 }
 
 /// Compares all attachments of a file, and counts the unchanged ones.
-pub(super) fn attachments(survey: &Survey<'_>, report: &mut Report) -> Vec<TargetPlan> {
+pub(super) fn plan_attachments(
+    survey: &ApplySnapshot<'_>,
+    report: &mut ApplyReport,
+) -> Vec<TargetChangePlan> {
     let mut plans = Vec::new();
-    let mut checker = Checker::new(survey.ctx);
-    for (target, items) in by_target(survey.topology) {
+    let mut checker = DriftChecker::new(survey.ctx);
+    for (target, items) in group_by_target(survey.topology) {
         // The caller that runs or shows the plans reports the interruption.
-        if survey.ctx.interrupt.check().is_err() {
+        if survey.ctx.interrupt.fail_if_interrupted().is_err() {
             break;
         }
-        let plan = assess(survey, &mut checker, &target, &items);
+        let plan = plan_target(survey, &mut checker, &target, &items);
         report.unchanged += items.len() - plan.items.len();
         if !plan.items.is_empty() {
             plans.push(plan);
@@ -87,13 +93,15 @@ pub(super) fn attachments(survey: &Survey<'_>, report: &mut Report) -> Vec<Targe
     plans
 }
 
-pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem>)> {
+pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem>)> {
     let mut groups: Vec<(Target, Vec<&AttachmentItem>)> = Vec::new();
     let mut index: BTreeMap<Target, usize> = BTreeMap::new();
     let mut seen: BTreeMap<&Target, Target> = BTreeMap::new();
     for item in &topology.attachments {
         let asked = &item.request.target;
-        let target = seen.entry(asked).or_insert_with(|| canonical(asked));
+        let target = seen
+            .entry(asked)
+            .or_insert_with(|| canonicalize_target(asked));
         let at = *index.entry(target.clone()).or_insert(groups.len());
         match groups.get_mut(at) {
             Some((_, items)) => items.push(item),
@@ -104,38 +112,39 @@ pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem
 }
 
 /// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
-fn item_of(
-    survey: &Survey<'_>,
-    mut request: Attachment,
+fn build_attachment_task(
+    survey: &ApplySnapshot<'_>,
+    mut request: AttachRequest,
     record: Option<&AttachmentRecord>,
-    judged: Result<(Verdict, Vec<String>)>,
-) -> Option<Item> {
+    judged: Result<(AttachmentAction, Vec<String>)>,
+) -> Option<AttachmentTask> {
     let (verdict, reasons) = match judged {
-        Ok((Verdict::Same, _)) => return None,
+        Ok((AttachmentAction::Same, _)) => return None,
         Ok(judged) => judged,
-        Err(error) => (Verdict::Refused(error), Vec::new()),
+        Err(error) => (AttachmentAction::Refused(error), Vec::new()),
     };
     let (mut lists, mut services) = (None, None);
     match (&verdict, record) {
-        (Verdict::Replace, Some(record)) => {
-            if survey.options.prune == Prune::No {
-                request = compare::keep_lasting(&request, record);
+        (AttachmentAction::Replace, Some(record)) => {
+            if survey.options.prune == PruneMode::No {
+                request = compare::with_previous_shape_and_security(&request, record);
             }
-            let Lists { inbound, outbound } = wanted_lists(survey, &request, record);
+            let AccessLists { inbound, outbound } = desired_access_lists(survey, &request, record);
             (request.config.inbound, request.config.outbound) = (inbound, outbound);
-            request.config.services = wanted_services(survey, &request, record);
+            request.config.services = desired_services(survey, &request, record);
         }
-        (Verdict::Refused(_), _) | (_, None) => {}
+        (AttachmentAction::Refused(_), _) | (_, None) => {}
         // The attach recovers an unfinished record, and then sets the file's lists.
         (_, Some(record)) if record.is_unfinished() => {}
         (_, Some(record)) => {
-            lists = Some(wanted_lists(survey, &request, record)).filter(|it| *it != record.lists());
-            services = Some(wanted_services(survey, &request, record))
+            lists = Some(desired_access_lists(survey, &request, record))
+                .filter(|it| *it != record.own_access_lists());
+            services = Some(desired_services(survey, &request, record))
                 .filter(|names| *names != record.service_names());
         }
     }
-    let change = change(&request, record, &verdict, reasons);
-    Some(Item {
+    let change = describe_change(&request, record, &verdict, reasons);
+    Some(AttachmentTask {
         request,
         verdict,
         record: record.cloned(),
@@ -146,105 +155,121 @@ fn item_of(
 }
 
 /// The file's access lists, and those of the record that stay because they are not pruned.
-fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> Lists {
-    match survey.prunes(survey.is_own(record.topology.as_ref())) {
-        true => request.lists().of_target(&request.target),
-        false => request.lists().or(record.lists()),
+fn desired_access_lists(
+    survey: &ApplySnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> AccessLists {
+    match survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
+        true => request
+            .access_lists()
+            .with_host_default_deny(&request.target),
+        false => request
+            .access_lists()
+            .with_defaults(record.own_access_lists()),
     }
 }
 
 /// The file's services, or else those of the record unless they are pruned. Those of a container's labels stay.
-pub(super) fn wanted_services(
-    survey: &Survey<'_>,
-    request: &Attachment,
+pub(super) fn desired_services(
+    survey: &ApplySnapshot<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
-    match survey.prunes(survey.is_own(record.topology.as_ref())) && record.at_start.is_none() {
+    match survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref()))
+        && record.at_start.is_none()
+    {
         true => request.services.clone(),
-        false => compare::wanted_services(request, record),
+        false => compare::compute_desired_services(request, record),
     }
 }
 
 /// Adds the access lists in the labels of the request's container, so that they are not pruned.
-fn with_labels(
+fn with_label_access_lists(
     ctx: &Context,
-    place: Option<&Place>,
-    mut request: Attachment,
-) -> Result<Attachment> {
+    place: Option<&ResolvedTarget>,
+    mut request: AttachRequest,
+) -> Result<AttachRequest> {
     if let Some(place) = place {
-        let Lists { inbound, outbound } = labels::complete(ctx, place, request.lists())?;
+        let AccessLists { inbound, outbound } =
+            labels::merge_access_lists(ctx, place, request.access_lists())?;
         (request.config.inbound, request.config.outbound) = (inbound, outbound);
     }
     Ok(request)
 }
 
-fn assess(
-    survey: &Survey<'_>,
-    checker: &mut Checker<'_>,
+fn plan_target(
+    survey: &ApplySnapshot<'_>,
+    checker: &mut DriftChecker<'_>,
     target: &Target,
     items: &[&AttachmentItem],
-) -> TargetPlan {
+) -> TargetChangePlan {
     let (ctx, options) = (survey.ctx, survey.options);
-    let wait = patience(items, options);
-    let place = ctx.place(target, wait);
+    let wait = container_wait_timeout(items, options);
+    let place = ctx.resolve_target(target, wait);
     let asked = items.iter().map(|item| {
-        let mut request = resolved(survey, item)?;
-        leave_network(survey, &mut request)?;
+        let mut request = resolve_attach_request(survey, item)?;
+        move_request_off_pruned_network(survey, &mut request)?;
         Ok(request)
     });
-    let resolved: Vec<Result<Attachment>> = asked.collect();
+    let resolved: Vec<Result<AttachRequest>> = asked.collect();
     let name = place.as_ref().map_or(target, |place| &place.target);
     let records = survey.attachments.get(name).cloned().unwrap_or_default();
-    let pairs = pair(survey, &resolved, &records);
+    let pairs = match_requests_to_records(survey, &resolved, &records);
     let entered = match &place {
-        Ok(place) => checker.enter(place, &records),
+        Ok(place) => checker.preload_target(place, &records),
         Err(_) => Ok(()),
     };
-    let mut out: Vec<Item> = Vec::new();
+    let mut out: Vec<AttachmentTask> = Vec::new();
     for ((request, at), item) in resolved.into_iter().zip(pairs).zip(items) {
         let record = at.and_then(|at| records.get(at));
-        let request = request.and_then(|request| with_labels(ctx, place.as_ref().ok(), request));
+        let request =
+            request.and_then(|request| with_label_access_lists(ctx, place.as_ref().ok(), request));
         let (request, judged) = match (request, &entered, record.zip(place.as_ref().ok())) {
             (Err(error), ..) => (item.request.clone(), Err(error)),
             (Ok(request), Err(error), _) => (request, Err(Error::failed(error.to_string()))),
-            (Ok(request), Ok(()), None) => (request, Ok((Verdict::New, Vec::new()))),
+            (Ok(request), Ok(()), None) => (request, Ok((AttachmentAction::New, Vec::new()))),
             (Ok(request), Ok(()), Some((record, place))) => {
-                let judged = judge(survey, checker, place, &request, record);
+                let judged = decide_attachment_action(survey, checker, place, &request, record);
                 (request, judged)
             }
         };
-        out.extend(item_of(survey, request, record, judged));
+        out.extend(build_attachment_task(survey, request, record, judged));
     }
     if let Ok(place) = &place {
-        name_them(survey, place, &records, &mut out);
+        choose_new_ifnames(survey, place, &records, &mut out);
     }
-    TargetPlan {
+    TargetChangePlan {
         place,
         wait,
         items: out,
     }
 }
 
-fn change(
-    request: &Attachment,
+fn describe_change(
+    request: &AttachRequest,
     record: Option<&AttachmentRecord>,
-    verdict: &Verdict,
+    verdict: &AttachmentAction,
     reasons: Vec<String>,
-) -> Change {
+) -> ResourceChange {
     let ifname = record.map(|record| &record.owner.ifname);
     let name = match ifname.or(request.ifname.as_ref()) {
         Some(ifname) => format!("{} {ifname}", request.target),
         None => request.target.to_string(),
     };
     let action = match (verdict, record) {
-        (Verdict::New, _) | (_, None) => Action::Add,
-        _ => Action::Change,
+        (AttachmentAction::New, _) | (_, None) => ChangeAction::Add,
+        _ => ChangeAction::Change,
     };
-    Change {
+    ResourceChange {
         action,
-        sort: Sort::Attachment,
+        sort: ResourceKind::Attachment,
         name,
-        what: format!("in {} with {}", request.plug(), listed(&request.addresses)),
+        what: format!(
+            "in {} with {}",
+            request.format_link_arg(),
+            join_with_commas(&request.addresses)
+        ),
         reasons,
     }
 }
@@ -252,9 +277,9 @@ fn change(
 /// Matches each request with at most one record, and each record with at most one request. Requests
 /// that name an interface match first, then the others in order, then those that differ in
 /// prefix length, and last those that can take over the link of a record that would be pruned.
-pub(super) fn pair(
-    survey: &Survey<'_>,
-    requests: &[Result<Attachment>],
+pub(super) fn match_requests_to_records(
+    survey: &ApplySnapshot<'_>,
+    requests: &[Result<AttachRequest>],
     records: &[AttachmentRecord],
 ) -> Vec<Option<usize>> {
     let mut taken = vec![false; records.len()];
@@ -267,8 +292,8 @@ pub(super) fn pair(
             }
             let fits = |record: &AttachmentRecord| match &request.ifname {
                 Some(ifname) => record.owner.ifname == *ifname,
-                None if resized => difference(request, record).only_resizes(),
-                None => compare::satisfies(request, record),
+                None if resized => diff_request(request, record).only_prefix_lengths_conflict(),
+                None => compare::is_request_satisfied_by(request, record),
             };
             let mut all = records.iter().enumerate();
             let found = all.position(|(at, record)| !taken[at] && fits(record));
@@ -284,8 +309,9 @@ pub(super) fn pair(
             && request.ifname.is_none()
             && pair.is_none()
         {
-            *pair = (0..records.len())
-                .find(|at| !taken[*at] && can_take_over(survey, request, &records[*at]));
+            *pair = (0..records.len()).find(|at| {
+                !taken[*at] && can_reuse_pruned_attachment(survey, request, &records[*at])
+            });
             if let Some(at) = *pair {
                 taken[at] = true;
             }
@@ -296,8 +322,12 @@ pub(super) fn pair(
 
 /// Whether a record that would be pruned can change into the request instead. Pruning comes first, so it still
 /// removes a record that is in the way of another attachment or of its network's change.
-fn can_take_over(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> bool {
-    if !survey.prunes(survey.is_own(record.topology.as_ref()))
+fn can_reuse_pruned_attachment(
+    survey: &ApplySnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    if !survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref()))
         || !may_replace(survey, request, record)
     {
         return false;
@@ -310,7 +340,7 @@ fn can_take_over(survey: &Survey<'_>, request: &Attachment, record: &AttachmentR
             item.request.target == request.target && item.request.addresses != request.addresses;
         let is_needed = |own: &IpNetwork| {
             item.request
-                .given_ips()
+                .static_ips_of_both_ends()
                 .any(|ip| ip == own.ip() || is_sibling && own.contains(ip))
         };
         freed.iter().any(is_needed)
@@ -318,19 +348,21 @@ fn can_take_over(survey: &Survey<'_>, request: &Attachment, record: &AttachmentR
 
     let keeps_network = record.network.as_ref().is_none_or(|name| {
         let listed = survey.topology.networks.iter().find(|it| it.name == *name);
-        match (survey.network(name), listed) {
+        match (survey.find_network(name), listed) {
             (Some(known), Some(listed)) => known.spec == listed.request.spec,
-            (Some(known), None) => !survey.prunes(survey.is_own(known.topology.as_ref())),
+            (Some(known), None) => {
+                !survey.should_prune_settings(survey.is_owned_by_topology(known.topology.as_ref()))
+            }
             (None, listed) => listed.is_none(),
         }
     });
     !is_in_the_way
         && keeps_network
-        && omitted::can_keep_link(request, record, &survey.future_networks())
+        && omitted::can_change_in_place(request, record, &survey.networks_after_apply())
 }
 
 /// The error for recreating an attachment that does not belong to this topology.
-fn anothers(record: &AttachmentRecord, conflicts: &[String]) -> Error {
+fn not_owned_error(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     let error = Error::conflict(format!(
         "`{}` of `{}` is attached already, and {}",
         record.owner.ifname,
@@ -338,13 +370,13 @@ fn anothers(record: &AttachmentRecord, conflicts: &[String]) -> Error {
         conflicts.join("; ")
     ));
     let error = match &record.topology {
-        Some(other) => error.hint(format!("it belongs to the topology `{other}`")),
-        None => error.hint("it does not belong to this topology"),
+        Some(other) => error.with_hint(format!("it belongs to the topology `{other}`")),
+        None => error.with_hint("it does not belong to this topology"),
     };
-    error.hint("pass --replace to change it, or another ifname")
+    error.with_hint("pass --replace to change it, or another ifname")
 }
 
-fn lacks(found: &Difference) -> Vec<String> {
+fn describe_missing_addresses(found: &AttachRequestDiff) -> Vec<String> {
     let addresses = found.addresses.iter();
     let mut lacks: Vec<String> = addresses
         .map(|ip| format!("it has no address {ip}"))
@@ -352,125 +384,161 @@ fn lacks(found: &Difference) -> Vec<String> {
     if found.auto {
         lacks.push("it has no address chosen by netpipe".into());
     }
-    let asks = found.asks.iter().map(|ask| ask.word());
+    let asks = found.asks.iter().map(|ask| ask.as_str());
     lacks.extend(asks.map(|word| format!("it does not request {word}")));
     lacks
 }
 
 /// If the record is pruned, whatever it has beyond the request and its network is a conflict too.
-fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> Difference {
-    let mut found = difference(request, record);
-    if survey.prunes(survey.is_own(record.topology.as_ref())) {
+fn diff_request_with_record(
+    survey: &ApplySnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> AttachRequestDiff {
+    let mut found = diff_request(request, record);
+    if survey.should_prune_settings(survey.is_owned_by_topology(record.topology.as_ref())) {
         let networks = survey.network_specs();
-        found.conflicts.extend(omitted::describe_surplus(
-            survey.ctx, request, record, &networks,
-        ));
         found
             .conflicts
-            .extend(omitted::describe_ignored_options(request, record));
+            .extend(omitted::describe_unrequested_settings(
+                survey.ctx, request, record, &networks,
+            ));
+        found
+            .conflicts
+            .extend(omitted::describe_uncompared_option_diffs(request, record));
         // An exported file does not tell these apart, and applying it must change nothing.
-        if found.conflicts.is_empty() && survey.options.prune == Prune::Settings {
-            found.conflicts = omitted::describe_pinned_values(request, record);
+        if found.conflicts.is_empty() && survey.options.prune == PruneMode::Settings {
+            found.conflicts = omitted::describe_inheritance_diffs(request, record);
         }
     }
     // Two services cannot share a port, so backends that do cannot change their service one after the other.
-    let moves = record.service_of_ports() != wanted_services(survey, request, record).first();
-    if moves && shares_port(survey, record) {
+    let moves =
+        record.published_ports_service() != desired_services(survey, request, record).first();
+    if moves && shares_published_port(survey, record) {
         let why = "it shares a port with another backend of its service";
         found.conflicts.push(why.into());
     }
     found
 }
 
-fn shares_port(survey: &Survey<'_>, record: &AttachmentRecord) -> bool {
-    let clashes = |port| record.publish.iter().any(|own| own.clash(port).is_some());
+fn shares_published_port(survey: &ApplySnapshot<'_>, record: &AttachmentRecord) -> bool {
+    let clashes = |port| {
+        record
+            .publish
+            .iter()
+            .any(|own| own.conflicting_host_port(port).is_some())
+    };
     let mut others = survey.attachments.values().flatten();
     record.backend.is_some()
         && others.any(|other| other.owner != record.owner && other.publish.iter().any(clashes))
 }
 
-fn may_replace(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> bool {
-    survey.is_own(record.topology.as_ref()) || survey.options.replace || request.replace
+fn may_replace(
+    survey: &ApplySnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    survey.is_owned_by_topology(record.topology.as_ref())
+        || survey.options.replace
+        || request.replace
 }
 
 /// Whether the attachment will get exactly the settings of the request, as far as its record tells.
-pub(super) fn is_remade(
-    survey: &Survey<'_>,
-    request: &Attachment,
+pub(super) fn will_be_replaced(
+    survey: &ApplySnapshot<'_>,
+    request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
-    may_replace(survey, request, record) && !differs(survey, request, record).conflicts.is_empty()
+    may_replace(survey, request, record)
+        && !diff_request_with_record(survey, request, record)
+            .conflicts
+            .is_empty()
 }
 
 /// Decides the work for a recorded attachment, and gives the reasons.
-fn judge(
-    survey: &Survey<'_>,
-    checker: &mut Checker<'_>,
-    place: &Place,
-    request: &Attachment,
+fn decide_attachment_action(
+    survey: &ApplySnapshot<'_>,
+    checker: &mut DriftChecker<'_>,
+    place: &ResolvedTarget,
+    request: &AttachRequest,
     record: &AttachmentRecord,
-) -> Result<(Verdict, Vec<String>)> {
+) -> Result<(AttachmentAction, Vec<String>)> {
     if place.container != record.container {
         let reason = "it belongs to an earlier container".into();
-        return Ok((Verdict::Mend, vec![reason]));
+        return Ok((AttachmentAction::Mend, vec![reason]));
     }
-    let own = survey.is_own(record.topology.as_ref());
-    let is_exact = survey.prunes(own) && may_replace(survey, request, record);
+    let own = survey.is_owned_by_topology(record.topology.as_ref());
+    let is_exact = survey.should_prune_settings(own) && may_replace(survey, request, record);
     if record.is_unfinished() {
         let verdict = if is_exact {
-            Verdict::Replace
+            AttachmentAction::Replace
         } else {
-            Verdict::Mend
+            AttachmentAction::Mend
         };
-        return Ok((verdict, vec![format!("it is {}", record.state_word())]));
+        return Ok((verdict, vec![format!("it is {}", record.state_label())]));
     }
-    let found = differs(survey, request, record);
+    let found = diff_request_with_record(survey, request, record);
     let mut relisted = record
-        .lists()
-        .differences(&wanted_lists(survey, request, record));
-    let services = wanted_services(survey, request, record);
-    relisted.extend(ServiceName::difference(&record.service_names(), &services));
+        .own_access_lists()
+        .describe_differences(&desired_access_lists(survey, request, record));
+    let services = desired_services(survey, request, record);
+    relisted.extend(ServiceName::describe_list_difference(
+        &record.service_names(),
+        &services,
+    ));
     // Unlike a repeated attach, this also changes the routes of addresses and services, and is finished after a crash.
     let changes_in_place = is_exact
         && (found.adds_addresses() || !relisted.is_empty())
-        && omitted::can_keep_link(request, record, &survey.network_specs());
+        && omitted::can_change_in_place(request, record, &survey.network_specs());
     if !found.conflicts.is_empty() || changes_in_place {
         if may_replace(survey, request, record) {
-            let missing = lacks(&found);
-            relisted.extend(reshaped(request, record, survey.prunes(own)));
+            let missing = describe_missing_addresses(&found);
+            relisted.extend(describe_shape_difference(
+                request,
+                record,
+                survey.should_prune_settings(own),
+            ));
             return Ok((
-                Verdict::Replace,
+                AttachmentAction::Replace,
                 [found.conflicts, missing, relisted].concat(),
             ));
         }
-        return Err(anothers(record, &found.conflicts));
+        return Err(not_owned_error(record, &found.conflicts));
     }
     if !relisted.is_empty() && record.topology.is_some() && !may_replace(survey, request, record) {
-        return Err(anothers(record, &relisted));
+        return Err(not_owned_error(record, &relisted));
     }
-    let mut reasons = lacks(&found);
-    let diff = netpipe_reconcile::compare(checker, &netpipe_reconcile::Attachment(record.clone()))?;
+    let mut reasons = describe_missing_addresses(&found);
+    let diff = netpipe_reconcile::compare_object(
+        checker,
+        &netpipe_reconcile::AttachmentObject(record.clone()),
+    )?;
     // The file may pin the name or turn probes off, which a repair does not know. And only an attach
     // waits for the target at the other end.
     let pins = diff.restarted && request.ifname.is_some() && record.named != Some(true);
     let tells_more = pins || request.no_probe && !record.leasing.unprobed;
     let verdict = match diff.remedy {
-        Some(Remedy::Repair) if reasons.is_empty() && !tells_more => Verdict::Repair,
-        _ => Verdict::Mend,
+        Some(DriftRemedy::Repair) if reasons.is_empty() && !tells_more => AttachmentAction::Repair,
+        _ => AttachmentAction::Mend,
     };
     reasons.extend(diff.lines);
-    let (verdict, reasons) = match reshaped(request, record, survey.prunes(own)) {
-        _ if !reasons.is_empty() => (verdict, reasons),
-        Some(reason) => (Verdict::Reshape, vec![reason]),
-        None if !relisted.is_empty() => (Verdict::Update, Vec::new()),
-        None => (Verdict::Same, Vec::new()),
-    };
+    let (verdict, reasons) =
+        match describe_shape_difference(request, record, survey.should_prune_settings(own)) {
+            _ if !reasons.is_empty() => (verdict, reasons),
+            Some(reason) => (AttachmentAction::Reshape, vec![reason]),
+            None if !relisted.is_empty() => (AttachmentAction::Update, Vec::new()),
+            None => (AttachmentAction::Same, Vec::new()),
+        };
     Ok((verdict, [reasons, relisted].concat()))
 }
 
 /// How the shapes of an attachment and its far end differ, if they do.
-fn reshaped(request: &Attachment, record: &AttachmentRecord, prunes: bool) -> Option<String> {
-    let differs = |is: Option<Shape>, wanted: Option<Shape>| match (is, wanted) {
+fn describe_shape_difference(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    prunes: bool,
+) -> Option<String> {
+    let differs = |is: Option<TrafficShape>, wanted: Option<TrafficShape>| match (is, wanted) {
         (is, Some(wanted)) if is != Some(wanted) => Some(match is {
             Some(is) => format!("its shape is {is}, not {wanted}"),
             None => "it has no shape".into(),
@@ -485,18 +553,24 @@ fn reshaped(request: &Attachment, record: &AttachmentRecord, prunes: bool) -> Op
 
 /// Names new attachments up front where they could be confused with each other or with an existing
 /// one of the same target.
-fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], items: &mut [Item]) {
-    let is_nameless =
-        |item: &Item| matches!(item.verdict, Verdict::New) && item.request.ifname.is_none();
+fn choose_new_ifnames(
+    survey: &ApplySnapshot<'_>,
+    place: &ResolvedTarget,
+    records: &[AttachmentRecord],
+    items: &mut [AttachmentTask],
+) {
+    let is_nameless = |item: &AttachmentTask| {
+        matches!(item.verdict, AttachmentAction::New) && item.request.ifname.is_none()
+    };
     let nameless = items.iter().filter(|item| is_nameless(item)).count();
     if nameless == 0 || (nameless == 1 && records.is_empty()) {
         return;
     }
-    let Ok((mut inside, _)) = Inside::read(&place.netns, |_| Vec::new()) else {
+    let Ok((mut inside, _)) = NetnsSnapshot::read(&place.netns, |_| Vec::new()) else {
         // The attach will report the error.
         return;
     };
-    survey.forget_detached(&place.target, &mut inside);
+    survey.hide_detached_links(&place.target, &mut inside);
     let mut taken: Vec<IfName> = records
         .iter()
         .map(|record| record.owner.ifname.clone())
@@ -505,7 +579,7 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
     let veths = survey.veths.get(&place.target).into_iter().flatten();
     taken.extend(veths.map(|(name, _)| name.clone()));
     for item in items.iter_mut().filter(|item| is_nameless(item)) {
-        let name = inside.free_ifname(place, &taken);
+        let name = inside.first_free_ifname(place, &taken);
         item.change.name = format!("{} {name}", item.request.target);
         item.request.ifname = Some(name.clone());
         taken.push(name);
@@ -513,15 +587,18 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
 }
 
 /// Sets the network of a request whose link's current network is about to be pruned.
-fn leave_network(survey: &Survey<'_>, request: &mut Attachment) -> Result<()> {
+fn move_request_off_pruned_network(
+    survey: &ApplySnapshot<'_>,
+    request: &mut AttachRequest,
+) -> Result<()> {
     if survey.leaving.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
     let mut networks = survey.network_specs();
-    let now = network::of_request(&networks, request, &request.link.name)?;
+    let now = network::default_network_for_request(&networks, request, &request.link.name)?;
     if survey.leaving.contains(&now) && request.peer.is_none() {
         networks.retain(|(name, _)| !survey.leaving.contains(name));
-        let then = network::of_request(&networks, request, &request.link.name)?;
+        let then = network::default_network_for_request(&networks, request, &request.link.name)?;
         request.network = Some(then).filter(|then| *then != now);
     }
     Ok(())

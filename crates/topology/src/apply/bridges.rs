@@ -2,54 +2,57 @@
 
 use std::net::IpAddr;
 
-use super::repairs::Repairs;
-use super::survey::Survey;
-use super::{Action, Change, Prune, Sort};
+use super::repairs::PendingRepairs;
+use super::survey::ApplySnapshot;
+use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::commands;
+use netpipe_context::messages::steps_to_commands;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, BridgeChange};
-use netpipe_host::bridge::{self, NewBridge, port};
+use netpipe_host::bridge::{self, BridgeRequest, port};
 use netpipe_host::lifecycle;
-use netpipe_reconcile::Kind;
-use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
+use netpipe_reconcile::ObjectKind;
+use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::place::canonical;
+use netpipe_resolve::place::canonicalize_target;
 use netpipe_spec::topology::BridgeItem;
-use netpipe_spec::{Attachment, IfName, listed};
+use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 
 /// The work for one bridge.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct BridgeTask {
     name: IfName,
     /// What the file has and the bridge's record lacks.
-    more: Option<NewBridge>,
+    more: Option<BridgeRequest>,
     /// The addresses that it gets once the file's attachments have given them up.
-    pub later: Option<NewBridge>,
+    pub later: Option<BridgeRequest>,
     /// The ports that have no record yet, or none that can be repaired.
-    ports: Vec<port::Request>,
+    ports: Vec<port::BridgePortRequest>,
     /// Set if pruning changes the existing bridge; `more` then has all its options.
     exact: Option<BridgeChange>,
     /// Plain ports that neither the file nor the host has any more.
     gone: Vec<IfName>,
     /// The ports that pruning removes, each as the request that restores it.
-    pruned: Vec<port::Request>,
-    repairs: Repairs,
+    pruned: Vec<port::BridgePortRequest>,
+    repairs: PendingRepairs,
     pub commands: Vec<String>,
 }
 
 /// The change that a bridge needs, if any.
-pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, Result<Wanted>)> {
-    let action = match survey.is_coming(&item.name) {
-        true => Action::Add,
-        false => Action::Change,
+pub(super) fn plan_change(
+    survey: &ApplySnapshot<'_>,
+    item: &BridgeItem,
+) -> Option<(ResourceChange, Result<BridgeTask>)> {
+    let action = match survey.is_bridge_to_be_created(&item.name) {
+        true => ChangeAction::Add,
+        false => ChangeAction::Change,
     };
     let mut what = Vec::from_iter(item.ovs.then(|| "of Open vSwitch".to_owned()));
     if !item.addresses.is_empty() {
-        what.push(format!("with {}", listed(&item.addresses)));
+        what.push(format!("with {}", join_with_commas(&item.addresses)));
     }
-    let mut change = Change::new(action, Sort::Bridge, &item.name, what.join(" "));
-    let wanted = wanted(survey, item);
+    let mut change = ResourceChange::new(action, ResourceKind::Bridge, &item.name, what.join(" "));
+    let wanted = build_bridge_task(survey, item);
     if let Ok(wanted) = &wanted {
         if wanted.commands.is_empty() && wanted.exact.is_none() && wanted.repairs.is_empty() {
             return None;
@@ -69,7 +72,10 @@ pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, 
 }
 
 /// The part of a request that the record lacks, if there is one.
-fn beyond(made: &MadeBridge, mut more: NewBridge) -> Option<NewBridge> {
+fn options_missing_from_record(
+    made: &RecordedBridgeConfig,
+    mut more: BridgeRequest,
+) -> Option<BridgeRequest> {
     more.addresses.retain(|ip| !made.addresses.contains(ip));
     more.ports.retain(|port| !made.ports.contains(port));
     more.mtu.take_if(|mtu| made.mtu == Some(*mtu));
@@ -82,32 +88,32 @@ fn beyond(made: &MadeBridge, mut more: NewBridge) -> Option<NewBridge> {
     (sets || adds || more.stp || more.vlans.is_some()).then_some(more)
 }
 
-fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
+fn build_bridge_task(survey: &ApplySnapshot<'_>, item: &BridgeItem) -> Result<BridgeTask> {
     let (ctx, name) = (survey.ctx, &item.name);
     let record = survey.bridges.iter().find(|record| record.name == *name);
-    let mut wanted = Wanted {
+    let mut wanted = BridgeTask {
         name: name.clone(),
-        more: Some(NewBridge::from(item)),
+        more: Some(BridgeRequest::from(item)),
         later: None,
         ports: Vec::new(),
         exact: None,
         gone: Vec::new(),
         pruned: list_pruned_ports(survey, item)?,
-        repairs: Repairs::default(),
+        repairs: PendingRepairs::default(),
         commands: Vec::new(),
     };
-    let own = record.is_some_and(|record| survey.is_own(record.topology.as_ref()));
-    let all_options = request_exactly(item, record);
-    if survey.prunes(own) {
+    let own = record.is_some_and(|record| survey.is_owned_by_topology(record.topology.as_ref()));
+    let all_options = build_exact_request(item, record);
+    if survey.should_prune_settings(own) {
         let mut now = all_options.clone();
         now.addresses
-            .retain(|ip| !is_given_up(survey, name, ip.ip()));
+            .retain(|ip| !will_attachment_release_ip(survey, name, ip.ip()));
         wanted.exact = change::plan_change(ctx, &now)?;
         if wanted
             .exact
             .as_ref()
             .is_some_and(|exact| exact.commands.is_empty())
-            && may_be_exported(survey, &now, record)?
+            && only_restates_current_settings(survey, &now, record)?
         {
             wanted.exact = None;
         }
@@ -118,33 +124,38 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
     } else if let Some(record) = record
         && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
     {
-        let more = beyond(made, NewBridge::from(item));
+        let more = options_missing_from_record(made, BridgeRequest::from(item));
         // A missing or automatic bridge that the file changes is made as the file says, and
         // recorded anew.
         let keeps_record = match &more {
-            Some(more) => !survey.is_coming(name) && bridge::would_merge(ctx, more)?,
+            Some(more) => {
+                !survey.is_bridge_to_be_created(name) && bridge::would_merge_with_record(ctx, more)?
+            }
             None => {
-                !survey.is_coming(name)
-                    || !survey.prunes(own)
+                !survey.is_bridge_to_be_created(name)
+                    || !survey.should_prune_settings(own)
                     || change::list_kept_options(made, &all_options).is_empty()
             }
         };
         if keeps_record {
-            wanted.gone = gone(ctx, item, made)?;
+            wanted.gone = list_vanished_ports(ctx, item, made)?;
             wanted.more = more;
             // The file's VLANs may have changed the record since the survey.
-            let now = bridge::owner::of(ctx, name)?;
-            wanted
-                .repairs
-                .compare(ctx, Kind::Bridge, now.as_ref().unwrap_or(record))?;
+            let now = bridge::owner::find(ctx, name)?;
+            wanted.repairs.add_if_drifted(
+                ctx,
+                ObjectKind::Bridge,
+                now.as_ref().unwrap_or(record),
+            )?;
         }
     }
     if let Some(more) = &mut wanted.more {
         let all = std::mem::take(&mut more.addresses).into_iter();
-        let (addresses, now): (Vec<_>, _) = all.partition(|ip| is_given_up(survey, name, ip.ip()));
+        let (addresses, now): (Vec<_>, _) =
+            all.partition(|ip| will_attachment_release_ip(survey, name, ip.ip()));
         more.addresses = now;
         // A tunnel may have lowered the MTU by then.
-        wanted.later = (!addresses.is_empty()).then(|| NewBridge {
+        wanted.later = (!addresses.is_empty()).then(|| BridgeRequest {
             addresses,
             mtu: None,
             mac: None,
@@ -152,36 +163,40 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         });
     }
     if !item.ports.is_empty() {
-        compare_ports(ctx, item, &mut wanted)?;
+        plan_port_changes(ctx, item, &mut wanted)?;
     }
-    wanted.commands = preview(ctx, &wanted)?;
+    wanted.commands = dry_run_commands(ctx, &wanted)?;
     Ok(wanted)
 }
 
 /// Whether an attachment on the bridge has an address that the file takes from it.
-fn is_given_up(survey: &Survey<'_>, bridge: &IfName, ip: IpAddr) -> bool {
+fn will_attachment_release_ip(survey: &ApplySnapshot<'_>, bridge: &IfName, ip: IpAddr) -> bool {
     let has = |record: &&AttachmentRecord| {
         record.link == *bridge && record.addresses.iter().any(|own| own.ip() == ip)
     };
     let mut records = survey.attachments.values().flatten().filter(has);
     records.any(|record| {
         let all = survey.topology.attachments.iter().map(|item| &item.request);
-        let all = all.filter(|request| canonical(&request.target) == record.owner.target);
+        let all = all.filter(|request| canonicalize_target(&request.target) == record.owner.target);
         let requests: Vec<_> = all.collect();
-        let keeps = |request: &&Attachment| {
-            request.wants_auto() || request.static_addresses().any(|own| own.ip.ip() == ip)
+        let keeps = |request: &&AttachRequest| {
+            request.wants_auto_address() || request.static_addresses().any(|own| own.ip.ip() == ip)
         };
-        let own = survey.is_own(record.topology.as_ref());
+        let own = survey.is_owned_by_topology(record.topology.as_ref());
         let may_change = !requests.is_empty() && (own || survey.options.replace);
-        (may_change || survey.prunes(own)) && !requests.iter().any(keeps)
+        (may_change || survey.should_prune_settings(own)) && !requests.iter().any(keeps)
     })
 }
 
-fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfName>> {
+fn list_vanished_ports(
+    ctx: &Context,
+    item: &BridgeItem,
+    made: &RecordedBridgeConfig,
+) -> Result<Vec<IfName>> {
     let mut gone = Vec::new();
     for nic in &made.ports {
         let is_named = item.ports.iter().any(|port| port.name == *nic);
-        if !is_named && links::find(&mut ctx.host_netlink()?, nic)?.is_none() {
+        if !is_named && links::find(&mut ctx.open_host_netlink()?, nic)?.is_none() {
             gone.push(nic.clone());
         }
     }
@@ -189,17 +204,20 @@ fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfNam
 }
 
 /// A port of `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
-fn list_pruned_ports(survey: &Survey<'_>, item: &BridgeItem) -> Result<Vec<port::Request>> {
+fn list_pruned_ports(
+    survey: &ApplySnapshot<'_>,
+    item: &BridgeItem,
+) -> Result<Vec<port::BridgePortRequest>> {
     if !survey.options.prune.removes_objects() {
         return Ok(Vec::new());
     }
-    let mut records = port::records_of(survey.ctx, &item.name)?;
+    let mut records = port::list_records(survey.ctx, &item.name)?;
     records.retain(|record| {
-        survey.is_own(record.topology.as_ref())
+        survey.is_owned_by_topology(record.topology.as_ref())
             && item.ports.iter().all(|port| port.name != record.nic)
     });
 
-    let requests = records.into_iter().map(|record| port::Request {
+    let requests = records.into_iter().map(|record| port::BridgePortRequest {
         bridge: record.bridge,
         nic: record.nic,
         take: record.moved.is_some(),
@@ -209,46 +227,50 @@ fn list_pruned_ports(survey: &Survey<'_>, item: &BridgeItem) -> Result<Vec<port:
     Ok(requests.collect())
 }
 
-fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Result<()> {
-    let records = port::records_of(ctx, &item.name)?;
+fn plan_port_changes(ctx: &Context, item: &BridgeItem, wanted: &mut BridgeTask) -> Result<()> {
+    let records = port::list_records(ctx, &item.name)?;
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
-            wanted.repairs.compare(ctx, Kind::Port, record)?;
+            wanted
+                .repairs
+                .add_if_drifted(ctx, ObjectKind::Port, record)?;
             let is_same = port.take == Some(record.moved.is_some());
-            if is_same && lifecycle::is_active_now(ctx, record)? {
+            if is_same && lifecycle::is_active_in_this_boot(ctx, record)? {
                 continue;
             }
         }
-        wanted.ports.extend(port.take.map(|take| port::Request {
-            bridge: item.name.clone(),
-            nic: port.name.clone(),
-            take,
-            confirm: port.confirm,
-            firewall: true,
-        }));
+        wanted
+            .ports
+            .extend(port.take.map(|take| port::BridgePortRequest {
+                bridge: item.name.clone(),
+                nic: port.name.clone(),
+                take,
+                confirm: port.confirm,
+                firewall: true,
+            }));
     }
     Ok(())
 }
 
 /// Whether a file only adds to the record what the bridge has anyway. `export` writes that, such as a tunnel's MTU,
 /// and recording it would pin it.
-fn may_be_exported(
-    survey: &Survey<'_>,
-    request: &NewBridge,
+fn only_restates_current_settings(
+    survey: &ApplySnapshot<'_>,
+    request: &BridgeRequest,
     record: Option<&BridgeRecord>,
 ) -> Result<bool> {
     let Some(made) = record.and_then(|record| record.made.as_ref()) else {
         return Ok(false);
     };
-    let link = links::find(&mut survey.ctx.host_netlink()?, &request.name)?;
-    Ok(survey.options.prune != Prune::Settings
+    let link = links::find(&mut survey.ctx.open_host_netlink()?, &request.name)?;
+    Ok(survey.options.prune != PruneMode::Settings
         && change::list_kept_options(made, request).is_empty()
         && (request.mtu == made.mtu || request.mtu == link.map(|link| link.mtu)))
 }
 
 /// The request for a pruned bridge. A plain port stays in the bridge when the file gives it more options.
-fn request_exactly(item: &BridgeItem, record: Option<&BridgeRecord>) -> NewBridge {
-    let mut request = NewBridge::from(item);
+fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> BridgeRequest {
+    let mut request = BridgeRequest::from(item);
     if let Some(made) = record.and_then(|record| record.made.as_ref()) {
         let staying = item
             .ports
@@ -259,23 +281,23 @@ fn request_exactly(item: &BridgeItem, record: Option<&BridgeRecord>) -> NewBridg
     request
 }
 
-fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
+fn dry_run_commands(ctx: &Context, wanted: &BridgeTask) -> Result<Vec<String>> {
     let name = &wanted.name;
     let mut all = Vec::new();
-    for port::Request { nic, .. } in &wanted.pruned {
+    for port::BridgePortRequest { nic, .. } in &wanted.pruned {
         all.push(format!("netpipe bridge port del {name} {nic}"));
     }
     all.extend(match (&wanted.exact, &wanted.more) {
         (Some(exact), _) => exact.commands.clone(),
-        (None, Some(more)) => bridge::dry_run(ctx, more)?,
+        (None, Some(more)) => bridge::dry_run_add(ctx, more)?,
         (None, None) => Vec::new(),
     });
     let gone = wanted.gone.iter();
     all.extend(gone.map(|nic| format!("netpipe bridge port del {name} {nic}")));
-    let mut repairs = wanted.repairs.commands(ctx)?;
+    let mut repairs = wanted.repairs.dry_run_commands(ctx)?;
     let is_changed = !all.is_empty() || !wanted.repairs.is_empty();
     for request in &wanted.ports {
-        match port::preview(ctx, request) {
+        match port::dry_run_add(ctx, request) {
             Ok(more) => repairs.extend(more),
             // The preview fails because the bridge is not yet as it will be.
             Err(_) if is_changed => repairs.push(format!(
@@ -292,25 +314,28 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
         }
     }
     if let Some(later) = &wanted.later {
-        all.extend(commands(&bridge::furnish(later, &[], true), ""));
+        all.extend(steps_to_commands(
+            &bridge::plan_addresses_and_link_up(later, &[], true),
+            "",
+        ));
     }
     Ok(all)
 }
 
-pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+pub(super) fn apply_task(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     // These leave first: the bridge may have their MAC and MTU, and a new port may lead into the same LAN.
     let mut pruned = wanted.pruned.iter();
-    let removed = pruned.try_for_each(|it| port::del(ctx, &it.bridge, &it.nic).map(drop));
+    let removed = pruned.try_for_each(|it| port::delete(ctx, &it.bridge, &it.nic).map(drop));
     removed
         .and_then(|()| change_bridge(ctx, wanted))
         .map_err(|error| restore_ports(ctx, &wanted.pruned, error))
 }
 
-fn restore_ports(ctx: &Context, ports: &[port::Request], mut error: Error) -> Error {
+fn restore_ports(ctx: &Context, ports: &[port::BridgePortRequest], mut error: Error) -> Error {
     for request in ports {
-        ctx.interrupt.clear();
+        ctx.interrupt.clear_received_signal();
         if let Err(why) = port::add(ctx, request) {
-            error = error.hint(format!(
+            error = error.with_hint(format!(
                 "the port `{}` could not be restored: {why}",
                 request.nic
             ));
@@ -320,23 +345,26 @@ fn restore_ports(ctx: &Context, ports: &[port::Request], mut error: Error) -> Er
 }
 
 /// The record changes before the repair, which would else restore what is about to go.
-fn change_bridge(ctx: &Context, wanted: &Wanted) -> Result<()> {
+fn change_bridge(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     if let Some(more) = &wanted.more {
         if wanted.exact.is_some() {
-            return change::set_exactly_with(ctx, more, || add_ports(ctx, wanted)).map(drop);
+            return change::apply_exact_options_then(ctx, more, || add_ports(ctx, wanted))
+                .map(drop);
         }
         bridge::add(ctx, more)?;
     }
     for nic in &wanted.gone {
-        port::del(ctx, &wanted.name, nic)?;
+        port::delete(ctx, &wanted.name, nic)?;
     }
-    wanted.repairs.run(ctx, Kind::Bridge)?;
+    wanted
+        .repairs
+        .repair_objects_of_kind(ctx, ObjectKind::Bridge)?;
     add_ports(ctx, wanted)
 }
 
-fn add_ports(ctx: &Context, wanted: &Wanted) -> Result<()> {
+fn add_ports(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
     for request in &wanted.ports {
         port::add(ctx, request)?;
     }
-    wanted.repairs.run(ctx, Kind::Port)
+    wanted.repairs.repair_objects_of_kind(ctx, ObjectKind::Port)
 }

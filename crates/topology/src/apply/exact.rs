@@ -2,52 +2,55 @@
 
 use std::time::Duration;
 
-use super::{Action, Change, Fate, Options, Prune, Settled, apply, plan, settle};
-use netpipe_attach::attach::{self, Outcome, compare};
+use super::{
+    ApplyOptions, ChangeAction, ChangeResult, PruneMode, ResolvedTopology, ResourceChange, apply,
+    plan, resolve_and_validate,
+};
+use netpipe_attach::attach::{self, AttachOutcome, compare};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::topology::{AttachmentItem, BridgeItem, NetworkItem, Spot, TunnelItem};
+use netpipe_spec::topology::{AttachmentItem, BridgeItem, FilePosition, NetworkItem, TunnelItem};
 use netpipe_spec::{
-    Attachment, LinkArg, NetworkName, NetworkRequest, Topology, TunnelSpec, listed,
+    AttachRequest, LinkArg, NetworkName, NetworkRequest, Topology, TunnelSpec, join_with_commas,
 };
 
-const OPTIONS: Options = Options {
-    prune: Prune::Settings,
+const EXACT_APPLY_OPTIONS: ApplyOptions = ApplyOptions {
+    prune: PruneMode::Settings,
     replace: true,
     wait: None,
 };
 
 /// One object, with all the settings that it is to have.
 #[derive(Debug)]
-pub struct ExactObject {
-    topology: Settled,
+pub struct ExactRequest {
+    topology: ResolvedTopology,
     /// For an attachment that exists, its record.
     record: Option<AttachmentRecord>,
 }
 
 /// What `--exact` has done.
 #[derive(Debug)]
-pub struct ExactResult {
+pub struct ExactApplyOutcome {
     /// None if the object was as requested already.
-    pub action: Option<Action>,
+    pub action: Option<ChangeAction>,
     /// How the object differed from the request.
     pub differences: Vec<String>,
-    pub attachment: Option<Outcome>,
+    pub attachment: Option<AttachOutcome>,
 }
 
 /// What `--exact` would do.
 #[derive(Debug, Default)]
-pub struct ExactPreview {
+pub struct ExactDryRunReport {
     pub differences: Vec<String>,
     pub commands: Vec<String>,
 }
 
-impl ExactObject {
+impl ExactRequest {
     pub fn for_network(ctx: &Context, name: NetworkName, request: NetworkRequest) -> Result<Self> {
         let mut topology = Topology::default();
         topology.networks.push(NetworkItem {
-            spot: Spot::default(),
+            spot: FilePosition::default(),
             name,
             request: request.validated()?,
         });
@@ -63,7 +66,7 @@ impl ExactObject {
     pub fn for_tunnel(ctx: &Context, spec: TunnelSpec) -> Result<Self> {
         let mut topology = Topology::default();
         topology.tunnels.push(TunnelItem {
-            spot: Spot::default(),
+            spot: FilePosition::default(),
             spec: spec.validated()?,
         });
         Self::new(ctx, topology, None)
@@ -71,27 +74,29 @@ impl ExactObject {
 
     pub fn for_attachment(
         ctx: &Context,
-        mut request: Attachment,
+        mut request: AttachRequest,
         wait: Option<Duration>,
     ) -> Result<Self> {
-        let place = ctx.place(&request.target, wait)?;
-        let records = ctx.registry()?.of_target(&place.target)?;
+        let place = ctx.resolve_target(&request.target, wait)?;
+        let records = ctx.registry()?.attachments_of_target(&place.target)?;
         let record = select_attachment(&request, &records)?;
 
         if let Some(record) = record {
             ctx.origin
-                .may_change(record)
-                .map_err(|error| error.hint("to add another interface, pass -i with a new name"))?;
+                .reject_engine_managed_link(record)
+                .map_err(|error| {
+                    error.with_hint("to add another interface, pass -i with a new name")
+                })?;
             request.ifname = Some(record.owner.ifname.clone());
             // `attach` has no options for shaping, so omitting them cannot mean to remove it.
-            let shaped = compare::keep_lasting(&request, record);
+            let shaped = compare::with_previous_shape_and_security(&request, record);
             request.shape = shaped.shape;
             request.peer = shaped.peer;
         }
 
         let mut topology = Topology::default();
         topology.attachments.push(AttachmentItem {
-            spot: Spot::default(),
+            spot: FilePosition::default(),
             path: request.target.to_string(),
             link: LinkArg::Link(request.link.clone()),
             request,
@@ -102,21 +107,23 @@ impl ExactObject {
     }
 
     fn new(ctx: &Context, topology: Topology, record: Option<AttachmentRecord>) -> Result<Self> {
-        let topology = settle(ctx, topology, &OPTIONS)?.map_err(|problems| {
-            let first = problems.into_sorted().into_iter().next();
-            first.map_or_else(|| Error::usage("invalid options"), |problem| problem.error)
-        })?;
+        let topology =
+            resolve_and_validate(ctx, topology, &EXACT_APPLY_OPTIONS)?.map_err(|problems| {
+                let first = problems.into_sorted().into_iter().next();
+                first.map_or_else(|| Error::usage("invalid options"), |problem| problem.error)
+            })?;
         Ok(Self { topology, record })
     }
 
     /// Creates or changes the object. Unlike `apply`, it fails with the error of the change itself.
-    pub fn apply(self, ctx: &Context) -> Result<ExactResult> {
-        let mut report = apply(ctx, &self.topology, &OPTIONS, &|_, _| {})?;
+    pub fn apply(self, ctx: &Context) -> Result<ExactApplyOutcome> {
+        let mut report = apply(ctx, &self.topology, &EXACT_APPLY_OPTIONS, &|_, _| {})?;
         let Some((change, fate)) = report.changes.pop() else {
             // A signal may have ended the comparison.
-            ctx.interrupt.check()?;
-            let unchanged = |record| Outcome::new(attach::Change::Unchanged, record);
-            return Ok(ExactResult {
+            ctx.interrupt.fail_if_interrupted()?;
+            let unchanged =
+                |record| AttachOutcome::new(attach::AttachChangeKind::Unchanged, record);
+            return Ok(ExactApplyOutcome {
                 action: None,
                 differences: Vec::new(),
                 attachment: self.record.map(unchanged),
@@ -124,10 +131,10 @@ impl ExactObject {
         };
 
         let attachment = match fate {
-            Fate::Done => None,
-            Fate::Attached(outcome) => Some(*outcome),
-            Fate::Failed(error) => return Err(error),
-            Fate::TakenBack | Fate::NotBegun => {
+            ChangeResult::Done => None,
+            ChangeResult::Attached(outcome) => Some(*outcome),
+            ChangeResult::Failed(error) => return Err(error),
+            ChangeResult::TakenBack | ChangeResult::NotBegun => {
                 let not_started = || Error::failed("the change was not started");
                 return Err(report.signal.map_or_else(not_started, Error::interrupted));
             }
@@ -139,16 +146,18 @@ impl ExactObject {
                     .to_owned(),
             );
         }
-        Ok(ExactResult {
+        Ok(ExactApplyOutcome {
             action: Some(change.action),
             differences: change.reasons,
             attachment,
         })
     }
 
-    pub fn preview(&self, ctx: &Context) -> Result<ExactPreview> {
-        let mut preview = ExactPreview::default();
-        for (Change { reasons, .. }, commands) in plan(ctx, &self.topology, &OPTIONS)?.changes {
+    pub fn dry_run(&self, ctx: &Context) -> Result<ExactDryRunReport> {
+        let mut preview = ExactDryRunReport::default();
+        for (ResourceChange { reasons, .. }, commands) in
+            plan(ctx, &self.topology, &EXACT_APPLY_OPTIONS)?.changes
+        {
             preview.differences.extend(reasons);
             preview.commands.extend(commands?);
         }
@@ -159,14 +168,18 @@ impl ExactObject {
 /// The attachment that a request changes: the named one, the target's only one, or its only one on the
 /// requested link. None means a new attachment.
 fn select_attachment<'r>(
-    request: &Attachment,
+    request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Result<Option<&'r AttachmentRecord>> {
     if let Some(ifname) = &request.ifname {
         return Ok(records.iter().find(|record| record.owner.ifname == *ifname));
     }
 
-    let on_link = Vec::from_iter(records.iter().filter(|record| is_on_link(request, record)));
+    let on_link = Vec::from_iter(
+        records
+            .iter()
+            .filter(|record| is_on_requested_link(request, record)),
+    );
     let all = Vec::from_iter(records);
     match (on_link.as_slice(), all.as_slice()) {
         ([only], _) | ([], [only]) => Ok(Some(only)),
@@ -174,17 +187,21 @@ fn select_attachment<'r>(
         ([], several) | (several, _) => {
             let names = several
                 .iter()
-                .map(|record| format!("{} in {}", record.owner.ifname, record.plug()));
+                .map(|record| format!("{} in {}", record.owner.ifname, record.link_label()));
             let target = &request.target;
-            let why = format!("`{target}` has several attachments: {}", listed(names));
-            Err(Error::usage(why).hint("pass -i with the name of the interface to change or add"))
+            let why = format!(
+                "`{target}` has several attachments: {}",
+                join_with_commas(names)
+            );
+            Err(Error::usage(why)
+                .with_hint("pass -i with the name of the interface to change or add"))
         }
     }
 }
 
-fn is_on_link(request: &Attachment, record: &AttachmentRecord) -> bool {
+fn is_on_requested_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     if request.peer.is_some() || record.peer.is_some() {
-        return request.plug() == record.plug();
+        return request.format_link_arg() == record.link_label();
     }
     let is_in_network = request.network.is_none() || request.network == record.network;
     request.link.name == record.link && is_in_network

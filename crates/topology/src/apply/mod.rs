@@ -24,18 +24,18 @@ mod vlans;
 
 use std::time::Duration;
 
-pub use exact::{ExactObject, ExactPreview, ExactResult};
-use netpipe_attach::attach::Outcome;
-use netpipe_attach::attach::batch::signal;
+pub use exact::{ExactApplyOutcome, ExactDryRunReport, ExactRequest};
+use netpipe_attach::attach::AttachOutcome;
+use netpipe_attach::attach::batch::error_to_signal;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, Origin};
+use netpipe_context::{Context, RequestOrigin};
 use netpipe_spec::Topology;
-pub use settle::{Settled, settle};
-use survey::Survey;
+pub use settle::{ResolvedTopology, resolve_and_validate};
+use survey::ApplySnapshot;
 
 /// The treatment of objects that are not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Prune {
+pub enum PruneMode {
     #[default]
     No,
     /// Keep them, but remove the settings that the listed objects omit, whoever owns those objects.
@@ -46,7 +46,7 @@ pub enum Prune {
     All,
 }
 
-impl Prune {
+impl PruneMode {
     /// Whether objects that the topology does not list may be removed.
     fn removes_objects(self) -> bool {
         matches!(self, Self::Own | Self::All)
@@ -54,8 +54,8 @@ impl Prune {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Options {
-    pub prune: Prune,
+pub struct ApplyOptions {
+    pub prune: PruneMode,
     /// Whether differing objects are recreated even if they belong to another topology or to none.
     pub replace: bool,
     /// How long to wait for containers that are not running.
@@ -64,14 +64,14 @@ pub struct Options {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub enum ChangeAction {
     Add,
     Change,
     Remove,
 }
 
-impl Action {
-    pub fn sign(self) -> char {
+impl ChangeAction {
+    pub fn diff_symbol(self) -> char {
         match self {
             Self::Add => '+',
             Self::Change => '~',
@@ -82,7 +82,7 @@ impl Action {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Sort {
+pub enum ResourceKind {
     Network,
     Bridge,
     Tunnel,
@@ -90,8 +90,8 @@ pub enum Sort {
     Attachment,
 }
 
-impl Sort {
-    pub fn section(self) -> &'static str {
+impl ResourceKind {
+    pub fn section_name(self) -> &'static str {
         match self {
             Self::Network => "networks",
             Self::Bridge => "bridges",
@@ -103,10 +103,10 @@ impl Sort {
 }
 
 #[derive(Debug, Clone, serde::Serialize)]
-pub struct Change {
-    pub action: Action,
+pub struct ResourceChange {
+    pub action: ChangeAction,
     #[serde(rename = "kind")]
-    pub sort: Sort,
+    pub sort: ResourceKind,
     pub name: String,
     pub what: String,
     /// For an existing object, the reasons for the change.
@@ -114,8 +114,8 @@ pub struct Change {
     pub reasons: Vec<String>,
 }
 
-impl Change {
-    fn new(action: Action, sort: Sort, name: &dyn ToString, what: String) -> Self {
+impl ResourceChange {
+    fn new(action: ChangeAction, sort: ResourceKind, name: &dyn ToString, what: String) -> Self {
         Self {
             action,
             sort,
@@ -127,16 +127,16 @@ impl Change {
 }
 
 /// The work to do, and the number of unchanged objects.
-type Assessed<T> = (Vec<(Change, Result<T>)>, usize);
+type SectionPlan<T> = (Vec<(ResourceChange, Result<T>)>, usize);
 
 /// A change with its equivalent commands.
-type Planned = (Change, Result<Vec<String>>);
+type ChangeWithCommands = (ResourceChange, Result<Vec<String>>);
 
 /// The planned changes.
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct ApplyPlan {
     /// The changes in order.
-    pub changes: Vec<Planned>,
+    pub changes: Vec<ChangeWithCommands>,
     pub unchanged: usize,
     /// The further objects that `--prune` would remove.
     pub kept: Vec<String>,
@@ -144,9 +144,9 @@ pub struct Plan {
 
 /// The result of a change.
 #[derive(Debug)]
-pub enum Fate {
+pub enum ChangeResult {
     Done,
-    Attached(Box<Outcome>),
+    Attached(Box<AttachOutcome>),
     /// It failed and was rolled back.
     Failed(Error),
     /// It was rolled back because another change of its target failed.
@@ -155,8 +155,8 @@ pub enum Fate {
     NotBegun,
 }
 
-impl Fate {
-    pub fn word(&self) -> &'static str {
+impl ChangeResult {
+    pub fn status_text(&self) -> &'static str {
         match self {
             Self::Done | Self::Attached(_) => "done",
             Self::Failed(_) => "failed",
@@ -167,30 +167,34 @@ impl Fate {
 }
 
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct ApplyReport {
     /// The result of each change, in the order in which they ran.
-    pub changes: Vec<(Change, Fate)>,
+    pub changes: Vec<(ResourceChange, ChangeResult)>,
     pub unchanged: usize,
     pub signal: Option<i32>,
 }
 
-impl Report {
-    fn note(&mut self, change: Change, done: Result<()>) {
-        self.signal = done.as_ref().err().and_then(signal).or(self.signal);
-        let fate = done.map_or_else(Fate::Failed, |()| Fate::Done);
+impl ApplyReport {
+    fn add_result(&mut self, change: ResourceChange, done: Result<()>) {
+        self.signal = done
+            .as_ref()
+            .err()
+            .and_then(error_to_signal)
+            .or(self.signal);
+        let fate = done.map_or_else(ChangeResult::Failed, |()| ChangeResult::Done);
         self.changes.push((change, fate));
     }
 
     /// The number of changes with a matching result.
-    pub fn count(&self, is: impl Fn(&Fate) -> bool) -> usize {
+    pub fn count_matching(&self, is: impl Fn(&ChangeResult) -> bool) -> usize {
         self.changes.iter().filter(|(_, fate)| is(fate)).count()
     }
 }
 
 /// The context in which new records belong to the topology, if it has a name.
-fn context_for(ctx: &Context, topology: &Topology) -> Context {
+fn context_for_topology(ctx: &Context, topology: &Topology) -> Context {
     match &topology.name {
-        Some(name) => ctx.for_origin(Origin::Topology(name.clone())),
+        Some(name) => ctx.for_origin(RequestOrigin::Topology(name.clone())),
         None => ctx.clone(),
     }
 }
@@ -202,44 +206,48 @@ fn context_for(ctx: &Context, topology: &Topology) -> Context {
 /// If store or kernel do not answer before anything has been changed.
 pub fn apply(
     ctx: &Context,
-    Settled(topology): &Settled,
-    options: &Options,
+    ResolvedTopology(topology): &ResolvedTopology,
+    options: &ApplyOptions,
     progress: &dyn Fn(usize, usize),
-) -> Result<Report> {
-    let ctx = &context_for(ctx, topology);
-    let mut report = Report::default();
-    let mut survey = Survey::read(ctx, topology, options)?;
-    let leaving = prune::leaving(&survey)?;
-    if leaving.has_early() {
-        leaving.early(ctx, &mut report);
-        survey = Survey::read(ctx, topology, options)?;
+) -> Result<ApplyReport> {
+    let ctx = &context_for_topology(ctx, topology);
+    let mut report = ApplyReport::default();
+    let mut survey = ApplySnapshot::read(ctx, topology, options)?;
+    let leaving = prune::build_prune_set(&survey)?;
+    if leaving.has_early_removals() {
+        leaving.remove_before_apply(ctx, &mut report);
+        survey = ApplySnapshot::read(ctx, topology, options)?;
     }
     survey.leaving.clone_from(&leaving.networks);
-    let later = host::make(&survey, &mut report);
-    shared::claim_existing(&survey, &mut report);
+    let later = host::apply_sections(&survey, &mut report);
+    shared::register_as_user(&survey, &mut report);
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
         // Attachments may have followed their networks, bridges and tunnels.
-        let current = Survey::read(ctx, topology, options)?;
+        let current = ApplySnapshot::read(ctx, topology, options)?;
         survey.networks = current.networks;
         survey.attachments = current.attachments;
     }
     survey.are_networks_made = true;
-    let mut plans = assess::attachments(&survey, &mut report);
-    run::hand_over(ctx, &mut plans);
-    run::attachments(ctx, plans, options, &mut report, progress);
+    let mut plans = assess::plan_attachments(&survey, &mut report);
+    run::unpublish_reassigned_ports(ctx, &mut plans);
+    run::apply_plans(ctx, plans, options, &mut report, progress);
     services::remove_dropped(&survey, &report);
-    later.make(ctx, &mut report);
-    leaving.late(ctx, &mut report);
-    if options.prune != Prune::Settings || !topology.bridges.is_empty() {
-        netpipe_tenants::follow_host_routing(ctx);
+    later.add_to_bridges(ctx, &mut report);
+    leaving.remove_after_apply(ctx, &mut report);
+    if options.prune != PruneMode::Settings || !topology.bridges.is_empty() {
+        netpipe_tenants::sync_nat_with_host_routing(ctx);
     }
     Ok(report)
 }
 
 /// The changes that [`apply`] would make, as commands. Nothing is changed.
-pub fn plan(ctx: &Context, Settled(topology): &Settled, options: &Options) -> Result<Plan> {
-    let ctx = &context_for(ctx, topology);
-    let mut plan = preview::plan(ctx, topology, options)?;
-    plan.kept = preview::without_prune(ctx, topology, options, &plan);
+pub fn plan(
+    ctx: &Context,
+    ResolvedTopology(topology): &ResolvedTopology,
+    options: &ApplyOptions,
+) -> Result<ApplyPlan> {
+    let ctx = &context_for_topology(ctx, topology);
+    let mut plan = preview::build_plan(ctx, topology, options)?;
+    plan.kept = preview::list_prunable_objects(ctx, topology, options, &plan);
     Ok(plan)
 }

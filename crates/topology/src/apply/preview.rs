@@ -3,65 +3,73 @@
 
 use std::collections::HashMap;
 
-use super::assess::{self, Item, TargetPlan, Verdict};
-use super::survey::Survey;
-use super::{Action, Options, Plan, Planned, Prune, Report, Sort, host, prune};
-use netpipe_attach::attach::draft::{Common, Draft, Segment};
-use netpipe_attach::attach::open::open_among;
+use super::assess::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
+use super::survey::ApplySnapshot;
+use super::{
+    ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,
+    ResourceKind, host, prune,
+};
+use netpipe_attach::attach::draft::{AttachmentDraft, HostLinkInfo, HostSnapshot};
+use netpipe_attach::attach::open::open_target_with_veths;
 use netpipe_attach::attach::{self, group};
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
-use netpipe_context::targets::site::Site;
+use netpipe_context::targets::site::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address;
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_plan::Step;
-use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE};
-use netpipe_resolve::Place;
-use netpipe_resolve::host::{AttachPoint, Bridge};
-use netpipe_spec::{Attachment, IfName, LinkKind, Topology, VlanId};
+use netpipe_registry::record::{AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
+use netpipe_resolve::ResolvedTarget;
+use netpipe_resolve::host::{AttachPoint, BridgeLookup};
+use netpipe_spec::{AttachRequest, IfName, LinkKind, Topology, VlanId};
 use netpipe_sys::link::Link;
 
-pub(super) fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Result<Plan> {
-    let mut survey = Survey::read(ctx, topology, options)?;
-    let leaving = prune::leaving(&survey)?;
+pub(super) fn build_plan(
+    ctx: &Context,
+    topology: &Topology,
+    options: &ApplyOptions,
+) -> Result<ApplyPlan> {
+    let mut survey = ApplySnapshot::read(ctx, topology, options)?;
+    let leaving = prune::build_prune_set(&survey)?;
     survey.leaving.clone_from(&leaving.networks);
-    let (early, late) = leaving.commands(ctx);
-    let mut plan = Plan {
+    let (early, late) = leaving.dry_run_commands(ctx);
+    let mut plan = ApplyPlan {
         changes: early,
-        ..Plan::default()
+        ..ApplyPlan::default()
     };
-    for section in host::SECTIONS {
+    for section in host::SECTION_PLANNERS {
         let (tasks, same) = section(&survey);
         plan.unchanged += same;
         plan.changes.extend(tasks.into_iter().map(|(change, task)| {
-            let commands = task.and_then(|task| host::commands(&survey, &task));
+            let commands = task.and_then(|task| host::dry_run_commands(&survey, &task));
             (change, commands)
         }));
     }
-    let mut report = Report::default();
-    let coming = coming(&survey)?;
-    survey.detach(|owner| leaving.detaches(owner));
-    let plans = assess::attachments(&survey, &mut report);
+    let mut report = ApplyReport::default();
+    let coming = simulate_new_bridges(&survey)?;
+    survey.simulate_detach(|owner| leaving.will_detach(owner));
+    let plans = assess::plan_attachments(&survey, &mut report);
     plan.unchanged += report.unchanged;
-    ctx.interrupt.check()?;
+    ctx.interrupt.fail_if_interrupted()?;
     for target in plans {
-        ctx.interrupt.check()?;
-        plan.changes.extend(of_target(&survey, &coming, target));
+        ctx.interrupt.fail_if_interrupted()?;
+        plan.changes
+            .extend(dry_run_target_changes(&survey, &coming, target));
     }
     plan.changes.extend(late);
     Ok(plan)
 }
 
 /// The Linux bridges that the file's bridges and served networks will make, as they will be.
-fn coming(survey: &Survey<'_>) -> Result<HashMap<IfName, Link>> {
+fn simulate_new_bridges(survey: &ApplySnapshot<'_>) -> Result<HashMap<IfName, Link>> {
     let (ctx, topology) = (survey.ctx, survey.topology);
     let bridge = |name: &IfName| Link {
         name: name.to_string(),
         kind: Some("bridge".into()),
         mtu: 1500,
         up: true,
-        alias: Some(OWN_BRIDGE.into()),
+        alias: Some(PERMANENT_BRIDGE_OWNER_MARK.into()),
         knows_vlans: true,
         default_pvid: VlanId::new(1),
         ..Link::default()
@@ -70,7 +78,7 @@ fn coming(survey: &Survey<'_>) -> Result<HashMap<IfName, Link>> {
     for item in topology
         .bridges
         .iter()
-        .filter(|item| !item.ovs && survey.is_coming(&item.name))
+        .filter(|item| !item.ovs && survey.is_bridge_to_be_created(&item.name))
     {
         let mut link = bridge(&item.name);
         link.mtu = item.mtu.map_or(link.mtu, |mtu| mtu.0);
@@ -78,11 +86,11 @@ fn coming(survey: &Survey<'_>) -> Result<HashMap<IfName, Link>> {
         all.insert(item.name.clone(), link);
     }
     let specs = topology.networks.iter().map(|item| &item.request.spec);
-    for spec in specs.filter(|spec| spec.is_served()) {
+    for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
-        let is_missing =
-            !survey.is_coming(name) && links::find(&mut ctx.host_netlink()?, name)?.is_none();
-        if is_missing && !ovs_bridge::is_meant(ctx, name)? {
+        let is_missing = !survey.is_bridge_to_be_created(name)
+            && links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
+        if is_missing && !ovs_bridge::name_refers_to_ovs(ctx, name)? {
             all.entry(name.clone()).or_insert_with(|| bridge(name));
         }
         if let Some(link) = all.get_mut(name) {
@@ -92,11 +100,11 @@ fn coming(survey: &Survey<'_>) -> Result<HashMap<IfName, Link>> {
     Ok(all)
 }
 
-fn of_target(
-    survey: &Survey<'_>,
+fn dry_run_target_changes(
+    survey: &ApplySnapshot<'_>,
     coming: &HashMap<IfName, Link>,
-    plan: TargetPlan,
-) -> Vec<Planned> {
+    plan: TargetChangePlan,
+) -> Vec<ChangeWithCommands> {
     let place = match plan.place {
         Ok(place) => place,
         Err(error) => {
@@ -109,13 +117,13 @@ fn of_target(
         }
     };
     let asked: Vec<_> = plan.items.iter().map(|item| &item.request).collect();
-    let mut scene = Scene::new(survey, &place, &asked);
+    let mut scene = SimulatedTarget::new(survey, &place, &asked);
     let changes = plan.items.into_iter().map(|item| {
-        if let Verdict::Refused(error) = item.verdict {
+        if let AttachmentAction::Refused(error) = item.verdict {
             return (item.change, Err(error));
         }
         let commands = match &mut scene {
-            Ok(scene) => scene.commands(survey, coming, &item),
+            Ok(scene) => scene.simulate_task_commands(survey, coming, &item),
             Err(error) => Err(Error::failed(error.to_string())),
         };
         (item.change, commands)
@@ -124,32 +132,36 @@ fn of_target(
 }
 
 /// A target's predicted state.
-struct Scene<'a> {
-    site: Site<'a>,
+struct SimulatedTarget<'a> {
+    site: OpenTarget<'a>,
     records: Vec<AttachmentRecord>,
-    common: Common,
+    common: HostSnapshot,
 }
 
-impl<'a> Scene<'a> {
-    fn new(survey: &Survey<'_>, place: &'a Place, asked: &[&Attachment]) -> Result<Self> {
+impl<'a> SimulatedTarget<'a> {
+    fn new(
+        survey: &ApplySnapshot<'_>,
+        place: &'a ResolvedTarget,
+        asked: &[&AttachRequest],
+    ) -> Result<Self> {
         let records = survey.attachments.get(&place.target).cloned();
         let records = records.unwrap_or_default();
         let veths = survey.veths.get(&place.target).cloned();
         let veths = veths.unwrap_or_default();
-        let mut site = open_among(survey.ctx, place, asked, &records, veths)?;
-        survey.forget_detached(&place.target, &mut site.inside);
+        let mut site = open_target_with_veths(survey.ctx, place, asked, &records, veths)?;
+        survey.hide_detached_links(&place.target, &mut site.inside);
         Ok(Self {
             site,
             records,
-            common: Common::of(survey.future_networks()),
+            common: HostSnapshot::from_networks(survey.networks_after_apply()),
         })
     }
 
-    fn commands(
+    fn simulate_task_commands(
         &mut self,
-        survey: &Survey<'_>,
+        survey: &ApplySnapshot<'_>,
         coming: &HashMap<IfName, Link>,
-        item: &Item,
+        item: &AttachmentTask,
     ) -> Result<Vec<String>> {
         let ctx = survey.ctx;
         let mut request = item.request.clone();
@@ -157,74 +169,80 @@ impl<'a> Scene<'a> {
             request.ifname = Some(record.owner.ifname.clone());
         }
         match item.verdict {
-            Verdict::New if !request.reaches_out() => {}
-            Verdict::Replace => {
+            AttachmentAction::New if !request.needs_peer_nic_or_lease() => {}
+            AttachmentAction::Replace => {
                 request.replace = true;
-                let mut common = Common::of(survey.future_networks());
-                if let Some(segment) = foreseen(ctx, coming, &common, &request)? {
-                    common.assume(&request, segment);
+                let mut common = HostSnapshot::from_networks(survey.networks_after_apply());
+                if let Some(segment) = simulate_future_segment(ctx, coming, &common, &request)? {
+                    common.insert_planned_link(&request, segment);
                 }
-                return attach::preview_exactly(ctx, &request, common, |held| {
-                    survey.may_free(held)
+                return attach::dry_run_exact_attach(ctx, &request, common, |held| {
+                    survey.may_free_address(held)
                 });
             }
-            Verdict::Repair | Verdict::Update => return Ok(Vec::new()),
-            Verdict::Reshape => {
+            AttachmentAction::Repair | AttachmentAction::Update => return Ok(Vec::new()),
+            AttachmentAction::Reshape => {
                 let Some(record) = &item.record else {
                     return Ok(Vec::new());
                 };
                 let owner = &record.owner;
-                return shape::dry_run(ctx, &owner.target, &owner.ifname, request.shape);
+                return shape::dry_run_shaping(ctx, &owner.target, &owner.ifname, request.shape);
             }
-            _ => return attach::dry_run(ctx, &request, None),
+            _ => return attach::dry_run_attach(ctx, &request, None),
         }
         let place = self.site.place;
-        let segment = match foreseen(ctx, coming, &self.common, &request)? {
+        let segment = match simulate_future_segment(ctx, coming, &self.common, &request)? {
             Some(segment) => segment,
-            None => self.common.segment(ctx, &mut self.site.host, &request)?,
+            None => self
+                .common
+                .resolve_link_cached(ctx, &mut self.site.host, &request)?,
         };
         let site = &mut self.site;
-        let draft = Draft::new(ctx, site, &request, &self.records, segment, &self.common)?;
-        let planned = draft.finish(ctx, site, &request)?;
-        address::foresee(ctx, &planned.record, &self.common.networks, |held| {
-            survey.may_free(held)
+        let draft =
+            AttachmentDraft::new(ctx, site, &request, &self.records, segment, &self.common)?;
+        let planned = draft.choose_addresses_and_plan(ctx, site, &request)?;
+        address::dry_run_reservation(ctx, &planned.record, &self.common.networks, |held| {
+            survey.may_free_address(held)
         })?;
-        group::foresee(&mut site.inside, &planned.record, &planned.steps);
+        group::simulate_attachment(&mut site.inside, &planned.record, &planned.steps);
         self.records.push(planned.record);
-        let enter = place.enter();
+        let enter = place.nsenter_command();
         let steps = planned.steps.iter();
-        let shown = steps.filter(|step| !made_before(step, &request.link.name, self));
-        Ok(shown.map(|step| step.command(&enter)).collect())
+        let shown = steps.filter(|step| !is_duplicate_bridge_step(step, &request.link.name, self));
+        Ok(shown.map(|step| step.to_shell_command(&enter)).collect())
     }
 }
 
 /// The segment of a request whose bridge or router may not exist yet.
-fn foreseen(
+fn simulate_future_segment(
     ctx: &Context,
     coming: &HashMap<IfName, Link>,
-    common: &Common,
-    request: &Attachment,
-) -> Result<Option<Segment>> {
+    common: &HostSnapshot,
+    request: &AttachRequest,
+) -> Result<Option<HostLinkInfo>> {
     let attach_point = match request.link.kind {
         None | Some(LinkKind::Bridge) => {
             let link = coming.get(&request.link.name).cloned();
-            link.map(|link| AttachPoint::Bridge(Bridge::Existing(link)))
+            link.map(|link| AttachPoint::Bridge(BridgeLookup::Existing(link)))
         }
         Some(LinkKind::Routed) => {
-            let (spec, store) = (common.network(request.network.as_ref())?, ctx.store_id()?);
+            let (spec, store) = (
+                common.network_by_name(request.network.as_ref())?,
+                ctx.store_id()?,
+            );
             let gateway = request.network.as_ref().zip(spec);
             let gateway = gateway.and_then(|(name, spec)| {
-                netpipe_tenants::served::gateway(name, spec, store, ctx.overlay())
+                netpipe_tenants::served::build_gateway_info(name, spec, store, ctx.fabric_overlay())
             });
             gateway.map(AttachPoint::Router)
         }
         Some(_) => None,
     };
-    Ok(attach_point.map(Segment::bare))
+    Ok(attach_point.map(HostLinkInfo::without_firewall_rules))
 }
 
 /// Whether the step creates a bridge that an earlier attachment of the same target already creates.
-fn made_before(step: &Step, bridge: &IfName, scene: &Scene<'_>) -> bool {
+fn is_duplicate_bridge_step(step: &Step, bridge: &IfName, scene: &SimulatedTarget<'_>) -> bool {
     let again = matches!(step, Step::AddBridge { name, .. } if name == bridge);
     let users = scene.records.iter().filter(|record| record.link == *bridge);
     again && users.count() > 1
@@ -232,43 +250,47 @@ fn made_before(step: &Step, bridge: &IfName, scene: &Scene<'_>) -> bool {
 
 /// The further objects that `--prune` would remove. The list is empty if the plan has an error, or
 /// if the file has no name and so owns no objects.
-pub(super) fn without_prune(
+pub(super) fn list_prunable_objects(
     ctx: &Context,
     topology: &Topology,
-    options: &Options,
-    plan: &Plan,
+    options: &ApplyOptions,
+    plan: &ApplyPlan,
 ) -> Vec<String> {
     let is_whole = plan.changes.iter().all(|(_, commands)| commands.is_ok());
-    if options.prune != Prune::No || topology.name.is_none() || !is_whole {
+    if options.prune != PruneMode::No || topology.name.is_none() || !is_whole {
         return Vec::new();
     }
-    let pruning = Options {
-        prune: Prune::Own,
+    let pruning = ApplyOptions {
+        prune: PruneMode::Own,
         ..*options
     };
     // Discard the second plan's warnings, which repeat the first one's.
-    let warnings = ctx.warnings();
-    let more = self::plan(ctx, topology, &pruning);
-    let _ = ctx.warnings();
+    let warnings = ctx.take_warnings();
+    let more = self::build_plan(ctx, topology, &pruning);
+    let _ = ctx.take_warnings();
     warnings.into_iter().for_each(|warning| ctx.warn(warning));
     let more = more.map_or_else(|_| Vec::new(), |more| more.changes);
     more.iter()
-        .flat_map(|change| beyond(change, &plan.changes))
+        .flat_map(|change| describe_prune_only_changes(change, &plan.changes))
         .collect()
 }
 
-fn beyond((change, commands): &Planned, planned: &[Planned]) -> Vec<String> {
-    let word = change.sort.section().trim_end_matches('s');
-    if change.action == Action::Remove {
+fn describe_prune_only_changes(
+    (change, commands): &ChangeWithCommands,
+    planned: &[ChangeWithCommands],
+) -> Vec<String> {
+    let word = change.sort.section_name().trim_end_matches('s');
+    if change.action == ChangeAction::Remove {
         let text = format!("{word} {} {}", change.name, change.what);
         return vec![text.trim_end().to_owned()];
     }
-    let same = |(one, _): &&Planned| (one.sort, &one.name) == (change.sort, &change.name);
+    let same =
+        |(one, _): &&ChangeWithCommands| (one.sort, &one.name) == (change.sort, &change.name);
     let known = planned.iter().find(same);
     let is_told = |reason: &String| known.is_some_and(|(one, _)| one.reasons.contains(reason));
     let mut more: Vec<&String> = change.reasons.iter().collect();
     more.retain(|reason| !is_told(reason));
-    if change.sort == Sort::Bridge || change.reasons.is_empty() {
+    if change.sort == ResourceKind::Bridge || change.reasons.is_empty() {
         // A bridge's reasons are only its drift, so compare its commands.
         let known = known.and_then(|(_, commands)| commands.as_ref().ok());
         let commands = commands.iter().flatten();

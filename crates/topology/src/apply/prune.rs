@@ -1,24 +1,28 @@
 //! Removes objects that are no longer in the file.
 
-use super::assess::{by_target, pair};
-use super::links::resolved;
-use super::survey::Survey;
-use super::{Action, Change, Planned, Prune, Report, Sort, shared};
-use netpipe_attach::detach::{self, Which, preview};
+use super::assess::{group_by_target, match_requests_to_records};
+use super::links::resolve_attach_request;
+use super::survey::ApplySnapshot;
+use super::{
+    ApplyReport, ChangeAction, ChangeWithCommands, PruneMode, ResourceChange, ResourceKind, shared,
+};
+use netpipe_attach::detach::{self, InterfaceSelector, preview};
 use netpipe_attach::stray;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{ovs_bridge, ovs_owner, port};
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::vlan;
-use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, Owner};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{IfName, NetworkName, Target, TopologyName, VlanEdits};
 use netpipe_tenants::compose;
-use netpipe_tenants::users::{self, ObjectUser, RecordedUsers, SharedObject, UserQuery};
+use netpipe_tenants::users::{
+    self, ObjectUsageQuery, ObjectUser, RecordedObjectUsers, SharedObject,
+};
 
 #[derive(Debug, Default)]
-pub(super) struct Leaving {
-    attachments: Vec<(Target, Which, Vec<AttachmentRecord>)>,
+pub(super) struct PruneSet {
+    attachments: Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)>,
     tunnels: Vec<IfName>,
     /// The bridges and ports whose recorded VLANs go.
     vlans: Vec<(IfName, IfName)>,
@@ -28,22 +32,22 @@ pub(super) struct Leaving {
     /// and have links in their bridges.
     served: Vec<(NetworkName, bool)>,
     /// The objects that stay for other users.
-    shared: Vec<(SharedObject, Change)>,
+    shared: Vec<(SharedObject, ResourceChange)>,
     /// The topology that releases the objects. None if they are removed whoever uses them.
     user: Option<TopologyName>,
 }
 
-impl Leaving {
+impl PruneSet {
     /// Adds the bridges that are marked as netpipe's and have no record.
-    fn add_unrecorded(&mut self, survey: &Survey<'_>) -> Result<()> {
-        let all = links::list(&mut survey.ctx.host_netlink()?)?;
+    fn include_unrecorded_bridges(&mut self, survey: &ApplySnapshot<'_>) -> Result<()> {
+        let all = links::list(&mut survey.ctx.open_host_netlink()?)?;
         let kept = all.iter().filter(|link| link.is_bridge());
-        let kept = kept.filter(|link| link.alias.as_deref() == Some(OWN_BRIDGE));
+        let kept = kept.filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK));
         let kept = kept.filter_map(|link| link.name.parse().ok());
         self.bridges.extend(kept);
-        if survey.ctx.has_switch() {
+        if survey.ctx.has_ovs() {
             let own = ovs_bridge::list(survey.ctx)?.into_iter();
-            let own = own.filter(|found| ovs_owner::is_ours(&found.bridge));
+            let own = own.filter(|found| ovs_owner::is_netpipe_bridge(&found.bridge));
             let own = own.filter_map(|found| found.bridge.name.parse().ok());
             self.bridges.extend(own);
         }
@@ -51,19 +55,19 @@ impl Leaving {
     }
 }
 
-pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
+pub(super) fn build_prune_set(survey: &ApplySnapshot<'_>) -> Result<PruneSet> {
     let topology = survey.topology;
-    if matches!(survey.options.prune, Prune::No | Prune::Settings) {
-        return Ok(Leaving::default());
+    if matches!(survey.options.prune, PruneMode::No | PruneMode::Settings) {
+        return Ok(PruneSet::default());
     }
-    let all = survey.options.prune == Prune::All;
-    let is_meant = |of: Option<&TopologyName>| all || survey.is_own(of);
+    let all = survey.options.prune == PruneMode::All;
+    let is_meant = |of: Option<&TopologyName>| all || survey.is_owned_by_topology(of);
     let dropped = shared::find_dropped(survey)?;
-    let mut leaving = Leaving {
+    let mut leaving = PruneSet {
         shared: dropped.shared,
-        user: survey.ctx.origin.topology().filter(|_| !all).cloned(),
-        attachments: attachments(survey, &is_meant),
-        ..Leaving::default()
+        user: survey.ctx.origin.topology_name().filter(|_| !all).cloned(),
+        attachments: select_attachments_to_prune(survey, &is_meant),
+        ..PruneSet::default()
     };
     let is_named = |name: &IfName| {
         topology.bridges.iter().any(|one| one.name == *name)
@@ -77,7 +81,7 @@ pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
         }
     }
     if all {
-        leaving.add_unrecorded(survey)?;
+        leaving.include_unrecorded_bridges(survey)?;
     }
     // Earlier releases noted the topology of an Open vSwitch tunnel in a bridge record.
     leaving
@@ -103,36 +107,46 @@ pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
         names.sort();
         names.dedup();
     }
-    let is_served =
-        |name: &&NetworkName| survey.network(name).is_some_and(|it| it.spec.is_served());
+    let is_served = |name: &&NetworkName| {
+        survey
+            .find_network(name)
+            .is_some_and(|it| it.spec.is_managed())
+    };
     let served = leaving.networks.iter().filter(is_served);
     leaving.served = served
-        .map(|name| (name.clone(), is_free(survey, &leaving, name)))
+        .map(|name| (name.clone(), will_network_be_unused(survey, &leaving, name)))
         .collect();
     Ok(leaving)
 }
 
 /// Whether a network has no attachment that stays for now, and gets none.
-fn is_free(survey: &Survey<'_>, leaving: &Leaving, name: &NetworkName) -> bool {
+fn will_network_be_unused(
+    survey: &ApplySnapshot<'_>,
+    leaving: &PruneSet,
+    name: &NetworkName,
+) -> bool {
     let mut records = survey.attachments.values().flatten();
     let mut items = survey.topology.attachments.iter();
-    !records.any(|one| one.network.as_ref() == Some(name) && !leaving.detaches(&one.owner))
+    !records.any(|one| one.network.as_ref() == Some(name) && !leaving.will_detach(&one.owner))
         && !items.any(|item| item.request.network.as_ref() == Some(name))
 }
 
-fn attachments(
-    survey: &Survey<'_>,
+fn select_attachments_to_prune(
+    survey: &ApplySnapshot<'_>,
     is_meant: &dyn Fn(Option<&TopologyName>) -> bool,
-) -> Vec<(Target, Which, Vec<AttachmentRecord>)> {
+) -> Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)> {
     let mut named: Vec<(Target, Vec<usize>)> = Vec::new();
-    for (target, items) in by_target(survey.topology) {
-        let place = survey.ctx.place(&target, None);
+    for (target, items) in group_by_target(survey.topology) {
+        let place = survey.ctx.resolve_target(&target, None);
         let name = place.map_or_else(|_| target.clone(), |place| place.target);
-        let requests: Vec<_> = items.iter().map(|item| resolved(survey, item)).collect();
+        let requests: Vec<_> = items
+            .iter()
+            .map(|item| resolve_attach_request(survey, item))
+            .collect();
         let records = survey.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
         let kept = if requests.iter().all(Result::is_ok) {
-            let paired = pair(survey, &requests, records);
+            let paired = match_requests_to_records(survey, &requests, records);
             paired.into_iter().flatten().collect()
         } else {
             // An invalid request must not cause a removal.
@@ -149,46 +163,46 @@ fn attachments(
         gone.retain(|(at, record)| !kept.contains(at) && is_meant(record.topology.as_ref()));
         if gone.len() == records.len() && gone.len() > 1 {
             let gone = gone.into_iter().map(|(_, record)| record.clone()).collect();
-            leaving.push((target.clone(), Which::All, gone));
+            leaving.push((target.clone(), InterfaceSelector::All, gone));
             continue;
         }
         leaving.extend(gone.into_iter().rev().map(|(_, record)| {
-            let which = Which::Named(record.owner.ifname.clone());
+            let which = InterfaceSelector::Named(record.owner.ifname.clone());
             (target.clone(), which, vec![record.clone()])
         }));
     }
     leaving
 }
 
-fn removal(sort: Sort, name: &dyn ToString) -> Change {
-    Change::new(Action::Remove, sort, name, String::new())
+fn describe_removal(sort: ResourceKind, name: &dyn ToString) -> ResourceChange {
+    ResourceChange::new(ChangeAction::Remove, sort, name, String::new())
 }
 
-fn attachment_change(record: &AttachmentRecord) -> Change {
+fn describe_detach(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
-    let what = format!("from {}", record.plug());
-    Change::new(Action::Remove, Sort::Attachment, &name, what)
+    let what = format!("from {}", record.link_label());
+    ResourceChange::new(ChangeAction::Remove, ResourceKind::Attachment, &name, what)
 }
 
-impl Leaving {
-    fn records(&self) -> impl Iterator<Item = &AttachmentRecord> {
+impl PruneSet {
+    fn attachment_records(&self) -> impl Iterator<Item = &AttachmentRecord> {
         self.attachments.iter().flat_map(|(.., records)| records)
     }
 
-    pub fn detaches(&self, owner: &Owner) -> bool {
-        self.records().any(|one| one.owner == *owner)
+    pub fn will_detach(&self, owner: &AttachmentId) -> bool {
+        self.attachment_records().any(|one| one.owner == *owner)
     }
 
-    pub fn detaches_from(&self, network: &NetworkName) -> bool {
-        self.records()
+    pub fn will_detach_from_network(&self, network: &NetworkName) -> bool {
+        self.attachment_records()
             .any(|one| one.network.as_ref() == Some(network))
     }
 
-    pub fn goes_early(&self, network: &NetworkName) -> bool {
-        self.served(true).any(|name| name == network)
+    pub fn is_network_removed_early(&self, network: &NetworkName) -> bool {
+        self.managed_networks(true).any(|name| name == network)
     }
 
-    fn served(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
+    fn managed_networks(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
         let all = self
             .served
             .iter()
@@ -196,56 +210,61 @@ impl Leaving {
         all.map(|(name, _)| name)
     }
 
-    fn plain(&self) -> impl Iterator<Item = &NetworkName> {
+    fn unmanaged_networks(&self) -> impl Iterator<Item = &NetworkName> {
         let all = self.networks.iter();
         all.filter(|name| self.served.iter().all(|(served, _)| served != *name))
     }
 
     /// Whether anything is removed before new objects are created.
-    pub fn has_early(&self) -> bool {
+    pub fn has_early_removals(&self) -> bool {
         !self.attachments.is_empty()
             || !self.tunnels.is_empty()
-            || self.served(true).next().is_some()
+            || self.managed_networks(true).next().is_some()
     }
 
     /// Removes attachments, tunnels, and the served networks that are free then.
-    pub fn early(&self, ctx: &Context, report: &mut Report) {
+    pub fn remove_before_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         for (target, which, records) in &self.attachments {
-            let done = ctx.unless_stopped(|| detach::detach(ctx, target, which).map(drop));
-            note_all(records.iter().map(attachment_change), done, report);
+            let done = ctx
+                .run_unless_interrupted(|| detach::detach_interfaces(ctx, target, which).map(drop));
+            report_result_for_all(records.iter().map(describe_detach), done, report);
         }
         for name in &self.tunnels {
-            let done = ctx.unless_stopped(|| self.remove(ctx, &SharedObject::Tunnel(name.clone())));
-            report.note(removal(Sort::Tunnel, name), done);
+            let done = ctx.run_unless_interrupted(|| {
+                self.delete_host_object(ctx, &SharedObject::Tunnel(name.clone()))
+            });
+            report.add_result(describe_removal(ResourceKind::Tunnel, name), done);
         }
-        self.remove_networks(ctx, self.served(true), report);
+        self.remove_networks(ctx, self.managed_networks(true), report);
     }
 
     /// Removes bridges and networks.
-    pub fn late(&self, ctx: &Context, report: &mut Report) {
+    pub fn remove_after_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         if report.signal.is_some() {
             return;
         }
-        self.remove_networks(ctx, self.served(false), report);
+        self.remove_networks(ctx, self.managed_networks(false), report);
         for (bridge, port) in &self.vlans {
-            let done = ctx.unless_stopped(|| remove_vlans(ctx, bridge, port, false));
-            report.note(removal(Sort::Vlan, port), done.map(drop));
+            let done = ctx.run_unless_interrupted(|| remove_vlans(ctx, bridge, port, false));
+            report.add_result(describe_removal(ResourceKind::Vlan, port), done.map(drop));
         }
         for name in &self.bridges {
-            let done = ctx.unless_stopped(|| self.remove(ctx, &SharedObject::Bridge(name.clone())));
-            report.note(removal(Sort::Bridge, name), done);
+            let done = ctx.run_unless_interrupted(|| {
+                self.delete_host_object(ctx, &SharedObject::Bridge(name.clone()))
+            });
+            report.add_result(describe_removal(ResourceKind::Bridge, name), done);
         }
-        self.remove_networks(ctx, self.plain(), report);
+        self.remove_networks(ctx, self.unmanaged_networks(), report);
         for (object, change) in &self.shared {
-            report.note(
+            report.add_result(
                 change.clone(),
-                ctx.unless_stopped(|| self.release(ctx, object).map(drop)),
+                ctx.run_unless_interrupted(|| self.release_shared_object(ctx, object).map(drop)),
             );
         }
 
         // A project that is down may have waited for a tunnel to leave its bridge.
         if !(self.tunnels.is_empty() && self.shared.is_empty())
-            && let Err(error) = compose::remove_unused(ctx)
+            && let Err(error) = compose::remove_unused_objects(ctx)
         {
             ctx.warn(format!("{error}; `netpipe gc` tries again"));
         }
@@ -255,17 +274,18 @@ impl Leaving {
         &self,
         ctx: &Context,
         names: impl Iterator<Item = &'n NetworkName>,
-        report: &mut Report,
+        report: &mut ApplyReport,
     ) {
         for name in names {
-            let done =
-                ctx.unless_stopped(|| self.remove(ctx, &SharedObject::Network(name.clone())));
-            report.note(removal(Sort::Network, name), done);
+            let done = ctx.run_unless_interrupted(|| {
+                self.delete_host_object(ctx, &SharedObject::Network(name.clone()))
+            });
+            report.add_result(describe_removal(ResourceKind::Network, name), done);
         }
     }
 
-    fn remove(&self, ctx: &Context, object: &SharedObject) -> Result<()> {
-        if self.release(ctx, object)? {
+    fn delete_host_object(&self, ctx: &Context, object: &SharedObject) -> Result<()> {
+        if self.release_shared_object(ctx, object)? {
             return Ok(());
         }
         Err(Error::conflict(format!(
@@ -274,58 +294,73 @@ impl Leaving {
     }
 
     /// Returns whether the topology was the object's last user.
-    fn release(&self, ctx: &Context, object: &SharedObject) -> Result<bool> {
+    fn release_shared_object(&self, ctx: &Context, object: &SharedObject) -> Result<bool> {
         let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
-            prepare_removal(ctx, object)?;
+            check_strays_or_delete_ports(ctx, object)?;
             return users::remove_object(ctx, object).map(|_| true);
         };
 
-        let _lock = users::lock_users(ctx)?;
-        let usage = UserQuery::new(ctx).usage_of(object)?;
+        let _lock = users::lock_object_users(ctx)?;
+        let usage = ObjectUsageQuery::new(ctx).read_usage(object)?;
         // The survey also knows the owners of tunnels that earlier releases did not record.
         let is_owner =
-            usage.recorded.owner == self.user || usage.recorded == RecordedUsers::default();
-        let is_last = usage.ends_with(&user, is_owner);
+            usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
+        let is_last = usage.is_removed_when_released_by(&user, is_owner);
         if is_last {
-            prepare_removal(ctx, object)?;
+            check_strays_or_delete_ports(ctx, object)?;
         }
         users::release_object(ctx, object, &user, is_owner).map(|_| is_last)
     }
 
     /// The removals as commands: those before new objects are created, and those after.
-    pub fn commands(&self, ctx: &Context) -> (Vec<Planned>, Vec<Planned>) {
+    pub fn dry_run_commands(
+        &self,
+        ctx: &Context,
+    ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
         let mut early = Vec::new();
         for (target, which, records) in &self.attachments {
-            let mut commands = Some(preview::commands(ctx, target, which));
+            let mut commands = Some(preview::plan_detach_commands(ctx, target, which));
             early.extend(records.iter().map(|record| {
                 let own = commands.take().unwrap_or_else(|| Ok(Vec::new()));
-                (attachment_change(record), own)
+                (describe_detach(record), own)
             }));
         }
         for name in &self.tunnels {
-            early.push((removal(Sort::Tunnel, name), tunnels::dry_run_del(ctx, name)));
+            early.push((
+                describe_removal(ResourceKind::Tunnel, name),
+                tunnels::dry_run_delete(ctx, name),
+            ));
         }
         let bridges = self.bridges.iter();
-        let bridges = bridges.map(|name| (removal(Sort::Bridge, name), bridge_commands(ctx, name)));
+        let bridges = bridges.map(|name| {
+            (
+                describe_removal(ResourceKind::Bridge, name),
+                dry_run_bridge_deletion(ctx, name),
+            )
+        });
         let network = |name: &NetworkName| {
-            let change = removal(Sort::Network, name);
+            let change = describe_removal(ResourceKind::Network, name);
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
-        early.extend(self.served(true).map(network));
+        early.extend(self.managed_networks(true).map(network));
         let vlans = self.vlans.iter().map(|(bridge, port)| {
             (
-                removal(Sort::Vlan, port),
+                describe_removal(ResourceKind::Vlan, port),
                 remove_vlans(ctx, bridge, port, true),
             )
         });
-        let late = self.served(false).map(network).chain(vlans).chain(bridges);
+        let late = self
+            .managed_networks(false)
+            .map(network)
+            .chain(vlans)
+            .chain(bridges);
         let shared = self
             .shared
             .iter()
             .map(|(_, change)| (change.clone(), Ok(Vec::new())));
         (
             early,
-            late.chain(self.plain().map(network))
+            late.chain(self.unmanaged_networks().map(network))
                 .chain(shared)
                 .collect(),
         )
@@ -333,14 +368,18 @@ impl Leaving {
 }
 
 /// Reports one result for several changes; only the first carries the error.
-fn note_all(changes: impl Iterator<Item = Change>, done: Result<()>, report: &mut Report) {
+fn report_result_for_all(
+    changes: impl Iterator<Item = ResourceChange>,
+    done: Result<()>,
+    report: &mut ApplyReport,
+) {
     let mut error = done.err();
     let failed = error.is_some();
     for change in changes {
         match (failed, error.take()) {
-            (false, _) => report.note(change, Ok(())),
-            (true, Some(error)) => report.note(change, Err(error)),
-            (true, None) => report.changes.push((change, super::Fate::NotBegun)),
+            (false, _) => report.add_result(change, Ok(())),
+            (true, Some(error)) => report.add_result(change, Err(error)),
+            (true, None) => report.changes.push((change, super::ChangeResult::NotBegun)),
         }
     }
 }
@@ -351,15 +390,17 @@ fn remove_vlans(
     port: &IfName,
     dry_run: bool,
 ) -> Result<Vec<String>> {
-    vlan::replace(ctx, bridge, port, &VlanEdits::default(), dry_run)
+    vlan::replace_port_vlans(ctx, bridge, port, &VlanEdits::default(), dry_run)
 }
 
-fn prepare_removal(ctx: &Context, object: &SharedObject) -> Result<()> {
+fn check_strays_or_delete_ports(ctx: &Context, object: &SharedObject) -> Result<()> {
     match object {
-        SharedObject::Network(name) => stray::refuse_in(ctx, |other, _| other == name)?,
+        SharedObject::Network(name) => {
+            stray::reject_strays_in_networks(ctx, |other, _| other == name)?;
+        }
         SharedObject::Bridge(name) => {
-            for record in port::records_of(ctx, name)? {
-                port::del(ctx, name, &record.nic)?;
+            for record in port::list_records(ctx, name)? {
+                port::delete(ctx, name, &record.nic)?;
             }
         }
         SharedObject::Tunnel(_) => {}
@@ -367,12 +408,12 @@ fn prepare_removal(ctx: &Context, object: &SharedObject) -> Result<()> {
     Ok(())
 }
 
-fn bridge_commands(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
+fn dry_run_bridge_deletion(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
     let mut commands = Vec::new();
-    for record in port::records_of(ctx, name)? {
-        commands.extend(port::preview_del(ctx, name, &record.nic)?);
+    for record in port::list_records(ctx, name)? {
+        commands.extend(port::dry_run_delete(ctx, name, &record.nic)?);
     }
-    commands.push(match ovs_bridge::has(ctx, name)? {
+    commands.push(match ovs_bridge::exists(ctx, name)? {
         true => format!("ovs-vsctl --if-exists del-br {name}"),
         false => format!("ip link del {name}"),
     });

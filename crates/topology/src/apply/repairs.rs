@@ -1,25 +1,33 @@
 //! The reconciler's part of an apply: how the host differs from the records of the things that a
 //! file names, and their repair.
 
-use netpipe_attach::check::Checker;
+use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_reconcile::{Id, Kind, Object};
+use netpipe_reconcile::{ObjectId, ObjectKind, ReconciledObject};
 
 /// The recorded objects of one change that differ from the host.
 #[derive(Debug, Default)]
-pub(super) struct Repairs {
-    objects: Vec<Id>,
+pub(super) struct PendingRepairs {
+    objects: Vec<ObjectId>,
     pub reasons: Vec<String>,
 }
 
-impl Repairs {
+impl PendingRepairs {
     /// Compares an object with the host, and keeps it if it differs.
-    pub fn compare(&mut self, ctx: &Context, kind: Kind, object: &dyn Object) -> Result<()> {
-        let diff = netpipe_reconcile::compare(&mut Checker::for_one(ctx), object)?;
+    pub fn add_if_drifted(
+        &mut self,
+        ctx: &Context,
+        kind: ObjectKind,
+        object: &dyn ReconciledObject,
+    ) -> Result<()> {
+        let diff = netpipe_reconcile::compare_object(
+            &mut DriftChecker::for_single_attachment(ctx),
+            object,
+        )?;
         if diff.remedy.is_some() {
-            let key = object.key();
-            self.objects.push(Id { kind, key });
+            let key = object.unique_key();
+            self.objects.push(ObjectId { kind, key });
             self.reasons.extend(diff.lines);
         }
         Ok(())
@@ -29,30 +37,36 @@ impl Repairs {
         self.objects.is_empty()
     }
 
-    pub fn commands(&self, ctx: &Context) -> Result<Vec<String>> {
+    pub fn dry_run_commands(&self, ctx: &Context) -> Result<Vec<String>> {
         let mut commands = Vec::new();
         for id in &self.objects {
-            if let Some(object) = id.find(ctx)? {
-                commands.extend(object.preview(ctx)?);
+            if let Some(object) = id.load_object(ctx)? {
+                commands.extend(object.dry_run_repair(ctx)?);
             }
         }
         Ok(commands)
     }
 
     /// Repairs those of one kind.
-    pub fn run(&self, ctx: &Context, kind: Kind) -> Result<()> {
+    pub fn repair_objects_of_kind(&self, ctx: &Context, kind: ObjectKind) -> Result<()> {
         let mut objects = self.objects.iter().filter(|id| id.kind == kind);
-        objects.try_for_each(|id| repair(ctx, id).map(drop))
+        objects.try_for_each(|id| repair_object(ctx, id).map(drop))
     }
 }
 
 /// Brings an object to its record as that is now. Returns whether it differed.
-pub(crate) fn repair(ctx: &Context, id: &Id) -> Result<bool> {
-    let Some(object) = id.find(ctx)? else {
+pub(crate) fn repair_object(ctx: &Context, id: &ObjectId) -> Result<bool> {
+    let Some(object) = id.load_object(ctx)? else {
         return Ok(false);
     };
     let doing = format!("cannot repair {}", object.label());
-    let found = netpipe_reconcile::reconcile(ctx, &mut Checker::new(ctx), id.kind, object, true)?;
+    let found = netpipe_reconcile::reconcile_object(
+        ctx,
+        &mut DriftChecker::new(ctx),
+        id.kind,
+        object,
+        true,
+    )?;
     let done = found.repair.transpose();
-    Ok(done.map_err(|error| error.while_doing(&doing))?.is_some())
+    Ok(done.map_err(|error| error.with_prefix(&doing))?.is_some())
 }

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use super::survey::Survey;
-use super::{Fate, Prune, Report};
+use super::survey::ApplySnapshot;
+use super::{ApplyReport, ChangeResult, PruneMode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::service::ServiceId;
@@ -13,9 +13,9 @@ use netpipe_tenants::services::admit;
 
 /// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
 /// is only a warning.
-pub(super) fn remove_dropped(survey: &Survey<'_>, report: &Report) {
+pub(super) fn remove_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) {
     let dropped = list_dropped(survey, report);
-    if dropped.is_empty() || survey.options.prune == Prune::No {
+    if dropped.is_empty() || survey.options.prune == PruneMode::No {
         return;
     }
 
@@ -26,10 +26,10 @@ pub(super) fn remove_dropped(survey: &Survey<'_>, report: &Report) {
     }
 }
 
-fn list_dropped(survey: &Survey<'_>, report: &Report) -> BTreeSet<ServiceId> {
+fn list_dropped(survey: &ApplySnapshot<'_>, report: &ApplyReport) -> BTreeSet<ServiceId> {
     let mut dropped = BTreeSet::new();
     for (_, fate) in &report.changes {
-        if let Fate::Attached(outcome) = fate
+        if let ChangeResult::Attached(outcome) = fate
             && let after = &outcome.record
             && let Some(records) = survey.attachments.get(&after.owner.target)
             && let Some(before) = records.iter().find(|record| record.owner == after.owner)
@@ -43,8 +43,8 @@ fn list_dropped(survey: &Survey<'_>, report: &Report) -> BTreeSet<ServiceId> {
 
 fn remove_unused(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {
     // A store that was just restored may still lack the backends of other hosts.
-    if !ctx.records.awaits_hosts()? {
-        admit::remove_unused(ctx, |id| services.contains(id), &[])?;
+    if !ctx.records.is_awaiting_hosts_after_restore()? {
+        admit::remove_unused_services(ctx, |id| services.contains(id), &[])?;
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! A topology as one of several users of its networks, bridges and tunnels.
 
-use super::survey::Survey;
-use super::{Action, Change, Fate, Prune, Report, Sort};
+use super::survey::ApplySnapshot;
+use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
 use netpipe_base::Result;
-use netpipe_registry::sharing::Sharing;
-use netpipe_spec::{Topology, TopologyName, listed};
-use netpipe_tenants::users::{self, ObjectUser, SharedObject, UserQuery};
+use netpipe_registry::sharing::SharedOwnership;
+use netpipe_spec::{Topology, TopologyName, join_with_commas};
+use netpipe_tenants::users::{self, ObjectUsageQuery, ObjectUser, SharedObject};
 
 /// The objects that a file defines.
 fn defined_objects(topology: &Topology) -> Vec<SharedObject> {
@@ -26,8 +26,8 @@ fn defined_objects(topology: &Topology) -> Vec<SharedObject> {
 
 /// The objects that the survey has found, each with its owner and its other users.
 fn recorded_objects<'s>(
-    survey: &'s Survey<'_>,
-) -> impl Iterator<Item = (SharedObject, Option<&'s TopologyName>, &'s Sharing)> {
+    survey: &'s ApplySnapshot<'_>,
+) -> impl Iterator<Item = (SharedObject, Option<&'s TopologyName>, &'s SharedOwnership)> {
     let tunnels = survey.tunnels.iter().map(|record| {
         (
             SharedObject::Tunnel(record.name.clone()),
@@ -35,7 +35,10 @@ fn recorded_objects<'s>(
             &record.sharing,
         )
     });
-    let bridges = survey.bridges.iter().filter(|record| record.owns_bridge());
+    let bridges = survey
+        .bridges
+        .iter()
+        .filter(|record| record.records_bridge_itself());
     let bridges = bridges.map(|record| {
         (
             SharedObject::Bridge(record.name.clone()),
@@ -53,31 +56,37 @@ fn recorded_objects<'s>(
     tunnels.chain(bridges).chain(networks)
 }
 
-fn change_of(object: &SharedObject, what: String) -> Change {
+fn describe_object_change(object: &SharedObject, what: String) -> ResourceChange {
     match object {
-        SharedObject::Network(name) => Change::new(Action::Change, Sort::Network, name, what),
-        SharedObject::Bridge(name) => Change::new(Action::Change, Sort::Bridge, name, what),
-        SharedObject::Tunnel(name) => Change::new(Action::Change, Sort::Tunnel, name, what),
+        SharedObject::Network(name) => {
+            ResourceChange::new(ChangeAction::Change, ResourceKind::Network, name, what)
+        }
+        SharedObject::Bridge(name) => {
+            ResourceChange::new(ChangeAction::Change, ResourceKind::Bridge, name, what)
+        }
+        SharedObject::Tunnel(name) => {
+            ResourceChange::new(ChangeAction::Change, ResourceKind::Tunnel, name, what)
+        }
     }
 }
 
 /// Keeps their creators from removing the file's objects, except those whose change has failed. A file without a
 /// name counts as a command.
-pub(super) fn claim_existing(survey: &Survey<'_>, report: &mut Report) {
+pub(super) fn register_as_user(survey: &ApplySnapshot<'_>, report: &mut ApplyReport) {
     let defined = defined_objects(survey.topology);
     let has_failed = |object: &SharedObject| {
-        let Change { sort, name, .. } = change_of(object, String::new());
+        let ResourceChange { sort, name, .. } = describe_object_change(object, String::new());
         let mut changes = report.changes.iter();
         changes.any(|(change, fate)| {
-            !matches!(fate, Fate::Done) && change.sort == sort && change.name == name
+            !matches!(fate, ChangeResult::Done) && change.sort == sort && change.name == name
         })
     };
     // An export has no name, and applying it must leave each topology its objects.
     let claims_from_topologies =
-        survey.ctx.origin.topology().is_some() || survey.options.prune == Prune::Settings;
+        survey.ctx.origin.topology_name().is_some() || survey.options.prune == PruneMode::Settings;
     let objects: Vec<_> = recorded_objects(survey)
         .filter(|(object, owner, _)| {
-            !survey.is_own(*owner) && defined.contains(object) && !has_failed(object)
+            !survey.is_owned_by_topology(*owner) && defined.contains(object) && !has_failed(object)
         })
         .filter(|(_, owner, _)| owner.is_none() || claims_from_topologies)
         .map(|(object, ..)| object)
@@ -86,7 +95,7 @@ pub(super) fn claim_existing(survey: &Survey<'_>, report: &mut Report) {
     if let Some(first) = objects.first()
         && let Err(error) = users::claim_objects(survey.ctx, &objects)
     {
-        report.note(change_of(first, String::new()), Err(error));
+        report.add_result(describe_object_change(first, String::new()), Err(error));
     }
 }
 
@@ -95,18 +104,18 @@ pub(super) fn claim_existing(survey: &Survey<'_>, report: &mut Report) {
 pub(super) struct DroppedObjects {
     pub unused: Vec<SharedObject>,
     /// Those that stay for other users, each with the line that says so.
-    pub shared: Vec<(SharedObject, Change)>,
+    pub shared: Vec<(SharedObject, ResourceChange)>,
 }
 
-pub(super) fn find_dropped(survey: &Survey<'_>) -> Result<DroppedObjects> {
+pub(super) fn find_dropped(survey: &ApplySnapshot<'_>) -> Result<DroppedObjects> {
     let defined = defined_objects(survey.topology);
     let undefined = recorded_objects(survey).filter(|(object, ..)| !defined.contains(object));
     let mut dropped = DroppedObjects::default();
-    if survey.options.prune == Prune::All {
+    if survey.options.prune == PruneMode::All {
         dropped.unused.extend(undefined.map(|(object, ..)| object));
         return Ok(dropped);
     }
-    let Some(name) = survey.ctx.origin.topology() else {
+    let Some(name) = survey.ctx.origin.topology_name() else {
         return Ok(dropped);
     };
 
@@ -115,7 +124,7 @@ pub(super) fn find_dropped(survey: &Survey<'_>) -> Result<DroppedObjects> {
     let bridges_of_tunnels = Vec::from_iter(
         tunnels.filter_map(|item| item.spec.bridge.clone().map(SharedObject::Bridge)),
     );
-    let mut query = UserQuery::new(survey.ctx);
+    let mut query = ObjectUsageQuery::new(survey.ctx);
     for (object, owner, sharing) in undefined {
         let is_owner = owner == Some(name);
         let is_claimed_with_tunnel = !sharing.is_empty() && bridges_of_tunnels.contains(&object);
@@ -123,17 +132,17 @@ pub(super) fn find_dropped(survey: &Survey<'_>) -> Result<DroppedObjects> {
             continue;
         }
 
-        let usage = query.usage_of(&object)?;
-        if usage.ends_with(&user, is_owner) {
+        let usage = query.read_usage(&object)?;
+        if usage.is_removed_when_released_by(&user, is_owner) {
             dropped.unused.push(object);
         } else {
             let what = match usage.users_besides(&user).as_slice() {
                 [] => "stays for its creator".into(),
-                others => format!("stays for {}", listed(others)),
+                others => format!("stays for {}", join_with_commas(others)),
             };
             dropped
                 .shared
-                .push((object.clone(), change_of(&object, what)));
+                .push((object.clone(), describe_object_change(&object, what)));
         }
     }
     Ok(dropped)

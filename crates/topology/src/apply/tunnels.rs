@@ -1,43 +1,51 @@
 //! Compares and applies a file's tunnels.
 
-use super::repairs::Repairs;
-use super::survey::Survey;
-use super::{Action, Change, Sort};
+use super::repairs::PendingRepairs;
+use super::survey::ApplySnapshot;
+use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::Result;
 use netpipe_context::{Context, messages};
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::tunnel::amend::{self, Amendment};
+use netpipe_host::tunnel::amend::{self, TunnelAmendment};
 use netpipe_host::tunnel::exact;
 use netpipe_host::vlan;
-use netpipe_reconcile::Kind;
+use netpipe_reconcile::ObjectKind;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::TunnelItem;
-use netpipe_spec::{TunnelSpec, VlanEdits, listed};
+use netpipe_spec::{TunnelSpec, VlanEdits, join_with_commas};
 
 /// A tunnel as the file defines it.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct TunnelTask {
     spec: TunnelSpec,
     /// Whether the recorded tunnel loses the settings that `spec` lacks.
     is_exact: bool,
     /// Set if it is recorded as the file defines it, so that it is repaired before it is extended.
-    repairs: Option<Repairs>,
+    repairs: Option<PendingRepairs>,
 }
 
-fn described(spec: &TunnelSpec) -> String {
+fn describe_tunnel(spec: &TunnelSpec) -> String {
     let first = spec.remote.or(spec.group).or(spec.local);
     format!(
         "{} to {}",
         spec.kind,
-        listed(first.iter().chain(&spec.peers))
+        join_with_commas(first.iter().chain(&spec.peers))
     )
 }
 
 /// The change that a tunnel needs, if any.
-pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Result<Wanted>)> {
+pub(super) fn plan_change(
+    survey: &ApplySnapshot<'_>,
+    item: &TunnelItem,
+) -> Option<(ResourceChange, Result<TunnelTask>)> {
     let name = &item.spec.name;
-    let mut change = Change::new(Action::Add, Sort::Tunnel, name, described(&item.spec));
-    let wanted = Wanted {
+    let mut change = ResourceChange::new(
+        ChangeAction::Add,
+        ResourceKind::Tunnel,
+        name,
+        describe_tunnel(&item.spec),
+    );
+    let wanted = TunnelTask {
         spec: item.spec.clone(),
         is_exact: false,
         repairs: None,
@@ -45,43 +53,43 @@ pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, 
     let Some(record) = survey.tunnels.iter().find(|record| record.name == *name) else {
         return Some((change, Ok(wanted)));
     };
-    change.action = Action::Change;
-    compare_tunnel(survey, item, record, wanted, change)
+    change.action = ChangeAction::Change;
+    plan_existing_tunnel_change(survey, item, record, wanted, change)
 }
 
 /// The change that a recorded tunnel needs.
-fn compare_tunnel(
-    survey: &Survey<'_>,
+fn plan_existing_tunnel_change(
+    survey: &ApplySnapshot<'_>,
     item: &TunnelItem,
     record: &TunnelRecord,
-    mut wanted: Wanted,
-    mut change: Change,
-) -> Option<(Change, Result<Wanted>)> {
-    let own = survey.is_own(record.topology.as_ref());
+    mut wanted: TunnelTask,
+    mut change: ResourceChange,
+) -> Option<(ResourceChange, Result<TunnelTask>)> {
+    let own = survey.is_owned_by_topology(record.topology.as_ref());
     let doing = format!("cannot change tunnel `{}`", item.spec.name);
-    let difference = tunnels::difference(record, &wanted.spec);
+    let difference = tunnels::find_request_mismatch(record, &wanted.spec);
     let contradicts = difference.is_some();
     change
         .reasons
         .extend(difference.iter().map(ToString::to_string));
     if let Some(difference) = difference.filter(|_| !own && !survey.options.replace) {
         let error = difference
-            .while_doing(&doing)
-            .hint("this topology does not own it, so `apply` also needs --replace");
+            .with_prefix(&doing)
+            .with_hint("this topology does not own it, so `apply` also needs --replace");
         return Some((change, Err(error)));
     }
-    if contradicts && !survey.prunes(own) {
-        wanted.spec = keep_peers_and_vlans(survey.ctx, record, &item.spec);
+    if contradicts && !survey.should_prune_settings(own) {
+        wanted.spec = with_existing_peers_and_vlans(survey.ctx, record, &item.spec);
     }
 
-    if contradicts || survey.prunes(own) {
+    if contradicts || survey.should_prune_settings(own) {
         match exact::plan_change(survey.ctx, record, &wanted.spec) {
             Ok(planned) => {
                 change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
             }
             // Its new bridge may be still to come. Any other error returns with the commands, or with the change.
             Err(_) if contradicts => {}
-            Err(error) => return Some((change, Err(error.while_doing(&doing)))),
+            Err(error) => return Some((change, Err(error.with_prefix(&doing)))),
         }
         if !change.reasons.is_empty() {
             wanted.is_exact = true;
@@ -89,7 +97,7 @@ fn compare_tunnel(
         }
     }
 
-    let after = amend::extended(record, &wanted.spec);
+    let after = amend::with_requested_peers_and_vlans(record, &wanted.spec);
     let new = after.peers.iter().filter(|ip| !record.peers.contains(ip));
     change
         .reasons
@@ -99,8 +107,8 @@ fn compare_tunnel(
             .reasons
             .push(format!("its VLANs are {}", record.vlans.added));
     }
-    let mut repairs = Repairs::default();
-    if let Err(error) = repairs.compare(survey.ctx, Kind::Tunnel, record) {
+    let mut repairs = PendingRepairs::default();
+    if let Err(error) = repairs.add_if_drifted(survey.ctx, ObjectKind::Tunnel, record) {
         return Some((change, Err(error)));
     }
     change.reasons.extend(repairs.reasons.iter().cloned());
@@ -108,15 +116,19 @@ fn compare_tunnel(
         // A repair might roll it back; adding it recovers the record, and then makes it.
         true => change
             .reasons
-            .push(format!("it is {}", record.state_word())),
+            .push(format!("it is {}", record.state_label())),
         false => wanted.repairs = Some(repairs),
     }
     (!change.reasons.is_empty()).then_some((change, Ok(wanted)))
 }
 
 /// The request with the peers and tagged VLANs that only pruning removes, if it can have them.
-fn keep_peers_and_vlans(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> TunnelSpec {
-    let extended = amend::extended(record, spec);
+fn with_existing_peers_and_vlans(
+    ctx: &Context,
+    record: &TunnelRecord,
+    spec: &TunnelSpec,
+) -> TunnelSpec {
+    let extended = amend::with_requested_peers_and_vlans(record, spec);
     let mut kept = spec.clone();
     kept.peers.extend(extended.peers);
     if kept.vlans.is_empty() {
@@ -125,7 +137,7 @@ fn keep_peers_and_vlans(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec)
         kept.vlans.added.tagged = extended.vlans.added.tagged;
     }
 
-    let unrecorded = vlan::unrecorded(ctx).unwrap_or_default().into_iter();
+    let unrecorded = vlan::list_unrecorded(ctx).unwrap_or_default().into_iter();
     for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
         kept.vlans.added.add(&vlans.tagged, false);
     }
@@ -136,18 +148,18 @@ fn keep_peers_and_vlans(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec)
     kept.unwrap_or_else(|| spec.clone())
 }
 
-pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+pub(super) fn apply_task(ctx: &Context, wanted: &TunnelTask) -> Result<()> {
     if wanted.is_exact {
-        return netpipe_tenants::tunnel::set_exactly(ctx, &wanted.spec).map(drop);
+        return netpipe_tenants::tunnel::apply_exact_options(ctx, &wanted.spec).map(drop);
     }
     if let Some(repairs) = &wanted.repairs {
-        repairs.run(ctx, Kind::Tunnel)?;
+        repairs.repair_objects_of_kind(ctx, ObjectKind::Tunnel)?;
     }
     netpipe_tenants::tunnel::add(ctx, &wanted.spec).map(drop)
 }
 
 /// The commands for a tunnel whose bridge is still to be created.
-fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
+fn dry_run_with_future_bridge(ctx: &Context, wanted: &TunnelTask) -> Result<Vec<String>> {
     let TunnelSpec { name, .. } = &wanted.spec;
     let alone = TunnelSpec {
         bridge: None,
@@ -156,7 +168,7 @@ fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
         peers: Vec::new(),
         ..wanted.spec.clone()
     };
-    let mut commands = tunnels::preview(ctx, &alone, wanted.is_exact)?;
+    let mut commands = tunnels::dry_run_add(ctx, &alone, wanted.is_exact)?;
     let bridge = wanted.spec.bridge.as_ref();
     commands.extend(bridge.map(|bridge| format!("ip link set {name} master {bridge}")));
     let vlan = wanted.spec.vlan;
@@ -165,40 +177,51 @@ fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     Ok(commands)
 }
 
-pub(super) fn commands(survey: &Survey<'_>, wanted: &Wanted) -> Result<Vec<String>> {
+pub(super) fn dry_run_commands(
+    survey: &ApplySnapshot<'_>,
+    wanted: &TunnelTask,
+) -> Result<Vec<String>> {
     let ctx = survey.ctx;
     let name = &wanted.spec.name;
     let mut commands = Vec::new();
     let spec = &wanted.spec;
     let mut bridges = survey.topology.bridges.iter();
-    let coming =
-        bridges.find(|it| Some(&it.name) == spec.bridge.as_ref() && survey.is_coming(&it.name));
+    let coming = bridges.find(|it| {
+        Some(&it.name) == spec.bridge.as_ref() && survey.is_bridge_to_be_created(&it.name)
+    });
     let known = survey.tunnels.iter().find(|one| one.name == *name);
     if let Some(record) = known.filter(|_| wanted.is_exact) {
         if coming.is_none() {
-            return messages::while_doing(&format!("cannot change tunnel `{name}`"), || {
+            return messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {
                 let planned = exact::plan_change(ctx, record, spec)?;
-                planned.map_or(Ok(Vec::new()), |planned| planned.preview(ctx, record))
+                planned.map_or(Ok(Vec::new()), |planned| {
+                    planned.dry_run_commands(ctx, record)
+                })
             });
         }
-        commands.extend(tunnels::dry_run_del(ctx, name)?);
+        commands.extend(tunnels::dry_run_delete(ctx, name)?);
     }
 
     match (known.filter(|_| wanted.repairs.is_some()), coming) {
         (Some(record), _) => {
-            let steps = Amendment::new(ctx, record, amend::extended(record, spec))?.steps(ctx)?;
-            commands.extend(messages::commands(&steps, ""));
+            let steps = TunnelAmendment::new(
+                ctx,
+                record,
+                amend::with_requested_peers_and_vlans(record, spec),
+            )?
+            .plan_steps(ctx)?;
+            commands.extend(messages::steps_to_commands(&steps, ""));
         }
-        (None, None) => commands.extend(tunnels::preview(ctx, spec, wanted.is_exact)?),
+        (None, None) => commands.extend(tunnels::dry_run_add(ctx, spec, wanted.is_exact)?),
         (None, Some(bridge)) => {
             commands.extend(match bridge.ovs {
                 true => vec![format!(
                     "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
                     bridge.name, spec.kind
                 )],
-                false => without_bridge(ctx, wanted)?,
+                false => dry_run_with_future_bridge(ctx, wanted)?,
             });
-            commands.extend(super::vlans::on_new_port(name, false, &spec.vlans));
+            commands.extend(super::vlans::dry_run_for_new_port(name, false, &spec.vlans));
             commands.extend(
                 spec.peers
                     .iter()

@@ -1,41 +1,47 @@
 //! Compares and applies the VLANs of a file's bridge ports.
 
-use super::survey::Survey;
-use super::{Action, Change, Sort};
-use netpipe_base::{Kind, Result};
+use super::survey::ApplySnapshot;
+use super::{ChangeAction, ResourceChange, ResourceKind};
+use netpipe_base::{ErrorKind, Result};
 use netpipe_host::vlan;
 use netpipe_plan::VlanStep;
-use netpipe_spec::topology::VlanItem;
+use netpipe_spec::topology::PortVlanItem;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
 
 /// The change that a port needs, if any, with all edits that it has afterwards.
-pub(super) fn assess(survey: &Survey<'_>, item: &VlanItem) -> Option<(Change, Result<VlanItem>)> {
+pub(super) fn plan_change(
+    survey: &ApplySnapshot<'_>,
+    item: &PortVlanItem,
+) -> Option<(ResourceChange, Result<PortVlanItem>)> {
     let what = format!("in {}: {}", item.bridge, item.edits.added);
-    let mut change = Change::new(Action::Add, Sort::Vlan, &item.port, what);
-    let recorded = match vlan::recorded(survey.ctx, &item.bridge, &item.port) {
+    let mut change = ResourceChange::new(ChangeAction::Add, ResourceKind::Vlan, &item.port, what);
+    let recorded = match vlan::read_recorded_edits(survey.ctx, &item.bridge, &item.port) {
         Ok(recorded) => recorded,
         Err(error) => return Some((change, Err(error))),
     };
     if !recorded.is_empty() {
-        change.action = Action::Change;
+        change.action = ChangeAction::Change;
     }
     let record = survey.bridges.iter().find(|one| one.name == item.bridge);
-    let topology = record.and_then(|one| one.vlans_of(&item.port)?.topology.as_ref());
+    let topology = record.and_then(|one| one.vlans_of_port(&item.port)?.topology.as_ref());
     let mut wanted = item.clone();
-    if !survey.prunes(survey.is_own(topology)) {
+    if !survey.should_prune_settings(survey.is_owned_by_topology(topology)) {
         // A new PVID replaces the old one, whose tenant's frames would still leave the port.
         let mut kept = recorded.clone();
         let replaced = item.edits.added.pvid.and(recorded.added.pvid);
         kept.added.remove(&replaced.into_iter().collect());
-        wanted.edits = kept.and(&item.edits);
+        wanted.edits = kept.merged_with(&item.edits);
     }
-    let commands = commands(survey, &wanted);
+    let commands = dry_run_commands(survey, &wanted);
     let is_done = wanted.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
     (!is_done).then(|| (change, commands.map(|_| wanted)))
 }
 
-pub(super) fn commands(survey: &Survey<'_>, item: &VlanItem) -> Result<Vec<String>> {
-    let VlanItem {
+pub(super) fn dry_run_commands(
+    survey: &ApplySnapshot<'_>,
+    item: &PortVlanItem,
+) -> Result<Vec<String>> {
+    let PortVlanItem {
         bridge,
         port,
         edits,
@@ -43,23 +49,25 @@ pub(super) fn commands(survey: &Survey<'_>, item: &VlanItem) -> Result<Vec<Strin
     let is_in_file = survey.topology.bridges.iter().any(|one| {
         one.name == *bridge && (port == bridge || one.ports.iter().any(|it| it.name == *port))
     });
-    match vlan::find_port(survey.ctx, bridge, port) {
-        Err(error) if error.kind() == Kind::NotFound && is_in_file => {
-            Ok(on_new_port(port, port == bridge, edits))
+    match vlan::require_editable_port(survey.ctx, bridge, port) {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_in_file => {
+            Ok(dry_run_for_new_port(port, port == bridge, edits))
         }
-        found => found.and_then(|_| vlan::replace(survey.ctx, bridge, port, edits, true)),
+        found => {
+            found.and_then(|_| vlan::replace_port_vlans(survey.ctx, bridge, port, edits, true))
+        }
     }
 }
 
 /// The commands for a port that is still to be created.
-pub(super) fn on_new_port(port: &IfName, own: bool, edits: &VlanEdits) -> Vec<String> {
-    let (port, before) = (port.clone(), PortVlans::access(VlanId::DEFAULT));
-    let wanted = edits.apply_to(before.clone(), before.pvid);
+pub(super) fn dry_run_for_new_port(port: &IfName, own: bool, edits: &VlanEdits) -> Vec<String> {
+    let (port, before) = (port.clone(), PortVlans::for_access_port(VlanId::DEFAULT));
+    let wanted = edits.applied_to(before.clone(), before.pvid);
     let step = VlanStep::SetPortVlans {
         port,
         own,
         wanted,
         before,
     };
-    step.command().lines().map(Into::into).collect()
+    step.to_shell_command().lines().map(Into::into).collect()
 }

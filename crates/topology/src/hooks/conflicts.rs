@@ -2,31 +2,32 @@
 
 use ipnetwork::IpNetwork;
 
-use netpipe_attach::attach::compare::blocks_new_link;
+use netpipe_attach::attach::compare::conflicts_with_second_link;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_registry::segment::Networks;
+use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, NicMode, Publish,
-    RouteSpec, overlap,
+    AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkKind, NetworkName, NicMode,
+    PortMapping, RouteSpec, subnets_overlap,
 };
 use netpipe_tenants::ipam::network;
 
 /// A request, with the network that it will be in.
-pub(super) struct PlacedRequest {
-    pub request: Attachment,
+pub(super) struct RequestWithNetwork {
+    pub request: AttachRequest,
     network: Option<NetworkName>,
     /// The subnets from which `auto` will choose, unless the request names its own.
     pools: Vec<IpNetwork>,
 }
 
-impl PlacedRequest {
-    pub fn new(request: Attachment, networks: &Networks) -> Self {
-        let of_link = || network::of_request(networks, &request, &request.link.name).ok();
+impl RequestWithNetwork {
+    pub fn new(request: AttachRequest, networks: &NamedNetworkSpecs) -> Self {
+        let of_link =
+            || network::default_network_for_request(networks, &request, &request.link.name).ok();
         let network = request.network.clone().or_else(of_link);
         let spec = networks
             .iter()
             .find(|(name, _)| Some(name) == network.as_ref());
-        let spec = spec.filter(|_| request.wants_auto() && request.subnets.is_empty());
+        let spec = spec.filter(|_| request.wants_auto_address() && request.subnets.is_empty());
         let pools = spec
             .map(|(_, spec)| spec.subnets.clone())
             .unwrap_or_default();
@@ -42,7 +43,7 @@ impl PlacedRequest {
         let request = &self.request;
         match record.kind {
             LinkKind::Dummy => false,
-            LinkKind::Veth => request.plug() == record.plug(),
+            LinkKind::Veth => request.format_link_arg() == record.link_label(),
             LinkKind::Routed => self.network == record.network,
             _ => {
                 request.link.name == record.link && request.port_vlan() == record.vlan
@@ -64,12 +65,12 @@ impl PlacedRequest {
 
         let modes = request
             .nic_mode()
-            .or(NicMode::default_of(kind))
-            .zip(record.mode());
+            .or(NicMode::default_for_link_kind(kind))
+            .zip(record.nic_mode());
         request.port_vlan() == record.vlan
             && modes.is_some_and(|(wanted, held)| {
-                let is_shared = !wanted.shares_mac() && !held.shares_mac()
-                    || wanted == held && held.kind() == LinkKind::Ipvlan;
+                let is_shared = !wanted.shares_parent_mac() && !held.shares_parent_mac()
+                    || wanted == held && held.link_kind() == LinkKind::Ipvlan;
                 !is_shared
             })
     }
@@ -77,9 +78,9 @@ impl PlacedRequest {
     /// Whether the request's link cannot exist beside this attachment, of whichever target.
     pub fn is_blocked_by(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
-        let held = record.own_addresses();
+        let held = record.static_and_leased_addresses();
         let has_address = request
-            .given_ips()
+            .static_ips_of_both_ends()
             .any(|ip| held.iter().any(|own| own.ip() == ip));
         let has_mac = request.mac.as_ref().is_some_and(|mac| mac.0 == record.mac);
         let has_port_name =
@@ -95,7 +96,7 @@ impl PlacedRequest {
             && self
                 .pools
                 .iter()
-                .any(|pool| held.iter().any(|own| overlap(*own, *pool)));
+                .any(|pool| held.iter().any(|own| subnets_overlap(*own, *pool)));
         let has_name = request.ifname.as_ref() == Some(&record.owner.ifname);
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
         let has_route = request.routes.iter().any(|wanted| {
@@ -104,16 +105,20 @@ impl PlacedRequest {
                 .iter()
                 .any(|own| route_key(own) == route_key(wanted))
         });
-        let has_port = self.list_kept_ports(record) != record.publish;
+        let has_port = self.list_nonconflicting_ports(record) != record.publish;
         request.target == record.owner.target
-            && (has_name || has_pool || has_route || has_port || blocks_new_link(request, record))
+            && (has_name
+                || has_pool
+                || has_route
+                || has_port
+                || conflicts_with_second_link(request, record))
     }
 
     /// The attachment's published ports that the request does not need. Backends of one service share theirs.
-    pub fn list_kept_ports(&self, record: &AttachmentRecord) -> Vec<Publish> {
+    pub fn list_nonconflicting_ports(&self, record: &AttachmentRecord) -> Vec<PortMapping> {
         let service = self.request.services.first();
         let shares_ports = service.is_some()
-            && service == record.service_of_ports()
+            && service == record.published_ports_service()
             && self.network == record.network;
         let mut kept = record.publish.clone();
         kept.retain(|port| {
@@ -122,14 +127,14 @@ impl PlacedRequest {
                     .request
                     .publish
                     .iter()
-                    .all(|wanted| wanted.clash(port).is_none())
+                    .all(|wanted| wanted.conflicting_host_port(port).is_none())
         });
         kept
     }
 }
 
 /// Describes the part of a hook that only one container can have.
-pub(super) fn describe_exclusive_part(args: &AttachArgs) -> Option<String> {
+pub(super) fn describe_exclusive_resource(args: &AttachLinkArgs) -> Option<String> {
     for address in &args.addresses {
         if let AddressSpec::Static(address) = address {
             return Some(format!("the static address {}", address.ip));
@@ -147,19 +152,21 @@ pub(super) fn describe_exclusive_part(args: &AttachArgs) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use netpipe_spec::samples::parse;
+    use netpipe_spec::samples::parse_attach_args;
     use serde_json::json;
 
-    use super::{Attachment, AttachmentRecord, LinkArg, PlacedRequest, describe_exclusive_part};
+    use super::{
+        AttachRequest, AttachmentRecord, LinkArg, RequestWithNetwork, describe_exclusive_resource,
+    };
 
-    fn place(target: &str, line: &str) -> PlacedRequest {
-        let args = parse(line);
+    fn sample_request(target: &str, line: &str) -> RequestWithNetwork {
+        let args = parse_attach_args(line);
         let LinkArg::Link(link) = args.link else {
             unreachable!()
         };
-        let mut request = Attachment::new(target.parse().unwrap(), link, args.addresses);
+        let mut request = AttachRequest::new(target.parse().unwrap(), link, args.addresses);
         request.config = args.options;
-        PlacedRequest::new(request, &[])
+        RequestWithNetwork::new(request, &[])
     }
 
     #[test]
@@ -181,7 +188,7 @@ mod tests {
             ("db", "br0 10.0.0.6/24 --mac 02:00:00:00:00:01", true),
         ] {
             assert_eq!(
-                place(target, line).is_blocked_by(&record),
+                sample_request(target, line).is_blocked_by(&record),
                 is_blocked,
                 "{target} {line}"
             );
@@ -209,7 +216,7 @@ mod tests {
                 "addresses": [], "card": {"mode": mode, "parent": "eth0"},
             }));
             assert_eq!(
-                place("db", line).is_blocked_by(&record.unwrap()),
+                sample_request("db", line).is_blocked_by(&record.unwrap()),
                 is_blocked,
                 "{kind} {mode}: {line}"
             );
@@ -219,14 +226,17 @@ mod tests {
     #[test]
     fn replicas_share_a_hook_without_fixed_values() {
         for line in ["net:acme", "br0 auto", "eth0 dhcp -i lan"] {
-            assert_eq!(describe_exclusive_part(&parse(line)), None);
+            assert_eq!(describe_exclusive_resource(&parse_attach_args(line)), None);
         }
         for line in [
             "br0 auto fd00::5/64",
             "phys:eth1 dhcp",
             "br0 auto --mac U:web",
         ] {
-            assert!(describe_exclusive_part(&parse(line)).is_some(), "{line}");
+            assert!(
+                describe_exclusive_resource(&parse_attach_args(line)).is_some(),
+                "{line}"
+            );
         }
     }
 }

@@ -1,19 +1,19 @@
 //! Applies a hook to the containers of its service.
 
-use super::conflicts::describe_exclusive_part;
-use super::links::parse_words;
-use super::project::HookedProject;
+use super::conflicts::describe_exclusive_resource;
+use super::links::parse_hook_args;
+use super::project::LockedProject;
 use netpipe_attach::{attach, shape};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_registry::hooks::{HookLink, HookRequest, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target};
 
 /// The result of a hook for one container.
-pub enum HookEffect {
-    Attached(Box<attach::Outcome>),
-    Shaped(Box<shape::Outcome>),
+pub enum HookOutcome {
+    Attached(Box<attach::AttachOutcome>),
+    Shaped(Box<shape::ShapingOutcome>),
 }
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct HookTargets {
 }
 
 /// The container that gets a hook which serves only one: the present holder, or else the first replica.
-fn choose_holder<'c>(
+fn choose_exclusive_owner<'c>(
     members: &[&'c ProjectContainer],
     holders: &[Target],
 ) -> Option<&'c ProjectContainer> {
@@ -40,9 +40,9 @@ fn choose_holder<'c>(
     })
 }
 
-impl HookedProject {
+impl LockedProject {
     /// Finds a hook's targets, running or not.
-    pub fn select_targets(&mut self, position: usize) -> Result<HookTargets> {
+    pub fn select_targets_and_trim_links(&mut self, position: usize) -> Result<HookTargets> {
         let hook = &self.record.hooks[position];
         let mut targets = HookTargets::default();
         let service = match hook.target() {
@@ -57,9 +57,9 @@ impl HookedProject {
         let mut members =
             Vec::from_iter(self.containers.iter().filter(|it| it.service == *service));
         members.dedup_by_key(|it| it.name.clone());
-        let (exclusive, holders) = self.find_exclusive_part(position)?.unzip();
+        let (exclusive, holders) = self.find_exclusive_resource(position)?.unzip();
         let holders = holders.unwrap_or_default();
-        let Some((part, holder)) = exclusive.zip(choose_holder(&members, &holders)) else {
+        let Some((part, holder)) = exclusive.zip(choose_exclusive_owner(&members, &holders)) else {
             targets
                 .served
                 .extend(members.iter().map(|it| Target::Container(it.name.clone())));
@@ -75,7 +75,8 @@ impl HookedProject {
                 other.name, holder.name
             );
             targets.unserved.push(
-                Error::conflict(why).hint("for replicas, write `auto` or `net:NAME` in the hook"),
+                Error::conflict(why)
+                    .with_hint("for replicas, write `auto` or `net:NAME` in the hook"),
             );
         }
         targets.served.push(Target::Container(holder.name.clone()));
@@ -87,9 +88,9 @@ impl HookedProject {
 
     /// The part of a hook that only one container can have, and the containers that have it. A hook that adds to an
     /// earlier hook's link shares that limit, or it would give the other replicas a link without the first one's guards.
-    fn find_exclusive_part(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
+    fn find_exclusive_resource(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
         let own = &self.record.hooks[position];
-        let Some(own_args) = own.as_attach().map(parse_words).transpose()? else {
+        let Some(own_args) = own.as_attach().map(parse_hook_args).transpose()? else {
             return Ok(None);
         };
 
@@ -101,11 +102,11 @@ impl HookedProject {
             if let Some(args) = hook
                 .as_attach()
                 .filter(|_| is_sibling)
-                .map(parse_words)
+                .map(parse_hook_args)
                 .transpose()?
                 && args.link == own_args.link
                 && args.options.vlan == own_args.options.vlan
-                && let Some(part) = describe_exclusive_part(&args)
+                && let Some(part) = describe_exclusive_resource(&args)
             {
                 return Ok(Some((
                     part,
@@ -118,13 +119,14 @@ impl HookedProject {
 
     /// Whether a hook is yet to be applied to a target. After that, repairs restore the link at each start, and a
     /// change by a command stays until the hook runs again.
-    pub fn is_pending(&self, position: usize, target: &Target) -> bool {
+    pub fn is_hook_pending_for(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
-        links.any(|link| link.target == *target && link.stale) || self.is_new(position, target)
+        links.any(|link| link.target == *target && link.stale)
+            || self.is_container_new_to_hook(position, target)
     }
 
     /// Whether the target is a container of the project that has never had the hook.
-    pub fn is_new(&self, position: usize, target: &Target) -> bool {
+    pub fn is_container_new_to_hook(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
         self.find_container(target).is_some_and(|container| {
             links.all(|link| {
@@ -135,18 +137,18 @@ impl HookedProject {
 
     /// Returns none for a container of the project that is not running. `docker compose restart` may stop the
     /// container while the hook runs.
-    pub fn apply_hook(&mut self, position: usize, target: &Target) -> Result<Option<HookEffect>> {
+    pub fn apply_hook(&mut self, position: usize, target: &Target) -> Result<Option<HookOutcome>> {
         let Some(id) = self.find_container(target).map(|it| it.id.clone()) else {
-            return self.apply_to_running(position, target);
+            return self.apply_hook_to_running_target(position, target);
         };
 
-        let mut process = self.find_process(&id)?;
+        let mut process = self.find_container_pid(&id)?;
         while process.is_some() {
-            let result = self.apply_to_running(position, target);
+            let result = self.apply_hook_to_running_target(position, target);
             if result.is_ok() {
                 return result;
             }
-            let earlier = std::mem::replace(&mut process, self.find_process(&id)?);
+            let earlier = std::mem::replace(&mut process, self.find_container_pid(&id)?);
             if process == earlier {
                 return result;
             }
@@ -155,9 +157,13 @@ impl HookedProject {
     }
 
     /// The engine learns of a process's end a moment after the kernel.
-    fn find_process(&self, id: &str) -> Result<Option<u32>> {
-        let pid = match self.ctx.engine()?.container(id, &self.ctx.interrupt) {
-            Err(error) if error.kind() == Kind::NotFound => None,
+    fn find_container_pid(&self, id: &str) -> Result<Option<u32>> {
+        let pid = match self
+            .ctx
+            .connect_engine()?
+            .find_container(id, &self.ctx.interrupt)
+        {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
             found => found?.pid,
         };
         let has_ended = |pid: &u32| {
@@ -167,14 +173,18 @@ impl HookedProject {
         Ok(pid.filter(|pid| !has_ended(pid)))
     }
 
-    fn apply_to_running(&mut self, position: usize, target: &Target) -> Result<Option<HookEffect>> {
-        let mut place = self.ctx.place(target, None)?;
+    fn apply_hook_to_running_target(
+        &mut self,
+        position: usize,
+        target: &Target,
+    ) -> Result<Option<HookOutcome>> {
+        let mut place = self.ctx.resolve_target(target, None)?;
         let (ifname, effect) = match self.record.hooks[position].request.clone() {
             HookRequest::Attach(hook) => {
                 let outcome = self.attach_target(position, &hook, &place)?;
                 (
                     outcome.record.owner.ifname.clone(),
-                    HookEffect::Attached(Box::new(outcome)),
+                    HookOutcome::Attached(Box::new(outcome)),
                 )
             }
             HookRequest::Shape(hook) => {
@@ -182,8 +192,9 @@ impl HookedProject {
                 else {
                     return Ok(None);
                 };
-                let outcome = shape::set(&self.ctx, &place.target, &ifname, hook.shape)?;
-                (ifname, HookEffect::Shaped(Box::new(outcome)))
+                let outcome =
+                    shape::set_or_clear_shaping(&self.ctx, &place.target, &ifname, hook.shape)?;
+                (ifname, HookOutcome::Shaped(Box::new(outcome)))
             }
             HookRequest::Host { .. } => return Ok(None),
         };
@@ -207,15 +218,15 @@ impl HookedProject {
         target: &Target,
     ) -> Result<Option<IfName>> {
         let is_declared = |record: &AttachmentRecord| {
-            !self.owns(record)
+            !self.owns_attachment(record)
                 || self
-                    .list_valid_others(position)
-                    .any(|it| it.find_claim(&record.owner).is_some())
+                    .list_other_current_hooks(position)
+                    .any(|it| it.find_requested_link(&record.owner).is_some())
         };
-        let mut interfaces = self.ctx.list_interfaces(target)?;
+        let mut interfaces = self.ctx.list_target_interfaces(target)?;
         interfaces.retain(|record| is_declared(record) || record.peer.is_some());
 
-        let has_attach_hook = self.list_valid_others(position).any(
+        let has_attach_hook = self.list_other_current_hooks(position).any(
             |it| matches!(&it.request, HookRequest::Attach(attach) if attach.target == hook.target),
         );
         match (&hook.ifname, interfaces.as_slice()) {
@@ -225,21 +236,21 @@ impl HookedProject {
                     "`{target}` has the interface `{}`, but no hook requests `{name}`",
                     first.owner.ifname
                 ))
-                .hint(format!("add `-i {name}` to its `attach` hook")))
+                .with_hint(format!("add `-i {name}` to its `attach` hook")))
             }
             (Some(name), _) => Ok(Some(name.clone())),
             (None, [only]) => Ok(Some(only.owner.ifname.clone())),
-            (None, _) => shape::only_interface(&self.ctx, target).map(Some),
+            (None, _) => shape::require_single_interface(&self.ctx, target).map(Some),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ProjectContainer, Target, choose_holder};
+    use super::{ProjectContainer, Target, choose_exclusive_owner};
 
     /// A name with `run` is a one-off job's, and one with `off` a stopped container's.
-    fn choose(names: &[&str], holder: &str) -> Option<String> {
+    fn chosen_owner_name(names: &[&str], holder: &str) -> Option<String> {
         let containers = Vec::from_iter(names.iter().map(|name| ProjectContainer {
             id: String::new(),
             name: (*name).into(),
@@ -247,7 +258,7 @@ mod tests {
             is_running: !name.contains("off"),
             is_one_off: name.contains("run"),
         }));
-        choose_holder(
+        choose_exclusive_owner(
             &Vec::from_iter(&containers),
             &[Target::Container(holder.into())],
         )
@@ -256,14 +267,23 @@ mod tests {
 
     #[test]
     fn a_static_address_stays_with_its_container() {
-        assert_eq!(choose(&["1", "2"], "2").unwrap(), "2");
-        assert_eq!(choose(&["1-off", "2"], "1-off").unwrap(), "1-off");
-        assert_eq!(choose(&["1", "2"], "removed").unwrap(), "1");
+        assert_eq!(chosen_owner_name(&["1", "2"], "2").unwrap(), "2");
+        assert_eq!(
+            chosen_owner_name(&["1-off", "2"], "1-off").unwrap(),
+            "1-off"
+        );
+        assert_eq!(chosen_owner_name(&["1", "2"], "removed").unwrap(), "1");
     }
 
     #[test]
     fn a_job_gets_a_static_address_only_while_it_is_alone() {
-        assert_eq!(choose(&["1-off", "run"], "run").unwrap(), "1-off");
-        assert_eq!(choose(&["run-off", "run"], "run-off").unwrap(), "run");
+        assert_eq!(
+            chosen_owner_name(&["1-off", "run"], "run").unwrap(),
+            "1-off"
+        );
+        assert_eq!(
+            chosen_owner_name(&["run-off", "run"], "run-off").unwrap(),
+            "run"
+        );
     }
 }

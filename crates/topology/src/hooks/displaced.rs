@@ -2,21 +2,21 @@
 
 use std::iter::once;
 
-use super::links::parse_words;
-use super::object_set::ObjectRequest;
-use super::objects::{list_named, lock_objects};
-use super::project::HookedProject;
+use super::links::parse_hook_args;
+use super::object_set::HostObjectRequest;
+use super::objects::{list_objects_of_hooks, lock_objects};
+use super::project::LockedProject;
 use crate::apply::repairs;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, Origin};
+use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::bridge::port;
 use netpipe_host::direct_route;
-use netpipe_plan::router::choose::refuse_clash;
-use netpipe_reconcile::{Id, Kind};
-use netpipe_registry::hooks::HostObject;
+use netpipe_plan::router::choose::reject_network_conflict;
+use netpipe_reconcile::{ObjectId, ObjectKind};
+use netpipe_registry::hooks::HookHostObject;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, PortRecord};
-use netpipe_registry::single::Single as _;
+use netpipe_registry::single::KeyedRecord as _;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
 use netpipe_tenants::ipam::network;
@@ -33,7 +33,7 @@ pub(super) enum DisplacedObject {
 }
 
 /// Whether the kernel could not tell the packets of two tunnels apart.
-fn is_same_tunnel(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
+fn tunnels_conflict(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
     let wanted = spec.encap(None);
     let has_same_ends =
         spec.kind == TunnelKind::Vxlan || spec.remotes().any(|host| old.has_remote(host));
@@ -44,31 +44,31 @@ fn is_same_tunnel(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
 }
 
 impl DisplacedObject {
-    fn find(ctx: &Context, request: &ObjectRequest) -> Result<Option<Self>> {
+    fn find_conflicting(ctx: &Context, request: &HostObjectRequest) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match request {
-            ObjectRequest::Network(name, request) => {
+            HostObjectRequest::Network(name, request) => {
                 let clashes = |old: &NetworkName, spec: &NetworkSpec| {
-                    refuse_clash(&request.spec, once((old, spec)))
-                        .is_err_and(|error| error.kind() == netpipe_base::Kind::Conflict)
+                    reject_network_conflict(&request.spec, once((old, spec)))
+                        .is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict)
                 };
                 // A tenant's limit would go with its last network, and no hook would bring it back.
-                let mut all = registry.networks_now()?.1.into_iter();
+                let mut all = registry.networks_with_revision()?.1.into_iter();
                 all.find(|(old, record)| {
                     old != name && record.max_connections.is_none() && clashes(old, &record.spec)
                 })
                 .map(|(old, record)| Self::Network(old, record.spec.into()))
             }
-            ObjectRequest::Tunnel(spec) => {
+            HostObjectRequest::Tunnel(spec) => {
                 let mut all = registry.tunnels()?.into_iter();
-                all.find(|old| old.name != spec.name && is_same_tunnel(old, spec))
+                all.find(|old| old.name != spec.name && tunnels_conflict(old, spec))
                     .map(|old| Self::Tunnel(old.into()))
             }
-            ObjectRequest::Part(HostObject::Port { bridge, nic }) => {
-                Self::find_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
+            HostObjectRequest::Part(HookHostObject::Port { bridge, nic }) => {
+                Self::find_conflicting_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
-            ObjectRequest::DirectRoute(route) => {
-                let mut all = direct_route::readable(ctx)?.into_iter();
+            HostObjectRequest::DirectRoute(route) => {
+                let mut all = direct_route::list_readable_records(ctx)?.into_iter();
                 all.find(|old| old.subnet == route.subnet)
                     .map(|old| Self::Route(old.into()))
             }
@@ -76,8 +76,13 @@ impl DisplacedObject {
         })
     }
 
-    fn find_port(ctx: &Context, is_in_way: impl Fn(&PortRecord) -> bool) -> Result<Option<Self>> {
-        let all = ctx.registry()?.singles(&keys::ports(&ctx.host))?;
+    fn find_conflicting_port(
+        ctx: &Context,
+        is_in_way: impl Fn(&PortRecord) -> bool,
+    ) -> Result<Option<Self>> {
+        let all = ctx
+            .registry()?
+            .list_records(&keys::ports_prefix(&ctx.host))?;
         Ok(all
             .into_iter()
             .flatten()
@@ -85,45 +90,45 @@ impl DisplacedObject {
             .map(|old| Self::Port(old.into())))
     }
 
-    fn to_object(&self) -> HostObject {
+    fn to_object(&self) -> HookHostObject {
         match self {
-            Self::Network(name, _) => HostObject::Network(name.clone()),
-            Self::Tunnel(old) => HostObject::Tunnel(old.name.clone()),
-            Self::Port(old) => HostObject::Port {
+            Self::Network(name, _) => HookHostObject::Network(name.clone()),
+            Self::Tunnel(old) => HookHostObject::Tunnel(old.name.clone()),
+            Self::Port(old) => HookHostObject::Port {
                 bridge: old.bridge.clone(),
                 nic: old.nic.clone(),
             },
-            Self::Route(old) => HostObject::DirectRoute(old.subnet),
+            Self::Route(old) => HookHostObject::DirectRoute(old.subnet),
         }
     }
 
     fn restore(self, ctx: &Context) -> Result<()> {
-        ctx.interrupt.clear();
+        ctx.interrupt.clear_received_signal();
         match self {
             Self::Network(name, spec) => network::add(ctx, &name, *spec).map(drop),
             Self::Tunnel(old) => {
-                ctx.registry()?.put_new(&*old)?;
-                repairs::repair(
+                ctx.registry()?.insert_record(&*old)?;
+                repairs::repair_object(
                     ctx,
-                    &Id {
-                        kind: Kind::Tunnel,
+                    &ObjectId {
+                        kind: ObjectKind::Tunnel,
                         key: old.key(),
                     },
                 )
                 .map(drop)
             }
             Self::Port(old) => {
-                let request = port::Request {
+                let request = port::BridgePortRequest {
                     take: old.moved.is_some(),
                     bridge: old.bridge,
                     nic: old.nic,
                     confirm: None,
                     firewall: false,
                 };
-                port::add(&ctx.for_origin(Origin::Netpipe), &request).map(drop)
+                port::add(&ctx.for_origin(RequestOrigin::Netpipe), &request).map(drop)
             }
             Self::Route(old) => {
-                let request = direct_route::Request {
+                let request = direct_route::DirectRouteRequest {
                     subnet: old.subnet,
                     via: old.via,
                     metric: old.metric,
@@ -143,42 +148,47 @@ pub(super) fn restore_displaced(
     error: Error,
 ) -> Error {
     match displaced.map(|object| object.restore(ctx)) {
-        Some(Err(why)) => error.hint(format!(
+        Some(Err(why)) => error.with_hint(format!(
             "the previous hook's object could not be restored: {why}"
         )),
         _ => error,
     }
 }
 
-impl HookedProject {
+impl LockedProject {
     /// Removes the object and the links that are in the way of a request, if only outdated hooks of this project use
     /// them. The caller holds [`lock_objects`].
-    pub fn displace_object(
+    pub fn remove_conflicting_object(
         &mut self,
         position: usize,
-        request: &ObjectRequest,
+        request: &HostObjectRequest,
     ) -> Result<Option<DisplacedObject>> {
-        let new_ports = request.list_ports();
+        let new_ports = request.list_bridge_ports();
         for record in self.list_attachments()? {
-            let holds_nic =
-                record.kind == LinkKind::Phys || record.mode().is_some() && record.vlan.is_none();
-            if holds_nic && new_ports.contains(&&record.link) && self.is_outdated(position, &record)
+            let holds_nic = record.kind == LinkKind::Phys
+                || record.nic_mode().is_some() && record.vlan.is_none();
+            if holds_nic
+                && new_ports.contains(&&record.link)
+                && self.is_attachment_outdated(position, &record)
             {
-                self.displace_link(position, record.owner)?;
+                self.detach_conflicting_link(position, record.owner)?;
             }
         }
 
-        match DisplacedObject::find(&self.ctx, request)? {
-            Some(displaced) => self.release_outdated(position, displaced),
+        match DisplacedObject::find_conflicting(&self.ctx, request)? {
+            Some(displaced) => self.remove_object_if_outdated(position, displaced),
             None => Ok(None),
         }
     }
 
     /// Takes the NIC of an `attach` hook out of the bridge in which an outdated hook has put it.
-    pub fn displace_port(&mut self, position: usize) -> Result<Option<DisplacedObject>> {
+    pub fn remove_conflicting_bridge_port(
+        &mut self,
+        position: usize,
+    ) -> Result<Option<DisplacedObject>> {
         let Some(args) = self.record.hooks[position]
             .as_attach()
-            .map(parse_words)
+            .map(parse_hook_args)
             .transpose()?
         else {
             return Ok(None);
@@ -187,38 +197,39 @@ impl HookedProject {
         let (LinkArg::Link(link), None) = (&args.link, args.options.vlan) else {
             return Ok(None);
         };
-        let Some(displaced) = DisplacedObject::find_port(&self.ctx, |old| old.nic == link.name)?
+        let Some(displaced) =
+            DisplacedObject::find_conflicting_port(&self.ctx, |old| old.nic == link.name)?
         else {
             return Ok(None);
         };
 
         let _lock = lock_objects(&self.ctx)?;
-        self.release_outdated(position, displaced)
+        self.remove_object_if_outdated(position, displaced)
     }
 
-    fn release_outdated(
+    fn remove_object_if_outdated(
         &mut self,
         position: usize,
         displaced: DisplacedObject,
     ) -> Result<Option<DisplacedObject>> {
         let object = displaced.to_object();
-        if list_named(self.list_valid_others(position)).contains(&object)
+        if list_objects_of_hooks(self.list_other_current_hooks(position)).contains(&object)
             || !self.is_only_user(&object)?
         {
             return Ok(None);
         }
 
-        if let HostObject::Network(name) = &object {
+        if let HookHostObject::Network(name) = &object {
             let Some(members) = self.list_outdated_members(position, name)? else {
                 return Ok(None);
             };
             for member in members {
-                self.displace_link(position, member)?;
+                self.detach_conflicting_link(position, member)?;
             }
         }
 
         self.release_object(&object)?;
-        self.expire_definitions(position, &object);
+        self.expire_other_hooks_for_object(position, &object);
         Ok(Some(displaced))
     }
 }

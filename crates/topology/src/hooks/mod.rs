@@ -15,8 +15,8 @@ mod runs;
 mod sidecar;
 mod sync;
 
-pub use containers::HookEffect;
-pub use object_set::ObjectRequest;
+pub use containers::HookOutcome;
+pub use object_set::HostObjectRequest;
 pub use objects::disown_objects;
 pub use sidecar::HookSession;
-pub use sync::{SyncReport, forget_removed_projects, sync_project, sync_projects};
+pub use sync::{SyncReport, clean_up_removed_projects, sync_project, sync_projects};

@@ -2,24 +2,29 @@
 
 use super::displaced::restore_displaced;
 use super::links::detach_link;
-use super::object_set::{ObjectRequest, intersect_objects, subtract_objects, to_shared};
-use super::objects::{filter_existing, list_named};
-use super::project::HookedProject;
-use crate::apply::ExactObject;
-use netpipe_base::{Kind, Result};
-use netpipe_context::{Context, Origin};
-use netpipe_registry::hooks::HostObject;
-use netpipe_registry::record::Owner;
+use super::object_set::{HostObjectRequest, intersect_objects, subtract_objects, to_shared_object};
+use super::objects::{filter_existing, list_objects_of_hooks};
+use super::project::LockedProject;
+use crate::apply::ExactRequest;
+use netpipe_base::{ErrorKind, Result};
+use netpipe_context::{Context, RequestOrigin};
+use netpipe_registry::hooks::HookHostObject;
+use netpipe_registry::record::AttachmentId;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::topology::{BridgeItem, Spot};
+use netpipe_spec::topology::{BridgeItem, FilePosition};
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
-use netpipe_tenants::users::{ObjectUser, SharedObject, UserQuery};
+use netpipe_tenants::users::{ObjectUsageQuery, ObjectUser, SharedObject};
 
-impl HookedProject {
+impl LockedProject {
     /// Notes which of a hook's objects are the project's to release: those that the hook will create, and those that
     /// it shares with another project's hooks.
-    pub fn claim_objects(&mut self, named: &[HostObject]) -> Result<()> {
-        let parts = Vec::from_iter(named.iter().filter(|it| to_shared(it).is_none()).cloned());
+    pub fn track_objects_as_owned(&mut self, named: &[HookHostObject]) -> Result<()> {
+        let parts = Vec::from_iter(
+            named
+                .iter()
+                .filter(|it| to_shared_object(it).is_none())
+                .cloned(),
+        );
         let of_hooks = Vec::from_iter(
             self.list_other_projects()?
                 .into_iter()
@@ -32,45 +37,55 @@ impl HookedProject {
         Ok(())
     }
 
-    pub fn run_command(
+    pub fn run_hook_command(
         &self,
-        request: &ObjectRequest,
+        request: &HostObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
         // A port in the project's name would be removed by each edit of its bridge.
-        if matches!(request, ObjectRequest::Part(HostObject::Port { .. })) {
-            return command(&self.ctx.for_origin(Origin::Netpipe));
+        if matches!(
+            request,
+            HostObjectRequest::Part(HookHostObject::Port { .. })
+        ) {
+            return command(&self.ctx.for_origin(RequestOrigin::Netpipe));
         }
         command(&self.ctx)
     }
 
     /// Runs the command of a hook that is new or edited.
-    pub fn run_new_command(
+    pub fn run_new_or_edited_hook(
         &mut self,
         position: usize,
-        request: &ObjectRequest,
+        request: &HostObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
-        let displaced = self.displace_object(position, request)?;
-        let edited = self.apply_edit(position, request.clone());
-        let result = edited.and_then(|()| self.run_command(request, command));
+        let displaced = self.remove_conflicting_object(position, request)?;
+        let edited = self.apply_edited_object_settings(position, request.clone());
+        let result = edited.and_then(|()| self.run_hook_command(request, command));
         result.map_err(|error| restore_displaced(&self.ctx, displaced, error))
     }
 
     /// Gives an object that only this project uses exactly the settings of the request.
-    fn apply_edit(&mut self, position: usize, request: ObjectRequest) -> Result<()> {
+    fn apply_edited_object_settings(
+        &mut self,
+        position: usize,
+        request: HostObjectRequest,
+    ) -> Result<()> {
         let ctx = &self.ctx.clone();
         let subject = request.list_objects().swap_remove(0);
         let only_adds = self
-            .list_valid_others(position)
+            .list_other_current_hooks(position)
             .any(|hook| hook.objects().first() == Some(&subject));
-        if only_adds || matches!(request, ObjectRequest::Part(_)) || !self.may_change(&subject)? {
+        if only_adds
+            || matches!(request, HostObjectRequest::Part(_))
+            || !self.may_change_object(&subject)?
+        {
             return Ok(());
         }
 
-        let replaced = self.expire_definitions(position, &subject);
+        let replaced = self.expire_other_hooks_for_object(position, &subject);
         let object = match request {
-            ObjectRequest::Network(name, mut request) => {
+            HostObjectRequest::Network(name, mut request) => {
                 // A second hook of the network sets its access lists, which must not lapse until that hook runs.
                 if let Some(current) = ctx
                     .registry()?
@@ -82,17 +97,18 @@ impl HookedProject {
                 }
                 return self.change_network(position, &name, &request);
             }
-            ObjectRequest::Bridge(item) => ExactObject::for_bridge(ctx, *item)?,
-            ObjectRequest::Tunnel(spec) => {
-                let unnamed = subtract_objects(&replaced, &list_named(&self.record.hooks));
+            HostObjectRequest::Bridge(item) => ExactRequest::for_bridge(ctx, *item)?,
+            HostObjectRequest::Tunnel(spec) => {
+                let unnamed =
+                    subtract_objects(&replaced, &list_objects_of_hooks(&self.record.hooks));
                 let dropped =
                     self.filter_unshared(&intersect_objects(&unnamed, &self.record.objects))?;
                 let current = ctx.registry()?.tunnel(&spec.name)?;
-                let extended =
-                    current.and_then(|record| keep_other_parts(&spec, &record, &dropped));
-                ExactObject::for_tunnel(ctx, extended.unwrap_or(*spec))?
+                let extended = current
+                    .and_then(|record| with_existing_peers_and_vlans(&spec, &record, &dropped));
+                ExactRequest::for_tunnel(ctx, extended.unwrap_or(*spec))?
             }
-            ObjectRequest::DirectRoute(_) | ObjectRequest::Part(_) => return Ok(()),
+            HostObjectRequest::DirectRoute(_) | HostObjectRequest::Part(_) => return Ok(()),
         };
         object.apply(ctx).map(drop)
     }
@@ -107,12 +123,12 @@ impl HookedProject {
     ) -> Result<()> {
         let ctx = &self.ctx.clone();
         let change = || {
-            ExactObject::for_network(ctx, name.clone(), request.clone())?
+            ExactRequest::for_network(ctx, name.clone(), request.clone())?
                 .apply(ctx)
                 .map(drop)
         };
         let refusal = match change() {
-            Err(error) if error.kind() == Kind::Conflict => error,
+            Err(error) if error.kind() == ErrorKind::Conflict => error,
             result => return result,
         };
 
@@ -123,7 +139,7 @@ impl HookedProject {
 
         for member in members {
             detach_link(ctx, &member)?;
-            self.mark_stale(&member);
+            self.mark_link_stale(&member);
             self.touched.push(member);
         }
         change()
@@ -134,12 +150,14 @@ impl HookedProject {
         &self,
         position: usize,
         name: &NetworkName,
-    ) -> Result<Option<Vec<Owner>>> {
+    ) -> Result<Option<Vec<AttachmentId>>> {
         let mut records = self.list_attachments()?;
-        records.retain(|it| it.network.as_ref() == Some(name) && self.is_outdated(position, it));
+        records.retain(|it| {
+            it.network.as_ref() == Some(name) && self.is_attachment_outdated(position, it)
+        });
         let members = Vec::from_iter(records.into_iter().map(|record| record.owner));
 
-        let addresses = self.ctx.registry()?.taken(Some(name))?;
+        let addresses = self.ctx.registry()?.used_addresses(Some(name))?;
         let mut owners = addresses
             .iter()
             .filter_map(|(_, _, held)| held.owner.as_ref());
@@ -149,21 +167,25 @@ impl HookedProject {
     }
 
     /// A network belongs to all hosts, so the same project on another host does not keep a hook from changing it.
-    fn may_change(&self, subject: &HostObject) -> Result<bool> {
-        let HostObject::Network(name) = subject else {
+    fn may_change_object(&self, subject: &HookHostObject) -> Result<bool> {
+        let HookHostObject::Network(name) = subject else {
             return self.is_only_user(subject);
         };
 
-        let users = UserQuery::new(&self.ctx)
-            .usage_of(&SharedObject::Network(name.clone()))?
+        let users = ObjectUsageQuery::new(&self.ctx)
+            .read_usage(&SharedObject::Network(name.clone()))?
             .users();
         let is_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
-        Ok(users.contains(&self.as_user()) && users.iter().all(is_project))
+        Ok(users.contains(&self.as_object_user()) && users.iter().all(is_project))
     }
 
     /// Expires the other hooks that define an object, so that going back to one of them counts as an edit too.
     /// Returns all objects that they name.
-    pub fn expire_definitions(&mut self, position: usize, subject: &HostObject) -> Vec<HostObject> {
+    pub fn expire_other_hooks_for_object(
+        &mut self,
+        position: usize,
+        subject: &HookHostObject,
+    ) -> Vec<HookHostObject> {
         let mut named = Vec::new();
         for (other, hook) in self.record.hooks.iter_mut().enumerate() {
             if other != position && hook.objects().first() == Some(subject) {
@@ -175,18 +197,18 @@ impl HookedProject {
     }
 
     /// Removes the settings of a bridge that no hook defines any more, but that containers or tunnels still use.
-    pub fn reset_bridge(&self, name: &IfName) -> Result<()> {
+    pub fn reset_bridge_settings(&self, name: &IfName) -> Result<()> {
         let settings =
-            netpipe_host::bridge::owner::of(&self.ctx, name)?.and_then(|record| record.made);
+            netpipe_host::bridge::owner::find(&self.ctx, name)?.and_then(|record| record.made);
         let Some(settings) = settings else {
             return Ok(());
         };
-        if !self.is_only_user(&HostObject::Bridge(name.clone()))? {
+        if !self.is_only_user(&HookHostObject::Bridge(name.clone()))? {
             return Ok(());
         }
 
         let item = BridgeItem {
-            spot: Spot::default(),
+            spot: FilePosition::default(),
             name: name.clone(),
             ovs: settings.ovs,
             datapath: settings.datapath,
@@ -197,21 +219,21 @@ impl HookedProject {
             vlans: settings.vlans,
             ports: Vec::new(),
         };
-        ExactObject::for_bridge(&self.ctx, item)?
+        ExactRequest::for_bridge(&self.ctx, item)?
             .apply(&self.ctx)
             .map(drop)
     }
 }
 
 /// The request with the tunnel's peers and tagged VLANs, except the `dropped` ones; none if it cannot have them.
-fn keep_other_parts(
+fn with_existing_peers_and_vlans(
     spec: &TunnelSpec,
     record: &TunnelRecord,
-    dropped: &[HostObject],
+    dropped: &[HookHostObject],
 ) -> Option<TunnelSpec> {
     let mut extended = spec.clone();
     for address in record.remotes().filter(|address| !address.is_multicast()) {
-        let peer = HostObject::Peer {
+        let peer = HookHostObject::Peer {
             tunnel: spec.name.clone(),
             address,
         };
@@ -220,9 +242,13 @@ fn keep_other_parts(
         }
     }
 
-    let mut tagged = record.vlans.added.tagged.without(&spec.vlans.added.all());
+    let mut tagged = record
+        .vlans
+        .added
+        .tagged
+        .without(&spec.vlans.added.all_vlans());
     for object in dropped {
-        if let HostObject::Vlans { ids, .. } = object {
+        if let HookHostObject::Vlans { ids, .. } = object {
             tagged.remove_all(ids);
         }
     }

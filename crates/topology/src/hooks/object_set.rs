@@ -1,58 +1,58 @@
 //! The objects that a command adds to the host, and arithmetic on lists of them. No I/O.
 
 use netpipe_host::direct_route;
-use netpipe_registry::hooks::HostObject;
+use netpipe_registry::hooks::HookHostObject;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, Topology, TunnelSpec};
 use netpipe_tenants::users::SharedObject;
 
 /// A command that adds something to the host.
 #[derive(Clone)]
-pub enum ObjectRequest {
+pub enum HostObjectRequest {
     Network(NetworkName, Box<NetworkRequest>),
     Bridge(Box<BridgeItem>),
     Tunnel(Box<TunnelSpec>),
-    DirectRoute(direct_route::Request),
+    DirectRoute(direct_route::DirectRouteRequest),
     /// A tunnel's peer, a bridge's port, or a port's VLANs.
-    Part(HostObject),
+    Part(HookHostObject),
 }
 
-impl ObjectRequest {
+impl HostObjectRequest {
     /// The command's subject, followed by the other objects that it needs.
-    pub fn list_objects(&self) -> Vec<HostObject> {
+    pub fn list_objects(&self) -> Vec<HookHostObject> {
         match self {
-            Self::Network(name, _) => vec![HostObject::Network(name.clone())],
-            Self::Bridge(item) => vec![HostObject::Bridge(item.name.clone())],
+            Self::Network(name, _) => vec![HookHostObject::Network(name.clone())],
+            Self::Bridge(item) => vec![HookHostObject::Bridge(item.name.clone())],
             Self::Tunnel(spec) => list_tunnel_objects(spec),
-            Self::DirectRoute(request) => vec![HostObject::DirectRoute(request.subnet)],
+            Self::DirectRoute(request) => vec![HookHostObject::DirectRoute(request.subnet)],
             Self::Part(object) => vec![object.clone()],
         }
     }
 
     /// The NICs that the command makes ports of a bridge.
-    pub(super) fn list_ports(&self) -> Vec<&IfName> {
+    pub(super) fn list_bridge_ports(&self) -> Vec<&IfName> {
         match self {
             Self::Bridge(item) => item.ports.iter().map(|port| &port.name).collect(),
-            Self::Part(HostObject::Port { nic, .. }) => vec![nic],
+            Self::Part(HookHostObject::Port { nic, .. }) => vec![nic],
             _ => Vec::new(),
         }
     }
 
     /// The peers, VLANs and ports in a topology file, with its tunnels.
-    pub fn list_objects_of_file(topology: &Topology) -> Vec<HostObject> {
+    pub fn list_objects_of_file(topology: &Topology) -> Vec<HookHostObject> {
         let mut objects = Vec::from_iter(
             topology
                 .tunnels
                 .iter()
                 .flat_map(|item| list_tunnel_objects(&item.spec)),
         );
-        objects.extend(topology.vlans.iter().map(|item| HostObject::Vlans {
+        objects.extend(topology.vlans.iter().map(|item| HookHostObject::Vlans {
             bridge: item.bridge.clone(),
             port: item.port.clone(),
-            ids: item.edits.added.all(),
+            ids: item.edits.added.all_vlans(),
         }));
         for item in &topology.bridges {
-            objects.extend(item.ports.iter().map(|port| HostObject::Port {
+            objects.extend(item.ports.iter().map(|port| HookHostObject::Port {
                 bridge: item.name.clone(),
                 nic: port.name.clone(),
             }));
@@ -61,20 +61,20 @@ impl ObjectRequest {
     }
 }
 
-fn list_tunnel_objects(spec: &TunnelSpec) -> Vec<HostObject> {
-    let mut objects = vec![HostObject::Tunnel(spec.name.clone())];
-    objects.extend(spec.remotes().map(|address| HostObject::Peer {
+fn list_tunnel_objects(spec: &TunnelSpec) -> Vec<HookHostObject> {
+    let mut objects = vec![HookHostObject::Tunnel(spec.name.clone())];
+    objects.extend(spec.remotes().map(|address| HookHostObject::Peer {
         tunnel: spec.name.clone(),
         address,
     }));
 
     if let Some(bridge) = &spec.bridge {
-        objects.push(HostObject::Bridge(bridge.clone()));
+        objects.push(HookHostObject::Bridge(bridge.clone()));
         if !spec.vlans.added.is_empty() {
-            objects.push(HostObject::Vlans {
+            objects.push(HookHostObject::Vlans {
                 bridge: bridge.clone(),
                 port: spec.name.clone(),
-                ids: spec.vlans.added.all(),
+                ids: spec.vlans.added.all_vlans(),
             });
         }
     }
@@ -82,47 +82,50 @@ fn list_tunnel_objects(spec: &TunnelSpec) -> Vec<HostObject> {
 }
 
 /// None for an object whose own record does not list its users.
-pub(super) fn to_shared(object: &HostObject) -> Option<SharedObject> {
+pub(super) fn to_shared_object(object: &HookHostObject) -> Option<SharedObject> {
     match object {
-        HostObject::Network(name) => Some(SharedObject::Network(name.clone())),
-        HostObject::Bridge(name) => Some(SharedObject::Bridge(name.clone())),
-        HostObject::Tunnel(name) => Some(SharedObject::Tunnel(name.clone())),
+        HookHostObject::Network(name) => Some(SharedObject::Network(name.clone())),
+        HookHostObject::Bridge(name) => Some(SharedObject::Bridge(name.clone())),
+        HookHostObject::Tunnel(name) => Some(SharedObject::Tunnel(name.clone())),
         _ => None,
     }
 }
 
 /// An object is removed before those that it needs. A tunnel takes its peers and VLANs along.
-pub(super) fn rank_removal(object: &HostObject) -> u8 {
+pub(super) fn removal_order(object: &HookHostObject) -> u8 {
     match object {
-        HostObject::DirectRoute(_) => 0,
-        HostObject::Tunnel(_) => 1,
-        HostObject::Peer { .. } | HostObject::Vlans { .. } => 2,
-        HostObject::Port { .. } => 3,
-        HostObject::Network(_) => 4,
-        HostObject::Bridge(_) => 5,
+        HookHostObject::DirectRoute(_) => 0,
+        HookHostObject::Tunnel(_) => 1,
+        HookHostObject::Peer { .. } | HookHostObject::Vlans { .. } => 2,
+        HookHostObject::Port { .. } => 3,
+        HookHostObject::Network(_) => 4,
+        HookHostObject::Bridge(_) => 5,
     }
 }
 
-pub(super) fn describe_object(object: &HostObject) -> String {
+pub(super) fn describe_object(object: &HookHostObject) -> String {
     match object {
-        HostObject::DirectRoute(subnet) => format!("direct route {subnet}"),
-        HostObject::Tunnel(name) => format!("tunnel {name}"),
-        HostObject::Peer { tunnel, address } => format!("peer {address} of {tunnel}"),
-        HostObject::Vlans { port, ids, .. } => format!("VLANs {ids} of {port}"),
-        HostObject::Port { bridge, nic } => format!("port {nic} of {bridge}"),
-        HostObject::Network(name) => format!("network {name}"),
-        HostObject::Bridge(name) => format!("bridge {name}"),
+        HookHostObject::DirectRoute(subnet) => format!("direct route {subnet}"),
+        HookHostObject::Tunnel(name) => format!("tunnel {name}"),
+        HookHostObject::Peer { tunnel, address } => format!("peer {address} of {tunnel}"),
+        HookHostObject::Vlans { port, ids, .. } => format!("VLANs {ids} of {port}"),
+        HookHostObject::Port { bridge, nic } => format!("port {nic} of {bridge}"),
+        HookHostObject::Network(name) => format!("network {name}"),
+        HookHostObject::Bridge(name) => format!("bridge {name}"),
     }
 }
 
-pub(super) fn subtract_objects(objects: &[HostObject], removed: &[HostObject]) -> Vec<HostObject> {
+pub(super) fn subtract_objects(
+    objects: &[HookHostObject],
+    removed: &[HookHostObject],
+) -> Vec<HookHostObject> {
     let mut rest = objects.to_vec();
     rest.retain_mut(|object| {
-        let HostObject::Vlans { bridge, port, ids } = object else {
+        let HookHostObject::Vlans { bridge, port, ids } = object else {
             return !removed.contains(object);
         };
         for other in removed {
-            if let HostObject::Vlans {
+            if let HookHostObject::Vlans {
                 bridge: other_bridge,
                 port: other_port,
                 ids: other_ids,
@@ -138,22 +141,25 @@ pub(super) fn subtract_objects(objects: &[HostObject], removed: &[HostObject]) -
     rest
 }
 
-pub(super) fn intersect_objects(objects: &[HostObject], others: &[HostObject]) -> Vec<HostObject> {
+pub(super) fn intersect_objects(
+    objects: &[HookHostObject],
+    others: &[HookHostObject],
+) -> Vec<HookHostObject> {
     subtract_objects(objects, &subtract_objects(objects, others))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{HostObject, intersect_objects, subtract_objects};
+    use super::{HookHostObject, intersect_objects, subtract_objects};
 
     #[test]
     fn each_vlan_of_a_port_counts_by_itself() {
-        let vlans = |port: &str, ids: &str| HostObject::Vlans {
+        let vlans = |port: &str, ids: &str| HookHostObject::Vlans {
             bridge: "br0".parse().unwrap(),
             port: port.parse().unwrap(),
             ids: ids.parse().unwrap(),
         };
-        let tunnel = HostObject::Tunnel("wan".parse().unwrap());
+        let tunnel = HookHostObject::Tunnel("wan".parse().unwrap());
         let own = [vlans("wan", "10-12"), tunnel.clone()];
         let others = [
             vlans("wan", "10"),

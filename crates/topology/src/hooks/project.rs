@@ -4,23 +4,23 @@ use super::runs::supersedes;
 use netpipe_base::Result;
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_context::targets::services::ServiceContainers;
-use netpipe_context::{Context, Origin};
+use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::hooks::{HookRecord, RecordedHook};
-use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
-use netpipe_sys::lock::{self, Lock};
+use netpipe_sys::lock::{self, FileLock};
 
-pub(super) struct HookedProject {
+pub(super) struct LockedProject {
     /// Whatever is created with this context belongs to the project's hooks.
     pub ctx: Context,
     pub record: HookRecord,
     pub containers: Vec<ProjectContainer>,
     /// The attachments that have been created, changed or removed under the lock, for a rollback.
-    pub touched: Vec<Owner>,
+    pub touched: Vec<AttachmentId>,
     /// Those of them that are new.
-    pub created: Vec<Owner>,
+    pub created: Vec<AttachmentId>,
     stored: Option<HookRecord>,
-    _lock: Lock,
+    _lock: FileLock,
 }
 
 /// The part of a project's topology name that is the same on all hosts. A hash tells long names apart.
@@ -31,13 +31,13 @@ fn derive_topology_stem(project: &ComposeName) -> Result<String> {
     }
     Ok(format!(
         "compose.{name:.32}.{}",
-        IfName::hashed("p", 4, name)?
+        IfName::with_hash_suffix("p", 4, name)?
     ))
 }
 
 /// The hash tells the hosts of a shared network apart.
 fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
-    let hash = IfName::hashed("h", 4, &format!("{host} {project}"))?;
+    let hash = IfName::with_hash_suffix("h", 4, &format!("{host} {project}"))?;
     format!("{}.{hash}", derive_topology_stem(project)?).parse()
 }
 
@@ -58,10 +58,10 @@ pub(super) fn group_by_service(containers: &[ProjectContainer]) -> ServiceContai
     services
 }
 
-impl HookedProject {
+impl LockedProject {
     /// Locks the project and reads its record, without asking the engine.
-    pub fn lock(ctx: &Context, name: &ComposeName) -> Result<Self> {
-        let lock = lock::take(&ctx.state_dir, "hooks", name.as_str(), &ctx.interrupt)?;
+    pub fn lock_and_load(ctx: &Context, name: &ComposeName) -> Result<Self> {
+        let lock = lock::acquire_exclusive(&ctx.state_dir, "hooks", name.as_str(), &ctx.interrupt)?;
         let stored = ctx.registry()?.find_hooks(name)?;
         let record = match &stored {
             Some(record) => record.clone(),
@@ -74,9 +74,9 @@ impl HookedProject {
         };
 
         // From here on, targets are containers, even if a service has the same name.
-        let ctx = ctx.with_services(ServiceContainers::new());
+        let ctx = ctx.with_compose_services(ServiceContainers::new());
         Ok(Self {
-            ctx: ctx.for_origin(Origin::Topology(record.topology.clone())),
+            ctx: ctx.for_origin(RequestOrigin::Topology(record.topology.clone())),
             record,
             containers: Vec::new(),
             touched: Vec::new(),
@@ -90,11 +90,11 @@ impl HookedProject {
         self.stored.is_some()
     }
 
-    pub fn read_containers(&mut self) -> Result<()> {
+    pub fn refresh_containers(&mut self) -> Result<()> {
         self.containers = self
             .ctx
-            .engine()?
-            .list_project(&self.record.project, &self.ctx.interrupt)?;
+            .connect_engine()?
+            .list_project_containers(&self.record.project, &self.ctx.interrupt)?;
         Ok(())
     }
 
@@ -108,8 +108,8 @@ impl HookedProject {
 
         let registry = self.ctx.registry()?;
         match &wanted {
-            Some(record) => registry.replace(self.stored.as_ref(), record)?,
-            None => registry.forget(&self.record)?,
+            Some(record) => registry.upsert_record(self.stored.as_ref(), record)?,
+            None => registry.delete_record(&self.record)?,
         }
         self.stored = wanted;
         Ok(())
@@ -126,19 +126,19 @@ impl HookedProject {
         is_topology_of(&self.record.project, topology)
     }
 
-    pub fn owns(&self, attachment: &AttachmentRecord) -> bool {
+    pub fn owns_attachment(&self, attachment: &AttachmentRecord) -> bool {
         attachment.topology.as_ref() == Some(&self.record.topology)
     }
 
     /// The attachments that belong to the project's hooks.
     pub fn list_attachments(&self) -> Result<Vec<AttachmentRecord>> {
         let mut attachments = self.ctx.registry()?.attachments()?.records;
-        attachments.retain(|attachment| self.owns(attachment));
+        attachments.retain(|attachment| self.owns_attachment(attachment));
         Ok(attachments)
     }
 
     /// The other hooks whose effects the hook at `position` must leave alone.
-    pub fn list_valid_others(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
+    pub fn list_other_current_hooks(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
         let run = &self.record.hooks[position].run;
         let others = self
             .record
@@ -152,14 +152,14 @@ impl HookedProject {
     }
 
     /// Has all hooks of an interface applied to it again.
-    pub fn mark_stale(&mut self, owner: &Owner) {
+    pub fn mark_link_stale(&mut self, owner: &AttachmentId) {
         for link in self
             .record
             .hooks
             .iter_mut()
             .flat_map(|hook| &mut hook.links)
         {
-            link.stale |= link.is_at(owner);
+            link.stale |= link.matches_attachment(owner);
         }
     }
 }

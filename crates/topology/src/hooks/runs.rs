@@ -39,7 +39,7 @@ pub(super) fn supersedes(
 }
 
 /// Enters a hook into the list. Returns its position, and whether an equal hook was in effect.
-pub(super) fn enter_hook(
+pub(super) fn upsert_hook(
     hooks: &mut Vec<RecordedHook>,
     run: &SidecarRun,
     request: HookRequest,
@@ -72,7 +72,7 @@ pub(super) fn enter_hook(
 
 /// The services under which a sidecar has run before it was renamed. They have no container, as a second sidecar has
 /// after a prune, but their hooks are about the same targets or objects.
-fn list_former_names(
+fn list_former_sidecar_names(
     hooks: &[RecordedHook],
     run: &SidecarRun,
     containers: &[ProjectContainer],
@@ -97,7 +97,7 @@ pub(super) fn expire_hooks(
     containers: &[ProjectContainer],
 ) {
     let has_hooks = hooks.iter().any(|hook| hook.run == *run);
-    let services = list_former_names(hooks, run, containers);
+    let services = list_former_sidecar_names(hooks, run, containers);
 
     for hook in hooks.iter_mut().filter(|hook| {
         (hook.run.service == run.service || services.contains(&hook.run.service))
@@ -115,9 +115,9 @@ pub(super) fn expire_hooks(
 
 #[cfg(test)]
 mod tests {
-    use netpipe_registry::hooks::HostObject;
+    use netpipe_registry::hooks::HookHostObject;
 
-    use super::{HookRequest, RecordedHook, SidecarRun, enter_hook, expire_hooks, supersedes};
+    use super::{HookRequest, RecordedHook, SidecarRun, expire_hooks, supersedes, upsert_hook};
 
     fn build_run(number: u64, service: &str, hash: &str) -> SidecarRun {
         SidecarRun {
@@ -132,12 +132,12 @@ mod tests {
     /// Runs a hook for each letter, and returns the list with the expired hooks in capitals.
     fn run_hooks(hooks: &mut Vec<RecordedHook>, run: &SidecarRun, letters: &str) -> String {
         for letter in letters.chars() {
-            enter_hook(
+            upsert_hook(
                 hooks,
                 run,
                 HookRequest::Host {
                     words: vec![letter.into()],
-                    objects: vec![HostObject::Bridge(letter.to_string().parse().unwrap())],
+                    objects: vec![HookHostObject::Bridge(letter.to_string().parse().unwrap())],
                 },
             );
         }

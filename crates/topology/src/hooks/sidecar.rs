@@ -3,37 +3,37 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::containers::HookEffect;
+use super::containers::HookOutcome;
 use super::displaced::restore_displaced;
 use super::links::detach_link;
-use super::object_set::ObjectRequest;
+use super::object_set::HostObjectRequest;
 use super::objects::lock_objects;
-use super::project::{HookedProject, group_by_service};
-use super::runs::{enter_hook, expire_hooks, identify_run};
+use super::project::{LockedProject, group_by_service};
+use super::runs::{expire_hooks, identify_run, upsert_hook};
 use super::sync::SyncReport;
 use netpipe_base::{Error, Result, file};
-use netpipe_containers::compose::{ComposeSidecar, HooksEnd};
+use netpipe_containers::compose::{ComposeSidecar, HooksOutcome};
 use netpipe_context::targets::services::ServiceContainers;
 use netpipe_context::{Context, agent};
 use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, RecordedHook};
 use netpipe_spec::topology::ComposeOutline;
-use netpipe_spec::{Target, shown};
+use netpipe_spec::{Target, escape_truncated};
 use netpipe_sys::host_mounts::locate_container_file;
 
 /// A sidecar that has run this long without a hook has had its last one.
-const QUIET_TIME: Duration = Duration::from_secs(10);
+const HOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps the record far below a store's limit on values.
 const MAX_HOOKS: usize = 500;
 
 /// Exists in a sidecar's own file system once it has had a hook. `netpipe-hook` creates it too.
-const HAS_HOOKS: &str = "/.netpipe-hooks";
+const HOOKS_RAN_MARKER_FILE: &str = "/.netpipe-hooks";
 
 /// No Compose file is longer, in bytes.
-const MAX_FILE_SIZE: u64 = 4 << 20;
+const MAX_COMPOSE_FILE_BYTES: u64 = 4 << 20;
 
 /// The length of the IDs that Docker prints.
-const SHORT_ID: usize = 12;
+const SHORT_ID_LEN: usize = 12;
 
 /// This process as a part of a Compose sidecar.
 pub struct HookSession {
@@ -42,21 +42,21 @@ pub struct HookSession {
 }
 
 /// A locked project, whose record has got one more hook.
-struct EnteredHook {
-    project: HookedProject,
+struct HookInProgress {
+    project: LockedProject,
     before: HookRecord,
     position: usize,
     is_repeat: bool,
 }
 
 /// None unless all files are on this host. Compose may have read its input, or have run on another machine.
-fn read_outline(files: &[PathBuf]) -> Option<ComposeOutline> {
+fn read_compose_outline(files: &[PathBuf]) -> Option<ComposeOutline> {
     let mut texts = Vec::new();
     for path in files {
         if !path.is_absolute() || !path.is_file() {
             return None;
         }
-        let bytes = file::read_start(path, MAX_FILE_SIZE).ok()?;
+        let bytes = file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?;
         texts.push(String::from_utf8(bytes).ok()?);
     }
     ComposeOutline::parse(&texts)
@@ -64,12 +64,12 @@ fn read_outline(files: &[PathBuf]) -> Option<ComposeOutline> {
 
 impl HookSession {
     /// None if Compose has not created this container.
-    pub fn find(ctx: &Context) -> Result<Option<Self>> {
+    pub fn find_for_own_container(ctx: &Context) -> Result<Option<Self>> {
         Ok(ctx
-            .engine()?
+            .connect_engine()?
             .find_own_sidecar(&ctx.interrupt)?
             .map(|sidecar| Self {
-                outline: read_outline(&sidecar.files).unwrap_or_default(),
+                outline: read_compose_outline(&sidecar.files).unwrap_or_default(),
                 sidecar,
             }))
     }
@@ -77,8 +77,8 @@ impl HookSession {
     /// The project's services. One without a container is known from the files, the sidecar's dependencies or a hook.
     pub fn list_services(&self, ctx: &Context) -> Result<ServiceContainers> {
         let mut services = group_by_service(
-            &ctx.engine()?
-                .list_project(&self.sidecar.project, &ctx.interrupt)?,
+            &ctx.connect_engine()?
+                .list_project_containers(&self.sidecar.project, &ctx.interrupt)?,
         );
         let hooks = self.read_hooks(ctx)?;
         let named = hooks.iter().filter_map(|hook| match hook.target()? {
@@ -94,7 +94,7 @@ impl HookSession {
     }
 
     fn read_hooks(&self, ctx: &Context) -> Result<Vec<RecordedHook>> {
-        if !ctx.records.exist() {
+        if !ctx.records.store_exists() {
             return Ok(Vec::new());
         }
         Ok(ctx
@@ -105,7 +105,7 @@ impl HookSession {
     }
 
     /// Whether an earlier run has had this hook. Only such a hook can do without a shared store.
-    pub fn is_recorded(&self, ctx: &Context, request: &HookRequest) -> Result<bool> {
+    pub fn is_hook_recorded(&self, ctx: &Context, request: &HookRequest) -> Result<bool> {
         Ok(self
             .read_hooks(ctx)?
             .iter()
@@ -113,43 +113,52 @@ impl HookSession {
     }
 
     /// Refuses a word that only begins a container's ID: it is far more likely a service that has no container.
-    pub fn refuse_id_prefix(&self, ctx: &Context, target: &Target) -> Result<()> {
+    pub fn reject_container_id_prefix(&self, ctx: &Context, target: &Target) -> Result<()> {
         let Target::Container(word) = target else {
             return Ok(());
         };
-        if word.len() < SHORT_ID && !ctx.engine()?.names(&ctx.interrupt).contains(word) {
+        if word.len() < SHORT_ID_LEN
+            && !ctx
+                .connect_engine()?
+                .list_container_names(&ctx.interrupt)
+                .contains(word)
+        {
             let project = &self.sidecar.project;
             return Err(Error::not_found(format!(
                 "`{word}` is neither a container nor a known service of project `{project}`"
             ))
-            .hint("if it is a service, add it to the sidecar's `depends_on`"));
+            .with_hint("if it is a service, add it to the sidecar's `depends_on`"));
         }
         Ok(())
     }
 
-    fn lock_project(&self, ctx: &Context) -> Result<HookedProject> {
-        let mut project = HookedProject::lock(ctx, &self.sidecar.project)?;
-        project.record.engine = ctx.engine()?.recorded_socket();
+    fn lock_project(&self, ctx: &Context) -> Result<LockedProject> {
+        let mut project = LockedProject::lock_and_load(ctx, &self.sidecar.project)?;
+        project.record.engine = ctx.connect_engine()?.socket_path_on_host();
         ctx.boot_id()?.clone_into(&mut project.record.boot_id);
-        project.read_containers()?;
+        project.refresh_containers()?;
         Ok(project)
     }
 
-    fn enter_hook(&self, ctx: &Context, request: HookRequest) -> Result<EnteredHook> {
+    fn lock_project_and_add_hook(
+        &self,
+        ctx: &Context,
+        request: HookRequest,
+    ) -> Result<HookInProgress> {
         let mut project = self.lock_project(ctx)?;
         let before = project.record.clone();
         let run = identify_run(&before.hooks, &self.sidecar);
         if before.hooks.iter().filter(|hook| hook.run == run).count() >= MAX_HOOKS {
             return Err(
                 Error::usage(format!("a sidecar can have at most {MAX_HOOKS} hooks"))
-                    .hint("use a topology file: netpipe apply"),
+                    .with_hint("use a topology file: netpipe apply"),
             );
         }
 
         // The rest of this run may still repeat a hook that has expired.
         project.record.prunes = false;
-        let (position, is_repeat) = enter_hook(&mut project.record.hooks, &run, request);
-        Ok(EnteredHook {
+        let (position, is_repeat) = upsert_hook(&mut project.record.hooks, &run, request);
+        Ok(HookInProgress {
             project,
             before,
             position,
@@ -158,54 +167,60 @@ impl HookSession {
     }
 
     /// Applies an `attach` or `shape` hook to all its running containers, or to none, and records it.
-    pub fn declare_link(&self, ctx: &Context, request: HookRequest) -> Result<Vec<HookEffect>> {
-        let EnteredHook {
+    pub fn apply_and_record_link_hook(
+        &self,
+        ctx: &Context,
+        request: HookRequest,
+    ) -> Result<Vec<HookOutcome>> {
+        let HookInProgress {
             mut project,
             before,
             position,
             ..
-        } = self.enter_hook(ctx, request)?;
-        let displaced = project.displace_port(position)?;
+        } = self.lock_project_and_add_hook(ctx, request)?;
+        let displaced = project.remove_conflicting_bridge_port(position)?;
 
-        project.apply_to_all(position).map_err(|error| {
-            let error = project.fail_hook(before, position, error);
-            restore_displaced(&project.ctx, displaced, error)
-        })
+        project
+            .apply_hook_to_all_targets(position)
+            .map_err(|error| {
+                let error = project.roll_back_after_error(before, position, error);
+                restore_displaced(&project.ctx, displaced, error)
+            })
     }
 
     /// Records a hook that adds objects to the host, and runs its `command`.
-    pub fn declare_objects(
+    pub fn apply_and_record_object_hook(
         &self,
         ctx: &Context,
         hook: HookRequest,
-        request: &ObjectRequest,
+        request: &HostObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
-        let EnteredHook {
+        let HookInProgress {
             mut project,
             before,
             position,
             is_repeat,
-        } = self.enter_hook(ctx, hook)?;
+        } = self.lock_project_and_add_hook(ctx, hook)?;
         let _lock = lock_objects(ctx)?;
         // The record names an object before it exists, or a repeat after a crash would take it for a command's.
         let hooks = std::mem::replace(&mut project.record.hooks, before.hooks.clone());
-        project.claim_objects(&request.list_objects())?;
+        project.track_objects_as_owned(&request.list_objects())?;
         project.save()?;
         project.record.hooks = hooks;
 
         let result = if is_repeat {
-            project.run_command(request, command)
+            project.run_hook_command(request, command)
         } else {
-            project.run_new_command(position, request, command)
+            project.run_new_or_edited_hook(position, request, command)
         };
-        result.map_err(|error| project.fail_hook(before, position, error))?;
+        result.map_err(|error| project.roll_back_after_error(before, position, error))?;
         project.save()
     }
 
     /// Forgets the hooks whose effects another hook has just removed, such as a `detach` in `pre_stop`.
-    pub fn forget_undone_hooks(&self, ctx: &Context) -> Result<()> {
-        let mut project = HookedProject::lock(ctx, &self.sidecar.project)?;
+    pub fn delete_undone_hook_records(&self, ctx: &Context) -> Result<()> {
+        let mut project = LockedProject::lock_and_load(ctx, &self.sidecar.project)?;
         for hook in std::mem::take(&mut project.record.hooks) {
             let existing = hook
                 .links
@@ -216,7 +231,7 @@ impl HookSession {
                 project.record.hooks.push(hook);
             }
         }
-        project.forget_lost_objects()?;
+        project.untrack_lost_objects()?;
         project.save()
     }
 
@@ -224,32 +239,36 @@ impl HookSession {
     ///
     /// # Errors
     /// If a hook has failed or was skipped, so that the sidecar stops and the next `up` runs all hooks again.
-    pub fn await_last_hook(&self, ctx: &Context) -> Result<bool> {
+    pub fn wait_for_last_hook(&self, ctx: &Context) -> Result<bool> {
         if self.sidecar.is_one_off {
             return Ok(false);
         }
 
-        let has_hooks = locate_container_file(Path::new(HAS_HOOKS));
+        let has_hooks = locate_container_file(Path::new(HOOKS_RAN_MARKER_FILE));
         let note_hook = || drop(std::fs::File::create(&has_hooks));
-        match ctx
-            .engine()?
-            .await_hooks(&self.sidecar, QUIET_TIME, &ctx.interrupt, &note_hook)?
-        {
-            HooksEnd::Succeeded { commands } => self.refuse_skipped_hooks(commands).map(|()| true),
+        match ctx.connect_engine()?.wait_for_compose_hooks(
+            &self.sidecar,
+            HOOK_IDLE_TIMEOUT,
+            &ctx.interrupt,
+            &note_hook,
+        )? {
+            HooksOutcome::Succeeded { commands } => {
+                self.check_all_hooks_ran(commands).map(|()| true)
+            }
             // `docker restart`, restart policies and updaters start a sidecar without its hooks.
-            HooksEnd::NoneRan if has_hooks.exists() => Ok(false),
-            HooksEnd::NoneRan if self.is_known_definition(ctx)? => Ok(true),
-            HooksEnd::NoneRan => self.refuse_skipped_hooks(0).map(|()| true),
+            HooksOutcome::NoneRan if has_hooks.exists() => Ok(false),
+            HooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),
+            HooksOutcome::NoneRan => self.check_all_hooks_ran(0).map(|()| true),
             // By this exit code, `status` tells a failed hook from an engine that has gone away.
-            HooksEnd::Failed(command) => Err(Error::usage(format!(
+            HooksOutcome::Failed(command) => Err(Error::usage(format!(
                 "the hook `{}` has failed",
-                shown(&command)
+                escape_truncated(&command)
             ))
-            .hint("correct it, and run `docker compose up` again")),
+            .with_hint("correct it, and run `docker compose up` again")),
         }
     }
 
-    fn is_known_definition(&self, ctx: &Context) -> Result<bool> {
+    fn is_config_hash_recorded(&self, ctx: &Context) -> Result<bool> {
         let hooks = self.read_hooks(ctx)?;
         Ok(hooks
             .iter()
@@ -257,7 +276,7 @@ impl HookSession {
     }
 
     /// An interrupted `up` leaves no other trace, and its remaining hooks must not count as removed.
-    fn refuse_skipped_hooks(&self, ran: usize) -> Result<()> {
+    fn check_all_hooks_ran(&self, ran: usize) -> Result<()> {
         let declared = self
             .outline
             .0
@@ -269,14 +288,14 @@ impl HookSession {
                 self.sidecar
                     .files
                     .iter()
-                    .map(|path| shown(&path.to_string_lossy())),
+                    .map(|path| escape_truncated(&path.to_string_lossy())),
             );
             return Err(Error::usage(format!(
                 "Compose has run only {ran} of the {declared} hooks in {}",
                 files.join(", ")
             ))
-            .hint("run `docker compose up` again")
-            .hint(
+            .with_hint("run `docker compose up` again")
+            .with_hint(
                 "if Compose runs on another machine, update or remove this host's copy of the file",
             ));
         }
@@ -284,9 +303,9 @@ impl HookSession {
     }
 
     /// Undoes the hooks of earlier runs that this run has not repeated.
-    pub fn finish_run(&self, ctx: &Context) -> Result<SyncReport> {
+    pub fn finish_run_and_prune(&self, ctx: &Context) -> Result<SyncReport> {
         let mut report = SyncReport::default();
-        if !ctx.records.exist() {
+        if !ctx.records.store_exists() {
             return Ok(report);
         }
 
@@ -302,18 +321,18 @@ impl HookSession {
     }
 }
 
-impl HookedProject {
-    fn apply_to_all(&mut self, position: usize) -> Result<Vec<HookEffect>> {
-        let targets = self.select_targets(position)?;
+impl LockedProject {
+    fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<HookOutcome>> {
+        let targets = self.select_targets_and_trim_links(position)?;
         let mut effects = Vec::new();
         for target in &targets.served {
             match self.apply_hook(position, target)? {
                 Some(effect) => effects.push(effect),
-                None => self.reserve_link(position, target)?,
+                None => self.keep_link_of_stopped_container(position, target)?,
             }
         }
         if effects.is_empty() {
-            self.defer_hook(position)?;
+            self.check_agent_can_attach_later(position)?;
         }
         self.save()?;
 
@@ -325,7 +344,7 @@ impl HookedProject {
     }
 
     /// Leaves an `attach` hook without a running container to the agent.
-    fn defer_hook(&self, position: usize) -> Result<()> {
+    fn check_agent_can_attach_later(&self, position: usize) -> Result<()> {
         let HookRequest::Attach(hook) = &self.record.hooks[position].request else {
             return Ok(());
         };
@@ -335,9 +354,9 @@ impl HookedProject {
         };
         self.build_request(hook, &target)?;
 
-        if agent::process(&self.ctx.state_dir).is_none() {
+        if agent::running_pid(&self.ctx.state_dir).is_none() {
             return Err(Error::failed(format!("`{target}` is not running, and there is no agent to attach it later"))
-                .hint("run `netpipe setup`, or list the service with `restart: true` in the sidecar's `depends_on`"));
+                .with_hint("run `netpipe setup`, or list the service with `restart: true` in the sidecar's `depends_on`"));
         }
         self.ctx.warn(format!(
             "`{target}` is not running; the agent attaches it when it starts"
@@ -345,10 +364,15 @@ impl HookedProject {
         Ok(())
     }
 
-    fn fail_hook(&mut self, before: HookRecord, position: usize, error: Error) -> Error {
+    fn roll_back_after_error(
+        &mut self,
+        before: HookRecord,
+        position: usize,
+        error: Error,
+    ) -> Error {
         match self.roll_back(before, position) {
             Ok(()) => error,
-            Err(why) => error.hint(format!(
+            Err(why) => error.with_hint(format!(
                 "not all was rolled back ({why}): netpipe check --repair"
             )),
         }
@@ -356,15 +380,15 @@ impl HookedProject {
 
     /// Undoes the hook at `position` by applying the earlier hooks again to the interfaces that it has changed.
     fn roll_back(&mut self, before: HookRecord, position: usize) -> Result<()> {
-        self.ctx.interrupt.clear();
+        self.ctx.interrupt.clear_received_signal();
         let failed = std::mem::replace(&mut self.record, before)
             .hooks
             .swap_remove(position);
         if matches!(failed.request, HookRequest::Shape(_)) {
             for link in &failed.links {
-                self.clear_shape(link, &self.record.hooks)?;
+                self.remove_traffic_shaping(link, &self.record.hooks)?;
                 self.touched
-                    .push(self.ctx.owner(&link.target, &link.ifname));
+                    .push(self.ctx.attachment_id(&link.target, &link.ifname));
             }
         }
         if self.touched.is_empty() {
@@ -375,10 +399,10 @@ impl HookedProject {
             detach_link(&self.ctx, &owner)?;
         }
         for owner in std::mem::take(&mut self.touched) {
-            self.mark_stale(&owner);
+            self.mark_link_stale(&owner);
         }
         let mut report = SyncReport::default();
-        self.apply_pending(&mut report)?;
+        self.apply_pending_hooks(&mut report)?;
         self.save()?;
 
         let is_incomplete = self

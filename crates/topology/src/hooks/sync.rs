@@ -2,18 +2,18 @@
 
 use std::slice::from_ref;
 
-use super::containers::HookEffect;
+use super::containers::HookOutcome;
 use super::links::detach_link;
-use super::object_set::{describe_object, rank_removal, subtract_objects};
-use super::objects::{list_named, lock_objects};
-use super::project::HookedProject;
-use netpipe_attach::attach::Change;
+use super::object_set::{describe_object, removal_order, subtract_objects};
+use super::objects::{list_objects_of_hooks, lock_objects};
+use super::project::LockedProject;
+use netpipe_attach::attach::AttachChangeKind;
 use netpipe_attach::{amend, shape};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_registry::hooks::{HookLink, HookRequest, HostObject, RecordedHook};
+use netpipe_registry::hooks::{HookHostObject, HookLink, HookRequest, RecordedHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ComposeName, Target};
 
@@ -25,23 +25,23 @@ pub struct SyncReport {
 }
 
 /// Locks a recorded project, and lists its containers at its own engine.
-fn open_project(ctx: &Context, name: &ComposeName) -> Result<Option<HookedProject>> {
-    let mut project = HookedProject::lock(ctx, name)?;
+fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProject>> {
+    let mut project = LockedProject::lock_and_load(ctx, name)?;
     if !project.is_stored() {
         return Ok(None);
     }
     project.ctx.engine = Some(format!(
         "unix://{}",
-        ctx.engine_socket(&project.record.engine)
+        ctx.resolve_engine_socket(&project.record.engine)
     ));
-    project.read_containers()?;
+    project.refresh_containers()?;
     Ok(Some(project))
 }
 
 /// One container's failure goes into the report, and the work continues.
 pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
     let mut report = SyncReport::default();
-    if let Some(mut project) = open_project(ctx, name)? {
+    if let Some(mut project) = lock_and_load_project(ctx, name)? {
         project.sync(&mut report)?;
     }
     Ok(report)
@@ -49,11 +49,11 @@ pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
 
 /// [`sync_project`] for all projects on this host.
 pub fn sync_projects(ctx: &Context) -> Result<SyncReport> {
-    visit_projects(ctx, HookedProject::sync)
+    visit_projects(ctx, LockedProject::sync)
 }
 
 /// The part of [`sync_projects`] that cleans up after `docker compose down`.
-pub fn forget_removed_projects(ctx: &Context) -> Result<SyncReport> {
+pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
     visit_projects(ctx, |project, report| {
         if project.containers.is_empty() {
             project.sync(report)
@@ -65,67 +65,68 @@ pub fn forget_removed_projects(ctx: &Context) -> Result<SyncReport> {
 
 fn visit_projects(
     ctx: &Context,
-    visit: impl Fn(&mut HookedProject, &mut SyncReport) -> Result<()>,
+    visit: impl Fn(&mut LockedProject, &mut SyncReport) -> Result<()>,
 ) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     for record in ctx.registry()?.list_hooks()? {
-        let result = match record.and_then(|record| open_project(ctx, &record.project)) {
+        let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
             Ok(Some(mut project)) => visit(&mut project, &mut report),
             // The attachments of an engine that is down have their own errors.
-            Err(error) if error.kind() == Kind::Unreachable => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
             other => other.map(drop),
         };
-        ctx.interrupt.check()?;
+        ctx.interrupt.fail_if_interrupted()?;
         report.errors.extend(result.err());
     }
     Ok(report)
 }
 
-impl HookedProject {
+impl LockedProject {
     pub fn sync(&mut self, report: &mut SyncReport) -> Result<()> {
         let was_taken_down = self.was_taken_down();
         if was_taken_down {
             self.detach_containers(report)?;
         }
         if was_taken_down || self.containers.is_empty() {
-            self.forget_unused_hooks(report)?;
+            self.remove_unused_hooks(report)?;
         }
         if self.record.prunes {
-            let undone = self.undo_expired(report);
+            let undone = self.undo_expired_hooks(report);
             report.errors.extend(undone.err());
         }
 
-        self.apply_pending(report)?;
-        self.forget_lost_links()?;
+        self.apply_pending_hooks(report)?;
+        self.untrack_lost_links()?;
         self.save()
     }
 
     /// Applies each hook to the running containers that have not had it. As in Compose, a container gets no further
     /// hook after a failed one, which may have had the access lists for the next hook's link.
-    pub fn apply_pending(&mut self, report: &mut SyncReport) -> Result<()> {
+    pub fn apply_pending_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         let mut failed = Vec::new();
         for position in 0..self.record.hooks.len() {
             if self.record.hooks[position].expired {
                 continue;
             }
 
-            let targets = self.select_targets(position)?;
+            let targets = self.select_targets_and_trim_links(position)?;
             report.errors.extend(targets.unserved);
             for target in targets.served {
-                self.ctx.interrupt.check()?;
-                let is_blocked = failed.contains(&target) && self.is_new(position, &target);
-                if is_blocked || !self.is_pending(position, &target) {
+                self.ctx.interrupt.fail_if_interrupted()?;
+                let is_blocked =
+                    failed.contains(&target) && self.is_container_new_to_hook(position, &target);
+                if is_blocked || !self.is_hook_pending_for(position, &target) {
                     continue;
                 }
                 match self.apply_hook(position, &target) {
-                    Ok(Some(HookEffect::Attached(outcome)))
-                        if outcome.change != Change::Unchanged =>
+                    Ok(Some(HookOutcome::Attached(outcome)))
+                        if outcome.change != AttachChangeKind::Unchanged =>
                     {
                         let record = &outcome.record;
                         report.changes.push(format!(
                             "attached: {target} {} in {}",
                             record.owner.ifname,
-                            record.plug()
+                            record.link_label()
                         ));
                     }
                     Ok(_) => {}
@@ -146,24 +147,24 @@ impl HookedProject {
             "detached: {} {} from {}",
             owner.target,
             owner.ifname,
-            attachment.plug()
+            attachment.link_label()
         ));
         Ok(())
     }
 
     /// Removes whatever no hook requests any more. It can be repeated after a failure or a crash.
-    fn undo_expired(&mut self, report: &mut SyncReport) -> Result<()> {
+    fn undo_expired_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             if self
                 .record
                 .hooks
                 .iter()
-                .all(|hook| hook.find_claim(&attachment.owner).is_none())
+                .all(|hook| hook.find_requested_link(&attachment.owner).is_none())
             {
                 self.detach(&attachment, report)?;
             }
         }
-        self.release_unnamed_objects(report)?;
+        self.release_unreferenced_objects(report)?;
 
         let (expired, valid): (Vec<_>, Vec<_>) = self
             .record
@@ -172,17 +173,17 @@ impl HookedProject {
             .cloned()
             .partition(|hook| hook.expired);
         for hook in expired {
-            if let Some(subject @ HostObject::Bridge(name)) = hook.objects().first()
+            if let Some(subject @ HookHostObject::Bridge(name)) = hook.objects().first()
                 && valid
                     .iter()
                     .all(|other| other.objects().first() != Some(subject))
             {
-                self.reset_bridge(name)?;
+                self.reset_bridge_settings(name)?;
             }
             for link in &hook.links {
                 match hook.request {
-                    HookRequest::Shape(_) => self.clear_shape(link, &valid)?,
-                    _ => self.mark_stale(&self.ctx.owner(&link.target, &link.ifname)),
+                    HookRequest::Shape(_) => self.remove_traffic_shaping(link, &valid)?,
+                    _ => self.mark_link_stale(&self.ctx.attachment_id(&link.target, &link.ifname)),
                 }
             }
         }
@@ -192,16 +193,22 @@ impl HookedProject {
         Ok(())
     }
 
-    fn release_unnamed_objects(&mut self, report: &mut SyncReport) -> Result<()> {
-        let mut unnamed = subtract_objects(&self.record.objects, &list_named(&self.record.hooks));
-        unnamed.sort_by_key(rank_removal);
+    fn release_unreferenced_objects(&mut self, report: &mut SyncReport) -> Result<()> {
+        let mut unnamed = subtract_objects(
+            &self.record.objects,
+            &list_objects_of_hooks(&self.record.hooks),
+        );
+        unnamed.sort_by_key(removal_order);
 
         for object in unnamed {
             let _lock = lock_objects(&self.ctx)?;
-            let may_be_in_use = matches!(object, HostObject::Network(_) | HostObject::Bridge(_));
+            let may_be_in_use = matches!(
+                object,
+                HookHostObject::Network(_) | HookHostObject::Bridge(_)
+            );
             match self.release_object(&object) {
                 // It stays in the record, for the next run or the project's removal.
-                Err(error) if may_be_in_use && error.kind() == Kind::Conflict => continue,
+                Err(error) if may_be_in_use && error.kind() == ErrorKind::Conflict => continue,
                 Err(error) => return Err(error),
                 Ok(true) => report
                     .changes
@@ -214,24 +221,27 @@ impl HookedProject {
     }
 
     /// Ends the shaping of an interface, unless one of the `valid` hooks shapes it.
-    pub fn clear_shape(&self, link: &HookLink, valid: &[RecordedHook]) -> Result<()> {
-        let owner = self.ctx.owner(&link.target, &link.ifname);
+    pub fn remove_traffic_shaping(&self, link: &HookLink, valid: &[RecordedHook]) -> Result<()> {
+        let owner = self.ctx.attachment_id(&link.target, &link.ifname);
         let shaping = valid
             .iter()
             .filter(|hook| matches!(hook.request, HookRequest::Shape(_)));
         if shaping
             .flat_map(|hook| &hook.links)
-            .any(|other| other.is_at(&owner))
+            .any(|other| other.matches_attachment(&owner))
             || !self.has_interface(link)?
         {
             return Ok(());
         }
 
-        match self.ctx.place(&link.target, None) {
-            Ok(_) => shape::set(&self.ctx, &link.target, &link.ifname, None).map(drop),
+        match self.ctx.resolve_target(&link.target, None) {
+            Ok(_) => {
+                shape::set_or_clear_shaping(&self.ctx, &link.target, &link.ifname, None).map(drop)
+            }
             // A stopped container gets its link from the record.
-            Err(error) if matches!(error.kind(), Kind::Failed | Kind::NotFound) => {
-                amend::record_only(&self.ctx, &owner, |record| record.shape = None).map(drop)
+            Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
+                amend::write_without_applying(&self.ctx, &owner, |record| record.shape = None)
+                    .map(drop)
             }
             Err(error) => Err(error),
         }
@@ -240,16 +250,16 @@ impl HookedProject {
     pub fn has_interface(&self, link: &HookLink) -> Result<bool> {
         let registry = self.ctx.registry()?;
         Ok(registry
-            .attachment(&self.ctx.owner(&link.target, &link.ifname))?
+            .attachment(&self.ctx.attachment_id(&link.target, &link.ifname))?
             .is_some()
             || registry
-                .veths_to(&link.target)?
+                .veth_peers_in_target(&link.target)?
                 .iter()
                 .any(|(name, _)| *name == link.ifname))
     }
 
     /// Drops the entries of targets that are gone with their attachments.
-    fn forget_lost_links(&mut self) -> Result<()> {
+    fn untrack_lost_links(&mut self) -> Result<()> {
         let mut lost = Vec::new();
         for link in self.record.hooks.iter().flat_map(|hook| &hook.links) {
             if self.find_container(&link.target).is_none() && !self.has_interface(link)? {
@@ -285,8 +295,8 @@ impl HookedProject {
         }
 
         let ctx = &self.ctx;
-        let answer = ctx.engine().and_then(|mut engine| {
-            engine.was_taken_down(
+        let answer = ctx.connect_engine().and_then(|mut engine| {
+            engine.was_project_taken_down(
                 &self.record.project,
                 &run.container,
                 &self.containers,
@@ -302,7 +312,7 @@ impl HookedProject {
             if self.find_container(&attachment.owner.target).is_some()
                 || attachment.container.is_some()
                     && matches!(
-                        target_state::of(&self.ctx, &attachment)?,
+                        target_state::query_for_record(&self.ctx, &attachment)?,
                         TargetState::Gone(_)
                     )
             {
@@ -323,23 +333,23 @@ impl HookedProject {
 
     /// Forgets the hooks that have lost all their containers. The project's tunnels may carry other traffic, so they
     /// stay, and so do their hooks, with which the next run is compared.
-    fn forget_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
+    fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         // An engine may have started before its disk was mounted.
         if self
             .ctx
-            .engine()?
-            .abilities(&self.ctx.interrupt)?
-            .is_blank()
+            .connect_engine()?
+            .query_info(&self.ctx.interrupt)?
+            .has_no_images_or_containers()
         {
             return Ok(());
         }
 
-        self.forget_lost_links()?;
+        self.untrack_lost_links()?;
         self.record
             .hooks
             .retain(|hook| hook.target().is_none() || !hook.links.is_empty());
 
-        self.release_unnamed_objects(report)?;
-        self.forget_lost_objects()
+        self.release_unreferenced_objects(report)?;
+        self.untrack_lost_objects()
     }
 }

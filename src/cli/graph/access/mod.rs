@@ -5,60 +5,60 @@ mod svg;
 #[cfg(test)]
 mod tests;
 
-pub use svg::svg;
+pub use svg::render_svg;
 
 use std::fmt::Write as _;
 
-use super::colour::{BAD, GOOD, NONE, WEAK};
+use super::colour::{ERROR_RED, NEUTRAL_GREY, OK_GREEN, WARNING_AMBER};
 use super::{dot, mermaid};
-use netpipe_observe::access::State;
-use netpipe_observe::access::paths::{Edge, Kind, Node, Paths};
+use netpipe_observe::access::AccessVerdict;
+use netpipe_observe::access::paths::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
 
 /// The most ports that are written at an arrow.
-const MOST_PORTS: usize = 4;
+const MAX_PORTS_PER_LABEL: usize = 4;
 
 /// The most hosts that are named in a box.
-const MOST_HOSTS: usize = 3;
+const MAX_HOSTS_PER_LABEL: usize = 3;
 
-fn colour(state: State) -> &'static str {
+fn edge_colour(state: AccessVerdict) -> &'static str {
     match state {
-        State::Allowed => GOOD,
-        State::Watched => WEAK,
-        State::Denied => BAD,
+        AccessVerdict::Allowed => OK_GREEN,
+        AccessVerdict::Watched => WARNING_AMBER,
+        AccessVerdict::Denied => ERROR_RED,
     }
 }
 
 /// The lengths of dashes and gaps, which tell the states apart without colour.
-fn dashes(state: State) -> Option<&'static str> {
+fn edge_dash_pattern(state: AccessVerdict) -> Option<&'static str> {
     match state {
-        State::Allowed => None,
-        State::Watched => Some("2 3"),
-        State::Denied => Some("6 4"),
+        AccessVerdict::Allowed => None,
+        AccessVerdict::Watched => Some("2 3"),
+        AccessVerdict::Denied => Some("6 4"),
     }
 }
 
-fn edge_text(edge: &Edge) -> String {
+fn format_edge_label(edge: &AccessEdge) -> String {
     let ports = match edge.ports.len() {
         0 => "all ports".to_owned(),
-        1..=MOST_PORTS => edge.ports.join(", "),
+        1..=MAX_PORTS_PER_LABEL => edge.ports.join(", "),
         count => {
-            let shown = MOST_PORTS - 1;
+            let shown = MAX_PORTS_PER_LABEL - 1;
             format!("{} +{}", edge.ports[..shown].join(", "), count - shown)
         }
     };
     match edge.state {
-        State::Allowed => ports,
-        state => format!("{ports} {}", state.word()),
+        AccessVerdict::Allowed => ports,
+        state => format!("{ports} {}", state.as_str()),
     }
 }
 
 /// The lines below a service's name: where it runs, and what its lists mean that no arrow shows.
-fn details(node: &Node) -> Vec<String> {
-    if node.kind != Kind::Service {
+fn format_node_details(node: &AccessNode) -> Vec<String> {
+    if node.kind != AccessNodeKind::Service {
         return Vec::new();
     }
     let hosts = match node.hosts.len() {
-        ..=MOST_HOSTS => Vec::from_iter(node.hosts.iter().cloned()).join(", "),
+        ..=MAX_HOSTS_PER_LABEL => Vec::from_iter(node.hosts.iter().cloned()).join(", "),
         count => format!("{count} hosts"),
     };
     let place = match node.containers {
@@ -77,36 +77,41 @@ fn details(node: &Node) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-fn node_text(node: &Node) -> String {
-    [vec![node.name.clone()], details(node)].concat().join("\n")
+fn format_node_label(node: &AccessNode) -> String {
+    [vec![node.name.clone()], format_node_details(node)]
+        .concat()
+        .join("\n")
 }
 
-pub fn graphviz(all: &[Paths]) -> String {
+pub fn render_dot(all: &[AccessGraph]) -> String {
     let mut out = String::from(
         "digraph netpipe {\n  rankdir=LR;\n  fontname=\"sans-serif\";\n  \
          node [fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
     for (tenant, paths) in all.iter().enumerate() {
-        let title = dot::quoted(&format!("tenant {}", paths.tenant));
+        let title = dot::quote_string(&format!("tenant {}", paths.tenant));
         let _ = writeln!(out, "  subgraph cluster_{tenant} {{\n    label={title};");
         for (nth, node) in paths.nodes.iter().enumerate() {
             let shape = match node.kind {
-                Kind::Service => "shape=box, style=rounded",
-                Kind::Client | Kind::Destination => "shape=ellipse",
+                AccessNodeKind::Service => "shape=box, style=rounded",
+                AccessNodeKind::Client | AccessNodeKind::Destination => "shape=ellipse",
             };
-            let text = dot::quoted(&node_text(node));
+            let text = dot::quote_string(&format_node_label(node));
             let _ = writeln!(
                 out,
-                "    t{tenant}n{nth} [label={text}, {shape}, color=\"{NONE}\"];"
+                "    t{tenant}n{nth} [label={text}, {shape}, color=\"{NEUTRAL_GREY}\"];"
             );
         }
         for edge in &paths.edges {
             let style = match edge.state {
-                State::Allowed => "solid",
-                State::Watched => "dotted",
-                State::Denied => "dashed",
+                AccessVerdict::Allowed => "solid",
+                AccessVerdict::Watched => "dotted",
+                AccessVerdict::Denied => "dashed",
             };
-            let (text, colour) = (dot::quoted(&edge_text(edge)), colour(edge.state));
+            let (text, colour) = (
+                dot::quote_string(&format_edge_label(edge)),
+                edge_colour(edge.state),
+            );
             let _ = writeln!(
                 out,
                 "    t{tenant}n{} -> t{tenant}n{} [label={text}, color=\"{colour}\", \
@@ -119,32 +124,36 @@ pub fn graphviz(all: &[Paths]) -> String {
     out + "}\n"
 }
 
-pub fn flowchart(all: &[Paths]) -> String {
+pub fn render_mermaid(all: &[AccessGraph]) -> String {
     let mut out = String::from("flowchart LR\n");
     for (tenant, paths) in all.iter().enumerate() {
-        let title = mermaid::quoted(&format!("tenant {}", paths.tenant));
+        let title = mermaid::quote_string(&format!("tenant {}", paths.tenant));
         let _ = writeln!(out, "  subgraph t{tenant}[{title}]");
         for (nth, node) in paths.nodes.iter().enumerate() {
             let (open, close) = match node.kind {
-                Kind::Service => ("[", "]"),
-                Kind::Client | Kind::Destination => ("([", "])"),
+                AccessNodeKind::Service => ("[", "]"),
+                AccessNodeKind::Client | AccessNodeKind::Destination => ("([", "])"),
             };
-            let text = mermaid::quoted(&node_text(node));
+            let text = mermaid::quote_string(&format_node_label(node));
             let _ = writeln!(out, "    t{tenant}n{nth}{open}{text}{close}");
         }
         for edge in &paths.edges {
             let arrow = match edge.state {
-                State::Allowed => "-->",
-                State::Watched => "-.->",
-                State::Denied => "-.-x",
+                AccessVerdict::Allowed => "-->",
+                AccessVerdict::Watched => "-.->",
+                AccessVerdict::Denied => "-.-x",
             };
-            let (from, to, text) = (edge.from, edge.to, mermaid::quoted(&edge_text(edge)));
+            let (from, to, text) = (
+                edge.from,
+                edge.to,
+                mermaid::quote_string(&format_edge_label(edge)),
+            );
             let _ = writeln!(out, "    t{tenant}n{from} {arrow}|{text}| t{tenant}n{to}");
         }
         out.push_str("  end\n");
     }
     for (nth, edge) in all.iter().flat_map(|paths| &paths.edges).enumerate() {
-        let _ = writeln!(out, "  linkStyle {nth} stroke:{}", colour(edge.state));
+        let _ = writeln!(out, "  linkStyle {nth} stroke:{}", edge_colour(edge.state));
     }
     out
 }

@@ -2,153 +2,167 @@
 
 use std::fmt::Write as _;
 
-use super::super::colour::NONE;
+use super::super::colour::NEUTRAL_GREY;
 use super::super::picture::Rect;
-use super::super::svg::{document, escaped};
-use super::super::text::Face;
-use super::layers::{self, Arrow, Item, Layout, Route};
-use super::{colour, dashes, details, edge_text};
-use netpipe_observe::access::State;
-use netpipe_observe::access::paths::{Edge, Kind, Node, Paths};
+use super::super::svg::{escape_xml, wrap_in_svg_document};
+use super::super::text::FontStyle;
+use super::layers::{self, ArrowGeometry, LayeredLayout, LayoutEdge, LayoutNode};
+use super::{edge_colour, edge_dash_pattern, format_edge_label, format_node_details};
+use netpipe_observe::access::AccessVerdict;
+use netpipe_observe::access::paths::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
 
-const EDGE: i32 = 20;
+const MARGIN_PX: i32 = 20;
 
 /// The most pixels of a line of text in a box.
-const WIDEST: i32 = 220;
+const MAX_TEXT_WIDTH_PX: i32 = 220;
 
 /// The length of an arrow's head.
-const HEAD: i32 = 8;
+const ARROWHEAD_LENGTH_PX: i32 = 8;
 
-pub fn svg(all: &[Paths]) -> String {
+pub fn render_svg(all: &[AccessGraph]) -> String {
     let mut body = String::new();
-    text(&mut body, (EDGE, 30), "n", "netpipe");
+    draw_text(&mut body, (MARGIN_PX, 30), "n", "netpipe");
     let what = if all.is_empty() {
         "no container has an access list"
     } else {
         "who may connect to whom; \"in: any\" and \"out: any\" allow everything, and have no arrows"
     };
-    let left = EDGE + Face::Name.width("netpipe") + 10;
-    text(&mut body, (left, 30), "p f", what);
-    let mut width = (left + Face::Plain.width(what)).max(key(&mut body, all));
+    let left = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
+    draw_text(&mut body, (left, 30), "p f", what);
+    let mut width = (left + FontStyle::Plain.text_width(what)).max(draw_legend(&mut body, all));
     let mut top = 74;
     for paths in all {
-        let layout = lay_out(paths);
+        let layout = compute_layout(paths);
         let title = format!("tenant {}", paths.tenant);
-        let w = layout.width.max(Face::Name.width(&title)) + 2 * EDGE;
-        let h = layout.height + 2 * EDGE + 22;
-        let frame = Rect::new(EDGE, top, w, h);
-        rect(&mut body, frame, 10, "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"");
-        text(&mut body, (2 * EDGE, top + 24), "n", &title);
-        let (x, y) = (2 * EDGE, top + EDGE + 22);
+        let w = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
+        let h = layout.height + 2 * MARGIN_PX + 22;
+        let frame = Rect::new(MARGIN_PX, top, w, h);
+        draw_rect(&mut body, frame, 10, "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"");
+        draw_text(&mut body, (2 * MARGIN_PX, top + 24), "n", &title);
+        let (x, y) = (2 * MARGIN_PX, top + MARGIN_PX + 22);
         let _ = writeln!(body, "<g transform=\"translate({x} {y})\">");
-        draw(&mut body, paths, &layout);
+        draw_tenant_graph(&mut body, paths, &layout);
         body.push_str("</g>\n");
-        (width, top) = (width.max(frame.right()), frame.bottom() + EDGE);
+        (width, top) = (width.max(frame.right()), frame.bottom() + MARGIN_PX);
     }
-    document((width + EDGE, top), &body)
+    wrap_in_svg_document((width + MARGIN_PX, top), &body)
 }
 
 /// Draws the kinds of arrows that occur, and gives the right edge.
-fn key(out: &mut String, all: &[Paths]) -> i32 {
-    let mut left = EDGE;
+fn draw_legend(out: &mut String, all: &[AccessGraph]) -> i32 {
+    let mut left = MARGIN_PX;
     for (state, meaning) in [
-        (State::Allowed, "an entry allows it"),
-        (State::Watched, "seen, and only watched"),
-        (State::Denied, "tried, and denied"),
+        (AccessVerdict::Allowed, "an entry allows it"),
+        (AccessVerdict::Watched, "seen, and only watched"),
+        (AccessVerdict::Denied, "tried, and denied"),
     ] {
         let mut edges = all.iter().flat_map(|paths| &paths.edges);
         if edges.any(|edge| edge.state == state) {
-            line(out, &format!("M{left} 52h28"), state);
-            head(out, (left + 28 + HEAD, 52), HEAD, state);
-            text(out, (left + 44, 56), "p", meaning);
-            left += 60 + Face::Plain.width(meaning);
+            draw_line(out, &format!("M{left} 52h28"), state);
+            draw_arrowhead(
+                out,
+                (left + 28 + ARROWHEAD_LENGTH_PX, 52),
+                ARROWHEAD_LENGTH_PX,
+                state,
+            );
+            draw_text(out, (left + 44, 56), "p", meaning);
+            left += 60 + FontStyle::Plain.text_width(meaning);
         }
     }
     left
 }
 
 /// The edges between different nodes. Allowed ones come first, so that they lead from left to right.
-fn arrows(paths: &Paths) -> Vec<&Edge> {
+fn sorted_edges_without_loops(paths: &AccessGraph) -> Vec<&AccessEdge> {
     let mut all = Vec::from_iter(paths.edges.iter().filter(|edge| edge.from != edge.to));
     all.sort_by_key(|edge| edge.state);
     all
 }
 
 /// The lines below a node's name. The paths between the replicas of a service are among them.
-fn lines(paths: &Paths, nth: usize) -> Vec<String> {
+fn format_detail_lines(paths: &AccessGraph, nth: usize) -> Vec<String> {
     let own = paths
         .edges
         .iter()
         .filter(|it| (it.from, it.to) == (nth, nth));
-    let own = own.map(|edge| format!("to replicas: {}", edge_text(edge)));
-    let all = details(&paths.nodes[nth]).into_iter().chain(own);
-    all.map(|line| Face::Small.cut(&line, WIDEST)).collect()
+    let own = own.map(|edge| format!("to replicas: {}", format_edge_label(edge)));
+    let all = format_node_details(&paths.nodes[nth])
+        .into_iter()
+        .chain(own);
+    all.map(|line| FontStyle::Small.truncate_to_width(&line, MAX_TEXT_WIDTH_PX))
+        .collect()
 }
 
-fn name(node: &Node) -> String {
-    Face::Name.cut(&node.name, WIDEST)
+fn truncated_node_name(node: &AccessNode) -> String {
+    FontStyle::Name.truncate_to_width(&node.name, MAX_TEXT_WIDTH_PX)
 }
 
-pub(super) fn lay_out(paths: &Paths) -> Layout {
-    let item = |(nth, node): (usize, &Node)| {
-        let lines = lines(paths, nth);
-        let widths = lines.iter().map(|line| Face::Small.width(line));
-        Item {
-            w: widths.fold(Face::Name.width(&name(node)), i32::max) + 24,
+pub(super) fn compute_layout(paths: &AccessGraph) -> LayeredLayout {
+    let item = |(nth, node): (usize, &AccessNode)| {
+        let lines = format_detail_lines(paths, nth);
+        let widths = lines.iter().map(|line| FontStyle::Small.text_width(line));
+        LayoutNode {
+            w: widths.fold(
+                FontStyle::Name.text_width(&truncated_node_name(node)),
+                i32::max,
+            ) + 24,
             h: lines.iter().fold(28, |height, _| height + 13),
-            is_first: node.kind == Kind::Client,
+            is_first: node.kind == AccessNodeKind::Client,
         }
     };
-    let arrow = |edge: &Edge| Arrow {
+    let arrow = |edge: &AccessEdge| LayoutEdge {
         from: edge.from,
         to: edge.to,
-        w: Face::Code.width(&edge_text(edge)) + 12,
+        w: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
     };
     let items = Vec::from_iter(paths.nodes.iter().enumerate().map(item));
-    layers::lay_out(
+    layers::compute_layout(
         &items,
-        &Vec::from_iter(arrows(paths).into_iter().map(arrow)),
+        &Vec::from_iter(sorted_edges_without_loops(paths).into_iter().map(arrow)),
     )
 }
 
-fn draw(out: &mut String, paths: &Paths, layout: &Layout) {
-    for (edge, route) in arrows(paths).into_iter().zip(&layout.routes) {
+fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayout) {
+    for (edge, route) in sorted_edges_without_loops(paths)
+        .into_iter()
+        .zip(&layout.routes)
+    {
         let (from, to) = (&paths.nodes[edge.from].name, &paths.nodes[edge.to].name);
-        let mut title = format!("{from} to {to}, {}", edge.state.word());
+        let mut title = format!("{from} to {to}, {}", edge.state.as_str());
         title.extend(edge.ports.iter().map(|port| format!(" {port}")));
         title.extend(edge.packets.map(|count| format!(", {count} packets")));
-        let _ = write!(out, "<g><title>{}</title>", escaped(&title));
-        arrow(out, edge, route);
+        let _ = write!(out, "<g><title>{}</title>", escape_xml(&title));
+        draw_arrow(out, edge, route);
         out.push_str("</g>\n");
     }
     for (nth, (node, place)) in paths.nodes.iter().zip(&layout.boxes).enumerate() {
         let mut title = node.name.clone();
         title.extend(node.inbound.iter().map(|list| format!("\nin: {list}")));
         title.extend(node.outbound.iter().map(|list| format!("\nout: {list}")));
-        let _ = write!(out, "<g><title>{}</title>", escaped(&title));
+        let _ = write!(out, "<g><title>{}</title>", escape_xml(&title));
         let (radius, fill) = match node.kind {
-            Kind::Service => (6, "#ffffff"),
-            Kind::Client | Kind::Destination => (14, "#ddebf7"),
+            AccessNodeKind::Service => (6, "#ffffff"),
+            AccessNodeKind::Client | AccessNodeKind::Destination => (14, "#ddebf7"),
         };
-        let look = format!("fill=\"{fill}\" stroke=\"{NONE}\" stroke-width=\"1.25\"");
-        rect(out, *place, radius, &look);
-        let (lines, x) = (lines(paths, nth), place.x + 12);
-        let mut y = lines.iter().fold(2 * place.middle() + 8, |y, _| y - 13) / 2;
-        text(out, (x, y), "n", &name(node));
+        let look = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
+        draw_rect(out, *place, radius, &look);
+        let (lines, x) = (format_detail_lines(paths, nth), place.x + 12);
+        let mut y = lines.iter().fold(2 * place.center_y() + 8, |y, _| y - 13) / 2;
+        draw_text(out, (x, y), "n", &truncated_node_name(node));
         for line in lines {
             y += 13;
-            text(out, (x, y), "s f", &line);
+            draw_text(out, (x, y), "s f", &line);
         }
         out.push_str("</g>\n");
     }
 }
 
-fn arrow(out: &mut String, edge: &Edge, route: &Route) {
+fn draw_arrow(out: &mut String, edge: &AccessEdge, route: &ArrowGeometry) {
     let mut points = route.points.clone();
     let (end, length) = if route.is_backwards {
-        (0, -HEAD)
+        (0, -ARROWHEAD_LENGTH_PX)
     } else {
-        (points.len() - 1, HEAD)
+        (points.len() - 1, ARROWHEAD_LENGTH_PX)
     };
     let tip = points[end];
     points[end].0 -= length;
@@ -161,22 +175,22 @@ fn arrow(out: &mut String, edge: &Edge, route: &Route) {
             _ => write!(path, "H{x2}"),
         };
     }
-    line(out, &path, edge.state);
-    head(out, tip, length, edge.state);
-    let (place, colour) = (route.label, colour(edge.state));
+    draw_line(out, &path, edge.state);
+    draw_arrowhead(out, tip, length, edge.state);
+    let (place, colour) = (route.label, edge_colour(edge.state));
     let look = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
-    rect(out, place, 9, &look);
-    text(
+    draw_rect(out, place, 9, &look);
+    draw_text(
         out,
-        (place.x + 6, place.middle() + 4),
+        (place.x + 6, place.center_y() + 4),
         "c",
-        &edge_text(edge),
+        &format_edge_label(edge),
     );
 }
 
-fn line(out: &mut String, path: &str, state: State) {
-    let dashes = dashes(state).map(|it| format!(" stroke-dasharray=\"{it}\""));
-    let (colour, dashes) = (colour(state), dashes.unwrap_or_default());
+fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
+    let dashes = edge_dash_pattern(state).map(|it| format!(" stroke-dasharray=\"{it}\""));
+    let (colour, dashes) = (edge_colour(state), dashes.unwrap_or_default());
     let _ = write!(
         out,
         "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"{dashes}/>"
@@ -184,20 +198,20 @@ fn line(out: &mut String, path: &str, state: State) {
 }
 
 /// A head that points right, or left with a negative length.
-fn head(out: &mut String, (x, y): (i32, i32), length: i32, state: State) {
-    let (back, colour) = (-length, colour(state));
+fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, state: AccessVerdict) {
+    let (back, colour) = (-length, edge_colour(state));
     let _ = write!(out, "<path d=\"M{x} {y}l{back} -4v8z\" fill=\"{colour}\"/>");
 }
 
-fn rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, look: &str) {
+fn draw_rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, look: &str) {
     let _ = write!(
         out,
         "<rect x=\"{x}\" y=\"{y}\" width=\"{w}\" height=\"{h}\" rx=\"{radius}\" {look}/>"
     );
 }
 
-fn text(out: &mut String, (x, y): (i32, i32), class: &str, text: &str) {
-    let text = escaped(text);
+fn draw_text(out: &mut String, (x, y): (i32, i32), class: &str, text: &str) {
+    let text = escape_xml(text);
     let _ = write!(
         out,
         "<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{text}</text>"

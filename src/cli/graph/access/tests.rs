@@ -1,12 +1,12 @@
 use std::path::Path;
 
 use super::super::picture::Rect;
-use super::{flowchart, graphviz, svg};
-use netpipe_observe::access::State;
-use netpipe_observe::access::paths::{Edge, Kind, Node, Paths};
+use super::{render_dot, render_mermaid, render_svg};
+use netpipe_observe::access::AccessVerdict;
+use netpipe_observe::access::paths::{AccessEdge, AccessGraph, AccessNode, AccessNodeKind};
 
 /// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
-fn paths(lines: &str) -> Paths {
+fn parse_access_graph(lines: &str) -> AccessGraph {
     let (mut words, mut edges) = (Vec::new(), Vec::new());
     for line in lines.lines() {
         let [from, to, ports, state] = Vec::from_iter(line.split_whitespace())[..] else {
@@ -17,20 +17,24 @@ fn paths(lines: &str) -> Paths {
             words.extend(known.is_none().then_some(word));
             known.unwrap_or(words.len() - 1)
         });
-        let all = [State::Allowed, State::Watched, State::Denied];
-        edges.push(Edge {
+        let all = [
+            AccessVerdict::Allowed,
+            AccessVerdict::Watched,
+            AccessVerdict::Denied,
+        ];
+        edges.push(AccessEdge {
             from,
             to,
-            state: all.into_iter().find(|it| it.word() == state).unwrap(),
+            state: all.into_iter().find(|it| it.as_str() == state).unwrap(),
             ports: ports.split(',').map(Into::into).collect(),
             packets: None,
         });
     }
-    let node = |word: &str| Node {
+    let node = |word: &str| AccessNode {
         kind: match word.as_bytes()[0] {
-            b'<' => Kind::Client,
-            b'>' => Kind::Destination,
-            _ => Kind::Service,
+            b'<' => AccessNodeKind::Client,
+            b'>' => AccessNodeKind::Destination,
+            _ => AccessNodeKind::Service,
         },
         name: word.trim_start_matches(['<', '>']).into(),
         containers: 1,
@@ -39,7 +43,7 @@ fn paths(lines: &str) -> Paths {
         inbound: Some("80 from any".into()),
         outbound: None,
     };
-    Paths {
+    AccessGraph {
         tenant: "shop".into(),
         nodes: words.into_iter().map(node).collect(),
         edges,
@@ -47,7 +51,7 @@ fn paths(lines: &str) -> Paths {
 }
 
 /// Ten services, with a circle, two arrows between the same ends, and a path between replicas.
-const SHOP: &str = "
+const SAMPLE_SHOP_EDGES: &str = "
     <any proxy 80,443 allowed
     <lan proxy 8080 allowed
     <internet proxy 8080 denied
@@ -72,7 +76,7 @@ const SHOP: &str = "
     backup >*.amazonaws.com 443 allowed
     db >203.0.113.9 443 denied";
 
-fn overlap(one: &Rect, other: &Rect) -> bool {
+fn rects_overlap(one: &Rect, other: &Rect) -> bool {
     one.x < other.right()
         && other.x < one.right()
         && one.y < other.bottom()
@@ -81,12 +85,12 @@ fn overlap(one: &Rect, other: &Rect) -> bool {
 
 #[test]
 fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
-    let paths = paths(SHOP);
-    let layout = super::svg::lay_out(&paths);
+    let paths = parse_access_graph(SAMPLE_SHOP_EDGES);
+    let layout = super::svg::compute_layout(&paths);
     let labels = layout.routes.iter().map(|route| &route.label);
     let all = Vec::from_iter(layout.boxes.iter().chain(labels));
     for (nth, one) in all.iter().enumerate() {
-        assert!(all[..nth].iter().all(|other| !overlap(one, other)));
+        assert!(all[..nth].iter().all(|other| !rects_overlap(one, other)));
         assert!(one.y >= 0 && one.bottom() <= layout.height + 1 && one.right() <= layout.width);
     }
     let touches = |(x, y): (i32, i32), place: &Rect| {
@@ -105,19 +109,23 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
 
 #[test]
 fn every_format_tells_the_states_apart_and_quotes_names() {
-    let all = [paths(SHOP), paths("a\"<b c 80 allowed"), paths("")];
-    for drawing in [svg(&all), graphviz(&all), flowchart(&all)] {
+    let all = [
+        parse_access_graph(SAMPLE_SHOP_EDGES),
+        parse_access_graph("a\"<b c 80 allowed"),
+        parse_access_graph(""),
+    ];
+    for drawing in [render_svg(&all), render_dot(&all), render_mermaid(&all)] {
         for text in ["80, 443", "15672 watched", "22, 23, 80 +2 denied", "16379"] {
             assert!(drawing.contains(text), "{text} in {drawing}");
         }
         assert!(!drawing.contains("a\"<b"));
     }
-    assert!(svg(&[]).contains("no container has an access list"));
+    assert!(render_svg(&[]).contains("no container has an access list"));
 }
 
 #[test]
 fn the_example_is_this_drawing() {
-    let mut example = paths(
+    let mut example = parse_access_graph(
         "<any proxy 443 allowed
          <lan proxy 8080 allowed
          proxy api 8000 allowed
@@ -139,7 +147,7 @@ fn the_example_is_this_drawing() {
         node.outbound = outbound.map(Into::into);
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/access.svg");
-    let drawn = svg(&[example]);
+    let drawn = render_svg(&[example]);
     if std::env::var_os("NETPIPE_DRAW_EXAMPLE").is_some() {
         std::fs::write(&path, &drawn).unwrap();
     }

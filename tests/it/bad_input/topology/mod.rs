@@ -3,17 +3,17 @@
 
 mod rows;
 
-use crate::support::{Host, Run};
-use rows::{OF_ONE, ROWS, Row, WEB};
+use crate::support::{Host, RunOutput};
+use rows::{ATTACHMENT_CASES, ATTACHMENT_YAML_PREFIX, BadTopologyCase, CASES};
 
-fn plan(host: &Host, text: impl AsRef<[u8]>) -> Run {
+fn plan(host: &Host, text: impl AsRef<[u8]>) -> RunOutput {
     let file = host.directory().join("t.yaml");
     std::fs::write(&file, text).unwrap();
     host.netpipe(["apply", "-f", file.to_str().unwrap()])
 }
 
 /// What is not as it should be of a refusal.
-fn wrong(run: &Run, (text, says, hint): &Row, status: i32) -> Option<String> {
+fn wrong(run: &RunOutput, (text, says, hint): &BadTopologyCase, status: i32) -> Option<String> {
     let mut hints = run.err.lines().filter(|line| line.starts_with("hint: "));
     let hinted = hint.is_empty() || hints.any(|line| line.contains(hint));
     let clean = run.err.len() < 2000 && !run.err.contains(|c: char| c.is_control() && c != '\n');
@@ -28,8 +28,8 @@ fn wrong(run: &Run, (text, says, hint): &Row, status: i32) -> Option<String> {
 
 fn host() -> Host {
     let host = Host::new();
-    host.container("blue");
-    host.container("red");
+    host.add_container("blue");
+    host.add_container("red");
     host
 }
 
@@ -38,16 +38,16 @@ fn mistakes_in_topology_files() {
     let host = host();
     let before = host.snapshot();
     let mut all: Vec<String> = Vec::new();
-    for row in ROWS {
+    for row in CASES {
         all.extend(wrong(&plan(&host, row.0), row, 2));
     }
-    for row in OF_ONE {
-        let text = format!("{WEB}{}\n", row.0);
+    for row in ATTACHMENT_CASES {
+        let text = format!("{ATTACHMENT_YAML_PREFIX}{}\n", row.0);
         all.extend(wrong(&plan(&host, &text), row, 2));
     }
     before.assert_same(&host.snapshot());
     assert!(all.is_empty(), "{}", all.concat());
-    assert!(ROWS.len() + OF_ONE.len() >= 60);
+    assert!(CASES.len() + ATTACHMENT_CASES.len() >= 60);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn what_cannot_be_told_from_the_file_alone() {
         ("{link: lan, address: none}", "there is no link `lan`"),
         ("{link: br0, address: auto}", "network `br0` has no subnet"),
     ] {
-        plan(&host, format!("{WEB}{one}\n"))
+        plan(&host, format!("{ATTACHMENT_YAML_PREFIX}{one}\n"))
             .status(1)
             .stderr_has(says);
         before.assert_same_kernel(&host.snapshot());

@@ -1,11 +1,11 @@
 //! The files, each with what is said of it.
 
 /// A file, a piece of its message, and a piece of a hint.
-pub type Row = (&'static str, &'static str, &'static str);
+pub type BadTopologyCase = (&'static str, &'static str, &'static str);
 
-pub const WEB: &str = "version: 1\nattachments:\n  netns:blue:\n    - ";
+pub const ATTACHMENT_YAML_PREFIX: &str = "version: 1\nattachments:\n  netns:blue:\n    - ";
 
-pub const ROWS: &[Row] = &[
+pub const CASES: &[BadTopologyCase] = &[
     ("", ":1:1: the file is empty", "version: 1"),
     ("# only a comment\n", "the file is empty", "version: 1"),
     ("---\n~\n", ":2:1: the file is empty", "version: 1"),
@@ -281,8 +281,8 @@ pub const ROWS: &[Row] = &[
     ),
 ];
 
-/// Those of a single attachment, behind [`WEB`].
-pub const OF_ONE: &[Row] = &[
+/// Those of a single attachment, behind [`ATTACHMENT_YAML_PREFIX`].
+pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     (
         "{link: br0, address: [10.0.0.5/24, 10.0.0.6/33]}",
         ":4:42: attachments.netns:blue[0].address[1]: `/33` is not a prefix length",

@@ -1,10 +1,10 @@
 //! Kinds, names, numbers, and ends of tunnels.
 
-use crate::bad_input::{Bad, bad};
+use crate::bad_input::{BadInputCase, bad};
 
 const NUMBER: &str = "it is a number from";
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["ipip", "t0", "--remote", "192.0.2.2"],
         2,

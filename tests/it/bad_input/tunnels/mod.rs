@@ -1,6 +1,6 @@
 //! Tunnels that cannot be.
 
-use super::{bad, host, refuses, refuses_each};
+use super::{assert_all_rejected, assert_each_rejected, bad, new_test_host};
 use crate::support::{Host, needs, needs_no};
 
 /// Adds a tunnel `t0` of a kind, with these words behind.
@@ -16,7 +16,7 @@ mod uses;
 /// The host of all tables, with a way to 192.0.2.0/24 and fd00:2::/64, and tunnels: `vx9`
 /// of netpipe's and `mine` of somebody else's.
 fn with_underlay() -> Host {
-    let host = host();
+    let host = new_test_host();
     host.sh(
         "ip link add up0 type veth peer name up1 && ip link set up1 up && \
          ip address add 192.0.1.2/24 dev up0 && ip address add 192.0.1.3/24 dev up0 && \
@@ -32,9 +32,9 @@ fn with_underlay() -> Host {
 #[test]
 fn bad_tunnels_are_refused() {
     if needs("vxlan") {
-        assert!(ends::ROWS.len() + uses::ROWS.len() >= 60);
-        refuses(with_underlay, ends::ROWS);
-        refuses(with_underlay, uses::ROWS);
+        assert!(ends::CASES.len() + uses::CASES.len() >= 60);
+        assert_all_rejected(with_underlay, ends::CASES);
+        assert_all_rejected(with_underlay, uses::CASES);
     }
 }
 
@@ -44,7 +44,7 @@ fn a_kind_that_the_kernel_lacks_names_its_module() {
         return;
     }
     let host = with_underlay();
-    refuses_each(
+    assert_each_rejected(
         &host,
         &[
             add!(

@@ -1,8 +1,8 @@
 //! Groups, bridges, routes, peers, and what is taken.
 
-use crate::bad_input::{Bad, bad};
+use crate::bad_input::{BadInputCase, bad};
 
-pub const ROWS: &[Bad<'_>] = &[
+pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["gre", "t0", "--group", "239.1.1.1"],
         2,

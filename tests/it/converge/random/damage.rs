@@ -1,6 +1,6 @@
 //! All that may happen to the scene, as lines for a shell on its host. Each succeeds on a host that is whole.
 
-use super::scene::Scene;
+use super::scene::ConvergeFixture;
 
 /// These are done to each link inside a container.
 const TO_A_LINK: &[&str] = &[
@@ -73,7 +73,7 @@ const OTHERS: &[&str] = &[
     "nft flush chain inet netpipe-nat translate",
 ];
 
-pub fn all(scene: &Scene<'_>) -> Vec<String> {
+pub fn list_commands(scene: &ConvergeFixture<'_>) -> Vec<String> {
     let mut all: Vec<String> = OTHERS.iter().map(ToString::to_string).collect();
     for (name, link) in INSIDE {
         let line = |how: &&str| format!("ip -n {name} {}", how.replace("DEV", link));

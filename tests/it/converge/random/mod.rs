@@ -9,10 +9,10 @@ mod scene;
 
 use super::agent::Agent;
 use super::{Leased, until_same};
-use crate::docker::engine::{Engine, Private};
+use crate::docker::engine::{Engine, PrivateEngine};
 use crate::support::poll::until;
-use crate::support::{needs, setting};
-use scene::Scene;
+use crate::support::{env_number, needs};
+use scene::ConvergeFixture;
 
 const ROUNDS: u64 = 30;
 
@@ -24,19 +24,19 @@ fn the_host_becomes_whole_again() {
     if !needs("vxlan") || !needs("macvlan") || !needs("br_netfilter") {
         return;
     }
-    let seed = setting("NETPIPE_TEST_SEED").unwrap_or_else(|| fastrand::u64(..1_000_000));
+    let seed = env_number("NETPIPE_TEST_SEED").unwrap_or_else(|| fastrand::u64(..1_000_000));
     eprintln!("NETPIPE_TEST_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let private = Private::start(None);
+    let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
-    let scene = Scene::new(&engine, &private.directory().join("cdi"));
+    let scene = ConvergeFixture::new(&engine, &private.directory().join("cdi"));
     let _leased = Leased(&scene.host, "netns:leased");
     let whole = scene.snapshot();
-    scene.carries_traffic("nothing");
-    let all = damage::all(&scene);
+    scene.wait_for_connectivity("nothing");
+    let all = damage::list_commands(&scene);
     let start = || Agent::start_with(&scene.host, &[("NETPIPE_ENGINE", &engine.url)]);
     let (mut agent, mut suffered) = (start(), 0);
-    for round in 1..=setting("NETPIPE_TEST_ROUNDS").unwrap_or(ROUNDS) {
+    for round in 1..=env_number("NETPIPE_TEST_ROUNDS").unwrap_or(ROUNDS) {
         let count = [1, 1, 2, 3, 4][random.usize(..5)];
         let chosen = (0..count).map(|_| all[random.usize(..all.len())].as_str());
         let chosen: Vec<&str> = chosen.collect();
@@ -67,10 +67,10 @@ fn the_host_becomes_whole_again() {
         }
         until_same(&what, &whole, || scene.snapshot());
         until(&format!("check after `{what}`"), || {
-            scene.netpipe("check").succeeded()
+            scene.netpipe("check").into_result()
         });
-        scene.carries_traffic(&what);
-        agent.awaits_no_problem();
+        scene.wait_for_connectivity(&what);
+        agent.wait_for_no_problems();
         whole.assert_same(&scene.snapshot());
     }
 }

@@ -15,10 +15,10 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use crate::converge::holder;
-use crate::dhcp::server::{Talker, dnsmasq};
+use crate::dhcp::server::{LoggingProcess, start_dnsmasq};
 use crate::docker::engine::{Container, Engine};
 use crate::support::poll::until;
-use crate::support::{Host, Namespaces, Run, Snapshot, has, routers, scene};
+use crate::support::{Host, Namespaces, RunOutput, Snapshot, has_feature, routers, scene};
 
 const HOST: &[&str] = &[
     "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64 --port nic0",
@@ -59,27 +59,27 @@ const PATHS: &[(&str, &str)] = &[
     ("hidden", "192.168.7.1"),
 ];
 
-pub struct Scene<'a> {
+pub struct ConvergeFixture<'a> {
     pub host: Host,
     pub devices: PathBuf,
     pub is_shaped: bool,
     engine: &'a Engine,
     /// `ip -n NAME` finds these as it finds the namespaces.
     containers: Vec<(Container<'a>, Namespaces)>,
-    _server: Talker,
+    _server: LoggingProcess,
 }
 
-impl<'a> Scene<'a> {
+impl<'a> ConvergeFixture<'a> {
     /// On the host of an engine that reads its devices in `cdi`.
     pub fn new(engine: &'a Engine, cdi: &Path) -> Self {
-        let host = Host::within(engine.place().seen_from(&Namespaces::host()));
+        let host = Host::in_namespaces(engine.namespaces().with_mounts_of(&Namespaces::new_host()));
         surround(&host);
         let range = "--dhcp-range=192.168.7.70,192.168.7.70,1h";
         let mut scene = Self {
-            _server: dnsmasq(&host, &host.known("gateway"), range),
+            _server: start_dnsmasq(&host, &host.get_container("gateway"), range),
             host,
             devices: cdi.join("netpipe.json"),
-            is_shaped: has("tbf"),
+            is_shaped: has_feature("tbf"),
             engine,
             containers: Vec::new(),
         };
@@ -105,25 +105,28 @@ impl<'a> Scene<'a> {
 
     fn run(&mut self, name: &str, options: &str) {
         let options = format!("--network none {options}");
-        let container = self.engine.create_as(name, &options);
-        container.client("start");
-        let place = container.place();
+        let container = self.engine.create_named(name, &options);
+        container.run_cli("start");
+        let place = container.namespaces();
         self.host
-            .sh(&format!("ln -s {} /run/netns/{name}", place.path()));
+            .sh(&format!("ln -s {} /run/netns/{name}", place.netns_path()));
         self.containers.push((container, place));
     }
 
     #[track_caller]
-    pub fn netpipe(&self, line: &str) -> Run {
-        let call = self.host.call(line);
+    pub fn netpipe(&self, line: &str) -> RunOutput {
+        let call = self.host.command(line);
         call.env("NETPIPE_ENGINE", &self.engine.url).run()
     }
 
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
         // Its MAC depends on the attachment whose repair makes it, and two may be repaired at once.
-        let kernel = self.host.kernel().without("ifname=\"br-auto\" ifalias");
-        let mut snapshot = routers::beside(kernel, &self.host);
+        let kernel = self
+            .host
+            .kernel_snapshot()
+            .without_lines_containing("ifname=\"br-auto\" ifalias");
+        let mut snapshot = routers::add_to_snapshot(kernel, &self.host);
         for (container, place) in &self.containers {
             snapshot.add_namespace(&container.name, place);
         }
@@ -145,13 +148,13 @@ impl<'a> Scene<'a> {
     }
 
     #[track_caller]
-    pub fn carries_traffic(&self, damage: &str) {
+    pub fn wait_for_connectivity(&self, damage: &str) {
         for (from, addresses) in PATHS {
             let pings = format!(
                 "ip netns exec {from} sh -ec 'for to in {addresses}; do ping -nqc1 -W1 $to; done'"
             );
             until(&format!("no traffic after `{damage}`"), || {
-                self.host.try_sh(&pings).succeeded()
+                self.host.try_sh(&pings).into_result()
             });
         }
     }
@@ -159,11 +162,11 @@ impl<'a> Scene<'a> {
 
 /// Makes all that is not netpipe's: the LAN, the far ends of port, tunnel and route, and a firewall that drops.
 fn surround(host: &Host) {
-    scene::lan(host);
+    scene::create_lan(host);
     for name in [
         "blue", "red", "green", "leased", "printer", "front", "back", "hidden",
     ] {
-        host.container(name);
+        host.add_container(name);
     }
     // Docker leaves the policy alone on a machine whose new namespaces forward already.
     host.sh(
@@ -173,11 +176,11 @@ fn surround(host: &Host) {
          ip -n printer address add 10.0.0.20/24 dev eth0 && ip -n printer link set eth0 up",
     );
     for (name, address) in [("gateway", "10.0.0.101"), ("other", "10.0.0.109")] {
-        host.known(name).sh(&format!(
+        host.get_container(name).sh(&format!(
             "ip link add vx type vxlan id 7 dstport 4789 remote 192.168.7.2 && \
              ip address add {address}/24 dev vx && ip link set vx up"
         ));
     }
-    host.known("other")
+    host.get_container("other")
         .sh("ip address add 10.2.0.1/32 dev lo && ip route add 10.1.0.0/24 via 192.168.7.2");
 }

@@ -7,7 +7,7 @@ use super::project::{Project, import_image};
 use crate::converge::agent::Agent;
 use crate::docker::engine::Engine;
 use crate::support::poll::until;
-use crate::support::{Call, Host};
+use crate::support::{Host, TestCommand};
 
 /// The LAN: a NIC of the engine's host, and at its other end a server that gives out
 /// 10.80.0.100 to 10.80.0.109.
@@ -22,7 +22,7 @@ impl<'a> Lan<'a> {
         let outside = Host::new();
         inside.sh(&format!(
             "ip link add lan-card type veth peer name lan0 netns {} && ip link set lan-card up",
-            outside.place().path()
+            outside.namespaces().netns_path()
         ));
         outside.sh("ip address add 10.80.0.1/24 dev lan0 && ip link set lan0 up");
         let path = |name: &str| outside.directory().join(name).display().to_string();
@@ -35,7 +35,7 @@ impl<'a> Lan<'a> {
         fs::write(path("udhcpd.conf"), settings).unwrap();
         fs::write(path("leases"), "").unwrap();
         let words = ["udhcpd", "-f", &path("udhcpd.conf")];
-        let server = Call::new(outside.place(), "busybox", words).spawn();
+        let server = TestCommand::new(outside.namespaces(), "busybox", words).spawn();
         Self {
             inside,
             outside,
@@ -59,7 +59,8 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
     import_image(&engine, &host);
     let lan = Lan::new(&host);
     let _agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
-    let project = Project::example(&engine, &host, "macvlan-dhcp", &[]).with("CARD", "lan-card");
+    let project =
+        Project::from_example(&engine, &host, "macvlan-dhcp", &[]).with_env("CARD", "lan-card");
     let address = |service: &str| {
         let shown = project
             .exec(service, "ip -o -4 address show eth1")
@@ -69,24 +70,24 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
         assert!(address.starts_with("10.80.0.10"), "{shown}");
         address.to_owned()
     };
-    project.does("up -d");
-    project.is_wired(2);
+    project.compose_ok("up -d");
+    project.assert_wired(2);
     let first = [address("web"), address("printer")];
     assert_ne!(first[0], first[1]);
     let names = project.netpipe("dhcp list").status(0).out;
     for again in ["up -d", "restart -t 1"] {
-        project.does(again);
-        project.becomes_wired(2);
+        project.compose_ok(again);
+        project.wait_until_wired(2);
         // The server knows them again.
         assert_eq!([address("web"), address("printer")], first, "{names}");
-        project.reaches("web", "10.80.0.1");
+        project.assert_reaches("web", "10.80.0.1");
         let printer = first[1].split('/').next().unwrap();
-        project.reaches("web", printer);
+        project.assert_reaches("web", printer);
         lan.outside.sh(&format!("ping -n -q -c 1 -w 5 {printer}"));
     }
-    project.does("down -t 1");
-    until("records are left", || host.store().is_empty());
-    project.is_gone();
+    project.compose_ok("down -t 1");
+    until("records are left", || host.dump_store().is_empty());
+    project.assert_gone();
     let left = host.sh("ip -d -o link show");
     assert!(!left.contains("macvlan"), "{left}");
 }

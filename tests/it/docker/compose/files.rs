@@ -5,19 +5,19 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use crate::checkout::{provided, root};
-use crate::support::{Call, Host};
+use crate::checkout::{repo_root, require_env_var};
+use crate::support::{Host, TestCommand};
 
 /// What the build copies is there, and all that cargo needs to find its way.
 #[test]
 fn the_image_is_built_of_what_is_here() {
-    let text = fs::read_to_string(root().join("Dockerfile")).unwrap();
+    let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
     let stages: Vec<_> = text
         .lines()
         .filter(|line| line.starts_with("FROM "))
         .collect();
     assert_eq!(stages.len(), 2, "{stages:?}");
-    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let manifest = fs::read_to_string(repo_root().join("Cargo.toml")).unwrap();
     let needs = manifest
         .lines()
         .find_map(|line| line.strip_prefix("rust-version = "));
@@ -42,13 +42,13 @@ fn the_image_is_built_of_what_is_here() {
         }
         let to = copy.path().join(to);
         for from in from {
-            let from = root().join(from);
+            let from = repo_root().join(from);
             assert!(from.exists(), "{}", from.display());
             if to.display().to_string().ends_with('/') {
                 fs::create_dir_all(&to).unwrap();
             }
             // As Docker does: without what .dockerignore names.
-            let ignored = root().join(".dockerignore");
+            let ignored = repo_root().join(".dockerignore");
             host.sh(&format!(
                 "tar -C {} --exclude-from={} -c . | tar -C {} -x",
                 from.display(),
@@ -59,15 +59,15 @@ fn the_image_is_built_of_what_is_here() {
     }
     let run = text.lines().find_map(|line| line.strip_prefix("RUN "));
     assert_eq!(run, Some("cargo build --release --locked"));
-    let ignored = fs::read_to_string(root().join(".dockerignore")).unwrap();
+    let ignored = fs::read_to_string(repo_root().join(".dockerignore")).unwrap();
     assert!(ignored.lines().any(|line| line == "target"));
     // Its targets, and what they take in, are all there.
-    Call::new(
-        host.place(),
+    TestCommand::new(
+        host.namespaces(),
         env!("CARGO"),
         "metadata --format-version 1 --locked --offline --no-deps",
     )
-    .directory(copy.path())
+    .current_dir(copy.path())
     .run()
     .status(0)
     .stdout_has("\"name\":\"netpipe\"");
@@ -76,7 +76,7 @@ fn the_image_is_built_of_what_is_here() {
 /// Each project is one that Compose takes, has its page, and names nothing that is not there.
 #[test]
 fn every_project_is_whole() {
-    let directory = root().join("examples/compose/provider");
+    let directory = repo_root().join("examples/compose/provider");
     let host = Host::new();
     let mut count = 0;
     for entry in fs::read_dir(&directory).unwrap() {
@@ -86,14 +86,14 @@ fn every_project_is_whole() {
         }
         count += 1;
         assert!(path.join("README.md").exists(), "{}", path.display());
-        Call::new(
-            host.place(),
-            provided("NETPIPE_TEST_COMPOSE"),
+        TestCommand::new(
+            host.namespaces(),
+            require_env_var("NETPIPE_TEST_COMPOSE"),
             "config --quiet",
         )
         .env("HOME", host.directory())
         .env("PATH", "/usr/bin:/bin")
-        .directory(&path)
+        .current_dir(&path)
         .run()
         .status(0)
         .stderr("");
@@ -104,7 +104,7 @@ fn every_project_is_whole() {
 /// So are those that docs/compose.md shows.
 #[test]
 fn the_projects_of_the_page_are_ones_that_compose_takes() {
-    let page = fs::read_to_string(root().join("docs/compose.md")).unwrap();
+    let page = fs::read_to_string(repo_root().join("docs/compose.md")).unwrap();
     let blocks = page.split("```yaml\n").skip(1);
     let whole: Vec<_> = blocks.filter(|it| it.starts_with("services:")).collect();
     assert_eq!(whole.len(), 4);
@@ -113,10 +113,13 @@ fn the_projects_of_the_page_are_ones_that_compose_takes() {
         let (project, _) = block.split_once("```").unwrap();
         // `compose_hooks` tests the installed file.
         let project = project.replace("/etc/netpipe/compose.yaml", "netpipe.yaml");
-        let compose = provided("NETPIPE_TEST_COMPOSE");
-        let call = Call::new(host.place(), compose, "-p shop -f - config");
-        let call = call.directory(root().join("examples/compose/provider"));
-        let run = call.env("HOME", host.directory()).input(&project).run();
+        let compose = require_env_var("NETPIPE_TEST_COMPOSE");
+        let call = TestCommand::new(host.namespaces(), compose, "-p shop -f - config");
+        let call = call.current_dir(repo_root().join("examples/compose/provider"));
+        let run = call
+            .env("HOME", host.directory())
+            .stdin_text(&project)
+            .run();
         run.status(0).stderr("");
     }
 }

@@ -3,17 +3,17 @@
 use std::path::Path;
 
 use super::project::{Project, import_image};
-use crate::docker::engine::{Engine, Private};
+use crate::docker::engine::{Engine, PrivateEngine};
 use crate::support::{Host, Namespaces, needs_no, ovs, stream};
 
 /// The way between two hosts, which goes with the value.
 pub struct Underlay<'a>(&'a Host);
 
 impl<'a> Underlay<'a> {
-    pub fn between(one: &'a Host, two: &Host) -> Self {
+    pub fn create_between(one: &'a Host, two: &Host) -> Self {
         one.sh(&format!(
             "ip link add wan0 type veth peer name wan0 netns {}",
-            two.place().path()
+            two.namespaces().netns_path()
         ));
         for (nth, host) in [(1, one), (2, two)] {
             host.sh(&format!(
@@ -37,7 +37,7 @@ impl Drop for Underlay<'_> {
 /// its bridges.
 fn start_switch(host: &Host, nth: u32) {
     host.start_ovs();
-    if ovs::in_kernel() {
+    if ovs::has_kernel_datapath() {
         return;
     }
     host.vsctl(&format!(
@@ -51,9 +51,9 @@ fn start_switch(host: &Host, nth: u32) {
 
 /// The network namespace of a service's container.
 fn place(project: &Project<'_>, engine: &Engine) -> Namespaces {
-    let id = project.does("ps -q node").out;
+    let id = project.compose_ok("ps -q node").out;
     let line = format!("inspect --format {{{{.State.Pid}}}} {}", id.trim());
-    let pid = engine.client(&line).status(0).out;
+    let pid = engine.run_cli(&line).status(0).out;
     Namespaces::open(
         &Path::new("/proc")
             .join(pid.trim())
@@ -65,47 +65,51 @@ fn place(project: &Project<'_>, engine: &Engine) -> Namespaces {
 
 #[test]
 fn two_hosts_share_a_subnet() {
-    let (engine, second) = (Engine::docker(), Private::start(None));
+    let (engine, second) = (Engine::docker(), PrivateEngine::start(None));
     let other = Engine::in_directory(&second.directory());
     let (one, two) = (engine.host(), other.host());
-    let _underlay = Underlay::between(&one, &two);
+    let _underlay = Underlay::create_between(&one, &two);
     for (nth, engine, host) in [(1, &engine, &one), (2, &other, &two)] {
         import_image(engine, host);
         start_switch(host, nth);
     }
     let before = links(&two);
-    let datapath = if ovs::in_kernel() { "" } else { "netdev" };
+    let datapath = if ovs::has_kernel_datapath() {
+        ""
+    } else {
+        "netdev"
+    };
     let example = |engine, host, nth: u32| {
-        Project::of_test(engine, host, "gre", &["ovs.yaml"])
-            .with("BRIDGE", "ovs:sw-wan")
-            .with("DATAPATH", datapath)
-            .with("LOCAL", format!("192.0.2.{nth}"))
-            .with("REMOTE", format!("192.0.2.{}", 3 - nth))
-            .with("ADDRESS", format!("10.70.0.{nth}/24"))
+        Project::from_test_file(engine, host, "gre", &["ovs.yaml"])
+            .with_env("BRIDGE", "ovs:sw-wan")
+            .with_env("DATAPATH", datapath)
+            .with_env("LOCAL", format!("192.0.2.{nth}"))
+            .with_env("REMOTE", format!("192.0.2.{}", 3 - nth))
+            .with_env("ADDRESS", format!("10.70.0.{nth}/24"))
     };
     let here = example(&engine, &one, 1);
     let there = example(&other, &two, 2);
-    here.does("up -d");
-    there.does("up -d");
+    here.compose_ok("up -d");
+    there.compose_ok("up -d");
     for again in [false, true] {
         if again {
-            here.does("up -d");
-            there.does("restart -t 1");
+            here.compose_ok("up -d");
+            there.compose_ok("restart -t 1");
         }
-        here.is_wired(2);
-        there.is_wired(2);
+        here.assert_wired(2);
+        there.assert_wired(2);
         // The daemon drops what it has to ask for the next hop's address.
-        here.reaches("node", "10.70.0.2");
-        there.reaches("node", "10.70.0.1");
+        here.assert_reaches("node", "10.70.0.2");
+        there.assert_reaches("node", "10.70.0.1");
     }
     // What the tunnel leaves is the MTU of both ends; the key is what the other host has.
     let link = here.exec("node", "ip -o link show eth1").status(0).out;
     assert!(link.contains("mtu 1454 "), "{link}");
     let (first, last) = (place(&here, &engine), place(&there, &other));
-    stream::carries(&first, &last, "10.70.0.2");
+    stream::assert_transfers(&first, &last, "10.70.0.2");
     for project in [&here, &there] {
-        project.does("down -t 1");
-        project.is_gone();
+        project.compose_ok("down -t 1");
+        project.assert_gone();
         assert!(!project.host.vsctl("list-br").contains("sw-wan"));
     }
     assert_eq!(links(&two), before);
@@ -129,18 +133,18 @@ fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
         "ip link add wan1 type veth peer name wan2 && ip link set wan2 up && \
              ip address add 198.51.100.1/24 dev wan1 && ip link set wan1 up",
     );
-    let project = Project::of_test(&engine, &host, "gre", &[])
-        .with("BRIDGE", "br-wan")
-        .with("LOCAL", "198.51.100.1")
-        .with("REMOTE", "198.51.100.2")
-        .with("ADDRESS", "10.70.0.1/24");
+    let project = Project::from_test_file(&engine, &host, "gre", &[])
+        .with_env("BRIDGE", "br-wan")
+        .with_env("LOCAL", "198.51.100.1")
+        .with_env("REMOTE", "198.51.100.2")
+        .with_env("ADDRESS", "10.70.0.1/24");
     let run = project.compose("up -d");
     assert_ne!(run.code(), Some(0));
     run.stderr_has("kernel has no gretap support")
         .stderr_has("modprobe ip_gre");
-    assert_eq!(host.store(), []);
-    project.does("down -t 1");
-    project.is_gone();
-    project.has_no("br-wan");
+    assert_eq!(host.dump_store(), []);
+    project.compose_ok("down -t 1");
+    project.assert_gone();
+    project.assert_no_link("br-wan");
     host.sh("ip link del wan1");
 }

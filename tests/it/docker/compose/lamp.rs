@@ -14,8 +14,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// What `web` answers with, by way of `app` and `db`.
 #[track_caller]
 fn answers(project: &Project<'_>) {
-    project.becomes_wired(3);
-    let page = project.host.place().run(|| {
+    project.wait_until_wired(3);
+    let page = project.host.namespaces().run(|| {
         let web = "10.50.0.10:80".parse().unwrap();
         let mut stream = TcpStream::connect_timeout(&web, PATIENCE)?;
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -33,8 +33,8 @@ fn a_private_network_lives_and_goes_with_its_project() {
     let host = engine.host();
     import_image(&engine, &host);
     let _agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
-    let project = Project::example(&engine, &host, "lamp", &[]);
-    project.does("up -d");
+    let project = Project::from_example(&engine, &host, "lamp", &[]);
+    project.compose_ok("up -d");
     answers(&project);
     // Nobody has another network.
     for (service, address) in [("web", "10.50.0.10"), ("app", "10.50.0.11")] {
@@ -62,20 +62,20 @@ fn a_private_network_lives_and_goes_with_its_project() {
     }
 
     // What is up already stays as it is.
-    let (store, containers) = (host.store(), project.containers());
+    let (store, containers) = (host.dump_store(), project.container_ids());
     let links = host.sh("ip -o link show master br-lamp");
-    project.does("up -d");
-    assert_eq!(host.store(), store);
-    assert_eq!(project.containers(), containers);
+    project.compose_ok("up -d");
+    assert_eq!(host.dump_store(), store);
+    assert_eq!(project.container_ids(), containers);
     assert_eq!(host.sh("ip -o link show master br-lamp"), links);
     answers(&project);
 
     // A restart gives new namespaces, and the agent attaches them.
-    project.does("restart -t 1 web");
+    project.compose_ok("restart -t 1 web");
     answers(&project);
-    project.does("restart -t 1");
+    project.compose_ok("restart -t 1");
     answers(&project);
-    assert_eq!(project.containers(), containers);
+    assert_eq!(project.container_ids(), containers);
 
     // The address of a service that is away is nobody else's.
     project
@@ -83,7 +83,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
         .status(0)
         .stdout_has("-db-1/eth1 (reserved)  netpipe:compose");
     // Stopped services have no links; what is not a container's stays.
-    project.does("stop -t 1");
+    project.compose_ok("stop -t 1");
     until("the bridge has ports", || {
         host.sh("ip -o link show master br-lamp").is_empty()
     });
@@ -91,14 +91,14 @@ fn a_private_network_lives_and_goes_with_its_project() {
         .netpipe("compose list")
         .status(0)
         .stdout_has("br-lamp");
-    project.does("up -d");
+    project.compose_ok("up -d");
     answers(&project);
-    assert_eq!(project.containers(), containers);
+    assert_eq!(project.container_ids(), containers);
 
-    project.does("down -t 1");
-    until("records are left", || host.store().is_empty());
-    project.is_gone();
-    project.has_no("br-lamp");
-    project.does("down -t 1");
-    project.is_gone();
+    project.compose_ok("down -t 1");
+    until("records are left", || host.dump_store().is_empty());
+    project.assert_gone();
+    project.assert_no_link("br-lamp");
+    project.compose_ok("down -t 1");
+    project.assert_gone();
 }

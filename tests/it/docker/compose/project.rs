@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::checkout::root;
-use crate::checkout::{self, provided};
+use crate::checkout::repo_root;
+use crate::checkout::{self, require_env_var};
 use crate::docker::engine::Engine;
 use crate::support::poll::until;
-use crate::support::{Args, Call, Host, Run, locked};
+use crate::support::{Host, IntoArgs, RunOutput, TestCommand, lock_file};
 
 /// The variables with the paths of Compose's versions.
-pub const COMPOSE_2: &str = "NETPIPE_TEST_COMPOSE";
-pub const COMPOSE_5: &str = "NETPIPE_TEST_COMPOSE5";
+pub const COMPOSE_2_ENV_VAR: &str = "NETPIPE_TEST_COMPOSE";
+pub const COMPOSE_5_ENV_VAR: &str = "NETPIPE_TEST_COMPOSE5";
 
 /// A project: Compose beside an engine, with netpipe on its PATH.
 pub struct Project<'a> {
@@ -28,24 +28,24 @@ pub struct Project<'a> {
 
 impl<'a> Project<'a> {
     /// A project of examples/compose/provider: the directory, and further files there.
-    pub fn example(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
-        let directory = root().join("examples/compose/provider");
+    pub fn from_example(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
+        let directory = repo_root().join("examples/compose/provider");
         let mut files = vec![directory.join(name).join("compose.yaml")];
         files.extend(more.iter().map(|file| directory.join(file)));
         Self::of_files(engine, host, files)
     }
 
     /// The same with NAME.yaml of this directory.
-    pub fn of_test(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
-        let mut project = Self::example(engine, host, name, more);
-        project.files[0] = root().join(format!("tests/it/docker/compose/{name}.yaml"));
+    pub fn from_test_file(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
+        let mut project = Self::from_example(engine, host, name, more);
+        project.files[0] = repo_root().join(format!("tests/it/docker/compose/{name}.yaml"));
         project
     }
 
     /// A project of these lines of YAML.
     pub fn new(engine: &'a Engine, host: &'a Host, text: &str) -> Self {
         let mut project = Self::of_files(engine, host, Vec::new());
-        project.write(text);
+        project.write_yaml(text);
         project.files = vec![project.file()];
         project
     }
@@ -54,10 +54,10 @@ impl<'a> Project<'a> {
         Self {
             engine,
             host,
-            name: Engine::new_name(),
+            name: Engine::unique_name(),
             files,
             variables: Vec::new(),
-            program: COMPOSE_2,
+            program: COMPOSE_2_ENV_VAR,
         }
     }
 
@@ -66,47 +66,51 @@ impl<'a> Project<'a> {
     }
 
     /// Writes its lines anew.
-    pub fn write(&self, text: &str) {
+    pub fn write_yaml(&self, text: &str) {
         fs::write(self.file(), text).unwrap();
     }
 
     /// Sets a variable of its environment.
     #[must_use]
-    pub fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+    pub fn with_env(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.variables.push((name, value.into()));
         self
     }
 
     /// Chooses the version of Compose.
     #[must_use]
-    pub fn run_by(mut self, program: &'static str) -> Self {
+    pub fn with_compose_version(mut self, program: &'static str) -> Self {
         self.program = program;
         self
     }
 
-    fn call(&self, line: impl Args) -> Call<'_> {
-        let netpipe = Path::new(checkout::program()).parent().unwrap();
+    fn call(&self, line: impl IntoArgs) -> TestCommand<'_> {
+        let netpipe = Path::new(checkout::netpipe_binary()).parent().unwrap();
         let socket = self.engine.url.strip_prefix("unix://").unwrap();
         let mut words: Vec<std::ffi::OsString> = vec!["-p".into(), (&self.name).into()];
         for file in &self.files {
             words.extend(["-f".into(), file.into()]);
         }
-        words.extend(line.words());
-        let mut call = Call::new(self.host.place(), provided(self.program), words.as_slice())
-            .env(
-                "PATH",
-                format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()),
-            )
-            .env("DOCKER_HOST", &self.engine.url)
-            .env("DOCKER_SOCK", socket)
-            .env("HOME", self.host.directory())
-            .env("IMAGE", "local/busybox")
-            .env("NETPIPE_IMAGE", image())
-            .env("NETPIPE_PROGRAM", checkout::program())
-            .env("NETPIPE_STATE_DIR", self.host.state_dir())
-            .env("NETPIPE_SETUP_ROOT", self.host.directory())
-            .env("NETPIPE_HOST", "h1")
-            .envs(self.host.ovs_rundir().map(|path| ("OVS_RUNDIR", path)));
+        words.extend(line.into_args());
+        let mut call = TestCommand::new(
+            self.host.namespaces(),
+            require_env_var(self.program),
+            words.as_slice(),
+        )
+        .env(
+            "PATH",
+            format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()),
+        )
+        .env("DOCKER_HOST", &self.engine.url)
+        .env("DOCKER_SOCK", socket)
+        .env("HOME", self.host.directory())
+        .env("IMAGE", "local/busybox")
+        .env("NETPIPE_IMAGE", test_image_name())
+        .env("NETPIPE_PROGRAM", checkout::netpipe_binary())
+        .env("NETPIPE_STATE_DIR", self.host.state_dir())
+        .env("NETPIPE_SETUP_ROOT", self.host.directory())
+        .env("NETPIPE_HOST", "h1")
+        .envs(self.host.ovs_rundir().map(|path| ("OVS_RUNDIR", path)));
         for (name, value) in &self.variables {
             call = call.env(name, value);
         }
@@ -115,32 +119,32 @@ impl<'a> Project<'a> {
 
     /// Runs Compose on it: `up -d`.
     #[track_caller]
-    pub fn compose(&self, line: impl Args) -> Run {
+    pub fn compose(&self, line: impl IntoArgs) -> RunOutput {
         self.call(line).run()
     }
 
     /// Runs Compose on it, which must succeed.
     #[track_caller]
-    pub fn does(&self, line: impl Args) -> Run {
+    pub fn compose_ok(&self, line: impl IntoArgs) -> RunOutput {
         self.compose(line).status(0)
     }
 
     /// Runs netpipe on its host.
     #[track_caller]
-    pub fn netpipe(&self, line: impl Args) -> Run {
-        let call = self.host.call(line);
+    pub fn netpipe(&self, line: impl IntoArgs) -> RunOutput {
+        let call = self.host.command(line);
         call.env("NETPIPE_ENGINE", &self.engine.url).run()
     }
 
     /// Runs a shell command in a service's container.
     #[track_caller]
-    pub fn exec(&self, service: &str, command: &str) -> Run {
+    pub fn exec(&self, service: &str, command: &str) -> RunOutput {
         self.compose(["exec", "-T", service, "sh", "-c", command])
     }
 
     /// Claims that a service comes to get an answer from an address: the first question may be lost.
     #[track_caller]
-    pub fn reaches(&self, service: &str, address: &str) {
+    pub fn assert_reaches(&self, service: &str, address: &str) {
         let once = format!("ping -q -c 1 -W 1 {address} && exit");
         let often = format!("for n in 1 2 3 4 5 6 7 8 9 10; do {once}; done; exit 1");
         self.exec(service, &often).status(0);
@@ -148,8 +152,8 @@ impl<'a> Project<'a> {
 
     /// The ids of its containers, sorted.
     #[track_caller]
-    pub fn containers(&self) -> Vec<String> {
-        let out = self.does("ps -a -q").out;
+    pub fn container_ids(&self) -> Vec<String> {
+        let out = self.compose_ok("ps -a -q").out;
         let mut ids: Vec<_> = out.lines().map(Into::into).collect();
         ids.sort();
         ids
@@ -157,7 +161,7 @@ impl<'a> Project<'a> {
 
     /// Claims that so many attachments and tunnels are recorded, and all of it is there.
     #[track_caller]
-    pub fn is_wired(&self, things: usize) {
+    pub fn assert_wired(&self, things: usize) {
         let run = self.netpipe("check").status(0);
         let ok = run.out.lines().filter(|line| line.ends_with(": ok"));
         let ok = ok.filter(|line| !line.starts_with("bridge "));
@@ -166,19 +170,19 @@ impl<'a> Project<'a> {
 
     /// The same once the agent has attached the containers that have just started.
     #[track_caller]
-    pub fn becomes_wired(&self, things: usize) {
-        until("a link is missing", || self.netpipe("check").succeeded());
-        self.is_wired(things);
+    pub fn wait_until_wired(&self, things: usize) {
+        until("a link is missing", || self.netpipe("check").into_result());
+        self.assert_wired(things);
     }
 
     /// Claims that nothing of it is left: no container, no record, no link, no rule.
     #[track_caller]
-    pub fn is_gone(&self) {
+    pub fn assert_gone(&self) {
         let mark = self.mark();
         let labelled = format!("label=com.docker.compose.project={}", self.name);
         let line = format!("ps -aq --filter {labelled}");
-        assert_eq!(self.engine.client(&line).status(0).out, "");
-        assert_eq!(self.host.store(), []);
+        assert_eq!(self.engine.run_cli(&line).status(0).out, "");
+        assert_eq!(self.host.dump_store(), []);
         let links = self.host.sh("ip -o link show");
         let left: Vec<_> = links.lines().filter(|line| line.contains(&mark)).collect();
         assert!(left.is_empty(), "{left:#?}");
@@ -186,7 +190,7 @@ impl<'a> Project<'a> {
 
     /// Claims that there is no such link, nor a firewall rule for it.
     #[track_caller]
-    pub fn has_no(&self, link: &str) {
+    pub fn assert_no_link(&self, link: &str) {
         self.host.try_sh(&format!("ip link show {link}")).status(1);
         let rules = self.host.sh("nft list ruleset 2>&1");
         assert!(!rules.contains(&format!("netpipe:{link}\"")), "{rules}");
@@ -206,8 +210,8 @@ impl Drop for Project<'_> {
 
 /// The image of the program under test, under a name of its own: what `Dockerfile` makes, of
 /// the debug build with the libraries it is linked to.
-pub fn image() -> String {
-    let built = fs::metadata(checkout::program()).unwrap();
+pub fn test_image_name() -> String {
+    let built = fs::metadata(checkout::netpipe_binary()).unwrap();
     let built = built.modified().unwrap();
     let seconds = built.duration_since(std::time::UNIX_EPOCH).unwrap();
     format!("local/netpipe:{}", seconds.as_millis())
@@ -216,14 +220,18 @@ pub fn image() -> String {
 /// Gives the engine that image, if it has not got it yet.
 #[track_caller]
 pub fn import_image(engine: &Engine, host: &Host) {
-    let (image, directory) = (image(), host.directory().join("image"));
+    let (image, directory) = (test_image_name(), host.directory().join("image"));
     // A second import would give the name to another image, and Compose would replace containers.
-    let _alone = locked(root().join("Dockerfile"));
+    let _alone = lock_file(repo_root().join("Dockerfile"));
     let line = format!("image inspect {image}");
-    if engine.client(&line).code() == Some(0) {
+    if engine.run_cli(&line).code() == Some(0) {
         return;
     }
-    let (program, root, url) = (checkout::program(), root().display(), &engine.url);
+    let (program, root, url) = (
+        checkout::netpipe_binary(),
+        repo_root().display(),
+        &engine.url,
+    );
     host.sh(&format!(
         "set -e; mkdir {0}; {root}/scripts/engine image {0} >{0}/tar; cd {0}/root; \
          strip -o bin/netpipe {program}; chmod 755 bin/netpipe; \

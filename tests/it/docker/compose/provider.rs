@@ -28,10 +28,10 @@ fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
     let options = "bridge: br-prov, network: prov, subnet: [10.52.0.0/24, 'fd52::/64'], \
                    gateway: 10.52.0.1, address: [vip=auto, 10.52.0.7], stp: false, nonsense: 1";
     let project = Project::new(&engine, &host, &text(options));
-    project.does("up -d");
+    project.compose_ok("up -d");
     let environment = |project: &Project<'_>| {
         // By no shell: it would drop names with a dash.
-        let out = project.does("exec -T web env").out;
+        let out = project.compose_ok("exec -T web env").out;
         let own = out.lines().filter(|line| line.starts_with("MY-NET_"));
         let mut own: Vec<String> = own.map(Into::into).collect();
         own.sort();
@@ -51,23 +51,26 @@ fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
             "MY-NET_SUBNET=10.52.0.0/24,fd52::/64",
         ]
     );
-    let store = host.store();
-    let containers = project.containers();
-    project.does("up -d");
-    assert_eq!((host.store(), project.containers()), (store, containers));
+    let store = host.dump_store();
+    let containers = project.container_ids();
+    project.compose_ok("up -d");
+    assert_eq!(
+        (host.dump_store(), project.container_ids()),
+        (store, containers)
+    );
     assert_eq!(environment(&project), first);
 
     // An edit needs no `down`.
-    project.write(&text(
+    project.write_yaml(&text(
         "bridge: br-prov, network: prov, subnet: 10.53.0.0/24",
     ));
-    project.does("up -d -t 1");
+    project.compose_ok("up -d -t 1");
     host.netpipe("network show prov")
         .stdout_has("10.53.0.0/24")
         .stdout_lacks("10.52.");
-    project.does("down -t 1");
-    project.is_gone();
-    project.has_no("br-prov");
+    project.compose_ok("down -t 1");
+    project.assert_gone();
+    project.assert_no_link("br-prov");
 }
 
 #[test]
@@ -99,8 +102,8 @@ fn what_cannot_be_made_fails_up_with_its_reason() {
         let run = project.compose("up -d");
         assert_ne!(run.code(), Some(0), "{options}");
         run.stderr_has(says);
-        assert_eq!(host.store(), [], "{options}");
-        project.has_no("br-prov2");
+        assert_eq!(host.dump_store(), [], "{options}");
+        project.assert_no_link("br-prov2");
     }
 }
 
@@ -115,11 +118,11 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
         &host,
         &text(&format!("{options}, bridge-address: 10.55.0.254/24")),
     );
-    one.does("up -d");
-    two.does("up -d");
+    one.compose_ok("up -d");
+    two.compose_ok("up -d");
     let addresses = || host.sh("ip -o -4 address show dev br-both");
     assert!(addresses().contains("10.55.0.254/24"));
-    one.does("down -t 1");
+    one.compose_ok("down -t 1");
     assert!(addresses().contains("10.55.0.254/24"));
     two.netpipe("compose list")
         .status(0)
@@ -127,12 +130,12 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
         .stdout_has("bridge,network")
         .stdout_lacks(&one.name);
     // The other way round: the address was the second one's.
-    one.does("up -d");
-    two.does("down -t 1");
+    one.compose_ok("up -d");
+    two.compose_ok("down -t 1");
     assert_eq!(addresses(), "");
-    one.does("down -t 1");
-    one.is_gone();
-    one.has_no("br-both");
+    one.compose_ok("down -t 1");
+    one.assert_gone();
+    one.assert_no_link("br-both");
 }
 
 #[test]
@@ -145,11 +148,11 @@ fn what_is_in_use_goes_with_its_last_use() {
         &text("bridge: br-used, network: used, subnet: 10.56.0.0/24"),
     );
     for ends in ["detach", "gc", "up"] {
-        project.does("up -d");
+        project.compose_ok("up -d");
         let other = engine.run("--network none");
         let attach = format!("attach {} net:used auto", other.name);
         project.netpipe(&attach).status(0);
-        project.does("down -t 1").stderr_has("goes later");
+        project.compose_ok("down -t 1").stderr_has("goes later");
         host.sh("ip link show br-used");
         project
             .netpipe("compose list")
@@ -165,12 +168,12 @@ fn what_is_in_use_goes_with_its_last_use() {
                     .stdout_has("removed, it is down");
             }
             _ => {
-                project.does("up -d");
+                project.compose_ok("up -d");
                 project.netpipe(format!("detach {}", other.name)).status(0);
-                project.does("down -t 1");
+                project.compose_ok("down -t 1");
             }
         }
-        project.is_gone();
-        project.has_no("br-used");
+        project.assert_gone();
+        project.assert_no_link("br-used");
     }
 }

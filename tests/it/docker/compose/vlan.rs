@@ -7,20 +7,24 @@ use crate::support::ovs;
 
 #[test]
 fn tenants_on_an_open_vswitch_never_meet() {
-    let datapath = if ovs::in_kernel() { "" } else { "netdev" };
+    let datapath = if ovs::has_kernel_datapath() {
+        ""
+    } else {
+        "netdev"
+    };
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
     host.start_ovs();
-    let project = Project::of_test(&engine, &host, "vlan", &["ovs.yaml"])
-        .with("BRIDGE", "ovs:sw-tenants")
-        .with("DATAPATH", datapath);
-    project.does("up -d");
+    let project = Project::from_test_file(&engine, &host, "vlan", &["ovs.yaml"])
+        .with_env("BRIDGE", "ovs:sw-tenants")
+        .with_env("DATAPATH", datapath);
+    project.compose_ok("up -d");
     for again in [false, true] {
         if again {
-            project.does("restart -t 1");
+            project.compose_ok("restart -t 1");
         }
-        project.is_wired(4);
+        project.assert_wired(4);
         let asks = |service: &str, address: &str| {
             let ping = format!("ping -q -c 1 -W 1 {address}");
             project.exec(service, &ping).code() == Some(0)
@@ -39,8 +43,8 @@ fn tenants_on_an_open_vswitch_never_meet() {
         .filter(|one| one["made"].to_string().contains("bridge"))
         .count();
     assert_eq!((states.len(), bridges), (2, 1), "{made}");
-    project.does("down -t 1");
-    project.is_gone();
-    project.has_no("sw-tenants");
+    project.compose_ok("down -t 1");
+    project.assert_gone();
+    project.assert_no_link("sw-tenants");
     assert_eq!(host.vsctl("list-br"), "");
 }

@@ -2,57 +2,68 @@
 
 use nix::sys::signal::Signal;
 
-use super::table::Site;
-use super::tenant_names::{agent, docker, found, look_up, site, site_with};
-use crate::checkout::provided;
-use crate::dhcp::server::Talker;
-use crate::dns::process::{await_dns_end, dns_pid, signal_dns};
-use crate::dns::{dnsmasq, dnsmasq_in};
+use super::table::PrivateHookFixture;
+use super::tenant_names::{
+    build_lookup_script, format_expected_lookups, run_docker, start_agent, start_fixture,
+    start_fixture_with_docker,
+};
+use crate::checkout::require_env_var;
+use crate::dhcp::server::LoggingProcess;
+use crate::dns::process::{dns_pid, signal_dns, wait_for_dns_exit};
+use crate::dns::{start_dnsmasq, start_dnsmasq_in};
 use crate::support::poll::until;
-use crate::support::{Call, Namespaces, needs};
+use crate::support::{Namespaces, TestCommand, needs};
 
 /// The upstream server's answer for every name.
 const PUBLIC: &str = "192.0.2.7";
 
-pub(super) fn kill_agent_and_dns(site: &Site, agent: &mut Talker) {
+pub(super) fn kill_agent_and_dns(site: &PrivateHookFixture, agent: &mut LoggingProcess) {
     agent.kill();
     signal_dns(&site.host, Signal::SIGKILL);
-    await_dns_end(&site.host);
+    wait_for_dns_exit(&site.host);
 }
 
 #[track_caller]
-fn assert_resolves(site: &Site, client: &str, names: &str, addresses: &str) {
-    let told = docker(site, &format!("exec {client}"), Some(&look_up(names)));
-    assert_eq!(told, found("127.0.0.11", addresses), "{client}: {names}");
+fn assert_resolves(site: &PrivateHookFixture, client: &str, names: &str, addresses: &str) {
+    let told = run_docker(
+        site,
+        &format!("exec {client}"),
+        Some(&build_lookup_script(names)),
+    );
+    assert_eq!(
+        told,
+        format_expected_lookups("127.0.0.11", addresses),
+        "{client}: {names}"
+    );
 }
 
-fn place(site: &Site, name: &str) -> Namespaces {
-    let pid = docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"), None);
+fn place(site: &PrivateHookFixture, name: &str) -> Namespaces {
+    let pid = run_docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"), None);
     Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()))
 }
 
 /// Runs the host's programs in a container's network namespace.
 #[track_caller]
-fn run_inside(site: &Site, name: &str, script: &str) -> String {
-    Call::new(&place(site, name), "sh", ["-ec", script])
+fn run_inside(site: &PrivateHookFixture, name: &str, script: &str) -> String {
+    TestCommand::new(&place(site, name), "sh", ["-ec", script])
         .run()
         .status(0)
         .out
 }
 
 /// Docker's rules for DNS, without their random ports.
-fn dockers_rules(site: &Site, name: &str) -> String {
+fn dockers_rules(site: &PrivateHookFixture, name: &str) -> String {
     run_inside(site, name, "iptables -t nat -S | sed -E 's/[0-9]{5}/PORT/'")
 }
 
-fn count_servers(site: &Site, name: &str) -> usize {
-    let text = docker(site, &format!("exec {name} cat /etc/resolv.conf"), None);
+fn count_servers(site: &PrivateHookFixture, name: &str) -> usize {
+    let text = run_docker(site, &format!("exec {name} cat /etc/resolv.conf"), None);
     text.lines()
         .filter(|it| it.starts_with("nameserver"))
         .count()
 }
 
-fn a_containers_own_firewall_changes_nothing(site: &Site) {
+fn a_containers_own_firewall_changes_nothing(site: &PrivateHookFixture) {
     let script = "nft flush ruleset; for chain in INPUT OUTPUT; do iptables -P $chain DROP; \
                   for end in s d; do iptables -A $chain -p udp --${end}port 53 -j ACCEPT; done; done";
     run_inside(site, "admin", script);
@@ -60,11 +71,11 @@ fn a_containers_own_firewall_changes_nothing(site: &Site) {
 }
 
 /// A sidecar adds such a rule, after netpipe has removed Docker's.
-fn a_redirect_gets_the_external_names(site: &Site) {
+fn a_redirect_gets_the_external_names(site: &PrivateHookFixture) {
     until("Docker's rules are removed", || {
         !dockers_rules(site, "one").contains("NAT")
     });
-    let _own = dnsmasq_in(&place(site, "one"), "--port=15353 --address=/#/192.0.2.99");
+    let _own = start_dnsmasq_in(&place(site, "one"), "--port=15353 --address=/#/192.0.2.99");
     run_inside(
         site,
         "one",
@@ -73,7 +84,10 @@ fn a_redirect_gets_the_external_names(site: &Site) {
     assert_resolves(site, "one", "proxy example.app", "10.1.0.8 192.0.2.99");
 }
 
-fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
+fn removed_names_stay_private(
+    site: &PrivateHookFixture,
+    mut running: LoggingProcess,
+) -> LoggingProcess {
     let names = "tasks.app tasks.app.shop one app api.example.com";
     assert_resolves(
         site,
@@ -81,7 +95,7 @@ fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
         names,
         "10.1.0.9 10.1.0.9 10.1.0.9 10.1.0.254 10.1.0.9",
     );
-    docker(site, "rm -f one", None);
+    run_docker(site, "rm -f one", None);
     until("the service's removal", || {
         site.netpipe("gc");
         let listed = site.netpipe("service list").status(0).out;
@@ -91,12 +105,17 @@ fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
     // Docker's rules are still there in `kind`.
     for client in ["proxy", "kind"] {
         let ask = "timeout 1 nslookup -type=a tasks.app. 2>&1; true";
-        let told = docker(site, &format!("exec {client}"), Some(ask));
+        let told = run_docker(site, &format!("exec {client}"), Some(ask));
         assert!(!told.contains(PUBLIC), "{client}: {told}");
     }
-    let running = agent(site);
+    let running = start_agent(site);
     until("the DNS server's return", || {
-        docker(site, "exec proxy", Some(&look_up("example.app"))).contains(PUBLIC)
+        run_docker(
+            site,
+            "exec proxy",
+            Some(&build_lookup_script("example.app")),
+        )
+        .contains(PUBLIC)
     });
     assert_resolves(site, "proxy", names, "none none none none 192.0.2.7");
     let unknown =
@@ -116,16 +135,16 @@ fn names_stay_private_until_the_containers_are_given_back() {
     if !needs("nftables") {
         return;
     }
-    let site = site();
+    let site = start_fixture();
     site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
         .status(0);
-    let mut running = agent(&site);
-    let _upstream = dnsmasq(
+    let mut running = start_agent(&site);
+    let _upstream = start_dnsmasq(
         &site.host,
         &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"),
     );
     until("Docker has the network", || {
-        site.docker(&["network", "inspect", "shop"]).succeeded()
+        site.docker(&["network", "inspect", "shop"]).into_result()
     });
     for (name, options) in [
         (
@@ -136,14 +155,14 @@ fn names_stay_private_until_the_containers_are_given_back() {
         ("admin", "shop --cap-add NET_ADMIN"),
         ("kind", "shop --cap-add NET_ADMIN"),
     ] {
-        docker(
+        run_docker(
             &site,
             &format!("run -d --name {name} --network {options} local/busybox"),
             None,
         );
-        running.awaits(&format!("attached: {name} "));
+        running.wait_for_line(&format!("attached: {name} "));
     }
-    docker(
+    run_docker(
         &site,
         "run -d --name device --network none --device netpipe/net=shop local/busybox",
         None,
@@ -157,32 +176,33 @@ fn names_stay_private_until_the_containers_are_given_back() {
     let original = dockers_rules(&site, "kind");
     assert_eq!(original.matches("NAT").count(), 4, "{original}");
     until("the backend", || {
-        docker(&site, "exec proxy", Some(&look_up("tasks.app"))).contains("10.1.0.9")
+        run_docker(&site, "exec proxy", Some(&build_lookup_script("tasks.app")))
+            .contains("10.1.0.9")
     });
     a_containers_own_firewall_changes_nothing(&site);
     a_redirect_gets_the_external_names(&site);
 
     let server = dns_pid(&site.host);
-    running.signal(Signal::SIGTERM);
-    running.ends(0);
+    running.send_signal(Signal::SIGTERM);
+    running.assert_exits_with(0);
     assert_resolves(
         &site,
         "proxy",
         "tasks.app example.app",
         "10.1.0.9 192.0.2.7",
     );
-    running = agent(&site);
+    running = start_agent(&site);
     assert_eq!(dns_pid(&site.host), server);
     removed_names_stay_private(&site, running).kill();
 
     let socket = site.private.directory().join("plugins/netpipe.sock");
-    let call = site.host.call([
+    let call = site.host.command([
         "agent",
         "--no-dns",
         "--docker-plugin",
         socket.to_str().unwrap(),
     ]);
-    let _running = Talker::start(call.env("NETPIPE_ENGINE", &site.engine.url));
+    let _running = LoggingProcess::start(call.env("NETPIPE_ENGINE", &site.engine.url));
     until("netpipe's tables go", || {
         dns_pid(&site.host).is_none()
             && !run_inside(&site, "proxy", "nft list tables").contains("netpipe")
@@ -190,7 +210,7 @@ fn names_stay_private_until_the_containers_are_given_back() {
     assert_eq!(dockers_rules(&site, "proxy"), original);
     assert_resolves(&site, "proxy", "proxy example.app", "10.1.0.8 192.0.2.7");
     assert!(count_servers(&site, "device") > 1);
-    docker(&site, "rm -f proxy admin kind device", None);
+    run_docker(&site, "rm -f proxy admin kind device", None);
 }
 
 #[test]
@@ -198,20 +218,20 @@ fn before_docker_28_a_containers_first_query_is_netpipes_too() {
     if !needs("nftables") {
         return;
     }
-    let site = site_with(Some(provided("NETPIPE_TEST_DOCKER20")));
+    let site = start_fixture_with_docker(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
     site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
         .status(0);
-    let _running = agent(&site);
-    let _upstream = dnsmasq(
+    let _running = start_agent(&site);
+    let _upstream = start_dnsmasq(
         &site.host,
         &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"),
     );
     until("Docker has the network", || {
-        site.docker(&["network", "inspect", "shop"]).succeeded()
+        site.docker(&["network", "inspect", "shop"]).into_result()
     });
     let is_public = |options: &str| {
         let run = format!("run --rm --network shop {options} local/busybox");
-        docker(&site, &run, Some(&look_up("tasks.app"))).contains(PUBLIC)
+        run_docker(&site, &run, Some(&build_lookup_script("tasks.app"))).contains(PUBLIC)
     };
     // Docker does not wait for netpipe, which may be late on a crowded machine.
     let leaks = (0..6).filter(|_| is_public("")).count();

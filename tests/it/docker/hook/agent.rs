@@ -4,25 +4,25 @@ use std::io::{BufRead, BufReader};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use super::Ready;
+use super::HookFixture;
 
 /// The agent of a host, which ends with the value.
 pub(super) struct Agent<'a> {
-    ready: &'a Ready,
+    ready: &'a HookFixture,
     process: Child,
     lines: BufReader<std::process::ChildStdout>,
 }
 
 impl<'a> Agent<'a> {
-    pub(super) fn start(ready: &'a Ready) -> Self {
-        Self::start_with(ready, "")
+    pub(super) fn start(ready: &'a HookFixture) -> Self {
+        Self::start_with_options(ready, "")
     }
 
     /// The same with further options.
-    pub(super) fn start_with(ready: &'a Ready, options: &str) -> Self {
+    pub(super) fn start_with_options(ready: &'a HookFixture, options: &str) -> Self {
         let call = ready
             .host
-            .call(format!("agent --json {options}").trim_end())
+            .command(format!("agent --json {options}").trim_end())
             .env("NETPIPE_ENGINE", &ready.engine.url)
             .envs(ready.kv.iter().map(|url| ("NETPIPE_KV", url)));
         let mut process = call.spawn_piped();
@@ -32,12 +32,12 @@ impl<'a> Agent<'a> {
             process,
             lines,
         };
-        agent.awaits("connected", "");
+        agent.wait_for_event("connected", "");
         agent
     }
 
     /// Reads on until an event of that kind about that target.
-    pub(super) fn awaits(&mut self, event: &str, target: &str) {
+    pub(super) fn wait_for_event(&mut self, event: &str, target: &str) {
         let mut line = String::new();
         while self.lines.read_line(&mut line).unwrap() > 0 {
             let told: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -60,8 +60,8 @@ impl Drop for Agent<'_> {
 
 #[test]
 fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
-    let ready = Ready::new();
-    let name = ready.name("web");
+    let ready = HookFixture::new();
+    let name = ready.container_name("web");
     ready
         .docker(&["run", "-d", "--name", &name, "local/busybox"])
         .status(0);
@@ -69,20 +69,20 @@ fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
     let mut agent = Agent::start(&ready);
     ready.netpipe("agent status").stdout_has("pid");
     ready.docker(&["restart", "-t", "2", &name]).status(0);
-    agent.awaits("repaired", &name);
+    agent.wait_for_event("repaired", &name);
     ready.netpipe("check");
     // Somebody deletes the link.
     let shown = ready.netpipe(&format!("show {name} --json")).json();
     let end = shown[0]["host_ifname"].as_str().unwrap().to_owned();
     ready.host.sh(&format!("ip link del {end}"));
-    agent.awaits("repaired", &name);
+    agent.wait_for_event("repaired", &name);
     ready.netpipe("check");
     // What netpipe detaches stays detached.
     ready.netpipe(&format!("detach {name}"));
     ready.netpipe(&format!("attach {name} {} 10.7.0.6/24", ready.class));
     let removed = Instant::now();
     ready.docker(&["rm", "-f", &name]).status(0);
-    agent.awaits("released", &name);
+    agent.wait_for_event("released", &name);
     assert!(
         removed.elapsed() >= Duration::from_secs(9),
         "a successor gets its addresses"
@@ -92,7 +92,7 @@ fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
 
 #[test]
 fn there_is_one_on_a_host() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     ready
         .try_netpipe("agent status")
         .status(1)

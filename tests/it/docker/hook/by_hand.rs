@@ -1,12 +1,12 @@
 //! Links that somebody attached by hand to a container that has the hook.
 
-use super::Ready;
+use super::HookFixture;
 
 #[test]
 fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
-    let ready = Ready::new();
-    ready.run("web", "label", &[]).status(0);
-    let (name, network) = (ready.name("web"), ready.name("net"));
+    let ready = HookFixture::new();
+    ready.run_container("web", "label", &[]).status(0);
+    let (name, network) = (ready.container_name("web"), ready.container_name("net"));
     ready
         .netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class))
         .stdout_has("np0");
@@ -31,9 +31,9 @@ fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
 /// Nobody who starts a container has asked for them there and then.
 #[test]
 fn one_that_cannot_be_made_keeps_no_container_from_starting() {
-    let ready = Ready::new();
-    ready.run("web", "label", &[]).status(0);
-    let name = ready.name("web");
+    let ready = HookFixture::new();
+    ready.run_container("web", "label", &[]).status(0);
+    let name = ready.container_name("web");
     ready.netpipe(&format!("bridge add {}x", ready.class));
     ready.netpipe(&format!("attach {name} {}x 10.7.0.5/24", ready.class));
     ready.docker(&["stop", "-t", "2", &name]).status(0);
@@ -50,22 +50,22 @@ fn one_that_cannot_be_made_keeps_no_container_from_starting() {
 
 #[test]
 fn a_start_takes_no_address_from_a_namespace_that_the_engine_does_not_see() {
-    let ready = Ready::new();
-    let name = ready.name("lab");
-    let lab = ready.host.container(&name);
+    let ready = HookFixture::new();
+    let name = ready.container_name("lab");
+    let lab = ready.host.add_container(&name);
     ready.netpipe(&format!("attach netns:{name} net:lan 10.7.0.5/24"));
-    ready.host.remove(lab.clone());
+    ready.host.remove_container(lab.clone());
     let options = [
         "--network",
         "none",
         "--label",
         "netpipe.address=10.7.0.5/24",
     ];
-    let refused = ready.run("early", "lan", &options).status(125);
+    let refused = ready.run_container("early", "lan", &options).status(125);
     refused.stderr_has(&format!("netpipe detach netns:{name} eth1"));
     assert!(lab.sh("ip address show dev eth1").contains("10.7.0.5/24"));
 
     lab.sh("ip link del eth1");
-    ready.run("late", "lan", &options).status(0);
+    ready.run_container("late", "lan", &options).status(0);
     assert_eq!(ready.address("late"), "10.7.0.5/24");
 }

@@ -1,10 +1,10 @@
 //! Services of Compose that ask for links by `devices:` and `labels:` alone.
 
-use super::Ready;
-use crate::docker::compose::project::{COMPOSE_2, COMPOSE_5, Project};
-use crate::docker::engine::needs_docker_28;
+use super::HookFixture;
+use crate::docker::compose::project::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR, Project};
+use crate::docker::engine::skip_unless_docker_28;
 
-fn text(ready: &Ready, more: &str) -> String {
+fn text(ready: &HookFixture, more: &str) -> String {
     format!(
         "services:\n  web:\n    image: local/busybox\n    network_mode: none\n    \
          devices: [netpipe/{}=lan]\n{more}",
@@ -13,8 +13,8 @@ fn text(ready: &Ready, more: &str) -> String {
 }
 
 /// The addresses of a project's containers, in the network.
-fn addresses(ready: &Ready, project: &Project<'_>) -> Vec<String> {
-    let ids = project.does("ps -q web").out;
+fn addresses(ready: &HookFixture, project: &Project<'_>) -> Vec<String> {
+    let ids = project.compose_ok("ps -q web").out;
     let mut all: Vec<String> = ids
         .split_whitespace()
         .map(|id| {
@@ -35,35 +35,36 @@ fn addresses(ready: &Ready, project: &Project<'_>) -> Vec<String> {
 
 #[test]
 fn a_project_is_scaled_and_updated_without_a_manual_step() {
-    needs_docker_28();
-    scale_and_update(COMPOSE_2);
+    skip_unless_docker_28();
+    scale_and_update(COMPOSE_2_ENV_VAR);
 }
 
 #[test]
 fn compose_5_scales_and_updates_a_project_too() {
-    scale_and_update(COMPOSE_5);
+    scale_and_update(COMPOSE_5_ENV_VAR);
 }
 
 fn scale_and_update(compose: &'static str) {
-    let ready = Ready::new();
-    let project = Project::new(&ready.engine, &ready.host, &text(&ready, "")).run_by(compose);
-    project.does("up -d --scale web=3");
+    let ready = HookFixture::new();
+    let project =
+        Project::new(&ready.engine, &ready.host, &text(&ready, "")).with_compose_version(compose);
+    project.compose_ok("up -d --scale web=3");
     let three = addresses(&ready, &project);
     assert_eq!(three.len(), 3);
     assert!(three[0] != three[1] && three[1] != three[2], "{three:?}");
     // Compose makes new containers for another definition, as for another image.
-    project.write(&text(&ready, "    environment: {NEW: \"1\"}\n"));
-    project.does("up -d --scale web=3");
+    project.write_yaml(&text(&ready, "    environment: {NEW: \"1\"}\n"));
+    project.compose_ok("up -d --scale web=3");
     assert_eq!(addresses(&ready, &project), three);
-    project.write(&text(
+    project.write_yaml(&text(
         &ready,
         "    labels: {netpipe.address: 10.7.0.77/24}\n",
     ));
-    project.does("up -d --scale web=1");
+    project.compose_ok("up -d --scale web=1");
     assert_eq!(addresses(&ready, &project), ["10.7.0.77/24"]);
     ready.netpipe("gc");
     ready.netpipe("check");
-    project.does("down -t 0");
+    project.compose_ok("down -t 0");
     ready.netpipe("gc");
     assert_eq!(ready.netpipe("list --json").json(), serde_json::json!([]));
 }

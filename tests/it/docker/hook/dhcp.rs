@@ -4,32 +4,32 @@ use std::fs;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use super::Ready;
+use super::HookFixture;
 use super::agent::Agent;
-use crate::docker::engine::needs_docker_28;
-use crate::docker::locks::watched;
-use crate::support::Call;
+use crate::docker::engine::skip_unless_docker_28;
+use crate::docker::locks::start_lock_checking_proxy;
+use crate::support::TestCommand;
 use crate::support::poll::until;
 
 /// A server on the host's bridge.
 struct Server(Child);
 
 impl Server {
-    fn start(ready: &Ready) -> Self {
+    fn start(ready: &HookFixture) -> Self {
         Self::start_with_lease(ready, 3600)
     }
 
-    fn start_with_lease(ready: &Ready, seconds: u32) -> Self {
+    fn start_with_lease(ready: &HookFixture, seconds: u32) -> Self {
         let bridge = &ready.class;
         ready.netpipe(&format!("bridge add {bridge} --address 10.7.0.1/24"));
         Self::spawn(ready, seconds)
     }
 
-    fn again(ready: &Ready) -> Self {
+    fn again(ready: &HookFixture) -> Self {
         Self::spawn(ready, 3600)
     }
 
-    fn spawn(ready: &Ready, seconds: u32) -> Self {
+    fn spawn(ready: &HookFixture, seconds: u32) -> Self {
         let bridge = &ready.class;
         let path = |name: &str| ready.host.directory().join(name).display().to_string();
         let settings = format!(
@@ -41,7 +41,7 @@ impl Server {
         fs::write(path("udhcpd.conf"), settings).unwrap();
         fs::write(path("leases"), "").unwrap();
         let words = ["udhcpd", "-f", &path("udhcpd.conf")];
-        Self(Call::new(ready.host.place(), "busybox", words).spawn())
+        Self(TestCommand::new(ready.host.namespaces(), "busybox", words).spawn())
     }
 }
 
@@ -54,12 +54,12 @@ impl Drop for Server {
 
 #[test]
 fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
-    needs_docker_28();
-    let ready = Ready::new();
+    skip_unless_docker_28();
+    let ready = HookFixture::new();
     let _server = Server::start(&ready);
     let label = format!("netpipe.attach={} dhcp", ready.class);
     let options = ["--label", &label, "--hostname", "shop-nas"];
-    ready.run("web", "label", &options).status(0);
+    ready.run_container("web", "label", &options).status(0);
     let address = ready.address("web");
     assert!(address.starts_with("10.7.0.10"), "{address}");
     until("the server does not get the host name", || {
@@ -70,31 +70,38 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
         // A holder has its lock before it has found the container.
         until("nobody renews it", || {
             let leases = ready.netpipe("dhcp list --json").json();
-            let words = ["exec", &ready.name("web"), "cat", "/proc/net/packet"];
+            let words = [
+                "exec",
+                &ready.container_name("web"),
+                "cat",
+                "/proc/net/packet",
+            ];
             let listens = ready.docker(&words).out.lines().count() > 1;
             let is_held = leases[0]["holder"].is_u64() && listens;
             is_held.then_some(()).ok_or(leases)
         });
         ready
-            .docker(&["restart", "-t", "2", &ready.name("web")])
+            .docker(&["restart", "-t", "2", &ready.container_name("web")])
             .status(0);
         assert_eq!(ready.address("web"), address);
     }
-    let (url, late) = watched(&ready.host, &ready.engine);
-    let renew = format!("dhcp renew {}", ready.name("web"));
-    let renew = ready.host.call(&renew).env("NETPIPE_ENGINE", url);
+    let (url, late) = start_lock_checking_proxy(&ready.host, &ready.engine);
+    let renew = format!("dhcp renew {}", ready.container_name("web"));
+    let renew = ready.host.command(&renew).env("NETPIPE_ENGINE", url);
     renew.run().status(0);
     assert_eq!(*late.lock().unwrap(), [""; 0]);
-    ready.netpipe(&format!("detach {}", ready.name("web")));
+    ready.netpipe(&format!("detach {}", ready.container_name("web")));
 }
 
 #[test]
 fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let server = Server::start_with_lease(&ready, 20);
     let _agent = Agent::start(&ready);
     let label = format!("netpipe.attach={} dhcp --dhcp-timeout 10", ready.class);
-    ready.run("web", "label", &["--label", &label]).status(0);
+    ready
+        .run_container("web", "label", &["--label", &label])
+        .status(0);
     let has_leases = |count: usize| {
         let end = Instant::now() + Duration::from_secs(90);
         let leases = || ready.netpipe("dhcp list --json").json();
@@ -104,7 +111,7 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
             std::thread::sleep(Duration::from_millis(100));
         }
     };
-    let name = ready.name("web");
+    let name = ready.container_name("web");
     has_leases(1);
     drop(server);
     ready.docker(&["stop", "-t", "2", &name]).status(0);

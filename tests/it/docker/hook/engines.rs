@@ -1,12 +1,12 @@
 //! Docker and Podman on one host: both read the same devices, and so the same options of netpipe.
 
 use super::podman::Podman;
-use super::{Ready, TELL};
+use super::{HookFixture, TELL};
 use crate::checkout;
-use crate::support::Run;
+use crate::support::RunOutput;
 
 /// Starts a container of Podman's with one of the devices that were set up for Docker.
-fn run(ready: &Ready, podman: &Podman, device: &str) -> Run {
+fn run(ready: &HookFixture, podman: &Podman, device: &str) -> RunOutput {
     let device = format!("netpipe/{}={device}", ready.class);
     let start = ["run", "-d", "--name", &podman.class, "--network", "none"];
     let end = ["--device", &device, "local/busybox", "sh", "-c", TELL];
@@ -14,13 +14,13 @@ fn run(ready: &Ready, podman: &Podman, device: &str) -> Run {
 }
 
 /// The address of the only attachment.
-fn address(ready: &Ready) -> String {
+fn address(ready: &HookFixture) -> String {
     let all = ready.netpipe("list --json").json();
     all[0]["addresses"][0].as_str().unwrap().to_owned()
 }
 
 /// Starts a container of Docker's in the same network.
-fn run_docker(ready: &Ready, name: &str) -> Run {
+fn run_docker(ready: &HookFixture, name: &str) -> RunOutput {
     let device = format!("netpipe/{}=lan", ready.class);
     let start = ["run", "-d", "--name", name, "--device", &device];
     ready.docker(&[&start[..], &["local/busybox"]].concat())
@@ -28,29 +28,35 @@ fn run_docker(ready: &Ready, name: &str) -> Run {
 
 #[test]
 fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
-    let (ready, podman) = (Ready::new(), Podman::new());
+    let (ready, podman) = (HookFixture::new(), Podman::new());
     let name = podman.class.as_str();
     run(&ready, &podman, "lan").status(0);
     let docker = ready.engine.url.strip_prefix("unix://").unwrap();
     let is_of_docker = |(_, value): &(String, String)| value.contains(docker);
-    assert!(!ready.host.store().iter().any(is_of_docker));
+    assert!(!ready.host.dump_store().iter().any(is_of_docker));
     let address = address(&ready);
     let label = format!("netpipe.address={address}");
     for is_same in [false, true] {
         if is_same {
             // Two engines of one kind are recorded at one socket.
             let socket = "/run/podman/podman.sock";
-            ready.host.rewrite(|value| value.replace(socket, docker));
+            ready
+                .host
+                .rewrite_store_values(|value| value.replace(socket, docker));
         }
         let state = ready.host.state_dir().display().to_string();
-        let program = checkout::program();
+        let program = checkout::netpipe_binary();
         let start = [program, "--state-dir", &state, "--host-name", "h1"];
         let end = ["--engine", &ready.engine.url, "check", name, "--repair"];
-        podman.beside(&[&start[..], &end].concat()).status(0);
+        podman
+            .run_in_mount_ns(&[&start[..], &end].concat())
+            .status(0);
         // Nobody gets what it has, under another name or its own.
-        let other = ready.run("other", "lan", &["--label", &label]);
+        let other = ready.run_container("other", "lan", &["--label", &label]);
         other.status(125).stderr_has("belongs to");
-        ready.docker(&["rm", &ready.name("other")]).status(0);
+        ready
+            .docker(&["rm", &ready.container_name("other")])
+            .status(0);
         let other = run_docker(&ready, name);
         ready.docker(&["rm", name]).status(0);
         other.status(125).stderr_has("has a container");
@@ -61,7 +67,7 @@ fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
 
 #[test]
 fn a_container_of_the_other_one_may_be_the_successor_of_one_that_is_gone() {
-    let (ready, podman) = (Ready::new(), Podman::new());
+    let (ready, podman) = (HookFixture::new(), Podman::new());
     let name = podman.class.as_str();
     run(&ready, &podman, "lan").status(0);
     let before = address(&ready);
@@ -74,7 +80,7 @@ fn a_container_of_the_other_one_may_be_the_successor_of_one_that_is_gone() {
 /// Podman does not show its labels, so it would start without links.
 #[test]
 fn podman_has_annotations_for_labels() {
-    let (ready, podman) = (Ready::new(), Podman::new());
+    let (ready, podman) = (HookFixture::new(), Podman::new());
     run(&ready, &podman, "label")
         .status(126)
         .stderr_has("`--annotation netpipe.attach=");

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::table::Site;
-use super::tenant_names::{agent, site};
-use crate::checkout::{self, provided};
-use crate::docker::engine::needs_docker_28;
-use crate::plugin::engines::{PODMAN, run};
-use crate::plugin::podman_served::HOST;
-use crate::support::{Call, Host, Run};
+use super::table::PrivateHookFixture;
+use super::tenant_names::{start_agent, start_fixture};
+use crate::checkout::{self, require_env_var};
+use crate::docker::engine::skip_unless_docker_28;
+use crate::plugin::engines::{PODMAN_SETUP_SCRIPT, run_engine_script};
+use crate::plugin::podman_served::HOST_SETUP_SCRIPT;
+use crate::support::{Host, RunOutput, TestCommand};
 
 /// An entry point defines `start LABEL=VALUE…`, `stop` and `warnings` for the container `web`.
 const CHECKS: &str = r#"
@@ -103,32 +103,43 @@ echo [] >list
 
 /// Runs a script of bash that has `docker` and `$netpipe`.
 #[track_caller]
-pub(super) fn run_script(site: &Site, script: &str) {
+pub(super) fn run_script(site: &PrivateHookFixture, script: &str) {
     let file = site.host.directory().join("script");
     std::fs::write(&file, script).unwrap();
-    let call = Call::new(site.host.place(), "bash", ["-eu", file.to_str().unwrap()]);
+    let call = TestCommand::new(
+        site.host.namespaces(),
+        "bash",
+        ["-eu", file.to_str().unwrap()],
+    );
     let call = call.envs(["DOCKER_HOST", "NETPIPE_ENGINE"].map(|name| (name, &site.engine.url)));
     let call = call
         .env("NETPIPE_STATE_DIR", site.host.state_dir())
         .env("NETPIPE_HOST", "h1");
     let call = call
         .env("HOME", site.host.directory())
-        .env("netpipe", checkout::program());
-    Run::wait(call.spawn_piped(), "script", Duration::from_mins(5)).status(0);
+        .env("netpipe", checkout::netpipe_binary());
+    RunOutput::wait(call.spawn_piped(), "script", Duration::from_mins(5)).status(0);
 }
 
 #[test]
 fn every_label_works_or_is_warned_of() {
-    needs_docker_28();
-    let checks = format!("reference={}/docs/reference.md{CHECKS}", checkout::ROOT);
+    skip_unless_docker_28();
+    let checks = format!(
+        "reference={}/docs/reference.md{CHECKS}",
+        checkout::REPO_ROOT
+    );
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let host = HOST.replace("/run/none.sock", "/run/podman/podman.sock");
-            let script = [PODMAN, &host, &checks, PLUGINS].concat();
-            run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
+            let host = HOST_SETUP_SCRIPT.replace("/run/none.sock", "/run/podman/podman.sock");
+            let script = [PODMAN_SETUP_SCRIPT, &host, &checks, PLUGINS].concat();
+            run_engine_script(
+                &Host::new(),
+                &script,
+                &require_env_var("NETPIPE_TEST_PODMAN5"),
+            );
         });
-        let site = site();
-        let _agent = agent(&site);
+        let site = start_fixture();
+        let _agent = start_agent(&site);
         site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
             .status(0);
         run_script(&site, &[&checks, DOCKER].concat());

@@ -4,16 +4,16 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
-use super::Ready;
-use crate::checkout::root;
+use super::HookFixture;
+use crate::checkout::repo_root;
 use crate::support::Host;
 use crate::support::poll::until;
-use crate::support::root::make;
+use crate::support::root::create;
 
 /// Makes a root file system for both stages of the build: a shell, and programs in place of those that
 /// would take a quarter of an hour or need a registry. `cargo` gives what is built already.
 fn base(host: &Host) -> String {
-    let root = make(host, &host.directory().join("base"));
+    let root = create(host, &host.directory().join("base"));
     host.sh(&format!(
         r#"set -e
         cd {}
@@ -29,8 +29,8 @@ fn base(host: &Host) -> String {
 }
 
 /// Builds the image from base images that are made here, under the names of the real ones.
-fn build(ready: &Ready, image: &str) {
-    let text = fs::read_to_string(root().join("Dockerfile")).unwrap();
+fn build(ready: &HookFixture, image: &str) {
+    let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
     let stages = text.lines().filter_map(|line| line.strip_prefix("FROM "));
     let names: Vec<&str> = stages.filter_map(|line| line.split(' ').next()).collect();
     ready
@@ -38,15 +38,15 @@ fn build(ready: &Ready, image: &str) {
         .status(0);
     ready.docker(&["tag", names[0], names[1]]).status(0);
     // Without the plugin that other builds need.
-    let (url, root) = (&ready.engine.url, root().display());
+    let (url, root) = (&ready.engine.url, repo_root().display());
     let line = format!("DOCKER_BUILDKIT=0 docker -H {url} build --network none -t {image} {root}");
     ready.host.sh(&line);
     ready.docker(&["rmi", names[0], names[1]]);
 }
 
 /// The options of the page's command, with the places of this test.
-fn options(ready: &Ready) -> Vec<String> {
-    let page = fs::read_to_string(root().join("docs/agent.md")).unwrap();
+fn options(ready: &HookFixture) -> Vec<String> {
+    let page = fs::read_to_string(repo_root().join("docs/agent.md")).unwrap();
     let (_, block) = page
         .split_once("docker run -d --name netpipe-agent ")
         .unwrap();
@@ -69,7 +69,7 @@ fn options(ready: &Ready) -> Vec<String> {
 
 #[test]
 fn the_agent_restores_links_from_a_container() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let image = format!("local/{}", ready.class);
     build(&ready, &image);
     for (program, says) in [("netpipe", "netpipe "), ("netpipe-member", "member\n")] {
@@ -96,7 +96,7 @@ fn the_agent_restores_links_from_a_container() {
     ];
     ready.docker(&run).status(1).stderr_has("cannot run `runc`");
 
-    let (web, agent) = (ready.name("web"), ready.name("agent"));
+    let (web, agent) = (ready.container_name("web"), ready.container_name("agent"));
     ready
         .docker(&["run", "-d", "--name", &web, "local/busybox"])
         .status(0);
@@ -112,11 +112,11 @@ fn the_agent_restores_links_from_a_container() {
     ));
     ready.netpipe("agent status").stdout_has("pid");
 
-    let mut events = ready.host.call("events --json").spawn_piped();
+    let mut events = ready.host.command("events --json").spawn_piped();
     let mut lines = BufReader::new(events.stdout.take().unwrap()).lines();
     let connected = format!("ss -xpH state established | grep -q pid={},", events.id());
     until("`events` does not connect", || {
-        ready.host.try_sh(&connected).succeeded()
+        ready.host.try_sh(&connected).into_result()
     });
     // The agent repeats no event. It takes its clients in turn, so after this one the first follows.
     ready.netpipe("agent status");

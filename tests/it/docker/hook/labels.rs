@@ -1,11 +1,11 @@
 //! Labels are anybody's text.
 
-use super::Ready;
+use super::HookFixture;
 
 #[test]
 fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
-    let ready = Ready::new();
-    let before = ready.host.store();
+    let ready = HookFixture::new();
+    let before = ready.host.dump_store();
     let long = format!("netpipe.attach={}", "x".repeat(70_000));
     let many = format!("netpipe.attach={}", "br0 none\n".repeat(65));
     for (nth, (device, label, why)) in [
@@ -69,51 +69,53 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
     {
         let short = format!("bad{nth}");
         ready
-            .run(&short, device, &["--label", label])
+            .run_container(&short, device, &["--label", label])
             .status(125)
             .stderr_has(why);
-        ready.docker(&["rm", &ready.name(&short)]).status(0);
+        ready
+            .docker(&["rm", &ready.container_name(&short)])
+            .status(0);
     }
-    assert_eq!(ready.host.store(), before);
+    assert_eq!(ready.host.dump_store(), before);
 }
 
 #[test]
 fn an_optional_link_keeps_no_container_from_starting() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let labels = [
         "--label",
         "netpipe.optional=true",
         "--label",
         "netpipe.attach=nowhere9 none",
     ];
-    ready.run("web", "label", &labels).status(0);
+    ready.run_container("web", "label", &labels).status(0);
     assert!(!ready.first_words("web").contains("np0"));
 }
 
 /// Half of what a container asks for is nothing: the links that could be made go again.
 #[test]
 fn it_gets_all_its_links_or_none() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let bridge = &ready.class;
     ready.netpipe(&format!("ip reserve {bridge} 10.7.0.8"));
-    let before = ready.host.store();
+    let before = ready.host.dump_store();
     let label = format!("netpipe.attach={bridge} 10.7.0.7/24\n{bridge} 10.7.0.8/24 --same-subnet");
     ready
-        .run("web", "label", &["--network", "none", "--label", &label])
+        .run_container("web", "label", &["--network", "none", "--label", &label])
         .status(125)
         .stderr_has("10.7.0.8");
-    assert_eq!(ready.host.store(), before);
+    assert_eq!(ready.host.dump_store(), before);
 }
 
 /// Who builds an image does not decide what of the host its containers get.
 #[test]
 fn those_of_an_image_have_no_effect() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let image = format!("local/{}", ready.class);
     let label = format!("LABEL netpipe.attach='{} 10.7.0.5/24'", ready.class);
     let archive = ready.host.directory().join("image.tar");
     let archive = archive.to_str().unwrap();
-    let container = ready.name("from");
+    let container = ready.container_name("from");
     ready
         .docker(&["create", "--name", &container, "local/busybox"])
         .status(0);
@@ -135,9 +137,9 @@ fn those_of_an_image_have_no_effect() {
 /// With netpipe as the default runtime, every container of the host has the hook.
 #[test]
 fn a_container_that_asks_for_nothing_starts_without_a_store() {
-    let ready = Ready::new();
-    ready.run("web", "label", &[]).status(0);
-    let name = ready.name("web");
+    let ready = HookFixture::new();
+    ready.run_container("web", "label", &[]).status(0);
+    let name = ready.container_name("web");
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
     ready.docker(&["stop", "-t", "2", &name]).status(0);
     let store = ready.host.state_dir().join("kv.redb");
@@ -146,7 +148,7 @@ fn a_container_that_asks_for_nothing_starts_without_a_store() {
     std::fs::create_dir(&store).unwrap();
     ready.docker(&["start", &name]).status(0);
     let asking = ["--label", &format!("netpipe.attach={} none", ready.class)];
-    let refused = ready.run("db", "label", &asking);
+    let refused = ready.run_container("db", "label", &asking);
     assert_ne!(refused.code(), Some(0));
     refused.stderr_has("cannot open the key-value store");
     std::fs::remove_dir(&store).unwrap();
@@ -156,9 +158,15 @@ fn a_container_that_asks_for_nothing_starts_without_a_store() {
 /// In containerd's store of images, which Docker 29 uses, a rebuild removes the image of existing containers.
 #[test]
 fn they_count_as_before_when_the_image_is_gone() {
-    let ready = Ready::new();
-    let (image, model) = (format!("local/{}", ready.class), ready.name("model"));
-    let (web, device) = (ready.name("web"), format!("netpipe/{}=label", ready.class));
+    let ready = HookFixture::new();
+    let (image, model) = (
+        format!("local/{}", ready.class),
+        ready.container_name("model"),
+    );
+    let (web, device) = (
+        ready.container_name("web"),
+        format!("netpipe/{}=label", ready.class),
+    );
     let of_image = "LABEL netpipe.address=10.7.0.6/24";
     let own = format!("netpipe.attach={} 10.7.0.5/24", ready.class);
     let docker = |words: &[&str]| ready.docker(words).status(0);

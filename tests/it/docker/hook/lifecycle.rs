@@ -1,17 +1,19 @@
 //! One container, from its first start to the one that takes its place.
 
-use super::Ready;
-use crate::docker::engine::needs_docker_28;
+use super::HookFixture;
+use crate::docker::engine::skip_unless_docker_28;
 
 #[test]
 fn an_address_is_there_before_the_first_instruction_and_stays() {
-    needs_docker_28();
-    let ready = Ready::new();
-    ready.run("web", "lan", &["--network", "none"]).status(0);
-    ready.run("db", "lan", &[]).status(0);
+    skip_unless_docker_28();
+    let ready = HookFixture::new();
+    ready
+        .run_container("web", "lan", &["--network", "none"])
+        .status(0);
+    ready.run_container("db", "lan", &[]).status(0);
     let web = ready.address("web");
     assert_ne!(web, ready.address("db"));
-    let name = ready.name("web");
+    let name = ready.container_name("web");
     for verb in [
         &["restart", "-t", "2"][..],
         &["kill"],
@@ -27,8 +29,8 @@ fn an_address_is_there_before_the_first_instruction_and_stays() {
     ready.netpipe("check");
     // Another one of the same name, as after an update of its image.
     ready.docker(&["rm", "-f", &name]).status(0);
-    ready.run("third", "lan", &[]).status(0);
-    ready.run("web", "lan", &[]).status(0);
+    ready.run_container("third", "lan", &[]).status(0);
+    ready.run_container("web", "lan", &[]).status(0);
     assert_eq!(ready.address("web"), web);
     ready.netpipe("check");
     ready
@@ -38,21 +40,27 @@ fn an_address_is_there_before_the_first_instruction_and_stays() {
 
 #[test]
 fn what_it_no_longer_asks_for_goes() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let attach = |text: &str| format!("netpipe.attach={text}");
     let bridge = ready.class.clone();
     let two = attach(&format!(
         "{bridge} 10.7.0.5/24\n\n# The other one\n{bridge} 10.9.0.5/24 --mtu 1400"
     ));
-    ready.run("web", "label", &["--label", &two]).status(0);
+    ready
+        .run_container("web", "label", &["--label", &two])
+        .status(0);
     let words = ready.first_words("web");
     assert!(
         words.contains("10.7.0.5/24") && words.contains("10.9.0.5/24"),
         "{words}"
     );
-    ready.docker(&["rm", "-f", &ready.name("web")]).status(0);
+    ready
+        .docker(&["rm", "-f", &ready.container_name("web")])
+        .status(0);
     let other = attach(&format!("{bridge} 10.7.0.6/24"));
-    ready.run("web", "label", &["--label", &other]).status(0);
+    ready
+        .run_container("web", "label", &["--label", &other])
+        .status(0);
     let words = ready.first_words("web");
     assert!(
         words.contains("10.7.0.6/24") && !words.contains(".0.5/24"),
@@ -64,9 +72,11 @@ fn what_it_no_longer_asks_for_goes() {
 
 #[test]
 fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
-    let ready = Ready::new();
-    ready.run("web", "lan", &["--network", "none"]).status(0);
-    let name = ready.name("web");
+    let ready = HookFixture::new();
+    ready
+        .run_container("web", "lan", &["--network", "none"])
+        .status(0);
+    let name = ready.container_name("web");
     ready.docker(&["rm", "-f", &name]).status(0);
     let plain = [
         "run",
@@ -91,15 +101,15 @@ fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
 #[test]
 fn a_container_that_was_put_aside_hands_over_what_it_had() {
     for stops in [true, false] {
-        let ready = Ready::new();
+        let ready = HookFixture::new();
         let address = ["--label", "netpipe.address=10.7.0.9/24"];
-        ready.run("web", "lan", &address).status(0);
-        let (name, old) = (ready.name("web"), ready.name("web-old"));
+        ready.run_container("web", "lan", &address).status(0);
+        let (name, old) = (ready.container_name("web"), ready.container_name("web-old"));
         ready.docker(&["rename", &name, &old]).status(0);
         if stops {
             ready.docker(&["stop", "-t", "2", &old]).status(0);
         }
-        ready.run("web", "lan", &address).status(0);
+        ready.run_container("web", "lan", &address).status(0);
         assert_eq!(ready.address("web"), "10.7.0.9/24");
         ready.docker(&["rm", "-f", &old]).status(0);
         ready.netpipe("check");
@@ -111,14 +121,14 @@ fn a_container_that_was_put_aside_hands_over_what_it_had() {
 
 #[test]
 fn a_container_that_was_put_aside_keeps_its_link_if_the_next_one_does_not_start() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let own = ["--label", "netpipe.address=10.7.0.9/24"];
     let taken = ["--label", "netpipe.address=10.7.0.8/24"];
-    ready.run("web", "lan", &own).status(0);
-    ready.run("db", "lan", &taken).status(0);
-    let (name, old) = (ready.name("web"), ready.name("web-old"));
+    ready.run_container("web", "lan", &own).status(0);
+    ready.run_container("db", "lan", &taken).status(0);
+    let (name, old) = (ready.container_name("web"), ready.container_name("web-old"));
     ready.docker(&["rename", &name, &old]).status(0);
-    ready.run("web", "lan", &taken).status(125);
+    ready.run_container("web", "lan", &taken).status(125);
     let inside = ready.docker(&["exec", &old, "ip", "-o", "address"]);
     inside.status(0).stdout_has("10.7.0.9/24");
     assert!(ready.netpipe("ip list").out.contains("10.7.0.9"));
@@ -126,10 +136,10 @@ fn a_container_that_was_put_aside_keeps_its_link_if_the_next_one_does_not_start(
 
 #[test]
 fn a_renamed_container_keeps_its_address_over_a_restart() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let address = ["--label", "netpipe.address=10.7.0.9/24"];
-    ready.run("web", "lan", &address).status(0);
-    let (name, new) = (ready.name("web"), ready.name("shop"));
+    ready.run_container("web", "lan", &address).status(0);
+    let (name, new) = (ready.container_name("web"), ready.container_name("shop"));
     ready.docker(&["rename", &name, &new]).status(0);
     ready.docker(&["restart", "-t", "2", &new]).status(0);
     assert_eq!(ready.address("shop"), "10.7.0.9/24");

@@ -27,15 +27,15 @@ use std::fs;
 use std::path::Path;
 
 use super::engine::Engine;
-use crate::checkout::provided;
-use crate::support::{Call, Host, Run};
+use crate::checkout::require_env_var;
+use crate::support::{Host, RunOutput, TestCommand};
 
 /// What a container runs that tells first what it was started with.
 const TELL: &str = "ip -o -4 address; trap : TERM; sleep 1000000 & wait";
 
 /// The tests' engine and its host, set up for a registered network and for labels. Other tests set up
 /// the same engine, so its devices are of a class of their own.
-pub struct Ready {
+pub struct HookFixture {
     pub engine: Engine,
     pub host: Host,
     /// Also the name of the network's bridge, and the start of the containers' names.
@@ -44,16 +44,16 @@ pub struct Ready {
     kv: Option<String>,
 }
 
-impl Ready {
+impl HookFixture {
     pub fn new() -> Self {
-        Self::sharing(None)
+        Self::with_store(None)
     }
 
-    pub fn sharing(kv: Option<String>) -> Self {
+    pub fn with_store(kv: Option<String>) -> Self {
         let engine = Engine::docker();
         let host = engine.host();
         // One that is short enough for a bridge, and is made as such.
-        let class = Engine::new_name().replace("it-", "br");
+        let class = Engine::unique_name().replace("it-", "br");
         let ready = Self {
             engine,
             host,
@@ -76,36 +76,39 @@ impl Ready {
     }
 
     fn devices(&self) -> std::path::PathBuf {
-        Path::new(&provided("NETPIPE_TEST_CDI")).join(format!("{}.json", self.class))
+        Path::new(&require_env_var("NETPIPE_TEST_CDI")).join(format!("{}.json", self.class))
     }
 
     #[track_caller]
-    pub fn netpipe(&self, line: &str) -> Run {
+    pub fn netpipe(&self, line: &str) -> RunOutput {
         self.try_netpipe(line).status(0)
     }
 
-    fn try_netpipe(&self, line: &str) -> Run {
+    fn try_netpipe(&self, line: &str) -> RunOutput {
         self.host
-            .call(line)
+            .command(line)
             .env("NETPIPE_ENGINE", &self.engine.url)
             .envs(self.kv.iter().map(|url| ("NETPIPE_KV", url)))
             .run()
     }
 
     /// The full name of a container.
-    pub fn name(&self, short: &str) -> String {
+    pub fn container_name(&self, short: &str) -> String {
         format!("{}-{short}", self.class)
     }
 
     /// `docker`, with words that may have blanks.
-    pub fn docker(&self, words: &[&str]) -> Run {
+    pub fn docker(&self, words: &[&str]) -> RunOutput {
         let all = [&["-H", self.engine.url.as_str()], words].concat();
-        Call::new(self.host.place(), "docker", all.as_slice()).run()
+        TestCommand::new(self.host.namespaces(), "docker", all.as_slice()).run()
     }
 
     /// Starts a new container with the device of that name, and these options.
-    pub fn run(&self, short: &str, device: &str, options: &[&str]) -> Run {
-        let (name, device) = (self.name(short), format!("netpipe/{}={device}", self.class));
+    pub fn run_container(&self, short: &str, device: &str, options: &[&str]) -> RunOutput {
+        let (name, device) = (
+            self.container_name(short),
+            format!("netpipe/{}={device}", self.class),
+        );
         let start = ["run", "-d", "--name", &name, "--device", &device];
         let end = ["local/busybox", "sh", "-c", TELL];
         self.docker(&[&start, options, &end].concat())
@@ -114,7 +117,7 @@ impl Ready {
     /// The first lines that the container has printed since its last start: its addresses.
     #[track_caller]
     fn first_words(&self, short: &str) -> String {
-        let name = self.name(short);
+        let name = self.container_name(short);
         let at = ["inspect", "--format", "{{.State.StartedAt}}", &name];
         let at = self.docker(&at).status(0).out;
         for _ in 0..100 {
@@ -142,7 +145,7 @@ impl Ready {
     }
 }
 
-impl Drop for Ready {
+impl Drop for HookFixture {
     fn drop(&mut self) {
         let _ = fs::remove_file(self.devices());
         let list = format!("name=^{}-", self.class);

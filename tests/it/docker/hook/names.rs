@@ -2,24 +2,24 @@
 
 use std::fs;
 
-use super::table::Site;
-use crate::dhcp::server::Talker;
+use super::table::PrivateHookFixture;
+use crate::dhcp::server::LoggingProcess;
 
 /// Starts a container in the network `lan`.
-fn run(site: &Site, name: &str, options: &str) {
+fn run(site: &PrivateHookFixture, name: &str, options: &str) {
     let line = format!("run -d --device netpipe/net=lan --name {name} {options} local/busybox");
     site.docker(&line.split_whitespace().collect::<Vec<_>>())
         .status(0);
 }
 
 #[track_caller]
-fn sh(site: &Site, name: &str, script: &str) -> String {
+fn sh(site: &PrivateHookFixture, name: &str, script: &str) -> String {
     let words = ["exec", name, "timeout", "60", "sh", "-c", script];
     site.docker(&words).status(0).out
 }
 
 /// Only the engine's own file is written, and only if nobody has chosen its servers.
-fn the_files_of_others_stay(site: &Site) {
+fn the_files_of_others_stay(site: &PrivateHookFixture) {
     let (own, link) = (
         site.host.directory().join("own"),
         site.host.directory().join("link"),
@@ -43,7 +43,7 @@ fn the_files_of_others_stay(site: &Site) {
     assert_eq!(fs::read(&own).unwrap(), b"");
 }
 
-fn dockers_names_are_found_too(site: &Site) {
+fn dockers_names_are_found_too(site: &PrivateHookFixture) {
     site.docker(&["network", "create", "--subnet", "10.8.0.0/24", "own"])
         .status(0);
     run(site, "app", "--network own --network-alias service");
@@ -69,23 +69,26 @@ fn dockers_names_are_found_too(site: &Site) {
 }
 
 /// By a device and by `attach`, in a network that has neither a tenant nor NAT.
-fn services_of_compose_are_found(site: &Site, agent: &Talker) {
+fn services_of_compose_are_found(site: &PrivateHookFixture, agent: &LoggingProcess) {
     let of = |service: &str| {
         let label = "--label com.docker.compose";
         format!("--network none {label}.service={service} {label}.config-hash=1")
     };
     run(site, "shop-cache-1", &of("cache"));
-    agent.awaits("attached: shop-cache-1 eth1 lan");
+    agent.wait_for_line("attached: shop-cache-1 eth1 lan");
     let line = format!("run -d --name shop-queue-1 {} local/busybox", of("queue"));
     site.docker(&line.split(' ').collect::<Vec<_>>()).status(0);
     site.netpipe("attach shop-queue-1 net:lan").status(0);
     let both = "until ping -c 1 cache && ping -c 1 queue; do usleep 50000; done";
     sh(site, "web", both);
     site.netpipe("detach shop-cache-1").status(0);
-    agent.awaits("detached: shop-cache-1 eth1 lan");
+    agent.wait_for_line("detached: shop-cache-1 eth1 lan");
 }
 
-fn the_agents_line_goes_with_the_last_link_to_it(site: &Site, mut agent: Talker) {
+fn the_agents_line_goes_with_the_last_link_to_it(
+    site: &PrivateHookFixture,
+    mut agent: LoggingProcess,
+) {
     let is_listed = |name: &str| sh(site, name, "cat /etc/resolv.conf").contains("server 10.7.0.1");
     let file = site.host.directory().join("topology.yaml");
     let apply = |attachments: &str| {
@@ -108,7 +111,7 @@ fn the_agents_line_goes_with_the_last_link_to_it(site: &Site, mut agent: Talker)
 
     // A detach is killed once it has begun, and `gc` finishes it. The agent would do that first.
     agent.kill();
-    let call = site.host.call("detach db").fault("kill:1");
+    let call = site.host.command("detach db").inject_fault("kill:1");
     call.env("NETPIPE_ENGINE", &site.engine.url).run();
     site.netpipe("gc --dry-run").status(0);
     assert!(is_listed("db"));
@@ -118,15 +121,15 @@ fn the_agents_line_goes_with_the_last_link_to_it(site: &Site, mut agent: Talker)
 
 #[test]
 fn a_container_asks_the_agent_first() {
-    let site = Site::new(None);
+    let site = PrivateHookFixture::new(None);
     site.netpipe("bridge add br7 --address 10.7.0.1/24")
         .status(0);
     let call = site
         .host
-        .call("agent")
+        .command("agent")
         .env("NETPIPE_ENGINE", &site.engine.url);
-    let agent = Talker::start(call.env("NETPIPE_LOG", "netpipe=info"));
-    agent.awaits("DNS is answered");
+    let agent = LoggingProcess::start(call.env("NETPIPE_LOG", "netpipe=info"));
+    agent.wait_for_line("DNS is answered");
     // No name of a network takes the devices of others away.
     for (nth, name) in (1..).zip(["dmz_", "_dmz", "label"]) {
         let added = site.netpipe(&format!("network add {name} --subnet 10.{nth}.0.0/24"));

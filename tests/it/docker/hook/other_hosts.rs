@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::Ready;
+use super::HookFixture;
 use super::agent::Agent;
 use crate::docker::engine::Engine;
-use crate::support::Etcd;
+use crate::support::TestEtcd;
 
 /// Waits until `netpipe service list` prints this.
-fn await_services(ready: &Ready, wanted: &str) {
+fn await_services(ready: &HookFixture, wanted: &str) {
     let end = Instant::now() + Duration::from_secs(30);
     loop {
         let told = ready.netpipe("service list").out;
@@ -21,25 +21,25 @@ fn await_services(ready: &Ready, wanted: &str) {
 
 #[test]
 fn a_container_with_the_label_is_found_while_it_runs() {
-    let store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url));
+    let store = TestEtcd::start(Engine::docker().namespaces());
+    let ready = HookFixture::with_store(Some(store.url));
     let agent = Agent::start(&ready);
     let label = ["--label", "netpipe.service=shop:8080, admin:81"];
-    ready.run("web", "lan", &label).status(0);
+    ready.run_container("web", "lan", &label).status(0);
     let address = ready.address("web");
     let ip = address.trim_end_matches("/24");
     let both = format!("admin {ip}:81\nshop {ip}:8080\n");
     await_services(&ready, &both);
     let wrong = ["--label", "netpipe.service=shop"];
-    let refused = ready.run("wrong", "lan", &wrong).status(125);
+    let refused = ready.run_container("wrong", "lan", &wrong).status(125);
     refused.stderr_has("no tenant");
-    let web = ready.name("web");
+    let web = ready.container_name("web");
     ready.docker(&["stop", "-t", "2", &web]).status(0);
     await_services(&ready, "");
     ready.docker(&["start", &web]).status(0);
     await_services(&ready, &both);
     // By hand, which no engine tells.
-    let db = ready.name("db");
+    let db = ready.container_name("db");
     let start = [
         "run",
         "-d",
@@ -67,14 +67,14 @@ fn a_container_with_the_label_is_found_while_it_runs() {
 
 #[test]
 fn agents_hear_who_comes_and_who_is_gone() {
-    let store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url.clone()));
+    let store = TestEtcd::start(Engine::docker().namespaces());
+    let ready = HookFixture::with_store(Some(store.url.clone()));
     let mut agent = Agent::start(&ready);
     let other = ready.engine.host();
-    let call = other.call("agent --json --host-name far");
+    let call = other.command("agent --json --host-name far");
     let call = call.env("NETPIPE_ENGINE", "unix:///nothing.sock");
     let mut far = call.env("NETPIPE_KV", &store.url).spawn_piped();
-    agent.awaits("host-joined", "");
+    agent.wait_for_event("host-joined", "");
     let listed = || ready.netpipe("host list --json").json();
     let has_agent = |name: &str| {
         let all = listed();
@@ -87,20 +87,20 @@ fn agents_hear_who_comes_and_who_is_gone() {
     far.kill().unwrap();
     far.wait().unwrap();
     let killed = Instant::now();
-    agent.awaits("host-left", "");
+    agent.wait_for_event("host-left", "");
     assert!(killed.elapsed() < Duration::from_secs(20));
     assert!(!has_agent("far"));
 }
 
 #[test]
 fn the_agent_keeps_a_proxy_of_the_store_running() {
-    let store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url));
+    let store = TestEtcd::start(Engine::docker().namespaces());
+    let ready = HookFixture::with_store(Some(store.url));
     let socket = ready.host.directory().join("proxy.sock");
-    let _agent = Agent::start_with(&ready, &format!("--kv-proxy {}", socket.display()));
+    let _agent = Agent::start_with_options(&ready, &format!("--kv-proxy {}", socket.display()));
     let url = format!("unix://{}", socket.display());
     let listed = || {
-        let call = ready.host.call("network list").env("NETPIPE_KV", &url);
+        let call = ready.host.command("network list").env("NETPIPE_KV", &url);
         call.run()
     };
     let answers = || {

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::checkout::{provided, root};
+use crate::checkout::{repo_root, require_env_var};
 use crate::docker::engine::Engine;
-use crate::support::{Call, Host, Run};
+use crate::support::{Host, RunOutput, TestCommand};
 
 /// Podman itself, in the private engine's namespaces, with hooks of the test's own.
 pub(super) struct Podman {
@@ -21,19 +21,19 @@ impl Podman {
         let socket = PathBuf::from(engine.url.trim_start_matches("unix://"));
         let host = engine.host();
         let setup = format!("setup --root {}", host.directory().display());
-        host.call(&setup)
+        host.command(&setup)
             .env("NETPIPE_ENGINE", &engine.url)
             .run()
             .status(0);
         Self {
             host,
             engine: socket.parent().unwrap().to_owned(),
-            class: Engine::new_name().replace("it-", "br"),
+            class: Engine::unique_name().replace("it-", "br"),
         }
     }
 
-    pub(super) fn run(&self, words: &[&str]) -> Run {
-        let script = root().join("scripts/engine").display().to_string();
+    pub(super) fn run(&self, words: &[&str]) -> RunOutput {
+        let script = repo_root().join("scripts/engine").display().to_string();
         let engine = self.engine.display().to_string();
         let hooks = self
             .host
@@ -41,15 +41,15 @@ impl Podman {
             .join("usr/share/containers/oci/hooks.d");
         let hooks = format!("--hooks-dir={}", hooks.display());
         let start = ["bash", &script, "podman", &engine, &hooks];
-        self.beside(&[&start, words].concat())
+        self.run_in_mount_ns(&[&start, words].concat())
     }
 
     /// Runs a program that sees the files which Podman has in /run.
-    pub(super) fn beside(&self, words: &[&str]) -> Run {
+    pub(super) fn run_in_mount_ns(&self, words: &[&str]) -> RunOutput {
         let keeper = fs::read_to_string(self.engine.join("keeper")).unwrap();
         let mounts = format!("--mount=/proc/{}/ns/mnt", keeper.trim());
         let all = [&[mounts.as_str(), "--"], words].concat();
-        Call::new(self.host.place(), "nsenter", all.as_slice()).run()
+        TestCommand::new(self.host.namespaces(), "nsenter", all.as_slice()).run()
     }
 }
 
@@ -62,7 +62,7 @@ impl Drop for Podman {
 
 #[test]
 fn an_annotation_alone_is_enough() {
-    assert!(Path::new(&provided("NETPIPE_TEST_HOOKS")).is_dir());
+    assert!(Path::new(&require_env_var("NETPIPE_TEST_HOOKS")).is_dir());
     let podman = Podman::new();
     let name = podman.class.as_str();
     let attach = format!("netpipe.attach={name} 10.7.0.5/24");

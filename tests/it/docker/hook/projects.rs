@@ -2,8 +2,8 @@
 
 use super::absence::kill_agent_and_dns;
 use super::entry_points::run_script;
-use super::tenant_names::{agent, site_with};
-use crate::checkout::provided;
+use super::tenant_names::{start_agent, start_fixture_with_docker};
+use crate::checkout::require_env_var;
 
 const PROJECT: &str = r#"
 set -x
@@ -71,12 +71,15 @@ soon sh -c "$netpipe status | grep '^warning.*live.*test.*service .orders'"
 "#;
 
 fn projects_keep_their_names(docker: &str) {
-    let site = site_with(Some(provided(docker)));
-    let start = format!("compose={}{PROJECT}", provided("NETPIPE_TEST_COMPOSE"));
-    let mut first = agent(&site);
+    let site = start_fixture_with_docker(Some(require_env_var(docker)));
+    let start = format!(
+        "compose={}{PROJECT}",
+        require_env_var("NETPIPE_TEST_COMPOSE")
+    );
+    let mut first = start_agent(&site);
     run_script(&site, &[&start, STOPS].concat());
     kill_agent_and_dns(&site, &mut first);
-    let _second = agent(&site);
+    let _second = start_agent(&site);
     run_script(&site, &[&start, RESTARTED].concat());
 }
 

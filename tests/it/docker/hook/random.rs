@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Child;
 
-use super::Ready;
-use crate::support::Call;
+use super::HookFixture;
+use crate::support::TestCommand;
 
 /// So many containers of so many groups: to one of each group something happens at once.
 const AT_ONCE: usize = 4;
@@ -13,7 +13,7 @@ const OF_GROUP: usize = 5;
 const ROUNDS: usize = 50;
 
 /// A device whose hook is killed at its third step.
-fn add_killer(ready: &Ready) {
+fn add_killer(ready: &HookFixture) {
     let text = fs::read_to_string(ready.devices()).unwrap();
     let mut devices: serde_json::Value = serde_json::from_str(&text).unwrap();
     let all = devices["devices"].as_array_mut().unwrap();
@@ -26,7 +26,7 @@ fn add_killer(ready: &Ready) {
 }
 
 /// The words of docker for something that happens to a container.
-fn chance(ready: &Ready, random: &mut fastrand::Rng, name: &str) -> Vec<String> {
+fn chance(ready: &HookFixture, random: &mut fastrand::Rng, name: &str) -> Vec<String> {
     let device = |device: &str| format!("--device=netpipe/{}={device}", ready.class);
     let run = |options: [String; 2]| {
         let start = ["run", "-d", "--name", name].map(str::to_owned);
@@ -47,21 +47,21 @@ fn chance(ready: &Ready, random: &mut fastrand::Rng, name: &str) -> Vec<String> 
 }
 
 /// An agent that is killed after a few rounds, and another one in its place.
-fn agent(ready: &Ready, before: Option<Child>) -> Option<Child> {
+fn agent(ready: &HookFixture, before: Option<Child>) -> Option<Child> {
     if let Some(mut before) = before {
         before.kill().unwrap();
         before.wait().unwrap();
     }
     let call = ready
         .host
-        .call("agent")
+        .command("agent")
         .env("NETPIPE_ENGINE", &ready.engine.url);
     Some(call.spawn())
 }
 
 #[test]
 fn at_the_end_engine_kernel_and_records_agree() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     add_killer(&ready);
     let mut random = fastrand::Rng::with_seed(16);
     let mut running = None;
@@ -70,10 +70,10 @@ fn at_the_end_engine_kernel_and_records_agree() {
             running = agent(&ready, running);
         }
         let started = (0..AT_ONCE).map(|group| {
-            let name = ready.name(&format!("{group}-{}", random.usize(..OF_GROUP)));
+            let name = ready.container_name(&format!("{group}-{}", random.usize(..OF_GROUP)));
             let words = chance(&ready, &mut random, &name);
             let words = [vec!["-H".to_owned(), ready.engine.url.clone()], words].concat();
-            Call::new(ready.host.place(), "docker", words.as_slice()).spawn_piped()
+            TestCommand::new(ready.host.namespaces(), "docker", words.as_slice()).spawn_piped()
         });
         let started: Vec<Child> = started.collect();
         for child in started {

@@ -5,10 +5,12 @@ use std::mem::ManuallyDrop;
 use std::net::TcpListener;
 
 use super::absence::kill_agent_and_dns;
-use super::table::Site;
-use super::tenant_names::{agent, docker, found, look_up, site};
-use crate::checkout::root;
-use crate::dns::{dnsmasq, dnsmasq_in};
+use super::table::PrivateHookFixture;
+use super::tenant_names::{
+    build_lookup_script, format_expected_lookups, run_docker, start_agent, start_fixture,
+};
+use crate::checkout::repo_root;
+use crate::dns::{start_dnsmasq, start_dnsmasq_in};
 use crate::docker::compose::project::Project;
 use crate::support::poll::until;
 use crate::support::{Container, needs};
@@ -22,19 +24,19 @@ const CONNECT: &str = "for to in '192.0.2.2 443' '192.0.2.2 444' '192.0.2.3 443'
                        nc -w 20 $to -e true 2>/dev/null && echo $to; done; true";
 
 /// A machine beyond the host, with the API at 192.0.2.2 and another site at 192.0.2.3.
-fn world(site: &Site) -> (Container, [TcpListener; 2]) {
-    let world = site.host.container("world");
+fn world(site: &PrivateHookFixture) -> (Container, [TcpListener; 2]) {
+    let world = site.host.add_container("world");
     site.host.sh(&format!(
         "ip link add out0 type veth peer name eth0 netns {} && ip link set out0 up && \
          ip address add 192.0.2.1/24 dev out0",
-        world.path()
+        world.netns_path()
     ));
     world.sh(
         "ip link set eth0 up && for last in 2 3; do ip address add 192.0.2.$last/24 dev eth0; done",
     );
     let listen = |port| {
         world
-            .place()
+            .namespaces()
             .run(|| TcpListener::bind(("0.0.0.0", port)))
             .unwrap()
     };
@@ -43,7 +45,7 @@ fn world(site: &Site) -> (Container, [TcpListener; 2]) {
 }
 
 /// The script is each container's first instruction.
-fn every_way_in_is_guarded(site: &Site) {
+fn every_way_in_is_guarded(site: &PrivateHookFixture) {
     let script = format!(
         "for name in api.test first.secret.test; do \
          nslookup -type=a $name. | grep -A1 ^Name | grep ^Address || echo none; done; \
@@ -64,25 +66,25 @@ fn every_way_in_is_guarded(site: &Site) {
         ),
     ] {
         let run = format!("run --rm --label netpipe.out=api.test:443 {way} local/busybox");
-        let told = docker(site, &run, Some(&format!("{script}; {connect}")));
+        let told = run_docker(site, &run, Some(&format!("{script}; {connect}")));
         assert_eq!(told, "Address: 192.0.2.2\nnone\n192.0.2.2 443\n", "{way}");
     }
-    docker(site, "run -d --name late --network own local/busybox", None);
+    run_docker(site, "run -d --name late --network own local/busybox", None);
     site.netpipe("attach late net:sandbox --out api.test:443")
         .status(0);
-    let told = docker(site, "exec late", Some(&script));
+    let told = run_docker(site, "exec late", Some(&script));
     assert_eq!(told, "Address: 192.0.2.2\nnone\n");
     site.netpipe("detach late").status(0);
-    let told = docker(site, "exec late", Some(&look_up("other.test")));
-    assert_eq!(told, found("127.0.0.11", "192.0.2.3"));
-    docker(site, "rm -f late", None);
+    let told = run_docker(site, "exec late", Some(&build_lookup_script("other.test")));
+    assert_eq!(told, format_expected_lookups("127.0.0.11", "192.0.2.3"));
+    run_docker(site, "rm -f late", None);
 }
 
 /// `wiki.test` is known only to the server of `--dns`.
-fn own_servers_count_as_the_list_allows(site: &Site, world: &Container) {
+fn own_servers_count_as_the_list_allows(site: &PrivateHookFixture, world: &Container) {
     let options = "--local=/#/ --address=/wiki.test/192.0.2.3 --address=/api.test/192.0.2.2";
-    let _server = dnsmasq_in(world.place(), options);
-    let script = format!("{}; {CONNECT}", look_up("wiki.test api.test"));
+    let _server = start_dnsmasq_in(world.namespaces(), options);
+    let script = format!("{}; {CONNECT}", build_lookup_script("wiki.test api.test"));
     let allowed = "wiki.test:443,192.0.2.2:53/udp";
     for (way, list, server, addresses, reached) in [
         ("sandbox", "wiki.test:443", "127.0.0.11", "none none", ""),
@@ -104,8 +106,12 @@ fn own_servers_count_as_the_list_allows(site: &Site, world: &Container) {
         let run = format!(
             "run --rm --dns 192.0.2.2 --label netpipe.out={list} --network {way} local/busybox"
         );
-        let told = docker(site, &run, Some(&script));
-        assert_eq!(told, found(server, addresses) + reached, "{way} {list}");
+        let told = run_docker(site, &run, Some(&script));
+        assert_eq!(
+            told,
+            format_expected_lookups(server, addresses) + reached,
+            "{way} {list}"
+        );
     }
 }
 
@@ -114,31 +120,36 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
     if !needs("nftables") {
         return;
     }
-    let site = site();
+    let site = start_fixture();
     let (world, _listeners) = world(&site);
-    let text = fs::read_to_string(root().join("examples/compose/sandbox/compose.yaml")).unwrap();
+    let text =
+        fs::read_to_string(repo_root().join("examples/compose/sandbox/compose.yaml")).unwrap();
     let add = text
         .lines()
         .find_map(|line| line.strip_prefix("#   netpipe "));
     site.netpipe(add.unwrap()).status(0);
-    let mut running = agent(&site);
+    let mut running = start_agent(&site);
     // Docker's server asks a server on the loopback from the host's namespace.
     let options = "--listen-address=127.0.0.53 --local=/#/ --host-record=api.test,192.0.2.2 \
                    --address=/other.test/secret.test/192.0.2.3 --log-queries";
-    let server = dnsmasq(&site.host, options);
+    let server = start_dnsmasq(&site.host, options);
     until("Docker has the network", || {
-        site.docker(&["network", "inspect", "sandbox"]).succeeded()
+        site.docker(&["network", "inspect", "sandbox"])
+            .into_result()
     });
-    docker(&site, "network create --subnet 10.8.0.0/24 own", None);
-    let project = Project::new(&site.engine, &site.host, &text).with("API", "api.test:443");
+    run_docker(&site, "network create --subnet 10.8.0.0/24 own", None);
+    let project = Project::new(&site.engine, &site.host, &text).with_env("API", "api.test:443");
     // After a failure, `down` would wait for a stopped agent.
     let project = ManuallyDrop::new(project);
-    project.does("up -d");
+    project.compose_ok("up -d");
     let inside = format!("exec {}-sandbox-1", project.name);
-    let sh = |script: &str| docker(&site, &inside, Some(script));
+    let sh = |script: &str| run_docker(&site, &inside, Some(script));
     assert_eq!(sh(CONNECT), "");
-    let names = look_up("api.test running.secret.test sandbox");
-    assert_eq!(sh(&names), found("127.0.0.11", "192.0.2.2 none 10.9.0.2"));
+    let names = build_lookup_script("api.test running.secret.test sandbox");
+    assert_eq!(
+        sh(&names),
+        format_expected_lookups("127.0.0.11", "192.0.2.2 none 10.9.0.2")
+    );
     assert_eq!(sh(CONNECT), "192.0.2.2 443\n");
     every_way_in_is_guarded(&site);
     own_servers_count_as_the_list_allows(&site, &world);
@@ -149,24 +160,28 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
     ));
     assert!(!told.contains("192.0.2.3"), "{told}");
     assert_eq!(sh(CONNECT), "192.0.2.2 443\n");
-    let mut again = agent(&site);
+    let mut again = start_agent(&site);
     until("the agent answers again", || {
-        sh(&look_up("api.test")).contains("192.0.2.2")
+        sh(&build_lookup_script("api.test")).contains("192.0.2.2")
     });
     // Docker's server is open again once the list allows all names.
-    docker(
+    run_docker(
         &site,
         "run -d --name free --network sandbox local/busybox",
         None,
     );
-    again.awaits("attached: free ");
+    again.wait_for_line("attached: free ");
     again.kill();
     site.netpipe("network add sandbox --out internet").status(0);
-    let told = docker(&site, "exec free", Some(&look_up("last.other.test")));
-    assert_eq!(told, found("127.0.0.11", "192.0.2.3"));
-    server.never_says("secret", "last.other.test");
+    let told = run_docker(
+        &site,
+        "exec free",
+        Some(&build_lookup_script("last.other.test")),
+    );
+    assert_eq!(told, format_expected_lookups("127.0.0.11", "192.0.2.3"));
+    server.assert_no_line_before("secret", "last.other.test");
     // Docker would wait for the agent.
-    let _running = agent(&site);
-    docker(&site, "rm -f free", None);
+    let _running = start_agent(&site);
+    run_docker(&site, "rm -f free", None);
     drop(ManuallyDrop::into_inner(project));
 }

@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use crate::checkout::{self, provided};
-use crate::docker::engine::{Engine, Private};
-use crate::plugin::podman_served::LAN;
+use crate::checkout::{self, require_env_var};
+use crate::docker::engine::{Engine, PrivateEngine};
+use crate::plugin::podman_served::LAN_SETUP_SCRIPT;
 
 const BEGIN: &str = r#"
 set -eu
@@ -107,16 +107,16 @@ docker rm -f web db
 
 #[test]
 fn a_device_gives_the_way_out_and_a_label_the_ports() {
-    run_script(&[BEGIN, LAN, SCENE]);
+    run_script(&[BEGIN, LAN_SETUP_SCRIPT, SCENE]);
 }
 
 #[test]
 fn running_and_stopped_containers_follow_their_network() {
-    run_script(&[BEGIN, LAN, CHANGED_NETWORK]);
+    run_script(&[BEGIN, LAN_SETUP_SCRIPT, CHANGED_NETWORK]);
 }
 
 fn run_script(parts: &[&str]) {
-    let private = Private::start(None);
+    let private = PrivateEngine::start(None);
     let engine = private.directory();
     let host = Engine::in_directory(&engine).host();
     let script = host.directory().join("script");
@@ -125,8 +125,8 @@ fn run_script(parts: &[&str]) {
         "nsenter --mount=/proc/$(cat {engine}/keeper)/ns/mnt bash -x {} {} {engine} {} {}",
         script.display(),
         host.directory().display(),
-        checkout::program(),
-        provided("NETPIPE_TEST_COMPOSE"),
+        checkout::netpipe_binary(),
+        require_env_var("NETPIPE_TEST_COMPOSE"),
         engine = engine.display(),
     ));
 }

@@ -5,8 +5,8 @@ use std::os::unix::fs::symlink;
 
 use serde_json::Value;
 
-use super::Ready;
-use crate::checkout::provided;
+use super::HookFixture;
+use crate::checkout::require_env_var;
 use crate::docker::engine::Engine;
 
 #[track_caller]
@@ -21,7 +21,7 @@ fn find<'a>(checks: &'a Value, name: &str) -> &'a Value {
 
 #[test]
 fn setup_says_what_this_docker_takes() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let offer = "takes `--device netpipe/net=NETWORK`";
     let version = ready
         .docker(&["version", "--format", "{{.Server.Version}}"])
@@ -34,7 +34,7 @@ fn setup_says_what_this_docker_takes() {
     let podman = Engine::podman();
     let call = podman.host();
     let call = call
-        .call(&line)
+        .command(&line)
         .env("NETPIPE_ENGINE", &podman.url)
         .run()
         .status(0);
@@ -43,7 +43,7 @@ fn setup_says_what_this_docker_takes() {
 
 #[test]
 fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
-    let ready = Ready::new();
+    let ready = HookFixture::new();
     let root = ready.host.directory().join("root");
     fs::create_dir_all(root.join("etc")).unwrap();
     let doctor = || {
@@ -60,7 +60,7 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
         "{devices}"
     );
     fs::remove_dir_all(root.join("etc/cdi")).unwrap();
-    symlink(provided("NETPIPE_TEST_CDI"), root.join("etc/cdi")).unwrap();
+    symlink(require_env_var("NETPIPE_TEST_CDI"), root.join("etc/cdi")).unwrap();
     let all = doctor();
     assert_eq!(find(&all, "engine devices")["status"], "ok");
     // It is in the settings of the tests' engine, and the program is not there.
@@ -70,6 +70,6 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
         runtime["detail"]
             .as_str()
             .unwrap()
-            .contains(&provided("NETPIPE_TEST_RUNTIME"))
+            .contains(&require_env_var("NETPIPE_TEST_RUNTIME"))
     );
 }

@@ -31,11 +31,11 @@ fn it_ends_at_once_with_a_clear_word() {
         ),
         (state(&id, pid, bundle), "no engine describes the container"),
     ] {
-        let run = host.call("hook").input(&state).run();
+        let run = host.command("hook").stdin_text(&state).run();
         assert_ne!(run.code(), Some(0), "{why}");
         run.stderr_has(why);
     }
-    assert_eq!(host.store(), []);
+    assert_eq!(host.dump_store(), []);
 }
 
 /// The engine shows what the hook says only if it fails.
@@ -51,14 +51,17 @@ fn why_an_optional_link_is_not_there_is_in_the_systems_log() {
          echo '{{\"mounts\":[{{\"source\":\"{directory}/hostname\"}}]}}' > config.json && \
          mkdir dev && cp -a /dev/null /dev/urandom dev && mount --bind dev /dev"
     ));
-    let log = host.place().run(|| UnixDatagram::bind("/dev/log")).unwrap();
+    let log = host
+        .namespaces()
+        .run(|| UnixDatagram::bind("/dev/log"))
+        .unwrap();
     let state = format!(
         r#"{{"id":"{id}","pid":{},"bundle":"{directory}","annotations":
             {{"netpipe.optional":"true","netpipe.attach":"macvlan:nowhere9 none"}}}}"#,
         std::process::id()
     );
-    host.call("hook")
-        .input(&state)
+    host.command("hook")
+        .stdin_text(&state)
         .run()
         .status(0)
         .stderr_has("nowhere9");
@@ -89,7 +92,7 @@ fn podmans_images_are_found_beside_the_root_file_system() {
         r#"{{"id":"{id}","pid":4194304,"bundle":"{bundle}","annotations":
             {{"netpipe.image":"x","netpipe.own":"x"}}}}"#
     );
-    let run = host.call("hook").input(&state).run();
+    let run = host.command("hook").stdin_text(&state).run();
     run.status(2)
         .stderr_has("unknown netpipe label `netpipe.own`");
 }
@@ -100,7 +103,7 @@ fn what_asks_for_nothing_starts_whatever_is_wrong() {
     let host = Host::new();
     let (id, top) = ("a".repeat(64), host.directory().display().to_string());
     let runtime = host.directory().join("netpipe-runc");
-    std::os::unix::fs::symlink(checkout::program(), &runtime).unwrap();
+    std::os::unix::fs::symlink(checkout::netpipe_binary(), &runtime).unwrap();
     let described = format!("{top}/containers/{id}");
     std::fs::create_dir_all(&described).unwrap();
     let of = |labels: &str| {
@@ -124,7 +127,9 @@ fn what_asks_for_nothing_starts_whatever_is_wrong() {
         )
         .unwrap();
         let line = format!("--netpipe-hook={option} create --bundle {top} {id}");
-        let create = host.call_as(&runtime, line).env("NETPIPE_RUNTIME", "true");
+        let create = host
+            .command_as(&runtime, line)
+            .env("NETPIPE_RUNTIME", "true");
         create.run().status(0);
         let config: Value = serde_json::from_slice(&std::fs::read(config).unwrap()).unwrap();
         let words = |key: &str| {
@@ -137,9 +142,9 @@ fn what_asks_for_nothing_starts_whatever_is_wrong() {
         let variables = variables.map(|one| one.split_once('=').unwrap());
         let state = format!(r#"{{"id":"{id}","pid":4194304,"bundle":"{top}"}}"#);
         let run = host
-            .call(&words("args")[1..])
+            .command(&words("args")[1..])
             .envs(variables)
-            .input(&state)
+            .stdin_text(&state)
             .run();
         assert_eq!(
             run.code() == Some(0),

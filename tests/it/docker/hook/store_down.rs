@@ -4,16 +4,18 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use super::agent::Agent;
-use super::{Engine, Ready};
-use crate::support::Etcd;
+use super::{Engine, HookFixture};
+use crate::support::TestEtcd;
 
 #[test]
 fn a_container_gets_back_what_it_had_and_nothing_new() {
-    let mut store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url.clone()));
-    ready.run("web", "lan", &["--network", "none"]).status(0);
-    ready.run("db", "label", &[]).status(0);
-    let (web, db) = (ready.name("web"), ready.name("db"));
+    let mut store = TestEtcd::start(Engine::docker().namespaces());
+    let ready = HookFixture::with_store(Some(store.url.clone()));
+    ready
+        .run_container("web", "lan", &["--network", "none"])
+        .status(0);
+    ready.run_container("db", "label", &[]).status(0);
+    let (web, db) = (ready.container_name("web"), ready.container_name("db"));
     ready.netpipe(&format!("attach {db} {} 10.7.0.99/24", ready.class));
     let address = ready.address("web");
 
@@ -31,46 +33,50 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
     assert_eq!(ready.address("db"), "10.7.0.99/24");
     // Another one of the same name, as after an update of its image.
     ready.docker(&["rm", "-f", &web]).status(0);
-    ready.run("web", "lan", &["--network", "none"]).status(0);
+    ready
+        .run_container("web", "lan", &["--network", "none"])
+        .status(0);
     assert_eq!(ready.address("web"), address);
     let silence = format!("the shared store at {} does not answer", store.url);
     ready
-        .run("new", "lan", &[])
+        .run_container("new", "lan", &[])
         .status(125)
         .stderr_has(&silence);
     let other = ["--label", "netpipe.address=10.7.0.98/24"];
     ready.docker(&["rm", "-f", &db]).status(0);
     ready
-        .run("db", "lan", &other)
+        .run_container("db", "lan", &other)
         .status(125)
         .stderr_has(&silence);
 
     store.start_again();
     ready.netpipe(&format!("check {web}")).stderr("");
-    ready.docker(&["rm", "-f", &ready.name("new")]).status(0);
-    ready.run("new", "lan", &[]).status(0);
+    ready
+        .docker(&["rm", "-f", &ready.container_name("new")])
+        .status(0);
+    ready.run_container("new", "lan", &[]).status(0);
     assert_ne!(ready.address("new"), address);
-    ready.netpipe(&format!("check {}", ready.name("new")));
+    ready.netpipe(&format!("check {}", ready.container_name("new")));
 }
 
 #[test]
 fn the_agent_restores_a_link_and_tells_the_store_when_it_answers() {
-    let mut store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url.clone()));
-    let name = ready.name("web");
+    let mut store = TestEtcd::start(Engine::docker().namespaces());
+    let ready = HookFixture::with_store(Some(store.url.clone()));
+    let name = ready.container_name("web");
     ready
         .docker(&["run", "-d", "--name", &name, "local/busybox"])
         .status(0);
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
     let mut agent = Agent::start(&ready);
-    let records = |store: &Etcd| {
+    let records = |store: &TestEtcd| {
         let line = "get --prefix --print-value-only /netpipe/v1/attachments/";
         store.etcdctl(line).run().status(0).out
     };
     let before = records(&store);
     store.stop();
     ready.docker(&["restart", "-t", "2", &name]).status(0);
-    agent.awaits("repaired", &name);
+    agent.wait_for_event("repaired", &name);
     store.start_again();
     let end = Instant::now() + Duration::from_secs(30);
     while records(&store) == before {

@@ -4,28 +4,31 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use crate::checkout::{self, provided};
-use crate::docker::engine::{Engine, Private};
-use crate::support::{Call, Host, Run};
+use crate::checkout::{self, require_env_var};
+use crate::docker::engine::{Engine, PrivateEngine};
+use crate::support::{Host, RunOutput, TestCommand};
 
 /// What a container runs: its addresses are the first that it tells.
 const TELL: &str = "ip -o -4 address | tr '\\n' ' '; echo; trap : TERM; sleep 1000000 & wait";
 
 /// An engine of the test's own, for it is stopped, killed and rebooted.
-pub(super) struct Site {
-    pub(super) private: Private,
+pub(super) struct PrivateHookFixture {
+    pub(super) private: PrivateEngine,
     pub(super) engine: Engine,
     pub(super) host: Host,
 }
 
-impl Site {
+impl PrivateHookFixture {
     pub(super) fn new(programs: Option<String>) -> Self {
-        Self::within(programs, |_, engine| engine.host())
+        Self::with_host(programs, |_, engine| engine.host())
     }
 
     /// The same with another view of the engine's host.
-    pub(super) fn within(programs: Option<String>, host: fn(&Private, &Engine) -> Host) -> Self {
-        let private = Private::start(programs);
+    pub(super) fn with_host(
+        programs: Option<String>,
+        host: fn(&PrivateEngine, &Engine) -> Host,
+    ) -> Self {
+        let private = PrivateEngine::start(programs);
         let engine = Engine::in_directory(&private.directory());
         let host = host(&private, &engine);
         let site = Self {
@@ -60,20 +63,20 @@ impl Site {
         let options = options
             .map(|word| format!("--netpipe-hook={word}"))
             .join(" ");
-        let program = checkout::program();
+        let program = checkout::netpipe_binary();
         let text = format!("#!/bin/bash\nexec -a netpipe-runc {program} {options} \"$@\"\n");
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    pub(super) fn netpipe(&self, line: &str) -> Run {
-        let call = self.host.call(line);
+    pub(super) fn netpipe(&self, line: &str) -> RunOutput {
+        let call = self.host.command(line);
         call.env("NETPIPE_ENGINE", &self.engine.url).run()
     }
 
-    pub(super) fn docker(&self, words: &[&str]) -> Run {
+    pub(super) fn docker(&self, words: &[&str]) -> RunOutput {
         let all = [&["-H", self.engine.url.as_str()], words].concat();
-        Call::new(self.host.place(), "docker", all.as_slice()).run()
+        TestCommand::new(self.host.namespaces(), "docker", all.as_slice()).run()
     }
 
     /// The last line that a container has told, once there are so many.
@@ -98,7 +101,7 @@ impl Site {
 
     /// The host starts anew: its links are gone, and the kernel has another boot id.
     fn reboot(&self) {
-        crate::support::scene::reboot(&self.host);
+        crate::support::scene::simulate_reboot(&self.host);
         self.host.sh("ip link del br7");
         // What netpipe-boot.service runs.
         self.netpipe("check --host --repair").status(0);
@@ -108,7 +111,7 @@ impl Site {
 /// A container, the options that it is run with, and whether the link was made by hand.
 type Way<'a> = (&'a str, Vec<&'a str>, bool);
 
-fn survives_everything(site: &Site, ways: &[Way<'_>]) {
+fn survives_everything(site: &PrivateHookFixture, ways: &[Way<'_>]) {
     for (name, options, by_hand) in ways {
         let start = ["run", "-d", "--restart", "always", "--name", name];
         let words = [&start[..], options, &["local/busybox", "sh", "-c", TELL]].concat();
@@ -138,10 +141,10 @@ fn survives_everything(site: &Site, ways: &[Way<'_>]) {
             each(&["start"]);
         }),
         ("an engine that restarts", &|| {
-            site.private.script(&["restart"]);
+            site.private.run_engine_script(&["restart"]);
         }),
         ("an engine that is killed", &|| {
-            site.private.script(&["restart", "--kill"]);
+            site.private.run_engine_script(&["restart", "--kill"]);
         }),
         ("a reboot", &|| {
             each(&["kill"]);
@@ -161,7 +164,7 @@ fn survives_everything(site: &Site, ways: &[Way<'_>]) {
 
 #[test]
 fn containers_of_todays_docker_are_connected_at_every_start() {
-    let site = Site::new(Some(provided("NETPIPE_ENGINE_PATH")));
+    let site = PrivateHookFixture::new(Some(require_env_var("NETPIPE_ENGINE_PATH")));
     let label = "netpipe.attach=br7 10.7.0.98/24";
     survives_everything(
         &site,
@@ -184,7 +187,7 @@ fn containers_of_todays_docker_are_connected_at_every_start() {
 
 #[test]
 fn containers_of_docker_20_are_connected_by_the_runtime() {
-    let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
+    let site = PrivateHookFixture::new(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
     let label = "netpipe.attach=net:lan auto";
     survives_everything(
         &site,
@@ -202,10 +205,10 @@ fn containers_of_docker_20_are_connected_by_the_runtime() {
 /// Swarm gives its containers labels, but neither devices nor a runtime.
 #[test]
 fn with_the_default_runtime_labels_are_enough() {
-    let site = Site::new(Some(provided("NETPIPE_ENGINE_PATH")));
+    let site = PrivateHookFixture::new(Some(require_env_var("NETPIPE_ENGINE_PATH")));
     let file = site.private.directory().join("runtime/default");
     fs::write(file, "netpipe").unwrap();
-    site.private.script(&["restart"]);
+    site.private.run_engine_script(&["restart"]);
     let label = ["--label", "netpipe.attach=br7 10.7.0.5/24", "local/busybox"];
     let start = ["run", "-d", "--name", "web"];
     site.docker(&[&start[..], &label, &["sh", "-c", TELL]].concat())

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::super::scene::{FAILOVER, Scene};
+use super::super::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
-use crate::support::{Call, Snapshot, routers};
+use crate::support::{Snapshot, TestCommand, routers};
 
 const LISTS: [&str; 4] = [
     "--in",
@@ -13,15 +13,15 @@ const LISTS: [&str; 4] = [
     "internet:443",
 ];
 
-fn revision(scene: &Scene) -> u64 {
-    let answer = scene.does(1, "kv get /none -w json").json();
+fn revision(scene: &FabricFixture) -> u64 {
+    let answer = scene.run_until_ok(1, "kv get /none -w json").json();
     answer["header"]["revision"].as_u64().unwrap()
 }
 
 /// The objects of the firewall in the router of h2 with their handles, and apart from them the sets' elements.
-fn firewall(scene: &Scene) -> (Value, Vec<String>) {
-    let router = routers::all(scene.host(2)).remove(0);
-    let listing = Call::new(&router.place, "nft", "-s -j list ruleset");
+fn firewall(scene: &FabricFixture) -> (Value, Vec<String>) {
+    let router = routers::list(scene.host(2)).remove(0);
+    let listing = TestCommand::new(&router.place, "nft", "-s -j list ruleset");
     let (mut objects, mut elements) = (listing.run().status(0).json(), Vec::new());
     for object in objects["nftables"].as_array_mut().unwrap() {
         let (_, fields) = object.as_object_mut().unwrap().iter_mut().next().unwrap();
@@ -32,16 +32,16 @@ fn firewall(scene: &Scene) -> (Value, Vec<String>) {
     (objects, elements)
 }
 
-fn kernel(scene: &Scene) -> Snapshot {
-    routers::beside(scene.host(2).kernel(), scene.host(2))
+fn kernel(scene: &FabricFixture) -> Snapshot {
+    routers::add_to_snapshot(scene.host(2).kernel_snapshot(), scene.host(2))
 }
 
 /// Waits until h2 has heard of the start or the end of `web`.
-fn follows(scene: &Scene, runs: bool) {
-    until_within(FAILOVER, "h2 does not follow", || {
+fn follows(scene: &FabricFixture, runs: bool) {
+    until_within(FAILOVER_TIMEOUT, "h2 does not follow", || {
         firewall(scene).1.iter().any(|it| is_about_web(it)) == runs
     });
-    scene.does(2, "check");
+    scene.run_until_ok(2, "check");
 }
 
 fn is_about_web(text: &str) -> bool {
@@ -50,13 +50,13 @@ fn is_about_web(text: &str) -> bool {
 
 #[test]
 fn a_start_with_lists_writes_no_more_and_gives_other_hosts_only_routes_and_names() {
-    let scene = Scene::joined(2, 2, "");
-    scene.tenant(1, "shop", "");
-    let _stays = scene.guest(1, "shop", 5);
-    scene.host(2).container("db");
-    scene.does(2, "attach netns:db net:shop --in web");
-    scene.host(1).container("web");
-    until_within(FAILOVER, "h2 lacks the name of a container", || {
+    let scene = FabricFixture::with_joined_hosts(2, 2, "");
+    scene.add_tenant_network(1, "shop", "");
+    let _stays = scene.start_container(1, "shop", 5);
+    scene.host(2).add_container("db");
+    scene.run_until_ok(2, "attach netns:db net:shop --in web");
+    scene.host(1).add_container("web");
+    until_within(FAILOVER_TIMEOUT, "h2 lacks the name of a container", || {
         firewall(&scene).1.iter().any(|it| it.contains("10.1.0.5"))
     });
     follows(&scene, false);

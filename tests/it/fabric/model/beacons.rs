@@ -8,25 +8,25 @@ use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::judge::{Arrival, Arrivals, Tag};
-use super::lists::{CLOSED, NAMED, OPEN, PEER};
+use super::judge::{Arrival, Arrivals, ContainerTag};
+use super::lists::{CLOSED_PORT, GROUP_PORT, OPEN_PORT, PEER_PORT};
 use super::services;
-use super::step::Name;
+use super::step::ContainerNumber;
 use crate::support::Namespaces;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-const PORTS: [u16; 4] = [OPEN, NAMED, CLOSED, PEER];
+const PORTS: [u16; 4] = [OPEN_PORT, GROUP_PORT, CLOSED_PORT, PEER_PORT];
 
 /// So many new flows miss one of four backends once in a hundred looks, and a look is repeated.
 const FLOWS: usize = 20;
 
-fn text(Tag { name, tenant, host }: Tag, to: IpAddr) -> String {
+fn text(ContainerTag { name, tenant, host }: ContainerTag, to: IpAddr) -> String {
     format!("{name} {tenant} {host} {to}")
 }
 
 /// Sends datagrams from new ports. They arrive like all others.
-pub fn begin_flows(from: Tag, place: &Namespaces, targets: &[SocketAddr]) {
+pub fn send_from_new_ports(from: ContainerTag, place: &Namespaces, targets: &[SocketAddr]) {
     place.run(|| {
         for to in targets.iter().flat_map(|to| [to; FLOWS]) {
             let socket = UdpSocket::bind(("::", 0)).unwrap();
@@ -36,17 +36,17 @@ pub fn begin_flows(from: Tag, place: &Namespaces, targets: &[SocketAddr]) {
 }
 
 /// Its thread ends with the value.
-pub struct Beacons(Arc<Mutex<Air>>);
+pub struct BackgroundTraffic(Arc<Mutex<Air>>);
 
 #[derive(Default)]
 struct Air {
     /// One for each port. The last sends to its own port, and the first to the others, where a datagram is never an answer.
-    sockets: BTreeMap<Name, (Tag, [UdpSocket; 4])>,
+    sockets: BTreeMap<ContainerNumber, (ContainerTag, [UdpSocket; 4])>,
     /// The sockets of the lasting flows to the service. From the port of a direct flow to the same backend, NAT would
     /// have to choose another low port, and could take one of the four.
-    callers: BTreeMap<Name, (Tag, UdpSocket)>,
+    callers: BTreeMap<ContainerNumber, (ContainerTag, UdpSocket)>,
     /// The sockets of the lasting flows from the outside to the ports on every host.
-    outside: Vec<(Tag, UdpSocket, SocketAddr)>,
+    outside: Vec<(ContainerTag, UdpSocket, SocketAddr)>,
     addresses: BTreeSet<IpAddr>,
     arrivals: Arrivals,
 }
@@ -58,11 +58,11 @@ impl Air {
                 let _ = socket.send_to(text(*tag, ip).as_bytes(), (ip, port));
             }
         }
-        for (tag, socket, to) in self.outside.iter().filter(|_| port == OPEN) {
+        for (tag, socket, to) in self.outside.iter().filter(|_| port == OPEN_PORT) {
             let _ = socket.send_to(text(*tag, to.ip()).as_bytes(), to);
         }
         for (tag, [first, .., last]) in self.sockets.values() {
-            let socket = if port == PEER { last } else { first };
+            let socket = if port == PEER_PORT { last } else { first };
             for ip in &self.addresses {
                 // Most addresses are not there, and a container may have no link.
                 let _ = socket.send_to(text(*tag, *ip).as_bytes(), (*ip, port));
@@ -80,7 +80,7 @@ impl Air {
                     .unwrap()
                     .split(' ')
                     .collect();
-                let from = Tag {
+                let from = ContainerTag {
                     name: words[0].parse().unwrap(),
                     tenant: words[1].parse().unwrap(),
                     host: words[2].parse().unwrap(),
@@ -98,7 +98,7 @@ impl Air {
     }
 }
 
-impl Beacons {
+impl BackgroundTraffic {
     pub fn start() -> Self {
         // A broadcast shows a leak in one direction, in which no ARP request would be answered.
         let addresses = [IpAddr::from([10, 2, 0, 15])].into();
@@ -109,7 +109,10 @@ impl Beacons {
         let weak = Arc::downgrade(&air);
         thread::spawn(move || {
             // One port at a time keeps the load low.
-            for port in [OPEN, NAMED, PEER, CLOSED].into_iter().cycle() {
+            for port in [OPEN_PORT, GROUP_PORT, PEER_PORT, CLOSED_PORT]
+                .into_iter()
+                .cycle()
+            {
                 let Some(air) = weak.upgrade() else {
                     break;
                 };
@@ -127,7 +130,7 @@ impl Beacons {
         self.0.lock().unwrap()
     }
 
-    pub fn add(&self, tag: Tag, place: &Namespaces) {
+    pub fn add_container(&self, tag: ContainerTag, place: &Namespaces) {
         let sockets = place.run(|| PORTS.map(|port| UdpSocket::bind(("::", port)).unwrap()));
         let caller = place.run(|| UdpSocket::bind(("::", 0)).unwrap());
         for socket in sockets.iter().chain([&caller]) {
@@ -143,34 +146,34 @@ impl Beacons {
     }
 
     /// Keeps sending from the outside to a host's port.
-    pub fn add_outside(&self, from: Tag, place: &Namespaces, to: SocketAddr) {
+    pub fn add_external_sender(&self, from: ContainerTag, place: &Namespaces, to: SocketAddr) {
         let socket = place.run(|| UdpSocket::bind(("0.0.0.0", 0)).unwrap());
         socket.set_nonblocking(true).unwrap();
         self.air().outside.push((from, socket, to));
     }
 
-    pub fn remove(&self, name: Name) {
+    pub fn remove_container(&self, name: ContainerNumber) {
         let mut air = self.air();
         air.receive();
         air.sockets.remove(&name);
         air.callers.remove(&name);
     }
 
-    pub fn aim_at(&self, addresses: impl IntoIterator<Item = IpAddr>) {
+    pub fn add_destinations(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.air().addresses.extend(addresses);
     }
 
     /// All that has arrived since the last call.
-    pub fn take(&self) -> Arrivals {
+    pub fn take_arrivals(&self) -> Arrivals {
         let mut air = self.air();
         air.receive();
         std::mem::take(&mut air.arrivals)
     }
 
     /// The same after each container has sent to each address and port once more.
-    pub fn sound(&self) -> Arrivals {
+    pub fn send_round_and_collect(&self) -> Arrivals {
         PORTS.iter().for_each(|port| self.air().send(*port));
         thread::sleep(INTERVAL);
-        self.take()
+        self.take_arrivals()
     }
 }

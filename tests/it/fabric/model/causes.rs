@@ -1,39 +1,39 @@
 //! Each fault of the model, alone on a fabric that is whole: `netpipe status` names it, and its host, on another host.
 
-use super::judge::Tag;
-use super::step::Store;
-use super::world::World;
-use crate::checkout::program;
-use crate::fabric::scene::FAILOVER;
+use super::judge::ContainerTag;
+use super::step::ModelStoreKind;
+use super::world::SimulatedFabric;
+use crate::checkout::netpipe_binary;
+use crate::fabric::scene::FAILOVER_TIMEOUT;
 use crate::support::poll::until_within;
 
 /// Hosts with a container each, in one network.
-fn whole(store: Store, hosts: usize) -> World {
-    let mut world = World::new(store, hosts, program());
-    let token = world.scene.does(1, "fabric token").out;
+fn whole(store: ModelStoreKind, hosts: usize) -> SimulatedFabric {
+    let mut world = SimulatedFabric::new(store, hosts, netpipe_binary());
+    let token = world.scene.run_until_ok(1, "fabric token").out;
     for host in 2..=hosts {
         world
             .scene
-            .does(host, &format!("fabric join {}", token.trim()));
+            .run_until_ok(host, &format!("fabric join {}", token.trim()));
     }
     world
         .scene
-        .does(1, "network add a1 --tenant a --subnet 10.1.0.0/28");
+        .run_until_ok(1, "network add a1 --tenant a --subnet 10.1.0.0/28");
     for (host, name) in (1..=hosts).zip(1..) {
         let tenant = 'a';
-        world.start(Tag { name, tenant, host });
+        world.start_container(ContainerTag { name, tenant, host });
         world
             .scene
-            .does(host, &format!("attach netns:c{name} net:a1"));
+            .run_until_ok(host, &format!("attach netns:c{name} net:a1"));
     }
-    world.scene.does(1, "status");
+    world.scene.run_until_ok(1, "status");
     world
 }
 
 /// Waits until `status` on a host has a problem of the host `of` with these words, and the other views agree.
 #[track_caller]
-fn names(world: &World, on: usize, of: usize, words: &str) {
-    until_within(FAILOVER, words, || {
+fn names(world: &SimulatedFabric, on: usize, of: usize, words: &str) {
+    until_within(FAILOVER_TIMEOUT, words, || {
         let run = world.scene.netpipe(on, "status --json");
         let status = serde_json::from_str::<serde_json::Value>(&run.out).unwrap();
         let mut all = status["problems"].as_array().unwrap().iter();
@@ -47,7 +47,7 @@ fn names(world: &World, on: usize, of: usize, words: &str) {
 }
 
 #[track_caller]
-fn all_views_say(world: &World, on: usize, words: &str) {
+fn all_views_say(world: &SimulatedFabric, on: usize, words: &str) {
     for view in ["doctor", "check", "fabric status"] {
         let run = world.scene.netpipe(on, view);
         assert!(
@@ -57,31 +57,31 @@ fn all_views_say(world: &World, on: usize, words: &str) {
     }
 }
 
-fn heal(world: &mut World) {
-    world.end_faults();
-    world.scene.does(1, "status");
+fn heal(world: &mut SimulatedFabric) {
+    world.clear_faults();
+    world.scene.run_until_ok(1, "status");
 }
 
 #[test]
 fn status_names_each_fault_of_another_host() {
-    let mut world = whole(Store::Members, 3);
+    let mut world = whole(ModelStoreKind::Members, 3);
     world.fill_disk(3);
     names(&world, 1, 3, "the disk is almost full");
     all_views_say(&world, 1, "the disk is almost full");
     heal(&mut world);
 
-    world.cut(2, "tunnel");
+    world.block_host_traffic(2, "tunnel");
     names(&world, 1, 2, "no packet passes the tunnel");
     heal(&mut world);
     let between = "ip saddr 192.0.2.2 ip daddr 192.0.3.2 meta l4proto udp drop";
-    world.scene.wan.router(&format!("nft 'table ip pair {{ chain lost {{ type filter hook forward priority 0; {between}; }}; }}'"));
+    world.scene.wan.router_sh(&format!("nft 'table ip pair {{ chain lost {{ type filter hook forward priority 0; {between}; }}; }}'"));
     names(&world, 1, 2, "to host `h3`, no packet passes");
     all_views_say(&world, 1, "to host `h3`");
     let half = between.replace("drop", "numgen inc mod 2 == 0 drop");
     let replace = format!("nft 'flush chain ip pair lost; add rule ip pair lost {half}'");
-    world.scene.wan.router(&replace);
+    world.scene.wan.router_sh(&replace);
     names(&world, 1, 2, "% of the packets");
-    world.scene.wan.router("nft delete table ip pair");
+    world.scene.wan.router_sh("nft delete table ip pair");
 
     // The tunnel's packets are untracked, so a rule for new connections does not admit them.
     for (rules, undo) in [
@@ -99,21 +99,21 @@ fn status_names_each_fault_of_another_host() {
         world.sh(2, undo);
     }
 
-    world.scene.does(2, "agent pause");
+    world.scene.run_until_ok(2, "agent pause");
     world.sh(2, "ip -n c2 route flush dev eth1");
     names(&world, 1, 2, "netns:c2 eth1");
-    world.scene.does(2, "agent resume");
+    world.scene.run_until_ok(2, "agent resume");
     heal(&mut world);
 
-    world.freeze(2);
+    world.freeze_agent(2);
     names(&world, 1, 2, "its agent does not");
     names(&world, 2, 2, "the agent hangs");
     heal(&mut world);
-    world.crash(2);
+    world.kill_host_processes(2);
     names(&world, 1, 2, "its agent does not run");
     names(&world, 2, 2, "no agent runs");
     heal(&mut world);
-    world.cut(2, "store");
+    world.block_host_traffic(2, "store");
     names(&world, 1, 2, "cannot reach the store");
     names(&world, 2, 2, "the store does not answer");
     heal(&mut world);
@@ -124,7 +124,7 @@ fn status_names_each_fault_of_another_host() {
 
 #[test]
 fn status_names_a_store_that_has_stopped() {
-    let mut world = whole(Store::Etcd, 2);
+    let mut world = whole(ModelStoreKind::Etcd, 2);
     world.stop_etcd();
     names(&world, 2, 2, "the store does not answer");
     heal(&mut world);

@@ -10,13 +10,13 @@ use std::time::Duration;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE};
 
-use super::judge::{Tag, Verdict, unless};
+use super::judge::{ContainerTag, Verdict, require_no_violations};
 use super::services;
-use super::state::Addresses;
-use super::step::Name;
+use super::state::AddressesByContainer;
+use super::step::ContainerNumber;
 use crate::support::Namespaces;
 
-pub const TRUTHFUL: &str = "no answer of the DNS server is wrong";
+pub const CORRECT_DNS_RULE: &str = "no answer of the DNS server is wrong";
 
 /// The public server, on the router, and the address that it gives for every name.
 pub const PUBLIC_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 1, 1);
@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// of its answer does not tell.
 const KNOWN: u16 = 1;
 
-pub fn query(id: u16, name: &str) -> Vec<u8> {
+pub fn build_dns_query(id: u16, name: &str) -> Vec<u8> {
     let (name, mut query) = (simple_dns::Name::new_unchecked(name), Packet::new_query(id));
     let question = Question::new(name, TYPE::A.into(), CLASS::IN.into(), false);
     query.questions.push(question);
@@ -36,7 +36,7 @@ pub fn query(id: u16, name: &str) -> Vec<u8> {
     query.build_bytes_vec().unwrap()
 }
 
-pub fn addresses_in(response: &Packet<'_>) -> Vec<IpAddr> {
+pub fn extract_a_records(response: &Packet<'_>) -> Vec<IpAddr> {
     let ips = response.answers.iter().filter_map(|it| match &it.rdata {
         RData::A(it) => Some(it.address.to_be_bytes().into()),
         _ => None,
@@ -51,12 +51,12 @@ fn is_wrong(name: &str, was_known: bool, right: Option<IpAddr>, told: &[IpAddr])
 }
 
 /// Its thread ends with the value.
-pub struct Lookups(Arc<Mutex<Askers>>);
+pub struct BackgroundLookups(Arc<Mutex<Askers>>);
 
 #[derive(Default)]
 struct Askers {
-    sockets: BTreeMap<Name, (Tag, UdpSocket)>,
-    gateways: BTreeMap<Name, Ipv4Addr>,
+    sockets: BTreeMap<ContainerNumber, (ContainerTag, UdpSocket)>,
+    gateways: BTreeMap<ContainerNumber, Ipv4Addr>,
     names: BTreeMap<char, BTreeSet<String>>,
     /// The names that each host has answered in each tenant.
     known: BTreeSet<(usize, char, String)>,
@@ -74,13 +74,13 @@ impl Askers {
             let name = fastrand::choice(&self.names[&tag.tenant]).unwrap();
             let is_known = self.known.contains(&(tag.host, tag.tenant, name.clone()));
             let id = if is_known { KNOWN } else { !KNOWN };
-            let _ = socket.send_to(&query(id, name), (*gateway, 53));
+            let _ = socket.send_to(&build_dns_query(id, name), (*gateway, 53));
         }
     }
 
     fn receive(&mut self) {
         let mut bytes = [0; 1024];
-        for (asker, (Tag { tenant, host, .. }, socket)) in &self.sockets {
+        for (asker, (ContainerTag { tenant, host, .. }, socket)) in &self.sockets {
             while let Ok(length) = socket.recv(&mut bytes) {
                 let response = Packet::parse(&bytes[..length]).unwrap();
                 // After any other code, a client asks again.
@@ -89,7 +89,7 @@ impl Askers {
                 }
                 let (name, told) = (
                     response.questions[0].qname.to_string(),
-                    addresses_in(&response),
+                    extract_a_records(&response),
                 );
                 let settled = |name: &str| self.settled.get(name).filter(|it| it.0 == *tenant);
                 let right = settled(&format!("c{asker}")).and(settled(&name));
@@ -123,7 +123,7 @@ fn answer_every_name(server: &UdpSocket) {
     }
 }
 
-impl Lookups {
+impl BackgroundLookups {
     pub fn start(router: &Namespaces) -> Self {
         let server = router.run(|| UdpSocket::bind((PUBLIC_SERVER, 53))).unwrap();
         server.set_nonblocking(true).unwrap();
@@ -149,7 +149,7 @@ impl Lookups {
         askers
     }
 
-    pub fn add(&self, tag: Tag, place: &Namespaces) {
+    pub fn add_container(&self, tag: ContainerTag, place: &Namespaces) {
         let socket = place.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
         socket.set_nonblocking(true).unwrap();
         let (mut askers, service) = (self.askers(), services::NAME);
@@ -163,14 +163,14 @@ impl Lookups {
         ]);
     }
 
-    pub fn remove(&self, name: Name) {
+    pub fn remove_container(&self, name: ContainerNumber) {
         let mut askers = self.askers();
         askers.sockets.remove(&name);
         askers.gateways.remove(&name);
     }
 
     /// Has each container with an address ask its gateway.
-    pub fn aim(&self, addresses: &Addresses) {
+    pub fn set_nameservers(&self, addresses: &AddressesByContainer) {
         let gateways = addresses
             .iter()
             .filter_map(|(name, ips)| match ips.first()? {
@@ -181,27 +181,33 @@ impl Lookups {
     }
 
     /// From now on, these containers must get exactly each other's addresses, and nothing is claimed of others.
-    pub fn settle(&self, containers: impl IntoIterator<Item = (Name, char, IpAddr)>) {
+    pub fn set_expected_addresses(
+        &self,
+        containers: impl IntoIterator<Item = (ContainerNumber, char, IpAddr)>,
+    ) {
         let all = containers.into_iter();
         let all = all.map(|(name, tenant, ip)| (format!("c{name}"), (tenant, ip)));
         self.askers().settled = all.collect();
     }
 
-    pub fn doubt(&self, name: Name) {
+    pub fn clear_expected_address(&self, name: ContainerNumber) {
         self.askers().settled.remove(&format!("c{name}"));
     }
 
     /// A host has lost the disk on which it remembers its answers.
-    pub fn forget(&self, host: usize) {
+    pub fn clear_known_names_of_host(&self, host: usize) {
         self.askers().known.retain(|it| it.0 != host);
     }
 
-    pub fn verdict(&self) -> Verdict {
-        unless(TRUTHFUL, std::mem::take(&mut self.askers().offences))
+    pub fn take_verdict(&self) -> Verdict {
+        require_no_violations(
+            CORRECT_DNS_RULE,
+            std::mem::take(&mut self.askers().offences),
+        )
     }
 
     /// The numbers of netpipe's answers and of the public server's.
-    pub fn counts(&self) -> [usize; 2] {
+    pub fn response_counts(&self) -> [usize; 2] {
         self.askers().counts
     }
 }

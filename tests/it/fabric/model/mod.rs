@@ -15,11 +15,11 @@ mod world;
 
 use std::time::{Duration, Instant};
 
-use play::play;
-use step::Plan;
+use play::run_plan;
+use step::ModelPlan;
 
-use crate::model::shrink;
-use crate::support::setting;
+use crate::model::shrink_failing_steps;
+use crate::support::env_number;
 
 /// The seconds after which shrinking ends, also within an attempt, unless NETPIPE_TEST_SHRINKING gives others.
 const SHRINKING: u64 = 240;
@@ -45,21 +45,23 @@ fn so_it_does_under_the_other_faults() {
 /// Each process of the only manager is struck, and those of the other host, before and after a service is removed.
 #[test]
 fn no_restart_kill_or_freeze_makes_an_answer_wrong() {
-    let strikes = step::STRIKES.map(|(.., word)| format!("{word} h1; {word} h2; heal"));
+    let strikes = step::SIGNAL_ACTIONS.map(|(.., word)| format!("{word} h1; {word} h2; heal"));
     let steps = format!(
         "members 3: join h2; add-network h1 a1; attach h1 c1 a1 auto; attach h2 c2 a1 auto; attach h1 c4 a1 auto; \
          attach h2 c8 a1 auto; heal; {}; detach c1; detach c2; heal; kill-dns h1; kill-agent h2; heal; \
          crash h1; kill-dns h2; status h2; heal; power-off h2; heal",
         strikes.join("; ")
     );
-    try_plan("all strikes", &Plan::parse(&steps));
+    try_plan("all strikes", &ModelPlan::parse(&steps));
 }
 
 #[test]
 fn those_seeds_have_each_command_and_fault() {
-    let all = SEEDS.map(|seed| choose::plan(seed).to_string()).concat();
-    let verbs = step::VERBS.iter().map(|(_, word)| *word);
-    let strikes = step::STRIKES.iter().map(|(.., word)| *word);
+    let all = SEEDS
+        .map(|seed| choose::generate_plan(seed).to_string())
+        .concat();
+    let verbs = step::HOST_ACTION_NAMES.iter().map(|(_, word)| *word);
+    let strikes = step::SIGNAL_ACTIONS.iter().map(|(.., word)| *word);
     let verbs = verbs.chain(strikes.filter(|word| !word.starts_with("freeze")));
     let others = "add-network del-network del-tenant attach detach move stop-etcd @point @ms";
     let mut missing = Vec::from_iter(verbs.chain(others.split(' ')));
@@ -72,26 +74,26 @@ fn those_seeds_have_each_command_and_fault() {
 
 #[test]
 fn those_seeds_have_containers_with_access_lists() {
-    let steps = SEEDS.map(|seed| choose::plan(seed).steps).concat();
+    let steps = SEEDS.map(|seed| choose::generate_plan(seed).steps).concat();
     let guarded = steps.iter().filter(|step| {
-        matches!(step.action, step::Action::Attach(_, name, network, _)
-            if !lists::allow(0, (name, network), lists::CLOSED))
+        matches!(step.action, step::ModelAction::Attach(_, name, network, _)
+            if !lists::is_allowed(0, (name, network), lists::CLOSED_PORT))
     });
     assert!(guarded.count() >= 9);
 }
 
 #[test]
 fn those_seeds_have_backends_and_heal_while_a_host_is_drained() {
-    let steps = SEEDS.map(|seed| choose::plan(seed).steps).concat();
+    let steps = SEEDS.map(|seed| choose::generate_plan(seed).steps).concat();
     let (mut backends, mut drained, mut heals) = (0, 0, 0);
     for step in steps {
         match step.action {
-            step::Action::Attach(_, name, network, _) => {
+            step::ModelAction::Attach(_, name, network, _) => {
                 backends += usize::from(services::is_backend(name, network));
             }
-            step::Action::On(step::Verb::Drain, _) => drained += 1,
-            step::Action::On(step::Verb::UndoDrain, _) => drained -= 1,
-            step::Action::Heal => heals += usize::from(drained > 0),
+            step::ModelAction::On(step::HostAction::Drain, _) => drained += 1,
+            step::ModelAction::On(step::HostAction::UndoDrain, _) => drained -= 1,
+            step::ModelAction::Heal => heals += usize::from(drained > 0),
             _ => {}
         }
     }
@@ -103,11 +105,14 @@ fn those_seeds_have_backends_and_heal_while_a_host_is_drained() {
 fn release_0_3_lets_a_new_container_inherit_a_name() {
     let steps = "members 3: join h2; add-network h1 a1; attach h1 c1 a1 auto; attach h2 c3 a1 auto; heal; \
                  cut-store h2; detach c1; attach h1 c4 a1 auto; status h1; heal";
-    let old = crate::checkout::provided("NETPIPE_TEST_RELEASE_0_3");
-    let failure = play(&Plan::parse(steps), &old, None).err();
+    let old = crate::checkout::require_env_var("NETPIPE_TEST_RELEASE_0_3");
+    let failure = run_plan(&ModelPlan::parse(steps), &old, None).err();
     // The fault breaks both rules, and the judge stops at the one that a packet shows first.
     let rule = failure.expect("no rule is broken").broken.rule;
-    assert!([judge::GUARDED, judge::INHERITED].contains(&rule), "{rule}");
+    assert!(
+        [judge::ACCESS_LIST_RULE, judge::NO_INHERITED_CLIENTS_RULE].contains(&rule),
+        "{rule}"
+    );
 }
 
 /// Runs the steps in NETPIPE_TEST_STEPS, or else the seeds from NETPIPE_TEST_SEED on for NETPIPE_TEST_SECONDS.
@@ -115,11 +120,11 @@ fn release_0_3_lets_a_new_container_inherit_a_name() {
 #[ignore = "it replays a failure, or looks for new ones"]
 fn explore() {
     if let Ok(steps) = std::env::var("NETPIPE_TEST_STEPS") {
-        return try_plan("the given steps", &Plan::parse(&steps));
+        return try_plan("the given steps", &ModelPlan::parse(&steps));
     }
-    let end = Instant::now() + Duration::from_secs(setting("NETPIPE_TEST_SECONDS").unwrap_or(0));
+    let end = Instant::now() + Duration::from_secs(env_number("NETPIPE_TEST_SECONDS").unwrap_or(0));
     let mut failed = Vec::new();
-    for seed in setting("NETPIPE_TEST_SEED").unwrap_or_else(crate::support::now).. {
+    for seed in env_number("NETPIPE_TEST_SEED").unwrap_or_else(crate::support::unix_now).. {
         failed.extend(
             std::panic::catch_unwind(|| try_seed(seed))
                 .is_err()
@@ -133,30 +138,35 @@ fn explore() {
 }
 
 fn try_seed(seed: u64) {
-    try_plan(&format!("NETPIPE_TEST_SEED={seed}"), &choose::plan(seed));
+    try_plan(
+        &format!("NETPIPE_TEST_SEED={seed}"),
+        &choose::generate_plan(seed),
+    );
 }
 
-fn try_plan(origin: &str, plan: &Plan) {
+fn try_plan(origin: &str, plan: &ModelPlan) {
     eprintln!("{origin}: {plan}");
     let other = std::env::var("NETPIPE_TEST_PROGRAM");
-    let program = other.as_deref().unwrap_or(crate::checkout::program());
-    let Err(mut last) = play(plan, program, None) else {
+    let program = other
+        .as_deref()
+        .unwrap_or(crate::checkout::netpipe_binary());
+    let Err(mut last) = run_plan(plan, program, None) else {
         return;
     };
     let rule = last.broken.rule;
     // A race may not show again, and the run may be ended while it shrinks.
     let (detail, report) = (&last.broken.detail, &last.report);
     eprintln!("{origin} breaks: {rule}\n{detail}\n{report}\nshrinking");
-    let time = Duration::from_secs(setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING));
+    let time = Duration::from_secs(env_number("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING));
     let end = Instant::now() + time;
     // The last step is the one that has shown the fault, so it stays.
     let (before, closing) = (&plan.steps[..last.length - 1], plan.steps[last.length - 1]);
-    let with = |steps: &[step::Step]| Plan {
+    let with = |steps: &[step::ModelStep]| ModelPlan {
         steps: [steps, &[closing]].concat(),
         ..*plan
     };
-    let shrunk = shrink(before.to_vec(), |fewer| {
-        let again = (Instant::now() < end).then(|| play(&with(fewer), program, Some(end)));
+    let shrunk = shrink_failing_steps(before.to_vec(), |fewer| {
+        let again = (Instant::now() < end).then(|| run_plan(&with(fewer), program, Some(end)));
         let same = again.and_then(Result::err);
         let same = same.filter(|failure| failure.broken.rule == rule);
         same.map(|failure| last = failure).is_some()

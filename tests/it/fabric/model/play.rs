@@ -7,12 +7,17 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use super::judge::{self, Broken, STATUS, Tag, Verdict, WAY_BACK};
-use super::state::{Ended, Power, State};
-use super::step::{Action, Kill, Name, Network, Plan, Step, Struck, Verb};
-use super::world::World;
+use super::judge::{
+    self, ContainerTag, RECOVERY_RULE, RuleViolation, STATUS_EXIT_CODE_RULE, Verdict,
+};
+use super::state::{ModelCommandOutcome, ModelState, PowerState};
+use super::step::{
+    ContainerNumber, HostAction, KillTrigger, ModelAction, ModelNetwork, ModelPlan, ModelStep,
+    SignalTarget,
+};
+use super::world::SimulatedFabric;
 use super::{lists, services};
-use crate::support::Run;
+use crate::support::RunOutput;
 
 /// A fabric is whole this long after its last fault has ended. docs/design/testing.md states both times.
 const HEALING: Duration = Duration::from_secs(120);
@@ -27,8 +32,8 @@ const LONGEST: Duration = Duration::from_secs(150);
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// A run that has broken a rule.
-pub struct Failure {
-    pub broken: Broken,
+pub struct ModelRunFailure {
+    pub broken: RuleViolation,
     /// The number of steps up to that.
     pub length: usize,
     /// Each step with its commands and their output.
@@ -38,8 +43,8 @@ pub struct Failure {
 }
 
 struct Player {
-    world: World,
-    state: State,
+    world: SimulatedFabric,
+    state: ModelState,
     story: Vec<String>,
     began: Instant,
     end: Option<Instant>,
@@ -47,19 +52,23 @@ struct Player {
 }
 
 /// A run with an `end` is an attempt to shrink: it prints no steps, and counts as passed once that time has come.
-pub fn play(plan: &Plan, program: &str, end: Option<Instant>) -> Result<(), Failure> {
-    let world = World::new(plan.store, plan.hosts, program);
+pub fn run_plan(
+    plan: &ModelPlan,
+    program: &str,
+    end: Option<Instant>,
+) -> Result<(), ModelRunFailure> {
+    let world = SimulatedFabric::new(plan.store, plan.hosts, program);
     let mut player = Player {
         // That release has no `tasks.NAME`, so it would break this rule before any other.
         judges_lookups: !world.scene.netpipe(1, "--version").out.contains(" 0.3."),
         world,
-        state: State::new(plan.store, plan.hosts),
+        state: ModelState::new(plan.store, plan.hosts),
         story: Vec::new(),
         began: Instant::now(),
         end,
     };
     for (nth, step) in plan.steps.iter().enumerate() {
-        if !player.state.allows(step.action) {
+        if !player.state.is_action_possible(step.action) {
             player.tell(format!("({step}: passed over)"));
             continue;
         }
@@ -68,14 +77,14 @@ pub fn play(plan: &Plan, program: &str, end: Option<Instant>) -> Result<(), Fail
         if player.is_over() {
             return Ok(());
         }
-        verdict.map_err(|broken| Failure {
+        verdict.map_err(|broken| ModelRunFailure {
             broken,
             length: nth + 1,
             story: player.story.join("\n"),
             report: player.report(),
         })?;
     }
-    let [own, public] = player.world.lookups.counts();
+    let [own, public] = player.world.lookups.response_counts();
     player.tell(format!(
         "the end, after {own} answers and {public} public ones"
     ));
@@ -98,7 +107,7 @@ impl Player {
 
     fn report(&self) -> String {
         let all = self.state.members().into_iter();
-        let all = all.filter(|host| self.world.power(*host) != Power::Off);
+        let all = all.filter(|host| self.world.power_state(*host) != PowerState::Off);
         let members = self.managers().into_iter().take(1);
         let members = members.map(|host| (host, "kv member list"));
         let asked = members.chain(all.map(|host| (host, "fabric status")));
@@ -106,97 +115,107 @@ impl Player {
             let run = self.world.scene.netpipe(host, line);
             format!("--- h{host}# {line}\n{}{}", run.out, run.err)
         });
-        self.world.logs() + &String::from_iter(told)
+        self.world.log_tails() + &String::from_iter(told)
     }
 
-    fn step(&mut self, step: Step) -> Verdict {
+    fn step(&mut self, step: ModelStep) -> Verdict {
         match step.action {
-            Action::Move(host, name) => self.moves(name, host, step.kill),
-            Action::On(Verb::Remove | Verb::Expel, host) => self.removes(host, step),
-            Action::On(verb @ (Verb::Recover | Verb::Restore | Verb::Rebuild), host) => {
-                self.survives(verb, host, step.kill)
+            ModelAction::Move(host, name) => self.moves(name, host, step.kill),
+            ModelAction::On(HostAction::Remove | HostAction::Expel, host) => {
+                self.removes(host, step)
             }
-            Action::On(Verb::Status, host) => self.compares_status(host),
-            Action::Strike(host, signal, process) => self.strikes(host, signal, process),
-            Action::Heal => self.heals(),
+            ModelAction::On(
+                verb @ (HostAction::Recover | HostAction::Restore | HostAction::Rebuild),
+                host,
+            ) => self.survives(verb, host, step.kill),
+            ModelAction::On(HostAction::Status, host) => self.compares_status(host),
+            ModelAction::Strike(host, signal, process) => self.strikes(host, signal, process),
+            ModelAction::Heal => self.heals(),
             _ => self.act(step).map(drop),
         }
     }
 
     /// Does one thing, and judges the packets that have arrived meanwhile.
-    fn act(&mut self, Step { action, kill }: Step) -> Result<Ended, Broken> {
+    fn act(
+        &mut self,
+        ModelStep { action, kill }: ModelStep,
+    ) -> Result<ModelCommandOutcome, RuleViolation> {
         self.always()?;
         self.doubts_names(action);
         let ended = match action {
-            Action::On(verb, host) => self.on(verb, host, kill),
-            Action::StopEtcd => {
+            ModelAction::On(verb, host) => self.on(verb, host, kill),
+            ModelAction::StopEtcd => {
                 self.world.stop_etcd();
-                Ended::Done
+                ModelCommandOutcome::Done
             }
             _ => self.work(action, kill),
         };
-        judge::command(&self.state, action, ended)?;
-        self.state.learn(action, ended, &self.world.addresses());
-        if let Action::Attach(_, name, ..) | Action::Detach(name) = action
+        judge::check_removed_host_attach(&self.state, action, ended)?;
+        self.state
+            .record_step_result(action, ended, &self.world.refresh_probe_addresses());
+        if let ModelAction::Attach(_, name, ..) | ModelAction::Detach(name) = action
             && !self.state.guests.contains_key(&name)
         {
-            self.world.end(name);
+            self.world.remove_container(name);
         }
         self.always().map(|()| ended)
     }
 
     fn always(&self) -> Verdict {
         if self.judges_lookups {
-            self.world.lookups.verdict()?;
+            self.world.lookups.take_verdict()?;
         }
-        judge::always(&self.state, &self.world.beacons.take())
+        judge::check_invariants(&self.state, &self.world.beacons.take_arrivals())
     }
 
     /// Gives up the claims about the names that an action may rightly change, until the next healing.
-    fn doubts_names(&self, action: Action) {
-        use Verb::{Backup, Boot, Crash, CutStore, CutTunnel, Drain, Freeze, Image, UndoDrain};
+    fn doubts_names(&self, action: ModelAction) {
+        use HostAction::{
+            Backup, Boot, Crash, CutStore, CutTunnel, Drain, Freeze, Image, UndoDrain,
+        };
         match action {
-            Action::Detach(name) => self.world.lookups.doubt(name),
-            Action::On(Backup | Image | Drain | UndoDrain, _)
-            | Action::On(Boot | Crash | Freeze | CutStore | CutTunnel, _) => {}
-            Action::On(..) => self.world.lookups.settle([]),
+            ModelAction::Detach(name) => self.world.lookups.clear_expected_address(name),
+            ModelAction::On(Backup | Image | Drain | UndoDrain, _)
+            | ModelAction::On(Boot | Crash | Freeze | CutStore | CutTunnel, _) => {}
+            ModelAction::On(..) => self.world.lookups.set_expected_addresses([]),
             _ => {}
         }
     }
 
     /// The next healing shows that the process has a successor.
-    fn strikes(&mut self, host: usize, signal: Signal, process: Struck) -> Verdict {
-        let struck = self.world.signal(host, process, signal);
+    fn strikes(&mut self, host: usize, signal: Signal, process: SignalTarget) -> Verdict {
+        let struck = self.world.signal_processes(host, process, signal);
         self.tell(format!("    {signal} for {struck:?}"));
         self.within(HEALING, |player| {
             player.always()?;
-            let mut left = player.world.scene.processes(host);
+            let mut left = player.world.scene.host_pids(host);
             left.retain(|pid| struck.contains(pid));
             let left = left.iter().map(|pid| format!("h{host} still has {pid}"));
-            Ok(judge::unless(judge::REPLACED, left))
+            Ok(judge::require_no_violations(judge::PROCESS_ENDS_RULE, left))
         })
     }
 
-    fn work(&mut self, action: Action, kill: Option<Kill>) -> Ended {
+    fn work(&mut self, action: ModelAction, kill: Option<KillTrigger>) -> ModelCommandOutcome {
         let (host, line) = match action {
-            Action::AddNetwork(host, network @ Network { tenant, number }) => {
+            ModelAction::AddNetwork(host, network @ ModelNetwork { tenant, number }) => {
                 let subnets = format!("--subnet 10.{number}.0.0/28 --subnet fd00:10:{number}::/64");
                 let kind = if number == 2 { " --layer2" } else { "" };
                 let line = format!("network add {network} --tenant {tenant} {subnets}{kind}");
-                (host, line + &lists::of_network(network))
+                (host, line + &lists::format_network_options(network))
             }
-            Action::DelNetwork(host, network) => (host, format!("network del {network}")),
-            Action::DelTenant(host, tenant) => (host, format!("tenant del {tenant}")),
-            Action::Attach(host, name, network @ Network { tenant, number }, last) => {
-                self.world.start(Tag { name, tenant, host });
+            ModelAction::DelNetwork(host, network) => (host, format!("network del {network}")),
+            ModelAction::DelTenant(host, tenant) => (host, format!("tenant del {tenant}")),
+            ModelAction::Attach(host, name, network @ ModelNetwork { tenant, number }, last) => {
+                self.world
+                    .start_container(ContainerTag { name, tenant, host });
                 let given =
                     last.map(|it| format!("10.{number}.0.{it}/28,fd00:10:{number}::{it}/64"));
                 let addresses = given.unwrap_or("auto".into());
                 let line = format!("attach netns:c{name} net:{network} {addresses}");
-                let line = line + &lists::of_container(name, network);
-                (host, line + &services::of_container(name, network))
+                let line = line + &lists::format_attach_options(name, network);
+                (host, line + &services::format_attach_options(name, network))
             }
-            Action::Detach(name) => {
+            ModelAction::Detach(name) => {
                 let host = self.state.guests[&name].host;
                 (host, format!("detach netns:c{name}"))
             }
@@ -205,70 +224,79 @@ impl Player {
         ended(&self.run(host, &line, kill))
     }
 
-    fn on(&mut self, verb: Verb, host: usize, kill: Option<Kill>) -> Ended {
-        let backup = self.world.backup();
+    fn on(
+        &mut self,
+        verb: HostAction,
+        host: usize,
+        kill: Option<KillTrigger>,
+    ) -> ModelCommandOutcome {
+        let backup = self.world.backup_path();
         let run = match verb {
-            Verb::Join => {
+            HostAction::Join => {
                 let token = self.manages(host, "fabric token", None);
                 let token = token.filter(|run| run.code() == Some(0));
                 token.map(|it| self.run(host, &format!("fabric join {}", it.out.trim()), kill))
             }
             // The beacons keep the backends' connections open for ever.
-            Verb::Leave => Some(self.run(host, "fabric leave --timeout 0", kill)),
-            Verb::Drain => self.drains(host, "--no-wait", kill),
-            Verb::UndoDrain => self.drains(host, "--undo", kill),
-            Verb::Remove | Verb::Expel => {
-                let force = if verb == Verb::Expel { " --force" } else { "" };
+            HostAction::Leave => Some(self.run(host, "fabric leave --timeout 0", kill)),
+            HostAction::Drain => self.drains(host, "--no-wait", kill),
+            HostAction::UndoDrain => self.drains(host, "--undo", kill),
+            HostAction::Remove | HostAction::Expel => {
+                let force = if verb == HostAction::Expel {
+                    " --force"
+                } else {
+                    ""
+                };
                 match self.manages(host, &format!("host del h{host}{force}"), kill) {
                     // An attempt that seemed to fail has removed it.
-                    Some(run) if run.code() == Some(4) => return Ended::Done,
+                    Some(run) if run.code() == Some(4) => return ModelCommandOutcome::Done,
                     run => run,
                 }
             }
-            Verb::RotateCa => self.as_manager(host, "fabric rotate-ca", kill),
-            Verb::Backup => self.as_manager(host, &format!("fabric backup {backup}"), kill),
-            Verb::Restore => Some(self.run(host, &format!("fabric restore {backup}"), kill)),
-            Verb::Recover => Some(self.run(host, "fabric init --recover", kill)),
+            HostAction::RotateCa => self.as_manager(host, "fabric rotate-ca", kill),
+            HostAction::Backup => self.as_manager(host, &format!("fabric backup {backup}"), kill),
+            HostAction::Restore => Some(self.run(host, &format!("fabric restore {backup}"), kill)),
+            HostAction::Recover => Some(self.run(host, "fabric init --recover", kill)),
             _ => {
                 self.suffers(verb, host);
-                return Ended::Done;
+                return ModelCommandOutcome::Done;
             }
         };
-        run.as_ref().map_or(Ended::Failed, ended)
+        run.as_ref().map_or(ModelCommandOutcome::Failed, ended)
     }
 
-    fn suffers(&mut self, verb: Verb, host: usize) {
+    fn suffers(&mut self, verb: HostAction, host: usize) {
         match verb {
-            Verb::Crash => self.world.crash(host),
-            Verb::Freeze => self.world.freeze(host),
-            Verb::PowerOff => self.world.power_off(host),
-            Verb::Boot => self.world.boot(host),
-            Verb::CutStore => self.world.cut(host, "store"),
-            Verb::CutTunnel => self.world.cut(host, "tunnel"),
-            Verb::FillDisk => self.world.fill_disk(host),
-            Verb::Image => self.world.take_image(host),
-            Verb::Revert => self.world.revert(host),
-            Verb::Readdress => self.world.readdress(host),
-            Verb::LoseStore => self.world.lose_store(host),
-            Verb::Destroy => self.world.destroy(host),
+            HostAction::Crash => self.world.kill_host_processes(host),
+            HostAction::Freeze => self.world.freeze_agent(host),
+            HostAction::PowerOff => self.world.power_off(host),
+            HostAction::Boot => self.world.boot(host),
+            HostAction::CutStore => self.world.block_host_traffic(host, "store"),
+            HostAction::CutTunnel => self.world.block_host_traffic(host, "tunnel"),
+            HostAction::FillDisk => self.world.fill_disk(host),
+            HostAction::Image => self.world.snapshot_disk(host),
+            HostAction::Revert => self.world.reboot_from_disk_snapshot(host),
+            HostAction::Readdress => self.world.change_host_address(host),
+            HostAction::LoseStore => self.world.reboot_with_wiped_store(host),
+            HostAction::Destroy => self.world.destroy_host(host),
             _ => unreachable!("{verb:?} is no fault"),
         }
     }
 
-    fn run(&mut self, host: usize, line: &str, kill: Option<Kill>) -> Run {
+    fn run(&mut self, host: usize, line: &str, kill: Option<KillTrigger>) -> RunOutput {
         let mut call = self
             .world
             .scene
             .call(host, &shlex::split(line).unwrap()[..]);
-        if let Some(Kill::Point(nth)) = kill {
-            call = call.fault(&format!("kill:{nth}"));
+        if let Some(KillTrigger::Point(nth)) = kill {
+            call = call.inject_fault(&format!("kill:{nth}"));
         }
         let mut child = call.spawn_piped();
-        if let Some(Kill::After(time)) = kill {
+        if let Some(KillTrigger::After(time)) = kill {
             thread::sleep(Duration::from_millis(time));
             child.kill().unwrap();
         }
-        let run = Run::wait(child, line, LONGEST);
+        let run = RunOutput::wait(child, line, LONGEST);
         let status = run.code().map_or("killed".into(), |code| code.to_string());
         let said = run.err.lines().map(|line| format!("\n             {line}"));
         let said = String::from_iter(said);
@@ -278,19 +306,31 @@ impl Player {
 
     fn managers(&self) -> Vec<usize> {
         let mut all = self.state.members();
-        all.retain(|host| self.state.has_power(*host) && self.world.has(*host, "ca.key"));
+        all.retain(|host| {
+            self.state.has_power(*host) && self.world.has_fabric_file(*host, "ca.key")
+        });
         all
     }
 
     /// Runs a command about a host on another one that is a manager, and if possible on one without a fault.
-    fn manages(&mut self, about: usize, line: &str, kill: Option<Kill>) -> Option<Run> {
+    fn manages(
+        &mut self,
+        about: usize,
+        line: &str,
+        kill: Option<KillTrigger>,
+    ) -> Option<RunOutput> {
         let others = self.managers().into_iter().filter(|host| *host != about);
         let manager = others.min_by_key(|host| self.state.is_impaired(*host))?;
         Some(self.run(manager, line, kill))
     }
 
     /// Runs `host drain` for a host, if possible on another member.
-    fn drains(&mut self, about: usize, option: &str, kill: Option<Kill>) -> Option<Run> {
+    fn drains(
+        &mut self,
+        about: usize,
+        option: &str,
+        kill: Option<KillTrigger>,
+    ) -> Option<RunOutput> {
         let all = self.state.members().into_iter();
         let all = all.filter(|host| self.state.has_power(*host));
         let host = all.min_by_key(|host| (self.state.is_impaired(*host), *host == about))?;
@@ -298,7 +338,12 @@ impl Player {
     }
 
     /// Runs a command on this host if it is a manager, and otherwise on one that is.
-    fn as_manager(&mut self, host: usize, line: &str, kill: Option<Kill>) -> Option<Run> {
+    fn as_manager(
+        &mut self,
+        host: usize,
+        line: &str,
+        kill: Option<KillTrigger>,
+    ) -> Option<RunOutput> {
         let manager = self.managers().into_iter().min_by_key(|it| *it != host)?;
         Some(self.run(manager, line, kill))
     }
@@ -307,7 +352,7 @@ impl Player {
     fn within(
         &mut self,
         limit: Duration,
-        mut look: impl FnMut(&mut Self) -> Result<Verdict, Broken>,
+        mut look: impl FnMut(&mut Self) -> Result<Verdict, RuleViolation>,
     ) -> Verdict {
         let start = Instant::now();
         loop {
@@ -322,64 +367,72 @@ impl Player {
     }
 
     /// Repeats a command that the manual gives as the way back. The first attempt may be killed.
-    fn insists(&mut self, action: Action, mut kill: Option<Kill>) -> Verdict {
+    fn insists(&mut self, action: ModelAction, mut kill: Option<KillTrigger>) -> Verdict {
         let mut may_be_done = false;
         self.within(HEALING, |player| {
             let kill = kill.take();
-            let ended = player.act(Step { action, kill })?;
+            let ended = player.act(ModelStep { action, kill })?;
             // A store that is back refuses to be brought back. Healing shows whether it is.
-            let is_done = ended == Ended::Done || ended == Ended::Refused && may_be_done;
-            may_be_done |= ended == Ended::Killed;
-            let told = (!is_done).then(|| format!("`{}` keeps failing", Step::from(action)));
-            Ok(judge::unless(WAY_BACK, told))
+            let is_done = ended == ModelCommandOutcome::Done
+                || ended == ModelCommandOutcome::Refused && may_be_done;
+            may_be_done |= ended == ModelCommandOutcome::Killed;
+            let told = (!is_done).then(|| format!("`{}` keeps failing", ModelStep::from(action)));
+            Ok(judge::require_no_violations(RECOVERY_RULE, told))
         })
     }
 
     /// The packets of one moment.
-    fn sound(&self) -> Result<judge::Arrivals, Broken> {
+    fn sound(&self) -> Result<judge::Arrivals, RuleViolation> {
         self.always()?;
-        let arrivals = self.world.beacons.sound();
-        judge::always(&self.state, &arrivals).map(|()| arrivals)
+        let arrivals = self.world.beacons.send_round_and_collect();
+        judge::check_invariants(&self.state, &arrivals).map(|()| arrivals)
     }
 
-    fn moves(&mut self, name: Name, host: usize, kill: Option<Kill>) -> Verdict {
+    fn moves(&mut self, name: ContainerNumber, host: usize, kill: Option<KillTrigger>) -> Verdict {
         let guest = self.state.guests[&name].clone();
         let last = guest.ips.iter().find_map(|ip| match ip {
             std::net::IpAddr::V4(four) => Some(four.octets()[3]),
             std::net::IpAddr::V6(_) => None,
         });
-        if self.act(Action::Detach(name).into())? == Ended::Done {
-            let action = Action::Attach(host, name, guest.network, last);
-            self.act(Step { action, kill })?;
+        if self.act(ModelAction::Detach(name).into())? == ModelCommandOutcome::Done {
+            let action = ModelAction::Attach(host, name, guest.network, last);
+            self.act(ModelStep { action, kill })?;
         }
         Ok(())
     }
 
-    fn removes(&mut self, host: usize, step: Step) -> Verdict {
+    fn removes(&mut self, host: usize, step: ModelStep) -> Verdict {
         // The lease of an agent that has ended is a reason to refuse for some seconds.
         let end = Instant::now() + REVOCATION;
-        let is_down = self.world.power(host) != Power::On;
+        let is_down = self.world.power_state(host) != PowerState::On;
         let mut ended = self.act(step)?;
-        while ended == Ended::Refused && is_down && Instant::now() < end {
+        while ended == ModelCommandOutcome::Refused && is_down && Instant::now() < end {
             thread::sleep(3 * PAUSE);
             ended = self.act(step)?;
         }
         // A member that has a fault may not hear of the removal before it is healed.
-        if ended == Ended::Done && self.state.is_sound_but_for(host) {
+        if ended == ModelCommandOutcome::Done && self.state.is_healthy_except(host) {
             self.within(REVOCATION, |player| {
                 let arrivals = player.sound()?;
-                Ok(judge::kept_out(&player.state, &arrivals, |it| it == host))
+                Ok(judge::check_hosts_blocked(&player.state, &arrivals, |it| {
+                    it == host
+                }))
             })?;
-            self.state.shut_out(host);
+            self.state.mark_blocked(host);
         }
         Ok(())
     }
 
     /// The store is lost, and the operator does what the manual says.
-    fn survives(&mut self, verb: Verb, mut host: usize, mut kill: Option<Kill>) -> Verdict {
+    fn survives(
+        &mut self,
+        verb: HostAction,
+        mut host: usize,
+        mut kill: Option<KillTrigger>,
+    ) -> Verdict {
         let mut voters = self.state.members();
-        voters.retain(|host| self.world.has(*host, "member"));
-        if verb == Verb::Recover {
+        voters.retain(|host| self.world.has_fabric_file(*host, "member"));
+        if verb == HostAction::Recover {
             let sound = voters.iter().filter(|it| !self.state.is_faulty(**it));
             match sound.min_by_key(|it| **it != host) {
                 Some(survivor) if voters.len() == 3 => host = *survivor,
@@ -389,9 +442,9 @@ impl Player {
                 }
             }
         }
-        let [losses, way_back] = self.state.disaster(verb, host, &voters);
+        let [losses, way_back] = self.state.plan_disaster_and_recovery(verb, host, &voters);
         for loss in losses {
-            self.tell(format!("    {}", Step::from(loss)));
+            self.tell(format!("    {}", ModelStep::from(loss)));
             self.act(loss.into())?;
         }
         let mut way_back = way_back.into_iter();
@@ -399,37 +452,43 @@ impl Player {
     }
 
     /// Whether all that has succeeded is reachable at this moment, by address and name.
-    fn is_reachable(&self) -> Result<Verdict, Broken> {
-        let (state, addresses) = (&self.state, self.world.addresses());
+    fn is_reachable(&self) -> Result<Verdict, RuleViolation> {
+        let (state, addresses) = (&self.state, self.world.refresh_probe_addresses());
         let arrivals = self.sound()?;
         let names = || {
-            let mut pairs = judge::pairs(state, &addresses).into_iter();
+            let mut pairs = judge::same_tenant_pairs(state, &addresses).into_iter();
             pairs.try_for_each(|pair @ [(asker, guest), (name, _)]| {
                 let answer = self
                     .world
-                    .resolve((asker, guest.network), &format!("c{name}"));
-                judge::name(pair, answer.as_deref())
+                    .resolve_dns_name((asker, guest.network), &format!("c{name}"));
+                judge::check_dns_response(pair, answer.as_deref())
             })
         };
-        Ok(judge::holders(state, &addresses)
-            .and_then(|()| judge::reach(state, &addresses, &arrivals))
+        Ok(judge::check_address_owners(state, &addresses)
+            .and_then(|()| judge::check_reachability(state, &addresses, &arrivals))
             .and_then(|()| names()))
     }
 
     /// Whether new flows to each service reach just the right backends at this moment.
-    fn is_served(&self) -> Result<Verdict, Broken> {
-        let (state, addresses) = (&self.state, self.world.addresses());
-        let senders = services::senders(state, &addresses);
+    fn is_served(&self) -> Result<Verdict, RuleViolation> {
+        let (state, addresses) = (&self.state, self.world.refresh_probe_addresses());
+        let senders = services::select_senders(state, &addresses);
         self.always()?;
-        senders.iter().for_each(|it| self.world.call_service(*it));
-        let arrivals = self.world.beacons.sound();
-        judge::always(state, &arrivals)?;
-        let mut askers = senders.iter().filter(|it| it.name != services::OUTSIDE);
+        senders
+            .iter()
+            .for_each(|it| self.world.start_service_flows(*it));
+        let arrivals = self.world.beacons.send_round_and_collect();
+        judge::check_invariants(state, &arrivals)?;
+        let mut askers = senders
+            .iter()
+            .filter(|it| it.name != services::EXTERNAL_SENDER);
         Ok(
-            services::spread(state, &addresses, &arrivals).and_then(|()| {
+            services::check_load_balancing(state, &addresses, &arrivals).and_then(|()| {
                 askers.try_for_each(|asker| {
                     let from = (asker.name, state.guests[&asker.name].network);
-                    services::name(state, *asker, || self.world.resolve(from, services::NAME))
+                    services::check_dns_response(state, *asker, || {
+                        self.world.resolve_dns_name(from, services::NAME)
+                    })
                 })
             }),
         )
@@ -445,11 +504,15 @@ impl Player {
             };
             let lie = claims_whole.then(|| format!("it is 0 on h{host}, but:\n{}", broken.detail));
             let Some(problems) = problems else {
-                return Ok(judge::unless(STATUS, lie));
+                return Ok(judge::require_no_violations(STATUS_EXIT_CODE_RULE, lie));
             };
             let blamed = problems.iter().filter_map(|it| it["host"].as_str());
             let blamed = blamed.map(|name| name[1..].parse().unwrap()).collect();
-            Ok(judge::unless(STATUS, lie).and(judge::cause(&player.state, host, &blamed, &broken)))
+            Ok(
+                judge::require_no_violations(STATUS_EXIT_CODE_RULE, lie).and(
+                    judge::check_status_names_fault(&player.state, host, &blamed, &broken),
+                ),
+            )
         })
     }
 
@@ -460,31 +523,35 @@ impl Player {
     }
 
     fn heals(&mut self) -> Verdict {
-        self.world.end_faults();
+        self.world.clear_faults();
         self.within(HEALING, |player| {
-            for action in player.state.unfinished() {
+            for action in player.state.unfinished_actions() {
                 player.act(action.into())?;
             }
-            for action in player.state.doubtful_drains() {
+            for action in player.state.drain_actions_to_repeat() {
                 player.act(action.into())?;
             }
-            let left = player.state.unfinished().into_iter();
-            let left = left.chain(player.state.doubtful_drains());
-            let left = left.map(|action| format!("`{}` keeps failing", Step::from(action)));
-            let mut verdict = judge::unless(WAY_BACK, left).and(player.is_reachable()?);
+            let left = player.state.unfinished_actions().into_iter();
+            let left = left.chain(player.state.drain_actions_to_repeat());
+            let left = left.map(|action| format!("`{}` keeps failing", ModelStep::from(action)));
+            let mut verdict =
+                judge::require_no_violations(RECOVERY_RULE, left).and(player.is_reachable()?);
             if verdict.is_ok() {
                 verdict = player.is_served()?;
             }
             let (state, arrivals) = (&player.state, player.sound()?);
             Ok(verdict
-                .and_then(|()| judge::kept_out(state, &arrivals, |it| !state.is_member(it)))
+                .and_then(|()| {
+                    judge::check_hosts_blocked(state, &arrivals, |it| !state.is_member(it))
+                })
                 .and_then(|()| player.reports()))
         })?;
-        let addresses = self.world.addresses();
-        self.state.learn(Action::Heal, Ended::Done, &addresses);
-        let all = self.state.promised();
+        let addresses = self.world.refresh_probe_addresses();
+        self.state
+            .record_step_result(ModelAction::Heal, ModelCommandOutcome::Done, &addresses);
+        let all = self.state.expected_reachable();
         let all = all.filter_map(|(name, it)| Some((name, it.network.tenant, *it.ips.first()?)));
-        self.world.lookups.settle(all);
+        self.world.lookups.set_expected_addresses(all);
         Ok(())
     }
 
@@ -494,7 +561,11 @@ impl Player {
         let ask = |host, line: &str| {
             let run = self.world.scene.netpipe(host, line);
             let told = format!("`{line}` fails on h{host}:\n{}{}", run.out, run.err);
-            judge::unless(STATUS, (run.code() != Some(0)).then_some(told)).map(|()| run)
+            judge::require_no_violations(
+                STATUS_EXIT_CODE_RULE,
+                (run.code() != Some(0)).then_some(told),
+            )
+            .map(|()| run)
         };
         for host in &members {
             ask(*host, "fabric status")?;
@@ -502,7 +573,10 @@ impl Player {
         // A service whose backends are all drained or gone is a true problem.
         let problems = self.problems(members[0]).into_iter().flatten();
         let false_alarms = problems.filter(|it| it["check"] != "services");
-        judge::unless(judge::CAUSE, false_alarms.map(|it| it.to_string()))?;
+        judge::require_no_violations(
+            judge::STATUS_NAMES_FAULT_RULE,
+            false_alarms.map(|it| it.to_string()),
+        )?;
         let list = |line| ask(members[0], line).map(|run| run.json().as_array().unwrap().clone());
         let mut numbers = BTreeSet::new();
         for tenant in list("tenant list --json")? {
@@ -510,22 +584,22 @@ impl Player {
             numbers.insert((uplink["npr".len()..].parse().unwrap(), name.to_owned()));
         }
         numbers.extend(members.iter().flat_map(|it| self.world.tenant_numbers(*it)));
-        judge::tenants(&numbers)?;
+        judge::check_unique_tenant_numbers(&numbers)?;
         let addresses = list("ip list --json")?;
         let owners = addresses
             .iter()
             .filter_map(|it| it["owner"]["host"].as_str());
         let owners = owners.map(|host| host[1..].parse().unwrap());
-        judge::owners(&self.state, &owners.collect())
+        judge::check_owners_are_members(&self.state, &owners.collect())
     }
 }
 
-fn ended(run: &Run) -> Ended {
+fn ended(run: &RunOutput) -> ModelCommandOutcome {
     match run.code() {
-        Some(0) => Ended::Done,
-        Some(3 | 4) => Ended::Refused,
-        Some(1) => Ended::Failed,
-        None if run.signal() == Some(libc::SIGKILL) => Ended::Killed,
+        Some(0) => ModelCommandOutcome::Done,
+        Some(3 | 4) => ModelCommandOutcome::Refused,
+        Some(1) => ModelCommandOutcome::Failed,
+        None if run.signal() == Some(libc::SIGKILL) => ModelCommandOutcome::Killed,
         _ => panic!("the command is wrong, or has crashed: {run:?}"),
     }
 }

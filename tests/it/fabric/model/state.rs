@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::services;
-use super::step::{Action, Name, Network, Store, Verb};
+use super::step::{ContainerNumber, HostAction, ModelAction, ModelNetwork, ModelStoreKind};
 
 /// The addresses that each container has in the kernel.
-pub type Addresses = BTreeMap<Name, BTreeSet<IpAddr>>;
+pub type AddressesByContainer = BTreeMap<ContainerNumber, BTreeSet<IpAddr>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum ModelCommandOutcome {
     Done,
     /// The command has named a conflict, or something that does not exist.
     Refused,
@@ -20,7 +20,7 @@ pub enum Ended {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum ModelMembership {
     Outside,
     Member,
     /// The fabric has removed it, and it has not left yet.
@@ -28,7 +28,7 @@ pub enum Standing {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Power {
+pub enum PowerState {
     On,
     Crashed,
     /// The agent may hold a lock, so no command runs there.
@@ -37,11 +37,11 @@ pub enum Power {
 }
 
 #[derive(Debug, Clone)]
-pub struct Machine {
-    pub standing: Standing,
+pub struct ModelHost {
+    pub standing: ModelMembership,
     /// A command about its standing that has failed or was killed. Healing repeats it.
-    pub unfinished: Option<Verb>,
-    pub power: Power,
+    pub unfinished: Option<HostAction>,
+    pub power: PowerState,
     /// Whether no packet of its containers may reach a member any more.
     pub is_shut_out: bool,
     /// Whether the last command about its drain has begun one.
@@ -60,9 +60,9 @@ struct Image {
 }
 
 #[derive(Debug, Clone)]
-pub struct Guest {
+pub struct ModelContainer {
     pub host: usize,
-    pub network: Network,
+    pub network: ModelNetwork,
     pub ips: BTreeSet<IpAddr>,
     /// Whether its `attach` has succeeded, and nothing has put that in doubt.
     pub is_promised: bool,
@@ -70,16 +70,16 @@ pub struct Guest {
 }
 
 #[derive(Debug, Clone)]
-pub struct State {
-    pub store: Store,
-    pub hosts: BTreeMap<usize, Machine>,
-    pub guests: BTreeMap<Name, Guest>,
+pub struct ModelState {
+    pub store: ModelStoreKind,
+    pub hosts: BTreeMap<usize, ModelHost>,
+    pub guests: BTreeMap<ContainerNumber, ModelContainer>,
     /// The tenants that may have got a service.
     pub served: BTreeSet<char>,
     /// The tenants whose service may not have [`services::ADDRESSES`], because a container has got them first.
     pub displaced: BTreeSet<char>,
     /// The faults since the last healing. Those of etcd have host 0.
-    faults: BTreeSet<(Verb, usize)>,
+    faults: BTreeSet<(HostAction, usize)>,
     /// Whether the store may have lost writes since the last healing, and so have given an address out again.
     pub may_have_forgotten: bool,
     /// Whether it may ever have. From then on, `auto` takes the highest free address while an agent is missing.
@@ -94,15 +94,15 @@ pub struct State {
     changed: usize,
 }
 
-impl State {
-    pub fn new(store: Store, hosts: usize) -> Self {
-        let machine = |number| Machine {
+impl ModelState {
+    pub fn new(store: ModelStoreKind, hosts: usize) -> Self {
+        let machine = |number| ModelHost {
             standing: match number {
-                1 => Standing::Member,
-                _ => Standing::Outside,
+                1 => ModelMembership::Member,
+                _ => ModelMembership::Outside,
             },
             unfinished: None,
-            power: Power::On,
+            power: PowerState::On,
             is_shut_out: number != 1,
             is_drained: false,
             is_drain_in_doubt: false,
@@ -128,7 +128,7 @@ impl State {
 
     pub fn is_member(&self, host: usize) -> bool {
         let machine = &self.hosts[&host];
-        machine.standing == Standing::Member && machine.unfinished.is_none()
+        machine.standing == ModelMembership::Member && machine.unfinished.is_none()
     }
 
     pub fn members(&self) -> Vec<usize> {
@@ -137,7 +137,10 @@ impl State {
     }
 
     pub fn has_power(&self, host: usize) -> bool {
-        matches!(self.hosts[&host].power, Power::On | Power::Crashed)
+        matches!(
+            self.hosts[&host].power,
+            PowerState::On | PowerState::Crashed
+        )
     }
 
     /// Whether a host has had a fault since the last healing.
@@ -148,65 +151,71 @@ impl State {
     /// Whether a host has a fault now that keeps it from a manager's work.
     pub fn is_impaired(&self, host: usize) -> bool {
         let has = |verb| self.faults.contains(&(verb, host));
-        self.hosts[&host].power != Power::On || has(Verb::CutStore) || has(Verb::FillDisk)
+        self.hosts[&host].power != PowerState::On
+            || has(HostAction::CutStore)
+            || has(HostAction::FillDisk)
     }
 
     /// Whether nothing but this host has had a fault since the last healing.
-    pub fn is_sound_but_for(&self, host: usize) -> bool {
-        self.faults.iter().all(|(_, other)| *other == host) && self.unfinished().is_empty()
+    pub fn is_healthy_except(&self, host: usize) -> bool {
+        self.faults.iter().all(|(_, other)| *other == host) && self.unfinished_actions().is_empty()
     }
 
     pub fn needs_healing(&self) -> bool {
         !self.faults.is_empty() || self.changed > self.healed
     }
 
-    fn has_had(&self, verb: Verb) -> bool {
+    fn has_had(&self, verb: HostAction) -> bool {
         self.faults.iter().any(|(other, _)| *other == verb)
     }
 
-    pub fn unfinished(&self) -> Vec<Action> {
+    pub fn unfinished_actions(&self) -> Vec<ModelAction> {
         let all = self.hosts.iter();
-        all.filter_map(|(host, machine)| Some(Action::On(machine.unfinished?, *host)))
+        all.filter_map(|(host, machine)| Some(ModelAction::On(machine.unfinished?, *host)))
             .collect()
     }
 
     /// The commands that end all doubt about the members' drains.
-    pub fn doubtful_drains(&self) -> Vec<Action> {
+    pub fn drain_actions_to_repeat(&self) -> Vec<ModelAction> {
         let all = self.members().into_iter();
         let all = all.filter(|host| self.hosts[host].is_drain_in_doubt);
         let verb = |host| match self.hosts[&host].is_drained {
-            true => Verb::Drain,
-            false => Verb::UndoDrain,
+            true => HostAction::Drain,
+            false => HostAction::UndoDrain,
         };
-        all.map(|host| Action::On(verb(host), host)).collect()
+        all.map(|host| ModelAction::On(verb(host), host)).collect()
     }
 
     /// The containers that must be reachable.
-    pub fn promised(&self) -> impl Iterator<Item = (Name, &Guest)> + Clone {
+    pub fn expected_reachable(
+        &self,
+    ) -> impl Iterator<Item = (ContainerNumber, &ModelContainer)> + Clone {
         let all = self.guests.iter().map(|(name, guest)| (*name, guest));
         all.filter(|(_, guest)| guest.is_promised && self.is_member(guest.host))
     }
 
-    pub fn allows(&self, action: Action) -> bool {
+    pub fn is_action_possible(&self, action: ModelAction) -> bool {
         let runs = |name| (self.guests.get(&name)).is_some_and(|it| self.has_power(it.host));
         match action {
-            Action::AddNetwork(host, _) | Action::DelNetwork(host, _) => self.has_power(host),
-            Action::DelTenant(host, _) => self.has_power(host),
-            Action::Attach(host, name, ..) => {
+            ModelAction::AddNetwork(host, _) | ModelAction::DelNetwork(host, _) => {
+                self.has_power(host)
+            }
+            ModelAction::DelTenant(host, _) => self.has_power(host),
+            ModelAction::Attach(host, name, ..) => {
                 self.has_power(host) && !self.guests.contains_key(&name)
             }
-            Action::Detach(name) => runs(name),
-            Action::Move(host, name) => {
+            ModelAction::Detach(name) => runs(name),
+            ModelAction::Move(host, name) => {
                 runs(name) && self.has_power(host) && self.guests[&name].host != host
             }
-            Action::On(verb, host) => self.allows_on(verb, host),
-            Action::Strike(host, ..) => self.is_member(host) && !self.is_impaired(host),
-            Action::StopEtcd => self.store == Store::Etcd && !self.is_faulty(0),
-            Action::Heal => true,
+            ModelAction::On(verb, host) => self.allows_on(verb, host),
+            ModelAction::Strike(host, ..) => self.is_member(host) && !self.is_impaired(host),
+            ModelAction::StopEtcd => self.store == ModelStoreKind::Etcd && !self.is_faulty(0),
+            ModelAction::Heal => true,
         }
     }
 
-    fn allows_on(&self, verb: Verb, host: usize) -> bool {
+    fn allows_on(&self, verb: HostAction, host: usize) -> bool {
         let (machine, members) = (&self.hosts[&host], self.members().len());
         let (is_member, has_power) = (self.is_member(host), self.has_power(host));
         let is_new = !self.faults.contains(&(verb, host));
@@ -214,135 +223,176 @@ impl State {
         // The voters are chosen, and have all records.
         let is_settled = self.changed <= self.healed;
         match verb {
-            Verb::Join => has_power && is_at_rest && machine.standing == Standing::Outside,
-            Verb::Leave if machine.standing == Standing::Removed => has_power && is_at_rest,
-            Verb::Leave => has_power && is_member && members > 2,
-            Verb::Remove | Verb::Expel => is_member && members > 2,
-            Verb::RotateCa | Verb::Backup => has_power && is_member && self.unfinished().is_empty(),
-            Verb::Restore | Verb::Rebuild => {
-                let is_free = machine.standing != Standing::Removed && !self.is_faulty(host);
-                let has_voters = verb == Verb::Restore || self.store == Store::Members;
-                self.has_backup && has_voters && is_free && self.unfinished().is_empty()
+            HostAction::Join => {
+                has_power && is_at_rest && machine.standing == ModelMembership::Outside
             }
-            Verb::Drain | Verb::UndoDrain => is_member,
-            Verb::LoseStore | Verb::Destroy => false,
-            Verb::Recover => {
-                let has_voters = self.store == Store::Members && members > 2 && is_settled;
+            HostAction::Leave if machine.standing == ModelMembership::Removed => {
+                has_power && is_at_rest
+            }
+            HostAction::Leave => has_power && is_member && members > 2,
+            HostAction::Remove | HostAction::Expel => is_member && members > 2,
+            HostAction::RotateCa | HostAction::Backup => {
+                has_power && is_member && self.unfinished_actions().is_empty()
+            }
+            HostAction::Restore | HostAction::Rebuild => {
+                let is_free = machine.standing != ModelMembership::Removed && !self.is_faulty(host);
+                let has_voters =
+                    verb == HostAction::Restore || self.store == ModelStoreKind::Members;
+                self.has_backup && has_voters && is_free && self.unfinished_actions().is_empty()
+            }
+            HostAction::Drain | HostAction::UndoDrain => is_member,
+            HostAction::LoseStore | HostAction::Destroy => false,
+            HostAction::Recover => {
+                let has_voters = self.store == ModelStoreKind::Members && members > 2 && is_settled;
                 has_voters && is_member && !self.is_faulty(host)
             }
-            Verb::Status => has_power && is_member,
-            Verb::Crash | Verb::Freeze => machine.power == Power::On,
-            Verb::PowerOff => has_power,
-            Verb::Boot => machine.power != Power::On,
-            Verb::CutStore | Verb::CutTunnel | Verb::FillDisk => is_new,
-            Verb::Image => is_member && is_settled,
+            HostAction::Status => has_power && is_member,
+            HostAction::Crash | HostAction::Freeze => machine.power == PowerState::On,
+            HostAction::PowerOff => has_power,
+            HostAction::Boot => machine.power != PowerState::On,
+            HostAction::CutStore | HostAction::CutTunnel | HostAction::FillDisk => is_new,
+            HostAction::Image => is_member && is_settled,
             // Raft does not survive it if a majority forgets.
-            Verb::Revert => machine.image.is_some_and(|image| {
-                let has_copies = self.store == Store::Etcd || members.min(image.members) > 2;
+            HostAction::Revert => machine.image.is_some_and(|image| {
+                let has_copies =
+                    self.store == ModelStoreKind::Etcd || members.min(image.members) > 2;
                 let is_known = self.changed < image.time || has_copies || !is_member;
-                let has_room = !self.faults.contains(&(Verb::FillDisk, host));
-                is_known && has_room && is_settled && !self.has_had(Verb::Revert)
+                let has_room = !self.faults.contains(&(HostAction::FillDisk, host));
+                is_known && has_room && is_settled && !self.has_had(HostAction::Revert)
             }),
             // Hosts that all move at once have no way to find each other.
-            Verb::Readdress => !self.has_had(Verb::Readdress),
+            HostAction::Readdress => !self.has_had(HostAction::Readdress),
         }
     }
 
     /// The losses that `Recover`, `Restore` or `Rebuild` begins with, and the commands that the manual gives for them.
-    pub fn disaster(&self, verb: Verb, host: usize, voters: &[usize]) -> [Vec<Action>; 2] {
+    pub fn plan_disaster_and_recovery(
+        &self,
+        verb: HostAction,
+        host: usize,
+        voters: &[usize],
+    ) -> [Vec<ModelAction>; 2] {
         let others = Vec::from_iter(voters.iter().copied().filter(|it| *it != host));
-        let on =
-            |verb, hosts: &[usize]| Vec::from_iter(hosts.iter().map(|it| Action::On(verb, *it)));
+        let on = |verb, hosts: &[usize]| {
+            Vec::from_iter(hosts.iter().map(|it| ModelAction::On(verb, *it)))
+        };
         let own = match (self.is_member(host), voters.contains(&host)) {
             (false, _) => vec![
-                Action::On(Verb::Destroy, host),
-                Action::On(Verb::Boot, host),
+                ModelAction::On(HostAction::Destroy, host),
+                ModelAction::On(HostAction::Boot, host),
             ],
-            (true, true) => on(Verb::LoseStore, &[host]),
+            (true, true) => on(HostAction::LoseStore, &[host]),
             (true, false) => Vec::new(),
         };
-        let (restore, removals) = (on(Verb::Restore, &[host]), on(Verb::Remove, &others));
+        let (restore, removals) = (
+            on(HostAction::Restore, &[host]),
+            on(HostAction::Remove, &others),
+        );
         let parts = match (verb, self.store) {
-            (Verb::Recover, _) => [
-                [on(Verb::PowerOff, &others), vec![]],
+            (HostAction::Recover, _) => [
+                [on(HostAction::PowerOff, &others), vec![]],
                 [on(verb, &[host]), removals],
             ],
-            (Verb::Rebuild, _) => {
+            (HostAction::Rebuild, _) => {
                 // Perhaps no machine is left that knows which hosts have left since the backup.
                 let mut gone = self.backed_up.clone();
                 gone.retain(|it| *it != host && !self.is_member(*it));
-                let removals = [removals, on(Verb::Remove, &gone)].concat();
-                [[on(Verb::Destroy, &others), own], [restore, removals]]
+                let removals = [removals, on(HostAction::Remove, &gone)].concat();
+                [[on(HostAction::Destroy, &others), own], [restore, removals]]
             }
-            (_, Store::Members) => [[on(Verb::LoseStore, &others), own], [restore, vec![]]],
-            (_, Store::Etcd) => [[on(Verb::LoseStore, &[0]), own], [restore, vec![]]],
+            (_, ModelStoreKind::Members) => {
+                [[on(HostAction::LoseStore, &others), own], [restore, vec![]]]
+            }
+            (_, ModelStoreKind::Etcd) => {
+                [[on(HostAction::LoseStore, &[0]), own], [restore, vec![]]]
+            }
         };
         parts.map(|part| part.concat())
     }
 
     /// Takes note of a step that has ended, after which the containers have these addresses.
-    pub fn learn(&mut self, action: Action, ended: Ended, addresses: &Addresses) {
+    pub fn record_step_result(
+        &mut self,
+        action: ModelAction,
+        ended: ModelCommandOutcome,
+        addresses: &AddressesByContainer,
+    ) {
         self.time += 1;
         let of = |name| addresses.get(&name).cloned().unwrap_or_default();
-        if let Action::Attach(_, name, network, _) = action {
+        if let ModelAction::Attach(_, name, network, _) = action {
             self.learn_service(name, network, &of(name));
         }
         match (action, ended) {
-            (Action::Attach(_, name, ..), Ended::Refused | Ended::Failed)
-                if of(name).is_empty() => {}
-            (Action::Attach(host, name, network, _), _) => {
-                let is_removed = self.hosts[&host].standing == Standing::Removed;
-                let guest = Guest {
+            (
+                ModelAction::Attach(_, name, ..),
+                ModelCommandOutcome::Refused | ModelCommandOutcome::Failed,
+            ) if of(name).is_empty() => {}
+            (ModelAction::Attach(host, name, network, _), _) => {
+                let is_removed = self.hosts[&host].standing == ModelMembership::Removed;
+                let guest = ModelContainer {
                     host,
                     network,
                     ips: of(name),
-                    is_promised: ended == Ended::Done && !is_removed,
+                    is_promised: ended == ModelCommandOutcome::Done && !is_removed,
                     since: self.time,
                 };
                 self.guests.insert(name, guest);
             }
-            (Action::Detach(name), Ended::Done) => drop(self.guests.remove(&name)),
-            (Action::Detach(name), _) => {
+            (ModelAction::Detach(name), ModelCommandOutcome::Done) => {
+                drop(self.guests.remove(&name));
+            }
+            (ModelAction::Detach(name), _) => {
                 let guest = self.guests.get_mut(&name).unwrap();
-                guest.is_promised &= ended != Ended::Killed && of(name) == guest.ips;
+                guest.is_promised &= ended != ModelCommandOutcome::Killed && of(name) == guest.ips;
             }
             (
-                Action::On(verb @ (Verb::Join | Verb::Leave | Verb::Remove | Verb::Expel), host),
+                ModelAction::On(
+                    verb @ (HostAction::Join
+                    | HostAction::Leave
+                    | HostAction::Remove
+                    | HostAction::Expel),
+                    host,
+                ),
                 _,
             ) => {
-                self.has_backup &= verb != Verb::Expel;
+                self.has_backup &= verb != HostAction::Expel;
                 self.change(verb, host, ended, addresses);
             }
-            (Action::On(verb @ (Verb::Drain | Verb::UndoDrain), host), _) => {
+            (ModelAction::On(verb @ (HostAction::Drain | HostAction::UndoDrain), host), _) => {
                 let machine = self.machine(host);
-                (machine.is_drained, machine.was_ever_drained) = (verb == Verb::Drain, true);
-                machine.is_drain_in_doubt = ended != Ended::Done;
+                (machine.is_drained, machine.was_ever_drained) = (verb == HostAction::Drain, true);
+                machine.is_drain_in_doubt = ended != ModelCommandOutcome::Done;
             }
-            (Action::On(Verb::Recover, _), _) => self.forget(),
-            (Action::On(Verb::Restore, host), _) => {
+            (ModelAction::On(HostAction::Recover, _), _) => self.forget(),
+            (ModelAction::On(HostAction::Restore, host), _) => {
                 self.forget();
                 self.changed = self.time;
                 let machine = self.machine(host);
-                (machine.standing, machine.is_shut_out) = (Standing::Member, false);
+                (machine.standing, machine.is_shut_out) = (ModelMembership::Member, false);
             }
-            (Action::On(Verb::Backup, _), Ended::Done) => {
+            (ModelAction::On(HostAction::Backup, _), ModelCommandOutcome::Done) => {
                 (self.has_backup, self.backed_up) = (true, self.members());
             }
-            (Action::On(Verb::RotateCa, _), _) => self.has_backup = false,
-            (Action::On(Verb::Status | Verb::Backup, _), _) => {}
-            (Action::On(Verb::Image, host), _) => {
+            (ModelAction::On(HostAction::RotateCa, _), _) => self.has_backup = false,
+            (ModelAction::On(HostAction::Status | HostAction::Backup, _), _) => {}
+            (ModelAction::On(HostAction::Image, host), _) => {
                 let (time, members) = (self.time, self.members().len());
                 self.machine(host).image = Some(Image { time, members });
             }
-            (Action::On(verb, host), _) => self.suffer(verb, host),
-            (Action::StopEtcd, _) => drop(self.faults.insert((Verb::Crash, 0))),
-            (Action::Heal, _) => self.heal(addresses),
+            (ModelAction::On(verb, host), _) => self.suffer(verb, host),
+            (ModelAction::StopEtcd, _) => drop(self.faults.insert((HostAction::Crash, 0))),
+            (ModelAction::Heal, _) => self.heal(addresses),
             _ => {}
         }
     }
 
     /// Notes what a new container with these addresses means for its tenant's service.
-    fn learn_service(&mut self, name: Name, network: Network, ips: &BTreeSet<IpAddr>) {
+    fn learn_service(
+        &mut self,
+        name: ContainerNumber,
+        network: ModelNetwork,
+        ips: &BTreeSet<IpAddr>,
+    ) {
         if services::is_backend(name, network) {
             self.served.insert(network.tenant);
         }
@@ -363,53 +413,69 @@ impl State {
         }
     }
 
-    fn machine(&mut self, host: usize) -> &mut Machine {
+    fn machine(&mut self, host: usize) -> &mut ModelHost {
         self.hosts.get_mut(&host).unwrap()
     }
 
-    fn guests_of(&mut self, host: usize) -> impl Iterator<Item = (&Name, &mut Guest)> {
+    fn guests_of(
+        &mut self,
+        host: usize,
+    ) -> impl Iterator<Item = (&ContainerNumber, &mut ModelContainer)> {
         let all = self.guests.iter_mut();
         all.filter(move |(_, guest)| guest.host == host)
     }
 
-    fn change(&mut self, verb: Verb, host: usize, ended: Ended, addresses: &Addresses) {
+    fn change(
+        &mut self,
+        verb: HostAction,
+        host: usize,
+        ended: ModelCommandOutcome,
+        addresses: &AddressesByContainer,
+    ) {
         self.changed = self.time;
         let machine = self.machine(host);
         let before = machine.standing;
-        machine.unfinished = matches!(ended, Ended::Failed | Ended::Killed).then_some(verb);
-        if verb == Verb::Join {
+        machine.unfinished = matches!(
+            ended,
+            ModelCommandOutcome::Failed | ModelCommandOutcome::Killed
+        )
+        .then_some(verb);
+        if verb == HostAction::Join {
             // An image of an earlier membership has another key, and would be another host at this one's address.
             (machine.is_shut_out, machine.image) = (false, None);
         }
         machine.standing = match (verb, ended) {
-            (Verb::Join, Ended::Done) => Standing::Member,
-            (Verb::Leave, Ended::Done) => Standing::Outside,
-            (_, Ended::Done) if before == Standing::Member => Standing::Removed,
+            (HostAction::Join, ModelCommandOutcome::Done) => ModelMembership::Member,
+            (HostAction::Leave, ModelCommandOutcome::Done) => ModelMembership::Outside,
+            (_, ModelCommandOutcome::Done) if before == ModelMembership::Member => {
+                ModelMembership::Removed
+            }
             _ => before,
         };
-        machine.is_drained &= machine.standing == Standing::Member;
+        machine.is_drained &= machine.standing == ModelMembership::Member;
         // `leave` drains first, and cannot undo that if it is killed or has no store.
-        machine.is_drain_in_doubt |= verb == Verb::Leave && ended != Ended::Done;
+        machine.is_drain_in_doubt |=
+            verb == HostAction::Leave && ended != ModelCommandOutcome::Done;
         // A removed host has lost its addresses. It brings along those that its containers still have.
-        if before == Standing::Removed {
+        if before == ModelMembership::Removed {
             for (name, guest) in self.guests_of(host) {
                 guest.is_promised &= addresses.get(name) == Some(&guest.ips);
             }
         }
     }
 
-    fn suffer(&mut self, verb: Verb, host: usize) {
+    fn suffer(&mut self, verb: HostAction, host: usize) {
         match verb {
-            Verb::Crash => self.machine(host).power = Power::Crashed,
-            Verb::Freeze => self.machine(host).power = Power::Frozen,
-            Verb::PowerOff => self.machine(host).power = Power::Off,
-            Verb::Boot => self.machine(host).power = Power::On,
-            Verb::LoseStore if host != 0 => self.machine(host).power = Power::On,
-            Verb::Revert => self.revert(host),
-            Verb::Destroy => {
+            HostAction::Crash => self.machine(host).power = PowerState::Crashed,
+            HostAction::Freeze => self.machine(host).power = PowerState::Frozen,
+            HostAction::PowerOff => self.machine(host).power = PowerState::Off,
+            HostAction::Boot => self.machine(host).power = PowerState::On,
+            HostAction::LoseStore if host != 0 => self.machine(host).power = PowerState::On,
+            HostAction::Revert => self.revert(host),
+            HostAction::Destroy => {
                 self.guests.retain(|_, guest| guest.host != host);
                 let machine = self.machine(host);
-                (machine.standing, machine.power) = (Standing::Outside, Power::Off);
+                (machine.standing, machine.power) = (ModelMembership::Outside, PowerState::Off);
                 (machine.image, machine.is_drained) = (None, false);
             }
             _ => {}
@@ -419,17 +485,17 @@ impl State {
 
     fn revert(&mut self, host: usize) {
         let (image, is_member) = (self.hosts[&host].image.unwrap(), self.is_member(host));
-        let is_only_copy = self.members().len() < 3 || !self.is_sound_but_for(host);
-        let forgets = self.store == Store::Members && is_member && is_only_copy;
+        let is_only_copy = self.members().len() < 3 || !self.is_healthy_except(host);
+        let forgets = self.store == ModelStoreKind::Members && is_member && is_only_copy;
         if forgets {
             self.forget();
         }
         for (_, guest) in self.guests_of(host) {
             guest.is_promised &= is_member && (!forgets || guest.since < image.time);
         }
-        self.machine(host).power = Power::On;
+        self.machine(host).power = PowerState::On;
         if !is_member {
-            self.machine(host).standing = Standing::Removed;
+            self.machine(host).standing = ModelMembership::Removed;
         } else if self.changed > image.time {
             // The image lets in the hosts of its time, until it hears from the store.
             (self.hosts.values_mut()).for_each(|machine| machine.is_shut_out = false);
@@ -437,14 +503,14 @@ impl State {
     }
 
     /// Takes note that the members have heard of a host's removal.
-    pub fn shut_out(&mut self, host: usize) {
+    pub fn mark_blocked(&mut self, host: usize) {
         self.machine(host).is_shut_out = true;
     }
 
-    fn heal(&mut self, addresses: &Addresses) {
+    fn heal(&mut self, addresses: &AddressesByContainer) {
         for machine in self.hosts.values_mut() {
-            machine.power = Power::On;
-            machine.is_shut_out = machine.standing != Standing::Member;
+            machine.power = PowerState::On;
+            machine.is_shut_out = machine.standing != ModelMembership::Member;
         }
         // The judge has let these go, because another container had been given the same address.
         let members = self.members();

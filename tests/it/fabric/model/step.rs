@@ -7,44 +7,44 @@ use nix::sys::signal::Signal;
 
 /// A run: `members 4: join 2; add-network 1 a1; attach 2 1 a1 auto @point 3; heal`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
-    pub store: Store,
+pub struct ModelPlan {
+    pub store: ModelStoreKind,
     /// The number of machines. The first has begun the fabric, and the others are in none.
     pub hosts: usize,
-    pub steps: Vec<Step>,
+    pub steps: Vec<ModelStep>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Store {
+pub enum ModelStoreKind {
     Members,
     Etcd,
 }
 
 /// A step that makes no sense at its turn is passed over, so any step can be left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Step {
-    pub action: Action,
-    pub kill: Option<Kill>,
+pub struct ModelStep {
+    pub action: ModelAction,
+    pub kill: Option<KillTrigger>,
 }
 
 /// A container's name is `c` and this number.
-pub type Name = u8;
+pub type ContainerNumber = u8;
 
 /// Hosts are given by their numbers, before all else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
-    AddNetwork(usize, Network),
-    DelNetwork(usize, Network),
+pub enum ModelAction {
+    AddNetwork(usize, ModelNetwork),
+    DelNetwork(usize, ModelNetwork),
     DelTenant(usize, char),
     /// With the last number of the address, unless netpipe is to choose it.
-    Attach(usize, Name, Network, Option<u8>),
-    Detach(Name),
+    Attach(usize, ContainerNumber, ModelNetwork, Option<u8>),
+    Detach(ContainerNumber),
     /// The container ends, and starts on that host with the same name and address.
-    Move(usize, Name),
-    On(Verb, usize),
+    Move(usize, ContainerNumber),
+    On(HostAction, usize),
     /// One process gets a signal, and the step lasts until it has ended. That must cost nothing, so it is no fault
     /// that needs healing.
-    Strike(usize, Signal, Struck),
+    Strike(usize, Signal, SignalTarget),
     StopEtcd,
     /// Ends all faults, and waits until the fabric is whole.
     Heal,
@@ -52,7 +52,7 @@ pub enum Action {
 
 /// Commands and then faults that take only a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verb {
+pub enum HostAction {
     Join,
     Leave,
     /// A manager runs `host del` for this host.
@@ -94,34 +94,34 @@ pub enum Verb {
     Destroy,
 }
 
-pub const VERBS: [(Verb, &str); 24] = [
-    (Verb::Join, "join"),
-    (Verb::Leave, "leave"),
-    (Verb::Remove, "remove"),
-    (Verb::Expel, "expel"),
-    (Verb::RotateCa, "rotate-ca"),
-    (Verb::Drain, "drain"),
-    (Verb::UndoDrain, "undo-drain"),
-    (Verb::Backup, "backup"),
-    (Verb::Restore, "restore"),
-    (Verb::Rebuild, "rebuild"),
-    (Verb::Recover, "recover"),
-    (Verb::Status, "status"),
-    (Verb::Crash, "crash"),
-    (Verb::Freeze, "freeze"),
-    (Verb::PowerOff, "power-off"),
-    (Verb::Boot, "boot"),
-    (Verb::CutStore, "cut-store"),
-    (Verb::CutTunnel, "cut-tunnel"),
-    (Verb::FillDisk, "fill-disk"),
-    (Verb::Image, "image"),
-    (Verb::Revert, "revert"),
-    (Verb::Readdress, "readdress"),
-    (Verb::LoseStore, "lose-store"),
-    (Verb::Destroy, "destroy"),
+pub const HOST_ACTION_NAMES: [(HostAction, &str); 24] = [
+    (HostAction::Join, "join"),
+    (HostAction::Leave, "leave"),
+    (HostAction::Remove, "remove"),
+    (HostAction::Expel, "expel"),
+    (HostAction::RotateCa, "rotate-ca"),
+    (HostAction::Drain, "drain"),
+    (HostAction::UndoDrain, "undo-drain"),
+    (HostAction::Backup, "backup"),
+    (HostAction::Restore, "restore"),
+    (HostAction::Rebuild, "rebuild"),
+    (HostAction::Recover, "recover"),
+    (HostAction::Status, "status"),
+    (HostAction::Crash, "crash"),
+    (HostAction::Freeze, "freeze"),
+    (HostAction::PowerOff, "power-off"),
+    (HostAction::Boot, "boot"),
+    (HostAction::CutStore, "cut-store"),
+    (HostAction::CutTunnel, "cut-tunnel"),
+    (HostAction::FillDisk, "fill-disk"),
+    (HostAction::Image, "image"),
+    (HostAction::Revert, "revert"),
+    (HostAction::Readdress, "readdress"),
+    (HostAction::LoseStore, "lose-store"),
+    (HostAction::Destroy, "destroy"),
 ];
 
-impl Verb {
+impl HostAction {
     /// Whether it runs a command that changes something.
     pub fn is_command(self) -> bool {
         self <= Self::Recover
@@ -129,27 +129,27 @@ impl Verb {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Struck {
+pub enum SignalTarget {
     Agent,
     Dns,
     Store,
 }
 
 /// Only systemd replaces an agent that hangs, so that is [`Verb::Freeze`] here.
-pub const STRIKES: [(Signal, Struck, &str); 8] = [
-    (Signal::SIGTERM, Struck::Agent, "restart-agent"),
-    (Signal::SIGKILL, Struck::Agent, "kill-agent"),
-    (Signal::SIGTERM, Struck::Dns, "restart-dns"),
-    (Signal::SIGKILL, Struck::Dns, "kill-dns"),
-    (Signal::SIGSTOP, Struck::Dns, "freeze-dns"),
-    (Signal::SIGTERM, Struck::Store, "restart-store"),
-    (Signal::SIGKILL, Struck::Store, "kill-store"),
-    (Signal::SIGSTOP, Struck::Store, "freeze-store"),
+pub const SIGNAL_ACTIONS: [(Signal, SignalTarget, &str); 8] = [
+    (Signal::SIGTERM, SignalTarget::Agent, "restart-agent"),
+    (Signal::SIGKILL, SignalTarget::Agent, "kill-agent"),
+    (Signal::SIGTERM, SignalTarget::Dns, "restart-dns"),
+    (Signal::SIGKILL, SignalTarget::Dns, "kill-dns"),
+    (Signal::SIGSTOP, SignalTarget::Dns, "freeze-dns"),
+    (Signal::SIGTERM, SignalTarget::Store, "restart-store"),
+    (Signal::SIGKILL, SignalTarget::Store, "kill-store"),
+    (Signal::SIGSTOP, SignalTarget::Store, "freeze-store"),
 ];
 
 /// When a command gets SIGKILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kill {
+pub enum KillTrigger {
     /// At this point of `NETPIPE_FAULT`.
     Point(u64),
     /// After so many milliseconds, for commands that have few such points.
@@ -159,61 +159,63 @@ pub enum Kill {
 /// `a1` is tenant `a`'s routed network with 10.1.0.0/28, and `a2` its network of layer 2 with 10.2.0.0/28. All
 /// tenants have the same subnets, so a packet that strays finds a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network {
+pub struct ModelNetwork {
     pub tenant: char,
     pub number: u8,
 }
 
-impl From<Action> for Step {
-    fn from(action: Action) -> Self {
+impl From<ModelAction> for ModelStep {
+    fn from(action: ModelAction) -> Self {
         Self { action, kill: None }
     }
 }
 
-impl fmt::Display for Network {
+impl fmt::Display for ModelNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", self.tenant, self.number)
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for ModelStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.action {
-            Action::AddNetwork(host, network) => write!(f, "add-network h{host} {network}"),
-            Action::DelNetwork(host, network) => write!(f, "del-network h{host} {network}"),
-            Action::DelTenant(host, tenant) => write!(f, "del-tenant h{host} {tenant}"),
-            Action::Attach(host, name, network, last) => {
+            ModelAction::AddNetwork(host, network) => write!(f, "add-network h{host} {network}"),
+            ModelAction::DelNetwork(host, network) => write!(f, "del-network h{host} {network}"),
+            ModelAction::DelTenant(host, tenant) => write!(f, "del-tenant h{host} {tenant}"),
+            ModelAction::Attach(host, name, network, last) => {
                 let last = last.map_or("auto".into(), |last| format!(".{last}"));
                 write!(f, "attach h{host} c{name} {network} {last}")
             }
-            Action::Detach(name) => write!(f, "detach c{name}"),
-            Action::Move(host, name) => write!(f, "move h{host} c{name}"),
-            Action::On(verb, host) => {
-                let (_, word) = VERBS.iter().find(|it| it.0 == verb).unwrap();
+            ModelAction::Detach(name) => write!(f, "detach c{name}"),
+            ModelAction::Move(host, name) => write!(f, "move h{host} c{name}"),
+            ModelAction::On(verb, host) => {
+                let (_, word) = HOST_ACTION_NAMES.iter().find(|it| it.0 == verb).unwrap();
                 write!(f, "{word} h{host}")
             }
-            Action::Strike(host, signal, process) => {
-                let strike = STRIKES.iter().find(|it| (it.0, it.1) == (signal, process));
+            ModelAction::Strike(host, signal, process) => {
+                let strike = SIGNAL_ACTIONS
+                    .iter()
+                    .find(|it| (it.0, it.1) == (signal, process));
                 write!(f, "{} h{host}", strike.unwrap().2)
             }
-            Action::StopEtcd => write!(f, "stop-etcd"),
-            Action::Heal => write!(f, "heal"),
+            ModelAction::StopEtcd => write!(f, "stop-etcd"),
+            ModelAction::Heal => write!(f, "heal"),
         }?;
         match self.kill {
-            Some(Kill::Point(nth)) => write!(f, " @point {nth}"),
-            Some(Kill::After(time)) => write!(f, " @ms {time}"),
+            Some(KillTrigger::Point(nth)) => write!(f, " @point {nth}"),
+            Some(KillTrigger::After(time)) => write!(f, " @ms {time}"),
             None => Ok(()),
         }
     }
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for ModelPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let store = match self.store {
-            Store::Members => "members",
-            Store::Etcd => "etcd",
+            ModelStoreKind::Members => "members",
+            ModelStoreKind::Etcd => "etcd",
         };
-        let steps: Vec<_> = self.steps.iter().map(Step::to_string).collect();
+        let steps: Vec<_> = self.steps.iter().map(ModelStep::to_string).collect();
         write!(f, "{store} {}: {}", self.hosts, steps.join("; "))
     }
 }
@@ -223,50 +225,53 @@ fn number<T: FromStr>(word: &str) -> Option<T> {
     word.get(1..)?.parse().ok()
 }
 
-fn network(word: &str) -> Option<Network> {
+fn network(word: &str) -> Option<ModelNetwork> {
     let (tenant, number) = (word.chars().next()?, number(word)?);
-    Some(Network { tenant, number })
+    Some(ModelNetwork { tenant, number })
 }
 
-impl Step {
+impl ModelStep {
     fn parse(text: &str) -> Option<Self> {
         let words: Vec<_> = text.split_whitespace().collect();
         let (words, kill) = match &words[..] {
-            [words @ .., "@point", nth] => (words, Some(Kill::Point(nth.parse().ok()?))),
-            [words @ .., "@ms", time] => (words, Some(Kill::After(time.parse().ok()?))),
+            [words @ .., "@point", nth] => (words, Some(KillTrigger::Point(nth.parse().ok()?))),
+            [words @ .., "@ms", time] => (words, Some(KillTrigger::After(time.parse().ok()?))),
             words => (words, None),
         };
         let action = match *words {
-            ["add-network", host, name] => Action::AddNetwork(number(host)?, network(name)?),
-            ["del-network", host, name] => Action::DelNetwork(number(host)?, network(name)?),
-            ["del-tenant", host, name] => Action::DelTenant(number(host)?, name.parse().ok()?),
+            ["add-network", host, name] => ModelAction::AddNetwork(number(host)?, network(name)?),
+            ["del-network", host, name] => ModelAction::DelNetwork(number(host)?, network(name)?),
+            ["del-tenant", host, name] => ModelAction::DelTenant(number(host)?, name.parse().ok()?),
             ["attach", host, name, to, last] => {
-                Action::Attach(number(host)?, number(name)?, network(to)?, number(last))
+                ModelAction::Attach(number(host)?, number(name)?, network(to)?, number(last))
             }
-            ["detach", name] => Action::Detach(number(name)?),
-            ["move", host, name] => Action::Move(number(host)?, number(name)?),
-            [word, host] => match STRIKES.iter().find(|it| it.2 == word) {
-                Some(&(signal, process, _)) => Action::Strike(number(host)?, signal, process),
-                None => Action::On(VERBS.iter().find(|it| it.1 == word)?.0, number(host)?),
+            ["detach", name] => ModelAction::Detach(number(name)?),
+            ["move", host, name] => ModelAction::Move(number(host)?, number(name)?),
+            [word, host] => match SIGNAL_ACTIONS.iter().find(|it| it.2 == word) {
+                Some(&(signal, process, _)) => ModelAction::Strike(number(host)?, signal, process),
+                None => ModelAction::On(
+                    HOST_ACTION_NAMES.iter().find(|it| it.1 == word)?.0,
+                    number(host)?,
+                ),
             },
-            ["stop-etcd"] => Action::StopEtcd,
-            ["heal"] => Action::Heal,
+            ["stop-etcd"] => ModelAction::StopEtcd,
+            ["heal"] => ModelAction::Heal,
             _ => return None,
         };
         Some(Self { action, kill })
     }
 }
 
-impl Plan {
+impl ModelPlan {
     #[track_caller]
     pub fn parse(text: &str) -> Self {
         let (head, steps) = text.split_once(':').expect("a colon before the steps");
         let (store, hosts) = match head.trim().split_once(' ') {
-            Some(("members", hosts)) => (Store::Members, hosts),
-            Some(("etcd", hosts)) => (Store::Etcd, hosts),
+            Some(("members", hosts)) => (ModelStoreKind::Members, hosts),
+            Some(("etcd", hosts)) => (ModelStoreKind::Etcd, hosts),
             _ => panic!("`{head}` is neither `members N` nor `etcd N`"),
         };
-        let step = |text| Step::parse(text).unwrap_or_else(|| panic!("`{text}` is no step"));
+        let step = |text| ModelStep::parse(text).unwrap_or_else(|| panic!("`{text}` is no step"));
         Self {
             store,
             hosts: hosts.parse().unwrap(),

@@ -9,7 +9,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use crate::rules::is_mark;
 
 /// The segments of a path. That of a module starts below `crate`.
-pub type Path = Vec<String>;
+pub type ModulePath = Vec<String>;
 
 /// How many re-exports are followed. The limit ends `use name::name` of another crate.
 const MOST_HOPS: usize = 8;
@@ -17,16 +17,16 @@ const MOST_HOPS: usize = 8;
 #[derive(Default)]
 struct Module {
     /// Every path that it mentions, as written.
-    paths: BTreeSet<Path>,
+    paths: BTreeSet<ModulePath>,
     /// The names that its `use` lines bind.
-    names: BTreeSet<(String, Path)>,
+    names: BTreeSet<(String, ModulePath)>,
 }
 
 /// A path in the module `from` that leads into the module `to`.
 pub struct Import {
-    pub from: Path,
-    pub to: Path,
-    written: Path,
+    pub from: ModulePath,
+    pub to: ModulePath,
+    written: ModulePath,
 }
 
 impl fmt::Display for Import {
@@ -37,17 +37,17 @@ impl fmt::Display for Import {
 }
 
 #[derive(Default)]
-pub struct Crate(BTreeMap<Path, Module>);
+pub struct CrateModules(BTreeMap<ModulePath, Module>);
 
-impl Crate {
+impl CrateModules {
     /// Adds a file by its name below `src`.
-    pub fn add(&mut self, file: &str, text: &str) {
+    pub fn add_file(&mut self, file: &str, text: &str) {
         let parts = file.trim_end_matches(".rs").split('/');
         let parts = parts.filter(|part| !["lib", "mod"].contains(part));
         self.read(&parts.map(String::from).collect(), text.parse().unwrap());
     }
 
-    fn read(&mut self, at: &Path, tokens: TokenStream) {
+    fn read(&mut self, at: &ModulePath, tokens: TokenStream) {
         self.0.entry(at.clone()).or_default();
         let tokens = Vec::from_iter(tokens);
         let mut rest = tokens.as_slice();
@@ -61,7 +61,10 @@ impl Crate {
                 }
                 // The `use<…>` of a return type is no import.
                 (TokenTree::Ident(word), [next, ..]) if word == "use" && !is_mark(next, '<') => {
-                    self.0.get_mut(at).unwrap().read_use(Path::new(), after)
+                    self.0
+                        .get_mut(at)
+                        .unwrap()
+                        .read_use(ModulePath::new(), after)
                 }
                 (TokenTree::Ident(_), _) => {
                     let (path, after) = segments(rest);
@@ -99,12 +102,18 @@ impl Crate {
     }
 
     /// Collects the modules on the way of a path. A glob reaches all that its module has or imports.
-    fn follow(&self, at: &Path, path: &[String], hops: usize, reached: &mut BTreeSet<Path>) {
+    fn follow(
+        &self,
+        at: &ModulePath,
+        path: &[String],
+        hops: usize,
+        reached: &mut BTreeSet<ModulePath>,
+    ) {
         reached.insert(at.clone());
         let [first, rest @ ..] = path else { return };
         let is_meant = |name: &String| first == name || first == "*";
         let next = match first.as_str() {
-            "crate" => Path::new(),
+            "crate" => ModulePath::new(),
             "self" => at.clone(),
             "super" => at[..at.len() - 1].to_vec(),
             name => child(at, name),
@@ -113,7 +122,7 @@ impl Crate {
             return self.follow(&next, rest, hops, reached);
         }
         if first == "*" {
-            let is_child = |other: &&Path| other.len() == next.len() && other.starts_with(at);
+            let is_child = |other: &&ModulePath| other.len() == next.len() && other.starts_with(at);
             reached.extend(self.0.keys().filter(is_child).cloned());
         }
         for (name, bound) in &self.0[at].names {
@@ -126,7 +135,7 @@ impl Crate {
 
 impl Module {
     /// Reads the tree of a `use`, and returns the tokens behind it.
-    fn read_use<'t>(&mut self, mut path: Path, tokens: &'t [TokenTree]) -> &'t [TokenTree] {
+    fn read_use<'t>(&mut self, mut path: ModulePath, tokens: &'t [TokenTree]) -> &'t [TokenTree] {
         let (more, rest) = segments(tokens);
         path.extend(more);
         if path.last().is_some_and(|last| last == "self") {
@@ -156,13 +165,13 @@ impl Module {
     }
 }
 
-fn child(parent: &[String], name: &str) -> Path {
+fn child(parent: &[String], name: &str) -> ModulePath {
     [parent, &[name.into()]].concat()
 }
 
 /// Splits `a::b::c` off the tokens.
-fn segments(mut tokens: &[TokenTree]) -> (Path, &[TokenTree]) {
-    let mut path = Path::new();
+fn segments(mut tokens: &[TokenTree]) -> (ModulePath, &[TokenTree]) {
+    let mut path = ModulePath::new();
     while let [TokenTree::Ident(name), rest @ ..] = tokens {
         path.push(name.to_string());
         match rest {
@@ -177,7 +186,7 @@ fn segments(mut tokens: &[TokenTree]) -> (Path, &[TokenTree]) {
 type Siblings<'i> = BTreeMap<&'i [String], BTreeMap<&'i [String], &'i Import>>;
 
 /// The shortest circle among the children of each module that has one, as an import for each step.
-pub fn circles(imports: &[Import]) -> BTreeMap<&[String], Vec<&Import>> {
+pub fn find_import_cycles(imports: &[Import]) -> BTreeMap<&[String], Vec<&Import>> {
     let mut siblings = Siblings::new();
     for import in imports {
         let Import { from, to, .. } = import;

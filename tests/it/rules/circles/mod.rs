@@ -3,7 +3,7 @@
 mod graph;
 
 use super::{Files, files};
-use graph::{Crate, Import, circles};
+use graph::{CrateModules, Import, find_import_cycles};
 
 /// The crates in which no children of a module import each other in a circle, at any depth.
 const CRATES: [&str; 10] = [
@@ -21,9 +21,9 @@ const CRATES: [&str; 10] = [
 
 /// The circles of a crate, from the files below its `src`.
 fn circles_in(files: &Files) -> Vec<String> {
-    let mut library = Crate::default();
+    let mut library = CrateModules::default();
     for (name, text) in files {
-        library.add(name, text);
+        library.add_file(name, text);
     }
     let mut imports = library.imports();
     // A subject's `admit` calls `converge`, which calls the subject's other files. So it counts as a folder of its own.
@@ -33,7 +33,7 @@ fn circles_in(files: &Files) -> Vec<String> {
         }
     }
     let in_words = |circle: &Vec<&Import>| Vec::from_iter(circle.iter().map(ToString::to_string));
-    let found = circles(&imports);
+    let found = find_import_cycles(&imports);
     found.values().map(|it| in_words(it).join("; ")).collect()
 }
 

@@ -10,15 +10,17 @@ use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::discovery::view::{Change, Container, Link, Step};
-use netpipe_spec::Health;
+use crate::discovery::view::{
+    ContainerChange, ContainerChangeKind, DiscoveredContainer, DiscoveredLink,
+};
+use netpipe_spec::BackendHealth;
 
 pub const API_VERSION: &str = "1.47";
-pub const DRIVER: &str = "netpipe";
-pub const SCOPE: &str = "local";
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const NETWORK_DRIVER_NAME: &str = "netpipe";
+pub const DOCKER_SCOPE: &str = "local";
+const NETPIPE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-pub fn version() -> Value {
+pub fn version_json() -> Value {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -26,29 +28,29 @@ pub fn version() -> Value {
     };
     json!({
         "Platform": {"Name": "netpipe discovery"},
-        "Version": VERSION, "ApiVersion": API_VERSION, "MinAPIVersion": "1.24", "Os": "linux", "Arch": arch,
+        "Version": NETPIPE_VERSION, "ApiVersion": API_VERSION, "MinAPIVersion": "1.24", "Os": "linux", "Arch": arch,
     })
 }
 
-pub fn info(containers: usize) -> Value {
+pub fn system_info_json(containers: usize) -> Value {
     json!({
-        "ID": DRIVER, "Name": DRIVER, "ServerVersion": VERSION,
+        "ID": NETWORK_DRIVER_NAME, "Name": NETWORK_DRIVER_NAME, "ServerVersion": NETPIPE_VERSION,
         "OSType": "linux", "Architecture": std::env::consts::ARCH,
         "Containers": containers, "ContainersRunning": containers, "ContainersPaused": 0, "ContainersStopped": 0,
-        "Images": 0, "Labels": [], "Plugins": {"Network": [DRIVER]},
+        "Images": 0, "Labels": [], "Plugins": {"Network": [NETWORK_DRIVER_NAME]},
         "Swarm": {"NodeID": "", "NodeAddr": "", "LocalNodeState": "inactive", "ControlAvailable": false},
     })
 }
 
 /// Docker's id of a network differs from host to host, and clients match networks by it.
-pub fn network_id(link: &Link) -> String {
+pub fn network_id(link: &DiscoveredLink) -> String {
     let (tenant, name) = &link.network;
     let tenant = tenant.as_ref().map_or("", |it| it.as_str());
     format!("{:x}", Sha256::digest(format!("{tenant}/{name}")))
 }
 
 /// Release 0.4 records only the image's name, but clients need an id.
-fn image_id(container: &Container) -> String {
+fn image_id(container: &DiscoveredContainer) -> String {
     match container.about.image_id.trim_start_matches("sha256:") {
         "" => format!("sha256:{:x}", Sha256::digest(&container.about.image)),
         digest => format!("sha256:{digest}"),
@@ -56,45 +58,45 @@ fn image_id(container: &Container) -> String {
 }
 
 /// The image of a container, if it has this name or id. docker-py reads the name from here.
-pub fn image(container: &Container, wanted: &str) -> Option<Value> {
+pub fn image_json_if_matching(container: &DiscoveredContainer, wanted: &str) -> Option<Value> {
     let (id, name) = (image_id(container), &container.about.image);
     let is_it = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&wanted);
-    let latest = (container.about.repository() == name).then(|| format!("{name}:latest"));
+    let latest = (container.about.image_repository() == name).then(|| format!("{name}:latest"));
     is_it.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
 }
 
-fn network_mode(container: &Container) -> Option<String> {
+fn network_mode(container: &DiscoveredContainer) -> Option<String> {
     let shared = container.main.as_ref().map(|id| format!("container:{id}"));
     shared.or_else(|| container.links.keys().next().cloned())
 }
 
 /// None if the container has no health check.
-pub fn check_result(container: &Container) -> Option<&'static str> {
+pub fn health_status(container: &DiscoveredContainer) -> Option<&'static str> {
     container.about.has_check.then_some(match container.health {
-        Health::Healthy => "healthy",
-        Health::Starting => "starting",
+        BackendHealth::Healthy => "healthy",
+        BackendHealth::Starting => "starting",
         _ => "unhealthy",
     })
 }
 
 /// A container in a list. `now` is in seconds since 1970.
-pub fn summary(container: &Container, now: i64) -> Value {
+pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Value {
     let about = &container.about;
     let ports = about.ports.iter();
     let ports = ports.map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
-    let checked = check_result(container).map(|result| format!(" ({result})"));
+    let checked = health_status(container).map(|result| format!(" ({result})"));
     let checked = checked.map(|it| it.replace("starting", "health: starting"));
-    let age = age(now.saturating_sub(about.started));
+    let age = format_age(now.saturating_sub(about.started));
     json!({
         "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": image_id(container),
         "Command": "", "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
         "State": "running", "Status": format!("Up {age}{}", checked.unwrap_or_default()),
         "HostConfig": {"NetworkMode": network_mode(container)},
-        "NetworkSettings": {"Networks": endpoints(container)}, "Mounts": [],
+        "NetworkSettings": {"Networks": network_endpoints_json(container)}, "Mounts": [],
     })
 }
 
-pub fn inspected(container: &Container) -> Value {
+pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
     let about = &container.about;
     let ports = |value: Value| {
         let all = about.ports.iter();
@@ -102,26 +104,27 @@ pub fn inspected(container: &Container) -> Value {
     };
     let mut state = json!({
         "Status": "running", "Running": true, "Paused": false, "Restarting": false, "OOMKilled": false, "Dead": false,
-        "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": date(about.started), "FinishedAt": "0001-01-01T00:00:00Z",
+        "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": format_rfc3339(about.started), "FinishedAt": "0001-01-01T00:00:00Z",
     });
-    if let Some(result) = check_result(container) {
+    if let Some(result) = health_status(container) {
         state["Health"] = json!({"Status": result, "FailingStreak": 0, "Log": []});
     }
     json!({
-        "Id": about.id, "Name": format!("/{}", about.name), "Created": date(about.created),
+        "Id": about.id, "Name": format!("/{}", about.name), "Created": format_rfc3339(about.created),
         "Path": "", "Args": [], "Image": image_id(container), "Platform": "linux", "State": state, "Mounts": [],
         "Config": {"Image": about.image, "Labels": about.labels, "ExposedPorts": ports(json!({})), "Env": []},
         "HostConfig": {"NetworkMode": network_mode(container)},
-        "NetworkSettings": {"Ports": ports(Value::Null), "Networks": endpoints(container)},
+        "NetworkSettings": {"Ports": ports(Value::Null), "Networks": network_endpoints_json(container)},
     })
 }
 
-fn endpoints(container: &Container) -> Map<String, Value> {
-    let endpoint = |(name, link): (&String, &Arc<Link>)| {
-        let [v4, v6] = addresses(link);
-        let [ip4, ip6] = [v4, v6].map(|it| text(it.map(|it| it.ip())));
+fn network_endpoints_json(container: &DiscoveredContainer) -> Map<String, Value> {
+    let endpoint = |(name, link): (&String, &Arc<DiscoveredLink>)| {
+        let [v4, v6] = first_address_per_family(link);
+        let [ip4, ip6] = [v4, v6].map(|it| to_string_or_empty(it.map(|it| it.ip())));
         let [length4, length6] = [v4, v6].map(|it| it.map_or(0, |it| it.prefix()));
-        let [gateway4, gateway6] = [v4, v6].map(|it| text(it.and_then(|it| gateway(link, it))));
+        let [gateway4, gateway6] =
+            [v4, v6].map(|it| to_string_or_empty(it.and_then(|it| gateway_for_address(link, it))));
         let endpoint = json!({
             "NetworkID": network_id(link), "EndpointID": "", "MacAddress": link.mac,
             "IPAddress": ip4, "IPPrefixLen": length4, "Gateway": gateway4,
@@ -133,73 +136,73 @@ fn endpoints(container: &Container) -> Map<String, Value> {
 }
 
 /// The network of one of the asker's links, with those of these containers that are in it.
-pub fn network(own: &Link, containers: &[Arc<Container>]) -> Value {
-    let subnets = addresses(own).into_iter().flatten().map(|address| {
+pub fn network_json(own: &DiscoveredLink, containers: &[Arc<DiscoveredContainer>]) -> Value {
+    let subnets = first_address_per_family(own).into_iter().flatten().map(|address| {
         let subnet = format!("{}/{}", address.network(), address.prefix());
-        json!({"Subnet": subnet, "Gateway": text(gateway(own, address))})
+        json!({"Subnet": subnet, "Gateway": to_string_or_empty(gateway_for_address(own, address))})
     });
     let members = containers.iter().filter_map(|container| {
         let link = container.links.get(&own.name)?;
-        let [v4, v6] = addresses(link).map(text);
+        let [v4, v6] = first_address_per_family(link).map(to_string_or_empty);
         let member = json!({
             "Name": container.about.name, "EndpointID": "", "MacAddress": link.mac,
             "IPv4Address": v4, "IPv6Address": v6,
         });
         Some((container.about.id.clone(), member))
     });
-    let [has_ipv4, has_ipv6] = addresses(own).map(|it| it.is_some());
+    let [has_ipv4, has_ipv6] = first_address_per_family(own).map(|it| it.is_some());
     json!({
-        "Name": own.name, "Id": network_id(own), "Created": date(0), "Scope": SCOPE, "Driver": DRIVER,
-        "EnableIPv4": has_ipv4, "EnableIPv6": has_ipv6, "IPAM": {"Driver": DRIVER, "Config": Vec::from_iter(subnets)},
+        "Name": own.name, "Id": network_id(own), "Created": format_rfc3339(0), "Scope": DOCKER_SCOPE, "Driver": NETWORK_DRIVER_NAME,
+        "EnableIPv4": has_ipv4, "EnableIPv6": has_ipv6, "IPAM": {"Driver": NETWORK_DRIVER_NAME, "Config": Vec::from_iter(subnets)},
         "Internal": own.is_internal, "Attachable": false, "Ingress": false, "ConfigOnly": false,
         "Containers": Map::from_iter(members), "Options": {}, "Labels": {},
     })
 }
 
 /// Docker's actions for a change. A container that is not ready is not in the usual list, so it comes and goes as a whole.
-pub fn actions(change: &Change) -> &'static [&'static str] {
+pub fn change_to_docker_actions(change: &ContainerChange) -> &'static [&'static str] {
     match (change.step, change.container.about.has_check) {
-        (Step::Joined, false) => &["create", "start"],
-        (Step::Joined, true) => &["create", "start", "health_status: healthy"],
+        (ContainerChangeKind::Joined, false) => &["create", "start"],
+        (ContainerChangeKind::Joined, true) => &["create", "start", "health_status: healthy"],
         // All clients read their list again at this one.
-        (Step::Changed, _) => &["start"],
-        (Step::Left, _) => &["die", "stop", "destroy"],
-        (Step::Failed, _) => &["health_status: unhealthy", "die", "stop", "destroy"],
+        (ContainerChangeKind::Changed, _) => &["start"],
+        (ContainerChangeKind::Left, _) => &["die", "stop", "destroy"],
+        (ContainerChangeKind::Failed, _) => &["health_status: unhealthy", "die", "stop", "destroy"],
     }
 }
 
-pub fn event(change: &Change, action: &str) -> Value {
+pub fn event_json(change: &ContainerChange, action: &str) -> Value {
     let about = &change.container.about;
     let mut attributes = about.labels.clone();
     attributes.insert("name".into(), about.name.clone());
     attributes.insert("image".into(), about.image.clone());
     json!({
-        "Type": "container", "Action": action, "Actor": {"ID": about.id, "Attributes": attributes}, "scope": SCOPE,
+        "Type": "container", "Action": action, "Actor": {"ID": about.id, "Attributes": attributes}, "scope": DOCKER_SCOPE,
         "time": change.time.as_secs(), "timeNano": u64::try_from(change.time.as_nanos()).ok(),
         "status": action, "id": about.id, "from": about.image,
     })
 }
 
 /// The first of IPv4, and the first of IPv6.
-fn addresses(link: &Link) -> [Option<IpNetwork>; 2] {
+fn first_address_per_family(link: &DiscoveredLink) -> [Option<IpNetwork>; 2] {
     [true, false].map(|v4| link.addresses.iter().copied().find(|it| it.is_ipv4() == v4))
 }
 
-fn gateway(link: &Link, address: IpNetwork) -> Option<IpAddr> {
+fn gateway_for_address(link: &DiscoveredLink, address: IpNetwork) -> Option<IpAddr> {
     let mut all = link.gateways.iter().copied();
     all.find(|it| it.is_ipv4() == address.is_ipv4())
 }
 
-fn text(value: Option<impl ToString>) -> String {
+fn to_string_or_empty(value: Option<impl ToString>) -> String {
     value.map(|it| it.to_string()).unwrap_or_default()
 }
 
-fn date(seconds: i64) -> Option<String> {
+fn format_rfc3339(seconds: i64) -> Option<String> {
     let time = OffsetDateTime::from_unix_timestamp(seconds).ok()?;
     time.format(&Rfc3339).ok()
 }
 
-fn age(seconds: i64) -> String {
+fn format_age(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{} seconds", seconds.max(0)),
         120..7200 => format!("{} minutes", seconds / 60),

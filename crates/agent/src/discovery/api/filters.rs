@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
-use super::answers::{DRIVER, SCOPE, check_result, network_id};
-use super::refusal::Refusal;
-use crate::discovery::view::{Container, Link};
-use netpipe_spec::shown;
+use super::answers::{DOCKER_SCOPE, NETWORK_DRIVER_NAME, health_status, network_id};
+use super::refusal::DiscoveryApiError;
+use crate::discovery::view::{DiscoveredContainer, DiscoveredLink};
+use netpipe_spec::escape_truncated;
 
-pub const OF_CONTAINERS: &str =
+pub const CONTAINER_FILTER_NAMES: &str =
     "ancestor, expose, health, id, label, name, network, publish, status";
-pub const OF_NETWORKS: &str = "driver, id, label, name, scope, type";
-pub const OF_EVENTS: &str = "container, event, image, label, scope, type";
+pub const NETWORK_FILTER_NAMES: &str = "driver, id, label, name, scope, type";
+pub const EVENT_FILTER_NAMES: &str = "container, event, image, label, scope, type";
 
 /// The most values of all filters.
-const MOST: usize = 32;
+const MAX_FILTER_VALUES: usize = 32;
 
 /// The most patterns, and the most bytes and groups of each. A search needs memory for the product of all three.
-const MOST_PATTERNS: usize = 8;
-const LARGEST_PATTERN: usize = 8 << 10;
-const MOST_GROUPS: usize = 3;
+const MAX_NAME_PATTERNS: usize = 8;
+const MAX_PATTERN_BYTES: usize = 8 << 10;
+const MAX_PATTERN_GROUPS: usize = 3;
 
 #[derive(Debug, Default)]
-pub struct Filters {
+pub struct DockerFilters {
     values: BTreeMap<String, Vec<String>>,
     /// The values of `name`, which are regular expressions.
     names: Vec<Regex>,
@@ -33,37 +33,49 @@ pub struct Filters {
 /// Clients send a set as an object, or as a list.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Values {
+enum FilterValues {
     Object(BTreeMap<String, bool>),
     List(Vec<String>),
 }
 
-impl Filters {
-    pub fn parse(text: Option<&str>, known: &str) -> Result<Self, Refusal> {
-        let all: Option<BTreeMap<String, Values>> = serde_json::from_str(text.unwrap_or("null"))
-            .map_err(|_| Refusal::bad(r#"invalid filter: write {"NAME":["VALUE"]}"#.into()))?;
+impl DockerFilters {
+    pub fn parse(text: Option<&str>, known: &str) -> Result<Self, DiscoveryApiError> {
+        let all: Option<BTreeMap<String, FilterValues>> =
+            serde_json::from_str(text.unwrap_or("null")).map_err(|_| {
+                DiscoveryApiError::bad_request(r#"invalid filter: write {"NAME":["VALUE"]}"#.into())
+            })?;
         let mut filters = Self::default();
         for (name, values) in all.into_iter().flatten() {
             if !known.split(", ").any(|it| it == name) {
-                let text = format!("invalid filter '{}': discovery has {known}", shown(&name));
-                return Err(Refusal::bad(text));
+                let text = format!(
+                    "invalid filter '{}': discovery has {known}",
+                    escape_truncated(&name)
+                );
+                return Err(DiscoveryApiError::bad_request(text));
             }
             let values = match values {
-                Values::Object(all) => all.into_keys().collect(),
-                Values::List(all) => all,
+                FilterValues::Object(all) => all.into_keys().collect(),
+                FilterValues::List(all) => all,
             };
             filters.values.insert(name, values);
         }
-        if filters.values.values().flatten().count() > MOST {
-            let text = format!("invalid filter: there are more than {MOST} values");
-            return Err(Refusal::bad(text));
+        if filters.values.values().flatten().count() > MAX_FILTER_VALUES {
+            let text = format!("invalid filter: there are more than {MAX_FILTER_VALUES} values");
+            return Err(DiscoveryApiError::bad_request(text));
         }
         for text in filters.values.get("name").into_iter().flatten() {
-            let pattern = RegexBuilder::new(text).size_limit(LARGEST_PATTERN).build();
-            let invalid = |why: &str| Refusal::bad(format!("invalid filter 'name': {why}"));
+            let pattern = RegexBuilder::new(text)
+                .size_limit(MAX_PATTERN_BYTES)
+                .build();
+            let invalid =
+                |why: &str| DiscoveryApiError::bad_request(format!("invalid filter 'name': {why}"));
             let pattern = pattern.map_err(|why| invalid(&why.to_string()))?;
-            if filters.names.len() == MOST_PATTERNS || pattern.captures_len() > 1 + MOST_GROUPS {
-                let most = format!("at most {MOST_PATTERNS} values with {MOST_GROUPS} groups each");
+            if filters.names.len() == MAX_NAME_PATTERNS
+                || pattern.captures_len() > 1 + MAX_PATTERN_GROUPS
+            {
+                let most = format!(
+                    "at most {MAX_NAME_PATTERNS} values with {MAX_PATTERN_GROUPS} groups each"
+                );
                 return Err(invalid(&most));
             }
             filters.names.push(pattern);
@@ -72,22 +84,22 @@ impl Filters {
     }
 
     /// docker-gen always asks for `all`, and for the status `running` in place of the usual list.
-    pub fn wants_unready(&self, all: bool) -> bool {
-        let has = |name| !self.any(name, |_| false);
+    pub fn includes_unready(&self, all: bool) -> bool {
+        let has = |name| !self.is_unset_or_any_match(name, |_| false);
         has("health") || all && !has("status")
     }
 
-    fn any(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {
+    fn is_unset_or_any_match(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {
         let values = self.values.get(name).filter(|all| !all.is_empty());
         values.is_none_or(|all| all.iter().any(|value| is_met(value)))
     }
 
-    fn has_name(&self, spellings: &[&str]) -> bool {
+    fn matches_name(&self, spellings: &[&str]) -> bool {
         let fits = |pattern: &Regex| spellings.iter().any(|name| pattern.is_match(name));
         self.names.is_empty() || self.names.iter().any(fits)
     }
 
-    fn has_labels(&self, labels: &BTreeMap<String, String>) -> bool {
+    fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         let mut wanted = self.values.get("label").into_iter().flatten();
         wanted.all(|text| match text.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|it| it == value),
@@ -95,15 +107,15 @@ impl Filters {
         })
     }
 
-    pub fn pass_container(&self, container: &Container) -> bool {
-        let (about, health) = (&container.about, check_result(container).unwrap_or("none"));
+    pub fn matches_container(&self, container: &DiscoveredContainer) -> bool {
+        let (about, health) = (&container.about, health_status(container).unwrap_or("none"));
         let is_in = |wanted: &str| {
             let mut links = container.links.iter();
             links.any(|(name, link)| name == wanted || network_id(link).starts_with(wanted))
         };
         let exposes = |wanted: &str| {
             let mut all = about.ports.iter();
-            all.any(|(port, protocol)| has_port(wanted, *port..=*port, protocol))
+            all.any(|(port, protocol)| matches_port_filter(wanted, *port..=*port, protocol))
         };
         let publishes = |wanted: &str| {
             let own = container
@@ -111,51 +123,52 @@ impl Filters {
                 .values()
                 .filter(|_| container.main.is_none());
             let mut all = own.flat_map(|link| &link.publish);
-            all.any(|it| has_port(wanted, it.host_ports(), &it.protocol.to_string()))
+            all.any(|it| matches_port_filter(wanted, it.host_ports(), &it.protocol.to_string()))
         };
-        self.has_labels(&about.labels)
-            && self.any("id", |start| about.id.starts_with(start))
-            && self.any("status", |status| status == "running")
-            && self.any("health", |it| it == health)
-            && self.any("ancestor", |image| has_image(container, image))
-            && self.any("network", is_in)
-            && self.any("expose", exposes)
-            && self.any("publish", publishes)
-            && self.has_name(&[&about.name, &format!("/{}", about.name)])
+        self.matches_labels(&about.labels)
+            && self.is_unset_or_any_match("id", |start| about.id.starts_with(start))
+            && self.is_unset_or_any_match("status", |status| status == "running")
+            && self.is_unset_or_any_match("health", |it| it == health)
+            && self
+                .is_unset_or_any_match("ancestor", |image| matches_image_filter(container, image))
+            && self.is_unset_or_any_match("network", is_in)
+            && self.is_unset_or_any_match("expose", exposes)
+            && self.is_unset_or_any_match("publish", publishes)
+            && self.matches_name(&[&about.name, &format!("/{}", about.name)])
     }
 
-    pub fn pass_network(&self, link: &Link) -> bool {
-        self.has_labels(&BTreeMap::new())
-            && self.any("id", |start| network_id(link).starts_with(start))
-            && self.any("driver", |driver| driver == DRIVER)
-            && self.any("scope", |scope| scope == SCOPE)
-            && self.any("type", |kind| kind == "custom")
-            && self.has_name(&[&link.name])
+    pub fn matches_network(&self, link: &DiscoveredLink) -> bool {
+        self.matches_labels(&BTreeMap::new())
+            && self.is_unset_or_any_match("id", |start| network_id(link).starts_with(start))
+            && self.is_unset_or_any_match("driver", |driver| driver == NETWORK_DRIVER_NAME)
+            && self.is_unset_or_any_match("scope", |scope| scope == DOCKER_SCOPE)
+            && self.is_unset_or_any_match("type", |kind| kind == "custom")
+            && self.matches_name(&[&link.name])
     }
 
     /// All events are those of containers.
-    pub fn pass_event(&self, container: &Container, action: &str) -> bool {
+    pub fn matches_event(&self, container: &DiscoveredContainer, action: &str) -> bool {
         let about = &container.about;
         let is_it = |start: &str| about.id.starts_with(start) || about.name.starts_with(start);
         let verb = action.split(':').next().unwrap_or(action);
-        self.any("type", |kind| kind == "container")
-            && self.any("scope", |scope| scope == SCOPE)
-            && self.any("event", |it| it == action || it == verb)
-            && self.any("image", |image| has_image(container, image))
-            && self.any("container", is_it)
-            && self.has_labels(&about.labels)
+        self.is_unset_or_any_match("type", |kind| kind == "container")
+            && self.is_unset_or_any_match("scope", |scope| scope == DOCKER_SCOPE)
+            && self.is_unset_or_any_match("event", |it| it == action || it == verb)
+            && self.is_unset_or_any_match("image", |image| matches_image_filter(container, image))
+            && self.is_unset_or_any_match("container", is_it)
+            && self.matches_labels(&about.labels)
     }
 }
 
 /// Whether `PORT[-PORT][/PROTOCOL]` includes one of these ports.
-fn has_port(wanted: &str, own: std::ops::RangeInclusive<u16>, protocol: &str) -> bool {
+fn matches_port_filter(wanted: &str, own: std::ops::RangeInclusive<u16>, protocol: &str) -> bool {
     let (ports, its) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let (first, last) = (first.parse().unwrap_or(u16::MAX), last.parse().unwrap_or(0));
     its == protocol && first.max(*own.start()) <= last.min(*own.end())
 }
 
-fn has_image(container: &Container, image: &str) -> bool {
-    let (own, repository) = (&container.about.image, container.about.repository());
+fn matches_image_filter(container: &DiscoveredContainer, image: &str) -> bool {
+    let (own, repository) = (&container.about.image, container.about.image_repository());
     own == image || repository == image || image.strip_suffix(":latest") == Some(own)
 }

@@ -9,13 +9,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::refusal::Refusal;
-use super::request::{LONGEST, Request};
-use super::{answers, find};
-use crate::discovery::tests::loaded;
-use crate::discovery::view::{Change, Step};
+use super::refusal::DiscoveryApiError;
+use super::request::{DiscoveryRequest, MAX_URI_BYTES};
+use super::{answers, find_container};
+use crate::discovery::tests::build_index;
+use crate::discovery::view::{ContainerChange, ContainerChangeKind};
 
-const SAMPLES: [&str; 9] = [
+const SAMPLE_REQUESTS: [&str; 9] = [
     "/_ping",
     "/v1.24/version",
     r#"/v1.44/containers/json?all=1&limit=2&filters={"name":{"^/b$":true},"label":["a=b"],"expose":["80-90/tcp"]}"#,
@@ -29,34 +29,36 @@ const SAMPLES: [&str; 9] = [
 
 #[test]
 fn requests() {
-    let mut index = loaded(&["h1 a shop healthy", "h2 b shop healthy"]);
-    let view = &*index.settle("aaaaaaaaaaaa", Instant::now()).unwrap();
+    let mut index = build_index(&["h1 a shop healthy", "h2 b shop healthy"]);
+    let view = &*index
+        .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
+        .unwrap();
     assert!(
-        SAMPLES
+        SAMPLE_REQUESTS
             .iter()
-            .all(|it| Request::parse(&Method::GET, it).is_ok())
+            .all(|it| DiscoveryRequest::parse(&Method::GET, it).is_ok())
     );
-    netpipe_fuzz::texts(2000, &SAMPLES, &|target| {
+    netpipe_fuzz::fuzz_text(2000, &SAMPLE_REQUESTS, &|target| {
         for method in [Method::POST, Method::PUT, Method::DELETE, Method::CONNECT] {
-            assert!(Request::parse(&method, target).is_err());
+            assert!(DiscoveryRequest::parse(&method, target).is_err());
         }
-        let answered = Request::parse(&Method::GET, target).and_then(|request| {
+        let answered = DiscoveryRequest::parse(&Method::GET, target).and_then(|request| {
             match request {
-                Request::Container(name) => drop(find(view, &name)?),
-                Request::Containers(filters, ..)
-                | Request::Networks(filters)
-                | Request::Events(filters, _) => {
+                DiscoveryRequest::Container(name) => drop(find_container(view, &name)?),
+                DiscoveryRequest::Containers(filters, ..)
+                | DiscoveryRequest::Networks(filters)
+                | DiscoveryRequest::Events(filters, _) => {
                     for container in view.listed.values() {
-                        filters.pass_container(container);
-                        filters.pass_event(container, "start");
-                        filters.pass_network(&container.links["shop"]);
+                        filters.matches_container(container);
+                        filters.matches_event(container, "start");
+                        filters.matches_network(&container.links["shop"]);
                     }
                 }
                 _ => {}
             }
             Ok(())
         });
-        if let Err(Refusal(status, text)) = answered {
+        if let Err(DiscoveryApiError(status, text)) = answered {
             assert!(
                 status.is_client_error() && text.len() < 1024,
                 "{status} {text}"
@@ -70,7 +72,7 @@ fn requests() {
 fn each_limit_and_each_other_call_has_its_refusal() {
     let filters = |values: Value| format!("/containers/json?filters={values}");
     for (target, status, why) in [
-        ("/".repeat(LONGEST + 1), 414, "8192 bytes"),
+        ("/".repeat(MAX_URI_BYTES + 1), 414, "8192 bytes"),
         (filters(json!({"id": vec!["a"; 33]})), 400, "more than 32"),
         (filters(json!({"name": ["(a{99}){99}"]})), 400, "size limit"),
         (
@@ -84,48 +86,54 @@ fn each_limit_and_each_other_call_has_its_refusal() {
         ("/containers/web/archive?path=/".into(), 404, "answers only"),
         ("/v1.47/secrets".into(), 404, "answers only"),
     ] {
-        let Refusal(found, text) = Request::parse(&Method::GET, &target).unwrap_err();
+        let DiscoveryApiError(found, text) =
+            DiscoveryRequest::parse(&Method::GET, &target).unwrap_err();
         assert!(found == status && text.contains(why), "{found} {text}");
     }
 }
 
 /// Claims that the specification, from which bollard's models are generated, has each field with that type.
 #[track_caller]
-fn is_specified<T: Serialize + DeserializeOwned>(answer: &Value) {
-    fn is_within(own: &Value, model: &Value) -> bool {
+fn assert_matches_docker_schema<T: Serialize + DeserializeOwned>(answer: &Value) {
+    fn is_json_subset(own: &Value, model: &Value) -> bool {
         match own.as_object() {
             Some(fields) => fields
                 .iter()
-                .all(|(name, own)| is_within(own, &model[name])),
+                .all(|(name, own)| is_json_subset(own, &model[name])),
             None => own == model,
         }
     }
     let model = json!(serde_json::from_value::<T>(answer.clone()).unwrap());
-    assert!(is_within(answer, &model), "{answer:#}\n{model:#}");
+    assert!(is_json_subset(answer, &model), "{answer:#}\n{model:#}");
 }
 
 #[test]
 fn the_answers_are_those_of_the_specification() {
-    let mut index = loaded(&["h1 a shop healthy"]);
+    let mut index = build_index(&["h1 a shop healthy"]);
     let all = index
-        .settle("aaaaaaaaaaaa", Instant::now())
+        .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
         .unwrap()
-        .list(false);
-    is_specified::<SystemVersion>(&answers::version());
-    is_specified::<SystemInfo>(&answers::info(1));
-    is_specified::<ContainerSummary>(&answers::summary(&all[0], 0));
-    is_specified::<ContainerInspectResponse>(&answers::inspected(&all[0]));
-    is_specified::<NetworkInspect>(&answers::network(&all[0].links["shop"], &all));
-    let change = Change {
+        .list_and_save_cursor(false);
+    assert_matches_docker_schema::<SystemVersion>(&answers::version_json());
+    assert_matches_docker_schema::<SystemInfo>(&answers::system_info_json(1));
+    assert_matches_docker_schema::<ContainerSummary>(&answers::container_summary_json(&all[0], 0));
+    assert_matches_docker_schema::<ContainerInspectResponse>(&answers::container_inspect_json(
+        &all[0],
+    ));
+    assert_matches_docker_schema::<NetworkInspect>(&answers::network_json(
+        &all[0].links["shop"],
+        &all,
+    ));
+    let change = ContainerChange {
         time: std::time::Duration::from_secs(1),
-        step: Step::Joined,
+        step: ContainerChangeKind::Joined,
         container: all[0].clone(),
     };
-    let mut event = answers::event(&change, "start");
+    let mut event = answers::event_json(&change, "start");
     // Version 1.52 has dropped these, which earlier clients read.
     event
         .as_object_mut()
         .unwrap()
         .retain(|name, _| !["status", "id", "from"].contains(&name.as_str()));
-    is_specified::<EventMessage>(&event);
+    assert_matches_docker_schema::<EventMessage>(&event);
 }

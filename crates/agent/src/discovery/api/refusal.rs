@@ -2,18 +2,18 @@
 
 use hyper::StatusCode;
 
-use netpipe_spec::shown;
+use netpipe_spec::escape_truncated;
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refusal(pub StatusCode, pub String);
+pub struct DiscoveryApiError(pub StatusCode, pub String);
 
-impl Refusal {
-    pub fn bad(text: String) -> Self {
+impl DiscoveryApiError {
+    pub fn bad_request(text: String) -> Self {
         Self(StatusCode::BAD_REQUEST, text)
     }
 
-    pub fn missing(kind: &str, name: &str) -> Self {
-        let text = format!("No such {kind}: {}", shown(name));
+    pub fn not_found(kind: &str, name: &str) -> Self {
+        let text = format!("No such {kind}: {}", escape_truncated(name));
         Self(StatusCode::NOT_FOUND, text)
     }
 }

@@ -1,48 +1,53 @@
 //! The steps that repair an attachment whose link exists.
 
 use crate::inspect::drift::Drift;
-use crate::inspect::{HostSide, chain, lost_subnets};
+use crate::inspect::{HostSideState, chain, find_missing_connected_routes};
 use crate::link::{ovs_side, steps};
 use netpipe_base::Result;
-use netpipe_context::targets::site::Site;
-use netpipe_host::bridge::host_bridge::accept_ra;
+use netpipe_context::targets::site::OpenTarget;
+use netpipe_host::bridge::host_bridge::read_default_accept_ra;
 use netpipe_plan::kind::bridge;
-use netpipe_plan::nic_step::NicStep;
-use netpipe_plan::{Side, Step, VlanStep, default_routes, shape, update, veth_step};
+use netpipe_plan::nic_step::NicSubinterfaceStep;
+use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shape, update, veth_step};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Inside;
-use netpipe_sys::route::DevRoute;
+use netpipe_resolve::NetnsSnapshot;
+use netpipe_sys::route::RouteWithIfName;
 
 /// The step that puts the host end back into its bridge. Its undo restores the previous master.
-fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
+fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Option<Step> {
     record.host_ifname.clone().map(|name| Step::SetMaster {
         name,
         master: Some(record.link.clone()),
         before: match host {
-            HostSide::Bridge(side) => side.elsewhere.clone(),
+            HostSideState::Bridge(side) => side.elsewhere.clone(),
             _ => None,
         },
     })
 }
 
 /// The steps that repair one drift, unless configuring the link does.
-fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Drift) -> Vec<Step> {
+fn drift_to_repair_steps(
+    record: &AttachmentRecord,
+    host: &HostSideState,
+    inside: &NetnsSnapshot,
+    drift: &Drift,
+) -> Vec<Step> {
     let dev = &record.owner.ifname;
     match drift {
-        Drift::Down(name) if name != dev => vec![Step::up(Side::Host, name)],
-        Drift::NotInBridge(_) => Vec::from_iter(plug_in(record, host)),
+        Drift::Down(name) if name != dev => vec![Step::new_link_up(NetnsSide::Host, name)],
+        Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host)),
         Drift::Mtu(name, is, should) => vec![Step::SetMtu {
             side: match name == dev {
-                true => Side::Target,
-                false => Side::Host,
+                true => NetnsSide::Target,
+                false => NetnsSide::Host,
             },
             name: name.clone(),
             mtu: *should,
             before: *is,
         }],
         Drift::Duplicate(ip) => vec![
-            Step::del_address(Side::Target, dev, *ip),
-            Step::add_address(Side::Target, dev, *ip),
+            Step::new_delete_address(NetnsSide::Target, dev, *ip),
+            Step::new_add_address(NetnsSide::Target, dev, *ip),
         ],
         Drift::Mac(name) => {
             let before = inside.link(name).and_then(|link| link.mac);
@@ -52,7 +57,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
                 before: before.unwrap_or(record.mac),
             }]
         }
-        Drift::Manner(name, is, wanted) => vec![Step::Nic(NicStep::SetManner {
+        Drift::Manner(name, is, wanted) => vec![Step::Nic(NicSubinterfaceStep::SetManner {
             name: name.clone(),
             wanted: wanted.clone(),
             before: is.clone(),
@@ -68,17 +73,27 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             wanted: (**should).clone(),
             before: (**is).clone(),
         })],
-        Drift::NoFlag(name, flag) => vec![Step::flag(name, *flag)],
+        Drift::NoFlag(name, flag) => vec![Step::new_enable_bridge_flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {
             let owner = record.owner.to_string();
-            let mut steps = bridge::make(name, record.store, &owner, None, accept_ra().as_deref());
-            steps.extend(plug_in(record, host));
+            let mut steps = bridge::create_bridge_steps(
+                name,
+                record.store,
+                &owner,
+                None,
+                read_default_accept_ra().as_deref(),
+            );
+            steps.extend(build_set_master_step(record, host));
             steps
         }
         Drift::Shape(name, differ) => {
             let (root, wanted) = &**differ;
-            vec![shape::step(name, *wanted, root.ours())]
+            vec![shape::set_qdiscs_step(
+                name,
+                *wanted,
+                root.netpipe_shaping(),
+            )]
         }
         Drift::Down(_)
         | Drift::Unsecured(_)
@@ -109,38 +124,38 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
 }
 
 /// The steps that repair an attachment whose link exists.
-pub(crate) fn mending(
+pub(crate) fn plan_repair_steps(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
     found: &[Drift],
-    host: &HostSide,
-    inside: &Inside,
+    host: &HostSideState,
+    inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let mend = |one| mend(record, host, inside, one);
+    let mend = |one| drift_to_repair_steps(record, host, inside, one);
     let is_port_as_recorded = !found.iter().any(|one| matches!(one, Drift::Unsecured(_)));
-    let mut steps = update::plan_host_side(is_port_as_recorded.then_some(record), record)?;
+    let mut steps = update::host_side_update_steps(is_port_as_recorded.then_some(record), record)?;
     steps.extend(found.iter().flat_map(mend));
-    if let HostSide::Ovs(side) = host
+    if let HostSideState::Ovs(side) = host
         && found.iter().any(|one| matches!(one, Drift::Switch(_)))
     {
-        steps.extend(ovs_side::mending(record, side)?);
+        steps.extend(ovs_side::plan_port_repair(record, side)?);
     }
     if !inside.is_self_managed {
-        steps.extend(configuring(record, all, found, inside)?);
+        steps.extend(plan_ip_config_steps(record, all, found, inside)?);
     }
-    if let HostSide::OnNic(side) = host {
-        steps.extend(side.ways_to(record));
+    if let HostSideState::OnNic(side) = host {
+        steps.extend(side.shim_repair_steps(record));
     }
     Ok(steps)
 }
 
 /// The steps that repair the existing far end of a veth pair.
-pub(crate) fn mending_far(
+pub(crate) fn plan_peer_repair_steps(
     record: &AttachmentRecord,
     found: &[Drift],
-    site: &Site<'_>,
+    site: &OpenTarget<'_>,
 ) -> Result<Vec<Step>> {
-    let (Some(far), Some(end)) = (record.far(), &site.far) else {
+    let (Some(far), Some(end)) = (record.peer_view(), &site.far) else {
         return Ok(Vec::new());
     };
     let of_far = found.iter().filter_map(|one| match one {
@@ -151,17 +166,19 @@ pub(crate) fn mending_far(
     if found.is_empty() {
         return Ok(Vec::new());
     }
-    let steps = mending(&far, &[], &found, &HostSide::Nothing, &end.inside)?;
+    let steps = plan_repair_steps(&far, &[], &found, &HostSideState::Nothing, &end.inside)?;
     let steps = steps.into_iter();
-    Ok(steps.map(|step| veth_step::far(&end.enter, step)).collect())
+    Ok(steps
+        .map(|step| veth_step::step_in_peer_netns(&end.enter, step))
+        .collect())
 }
 
 /// The steps that configure the link and repair the differences.
-fn configuring(
+fn plan_ip_config_steps(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
     found: &[Drift],
-    inside: &Inside,
+    inside: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
     let addresses = found.iter().filter_map(|one| match one {
@@ -175,9 +192,9 @@ fn configuring(
         one => matches!(one, Drift::NoRoute(..) | Drift::Overtaken(_)),
     });
     let index = inside.link(dev).map(|link| link.index);
-    let left = chain::as_left(record, inside);
-    let defaults = default_routes::in_effect(&left, all);
-    let configure = steps::addressing_steps(&left, &defaults, &addresses, inside)?;
+    let left = chain::copy_record_with_plugin_changes(record, inside);
+    let defaults = default_routes::list_not_displaced(&left, all);
+    let configure = steps::plan_addresses_and_routes(&left, &defaults, &addresses, inside)?;
     let wanted = configure.into_iter().filter(|step| match step {
         Step::AddRoute(wanted) => routes && !inside.has_route(dev, &wanted.route),
         Step::DelRoute(rival) => routes && rival.dev != *dev,
@@ -191,15 +208,15 @@ fn configuring(
             .any(|one| matches!(one, Drift::Sysctl(wanted, _) if wanted == setting)),
         _ => true,
     });
-    let on_link = |route| DevRoute {
+    let on_link = |route| RouteWithIfName {
         dev: dev.clone(),
         route,
     };
     // Gateways are reached by these.
-    let subnets = lost_subnets(record, inside).into_iter();
+    let subnets = find_missing_connected_routes(record, inside).into_iter();
     let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
     for step in wanted {
-        if let Step::AddRoute(DevRoute { route: new, .. }) = &step {
+        if let Step::AddRoute(RouteWithIfName { route: new, .. }) = &step {
             // Somebody has changed its gateway.
             let mut changed = inside.routes.clone();
             changed.retain(|old| {

@@ -5,19 +5,22 @@ mod name_clash;
 
 use std::net::IpAddr;
 
-use super::transaction::{self, Reservation};
+use super::transaction::{self, RecordReservation};
 use crate::access::labels;
-use crate::inspect::drift::{Drift, needs_rebuild};
-use crate::inspect::{HostSide, drift, find_moved_link, host_side, missing_rules, self_managed};
+use crate::inspect::drift::{Drift, needs_new_link};
+use crate::inspect::{
+    HostSideState, find_drift, find_link_ignoring_name, find_missing_firewall_rules,
+    read_host_side, self_managed,
+};
 use crate::link::{displaced, names, nic, phys, steps, veth};
 use crate::services::{backend, health};
 use crate::{dhcp, inherited};
-use in_place::{mending, mending_far};
+use in_place::{plan_peer_repair_steps, plan_repair_steps};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::old_netns;
-use netpipe_context::targets::site::{Far, Site};
-use netpipe_context::undo::commit_or_undo;
+use netpipe_context::targets::site::{OpenPeer, OpenTarget};
+use netpipe_context::undo::commit_or_roll_back;
 use netpipe_host::address::neighbours;
 use netpipe_host::bridge::filtering;
 use netpipe_host::dns::guard;
@@ -25,24 +28,26 @@ use netpipe_host::firewall;
 use netpipe_plan::kind::ovs;
 use netpipe_plan::update::find_freed_addresses;
 use netpipe_plan::{Step, default_routes, lease, policy_step, port_security, teardown};
-use netpipe_registry::record::{AttachmentRecord, State};
-use netpipe_resolve::Inside;
+use netpipe_registry::record::{AttachmentRecord, RecordState};
+use netpipe_resolve::NetnsSnapshot;
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::LinkKind;
-use netpipe_sys::firewall::BridgeRule;
-use netpipe_tenants::Scope;
+use netpipe_sys::firewall::BridgeAcceptRule;
+use netpipe_tenants::ConvergeScope;
 
 /// If a missing firewall rule is to be restored, warns about other rules that drop the same
 /// packets.
-fn warn_of_stopped(ctx: &Context, found: &[Drift]) {
+fn warn_if_firewall_blocks(ctx: &Context, found: &[Drift]) {
     if let Some(Drift::NoRule(rule)) = found.iter().find(|one| matches!(one, Drift::NoRule(_))) {
-        firewall::warn(ctx, |survey| survey.bridge(rule.bridge.as_str(), &[]));
+        firewall::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_bridge(rule.bridge.as_str(), &[])
+        });
     }
 }
 
 /// What a repair changes in a container with `NET_ADMIN`. In other targets it restores everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InsideRepair {
+pub enum NetAdminRepairMode {
     /// Nothing but a missing link, because netpipe has configured the link before.
     Skip,
     /// The routes and settings that the engine does not apply. The container's programs run already.
@@ -51,23 +56,31 @@ pub enum InsideRepair {
     Restore,
 }
 
-impl InsideRepair {
+impl NetAdminRepairMode {
     fn find_drift(
         self,
         ctx: &Context,
-        site: &mut Site<'_>,
+        site: &mut OpenTarget<'_>,
         record: &AttachmentRecord,
         all: &[AttachmentRecord],
-        host: &HostSide,
+        host: &HostSideState,
     ) -> Result<Vec<Drift>> {
-        let whole = |inside: &Inside| Ok(drift(ctx.boot_id()?, record, all, host, inside));
+        let whole =
+            |inside: &NetnsSnapshot| Ok(find_drift(ctx.boot_id()?, record, all, host, inside));
         if self == Self::Restore {
             return whole(&site.inside);
         }
 
         let processes = site.place.container_processes();
         let inside = &mut site.inside;
-        let found = self_managed::find_drift(ctx, processes.as_ref(), record, all, host, inside)?;
+        let found = self_managed::find_drift_in_managed_parts(
+            ctx,
+            processes.as_ref(),
+            record,
+            all,
+            host,
+            inside,
+        )?;
         if self == Self::Skip || !inside.is_self_managed {
             return Ok(found);
         }
@@ -97,89 +110,90 @@ impl InsideRepair {
 ///
 /// # Errors
 /// The failed step; everything was rolled back.
-pub fn record(
+pub fn repair_attachment(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
-    inside_repair: InsideRepair,
+    inside_repair: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let labelled = labels::hand_over(ctx, site.place, record)?;
+    let labelled = labels::apply_lists_to_inherited_record(ctx, site.place, record)?;
     let record = labelled.as_ref().unwrap_or(record);
     let claimed = record.backend.is_some();
     let claimed = claimed
-        .then(|| backend::reclaim(ctx, &record.owner))
+        .then(|| backend::republish_services(ctx, &record.owner))
         .transpose()?;
     let record = claimed.as_ref().unwrap_or(record);
-    netpipe_tenants::converge(ctx, Scope::ForRecord(record))?;
-    let is_in_place = !record.awaits_engine() && record.is_of(ctx.boot_id()?, site.inside.cookie);
-    if is_in_place && guard::set(ctx, record, &site.place.netns)? {
-        guard::hide_others(ctx, record);
+    netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
+    let is_in_place =
+        !record.awaits_engine_move() && record.is_in_netns(ctx.boot_id()?, site.inside.cookie);
+    if is_in_place && guard::sync_docker_dns_block(ctx, record, &site.place.netns)? {
+        guard::sync_hidden_nameservers(ctx, record);
     }
     let repaired = loop {
-        let outcome = attempt(ctx, site, record, all, inside_repair);
+        let outcome = try_repair_once(ctx, site, record, all, inside_repair);
         // What the caller goes on to do is a user's request, which applies in any container.
         site.inside.is_self_managed = false;
         match outcome {
-            Err(_) if neighbours::ask(ctx)? => {}
+            Err(_) if neighbours::send_probes(ctx)? => {}
             done => break done?,
         }
     };
     if repaired.is_some() {
-        netpipe_tenants::converge(ctx, Scope::Linked(&[record]))?;
+        netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check this last, since the attachment is useful without that route.
-        policy_step::refuse_clash(record, &site.inside)?;
+        policy_step::reject_route_conflict(record, &site.inside)?;
     }
     Ok(repaired)
 }
 
 /// One repair attempt. It fails if probes are due, which are sent while no link is locked.
-fn attempt(
+fn try_repair_once(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
-    inside_repair: InsideRepair,
+    inside_repair: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let host = host_side(ctx, &mut site.host, record)?;
+    let host = read_host_side(ctx, &mut site.host, record)?;
     let found = inside_repair.find_drift(ctx, site, record, all, &host)?;
     if found.is_empty() {
         return Ok(None);
     }
-    warn_of_stopped(ctx, &found);
+    warn_if_firewall_blocks(ctx, &found);
     if site.far.is_none() {
-        site.far = Far::recorded(ctx, record)?;
+        site.far = OpenPeer::open_for_record(ctx, record)?;
     }
-    if needs_rebuild(record, &found) {
-        let renamed = name_clash::renamed(ctx, site, record, all)?;
-        return rebuild(ctx, site, renamed.as_ref().unwrap_or(record), all).map(Some);
+    if needs_new_link(record, &found) {
+        let renamed = name_clash::rename_if_ifname_taken(ctx, site, record, all)?;
+        return recreate_link(ctx, site, renamed.as_ref().unwrap_or(record), all).map(Some);
     }
     // Compare again under the lock of the bridge, which may have to be created.
     let lock = ctx.lock_bridge(&record.link)?;
-    let host = host_side(ctx, &mut site.host, record)?;
+    let host = read_host_side(ctx, &mut site.host, record)?;
     let found = inside_repair.find_drift(ctx, site, record, all, &host)?;
-    if needs_rebuild(record, &found) {
+    if needs_new_link(record, &found) {
         // The link vanished while we waited for the lock. Both ends go together.
         drop(lock);
-        return rebuild(ctx, site, record, all).map(Some);
+        return recreate_link(ctx, site, record, all).map(Some);
     }
     if found.iter().any(|one| matches!(one, Drift::NoFiltering(_))) {
-        let bridge = nic::attach_point_of_record(ctx, &mut site.host, record)?;
-        filtering::check(&mut site.host, &bridge, record.filters)?;
+        let bridge = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
+        filtering::check_can_enable(&mut site.host, &bridge, record.filters)?;
     }
-    refuse_taken(ctx, site, record, &found)?;
-    let mut steps = mending(record, all, &found, &host, &site.inside)?;
-    steps.extend(mending_far(record, &found, site)?);
-    let mended = run(ctx, site, record, &steps)?;
+    check_lost_addresses_free(ctx, site, record, &found)?;
+    let mut steps = plan_repair_steps(record, all, &found, &host, &site.inside)?;
+    steps.extend(plan_peer_repair_steps(record, &found, site)?);
+    let mended = apply_repair_steps(ctx, site, record, &steps)?;
     drop(lock);
-    lease_again(ctx, site, mended, &found).map(Some)
+    reacquire_leases(ctx, site, mended, &found).map(Some)
 }
 
 /// Refuses to restore addresses that a neighbour has taken meanwhile. A moved NIC is not on the
 /// host, so it cannot probe.
-fn refuse_taken(
+fn check_lost_addresses_free(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     found: &[Drift],
 ) -> Result<()> {
@@ -192,18 +206,18 @@ fn refuse_taken(
     if lacks.peek().is_none() || no_bridge || record.kind == LinkKind::Phys {
         return Ok(());
     }
-    let on = nic::attach_point_of_record(ctx, &mut site.host, record)?;
-    neighbours::check_again(ctx, &mut site.host, record, &on, lacks)
+    let on = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
+    neighbours::check_before_restore(ctx, &mut site.host, record, &on, lacks)
 }
 
 /// Repairs an attachment in place, atomically. Returns its record with what the steps displaced.
-fn run(
+fn apply_repair_steps(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
-    let mut displaced = displaced::by_steps(record, steps);
+    let mut displaced = displaced::collect_from_steps(record, steps);
     // A changed route of the link itself is not put back.
     displaced
         .routes
@@ -211,29 +225,29 @@ fn run(
     // Save what is displaced before running the steps. After a crash in between, a detach finds it
     // still in place and leaves it alone.
     let mut mended = AttachmentRecord {
-        saved: displaced::both(&record.saved, displaced),
+        saved: displaced::merge_configs(&record.saved, displaced),
         ..record.clone()
     };
     if let Some(peer) = &mut mended.peer {
-        let displaced = displaced::at_far_end(peer, steps);
-        displaced::keep_oldest(&mut peer.saved, displaced);
+        let displaced = displaced::collect_peer_sysctls(peer, steps);
+        displaced::merge_sysctls(&mut peer.saved, displaced);
     }
     if mended != *record {
-        ctx.registry()?.update(record, &mended)?;
+        ctx.registry()?.update_attachment(record, &mended)?;
     }
     let mut executor = site.executor(ctx);
-    let outcome = executor.run(steps);
-    commit_or_undo(executor, outcome, || match mended == *record {
+    let outcome = executor.run_steps(steps);
+    commit_or_roll_back(executor, outcome, || match mended == *record {
         true => Ok(()),
-        false => ctx.registry()?.update(&mended, record),
+        false => ctx.registry()?.update_attachment(&mended, record),
     })?;
     Ok(mended)
 }
 
 /// Requests missing or expired leases again, once the link is repaired.
-fn lease_again(
+fn reacquire_leases(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: AttachmentRecord,
     found: &[Drift],
 ) -> Result<AttachmentRecord> {
@@ -246,51 +260,59 @@ fn lease_again(
     if kinds.is_empty() {
         return Ok(record);
     }
-    let mut questions = lease::questions(&record, &kinds, &site.inside);
-    dhcp::silence::allow(ctx, &record, &mut questions);
-    dhcp::change(ctx, site, &record, &questions, None)
+    let mut questions = lease::request_steps(&record, &kinds, &site.inside);
+    dhcp::silence::allow_fallback_in_steps(ctx, &record, &mut questions);
+    dhcp::update_leases(ctx, site, &record, &questions, None)
 }
 
 /// Removes a record's link from the snapshot, whatever name and MAC it has by now, because the repair deletes it.
 /// Returns the addresses that it has.
-fn forget_link(site: &mut Site<'_>, record: &AttachmentRecord) -> Result<Vec<IpAddr>> {
-    let index = find_moved_link(record, &mut site.host, &site.inside)?.map(|link| link.index);
+fn remove_link_from_snapshot(
+    site: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<Vec<IpAddr>> {
+    let index =
+        find_link_ignoring_name(record, &mut site.host, &site.inside)?.map(|link| link.index);
     let inside = &mut site.inside;
-    let addresses = index.iter().flat_map(|index| inside.addresses_of(*index));
+    let addresses = index
+        .iter()
+        .flat_map(|index| inside.addresses_on_link(*index));
     let addresses = addresses.map(|held| held.ip.ip()).collect();
     if let Some(index) = index {
-        inside.forget_index(index);
+        inside.remove_link_by_index(index);
     }
     if !inside.is_self_managed {
-        inside.forget(&record.owner.ifname);
+        inside.remove_link(&record.owner.ifname);
     }
     Ok(addresses)
 }
 
 /// Resolves and prepares the bridge or NIC for the recreated link.
-fn attach_point(
+fn prepare_attach_point(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<AttachPoint> {
-    let mut found = nic::attach_point_of_record(ctx, &mut site.host, record)?;
-    nic::renew(pending, &found)?;
-    nic::prepare(ctx, &mut site.host, &mut found, pending)?;
+    let mut found = nic::resolve_recorded_attach_point(ctx, &mut site.host, record)?;
+    nic::refresh_record_parent_and_mac(pending, &found)?;
+    nic::validate_and_find_shim(ctx, &mut site.host, &mut found, pending)?;
     if record.vlan.is_some() {
-        filtering::check(&mut site.host, &found, record.filters)?;
+        filtering::check_can_enable(&mut site.host, &found, record.filters)?;
     }
     Ok(found)
 }
 
 /// Returns the missing firewall rules, and adds them to the pending record.
-fn add_rules(
+fn add_missing_rules_to_record(
     record: &AttachmentRecord,
     found: &AttachPoint,
     pending: &mut AttachmentRecord,
-) -> Result<Vec<BridgeRule>> {
+) -> Result<Vec<BridgeAcceptRule>> {
     let rules = match found {
-        AttachPoint::Bridge(bridge) => missing_rules(record, bridge.name(), bridge.nf_call())?,
+        AttachPoint::Bridge(bridge) => {
+            find_missing_firewall_rules(record, bridge.name(), bridge.nf_call_flags())?
+        }
         _ => Vec::new(),
     };
     pending.rules.extend(rules.iter().cloned());
@@ -300,86 +322,87 @@ fn add_rules(
 }
 
 /// The steps that remove what is left of the link. A moved NIC is returned to the host right away.
-fn taking_down(
+fn plan_teardown_and_return_nic(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let mut steps = Vec::from_iter(ovs::plug_out(record));
+    let mut steps = Vec::from_iter(ovs::delete_port_step(record));
     match record.kind {
-        LinkKind::Phys => phys::call_back(ctx, site, record, pending)?,
-        _ => steps.push(teardown::link(record)),
+        LinkKind::Phys => phys::return_nic_to_host(ctx, site, record, pending)?,
+        _ => steps.push(teardown::delete_link_step(record)),
     }
-    steps.extend(port_security::forget(record));
+    steps.extend(port_security::delete_table_step(record));
     Ok(steps)
 }
 
 /// Recreates a record's link, keeping its addresses.
-fn rebuild(
+fn recreate_link(
     ctx: &Context,
-    site: &mut Site<'_>,
+    site: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Result<AttachmentRecord> {
     let lock = ctx.lock_bridge(&record.link)?;
-    let mut pending = renewed(ctx, site, record)?;
+    let mut pending = build_record_for_current_netns(ctx, site, record)?;
     // The network may have changed while the container was stopped.
-    inherited::update_for_rebuild(ctx, &mut pending)?;
-    let mut steps = taking_down(ctx, site, record, &mut pending)?;
-    let found = attach_point(ctx, site, record, &mut pending)?;
-    let same_netns = record.is_of(ctx.boot_id()?, site.inside.cookie);
+    inherited::merge_network_for_link_rebuild(ctx, &mut pending)?;
+    let mut steps = plan_teardown_and_return_nic(ctx, site, record, &mut pending)?;
+    let found = prepare_attach_point(ctx, site, record, &mut pending)?;
+    let same_netns = record.is_in_netns(ctx.boot_id()?, site.inside.cookie);
     let mut unheld = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
     if same_netns {
         // The old link would answer a probe itself, perhaps with another MAC.
-        let held = forget_link(site, record)?;
+        let held = remove_link_from_snapshot(site, record)?;
         unheld.retain(|ip| !held.contains(ip));
     }
-    neighbours::check_again(ctx, &mut site.host, record, &found, unheld.into_iter())?;
+    neighbours::check_before_restore(ctx, &mut site.host, record, &found, unheld.into_iter())?;
     for address in &pending.addresses {
         site.inside
-            .check_free(*address, &record.owner.ifname, record.same_subnet)?;
+            .check_address_free(*address, &record.owner.ifname, record.same_subnet)?;
     }
-    let rules = add_rules(record, &found, &mut pending)?;
+    let rules = add_missing_rules_to_record(record, &found, &mut pending)?;
     // First remove what is left of the link: one end of a broken pair is useless.
-    steps.extend(make_way_at_far_end(site, record)?);
-    let defaults = default_routes::in_effect(&pending, all);
-    let (inside, far) = (&site.inside, site.far.as_ref().map(Far::end));
-    let anew = steps::steps(&pending, &defaults, &found, &rules, inside, far)?;
+    steps.extend(plan_peer_cleanup(site, record)?);
+    let defaults = default_routes::list_not_displaced(&pending, all);
+    let (inside, far) = (&site.inside, site.far.as_ref().map(OpenPeer::as_peer_end));
+    let anew = steps::plan_attachment(&pending, &defaults, &found, &rules, inside, far)?;
     steps.extend(anew);
-    dhcp::silence::allow(ctx, record, &mut steps);
-    note_displaced(&mut pending, record, same_netns, &steps);
-    let reservation = Reservation {
+    dhcp::silence::allow_fallback_in_steps(ctx, record, &mut steps);
+    add_displaced_config_to_record(&mut pending, record, same_netns, &steps);
+    let reservation = RecordReservation {
         pending: &pending,
         known: Some(record),
         // Lost addresses are reserved again, which fails if another attachment has them by now.
-        fresh: ctx.registry()?.lost(&pending)?,
+        fresh: ctx.registry()?.find_lost_addresses(&pending)?,
     };
     if !same_netns {
         // The old link would answer for the same MAC and addresses.
-        old_netns::leave(ctx, record)?;
+        old_netns::delete_stale_link(ctx, record)?;
     }
-    let active = transaction::install(ctx, site, &steps, reservation, Some(lock))??;
+    let active =
+        transaction::commit_single_attachment(ctx, site, &steps, reservation, Some(lock))??;
 
     let freed = find_freed_addresses(record, &pending);
     if !freed.is_empty() {
-        ctx.registry()?.free(&active, &freed)?;
+        ctx.registry()?.free_addresses(&active, &freed)?;
     }
     Ok(active)
 }
 
 /// Frees the name and addresses of a veth pair's far end. Returns the steps that remove its
 /// remains.
-fn make_way_at_far_end(site: &mut Site<'_>, record: &AttachmentRecord) -> Result<Vec<Step>> {
+fn plan_peer_cleanup(site: &mut OpenTarget<'_>, record: &AttachmentRecord) -> Result<Vec<Step>> {
     let Some(far) = &mut site.far else {
         return Ok(Vec::new());
     };
-    let remains = veth::remains(record, far);
+    let remains = veth::plan_stale_peer_deletion(record, far);
     if let Some(peer) = &record.peer {
-        far.inside.forget(&peer.ifname);
+        far.inside.remove_link(&peer.ifname);
         for address in &peer.addresses {
             far.inside
-                .check_free(*address, &peer.ifname, record.same_subnet)?;
+                .check_address_free(*address, &peer.ifname, record.same_subnet)?;
         }
     }
     Ok(remains.into_iter().collect())
@@ -387,39 +410,43 @@ fn make_way_at_far_end(site: &mut Site<'_>, record: &AttachmentRecord) -> Result
 
 /// Saves in a recreated link's record what the steps displace. In the same namespace, a detach
 /// still restores what was displaced first.
-fn note_displaced(
+fn add_displaced_config_to_record(
     pending: &mut AttachmentRecord,
     record: &AttachmentRecord,
     same_netns: bool,
     steps: &[Step],
 ) {
-    pending.saved = displaced::by_steps(pending, steps);
+    pending.saved = displaced::collect_from_steps(pending, steps);
     if same_netns {
         let now = std::mem::take(&mut pending.saved);
-        pending.saved = displaced::both(&record.saved, now);
+        pending.saved = displaced::merge_configs(&record.saved, now);
     }
     if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
-        let displaced = displaced::at_far_end(peer, steps);
+        let displaced = displaced::collect_peer_sysctls(peer, steps);
         peer.saved = match peer.netns_cookie == before.netns_cookie {
             true => before.saved.clone(),
             false => Vec::new(),
         };
-        displaced::keep_oldest(&mut peer.saved, displaced);
+        displaced::merge_sysctls(&mut peer.saved, displaced);
     }
 }
 
 /// The pending record for the target's current namespace.
-fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<AttachmentRecord> {
+fn build_record_for_current_netns(
+    ctx: &Context,
+    site: &OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<AttachmentRecord> {
     let mut pending = record.clone();
     let cookie = site.inside.cookie;
     if record.kind.has_host_end() {
-        let chosen = names::host_ifname(&record.owner, record.netns_cookie)?;
+        let chosen = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
         if record.host_ifname == Some(chosen) {
-            pending.host_ifname = Some(names::host_ifname(&record.owner, cookie)?);
+            pending.host_ifname = Some(names::derive_host_ifname(&record.owner, cookie)?);
         }
-        pending.host_mac = Some(names::host_mac(&record.owner, cookie));
+        pending.host_mac = Some(names::derive_host_end_mac(&record.owner, cookie));
     }
-    pending.state = State::Pending;
+    pending.state = RecordState::Pending;
     pending.restoring = true;
     pending.detaching = false;
     pending.boot_id = ctx.boot_id()?.to_owned();
@@ -443,14 +470,14 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
         peer.engine.clone_from(&far.place.engine);
     }
     pending.host_cookie = ctx.host_cookie;
-    if !record.is_of(ctx.boot_id()?, cookie) {
+    if !record.is_in_netns(ctx.boot_id()?, cookie) {
         // In the same namespace the link may still exist with its old mark.
         pending.store = Some(ctx.store_id()?);
         // That process has ended. The servers are noted again with the next one.
         pending.dns.take_if(|dns| dns.process.is_some());
         // The listing is of an earlier run, or of another container. The agent writes a new one.
         pending.listing = None;
-        health::begin(ctx, site.place, &mut pending);
+        health::set_initial_status(ctx, site.place, &mut pending);
     }
     Ok(pending)
 }

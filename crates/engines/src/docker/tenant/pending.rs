@@ -10,33 +10,33 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
-use super::super::options::NetworkOptions;
-use super::super::pool::Pool;
-use crate::builtin::first_of;
-use netpipe_base::{Error, Result, locked};
+use super::super::options::DockerNetworkOptions;
+use super::super::pool::DockerPool;
+use crate::builtin::first_host_address;
+use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::Context;
-use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_tenants::ipam::network;
 
 /// The time in which a busy Docker goes on from its first call to `CreateNetwork`.
-pub const WINDOW: Duration = Duration::from_secs(10);
+pub const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Networks that begin within this time are created together, as by Compose.
-const CONCURRENT: Duration = Duration::from_secs(1);
+const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub struct Pending {
+pub struct PendingTenantNetworks {
     /// When Docker began each of the networks that it is creating.
     begun: Mutex<Vec<Instant>>,
     /// The gateways of their pools, with the tokens.
     gateways: Mutex<Vec<(IpAddr, String)>>,
 }
 
-impl Pending {
+impl PendingTenantNetworks {
     /// Notes that Docker begins a network. One without the option ends the wait for those that have failed
     /// before `CreateNetwork`, since its pools must not be taken for theirs.
-    pub(in super::super) fn begin(&self, options: &NetworkOptions) {
-        let mut begun = locked(&self.begun);
+    pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
+        let mut begun = lock_ignoring_poison(&self.begun);
         // The agent creates kept networks at any time, and their pools have names.
         let is_kept = options
             .link
@@ -45,24 +45,24 @@ impl Pending {
         if options.tenant.is_some() {
             begun.push(Instant::now());
         } else if !is_kept {
-            begun.retain(|since| since.elapsed() < CONCURRENT);
+            begun.retain(|since| since.elapsed() < CONCURRENT_CREATION_WINDOW);
         }
     }
 
-    pub fn end(&self) {
-        locked(&self.begun).pop();
+    pub fn mark_creation_finished(&self) {
+        lock_ignoring_poison(&self.begun).pop();
     }
 
     /// The number of networks that Docker is creating.
-    pub fn count(&self) -> usize {
-        let mut begun = locked(&self.begun);
-        begun.retain(|since| since.elapsed() < WINDOW);
+    pub fn expire_and_count(&self) -> usize {
+        let mut begun = lock_ignoring_poison(&self.begun);
+        begun.retain(|since| since.elapsed() < NETWORK_CREATION_TIMEOUT);
         begun.len()
     }
 
     /// Answers the request for a pool's gateway. A pool without a subnet gets an address that no other has.
-    pub fn gateway(&self, pool: &Pool, wanted: Option<IpAddr>) -> Result<IpNetwork> {
-        let mut gateways = locked(&self.gateways);
+    pub fn allocate_gateway(&self, pool: &DockerPool, wanted: Option<IpAddr>) -> Result<IpNetwork> {
+        let mut gateways = lock_ignoring_poison(&self.gateways);
         let nth = |nth: u16| match pool.subnet {
             IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(nth.into())),
             IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, nth)),
@@ -70,7 +70,7 @@ impl Pending {
         let is_free = |ip: &IpAddr| gateways.iter().all(|(other, _)| other != ip);
         let usual = match pool.subnet.prefix() {
             0 => (1..=u16::MAX).map(nth).find(is_free),
-            _ => first_of(pool.subnet),
+            _ => first_host_address(pool.subnet),
         };
         let gateway = wanted.or(usual);
         let gateway = gateway.and_then(|ip| IpNetwork::new(ip, pool.subnet.prefix()).ok());
@@ -79,7 +79,7 @@ impl Pending {
         // `CreateNetwork` could not tell two pools with one gateway apart.
         if gateways.iter().any(|(other, _)| *other == gateway.ip()) {
             let why = format!("Docker is creating another network with the gateway {gateway}");
-            return Err(Error::conflict(why).hint("try again"));
+            return Err(Error::conflict(why).with_hint("try again"));
         }
         gateways.push((gateway.ip(), pool.token.clone()));
         Ok(gateway)
@@ -87,28 +87,33 @@ impl Pending {
 
     /// Whether a pool without a name has this gateway.
     pub fn has_gateway(&self, gateway: IpAddr) -> bool {
-        locked(&self.gateways).iter().any(|(ip, _)| *ip == gateway)
+        lock_ignoring_poison(&self.gateways)
+            .iter()
+            .any(|(ip, _)| *ip == gateway)
     }
 
     /// Takes the token of the pool with this gateway.
-    pub(super) fn token(&self, gateway: Option<IpAddr>) -> Result<String> {
-        let mut gateways = locked(&self.gateways);
+    pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
+        let mut gateways = lock_ignoring_poison(&self.gateways);
         let at = gateways.iter().position(|(ip, _)| Some(*ip) == gateway);
         at.map(|at| gateways.remove(at).1).ok_or_else(|| {
             Error::usage("a network with the option `tenant` accepts no IPAM options")
-                .hint("leave --ipam-opt out")
+                .with_hint("leave --ipam-opt out")
         })
     }
 
     /// Forgets a pool, whose network Docker may have failed to create.
-    pub fn release(&self, pool: &Pool) {
-        locked(&self.gateways).retain(|(_, token)| *token != pool.token);
+    pub fn remove_pool(&self, pool: &DockerPool) {
+        lock_ignoring_poison(&self.gateways).retain(|(_, token)| *token != pool.token);
     }
 }
 
 /// The Docker network that has a pool without a name.
-fn owner(ctx: &Context, pool: &Pool) -> Result<Option<DockerNetwork>> {
-    let has_pool = |network: &DockerNetwork| {
+fn find_docker_network_of_pool(
+    ctx: &Context,
+    pool: &DockerPool,
+) -> Result<Option<DockerNetworkRecord>> {
+    let has_pool = |network: &DockerNetworkRecord| {
         let declaration = network.declaration.as_ref();
         declaration.is_some_and(|it| it.tokens.contains(&pool.token))
     };
@@ -117,25 +122,29 @@ fn owner(ctx: &Context, pool: &Pool) -> Result<Option<DockerNetwork>> {
 }
 
 /// The same pool in the tenant's network. With `joins`, a missing network is created.
-pub fn named(ctx: &Context, pool: &Pool, joins: bool) -> Result<Pool> {
-    if !pool.is_unnamed() {
+pub fn resolve_or_create_pool_network(
+    ctx: &Context,
+    pool: &DockerPool,
+    joins: bool,
+) -> Result<DockerPool> {
+    if !pool.has_placeholder_network() {
         return Ok(pool.clone());
     }
     let lost = || {
         Error::not_found("netpipe has no record of this network's addresses")
-            .hint("remove it and create it again: docker network rm, docker network create")
+            .with_hint("remove it and create it again: docker network rm, docker network create")
     };
-    let mut owner = owner(ctx, pool)?.ok_or_else(lost)?;
+    let mut owner = find_docker_network_of_pool(ctx, pool)?.ok_or_else(lost)?;
     if joins {
-        super::join(ctx, &mut owner)?;
+        super::create_or_join_network(ctx, &mut owner)?;
     }
-    let name = owner.declared_name().ok_or_else(lost)?;
+    let name = owner.tenant_network_name().ok_or_else(lost)?;
     let subnets = network::find(ctx, &name)?.unwrap_or_default().subnets;
     let is_meant = |subnet: &IpNetwork| match pool.subnet.prefix() {
         0 => subnet.is_ipv4() == pool.subnet.is_ipv4(),
         _ => *subnet == pool.subnet,
     };
-    Ok(Pool {
+    Ok(DockerPool {
         network: name,
         subnet: subnets.into_iter().find(is_meant).ok_or_else(lost)?,
         ..pool.clone()

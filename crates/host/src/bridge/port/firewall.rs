@@ -6,23 +6,25 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 
-use super::Request;
-use crate::firewall::{anybody, reversed};
+use super::BridgePortRequest;
+use crate::firewall::{build_reverse_flow, sample_address};
 use netpipe_base::{Error, Result};
 use netpipe_registry::port::PortRecord;
-use netpipe_sys::firewall::{Flow, Hook, Obstacle, Probe, Service};
-use netpipe_sys::link::NfCall;
+use netpipe_sys::firewall::{
+    FilterHook, FirewallBlocker, FirewallSimulator, FlowProtocol, SimulatedFlow,
+};
+use netpipe_sys::link::BridgeNfCall;
 use netpipe_sys::procfile;
 
 /// The most addresses, clients and listening sockets that are judged.
-const ADDRESSES: usize = 8;
-const CLIENTS: usize = 8;
-const LISTENERS: usize = 128;
+const MAX_CHECKED_ADDRESSES: usize = 8;
+const MAX_CHECKED_CLIENTS: usize = 8;
+const MAX_CHECKED_LISTENERS: usize = 128;
 
 /// A port that `earlier` records with its addresses is being restored, and is never refused. Nor
 /// does a firewall that cannot be read fail the command; `doctor` reports it.
-pub(super) fn refuse_difference(
-    request: &Request,
+pub(super) fn require_same_verdicts(
+    request: &BridgePortRequest,
     record: &PortRecord,
     earlier: Option<&PortRecord>,
 ) -> Result<()> {
@@ -31,9 +33,13 @@ pub(super) fn refuse_difference(
         return Ok(());
     };
     let PortRecord { bridge, nic, .. } = record;
-    let addresses = moved.addresses.iter().take(ADDRESSES).map(|it| it.ip);
+    let addresses = moved
+        .addresses
+        .iter()
+        .take(MAX_CHECKED_ADDRESSES)
+        .map(|it| it.ip);
     let links = [nic.as_str(), bridge.as_str()];
-    let Ok(Some((obstacle, open))) = difference(links, addresses) else {
+    let Ok(Some((obstacle, open))) = find_differing_verdict(links, addresses) else {
         return Ok(());
     };
     let effect = match open == bridge.as_str() {
@@ -44,24 +50,24 @@ pub(super) fn refuse_difference(
         "the host would be {effect}: {}, but not on `{open}`",
         obstacle.detail
     ))
-    .hint(format!(
+    .with_hint(format!(
         "give `{bridge}` the same firewall rules as `{nic}`, or the same zone of firewalld; or go \
          on regardless: netpipe bridge port add {bridge} {nic} --take-address --no-firewall"
     )))
 }
 
 /// What surely stops a packet on one of the links and not on the other, with that other link.
-fn difference(
+fn find_differing_verdict(
     links: [&str; 2],
     addresses: impl Iterator<Item = IpNetwork>,
-) -> Result<Option<(Obstacle, &str)>> {
-    let (mut probe, sockets) = (Probe::open()?, Sockets::read());
+) -> Result<Option<(FirewallBlocker, &str)>> {
+    let (mut probe, sockets) = (FirewallSimulator::open()?, HostSockets::read());
     for own in addresses {
-        let [first, second] = links.map(|link| samples(link, own, &sockets));
+        let [first, second] = links.map(|link| build_sample_flows(link, own, &sockets));
         for (first, second) in first.iter().zip(&second) {
             let mut stop = |flow| {
                 probe
-                    .obstacles(flow, NfCall::default())
+                    .find_blockers(flow, BridgeNfCall::default())
                     .map(|mut all| all.pop())
             };
             match (stop(first)?, stop(second)?) {
@@ -75,24 +81,31 @@ fn difference(
 }
 
 /// Packets between one of the host's addresses and a neighbour, a stranger and its present clients.
-fn samples(link: &str, own: IpNetwork, sockets: &Sockets) -> Vec<Flow> {
+fn build_sample_flows(link: &str, own: IpNetwork, sockets: &HostSockets) -> Vec<SimulatedFlow> {
     let ip = own.ip();
     let neighbour = own.iter().skip(1).find(|other| *other != ip);
-    let others = neighbour.into_iter().chain([anybody(ip.is_ipv6())]);
+    let others = neighbour.into_iter().chain([sample_address(ip.is_ipv6())]);
     let mut all = Vec::new();
-    for other in others.chain(sockets.clients(ip)) {
-        for service in sockets.services(ip).chain([Service::Ping, Service::Any]) {
+    for other in others.chain(sockets.connected_client_ips(ip)) {
+        for service in sockets
+            .listening_services(ip)
+            .chain([FlowProtocol::Ping, FlowProtocol::Any])
+        {
             let name = match service {
-                Service::Tcp(port) => format!("TCP port {port}"),
-                Service::Udp(port) => format!("UDP port {port}"),
-                Service::Ping => "pings".to_owned(),
+                FlowProtocol::Tcp(port) => format!("TCP port {port}"),
+                FlowProtocol::Udp(port) => format!("UDP port {port}"),
+                FlowProtocol::Ping => "pings".to_owned(),
                 _ => "connections".to_owned(),
             };
             let what = |from, to| format!("{name} from {from} to {to} on `{link}`");
-            let flow = Flow::to_host(what(other, ip), link, other, ip, service);
+            let flow = SimulatedFlow::new_to_host(what(other, ip), link, other, ip, service);
             all.push(flow.clone());
-            if matches!(service, Service::Ping | Service::Any) {
-                all.push(reversed(flow, what(ip, other), Hook::Output));
+            if matches!(service, FlowProtocol::Ping | FlowProtocol::Any) {
+                all.push(build_reverse_flow(
+                    flow,
+                    what(ip, other),
+                    FilterHook::Output,
+                ));
             }
         }
     }
@@ -100,40 +113,46 @@ fn samples(link: &str, own: IpNetwork, sockets: &Sockets) -> Vec<Flow> {
 }
 
 /// The host's sockets, as local and remote end. A listening one has no remote port.
-struct Sockets {
+struct HostSockets {
     tcp: Vec<(SocketAddr, SocketAddr)>,
     udp: Vec<(SocketAddr, SocketAddr)>,
 }
 
-impl Sockets {
+impl HostSockets {
     fn read() -> Self {
         let read = |name| procfile::read(format!("/proc/thread-self/net/{name}"));
         let [tcp, udp] = [["tcp", "tcp6"], ["udp", "udp6"]].map(|names| {
             let text = names.map(|name| read(name).unwrap_or_default()).concat();
-            text.lines().filter_map(ends).collect()
+            text.lines().filter_map(parse_proc_socket_line).collect()
         });
         Self { tcp, udp }
     }
 
-    fn services(&self, own: IpAddr) -> impl Iterator<Item = Service> {
-        let tcp = listening(&self.tcp, own).into_iter().map(Service::Tcp);
-        let udp = listening(&self.udp, own).into_iter().map(Service::Udp);
-        tcp.chain(udp).take(LISTENERS)
+    fn listening_services(&self, own: IpAddr) -> impl Iterator<Item = FlowProtocol> {
+        let tcp = find_listening_ports(&self.tcp, own)
+            .into_iter()
+            .map(FlowProtocol::Tcp);
+        let udp = find_listening_ports(&self.udp, own)
+            .into_iter()
+            .map(FlowProtocol::Udp);
+        tcp.chain(udp).take(MAX_CHECKED_LISTENERS)
     }
 
     /// Rules often admit only some addresses, such as the one from which the user is logged in.
-    fn clients(&self, own: IpAddr) -> impl Iterator<Item = IpAddr> {
-        let ports = listening(&self.tcp, own);
+    fn connected_client_ips(&self, own: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let ports = find_listening_ports(&self.tcp, own);
         let all = self.tcp.iter().filter(|(local, remote)| {
             local.ip() == own && ports.contains(&local.port()) && remote.port() != 0
         });
         let all: BTreeSet<_> = all.map(|(_, remote)| remote.ip()).collect();
-        all.into_iter().filter(move |ip| *ip != own).take(CLIENTS)
+        all.into_iter()
+            .filter(move |ip| *ip != own)
+            .take(MAX_CHECKED_CLIENTS)
     }
 }
 
 /// The ports at which sockets listen for an address. One on `::` hears IPv4 too.
-fn listening(sockets: &[(SocketAddr, SocketAddr)], own: IpAddr) -> BTreeSet<u16> {
+fn find_listening_ports(sockets: &[(SocketAddr, SocketAddr)], own: IpAddr) -> BTreeSet<u16> {
     let hears = |ip: IpAddr| ip == own || (ip.is_unspecified() && (ip.is_ipv6() || own.is_ipv4()));
     let all = sockets.iter();
     let all = all.filter(|(local, remote)| remote.port() == 0 && hears(local.ip()));
@@ -141,7 +160,7 @@ fn listening(sockets: &[(SocketAddr, SocketAddr)], own: IpAddr) -> BTreeSet<u16>
 }
 
 /// A line of /proc/net/tcp (proc_net(5)). An address is words of 32 bits in the host's byte order.
-fn ends(line: &str) -> Option<(SocketAddr, SocketAddr)> {
+fn parse_proc_socket_line(line: &str) -> Option<(SocketAddr, SocketAddr)> {
     let end = |field: &str| {
         let (digits, port) = field.split_once(':')?;
         let mut bytes = Vec::new();

@@ -1,84 +1,98 @@
 //! A port beside the host's network managers: when to wait for one, and what to tell the user.
 
-use crate::manager::{self, Advice, Bridging, Claim};
+use crate::manager::{self, BridgeAdviceRequest, LinkManagement, NetworkManagerAdvice};
 use netpipe_base::{Error, Result};
-use netpipe_plan::port::{Facts, has_lost_its_lease};
+use netpipe_plan::port::{BridgeAndNicSnapshot, has_lost_ipv4_lease};
 use netpipe_registry::port::PortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-pub(super) fn claim(link: Option<&Link>) -> Claim {
-    link.map(manager::claim).unwrap_or_default()
+pub(super) fn detect_link_manager(link: Option<&Link>) -> LinkManagement {
+    link.map(manager::detect_link_manager).unwrap_or_default()
 }
 
 /// Fails while a manager is still to give the NIC the addresses that the bridge will take. Most DHCP
 /// clients hear no answer on a port, because the bridge gets the frames.
-pub(super) fn await_addresses(record: &PortRecord, facts: &Facts) -> Result<()> {
+pub(super) fn require_nic_configured(
+    record: &PortRecord,
+    facts: &BridgeAndNicSnapshot,
+) -> Result<()> {
     let (claim, has_none) = (
-        claim(facts.nic.as_ref()),
-        facts.addresses_to_take().is_empty(),
+        detect_link_manager(facts.nic.as_ref()),
+        facts.nic_addresses_to_move().is_empty(),
     );
     let name = match &claim {
-        Claim::Addressed(manager) if has_none || manager.is_busy() => manager.name(),
-        Claim::Undecided if has_none && !facts.is_bridge_managed => "the network manager",
+        LinkManagement::Addressed(manager) if has_none || manager.is_still_configuring() => {
+            manager.name()
+        }
+        LinkManagement::Undecided if has_none && !facts.is_bridge_managed => "the network manager",
         _ => return Ok(()),
     };
-    match facts.is_port() && has_none {
+    match facts.is_nic_in_bridge() && has_none {
         true => Ok(()),
-        false => Err(waiting(record, name)),
+        false => Err(waiting_for_manager_error(record, name)),
     }
 }
 
-pub(super) fn waiting(record: &PortRecord, manager: &str) -> Error {
+pub(super) fn waiting_for_manager_error(record: &PortRecord, manager: &str) -> Error {
     Error::failed(format!(
         "it waits for {manager} to configure `{}`",
         record.nic
     ))
-    .hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
+    .with_hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
 }
 
 /// Whether the host has lost its lease because the DHCP client runs on the port. The NIC has to
 /// leave the bridge until the client has a new one.
-pub(super) fn is_stranded(record: &PortRecord, facts: &Facts) -> bool {
+pub(super) fn has_lost_dhcp_lease(record: &PortRecord, facts: &BridgeAndNicSnapshot) -> bool {
     record.lifecycle.is_active()
         && !facts.is_bridge_managed
-        && has_lost_its_lease(record, facts)
+        && has_lost_ipv4_lease(record, facts)
         && matches!(
-            claim(facts.nic.as_ref()),
-            Claim::Addressed(_) | Claim::Undecided
+            detect_link_manager(facts.nic.as_ref()),
+            LinkManagement::Addressed(_) | LinkManagement::Undecided
         )
 }
 
 /// Refuses to take the port from a bridge whose addresses are a manager's, and so cannot go with it.
-pub(super) fn refuse_cutting_off(record: &PortRecord, facts: &Facts) -> Result<()> {
+pub(super) fn check_removal_keeps_host_online(
+    record: &PortRecord,
+    facts: &BridgeAndNicSnapshot,
+) -> Result<()> {
     let returns_none = record
         .moved
         .as_ref()
         .is_some_and(|it| it.addresses.is_empty());
-    let claim = claim(facts.bridge.as_ref());
-    let Some(manager) = claim.manager().filter(|_| returns_none && facts.is_port()) else {
+    let claim = detect_link_manager(facts.bridge.as_ref());
+    let Some(manager) = claim
+        .manager()
+        .filter(|_| returns_none && facts.is_nic_in_bridge())
+    else {
         return Ok(());
     };
     let (PortRecord { bridge, nic, .. }, name) = (record, manager.name());
     Err(Error::conflict(format!(
         "{name} keeps the host's addresses on `{bridge}`, so the host would be off the LAN"
     ))
-    .hint(format!(
+    .with_hint(format!(
         "let {name} configure `{nic}` instead of `{bridge}` first"
     )))
 }
 
 /// What the user has to change so that the host's network manager and this port agree.
-pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
+pub(super) fn build_port_advice(
+    record: &PortRecord,
+    facts: &BridgeAndNicSnapshot,
+) -> Option<NetworkManagerAdvice> {
     let PortRecord { bridge, nic, .. } = record;
     let Some(moved) = &record.moved else {
-        return plain_advice(facts.nic.as_ref()?, bridge, nic);
+        return build_unmanage_nic_advice(facts.nic.as_ref()?, bridge, nic);
     };
-    let claim = claim(facts.nic.as_ref());
+    let claim = detect_link_manager(facts.nic.as_ref());
     let mut addresses = moved.addresses.iter();
     let ends = addresses.any(|it| it.ip.is_ipv4() && it.lifetime.is_some());
     let Some(manager) = claim.manager() else {
-        return (ends && !facts.is_bridge_managed).then(|| Advice {
+        return (ends && !facts.is_bridge_managed).then(|| NetworkManagerAdvice {
             problem: format!(
                 "the address of `{nic}` is leased, and ends unless the host's DHCP client runs on \
                  `{bridge}` from now on"
@@ -86,14 +100,14 @@ pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
             commands: Vec::new(),
         });
     };
-    let is_leased = ends || moved.routes.iter().any(|route| route.is_leased());
-    let wanted = Bridging {
+    let is_leased = ends || moved.routes.iter().any(|route| route.is_proto_dhcp());
+    let wanted = BridgeAdviceRequest {
         bridge,
         nic,
         mac: record.nic_mac?,
         is_leased,
     };
-    let commands = manager.bridging(facts.nic.as_ref()?, &wanted);
+    let commands = manager.format_bridge_commands(facts.nic.as_ref()?, &wanted);
     let when = match is_leased {
         true => "when its lease ends or the manager restarts",
         false => "when the manager restarts",
@@ -106,17 +120,25 @@ pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
     let by_hand = format!(
         "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as its port"
     );
-    Some(Advice::new(problem, commands, &by_hand))
+    Some(NetworkManagerAdvice::new(problem, commands, &by_hand))
 }
 
 /// The same for a port whose addresses the bridge does not take.
-pub(super) fn plain_advice(link: &Link, bridge: &IfName, nic: &IfName) -> Option<Advice> {
-    let claim = manager::claim(link);
+pub(super) fn build_unmanage_nic_advice(
+    link: &Link,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Option<NetworkManagerAdvice> {
+    let claim = manager::detect_link_manager(link);
     let manager = claim.manager()?;
     let problem = format!(
         "{} gives `{nic}` addresses, which do not work on a port of `{bridge}`",
         manager.name()
     );
     let by_hand = format!("remove the addresses and routes from its settings of `{nic}`");
-    Some(Advice::new(problem, manager.releasing(link, nic), &by_hand))
+    Some(NetworkManagerAdvice::new(
+        problem,
+        manager.format_unmanage_commands(link, nic),
+        &by_hand,
+    ))
 }

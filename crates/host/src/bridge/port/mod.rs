@@ -5,35 +5,35 @@ mod firewall;
 mod managers;
 mod resource;
 
-pub use facts::way_out;
+pub use facts::port_removal_hint;
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::{host_bridge, owner};
-use crate::address::of_link::{self, Stage};
-use crate::lifecycle::{self, install};
-use crate::manager::Advice;
+use crate::address::of_link::{self, AddressCheckStage};
+use crate::lifecycle::{self, install_resource};
+use crate::manager::NetworkManagerAdvice;
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{planned, while_doing};
-use netpipe_context::undo::run_or_undo;
+use netpipe_context::messages::{plan_to_commands, with_error_context};
+use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
-use netpipe_plan::port::{Facts, give_back, join};
-use netpipe_plan::{LanStep, Step};
+use netpipe_plan::port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps, restore_nic_steps};
+use netpipe_plan::{HostNetworkStep, Step};
 use netpipe_registry::keys;
-use netpipe_registry::port::{MovedConfig, PortRecord};
-use netpipe_registry::single::Single as _;
+use netpipe_registry::port::{MovedNicConfig, PortRecord};
+use netpipe_registry::single::KeyedRecord as _;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
-use netpipe_sys::neighbour::{self, Question};
+use netpipe_sys::neighbour::{self, NeighbourQuery};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::process;
 
 /// The longest wait for gateways to answer before the move.
-const PATIENCE: Duration = Duration::from_secs(3);
+const GATEWAY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct BridgePortRequest {
     pub bridge: IfName,
     pub nic: IfName,
     pub take: bool,
@@ -43,51 +43,58 @@ pub struct Request {
 }
 
 #[derive(Debug, Default)]
-pub struct Added {
+pub struct PortAddOutcome {
     pub made: bool,
-    pub moved: Option<MovedConfig>,
+    pub moved: Option<MovedNicConfig>,
     pub confirmed: Vec<IpAddr>,
 }
 
 #[derive(Debug)]
-pub struct Port {
+pub struct HostBridgePort {
     pub link: Link,
     pub record: Option<PortRecord>,
 }
 
-impl Port {
+impl HostBridgePort {
     pub fn is_attachment(&self) -> bool {
-        links::is_marked(&self.link)
+        links::has_owner_mark(&self.link)
     }
 }
 
 /// The bridge's and the NIC's names as the port's record has them, or will have them.
-pub fn names(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<(IfName, IfName)> {
-    match of(ctx, bridge, nic)? {
+pub fn resolve_bridge_and_nic_names(
+    ctx: &Context,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Result<(IfName, IfName)> {
+    match find_record(ctx, bridge, nic)? {
         Some(record) => Ok((record.bridge, record.nic)),
-        None => Ok((ctx.link_name(bridge)?, ctx.link_name(nic)?)),
+        None => Ok((
+            ctx.canonical_link_name(bridge)?,
+            ctx.canonical_link_name(nic)?,
+        )),
     }
 }
 
-pub fn add(ctx: &Context, request: &Request) -> Result<Added> {
-    let Request { bridge, nic, .. } = request;
-    add_inner(ctx, request)
-        .map_err(|error| error.while_doing(&format!("cannot make `{nic}` a port of `{bridge}`")))
+pub fn add(ctx: &Context, request: &BridgePortRequest) -> Result<PortAddOutcome> {
+    let BridgePortRequest { bridge, nic, .. } = request;
+    lock_and_add(ctx, request)
+        .map_err(|error| error.with_prefix(&format!("cannot make `{nic}` a port of `{bridge}`")))
 }
 
-fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
-    let _lock = ctx.lock_port(&request.bridge, &request.nic)?;
-    let mut netlink = ctx.host_netlink()?;
-    let added = match known(ctx, &mut netlink, request)? {
+fn lock_and_add(ctx: &Context, request: &BridgePortRequest) -> Result<PortAddOutcome> {
+    let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let added = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
         Some(known) => known,
         None => {
-            let earlier = of(ctx, &request.bridge, &request.nic)?;
-            make(ctx, &mut netlink, request, earlier.as_ref(), false)?
+            let earlier = find_record(ctx, &request.bridge, &request.nic)?;
+            create_port(ctx, &mut netlink, request, earlier.as_ref(), false)?
         }
     };
     // The port is made, so a failure to look must not fail the command.
-    if let Ok(Some(record)) = of(ctx, &request.bridge, &request.nic)
-        && let Ok(Some(advice)) = advice(ctx, &record)
+    if let Ok(Some(record)) = find_record(ctx, &request.bridge, &request.nic)
+        && let Ok(Some(advice)) = build_network_manager_advice(ctx, &record)
     {
         ctx.warn(advice.to_string());
     }
@@ -95,29 +102,41 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
 }
 
 /// What the user has to change so that the host's network manager agrees with a port.
-pub fn advice(ctx: &Context, record: &PortRecord) -> Result<Option<Advice>> {
-    let facts = facts::read(ctx, &mut ctx.host_netlink()?, &record.bridge, &record.nic)?;
-    Ok(managers::advice(record, &facts))
+pub fn build_network_manager_advice(
+    ctx: &Context,
+    record: &PortRecord,
+) -> Result<Option<NetworkManagerAdvice>> {
+    let facts = facts::read_bridge_and_nic(
+        ctx,
+        &mut ctx.open_host_netlink()?,
+        &record.bridge,
+        &record.nic,
+    )?;
+    Ok(managers::build_port_advice(record, &facts))
 }
 
 /// The same for a port that has no record of its own.
-pub fn plain_advice(ctx: &Context, bridge: &IfName, nic: &IfName) -> Option<Advice> {
-    let link = links::find(&mut ctx.host_netlink().ok()?, nic).ok()?;
-    managers::plain_advice(&link?, bridge, nic)
+pub fn build_unrecorded_port_advice(
+    ctx: &Context,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Option<NetworkManagerAdvice> {
+    let link = links::find(&mut ctx.open_host_netlink().ok()?, nic).ok()?;
+    managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
 /// Adds an unrecorded port, or recreates one from an earlier boot.
-fn make(
+fn create_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    request: &Request,
+    request: &BridgePortRequest,
     earlier: Option<&PortRecord>,
     is_repair: bool,
-) -> Result<Added> {
-    let facts = facts::read(ctx, netlink, &request.bridge, &request.nic)?;
-    let mut record = facts::record(ctx, request, &facts, is_repair)?;
+) -> Result<PortAddOutcome> {
+    let facts = facts::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
+    let mut record = facts::build_port_record(ctx, request, &facts, is_repair)?;
     if is_repair && request.take {
-        managers::await_addresses(&record, &facts)?;
+        managers::require_nic_configured(&record, &facts)?;
     }
     record.lifecycle.restoring = earlier.is_some();
     // Restoring a port gives it no new owner.
@@ -126,16 +145,16 @@ fn make(
     }
     if record.was_port && record.moved.is_none() {
         // Someone else made it a port, so it needs no record.
-        earlier.map_or(Ok(()), |earlier| ctx.registry()?.forget(earlier))?;
-        return Ok(Added::default());
+        earlier.map_or(Ok(()), |earlier| ctx.registry()?.delete_record(earlier))?;
+        return Ok(PortAddOutcome::default());
     }
-    firewall::refuse_difference(request, &record, earlier)?;
-    let confirm = confirmed(ctx, request, &record, &facts)?;
+    firewall::require_same_verdicts(request, &record, earlier)?;
+    let confirm = probe_gateways_before_move(ctx, request, &record, &facts)?;
     let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
     let confirmed = confirmed.map(|question| question.neighbour).collect();
-    let steps = steps(&record, &facts, confirm);
-    install(ctx, netlink, earlier, &record, &steps)?;
-    Ok(Added {
+    let steps = plan_add(&record, &facts, confirm);
+    install_resource(ctx, netlink, earlier, &record, &steps)?;
+    Ok(PortAddOutcome {
         made: true,
         moved: record.moved,
         confirmed,
@@ -143,32 +162,42 @@ fn make(
 }
 
 /// The existing record, if it matches the request. Leftovers of a crash are recovered first.
-fn known(ctx: &Context, netlink: &mut NetlinkSocket, request: &Request) -> Result<Option<Added>> {
-    let Some(record) = of(ctx, &request.bridge, &request.nic)? else {
+fn recover_and_reuse_existing(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    request: &BridgePortRequest,
+) -> Result<Option<PortAddOutcome>> {
+    let Some(record) = find_record(ctx, &request.bridge, &request.nic)? else {
         return Ok(None);
     };
-    let Some(record) = lifecycle::recover(ctx, netlink, &record)?.remaining() else {
+    let Some(record) =
+        lifecycle::recover_after_crash(ctx, netlink, &record)?.into_remaining_record()
+    else {
         return Ok(None);
     };
-    let facts = facts::read(ctx, netlink, &record.bridge, &record.nic)?;
-    same(&record, request, &facts)?;
+    let facts = facts::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
+    check_matches_request(&record, request, &facts)?;
 
     // A command makes a topology's port permanent.
-    if record.topology.is_some() && ctx.origin.topology().is_none() {
+    if record.topology.is_some() && ctx.origin.topology_name().is_none() {
         let permanent = PortRecord {
             topology: None,
             ..record.clone()
         };
-        ctx.registry()?.swap(&record, &permanent)?;
+        ctx.registry()?.update_record(&record, &permanent)?;
     }
-    Ok(Some(Added {
+    Ok(Some(PortAddOutcome {
         moved: record.moved,
-        ..Added::default()
+        ..PortAddOutcome::default()
     }))
 }
 
 /// Refuses a record that differs from the request or from the kernel.
-fn same(record: &PortRecord, request: &Request, facts: &Facts) -> Result<()> {
+fn check_matches_request(
+    record: &PortRecord,
+    request: &BridgePortRequest,
+    facts: &BridgeAndNicSnapshot,
+) -> Result<()> {
     let (bridge, nic) = (&record.bridge, &record.nic);
     if record.moved.is_some() != request.take {
         let how = match record.moved {
@@ -176,38 +205,50 @@ fn same(record: &PortRecord, request: &Request, facts: &Facts) -> Result<()> {
             None => "without its addresses",
         };
         let doing = format!("it is one already, {how}");
-        return Err(Error::conflict(doing).hint(format!(
+        return Err(Error::conflict(doing).with_hint(format!(
             "take it out first: netpipe bridge port del {bridge} {nic}"
         )));
     }
-    match join(record, facts, None).is_empty() {
+    match add_nic_to_bridge_steps(record, facts, None).is_empty() {
         true => Ok(()),
         false => Err(
             Error::conflict("it is one already, but it differs from the record")
-                .hint("see `netpipe check`; `netpipe check --repair` restores it"),
+                .with_hint("see `netpipe check`; `netpipe check --repair` restores it"),
         ),
     }
 }
 
-fn steps(record: &PortRecord, facts: &Facts, confirm: Option<(Vec<Question>, u32)>) -> Vec<Step> {
-    let mut steps = join(record, facts, confirm);
+fn plan_add(
+    record: &PortRecord,
+    facts: &BridgeAndNicSnapshot,
+    confirm: Option<(Vec<NeighbourQuery>, u32)>,
+) -> Vec<Step> {
+    let mut steps = add_nic_to_bridge_steps(record, facts, confirm);
     if record.moved.is_some() {
         // Not all that are recorded: an address whose lease has ended may be another host's now.
         let new = steps.iter().filter_map(|step| match step {
-            Step::Lan(LanStep::AddAddress { address, .. }) => Some(address),
+            Step::Lan(HostNetworkStep::AddAddress { address, .. }) => Some(address),
             _ => None,
         });
-        let held = facts.addresses_of(facts.bridge.as_ref());
+        let held = facts.addresses_on_link(facts.bridge.as_ref());
         let addresses = held.into_iter().chain(new).map(|address| address.ip.ip());
         let addresses = addresses.collect();
-        steps.extend(announce(&record.bridge, record.nic_mac, addresses));
+        steps.extend(plan_address_announcement(
+            &record.bridge,
+            record.nic_mac,
+            addresses,
+        ));
     }
     steps
 }
 
-fn announce(dev: &IfName, mac: Option<netpipe_spec::Mac>, addresses: Vec<IpAddr>) -> Option<Step> {
+fn plan_address_announcement(
+    dev: &IfName,
+    mac: Option<netpipe_spec::Mac>,
+    addresses: Vec<IpAddr>,
+) -> Option<Step> {
     let (dev, mac) = (dev.clone(), mac?);
-    let step = LanStep::Announce {
+    let step = HostNetworkStep::Announce {
         dev,
         mac,
         addresses,
@@ -216,16 +257,16 @@ fn announce(dev: &IfName, mac: Option<netpipe_spec::Mac>, addresses: Vec<IpAddr>
 }
 
 /// The gateways that answer now, and so must answer after the move. Warns about the others.
-fn confirmed(
+fn probe_gateways_before_move(
     ctx: &Context,
-    request: &Request,
+    request: &BridgePortRequest,
     record: &PortRecord,
-    facts: &Facts,
-) -> Result<Option<(Vec<Question>, u32)>> {
+    facts: &BridgeAndNicSnapshot,
+) -> Result<Option<(Vec<NeighbourQuery>, u32)>> {
     let (Some(seconds), Some(moved)) = (request.confirm, &record.moved) else {
         return Ok(None);
     };
-    let mut questions = facts::gateways(moved, facts);
+    let mut questions = facts::build_gateway_probes(moved, facts);
     let (Some(nic), Some(mac)) = (&facts.nic, record.nic_mac) else {
         return Ok(None);
     };
@@ -236,10 +277,10 @@ fn confirmed(
         ));
         return Ok(None);
     }
-    let end = Instant::now() + PATIENCE.min(Duration::from_secs(seconds.into()));
-    let by = neighbour::AskingLink::new(nic.index, mac);
-    let answers = neighbour::ask(by, &questions, end, &ctx.interrupt)?;
-    process::close_in_background(answers.spent);
+    let end = Instant::now() + GATEWAY_PROBE_TIMEOUT.min(Duration::from_secs(seconds.into()));
+    let by = neighbour::ProbeLink::new(nic.index, mac);
+    let answers = neighbour::query_neighbours(by, &questions, end, &ctx.interrupt)?;
+    process::close_sockets_in_background(answers.spent);
     for question in &questions {
         let gateway = question.neighbour;
         if !answers.from.contains(&gateway) {
@@ -253,28 +294,33 @@ fn confirmed(
     Ok((!questions.is_empty()).then_some((questions, seconds)))
 }
 
-pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
+pub fn dry_run_add(ctx: &Context, request: &BridgePortRequest) -> Result<Vec<String>> {
     let (bridge, nic) = (&request.bridge, &request.nic);
     let doing = format!("cannot make `{nic}` a port of `{bridge}`");
-    planned(&doing, || {
-        let facts = facts::read(ctx, &mut ctx.host_netlink()?, bridge, nic)?;
-        let earlier = of(ctx, bridge, nic)?;
+    plan_to_commands(&doing, || {
+        let facts = facts::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
+        let earlier = find_record(ctx, bridge, nic)?;
         if let Some(record) = &earlier
-            && lifecycle::is_active_now(ctx, record)?
+            && lifecycle::is_active_in_this_boot(ctx, record)?
         {
-            return same(record, request, &facts).map(|()| Vec::new());
+            return check_matches_request(record, request, &facts).map(|()| Vec::new());
         }
-        let record = facts::record(ctx, request, &facts, false)?;
-        firewall::refuse_difference(request, &record, earlier.as_ref())?;
+        let record = facts::build_port_record(ctx, request, &facts, false)?;
+        firewall::require_same_verdicts(request, &record, earlier.as_ref())?;
         if earlier.is_none() {
-            of_link::admit_listed(ctx, &record.host_addresses(), Stage::Planned)?;
+            of_link::reclaim_and_check_record_ips(
+                ctx,
+                &record.host_addresses(),
+                AddressCheckStage::Planned,
+            )?;
         }
-        if let Some(advice) = managers::advice(&record, &facts) {
+        if let Some(advice) = managers::build_port_advice(&record, &facts) {
             ctx.warn(advice.to_string());
         }
         let confirm = record.moved.as_ref().zip(request.confirm);
-        let confirm = confirm.map(|(moved, seconds)| (facts::gateways(moved, &facts), seconds));
-        Ok(steps(
+        let confirm =
+            confirm.map(|(moved, seconds)| (facts::build_gateway_probes(moved, &facts), seconds));
+        Ok(plan_add(
             &record,
             &facts,
             confirm.filter(|(asked, _)| !asked.is_empty()),
@@ -288,98 +334,108 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
 /// # Errors
 /// Not found; a conflict if the link is netpipe's own or another device's port; or a failed step,
 /// after which repeating the command continues.
-pub fn del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
-    while_doing(&format!("cannot take `{nic}` out of `{bridge}`"), || {
-        let _lock = ctx.lock_port(bridge, nic)?;
-        let mut netlink = ctx.host_netlink()?;
-        let was_port = match of(ctx, bridge, nic)? {
-            None => match unrecorded(ctx, &mut netlink, bridge, nic) {
+pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+    with_error_context(&format!("cannot take `{nic}` out of `{bridge}`"), || {
+        let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
+        let mut netlink = ctx.open_host_netlink()?;
+        let was_port = match find_record(ctx, bridge, nic)? {
+            None => match plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic) {
                 // The link is gone or in another bridge: only drop it from the bridge's record.
-                Err(_) if forget_plain(ctx, bridge, nic)? => return Ok(true),
+                Err(_) if remove_from_bridge_record(ctx, bridge, nic)? => return Ok(true),
                 steps => {
                     let steps = steps?;
-                    run_or_undo(ctx, &mut netlink, &steps)?;
+                    run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
                     !steps.is_empty()
                 }
             },
             Some(record) => {
-                may_return(ctx, &record)?;
-                ctx.interrupt.check()?;
-                lifecycle::remove(ctx, &mut netlink, &record)?;
+                check_addresses_can_move_back(ctx, &record)?;
+                ctx.interrupt.fail_if_interrupted()?;
+                lifecycle::remove_resource(ctx, &mut netlink, &record)?;
                 true
             }
         };
-        forget_plain(ctx, bridge, nic)?;
+        remove_from_bridge_record(ctx, bridge, nic)?;
         Ok(was_port)
     })
 }
 
 /// Drops a port from its bridge's recorded options. Returns whether it was listed.
-fn forget_plain(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
-    super::recorded_vlans::forget(ctx, bridge, nic)?;
+fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+    super::recorded_vlans::remove_port(ctx, bridge, nic)?;
     let mut was_one = false;
-    owner::change(ctx, bridge, |made| {
+    owner::update_options(ctx, bridge, |made| {
         was_one = made.ports.contains(nic);
         made.ports.retain(|port| port != nic);
     })?;
     Ok(was_one)
 }
 
-pub fn preview_del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
+pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
     let doing = format!("cannot take `{nic}` out of `{bridge}`");
-    planned(&doing, || {
-        let mut netlink = ctx.host_netlink()?;
-        match of(ctx, bridge, nic)? {
-            None => unrecorded(ctx, &mut netlink, bridge, nic),
+    plan_to_commands(&doing, || {
+        let mut netlink = ctx.open_host_netlink()?;
+        match find_record(ctx, bridge, nic)? {
+            None => plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic),
             Some(record) => {
-                let facts = facts::read(ctx, &mut netlink, bridge, nic)?;
-                may_return(ctx, &record)?;
-                Ok(return_steps(&record, &facts, true))
+                let facts = facts::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
+                check_addresses_can_move_back(ctx, &record)?;
+                Ok(plan_nic_restore(&record, &facts, true))
             }
         }
     })
 }
 
-fn may_return(ctx: &Context, record: &PortRecord) -> Result<()> {
+fn check_addresses_can_move_back(ctx: &Context, record: &PortRecord) -> Result<()> {
     if record.moved.is_none() || record.lifecycle.leaving {
         return Ok(());
     }
-    let facts = facts::read(ctx, &mut ctx.host_netlink()?, &record.bridge, &record.nic)?;
-    managers::refuse_cutting_off(record, &facts)?;
-    facts::refuse_pinned(ctx, &record.bridge)
+    let facts = facts::read_bridge_and_nic(
+        ctx,
+        &mut ctx.open_host_netlink()?,
+        &record.bridge,
+        &record.nic,
+    )?;
+    managers::check_removal_keeps_host_online(record, &facts)?;
+    facts::reject_pinned_direct_routes(ctx, &record.bridge)
 }
 
 /// The steps that restore the NIC, and announce the addresses that the bridge keeps.
-fn return_steps(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
-    let mut steps = give_back(record, facts, leave);
+fn plan_nic_restore(record: &PortRecord, facts: &BridgeAndNicSnapshot, leave: bool) -> Vec<Step> {
+    let mut steps = restore_nic_steps(record, facts, leave);
     let Some(moved) = &record.moved else {
         return steps;
     };
-    let kept = facts.addresses_of(facts.bridge.as_ref()).into_iter();
+    let kept = facts.addresses_on_link(facts.bridge.as_ref()).into_iter();
     let mut taken = moved.addresses.iter().chain(&moved.copied);
     let kept = kept.filter(|held| !taken.any(|own| own.is_same(held)));
     let kept: Vec<_> = kept.map(|address| address.ip.ip()).collect();
     if moved.bridge_up && !kept.is_empty() && !steps.is_empty() {
-        steps.extend(announce(&record.bridge, moved.bridge_mac, kept));
+        steps.extend(plan_address_announcement(
+            &record.bridge,
+            moved.bridge_mac,
+            kept,
+        ));
     }
     steps
 }
 
-fn unrecorded(
+fn plan_unrecorded_port_removal(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
     nic: &IfName,
 ) -> Result<Vec<Step>> {
-    let facts = facts::read(ctx, netlink, bridge, nic)?;
+    let facts = facts::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let absent = |what: &str, name: &IfName| {
-        Error::not_found(format!("there is no {what} `{name}` on this host")).hint("see `ip link`")
+        Error::not_found(format!("there is no {what} `{name}` on this host"))
+            .with_hint("see `ip link`")
     };
     let held = facts.bridge.as_ref();
     let held = held.ok_or_else(|| absent("bridge", bridge))?;
     if !held.is_bridge() {
         return Err(Error::conflict(format!("`{bridge}` is not a bridge"))
-            .hint("the bridge comes first, then the interface"));
+            .with_hint("the bridge comes first, then the interface"));
     }
     let found = facts.nic.as_ref().ok_or_else(|| absent("link", nic))?;
     let Some(master) = found.master else {
@@ -387,23 +443,23 @@ fn unrecorded(
     };
     if master != held.index {
         let why = format!("`{nic}` is a port of another device");
-        return Err(Error::conflict(why).hint("see `ip link`"));
+        return Err(Error::conflict(why).with_hint("see `ip link`"));
     }
-    if links::is_marked(found) {
+    if links::has_owner_mark(found) {
         return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
-            .hint("see `netpipe list`, and detach it: netpipe detach"));
+            .with_hint("see `netpipe list`, and detach it: netpipe detach"));
     }
-    Ok(vec![Step::set_master(nic, None, Some(bridge))])
+    Ok(vec![Step::new_set_master(nic, None, Some(bridge))])
 }
 
-pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Port>> {
-    let found = host_bridge::existing(ctx, name)?;
-    let mut records = records_of(ctx, name)?;
+pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<HostBridgePort>> {
+    let found = host_bridge::require_bridge(ctx, name)?;
+    let mut records = list_records(ctx, name)?;
     let ports = found.ports.into_iter().map(|link| {
         let own = records
             .iter()
             .position(|record| record.nic.as_str() == link.name);
-        Port {
+        HostBridgePort {
             record: own.map(|at| records.swap_remove(at)),
             link,
         }
@@ -411,40 +467,42 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Port>> {
     Ok(ports.collect())
 }
 
-fn of(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<PortRecord>> {
-    ctx.registry()?.single(&keys::port(&ctx.host, bridge, nic))
+fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<PortRecord>> {
+    ctx.registry()?
+        .get_record(&keys::bridge_port_key(&ctx.host, bridge, nic))
 }
 
-pub fn records_of(ctx: &Context, bridge: &IfName) -> Result<Vec<PortRecord>> {
+pub fn list_records(ctx: &Context, bridge: &IfName) -> Result<Vec<PortRecord>> {
     let all = ctx
         .registry()?
-        .singles(&keys::ports_of(&ctx.host, bridge))?;
+        .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
     all.into_iter().collect()
 }
 
 /// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
-pub(crate) fn has_taken_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
-    Ok(records_of(ctx, bridge)?
+pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
+    Ok(list_records(ctx, bridge)?
         .iter()
         .any(|port| port.moved.is_some()))
 }
 
 /// Refuses to remove a bridge that holds a port's addresses, which would be lost with it.
-pub fn refuse_holder(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let all = records_of(ctx, bridge)?;
+pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let all = list_records(ctx, bridge)?;
     match all.iter().find(|record| record.moved.is_some()) {
         None => Ok(()),
         Some(PortRecord { nic, .. }) => Err(Error::conflict(format!(
             "it has the addresses of `{nic}`"
         ))
-        .hint(format!(
+        .with_hint(format!(
             "return them first: netpipe bridge port del {bridge} {nic}"
         ))),
     }
 }
 
-pub fn forget_all(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub fn delete_records_of_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
-    let all = records_of(ctx, bridge)?;
-    all.iter().try_for_each(|record| registry.forget(record))
+    let all = list_records(ctx, bridge)?;
+    all.iter()
+        .try_for_each(|record| registry.delete_record(record))
 }

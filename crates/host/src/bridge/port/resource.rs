@@ -1,40 +1,42 @@
 //! Compares, repairs and prunes a port.
 
-use super::{Request, facts, make, managers, return_steps, steps};
-use crate::bridge::recorded_vlans::settle_ports;
-use crate::lifecycle::{self, Resource};
+use super::{BridgePortRequest, create_port, facts, managers, plan_add, plan_nic_restore};
+use crate::bridge::recorded_vlans::apply_and_check_loops;
+use crate::lifecycle::{self, HostResource};
 use netpipe_base::{Error, Result};
-use netpipe_context::undo::run_or_undo;
+use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::Step;
-use netpipe_plan::port::{Facts, extended, join};
-use netpipe_registry::lifecycle::{Lifecycle, Phase};
+use netpipe_plan::port::{
+    BridgeAndNicSnapshot, add_nic_to_bridge_steps, port_record_with_new_nic_config,
+};
+use netpipe_registry::lifecycle::{Lifecycle, LifecyclePhase};
 use netpipe_registry::port::PortRecord;
 use netpipe_spec::IfName;
-use netpipe_sys::lock::Lock;
+use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Restores the port, and moves to the bridge what the NIC has got since.
-fn rejoin(
+fn restore_port_config(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &PortRecord,
-    facts: &Facts,
+    facts: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let next = extended(record, facts);
+    let next = port_record_with_new_nic_config(record, facts);
     if let Some(next) = &next {
-        ctx.registry()?.swap(record, next)?;
+        ctx.registry()?.update_record(record, next)?;
     }
     let record = next.as_ref().unwrap_or(record);
-    match join(record, facts, None).is_empty() {
+    match add_nic_to_bridge_steps(record, facts, None).is_empty() {
         true => Ok(()),
-        false => run_or_undo(ctx, netlink, &steps(record, facts, None)),
+        false => run_steps_or_roll_back(ctx, netlink, &plan_add(record, facts, None)),
     }
 }
 
-impl Resource for PortRecord {
-    const REMOVED: &'static str = "given back";
+impl HostResource for PortRecord {
+    const REMOVED_MESSAGE: &'static str = "given back";
 
     fn lifecycle(&self) -> Lifecycle {
         self.lifecycle.clone()
@@ -47,60 +49,76 @@ impl Resource for PortRecord {
         }
     }
 
-    fn name(&self) -> String {
+    fn display_name(&self) -> String {
         format!("port {} of {}", self.nic, self.bridge)
     }
 
-    fn lock(&self, ctx: &Context) -> Result<Vec<Lock>> {
-        ctx.lock_port(&self.bridge, &self.nic)
+    fn lock(&self, ctx: &Context) -> Result<Vec<FileLock>> {
+        ctx.lock_bridge_port_and_routes(&self.bridge, &self.nic)
     }
 
-    fn finish(&self, ctx: &Context, executor: &mut Executor<'_>, is_new: bool) -> Result<()> {
-        settle_ports(ctx, executor, &self.bridge, is_new)
+    fn finish_install(
+        &self,
+        ctx: &Context,
+        executor: &mut Executor<'_>,
+        is_new: bool,
+    ) -> Result<()> {
+        apply_and_check_loops(ctx, executor, &self.bridge, is_new)
     }
 
-    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
-        if managers::is_stranded(self, &facts) {
-            return match facts.is_port() {
-                true => Ok(return_steps(self, &facts, true)),
-                false => Err(managers::waiting(self, "the network manager")),
+    fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        let facts = facts::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        if managers::has_lost_dhcp_lease(self, &facts) {
+            return match facts.is_nic_in_bridge() {
+                true => Ok(plan_nic_restore(self, &facts, true)),
+                false => Err(managers::waiting_for_manager_error(
+                    self,
+                    "the network manager",
+                )),
             };
         }
-        let next = extended(self, &facts).filter(|_| self.lifecycle.is_active());
-        Ok(join(next.as_ref().unwrap_or(self), &facts, None))
+        let next =
+            port_record_with_new_nic_config(self, &facts).filter(|_| self.lifecycle.is_active());
+        Ok(add_nic_to_bridge_steps(
+            next.as_ref().unwrap_or(self),
+            &facts,
+            None,
+        ))
     }
 
-    fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
+    fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        let facts = facts::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         // Rolling back an unfinished add keeps the NIC in the bridge if it was a port before.
-        let out = !self.was_port || self.lifecycle.phase() == Phase::Leaving;
-        Ok(return_steps(self, &facts, out))
+        let out = !self.was_port || self.lifecycle.phase() == LifecyclePhase::Leaving;
+        Ok(plan_nic_restore(self, &facts, out))
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         if self.lifecycle.boot_id != ctx.boot_id()? {
-            let request = Request {
+            let request = BridgePortRequest {
                 bridge: self.bridge.clone(),
                 nic: self.nic.clone(),
                 take: self.moved.is_some(),
                 confirm: None,
                 firewall: false,
             };
-            return make(ctx, netlink, &request, Some(self), true).map(drop);
+            return create_port(ctx, netlink, &request, Some(self), true).map(drop);
         }
         if let Some(name) = self.missing_links(netlink)?.first() {
             return Err(Error::failed(format!("`{name}` no longer exists"))
-                .hint("`netpipe gc` restores what it can"));
+                .with_hint("`netpipe gc` restores what it can"));
         }
-        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
-        if managers::is_stranded(self, &facts) {
-            return match facts.is_port() {
-                true => run_or_undo(ctx, netlink, &return_steps(self, &facts, true)),
-                false => Err(managers::waiting(self, "the network manager")),
+        let facts = facts::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        if managers::has_lost_dhcp_lease(self, &facts) {
+            return match facts.is_nic_in_bridge() {
+                true => run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &facts, true)),
+                false => Err(managers::waiting_for_manager_error(
+                    self,
+                    "the network manager",
+                )),
             };
         }
-        rejoin(ctx, netlink, self, &facts)
+        restore_port_config(ctx, netlink, self, &facts)
     }
 
     fn missing_links(&self, netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
@@ -113,12 +131,12 @@ impl Resource for PortRecord {
         Ok(missing)
     }
 
-    fn abandoned(
+    fn gc_reason(
         &self,
         ctx: &Context,
         netlink: &mut NetlinkSocket,
     ) -> Result<Option<&'static str>> {
-        lifecycle::refuse_elsewhere(ctx, self)?;
+        lifecycle::reject_record_of_other_netns(ctx, self)?;
         if self.lifecycle.boot_id != ctx.boot_id()? {
             return Ok(None);
         }

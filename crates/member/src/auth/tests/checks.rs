@@ -1,21 +1,21 @@
 //! Tests of permissions.
 
 use super::*;
-use crate::Change;
+use crate::StateChange;
 use netpipe_store::{Compare, DeleteRequest, Op, PutRequest, Txn};
 
-fn no_leases(_: i64) -> Checked<Vec<Vec<u8>>> {
+fn empty_lease_keys(_: i64) -> EtcdResult<Vec<Vec<u8>>> {
     Ok(Vec::new())
 }
 
 #[test]
 fn everything_is_allowed_while_authentication_is_off() {
     let state = AuthState::default();
-    let nobody = Identity::nobody();
+    let nobody = UserIdentity::anonymous();
     assert_eq!(state.check_admin(&nobody), Ok(()));
-    assert_eq!(state.check_identified(&nobody), Ok(()));
+    assert_eq!(state.check_authenticated(&nobody), Ok(()));
     assert_eq!(
-        state.check_range(&nobody, b"a", b"", Access::ReadWrite),
+        state.check_range(&nobody, b"a", b"", PermissionType::ReadWrite),
         Ok(())
     );
     assert_eq!(state.user_list(&nobody), Ok(Vec::new()));
@@ -23,9 +23,9 @@ fn everything_is_allowed_while_authentication_is_off() {
 
 #[test]
 fn a_range_needs_the_right_for_all_of_it() {
-    use Access::{Read, Write};
-    let state = enabled();
-    let alice = who(&state, "alice");
+    use PermissionType::{Read, Write};
+    let state = sample_enabled_state();
+    let alice = build_identity(&state, "alice");
     let denied = Err(EtcdError::PermissionDenied);
     for (key, end, access, allowed) in [
         ("a", "", Read, true),
@@ -50,81 +50,93 @@ fn a_range_needs_the_right_for_all_of_it() {
         let expected = if allowed { Ok(()) } else { denied.clone() };
         assert_eq!(found, expected, "{key:?} {end:?} {access:?}");
     }
-    let root = who(&state, "root");
+    let root = build_identity(&state, "root");
     assert_eq!(
-        state.check_range(&root, b"\0", b"\0", Access::ReadWrite),
+        state.check_range(&root, b"\0", b"\0", PermissionType::ReadWrite),
         Ok(())
     );
-    let bob = who(&state, "bob");
+    let bob = build_identity(&state, "bob");
     assert_eq!(state.check_range(&bob, b"a", b"", Read), denied);
-    let nobody = Identity::nobody();
+    let nobody = UserIdentity::anonymous();
     assert_eq!(
         state.check_range(&nobody, b"a", b"", Read),
         Err(EtcdError::UserEmpty)
     );
     assert_eq!(
-        state.check_range(&Identity::member(), b"a", b"", Write),
+        state.check_range(&UserIdentity::internal(), b"a", b"", Write),
         Ok(())
     );
 }
 
 #[test]
 fn rights_are_as_of_the_moment_they_are_used() {
-    let mut state = enabled();
-    let alice = who(&state, "alice");
-    let read = |state: &AuthState, who| state.check_range(who, b"a", b"", Access::Read);
+    let mut state = sample_enabled_state();
+    let alice = build_identity(&state, "alice");
+    let read = |state: &AuthState, who| state.check_range(who, b"a", b"", PermissionType::Read);
     assert_eq!(read(&state, &alice), Ok(()));
-    do_all(&mut state, [user("bob")]);
+    apply_commands(&mut state, [add_user_command("bob")]);
     assert_eq!(read(&state, &alice), Err(EtcdError::AuthOldRevision));
-    assert_eq!(state.check_current(&alice), Err(EtcdError::AuthOldRevision));
-    let alice = who(&state, "alice");
+    assert_eq!(
+        state.check_auth_revision(&alice),
+        Err(EtcdError::AuthOldRevision)
+    );
+    let alice = build_identity(&state, "alice");
     assert_eq!(read(&state, &alice), Ok(()));
     let revoke = AuthCommand::RoleRevokePermission {
         role: "reader".to_owned(),
         key: b"a".to_vec(),
         range_end: b"c".to_vec(),
     };
-    do_all(&mut state, [revoke]);
+    apply_commands(&mut state, [revoke]);
     assert_eq!(
-        read(&state, &who(&state, "alice")),
+        read(&state, &build_identity(&state, "alice")),
         Err(EtcdError::PermissionDenied)
     );
-    let narrow = permit("writer", Access::Read, "k", "");
-    do_all(&mut state, [narrow]);
-    let alice = who(&state, "alice");
-    let write = state.check_range(&alice, b"k", b"", Access::Write);
+    let narrow = grant_permission_command("writer", PermissionType::Read, "k", "");
+    apply_commands(&mut state, [narrow]);
+    let alice = build_identity(&state, "alice");
+    let write = state.check_range(&alice, b"k", b"", PermissionType::Write);
     assert_eq!(write, Err(EtcdError::PermissionDenied));
     let gone = AuthCommand::RoleDelete {
         name: "writer".to_owned(),
     };
-    do_all(&mut state, [gone]);
-    let alice = who(&state, "alice");
+    apply_commands(&mut state, [gone]);
+    let alice = build_identity(&state, "alice");
     assert_eq!(
         state.user_get(&alice, "alice"),
         Ok(vec!["reader".to_owned()])
     );
-    let read = state.check_range(&alice, b"k", b"", Access::Read);
+    let read = state.check_range(&alice, b"k", b"", PermissionType::Read);
     assert_eq!(read, Err(EtcdError::PermissionDenied));
 }
 
 #[test]
 fn a_transaction_needs_the_rights_of_both_branches() {
-    let state = enabled();
-    let alice = who(&state, "alice");
-    let check = |txn: &Txn| state.check_txn(&alice, txn, &no_leases);
+    let state = sample_enabled_state();
+    let alice = build_identity(&state, "alice");
+    let check = |txn: &Txn| state.check_txn(&alice, txn, &empty_lease_keys);
     let denied = Err(EtcdError::PermissionDenied);
     assert_eq!(
-        check(&Txn::when([Compare::exists("a")]).then([Op::put("b", "")])),
+        check(&Txn::when([Compare::key_exists("a")]).then([Op::put("b", "")])),
         Ok(())
     );
-    assert_eq!(check(&Txn::when([Compare::exists("c")])), denied);
-    assert_eq!(check(&Txn::when([Compare::exists("a").over("d")])), denied);
-    assert_eq!(check(&Txn::all([Op::put("a", "")])), denied);
+    assert_eq!(check(&Txn::when([Compare::key_exists("c")])), denied);
+    assert_eq!(
+        check(&Txn::when([Compare::key_exists("a").with_range_end("d")])),
+        denied
+    );
+    assert_eq!(check(&Txn::unconditional([Op::put("a", "")])), denied);
     assert_eq!(check(&Txn::default().otherwise([Op::put("a", "")])), denied);
-    assert_eq!(check(&Txn::all([Op::get("c")])), denied);
-    assert_eq!(check(&Txn::all([Op::delete_range("b", "d")])), Ok(()));
-    assert_eq!(check(&Txn::all([Op::delete_range("b", "e")])), denied);
-    let within = Txn::all([Op::Txn(Txn::all([Op::get("a"), Op::get("z")]))]);
+    assert_eq!(check(&Txn::unconditional([Op::get("c")])), denied);
+    assert_eq!(
+        check(&Txn::unconditional([Op::delete_range("b", "d")])),
+        Ok(())
+    );
+    assert_eq!(
+        check(&Txn::unconditional([Op::delete_range("b", "e")])),
+        denied
+    );
+    let within = Txn::unconditional([Op::Txn(Txn::unconditional([Op::get("a"), Op::get("z")]))]);
     assert_eq!(check(&within), denied);
     // The request also reads the previous value.
     let put = PutRequest {
@@ -132,24 +144,30 @@ fn a_transaction_needs_the_rights_of_both_branches() {
         prev_kv: true,
         ..PutRequest::default()
     };
-    assert_eq!(check(&Txn::all([Op::Put(put)])), denied);
+    assert_eq!(check(&Txn::unconditional([Op::Put(put)])), denied);
     let delete = DeleteRequest {
         key: b"c".to_vec(),
         prev_kv: true,
         ..DeleteRequest::default()
     };
-    assert_eq!(check(&Txn::all([Op::DeleteRange(delete.clone())])), denied);
+    assert_eq!(
+        check(&Txn::unconditional([Op::DeleteRange(delete.clone())])),
+        denied
+    );
     let blind = DeleteRequest {
         prev_kv: false,
         ..delete
     };
-    assert_eq!(check(&Txn::all([Op::DeleteRange(blind)])), Ok(()));
+    assert_eq!(check(&Txn::unconditional([Op::DeleteRange(blind)])), Ok(()));
 }
 
 #[test]
 fn a_lease_is_for_those_who_may_write_its_keys() {
-    let state = enabled();
-    let (alice, root) = (who(&state, "alice"), who(&state, "root"));
+    let state = sample_enabled_state();
+    let (alice, root) = (
+        build_identity(&state, "alice"),
+        build_identity(&state, "root"),
+    );
     let leases = |id| {
         Ok(match id {
             1 => vec![b"b".to_vec(), b"k".to_vec()],
@@ -158,8 +176,8 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         })
     };
     let denied = Err(EtcdError::PermissionDenied);
-    let attach = |lease| Change::Txn(Txn::all([Op::put_leased("b", "", lease)]));
-    let revoke = Change::LeaseRevoke;
+    let attach = |lease| StateChange::Txn(Txn::unconditional([Op::put_leased("b", "", lease)]));
+    let revoke = StateChange::LeaseRevoke;
     for (change, allowed) in [
         (attach(1), true),
         (attach(2), false),
@@ -180,22 +198,22 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
             "{change:?}"
         );
     }
-    let nobody = Identity::nobody();
+    let nobody = UserIdentity::anonymous();
     for change in [
         revoke(3),
-        Change::LeaseGrant { id: 7, ttl: 9 },
-        Change::Compact(2),
+        StateChange::LeaseGrant { id: 7, ttl: 9 },
+        StateChange::Compact(2),
     ] {
         let refused = state.check_change(&nobody, &change, &leases);
         assert_eq!(refused, Err(EtcdError::UserEmpty), "{change:?}");
-        let member = Identity::member();
+        let member = UserIdentity::internal();
         assert_eq!(
             state.check_change(&member, &change, &leases),
             Ok(()),
             "{change:?}"
         );
     }
-    let compact = state.check_change(&alice, &Change::Compact(2), &leases);
+    let compact = state.check_change(&alice, &StateChange::Compact(2), &leases);
     assert_eq!(compact, denied);
     let shown = state.check_lease_read(&alice, &[b"a".to_vec(), b"c".to_vec()]);
     assert_eq!(shown, denied);
@@ -203,8 +221,11 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
 
 #[test]
 fn users_may_look_at_themselves() {
-    let state = enabled();
-    let (alice, root) = (who(&state, "alice"), who(&state, "root"));
+    let state = sample_enabled_state();
+    let (alice, root) = (
+        build_identity(&state, "alice"),
+        build_identity(&state, "root"),
+    );
     let denied = EtcdError::PermissionDenied;
     assert!(state.user_get(&alice, "alice").is_ok());
     assert_eq!(state.user_get(&alice, "root"), Err(denied.clone()));

@@ -5,43 +5,43 @@ use super::*;
 #[test]
 fn only_root_with_the_role_turns_it_on() {
     let mut state = AuthState::default();
-    let nobody = Identity::nobody();
+    let nobody = UserIdentity::anonymous();
     let enable = |state: &mut AuthState| state.apply(1, &nobody, &AuthCommand::Enable);
     assert_eq!(enable(&mut state), Err(EtcdError::RootUserNotExist));
-    do_all(&mut state, [user("root")]);
+    apply_commands(&mut state, [add_user_command("root")]);
     assert_eq!(enable(&mut state), Err(EtcdError::RootRoleNotExist));
-    do_all(&mut state, [give("root", "root")]);
+    apply_commands(&mut state, [grant_role_command("root", "root")]);
     let revision = state.revision();
     assert_eq!(enable(&mut state).unwrap().rows.len(), 1);
     assert_eq!(state.revision(), revision);
     // And nobody else turns it off.
     let off = AuthCommand::Disable;
     assert_eq!(state.apply(2, &nobody, &off), Err(EtcdError::UserEmpty));
-    let root = who(&state, "root");
+    let root = build_identity(&state, "root");
     state.apply(2, &root, &off).unwrap();
     assert_eq!((state.enabled(), state.revision()), (false, revision + 1));
 }
 
 /// Commands that an administrator is refused, and the reasons.
-fn refused() -> Vec<(AuthCommand, EtcdError)> {
+fn invalid_command_cases() -> Vec<(AuthCommand, EtcdError)> {
     let name = |name: &str| name.to_owned();
     vec![
-        (user(""), EtcdError::UserEmpty),
-        (user("alice"), EtcdError::UserAlreadyExists),
-        (role(""), EtcdError::RoleEmpty),
-        (role("reader"), EtcdError::RoleAlreadyExists),
-        (give("bob", "none"), EtcdError::UserNotFound),
-        (give("alice", "none"), EtcdError::RoleNotFound),
+        (add_user_command(""), EtcdError::UserEmpty),
+        (add_user_command("alice"), EtcdError::UserAlreadyExists),
+        (add_role_command(""), EtcdError::RoleEmpty),
+        (add_role_command("reader"), EtcdError::RoleAlreadyExists),
+        (grant_role_command("bob", "none"), EtcdError::UserNotFound),
+        (grant_role_command("alice", "none"), EtcdError::RoleNotFound),
         (
-            permit("none", Access::Read, "a", ""),
+            grant_permission_command("none", PermissionType::Read, "a", ""),
             EtcdError::RoleNotFound,
         ),
         (
-            permit("reader", Access::Read, "b", "a"),
+            grant_permission_command("reader", PermissionType::Read, "b", "a"),
             EtcdError::InvalidAuthMgmt,
         ),
         (
-            permit("reader", Access::Read, "", ""),
+            grant_permission_command("reader", PermissionType::Read, "", ""),
             EtcdError::InvalidAuthMgmt,
         ),
         (
@@ -101,24 +101,24 @@ fn refused() -> Vec<(AuthCommand, EtcdError)> {
 
 #[test]
 fn a_refused_command_changes_nothing() {
-    let mut state = enabled();
-    let before = state.rows();
-    let alice = who(&state, "alice");
-    let root = who(&state, "root");
-    let add = state.apply(1, &alice, &user("bob"));
+    let mut state = sample_enabled_state();
+    let before = state.to_rows();
+    let alice = build_identity(&state, "alice");
+    let root = build_identity(&state, "root");
+    let add = state.apply(1, &alice, &add_user_command("bob"));
     assert_eq!(add, Err(EtcdError::PermissionDenied));
-    for (command, refusal) in refused() {
+    for (command, refusal) in invalid_command_cases() {
         assert_eq!(state.apply(1, &root, &command), Err(refusal), "{command:?}");
     }
     // An existing object is not an error, and not a change.
-    for command in [give("alice", "reader"), AuthCommand::Enable] {
+    for command in [grant_role_command("alice", "reader"), AuthCommand::Enable] {
         assert_eq!(
             state.apply(1, &root, &command),
-            Ok(Applied::default()),
+            Ok(AuthOutcome::default()),
             "{command:?}"
         );
     }
-    assert_eq!(state.rows(), before);
+    assert_eq!(state.to_rows(), before);
 }
 
 #[test]
@@ -134,22 +134,22 @@ fn the_rows_are_the_state() {
         name: name.to_owned(),
     };
     for command in [
-        user("root"),
-        give("root", "root"),
-        user("alice"),
+        add_user_command("root"),
+        grant_role_command("root", "root"),
+        add_user_command("alice"),
         no_password,
-        role("r"),
-        permit("r", Access::Read, "a", "b"),
-        permit("r", Access::Write, "a", "\0"),
-        give("alice", "r"),
-        give("bob", "r"),
+        add_role_command("r"),
+        grant_permission_command("r", PermissionType::Read, "a", "b"),
+        grant_permission_command("r", PermissionType::Write, "a", "\0"),
+        grant_role_command("alice", "r"),
+        grant_role_command("bob", "r"),
         AuthCommand::Enable,
         delete("alice"),
         AuthCommand::RoleDelete {
             name: "r".to_owned(),
         },
     ] {
-        let applied = state.apply(1, &Identity::member(), &command).unwrap();
+        let applied = state.apply(1, &UserIdentity::internal(), &command).unwrap();
         for (key, value) in applied.rows {
             match value {
                 Some(value) => stored.insert(key, value),
@@ -158,7 +158,7 @@ fn the_rows_are_the_state() {
         }
         // The rows of the single commands are those of a snapshot, and both are read back.
         assert_eq!(
-            state.rows(),
+            state.to_rows(),
             stored.clone().into_iter().collect::<Vec<_>>(),
             "{command:?}"
         );

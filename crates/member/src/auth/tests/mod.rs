@@ -6,40 +6,45 @@ mod tokens;
 
 use super::*;
 
-fn who(state: &AuthState, user: &str) -> Identity {
-    Identity {
+fn build_identity(state: &AuthState, user: &str) -> UserIdentity {
+    UserIdentity {
         user: user.to_owned(),
         auth_revision: state.revision(),
     }
 }
 
-fn do_all(state: &mut AuthState, commands: impl IntoIterator<Item = AuthCommand>) {
+fn apply_commands(state: &mut AuthState, commands: impl IntoIterator<Item = AuthCommand>) {
     for command in commands {
-        state.apply(1, &Identity::member(), &command).unwrap();
+        state.apply(1, &UserIdentity::internal(), &command).unwrap();
     }
 }
 
-fn user(name: &str) -> AuthCommand {
+fn add_user_command(name: &str) -> AuthCommand {
     AuthCommand::UserAdd {
         name: name.to_owned(),
         hash: Some(b"hash".to_vec()),
     }
 }
 
-fn role(name: &str) -> AuthCommand {
+fn add_role_command(name: &str) -> AuthCommand {
     AuthCommand::RoleAdd {
         name: name.to_owned(),
     }
 }
 
-fn give(user: &str, role: &str) -> AuthCommand {
+fn grant_role_command(user: &str, role: &str) -> AuthCommand {
     AuthCommand::UserGrantRole {
         user: user.to_owned(),
         role: role.to_owned(),
     }
 }
 
-fn permit(role: &str, access: Access, key: &str, range_end: &str) -> AuthCommand {
+fn grant_permission_command(
+    role: &str,
+    access: PermissionType,
+    key: &str,
+    range_end: &str,
+) -> AuthCommand {
     AuthCommand::RoleGrantPermission {
         role: role.to_owned(),
         permission: Permission {
@@ -51,21 +56,21 @@ fn permit(role: &str, access: Access, key: &str, range_end: &str) -> AuthCommand
 }
 
 /// With the user root, and alice, who reads `[a, c)`, writes `[b, d)` and has all of `k`.
-fn enabled() -> AuthState {
+fn sample_enabled_state() -> AuthState {
     let mut state = AuthState::default();
-    do_all(
+    apply_commands(
         &mut state,
         [
-            user("root"),
-            give("root", "root"),
-            user("alice"),
-            role("reader"),
-            role("writer"),
-            permit("reader", Access::Read, "a", "c"),
-            permit("writer", Access::Write, "b", "d"),
-            permit("writer", Access::ReadWrite, "k", ""),
-            give("alice", "reader"),
-            give("alice", "writer"),
+            add_user_command("root"),
+            grant_role_command("root", "root"),
+            add_user_command("alice"),
+            add_role_command("reader"),
+            add_role_command("writer"),
+            grant_permission_command("reader", PermissionType::Read, "a", "c"),
+            grant_permission_command("writer", PermissionType::Write, "b", "d"),
+            grant_permission_command("writer", PermissionType::ReadWrite, "k", ""),
+            grant_role_command("alice", "reader"),
+            grant_role_command("alice", "writer"),
             AuthCommand::Enable,
         ],
     );

@@ -7,18 +7,18 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// gRPC's codec of a call by the type of the messages that it reads; those that it writes know their own.
 #[derive(Clone)]
-pub struct Dynamic {
+pub struct DynamicCodec {
     pub reads: MessageDescriptor,
 }
 
-impl Codec for Dynamic {
+impl Codec for DynamicCodec {
     type Encode = DynamicMessage;
     type Decode = DynamicMessage;
-    type Encoder = ToWire;
+    type Encoder = DynamicEncoder;
     type Decoder = Self;
 
-    fn encoder(&mut self) -> ToWire {
-        ToWire
+    fn encoder(&mut self) -> DynamicEncoder {
+        DynamicEncoder
     }
 
     fn decoder(&mut self) -> Self {
@@ -26,10 +26,10 @@ impl Codec for Dynamic {
     }
 }
 
-/// The half of [`Dynamic`] that encodes.
-pub struct ToWire;
+/// The half of [`DynamicCodec`] that encodes.
+pub struct DynamicEncoder;
 
-impl Encoder for ToWire {
+impl Encoder for DynamicEncoder {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -38,7 +38,7 @@ impl Encoder for ToWire {
     }
 }
 
-impl Decoder for Dynamic {
+impl Decoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -51,7 +51,7 @@ impl Decoder for Dynamic {
 
 /// A message as etcd's gateway writes it: the names of the interface, 64-bit integers as text,
 /// fields of default value left out.
-pub fn to_json(message: &DynamicMessage) -> Result<String, Status> {
+pub fn message_to_json(message: &DynamicMessage) -> Result<String, Status> {
     let mut json = serde_json::Serializer::new(Vec::new());
     let options = SerializeOptions::new()
         .use_proto_field_name(true)

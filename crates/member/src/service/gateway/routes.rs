@@ -1,14 +1,14 @@
 //! Which path is which call (etcd: the `google.api.http` options of `api/etcdserverpb/rpc.proto`,
 //! `v3lock.proto` and `v3election.proto`).
 
-macro_rules! routes {
+macro_rules! build_route_table {
     ($($package:ident { $($path:literal = $call:literal,)* })*) => {
         &[$($(($path, concat!("/", stringify!($package), ".", $call)),)*)*]
     };
 }
 
 /// The paths below `/v3/`, all of them for POST, with the call that each makes.
-const ROUTES: &[(&str, &str)] = routes! {
+const ROUTES: &[(&str, &str)] = build_route_table! {
     etcdserverpb {
         "kv/range" = "KV/Range",
         "kv/put" = "KV/Put",
@@ -69,7 +69,7 @@ const ROUTES: &[(&str, &str)] = routes! {
 };
 
 /// The gRPC path of a call, by its path of HTTP; `/v3beta/` is as good as `/v3/`.
-pub fn call_of(path: &str) -> Option<&'static str> {
+pub fn http_path_to_grpc_method(path: &str) -> Option<&'static str> {
     let below = path
         .strip_prefix("/v3/")
         .or_else(|| path.strip_prefix("/v3beta/"))?;
@@ -84,11 +84,11 @@ mod tests {
     use prost_reflect::DescriptorPool;
 
     use super::ROUTES;
-    use netpipe_store::proto::DESCRIPTION;
+    use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
     #[test]
     fn every_call_of_the_interface_has_a_path_and_no_other() {
-        let pool = DescriptorPool::decode(DESCRIPTION).unwrap();
+        let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let mut described: Vec<String> = pool
             .services()
             .flat_map(|service| {

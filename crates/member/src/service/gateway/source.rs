@@ -10,27 +10,27 @@ use tonic::body::Body;
 use tonic::codegen::Body as _;
 
 /// The messages in a body. Ends at what is no message, as etcd's gateway does.
-pub struct Source {
+pub struct JsonMessageReader {
     body: Body,
     ended: bool,
     bytes: Vec<u8>,
-    end: End,
+    end: JsonValueScanner,
     kind: MessageDescriptor,
     most: usize,
 }
 
 /// Looks for the end of the first value, at each byte once: a large one comes in many frames.
 #[derive(Default)]
-struct End {
+struct JsonValueScanner {
     at: usize,
     /// How many objects and arrays are open there.
     depth: usize,
     in_text: bool,
 }
 
-impl End {
+impl JsonValueScanner {
     /// Whether a value may be complete. One that is neither object, array nor text may always be.
-    fn is_near(&mut self, bytes: &[u8]) -> bool {
+    fn scan_to_value_end(&mut self, bytes: &[u8]) -> bool {
         while let Some(byte) = bytes.get(self.at) {
             match byte {
                 // The next byte is part of the text, whatever it is.
@@ -50,14 +50,14 @@ impl End {
     }
 }
 
-impl Source {
+impl JsonMessageReader {
     /// The messages of a type in a body, each of so many bytes at most.
     pub fn new(body: Body, kind: MessageDescriptor, most: usize) -> Self {
         Self {
             body,
             ended: false,
             bytes: Vec::new(),
-            end: End::default(),
+            end: JsonValueScanner::default(),
             kind,
             most,
         }
@@ -68,13 +68,13 @@ impl Source {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<DynamicMessage>, String>> {
         loop {
-            if (self.end.is_near(&self.bytes) || self.ended)
-                && let Some(length) = self.first_value()?
+            if (self.end.scan_to_value_end(&self.bytes) || self.ended)
+                && let Some(length) = self.first_value_len()?
             {
-                return Poll::Ready(self.take(length).map(Some));
+                return Poll::Ready(self.take_message(length).map(Some));
             }
             if self.ended {
-                return Poll::Ready(self.rest());
+                return Poll::Ready(self.check_no_trailing_data());
             }
             if self.bytes.len() > self.most {
                 return Poll::Ready(Err("the request is too large".into()));
@@ -94,7 +94,7 @@ impl Source {
     /// The length of the first value, with what is before it, if all of it is there. A value that
     /// is neither object, array nor text ends where something else begins, so at the body's end
     /// at the latest.
-    fn first_value(&self) -> Result<Option<usize>, String> {
+    fn first_value_len(&self) -> Result<Option<usize>, String> {
         let mut values =
             serde_json::Deserializer::from_slice(&self.bytes).into_iter::<IgnoredAny>();
         match values.next() {
@@ -105,10 +105,10 @@ impl Source {
         }
     }
 
-    fn take(&mut self, length: usize) -> Result<DynamicMessage, String> {
+    fn take_message(&mut self, length: usize) -> Result<DynamicMessage, String> {
         let rest = self.bytes.split_off(length);
         let value = std::mem::replace(&mut self.bytes, rest);
-        self.end = End::default();
+        self.end = JsonValueScanner::default();
         let mut json = serde_json::Deserializer::from_slice(&value);
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         DynamicMessage::deserialize_with_options(self.kind.clone(), &mut json, &options)
@@ -116,7 +116,7 @@ impl Source {
     }
 
     /// The result at the end of the body, when no value is left.
-    fn rest(&self) -> Result<Option<DynamicMessage>, String> {
+    fn check_no_trailing_data(&self) -> Result<Option<DynamicMessage>, String> {
         if self.bytes.iter().all(u8::is_ascii_whitespace) {
             Ok(None)
         } else {
@@ -125,7 +125,7 @@ impl Source {
     }
 }
 
-impl Stream for Source {
+impl Stream for JsonMessageReader {
     type Item = DynamicMessage;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<DynamicMessage>> {
@@ -135,7 +135,7 @@ impl Stream for Source {
 
 #[cfg(test)]
 mod tests {
-    use super::End;
+    use super::JsonValueScanner;
 
     #[test]
     fn a_value_is_parsed_when_it_is_complete_and_not_before() {
@@ -144,11 +144,14 @@ mod tests {
             r#""text with \" in it""#,
             "[]",
         ] {
-            let mut end = End::default();
+            let mut end = JsonValueScanner::default();
             let bytes = value.as_bytes();
-            let near = (1..=bytes.len()).filter(|length| end.is_near(&bytes[..*length]));
+            let near = (1..=bytes.len()).filter(|length| end.scan_to_value_end(&bytes[..*length]));
             assert_eq!(near.collect::<Vec<_>>(), [bytes.len()], "{value}");
         }
-        assert!(End::default().is_near(b" 12"), "no bracket tells its end");
+        assert!(
+            JsonValueScanner::default().scan_to_value_end(b" 12"),
+            "no bracket tells its end"
+        );
     }
 }

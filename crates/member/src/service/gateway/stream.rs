@@ -11,15 +11,15 @@ use serde_json::json;
 use tonic::codegen::Bytes;
 use tonic::{Status, Streaming};
 
-use super::codec::to_json;
+use super::codec::message_to_json;
 
 /// A line of JSON for each message: `{"result":…}`, and at last `{"error":…}` if the call failed.
-pub struct Lines {
+pub struct JsonLinesBody {
     first: Option<Result<DynamicMessage, Status>>,
     answers: Option<Streaming<DynamicMessage>>,
 }
 
-impl Lines {
+impl JsonLinesBody {
     /// Those of the first message, which was waited for, and of all that follow.
     pub fn new(
         first: Result<Option<DynamicMessage>, Status>,
@@ -32,7 +32,7 @@ impl Lines {
     }
 }
 
-impl Body for Lines {
+impl Body for JsonLinesBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -49,11 +49,11 @@ impl Body for Lines {
             self.answers = None;
             return Poll::Ready(None);
         };
-        let line = match next.and_then(|message| to_json(&message)) {
+        let line = match next.and_then(|message| message_to_json(&message)) {
             Ok(message) => format!("{{\"result\":{message}}}\n"),
             Err(status) => {
                 self.answers = None;
-                error_line(&status)
+                format_error_line(&status)
             }
         };
         Poll::Ready(Some(Ok(Frame::data(line.into()))))
@@ -61,7 +61,7 @@ impl Body for Lines {
 }
 
 /// grpc-gateway 2: `handleForwardResponseStreamError`.
-fn error_line(status: &Status) -> String {
+fn format_error_line(status: &Status) -> String {
     let error = json!({"code": status.code() as i32, "message": status.message()});
     format!("{{\"error\":{error}}}\n")
 }

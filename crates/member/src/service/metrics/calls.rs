@@ -11,11 +11,11 @@ use prost_reflect::DescriptorPool;
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
-use netpipe_store::prometheus::{Kind, Labels, Text};
-use netpipe_store::proto::DESCRIPTION;
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
 /// The codes of gRPC, by their number, as Prometheus' library for Go writes them.
-const CODES: [&str; 17] = [
+const GRPC_CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -35,34 +35,34 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-pub struct Calls(HashMap<String, Arc<Method>>);
+pub struct GrpcCallCounters(HashMap<String, Arc<GrpcMethodCounters>>);
 
-pub struct Method {
+pub struct GrpcMethodCounters {
     service: String,
     name: String,
     kind: &'static str,
     /// Whether its answer is a stream, which can fail after it has begun.
     pub streams: bool,
     started: AtomicU64,
-    handled: [AtomicU64; CODES.len()],
+    handled: [AtomicU64; GRPC_CODE_NAMES.len()],
 }
 
-impl Method {
-    pub fn started(&self) {
+impl GrpcMethodCounters {
+    pub fn record_started(&self) {
         self.started.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn handled(&self, code: Code) {
+    pub fn record_handled(&self, code: Code) {
         if let Some(count) = self.handled.get(code as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-impl Calls {
+impl GrpcCallCounters {
     pub fn new() -> Self {
         // A description that cannot be read is refused where it is needed.
-        let pool = DescriptorPool::decode(DESCRIPTION).unwrap_or_default();
+        let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default();
         let mut methods = HashMap::new();
         for method in pool
             .services()
@@ -76,7 +76,7 @@ impl Calls {
                 (false, false) => "unary",
             };
             let path = format!("/{service}/{}", method.name());
-            let counts = Method {
+            let counts = GrpcMethodCounters {
                 service,
                 name: method.name().to_owned(),
                 kind,
@@ -89,70 +89,70 @@ impl Calls {
         Self(methods)
     }
 
-    pub fn method(&self, path: &str) -> Option<Arc<Method>> {
+    pub fn find_method(&self, path: &str) -> Option<Arc<GrpcMethodCounters>> {
         self.0.get(path).map(Arc::clone)
     }
 
     /// A body whose end is the end of a call.
-    pub fn until_its_end(
+    pub fn wrap_in_metered_body(
         body: tonic::body::Body,
-        method: Arc<Method>,
+        method: Arc<GrpcMethodCounters>,
     ) -> impl Body<Data = Bytes, Error = Status> + Send {
-        Watched {
+        MeteredStreamBody {
             body,
             method: Some(method),
         }
     }
 
-    pub fn write(&self, to: &mut Text) {
+    pub fn write_metrics(&self, to: &mut MetricsText) {
         let mut methods: Vec<_> = self.0.values().collect();
         methods.sort_by(|a, b| (&a.service, &a.name).cmp(&(&b.service, &b.name)));
-        let labels = |code: &str, method: &Method| {
-            Labels::of(&[
+        let labels = |code: &str, method: &GrpcMethodCounters| {
+            MetricLabels::from_pairs(&[
                 ("grpc_code", code),
                 ("grpc_method", &method.name),
                 ("grpc_service", &method.service),
                 ("grpc_type", method.kind),
             ])
         };
-        to.metric(
-            Kind::Counter,
+        to.write_header(
+            MetricKind::Counter,
             "grpc_server_handled_total",
             "Total number of RPCs completed on the server, regardless of success or failure.",
         );
         for method in &methods {
-            for (code, count) in CODES.iter().zip(&method.handled) {
+            for (code, count) in GRPC_CODE_NAMES.iter().zip(&method.handled) {
                 let count = count.load(Ordering::Relaxed);
-                to.sample("grpc_server_handled_total", &labels(code, method), count);
+                to.write_sample("grpc_server_handled_total", &labels(code, method), count);
             }
         }
-        to.metric(
-            Kind::Counter,
+        to.write_header(
+            MetricKind::Counter,
             "grpc_server_started_total",
             "Total number of RPCs started on the server.",
         );
         for method in methods {
             let count = method.started.load(Ordering::Relaxed);
-            to.sample("grpc_server_started_total", &labels("", method), count);
+            to.write_sample("grpc_server_started_total", &labels("", method), count);
         }
     }
 }
 
 /// The body of a stream: counts how it ends, a client that leaves included.
-struct Watched {
+struct MeteredStreamBody {
     body: tonic::body::Body,
-    method: Option<Arc<Method>>,
+    method: Option<Arc<GrpcMethodCounters>>,
 }
 
-impl Watched {
-    fn ended(&mut self, code: Code) {
+impl MeteredStreamBody {
+    fn record_stream_end(&mut self, code: Code) {
         if let Some(method) = self.method.take() {
-            method.handled(code);
+            method.record_handled(code);
         }
     }
 }
 
-impl Body for Watched {
+impl Body for MeteredStreamBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -162,11 +162,11 @@ impl Body for Watched {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         match &frame {
-            Poll::Ready(None) => self.ended(Code::Ok),
-            Poll::Ready(Some(Err(status))) => self.ended(status.code()),
+            Poll::Ready(None) => self.record_stream_end(Code::Ok),
+            Poll::Ready(Some(Err(status))) => self.record_stream_end(status.code()),
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
-                    self.ended(status.code());
+                    self.record_stream_end(status.code());
                 }
             }
             Poll::Pending => {}
@@ -175,8 +175,8 @@ impl Body for Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for MeteredStreamBody {
     fn drop(&mut self) {
-        self.ended(Code::Cancelled);
+        self.record_stream_end(Code::Cancelled);
     }
 }

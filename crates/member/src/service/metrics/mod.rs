@@ -5,5 +5,5 @@ mod counts;
 mod process;
 mod text;
 
-pub use calls::{Calls, Method};
-pub use counts::Counts;
+pub use calls::{GrpcCallCounters, GrpcMethodCounters};
+pub use counts::HealthCheckCounters;

@@ -1,26 +1,31 @@
 //! Shorthands for a member's metrics.
 
-use netpipe_store::prometheus::{Labels, Text};
+use netpipe_store::prometheus::{MetricLabels, MetricsText};
 
-use crate::figures::Times;
+use crate::figures::LatencyHistogram;
 
 /// Writes metrics of one value each: `Gauge NAME = VALUE, HELP;`, or `Counter`.
-macro_rules! metrics {
+macro_rules! write_scalar_metrics {
     ($text:ident: $($kind:ident $name:literal = $value:expr, $help:literal;)*) => {$(
-        $text.metric(netpipe_store::prometheus::Kind::$kind, $name, $help);
-        $text.sample($name, &netpipe_store::prometheus::Labels::default(), $value);
+        $text.write_header(netpipe_store::prometheus::MetricKind::$kind, $name, $help);
+        $text.write_sample($name, &netpipe_store::prometheus::MetricLabels::default(), $value);
     )*};
 }
-pub(super) use metrics;
+pub(super) use write_scalar_metrics;
 
 /// Writes the samples of a histogram.
-pub fn histogram(text: &mut Text, name: &str, labels: &Labels, times: &Times) {
-    let (bounds, sum, all) = times.read();
+pub fn write_histogram(
+    text: &mut MetricsText,
+    name: &str,
+    labels: &MetricLabels,
+    times: &LatencyHistogram,
+) {
+    let (bounds, sum, all) = times.snapshot();
     let bucket = format!("{name}_bucket");
     for (bound, count) in bounds {
-        text.sample(&bucket, &labels.with("le", &bound.to_string()), count);
+        text.write_sample(&bucket, &labels.with_label("le", &bound.to_string()), count);
     }
-    text.sample(&bucket, &labels.with("le", "+Inf"), all);
-    text.sample(&format!("{name}_sum"), labels, sum);
-    text.sample(&format!("{name}_count"), labels, all);
+    text.write_sample(&bucket, &labels.with_label("le", "+Inf"), all);
+    text.write_sample(&format!("{name}_sum"), labels, sum);
+    text.write_sample(&format!("{name}_count"), labels, all);
 }

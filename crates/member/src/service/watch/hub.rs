@@ -13,23 +13,23 @@ use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::index::{Index, Span};
-use super::stream::Shared;
-use crate::machine::Observer;
-use netpipe_base::locked;
+use super::index::{WatchedKeyRange, WatcherIndex};
+use super::stream::SharedWatchStream;
+use crate::machine::ApplyObserver;
+use netpipe_base::lock_ignoring_poison;
 use netpipe_store::Revision;
-use netpipe_store::state::Event;
+use netpipe_store::state::KvEvent;
 
 /// All that happened in one revision.
 #[derive(Debug, Clone)]
-pub struct Batch {
+pub struct RevisionEvents {
     pub revision: Revision,
-    pub events: Arc<[Event]>,
+    pub events: Arc<[KvEvent]>,
 }
 
 /// Which of a batch's events are meant.
 #[derive(Debug, Clone)]
-pub enum Picked {
+pub enum EventSelection {
     All,
     Some(Vec<usize>),
 }
@@ -38,53 +38,57 @@ pub enum Picked {
 type WatcherId = (u64, i64);
 
 #[derive(Default)]
-pub struct Hub {
-    inner: Mutex<Inner>,
+pub struct WatchDispatcher {
+    inner: Mutex<WatchDispatcherState>,
     watchers: AtomicUsize,
 }
 
-struct Inner {
-    watchers: Index<WatcherId, Arc<Shared>>,
-    streams: HashMap<u64, Arc<Shared>>,
+struct WatchDispatcherState {
+    watchers: WatcherIndex<WatcherId, Arc<SharedWatchStream>>,
+    streams: HashMap<u64, Arc<SharedWatchStream>>,
     next_stream: u64,
 }
 
-impl Default for Inner {
+impl Default for WatchDispatcherState {
     fn default() -> Self {
         Self {
-            watchers: Index::new(),
+            watchers: WatcherIndex::new(),
             streams: HashMap::new(),
             next_stream: 0,
         }
     }
 }
 
-impl Hub {
-    pub fn counts(&self) -> (usize, usize) {
-        let streams = locked(&self.inner).streams.len();
+impl WatchDispatcher {
+    pub fn count_streams_and_watchers(&self) -> (usize, usize) {
+        let streams = lock_ignoring_poison(&self.inner).streams.len();
         (streams, self.watchers.load(Ordering::Relaxed))
     }
 
-    pub fn slow(&self) -> usize {
-        let inner = locked(&self.inner);
+    pub fn count_unsynced_watchers(&self) -> usize {
+        let inner = lock_ignoring_poison(&self.inner);
         inner
             .streams
             .values()
-            .map(|s| s.state().unsynced.len())
+            .map(|s| s.lock_state().unsynced.len())
             .sum()
     }
 
-    pub fn join(&self) -> Arc<Shared> {
-        let mut inner = locked(&self.inner);
+    pub fn create_stream(&self) -> Arc<SharedWatchStream> {
+        let mut inner = lock_ignoring_poison(&self.inner);
         let number = inner.next_stream;
         inner.next_stream += 1;
-        let stream = Shared::new(number);
+        let stream = SharedWatchStream::new(number);
         inner.streams.insert(number, Arc::clone(&stream));
         stream
     }
 
-    pub fn leave(&self, number: u64, watchers: impl ExactSizeIterator<Item = (i64, Arc<Span>)>) {
-        let mut inner = locked(&self.inner);
+    pub fn remove_stream(
+        &self,
+        number: u64,
+        watchers: impl ExactSizeIterator<Item = (i64, Arc<WatchedKeyRange>)>,
+    ) {
+        let mut inner = lock_ignoring_poison(&self.inner);
         inner.streams.remove(&number);
         self.watchers.fetch_sub(watchers.len(), Ordering::Release);
         for (id, span) in watchers {
@@ -93,59 +97,65 @@ impl Hub {
     }
 
     /// Adds a watcher; to be called while the machine is read.
-    pub fn add(&self, stream: &Arc<Shared>, id: i64, span: &Span) {
+    pub fn add_watcher(&self, stream: &Arc<SharedWatchStream>, id: i64, span: &WatchedKeyRange) {
         self.watchers.fetch_add(1, Ordering::Release);
-        let place = (stream.number(), id);
-        let mut inner = locked(&self.inner);
+        let place = (stream.stream_id(), id);
+        let mut inner = lock_ignoring_poison(&self.inner);
         inner.watchers.insert(span, place, Arc::clone(stream));
     }
 
-    pub fn remove(&self, number: u64, id: i64, span: &Span) {
+    pub fn remove_watcher(&self, number: u64, id: i64, span: &WatchedKeyRange) {
         self.watchers.fetch_sub(1, Ordering::Release);
-        locked(&self.inner).watchers.remove(span, &(number, id));
+        lock_ignoring_poison(&self.inner)
+            .watchers
+            .remove(span, &(number, id));
     }
 }
 
-impl fmt::Debug for Hub {
+impl fmt::Debug for WatchDispatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hub").finish_non_exhaustive()
     }
 }
 
-impl Observer for Hub {
-    fn wants(&self) -> bool {
+impl ApplyObserver for WatchDispatcher {
+    fn needs_events(&self) -> bool {
         self.watchers.load(Ordering::Acquire) > 0
     }
 
-    fn happened(&self, revision: Revision, events: &Arc<[Event]>) {
-        let inner = locked(&self.inner);
+    fn on_events_applied(&self, revision: Revision, events: &Arc<[KvEvent]>) {
+        let inner = lock_ignoring_poison(&self.inner);
         let events = Arc::clone(events);
-        let batch = Batch { revision, events };
+        let batch = RevisionEvents { revision, events };
         if let [event] = &*batch.events {
-            return inner.watchers.concerned(&event.kv.key, |(_, id), stream| {
-                stream.offer(*id, &batch, &Picked::All);
-            });
+            return inner
+                .watchers
+                .for_each_watcher_of_key(&event.kv.key, |(_, id), stream| {
+                    stream.queue_events_or_mark_unsynced(*id, &batch, &EventSelection::All);
+                });
         }
-        let mut picked: HashMap<WatcherId, (&Arc<Shared>, Vec<usize>)> = HashMap::new();
+        let mut picked: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
         for (place, event) in batch.events.iter().enumerate() {
-            inner.watchers.concerned(&event.kv.key, |watcher, stream| {
-                let (_, places) = picked.entry(*watcher).or_insert((stream, Vec::new()));
-                places.push(place);
-            });
+            inner
+                .watchers
+                .for_each_watcher_of_key(&event.kv.key, |watcher, stream| {
+                    let (_, places) = picked.entry(*watcher).or_insert((stream, Vec::new()));
+                    places.push(place);
+                });
         }
         for ((_, id), (stream, places)) in picked {
             let picked = if places.len() == batch.events.len() {
-                Picked::All
+                EventSelection::All
             } else {
-                Picked::Some(places)
+                EventSelection::Some(places)
             };
-            stream.offer(id, &batch, &picked);
+            stream.queue_events_or_mark_unsynced(id, &batch, &picked);
         }
     }
 
-    fn replaced(&self, _revision: Revision) {
-        for stream in locked(&self.inner).streams.values() {
-            stream.unsync();
+    fn on_snapshot_installed(&self, _revision: Revision) {
+        for stream in lock_ignoring_poison(&self.inner).streams.values() {
+            stream.mark_all_unsynced();
         }
     }
 }

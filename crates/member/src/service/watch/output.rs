@@ -12,31 +12,31 @@ use tokio::task::AbortHandle;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-use super::NO_WATCH;
-use super::index::Span;
-use super::stream::{Item, Shared, Wanted, Watcher, bytes_of};
+use super::INVALID_WATCH_ID;
+use super::index::WatchedKeyRange;
+use super::stream::{SharedWatchStream, WatchQueueItem, WatchSpec, Watcher, estimate_event_bytes};
 use crate::EtcdError;
-use crate::service::Services;
+use crate::service::EtcdServices;
 use netpipe_store::proto::etcdserverpb::WatchResponse;
 use netpipe_store::proto::mvccpb;
-use netpipe_store::state::{Event, EventKind, EventsRequest, Reader};
-use netpipe_store::{KvError, Revision, prefix_end};
+use netpipe_store::state::{EventsRequest, KvEvent, KvEventKind, MvccReader};
+use netpipe_store::{KvError, Revision, prefix_range_end};
 
 /// How many revisions an answer has at most (etcd: `watchBatchMaxRevs`).
-const MAX_REVISIONS: usize = 1000;
+const MAX_REVISIONS_PER_RESPONSE: usize = 1000;
 
 /// How many bytes of the past are put into one answer, if there is more than one revision.
-const MAX_PAST_BYTES: usize = 1024 * 1024;
+const MAX_HISTORY_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// How many changes are read at once: each may have a value of the largest size.
-const LOOK_AT: usize = 64;
+const HISTORY_EVENTS_PER_READ: usize = 64;
 
 /// About how many changes are looked at before others get their turn.
-const MAX_LOOKS: usize = 2048;
+const MAX_EVENTS_SCANNED_PER_POLL: usize = 2048;
 
-pub struct Output {
-    services: Services,
-    shared: Arc<Shared>,
+pub struct WatchResponseStream {
+    services: EtcdServices,
+    shared: Arc<SharedWatchStream>,
     /// Pieces of an answer that are still to be sent.
     pieces: VecDeque<WatchResponse>,
     /// The reader of the client's requests.
@@ -45,8 +45,12 @@ pub struct Output {
     ended: bool,
 }
 
-impl Output {
-    pub fn new(services: Services, shared: Arc<Shared>, reader: Option<AbortHandle>) -> Self {
+impl WatchResponseStream {
+    pub fn new(
+        services: EtcdServices,
+        shared: Arc<SharedWatchStream>,
+        reader: Option<AbortHandle>,
+    ) -> Self {
         Self {
             services,
             shared,
@@ -58,28 +62,32 @@ impl Output {
     }
 
     /// The events of a key from a revision on, for a part of this member.
-    pub fn of_key(services: &Services, key: Vec<u8>, start: Revision) -> Result<Self, Status> {
-        Self::of(services, key, Vec::new(), start)
+    pub fn watch_key(
+        services: &EtcdServices,
+        key: Vec<u8>,
+        start: Revision,
+    ) -> Result<Self, Status> {
+        Self::watch_range(services, key, Vec::new(), start)
     }
 
-    /// As [`Output::of_key`], of all keys that start with `prefix`.
-    pub fn of_prefix(
-        services: &Services,
+    /// As [`WatchResponseStream::watch_key`], of all keys that start with `prefix`.
+    pub fn watch_prefix(
+        services: &EtcdServices,
         prefix: Vec<u8>,
         start: Revision,
     ) -> Result<Self, Status> {
-        let end = prefix_end(&prefix);
-        Self::of(services, prefix, end, start)
+        let end = prefix_range_end(&prefix);
+        Self::watch_range(services, prefix, end, start)
     }
 
-    fn of(
-        services: &Services,
+    fn watch_range(
+        services: &EtcdServices,
         key: Vec<u8>,
         range_end: Vec<u8>,
         start: Revision,
     ) -> Result<Self, Status> {
-        let span = Span::new(key.clone(), range_end.clone());
-        let wanted = Wanted {
+        let span = WatchedKeyRange::new(key.clone(), range_end.clone());
+        let wanted = WatchSpec {
             span: Arc::new(span.ok_or_else(|| Status::from(EtcdError::EmptyKey))?),
             range: (key, range_end),
             no_put: false,
@@ -88,28 +96,28 @@ impl Output {
             fragment: false,
             start,
         };
-        let output = Self::new(services.clone(), services.hub.join(), None);
-        let (hub, machine) = (&services.hub, services.node.machine());
+        let output = Self::new(services.clone(), services.hub.create_stream(), None);
+        let (hub, machine) = (&services.hub, services.node.state_machine());
         let created = |_, _| WatchResponse::default();
         let made = output
             .shared
-            .create(hub, machine, 0, wanted, false, created)?;
+            .create_watcher(hub, machine, 0, wanted, false, created)?;
         made.map_err(Status::unknown)?;
         Ok(output)
     }
 
-    fn queued(&mut self) -> Option<WatchResponse> {
+    fn pop_queued_response(&mut self) -> Option<WatchResponse> {
         if let Some(piece) = self.pieces.pop_front() {
             return Some(piece);
         }
-        let mut state = self.shared.state();
+        let mut state = self.shared.lock_state();
         loop {
-            match state.take()? {
-                Item::Answer(response) => {
-                    self.shared.sent(&state);
+            match state.pop_queued_item()? {
+                WatchQueueItem::Answer(response) => {
+                    self.shared.notify_queue_space(&state);
                     return Some(response);
                 }
-                Item::Events(id, batch, picked) => {
+                WatchQueueItem::Events(id, batch, picked) => {
                     let Some(watcher) = state.watchers.get_mut(&id) else {
                         continue;
                     };
@@ -117,50 +125,55 @@ impl Output {
                     let wanted = Arc::clone(&watcher.wanted);
                     drop(state);
                     let events = batch
-                        .picked(&picked)
-                        .map(|event| to_proto(event, &wanted))
+                        .selected_events(&picked)
+                        .map(|event| event_to_proto(event, &wanted))
                         .collect();
-                    return Some(self.events(id, batch.revision, events, &wanted));
+                    return Some(self.build_response_queue_fragments(
+                        id,
+                        batch.revision,
+                        events,
+                        &wanted,
+                    ));
                 }
             }
         }
     }
 
-    fn events(
+    fn build_response_queue_fragments(
         &mut self,
         watch_id: i64,
         revision: Revision,
         events: Vec<mvccpb::Event>,
-        wanted: &Wanted,
+        wanted: &WatchSpec,
     ) -> WatchResponse {
         let response = WatchResponse {
-            header: self.services.header(revision),
+            header: self.services.response_header(revision),
             watch_id,
             events,
             ..WatchResponse::default()
         };
-        let most = self.services.longest_message();
+        let most = self.services.max_message_bytes();
         if !wanted.fragment || response.encoded_len() < most {
             return response;
         }
-        self.pieces = fragments(response, most);
+        self.pieces = split_into_fragments(response, most);
         self.pieces.pop_front().unwrap_or_default()
     }
 
     /// Reads some of the past for the watcher whose turn it is. Returns what it found, if it is
     /// to be sent; `None` if all watchers are synced.
-    fn catch_up(&mut self) -> Option<Option<WatchResponse>> {
+    fn catch_up_next_watcher(&mut self) -> Option<Option<WatchResponse>> {
         let (id, wanted, from) = {
-            let mut state = self.shared.state();
+            let mut state = self.shared.lock_state();
             let id = state.unsynced.pop_front()?;
             let Some(watcher) = state.watchers.get(&id) else {
                 return Some(None);
             };
             (id, Arc::clone(&watcher.wanted), watcher.next)
         };
-        let read = self.services.node.machine().read(|reader| {
-            let past = past(reader, &wanted, from)?;
-            let mut state = self.shared.state();
+        let read = self.services.node.state_machine().with_reader(|reader| {
+            let past = read_history_batch(reader, &wanted, from)?;
+            let mut state = self.shared.lock_state();
             if let Some(watcher) = state.watchers.get_mut(&id) {
                 watcher.next = past.next;
                 watcher.synced = past.next > past.revision;
@@ -175,27 +188,39 @@ impl Output {
         });
         match read {
             Ok(past) if past.events.is_empty() => Some(None),
-            Ok(past) => Some(Some(self.events(id, past.revision, past.events, &wanted))),
-            Err(KvError::Compacted) => Some(self.compacted(id)),
+            Ok(past) => Some(Some(self.build_response_queue_fragments(
+                id,
+                past.revision,
+                past.events,
+                &wanted,
+            ))),
+            Err(KvError::Compacted) => Some(self.cancel_compacted_watcher(id)),
             Err(error) => {
-                self.shared.fail(EtcdError::from(error).into());
+                self.shared.end_with_error(EtcdError::from(error).into());
                 Some(None)
             }
         }
     }
 
     /// A watcher's start is gone: it is told, and is no more (etcd: `watcherGroup.chooseAll`).
-    fn compacted(&mut self, id: i64) -> Option<WatchResponse> {
-        let compacted = |reader: &Reader<'_>| Ok(reader.compacted());
-        let compact_revision = self.services.node.machine().read(compacted).unwrap_or(0);
-        let mut state = self.shared.state();
+    fn cancel_compacted_watcher(&mut self, id: i64) -> Option<WatchResponse> {
+        let compacted = |reader: &MvccReader<'_>| Ok(reader.compacted_revision());
+        let compact_revision = self
+            .services
+            .node
+            .state_machine()
+            .with_reader(compacted)
+            .unwrap_or(0);
+        let mut state = self.shared.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
         (watcher.compacted, watcher.progress) = (true, None);
         let span = Arc::clone(&watcher.wanted.span);
         drop(state);
-        self.services.hub.remove(self.shared.number(), id, &span);
+        self.services
+            .hub
+            .remove_watcher(self.shared.stream_id(), id, &span);
         Some(WatchResponse {
-            header: self.services.header(0),
+            header: self.services.response_header(0),
             watch_id: id,
             canceled: true,
             compact_revision,
@@ -205,13 +230,13 @@ impl Output {
 
     /// Tells the client how far all its watchers are, if it asked; `None` if it did not, or if
     /// one of them is to begin in the future.
-    fn asked_progress(&mut self) -> Option<WatchResponse> {
-        if !self.shared.state().progress_asked {
+    fn take_requested_progress(&mut self) -> Option<WatchResponse> {
+        if !self.shared.lock_state().progress_asked {
             return None;
         }
-        let told = self.services.node.machine().read(|reader| {
-            let mut state = self.shared.state();
-            if !state.idle() {
+        let told = self.services.node.state_machine().with_reader(|reader| {
+            let mut state = self.shared.lock_state();
+            if !state.is_idle() {
                 return Ok(None);
             }
             state.progress_asked = false;
@@ -223,29 +248,32 @@ impl Output {
         });
         told.ok()
             .flatten()
-            .map(|revision| self.progress(NO_WATCH, revision))
+            .map(|revision| self.progress_response(INVALID_WATCH_ID, revision))
     }
 
-    fn progress(&self, watch_id: i64, revision: Revision) -> WatchResponse {
+    fn progress_response(&self, watch_id: i64, revision: Revision) -> WatchResponse {
         WatchResponse {
-            header: self.services.header(revision),
+            header: self.services.response_header(revision),
             watch_id,
             ..WatchResponse::default()
         }
     }
 
     /// Tells the watchers that want to know it now and then how far they are, if it is time to.
-    fn poll_progress(&mut self, cx: &mut Context<'_>) -> bool {
+    fn queue_periodic_progress(&mut self, cx: &mut Context<'_>) -> bool {
         let every = self.services.node.config().watch_progress;
         let tick = self.tick.get_or_insert_with(|| Box::pin(sleep(every)));
         if tick.as_mut().poll(cx).is_pending() {
             return false;
         }
-        self.tick = Some(Box::pin(sleep(jittered(every, self.shared.number()))));
-        let told = self.services.node.machine().read(|reader| {
+        self.tick = Some(Box::pin(sleep(interval_with_jitter(
+            every,
+            self.shared.stream_id(),
+        ))));
+        let told = self.services.node.state_machine().with_reader(|reader| {
             let revision = reader.revision();
-            let mut state = self.shared.state();
-            let idle = state.idle();
+            let mut state = self.shared.lock_state();
+            let idle = state.is_idle();
             let mut due = Vec::new();
             for (id, watcher) in &mut state.watchers {
                 if idle && watcher.progress == Some(true) && watcher.wanted.start <= revision {
@@ -256,7 +284,9 @@ impl Output {
             Ok((revision, due))
         });
         if let Ok((revision, due)) = told {
-            let told = due.into_iter().map(|id| self.progress(id, revision));
+            let told = due
+                .into_iter()
+                .map(|id| self.progress_response(id, revision));
             self.pieces = told.collect();
         }
         true
@@ -264,53 +294,61 @@ impl Output {
 }
 
 /// Up to a tenth longer, so that not all streams have the same moment.
-fn jittered(every: Duration, stream: u64) -> Duration {
+fn interval_with_jitter(every: Duration, stream: u64) -> Duration {
     every + every / 1000 * u32::try_from(stream % 100).unwrap_or(0)
 }
 
 #[derive(Default)]
-struct Past {
+struct HistoryBatch {
     events: Vec<mvccpb::Event>,
     next: Revision,
     revision: Revision,
 }
 
 /// Reads the past from a revision on, as much as goes into one answer.
-fn past(reader: &Reader<'_>, wanted: &Wanted, from: Revision) -> Result<Past, KvError> {
-    let mut past = Past {
+fn read_history_batch(
+    reader: &MvccReader<'_>,
+    wanted: &WatchSpec,
+    from: Revision,
+) -> Result<HistoryBatch, KvError> {
+    let mut past = HistoryBatch {
         next: from,
-        ..Past::default()
+        ..HistoryBatch::default()
     };
     let (mut revisions, mut bytes, mut looked) = (0, 0, 0);
     let mut last = 0;
     loop {
-        let found = reader.events(&EventsRequest {
+        let found = reader.read_events(&EventsRequest {
             key: wanted.range.0.clone(),
             range_end: wanted.range.1.clone(),
             from: past.next,
             prev_kv: wanted.prev_kv,
-            limit: LOOK_AT.min(MAX_REVISIONS - revisions),
+            limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revisions),
         })?;
-        for event in found.events.iter().filter(|event| wanted.passes(event)) {
+        for event in found
+            .events
+            .iter()
+            .filter(|event| wanted.matches_event_filter(event))
+        {
             let revision = event.kv.mod_revision;
             revisions += usize::from(revision != last);
             last = revision;
-            bytes += bytes_of(event);
-            past.events.push(to_proto(event, wanted));
+            bytes += estimate_event_bytes(event);
+            past.events.push(event_to_proto(event, wanted));
         }
         (past.next, past.revision) = (found.next, found.revision);
-        looked += LOOK_AT;
-        let enough = revisions >= MAX_REVISIONS || bytes >= MAX_PAST_BYTES;
-        if past.next > past.revision || enough || looked >= MAX_LOOKS {
+        looked += HISTORY_EVENTS_PER_READ;
+        let enough = revisions >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
+        if past.next > past.revision || enough || looked >= MAX_EVENTS_SCANNED_PER_POLL {
             return Ok(past);
         }
     }
 }
 
-fn to_proto(event: &Event, wanted: &Wanted) -> mvccpb::Event {
+fn event_to_proto(event: &KvEvent, wanted: &WatchSpec) -> mvccpb::Event {
     let kind = match event.kind {
-        EventKind::Put => mvccpb::event::EventType::Put,
-        EventKind::Delete => mvccpb::event::EventType::Delete,
+        KvEventKind::Put => mvccpb::event::EventType::Put,
+        KvEventKind::Delete => mvccpb::event::EventType::Delete,
     };
     let prev_kv = event.prev_kv.as_ref().filter(|_| wanted.prev_kv);
     mvccpb::Event {
@@ -322,7 +360,7 @@ fn to_proto(event: &Event, wanted: &Wanted) -> mvccpb::Event {
 
 /// Cuts an answer into pieces that a client takes, each of one event at least (etcd:
 /// `sendFragments`).
-pub fn fragments(mut response: WatchResponse, most: usize) -> VecDeque<WatchResponse> {
+pub fn split_into_fragments(mut response: WatchResponse, most: usize) -> VecDeque<WatchResponse> {
     let events = std::mem::take(&mut response.events);
     let empty = response.encoded_len();
     let mut pieces: VecDeque<WatchResponse> = VecDeque::new();
@@ -351,7 +389,7 @@ pub fn fragments(mut response: WatchResponse, most: usize) -> VecDeque<WatchResp
     pieces
 }
 
-impl Stream for Output {
+impl Stream for WatchResponseStream {
     type Item = Result<WatchResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -360,10 +398,10 @@ impl Stream for Output {
             return Poll::Ready(None);
         }
         loop {
-            if let Some(response) = this.queued() {
+            if let Some(response) = this.pop_queued_response() {
                 return Poll::Ready(Some(Ok(response)));
             }
-            match this.catch_up() {
+            match this.catch_up_next_watcher() {
                 Some(Some(response)) => return Poll::Ready(Some(Ok(response))),
                 Some(None) => {
                     // Others first: the past may be long.
@@ -372,28 +410,28 @@ impl Stream for Output {
                 }
                 None => {}
             }
-            if let Some(response) = this.asked_progress() {
+            if let Some(response) = this.take_requested_progress() {
                 return Poll::Ready(Some(Ok(response)));
             }
-            let mut state = this.shared.state();
+            let mut state = this.shared.lock_state();
             if let Some(status) = state.failed.take() {
                 this.ended = true;
                 return Poll::Ready(Some(Err(status)));
             }
-            let idle = state.idle();
-            let watched = state.tells_progress();
+            let idle = state.is_idle();
+            let watched = state.has_progress_notify_watcher();
             if idle {
-                state.wait(cx.waker());
+                state.register_waker(cx.waker());
             }
             drop(state);
-            if idle && !(watched && this.poll_progress(cx)) {
+            if idle && !(watched && this.queue_periodic_progress(cx)) {
                 return Poll::Pending;
             }
         }
     }
 }
 
-impl Drop for Output {
+impl Drop for WatchResponseStream {
     fn drop(&mut self) {
         if let Some(reader) = &self.reader {
             reader.abort();

@@ -7,13 +7,13 @@ use std::task::Waker;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::hub::{Batch, Hub, Picked};
-use super::index::Span;
+use super::hub::{EventSelection, RevisionEvents, WatchDispatcher};
+use super::index::WatchedKeyRange;
 use crate::EtcdError;
-use crate::machine::Machine;
-use netpipe_base::locked;
+use crate::machine::StateMachine;
+use netpipe_base::lock_ignoring_poison;
 use netpipe_store::proto::etcdserverpb::WatchResponse;
-use netpipe_store::state::{Event, EventKind};
+use netpipe_store::state::{KvEvent, KvEventKind};
 use netpipe_store::{KeyValue, Revision};
 
 /// How many bytes of events wait for a stream at most; a watcher whose events do not fit reads
@@ -22,17 +22,17 @@ const MAX_QUEUE_BYTES: usize = 1024 * 1024;
 
 /// How many answers to what the client asked wait for it to read them, before more of what it
 /// asks is read (etcd: `ctrlStreamBufLen`).
-const MAX_ANSWERS: usize = 64;
+const MAX_QUEUED_CONTROL_RESPONSES: usize = 64;
 
 /// How many bytes of keys a stream may watch.
-const MAX_KEY_BYTES: usize = 16 * 1024 * 1024;
+const MAX_KEY_BYTES_PER_STREAM: usize = 16 * 1024 * 1024;
 
 /// The memory of a watcher besides its key.
-const WATCHER_BYTES: usize = 256;
+const WATCHER_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Clone)]
-pub struct Wanted {
-    pub span: Arc<Span>,
+pub struct WatchSpec {
+    pub span: Arc<WatchedKeyRange>,
     /// The (first) key and the range end, as they were asked for.
     pub range: (Vec<u8>, Vec<u8>),
     pub no_put: bool,
@@ -46,7 +46,7 @@ pub struct Wanted {
 
 #[derive(Debug)]
 pub struct Watcher {
-    pub wanted: Arc<Wanted>,
+    pub wanted: Arc<WatchSpec>,
     /// The first revision that is not in the queue, and was not sent.
     pub next: Revision,
     /// Whether what happens is put into the queue as it happens.
@@ -59,7 +59,7 @@ pub struct Watcher {
 
 impl Watcher {
     /// A watcher that begins when the store is at revision `now`.
-    fn new(wanted: Wanted, now: Revision, progress: bool) -> Self {
+    fn new(wanted: WatchSpec, now: Revision, progress: bool) -> Self {
         let from_now = wanted.start == 0;
         Self {
             next: if from_now { now + 1 } else { wanted.start },
@@ -72,18 +72,18 @@ impl Watcher {
 }
 
 #[derive(Debug)]
-pub enum Item {
+pub enum WatchQueueItem {
     Answer(WatchResponse),
     /// The events for a watcher.
-    Events(i64, Batch, Picked),
+    Events(i64, RevisionEvents, EventSelection),
 }
 
 #[derive(Default)]
-pub struct State {
+pub struct WatchStreamState {
     pub watchers: HashMap<i64, Watcher>,
     next_id: i64,
     key_bytes: usize,
-    pub queue: VecDeque<Item>,
+    pub queue: VecDeque<WatchQueueItem>,
     queue_bytes: usize,
     answers: usize,
     /// The watchers that are not synced, in the order in which they get their turn.
@@ -96,28 +96,30 @@ pub struct State {
     closed: bool,
 }
 
-impl State {
-    pub fn answer(&mut self, response: WatchResponse) {
+impl WatchStreamState {
+    pub fn queue_control_response(&mut self, response: WatchResponse) {
         self.answers += 1;
-        self.queue.push_back(Item::Answer(response));
+        self.queue.push_back(WatchQueueItem::Answer(response));
         self.wake();
     }
 
-    pub fn take(&mut self) -> Option<Item> {
+    pub fn pop_queued_item(&mut self) -> Option<WatchQueueItem> {
         let item = self.queue.pop_front()?;
         match &item {
-            Item::Answer(_) => self.answers -= 1,
-            Item::Events(_, batch, picked) => self.queue_bytes -= batch.bytes(picked),
+            WatchQueueItem::Answer(_) => self.answers -= 1,
+            WatchQueueItem::Events(_, batch, picked) => {
+                self.queue_bytes -= batch.selected_size_bytes(picked);
+            }
         }
         Some(item)
     }
 
-    pub fn idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.unsynced.is_empty()
     }
 
     /// Whether a watcher gets progress notifications.
-    pub fn tells_progress(&self) -> bool {
+    pub fn has_progress_notify_watcher(&self) -> bool {
         let mut watchers = self.watchers.values();
         watchers.any(|watcher| watcher.progress.is_some())
     }
@@ -128,12 +130,12 @@ impl State {
         }
     }
 
-    pub fn wait(&mut self, waker: &Waker) {
+    pub fn register_waker(&mut self, waker: &Waker) {
         self.waker = Some(waker.clone());
     }
 
     /// The id for a new watcher: the one that was asked for, if it is free, or any for 0.
-    fn free_id(&mut self, asked: i64) -> Option<i64> {
+    fn allocate_watch_id(&mut self, asked: i64) -> Option<i64> {
         if asked != 0 {
             return (!self.watchers.contains_key(&asked)).then_some(asked);
         }
@@ -144,14 +146,14 @@ impl State {
         Some(self.next_id - 1)
     }
 
-    pub fn remove(&mut self, id: i64) -> Option<Watcher> {
+    pub fn remove_watcher(&mut self, id: i64) -> Option<Watcher> {
         let watcher = self.watchers.remove(&id)?;
-        self.key_bytes -= watcher.wanted.span.bytes() + WATCHER_BYTES;
+        self.key_bytes -= watcher.wanted.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
         self.unsynced.retain(|other| *other != id);
         let queue_bytes = &mut self.queue_bytes;
         self.queue.retain(|item| match item {
-            Item::Events(of, batch, picked) if *of == id => {
-                *queue_bytes -= batch.bytes(picked);
+            WatchQueueItem::Events(of, batch, picked) if *of == id => {
+                *queue_bytes -= batch.selected_size_bytes(picked);
                 false
             }
             _ => true,
@@ -161,14 +163,14 @@ impl State {
 }
 
 /// A stream, as the hub and its two ends share it.
-pub struct Shared {
+pub struct SharedWatchStream {
     number: u64,
-    state: Mutex<State>,
+    state: Mutex<WatchStreamState>,
     /// Told when answers were sent.
     room: Notify,
 }
 
-impl Shared {
+impl SharedWatchStream {
     pub fn new(number: u64) -> Arc<Self> {
         Arc::new(Self {
             number,
@@ -178,18 +180,18 @@ impl Shared {
     }
 
     /// The number that the hub knows it by.
-    pub fn number(&self) -> u64 {
+    pub fn stream_id(&self) -> u64 {
         self.number
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
+    pub fn lock_state(&self) -> MutexGuard<'_, WatchStreamState> {
+        lock_ignoring_poison(&self.state)
     }
 
-    pub async fn has_room(&self) {
+    pub async fn wait_for_queue_space(&self) {
         loop {
             let room = self.room.notified();
-            if self.state().answers < MAX_ANSWERS {
+            if self.lock_state().answers < MAX_QUEUED_CONTROL_RESPONSES {
                 return;
             }
             room.await;
@@ -197,8 +199,8 @@ impl Shared {
     }
 
     /// Lets what the client asks be read again, if there is room now.
-    pub fn sent(&self, state: &State) {
-        if state.answers < MAX_ANSWERS {
+    pub fn notify_queue_space(&self, state: &WatchStreamState) {
+        if state.answers < MAX_QUEUED_CONTROL_RESPONSES {
             self.room.notify_one();
         }
     }
@@ -208,57 +210,62 @@ impl Shared {
     ///
     /// # Errors
     /// The outer one ends the stream.
-    pub fn create(
+    pub fn create_watcher(
         self: &Arc<Self>,
-        hub: &Hub,
-        machine: &Machine,
+        hub: &WatchDispatcher,
+        machine: &StateMachine,
         id: i64,
-        wanted: Wanted,
+        wanted: WatchSpec,
         progress: bool,
         created: impl FnOnce(i64, Revision) -> WatchResponse,
     ) -> Result<Result<i64, &'static str>, Status> {
-        let mut state = self.state();
-        let bytes = wanted.span.bytes() + WATCHER_BYTES;
-        if state.key_bytes + bytes > MAX_KEY_BYTES {
+        let mut state = self.lock_state();
+        let bytes = wanted.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
+        if state.key_bytes + bytes > MAX_KEY_BYTES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
-        let Some(id) = state.free_id(id) else {
+        let Some(id) = state.allocate_watch_id(id) else {
             return Ok(Err("mvcc: duplicate watch ID provided on the WatchStream"));
         };
         drop(state);
         let span = Arc::clone(&wanted.span);
-        let added = machine.read(|reader| {
+        let added = machine.with_reader(|reader| {
             let revision = reader.revision();
-            hub.add(self, id, &span);
-            let mut state = self.state();
+            hub.add_watcher(self, id, &span);
+            let mut state = self.lock_state();
             let watcher = Watcher::new(wanted, revision, progress);
             if !watcher.synced {
                 state.unsynced.push_back(id);
             }
             state.key_bytes += bytes;
             state.watchers.insert(id, watcher);
-            state.answer(created(id, revision));
+            state.queue_control_response(created(id, revision));
             Ok(())
         });
         added.map_err(|error| Status::from(EtcdError::from(error)))?;
         Ok(Ok(id))
     }
 
-    pub fn cancel(&self, hub: &Hub, id: i64) -> bool {
-        let removed = self.state().remove(id);
+    pub fn cancel_watcher(&self, hub: &WatchDispatcher, id: i64) -> bool {
+        let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
         if !watcher.compacted {
-            hub.remove(self.number, id, &watcher.wanted.span);
+            hub.remove_watcher(self.number, id, &watcher.wanted.span);
         }
         true
     }
 
     /// Queues what happened for a watcher, if it wants it; what does not fit it will read later.
-    pub fn offer(&self, id: i64, batch: &Batch, picked: &Picked) {
-        let mut state = self.state();
+    pub fn queue_events_or_mark_unsynced(
+        &self,
+        id: i64,
+        batch: &RevisionEvents,
+        picked: &EventSelection,
+    ) {
+        let mut state = self.lock_state();
         let (
             full,
-            State {
+            WatchStreamState {
                 watchers, unsynced, ..
             },
         ) = (state.queue_bytes >= MAX_QUEUE_BYTES, &mut *state);
@@ -268,7 +275,7 @@ impl Shared {
         if !watcher.synced || batch.revision < watcher.next {
             return;
         }
-        let Some(picked) = batch.wanted(picked, &watcher.wanted) else {
+        let Some(picked) = batch.filter_selection(picked, &watcher.wanted) else {
             watcher.next = batch.revision + 1;
             return;
         };
@@ -279,17 +286,17 @@ impl Shared {
             return;
         }
         watcher.next = batch.revision + 1;
-        state.queue_bytes += batch.bytes(&picked);
+        state.queue_bytes += batch.selected_size_bytes(&picked);
         state
             .queue
-            .push_back(Item::Events(id, batch.clone(), picked));
+            .push_back(WatchQueueItem::Events(id, batch.clone(), picked));
         state.wake();
     }
 
     /// Has all watchers read from the tables what they did not get yet.
-    pub fn unsync(&self) {
-        let mut state = self.state();
-        let State {
+    pub fn mark_all_unsynced(&self) {
+        let mut state = self.lock_state();
+        let WatchStreamState {
             watchers, unsynced, ..
         } = &mut *state;
         for (id, watcher) in watchers {
@@ -301,14 +308,14 @@ impl Shared {
         state.wake();
     }
 
-    pub fn fail(&self, status: Status) {
-        let mut state = self.state();
+    pub fn end_with_error(&self, status: Status) {
+        let mut state = self.lock_state();
         state.failed = Some(status);
         state.wake();
     }
 
-    pub fn close(&self, hub: &Hub) {
-        let mut state = self.state();
+    pub fn close(&self, hub: &WatchDispatcher) {
+        let mut state = self.lock_state();
         state.closed = true;
         let watchers = std::mem::take(&mut state.watchers);
         state.queue.clear();
@@ -319,50 +326,61 @@ impl Shared {
             .filter(|(_, watcher)| !watcher.compacted)
             .map(|(id, watcher)| (id, Arc::clone(&watcher.wanted.span)))
             .collect();
-        hub.leave(self.number, spans.into_iter());
+        hub.remove_stream(self.number, spans.into_iter());
     }
 }
 
-impl Batch {
-    pub fn picked<'a>(&'a self, picked: &'a Picked) -> impl Iterator<Item = &'a Event> {
+impl RevisionEvents {
+    pub fn selected_events<'a>(
+        &'a self,
+        picked: &'a EventSelection,
+    ) -> impl Iterator<Item = &'a KvEvent> {
         let (all, some) = match picked {
-            Picked::All => (&*self.events, &[][..]),
-            Picked::Some(places) => (&[][..], places.as_slice()),
+            EventSelection::All => (&*self.events, &[][..]),
+            EventSelection::Some(places) => (&[][..], places.as_slice()),
         };
         let some = some.iter().filter_map(|place| self.events.get(*place));
         all.iter().chain(some)
     }
 
     /// About how many bytes its picked events have.
-    fn bytes(&self, picked: &Picked) -> usize {
-        self.picked(picked).map(bytes_of).sum()
+    fn selected_size_bytes(&self, picked: &EventSelection) -> usize {
+        self.selected_events(picked).map(estimate_event_bytes).sum()
     }
 
     /// The picked events that pass a watcher's filters; `None` if none does.
-    fn wanted(&self, picked: &Picked, wanted: &Wanted) -> Option<Picked> {
+    fn filter_selection(
+        &self,
+        picked: &EventSelection,
+        wanted: &WatchSpec,
+    ) -> Option<EventSelection> {
         if !wanted.no_put && !wanted.no_delete {
             return Some(picked.clone());
         }
-        let passes = |place: &usize| self.events.get(*place).is_some_and(|e| wanted.passes(e));
-        let left: Vec<_> = match picked {
-            Picked::All => (0..self.events.len()).filter(passes).collect(),
-            Picked::Some(places) => places.iter().copied().filter(passes).collect(),
+        let passes = |place: &usize| {
+            self.events
+                .get(*place)
+                .is_some_and(|e| wanted.matches_event_filter(e))
         };
-        (!left.is_empty()).then_some(Picked::Some(left))
+        let left: Vec<_> = match picked {
+            EventSelection::All => (0..self.events.len()).filter(passes).collect(),
+            EventSelection::Some(places) => places.iter().copied().filter(passes).collect(),
+        };
+        (!left.is_empty()).then_some(EventSelection::Some(left))
     }
 }
 
-pub fn bytes_of(event: &Event) -> usize {
-    const NUMBERS: usize = 32;
-    let kv = |kv: &KeyValue| NUMBERS + kv.key.len() + kv.value.len();
+pub fn estimate_event_bytes(event: &KvEvent) -> usize {
+    const KV_METADATA_BYTES: usize = 32;
+    let kv = |kv: &KeyValue| KV_METADATA_BYTES + kv.key.len() + kv.value.len();
     kv(&event.kv) + event.prev_kv.as_ref().map_or(0, kv)
 }
 
-impl Wanted {
-    pub fn passes(&self, event: &Event) -> bool {
+impl WatchSpec {
+    pub fn matches_event_filter(&self, event: &KvEvent) -> bool {
         match event.kind {
-            EventKind::Put => !self.no_put,
-            EventKind::Delete => !self.no_delete,
+            KvEventKind::Put => !self.no_put,
+            KvEventKind::Delete => !self.no_delete,
         }
     }
 }

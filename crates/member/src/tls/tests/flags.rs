@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::config::TlsFiles as Flags;
+use crate::config::MemberTlsConfig;
 
 #[test]
 fn plain_text_is_for_the_loopback() {
     let check = |address: &str, insecure| {
-        refuse_plaintext("--listen-client", address.parse().unwrap(), insecure).is_ok()
+        reject_non_loopback_plaintext("--listen-client", address.parse().unwrap(), insecure).is_ok()
     };
     assert!(check("127.0.0.1:2379", false) && check("127.9.9.9:1", false));
     assert!(check("[::1]:2379", false) && check("[::ffff:127.0.0.1]:2379", false));
@@ -24,41 +24,49 @@ fn plain_text_is_for_the_loopback() {
 }
 
 /// The configuration that a side's flags request, in a directory of certificates.
-fn asked(side: Side, directory: &Path, flags: &Flags) -> Result<Option<Arc<Tls>>> {
-    asked_for(
+fn load_tls_from_flags(
+    side: TlsListenerKind,
+    directory: &Path,
+    flags: &MemberTlsConfig,
+) -> Result<Option<Arc<ReloadingTls>>> {
+    load_or_create_from_flags(
         side,
         flags,
-        &Terms::default(),
+        &TlsPolicy::default(),
         directory,
         &["127.0.0.1".to_owned()],
     )
 }
 
 /// The flags of a side that has all it needs.
-fn whole(pki: &Path) -> Flags {
+fn build_complete_flags(pki: &Path) -> MemberTlsConfig {
     let file = |name: &str| Some(pki.join(name));
-    Flags {
+    MemberTlsConfig {
         cert: file("server.crt"),
         key: file("server.key"),
         ca: file("ca.crt"),
         client_auth: true,
-        ..Flags::default()
+        ..MemberTlsConfig::default()
     }
 }
 
 #[test]
 fn flags_are_given_together() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    let whole = whole(pki);
+    let whole = build_complete_flags(pki);
     assert!(
-        asked(Side::Client, pki, &Flags::default())
+        load_tls_from_flags(TlsListenerKind::Client, pki, &MemberTlsConfig::default())
             .unwrap()
             .is_none()
     );
-    assert!(asked(Side::Client, pki, &whole).unwrap().is_some());
-    type Change = fn(&mut Flags);
-    let changes: [(Change, &str); 7] = [
+    assert!(
+        load_tls_from_flags(TlsListenerKind::Client, pki, &whole)
+            .unwrap()
+            .is_some()
+    );
+    type FlagsMutation = fn(&mut MemberTlsConfig);
+    let changes: [(FlagsMutation, &str); 7] = [
         (
             |it| it.cert = None,
             "--peer-key-file needs --peer-cert-file",
@@ -91,24 +99,26 @@ fn flags_are_given_together() {
     for (change, text) in changes {
         let mut flags = whole.clone();
         change(&mut flags);
-        let error = asked(Side::Peer, pki, &flags).unwrap_err();
+        let error = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags).unwrap_err();
         assert_eq!((error.to_string().as_str(), error.exit_code()), (text, 2));
     }
 }
 
 #[test]
 fn a_member_may_dial_with_another_certificate() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    let flags = Flags {
+    let flags = MemberTlsConfig {
         client_cert: Some(pki.join("client.crt")),
         client_key: Some(pki.join("client.key")),
-        ..whole(pki)
+        ..build_complete_flags(pki)
     };
-    run(async {
-        let tls = asked(Side::Peer, pki, &flags).unwrap().unwrap();
-        let mut server = Server::start(&tls).await;
-        let info = server.meets(tls.files.clone()).await.unwrap();
+    block_on_with_timeout(async {
+        let tls = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags)
+            .unwrap()
+            .unwrap();
+        let mut server = TestTlsServer::start(&tls).await;
+        let info = server.try_connect_client(tls.files.clone()).await.unwrap();
         assert_eq!(info.common_name.as_deref(), Some("root"));
     });
 }
@@ -117,28 +127,31 @@ fn a_member_may_dial_with_another_certificate() {
 fn members_without_certificates_make_their_own() {
     let directory = tempfile::tempdir().unwrap();
     let own = |name: &str| {
-        let flags = Flags {
+        let flags = MemberTlsConfig {
             auto: Some(365),
-            ..Flags::default()
+            ..MemberTlsConfig::default()
         };
-        let made = asked(Side::Peer, &directory.path().join(name), &flags);
+        let made = load_tls_from_flags(TlsListenerKind::Peer, &directory.path().join(name), &flags);
         made.unwrap().unwrap()
     };
-    run(async {
-        let mut server = Server::start(&own("one")).await;
-        let info = server.meets(own("two").files.clone()).await.unwrap();
+    block_on_with_timeout(async {
+        let mut server = TestTlsServer::start(&own("one")).await;
+        let info = server
+            .try_connect_client(own("two").files.clone())
+            .await
+            .unwrap();
         assert!(info.encrypted && info.common_name.is_none());
     });
 }
 
 #[test]
 fn a_listener_has_the_tls_that_its_url_asks_for() {
-    let pki = pki();
-    let tls = Tls::load(files(pki.path(), "server")).unwrap();
+    let pki = create_temp_pki();
+    let tls = ReloadingTls::load(build_tls_options(pki.path(), "server")).unwrap();
     let open: SocketAddr = "0.0.0.0:2379".parse().unwrap();
     let here: SocketAddr = "127.0.0.1:2379".parse().unwrap();
-    let listen = |https, address, tls: Option<&Arc<Tls>>, insecure| {
-        for_listener("--listen-client-urls", https, address, tls, insecure)
+    let listen = |https, address, tls: Option<&Arc<ReloadingTls>>, insecure| {
+        select_listener_tls("--listen-client-urls", https, address, tls, insecure)
     };
     assert!(listen(true, open, Some(&tls), false).unwrap().is_some());
     assert!(listen(true, here, None, true).is_err());

@@ -20,7 +20,7 @@ use tonic::transport::server::Connected as _;
 use super::*;
 use crate::certs::{self, CertRequest};
 
-fn run<T>(work: impl Future<Output = T>) -> T {
+fn block_on_with_timeout<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -31,7 +31,7 @@ fn run<T>(work: impl Future<Output = T>) -> T {
     })
 }
 
-fn make(directory: &Path, users: &[&str]) {
+fn create_certs(directory: &Path, users: &[&str]) {
     let request = CertRequest {
         directory: directory.to_owned(),
         hosts: vec!["db1.example.net".to_owned()],
@@ -39,46 +39,46 @@ fn make(directory: &Path, users: &[&str]) {
         days: 1,
         force: true,
     };
-    certs::make(&request).unwrap();
+    certs::create_certificates(&request).unwrap();
 }
 
 /// The files of one certificate of a directory; the CA is trusted.
-fn files(directory: &Path, name: &str) -> TlsFiles {
-    TlsFiles {
+fn build_tls_options(directory: &Path, name: &str) -> TlsLoadOptions {
+    TlsLoadOptions {
         cert: directory.join(format!("{name}.crt")),
         key: directory.join(format!("{name}.key")),
         trusted_ca: Some(directory.join("ca.crt")),
-        ..TlsFiles::default()
+        ..TlsLoadOptions::default()
     }
 }
 
-fn pki() -> TempDir {
+fn create_temp_pki() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    make(directory.path(), &[]);
+    create_certs(directory.path(), &[]);
     directory
 }
 
 /// A server, and what it accepts.
-struct Server {
+struct TestTlsServer {
     port: u16,
-    accepted: std::pin::Pin<Box<dyn Stream<Item = std::io::Result<Connection>>>>,
+    accepted: std::pin::Pin<Box<dyn Stream<Item = std::io::Result<IncomingConnection>>>>,
 }
 
-impl Server {
-    async fn start(tls: &Arc<Tls>) -> Self {
+impl TestTlsServer {
+    async fn start(tls: &Arc<ReloadingTls>) -> Self {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let listener = Listener::new(tcp, Some(Arc::clone(tls)));
+        let listener = ConnectionListener::new(tcp, Some(Arc::clone(tls)));
         Self {
             port: listener.local_addr().unwrap().port(),
-            accepted: Box::pin(listener.incoming()),
+            accepted: Box::pin(listener.start_accepting()),
         }
     }
 
     /// Connects with these files, and returns who the server says it is; none if one side
     /// refused the other.
-    async fn meets(&mut self, client: TlsFiles) -> Option<PeerInfo> {
-        let connector = Connector::new(Some(Tls::load(client).unwrap()));
-        let mut opened = connector.open("127.0.0.1", self.port).await.ok()?;
+    async fn try_connect_client(&mut self, client: TlsLoadOptions) -> Option<PeerInfo> {
+        let connector = PeerConnector::new(Some(ReloadingTls::load(client).unwrap()));
+        let mut opened = connector.connect("127.0.0.1", self.port).await.ok()?;
         // A client of TLS 1.3 is told only afterwards that it is refused.
         tokio::select! {
             accepted = self.accepted.next() => {
@@ -98,47 +98,58 @@ impl Server {
 
 #[test]
 fn who_has_a_certificate_of_the_ca_gets_in() {
-    let (ours, others) = (pki(), pki());
+    let (ours, others) = (create_temp_pki(), create_temp_pki());
     let (ours, others) = (ours.path(), others.path());
-    make(ours, &["alice"]);
-    run(async {
-        let mut server = Server::start(&Tls::load(files(ours, "server")).unwrap()).await;
-        let alice = server.meets(files(ours, "client-alice")).await.unwrap();
+    create_certs(ours, &["alice"]);
+    block_on_with_timeout(async {
+        let mut server =
+            TestTlsServer::start(&ReloadingTls::load(build_tls_options(ours, "server")).unwrap())
+                .await;
+        let alice = server
+            .try_connect_client(build_tls_options(ours, "client-alice"))
+            .await
+            .unwrap();
         assert_eq!(alice.common_name.as_deref(), Some("alice"));
         assert!(alice.encrypted && alice.address.unwrap().ip().is_loopback());
-        let root = server.meets(files(ours, "client")).await.unwrap();
+        let root = server
+            .try_connect_client(build_tls_options(ours, "client"))
+            .await
+            .unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
-        let only_13 = TlsFiles {
-            terms: Terms::new("TLS1.3", "", &[]).unwrap(),
-            ..files(ours, "peer")
+        let only_13 = TlsLoadOptions {
+            terms: TlsPolicy::new("TLS1.3", "", &[]).unwrap(),
+            ..build_tls_options(ours, "peer")
         };
-        assert!(server.meets(only_13).await.is_some());
+        assert!(server.try_connect_client(only_13).await.is_some());
         // One of another CA, that trusts this one.
-        let stranger = TlsFiles {
+        let stranger = TlsLoadOptions {
             trusted_ca: Some(ours.join("ca.crt")),
-            ..files(others, "client")
+            ..build_tls_options(others, "client")
         };
-        assert!(server.meets(stranger).await.is_none());
+        assert!(server.try_connect_client(stranger).await.is_none());
         // And one that does not trust this server.
-        let wary = TlsFiles {
+        let wary = TlsLoadOptions {
             trusted_ca: Some(others.join("ca.crt")),
-            ..files(ours, "client")
+            ..build_tls_options(ours, "client")
         };
-        assert!(server.meets(wary.clone()).await.is_none());
+        assert!(server.try_connect_client(wary.clone()).await.is_none());
         // Unless it trusts anybody.
-        let trusting = TlsFiles {
+        let trusting = TlsLoadOptions {
             unchecked: true,
             ..wary
         };
-        assert!(server.meets(trusting).await.is_some());
+        assert!(server.try_connect_client(trusting).await.is_some());
     });
 }
 
 #[test]
 fn plain_text_and_no_certificate_are_refused() {
-    let pki = pki();
-    run(async {
-        let mut server = Server::start(&Tls::load(files(pki.path(), "server")).unwrap()).await;
+    let pki = create_temp_pki();
+    block_on_with_timeout(async {
+        let mut server = TestTlsServer::start(
+            &ReloadingTls::load(build_tls_options(pki.path(), "server")).unwrap(),
+        )
+        .await;
         let address = (Ipv4Addr::LOCALHOST, server.port);
         let mut plain = TcpStream::connect(address).await.unwrap();
         plain
@@ -165,55 +176,88 @@ fn plain_text_and_no_certificate_are_refused() {
             .await;
         assert!(opened.unwrap().read_u8().await.is_err());
         // Nobody of them was let in: the first is this one.
-        let root = server.meets(files(pki.path(), "client")).await.unwrap();
+        let root = server
+            .try_connect_client(build_tls_options(pki.path(), "client"))
+            .await
+            .unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
     });
 }
 
 /// Signs with the CA of a directory, as nobody should.
-fn sign(directory: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) {
+fn write_ca_signed_cert(directory: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) {
     let read = |file: &str| std::fs::read_to_string(directory.join(file)).unwrap();
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     change(&mut params);
     let cert = params
-        .signed_by(&key, &issuer(directory, &read("ca.key")))
+        .signed_by(&key, &load_ca_issuer(directory, &read("ca.key")))
         .unwrap();
     std::fs::write(directory.join(format!("{name}.crt")), cert.pem()).unwrap();
     std::fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
 }
 
-fn issuer(directory: &Path, key: &str) -> Issuer<'static, KeyPair> {
+fn load_ca_issuer(directory: &Path, key: &str) -> Issuer<'static, KeyPair> {
     let ca = CertificateDer::from_pem_file(directory.join("ca.crt")).unwrap();
     let mut params = CertificateParams::default();
     params
         .distinguished_name
-        .push(rcgen::DnType::CommonName, common_name(&ca).unwrap());
+        .push(rcgen::DnType::CommonName, parse_common_name(&ca).unwrap());
     params.key_usages.push(rcgen::KeyUsagePurpose::CrlSign);
     Issuer::new(params, KeyPair::from_pem(key).unwrap())
 }
 
 #[test]
 fn what_ran_out_is_refused_on_both_sides() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    sign(pki, "expired", |params| {
+    write_ca_signed_cert(pki, "expired", |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
-    sign(pki, "current", |_| {});
-    run(async {
-        let mut server = Server::start(&Tls::load(files(pki, "server")).unwrap()).await;
-        assert!(server.meets(files(pki, "current")).await.is_some());
-        assert!(server.meets(files(pki, "expired")).await.is_none());
-        let mut server = Server::start(&Tls::load(files(pki, "current")).unwrap()).await;
-        assert!(server.meets(files(pki, "peer")).await.is_some());
-        let mut server = Server::start(&Tls::load(files(pki, "expired")).unwrap()).await;
-        assert!(server.meets(files(pki, "peer")).await.is_none());
+    write_ca_signed_cert(pki, "current", |_| {});
+    block_on_with_timeout(async {
+        let mut server =
+            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "server")).unwrap())
+                .await;
+        assert!(
+            server
+                .try_connect_client(build_tls_options(pki, "current"))
+                .await
+                .is_some()
+        );
+        assert!(
+            server
+                .try_connect_client(build_tls_options(pki, "expired"))
+                .await
+                .is_none()
+        );
+        let mut server =
+            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "current")).unwrap())
+                .await;
+        assert!(
+            server
+                .try_connect_client(build_tls_options(pki, "peer"))
+                .await
+                .is_some()
+        );
+        let mut server =
+            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "expired")).unwrap())
+                .await;
+        assert!(
+            server
+                .try_connect_client(build_tls_options(pki, "peer"))
+                .await
+                .is_none()
+        );
     });
 }
 
 /// A certificate that is its own CA, as `openssl req -x509` makes one.
-fn sign_itself(directory: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) {
+fn write_self_signed_cert(
+    directory: &Path,
+    name: &str,
+    change: impl FnOnce(&mut CertificateParams),
+) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -227,19 +271,19 @@ fn sign_itself(directory: &Path, name: &str, change: impl FnOnce(&mut Certificat
 fn a_certificate_may_be_its_own_ca() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    sign_itself(directory, "own", |_| {});
-    sign_itself(directory, "other", |_| {});
-    sign_itself(directory, "elsewhere", |params| {
+    write_self_signed_cert(directory, "own", |_| {});
+    write_self_signed_cert(directory, "other", |_| {});
+    write_self_signed_cert(directory, "elsewhere", |params| {
         params.subject_alt_names = vec![rcgen::SanType::IpAddress([10, 0, 0, 9].into())];
     });
-    sign_itself(directory, "expired", |params| {
+    write_self_signed_cert(directory, "expired", |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
-    let trusting = |name: &str, ca: &str| TlsFiles {
+    let trusting = |name: &str, ca: &str| TlsLoadOptions {
         trusted_ca: Some(directory.join(format!("{ca}.crt"))),
-        ..files(directory, name)
+        ..build_tls_options(directory, name)
     };
-    run(async {
+    block_on_with_timeout(async {
         for (server, its_ca, client, ca, works) in [
             ("own", "own", "own", "own", true),
             ("own", "other", "other", "own", true),
@@ -252,8 +296,11 @@ fn a_certificate_may_be_its_own_ca() {
             ("own", "expired", "expired", "own", false),
             ("expired", "own", "own", "expired", false),
         ] {
-            let tls = Tls::load(trusting(server, its_ca)).unwrap();
-            let met = Server::start(&tls).await.meets(trusting(client, ca)).await;
+            let tls = ReloadingTls::load(trusting(server, its_ca)).unwrap();
+            let met = TestTlsServer::start(&tls)
+                .await
+                .try_connect_client(trusting(client, ca))
+                .await;
             let case = format!("{server} trusts {its_ca}, {client} trusts {ca}");
             assert_eq!(met.is_some(), works, "{case}");
         }
@@ -262,12 +309,12 @@ fn a_certificate_may_be_its_own_ca() {
 
 #[test]
 fn revoked_certificates_are_refused() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    sign(pki, "good", |params| {
+    write_ca_signed_cert(pki, "good", |params| {
         params.serial_number = Some(7_u64.into());
     });
-    sign(pki, "bad", |params| {
+    write_ca_signed_cert(pki, "bad", |params| {
         params.serial_number = Some(8_u64.into());
     });
     let list = CertificateRevocationListParams {
@@ -284,43 +331,63 @@ fn revoked_certificates_are_refused() {
         key_identifier_method: KeyIdMethod::Sha256,
     };
     let key = std::fs::read_to_string(pki.join("ca.key")).unwrap();
-    let list = list.signed_by(&issuer(pki, &key)).unwrap();
-    run(async {
+    let list = list.signed_by(&load_ca_issuer(pki, &key)).unwrap();
+    block_on_with_timeout(async {
         for (file, bytes) in [
             ("list.pem", list.pem().unwrap().into()),
             ("list.der", list.der().to_vec()),
         ] {
             std::fs::write(pki.join(file), bytes).unwrap();
-            let with_list = TlsFiles {
+            let with_list = TlsLoadOptions {
                 revoked: Some(pki.join(file)),
-                ..files(pki, "server")
+                ..build_tls_options(pki, "server")
             };
-            let mut server = Server::start(&Tls::load(with_list).unwrap()).await;
-            assert!(server.meets(files(pki, "good")).await.is_some(), "{file}");
-            assert!(server.meets(files(pki, "bad")).await.is_none(), "{file}");
+            let mut server = TestTlsServer::start(&ReloadingTls::load(with_list).unwrap()).await;
+            assert!(
+                server
+                    .try_connect_client(build_tls_options(pki, "good"))
+                    .await
+                    .is_some(),
+                "{file}"
+            );
+            assert!(
+                server
+                    .try_connect_client(build_tls_options(pki, "bad"))
+                    .await
+                    .is_none(),
+                "{file}"
+            );
         }
     });
 }
 
 #[test]
 fn certificates_are_read_again_when_they_change() {
-    let (pki, other) = (pki(), pki());
+    let (pki, other) = (create_temp_pki(), create_temp_pki());
     let pki = pki.path();
-    let tls = Tls::load(files(pki, "server")).unwrap();
-    run(async {
-        let mut server = Server::start(&tls).await;
-        let first = server.meets(files(pki, "client")).await.unwrap();
+    let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
+    block_on_with_timeout(async {
+        let mut server = TestTlsServer::start(&tls).await;
+        let first = server
+            .try_connect_client(build_tls_options(pki, "client"))
+            .await
+            .unwrap();
         assert!(first.encrypted);
         // Half of the new pair, or nothing that makes sense: the former pair stays.
-        let good = tls.server();
+        let good = tls.server_config();
         let new = other.path().join("server.crt");
         std::fs::copy(&new, pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(&tls.server(), &good));
+        assert!(Arc::ptr_eq(&tls.server_config(), &good));
         std::fs::write(pki.join("server.crt"), "broken").unwrap();
-        assert!(Arc::ptr_eq(&tls.server(), &good));
+        assert!(Arc::ptr_eq(&tls.server_config(), &good));
         std::fs::remove_file(pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(&tls.server(), &good));
-        assert!(server.meets(files(pki, "client")).await.is_some());
+        assert!(Arc::ptr_eq(&tls.server_config(), &good));
+        assert!(
+            server
+                .try_connect_client(build_tls_options(pki, "client"))
+                .await
+                .is_some()
+        );
         // All of another CA: who was let in is not any more, and the other way round.
         let stranger = tempfile::tempdir().unwrap();
         for file in ["client.crt", "client.key", "ca.crt"] {
@@ -329,31 +396,38 @@ fn certificates_are_read_again_when_they_change() {
         for file in ["server.crt", "server.key", "ca.crt"] {
             std::fs::copy(other.path().join(file), pki.join(file)).unwrap();
         }
-        assert!(!Arc::ptr_eq(&tls.server(), &good));
+        assert!(!Arc::ptr_eq(&tls.server_config(), &good));
         assert!(
             server
-                .meets(files(stranger.path(), "client"))
+                .try_connect_client(build_tls_options(stranger.path(), "client"))
                 .await
                 .is_none()
         );
-        assert!(server.meets(files(other.path(), "client")).await.is_some());
+        assert!(
+            server
+                .try_connect_client(build_tls_options(other.path(), "client"))
+                .await
+                .is_some()
+        );
     });
 }
 
 #[test]
 fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
-    let (pki, other) = (pki(), pki());
+    let (pki, other) = (create_temp_pki(), create_temp_pki());
     let pki = pki.path();
-    let tls = Tls::load(files(pki, "server")).unwrap();
-    run(async {
-        let mut server = Server::start(&tls).await;
-        let connector = Connector::new(Some(Tls::load(files(pki, "client")).unwrap()));
-        let _opened = connector.open("127.0.0.1", server.port).await.unwrap();
+    let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
+    block_on_with_timeout(async {
+        let mut server = TestTlsServer::start(&tls).await;
+        let connector = PeerConnector::new(Some(
+            ReloadingTls::load(build_tls_options(pki, "client")).unwrap(),
+        ));
+        let _opened = connector.connect("127.0.0.1", server.port).await.unwrap();
         let mut connection = server.accepted.next().await.unwrap().unwrap();
         let [own, new] = [pki, other.path()].map(|it| std::fs::read(it.join("ca.crt")).unwrap());
         for (trusted, stays) in [([own, new.clone()].concat(), true), (new, false)] {
             std::fs::write(pki.join("ca.crt"), trusted).unwrap();
-            tls.server();
+            tls.server_config();
             assert_eq!(connection.write_all(b"x").await.is_ok(), stays);
         }
     });
@@ -361,14 +435,14 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
 
 #[test]
 fn names_can_be_asked_for() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    let named = |name: &str, cn: &[&str], hosts: &[&str]| TlsFiles {
+    let named = |name: &str, cn: &[&str], hosts: &[&str]| TlsLoadOptions {
         allowed_cn: cn.iter().map(|name| (*name).to_owned()).collect(),
         allowed_hostname: hosts.iter().map(|name| (*name).to_owned()).collect(),
-        ..files(pki, name)
+        ..build_tls_options(pki, name)
     };
-    run(async {
+    block_on_with_timeout(async {
         for (cn, hosts, peer, client) in [
             (&["netpipe-peer"][..], &[][..], true, false),
             (&["other", "root"], &[], false, true),
@@ -376,14 +450,26 @@ fn names_can_be_asked_for() {
             (&[], &["10.0.0.1", "127.0.0.1"], true, false),
             (&[], &["db2.example.net"], false, false),
         ] {
-            let mut server = Server::start(&Tls::load(named("peer", cn, hosts)).unwrap()).await;
-            let got_in = server.meets(files(pki, "peer")).await.is_some();
+            let mut server =
+                TestTlsServer::start(&ReloadingTls::load(named("peer", cn, hosts)).unwrap()).await;
+            let got_in = server
+                .try_connect_client(build_tls_options(pki, "peer"))
+                .await
+                .is_some();
             assert_eq!(got_in, peer, "{cn:?} {hosts:?}");
-            let got_in = server.meets(files(pki, "client")).await.is_some();
+            let got_in = server
+                .try_connect_client(build_tls_options(pki, "client"))
+                .await
+                .is_some();
             assert_eq!(got_in, client, "{cn:?} {hosts:?}");
             // The dialling side requires the same.
-            let mut server = Server::start(&Tls::load(files(pki, "peer")).unwrap()).await;
-            let dialled = server.meets(named("peer", cn, hosts)).await.is_some();
+            let mut server =
+                TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "peer")).unwrap())
+                    .await;
+            let dialled = server
+                .try_connect_client(named("peer", cn, hosts))
+                .await
+                .is_some();
             assert_eq!(dialled, peer, "{cn:?} {hosts:?}");
         }
     });
@@ -391,54 +477,61 @@ fn names_can_be_asked_for() {
 
 #[test]
 fn a_server_must_be_the_one_that_was_dialled() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    sign(pki, "elsewhere", |params| {
+    write_ca_signed_cert(pki, "elsewhere", |params| {
         params.subject_alt_names = vec![rcgen::SanType::IpAddress([10, 0, 0, 9].into())];
     });
-    run(async {
-        let mut server = Server::start(&Tls::load(files(pki, "elsewhere")).unwrap()).await;
-        assert!(server.meets(files(pki, "peer")).await.is_none());
+    block_on_with_timeout(async {
+        let mut server =
+            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "elsewhere")).unwrap())
+                .await;
+        assert!(
+            server
+                .try_connect_client(build_tls_options(pki, "peer"))
+                .await
+                .is_none()
+        );
     });
 }
 
 #[test]
 fn broken_files_are_named_at_the_start() {
-    let pki = pki();
+    let pki = create_temp_pki();
     let pki = pki.path();
-    let error = |files| Tls::load(files).unwrap_err().to_string();
-    let crossed = TlsFiles {
+    let error = |files| ReloadingTls::load(files).unwrap_err().to_string();
+    let crossed = TlsLoadOptions {
         key: pki.join("peer.key"),
-        ..files(pki, "server")
+        ..build_tls_options(pki, "server")
     };
     assert!(error(crossed).contains("server.crt"));
-    assert!(error(files(pki, "missing")).contains("missing.crt"));
+    assert!(error(build_tls_options(pki, "missing")).contains("missing.crt"));
     std::fs::write(pki.join("empty.crt"), "").unwrap();
     std::fs::write(pki.join("empty.key"), "").unwrap();
-    assert!(error(files(pki, "empty")).contains("no certificate in"));
-    let no_ca = TlsFiles {
+    assert!(error(build_tls_options(pki, "empty")).contains("no certificate in"));
+    let no_ca = TlsLoadOptions {
         trusted_ca: Some(pki.join("empty.crt")),
-        ..files(pki, "server")
+        ..build_tls_options(pki, "server")
     };
     assert!(error(no_ca).contains("empty.crt"));
-    let alone = TlsFiles {
+    let alone = TlsLoadOptions {
         trusted_ca: None,
-        ..files(pki, "server")
+        ..build_tls_options(pki, "server")
     };
-    assert!(Tls::load(alone).unwrap().client().is_err());
+    assert!(ReloadingTls::load(alone).unwrap().client_config().is_err());
 }
 
 #[test]
 fn a_url_says_whether_there_is_tls() {
-    let pki = pki();
-    let tls = Tls::load(files(pki.path(), "peer")).unwrap();
-    run(async {
-        let (with, without) = (Connector::new(Some(tls)), Connector::new(None));
-        assert!(with.channel("https://10.0.0.1:2380").is_ok());
-        assert!(with.channel("http://127.0.0.1:2380").is_ok());
-        assert!(without.channel("http://[::1]:2380").is_ok());
-        assert!(without.channel("https://10.0.0.1:2380").is_err());
-        assert!(with.channel("10.0.0.1:2380").is_err());
-        assert!(with.channel("https://a b").is_err());
+    let pki = create_temp_pki();
+    let tls = ReloadingTls::load(build_tls_options(pki.path(), "peer")).unwrap();
+    block_on_with_timeout(async {
+        let (with, without) = (PeerConnector::new(Some(tls)), PeerConnector::new(None));
+        assert!(with.lazy_grpc_channel("https://10.0.0.1:2380").is_ok());
+        assert!(with.lazy_grpc_channel("http://127.0.0.1:2380").is_ok());
+        assert!(without.lazy_grpc_channel("http://[::1]:2380").is_ok());
+        assert!(without.lazy_grpc_channel("https://10.0.0.1:2380").is_err());
+        assert!(with.lazy_grpc_channel("10.0.0.1:2380").is_err());
+        assert!(with.lazy_grpc_channel("https://a b").is_err());
     });
 }

@@ -3,21 +3,21 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use netpipe_member::{Change, EtcdError};
+use netpipe_member::{EtcdError, StateChange};
 use netpipe_store::{Op, RangeRequest, Txn};
 
-use super::support::{apply, in_memory};
+use super::support::{apply_change, open_in_memory};
 
 #[tokio::test]
 async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
-    let machine = in_memory();
-    let put = Txn::all([Op::put_leased("leased", "x", 5)]);
-    apply(&machine, 1, Change::LeaseGrant { id: 5, ttl: 1 }).await;
-    apply(&machine, 2, Change::LeaseGrant { id: 6, ttl: 100 }).await;
-    apply(&machine, 3, Change::Txn(put)).await;
+    let machine = open_in_memory();
+    let put = Txn::unconditional([Op::put_leased("leased", "x", 5)]);
+    apply_change(&machine, 1, StateChange::LeaseGrant { id: 5, ttl: 1 }).await;
+    apply_change(&machine, 2, StateChange::LeaseGrant { id: 6, ttl: 100 }).await;
+    apply_change(&machine, 3, StateChange::Txn(put)).await;
     assert_eq!(machine.lease_keepalive(5).await, Err(EtcdError::NotLeader));
     assert_eq!(machine.lease_time_to_live(5, false).unwrap().ttl, 2);
-    machine.promote(Duration::ZERO);
+    machine.start_lease_timers(Duration::ZERO);
     assert_eq!(machine.lease_keepalive(6).await, Ok(100));
     assert_eq!(machine.lease_keepalive(7).await, Ok(0));
     let index = AtomicU64::new(3);
@@ -32,23 +32,23 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
             });
             tokio::task::yield_now().await;
             assert!(!late.is_finished());
-            apply(&machine, index, Change::LeaseRevoke(id)).await;
+            apply_change(&machine, index, StateChange::LeaseRevoke(id)).await;
             assert_eq!(late.await.unwrap(), Ok(0));
         }
     };
     let gone = async {
         while !machine
-            .read(|r| Ok(r.range(&RangeRequest::key("leased"))?.kvs.is_empty()))
+            .with_reader(|r| Ok(r.range(&RangeRequest::for_key("leased"))?.kvs.is_empty()))
             .unwrap()
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::select! {
-        () = machine.expire_leases(revoke) => {}
+        () = machine.run_lease_expiry_loop(revoke) => {}
         () = gone => {}
     }
-    assert_eq!(machine.leases(), [6]);
-    machine.demote();
+    assert_eq!(machine.lease_ids(), [6]);
+    machine.stop_lease_timers();
     assert_eq!(machine.lease_keepalive(6).await, Err(EtcdError::NotLeader));
 }

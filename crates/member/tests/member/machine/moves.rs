@@ -1,10 +1,13 @@
 //! From an embedded store to a cluster's first member, and back.
 
 use netpipe_member::TypeConfig;
-use netpipe_member::machine::{Machine, MachineOptions, Position, export_local, import_local};
+use netpipe_member::machine::{
+    AppliedPosition, StateMachine, StateMachineOptions, export_to_embedded_store,
+    import_embedded_store,
+};
 use netpipe_store::{Kv, LocalKv, Op, RangeRequest, Txn};
 
-use super::support::open;
+use super::support::open_in_dir;
 
 #[tokio::test]
 async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_record() {
@@ -17,36 +20,41 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
             .unwrap();
     }
     store
-        .txn(&Txn::all([Op::put_leased("leased", "x", lease)]))
+        .txn(&Txn::unconditional([Op::put_leased("leased", "x", lease)]))
         .unwrap();
     store.put(b"key/1", b"again").unwrap();
     store.delete(b"key/2").unwrap();
-    let before = store.range(&RangeRequest::prefix("")).unwrap();
-    let position = Position {
+    let before = store.range(&RangeRequest::for_prefix("")).unwrap();
+    let position = AppliedPosition {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
-        ..Position::default()
+        ..AppliedPosition::default()
     };
-    import_local(&store, second.path(), &position).unwrap();
-    assert!(import_local(&store, second.path(), &position).is_err());
-    let machine = open(second.path());
-    let read = |revision| machine.read(|r| r.range(&RangeRequest::prefix("").at(revision)));
+    import_embedded_store(&store, second.path(), &position).unwrap();
+    assert!(import_embedded_store(&store, second.path(), &position).is_err());
+    let machine = open_in_dir(second.path());
+    let read = |revision| {
+        machine.with_reader(|r| r.range(&RangeRequest::for_prefix("").at_revision(revision)))
+    };
     assert_eq!(read(0).unwrap(), before);
-    let earlier = store.range(&RangeRequest::prefix("").at(100)).unwrap();
+    let earlier = store
+        .range(&RangeRequest::for_prefix("").at_revision(100))
+        .unwrap();
     assert_eq!(read(100).unwrap(), earlier, "with its history");
     let told = machine.lease_time_to_live(lease, true).unwrap();
     assert_eq!((told.ttl, told.keys), (1000, vec![b"leased".to_vec()]));
-    let busy = Machine::open(second.path(), &MachineOptions::default()).unwrap_err();
+    let busy = StateMachine::open(second.path(), &StateMachineOptions::default()).unwrap_err();
     assert!(busy.to_string().contains("another process"), "{busy}");
     drop(machine);
-    export_local(second.path(), third.path()).unwrap();
+    export_to_embedded_store(second.path(), third.path()).unwrap();
     assert!(
-        export_local(second.path(), third.path()).is_err(),
+        export_to_embedded_store(second.path(), third.path()).is_err(),
         "there is a store"
     );
     let back = LocalKv::open(third.path()).unwrap();
-    assert_eq!(back.range(&RangeRequest::prefix("")).unwrap(), before);
+    assert_eq!(back.range(&RangeRequest::for_prefix("")).unwrap(), before);
     assert_eq!(
-        back.range(&RangeRequest::prefix("").at(100)).unwrap(),
+        back.range(&RangeRequest::for_prefix("").at_revision(100))
+            .unwrap(),
         earlier
     );
     let told = back.lease_time_to_live(lease, true).unwrap();

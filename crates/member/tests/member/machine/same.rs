@@ -2,52 +2,59 @@
 
 use std::sync::{Arc, Mutex};
 
-use netpipe_member::Change;
-use netpipe_member::machine::Observer;
-use netpipe_store::state::{Event, EventsRequest};
+use netpipe_member::StateChange;
+use netpipe_member::machine::ApplyObserver;
+use netpipe_store::state::{EventsRequest, KvEvent};
 use netpipe_store::{KvError, Op, RangeRequest, Revision, Txn};
 
-use super::support::{Log, all, apply, hash, in_memory, index, on, open};
-use crate::dice::dice;
+use super::support::{
+    RandomCommandLog, applied_index, apply_change, format_full_state, hash_state, open_in_dir,
+    open_in_memory, open_on_disk,
+};
+use crate::dice::seeded_rng;
 use crate::disk::FaultDisk;
 
 #[tokio::test]
 async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
     for seed in 1..=6 {
-        let mut log = Log::new(seed);
-        let mut dice = dice(seed);
-        let plain = in_memory();
+        let mut log = RandomCommandLog::new(seed);
+        let mut dice = seeded_rng(seed);
+        let plain = open_in_memory();
         let dir = tempfile::tempdir().unwrap();
-        let mut checkpointed = open(dir.path());
+        let mut checkpointed = open_in_dir(dir.path());
         for step in 0..12 {
             let from = log.changes.len() as u64 + 1;
-            (0..40).for_each(|_| log.extend());
+            (0..40).for_each(|_| log.push_random_command());
             let to = log.changes.len() as u64;
-            let first = log.apply(&plain, from, to).await;
+            let first = log.apply_range(&plain, from, to).await;
             // The checkpoint is under way while the next commands are applied.
             let checkpointing = checkpointed.clone();
-            let checkpoint = tokio::spawn(async move { checkpointing.checkpoint().await });
+            let checkpoint = tokio::spawn(async move { checkpointing.write_checkpoint().await });
             if dice().is_multiple_of(2) {
                 tokio::task::yield_now().await;
             }
-            let second = log.apply(&checkpointed, from, to).await;
+            let second = log.apply_range(&checkpointed, from, to).await;
             assert_eq!(format!("{first:?}"), format!("{second:?}"));
-            assert_eq!(all(&plain), all(&checkpointed), "seed {seed}, step {step}");
+            assert_eq!(
+                format_full_state(&plain),
+                format_full_state(&checkpointed),
+                "seed {seed}, step {step}"
+            );
             checkpoint.await.unwrap().unwrap();
             assert_eq!(
-                all(&plain),
-                all(&checkpointed),
+                format_full_state(&plain),
+                format_full_state(&checkpointed),
                 "seed {seed}, step {step}, folded"
             );
             if dice().is_multiple_of(3) {
                 drop(checkpointed);
-                checkpointed = open(dir.path());
-                let at = index(&checkpointed);
+                checkpointed = open_in_dir(dir.path());
+                let at = applied_index(&checkpointed);
                 assert!(at + 40 >= to, "the checkpoint is on the disk");
-                log.apply(&checkpointed, at + 1, to).await;
+                log.apply_range(&checkpointed, at + 1, to).await;
                 assert_eq!(
-                    all(&plain),
-                    all(&checkpointed),
+                    format_full_state(&plain),
+                    format_full_state(&checkpointed),
                     "seed {seed}, step {step}, again"
                 );
             }
@@ -60,67 +67,72 @@ async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
 
 #[tokio::test]
 async fn what_was_compacted_goes_and_counts_in_no_hash() {
-    let (swept, kept) = (FaultDisk::default(), in_memory());
-    let machine = on(&swept);
+    let (swept, kept) = (FaultDisk::default(), open_in_memory());
+    let machine = open_on_disk(&swept);
     let mut at = 0;
     for number in 0..300 {
-        let change = Change::Txn(Txn::all([Op::put("key", vec![number as u8; 2000])]));
+        let change = StateChange::Txn(Txn::unconditional([Op::put(
+            "key",
+            vec![number as u8; 2000],
+        )]));
         at += 1;
         for machine in [&machine, &kept] {
-            apply(machine, at, change.clone()).await;
+            apply_change(machine, at, change.clone()).await;
         }
     }
-    machine.checkpoint().await.unwrap();
-    let before = machine.size_in_use();
+    machine.write_checkpoint().await.unwrap();
+    let before = machine.db_size_in_use();
     at += 1;
     for machine in [&machine, &kept] {
-        apply(machine, at, Change::Compact(290)).await;
+        apply_change(machine, at, StateChange::Compact(290)).await;
     }
-    machine.checkpoint().await.unwrap();
+    machine.write_checkpoint().await.unwrap();
     assert!(
-        machine.size_in_use() < before / 10,
+        machine.db_size_in_use() < before / 10,
         "{} of {before}",
-        machine.size_in_use()
+        machine.db_size_in_use()
     );
-    assert_eq!(hash(&machine), hash(&kept));
-    let read =
-        |revision| machine.read(|reader| reader.range(&RangeRequest::key("key").at(revision)));
+    assert_eq!(hash_state(&machine), hash_state(&kept));
+    let read = |revision| {
+        machine
+            .with_reader(|reader| reader.range(&RangeRequest::for_key("key").at_revision(revision)))
+    };
     assert!(matches!(read(289), Err(KvError::Compacted)));
     assert_eq!(read(290).unwrap().kvs[0].mod_revision, 290);
     let error = machine.hash_kv(289).await.unwrap_err();
     assert!(error.to_string().contains("compacted"), "{error}");
     let error = machine.hash_kv(999).await.unwrap_err();
     assert!(error.to_string().contains("future revision"), "{error}");
-    let size = machine.size();
+    let size = machine.db_size();
     assert!(machine.defragment().await.is_err(), "there is no directory");
-    assert_eq!(machine.size(), size);
+    assert_eq!(machine.db_size(), size);
 }
 
 #[derive(Debug, Default)]
-struct Told(Mutex<Vec<(Revision, Vec<Event>)>>);
+struct RecordingObserver(Mutex<Vec<(Revision, Vec<KvEvent>)>>);
 
-impl Observer for Told {
-    fn wants(&self) -> bool {
+impl ApplyObserver for RecordingObserver {
+    fn needs_events(&self) -> bool {
         true
     }
 
-    fn happened(&self, revision: Revision, events: &Arc<[Event]>) {
+    fn on_events_applied(&self, revision: Revision, events: &Arc<[KvEvent]>) {
         self.0.lock().unwrap().push((revision, events.to_vec()));
     }
 
-    fn replaced(&self, _revision: Revision) {}
+    fn on_snapshot_installed(&self, _revision: Revision) {}
 }
 
 #[tokio::test]
 async fn what_is_told_as_it_happens_is_what_is_read_later() {
-    let machine = in_memory();
-    let told = Arc::new(Told::default());
-    machine.observe(told.clone());
-    let mut log = Log::of(7, 400);
+    let machine = open_in_memory();
+    let told = Arc::new(RecordingObserver::default());
+    machine.set_observer(told.clone());
+    let mut log = RandomCommandLog::with_length(7, 400);
     log.changes
-        .retain(|change| !matches!(change, Change::Compact(_)));
+        .retain(|change| !matches!(change, StateChange::Compact(_)));
     let length = log.changes.len() as u64;
-    log.apply(&machine, 1, length).await;
+    log.apply_range(&machine, 1, length).await;
     let told = told.0.lock().unwrap();
     let live: Vec<_> = told.iter().flat_map(|(_, events)| events.clone()).collect();
     assert!(live.len() > 100);
@@ -133,7 +145,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     };
     let mut later = Vec::new();
     while request.from <= machine.revision() {
-        let found = machine.events(&request).unwrap();
+        let found = machine.read_events(&request).unwrap();
         assert!(found.next > request.from, "it goes on");
         later.extend(found.events);
         request.from = found.next;
@@ -146,7 +158,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
                 .all(|event| event.kv.mod_revision == *revision)
         );
     }
-    let some = machine.events(&EventsRequest {
+    let some = machine.read_events(&EventsRequest {
         key: b"kkey/3".to_vec(),
         range_end: b"kkey/4".to_vec(),
         from: 2,
@@ -155,7 +167,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     });
     let wanted = live
         .iter()
-        .filter(|event| event.is_in(b"kkey/3", b"kkey/4"));
+        .filter(|event| event.is_in_range(b"kkey/3", b"kkey/4"));
     let wanted: Vec<_> = wanted.map(|event| &event.kv).collect();
     let some = some.unwrap().events;
     assert!(!some.is_empty() && some.iter().all(|event| event.prev_kv.is_none()));
@@ -167,15 +179,21 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
 
 #[tokio::test]
 async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
-    let machine = in_memory();
-    let put = |value: &str| Change::Txn(Txn::all([Op::put("key", value)]));
-    let delete = Change::Txn(Txn::all([Op::delete("key")]));
-    for (index, change) in (1..).zip([put("1"), put("2"), delete, Change::Compact(4), put("3")]) {
-        apply(&machine, index, change).await;
+    let machine = open_in_memory();
+    let put = |value: &str| StateChange::Txn(Txn::unconditional([Op::put("key", value)]));
+    let delete = StateChange::Txn(Txn::unconditional([Op::delete("key")]));
+    for (index, change) in (1..).zip([
+        put("1"),
+        put("2"),
+        delete,
+        StateChange::Compact(4),
+        put("3"),
+    ]) {
+        apply_change(&machine, index, change).await;
     }
-    machine.checkpoint().await.unwrap();
+    machine.write_checkpoint().await.unwrap();
     let events = |from| {
-        machine.events(&EventsRequest {
+        machine.read_events(&EventsRequest {
             key: b"key".to_vec(),
             range_end: Vec::new(),
             from,

@@ -1,25 +1,25 @@
 //! openraft's own suite for a log and a state machine.
 
 use netpipe_member::TypeConfig;
-use netpipe_member::log::Log;
-use netpipe_member::machine::Machine;
+use netpipe_member::log::RaftLog;
+use netpipe_member::machine::StateMachine;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
-struct Builder;
+struct TempStoreBuilder;
 
-impl StoreBuilder<TypeConfig, Log, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLog, StateMachine, TempDir> for TempStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, RaftLog, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let machine = super::support::open(dir.path());
+        let machine = super::support::open_in_dir(dir.path());
         let log = dir.path().join("log");
         std::fs::create_dir(&log).unwrap();
-        Ok((dir, Log::open(&log).unwrap(), machine))
+        Ok((dir, RaftLog::open(&log).unwrap(), machine))
     }
 }
 
 #[tokio::test]
 async fn openrafts_suite_passes() {
-    Suite::test_all(Builder).await.unwrap();
+    Suite::test_all(TempStoreBuilder).await.unwrap();
 }

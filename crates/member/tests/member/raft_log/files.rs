@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Result};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use netpipe_member::log::files::Files;
-use netpipe_store::local::disk::Disk;
+use netpipe_member::log::files::LogFileSystem;
+use netpipe_store::local::disk::StorageFile;
 
 /// Writes reach a disk in pieces of this size, each whole or not at all.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// Names, and what they hold.
-pub type Image = BTreeMap<String, Vec<u8>>;
+pub type DirectoryImage = BTreeMap<String, Vec<u8>>;
 
 /// A directory that remembers what is durable and what is only written.
 #[derive(Debug, Clone, Default)]
-pub struct FaultFiles(Arc<Mutex<World>>);
+pub struct FaultyFileSystem(Arc<Mutex<FileSystemState>>);
 
 #[derive(Debug, Default)]
-struct World {
-    files: Vec<Content>,
-    names: Names,
+struct FileSystemState {
+    files: Vec<FileContent>,
+    names: FileIndexByName,
     /// The names as they are on the disk, and as they were after each change since.
-    durable: Vec<Names>,
+    durable: Vec<FileIndexByName>,
     left: Option<usize>,
     done: usize,
     room: Option<usize>,
@@ -30,62 +30,62 @@ struct World {
     sync_fails: bool,
 }
 
-type Names = BTreeMap<String, usize>;
+type FileIndexByName = BTreeMap<String, usize>;
 
 #[derive(Debug, Default)]
-struct Content {
+struct FileContent {
     durable: Vec<u8>,
     cached: Vec<u8>,
     unsynced: BTreeMap<usize, ()>,
 }
 
 #[derive(Debug)]
-struct File(FaultFiles, usize);
+struct FaultyFile(FaultyFileSystem, usize);
 
-impl FaultFiles {
+impl FaultyFileSystem {
     /// A directory that holds this after a restart.
-    pub fn holding(image: &Image) -> Self {
-        let mut world = World::default();
+    pub fn with_contents(image: &DirectoryImage) -> Self {
+        let mut world = FileSystemState::default();
         for (name, bytes) in image {
             world.names.insert(name.clone(), world.files.len());
-            world.files.push(Content {
+            world.files.push(FileContent {
                 durable: bytes.clone(),
                 cached: bytes.clone(),
-                ..Content::default()
+                ..FileContent::default()
             });
         }
         world.durable.push(world.names.clone());
         Self(Arc::new(Mutex::new(world)))
     }
 
-    fn world(&self) -> MutexGuard<'_, World> {
+    fn lock_state(&self) -> MutexGuard<'_, FileSystemState> {
         self.0.lock().unwrap()
     }
 
     /// Dies after this many more changes and syncs.
-    pub fn die_after(&self, operations: usize) {
-        let mut world = self.world();
+    pub fn fail_after_ops(&self, operations: usize) {
+        let mut world = self.lock_state();
         (world.left, world.done) = (Some(operations), 0);
     }
 
-    /// The changes and syncs since [`Self::die_after`], or since it was made.
-    pub fn operations(&self) -> usize {
-        self.world().done
+    /// The changes and syncs since [`Self::fail_after_ops`], or since it was made.
+    pub fn operation_count(&self) -> usize {
+        self.lock_state().done
     }
 
     /// Has the next sync of a file fail.
-    pub fn fail_sync(&self) {
-        self.world().sync_fails = true;
+    pub fn fail_next_sync(&self) {
+        self.lock_state().sync_fails = true;
     }
 
     /// Holds at most this many bytes, in all files.
-    pub fn limit(&self, room: Option<usize>) {
-        self.world().room = room;
+    pub fn set_capacity(&self, room: Option<usize>) {
+        self.lock_state().room = room;
     }
 
     /// The bytes in all files.
-    pub fn size(&self) -> usize {
-        self.world()
+    pub fn total_bytes(&self) -> usize {
+        self.lock_state()
             .files
             .iter()
             .map(|file| file.cached.len())
@@ -93,15 +93,15 @@ impl FaultFiles {
     }
 
     /// Changes a file behind everybody's back.
-    pub fn spoil(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
-        let mut world = self.world();
+    pub fn corrupt_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+        let mut world = self.lock_state();
         let file = world.names[name];
         change(&mut world.files[file].cached);
     }
 
     /// The view of a process that starts now: everything written.
-    pub fn cached(&self) -> Image {
-        let world = self.world();
+    pub fn image_with_unsynced_writes(&self) -> DirectoryImage {
+        let world = self.lock_state();
         let content = |file: &usize| world.files[*file].cached.clone();
         world
             .names
@@ -113,26 +113,28 @@ impl FaultFiles {
     /// The state after a power cut: `dice` decides about each unsynced sector, and about the
     /// changes of names, which are kept up to one of them. `keeps` is the number of changes that
     /// are all kept.
-    pub fn after_power_cut(&self, mut keeps: impl FnMut() -> bool) -> Image {
-        let world = self.world();
+    pub fn image_after_power_cut(&self, mut keeps: impl FnMut() -> bool) -> DirectoryImage {
+        let world = self.lock_state();
         let kept = world.durable.iter().skip(1).take_while(|_| keeps()).count();
         let names = world.durable.get(kept).cloned().unwrap_or_default();
         names
             .into_iter()
-            .map(|(name, file)| (name, world.files[file].after_power_cut(&mut keeps)))
+            .map(|(name, file)| (name, world.files[file].bytes_after_power_cut(&mut keeps)))
             .collect()
     }
 }
 
-impl Content {
-    fn after_power_cut(&self, keeps: &mut impl FnMut() -> bool) -> Vec<u8> {
+impl FileContent {
+    fn bytes_after_power_cut(&self, keeps: &mut impl FnMut() -> bool) -> Vec<u8> {
         let mut left = self.durable.clone();
         if left.len() != self.cached.len() && keeps() {
             left.resize(self.cached.len(), 0);
         }
         for &sector in self.unsynced.keys() {
-            let start = sector * SECTOR;
-            let end = (start + SECTOR).min(self.cached.len()).min(left.len());
+            let start = sector * SECTOR_BYTES;
+            let end = (start + SECTOR_BYTES)
+                .min(self.cached.len())
+                .min(left.len());
             if start < end && keeps() {
                 left[start..end].copy_from_slice(&self.cached[start..end]);
             }
@@ -141,8 +143,8 @@ impl Content {
     }
 }
 
-impl World {
-    fn count(&mut self) -> Result<()> {
+impl FileSystemState {
+    fn count_operation_or_fail(&mut self) -> Result<()> {
         if self.left == Some(self.done) {
             return Err(Error::other("the power is gone"));
         }
@@ -150,22 +152,22 @@ impl World {
         Ok(())
     }
 
-    fn renamed(&mut self) {
+    fn record_directory_change(&mut self) {
         self.durable.push(self.names.clone());
     }
 
     fn write(&mut self, file: usize, offset: u64, data: &[u8]) -> Result<()> {
-        self.count()?;
+        self.count_operation_or_fail()?;
         let (start, end) = (offset as usize, offset as usize + data.len());
-        self.grow(file, end)?;
+        self.grow_file(file, end)?;
         let file = &mut self.files[file];
         file.cached[start..end].copy_from_slice(data);
-        let sectors = start / SECTOR..end.div_ceil(SECTOR);
+        let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
         file.unsynced.extend(sectors.map(|sector| (sector, ())));
         Ok(())
     }
 
-    fn grow(&mut self, file: usize, len: usize) -> Result<()> {
+    fn grow_file(&mut self, file: usize, len: usize) -> Result<()> {
         let total: usize = self
             .names
             .values()
@@ -184,49 +186,49 @@ impl World {
     }
 }
 
-impl Files for FaultFiles {
-    fn names(&self) -> Result<Vec<String>> {
-        Ok(self.world().names.keys().cloned().collect())
+impl LogFileSystem for FaultyFileSystem {
+    fn list_file_names(&self) -> Result<Vec<String>> {
+        Ok(self.lock_state().names.keys().cloned().collect())
     }
 
-    fn open(&self, name: &str) -> Result<Box<dyn Disk>> {
-        let file = self.world().names.get(name).copied();
-        Ok(Box::new(File(
+    fn open(&self, name: &str) -> Result<Box<dyn StorageFile>> {
+        let file = self.lock_state().names.get(name).copied();
+        Ok(Box::new(FaultyFile(
             self.clone(),
             file.ok_or(ErrorKind::NotFound)?,
         )))
     }
 
-    fn create(&self, name: &str) -> Result<Box<dyn Disk>> {
-        let mut world = self.world();
-        world.count()?;
+    fn create(&self, name: &str) -> Result<Box<dyn StorageFile>> {
+        let mut world = self.lock_state();
+        world.count_operation_or_fail()?;
         let file = world.files.len();
-        world.files.push(Content::default());
+        world.files.push(FileContent::default());
         world.names.insert(name.to_owned(), file);
-        world.renamed();
-        Ok(Box::new(File(self.clone(), file)))
+        world.record_directory_change();
+        Ok(Box::new(FaultyFile(self.clone(), file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let mut world = self.world();
-        world.count()?;
+        let mut world = self.lock_state();
+        world.count_operation_or_fail()?;
         let file = world.names.remove(from).ok_or(ErrorKind::NotFound)?;
         world.names.insert(to.to_owned(), file);
-        world.renamed();
+        world.record_directory_change();
         Ok(())
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let mut world = self.world();
-        world.count()?;
+        let mut world = self.lock_state();
+        world.count_operation_or_fail()?;
         world.names.remove(name).ok_or(ErrorKind::NotFound)?;
-        world.renamed();
+        world.record_directory_change();
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        let mut world = self.world();
-        world.count()?;
+        let mut world = self.lock_state();
+        world.count_operation_or_fail()?;
         world.durable = vec![world.names.clone()];
         Ok(())
     }
@@ -236,13 +238,13 @@ impl Files for FaultFiles {
     }
 }
 
-impl Disk for File {
+impl StorageFile for FaultyFile {
     fn len(&self) -> Result<u64> {
-        Ok(self.0.world().files[self.1].cached.len() as u64)
+        Ok(self.0.lock_state().files[self.1].cached.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
-        let world = self.0.world();
+        let world = self.0.lock_state();
         let start = offset as usize;
         let found = world.files[self.1].cached.get(start..start + out.len());
         out.copy_from_slice(found.ok_or(ErrorKind::UnexpectedEof)?);
@@ -250,20 +252,20 @@ impl Disk for File {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
-        self.0.world().write(self.1, offset, data)
+        self.0.lock_state().write(self.1, offset, data)
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        let mut world = self.0.world();
-        world.count()?;
-        world.grow(self.1, len as usize)?;
+        let mut world = self.0.lock_state();
+        world.count_operation_or_fail()?;
+        world.grow_file(self.1, len as usize)?;
         world.files[self.1].cached.truncate(len as usize);
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        let mut world = self.0.world();
-        world.count()?;
+        let mut world = self.0.lock_state();
+        world.count_operation_or_fail()?;
         if std::mem::take(&mut world.sync_fails) {
             return Err(Error::other("input/output error"));
         }

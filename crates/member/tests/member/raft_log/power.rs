@@ -4,27 +4,37 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use netpipe_member::log::{Log, Settings};
+use netpipe_member::log::{RaftLog, RaftLogSettings};
 use openraft::entry::RaftEntry as _;
 use openraft::storage::RaftLogStorage as _;
 
-use super::files::{FaultFiles, Image};
-use super::work::{Model, SMALL, Step, append, entry, open, said, step, steps, wait};
+use super::files::{DirectoryImage, FaultyFileSystem};
+use super::work::{
+    LogContents, LogOperation, SMALL_SEGMENT_SETTINGS, append_and_sync, apply_to_log_and_model,
+    block_on, build_entry, open_log, read_log_contents, sample_operations,
+};
 
 /// Does steps until the disk dies; returns all that the log may be, and how many of those it was
 /// for certain.
-async fn work(files: &FaultFiles, steps: &[Step], begin: &Model) -> (Vec<Model>, usize) {
+async fn apply_until_disk_fails(
+    files: &FaultyFileSystem,
+    steps: &[LogOperation],
+    begin: &LogContents,
+) -> (Vec<LogContents>, usize) {
     let mut models = vec![begin.clone()];
-    let Ok(mut log) = open(files) else {
+    let Ok(mut log) = open_log(files) else {
         return (models, 1);
     };
     let mut acknowledged = 1;
     for each in steps {
-        if step(&mut log, each, &mut models).await.is_err() {
+        if apply_to_log_and_model(&mut log, each, &mut models)
+            .await
+            .is_err()
+        {
             break;
         }
         // Removed entries need not be durable before other data.
-        if matches!(each, Step::Append(..) | Step::Vote(_)) {
+        if matches!(each, LogOperation::Append(..) | LogOperation::Vote(_)) {
             acknowledged = models.len();
         }
     }
@@ -32,28 +42,33 @@ async fn work(files: &FaultFiles, steps: &[Step], begin: &Model) -> (Vec<Model>,
 }
 
 /// Ways a power cut treats what was not synced.
-fn cuts(files: &FaultFiles, seed: u64) -> Vec<Image> {
-    let mut dice = crate::dice::dice(seed);
+fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryImage> {
+    let mut dice = crate::dice::seeded_rng(seed);
     let mut odds =
-        |of: u64, flip: bool| files.after_power_cut(|| dice().is_multiple_of(of) != flip);
+        |of: u64, flip: bool| files.image_after_power_cut(|| dice().is_multiple_of(of) != flip);
     let mut images = vec![
         odds(2, false),
         odds(2, false),
         odds(8, false),
         odds(8, true),
     ];
-    images.push(files.after_power_cut(|| false));
+    images.push(files.image_after_power_cut(|| false));
     let mut first = true;
-    images.push(files.after_power_cut(|| !std::mem::take(&mut first)));
-    images.push(files.cached());
+    images.push(files.image_after_power_cut(|| !std::mem::take(&mut first)));
+    images.push(files.image_with_unsynced_writes());
     images
 }
 
 /// Checks what is found after a crash, and that it works on from there; returns it.
-async fn check(image: &Image, models: &[Model], acknowledged: usize, what: &str) -> Model {
-    let files = FaultFiles::holding(image);
-    let mut log = open(&files).unwrap_or_else(|error| panic!("{what}: {error}"));
-    let found = said(&mut log).await.unwrap();
+async fn assert_log_recovers(
+    image: &DirectoryImage,
+    models: &[LogContents],
+    acknowledged: usize,
+    what: &str,
+) -> LogContents {
+    let files = FaultyFileSystem::with_contents(image);
+    let mut log = open_log(&files).unwrap_or_else(|error| panic!("{what}: {error}"));
+    let found = read_log_contents(&mut log).await.unwrap();
     let expected = &models[acknowledged - 1..];
     assert!(
         expected.contains(&found),
@@ -61,31 +76,38 @@ async fn check(image: &Image, models: &[Model], acknowledged: usize, what: &str)
     );
     let last = found.entries.last().map(|(id, _)| *id).or(found.purged);
     let (term, index) = last.map_or((1, 0), |id| (id.leader_id.term, id.index + 1));
-    append(&mut log, vec![entry(term + 1, index, 600)])
+    append_and_sync(&mut log, vec![build_entry(term + 1, index, 600)])
         .await
         .unwrap();
-    let now = said(&mut log).await.unwrap();
+    let now = read_log_contents(&mut log).await.unwrap();
     assert_eq!(now.entries.len(), found.entries.len() + 1);
-    let after = FaultFiles::holding(&files.after_power_cut(|| false));
-    let again = said(&mut open(&after).unwrap()).await.unwrap();
+    let after = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+    let again = read_log_contents(&mut open_log(&after).unwrap())
+        .await
+        .unwrap();
     assert_eq!(again, now, "{what}");
     found
 }
 
 #[test]
 fn a_power_cut_at_any_change_loses_and_invents_nothing() {
-    wait(async {
-        let whole = FaultFiles::holding(&Image::new());
-        let (models, acknowledged) = work(&whole, &steps(), &Model::default()).await;
+    block_on(async {
+        let whole = FaultyFileSystem::with_contents(&DirectoryImage::new());
+        let (models, acknowledged) =
+            apply_until_disk_fails(&whole, &sample_operations(), &LogContents::default()).await;
         assert_eq!(models.len(), acknowledged);
         let mut torn = 0;
-        for operations in 0..whole.operations() {
-            let files = FaultFiles::holding(&Image::new());
-            files.die_after(operations);
-            let (models, acknowledged) = work(&files, &steps(), &Model::default()).await;
-            for (number, image) in cuts(&files, operations as u64).iter().enumerate() {
+        for operations in 0..whole.operation_count() {
+            let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+            files.fail_after_ops(operations);
+            let (models, acknowledged) =
+                apply_until_disk_fails(&files, &sample_operations(), &LogContents::default()).await;
+            for (number, image) in build_power_cut_images(&files, operations as u64)
+                .iter()
+                .enumerate()
+            {
                 let what = format!("cut {number} after {operations} changes");
-                let found = check(image, &models, acknowledged, &what).await;
+                let found = assert_log_recovers(image, &models, acknowledged, &what).await;
                 torn += usize::from(models.len() > acknowledged && found == models[acknowledged]);
             }
         }
@@ -95,18 +117,20 @@ fn a_power_cut_at_any_change_loses_and_invents_nothing() {
 
 #[test]
 fn what_a_killed_process_wrote_and_the_next_one_found_outlives_the_power() {
-    wait(async {
-        let whole = FaultFiles::holding(&Image::new());
-        work(&whole, &steps(), &Model::default()).await;
-        for operations in 0..whole.operations() {
-            let files = FaultFiles::holding(&Image::new());
-            files.die_after(operations);
-            work(&files, &steps(), &Model::default()).await;
-            files.die_after(usize::MAX);
-            let mut log = open(&files).unwrap();
-            let found = said(&mut log).await.unwrap();
-            let after = FaultFiles::holding(&files.after_power_cut(|| false));
-            let left = said(&mut open(&after).unwrap()).await.unwrap();
+    block_on(async {
+        let whole = FaultyFileSystem::with_contents(&DirectoryImage::new());
+        apply_until_disk_fails(&whole, &sample_operations(), &LogContents::default()).await;
+        for operations in 0..whole.operation_count() {
+            let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+            files.fail_after_ops(operations);
+            apply_until_disk_fails(&files, &sample_operations(), &LogContents::default()).await;
+            files.fail_after_ops(usize::MAX);
+            let mut log = open_log(&files).unwrap();
+            let found = read_log_contents(&mut log).await.unwrap();
+            let after = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+            let left = read_log_contents(&mut open_log(&after).unwrap())
+                .await
+                .unwrap();
             assert_eq!(left, found, "killed after {operations} changes");
         }
     });
@@ -114,29 +138,30 @@ fn what_a_killed_process_wrote_and_the_next_one_found_outlives_the_power() {
 
 #[test]
 fn a_power_cut_after_a_power_cut() {
-    let steps = steps();
-    wait(async {
+    let steps = sample_operations();
+    block_on(async {
         for seed in 0..20 {
-            let mut dice = crate::dice::dice(seed);
-            let files = FaultFiles::holding(&Image::new());
-            files.die_after(40 + dice() as usize % 60);
-            let (models, acknowledged) = work(&files, &steps, &Model::default()).await;
-            for (number, image) in cuts(&files, seed).iter().enumerate() {
+            let mut dice = crate::dice::seeded_rng(seed);
+            let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+            files.fail_after_ops(40 + dice() as usize % 60);
+            let (models, acknowledged) =
+                apply_until_disk_fails(&files, &steps, &LogContents::default()).await;
+            for (number, image) in build_power_cut_images(&files, seed).iter().enumerate() {
                 let what = format!("seed {seed}, cut {number}");
-                let begin = check(image, &models, acknowledged, &what).await;
+                let begin = assert_log_recovers(image, &models, acknowledged, &what).await;
                 // Old data after the end now is in the way of the next write.
-                let files = FaultFiles::holding(image);
-                files.die_after(dice() as usize % 12);
+                let files = FaultyFileSystem::with_contents(image);
+                files.fail_after_ops(dice() as usize % 12);
                 let rest = [
-                    Step::Append(7, 1, 300),
-                    Step::Vote(7),
-                    Step::Append(7, 2, 300),
-                    Step::Append(7, 2, 900),
+                    LogOperation::Append(7, 1, 300),
+                    LogOperation::Vote(7),
+                    LogOperation::Append(7, 2, 300),
+                    LogOperation::Append(7, 2, 900),
                 ];
-                let (models, acknowledged) = work(&files, &rest, &begin).await;
-                for (second, image) in cuts(&files, seed).iter().enumerate() {
+                let (models, acknowledged) = apply_until_disk_fails(&files, &rest, &begin).await;
+                for (second, image) in build_power_cut_images(&files, seed).iter().enumerate() {
                     let what = format!("{what}, then cut {second}");
-                    check(image, &models, acknowledged, &what).await;
+                    assert_log_recovers(image, &models, acknowledged, &what).await;
                 }
             }
         }
@@ -147,26 +172,26 @@ fn a_power_cut_after_a_power_cut() {
 /// on it.
 #[test]
 fn a_note_before_a_new_segment_is_there_with_it() {
-    let files = FaultFiles::default();
-    let settings = Settings {
+    let files = FaultyFileSystem::default();
+    let settings = RaftLogSettings {
         alone: false,
-        ..SMALL
+        ..SMALL_SEGMENT_SETTINGS
     };
-    wait(async {
-        let mut log = Log::open_with(Arc::new(files.clone()), settings).unwrap();
+    block_on(async {
+        let mut log = RaftLog::open_with_settings(Arc::new(files.clone()), settings).unwrap();
         for index in 0..40 {
-            let entry = entry(1, index, 700);
+            let entry = build_entry(1, index, 700);
             let id = entry.log_id();
-            append(&mut log, vec![entry]).await.unwrap();
-            let before = files.operations();
+            append_and_sync(&mut log, vec![entry]).await.unwrap();
+            let before = files.operation_count();
             log.save_committed(Some(id)).await.unwrap();
-            while files.operations() == before {
+            while files.operation_count() == before {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            let left = FaultFiles::holding(&files.after_power_cut(|| false));
-            let mut left = open(&left).unwrap_or_else(|error| panic!("after {index}: {error}"));
+            let left = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+            let mut left = open_log(&left).unwrap_or_else(|error| panic!("after {index}: {error}"));
             assert_eq!(
-                said(&mut left).await.unwrap().entries.len(),
+                read_log_contents(&mut left).await.unwrap().entries.len(),
                 index as usize + 1
             );
         }

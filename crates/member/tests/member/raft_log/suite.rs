@@ -4,45 +4,47 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, TryStreamExt};
-use netpipe_member::log::{Log, Settings};
-use netpipe_member::{Outcome, TypeConfig};
+use netpipe_member::log::{RaftLog, RaftLogSettings};
+use netpipe_member::{ApplyOutcome, TypeConfig};
 use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, StorageError};
 use tempfile::TempDir;
 
-use super::whole::in_directory;
-use super::work::{SMALL, wait};
+use super::whole::open_log_in_dir;
+use super::work::{SMALL_SEGMENT_SETTINGS, block_on};
 
-struct Builder;
+struct TempStoreBuilder;
 
-impl StoreBuilder<TypeConfig, Log, Counting, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Log, Counting), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLog, StubStateMachine, TempDir> for TempStoreBuilder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, RaftLog, StubStateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().unwrap();
-        let settings = Settings {
+        let settings = RaftLogSettings {
             alone: false,
-            ..SMALL
+            ..SMALL_SEGMENT_SETTINGS
         };
-        let log = in_directory(&directory, settings);
-        Ok((directory, log, Counting::default()))
+        let log = open_log_in_dir(&directory, settings);
+        Ok((directory, log, StubStateMachine::default()))
     }
 }
 
 #[test]
 fn openrafts_own_suite_passes() {
-    wait(Suite::test_all(Builder)).unwrap();
+    block_on(Suite::test_all(TempStoreBuilder)).unwrap();
 }
 
 /// How far the log was applied.
 #[derive(Debug, Clone, Default)]
-struct Counter {
+struct StubMachineState {
     meta: SnapshotMetaOf<TypeConfig>,
     snapshot: Option<SnapshotOf<TypeConfig, ()>>,
 }
 
-impl Counter {
-    fn keep(&mut self) -> SnapshotOf<TypeConfig, ()> {
+impl StubMachineState {
+    fn save_snapshot(&mut self) -> SnapshotOf<TypeConfig, ()> {
         let snapshot = SnapshotOf::<TypeConfig, ()> {
             meta: self.meta.clone(),
             snapshot: (),
@@ -53,9 +55,9 @@ impl Counter {
 
 /// A state machine. Clones are of one, for the suite asks it for what its builder made.
 #[derive(Debug, Clone, Default)]
-struct Counting(Arc<Mutex<Counter>>);
+struct StubStateMachine(Arc<Mutex<StubMachineState>>);
 
-impl RaftStateMachine<TypeConfig> for Counting {
+impl RaftStateMachine<TypeConfig> for StubStateMachine {
     type SnapshotData = ();
     type SnapshotBuilder = Self;
 
@@ -78,7 +80,7 @@ impl RaftStateMachine<TypeConfig> for Counting {
                     StoredMembershipOf::<TypeConfig>::new(Some(entry.log_id), membership);
             }
             if let Some(responder) = responder {
-                responder.send(Outcome::nothing());
+                responder.send(ApplyOutcome::empty());
             }
         }
         Ok(())
@@ -95,7 +97,7 @@ impl RaftStateMachine<TypeConfig> for Counting {
     ) -> io::Result<()> {
         let mut counter = self.0.lock().unwrap();
         counter.meta = meta.clone();
-        counter.keep();
+        counter.save_snapshot();
         Ok(())
     }
 
@@ -104,10 +106,10 @@ impl RaftStateMachine<TypeConfig> for Counting {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Counting {
+impl RaftSnapshotBuilder<TypeConfig> for StubStateMachine {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
-        Ok(self.0.lock().unwrap().keep())
+        Ok(self.0.lock().unwrap().save_snapshot())
     }
 }

@@ -4,8 +4,8 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 
-use netpipe_member::log::{Log, Settings};
-use netpipe_member::{Change, Command, TypeConfig};
+use netpipe_member::log::{RaftLog, RaftLogSettings};
+use netpipe_member::{RaftCommand, StateChange, TypeConfig};
 use netpipe_store::{Op, Txn};
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
@@ -14,14 +14,14 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::testing::log_id;
 use openraft::type_config::TypeConfigExt;
 
-use super::files::FaultFiles;
+use super::files::FaultyFileSystem;
 
 pub type Entry = EntryOf<TypeConfig>;
 pub type LogId = LogIdOf<TypeConfig>;
 pub type Vote = VoteOf<TypeConfig>;
 
 /// Segments so small that a few entries fill one.
-pub const SMALL: Settings = Settings {
+pub const SMALL_SEGMENT_SETTINGS: RaftLogSettings = RaftLogSettings {
     segment: 8 << 10,
     first: 4 << 10,
     cache: 2 << 10,
@@ -30,7 +30,7 @@ pub const SMALL: Settings = Settings {
 
 /// Something that is asked of a log.
 #[derive(Debug, Clone)]
-pub enum Step {
+pub enum LogOperation {
     /// So many entries of a term, of a size.
     Append(u64, usize, usize),
     Vote(u64),
@@ -43,27 +43,27 @@ pub enum Step {
 
 /// The contents of a log.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Model {
+pub struct LogContents {
     pub vote: Option<Vote>,
     pub purged: Option<LogId>,
     /// Each with a sum of what is in it.
     pub entries: Vec<(LogId, u64)>,
 }
 
-impl Model {
+impl LogContents {
     /// The index after the last entry.
-    fn end(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         let last = self.entries.last().map(|(id, _)| *id).or(self.purged);
         last.map_or(0, |id| id.index + 1)
     }
 
-    fn last(&self) -> Option<LogId> {
+    fn last_log_id(&self) -> Option<LogId> {
         self.entries.last().map(|(id, _)| *id).or(self.purged)
     }
 }
 
 /// Runs what is asynchronous.
-pub fn wait<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -72,27 +72,27 @@ pub fn wait<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Opens a log whose directory fails.
-pub fn open(files: &FaultFiles) -> netpipe_base::Result<Log> {
-    Log::open_with(Arc::new(files.clone()), SMALL)
+pub fn open_log(files: &FaultyFileSystem) -> netpipe_base::Result<RaftLog> {
+    RaftLog::open_with_settings(Arc::new(files.clone()), SMALL_SEGMENT_SETTINGS)
 }
 
 /// An entry with a value of a size, none like another.
-pub fn entry(term: u64, index: u64, size: usize) -> Entry {
+pub fn build_entry(term: u64, index: u64, size: usize) -> Entry {
     let text = format!("{term}/{index}/");
     let value = text.repeat(size / text.len() + 1)[..size.max(text.len())].to_owned();
-    let put = Txn::all([Op::put("key", value)]);
+    let put = Txn::unconditional([Op::put("key", value)]);
     EntryOf::<TypeConfig>::new(
         log_id::<TypeConfig>(term, 1, index),
-        EntryPayload::Normal(Command::own(Change::Txn(put))),
+        EntryPayload::Normal(RaftCommand::with_internal_identity(StateChange::Txn(put))),
     )
 }
 
-fn sum(entry: &Entry) -> u64 {
+fn hash_entry(entry: &Entry) -> u64 {
     xxhash_rust::xxh3::xxh3_64(format!("{entry:?}").as_bytes())
 }
 
 /// Appends, and returns when that is on the disk.
-pub async fn append(log: &mut Log, entries: Vec<Entry>) -> io::Result<()> {
+pub async fn append_and_sync(log: &mut RaftLog, entries: Vec<Entry>) -> io::Result<()> {
     let (told, flushed) = TypeConfig::oneshot();
     log.append(entries, IOFlushed::signal(told)).await?;
     flushed
@@ -101,35 +101,43 @@ pub async fn append(log: &mut Log, entries: Vec<Entry>) -> io::Result<()> {
 }
 
 /// Does a step, and adds to the models what the log may be from then on, in turn.
-pub async fn step(log: &mut Log, step: &Step, models: &mut Vec<Model>) -> io::Result<()> {
+pub async fn apply_to_log_and_model(
+    log: &mut RaftLog,
+    step: &LogOperation,
+    models: &mut Vec<LogContents>,
+) -> io::Result<()> {
     let mut model = models.last().cloned().unwrap_or_default();
     match *step {
-        Step::Append(term, count, size) => {
-            let from = model.end();
+        LogOperation::Append(term, count, size) => {
+            let from = model.next_index();
             let entries: Vec<Entry> = (from..from + count as u64)
-                .map(|index| entry(term, index, size))
+                .map(|index| build_entry(term, index, size))
                 .collect();
             for entry in &entries {
-                model.entries.push((entry.log_id(), sum(entry)));
+                model.entries.push((entry.log_id(), hash_entry(entry)));
                 models.push(model.clone());
             }
-            append(log, entries).await
+            append_and_sync(log, entries).await
         }
-        Step::Vote(term) => {
+        LogOperation::Vote(term) => {
             let vote = Vote::new(term, 1);
             model.vote = Some(vote);
             models.push(model);
             log.save_vote(&vote).await
         }
-        Step::Truncate(count) => {
+        LogOperation::Truncate(count) => {
             let kept = model.entries.len().saturating_sub(count as usize);
             model.entries.truncate(kept);
             models.push(model.clone());
-            log.truncate_after(model.last()).await
+            log.truncate_after(model.last_log_id()).await
         }
-        Step::Purge(kept) => {
+        LogOperation::Purge(kept) => {
             let until = match kept {
-                0 => log_id::<TypeConfig>(model.last().unwrap().leader_id.term, 1, model.end()),
+                0 => log_id::<TypeConfig>(
+                    model.last_log_id().unwrap().leader_id.term,
+                    1,
+                    model.next_index(),
+                ),
                 kept => model.entries[model.entries.len() - 1 - kept as usize].0,
             };
             model.entries.retain(|(id, _)| id.index > until.index);
@@ -137,31 +145,31 @@ pub async fn step(log: &mut Log, step: &Step, models: &mut Vec<Model>) -> io::Re
             models.push(model);
             log.purge(until).await
         }
-        Step::Commit => log.save_committed(model.last()).await,
+        LogOperation::Commit => log.save_committed(model.last_log_id()).await,
     }
 }
 
 /// The contents of a log, read in full.
-pub async fn said(log: &mut Log) -> io::Result<Model> {
+pub async fn read_log_contents(log: &mut RaftLog) -> io::Result<LogContents> {
     let state = log.get_log_state().await?;
     let entries = log.try_get_log_entries(..).await?;
-    let model = Model {
+    let model = LogContents {
         vote: log.read_vote().await?,
         purged: state.last_purged_log_id,
         entries: entries
             .iter()
-            .map(|entry| (entry.log_id(), sum(entry)))
+            .map(|entry| (entry.log_id(), hash_entry(entry)))
             .collect(),
     };
-    assert_eq!(state.last_log_id, model.last());
-    assert!(log.read_committed().await? <= model.last());
+    assert_eq!(state.last_log_id, model.last_log_id());
+    assert!(log.read_committed().await? <= model.last_log_id());
     Ok(model)
 }
 
 /// Steps that come to every kind of record, and to segments that are begun, made spares, and used
 /// again.
-pub fn steps() -> Vec<Step> {
-    use Step::{Append, Commit, Purge, Truncate, Vote};
+pub fn sample_operations() -> Vec<LogOperation> {
+    use LogOperation::{Append, Commit, Purge, Truncate, Vote};
     vec![
         Vote(1),
         Append(1, 1, 100),

@@ -2,13 +2,13 @@
 
 use procfs::DiskStat;
 
-use super::{Count, Group, kind_of};
-use crate::stats::{Disk, Host};
-use netpipe_store::prometheus::{Kind, Labels, Text};
-use netpipe_sys::usage::Device;
+use super::{CgroupMeasurements, IntegerMetricDef, metric_kind_from_name};
+use crate::stats::{FilesystemStats, HostStats};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
+use netpipe_sys::usage::BlockDeviceIo;
 
 /// The size of a container's own files is not reported: that would need a walk over all of them.
-const SPACE: [Count<Disk>; 4] = [
+const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
     ("limit_bytes", "Bytes of the file system.", |one| {
         one.total_bytes
     }),
@@ -24,14 +24,14 @@ const SPACE: [Count<Disk>; 4] = [
 ];
 
 /// A metric's name suffix, its help text, its value for a whole disk, and its value for a cgroup.
-type Work = (
+type IoMetricDef = (
     &'static str,
     &'static str,
     Option<fn(&DiskStat) -> f64>,
-    fn(&Device) -> u64,
+    fn(&BlockDeviceIo) -> u64,
 );
 
-const WORK: [Work; 4] = [
+const IO_METRICS: [IoMetricDef; 4] = [
     ("reads_bytes_total", "Bytes read.", None, |one| one.read),
     ("writes_bytes_total", "Bytes written.", None, |one| {
         one.written
@@ -51,9 +51,9 @@ const WORK: [Work; 4] = [
 ];
 
 /// The same for a metric that only whole disks have.
-type DiskWork = (&'static str, &'static str, fn(&DiskStat) -> f64);
+type WholeDiskMetricDef = (&'static str, &'static str, fn(&DiskStat) -> f64);
 
-const DISK_WORK: [DiskWork; 9] = [
+const WHOLE_DISK_METRICS: [WholeDiskMetricDef; 9] = [
     ("reads_merged_total", "Reads merged.", |one| {
         one.merged as f64
     }),
@@ -67,20 +67,20 @@ const DISK_WORK: [DiskWork; 9] = [
         one.sectors_written as f64
     }),
     ("read_seconds_total", "Time spent reading.", |one| {
-        time(one.time_reading)
+        millis_to_cadvisor_seconds(one.time_reading)
     }),
     ("write_seconds_total", "Time spent writing.", |one| {
-        time(one.time_writing)
+        millis_to_cadvisor_seconds(one.time_writing)
     }),
     (
         "io_time_seconds_total",
         "Time with I/O in progress.",
-        |one| time(one.time_in_progress),
+        |one| millis_to_cadvisor_seconds(one.time_in_progress),
     ),
     (
         "io_time_weighted_seconds_total",
         "The same, weighted.",
-        |one| time(one.weighted_time_in_progress),
+        |one| millis_to_cadvisor_seconds(one.weighted_time_in_progress),
     ),
     ("io_current", "I/Os in progress.", |one| {
         one.in_progress as f64
@@ -88,51 +88,64 @@ const DISK_WORK: [DiskWork; 9] = [
 ];
 
 /// cAdvisor treats the kernel's milliseconds as nanoseconds, and its dashboards expect that.
-fn time(milliseconds: u64) -> f64 {
+fn millis_to_cadvisor_seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1e9
 }
 
-pub(super) fn write(host: Option<&Host>, all: &[(Labels, Group<'_>)], text: &mut Text) {
+pub(super) fn append_metrics(
+    host: Option<&HostStats>,
+    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    text: &mut MetricsText,
+) {
     let mounted = host.iter().flat_map(|host| &host.disks);
     let mounted = mounted.map(|disk| {
         let device = match disk.kind.as_str() {
             "tmpfs" => &disk.mount,
             _ => &disk.device,
         };
-        (Labels::of(&[("device", device), ("id", "/")]), disk)
+        (
+            MetricLabels::from_pairs(&[("device", device), ("id", "/")]),
+            disk,
+        )
     });
     let mounted: Vec<_> = mounted.collect();
-    for (part, help, value) in SPACE {
+    for (part, help, value) in FS_SPACE_METRICS {
         let name = format!("container_fs_{part}");
-        text.each(Kind::Gauge, &name, help, &mounted, |disk| Some(value(disk)));
+        text.write_metric_family(MetricKind::Gauge, &name, help, &mounted, |disk| {
+            Some(value(disk))
+        });
     }
-    work(&mounted, all, text);
+    append_io_metrics(&mounted, all, text);
 }
 
-fn work(mounted: &[(Labels, &Disk)], all: &[(Labels, Group<'_>)], text: &mut Text) {
+fn append_io_metrics(
+    mounted: &[(MetricLabels, &FilesystemStats)],
+    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    text: &mut MetricsText,
+) {
     let disks = procfs::diskstats().unwrap_or_default();
     let find = |number| disks.iter().find(|one| (one.major, one.minor) == number);
     let is_mounted = |number| mounted.iter().any(|(_, disk)| disk.number == number);
-    for (part, help, of_disk, of_group) in WORK {
+    for (part, help, of_disk, of_group) in IO_METRICS {
         let name = format!("container_fs_{part}");
-        text.each(kind_of(&name), &name, help, mounted, |disk| {
+        text.write_metric_family(metric_kind_from_name(&name), &name, help, mounted, |disk| {
             Some(find(disk.number).map_or(0.0, of_disk?))
         });
         for (labels, group) in all {
             let is_told =
-                |one: &Device| group.is_host && of_disk.is_some() && is_mounted(one.number);
+                |one: &BlockDeviceIo| group.is_host && of_disk.is_some() && is_mounted(one.number);
             for one in group.detail.devices.iter().filter(|one| !is_told(one)) {
                 let device = match find(one.number) {
                     Some(disk) => format!("/dev/{}", disk.name),
                     None => format!("{}:{}", one.number.0, one.number.1),
                 };
-                text.sample(&name, &labels.with("device", &device), of_group(one));
+                text.write_sample(&name, &labels.with_label("device", &device), of_group(one));
             }
         }
     }
-    for (part, help, value) in DISK_WORK {
+    for (part, help, value) in WHOLE_DISK_METRICS {
         let name = format!("container_fs_{part}");
-        text.each(kind_of(&name), &name, help, mounted, |disk| {
+        text.write_metric_family(metric_kind_from_name(&name), &name, help, mounted, |disk| {
             Some(find(disk.number).map_or(0.0, value))
         });
     }

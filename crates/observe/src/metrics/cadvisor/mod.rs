@@ -8,33 +8,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::stats::{Container, Host, Interface, Stats, Traffic};
-use netpipe_base::{Context as _, Result, now};
-use netpipe_store::prometheus::{Kind, Labels, Text};
+use crate::stats::{ContainerStats, HostStats, InterfaceStats, StatsReport, TrafficStats};
+use netpipe_base::{Result, ResultExt as _, unix_now_secs};
+use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsText};
 use netpipe_sys::boot;
-use netpipe_sys::procfile::Files;
-use netpipe_sys::usage::{Controllers, Detail, Usage};
+use netpipe_sys::procfile::OpenFileCache;
+use netpipe_sys::usage::{CgroupControllerMounts, CgroupDetailedStats, CgroupUsage};
 
 /// The measurements of one cgroup.
-struct Group<'a> {
-    labels: Labels,
-    used: Usage,
-    detail: Detail,
-    interfaces: Vec<&'a Interface>,
+struct CgroupMeasurements<'a> {
+    labels: MetricLabels,
+    used: CgroupUsage,
+    detail: CgroupDetailedStats,
+    interfaces: Vec<&'a InterfaceStats>,
     /// In seconds since the boot.
     started: Option<f64>,
     is_host: bool,
 }
 
-impl<'a> Group<'a> {
-    fn of(container: &'a Container, controllers: &Controllers, files: &Files) -> Option<Self> {
+impl<'a> CgroupMeasurements<'a> {
+    fn read_container(
+        container: &'a ContainerStats,
+        controllers: &CgroupControllerMounts,
+        files: &OpenFileCache,
+    ) -> Option<Self> {
         let group = container.group.as_ref()?;
-        let mut labels = Labels::default();
+        let mut labels = MetricLabels::default();
         // Prometheus rejects the whole scrape if two labels have the same sanitised name.
         let own = container
             .labels
             .iter()
-            .map(|(name, value)| (plain(name), value));
+            .map(|(name, value)| (sanitize_label_name(name), value));
         for (name, value) in own.collect::<BTreeMap<_, _>>() {
             labels.add(&format!("container_label_{name}"), value);
         }
@@ -44,27 +48,31 @@ impl<'a> Group<'a> {
         Some(Self {
             labels,
             used: container.used?,
-            detail: controllers.detail(files, group),
+            detail: controllers.read_detailed_stats(files, group),
             interfaces: container.interfaces.iter().collect(),
-            started: controllers.started(files, group),
+            started: controllers.read_container_start_secs(files, group),
             is_host: false,
         })
     }
 
     /// The host, which cAdvisor reports as the root cgroup.
-    fn host(host: &'a Host, controllers: &Controllers, files: &Files) -> Self {
-        let mut used = controllers.read(files, Path::new(""));
+    fn read_host(
+        host: &'a HostStats,
+        controllers: &CgroupControllerMounts,
+        files: &OpenFileCache,
+    ) -> Self {
+        let mut used = controllers.read_usage(files, Path::new(""));
         if used.memory.usage == 0 {
             // cgroup v2 reports no usage for the root.
             used.memory.usage = used.memory.anonymous + used.memory.cache;
         }
         used.memory.limit = Some(host.memory.total_bytes);
         Self {
-            labels: Labels::of(&[("id", "/")]),
+            labels: MetricLabels::from_pairs(&[("id", "/")]),
             used,
-            detail: Detail {
+            detail: CgroupDetailedStats {
                 swap_limit: host.memory.swap_total_bytes,
-                ..controllers.detail(files, Path::new(""))
+                ..controllers.read_detailed_stats(files, Path::new(""))
             },
             interfaces: host.interfaces.iter().collect(),
             started: Some(0.0),
@@ -74,7 +82,7 @@ impl<'a> Group<'a> {
 }
 
 /// Sanitises a container's label name for Prometheus.
-fn plain(name: &str) -> String {
+fn sanitize_label_name(name: &str) -> String {
     let is_good = |c: char| c.is_ascii_alphanumeric() || c == '_';
     name.chars()
         .map(|c| if is_good(c) { c } else { '_' })
@@ -82,21 +90,29 @@ fn plain(name: &str) -> String {
 }
 
 /// A metric's name or part of it, its help text, and its value.
-type Count<T> = (&'static str, &'static str, fn(&T) -> u64);
-type Way = (&'static str, &'static str, fn(&Interface) -> &Traffic);
+type IntegerMetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);
+type TrafficDirectionDef = (
+    &'static str,
+    &'static str,
+    fn(&InterfaceStats) -> &TrafficStats,
+);
 
-type Value = (&'static str, &'static str, fn(&Group<'_>) -> Option<f64>);
+type CgroupMetricDef = (
+    &'static str,
+    &'static str,
+    fn(&CgroupMeasurements<'_>) -> Option<f64>,
+);
 
 /// The type of a metric. The names of counters end in `_total`, with one exception.
-fn kind_of(name: &str) -> Kind {
+fn metric_kind_from_name(name: &str) -> MetricKind {
     match name.ends_with("_total") || name == "container_memory_failcnt" {
-        true => Kind::Counter,
-        false => Kind::Gauge,
+        true => MetricKind::Counter,
+        false => MetricKind::Gauge,
     }
 }
 
 /// The metrics with one value for each group.
-const VALUES: [Value; 22] = [
+const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_cpu_cfs_periods_total",
         "Number of elapsed enforcement period intervals.",
@@ -125,7 +141,7 @@ const VALUES: [Value; 22] = [
     (
         "container_last_seen",
         "Last time a container was seen by the exporter",
-        |_| Some(now() as f64),
+        |_| Some(unix_now_secs() as f64),
     ),
     (
         "container_memory_cache",
@@ -207,55 +223,66 @@ const VALUES: [Value; 22] = [
     ),
 ];
 
-pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()> {
-    let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
+pub(super) fn append_metrics(
+    stats: &StatsReport,
+    files: &OpenFileCache,
+    text: &mut MetricsText,
+) -> Result<()> {
+    let controllers =
+        CgroupControllerMounts::find().or_fail_with(|| "cannot read what is mounted".into())?;
     let host = stats
         .host
         .iter()
-        .map(|host| Group::host(host, &controllers, files));
+        .map(|host| CgroupMeasurements::read_host(host, &controllers, files));
     let others = stats.containers.iter();
-    let all = host.chain(others.filter_map(|one| Group::of(one, &controllers, files)));
-    let all: Vec<(Labels, Group<'_>)> = all.map(|one| (one.labels.clone(), one)).collect();
-    for (name, help, value) in VALUES {
-        text.each(kind_of(name), name, help, &all, value);
+    let all = host.chain(
+        others.filter_map(|one| CgroupMeasurements::read_container(one, &controllers, files)),
+    );
+    let all: Vec<(MetricLabels, CgroupMeasurements<'_>)> =
+        all.map(|one| (one.labels.clone(), one)).collect();
+    for (name, help, value) in CGROUP_METRICS {
+        text.write_metric_family(metric_kind_from_name(name), name, help, &all, value);
     }
-    processors(&all, text);
-    faults(&all, text);
-    disks::write(stats.host.as_ref(), &all, text);
-    traffic(&all, text);
+    append_cpu_metrics(&all, text);
+    append_page_fault_metrics(&all, text);
+    disks::append_metrics(stats.host.as_ref(), &all, text);
+    append_network_metrics(&all, text);
     if let Some(host) = &stats.host {
-        machine(host, text);
+        append_machine_metrics(host, text);
     }
-    let is_unread = |one: &Container| one.group.is_some() && one.used.is_none();
+    let is_unread = |one: &ContainerStats| one.group.is_some() && one.used.is_none();
     let name = "container_scrape_error";
     let help = "Whether a container could not be read.";
     let has_failed = stats.containers.iter().any(is_unread);
-    text.gauge(name, help, u8::from(has_failed));
+    text.write_gauge(name, help, u8::from(has_failed));
     Ok(())
 }
 
-fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
+fn append_cpu_metrics(all: &[(MetricLabels, CgroupMeasurements<'_>)], text: &mut MetricsText) {
     let name = "container_cpu_usage_seconds_total";
     let help = "Cumulative cpu time consumed in seconds.";
-    text.metric(Kind::Counter, name, help);
+    text.write_header(MetricKind::Counter, name, help);
     for (labels, one) in all {
         if one.detail.by_processor.is_empty() {
-            let labels = labels.with("cpu", "total");
-            text.sample(name, &labels, one.used.cpu.as_secs_f64());
+            let labels = labels.with_label("cpu", "total");
+            text.write_sample(name, &labels, one.used.cpu.as_secs_f64());
         }
         for (nth, used) in one.detail.by_processor.iter().enumerate() {
             if !used.is_zero() {
-                let labels = labels.with("cpu", &format!("cpu{nth:02}"));
-                text.sample(name, &labels, used.as_secs_f64());
+                let labels = labels.with_label("cpu", &format!("cpu{nth:02}"));
+                text.write_sample(name, &labels, used.as_secs_f64());
             }
         }
     }
 }
 
-fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
+fn append_page_fault_metrics(
+    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    text: &mut MetricsText,
+) {
     let name = "container_memory_failures_total";
     let help = "Cumulative count of memory allocation failures.";
-    text.metric(Kind::Counter, name, help);
+    text.write_header(MetricKind::Counter, name, help);
     for (labels, one) in all {
         let memory = &one.used.memory;
         for (kind, value) in [
@@ -264,18 +291,20 @@ fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
         ] {
             // cAdvisor reports the same value for both scopes.
             for scope in ["container", "hierarchy"] {
-                let labels = labels.with("failure_type", kind).with("scope", scope);
-                text.sample(name, &labels, value);
+                let labels = labels
+                    .with_label("failure_type", kind)
+                    .with_label("scope", scope);
+                text.write_sample(name, &labels, value);
             }
         }
     }
 }
 
 /// Interfaces that cAdvisor leaves out.
-const IGNORED: [&str; 3] = ["lo", "veth", "docker"];
+const IGNORED_IFNAME_PREFIXES: [&str; 3] = ["lo", "veth", "docker"];
 
-fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
-    let values: [Count<Traffic>; 4] = [
+fn append_network_metrics(all: &[(MetricLabels, CgroupMeasurements<'_>)], text: &mut MetricsText) {
+    let values: [IntegerMetricDef<TrafficStats>; 4] = [
         ("bytes", "bytes", |flow| flow.bytes),
         ("errors", "errors encountered while", |flow| flow.errors),
         ("packets_dropped", "packets dropped while", |flow| {
@@ -283,7 +312,7 @@ fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
         }),
         ("packets", "packets", |flow| flow.packets),
     ];
-    let ways: [Way; 2] = [
+    let ways: [TrafficDirectionDef; 2] = [
         ("receive", "received", |one| &one.received),
         ("transmit", "transmitted", |one| &one.sent),
     ];
@@ -291,12 +320,15 @@ fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
         for (unit, what, value) in values {
             let name = format!("container_network_{way}_{unit}_total");
             let help = format!("Cumulative count of {what} {past}");
-            text.metric(Kind::Counter, &name, &help);
+            text.write_header(MetricKind::Counter, &name, &help);
             for (labels, group) in all {
                 for one in &group.interfaces {
-                    if !IGNORED.iter().any(|start| one.ifname.starts_with(start)) {
-                        let labels = labels.with("interface", &one.ifname);
-                        text.sample(&name, &labels, value(flow(one)));
+                    if !IGNORED_IFNAME_PREFIXES
+                        .iter()
+                        .any(|start| one.ifname.starts_with(start))
+                    {
+                        let labels = labels.with_label("interface", &one.ifname);
+                        text.write_sample(&name, &labels, value(flow(one)));
                     }
                 }
             }
@@ -304,7 +336,7 @@ fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
     }
 }
 
-fn read(path: &str) -> String {
+fn read_trimmed_file(path: &str) -> String {
     fs::read_to_string(path)
         .unwrap_or_default()
         .trim()
@@ -312,7 +344,7 @@ fn read(path: &str) -> String {
 }
 
 /// The socket and the core of each processor that is online.
-fn cores() -> BTreeSet<(String, String)> {
+fn read_physical_cores() -> BTreeSet<(String, String)> {
     let all = fs::read_dir("/sys/devices/system/cpu").into_iter();
     let all = all.flatten().flatten().filter_map(|processor| {
         let read = |name| fs::read_to_string(processor.path().join("topology").join(name)).ok();
@@ -322,42 +354,45 @@ fn cores() -> BTreeSet<(String, String)> {
 }
 
 /// `machine_…`: the host's hardware.
-fn machine(host: &Host, text: &mut Text) {
-    let machine = read("/etc/machine-id");
-    let firmware = read("/sys/class/dmi/id/product_uuid");
+fn append_machine_metrics(host: &HostStats, text: &mut MetricsText) {
+    let machine = read_trimmed_file("/etc/machine-id");
+    let firmware = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     let own = if firmware.is_empty() {
         &machine
     } else {
         &firmware
     };
-    let labels = Labels::of(&[
-        ("boot_id", &boot::id().unwrap_or_default()),
+    let labels = MetricLabels::from_pairs(&[
+        ("boot_id", &boot::read_boot_id().unwrap_or_default()),
         ("machine_id", &machine),
         ("system_uuid", own),
     ]);
-    let cores = cores();
+    let cores = read_physical_cores();
     let sockets: BTreeSet<_> = cores.iter().map(|(socket, _)| socket).collect();
     for (name, help, count) in [
         ("machine_cpu_cores", "Logical processors.", host.processors),
         ("machine_cpu_physical_cores", "Physical cores.", cores.len()),
         ("machine_cpu_sockets", "Processor sockets.", sockets.len()),
     ] {
-        text.labelled_gauge(name, help, &labels, count);
+        text.write_labelled_gauge(name, help, &labels, count);
     }
     let memory = host.memory.total_bytes;
-    text.labelled_gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
+    text.write_labelled_gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
     let name = "machine_scrape_error";
     let help = "Whether the hardware could not be read.";
-    text.gauge(name, help, u8::from(cores.is_empty()));
+    text.write_gauge(name, help, u8::from(cores.is_empty()));
     // Dashboards discover their hosts by this metric.
-    let versions = Labels::of(&[
+    let versions = MetricLabels::from_pairs(&[
         (
             "cadvisorVersion",
             concat!("netpipe ", env!("CARGO_PKG_VERSION")),
         ),
-        ("kernelVersion", &read("/proc/sys/kernel/osrelease")),
+        (
+            "kernelVersion",
+            &read_trimmed_file("/proc/sys/kernel/osrelease"),
+        ),
     ]);
-    text.labelled_gauge(
+    text.write_labelled_gauge(
         "cadvisor_version_info",
         "Versions, as labels.",
         &versions,

@@ -2,20 +2,20 @@
 
 use netpipe_store::{Compare, CompareOp, CompareTarget, Kv, Op, OpResponse, Txn};
 
-use super::{Case, all};
+use super::{NamedTestCase, run_ops};
 
-pub const CASES: &[Case] = &[
-    ("compares", compares),
-    ("compares of missing keys", missing),
-    ("compares over ranges", ranges),
-    ("nested compares see the state before", nested),
+pub const CASES: &[NamedTestCase] = &[
+    ("compares", test_compare_operators),
+    ("compares of missing keys", test_missing_keys),
+    ("compares over ranges", test_compare_over_ranges),
+    ("nested compares see the state before", test_nested_compares),
 ];
 
-fn holds(kv: &dyn Kv, compare: Compare) -> bool {
+fn compare_succeeds(kv: &dyn Kv, compare: Compare) -> bool {
     kv.txn(&Txn::when([compare])).unwrap().succeeded
 }
 
-fn compares(kv: &dyn Kv) {
+fn test_compare_operators(kv: &dyn Kv) {
     kv.put(b"a", b"m").unwrap();
     kv.put(b"a", b"m").unwrap();
     let targets: [fn(i64) -> CompareTarget; 5] = [
@@ -31,7 +31,7 @@ fn compares(kv: &dyn Kv) {
             (0, true, false, false),
             (1, false, true, false),
         ] {
-            let is = |op| holds(kv, Compare::new("a", op, target(than)));
+            let is = |op| compare_succeeds(kv, Compare::new("a", op, target(than)));
             let found = (
                 is(CompareOp::Equal),
                 is(CompareOp::Less),
@@ -43,38 +43,50 @@ fn compares(kv: &dyn Kv) {
     }
 }
 
-fn missing(kv: &dyn Kv) {
-    assert!(holds(kv, Compare::missing("a")));
-    assert!(!holds(kv, Compare::exists("a")));
-    assert!(holds(kv, Compare::version("a", 0)));
-    assert!(holds(kv, Compare::mod_revision("a", 0)));
-    assert!(holds(kv, Compare::lease("a", 0)));
-    assert!(!holds(kv, Compare::value("a", "")));
+fn test_missing_keys(kv: &dyn Kv) {
+    assert!(compare_succeeds(kv, Compare::key_missing("a")));
+    assert!(!compare_succeeds(kv, Compare::key_exists("a")));
+    assert!(compare_succeeds(kv, Compare::version_equals("a", 0)));
+    assert!(compare_succeeds(kv, Compare::mod_revision_equals("a", 0)));
+    assert!(compare_succeeds(kv, Compare::lease_equals("a", 0)));
+    assert!(!compare_succeeds(kv, Compare::value_equals("a", "")));
     let unequal = CompareTarget::Value(b"x".to_vec());
-    assert!(!holds(kv, Compare::new("a", CompareOp::NotEqual, unequal)));
+    assert!(!compare_succeeds(
+        kv,
+        Compare::new("a", CompareOp::NotEqual, unequal)
+    ));
     let done = kv
-        .txn(&Txn::when([Compare::exists("a")]).otherwise([Op::put("a", "")]))
+        .txn(&Txn::when([Compare::key_exists("a")]).otherwise([Op::put("a", "")]))
         .unwrap();
     assert_eq!((done.succeeded, done.revision), (false, 2));
 }
 
-fn ranges(kv: &dyn Kv) {
+fn test_compare_over_ranges(kv: &dyn Kv) {
     assert!(
-        holds(kv, Compare::missing("a").over("c")),
+        compare_succeeds(kv, Compare::key_missing("a").with_range_end("c")),
         "an empty range is like a missing key"
     );
-    all(kv, [Op::put("a", "x"), Op::put("b", "x")]).unwrap();
-    assert!(holds(kv, Compare::value("a", "x").over("c")));
+    run_ops(kv, [Op::put("a", "x"), Op::put("b", "x")]).unwrap();
+    assert!(compare_succeeds(
+        kv,
+        Compare::value_equals("a", "x").with_range_end("c")
+    ));
     kv.put(b"b", b"y").unwrap();
-    assert!(!holds(kv, Compare::value("a", "x").over("c")));
-    assert!(holds(kv, Compare::value("a", "x").over("b")));
+    assert!(!compare_succeeds(
+        kv,
+        Compare::value_equals("a", "x").with_range_end("c")
+    ));
+    assert!(compare_succeeds(
+        kv,
+        Compare::value_equals("a", "x").with_range_end("b")
+    ));
 }
 
-fn nested(kv: &dyn Kv) {
-    let inner = Txn::when([Compare::missing("a")])
+fn test_nested_compares(kv: &dyn Kv) {
+    let inner = Txn::when([Compare::key_missing("a")])
         .then([Op::put("b", "missing")])
         .otherwise([Op::put("b", "there")]);
-    let done = all(kv, [Op::put("a", "1"), Op::Txn(inner)]).unwrap();
+    let done = run_ops(kv, [Op::put("a", "1"), Op::Txn(inner)]).unwrap();
     assert_eq!(kv.get(b"b").unwrap().unwrap().value, b"missing");
     let OpResponse::Txn(inner) = &done.responses[1] else {
         panic!("{done:?}")

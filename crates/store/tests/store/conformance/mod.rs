@@ -9,12 +9,12 @@ mod txn;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use netpipe_store::{Kv, KvError, Op, RangeRequest, Result, Txn};
+use netpipe_store::{Kv, KvError, KvResult, Op, RangeRequest, Txn};
 
-type Case = (&'static str, fn(&dyn Kv));
+type NamedTestCase = (&'static str, fn(&dyn Kv));
 
 /// Runs every case on a store of its own, and names those that fail.
-pub fn run<S: Kv>(fresh: impl Fn() -> S) {
+pub fn run_all_cases<S: Kv>(fresh: impl Fn() -> S) {
     let cases = [range::CASES, compare::CASES, txn::CASES, lease::CASES].concat();
     let failed: Vec<_> = cases
         .iter()
@@ -33,12 +33,12 @@ pub fn run<S: Kv>(fresh: impl Fn() -> S) {
 }
 
 /// Runs operations without conditions.
-fn all(kv: &dyn Kv, ops: impl IntoIterator<Item = Op>) -> Result<netpipe_store::TxnResponse> {
-    kv.txn(&Txn::all(ops))
+fn run_ops(kv: &dyn Kv, ops: impl IntoIterator<Item = Op>) -> KvResult<netpipe_store::TxnResponse> {
+    kv.txn(&Txn::unconditional(ops))
 }
 
 /// The keys of a response, as text.
-fn keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
+fn read_keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
     let response = kv.range(request).unwrap();
     response
         .kvs
@@ -49,12 +49,12 @@ fn keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
 
 /// Checks that a call fails with etcd's text.
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T>, like: &KvError) {
+fn assert_fails_with<T: std::fmt::Debug>(result: KvResult<T>, like: &KvError) {
     let error = result.expect_err("must be refused");
     assert_eq!(error.to_string(), like.to_string());
 }
 
 /// The store's revision.
-fn revision(kv: &dyn Kv) -> i64 {
-    kv.range(&RangeRequest::key("any")).unwrap().revision
+fn current_revision(kv: &dyn Kv) -> i64 {
+    kv.range(&RangeRequest::for_key("any")).unwrap().revision
 }

@@ -2,46 +2,49 @@
 
 use netpipe_store::{Kv, KvError, RangeRequest, SortOrder, SortTarget};
 
-use super::{Case, keys, refused, revision};
+use super::{NamedTestCase, assert_fails_with, current_revision, read_keys};
 
-pub const CASES: &[Case] = &[
-    ("an empty store is at revision 1", empty),
-    ("range ends", range_ends),
-    ("prefix", prefix),
-    ("count ignores limit and filters", count),
-    ("an order comes before the limit", sort),
-    ("keys only and count only", keys_only),
-    ("revision filters", filters),
-    ("reads at old revisions", history),
-    ("history of keys with zero bytes", zero_bytes),
+pub const CASES: &[NamedTestCase] = &[
+    ("an empty store is at revision 1", test_empty_store),
+    ("range ends", test_range_ends),
+    ("prefix", test_prefix),
+    ("count ignores limit and filters", test_count),
+    ("an order comes before the limit", test_sort_before_limit),
+    ("keys only and count only", test_keys_only),
+    ("revision filters", test_revision_filters),
+    ("reads at old revisions", test_old_revisions),
+    ("history of keys with zero bytes", test_keys_with_zero_bytes),
     (
         "a negative revision means the current one",
-        negative_revision,
+        test_negative_revision,
     ),
     ("future revisions are refused", |kv| {
-        refused(
-            kv.range(&RangeRequest::key("a").at(2)),
+        assert_fails_with(
+            kv.range(&RangeRequest::for_key("a").at_revision(2)),
             &KvError::FutureRevision,
         );
     }),
-    ("compaction", compaction),
-    ("compaction keeps what is current", compaction_keeps),
+    ("compaction", test_compaction),
+    (
+        "compaction keeps what is current",
+        test_compaction_keeps_keys,
+    ),
 ];
 
-fn empty(kv: &dyn Kv) {
-    assert_eq!(revision(kv), 1);
-    refused(kv.range(&RangeRequest::default()), &KvError::EmptyKey);
+fn test_empty_store(kv: &dyn Kv) {
+    assert_eq!(current_revision(kv), 1);
+    assert_fails_with(kv.range(&RangeRequest::default()), &KvError::EmptyKey);
 }
 
-fn fill(kv: &dyn Kv, keys: &[&str]) {
+fn put_keys(kv: &dyn Kv, keys: &[&str]) {
     for key in keys {
         kv.put(key.as_bytes(), format!("v-{key}").as_bytes())
             .unwrap();
     }
 }
 
-fn range_ends(kv: &dyn Kv) {
-    fill(kv, &["a", "b", "c"]);
+fn test_range_ends(kv: &dyn Kv) {
+    put_keys(kv, &["a", "b", "c"]);
     for (key, end, want) in [
         ("b", "", &["b"][..]),
         ("x", "", &[]),
@@ -52,36 +55,43 @@ fn range_ends(kv: &dyn Kv) {
         ("b", "b", &[]),
     ] {
         assert_eq!(
-            keys(kv, &RangeRequest::range(key, end)),
+            read_keys(kv, &RangeRequest::for_range(key, end)),
             want,
             "[{key:?}, {end:?})"
         );
     }
 }
 
-fn prefix(kv: &dyn Kv) {
-    fill(kv, &["a", "a/1", "a/2", "a0", "b"]);
+fn test_prefix(kv: &dyn Kv) {
+    put_keys(kv, &["a", "a/1", "a/2", "a0", "b"]);
     kv.put(&[0xff, 1], b"").unwrap();
-    assert_eq!(keys(kv, &RangeRequest::prefix("a/")), ["a/1", "a/2"]);
-    assert_eq!(kv.prefix(b"").unwrap().len(), 6);
-    assert_eq!(kv.prefix(&[0xff]).unwrap().len(), 1);
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_prefix("a/")),
+        ["a/1", "a/2"]
+    );
+    assert_eq!(kv.get_prefix(b"").unwrap().len(), 6);
+    assert_eq!(kv.get_prefix(&[0xff]).unwrap().len(), 1);
 }
 
-fn count(kv: &dyn Kv) {
-    fill(kv, &["a", "b", "c"]);
-    let response = kv.range(&RangeRequest::prefix("").limit(2)).unwrap();
+fn test_count(kv: &dyn Kv) {
+    put_keys(kv, &["a", "b", "c"]);
+    let response = kv
+        .range(&RangeRequest::for_prefix("").with_limit(2))
+        .unwrap();
     assert_eq!(
         (response.kvs.len(), response.more, response.count),
         (2, true, 3)
     );
-    let response = kv.range(&RangeRequest::prefix("").limit(3)).unwrap();
+    let response = kv
+        .range(&RangeRequest::for_prefix("").with_limit(3))
+        .unwrap();
     assert_eq!(
         (response.kvs.len(), response.more, response.count),
         (3, false, 3)
     );
     let filtered = RangeRequest {
         min_mod_revision: 4,
-        ..RangeRequest::prefix("")
+        ..RangeRequest::for_prefix("")
     };
     let response = kv.range(&filtered).unwrap();
     assert_eq!(
@@ -90,9 +100,9 @@ fn count(kv: &dyn Kv) {
     );
 }
 
-fn sort(kv: &dyn Kv) {
-    fill(kv, &["c", "a", "b", "a"]);
-    let all = RangeRequest::prefix("");
+fn test_sort_before_limit(kv: &dyn Kv) {
+    put_keys(kv, &["c", "a", "b", "a"]);
+    let all = RangeRequest::for_prefix("");
     // Without an order, one more than the limit is taken by key and then sorted: of "a" and "b",
     // the one that was changed first.
     for (target, order, want, first) in [
@@ -110,24 +120,24 @@ fn sort(kv: &dyn Kv) {
         ),
         (SortTarget::Value, SortOrder::Ascend, ["a", "b", "c"], "a"),
     ] {
-        let request = all.clone().sorted(target, order);
-        assert_eq!(keys(kv, &request), want, "{target:?} {order:?}");
+        let request = all.clone().sorted_by(target, order);
+        assert_eq!(read_keys(kv, &request), want, "{target:?} {order:?}");
         assert_eq!(
-            keys(kv, &request.limit(1)),
+            read_keys(kv, &request.with_limit(1)),
             [first],
             "{target:?} {order:?}, limited"
         );
     }
 }
 
-fn keys_only(kv: &dyn Kv) {
-    fill(kv, &["a", "b"]);
+fn test_keys_only(kv: &dyn Kv) {
+    put_keys(kv, &["a", "b"]);
     let only = RangeRequest {
         keys_only: true,
-        ..RangeRequest::prefix("")
+        ..RangeRequest::for_prefix("")
     };
     let response = kv
-        .range(&only.sorted(SortTarget::Value, SortOrder::Descend))
+        .range(&only.sorted_by(SortTarget::Value, SortOrder::Descend))
         .unwrap();
     assert_eq!(response.kvs[0].key, b"b");
     assert!(
@@ -138,7 +148,7 @@ fn keys_only(kv: &dyn Kv) {
     );
     let only = RangeRequest {
         count_only: true,
-        ..RangeRequest::prefix("").limit(1)
+        ..RangeRequest::for_prefix("").with_limit(1)
     };
     let response = kv.range(&only).unwrap();
     assert_eq!(
@@ -147,10 +157,10 @@ fn keys_only(kv: &dyn Kv) {
     );
 }
 
-fn filters(kv: &dyn Kv) {
-    fill(kv, &["a", "b", "c", "a"]);
-    let all = RangeRequest::prefix("");
-    let by = |request: RangeRequest| keys(kv, &request);
+fn test_revision_filters(kv: &dyn Kv) {
+    put_keys(kv, &["a", "b", "c", "a"]);
+    let all = RangeRequest::for_prefix("");
+    let by = |request: RangeRequest| read_keys(kv, &request);
     assert_eq!(
         by(RangeRequest {
             min_mod_revision: 4,
@@ -182,19 +192,21 @@ fn filters(kv: &dyn Kv) {
     assert_eq!(
         by(RangeRequest {
             max_create_revision: 3,
-            ..all.limit(1)
+            ..all.with_limit(1)
         }),
         ["a"]
     );
 }
 
-fn history(kv: &dyn Kv) {
-    fill(kv, &["a", "b"]);
+fn test_old_revisions(kv: &dyn Kv) {
+    put_keys(kv, &["a", "b"]);
     kv.put(b"a", b"new").unwrap();
     kv.delete(b"b").unwrap();
     kv.put(b"b", b"again").unwrap();
     let at = |revision| {
-        let all = kv.range(&RangeRequest::prefix("").at(revision)).unwrap();
+        let all = kv
+            .range(&RangeRequest::for_prefix("").at_revision(revision))
+            .unwrap();
         assert_eq!(all.revision, 6, "the header tells the current revision");
         let show = |kv: netpipe_store::KeyValue| {
             let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -214,65 +226,85 @@ fn history(kv: &dyn Kv) {
     assert_eq!(at(4), "a=new@4#2 b=v-b@3#1");
     assert_eq!(at(5), "a=new@4#2");
     assert_eq!(at(6), "a=new@4#2 b=again@6#1");
-    assert_eq!(keys(kv, &RangeRequest::key("b").at(4)), ["b"]);
-    assert_eq!(keys(kv, &RangeRequest::range("b", "\0").at(3)), ["b"]);
-    assert_eq!(keys(kv, &RangeRequest::range("a", "b").at(3)), ["a"]);
     assert_eq!(
-        keys(kv, &RangeRequest::range("b", "a").at(3)),
+        read_keys(kv, &RangeRequest::for_key("b").at_revision(4)),
+        ["b"]
+    );
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_range("b", "\0").at_revision(3)),
+        ["b"]
+    );
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_range("a", "b").at_revision(3)),
+        ["a"]
+    );
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_range("b", "a").at_revision(3)),
         Vec::<String>::new()
     );
 }
 
-fn zero_bytes(kv: &dyn Kv) {
+fn test_keys_with_zero_bytes(kv: &dyn Kv) {
     let names: [&[u8]; 5] = [b"k", b"k\0", b"k\0\0", b"k\0\x01", b"k\x01"];
     for name in names {
         kv.put(name, name).unwrap();
     }
-    let before = revision(kv);
+    let before = current_revision(kv);
     for name in names {
         kv.delete(name).unwrap();
     }
-    assert_eq!(kv.prefix(b"").unwrap(), []);
+    assert_eq!(kv.get_prefix(b"").unwrap(), []);
     let old = |request: RangeRequest| {
-        let kvs = kv.range(&request.at(before)).unwrap().kvs;
+        let kvs = kv.range(&request.at_revision(before)).unwrap().kvs;
         kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>()
     };
-    assert_eq!(old(RangeRequest::prefix("")), names);
+    assert_eq!(old(RangeRequest::for_prefix("")), names);
     for name in names {
-        assert_eq!(old(RangeRequest::key(name)), [name]);
+        assert_eq!(old(RangeRequest::for_key(name)), [name]);
     }
-    assert_eq!(old(RangeRequest::range("k\0", "k\0\x01")), names[1..3]);
+    assert_eq!(old(RangeRequest::for_range("k\0", "k\0\x01")), names[1..3]);
 }
 
-fn negative_revision(kv: &dyn Kv) {
-    fill(kv, &["a"]);
-    assert_eq!(keys(kv, &RangeRequest::key("a").at(-1)), ["a"]);
+fn test_negative_revision(kv: &dyn Kv) {
+    put_keys(kv, &["a"]);
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_key("a").at_revision(-1)),
+        ["a"]
+    );
 }
 
-fn compaction(kv: &dyn Kv) {
-    fill(kv, &["a", "a", "a"]);
-    refused(kv.compact(5), &KvError::FutureRevision);
+fn test_compaction(kv: &dyn Kv) {
+    put_keys(kv, &["a", "a", "a"]);
+    assert_fails_with(kv.compact(5), &KvError::FutureRevision);
     assert_eq!(kv.compact(3).unwrap(), 4);
-    refused(kv.compact(0), &KvError::Compacted);
-    refused(kv.compact(3), &KvError::Compacted);
-    refused(kv.compact(2), &KvError::Compacted);
-    refused(kv.range(&RangeRequest::key("a").at(2)), &KvError::Compacted);
-    let at = kv.range(&RangeRequest::key("a").at(3)).unwrap();
+    assert_fails_with(kv.compact(0), &KvError::Compacted);
+    assert_fails_with(kv.compact(3), &KvError::Compacted);
+    assert_fails_with(kv.compact(2), &KvError::Compacted);
+    assert_fails_with(
+        kv.range(&RangeRequest::for_key("a").at_revision(2)),
+        &KvError::Compacted,
+    );
+    let at = kv
+        .range(&RangeRequest::for_key("a").at_revision(3))
+        .unwrap();
     assert_eq!(
         at.kvs[0].mod_revision, 3,
         "the compacted revision itself can be read"
     );
-    assert_eq!(revision(kv), 4);
+    assert_eq!(current_revision(kv), 4);
 }
 
-fn compaction_keeps(kv: &dyn Kv) {
-    fill(kv, &["a", "b", "c"]);
+fn test_compaction_keeps_keys(kv: &dyn Kv) {
+    put_keys(kv, &["a", "b", "c"]);
     kv.delete(b"b").unwrap();
     kv.put(b"c", b"2").unwrap();
-    kv.compact(revision(kv)).unwrap();
-    assert_eq!(keys(kv, &RangeRequest::prefix("")), ["a", "c"]);
+    kv.compact(current_revision(kv)).unwrap();
+    assert_eq!(read_keys(kv, &RangeRequest::for_prefix("")), ["a", "c"]);
     kv.put(b"b", b"3").unwrap();
     let b = kv.get(b"b").unwrap().unwrap();
     assert_eq!((b.create_revision, b.mod_revision, b.version), (7, 7, 1));
-    assert_eq!(keys(kv, &RangeRequest::prefix("").at(6)), ["a", "c"]);
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_prefix("").at_revision(6)),
+        ["a", "c"]
+    );
 }

@@ -4,24 +4,24 @@ use netpipe_store::{
     Compare, DeleteRequest, Kv, KvError, Op, OpResponse, PutRequest, RangeRequest, Txn,
 };
 
-use super::{Case, all, keys, refused, revision};
+use super::{NamedTestCase, assert_fails_with, current_revision, read_keys, run_ops};
 
-pub const CASES: &[Case] = &[
-    ("puts count versions and revisions", versions),
-    ("one revision per transaction", one_revision),
-    ("nothing changed, no revision", no_revision),
-    ("delete then put starts anew", anew),
-    ("reads see earlier writes", sees_writes),
-    ("previous values", previous),
-    ("duplicate keys", duplicates),
-    ("too many operations", too_many),
-    ("requests that are too large", too_large),
-    ("empty keys are refused", empty_keys),
-    ("a failed transaction changes nothing", atomic),
-    ("ignore value and ignore lease", ignore),
+pub const CASES: &[NamedTestCase] = &[
+    ("puts count versions and revisions", test_version_counting),
+    ("one revision per transaction", test_one_revision_per_txn),
+    ("nothing changed, no revision", test_noop_keeps_revision),
+    ("delete then put starts anew", test_put_after_delete),
+    ("reads see earlier writes", test_reads_own_writes),
+    ("previous values", test_prev_kv),
+    ("duplicate keys", test_duplicate_keys),
+    ("too many operations", test_too_many_ops),
+    ("requests that are too large", test_request_too_large),
+    ("empty keys are refused", test_empty_keys),
+    ("a failed transaction changes nothing", test_atomicity),
+    ("ignore value and ignore lease", test_ignore_value_and_lease),
 ];
 
-fn versions(kv: &dyn Kv) {
+fn test_version_counting(kv: &dyn Kv) {
     assert_eq!(kv.put(b"a", b"1").unwrap(), 2);
     assert_eq!(kv.put(b"a", b"2").unwrap(), 3);
     let a = kv.get(b"a").unwrap().unwrap();
@@ -32,31 +32,33 @@ fn versions(kv: &dyn Kv) {
     assert_eq!(a.value, b"2");
 }
 
-fn one_revision(kv: &dyn Kv) {
-    let done = all(kv, [Op::put("a", "1"), Op::put("b", "1"), Op::delete("x")]).unwrap();
+fn test_one_revision_per_txn(kv: &dyn Kv) {
+    let done = run_ops(kv, [Op::put("a", "1"), Op::put("b", "1"), Op::delete("x")]).unwrap();
     assert_eq!((done.revision, done.succeeded), (2, true));
     assert!(
-        kv.prefix(b"")
+        kv.get_prefix(b"")
             .unwrap()
             .iter()
             .all(|kv| kv.mod_revision == 2)
     );
-    let done = all(kv, [Op::delete_prefix(""), Op::put("\u{1}", "")]);
-    refused(done, &KvError::DuplicateKey);
-    assert_eq!(all(kv, [Op::delete_prefix("")]).unwrap().revision, 3);
+    let done = run_ops(kv, [Op::delete_prefix(""), Op::put("\u{1}", "")]);
+    assert_fails_with(done, &KvError::DuplicateKey);
+    assert_eq!(run_ops(kv, [Op::delete_prefix("")]).unwrap().revision, 3);
 }
 
-fn no_revision(kv: &dyn Kv) {
+fn test_noop_keeps_revision(kv: &dyn Kv) {
     assert!(!kv.delete(b"a").unwrap());
     assert_eq!(
-        all(kv, [Op::get("a"), Op::delete("a")]).unwrap().revision,
+        run_ops(kv, [Op::get("a"), Op::delete("a")])
+            .unwrap()
+            .revision,
         1
     );
-    assert_eq!(all(kv, []).unwrap().revision, 1);
-    assert_eq!(revision(kv), 1);
+    assert_eq!(run_ops(kv, []).unwrap().revision, 1);
+    assert_eq!(current_revision(kv), 1);
 }
 
-fn anew(kv: &dyn Kv) {
+fn test_put_after_delete(kv: &dyn Kv) {
     kv.put(b"a", b"1").unwrap();
     kv.put(b"a", b"2").unwrap();
     assert!(kv.delete(b"a").unwrap());
@@ -65,11 +67,11 @@ fn anew(kv: &dyn Kv) {
     assert_eq!((a.create_revision, a.mod_revision, a.version), (5, 5, 1));
 }
 
-fn sees_writes(kv: &dyn Kv) {
+fn test_reads_own_writes(kv: &dyn Kv) {
     kv.put(b"a", b"old").unwrap();
-    let old = Op::Range(RangeRequest::key("a").at(2));
+    let old = Op::Range(RangeRequest::for_key("a").at_revision(2));
     let ops = [Op::get("a"), Op::put("a", "new"), Op::get("a"), old];
-    let done = all(kv, ops).unwrap();
+    let done = run_ops(kv, ops).unwrap();
     let seen: Vec<_> = done
         .responses
         .iter()
@@ -81,7 +83,7 @@ fn sees_writes(kv: &dyn Kv) {
     assert_eq!(seen, [(2, &b"old"[..]), (3, b"new"), (3, b"old")]);
 }
 
-fn previous(kv: &dyn Kv) {
+fn test_prev_kv(kv: &dyn Kv) {
     let put = |value: &str| {
         let (key, value) = (b"a".to_vec(), value.into());
         Op::Put(PutRequest {
@@ -91,9 +93,9 @@ fn previous(kv: &dyn Kv) {
             ..PutRequest::default()
         })
     };
-    let done = all(kv, [put("1")]).unwrap();
+    let done = run_ops(kv, [put("1")]).unwrap();
     assert!(matches!(&done.responses[..], [OpResponse::Put(p)] if p.prev_kv.is_none()));
-    let done = all(kv, [put("2")]).unwrap();
+    let done = run_ops(kv, [put("2")]).unwrap();
     let [OpResponse::Put(p)] = &done.responses[..] else {
         panic!("{done:?}")
     };
@@ -106,7 +108,7 @@ fn previous(kv: &dyn Kv) {
         range_end: b"\0".to_vec(),
         prev_kv: true,
     };
-    let done = all(kv, [Op::DeleteRange(delete)]).unwrap();
+    let done = run_ops(kv, [Op::DeleteRange(delete)]).unwrap();
     let [OpResponse::Delete(d)] = &done.responses[..] else {
         panic!("{done:?}")
     };
@@ -116,9 +118,9 @@ fn previous(kv: &dyn Kv) {
     );
 }
 
-fn duplicates(kv: &dyn Kv) {
+fn test_duplicate_keys(kv: &dyn Kv) {
     let put = || Op::put("a", "1");
-    let nest = |ops: Vec<Op>| Op::Txn(Txn::all(ops));
+    let nest = |ops: Vec<Op>| Op::Txn(Txn::unconditional(ops));
     let split = |then: Op, other: Op| Op::Txn(Txn::when([]).then([then]).otherwise([other]));
     for ops in [
         vec![put(), put()],
@@ -132,97 +134,106 @@ fn duplicates(kv: &dyn Kv) {
         vec![nest(vec![Op::delete("a")]), put()],
         vec![split(Op::get("x"), put()), put()],
     ] {
-        refused(all(kv, ops.clone()), &KvError::DuplicateKey);
+        assert_fails_with(run_ops(kv, ops.clone()), &KvError::DuplicateKey);
         let other = Txn::when([]).otherwise(ops);
-        refused(kv.txn(&other), &KvError::DuplicateKey);
+        assert_fails_with(kv.txn(&other), &KvError::DuplicateKey);
     }
-    assert_eq!(revision(kv), 1);
+    assert_eq!(current_revision(kv), 1);
     let apart = Txn::when([]).then([put()]).otherwise([put()]);
     assert!(kv.txn(&apart).is_ok(), "one key in opposite branches");
     assert!(
-        all(kv, [split(put(), put())]).is_ok(),
+        run_ops(kv, [split(put(), put())]).is_ok(),
         "in opposite branches within"
     );
     assert!(
-        all(kv, [Op::delete("a"), Op::delete_prefix("a")]).is_ok(),
+        run_ops(kv, [Op::delete("a"), Op::delete_prefix("a")]).is_ok(),
         "two deletes"
     );
     assert!(
-        all(kv, [put(), Op::delete_range("b", "a")]).is_ok(),
+        run_ops(kv, [put(), Op::delete_range("b", "a")]).is_ok(),
         "an empty range"
     );
 }
 
-fn too_many(kv: &dyn Kv) {
+fn test_too_many_ops(kv: &dyn Kv) {
     let gets = |count| vec![Op::get("a"); count];
-    assert!(all(kv, gets(128)).is_ok());
-    refused(all(kv, gets(129)), &KvError::TooManyOps);
-    let full = Txn::when(vec![Compare::missing("a"); 128])
+    assert!(run_ops(kv, gets(128)).is_ok());
+    assert_fails_with(run_ops(kv, gets(129)), &KvError::TooManyOps);
+    let full = Txn::when(vec![Compare::key_missing("a"); 128])
         .then(gets(128))
         .otherwise(gets(128));
     assert!(kv.txn(&full).is_ok(), "the limit is for each list");
-    let compares = Txn::when(vec![Compare::missing("a"); 129]);
-    refused(kv.txn(&compares), &KvError::TooManyOps);
-    assert!(all(kv, [Op::Txn(Txn::all(gets(127)))]).is_ok());
-    refused(
-        all(kv, [Op::Txn(Txn::all(gets(128)))]),
+    let compares = Txn::when(vec![Compare::key_missing("a"); 129]);
+    assert_fails_with(kv.txn(&compares), &KvError::TooManyOps);
+    assert!(run_ops(kv, [Op::Txn(Txn::unconditional(gets(127)))]).is_ok());
+    assert_fails_with(
+        run_ops(kv, [Op::Txn(Txn::unconditional(gets(128)))]),
         &KvError::TooManyOps,
     );
 }
 
-fn too_large(kv: &dyn Kv) {
-    refused(
+fn test_request_too_large(kv: &dyn Kv) {
+    assert_fails_with(
         kv.put(b"a", &vec![0; 1536 * 1024]),
         &KvError::RequestTooLarge,
     );
     let half = vec![1; 700 << 10];
-    assert!(all(kv, [Op::put("a", half.clone()), Op::put("b", half.clone())]).is_ok());
-    let third = Op::Txn(Txn::all([Op::put("c", half.clone())]));
+    assert!(run_ops(kv, [Op::put("a", half.clone()), Op::put("b", half.clone())]).is_ok());
+    let third = Op::Txn(Txn::unconditional([Op::put("c", half.clone())]));
     let ops = [Op::put("a", half.clone()), Op::put("b", half), third];
-    refused(all(kv, ops), &KvError::RequestTooLarge);
+    assert_fails_with(run_ops(kv, ops), &KvError::RequestTooLarge);
     assert_eq!(kv.get(b"b").unwrap().unwrap().value.len(), 700 << 10);
 }
 
-fn empty_keys(kv: &dyn Kv) {
+fn test_empty_keys(kv: &dyn Kv) {
     for op in [
         Op::put("", ""),
         Op::delete(""),
         Op::get(""),
         Op::delete_range("", "\0"),
     ] {
-        refused(all(kv, [op.clone()]), &KvError::EmptyKey);
-        refused(kv.txn(&Txn::when([]).otherwise([op])), &KvError::EmptyKey);
+        assert_fails_with(run_ops(kv, [op.clone()]), &KvError::EmptyKey);
+        assert_fails_with(kv.txn(&Txn::when([]).otherwise([op])), &KvError::EmptyKey);
     }
-    refused(
-        kv.txn(&Txn::when([Compare::missing("")])),
+    assert_fails_with(
+        kv.txn(&Txn::when([Compare::key_missing("")])),
         &KvError::EmptyKey,
     );
 }
 
-fn atomic(kv: &dyn Kv) {
-    let future = Op::Range(RangeRequest::key("a").at(9));
-    refused(
-        all(kv, [Op::put("a", "1"), future]),
+fn test_atomicity(kv: &dyn Kv) {
+    let future = Op::Range(RangeRequest::for_key("a").at_revision(9));
+    assert_fails_with(
+        run_ops(kv, [Op::put("a", "1"), future]),
         &KvError::FutureRevision,
     );
     let leased = Op::put_leased("b", "1", 7);
-    refused(
-        all(kv, [Op::put("a", "1"), leased.clone()]),
+    assert_fails_with(
+        run_ops(kv, [Op::put("a", "1"), leased.clone()]),
         &KvError::LeaseNotFound,
     );
-    refused(
-        all(kv, [Op::put("a", "1"), Op::Txn(Txn::all([leased.clone()]))]),
+    assert_fails_with(
+        run_ops(
+            kv,
+            [
+                Op::put("a", "1"),
+                Op::Txn(Txn::unconditional([leased.clone()])),
+            ],
+        ),
         &KvError::LeaseNotFound,
     );
-    assert_eq!(keys(kv, &RangeRequest::prefix("")), Vec::<String>::new());
-    assert_eq!(revision(kv), 1);
+    assert_eq!(
+        read_keys(kv, &RangeRequest::for_prefix("")),
+        Vec::<String>::new()
+    );
+    assert_eq!(current_revision(kv), 1);
     let untaken = Txn::when([]).then([Op::put("a", "1")]).otherwise([leased]);
     assert!(kv.txn(&untaken).is_ok(), "only the branch taken is checked");
 }
 
-fn ignore(kv: &dyn Kv) {
+fn test_ignore_value_and_lease(kv: &dyn Kv) {
     kv.lease_grant(60, 5).unwrap();
-    all(kv, [Op::put_leased("a", "1", 5)]).unwrap();
+    run_ops(kv, [Op::put_leased("a", "1", 5)]).unwrap();
     let put = PutRequest {
         key: b"a".to_vec(),
         ..PutRequest::default()
@@ -232,10 +243,10 @@ fn ignore(kv: &dyn Kv) {
         ignore_lease: true,
         ..put.clone()
     };
-    all(kv, [Op::Put(keep_lease)]).unwrap();
+    run_ops(kv, [Op::Put(keep_lease)]).unwrap();
     let a = kv.get(b"a").unwrap().unwrap();
     assert_eq!((a.value.as_slice(), a.lease), (&b"2"[..], 5));
-    all(
+    run_ops(
         kv,
         [Op::Put(PutRequest {
             ignore_value: true,
@@ -280,6 +291,6 @@ fn ignore(kv: &dyn Kv) {
         ),
     ];
     for (put, error) in wrong {
-        refused(all(kv, [Op::Put(put)]), &error);
+        assert_fails_with(run_ops(kv, [Op::Put(put)]), &error);
     }
 }

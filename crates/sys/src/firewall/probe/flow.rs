@@ -4,18 +4,18 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::firewall::Family;
+use crate::firewall::IpFamily;
 
 /// The values are netfilter's hook numbers, for IP and for bridges alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hook {
+pub enum FilterHook {
     Input = 1,
     Forward = 2,
     Output = 3,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Service {
+pub enum FlowProtocol {
     /// All protocols. The sample is TCP to a port that nobody opens on purpose.
     Any,
     Ping,
@@ -29,11 +29,11 @@ pub enum Service {
 }
 
 /// The discard port.
-const UNUSED_PORT: u16 = 9;
+const DISCARD_PORT: u16 = 9;
 
 /// The conditions of a rule that allows a flow, beside its service. A `*` ends a prefix of names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Scope {
+pub struct AllowRuleScope {
     pub input: Option<String>,
     pub output: Option<String>,
     pub source: Option<IpNetwork>,
@@ -42,17 +42,17 @@ pub struct Scope {
 
 /// The first packet of a connection, or its answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Flow {
+pub struct SimulatedFlow {
     /// Its name in messages.
     pub what: String,
-    pub hook: Hook,
+    pub hook: FilterHook,
     /// The interfaces; empty where the hook has none.
     pub input: String,
     pub output: String,
     pub source: IpAddr,
     pub destination: IpAddr,
-    pub service: Service,
-    pub scope: Scope,
+    pub service: FlowProtocol,
+    pub scope: AllowRuleScope,
     /// Whether it stays in one bridge, and so meets the filters of IP only through br_netfilter.
     pub is_bridged: bool,
     /// Whether netpipe adds a rule for it if the policy of iptables' FORWARD drops.
@@ -67,46 +67,52 @@ pub struct Flow {
     pub is_untracked: bool,
 }
 
-impl Flow {
+impl SimulatedFlow {
     /// Traffic between two ports of a bridge.
-    pub fn bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
+    pub fn new_bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
         Self {
             what: format!("traffic between the ports of `{bridge}`"),
             is_bridged: true,
             gets_rule: true,
-            ..Self::routed(bridge, source, bridge, destination)
+            ..Self::new_routed(bridge, source, bridge, destination)
         }
     }
 
     /// Traffic that arrives on `link` for the host itself.
-    pub fn to_host(what: String, link: &str, from: IpAddr, to: IpAddr, service: Service) -> Self {
+    pub fn new_to_host(
+        what: String,
+        link: &str,
+        from: IpAddr,
+        to: IpAddr,
+        service: FlowProtocol,
+    ) -> Self {
         Self {
             what,
-            hook: Hook::Input,
+            hook: FilterHook::Input,
             service,
-            scope: Scope {
+            scope: AllowRuleScope {
                 input: Some(link.to_owned()),
                 destination: Some(to.into()),
-                ..Scope::default()
+                ..AllowRuleScope::default()
             },
-            ..Self::routed(link, from, "", to)
+            ..Self::new_routed(link, from, "", to)
         }
     }
 
     /// Traffic that the host routes from one interface to another.
-    pub fn routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
+    pub fn new_routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
         Self {
             what: format!("traffic that is routed from `{input}` to `{output}`"),
-            hook: Hook::Forward,
+            hook: FilterHook::Forward,
             input: input.to_owned(),
             output: output.to_owned(),
             source,
             destination,
-            service: Service::Any,
-            scope: Scope {
+            service: FlowProtocol::Any,
+            scope: AllowRuleScope {
                 input: Some(input.to_owned()),
                 output: Some(output.to_owned()),
-                ..Scope::default()
+                ..AllowRuleScope::default()
             },
             is_bridged: false,
             gets_rule: false,
@@ -119,20 +125,20 @@ impl Flow {
 
     /// The answers to this flow's pings.
     #[must_use]
-    pub fn answers(&self) -> Self {
+    pub fn reply_flow(&self) -> Self {
         Self {
             what: format!("the answers to {}", self.what),
             hook: match self.hook {
-                Hook::Input => Hook::Output,
-                Hook::Forward => Hook::Forward,
-                Hook::Output => Hook::Input,
+                FilterHook::Input => FilterHook::Output,
+                FilterHook::Forward => FilterHook::Forward,
+                FilterHook::Output => FilterHook::Input,
             },
             input: self.output.clone(),
             output: self.input.clone(),
             source: self.destination,
             destination: self.source,
-            service: Service::Pong,
-            scope: Scope {
+            service: FlowProtocol::Pong,
+            scope: AllowRuleScope {
                 input: self.scope.output.clone(),
                 output: self.scope.input.clone(),
                 source: self.scope.destination,
@@ -143,41 +149,41 @@ impl Flow {
     }
 
     /// The sample's state in connection tracking: `NF_CT_STATE_BIT`, and its name in iptables.
-    pub(super) fn state(&self) -> (u16, &'static str) {
+    pub(super) fn conntrack_state(&self) -> (u16, &'static str) {
         match self.service {
             _ if self.is_untracked => (64, "UNTRACKED"),
-            Service::Pong => (2, "ESTABLISHED"),
+            FlowProtocol::Pong => (2, "ESTABLISHED"),
             _ => (8, "NEW"),
         }
     }
 
-    pub(super) fn family(&self) -> Family {
-        Family::of(self.source)
+    pub(super) fn family(&self) -> IpFamily {
+        IpFamily::from_ip(self.source)
     }
 
     /// The sample's IP protocol, with its name.
     pub(super) fn protocol(&self) -> (u8, &'static str) {
         match self.service {
-            Service::Any | Service::Tcp(_) => (6, "tcp"),
-            Service::Udp(_) | Service::Dns => (17, "udp"),
-            Service::Gre => (47, "gre"),
-            Service::Ping | Service::Pong if self.source.is_ipv4() => (1, "icmp"),
-            Service::Ping | Service::Pong => (58, "ipv6-icmp"),
+            FlowProtocol::Any | FlowProtocol::Tcp(_) => (6, "tcp"),
+            FlowProtocol::Udp(_) | FlowProtocol::Dns => (17, "udp"),
+            FlowProtocol::Gre => (47, "gre"),
+            FlowProtocol::Ping | FlowProtocol::Pong if self.source.is_ipv4() => (1, "icmp"),
+            FlowProtocol::Ping | FlowProtocol::Pong => (58, "ipv6-icmp"),
         }
     }
 
-    pub(super) fn port(&self) -> Option<u16> {
+    pub(super) fn destination_port(&self) -> Option<u16> {
         match self.service {
-            Service::Any => Some(UNUSED_PORT),
-            Service::Tcp(port) | Service::Udp(port) => Some(port),
-            Service::Dns => Some(53),
-            Service::Ping | Service::Pong | Service::Gre => None,
+            FlowProtocol::Any => Some(DISCARD_PORT),
+            FlowProtocol::Tcp(port) | FlowProtocol::Udp(port) => Some(port),
+            FlowProtocol::Dns => Some(53),
+            FlowProtocol::Ping | FlowProtocol::Pong | FlowProtocol::Gre => None,
         }
     }
 
     /// DHCP clients have a port of their own; all others use one of the dynamic range.
     pub(super) fn source_port(&self) -> u16 {
-        if self.service == Service::Udp(67) {
+        if self.service == FlowProtocol::Udp(67) {
             68
         } else {
             49152
@@ -185,21 +191,21 @@ impl Flow {
     }
 
     /// The ICMP type of an echo request or reply.
-    pub(super) fn echo(&self) -> u8 {
+    pub(super) fn icmp_echo_type(&self) -> u8 {
         match (self.service, self.family()) {
-            (Service::Pong, Family::V4) => 0,
-            (Service::Pong, Family::V6) => 129,
-            (_, Family::V4) => 8,
-            (_, Family::V6) => 128,
+            (FlowProtocol::Pong, IpFamily::V4) => 0,
+            (FlowProtocol::Pong, IpFamily::V6) => 129,
+            (_, IpFamily::V4) => 8,
+            (_, IpFamily::V6) => 128,
         }
     }
 
     /// The kind of the destination: `RTN_*` of linux/rtnetlink.h, and its name in iptables.
-    pub(super) fn destination_kind(&self) -> (u8, &'static str) {
+    pub(super) fn destination_addr_type(&self) -> (u8, &'static str) {
         match self.destination {
             IpAddr::V4(v4) if v4.is_broadcast() => (libc::RTN_BROADCAST, "BROADCAST"),
             ip if ip.is_multicast() => (libc::RTN_MULTICAST, "MULTICAST"),
-            _ if self.hook == Hook::Input => (libc::RTN_LOCAL, "LOCAL"),
+            _ if self.hook == FilterHook::Input => (libc::RTN_LOCAL, "LOCAL"),
             _ => (libc::RTN_UNICAST, "UNICAST"),
         }
     }

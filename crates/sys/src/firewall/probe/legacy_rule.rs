@@ -2,16 +2,16 @@
 
 use ipnetwork::IpNetwork;
 
-use super::flow::Flow;
-use super::walk::{DATAGRAM_MATCHES, Met, STATEFUL_MATCHES};
-use crate::firewall::Verdict;
-use crate::firewall::others::covers;
+use super::flow::SimulatedFlow;
+use super::walk::{RuleMatch, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES};
+use crate::firewall::NftVerdict;
+use crate::firewall::others::matches_ifname_pattern;
 
 /// `rule` is the line behind the chain. None if it has no verdict for the packet.
-pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
+pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleMatch> {
     let words = shlex::split(rule)?;
     let mut words = words.iter().map(String::as_str).peekable();
-    let mut met = Met::unconditional(Verdict::Accept);
+    let mut met = RuleMatch::new_unconditional(NftVerdict::Accept);
     loop {
         let is_inverted = words.next_if_eq(&"!").is_some();
         let option = words.next()?;
@@ -19,34 +19,36 @@ pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
         let verdict = match (option, value.unwrap_or_default()) {
             ("-m", name) => {
                 met.is_stateful |= STATEFUL_MATCHES.contains(&name);
-                met.reads_transport_header |= DATAGRAM_MATCHES.contains(&name);
+                met.reads_transport_header |= TRANSPORT_HEADER_MATCHES.contains(&name);
                 continue;
             }
             ("--comment", _) => continue,
-            ("-j", "ACCEPT" | "NFQUEUE") => Verdict::Accept,
-            ("-j", "DROP" | "REJECT") => Verdict::Drop,
-            ("-j", "RETURN") => Verdict::Return,
+            ("-j", "ACCEPT" | "NFQUEUE") => NftVerdict::Accept,
+            ("-j", "DROP" | "REJECT") => NftVerdict::Drop,
+            ("-j", "RETURN") => NftVerdict::Return,
             // A target such as LOG is like a chain without rules.
-            ("-j", chain) => Verdict::Jump(chain.to_owned()),
-            ("-g", chain) => Verdict::Goto(chain.to_owned()),
+            ("-j", chain) => NftVerdict::Jump(chain.to_owned()),
+            ("-g", chain) => NftVerdict::Goto(chain.to_owned()),
             (_, value) => {
-                met.given(holds(option, value, flow).map(|holds| holds != is_inverted))?;
+                met.add_condition(
+                    evaluate_match_option(option, value, flow).map(|holds| holds != is_inverted),
+                )?;
                 continue;
             }
         };
-        return Some(Met { verdict, ..met });
+        return Some(RuleMatch { verdict, ..met });
     }
 }
 
 /// Whether the rule may do more than accept or log, for any packet.
-pub(super) fn may_stop(rule: &str) -> bool {
+pub(super) fn may_drop_packets(rule: &str) -> bool {
     let target = rule.split(' ').skip_while(|word| *word != "-j").nth(1);
     !matches!(target, Some("ACCEPT" | "LOG" | "NFLOG"))
 }
 
 /// None if it cannot be decided.
-fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
-    let is_link = |name: &str| covers(Some(value), name);
+fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Option<bool> {
+    let is_link = |name: &str| matches_ifname_pattern(Some(value), name);
     let has = |word: &str| value.split(',').any(|one| one == word);
     let has_port = |port: u16| {
         let is_within = |range: &str| {
@@ -58,17 +60,19 @@ fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
     Some(match option {
         "-i" => is_link(&flow.input),
         "-o" => is_link(&flow.output),
-        "--ctstate" | "--state" => has(flow.state().1) || (flow.is_translated && has("DNAT")),
+        "--ctstate" | "--state" => {
+            has(flow.conntrack_state().1) || (flow.is_translated && has("DNAT"))
+        }
         _ if flow.is_any_packet => return None,
         "-s" if flow.has_any_source => return None,
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
         "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),
         "--sport" | "--sports" => has_port(flow.source_port()),
-        "--dport" | "--dports" => has_port(flow.port()?),
-        "--dst-type" => has(flow.destination_kind().1),
+        "--dport" | "--dports" => has_port(flow.destination_port()?),
+        "--dst-type" => has(flow.destination_addr_type().1),
         "--icmp-type" | "--icmpv6-type" => {
-            has("any") || value.split('/').next()?.parse() == Ok(flow.echo())
+            has("any") || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
         }
         _ => return None,
     })
@@ -76,13 +80,13 @@ fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::flow::Service;
+    use super::super::flow::FlowProtocol;
     use super::*;
 
     #[test]
     fn a_rule_is_met_surely_perhaps_or_not() {
         let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
-        let flow = Flow::to_host(String::new(), "br0", from, to, Service::Dns);
+        let flow = SimulatedFlow::new_to_host(String::new(), "br0", from, to, FlowProtocol::Dns);
         for (rule, is_certain) in [
             ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),
             (
@@ -96,8 +100,8 @@ mod tests {
             ("-p tcp -m tcp --dport 53 -j ACCEPT", None),
             ("-i br0", None),
         ] {
-            let met = meet(rule, &flow).map(|met| (met.verdict, met.is_certain));
-            assert_eq!(met, is_certain.map(|it| (Verdict::Accept, it)), "{rule}");
+            let met = evaluate_rule(rule, &flow).map(|met| (met.verdict, met.is_certain));
+            assert_eq!(met, is_certain.map(|it| (NftVerdict::Accept, it)), "{rule}");
         }
     }
 }

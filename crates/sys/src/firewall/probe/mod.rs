@@ -18,42 +18,51 @@ use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::nfchain::{self, BaseChain};
-use super::nft::Nft;
+use super::nft::NftBackend;
 use super::uapi::*;
-use super::{At, Backend, Family, Verdict, legacy, state};
-use crate::link::NfCall;
-use crate::netlink::attribute::Writer;
+use super::{FirewallBackend, IpFamily, NfHook, NftVerdict, legacy, state};
+use crate::link::BridgeNfCall;
+use crate::netlink::attribute::AttributeWriter;
 use netpipe_base::Result;
-use nft_rule::Element;
-use walk::{Met, Walk};
+use nft_rule::SetLookupResult;
+use walk::{ChainWalker, RuleMatch};
 
-pub use advice::{DOCKERS_TABLE, Obstacle};
-pub use flow::{Flow, Hook, Scope, Service};
-pub use walk::Cause;
+pub use advice::{DOCKER_NFT_TABLE, FirewallBlocker};
+pub use flow::{AllowRuleScope, FilterHook, FlowProtocol, SimulatedFlow};
+pub use walk::DropCause;
 
 /// The firewall of the calling thread's network namespace. Each part is read once, when a flow
 /// first meets it.
-pub struct Probe {
-    nft: Nft,
+pub struct FirewallSimulator {
+    nft: NftBackend,
     bases: Vec<BaseChain>,
     /// The rules by family, table and chain.
     chains: BTreeMap<(u8, String, String), Vec<Vec<u8>>>,
-    legacy: BTreeMap<Family, String>,
+    legacy: BTreeMap<IpFamily, String>,
 }
 
 /// Reads the rules of a chain that a flow may match.
-type Rules<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<Met>>;
+type ChainRulesFn<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<RuleMatch>>;
 
 /// Takes a walk through one table, from its base chain.
-trait Visit: FnMut(Backend, &BaseChain, Walk<Rules<'_>>) -> Result<()> {}
+trait BaseChainVisitor:
+    FnMut(FirewallBackend, &BaseChain, ChainWalker<ChainRulesFn<'_>>) -> Result<()>
+{
+}
 
-impl<F: FnMut(Backend, &BaseChain, Walk<Rules<'_>>) -> Result<()>> Visit for F {}
+impl<F: FnMut(FirewallBackend, &BaseChain, ChainWalker<ChainRulesFn<'_>>) -> Result<()>>
+    BaseChainVisitor for F
+{
+}
 
-impl Probe {
+impl FirewallSimulator {
     pub fn open() -> Result<Self> {
-        let mut nft = Nft::open()?;
+        let mut nft = NftBackend::open()?;
         Ok(Self {
-            bases: nft.ask("cannot list the nf_tables chains", nfchain::bases)?,
+            bases: nft.query_or_default(
+                "cannot list the nf_tables chains",
+                nfchain::list_foreign_base_chains,
+            )?,
             nft,
             chains: BTreeMap::new(),
             legacy: BTreeMap::new(),
@@ -61,11 +70,23 @@ impl Probe {
     }
 
     /// What stops the flow. `own` is the setting of its bridge, if it is bridged.
-    pub fn obstacles(&mut self, flow: &Flow, own: NfCall) -> Result<Vec<Obstacle>> {
+    pub fn find_blockers(
+        &mut self,
+        flow: &SimulatedFlow,
+        own: BridgeNfCall,
+    ) -> Result<Vec<FirewallBlocker>> {
         let mut found = Vec::new();
-        self.each_table(flow, own, |backend, base, mut walk| {
-            if let Some(halt) = walk.stop(&base.name, drops(base, flow))? {
-                found.push(Obstacle::new(flow, backend, base, &halt, &walk.entered()));
+        self.visit_base_chains(flow, own, |backend, base, mut walk| {
+            if let Some(halt) =
+                walk.find_drop_location(&base.name, is_dropped_by_policy(base, flow))?
+            {
+                found.push(FirewallBlocker::new(
+                    flow,
+                    backend,
+                    base,
+                    &halt,
+                    &walk.into_visited_chains(),
+                ));
             }
             Ok(())
         })?;
@@ -73,19 +94,28 @@ impl Probe {
     }
 
     /// The chain of each rule that may stop a routed flow. `past_accepts` adds those behind a rule that accepts it.
-    pub fn hazards(&mut self, flow: &Flow, past_accepts: bool) -> Result<Vec<String>> {
+    pub fn find_chains_that_may_drop(
+        &mut self,
+        flow: &SimulatedFlow,
+        past_accepts: bool,
+    ) -> Result<Vec<String>> {
         let mut found = Vec::new();
-        self.each_table(flow, NfCall::default(), |_, base, mut walk| {
-            walk.hazards(&base.name, past_accepts)
+        self.visit_base_chains(flow, BridgeNfCall::default(), |_, base, mut walk| {
+            walk.find_chains_that_may_drop(&base.name, past_accepts)
                 .map(|all| found.extend(all))
         })?;
         Ok(found)
     }
 
     /// The verdicts that one chain certainly has for a routed flow, in either backend.
-    pub fn verdicts(&mut self, flow: &Flow, table: &str, chain: &str) -> Result<Vec<Verdict>> {
+    pub fn certain_verdicts_in_chain(
+        &mut self,
+        flow: &SimulatedFlow,
+        table: &str,
+        chain: &str,
+    ) -> Result<Vec<NftVerdict>> {
         let mut found = Vec::new();
-        self.each_table(flow, NfCall::default(), |_, base, walk| {
+        self.visit_base_chains(flow, BridgeNfCall::default(), |_, base, walk| {
             if base.table == table {
                 let certain = (walk.rules)(chain)?.into_iter().filter(|it| it.is_certain);
                 found.extend(certain.map(|it| it.verdict));
@@ -97,23 +127,23 @@ impl Probe {
 
     /// Whether br_netfilter, if it were on, would need connection tracking to filter between the ports of a bridge as
     /// the rules say. A rule only for invalid packets does not count, because nearly every firewall has one.
-    pub fn has_stateful_rules(&mut self, bridge: &str, family: Family) -> Result<bool> {
+    pub fn has_stateful_rules(&mut self, bridge: &str, family: IpFamily) -> Result<bool> {
         let anybody: IpAddr = match family {
-            Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
-            Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
+            IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
+            IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let new = Flow {
+        let new = SimulatedFlow {
             is_any_packet: true,
-            ..Flow::routed(bridge, anybody, bridge, anybody)
+            ..SimulatedFlow::new_routed(bridge, anybody, bridge, anybody)
         };
-        let untracked = Flow {
+        let untracked = SimulatedFlow {
             is_untracked: true,
             ..new.clone()
         };
 
         if let Entry::Vacant(place) = self.legacy.entry(family) {
             // Rules that cannot be read may be stateful.
-            let Ok(listing) = legacy::listing(family) else {
+            let Ok(listing) = legacy::dump_filter_table(family) else {
                 return Ok(true);
             };
             place.insert(listing.unwrap_or_default());
@@ -121,30 +151,39 @@ impl Probe {
         let mut bases = self.bases.clone();
         bases.retain(|base| {
             [NFPROTO_INET, family.nfproto()].contains(&base.family)
-                && [At::Prerouting, At::Forward, At::Postrouting]
+                && [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting]
                     .map(|at| at as u32)
                     .contains(&base.hook)
         });
 
         let mut is_found = false;
-        let mut visit = |_: Backend, base: &BaseChain, walk: Walk<Rules<'_>>| -> Result<()> {
-            is_found |= stateful::needs_tracking(walk.rules, &base.name, base.drops)?;
+        let mut visit = |_: FirewallBackend,
+                         base: &BaseChain,
+                         walk: ChainWalker<ChainRulesFn<'_>>|
+         -> Result<()> {
+            is_found |= stateful::needs_conntrack(walk.rules, &base.name, base.drops)?;
             Ok(())
         };
-        for flow in [new.answers(), new, untracked] {
+        for flow in [new.reply_flow(), new, untracked] {
             for base in &bases {
-                self.in_nft(base, &flow, &mut visit)?;
+                self.visit_nft_chain(base, &flow, &mut visit)?;
             }
-            self.in_legacy(&flow, &mut visit)?;
+            self.visit_legacy_chain(&flow, &mut visit)?;
         }
         Ok(is_found)
     }
 
     /// Gives `visit` a walk through each table that the flow meets.
-    fn each_table(&mut self, flow: &Flow, own: NfCall, mut visit: impl Visit) -> Result<()> {
+    fn visit_base_chains(
+        &mut self,
+        flow: &SimulatedFlow,
+        own: BridgeNfCall,
+        mut visit: impl BaseChainVisitor,
+    ) -> Result<()> {
         let family = flow.family();
         let meets_ip = !flow.is_bridged
-            || state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own));
+            || state::read_bridge_nf_call_sysctl(family)?
+                .is_some_and(|all| all || family.is_bridge_nf_call_enabled(own));
         let is_met = |base: &&BaseChain| match base.family_name() {
             _ if base.hook != flow.hook as u32 => false,
             "bridge" => flow.is_bridged,
@@ -152,48 +191,67 @@ impl Probe {
             _ => meets_ip && base.family == family.nfproto(),
         };
         for base in Vec::from_iter(self.bases.iter().filter(is_met).cloned()) {
-            self.in_nft(&base, flow, &mut visit)?;
+            self.visit_nft_chain(&base, flow, &mut visit)?;
         }
         if meets_ip {
-            self.in_legacy(flow, &mut visit)?;
+            self.visit_legacy_chain(flow, &mut visit)?;
         }
         Ok(())
     }
 
-    fn in_nft(&mut self, base: &BaseChain, flow: &Flow, visit: &mut impl Visit) -> Result<()> {
+    fn visit_nft_chain(
+        &mut self,
+        base: &BaseChain,
+        flow: &SimulatedFlow,
+        visit: &mut impl BaseChainVisitor,
+    ) -> Result<()> {
         let Self { nft, chains, .. } = self;
-        let mut rules = |chain: &str| -> Result<Vec<Met>> {
+        let mut rules = |chain: &str| -> Result<Vec<RuleMatch>> {
             let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(place) => {
-                    place.insert(nft.ask("cannot list the nf_tables rules", |nf| {
-                        let mut table = nf.table(base.family, &base.table);
-                        table.rules(chain, &|rule| Some(rule.0.to_vec()))
-                    })?)
-                }
+                Entry::Vacant(place) => place.insert(nft.query_or_default(
+                    "cannot list the nf_tables rules",
+                    |nf| {
+                        let mut table = nf.table_reader(base.family, &base.table);
+                        table.list_rules(chain, &|rule| Some(rule.0.to_vec()))
+                    },
+                )?),
             };
-            let mut sets = |set: &str, key: &[Option<u8>]| element(nft, base, set, key);
+            let mut sets = |set: &str, key: &[Option<u8>]| lookup_set_element(nft, base, set, key);
             let sees_ports = base.family_name() == "bridge";
-            let mut meet = |rule: &[u8]| nft_rule::meet(rule, flow, sees_ports, &mut sets);
-            let all = rules.iter().map(|it| (meet(it), nft_rule::may_stop(it)));
-            Ok(Met::of_chain(all))
+            let mut meet = |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut sets);
+            let all = rules
+                .iter()
+                .map(|it| (meet(it), nft_rule::may_drop_packets(it)));
+            Ok(RuleMatch::collect_for_chain(all))
         };
-        visit(Backend::Nft, base, Walk::new(&mut rules as Rules<'_>))
+        visit(
+            FirewallBackend::Nft,
+            base,
+            ChainWalker::new(&mut rules as ChainRulesFn<'_>),
+        )
     }
 
-    fn in_legacy(&mut self, flow: &Flow, visit: &mut impl Visit) -> Result<()> {
+    fn visit_legacy_chain(
+        &mut self,
+        flow: &SimulatedFlow,
+        visit: &mut impl BaseChainVisitor,
+    ) -> Result<()> {
         let family = flow.family();
         let listing = match self.legacy.entry(family) {
             Entry::Occupied(known) => known.into_mut(),
             // `doctor` reports a table that cannot be read.
-            Entry::Vacant(place) => {
-                place.insert(legacy::listing(family).ok().flatten().unwrap_or_default())
-            }
+            Entry::Vacant(place) => place.insert(
+                legacy::dump_filter_table(family)
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default(),
+            ),
         };
         let name = match flow.hook {
-            Hook::Input => "INPUT",
-            Hook::Forward => "FORWARD",
-            Hook::Output => "OUTPUT",
+            FilterHook::Input => "INPUT",
+            FilterHook::Forward => "FORWARD",
+            FilterHook::Output => "OUTPUT",
         };
         let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
         let is_drop = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
@@ -204,37 +262,57 @@ impl Probe {
             hook: flow.hook as u32,
             drops: listing.lines().any(is_drop),
         };
-        let mut rules = |chain: &str| -> Result<Vec<Met>> {
+        let mut rules = |chain: &str| -> Result<Vec<RuleMatch>> {
             let start = format!("-A {chain} ");
             let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
-            let all = rules.map(|it| (legacy_rule::meet(it, flow), legacy_rule::may_stop(it)));
-            Ok(Met::of_chain(all))
+            let all = rules.map(|it| {
+                (
+                    legacy_rule::evaluate_rule(it, flow),
+                    legacy_rule::may_drop_packets(it),
+                )
+            });
+            Ok(RuleMatch::collect_for_chain(all))
         };
-        visit(Backend::Legacy, &base, Walk::new(&mut rules as Rules<'_>))
+        visit(
+            FirewallBackend::Legacy,
+            &base,
+            ChainWalker::new(&mut rules as ChainRulesFn<'_>),
+        )
     }
 }
 
 /// Whether the chain's policy drops the flow, once netpipe has added its own rule.
-fn drops(base: &BaseChain, flow: &Flow) -> bool {
-    base.drops && !(flow.gets_rule && base.is_iptables())
+fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
+    base.drops && !(flow.gets_rule && base.is_iptables_filter_chain())
 }
 
 /// The kernel does the search, since a set may hold ranges, or a million addresses.
-fn element(nft: &mut Nft, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Element {
-    let found = nft.ask("cannot read an nf_tables set", |nf| {
-        let mut table = nf.table(base.family, &base.table);
-        let length = table.set(set, &|set| set.be32(NFTA_SET_KEY_LEN))?;
+fn lookup_set_element(
+    nft: &mut NftBackend,
+    base: &BaseChain,
+    set: &str,
+    key: &[Option<u8>],
+) -> SetLookupResult {
+    let found = nft.query_or_default("cannot read an nf_tables set", |nf| {
+        let mut table = nf.table_reader(base.family, &base.table);
+        let length = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))?;
         let key = length.and_then(|length| key.get(..length as usize));
         let Some(key) = key.and_then(|key| key.iter().copied().collect::<Option<Vec<_>>>()) else {
             return Ok(None);
         };
-        let key = |value: &mut Writer| value.put(NFTA_DATA_VALUE, &key);
-        let found = table.element(set, key, &|found| {
-            Some(found.inside(NFTA_SET_ELEM_DATA).and_then(nft_rule::verdict))
+        let key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &key);
+        let found = table.get_set_element(set, key, &|found| {
+            Some(
+                found
+                    .find_nested(NFTA_SET_ELEM_DATA)
+                    .and_then(nft_rule::parse_verdict),
+            )
         })?;
-        Ok(Some(found.map_or(Element::Absent, Element::Present)))
+        Ok(Some(
+            found.map_or(SetLookupResult::Absent, SetLookupResult::Present),
+        ))
     });
-    found.ok().flatten().unwrap_or(Element::Unknown)
+    found.ok().flatten().unwrap_or(SetLookupResult::Unknown)
 }
 
 #[cfg(test)]

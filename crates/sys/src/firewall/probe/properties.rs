@@ -2,79 +2,97 @@
 
 use std::net::IpAddr;
 
-use super::flow::{Flow, Service};
+use super::flow::{FlowProtocol, SimulatedFlow};
 use super::legacy_rule;
-use super::nft_rule::{self, Element};
-use super::walk::Met;
-use crate::firewall::others::{self, Listed};
+use super::nft_rule::{self, SetLookupResult};
+use super::walk::RuleMatch;
+use crate::firewall::others::{self, ForwardChainEntry};
 use crate::firewall::uapi::*;
 use crate::firewall::{
-    Bridge, Direction, Family, NatFlow, Subject, Subnet, Verdict, counted, expr, legacy,
+    AcceptedTraffic, IpFamily, MatchDirection, NatSubnetMatch, NftVerdict, RuleBridgeName,
+    RuleSubnet, counted, expr, legacy,
 };
-use crate::netlink::attribute::{Attributes, Writer, octets};
-use netpipe_fuzz::Draw;
+use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes};
+use netpipe_fuzz::ValueGenerator;
 
-const HANDLE: u16 = 3;
+const RULE_HANDLE_ATTRIBUTE: u16 = 3;
 
-fn flow(draw: &mut Draw<'_>) -> Flow {
-    let (is_v4, port) = (draw.flag(), draw.pick(&[53, 67, 80]));
-    let (input, output) = (draw.text(2, "ab"), draw.text(2, "ab"));
-    Flow {
-        service: draw.pick(&[Service::Tcp(port), Service::Udp(port)]),
-        ..Flow::routed(&input, draw.ip(is_v4), &output, draw.ip(is_v4))
+fn gen_flow(draw: &mut ValueGenerator<'_>) -> SimulatedFlow {
+    let (is_v4, port) = (draw.gen_bool(), draw.pick_one(&[53, 67, 80]));
+    let (input, output) = (draw.gen_string(2, "ab"), draw.gen_string(2, "ab"));
+    SimulatedFlow {
+        service: draw.pick_one(&[FlowProtocol::Tcp(port), FlowProtocol::Udp(port)]),
+        ..SimulatedFlow::new_routed(&input, draw.gen_ip(is_v4), &output, draw.gen_ip(is_v4))
     }
 }
 
-fn meet(rule: &[u8], flow: &Flow) -> Option<Met> {
-    nft_rule::meet(rule, flow, false, &mut |_, _| Element::Unknown)
+fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<RuleMatch> {
+    nft_rule::evaluate_rule(rule, flow, false, &mut |_, _| SetLookupResult::Unknown)
 }
 
 /// An expression with numbers, and with values of the type `nft_data`.
-fn expression(list: &mut Writer, name: &str, numbers: &[(u16, u32)], values: &[(u16, &[u8])]) {
-    list.nest(1, |element| {
-        element.string(1, name);
-        element.nest(2, |data| {
+fn encode_expression(
+    list: &mut AttributeWriter,
+    name: &str,
+    numbers: &[(u16, u32)],
+    values: &[(u16, &[u8])],
+) {
+    list.put_nested(1, |element| {
+        element.put_str(1, name);
+        element.put_nested(2, |data| {
             for (kind, number) in numbers {
-                data.be32(*kind, *number);
+                data.put_be32(*kind, *number);
             }
             for (kind, value) in values {
-                data.nest(*kind, |data| data.put(1, value));
+                data.put_nested(*kind, |data| data.put(1, value));
             }
         });
     });
 }
 
 /// Adds a condition as iptables-nft writes it, and returns its words.
-fn condition(list: &mut Writer, flow: &Flow, draw: &mut Draw<'_>) -> String {
-    let payload = |list: &mut Writer, base, offset, length| {
+fn append_random_match(
+    list: &mut AttributeWriter,
+    flow: &SimulatedFlow,
+    draw: &mut ValueGenerator<'_>,
+) -> String {
+    let payload = |list: &mut AttributeWriter, base, offset, length| {
         let numbers = [(1, 1), (2, base), (3, offset), (4, length)];
-        expression(list, "payload", &numbers, &[]);
+        encode_expression(list, "payload", &numbers, &[]);
     };
-    let (words, value): (String, Vec<u8>) = match draw.below(4) {
+    let (words, value): (String, Vec<u8>) = match draw.gen_below(4) {
         0 => {
-            let (option, key) = draw.pick(&[("-i", 6), ("-o", 7)]);
-            let (sign, end) = draw.pick(&[("", "\0"), ("+", "")]);
-            let name = draw.text(2, "ab");
-            expression(list, "meta", &[(1, 1), (2, key)], &[]);
+            let (option, key) = draw.pick_one(&[("-i", 6), ("-o", 7)]);
+            let (sign, end) = draw.pick_one(&[("", "\0"), ("+", "")]);
+            let name = draw.gen_string(2, "ab");
+            encode_expression(list, "meta", &[(1, 1), (2, key)], &[]);
             (format!("{option} {name}{sign}"), (name + end).into())
         }
         1 => {
-            let (way, near) = (draw.pick(&Direction::BOTH), draw.flag());
-            let subnet = draw.subnet_of(if near { flow.source } else { flow.destination });
-            let mask = octets(subnet.mask());
-            payload(list, 1, way.end().offset(flow.family()), mask.len() as u32);
+            let (way, near) = (draw.pick_one(&MatchDirection::BOTH), draw.gen_bool());
+            let subnet = draw.gen_subnet_around(if near { flow.source } else { flow.destination });
+            let mask = ip_to_bytes(subnet.mask());
+            payload(
+                list,
+                1,
+                way.packet_side().ip_header_offset(flow.family()),
+                mask.len() as u32,
+            );
             let values = [(4, &mask[..]), (5, &[0; 16][..mask.len()])];
-            expression(list, "bitwise", &[(1, 1), (2, 1)], &values);
-            (format!("{} {subnet}", way.option()), octets(subnet.ip()))
+            encode_expression(list, "bitwise", &[(1, 1), (2, 1)], &values);
+            (
+                format!("{} {subnet}", way.iptables_address_flag()),
+                ip_to_bytes(subnet.ip()),
+            )
         }
         2 => {
-            let (name, number) = draw.pick(&[("tcp", 6), ("udp", 17)]);
-            expression(list, "meta", &[(1, 1), (2, 16)], &[]);
+            let (name, number) = draw.pick_one(&[("tcp", 6), ("udp", 17)]);
+            encode_expression(list, "meta", &[(1, 1), (2, 16)], &[]);
             (format!("-p {name}"), vec![number])
         }
         _ => {
-            let port: u16 = draw.pick(&[53, 67, 80]);
-            let protocol = draw.pick(&["tcp", "udp"]);
+            let port: u16 = draw.pick_one(&[53, 67, 80]);
+            let protocol = draw.pick_one(&["tcp", "udp"]);
             payload(list, 2, 2, 2);
             (
                 format!("--dport {port} -m {protocol}"),
@@ -82,20 +100,22 @@ fn condition(list: &mut Writer, flow: &Flow, draw: &mut Draw<'_>) -> String {
             )
         }
     };
-    let (sign, operation) = draw.pick(&[("", 0), ("! ", 1)]);
-    expression(list, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
+    let (sign, operation) = draw.pick_one(&[("", 0), ("! ", 1)]);
+    encode_expression(list, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
     format!("{sign}{words} ")
 }
 
 /// One rule in both forms.
-fn rule(flow: &Flow, draw: &mut Draw<'_>) -> (Vec<u8>, String) {
-    let (mut rule, mut words) = (Writer::default(), String::new());
-    rule.string(1, "filter");
-    rule.string(2, "FORWARD");
-    rule.put(HANDLE, &7u64.to_be_bytes());
-    rule.nest(NFTA_RULE_EXPRESSIONS, |list| {
-        words = draw.up_to(3, |draw| condition(list, flow, draw)).concat();
-        let (target, code) = draw.pick(&[
+fn gen_foreign_rule(flow: &SimulatedFlow, draw: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
+    let (mut rule, mut words) = (AttributeWriter::default(), String::new());
+    rule.put_str(1, "filter");
+    rule.put_str(2, "FORWARD");
+    rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
+    rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
+        words = draw
+            .gen_vec(3, |draw| append_random_match(list, flow, draw))
+            .concat();
+        let (target, code) = draw.pick_one(&[
             ("-j ACCEPT", libc::NF_ACCEPT),
             ("-j DROP", libc::NF_DROP),
             ("-j RETURN", libc::NFT_RETURN),
@@ -103,18 +123,18 @@ fn rule(flow: &Flow, draw: &mut Draw<'_>) -> (Vec<u8>, String) {
             ("-g other", libc::NFT_GOTO),
         ]);
         words += target;
-        list.nest(1, |counter| {
-            counter.string(1, "counter");
-            counter.nest(2, |data| data.put(2, &9u64.to_be_bytes()));
+        list.put_nested(1, |counter| {
+            counter.put_str(1, "counter");
+            counter.put_nested(2, |data| data.put(2, &9u64.to_be_bytes()));
         });
-        list.nest(1, |element| {
-            element.string(1, "immediate");
-            element.nest(2, |data| {
-                data.be32(1, 0);
-                let mut verdict = Writer::default();
-                verdict.be32(1, code.cast_unsigned());
-                verdict.string(2, "other");
-                data.nest(2, |value| value.put(2, &verdict.0));
+        list.put_nested(1, |element| {
+            element.put_str(1, "immediate");
+            element.put_nested(2, |data| {
+                data.put_be32(1, 0);
+                let mut verdict = AttributeWriter::default();
+                verdict.put_be32(1, code.cast_unsigned());
+                verdict.put_str(2, "other");
+                data.put_nested(2, |value| value.put(2, &verdict.0));
             });
         });
     });
@@ -124,88 +144,106 @@ fn rule(flow: &Flow, draw: &mut Draw<'_>) -> (Vec<u8>, String) {
 /// Both backends give a packet the same fate, and find the same rules in the way of netpipe's.
 #[test]
 fn both_forms_of_a_rule() {
-    netpipe_fuzz::choices(500, &|draw| {
-        let flow = flow(draw);
-        let (rule, words) = rule(&flow, draw);
+    netpipe_fuzz::fuzz_generated(500, &|draw| {
+        let flow = gen_flow(draw);
+        let (rule, words) = gen_foreign_rule(&flow, draw);
         assert_eq!(
-            meet(&rule, &flow),
-            legacy_rule::meet(&words, &flow),
+            evaluate_nft_rule(&rule, &flow),
+            legacy_rule::evaluate_rule(&words, &flow),
             "{words}"
         );
-        let counted = counted::read(2, Attributes(&rule)).map(|rule| rule.packets);
+        let counted = counted::parse_drop_rule(2, AttributeReader(&rule)).map(|rule| rule.packets);
         assert_eq!(counted, words.ends_with("DROP").then_some(9));
-        assert_eq!(expr::read(Attributes(&rule)), None);
-        let listed = legacy::parse(flow.family(), &format!("-A FORWARD {words}")).listed;
-        let other = others::read(Attributes(&rule));
+        assert_eq!(expr::parse_own_rule(AttributeReader(&rule)), None);
+        let listed =
+            legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}")).listed;
+        let other = others::parse_foreign_rule(AttributeReader(&rule));
         assert_eq!(other.is_some(), !listed.is_empty(), "{words}");
     });
 }
 
 /// A rule of netpipe's for a flow, in both forms.
-fn own_rule(draw: &mut Draw<'_>) -> (Flow, Subject, Vec<u8>, String) {
-    let mut flow = flow(draw);
-    let name = format!("b{}0", draw.text(13, "br-.@+!#"));
-    let (subject, condition) = match draw.pick(&[None, Some(Direction::From), Some(Direction::To)])
-    {
-        None => {
-            flow = Flow::bridged(&name, flow.source, flow.destination);
-            let bridge = Bridge::new(&name).unwrap();
-            (Subject::Bridge(bridge), format!("-i {name} -o {name}"))
-        }
-        Some(way) => {
-            let is_from = way == Direction::From;
-            let end: IpAddr = if is_from {
-                flow.source
-            } else {
-                flow.destination
-            };
-            let subnet = Subnet::new(draw.subnet_of(end)).unwrap();
-            let condition = format!("{} {subnet}", way.option());
-            match draw.pick(&[None, Some(("", "")), Some(("*", "+"))]) {
-                None => (Subject::Route(subnet, way), condition),
-                Some((star, plus)) => {
-                    let link = if is_from { &flow.input } else { &flow.output };
-                    let nat = NatFlow::checked(&format!("{link}{star}"), subnet.get(), way);
-                    let condition = format!("{condition} {} {link}{plus}", way.link_option());
-                    (Subject::Nat(nat.unwrap()), condition)
+fn gen_own_rule(
+    draw: &mut ValueGenerator<'_>,
+) -> (SimulatedFlow, AcceptedTraffic, Vec<u8>, String) {
+    let mut flow = gen_flow(draw);
+    let name = format!("b{}0", draw.gen_string(13, "br-.@+!#"));
+    let (subject, condition) =
+        match draw.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
+            None => {
+                flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
+                let bridge = RuleBridgeName::new(&name).unwrap();
+                (
+                    AcceptedTraffic::Bridge(bridge),
+                    format!("-i {name} -o {name}"),
+                )
+            }
+            Some(way) => {
+                let is_from = way == MatchDirection::From;
+                let end: IpAddr = if is_from {
+                    flow.source
+                } else {
+                    flow.destination
+                };
+                let subnet = RuleSubnet::new(draw.gen_subnet_around(end)).unwrap();
+                let condition = format!("{} {subnet}", way.iptables_address_flag());
+                match draw.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
+                    None => (AcceptedTraffic::Route(subnet, way), condition),
+                    Some((star, plus)) => {
+                        let link = if is_from { &flow.input } else { &flow.output };
+                        let nat =
+                            NatSubnetMatch::try_new(&format!("{link}{star}"), subnet.get(), way);
+                        let condition =
+                            format!("{condition} {} {link}{plus}", way.iptables_interface_flag());
+                        (AcceptedTraffic::Nat(nat.unwrap()), condition)
+                    }
                 }
             }
-        }
-    };
-    let mut rule = Writer::default();
-    rule.put(HANDLE, &7u64.to_be_bytes());
-    expr::write(&mut rule, &subject);
-    let mark = subject.mark();
+        };
+    let mut rule = AttributeWriter::default();
+    rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
+    expr::encode_rule(&mut rule, &subject);
+    let mark = subject.owner_comment();
     let words = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
     (flow, subject, rule.0, words)
 }
 
 #[test]
 fn own_rules() {
-    netpipe_fuzz::choices(300, &|draw| {
-        let (flow, subject, rule, words) = own_rule(draw);
-        for met in [meet(&rule, &flow), legacy_rule::meet(&words, &flow)] {
+    netpipe_fuzz::fuzz_generated(300, &|draw| {
+        let (flow, subject, rule, words) = gen_own_rule(draw);
+        for met in [
+            evaluate_nft_rule(&rule, &flow),
+            legacy_rule::evaluate_rule(&words, &flow),
+        ] {
             let met = met.map(|met| (met.verdict, met.is_certain));
-            assert_eq!(met, Some((Verdict::Accept, true)), "{words}");
+            assert_eq!(met, Some((NftVerdict::Accept, true)), "{words}");
         }
-        let listed = legacy::parse(flow.family(), &format!("-A FORWARD {words}")).listed;
-        assert!(others::is_in_position(&listed, &subject), "{words}");
-        assert_eq!(expr::read(Attributes(&rule)), Some((7, subject)));
+        let listed =
+            legacy::parse_filter_table(flow.family(), &format!("-A FORWARD {words}")).listed;
+        assert!(
+            others::is_own_rule_after_blockers(&listed, &subject),
+            "{words}"
+        );
+        assert_eq!(
+            expr::parse_own_rule(AttributeReader(&rule)),
+            Some((7, subject))
+        );
     });
 }
 
 /// Rules with the expressions and the matches of xtables that the generated ones lack.
-fn rarer_rules() -> Vec<Vec<u8>> {
+fn uncommon_rule_samples() -> Vec<Vec<u8>> {
     let mut all = Vec::new();
-    let mut add = |write: &dyn Fn(&mut Writer)| {
-        let mut rule = Writer::default();
-        rule.nest(NFTA_RULE_EXPRESSIONS, write);
+    let mut add = |write: &dyn Fn(&mut AttributeWriter)| {
+        let mut rule = AttributeWriter::default();
+        rule.put_nested(NFTA_RULE_EXPRESSIONS, write);
         all.push(rule.0);
     };
     for name in ["ct", "fib", "lookup", "target", "queue", "reject"] {
         add(&|list| {
-            expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
-            expression(list, "range", &[(1, 1), (2, 0)], &[(3, &[1]), (4, &[9])]);
+            encode_expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
+            encode_expression(list, "range", &[(1, 1), (2, 0)], &[(3, &[1]), (4, &[9])]);
         });
     }
     let matches = [("conntrack", 3), ("addrtype", 1), ("multiport", 1)];
@@ -214,11 +252,11 @@ fn rarer_rules() -> Vec<Vec<u8>> {
         .chain([("tcp", 0), ("udp", 0), ("icmp", 0)])
     {
         add(&|list| {
-            list.nest(1, |element| {
-                element.string(1, "match");
-                element.nest(2, |data| {
-                    data.string(1, name);
-                    data.be32(2, revision);
+            list.put_nested(1, |element| {
+                element.put_str(1, "match");
+                element.put_nested(2, |data| {
+                    data.put_str(1, name);
+                    data.put_be32(2, revision);
                     data.put(3, &[0; 164]);
                 });
             });
@@ -227,13 +265,13 @@ fn rarer_rules() -> Vec<Vec<u8>> {
     all
 }
 
-fn some_flows() -> [Flow; 2] {
+fn sample_flows() -> [SimulatedFlow; 2] {
     let (v4, v6) = ([10, 0, 0, 1].into(), [0xfd; 16].into());
-    let ping = Flow::to_host(String::new(), "a", v6, v6, Service::Ping);
-    [Flow::bridged("a", v4, v4), ping]
+    let ping = SimulatedFlow::new_to_host(String::new(), "a", v6, v6, FlowProtocol::Ping);
+    [SimulatedFlow::new_bridged("a", v4, v4), ping]
 }
 
-fn has(bytes: &[u8], text: &str) -> bool {
+fn contains_text(bytes: &[u8], text: &str) -> bool {
     bytes
         .windows(text.len())
         .any(|part| part == text.as_bytes())
@@ -242,17 +280,24 @@ fn has(bytes: &[u8], text: &str) -> bool {
 /// netpipe deletes what it takes for its own, so no rule may pass for that without the mark.
 #[test]
 fn damaged_rules() {
-    let mut samples = rarer_rules();
-    samples.extend(netpipe_fuzz::drawn(12, &|draw| rule(&flow(draw), draw).0));
-    samples.extend(netpipe_fuzz::drawn(12, &|draw| own_rule(draw).2));
-    let flows = some_flows();
-    netpipe_fuzz::bytes(1500, &samples, &|rule| {
-        if let Some((_, subject)) = expr::read(Attributes(rule)) {
-            assert!(has(rule, &subject.mark()));
+    let mut samples = uncommon_rule_samples();
+    samples.extend(netpipe_fuzz::generate_samples(12, &|draw| {
+        gen_foreign_rule(&gen_flow(draw), draw).0
+    }));
+    samples.extend(netpipe_fuzz::generate_samples(12, &|draw| {
+        gen_own_rule(draw).2
+    }));
+    let flows = sample_flows();
+    netpipe_fuzz::fuzz_bytes(1500, &samples, &|rule| {
+        if let Some((_, subject)) = expr::parse_own_rule(AttributeReader(rule)) {
+            assert!(contains_text(rule, &subject.owner_comment()));
         }
-        others::read(Attributes(rule));
-        counted::read(2, Attributes(rule));
-        for met in flows.iter().filter_map(|flow| meet(rule, flow)) {
+        others::parse_foreign_rule(AttributeReader(rule));
+        counted::parse_drop_rule(2, AttributeReader(rule));
+        for met in flows
+            .iter()
+            .filter_map(|flow| evaluate_nft_rule(rule, flow))
+        {
             assert!(met.is_certain || met.has_condition);
         }
     });
@@ -260,20 +305,23 @@ fn damaged_rules() {
 
 #[test]
 fn damaged_listings() {
-    let samples = netpipe_fuzz::drawn(12, &|draw| {
-        let (own, other) = (own_rule(draw).3, rule(&flow(draw), draw).1);
+    let samples = netpipe_fuzz::generate_samples(12, &|draw| {
+        let (own, other) = (
+            gen_own_rule(draw).3,
+            gen_foreign_rule(&gen_flow(draw), draw).1,
+        );
         let rare = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
         let head = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
         format!("{head}\n-A FORWARD {own}\n-A FORWARD {other}\n-A DOCKER-USER {rare}\n").into()
     });
-    let flows = some_flows();
-    netpipe_fuzz::bytes(500, &samples, &|listing| {
+    let flows = sample_flows();
+    netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
         let listing = String::from_utf8_lossy(listing);
-        let listed = legacy::parse(Family::V4, &listing).listed;
+        let listed = legacy::parse_filter_table(IpFamily::V4, &listing).listed;
         assert!(listed.len() <= listing.matches("-A ").count());
         for rule in listed {
-            if let Listed::Own { subject, .. } = rule {
-                let mark = subject.mark().replace('\\', "");
+            if let ForwardChainEntry::Own { subject, .. } = rule {
+                let mark = subject.owner_comment().replace('\\', "");
                 assert!(listing.replace('\\', "").contains(&mark));
             }
         }
@@ -283,7 +331,7 @@ fn damaged_listings() {
         {
             for met in flows
                 .iter()
-                .filter_map(|flow| legacy_rule::meet(rule, flow))
+                .filter_map(|flow| legacy_rule::evaluate_rule(rule, flow))
             {
                 assert!(met.is_certain || met.has_condition);
             }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::walk::{Met, NO_CHAIN};
-use crate::firewall::Verdict;
+use super::walk::{NO_VERDICT_JUMP_TARGET, RuleMatch};
+use crate::firewall::NftVerdict;
 use netpipe_base::Result;
 
 /// What a packet may meet in a chain, and in the chains that it calls.
@@ -16,8 +16,8 @@ struct ChainSummary {
     may_return: bool,
 }
 
-pub(super) fn needs_tracking(
-    mut read_rules: impl FnMut(&str) -> Result<Vec<Met>>,
+pub(super) fn needs_conntrack(
+    mut read_rules: impl FnMut(&str) -> Result<Vec<RuleMatch>>,
     base: &str,
     policy_drops: bool,
 ) -> Result<bool> {
@@ -28,7 +28,7 @@ pub(super) fn needs_tracking(
     let summary = summarize_chain(
         &mut read_rules,
         base,
-        &mut [(NO_CHAIN.into(), empty)].into(),
+        &mut [(NO_VERDICT_JUMP_TARGET.into(), empty)].into(),
     )?;
     Ok(
         summary.may_drop_by_state
@@ -37,7 +37,7 @@ pub(super) fn needs_tracking(
 }
 
 fn summarize_chain(
-    read_rules: &mut impl FnMut(&str) -> Result<Vec<Met>>,
+    read_rules: &mut impl FnMut(&str) -> Result<Vec<RuleMatch>>,
     chain: &str,
     known: &mut BTreeMap<String, ChainSummary>,
 ) -> Result<ChainSummary> {
@@ -50,12 +50,12 @@ fn summarize_chain(
 
     for rule in read_rules(chain)? {
         let target = match &rule.verdict {
-            Verdict::Jump(other) | Verdict::Goto(other) => {
+            NftVerdict::Jump(other) | NftVerdict::Goto(other) => {
                 summarize_chain(read_rules, other, known)?
             }
             verdict => ChainSummary {
-                may_drop: *verdict == Verdict::Drop,
-                may_return: *verdict == Verdict::Return,
+                may_drop: *verdict == NftVerdict::Drop,
+                may_return: *verdict == NftVerdict::Return,
                 ..ChainSummary::default()
             },
         };
@@ -67,7 +67,7 @@ fn summarize_chain(
         summary.has_stateful_rule |= rule.reads_transport_header && !target.may_drop;
         summary.may_drop |= target.may_drop;
 
-        if target.may_return && matches!(rule.verdict, Verdict::Jump(_)) {
+        if target.may_return && matches!(rule.verdict, NftVerdict::Jump(_)) {
             continue;
         }
         summary.may_return |= target.may_return;

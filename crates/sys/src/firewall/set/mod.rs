@@ -8,22 +8,22 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::bridge::IFNAMSIZ;
-use super::rule::Family;
+use super::rule::IpFamily;
 use super::uapi::*;
-use crate::netlink::attribute::{Attributes, Writer, ip, octets};
+use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes, parse_ip};
 use netpipe_spec::Mac;
 
 /// The number of a concatenation has this many bits for each of its types.
-const TYPE_BITS: u32 = 6;
+const BITS_PER_CONCAT_TYPE: u32 = 6;
 
 /// The milliseconds between the kernel's removals of expired elements. Until then they stay in their key's hash
 /// chain, which holds 16.
-const SWEEP: u32 = 10_000;
+const GC_INTERVAL_MILLIS: u32 = 10_000;
 
 /// The type of one part of a key or of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Type {
-    Address(Family),
+pub enum NftDataType {
+    Address(IpFamily),
     Protocol,
     Port,
     Mac,
@@ -38,11 +38,11 @@ pub enum Type {
     Verdict,
 }
 
-impl Type {
+impl NftDataType {
     const CONCATENABLE: [Self; 8] = [
         Self::Mac,
-        Self::Address(Family::V4),
-        Self::Address(Family::V6),
+        Self::Address(IpFamily::V4),
+        Self::Address(IpFamily::V6),
         Self::Protocol,
         Self::Port,
         Self::Link,
@@ -51,10 +51,10 @@ impl Type {
     ];
 
     /// nft's number, and the length in bytes.
-    fn layout(self) -> (u32, usize) {
+    fn type_id_and_len(self) -> (u32, usize) {
         match self {
-            Self::Address(Family::V4) => (7, 4),
-            Self::Address(Family::V6) => (8, 16),
+            Self::Address(IpFamily::V4) => (7, 4),
+            Self::Address(IpFamily::V6) => (8, 16),
             Self::Protocol => (12, 1),
             Self::Port => (13, 2),
             Self::Mac => (9, 6),
@@ -66,46 +66,49 @@ impl Type {
     }
 
     /// The registers of four bytes that it fills in a concatenation.
-    pub(super) fn registers(self) -> u32 {
-        self.layout().1.div_ceil(4) as u32
+    pub(super) fn register_count(self) -> u32 {
+        self.type_id_and_len().1.div_ceil(4) as u32
     }
 }
 
 /// nft's number and the length of a key or value with these parts.
-fn layout(parts: &[Type]) -> (u32, u32) {
+fn concat_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
     if let [single] = parts {
-        return (single.layout().0, single.layout().1 as u32);
+        return (
+            single.type_id_and_len().0,
+            single.type_id_and_len().1 as u32,
+        );
     }
     parts.iter().fold((0, 0), |(number, length), part| {
         (
-            number << TYPE_BITS | part.layout().0,
-            length + 4 * part.registers(),
+            number << BITS_PER_CONCAT_TYPE | part.type_id_and_len().0,
+            length + 4 * part.register_count(),
         )
     })
 }
 
 /// The parts that nft's number stands for. None if netpipe does not know one of them.
-fn types(mut number: u32) -> Option<Vec<Type>> {
+fn decode_concat_type_id(mut number: u32) -> Option<Vec<NftDataType>> {
     if number == NFT_DATA_VERDICT {
-        return Some(vec![Type::Verdict]);
+        return Some(vec![NftDataType::Verdict]);
     }
     let mut parts = Vec::new();
     while number != 0 {
-        let last = number % (1 << TYPE_BITS);
-        let mut known = Type::CONCATENABLE.into_iter();
-        parts.insert(0, known.find(|part| part.layout().0 == last)?);
-        number >>= TYPE_BITS;
+        let last = number % (1 << BITS_PER_CONCAT_TYPE);
+        let mut known = NftDataType::CONCATENABLE.into_iter();
+        parts.insert(0, known.find(|part| part.type_id_and_len().0 == last)?);
+        number >>= BITS_PER_CONCAT_TYPE;
     }
     Some(parts)
 }
 
 /// A set or a map. A key or value of several parts is their concatenation, of five at most.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Set {
+pub struct NftSet {
     pub name: String,
-    pub key: Vec<Type>,
+    pub key: Vec<NftDataType>,
     /// Empty unless it is a map.
-    pub value: Vec<Type>,
+    pub value: Vec<NftDataType>,
     pub(super) is_dynamic: bool,
     pub(super) expires: bool,
     pub(super) has_ranges: bool,
@@ -113,8 +116,8 @@ pub struct Set {
     size: Option<u32>,
 }
 
-impl Set {
-    pub fn new(name: impl Into<String>, key: &[Type], value: &[Type]) -> Self {
+impl NftSet {
+    pub fn new(name: impl Into<String>, key: &[NftDataType], value: &[NftDataType]) -> Self {
         Self {
             name: name.into(),
             key: key.to_vec(),
@@ -128,7 +131,7 @@ impl Set {
 
     /// A set that one rule fills, which nft calls a meter. It is neither read nor compared, and a listing of the
     /// ruleset leaves out its elements.
-    pub fn dynamic(name: impl Into<String>, key: Type) -> Self {
+    pub fn new_dynamic(name: impl Into<String>, key: NftDataType) -> Self {
         Self {
             is_dynamic: true,
             ..Self::new(name, &[key], &[])
@@ -136,7 +139,11 @@ impl Set {
     }
 
     /// A set whose elements have timeouts. Without a size, rules may add 65,535.
-    pub fn timed(name: impl Into<String>, key: &[Type], size: Option<u32>) -> Self {
+    pub fn new_with_timeouts(
+        name: impl Into<String>,
+        key: &[NftDataType],
+        size: Option<u32>,
+    ) -> Self {
         Self {
             expires: true,
             size,
@@ -146,18 +153,18 @@ impl Set {
 
     /// A set of address ranges. Its elements are the first address of each range, and the address behind
     /// its last one with [`Value::RangeEnd`].
-    pub fn of_ranges(name: impl Into<String>, family: Family) -> Self {
+    pub fn new_interval(name: impl Into<String>, family: IpFamily) -> Self {
         Self {
             has_ranges: true,
-            ..Self::new(name, &[Type::Address(family)], &[])
+            ..Self::new(name, &[NftDataType::Address(family)], &[])
         }
     }
 
     /// Whether the kernel describes this set.
-    pub(super) fn is(&self, set: Attributes<'_>) -> bool {
-        let flags = set.be32(NFTA_SET_FLAGS).unwrap_or(0);
-        let parts = |kind| types(set.be32(kind).unwrap_or(0));
-        set.string(NFTA_SET_NAME) == Some(self.name.as_str())
+    pub(super) fn matches_kernel_set(&self, set: AttributeReader<'_>) -> bool {
+        let flags = set.find_be32(NFTA_SET_FLAGS).unwrap_or(0);
+        let parts = |kind| decode_concat_type_id(set.find_be32(kind).unwrap_or(0));
+        set.find_str(NFTA_SET_NAME) == Some(self.name.as_str())
             && parts(NFTA_SET_KEY_TYPE).as_ref() == Some(&self.key)
             && parts(NFTA_SET_DATA_TYPE).as_ref() == Some(&self.value)
             && (flags & NFT_SET_TIMEOUT != 0) == self.expires
@@ -165,67 +172,67 @@ impl Set {
     }
 
     /// The name of the set for one address family, such as `hosts4`.
-    pub fn name_for(stem: &str, family: Family) -> String {
-        format!("{stem}{}", if family == Family::V4 { 4 } else { 6 })
+    pub fn name_with_family_suffix(stem: &str, family: IpFamily) -> String {
+        format!("{stem}{}", if family == IpFamily::V4 { 4 } else { 6 })
     }
 
     /// `id` tells the new sets of a batch apart.
-    pub(super) fn write(&self, id: u32, body: &mut Writer) {
-        let (number, length) = layout(&self.key);
-        body.string(NFTA_SET_NAME, &self.name);
-        body.be32(NFTA_SET_KEY_TYPE, number);
-        body.be32(NFTA_SET_KEY_LEN, length);
-        body.be32(NFTA_SET_ID, id);
+    pub(super) fn encode(&self, id: u32, body: &mut AttributeWriter) {
+        let (number, length) = concat_type_id_and_len(&self.key);
+        body.put_str(NFTA_SET_NAME, &self.name);
+        body.put_be32(NFTA_SET_KEY_TYPE, number);
+        body.put_be32(NFTA_SET_KEY_LEN, length);
+        body.put_be32(NFTA_SET_ID, id);
         if self.is_dynamic {
-            body.be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_EVAL);
+            body.put_be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_EVAL);
         } else if self.expires {
-            body.be32(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
-            body.be32(NFTA_SET_GC_INTERVAL, SWEEP);
+            body.put_be32(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
+            body.put_be32(NFTA_SET_GC_INTERVAL, GC_INTERVAL_MILLIS);
         } else if self.has_ranges {
-            body.be32(NFTA_SET_FLAGS, NFT_SET_INTERVAL);
+            body.put_be32(NFTA_SET_FLAGS, NFT_SET_INTERVAL);
         } else if !self.value.is_empty() {
-            let (number, length) = layout(&self.value);
-            body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);
-            body.be32(NFTA_SET_DATA_TYPE, number);
-            body.be32(NFTA_SET_DATA_LEN, length);
+            let (number, length) = concat_type_id_and_len(&self.value);
+            body.put_be32(NFTA_SET_FLAGS, NFT_SET_MAP);
+            body.put_be32(NFTA_SET_DATA_TYPE, number);
+            body.put_be32(NFTA_SET_DATA_LEN, length);
         }
         if let Some(size) = self.size {
-            body.nest(NFTA_SET_DESC, |it| it.be32(NFTA_SET_DESC_SIZE, size));
+            body.put_nested(NFTA_SET_DESC, |it| it.put_be32(NFTA_SET_DESC_SIZE, size));
         }
-        let notes = notes::of(self);
+        let notes = notes::encode_for_set(self);
         if !notes.is_empty() {
             body.put(NFTA_SET_USERDATA, &notes);
         }
     }
 
-    pub(super) fn read(set: Attributes<'_>) -> Option<Self> {
-        if set.be32(NFTA_SET_FLAGS).unwrap_or(0) & NFT_SET_EVAL != 0 {
+    pub(super) fn parse(set: AttributeReader<'_>) -> Option<Self> {
+        if set.find_be32(NFTA_SET_FLAGS).unwrap_or(0) & NFT_SET_EVAL != 0 {
             return None;
         }
         Some(Self::new(
-            set.string(NFTA_SET_NAME)?,
-            &types(set.be32(NFTA_SET_KEY_TYPE)?)?,
-            &types(set.be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,
+            set.find_str(NFTA_SET_NAME)?,
+            &decode_concat_type_id(set.find_be32(NFTA_SET_KEY_TYPE)?)?,
+            &decode_concat_type_id(set.find_be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,
         ))
     }
 
-    pub(super) fn read_element(&self, element: Attributes<'_>) -> Option<Element> {
-        let flags = element.be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
-        let value = match element.inside(NFTA_SET_ELEM_DATA) {
-            Some(data) => read_values(&self.value, data)?,
-            None if flags & NFT_SET_ELEM_INTERVAL_END != 0 => vec![Value::RangeEnd],
+    pub(super) fn parse_element(&self, element: AttributeReader<'_>) -> Option<SetElement> {
+        let flags = element.find_be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
+        let value = match element.find_nested(NFTA_SET_ELEM_DATA) {
+            Some(data) => parse_values(&self.value, data)?,
+            None if flags & NFT_SET_ELEM_INTERVAL_END != 0 => vec![NftValue::RangeEnd],
             None => Vec::new(),
         };
-        Some(Element {
+        Some(SetElement {
             set: self.name.clone(),
-            key: read_values(&self.key, element.inside(NFTA_SET_ELEM_KEY)?)?,
+            key: parse_values(&self.key, element.find_nested(NFTA_SET_ELEM_KEY)?)?,
             value,
         })
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum NftVerdict {
     Accept,
     Drop,
     Return,
@@ -233,8 +240,8 @@ pub enum Verdict {
     Goto(String),
 }
 
-impl Verdict {
-    pub(super) fn write(&self, data: &mut Writer) {
+impl NftVerdict {
+    pub(super) fn encode(&self, data: &mut AttributeWriter) {
         let (code, chain) = match self {
             Self::Accept => (NF_ACCEPT, None),
             Self::Drop => (NF_DROP, None),
@@ -242,18 +249,18 @@ impl Verdict {
             Self::Jump(chain) => (libc::NFT_JUMP.cast_unsigned(), Some(chain)),
             Self::Goto(chain) => (libc::NFT_GOTO.cast_unsigned(), Some(chain)),
         };
-        data.nest(NFTA_DATA_VERDICT, |verdict| {
-            verdict.be32(NFTA_VERDICT_CODE, code);
+        data.put_nested(NFTA_DATA_VERDICT, |verdict| {
+            verdict.put_be32(NFTA_VERDICT_CODE, code);
             if let Some(chain) = chain {
-                verdict.string(NFTA_VERDICT_CHAIN, chain);
+                verdict.put_str(NFTA_VERDICT_CHAIN, chain);
             }
         });
     }
 
-    pub(super) fn read(data: Attributes<'_>) -> Option<Self> {
-        let verdict = data.inside(NFTA_DATA_VERDICT)?;
-        let chain = || verdict.string(NFTA_VERDICT_CHAIN).map(str::to_owned);
-        match verdict.be32(NFTA_VERDICT_CODE)?.cast_signed() {
+    pub(super) fn parse(data: AttributeReader<'_>) -> Option<Self> {
+        let verdict = data.find_nested(NFTA_DATA_VERDICT)?;
+        let chain = || verdict.find_str(NFTA_VERDICT_CHAIN).map(str::to_owned);
+        match verdict.find_be32(NFTA_VERDICT_CODE)?.cast_signed() {
             libc::NF_ACCEPT => Some(Self::Accept),
             libc::NF_DROP => Some(Self::Drop),
             libc::NFT_RETURN => Some(Self::Return),
@@ -266,30 +273,30 @@ impl Verdict {
 
 /// One part of a key or of a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Value {
+pub enum NftValue {
     Address(IpAddr),
     Protocol(u8),
     Port(u16),
     Mac(Mac),
     Link(String),
     Number(u32),
-    Verdict(Verdict),
+    Verdict(NftVerdict),
     /// As an element's whole value: its key is the first address behind a range.
     RangeEnd,
 }
 
-pub(super) fn write_values(values: &[Value], data: &mut Writer) {
+pub(super) fn encode_values(values: &[NftValue], data: &mut AttributeWriter) {
     let mut bytes = Vec::new();
     for value in values {
         match value {
-            Value::Address(address) => bytes.extend(octets(*address)),
-            Value::Protocol(number) => bytes.push(*number),
-            Value::Port(port) => bytes.extend(port.to_be_bytes()),
-            Value::Mac(mac) => bytes.extend(mac.0),
-            Value::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
-            Value::Number(number) => bytes.extend(number.to_ne_bytes()),
-            Value::RangeEnd => {}
-            Value::Verdict(verdict) => return verdict.write(data),
+            NftValue::Address(address) => bytes.extend(ip_to_bytes(*address)),
+            NftValue::Protocol(number) => bytes.push(*number),
+            NftValue::Port(port) => bytes.extend(port.to_be_bytes()),
+            NftValue::Mac(mac) => bytes.extend(mac.0),
+            NftValue::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
+            NftValue::Number(number) => bytes.extend(number.to_ne_bytes()),
+            NftValue::RangeEnd => {}
+            NftValue::Verdict(verdict) => return verdict.encode(data),
         }
         if values.len() > 1 {
             bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -298,28 +305,28 @@ pub(super) fn write_values(values: &[Value], data: &mut Writer) {
     data.put(NFTA_DATA_VALUE, &bytes);
 }
 
-fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
+fn parse_values(parts: &[NftDataType], data: AttributeReader<'_>) -> Option<Vec<NftValue>> {
     let mut offset = 0;
-    let read = |part: &Type| {
+    let read = |part: &NftDataType| {
         let start = offset;
-        offset += 4 * part.registers() as usize;
+        offset += 4 * part.register_count() as usize;
         let bytes = || {
             data.find(NFTA_DATA_VALUE)?
-                .get(start..start + part.layout().1)
+                .get(start..start + part.type_id_and_len().1)
         };
         Some(match part {
-            Type::Address(_) => Value::Address(ip(bytes()?)?),
-            Type::Protocol => Value::Protocol(*bytes()?.first()?),
-            Type::Port => Value::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
-            Type::Mac => Value::Mac(Mac(bytes()?.try_into().ok()?)),
-            Type::Link => {
+            NftDataType::Address(_) => NftValue::Address(parse_ip(bytes()?)?),
+            NftDataType::Protocol => NftValue::Protocol(*bytes()?.first()?),
+            NftDataType::Port => NftValue::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
+            NftDataType::Mac => NftValue::Mac(Mac(bytes()?.try_into().ok()?)),
+            NftDataType::Link => {
                 let name = bytes()?.split(|byte| *byte == 0).next()?;
-                Value::Link(String::from_utf8(name.to_vec()).ok()?)
+                NftValue::Link(String::from_utf8(name.to_vec()).ok()?)
             }
-            Type::Number | Type::Random => {
-                Value::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?))
+            NftDataType::Number | NftDataType::Random => {
+                NftValue::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?))
             }
-            Type::Verdict => Value::Verdict(Verdict::read(data)?),
+            NftDataType::Verdict => NftValue::Verdict(NftVerdict::parse(data)?),
         })
     };
     parts.iter().map(read).collect()
@@ -327,15 +334,15 @@ fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
 
 /// An element of the named set or map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Element {
+pub struct SetElement {
     pub set: String,
-    pub key: Vec<Value>,
+    pub key: Vec<NftValue>,
     /// Empty unless it is in a map.
-    pub value: Vec<Value>,
+    pub value: Vec<NftValue>,
 }
 
-impl Element {
-    pub fn new(set: impl Into<String>, key: &[Value], value: &[Value]) -> Self {
+impl SetElement {
+    pub fn new(set: impl Into<String>, key: &[NftValue], value: &[NftValue]) -> Self {
         Self {
             set: set.into(),
             key: key.to_vec(),
@@ -343,16 +350,21 @@ impl Element {
         }
     }
 
-    pub(super) fn write(&self, list: &mut Writer, with_value: bool, timeout: Option<Duration>) {
-        list.nest(NFTA_LIST_ELEM, |element| {
-            element.nest(NFTA_SET_ELEM_KEY, |data| write_values(&self.key, data));
+    pub(super) fn encode(
+        &self,
+        list: &mut AttributeWriter,
+        with_value: bool,
+        timeout: Option<Duration>,
+    ) {
+        list.put_nested(NFTA_LIST_ELEM, |element| {
+            element.put_nested(NFTA_SET_ELEM_KEY, |data| encode_values(&self.key, data));
             if let Some(timeout) = timeout {
                 let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
                 element.put(NFTA_SET_ELEM_TIMEOUT, &milliseconds.to_be_bytes());
-            } else if self.value == [Value::RangeEnd] {
-                element.be32(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
+            } else if self.value == [NftValue::RangeEnd] {
+                element.put_be32(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
             } else if with_value && !self.value.is_empty() {
-                element.nest(NFTA_SET_ELEM_DATA, |data| write_values(&self.value, data));
+                element.put_nested(NFTA_SET_ELEM_DATA, |data| encode_values(&self.value, data));
             }
         });
     }
@@ -360,9 +372,9 @@ impl Element {
 
 /// A change to the elements of one table. A key whose value changes is in both lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Edit {
-    pub gone: Vec<Element>,
-    pub new: Vec<Element>,
+pub struct SetElementChanges {
+    pub gone: Vec<SetElement>,
+    pub new: Vec<SetElement>,
 }
 
 #[cfg(test)]
@@ -372,20 +384,30 @@ mod tests {
     /// Hosts upgrade in place, so the maps of published ports keep the encoding of the released versions.
     #[test]
     fn each_part_of_a_concatenation_fills_whole_registers() {
-        let parts = [Type::Address(Family::V4), Type::Protocol, Type::Port];
+        let parts = [
+            NftDataType::Address(IpFamily::V4),
+            NftDataType::Protocol,
+            NftDataType::Port,
+        ];
         let number = 7 << 12 | 12 << 6 | 13;
-        assert_eq!(layout(&parts), (number, 12));
-        assert_eq!(layout(&[Type::Port]), (13, 2));
-        assert_eq!(types(number), Some(parts.into()));
-        assert_eq!(types(number << TYPE_BITS | 10), None);
+        assert_eq!(concat_type_id_and_len(&parts), (number, 12));
+        assert_eq!(concat_type_id_and_len(&[NftDataType::Port]), (13, 2));
+        assert_eq!(decode_concat_type_id(number), Some(parts.into()));
+        assert_eq!(
+            decode_concat_type_id(number << BITS_PER_CONCAT_TYPE | 10),
+            None
+        );
 
-        let address = Value::Address([10, 0, 0, 2].into());
-        let values = [address, Value::Protocol(17), Value::Port(0x1f90)];
-        let mut data = Writer::default();
-        write_values(&values, &mut data);
+        let address = NftValue::Address([10, 0, 0, 2].into());
+        let values = [address, NftValue::Protocol(17), NftValue::Port(0x1f90)];
+        let mut data = AttributeWriter::default();
+        encode_values(&values, &mut data);
         let bytes = [10, 0, 0, 2, 17, 0, 0, 0, 0x1f, 0x90, 0, 0];
-        assert_eq!(Attributes(&data.0).find(NFTA_DATA_VALUE), Some(&bytes[..]));
-        let read = read_values(&parts, Attributes(&data.0));
+        assert_eq!(
+            AttributeReader(&data.0).find(NFTA_DATA_VALUE),
+            Some(&bytes[..])
+        );
+        let read = parse_values(&parts, AttributeReader(&data.0));
         assert_eq!(read, Some(values.into()));
     }
 }

@@ -2,60 +2,76 @@
 //!
 //! Source: libnftnl/udata.h; nft's include/expression.h and include/proto.h for the numbers.
 
-use super::{Set, Type};
-use crate::firewall::rule::Family;
+use super::{NftDataType, NftSet};
+use crate::firewall::rule::IpFamily;
 
 /// `NFTNL_UDATA_SET_*BYTEORDER` and `NFTNL_UDATA_SET_*_TYPEOF`, for the key and for the value.
-const BYTE_ORDER: [u8; 2] = [0, 1];
-const TYPEOF: [u8; 2] = [3, 4];
+const UDATA_SET_BYTEORDER: [u8; 2] = [0, 1];
+const UDATA_SET_TYPEOF: [u8; 2] = [3, 4];
 
-const HOST_ORDER: u32 = 1;
+const BYTEORDER_HOST_ENDIAN: u32 = 1;
 
 /// The kinds of nft's expressions.
-const PAYLOAD: u32 = 7;
-const META: u32 = 9;
-const CONCATENATION: u32 = 13;
-const NUMGEN: u32 = 23;
+const EXPR_PAYLOAD: u32 = 7;
+const EXPR_META: u32 = 9;
+const EXPR_CONCAT: u32 = 13;
+const EXPR_NUMGEN: u32 = 23;
 
-pub(super) fn of(set: &Set) -> Vec<u8> {
+pub(super) fn encode_for_set(set: &NftSet) -> Vec<u8> {
     let mut notes = Vec::new();
     for (nth, parts) in [&set.key, &set.value].into_iter().enumerate() {
-        if matches!(parts[..], [Type::Link | Type::Number]) && !set.is_dynamic {
-            notes.extend(note(BYTE_ORDER[nth], &HOST_ORDER.to_ne_bytes()));
+        if matches!(parts[..], [NftDataType::Link | NftDataType::Number]) && !set.is_dynamic {
+            notes.extend(encode_tlv(
+                UDATA_SET_BYTEORDER[nth],
+                &BYTEORDER_HOST_ENDIAN.to_ne_bytes(),
+            ));
         }
         // A random number has no type that nft could name, so such a map is described by expressions.
-        if set.key.contains(&Type::Random) {
-            notes.extend(note(TYPEOF[nth], &example(parts)));
+        if set.key.contains(&NftDataType::Random) {
+            notes.extend(encode_tlv(
+                UDATA_SET_TYPEOF[nth],
+                &encode_typeof_expression(parts),
+            ));
         }
     }
     notes
 }
 
-fn note(kind: u8, bytes: &[u8]) -> Vec<u8> {
+fn encode_tlv(kind: u8, bytes: &[u8]) -> Vec<u8> {
     [&[kind, bytes.len() as u8], bytes].concat()
 }
 
 /// A list of notes, whose kinds are their positions.
-fn list(all: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
-    let notes = (0..).zip(all).map(|(nth, one)| note(nth, one.as_ref()));
+fn encode_tlv_list(all: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let notes = (0..)
+        .zip(all)
+        .map(|(nth, one)| encode_tlv(nth, one.as_ref()));
     notes.flatten().collect()
 }
 
-fn expression(kind: u32, details: &[u8]) -> Vec<u8> {
-    list([&kind.to_ne_bytes()[..], details])
+fn encode_expression(kind: u32, details: &[u8]) -> Vec<u8> {
+    encode_tlv_list([&kind.to_ne_bytes()[..], details])
 }
 
 /// An expression with these types.
-fn example(parts: &[Type]) -> Vec<u8> {
+fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
     let (kind, details): (u32, &[u32]) = match parts {
         // `ip daddr`, `ip6 daddr`, `th dport`, `meta l4proto`.
-        [Type::Address(Family::V4)] => (PAYLOAD, &[12, 12]),
-        [Type::Address(Family::V6)] => (PAYLOAD, &[13, 9]),
-        [Type::Port] => (PAYLOAD, &[11, 2]),
-        [Type::Protocol] => (META, &[16]),
+        [NftDataType::Address(IpFamily::V4)] => (EXPR_PAYLOAD, &[12, 12]),
+        [NftDataType::Address(IpFamily::V6)] => (EXPR_PAYLOAD, &[13, 9]),
+        [NftDataType::Port] => (EXPR_PAYLOAD, &[11, 2]),
+        [NftDataType::Protocol] => (EXPR_META, &[16]),
         // `numgen random mod 1`.
-        [_] => (NUMGEN, &[1, 1, 0]),
-        _ => return expression(CONCATENATION, &list(parts.chunks(1).map(example))),
+        [_] => (EXPR_NUMGEN, &[1, 1, 0]),
+        _ => {
+            return encode_expression(
+                EXPR_CONCAT,
+                &encode_tlv_list(parts.chunks(1).map(encode_typeof_expression)),
+            );
+        }
     };
-    expression(kind, &list(details.iter().map(|it| it.to_ne_bytes())))
+    encode_expression(
+        kind,
+        &encode_tlv_list(details.iter().map(|it| it.to_ne_bytes())),
+    )
 }

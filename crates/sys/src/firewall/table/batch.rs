@@ -6,28 +6,28 @@ use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
-use super::{At, Layer, NftChain};
-use crate::firewall::expr::comment;
-use crate::firewall::nfsock::{self, Nfnetlink};
-use crate::firewall::set::{Element, Set};
-use crate::firewall::term::Term;
+use super::{NfHook, NftChain, NftFamily};
+use crate::firewall::expr::encode_comment;
+use crate::firewall::nfsock::{self, NfnetlinkSocket};
+use crate::firewall::set::{NftSet, SetElement};
+use crate::firewall::term::NftExpr;
 use crate::firewall::uapi::*;
-use crate::netlink::attribute::Writer;
-use crate::netlink::{KernelResult, Request};
+use crate::netlink::attribute::AttributeWriter;
+use crate::netlink::{KernelResult, NetlinkRequest};
 
 /// The elements of one message, whose list must stay below 64 KiB. The longest possible element, a key of
 /// 64 bytes with a jump to a chain of the longest name, has 356 bytes.
-const ELEMENTS: usize = 180;
+const MAX_ELEMENTS_PER_MESSAGE: usize = 180;
 
 /// Changes to one table, which the kernel applies as a whole or not at all.
 pub(super) struct TableBatch<'a> {
-    layer: Layer,
+    layer: NftFamily,
     table: &'a str,
-    pub(super) requests: Vec<Request>,
+    pub(super) requests: Vec<NetlinkRequest>,
 }
 
 impl<'a> TableBatch<'a> {
-    pub(super) fn new(layer: Layer, table: &'a str) -> Self {
+    pub(super) fn new(layer: NftFamily, table: &'a str) -> Self {
         Self {
             layer,
             table,
@@ -36,88 +36,93 @@ impl<'a> TableBatch<'a> {
     }
 
     /// Other programs' changes do not matter to netpipe's tables, and generation 0 stands for any.
-    pub(super) fn commit(self, nf: &mut Nfnetlink) -> KernelResult<()> {
-        nf.batch(0, self.requests.into_iter())
+    pub(super) fn commit(self, nf: &mut NfnetlinkSocket) -> KernelResult<()> {
+        nf.commit_batch(0, self.requests.into_iter())
     }
 
     /// `owner` is the table's comment. Without one, the table belongs to the socket that creates it.
-    pub(super) fn new_table(&mut self, owner: Option<&str>) {
+    pub(super) fn add_table(&mut self, owner: Option<&str>) {
         let flags = NLM_F_CREATE | NLM_F_EXCL;
-        self.push(NFT_MSG_NEWTABLE, flags, |body| match owner {
-            Some(owner) => body.put(NFTA_TABLE_USERDATA, &comment(owner)),
-            None => body.be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER),
+        self.push_request(NFT_MSG_NEWTABLE, flags, |body| match owner {
+            Some(owner) => body.put(NFTA_TABLE_USERDATA, &encode_comment(owner)),
+            None => body.put_be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER),
         });
     }
 
     /// Deletes the table with its contents. The table is created first, in case somebody has just deleted it.
     pub(super) fn delete_table(&mut self) {
-        self.push(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
-        self.push(NFT_MSG_DELTABLE, 0, |_| {});
+        self.push_request(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
+        self.push_request(NFT_MSG_DELTABLE, 0, |_| {});
     }
 
-    pub(super) fn new_sets<'s>(&mut self, sets: impl IntoIterator<Item = &'s Set>) {
+    pub(super) fn add_sets<'s>(&mut self, sets: impl IntoIterator<Item = &'s NftSet>) {
         for (id, set) in (1..).zip(sets) {
-            self.push(NFT_MSG_NEWSET, NLM_F_CREATE, |body| set.write(id, body));
+            self.push_request(NFT_MSG_NEWSET, NLM_F_CREATE, |body| set.encode(id, body));
         }
     }
 
     pub(super) fn flush_set(&mut self, set: &str) {
         // Without a list of elements, the message deletes all.
-        self.push(NFT_MSG_DELSETELEM, 0, |it| it.string(NFTA_SET_NAME, set));
+        self.push_request(NFT_MSG_DELSETELEM, 0, |it| it.put_str(NFTA_SET_NAME, set));
     }
 
-    pub(super) fn new_elements(&mut self, elements: &[Element], timeout: Option<Duration>) {
-        self.elements(true, elements, timeout);
+    pub(super) fn add_elements(&mut self, elements: &[SetElement], timeout: Option<Duration>) {
+        self.push_element_requests(true, elements, timeout);
     }
 
-    pub(super) fn delete_elements(&mut self, elements: &[Element]) {
-        self.elements(false, elements, None);
+    pub(super) fn delete_elements(&mut self, elements: &[SetElement]) {
+        self.push_element_requests(false, elements, None);
     }
 
-    fn elements(&mut self, adds: bool, elements: &[Element], timeout: Option<Duration>) {
+    fn push_element_requests(
+        &mut self,
+        adds: bool,
+        elements: &[SetElement],
+        timeout: Option<Duration>,
+    ) {
         let (kind, flags) = match adds {
             true => (NFT_MSG_NEWSETELEM, NLM_F_CREATE),
             false => (NFT_MSG_DELSETELEM, 0),
         };
         let sets = elements.chunk_by(|left, right| left.set == right.set);
-        for part in sets.flat_map(|set| set.chunks(ELEMENTS)) {
-            self.push(kind, flags, |body| {
-                body.string(NFTA_SET_NAME, &part[0].set);
-                body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                    part.iter().for_each(|it| it.write(list, adds, timeout));
+        for part in sets.flat_map(|set| set.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
+            self.push_request(kind, flags, |body| {
+                body.put_str(NFTA_SET_NAME, &part[0].set);
+                body.put_nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+                    part.iter().for_each(|it| it.encode(list, adds, timeout));
                 });
             });
         }
     }
 
     /// Creates an empty chain, with the hook of `like` if that has one. A hook at a `port` drops by default.
-    pub(super) fn new_chain(&mut self, name: &str, like: Option<&NftChain>, port: Option<&str>) {
+    pub(super) fn add_chain(&mut self, name: &str, like: Option<&NftChain>, port: Option<&str>) {
         let layer = self.layer;
-        self.push(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
-            body.string(NFTA_CHAIN_NAME, name);
+        self.push_request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
+            body.put_str(NFTA_CHAIN_NAME, name);
             let Some((at, priority)) = like.and_then(|chain| chain.hook) else {
                 return;
             };
             let kind = match (at, priority) {
                 _ if like.is_some_and(|chain| chain.is_nat) => "nat",
                 // As in iptables, a packet whose mark changes there is routed again.
-                (At::Output, libc::NF_IP_PRI_MANGLE) => "route",
+                (NfHook::Output, libc::NF_IP_PRI_MANGLE) => "route",
                 _ => "filter",
             };
             let number = match layer {
                 // ARP has its own numbers for the hooks (linux/netfilter_arp.h).
-                Layer::Arp => u32::from(at == At::Output),
+                NftFamily::Arp => u32::from(at == NfHook::Output),
                 _ => at as u32,
             };
-            body.string(NFTA_CHAIN_TYPE, kind);
+            body.put_str(NFTA_CHAIN_TYPE, kind);
             if port.is_some() {
-                body.be32(NFTA_CHAIN_POLICY, NF_DROP);
+                body.put_be32(NFTA_CHAIN_POLICY, NF_DROP);
             }
-            body.nest(NFTA_CHAIN_HOOK, |hook| {
-                hook.be32(NFTA_HOOK_HOOKNUM, number);
-                hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+            body.put_nested(NFTA_CHAIN_HOOK, |hook| {
+                hook.put_be32(NFTA_HOOK_HOOKNUM, number);
+                hook.put_be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
                 if let Some(port) = port {
-                    hook.string(NFTA_HOOK_DEV, port);
+                    hook.put_str(NFTA_HOOK_DEV, port);
                 }
             });
         });
@@ -125,28 +130,33 @@ impl<'a> TableBatch<'a> {
 
     pub(super) fn flush_chain(&mut self, chain: &str) {
         // Without a rule's handle, the message deletes all rules.
-        self.push(NFT_MSG_DELRULE, 0, |it| it.string(NFTA_RULE_CHAIN, chain));
+        self.push_request(NFT_MSG_DELRULE, 0, |it| it.put_str(NFTA_RULE_CHAIN, chain));
     }
 
     pub(super) fn delete_chain(&mut self, chain: &str) {
-        self.push(NFT_MSG_DELCHAIN, 0, |it| it.string(NFTA_CHAIN_NAME, chain));
+        self.push_request(NFT_MSG_DELCHAIN, 0, |it| it.put_str(NFTA_CHAIN_NAME, chain));
     }
 
-    pub(super) fn new_rule(&mut self, chain: &str, terms: &[Term], remark: Option<&str>) {
-        self.push(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |body| {
-            body.string(NFTA_RULE_CHAIN, chain);
-            body.nest(NFTA_RULE_EXPRESSIONS, |list| {
-                terms.iter().for_each(|term| term.write(list));
+    pub(super) fn add_rule(&mut self, chain: &str, terms: &[NftExpr], remark: Option<&str>) {
+        self.push_request(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |body| {
+            body.put_str(NFTA_RULE_CHAIN, chain);
+            body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
+                terms.iter().for_each(|term| term.encode(list));
             });
             if let Some(remark) = remark {
-                body.put(NFTA_RULE_USERDATA, &comment(remark));
+                body.put(NFTA_RULE_USERDATA, &encode_comment(remark));
             }
         });
     }
 
-    pub(super) fn push(&mut self, kind: u16, flags: u16, rest: impl FnOnce(&mut Writer)) {
-        let request = nfsock::change(kind, flags, self.layer as u8, |body| {
-            body.string(NFTA_TABLE, self.table);
+    pub(super) fn push_request(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        rest: impl FnOnce(&mut AttributeWriter),
+    ) {
+        let request = nfsock::build_change_request(kind, flags, self.layer as u8, |body| {
+            body.put_str(NFTA_TABLE, self.table);
             rest(body);
         });
         self.requests.push(request);

@@ -2,10 +2,10 @@
 //!
 //! | Table | Is read by | Is compared by | Is written by |
 //! |---|---|---|---|
-//! | small | [`SeenTable::read`] | [`SeenTable::difference`] | [`NftTable::write`], [`Edit::apply`](super::Edit::apply) |
-//! | large | [`OpenTable`], in parts | [`Patch::between`] | [`Patch::apply`] |
-//! | owned by a socket | | | [`OwnTable`] |
-//! | of one port | | [`PortTable::has_chains`] | [`PortTable::write`] |
+//! | small | [`NftTableSnapshot::read`] | [`NftTableSnapshot::diff_against_desired`] | [`NftTable::create_or_replace`], [`SetElementChanges::apply`](super::SetElementChanges::apply) |
+//! | large | [`OpenNftTable`], in parts | [`NftTablePatch::from_diff`] | [`NftTablePatch::apply`] |
+//! | owned by a socket | | | [`SocketOwnedTable`] |
+//! | of one port | | [`PortIngressTable::has_exact_rules`] | [`PortIngressTable::create_or_replace`] |
 //!
 //! Others can flush a table, or save and restore it, and nft then writes other expressions for the same rule. So a
 //! rule is identified by its comment, which ends with a digest of what netpipe wrote.
@@ -25,29 +25,29 @@ use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-use super::set::{Element, Set};
-use super::term::Term;
+use super::set::{NftSet, SetElement};
+use super::term::NftExpr;
 use super::uapi::*;
-use crate::netlink::attribute::Writer;
+use crate::netlink::attribute::AttributeWriter;
 
-pub use compare::{Difference, Patch, Pieces};
-pub use generation::remembering;
-pub use owned::OwnTable;
-pub use port::PortTable;
-pub use read::{OpenTable, SeenTable};
-pub use timed::Counted;
+pub use compare::{ChainsAndElements, NftTableDiff, NftTablePatch};
+pub use generation::build_connmark_cache_rules;
+pub use owned::SocketOwnedTable;
+pub use port::PortIngressTable;
+pub use read::{NftTableSnapshot, OpenNftTable};
+pub use timed::CountedSetElement;
 
 /// The start of the names of netpipe's tables. A search for obstacles skips these tables, because they stop only what
 /// netpipe wants stopped.
-pub(super) const PREFIX: &str = "netpipe-";
+pub(super) const TABLE_NAME_PREFIX: &str = "netpipe-";
 
 /// With the digest, a comment stays below the 128 bytes that nft reads back.
-const LONGEST_REASON: usize = 110;
+const MAX_RULE_COMMENT_CHARS: usize = 110;
 
 /// The family of a table, which selects the packets that it sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Layer {
+pub enum NftFamily {
     Inet = NFPROTO_INET,
     Ip = NFPROTO_IPV4,
     /// Has only the hooks for input and output.
@@ -56,7 +56,7 @@ pub enum Layer {
     Netdev = NFPROTO_NETDEV,
 }
 
-impl fmt::Display for Layer {
+impl fmt::Display for NftFamily {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(family_name(*self as u8))
     }
@@ -76,7 +76,7 @@ pub(super) fn family_name(family: u8) -> &'static str {
 
 /// A hook: `NF_INET_*` of linux/netfilter.h.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum At {
+pub enum NfHook {
     Prerouting = 0,
     Input = 1,
     Forward = 2,
@@ -88,7 +88,7 @@ pub enum At {
 pub struct NftRule {
     /// For the reader of `nft list ruleset`; ASCII without double quotes.
     pub why: &'static str,
-    pub terms: Vec<Term>,
+    pub terms: Vec<NftExpr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,23 +96,28 @@ pub struct NftChain {
     /// Must not be a keyword such as `dnat`, or nft cannot load its own listing.
     pub name: &'static str,
     /// The hook and priority of a base chain, whose policy is to accept. None for a chain that is jumped to.
-    pub hook: Option<(At, i32)>,
+    pub hook: Option<(NfHook, i32)>,
     /// Whether the chain translates addresses, and so sees only the first packet of a connection.
     pub is_nat: bool,
     pub rules: Vec<NftRule>,
 }
 
 impl NftChain {
-    /// A chain that is jumped to. Its rules give no reasons, as in an [`OwnTable`].
-    pub fn branch(name: &'static str, rules: Vec<Vec<Term>>) -> Self {
+    /// A chain that is jumped to. Its rules give no reasons, as in an [`SocketOwnedTable`].
+    pub fn new_regular(name: &'static str, rules: Vec<Vec<NftExpr>>) -> Self {
         Self {
             hook: None,
-            ..Self::base(name, At::Input, 0, rules)
+            ..Self::new_base(name, NfHook::Input, 0, rules)
         }
     }
 
-    /// A base chain that filters. Its rules give no reasons, as in an [`OwnTable`].
-    pub fn base(name: &'static str, at: At, priority: i32, rules: Vec<Vec<Term>>) -> Self {
+    /// A base chain that filters. Its rules give no reasons, as in an [`SocketOwnedTable`].
+    pub fn new_base(
+        name: &'static str,
+        at: NfHook,
+        priority: i32,
+        rules: Vec<Vec<NftExpr>>,
+    ) -> Self {
         let rule = |terms| NftRule { why: "", terms };
         Self {
             name,
@@ -125,24 +130,24 @@ impl NftChain {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftTable {
-    pub layer: Layer,
+    pub layer: NftFamily,
     pub name: &'static str,
     /// The table's comment.
     pub owner: String,
     /// Whether the table is too large to be replaced at each change. Then this value is only its layout: the sets,
-    /// and the base chains, which have no rules but those of [`remembering`]. [`Pieces`] have all rules.
+    /// and the base chains, which have no rules but those of [`build_connmark_cache_rules`]. [`ChainsAndElements`] have all rules.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
-    pub sets: Vec<Set>,
+    pub sets: Vec<NftSet>,
     /// The elements of all its sets.
-    pub elements: BTreeSet<Element>,
+    pub elements: BTreeSet<SetElement>,
 }
 
 impl NftTable {
     /// A small table of the family `inet`, without sets.
     pub fn new(name: &'static str, owner: String, chains: Vec<NftChain>) -> Self {
         Self {
-            layer: Layer::Inet,
+            layer: NftFamily::Inet,
             name,
             owner,
             is_patched: false,
@@ -152,16 +157,16 @@ impl NftTable {
         }
     }
 
-    fn chain(&self, name: &str) -> Option<&NftChain> {
+    fn find_chain(&self, name: &str) -> Option<&NftChain> {
         self.chains.iter().find(|chain| chain.name == name)
     }
 
     /// The comments for these rules of a chain. If a digest changes, each upgraded host rewrites the chain.
     ///
     /// The hooks of a small table are never read, so its digests cover the chain's hook too.
-    fn comments(&self, chain: &str, rules: &[NftRule]) -> Vec<String> {
+    fn rule_comments_with_digest(&self, chain: &str, rules: &[NftRule]) -> Vec<String> {
         let mut place = Vec::new();
-        if let Some(chain) = self.chain(chain).filter(|_| !self.is_patched) {
+        if let Some(chain) = self.find_chain(chain).filter(|_| !self.is_patched) {
             place.push(u8::from(chain.is_nat));
             if let Some((at, priority)) = chain.hook {
                 place.push(at as u8);
@@ -169,12 +174,12 @@ impl NftTable {
             }
         }
         let comment = |rule: &NftRule| {
-            let mut written = Writer::default();
-            rule.terms.iter().for_each(|term| term.write(&mut written));
+            let mut written = AttributeWriter::default();
+            rule.terms.iter().for_each(|term| term.encode(&mut written));
             written.0.extend(&place);
             let hash = Sha256::digest(&written.0);
             let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
-            format!("{:.LONGEST_REASON$} #{digest:08x}", rule.why)
+            format!("{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}", rule.why)
         };
         rules.iter().map(comment).collect()
     }

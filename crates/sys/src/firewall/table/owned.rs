@@ -12,46 +12,53 @@
 use std::os::fd::OwnedFd;
 
 use super::batch::TableBatch;
-use super::{Layer, NftChain, PREFIX};
-use crate::firewall::nfsock::Nfnetlink;
-use crate::firewall::set::{Element, Set};
+use super::{NftChain, NftFamily, TABLE_NAME_PREFIX};
+use crate::firewall::nfsock::NfnetlinkSocket;
+use crate::firewall::set::{NftSet, SetElement};
 use crate::netlink::{KernelResult, NetlinkSocket};
 
 /// A table of the family `inet`, in the network namespace of the thread that created it.
-pub struct OwnTable {
-    nf: Nfnetlink,
+pub struct SocketOwnedTable {
+    nf: NfnetlinkSocket,
     name: String,
 }
 
-impl OwnTable {
+impl SocketOwnedTable {
     /// Creates the table `netpipe-PURPOSE` with empty sets, and returns its socket.
-    pub fn create(purpose: &str, sets: &[Set], chains: &[NftChain]) -> KernelResult<OwnedFd> {
-        let (mut nf, name) = (Nfnetlink::open()?, format!("{PREFIX}{purpose} "));
-        let mut batch = TableBatch::new(Layer::Inet, &name);
-        batch.new_table(None);
-        batch.new_sets(sets);
+    pub fn create(purpose: &str, sets: &[NftSet], chains: &[NftChain]) -> KernelResult<OwnedFd> {
+        let (mut nf, name) = (
+            NfnetlinkSocket::open()?,
+            format!("{TABLE_NAME_PREFIX}{purpose} "),
+        );
+        let mut batch = TableBatch::new(NftFamily::Inet, &name);
+        batch.add_table(None);
+        batch.add_sets(sets);
         for chain in chains {
-            batch.new_chain(chain.name, Some(chain), None);
+            batch.add_chain(chain.name, Some(chain), None);
             for rule in &chain.rules {
-                batch.new_rule(chain.name, &rule.terms, None);
+                batch.add_rule(chain.name, &rule.terms, None);
             }
         }
-        batch.commit(&mut nf).and_then(|()| nf.0.descriptor())
+        batch.commit(&mut nf).and_then(|()| nf.0.duplicate_fd())
     }
 
-    pub fn of(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
-        let name = format!("{PREFIX}{purpose} ");
-        NetlinkSocket::adopt(socket).map(|it| Self {
-            nf: Nfnetlink(it),
+    pub fn from_socket(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
+        let name = format!("{TABLE_NAME_PREFIX}{purpose} ");
+        NetlinkSocket::from_fd(socket).map(|it| Self {
+            nf: NfnetlinkSocket(it),
             name,
         })
     }
 
     /// Replaces the elements of these sets in one batch.
-    pub fn fill(&mut self, sets: &[Set], elements: &[Element]) -> KernelResult<()> {
-        let mut batch = TableBatch::new(Layer::Inet, &self.name);
+    pub fn replace_set_elements(
+        &mut self,
+        sets: &[NftSet],
+        elements: &[SetElement],
+    ) -> KernelResult<()> {
+        let mut batch = TableBatch::new(NftFamily::Inet, &self.name);
         sets.iter().for_each(|set| batch.flush_set(&set.name));
-        batch.new_elements(elements, None);
+        batch.add_elements(elements, None);
         batch.commit(&mut self.nf)
     }
 }

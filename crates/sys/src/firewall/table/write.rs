@@ -6,139 +6,156 @@ use std::collections::BTreeSet;
 use netlink_packet_core::NLM_F_CREATE;
 
 use super::batch::TableBatch;
-use super::compare::Patch;
-use super::read::OpenTable;
-use super::{At, Layer, NftChain, NftRule, NftTable};
-use crate::firewall::nfsock::{Nfnetlink, is_unsupported};
-use crate::firewall::set::{Edit, Set};
-use crate::firewall::term::Term;
+use super::compare::NftTablePatch;
+use super::read::OpenNftTable;
+use super::{NfHook, NftChain, NftFamily, NftRule, NftTable};
+use crate::firewall::nfsock::{NfnetlinkSocket, is_nftables_unsupported};
+use crate::firewall::set::{NftSet, SetElementChanges};
+use crate::firewall::term::NftExpr;
 use crate::firewall::uapi::NFT_MSG_NEWOBJ;
 use crate::netlink::KernelResult;
 
 /// Tells whether a term needs a certain feature of the kernel.
-type NeedsFeature = fn(&Term) -> bool;
+type NeedsFeatureFn = fn(&NftExpr) -> bool;
 
 /// The features that a kernel may lack.
-const OPTIONAL: [NeedsFeature; 4] = [
-    Term::counts_connections,
-    Term::rewrites,
-    |term| term.helper().is_some(),
-    Term::rejects,
+const OPTIONAL_KERNEL_FEATURES: [NeedsFeatureFn; 4] = [
+    NftExpr::is_rate_or_conn_limit,
+    NftExpr::is_header_rewrite,
+    |term| term.conntrack_helper().is_some(),
+    NftExpr::is_reject,
 ];
 
 /// Whether an error may mean that the kernel lacks a feature. It refuses rewrites with `EPERM`.
-fn may_be_lack(errno: i32, rewrites: bool) -> bool {
+fn may_mean_missing_feature(errno: i32, rewrites: bool) -> bool {
     matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && rewrites
 }
 
-impl Patch {
+impl NftTablePatch {
     /// Applies the patch. The agent hears of it only if it is anew.
     ///
     /// Some kernels cannot count connections, rewrite headers, assign helpers or reject. A rule that needs such a
     /// feature then only counts packets, and keeps its comment so that it compares as equal. So a table must not
     /// depend on such a rule to stop a packet.
     pub fn apply(&self) -> KernelResult<()> {
-        let Err(error) = self.apply_without(&[]) else {
+        let Err(error) = self.apply_without_features(&[]) else {
             return Ok(());
         };
-        let is_used = |needs: &NeedsFeature| self.rules().flat_map(|it| &it.terms).any(needs);
-        let used = Vec::from_iter(OPTIONAL.into_iter().filter(is_used));
+        let is_used =
+            |needs: &NeedsFeatureFn| self.rules_to_write().flat_map(|it| &it.terms).any(needs);
+        let used = Vec::from_iter(OPTIONAL_KERNEL_FEATURES.into_iter().filter(is_used));
         // Each bit of `choice` leaves out one feature.
         let works_without = |choice: u8| {
             let chosen = (0..used.len()).filter(|bit| choice >> bit & 1 == 1);
             let lacking = Vec::from_iter(chosen.map(|bit| used[bit]));
-            self.apply_without(&lacking).is_ok()
+            self.apply_without_features(&lacking).is_ok()
         };
-        let works = may_be_lack(
+        let works = may_mean_missing_feature(
             error.errno,
-            !self.table.is_patched || is_used(&(Term::rewrites as NeedsFeature)),
+            !self.table.is_patched || is_used(&(NftExpr::is_header_rewrite as NeedsFeatureFn)),
         ) && (1..1 << used.len()).any(works_without);
         works.then_some(()).ok_or(error)
     }
 
-    fn rules(&self) -> impl Iterator<Item = &NftRule> {
+    fn rules_to_write(&self) -> impl Iterator<Item = &NftRule> {
         self.written.iter().flat_map(|(_, rules)| rules)
     }
 
-    fn apply_without(&self, lacking: &[NeedsFeature]) -> KernelResult<()> {
-        let mut nf = Nfnetlink::open_as(!self.is_anew)?;
-        let next = self.in_next_generation(&mut nf)?;
+    fn apply_without_features(&self, lacking: &[NeedsFeatureFn]) -> KernelResult<()> {
+        let mut nf = NfnetlinkSocket::open_optionally_unwatched(!self.is_anew)?;
+        let next = self.with_next_generation(&mut nf)?;
         let patch = next.as_ref().unwrap_or(self);
         if patch.is_empty() && !patch.is_anew {
             return Ok(());
         }
-        patch.send(nf, lacking)
+        patch.build_and_commit_batch(nf, lacking)
     }
 
-    fn send(&self, mut nf: Nfnetlink, lacking: &[NeedsFeature]) -> KernelResult<()> {
+    fn build_and_commit_batch(
+        &self,
+        mut nf: NfnetlinkSocket,
+        lacking: &[NeedsFeatureFn],
+    ) -> KernelResult<()> {
         let is_idle = |rule: &NftRule| lacking.iter().any(|needs| rule.terms.iter().any(needs));
         let table = &self.table;
         let mut batch = TableBatch::new(table.layer, table.name);
         if self.is_anew {
             // After a deletion, closing the socket takes some 15 ms.
-            let mut reader = nf.table(table.layer as u8, table.name);
-            if reader.head(&|_| Some(()))?.is_some() {
+            let mut reader = nf.table_reader(table.layer as u8, table.name);
+            if reader.get_table(&|_| Some(()))?.is_some() {
                 batch.delete_table();
             }
-            batch.new_table(Some(&table.owner));
-            let active = self.rules().filter(|rule| !is_idle(rule));
+            batch.add_table(Some(&table.owner));
+            let active = self.rules_to_write().filter(|rule| !is_idle(rule));
             let terms = Vec::from_iter(active.flat_map(|rule| &rule.terms));
-            for helper in BTreeSet::from_iter(terms.iter().filter_map(|term| term.helper())) {
-                batch.push(NFT_MSG_NEWOBJ, NLM_F_CREATE, |it| helper.write_object(it));
+            for helper in
+                BTreeSet::from_iter(terms.iter().filter_map(|term| term.conntrack_helper()))
+            {
+                batch.push_request(NFT_MSG_NEWOBJ, NLM_F_CREATE, |it| {
+                    helper.encode_nft_object(it);
+                });
             }
             // The kernel refuses a dynamic set without the rule that fills it.
-            let is_needed = |set: &&Set| {
-                let fills = |term: &&Term| matches!(term, Term::TooMany(it, ..) if *it == set.name);
+            let is_needed = |set: &&NftSet| {
+                let fills =
+                    |term: &&NftExpr| matches!(term, NftExpr::TooMany(it, ..) if *it == set.name);
                 !set.is_dynamic || terms.iter().any(fills)
             };
-            batch.new_sets(table.sets.iter().filter(is_needed));
+            batch.add_sets(table.sets.iter().filter(is_needed));
         }
         self.flushed.iter().for_each(|name| batch.flush_chain(name));
         self.refilled.iter().for_each(|name| batch.flush_set(name));
         batch.delete_elements(&self.edit.gone);
         for (name, _) in &self.written {
             if !self.flushed.contains(name) {
-                batch.new_chain(name, table.chain(name), None);
+                batch.add_chain(name, table.find_chain(name), None);
             }
         }
         for (name, rules) in &self.written {
-            for (rule, comment) in rules.iter().zip(table.comments(name, rules)) {
+            for (rule, comment) in rules
+                .iter()
+                .zip(table.rule_comments_with_digest(name, rules))
+            {
                 let terms = match is_idle(rule) {
-                    true => vec![Term::Count],
-                    false => Vec::from_iter(rule.terms.iter().map(|it| self.with_generation(it))),
+                    true => vec![NftExpr::Count],
+                    false => Vec::from_iter(
+                        rule.terms
+                            .iter()
+                            .map(|it| self.expr_with_generation_mark(it)),
+                    ),
                 };
-                batch.new_rule(name, &terms, Some(&comment));
+                batch.add_rule(name, &terms, Some(&comment));
             }
         }
         // An element's verdict may name a chain, so elements come after the new chains and before the deleted ones.
-        batch.new_elements(&self.edit.new, None);
+        batch.add_elements(&self.edit.new, None);
         self.deleted.iter().for_each(|it| batch.delete_chain(it));
         let done = batch.commit(&mut nf);
-        if self.deletes() {
-            nf.close_later();
+        if self.has_deletions() {
+            nf.close_in_background();
         }
         done
     }
 }
 
 impl NftTable {
-    /// Creates or replaces the table, as [`Patch::apply`] does.
-    pub fn write(&self) -> KernelResult<()> {
-        Patch::whole(self.clone()).apply()
+    /// Creates or replaces the table, as [`NftTablePatch::apply`] does.
+    pub fn create_or_replace(&self) -> KernelResult<()> {
+        NftTablePatch::from_whole_table(self.clone()).apply()
     }
 
     /// The same, but fails if the kernel lacks a feature that a rule needs.
-    pub(in crate::firewall) fn write_strictly(self) -> KernelResult<()> {
-        Patch::whole(self).apply_without(&[])
+    pub(in crate::firewall) fn write_requiring_all_features(self) -> KernelResult<()> {
+        NftTablePatch::from_whole_table(self).apply_without_features(&[])
     }
 
     /// Deletes a table of the family `inet`. Returns whether it existed.
     pub fn delete(name: &'static str) -> KernelResult<bool> {
-        Self::delete_in(Layer::Inet, name)
+        Self::delete_in_family(NftFamily::Inet, name)
     }
 
-    pub fn delete_in(layer: Layer, name: &'static str) -> KernelResult<bool> {
-        let Some(mut table) = OpenTable::open_in(layer, name, false)? else {
+    pub fn delete_in_family(layer: NftFamily, name: &'static str) -> KernelResult<bool> {
+        let Some(mut table) = OpenNftTable::open_in_family(layer, name, false)? else {
             return Ok(false);
         };
         let mut batch = TableBatch::new(layer, name);
@@ -147,51 +164,57 @@ impl NftTable {
     }
 }
 
-impl Edit {
+impl SetElementChanges {
     /// Changes a table of the family `inet`. If an element to delete is missing, the error is ENOENT and nothing
     /// changes. With `is_quiet`, the agent does not hear of the change.
     pub fn apply(&self, table: &str, is_quiet: bool) -> KernelResult<()> {
-        self.apply_in(Layer::Inet, table, is_quiet)
+        self.apply_in_family(NftFamily::Inet, table, is_quiet)
     }
 
-    pub fn apply_in(&self, layer: Layer, table: &str, is_quiet: bool) -> KernelResult<()> {
+    pub fn apply_in_family(
+        &self,
+        layer: NftFamily,
+        table: &str,
+        is_quiet: bool,
+    ) -> KernelResult<()> {
         if *self == Self::default() {
             return Ok(());
         }
         let mut batch = TableBatch::new(layer, table);
         batch.delete_elements(&self.gone);
-        batch.new_elements(&self.new, None);
-        batch.commit(&mut Nfnetlink::open_as(is_quiet)?)
+        batch.add_elements(&self.new, None);
+        batch.commit(&mut NfnetlinkSocket::open_optionally_unwatched(is_quiet)?)
     }
 }
 
-impl Layer {
+impl NftFamily {
     /// Whether the kernel has tables of this family. The answer takes some 15 ms.
     pub fn is_supported(self) -> bool {
-        self.has_terms(&[])
+        self.supports_exprs(&[])
     }
 
     /// The same, for a table with a rule of these terms.
-    pub fn has_terms(self, terms: &[Term]) -> bool {
-        let chain = NftChain::base("trial", At::Output, 0, Vec::new());
+    pub fn supports_exprs(self, terms: &[NftExpr]) -> bool {
+        let chain = NftChain::new_base("trial", NfHook::Output, 0, Vec::new());
         let mut trial = TableBatch::new(self, "netpipe-trial");
-        trial.new_table(Some(""));
-        trial.new_chain(chain.name, Some(&chain), None);
+        trial.add_table(Some(""));
+        trial.add_chain(chain.name, Some(&chain), None);
         if !terms.is_empty() {
-            trial.new_rule(chain.name, terms, None);
+            trial.add_rule(chain.name, terms, None);
         }
-        let outcome = Nfnetlink::open().and_then(|mut nf| nf.rehearse(trial.requests.into_iter()));
-        !outcome.is_err_and(|error| error.errno == libc::ENOENT || is_unsupported(&error))
+        let outcome =
+            NfnetlinkSocket::open().and_then(|mut nf| nf.dry_run_batch(trial.requests.into_iter()));
+        !outcome.is_err_and(|error| error.errno == libc::ENOENT || is_nftables_unsupported(&error))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::may_be_lack;
+    use super::may_mean_missing_feature;
 
     #[test]
     fn only_a_rewrite_is_left_out_because_it_is_forbidden() {
-        let of = |errno| [false, true].map(|rewrites| may_be_lack(errno, rewrites));
+        let of = |errno| [false, true].map(|rewrites| may_mean_missing_feature(errno, rewrites));
         assert_eq!(of(libc::EPERM), [false, true]);
         assert_eq!(of(libc::ENOENT), [true, true]);
         assert_eq!(of(libc::ENOMEM), [false, false]);

@@ -4,22 +4,23 @@
 
 use ipnetwork::IpNetwork;
 
-use super::End;
+use super::PacketSide;
 use super::write::{
-    ESTABLISHED, RELATED, add_bits, compare, expression, immediate, keep_bits, tracked,
+    CT_STATE_ESTABLISHED, CT_STATE_RELATED, emit_bitwise_and, emit_bitwise_or, emit_cmp,
+    emit_ct_bits_match, emit_expression, emit_immediate,
 };
-use crate::firewall::rule::Family;
+use crate::firewall::rule::IpFamily;
 use crate::firewall::uapi::*;
-use crate::netlink::attribute::{Writer, octets};
+use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
-const UNTRACKED: u32 = 1 << 6;
+const CT_STATE_UNTRACKED: u32 = 1 << 6;
 
 /// `IP_CT_DIR_ORIGINAL` and `IP_CT_DIR_REPLY`.
-const ORIGINAL: u8 = 0;
-const REPLY: u8 = 1;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
+const IP_CT_DIR_REPLY: u8 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Connection {
+pub enum ConntrackExpr {
     /// The packet is an error about another connection, or the first one that a helper has expected.
     Related,
     /// The packet belongs to the connection itself, which has had an answer.
@@ -27,13 +28,13 @@ pub enum Connection {
     /// Connection tracking ignores the packet, as it does some types of ICMPv6.
     Untracked,
     /// The packet is sent by the client (`Source`) or by the server.
-    SentBy(End),
+    SentBy(PacketSide),
     /// That [peer](super::Field::Peer) is in the subnet.
-    Within(End, IpNetwork),
+    Within(PacketSide, IpNetwork),
     /// That peer is of the subnet's family, and not in it.
-    Outside(End, IpNetwork),
+    Outside(PacketSide, IpNetwork),
     /// That peer's port is between these, both included.
-    Ports(End, u16, u16),
+    Ports(PacketSide, u16, u16),
     HasMark(u32),
     SetMark(u32),
     /// Its mark has one of these bits.
@@ -42,46 +43,46 @@ pub enum Connection {
     AddBits(u32),
 }
 
-impl Connection {
-    pub(super) fn write(self, list: &mut Writer) {
+impl ConntrackExpr {
+    pub(super) fn encode(self, list: &mut AttributeWriter) {
         match self {
-            Self::Related => tracked(list, NFT_CT_STATE, RELATED),
-            Self::Answered => tracked(list, NFT_CT_STATE, ESTABLISHED),
-            Self::Untracked => tracked(list, NFT_CT_STATE, UNTRACKED),
+            Self::Related => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_RELATED),
+            Self::Answered => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_ESTABLISHED),
+            Self::Untracked => emit_ct_bits_match(list, NFT_CT_STATE, CT_STATE_UNTRACKED),
             Self::SentBy(end) => {
-                load(list, NFT_CT_DIRECTION, None, 0);
-                compare(list, NFT_CMP_EQ, &[direction(end)]);
+                emit_ct_load(list, NFT_CT_DIRECTION, None, 0);
+                emit_cmp(list, NFT_CMP_EQ, &[side_to_ct_direction(end)]);
             }
-            Self::Within(end, subnet) => compare_peer(list, end, NFT_CMP_EQ, subnet),
-            Self::Outside(end, subnet) => compare_peer(list, end, NFT_CMP_NEQ, subnet),
+            Self::Within(end, subnet) => emit_ct_subnet_match(list, end, NFT_CMP_EQ, subnet),
+            Self::Outside(end, subnet) => emit_ct_subnet_match(list, end, NFT_CMP_NEQ, subnet),
             Self::Ports(end, first, last) if first == last => {
-                load_port(list, end, 0);
-                compare(list, NFT_CMP_EQ, &first.to_be_bytes());
+                emit_ct_port_load(list, end, 0);
+                emit_cmp(list, NFT_CMP_EQ, &first.to_be_bytes());
             }
             Self::Ports(end, first, last) => {
                 for (operation, bound) in [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)] {
-                    load_port(list, end, 0);
-                    compare(list, operation, &bound.to_be_bytes());
+                    emit_ct_port_load(list, end, 0);
+                    emit_cmp(list, operation, &bound.to_be_bytes());
                 }
             }
             Self::HasMark(mark) => {
-                load(list, NFT_CT_MARK, None, 0);
-                compare(list, NFT_CMP_EQ, &mark.to_ne_bytes());
+                emit_ct_load(list, NFT_CT_MARK, None, 0);
+                emit_cmp(list, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
-            Self::HasBits(bits) => tracked(list, NFT_CT_MARK, bits),
+            Self::HasBits(bits) => emit_ct_bits_match(list, NFT_CT_MARK, bits),
             Self::AddBits(bits) => {
-                load(list, NFT_CT_MARK, None, 0);
-                add_bits(list, bits);
-                expression(list, "ct", |data| {
-                    data.be32(NFTA_CT_KEY, NFT_CT_MARK);
-                    data.be32(NFTA_CT_SREG, NFT_REG32_00);
+                emit_ct_load(list, NFT_CT_MARK, None, 0);
+                emit_bitwise_or(list, bits);
+                emit_expression(list, "ct", |data| {
+                    data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
+                    data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
                 });
             }
             Self::SetMark(mark) => {
-                immediate(list, &mark.to_ne_bytes());
-                expression(list, "ct", |data| {
-                    data.be32(NFTA_CT_KEY, NFT_CT_MARK);
-                    data.be32(NFTA_CT_SREG, NFT_REG32_00);
+                emit_immediate(list, &mark.to_ne_bytes());
+                emit_expression(list, "ct", |data| {
+                    data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
+                    data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
                 });
             }
         }
@@ -89,17 +90,17 @@ impl Connection {
 }
 
 /// The direction in which that end sends.
-fn direction(end: End) -> u8 {
+fn side_to_ct_direction(end: PacketSide) -> u8 {
     match end {
-        End::Source => ORIGINAL,
-        End::Destination => REPLY,
+        PacketSide::Source => IP_CT_DIR_ORIGINAL,
+        PacketSide::Destination => IP_CT_DIR_REPLY,
     }
 }
 
-fn load(list: &mut Writer, key: u32, direction: Option<u8>, register: u32) {
-    expression(list, "ct", |data| {
-        data.be32(NFTA_CT_DREG, NFT_REG32_00 + register);
-        data.be32(NFTA_CT_KEY, key);
+fn emit_ct_load(list: &mut AttributeWriter, key: u32, direction: Option<u8>, register: u32) {
+    emit_expression(list, "ct", |data| {
+        data.put_be32(NFTA_CT_DREG, NFT_REG32_00 + register);
+        data.put_be32(NFTA_CT_KEY, key);
         if let Some(direction) = direction {
             data.put(NFTA_CT_DIRECTION, &[direction]);
         }
@@ -107,32 +108,47 @@ fn load(list: &mut Writer, key: u32, direction: Option<u8>, register: u32) {
 }
 
 /// Each end's real address is the source of the direction in which it sends.
-pub(super) fn load_peer(list: &mut Writer, family: Family, end: End, register: u32) {
+pub(super) fn emit_ct_address_load(
+    list: &mut AttributeWriter,
+    family: IpFamily,
+    end: PacketSide,
+    register: u32,
+) {
     let key = match family {
-        Family::V4 => NFT_CT_SRC_IP,
-        Family::V6 => NFT_CT_SRC_IP6,
+        IpFamily::V4 => NFT_CT_SRC_IP,
+        IpFamily::V6 => NFT_CT_SRC_IP6,
     };
-    load(list, key, Some(direction(end)), register);
+    emit_ct_load(list, key, Some(side_to_ct_direction(end)), register);
 }
 
 /// The address that the client has connected to, before any translation.
-pub(super) fn load_destination(list: &mut Writer, family: Family) {
+pub(super) fn emit_original_daddr_load(list: &mut AttributeWriter, family: IpFamily) {
     let key = match family {
-        Family::V4 => NFT_CT_DST_IP,
-        Family::V6 => NFT_CT_DST_IP6,
+        IpFamily::V4 => NFT_CT_DST_IP,
+        IpFamily::V6 => NFT_CT_DST_IP6,
     };
-    load(list, key, Some(ORIGINAL), 0);
+    emit_ct_load(list, key, Some(IP_CT_DIR_ORIGINAL), 0);
 }
 
-pub(super) fn load_port(list: &mut Writer, end: End, register: u32) {
-    load(list, NFT_CT_PROTO_SRC, Some(direction(end)), register);
+pub(super) fn emit_ct_port_load(list: &mut AttributeWriter, end: PacketSide, register: u32) {
+    emit_ct_load(
+        list,
+        NFT_CT_PROTO_SRC,
+        Some(side_to_ct_direction(end)),
+        register,
+    );
 }
 
-fn compare_peer(list: &mut Writer, end: End, operation: u32, subnet: IpNetwork) {
-    load_peer(list, Family::of(subnet.ip()), end, 0);
-    let mask = octets(subnet.mask());
+fn emit_ct_subnet_match(
+    list: &mut AttributeWriter,
+    end: PacketSide,
+    operation: u32,
+    subnet: IpNetwork,
+) {
+    emit_ct_address_load(list, IpFamily::from_ip(subnet.ip()), end, 0);
+    let mask = ip_to_bytes(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
-        keep_bits(list, &mask);
+        emit_bitwise_and(list, &mask);
     }
-    compare(list, operation, &octets(subnet.network()));
+    emit_cmp(list, operation, &ip_to_bytes(subnet.network()));
 }

@@ -3,10 +3,11 @@
 //! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 
 use super::write::{
-    compare, expression, immediate, keep_bits, load, load_meta, name_bytes, set_meta, store_meta,
+    emit_bitwise_and, emit_cmp, emit_expression, emit_immediate, emit_meta_load, emit_meta_set,
+    emit_meta_set_from_register, emit_payload_load, ifname_pattern_to_bytes,
 };
 use crate::firewall::uapi::*;
-use crate::netlink::attribute::Writer;
+use crate::netlink::attribute::AttributeWriter;
 use netpipe_spec::Mac;
 
 const NFT_FIB_RESULT_OIFNAME: u32 = 2;
@@ -14,10 +15,10 @@ const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 
 /// The offset of the sender's MAC in an Ethernet header.
-pub(super) const SENDER: u32 = 6;
+pub(super) const SOURCE_MAC_OFFSET: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mark {
+pub enum FwmarkExpr {
     /// The route to the packet's source leads through this link. It works only in `prerouting`.
     SourceBehind(&'static str),
     /// The packet has this mark.
@@ -33,51 +34,51 @@ pub enum Mark {
     ClientZone(u16),
 }
 
-impl Mark {
-    pub(super) fn write(self, list: &mut Writer) {
+impl FwmarkExpr {
+    pub(super) fn encode(self, list: &mut AttributeWriter) {
         match self {
             Self::SourceBehind(link) => {
-                expression(list, "fib", |data| {
-                    data.be32(NFTA_FIB_DREG, NFT_REG32_00);
-                    data.be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIFNAME);
-                    data.be32(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR);
+                emit_expression(list, "fib", |data| {
+                    data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
+                    data.put_be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIFNAME);
+                    data.put_be32(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR);
                 });
-                compare(list, NFT_CMP_EQ, &name_bytes(link));
+                emit_cmp(list, NFT_CMP_EQ, &ifname_pattern_to_bytes(link));
             }
             Self::Is(mark) => {
-                load_meta(list, NFT_META_MARK, 0);
-                compare(list, NFT_CMP_EQ, &mark.to_ne_bytes());
+                emit_meta_load(list, NFT_META_MARK, 0);
+                emit_cmp(list, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
-            Self::Set(mark) => set_meta(list, NFT_META_MARK, &mark.to_ne_bytes()),
+            Self::Set(mark) => emit_meta_set(list, NFT_META_MARK, &mark.to_ne_bytes()),
             Self::ConnectionLike(mark) => {
                 let upper = 0xffff_0000_u32;
-                load_connection_mark(list);
-                keep_bits(list, &upper.to_ne_bytes());
-                compare(list, NFT_CMP_EQ, &(mark & upper).to_ne_bytes());
+                emit_ct_mark_load(list);
+                emit_bitwise_and(list, &upper.to_ne_bytes());
+                emit_cmp(list, NFT_CMP_EQ, &(mark & upper).to_ne_bytes());
             }
             Self::SentFrom(mac) => {
-                load(list, NFT_PAYLOAD_LL_HEADER, SENDER, 6);
-                compare(list, NFT_CMP_EQ, &mac.0);
+                emit_payload_load(list, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, 6);
+                emit_cmp(list, NFT_CMP_EQ, &mac.0);
             }
             Self::ClientZone(zone) => {
-                immediate(list, &zone.to_ne_bytes());
-                expression(list, "ct", |data| {
-                    data.be32(NFTA_CT_KEY, NFT_CT_ZONE);
+                emit_immediate(list, &zone.to_ne_bytes());
+                emit_expression(list, "ct", |data| {
+                    data.put_be32(NFTA_CT_KEY, NFT_CT_ZONE);
                     data.put(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
-                    data.be32(NFTA_CT_SREG, NFT_REG32_00);
+                    data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
                 });
             }
             Self::FromConnection => {
-                load_connection_mark(list);
-                store_meta(list, NFT_META_MARK);
+                emit_ct_mark_load(list);
+                emit_meta_set_from_register(list, NFT_META_MARK);
             }
         }
     }
 }
 
-fn load_connection_mark(list: &mut Writer) {
-    expression(list, "ct", |data| {
-        data.be32(NFTA_CT_KEY, NFT_CT_MARK);
-        data.be32(NFTA_CT_DREG, NFT_REG32_00);
+fn emit_ct_mark_load(list: &mut AttributeWriter) {
+    emit_expression(list, "ct", |data| {
+        data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
+        data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
     });
 }

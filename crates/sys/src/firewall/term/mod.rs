@@ -4,31 +4,33 @@ mod connection;
 mod mark;
 mod write;
 
-pub use connection::Connection;
-pub use mark::Mark;
-pub(super) use write::{IPS_DST_NAT, compare, expression, load_link, within};
+pub use connection::ConntrackExpr;
+pub use mark::FwmarkExpr;
+pub(super) use write::{
+    IPS_DST_NAT, emit_cmp, emit_expression, emit_ifname_load, emit_subnet_match,
+};
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::helper::Helper;
-use super::rule::Family;
-use super::set::{Type, Verdict};
+use super::helper::ConntrackHelper;
+use super::rule::IpFamily;
+use super::set::{NftDataType, NftVerdict};
 use netpipe_spec::Mac;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum PacketSide {
     Source = 0,
     Destination = 1,
 }
 
-impl End {
+impl PacketSide {
     /// The offset of its address in the IP header (RFC 791 section 3.1, RFC 8200 section 3).
-    pub(super) fn offset(self, family: Family) -> u32 {
+    pub(super) fn ip_header_offset(self, family: IpFamily) -> u32 {
         match family {
-            Family::V4 => 12 + 4 * self as u32,
-            Family::V6 => 8 + 16 * self as u32,
+            IpFamily::V4 => 12 + 4 * self as u32,
+            IpFamily::V6 => 8 + 16 * self as u32,
         }
     }
 }
@@ -36,12 +38,12 @@ impl End {
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
-pub enum Transport {
+pub enum L4Protocol {
     Tcp = 6,
     Udp = 17,
 }
 
-impl Transport {
+impl L4Protocol {
     pub fn from_number(protocol: u8) -> Option<Self> {
         [Self::Tcp, Self::Udp]
             .into_iter()
@@ -51,21 +53,21 @@ impl Transport {
 
 /// The part of a packet that a rule looks up in a set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Field {
+pub enum SetKeyField {
     /// The rule then matches only packets of that family.
-    Address(Family, End),
+    Address(IpFamily, PacketSide),
     Protocol,
-    Port(End),
-    Link(End),
+    Port(PacketSide),
+    Link(PacketSide),
     /// The address of the connection's client (`Source`) or server, behind any translation of the destination and
     /// before any of the source. The rule then matches only connections of that family.
-    Peer(Family, End),
+    Peer(IpFamily, PacketSide),
     /// That server's port. nft reads it back only behind [`Term::Protocol`].
     ServerPort,
     /// The sender of its frame. The rule then matches only packets that came by Ethernet.
     SenderMac,
     /// The gateway of its route.
-    NextHop(Family),
+    NextHop(IpFamily),
     /// A constant.
     Number(u32),
     /// A random number below this one.
@@ -74,51 +76,51 @@ pub enum Field {
     Mark,
 }
 
-impl Field {
-    fn family(self) -> Option<Family> {
+impl SetKeyField {
+    fn family(self) -> Option<IpFamily> {
         match self {
             Self::Address(family, _) => Some(family),
             _ => None,
         }
     }
 
-    pub fn key_type(self) -> Type {
+    pub fn key_type(self) -> NftDataType {
         match self {
-            Self::SenderMac => Type::Mac,
+            Self::SenderMac => NftDataType::Mac,
             Self::Address(family, _) | Self::Peer(family, _) | Self::NextHop(family) => {
-                Type::Address(family)
+                NftDataType::Address(family)
             }
-            Self::Number(_) | Self::Mark => Type::Number,
-            Self::Random(_) => Type::Random,
-            Self::Protocol => Type::Protocol,
-            Self::Port(_) | Self::ServerPort => Type::Port,
-            Self::Link(_) => Type::Link,
+            Self::Number(_) | Self::Mark => NftDataType::Number,
+            Self::Random(_) => NftDataType::Random,
+            Self::Protocol => NftDataType::Protocol,
+            Self::Port(_) | Self::ServerPort => NftDataType::Port,
+            Self::Link(_) => NftDataType::Link,
         }
     }
 }
 
 /// How [`Term::TooMany`] divides connections into groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Group {
+pub enum ConnlimitGrouping {
     /// One group for each source address. The rule then matches only packets of that family.
-    Client(Family),
+    Client(IpFamily),
     /// So many groups, which take the packets in turn.
     InTurn(u32),
 }
 
 /// A part of a rule. The rule goes on while its matches hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Term {
+pub enum NftExpr {
     /// The link by which the packet came in, or goes out. A `*` at the end stands for any end.
-    Link(End, String),
-    NotLink(End, String),
+    Link(PacketSide, String),
+    NotLink(PacketSide, String),
     /// That link is of this kind, such as `bridge`.
-    LinkKind(End, &'static str),
-    Within(End, IpNetwork),
+    LinkKind(PacketSide, &'static str),
+    Within(PacketSide, IpNetwork),
     /// Matches each address of IPv4's loopback, and some packets of IPv6. The kernel tests this without a call of a
     /// function (`nft_payload_fast_eval`), so it is the cheapest way to keep other packets from a rule.
-    MayBeLoopback(End),
-    IsFamily(Family),
+    MayBeLoopback(PacketSide),
+    IsFamily(IpFamily),
     /// Its connection has had an answer, or is related to one that has.
     Established,
     /// Connection tracking can make nothing of it.
@@ -133,30 +135,30 @@ pub enum Term {
     WrongWay,
     /// An ICMPv6 message of that type.
     Icmp6(u8),
-    Port(Transport, End, u16),
+    Port(L4Protocol, PacketSide, u16),
     /// The named set has these fields as a key.
-    In(String, Vec<Field>),
+    In(String, Vec<SetKeyField>),
     /// The named set lacks this key, which has no [`Field::Address`].
-    NotIn(String, Vec<Field>),
-    /// Keeps this key in the named [set](super::Set::timed) for so many seconds from now, and counts its packets.
+    NotIn(String, Vec<SetKeyField>),
+    /// Keeps this key in the named [set](super::NftSet::new_with_timeouts) for so many seconds from now, and counts its packets.
     /// It matches unless the set is full.
-    Note(String, Vec<Field>, u32),
+    Note(String, Vec<SetKeyField>, u32),
     /// The same without counting.
-    Renew(String, Vec<Field>, u32),
+    Renew(String, Vec<SetKeyField>, u32),
     /// Keeps this key in such a set, and matches if it comes more often than so many times a minute, after a burst.
     TooOften {
         set: String,
-        key: Vec<Field>,
+        key: Vec<SetKeyField>,
         seconds: u32,
         per_minute: u32,
         burst: u32,
     },
-    Connection(Connection),
-    Mark(Mark),
+    Connection(ConntrackExpr),
+    Mark(FwmarkExpr),
     /// Applies the verdict that the named map has for these fields, if any.
-    VerdictMap(String, Vec<Field>),
+    VerdictMap(String, Vec<SetKeyField>),
     /// Matches if the named map has these fields as a key, and gives the packet the value as its mark.
-    MarkMap(String, Vec<Field>),
+    MarkMap(String, Vec<SetKeyField>),
     /// It is of this IP protocol.
     Protocol(u8),
     NotProtocol(u8),
@@ -175,7 +177,7 @@ pub enum Term {
     /// A socket of this host would take the packet.
     HasSocket,
     /// Its TTL or hop limit is between these, both included.
-    Hops(Family, u8, u8),
+    Hops(IpFamily, u8, u8),
     /// Its frame was sent to the MAC of the link that has received it, or of that link's bridge.
     ToOwnMac,
     /// Its frame was sent to this MAC.
@@ -184,15 +186,15 @@ pub enum Term {
     ArpSender(Ipv4Addr, u8),
     /// The kernel's priority of the packet is not this one.
     NotPriority(u32),
-    /// Counts its connection in a group of the named [dynamic set](super::Set::dynamic), and matches if the group
+    /// Counts its connection in a group of the named [dynamic set](super::NftSet::new_dynamic), and matches if the group
     /// then has more open connections than this.
-    TooMany(String, Group, u32),
+    TooMany(String, ConnlimitGrouping, u32),
     /// More packets come than so many in a minute, after a burst of this size.
     TooFast {
         per_minute: u32,
         burst: u32,
     },
-    SetHops(Family, u8),
+    SetHops(IpFamily, u8),
     SetArpSender(Mac),
     SetPriority(u32),
     ClearMark,
@@ -204,30 +206,30 @@ pub enum Term {
     TakeAsOwn,
     Count,
     /// Rewrites a port of this packet alone, unknown to connection tracking.
-    SetPort(Transport, End, u16),
+    SetPort(L4Protocol, PacketSide, u16),
     /// Matches a UDP datagram without a checksum (RFC 768), and rewrites its port. [`Self::SetPort`] would
     /// give it a wrong checksum.
-    SetPortWithoutChecksum(End, u16),
+    SetPortWithoutChecksum(PacketSide, u16),
     /// Translates the destination of the connection to itself, so that no later chain translates it.
-    KeepDestination(Family),
+    KeepDestination(IpFamily),
     /// The same for its source.
-    KeepSource(Family),
+    KeepSource(IpFamily),
     /// Translates the destination of an IPv4 connection to this address and port.
     Dnat(Ipv4Addr, u16),
     /// Translates the destination of the connection to the address and port that the named map has for
     /// these fields, if any.
-    DnatMap(Family, String, Vec<Field>),
+    DnatMap(IpFamily, String, Vec<SetKeyField>),
     /// The same with a map that has only addresses, so the port stays.
-    DnatAddressMap(Family, String, Vec<Field>),
+    DnatAddressMap(IpFamily, String, Vec<SetKeyField>),
     /// Translates the source of the connection to the address that its client has connected to.
-    SnatToDestination(Family),
+    SnatToDestination(IpFamily),
     /// Translates the source of an IPv4 connection to this address.
     Snat(Ipv4Addr),
     /// The same for IPv6.
     Snat6(Ipv6Addr),
     Masquerade,
     /// Has this helper follow the connection.
-    Help(Helper),
+    Help(ConntrackHelper),
     NoTrack,
     Accept,
     /// Counts the packet, and drops it.
@@ -241,12 +243,12 @@ pub enum Term {
     /// Drops the packet, and tells the sender that the port is unreachable.
     Refuse,
     Jump(&'static str),
-    Verdict(Verdict),
+    Verdict(NftVerdict),
 }
 
-impl Term {
+impl NftExpr {
     /// Whether it needs the module `nft_connlimit` or `nft_limit`.
-    pub(super) fn counts_connections(&self) -> bool {
+    pub(super) fn is_rate_or_conn_limit(&self) -> bool {
         matches!(
             self,
             Self::TooMany(..) | Self::TooFast { .. } | Self::TooOften { .. }
@@ -254,7 +256,7 @@ impl Term {
     }
 
     /// Whether it needs the module `nft_reject_inet`.
-    pub(super) fn rejects(&self) -> bool {
+    pub(super) fn is_reject(&self) -> bool {
         matches!(
             self,
             Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse
@@ -262,7 +264,7 @@ impl Term {
     }
 
     /// Whether it changes a header, which recent kernels refuse in a user namespace.
-    pub(super) fn rewrites(&self) -> bool {
+    pub(super) fn is_header_rewrite(&self) -> bool {
         matches!(
             self,
             Self::SetHops(..) | Self::SetArpSender(_) | Self::ClampMss
@@ -270,7 +272,7 @@ impl Term {
     }
 
     /// The helper that it needs.
-    pub(super) fn helper(&self) -> Option<Helper> {
+    pub(super) fn conntrack_helper(&self) -> Option<ConntrackHelper> {
         match self {
             Self::Help(helper) => Some(*helper),
             _ => None,

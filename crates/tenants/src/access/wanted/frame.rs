@@ -3,110 +3,139 @@
 
 use ipnetwork::IpNetwork;
 
-use super::lan::{Lan, host_set, lan_set};
-use super::learnt::learnt_set;
-use super::lists::{compile, selves_set};
-use super::members::{index_set, names_set};
-use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
-use super::{Direction, TABLE, chain_name, crossing, first_syn, goto, icmp, list_map};
+use super::lan::{HostLan, host_address_set, lan_set};
+use super::learnt::dns_allowlist_set;
+use super::lists::{backend_hairpin_set, compile_access_lists};
+use super::members::{address_index_map, name_address_set};
+use super::notes::{
+    build_default_action_chains, build_deny_log_chains, deny_log_sets, log_rate_limit_set,
+};
+use super::{
+    AccessDirection, TABLE_NAME, address_to_chain_map, chain_name, crossing, goto_verdict,
+    icmp_protocol_number, match_initial_syn,
+};
 use crate::ports::ingress;
-use crate::rules::{FILTER, chain, link, other, rule, table};
-use crate::served::Networks;
+use crate::rules::{FILTER_PRIORITY, base_chain, build_table, match_link, match_not_link, rule};
+use crate::served::ManagedNetworks;
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::End::{Destination, Source};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    At, Connection, Family, Field, NftRule, NftTable, Pieces, Set, Term, remembering,
+    ChainsAndElements, ConntrackExpr, IpFamily, NfHook, NftExpr, NftRule, NftSet, NftTable,
+    SetKeyField, build_connmark_cache_rules,
 };
 
-const BASE: &str = "forward";
-const JUDGE: &str = "judge";
-const LEAVING: &str = "leaving";
+const FORWARD_CHAIN: &str = "forward";
+const DISPATCH_CHAIN: &str = "judge";
+const OUTBOUND_CHAIN: &str = "leaving";
 
 /// Behind the router's `forward`, so that a packet which isolation stops is not noted.
-const PRIORITY: i32 = FILTER + 10;
+const FORWARD_CHAIN_PRIORITY: i32 = FILTER_PRIORITY + 10;
 
-pub fn layout(store: StoreId) -> NftTable {
-    let base = chain(BASE, At::Forward, PRIORITY, base_rules());
+pub fn build_table_layout(store: StoreId) -> NftTable {
+    let base = base_chain(
+        FORWARD_CHAIN,
+        NfHook::Forward,
+        FORWARD_CHAIN_PRIORITY,
+        build_forward_rules(),
+    );
     NftTable {
         is_patched: true,
-        sets: sets(),
-        ..table(TABLE, store, vec![base])
+        sets: all_set_definitions(),
+        ..build_table(TABLE_NAME, store, vec![base])
     }
 }
 
 /// Only a server's list `in` allows a whole connection. Its verdict follows from the addresses and the table, unless a
 /// new route leads the connection to the uplink, where the client's list `out` decides.
-fn base_rules() -> Vec<NftRule> {
-    remembering(JUDGE, other(Destination, names::UPLINK))
+fn build_forward_rules() -> Vec<NftRule> {
+    build_connmark_cache_rules(
+        DISPATCH_CHAIN,
+        match_not_link(Destination, names::ROUTER_UPLINK_IFNAME),
+    )
 }
 
-fn sets() -> Vec<Set> {
-    let mut all = Vec::from_iter(frame_sets().chain(noted_sets()));
-    for family in Family::ALL {
-        all.extend(Direction::BOTH.map(|direction| list_map(direction, family)));
-        all.extend([names_set(family), index_set(family)]);
-        all.extend([learnt_set(family), quota_set(family), selves_set(family)]);
+fn all_set_definitions() -> Vec<NftSet> {
+    let mut all = Vec::from_iter(lan_and_host_sets().chain(deny_log_sets()));
+    for family in IpFamily::ALL {
+        all.extend(AccessDirection::BOTH.map(|direction| address_to_chain_map(direction, family)));
+        all.extend([name_address_set(family), address_index_map(family)]);
+        all.extend([
+            dns_allowlist_set(family),
+            log_rate_limit_set(family),
+            backend_hairpin_set(family),
+        ]);
     }
     all
 }
 
-/// The sets whose elements [`frame`] has.
-pub fn frame_sets() -> impl Iterator<Item = Set> {
-    let both = |family| [lan_set(family), host_set(family)];
-    Family::ALL.into_iter().flat_map(both)
+/// The sets whose elements [`build_base_ruleset`] has.
+pub fn lan_and_host_sets() -> impl Iterator<Item = NftSet> {
+    let both = |family| [lan_set(family), host_address_set(family)];
+    IpFamily::ALL.into_iter().flat_map(both)
 }
 
 /// The number of chains and sets in a table without any list.
-pub fn bare_size() -> usize {
-    [BASE, JUDGE, LEAVING].len()
-        + crossing::CHAINS
-        + ending_chains().len()
-        + noting_chains().len()
-        + sets().len()
+pub fn base_chain_and_set_count() -> usize {
+    [FORWARD_CHAIN, DISPATCH_CHAIN, OUTBOUND_CHAIN].len()
+        + crossing::CHAIN_COUNT
+        + build_default_action_chains().len()
+        + build_deny_log_chains().len()
+        + all_set_definitions().len()
 }
 
 /// All that an attachment's lists depend on to stop a packet. The chains of the `kept` subnets exist, and only get
 /// their jumps.
-pub fn frame(
-    served: &Networks,
+pub fn build_base_ruleset(
+    served: &ManagedNetworks,
     tenant: &TenantName,
-    lan: &Lan,
-    kept: &[(Direction, IpNetwork)],
-) -> Pieces {
-    let mut pieces = Pieces {
-        chains: ending_chains(),
-        elements: lan.elements().into_iter().collect(),
+    lan: &HostLan,
+    kept: &[(AccessDirection, IpNetwork)],
+) -> ChainsAndElements {
+    let mut pieces = ChainsAndElements {
+        chains: build_default_action_chains(),
+        elements: lan.build_set_elements().into_iter().collect(),
     };
-    let (mut inbound, mut outbound) = (sorting(), Vec::new());
-    inbound.extend(own_lists(Direction::In));
-    outbound.extend(own_lists(Direction::Out));
+    let (mut inbound, mut outbound) = (build_classification_rules(), Vec::new());
+    inbound.extend(container_list_dispatch_rules(AccessDirection::In));
+    outbound.extend(container_list_dispatch_rules(AccessDirection::Out));
     let mut defaults = Vec::new();
-    for (_, spec) in served.networks_of(tenant) {
+    for (_, spec) in served.networks_of_tenant(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for subnet in &spec.subnets {
-            for (direction, rules) in compile(served.tenant(tenant), lists, Family::of(subnet.ip()))
-            {
+            for (direction, rules) in compile_access_lists(
+                served.for_tenant(tenant),
+                lists,
+                IpFamily::from_ip(subnet.ip()),
+            ) {
                 defaults.push((direction, *subnet));
                 pieces.chains.insert(chain_name(direction, subnet), rules);
             }
         }
     }
     defaults.extend(kept);
-    let guarded = defaults.iter().filter(|it| it.0 == Direction::In);
+    let guarded = defaults.iter().filter(|it| it.0 == AccessDirection::In);
     pieces
         .chains
-        .extend(crossing::chains(guarded.map(|it| it.1)));
+        .extend(crossing::build_reverse_check_chains(guarded.map(|it| it.1)));
     for (direction, subnet) in defaults {
-        let within = Term::Connection(Connection::Within(direction.guarded(), subnet));
-        let default = rule!("a network's list" => within, goto(chain_name(direction, subnet)));
+        let within = NftExpr::Connection(ConntrackExpr::Within(
+            direction.filtered_connection_end(),
+            subnet,
+        ));
+        let default =
+            rule!("a network's list" => within, goto_verdict(chain_name(direction, subnet)));
         match direction {
-            Direction::In => inbound.push(default),
-            Direction::Out => outbound.push(default),
+            AccessDirection::In => inbound.push(default),
+            AccessDirection::Out => outbound.push(default),
         }
     }
-    outbound.push(rule!("no list" => Term::Accept));
-    let chains = [(BASE, base_rules()), (JUDGE, inbound), (LEAVING, outbound)];
+    outbound.push(rule!("no list" => NftExpr::Accept));
+    let chains = [
+        (FORWARD_CHAIN, build_forward_rules()),
+        (DISPATCH_CHAIN, inbound),
+        (OUTBOUND_CHAIN, outbound),
+    ];
     pieces
         .chains
         .extend(chains.map(|(name, rules)| (name.into(), rules)));
@@ -115,43 +144,55 @@ pub fn frame(
 
 /// Leaves only the connections whose server is behind this router. All other packets get their verdict here or in
 /// `leaving`, so their connections are judged at each packet.
-fn sorting() -> Vec<NftRule> {
-    let related = || Term::Connection(Connection::Related);
-    let errors = |family| rule!("errors" => related(), Term::Protocol(icmp(family)), Term::Accept);
-    let mut rules = Vec::from(Family::ALL.map(errors));
+fn build_classification_rules() -> Vec<NftRule> {
+    let related = || NftExpr::Connection(ConntrackExpr::Related);
+    let errors = |family| rule!("errors" => related(), NftExpr::Protocol(icmp_protocol_number(family)), NftExpr::Accept);
+    let mut rules = Vec::from(IpFamily::ALL.map(errors));
     // Such a packet has no client and no server, so it would miss every list.
-    rules.push(rule!("no connection" => Term::Connection(Connection::Untracked), Term::Drop));
-    let overlay = names::overlay();
+    rules.push(
+        rule!("no connection" => NftExpr::Connection(ConntrackExpr::Untracked), NftExpr::Drop),
+    );
+    let overlay = names::routed_vxlan_ifname();
     // The other host has tracked its sender as the client, so neither host would judge this connection.
-    let answer = Term::Connection(Connection::SentBy(Destination));
-    let (far, [tcp, syn]) = (link(Source, overlay.as_str()), first_syn());
-    rules.push(rule!("simultaneous open" => answer, far, tcp, syn, Term::Drop));
-    rules.extend(crossing::sorting());
+    let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    let (far, [tcp, syn]) = (match_link(Source, overlay.as_str()), match_initial_syn());
+    rules.push(rule!("simultaneous open" => answer, far, tcp, syn, NftExpr::Drop));
+    rules.extend(crossing::build_detection_rules());
     for (why, name, verdict) in [
-        ("leaves the tenant", names::UPLINK, goto(LEAVING.into())),
-        ("the server's host decides", overlay.as_str(), Term::Accept),
+        (
+            "leaves the tenant",
+            names::ROUTER_UPLINK_IFNAME,
+            goto_verdict(OUTBOUND_CHAIN.into()),
+        ),
+        (
+            "the server's host decides",
+            overlay.as_str(),
+            NftExpr::Accept,
+        ),
     ] {
         for (sender, end) in [(Source, Destination), (Destination, Source)] {
-            let sent = Term::Connection(Connection::SentBy(sender));
-            rules.push(rule!(why => sent, link(end, name), verdict.clone()));
+            let sent = NftExpr::Connection(ConntrackExpr::SentBy(sender));
+            rules.push(rule!(why => sent, match_link(end, name), verdict.clone()));
         }
     }
     // Also at an answer, because the connection may be older than the table.
     for end in [Source, Destination] {
-        let sent = Term::Connection(Connection::SentBy(end));
-        let mark = Term::Connection(Connection::SetMark(ingress::OUTSIDE));
-        rules.push(rule!("published ports" => sent, link(end, names::UPLINK), mark));
+        let sent = NftExpr::Connection(ConntrackExpr::SentBy(end));
+        let mark = NftExpr::Connection(ConntrackExpr::SetMark(ingress::PUBLISHED_PORT_CONNMARK));
+        rules.push(
+            rule!("published ports" => sent, match_link(end, names::ROUTER_UPLINK_IFNAME), mark),
+        );
     }
-    rules.extend(Family::ALL.map(|family| {
-        let ends = [Source, Destination].map(|end| Field::Peer(family, end));
-        rule!("a backend to itself" => Term::In(selves_set(family).name, ends.into()), Term::Accept)
+    rules.extend(IpFamily::ALL.map(|family| {
+        let ends = [Source, Destination].map(|end| SetKeyField::Peer(family, end));
+        rule!("a backend to itself" => NftExpr::In(backend_hairpin_set(family).name, ends.into()), NftExpr::Accept)
     }));
     rules
 }
 
-fn own_lists(direction: Direction) -> [NftRule; 2] {
-    Family::ALL.map(|family| {
-        let key = vec![Field::Peer(family, direction.guarded())];
-        rule!("a container's list" => Term::VerdictMap(list_map(direction, family).name, key))
+fn container_list_dispatch_rules(direction: AccessDirection) -> [NftRule; 2] {
+    IpFamily::ALL.map(|family| {
+        let key = vec![SetKeyField::Peer(family, direction.filtered_connection_end())];
+        rule!("a container's list" => NftExpr::VerdictMap(address_to_chain_map(direction, family).name, key))
     })
 }

@@ -4,51 +4,68 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::lan::{LOOPBACK, host_set, in_lan, not_in_lan, uplinks};
-use super::learnt::domain_rules;
-use super::members::is_named;
-use super::notes::Ending;
-use super::{Direction, chain_name, crossing, goto, icmp, list_map};
+use super::lan::{
+    HOST_LOOPBACK_SNAT_ADDRESS, host_address_set, match_in_lan, match_not_in_lan, uplink_subnet,
+};
+use super::learnt::build_domain_rules;
+use super::members::match_member_name;
+use super::notes::DefaultAction;
+use super::{
+    AccessDirection, address_to_chain_map, chain_name, crossing, goto_verdict, icmp_protocol_number,
+};
 use crate::ports::ingress;
-use crate::ports::wanted::transport;
+use crate::ports::wanted::protocol_to_transport;
 use crate::rules::rule;
-use crate::served::{Networks, ServedTenant};
+use crate::served::{ManagedNetworks, TenantNetworks};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::access::{InList, OutList, Ports, Where, Who};
+use netpipe_spec::access::{
+    InboundList, InboundSource, OutboundDestination, OutboundList, PortRange,
+};
 use netpipe_spec::{NetworkSpec, Protocol};
-use netpipe_sys::firewall::End::{self, Destination, Source};
+use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
 use netpipe_sys::firewall::{
-    Connection, Element, Family, Field, NftRule, Pieces, SeenTable, Set, Term, Type, Value, Verdict,
+    ChainsAndElements, ConntrackExpr, IpFamily, NftDataType, NftExpr, NftRule, NftSet,
+    NftTableSnapshot, NftValue, NftVerdict, SetElement, SetKeyField,
 };
 
 /// The set of the local backends, each as client and server. nftables cannot compare two fields of a packet.
-pub(super) fn selves_set(family: Family) -> Set {
-    let key = [Type::Address(family); 2];
-    Set::new(Set::name_for("selves", family), &key, &[])
+pub(super) fn backend_hairpin_set(family: IpFamily) -> NftSet {
+    let key = [NftDataType::Address(family); 2];
+    NftSet::new(NftSet::name_with_family_suffix("selves", family), &key, &[])
 }
 
 /// The keys that an address may have in those maps and in that set.
-pub fn list_keys(ip: IpAddr) -> [(Set, Vec<Value>); 3] {
-    let (family, key) = (Family::of(ip), |parts| vec![Value::Address(ip); parts]);
-    let [inbound, outbound] = Direction::BOTH.map(|it| (list_map(it, family), key(1)));
-    [inbound, outbound, (selves_set(family), key(2))]
+pub fn nft_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
+    let (family, key) = (IpFamily::from_ip(ip), |parts| {
+        vec![NftValue::Address(ip); parts]
+    });
+    let [inbound, outbound] =
+        AccessDirection::BOTH.map(|it| (address_to_chain_map(it, family), key(1)));
+    [inbound, outbound, (backend_hairpin_set(family), key(2))]
 }
 
 /// The direction of a list's chain, and its address or subnet as text.
-pub(super) fn guarded_by(chain: &str) -> Option<(Direction, String)> {
+pub(super) fn parse_chain_name(chain: &str) -> Option<(AccessDirection, String)> {
     let (word, guarded) = chain.split_once('-')?;
-    let direction = Direction::BOTH.into_iter().find(|it| it.word() == word)?;
+    let direction = AccessDirection::BOTH
+        .into_iter()
+        .find(|it| it.as_str() == word)?;
     Some((direction, guarded.replace('_', ":")))
 }
 
 /// The chains that an address may have.
-pub fn chains_of(ip: IpAddr) -> [String; 2] {
-    Direction::BOTH.map(|direction| chain_name(direction, ip))
+pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
+    AccessDirection::BOTH.map(|direction| chain_name(direction, ip))
 }
 
 /// Adds the chains of one address of a local attachment. Its network's lists hold by subnet, so only an address
 /// outside those subnets needs a copy of them.
-pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentRecord, ip: IpAddr) {
+pub fn collect_attachment_chains(
+    pieces: &mut ChainsAndElements,
+    served: &ManagedNetworks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) {
     let Some(tenant) = &record.tenant else {
         return;
     };
@@ -57,35 +74,37 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
         .as_ref()
         .and_then(|name| served.networks.get(name));
     let is_outside = network.is_some_and(|spec| !spec.subnets.iter().any(|it| it.contains(ip)));
-    let lists = record
-        .lists()
-        .or(network.map(NetworkSpec::lists).unwrap_or_default());
+    let lists = record.own_access_lists().with_defaults(
+        network
+            .map(NetworkSpec::default_access_lists)
+            .unwrap_or_default(),
+    );
     let lists = (
         (lists.inbound.as_ref()).filter(|_| is_outside || record.inbound.is_some()),
         (lists.outbound.as_ref()).filter(|_| is_outside || record.outbound.is_some()),
     );
-    let family = Family::of(ip);
+    let family = IpFamily::from_ip(ip);
     if record.backend.is_some() {
-        let key = [ip; 2].map(Value::Address);
-        let itself = Element::new(selves_set(family).name, &key, &[]);
+        let key = [ip; 2].map(NftValue::Address);
+        let itself = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
         pieces.elements.insert(itself);
     }
-    for (direction, rules) in compile(served.tenant(tenant), lists, family) {
+    for (direction, rules) in compile_access_lists(served.for_tenant(tenant), lists, family) {
         let chain = chain_name(direction, ip);
-        let verdict = Value::Verdict(Verdict::Goto(chain.clone()));
-        let map = list_map(direction, family).name;
+        let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
+        let map = address_to_chain_map(direction, family).name;
         pieces
             .elements
-            .insert(Element::new(map, &[Value::Address(ip)], &[verdict]));
+            .insert(SetElement::new(map, &[NftValue::Address(ip)], &[verdict]));
         pieces.chains.insert(chain, rules);
     }
 }
 
 /// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
 /// out of `seen`, so that they stay. Returns whether it has any.
-pub fn keep_copies(
-    seen: &mut SeenTable,
-    served: &Networks,
+pub fn preserve_lost_network_chains(
+    seen: &mut NftTableSnapshot,
+    served: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) -> bool {
@@ -94,11 +113,11 @@ pub fn keep_copies(
         return false;
     }
     let (own, mut has_any) = ([record.inbound.is_some(), record.outbound.is_some()], false);
-    for (direction, has_own) in Direction::BOTH.into_iter().zip(own) {
+    for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(own) {
         if !has_own && seen.chains.remove(&chain_name(direction, ip)).is_some() {
-            let map = list_map(direction, Family::of(ip)).name;
+            let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
             seen.elements
-                .retain(|it| it.set != map || it.key != [Value::Address(ip)]);
+                .retain(|it| it.set != map || it.key != [NftValue::Address(ip)]);
             has_any = true;
         }
     }
@@ -106,109 +125,140 @@ pub fn keep_copies(
 }
 
 /// The rules of those lists that are given.
-pub(super) fn compile(
-    tenant: ServedTenant<'_>,
-    (inbound, outbound): (Option<&InList>, Option<&OutList>),
-    family: Family,
-) -> Vec<(Direction, Vec<NftRule>)> {
+pub(super) fn compile_access_lists(
+    tenant: TenantNetworks<'_>,
+    (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
+    family: IpFamily,
+) -> Vec<(AccessDirection, Vec<NftRule>)> {
     let inbound = inbound.map(|list| {
         let rules = [
-            reversed_rules(tenant, list, family),
-            inbound_rules(tenant, list, family),
+            build_simultaneous_open_rules(tenant, list, family),
+            build_inbound_rules(tenant, list, family),
         ];
-        (Direction::In, list.watch, rules.concat())
+        (AccessDirection::In, list.watch, rules.concat())
     });
-    let outbound = outbound.map(|list| (Direction::Out, list.watch, outbound_rules(list, family)));
-    let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<NftRule>)| {
-        let end = Ending {
+    let outbound = outbound.map(|list| {
+        (
+            AccessDirection::Out,
+            list.watch,
+            build_outbound_rules(list, family),
+        )
+    });
+    let ended = |(direction, is_watched, mut rules): (AccessDirection, bool, Vec<NftRule>)| {
+        let end = DefaultAction {
             direction,
             is_watched,
         };
-        rules.push(rule!("all others" => goto(end.chain(family))));
+        rules.push(rule!("all others" => goto_verdict(end.chain_name(family))));
         (direction, rules)
     };
     inbound.into_iter().chain(outbound).map(ended).collect()
 }
 
 /// Allows one packet.
-fn allow(why: &'static str, parts: &[&[Term]]) -> NftRule {
+fn build_packet_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
-    terms.push(Term::Accept);
+    terms.push(NftExpr::Accept);
     NftRule { why, terms }
 }
 
-/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::remembering) those that return.
-fn admit(why: &'static str, parts: &[&[Term]]) -> NftRule {
+/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::build_connmark_cache_rules) those that return.
+fn build_connection_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
-    terms.push(Term::Verdict(Verdict::Return));
+    terms.push(NftExpr::Verdict(NftVerdict::Return));
     NftRule { why, terms }
 }
 
-fn to_ports(ports: Ports, server: End) -> Vec<Term> {
+fn match_server_ports(ports: PortRange, server: PacketSide) -> Vec<NftExpr> {
     vec![
-        Term::Protocol(transport(ports.protocol) as u8),
-        Term::Connection(Connection::Ports(server, ports.first, ports.last)),
+        NftExpr::Protocol(protocol_to_transport(ports.protocol) as u8),
+        NftExpr::Connection(ConntrackExpr::Ports(server, ports.first, ports.last)),
     ]
 }
 
 /// None for a subnet of the other family.
-fn within(family: Family, end: End, subnet: IpNetwork) -> Option<Vec<Term>> {
+fn match_subnet(family: IpFamily, end: PacketSide, subnet: IpNetwork) -> Option<Vec<NftExpr>> {
     let is_all = subnet.prefix() == 0;
-    let term = (!is_all).then_some(Term::Connection(Connection::Within(end, subnet)));
-    (Family::of(subnet.ip()) == family).then(|| Vec::from_iter(term))
+    let term = (!is_all).then_some(NftExpr::Connection(ConntrackExpr::Within(end, subnet)));
+    (IpFamily::from_ip(subnet.ip()) == family).then(|| Vec::from_iter(term))
 }
 
 /// The ways in which a client can match, which is that `end` of the connection.
-fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family, end: End) -> Vec<Vec<Term>> {
-    let outside = |subnet| Term::Connection(Connection::Outside(Source, subnet));
-    let published = |terms: &[Term]| [&[ingress::is_from_outside()][..], terms].concat();
+fn build_client_matches(
+    tenant: TenantNetworks<'_>,
+    who: &InboundSource,
+    family: IpFamily,
+    end: PacketSide,
+) -> Vec<Vec<NftExpr>> {
+    let outside = |subnet| NftExpr::Connection(ConntrackExpr::Outside(Source, subnet));
+    let published =
+        |terms: &[NftExpr]| [&[ingress::match_published_port_connmark()][..], terms].concat();
     match who {
-        Who::Any => vec![Vec::new()],
+        InboundSource::Any => vec![Vec::new()],
         // A client at a published port never crosses.
-        Who::Lan | Who::Internet if end == Destination => Vec::new(),
-        Who::Host if end == Destination => vec![vec![is_named(family, end, "host")]],
-        Who::Lan => vec![published(&[
-            in_lan(family, Source),
-            outside(uplinks(family)),
-        ])],
-        Who::Internet if family == Family::V4 => {
-            let loopback = IpAddr::from(LOOPBACK).into();
-            vec![published(&[not_in_lan(family, Source), outside(loopback)])]
+        InboundSource::Lan | InboundSource::Internet if end == Destination => Vec::new(),
+        InboundSource::Host if end == Destination => {
+            vec![vec![match_member_name(family, end, "host")]]
         }
-        Who::Internet => {
-            let containers = Term::Connection(Connection::Within(Source, uplinks(family)));
+        InboundSource::Lan => vec![published(&[
+            match_in_lan(family, Source),
+            outside(uplink_subnet(family)),
+        ])],
+        InboundSource::Internet if family == IpFamily::V4 => {
+            let loopback = IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into();
+            vec![published(&[
+                match_not_in_lan(family, Source),
+                outside(loopback),
+            ])]
+        }
+        InboundSource::Internet => {
+            let containers =
+                NftExpr::Connection(ConntrackExpr::Within(Source, uplink_subnet(family)));
             vec![
-                published(&[not_in_lan(family, Source)]),
+                published(&[match_not_in_lan(family, Source)]),
                 published(&[containers]),
             ]
         }
-        Who::Host => {
-            let own = Term::In(host_set(family).name, vec![Field::Peer(family, Source)]);
+        InboundSource::Host => {
+            let own = NftExpr::In(
+                host_address_set(family).name,
+                vec![SetKeyField::Peer(family, Source)],
+            );
             // Through another host's port, the containers of all tenants have this host's address too.
-            let directly = Term::Connection(Connection::HasMark(ingress::OUTSIDE));
-            vec![vec![directly, own], vec![is_named(family, end, "host")]]
+            let directly =
+                NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
+            vec![
+                vec![directly, own],
+                vec![match_member_name(family, end, "host")],
+            ]
         }
-        Who::Subnet(subnet) => Vec::from_iter(within(family, end, *subnet)),
-        Who::Network(name) => {
+        InboundSource::Subnet(subnet) => Vec::from_iter(match_subnet(family, end, *subnet)),
+        InboundSource::Network(name) => {
             let spec = tenant.served.networks.get(name);
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
-            subnets.filter_map(|it| within(family, end, *it)).collect()
+            subnets
+                .filter_map(|it| match_subnet(family, end, *it))
+                .collect()
         }
-        Who::Name(name) => vec![vec![is_named(family, end, name.as_str())]],
+        InboundSource::Name(name) => vec![vec![match_member_name(family, end, name.as_str())]],
     }
 }
 
 /// The rules for a connection whose two ends may [both be clients](crossing).
-fn reversed_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<NftRule> {
-    let crossed = |ports: &[Term], client: &[Term]| {
-        allow(
+fn build_simultaneous_open_rules(
+    tenant: TenantNetworks<'_>,
+    list: &InboundList,
+    family: IpFamily,
+) -> Vec<NftRule> {
+    let crossed = |ports: &[NftExpr], client: &[NftExpr]| {
+        build_packet_accept_rule(
             "both send first",
             &[
-                &[crossing::is_reversed()],
+                &[crossing::match_reverse_check_fwmark()],
                 ports,
                 client,
-                &[crossing::unmark()],
+                &[crossing::clear_fwmark_expr()],
             ],
         )
     };
@@ -218,35 +268,47 @@ fn reversed_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Ve
     let mut rules = Vec::new();
     for entry in &list.entries {
         let udp = entry.ports.iter().filter(|it| it.protocol == Protocol::Udp);
-        let mut ports = Vec::from_iter(udp.map(|it| to_ports(*it, Source)));
+        let mut ports = Vec::from_iter(udp.map(|it| match_server_ports(*it, Source)));
         ports.extend(entry.ports.is_empty().then(Vec::new));
         for client in entry
             .from
             .iter()
-            .flat_map(|who| clients(tenant, who, family, Destination))
+            .flat_map(|who| build_client_matches(tenant, who, family, Destination))
         {
             rules.extend(ports.iter().map(|ports| crossed(ports, &client)));
         }
     }
-    rules.push(crossing::ending());
+    rules.push(crossing::reverse_denied_rule());
     rules
 }
 
-fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<NftRule> {
+fn build_inbound_rules(
+    tenant: TenantNetworks<'_>,
+    list: &InboundList,
+    family: IpFamily,
+) -> Vec<NftRule> {
     let (mut rules, mut pings) = (Vec::new(), Vec::new());
     for entry in &list.entries {
         for client in entry
             .from
             .iter()
-            .flat_map(|who| clients(tenant, who, family, Source))
+            .flat_map(|who| build_client_matches(tenant, who, family, Source))
         {
             if entry.ports.is_empty() {
-                rules.push(admit("entry", &[&client]));
+                rules.push(build_connection_accept_rule("entry", &[&client]));
                 continue;
             }
-            let ports = entry.ports.iter().map(|it| to_ports(*it, Destination));
-            rules.extend(ports.map(|ports| admit("entry", &[&ports, &client])));
-            let ping = admit("ping", &[&[Term::Protocol(icmp(family))], &client]);
+            let ports = entry
+                .ports
+                .iter()
+                .map(|it| match_server_ports(*it, Destination));
+            rules.extend(
+                ports.map(|ports| build_connection_accept_rule("entry", &[&ports, &client])),
+            );
+            let ping = build_connection_accept_rule(
+                "ping",
+                &[&[NftExpr::Protocol(icmp_protocol_number(family))], &client],
+            );
             if !pings.contains(&ping) {
                 pings.push(ping);
             }
@@ -256,24 +318,24 @@ fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec
     rules
 }
 
-fn outbound_rules(list: &OutList, family: Family) -> Vec<NftRule> {
+fn build_outbound_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
         let ports = entry
             .ports
-            .map(|it| to_ports(it, Destination))
+            .map(|it| match_server_ports(it, Destination))
             .unwrap_or_default();
         let to = match &entry.to {
-            Where::Any => Some(Vec::new()),
-            Where::Lan => Some(vec![in_lan(family, Destination)]),
-            Where::Internet => Some(vec![not_in_lan(family, Destination)]),
-            Where::Subnet(subnet) => within(family, Destination, *subnet),
-            Where::Domain(domain) => {
-                rules.extend(domain_rules(domain, &ports, family));
+            OutboundDestination::Any => Some(Vec::new()),
+            OutboundDestination::Lan => Some(vec![match_in_lan(family, Destination)]),
+            OutboundDestination::Internet => Some(vec![match_not_in_lan(family, Destination)]),
+            OutboundDestination::Subnet(subnet) => match_subnet(family, Destination, *subnet),
+            OutboundDestination::Domain(domain) => {
+                rules.extend(build_domain_rules(domain, &ports, family));
                 continue;
             }
         };
-        rules.extend(to.map(|to| allow("entry", &[&ports, &to])));
+        rules.extend(to.map(|to| build_packet_accept_rule("entry", &[&ports, &to])));
     }
     rules
 }

@@ -11,32 +11,44 @@ mod members;
 mod notes;
 mod whole;
 
-pub use frame::{bare_size, frame, frame_sets, layout};
-pub use lan::{LOOPBACK, Lan, PRIVATE};
-pub use learnt::{LEARNT_FOR, Learnt, Told, learnt_set};
-pub use lists::{add_lists, chains_of, keep_copies, list_keys};
-pub use members::{Holder, Holding, index_key, stale};
-pub use notes::{Denied, MOST_NOTED, NOTED_AT_ONCE, NOTED_FOR, Noted, noted_sets};
-pub use whole::{Facts, describe, has_lists};
+pub use frame::{
+    base_chain_and_set_count, build_base_ruleset, build_table_layout, lan_and_host_sets,
+};
+pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLan, PRIVATE_SUBNETS};
+pub use learnt::{DNS_ALLOWLIST_TIMEOUT, DnsAllowlistEntry, DnsAnswerValue, dns_allowlist_set};
+pub use lists::{
+    chain_names_for_address, collect_attachment_chains, nft_keys_for_address,
+    preserve_lost_network_chains,
+};
+pub use members::{
+    AddressOwnerAndNames, AddressOwnerHash, address_index_key, find_reassigned_addresses,
+};
+pub use notes::{
+    DENY_LOG_BURST, DENY_LOG_TIMEOUT, DenyCounters, DenyLogEntry, MAX_DENY_LOG_ENTRIES,
+    deny_log_sets,
+};
+pub use whole::{AccessTableInputs, describe_patch, has_access_lists};
 
 use sha2::{Digest as _, Sha256};
 
-use netpipe_sys::firewall::{End, Family, Field, Set, Term, Type, Value, Verdict};
+use netpipe_sys::firewall::{
+    IpFamily, NftDataType, NftExpr, NftSet, NftValue, NftVerdict, PacketSide, SetKeyField,
+};
 
-pub const TABLE: &str = "netpipe-access";
+pub const TABLE_NAME: &str = "netpipe-access";
 
 /// One of the two lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Direction {
+pub enum AccessDirection {
     In,
     Out,
 }
 
-impl Direction {
+impl AccessDirection {
     const BOTH: [Self; 2] = [Self::In, Self::Out];
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::In => "in",
             Self::Out => "out",
@@ -44,64 +56,68 @@ impl Direction {
     }
 
     /// The end of a connection that has this list.
-    fn guarded(self) -> End {
+    fn filtered_connection_end(self) -> PacketSide {
         match self {
-            Self::In => End::Destination,
-            Self::Out => End::Source,
+            Self::In => PacketSide::Destination,
+            Self::Out => PacketSide::Source,
         }
     }
 }
 
 /// A name as part of a key. Every host and command computes the same, so no name has to be given a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Digest([u32; 2]);
+struct NameHash([u32; 2]);
 
-impl Digest {
-    fn of(name: &str) -> Self {
+impl NameHash {
+    fn from_name(name: &str) -> Self {
         let hash = Sha256::digest(name);
         let word =
             |at: usize| u32::from_be_bytes([hash[at], hash[at + 1], hash[at + 2], hash[at + 3]]);
         Self([word(0), word(4)])
     }
 
-    fn values(self) -> [Value; 2] {
-        self.0.map(Value::Number)
+    fn to_nft_values(self) -> [NftValue; 2] {
+        self.0.map(NftValue::Number)
     }
 
     /// A key that begins with the digest.
-    fn key(self, rest: &[Field]) -> Vec<Field> {
-        [&self.0.map(Field::Number)[..], rest].concat()
+    fn lookup_key_with(self, rest: &[SetKeyField]) -> Vec<SetKeyField> {
+        [&self.0.map(SetKeyField::Number)[..], rest].concat()
     }
 }
 
 /// The map from a guarded address to its chain.
-fn list_map(direction: Direction, family: Family) -> Set {
-    let name = Set::name_for(&format!("lists-{}", direction.word()), family);
-    Set::new(name, &[Type::Address(family)], &[Type::Verdict])
+fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet {
+    let name = NftSet::name_with_family_suffix(&format!("lists-{}", direction.as_str()), family);
+    NftSet::new(
+        name,
+        &[NftDataType::Address(family)],
+        &[NftDataType::Verdict],
+    )
 }
 
 /// The chain for an address or a subnet. nft reads no colon in a name.
-fn chain_name(direction: Direction, guarded: impl std::fmt::Display) -> String {
-    format!("{}-{guarded}", direction.word()).replace(':', "_")
+fn chain_name(direction: AccessDirection, guarded: impl std::fmt::Display) -> String {
+    format!("{}-{guarded}", direction.as_str()).replace(':', "_")
 }
 
-fn goto(chain: String) -> Term {
-    Term::Verdict(Verdict::Goto(chain))
+fn goto_verdict(chain: String) -> NftExpr {
+    NftExpr::Verdict(NftVerdict::Goto(chain))
 }
 
 /// Matches a segment of TCP with SYN and without ACK.
-fn first_syn() -> [Term; 2] {
+fn match_initial_syn() -> [NftExpr; 2] {
     [
-        Term::Protocol(libc::IPPROTO_TCP as u8),
-        Term::Bits(13, vec![0x12], vec![0x02]),
+        NftExpr::Protocol(libc::IPPROTO_TCP as u8),
+        NftExpr::Bits(13, vec![0x12], vec![0x02]),
     ]
 }
 
 /// The protocol of pings and errors.
-fn icmp(family: Family) -> u8 {
+fn icmp_protocol_number(family: IpFamily) -> u8 {
     match family {
-        Family::V4 => libc::IPPROTO_ICMP as u8,
-        Family::V6 => libc::IPPROTO_ICMPV6 as u8,
+        IpFamily::V4 => libc::IPPROTO_ICMP as u8,
+        IpFamily::V6 => libc::IPPROTO_ICMPV6 as u8,
     }
 }
 

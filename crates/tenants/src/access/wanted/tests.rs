@@ -5,23 +5,23 @@ use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::mesh::member::MeshMember;
-use crate::served::Networks;
+use crate::served::ManagedNetworks;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::access::Who;
+use netpipe_spec::access::InboundSource;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::{Patch, Pieces, SeenTable};
+use netpipe_sys::firewall::{ChainsAndElements, NftTablePatch, NftTableSnapshot};
 
-fn ip(text: &str) -> IpAddr {
+fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn lan(addresses: &[&str]) -> Lan {
-    Lan::new(addresses.iter().map(|it| it.parse().unwrap()))
+fn lan_from_addresses(addresses: &[&str]) -> HostLan {
+    HostLan::new(addresses.iter().map(|it| it.parse().unwrap()))
 }
 
 #[test]
 fn each_client_at_a_published_port_has_its_words() {
-    let lan = lan(&[
+    let lan = lan_from_addresses(&[
         "198.51.100.2/24",
         "2001:db8::2/64",
         "169.254.64.2/31",
@@ -38,8 +38,13 @@ fn each_client_at_a_published_port_has_its_words() {
         ("fd6e:6574:7069:7065::2", "internet"),
         ("2001:db8:1::9", "internet"),
     ] {
-        let words = [Who::Lan, Who::Internet, Who::Host].into_iter();
-        let words = words.filter(|who| lan.admits(who, ip(client)));
+        let words = [
+            InboundSource::Lan,
+            InboundSource::Internet,
+            InboundSource::Host,
+        ]
+        .into_iter();
+        let words = words.filter(|who| lan.client_matches_source(who, parse_ip(client)));
         let words = Vec::from_iter(words.map(|who| who.to_string()));
         assert_eq!(words.join(" "), wanted, "{client}");
     }
@@ -47,11 +52,14 @@ fn each_client_at_a_published_port_has_its_words() {
 
 #[test]
 fn subnets_that_touch_or_overlap_are_one_range() {
-    let lan = lan(&["11.0.0.1/8", "192.168.1.2/24", "255.255.255.1/24"]);
-    let bounds = lan.elements().into_iter().filter(|it| it.set == "lan4");
+    let lan = lan_from_addresses(&["11.0.0.1/8", "192.168.1.2/24", "255.255.255.1/24"]);
+    let bounds = lan
+        .build_set_elements()
+        .into_iter()
+        .filter(|it| it.set == "lan4");
     let bounds = bounds.map(|it| match it.key[..] {
-        [Value::Address(ip)] if it.value.is_empty() => format!("{ip}-"),
-        [Value::Address(ip)] => format!("{ip} "),
+        [NftValue::Address(ip)] if it.value.is_empty() => format!("{ip}-"),
+        [NftValue::Address(ip)] => format!("{ip} "),
         _ => String::new(),
     });
     assert_eq!(
@@ -61,7 +69,7 @@ fn subnets_that_touch_or_overlap_are_one_range() {
     );
 }
 
-fn record(host: &str, name: &str, address: &str, more: &Json) -> AttachmentRecord {
+fn sample_attachment(host: &str, name: &str, address: &str, more: &Json) -> AttachmentRecord {
     let mut record = json!({
         "version": 1, "host": host, "target": name, "ifname": "eth1", "state": "active", "boot_id": "b",
         "netns_cookie": 1, "kind": "routed", "link": "npr1", "mac": "02:00:00:00:00:01", "mtu": 1500,
@@ -73,97 +81,116 @@ fn record(host: &str, name: &str, address: &str, more: &Json) -> AttachmentRecor
 }
 
 /// The table of a router that has `db` at 10.0.0.5, with a list.
-fn wanted(seen: &mut SeenTable, change: impl FnOnce(&mut Facts<'_>)) -> Option<Pieces> {
-    let (served, tenant): (_, TenantName) = (Networks::default(), "acme".parse().unwrap());
-    let mut facts = Facts {
+fn build_sample_ruleset(
+    seen: &mut NftTableSnapshot,
+    change: impl FnOnce(&mut AccessTableInputs<'_>),
+) -> Option<ChainsAndElements> {
+    let (served, tenant): (_, TenantName) = (ManagedNetworks::default(), "acme".parse().unwrap());
+    let mut facts = AccessTableInputs {
         served: &served,
         tenant: &tenant,
-        lan: Lan::default(),
-        records: vec![record(
+        lan: HostLan::default(),
+        records: vec![sample_attachment(
             "h1",
             "db",
             "10.0.0.5",
             &json!({ "in": "80 from api" }),
         )],
         links: ["db".into()].into(),
-        routes: [(ip("10.0.0.5"), "db".into())].into(),
+        routes: [(parse_ip("10.0.0.5"), "db".into())].into(),
         far: BTreeMap::new(),
         is_current: true,
     };
     change(&mut facts);
-    facts.wanted(seen)
+    facts.build_desired_ruleset(seen)
 }
 
-fn seen(pieces: Pieces) -> SeenTable {
-    SeenTable {
+fn ruleset_to_kernel_table(pieces: ChainsAndElements) -> NftTableSnapshot {
+    NftTableSnapshot {
         chains: pieces
             .chains
             .into_keys()
             .map(|it| (it, Vec::new()))
             .collect(),
         elements: pieces.elements,
-        ..SeenTable::default()
+        ..NftTableSnapshot::default()
     }
 }
 
 #[test]
 fn names_of_other_hosts_go_only_if_the_store_says_so() {
-    let api = MeshMember::of_other_host(&record("h2", "api", "10.0.0.6", &json!({})));
-    let before = seen(wanted(&mut SeenTable::default(), |it| it.far = api).unwrap());
+    let api = MeshMember::address_map_from_record(&sample_attachment(
+        "h2",
+        "api",
+        "10.0.0.6",
+        &json!({}),
+    ));
+    let before = ruleset_to_kernel_table(
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |it| it.far = api).unwrap(),
+    );
     for (is_current, count) in [(false, 2), (true, 1)] {
-        let after = wanted(&mut before.clone(), |it| it.is_current = is_current);
-        assert_eq!(Holding::read(&after.unwrap().elements).len(), count);
+        let after = build_sample_ruleset(&mut before.clone(), |it| it.is_current = is_current);
+        assert_eq!(
+            AddressOwnerAndNames::parse_index_elements(&after.unwrap().elements).len(),
+            count
+        );
     }
 }
 
 #[test]
 fn a_list_stays_as_long_as_its_port() {
-    let before = seen(wanted(&mut SeenTable::default(), |_| {}).unwrap());
-    let detaching = wanted(&mut before.clone(), |it| it.records[0].detaching = true);
+    let before = ruleset_to_kernel_table(
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
+    );
+    let detaching = build_sample_ruleset(&mut before.clone(), |it| it.records[0].detaching = true);
     assert!(detaching.unwrap().chains.contains_key("in-10.0.0.5"));
 
     let mut compared = before.clone();
-    assert!(wanted(&mut compared, |it| it.records.clear()).is_some());
+    assert!(build_sample_ruleset(&mut compared, |it| it.records.clear()).is_some());
     assert!(!compared.chains.contains_key("in-10.0.0.5"));
 
-    let gone = wanted(&mut before.clone(), |it| {
+    let gone = build_sample_ruleset(&mut before.clone(), |it| {
         it.records[0].detaching = true;
         (it.links, it.routes) = (BTreeSet::new(), BTreeMap::new());
     });
     assert_eq!(gone, None);
     assert_eq!(
-        before.chains.len() - 1 + layout(StoreId::random()).sets.len(),
-        bare_size()
+        before.chains.len() - 1 + build_table_layout(StoreId::random()).sets.len(),
+        base_chain_and_set_count()
     );
 }
 
 #[test]
 fn an_address_has_the_names_of_the_container_that_it_leads_to() {
-    let former = record("h1", "api", "10.0.0.5", &json!({ "in": "any" }));
-    let alone = wanted(&mut SeenTable::default(), |_| {});
+    let former = sample_attachment("h1", "api", "10.0.0.5", &json!({ "in": "any" }));
+    let alone = build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {});
     assert_eq!(
-        wanted(&mut SeenTable::default(), |it| it.records.push(former)),
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |it| it
+            .records
+            .push(former)),
         alone
     );
 }
 
 #[test]
 fn a_rename_vacates_no_address() {
-    let before = seen(wanted(&mut SeenTable::default(), |_| {}).unwrap());
+    let before = ruleset_to_kernel_table(
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
+    );
     let vacates = |name: &str, port: &str| {
-        let now = record(
+        let now = sample_attachment(
             "h1",
             name,
             "10.0.0.5",
             &json!({ "in": "none", "router_port": port }),
         );
-        let after = wanted(&mut SeenTable::default(), |it| {
+        let after = build_sample_ruleset(&mut NftTableSnapshot::default(), |it| {
             (it.records, it.links) = (vec![now], [String::from(port)].into());
         });
-        let layout = layout(StoreId::random());
-        stale(&Patch::between(layout, &before, after.unwrap()))
+        let layout = build_table_layout(StoreId::random());
+        find_reassigned_addresses(&NftTablePatch::from_diff(layout, &before, after.unwrap()))
             .vacated
-            .contains(&ip("10.0.0.5"))
+            .contains(&parse_ip("10.0.0.5"))
     };
     assert!(!vacates("db", "db") && !vacates("renamed", "db"));
     assert!(vacates("heir", "heir"));
@@ -172,13 +199,13 @@ fn a_rename_vacates_no_address() {
 #[test]
 fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     let names = ["in-10.0.0.0/24", "out-10.0.0.5", "in-10.9.0.0/24"];
-    let mut compared = SeenTable::default();
+    let mut compared = NftTableSnapshot::default();
     compared
         .chains
         .extend(names.map(|it| (it.to_owned(), Vec::new())));
-    let pieces = wanted(&mut compared, |it| it.records[0].inbound = None).unwrap();
+    let pieces = build_sample_ruleset(&mut compared, |it| it.records[0].inbound = None).unwrap();
     assert_eq!(Vec::from_iter(compared.chains.keys()), [names[2]]);
-    let jump = goto(names[0].into());
+    let jump = goto_verdict(names[0].into());
     assert!(
         pieces.chains["judge"]
             .iter()

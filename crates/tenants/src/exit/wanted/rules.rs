@@ -3,78 +3,81 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::Outbound;
-use crate::rules::{self, FILTER, FIRST_SRCNAT, LEAVING, RAW, branch, chain, link, rule};
-use crate::served::nat::Nat;
-use netpipe_plan::router::names::UPLINKS;
+use super::ResolvedExit;
+use crate::rules::{
+    self, AFTER_SRCNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, base_chain,
+    match_link, regular_chain, rule,
+};
+use crate::served::nat::HostNatConfig;
+use netpipe_plan::router::names::UPLINK_IFNAME_PATTERN;
 use netpipe_spec::StoreId;
-use netpipe_sys::exit_rule::MARK;
-use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::Term::{self, Accept, Drop, Jump, Translated};
+use netpipe_sys::exit_rule::EXIT_FWMARK;
+use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Jump, Translated};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    At, Connection, Element, Family, Field, NftChain, NftRule, NftTable, Set, Transport, Type,
-    Value,
+    ConntrackExpr, IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftRule, NftSet, NftTable,
+    NftValue, SetElement, SetKeyField,
 };
 
-pub const TABLE: &str = "netpipe-exit";
+pub const TABLE_NAME: &str = "netpipe-exit";
 
 /// The uplinks of the tenants with an exit.
-const TENANTS: &str = "tenants";
+const TENANT_UPLINKS_SET: &str = "tenants";
 
 /// Each of these uplinks with its source address.
-const SOURCES: &str = "sources";
+const SOURCE_ADDRESSES_SET: &str = "sources";
 
-const ON_HOST: &str = "on_host";
+const LOCAL_CONTAINERS_CHAIN: &str = "on_host";
 
 /// Behind the translation of the destination and wg-quick's marks, and before firewalld's check of the reverse path.
-const STEERING: i32 = -90;
+const FWMARK_CHAIN_PRIORITY: i32 = -90;
 
 /// The offset of TCP's flags, and the bit of SYN (RFC 9293 section 3.1).
-const SYN: (u32, u8) = (13, 0x02);
+const TCP_SYN_OFFSET_AND_MASK: (u32, u8) = (13, 0x02);
 
 /// The uplink that an element of the table is about.
-pub fn uplink_of(element: &Element) -> Option<&str> {
+pub fn uplink_name_in_element(element: &SetElement) -> Option<&str> {
     match element.key.first()? {
-        Value::Link(name) => Some(name),
+        NftValue::Link(name) => Some(name),
         _ => None,
     }
 }
 
-fn others() -> NftRule {
-    rule!("no tenant with an exit" => Term::NotIn(TENANTS.into(), vec![Field::Link(Source)]), Accept)
+fn build_non_exit_accept_rule() -> NftRule {
+    rule!("no tenant with an exit" => NftExpr::NotIn(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
 
-fn answers() -> NftRule {
-    rule!("answers of published ports" => Term::Connection(Connection::SentBy(Destination)), Accept)
+fn build_reply_accept_rule() -> NftRule {
+    rule!("answers of published ports" => NftExpr::Connection(ConntrackExpr::SentBy(Destination)), Accept)
 }
 
-fn ports() -> NftRule {
-    rule!("published ports" => Translated, Jump(ON_HOST))
+fn published_port_jump_rule() -> NftRule {
+    rule!("published ports" => Translated, Jump(LOCAL_CONTAINERS_CHAIN))
 }
 
-fn came_by_exit() -> Term {
-    Term::Connection(Connection::HasBits(MARK))
+fn match_exit_connmark() -> NftExpr {
+    NftExpr::Connection(ConntrackExpr::HasBits(EXIT_FWMARK))
 }
 
-fn from(tenant: &Outbound) -> Term {
-    link(Source, tenant.uplink().as_str())
+fn match_tenant_uplink(tenant: &ResolvedExit) -> NftExpr {
+    match_link(Source, tenant.uplink_name().as_str())
 }
 
 /// Marks the packets that the tenant's own routing table is for. Those that arrive by the exit get the mark too,
 /// because `rp_filter` looks up their way back.
-fn steer(all: &[Outbound]) -> Vec<NftRule> {
-    let mark = || Term::AddMark(MARK);
-    let arrival = |tenant: &Outbound| {
-        let by = link(Source, tenant.bound()?.link.as_str());
-        let to = Term::Within(Destination, tenant.address.into());
-        let note = Term::Connection(Connection::AddBits(MARK));
+fn build_fwmark_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
+    let mark = || NftExpr::AddMark(EXIT_FWMARK);
+    let arrival = |tenant: &ResolvedExit| {
+        let by = match_link(Source, tenant.required_egress_link()?.link.as_str());
+        let to = NftExpr::Within(Destination, tenant.address.into());
+        let note = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
         Some(rule!("arrives by the exit" => by, to, note, mark()))
     };
     let mut rules = Vec::from_iter(all.iter().filter_map(arrival));
     rules.extend([
-        others(),
-        rule!("the connection uses the exit" => came_by_exit(), mark(), Accept),
-        answers(),
+        build_non_exit_accept_rule(),
+        rule!("the connection uses the exit" => match_exit_connmark(), mark(), Accept),
+        build_reply_accept_rule(),
         rule!("published ports" => Translated, Accept),
         rule!("all the rest" => mark()),
     ]);
@@ -82,93 +85,143 @@ fn steer(all: &[Outbound]) -> Vec<NftRule> {
 }
 
 /// Stops everything that is not about to leave by the exit, whatever has routed it.
-fn forward(all: &[Outbound]) -> Vec<NftRule> {
-    let (tcp, (offset, bit)) = (Term::Protocol(Transport::Tcp as u8), SYN);
-    let syn = Term::Bits(offset, vec![bit], vec![bit]);
+fn build_forward_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
+    let (tcp, (offset, bit)) = (
+        NftExpr::Protocol(L4Protocol::Tcp as u8),
+        TCP_SYN_OFFSET_AND_MASK,
+    );
+    let syn = NftExpr::Bits(offset, vec![bit], vec![bit]);
     // A VPN's link is narrower than the container's, and many servers never learn that.
     let mut rules = vec![
-        others(),
-        rule!("segments that fit" => tcp, syn, Term::ClampMss),
+        build_non_exit_accept_rule(),
+        rule!("segments that fit" => tcp, syn, NftExpr::ClampMss),
     ];
     for tenant in all.iter().filter(|it| it.way.is_ok()) {
-        let mut terms = vec![from(tenant), Term::IsFamily(Family::of(tenant.address))];
-        terms.extend(tenant.bound().map(|it| link(Destination, it.link.as_str())));
+        let mut terms = vec![
+            match_tenant_uplink(tenant),
+            NftExpr::IsFamily(IpFamily::from_ip(tenant.address)),
+        ];
+        terms.extend(
+            tenant
+                .required_egress_link()
+                .map(|it| match_link(Destination, it.link.as_str())),
+        );
         terms.push(Accept);
         let why = "the exit";
         rules.push(NftRule { why, terms });
     }
     rules.extend([
-        rule!("only by the exit" => came_by_exit(), Drop),
-        answers(),
-        ports(),
+        rule!("only by the exit" => match_exit_connmark(), Drop),
+        build_reply_accept_rule(),
+        published_port_jump_rule(),
     ]);
     // The client gets an error at once. The second rule is for a kernel that cannot reject.
-    rules.extend([Term::Reject, Drop].map(|end| rule!("only by the exit" => end)));
+    rules.extend([NftExpr::Reject, Drop].map(|end| rule!("only by the exit" => end)));
     rules
 }
 
-fn translate(all: &[Outbound]) -> NftChain {
-    let snat = |tenant: &Outbound| {
+fn build_snat_chain(all: &[ResolvedExit]) -> NftChain {
+    let snat = |tenant: &ResolvedExit| {
         let snat = match tenant.way.as_ref().ok()?.source {
-            IpAddr::V4(ip) => Term::Snat(ip),
-            IpAddr::V6(ip) => Term::Snat6(ip),
+            IpAddr::V4(ip) => NftExpr::Snat(ip),
+            IpAddr::V6(ip) => NftExpr::Snat6(ip),
         };
-        Some(rule!("the exit's address" => from(tenant), snat))
+        Some(rule!("the exit's address" => match_tenant_uplink(tenant), snat))
     };
-    let rules = [others(), ports()].into_iter();
+    let rules = [build_non_exit_accept_rule(), published_port_jump_rule()].into_iter();
     let rules = rules.chain(all.iter().filter_map(snat)).collect();
-    chain("translate", At::Postrouting, FIRST_SRCNAT, rules)
+    base_chain(
+        "translate",
+        NfHook::Postrouting,
+        EARLY_SRCNAT_PRIORITY,
+        rules,
+    )
 }
 
 /// Stops a connection that has another translation, and all of them once the host has lost the address.
-fn leaving() -> Vec<NftRule> {
+fn build_source_check_rules() -> Vec<NftRule> {
     // The kernel's neighbour discovery on an uplink seems to have come by that link.
-    let inward = rule!("to a router" => link(Destination, UPLINKS), Accept);
-    let mut rules = vec![others(), inward, answers(), ports()];
-    rules.extend(Family::ALL.map(|family| {
-        let key = vec![Field::Link(Source), Field::Address(family, Source)];
-        let is_exits = Term::In(Set::name_for(SOURCES, family), key);
-        rule!("the exit's address" => is_exits, Term::FromLocal, Accept)
+    let inward = rule!("to a router" => match_link(Destination, UPLINK_IFNAME_PATTERN), Accept);
+    let mut rules = vec![
+        build_non_exit_accept_rule(),
+        inward,
+        build_reply_accept_rule(),
+        published_port_jump_rule(),
+    ];
+    rules.extend(IpFamily::ALL.map(|family| {
+        let key = vec![
+            SetKeyField::Link(Source),
+            SetKeyField::Address(family, Source),
+        ];
+        let is_exits = NftExpr::In(
+            NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family),
+            key,
+        );
+        rule!("the exit's address" => is_exits, NftExpr::FromLocal, Accept)
     }));
     rules.push(rule!("only with the exit's address" => Drop));
     rules
 }
 
 /// Accepts the packets for this host's own containers, which do not leave it.
-fn on_host(nat: &Nat) -> Vec<NftRule> {
+fn build_local_container_rules(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
-    let all = BTreeSet::from_iter(bridges.chain([UPLINKS, "docker*", "br-*", "podman*"]));
-    let accept = |name| rule!("containers of this host" => link(Destination, name), Accept);
+    let all =
+        BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
+    let accept = |name| rule!("containers of this host" => match_link(Destination, name), Accept);
     all.into_iter().map(accept).collect()
 }
 
-pub fn table(all: &[Outbound], nat: &Nat, store: StoreId) -> NftTable {
-    let is_tenants = Term::In(TENANTS.into(), vec![Field::Link(Source)]);
-    let unseal =
-        rule!("these frames are not forwarded without this table" => is_tenants, Term::TakeAsOwn);
+pub fn build_exit_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreId) -> NftTable {
+    let is_tenants = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
+    let unseal = rule!("these frames are not forwarded without this table" => is_tenants, NftExpr::TakeAsOwn);
     let chains = vec![
-        chain("unseal", At::Prerouting, RAW, vec![unseal]),
-        chain("steer", At::Prerouting, STEERING, steer(all)),
-        chain("forward", At::Forward, FILTER, forward(all)),
-        translate(all),
-        chain("leaving", At::Postrouting, LEAVING, leaving()),
-        branch(ON_HOST, on_host(nat)),
+        base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
+        base_chain(
+            "steer",
+            NfHook::Prerouting,
+            FWMARK_CHAIN_PRIORITY,
+            build_fwmark_rules(all),
+        ),
+        base_chain(
+            "forward",
+            NfHook::Forward,
+            FILTER_PRIORITY,
+            build_forward_rules(all),
+        ),
+        build_snat_chain(all),
+        base_chain(
+            "leaving",
+            NfHook::Postrouting,
+            AFTER_SRCNAT_PRIORITY,
+            build_source_check_rules(),
+        ),
+        regular_chain(LOCAL_CONTAINERS_CHAIN, build_local_container_rules(nat)),
     ];
-    let mut table = rules::table(TABLE, store, chains);
-    table.sets.push(Set::new(TENANTS, &[Type::Link], &[]));
-    table.sets.extend(Family::ALL.map(|family| {
-        let key = [Type::Link, Type::Address(family)];
-        Set::new(Set::name_for(SOURCES, family), &key, &[])
+    let mut table = rules::build_table(TABLE_NAME, store, chains);
+    table
+        .sets
+        .push(NftSet::new(TENANT_UPLINKS_SET, &[NftDataType::Link], &[]));
+    table.sets.extend(IpFamily::ALL.map(|family| {
+        let key = [NftDataType::Link, NftDataType::Address(family)];
+        NftSet::new(
+            NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family),
+            &key,
+            &[],
+        )
     }));
     for tenant in all {
-        let uplink = || Value::Link(tenant.uplink().to_string());
+        let uplink = || NftValue::Link(tenant.uplink_name().to_string());
         table
             .elements
-            .insert(Element::new(TENANTS, &[uplink()], &[]));
+            .insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
         if let Ok(way) = &tenant.way {
-            let set = Set::name_for(SOURCES, Family::of(way.source));
-            let key = [uplink(), Value::Address(way.source)];
-            table.elements.insert(Element::new(set, &key, &[]));
+            let set = NftSet::name_with_family_suffix(
+                SOURCE_ADDRESSES_SET,
+                IpFamily::from_ip(way.source),
+            );
+            let key = [uplink(), NftValue::Address(way.source)];
+            table.elements.insert(SetElement::new(set, &key, &[]));
         }
     }
     table

@@ -4,20 +4,20 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netpipe_plan::router::names;
-use netpipe_spec::{Exit, IfName, shown};
-use netpipe_sys::addr::Address;
+use netpipe_spec::{IfName, TenantExit, escape_truncated};
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 
 /// The most routes of a link that are copied. Its gateway gets the packets of the others.
-const MOST_ROUTES: usize = 64;
+const MAX_COPIED_ROUTES: usize = 64;
 
 /// The facts that exits depend on.
 #[derive(Debug, Default)]
-pub struct HostState {
+pub struct HostRoutingState {
     /// At least the links that exits name, or whose addresses they name.
     pub links: Vec<Link>,
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<InterfaceAddress>,
     /// The routes of all tables except netpipe's, those of the main table first.
     pub routes: Vec<Route>,
     /// The link by which the host itself reaches the internet, for IPv4 and for IPv6.
@@ -25,15 +25,15 @@ pub struct HostState {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct EgressPath {
     pub source: IpAddr,
     /// None if the host's own routes choose the link.
-    pub bound: Option<Bound>,
+    pub bound: Option<EgressLink>,
 }
 
 /// The only link by which a tenant's packets may leave.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Bound {
+pub struct EgressLink {
     pub link: IfName,
     pub routes: Vec<Route>,
     /// Whether it is an Ethernet link for which the host knows no router.
@@ -43,7 +43,7 @@ pub struct Bound {
 
 /// The reason why an exit cannot be used in a family.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum ExitUnavailable {
     NoLink(IfName),
     Down(String),
     NoAddressOn(IfName),
@@ -53,11 +53,11 @@ pub enum Lack {
     NotHeld,
 }
 
-impl fmt::Display for Lack {
+impl fmt::Display for ExitUnavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoLink(name) => write!(f, "this host has no link `{name}`"),
-            Self::Down(name) => write!(f, "`{}` is down", shown(name)),
+            Self::Down(name) => write!(f, "`{}` is down", escape_truncated(name)),
             Self::NoAddressOn(name) => write!(f, "`{name}` has no address of that family"),
             Self::NotNamed => f.write_str("the exit has no address of that family"),
             Self::NotHeld => {
@@ -67,31 +67,37 @@ impl fmt::Display for Lack {
     }
 }
 
-impl HostState {
-    pub(super) fn way(&self, exit: &Exit, ipv6: bool) -> Result<Way, Lack> {
+impl HostRoutingState {
+    pub(super) fn resolve_egress_path(
+        &self,
+        exit: &TenantExit,
+        ipv6: bool,
+    ) -> Result<EgressPath, ExitUnavailable> {
         match exit {
-            Exit::Link(name) => self.by_link(name, ipv6),
-            Exit::Addresses(all) => self.by_address(all, ipv6),
+            TenantExit::Link(name) => self.resolve_link_exit(name, ipv6),
+            TenantExit::Addresses(all) => self.resolve_address_exit(all, ipv6),
         }
     }
 
     /// An address whose duplicate address detection still runs counts, because NAT does not need to bind it.
-    fn held(&self, ipv6: bool) -> impl DoubleEndedIterator<Item = &Address> {
+    fn usable_addresses(&self, ipv6: bool) -> impl DoubleEndedIterator<Item = &InterfaceAddress> {
         let all = self.addresses.iter();
         all.filter(move |it| it.ip.is_ipv6() == ipv6 && !it.link_scope && !it.duplicate)
     }
 
-    fn by_link(&self, name: &IfName, ipv6: bool) -> Result<Way, Lack> {
+    fn resolve_link_exit(&self, name: &IfName, ipv6: bool) -> Result<EgressPath, ExitUnavailable> {
         let is_named = |link: &&Link| {
             let mut names = link.other_names.iter().chain([&link.name]);
             names.any(|it| it == name.as_str())
         };
         let link = self.links.iter().find(is_named);
-        let link = link.ok_or_else(|| Lack::NoLink(name.clone()))?;
+        let link = link.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
         if !link.up {
-            return Err(Lack::Down(link.name.clone()));
+            return Err(ExitUnavailable::Down(link.name.clone()));
         }
-        let mut own = self.held(ipv6).filter(|it| it.link == link.index);
+        let mut own = self
+            .usable_addresses(ipv6)
+            .filter(|it| it.link == link.index);
         let is_private = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unique_local());
         let source = match ipv6 {
             // The kernel lists the newest address first, and the oldest one changes least often.
@@ -100,60 +106,69 @@ impl HostState {
                 .min_by_key(|it| (it.left.1 == 0, is_private(it.ip.ip()))),
             false => own.next(),
         };
-        let source = source.ok_or_else(|| Lack::NoAddressOn(name.clone()))?;
-        let bound = self.bound(link, ipv6);
-        Ok(Way {
+        let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
+        let bound = self.compute_egress_link_routes(link, ipv6);
+        Ok(EgressPath {
             source: source.ip.ip(),
-            bound: Some(bound.ok_or_else(|| Lack::NoLink(name.clone()))?),
+            bound: Some(bound.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?),
         })
     }
 
     /// An address on a second uplink leaves by that link, because the first one's provider would drop it.
-    fn by_address(&self, all: &[IpAddr], ipv6: bool) -> Result<Way, Lack> {
-        let mut lack = Lack::NotNamed;
+    fn resolve_address_exit(
+        &self,
+        all: &[IpAddr],
+        ipv6: bool,
+    ) -> Result<EgressPath, ExitUnavailable> {
+        let mut lack = ExitUnavailable::NotNamed;
         for &source in all.iter().filter(|ip| ip.is_ipv6() == ipv6) {
             let holds = |link: &&Link| {
-                let mut held = self.held(ipv6);
+                let mut held = self.usable_addresses(ipv6);
                 held.any(|it| it.link == link.index && it.ip.ip() == source)
             };
             let holders = self.links.iter().filter(holds);
             match holders.min_by_key(|link| !link.up) {
                 Some(link) if link.up => {
                     let is_second = self.usual[usize::from(ipv6)] != Some(link.index)
-                        && self.routes_of(link, ipv6).any(Route::is_default);
-                    let bound = self.bound(link, ipv6).filter(|_| is_second);
-                    return Ok(Way { source, bound });
+                        && self.routes_on_link(link, ipv6).any(Route::is_default);
+                    let bound = self
+                        .compute_egress_link_routes(link, ipv6)
+                        .filter(|_| is_second);
+                    return Ok(EgressPath { source, bound });
                 }
-                Some(link) => lack = Lack::Down(link.name.clone()),
-                None if lack == Lack::NotNamed => lack = Lack::NotHeld,
+                Some(link) => lack = ExitUnavailable::Down(link.name.clone()),
+                None if lack == ExitUnavailable::NotNamed => lack = ExitUnavailable::NotHeld,
                 None => {}
             }
         }
         Err(lack)
     }
 
-    fn routes_of(&self, link: &Link, ipv6: bool) -> impl Iterator<Item = &Route> {
+    fn routes_on_link(&self, link: &Link, ipv6: bool) -> impl Iterator<Item = &Route> {
         let (index, all) = (link.index, self.routes.iter());
         all.filter(move |it| it.link == index && it.destination.is_ipv6() == ipv6)
     }
 
     /// Copies a link's routes, and makes the widest one with a gateway the default route. Returns none for a link
     /// whose name rules cannot have.
-    fn bound(&self, link: &Link, ipv6: bool) -> Option<Bound> {
+    fn compute_egress_link_routes(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let copy = |to, model: Option<&Route>| Route {
             onlink: model.is_some_and(|it| it.onlink),
             ..Route::new(to, model.and_then(|it| it.gateway), link.index, None)
         };
         let leads_on = |it: &&Route| it.is_default() || it.gateway.is_some();
-        let widest = self.routes_of(link, ipv6).filter(leads_on);
+        let widest = self.routes_on_link(link, ipv6).filter(leads_on);
         let widest = widest.min_by_key(|it| it.destination.prefix());
         let is_ethernet = link.hardware == libc::ARPHRD_ETHER;
         let mut routes: Vec<Route> = Vec::new();
         // On a tunnel without gateways, the default route covers all others.
         if is_ethernet || widest.is_some_and(|it| it.gateway.is_some()) {
-            let mut own = Vec::from_iter(self.routes_of(link, ipv6).filter(|it| !it.is_default()));
+            let mut own = Vec::from_iter(
+                self.routes_on_link(link, ipv6)
+                    .filter(|it| !it.is_default()),
+            );
             own.sort_by_key(|it| it.gateway.is_some());
-            for route in own.into_iter().take(MOST_ROUTES) {
+            for route in own.into_iter().take(MAX_COPIED_ROUTES) {
                 if routes.iter().all(|it| it.destination != route.destination) {
                     routes.push(copy(route.destination, Some(route)));
                 }
@@ -163,8 +178,8 @@ impl HostState {
             true => Ipv6Addr::UNSPECIFIED.into(),
             false => Ipv4Addr::UNSPECIFIED.into(),
         };
-        routes.push(copy(names::prefixed(everywhere, 0), widest));
-        Some(Bound {
+        routes.push(copy(names::ip_with_prefix_len(everywhere, 0), widest));
+        Some(EgressLink {
             link: link.name.parse().ok()?,
             routes,
             lacks_gateway: is_ethernet && widest.is_none(),
@@ -178,7 +193,7 @@ mod tests {
     use super::*;
 
     /// `eth0` is the usual way out, `eth1` has a gateway of its own, `eth2` has none, and `eth3` is down.
-    fn host() -> HostState {
+    fn sample_host_state() -> HostRoutingState {
         let link = |(index, name): (u32, &str)| Link {
             index,
             name: name.into(),
@@ -186,7 +201,7 @@ mod tests {
             hardware: u16::from(name != "wg0"),
             ..Link::default()
         };
-        let address = |link| Address {
+        let address = |link| InterfaceAddress {
             link,
             ip: format!("10.0.{link}.2/24").parse().unwrap(),
             tentative: false,
@@ -206,7 +221,7 @@ mod tests {
             ("10.0.2.0/24", "", 2),
             ("10.0.5.0/24", "", 5),
         ];
-        HostState {
+        HostRoutingState {
             links: Vec::from_iter((1..).zip(["eth0", "eth1", "eth2", "eth3", "wg0"]).map(link)),
             addresses: Vec::from_iter((1..=5).map(address)),
             routes: routes.map(route).into(),
@@ -214,11 +229,11 @@ mod tests {
         }
     }
 
-    fn described(exit: &str, ipv6: bool) -> String {
-        match host().way(&exit.parse().unwrap(), ipv6) {
+    fn describe_egress_path(exit: &str, ipv6: bool) -> String {
+        match sample_host_state().resolve_egress_path(&exit.parse().unwrap(), ipv6) {
             Err(lack) => lack.to_string(),
-            Ok(Way { source, bound }) => bound.map_or(source.to_string(), |bound| {
-                let routes = netpipe_spec::listed(&bound.routes);
+            Ok(EgressPath { source, bound }) => bound.map_or(source.to_string(), |bound| {
+                let routes = netpipe_spec::join_with_commas(&bound.routes);
                 let doubt = if bound.lacks_gateway { "?" } else { "" };
                 format!("{source} by {}: {routes}{doubt}", bound.link)
             }),
@@ -240,10 +255,16 @@ mod tests {
             ("eth3", "`eth3` is down"),
             ("10.0.4.2", "`eth3` is down"),
         ] {
-            assert_eq!(described(exit, false), wanted);
+            assert_eq!(describe_egress_path(exit, false), wanted);
         }
-        assert_eq!(described("10.0.1.2", true), Lack::NotNamed.to_string());
-        assert_eq!(described("2001:db8::1", true), Lack::NotHeld.to_string());
-        assert!(described("wg0", true).starts_with("`wg0` has no address"));
+        assert_eq!(
+            describe_egress_path("10.0.1.2", true),
+            ExitUnavailable::NotNamed.to_string()
+        );
+        assert_eq!(
+            describe_egress_path("2001:db8::1", true),
+            ExitUnavailable::NotHeld.to_string()
+        );
+        assert!(describe_egress_path("wg0", true).starts_with("`wg0` has no address"));
     }
 }

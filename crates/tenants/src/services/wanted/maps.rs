@@ -5,33 +5,35 @@ use std::net::{IpAddr, SocketAddr};
 
 use sha2::{Digest as _, Sha256};
 
-use netpipe_plan::router::{Item, names};
-use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_sys::firewall::{Element, End, Family, Field, Set, Transport, Type, Value};
+use netpipe_plan::router::{NetnsObject, names};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_sys::firewall::{
+    IpFamily, L4Protocol, NftDataType, NftSet, NftValue, PacketSide, SetElement, SetKeyField,
+};
 use netpipe_sys::static_route::StaticRoute;
 
 /// A destination whose connections are spread over backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Front {
+pub enum Frontend {
     /// A service address, with all its ports. The addresses of its backends have the port 0.
     Address(IpAddr),
     /// A port of the uplink that backends of this host share.
-    Port(Family, Transport, u16),
+    Port(IpFamily, L4Protocol, u16),
     /// A port that every host opens. The uplink has it under the same number.
-    FabricPort(Family, Transport, u16),
+    FabricPort(IpFamily, L4Protocol, u16),
 }
 
 /// The kinds of fronts. If a store that was wrong has given a port twice, the earlier kind has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FrontendKind {
     Address,
     Port,
     FabricPort,
 }
 
-impl Kind {
+impl FrontendKind {
     /// The beginning of the names of its maps.
-    fn prefix(self) -> &'static str {
+    fn map_name_prefix(self) -> &'static str {
         match self {
             Self::Address => "",
             Self::Port => "port_",
@@ -42,101 +44,127 @@ impl Kind {
 
 /// The maps for one kind of front in one family.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Maps {
-    pub family: Family,
-    pub kind: Kind,
+pub(super) struct FrontendNftMaps {
+    pub family: IpFamily,
+    pub kind: FrontendKind,
 }
 
-impl Maps {
-    pub fn all() -> impl Iterator<Item = Self> {
-        let both = |kind| Family::ALL.map(|family| Self { family, kind });
-        let kinds = [Kind::Address, Kind::Port, Kind::FabricPort];
+impl FrontendNftMaps {
+    pub fn all_kinds_and_families() -> impl Iterator<Item = Self> {
+        let both = |kind| IpFamily::ALL.map(|family| Self { family, kind });
+        let kinds = [
+            FrontendKind::Address,
+            FrontendKind::Port,
+            FrontendKind::FabricPort,
+        ];
         kinds.into_iter().flat_map(both)
     }
 
-    pub fn has_ports(self) -> bool {
-        self.kind != Kind::Address
+    pub fn is_keyed_by_port(self) -> bool {
+        self.kind != FrontendKind::Address
     }
 
     /// The fields that tell a packet's front.
-    pub fn fields(self) -> Vec<Field> {
-        match self.has_ports() {
-            true => vec![Field::Protocol, Field::Port(End::Destination)],
-            false => vec![Field::Address(self.family, End::Destination)],
+    pub fn key_fields(self) -> Vec<SetKeyField> {
+        match self.is_keyed_by_port() {
+            true => vec![
+                SetKeyField::Protocol,
+                SetKeyField::Port(PacketSide::Destination),
+            ],
+            false => vec![SetKeyField::Address(self.family, PacketSide::Destination)],
         }
     }
 
-    fn map(self, stem: &str, position: Option<Type>, value: &[Type]) -> Set {
-        let stem = [self.kind.prefix(), stem].concat();
-        let front = self.fields().into_iter().map(Field::key_type);
+    fn build_map_definition(
+        self,
+        stem: &str,
+        position: Option<NftDataType>,
+        value: &[NftDataType],
+    ) -> NftSet {
+        let stem = [self.kind.map_name_prefix(), stem].concat();
+        let front = self.key_fields().into_iter().map(SetKeyField::key_type);
         let key = Vec::from_iter(front.chain(position));
-        Set::new(Set::name_for(&stem, self.family), &key, value)
+        NftSet::new(
+            NftSet::name_with_family_suffix(&stem, self.family),
+            &key,
+            value,
+        )
     }
 
     /// The number of each front's backends.
-    pub fn counts(self) -> Set {
-        self.map("count", None, &[Type::Number])
+    pub fn backend_count_map(self) -> NftSet {
+        self.build_map_definition("count", None, &[NftDataType::Number])
     }
 
     /// The backends of each front, at the positions from 0 on.
-    pub fn backends(self) -> Set {
-        let value = [Type::Address(self.family), Type::Port];
-        let value = &value[..=usize::from(self.has_ports())];
-        self.map("backends", Some(Type::Random), value)
+    pub fn backend_address_map(self) -> NftSet {
+        let value = [NftDataType::Address(self.family), NftDataType::Port];
+        let value = &value[..=usize::from(self.is_keyed_by_port())];
+        self.build_map_definition("backends", Some(NftDataType::Random), value)
     }
 
-    /// The [`Holder`] of each of those positions. No rule reads it.
-    pub fn holders(self) -> Set {
-        self.map("holders", Some(Type::Number), &[Type::Number; 2])
+    /// The [`BackendOwnerHash`] of each of those positions. No rule reads it.
+    pub fn backend_owner_map(self) -> NftSet {
+        self.build_map_definition(
+            "holders",
+            Some(NftDataType::Number),
+            &[NftDataType::Number; 2],
+        )
     }
 }
 
-impl Front {
-    pub fn is_port(self) -> bool {
-        self.maps().has_ports()
+impl Frontend {
+    pub fn is_published_port(self) -> bool {
+        self.nft_maps().is_keyed_by_port()
     }
 
-    pub(super) fn maps(self) -> Maps {
+    pub(super) fn nft_maps(self) -> FrontendNftMaps {
         let (family, kind) = match self {
-            Self::Address(ip) => (Family::of(ip), Kind::Address),
-            Self::Port(family, ..) => (family, Kind::Port),
-            Self::FabricPort(family, ..) => (family, Kind::FabricPort),
+            Self::Address(ip) => (IpFamily::from_ip(ip), FrontendKind::Address),
+            Self::Port(family, ..) => (family, FrontendKind::Port),
+            Self::FabricPort(family, ..) => (family, FrontendKind::FabricPort),
         };
-        Maps { family, kind }
+        FrontendNftMaps { family, kind }
     }
 
-    fn key(self) -> Vec<Value> {
+    fn map_key(self) -> Vec<NftValue> {
         match self {
-            Self::Address(ip) => vec![Value::Address(ip)],
+            Self::Address(ip) => vec![NftValue::Address(ip)],
             Self::Port(_, transport, port) | Self::FabricPort(_, transport, port) => {
-                vec![Value::Protocol(transport as u8), Value::Port(port)]
+                vec![NftValue::Protocol(transport as u8), NftValue::Port(port)]
             }
         }
     }
 
     /// The map and the key of the number of its backends.
-    pub fn count_key(self) -> (Set, Vec<Value>) {
-        (self.maps().counts(), self.key())
+    pub fn backend_count_key(self) -> (NftSet, Vec<NftValue>) {
+        (self.nft_maps().backend_count_map(), self.map_key())
     }
 
     /// The same for the backend at a position, and for its holder.
-    pub fn position_keys(self, position: u32) -> [(Set, Vec<Value>); 2] {
-        let key = [self.key(), vec![Value::Number(position)]].concat();
-        let maps = self.maps();
-        [(maps.backends(), key.clone()), (maps.holders(), key)]
+    pub fn backend_slot_keys(self, position: u32) -> [(NftSet, Vec<NftValue>); 2] {
+        let key = [self.map_key(), vec![NftValue::Number(position)]].concat();
+        let maps = self.nft_maps();
+        [
+            (maps.backend_address_map(), key.clone()),
+            (maps.backend_owner_map(), key),
+        ]
     }
 
     /// The front that an element belongs to, with the position that it is about.
-    pub(super) fn of_element(element: &Element) -> Option<(Self, Option<u32>)> {
+    pub(super) fn from_set_element(element: &SetElement) -> Option<(Self, Option<u32>)> {
         let (front, rest) = match &element.key[..] {
-            [Value::Address(ip), rest @ ..] => (Self::Address(*ip), rest),
-            [Value::Protocol(number), Value::Port(port), rest @ ..] => {
+            [NftValue::Address(ip), rest @ ..] => (Self::Address(*ip), rest),
+            [NftValue::Protocol(number), NftValue::Port(port), rest @ ..] => {
                 let family = match element.set.ends_with('4') {
-                    true => Family::V4,
-                    false => Family::V6,
+                    true => IpFamily::V4,
+                    false => IpFamily::V6,
                 };
-                let transport = Transport::from_number(*number)?;
-                match element.set.starts_with(Kind::FabricPort.prefix()) {
+                let transport = L4Protocol::from_number(*number)?;
+                match element
+                    .set
+                    .starts_with(FrontendKind::FabricPort.map_name_prefix())
+                {
                     true => (Self::FabricPort(family, transport, *port), rest),
                     false => (Self::Port(family, transport, *port), rest),
                 }
@@ -145,33 +173,33 @@ impl Front {
         };
         match rest {
             [] => Some((front, None)),
-            [Value::Number(position)] => Some((front, Some(*position))),
+            [NftValue::Number(position)] => Some((front, Some(*position))),
             _ => None,
         }
     }
 
     /// The route that makes the router answer ARP for it. IPv6 needs none, because containers send all to the gateway.
-    pub fn route(self) -> Option<Item> {
+    pub fn proxy_arp_route(self) -> Option<NetnsObject> {
         let Self::Address(ip @ IpAddr::V4(_)) = self else {
             return None;
         };
-        Some(Item::Route(StaticRoute {
+        Some(NetnsObject::Route(StaticRoute {
             via: None,
             to: ip.into(),
-            link: Some(names::loopback()),
+            link: Some(names::loopback_ifname()),
             mtu: None,
         }))
     }
 }
 
-impl fmt::Display for Front {
+impl fmt::Display for Frontend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(ip) => write!(f, "service address {ip}"),
             Self::Port(_, transport, port) | Self::FabricPort(_, transport, port) => {
                 match transport {
-                    Transport::Tcp => write!(f, "port {port}/tcp"),
-                    Transport::Udp => write!(f, "port {port}/udp"),
+                    L4Protocol::Tcp => write!(f, "port {port}/tcp"),
+                    L4Protocol::Udp => write!(f, "port {port}/udp"),
                 }
             }
         }
@@ -179,45 +207,48 @@ impl fmt::Display for Front {
 }
 
 /// The backend in the value of an element.
-pub(super) fn target_in(element: &Element) -> Option<SocketAddr> {
+pub(super) fn backend_address_in_element(element: &SetElement) -> Option<SocketAddr> {
     match element.value[..] {
-        [Value::Address(ip)] => Some(SocketAddr::new(ip, 0)),
-        [Value::Address(ip), Value::Port(port)] => Some(SocketAddr::new(ip, port)),
+        [NftValue::Address(ip)] => Some(SocketAddr::new(ip, 0)),
+        [NftValue::Address(ip), NftValue::Port(port)] => Some(SocketAddr::new(ip, port)),
         _ => None,
     }
 }
 
 /// The set of this host's backends that may get their own connections, and the key of one.
-pub fn hairpin(ip: IpAddr) -> (Set, Vec<Value>) {
-    (hairpins(Family::of(ip)), vec![Value::Address(ip); 2])
+pub fn hairpin_set_and_key(ip: IpAddr) -> (NftSet, Vec<NftValue>) {
+    (
+        hairpin_set(IpFamily::from_ip(ip)),
+        vec![NftValue::Address(ip); 2],
+    )
 }
 
-pub(super) fn hairpins(family: Family) -> Set {
-    let key = [Type::Address(family); 2];
-    Set::new(Set::name_for("self", family), &key, &[])
+pub(super) fn hairpin_set(family: IpFamily) -> NftSet {
+    let key = [NftDataType::Address(family); 2];
+    NftSet::new(NftSet::name_with_family_suffix("self", family), &key, &[])
 }
 
 /// The attachment that a backend's address is in a front for: a digest of its host, which is 0 for this host, and
 /// one of the attachment. An address may pass to another attachment before the record of the first one is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Holder(pub(super) [u32; 2]);
+pub struct BackendOwnerHash(pub(super) [u32; 2]);
 
 /// It is never 0.
-fn digest(text: &str) -> u32 {
+fn nonzero_hash(text: &str) -> u32 {
     let hash = Sha256::digest(text);
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1)
 }
 
-impl Holder {
+impl BackendOwnerHash {
     /// An attachment of this host is known by its port, which a rename keeps.
-    pub fn local(record: &AttachmentRecord) -> Self {
+    pub fn for_local_attachment(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref();
-        Self([0, digest(port.map_or("", |it| it.as_str()))])
+        Self([0, nonzero_hash(port.map_or("", |it| it.as_str()))])
     }
 
     /// An attachment of another host.
-    pub fn far(owner: &Owner) -> Self {
-        Self([digest(&owner.host), digest(&owner.to_string())])
+    pub fn for_remote_attachment(owner: &AttachmentId) -> Self {
+        Self([nonzero_hash(&owner.host), nonzero_hash(&owner.to_string())])
     }
 
     pub fn is_local(self) -> bool {
@@ -225,7 +256,7 @@ impl Holder {
     }
 
     /// Whether it is on that other host.
-    pub fn is_on(self, host: &str) -> bool {
-        self.0[0] == digest(host)
+    pub fn is_on_host(self, host: &str) -> bool {
+        self.0[0] == nonzero_hash(host)
     }
 }

@@ -8,11 +8,11 @@ mod maps;
 mod offers;
 mod rules;
 
-pub use fronts::{Fronts, describe, stale};
-pub use maps::{Front, Holder, hairpin};
-pub use rules::{frame, layout, shared_sets, spreading};
+pub use fronts::{FrontendMap, describe_patch, find_stale_flows};
+pub use maps::{BackendOwnerHash, Frontend, hairpin_set_and_key};
+pub use rules::{build_balancer_chain, build_base_chains, build_table_layout, shared_port_maps};
 
-pub const TABLE: &str = "netpipe-services";
+pub const TABLE_NAME: &str = "netpipe-services";
 
 #[cfg(test)]
 mod tests;

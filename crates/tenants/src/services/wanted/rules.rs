@@ -1,121 +1,151 @@
 //! The chains of the table. All belong to NAT, so only the first packet of a connection passes them.
 
-use super::TABLE;
-use super::maps::{Kind, Maps, hairpins};
-use crate::rules::{link, other, rule, table};
-use netpipe_plan::router::names::UPLINK;
+use super::TABLE_NAME;
+use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
+use crate::rules::{build_table, match_link, match_not_link, rule};
+use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
 use netpipe_spec::StoreId;
-use netpipe_sys::firewall::End::{Destination, Source};
+use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    At, Element, Family, Field, NftChain, NftRule, NftTable, Pieces, Set, Term, Transport, Type,
-    Value, Verdict,
+    ChainsAndElements, IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftRule,
+    NftSet, NftTable, NftValue, NftVerdict, SetElement, SetKeyField,
 };
 
-const CHOOSE: &str = "choose";
-const ITSELF: &str = "itself";
+const BACKEND_SELECTION_CHAIN: &str = "choose";
+const HAIRPIN_SNAT_CHAIN: &str = "itself";
 
 /// Behind the chain `publish` of the router's own table, so that a container keeps a port which every host should open.
-const DSTNAT: i32 = -104;
+const DSTNAT_PRIORITY: i32 = -104;
 
 /// Before that table's chain `translate`.
-const SRCNAT: i32 = 90;
+const SRCNAT_PRIORITY: i32 = 90;
 
 /// The beginning of the name of each chain for a number of backends.
-const STEM: &str = "one_of_";
+const BALANCER_CHAIN_PREFIX: &str = "one_of_";
 
-pub fn layout(store: StoreId) -> NftTable {
-    let maps = Maps::all().flat_map(|maps| [maps.counts(), maps.backends(), maps.holders()]);
-    let others = Family::ALL.map(hairpins).into_iter().chain([chains()]);
+pub fn build_table_layout(store: StoreId) -> NftTable {
+    let maps = FrontendNftMaps::all_kinds_and_families().flat_map(|maps| {
+        [
+            maps.backend_count_map(),
+            maps.backend_address_map(),
+            maps.backend_owner_map(),
+        ]
+    });
+    let others = IpFamily::ALL
+        .map(hairpin_set)
+        .into_iter()
+        .chain([backend_count_verdict_map()]);
     let base = |name, at, priority| NftChain {
         is_nat: true,
-        ..NftChain::base(name, at, priority, Vec::new())
+        ..NftChain::new_base(name, at, priority, Vec::new())
     };
-    let choose = base(CHOOSE, At::Prerouting, DSTNAT);
-    let itself = base(ITSELF, At::Postrouting, SRCNAT);
+    let choose = base(BACKEND_SELECTION_CHAIN, NfHook::Prerouting, DSTNAT_PRIORITY);
+    let itself = base(HAIRPIN_SNAT_CHAIN, NfHook::Postrouting, SRCNAT_PRIORITY);
     NftTable {
         is_patched: true,
         sets: maps.chain(others).collect(),
-        ..table(TABLE, store, vec![choose, itself])
+        ..build_table(TABLE_NAME, store, vec![choose, itself])
     }
 }
 
 /// The maps of the ports that backends of this host share.
-pub fn shared_sets() -> impl Iterator<Item = Set> {
-    let all = Maps::all().filter(|maps| maps.kind == Kind::Port);
-    all.flat_map(|maps| [maps.counts(), maps.backends(), maps.holders()])
+pub fn shared_port_maps() -> impl Iterator<Item = NftSet> {
+    let all =
+        FrontendNftMaps::all_kinds_and_families().filter(|maps| maps.kind == FrontendKind::Port);
+    all.flat_map(|maps| {
+        [
+            maps.backend_count_map(),
+            maps.backend_address_map(),
+            maps.backend_owner_map(),
+        ]
+    })
 }
 
 /// The chain for each number of backends. If fronts led to chains themselves, the kernel would check the jumps of
 /// all fronts at each change of one (`nft_lookup_validate`).
-fn chains() -> Set {
-    Set::new("chains", &[Type::Number], &[Type::Verdict])
+fn backend_count_verdict_map() -> NftSet {
+    NftSet::new("chains", &[NftDataType::Number], &[NftDataType::Verdict])
 }
 
 /// Only ports are reached from outside: the router lets in whatever is translated.
-fn way(maps: Maps) -> Term {
-    match maps.has_ports() {
-        true => link(Source, UPLINK),
-        false => other(Source, UPLINK),
+fn match_input_link(maps: FrontendNftMaps) -> NftExpr {
+    match maps.is_keyed_by_port() {
+        true => match_link(Source, ROUTER_UPLINK_IFNAME),
+        false => match_not_link(Source, ROUTER_UPLINK_IFNAME),
     }
 }
 
 /// Translates to one of the first so many backends of a packet's front.
-fn draw(why: &'static str, count: u32) -> impl Iterator<Item = NftRule> {
-    Maps::all().map(move |maps| {
-        let key = [maps.fields(), vec![Field::Random(count)]].concat();
-        let dnat = match maps.has_ports() {
-            true => Term::DnatMap(maps.family, maps.backends().name, key),
-            false => Term::DnatAddressMap(maps.family, maps.backends().name, key),
+fn build_random_dnat_rules(why: &'static str, count: u32) -> impl Iterator<Item = NftRule> {
+    FrontendNftMaps::all_kinds_and_families().map(move |maps| {
+        let key = [maps.key_fields(), vec![SetKeyField::Random(count)]].concat();
+        let dnat = match maps.is_keyed_by_port() {
+            true => NftExpr::DnatMap(maps.family, maps.backend_address_map().name, key),
+            false => NftExpr::DnatAddressMap(maps.family, maps.backend_address_map().name, key),
         };
-        rule!(why => way(maps), dnat)
+        rule!(why => match_input_link(maps), dnat)
     })
 }
 
 /// The chains that every table has.
-pub fn frame() -> Pieces {
-    let count = |maps: Maps| {
-        let mut terms = vec![way(maps)];
-        terms.extend(maps.has_ports().then_some(Term::IsFamily(maps.family)));
-        terms.push(Term::MarkMap(maps.counts().name, maps.fields()));
-        terms.push(Term::VerdictMap(chains().name, vec![Field::Mark]));
+pub fn build_base_chains() -> ChainsAndElements {
+    let count = |maps: FrontendNftMaps| {
+        let mut terms = vec![match_input_link(maps)];
+        terms.extend(
+            maps.is_keyed_by_port()
+                .then_some(NftExpr::IsFamily(maps.family)),
+        );
+        terms.push(NftExpr::MarkMap(
+            maps.backend_count_map().name,
+            maps.key_fields(),
+        ));
+        terms.push(NftExpr::VerdictMap(
+            backend_count_verdict_map().name,
+            vec![SetKeyField::Mark],
+        ));
         let why = "the number of backends";
         NftRule { why, terms }
     };
     // A change may come between a packet's two lookups, and leave its position empty.
-    let choose = Maps::all().map(count).chain(draw("amid a change", 1));
-    let itself = Family::ALL.map(|family| {
-        let key = [Source, Destination].map(|end| Field::Address(family, end));
-        let is_own = Term::In(hairpins(family).name, key.into());
-        rule!("a backend that gets itself" => is_own, Term::SnatToDestination(family))
+    let choose = FrontendNftMaps::all_kinds_and_families()
+        .map(count)
+        .chain(build_random_dnat_rules("amid a change", 1));
+    let itself = IpFamily::ALL.map(|family| {
+        let key = [Source, Destination].map(|end| SetKeyField::Address(family, end));
+        let is_own = NftExpr::In(hairpin_set(family).name, key.into());
+        rule!("a backend that gets itself" => is_own, NftExpr::SnatToDestination(family))
     });
     let chains = [
-        (CHOOSE.into(), choose.collect()),
-        (ITSELF.into(), itself.into()),
+        (BACKEND_SELECTION_CHAIN.into(), choose.collect()),
+        (HAIRPIN_SNAT_CHAIN.into(), itself.into()),
     ];
-    Pieces {
+    ChainsAndElements {
         chains: chains.into(),
-        ..Pieces::default()
+        ..ChainsAndElements::default()
     }
 }
 
 /// The chain for the fronts with so many backends, and the element that leads to it with its map.
-pub fn spreading(count: u32) -> ((String, Vec<NftRule>), (Set, Element)) {
-    let mut rules = vec![rule!("the mark was the number" => Term::ClearMark)];
+pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, SetElement)) {
+    let mut rules = vec![rule!("the mark was the number" => NftExpr::ClearMark)];
     if count == 0 {
-        let tcp = Term::Protocol(Transport::Tcp as u8);
-        rules.push(rule!("no backend" => tcp, Term::Reset));
+        let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
+        rules.push(rule!("no backend" => tcp, NftExpr::Reset));
         // The last rule is for a kernel that cannot reject.
-        rules.extend([Term::Refuse, Term::Drop].map(|end| rule!("no backend" => end)));
+        rules.extend([NftExpr::Refuse, NftExpr::Drop].map(|end| rule!("no backend" => end)));
     } else {
-        rules.extend(draw("any backend", count));
+        rules.extend(build_random_dnat_rules("any backend", count));
     }
-    let (name, map) = (format!("{STEM}{count}"), chains());
-    let jump = Value::Verdict(Verdict::Jump(name.clone()));
-    let element = Element::new(&map.name, &[Value::Number(count)], &[jump]);
+    let (name, map) = (
+        format!("{BALANCER_CHAIN_PREFIX}{count}"),
+        backend_count_verdict_map(),
+    );
+    let jump = NftValue::Verdict(NftVerdict::Jump(name.clone()));
+    let element = SetElement::new(&map.name, &[NftValue::Number(count)], &[jump]);
     ((name, rules), (map, element))
 }
 
 /// The number of backends that a chain is for.
-pub(super) fn count_of(chain: &str) -> Option<u32> {
-    chain.strip_prefix(STEM)?.parse().ok()
+pub(super) fn backend_count_in_chain_name(chain: &str) -> Option<u32> {
+    chain.strip_prefix(BALANCER_CHAIN_PREFIX)?.parse().ok()
 }

@@ -1,25 +1,25 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{Front, Fronts, Holder, layout};
+use super::{BackendOwnerHash, Frontend, FrontendMap, build_table_layout};
 use crate::mesh::services::MeshServices;
-use netpipe_plan::router::stale::StaleFlows;
-use netpipe_registry::record::Owner;
+use netpipe_plan::router::stale::StaleServiceFlows;
+use netpipe_registry::record::AttachmentId;
 use netpipe_spec::StoreId;
-use netpipe_sys::firewall::{Family, Patch, SeenTable, Transport};
+use netpipe_sys::firewall::{IpFamily, L4Protocol, NftTablePatch, NftTableSnapshot};
 
-const PORT: Front = Front::FabricPort(Family::V4, Transport::Udp, 53);
+const SAMPLE_PORT_FRONTEND: Frontend = Frontend::FabricPort(IpFamily::V4, L4Protocol::Udp, 53);
 
-fn service() -> Front {
-    Front::Address([10, 1, 0, 254].into())
+fn sample_service_frontend() -> Frontend {
+    Frontend::Address([10, 1, 0, 254].into())
 }
 
-fn at(last: u8, port: u16) -> SocketAddr {
+fn sample_socket_address(last: u8, port: u16) -> SocketAddr {
     ([10, 1, 0, last], port).into()
 }
 
-fn holder(host: u8) -> Holder {
-    Holder::far(&Owner {
+fn sample_backend_owner(host: u8) -> BackendOwnerHash {
+    BackendOwnerHash::for_remote_attachment(&AttachmentId {
         host: format!("h{host}"),
         target: "web".parse().unwrap(),
         ifname: "eth1".parse().unwrap(),
@@ -27,49 +27,82 @@ fn holder(host: u8) -> Holder {
 }
 
 /// A service address and a port with the backend 10.1.0.N on each of the hosts hN.
-fn fronts(hosts: &[u8]) -> Fronts {
-    let mut all = Fronts::default();
-    all.open(service());
+fn sample_frontends(hosts: &[u8]) -> FrontendMap {
+    let mut all = FrontendMap::default();
+    all.add_frontend(sample_service_frontend());
     for &host in hosts {
-        let targets = [(service(), at(host, 0)), (PORT, at(host, 5353))];
-        all.add(holder(host), targets);
+        let targets = [
+            (sample_service_frontend(), sample_socket_address(host, 0)),
+            (SAMPLE_PORT_FRONTEND, sample_socket_address(host, 5353)),
+        ];
+        all.add_backend(sample_backend_owner(host), targets);
     }
     all
 }
 
-fn stale(before: &[u8], after: &[u8]) -> StaleFlows {
-    let seen = SeenTable {
-        elements: fronts(before).pieces(&SeenTable::default()).elements,
-        ..SeenTable::default()
+fn stale_flows_after_change(before: &[u8], after: &[u8]) -> StaleServiceFlows {
+    let seen = NftTableSnapshot {
+        elements: sample_frontends(before)
+            .build_chains_and_elements(&NftTableSnapshot::default())
+            .elements,
+        ..NftTableSnapshot::default()
     };
-    let wanted = fronts(after).pieces(&seen);
-    super::stale(&Patch::between(layout(StoreId::random()), &seen, wanted).edit)
+    let wanted = sample_frontends(after).build_chains_and_elements(&seen);
+    super::find_stale_flows(
+        &NftTablePatch::from_diff(build_table_layout(StoreId::random()), &seen, wanted).edit,
+    )
 }
 
 #[test]
 fn the_elements_tell_the_fronts() {
     for hosts in [&[][..], &[1], &[3, 1, 2]] {
-        let elements = fronts(hosts).pieces(&SeenTable::default()).elements;
-        assert_eq!(Fronts::read(&elements), fronts(hosts));
+        let elements = sample_frontends(hosts)
+            .build_chains_and_elements(&NftTableSnapshot::default())
+            .elements;
+        assert_eq!(
+            FrontendMap::from_set_elements(&elements),
+            sample_frontends(hosts)
+        );
     }
 }
 
 #[test]
 fn only_the_flows_of_a_backend_that_has_left_are_stale() {
     // The two others move up by one position.
-    let stale = stale(&[1, 2, 3], &[2, 3]);
-    for (to, port) in [(at(254, 80), 80), (at(99, 53), 5353)] {
-        let found = [1, 2, 3].map(|last| stale.has(Transport::Udp, to, at(last, port)));
+    let stale = stale_flows_after_change(&[1, 2, 3], &[2, 3]);
+    for (to, port) in [
+        (sample_socket_address(254, 80), 80),
+        (sample_socket_address(99, 53), 5353),
+    ] {
+        let found = [1, 2, 3].map(|last| {
+            stale.contains_flow(L4Protocol::Udp, to, sample_socket_address(last, port))
+        });
         assert_eq!(found, [true, false, false]);
     }
-    assert!(!stale.has(Transport::Tcp, at(99, 53), at(1, 5353)));
-    assert!(!stale.has(Transport::Udp, at(1, 80), at(1, 80)));
+    assert!(!stale.contains_flow(
+        L4Protocol::Tcp,
+        sample_socket_address(99, 53),
+        sample_socket_address(1, 5353)
+    ));
+    assert!(!stale.contains_flow(
+        L4Protocol::Udp,
+        sample_socket_address(1, 80),
+        sample_socket_address(1, 80)
+    ));
 }
 
 #[test]
 fn untranslated_flows_are_stale_when_the_first_backend_comes() {
-    assert!(stale(&[], &[1]).has(Transport::Udp, at(254, 80), at(254, 80)));
-    assert!(stale(&[2], &[1, 2]).families().is_empty());
+    assert!(stale_flows_after_change(&[], &[1]).contains_flow(
+        L4Protocol::Udp,
+        sample_socket_address(254, 80),
+        sample_socket_address(254, 80)
+    ));
+    assert!(
+        stale_flows_after_change(&[2], &[1, 2])
+            .affected_ip_families()
+            .is_empty()
+    );
 }
 
 #[test]
@@ -79,6 +112,7 @@ fn without_the_store_only_drained_and_unreachable_hosts_lose_their_backends() {
         ..MeshServices::default()
     };
     let (tenant, unreachable) = ("acme".parse().unwrap(), BTreeSet::from(["h2".to_owned()]));
-    let left = offers.fronts(&tenant, &unreachable, fronts(&[1, 2, 3]));
-    assert_eq!(left, fronts(&[3]));
+    let left =
+        offers.frontends_with_remote_backends(&tenant, &unreachable, sample_frontends(&[1, 2, 3]));
+    assert_eq!(left, sample_frontends(&[3]));
 }

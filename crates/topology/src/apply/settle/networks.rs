@@ -2,43 +2,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::apply::Prune;
+use crate::apply::PruneMode;
 use crate::apply::networks::{
-    is_late, is_same, list_moving_members, may_change, with_kept_settings,
+    check_change_allowed, is_applied_after_bridges, list_members_moved_by_file, specs_match,
+    with_unpruned_settings,
 };
-use crate::apply::prune::Leaving;
-use crate::apply::survey::Survey;
+use crate::apply::prune::PruneSet;
+use crate::apply::survey::ApplySnapshot;
 use netpipe_base::{Error, Result};
 use netpipe_plan::router::choose;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::topology::{NetworkItem, Problems};
-use netpipe_spec::{Exit, NetworkName, NetworkRequest, NetworkSpec, Topology};
+use netpipe_spec::topology::{FileProblems, NetworkItem};
+use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantExit, Topology};
 use netpipe_tenants::ipam::{change, network, served};
 
-type Named = (NetworkName, NetworkRecord);
+type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
 /// The complete networks in the order in which they are applied: registered ones first, since they may give up
 /// what a new one needs. One with a mistake stays as it is.
-pub(super) fn complete(
-    survey: &Survey<'_>,
-    leaving: &Leaving,
-    problems: &mut Problems,
+pub(super) fn complete_specs(
+    survey: &ApplySnapshot<'_>,
+    leaving: &PruneSet,
+    problems: &mut FileProblems,
 ) -> Vec<NetworkItem> {
     let mut items = survey.topology.networks.clone();
-    share_exits(survey, &mut items, problems);
-    let is_new = |item: &NetworkItem| survey.network(&item.name).is_none();
-    items.sort_by_cached_key(|item| (is_late(survey, item), is_new(item)));
+    copy_exit_to_tenant_specs(survey, &mut items, problems);
+    let is_new = |item: &NetworkItem| survey.find_network(&item.name).is_none();
+    items.sort_by_cached_key(|item| (is_applied_after_bridges(survey, item), is_new(item)));
     let mut all = survey.networks.clone();
-    all.retain(|(name, _)| !leaving.goes_early(name));
-    all.extend(items.iter().filter(|item| is_new(item)).map(claim));
+    all.retain(|(name, _)| !leaving.is_network_removed_early(name));
+    all.extend(
+        items
+            .iter()
+            .filter(|item| is_new(item))
+            .map(placeholder_for_network),
+    );
     for item in &mut items {
         if is_new(item) {
             all.retain(|(name, _)| *name != item.name);
         }
-        let done = one(survey, leaving, item, &all);
-        if let Some(spec) = problems.sift(item.spot, &format!("networks.{}", item.name), done) {
+        let done = complete_and_check_spec(survey, leaving, item, &all);
+        if let Some(spec) = problems.ok_or_add(item.spot, &format!("networks.{}", item.name), done)
+        {
             all.retain(|(name, _)| *name != item.name);
-            all.push(named(item.name.clone(), spec.clone()));
+            all.push(build_named_record(item.name.clone(), spec.clone()));
             item.request = spec.into();
         }
     }
@@ -47,7 +54,11 @@ pub(super) fn complete(
 
 /// Gives all networks of a tenant the exit that one of them names. An exit that the file lacks stays, unless pruning
 /// covers all networks that have it.
-fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Problems) {
+fn copy_exit_to_tenant_specs(
+    survey: &ApplySnapshot<'_>,
+    items: &mut [NetworkItem],
+    problems: &mut FileProblems,
+) {
     let mut exits = BTreeMap::new();
     for item in items.iter() {
         let spec = &item.request.spec;
@@ -59,15 +70,16 @@ fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Pr
             let error = Error::usage(format!(
                 "another network gives this tenant the exit `{first}`"
             ))
-            .hint("an exit applies to the whole tenant, so specify it once");
+            .with_hint("an exit applies to the whole tenant, so specify it once");
             problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
         }
     }
     for (name, NetworkRecord { spec, topology, .. }) in &survey.networks {
         let is_covered =
-            survey.options.prune != Prune::Settings || items.iter().any(|it| it.name == *name);
+            survey.options.prune != PruneMode::Settings || items.iter().any(|it| it.name == *name);
         if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
-            && !(is_covered && survey.prunes(survey.is_own(topology.as_ref())))
+            && !(is_covered
+                && survey.should_prune_settings(survey.is_owned_by_topology(topology.as_ref())))
         {
             exits.entry(tenant).or_insert(exit);
         }
@@ -78,17 +90,17 @@ fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Pr
 }
 
 /// Whether an exit is a link or an address that the file has yet to give the host.
-fn is_in_file(topology: &Topology, exit: &Exit) -> bool {
+fn is_exit_declared_in_file(topology: &Topology, exit: &TenantExit) -> bool {
     let mut tunnels = topology.tunnels.iter();
-    let is_exit = |(_, NetworkRecord { spec, .. }): &Named| {
+    let is_exit = |(_, NetworkRecord { spec, .. }): &NamedNetworkRecord| {
         let mut own = spec.subnets.iter();
         spec.bridge.as_ref() == exit.link() || own.any(|it| exit.addresses().contains(&it.ip()))
     };
     tunnels.any(|it| Some(&it.spec.name) == exit.link())
-        || claims_of_links(topology, false).iter().any(is_exit)
+        || placeholders_for_links(topology, false).iter().any(is_exit)
 }
 
-fn named(name: NetworkName, spec: NetworkSpec) -> Named {
+fn build_named_record(name: NetworkName, spec: NetworkSpec) -> NamedNetworkRecord {
     let record = NetworkRecord {
         segment: None,
         max_connections: None,
@@ -105,7 +117,7 @@ fn named(name: NetworkName, spec: NetworkSpec) -> Named {
 }
 
 /// Stands in for a later network, so that its subnets and its VLAN are not chosen for another.
-fn claim(item: &NetworkItem) -> Named {
+fn placeholder_for_network(item: &NetworkItem) -> NamedNetworkRecord {
     let asked = &item.request.spec;
     let spec = NetworkSpec {
         bridge: asked.bridge.clone(),
@@ -113,11 +125,11 @@ fn claim(item: &NetworkItem) -> Named {
         subnets: asked.subnets.clone(),
         ..NetworkSpec::default()
     };
-    named(item.name.clone(), spec)
+    build_named_record(item.name.clone(), spec)
 }
 
 /// The same for the addresses and VLANs that the file's links will have.
-fn claims_of_links(topology: &Topology, vlans: bool) -> Vec<Named> {
+fn placeholders_for_links(topology: &Topology, vlans: bool) -> Vec<NamedNetworkRecord> {
     let bridges = topology.bridges.iter();
     let bridges = bridges.map(|one| (&one.name, None, one.addresses.clone()));
     let tunnels = topology.tunnels.iter().map(|one| {
@@ -138,94 +150,96 @@ fn claims_of_links(topology: &Topology, vlans: bool) -> Vec<Named> {
             subnets,
             ..NetworkSpec::default()
         };
-        named(NetworkName::of_hosts(link), spec)
+        build_named_record(NetworkName::for_host_addresses(link), spec)
     })
     .collect()
 }
 
-fn one(
-    survey: &Survey<'_>,
-    leaving: &Leaving,
+fn complete_and_check_spec(
+    survey: &ApplySnapshot<'_>,
+    leaving: &PruneSet,
     item: &NetworkItem,
-    all: &[Named],
+    all: &[NamedNetworkRecord],
 ) -> Result<NetworkSpec> {
-    let (ctx, name, known) = (survey.ctx, &item.name, survey.network(&item.name));
+    let (ctx, name, known) = (survey.ctx, &item.name, survey.find_network(&item.name));
     let mut request = item.request.clone();
-    if known.is_none() && request.spec.is_served() {
-        beside_links(survey.topology, &mut request)?;
+    if known.is_none() && request.spec.is_managed() {
+        fit_request_to_host_addresses(survey.topology, &mut request)?;
     }
     let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     let spec = if is_open {
-        let links = claims_of_links(survey.topology, request.auto_vlan);
-        served::complete(ctx, name, request, &[all, &links].concat())?
+        let links = placeholders_for_links(survey.topology, request.auto_vlan);
+        served::complete_network_spec(ctx, name, request, &[all, &links].concat())?
     } else {
-        served::complete(ctx, name, request, all)?
+        served::complete_network_spec(ctx, name, request, all)?
     };
     // The addresses that pruning frees are still taken, so the operation itself has the last word.
-    let may_ask = is_late(survey, item) && !leaving.detaches_from(name);
+    let may_ask = is_applied_after_bridges(survey, item) && !leaving.will_detach_from_network(name);
     let may_ask = may_ask
         && !spec
             .exit
             .as_ref()
-            .is_some_and(|it| is_in_file(survey.topology, it));
-    let wanted = with_kept_settings(survey, known, &spec);
+            .is_some_and(|it| is_exit_declared_in_file(survey.topology, it));
+    let wanted = with_unpruned_settings(survey, known, &spec);
     match known {
-        Some(known) if is_same(ctx, &known.spec, &wanted) => {}
+        Some(known) if specs_match(ctx, &known.spec, &wanted) => {}
         Some(known) if may_ask => {
-            may_change(survey, name, known, &wanted)?;
-            admit_edit(survey, leaving, name, known, &wanted)?;
+            check_change_allowed(survey, name, known, &wanted)?;
+            validate_network_edit(survey, leaving, name, known, &wanted)?;
         }
         // Otherwise the file's own attachments would leave a network that then cannot follow them.
         Some(known)
-            if !is_late(survey, item) && may_change(survey, name, known, &wanted).is_ok() =>
+            if !is_applied_after_bridges(survey, item)
+                && check_change_allowed(survey, name, known, &wanted).is_ok() =>
         {
-            admit_edit(survey, leaving, name, known, &wanted)?;
+            validate_network_edit(survey, leaving, name, known, &wanted)?;
         }
-        None if may_ask => network::admit_new(ctx, name, &spec)?,
+        None if may_ask => network::validate_new_network(ctx, name, &spec)?,
         _ => {}
     }
     Ok(spec)
 }
 
 /// Refuses a change of a network that its members could not follow, apart from those that the file moves or prunes.
-fn admit_edit(
-    survey: &Survey<'_>,
-    leaving: &Leaving,
+fn validate_network_edit(
+    survey: &ApplySnapshot<'_>,
+    leaving: &PruneSet,
     name: &NetworkName,
     known: &NetworkRecord,
     wanted: &NetworkSpec,
 ) -> Result<()> {
     let ctx = survey.ctx;
-    let mut moving = list_moving_members(survey, &known.spec, wanted);
+    let mut moving = list_members_moved_by_file(survey, &known.spec, wanted);
     let owners = survey.attachments.values().flatten().map(|it| &it.owner);
-    moving.extend(owners.filter(|it| leaving.detaches(it)).cloned());
-    let released = change::admit_change(ctx, name, known, wanted, &moving)?;
+    moving.extend(owners.filter(|it| leaving.will_detach(it)).cloned());
+    let released = change::validate_network_change(ctx, name, known, wanted, &moving)?;
     // A command easily omits a tenant that was only implied.
-    if survey.options.prune == Prune::Settings {
-        change::refuse_stranding_docker(ctx, name, &known.spec, wanted)?;
+    if survey.options.prune == PruneMode::Settings {
+        change::reject_stranded_containers(ctx, name, &known.spec, wanted)?;
     }
 
     // Pruning frees addresses, and so does a served network, whose stopped containers make way.
-    if moving.is_empty() && !known.spec.is_served() {
-        ctx.registry()?.refuse_outside(name, wanted, &released)?;
-        change::admit_new_gateways(ctx, name, &known.spec, wanted)?;
+    if moving.is_empty() && !known.spec.is_managed() {
+        ctx.registry()?
+            .require_addresses_in_subnets(name, wanted, &released)?;
+        change::require_new_gateway_ips_free(ctx, name, &known.spec, wanted)?;
     }
     Ok(())
 }
 
 /// Treats the addresses of the file's bridges and tunnels as `network add` will, when the host has them.
-fn beside_links(topology: &Topology, request: &mut NetworkRequest) -> Result<()> {
+fn fit_request_to_host_addresses(topology: &Topology, request: &mut NetworkRequest) -> Result<()> {
     let spec = &mut request.spec;
-    for (_, NetworkRecord { spec: link, .. }) in claims_of_links(topology, false) {
+    for (_, NetworkRecord { spec: link, .. }) in placeholders_for_links(topology, false) {
         for own in &link.subnets {
-            let Some((subnet, _)) = choose::meeting(&spec.subnets, &[*own]) else {
+            let Some((subnet, _)) = choose::first_overlap(&spec.subnets, &[*own]) else {
                 continue;
             };
             if !spec.nat || spec.bridge != link.bridge || own.prefix() != subnet.prefix() {
                 return Err(Error::conflict(format!(
                     "subnet {subnet} overlaps a network of the host, which gets the address {own} in this file"
                 ))
-                .hint("specify another subnet, or none"));
+                .with_hint("specify another subnet, or none"));
             }
             if spec.gateway_for(subnet).is_none() {
                 spec.gateways.push(own.ip());

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use fastrand::Rng;
 
 /// One address of each family.
-pub type Twins = [IpAddr; 2];
+pub type DualStackIps = [IpAddr; 2];
 
 /// Each server listens at these, by TCP and UDP.
 pub const PORTS: [u16; 2] = [80, 81];
@@ -20,58 +20,58 @@ const ROLES: [&str; 3] = ["web", "api", "db"];
 const RANGES: &str = "80 81 80-81 81-90 80/udp 81/udp 70-80/udp 80-81/udp 8100-8199";
 
 #[derive(Debug, Clone)]
-pub struct Entry {
+pub struct ModelListEntry {
     pub ports: Vec<&'static str>,
     pub peers: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
-pub struct List {
-    pub entries: Vec<Entry>,
+pub struct ModelAccessList {
+    pub entries: Vec<ModelListEntry>,
     pub watch: bool,
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Lists {
-    pub inbound: Option<List>,
-    pub outbound: Option<List>,
+pub struct ModelAccessLists {
+    pub inbound: Option<ModelAccessList>,
+    pub outbound: Option<ModelAccessList>,
 }
 
 #[derive(Debug, Clone)]
-pub struct Guest {
+pub struct MatrixContainer {
     pub name: String,
     pub aliases: Vec<&'static str>,
     pub host: usize,
     pub network: usize,
     /// The addresses that it asks for, and later those that it has.
-    pub ips: Twins,
+    pub ips: DualStackIps,
     /// A port of its host, and the container's port behind it.
     pub published: (u16, u16),
-    pub lists: Lists,
+    pub lists: ModelAccessLists,
 }
 
 #[derive(Debug, Clone)]
-pub struct Tenant {
-    pub hosts: [Twins; 3],
-    pub guests: Vec<Guest>,
+pub struct MatrixTenant {
+    pub hosts: [DualStackIps; 3],
+    pub guests: Vec<MatrixContainer>,
     /// The lists of each network.
-    pub defaults: [Lists; 2],
+    pub defaults: [ModelAccessLists; 2],
     /// The lists that replace them while the containers run.
-    pub later: [Lists; 2],
+    pub later: [ModelAccessLists; 2],
 }
 
-fn twins(texts: [String; 2]) -> Twins {
+fn twins(texts: [String; 2]) -> DualStackIps {
     texts.map(|text| text.parse().unwrap())
 }
 
-pub fn subnets(network: usize) -> [String; 2] {
+pub fn network_subnets(network: usize) -> [String; 2] {
     [
         format!("10.7.{network}.0/24"),
         format!("fd00:7:{network}:7::/64"),
     ]
 }
 
-pub fn addresses(network: usize, last: usize) -> Twins {
+pub fn addresses_in_network(network: usize, last: usize) -> DualStackIps {
     twins([
         format!("10.7.{network}.{last}"),
         format!("fd00:7:{network}:7::{last}"),
@@ -79,7 +79,7 @@ pub fn addresses(network: usize, last: usize) -> Twins {
 }
 
 /// The addresses that the router between the hosts has besides those in the hosts' subnets: public and private ones.
-pub fn far_addresses() -> [Twins; 2] {
+pub fn external_addresses() -> [DualStackIps; 2] {
     [
         ["203.0.113.7", "2001:db8:ff::7"],
         ["192.168.77.7", "fd77::7"],
@@ -87,9 +87,9 @@ pub fn far_addresses() -> [Twins; 2] {
     .map(|texts| twins(texts.map(String::from)))
 }
 
-impl Guest {
+impl MatrixContainer {
     /// The command that attaches it as a namespace.
-    pub fn attaching(&self) -> String {
+    pub fn format_attach_command(&self) -> String {
         let ([four, six], (outer, inner)) = (self.ips, self.published);
         format!(
             "netpipe attach netns:{} net:{} {four}/24,{six}/64 --alias {} \
@@ -97,23 +97,23 @@ impl Guest {
             self.name,
             NETWORKS[self.network],
             self.aliases.join(" --alias "),
-            self.lists.options(|key| format!("--{key} ")),
+            self.lists.format_options(|key| format!("--{key} ")),
         )
     }
 }
 
-impl Tenant {
+impl MatrixTenant {
     /// All addresses of the router between the hosts. In a host's subnet it has the first one.
-    pub fn outside(&self) -> Vec<Twins> {
+    pub fn router_addresses(&self) -> Vec<DualStackIps> {
         let first = |ip| match ip {
             IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() & !0xff | 1).into()),
             IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() & !0xff | 1).into()),
         };
         let near = self.hosts.map(|host| host.map(first));
-        [&near[..], &far_addresses()].concat()
+        [&near[..], &external_addresses()].concat()
     }
 
-    pub fn draw(seed: u64, hosts: [Twins; 3], containers: usize) -> Self {
+    pub fn generate(seed: u64, hosts: [DualStackIps; 3], containers: usize) -> Self {
         let mut random = Rng::with_seed(seed);
         let mut tenant = Self {
             hosts,
@@ -154,17 +154,17 @@ impl Tenant {
     }
 }
 
-fn guest(nth: usize, random: &mut Rng) -> Guest {
+fn guest(nth: usize, random: &mut Rng) -> MatrixContainer {
     let (role, network, last) = (ROLES[random.usize(..3)], random.usize(..2), 100 + nth);
     let others = (random.u8(..3) == 0).then_some("team");
-    Guest {
+    MatrixContainer {
         name: format!("{role}-{nth}"),
         aliases: [role].into_iter().chain(others).collect(),
         host: nth % 3,
         network,
-        ips: addresses(network, last),
+        ips: addresses_in_network(network, last),
         published: (8100 + u16::try_from(nth).unwrap(), PORTS[random.usize(..2)]),
-        lists: Lists::default(),
+        lists: ModelAccessLists::default(),
     }
 }
 
@@ -177,26 +177,26 @@ struct Dealer {
 
 impl Dealer {
     /// Each direction has a list in so many cases of three.
-    fn lists(&mut self, cases: u8) -> Lists {
+    fn lists(&mut self, cases: u8) -> ModelAccessLists {
         let [inbound, outbound] =
             [0, 1].map(|direction| (self.random.u8(..3) < cases).then(|| self.list(direction)));
-        Lists { inbound, outbound }
+        ModelAccessLists { inbound, outbound }
     }
 
-    fn list(&mut self, direction: usize) -> List {
+    fn list(&mut self, direction: usize) -> ModelAccessList {
         let length = [0, 1, 2, 2, 3, 3, 4][self.random.usize(..7)];
-        List {
+        ModelAccessList {
             entries: (0..length).map(|_| self.entry(direction)).collect(),
             watch: self.random.u8(..12) == 0,
         }
     }
 
     /// An entry of `out` has one destination and at most one range.
-    fn entry(&mut self, direction: usize) -> Entry {
+    fn entry(&mut self, direction: usize) -> ModelListEntry {
         let most = 2 - direction;
         let ranges = Vec::from_iter(RANGES.split(' '));
         let (ports, peers) = (self.random.usize(..=most), self.random.usize(1..=most));
-        Entry {
+        ModelListEntry {
             ports: self.random.choose_multiple(ranges, ports),
             peers: (0..peers).map(|_| self.peer(direction)).collect(),
         }
@@ -212,8 +212,8 @@ impl Dealer {
     }
 }
 
-impl List {
-    fn text(&self, entry: fn(&Entry) -> String) -> String {
+impl ModelAccessList {
+    fn text(&self, entry: fn(&ModelListEntry) -> String) -> String {
         let mut parts = Vec::from_iter(self.entries.iter().map(entry));
         parts.extend(self.watch.then(|| "watch".into()));
         match parts.is_empty() {
@@ -223,14 +223,14 @@ impl List {
     }
 }
 
-impl Lists {
+impl ModelAccessLists {
     /// The lists as words of a shell. `option` makes the start of each from `in` or `out`.
-    pub fn options(&self, option: fn(&str) -> String) -> String {
-        let inbound = |Entry { ports, peers }: &Entry| match ports.is_empty() {
+    pub fn format_options(&self, option: fn(&str) -> String) -> String {
+        let inbound = |ModelListEntry { ports, peers }: &ModelListEntry| match ports.is_empty() {
             true => peers.join(" "),
             false => format!("{} from {}", ports.join(" "), peers.join(" ")),
         };
-        let outbound = |Entry { ports, peers }: &Entry| match ports.first() {
+        let outbound = |ModelListEntry { ports, peers }: &ModelListEntry| match ports.first() {
             Some(ports) if peers[0].contains(':') => format!("[{}]:{ports}", peers[0]),
             Some(ports) => format!("{}:{ports}", peers[0]),
             None => peers[0].clone(),

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use super::draw::{NETWORKS, Tenant};
-use super::model::{Connection, Place, connections, is_allowed};
-use super::probe::{GRACE, PAUSE, Servers, dial};
-use super::{Site, Trial};
+use super::draw::{MatrixTenant, NETWORKS};
+use super::model::{MatrixConnection, MatrixNetns, is_allowed, list_all_connections};
+use super::probe::{EchoServers, GRACE_SWEEPS, SWEEP_INTERVAL, dial};
+use super::{MatrixFabric, Trial};
 
 /// The wait for a connection that goes on, or that has just been opened.
 const ANSWER: Duration = Duration::from_secs(45);
@@ -31,7 +31,7 @@ fn parts(message: Message) -> (u32, u32) {
 }
 
 struct Flow {
-    connection: Connection,
+    connection: MatrixConnection,
     client: TcpStream,
     /// The server's end of a TCP connection, which speaks without being asked.
     server: Option<TcpStream>,
@@ -41,7 +41,7 @@ struct Flow {
 
 #[derive(Default)]
 struct Flows {
-    servers: Servers,
+    servers: EchoServers,
     all: BTreeMap<u32, Flow>,
     opened: u32,
 }
@@ -51,7 +51,7 @@ impl Flows {
     fn open(&mut self, trial: &Trial<'_>) {
         let alive = self.all.values().filter(|it| it.is_alive);
         let alive = BTreeSet::from_iter(alive.map(|it| it.connection));
-        let mut new = connections(&trial.tenant);
+        let mut new = list_all_connections(&trial.tenant);
         new.retain(|it| is_allowed(&trial.tenant, it) && !alive.contains(it));
         for (place, namespace) in trial.places() {
             for &connection in new.iter().filter(|it| it.client == place) {
@@ -68,9 +68,9 @@ impl Flows {
     }
 
     /// The messages that have arrived, each with the server that has got it. None stands for the client.
-    fn receive(&mut self) -> Vec<(Message, Option<Place>)> {
+    fn receive(&mut self) -> Vec<(Message, Option<MatrixNetns>)> {
         let (mut all, mut got) = (Vec::new(), Message::default());
-        for (place, got, stream) in self.servers.receive() {
+        for (place, got, stream) in self.servers.receive_and_echo() {
             all.push((got, Some(place)));
             if let Some(flow) = self.all.get_mut(&parts(got).1) {
                 flow.server = stream;
@@ -92,7 +92,7 @@ impl Flows {
         let alive = self.all.iter().filter(|(_, it)| it.is_alive);
         let mut awaited =
             BTreeSet::from_iter(alive.flat_map(|(id, _)| [(*id, false), (*id, true)]));
-        let (end, mut grace) = (Instant::now() + ANSWER, GRACE);
+        let (end, mut grace) = (Instant::now() + ANSWER, GRACE_SWEEPS);
         while grace > 0 {
             for (id, flow) in &mut self.all {
                 let is_open = [false, true].iter().any(|it| awaited.contains(&(*id, *it)));
@@ -102,14 +102,14 @@ impl Flows {
                     }
                 }
             }
-            thread::sleep(PAUSE);
+            thread::sleep(SWEEP_INTERVAL);
             for (got, server) in self.receive() {
                 let (sent, id) = parts(got);
                 let Some(flow) = self.all.get(&id).filter(|_| sent == step) else {
                     continue;
                 };
                 // An answer is judged with the datagram that it answers, which may have reached an address's heir.
-                let heard = Connection {
+                let heard = MatrixConnection {
                     server: server.unwrap_or(flow.connection.server),
                     ..flow.connection
                 };
@@ -131,7 +131,7 @@ impl Flows {
     }
 
     /// Marks the flows that the lists deny now, and returns their number. They go on sending.
-    fn condemn(&mut self, tenant: &Tenant) -> usize {
+    fn condemn(&mut self, tenant: &MatrixTenant) -> usize {
         let alive = self.all.values_mut().filter(|it| it.is_alive);
         let denied = alive.filter(|it| !is_allowed(tenant, &it.connection));
         denied.map(|flow| flow.is_alive = false).count()
@@ -140,8 +140,8 @@ impl Flows {
     /// A container gets a new link. Only the datagrams go on that are sent to it, or from an address that it keeps.
     fn unplug(&mut self, guest: usize, keeps_addresses: bool) {
         self.all.retain(|_, flow| {
-            let Connection { client, server, .. } = flow.connection;
-            let [is_client, is_server] = [client, server].map(|it| it == Place::Guest(guest));
+            let MatrixConnection { client, server, .. } = flow.connection;
+            let [is_client, is_server] = [client, server].map(|it| it == MatrixNetns::Guest(guest));
             flow.is_alive &= !is_client && !is_server;
             !is_client && !is_server || flow.connection.is_udp && (keeps_addresses || !is_client)
         });
@@ -167,27 +167,27 @@ const CHANGES: [Change; 5] = [
 ];
 
 /// Makes each kind of change so many times, in random order.
-pub fn prove_kept(site: &dyn Site, containers: usize, times: usize) {
+pub fn run_open_connection_matrix(site: &dyn MatrixFabric, containers: usize, times: usize) {
     let mut trial = Trial::new(site, containers);
     trial.agrees("at first");
     let (mut random, mut flows) = (Rng::with_seed(trial.seed), Flows::default());
     for (place, namespace) in trial.places() {
         let addresses = match place {
-            Place::Guest(_) => vec![Ipv6Addr::UNSPECIFIED.into()],
-            Place::Outside => trial.tenant.outside().concat(),
-            Place::Host(_) => Vec::new(),
+            MatrixNetns::Guest(_) => vec![Ipv6Addr::UNSPECIFIED.into()],
+            MatrixNetns::Outside => trial.tenant.router_addresses().concat(),
+            MatrixNetns::Host(_) => Vec::new(),
         };
         namespace.run(|| flows.servers.listen(place, &addresses));
     }
     let mut changes = CHANGES.repeat(times);
     random.shuffle(&mut changes);
-    let mut free = [0, 1].map(|network| super::draw::addresses(network, 200));
+    let mut free = [0, 1].map(|network| super::draw::addresses_in_network(network, 200));
     let mut ended = 0;
     for (step, change) in (0..).step_by(2).zip(changes) {
         flows.open(&trial);
         flows.exchange(&trial, step, "before a change");
         let nth = random.usize(..containers);
-        let drawn = Tenant::draw(random.u64(..), trial.tenant.hosts, containers);
+        let drawn = MatrixTenant::generate(random.u64(..), trial.tenant.hosts, containers);
         let when = format!("after {change:?} of {}", trial.tenant.guests[nth].name);
         trial.change(change, nth, drawn, &mut free);
         if matches!(change, Change::Names | Change::Address) {
@@ -208,7 +208,13 @@ pub fn prove_kept(site: &dyn Site, containers: usize, times: usize) {
 
 impl Trial<'_> {
     /// Changes the nth container or its network to what `drawn` has. `free` are unused addresses of each network.
-    fn change(&mut self, change: Change, nth: usize, drawn: Tenant, free: &mut [[IpAddr; 2]; 2]) {
+    fn change(
+        &mut self,
+        change: Change,
+        nth: usize,
+        drawn: MatrixTenant,
+        free: &mut [[IpAddr; 2]; 2],
+    ) {
         let guest = &mut self.tenant.guests[nth];
         match change {
             Change::NetworksLists => {
@@ -225,13 +231,17 @@ impl Trial<'_> {
             self.site.kill_agent(guest.host);
         }
         let line = match change {
-            Change::Names => format!("{} --replace", guest.attaching()),
+            Change::Names => format!("{} --replace", guest.format_attach_command()),
             Change::Address => {
-                format!("netpipe detach netns:{}; {}", guest.name, guest.attaching())
+                format!(
+                    "netpipe detach netns:{}; {}",
+                    guest.name,
+                    guest.format_attach_command()
+                )
             }
             _ => {
                 let (name, network) = (&guest.name, NETWORKS[guest.network]);
-                let lists = guest.lists.options(|key| format!("--{key} "));
+                let lists = guest.lists.format_options(|key| format!("--{key} "));
                 format!("netpipe attach netns:{name} net:{network}{lists}")
             }
         };

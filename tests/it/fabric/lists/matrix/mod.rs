@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-pub use draw::{Guest, NETWORKS, Twins};
+pub use draw::{DualStackIps, MatrixContainer, NETWORKS};
 #[allow(unused_imports, reason = "tests/boot has no use for it")]
-pub use kept::prove_kept;
+pub use kept::run_open_connection_matrix;
 
-use super::{Namespaces, Run, until_within};
-use draw::{Tenant, far_addresses, subnets};
-use model::{Connection, Place, connections, is_allowed};
-use probe::probe;
+use super::{Namespaces, RunOutput, until_within};
+use draw::{MatrixTenant, external_addresses, network_subnets};
+use model::{MatrixConnection, MatrixNetns, is_allowed, list_all_connections};
+use probe::probe_connections;
 
 /// The seed of CI, unless NETPIPE_TEST_SEED gives another.
 const SEED: u64 = 7;
@@ -45,34 +45,34 @@ const CHECK_SOURCES: &str = "nft 'add table inet sources
     add rule inet sources check fib daddr type unicast fib saddr . iif oif missing drop'";
 
 /// A fabric of three hosts, 0 to 2, behind a router.
-pub trait Site {
+pub trait MatrixFabric {
     /// A host's addresses, in a /24 and a /64.
-    fn addresses(&self, host: usize) -> Twins;
+    fn addresses(&self, host: usize) -> DualStackIps;
     /// Runs a line of a shell on a host.
-    fn run(&self, host: usize, line: &str) -> Run;
+    fn run(&self, host: usize, line: &str) -> RunOutput;
     /// Runs a line of a shell that must succeed on the router.
     fn on_router(&self, line: &str);
     fn router(&self) -> Namespaces;
     fn host(&self, host: usize) -> Namespaces;
     /// The namespace of a running container.
-    fn container(&self, guest: &Guest) -> Namespaces;
-    fn start(&self, guest: &Guest);
+    fn container(&self, guest: &MatrixContainer) -> Namespaces;
+    fn start(&self, guest: &MatrixContainer);
     /// Kills a host's agent, which stays down.
     fn kill_agent(&self, host: usize);
     fn start_agent(&self, host: usize);
     /// Reboots a host, and has these containers of it run again.
-    fn reboot(&self, host: usize, guests: &[&Guest]);
+    fn reboot(&self, host: usize, guests: &[&MatrixContainer]);
 }
 
 struct Trial<'s> {
-    site: &'s dyn Site,
+    site: &'s dyn MatrixFabric,
     seed: u64,
-    tenant: Tenant,
+    tenant: MatrixTenant,
     began: Instant,
 }
 
 /// Runs the whole test with so many containers.
-pub fn prove(site: &dyn Site, containers: usize) {
+pub fn run_access_matrix(site: &dyn MatrixFabric, containers: usize) {
     let mut trial = Trial::new(site, containers);
     trial.agrees("at first");
 
@@ -113,7 +113,7 @@ pub fn prove(site: &dyn Site, containers: usize) {
 }
 
 impl<'s> Trial<'s> {
-    fn new(site: &'s dyn Site, containers: usize) -> Self {
+    fn new(site: &'s dyn MatrixFabric, containers: usize) -> Self {
         let seed = std::env::var("NETPIPE_TEST_SEED").map_or(SEED, |text| text.parse().unwrap());
         eprintln!("NETPIPE_TEST_SEED={seed}");
         // Each connection has a socket.
@@ -123,19 +123,19 @@ impl<'s> Trial<'s> {
         let mut trial = Self {
             site,
             seed,
-            tenant: Tenant::draw(seed, hosts, containers),
+            tenant: MatrixTenant::generate(seed, hosts, containers),
             began: Instant::now(),
         };
         trial.build();
         trial
     }
 
-    fn places(&self) -> BTreeMap<Place, Namespaces> {
+    fn places(&self) -> BTreeMap<MatrixNetns, Namespaces> {
         let site = self.site;
-        let mut places = BTreeMap::from([(Place::Outside, site.router())]);
-        places.extend((0..3).map(|host| (Place::Host(host), site.host(host))));
+        let mut places = BTreeMap::from([(MatrixNetns::Outside, site.router())]);
+        places.extend((0..3).map(|host| (MatrixNetns::Host(host), site.host(host))));
         let guests = self.tenant.guests.iter().enumerate();
-        places.extend(guests.map(|(nth, guest)| (Place::Guest(nth), site.container(guest))));
+        places.extend(guests.map(|(nth, guest)| (MatrixNetns::Guest(nth), site.container(guest))));
         places
     }
 
@@ -145,7 +145,7 @@ impl<'s> Trial<'s> {
         until_within(PATIENCE, &what, || {
             let run = self.site.run(host, line);
             assert_ne!(run.code(), Some(2), "{what}: {}", run.err);
-            run.succeeded()
+            run.into_result()
         });
     }
 
@@ -156,8 +156,8 @@ impl<'s> Trial<'s> {
 
     fn add_networks(&self, host: usize) {
         for (nth, name) in NETWORKS.iter().enumerate() {
-            let lists = self.tenant.defaults[nth].options(|key| format!("--{key} "));
-            let [four, six] = subnets(nth);
+            let lists = self.tenant.defaults[nth].format_options(|key| format!("--{key} "));
+            let [four, six] = network_subnets(nth);
             let line = format!(
                 "netpipe network add {name} --tenant lists --subnet {four} --subnet {six}{lists}"
             );
@@ -168,13 +168,13 @@ impl<'s> Trial<'s> {
 
     fn build(&mut self) {
         self.site.on_router(CHECK_SOURCES);
-        for ip in far_addresses().as_flattened() {
+        for ip in external_addresses().as_flattened() {
             self.site.on_router(&format!("ip address add {ip} dev lo"));
         }
         self.add_networks(0);
         for guest in &self.tenant.guests {
-            let lists = guest.lists.options(|key| format!("{key}="));
-            let Guest {
+            let lists = guest.lists.format_options(|key| format!("{key}="));
+            let MatrixContainer {
                 name,
                 aliases,
                 host,
@@ -200,7 +200,7 @@ impl<'s> Trial<'s> {
                 None => Some(it.as_sockaddr_in()?.ip().into()),
             });
             let all = BTreeSet::from_iter(all.filter(|ip| !ip.is_loopback()));
-            Twins::try_from(Vec::from_iter(all))
+            DualStackIps::try_from(Vec::from_iter(all))
         };
         for guest in &mut self.tenant.guests {
             let (place, what) = (
@@ -213,10 +213,15 @@ impl<'s> Trial<'s> {
 
     /// Tries all connections once, and fails if a denied one passes. Returns the `awaited` ones that have not passed.
     #[track_caller]
-    fn stops_the_denied(&self, when: &str, awaited: &BTreeSet<usize>) -> Vec<Connection> {
+    fn stops_the_denied(&self, when: &str, awaited: &BTreeSet<usize>) -> Vec<MatrixConnection> {
         let (places, tenant) = (self.places(), &self.tenant);
-        let all = connections(tenant);
-        let outcome = probe(&places, tenant.outside().as_flattened(), &all, awaited);
+        let all = list_all_connections(tenant);
+        let outcome = probe_connections(
+            &places,
+            tenant.router_addresses().as_flattened(),
+            &all,
+            awaited,
+        );
         let mut leaks = Vec::from_iter(outcome.heard.keys().map(|nth| all[*nth]));
         leaks.retain(|it| !is_allowed(tenant, it));
         assert!(
@@ -234,7 +239,7 @@ impl<'s> Trial<'s> {
     /// Repeats the matrix until all allowed connections pass in one attempt. A denied one may pass in none.
     #[track_caller]
     fn agrees(&self, when: &str) {
-        let all = connections(&self.tenant);
+        let all = list_all_connections(&self.tenant);
         let allowed =
             BTreeSet::from_iter((0..all.len()).filter(|nth| is_allowed(&self.tenant, &all[*nth])));
         let end = Instant::now() + PATIENCE;
@@ -260,11 +265,11 @@ impl<'s> Trial<'s> {
         }
     }
 
-    fn report(&self, when: &str, what: &str, wrong: &[Connection]) -> String {
+    fn report(&self, when: &str, what: &str, wrong: &[MatrixConnection]) -> String {
         let name = |place| match place {
-            Place::Guest(nth) => self.tenant.guests[nth].name.clone(),
-            Place::Host(host) => format!("h{}", host + 1),
-            Place::Outside => "outside".into(),
+            MatrixNetns::Guest(nth) => self.tenant.guests[nth].name.clone(),
+            MatrixNetns::Host(host) => format!("h{}", host + 1),
+            MatrixNetns::Outside => "outside".into(),
         };
         let lines = wrong.iter().take(40).map(|it| {
             let (from, (to, port), protocol) =
@@ -287,9 +292,9 @@ impl<'s> Trial<'s> {
 fn idle_words(seed: u64, containers: usize) -> Vec<String> {
     let host = |nth| [format!("198.18.{nth}.10"), format!("2001:db8:{nth}::10")];
     let hosts = [1, 2, 3].map(|nth| host(nth).map(|text| text.parse().unwrap()));
-    let mut tenant = Tenant::draw(seed, hosts, containers);
+    let mut tenant = MatrixTenant::generate(seed, hosts, containers);
     tenant.defaults = tenant.later.clone();
-    let all = connections(&tenant);
+    let all = list_all_connections(&tenant);
     let decides = |word: &str| {
         let (direction, piece) = word.split_once(' ').unwrap();
         let mut without = tenant.clone();

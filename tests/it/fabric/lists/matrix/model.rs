@@ -2,38 +2,40 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::draw::{Entry, Guest, List, NETWORKS, PORTS, Tenant};
+use super::draw::{
+    MatrixContainer, MatrixTenant, ModelAccessList, ModelListEntry, NETWORKS, PORTS,
+};
 
 const PRIVATE: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 fc00::/7";
 
 /// A network namespace. Containers and hosts are given by their places in the tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum MatrixNetns {
     Guest(usize),
     Host(usize),
     Outside,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Connection {
-    pub client: Place,
+pub struct MatrixConnection {
+    pub client: MatrixNetns,
     /// The client's address.
     pub from: IpAddr,
-    pub server: Place,
+    pub server: MatrixNetns,
     /// The address and port that the client connects to.
     pub to: (IpAddr, u16),
     pub is_udp: bool,
 }
 
 /// The model: a container's `out` judges what leaves the tenant, and its `in` whatever comes to it.
-pub fn is_allowed(tenant: &Tenant, it: &Connection) -> bool {
+pub fn is_allowed(tenant: &MatrixTenant, it: &MatrixConnection) -> bool {
     let (to, port) = it.to;
-    let leaves = |from: &Guest| {
+    let leaves = |from: &MatrixContainer| {
         let default = tenant.defaults[from.network].outbound.as_ref();
         let list = from.lists.outbound.as_ref().or(default);
         lets(list, &zone(tenant, from.host, to), port, it.is_udp)
     };
-    let enters = |to: &Guest, port| {
+    let enters = |to: &MatrixContainer, port| {
         let default = tenant.defaults[to.network].inbound.as_ref();
         let list = to.lists.inbound.as_ref().or(default);
         lets(list, &client(tenant, it, to.host), port, it.is_udp)
@@ -48,7 +50,7 @@ pub fn is_allowed(tenant: &Tenant, it: &Connection) -> bool {
 type Peer = (Vec<String>, Option<IpAddr>);
 
 /// The client of a connection, as a container of this host sees it.
-fn client(tenant: &Tenant, it: &Connection, host: usize) -> Peer {
+fn client(tenant: &MatrixTenant, it: &MatrixConnection, host: usize) -> Peer {
     let words = |text: &str| Vec::from_iter(text.split(' ').map(String::from));
     match (it.client, guest(tenant, it.client)) {
         (_, Some(from)) if PORTS.contains(&it.to.1) => {
@@ -64,14 +66,14 @@ fn client(tenant: &Tenant, it: &Connection, host: usize) -> Peer {
             host,
             tenant.hosts[from.host][usize::from(it.from.is_ipv6())],
         ),
-        (Place::Host(_), _) if it.from.is_loopback() => (words("host"), None),
-        (Place::Host(_), _) => (words("host lan"), Some(it.from)),
+        (MatrixNetns::Host(_), _) if it.from.is_loopback() => (words("host"), None),
+        (MatrixNetns::Host(_), _) => (words("host lan"), Some(it.from)),
         _ => zone(tenant, host, it.from),
     }
 }
 
 /// An address outside the tenant, as this host sees it.
-fn zone(tenant: &Tenant, host: usize, ip: IpAddr) -> Peer {
+fn zone(tenant: &MatrixTenant, host: usize, ip: IpAddr) -> Peer {
     let [four, six] = tenant.hosts[host];
     let lan = format!("{PRIVATE} {four}/24 {six}/64");
     let is_lan = lan.split(' ').any(|subnet| covers(subnet, ip));
@@ -79,14 +81,14 @@ fn zone(tenant: &Tenant, host: usize, ip: IpAddr) -> Peer {
     (vec![word.into()], Some(ip))
 }
 
-fn guest(tenant: &Tenant, place: Place) -> Option<&Guest> {
+fn guest(tenant: &MatrixTenant, place: MatrixNetns) -> Option<&MatrixContainer> {
     match place {
-        Place::Guest(nth) => Some(&tenant.guests[nth]),
+        MatrixNetns::Guest(nth) => Some(&tenant.guests[nth]),
         _ => None,
     }
 }
 
-fn lets(list: Option<&List>, (words, ip): &Peer, port: u16, is_udp: bool) -> bool {
+fn lets(list: Option<&ModelAccessList>, (words, ip): &Peer, port: u16, is_udp: bool) -> bool {
     let is_peer = |peer: &String| {
         peer == "any" || words.contains(peer) || ip.is_some_and(|ip| covers(peer, ip))
     };
@@ -95,7 +97,7 @@ fn lets(list: Option<&List>, (words, ip): &Peer, port: u16, is_udp: bool) -> boo
         range.ends_with("/udp") == is_udp
             && (numbers[0]..=numbers[numbers.len() - 1]).contains(&port)
     };
-    let matches = |it: &Entry| {
+    let matches = |it: &ModelListEntry| {
         it.peers.iter().any(is_peer) && (it.ports.is_empty() || it.ports.iter().any(has_port))
     };
     list.is_none_or(|list| list.watch || list.entries.iter().any(matches))
@@ -114,11 +116,11 @@ fn covers(word: &str, ip: IpAddr) -> bool {
 }
 
 /// Each client with each server, in both families and by both protocols.
-pub fn connections(tenant: &Tenant) -> Vec<Connection> {
+pub fn list_all_connections(tenant: &MatrixTenant) -> Vec<MatrixConnection> {
     let mut all = Vec::new();
     for (family, is_udp) in [(0, false), (0, true), (1, false), (1, true)] {
         let mut add = |(client, from), server, to| {
-            all.push(Connection {
+            all.push(MatrixConnection {
                 client,
                 from,
                 server,
@@ -126,25 +128,25 @@ pub fn connections(tenant: &Tenant) -> Vec<Connection> {
                 is_udp,
             });
         };
-        let outside = Vec::from_iter(tenant.outside().iter().map(|ips| ips[family]));
+        let outside = Vec::from_iter(tenant.router_addresses().iter().map(|ips| ips[family]));
         for (nth, guest) in tenant.guests.iter().enumerate() {
-            let (own, ip) = (Place::Guest(nth), guest.ips[family]);
+            let (own, ip) = (MatrixNetns::Guest(nth), guest.ips[family]);
             let (host, port) = (tenant.hosts[guest.host][family], guest.published.0);
             for (other, client) in tenant.guests.iter().enumerate().filter(|it| it.0 != nth) {
                 for to in [(ip, PORTS[0]), (ip, PORTS[1]), (host, port)] {
-                    add((Place::Guest(other), client.ips[family]), own, to);
+                    add((MatrixNetns::Guest(other), client.ips[family]), own, to);
                 }
             }
             for far in &outside {
-                add((Place::Outside, *far), own, (host, port));
+                add((MatrixNetns::Outside, *far), own, (host, port));
                 PORTS
                     .iter()
-                    .for_each(|port| add((own, ip), Place::Outside, (*far, *port)));
+                    .for_each(|port| add((own, ip), MatrixNetns::Outside, (*far, *port)));
             }
             // The kernel does not forward from ::1.
             let loopback = (family == 0).then_some(Ipv4Addr::LOCALHOST.into());
             for at in [host].into_iter().chain(loopback) {
-                add((Place::Host(guest.host), at), own, (at, port));
+                add((MatrixNetns::Host(guest.host), at), own, (at, port));
             }
         }
     }

@@ -13,37 +13,37 @@ use nix::sys::socket::{
 
 use super::Namespaces;
 use super::draw::PORTS;
-use super::model::{Connection, Place};
+use super::model::{MatrixConnection, MatrixNetns};
 
 /// The time between two sweeps over all sockets. Limits count sweeps, so they grow on a slow machine.
-pub const PAUSE: Duration = Duration::from_millis(20);
+pub const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The sweeps after which a connection counts as stopped.
 const MOST_SWEEPS: usize = 75;
 
 /// The sweeps that denied packets get after the last allowed connection was answered.
-pub const GRACE: usize = 10;
+pub const GRACE_SWEEPS: usize = 10;
 
 /// What a client sends: a number of this attempt, and the place of its connection among all.
 type Message = [u8; 8];
 
 /// Connections are given by their places.
 #[derive(Default)]
-pub struct Outcome {
+pub struct MatrixProbeOutcome {
     /// The server that has got the client's message, even if the answer was lost.
-    pub heard: BTreeMap<usize, Place>,
+    pub heard: BTreeMap<usize, MatrixNetns>,
     pub answered: BTreeSet<usize>,
 }
 
 #[derive(Default)]
-pub struct Servers {
-    listeners: Vec<(Place, TcpListener)>,
-    accepted: Vec<(Place, TcpStream)>,
-    datagrams: Vec<(Place, UdpSocket)>,
+pub struct EchoServers {
+    listeners: Vec<(MatrixNetns, TcpListener)>,
+    accepted: Vec<(MatrixNetns, TcpStream)>,
+    datagrams: Vec<(MatrixNetns, UdpSocket)>,
 }
 
-impl Servers {
-    pub fn listen(&mut self, place: Place, addresses: &[IpAddr]) {
+impl EchoServers {
+    pub fn listen(&mut self, place: MatrixNetns, addresses: &[IpAddr]) {
         for ip in addresses {
             for port in PORTS {
                 let tcp = TcpListener::bind((*ip, port)).unwrap();
@@ -57,7 +57,7 @@ impl Servers {
     }
 
     /// Sends each message back, and returns them all. A TCP connection is handed over with its first one.
-    pub fn receive(&mut self) -> Vec<(Place, Message, Option<TcpStream>)> {
+    pub fn receive_and_echo(&mut self) -> Vec<(MatrixNetns, Message, Option<TcpStream>)> {
         let (mut all, mut message) = (Vec::new(), Message::default());
         for (place, listener) in &self.listeners {
             while let Ok((stream, _)) = listener.accept() {
@@ -84,7 +84,7 @@ impl Servers {
 }
 
 /// A socket of the thread's namespace, which has begun to connect. Reading and writing are the same for UDP.
-pub fn dial(connection: &Connection) -> TcpStream {
+pub fn dial(connection: &MatrixConnection) -> TcpStream {
     let family = match connection.from {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
@@ -101,7 +101,7 @@ pub fn dial(connection: &Connection) -> TcpStream {
         l_linger: 0,
     };
     setsockopt(&socket, sockopt::Linger, &reset).unwrap();
-    if connection.client == Place::Outside {
+    if connection.client == MatrixNetns::Outside {
         let own = SockaddrStorage::from(SocketAddr::new(connection.from, 0));
         bind(socket.as_raw_fd(), &own).unwrap();
     }
@@ -112,22 +112,22 @@ pub fn dial(connection: &Connection) -> TcpStream {
 }
 
 /// Tries each connection once. It ends soon after the `awaited` ones are answered, and otherwise after a few seconds.
-pub fn probe(
-    places: &BTreeMap<Place, Namespaces>,
+pub fn probe_connections(
+    places: &BTreeMap<MatrixNetns, Namespaces>,
     outside: &[IpAddr],
-    connections: &[Connection],
+    connections: &[MatrixConnection],
     awaited: &BTreeSet<usize>,
-) -> Outcome {
+) -> MatrixProbeOutcome {
     let attempt = fastrand::u32(..);
-    let mut servers = Servers::default();
+    let mut servers = EchoServers::default();
     for (place, namespace) in places {
         match place {
-            Place::Guest(_) => {
+            MatrixNetns::Guest(_) => {
                 namespace.run(|| servers.listen(*place, &[Ipv6Addr::UNSPECIFIED.into()]));
             }
             // A datagram's answer has to come from the address that was asked.
-            Place::Outside => namespace.run(|| servers.listen(*place, outside)),
-            Place::Host(_) => {}
+            MatrixNetns::Outside => namespace.run(|| servers.listen(*place, outside)),
+            MatrixNetns::Host(_) => {}
         }
     }
     let mut clients = Vec::new();
@@ -138,7 +138,7 @@ pub fn probe(
             .filter(|it| it.1.client == *place);
         namespace.run(|| clients.extend(own.map(|(nth, it)| (nth, dial(it), false))));
     }
-    let (mut outcome, mut end, mut sweep) = (Outcome::default(), MOST_SWEEPS, 0);
+    let (mut outcome, mut end, mut sweep) = (MatrixProbeOutcome::default(), MOST_SWEEPS, 0);
     while sweep < end {
         clients.retain_mut(|(nth, socket, has_spoken)| {
             if !*has_spoken {
@@ -150,7 +150,7 @@ pub fn probe(
             outcome.answered.extend(is_answered.then_some(*nth));
             !is_answered
         });
-        for (place, message, _) in servers.receive() {
+        for (place, message, _) in servers.receive_and_echo() {
             let message = u64::from_be_bytes(message);
             if message >> 32 == u64::from(attempt) {
                 let nth = usize::try_from(message & 0xffff_ffff).unwrap();
@@ -158,10 +158,10 @@ pub fn probe(
             }
         }
         if outcome.answered.is_superset(awaited) {
-            end = end.min(sweep + GRACE);
+            end = end.min(sweep + GRACE_SWEEPS);
         }
         sweep += 1;
-        thread::sleep(PAUSE);
+        thread::sleep(SWEEP_INTERVAL);
     }
     outcome
 }
